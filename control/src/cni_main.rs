@@ -1,5 +1,5 @@
-//! The `heddle-cni` binary: the CNI plug-in alone. `heddle` does the same, but a runtime starts the plug-in for every
-//! pod, and the whole program takes several milliseconds to load.
+//! The `heddle-cni` binary, which contains only the CNI plug-in. `heddle` can act as the plug-in too, but takes several milliseconds to
+//! load, and a runtime starts the plug-in for every pod.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

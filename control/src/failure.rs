@@ -40,8 +40,7 @@ impl Failure {
         Self { message: String::new(), exit_code: EXIT_SUCCESS }
     }
 
-    /// A failed operation with this error as its message.
-    pub(crate) fn of(error: impl fmt::Display) -> Self {
+    pub(crate) fn from_error(error: impl fmt::Display) -> Self {
         Self::failed(error.to_string())
     }
 
@@ -50,7 +49,7 @@ impl Failure {
         Self::failed(format!("{}: {error}", path.display()))
     }
 
-    /// A response that this version cannot parse.
+    /// The failure for an API response that cannot be parsed, because the daemon has another version.
     pub(crate) fn version_mismatch(error: impl fmt::Display) -> Self {
         Self::failed(format!("daemon version mismatch: {error}"))
     }
@@ -82,7 +81,7 @@ impl From<Report> for Failure {
 
 impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Self {
-        if error.is_invalid() { Self::wrong(error.to_string()) } else { Self::of(error) }
+        if error.is_invalid() { Self::wrong(error.to_string()) } else { Self::from_error(error) }
     }
 }
 

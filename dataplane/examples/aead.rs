@@ -15,9 +15,9 @@ use dataplane::aead::{AuthError, Backend, Cipher, Key};
 use dataplane::cpu::tsc;
 
 const ROUNDS: usize = 4001;
-/// Packets per round: as many of the longest packets as fit the L1 cache.
-const ROUND_PACKETS: usize = 16;
-/// Packet lengths: frames of 64 and 1,434 bytes in VXLAN.
+/// Packets per round, chosen so that they fit the L1 cache even at the longest packet length.
+const PACKETS_PER_ROUND: usize = 16;
+/// The packet lengths to measure, which correspond to frames of 64 and 1,434 bytes in VXLAN.
 const PACKET_LENGTHS: [usize; 2] = [84, 1452];
 const AAD: [u8; 8] = [1; 8];
 
@@ -46,7 +46,7 @@ fn compare_backends(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>>
             samples.push((key, Vec::new(), Vec::new()));
         }
     }
-    let mut packets = vec![vec![0; length]; ROUND_PACKETS];
+    let mut packets = vec![vec![0; length]; PACKETS_PER_ROUND];
     for _ in 0..ROUNDS {
         for (key, seal, open) in &mut samples {
             let [seal_cycles, open_cycles] = measure_round(key, &mut packets)?;
@@ -63,17 +63,17 @@ fn compare_backends(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>>
 
 /// Encrypts and then decrypts all packets, and returns the TSC cycles per packet of each step.
 fn measure_round(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthError> {
-    let mut icvs = [[0; 16]; ROUND_PACKETS];
+    let mut icvs = [[0; 16]; PACKETS_PER_ROUND];
     let start = tsc();
     for (packet, icv) in packets.iter_mut().zip(&mut icvs) {
         *icv = key.seal([3; 8], &AAD, packet);
     }
-    let midpoint = tsc();
+    let encrypt_end = tsc();
     for (packet, icv) in packets.iter_mut().zip(&icvs) {
         key.open([3; 8], &AAD, packet, icv)?;
     }
     let end = tsc();
-    Ok([midpoint - start, end - midpoint].map(|cycles| cycles / ROUND_PACKETS as u64))
+    Ok([encrypt_end - start, end - encrypt_end].map(|cycles| cycles / PACKETS_PER_ROUND as u64))
 }
 
 fn median(mut cycles: Vec<u64>) -> u64 {

@@ -31,8 +31,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let elapsed = started.elapsed();
     for (name, Tally { sent, lost }) in [left, right].into_iter().zip(forwarder.tallies()) {
         #[expect(clippy::cast_precision_loss, reason = "a rate for display")]
-        let rate = sent as f64 / elapsed.as_secs_f64() / 1e6;
-        println!("{name}: sent {sent}, {rate:.3} million per second; lost in the kernel {lost}");
+        let mpps = sent as f64 / elapsed.as_secs_f64() / 1e6;
+        println!("{name}: sent {sent}, {mpps:.3} million per second; lost in the kernel {lost}");
     }
     Ok(forwarder.close()?)
 }

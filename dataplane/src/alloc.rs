@@ -24,7 +24,7 @@ pub fn allocations() -> u64 {
     ALLOCATIONS.get()
 }
 
-/// Whether allocations are counted in this process. Allocates to find out.
+/// Whether [`Counting`] is this process's global allocator. The check makes one allocation.
 pub fn is_counting() -> bool {
     let old_count = allocations();
     drop(black_box(Box::new(old_count)));

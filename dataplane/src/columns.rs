@@ -26,9 +26,10 @@ pub fn write(
     let escape = |cell: &String| escape_controls(cell, &[]);
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(escape).collect()).collect();
     let lines = || std::iter::once(&headings).chain(&rows);
-    let width =
+    let column_width =
         |index: usize| lines().filter_map(|row| Some(row.get(index)?.chars().count())).max();
-    let widths: Vec<usize> = (0..columns.len()).map(|index| width(index).unwrap_or(0)).collect();
+    let widths: Vec<usize> =
+        (0..columns.len()).map(|index| column_width(index).unwrap_or(0)).collect();
     for row in lines() {
         let cells = row.iter().zip(&widths).zip(columns).map(|((cell, &width), column)| {
             if column.right_aligned { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
@@ -64,11 +65,12 @@ pub fn write_compact<const N: usize>(
     let rows: Vec<[String; N]> = rows.into_iter().collect();
     let used_columns: Vec<usize> =
         (0..N).filter(|&index| rows.iter().any(|row| !row[index].is_empty())).collect();
-    let column =
+    let to_column =
         |&index: &usize| Column { heading: headings[index].to_owned(), right_aligned: false };
-    let columns: Vec<Column> = used_columns.iter().map(column).collect();
-    let cells = |row: &[String; N]| used_columns.iter().map(|&index| row[index].clone()).collect();
-    write(f, &columns, GAP, &rows.iter().map(cells).collect::<Vec<_>>())
+    let columns: Vec<Column> = used_columns.iter().map(to_column).collect();
+    let used_cells =
+        |row: &[String; N]| used_columns.iter().map(|&index| row[index].clone()).collect();
+    write(f, &columns, GAP, &rows.iter().map(used_cells).collect::<Vec<_>>())
 }
 
 #[cfg(test)]

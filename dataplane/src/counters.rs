@@ -29,9 +29,8 @@ impl Counter {
     }
 }
 
-/// One worker's counters for one port. Frames are conserved: over all ports and workers, received
-/// (or sent by the host stack) + copies + segments = transmitted + punted + drops, once nothing is
-/// in flight.
+/// One worker's counters for one port. Once no frame is in flight, the sums over all ports and workers balance: received (including frames
+/// from heddle's host stack) + copies + segments = transmitted + punted + drops.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct PortCounters {
@@ -56,17 +55,19 @@ pub struct PortCounters {
 impl PortCounters {
     /// Adds another set of counters to these. Only the single writer may call this.
     pub fn absorb(&self, source: &Self) {
-        self.all().zip(source.all()).for_each(|(counter, other)| counter.add(other.read()));
+        self.all_counters()
+            .zip(source.all_counters())
+            .for_each(|(counter, other)| counter.add(other.read()));
     }
 
     /// Counts frames that were received but dropped before the pipeline.
     #[inline(always)]
-    pub fn count_lost(&self, reason: Reason, frames: u64) {
+    pub fn count_rx_drops(&self, reason: Reason, frames: u64) {
         self.rx_packets.add(frames);
         self.drops.of(reason).add(frames);
     }
 
-    fn all(&self) -> impl Iterator<Item = &Counter> {
+    fn all_counters(&self) -> impl Iterator<Item = &Counter> {
         let Self { rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted, drops } =
             self;
         let totals = [rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted];

@@ -36,8 +36,8 @@ pub struct Scheduling {
 impl Scheduling {
     /// Real-time priority, for short work that must not wait.
     pub const URGENT: Self = Self { policy: libc::SCHED_FIFO, priority: 1 };
-    /// One real-time priority above [`Self::URGENT`], for the thread that must preempt and demote urgent
-    /// threads if they never sleep.
+    /// One real-time priority above [`Self::URGENT`], for the control thread, which must preempt and demote urgent threads that never
+    /// sleep.
     pub const FIRST: Self = Self { policy: libc::SCHED_FIFO, priority: 2 };
 
     /// Applies this policy to the calling thread, and returns the previous one. Has no effect
@@ -111,9 +111,9 @@ fn measured_frequency() -> u64 {
         std::hint::spin_loop();
     }
     let (elapsed, end_tsc) = (start.elapsed(), tsc());
-    let per_second =
+    let ticks_per_second =
         u128::from(end_tsc.wrapping_sub(start_tsc)) * 1_000_000_000 / elapsed.as_nanos();
-    u64::try_from(per_second).unwrap_or(u64::MAX)
+    u64::try_from(ticks_per_second).unwrap_or(u64::MAX)
 }
 
 #[cfg(not(target_arch = "x86_64"))]

@@ -17,7 +17,7 @@ pub struct Explanation {
 }
 
 impl Reason {
-    /// The maximum number of reasons: those of the worker loop, then those of the pipeline.
+    /// The maximum number of drop reasons, of the worker loop and the pipeline together.
     pub const COUNT: usize = 96;
 
     /// The first reason number of the forwarding pipeline. Lower numbers belong to the worker loop and the ports.
@@ -38,8 +38,7 @@ impl Reason {
 const LAST_REASON: u8 = 95;
 const _: () = assert!(LAST_REASON as usize + 1 == Reason::COUNT);
 
-/// Declares drop reasons as constants, numbered upwards from `$first`, and the table `$table` that
-/// explains them.
+/// Declares drop reasons as constants, numbered upwards from `$first`, and a table `$table` of their names and descriptions.
 #[macro_export]
 macro_rules! drop_reasons {
     ($first:expr, $(#[$meta:meta])* $table:ident, $($name:ident = $symbol:literal, $sentence:literal;)*) => {
@@ -80,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reason_numbers_match_their_table_positions() {
+    fn drop_reason_numbers_match_their_table_indices() {
         for (number, explanation) in OF_THE_LOOP.iter().enumerate() {
             assert_eq!(explanation.reason.index(), number);
             assert!(explanation.sentence.ends_with('.'));

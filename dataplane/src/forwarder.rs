@@ -17,7 +17,7 @@ use crate::time::Nanos;
 const FILL_FRAMES: u32 = 1024;
 
 /// The packet memory's size: enough buffers for the fill rings, the transmit rings and one batch.
-const GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * FILL_FRAMES as usize, runs: 64 };
+const BUFFER_COUNTS: Geometry = Geometry { owners: 1, small: 6 * FILL_FRAMES as usize, runs: 64 };
 
 /// Why a forwarder could not be opened or closed.
 #[derive(Debug, Error)]
@@ -28,7 +28,7 @@ pub enum ForwarderError {
     /// The UMEM could not be registered.
     #[error(transparent)]
     Socket(#[from] af_xdp::Error),
-    /// A device could not be claimed or released.
+    /// The XDP program or the AF_XDP sockets of a device could not be set up or removed.
     #[error(transparent)]
     Claim(#[from] ClaimError),
 }
@@ -62,7 +62,7 @@ impl Forwarder {
     /// Attaches XDP programs that redirect all frames of two devices in the calling thread's namespace. They stay
     /// attached until [`Forwarder::close`].
     pub fn open(pins: &Pins, devices: [&str; 2]) -> Result<Self, ForwarderError> {
-        let pool = Arena::create(GEOMETRY)?.remove(0);
+        let pool = Arena::create(BUFFER_COUNTS)?.remove(0);
         let umem = Umem::register(Arc::new(Ledger::new(Arc::clone(pool.arena()))))?;
         let [left, right] = devices;
         let left = Side::open(&umem, pins, left, PortId(0))?;
@@ -88,7 +88,7 @@ impl Forwarder {
             .map(|side| Tally { sent: side.counters.tx_packets.read(), lost: side.claim.lost() })
     }
 
-    /// Releases the devices. Call it in their namespace.
+    /// Closes the sockets and detaches the XDP programs. Call it in the devices' namespace.
     pub fn close(self) -> Result<(), ForwarderError> {
         let Self { left, right, mut pool, .. } = self;
         let mut frames = Vec::new();

@@ -55,7 +55,7 @@ pub mod worker;
 
 pub use ::wire::{ids, offload};
 
-/// The wire formats, which this crate's interface uses.
+/// Re-exports the wire formats, which appear in this crate's interface.
 pub mod wire {
     pub use ::wire::*;
 

@@ -14,7 +14,7 @@ use crate::wire::gso::Segmentation;
 pub struct Egress {
     /// The egress port.
     pub port: PortId,
-    /// The layer 2 segment in which the forwarding decision was made. Egress checks again that the port belongs to it.
+    /// The layer 2 segment in which the forwarding decision was made. Egress processing rechecks that the port is a member of it.
     pub segment: SegmentId,
 }
 
@@ -55,14 +55,14 @@ pub type Step<T = ()> = ControlFlow<Verdict, T>;
 pub struct Emitted {
     /// The number of leading packets that are ready for transmission.
     pub packets: usize,
-    /// Their total length before encapsulation.
+    /// The total length of the ready packets before encapsulation, in bytes.
     pub bytes: u64,
-    /// The verdict that stopped the next packet, if any. Later packets are unchanged.
+    /// The verdict with which the first remaining packet was rejected, if any. The packets after it are unchanged.
     pub refused: Option<Verdict>,
 }
 
 impl Emitted {
-    /// Applies `emit` to packets until it refuses one.
+    /// Applies `emit` to each packet in order, and stops at the first one that it rejects.
     #[inline(always)]
     pub fn of(packets: &mut [Packet], mut emit: impl FnMut(&mut Packet) -> Step) -> Self {
         let mut bytes = 0;
@@ -112,9 +112,9 @@ pub trait Pipeline {
     /// Whether batches must be processed with [`Traced`].
     fn tracing(&self) -> bool;
 
-    /// Moves packets that were received on the underlay to `opened`, in order, and splits each [GRO
-    /// batch](crate::port::udp::Batch) into its datagrams. It may decrypt packets and merge TCP segments; the results have their
-    /// tunnel as the ingress port. It frees each datagram that it reports to `dropped`. It is not called while tracing.
+    /// Splits each [GRO batch](crate::port::udp::Batch) received on the underlay into its datagrams, and moves all packets to `opened` in
+    /// order. It may also decrypt packets and merge TCP segments, which then have their tunnel as the ingress port. Dropped datagrams are
+    /// freed and reported to `dropped`. It is not called while tracing.
     fn open_batches(
         &mut self,
         received: &mut Vec<Packet>,
@@ -125,9 +125,8 @@ pub trait Pipeline {
         opened.append(received);
     }
 
-    /// Appends one verdict for each packet of `part`, which fits the L1 cache. GSO packets are
-    /// decided unsegmented. A first pass parses, hashes and prefetches table rows; a second one
-    /// decides.
+    /// Appends one verdict for each packet of `part`, a chunk of the batch that fits the L1 cache. GSO packets are not segmented first. A
+    /// first pass parses, hashes and prefetches table rows; a second pass decides.
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>);
 
     /// Applies egress processing to one packet, copy or segment. The only verdict that it returns
@@ -139,9 +138,9 @@ pub trait Pipeline {
         Emitted::of(packets, |packet| self.emit::<Untraced>(egress, packet))
     }
 
-    /// Encapsulates the segments of a GSO packet for a tunnel, from number `first` on, into the empty packet `batch` as
-    /// one [UDP GSO batch](crate::port::udp::Batch). Returns how many it wrote. The engine calls it again for the rest,
-    /// or segments them in software if it wrote none. It is not called while tracing.
+    /// Encapsulates the segments of a GSO packet for a tunnel, starting at segment `first`, and writes them into the empty packet `batch`
+    /// as one [UDP GSO batch](crate::port::udp::Batch). Returns the number of segments written. The engine calls it again for the rest, or
+    /// segments them in software if it returns zero. It is not called while tracing.
     fn emit_segments(
         &mut self,
         _egress: Egress,
@@ -159,7 +158,8 @@ pub trait Pipeline {
     /// Called when all pending packets have been handed to their ports.
     fn flushed(&mut self) {}
 
-    /// Whether the replies to a packet were offloaded to the kernel since the last call, so that no worker will see them.
+    /// Whether a reply direction was offloaded to the kernel since the last call. Workers never see those replies, so the worker counts
+    /// this as request/response traffic instead.
     fn take_bypassed_reply(&mut self) -> bool {
         false
     }
@@ -172,8 +172,7 @@ pub trait Pipeline {
     /// Called before deferred packets pass through the pipeline again.
     fn release_held(&mut self) {}
 
-    /// Reports a packet that the engine dropped after a verdict or `emit`, for lack of a queue or
-    /// of memory.
+    /// Notifies the pipeline that the engine dropped a packet after its verdict or `emit`, because no queue or memory was available.
     fn lost<T: Trace>(&mut self, _reason: Reason, _packet: &Packet) {}
 
     /// The number of entries in a flood list.

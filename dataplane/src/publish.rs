@@ -84,7 +84,7 @@ pub struct Publication<T> {
 
 struct Shared<T> {
     generation: CachePadded<AtomicU64>,
-    /// One per worker: the generation that it uses, or [`OFFLINE`].
+    /// The generation that each worker currently uses, or [`OFFLINE`].
     generations: Box<[CachePadded<AtomicU64>]>,
     snapshots: Mutex<Snapshots<T>>,
 }
@@ -93,7 +93,7 @@ struct Snapshots<T> {
     generation: u64,
     current: Arc<T>,
     retired: Vec<Arc<T>>,
-    subscriptions: Box<[bool]>,
+    is_subscribed: Box<[bool]>,
 }
 
 impl<T> Publication<T> {
@@ -104,7 +104,7 @@ impl<T> Publication<T> {
             generation: Generation::FIRST.0,
             current: first,
             retired: Vec::new(),
-            subscriptions: vec![false; workers].into(),
+            is_subscribed: vec![false; workers].into(),
         };
         Self {
             shared: Arc::new(Shared {
@@ -144,16 +144,16 @@ impl<T> Publication<T> {
         self.shared.lock().current.clone()
     }
 
-    /// Whether every worker has reported `generation` or a newer one, or is offline. No worker then
-    /// uses anything that was unreachable when `generation` was published.
+    /// Whether the grace period of `generation` has ended: every worker has reported that generation or a newer one, or is offline. No
+    /// worker then uses anything that `generation` made unreachable.
     pub fn quiesced(&self, generation: Generation) -> bool {
         // The fence orders the store of the new generation before the loads of the workers' generations: see the module documentation.
         fence(Ordering::SeqCst);
         self.shared.generations.iter().all(|report| report.load(Ordering::Acquire) >= generation.0)
     }
 
-    /// Frees retired snapshots that no worker refers to; returns how many are left. Each worker
-    /// keeps at most one from being freed, until its batch or its sleep ends.
+    /// Frees the retired snapshots that no worker refers to, and returns how many remain. Each worker holds at most one, until it finishes
+    /// its batch or wakes up.
     pub fn collect(&self) -> usize {
         let mut snapshots = self.shared.lock();
         // Workers clone only the current snapshot, so a retired snapshot's reference count cannot rise again from one.
@@ -173,9 +173,9 @@ impl<T> Publication<T> {
     /// an earlier subscriber of the same worker lives.
     pub fn subscribe(&self, worker: WorkerId) -> Result<Subscriber<T>, SubscribeError> {
         let mut snapshots = self.shared.lock();
-        let workers = snapshots.subscriptions.len();
+        let workers = snapshots.is_subscribed.len();
         let error = SubscribeError::Unknown { worker, workers };
-        let is_subscribed = snapshots.subscriptions.get_mut(worker.index()).ok_or(error)?;
+        let is_subscribed = snapshots.is_subscribed.get_mut(worker.index()).ok_or(error)?;
         if std::mem::replace(is_subscribed, true) {
             return Err(SubscribeError::Taken(worker));
         }
@@ -239,7 +239,7 @@ impl<T> Subscriber<T> {
         Generation(self.generation)
     }
 
-    /// Whether a newer generation is available. Check it again before sleeping.
+    /// Whether a newer snapshot generation is available. A worker must check this once more just before it sleeps.
     #[inline(always)]
     pub fn is_stale(&self) -> bool {
         self.shared.generation.load(Ordering::Acquire) != self.generation
@@ -248,8 +248,8 @@ impl<T> Subscriber<T> {
     /// Runs `sleep` in a quiescent state, so that no grace period waits for this worker, and then adopts the newest snapshot. The
     /// mutable borrow keeps `sleep` from using the snapshot. Like [`Subscriber::refresh`], call it only between batches.
     pub fn offline<R>(&mut self, sleep: impl FnOnce() -> R) -> R {
-        // The release store completes this worker's reads of shared tables before the control thread sees it as offline.
-        self.report(OFFLINE);
+        // This release store orders the worker's reads of shared tables before the control thread can see the worker as offline.
+        self.report_generation(OFFLINE);
         let result = sleep();
         self.go_online();
         result
@@ -261,18 +261,18 @@ impl<T> Subscriber<T> {
         self.current = snapshots.current.clone();
         self.generation = snapshots.generation;
         drop(snapshots);
-        self.report(self.generation);
+        self.report_generation(self.generation);
     }
 
-    /// Leaves the quiescent state. The worker first announces the generation that it last used, so that either the
-    /// control thread sees that announcement, or the following refresh sees the new snapshot.
+    /// Leaves the RCU quiescent state. The worker first reports the generation that it last used. Then either the control thread sees that
+    /// report and waits for the worker, or the worker's next refresh sees the new snapshot.
     fn go_online(&mut self) {
-        self.report(self.generation);
+        self.report_generation(self.generation);
         fence(Ordering::SeqCst);
         self.refresh();
     }
 
-    fn report(&self, generation: u64) {
+    fn report_generation(&self, generation: u64) {
         if let Some(report) = self.shared.generations.get(self.worker.index()) {
             report.store(generation, Ordering::Release);
         }
@@ -281,8 +281,8 @@ impl<T> Subscriber<T> {
 
 impl<T> Drop for Subscriber<T> {
     fn drop(&mut self) {
-        self.report(OFFLINE);
-        if let Some(is_subscribed) = self.shared.lock().subscriptions.get_mut(self.worker.index()) {
+        self.report_generation(OFFLINE);
+        if let Some(is_subscribed) = self.shared.lock().is_subscribed.get_mut(self.worker.index()) {
             *is_subscribed = false;
         }
     }

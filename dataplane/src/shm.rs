@@ -18,18 +18,18 @@ pub use mapped::SharedError;
 
 use crate::sync::AtomicU64;
 
-/// Bytes of a huge page (x86-64 and, with pages of 4 KiB, arm64).
-pub(crate) const HUGE_PAGE: usize = 2 << 20;
+/// The size of a huge page in bytes, on x86-64 and on arm64 with 4 KiB pages.
+pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The length of [`SharedLines::summary`]. Short under loom, which models every word.
-const SUMMARY_LINES: usize = if cfg!(loom) { 1 } else { 32 };
+/// The number of cache lines in [`SharedLines::usage_map`]. It is small under loom, which models every atomic word.
+const USAGE_MAP_LINES: usize = if cfg!(loom) { 1 } else { 32 };
 
 /// One cache line: eight words, in the host's byte order.
 #[derive(Default)]
 #[repr(C, align(64))]
 pub struct Line(pub [AtomicU64; 8]);
 
-/// Identifies a table's format. A process checks it when it maps inherited lines.
+/// Identifies the format of a shared table. A new process checks it before using a table that it has inherited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
     /// The table's 8-byte name.
@@ -45,11 +45,11 @@ pub struct SharedLines {
     backing: Backing,
 }
 
-/// Owns the memory of the lines.
+/// The owner of the table's memory: a heap allocation or a file mapping.
 enum Backing {
     Heap {
         notes: Box<Line>,
-        summary: Box<[Line; SUMMARY_LINES]>,
+        summary: Box<[Line; USAGE_MAP_LINES]>,
         _lines: Box<[Line]>,
     },
     #[cfg(not(loom))]
@@ -63,12 +63,12 @@ unsafe impl Send for SharedLines {}
 unsafe impl Sync for SharedLines {}
 
 impl SharedLines {
-    /// The number of lines that precede the first one in a file or a BPF array: one page.
+    /// The size of the header in a file or a BPF array, in cache lines: one page.
     pub const HEADER_LINES: usize = 64;
-    /// The position of [`SharedLines::summary`] among those.
-    pub const SUMMARY_LINE: usize = 2;
+    /// The index of the header line at which [`SharedLines::usage_map`] starts.
+    pub const USAGE_MAP_START: usize = 2;
 
-    /// `count` zeroed lines in this process's memory.
+    /// Allocates `line_count` zeroed cache lines on the heap.
     pub fn heap(line_count: usize) -> Self {
         let heap_lines: Box<[Line]> = (0..line_count).map(|_| Line::default()).collect();
         let lines = NonNull::from(&*heap_lines).cast();
@@ -81,18 +81,18 @@ impl SharedLines {
         match &self.backing {
             Backing::Heap { notes, .. } => notes,
             #[cfg(not(loom))]
-            Backing::Mapped(mapping) => mapping.notes(),
+            Backing::Mapped(mapping) => mapping.parameters(),
         }
     }
 
     /// Spare cache lines in the header, in which a table can record which of its parts it has used. Scanning the unused
     /// parts would make their pages resident.
     #[inline]
-    pub fn summary(&self) -> &[Line] {
+    pub fn usage_map(&self) -> &[Line] {
         match &self.backing {
             Backing::Heap { summary, .. } => &**summary,
             #[cfg(not(loom))]
-            Backing::Mapped(mapping) => mapping.summary(),
+            Backing::Mapped(mapping) => mapping.usage_map(),
         }
     }
 }
@@ -135,10 +135,10 @@ mod tests {
     }
 
     #[test]
-    fn collapsing_into_huge_pages_keeps_contents_and_sharing() {
+    fn huge_page_collapse_preserves_the_contents_of_both_mappings() {
         let lines = SharedLines::create("test", LAYOUT, 100_000).unwrap();
         let mapping = SharedLines::map(dup_fd(&lines), LAYOUT).unwrap();
-        assert_eq!(lines.as_ptr().addr() % HUGE_PAGE, 4096);
+        assert_eq!(lines.as_ptr().addr() % HUGE_PAGE_BYTES, 4096);
         lines.iter().zip(0..).for_each(|(line, word)| line.0[3].store(word, Ordering::Relaxed));
         lines.collapse(usize::MAX);
         assert!(
@@ -174,14 +174,14 @@ mod tests {
         let path = format!("/dev/shm/heddle-test-{}", std::process::id());
         let created = SharedLines::create_file(path.as_ref(), LAYOUT, 257).unwrap();
         created[256].0[7].store(67, Ordering::Relaxed);
-        created.summary()[31].0[7].store(5, Ordering::Relaxed);
+        created.usage_map()[31].0[7].store(5, Ordering::Relaxed);
         drop(created);
         let opened = SharedLines::open_file(path.as_ref(), LAYOUT);
         std::fs::remove_file(path).unwrap();
-        let inherited = SharedLines::map(dup_fd(&opened.unwrap()), LAYOUT).unwrap();
-        assert_eq!(inherited[256].0[7].load(Ordering::Relaxed), 67);
-        assert_eq!(inherited.summary()[31].0[7].load(Ordering::Relaxed), 5);
-        assert!(inherited.is_persistent());
+        let remapped = SharedLines::map(dup_fd(&opened.unwrap()), LAYOUT).unwrap();
+        assert_eq!(remapped[256].0[7].load(Ordering::Relaxed), 67);
+        assert_eq!(remapped.usage_map()[31].0[7].load(Ordering::Relaxed), 5);
+        assert!(remapped.is_persistent());
         assert!(!SharedLines::create("heddle-test", LAYOUT, 1).unwrap().is_persistent());
     }
 
@@ -203,7 +203,7 @@ mod tests {
         }
     }
 
-    /// A sealed file of `bytes` that begins with `words`.
+    /// Creates a sealed memfd of `bytes` bytes that begins with `words`.
     fn sealed_memfd(bytes: u64, words: &[u64]) -> OwnedFd {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = memfd_create("heddle-test", flags).unwrap();
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_beyond_the_address_space_is_refused() {
+    fn size_beyond_the_address_space_is_rejected() {
         for count in [usize::MAX, usize::MAX / 64, isize::MAX.unsigned_abs() / 64] {
             let error = SharedLines::create("heddle-test", LAYOUT, count).unwrap_err();
             assert!(matches!(error, SharedError::TooLarge(c) if c == count));

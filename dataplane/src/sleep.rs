@@ -109,19 +109,19 @@ mod tests {
 
     #[test]
     fn only_a_sleeping_worker_is_woken_and_only_once() {
-        let wakes = WakeCount::default();
-        let doorbell = Doorbell::new(&wakes);
-        let ring = || {
+        let wake_count = WakeCount::default();
+        let doorbell = Doorbell::new(&wake_count);
+        let ring_and_count = || {
             doorbell.ring().unwrap();
-            wakes.0.load(Ordering::Relaxed)
+            wake_count.0.load(Ordering::Relaxed)
         };
-        assert_eq!(ring(), 0, "awake");
+        assert_eq!(ring_and_count(), 0, "awake");
         let asleep = doorbell.prepare();
-        assert_eq!((ring(), ring()), (1, 1));
+        assert_eq!((ring_and_count(), ring_and_count()), (1, 1));
         drop(asleep);
-        assert_eq!(ring(), 1, "awake again");
+        assert_eq!(ring_and_count(), 1, "awake again");
         drop(doorbell.prepare());
-        assert_eq!(ring(), 1, "found work before it slept");
+        assert_eq!(ring_and_count(), 1, "found work before it slept");
     }
 
     #[test]
@@ -170,8 +170,7 @@ mod loom_tests {
         }
     }
 
-    /// Sleeps until `amount` of work has arrived. A lost wake-up causes a deadlock, which loom
-    /// reports.
+    /// Consumes work items until `amount` have arrived, sleeping in between. A lost wake-up causes a deadlock, which loom reports.
     fn work_until(amount: u32, doorbell: &Doorbell<Event>, work: &AtomicU32) {
         while work.load(Ordering::Relaxed) < amount {
             let asleep = doorbell.prepare();

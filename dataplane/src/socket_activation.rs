@@ -14,11 +14,11 @@ const FIRST_FD: RawFd = 3;
 /// A duplicate of the inherited socket that listens at this path, if there is one. The original
 /// stays open, and systemd passes it to the next process again.
 pub fn listener(path: &Path) -> Option<OwnedFd> {
-    let number = |name| env::var(name).ok()?.parse::<u32>().ok();
-    if number("LISTEN_PID") != Some(process::id()) {
+    let env_number = |name| env::var(name).ok()?.parse::<u32>().ok();
+    if env_number("LISTEN_PID") != Some(process::id()) {
         return None;
     }
-    let count = RawFd::try_from(number("LISTEN_FDS")?).ok()?;
+    let count = RawFd::try_from(env_number("LISTEN_FDS")?).ok()?;
     (FIRST_FD..FIRST_FD.checked_add(count)?).find_map(|number| {
         // SAFETY: systemd passed it open, and this process closes only descriptors that it opened.
         let inherited = unsafe { BorrowedFd::borrow_raw(number) };

@@ -1,5 +1,5 @@
-//! Atomics, `Arc` and `Mutex` of the lock-free pieces: the standard library's, or loom's under
-//! `--cfg loom`, where every interleaving of a small test is tried.
+//! The atomics, `Arc` and `Mutex` that the lock-free code uses: the standard library's, or under `--cfg loom` those of the loom model
+//! checker.
 
 #[cfg(loom)]
 pub use loom::sync::{

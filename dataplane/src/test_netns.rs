@@ -11,7 +11,7 @@ use rustix::mount::{UnmountFlags, unmount};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An unnamed namespace with its loopback device up. It is destroyed with its last user, which may be a socket.
+/// An unnamed network namespace with its loopback device up. It is destroyed when the last reference to it, such as a socket, is closed.
 pub(crate) struct Namespace(pub(crate) Netns);
 
 impl Namespace {
@@ -36,7 +36,7 @@ impl Namespace {
             .map(|(end, name)| end.netlink().link(name).unwrap().unwrap().index)
     }
 
-    /// Brings a device up with the [`addresses`] of `host`.
+    /// Brings a device up, and assigns it the test [`addresses`] of host number `host`.
     pub(crate) fn configure(&self, index: u32, host: u8) {
         let mut netlink = self.netlink();
         netlink.set_up(index).unwrap();

@@ -11,11 +11,11 @@ pub(crate) fn pool(small: usize, runs: usize) -> Pool {
     Arena::create(Geometry { owners: 1, small, runs }).unwrap().remove(0)
 }
 
-pub(crate) fn partial(csum_start: u16, csum_offset: u16) -> Offload {
+pub(crate) fn partial_offload(csum_start: u16, csum_offset: u16) -> Offload {
     Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
 }
 
-/// A TCP GSO packet over IPv4 with 54 bytes of headers, between addresses that no host has.
+/// Builds a TCP/IPv4 GSO packet with 54 bytes of headers, and with addresses that no test host uses.
 pub(crate) fn gso_packet(payload_len: usize, gso_size: u16) -> (Vec<u8>, Offload) {
     let (source, destination, mut frame) = ([192, 0, 2, 1], [192, 0, 2, 2], Vec::new());
     let payload: Vec<u8> = (0..=250).cycle().take(payload_len).collect();
@@ -23,5 +23,5 @@ pub(crate) fn gso_packet(payload_len: usize, gso_size: u16) -> (Vec<u8>, Offload
     ip.tcp(67, 257, 1, 1 << 14).write(&mut frame, &payload).unwrap();
     let sum = pseudo_v4(source, destination, 6, (20 + payload_len).try_into().unwrap());
     frame[50..52].copy_from_slice(&sum.fold().to_bytes());
-    (frame, Offload { gso: Gso::Tcp4, gso_size, ..partial(34, 16) })
+    (frame, Offload { gso: Gso::Tcp4, gso_size, ..partial_offload(34, 16) })
 }

@@ -38,8 +38,8 @@ impl From<Nanos> for Duration {
     }
 }
 
-/// Coarse time for ageing, in seconds since the process's start. Wraps after 136 years, and
-/// comparisons hold across the wrap for distances below 68.
+/// Coarse time for ageing, in seconds since the process's start. It wraps after 136 years; comparisons are valid across the wrap for times
+/// less than 68 years apart.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 #[repr(transparent)]
 pub struct Tick(pub u32);

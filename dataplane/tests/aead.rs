@@ -20,13 +20,13 @@ fn all_cases() -> Vec<(Backend, Cipher)> {
     BACKENDS.iter().flat_map(with_ciphers).collect()
 }
 
-fn key((backend, cipher): (Backend, Cipher)) -> Key {
+fn test_key((backend, cipher): (Backend, Cipher)) -> Key {
     Key::by(backend, cipher, &[7; 32][..cipher.key_length()], [1, 2, 3, 4]).unwrap()
 }
 
 /// heddle's own code must pass the self-test wherever the processor supports it.
 #[test]
-fn every_back_end_is_usable() {
+fn every_backend_that_the_cpu_supports_passes_its_self_test() {
     assert!(BACKENDS.contains(&Backend::AwsLc));
     #[cfg(target_arch = "x86_64")]
     assert_eq!(
@@ -84,8 +84,8 @@ proptest! {
         aad in vec(any::<u8>(), 0..40),
         text in vec(any::<u8>(), 0..9000),
     ) {
-        let expand = |&backend| Key::by(backend, cipher, &secret[..cipher.key_length()], salt).unwrap();
-        let keys: Vec<Key> = BACKENDS.iter().map(expand).collect();
+        let make_key = |&backend| Key::by(backend, cipher, &secret[..cipher.key_length()], salt).unwrap();
+        let keys: Vec<Key> = BACKENDS.iter().map(make_key).collect();
         for (sealer, opener) in keys.iter().flat_map(|sealer| keys.iter().map(move |opener| (sealer, opener))) {
             let mut ciphertext = text.clone();
             let icv = sealer.seal(iv, &aad, &mut ciphertext);
@@ -95,13 +95,13 @@ proptest! {
     }
 }
 
-/// Covers every length up to 3,100 bytes and around the carry out of the counter's lowest byte, in
-/// the middle of a larger buffer.
+/// Covers every length up to 3,100 bytes, and lengths around the first carry out of the GCM counter's lowest byte. The text lies inside a
+/// larger buffer, to detect overruns.
 #[test]
 fn ciphertext_matches_aws_lc_at_every_length_without_overrun() {
     let buffer: Vec<u8> = (0..=250).cycle().take(4300).collect();
     for case in all_cases() {
-        let keys = [key(case), key((Backend::AwsLc, case.1))];
+        let keys = [test_key(case), test_key((Backend::AwsLc, case.1))];
         for length in (0..3100).chain(4050..4130) {
             let [ciphertext, expected] = keys.each_ref().map(|key| {
                 let mut buffer = buffer.clone();
@@ -117,7 +117,7 @@ fn ciphertext_matches_aws_lc_at_every_length_without_overrun() {
 fn any_flipped_bit_fails_authentication() {
     const TEXT_LEN: usize = 67;
     for case in all_cases() {
-        let key = key(case);
+        let key = test_key(case);
         let mut packet = [9; 8 + 8 + TEXT_LEN + ICV_LENGTH];
         let (aad, iv, text, icv) = split_packet(&mut packet);
         *icv = key.seal(*iv, aad, text);
@@ -134,7 +134,7 @@ fn any_flipped_bit_fails_authentication() {
     }
 }
 
-/// AAD, IV, text and ICV, in the order of RFC 4303.
+/// Splits a packet into its AAD, IV, ciphertext and ICV, in the order of RFC 4303.
 fn split_packet(packet: &mut [u8]) -> (&[u8], &[u8; 8], &mut [u8], &mut [u8; ICV_LENGTH]) {
     let (aad, rest) = packet.split_at_mut(8);
     let (iv, rest) = rest.split_first_chunk_mut().unwrap();
@@ -163,7 +163,7 @@ fn cipher_names_round_trip() {
 }
 
 #[test]
-fn key_is_send_and_sync_and_debug_hides_it() {
+fn key_is_thread_safe_and_redacted_in_debug_output() {
     fn assert_send_sync<T: Send + Sync>(_: &T) {}
     let key = Key::by(Backend::AwsLc, Cipher::Aes128Gcm, &[0xab; 16], [0xcd; 4]).unwrap();
     assert_send_sync(&key);
@@ -173,29 +173,29 @@ fn key_is_send_and_sync_and_debug_hides_it() {
 #[cfg(target_arch = "x86_64")]
 #[test]
 #[expect(deprecated, reason = "released callers may still name it")]
-fn removed_cipher_back_end_falls_back_to_aws_lc() {
-    assert_eq!(key((Backend::Vaes512, Cipher::Aes128Gcm)).backend(), Backend::AwsLc);
+fn selecting_the_removed_backend_falls_back_to_aws_lc() {
+    assert_eq!(test_key((Backend::Vaes512, Cipher::Aes128Gcm)).backend(), Backend::AwsLc);
 }
 
 #[test]
 fn vaes_is_chosen_where_supported_and_used_for_new_keys() {
-    let chosen = Backend::chosen();
-    assert_eq!(chosen == Backend::AwsLc, BACKENDS.len() == 1);
-    assert_eq!(Key::new(Cipher::Aes256Gcm, &[0; 32], [0; 4]).unwrap().backend(), chosen);
+    let chosen_backend = Backend::chosen();
+    assert_eq!(chosen_backend == Backend::AwsLc, BACKENDS.len() == 1);
+    assert_eq!(Key::new(Cipher::Aes256Gcm, &[0; 32], [0; 4]).unwrap().backend(), chosen_backend);
 }
 
-/// This also covers packets that fail authentication.
+/// Decryption must not allocate when authentication fails, either.
 #[test]
 fn encryption_and_decryption_do_not_allocate() {
     assert!(is_counting());
     let mut text = [7; 1420];
     for case in all_cases() {
-        let key = key(case);
+        let key = test_key(case);
         let old_count = allocations();
         let icv = key.seal([0; 8], &[1; 8], &mut text);
         let result = key.open([0; 8], &[1; 8], &mut text, &icv);
-        let forged = key.open([1; 8], &[1; 8], &mut text, &icv);
+        let forged_result = key.open([1; 8], &[1; 8], &mut text, &icv);
         assert_eq!(allocations(), old_count, "{key:?}");
-        assert_eq!((result, forged), (Ok(()), Err(AuthError)));
+        assert_eq!((result, forged_result), (Ok(()), Err(AuthError)));
     }
 }

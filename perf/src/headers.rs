@@ -30,18 +30,18 @@ pub(crate) fn udp_frame(
     [from, to]: [SocketAddr; 2],
     payload: &[u8],
 ) -> Vec<u8> {
-    let datagram = over_udp(from.port(), to.port(), payload);
+    let datagram = udp_datagram(from.port(), to.port(), payload);
     match (from.ip(), to.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {
             let mut packet = ipv4_packet(protocol::UDP, &datagram);
-            let header: &mut ipv4::Header = at(&mut packet, 0);
+            let header: &mut ipv4::Header = header_at(&mut packet, 0);
             (header.source_address, header.destination_address) = (from.octets(), to.octets());
             ipv4::fill_checksum(&mut packet[..ipv4::HEADER_LEN]);
             ethernet_frame(macs, tags, ethernet::IPV4, &packet)
         }
         (IpAddr::V6(from), IpAddr::V6(to)) => {
             let mut packet = ipv6_packet(protocol::UDP, &datagram);
-            let header: &mut ipv6::Header = at(&mut packet, 0);
+            let header: &mut ipv6::Header = header_at(&mut packet, 0);
             (header.source_address, header.destination_address) = (from.octets(), to.octets());
             ethernet_frame(macs, tags, ethernet::IPV6, &packet)
         }
@@ -53,7 +53,7 @@ pub(crate) fn udp_frame(
 pub(crate) fn ipv4_packet(protocol: u8, payload: &[u8]) -> Vec<u8> {
     let header = ipv4::Header {
         version_ihl: 0x45,
-        total_length: length(ipv4::HEADER_LEN + payload.len()),
+        total_length: length_field(ipv4::HEADER_LEN + payload.len()),
         flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
         time_to_live: 64,
         protocol,
@@ -66,7 +66,7 @@ pub(crate) fn ipv4_packet(protocol: u8, payload: &[u8]) -> Vec<u8> {
 pub(crate) fn ipv6_packet(next_header: u8, payload: &[u8]) -> Vec<u8> {
     let header = ipv6::Header {
         version_class_flow: (6 << 28).into(),
-        payload_length: length(payload.len()),
+        payload_length: length_field(payload.len()),
         next_header,
         hop_limit: 64,
         ..FromZeros::new_zeroed()
@@ -74,25 +74,25 @@ pub(crate) fn ipv6_packet(next_header: u8, payload: &[u8]) -> Vec<u8> {
     [header.as_bytes(), payload].concat()
 }
 
-/// A datagram without a checksum.
-pub(crate) fn over_udp(source_port: u16, destination_port: u16, payload: &[u8]) -> Vec<u8> {
+/// Builds a UDP header, without a checksum, followed by `payload`.
+pub(crate) fn udp_datagram(source_port: u16, destination_port: u16, payload: &[u8]) -> Vec<u8> {
     let header = udp::Header {
         source_port: source_port.into(),
         destination_port: destination_port.into(),
-        length: length(udp::HEADER_LEN + payload.len()),
+        length: length_field(udp::HEADER_LEN + payload.len()),
         checksum: 0.into(),
     };
     [header.as_bytes(), payload].concat()
 }
 
 /// A header's length field. It saturates at 65,535 bytes.
-pub(crate) fn length(bytes: usize) -> U16 {
+pub(crate) fn length_field(bytes: usize) -> U16 {
     U16::new(u16::try_from(bytes).unwrap_or(u16::MAX))
 }
 
 /// The header at `offset` of a generated frame, which must be long enough.
 #[inline(always)]
-pub(crate) fn at<T: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned>(
+pub(crate) fn header_at<T: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned>(
     frame: &mut [u8],
     offset: usize,
 ) -> &mut T {

@@ -88,17 +88,17 @@ mod tests {
 
     #[test]
     fn median_confidence_interval_matches_the_sign_test_ranks() {
-        let ranks = |count: u16| median_interval((1..=count).rev().map(f64::from));
-        assert_eq!(ranks(0), None);
-        assert_eq!(ranks(5), None);
-        assert_eq!(ranks(6), Some((1.0, 6.0)));
-        assert_eq!(ranks(20), Some((6.0, 15.0)));
-        assert_eq!(ranks(100), Some((40.0, 61.0)));
-        assert_eq!(ranks(10_000), Some((4902.0, 5099.0)));
+        let interval_of = |count: u16| median_interval((1..=count).rev().map(f64::from));
+        assert_eq!(interval_of(0), None);
+        assert_eq!(interval_of(5), None);
+        assert_eq!(interval_of(6), Some((1.0, 6.0)));
+        assert_eq!(interval_of(20), Some((6.0, 15.0)));
+        assert_eq!(interval_of(100), Some((40.0, 61.0)));
+        assert_eq!(interval_of(10_000), Some((4902.0, 5099.0)));
     }
 
     #[test]
-    fn repeat_values_stay_in_measurement_order() {
+    fn repeated_measurements_keep_their_original_order() {
         let repeats = Repeats::of([9.0, 1.0, 2.0]).unwrap();
         assert_eq!((repeats.values, repeats.spread.median), (vec![9.0, 1.0, 2.0], 2.0));
         assert_eq!(Repeats::of([]), None);
@@ -106,8 +106,9 @@ mod tests {
 
     #[test]
     fn single_value_is_printed_without_a_range() {
-        let text = |values: &[f64]| format!("{:.2}", Spread::of(values.iter().copied()).unwrap());
-        assert_eq!(text(&[67.257]), "67.26");
-        assert_eq!(text(&[3.0, 1.0, 2.5]), "2.50 (1.00-3.00)");
+        let format_spread =
+            |values: &[f64]| format!("{:.2}", Spread::of(values.iter().copied()).unwrap());
+        assert_eq!(format_spread(&[67.257]), "67.26");
+        assert_eq!(format_spread(&[3.0, 1.0, 2.5]), "2.50 (1.00-3.00)");
     }
 }

@@ -37,8 +37,8 @@ use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 use crate::{acl, egress, stateful};
 
-/// Whether to use the flow cache for the next packets from this ingress port: they can be cached, and the slow path costs more than a
-/// lookup.
+/// Whether the next packets from this ingress port should use the flow cache: they must be cacheable and pass NAT or an ACL, and the cache
+/// must not be paused.
 #[inline(always)]
 pub(crate) fn should_use(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
     stateful::has_cacheable_stage(state, from)
@@ -53,7 +53,7 @@ fn has_static_macs(from: &Origin<'_>) -> bool {
 
 /// Rewrites a packet as the slow path would and returns its egress, if its flow is cached and `accepts` approves that egress.
 #[inline(always)]
-pub(crate) fn forward(
+pub(crate) fn forward_cached(
     state: &WorkerState,
     from: &Origin<'_>,
     packet: &mut Packet,
@@ -78,7 +78,7 @@ pub(crate) fn decide_and_cache(
     let old_headers = begin_miss(state, packet);
     let allowed_misses = u32::from(is_from_non_backend(from, addresses, packet));
     let decision = walk(state, packet);
-    // Only bridged packets are cached: every other outcome leaves the slow path early, with `Break`.
+    // Only bridged packets are cached. For all others, the slow path returns `Break`.
     if let Continue(Verdict::Forward(egress)) = decision
         && has_static_macs(from)
         && !published::is_relayed(from, addresses)
@@ -86,7 +86,7 @@ pub(crate) fn decide_and_cache(
         && configured_port(tables, egress.segment, packet) == Some(egress.port)
     {
         let context = Context::new(from.id, from.segment, None);
-        insert(state, tables, context, allowed_misses, old_headers, packet, egress);
+        cache_decision(state, tables, context, allowed_misses, old_headers, packet, egress);
     }
     decision
 }
@@ -114,7 +114,7 @@ pub(crate) fn check_egress(
         {
             let old_headers = begin_miss(state, packet);
             check_uncached(state, packet)?;
-            insert(state, tables, context, 0, old_headers, packet, egress);
+            cache_decision(state, tables, context, 0, old_headers, packet, egress);
         }
         Continue(())
     })
@@ -122,7 +122,7 @@ pub(crate) fn check_egress(
 
 #[inline(always)]
 fn is_conntrack_unchanged(state: &WorkerState, outcome: &Outcome) -> bool {
-    state.connections.holds(outcome.nat_witness) && state.flows.holds(outcome.flow)
+    state.connections.holds(outcome.nat_witness) && state.flows.holds(outcome.acl_witness)
 }
 
 /// Counts a cache miss, resets the record of conntrack lookups, and parses the packet before the slow path rewrites it.
@@ -138,9 +138,9 @@ fn begin_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     Segment::parse(DeviceId::NONE, packet.data()).filter(is_mid_connection)
 }
 
-/// Caches the decision for a missed packet. `allowed_misses` is the number of NAT lookups that are allowed to have found nothing.
+/// Caches the forwarding decision after a cache miss. At most `allowed_misses` NAT lookups may have found no conntrack entry.
 #[inline(never)]
-fn insert(
+fn cache_decision(
     state: &mut WorkerState,
     tables: &Tables,
     context: Context,
@@ -151,7 +151,8 @@ fn insert(
 ) {
     let witnesses = witness(state.connection_reads.get(), allowed_misses)
         .zip(witness(state.flow_reads.get(), 0));
-    let outcome = witnesses.map(|(nat_witness, flow)| Outcome { egress, nat_witness, flow });
+    let outcome =
+        witnesses.map(|(nat_witness, acl_witness)| Outcome { egress, nat_witness, acl_witness });
     // A packet that has changed its connection's conntrack state is not typical of its flow, so it is not cached.
     if let Some(outcome) = outcome.filter(|outcome| is_conntrack_unchanged(state, outcome))
         && let Some(cache) = &mut state.cache
@@ -168,8 +169,7 @@ fn witness(Reads { count, last: last_witness }: Reads, allowed_misses: u32) -> O
     (count <= allowed_misses + u32::from(last_witness != Witness::NONE)).then_some(last_witness)
 }
 
-/// Whether NAT's first conntrack lookup, which is for a backend's reply, must miss because the sender is not a backend. That holds until
-/// the tables change.
+/// Whether a packet is bridged and its sender is not a backend. NAT's lookup of it as a reply then misses until the tables change.
 fn is_from_non_backend(from: &Origin<'_>, addresses: MacAddresses, packet: &Packet) -> bool {
     let source_listener = || {
         let headers = Headers::of(packet)?;

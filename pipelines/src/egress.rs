@@ -19,8 +19,8 @@ pub fn confine(segment: SegmentId, egress: Egress) -> Step {
     if segment == egress.segment { Continue(()) } else { Break(Verdict::Drop(drops::STALE_EGRESS)) }
 }
 
-/// Drops a packet that exceeds the port's MTU, or a GSO packet whose segments do. The pipeline has already checked unicast packets, but not
-/// the copies of a flood.
+/// Drops a packet that exceeds the egress port's MTU; a GSO packet is measured by its segments. This catches flooded copies, since unicast
+/// packets were checked earlier.
 #[inline(always)]
 pub fn fit(port: &Port, egress: Egress, packet: &Packet) -> Step {
     let fits = fits(port, egress.segment, packet);
@@ -41,8 +41,7 @@ pub(crate) fn fits_mtu(mtu: u16, packet: &Packet) -> bool {
     packet.len() <= usize::from(mtu) + ethernet::HEADER_LEN || each_segment_fits(mtu, packet)
 }
 
-/// The port's effective MTU for this packet. On a link, VLAN tags do not count against the MTU. In a tunnel they do,
-/// and cleartext networks have a larger MTU than encrypted ones.
+/// The port's effective MTU for this packet. In a tunnel, inner VLAN tags reduce it, and it depends on whether the network is encrypted.
 pub fn room(port: &Port, segment: SegmentId, packet: &Packet) -> Mtu {
     let l3 = usize::from(packet.layers.l3).max(ethernet::HEADER_LEN);
     let Role::Tunnel(tunnel) = &port.role else { return port.mtu };

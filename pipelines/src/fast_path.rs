@@ -20,7 +20,7 @@ use crate::drops;
 use crate::nat::published::RELAY_MAC;
 use crate::overlay::decap;
 use crate::packet::address::Address;
-use crate::packet::headers::split;
+use crate::packet::headers::split_header;
 use crate::packet::outer::{self, Decap};
 use crate::packet::parse::{MacAddresses, plain_ipv4, plain_ipv6};
 use crate::stateful::{self, Ports, Selection};
@@ -49,10 +49,10 @@ impl Sender {
     const NONE: Self = Self { mac_key: Key::NONE, address: Address::UNSPECIFIED };
 }
 
-/// The numbers of leading packets that the fast path has parsed, and for which it has reached a verdict.
+/// How many packets at the start of a run the fast path has parsed, and how many it has given a verdict.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Progress {
-    pub(crate) parsed: usize,
+    pub(crate) parsed_count: usize,
     pub(crate) decided: usize,
 }
 
@@ -68,19 +68,20 @@ pub(crate) fn decide(
     verdicts: &mut Vec<Verdict>,
     confirm: impl FnOnce(&[Packet], &[Verdict]) -> usize,
 ) -> Progress {
-    let parsed = parse_run(state, tables, from, packets, frames);
-    if parsed == 0 {
+    let parsed_count = parse_run(state, tables, from, packets, frames);
+    if parsed_count == 0 {
         return Progress::default();
     }
-    prefetch(state, tables, from, &frames[..parsed]);
-    let (admitted_count, start) = (admit(state, tables, from, &frames[..parsed]), verdicts.len());
-    let forwarded_count = forward(state, tables, from, &frames[..admitted_count], verdicts);
+    prefetch(state, tables, from, &frames[..parsed_count]);
+    let (admitted_count, start) =
+        (admit(state, tables, from, &frames[..parsed_count]), verdicts.len());
+    let forwarded_count = push_verdicts(state, tables, from, &frames[..admitted_count], verdicts);
     let decided = confirm(&packets[..forwarded_count], &verdicts[start..]);
     verdicts.truncate(start + decided);
     if from.outer > 0 {
         decapsulate(from, &mut packets[..decided]);
     }
-    Progress { parsed, decided }
+    Progress { parsed_count, decided }
 }
 
 /// Parses the leading packets that the fast path can take, and returns their number.
@@ -99,7 +100,7 @@ fn parse_run(
         Selection::None => None,
     };
 
-    match (&from.port.role, decap::underlay_of(tables, from.receiving_port()), from.outer_mark()) {
+    match (&from.port.role, decap::underlay_of(tables, from.receiving_port()), from.tunnel_key()) {
         (Role::Endpoint(_), ..) => {
             parse(state, from, filter, packets, frames, |packet| Some(packet.data()))
         }
@@ -121,8 +122,8 @@ fn parse_run(
     }
 }
 
-/// Accepts untagged unicast frames with plain IP headers that are not for the gateway and that no stateful stage
-/// reads. Refuses TCP SYNs, whose MSS may have to be clamped.
+/// Parses the leading frames that are eligible for the fast path: untagged unicast IP without options, not for the gateway, and needing no
+/// stateful stage. TCP SYNs are not eligible, since their MSS may have to be clamped.
 #[inline(never)]
 fn parse(
     state: &WorkerState,
@@ -139,7 +140,7 @@ fn parse(
             return None;
         }
         let bytes = bytes_of(packet)?;
-        let (header, _) = split::<ethernet::Header>(bytes)?;
+        let (header, _) = split_header::<ethernet::Header>(bytes)?;
         let MacAddresses { destination, source } = MacAddresses::of(header);
         if (destination | source) & GROUP_BIT != 0 || source == 0 || destination == gateway {
             return None;
@@ -148,17 +149,17 @@ fn parse(
         let sender = Sender { mac_key: Key::of_unicast(segment, source), address };
         *frame =
             Frame { destination: Key::of_unicast(segment, destination), sender, len: bytes.len() };
-        let needs_stateful_stage = || stateful::reads_packet(state, from, bytes, layers);
-        let may_need_stateful_stage = |ports| filter.is_some_and(|filter| filter.select(ports));
+        let needs_stateful_stage = || stateful::inspects_packet(state, from, bytes, layers);
+        let may_need_stateful_stage = |ports| filter.is_some_and(|filter| filter.may_match(ports));
         let needs_slow_path = match layers.protocol {
             protocol::TCP => {
-                let (tcp, _) = split::<tcp::Header>(transport)?;
+                let (tcp, _) = split_header::<tcp::Header>(transport)?;
                 tcp.has(tcp::SYN)
                     || may_need_stateful_stage([tcp.source_port, tcp.destination_port])
                         && needs_stateful_stage()
             }
             protocol::UDP => {
-                let (udp, _) = split::<udp::Header>(transport)?;
+                let (udp, _) = split_header::<udp::Header>(transport)?;
                 may_need_stateful_stage([udp.source_port, udp.destination_port])
                     && needs_stateful_stage()
             }
@@ -175,17 +176,18 @@ fn parse(
 fn parse_ip(frame: &[u8], ethertype: u16) -> Option<(Layers, Address, &[u8])> {
     let packet = frame.get(ethernet::HEADER_LEN..)?;
     if ethertype == ethernet::IPV4 {
-        let (ip, transport) = split::<ipv4::Header>(packet).filter(|(ip, _)| !ip.is_fragment())?;
+        let (ip, transport) =
+            split_header::<ipv4::Header>(packet).filter(|(ip, _)| !ip.is_fragment())?;
         Some((plain_ipv4(frame, ethertype)?, Address::v4(ip.source_address), transport))
     } else {
-        let (ip, transport) = split::<ipv6::Header>(packet)?;
+        let (ip, transport) = split_header::<ipv6::Header>(packet)?;
         // Rejects an IPv4-mapped IPv6 source, which anti-spoofing would mistake for the IPv4 address.
         let address = Some(Address::v6(ip.source_address)).filter(|address| !address.is_v4())?;
         Some((plain_ipv6(frame, ethertype)?, address, transport))
     }
 }
 
-/// The inner frame of a VXLAN packet with this outer source address and VNI, if it only needs its outer headers removed.
+/// The inner frame of a VXLAN packet with the expected outer source address and VNI; `None` if decapsulation needs the slow path.
 #[inline(always)]
 fn inner_frame(address: IpAddr, port: u16, mark: outer::Mark, packet: &Packet) -> Option<&[u8]> {
     if packet.offload.checksum == Checksum::Partial {
@@ -248,7 +250,7 @@ fn take_while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[F
 
 /// Appends a verdict for each leading frame whose destination is known, reachable and within the MTU. Returns their number.
 #[inline(never)]
-fn forward(
+fn push_verdicts(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -261,7 +263,7 @@ fn forward(
     let mut decide = |frame: &Frame| {
         if frame.destination != destination {
             destination = frame.destination;
-            let new_location = Location::of(tables, fdb, now, ageing, destination)?;
+            let new_location = Location::lookup(tables, fdb, now, ageing, destination)?;
             if new_location != location {
                 let (port, to) = new_location.port(tables, from.segment)?;
                 if port == from.id || from.port.bars.between(to.bars).is_some() {

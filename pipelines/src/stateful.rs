@@ -3,9 +3,9 @@
 //!
 //! | shortcut | takes | asks |
 //! |---|---|---|
-//! | fast path | a bridged packet that no stage reads | [`selection`] for a run, then [`reads_packet`] |
+//! | fast path | a bridged packet that no stage reads | [`selection`] for a run, then [`inspects_packet`] |
 //! | flow cache | a bridged packet that only cacheable stages read | [`has_cacheable_stage`], [`uncacheable_stage_reads`] |
-//! | offload for any ports | two addresses whose packets no stage reads | [`reads_pair`] |
+//! | offload for any ports | two addresses whose packets no stage reads | [`inspects_pair`] |
 //! | service flow | two addresses whose packets only NAT reads | [`prevents_service_flows`] |
 //!
 //! A declaration may include packets that its stage leaves alone, which only costs time. A *bridged* packet is unicast
@@ -19,35 +19,35 @@ use zerocopy::network_endian::U16;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::packet::address::Address;
-use crate::packet::headers::split;
+use crate::packet::headers::split_header;
 use crate::packet::rewrite::{Ends, Headers, has_ports};
 use crate::tables::conntrack::{Lookup, Target};
 use crate::tables::port_filter::{self, PortFilter};
 use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 
-/// Describes the packets whose ports or connection state a pipeline stage reads, and which therefore cannot bypass it.
+/// Declares which packets a stateful pipeline stage inspects. Those must not bypass the stage by the fast path or offload.
 struct Stage {
-    /// A coarse filter for the bridged packets from one ingress port and segment that the stage may read.
+    /// A coarse filter for the bridged packets of one ingress port and segment: the stage ignores all that it does not select.
     selection: for<'a> fn(&'a WorkerState, &Origin<'a>) -> Selection<'a>,
     /// Whether the stage reads a particular packet that has passed `selection`.
-    reads_packet: fn(&WorkerState, &Origin<'_>, &Flow) -> bool,
+    inspects_packet: fn(&WorkerState, &Origin<'_>, &Flow) -> bool,
     /// Whether the stage reads any packet between two addresses, bridged or routed.
-    reads_pair: fn(&WorkerState, &Tables, &AddressPair) -> bool,
-    /// Whether it reads more of their bridged packets than the tc programs do for a [service flow](dataplane::flows::ServiceFlow).
+    inspects_pair: fn(&WorkerState, &Tables, &AddressPair) -> bool,
+    /// Whether the stage inspects traffic between two addresses in ways that a [service flow](dataplane::flows::ServiceFlow) cannot repeat.
     prevents_service_flows: fn(&WorkerState, &Tables, &AddressPair) -> bool,
-    /// Whether the flow cache can revalidate the stage's conntrack lookups, by a [`Witness`](crate::tables::conntrack::Witness).
+    /// Whether the flow cache may skip the stage, because a [`Witness`](crate::tables::conntrack::Witness) can revalidate its lookups.
     is_cacheable: bool,
 }
 
-const STAGES: [Stage; 4] = [HOST_STAGE, ACL_STAGE, NAT_STAGE, RETURN_PATH];
+const STAGES: [Stage; 4] = [HOST_STAGE, ACL_STAGE, NAT_STAGE, RETURN_PATH_STAGE];
 
 /// The packets that the [`gateway`](crate::gateway) stage inspects: frames from the host's kernel, packets for heddle's reserved ports at
 /// the gateway's and the peers' addresses, and packets that need SNAT towards the kernel.
 const HOST_STAGE: Stage = Stage {
     selection: |_, from| Selection::all_if(from.port.bars.is_host_port()),
-    reads_packet: |_, _, _| true,
-    reads_pair: |_, tables, &AddressPair { ports: [from, to], segment, addresses, .. }| {
+    inspects_packet: |_, _, _| true,
+    inspects_pair: |_, tables, &AddressPair { ports: [from, to], segment, addresses, .. }| {
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let is_gateway =
             |address: Address| gateway.is_some_and(|gateway| gateway.owns(address.into()));
@@ -58,8 +58,10 @@ const HOST_STAGE: Stage = Stage {
             || tables.exit.as_ref().is_some_and(|exit| exit.port == to)
     },
     prevents_service_flows: |_, tables, pair| {
-        let is_exit = |port| tables.exit.as_ref().is_some_and(|exit| exit.port == port);
-        pair.ports.into_iter().any(|port| tables.port(port).bars.is_host_port() || is_exit(port))
+        let is_kernel_link = |port| tables.exit.as_ref().is_some_and(|exit| exit.port == port);
+        pair.ports
+            .into_iter()
+            .any(|port| tables.port(port).bars.is_host_port() || is_kernel_link(port))
     },
     is_cacheable: false,
 };
@@ -67,14 +69,14 @@ const HOST_STAGE: Stage = Stage {
 /// The [`acl`](crate::acl) stage inspects every packet of an endpoint that has a policy.
 const ACL_STAGE: Stage = Stage {
     selection: |_, from| Selection::all_if(from.is_ruled()),
-    reads_packet: |_, _, _| true,
-    reads_pair: |_, tables, pair| pair.has_policy(tables),
+    inspects_packet: |_, _, _| true,
+    inspects_pair: |_, tables, pair| pair.has_policy(tables),
     prevents_service_flows: |_, tables, pair| pair.has_policy(tables),
     is_cacheable: true,
 };
 
-/// The [`nat`](crate::nat) stage inspects packets to and from backends, ICMP errors, and fragments. Replies are selected by the ports that
-/// conntrack has seen, since an entry can outlive its backend's configuration.
+/// The [`nat`](crate::nat) stage inspects packets to and from backends, ICMP errors, and fragments. Replies are recognised by the backend
+/// ports in conntrack, since a connection can outlive its backend's configuration.
 const NAT_STAGE: Stage = Stage {
     selection: |state, from| match from.services {
         Some(services) => Selection::Some(Ports {
@@ -83,7 +85,7 @@ const NAT_STAGE: Stage = Stage {
         }),
         None => Selection::None,
     },
-    reads_packet: |state, from, &Flow { protocol, ends, has_readable_ports }| {
+    inspects_packet: |state, from, &Flow { protocol, ends, has_readable_ports }| {
         let Some(services) = from.services else { return false };
         if !has_readable_ports {
             return has_ports(protocol) || matches!(protocol, protocol::ICMP | protocol::ICMPV6);
@@ -97,7 +99,7 @@ const NAT_STAGE: Stage = Stage {
             || state.connections.has_aborted(source.address, state.tick)
             || state.connections.find(&reply_lookup, state.tick).is_some()
     },
-    reads_pair: |state, tables, &AddressPair { segment, protocol, addresses, .. }| {
+    inspects_pair: |state, tables, &AddressPair { segment, protocol, addresses, .. }| {
         let services = tables.segment(segment).and_then(|row| row.services.as_deref());
         services.is_some_and(|services| {
             addresses.into_iter().any(|address| {
@@ -110,21 +112,21 @@ const NAT_STAGE: Stage = Stage {
     is_cacheable: true,
 };
 
-/// The [`return_path`](crate::nat::return_path) stage inspects the packets of addresses that conntrack has marked as tracked. This also
-/// covers other conntrack entries that cannot be derived from the configuration.
-const RETURN_PATH: Stage = Stage {
+/// The [`return_path`](crate::nat::return_path) stage inspects packets to and from the addresses in conntrack's filter of tracked
+/// addresses, which also holds SNATed endpoints and backends without a VIP.
+const RETURN_PATH_STAGE: Stage = Stage {
     selection: |state, _| match state.connections.has_local_return_paths(state.tick) {
         true => Selection::Some(Ports::ALL),
         false => Selection::None,
     },
-    reads_packet: |state, _, flow| {
+    inspects_packet: |state, _, flow| {
         state.connections.has_return_path(flow.ends.destination.address, state.tick)
     },
-    reads_pair: |state, tables, &AddressPair { ports: [from, _], addresses, .. }| {
+    inspects_pair: |state, tables, &AddressPair { ports: [from, _], addresses, .. }| {
         let (connections, from) = (&state.connections, tables.port(from));
         let [is_from_client, is_to_client] =
             addresses.map(|address| connections.has_return_path(address, state.tick));
-        // Requests that need a return path come only from a kernel, and this host's kernel sends no replies to them.
+        // Only a host's kernel sends requests that need a return path, and replies to them never come from the local kernel.
         let is_from_host = from.bars.is_host_port();
         is_from_client && (is_from_host || matches!(from.role, Role::Tunnel(_)))
             || is_to_client && !is_from_host
@@ -140,7 +142,7 @@ const RETURN_PATH: Stage = Stage {
 #[derive(Clone, Copy)]
 pub(crate) enum Selection<'a> {
     None,
-    /// Every packet, except unfragmented TCP and UDP whose ports are not in these filters.
+    /// Selects unfragmented TCP and UDP packets whose ports match these filters, and all other kinds of packet.
     Some(Ports<'a>),
     All,
 }
@@ -175,7 +177,7 @@ pub(crate) fn selection<'a>(state: &'a WorkerState, from: &Origin<'a>) -> Select
 
 #[cold]
 #[inline(never)]
-pub(crate) fn reads_packet(
+pub(crate) fn inspects_packet(
     state: &WorkerState,
     from: &Origin<'_>,
     frame: &[u8],
@@ -184,11 +186,11 @@ pub(crate) fn reads_packet(
     let flow = Flow::of(frame, layers);
     STAGES.iter().any(|stage| {
         stage.applies_to(state, from)
-            && flow.as_ref().is_none_or(|flow| (stage.reads_packet)(state, from, flow))
+            && flow.as_ref().is_none_or(|flow| (stage.inspects_packet)(state, from, flow))
     })
 }
 
-/// Whether packets from this ingress may pass a stage whose conntrack lookups the flow cache can skip.
+/// Whether packets from this origin may pass NAT or an ACL, which the flow cache can skip.
 #[inline(always)]
 pub(crate) fn has_cacheable_stage(state: &WorkerState, from: &Origin<'_>) -> bool {
     STAGES.iter().any(|stage| stage.is_cacheable && stage.applies_to(state, from))
@@ -204,12 +206,12 @@ pub(crate) fn uncacheable_stage_reads(
     STAGES.iter().any(|stage| {
         !stage.is_cacheable
             && stage.applies_to(state, from)
-            && Flow::of(frame, layers).is_none_or(|flow| (stage.reads_packet)(state, from, &flow))
+            && Flow::of(frame, layers)
+                .is_none_or(|flow| (stage.inspects_packet)(state, from, &flow))
     })
 }
 
-/// A counter that invalidates the flow cache: it changes when [`uncacheable_stage_reads`] becomes true for more frames although the clock's
-/// second and the tables are unchanged.
+/// A counter that invalidates the flow cache. It changes when conntrack makes [`uncacheable_stage_reads`] true for more packets.
 #[inline(always)]
 pub(crate) fn uncacheable_generation(state: &WorkerState) -> u64 {
     let connections = &state.connections;
@@ -221,11 +223,11 @@ pub(crate) fn uncacheable_generation(state: &WorkerState) -> u64 {
 }
 
 /// Whether any stage reads the ports of the packets between two addresses, or tracks their connections.
-pub(crate) fn reads_pair(state: &WorkerState, tables: &Tables, pair: &AddressPair) -> bool {
-    STAGES.iter().any(|stage| (stage.reads_pair)(state, tables, pair))
+pub(crate) fn inspects_pair(state: &WorkerState, tables: &Tables, pair: &AddressPair) -> bool {
+    STAGES.iter().any(|stage| (stage.inspects_pair)(state, tables, pair))
 }
 
-/// Whether each connection between a client and a backend needs flows of its own.
+/// Whether a stage prevents service flows between two addresses, so that each connection must be offloaded separately.
 pub(crate) fn prevents_service_flows(
     state: &WorkerState,
     tables: &Tables,
@@ -268,7 +270,7 @@ impl Ports<'_> {
 
     /// Whether an unfragmented TCP or UDP packet with these ports may need a stateful stage.
     #[inline(always)]
-    pub(crate) fn select(self, [source, destination]: [U16; 2]) -> bool {
+    pub(crate) fn may_match(self, [source, destination]: [U16; 2]) -> bool {
         self.sources.may_contain(source.get()) || self.destinations.may_contain(destination.get())
     }
 }
@@ -277,8 +279,8 @@ impl Flow {
     /// Reads a frame's protocol, addresses and ports; `None` if the frame is truncated.
     #[inline(always)]
     fn of(frame: &[u8], Layers { kind, l3, l4, protocol, .. }: Layers) -> Option<Self> {
-        let is_fragment =
-            kind == Kind::Ipv4 && split::<ipv4::Header>(frame.get(l3.into()..)?)?.0.is_fragment();
+        let is_fragment = kind == Kind::Ipv4
+            && split_header::<ipv4::Header>(frame.get(l3.into()..)?)?.0.is_fragment();
         let has_readable_ports = has_ports(protocol) && l4 != 0 && !is_fragment;
         let l4 = has_readable_ports.then_some(l4.into());
         let ends = Ends::read(frame, &Headers { kind, l3: l3.into(), l4, protocol })?;

@@ -25,8 +25,8 @@ use crate::packet::rewrite::has_ports;
 use crate::tables::{Role, Tables, conntrack};
 use crate::{bridge, cache, egress, fast_path, ipsec, nat, overlay, stateful, walk};
 
-/// The result of decrypting a batch: the leading cleartext packets and, if one was rejected, its verdict and the packets after it.
-type Run<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
+/// The result of decrypting a batch: the leading cleartext packets and, if one failed, its verdict and the remaining packets.
+type DecryptedRun<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
 
 type SharedConntrackTable = std::sync::Arc<conntrack::Table>;
 
@@ -36,8 +36,8 @@ pub struct Switch {
     tables: Subscriber<Tables>,
     installer: Option<Box<Installer>>,
     scratch: Box<[fast_path::Frame]>,
-    /// How many packets take the slow path when the fast path next refuses a packet. It doubles with each refusal in a row, so that traffic
-    /// which always needs the slow path is still processed in long runs.
+    /// How many packets go to the slow path after the fast path next rejects one. It doubles with each consecutive rejection, so that
+    /// slow-path traffic is still processed in long runs.
     slow_path_run_len: usize,
     fast_path_packets: u64,
 }
@@ -116,12 +116,13 @@ impl Switch {
         self.tables.current()
     }
 
-    /// Like [`Installer::decide`], for a batch that is being traced or captured.
+    /// Like [`Installer::decide_misses`], for a batch that is being traced or captured.
     #[inline(never)]
     fn decide_missed<T: Trace>(&mut self, batch: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         let Some(mut installer) = self.installer.take() else { return };
         for packet in batch {
-            let missed = installer.before_walk(&mut self.state, self.tables.current(), packet);
+            let missed =
+                installer.sync_before_trace(&mut self.state, self.tables.current(), packet);
             self.decrypt_and_decide::<T>(
                 packet.in_port,
                 false,
@@ -129,7 +130,7 @@ impl Switch {
                 verdicts,
             );
             if let Some(verdict) = verdicts.last() {
-                installer.after_walk(
+                installer.install_after_miss(
                     &mut self.state,
                     self.tables.current(),
                     missed,
@@ -162,7 +163,7 @@ impl Switch {
     /// Decrypts ESP packets, up to the first one that is refused. Returns the packets before it, its verdict, and the
     /// packets after it, which are still encrypted.
     #[inline(never)]
-    fn decrypt<'p, T: Trace>(&mut self, batch: &'p mut [Packet]) -> Run<'p> {
+    fn decrypt<'p, T: Trace>(&mut self, batch: &'p mut [Packet]) -> DecryptedRun<'p> {
         for index in 0..batch.len() {
             if let Some(later_packet) = batch.get(index + 2) {
                 later_packet.prefetch_ends();
@@ -177,8 +178,8 @@ impl Switch {
         (batch, None)
     }
 
-    /// Computes the verdicts of cleartext packets, alternating between the fast path and the slow path. Packets whose ingress port is still
-    /// `offload_port` have missed the kernel's flow table.
+    /// Computes the verdicts of cleartext packets, alternating between the fast path and the slow path. Packets received on `offload_port`
+    /// have missed the kernel's flow table.
     #[inline(always)]
     fn decide_cleartext<T: Trace>(
         &mut self,
@@ -192,20 +193,20 @@ impl Switch {
 
         let mut installer = self.installer.as_deref_mut().filter(|_| offload_port.is_some());
         // Limits how many packets the fast path parses at once, since the work on those after a rejected packet is wasted.
-        let mut window = BATCH;
+        let mut max_run_len = BATCH;
         while let Some(first) = batch.first() {
             let origin = Origin::of(tables, first);
             if T::ON {
                 return run_slow_path::<T>(state, tables, origin, batch, verdicts);
             }
             let (length, miss_installer) = (batch.len(), installer.as_deref_mut());
-            let candidates = &mut batch[..window.min(length)];
+            let candidates = &mut batch[..max_run_len.min(length)];
             let confirm = |packets: &[Packet], verdicts: &[Verdict]| {
                 miss_installer.map_or(packets.len(), |installer| {
-                    installer.keep(tables, origin.id, packets, verdicts)
+                    installer.accept_fast_path(tables, origin.id, packets, verdicts)
                 })
             };
-            let fast_path::Progress { parsed, decided } = fast_path::decide(
+            let fast_path::Progress { parsed_count, decided } = fast_path::decide(
                 state,
                 tables,
                 &origin,
@@ -214,7 +215,11 @@ impl Switch {
                 verdicts,
                 confirm,
             );
-            window = if parsed > decided { 2 * decided + 1 } else { BATCH.min(window + decided) };
+            max_run_len = if parsed_count > decided {
+                2 * decided + 1
+            } else {
+                BATCH.min(max_run_len + decided)
+            };
             if decided > 0 {
                 self.fast_path_packets += decided as u64;
                 (batch, self.slow_path_run_len) = (&mut batch[decided..], 1);
@@ -226,7 +231,7 @@ impl Switch {
                 Some(installer)
                     if run.iter().any(|packet| Some(packet.in_port) == offload_port) =>
                 {
-                    installer.decide(state, tables, run, verdicts);
+                    installer.decide_misses(state, tables, run, verdicts);
                 }
                 _ => run_slow_path::<T>(state, tables, origin, run, verdicts),
             }
@@ -341,7 +346,8 @@ impl Pipeline for Switch {
     fn decide<T: Trace>(&mut self, batch: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         // All packets of a batch have the same ingress port.
         let Some(port) = batch.first().map(|first| first.in_port) else { return };
-        let has_offload = self.installer.as_ref().is_some_and(|installer| installer.covers(port));
+        let has_offload =
+            self.installer.as_ref().is_some_and(|installer| installer.has_program(port));
         if has_offload && T::ON {
             self.decide_missed::<T>(batch, verdicts);
         } else {
@@ -369,7 +375,9 @@ impl Pipeline for Switch {
                 None => Emitted::of(packets, |packet| egress::fit(port, egress, packet)),
                 Some(policy) => cache::check_egress(state, tables, policy, egress, packets),
             },
-            Role::Tunnel(tunnel) => overlay::encap::run(state, port, tunnel, egress, packets),
+            Role::Tunnel(tunnel) => {
+                overlay::encap::encap_batch(state, port, tunnel, egress, packets)
+            }
             _ => {
                 Emitted::of(packets, |packet| walk::emit::<Untraced>(state, tables, egress, packet))
             }
@@ -381,18 +389,18 @@ impl Pipeline for Switch {
         egress: Egress,
         packet: &Packet,
         plan: &Segmentation,
-        first: usize,
+        first_index: usize,
         batch: &mut Packet,
     ) -> usize {
         let port = self.tables.current().port(egress.port);
-        let segments = ipsec::Segments { frame: packet.data(), plan, first };
+        let segments = ipsec::Segments { frame: packet.data(), plan, first_index };
         overlay::encap::encrypt_gso(&self.state, port, egress, packet, segments, batch).unwrap_or(0)
     }
 
     #[inline(always)]
     fn flushed(&mut self) {
         if let Some(installer) = &mut self.installer {
-            installer.flushed();
+            installer.mark_flushed();
         }
     }
 

@@ -1,11 +1,10 @@
-//! The packet pipeline, in order. Every line is a step or a decision; the steps are in the modules
-//! that they name.
+//! The slow path: the steps that one packet takes through the pipeline, in order. Each step is implemented in its own module.
 //!
-//! The decision is made once per packet, GSO packets whole; emitting happens once per copy and per
-//! segment. Steps only return verdicts: the worker's engine frees, copies and sends.
+//! Forwarding is decided once per packet, even for a GSO packet; the egress steps run once per flood copy and per segment. Steps only
+//! return verdicts: the worker's engine frees, copies and sends.
 //!
-//! Runs of frames that are only bridged get the same result from `fast_path`. A new step that can change or
-//! drop such a frame, or that reads ports or connection state, has to be declared in `stateful`.
+//! The `fast_path` must give the same result for frames that are only bridged. A new step that can change or drop such a frame, or that
+//! reads ports or connection state, has to be declared in `stateful`.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::slice;
@@ -57,7 +56,7 @@ pub(crate) fn decide_cached(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<Verdict> {
-    match cache::forward(state, from, packet, |_| true) {
+    match cache::forward_cached(state, from, packet, |_| true) {
         Some(egress) => Continue(Verdict::Forward(egress)),
         None => cache::decide_and_cache(state, tables, from, addresses, packet, |state, packet| {
             decide::<Untraced>(state, tables, from, addresses, packet)
@@ -65,7 +64,7 @@ pub(crate) fn decide_cached(
     }
 }
 
-/// The pipeline's first step, which finds a frame's network. It reads no conntrack entry for a packet that continues to the next step.
+/// The pipeline's first step: finds a frame's network. If the packet continues, no conntrack entry was read, as the flow cache requires.
 #[inline(always)]
 pub(crate) fn find_network<T: Trace>(
     state: &mut WorkerState,

@@ -9,10 +9,10 @@ use tests::hostile::Generator;
 /// The number of seed inputs for the fuzz target `frame`. Each has one to seven frames.
 const FRAME_SEEDS: usize = 24;
 
-/// Longer frames are left out, so that inputs stay small.
+/// The size limit of a seed frame, which keeps the fuzz inputs small.
 const MAX_FRAME_LEN: usize = 400;
 
-/// Valid and invalid tables from which the configurations are assembled.
+/// TOML fragments, valid and invalid, from which the seed configurations are assembled.
 const CONFIG_PARTS: &[&str] = &[
     "[host]\nname = \"host-a\"\nworkers = [2, 3]\nmemory = \"256MiB\"\n",
     "[host]\nworkers = \"auto\"\nstate = \"/tmp/a\"\napi = \"/tmp/a.sock\"\n",

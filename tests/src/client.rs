@@ -101,7 +101,7 @@ impl Client {
         serde_json::from_str(&self.run(arguments)).unwrap()
     }
 
-    /// What `heddle show TOPIC --json` prints, from the API.
+    /// Fetches the JSON of `heddle show TOPIC` directly from the API.
     pub fn show(&self, topic: &str) -> Value {
         self.request("GET", &format!("/v1/{topic}"), "").unwrap()
     }
@@ -122,15 +122,15 @@ impl Client {
     }
 
     /// The sum of a column of `heddle show TOPIC`.
-    pub fn total(&self, topic: &str, column: &str) -> u64 {
+    pub fn column_sum(&self, topic: &str, column: &str) -> u64 {
         self.rows(topic).iter().filter_map(|row| row[column].as_u64()).sum()
     }
 
-    /// The number of packets that the workers handle during `count` round trips with an echo server.
+    /// Makes `count` round trips with an echo server, and returns the number of packets that heddle's workers handled meanwhile.
     pub fn worker_packets(&self, stream: &mut TcpStream, count: u64) -> u64 {
-        let old_packets = self.total("workers", "packets");
+        let old_packets = self.column_sum("workers", "packets");
         (0..count).for_each(|_| echo::round_trip(stream));
-        self.total("workers", "packets") - old_packets
+        self.column_sum("workers", "packets") - old_packets
     }
 
     /// Waits until both directions of a connection to an echo server bypass the workers.
@@ -176,8 +176,8 @@ impl Client {
 
     /// Waits until a flag of `heddle show workers`, such as `tracing`, has a value for every worker.
     pub fn wait_for_workers(&self, flag: &str, value: bool) {
-        let is_set = || self.rows("workers").iter().all(|worker| worker[flag] == value);
-        wait_until(&format!("{flag} becomes {value}"), is_set);
+        let all_have_value = || self.rows("workers").iter().all(|worker| worker[flag] == value);
+        wait_until(&format!("{flag} becomes {value}"), all_have_value);
     }
 
     /// Waits until the output of `heddle show TOPIC --json` contains a text.

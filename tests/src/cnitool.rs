@@ -11,7 +11,7 @@ use crate::Runtime;
 #[derive(Debug)]
 pub struct Cnitool<'r> {
     runtime: &'r Runtime,
-    list: Value,
+    conflist: Value,
     attachments: HashMap<String, Attachment>,
 }
 
@@ -26,15 +26,15 @@ struct Attachment {
 
 impl<'r> Cnitool<'r> {
     /// Creates a runner for a CNI configuration list, with no containers attached.
-    pub fn new(runtime: &'r Runtime, list: Value) -> Self {
-        Self { runtime, list, attachments: HashMap::new() }
+    pub fn new(runtime: &'r Runtime, conflist: Value) -> Self {
+        Self { runtime, conflist, attachments: HashMap::new() }
     }
 
     /// Runs ADD for a container. Like the other methods, returns the error of the first plug-in that fails.
     pub fn add(&mut self, container: &Container, capability_args: Value) -> Result<Value, Value> {
         let mut attachment = Attachment { capability_args, result: Value::Null };
         for plugin in self.plugins() {
-            let request = self.request(plugin, &attachment);
+            let request = self.plugin_input(plugin, &attachment);
             attachment.result = self.runtime.run("ADD", container, &request)?;
         }
         let result = attachment.result.clone();
@@ -46,7 +46,7 @@ impl<'r> Cnitool<'r> {
     pub fn check(&self, container: &Container) -> Result<(), Value> {
         let attachment = &self.attachments[container.netns_name()];
         let check =
-            |plugin| self.runtime.run("CHECK", container, &self.request(plugin, attachment));
+            |plugin| self.runtime.run("CHECK", container, &self.plugin_input(plugin, attachment));
         self.plugins().iter().try_for_each(|plugin| check(plugin).map(assert_no_output))
     }
 
@@ -54,34 +54,34 @@ impl<'r> Cnitool<'r> {
     pub fn del(&mut self, container: &Container) -> Result<(), Value> {
         let attachment = self.attachments.get(container.netns_name()).cloned().unwrap_or_default();
         let delete =
-            |plugin| self.runtime.run("DEL", container, &self.request(plugin, &attachment));
+            |plugin| self.runtime.run("DEL", container, &self.plugin_input(plugin, &attachment));
         self.plugins().iter().rev().try_for_each(|plugin| delete(plugin).map(assert_no_output))?;
         self.attachments.remove(container.netns_name());
         Ok(())
     }
 
-    /// Runs STATUS or GC. `valid` lists the attachments that GC must keep; the real `cnitool` never sends it.
+    /// Runs STATUS or GC. `valid` is the list of attachments that GC must keep, which the real `cnitool` never sends.
     pub fn run_for_network(&self, command: &str, valid: Option<Value>) -> Result<(), Value> {
         self.plugins().iter().try_for_each(|plugin| {
-            let mut request = self.request(plugin, &Attachment::default());
+            let mut request = self.plugin_input(plugin, &Attachment::default());
             if let Some(valid) = &valid {
                 request["cni.dev/valid-attachments"] = valid.clone();
             }
             self.runtime
-                .call(&Runtime::variables(command, "", "", ""), &request)
+                .call(&Runtime::cni_variables(command, "", "", ""), &request)
                 .map(assert_no_output)
         })
     }
 
     fn plugins(&self) -> &[Value] {
-        self.list["plugins"].as_array().unwrap()
+        self.conflist["plugins"].as_array().unwrap()
     }
 
-    /// A plug-in's input. Its `runtimeConfig` has only the arguments for which it declares a capability.
-    fn request(&self, plugin: &Value, attachment: &Attachment) -> Value {
+    /// Builds the JSON input of a plug-in. Its `runtimeConfig` has only the arguments for which the plug-in declares a capability.
+    fn plugin_input(&self, plugin: &Value, attachment: &Attachment) -> Value {
         let mut request = plugin.as_object().unwrap().clone();
         for key in ["name", "cniVersion"] {
-            request.insert(key.to_owned(), self.list[key].clone());
+            request.insert(key.to_owned(), self.conflist[key].clone());
         }
         let capabilities = request.remove("capabilities").unwrap_or_default();
         let capability_args = attachment.capability_args.as_object().cloned().unwrap_or_default();
@@ -97,7 +97,7 @@ impl<'r> Cnitool<'r> {
     }
 }
 
-/// Only ADD prints a result on success.
+/// Asserts that a successful command printed nothing. CNI specifies a result only for ADD.
 fn assert_no_output(output: Value) {
     assert_eq!(output, Value::Null);
 }

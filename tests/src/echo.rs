@@ -7,7 +7,7 @@ use std::thread;
 
 use crate::{Namespace, TIMEOUT, eventually, serve_tcp, serve_udp, short_or_full};
 
-/// The number of the server, and the client's address as the server sees it.
+/// The contents of an echo server's first line: the server's number, and the client address that it sees.
 pub type Greeting = (usize, IpAddr);
 
 /// Serves TCP and UDP over both IP versions until the test ends. A UDP reply has only the server's number and the client's address.

@@ -23,22 +23,21 @@ use crate::{
 pub struct Engine {
     host: usize,
     directory: TempDir,
-    engine: Option<Child>,
+    dockerd: Option<Child>,
     plugin: Option<Child>,
     is_in_swarm: bool,
     proxy: Option<PluginProxy>,
 }
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The plugin's socket when it is behind a [`PluginProxy`].
+/// The file name of the plugin's socket when a [`PluginProxy`] sits between the engine and the plugin.
 const PLUGIN_SOCKET: &str = "plugin.sock";
 const IMAGE: &str = "busybox";
 const APPLETS: [&str; 11] =
     ["cat", "true", "sh", "ping", "ip", "sleep", "wget", "httpd", "nc", "nslookup", "sha256sum"];
 
 impl Engine {
-    /// Starts the plugin, unless the host's heddle serves the plugin socket itself. Then starts the engine and imports
-    /// the image.
+    /// Starts the Docker plugin (unless the heddle daemon serves the plugin socket itself) and the engine, and imports the test image.
     pub fn start(bed: &Testbed<Overlay>, host: usize) -> Self {
         let mut engine = Self::new(host);
         if !engine.plugin_listens() {
@@ -71,7 +70,7 @@ impl Engine {
 
     fn new(host: usize) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        Self { host, directory, engine: None, plugin: None, is_in_swarm: false, proxy: None }
+        Self { host, directory, dockerd: None, plugin: None, is_in_swarm: false, proxy: None }
     }
 
     /// The proxy of an engine from [`Engine::start_with_proxy`].
@@ -79,9 +78,9 @@ impl Engine {
         self.proxy.as_ref().unwrap()
     }
 
-    /// Kills the engine during a plugin call, once `after_calls` others have completed.
+    /// Arranges for the engine to be killed at `point` of a plugin call, after `after_calls` earlier calls have completed.
     pub fn schedule_kill(&self, after_calls: usize, point: KillPoint) {
-        let engine = Pid::from_child(self.engine.as_ref().unwrap());
+        let engine = Pid::from_child(self.dockerd.as_ref().unwrap());
         self.proxy().schedule_kill(engine, after_calls, point);
     }
 
@@ -117,10 +116,9 @@ impl Engine {
 
     /// Starts the engine, and first kills the previous one if it still runs.
     pub fn launch(&mut self, bed: &Testbed<Overlay>) {
-        terminate(self.engine.take(), Signal::KILL);
+        terminate(self.dockerd.take(), Signal::KILL);
         let path = |name: &str| self.directory.path().join(name);
-        // The new engine would wait for the processes in stale PID files if they are zombies, or if their PIDs were
-        // reused.
+        // Removes stale PID files: the new engine would wait for the listed processes if they are zombies, or if their PIDs were reused.
         for pid_file in ["pid", "exec/containerd/containerd.pid"] {
             _ = fs::remove_file(path(pid_file));
         }
@@ -133,7 +131,7 @@ impl Engine {
         if !self.is_in_swarm {
             command.arg("--live-restore");
         }
-        self.engine = Some(bed.host(self.host).spawn_logged(&mut command, &path("log")));
+        self.dockerd = Some(bed.host(self.host).spawn_logged(&mut command, &path("log")));
         let deadline = Instant::now() + ENGINE_TIMEOUT;
         while !self.command("version").output().unwrap().status.success() {
             let log = || fs::read_to_string(path("log")).unwrap();
@@ -150,7 +148,7 @@ impl Engine {
 
     /// Stops the engine. Its containers keep running.
     pub fn stop(&mut self) {
-        terminate(self.engine.take(), Signal::TERM);
+        terminate(self.dockerd.take(), Signal::TERM);
     }
 
     /// The path of the engine's API socket.
@@ -202,14 +200,14 @@ impl Engine {
     }
 
     /// Starts a container on a network.
-    pub fn container(&self, name: &str, network: &str, options: &[&str], command: &[&str]) {
+    pub fn run_container(&self, name: &str, network: &str, options: &[&str], command: &[&str]) {
         let run_args = ["run", "--detach", "--name", name, "--network", network];
         self.run(&[&run_args[..], options, &[IMAGE], command].concat());
     }
 
     /// Starts a container that serves its `/bin` over HTTP, and waits until it listens.
     pub fn run_server(&self, name: &str, network: &str, options: &[&str]) {
-        self.container(name, network, options, &["httpd", "-f", "-p", "80", "-h", "/bin"]);
+        self.run_container(name, network, options, &["httpd", "-f", "-p", "80", "-h", "/bin"]);
         self.wait_for_http(name);
     }
 
@@ -243,7 +241,7 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        if self.engine.is_some() {
+        if self.dockerd.is_some() {
             if self.is_in_swarm {
                 _ = self.command("swarm leave --force").output();
             }
@@ -256,7 +254,7 @@ impl Drop for Engine {
     }
 }
 
-/// A `PATH` with the directories in `HEDDLE_DOCKER_PATH`, if that is set, before `rest`.
+/// Returns the search path `rest`, prefixed with the directories in `HEDDLE_DOCKER_PATH` if that variable is set.
 pub(crate) fn search_path(rest: &str) -> String {
     env::var("HEDDLE_DOCKER_PATH")
         .map_or_else(|_| rest.to_owned(), |directories| format!("{directories}:{rest}"))

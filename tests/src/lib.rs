@@ -52,7 +52,7 @@ pub use namespace::Namespace;
 pub use paced::{Arrivals, Paced};
 pub use perf::lab::plugin_proxy::{Call, KillPoint, PluginProxy};
 pub use perf::lab::underlay::Family;
-pub use plan::{Kind, Plan, container_mac, host_device, service_toml};
+pub use plan::{Kind, Plan, container_mac, host_veth_name, service_toml};
 pub use process::{KillOnDrop, output_with_input, result_of, send_signal, stdout_of, write_script};
 pub use resources::{BpfObjects, Memory, Resources};
 pub use runtime::Runtime;
@@ -68,7 +68,7 @@ pub use threads::{Repeater, concurrently};
 /// The name of the device in every container.
 pub const DEVICE: &str = "eth0";
 
-/// The default timeout. It allows for a busy machine.
+/// The default timeout of the tests, which is long enough for a heavily loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The path of the binary under test.
@@ -78,7 +78,7 @@ pub fn heddle() -> PathBuf {
     path
 }
 
-/// The path of the binary that has the next version of the cluster protocol.
+/// The path of `heddle-next`, a build with the next version of the cluster protocol.
 pub fn next_version_heddle() -> PathBuf {
     let path = built_binary("heddle-next");
     assert!(path.is_file(), "{} is missing: run tests/next-version", path.display());
@@ -97,7 +97,7 @@ pub fn env_number<T: std::str::FromStr>(name: &str, default: T) -> T {
     std::env::var(name).map_or(default, parse)
 }
 
-/// Selects a test's size: `short` if `HEDDLE_SHORT_FORMS` is set, as `tests/run` does by default, and otherwise `full`.
+/// Returns `short` if `HEDDLE_SHORT_FORMS` is set (the default of `tests/run`), and otherwise `full`. Tests use it to scale their workload.
 pub fn short_or_full<T>(short: T, full: T) -> T {
     if std::env::var_os("HEDDLE_SHORT_FORMS").is_some() { short } else { full }
 }

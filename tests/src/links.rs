@@ -7,9 +7,9 @@ use netdev::ethtool;
 use netdev::netlink::Netlink;
 use perf::lab::host::Container;
 
-use crate::{DEVICE, Namespace, container_mac, host_device};
+use crate::{DEVICE, Namespace, container_mac, host_veth_name};
 
-/// The host's device that is the parent of its networks.
+/// The name of the simulated physical NIC of the host, which networks use as their parent device.
 pub const NIC: &str = "nic0";
 
 /// The name of the veth peer of [`NIC`], which is in the namespace that represents the LAN.
@@ -91,14 +91,14 @@ pub fn add_bridge(container: &Container, ports: &[&str], mtu: u32) {
     });
 }
 
-/// Creates the veth for a port of the kind `device`, and gives the container the addresses. The host's
-/// end has IPv6 disabled. Like a veth with the kernel's defaults, it has more queues than it uses.
+/// Creates a veth pair for a port with `kind = "device"`, and assigns the addresses to the container's end. The host's end has IPv6
+/// disabled. As with the kernel's defaults, the veth has more queues allocated than enabled.
 pub fn add_port_veth(host: &Container, port: &str, container: &Container, addresses: &[IpAddr]) {
     const ALLOCATED_QUEUES: u32 = 3;
     const ACTIVE_QUEUES: ethtool::Queues = ethtool::Queues { receive: 1, send: 1 };
-    let name = host_device(port);
+    let name = host_veth_name(port);
     let create = |netlink: &mut Netlink| {
-        // The kernel removes the veth of a deleted namespace only after a delay.
+        // A veth of this name may remain from a deleted namespace, because the kernel removes it only after a delay.
         if let Some(previous) = netlink.link(&name)? {
             netlink.delete(previous.index)?;
         }

@@ -14,7 +14,7 @@ use crate::{heddle, result_of, within};
 pub struct Machine(machine::Machine);
 
 impl Machine {
-    /// Boots in a container's network namespace. `/etc`, `/var/lib` and `/var/log` are kept in `disk`.
+    /// Boots the machine in a container's network namespace. `/etc`, `/var/lib` and `/var/log` persist in the directory `disk`.
     pub fn boot(container: &Container, disk: &Path) -> Self {
         let path = search_path("/usr/sbin:/usr/bin:/sbin:/bin");
         Self(machine::Machine::boot(container, disk, &heddle(), &path).unwrap())
@@ -44,7 +44,7 @@ impl Machine {
         })
     }
 
-    /// Starts a program in the background, with the log `/var/log/NAME` and the file `/run/NAME.pid`.
+    /// Starts a program in the background. Its output goes to `/var/log/NAME`, and its PID to `/run/NAME.pid`.
     pub fn spawn(&self, name: &str, program: &str) {
         self.0.spawn(name, program).unwrap();
     }
@@ -73,7 +73,7 @@ impl Machine {
         self.0.import_image().unwrap();
     }
 
-    /// Removes all containers, whose cgroups would outlive the host.
+    /// Removes all Docker containers; otherwise their cgroups would outlive the simulated host.
     pub fn remove_containers(&self) {
         self.0.remove_containers();
     }

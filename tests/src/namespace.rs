@@ -22,7 +22,7 @@ pub trait Namespace {
     /// The underlying network namespace handle.
     fn as_netns(&self) -> &Netns;
 
-    /// Another handle to the namespace, which does not borrow the testbed.
+    /// Opens an owned handle to the namespace, for use where the testbed cannot be borrowed.
     fn reopen(&self) -> Netns {
         Netns::open(self.as_netns().path()).unwrap()
     }
@@ -84,7 +84,7 @@ pub trait Namespace {
 
     /// Silently drops the packets that match an nftables expression at a netfilter hook. Replaces the rule of an earlier call.
     #[track_caller]
-    fn block(&self, hook: &str, matching: &str) {
+    fn drop_packets(&self, hook: &str, matching: &str) {
         let chain =
             format!("chain drops {{ type filter hook {hook} priority 0; {matching} drop; }}");
         self.nft(&format!(
@@ -92,7 +92,7 @@ pub trait Namespace {
         ));
     }
 
-    /// Ends the effect of [`Namespace::block`].
+    /// Removes the drop rule that [`Namespace::drop_packets`] installed.
     #[track_caller]
     fn stop_dropping(&self) {
         self.nft("delete table inet fault");
@@ -143,7 +143,7 @@ pub trait Namespace {
     }
 
     /// Sets a device's MTU, and sets the device up.
-    fn set_up(&self, device: &str, mtu: u32) {
+    fn set_up_with_mtu(&self, device: &str, mtu: u32) {
         self.change_link(device, |netlink, index| netlink.set_mtu(index, mtu));
         self.change_link(device, Netlink::set_up);
     }

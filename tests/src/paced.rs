@@ -19,13 +19,13 @@ use crate::{Namespace, TIMEOUT, wait_until};
 /// How long to wait for missing datagrams after the last one has arrived.
 const REORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Large enough that the socket drops nothing while the receiving thread waits for a CPU.
+/// The size of the receive buffer: large enough that the socket drops nothing while the receiving thread waits for a CPU.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
 
-/// The maximum of datagrams in flight. The shortest queue, that of a veth with XDP, holds 256.
+/// The maximum number of datagrams in flight. It is well below the shortest queue on the path: 256 frames, in a veth with XDP.
 const MAX_IN_FLIGHT: u64 = 48;
 
-/// The send interval while the window is full. The datagrams in flight may have been dropped, and only a later arrival reopens the window.
+/// The send interval while the in-flight window is full. Sending must continue, because the outstanding datagrams may have been dropped.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The largest burst of datagrams that a delayed sender uses to catch up.
@@ -55,7 +55,7 @@ impl Paced {
     }
 
     /// Like [`Paced::start`], without a limit on the datagrams in flight. It is loss-free only on an idle machine.
-    pub fn open_loop(pair: &Pair<'_>, interval: Duration) -> Self {
+    pub fn start_open_loop(pair: &Pair<'_>, interval: Duration) -> Self {
         Self::with_window(pair, interval, u64::MAX)
     }
 
@@ -72,9 +72,9 @@ impl Paced {
 
     /// Waits for the arrival of a datagram that is sent after this call.
     pub fn wait_for_arrival(&self) {
-        let Progress { sent, delivered, .. } = &*self.progress.0;
+        let Progress { sent, next_expected, .. } = &*self.progress.0;
         let sent_before = sent.load(SeqCst);
-        wait_until("a datagram of the flow arrives", || delivered.load(SeqCst) > sent_before);
+        wait_until("a datagram of the flow arrives", || next_expected.load(SeqCst) > sent_before);
     }
 
     /// Sends a last datagram, and waits for those in flight.
@@ -118,19 +118,19 @@ impl Arrivals {
 struct Progress {
     sent: AtomicU64,
     /// One more than the highest sequence number that has arrived.
-    delivered: AtomicU64,
+    next_expected: AtomicU64,
     is_stopping: AtomicBool,
-    /// Whether `sent` is final.
+    /// Whether the sender has sent its last datagram.
     has_stopped: AtomicBool,
 }
 
 impl Progress {
     fn in_flight(&self) -> u64 {
-        self.sent.load(SeqCst).saturating_sub(self.delivered.load(SeqCst))
+        self.sent.load(SeqCst).saturating_sub(self.next_expected.load(SeqCst))
     }
 }
 
-/// Ends the threads even if the test panics.
+/// Tells the sender and receiver threads to stop when it is dropped, even if the test panics.
 #[derive(Debug)]
 struct StopOnDrop(Arc<Progress>);
 
@@ -140,7 +140,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Sends at the interval, and catches up after a short delay. A failed `send` counts as a lost datagram.
+/// Sends a datagram every `interval`, in a burst after a short scheduling delay. A failed `send` counts as a lost datagram.
 fn send(client: &UdpSocket, interval: Duration, window: u64, progress: &Progress) {
     let started = Instant::now();
     let mut next_send = Duration::ZERO;
@@ -177,7 +177,7 @@ fn receive(server: &UdpSocket, progress: &Progress) -> Vec<u64> {
                 let number = u64::from_be_bytes(number);
                 quiet_since = Instant::now();
                 received.push(number);
-                progress.delivered.fetch_max(number + 1, SeqCst);
+                progress.next_expected.fetch_max(number + 1, SeqCst);
             }
             Ok(length) => panic!("a datagram of {length} bytes"),
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => panic!("{error}"),

@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use crate::{DEVICE, Family};
 
-/// Networks with their ports. Settings are lines of the configuration file.
+/// The configuration of a test host: its networks and their ports. All `settings` arguments are lines of TOML.
 #[derive(Clone, Default, Debug)]
 pub struct Plan {
-    host: String,
+    host_settings: String,
     networks: Vec<Network>,
     extra_tables: String,
 }
@@ -68,7 +68,7 @@ impl Kind {
         matches!(self, Self::DevicePacket | Self::DeviceXdp)
     }
 
-    /// Whether the port uses AF_XDP, for which the container's kernel segments its GSO packets.
+    /// Whether the port uses AF_XDP. The container's kernel then segments GSO packets before heddle receives them.
     pub const fn is_xdp(self) -> bool {
         matches!(self, Self::VethXdp | Self::DeviceXdp)
     }
@@ -96,7 +96,7 @@ impl Kind {
         let mut text = format!("kind = \"{}\"\n", self.config_name());
         text.extend(self.io_mode().map(|io| format!("io = \"{io}\"\n")));
         let _ = if self.is_precreated() {
-            write!(text, "device = \"{}\"\nmac = \"{}\"", host_device(port), container_mac(port))
+            write!(text, "device = \"{}\"\nmac = \"{}\"", host_veth_name(port), container_mac(port))
         } else {
             write!(text, "netns = \"{netns}\"\ndevice = \"{DEVICE}\"")
         };
@@ -104,12 +104,12 @@ impl Kind {
     }
 }
 
-/// With `HEDDLE_TAPS` set, ports are TAPs unless a test names a kind.
+/// Whether the environment variable `HEDDLE_TAPS` is set, which makes TAP the default port kind.
 pub(crate) fn defaults_to_taps() -> bool {
     std::env::var_os("HEDDLE_TAPS").is_some()
 }
 
-/// The `offload` line of `[host]` that the variable `HEDDLE_OFFLOAD` requests. Empty if `host` already sets that key.
+/// The `offload` line for `[host]`, with the value of `HEDDLE_OFFLOAD`. Empty if the variable is unset or `host` already has that key.
 pub(crate) fn offload_line(host: &str) -> String {
     let setting = std::env::var("HEDDLE_OFFLOAD").ok().filter(|_| !host.contains("offload"));
     setting.map(|setting| format!("offload = \"{setting}\"\n")).unwrap_or_default()
@@ -138,7 +138,7 @@ impl Plan {
     /// Sets the lines of the `[host]` table.
     #[must_use]
     pub fn host(self, settings: &str) -> Self {
-        Self { host: settings.to_owned(), ..self }
+        Self { host_settings: settings.to_owned(), ..self }
     }
 
     /// Sets extra TOML tables, which are appended after the `[[port]]` tables.
@@ -262,7 +262,7 @@ impl Plan {
         netns: impl Fn(&str) -> String,
     ) -> String {
         let mut text = host_section(directory, own_netns, "128MiB");
-        text.extend([&offload_line(&self.host), &*self.host, "\n"]);
+        text.extend([&offload_line(&self.host_settings), &*self.host_settings, "\n"]);
         for (number, Network { name, driver, settings, ports }) in (1_u8..).zip(&self.networks) {
             let keys = driver.config_lines(number);
             let _ = write!(text, "\n[[network]]\nname = \"{name}\"\n{keys}\n{settings}\n");
@@ -303,12 +303,12 @@ pub fn service_toml(name: &str, keys: Value) -> String {
     format!("\n[[service]]\nname = \"{name}\"\nnetwork = \"web\"\n{lines}")
 }
 
-/// The name of the host's end of the veth for a port of the kind `device`.
-pub fn host_device(port: &str) -> String {
+/// The name of the host's end of the veth that a test creates for a port with `kind = "device"`.
+pub fn host_veth_name(port: &str) -> String {
     format!("near-{port}")
 }
 
-/// The MAC address of the container's end of the veth for a port of the kind `device`.
+/// The MAC address of the container's end of the veth that a test creates for a port with `kind = "device"`.
 pub fn container_mac(port: &str) -> MacAddr {
     let sum = port.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
     let [a, b, c, d] = sum.to_be_bytes();

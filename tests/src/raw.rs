@@ -116,7 +116,7 @@ impl Raw {
     }
 }
 
-/// A frame of an odd length with these destination and source MACs, whose payload identifies `case`.
+/// Builds an odd-length frame with the given destination and source MACs and VLAN tags. Every payload byte is the test case number `case`.
 pub fn test_frame(addresses: [[u8; 6]; 2], case: usize, tags: &[Tag]) -> Vec<u8> {
     let contents = [case.to_le_bytes()[0]; PAYLOAD_LEN];
     let rest = [EXPERIMENTAL_ETHERTYPE.to_be_bytes().as_slice(), &contents].concat();

@@ -52,13 +52,13 @@ impl Resources {
         let mut names: Vec<String> = ports.collect();
         names.push(bed.host().netns_name().to_owned());
         names.extend(other_namespaces.iter().map(|&name| name.to_owned()));
-        // heddle creates its private namespace on demand.
+        // heddle's private namespace may not exist, because heddle creates it on demand.
         names.extend(Netns::open(&private_netns).is_ok().then(|| private_netns.clone()));
         Self {
             descriptors: count_descriptors(pid),
-            threads: entries(format!("/proc/{pid}/task")).len(),
+            threads: entry_names(format!("/proc/{pid}/task")).len(),
             devices: names.iter().flat_map(|name| devices(name)).collect(),
-            bpf_pins: entries(Path::new(xdp::MOUNT_POINT).join(xdp::OURS).join(private_netns)),
+            bpf_pins: entry_names(Path::new(xdp::MOUNT_POINT).join(xdp::OURS).join(private_netns)),
         }
     }
 }
@@ -120,7 +120,7 @@ fn devices(netns: &str) -> Vec<String> {
     links.iter().map(|link| format!("{netns}: {} {}", link.index, link.name)).collect()
 }
 
-fn entries(directory: impl AsRef<Path>) -> BTreeSet<String> {
+fn entry_names(directory: impl AsRef<Path>) -> BTreeSet<String> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }

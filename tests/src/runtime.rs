@@ -10,7 +10,8 @@ use tempfile::TempDir;
 
 use crate::{DEVICE, Namespace, heddle, output_with_input};
 
-/// Executes plug-ins from a private directory that links to heddle, or else from Debian's CNI plug-in directory.
+/// A minimal container runtime. It looks for plug-ins in a temporary directory with a symlink to heddle, and then in Debian's CNI
+/// directory.
 #[derive(Debug)]
 pub struct Runtime {
     plugin_dir: TempDir,
@@ -19,7 +20,7 @@ pub struct Runtime {
 pub(crate) const DEBIAN_PLUGINS: &str = "/usr/lib/cni";
 
 impl Runtime {
-    /// Creates the directory, with a link to `heddle-cni` if that is beside the binary under test, or else to that binary.
+    /// Creates the plug-in directory. Its symlink points to `heddle-cni` if that was built, and otherwise to the heddle binary under test.
     pub fn new() -> Self {
         let plugin_dir = tempfile::tempdir().unwrap();
         let plugin = Some(heddle().with_file_name("heddle-cni")).filter(|path| path.exists());
@@ -29,11 +30,11 @@ impl Runtime {
 
     /// Runs the plug-in that `config` names, for a container's `eth0`. Returns its JSON result or its JSON error.
     pub fn run(&self, command: &str, target: &Container, config: &Value) -> Result<Value, Value> {
-        self.call(&Self::variables(command, target.netns_name(), target.path(), DEVICE), config)
+        self.call(&Self::cni_variables(command, target.netns_name(), target.path(), DEVICE), config)
     }
 
     /// The `CNI_*` environment variables of one plug-in call.
-    pub fn variables<'a>(
+    pub fn cni_variables<'a>(
         command: &'a str,
         container: &'a str,
         netns: &'a str,
@@ -56,12 +57,12 @@ impl Runtime {
     }
 
     /// Runs heddle as a netavark plug-in, which takes arguments in place of environment variables.
-    pub fn run_with(&self, arguments: &[&str], input: &Value) -> Result<Value, Value> {
+    pub fn run_netavark(&self, arguments: &[&str], input: &Value) -> Result<Value, Value> {
         let mut process = Command::new(heddle());
         run_plugin(process.args(arguments), input)
     }
 
-    /// As [`Runtime::run_with`], but returns the result and the text of standard error.
+    /// As [`Runtime::run_netavark`], but returns the result and the text of standard error.
     pub fn run_with_warnings(&self, arguments: &[&str], input: &Value) -> (Value, String) {
         let log = tempfile::NamedTempFile::new().unwrap();
         let mut process = Command::new(heddle());

@@ -17,7 +17,7 @@ pub fn serve_tcp(
     });
 }
 
-/// Sends the result of `respond` to the source of each datagram.
+/// Passes each received datagram to `respond` on a background thread, and sends the result, if any, back to the sender.
 pub fn serve_udp(
     socket: UdpSocket,
     respond: impl Fn(&[u8], SocketAddr) -> Option<Vec<u8>> + Send + 'static,
@@ -25,7 +25,7 @@ pub fn serve_udp(
     thread::spawn(move || {
         let mut bytes = [0; 4096];
         while let Ok((length, client)) = socket.recv_from(&mut bytes) {
-            // A firewall may reject the reply.
+            // A send error is ignored, because a firewall may reject the reply.
             _ = respond(&bytes[..length], client).map(|reply| socket.send_to(&reply, client));
         }
     });

@@ -53,7 +53,7 @@ impl Session {
         Self { connection, client, namespaces }
     }
 
-    /// Pauses the exchanges during `work`, which would itself cause packet loss.
+    /// Runs `work` with the session's traffic paused, for operations that are expected to drop packets.
     pub fn while_paused<R>(&self, work: impl FnOnce() -> R) -> R {
         let _pause = self.connection.pause.lock().unwrap();
         let _stream = self.connection.stream.lock().expect("the session is intact");
@@ -68,7 +68,7 @@ impl Session {
         let [client_port, server_port] =
             [stream.local_addr(), stream.peer_addr()].map(|address| address.unwrap().port());
         let [client, server] = &self.namespaces;
-        // A spurious retransmission is counted by both sender and receiver, so the counts differ only after a loss.
+        // Sender and receiver both count a spurious retransmission, so their segment counts differ only if a segment was lost.
         wait_until("every segment of the session has arrived", || {
             let [sent, received] = data_segments(client, client_port, server_port);
             data_segments(server, server_port, client_port) == [received, sent]

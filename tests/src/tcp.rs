@@ -38,8 +38,8 @@ pub fn wait_for_tcp(pair: &Pair<'_>) {
     });
 }
 
-/// Background load between two ports. Each result is a number of bytes. The transfers are short, so
-/// they leave CPU time to other traffic and never stall.
+/// Repeats short TCP transfers between two ports in the background; each result is a transfer's byte count. Short transfers leave CPU time
+/// to other traffic and never stall.
 pub fn tcp_load(bed: &Testbed, client: &str, server: &str) -> Repeater<u64> {
     let address = bed.address(server, Family::V4);
     let [client, server] = [client, server].map(|port| bed.netns(port).reopen());
@@ -69,16 +69,15 @@ impl Streams {
             // The duration is only an upper bound, which ends the streams if the test fails before it stops them.
             let (amount, direction) = (Amount::Time(8 * TIMEOUT), Direction::ClientSends);
             let plan = Bulk { streams: counters.len(), amount, direction, verify: Some(67) };
-            let record = |stream: usize, bytes| counters[stream].store(bytes, Relaxed);
+            let record_bytes = |stream: usize, bytes| counters[stream].store(bytes, Relaxed);
             // The stall timeout is long: a 1 s outage plus one retransmission dropped at a full receive queue stalls a stream for over 3 s.
-            let watch = Watch { is_enough: &stop, received: &record, stall: TIMEOUT };
+            let watch = Watch { is_enough: &stop, received: &record_bytes, stall: TIMEOUT };
             tcp::bulk_with(&pair, &plan, &Cancel::new(), watch).unwrap()
         });
         Self { received_bytes, is_stopping, thread }
     }
 
-    /// Waits until each stream has received another 128 KiB. Without that progress, TCP would double its
-    /// retransmission timeout at each outage.
+    /// Waits until each stream has received another 128 KiB. Call it between outages, or TCP doubles its retransmission timeout at each.
     pub fn wait_for_progress(&self) {
         let read_counters = || self.received_bytes.each_ref().map(|stream| stream.load(Relaxed));
         let old_bytes = read_counters();

@@ -17,28 +17,28 @@ use super::response::ApiResponse;
 const MAX_RETRIES: usize = 8;
 /// Maximum number of allocation requests per object: one for each address, and for each
 /// published port, including those of ingress-mode ranges.
-const MAX_REQUESTS: usize = 128;
-/// Timeout for hosts to leave an unused network that is being removed. The next constant is the retry interval during that wait.
+const MAX_ALLOC_REQUESTS: usize = 128;
+/// Timeout for other hosts to leave an unused network that is being removed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Api {
-    pub(crate) async fn allocate_for(
+    pub(crate) async fn allocate_for_object(
         &self,
         kind: Kind,
         body: &mut Value,
     ) -> Result<(), ApiResponse> {
         let (mut last_request, mut repeats) = (None, 0);
-        for _ in 0..MAX_REQUESTS {
+        for _ in 0..MAX_ALLOC_REQUESTS {
             let Some(request) = self.daemon.borrow().needs(kind, body) else { break };
             repeats = if last_request.as_ref() == Some(&request) { repeats + 1 } else { 0 };
-            // A grant may be consumed by a concurrent API call, so retry, but give up if the same request keeps recurring.
+            // A concurrent API call may use up a granted allocation, so the request is repeated, at most `MAX_RETRIES` times in a row.
             if repeats == MAX_RETRIES {
                 break;
             }
             last_request = Some(request.clone());
             let is_auto_port = matches!(request, AllocRequest::Publish { port: None, .. });
-            if let Grant::Port { protocol, port, .. } = self.require_grant(request).await?
+            if let Grant::Port { protocol, port, .. } = self.grant_or_error(request).await?
                 && is_auto_port
                 && let port = self.daemon.borrow().outside_ranges(protocol, port)
                 && let Some(published) = publish(body, protocol, port)
@@ -55,7 +55,7 @@ impl Api {
         let Some(local_blocks) = local_blocks else { return Ok(false) };
         for block in local_blocks {
             let release_request = self.daemon.borrow_mut().give_back(block);
-            self.require_grant(release_request).await?;
+            self.grant_or_error(release_request).await?;
         }
         let (start, request) =
             (Instant::now(), AllocRequest::RemoveNetwork { name: name.to_owned() });
@@ -70,17 +70,17 @@ impl Api {
         Ok(true)
     }
 
-    pub(crate) async fn require_grant(&self, request: AllocRequest) -> Result<Grant, ApiResponse> {
+    pub(crate) async fn grant_or_error(&self, request: AllocRequest) -> Result<Grant, ApiResponse> {
         self.request_grant(request).await.map_err(|error| self.grant_error(&error))
     }
 
-    /// Requests an allocation from the managers, and applies the grant locally. The daemon is not
-    /// borrowed while waiting.
+    /// Requests an allocation from the cluster's managers, and applies it locally. No `RefCell` borrow of the daemon is held across the
+    /// await.
     pub(crate) async fn request_grant(&self, request: AllocRequest) -> Result<Grant, GrantError> {
         let pending_grant = self.daemon.borrow().wait();
         let reply = self.daemon.borrow().cluster().ask(request);
-        let thread_exited = || GrantError::Unanswered("the cluster thread has exited".to_owned());
-        let grant = reply.await.unwrap_or_else(|_| Err(thread_exited()))?;
+        let exit_error = || GrantError::Unanswered("the cluster thread has exited".to_owned());
+        let grant = reply.await.unwrap_or_else(|_| Err(exit_error()))?;
         self.daemon.borrow_mut().take(grant.clone(), &pending_grant);
         Ok(grant)
     }

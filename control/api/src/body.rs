@@ -12,14 +12,14 @@ use super::response::ApiResponse;
 pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// Reads a body as JSON, whatever its content type. An empty body is an empty object.
-pub(crate) async fn json<B>(body: B, limit_bytes: usize) -> Result<Value, ApiResponse>
+pub(crate) async fn read_json<B>(body: B, limit_bytes: usize) -> Result<Value, ApiResponse>
 where
     B: Body,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let collected =
+    let read_result =
         tokio::time::timeout(CLIENT_TIMEOUT, Limited::new(body, limit_bytes).collect()).await;
-    let bytes = match collected {
+    let bytes = match read_result {
         Err(_) => {
             let message = format!("request body not received within {CLIENT_TIMEOUT:?}");
             return Err(ApiResponse::error(StatusCode::REQUEST_TIMEOUT, message));

@@ -30,7 +30,7 @@ pub(crate) enum CaptureState {
 }
 
 impl CaptureState {
-    /// The state after a request to stop.
+    /// The capture's state after a client has asked to stop it.
     pub(crate) fn after_stop(self) -> Self {
         if self == Self::Off { Self::Off } else { Self::Ending }
     }
@@ -40,7 +40,7 @@ impl CaptureState {
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum bytes of pcapng that are read from the rings and sent to the client at a time.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Chunks queued for the client.
+/// Capacity of the queue of pcapng chunks to the client.
 const QUEUE_LEN: usize = 8;
 
 /// A running capture. Dropping it stops the capture.
@@ -52,7 +52,7 @@ struct ActiveCapture {
 }
 
 impl Api {
-    /// Starts the capture that the query describes.
+    /// Starts a packet capture with the parameters in the URL's query string.
     pub(crate) fn capture(&self, query_string: Option<&str>) -> Reply {
         let request = parse_request(query_string)?;
         if self.capture_state.get() != CaptureState::Off {
@@ -63,8 +63,8 @@ impl Api {
         self.capture_state.set(CaptureState::On);
         let (daemon, state) = (Rc::clone(&self.daemon), Rc::clone(&self.capture_state));
         let (chunk_sender, client) = channel(QUEUE_LEN);
-        let active = ActiveCapture { daemon, state, capture: Some(capture), chunk_sender };
-        tokio::task::spawn_local(active.run());
+        let capture_task = ActiveCapture { daemon, state, capture: Some(capture), chunk_sender };
+        tokio::task::spawn_local(capture_task.run());
         Ok(ApiResponse::stream("application/x-pcapng", client))
     }
 
@@ -83,10 +83,10 @@ impl ActiveCapture {
             let is_ending = self.state.get() == CaptureState::Ending;
             let (blocks, is_over) = self.next_chunk(is_ending);
             if !blocks.is_empty() {
-                if !self.send(blocks).await {
+                if !self.send_chunk(blocks).await {
                     return;
                 }
-                // Lets the control thread's other tasks run.
+                // Yield, so that a busy capture does not starve the control thread's other tasks.
                 tokio::task::yield_now().await;
             } else if is_ending || is_over {
                 break;
@@ -96,7 +96,7 @@ impl ActiveCapture {
         }
         let capture = self.stop();
         let last_blocks = capture.map(|capture| capture.finish(self.daemon.borrow().switch()));
-        self.send(last_blocks.unwrap_or_default()).await;
+        self.send_chunk(last_blocks.unwrap_or_default()).await;
     }
 
     /// Returns the next pcapng blocks, and whether the capture is over.
@@ -110,7 +110,7 @@ impl ActiveCapture {
     }
 
     /// Sends a chunk. Returns whether the client is still reading.
-    async fn send(&self, chunk: Vec<u8>) -> bool {
+    async fn send_chunk(&self, chunk: Vec<u8>) -> bool {
         // A client that stops reading for this long is disconnected.
         self.chunk_sender.send_timeout(chunk.into(), CLIENT_TIMEOUT).await.is_ok()
     }
@@ -118,7 +118,7 @@ impl ActiveCapture {
     /// Tells the workers to stop copying frames, and allows the next capture to start.
     fn stop(&mut self) -> Option<Capture> {
         let capture = self.capture.take()?;
-        // This borrow succeeds in practice: no borrow of the daemon is held while a task is polled or dropped.
+        // `try_borrow` cannot fail in practice, because the daemon is never borrowed while a task is polled or dropped.
         if let Ok(daemon) = self.daemon.try_borrow() {
             capture.stop(daemon.switch());
         }

@@ -1,5 +1,4 @@
-//! `/v1/cluster/*`: admin commands, passed to the cluster thread. The control thread does other
-//! work while the managers respond.
+//! `/v1/cluster/*`: admin commands, which are passed to the cluster thread. Waiting for the managers does not block the control thread.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +16,7 @@ use serde_json::{Value, json};
 use super::response::{ApiResponse, Reply};
 use super::{Api, body, wait_while};
 
-/// How long a response waits for a change of membership to reach the daemon.
+/// Timeout for the local daemon to learn that this host has joined or left the cluster.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a host to join as a manager. It is below the 30 s after which API clients time out.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(27);
@@ -74,14 +73,14 @@ pub(crate) struct HostRemoval {
 
 impl Api {
     /// Handles `/v1/cluster/ACTION`.
-    pub(crate) async fn cluster(
+    pub(crate) async fn handle_cluster(
         &self,
         method: &Method,
         action: &str,
         body: Value,
         role: Role,
     ) -> Reply {
-        let mut node = None;
+        let mut swarm_node = None;
         let command = match (method, action) {
             (&Method::GET, "health") => return self.cluster_health().await,
             (&Method::POST, "backup") => return self.back_up_cluster().await,
@@ -89,7 +88,7 @@ impl Api {
             (&Method::POST, "recover") => return self.recover_cluster(body).await,
             (&Method::POST, "token") => {
                 let request: Token = body::parse(body)?;
-                node = request.node;
+                swarm_node = request.node;
                 AdminCommand::Token(request.role, request.rotate)
             }
             _ => self.parse_command(method, action, body)?,
@@ -101,17 +100,17 @@ impl Api {
             let message = "permission denied: adding a manager requires root";
             return Err(ApiResponse::error(StatusCode::FORBIDDEN, message));
         }
-        let membership = match command {
+        let will_be_member = match command {
             AdminCommand::Found(_) | AdminCommand::Join(..) => Some(true),
             AdminCommand::Leave(_) => Some(false),
             _ => None,
         };
         let (is_join, start) = (matches!(command, AdminCommand::Join(..)), Instant::now());
-        // The daemon must not stay borrowed across the await.
+        // A separate statement, so that the `RefCell` borrow of the daemon ends before the await.
         let pending_reply = self.daemon.borrow().cluster().order(command);
         match pending_reply.await.unwrap_or(Err(Error::Ended))? {
             AdminReply::Done => {
-                if let Some(is_member) = membership {
+                if let Some(is_member) = will_be_member {
                     self.wait_for_membership(is_member).await;
                 }
                 if is_join {
@@ -122,7 +121,7 @@ impl Api {
             AdminReply::Usage(usage) => Ok(ApiResponse::ok(json!({ "usage": usage }))),
             AdminReply::Token(token) => {
                 let message = "the IDs in `node` must have 1 to 64 letters or digits";
-                let token = node.map_or(Ok(token.clone()), |node| token.for_node(&node));
+                let token = swarm_node.map_or(Ok(token.clone()), |node| token.for_node(&node));
                 let token = token.map_err(|BadToken| ApiResponse::bad_request(message))?;
                 Ok(ApiResponse::ok(json!({ "token": token.to_string() })))
             }
@@ -131,7 +130,7 @@ impl Api {
 
     async fn cluster_health(&self) -> Reply {
         // Health checks run one at a time, because each opens connections to other members.
-        let _guard = self.doctor_lock.lock().await;
+        let _guard = self.health_check_lock.lock().await;
         let health = self.daemon.borrow().cluster().health();
         let health = health.await.map_err(|_| Error::Ended)?;
         Ok(ApiResponse::ok(doctor::Node::new(self.daemon.borrow().host(), Some(health))))
@@ -143,7 +142,7 @@ impl Api {
         wait_while(MEMBERSHIP_TIMEOUT, is_pending).await;
     }
 
-    /// Waits until this host is a Raft voter, if it is a manager.
+    /// If this host is a manager, waits until it has become a Raft voter.
     async fn wait_for_vote(&self, deadline: Instant) -> Result<(), ApiResponse> {
         let is_pending = || {
             let daemon = self.daemon.borrow();
@@ -178,8 +177,9 @@ impl Api {
             (&Method::POST, "join") => {
                 let Join { token, manager } = body::parse(body)?;
                 let token = token.parse().map_err(ApiResponse::bad_request);
-                let settings = self.daemon.borrow().config().cluster.clone();
-                let seeds = manager.map_or(settings.join.clone(), |seed| settings.seeds_for(seed));
+                let cluster_config = self.daemon.borrow().config().cluster.clone();
+                let seeds = manager
+                    .map_or(cluster_config.join.clone(), |seed| cluster_config.seeds_for(seed));
                 if seeds.is_empty() {
                     let message = "no manager given: name one, or set `join` in [cluster]";
                     return Err(ApiResponse::bad_request(message));

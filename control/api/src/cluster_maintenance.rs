@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::response::{ApiResponse, Reply};
 use super::{Api, body};
 
-/// Maximum size of the body of `recover`. A backup is at most as large as a cluster RPC response.
+/// Maximum size of a `/v1/cluster/recover` request. It holds a backup, which is at most as large as a cluster RPC response.
 pub(crate) const MAX_RECOVER_BYTES: usize = 64 << 20;
 
 /// The body of `recover`.
@@ -23,25 +23,27 @@ pub(crate) struct Recover {
 impl Api {
     pub(crate) async fn back_up_cluster(&self) -> Reply {
         let pending_reply = self.daemon.borrow().cluster().backup();
-        respond(pending_reply).await
+        await_response(pending_reply).await
     }
 
     pub(crate) async fn rotate_ca(&self) -> Reply {
         let pending_reply = self.daemon.borrow().cluster().rotate_ca();
-        respond(pending_reply).await
+        await_response(pending_reply).await
     }
 
     pub(crate) async fn recover_cluster(&self, body: Value) -> Reply {
         let Recover { backup } = body::parse(body)?;
         let (node_info, seeds) = (self.node_info()?, self.daemon.borrow().seeds().to_vec());
         let pending_reply = self.daemon.borrow().cluster().recover(node_info, seeds, backup);
-        let response = respond(pending_reply).await?;
+        let response = await_response(pending_reply).await?;
         self.wait_for_membership(true).await;
         Ok(response)
     }
 }
 
-async fn respond(outcome: oneshot::Receiver<Result<impl Serialize, MaintenanceError>>) -> Reply {
+async fn await_response(
+    outcome: oneshot::Receiver<Result<impl Serialize, MaintenanceError>>,
+) -> Reply {
     outcome.await.unwrap_or(Err(Error::Ended.into())).map(ApiResponse::ok).map_err(|error| {
         let status = match error {
             MaintenanceError::Damaged(_) => StatusCode::BAD_REQUEST,

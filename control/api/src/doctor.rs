@@ -39,13 +39,13 @@ impl Api {
         let mut setup = daemon_setup(&self.daemon.borrow());
         let spoofing = self.daemon.borrow().switch().spoofing.findings().map(Into::into).collect();
         let netns = self.daemon.borrow().host().netns.clone();
-        // Finding the owner of a port reads all of /proc, so requests are serialised.
-        let _guard = self.doctor_lock.lock().await;
-        let task = tokio::task::spawn_blocking(move || {
+        // Finding the process that has bound a port scans all of /proc, so only one request does it at a time.
+        let _guard = self.health_check_lock.lock().await;
+        let conflict_search = tokio::task::spawn_blocking(move || {
             doctor::find_conflicts(&mut setup.ports, &netns);
             DoctorInput { setup, spoofing }
         });
-        task.await.map(ApiResponse::ok).map_err(ApiResponse::internal)
+        conflict_search.await.map(ApiResponse::ok).map_err(ApiResponse::internal)
     }
 
     /// Probes the paths to all peers, which takes up to three seconds.
@@ -66,7 +66,7 @@ fn daemon_setup(daemon: &Daemon) -> Setup {
     let (switch, cluster) = (daemon.switch(), show::cluster::View::of(daemon));
     let ports = show::ports::View::of(switch).ports.into_iter();
     let devices = ports.filter_map(host_device).collect();
-    // The `[host]` settings are those that the process started with. Networks, endpoints and peers come from the live model.
+    // `[host]` changes need a restart, so report the settings from start-up. Networks, endpoints and peers come from the live model.
     let Config { outside, encryption, cluster: listen, sas, .. } = daemon.config();
     let config = Config {
         host: daemon.host().clone(),
@@ -80,15 +80,16 @@ fn daemon_setup(daemon: &Daemon) -> Setup {
     setup.note_unrouted(|subnet| switch.host_network.conflict(&subnet.network, subnet.prefix));
     let members: HashMap<_, _> =
         cluster.members.iter().map(|member| (&member.name, member)).collect();
-    let keys = show::keys::View::of(daemon).peers.into_iter();
-    let mut failures: HashMap<_, _> = keys.map(|peer| (peer.name, peer.failure)).collect();
-    // Both lists of peers are in the model's order.
+    let key_states = show::keys::View::of(daemon).peers.into_iter();
+    let mut key_failures: HashMap<_, _> =
+        key_states.map(|peer| (peer.name, peer.failure)).collect();
+    // `setup.peers` was built from the model's peers, so both iterate in the same order.
     for (peer, model_peer) in setup.peers.iter_mut().zip(switch.inventory.model().peers.values()) {
-        let row = show::peers::with_counters(switch, model_peer);
+        let row = show::peers::peer_status(switch, model_peer);
         let member = members.get(&peer.name);
         peer.cluster = member.map(|member| member.address);
         peer.is_alive = member.map(|member| member.state == Liveness::Alive);
-        peer.key_failure = failures.remove(&peer.name).flatten();
+        peer.key_failure = key_failures.remove(&peer.name).flatten();
         peer.path_mtu = row.path.filter(|path| path.state == State::Complete).map(|path| path.mtu);
         peer.unreachable = row.reason;
     }

@@ -40,9 +40,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn explain_does_not_change_the_live_tables() {
-        let objects = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\nanti_spoof = false\n";
-        let mut fixture = TestDaemon::new(objects);
+    fn simulating_a_packet_does_not_change_the_live_tables() {
+        let config_text = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\nanti_spoof = false\n";
+        let mut fixture = TestDaemon::new(config_text);
         for name in ["a", "b"] {
             let endpoint = json!({ "network": "web", "name": name, "kind": "memory" });
             fixture.daemon.create(Kind::Endpoint, endpoint).unwrap();
@@ -54,7 +54,7 @@ mod tests {
         let explanation =
             simulator.explain(&Question { from: None, packet: Packet::Flow(flow) }).unwrap();
         assert_eq!(explanation.to, ["b"], "{}", explanation.text);
-        // Only the simulation learned the source address.
+        // The simulation learns the source MAC address, but the live MAC table stays empty.
         assert!(explanation.text.contains("learn"), "{}", explanation.text);
         let plane = &fixture.daemon.switch().plane;
         assert!(plane.fdb().is_empty());

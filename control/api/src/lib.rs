@@ -78,29 +78,29 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Retry interval after a failed accept, as when file descriptors run out.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Polling interval of a response that waits for the cluster.
+/// How often a request handler checks whether a cluster change has reached this host.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The API server.
 pub struct Api {
     daemon: Rc<RefCell<Daemon>>,
-    /// Limits read-only clients, so that they cannot lock out administrators.
+    /// Limits the number of read-only clients, so that they cannot lock out administrators.
     viewer_slots: Semaphore,
-    /// Limits the clients that watch plugin data.
+    /// Limits the number of clients that stream changes of plugin records.
     watcher_slots: Arc<Semaphore>,
     /// A semaphore that the running packet trace holds, so that only one runs at a time.
     trace_slot: Arc<Semaphore>,
     capture_state: Rc<Cell<capture::CaptureState>>,
-    /// Serialises the port conflict search and the cluster health check.
-    doctor_lock: Mutex<()>,
-    /// Serialises path probes.
+    /// Lets only one of the expensive checks of `heddle doctor` (port conflicts, cluster health) run at a time.
+    health_check_lock: Mutex<()>,
+    /// Lets only one request probe the tunnels to the peers at a time.
     probe_lock: Mutex<()>,
     /// Passes upgrade requests to the event loop.
     upgrade_sender: Option<UnboundedSender<UpgradeRequest>>,
 }
 
 impl Api {
-    /// A server for `daemon`.
+    /// Creates an API server for `daemon`.
     pub fn new(daemon: Rc<RefCell<Daemon>>) -> Self {
         Self {
             daemon,
@@ -108,7 +108,7 @@ impl Api {
             watcher_slots: Arc::new(Semaphore::new(records::MAX_WATCHERS)),
             trace_slot: Arc::new(Semaphore::new(1)),
             capture_state: Rc::default(),
-            doctor_lock: Mutex::default(),
+            health_check_lock: Mutex::default(),
             probe_lock: Mutex::default(),
             upgrade_sender: None,
         }
@@ -152,8 +152,8 @@ impl Api {
         }
         // End a running capture cleanly, so that its client gets a complete pcapng file.
         api.capture_state.set(api.capture_state.get().after_stop());
-        let drain = async { while clients.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, drain).await;
+        let wait_for_clients = async { while clients.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, wait_for_clients).await;
         socket
     }
 

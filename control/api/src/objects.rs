@@ -15,11 +15,11 @@ use super::{Api, wait_while};
 
 /// Maximum attempts to update a cluster object that other hosts are changing concurrently.
 const MAX_ATTEMPTS: usize = 8;
-/// How long a response waits for a committed change to reach this host.
-const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a change that the managers have committed to take effect on this host.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Api {
-    pub(crate) fn inspect(&self, status: StatusCode, kind: Kind, name: &str) -> Reply {
+    pub(crate) fn object_response(&self, status: StatusCode, kind: Kind, name: &str) -> Reply {
         Ok(ApiResponse::with_json(status, self.daemon.borrow().inspect(kind, name)?))
     }
 
@@ -27,18 +27,18 @@ impl Api {
         if kind == Kind::Network {
             let alloc_request = self.daemon.borrow().needs(kind, &body);
             if let Some(request) = alloc_request
-                && let Grant::Network(network) = self.require_grant(request).await?
+                && let Grant::Network(network) = self.grant_or_error(request).await?
             {
-                return self.inspect(StatusCode::CREATED, kind, &network.name);
+                return self.object_response(StatusCode::CREATED, kind, &network.name);
             }
         } else {
-            self.allocate_for(kind, &mut body).await?;
+            self.allocate_for_object(kind, &mut body).await?;
         }
         let is_removing = self.daemon.borrow().next_service_removal().is_some();
         let retry_body = is_removing.then(|| body.clone());
         let result = self.daemon.borrow_mut().create(kind, body);
         let name = match (result, retry_body) {
-            // A service that is being removed briefly keeps its name, addresses and ports, so wait for the removal and retry.
+            // A service that is still draining after its removal keeps its name, addresses and ports, so wait until it is gone and retry.
             (Err(_), Some(body)) => {
                 self.wait_for_service_removals().await;
                 self.daemon.borrow_mut().create(kind, body)?
@@ -49,7 +49,7 @@ impl Api {
             self.daemon.borrow_mut().remove(kind, &name)?;
             return Err(self.grant_error(&error));
         }
-        self.inspect(StatusCode::CREATED, kind, &name)
+        self.object_response(StatusCode::CREATED, kind, &name)
     }
 
     pub(crate) async fn update(&self, kind: Kind, name: &str, patch: Value) -> Reply {
@@ -58,7 +58,7 @@ impl Api {
             Kind::Service => {
                 let body = self.daemon.borrow().patch_defined_service(name, &patch)?;
                 let Some(mut body) = body else { return Ok(None) };
-                self.allocate_for(kind, &mut body).await?;
+                self.allocate_for_object(kind, &mut body).await?;
                 Ok(Some(self.daemon.borrow_mut().service_update(body, revision)?))
             }
             _ => Ok(None),
@@ -68,15 +68,15 @@ impl Api {
         } else if kind == Kind::Service {
             self.wait_for_service_removals().await;
         }
-        self.inspect(StatusCode::OK, kind, name)
+        self.object_response(StatusCode::OK, kind, name)
     }
 
     pub(crate) async fn remove(&self, kind: Kind, name: &str) -> Reply {
         let was_in_cluster = match kind {
             Kind::Network => self.remove_cluster_network(name).await?,
             Kind::Service => {
-                let removal = async |_| Ok(self.daemon.borrow().service_removal(name));
-                self.change_catalog(kind, name, removal).await?
+                let compute_removal = async |_| Ok(self.daemon.borrow().service_removal(name));
+                self.change_catalog(kind, name, compute_removal).await?
             }
             _ => false,
         };
@@ -94,13 +94,14 @@ impl Api {
     }
 
     async fn wait_for_service_removals(&self) {
-        wait_while(VIEW_TIMEOUT, || self.daemon.borrow().next_service_removal().is_some()).await;
+        wait_while(PROPAGATION_TIMEOUT, || self.daemon.borrow().next_service_removal().is_some())
+            .await;
     }
 
     async fn update_local(&self, kind: Kind, name: &str, patch: Value) -> Result<(), ApiResponse> {
         let patched_body = self.daemon.borrow().patched(kind, name, &patch);
         if let (Kind::Endpoint | Kind::Service, Some(mut patched)) = (kind, patched_body) {
-            self.allocate_for(kind, &mut patched).await?;
+            self.allocate_for_object(kind, &mut patched).await?;
         }
         match kind {
             Kind::Service => {
@@ -143,7 +144,8 @@ impl Api {
                 tracing::warn!(name, error, "the service still belongs to this host");
                 Ok(())
             }
-            // Not an error if another host created the service first: the local one is then replaced, or takes precedence on this host.
+            // It is not an error if another host defined the service first: the local service is then replaced, or overrides it on this
+            // host.
             result => result.map(drop),
         }
     }
@@ -163,8 +165,8 @@ impl Api {
             Err(error) => return Err(error),
         };
         let is_pending = || self.daemon.borrow().catalog_revision(kind, name) == revision;
-        // The change is committed, so a timeout is no failure.
-        wait_while(VIEW_TIMEOUT, is_pending).await;
+        // A timeout is ignored, because the managers have already committed the change.
+        wait_while(PROPAGATION_TIMEOUT, is_pending).await;
         Ok(is_applied)
     }
 }

@@ -6,7 +6,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 
 use super::response::ApiResponse;
 
-/// Everything but the unreserved characters (RFC 3986, 2.3).
+/// The bytes to percent-encode: all but the unreserved characters of RFC 3986, 2.3.
 const ESCAPE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Percent-encodes a query value (RFC 3986, 2.1).

@@ -16,12 +16,12 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::sleep;
 
-use super::response::{ApiResponse, JSON_LINES, Reply};
+use super::response::{ApiResponse, NDJSON_TYPE, Reply};
 use super::{Api, CLIENT_TIMEOUT, body, query};
 
-/// Maximum number of watchers. Each occupies an API connection, so it is below the client limit.
+/// Maximum number of clients that watch a table. It is below the API's client limit, because each holds a connection open.
 pub(crate) const MAX_WATCHERS: usize = 32;
-/// Record changes within this interval are sent together, which limits the control thread time that one watching client uses.
+/// Changes within this interval are sent to a watching client in one batch, to limit its load on the control thread.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Capacity of the queue of JSON lines to a watching client.
 const QUEUE_LEN: usize = 64;
@@ -73,7 +73,7 @@ pub(crate) enum Event {
 }
 
 impl<'a> RecordPath<'a> {
-    /// Parses what follows `/v1/networks/`.
+    /// Parses `NETWORK/records/TABLE[/KEY]`, the part of the path after `/v1/networks/`.
     pub(crate) fn parse(path: &'a str) -> Option<Self> {
         match path.split('/').collect::<Vec<_>>()[..] {
             [network, "records", table] => Some(Self { network, table, key: None }),
@@ -84,19 +84,19 @@ impl<'a> RecordPath<'a> {
 }
 
 impl Api {
-    pub(crate) fn records(
+    pub(crate) fn handle_records(
         &self,
         method: &Method,
         RecordPath { network, table, key }: RecordPath<'_>,
         query_string: Option<&str>,
         body: Value,
     ) -> Reply {
-        let id =
+        let data_key =
             |key: &str| DataKey { network: network.into(), table: table.into(), key: key.into() };
         match (method, key, query::value(query_string, "watch").as_deref()) {
             (&Method::GET, None, None | Some("false")) => {
                 let records = self.daemon.borrow().table(network, table)?;
-                let records = records.iter().map(Record::of).collect();
+                let records = records.iter().map(Record::from_entry).collect();
                 return Ok(ApiResponse::ok(Records { records }));
             }
             (&Method::GET, None, Some("true")) => return self.watch(network, table),
@@ -105,9 +105,11 @@ impl Api {
             }
             (&Method::PUT, Some(key), _) => {
                 let Put { value } = body::parse(body)?;
-                self.daemon.borrow_mut().put_record(id(key), value)?;
+                self.daemon.borrow_mut().put_record(data_key(key), value)?;
             }
-            (&Method::DELETE, Some(key), _) => self.daemon.borrow_mut().delete_record(&id(key))?,
+            (&Method::DELETE, Some(key), _) => {
+                self.daemon.borrow_mut().delete_record(&data_key(key))?
+            }
             _ => return Err(ApiResponse::method_not_allowed(method)),
         }
         Ok(ApiResponse::empty())
@@ -124,7 +126,7 @@ impl Api {
             Watch { daemon, network, table, line_sender }.run().await;
             drop(permit);
         });
-        Ok(ApiResponse::stream(JSON_LINES, client))
+        Ok(ApiResponse::stream(NDJSON_TYPE, client))
     }
 }
 
@@ -154,10 +156,10 @@ impl Watch {
     async fn send_changes(&self, old_table: &Table) -> Option<Table> {
         let table = self.daemon.upgrade()?.borrow().table(&self.network, &self.table).ok()?;
         for deleted in old_table.iter().filter(|(id, _)| !table.contains_key(id)) {
-            self.send(Event::Delete(Record::of(deleted))).await?;
+            self.send(Event::Delete(Record::from_entry(deleted))).await?;
         }
         for new in table.iter().filter(|(id, value)| old_table.get(id) != Some(value)) {
-            self.send(Event::Put(Record::of(new))).await?;
+            self.send(Event::Put(Record::from_entry(new))).await?;
         }
         Some(table)
     }
@@ -169,7 +171,7 @@ impl Watch {
 }
 
 impl Record {
-    fn of(((key, host), value): (&(String, String), &String)) -> Self {
+    fn from_entry(((key, host), value): (&(String, String), &String)) -> Self {
         Self { key: key.clone(), host: host.clone(), value: value.clone() }
     }
 }

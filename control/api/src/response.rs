@@ -17,9 +17,9 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::Receiver;
 
-pub(crate) const JSON_LINES: &str = "application/x-ndjson";
+pub(crate) const NDJSON_TYPE: &str = "application/x-ndjson";
 
-/// The result of a handler. An error is a response too.
+/// The result of a request handler. Both variants are HTTP responses, so that handlers can use `?`.
 pub(crate) type Reply = Result<ApiResponse, ApiResponse>;
 
 /// The response to an API request.
@@ -102,7 +102,7 @@ impl ApiResponse {
         Self::with_json(status, json!({ "error": error, "problems": problems }))
     }
 
-    /// Changes every string of a JSON body, including its keys.
+    /// Applies `change` to every string in a JSON body, including object keys.
     pub(crate) fn map_strings(mut self, change: impl Fn(&str) -> String) -> Self {
         let Contents::Json(body) = &mut self.contents else { return self };
         let mut values = vec![body];

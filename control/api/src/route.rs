@@ -20,8 +20,8 @@ use crate::show::{self, Topic};
 pub(crate) const KINDS: [Kind; 5] =
     [Kind::Network, Kind::Endpoint, Kind::Peer, Kind::Remote, Kind::Service];
 
-/// The path segment of a kind of object, and the topic that lists these objects.
-pub(crate) fn collection(kind: Kind) -> (&'static str, Topic) {
+/// The URL path segment for a kind of object, and the `show` topic that lists such objects.
+pub(crate) fn segment_and_topic(kind: Kind) -> (&'static str, Topic) {
     match kind {
         Kind::Network => ("networks", Topic::Networks),
         Kind::Endpoint => ("endpoints", Topic::Ports),
@@ -39,9 +39,9 @@ enum Target<'a> {
     Objects(Kind),
     Object(Kind, &'a str),
     Records(RecordPath<'a>),
-    /// The action after `/v1/cluster/`.
+    /// `/v1/cluster/ACTION`.
     Cluster(&'a str),
-    /// The rest of the path after `/v1/swarm`.
+    /// `/v1/swarm` or `/v1/swarm/RESOURCE`.
     Swarm(Option<&'a str>),
     Reload,
     Stop,
@@ -84,7 +84,7 @@ impl Api {
         }
         // The body is read first, so that the daemon is not borrowed across an await.
         let reply = async {
-            let body = body::json(body, target.max_body_bytes()).await?;
+            let body = body::read_json(body, target.max_body_bytes()).await?;
             self.dispatch(&head.method, target, head.uri.query(), body, role).await
         };
         reply.await.unwrap_or_else(|error| error)
@@ -99,15 +99,17 @@ impl Api {
         role: Role,
     ) -> Reply {
         match (method, target) {
-            (_, Target::Cluster(action)) => self.cluster(method, action, body, role).await,
-            (_, Target::Swarm(resource)) => self.swarm(method, resource, body).await,
-            (_, Target::Records(path)) => self.records(method, path, query, body),
+            (_, Target::Cluster(action)) => self.handle_cluster(method, action, body, role).await,
+            (_, Target::Swarm(resource)) => self.handle_swarm(method, resource, body).await,
+            (_, Target::Records(path)) => self.handle_records(method, path, query, body),
             (&Method::GET, Target::Topic(topic)) => show(&self.daemon.borrow(), topic, query),
             (&Method::GET, Target::Objects(kind)) => {
-                show(&self.daemon.borrow(), collection(kind).1, query)
+                show(&self.daemon.borrow(), segment_and_topic(kind).1, query)
             }
             (&Method::POST, Target::Objects(kind)) => self.create(kind, body).await,
-            (&Method::GET, Target::Object(kind, name)) => self.inspect(StatusCode::OK, kind, name),
+            (&Method::GET, Target::Object(kind, name)) => {
+                self.object_response(StatusCode::OK, kind, name)
+            }
             (&Method::PATCH, Target::Object(kind, name)) => self.update(kind, name, body).await,
             (&Method::DELETE, Target::Object(kind, name)) => self.remove(kind, name).await,
             (&Method::GET, Target::Trace) => self.trace(query),
@@ -117,7 +119,7 @@ impl Api {
             (&Method::GET, Target::Doctor) => self.doctor_input().await,
             (&Method::POST, Target::Doctor) => Ok(self.probe_paths().await),
             (&Method::GET, Target::Secrets) => {
-                Ok(ApiResponse::ok(Secrets::of(self.daemon.borrow().switch().ways())))
+                Ok(ApiResponse::ok(Secrets::from_paths(self.daemon.borrow().switch().ways())))
             }
             (&Method::POST, Target::Reload) => self.reload().await,
             (&Method::POST, Target::Stop) => stop(&self.daemon.borrow(), body),
@@ -128,7 +130,7 @@ impl Api {
 }
 
 impl<'a> Target<'a> {
-    /// The minimum role. Read-only clients must not see packet contents or keys.
+    /// The minimum role that a request needs. Read-only clients must not see packet contents or keys.
     fn min_role(&self, method: &Method) -> Role {
         match self {
             // Binding a cluster member to a swarm node requires root, because it can promote that member to manager.
@@ -161,7 +163,7 @@ impl<'a> Target<'a> {
         }
         let mut parts = path.strip_prefix("/v1/")?.splitn(2, '/');
         let (first, name) = (parts.next()?, parts.next());
-        if let Some(kind) = KINDS.into_iter().find(|kind| collection(*kind).0 == first) {
+        if let Some(kind) = KINDS.into_iter().find(|kind| segment_and_topic(*kind).0 == first) {
             return Some(name.map_or(Self::Objects(kind), |name| Self::Object(kind, name)));
         }
         Some(match (first, name) {
@@ -185,9 +187,10 @@ impl<'a> Target<'a> {
 
 /// Responds with the data of a `heddle show` topic. With `?names=containers`, container names replace endpoint names.
 fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
-    let (response, model) = (view(daemon, topic, query)?, daemon.switch().inventory.model());
+    let (response, model) =
+        (topic_response(daemon, topic, query)?, daemon.switch().inventory.model());
     let labels = match (query::value(query, "names").as_deref(), topic) {
-        // DNS has records for both the endpoint's and the container's name, so nothing is replaced.
+        // DNS serves both the endpoint's and the container's name, so its records are shown unchanged.
         (Some("containers"), Topic::Dns) => return Ok(response),
         (Some("containers"), Topic::Services) => Labels::with_remotes(model),
         (Some("containers"), _) => Labels::of(model),
@@ -196,7 +199,7 @@ fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     Ok(response.map_strings(|text| labels.replace(text)))
 }
 
-fn view(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
+fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     let switch = daemon.switch();
     let limit = || query::number(query, "limit").map(|limit| limit.unwrap_or(show::fdb::LIMIT));
     switch.plane.sweep_flows();
@@ -237,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_paths_resolve_to_targets_and_others_do_not() {
+    fn only_known_api_paths_are_routed() {
         assert_eq!(Target::parse("/v1/ports"), Some(Target::Topic(Topic::Ports)));
         assert_eq!(Target::parse("/v1/networks"), Some(Target::Objects(Kind::Network)));
         let object = Target::Object(Kind::Endpoint, "web-1");

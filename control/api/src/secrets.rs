@@ -28,7 +28,7 @@ pub(crate) struct Association {
 }
 
 impl Secrets {
-    pub(crate) fn of(paths: &PeerPaths) -> Self {
+    pub(crate) fn from_paths(paths: &PeerPaths) -> Self {
         Self { associations: paths.secrets().map(Association::from).collect() }
     }
 }

@@ -16,7 +16,7 @@ use super::response::{ApiResponse, Reply};
 use super::{Api, body};
 
 /// Maximum number of services that one request changes, so that it finishes within the client's timeout.
-const MAX_CHANGES: usize = 64;
+const MAX_SERVICE_CHANGES: usize = 64;
 
 /// The body of `tasks`.
 #[derive(Deserialize, JsonSchema)]
@@ -54,7 +54,7 @@ pub(crate) struct SubmitResult {
 }
 
 impl Api {
-    pub(crate) async fn swarm(
+    pub(crate) async fn handle_swarm(
         &self,
         method: &Method,
         resource: Option<&str>,
@@ -64,7 +64,9 @@ impl Api {
             (&Method::GET, None) => {
                 return Ok(ApiResponse::ok(self.daemon.borrow().swarm_status()));
             }
-            (&Method::PUT, Some("services")) => return self.submit(&body::parse(body)?).await,
+            (&Method::PUT, Some("services")) => {
+                return self.sync_swarm_services(&body::parse(body)?).await;
+            }
             (&Method::PUT, Some("tasks")) => {
                 let Tasks { tasks } = body::parse(body)?;
                 self.daemon.borrow_mut().announce_tasks(tasks)?;
@@ -95,13 +97,13 @@ impl Api {
         Ok(ApiResponse::empty())
     }
 
-    async fn submit(&self, services: &SwarmServices) -> Reply {
+    async fn sync_swarm_services(&self, services: &SwarmServices) -> Reply {
         let plan = self.daemon.borrow().swarm_changes(services);
         let errors = plan.errors.iter().map(|(name, error)| (name.clone(), error.to_string()));
         let mut response = SubmitResult { complete: !plan.is_stale, errors: errors.collect() };
         let mut applied_count = 0;
         for (name, change) in plan.changes {
-            if applied_count == MAX_CHANGES {
+            if applied_count == MAX_SERVICE_CHANGES {
                 response.complete = false;
                 break;
             }

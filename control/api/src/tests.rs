@@ -20,14 +20,14 @@ use crate::show::Topic;
 pub(crate) const CONFIG: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
     [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n";
 
-/// Runs a daemon with its API server for the duration of `client`.
+/// Starts a daemon and its API server with the configuration text `file`, runs `client`, and stops them.
 pub(crate) fn with_server<F: Future<Output = ()>>(
     file: &str,
     client: impl FnOnce(Client, Rc<RefCell<Daemon>>) -> F,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let TestDaemon { daemon, directory } = {
-        // The daemon registers its cluster sockets with the runtime.
+        // Creating the daemon needs a tokio context, in which it registers its cluster sockets.
         let _entered = runtime.enter();
         TestDaemon::new(file)
     };
@@ -73,7 +73,7 @@ impl Client {
     }
 
     /// Starts a trace or a capture, and returns the connection and the status.
-    async fn stream(&self, path: &str) -> (UnixStream, u16) {
+    async fn open_stream(&self, path: &str) -> (UnixStream, u16) {
         let request = format!("GET {path} HTTP/1.1\r\nhost: heddle\r\n\r\n");
         let (mut stream, mut status) = (self.connect(request.as_bytes()).await, [0; 12]);
         stream.read_exact(&mut status).await.unwrap();
@@ -120,7 +120,7 @@ fn endpoints_can_be_created_updated_and_deleted() {
 }
 
 #[test]
-fn invalid_requests_get_specific_statuses_and_problems() {
+fn invalid_requests_get_specific_http_statuses_and_error_details() {
     with_server(CONFIG, async |client, _| {
         let (status, body) = client.call("POST /v1/networks", r#"{"nane": "db"}"#).await;
         assert_eq!(status, 422);
@@ -172,14 +172,15 @@ fn stop_request_triggers_shutdown() {
 #[test]
 fn only_one_trace_runs_at_a_time() {
     with_server(CONFIG, async |client, _| {
-        let (stream, status) = client.stream("/v1/trace?filter=tcp").await;
+        let (stream, status) = client.open_stream("/v1/trace?filter=tcp").await;
         assert_eq!(status, 200);
         assert_eq!(client.call("GET /v1/trace", "").await.0, 409);
         assert_eq!(client.call("GET /v1/trace?filter=nonsense", "").await.0, 400);
         assert_eq!(client.call("GET /v1/ports", "").await.0, 200);
         drop(stream);
-        let retry = async { while client.stream("/v1/trace?filter=tcp").await.1 != 200 {} };
-        timeout(CLIENT_TIMEOUT, retry).await.expect("the trace slot was not released");
+        let wait_for_slot =
+            async { while client.open_stream("/v1/trace?filter=tcp").await.1 != 200 {} };
+        timeout(CLIENT_TIMEOUT, wait_for_slot).await.expect("the trace slot was not released");
     });
 }
 
@@ -200,14 +201,14 @@ fn only_one_capture_runs_at_a_time_and_it_stops_on_disconnect() {
             assert!(body["error"].as_str().unwrap().contains(expected), "{query}: {body}");
         }
         assert!(!client.is_capturing().await);
-        let (stream, status) = client.stream("/v1/capture?port=web-1&buffer=131072").await;
+        let (stream, status) = client.open_stream("/v1/capture?port=web-1&buffer=131072").await;
         assert_eq!(status, 200);
-        assert_eq!(client.stream("/v1/capture?port=all").await.1, 409);
+        assert_eq!(client.open_stream("/v1/capture?port=all").await.1, 409);
         assert!(client.is_capturing().await);
         drop(stream);
-        let stop = async { while client.is_capturing().await {} };
-        timeout(CLIENT_TIMEOUT, stop).await.expect("the capture outlived its client");
-        let (mut stream, status) = client.stream("/v1/capture?port=all&buffer=131072").await;
+        let wait_for_stop = async { while client.is_capturing().await {} };
+        timeout(CLIENT_TIMEOUT, wait_for_stop).await.expect("the capture outlived its client");
+        let (mut stream, status) = client.open_stream("/v1/capture?port=all&buffer=131072").await;
         assert_eq!(status, 200);
         assert_eq!(client.call("DELETE /v1/capture", "").await.0, 200);
         let mut bytes = Vec::new();
@@ -226,7 +227,7 @@ fn removing_a_port_ends_its_capture() {
     with_server(CONFIG, async |client, _| {
         let endpoint = r#"{"network": "web", "name": "x", "kind": "memory"}"#;
         assert_eq!(client.call("POST /v1/endpoints", endpoint).await.0, 201);
-        let (mut stream, status) = client.stream("/v1/capture?port=x&buffer=131072").await;
+        let (mut stream, status) = client.open_stream("/v1/capture?port=x&buffer=131072").await;
         assert_eq!(status, 200);
         assert_eq!(client.call("DELETE /v1/endpoints/x", "").await.0, 200);
         assert_eq!(client.call("POST /v1/endpoints", endpoint).await.0, 201);
@@ -259,7 +260,7 @@ fn value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Returns a function that handles a request of a role without a socket, and returns its status.
+/// Returns a function that passes a request with a given role straight to the handler, without a socket, and returns the HTTP status.
 fn status_handler() -> impl Fn(&Method, &str, String, Role) -> StatusCode {
     let TestDaemon { daemon, directory } = TestDaemon::new(CONFIG);
     let api = Api::new(Rc::new(RefCell::new(daemon)));
@@ -290,7 +291,7 @@ fn arbitrary_request_bodies_cause_no_server_error() {
 
 #[test]
 fn each_route_requires_its_minimum_role() {
-    let status = status_handler();
+    let status_of = status_handler();
     for (method, path, minimum_role) in [
         (Method::GET, "ports", Role::Viewer),
         (Method::GET, "cluster", Role::Viewer),
@@ -310,7 +311,8 @@ fn each_route_requires_its_minimum_role() {
         (Method::POST, "cluster/rotate-ca", Role::Root),
     ] {
         for role in [Role::Stranger, Role::Viewer, Role::Admin, Role::Root] {
-            let is_forbidden = status(&method, path, String::new(), role) == StatusCode::FORBIDDEN;
+            let is_forbidden =
+                status_of(&method, path, String::new(), role) == StatusCode::FORBIDDEN;
             assert_eq!(is_forbidden, role < minimum_role, "{method} {path}: {role:?}");
         }
     }

@@ -21,17 +21,17 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::timeout;
 
-use super::response::{ApiResponse, JSON_LINES, Reply};
+use super::response::{ApiResponse, NDJSON_TYPE, Reply};
 use super::{Api, CLIENT_TIMEOUT, query};
 
 /// Capacity of each worker's ring, in records.
 const RING_CAPACITY: usize = 8192;
 /// Polling interval of the rings.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Lines queued for the client.
+/// Capacity of the queue of JSON lines to the client.
 const QUEUE_LEN: usize = 64;
 /// How long port and network names are cached.
-const NAMES_TTL: Duration = Duration::from_secs(1);
+const NAME_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The consumer of one worker's trace ring.
 struct RingReader {
@@ -68,7 +68,7 @@ impl Api {
         let daemon = Rc::clone(&self.daemon);
         let trace = Trace { daemon, readers, remaining_packets, line_sender, _permit: permit };
         tokio::task::spawn_local(trace.run());
-        Ok(ApiResponse::stream(JSON_LINES, client))
+        Ok(ApiResponse::stream(NDJSON_TYPE, client))
     }
 }
 
@@ -94,21 +94,21 @@ impl Trace {
             if timeout(POLL_INTERVAL, self.line_sender.closed()).await.is_ok() {
                 return;
             }
-            if names_read_at.is_none_or(|time| time.elapsed() > NAMES_TTL) {
+            if names_read_at.is_none_or(|time| time.elapsed() > NAME_CACHE_TTL) {
                 let daemon = self.daemon.borrow();
                 let model = daemon.switch().inventory.model();
                 (names, labels) = (Names::of(model), Labels::of(model));
                 names_read_at = Some(Instant::now());
             }
-            for packet in self.poll(&names, &labels) {
-                if !self.send(packet).await {
+            for packet in self.poll_packets(&names, &labels) {
+                if !self.send_packet(packet).await {
                     return;
                 }
             }
         }
     }
 
-    fn poll(&mut self, names: &Names, labels: &Labels) -> Vec<Value> {
+    fn poll_packets(&mut self, names: &Names, labels: &Labels) -> Vec<Value> {
         let packets = self.readers.iter_mut().flat_map(|reader| {
             let worker = reader.worker;
             reader.poll().into_iter().map(move |packet| to_json(worker, &packet, names, labels))
@@ -116,8 +116,8 @@ impl Trace {
         packets.collect()
     }
 
-    /// Sends one packet's trace. Returns whether to continue.
-    async fn send(&mut self, packet: Value) -> bool {
+    /// Sends one packet's trace. Returns false if the packet count is reached or the client is gone.
+    async fn send_packet(&mut self, packet: Value) -> bool {
         if self.remaining_packets == Some(0) {
             return false;
         }
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ring_reader_returns_only_complete_packets() {
+    fn trace_reader_returns_a_packet_only_after_its_last_event() {
         let (mut producer, ring) = RingBuffer::new(67);
         let mut reader = RingReader { worker: 0, ring, current_packet: Vec::new() };
         let (at, port) = (Nanos(7), PortId(1));
@@ -177,7 +177,7 @@ mod tests {
             producer.push(record).unwrap();
         }
         assert_eq!(reader.poll(), [[ingress_event, TraceEvent::Admitted, unknown_event]]);
-        // The second packet may still get more events.
+        // The second packet is not returned while its events are still arriving.
         producer.push(TraceEvent::Admitted).unwrap();
         assert!(reader.poll().is_empty());
         assert_eq!(reader.poll(), [[ingress_event, TraceEvent::Admitted]]);

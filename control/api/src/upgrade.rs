@@ -23,7 +23,7 @@ impl Api {
     pub(crate) async fn upgrade(&self, body: Value) -> Reply {
         let Upgrade { binary } = body::parse(body)?;
         let (answer, outcome) = oneshot::channel();
-        // If no event loop receives upgrade requests, the request is dropped and waiting for its result fails.
+        // Without a receiver, the request is dropped together with its reply channel, so the await below fails.
         let upgrades = self.upgrade_sender.as_ref();
         let _ = upgrades.map(|upgrades| upgrades.send(UpgradeRequest { binary, answer }));
         let result = outcome.await.map_err(|_| ApiResponse::conflict("heddle is shutting down"))?;

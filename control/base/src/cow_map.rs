@@ -9,13 +9,12 @@ use std::cmp::Ordering;
 use std::ops::Index;
 use std::sync::Arc;
 
-/// Maximum number of entries in a chunk.
 const MAX_CHUNK_LEN: usize = 128;
 
 type Chunk<K, V> = Arc<Vec<(K, V)>>;
 
-/// An ordered map, stored as a list of non-empty chunks. A change copies one chunk, and also the
-/// list if that is shared: about one pointer per hundred entries.
+/// An ordered map, stored as a list of non-empty chunks. A change copies one chunk and, if a clone shares it, the list of chunks, which has
+/// about one pointer per hundred entries.
 #[derive(Debug, Clone)]
 pub struct Map<K, V> {
     chunks: Arc<Vec<Chunk<K, V>>>,
@@ -72,7 +71,7 @@ impl<K, V> Map<K, V> {
         self.get(key).is_some()
     }
 
-    /// The entries whose keys are at least `key`.
+    /// Iterates over the entries whose keys are at least `key`, in key order.
     pub fn from<'a, Q: Ord + ?Sized>(
         &'a self,
         key: &Q,
@@ -93,8 +92,8 @@ impl<K, V> Map<K, V> {
     where
         K: Borrow<Q>,
     {
-        let index = self.chunks.partition_point(|chunk| first_key(chunk).borrow() <= key);
-        let chunk = self.chunks.get(index.checked_sub(1)?)?;
+        let chunk_count = self.chunks.partition_point(|chunk| first_key(chunk).borrow() <= key);
+        let chunk = self.chunks.get(chunk_count.checked_sub(1)?)?;
         let position = chunk.partition_point(|(k, _)| k.borrow() <= key);
         let (key, value) = chunk.get(position.checked_sub(1)?)?;
         Some((key, value))
@@ -117,7 +116,7 @@ impl<K: Ord, V: PartialEq> Map<K, V> {
         before: &'a Self,
     ) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
         let (mut old, mut new) = (Cursor::new(before), Cursor::new(self));
-        let pairs = std::iter::from_fn(move || {
+        let aligned_entries = std::iter::from_fn(move || {
             old.skip_shared(&mut new);
             let order = match (old.peek(), new.peek()) {
                 (Some((old, _)), Some((new, _))) => old.cmp(new),
@@ -129,7 +128,7 @@ impl<K: Ord, V: PartialEq> Map<K, V> {
             let (key, _) = old.or(new)?;
             Some((key, old.map(|(_, value)| value), new.map(|(_, value)| value)))
         });
-        pairs.filter(|(_, old, new)| old != new)
+        aligned_entries.filter(|(_, old, new)| old != new)
     }
 }
 
@@ -160,8 +159,9 @@ impl<'a, K, V> Cursor<'a, K, V> {
     /// Advances both cursors past the chunks that they share.
     fn skip_shared(&mut self, other: &mut Self) {
         if self.offset == 0 && other.offset == 0 {
-            let pairs = self.chunks.iter().zip(other.chunks);
-            let shared_len = pairs.take_while(|(chunk, other)| Arc::ptr_eq(chunk, other)).count();
+            let chunk_pairs = self.chunks.iter().zip(other.chunks);
+            let shared_len =
+                chunk_pairs.take_while(|(chunk, other)| Arc::ptr_eq(chunk, other)).count();
             (self.chunks, other.chunks) = (&self.chunks[shared_len..], &other.chunks[shared_len..]);
         }
     }
@@ -298,26 +298,26 @@ mod tests {
             edits in prop::collection::vec((0u16..1024, prop::option::of(any::<u32>())), 0..800),
         ) {
             let mut map: Map<u16, u32> = initial.iter().copied().collect();
-            let mut model: BTreeMap<u16, u32> = initial.into_iter().collect();
-            assert_same_entries(&map, &model)?;
-            let snapshot = (map.clone(), model.clone());
+            let mut reference: BTreeMap<u16, u32> = initial.into_iter().collect();
+            assert_same_entries(&map, &reference)?;
+            let snapshot = (map.clone(), reference.clone());
             for (key, value) in edits {
                 match value {
-                    Some(value) => prop_assert_eq!(map.insert(key, value), model.insert(key, value)),
-                    None => prop_assert_eq!(map.remove(&key), model.remove(&key)),
+                    Some(value) => prop_assert_eq!(map.insert(key, value), reference.insert(key, value)),
+                    None => prop_assert_eq!(map.remove(&key), reference.remove(&key)),
                 }
             }
-            assert_same_entries(&map, &model)?;
+            assert_same_entries(&map, &reference)?;
             assert_same_entries(&snapshot.0, &snapshot.1)?;
-            let keys: BTreeSet<_> = model.keys().chain(snapshot.1.keys()).collect();
-            let changes = keys.into_iter().map(|key| (key, snapshot.1.get(key), model.get(key)));
+            let keys: BTreeSet<_> = reference.keys().chain(snapshot.1.keys()).collect();
+            let changes = keys.into_iter().map(|key| (key, snapshot.1.get(key), reference.get(key)));
             prop_assert!(map.changes(&snapshot.0).eq(changes.filter(|(_, old, new)| old != new)));
         }
     }
 
     #[test]
     fn diff_of_two_maps_skips_shared_chunks() {
-        // NaN differs from itself, so every entry that is compared counts as changed.
+        // NaN is not equal to itself, so `changes` reports every entry that it compares.
         let old: Map<u32, f32> = (0..100_003).map(|key| (2 * key, f32::NAN)).collect();
         let mut new = old.clone();
         (0..67).for_each(|key| _ = new.insert(2 * key + 1, 0.0));
@@ -331,8 +331,8 @@ mod tests {
         let old: Map<u32, u32> = (0..100_003).map(|key| (key, key)).collect();
         let mut new = old.clone();
         new.insert(67, 1);
-        let pairs = old.chunks.iter().zip(new.chunks.iter());
-        assert_eq!(pairs.filter(|(a, b)| !Arc::ptr_eq(a, b)).count(), 1);
+        let chunk_pairs = old.chunks.iter().zip(new.chunks.iter());
+        assert_eq!(chunk_pairs.filter(|(a, b)| !Arc::ptr_eq(a, b)).count(), 1);
         (0..100_003).filter(|key| key % 257 != 0).for_each(|key| _ = new.remove(&key));
         assert_eq!(new.len(), 390);
         assert!(new.chunks.len() < 20, "{} chunks are left", new.chunks.len());

@@ -1,4 +1,4 @@
-//! File descriptors passed to another process with a message that refers to them by index.
+//! Lists of file descriptors that are passed to another process together with a message. The message refers to them by index.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -14,14 +14,14 @@ pub struct FdList(Vec<Option<OwnedFd>>);
 
 impl FdList {
     /// Adds a descriptor, and returns its index.
-    pub fn add(&mut self, file: OwnedFd) -> FdIndex {
-        self.0.push(Some(file));
+    pub fn add(&mut self, fd: OwnedFd) -> FdIndex {
+        self.0.push(Some(fd));
         FdIndex(self.0.len() - 1)
     }
 
     /// Takes a descriptor; `None` if it was already taken or was not received.
-    pub fn take(&mut self, file: FdIndex) -> Option<OwnedFd> {
-        self.0.get_mut(file.0)?.take()
+    pub fn take(&mut self, index: FdIndex) -> Option<OwnedFd> {
+        self.0.get_mut(index.0)?.take()
     }
 
     /// The descriptors that have not been taken yet, in index order.

@@ -12,8 +12,7 @@ const FILE_MODE: u32 = 0o600;
 pub trait Directory {
     /// Reads a file.
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
-    /// Creates a new file. Its content is durable on return, but its name only after
-    /// [`sync`](Self::sync).
+    /// Creates a new file. Its content is durable on return, but its directory entry only after [`sync`](Self::sync).
     fn create(&self, name: &str, text: &str) -> io::Result<()>;
     /// Renames a file, replacing any file called `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
@@ -56,12 +55,12 @@ pub fn write_private(
     name: &str,
     text: &str,
 ) -> io::Result<()> {
-    let temporary = format!("{name}.new");
-    match directory.remove(&temporary) {
+    let temp_name = format!("{name}.new");
+    match directory.remove(&temp_name) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    directory.create(&temporary, text)?;
-    directory.rename(&temporary, name)?;
+    directory.create(&temp_name, text)?;
+    directory.rename(&temp_name, name)?;
     directory.sync()
 }

@@ -40,15 +40,15 @@ impl Listener {
     }
 }
 
-/// A row of a socket table: the socket, and whether it is a listener.
+/// A row of a socket table in `/proc/net`: the socket, and whether it is listening.
 type SocketRow = (Listener, bool);
 
 /// A snapshot of the listeners in the calling thread's network namespace.
 pub fn listeners() -> Vec<Listener> {
-    sockets().filter_map(|(socket, is_listening)| is_listening.then_some(socket)).collect()
+    socket_rows().filter_map(|(socket, is_listening)| is_listening.then_some(socket)).collect()
 }
 
-/// The UDP sockets among [`listeners`]. This skips the TCP tables, so its cost does not grow with the number of TCP connections.
+/// Like [`listeners`], but only for UDP. It skips the TCP tables, so its cost does not grow with the number of TCP connections.
 pub fn udp_listeners() -> Vec<Listener> {
     let tables = SOCKET_TABLES.into_iter().filter(|(_, protocol)| *protocol == protocol::UDP);
     let rows = tables.flat_map(read_table);
@@ -57,17 +57,17 @@ pub fn udp_listeners() -> Vec<Listener> {
 
 /// The protocol and local port of every socket.
 pub fn ports() -> BTreeSet<(u8, u16)> {
-    sockets().map(|(socket, _)| (socket.protocol, socket.address.port())).collect()
+    socket_rows().map(|(socket, _)| (socket.protocol, socket.address.port())).collect()
 }
 
 /// The process that listens on a port, as in `nginx (pid 67)`; `None` if there is none or it is not
 /// visible.
 pub fn owner(protocol: u8, port: u16) -> Option<String> {
-    let is_match = |(socket, is_listening): &SocketRow| {
+    let is_port_listener = |(socket, is_listening): &SocketRow| {
         (socket.protocol, socket.address.port()) == (protocol, port)
             && (protocol != protocol::TCP || *is_listening)
     };
-    owner_of_inode(sockets().find(is_match)?.0.inode)
+    owner_of_inode(socket_rows().find(is_port_listener)?.0.inode)
 }
 
 fn owner_of_inode(inode: u64) -> Option<String> {
@@ -77,9 +77,9 @@ fn owner_of_inode(inode: u64) -> Option<String> {
     };
     let mut processes = fs::read_dir("/proc").ok()?.flatten().filter(is_process);
     let process = processes.find(|process| {
-        let files = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        let mut targets = files.filter_map(|file| fs::read_link(file.path()).ok());
-        targets.any(|target| target.as_os_str() == &*socket_link)
+        let fds = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
+        let mut fd_targets = fds.filter_map(|file| fs::read_link(file.path()).ok());
+        fd_targets.any(|target| target.as_os_str() == &*socket_link)
     })?;
     let name = fs::read_to_string(process.path().join("comm")).ok()?;
     Some(format!("{} (pid {})", name.trim(), process.file_name().to_string_lossy()))
@@ -87,20 +87,20 @@ fn owner_of_inode(inode: u64) -> Option<String> {
 
 /// The reason why heddle cannot reserve `ports`, if any: a process uses one of them, or they overlap the ephemeral port range.
 pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
-    const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
-    let range = fs::read_to_string(format!("/proc/sys/{EPHEMERAL_RANGE}")).unwrap_or_default();
+    const PORT_RANGE_SYSCTL: &str = "net/ipv4/ip_local_port_range";
+    let range = fs::read_to_string(format!("/proc/sys/{PORT_RANGE_SYSCTL}")).unwrap_or_default();
     let (range, first) = (range.trim(), *ports.start());
     let range_end = range.split_whitespace().nth(1).and_then(|end| end.parse::<u16>().ok());
     if range_end.is_some_and(|end| end >= first) {
-        return Some(format!("{EPHEMERAL_RANGE} is {range}, and should end below {first}"));
+        return Some(format!("{PORT_RANGE_SYSCTL} is {range}, and should end below {first}"));
     }
-    let mut used_ports = sockets().map(|(socket, _)| (socket.protocol, socket.address.port()));
+    let mut used_ports = socket_rows().map(|(socket, _)| (socket.protocol, socket.address.port()));
     let (protocol, port) = used_ports.find(|(_, port)| ports.contains(port))?;
     let program = owner(protocol, port).unwrap_or_else(|| "a program".to_owned());
     Some(format!("{program} uses port {port}"))
 }
 
-fn sockets() -> impl Iterator<Item = SocketRow> {
+fn socket_rows() -> impl Iterator<Item = SocketRow> {
     SOCKET_TABLES.into_iter().flat_map(read_table)
 }
 
@@ -144,14 +144,16 @@ mod tests {
     fn listening_sockets_are_listed_with_their_addresses_but_connected_ones_are_not() {
         let tcp = TcpListener::bind("127.0.0.67:0").unwrap();
         let udp = UdpSocket::bind("[::1]:0").unwrap();
-        let connected = UdpSocket::bind("[::1]:0").unwrap();
-        connected.connect(udp.local_addr().unwrap()).unwrap();
+        let connected_udp = UdpSocket::bind("[::1]:0").unwrap();
+        connected_udp.connect(udp.local_addr().unwrap()).unwrap();
         let snapshot = listeners();
-        let find = |key| snapshot.iter().find(|entry| (entry.protocol, entry.address) == key);
-        let owner = find((protocol::TCP, tcp.local_addr().unwrap())).unwrap().owner().unwrap();
+        let find_listener =
+            |key| snapshot.iter().find(|entry| (entry.protocol, entry.address) == key);
+        let owner =
+            find_listener((protocol::TCP, tcp.local_addr().unwrap())).unwrap().owner().unwrap();
         assert!(owner.ends_with(&format!("(pid {})", std::process::id())), "{owner}");
-        assert!(find((protocol::UDP, udp.local_addr().unwrap())).is_some());
-        assert_eq!(find((protocol::UDP, connected.local_addr().unwrap())), None);
+        assert!(find_listener((protocol::UDP, udp.local_addr().unwrap())).is_some());
+        assert_eq!(find_listener((protocol::UDP, connected_udp.local_addr().unwrap())), None);
     }
 
     #[test]
@@ -172,7 +174,7 @@ mod tests {
         assert_eq!(owner(bound_ports[0].0, bound_ports[0].1), None);
         let port = bound_ports[1].1;
         let reason = port_conflict(port..=port).unwrap();
-        // The port is also in the ephemeral range.
+        // The kernel chose the port from the ephemeral range, so that is the reported conflict.
         assert!(reason.contains("ip_local_port_range"), "{reason}");
     }
 }

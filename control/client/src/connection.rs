@@ -24,11 +24,11 @@ pub struct AsyncClient {
 /// Blocking API client for commands.
 #[derive(Debug)]
 pub struct Client {
-    inner: AsyncClient,
+    async_client: AsyncClient,
     runtime: Runtime,
 }
 
-/// Timeout for a response; streams may pause for longer.
+/// The timeout for an API response. It does not apply to streamed responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -37,7 +37,7 @@ impl Client {
     pub fn new(socket: &Path) -> Result<Self, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Error::System("start the async runtime", error))?;
-        Ok(Self { inner: AsyncClient::at(socket), runtime })
+        Ok(Self { async_client: AsyncClient::at(socket), runtime })
     }
 
     /// Sends a GET request.
@@ -47,7 +47,7 @@ impl Client {
 
     /// Sends a request and returns the response body.
     pub fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
-        self.runtime.block_on(self.inner.call(method, path, body))
+        self.runtime.block_on(self.async_client.call(method, path, body))
     }
 
     /// Passes each line of a streamed response to `consume`, until the stream ends or `consume`
@@ -58,7 +58,7 @@ impl Client {
         mut consume: impl FnMut(&str) -> Result<(), E>,
     ) -> Result<(), E> {
         self.runtime.block_on(async {
-            let mut lines = self.inner.lines(path).await?;
+            let mut lines = self.async_client.lines(path).await?;
             while let Some(line) = lines.next().await? {
                 consume(&line)?;
             }
@@ -68,7 +68,7 @@ impl Client {
 
     /// The underlying [`AsyncClient`], for use with [`block_on`](Self::block_on).
     pub fn heddle(&self) -> &AsyncClient {
-        &self.inner
+        &self.async_client
     }
 
     /// Runs a future on the client's runtime.
@@ -87,11 +87,11 @@ impl Client {
     ) -> Result<(), E> {
         self.runtime.block_on(async {
             let mut signals = Signals::listen()?;
-            let mut body = self.inner.open_stream(&format!("{path}?{query}")).await?;
+            let mut body = self.async_client.open_stream(&format!("{path}?{query}")).await?;
             let mut was_interrupted = false;
             loop {
                 tokio::select! {
-                    chunk = self.inner.next_chunk(&mut body) => match chunk? {
+                    chunk = self.async_client.next_chunk(&mut body) => match chunk? {
                         Some(chunk) => consume(&chunk)?,
                         None => return Ok(()),
                     },
@@ -100,7 +100,7 @@ impl Client {
                             return Ok(());
                         }
                         // The response status of the DELETE request is ignored, because the stream may have ended already.
-                        let _ = self.inner.send(Method::DELETE, path, None).await?;
+                        let _ = self.async_client.send(Method::DELETE, path, None).await?;
                     }
                 }
             }
@@ -110,13 +110,13 @@ impl Client {
     /// Waits until the socket no longer accepts connections.
     pub fn wait_until_gone(&self) -> Result<(), Error> {
         let wait_for_exit = async {
-            while self.inner.is_listening().await {
+            while self.async_client.is_listening().await {
                 tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             }
         };
-        let timeout_error = |_| Error::StillRunning(RESPONSE_TIMEOUT);
+        let to_timeout_error = |_| Error::StillRunning(RESPONSE_TIMEOUT);
         self.runtime.block_on(async {
-            tokio::time::timeout(RESPONSE_TIMEOUT, wait_for_exit).await.map_err(timeout_error)
+            tokio::time::timeout(RESPONSE_TIMEOUT, wait_for_exit).await.map_err(to_timeout_error)
         })
     }
 }
@@ -139,8 +139,8 @@ impl AsyncClient {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, Error> {
-        let exchange = async { self.read_response(self.send(method, path, body).await?).await };
-        let result = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await;
+        let round_trip = async { self.read_response(self.send(method, path, body).await?).await };
+        let result = tokio::time::timeout(RESPONSE_TIMEOUT, round_trip).await;
         result.map_err(|_| Error::Timeout(RESPONSE_TIMEOUT))?
     }
 
@@ -233,9 +233,9 @@ impl Signals {
     /// Installs handlers for SIGINT and SIGTERM.
     pub fn listen() -> Result<Self, Error> {
         let signal_error = |error| Error::System("install signal handlers", error);
-        let listen = |kind| signal(kind).map_err(signal_error);
-        let interrupt = listen(SignalKind::interrupt())?;
-        Ok(Self { interrupt, terminate: listen(SignalKind::terminate())? })
+        let install_handler = |kind| signal(kind).map_err(signal_error);
+        let interrupt = install_handler(SignalKind::interrupt())?;
+        Ok(Self { interrupt, terminate: install_handler(SignalKind::terminate())? })
     }
 
     /// Waits for the next signal.

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-/// The keys and values of a configuration table such as `[[network]]`, as the user gave them. The daemon validates them.
+/// The settings of a configuration table such as `[[network]]`, as an unvalidated JSON object. The daemon validates them.
 pub type Keys = Map<String, Value>;
 
 /// A network.
@@ -55,7 +55,8 @@ impl Network {
         !(self.parent.is_some() && has_af_xdp)
     }
 
-    /// The device type for a new container: a veth, which flow offload needs, or else a TAP, which workers serve about 5 % faster.
+    /// The device type for a new container: a veth if flows can be offloaded, and otherwise a TAP, which is about 5 % faster without
+    /// offload.
     pub fn endpoint_kind(&self) -> EndpointKind {
         if self.has_offload() { EndpointKind::Veth } else { EndpointKind::Tap }
     }
@@ -66,7 +67,7 @@ impl Network {
         Ok(Self { keys, ..network })
     }
 
-    /// heddle's own addresses in the network.
+    /// The network's IPv4 and IPv6 gateway addresses.
     pub fn gateways(&self) -> Vec<IpAddr> {
         [&self.gateway[..], &self.gateway6].concat()
     }
@@ -299,7 +300,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Whether the service comes from the cluster, and not from this host.
+    /// Whether the service is defined cluster-wide instead of on this host.
     pub fn is_from_cluster(&self) -> bool {
         self.origin == "cluster"
     }
@@ -320,20 +321,20 @@ mod tests {
 
     #[test]
     fn request_bodies_serialize_with_the_api_field_names() {
-        let port = |published: &str| {
+        let port_json = |published: &str| {
             let (target, published) = ("80".parse().unwrap(), published.parse().unwrap());
             json!(HostPort { target, protocol: "tcp".into(), published })
         };
-        let expected = |published| json!({ "target": 80, "protocol": "tcp", "published": published, "mode": "host" });
-        assert_eq!(port("auto"), expected(json!("auto")));
-        assert_eq!(port("8080"), expected(json!(8080)));
-        assert_eq!(port("[::1]:8080"), expected(json!("[::1]:8080")));
+        let expected_json = |published| json!({ "target": 80, "protocol": "tcp", "published": published, "mode": "host" });
+        assert_eq!(port_json("auto"), expected_json(json!("auto")));
+        assert_eq!(port_json("8080"), expected_json(json!(8080)));
+        assert_eq!(port_json("[::1]:8080"), expected_json(json!("[::1]:8080")));
         let endpoint = EndpointSpec { name: "db", network: "web", ..EndpointSpec::default() };
         assert_eq!(json!(endpoint), json!({ "name": "db", "network": "web", "kind": "tap" }));
     }
 
     #[test]
-    fn unknown_fields_and_values_are_tolerated() {
+    fn responses_with_unknown_fields_and_enum_values_still_parse() {
         let port = json!({ "name": "db", "kind": "vhost", "state": "paused", "colour": "red" });
         let port = Port::deserialize(port).unwrap();
         assert_eq!((port.kind, port.state), (EndpointKind::Other, PortState::Waiting));

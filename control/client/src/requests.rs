@@ -28,7 +28,7 @@ impl AsyncClient {
 
     /// Looks up a network.
     pub async fn network(&self, name: &str) -> Result<Option<Network>, Error> {
-        let keys = self.find(&format!("/v1/networks/{name}")).await?;
+        let keys = self.get_optional(&format!("/v1/networks/{name}")).await?;
         Ok(keys.map(Network::from_keys).transpose()?)
     }
 
@@ -64,12 +64,13 @@ impl AsyncClient {
             key: String,
             value: String,
         }
-        let list = self.find::<List>(&format!("/v1/networks/{network}/records/{table}")).await?;
+        let list =
+            self.get_optional::<List>(&format!("/v1/networks/{network}/records/{table}")).await?;
         let mut records = list.into_iter().flat_map(|list| list.records);
         Ok(records.find(|record| record.key == key).map(|record| record.value))
     }
 
-    /// Stores a key-value record with a network. The record belongs to this host.
+    /// Stores a key-value record in a network's plugin data, with this host as its owner.
     pub async fn put_record(
         &self,
         network: &str,
@@ -100,7 +101,7 @@ impl AsyncClient {
 
     /// Looks up an endpoint.
     pub async fn endpoint(&self, name: &str) -> Result<Option<Endpoint>, Error> {
-        self.find(&format!("/v1/endpoints/{name}")).await
+        self.get_optional(&format!("/v1/endpoints/{name}")).await
     }
 
     /// Creates an endpoint.
@@ -109,7 +110,7 @@ impl AsyncClient {
     }
 
     /// Creates an endpoint. The inner `Err` means that the endpoint exists but its device could not be opened, and gives the reason.
-    pub async fn open_endpoint(
+    pub async fn create_and_open_endpoint(
         &self,
         spec: &EndpointSpec<'_>,
     ) -> Result<Result<Endpoint, String>, Error> {
@@ -160,7 +161,7 @@ impl AsyncClient {
 
     /// Looks up a service.
     pub async fn service(&self, name: &str) -> Result<Option<Service>, Error> {
-        self.find(&format!("/v1/services/{name}")).await
+        self.get_optional(&format!("/v1/services/{name}")).await
     }
 
     /// Creates a service.
@@ -168,7 +169,7 @@ impl AsyncClient {
         self.call(Method::POST, "/v1/services", Some(&json!(spec))).await.map(drop)
     }
 
-    /// Updates a service, if it exists: each setting named in `keys` gets its value from `spec`, or its default if `spec` has none.
+    /// Updates the settings named in `keys` to their values in `spec`, or resets them if `spec` has none. A missing service is ignored.
     pub async fn update_service(&self, spec: &ServiceSpec, keys: &[&str]) -> Result<(), Error> {
         let (values, path) = (json!(spec), format!("/v1/services/{}", spec.name));
         let patch: Value = keys.iter().map(|&key| (key, values[key].clone())).collect();
@@ -212,7 +213,7 @@ impl AsyncClient {
         self.call(Method::POST, "/v1/cluster/join", Some(&body)).await.map(drop)
     }
 
-    async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Error> {
+    async fn get_optional<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Error> {
         none_if_not_found(self.request(Method::GET, path, None).await)
     }
 

@@ -1,4 +1,4 @@
-//! The flags of `heddle service create`, which the labels of swarm services use too.
+//! The flags of `heddle service create`. Labels of Docker swarm services are parsed as the same flags.
 
 use clap::{Args, Parser};
 use config::container::label_alias;
@@ -81,12 +81,12 @@ impl ServiceKeys {
 
     /// The API's `backends` value: a map of the changes from `--backend-add` and `--backend-rm`, or else the full list from `--backend`.
     fn backends(&self) -> Option<Value> {
-        let removed = self.backend_rm.iter().map(|name| (backend_name(name), Value::Null));
-        let added = self
+        let removals = self.backend_rm.iter().map(|name| (backend_name(name), Value::Null));
+        let additions = self
             .backend_add
             .iter()
             .map(|backend| (backend_name(&backend.name), json!(backend.keys)));
-        let changes: Map<String, Value> = removed.chain(added).collect();
+        let changes: Map<String, Value> = removals.chain(additions).collect();
         if !changes.is_empty() {
             return Some(changes.into());
         }

@@ -35,10 +35,10 @@ use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 
 /// The number of hosts in the fuzzed cluster. Host 1 receives all fuzz input.
 const HOST_COUNT: u64 = 5;
-/// The boot epoch (restart counter) of the fuzzed host. Most messages are accepted only if they carry it.
+/// The boot epoch (restart counter) of the fuzzed host. The host accepts most gossip messages only if they carry this value.
 const BOOT_EPOCH: u64 = 7;
 /// An upper bound of the messages that one input and the due timers may cause.
-const MAX_MESSAGES: usize = 64;
+const MAX_MESSAGES_PER_INPUT: usize = 64;
 
 /// Feeds gossip messages to a failure detector. Each is preceded by a delay (one byte, in units of 10
 /// ms) and its length (two bytes).
@@ -62,9 +62,9 @@ pub fn hear(mut script: &[u8]) {
         let _ = detector.receive(message, now);
         detector.handle_timeout(now);
         assert!(detector.next_deadline() > now);
-        let outgoing = detector.take_outgoing();
-        assert!(outgoing.len() <= MAX_MESSAGES, "{} messages", outgoing.len());
-        for (to, message) in outgoing {
+        let messages = detector.take_outgoing();
+        assert!(messages.len() <= MAX_MESSAGES_PER_INPUT, "{} messages", messages.len());
+        for (to, message) in messages {
             assert!(hosts.contains(&to) && message.len() <= MAX_MESSAGE_BYTES);
         }
         for change in detector.take_changes() {
@@ -101,7 +101,7 @@ pub fn serve(script: &str) {
             assert!(response.is_none_or(|response| !response.sets.is_empty()));
         }
         parse(line).map(|request: JoinRequest| state.roster.role_for(&request.secret));
-        parse::<Admission>(line).as_ref().map(Admission::issued);
+        parse::<Admission>(line).as_ref().map(Admission::issued_at);
         parse(line).map(|update| View::default().take(update));
         parse(line).as_ref().map(validate_member);
         parse::<Revision>(line);
@@ -114,7 +114,7 @@ pub fn serve(script: &str) {
         // Any member can sign arbitrary records of its own, so the record decoder must handle any input.
         if let Some((item, text)) = parse::<Item>(line).zip(parse::<Box<RawValue>>(line)) {
             let mut records = Records::default();
-            records.decode_into(&item.key(), item.vni(), Some(&text));
+            records.apply_encoded(&item.key(), item.vni(), Some(&text));
             assert_eq!(records.changes(&Records::default()).count(), 1);
             if let Item::Service(service) = item {
                 let _ = config::Service::from_other(service.body);
@@ -136,7 +136,7 @@ fn parse<T: Serialize + DeserializeOwned>(line: &str) -> Option<T> {
     Some(serde_json::from_str(&text).expect("it is read again"))
 }
 
-/// A record store for a host that belongs to a few networks without records.
+/// Creates the record store of a host that is in 100 networks and has no records yet.
 fn new_store() -> ReplicaStore {
     let authority = Authority::new().expect("keys can be made");
     let replica = new_replica(&authority, HostId(1), 1).expect("the certificate is issued");

@@ -104,11 +104,12 @@ pub struct Records(Map<(String, u32), Arc<Item>>);
 pub struct RemoteRecords {
     /// The remote host's endpoints, services, failing backends and plugin data.
     pub records: Records,
-    /// The VNIs of the host's networks whose records have not arrived yet. For these, records cached before the restart stay valid.
+    /// The VNIs of shared networks for which the remote host's records have not arrived yet. Records cached from before a restart stay
+    /// valid there.
     pub awaited: BTreeSet<u32>,
     /// Whether some of the remote host's records were dropped for exceeding the size limit.
     pub is_cut: bool,
-    /// Backpressure: sync with the host continues when this is dropped, after the records are applied.
+    /// Provides backpressure: sync with the remote host pauses until the receiver has applied the records and dropped this sender.
     pub hold: Option<oneshot::Sender<()>>,
 }
 
@@ -209,14 +210,13 @@ impl Records {
         })
     }
 
-    /// The added, changed and removed records, each with its latest content and whether it still exists.
+    /// The records that differ from `before`, each with `true` if it was added or changed, and `false` if it was removed.
     pub fn changes<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = (&'a Item, bool)> {
         self.0.changes(&before.0).filter_map(|(_, old, new)| Some((&**new.or(old)?, new.is_some())))
     }
 
-    /// Decodes and stores the record under a key, or removes it. A record of an unknown kind, or with
-    /// another key or VNI, is dropped.
-    pub(crate) fn decode_into(&mut self, key: &str, vni: u32, text: Option<&RawValue>) {
+    /// Stores the JSON record `text` under `key` and `vni`. If `text` is `None`, invalid or for another key or VNI, the entry is removed.
+    pub(crate) fn apply_encoded(&mut self, key: &str, vni: u32, text: Option<&RawValue>) {
         let item = text.and_then(|text| serde_json::from_str::<Item>(text.get()).ok());
         match item.filter(|item| item.vni() == vni && item.key() == key) {
             Some(item) => self.put(item),
@@ -252,7 +252,7 @@ impl FromIterator<EndpointRecord> for Records {
     }
 }
 
-/// The latest local records, kept whether or not this host is in a cluster.
+/// A watch channel with this host's latest records. It exists even while the host is in no cluster.
 #[derive(Debug, Default)]
 pub(crate) struct LocalRecordsWatch(watch::Sender<Option<Rc<LocalRecords>>>);
 
@@ -281,20 +281,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_fields_and_invalid_records_are_ignored() {
+    fn record_decoding_ignores_unknown_fields_and_drops_invalid_records() {
         let mut records = Records::default();
-        let endpoint = |vni: u32, name: &str| {
+        let endpoint_json = |vni: u32, name: &str| {
             let fields = format!(r#""vni":{vni},"name":"{name}","addresses":[],"mac":"""#);
             format!(r#"{{"endpoint":{{{fields},"zone":"x"}}}}"#)
         };
         for (key, text) in [
-            ("endpoint/a", endpoint(5000, "a")),
-            ("endpoint/b", endpoint(5001, "b")),
-            ("endpoint/c", endpoint(5000, "d")),
+            ("endpoint/a", endpoint_json(5000, "a")),
+            ("endpoint/b", endpoint_json(5001, "b")),
+            ("endpoint/c", endpoint_json(5000, "d")),
             ("zone/x", r#"{"zone":{"vni":5000}}"#.to_owned()),
             ("endpoint/e", "7".to_owned()),
         ] {
-            records.decode_into(key, 5000, Some(&RawValue::from_string(text).unwrap()));
+            records.apply_encoded(key, 5000, Some(&RawValue::from_string(text).unwrap()));
         }
         assert!(records.iter().map(Item::key).eq(["endpoint/a"]));
     }

@@ -151,15 +151,15 @@ impl Request {
         }
     }
 
-    /// How many of the first operations fit into one request, which may have only one
-    /// [long](AllocRequest::is_long) operation.
+    /// How many operations from the start of `ops` fit into one request. A request may hold only one [large](AllocRequest::is_long)
+    /// operation.
     pub(crate) fn batch_length<'a>(ops: impl Iterator<Item = &'a AllocRequest>) -> usize {
         let mut long_count = 0;
-        let fits = |op: &&AllocRequest| {
+        let fits_batch = |op: &&AllocRequest| {
             long_count += usize::from(op.is_long());
             long_count <= 1
         };
-        ops.take(MAX_OPERATIONS_PER_REQUEST).take_while(fits).count()
+        ops.take(MAX_OPERATIONS_PER_REQUEST).take_while(fits_batch).count()
     }
 
     /// Whether the request is within the limits for a log entry.
@@ -191,15 +191,15 @@ impl State {
         }
     }
 
-    /// The number of changes to members and networks, which all hosts are notified of.
+    /// A counter of the changes to members and networks. All hosts are notified when it increases.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The networks and the entries of the catalog, sorted by name.
+    /// The network definitions and the catalog entries encoded as such, sorted by name.
     pub(crate) fn definitions(&self) -> Vec<NetworkDefinition> {
         let mut definitions: Vec<_> =
-            self.catalog.pseudo_networks().chain(self.allocations.networks()).collect();
+            self.catalog.encode_as_networks().chain(self.allocations.networks()).collect();
         definitions.sort_by(|a, b| a.name.cmp(&b.name));
         definitions
     }
@@ -277,8 +277,8 @@ impl State {
         }
         self.revision += u64::from(asks.iter().any(changes_view));
         let underlay: Vec<_> = self.roster.underlay().collect();
-        let answer = |op| self.apply_operation(host, op, &underlay, now);
-        let answers: Vec<_> = asks.into_iter().map(answer).collect();
+        let apply_op = |op| self.apply_operation(host, op, &underlay, now);
+        let answers: Vec<_> = asks.into_iter().map(apply_op).collect();
         self.last_replies.insert(host, LastReply { session, serial, answers: answers.clone() });
         Reply::Done { serial, answers }
     }
@@ -333,8 +333,8 @@ fn changes_view(op: &AllocRequest) -> bool {
 }
 
 impl Clock {
-    /// Advances the cluster time by the difference between `time` and the previous leader timestamp. A leader with a wrong clock shifts the
-    /// cluster time once, but never stops it.
+    /// Advances the cluster time by the time since the previous leader timestamp, and returns it. A leader with a wrong clock can make the
+    /// cluster time jump forward once, but cannot stop it or set it back.
     fn advance(&mut self, time: Duration) -> Duration {
         self.now += time.saturating_sub(self.last_timestamp);
         self.last_timestamp = time;
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_and_stale_requests_are_not_applied() {
+    fn duplicate_and_stale_allocation_requests_are_not_applied() {
         let mut state = State::default();
         let (session, rival_session, next_session) = ((1, 67), (1, 257), (2, 257));
         let reply = state.apply(request(session, 1));

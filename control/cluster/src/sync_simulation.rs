@@ -43,7 +43,7 @@ struct Scenario {
     /// The rate of endpoint changes, and for how long they are made.
     changes_per_second: u64,
     time: Duration,
-    /// The percentage of changes in which a host changes its networks.
+    /// The percentage of simulated changes that move a host to other networks. The rest change endpoints.
     network_change_percent: u32,
     idle_time: Duration,
 }
@@ -95,8 +95,7 @@ struct World {
     network_members: RefCell<NetworkMembers>,
     /// The owner of every endpoint so far, by name.
     owners: RefCell<BTreeMap<String, HostId>>,
-    /// Removed or forged endpoints that a host has accepted. They are collected because a panic in a
-    /// task would go unnoticed.
+    /// The removed or forged endpoints that hosts wrongly accepted. They are collected here, because a panic in a task would go unnoticed.
     violations: RefCell<Vec<(HostId, EndpointRecord)>>,
     partitioned: RefCell<BTreeSet<HostId>>,
     /// The propagation delay of each change to each host.
@@ -113,7 +112,7 @@ struct Host {
     /// The host's endpoints by VNI and name, each with a change count and the time of its last change.
     endpoints: BTreeMap<(u32, String), (u32, Instant)>,
     networks: BTreeSet<u32>,
-    /// When the host last changed networks. Older records that it then receives do not count towards the propagation delay.
+    /// When the host last changed its networks. Records from before then are left out of the propagation delay.
     networks_changed_at: Option<Instant>,
     /// The records that this host has received from each other host.
     remote_records: BTreeMap<HostId, Records>,
@@ -126,7 +125,7 @@ impl Host {
         self.endpoints.iter().map(|((vni, name), (number, _))| record(*vni, name, *number))
     }
 
-    /// When an endpoint was last changed, if the record is its current one.
+    /// When `endpoint` was last changed; `None` if the record is outdated or the endpoint was removed.
     fn changed_at(&self, endpoint: &EndpointRecord) -> Option<Instant> {
         let (number, time) = self.endpoints.get(&(endpoint.vni, endpoint.name.clone()))?;
         (record(endpoint.vni, &endpoint.name, *number) == *endpoint).then_some(*time)
@@ -173,24 +172,24 @@ impl SyncTransport for SimulatedTransport {
         };
         self.world.bytes_sent.update(|bytes| bytes + encoded_len(request) + encoded_len(&response));
         latency().await;
-        (self.is_connected() && !self.has_fault())
+        (self.is_connected() && !self.roll_fault())
             .then(|| response.map(|response| self.corrupt(response)))
     }
 }
 
 impl SimulatedTransport {
-    fn has_fault(&self) -> bool {
+    fn roll_fault(&self) -> bool {
         Random.gen_range(0..1_000) < self.world.faults_per_thousand.get()
     }
 
-    /// Occasionally replays the previous response, or adds a set that is forged as another host's.
+    /// Occasionally replaces the response with the previous one, or adds a record set with a forged origin.
     fn corrupt(&mut self, mut response: SyncResponse) -> SyncResponse {
-        if self.has_fault()
+        if self.roll_fault()
             && let Some(last) = self.last.take()
         {
             return last;
         }
-        if self.has_fault()
+        if self.roll_fault()
             && let Some(mut forged) = response.sets.last().cloned()
         {
             forged.source.host.0 += 1;
@@ -223,7 +222,7 @@ impl World {
         }
     }
 
-    fn start(self: &Rc<Self>, host: HostId) {
+    fn restart_host(self: &Rc<Self>, host: HostId) {
         if let Some(daemon) = self.daemons.borrow_mut().remove(&host) {
             daemon.shutdown.notify_waiters();
         }
@@ -294,7 +293,7 @@ impl World {
     fn apply_records(&self, local: HostId, owner: HostId, records: Records) {
         let (mut host, origin) = (self.hosts[&local].borrow_mut(), self.hosts[&owner].borrow());
         let old_records = host.remote_records.insert(owner, records.clone()).unwrap_or_default();
-        let measured_from = host.networks_changed_at.max(origin.networks_changed_at);
+        let measure_since = host.networks_changed_at.max(origin.networks_changed_at);
         let removal_key =
             |record: &EndpointRecord| (owner, record.name.clone(), record.mac.clone());
         for record in added_endpoints(&records, &old_records) {
@@ -302,7 +301,7 @@ impl World {
             if is_forged || host.seen_removed.contains(&removal_key(record)) {
                 self.violations.borrow_mut().push((local, record.clone()));
             }
-            let changed_at = origin.changed_at(record).filter(|time| Some(*time) >= measured_from);
+            let changed_at = origin.changed_at(record).filter(|time| Some(*time) >= measure_since);
             self.delays.borrow_mut().extend(changed_at.map(|time| time.elapsed()));
         }
         for record in added_endpoints(&old_records, &records) {
@@ -351,7 +350,7 @@ impl World {
         state.seen_removed.clear();
         drop(state);
         if Random.r#gen() {
-            self.start(host);
+            self.restart_host(host);
         } else {
             self.publish(host);
             self.report_networks(host);
@@ -399,7 +398,7 @@ fn simulate(seed: u64, scenario: Scenario) -> (Duration, usize) {
         for (number, host) in (0..scenario.endpoints).zip(world.hosts.values().cycle()) {
             host.borrow_mut().add_endpoint(number);
         }
-        hosts.iter().for_each(|host| world.start(*host));
+        hosts.iter().for_each(|host| world.restart_host(*host));
         sleep(SETTLE_TIME).await;
         world.check_records();
         world.delays.take();
@@ -428,7 +427,7 @@ fn simulate(seed: u64, scenario: Scenario) -> (Duration, usize) {
 }
 
 #[test]
-fn hosts_converge_on_the_records_of_their_networks() {
+fn every_host_ends_up_with_exactly_the_endpoint_records_of_its_networks() {
     for (scenario, seeds) in [(SMALL_SCENARIO, seeds(6)), (RELAYED_SCENARIO, seeds(2))] {
         let results: Vec<_> = seeds.clone().map(|seed| simulate(seed, scenario)).collect();
         let (slowest, sent) = results.iter().copied().max().unwrap();
@@ -448,8 +447,8 @@ fn hosts_converge_on_the_records_of_their_networks() {
 fn removed_endpoints_never_reappear_under_faults() {
     let (seeds, active_runs) = (seeds(50), AtomicUsize::new(0));
     for_each_seed(&seeds, |seed| {
-        let is_active = simulate(seed, BRIEF_SCENARIO).0 > Duration::ZERO;
-        active_runs.fetch_add(is_active.into(), Ordering::Relaxed);
+        let has_propagated = simulate(seed, BRIEF_SCENARIO).0 > Duration::ZERO;
+        active_runs.fetch_add(has_propagated.into(), Ordering::Relaxed);
     });
     println!("figure: {} histories of records", seeds.clone().count());
     assert!(2 * active_runs.into_inner() >= seeds.count(), "hardly anything happens");
@@ -460,7 +459,7 @@ fn sync_traffic_per_host_is_independent_of_cluster_size() {
     let Scenario { hosts, networks, endpoints, changes_per_second, .. } = SMALL_SCENARIO;
     let (hosts, networks, endpoints, changes_per_second) =
         (4 * hosts, 4 * networks, 4 * endpoints, 4 * changes_per_second);
-    // The larger cluster has the same number of hosts and changes per network, and of networks per host.
+    // The larger cluster has four times the hosts, networks and changes, so the load per network is the same.
     let larger = Scenario {
         hosts,
         networks,

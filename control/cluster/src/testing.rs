@@ -57,8 +57,8 @@ pub(crate) fn identity() -> CertificateDer<'static> {
     CertificateParams::default().self_signed(&key).unwrap().der().clone()
 }
 
-/// A request with one operation, in a host's first session.
-pub(crate) fn serve(host: HostId, serial: u64, op: AllocRequest) -> RaftOperation {
+/// A Raft command with a single allocation request, in the host's first session.
+pub(crate) fn alloc_command(host: HostId, serial: u64, op: AllocRequest) -> RaftOperation {
     let session = Session { generation: 1, start: 0 };
     RaftOperation::Serve(Request { host, session, serial, asks: vec![op] })
 }

@@ -10,7 +10,7 @@ pub const PODMAN_PREFIX: &str = "podman-";
 const PLUGIN_PREFIXES: [&str; 3] = ["cni-", "docker-", PODMAN_PREFIX];
 /// The minimum number of hexadecimal digits at the end of an endpoint name that a plug-in generated.
 const MIN_HEX_ID_LEN: usize = 12;
-/// The suffix of a Kubernetes pod's DNS alias, which keeps the alias from shadowing a public domain.
+/// The suffix of a Kubernetes pod's DNS alias. Without it, `NAME.NAMESPACE` could shadow a public domain.
 const POD_SUFFIX: &str = ".pod";
 /// How many characters at the end of a pod's name survive truncation, because they distinguish replicas.
 const POD_NAME_KEPT_SUFFIX_LEN: usize = 8;
@@ -46,8 +46,7 @@ pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
     Some(alias).filter(|alias| is_name(alias))
 }
 
-/// The name of an endpoint's container, or `NAMESPACE/NAME` for a pod. `None` if no plug-in has
-/// named the endpoint.
+/// The container name that a plug-in has stored in an endpoint's aliases, or `NAMESPACE/NAME` for a pod. `None` for other endpoints.
 pub fn name(endpoint: &str, aliases: &[String]) -> Option<String> {
     let id = endpoint.rsplit('-').next()?;
     let is_generated = PLUGIN_PREFIXES.iter().any(|prefix| endpoint.starts_with(prefix))

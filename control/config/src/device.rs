@@ -61,7 +61,7 @@ pub enum Netns {
 /// The I/O backend of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Io {
-    /// Selected by the device's capabilities.
+    /// heddle chooses the backend from the device's capabilities.
     #[default]
     Auto,
     /// AF_XDP sockets.
@@ -73,7 +73,7 @@ pub enum Io {
 keywords!(Io { "auto" => Auto, "af_xdp" => AfXdp, "af_packet" => AfPacket });
 
 impl Device {
-    /// Whether a container engine manages the device, and so assigns its addresses too.
+    /// Whether a container engine moves and configures the device, including its addresses.
     pub fn is_an_engines(&self) -> bool {
         matches!(self, Self::Handover { .. })
     }

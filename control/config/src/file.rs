@@ -28,8 +28,8 @@ pub const MAX_FILE_BYTES: usize = 16 << 20;
 /// Syntax errors are collected only within this many bytes after the first error, which bounds the parsing time.
 const SYNTAX_ERROR_WINDOW: usize = 64 << 10;
 /// How long a file must have been unmodified before its content is used.
-const SETTLE_TIME: Duration = Duration::from_millis(20);
-/// How many times a file that keeps changing is read.
+const MIN_FILE_AGE: Duration = Duration::from_millis(20);
+/// Maximum number of attempts to read a file that is still being written.
 const MAX_READ_ATTEMPTS: usize = 8;
 
 /// A validated configuration: every reference resolves and every default is filled in.
@@ -102,7 +102,7 @@ impl Config {
     /// fields.
     pub fn load_with_routing(path: &FilePath) -> Result<(Self, Routings), Report> {
         let name = path.display().to_string();
-        let text = read_text(path, SETTLE_TIME).map_err(|error| {
+        let text = read_text(path, MIN_FILE_AGE).map_err(|error| {
             let advice = "specify a readable file with --config";
             let found = error.to_string();
             Report::whole(&name, Kind::Unreadable, found, "a TOML file in UTF-8", advice)
@@ -202,7 +202,7 @@ fn syntax_problem(error: &toml::de::Error) -> (std::ops::Range<usize>, Problem) 
     (error.span().unwrap_or(0..0), problem)
 }
 
-/// Reads the whole tree. The result is valid only if no problem was added.
+/// Reads a whole configuration from its parsed document. The result is valid only if nothing was added to `problems`.
 pub(crate) fn read_config(root: &Node, problems: &mut Vec<Problem>) -> Config {
     let settings = Fields::read(root, Path::default(), &ROOT, problems, |fields| {
         let underlay = fields.table(RootKeys::underlay, Underlay::read).flatten();
@@ -276,7 +276,7 @@ impl<'a> ObjectReader<'a> {
     }
 }
 
-/// A table's `name`, even if it is invalid.
+/// The value of a table's `name` key, without validation; empty if it is missing.
 fn name_of(node: &Node) -> &str {
     node.get("name").and_then(Node::as_str).unwrap_or_default()
 }

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_each_condition() {
+    fn each_packet_filter_condition_is_parsed() {
         let match_all = Filter::default();
         for (text, filter) in [
             ("", match_all),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_expected_syntax() {
+    fn filter_errors_name_the_expected_syntax() {
         for (text, message) in [
             ("web-1", "unknown filter condition `web-1`: expected `port NAME`, `mac MAC`,"),
             ("and tcp", "unknown filter condition `and`: expected `port NAME`"),

@@ -5,11 +5,10 @@ use serde_json::{Value, json};
 
 use crate::merge_patch::merge;
 
-/// Applies a patch whose `backends` is a table keyed by endpoint or address. A value is a merge
-/// patch for that backend, or null to remove it. A missing backend is added, unless its patch only
-/// sets `state`. A list is left in `patch`, and replaces all backends.
-/// The error is the name of a missing backend that the patch removes or sets the state of.
-pub(crate) fn patch(body: &mut Value, patch: &mut Value) -> Result<(), String> {
+/// Applies a patch whose `backends` key is a table keyed by endpoint or address. Each value is a merge patch for that backend, or null to
+/// remove it. An unknown backend is added, but removing it or setting only its `state` fails, with its name as the error. If `backends` is
+/// a list instead, it stays in `patch` and later replaces all backends.
+pub(crate) fn apply_patch(body: &mut Value, patch: &mut Value) -> Result<(), String> {
     let Some(changes @ Value::Object(_)) = patch.get_mut("backends") else { return Ok(()) };
     let Value::Object(changes) = changes.take() else { return Ok(()) };
     let mut backends = body["backends"].as_array().cloned().unwrap_or_default();
@@ -42,9 +41,9 @@ fn only_sets_state(change: &Value) -> bool {
 
 /// The endpoint or address that a backend's JSON refers to.
 fn backend_target(backend: &Value) -> Option<BackendTarget> {
-    let text = |key: &str| backend.get(key)?.as_str();
-    let endpoint = text("endpoint").map(|name| BackendTarget::Endpoint(name.to_owned()));
-    endpoint.or_else(|| text("address")?.parse().ok())
+    let string_field = |key: &str| backend.get(key)?.as_str();
+    let endpoint = string_field("endpoint").map(|name| BackendTarget::Endpoint(name.to_owned()));
+    endpoint.or_else(|| string_field("address")?.parse().ok())
 }
 
 #[cfg(test)]
@@ -52,29 +51,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patch_keyed_by_backend_adds_changes_and_removes_single_backends() {
+    fn backend_patches_add_change_and_remove_single_backends() {
         let service =
             json!({ "backends": [{ "endpoint": "a", "weight": 2 }, { "address": "::1" }] });
-        let apply = |changes: Value| {
+        let patched_with = |changes: Value| {
             let (mut body, mut changes) = (service.clone(), json!({ "backends": changes }));
-            patch(&mut body, &mut changes).map(|()| changes["backends"].clone())
+            apply_patch(&mut body, &mut changes).map(|()| changes["backends"].clone())
         };
-        let b = json!({ "endpoint": "b" });
+        let backend_b = json!({ "endpoint": "b" });
         let cases = [
             (json!({}), service["backends"].clone()),
-            (json!({ "a": null, "b": {} }), json!([{ "address": "::1" }, b])),
+            (json!({ "a": null, "b": {} }), json!([{ "address": "::1" }, backend_b])),
             (json!({ "a": { "weight": null }, "0::1": null }), json!([{ "endpoint": "a" }])),
             (
                 json!({ "::1": { "weight": 3 }, "a": null }),
                 json!([{ "address": "::1", "weight": 3 }]),
             ),
-            (json!([b]), json!([b])),
+            (json!([backend_b]), json!([backend_b])),
         ];
         for (changes, expected) in cases {
-            assert_eq!(apply(changes).unwrap(), expected);
+            assert_eq!(patched_with(changes).unwrap(), expected);
         }
         for change in [json!(null), json!({ "state": "draining" })] {
-            assert_eq!(apply(json!({ "c": change })).unwrap_err(), "c");
+            assert_eq!(patched_with(json!({ "c": change })).unwrap_err(), "c");
         }
     }
 }

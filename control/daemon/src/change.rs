@@ -1,5 +1,5 @@
-//! Create, inspect, update and remove for networks, endpoints, peers, remotes and services, as the
-//! API calls them. Checks ownership, then leaves the change to [`LocalState`].
+//! The API's create, inspect, update and remove operations on networks, endpoints, peers, remotes and services. Each checks who owns the
+//! object, and then lets [`LocalState`] make the change.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ impl Daemon {
     /// Creates and stores an object. Returns its name.
     /// Except after [`Error::Switch`], an error means that nothing was created.
     pub fn create(&mut self, kind: Kind, mut body: Value) -> Result<String, Error> {
-        kind.check(&mut body)?;
+        kind.validate(&mut body)?;
         self.cluster.join_network(&mut self.local, &body)?;
         let shared = self.cluster.shared();
         if kind == Kind::Service {
@@ -65,8 +65,9 @@ impl Daemon {
         let name = object.name().to_owned();
         shared.check_not_remote(self.local.model(), kind, &name)?;
         let in_cluster = kind == Kind::Network && shared.network_definition(&name).is_some();
-        let owner = origin(&self.local, kind, &name).or(in_cluster.then_some(Origin::Cluster));
-        if let Some(origin) = owner {
+        let existing_origin =
+            origin_of(&self.local, kind, &name).or(in_cluster.then_some(Origin::Cluster));
+        if let Some(origin) = existing_origin {
             return Err(Error::Exists { kind, name, origin });
         }
         check_ports(self.local.model(), &object)?;
@@ -84,7 +85,7 @@ impl Daemon {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
         let mut body = self.editable_body(kind, name)?.clone();
-        kind.patch(&mut body, patch)?;
+        kind.apply_patch(&mut body, patch)?;
         if kind == Kind::Service {
             self.cluster.shared().allocate_vip(&self.local, &mut body)?;
         }
@@ -102,15 +103,15 @@ impl Daemon {
         self.editable_body(kind, name)?;
         let mut dependents = kind.dependents(self.local.model(), name);
         if kind == Kind::Network {
-            let remote_objects = self.cluster.object_labels(&self.local);
-            dependents.retain(|user| !remote_objects.contains(user));
+            let cluster_objects = self.cluster.object_descriptions(&self.local);
+            dependents.retain(|user| !cluster_objects.contains(user));
         }
         if !dependents.is_empty() {
             dependents.truncate(MAX_LISTED_USERS);
             return Err(Error::InUse { kind, name: name.to_owned(), users: dependents });
         }
         if kind == Kind::Network {
-            self.cluster.clear_network(&mut self.local, name);
+            self.cluster.clear_cluster_objects(&mut self.local, name);
         }
         self.local.set_object(&mut self.cluster.state, kind, name, None)?;
         tracing::info!(%kind, name, "removed");
@@ -136,7 +137,7 @@ impl Daemon {
             return Err(Error::OwnedByCluster(name.to_owned()));
         }
         self.cluster.shared().check_not_remote(self.local.model(), kind, name)?;
-        if origin(&self.local, kind, name) == Some(Origin::File) {
+        if origin_of(&self.local, kind, name) == Some(Origin::File) {
             return Err(Error::OwnedByFile { kind, name: name.to_owned() });
         }
         match self.local.object(kind, name) {
@@ -150,25 +151,25 @@ impl Daemon {
 }
 
 impl Kind {
-    /// Applies a merge patch to an object's body, and [checks](Self::check) the result.
-    pub(crate) fn patch(self, body: &mut Value, mut patch: Value) -> Result<(), Error> {
+    /// Applies a merge patch to an object's body, and [checks](Self::validate) the result.
+    pub(crate) fn apply_patch(self, body: &mut Value, mut patch: Value) -> Result<(), Error> {
         let name = body["name"].as_str().unwrap_or_default().to_owned();
         if self == Self::Service {
-            backends::patch(body, &mut patch)
+            backends::apply_patch(body, &mut patch)
                 .map_err(|backend| Error::NoBackend { service: name.clone(), backend })?;
         }
         merge(body, patch);
-        self.check(body)?;
+        self.validate(body)?;
         match body["name"].as_str().unwrap_or_default() {
             new if new == name => Ok(()),
             new => Err(Error::Renamed { kind: self, name, found: format!("`{new}`") }),
         }
     }
 
-    /// Validates a body without regard to other objects, and reports all of its errors. Unknown keys of
-    /// peers, remotes and services get a warning, because earlier versions accepted them. They are
-    /// removed, so that a request cannot store what only the daemon may, such as a service's owner.
-    pub(crate) fn check(self, request: &mut Value) -> Result<(), Error> {
+    /// Validates an object's JSON body on its own, and reports all errors. Unknown keys of peers, remotes and services only cause a
+    /// warning, because earlier versions accepted them. They are stripped, so that a request cannot set internal keys such as a service's
+    /// owner.
+    pub(crate) fn validate(self, request: &mut Value) -> Result<(), Error> {
         let (schema, body) = (self.schema(), request.clone());
         let check_acl = |acl: Option<Vec<config::Rule>>| {
             let problems = config::malformed_addresses(acl.as_deref());
@@ -194,7 +195,7 @@ impl Kind {
 
 /// The origin (file, API or cluster) of the object with this name. Remote endpoints in the configuration file
 /// are ignored: their names are scoped to their hosts, and do not conflict with those created at run time.
-fn origin(local: &LocalState, kind: Kind, name: &str) -> Option<Origin> {
+fn origin_of(local: &LocalState, kind: Kind, name: &str) -> Option<Origin> {
     match kind {
         Kind::Remote => local.object(kind, name).map(|_| Origin::Api),
         _ => kind.origin(local.model(), name),

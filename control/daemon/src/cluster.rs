@@ -60,7 +60,7 @@ use state::{ClusterState, SharedState, WarnOnce};
 /// Keeps the [`LocalState`] in step with the cluster, by dispatching each cluster event to the components that it affects.
 pub(crate) struct ClusterSync {
     pub(crate) state: ClusterState,
-    /// `None` once the event loop has taken the receiver.
+    /// The receiver of cluster events; `None` once the event loop has taken it.
     pub(crate) events: Option<UnboundedReceiver<ClusterEvent>>,
     topology: Topology,
     services: RemoteServices,
@@ -71,8 +71,8 @@ pub(crate) struct ClusterSync {
 }
 
 impl ClusterSync {
-    /// Starts the cluster thread. Until the managers send a cluster view, the view `inherited` in a
-    /// hot restart applies, or else the stored view.
+    /// Starts the cluster thread. Until the managers send a cluster view, it uses the view `inherited` in a hot restart, or else the stored
+    /// one.
     pub(crate) fn start(
         identity: Identity,
         host: &Host,
@@ -98,22 +98,22 @@ impl ClusterSync {
         self.topology.applied_peers.contains_key(name) && members.any(|member| member.name == name)
     }
 
-    /// The labels of the remote endpoints and services that come from the cluster, as [`Error::InUse`] would list them.
-    pub(crate) fn object_labels(&self, local: &LocalState) -> HashSet<String> {
-        let label = |(_, body): (_, &Value)| {
+    /// The descriptions of the remote endpoints and services that come from the cluster, in the format of [`Error::InUse`].
+    pub(crate) fn object_descriptions(&self, local: &LocalState) -> HashSet<String> {
+        let describe = |(_, body): (_, &Value)| {
             Some(format!("`{}` on `{}`", body["name"].as_str()?, body["peer"].as_str()?))
         };
-        cluster_remotes(local).filter_map(label).chain(self.services.labels()).collect()
+        cluster_remotes(local).filter_map(describe).chain(self.services.descriptions()).collect()
     }
 
     /// The run-time objects to keep when the configuration file is reloaded as `config`.
-    pub(crate) fn objects_for(&self, local: &LocalState, config: &Config) -> ObjectMap {
-        self.services.objects_for(local, &self.state, config)
+    pub(crate) fn objects_to_keep(&self, local: &LocalState, config: &Config) -> ObjectMap {
+        self.services.objects_to_keep(local, &self.state, config)
     }
 
     /// Must be called after a start or a reload has replaced the run-time objects.
     pub(crate) fn on_objects_replaced(&mut self, local: &LocalState) {
-        self.services.reload_applied(local.objects());
+        self.services.rebuild_applied(local.objects());
     }
 
     pub(crate) fn next_service_removal(&self) -> Option<Instant> {
@@ -141,7 +141,7 @@ impl ClusterSync {
             match event {
                 ClusterEvent::Cluster(view) => {
                     self.apply_view(local, view);
-                    (self.state.retry_rejected, has_new_view) = (true, true);
+                    (self.state.should_retry_rejected, has_new_view) = (true, true);
                 }
                 ClusterEvent::Said(host, RemoteRecords { records, awaited, is_cut, hold }) => {
                     if is_cut {
@@ -180,7 +180,7 @@ impl ClusterSync {
         if self.state.published.as_ref().is_some_and(PublishedRecords::has_pending_withdrawals) {
             self.state.publish_records(local);
         }
-        self.record_cache.store(local, &mut self.state, &self.services, now);
+        self.record_cache.write_if_due(local, &mut self.state, &self.services, now);
     }
 
     /// Reapplies the view and all remote records, after a start or a reload.
@@ -194,7 +194,7 @@ impl ClusterSync {
         let state = &mut self.state;
         let shares_network = |host: &HostId| view.members.contains_key(host) && view.is_near(*host);
         let departed_records = state.hosts.records.extract_if(.., |host, _| !shares_network(host));
-        let departed = departed_records.map(|(host, _)| host).collect();
+        let departed_hosts = departed_records.map(|(host, _)| host).collect();
         self.services.retain_hosts(shares_network);
         state.hosts.retain_members(&view);
         state.tunnels.invalidate();
@@ -204,7 +204,7 @@ impl ClusterSync {
         let old_view = std::mem::replace(&mut state.shared.view, view);
         (state.warnings, state.local_model_changed) = (WarnOnce::default(), true);
         self.leave_deleted_networks(local, &old_view, has_left_swarm);
-        self.topology.apply_members(local, &mut self.state, &old_view, departed);
+        self.topology.apply_members(local, &mut self.state, &old_view, departed_hosts);
         self.state.publish_records(local);
     }
 
@@ -214,7 +214,7 @@ impl ClusterSync {
             return;
         };
         let was_dead = self.state.hosts.is_dead(host);
-        // A dead host stays dead: a failure detector that has just started reports every host as suspect.
+        // A newly started failure detector reports every host as suspect, so that report does not revive a host that is known to be dead.
         if was_dead && liveness == Liveness::Suspect {
             return;
         }
@@ -234,7 +234,7 @@ impl ClusterSync {
         }
         self.topology.requeue_endpoints(local, &self.state, [host]);
         self.state.tunnels.invalidate();
-        // The host's swarm tasks and health check results count only while it is alive, so all remote services are resolved again.
+        // A host's swarm tasks and health check results apply only while it is alive, so recompute all remote services.
         self.services.invalidate();
     }
 
@@ -246,21 +246,22 @@ impl ClusterSync {
         }
     }
 
-    /// Ends the expired grace periods of unreachable hosts. If a host's records came from the cache file, only its services are kept.
+    /// Ends the expired grace periods of unreachable hosts. Of a host whose records came from the cache file, only the services remain.
     fn expire_grace(&mut self, local: &LocalState, now: Instant) {
         for (host, reason) in self.state.hosts.expired_grace_periods(now) {
             self.end_grace(local, host, reason);
             if reason == GraceReason::Unconfirmed {
-                let cached =
+                let cached_items =
                     self.state.hosts.records.get(&host).into_iter().flat_map(Records::iter);
-                let services = cached.filter(|item| matches!(item, Item::Service(_))).cloned();
+                let services =
+                    cached_items.filter(|item| matches!(item, Item::Service(_))).cloned();
                 self.store_records(host, services.collect(), &BTreeSet::new());
             }
         }
     }
 
-    /// Stores a host's records and queues the changed ones. `awaited` has the VNIs of networks that
-    /// are not synchronised yet; their previous records are kept.
+    /// Stores a host's records and queues the changed ones. The old records are kept for the VNIs in `awaited`, whose networks are not
+    /// synchronised yet.
     fn store_records(&mut self, host: HostId, mut records: Records, awaited: &BTreeSet<u32>) {
         let Self { state, topology, services, .. } = self;
         let old_records = state.hosts.records.remove(&host).unwrap_or_default();
@@ -272,7 +273,7 @@ impl ClusterSync {
                 Item::Endpoint(record) => {
                     topology.pending_endpoints.insert((host, record.name.clone()));
                     if old_records.endpoints_called(&record.name).next().is_none() {
-                        state.probes.start(host, record);
+                        state.probes.start_probe(host, record);
                     }
                 }
                 Item::Service(service) => services.on_record(host, service, is_present),
@@ -286,8 +287,7 @@ impl ClusterSync {
         }
     }
 
-    /// Applies the pending remote records, then retries the rejected ones if a conflict may be
-    /// gone.
+    /// Applies the pending remote records, and retries previously rejected records if their conflict may have been resolved.
     fn apply_records(&mut self, local: &mut LocalState) {
         let Self { state, topology, services, .. } = self;
         state.avoid_unreachable(local, Instant::now());
@@ -296,7 +296,7 @@ impl ClusterSync {
             services.invalidate();
         }
         self.apply_pending(local);
-        if std::mem::take(&mut self.state.retry_rejected) {
+        if std::mem::take(&mut self.state.should_retry_rejected) {
             if !self.topology.rejected_peers.is_empty() {
                 self.apply_view(local, self.state.shared.view.clone());
             }
@@ -308,12 +308,12 @@ impl ClusterSync {
     }
 
     fn apply_pending(&mut self, local: &mut LocalState) {
-        let pending = std::mem::take(&mut self.topology.pending_endpoints);
-        self.topology.apply_endpoints(local, &mut self.state, pending);
+        let pending_keys = std::mem::take(&mut self.topology.pending_endpoints);
+        self.topology.apply_endpoints(local, &mut self.state, pending_keys);
         self.services.apply(local, &mut self.state);
     }
 
-    /// Reconciles this host's networks and allocations, if they or the view may have changed.
+    /// Reconciles this host's cluster networks and allocations, if the local model or the cluster view may have changed.
     fn reconcile_allocations(&mut self, local: &mut LocalState) {
         let is_changed = std::mem::take(&mut self.state.local_model_changed);
         self.state.assign_address_blocks(&mut local.switch.inventory);
@@ -322,11 +322,11 @@ impl ClusterSync {
         }
         self.leave_idle_networks(local);
         let has_replies = self.allocations.poll_replies(local, &mut self.state);
-        if is_changed || has_replies || self.allocations.has_retry() {
+        if is_changed || has_replies || self.allocations.is_retry_due() {
             self.state.apply_assigned_vnis(local);
             self.state.apply_network_updates(local);
             self.join_ingress_networks(local);
-            self.allocations.send(local, &mut self.state);
+            self.allocations.send_requests(local, &mut self.state);
         }
     }
 }

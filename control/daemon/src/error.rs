@@ -33,7 +33,7 @@ pub enum Error {
     Cluster(#[from] ::cluster::Error),
     #[error("`{name}` conflicts with another object: {problem}")]
     Clash {
-        /// The name of the requested object, or of another one that it would invalidate.
+        /// The name of the object in the request, or of another object that the request would make invalid.
         name: String,
         /// The first conflict.
         problem: Box<Problem>,

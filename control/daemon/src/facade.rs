@@ -68,7 +68,7 @@ impl Daemon {
 
     /// A channel that is signalled when any plugin data table may have changed.
     pub fn watch_tables(&self) -> watch::Receiver<()> {
-        self.local.plugin_data().changed.subscribe()
+        self.local.plugin_data().change_signal.subscribe()
     }
 
     /// The fingerprint of this host's certificate.
@@ -96,7 +96,7 @@ impl Daemon {
         self.local.keys.report_usage(self.switch());
     }
 
-    /// Starts probing the paths to all peers, in place of an earlier run.
+    /// Starts probing the paths to all peers, and cancels any probe run in progress.
     pub fn start_path_probes(&mut self) {
         self.path_probes =
             PathProbes::start(self.switch(), |peer| self.cluster.owns_peer(&peer.spec.name));
@@ -111,9 +111,9 @@ impl Daemon {
 
 /// Methods for a hot restart.
 impl Daemon {
-    /// Exports the daemon's state, except the listening sockets, for the new process of a hot restart. Also
-    /// returns the SAs, whose sequence numbers are sent later. Exclusive resources stay closed until the
-    /// rollback, [`stay`](Self::stay), which the caller must call after an error as well.
+    /// Exports the daemon's state, except the listening sockets, for the new process of a hot restart. Also returns the SAs, whose sequence
+    /// numbers are sent later. This closes the exclusive resources; to reopen them, also after an error, the caller must roll back with
+    /// [`stay`](Self::stay).
     pub fn bequeath(
         &mut self,
         sa_batches: &mut UnboundedReceiver<Batch>,
@@ -130,7 +130,7 @@ impl Daemon {
     /// Completes a hot restart after the old process has exited: acquires its exclusive resources
     /// and removes stale devices. Every step is attempted, and the first failure is returned.
     pub fn settle_in(&mut self) -> Result<(), Error> {
-        self.state_transfer().finish()
+        self.state_transfer().finish_takeover()
     }
 
     pub(crate) fn state_transfer(&mut self) -> StateTransfer<'_> {
@@ -145,9 +145,9 @@ impl Daemon {
         &self.config().cluster.join
     }
 
-    /// For the most recent endpoints of other hosts, the time from their creation until this host reached them; newest first.
+    /// The most recent convergence times, newest first: how long after its creation each new remote endpoint was reachable from this host.
     pub fn delays_of_cluster(&self) -> impl Iterator<Item = Duration> {
-        self.cluster.state.probes.delays.iter().copied()
+        self.cluster.state.probes.convergence_times.iter().copied()
     }
 
     /// The number of new endpoints on live hosts that this host's reachability probes failed to reach in time.
@@ -210,8 +210,8 @@ impl Daemon {
         self.greet(Instant::now());
     }
 
-    /// When [`follow_cluster`](Self::follow_cluster) can continue the removal of services that the
-    /// cluster has withdrawn; `None` if none is in progress.
+    /// The time at which to call [`follow_cluster`](Self::follow_cluster) again, to continue removing services that the cluster has
+    /// withdrawn; `None` if no removal is in progress.
     pub fn next_service_removal(&self) -> Option<Instant> {
         self.cluster.next_service_removal()
     }
@@ -228,8 +228,8 @@ impl Daemon {
         self.cluster.state.apply_local_health(&mut self.local)
     }
 
-    /// The port to use for `published = "auto"`: the port that the managers have `chosen`, or, if a
-    /// published range covers it, the next free port, which still has to be allocated.
+    /// The port for `published = "auto"`. It is `chosen`, the managers' choice, unless a published port range covers that; then it is the
+    /// next free port, which the caller must still allocate.
     pub fn outside_ranges(&self, protocol: u8, chosen: u16) -> u16 {
         cluster::ingress_ports::free_ingress_port(self.local.model(), protocol, chosen)
     }
@@ -239,7 +239,7 @@ impl Daemon {
         self.cluster.state.swarm_status(&self.local)
     }
 
-    /// The changes that make the catalog match a swarm's services.
+    /// Computes the catalog changes that make the cluster's services match those `submitted` from a Docker swarm.
     pub fn swarm_changes(&self, submitted: &SwarmServices) -> SwarmChanges {
         self.cluster.shared().swarm_changes(self.local.model(), submitted)
     }
@@ -254,8 +254,8 @@ impl Daemon {
         self.cluster.shared().catalog_revision(kind, name)
     }
 
-    /// The change that applies `patch` to a network of the cluster; `None` for any other network.
-    /// A patch that changes a fixed key fails with [`Error::SharedNetwork`].
+    /// The catalog change that applies `patch` to a cluster network; `None` for any other network. A patch to an immutable key fails with
+    /// [`Error::SharedNetwork`].
     pub fn network_update(
         &self,
         name: &str,
@@ -285,7 +285,7 @@ impl Daemon {
         self.cluster.shared().refusal_message(refusal)
     }
 
-    /// Stops allocating from an address block, and returns the request that releases it.
+    /// Stops assigning addresses from a block, and returns the request that releases the block to the managers.
     pub fn give_back(&mut self, block: AddressBlock) -> AllocRequest {
         self.cluster.state.release_block(block)
     }
@@ -326,18 +326,17 @@ impl Daemon {
         self.cluster.service_update(&mut self.local, body, expected)
     }
 
-    /// The change that removes a service of the cluster; `None` for any other service.
+    /// The catalog change that removes a cluster-owned service; `None` for any other service.
     pub fn service_removal(&self, name: &str) -> Option<CatalogChange> {
         self.cluster.shared().service_removal(self.local.model(), name)
     }
 
-    /// Sets the address behind NAT that the swarm advertises for this host. It is the default of
-    /// `underlay.advertise`.
+    /// Sets this host's public (NAT) address, as Docker swarm advertises it. It is the default of `underlay.advertise`.
     pub fn set_swarm_address(&mut self, address: Option<IpAddr>) -> io::Result<()> {
         self.cluster.state.set_swarm_address(&mut self.local, address)
     }
 
-    /// Notes that a swarm assigns a network's addresses. Only a network of the cluster is affected.
+    /// Records that Docker swarm assigns the addresses in a network. It has no effect on a local network.
     pub fn note_swarm_network(&mut self, name: String) {
         self.cluster.state.note_swarm_network(self.local.model(), name)
     }

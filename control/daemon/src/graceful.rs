@@ -17,7 +17,7 @@ use tokio::time::sleep_until;
 use crate::port_conflicts::check_ports;
 use crate::{Daemon, Error, Kind, Reloaded};
 
-/// A change that is in progress.
+/// The task handle of a graceful change that is in progress.
 pub type Pending<T> = JoinHandle<Option<Result<T, Error>>>;
 
 /// Removes a service with [`Daemon::remove`], after resetting its connections.
@@ -44,18 +44,18 @@ pub fn reload(daemon: &Rc<RefCell<Daemon>>) -> Pending<Reloaded> {
     after_connection_resets(daemon, services, crate::reload::reload)
 }
 
-/// The patched service; `None` if the update will be refused, or keeps all ports and addresses.
+/// The service as `patch` would leave it, if that removes a port or address; `None` if it does not, or the update will be refused.
 fn service_with_fewer_ports(daemon: &Daemon, name: &str, patch: &Value) -> Option<config::Service> {
     ["ports", "vip", "mode"].into_iter().find_map(|key| patch.get(key))?;
     let Daemon { local, cluster, .. } = daemon;
     let mut body = daemon.editable_body(Kind::Service, name).ok()?.clone();
-    Kind::Service.patch(&mut body, patch.clone()).ok()?;
+    Kind::Service.apply_patch(&mut body, patch.clone()).ok()?;
     cluster.shared().allocate_vip(local, &mut body).ok()?;
-    let next = config::Service::from_json(body.clone()).ok();
-    let next = next.filter(|next| local.switch().loses_ports(next))?;
+    let new_spec = config::Service::from_json(body.clone()).ok();
+    let new_spec = new_spec.filter(|next| local.switch().loses_ports(next))?;
     let object = Stored::Service(body);
     check_ports(local.model(), &object).ok()?;
-    local.check_plan(&cluster.state, Kind::Service, name, object).ok().map(|()| next)
+    local.check_plan(&cluster.state, Kind::Service, name, object).ok().map(|()| new_spec)
 }
 
 /// The services that a reload would remove or take ports from; `None` if there are none or the configuration file is invalid.
@@ -68,7 +68,7 @@ fn services_closed_by_file(daemon: &Daemon) -> Option<NextServices> {
     if !removes && !config.services.iter().any(|service| local.switch().loses_ports(service)) {
         return None;
     }
-    let objects = cluster.objects_for(local, &config);
+    let objects = cluster.objects_to_keep(local, &config);
     local.services_closed_by(&cluster.state, &config, &routings, &objects)
 }
 

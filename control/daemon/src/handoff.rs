@@ -133,11 +133,11 @@ impl FixedSettings {
 impl HandoffState {
     /// The concatenated key material of all SAs.
     pub(crate) fn secrets(&self) -> Zeroizing<Vec<u8>> {
-        let materials = || self.associations.iter().filter_map(|sa| sa.material.as_ref());
+        let key_materials = || self.associations.iter().filter_map(|sa| sa.material.as_ref());
         // Allocate once: a reallocation would leave an unwiped copy of the keys.
         let mut bytes =
-            Vec::with_capacity(materials().map(|material| material.bytes().len()).sum());
-        materials().for_each(|material| bytes.extend_from_slice(material.bytes()));
+            Vec::with_capacity(key_materials().map(|material| material.bytes().len()).sum());
+        key_materials().for_each(|material| bytes.extend_from_slice(material.bytes()));
         Zeroizing::new(bytes)
     }
 

@@ -14,7 +14,7 @@ use crate::Error;
 pub(crate) struct KeyExchange {
     pub(crate) fingerprint: Fingerprint,
     pub(crate) thread: Thread,
-    /// `None` once the event loop has taken the receiver.
+    /// The receiver of negotiated SAs; `None` once the event loop has taken it.
     pub(crate) sa_batches: Option<UnboundedReceiver<Batch>>,
     spec: KeyingSpec,
     /// The thread's state when it was stopped, for the rollback of a hot restart.
@@ -66,7 +66,7 @@ pub(crate) fn keying_spec(config: &Config, switch: &Switch) -> KeyingSpec {
     let networks = model.networks.values().filter(|network| network.spec.is_encrypted());
     let networks: Vec<_> = networks.collect();
     let encrypted_ids: BTreeSet<_> = networks.iter().map(|network| network.id).collect();
-    // Any peer may relay clients of published ports to this host's endpoints, even a peer with no endpoint in the network.
+    // In a network with published ports every peer needs keys: even a peer without an endpoint there may relay external clients.
     let mut with_published_ports = networks.iter().filter(|network| network.publishes);
     let needs_all_peers =
         with_published_ports.any(|network| model.endpoints_of(&network.spec.name).next().is_some());
@@ -79,7 +79,7 @@ pub(crate) fn keying_spec(config: &Config, switch: &Switch) -> KeyingSpec {
     });
     let address = model.underlay.as_ref().map(|underlay| underlay.address);
     let inbound_sas = static_sas.iter().filter(|sa| sa.spec.direction == Direction::In);
-    // An underlay on sockets receives ESP only inside UDP.
+    // With socket I/O on the underlay, ESP can be received only with UDP encapsulation.
     let uses_sockets = config.underlay.as_ref().is_some_and(|spec| spec.io != Transport::AfXdp);
     let mut policy = config.encryption.policy;
     policy.udp_encap = policy.udp_encap.or(uses_sockets.then_some(true));

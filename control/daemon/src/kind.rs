@@ -84,12 +84,13 @@ impl Kind {
         let label = |remote: &Arc<Remote>| remote.spec.to_string();
         match self {
             Self::Network => {
-                let attached = model.endpoints_of(name).map(|endpoint| endpoint.spec.name.clone());
+                let endpoint_names =
+                    model.endpoints_of(name).map(|endpoint| endpoint.spec.name.clone());
                 let network = model.networks.get(name).into_iter();
                 let remotes = network.clone().flat_map(|network| remotes_of(model, network));
                 let services = network.flat_map(|network| model.services_of(network.id));
                 let services = services.map(|service| format!("service `{}`", service.spec.name));
-                attached.chain(remotes.map(label)).chain(services).collect()
+                endpoint_names.chain(remotes.map(label)).chain(services).collect()
             }
             Self::Peer => {
                 // Skip the scan of all remotes for a peer that is in no network.
@@ -111,7 +112,7 @@ impl Kind {
         }
     }
 
-    pub(crate) fn of(object: &Stored) -> Self {
+    pub(crate) fn of_object(object: &Stored) -> Self {
         match object {
             Stored::Peer(_) => Self::Peer,
             Stored::Network(_) => Self::Network,
@@ -134,7 +135,11 @@ impl Kind {
 
     /// The incremental model update from an object's `old` to its `new` body. `None` if a body is invalid, and for networks, which need a
     /// full plan because other objects depend on them.
-    pub(crate) fn model_step(self, old: Option<&Stored>, new: Option<&Stored>) -> Option<Step> {
+    pub(crate) fn incremental_step(
+        self,
+        old: Option<&Stored>,
+        new: Option<&Stored>,
+    ) -> Option<Step> {
         fn read<T>(
             stored: Option<&Stored>,
             from_json: impl Fn(Value) -> Result<T, Vec<Problem>>,
@@ -192,9 +197,9 @@ pub(crate) fn vni_of(model: &Model, network: &str) -> Option<u32> {
     Some(model.networks.get(network)?.vni?.to_u32())
 }
 
-/// Whether skipping `object` would resolve a planning error.
+/// Whether `object` causes a planning error, so that skipping the object would resolve it.
 pub(crate) fn is_caused_by(error: &PlanError, object: &Stored) -> bool {
-    let is_object = |kind, name: &String| Kind::of(object) == kind && name == object.name();
+    let is_object = |kind, name: &String| Kind::of_object(object) == kind && name == object.name();
     match error {
         PlanError::Address { source, .. } | PlanError::Vip { source, .. }
             if matches!(source, ipam::Error::Taken { .. } | ipam::Error::Resting { .. }) =>
@@ -224,7 +229,7 @@ pub(crate) fn is_caused_by(error: &PlanError, object: &Stored) -> bool {
     }
 }
 
-/// The applied remote that a stored body describes.
+/// Finds the remote endpoint in the model that corresponds to a stored JSON body.
 pub(crate) fn find_remote<'m>(model: &'m Model, body: &Value) -> Option<&'m Arc<Remote>> {
     let spec = config::Remote::from_json(body.clone()).ok()?;
     let network = model.networks.get(&spec.network)?;

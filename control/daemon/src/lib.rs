@@ -66,7 +66,7 @@ pub struct Daemon {
     local: reconcile::LocalState,
     cluster: cluster::ClusterSync,
     path_probes: path_probes::PathProbes,
-    /// Whether a new process has taken over, so that this one must change nothing more.
+    /// Whether a new process has taken over in a hot restart, after which this process must make no changes.
     has_handed_over: bool,
 }
 

@@ -16,7 +16,7 @@ use switch::plane::sum;
 #[derive(Debug, Default)]
 pub(crate) struct PathProbes {
     probes: Probes,
-    /// The frames received from each peer before the run.
+    /// Each peer's received-frame counter at the start of the probe run.
     rx_baseline: HashMap<PortId, u64>,
 }
 
@@ -51,7 +51,7 @@ impl PathProbes {
     }
 }
 
-/// The tunnel of a path, if it can transmit.
+/// The tunnel egress for a path, or the reason why it cannot transmit.
 pub(crate) fn path_egress(switch: &Switch, path: &Path) -> Result<Egress, Outcome> {
     check_tunnel(switch, Egress { port: path.peer.id, segment: path.network.id })
 }

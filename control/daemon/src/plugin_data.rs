@@ -1,5 +1,5 @@
-//! Plugin data: small records that API clients keep in the tables of a network. Each belongs to the host
-//! that it was put on, and the cluster replicates it to the other hosts in that network.
+//! Plugin data: small key-value records that API clients store in named tables of a network. A record belongs to the host on which it was
+//! stored, and the cluster replicates it to the other hosts in that network.
 
 use model::store::DataKey;
 use thiserror::Error;
@@ -59,7 +59,7 @@ impl Daemon {
         self.set_record(id.clone(), None)
     }
 
-    /// A table, with the records of this host and of all live hosts in the network.
+    /// The contents of a plugin data table: the records of this host and of all live hosts in the network.
     pub fn table(&self, network: &str, table: &str) -> Result<Table, DataError> {
         check_name(table)?;
         check_network(&self.local, network)?;

@@ -13,7 +13,7 @@ use crate::Error;
 
 /// The maximum number of conflicting sockets whose owning process is looked up. Each lookup scans all of `/proc`.
 const MAX_OWNER_SEARCHES: usize = 4;
-/// The maximum number of a service's listeners, and of ports per listener, that are bind-tested with [`is_port_unused`].
+/// The maximum number of listeners per service, and of ports per listener, that [`is_port_unused`] tests with a bind.
 const MAX_BIND_TESTS: usize = 16;
 
 /// Refuses a service with a published port that a program of this host uses.
@@ -29,8 +29,8 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
     let new_ports: Vec<_> = service.ports.iter().filter(is_new).collect();
     let is_free = |port: &&Listener| {
         let is_bindable = |number| is_port_unused(port.protocol, number);
-        let mut numbers = port.published_ports().into_iter().flatten();
-        port.ports().len() <= MAX_BIND_TESTS && numbers.all(is_bindable)
+        let mut port_numbers = port.published_ports().into_iter().flatten();
+        port.ports().len() <= MAX_BIND_TESTS && port_numbers.all(is_bindable)
     };
     if new_ports.len() <= MAX_BIND_TESTS && new_ports.iter().all(is_free) {
         return Ok(());
@@ -52,8 +52,8 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
     conflict.map_or(Ok(()), Err)
 }
 
-/// Whether it is certain that no socket has this port, at any address. The test takes microseconds,
-/// whereas the kernel walks its whole hash table for each read of `/proc/net/tcp`.
+/// Tests with a bind that no socket uses this port, at any address; `false` is inconclusive. This takes microseconds, whereas each read of
+/// `/proc/net/tcp` walks the kernel's whole socket table.
 pub(crate) fn is_port_unused(protocol: u8, port: u16) -> bool {
     let kind = if protocol == protocol::TCP { SocketType::STREAM } else { SocketType::DGRAM };
     // The socket is created directly, because the standard library sets `SO_REUSEADDR`, with which the bind would miss connected sockets.
@@ -65,14 +65,15 @@ pub(crate) fn is_port_unused(protocol: u8, port: u16) -> bool {
 
 /// Whether `listener` is published at the socket's protocol, port and address.
 fn is_published_at(listener: &Listener, socket: &host_listeners::Listener) -> bool {
-    has_port(listener, socket) && addresses_overlap(address(listener), Some(socket.address.ip()))
+    publishes_port_of(listener, socket)
+        && addresses_overlap(published_address(listener), Some(socket.address.ip()))
 }
 
-/// Whether a socket at `::` also takes the IPv4 address of `listener`. `/proc` does not show
-/// `IPV6_V6ONLY`, so this tries to bind the address.
+/// Whether a host socket bound to `::` also occupies the IPv4 address of `listener`. `/proc` does not show `IPV6_V6ONLY`, so this tries to
+/// bind the address.
 fn is_dual_stack(listener: &Listener, socket: &host_listeners::Listener) -> bool {
-    let Some(IpAddr::V4(ip)) = address(listener) else { return false };
-    if !has_port(listener, socket) || socket.address.ip() != Ipv6Addr::UNSPECIFIED {
+    let Some(IpAddr::V4(ip)) = published_address(listener) else { return false };
+    if !publishes_port_of(listener, socket) || socket.address.ip() != Ipv6Addr::UNSPECIFIED {
         return false;
     }
     let bind_address = (ip, socket.address.port());
@@ -82,12 +83,12 @@ fn is_dual_stack(listener: &Listener, socket: &host_listeners::Listener) -> bool
     }
 }
 
-fn has_port(listener: &Listener, socket: &host_listeners::Listener) -> bool {
+fn publishes_port_of(listener: &Listener, socket: &host_listeners::Listener) -> bool {
     listener.protocol == socket.protocol
         && listener.published_ports().is_some_and(|ports| ports.contains(&socket.address.port()))
 }
 
-fn address(listener: &Listener) -> Option<IpAddr> {
+fn published_address(listener: &Listener) -> Option<IpAddr> {
     listener.published?.address
 }
 
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_of_an_accepted_connection_is_in_use_without_its_listener() {
+    fn accepted_connection_keeps_its_port_in_use_after_the_listener_closes() {
         let listener = TcpListener::bind("127.0.0.67:0").unwrap();
         let address = listener.local_addr().unwrap();
         let _ends = (std::net::TcpStream::connect(address).unwrap(), listener.accept().unwrap());
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn host_listener_blocks_only_its_own_protocol_and_address() {
+    fn host_listener_conflicts_only_with_the_same_protocol_and_address() {
         let check = |address: &str, port: u16, protocol: &str| {
             let published = format!("{address}{}-{port}", port - 1);
             let ports =

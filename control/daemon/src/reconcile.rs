@@ -33,7 +33,7 @@ use records::PluginData;
 /// Run-time objects by kind and storage key.
 pub(crate) type ObjectMap = Map<(Kind, String), Stored>;
 
-/// The cluster's part in planning and applying a change.
+/// The callbacks through which the cluster takes part in planning and applying a change.
 pub(crate) trait ClusterHooks {
     /// The VNI and subnets of each cluster network, by name.
     fn assigned_vnis(&self) -> BTreeMap<&str, (Vni, &[IpNet])>;
@@ -61,11 +61,11 @@ pub(crate) struct LocalState {
     config: Config,
     /// The routing settings of the networks in the configuration file.
     routings: Routings,
-    /// The `[host]` settings at the start, which last as long as the process.
+    /// The `[host]` settings as loaded at startup; a reload does not change them.
     host: Host,
     store: Store,
     objects: ObjectMap,
-    /// The uniqueness index of all applied objects.
+    /// An index of all applied objects, which checks a change for duplicates.
     validator: ObjectValidator,
     /// The run-time objects that are stored but not applied, because of a conflict or a lack of resources.
     skipped_objects: Vec<Skipped>,
@@ -122,8 +122,8 @@ impl LocalState {
         self.keys.update(&self.config, &self.switch);
     }
 
-    /// Reconciles devices, and plans again if the underlay's address or MTU has changed. An address
-    /// that disappears is kept until there is another, and no network's MTU shrinks.
+    /// Reconciles devices, and replans if the underlay's address or MTU has changed. If the address disappears, the old one stays in use
+    /// until a new one appears. A network's MTU is never lowered.
     pub(crate) fn reconcile_devices(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -149,16 +149,17 @@ impl LocalState {
         objects: &ObjectMap,
     ) -> Option<NextServices> {
         StaticSa::load(config, self.switch.cores().len()).ok()?;
-        let next = self.plan_all(cluster, config, routings, objects.values()).ok()?.plan.next;
+        let next_inventory =
+            self.plan_all(cluster, config, routings, objects.values()).ok()?.plan.next;
         let closed_specs = self.model().services.keys().filter_map(|name| {
-            let spec = next.model().services.get(name).map(|service| &*service.spec);
+            let spec = next_inventory.model().services.get(name).map(|service| &*service.spec);
             spec.is_none_or(|spec| self.switch.loses_ports(spec))
                 .then(|| (name.clone(), spec.cloned()))
         });
         Some(closed_specs.collect())
     }
 
-    /// Applies a reloaded file together with `objects`. Returns the changes and the skipped objects.
+    /// Applies a reloaded configuration file together with the run-time `objects`. Returns the changes and the skipped objects.
     pub(crate) fn apply_config(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -192,11 +193,11 @@ impl LocalState {
         })
     }
 
-    /// Logs the settings that have no effect, but do not prevent the configuration's use.
+    /// Logs a warning for each setting that is valid but has no effect.
     pub(crate) fn log_config_warnings(&self) {
-        let obsolete = model::check::obsolete_keys(self.model());
-        let unresolved = model::check::unresolved_references(self.model());
-        for warning in [self.config.mistakes(), obsolete, unresolved].concat() {
+        let obsolete_keys = model::check::obsolete_keys(self.model());
+        let unresolved_names = model::check::unresolved_references(self.model());
+        for warning in [self.config.mistakes(), obsolete_keys, unresolved_names].concat() {
             tracing::warn!("{warning}");
         }
     }

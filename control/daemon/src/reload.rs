@@ -43,7 +43,7 @@ impl Daemon {
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
         let (config, routings) = Config::load_with_routing(&self.path)?;
         let Self { local, cluster, .. } = self;
-        let objects = cluster.objects_for(local, &config);
+        let objects = cluster.objects_to_keep(local, &config);
         let (changes, skipped) =
             local.apply_config(&mut cluster.state, config, routings, objects)?;
         let reloaded = Reloaded {

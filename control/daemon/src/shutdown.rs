@@ -8,10 +8,10 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub struct ShutdownSignal {
     mode: Cell<Option<ShutdownMode>>,
-    requested: Notify,
+    request_signal: Notify,
 }
 
-/// Why the daemon exits, which decides what it leaves in place.
+/// Why the daemon exits. This determines whether its devices are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShutdownMode {
     /// Containers keep their devices for the next start.
@@ -28,7 +28,7 @@ impl ShutdownSignal {
     /// Requests a shutdown. The mode of the first request applies.
     pub fn wish(&self, mode: ShutdownMode) {
         self.mode.set(self.mode.get().or(Some(mode)));
-        self.requested.notify_one();
+        self.request_signal.notify_one();
     }
 
     /// Waits for a shutdown request. Only one task may wait at a time.
@@ -37,7 +37,7 @@ impl ShutdownSignal {
             if let Some(mode) = self.mode.get() {
                 return mode;
             }
-            self.requested.notified().await;
+            self.request_signal.notified().await;
         }
     }
 }

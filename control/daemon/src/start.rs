@@ -31,8 +31,8 @@ impl Daemon {
         Ok(daemon)
     }
 
-    /// Starts the daemon from the old process's state in a hot restart, with the workers paused. Also returns the
-    /// inherited SAs in their original order; none encrypts before it has received its old sequence number.
+    /// Starts the daemon from the old process's state in a hot restart, with the workers paused. Also returns the inherited SAs in their
+    /// original order. An SA cannot encrypt until it is given the old process's sequence number.
     pub fn succeed(
         path: &Path,
         mut state: HandoffState,

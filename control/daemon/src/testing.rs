@@ -1,5 +1,4 @@
-//! A daemon with memory ports and a temporary state directory, for the tests of this crate and of
-//! those above it.
+//! A daemon with memory ports and a temporary state directory, for the tests of this crate and of the crates that depend on it.
 
 use std::fs;
 
@@ -33,8 +32,8 @@ impl TestDaemon {
     }
 }
 
-/// Writes the test configuration. The daemon runs in the test's own network namespace, and must not change it
-/// even if a port is published. So `[outside]` names a device that already exists, and has no subnets.
+/// Writes the test configuration. Tests run in the host's network namespace, which must stay unchanged even if a port is published.
+/// Therefore `[outside]` names an existing device and has no subnets.
 pub(crate) fn configure(directory: &TempDir, objects: &str) {
     let path = directory.path().display();
     let host = format!(

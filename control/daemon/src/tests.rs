@@ -17,14 +17,15 @@ use super::hot_restart::HandoffState;
 use super::*;
 use crate::testing::{TestDaemon, configure};
 
-const WEB: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+const WEB_TOML: &str =
+    "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
 impl TestDaemon {
     pub(crate) fn configure(&self, objects: &str) {
         configure(&self.directory, objects);
     }
 
-    /// Starts a daemon from the files that a crash of this one would leave.
+    /// Simulates a crash: starts a second daemon from a copy of this daemon's state directory.
     pub(crate) fn after_crash(&self, objects: &str) -> Result<Self, Error> {
         Self::start(self.copy_state(), objects)
     }
@@ -59,7 +60,7 @@ impl TestDaemon {
         directory
     }
 
-    /// All applied objects.
+    /// The JSON of all objects in the model.
     fn objects(&self) -> Vec<Value> {
         let model = self.daemon.switch().inventory.model();
         let inspect = |kind, name: &String| self.daemon.inspect(kind, name).unwrap();
@@ -131,14 +132,14 @@ pub(crate) fn memory_endpoint(network: &str, name: &str) -> Value {
 
 #[test]
 fn created_objects_and_address_quarantine_survive_a_crash() {
-    let mut node = TestDaemon::new(WEB);
+    let mut node = TestDaemon::new(WEB_TOML);
     node.add(Kind::Network, db_network());
     assert_eq!(node.daemon.create(Kind::Endpoint, memory_endpoint("db", "x")).unwrap(), "x");
     node.add(Kind::Endpoint, memory_endpoint("web", "gone"));
     let released_address = node.endpoint("gone")["address"][0].clone();
     node.daemon.remove(Kind::Endpoint, "gone").unwrap();
 
-    let mut restarted = node.after_crash(WEB).unwrap();
+    let mut restarted = node.after_crash(WEB_TOML).unwrap();
     assert_eq!(restarted.objects(), node.objects());
     assert_eq!(restarted.endpoint("x")["origin"], "api");
     assert_eq!(restarted.endpoint("x")["address"], json!(["10.1.0.2/24"]));
@@ -150,7 +151,7 @@ fn created_objects_and_address_quarantine_survive_a_crash() {
 fn vlan_networks_are_created_changed_and_removed_at_run_time() {
     // A parent device name that exists on no test machine.
     let parent = "heddle-none0";
-    let mut node = TestDaemon::new(WEB);
+    let mut node = TestDaemon::new(WEB_TOML);
     let vlan = json!({ "name": "ten", "driver": "vlan", "parent": parent, "vlan": 10 });
     node.add(Kind::Network, vlan);
     let trunk = json!({ "name": "all", "driver": "vlan", "parent": parent, "trunk": [10, 20], "native": 1 });
@@ -170,7 +171,7 @@ fn vlan_networks_are_created_changed_and_removed_at_run_time() {
     let trunk = &node.daemon.local.model().uplinks[parent].trunk;
     let is_in_trunk = [0, 1, 10, 11, 20].map(|vid| trunk.segment(vid) != SegmentId::NONE);
     assert_eq!(is_in_trunk, [false, false, true, true, true]);
-    assert_eq!(node.after_crash(WEB).unwrap().objects(), node.objects());
+    assert_eq!(node.after_crash(WEB_TOML).unwrap().objects(), node.objects());
 
     node.daemon.remove(Kind::Endpoint, "vm").unwrap();
     node.daemon.remove(Kind::Network, "all").unwrap();
@@ -180,7 +181,7 @@ fn vlan_networks_are_created_changed_and_removed_at_run_time() {
 
 #[test]
 fn config_file_objects_are_read_only_and_override_api_objects() {
-    let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
+    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}", port("a")));
     let daemon = &mut node.daemon;
     let patch = json!({ "mtu": 9000 });
     let error = daemon.update(Kind::Network, "web", patch).unwrap_err();
@@ -191,11 +192,11 @@ fn config_file_objects_are_read_only_and_override_api_objects() {
     assert!(matches!(error, Error::Exists { origin: Origin::File, .. }), "{error}");
 
     node.add(Kind::Endpoint, memory_endpoint("web", "b"));
-    node.configure(&format!("{WEB}{}{}", port("a"), port("b")));
+    node.configure(&format!("{WEB_TOML}{}{}", port("a"), port("b")));
     let reloaded = node.daemon.reload().unwrap();
     assert_eq!(reloaded.left_out.len(), 1, "{reloaded:?}");
     assert_eq!(node.endpoint("b")["origin"], "file");
-    node.configure(WEB);
+    node.configure(WEB_TOML);
     assert_eq!(node.daemon.reload().unwrap().removed, 1);
     assert_eq!(node.endpoint("b")["origin"], "api");
     assert!(node.daemon.inspect(Kind::Endpoint, "a").is_err());
@@ -203,7 +204,7 @@ fn config_file_objects_are_read_only_and_override_api_objects() {
 
 #[test]
 fn refused_request_changes_neither_model_nor_store() {
-    let mut node = TestDaemon::new(WEB);
+    let mut node = TestDaemon::new(WEB_TOML);
     node.add(Kind::Network, db_network());
     node.add(Kind::Endpoint, endpoint_at("db", "x", "10.1.0.9"));
     let objects = node.objects();
@@ -223,19 +224,19 @@ fn refused_request_changes_neither_model_nor_store() {
     assert!(matches!(error, Error::NotFound { .. }), "{error}");
 
     assert_eq!(node.objects(), objects);
-    assert_eq!(node.after_crash(WEB).unwrap().objects(), objects);
+    assert_eq!(node.after_crash(WEB_TOML).unwrap().objects(), objects);
 }
 
 #[test]
 fn reload_rejects_invalid_file_and_reports_keys_that_need_restart() {
-    let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
+    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}", port("a")));
     let objects = node.objects();
     node.configure("[[network]]\nnane = \"web\"\n");
     let Err(Error::Config(report)) = node.daemon.reload() else { panic!("the file is invalid") };
     assert!(report.to_string().contains("did you mean `name`?"), "{report}");
     assert_eq!(node.objects(), objects);
 
-    node.configure(&format!("{WEB}{}{}", port("a"), port("b")).replace("64MiB", "65MiB"));
+    node.configure(&format!("{WEB_TOML}{}{}", port("a"), port("b")).replace("64MiB", "65MiB"));
     let reloaded = node.daemon.reload().unwrap();
     assert_eq!((reloaded.added, reloaded.changed, reloaded.removed), (1, 0, 0));
     assert_eq!(reloaded.needs_restart, [""; 0]);
@@ -247,9 +248,9 @@ fn reload_rejects_invalid_file_and_reports_keys_that_need_restart() {
 
 #[test]
 fn reload_reports_missing_devices_and_unresolved_names() {
-    let mut node = TestDaemon::new(WEB);
+    let mut node = TestDaemon::new(WEB_TOML);
     let port_keys = "kind = \"device\"\ndevice = \"nobodys\"\nacl = [\"deny any to web-22\"]\n";
-    node.configure(&format!("{WEB}[[port]]\nnetwork = \"web\"\nname = \"late\"\n{port_keys}"));
+    node.configure(&format!("{WEB_TOML}[[port]]\nnetwork = \"web\"\nname = \"late\"\n{port_keys}"));
     let waiting = node.daemon.reload().unwrap().waiting;
     assert!(node.endpoint("late")["waiting"].as_str().unwrap().contains("`nobodys`"));
     let [device, name] = &waiting[..] else { panic!("{waiting:?}") };
@@ -258,11 +259,11 @@ fn reload_reports_missing_devices_and_unresolved_names() {
 
 #[test]
 fn static_address_in_file_wins_over_stored_leases() {
-    let mut node = TestDaemon::new(WEB);
+    let mut node = TestDaemon::new(WEB_TOML);
     node.add(Kind::Endpoint, memory_endpoint("web", "x"));
     let address = node.endpoint("x")["address"][0].as_str().unwrap().to_owned();
-    // While heddle is down, the file is changed to use the address.
-    let conflicting_file = format!("{WEB}{}address = \"{address}\"\n", port("a"));
+    // While heddle is down, the configuration file assigns the leased address to another port.
+    let conflicting_file = format!("{WEB_TOML}{}address = \"{address}\"\n", port("a"));
     let restarted = node.after_crash(&conflicting_file).unwrap();
     assert_eq!(restarted.endpoint("a")["address"], json!([address]));
     assert_ne!(restarted.endpoint("x")["address"], json!([address]));
@@ -273,8 +274,8 @@ fn static_address_in_file_wins_over_stored_leases() {
 }
 
 #[test]
-fn endpoint_without_free_address_is_skipped_and_blocks_no_changes() {
-    let web = |prefix: u8| WEB.replace("/24", &format!("/{prefix}"));
+fn endpoint_without_a_free_address_is_skipped_and_other_changes_still_apply() {
+    let web = |prefix: u8| WEB_TOML.replace("/24", &format!("/{prefix}"));
     let mut node = TestDaemon::new(&web(30));
     node.add(Kind::Endpoint, memory_endpoint("web", "x"));
     let file = format!("{}{}address = \"10.0.9.2\"\n", web(30), port("a"));
@@ -294,8 +295,8 @@ fn endpoint_without_free_address_is_skipped_and_blocks_no_changes() {
 }
 
 #[test]
-fn stored_device_record_is_deleted_only_when_the_device_is_gone_for_good() {
-    let mut node = TestDaemon::new(WEB);
+fn device_record_stays_in_the_store_until_the_device_is_removed() {
+    let mut node = TestDaemon::new(WEB_TOML);
     let tap = json!({ "name": "t", "network": "web", "kind": "tap", "netns": "heddle-nowhere" });
     let stored_devices = |node: &TestDaemon| node.stored_state().sites.len();
     node.add(Kind::Endpoint, tap.clone());
@@ -311,7 +312,7 @@ fn stored_device_record_is_deleted_only_when_the_device_is_gone_for_good() {
 
 #[test]
 fn second_daemon_on_one_state_directory_is_refused() {
-    let node = TestDaemon::new(WEB);
+    let node = TestDaemon::new(WEB_TOML);
     let result = Daemon::start(&node.directory.path().join("heddle.toml"));
     assert!(matches!(result.err(), Some(Error::Store(store::Error::InUse { .. }))));
 }
@@ -375,7 +376,7 @@ fn peers_and_remotes_are_created_updated_and_removed() {
 
 #[test]
 fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
-    let mut node = TestDaemon::new(&format!("{OVERLAY_CONFIG}{WEB}"));
+    let mut node = TestDaemon::new(&format!("{OVERLAY_CONFIG}{WEB_TOML}"));
     for kind in [Kind::Peer, Kind::Remote, Kind::Service] {
         let (name, mut body, patch) = request_parts(kind, 0, 0);
         merge_patch::merge(&mut body, patch);
@@ -393,8 +394,8 @@ fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
 }
 
 #[test]
-fn host_key_in_a_request_does_not_give_the_service_to_another_host() {
-    let mut node = TestDaemon::new(WEB);
+fn api_request_cannot_set_the_owner_host_of_a_service() {
+    let mut node = TestDaemon::new(WEB_TOML);
     let ports = json!([{ "target": 80 }]);
     node.add(Kind::Service, json!({ "name": "s", "network": "web", "ports": ports, "host": "b" }));
     node.patch(Kind::Service, "s", json!({ "host": "c" }));
@@ -403,7 +404,7 @@ fn host_key_in_a_request_does_not_give_the_service_to_another_host() {
 
 #[test]
 fn service_keeps_its_vip_across_update_reload_and_crash() {
-    let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
+    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}", port("a")));
     let ports = json!([{ "target": 80 }]);
     let service = json!({ "name": "s", "network": "web", "ports": ports });
     node.add(Kind::Service, service.clone());
@@ -413,7 +414,7 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     let backends = json!({ "backends": [{ "endpoint": "a", "weight": 2, "state": "draining" }] });
     node.patch(Kind::Service, "s", backends.clone());
     node.daemon.reload().unwrap();
-    let mut restarted = node.after_crash(&format!("{WEB}{}", port("a"))).unwrap();
+    let mut restarted = node.after_crash(&format!("{WEB_TOML}{}", port("a"))).unwrap();
     assert_eq!(inspected(&restarted)["vip"], vip);
     assert_eq!(inspected(&restarted)["backends"], backends["backends"]);
 
@@ -425,10 +426,10 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     restarted.daemon.remove(Kind::Service, "s").unwrap();
     assert_refused(restarted.daemon.create(Kind::Endpoint, endpoint_at_vip), "is quarantined");
 
-    // The file's service overrides the stored one.
+    // The service in the configuration file overrides the stored service of the same name.
     restarted.add(Kind::Service, service);
     let file = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 81 }]\n";
-    restarted.configure(&format!("{WEB}{file}"));
+    restarted.configure(&format!("{WEB_TOML}{file}"));
     let left_out = restarted.daemon.reload().unwrap().left_out;
     assert!(matches!(&left_out[..], [line] if line.contains("the service `s`")), "{left_out:?}");
     assert_eq!(inspected(&restarted)["origin"], "file");
@@ -436,7 +437,7 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
 
 #[test]
 fn failing_backends_are_removed_from_the_tables() {
-    let mut node = TestDaemon::new(&format!("{WEB}{}{}", port("a"), port("b")));
+    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}{}", port("a"), port("b")));
     let service = json!({
         "name": "s", "network": "web", "ports": [{ "target": 80 }], "health": { "check": "tcp" },
         "backends": [{ "endpoint": "a" }, { "endpoint": "b", "weight": 2 }],
@@ -465,7 +466,7 @@ enum Action {
     Remove,
 }
 
-/// An action with the arguments of [`request_parts`].
+/// One random API request: the action, followed by the arguments for [`request_parts`].
 type Step = (Action, Kind, u8, u8);
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -474,7 +475,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     (action, prop::sample::select(kinds.to_vec()), 0..4_u8, 0..4_u8)
 }
 
-/// An object's name and keys, and a patch. `variant` selects a subnet, an address or another object.
+/// Generates an object's name, its JSON body and a patch for it. `variant` selects the subnet, address or related object.
 fn request_parts(kind: Kind, number: u8, variant: u8) -> (String, Value, Value) {
     let network = json!({ "network": format!("n{variant}") });
     let (keys, patch) = match kind {

@@ -8,8 +8,8 @@ use dataplane::wire::{arp, ethernet, ipv4, ipv6};
 use model::{Endpoint, Model};
 use zerocopy::FromBytes;
 
-/// Fills in a missing destination MAC of an IP or ARP frame as its sender would, and a missing source
-/// MAC too. The sender is the endpoint at `port`, or else the one with the source address.
+/// Fills in the missing source and destination MAC addresses of an IP or ARP frame, as the sending endpoint would set them. The sender is
+/// the endpoint at `port`, or else the endpoint that has the packet's source IP address.
 pub(crate) fn fill_missing_macs(model: &Model, port: Option<PortId>, frame: &mut [u8]) {
     let Ok((header, packet)) = ethernet::Header::mut_from_prefix(frame) else { return };
     let addresses =
@@ -31,7 +31,7 @@ pub(crate) fn fill_missing_macs(model: &Model, port: Option<PortId>, frame: &mut
     header.destination = mac.unwrap_or_default();
 }
 
-/// The source and destination IP addresses. An ARP request counts as broadcast.
+/// The packet's source and destination IP addresses. For an ARP request, the destination is the broadcast address.
 fn ip_addresses(ethertype: u16, packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     match ethertype {
         ethernet::IPV4 => ipv4::Header::ref_from_prefix(packet)

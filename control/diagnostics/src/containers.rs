@@ -13,7 +13,7 @@ pub(crate) struct ContainerEndpoint<'m> {
     container: String,
 }
 
-/// A unique display name for each container endpoint: the container's name, or `CONTAINER.NETWORK` if that is ambiguous.
+/// A unique display name for each container endpoint: the container's name, or `IN_CONTAINER.NETWORK` if that is ambiguous.
 /// An endpoint for which both are ambiguous gets no label.
 #[derive(Debug, Default)]
 pub struct Labels {
@@ -73,18 +73,18 @@ impl<'m> ContainerEndpoint<'m> {
 }
 
 /// The endpoints of the container `name`, local ones first. Empty if a port or a service has that name, since those take precedence.
-pub(crate) fn find<'m>(model: &'m Model, name: &str) -> Vec<ContainerEndpoint<'m>> {
+pub(crate) fn find_endpoints<'m>(model: &'m Model, name: &str) -> Vec<ContainerEndpoint<'m>> {
     if is_port_or_service_name(model, name) {
         return Vec::new();
     }
     // Kubernetes pods are also matched by their alias, in which a long `NAMESPACE/POD` name is shortened.
     let alias =
         name.split_once('/').and_then(|(namespace, pod)| container::pod_alias(namespace, pod));
-    let matches = |attachment: &ContainerEndpoint<'_>| {
+    let has_name = |attachment: &ContainerEndpoint<'_>| {
         let pod = container::name(attachment.endpoint, alias.as_slice());
         attachment.names().iter().any(|label| label == name || Some(label) == pod.as_ref())
     };
-    all_attachments(model).filter(matches).collect()
+    all_attachments(model).filter(has_name).collect()
 }
 
 fn is_port_or_service_name(model: &Model, name: &str) -> bool {

@@ -1,4 +1,4 @@
-//! heddle's plug-ins in the local Docker Engine, and whether the nodes of its swarm are cluster members.
+//! Checks heddle's plug-ins in the local Docker Engine, and that all nodes of its swarm are members of heddle's cluster.
 
 use std::path::Path;
 
@@ -60,7 +60,7 @@ pub(crate) async fn check(node: &Node, health: &Health) -> Vec<Check> {
     let mut checks: Vec<_> = node.docker.as_deref().map(check_local_driver).into_iter().collect();
     let Some(socket) = &node.swarm else { return checks };
     let engine = AsyncClient::at(socket);
-    let (plugins, info) = tokio::join!(fetch(&engine, "/plugins"), fetch(&engine, "/info"));
+    let (plugins, info) = tokio::join!(get_json(&engine, "/plugins"), get_json(&engine, "/info"));
     let (plugins, Info { swarm }): (Vec<Plugin>, _) = match (plugins, info) {
         (Ok(plugins), Ok(info)) => (plugins, info),
         (Err(reason), _) | (_, Err(reason)) => {
@@ -72,7 +72,7 @@ pub(crate) async fn check(node: &Node, health: &Health) -> Vec<Check> {
     if swarm.local_node_state == "active" {
         checks.push(check_local_enrolment(node, health));
         if swarm.control_available && !health.members.is_empty() {
-            checks.push(match fetch::<Vec<SwarmNode>>(&engine, "/nodes").await {
+            checks.push(match get_json::<Vec<SwarmNode>>(&engine, "/nodes").await {
                 Ok(nodes) => check_swarm_enrolment(&nodes, health),
                 Err(reason) => Check::new("swarm", "nodes").skip(reason),
             });
@@ -110,7 +110,7 @@ fn check_local_enrolment(node: &Node, health: &Health) -> Check {
     if !health.members.is_empty() {
         return check.ok("enrolled in the cluster");
     }
-    // A swarm of one node works without a cluster.
+    // Without `swarm_setup` this is only a warning, because a single-node swarm works without a cluster.
     check.problem(
         node.swarm_setup,
         "in a swarm, but not enrolled in heddle's cluster, so its tasks cannot reach other nodes",
@@ -137,7 +137,7 @@ fn check_swarm_enrolment(nodes: &[SwarmNode], health: &Health) -> Check {
     )
 }
 
-async fn fetch<T: DeserializeOwned>(engine: &AsyncClient, path: &str) -> Result<T, String> {
+async fn get_json<T: DeserializeOwned>(engine: &AsyncClient, path: &str) -> Result<T, String> {
     if !engine.is_listening().await {
         return Err("Docker is not running, or this user may not use its socket".to_owned());
     }

@@ -34,7 +34,7 @@ pub fn check_docker_networks(client: &Client) -> Result<Vec<Check>, client::Erro
         subnets.for_each(|subnet| by_subnet.entry(subnet.prefix).or_default().push(&**name));
     }
     by_subnet.retain(|_, names| names.len() > 1);
-    let warn = |(subnet, names): (IpNet, Vec<&str>)| {
+    let to_warning = |(subnet, names): (IpNet, Vec<&str>)| {
         Check::new("docker", subnet).warn(
             format!("{} are separate networks, so no traffic passes between them", names.join(" and ")),
             format!(
@@ -43,5 +43,5 @@ pub fn check_docker_networks(client: &Client) -> Result<Vec<Check>, client::Erro
             ),
         )
     };
-    Ok(by_subnet.into_iter().map(warn).collect())
+    Ok(by_subnet.into_iter().map(to_warning).collect())
 }

@@ -1,4 +1,4 @@
-//! Foreign firewall rules that block forwarded traffic, or connections to the host.
+//! Checks for other programs' firewall rules that block forwarded traffic or connections to the host.
 
 use std::fs;
 use std::net::IpAddr;
@@ -16,9 +16,9 @@ use crate::{Check, Daemon, Network, Port, Purpose, Setup};
 const MAX_EVALUATED_PEERS: usize = 16;
 
 pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
-    let rules = Check::new("firewall", "rules");
+    let rules_check = Check::new("firewall", "rules");
     if !capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN)) {
-        return vec![rules.skip("the check needs CAP_NET_ADMIN")];
+        return vec![rules_check.skip("the check needs CAP_NET_ADMIN")];
     }
     let device = setup.host_device.clone().unwrap_or_else(|| Outside::default().device);
     let outside = Outside { device: device.clone(), ..Outside::default() };
@@ -27,18 +27,21 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let devices: Vec<_> = setup.forwarded_subnets().into_iter().map(with_device).collect();
     let report = match firewall::inspect_devices(&device, &devices) {
         Ok(report) => report,
-        Err(error) => return vec![rules.skip(format!("cannot read the rules: {error}"))],
+        Err(error) => return vec![rules_check.skip(format!("cannot read the rules: {error}"))],
     };
     let name_check = firewall::unusable_name(&device).filter(|_| setup.adds_allow_rules);
     let name_check = name_check
         .map(|cause| Check::new("firewall", "device").warn(cause, "change outside.device"));
     let link_checks = check_shared_host_device(setup, daemon, &outside);
     let names: Vec<_> = report.firewalls.iter().map(ToString::to_string).collect();
-    let rules = match names.is_empty() {
-        true => rules.ok("no other firewall has IP filter chains for input or forwarded traffic"),
-        false => rules.ok(format!("read those of {}", names.join(", "))),
+    let rules_check = match names.is_empty() {
+        true => {
+            rules_check.ok("no other firewall has IP filter chains for input or forwarded traffic")
+        }
+        false => rules_check.ok(format!("read those of {}", names.join(", "))),
     };
-    let mut checks: Vec<_> = [rules].into_iter().chain(name_check).chain(link_checks).collect();
+    let mut checks: Vec<_> =
+        [rules_check].into_iter().chain(name_check).chain(link_checks).collect();
     if names.is_empty() {
         return checks;
     }
@@ -84,14 +87,14 @@ fn host_device_for(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: Ip
     match network {
         Some(network) => {
             let name = if daemon.is_running() { current_device_name() } else { None };
-            name.unwrap_or_else(|| outside.network_device(&network.name))
+            name.unwrap_or_else(|| outside.host_tap_name(&network.name))
         }
-        None if setup.is_assumed => outside.network_device("web"),
+        None if setup.is_assumed => outside.host_tap_name("web"),
         None => outside.device.clone(),
     }
 }
 
-/// Warns of firewall rules that name the single host device that networks shared in older versions, and of networks that still use it.
+/// Warns of firewall rules that match the shared link (the one TAP that older versions used for all networks), and of networks still on it.
 fn check_shared_host_device(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
     let uses_shared_link = |network: &&Network| {
         let mut subnets = network.subnets.iter();
@@ -101,13 +104,13 @@ fn check_shared_host_device(setup: &Setup, daemon: &Daemon, outside: &Outside) -
         setup.routed_networks().filter(uses_shared_link).map(|network| &*network.name).collect();
     let rules = firewall::shared_link_rules(&outside.device, &outside.device_prefix(), &[]);
     let rules = rules.into_iter().flatten().filter(|_| setup.routed_networks().next().is_some());
-    let check = || Check::new("firewall", &outside.device);
-    let warn = |rule: SharedLinkRule| {
+    let new_check = || Check::new("firewall", &outside.device);
+    let to_warning = |rule: SharedLinkRule| {
         let detail =
             format!("{}, and so misses networks with a device of their own", rule.description());
-        check().warn(detail, rule.advice())
+        new_check().warn(detail, rule.advice())
     };
-    let mut checks: Vec<_> = rules.map(warn).collect();
+    let mut checks: Vec<_> = rules.map(to_warning).collect();
     if !names.is_empty() {
         let detail = format!(
             "rules by container address or port do not match the published ports of {}, which an upgrade has left on \
@@ -115,7 +118,7 @@ fn check_shared_host_device(setup: &Setup, daemon: &Daemon, outside: &Outside) -
             names.join(", ")
         );
         let fix = "adapt the rules that heddle's log names, then run `heddle reload`";
-        checks.push(check().warn(detail, fix));
+        checks.push(new_check().warn(detail, fix));
     }
     checks
 }
@@ -179,7 +182,7 @@ fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
         sources.into_iter().map(evaluate).max_by_key(|(outcome, _)| severity(outcome))?;
     let source = from.map_or_else(|| "other hosts".to_owned(), |address| address.to_string());
     let (check, traffic) = (Check::new("firewall", port), port.purpose.name());
-    // If no peer address is known, a source allow-list looks like a block, so a block is then only a warning.
+    // Without a peer address to test with, a rule that allows only certain sources looks like a block, so it is only a warning.
     let ok_detail = format!("no IP filter chain blocks incoming {traffic}");
     let traffic = format!("{traffic} from {source}");
     Some(check_outcome(check, &outcome, traffic, from.is_some(), &ok_detail))
@@ -194,14 +197,16 @@ fn check_outcome(
 ) -> Check {
     match outcome {
         Outcome::Passes => check.ok(ok_detail),
-        Outcome::Unknown(rule) => check.warn(format!("{rule} may block {traffic}"), advice(rule)),
+        Outcome::Unknown(rule) => {
+            check.warn(format!("{rule} may block {traffic}"), fix_advice(rule))
+        }
         Outcome::Blocked(rule) => {
-            check.problem(is_failure, format!("{rule} blocks {traffic}"), advice(rule))
+            check.problem(is_failure, format!("{rule} blocks {traffic}"), fix_advice(rule))
         }
     }
 }
 
-fn advice(blocker: &Blocker) -> &str {
+fn fix_advice(blocker: &Blocker) -> &str {
     blocker.command().unwrap_or("if that is not intended, change that rule")
 }
 

@@ -1,4 +1,4 @@
-//! The host's devices, IP forwarding, and subnets that the host cannot route to.
+//! Checks the host's devices, its IP forwarding sysctls, and that it has a route to each network's subnets.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ use netdev::netlink::Netlink;
 use crate::{Check, Daemon, Device, Setup};
 
 pub(crate) fn check_devices(setup: &Setup) -> Vec<Check> {
-    let check = |Device { name, kind, io, problem }: &Device| {
+    let check_device = |Device { name, kind, io, problem }: &Device| {
         let (check, is_used) = (Check::new("device", name), !setup.is_assumed);
         let link = Netlink::open().and_then(|mut netlink| netlink.link(name)).ok().flatten();
         let fix = "correct the device, or its settings in the configuration";
@@ -28,12 +28,12 @@ pub(crate) fn check_devices(setup: &Setup) -> Vec<Check> {
             }
         }
     };
-    setup.devices.iter().map(check).collect()
+    setup.devices.iter().map(check_device).collect()
 }
 
 pub(crate) fn check_forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let (subnets, egress) = (setup.forwarded_subnets(), setup.egress_subnets());
-    let check = |(is_ipv4, version, setting): (bool, &str, &str)| {
+    let check_version = |(is_ipv4, version, setting): (bool, &str, &str)| {
         subnets.iter().find(|subnet| subnet.addr().is_ipv4() == is_ipv4)?;
         let check = Check::new("forwarding", version);
         let fix = format!("sysctl -w {setting}=1");
@@ -63,7 +63,7 @@ pub(crate) fn check_forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             _ => check.fail(detail, fix),
         })
     };
-    let settings =
+    let sysctls =
         [(true, "ipv4", "net.ipv4.ip_forward"), (false, "ipv6", "net.ipv6.conf.all.forwarding")];
     let nat_check = (!setup.installs_nat && !egress.is_empty()).then(|| {
         Check::new("forwarding", "masquerading").warn(
@@ -71,11 +71,11 @@ pub(crate) fn check_forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             "masquerade the networks' subnets and what comes from outside.device, or set firewall = \"auto\" in [outside]",
         )
     });
-    settings.into_iter().filter_map(check).chain(nat_check).collect()
+    sysctls.into_iter().filter_map(check_version).chain(nat_check).collect()
 }
 
 pub(crate) fn check_subnets(setup: &Setup) -> Vec<Check> {
-    let check = |network: &crate::Network| {
+    let check_network = |network: &crate::Network| {
         let check = Check::new("subnets", &network.name);
         if network.unrouted.is_empty() {
             let subnets: Vec<_> = network.subnets.iter().map(ToString::to_string).collect();
@@ -86,5 +86,5 @@ pub(crate) fn check_subnets(setup: &Setup) -> Vec<Check> {
         let fix = "give the network a subnet that is not in use";
         check.problem(is_failure, reasons.join("; "), fix)
     };
-    setup.networks.iter().filter(|network| network.includes_host).map(check).collect()
+    setup.networks.iter().filter(|network| network.includes_host).map(check_network).collect()
 }

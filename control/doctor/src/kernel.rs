@@ -1,4 +1,4 @@
-//! Privileges and kernel features. Each feature is tried in a temporary network namespace.
+//! Checks the process's capabilities and the kernel's features. Each feature is tried in a temporary network namespace.
 
 use std::error::Error;
 use std::fs;
@@ -48,8 +48,8 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
 }
 
 fn missing_capabilities() -> String {
-    let sets = rustix::thread::capabilities(None);
-    let effective = sets.map_or(CapabilitySet::empty(), |sets| sets.effective);
+    let cap_sets = rustix::thread::capabilities(None);
+    let effective = cap_sets.map_or(CapabilitySet::empty(), |sets| sets.effective);
     let required = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW | CapabilitySet::SYS_ADMIN;
     let missing = required.difference(effective);
     missing.iter_names().map(|(name, _)| format!("CAP_{name}")).collect::<Vec<_>>().join(", ")
@@ -73,8 +73,9 @@ fn check_ipv6(setup: &Setup) -> Option<Check> {
     };
     let network = &setup.networks.iter().find(has_ipv6)?.name;
     let mut devices = [setup.host_device.as_deref()?, "default"].into_iter();
-    let setting = |device| Path::new("/proc/sys/net/ipv6/conf").join(device).join("disable_ipv6");
-    let sysctl = devices.find_map(|name| Some((name, fs::read_to_string(setting(name)).ok()?)));
+    let sysctl_path =
+        |device| Path::new("/proc/sys/net/ipv6/conf").join(device).join("disable_ipv6");
+    let sysctl = devices.find_map(|name| Some((name, fs::read_to_string(sysctl_path(name)).ok()?)));
     let check = Check::new("kernel", "ipv6");
     let detail = format!("disabled, so network `{network}` has no IPv6 beyond its endpoints");
     Some(match sysctl {
@@ -102,21 +103,24 @@ fn probe_af_xdp() -> Result<(), Box<dyn Error>> {
 fn probe_nat() -> Result<(), Box<dyn Error>> {
     let dnat = Rule::new([Match::ToLocal], Action::Dnat(Ipv4Addr::new(192, 0, 2, 1).into()));
     let masquerade = Rule::new([], Action::Masquerade(None));
-    let nat = |name, hook, rule| chain(name, ChainKind::Nat, hook, rule);
-    install(vec![nat("dnat", Hook::Prerouting, dnat), nat("snat", Hook::Postrouting, masquerade)])
+    let nat_chain = |name, hook, rule| base_chain(name, ChainKind::Nat, hook, rule);
+    install_table(vec![
+        nat_chain("dnat", Hook::Prerouting, dnat),
+        nat_chain("snat", Hook::Postrouting, masquerade),
+    ])
 }
 
 fn probe_conntrack() -> Result<(), Box<dyn Error>> {
     let accept_rule = Rule::new([Match::State(state::ESTABLISHED)], Action::Accept);
-    install(vec![chain("forward", ChainKind::Filter, Hook::Forward, accept_rule)])?;
+    install_table(vec![base_chain("forward", ChainKind::Filter, Hook::Forward, accept_rule)])?;
     Ok(Conntrack::open()?.retain(|_| true).map(drop)?)
 }
 
-fn chain(name: &'static str, kind: ChainKind, hook: Hook, rule: Rule) -> Chain {
+fn base_chain(name: &'static str, kind: ChainKind, hook: Hook, rule: Rule) -> Chain {
     Chain { name, kind, hook, priority: 0, rules: vec![rule] }
 }
 
-fn install(chains: Vec<Chain>) -> Result<(), Box<dyn Error>> {
+fn install_table(chains: Vec<Chain>) -> Result<(), Box<dyn Error>> {
     let table = Table { name: "doctor".to_owned(), chains, ..Table::default() };
     Ok(Nftables::open()?.replace(&table)?)
 }

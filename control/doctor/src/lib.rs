@@ -47,9 +47,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The state of heddle on the host.
 #[derive(Debug)]
 pub enum Daemon {
-    /// heddle runs. Carries the results of its peer probes, or the reason that there are none.
+    /// The daemon is running. Holds the results of its probes to peers, or the reason why there are none.
     Running(Result<Vec<PathResult>, String>),
-    /// heddle is not running. Carries the paths to peers, which `heddle doctor` then probes itself.
+    /// The daemon is not running. Holds the tunnel paths that `heddle doctor` has to probe itself.
     Stopped(Vec<Path>),
     /// heddle may be running, but its API is not usable.
     Inaccessible,
@@ -89,7 +89,7 @@ pub fn run(setup: &Setup, daemon: &Daemon) -> io::Result<Vec<Check>> {
 }
 
 /// Spawns all `tasks` concurrently, and returns a future that yields their results in order.
-fn concurrently<T: Send + 'static>(
+fn join_all<T: Send + 'static>(
     tasks: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
 ) -> impl Future<Output = Vec<T>> {
     let handles: Vec<_> = tasks.map(tokio::spawn).collect();

@@ -1,4 +1,4 @@
-//! The host's cluster membership: its role, the quorum, NAT, clocks and its certificate.
+//! Checks the host's cluster membership: its role, the quorum, NAT between members, clock offsets and certificate expiry.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
@@ -93,8 +93,8 @@ fn check_clocks(members: &[MemberHealth]) -> Option<Check> {
     let (member, offset_ms) = offsets.max_by_key(|(_, offset_ms)| offset_ms.unsigned_abs())?;
     let check = Check::new("clock", "this host");
     if offset_ms.unsigned_abs() <= MAX_CLOCK_OFFSET_MS {
-        let limit = MAX_CLOCK_OFFSET_MS / 1_000;
-        return Some(check.ok(format!("within {limit} s of other members'")));
+        let limit_secs = MAX_CLOCK_OFFSET_MS / 1_000;
+        return Some(check.ok(format!("within {limit_secs} s of other members'")));
     }
     let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
     let (seconds, name) = (offset_ms.unsigned_abs() / 1_000, &member.name);

@@ -1,4 +1,4 @@
-//! The check of free disk space, and the input of the Docker and cluster membership checks.
+//! Checks free disk space, and runs the Docker and cluster membership checks.
 
 use std::io;
 use std::path::{Path, PathBuf};

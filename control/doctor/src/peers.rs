@@ -1,5 +1,4 @@
-//! The control, VXLAN and ESP paths to each peer, and its MTU. A path passes only if a probe was
-//! answered.
+//! Checks the control connections, the VXLAN and ESP tunnels and the path MTU to each peer. A check passes only if a probe was answered.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -9,7 +8,7 @@ use config::Seed;
 use netdev::netlink::{Link, Netlink};
 use protocols::path_probe::{Outcome, Path, PathResult};
 
-use crate::{Check, Daemon, Peer, Setup, concurrently, probes};
+use crate::{Check, Daemon, Peer, Setup, join_all, probes};
 
 struct ProbeResults<'a> {
     /// Probe results, keyed by peer name and whether the path is encrypted; or the reason that no probes were sent.
@@ -26,14 +25,14 @@ pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         Seed::Address(address) if Some(address.ip()) != setup.underlay => Some(*address),
         _ => None,
     });
-    // As in the daemon, only the key exchange has a fixed source address.
+    // Bind to the underlay address only for the key exchange port, as the daemon does.
     let cluster_addrs = setup.peers.iter().filter_map(|peer| peer.cluster).chain(seeds.clone());
     let key_addrs =
         setup.peers.iter().filter_map(|peer| Some((setup.underlay, peer.key_exchange?)));
     let connect = |(source, to)| async move { (to, probes::connect(source, to).await) };
-    let connections =
-        concurrently(cluster_addrs.map(|to| (None, to)).chain(key_addrs).map(connect));
-    let (paths, echo_results) = tokio::join!(paths(setup, daemon), echo_results(setup, daemon));
+    let connections = join_all(cluster_addrs.map(|to| (None, to)).chain(key_addrs).map(connect));
+    let (paths, echo_results) =
+        tokio::join!(probe_paths(setup, daemon), echo_results(setup, daemon));
     let paths = paths.as_deref().map_err(String::as_str);
     let results = ProbeResults {
         paths: paths.map(|paths| paths.iter().map(|path| (path.key(), path)).collect()),
@@ -42,7 +41,8 @@ pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         vxlan_port: setup.vxlan_port,
         is_running: daemon.is_running(),
     };
-    let mut checks: Vec<_> = seeds.map(|to| results.tcp(Check::new("cluster", to), to)).collect();
+    let mut checks: Vec<_> =
+        seeds.map(|to| results.check_tcp(Check::new("cluster", to), to)).collect();
     for seed in &setup.seeds {
         if let Seed::Name(name, _) = seed {
             checks.push(Check::new("cluster", name).skip("a manager is checked by address only"));
@@ -52,7 +52,7 @@ pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     checks
 }
 
-async fn paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, String> {
+async fn probe_paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, String> {
     let paths = match daemon {
         Daemon::Running(results) => return results.clone(),
         Daemon::Inaccessible => return Err("probes need access to heddle's API".to_owned()),
@@ -103,7 +103,7 @@ async fn echo_results(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
     let echo_params = setup.underlay.zip(setup.peers.first()).filter(|_| !daemon.is_running());
     let Some((source, first_peer)) = echo_params else { return HashMap::new() };
     let peers: Vec<_> = setup.peers.iter().map(|peer| peer.address).collect();
-    probes::echo(source, &peers, first_peer.underlay_mtu).await.unwrap_or_default()
+    probes::ping_peers(source, &peers, first_peer.underlay_mtu).await.unwrap_or_default()
 }
 
 impl ProbeResults<'_> {
@@ -117,11 +117,11 @@ impl ProbeResults<'_> {
             ),
         };
         // A peer that shares only encrypted networks needs no cleartext VXLAN.
-        let has_vxlan = !peer.is_encrypted || self.path(peer, false).is_some();
+        let has_vxlan = !peer.is_encrypted || self.path_result(peer, false).is_some();
         let checks = [
-            peer.cluster.map(|to| self.tcp(new_check("cluster"), to)),
+            peer.cluster.map(|to| self.check_tcp(new_check("cluster"), to)),
             peer.is_alive.map(gossip_check),
-            peer.key_exchange.map(|to| self.tcp(new_check("keys"), to)),
+            peer.key_exchange.map(|to| self.check_tcp(new_check("keys"), to)),
             has_vxlan.then(|| self.check_tunnel(new_check("vxlan"), peer, false)),
             peer.is_encrypted.then(|| self.check_tunnel(new_check("esp"), peer, true)),
             Some(self.check_mtu(new_check("mtu"), peer)),
@@ -129,12 +129,12 @@ impl ProbeResults<'_> {
         checks.into_iter().flatten().collect()
     }
 
-    fn path<'a>(&'a self, peer: &'a Peer, encrypted: bool) -> Option<&'a PathResult> {
+    fn path_result<'a>(&'a self, peer: &'a Peer, encrypted: bool) -> Option<&'a PathResult> {
         let paths: &HashMap<(&'a str, bool), &'a PathResult> = self.paths.as_ref().ok()?;
         paths.get(&(&*peer.name, encrypted)).copied()
     }
 
-    fn tcp(&self, check: Check, to: SocketAddr) -> Check {
+    fn check_tcp(&self, check: Check, to: SocketAddr) -> Check {
         let advice = format!("allow TCP port {} between the hosts", to.port());
         match &self.tcp_results[&to] {
             Ok(()) => check.ok(format!("{to} accepts TCP connections")),
@@ -154,7 +154,7 @@ impl ProbeResults<'_> {
         if let Some(reason) = &peer.unreachable {
             return check.fail(reason, route_advice);
         }
-        let Some(PathResult { network, outcome, .. }) = self.path(peer, encrypted) else {
+        let Some(PathResult { network, outcome, .. }) = self.path_result(peer, encrypted) else {
             return check.skip(match self.paths {
                 Err(reason) => reason,
                 Ok(_) if self.is_running => NO_SHARED_NETWORK,
@@ -166,17 +166,19 @@ impl ProbeResults<'_> {
             true => "allow UDP port 4500, or IP protocol 50, in both directions".to_owned(),
             false => format!("allow UDP port {} in both directions", self.vxlan_port),
         };
-        let no_reply = format!("no probe in network `{network}` is answered");
+        let timeout_detail = format!("no probe in network `{network}` is answered");
         match outcome {
             Outcome::FullSize | Outcome::ShortOnly => {
                 check.ok(format!("probes in network `{network}` pass in both directions"))
             }
             Outcome::Lost => check.fail(
-                no_reply,
+                timeout_detail,
                 format!("{advice}; the peer must run with the same VNI and this host's endpoints"),
             ),
             Outcome::Unconfirmed => check.warn(
-                format!("frames arrive from the peer, but {no_reply}, which only heddle can do"),
+                format!(
+                    "frames arrive from the peer, but {timeout_detail}, which only heddle can do"
+                ),
                 format!("if the peer runs heddle, {advice}"),
             ),
             Outcome::Rejected => check
@@ -193,7 +195,7 @@ impl ProbeResults<'_> {
     fn check_mtu(&self, check: Check, peer: &Peer) -> Check {
         let widest_path_with = |outcome| {
             let paths =
-                [false, true].into_iter().filter_map(|encrypted| self.path(peer, encrypted));
+                [false, true].into_iter().filter_map(|encrypted| self.path_result(peer, encrypted));
             paths.filter(|path| path.outcome == outcome).max_by_key(|path| path.mtu)
         };
         let (mtu, low_mtu) = (peer.underlay_mtu, peer.path_mtu.filter(|&n| n < peer.underlay_mtu));
@@ -230,8 +232,8 @@ mod tests {
     use super::*;
     use crate::Status::{self, Failed, Skipped, Warning};
 
-    /// The statuses of the `vxlan` and `mtu` lines.
-    fn statuses(outcome: Option<Outcome>, path_mtu: Option<u16>) -> Vec<Status> {
+    /// Runs the checks of one peer, and returns the statuses of its `vxlan` and `mtu` checks.
+    fn check_statuses(outcome: Option<Outcome>, path_mtu: Option<u16>) -> Vec<Status> {
         let peer = Peer {
             name: "b".to_owned(),
             address: [192, 0, 2, 12].into(),
@@ -256,17 +258,17 @@ mod tests {
     }
 
     #[test]
-    fn path_check_passes_only_if_a_probe_is_answered() {
-        assert_eq!(statuses(None, None), [Skipped, Skipped]);
-        assert_eq!(statuses(Some(Outcome::Lost), None), [Failed, Skipped]);
-        assert_eq!(statuses(Some(Outcome::Unconfirmed), None), [Warning, Skipped]);
-        assert_eq!(statuses(Some(Outcome::FullSize), None), [Status::Ok, Status::Ok]);
+    fn tunnel_check_passes_only_if_a_probe_is_answered() {
+        assert_eq!(check_statuses(None, None), [Skipped, Skipped]);
+        assert_eq!(check_statuses(Some(Outcome::Lost), None), [Failed, Skipped]);
+        assert_eq!(check_statuses(Some(Outcome::Unconfirmed), None), [Warning, Skipped]);
+        assert_eq!(check_statuses(Some(Outcome::FullSize), None), [Status::Ok, Status::Ok]);
     }
 
     #[test]
-    fn tunnel_probes_take_precedence_over_icmp() {
-        assert_eq!(statuses(None, Some(1500)), [Skipped, Status::Ok]);
-        assert_eq!(statuses(None, Some(1400)), [Skipped, Failed]);
-        assert_eq!(statuses(Some(Outcome::ShortOnly), Some(1500)), [Status::Ok, Failed]);
+    fn mtu_check_prefers_tunnel_probes_to_icmp_echo() {
+        assert_eq!(check_statuses(None, Some(1500)), [Skipped, Status::Ok]);
+        assert_eq!(check_statuses(None, Some(1400)), [Skipped, Failed]);
+        assert_eq!(check_statuses(Some(Outcome::ShortOnly), Some(1500)), [Status::Ok, Failed]);
     }
 }

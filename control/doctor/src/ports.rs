@@ -62,11 +62,10 @@ pub enum Purpose {
     Published,
 }
 
-/// Sets [`Port::taken_by`] where a process other than the calling one has the port.
-/// `netns` is `host.netns`, where heddle's own VXLAN device is.
+/// Sets [`Port::taken_by`] for each port that another process has bound. heddle's own VXLAN device, in the namespace `netns`, is ignored.
 pub fn find_conflicts(ports: &mut [Port], netns: &str) {
     // List all listeners before heddle's own sockets, so that a socket opened in between is not attributed to another program.
-    let (listeners, inodes) = (listeners(), own_sockets());
+    let (listeners, inodes) = (listeners(), own_socket_inodes());
     let (local, foreign): (Vec<_>, Vec<_>) =
         listeners.into_iter().partition(|listener| inodes.contains(&listener.inode));
     let own_ports: HashSet<_> =
@@ -152,7 +151,7 @@ pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
     let is_free_published =
         |port: &&Port| port.purpose == Purpose::Published && port.taken_by.is_none();
     let (free_ports, listed_ports): (Vec<_>, Vec<_>) = ports.iter().partition(is_free_published);
-    let check = |port: &Port| {
+    let check_port = |port: &Port| {
         let (check, mut purpose) = (Check::new("port", port), port.purpose.name().to_owned());
         purpose.extend(port.service.iter().map(|service| format!(" `{service}`")));
         let Some(owner) = &port.taken_by else {
@@ -164,7 +163,7 @@ pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
     let count: usize =
         free_ports.iter().map(|port| usize::from(port.last.saturating_sub(port.first)) + 1).sum();
     let summary = Check::new("port", "published").ok(format!("{count} without a conflict"));
-    listed_ports.into_iter().map(check).chain((count > 0).then_some(summary)).collect()
+    listed_ports.into_iter().map(check_port).chain((count > 0).then_some(summary)).collect()
 }
 
 impl Port {
@@ -240,12 +239,12 @@ impl Purpose {
     }
 }
 
-fn own_sockets() -> HashSet<u64> {
-    let inode = |entry: fs::DirEntry| {
+fn own_socket_inodes() -> HashSet<u64> {
+    let socket_inode = |entry: fs::DirEntry| {
         let target = fs::read_link(entry.path()).ok()?;
         target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
     };
-    fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().filter_map(inode).collect()
+    fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().filter_map(socket_inode).collect()
 }
 
 /// Whether an IPv6 listener has `IPV6_V6ONLY`. The kernel does not list the option, so this tries to bind the same port on IPv4.
@@ -261,7 +260,7 @@ fn is_ipv6_only(listener: &Listener) -> bool {
 mod tests {
     use super::*;
 
-    fn tcp(address: Option<&str>, first: u16, last: u16) -> Port {
+    fn tcp_range(address: Option<&str>, first: u16, last: u16) -> Port {
         Port::new(Purpose::Published, address.map(|text| text.parse().unwrap()), first, last)
     }
 
@@ -280,17 +279,17 @@ mod tests {
         ] {
             let listener =
                 Listener { protocol: protocol::TCP, address: socket.parse().unwrap(), inode: 1 };
-            let port = tcp(ip, 80, 81);
+            let port = tcp_range(ip, 80, 81);
             assert_eq!(port.collides(&listener, |_| is_dual_stack), collides, "{ip:?} {socket}");
             assert!(!port.collides(&Listener { protocol: protocol::UDP, ..listener }, |_| true));
         }
     }
 
     #[test]
-    fn the_sockets_of_the_calling_process_are_no_conflict() {
+    fn own_sockets_are_not_reported_as_port_conflicts() {
         let listener = TcpListener::bind("127.0.0.67:0").unwrap();
         let number = listener.local_addr().unwrap().port();
-        let mut ports = [tcp(Some("127.0.0.67"), number, number)];
+        let mut ports = [tcp_range(Some("127.0.0.67"), number, number)];
         find_conflicts(&mut ports, "");
         assert_eq!(ports[0].taken_by, None);
     }

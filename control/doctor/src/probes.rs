@@ -1,5 +1,4 @@
-//! The probes that the command sends itself: TCP connections and, while no daemon runs, VXLAN and
-//! ICMP echo.
+//! The probes that `heddle doctor` sends itself: TCP connections and, while no daemon runs, VXLAN probes and ICMP echo requests.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -73,8 +72,7 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
     Ok(probes.results(|peer| rx_counts.get(&peer).copied().unwrap_or_default()))
 }
 
-/// Receives the datagrams for a UDP port. If the VXLAN device of a stopped heddle has the port, a raw
-/// socket gets copies of them (raw(7)).
+/// Receives the datagrams for a UDP port. If a stopped heddle's VXLAN device still holds the port, it reads copies from a raw socket.
 struct Receiver {
     socket: UdpSocket,
     local: SocketAddr,
@@ -120,9 +118,9 @@ fn open_sender(address: IpAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Sends short echo requests and ones of `mtu` bytes to `peers`. Returns, for each peer that answers,
-/// whether it answered the full size.
-pub(crate) async fn echo(
+/// Pings `peers` with small and with `mtu`-sized echo requests. Returns, for each peer that replies, whether the large requests got
+/// replies.
+pub(crate) async fn ping_peers(
     source: IpAddr,
     peers: &[IpAddr],
     mtu: u16,

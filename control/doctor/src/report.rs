@@ -60,25 +60,25 @@ impl Check {
         Self { check, subject, status: Status::Skipped, detail: String::new(), fix: None }
     }
 
-    /// The check passed.
+    /// Marks the check as passed.
     #[must_use]
     pub fn ok(self, detail: impl Display) -> Self {
         Self { status: Status::Ok, detail: escape(detail), ..self }
     }
 
-    /// The check could not be made.
+    /// Marks the check as skipped, because it could not be made.
     #[must_use]
     pub fn skip(self, reason: impl Display) -> Self {
         Self { status: Status::Skipped, detail: escape(reason), ..self }
     }
 
-    /// The check failed.
+    /// Marks the check as failed, with a recommended fix.
     #[must_use]
     pub fn fail(self, detail: impl Display, fix: impl Display) -> Self {
         Self { status: Status::Failed, detail: escape(detail), fix: Some(escape(fix)), ..self }
     }
 
-    /// The check ended with a warning.
+    /// Marks the check as a warning, with a recommended fix.
     #[must_use]
     pub fn warn(self, detail: impl Display, fix: impl Display) -> Self {
         Self { status: Status::Warning, ..self.fail(detail, fix) }
@@ -91,9 +91,9 @@ impl Check {
 
 impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = |check: &Check| format!("{} {}", check.check, check.subject);
-        let widths = self.checks.iter().map(|check| name(check).chars().count());
-        let width = widths.filter(|width| *width <= MAX_NAME_WIDTH).max().unwrap_or_default();
+        let label_of = |check: &Check| format!("{} {}", check.check, check.subject);
+        let widths = self.checks.iter().map(|check| label_of(check).chars().count());
+        let label_width = widths.filter(|width| *width <= MAX_NAME_WIDTH).max().unwrap_or_default();
         for check in &self.checks {
             let status = match check.status {
                 Status::Ok => "ok",
@@ -101,7 +101,7 @@ impl Display for Report {
                 Status::Failed => "FAILED",
                 Status::Skipped => "skipped",
             };
-            write!(f, "{status:7}  {:width$}  {}", name(check), check.detail)?;
+            write!(f, "{status:7}  {:label_width$}  {}", label_of(check), check.detail)?;
             check.fix.iter().try_for_each(|fix| write!(f, ". Fix: {fix}"))?;
             writeln!(f)?;
         }
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_check_is_one_line_with_foreign_text_escaped() {
+    fn each_check_is_one_line_with_control_characters_escaped() {
         let checks = vec![
             Check::new("kernel", "tun").ok("available"),
             Check::new("port", "tcp/80").fail("used by a\nb\x1b[2J\u{202e}", "stop \"it\""),

@@ -7,12 +7,12 @@ use protocols::dns::ResolvConf;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use crate::{Check, PROBE_TIMEOUT, Setup, concurrently};
+use crate::{Check, PROBE_TIMEOUT, Setup, join_all};
 
 /// A recursive query for the name servers of the root zone (RFC 1035, 4.1), which resolvers have
 /// cached and which reveals nothing about the host.
 const ROOT_NS_QUERY: [u8; 17] = [0x68, 0x64, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
-const ATTEMPTS: u32 = 3;
+const QUERY_ATTEMPTS: u32 = 3;
 const MAX_REPORTED_LINES: usize = 16;
 
 pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
@@ -20,14 +20,16 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
     let (mut checks, mut servers) = (Vec::new(), Vec::new());
     // If no network exists yet, resolv.conf is still checked, because new networks use its servers by default.
     if setup.networks.is_empty() || network_upstreams().any(|upstreams| upstreams.is_none()) {
-        let file = || Check::new("resolver", ResolvConf::PATH);
+        let file_check = || Check::new("resolver", ResolvConf::PATH);
         match ResolvConf::read(ResolvConf::PATH) {
             Ok(conf) => {
                 let lines = conf.unusable.iter().take(MAX_REPORTED_LINES);
-                checks.extend(lines.map(|line| file().warn(line, "correct or remove the line")));
+                checks.extend(
+                    lines.map(|line| file_check().warn(line, "correct or remove the line")),
+                );
                 servers = conf.servers;
             }
-            Err(error) => checks.push(file().skip(error)),
+            Err(error) => checks.push(file_check().skip(error)),
         }
     }
     let file_servers = servers.clone();
@@ -38,7 +40,7 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
             servers.push(*server);
         }
     }
-    let responses = concurrently(servers.iter().copied().map(query)).await;
+    let responses = join_all(servers.iter().copied().map(query)).await;
     let results = || servers.iter().copied().zip(&responses);
     let working_servers = results().filter(|(_, response)| matches!(response, Ok(0 | 3)));
     let working_servers: Vec<_> = working_servers.map(|(server, _)| server).collect();
@@ -82,9 +84,10 @@ async fn query(server: SocketAddr) -> io::Result<u8> {
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((wildcard_ip, 0)).await?;
     socket.connect(server).await?;
-    for _ in 0..ATTEMPTS {
+    for _ in 0..QUERY_ATTEMPTS {
         socket.send(&ROOT_NS_QUERY).await?;
-        if let Ok(response) = timeout(PROBE_TIMEOUT / ATTEMPTS, receive_rcode(&socket)).await {
+        if let Ok(response) = timeout(PROBE_TIMEOUT / QUERY_ATTEMPTS, receive_rcode(&socket)).await
+        {
             return response;
         }
     }

@@ -124,7 +124,7 @@ impl Setup {
         Self::build(config, model, devices, false, is_member)
     }
 
-    /// Like [`new`](Self::new), but asks the running switch whether the kernel handles VXLAN, so that AF_XDP carries only ESP.
+    /// Like [`new`](Self::new), for a running switch. It also takes into account whether VXLAN goes through the kernel instead of AF_XDP.
     pub fn of_switch(
         config: &Config,
         switch: &Switch,
@@ -148,7 +148,7 @@ impl Setup {
         let underlay = model.underlay.as_ref();
         let has_host_device = model.endpoints.contains_key(OUTSIDE);
         let networks = model.networks.values().filter(|network| network.spec.name != OUTSIDE);
-        let network = |network: &config::Network| Network {
+        let to_network = |network: &config::Network| Network {
             name: network.name.clone(),
             subnets: network.subnets.iter().map(|subnet| subnet.prefix).collect(),
             includes_host: model.includes_host() && Outside::includes_host(network),
@@ -186,8 +186,8 @@ impl Setup {
                 || endpoints().any(|device| device.io() == Some(Io::AfXdp)),
             devices,
             ports: ports::required_ports(config, model, vxlan_on_xdp, is_member),
-            networks: networks.map(|applied| network(&applied.spec)).collect(),
-            peers: peers(config, model),
+            networks: networks.map(|applied| to_network(&applied.spec)).collect(),
+            peers: peers_of(config, model),
             seeds: if is_member { Vec::new() } else { config.cluster.join.clone() },
         }
     }
@@ -198,13 +198,13 @@ impl Setup {
         model: &Model,
         is_assumed: bool,
     ) -> Result<Self, netlink::Error> {
-        let device = |predicted: switch::plane::Prediction| Device {
+        let to_device = |predicted: switch::plane::Prediction| Device {
             name: predicted.device,
             kind: predicted.kind.to_owned(),
             problem: predicted.io.clone().err().or(predicted.mtu_mismatch),
             io: predicted.io.ok(),
         };
-        let devices = switch::plane::predict(model).into_iter().map(device).collect();
+        let devices = switch::plane::predict(model).into_iter().map(to_device).collect();
         let mut setup = Self { is_assumed, ..Self::new(config, model, devices, false) };
         ports::find_conflicts(&mut setup.ports, &config.host.netns);
         let host_networks = setup.networks.iter().filter(|network| network.includes_host);
@@ -248,8 +248,10 @@ impl Setup {
     /// The subnets to which the host forwards clients of published ports.
     pub(crate) fn published_subnets(&self) -> BTreeSet<IpNet> {
         let ports = self.ports.iter().filter(|_| self.installs_nat);
-        let pairs = ports.flat_map(|port| port.backend_subnets.iter().map(move |net| (port, *net)));
-        let exposed_pairs = pairs.filter(|(port, net)| port.is_exposed(net.addr().is_ipv4()));
+        let port_subnets =
+            ports.flat_map(|port| port.backend_subnets.iter().map(move |net| (port, *net)));
+        let exposed_pairs =
+            port_subnets.filter(|(port, net)| port.is_exposed(net.addr().is_ipv4()));
         exposed_pairs.map(|(_, net)| net).collect()
     }
 
@@ -306,11 +308,11 @@ pub fn plan(config: &Config) -> Result<Model, Vec<PlanError>> {
     Ok(Inventory::default().plan_over(&desired, &link, Duration::ZERO)?.next.model().clone())
 }
 
-fn peers(config: &Config, model: &Model) -> Vec<Peer> {
+fn peers_of(config: &Config, model: &Model) -> Vec<Peer> {
     let encrypted_networks = model.networks.values().filter(|network| network.spec.is_encrypted());
     let encrypted_networks: BTreeSet<_> = encrypted_networks.map(|network| network.id).collect();
     let static_key_peers: HashSet<_> = config.sas.iter().map(|sa| &sa.peer).collect();
-    let peer = |peer: &model::Peer| {
+    let to_peer = |peer: &model::Peer| {
         let config::Peer { name, address, fingerprint, .. } = &peer.spec;
         let is_encrypted = !peer.segments.is_disjoint(&encrypted_networks);
         let exchanges_keys =
@@ -328,7 +330,7 @@ fn peers(config: &Config, model: &Model) -> Vec<Peer> {
             unreachable: None,
         }
     };
-    model.peers.values().map(|applied| peer(applied)).collect()
+    model.peers.values().map(|applied| to_peer(applied)).collect()
 }
 
 /// The subnet for which the firewall is evaluated if there is no configuration.

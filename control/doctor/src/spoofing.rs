@@ -1,4 +1,4 @@
-//! Endpoints whose packets anti-spoofing drops. Only a running daemon knows them.
+//! Reports endpoints whose packets anti-spoofing drops. The data comes from a running daemon.
 
 use std::net::IpAddr;
 

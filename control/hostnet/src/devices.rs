@@ -12,7 +12,7 @@ use dataplane::wire::ipv6::link_local;
 use ipnet::IpNet;
 use netdev::netlink::{self, Link, Netlink};
 
-use crate::ruleset::prefix;
+use crate::ruleset::to_prefix;
 use crate::{NetworkDevice, forwarding};
 
 /// An error in configuring the kernel.
@@ -74,10 +74,10 @@ impl Devices {
                 self.configure_device(&mut netlink, device, link, &existing, is_new, has_rules);
             let outcome = outcome.and_then(|()| {
                 let count =
-                    |address: &IpNet| routes.get(&(Some(link.index), prefix(address.trunc())));
+                    |address: &IpNet| routes.get(&(Some(link.index), to_prefix(address.trunc())));
                 let addresses = device.addresses.iter().filter(|address| address.addr().is_ipv4());
                 addresses.filter(|address| count(address) < Some(&2)).try_for_each(|address| {
-                    let subnet = prefix(address.trunc());
+                    let subnet = to_prefix(address.trunc());
                     Ok(netlink.add_subnet_routes(subnet, link.index, address.addr())?)
                 })
             });
@@ -120,8 +120,10 @@ impl Devices {
             device.addresses.iter().chain(&link_local).filter(|address| !existing.contains(address))
         {
             match address {
-                IpNet::V4(_) => netlink.add_address_without_route(link.index, prefix(*address))?,
-                IpNet::V6(_) => netlink.add_address(link.index, prefix(*address))?,
+                IpNet::V4(_) => {
+                    netlink.add_address_without_route(link.index, to_prefix(*address))?
+                }
+                IpNet::V6(_) => netlink.add_address(link.index, to_prefix(*address))?,
             }
         }
         let neighbors = self.neighbors.get(&device.name).filter(|_| is_new && device.is_on_link);
@@ -141,14 +143,14 @@ impl Devices {
     ) -> Result<(), Error> {
         for address in addresses.filter(|address| self.own_subnets.contains(&address.trunc())) {
             if address.addr().is_ipv4() {
-                netlink.remove_subnet_routes(prefix(address.trunc()), index)?;
+                netlink.remove_subnet_routes(to_prefix(address.trunc()), index)?;
             }
-            netlink.remove_address(index, prefix(*address))?;
+            netlink.remove_address(index, to_prefix(*address))?;
         }
         Ok(())
     }
 
-    /// Marks the devices among `links` for full reconfiguration. Returns whether there are any.
+    /// Marks heddle's devices whose ifindex is in `links` for full reconfiguration. Returns whether any was marked.
     pub(crate) fn handle_link_events(&mut self, links: &BTreeSet<u32>) -> bool {
         let changed_devices = self.applied.values_mut().filter(|(index, _)| links.contains(index));
         changed_devices.map(|(_, state)| *state = None).count() > 0
@@ -199,15 +201,16 @@ fn restore_mac(netlink: &mut Netlink, device: &NetworkDevice, index: u32) -> Res
 }
 
 fn set_sysctls(device: &NetworkDevice, has_ipv6: bool, has_rules: bool) -> io::Result<()> {
-    let set = |is_v4, key, value| forwarding::set_device_sysctl(is_v4, &device.name, key, value);
-    set(false, "accept_ra", "0")?;
+    let set_sysctl =
+        |is_v4, key, value| forwarding::set_device_sysctl(is_v4, &device.name, key, value);
+    set_sysctl(false, "accept_ra", "0")?;
     // `route_localnet` is needed for published ports at 127.0.0.1. heddle's input chain drops endpoints' packets for 127.0.0.0/8.
-    set(true, "route_localnet", if has_rules && device.is_on_link { "1" } else { "0" })?;
+    set_sysctl(true, "route_localnet", if has_rules && device.is_on_link { "1" } else { "0" })?;
     if !device.is_bridge {
         // Answer ARP only for this device's addresses: an endpoint may use the same address as another device of the host.
-        set(true, "arp_ignore", "1")?;
-        set(false, "accept_dad", "0")?;
-        set(false, "disable_ipv6", if has_ipv6 { "0" } else { "1" })?;
+        set_sysctl(true, "arp_ignore", "1")?;
+        set_sysctl(false, "accept_dad", "0")?;
+        set_sysctl(false, "disable_ipv6", if has_ipv6 { "0" } else { "1" })?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use netdev::netlink::nftables::{Attributes, Expression, Nftables};
 /// The sysctls of the calling thread's network namespace.
 const SYSCTL_ROOT: &str = "/proc/sys/net";
 
-/// Previous values, by path below [`SYSCTL_ROOT`].
+/// The values that sysctls had before heddle changed them, keyed by their path relative to [`SYSCTL_ROOT`].
 pub(crate) type SavedSysctls = BTreeMap<String, String>;
 
 /// The sysctl that enables forwarding of an IP version.
@@ -21,7 +21,7 @@ pub(crate) fn is_disabled(is_v4: bool) -> bool {
     read_sysctl(sysctl_path(is_v4)).is_ok_and(|value| value == "0")
 }
 
-/// The values that [`enable`] is about to change.
+/// Reads the current values of the sysctls that [`enable`] changes, so that they can be restored.
 pub(crate) fn save_sysctls(is_v4: bool) -> io::Result<SavedSysctls> {
     let mut saved_sysctls = SavedSysctls::from([(sysctl_path(is_v4).to_owned(), "0".to_owned())]);
     if is_v4 {
@@ -55,8 +55,8 @@ pub(crate) fn restore(is_v4: bool, previous: &mut SavedSysctls) -> io::Result<()
     saved_values.map(|(path, value)| set_sysctl(&path, &value)).fold(Ok(()), Result::and)
 }
 
-/// Lets local programs reach published ports at 127.0.0.1. Workers never send a packet for that
-/// network to the device.
+/// Enables `route_localnet`, so that local programs reach published ports at 127.0.0.1. This is safe because workers never send packets for
+/// 127.0.0.0/8 to the device.
 pub(crate) fn enable_route_localnet(device: &str) -> io::Result<()> {
     set_sysctl(&format!("ipv4/conf/{device}/route_localnet"), "1")
 }
@@ -67,7 +67,7 @@ pub(crate) fn set_device_sysctl(is_v4: bool, device: &str, key: &str, to: &str) 
     swap_sysctl(&path, to).map(drop)
 }
 
-/// A table of another program that translates addresses, and so needs forwarding.
+/// Finds another program's NAT table. Such a program is assumed to depend on IP forwarding.
 pub(crate) fn foreign_nat_table(
     nftables: &mut Nftables,
     own_names: &[String],

@@ -9,7 +9,7 @@ use netdev::netlink::address::Prefix;
 use netdev::netlink::{Error, Netlink};
 
 use crate::Setup;
-use crate::ruleset::prefix;
+use crate::ruleset::to_prefix;
 
 /// Restores the MAC address, which udev may replace, and sets the device up. Returns its index.
 pub(crate) fn restore(netlink: &mut Netlink, setup: &Setup) -> Result<Option<u32>, Error> {
@@ -35,7 +35,7 @@ pub(crate) fn configure(
         IpAddr::V4(_) => is_v4,
         IpAddr::V6(address) => !is_v4 && !address.is_unicast_link_local(),
     };
-    let (addresses, routes) = desired(setup, is_v4);
+    let (addresses, routes) = desired_state(setup, is_v4);
     let existing: BTreeSet<_> = netlink.addresses(index)?.into_iter().filter(is_managed).collect();
     for address in existing.difference(&addresses) {
         netlink.remove_address(index, *address)?;
@@ -61,20 +61,20 @@ pub(crate) fn configure(
 }
 
 /// The link's desired addresses, and its routes with their source addresses.
-fn desired(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Prefix, IpAddr>) {
+fn desired_state(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Prefix, IpAddr>) {
     let Some(transit) = setup.transit(is_v4) else { return Default::default() };
     let subnets = || setup.subnets.iter().filter(|subnet| subnet.gateway.is_ipv4() == is_v4);
-    let gateways = subnets().map(|subnet| prefix(subnet.gateway.into()));
+    let gateways = subnets().map(|subnet| to_prefix(subnet.gateway.into()));
     let targets = setup.publications.iter().flat_map(|publication| &publication.targets);
     let targets = targets.filter(|target| target.is_ipv4() == is_v4);
-    let targets = targets.map(|target| (prefix((*target).into()), transit.host.addr()));
+    let targets = targets.map(|target| (to_prefix((*target).into()), transit.host.addr()));
     let routes = subnets().flat_map(|subnet| {
         let destinations = match setup.bridged.iter().find(|other| other.prefix == subnet.prefix) {
             Some(bridged) => bridged.endpoints.iter().copied().map(IpNet::from).collect(),
             None => vec![subnet.prefix],
         };
-        destinations.into_iter().map(move |to| (prefix(to), subnet.gateway))
+        destinations.into_iter().map(move |to| (to_prefix(to), subnet.gateway))
     });
     let routes = routes.chain(targets);
-    (gateways.chain([prefix(transit.host)]).collect(), routes.collect())
+    (gateways.chain([to_prefix(transit.host)]).collect(), routes.collect())
 }

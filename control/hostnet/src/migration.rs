@@ -17,8 +17,7 @@ pub(crate) struct PendingMigration {
     pub has_no_record: bool,
 }
 
-/// Returns whether `networks` must keep using the shared link instead of their own devices, and logs
-/// why. With `needs_reload` they always must.
+/// Returns whether `networks` must keep using the shared link instead of their own devices, and logs why. Always true if `needs_reload`.
 pub(crate) fn keeps_shared_link(
     networks: &BTreeSet<String>,
     outside: &Outside,
@@ -57,8 +56,8 @@ pub(crate) fn keeps_shared_link(
 }
 
 impl PendingMigration {
-    /// Whether moving networks to their own devices must wait for `heddle reload`, because the loaded firewall rules do not prove it safe.
-    /// With `firewall = "off"`, the shared link isolates networks without any rule.
+    /// Whether the migration must wait for `heddle reload`, because the current firewall rules cannot show that it is safe. That includes
+    /// `firewall = "off"`, where the shared link isolates networks without needing any rule.
     pub(crate) fn needs_reload(&self, outside: &Outside) -> bool {
         self.is_from_previous_boot || outside.firewall == Firewall::Off
     }

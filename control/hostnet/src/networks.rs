@@ -42,7 +42,7 @@ pub struct NetworkDevice {
     pub routing: Routing,
 }
 
-/// Published ports, and where the kernel sends their clients.
+/// A range of published ports, and the addresses to which the kernel forwards connections to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Forward {
@@ -55,7 +55,7 @@ pub struct Forward {
 }
 
 impl NetworkDevice {
-    /// The device of a network, without addresses.
+    /// Describes the host device of `network`, initially without IP addresses.
     pub fn new(name: String, mac: MacAddr, network: &config::Network, routing: Routing) -> Self {
         Self {
             name,
@@ -81,13 +81,13 @@ impl NetworkDevice {
 }
 
 impl Networks {
-    /// A state without network devices: every published port is translated to its placeholder address.
+    /// The configuration without per-network devices: every published port is DNATed to its placeholder address on the shared link.
     pub fn of(setup: &Setup) -> Self {
         let forwards = setup.publications.iter().cloned().map(Forward::to_placeholders).collect();
         Self { forwards, ..Self::default() }
     }
 
-    /// The devices by which the host reaches endpoints.
+    /// The per-network devices through which the host reaches endpoints directly, rather than through the shared link.
     pub(crate) fn on_link(&self) -> impl Iterator<Item = &NetworkDevice> {
         self.devices.iter().filter(|device| device.is_on_link)
     }
@@ -118,14 +118,14 @@ impl Forward {
         Self { publication, sockets, routed: Vec::new() }
     }
 
-    /// The targets of the IP versions at which the ports are published. NAT cannot change the version.
+    /// The DNAT targets whose IP version matches an address at which the ports are published, since NAT cannot change the IP version.
     pub(crate) fn dnat_sockets(&self) -> impl Iterator<Item = SocketAddr> {
         let address = self.publication.address;
         let sockets = self.sockets.iter().copied();
         sockets.filter(move |to| address.is_none_or(|ip| ip.is_ipv4() == to.is_ipv4()))
     }
 
-    /// Whether DNAT serves an IP version.
+    /// Whether the ports are DNATed for IPv4 (if `is_v4`) or IPv6.
     pub(crate) fn has_dnat(&self, is_v4: bool) -> bool {
         self.dnat_sockets().any(|to| to.is_ipv4() == is_v4)
     }

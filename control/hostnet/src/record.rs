@@ -1,5 +1,5 @@
-//! The host state that heddle needs after a restart: `host.json` in the state directory. It
-//! describes one network namespace until the next boot, and is ignored in any other, except for `shared`.
+//! The host state that heddle needs after a restart: `host.json` in the state directory. It is valid only for the boot and network
+//! namespace in which it was written; otherwise all fields but `shared` are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Chooses the subnets that the host gets a route to. A route must be unambiguous, and must not
-//! cut the host off. Wider, narrower and policy routes are no conflict: the longest prefix decides.
+//! Chooses the subnets that the host gets a route to. A route must be unambiguous and must not break the host's own connectivity. Existing
+//! wider, narrower or policy routes do not count as conflicts, because the longest prefix decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,7 +31,7 @@ pub enum Conflict {
     Peer(IpAddr),
 }
 
-/// The outcome for each candidate.
+/// The result of route selection: the subnets that get a route, and the conflicts of those that do not.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Choice {
     /// The subnets with a route, and their networks' names.
@@ -52,8 +52,8 @@ pub fn foreign_prefixes(
     candidates: Option<&[Candidate]>,
 ) -> Result<Vec<IpNet>, netlink::Error> {
     let mut netlink = Netlink::open()?;
-    let indexes = netlink.links()?.into_iter().filter(|link| is_own(&link.name));
-    let indexes: BTreeSet<_> = indexes.map(|link| link.index).collect();
+    let own_links = netlink.links()?.into_iter().filter(|link| is_own(&link.name));
+    let own_ifindexes: BTreeSet<_> = own_links.map(|link| link.index).collect();
     let prefixes: Option<BTreeSet<_>> =
         candidates.map(|candidates| candidates.iter().map(|candidate| candidate.prefix).collect());
     // The two half-default routes and 2000::/3, with which VPN clients override the default route, are not conflicts.
@@ -63,42 +63,44 @@ pub fn foreign_prefixes(
     };
     let (mut conflicts, mut next_hops) = (Vec::new(), BTreeSet::new());
     for (route, next_hop) in netlink.main_routes()? {
-        if route.device.is_none_or(|index| !indexes.contains(&index)) {
+        if route.device.is_none_or(|index| !own_ifindexes.contains(&index)) {
             conflicts.extend(IpNet::new(route.prefix.0, route.prefix.1).ok().filter(is_conflict));
             next_hops.extend(next_hop);
         }
     }
     let addresses =
-        netlink.all_addresses()?.into_iter().filter(|(index, _)| !indexes.contains(index));
+        netlink.all_addresses()?.into_iter().filter(|(index, _)| !own_ifindexes.contains(index));
     conflicts.extend(addresses.map(|(_, (address, _))| address).chain(next_hops).map(IpNet::from));
     Ok(conflicts)
 }
 
-/// Chooses among `candidates`. Of two that overlap, the one in `previous` keeps its route, so that
-/// its connections continue; otherwise the first gets it.
+/// Chooses which `candidates` get a route. If two overlap, one that is in `previous` wins, so that its connections continue; otherwise the
+/// earlier candidate wins.
 pub fn choose(
     candidates: &[Candidate],
     previous: &BTreeMap<IpNet, String>,
     foreign: &[IpNet],
     peers: &[IpAddr],
 ) -> Choice {
-    let mut order: Vec<_> = candidates.iter().collect();
-    order.sort_by_key(|candidate| previous.get(&candidate.prefix) != Some(&candidate.network));
+    let mut ranked: Vec<_> = candidates.iter().collect();
+    ranked.sort_by_key(|candidate| previous.get(&candidate.prefix) != Some(&candidate.network));
     let mut choice = Choice::default();
-    for candidate in order {
+    for candidate in ranked {
         let prefix = candidate.prefix;
         let route = foreign.iter().find(|route| overlaps(**route, prefix));
-        let peer = || peers.iter().find(|peer| prefix.contains(*peer));
-        let network = || {
-            // Routed subnets are disjoint: only the two next to it in order can overlap it.
+        let find_peer = || peers.iter().find(|peer| prefix.contains(*peer));
+        let find_network = || {
+            // Routed subnets are disjoint, so only the candidate's predecessor and successor in sort order can overlap it.
             let neighbors =
                 [choice.routed.range(..prefix).next_back(), choice.routed.range(prefix..).next()];
             neighbors.into_iter().flatten().find(|(other, _)| overlaps(**other, prefix))
         };
         let conflict = route
             .map(|route| Conflict::Route(*route))
-            .or_else(|| Some(Conflict::Peer(*peer()?)))
-            .or_else(|| network().map(|(other, name)| Conflict::Network(name.clone(), *other)));
+            .or_else(|| Some(Conflict::Peer(*find_peer()?)))
+            .or_else(|| {
+                find_network().map(|(other, name)| Conflict::Network(name.clone(), *other))
+            });
         match conflict {
             Some(conflict) => _ = choice.conflicts.insert(candidate.clone(), conflict),
             None => _ = choice.routed.insert(prefix, candidate.network.clone()),

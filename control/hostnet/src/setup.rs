@@ -11,7 +11,7 @@ use ipnet::IpNet;
 /// The desired configuration of the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Setup {
-    /// The name of heddle's device, and of its nftables table.
+    /// The name of the shared link's TAP device. heddle's nftables table has the same name.
     pub device: String,
     /// The host's MAC address on the shared link.
     pub mac: MacAddr,
@@ -25,8 +25,7 @@ pub struct Setup {
     pub bridged: Vec<BridgedSubnet>,
     /// The published ports.
     pub publications: Vec<Publication>,
-    /// The published ranges for which the proxy listens only on the first port. Its clients at the other ports are
-    /// redirected there.
+    /// The long published port ranges for which the proxy listens only on the first port. nftables redirects the other ports to it.
     pub redirected: Vec<Publication>,
     /// Sockets of local programs at published ports, with their protocols. Their traffic is not translated.
     pub exempt: Vec<(u8, SocketAddr)>,
@@ -35,11 +34,11 @@ pub struct Setup {
     pub bypassed: Vec<(u8, RangeInclusive<u16>)>,
     /// Which rules heddle manages.
     pub firewall: Firewall,
-    /// Whether the host may forward other traffic than heddle's.
+    /// Whether the host may also forward traffic that is unrelated to heddle.
     pub forward_other: bool,
 }
 
-/// The link between the host and heddle, for one IP version.
+/// The addresses of the shared link between the host's kernel and heddle, for one IP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Transit {
     /// The host's address.
@@ -63,7 +62,7 @@ pub struct RoutedSubnet {
     pub is_internal: bool,
 }
 
-/// A subnet whose route leads to its Linux bridge. Only its endpoints are routed to heddle.
+/// A subnet with a Linux bridge. The host routes the subnet to the bridge, and only the endpoints' addresses to heddle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BridgedSubnet {
     /// The subnet.
@@ -81,7 +80,7 @@ pub struct Publication {
     pub protocol: u8,
     /// The ports.
     pub ports: RangeInclusive<u16>,
-    /// The host address of the ports. An unspecified address means all of its IP version, and `None` means all.
+    /// The host address at which the ports are published. A wildcard means all addresses of its IP version; `None` means both versions.
     pub address: Option<IpAddr>,
     /// The placeholder DNAT address, which is routed to heddle, for each IP version that the backends have.
     pub targets: Vec<IpAddr>,
@@ -99,7 +98,7 @@ impl Setup {
     }
 
     /// The placeholder DNAT addresses of all published ports.
-    pub(crate) fn targets(&self) -> BTreeSet<IpAddr> {
+    pub(crate) fn placeholders(&self) -> BTreeSet<IpAddr> {
         self.publications.iter().flat_map(|publication| &publication.targets).copied().collect()
     }
 
@@ -114,13 +113,13 @@ impl Setup {
         targets.find(|target| target.is_ipv4() == to.is_ipv4())
     }
 
-    /// The port to which a new connection to a local address is redirected if DNAT cannot serve it.
+    /// The proxy port to which a new connection to the local address `to` is redirected, if DNAT cannot serve it.
     pub(crate) fn redirect_port(&self, protocol: u8, to: SocketAddr) -> Option<u16> {
         let first = *self.publications_at(&self.redirected, protocol, to).next()?.ports.start();
         (first != to.port()).then_some(first)
     }
 
-    /// The ports to which clients are redirected.
+    /// The proxy's listening ports for redirected port ranges: the first port of each range.
     pub(crate) fn proxy_ports(&self) -> BTreeSet<u16> {
         self.redirected.iter().map(|publication| *publication.ports.start()).collect()
     }

@@ -12,38 +12,38 @@ use netdev::netlink::nftables::status;
 
 use crate::{Forward, Networks, Setup};
 
-/// The changes since outdated conntrack entries were last deleted.
+/// The configuration changes since the last conntrack clean-up, which determine the entries that are stale.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Changes {
     /// The NAT rules were replaced.
     pub rules: bool,
     /// The placeholder addresses of the previous rules.
-    pub targets: BTreeSet<IpAddr>,
+    pub placeholders: BTreeSet<IpAddr>,
     /// The published ports that were removed or have a new target.
     pub old_forwards: Vec<Forward>,
     /// The proxy ports to which the previous rules redirected clients.
     pub proxy_ports: BTreeSet<u16>,
     /// Addresses of removed endpoints. An endpoint that reuses one must not receive replies to the old connections.
-    pub released: BTreeSet<IpAddr>,
+    pub released_ips: BTreeSet<IpAddr>,
     /// Whether a released address is about to be reused.
     pub has_reused_ip: bool,
     /// Subnets whose route was removed, and may be given to another network.
-    pub subnets: Vec<IpNet>,
+    pub removed_subnets: Vec<IpNet>,
 }
 
 impl Changes {
     /// Records the DNAT targets and proxy ports of a setup.
     pub(crate) fn record_targets(&mut self, setup: &Setup) {
-        self.targets.extend(setup.targets());
+        self.placeholders.extend(setup.placeholders());
         self.proxy_ports.extend(setup.proxy_ports());
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        !self.rules && self.released.is_empty() && self.subnets.is_empty()
+        !self.rules && self.released_ips.is_empty() && self.removed_subnets.is_empty()
     }
 
     pub(crate) fn has_reassignment(&self) -> bool {
-        self.has_reused_ip || !self.subnets.is_empty()
+        self.has_reused_ip || !self.removed_subnets.is_empty()
     }
 }
 
@@ -55,9 +55,9 @@ pub(crate) struct Filter<'a, F> {
     /// The subnets whose connections to external hosts are translated, sorted.
     snat_subnets: Vec<IpNet>,
     is_local: F,
-    /// By port number: whether any protocol or address has it published.
+    /// Indexed by port number: whether that port is published for any protocol or address.
     port_is_published: Vec<bool>,
-    forwards: HashMap<(u8, SocketAddr), Option<&'a Forward>>,
+    forward_cache: HashMap<(u8, SocketAddr), Option<&'a Forward>>,
 }
 
 impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
@@ -79,16 +79,17 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         let mut snat_subnets: Vec<_> =
             setup.subnets.iter().map(|net| net.prefix).chain(subnets).chain(link).collect();
         snat_subnets.sort_unstable();
-        let forwards = HashMap::new();
-        Self { changes, setup, networks, snat_subnets, is_local, port_is_published, forwards }
+        let forward_cache = HashMap::new();
+        Self { changes, setup, networks, snat_subnets, is_local, port_is_published, forward_cache }
     }
 
     pub(crate) fn is_stale(&mut self, entry: &Entry) -> bool {
-        let Changes { released, subnets, rules, .. } = self.changes;
+        let Changes { released_ips, removed_subnets, rules, .. } = self.changes;
         let (source, responder) = (entry.original[0].ip(), entry.reply[0].ip());
-        released.contains(&source)
-            || released.contains(&responder)
-            || subnets.iter().any(|subnet| subnet.contains(&source)) && !(self.is_local)(source)
+        released_ips.contains(&source)
+            || released_ips.contains(&responder)
+            || removed_subnets.iter().any(|subnet| subnet.contains(&source))
+                && !(self.is_local)(source)
             || *rules && self.is_translated_wrongly(entry)
     }
 
@@ -130,7 +131,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     fn has_old_target(&mut self, entry: &Entry) -> bool {
         let (destination, responder) = (entry.original[1], entry.reply[0]);
         let forward = self.find_forward(entry);
-        if self.changes.targets.contains(&responder.ip()) {
+        if self.changes.placeholders.contains(&responder.ip()) {
             return !forward
                 .is_some_and(|forward| forward.publication.targets.contains(&responder.ip()));
         }
@@ -149,7 +150,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         let key @ (protocol, to) = (entry.protocol, entry.original[1]);
         self.port_is_published[usize::from(to.port())].then_some(())?;
         let (networks, setup) = (self.networks, self.setup);
-        *self.forwards.entry(key).or_insert_with(|| networks.forward(setup, protocol, to))
+        *self.forward_cache.entry(key).or_insert_with(|| networks.forward(setup, protocol, to))
     }
 
     fn is_masqueraded(&self, address: IpAddr) -> bool {
@@ -158,7 +159,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         lower_subnets.last().is_some_and(|subnet| subnet.contains(&address))
     }
 
-    /// Whether external hosts reach an address without NAT. If so, conntrack may have seen a reply as a flow's first packet.
+    /// Whether external hosts reach `address` without NAT. Conntrack may then have mistaken a reply for the first packet of a flow.
     fn is_reachable_without_nat(&self, address: IpAddr) -> bool {
         let device = self.networks.device_of(address);
         device.is_some_and(|device| device.routing.mode(address.is_ipv4()) != GatewayMode::Nat)
@@ -200,7 +201,7 @@ mod tests {
     #[test]
     fn only_entries_that_new_rules_would_translate_differently_are_stale() {
         let changes =
-            Changes { rules: true, targets: [TARGET.into()].into(), ..Changes::default() };
+            Changes { rules: true, placeholders: [TARGET.into()].into(), ..Changes::default() };
         for (status, sockets, expected) in [
             (0, ["192.0.2.7:9", "192.0.2.1:53", "192.0.2.1:53"], true),
             (0, ["192.0.2.1:9", "192.0.2.7:53", "192.0.2.7:53"], false),
@@ -233,7 +234,7 @@ mod tests {
 
     #[test]
     fn connections_of_a_removed_endpoint_are_stale() {
-        let changes = Changes { released: [[10, 0, 9, 5].into()].into(), ..Changes::default() };
+        let changes = Changes { released_ips: [[10, 0, 9, 5].into()].into(), ..Changes::default() };
         let egress = |from| {
             is_stale(&changes, protocol::TCP, status::SNAT, [from, "192.0.2.7:80", "192.0.2.7:80"])
         };

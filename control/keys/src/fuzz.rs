@@ -12,17 +12,17 @@ use super::message::Message;
 use super::secret::Secret;
 use super::{KeyingSpec, Peer, PeerId};
 
-const RECONNECT_MARK: char = '+';
+const RECONNECT_PREFIX: char = '+';
 
 /// Feeds the keyring one message per line, a second apart, and then removes the peer.
 ///
 /// # Panics
 /// If the peer exceeds its limit of SAs, or state remains after its removal.
 pub fn listen(text: &str) {
-    let mut number = 255;
+    let mut counter = 255;
     let random = Box::new(move || {
-        number += 1;
-        number
+        counter += 1;
+        counter
     });
     let mut keyring = Keyring::new(Host { fingerprint: Fingerprint([7; 32]), workers: 2 }, random);
     let id = PeerId { port: PortId(1), generation: PortGeneration::FIRST };
@@ -31,13 +31,13 @@ pub fn listen(text: &str) {
     let (mut now, mut conn) = (Duration::ZERO, None);
     keyring.configure(&KeyingSpec { address, peers: vec![peer], ..KeyingSpec::default() }, now);
     for line in text.lines() {
-        if line.starts_with(RECONNECT_MARK) || conn.is_none() {
+        if line.starts_with(RECONNECT_PREFIX) || conn.is_none() {
             let accepted_id = keyring.next_connection_id();
             conn = Some(accepted_id);
             let secret = Secret(Zeroizing::new([7; 32]));
             keyring.handle_event(accepted_id, Event::Accepted(peer.fingerprint, secret), now);
         }
-        let message = Message::decode(line.trim_start_matches(RECONNECT_MARK));
+        let message = Message::decode(line.trim_start_matches(RECONNECT_PREFIX));
         if let Some((conn, message)) = conn.zip(message) {
             keyring.handle_event(conn, Event::Received(message), now);
         }

@@ -118,7 +118,7 @@ mod tests {
     use crate::testing::new_identity;
 
     #[test]
-    fn identity_is_created_once_and_kept_private() {
+    fn identity_file_is_created_once_with_mode_0600_and_then_reused() {
         let directory = tempfile::tempdir().unwrap();
         let created = Identity::open(directory.path()).unwrap();
         let reopened = Identity::open(directory.path()).unwrap();
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn exposed_or_damaged_identity_file_is_rejected_and_kept() {
+    fn group_readable_or_corrupt_identity_file_is_rejected_but_not_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(FILE_NAME);
         Identity::open(directory.path()).unwrap();
@@ -154,10 +154,11 @@ mod tests {
         assert!(matches!(result, Err(Error::Exposed { mode: 0o640, .. })), "{result:?}");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         let other_pem = generate().unwrap();
-        let key = text.find("-----BEGIN PRIVATE").unwrap();
+        let key_at = text.find("-----BEGIN PRIVATE").unwrap();
         let other_key = &other_pem[other_pem.find("-----BEGIN PRIVATE").unwrap()..];
-        let mixed = [&text[..key], other_key].concat();
-        for damaged in ["", &text[..key], &text[key..], &text[..text.len() - 60], &mixed] {
+        let mismatched = [&text[..key_at], other_key].concat();
+        for damaged in ["", &text[..key_at], &text[key_at..], &text[..text.len() - 60], &mismatched]
+        {
             fs::write(&path, damaged).unwrap();
             let result = Identity::open(directory.path());
             assert!(matches!(result, Err(Error::Damaged { .. })), "{result:?}");

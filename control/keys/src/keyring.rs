@@ -18,8 +18,7 @@ use peer_state::PeerState;
 
 /// The timeout of a key exchange, from its first packet.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval between first attempts when many peers appear at once. A handshake costs each host
-/// about a millisecond.
+/// The spacing of handshakes when many peers are added at once. Each handshake costs about a millisecond of CPU time.
 const HANDSHAKE_SPACING: Duration = Duration::from_millis(2);
 
 #[derive(
@@ -44,7 +43,7 @@ pub(crate) enum Event {
     Received(Message),
     /// The connection was lost or could not be established.
     Closed(KeyExchangeError),
-    /// All workers have executed the connection's [`Action::Apply`].
+    /// All data plane workers have applied the commands of this connection's [`Action::Apply`].
     Applied,
 }
 
@@ -62,8 +61,7 @@ pub(crate) enum Action {
     },
     /// Flush and close a connection, and ignore further messages on it.
     Close(ConnectionId),
-    /// Pass commands to the data plane. If there is a connection, report when they are
-    /// [applied](Event::Applied).
+    /// Pass SA commands to the data plane. If `conn` is set, report [`Event::Applied`] for it once they are in effect.
     Apply {
         peer: PeerId,
         commands: Vec<Command>,
@@ -110,7 +108,7 @@ struct Context {
     /// The SPIs of all negotiated inbound SAs.
     spis: HashSet<Spi>,
     /// The SPIs of other inbound SAs, such as static ones.
-    foreign_spis: HashSet<Spi>,
+    reserved_spis: HashSet<Spi>,
     /// Whether this host has an underlay address.
     has_address: bool,
     last_conn_id: u64,
@@ -126,7 +124,7 @@ impl Keyring {
             host,
             policy: KeyPolicy::default(),
             spis: HashSet::new(),
-            foreign_spis: HashSet::new(),
+            reserved_spis: HashSet::new(),
             has_address: false,
             last_conn_id: 0,
             connections: HashMap::new(),
@@ -137,7 +135,7 @@ impl Keyring {
         Self { peers, by_fingerprint, timers, next_handshake_time: Duration::ZERO, saved_peers, cx }
     }
 
-    /// Takes over a previous process's state. Each peer's part applies once that peer is configured.
+    /// Restores the state from before a hot restart. A peer's SAs are adopted when that peer is configured.
     pub(crate) fn restore(&mut self, saved: Saved) {
         self.cx.last_conn_id = saved.last.0;
         self.saved_peers = saved.peers.into_iter().collect();
@@ -156,7 +154,7 @@ impl Keyring {
     }
 
     pub(crate) fn configure(&mut self, spec: &KeyingSpec, now: Duration) {
-        self.cx.foreign_spis = spec.taken.iter().copied().collect();
+        self.cx.reserved_spis = spec.taken.iter().copied().collect();
         let had_address = std::mem::replace(&mut self.cx.has_address, spec.address.is_some());
         let old_policy = std::mem::replace(&mut self.cx.policy, spec.policy);
         let policy = spec.policy;
@@ -169,11 +167,11 @@ impl Keyring {
         };
         self.matching_peers(|state| !is_retained(state))
             .into_iter()
-            .for_each(|id| self.remove(id, now));
+            .for_each(|id| self.remove_peer(id, now));
         let needs_reschedule = old_policy != policy || had_address != self.cx.has_address;
         for (id, peer) in desired_peers {
             let Some(state) = self.peers.get(&id) else {
-                self.insert(*peer, now);
+                self.add_peer(*peer, now);
                 continue;
             };
             let has_moved = state.peer.address != peer.address;
@@ -205,8 +203,8 @@ impl Keyring {
         self.update_peer(usage.peer, now, |state, cx| state.report_usage(usage, cx));
     }
 
-    /// Retries with all peers whose last exchange failed.
-    pub(crate) fn retry(&mut self, now: Duration) {
+    /// Reschedules the key exchange with every peer whose last one failed, without waiting for the backoff.
+    pub(crate) fn retry_failed_peers(&mut self, now: Duration) {
         for id in self.matching_peers(PeerState::has_failed) {
             self.reschedule(id, true, now);
         }
@@ -243,7 +241,7 @@ impl Keyring {
         self.update_peer(id, now, |state, cx| state.reschedule(start, parameters_changed, cx));
     }
 
-    fn insert(&mut self, peer: Peer, now: Duration) {
+    fn add_peer(&mut self, peer: Peer, now: Duration) {
         let start = self.reserve_handshake_time(now);
         let state = match self.saved_peers.remove(&peer.fingerprint) {
             Some(saved) => PeerState::restored(peer, saved, &mut self.cx),
@@ -260,8 +258,8 @@ impl Keyring {
         start
     }
 
-    fn remove(&mut self, id: PeerId, now: Duration) {
-        self.update_peer(id, now, PeerState::remove_all);
+    fn remove_peer(&mut self, id: PeerId, now: Duration) {
+        self.update_peer(id, now, PeerState::remove_all_sas);
         let Some(state) = self.peers.remove(&id) else { return };
         self.timers.remove(&(state.next_timeout(), id));
         let fingerprint = state.peer.fingerprint;
@@ -309,10 +307,10 @@ impl Context {
 
     /// Allocates a random unused inbound SPI below [`FIRST_FOREIGN_SPI`].
     fn allocate_spi(&mut self) -> Spi {
-        let Self { spis, foreign_spis, random, .. } = self;
+        let Self { spis, reserved_spis, random, .. } = self;
         loop {
             let spi = Spi::new(random() % FIRST_FOREIGN_SPI);
-            if let Some(spi) = spi.filter(|spi| !foreign_spis.contains(spi) && spis.insert(*spi)) {
+            if let Some(spi) = spi.filter(|spi| !reserved_spis.contains(spi) && spis.insert(*spi)) {
                 return spi;
             }
         }

@@ -84,7 +84,7 @@ pub struct KeyingSpec {
     pub peers: Vec<Peer>,
     /// The cipher, the encapsulation and the rekeying limits.
     pub policy: KeyPolicy,
-    /// The SPIs of inbound SAs that are not negotiated here, such as static ones.
+    /// The SPIs of other inbound SAs, such as static ones. The key exchange must not allocate them.
     pub taken: Vec<Spi>,
 }
 

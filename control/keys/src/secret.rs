@@ -38,11 +38,11 @@ pub struct KeyMaterial(Zeroizing<Vec<u8>>);
 impl Secret {
     pub(crate) fn sa(&self, sender: Role, worker: WorkerId, spi: Spi, params: SaParameters) -> Sa {
         let SaParameters { cipher, udp_encap: in_udp, .. } = params;
-        Sa { worker, spi, cipher, material: self.material(sender, worker, spi, cipher), in_udp }
+        Sa { worker, spi, cipher, material: self.derive_key(sender, worker, spi, cipher), in_udp }
     }
 
     /// Derives the key and salt for one of `sender`'s workers and one of the receiver's SPIs.
-    pub(crate) fn material(
+    pub(crate) fn derive_key(
         &self,
         sender: Role,
         worker: WorkerId,
@@ -125,7 +125,7 @@ mod tests {
                 for worker in [WorkerId(0), WorkerId(67)] {
                     for spi in [256, 257, 1 << 31].map(|n| Spi::new(n).unwrap()) {
                         for cipher in Cipher::ALL {
-                            let material = secret.material(sender, worker, spi, cipher);
+                            let material = secret.derive_key(sender, worker, spi, cipher);
                             assert_eq!(material.key().len(), cipher.key_length());
                             assert!(seen.insert(material.key()[..16].to_vec()));
                         }
@@ -141,7 +141,7 @@ mod tests {
     fn derived_key_matches_the_test_vector_and_is_never_printed() {
         let secret = Secret(Zeroizing::new([7; 32]));
         let spi = Spi::new(0x1234_5678).unwrap();
-        let material = secret.material(Role::Responder, WorkerId(3), spi, Cipher::Aes128Gcm);
+        let material = secret.derive_key(Role::Responder, WorkerId(3), spi, Cipher::Aes128Gcm);
         let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
         assert_eq!(hex(material.key()), "c4923cdc4cf0fcb8471fb19408979c87");
         assert_eq!(hex(&material.salt()), "55d0d35c");

@@ -26,7 +26,7 @@ pub(crate) struct SaTable {
 }
 
 impl SaTable {
-    /// Applies a command. `used` has all outbound keys so far: installing one twice would repeat nonces.
+    /// Applies an SA command. Panics if an outbound key is already in `used`, because reusing it would repeat nonces.
     pub(crate) fn apply(&mut self, command: &Command, used: &mut HashSet<Key>) {
         match command {
             Command::InstallInbound(sa) => {

@@ -40,7 +40,7 @@ const MAX_HANDSHAKES_PER_ADDRESS: usize = 4;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after a failed `bind` or `accept`. It is also the timeout of queries to the thread.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The runtime's clock stops during suspend, so the boot-time clock is checked at least this often.
+/// The longest sleep. Tokio's clock stops during a system suspend, so the boot-time clock is checked at least this often.
 const MAX_SLEEP: Duration = Duration::from_secs(10);
 
 /// Why the key exchange thread cannot start.
@@ -110,11 +110,11 @@ impl Thread {
             batch_sender,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let work = move |requests| {
+        let thread_main = move |requests| {
             confine(SandboxProfile::Serve);
             runtime.block_on(exchange_io.run(requests));
         };
-        Ok((Self(ServiceThread::start("keys", work)?), batches))
+        Ok((Self(ServiceThread::start("keys", thread_main)?), batches))
     }
 
     /// Sets the desired peers, address and policy.
@@ -127,8 +127,7 @@ impl Thread {
         self.0.ask(Request::ReportUsage(usage));
     }
 
-    /// Ends the thread and returns the state for its successor, in this process or the next. Its last
-    /// data plane commands are in the channel by then.
+    /// Stops the thread and returns its state, for a new thread or a hot restart. All its SA commands have been sent by then.
     pub fn save(&mut self) -> Saved {
         let saved = self.query(Request::Save);
         self.0.end();
@@ -183,7 +182,7 @@ impl KeyExchangeIo {
             self.keyring.handle_timeout(now());
             self.execute_actions();
             self.listen();
-            let due =
+            let until_timeout =
                 self.keyring.next_timeout().map_or(MAX_SLEEP, |due| due.saturating_sub(now()));
             let max_sleep = if self.needs_listener() { RETRY_INTERVAL } else { MAX_SLEEP };
             tokio::select! {
@@ -193,7 +192,7 @@ impl KeyExchangeIo {
                 },
                 Some((conn, event)) = self.events.1.recv() => self.handle_event(conn, event),
                 (stream, from) = accept(self.listener.as_ref()) => self.accept_handshake(stream, from),
-                () = sleep(due.min(max_sleep)) => {}
+                () = sleep(until_timeout.min(max_sleep)) => {}
             }
         }
     }
@@ -219,7 +218,7 @@ impl KeyExchangeIo {
             (self.address, self.port) = (spec.address, spec.port);
             (self.listener, self.is_bind_error_logged) = (None, false);
         }
-        self.tls.pin(spec.peers.iter().map(|peer| peer.fingerprint));
+        self.tls.pin_fingerprints(spec.peers.iter().map(|peer| peer.fingerprint));
         self.known_addresses = spec.hosts.iter().copied().collect();
         self.keyring.configure(spec, now());
     }
@@ -278,16 +277,17 @@ impl KeyExchangeIo {
         self.address.is_some() && self.listener.is_none()
     }
 
-    /// Binds the port if necessary. Outgoing exchanges work without it.
+    /// Binds the key exchange port if it is not bound yet. A failure does not affect outgoing exchanges.
     fn listen(&mut self) {
         let Some(address) = self.address.filter(|_| self.listener.is_none()) else { return };
         let address = SocketAddr::new(address, self.port);
         match bind_listener(address) {
             Ok(listener) => {
                 self.listener = Some(listener);
-                // While the local address was missing, outgoing connections failed too, so they are retried now.
+                // Binding failed earlier, probably because the local address was missing. Outgoing exchanges failed too, so they are
+                // retried.
                 if std::mem::take(&mut self.is_bind_error_logged) {
-                    self.keyring.retry(now());
+                    self.keyring.retry_failed_peers(now());
                 }
             }
             Err(error) if !self.is_bind_error_logged => {
@@ -322,8 +322,8 @@ impl KeyExchangeIo {
             let _ = stream.into_std().and_then(|mut stream| stream.write(&tls::REFUSAL_ALERT));
             return;
         }
-        // At the limit the oldest handshake is closed instead of the new one, so that other clients at the peer's address cannot lock it
-        // out.
+        // At the limit, the oldest handshake is closed instead of the new one, so that other clients at a peer's address cannot block the
+        // peer.
         let pending = self.handshakes.iter().filter(|(_, address)| **address == from);
         let (count, oldest) = (pending.clone().count(), pending.map(|(conn, _)| *conn).next());
         if let Some(oldest) = oldest.filter(|_| count >= MAX_HANDSHAKES_PER_ADDRESS) {

@@ -25,8 +25,8 @@ const ALPN_PROTOCOL: &[u8] = b"heddle-keys/1";
 /// The exporter label (RFC 8446, 7.5; RFC 5705, 4).
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-heddle-esp";
 
-/// A plaintext record with the fatal alert `certificate_unknown` (RFC 8446, 5.1 and 6). It lets a host
-/// whose address is not known yet distinguish the refusal from a network fault.
+/// A plaintext TLS record with the fatal alert `certificate_unknown` (RFC 8446, 5.1 and 6). It is sent to unknown addresses, so that a new
+/// host can tell a refusal from a network fault.
 pub(crate) const REFUSAL_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 46];
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ struct PinnedFingerprints(RwLock<HashSet<Fingerprint>>);
 pub(crate) struct Tls {
     endpoint: TlsEndpoint,
     pinned: Arc<PinnedFingerprints>,
-    /// The server configuration, which accepts only clients whose certificates are [pinned](Self::pin).
+    /// The server configuration, which accepts only clients whose certificates are [pinned](Self::pin_fingerprints).
     pub(crate) server: Arc<ServerConfig>,
 }
 
@@ -62,7 +62,7 @@ impl Tls {
     }
 
     /// Replaces the fingerprints that the server accepts.
-    pub(crate) fn pin(&self, fingerprints: impl IntoIterator<Item = Fingerprint>) {
+    pub(crate) fn pin_fingerprints(&self, fingerprints: impl IntoIterator<Item = Fingerprint>) {
         let mut pinned = self.pinned.0.write().unwrap_or_else(PoisonError::into_inner);
         *pinned = fingerprints.into_iter().collect();
     }

@@ -12,11 +12,11 @@ use ipnet::IpNet;
 
 use super::{Endpoint, MacKey, Model, Remote};
 
-/// Maps IP addresses, aliases and the names of remotes to MAC addresses.
+/// Finds the MAC address of a local or remote endpoint by IP address or alias, or of a remote endpoint by name.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AddressIndex {
     macs_by_ip: Map<(SegmentId, IpAddr), MacAddr>,
-    /// Keyed by segment, hash of a name or alias, and MAC address, because several endpoints may have the same name.
+    /// The set of (segment, hash of a name or alias, MAC address). The MAC address is in the key because names are not unique.
     name_index: Map<(SegmentId, u64, MacAddr), ()>,
 }
 
@@ -41,44 +41,44 @@ impl AddressIndex {
     }
 
     pub(crate) fn add_remote(&mut self, remote: &Remote) {
-        self.add(remote.segment, remote.mac, &remote.addresses);
+        self.insert_ips(remote.segment, remote.mac, &remote.addresses);
         name_keys(remote).for_each(|key| _ = self.name_index.insert(key, ()));
     }
 
     pub(crate) fn remove_remote(&mut self, remote: &Remote) {
-        self.remove(remote.segment, remote.mac, &remote.addresses);
+        self.remove_ips(remote.segment, remote.mac, &remote.addresses);
         name_keys(remote).for_each(|key| _ = self.name_index.remove(&key));
     }
 
     pub(crate) fn add_endpoint(&mut self, (segment, mac): MacKey, endpoint: &Endpoint) {
-        self.add(segment, mac, &endpoint.addresses);
+        self.insert_ips(segment, mac, &endpoint.addresses);
         for alias in &endpoint.spec.aliases {
             self.name_index.insert(hashed_key(segment, alias, mac), ());
         }
     }
 
     pub(crate) fn remove_endpoint(&mut self, (segment, mac): MacKey, endpoint: &Endpoint) {
-        self.remove(segment, mac, &endpoint.addresses);
+        self.remove_ips(segment, mac, &endpoint.addresses);
         for alias in &endpoint.spec.aliases {
             self.name_index.remove(&hashed_key(segment, alias, mac));
         }
     }
 
     /// The endpoints and remotes that have a name or alias with the same hash as `name`. The caller must compare the names.
-    fn candidates(&self, segment: SegmentId, name: &str) -> impl Iterator<Item = MacKey> {
+    fn hash_matches(&self, segment: SegmentId, name: &str) -> impl Iterator<Item = MacKey> {
         let first = hashed_key(segment, name, MacAddr::default());
         let keys = self.name_index.from(&first).map(|(key, ())| *key);
         keys.take_while(move |key| (key.0, key.1) == (segment, first.1)).map(|key| (key.0, key.2))
     }
 
-    fn add(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
+    fn insert_ips(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
         for net in addresses {
             self.macs_by_ip.insert((segment, net.addr()), mac);
         }
     }
 
     /// Removes the addresses, except those that have since been assigned to another MAC address.
-    fn remove(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
+    fn remove_ips(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
         for entry in addresses.iter().map(|net| (segment, net.addr())) {
             if self.macs_by_ip.get(&entry) == Some(&mac) {
                 self.macs_by_ip.remove(&entry);
@@ -105,8 +105,8 @@ impl Model {
         }
     }
 
-    /// The backend's socket address for the service's `port` and one IP version, and its endpoint.
-    /// `None` if it has no address of that version.
+    /// Resolves a backend to its socket address and endpoint, for the service's `port` and one IP version. `None` if the backend does not
+    /// exist or has no address of that version.
     pub fn backend(
         &self,
         segment: SegmentId,
@@ -124,7 +124,7 @@ impl Model {
         (address.is_ipv4() == is_ipv4).then_some((SocketAddr::new(address, port), endpoint))
     }
 
-    /// The name of the peer that hosts `target`, unless it is local.
+    /// The name of the peer that hosts the backend `target`; `None` if it is local or unknown.
     pub fn host(&self, segment: SegmentId, target: &BackendTarget) -> Option<&str> {
         let remote = self.resident(segment, target).filter(|remote| remote.endpoint.is_none())?;
         Some(&self.remotes.get(&(segment, remote.mac))?.spec.peer)
@@ -140,11 +140,11 @@ impl Model {
             };
             Some((name, aliases.iter().position(|other| other == alias)?))
         };
-        self.whereabouts.candidates(segment, alias).filter_map(with_alias_index).collect()
+        self.whereabouts.hash_matches(segment, alias).filter_map(with_alias_index).collect()
     }
 
     fn remote_by_name(&self, segment: SegmentId, name: &str) -> Option<EndpointRef<'_>> {
-        let candidates = self.whereabouts.candidates(segment, name);
+        let candidates = self.whereabouts.hash_matches(segment, name);
         let mut remotes = candidates.filter_map(|key| self.remotes.get(&key));
         let remote = remotes.find(|remote| remote.spec.name.as_deref() == Some(name))?;
         Some(EndpointRef::from(&**remote))

@@ -37,12 +37,12 @@ impl Model {
             eligibility == BackendEligibility::All
                 && backend.weight > 0
                 && self.resident(service.segment, &backend.place).is_some()
-                && self.avoidance(service, &backend.place).is_none()
+                && self.backend_avoidance(service, &backend.place).is_none()
         };
         let has_other_backend =
             !self.avoided_peers.is_empty() && service.backends().any(is_preferred);
         service.backends().map(move |(backend, eligibility)| {
-            let weight = match self.avoidance(service, &backend.place) {
+            let weight = match self.backend_avoidance(service, &backend.place) {
                 Some(Avoidance::Always) => 0,
                 Some(Avoidance::IfPossible) if has_other_backend => 0,
                 _ => backend.weight,
@@ -52,15 +52,15 @@ impl Model {
     }
 
     /// The condition under which a peer's backends get no new connections; `None` if they are used normally.
-    pub fn avoidance_of(&self, peer: &str) -> Option<Avoidance> {
+    pub fn peer_avoidance(&self, peer: &str) -> Option<Avoidance> {
         self.avoided_peers.get(peer).copied()
     }
 
-    fn avoidance(&self, service: &Service, backend: &BackendTarget) -> Option<Avoidance> {
+    fn backend_avoidance(&self, service: &Service, backend: &BackendTarget) -> Option<Avoidance> {
         if self.avoided_peers.is_empty() {
             return None;
         }
-        match self.avoidance_of(self.host(service.segment, backend)?)? {
+        match self.peer_avoidance(self.host(service.segment, backend)?)? {
             Avoidance::Tunnels { vxlan, esp } => {
                 let is_encrypted = self.networks.get(&service.spec.network)?.spec.is_encrypted();
                 (if is_encrypted { esp } else { vxlan }).then_some(Avoidance::IfPossible)
@@ -80,7 +80,8 @@ impl Inventory {
         next.model.avoided_peers = Arc::new(peers);
         let is_affected = |service: &&Arc<Service>| {
             let is_avoidance_changed = |target| {
-                self.model.avoidance(service, target) != next.model.avoidance(service, target)
+                self.model.backend_avoidance(service, target)
+                    != next.model.backend_avoidance(service, target)
             };
             service.targets().any(is_avoidance_changed)
         };

@@ -70,27 +70,27 @@ impl fmt::Display for Summary {
         let (networks, ports) = (config.networks.len(), config.ports.len());
         let (networks, ports) = (pluralise(networks, "network"), pluralise(ports, "port"));
         writeln!(f, "{file} is valid: {networks}, {ports}")?;
-        show_host(f, &config.host)?;
-        show_underlay(f, model, &config.sas)?;
+        write_host(f, &config.host)?;
+        write_underlay(f, model, &config.sas)?;
         if model.endpoints.contains_key(OUTSIDE) {
-            show_egress(f, &config.outside, model.leads_out())?;
+            write_egress(f, &config.outside, model.leads_out())?;
         }
         let networks = model.networks.values().map(|network| (network.id, &*network.spec.name));
         let networks = networks.collect();
-        model.uplinks.values().try_for_each(|uplink| show_parent(f, uplink, &networks))?;
+        model.uplinks.values().try_for_each(|uplink| write_parent(f, uplink, &networks))?;
         let mut endpoints: HashMap<&str, Vec<&Endpoint>> = HashMap::new();
         for endpoint in config.ports.iter().filter_map(|port| model.endpoints.get(&port.name)) {
             endpoints.entry(&endpoint.spec.network).or_default().push(endpoint);
         }
         for network in config.networks.iter().filter_map(|n| model.networks.get(&n.name)) {
             writeln!(f)?;
-            show_network(f, network)?;
+            write_network(f, network)?;
             let network = &network.spec;
             let endpoints = endpoints.get(&*network.name).into_iter().flatten();
-            endpoints.into_iter().try_for_each(|endpoint| show_endpoint(f, endpoint))?;
+            endpoints.into_iter().try_for_each(|endpoint| write_endpoint(f, endpoint))?;
             let services = config.services.iter().filter(|service| service.network == network.name);
             let mut services = services.filter_map(|service| model.services.get(&service.name));
-            services.try_for_each(|service| show_service(f, service))?;
+            services.try_for_each(|service| write_service(f, service))?;
         }
         let warnings = [obsolete_keys(model), unresolved_references(model)].concat();
         warnings.iter().try_for_each(|warning| writeln!(f, "\n{warning}"))
@@ -102,7 +102,7 @@ fn pluralise(count: usize, noun: &str) -> String {
     format!("{count} {noun}{plural}")
 }
 
-fn show_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
+fn write_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
     let name = host.name.as_deref().unwrap_or("(the kernel's host name)");
     let workers = match &host.workers {
         Workers::Auto => "auto (chosen from the available cores)".to_owned(),
@@ -125,7 +125,7 @@ fn show_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
 }
 
 /// Prints what egress NAT sets up on the host.
-fn show_egress(f: &mut fmt::Formatter<'_>, outside: &Outside, has_egress: bool) -> fmt::Result {
+fn write_egress(f: &mut fmt::Formatter<'_>, outside: &Outside, has_egress: bool) -> fmt::Result {
     let Outside { device, subnets, .. } = outside;
     let purpose = if has_egress { "egress NAT" } else { "link to the host" };
     writeln!(f, "\n{purpose} through device {device} ({})", comma_separated(subnets))?;
@@ -140,7 +140,7 @@ fn show_egress(f: &mut fmt::Formatter<'_>, outside: &Outside, has_egress: bool) 
 }
 
 /// Prints the underlay, the peers and the static SAs.
-fn show_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt::Result {
+fn write_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt::Result {
     let Some(underlay) = &model.underlay else { return Ok(()) };
     let spec = &underlay.spec;
     write!(f, "\nunderlay {}, ", spec.device)?;
@@ -152,13 +152,13 @@ fn show_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt::
         Some(mtu) => write!(f, "mtu {mtu}")?,
         None => write!(f, "with the device's mtu ({} is assumed here)", underlay.mtu)?,
     }
-    let checksum = match (underlay.udp_checksum, spec.io) {
+    let checksum_note = match (underlay.udp_checksum, spec.io) {
         // With UDP sockets, the kernel always computes checksums, because UDP GSO requires them.
         (true, _) | (_, Transport::Udp) => "",
         (false, Transport::AfXdp) => " without checksums",
         (false, Transport::Auto) => ", without checksums when using af_xdp",
     };
-    writeln!(f, ", io {}, VXLAN on port {}{checksum}", spec.io, spec.vxlan_port)?;
+    writeln!(f, ", io {}, VXLAN on port {}{checksum_note}", spec.io, spec.vxlan_port)?;
     let mut remote_counts: HashMap<_, usize> = HashMap::new();
     for remote in model.remotes.values() {
         *remote_counts.entry(remote.peer).or_default() += 1;
@@ -176,7 +176,7 @@ fn show_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt::
 }
 
 /// Prints a parent's VLANs, and the network of each.
-fn show_parent(
+fn write_parent(
     f: &mut fmt::Formatter<'_>,
     uplink: &Uplink,
     networks: &HashMap<SegmentId, &str>,
@@ -195,7 +195,7 @@ fn show_parent(
     vlan_labels.iter().try_for_each(|(vid, name)| writeln!(f, "  tagged   vlan {vid}, {name}"))
 }
 
-fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Result {
+fn write_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Result {
     let vni = network.vni;
     let network = &network.spec;
     let mut properties = vec![format!("mtu {}", network.mtu)];
@@ -263,7 +263,7 @@ fn describe_attachment(network: &Network) -> String {
     }
 }
 
-fn show_endpoint(f: &mut fmt::Formatter<'_>, endpoint: &Endpoint) -> fmt::Result {
+fn write_endpoint(f: &mut fmt::Formatter<'_>, endpoint: &Endpoint) -> fmt::Result {
     let spec = &endpoint.spec;
     write!(f, "  port     {}, {}", spec.name, spec.device.kind())?;
     spec.device.name().map_or(Ok(()), |name| write!(f, " {name}"))?;
@@ -286,7 +286,7 @@ fn show_endpoint(f: &mut fmt::Formatter<'_>, endpoint: &Endpoint) -> fmt::Result
     writeln!(f, "{}", spec.limits)
 }
 
-fn show_service(f: &mut fmt::Formatter<'_>, service: &crate::Service) -> fmt::Result {
+fn write_service(f: &mut fmt::Formatter<'_>, service: &crate::Service) -> fmt::Result {
     let spec = &service.spec;
     let format_port = |port: &Listener| match port.host_ports() {
         Some(published) => format!("{port} published as {published}"),

@@ -58,7 +58,7 @@ pub enum Skipped {
     /// The file defines a service of this name.
     #[error("the service `{0}` created at run time is overridden by the configuration file")]
     ServiceOwnedByFile(String),
-    /// It conflicts with another object.
+    /// The object conflicts with another one.
     #[error("`{name}`, created at run time, is skipped: {problem}")]
     Clash {
         /// The object's name; empty if it has none.
@@ -66,7 +66,7 @@ pub enum Skipped {
         /// The first conflict.
         problem: Box<Problem>,
     },
-    /// Its address or ID can't be allocated.
+    /// The object's address or ID can't be allocated.
     #[error("`{}`, created at run time, is skipped: {reason}", object.name())]
     Unplaced {
         /// The stored object.
@@ -95,7 +95,7 @@ pub struct Desired {
     pub(crate) services: Vec<(Origin, Arc<config::Service>)>,
     /// The protocols and ports that host programs use, which are not allocated as published ports.
     pub(crate) occupied_ports: BTreeSet<(u8, u16)>,
-    /// Whether a static SA sends in tunnel mode.
+    /// Whether any outbound static SA uses ESP tunnel mode.
     pub(crate) has_tunnel_sa: bool,
     pub(crate) routings: Routings,
     validator: ObjectValidator,
@@ -162,7 +162,7 @@ impl Desired {
         let ports: HashSet<&str> = config.ports.iter().map(|p| &*p.name).collect();
         let peers: HashSet<&str> = config.peers.iter().map(|p| &*p.name).collect();
         let services: HashSet<&str> = config.services.iter().map(|s| &*s.name).collect();
-        // Objects are added before those that refer to them.
+        // Sort by kind, so that each object is added after those that it refers to.
         let mut stored: Vec<&Stored> = stored.iter().collect();
         stored.sort_by_key(|object| match object {
             Stored::Peer(_) => 0,
@@ -179,7 +179,7 @@ impl Desired {
                 Stored::Peer(_) if peers.contains(name) => Skipped::PeerOwnedByFile,
                 Stored::Service(_) if services.contains(name) => Skipped::ServiceOwnedByFile,
                 _ => {
-                    record_conflict(skipped, name, self.add(object));
+                    record_conflict(skipped, name, self.add_object(object));
                     continue;
                 }
             };
@@ -187,7 +187,7 @@ impl Desired {
         }
     }
 
-    fn add(&mut self, object: &Stored) -> Result<(), Vec<Problem>> {
+    fn add_object(&mut self, object: &Stored) -> Result<(), Vec<Problem>> {
         let body = object.body().clone();
         match object {
             Stored::Peer(_) => self.add_peer(Origin::Api, config::Peer::from_json(body)?),
@@ -209,8 +209,8 @@ impl Desired {
         }
     }
 
-    /// Applies the VNIs that the cluster has allocated, to the overlays with matching names and subnets. A network with an
-    /// explicit VNI keeps it, and no other network is given that VNI.
+    /// Applies the VNIs that the cluster has allocated to the overlays whose name and subnets match. An explicitly configured VNI takes
+    /// precedence, and is never given to another network.
     pub fn number(&mut self, vnis: &BTreeMap<&str, (Vni, &[IpNet])>) {
         let explicit_vnis: HashSet<Vni> =
             self.networks().filter_map(|network| network.overlay?.vni).collect();
@@ -242,7 +242,7 @@ impl Desired {
         self.services.iter().map(|(_, service)| &**service)
     }
 
-    /// The validator with all objects added, for later incremental steps.
+    /// Returns the validator, which holds all objects, so that later single-object changes can be validated incrementally.
     pub fn into_census(self) -> ObjectValidator {
         self.validator
     }

@@ -1,5 +1,4 @@
-//! Where a device that heddle created is. The store records this, so that leftover devices can be
-//! removed after a crash.
+//! The location of a device that heddle created. It is stored, so that leftover devices can be removed after a crash.
 
 use std::path::PathBuf;
 
@@ -10,6 +9,6 @@ pub struct DeviceLocation {
     pub netns: PathBuf,
     /// Its name in that namespace.
     pub name: String,
-    /// Its alias, which distinguishes it from a foreign device of the same name.
+    /// The device's interface alias (`ifalias`), which distinguishes it from another program's device of the same name.
     pub alias: String,
 }

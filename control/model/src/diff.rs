@@ -13,9 +13,9 @@ pub enum Change {
     EndpointRemoved(Arc<Endpoint>),
     /// A network is removed, and its segment ID is retired.
     NetworkRemoved(Arc<Network>),
-    /// A device stops being a parent, and its port ID is retired.
+    /// No network uses a device as its parent any more, so its uplink is removed and the port ID is retired.
     UplinkRemoved(Arc<Uplink>),
-    /// A device becomes a parent.
+    /// A network starts to use a device as its parent, so an uplink is added.
     UplinkAdded(Arc<Uplink>),
     /// An uplink changes, and keeps its port ID.
     UplinkChanged {
@@ -42,9 +42,9 @@ pub enum Change {
         /// The object after the change.
         new: Arc<Endpoint>,
     },
-    /// The underlay is removed or moves to another device, and its port ID is retired. No separate change is listed for remaining peers.
+    /// The underlay is removed or moves to another device, and its port ID is retired. Peers that remain get no change of their own.
     UnderlayRemoved(Arc<Underlay>),
-    /// A device becomes the underlay. No separate change is listed for existing peers.
+    /// The underlay is added or has moved to a new device. Existing peers get no change of their own.
     UnderlayAdded(Arc<Underlay>),
     /// The underlay changes, and keeps its port ID and device. Objects that depend on its address or MTU may not be listed as changed.
     UnderlayChanged {
@@ -73,9 +73,8 @@ pub enum Change {
         /// The object after the change.
         new: Arc<Remote>,
     },
-    /// A remote is removed. This is ordered after all additions, so its MAC and IP addresses may
-    /// already belong to another endpoint, local or remote, whose entries must stay. Its network
-    /// and its peer may already be removed.
+    /// A remote endpoint is removed. This comes after all additions, so another endpoint may already have its MAC and IP addresses, and
+    /// that endpoint's table entries must be kept. The remote's network and peer may already be gone.
     RemoteRemoved(Arc<Remote>),
     /// A service is added.
     ServiceAdded(Arc<Service>),
@@ -202,7 +201,7 @@ impl Model {
     }
 }
 
-/// The change, if any, that puts `new` in place of `old`.
+/// An addition if there is no `old` object, a change if `old` differs from `new`, and otherwise `None`.
 fn change_between<T: Eq>(
     old: Option<&Arc<T>>,
     new: &Arc<T>,

@@ -27,12 +27,12 @@ pub enum Error {
     NotRetired { what: &'static str, id: u16 },
 }
 
-/// IDs of one kind. The lowest free ID is allocated first, so that tables stay short.
+/// An allocator for one kind of ID. It hands out the lowest free ID, so that tables indexed by ID stay short.
 #[derive(Debug, Clone)]
 struct IdPool {
     kind_name: &'static str,
     range: RangeInclusive<u16>,
-    /// The allocator's state. Its `owners` are the ID assignments inherited from the previous process.
+    /// The allocator's state. Its `owners` map holds the assignments imported from the previous process in a hot restart.
     state: IdPoolState,
     retired_ids: BTreeSet<u16>,
 }
@@ -43,7 +43,7 @@ impl IdPool {
         Self { kind_name, range, state, retired_ids: BTreeSet::new() }
     }
 
-    fn take_inherited(&mut self, owner: Owner<'_>) -> Option<u16> {
+    fn take_inherited_id(&mut self, owner: Owner<'_>) -> Option<u16> {
         let owners = &mut self.state.owners;
         if owners.is_empty() { None } else { owners.remove(&owner.to_string()) }
     }
@@ -83,14 +83,14 @@ impl IdPool {
 pub struct Ids {
     segments: IdPool,
     ports: IdPool,
-    /// Counts the allocations of each port ID.
+    /// The generation of each port ID, which advances whenever the ID is reallocated.
     generations: HashMap<PortId, PortGeneration>,
 }
 
 impl Default for Ids {
     fn default() -> Self {
         Self {
-            // Zero is `SegmentId::NONE`.
+            // Segment IDs start at 1, because 0 is `SegmentId::NONE`.
             segments: IdPool::new("segment", 1..=u16::MAX),
             // `u16::MAX` is left out, so that it can mean "no port".
             ports: IdPool::new("port", 0..=u16::MAX - 1),
@@ -120,23 +120,23 @@ impl Ids {
         }
     }
 
-    /// Drops the inherited assignments. Unclaimed IDs are not reused, because tables in shared
-    /// memory may still refer to them.
-    pub(crate) fn forget_owners(&mut self) {
+    /// Drops the assignments imported in a hot restart. IDs that no object claimed stay allocated, because shared tables may still refer to
+    /// them.
+    pub(crate) fn clear_inherited(&mut self) {
         (self.segments.state.owners, self.ports.state.owners) = Default::default();
     }
 
     /// The segment ID that `owner` had in the previous process, or else a new one.
     pub(crate) fn assign_segment(&mut self, owner: Owner<'_>) -> Result<SegmentId, Error> {
         self.segments
-            .take_inherited(owner)
+            .take_inherited_id(owner)
             .map_or_else(|| self.segments.allocate(), Ok)
             .map(SegmentId)
     }
 
     /// The port ID that `owner` had in the previous process, or else a new one.
     pub(crate) fn assign_port(&mut self, owner: Owner<'_>) -> Result<PortId, Error> {
-        self.ports.take_inherited(owner).map(PortId).map_or_else(|| self.allocate_port(), Ok)
+        self.ports.take_inherited_id(owner).map(PortId).map_or_else(|| self.allocate_port(), Ok)
     }
 
     /// Allocates a segment ID, if one is free.
@@ -152,7 +152,7 @@ impl Ids {
         Ok(port)
     }
 
-    /// The reuse count of a port ID, by which MAC table entries learned for an earlier owner are recognized as stale.
+    /// The generation of a port ID. It lets the MAC table detect entries that were learned before the ID was reused.
     pub fn generation(&self, port: PortId) -> PortGeneration {
         self.generations.get(&port).copied().unwrap_or(PortGeneration::FIRST)
     }
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_retire_and_release_calls_fail() {
+    fn only_used_ids_can_be_retired_and_only_retired_ids_released() {
         let mut ids = Ids::default();
         let id = ids.allocate_segment().unwrap();
         assert_eq!(id, SegmentId(1));

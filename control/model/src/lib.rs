@@ -77,24 +77,24 @@ pub struct Model {
     pub endpoints: Map<String, Arc<Endpoint>>,
     /// The endpoints by segment and MAC address, except those of trunk networks.
     pub residents: Map<MacKey, Arc<Endpoint>>,
-    /// The uplinks, by device name. No endpoint has such a name.
+    /// The uplinks, by device name. These names never collide with endpoint names.
     pub uplinks: BTreeMap<String, Arc<Uplink>>,
-    /// The underlay. No endpoint uses its device.
+    /// The underlay, if one is configured. Its device is never also an endpoint's.
     pub underlay: Option<Arc<Underlay>>,
-    /// The peers, by name. No endpoint or uplink has such a name.
+    /// The peers, by name. These names never collide with endpoint or uplink names.
     pub peers: Map<String, Arc<Peer>>,
-    /// The remotes, by segment and MAC address. No local endpoint has such a key.
+    /// The remote endpoints, by segment and MAC address. These keys never collide with those of local endpoints.
     pub remotes: Map<MacKey, Arc<Remote>>,
     /// The services of all networks, by name.
     pub services: Map<String, Arc<Service>>,
     /// The services, by segment and name.
     pub listening: Map<(SegmentId, String), Arc<Service>>,
-    /// The index of `residents` and `remotes` by IP address and name.
+    /// Finds local and remote endpoints by IP address, name or alias.
     pub whereabouts: AddressIndex,
     /// The set of (name in an access rule, endpoint that has the rule) pairs, for finding the endpoints whose rules refer to a name.
     acl_references: Map<(String, String), ()>,
     /// The set of (segment, backend without its port, service name) triples, for finding the services that use a backend.
-    backend_entries: Map<(SegmentId, BackendTarget, String), ()>,
+    backend_index: Map<(SegmentId, BackendTarget, String), ()>,
     /// The NAT and gateway mode settings of each network that does not use the defaults.
     routings: Arc<Routings>,
     /// The peers whose backends get no new connections from this host, by name.
@@ -136,7 +136,7 @@ impl Model {
         self.routings.get(network).unwrap_or(&DEFAULT)
     }
 
-    /// Whether any network has egress through this host.
+    /// Whether any network can reach external hosts through this host's kernel.
     pub fn leads_out(&self) -> bool {
         let mut networks = self.networks.values();
         self.includes_host() && networks.any(|network| Outside::serves(&network.spec))
@@ -148,7 +148,7 @@ impl Model {
             && self.networks.get(OUTSIDE).is_some_and(|link| !link.spec.isolated)
     }
 
-    /// Always false: egress goes through the host's kernel, also with `underlay.masquerade`.
+    /// Always false, because `underlay.masquerade` is obsolete: egress always goes through the host's kernel.
     pub fn masquerades(&self) -> bool {
         false
     }

@@ -29,7 +29,7 @@ pub struct Link {
 /// The underlay's port, which carries the packets of all peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Underlay {
-    /// The port ID, which is stable while the device is the same.
+    /// The port ID, which changes only if the underlay moves to another device.
     pub id: PortId,
     /// How often the port ID has been reused.
     pub generation: PortGeneration,
@@ -37,8 +37,7 @@ pub struct Underlay {
     pub spec: config::Underlay,
     /// This host's tunnel address; unspecified while it has none.
     pub address: IpAddr,
-    /// This host's address of the other IP version, if any. It serves published ports, but no
-    /// tunnels.
+    /// On a dual-stack underlay, this host's address of the second IP version. It serves published ports, but no tunnels.
     pub other: Option<IpAddr>,
     /// The device's MAC address; zero while the device is missing.
     pub mac: MacAddr,
@@ -51,7 +50,7 @@ pub struct Underlay {
 /// The tunnel port of another host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// The port ID, which is stable while the name is the same, even if the address changes.
+    /// The port ID, which is tied to the peer's name and survives a change of its address.
     pub id: PortId,
     /// How often the port ID has been reused.
     pub generation: PortGeneration,
@@ -116,7 +115,7 @@ impl Underlay {
 }
 
 impl Remote {
-    /// Resolves a remote's configuration against its network.
+    /// Builds a remote endpoint from its configuration, with the prefix lengths and the default MAC address that its network gives it.
     pub(crate) fn new(
         origin: Origin,
         spec: &Arc<config::Remote>,

@@ -48,7 +48,7 @@ pub enum BackendEligibility {
     All,
     /// The backend serves existing connections, and gets new ones only if no other backend accepts any.
     Old,
-    /// The backend serves no connections, unless no other backend accepts any.
+    /// The backend's drain has timed out. It serves no connections, unless no other backend accepts any.
     Rest,
     /// The backend serves no connections.
     Nothing,
@@ -69,7 +69,7 @@ pub struct DrainRecord {
 pub(crate) type Drains = Map<(String, BackendTarget), Duration>;
 
 impl Origin {
-    /// The origin of a service that is not in the file.
+    /// The origin of a service that was created at run time: the API, or another cluster host.
     pub(crate) fn of_service(service: &config::Service) -> Self {
         if service.host.is_some() { Self::Cluster } else { Self::Api }
     }
@@ -104,11 +104,11 @@ impl Service {
         drains: &Drains,
         now: Duration,
     ) -> Vec<(BackendTarget, Duration)> {
-        // Timeouts are evaluated only by the periodic `Inventory::pass`, so an unchanged service keeps its drains.
+        // An unchanged service keeps its draining backends. Their timeouts are handled by the periodic `Inventory::pass`.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.removed.clone();
         }
-        let mut removed: BTreeMap<_, _> = drains_of(drains, &spec.name).collect();
+        let mut removed: BTreeMap<_, _> = service_drains(drains, &spec.name).collect();
         for (backend, eligibility) in old.into_iter().flat_map(Self::backends) {
             match eligibility {
                 BackendEligibility::All => _ = removed.insert(&backend.place, now),
@@ -125,7 +125,7 @@ impl Service {
             .collect()
     }
 
-    /// Whether one of its backends is on this host.
+    /// Whether any of the service's backends is on this host.
     pub fn has_backend_here(&self, model: &Model) -> bool {
         self.targets().any(|target| self.is_local(model, target))
     }
@@ -141,19 +141,19 @@ impl Service {
         model.resident(self.segment, target).is_some_and(|resident| resident.endpoint.is_some())
     }
 
-    /// The backend statuses of a service that replaces `old`, if any. `drain_start` returns the
-    /// recorded start of a backend's drain.
+    /// Computes the backend statuses for `spec`, carrying over those of the service's `old` version. `drain_start` returns the stored start
+    /// time of a backend's drain.
     pub fn standings(
         old: Option<&Self>,
         spec: &config::Service,
         drain_start: impl Fn(&BackendTarget) -> Option<Duration>,
         now: Duration,
     ) -> Vec<BackendStatus> {
-        // Drains time out only in `Inventory::pass`, for all services at once.
+        // An unchanged service keeps its statuses. Drain timeouts are handled by the periodic `Inventory::pass`.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.standings.clone();
         }
-        let status = |backend: &Backend| {
+        let backend_status = |backend: &Backend| {
             let position =
                 |old: &Self| old.spec.backends.iter().position(|b| b.place == backend.place);
             let old_status = old.and_then(|old| old.standings.get(position(old)?));
@@ -168,12 +168,12 @@ impl Service {
             let is_drained = has_timed_out(spec, drains_since, now);
             BackendStatus { drains_since, is_drained, is_failing }
         };
-        spec.backends.iter().map(status).collect()
+        spec.backends.iter().map(backend_status).collect()
     }
 }
 
 /// The draining backends of one service, with their start times.
-pub(crate) fn drains_of<'d>(
+pub(crate) fn service_drains<'d>(
     drains: &'d Drains,
     service: &'d str,
 ) -> impl Iterator<Item = (&'d BackendTarget, Duration)> {

@@ -61,8 +61,8 @@ impl Model {
         aliases.iter().any(|alias| self.services_with_backend(target(alias)).next().is_some())
     }
 
-    /// Expands backends that name an alias: adds a backend for each local or remote endpoint with that alias. It gets the
-    /// weight and state of the alias entry; if several of an endpoint's aliases are listed, its first alias applies.
+    /// Adds a backend for each local or remote endpoint that has an alias listed in `spec.backends`. The new backend copies the weight and
+    /// state of that entry; if several of the endpoint's aliases are listed, the endpoint's first alias wins.
     pub(crate) fn with_selected_backends(
         &self,
         segment: SegmentId,
@@ -82,9 +82,10 @@ impl Model {
         if alias_matches.is_empty() {
             return Arc::clone(spec);
         }
-        let added =
+        let added_backends =
             alias_matches.into_iter().map(|(place, (_, alias))| Backend { place, ..*alias });
-        let backends = spec.backends.iter().cloned().chain(added).take(MAX_BACKENDS).collect();
+        let backends =
+            spec.backends.iter().cloned().chain(added_backends).take(MAX_BACKENDS).collect();
         Arc::new(config::Service { backends, ..(**spec).clone() })
     }
 
@@ -92,7 +93,7 @@ impl Model {
         &self,
         (segment, target): BackendKey,
     ) -> impl Iterator<Item = &Arc<Service>> {
-        let later_entries = self.backend_entries.from(&(segment, target.clone(), String::new()));
+        let later_entries = self.backend_index.from(&(segment, target.clone(), String::new()));
         let entries = later_entries.take_while(move |((entry_segment, entry_target, _), ())| {
             (*entry_segment, entry_target) == (segment, &target)
         });
@@ -104,19 +105,19 @@ impl Model {
         let name = &service.spec.name;
         self.remove_service(name);
         self.listening.insert((service.segment, name.clone()), Arc::clone(&service));
-        backend_entries(&service).for_each(|entry| _ = self.backend_entries.insert(entry, ()));
+        backend_entries(&service).for_each(|entry| _ = self.backend_index.insert(entry, ()));
         self.services.insert(name.clone(), service);
     }
 
     pub(crate) fn remove_service(&mut self, name: &str) -> Option<Arc<Service>> {
         let service = self.services.remove(name)?;
         self.listening.remove(&(service.segment, name.to_owned()));
-        backend_entries(&service).for_each(|entry| _ = self.backend_entries.remove(&entry));
+        backend_entries(&service).for_each(|entry| _ = self.backend_index.remove(&entry));
         Some(service)
     }
 }
 
-/// The backend targets that can refer to an endpoint with this name and these addresses.
+/// The backend index keys under which services can refer to an endpoint with this name and these addresses.
 fn targets(segment: SegmentId, name: Option<&String>, nets: &[IpNet]) -> Vec<BackendKey> {
     let addresses = nets.iter().map(|net| BackendTarget::Address(net.addr(), None));
     let targets = addresses.chain(name.cloned().map(BackendTarget::Endpoint));

@@ -145,7 +145,7 @@ pub struct Store {
     /// `None` after a failed write, because redb accepts no further write until it is reopened.
     database: Option<Database>,
     path: PathBuf,
-    /// Writes that are deferred until this process has taken over from the previous one.
+    /// Writes that are buffered during a hot restart, until this process has taken over from the previous one.
     deferred_writes: Option<(Vec<Record>, Vec<Edit>)>,
     reserve: ReservedSpace,
 }
@@ -156,7 +156,7 @@ impl Store {
         let io_error = |source| Error::Directory { path: directory.to_owned(), source };
         fs::create_dir_all(directory).map_err(io_error)?;
         let path = directory.join(FILE_NAME);
-        let database = Some(open(&path)?);
+        let database = Some(open_database(&path)?);
         // Syncing the directory makes the file's name durable.
         File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error)?;
         let reserve = ReservedSpace::new(directory.join(RESERVE_FILE_NAME));
@@ -220,7 +220,7 @@ impl Store {
 
     fn try_write(&mut self, records: &[Record], edits: &[Edit]) -> Result<(), Error> {
         if self.database.is_none() {
-            self.database = Some(open(&self.path)?);
+            self.database = Some(open_database(&self.path)?);
         }
         let result = self.transaction(|write| {
             let mut leases = write.open_table(LEASES)?;
@@ -234,13 +234,13 @@ impl Store {
                     }
                 };
             }
-            edits.iter().try_for_each(|edit| apply(write, edit))
+            edits.iter().try_for_each(|edit| apply_edit(write, edit))
         });
         result.inspect_err(|_| self.database = None)
     }
 
-    /// Defers all writes until [`release`](Self::release), because the previous process may still
-    /// resume with the stored state.
+    /// Buffers all writes until [`release`](Self::release). In a hot restart, the previous process may still resume and needs the state
+    /// unchanged.
     pub fn hold(&mut self) {
         self.deferred_writes.get_or_insert_default();
     }
@@ -331,7 +331,7 @@ impl Edit {
 }
 
 fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
-    // Every version has created these two tables, so it is an error if one is missing.
+    // Every version of heddle creates these two tables, so a missing one is an error instead of an empty table.
     read.open_table(LEASES)?;
     read.open_table(DEVICES)?;
     let leases = read_rows(read, LEASES, |(network, address), (owner, until)| {
@@ -387,7 +387,7 @@ fn read_rows<K: redb::Key, V: redb::Value, T>(
     rows.collect()
 }
 
-fn apply(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> {
+fn apply_edit(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> {
     match edit {
         Edit::Put(stored) => {
             let table = match stored {
@@ -460,7 +460,7 @@ fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-fn open(path: &Path) -> Result<Database, Error> {
+fn open_database(path: &Path) -> Result<Database, Error> {
     let mut builder = Database::builder();
     let result = builder.set_check_integrity_on_open(true).create(path);
     result.map_err(|error| open_error(path, error))

@@ -6,11 +6,11 @@ use config::Config;
 
 use crate::{Desired, Inventory, Link, Plan, PlanError, Stored};
 
-/// A bridge network.
-pub(crate) const WEB: &str =
+/// The TOML of a bridge network named `web`.
+pub(crate) const WEB_NETWORK: &str =
     "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
-/// An in-memory port, with further `keys`.
+/// The TOML of an in-memory port, with additional `keys`.
 pub(crate) fn port(network: &str, name: &str, keys: &str) -> String {
     format!("[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n{keys}\n")
 }
@@ -46,7 +46,7 @@ pub(crate) fn inventory_of(text: &str) -> Inventory {
 }
 
 /// Plans a configuration that must fail, and returns its only error.
-pub(crate) fn error(old: &Inventory, text: &str) -> PlanError {
+pub(crate) fn plan_error(old: &Inventory, text: &str) -> PlanError {
     let [error] = try_plan(old, text, 0).unwrap_err().try_into().unwrap();
     error
 }

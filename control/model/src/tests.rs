@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::*;
 use crate::ipam::{self, Ipam, QUARANTINE};
-use crate::testing::{change_kinds, error, inventory_of, plan, port, secs, try_plan};
+use crate::testing::{change_kinds, inventory_of, plan, plan_error, port, secs, try_plan};
 
 const BASE: &str = r#"
 [[network]]
@@ -101,8 +101,8 @@ fn changed_device_gets_a_new_port_id_but_changed_alias_does_not() {
 #[test]
 fn endpoints_are_readdressed_when_the_subnet_changes() {
     let inventory = inventory_of(BASE);
-    let renumbered = BASE.replace("10.0.9.", "10.1.0.");
-    let Plan { next, changes, retired, .. } = plan(&inventory, &renumbered);
+    let new_subnet = BASE.replace("10.0.9.", "10.1.0.");
+    let Plan { next, changes, retired, .. } = plan(&inventory, &new_subnet);
     assert_eq!(addresses(&next, "b"), ["10.1.0.2/24", "fd00:9::3/64"]);
     assert_eq!(addresses(&next, "a"), ["10.1.0.3/24", "fd00:9::2/64"]);
     assert_eq!(retired, Retired::default());
@@ -122,9 +122,9 @@ fn removed_network_releases_its_leases_and_ids() {
 }
 
 #[test]
-fn gateway_mac_is_rejected_and_default_mac_collision_is_avoided() {
+fn endpoint_cannot_use_the_gateway_mac_and_default_macs_avoid_explicit_ones() {
     let with_mac = |mac: &str| format!("{BASE}mac = \"{mac}\"");
-    let error = error(&Inventory::default(), &with_mac("02:42:0a:00:09:01"));
+    let error = plan_error(&Inventory::default(), &with_mac("02:42:0a:00:09:01"));
     assert!(matches!(error, PlanError::GatewayMac { .. }));
     // Endpoint `b` requests the default MAC address of endpoint `a`, which then gets a hashed one.
     let next = inventory_of(&with_mac("02:42:0a:00:09:03"));
@@ -134,7 +134,7 @@ fn gateway_mac_is_rejected_and_default_mac_collision_is_avoided() {
 #[test]
 fn address_exhaustion_is_reported_per_endpoint() {
     let text = BASE.replace("10.0.9.0/24", "10.0.9.0/30").replace("10.0.9.2/24", "10.0.9.2/30");
-    let error = error(&Inventory::default(), &text).to_string();
+    let error = plan_error(&Inventory::default(), &text).to_string();
     assert!(error.contains("no address is left in 10.0.9.0/30"), "{error}");
 }
 
@@ -217,7 +217,7 @@ fn networks_on_one_parent_device_share_a_segment_per_vlan() {
         (SegmentId::NONE, SegmentId::NONE)
     );
     assert_eq!(model.endpoints["b"].segment, lan10.id);
-    // `a` gets the range's first address after the router's. A trunk's endpoints get none.
+    // `a` gets the first address of the range that is not reserved for the router. Endpoints of a trunk get no address.
     assert_eq!(addresses(&next, "a"), ["192.168.57.65/24"]);
     assert_eq!(addresses(&next, "vm"), [""; 0]);
     let ports: Vec<&str> = model.ports().map(|(_, name)| name).collect();
@@ -274,8 +274,7 @@ fn uplink_is_updated_and_removed_with_its_networks() {
     let Plan { changes, retired, .. } = plan(&inventory, &other_vlan);
     let expected = "EndpointRemoved NetworkRemoved UplinkChanged NetworkAdded EndpointAdded";
     assert_eq!(change_kinds(&changes), expected);
-    // The trunk still has the VLAN's segment. Only the gateway's and the endpoint's ports are
-    // retired.
+    // The trunk still carries VLAN 10, so its segment stays. Only the gateway's and the endpoint's port IDs are retired.
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 2));
 
     let Plan { next, changes, retired, .. } = plan(&inventory, BASE);
@@ -348,7 +347,7 @@ proptest! {
     /// For any sequence of configurations: IDs and addresses are unique, none is reused too early,
     /// and the records suffice to restore the leases.
     #[test]
-    fn plans_keep_ids_and_addresses_unique_and_restorable(configs in prop::collection::vec((config_text(), 0_u64..40), 1..17)) {
+    fn any_plan_sequence_keeps_ids_and_addresses_unique_and_leases_restorable(configs in prop::collection::vec((config_text(), 0_u64..40), 1..17)) {
         let (mut inventory, mut now) = (Inventory::default(), 0);
         let mut stored_leases = std::collections::BTreeMap::new();
         let mut retired_ports: HashSet<PortId> = HashSet::new();
@@ -412,7 +411,7 @@ fn new_endpoint_cannot_request_the_default_mac_of_an_existing_one() {
     let inventory = inventory_of(BASE);
     let [mac, free_mac] = ["02:42:0a:00:09:03", "02:42:0a:00:09:07"];
     let with_new_port = |mac| BASE.to_owned() + &port("lan", "c", &format!("mac = \"{mac}\""));
-    let error = error(&inventory, &with_new_port(mac));
+    let error = plan_error(&inventory, &with_new_port(mac));
     assert!(matches!(error, PlanError::TakenMac { owner, .. } if owner == "a"));
     let with_added_port = plan(&inventory, &with_new_port(free_mac)).next;
     // Existing endpoints keep their MAC addresses.

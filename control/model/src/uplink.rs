@@ -19,7 +19,7 @@ use super::Desired;
 /// The port of a parent device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Uplink {
-    /// The port ID, which is stable while the device is a parent.
+    /// The port ID, which is stable while any network uses the device as its parent.
     pub id: PortId,
     /// How often the port ID has been reused.
     pub generation: PortGeneration,
@@ -56,7 +56,7 @@ impl Uplink {
     }
 
     /// The segments of a trunk network, with their tagging at the endpoints.
-    pub(crate) fn trunk_of(&self, lan: &Lan) -> Result<Option<Arc<Trunk>>, TrunkError> {
+    pub(crate) fn network_trunk(&self, lan: &Lan) -> Result<Option<Arc<Trunk>>, TrunkError> {
         let Lan::Trunk(config::Trunk { tagged, native }) = lan else { return Ok(None) };
         let tagged = tagged.iter().map(|&vid| (vid, Tagging::Tagged(vid)));
         let native = native.map(|vid| (vid, Tagging::Native(Some(vid))));
@@ -76,7 +76,7 @@ pub(crate) fn existing_segment(trunk: &Trunk, tagging: Tagging) -> Option<Segmen
     }
 }
 
-/// The combined requirements of the networks on one parent.
+/// The combined I/O backend, MTU, VLANs and ageing times of all networks on one parent device.
 #[derive(Debug)]
 pub(crate) struct UplinkSpec<'d> {
     /// The last network that was added, for error messages.

@@ -1,4 +1,4 @@
-//! Why a plug-in cannot start, or cannot be packaged.
+//! Errors in starting or packaging a plug-in.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use base::unix_socket::SocketError;
 use thiserror::Error;
 
-/// Why a plug-in cannot start, or cannot be packaged.
+/// An error in starting or packaging a plug-in.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use crate::cni::{self, netavark};
 use crate::docker;
 
-/// The state that a plug-in promises by reporting success for a request.
+/// The effect that a successful request must have had, for the fuzzer to verify.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// This endpoint exists.
+    /// The endpoint with this name now exists.
     Attached(String),
-    /// This endpoint does not exist.
+    /// The endpoint with this name no longer exists.
     Detached(String),
-    /// The request promises nothing about an endpoint.
+    /// The request has no effect on an endpoint that could be verified.
     Other,
 }
 
@@ -73,8 +73,8 @@ mod tests {
 
     use super::*;
 
-    /// Docker's plug-in methods, and the other front ends.
-    const TARGETS: [&str; 17] = [
+    /// The fuzz targets: Docker's plug-in methods, CNI and netavark.
+    const FUZZ_TARGETS: [&str; 17] = [
         "IpamDriver.RequestPool",
         "IpamDriver.ReleasePool",
         "IpamDriver.RequestAddress",
@@ -95,7 +95,7 @@ mod tests {
     ];
 
     /// One JSON object that is a valid request for every fuzz target. The tests mutate it.
-    fn request() -> Value {
+    fn valid_request() -> Value {
         let network = json!({ "name": "web", "internal": false, "subnets": [{ "subnet": "10.0.9.0/24" }], "options": {} });
         json!({
             "NetworkID": "c0ffee0123456789", "EndpointID": "c0ffee0123456789", "SandboxKey": "/ns",
@@ -137,16 +137,16 @@ mod tests {
     }
 
     /// Replaces the value at `path` with `replacement`.
-    fn replace(value: &mut Value, path: &[prop::sample::Index], replacement: Value) {
-        let mut parts: Vec<&mut Value> = match value {
+    fn replace_at(value: &mut Value, path: &[prop::sample::Index], replacement: Value) {
+        let mut children: Vec<&mut Value> = match value {
             Value::Object(members) => members.values_mut().collect(),
             Value::Array(list) => list.iter_mut().collect(),
             _ => Vec::new(),
         };
         match path.split_first() {
-            Some((step, rest)) if !parts.is_empty() => {
-                let index = step.index(parts.len());
-                replace(parts.swap_remove(index), rest, replacement);
+            Some((step, rest)) if !children.is_empty() => {
+                let index = step.index(children.len());
+                replace_at(children.swap_remove(index), rest, replacement);
             }
             _ => *value = replacement,
         }
@@ -157,25 +157,25 @@ mod tests {
 
         #[test]
         fn mutated_request_never_causes_a_panic(
-            target in prop::sample::select(TARGETS.to_vec()),
+            target in prop::sample::select(FUZZ_TARGETS.to_vec()),
             changes in prop::collection::vec((prop::collection::vec(any::<prop::sample::Index>(), 1..5), any_json()), 0..3),
         ) {
-            let mut request = request();
+            let mut request = valid_request();
             for (path, replacement) in changes {
-                replace(&mut request, &path, replacement);
+                replace_at(&mut request, &path, replacement);
             }
             knock(&format!("{target}\n{request}"));
         }
     }
 
     #[test]
-    fn deep_or_long_requests_are_rejected() {
+    fn deeply_nested_json_and_oversized_port_mappings_are_rejected() {
         let nested_json = "[".repeat(100_000);
         let many_ports = json!({ "protocol": "tcp,".repeat(9_999), "range": 65_535 });
-        let mut request = request();
+        let mut request = valid_request();
         let mapping = request["port_mappings"][0].as_object_mut().unwrap();
         mapping.extend(many_ports.as_object().unwrap().clone());
-        for target in TARGETS {
+        for target in FUZZ_TARGETS {
             knock(&format!("{target}\n{nested_json}"));
             knock(&format!("{target}\n{request}"));
         }

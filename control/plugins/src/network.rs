@@ -22,8 +22,8 @@ pub(crate) struct Mismatch {
     requested: String,
 }
 
-/// Sets the gateways of a new network, unless its keys name them. With a parent device, the
-/// addresses belong to the LAN's routers and are reserved instead.
+/// Sets the gateway addresses of a new network, unless they are already configured. In a network with a parent device they belong to the
+/// LAN's routers, and become reserved addresses instead.
 pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
     for (key, router, is_v4) in [("gateway", "router", true), ("gateway6", "router6", false)] {
         let family_gateways: Vec<_> =
@@ -65,8 +65,8 @@ pub(crate) async fn prefer_offload(
     Ok(())
 }
 
-/// The requested keys that containers rely on for security. An existing network may differ in all
-/// others, as it does after `heddle network update`.
+/// Keeps only the requested settings that matter for security (`encrypted`, `internal`, `isolated`). An existing network may differ in all
+/// others, for example after `heddle network update`.
 pub(crate) fn security_keys(mut requested: Keys) -> Keys {
     requested.retain(|key, value| {
         ["encrypted", "internal", "isolated"].contains(&key.as_str()) && *value != false
@@ -75,10 +75,11 @@ pub(crate) fn security_keys(mut requested: Keys) -> Keys {
 }
 
 /// Checks that an existing network has the requested `[[network]]` settings, and reports the first that differs.
-pub(crate) fn check(network: &Network, requested: &Keys) -> Result<(), Mismatch> {
+pub(crate) fn check_matches(network: &Network, requested: &Keys) -> Result<(), Mismatch> {
     let mut actual = network.keys.clone();
     actual.retain(|key, _| !["origin", "gateway_mac", "endpoints"].contains(&key.as_str()));
-    let Some((key, value)) = requested.iter().find(|(key, value)| !satisfies(&actual, key, value))
+    let Some((key, value)) =
+        requested.iter().find(|(key, value)| !setting_matches(&actual, key, value))
     else {
         return Ok(());
     };
@@ -91,7 +92,7 @@ pub(crate) fn check(network: &Network, requested: &Keys) -> Result<(), Mismatch>
 }
 
 /// Whether a network's setting `key` is equivalent to `value`. The network may have more subnets and reserved addresses than requested.
-fn satisfies(network: &Keys, key: &str, value: &Value) -> bool {
+fn setting_matches(network: &Keys, key: &str, value: &Value) -> bool {
     let actual = network.get(key).unwrap_or(&Value::Bool(false));
     if actual == value || *value == "auto" || *value == json!([]) {
         return true;
@@ -120,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn existing_network_must_match_the_requested_keys() {
+    fn existing_network_is_rejected_if_a_requested_setting_differs() {
         let web = json!({
             "name": "web", "driver": "overlay", "subnets": ["10.67.0.0/24", "fd00:66::/64"],
             "reserved": { "router": "10.67.0.9", "printer": "10.67.0.8" },
@@ -128,7 +129,7 @@ mod tests {
         let mut existing = config::Network::from_json(web).unwrap().to_json();
         (existing["origin"], existing["mtu"]) = ("api".into(), 1450.into());
         let existing = Network::from_keys(existing.as_object().unwrap().clone()).unwrap();
-        let compare = |requested: Value| check(&existing, requested.as_object().unwrap());
+        let compare = |requested: Value| check_matches(&existing, requested.as_object().unwrap());
         let equivalent_keys = json!({
             "subnets": ["FD00:66:0::/64"], "gateway6": [], "mtu": "auto", "encrypted": false,
             "gateway": "10.67.0.1", "reserved": { "router": "10.67.0.9" },

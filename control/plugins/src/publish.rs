@@ -11,12 +11,12 @@ use config::service::{HostPorts, PortRange, PortSyntaxError, host_address};
 /// A container's fixed port mappings. Runtimes send a range as one mapping per port, in any order.
 #[derive(Debug, Default)]
 pub(crate) struct Mappings {
-    /// The first and last container port of each mapping, by [`Group`]. Only mappings in the same group can be merged into a range.
-    groups: BTreeMap<Group, Vec<(u32, u32)>>,
+    /// The first and last container port of each mapping, by [`MergeKey`]. Only mappings in the same group can be merged into a range.
+    groups: BTreeMap<MergeKey, Vec<(u32, u32)>>,
 }
 
-/// A protocol, a host address, and the host port minus the container port.
-type Group = (String, Option<IpAddr>, i32);
+/// The key of mappings that can be merged into one range: protocol, host address, and host port minus container port.
+type MergeKey = (String, Option<IpAddr>, i32);
 
 impl Mappings {
     /// Adds a mapping of `count` consecutive host ports, starting at `host`, to container ports starting at `container`.
@@ -44,10 +44,12 @@ impl Mappings {
                 }
                 is_adjacent
             });
-            let host = |port: u32| port.saturating_add_signed(offset);
+            let to_host_port = |port: u32| port.saturating_add_signed(offset);
             for (first, last) in ranges {
-                let published =
-                    HostPorts { address, ports: Some(PortRange::new(host(first), host(last))?) };
+                let published = HostPorts {
+                    address,
+                    ports: Some(PortRange::new(to_host_port(first), to_host_port(last))?),
+                };
                 let target = PortRange::new(first, last)?;
                 ports.push(HostPort { target, protocol: protocol.clone(), published });
             }
@@ -74,7 +76,7 @@ pub(crate) fn service(network: &str, endpoint: &str, index: usize, port: HostPor
     }
 }
 
-/// Whether an endpoint's port mappings have no effect in its network, as with macvlan. Logs a warning then.
+/// Returns true, with a warning, if the network has a parent device. Ports are not published there, as with macvlan.
 pub(crate) fn warn_if_ignored(network: Option<Network>, endpoint: &str) -> bool {
     let lan_network = network.filter(|network| network.parent.is_some());
     lan_network.inspect(|Network { name: network, .. }| {
@@ -99,10 +101,10 @@ mod tests {
 
     use super::*;
 
-    fn coalesced(mappings: Mappings) -> Vec<String> {
-        let text =
+    fn coalesced_text(mappings: Mappings) -> Vec<String> {
+        let describe =
             |port: &HostPort| format!("{}:{}/{}", port.published, port.target, port.protocol);
-        mappings.coalesce().unwrap().iter().map(text).collect()
+        mappings.coalesce().unwrap().iter().map(describe).collect()
     }
 
     #[test]
@@ -112,7 +114,7 @@ mod tests {
             let port = u16::try_from(55_536 + step * 67 % 10_000).unwrap();
             mappings.add("udp", None, (port, port - 1), 1);
         }
-        assert_eq!(coalesced(mappings), ["55536-65535:55535-65534/udp"]);
+        assert_eq!(coalesced_text(mappings), ["55536-65535:55535-65534/udp"]);
     }
 
     #[test]
@@ -124,7 +126,7 @@ mod tests {
             mappings.add(protocol, parse_host_ip(host).unwrap(), (port, port), 1);
         }
         let expected = ["81:81/tcp", "0.0.0.0:80:80/tcp", "[::]:80:80/tcp", "82:82/udp"];
-        assert_eq!(coalesced(mappings), expected);
+        assert_eq!(coalesced_text(mappings), expected);
     }
 
     #[test]
@@ -138,7 +140,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn coalescing_keeps_exactly_the_given_mappings(
+        fn merged_port_ranges_cover_exactly_the_original_mappings(
             inputs in prop::collection::vec((1..12_u16, 1..12_u16, 1..4_u16), 0..67),
         ) {
             let (mut mappings, mut expected) = (Mappings::default(), BTreeSet::new());
@@ -147,8 +149,8 @@ mod tests {
                 expected.extend((0..count).map(|step| (host + step, container + step)));
             }
             let ports = |range: PortRange| range.first()..=range.last();
-            let pairs = |port: HostPort| ports(port.published.ports.unwrap()).zip(ports(port.target));
-            let mut actual: Vec<_> = mappings.coalesce().unwrap().into_iter().flat_map(pairs).collect();
+            let port_pairs = |port: HostPort| ports(port.published.ports.unwrap()).zip(ports(port.target));
+            let mut actual: Vec<_> = mappings.coalesce().unwrap().into_iter().flat_map(port_pairs).collect();
             actual.sort_unstable();
             prop_assert_eq!(actual, Vec::from_iter(expected));
         }

@@ -27,13 +27,13 @@ pub const TICK: Duration = Duration::from_millis(10);
 /// The number of ticks over which a round's probes are spread, to avoid a burst with many peers. Each path is probed once per round.
 const TICKS_PER_ROUND: usize = 20;
 /// The number of probe rounds per packet size. One extra round at the end waits for the last replies.
-const ROUNDS: usize = 7;
+const ROUNDS_PER_SIZE: usize = 7;
 /// The number of replies that confirm the full MTU. One is not enough, because it may be a late reply to another probe.
 const FULL_SIZE_ANSWERS: usize = 2;
-/// If a peer that may not run heddle sends at least this many frames during a run, they are taken as replies to the ARP probes.
+/// A peer that may not run heddle is assumed to answer the ARP probes if it sends at least this many frames during a run.
 const MIN_FOREIGN_FRAMES: u64 = 5;
 /// The maximum number of a peer's endpoints that are probed in turn; several are used in case one has just been removed.
-const MAX_REMOTES: usize = 3;
+const MAX_PROBED_REMOTES: usize = 3;
 
 /// The cleartext or the encrypted path to a peer.
 #[derive(Debug, Clone)]
@@ -104,8 +104,8 @@ impl Path {
         Self::for_networks(model, |_| true, |_| false)
     }
 
-    /// Like [`Path::all`], but only in the selected networks. If the peer is a cluster member, it has the same services as this host, so it
-    /// can also be probed in a network that has a published port but no local endpoint.
+    /// Like [`Path::all`], but only in the selected networks. A cluster member has the same services as this host, so it can also be probed
+    /// in a network that has a published port but no local endpoint.
     pub fn for_networks(
         model: &Model,
         is_selected: impl Fn(&Network) -> bool,
@@ -126,7 +126,7 @@ impl Path {
         let mut remotes: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for remote in model.remotes.values() {
             let targets = remotes.entry((remote.peer, remote.segment)).or_default();
-            if targets.len() < MAX_REMOTES {
+            if targets.len() < MAX_PROBED_REMOTES {
                 targets.push(Arc::clone(remote));
             }
         }
@@ -185,17 +185,19 @@ impl Probes {
         Self { paths: paths.into_iter().map(entry).collect(), tick_count: 0 }
     }
 
-    /// Passes the Ethernet frames that are due to `send`, whose error ends the probing of that path.
-    /// Returns whether the run continues, which it does for at most 300 ticks.
+    /// Calls `send` for each probe frame that is due; an error from `send` stops the probing of that path. Returns whether the run
+    /// continues. A run takes at most 300 ticks.
     pub fn tick(&mut self, mut send: impl FnMut(&Path, Vec<u8>) -> Result<(), Outcome>) -> bool {
         let (round, slot) = (self.tick_count / TICKS_PER_ROUND, self.tick_count % TICKS_PER_ROUND);
         self.tick_count += 1;
         let paths = self.paths.values_mut().skip(slot).step_by(TICKS_PER_ROUND);
-        for progress in paths.filter(|progress| progress.outcome.is_none() && round < 2 * ROUNDS) {
-            let mut frames = progress.frames(round).into_iter();
+        for progress in
+            paths.filter(|progress| progress.outcome.is_none() && round < 2 * ROUNDS_PER_SIZE)
+        {
+            let mut frames = progress.probe_frames(round).into_iter();
             progress.outcome = frames.try_for_each(|frame| send(&progress.path, frame)).err();
         }
-        self.tick_count < (2 * ROUNDS + 1) * TICKS_PER_ROUND
+        self.tick_count < (2 * ROUNDS_PER_SIZE + 1) * TICKS_PER_ROUND
             && self.paths.values().any(|progress| progress.outcome.is_none())
     }
 
@@ -212,7 +214,7 @@ impl Probes {
         }
     }
 
-    /// The results. `received` is the number of frames from a peer during the run.
+    /// The result for each path. `received` returns the number of frames that a peer has sent during the run.
     pub fn results(&self, received: impl Fn(PortId) -> u64) -> Vec<PathResult> {
         let responders = self.paths.values().filter(|progress| progress.answer_count > 0);
         let responders: BTreeSet<_> = responders.map(|progress| progress.path.peer.id).collect();
@@ -236,17 +238,18 @@ impl Probes {
 }
 
 impl Progress {
-    fn frames(&mut self, round: usize) -> Vec<Vec<u8>> {
+    fn probe_frames(&mut self, round: usize) -> Vec<Vec<u8>> {
         let path = &self.path;
         let remote = &path.remotes[round % path.remotes.len()];
-        let mut hello = Greeting::Hello { to: remote.mac }.frame(SNOOPING_MAC);
-        if round < ROUNDS || self.answer_count > 0 {
-            hello.resize(ethernet::HEADER_LEN + usize::from(path.network.spec.mtu.bytes()), 0);
-            return vec![hello];
+        let mut probe_frame = Greeting::Hello { to: remote.mac }.frame(SNOOPING_MAC);
+        if round < ROUNDS_PER_SIZE || self.answer_count > 0 {
+            probe_frame
+                .resize(ethernet::HEADER_LEN + usize::from(path.network.spec.mtu.bytes()), 0);
+            return vec![probe_frame];
         }
         self.sent_short_probe = true;
         let arp = path.arp_probe(remote).filter(|_| !path.is_peer_known_to_run_heddle());
-        [hello].into_iter().chain(arp).collect()
+        [probe_frame].into_iter().chain(arp).collect()
     }
 }
 
@@ -293,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn outcome_depends_on_the_largest_frame_that_passes() {
+    fn probe_outcome_reflects_the_largest_frame_size_that_the_path_carries() {
         for (largest, outcome) in
             [(1464, Outcome::FullSize), (1463, Outcome::ShortOnly), (0, Outcome::Lost)]
         {

@@ -34,7 +34,7 @@ impl Namespace {
         Self { netns: Netns::create(&name).unwrap(), name }
     }
 
-    /// Runs `ip` with each of the argument lists, which semicolons separate. Returns the last output.
+    /// Runs semicolon-separated `ip` commands in the namespace, and returns the output of the last one.
     pub(crate) fn ip(&self, commands: &str) -> String {
         commands.split(';').fold(String::new(), |_, args| {
             let output = Command::new("ip")

@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grammar_is_valid_and_every_argument_has_help_text() {
+    fn clap_definition_is_valid_and_every_argument_has_help_text() {
         let mut root = Arguments::command();
         root.build();
         root.clone().debug_assert();

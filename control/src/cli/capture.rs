@@ -38,8 +38,8 @@ pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
     }
     let (mut blocks, mut reader) = (BlockSplitter::default(), BlockReader::default());
     let result = client.until_interrupted("/v1/capture", &query_string(arguments), |chunk| {
-        blocks.add(chunk);
-        while let Some(block) = blocks.next() {
+        blocks.push_chunk(chunk);
+        while let Some(block) = blocks.next_block() {
             reader.read(block, arguments.write.is_none())?;
             sink.iter_mut().try_for_each(|sink| sink.write(block))?;
         }
@@ -100,23 +100,23 @@ impl Sink<'_> {
 #[derive(Default)]
 struct BlockSplitter {
     buffer: Vec<u8>,
-    /// The offset of the next block in `bytes`.
-    next: usize,
+    /// The offset of the next block in `buffer`.
+    offset: usize,
 }
 
 impl BlockSplitter {
-    fn add(&mut self, chunk: &[u8]) {
-        self.buffer.drain(..self.next);
-        self.next = 0;
+    fn push_chunk(&mut self, chunk: &[u8]) {
+        self.buffer.drain(..self.offset);
+        self.offset = 0;
         self.buffer.extend_from_slice(chunk);
     }
 
     /// The next pcapng block, if it is complete. Bytes 4 to 7 of a block hold its length, which heddle writes in little-endian order.
-    fn next(&mut self) -> Option<&[u8]> {
-        let unread_bytes = self.buffer.get(self.next..)?;
+    fn next_block(&mut self) -> Option<&[u8]> {
+        let unread_bytes = self.buffer.get(self.offset..)?;
         let length = u32::from_le_bytes(*unread_bytes.get(4..)?.first_chunk()?);
         let block = unread_bytes.get(..usize::try_from(length).ok()?.max(12))?;
-        self.next += block.len();
+        self.offset += block.len();
         Some(block)
     }
 }
@@ -126,7 +126,7 @@ impl BlockSplitter {
 struct BlockReader {
     parser: Option<PcapNgParser>,
     frame_count: u64,
-    missed: u64,
+    missed_count: u64,
     comments: Vec<String>,
     /// Whether the statistics block, which ends a capture, has arrived.
     has_statistics: bool,
@@ -151,7 +151,7 @@ impl BlockReader {
                 self.has_statistics = true;
                 for option in &statistics.options {
                     match option {
-                        InterfaceStatisticsOption::IsbIfDrop(missed) => self.missed += missed,
+                        InterfaceStatisticsOption::IsbIfDrop(missed) => self.missed_count += missed,
                         InterfaceStatisticsOption::Comment(text) => {
                             self.comments.push(text.to_string());
                         }
@@ -165,7 +165,7 @@ impl BlockReader {
     }
 
     fn summary(&self) -> String {
-        let mut lines = vec![match (self.frame_count, self.missed) {
+        let mut lines = vec![match (self.frame_count, self.missed_count) {
             (frames, 0) => format!("{frames} frames"),
             (frames, missed) => format!(
                 "{frames} frames, {missed} missed: use a filter, a smaller --snaplen or a larger \
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_are_reassembled_from_chunks_of_any_size() {
+    fn pcapng_blocks_are_reassembled_from_chunks_of_any_size() {
         let block = |kind: u32, words: usize| {
             let length = u32::try_from(4 * words).unwrap();
             let mut block = [kind.to_le_bytes(), length.to_le_bytes()].concat();
@@ -239,8 +239,8 @@ mod tests {
             let mut blocks = BlockSplitter::default();
             let mut actual = Vec::new();
             for chunk in bytes.chunks(size) {
-                blocks.add(chunk);
-                while let Some(block) = blocks.next() {
+                blocks.push_chunk(chunk);
+                while let Some(block) = blocks.next_block() {
                     actual.push(block.to_vec());
                 }
             }
@@ -248,8 +248,8 @@ mod tests {
         }
         // A length of zero must not cause an endless loop.
         let mut blocks = BlockSplitter::default();
-        blocks.add(&[0; 24]);
-        assert_eq!((blocks.next().map(<[u8]>::len), blocks.next.min(12)), (Some(12), 12));
+        blocks.push_chunk(&[0; 24]);
+        assert_eq!((blocks.next_block().map(<[u8]>::len), blocks.offset.min(12)), (Some(12), 12));
     }
 
     #[test]

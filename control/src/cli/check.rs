@@ -39,7 +39,7 @@ mod tests {
     }
 
     #[test]
-    fn mac_conflict_advises_removing_the_mac() {
+    fn mac_conflict_error_advises_removing_the_mac_setting() {
         let error = check_error(
             "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n[[port]]\n\
              network = \"web\"\nname = \"a\"\nkind = \"memory\"\nmac = \"02:42:0a:00:09:01\"\n",

@@ -105,12 +105,12 @@ pub(super) enum Role {
 }
 
 pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
-    let post = |action, body| call::<Value>(client, action, Some(&body)).map(drop);
+    let post = |action, body| post_action::<Value>(client, action, Some(&body)).map(drop);
     match command {
         Cluster::Init => post("init", json!({})),
         Cluster::Token { role, rotate } => {
             let body: Value =
-                call(client, "token", Some(&json!({ "role": role, "rotate": rotate })))?;
+                post_action(client, "token", Some(&json!({ "role": role, "rotate": rotate })))?;
             print(body["token"].as_str().unwrap_or_default())
         }
         Cluster::Join { token, manager } => {
@@ -133,7 +133,7 @@ pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
     }
 }
 
-fn call<T: DeserializeOwned>(
+fn post_action<T: DeserializeOwned>(
     client: &Client,
     action: &str,
     body: Option<&Value>,
@@ -145,20 +145,20 @@ fn call<T: DeserializeOwned>(
 fn backup(client: &Client, file: &Path) -> Result<(), Failure> {
     let name = file.file_name().and_then(|name| name.to_str());
     let name = name.ok_or_else(|| Failure::of_file(file, "not a valid file name"))?;
-    // The file is replaced by a rename, which must not hit a device such as /dev/stdout.
+    // The backup is written with a rename, so refuse a target that is not a regular file, such as /dev/stdout.
     if fs::symlink_metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(Failure::of_file(file, "exists and is not a regular file"));
     }
     let directory =
         file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let backup: Value = call(client, "backup", None)?;
+    let backup: Value = post_action(client, "backup", None)?;
     write_private(directory, name, &backup.to_string())
         .map_err(|error| Failure::of_file(file, error))
 }
 
 fn recover(client: &Client, from: Option<&Path>) -> Result<(), Failure> {
     let body = json!({ "backup": from.map(read_backup).transpose()? });
-    let Recovered { epoch, unreachable, .. } = call(client, "recover", Some(&body))?;
+    let Recovered { epoch, unreachable, .. } = post_action(client, "recover", Some(&body))?;
     print(format!("this host is the only manager of the cluster, in epoch {epoch}"))?;
     let advice = "remove those that are gone for good with `heddle cluster rm`";
     let hosts = unreachable.join(", ");
@@ -166,7 +166,7 @@ fn recover(client: &Client, from: Option<&Path>) -> Result<(), Failure> {
 }
 
 fn rotate_ca(client: &Client) -> Result<(), Failure> {
-    let Rotated { authority, pending, .. } = call(client, "rotate-ca", None)?;
+    let Rotated { authority, pending, .. } = post_action(client, "rotate-ca", None)?;
     print(format!("the CA is now {authority}; earlier tokens and backups are invalid"))?;
     let note = "these hosts trust the old CA until they reach a manager";
     if pending.is_empty() { Ok(()) } else { print(format!("{note}: {}", pending.join(", "))) }
@@ -174,9 +174,9 @@ fn rotate_ca(client: &Client) -> Result<(), Failure> {
 
 fn read_backup(file: &Path) -> Result<Backup, Failure> {
     let text = fs::read(file).map_err(|error| Failure::of_file(file, error))?;
-    let bad_json =
+    let parse_error =
         |error| Failure::of_file(file, format!("not a backup of a heddle cluster: {error}"));
-    serde_json::from_slice(&text).map_err(bad_json)
+    serde_json::from_slice(&text).map_err(parse_error)
 }
 
 fn usage_table(body: &Value) -> Table {

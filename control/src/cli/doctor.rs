@@ -31,7 +31,7 @@ pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
     }
 }
 
-/// Gets the input of the checks from the daemon or a file, and reports its source in `checks`. `None` if there is nothing to check.
+/// Loads the setup to check from the daemon or a configuration file, and reports that source in `checks`. `None` if there is no setup.
 fn gather_input(
     api: &Path,
     file: Option<&Path>,
@@ -76,10 +76,10 @@ fn gather_input(
         false => Daemon::Inaccessible,
     };
     let setup = Setup::predicted(&config, &model, is_assumed);
-    Ok(Some((setup.map_err(Failure::of)?, daemon)))
+    Ok(Some((setup.map_err(Failure::from_error)?, daemon)))
 }
 
-/// Gets the input of the checks, and the results of path probes, from the running daemon at `api`.
+/// Fetches the setup to check, and the results of path probes, from the running daemon at `api`.
 fn query_daemon(
     api: &Path,
     checks: &mut Vec<Check>,

@@ -44,7 +44,7 @@ fn build_request(arguments: Explain) -> Result<Question, Failure> {
     Ok(Question { from, packet })
 }
 
-/// Frame `number` of a capture, counted from one, in hex.
+/// Reads frame `number` of a capture file, counted from one, and returns it as hex digits.
 fn read_frame(path: &Path, number: u64) -> Result<String, Failure> {
     let file = File::open(path).map_err(|error| Failure::of_file(path, error))?;
     let mut reader = Reader::new(file).map_err(|error| Failure::of_file(path, error))?;
@@ -63,7 +63,7 @@ impl From<Error> for Failure {
         match error {
             Error::Config(report) => report.into(),
             Error::Refused(refusal) => Self::wrong(refusal.to_string()),
-            other => Self::of(other),
+            other => Self::from_error(other),
         }
     }
 }

@@ -193,7 +193,7 @@ pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
     }
     let source = match &arguments.replay {
         Some(path) => Source::Replay(open_replay(path, arguments.speed)?),
-        None => Source::Stream(Box::new(stream.stream(devices)?)),
+        None => Source::Stream(Box::new(stream.build_stream(devices)?)),
     };
     let rate = rate.and_then(|rate| rate.packets_per_second(source.mean_len()));
     let plan = Plan { rate, burst: *burst, amount };
@@ -205,13 +205,13 @@ pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
     })?;
     let mut document = Document::new(std::env::args().skip(1));
     (document.figures, document.seconds) = (run_result.figures(), run_result.seconds);
-    output.show(&document, &run_result)
+    output.print_report(&document, &run_result)
 }
 
 fn open_replay(path: &Path, speed: f64) -> Result<Replay, Failure> {
-    let bad_file = |error: String| Failure::wrong(format!("{}: {error}", path.display()));
-    let file = File::open(path).map_err(|error| bad_file(error.to_string()))?;
-    Replay::read(BufReader::new(file), speed).map_err(|error| bad_file(error.to_string()))
+    let file_error = |error: String| Failure::wrong(format!("{}: {error}", path.display()));
+    let file = File::open(path).map_err(|error| file_error(error.to_string()))?;
+    Replay::read(BufReader::new(file), speed).map_err(|error| file_error(error.to_string()))
 }
 
 /// Runs the kernel's pktgen, which reports only the number of frames sent.
@@ -220,11 +220,11 @@ fn run_pktgen(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
     let device = devices.to.as_deref().unwrap_or_default();
     let spec = stream.spec(devices)?;
     let rate = rate.and_then(|rate| rate.packets_per_second(spec.sizes[0].0.into()));
-    let netns = netns(devices.to_netns.as_ref())?;
+    let netns = open_netns(devices.to_netns.as_ref())?;
     let core = devices.core()?;
     let totals =
         netns.run(|| pktgen::run(pktgen::ROOT.as_ref(), (device, core), &spec, rate, amount));
-    let totals = totals.map_err(Failure::of)?.map_err(Failure::of)?;
+    let totals = totals.map_err(Failure::from_error)?.map_err(Failure::from_error)?;
     print(format!("{} frames sent, {} rejected by the device", totals.frames, totals.errors))
 }
 
@@ -235,67 +235,68 @@ impl DeviceArgs {
         source: Source,
         work: impl FnOnce(&mut Bench) -> T,
     ) -> Result<T, Failure> {
-        let [core, worker_core] = measure::pair(self.core()?).map_err(Failure::of)?;
+        let [core, worker_core] = measure::pair(self.core()?).map_err(Failure::from_error)?;
         let pin_name = format!("generator-{}", std::process::id());
-        let pins = Pins::open(MOUNT_POINT, &pin_name).map_err(Failure::of)?;
+        let pins = Pins::open(MOUNT_POINT, &pin_name).map_err(Failure::from_error)?;
         let mut bench = match &self.to {
             Some(device) if self.engine != EngineName::Memory => {
                 let is_xdp = self.engine != EngineName::AfPacket;
                 let backend = if is_xdp { SendBackend::AfXdp } else { SendBackend::PacketSocket };
-                let (to, from) = (netns(self.to_netns.as_ref())?, netns(self.from_netns.as_ref())?);
+                let (to, from) =
+                    (open_netns(self.to_netns.as_ref())?, open_netns(self.from_netns.as_ref())?);
                 let receiver =
                     self.from.as_deref().map(|device| DeviceRef { netns: &from, device });
                 Bench::between(&pins, (DeviceRef { netns: &to, device }, backend), receiver, source)
             }
             _ => Bench::in_memory(worker_core, source),
         }
-        .map_err(Failure::of)?;
-        measure::pin(core).map_err(Failure::of)?;
+        .map_err(Failure::from_error)?;
+        measure::pin(core).map_err(Failure::from_error)?;
         let result = work(&mut bench);
-        bench.close().map_err(Failure::of)?;
-        pins.close().map(|()| result).map_err(Failure::of)
+        bench.close().map_err(Failure::from_error)?;
+        pins.close().map(|()| result).map_err(Failure::from_error)
     }
 
     fn core(&self) -> Result<usize, Failure> {
         let last_core = || thread::available_parallelism().map(|cores| cores.get() - 1);
-        self.core.map_or_else(last_core, Ok).map_err(Failure::of)
+        self.core.map_or_else(last_core, Ok).map_err(Failure::from_error)
     }
 
     /// The MAC addresses of the transmit and receive devices.
-    fn macs(&self) -> Result<[Option<MacAddr>; 2], Failure> {
+    fn device_macs(&self) -> Result<[Option<MacAddr>; 2], Failure> {
         let mac_of = |device: &Option<String>, netns_path: &Option<PathBuf>| {
             let Some(device) = device else { return Ok::<_, Failure>(None) };
-            let link = netns(netns_path.as_ref())?.run(|| Netlink::open()?.link(device));
-            let link = link.map_err(Failure::of)?.map_err(Failure::of)?;
+            let link = open_netns(netns_path.as_ref())?.run(|| Netlink::open()?.link(device));
+            let link = link.map_err(Failure::from_error)?.map_err(Failure::from_error)?;
             Ok(Some(link.ok_or_else(|| Failure::wrong(format!("no device `{device}`")))?.mac))
         };
         Ok([mac_of(&self.to, &self.to_netns)?, mac_of(&self.from, &self.from_netns)?])
     }
 }
 
-fn netns(netns_path: Option<&PathBuf>) -> Result<Netns, Failure> {
-    netns_path.map_or_else(Netns::current, Netns::open).map_err(Failure::of)
+fn open_netns(netns_path: Option<&PathBuf>) -> Result<Netns, Failure> {
+    netns_path.map_or_else(Netns::current, Netns::open).map_err(Failure::from_error)
 }
 
 impl StreamArgs {
-    pub(super) fn stream(&self, devices: &DeviceArgs) -> Result<Stream, Failure> {
+    pub(super) fn build_stream(&self, devices: &DeviceArgs) -> Result<Stream, Failure> {
         Stream::new(self.spec(devices)?, run_id())
             .map_err(|error| Failure::wrong(error.to_string()))
     }
 
     fn spec(&self, devices: &DeviceArgs) -> Result<StreamSpec, Failure> {
-        let device_macs = devices.macs()?;
+        let device_macs = devices.device_macs()?;
         let tunnel = self.tunnel(device_macs)?;
         // The inner frames of a tunnel do not have the devices' MAC addresses.
         let has_devices = tunnel.is_none() && devices.engine != EngineName::Memory;
         let macs = if has_devices { device_macs } else { DEFAULT_MACS.map(Some) };
-        let range = |mac: Option<MacAddr>, address, count| {
+        let host_range = |mac: Option<MacAddr>, address, count| {
             let mac = mac.ok_or("destination MAC unknown: use --destination-mac or --from");
             mac.map(|mac| AddressRange { mac, address, count, routed: self.routed })
         };
-        let sources = range(self.source_mac.or(macs[0]), self.source, self.sources);
+        let sources = host_range(self.source_mac.or(macs[0]), self.source, self.sources);
         let destinations =
-            range(self.destination_mac.or(macs[1]), self.destination, self.destinations);
+            host_range(self.destination_mac.or(macs[1]), self.destination, self.destinations);
         Ok(StreamSpec {
             flows: Flows {
                 sources: sources.map_err(Failure::wrong)?,
@@ -311,7 +312,7 @@ impl StreamArgs {
                 Protocol::Echo => Transport::Echo,
             },
             sizes: self.size.clone(),
-            tags: tags(&self.vlan),
+            tags: vlan_tags(&self.vlan),
             tunnel,
             seed: self.seed,
         })
@@ -332,7 +333,7 @@ impl StreamArgs {
             macs: [from.unwrap_or_default(), to],
             addresses: [source, destination],
             port: self.outer_port,
-            tags: tags(&self.outer_vlan),
+            tags: vlan_tags(&self.outer_vlan),
         }))
     }
 }
@@ -340,7 +341,7 @@ impl StreamArgs {
 /// Locally administered MAC addresses for a source and a destination that have no device.
 const DEFAULT_MACS: [MacAddr; 2] = [MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 1, 0, 1])];
 
-fn tags(vlans: &[Vid]) -> Vec<Tag> {
+fn vlan_tags(vlans: &[Vid]) -> Vec<Tag> {
     vlans.iter().map(|vid| Tag::new(*vid, Marking::NONE)).collect()
 }
 

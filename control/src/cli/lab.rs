@@ -28,8 +28,8 @@ pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
 
 /// Replaces this process with the same command under sudo, and returns only if that fails.
 ///
-/// `sudo cargo run` does not find rustup's cargo. A user namespace is no alternative: it cannot load
-/// the BPF programs of flow offload, so the lab would not measure what a host runs.
+/// This is needed because `sudo cargo run` does not find rustup's cargo. A user namespace would not do: it cannot load the BPF programs of
+/// flow offload, so the lab would not measure what a real host runs.
 fn exec_with_sudo(heddle: &Path) -> Failure {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let line = format!("{} {}", heddle.display(), arguments.join(" ".as_ref()).display());
@@ -66,7 +66,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match error {
             Error::UnknownScenario(_) => Self::wrong(error.to_string()),
-            _ => Self::of(error),
+            _ => Self::from_error(error),
         }
     }
 }

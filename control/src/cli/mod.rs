@@ -77,12 +77,12 @@ fn parse_arguments(commit: Option<&str>) -> Arguments {
     Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// The process's arguments. netavark runs heddle through a link and without the `netavark` subcommand, which is then inserted.
+/// The process's arguments. If netavark has invoked heddle through its plug-in link, the `netavark` subcommand is inserted.
 fn argv() -> Vec<OsString> {
     let mut argv: Vec<OsString> = env::args_os().collect();
     let is_flag = |argument: &OsString| argument.as_encoded_bytes().starts_with(b"-");
     match argv.get(1) {
-        // Tell heddle's own `setup` command from netavark's, whose first argument is a network namespace.
+        // Both heddle and netavark have a `setup` command; only netavark's is followed by a network namespace.
         Some(argument) if argument == "setup" && argv.get(2).is_none_or(is_flag) => {}
         Some(argument) if Netavark::NAMES.iter().any(|name| argument == name) => {
             argv.insert(1, "netavark".into());

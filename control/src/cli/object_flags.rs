@@ -14,12 +14,12 @@ pub(super) trait Keys: Args {
     /// The API path of these objects, below `/v1/`.
     const API_PATH: &'static str;
     /// The `heddle show` topic that lists these objects.
-    const LIST: Topic;
+    const LIST_TOPIC: Topic;
     /// A request key that the API requires, and the value that the command line sends if the user gives none.
-    const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
+    const DEFAULT_SETTING: Option<(&'static str, &'static str)> = None;
 
     /// The flags that the user gave, as the JSON body of an API request.
-    fn json(&self) -> Map<String, Value>;
+    fn to_json(&self) -> Map<String, Value>;
 }
 
 #[derive(Debug, Args, Serialize)]
@@ -203,10 +203,10 @@ fn parse_reservation(text: &str) -> Result<(String, String), String> {
 
 impl Keys for NetworkKeys {
     const API_PATH: &'static str = "networks";
-    const LIST: Topic = Topic::Networks;
-    const DEFAULT_KEY: Option<(&'static str, &'static str)> = Some(("driver", "bridge"));
+    const LIST_TOPIC: Topic = Topic::Networks;
+    const DEFAULT_SETTING: Option<(&'static str, &'static str)> = Some(("driver", "bridge"));
 
-    fn json(&self) -> Map<String, Value> {
+    fn to_json(&self) -> Map<String, Value> {
         let mut keys = json!(self);
         keys["reserved"] = self.reserved.iter().cloned().collect();
         flags_to_json(&keys)
@@ -215,10 +215,10 @@ impl Keys for NetworkKeys {
 
 impl Keys for EndpointKeys {
     const API_PATH: &'static str = "endpoints";
-    const LIST: Topic = Topic::Ports;
-    const DEFAULT_KEY: Option<(&'static str, &'static str)> = Some(("kind", "tap"));
+    const LIST_TOPIC: Topic = Topic::Ports;
+    const DEFAULT_SETTING: Option<(&'static str, &'static str)> = Some(("kind", "tap"));
 
-    fn json(&self) -> Map<String, Value> {
+    fn to_json(&self) -> Map<String, Value> {
         let mut keys = flags_to_json(self);
         let limits = ["storm", "rate", "burst"].map(|key| keys.remove_entry(key));
         keys.insert("limits".to_owned(), limits.into_iter().flatten().collect());
@@ -231,27 +231,27 @@ impl Keys for EndpointKeys {
 
 impl Keys for PeerKeys {
     const API_PATH: &'static str = "peers";
-    const LIST: Topic = Topic::Peers;
+    const LIST_TOPIC: Topic = Topic::Peers;
 
-    fn json(&self) -> Map<String, Value> {
+    fn to_json(&self) -> Map<String, Value> {
         flags_to_json(self)
     }
 }
 
 impl Keys for RemoteKeys {
     const API_PATH: &'static str = "remotes";
-    const LIST: Topic = Topic::Neighbors;
+    const LIST_TOPIC: Topic = Topic::Neighbors;
 
-    fn json(&self) -> Map<String, Value> {
+    fn to_json(&self) -> Map<String, Value> {
         flags_to_json(self)
     }
 }
 
 impl Keys for ServiceKeys {
     const API_PATH: &'static str = "services";
-    const LIST: Topic = Topic::Services;
+    const LIST_TOPIC: Topic = Topic::Services;
 
-    fn json(&self) -> Map<String, Value> {
+    fn to_json(&self) -> Map<String, Value> {
         Self::json(self)
     }
 }

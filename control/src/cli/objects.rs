@@ -90,26 +90,28 @@ pub(super) enum Services {
 pub(super) fn run<K: Keys>(client: &Client, command: Object<K>) -> Result<(), Failure> {
     match command {
         Object::Create { name, keys } => {
-            let mut body = keys.json();
+            let mut body = keys.to_json();
             body.insert("name".to_owned(), name.clone().into());
-            if let Some((key, default)) = K::DEFAULT_KEY {
+            if let Some((key, default)) = K::DEFAULT_SETTING {
                 body.entry(key).or_insert_with(|| default.into());
             }
             submit(client, Method::POST, &format!("/v1/{}", K::API_PATH), &name, body.into())
         }
         Object::Update { name, unset, keys } => {
-            let mut body = keys.json();
+            let mut body = keys.to_json();
             body.extend(unset.into_iter().map(|key| (key, Value::Null)));
             update::<K>(client, &name, body.into())
         }
         Object::Rm { names } => {
-            let delete = |name: &String| client.call(Method::DELETE, &path::<K>(name), None);
+            let delete = |name: &String| client.call(Method::DELETE, &object_path::<K>(name), None);
             Ok(names.iter().try_for_each(|name| delete(name).map(drop))?)
         }
-        Object::Ls { json } => {
-            print_topic(K::LIST, client.fetch(&format!("/v1/{}", K::LIST.name()))?, json)
-        }
-        Object::Inspect { name } => print_json(&client.fetch(&path::<K>(&name))?),
+        Object::Ls { json } => print_topic(
+            K::LIST_TOPIC,
+            client.fetch(&format!("/v1/{}", K::LIST_TOPIC.name()))?,
+            json,
+        ),
+        Object::Inspect { name } => print_json(&client.fetch(&object_path::<K>(&name))?),
     }
 }
 
@@ -138,15 +140,15 @@ pub(super) fn run_service(client: &Client, command: Services) -> Result<(), Fail
     update::<ServiceKeys>(client, &name, json!({ "backends": { backend: { "state": state } } }))
 }
 
-fn path<K: Keys>(name: &str) -> String {
+fn object_path<K: Keys>(name: &str) -> String {
     format!("/v1/{}/{name}", K::API_PATH)
 }
 
 fn update<K: Keys>(client: &Client, name: &str, patch: Value) -> Result<(), Failure> {
-    submit(client, Method::PATCH, &path::<K>(name), name, patch)
+    submit(client, Method::PATCH, &object_path::<K>(name), name, patch)
 }
 
-/// Creates or changes an object, prints it, and warns of its new access rules that match nothing.
+/// Creates or updates an object and prints it. Warns about new access rules that can match nothing.
 fn submit(
     client: &Client,
     method: Method,
@@ -194,8 +196,8 @@ mod tests {
     #[track_caller]
     fn assert_keys(line: &str, expected: Value) {
         let keys = match parse(line) {
-            Command::Network(Object::Create { keys, .. }) => keys.json(),
-            Command::Endpoint(Object::Create { keys, .. }) => keys.json(),
+            Command::Network(Object::Create { keys, .. }) => keys.to_json(),
+            Command::Endpoint(Object::Create { keys, .. }) => keys.to_json(),
             Command::Service(Services::Object(command)) => match *command {
                 Object::Create { keys, .. } | Object::Update { keys, .. } => keys.json(),
                 other => panic!("{other:?}"),
@@ -206,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn network_and_endpoint_flags_become_api_keys() {
+    fn network_and_endpoint_flags_map_to_api_request_fields() {
         let line = "network create db --subnet 10.1.0.0/24 --internal --anti-spoof=false";
         assert_keys(
             line,
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn service_flags_become_api_keys() {
+    fn service_flags_map_to_api_request_fields() {
         let line = "service create frontend --network web --port 80 --port 53/udp \
                      --backend web-1 --backend 10.0.9.66:8000,weight=2 --health http,path=/up,fall=5";
         let expected = json!({
@@ -259,7 +261,7 @@ mod tests {
             panic!("{command:?}");
         };
         let expected = json!({ "network": "web", "peer": "b", "address": ["10.0.9.70/24"] });
-        assert_eq!((&*name, keys.json().into()), ("web-7", expected));
+        assert_eq!((&*name, keys.to_json().into()), ("web-7", expected));
         let command = parse("remote move web-7 c");
         assert!(matches!(command, Command::Remote(Remotes::Move { peer, .. }) if peer == "c"));
         let command = parse("peer remove b c");

@@ -28,10 +28,10 @@ pub(super) fn stdout_error(error: &std::io::Error) -> Failure {
 }
 
 pub(super) fn print_json(value: &impl Serialize) -> Result<(), Failure> {
-    print(serde_json::to_string_pretty(value).map_err(Failure::of)?)
+    print(serde_json::to_string_pretty(value).map_err(Failure::from_error)?)
 }
 
-/// Prints what a CNI or netavark plug-in returns. Its caller reads errors from standard output too.
+/// Prints the reply of a CNI or netavark plug-in. Errors go to standard output too, where the runtime expects them.
 pub(super) fn print_reply(reply: Reply) -> Result<(), Failure> {
     match reply {
         Ok(Value::Null) => Ok(()),

@@ -208,7 +208,7 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
     }
     let (output, options) = arguments.into_options();
     let report = pipeline::run(&options)?;
-    output.show(&report.document(std::env::args().skip(1)), &report)?;
+    output.print_report(&report.document(std::env::args().skip(1)), &report)?;
     if report.passed() { Ok(()) } else { Err(Failure::failed(report.failures().join("\n"))) }
 }
 
@@ -222,13 +222,13 @@ pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
     let run = |options: &_, cancel: &_, document: &mut _| {
         compare::run_selection(options, selection, cancel, document)
     };
-    measure(run, &options, &output)
+    run_benchmark(run, &options, &output)
 }
 
 pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
     let Limits { quick, output } = arguments;
     let options = compare::Options { heddle: executable_path()?, tables: Vec::new(), quick };
-    let missed_targets = measure(compare::limits, &options, &output)?;
+    let missed_targets = run_benchmark(compare::limits, &options, &output)?;
     if quick || missed_targets.is_empty() {
         Ok(())
     } else {
@@ -239,11 +239,11 @@ pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
 pub(super) fn deadlines(arguments: Deadlines) -> Result<(), Failure> {
     let Deadlines { groups, quick, output } = arguments;
     let options = compare::Options { heddle: executable_path()?, tables: groups, quick };
-    let failures = measure(compare::deadlines, &options, &output)?;
+    let failures = run_benchmark(compare::deadlines, &options, &output)?;
     if failures.is_empty() { Ok(()) } else { Err(Failure::failed(failures.join("\n"))) }
 }
 
-/// Compiles a configuration into the tables of a newly started daemon: a [`pipeline::Compiler`].
+/// Implements [`pipeline::Compiler`]: compiles a configuration into the tables that a newly started daemon would have.
 fn compile_tables(text: &str, seed: u64) -> io::Result<Tables> {
     let config =
         Config::parse(text, "workload").map_err(|error| io::Error::other(error.to_string()))?;
@@ -258,7 +258,7 @@ fn compile_tables(text: &str, seed: u64) -> io::Result<Tables> {
 }
 
 /// Runs a benchmark that a signal can cancel, and shows its report.
-fn measure<T>(
+fn run_benchmark<T>(
     benchmark: impl FnOnce(&compare::Options, &Cancel, &mut Document) -> Result<T, lab::Error>,
     options: &compare::Options,
     output: &Output,
@@ -267,7 +267,7 @@ fn measure<T>(
     let (started, mut document) = (Instant::now(), Document::new(std::env::args().skip(1)));
     let outcome = benchmark(options, &cancel, &mut document)?;
     document.seconds = started.elapsed().as_secs_f64();
-    output.show(&document, &document)?;
+    output.print_report(&document, &document)?;
     Ok(outcome)
 }
 
@@ -276,9 +276,9 @@ fn read_report(path: &Path) -> Result<Document, Failure> {
 }
 
 pub(super) fn chart(report: &Path) -> Result<(), Failure> {
-    let no_ratio =
+    let no_ratio_error =
         || Failure::wrong(format!("{}: no figure has a ratio to a baseline", report.display()));
-    print(read_report(report)?.ratio_chart().ok_or_else(no_ratio)?)
+    print(read_report(report)?.ratio_chart().ok_or_else(no_ratio_error)?)
 }
 
 pub(super) fn diff(arguments: &DiffArgs) -> Result<(), Failure> {
@@ -290,7 +290,7 @@ pub(super) fn diff(arguments: &DiffArgs) -> Result<(), Failure> {
 impl Output {
     /// Prints the report as JSON or as `text`, and writes it to the report directory if one was
     /// given.
-    pub(super) fn show(
+    pub(super) fn print_report(
         &self,
         document: &Document,
         text: &impl fmt::Display,
@@ -324,7 +324,7 @@ impl Pipeline {
 
 impl From<document::Error> for Failure {
     fn from(error: document::Error) -> Self {
-        Self::of(error)
+        Self::from_error(error)
     }
 }
 
@@ -334,7 +334,7 @@ impl From<Error> for Failure {
             Error::UnknownWorkload(_) | Error::BadBatch(_) | Error::NoRepeats => {
                 Self::wrong(error.to_string())
             }
-            _ => Self::of(error),
+            _ => Self::from_error(error),
         }
     }
 }

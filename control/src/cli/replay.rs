@@ -20,7 +20,7 @@ impl From<Error> for Failure {
         match error {
             Error::Config(report) => report.into(),
             Error::NoPort { .. } | Error::Overwritten(_) => Self::wrong(error.to_string()),
-            _ => Self::of(error),
+            _ => Self::from_error(error),
         }
     }
 }

@@ -52,7 +52,7 @@ pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
     let cancel = cancel_on_signals()?;
     let search = arguments.search_config();
     let mut document = Document::new(std::env::args().skip(1));
-    let source = Source::Stream(Box::new(arguments.stream.stream(&arguments.devices)?));
+    let source = Source::Stream(Box::new(arguments.stream.build_stream(&arguments.devices)?));
     let (result, conditions) = arguments.devices.with_bench(source, |bench| {
         let (worker, burst) = (None, arguments.burst);
         let mut trials = Trials { bench, worker, burst, cancel: &cancel, conditions: None };
@@ -63,7 +63,7 @@ pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
     }
     let result = result.map_err(|error| match error {
         Error::BadLoads { .. } | Error::BadGoal(_) => Failure::wrong(error.to_string()),
-        _ => Failure::of(error),
+        _ => Failure::from_error(error),
     })?;
     for (goal, throughput) in search.goals.iter().zip(result) {
         let figures = figures(goal.loss_ratio, throughput);
@@ -73,7 +73,7 @@ pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
         };
         document.figures.extend(figures.into_iter().map(with_conditions));
     }
-    arguments.output.show(&document, &document)
+    arguments.output.print_report(&document, &document)
 }
 
 /// The reported figures for one target loss ratio. The lower bound is zero if even the lowest rate exceeds that ratio.

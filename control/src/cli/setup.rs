@@ -19,7 +19,7 @@ use super::setup_pods::PodNetwork;
 use super::{Failure, print};
 
 /// The file in the state directory that `heddle run` generates.
-const GENERATED_FILE: &str = "default.toml";
+const GENERATED_CONFIG_FILE: &str = "default.toml";
 /// Documentation addresses (RFC 5737, RFC 3849). A route lookup for them finds the host's default route.
 const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
@@ -31,22 +31,22 @@ const OPEN_PORTS_ADVICE: &str =
     "other hosts must reach UDP 4500, 4790 and 7950, and TCP 7947, 7950 and 7951";
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Returns the configuration file for `heddle run` without `--config`. If the host has none, a default file is
-/// generated once, so that its network keeps its subnet. An `[underlay]` table is added later if the file lacks one.
+/// Returns the configuration file for `heddle run` without `--config`. If the host has none, a default file is generated and kept, so that
+/// the default network's subnet stays the same. An `[underlay]` table is added later if the file lacks one.
 pub(super) fn default_file() -> Result<PathBuf, Failure> {
     if fs::symlink_metadata(CONFIG_PATH).is_ok() {
         return Ok(CONFIG_PATH.into());
     }
     let state_dir = Host::default().state;
-    let path = state_dir.join(GENERATED_FILE);
+    let path = state_dir.join(GENERATED_CONFIG_FILE);
     let text = match path.exists().then(|| Config::load(&path)).transpose()? {
         Some(Config { underlay: Some(_), .. }) => None,
-        Some(_) => Some(fs::read_to_string(&path).map_err(file_error(&path))? + &underlay_table()?),
+        Some(_) => Some(fs::read_to_string(&path).map_err(file_error(&path))? + &underlay_toml()?),
         None => Some(generate_config(&[])?),
     };
     if let Some(text) = text {
         let result = fs::create_dir_all(&state_dir)
-            .and_then(|()| write_private(&state_dir, GENERATED_FILE, &text));
+            .and_then(|()| write_private(&state_dir, GENERATED_CONFIG_FILE, &text));
         result.map_err(file_error(&path))?;
     }
     tracing::info!("there is no {CONFIG_PATH}; using {}", path.display());
@@ -78,23 +78,24 @@ fn write_config(pods: &PodNetwork) -> Result<Config, Failure> {
     let path = Path::new(CONFIG_PATH);
     let existing = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
     let text = if existing == Config::default() {
-        let generated_file = fs::read_to_string(Host::default().state.join(GENERATED_FILE));
+        let generated_file = fs::read_to_string(Host::default().state.join(GENERATED_CONFIG_FILE));
         generated_file.or_else(|_| generate_config(&pods.subnets))?
     } else {
-        let table = pods.missing_table(&existing)?;
-        let has_pods = table.is_empty() && !pods.subnets.is_empty();
-        if !existing.host.swarm_setup && !has_pods {
-            let text = if table.is_empty() { generate_config(&[])? } else { table };
+        let pod_network_toml = pods.toml_to_add(&existing)?;
+        let has_pod_network = pod_network_toml.is_empty() && !pods.subnets.is_empty();
+        if !existing.host.swarm_setup && !has_pod_network {
+            let text =
+                if pod_network_toml.is_empty() { generate_config(&[])? } else { pod_network_toml };
             let message = format!(
                 "{CONFIG_PATH} has settings of its own; add what it lacks of these:\n\n{text}"
             );
             return Err(Failure::failed(message));
-        } else if table.is_empty() {
+        } else if pod_network_toml.is_empty() {
             return Ok(existing);
         }
         fs::read_to_string(path).map_err(file_error(path))?
     };
-    let text = format!("{text}{}", pods.missing_table(&Config::parse(&text, CONFIG_PATH)?)?);
+    let text = format!("{text}{}", pods.toml_to_add(&Config::parse(&text, CONFIG_PATH)?)?);
     let config = Config::parse(&text, CONFIG_PATH)?;
     path.parent().map_or(Ok(()), fs::create_dir_all).map_err(file_error(path))?;
     fs::write(path, &text).map_err(file_error(path))?;
@@ -102,7 +103,7 @@ fn write_config(pods: &PodNetwork) -> Result<Config, Failure> {
     Ok(config)
 }
 
-/// Waits for the daemon to install the plug-in, so that the next command can use it.
+/// Waits until the daemon has installed its Docker plug-in, so that the user's next command can use it.
 fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let wait = async { timeout(PLUGIN_TIMEOUT, NodeSetup::wait_for_plugin(engine)).await };
@@ -115,7 +116,8 @@ fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
 
 /// The default configuration, whose network avoids the host's routes and the `reserved` subnets.
 fn generate_config(reserved: &[IpNet]) -> Result<String, Failure> {
-    let routes = hostnet::routes::foreign(&Outside::default().device).map_err(Failure::of)?;
+    let routes =
+        hostnet::routes::foreign(&Outside::default().device).map_err(Failure::from_error)?;
     let network = free_subnet(&[&routes, reserved].concat()).map_or_else(String::new, |subnet| {
         format!(
             "\n[[network]]\nname    = \"default\"\ndriver  = \"bridge\"\nsubnets = [\"{subnet}\"]\n"
@@ -130,17 +132,17 @@ fn generate_config(reserved: &[IpNet]) -> Result<String, Failure> {
          [cluster]\n\
          port = 7950\n\
          {network}{}",
-        underlay_table()?
+        underlay_toml()?
     ))
 }
 
 /// The `[underlay]` table for the device of the default route; empty without one.
-fn underlay_table() -> Result<String, Failure> {
-    let mut netlink = Netlink::open().map_err(Failure::of)?;
+fn underlay_toml() -> Result<String, Failure> {
+    let mut netlink = Netlink::open().map_err(Failure::from_error)?;
     for address in DEFAULT_ROUTE_PROBES {
-        let route = netlink.route(address, None).map_err(Failure::of)?.unwrap_or_default();
+        let route = netlink.route(address, None).map_err(Failure::from_error)?.unwrap_or_default();
         let Some(hop) = route.hops.first() else { continue };
-        if let Some(link) = netlink.link_at(hop.device).map_err(Failure::of)? {
+        if let Some(link) = netlink.link_at(hop.device).map_err(Failure::from_error)? {
             let name = serde_json::Value::from(link.name);
             return Ok(format!("\n[underlay]\ndevice     = {name}\nvxlan_port = 4790\n"));
         }
@@ -148,8 +150,8 @@ fn underlay_table() -> Result<String, Failure> {
     Ok(String::new())
 }
 
-/// The first candidate subnet that overlaps no route. Swarms and clusters allocate from the other
-/// end of 10.0.0.0/8, and Docker from 172.17.0.0 up to 192.168.255.255.
+/// The first candidate subnet that overlaps no route. The candidates avoid the start of 10.0.0.0/8, where swarms and clusters allocate, and
+/// Docker's range from 172.17.0.0 to 192.168.255.255.
 fn free_subnet(routes: &[IpNet]) -> Option<IpNet> {
     let candidates = (240..=254).map(|second| [10, second, 0, 0]).chain([[172, 16, 0, 0]]);
     let mut subnets = candidates.map(|first| IpNet::new_assert(first.into(), 16));

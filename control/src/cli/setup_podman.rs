@@ -38,8 +38,8 @@ pub(super) fn run() -> Result<(), Failure> {
     fs::create_dir_all(NETWORK_DIRECTORY)
         .map_err(|error| Failure::of_file(Path::new(NETWORK_DIRECTORY), error))?;
     let path = Path::new(DROP_IN_FILE);
-    let directory = path.parent().map_or(Ok(()), fs::create_dir_all);
-    directory.and_then(|()| fs::write(path, text)).map_err(|e| Failure::of_file(path, e))?;
+    let mkdir_result = path.parent().map_or(Ok(()), fs::create_dir_all);
+    mkdir_result.and_then(|()| fs::write(path, text)).map_err(|e| Failure::of_file(path, e))?;
     print(format!("wrote {DROP_IN_FILE}; Podman has the driver heddle"))
 }
 

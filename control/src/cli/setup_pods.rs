@@ -14,7 +14,7 @@ use crate::run::cni;
 
 const POD_NETWORK: &str = "pods";
 const PLUGIN_PATH: &str = "/opt/cni/bin/heddle";
-/// Where cargo and the package install `heddle-cni`, relative to the directory of `heddle`.
+/// The paths at which cargo and the distribution package install `heddle-cni`, relative to the directory of `heddle`.
 const PLUGIN_BINARIES: [&str; 2] = ["heddle-cni", "../lib/cni/heddle"];
 
 #[derive(Debug, clap::Args)]
@@ -30,7 +30,7 @@ pub(super) struct PodNetwork {
 
 impl PodNetwork {
     /// The `[[network]]` table for the pod network, as TOML; empty if `config` already has that network, or if none is requested.
-    pub(super) fn missing_table(&self, config: &Config) -> Result<String, Failure> {
+    pub(super) fn toml_to_add(&self, config: &Config) -> Result<String, Failure> {
         if self.subnets.is_empty() {
             return Ok(String::new());
         }
@@ -100,11 +100,12 @@ impl PodNetwork {
     }
 }
 
-/// Links to `heddle-cni`, which starts faster, or without that to this binary.
+/// Creates `link` as a symbolic link to `heddle-cni`, which starts faster, or to this binary if that is not installed.
 fn link_binary(link: &Path) -> io::Result<()> {
     let heddle = env::current_exe()?;
-    let find = |path| heddle.with_file_name(path).canonicalize().ok();
-    let binary = PLUGIN_BINARIES.into_iter().find_map(find).unwrap_or_else(|| heddle.clone());
+    let resolve_path = |path| heddle.with_file_name(path).canonicalize().ok();
+    let binary =
+        PLUGIN_BINARIES.into_iter().find_map(resolve_path).unwrap_or_else(|| heddle.clone());
     link.parent().map_or(Ok(()), fs::create_dir_all)?;
     if link != heddle && link.symlink_metadata().is_ok() {
         fs::remove_file(link)?;

@@ -117,7 +117,7 @@ fn watch(client: &Client, topic: Topic, path: &str, interval: Interval) -> Resul
     }
 }
 
-/// The text cut to the terminal's size, with escapes that overwrite the previous page.
+/// Renders one screen of `--watch`: the text cut to the terminal's size, with escapes that overwrite the previous screen.
 fn page(title: &str, text: &str, width: usize, height: usize) -> String {
     let line_count = text.lines().count();
     // Reserve a line for the title and one for the cursor.
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watch_page_is_cut_to_the_terminal_size() {
+    fn watch_output_is_cut_to_the_terminal_size() {
         let text = "one two\nthree\nfour\nfive\n";
         let lines = |(width, height)| {
             let page = page("title", text, width, height).replace(ERASE.0, "").replace(ERASE.1, "");

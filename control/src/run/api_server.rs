@@ -54,7 +54,7 @@ impl ApiServer {
         tracing::info!("stopped");
         match socket {
             Ok(socket) if mode == ShutdownMode::Succeeded => socket.leave(),
-            // The API socket is closed last: a client that waits for it to close may at once start a daemon on the same state directory.
+            // Close the API socket last: a client that waits for that may immediately start a new daemon on the same state directory.
             socket => drop(socket),
         }
         if mode == ShutdownMode::Failed { Err(RunError::Failed) } else { Ok(()) }

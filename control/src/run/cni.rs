@@ -23,7 +23,7 @@ pub(super) struct CniConfig {
     network: String,
     /// The network's readiness when it was last logged and acted on.
     last_readiness: Option<Result<(), Unready>>,
-    has_failed: bool,
+    last_update_failed: bool,
 }
 
 impl CniConfig {
@@ -37,7 +37,7 @@ impl CniConfig {
         let path = Some(source_path(config)).filter(|path| path.exists())?;
         let result = fs::read_to_string(&path).and_then(|text| {
             let List { name } = serde_json::from_str(&text)?;
-            Ok(Self { text, network: name, last_readiness: None, has_failed: false })
+            Ok(Self { text, network: name, last_readiness: None, last_update_failed: false })
         });
         result.inspect_err(|error| tracing::error!(%error, "cannot use {}", path.display())).ok()
     }
@@ -45,18 +45,18 @@ impl CniConfig {
     /// Installs the CNI configuration once the network is ready. It is removed only when the host leaves the
     /// cluster, because a runtime also needs it to delete pods.
     pub(super) fn reconcile(&mut self, daemon: &Daemon) {
-        let state = daemon.check_readiness(&self.network);
-        if self.last_readiness.as_ref() == Some(&state) {
+        let readiness = daemon.check_readiness(&self.network);
+        if self.last_readiness.as_ref() == Some(&readiness) {
             return;
         }
-        let result = match state {
+        let result = match readiness {
             Ok(()) => self.install(),
             Err(Unready::NoCluster) => remove_conflist(),
             Err(_) => Ok(()),
         };
-        let (network, had_failed) = (&self.network, self.has_failed);
-        self.has_failed = result.is_err();
-        match (result, &state) {
+        let (network, had_failed) = (&self.network, self.last_update_failed);
+        self.last_update_failed = result.is_err();
+        match (result, &readiness) {
             (Err(_), _) if had_failed => {}
             (Err(error), _) => {
                 tracing::error!(%error, "cannot update {CONFIG_DIRECTORY}/{CONFLIST_NAME}; retrying")
@@ -66,7 +66,7 @@ impl CniConfig {
             }
             (_, Err(reason)) => tracing::warn!(network, "not ready for pods: {reason}"),
         }
-        self.last_readiness = (!self.has_failed).then_some(state);
+        self.last_readiness = (!self.last_update_failed).then_some(readiness);
     }
 
     fn install(&self) -> io::Result<()> {

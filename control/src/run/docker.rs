@@ -19,7 +19,7 @@ const SWARM_PLUGIN_DIR: &str = "swarm";
 /// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
 #[derive(Default)]
 pub(super) struct DockerTasks {
-    /// The plug-in socket. The driver listens on a duplicate descriptor, whose closing does not unlink the socket's path.
+    /// The plug-in socket. The driver listens on a duplicate descriptor, so stopping the driver does not unlink the socket file.
     pub(super) plugin_socket: Option<Socket>,
     tasks: JoinSet<()>,
 }
@@ -37,9 +37,10 @@ impl DockerTasks {
         if let Some(path) = &host.docker {
             let socket = old_socket.filter(|socket| socket.is_at(path));
             let socket = socket.map_or_else(|| Socket::open(path), Ok)?;
-            let fd = socket.copy();
-            let fd = fd.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
-            let driver_socket = Socket::taken_over(Path::new(""), fd)?;
+            let duplicate_fd = socket.copy();
+            let duplicate_fd =
+                duplicate_fd.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
+            let driver_socket = Socket::taken_over(Path::new(""), duplicate_fd)?;
             let plugin = Plugin::open(&host.api, driver_socket, &host.state, Scope::Local);
             let plugin = plugin.map_err(|error| RunError::Docker(error.into()))?;
             docker.tasks.spawn_local(plugin.in_daemon().with_engine(host.swarm.as_deref()).serve());

@@ -101,7 +101,7 @@ impl EventLoop {
         let (igmp_reports, mut snooped_at) =
             (daemon.borrow().switch().plane.news(), Instant::now());
         let health_results = daemon.borrow().switch().findings();
-        let probes = daemon.borrow().switch().plane.greetings();
+        let probe_signal = daemon.borrow().switch().plane.greetings();
         let mut pacing = Pacing::start(daemon.borrow().switch());
         loop {
             let is_idle = pacing.is_idle(daemon.borrow().switch());
@@ -137,7 +137,7 @@ impl EventLoop {
                         return Ok(ShutdownMode::Succeeded);
                     }
                 }
-                () = next_probe(&probes, probe_due) => daemon.borrow_mut().greet(Instant::now().into_std()),
+                () = next_probe(&probe_signal, probe_due) => daemon.borrow_mut().greet(Instant::now().into_std()),
                 () = health_results.notified() => daemon.borrow_mut().examine()?,
                 () = next_membership_report(&igmp_reports, snooped_at + SNOOPING_INTERVAL) => {
                     snooped_at = Instant::now();
@@ -200,7 +200,7 @@ async fn next_probe(received: &Notify, due: Option<std::time::Instant>) {
     }
 }
 
-/// Waits for an IGMP or MLD report, at least until `not_before`.
+/// Waits until an IGMP or MLD report has arrived and `not_before` has passed.
 async fn next_membership_report(reports: &Notify, not_before: Instant) {
     sleep_until(not_before).await;
     reports.notified().await;
@@ -219,6 +219,6 @@ fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError
     if daemon.switch().has_sent_to_peers() {
         daemon.report_usage();
     }
-    spoofing::log_findings(daemon);
+    spoofing::log_spoofing(daemon);
     Ok(())
 }

@@ -65,7 +65,7 @@ impl From<RunError> for Failure {
 
 /// File descriptors needed in addition to those of the ports, including some for API clients.
 const BASE_OPEN_FILES: usize = 64;
-/// As for the main thread of a process.
+/// The control thread's stack size, which equals the default for a process's main thread.
 const CONTROL_STACK_BYTES: usize = 8 << 20;
 
 /// Runs the switch with the configuration at `path` until it is stopped. `take_over` is the handoff
@@ -73,8 +73,8 @@ const CONTROL_STACK_BYTES: usize = 8 << 20;
 /// Fails if the daemon cannot start, or a worker thread has exited.
 pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
     privileges::harden_process();
-    // The control thread enters containers' namespaces, which the main thread must not: see `Netns::within`. It keeps its priority:
-    // nice values do not count between cgroups or sessions, and a real-time policy would let a long plan starve a worker.
+    // Use a separate control thread: it enters containers' namespaces, which the main thread must not (see `Netns::within`). Its priority
+    // is not raised: nice values have no effect across cgroups or sessions, and with a real-time policy a long plan could starve a worker.
     thread::scope(|scope| {
         let control = thread::Builder::new().stack_size(CONTROL_STACK_BYTES);
         let control = control.spawn_scoped(scope, || run_control_thread(path, take_over));
@@ -117,8 +117,8 @@ async fn serve(path: &Path, old_process: Option<&mut OldProcess>) -> Result<(), 
     EventLoop::start(api, docker, cni, signals)?.run().await
 }
 
-/// Raises the open file limit to the hard limit: every port needs descriptors, and the usual soft
-/// limit only protects programs that use select(2). Returns the limit; `None` is unlimited.
+/// Raises the soft limit on open files to the hard limit, since every port needs descriptors; the low default only protects programs that
+/// use select(2). Returns the new limit; `None` is unlimited.
 fn raise_open_files() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {

@@ -20,7 +20,7 @@ const IDLE_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct Pacing {
     change_signal: Arc<Notify>,
-    /// The time at which the switch counts as idle. `None` if there is no netlink monitor, so that host changes must be polled for.
+    /// When the switch will count as idle. `None` if there is no netlink monitor, in which case host changes must always be polled for.
     idle_at: Option<Instant>,
 }
 

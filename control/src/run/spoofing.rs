@@ -1,4 +1,4 @@
-//! Logs the endpoints whose packets anti-spoofing drops, once each.
+//! Logs one warning for each endpoint whose packets are dropped by anti-spoofing.
 
 use std::collections::HashMap;
 
@@ -6,10 +6,10 @@ use daemon::Daemon;
 use doctor::SpoofingEndpoint;
 use plugins::docker::container_names;
 
-/// Logs the endpoints newly caught by anti-spoofing. That runs in a separate task, because it asks Docker for the containers' names.
-pub(super) fn log_findings(daemon: &mut Daemon) {
-    let findings = daemon.switch_mut().spoofing.take_unreported();
-    if findings.is_empty() {
+/// Logs endpoints whose packets anti-spoofing has begun to drop. A separate task does this, as it asks Docker for container names.
+pub(super) fn log_spoofing(daemon: &mut Daemon) {
+    let endpoints = daemon.switch_mut().spoofing.take_unreported();
+    if endpoints.is_empty() {
         return;
     }
     let engine = daemon.host().swarm.clone();
@@ -18,7 +18,7 @@ pub(super) fn log_findings(daemon: &mut Daemon) {
             Some(socket) => container_names(&socket).await,
             None => HashMap::new(),
         };
-        for finding in findings {
+        for finding in endpoints {
             if let Some(name) = names.remove(&finding.endpoint.spec.name) {
                 finding.container.get_or_init(|| name);
             }

@@ -21,15 +21,14 @@ use crate::sa::installed::{StaticSas, vector_at, wrap};
 use crate::sa::negotiated::NegotiatedSas;
 use crate::sa::static_keys::StaticSa;
 
-/// Next hops, path MTUs and SAs of all peers. By default, kernel sockets route and complete
-/// checksums.
+/// The next hops, path MTUs and SAs of all peers. In the default state, tunnels use kernel sockets, so no next hops are needed.
 #[derive(Debug, Clone, Default)]
 pub struct PeerPaths {
     /// Next hops by peer, if heddle writes the outer Ethernet header itself.
     peer_routes: Option<BTreeMap<PortId, PeerRoute>>,
     /// The next hops of external hosts through the underlay, for direct server return.
     external_hops: Option<Arc<NextHops>>,
-    /// Unused: egress NAT is always done by the host's kernel.
+    /// Unused, and kept for API compatibility: egress NAT is always done by the host's kernel.
     pub masquerades: bool,
     /// The subnets that the host has routes to, with their networks' names.
     pub host_routes: Arc<BTreeMap<IpNet, String>>,
@@ -38,8 +37,8 @@ pub struct PeerPaths {
     /// The discovered path MTU of each peer in bytes, including the outer IP header.
     mtus: BTreeMap<PortId, u16>,
     static_sas: BTreeMap<PortId, StaticSas>,
-    negotiated: BTreeMap<PortId, NegotiatedSas>,
-    /// The initial IVs of static keys in the old process of a hot restart. They are kept until the SAs with those keys are installed.
+    negotiated_sas: BTreeMap<PortId, NegotiatedSas>,
+    /// The initial IVs of static keys, inherited in a hot restart. They are kept until the SAs with those keys are installed.
     inherited_ivs: InitialIvs,
 }
 
@@ -61,7 +60,7 @@ impl PeerPaths {
         self.peer_routes = Some(BTreeMap::new());
     }
 
-    /// Leaves routing to kernel sockets. Returns whether that is a change.
+    /// Discards the resolved next hops, because tunnels now use kernel sockets. Returns whether next hops were in use before.
     pub fn leave_to_sockets(&mut self) -> bool {
         self.peer_routes.take().is_some()
     }
@@ -78,14 +77,16 @@ impl PeerPaths {
 
     /// Peer state with a dummy SA for every peer, for simulating packets without a running daemon.
     pub fn planned(model: &Model) -> Self {
-        let end = || {
-            let end = Outbound::new(Spi::new(esp::FIRST_SPI)?, dummy_key(Cipher::Aes128Gcm)?, 0);
-            Some(wrap(end, true))
+        let dummy_sa = || {
+            let outbound =
+                Outbound::new(Spi::new(esp::FIRST_SPI)?, dummy_key(Cipher::Aes128Gcm)?, 0);
+            Some(wrap(outbound, true))
         };
         let peers = model.peers.values();
-        let negotiated = peers
-            .filter_map(|peer| Some((peer.id, NegotiatedSas::rehearsed((&**peer).into(), end()?))));
-        Self { negotiated: negotiated.collect(), ..Self::default() }
+        let negotiated = peers.filter_map(|peer| {
+            Some((peer.id, NegotiatedSas::rehearsed((&**peer).into(), dummy_sa()?)))
+        });
+        Self { negotiated_sas: negotiated.collect(), ..Self::default() }
     }
 
     /// A copy for dry runs. It encrypts with dummy keys, so no sequence number or replay window of
@@ -104,7 +105,7 @@ impl PeerPaths {
             host_routes: Arc::clone(&self.host_routes),
             shared_networks: Arc::clone(&self.shared_networks),
             mtus: self.mtus.clone(),
-            negotiated: negotiated_sas.collect(),
+            negotiated_sas: negotiated_sas.collect(),
             ..Self::default()
         }
     }
@@ -113,7 +114,7 @@ impl PeerPaths {
         HostRoutes { routed: &self.host_routes, shared: &self.shared_networks }
     }
 
-    /// Whether kernel sockets route the outer packets.
+    /// Whether tunnels use kernel sockets, so that the kernel resolves the next hops of outer packets.
     pub fn are_of_sockets(&self) -> bool {
         self.peer_routes.is_none()
     }
@@ -170,7 +171,7 @@ impl PeerPaths {
         self.inherited_ivs = inherited_ivs;
     }
 
-    /// Makes static keys that are installed from now on start with a new IV.
+    /// Discards the inherited IVs, so that static keys installed later start with a fresh IV.
     pub fn forget_vectors(&mut self) {
         self.inherited_ivs.clear();
     }
@@ -178,11 +179,13 @@ impl PeerPaths {
     /// All SAs, each with its peer's port and whether its key is static.
     pub fn ends(&self) -> impl Iterator<Item = (PortId, bool, Sa, SaEnd)> {
         let static_sas = self.static_sas.iter();
-        let static_sas = static_sas
-            .flat_map(|(&peer, sas)| sas.ends().map(move |(sa, end)| (peer, true, sa, end)));
-        let negotiated = self.negotiated.iter();
-        let negotiated = negotiated
-            .flat_map(|(&peer, sas)| sas.ends().map(move |(sa, end)| (peer, false, sa, end)));
+        let static_sas = static_sas.flat_map(|(&peer, sas)| {
+            sas.installed_sas().map(move |(sa, end)| (peer, true, sa, end))
+        });
+        let negotiated = self.negotiated_sas.iter();
+        let negotiated = negotiated.flat_map(|(&peer, sas)| {
+            sas.installed_sas().map(move |(sa, end)| (peer, false, sa, end))
+        });
         static_sas.chain(negotiated)
     }
 
@@ -194,41 +197,42 @@ impl PeerPaths {
     /// Executes the SA commands of a key exchange with a peer.
     pub fn agree(&mut self, peer: PeerId, commands: &[Command]) {
         let negotiated_sas =
-            self.negotiated.entry(peer.port).or_insert_with(|| NegotiatedSas::new(peer));
+            self.negotiated_sas.entry(peer.port).or_insert_with(|| NegotiatedSas::new(peer));
         negotiated_sas.obey(commands);
         if negotiated_sas.is_empty() {
-            self.negotiated.remove(&peer.port);
+            self.negotiated_sas.remove(&peer.port);
         }
     }
 
     /// The traffic counters of the negotiated SAs.
     pub fn usage(&self) -> impl Iterator<Item = Usage> {
-        self.negotiated.values().flat_map(NegotiatedSas::usage)
+        self.negotiated_sas.values().flat_map(NegotiatedSas::usage)
     }
 
     /// The outbound SAs for a peer. Static SAs take precedence.
     pub fn sealing(&self, peer: PortId) -> Option<&Arc<OutboundSet>> {
         let static_sas = self.static_sas.get(&peer).and_then(|sas| sas.sealing.as_ref());
-        static_sas.or_else(|| self.negotiated.get(&peer)?.sealing.as_ref())
+        static_sas.or_else(|| self.negotiated_sas.get(&peer)?.sealing.as_ref())
     }
 
     /// The inbound SAs of a peer.
     pub fn inbound(&self, peer: PortId) -> impl Iterator<Item = &Arc<Inbound>> {
         let static_sas = self.static_sas.get(&peer).into_iter().flat_map(|sas| &sas.inbound);
-        let negotiated = self.negotiated.get(&peer).into_iter().flat_map(NegotiatedSas::inbound);
+        let negotiated =
+            self.negotiated_sas.get(&peer).into_iter().flat_map(NegotiatedSas::inbound);
         static_sas.map(|(_, sa)| sa).chain(negotiated)
     }
 
     /// The keys of all SAs.
     pub fn secrets(&self) -> impl Iterator<Item = Secret<'_>> {
         let static_sas = self.static_sas.values().flat_map(StaticSas::secrets);
-        static_sas.chain(self.negotiated.values().flat_map(NegotiatedSas::secrets))
+        static_sas.chain(self.negotiated_sas.values().flat_map(NegotiatedSas::secrets))
     }
 
     /// Removes all state of a peer.
     pub fn remove(&mut self, peer: PortId) {
         self.static_sas.remove(&peer);
-        self.negotiated.remove(&peer);
+        self.negotiated_sas.remove(&peer);
         self.mtus.remove(&peer);
         if let Some(hops) = &mut self.peer_routes {
             hops.remove(&peer);
@@ -243,10 +247,10 @@ impl PeerPaths {
     /// The source and destination MAC address for each next hop of a peer. If kernel sockets route,
     /// there is one pair of zero addresses.
     pub fn macs(&self, peer: PortId) -> Vec<(MacAddr, MacAddr)> {
-        let macs = |hop: &Hop| (hop.source_mac, hop.destination_mac);
+        let mac_pair = |hop: &Hop| (hop.source_mac, hop.destination_mac);
         match (&self.peer_routes, self.way(peer)) {
             (None, _) => vec![Default::default()],
-            (Some(_), Some(Ok(hops))) => hops.iter().map(macs).collect(),
+            (Some(_), Some(Ok(hops))) => hops.iter().map(mac_pair).collect(),
             (Some(_), _) => Vec::new(),
         }
     }

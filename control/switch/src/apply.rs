@@ -69,7 +69,7 @@ impl Switch {
             return Ok(());
         }
         if affects_ports(changes) {
-            self.plane.host.flush();
+            self.plane.host_stack.flush();
         }
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
         self.update_snooped_networks(model);
@@ -187,8 +187,8 @@ impl Switch {
     }
 }
 
-/// Whether the changes can affect ports. Changes of remote endpoints and services cannot; adding a
-/// peer's first remote endpoint, or removing its last, comes with a separate change of the peer.
+/// Whether the changes can affect ports. Changes of remote endpoints and services cannot: if one affects a peer, the plan also contains a
+/// change of that peer.
 fn affects_ports(changes: &[Change]) -> bool {
     changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service())
 }
@@ -200,11 +200,11 @@ fn update_shared_devices(
     changes: &[Change],
     model: &Model,
 ) -> Result<(), WorkerError> {
-    let network = |endpoint: &Endpoint| model.networks.get(&endpoint.spec.network);
+    let network_of = |endpoint: &Endpoint| model.networks.get(&endpoint.spec.network);
     let networks = changes.iter().filter_map(|change| match change {
         Change::EndpointAdded(endpoint)
         | Change::EndpointRemoved(endpoint)
-        | Change::EndpointChanged { new: endpoint, .. } => network(endpoint),
+        | Change::EndpointChanged { new: endpoint, .. } => network_of(endpoint),
         Change::NetworkAdded(network)
         | Change::NetworkRemoved(network)
         | Change::NetworkChanged { new: network, .. } => Some(network),

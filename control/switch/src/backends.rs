@@ -1,5 +1,5 @@
-//! Service backend health: chooses the local backends to check, and takes backends out of service
-//! or back in according to local results and peers' reports.
+//! Health checking of service backends: selects the local backends to check, and marks backends up or down from local check results and
+//! from the failures that peers report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::{Switch, SwitchError};
 
 #[derive(Debug, Default)]
 pub(crate) struct BackendHealth {
-    /// Receives results from the host stack.
+    /// Receives health check results from the host stack's thread.
     results: CheckResults,
     /// The latest result of each local check, by service and backend.
     latest_results: BTreeMap<(String, BackendTarget), CheckResult>,
@@ -42,13 +42,12 @@ impl Switch {
         self.health.results.tell(service, backend, finding);
     }
 
-    /// Notified when [`Switch::examine`] has results to process.
+    /// A signal that is notified when new health check results are waiting for [`Switch::examine`].
     pub fn findings(&self) -> Arc<Notify> {
         self.health.results.news()
     }
 
-    /// Processes new check results, and takes backends out of service or back in. Returns whether
-    /// any backend changed.
+    /// Processes new health check results, and marks backends up or down. Returns whether any backend's status changed.
     pub fn examine(&mut self) -> Result<bool, SwitchError> {
         let plan = self.health.take_results(&self.inventory);
         let has_changed = plan.is_some();

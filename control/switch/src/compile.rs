@@ -29,13 +29,13 @@ use protocols::host_stack::quota::{DNS_QUERY_LIMIT, HOST_STACK_LIMIT, SENDER_LIM
 use crate::adjacency::{PeerPaths, Rerouted};
 
 pub use egress_nat::update_direct_egress;
-pub(crate) use host::{dnat_target, slot, update_routes as update_host_routes};
+pub(crate) use host::{address_slot, dnat_target, update_routes as update_host_routes};
 pub use services::NextServices;
 pub(crate) use services::{close_lost_ports, loses_ports};
 pub use snooping::apply as listen;
 
-/// The number of rate limiters for packets to the gateway. Ports are mapped to them by port number, and those that map to the same one
-/// share a [`SENDER_LIMIT`].
+/// The number of per-sender rate limiters for packets to a gateway. Ports are assigned to them by port number, so several ports may share
+/// one [`SENDER_LIMIT`].
 const SENDER_BUCKETS: usize = 128;
 
 /// Compiles the tables of a whole model. `seed` must be random: see
@@ -47,7 +47,7 @@ pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     }
     for network in model.networks.values() {
         put_network(&mut tables, network);
-        policy::put(&mut tables, model, network);
+        policy::put_network_acl(&mut tables, model, network);
     }
     for endpoint in model.endpoints.values() {
         add_endpoint(&mut tables, model, endpoint);
@@ -57,11 +57,11 @@ pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
         overlay::add_remote(&mut tables, remote);
     }
     for network in model.networks.values() {
-        services::put(&mut tables, model, network, &NextServices::new(), |_| true);
+        services::put_services(&mut tables, model, network, &NextServices::new(), |_| true);
     }
     services::put_published(&mut tables, model);
-    egress_nat::put(&mut tables, model, paths);
-    host::put(&mut tables, model, paths);
+    egress_nat::put_egress(&mut tables, model, paths);
+    host::put_host_tables(&mut tables, model, paths);
     tables
 }
 
@@ -77,7 +77,7 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
             Change::UplinkChanged { old, new } => change_uplink(&mut tables, old, new),
             Change::NetworkAdded(network) => {
                 put_network(&mut tables, network);
-                policy::put(&mut tables, model, network);
+                policy::put_network_acl(&mut tables, model, network);
             }
             Change::NetworkChanged { old, new } => {
                 change_network(&mut tables, model, paths, old, new)
@@ -112,15 +112,15 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
     }
     services::apply(&mut tables, changes, model, paths);
     policy::apply(&mut tables, changes, model);
-    egress_nat::put(&mut tables, model, paths);
+    egress_nat::put_egress(&mut tables, model, paths);
     if changes.iter().any(|change| change.is_of_sharing() || change.affects_host_port()) {
-        host::put(&mut tables, model, paths);
+        host::put_host_tables(&mut tables, model, paths);
     }
     tables
 }
 
-/// Compiles tables for simulating packets against the model whose published tables are `live`. They share with `live`
-/// only state that the pipeline never writes. `paths` must be a [copy with dummy keys](PeerPaths::rehearsal).
+/// Compiles tables for simulating packets, given the model and its published tables `live`. The result shares only read-only state with
+/// `live`. `paths` must be a [copy with dummy keys](PeerPaths::rehearsal).
 pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     let mut tables = compile_all(model, paths, seed);
     (tables.groups, tables.crowding) = (live.groups.clone(), Arc::clone(&live.crowding));
@@ -144,7 +144,7 @@ pub fn reroute(tables: &Tables, rerouted: &Rerouted, model: &Model, paths: &Peer
     match rerouted {
         Rerouted::All => {
             overlay::put_underlay(&mut tables, model, paths);
-            host::put(&mut tables, model, paths);
+            host::put_host_tables(&mut tables, model, paths);
         }
         Rerouted::Peers(peers) => {
             for peer in model.peers.values().filter(|peer| peers.contains(&peer.id)) {
@@ -182,22 +182,21 @@ fn remove_uplink(tables: &mut Tables, uplink: &Uplink) {
     }
 }
 
-/// Writes a network's segment row and its host stack port. A trunk network has neither: its
-/// segments belong to its parent.
+/// Writes a network's segment row and the row of its host stack port. A trunk network has neither, since its parent owns the segments.
 fn put_network(tables: &mut Tables, network: &Network) {
     if network.trunk.is_some() {
         return;
     }
     let row = tables.segments.row_mut(network.id.index());
-    (row.gateway, row.host) = gateway(network).unzip();
-    let routes = row.gateway.is_some().then(|| Arc::new(routes(network)));
+    (row.gateway, row.host) = compile_gateway(network).unzip();
+    let routes = row.gateway.is_some().then(|| Arc::new(compile_routes(network)));
     let had_egress = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
     tables.served += u64::from(had_egress && !Outside::serves(&network.spec));
     row.routes = routes;
     if !network.spec.is_on_lan() {
         row.ageing = to_seconds(network.spec.ageing);
     }
-    snooping::put(row, network);
+    snooping::put_snooping(row, network);
     if let Some(overlay) = &network.spec.overlay {
         row.unknown_neighbor = Some(match overlay.unknown_neighbor {
             UnknownNeighbor::Flood => Unknown::Flood,
@@ -232,7 +231,7 @@ fn clear_port(tables: &mut Tables, port: PortId) {
 }
 
 /// The gateway of a network, if the network has a gateway address.
-fn gateway(network: &Network) -> Option<(Arc<Identity>, HostStack)> {
+fn compile_gateway(network: &Network) -> Option<(Arc<Identity>, HostStack)> {
     let mut addresses = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway).peekable();
     addresses.peek()?;
     let identity = Identity::new(network.gateway_mac, addresses);
@@ -244,7 +243,7 @@ fn gateway(network: &Network) -> Option<(Arc<Identity>, HostStack)> {
 }
 
 /// The subnets that heddle routes for a network.
-fn routes(network: &Network) -> Routes {
+fn compile_routes(network: &Network) -> Routes {
     let subnets = network.spec.subnets.iter().map(|subnet| {
         let prefix = (subnet.prefix.network(), subnet.prefix.prefix_len());
         Subnet::new(prefix, subnet.gateway)
@@ -256,8 +255,7 @@ fn to_seconds(interval: Interval) -> u32 {
     u32::try_from(interval.duration().as_secs()).unwrap_or(u32::MAX)
 }
 
-/// The row of an uplink's port. It has no MAC limit, since a whole LAN is behind it; the MAC
-/// table's own size bounds the entries.
+/// The port table row of an uplink. It has no limit on learned MAC addresses, since a whole LAN is behind it.
 fn uplink_row(uplink: &Uplink) -> Port {
     Port {
         role: Role::Trunk(Arc::clone(&uplink.trunk)),
@@ -327,7 +325,7 @@ fn put_endpoint(tables: &mut Tables, model: &Model, network: &Network, endpoint:
     let row = if endpoint.is_host_port() {
         host_port_row(network, endpoint)
     } else {
-        let policy = policy::of_endpoint(tables, model, network, endpoint);
+        let policy = policy::endpoint_policy(tables, model, network, endpoint);
         Port { policy, ..port_row(network, endpoint) }
     };
     set_port(tables, endpoint.id, row);
@@ -352,7 +350,7 @@ fn change_network(
         overlay::remove_vni(tables, old);
     }
     put_network(tables, network);
-    policy::put(tables, model, network);
+    policy::put_network_acl(tables, model, network);
     if (old.vni, old.spec.is_encrypted()) != (network.vni, network.spec.is_encrypted()) {
         for peer in model.peers.values().filter(|peer| peer.segments.contains(&network.id)) {
             overlay::put_peer(tables, model, paths, peer);
@@ -367,7 +365,7 @@ fn change_network(
     }
 }
 
-fn segments(role: &Role) -> Vec<SegmentId> {
+fn segments_of(role: &Role) -> Vec<SegmentId> {
     match role {
         Role::Trunk(trunk) => trunk.segments().map(|(segment, _)| segment).collect(),
         Role::Endpoint(segment) => vec![*segment],
@@ -389,7 +387,7 @@ fn join_segment(tables: &mut Tables, segment: SegmentId, port: PortId) {
 /// Unchanged memberships keep their snooping state.
 fn set_port(tables: &mut Tables, port: PortId, row: Port) {
     if tables.port(port).role != row.role {
-        let (old_ids, new_ids) = (segments(&tables.port(port).role), segments(&row.role));
+        let (old_ids, new_ids) = (segments_of(&tables.port(port).role), segments_of(&row.role));
         for segment in old_ids.into_iter().filter(|segment| !new_ids.contains(segment)) {
             leave_segment(tables, segment, port);
         }

@@ -18,42 +18,43 @@ use crate::plane::{Plane, Port, Ports};
 /// A client may use at most 1/`QUOTA_DIVISOR` of the conntrack table, and a port the same share of the ACL flow table.
 const QUOTA_DIVISOR: usize = 4;
 
-/// The results of the last conntrack scan. The table is large, so it is rescanned only when they can have changed.
+/// The results of the last conntrack scan. The table is large, so it is scanned again only if the results may have changed.
 #[derive(Default)]
 pub(crate) struct ConntrackUsage {
-    /// At the last recount: whether backends had connections, and how many entries had been
-    /// created.
+    /// As of the last recount: whether backends had any connections, and the total number of conntrack entries ever created.
     last_recount: (bool, u64),
     top_client: TopTalker,
     /// Tracks the largest number of ACL flows that any one port has.
     top_port: TopTalker,
 }
 
-/// The largest number of entries that one client or port had in a table.
+/// The highest number of conntrack entries that a single client or port had at the last scan.
 #[derive(Default)]
 struct TopTalker {
-    largest: u64,
-    /// The total number of entries ever created in the table when `largest` was measured.
-    created: u64,
+    max_entries: u64,
+    /// The total number of entries ever created in the table when `max_entries` was measured.
+    created_total: u64,
 }
 
 impl TopTalker {
-    /// The sorted keys that exceed their quota; `None` if none can have reached it since the last
-    /// count.
+    /// The clients or ports (as extracted by `key`) that exceed their quota, sorted. `None` if too few entries were created to need a scan.
     fn over_quota<K: Copy + Ord + Hash>(
         &mut self,
         table: &conntrack::Table,
-        created: u64,
+        created_total: u64,
         now: Tick,
         key: impl Fn(&Connection) -> K,
     ) -> Option<Vec<K>> {
         let quota = (table.capacity() / QUOTA_DIVISOR) as u64;
-        // Assume the worst case, that one key has created all new entries.
-        if self.largest + created.saturating_sub(self.created) < quota {
+        // Skip the scan if the quota cannot be reached even if the top talker has created all new entries.
+        if self.max_entries + created_total.saturating_sub(self.created_total) < quota {
             return None;
         }
         let counts = count_by_key(table, now, key);
-        *self = Self { largest: counts.values().copied().max().map_or(0, u64::from), created };
+        *self = Self {
+            max_entries: counts.values().copied().max().map_or(0, u64::from),
+            created_total,
+        };
         let large_counts = counts.into_iter().filter(|(_, count)| u64::from(*count) >= quota);
         let mut over_quota: Vec<_> = large_counts.map(|(key, _)| key).collect();
         over_quota.sort_unstable();
@@ -83,10 +84,10 @@ impl ConntrackUsage {
     ) -> Result<(), SwitchError> {
         let [created, flows_created] = plane.entries_created();
         let (tables, now) = (plane.tables(), plane.now().tick());
-        let client = |entry: &Connection| tables.client_of(entry);
-        let clients = self.top_client.over_quota(plane.connections(), created, now, client);
-        let port = |entry: &Connection| PortId(entry.segment.0);
-        let ports = self.top_port.over_quota(plane.flows(), flows_created, now, port);
+        let client_of = |entry: &Connection| tables.client_of(entry);
+        let clients = self.top_client.over_quota(plane.connections(), created, now, client_of);
+        let port_of = |entry: &Connection| PortId(entry.segment.0);
+        let ports = self.top_port.over_quota(plane.flows(), flows_created, now, port_of);
         let clients = clients.filter(|clients| *clients != *tables.crowding);
         let ports = ports.filter(|ports| *ports != *tables.talkative);
         if clients.is_none() && ports.is_none() {

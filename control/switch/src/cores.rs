@@ -7,17 +7,17 @@ use std::path::Path;
 use config::{Config, Workers};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
-/// Workers are pinned only from this many CPUs on. With fewer, the scheduler could not keep containers off a pinned worker's CPU.
+/// The minimum CPU count at which workers are pinned. With fewer CPUs, containers would have to compete with a pinned worker for its CPU.
 const MIN_CPUS_TO_PIN: usize = 4;
 const MAX_AUTO_WORKERS: usize = 8;
 
 /// The number of workers for this configuration on this host.
 pub fn worker_count(config: &Config) -> usize {
-    choose(config).len()
+    choose_cpus(config).len()
 }
 
 /// The CPU of each worker; `None` leaves the choice to the scheduler.
-pub(crate) fn choose(config: &Config) -> Vec<Option<usize>> {
+pub(crate) fn choose_cpus(config: &Config) -> Vec<Option<usize>> {
     if let Workers::Cores(cores) = &config.host.workers {
         return cores.iter().copied().map(Some).collect();
     }
@@ -33,9 +33,8 @@ pub(crate) fn choose(config: &Config) -> Vec<Option<usize>> {
     choose_automatically(sysfs, cpu_count, &allowed_cpus, nic_node)
 }
 
-/// One worker per two CPUs, since the containers' own work takes the larger part. Each gets a
-/// physical core of its own on `node`, if any `allowed` CPU is there; fewer cores mean fewer workers.
-/// The highest cores are taken, since the kernel's housekeeping prefers the lowest.
+/// Chooses one worker per two CPUs, which leaves the rest to the containers. Each worker gets its own physical core, on NUMA node `node` if
+/// `allowed` has CPUs there, so fewer cores mean fewer workers. It takes the highest cores, since kernel housekeeping prefers the lowest.
 fn choose_automatically(
     sysfs: &Path,
     cpu_count: usize,
@@ -46,13 +45,13 @@ fn choose_automatically(
     if cpu_count < MIN_CPUS_TO_PIN || allowed.is_empty() {
         return vec![None; count];
     }
-    let directory = |cpu| sysfs.join(format!("devices/system/cpu/cpu{cpu}"));
+    let cpu_dir = |cpu| sysfs.join(format!("devices/system/cpu/cpu{cpu}"));
     let is_on_node =
-        |&cpu: &usize| node.is_some_and(|n| directory(cpu).join(format!("node{n}")).exists());
+        |&cpu: &usize| node.is_some_and(|n| cpu_dir(cpu).join(format!("node{n}")).exists());
     let any_is_local = allowed.iter().any(is_on_node);
     let mut cores = BTreeSet::new();
     let is_first_of_core = |&cpu: &usize| {
-        let siblings = fs::read_to_string(directory(cpu).join("topology/thread_siblings_list"));
+        let siblings = fs::read_to_string(cpu_dir(cpu).join("topology/thread_siblings_list"));
         siblings.map_or(true, |siblings| cores.insert(siblings))
     };
     let candidates = allowed.iter().copied().filter(|cpu| !any_is_local || is_on_node(cpu));
@@ -60,12 +59,11 @@ fn choose_automatically(
     candidates[candidates.len().saturating_sub(count)..].iter().copied().map(Some).collect()
 }
 
-/// The NUMA node of a network device, by its directory in sysfs; of a bond, bridge or VLAN, that of
-/// its first lower device that has one.
+/// The NUMA node of the network device at this sysfs path. A bond, bridge or VLAN device uses the first node found among its lower devices.
 fn numa_node(device: &Path) -> Option<u32> {
     // sysfs reports -1 if there is no NUMA node. For a virtio device, the node is that of its parent PCI device.
-    let read = |file: &str| fs::read_to_string(device.join(file)).ok()?.trim().parse().ok();
-    read("device/numa_node").or_else(|| read("device/../numa_node")).or_else(|| {
+    let read_node = |file: &str| fs::read_to_string(device.join(file)).ok()?.trim().parse().ok();
+    read_node("device/numa_node").or_else(|| read_node("device/../numa_node")).or_else(|| {
         let entries = fs::read_dir(device).ok()?.flatten();
         let uses_lower_devices =
             |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("lower_");
@@ -86,7 +84,7 @@ mod tests {
 
     #[test]
     fn workers_get_distinct_physical_cores_on_the_nic_numa_node() {
-        // Two nodes of four cores; CPUs n and n + 8 are the threads of one core.
+        // Build a fake sysfs with two NUMA nodes of four cores each. CPUs n and n + 8 are hyperthreads of one core.
         let sysfs = tempfile::tempdir().unwrap();
         for cpu in 0..16 {
             let directory = sysfs.path().join(format!("devices/system/cpu/cpu{cpu}"));

@@ -23,7 +23,7 @@ const MAX_WARNINGS: u32 = 10;
 #[derive(Debug, Default)]
 pub struct Duplicates {
     rows: BTreeMap<(u64, PortId), Row>,
-    /// The address, port and count last read from each slot of each worker's log.
+    /// For each (worker, log slot): the MAC address, port and event count that were last read from it.
     slot_cursors: HashMap<(usize, usize), ((Key, PortId), u64)>,
     warnings: Warnings,
 }
@@ -33,11 +33,11 @@ pub struct Duplicates {
 pub struct Row {
     /// The network's name.
     pub network: String,
-    /// The address.
+    /// The MAC address and its segment.
     pub key: Key,
-    /// The address's owner or previous location; `None` if no endpoint has it.
+    /// The port that owns the MAC address or had it before; `None` if no endpoint has the address.
     pub belongs: Option<MacLocation>,
-    /// Where it was seen.
+    /// The unexpected port on which the MAC address was seen.
     pub seen_at: MacLocation,
     /// The verdict on the latest frame from that port.
     pub outcome: Outcome,
@@ -65,7 +65,7 @@ pub enum MacLocation {
 #[derive(Debug, Default)]
 struct Warnings {
     last_warned: HashMap<Key, Tick>,
-    /// The start of the current interval, and its numbers of logged and suppressed warnings.
+    /// The start of the current rate limit interval. The next two fields count the warnings in that interval.
     interval_start: Tick,
     logged_count: u32,
     suppressed_count: u32,
@@ -88,7 +88,7 @@ impl Duplicates {
         for (worker, log) in logs.enumerate() {
             for (slot, record) in log.iter() {
                 if let Some(new_events) = self.new_events_since((worker, slot), &record) {
-                    self.add(&record, new_events, &names, now);
+                    self.add_record(&record, new_events, &names, now);
                 }
             }
         }
@@ -107,7 +107,7 @@ impl Duplicates {
         (record.count > old_count).then(|| record.count - old_count)
     }
 
-    fn add(&mut self, record: &DuplicateRecord, new_events: u64, names: &Names, now: Tick) {
+    fn add_record(&mut self, record: &DuplicateRecord, new_events: u64, names: &Names, now: Tick) {
         let event = &record.sighting;
         let key = (event.key.word(), event.seen_at);
         if let Some(row) = self.rows.get_mut(&key)
@@ -140,7 +140,7 @@ impl Duplicates {
 }
 
 impl Warnings {
-    /// Logs a row, subject to the rate limits. A plain move is normal and not logged.
+    /// Logs a warning for a row, subject to the rate limits. An ordinary MAC move is not logged.
     fn warn(&mut self, row: &Row, now: Tick) {
         if row.outcome == Outcome::Moved || self.last_warned.contains_key(&row.key) {
             return;

@@ -22,7 +22,7 @@ impl Switch {
         self.peers.paths.keep_vectors(ivs.collect());
     }
 
-    /// Makes static keys that are installed from now on start with a new IV.
+    /// Discards the IVs inherited from the old process, so that static keys installed later start with a fresh IV.
     pub fn forget_vectors(&mut self) {
         self.peers.paths.forget_vectors();
     }

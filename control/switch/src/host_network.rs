@@ -30,10 +30,10 @@ const XDP_PORT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The state of the host's kernel that egress NAT and published ports need.
 #[derive(Debug, Default)]
 pub struct HostNetwork {
-    /// The `[outside]` table. A new value takes effect with the next change.
+    /// The `[outside]` section of the configuration. A new value takes effect when the next plan is applied.
     pub settings: Outside,
     pub(crate) host: Host,
-    /// The state of the devices at the last update.
+    /// Which of heddle's devices were open at the last update, to detect changes.
     devices: HostDevices,
     /// Whether this process has decided which networks keep using the shared link instead of their own devices.
     is_migration_decided: bool,
@@ -88,7 +88,7 @@ impl HostNetwork {
 
     /// Applies the setup that the model needs, or suspends it if heddle's devices are missing.
     pub fn follow(&mut self, model: &Model, has_devices: bool) {
-        self.apply(self.desired(model, |_| true), has_devices);
+        self.apply(self.desired_setup(model, |_| true), has_devices);
     }
 
     /// Applies the current setup again.
@@ -119,7 +119,7 @@ impl HostNetwork {
 
     /// Tells the conntrack cleanup which addresses endpoints have released, and then which addresses they are about to use.
     fn record_addresses(&mut self, changes: &[Change]) {
-        let pairs = || {
+        let endpoint_pairs = || {
             changes.iter().filter_map(|change| match change {
                 Change::EndpointAdded(new) => Some((None, Some(new))),
                 Change::EndpointRemoved(old) => Some((Some(old), None)),
@@ -127,7 +127,7 @@ impl HostNetwork {
                 _ => None,
             })
         };
-        for (old, new) in pairs().filter_map(|(old, new)| Some((old?, new))) {
+        for (old, new) in endpoint_pairs().filter_map(|(old, new)| Some((old?, new))) {
             let old_addresses = old.addresses.iter().map(IpNet::addr);
             let is_still_assigned = |address: &IpAddr| {
                 new.is_some_and(|new| new.addresses.iter().any(|other| other.addr() == *address))
@@ -136,7 +136,8 @@ impl HostNetwork {
                 .filter(|address| !is_still_assigned(address))
                 .for_each(|address| self.host.release_address(&old.spec.network, address));
         }
-        let new_addresses = pairs().filter_map(|(_, new)| new).flat_map(|new| &new.addresses);
+        let new_addresses =
+            endpoint_pairs().filter_map(|(_, new)| new).flat_map(|new| &new.addresses);
         new_addresses.for_each(|net| self.host.reuse_address(net.addr()));
     }
 
@@ -144,12 +145,12 @@ impl HostNetwork {
         HostRoutes { routed: &self.host.choice().routed, shared: self.host.shared_networks() }
     }
 
-    fn desired(
+    fn desired_setup(
         &self,
         model: &Model,
         is_served: impl Fn(&Endpoint) -> bool,
     ) -> Option<(Setup, Networks)> {
-        desired(model, &self.settings, self.routes(), is_served)
+        desired_setup(model, &self.settings, self.routes(), is_served)
     }
 
     fn apply(&mut self, desired: Option<(Setup, Networks)>, has_devices: bool) {
@@ -187,7 +188,7 @@ pub(crate) struct HostUpdater<'a> {
     plane: &'a mut Plane,
     ports: &'a mut Ports,
     paths: &'a mut PeerPaths,
-    /// The model in force. While a plan is applied, this is the previous one.
+    /// The current model. While a plan is being applied, this is still the model from before the plan.
     model: &'a Model,
 }
 
@@ -204,7 +205,7 @@ impl HostUpdater<'_> {
                 self.host_network.host.forget_network(&old.spec.name);
             }
         }
-        // The old process of a hot restart uses the shared link until it exits.
+        // Do not migrate networks during a hot restart: the old process uses the shared link until it exits.
         let has_migrated = !self.plane.is_heir() && self.try_migrate_networks(model, false);
         if has_migrated || changes.iter().any(affects_routes) {
             self.choose_routes(model);
@@ -212,7 +213,7 @@ impl HostUpdater<'_> {
         self.host_network.update_neighbors(changes, [self.model, model]);
         if affects_host(changes, model) {
             self.ports.reservations.shared_with_swarm = setup::swarm_ports(model).collect();
-            let forwards = networks::forwards(model, self.host_network.routes());
+            let forwards = networks::port_forwards(model, self.host_network.routes());
             if changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_))) {
                 self.host_network.host.withdraw(&forwards);
             }
@@ -248,13 +249,13 @@ impl HostUpdater<'_> {
     pub(crate) fn apply(&mut self) {
         let model = self.model;
         let devices @ HostDevices { has_link: has_devices, uses_xdp, .. } = self.host_devices();
-        let desired = self.host_network.desired(model, |port| self.has_device(port));
+        let desired = self.host_network.desired_setup(model, |port| self.has_device(port));
         let setup = desired.map(|(mut setup, networks)| {
             setup.exempt = self.ports.reservations.conflicting_sockets();
-            setup.redirected = self.ports.reservations.redirected();
+            setup.redirected = self.ports.reservations.redirected_ranges();
             if uses_xdp {
-                let port = |&(protocol, port): &PublishedPort| (protocol, port..=port);
-                setup.bypassed.extend(self.ports.bypassed.iter().map(port));
+                let to_range = |&(protocol, port): &PublishedPort| (protocol, port..=port);
+                setup.bypassed.extend(self.ports.xdp_ports.iter().map(to_range));
             }
             (setup, networks)
         });
@@ -290,7 +291,9 @@ impl HostUpdater<'_> {
         self.host_network.host.begin_handover();
         self.plane.publish(tables)?;
         self.host_network.host.end_handover();
-        self.ports.reservations.set_forwards(networks::forwards(model, self.host_network.routes()));
+        self.ports
+            .reservations
+            .set_forwards(networks::port_forwards(model, self.host_network.routes()));
         Ok(())
     }
 
@@ -298,7 +301,7 @@ impl HostUpdater<'_> {
         let model = self.model;
         if self.try_migrate_networks(model, is_requested) {
             self.choose_routes(model);
-            // The rules for the new devices must be in place before their first packet.
+            // Apply the host's rules before publishing the tables, so that they are in place for the new devices' first packets.
             self.apply();
             self.publish_host_routes(model)?;
             self.apply();
@@ -334,7 +337,7 @@ impl HostUpdater<'_> {
         let needs_dsr = model.underlay.as_ref().is_some_and(|underlay| underlay.spec.direct_return);
         let candidates: BTreeSet<_> =
             self.ports.reservations.wildcard_ports().filter(|_| needs_dsr).collect();
-        let new_ports = candidates.difference(&self.ports.bypassed);
+        let new_ports = candidates.difference(&self.ports.xdp_ports);
         let new_ports: Vec<_> =
             new_ports.map(|&(protocol, port)| (protocol, port..=port)).collect();
         let host = &mut self.host_network.host;
@@ -342,7 +345,7 @@ impl HostUpdater<'_> {
             if new_ports.is_empty() { BTreeSet::new() } else { host.ports_in_use(&new_ports) };
         self.host_network.next_xdp_port_check =
             (!busy_ports.is_empty()).then(|| Instant::now() + XDP_PORT_CHECK_INTERVAL);
-        self.ports.bypassed = &candidates - &busy_ports;
+        self.ports.xdp_ports = &candidates - &busy_ports;
     }
 
     fn host_devices(&self) -> HostDevices {
@@ -361,30 +364,29 @@ impl HostUpdater<'_> {
     }
 }
 
-fn desired(
+fn desired_setup(
     model: &Model,
     settings: &Outside,
     routes: HostRoutes<'_>,
     is_served: impl Fn(&Endpoint) -> bool,
 ) -> Option<(Setup, Networks)> {
-    let networks = networks::of(model, settings, routes, is_served);
+    let networks = networks::from_model(model, settings, routes, is_served);
     let publications =
         networks.forwards.iter().map(|forward| forward.publication.clone()).collect();
-    Some((setup::of(model, settings, routes, publications)?, networks))
+    Some((setup::from_model(model, settings, routes, publications)?, networks))
 }
 
-/// The setup that a model would get on a host without routes of its own. Its routes are added to
-/// `paths`.
+/// The setup that `model` would get on a host without conflicting routes. The chosen routes are added to `paths`.
 pub fn planned(model: &Model, paths: &mut PeerPaths) -> Option<Setup> {
     planned_with_networks(model, paths).map(|(setup, _)| setup)
 }
 
-/// Like [`planned`], with the networks' devices.
+/// Like [`planned`], but also returns the configuration of the per-network devices.
 pub fn planned_with_networks(model: &Model, paths: &mut PeerPaths) -> Option<(Setup, Networks)> {
     let routed =
         routes::choose(&setup::candidates(model), &BTreeMap::new(), &[], &peers(model)).routed;
     paths.host_routes = Arc::new(routed);
-    desired(model, &Outside::default(), paths.host_route_view(), |_| true)
+    desired_setup(model, &Outside::default(), paths.host_route_view(), |_| true)
 }
 
 fn peers(model: &Model) -> Vec<IpAddr> {

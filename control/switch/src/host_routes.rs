@@ -1,4 +1,4 @@
-//! The host's routes into networks, as the table compiler and the host's setup both read them.
+//! A view of the host's routes into networks, shared by the table compiler and the code that configures the host's kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -75,13 +75,13 @@ use underlay_link::look_at;
 
 /// The control thread's state of the running switch.
 pub struct Switch {
-    /// The model in force, with its allocators.
+    /// The current model, with its address and ID allocators.
     pub inventory: Inventory,
     /// The data plane.
     pub plane: Plane,
     /// The ports with a device.
     pub ports: Ports,
-    /// The static SAs of the configuration file. A new value takes effect with the next change.
+    /// The static SAs of the configuration file. A new value takes effect when the next plan is applied.
     pub manual: Vec<StaticSa>,
     /// The host's own network stack.
     pub host_network: HostNetwork,
@@ -109,7 +109,7 @@ impl Switch {
         let ports =
             handoff.as_mut().map(|(handoff, files)| handoff.take_ports(files)).unwrap_or_default();
         let inherited_cores = handoff.as_ref().map(|(handoff, _)| handoff.cores.clone());
-        let cores = inherited_cores.unwrap_or_else(|| cores::choose(config));
+        let cores = inherited_cores.unwrap_or_else(|| cores::choose_cpus(config));
         let alias_prefix = format!("heddle:{}:", config.host.state.display());
         let settings = Settings {
             cores: cores.clone(),
@@ -119,12 +119,12 @@ impl Switch {
             offload: config.host.offload,
             big_tcp: config.host.big_tcp,
         };
-        let tables = compile::compile_all(&Model::default(), &PeerPaths::default(), random()?);
+        let tables = compile::compile_all(&Model::default(), &PeerPaths::default(), random_u64()?);
         let plane = Plane::start_instance(
             &alias_prefix,
             &settings,
             tables,
-            [random()?, random()?],
+            [random_u64()?, random_u64()?],
             handoff,
         )?;
         Ok(Self {
@@ -133,7 +133,7 @@ impl Switch {
             ports,
             manual: Vec::new(),
             peers: PeerTracker::default(),
-            snooper: Snooper::new(random()?),
+            snooper: Snooper::new(random_u64()?),
             health: BackendHealth::default(),
             duplicates: Duplicates::default(),
             spoofing: Spoofing::default(),
@@ -207,7 +207,7 @@ impl Switch {
     }
 }
 
-fn random() -> Result<u64, SwitchError> {
+fn random_u64() -> Result<u64, SwitchError> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .map_err(SwitchError::Random)?;

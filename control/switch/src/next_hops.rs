@@ -20,7 +20,7 @@ pub(crate) struct NextHopTracker {
     monitor: Option<(LocalEndpoint, FibMonitor)>,
     /// The latest route of each peer.
     routes: BTreeMap<PortId, PeerRoute>,
-    /// The peers that only the kernel can reach, with the reason.
+    /// The peers that kernel sockets can reach but AF_XDP cannot, with the reason.
     xdp_unreachable: BTreeMap<PortId, NextHopError>,
 }
 
@@ -36,7 +36,7 @@ impl NextHopTracker {
         model: &Model,
         paths: &mut PeerPaths,
     ) -> Rerouted {
-        // Next hops are also resolved while the underlay switches between UDP sockets and AF_XDP, since both accept such packets.
+        // Also resolve next hops while the underlay switches between UDP sockets and AF_XDP: both accept complete outer headers.
         let is_needed =
             |port: &&Port| port.is_raw() || port.is_behind() || port.has_xdp_unreachable_peer();
         let underlay = model.underlay.as_ref();
@@ -71,7 +71,7 @@ impl NextHopTracker {
         if is_reset { Rerouted::All } else { Rerouted::Peers(peers) }
     }
 
-    /// A peer that UDP sockets reach and AF_XDP does not, with the reason. Only for `io = "auto"`.
+    /// Describes a peer that UDP sockets can reach but AF_XDP cannot, with the reason. Always `None` unless `io = "auto"`.
     pub(crate) fn xdp_unreachable_peer(&self, model: &Model) -> Option<String> {
         model.underlay.as_ref().filter(|underlay| underlay.spec.io == Transport::Auto)?;
         let (id, reason) = self.xdp_unreachable.first_key_value()?;

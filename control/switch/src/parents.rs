@@ -1,6 +1,5 @@
-//! Host state that networks need besides sockets on their parents: Linux bridges, ipvlan's MAC
-//! address translation, and forwarding to the host's macvlan devices. All of it stays while heddle
-//! is down.
+//! Kernel state for networks that are attached to a host device: Linux bridges, ipvlan MAC address translation, and forwarding to the
+//! host's macvlan devices. All of it stays in place while heddle is down.
 
 mod bridge;
 mod filters;
@@ -23,19 +22,19 @@ use macvlan::Macvlans;
 #[derive(Debug)]
 pub(crate) struct Parents {
     bridges: Bridges,
-    translations: Filters<ipvlan::Translation>,
+    ipvlan_filters: Filters<ipvlan::Translation>,
     macvlans: Macvlans,
 }
 
 impl Parents {
     pub(crate) fn new(instance: &str, state: &Path) -> Self {
         let hash = u32::try_from(fnv1a(instance.bytes()) >> 34).unwrap_or_default();
-        let translations =
-            Filters { handle: hash << 2 | 2, records: state.join("ipvlan"), applied: None };
+        let ipvlan_filters =
+            Filters { handle: hash << 2 | 2, record_dir: state.join("ipvlan"), applied: None };
         let filters =
-            Filters { handle: (hash | 1) << 2, records: state.join("macvlan"), applied: None };
+            Filters { handle: (hash | 1) << 2, record_dir: state.join("macvlan"), applied: None };
         let macvlans = Macvlans { filters, warned_parents: BTreeSet::new() };
-        Self { bridges: Bridges::new(instance), translations, macvlans }
+        Self { bridges: Bridges::new(instance), ipvlan_filters, macvlans }
     }
 
     /// Applies a model to the host's devices. With `has_link_events`, it also repairs changes by other
@@ -51,7 +50,7 @@ impl Parents {
         if !plane.is_heir() {
             self.bridges.update(model, has_link_events);
         }
-        ipvlan::update(&mut self.translations, model);
+        ipvlan::update(&mut self.ipvlan_filters, model);
         self.macvlans.update(model, ports);
     }
 }

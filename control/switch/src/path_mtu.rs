@@ -1,4 +1,4 @@
-//! Starts and stops the path MTU prober as the underlay changes, and gives it the peers.
+//! Starts and stops path MTU discovery as the underlay changes, and keeps the prober's list of peers current.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -29,7 +29,7 @@ impl PmtuTracker {
             self.prober = None;
             return;
         };
-        self.start(underlay);
+        self.start_prober(underlay);
         if let Some((_, prober)) = &self.prober {
             prober.set_mtu(underlay.mtu.bytes());
             for peer in model.peers.values() {
@@ -62,7 +62,7 @@ impl PmtuTracker {
 
     /// Starts a prober for this underlay's address. If its sockets cannot be opened, the device's
     /// MTU is assumed for all paths.
-    fn start(&mut self, underlay: &Underlay) {
+    fn start_prober(&mut self, underlay: &Underlay) {
         let local_endpoint = (underlay.address, underlay.spec.vxlan_port);
         if self.prober.as_ref().is_some_and(|(old_endpoint, _)| *old_endpoint == local_endpoint) {
             return;
@@ -71,7 +71,7 @@ impl PmtuTracker {
         let options =
             Options { address, port, mtu: underlay.mtu.bytes(), timing: Timing::default() };
         // The fallback to zero is not expected to be used: `getrandom` already succeeded when the switch started.
-        let random = || super::random().unwrap_or_default();
+        let random = || super::random_u64().unwrap_or_default();
         let warn = |error: &_| tracing::warn!(%error, "cannot start path MTU discovery");
         let prober = Prober::open(options, random).inspect_err(warn);
         self.prober = prober.ok().map(|prober| (local_endpoint, Rc::new(prober)));

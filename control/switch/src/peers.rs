@@ -42,7 +42,7 @@ impl Switch {
         self.peers.publish(&mut self.plane, model, &changed_peers)
     }
 
-    /// Installs the static SAs and republishes the tables, for changes of SAs that come without a change of the model.
+    /// Installs the static SAs and republishes the tables. Use it when the SAs have changed but the model has not.
     pub fn secure(&mut self) -> Result<(), SwitchError> {
         let model = self.inventory.model();
         let changed_peers = self.peers.paths.secure(model, &self.manual, since_epoch());

@@ -26,7 +26,7 @@ impl Switch {
         Ok(())
     }
 
-    /// Notified of each change of the model.
+    /// A signal that is notified whenever the model changes.
     pub fn changes(&self) -> Arc<Notify> {
         Arc::clone(&self.change_signal)
     }
@@ -36,8 +36,7 @@ impl Switch {
         self.peers.pmtu.last_traffic().is_some_and(|time| time.elapsed() < Duration::from_secs(5))
     }
 
-    /// Whether [`Switch::look_after`] is needed several times a second, even without a change of the
-    /// model or a netlink event of the host.
+    /// Whether [`Switch::look_after`] must be called several times a second, even without model changes or netlink events.
     pub fn needs_polling(&self) -> bool {
         let deadline = Duration::from(self.plane.now()) + Duration::from_secs(1);
         self.snooper().has_member_timer_before(deadline)
@@ -45,8 +44,8 @@ impl Switch {
             || self.ports.iter().any(|(_, port)| port.needs_polling())
     }
 
-    /// Reconciles ports, the host and next hops with changes in the kernel. Returns true if the
-    /// host had link events and the underlay's device differs from what the model was planned for.
+    /// Reconciles ports, the host's configuration and next hops with the kernel's state. Returns true if the model must be planned again,
+    /// because a link event has changed the underlay's device.
     pub fn look_after(&mut self) -> Result<bool, SwitchError> {
         let has_link_events = self.ports.look_after(&self.plane)?;
         self.plane.follow_ports(&mut self.ports, has_link_events)?;

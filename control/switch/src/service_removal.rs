@@ -1,5 +1,5 @@
-//! Resets the connections of a service, or of some of its ports, ahead of their removal. The caller can then wait for
-//! their ends without blocking the control thread. [`Switch::carry_out`] blocks for the connections that remain.
+//! Resets the TCP connections of a service, or of some of its ports, before they are removed. The caller can then wait for the resets
+//! without blocking the control thread, as [`Switch::carry_out`] would.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use pipelines::tables::conntrack::{Connection, Phase};
 
 use crate::compile::NextServices;
-use crate::plane::connections::{RESET_TIMEOUT, RETRY_DELAY};
+use crate::plane::connections::{PROBE_RETRY_DELAY, RESET_TIMEOUT};
 use crate::{Switch, SwitchError, compile};
 
 /// The aborted TCP connections of services that are about to be removed.
@@ -16,11 +16,11 @@ pub struct AbortedConnections(Vec<(Connection, Phase)>);
 
 impl AbortedConnections {
     /// The time to wait after each round of reset probes from [`Switch::probe_aborted`].
-    pub const PROBE_DELAYS: [Duration; 2] = [RETRY_DELAY, RESET_TIMEOUT];
+    pub const PROBE_DELAYS: [Duration; 2] = [PROBE_RETRY_DELAY, RESET_TIMEOUT];
 }
 
 impl Switch {
-    /// Whether the service of this name has a port or an address that `next` lacks.
+    /// Whether replacing the current service of the same name by `next` would remove one of its ports or addresses.
     pub fn loses_ports(&self, next: &config::Service) -> bool {
         let service = self.inventory.model().services.get(&next.name);
         service.is_some_and(|service| compile::loses_ports(service, next))

@@ -28,7 +28,7 @@ pub struct Spoofing {
 pub struct Finding {
     /// The endpoint.
     pub endpoint: Arc<Endpoint>,
-    /// The name of its container. Clones share it, so that a later look-up can set it.
+    /// The name of the endpoint's container. It is looked up later, and shared between clones so that all of them see the result.
     pub container: Arc<OnceLock<String>>,
     /// The packets that anti-spoofing has dropped at its port.
     pub packets: u64,
@@ -39,7 +39,7 @@ struct Record {
     endpoint: Arc<Endpoint>,
     container_name: Arc<OnceLock<String>>,
     drops: Drops,
-    /// The level of a leaky bucket, in seconds. Each drop in [`Drops::sources`] adds `SOLICITATION_SECS`, and it drains in real time.
+    /// The fill level of a leaky bucket, in seconds. Each packet with a spoofed source adds `SOLICITATION_SECS`; it drains in real time.
     bucket_secs: u64,
     /// When the port's drops last indicated that the endpoint uses an address which is not its own.
     last_detection: Option<Tick>,
@@ -49,9 +49,9 @@ struct Record {
 /// The anti-spoofing counters of a port.
 #[derive(Debug, Clone, Copy, Default)]
 struct Drops {
-    /// ARP and neighbour discovery messages that claim another address.
-    claims: u64,
-    /// Packets from another IP or MAC address.
+    /// The number of dropped ARP and neighbour discovery messages that claimed an address which is not the endpoint's.
+    false_claims: u64,
+    /// The number of dropped packets whose source IP or MAC address is not the endpoint's.
     sources: u64,
 }
 
@@ -108,7 +108,7 @@ impl Record {
         let level_secs =
             self.bucket_secs.saturating_add(added_secs).saturating_sub(elapsed_secs.into());
         self.bucket_secs = level_secs.min(BUCKET_SECS);
-        if drops.claims > old_drops.claims || level_secs > BUCKET_SECS {
+        if drops.false_claims > old_drops.false_claims || level_secs > BUCKET_SECS {
             self.last_detection = Some(now);
         }
         self.last_detection = self.last_detection.filter(|last| last.age(now) <= FINDING_TTL_SECS);
@@ -129,11 +129,14 @@ impl Drops {
             let workers = port.counters.iter();
             workers.flat_map(|worker| reasons.map(|reason| worker.drops.of(reason).read())).sum()
         };
-        Self { claims: sum([SPOOFED_ARP, SPOOFED_ND]), sources: sum([SPOOFED_IP, SPOOFED_MAC]) }
+        Self {
+            false_claims: sum([SPOOFED_ARP, SPOOFED_ND]),
+            sources: sum([SPOOFED_IP, SPOOFED_MAC]),
+        }
     }
 
     fn total(self) -> u64 {
-        self.claims + self.sources
+        self.false_claims + self.sources
     }
 }
 

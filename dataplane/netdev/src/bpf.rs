@@ -67,16 +67,16 @@ impl Object {
             for (key, value) in entries {
                 let mut attributes = ZEROED_ATTRS;
                 attributes.__bindgen_anon_2.map_fd = raw_fd(map.as_fd());
-                attributes.__bindgen_anon_2.key = address(key);
-                attributes.__bindgen_anon_2.__bindgen_anon_1.value = address(value);
+                attributes.__bindgen_anon_2.key = pointer_to_u64(key);
+                attributes.__bindgen_anon_2.__bindgen_anon_1.value = pointer_to_u64(value);
                 // SAFETY: the key and the value have the map's sizes and outlive the call.
-                unsafe { call(bpf_cmd::BPF_MAP_UPDATE_ELEM, &mut attributes) }?;
+                unsafe { bpf_syscall(bpf_cmd::BPF_MAP_UPDATE_ELEM, &mut attributes) }?;
             }
             Ok(map)
         })
     }
 
-    /// Parses a BPF object, and takes each map from `open`, which gets its name and its declared shape.
+    /// Parses a BPF object, and obtains each of its maps by calling `open` with the map's name and declared [`Shape`].
     pub fn with_maps(
         bytes: &[u8],
         open: impl Fn(&str, Shape) -> Result<OwnedFd, Errno>,
@@ -105,8 +105,8 @@ impl Object {
         self.elf.programs.keys()
     }
 
-    /// Loads a program with the type of its section. `replacements` patches constants that the
-    /// program moves into registers, as `(old, new)`.
+    /// Loads the named program; its ELF section determines the program type. `replacements` lists `(old, new)` values for immediate
+    /// operands that the program moves into registers.
     pub fn load(&self, name: &str, replacements: &[(i32, i32)]) -> Result<OwnedFd, LoadError> {
         const BPF_MOV64_IMM: u8 = 0xb7;
         /// The log level that reports the verifier's errors and totals, without an instruction trace.
@@ -133,17 +133,18 @@ impl Object {
         };
         let mut attributes = ZEROED_ATTRS;
         // SAFETY: all zeroes are valid for every member of the union.
-        let load = unsafe { &mut attributes.__bindgen_anon_3 };
-        (load.prog_type, load.prog_flags) = (kind as u32, flags);
-        (load.expected_attach_type, load.prog_name) = (attach_type, short_name(name));
-        (load.insns, load.insn_cnt) = (address(code.as_ptr()), code.len().try_into().unwrap_or(0));
-        load.license = address(c"Dual MIT/GPL".as_ptr());
+        let load_attrs = unsafe { &mut attributes.__bindgen_anon_3 };
+        (load_attrs.prog_type, load_attrs.prog_flags) = (kind as u32, flags);
+        (load_attrs.expected_attach_type, load_attrs.prog_name) = (attach_type, object_name(name));
+        (load_attrs.insns, load_attrs.insn_cnt) =
+            (pointer_to_u64(code.as_ptr()), code.len().try_into().unwrap_or(0));
+        load_attrs.license = pointer_to_u64(c"Dual MIT/GPL".as_ptr());
         // SAFETY: the instructions and the licence outlive the call, which returns a new descriptor.
         unsafe { bpf_new_fd(bpf_cmd::BPF_PROG_LOAD, &mut attributes) }.map_err(|source| {
             // The log is requested only on a retry, since a log overflow makes the kernel reject a
             // valid program.
             let mut log = [0_u8; 4096];
-            attributes.__bindgen_anon_3.log_buf = address(log.as_mut_ptr());
+            attributes.__bindgen_anon_3.log_buf = pointer_to_u64(log.as_mut_ptr());
             attributes.__bindgen_anon_3.log_size = 4096;
             attributes.__bindgen_anon_3.log_level = BPF_LOG_STATS;
             // SAFETY: as above, and the log has that size.
@@ -160,19 +161,19 @@ pub fn create_map(name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
     // SAFETY: all zeroes are valid for every member of the union.
     let map = unsafe { &mut attributes.__bindgen_anon_1 };
     [map.map_type, map.key_size, map.value_size, map.max_entries, map.map_flags] = shape;
-    map.map_name = short_name(name);
+    map.map_name = object_name(name);
     // SAFETY: the attributes hold no address, and the call returns a new descriptor.
     unsafe { bpf_new_fd(bpf_cmd::BPF_MAP_CREATE, &mut attributes) }
 }
 
-/// A map's type, key size, value size, capacity and flags. `EINVAL` for a descriptor that is no BPF object.
+/// A map's type, key size, value size, capacity and flags. Fails with `EINVAL` if the descriptor is not a BPF object.
 pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
     // `info` receives the first six words of `struct bpf_map_info`.
     let (mut attributes, mut info) = (ZEROED_ATTRS, [0_u32; 6]);
     attributes.info.bpf_fd = raw_fd(map);
-    (attributes.info.info, attributes.info.info_len) = (address(info.as_mut_ptr()), 24);
+    (attributes.info.info, attributes.info.info_len) = (pointer_to_u64(info.as_mut_ptr()), 24);
     // SAFETY: the kernel writes at most that many bytes of `info`.
-    unsafe { call(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, &mut attributes) }?;
+    unsafe { bpf_syscall(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, &mut attributes) }?;
     let [kind, _id, key, value, entries, flags] = info;
     Ok([kind, key, value, entries, flags])
 }
@@ -185,11 +186,12 @@ pub fn set_program(
 ) -> Result<(), Errno> {
     let (mut attributes, value) = (ZEROED_ATTRS, program.map(raw_fd));
     attributes.__bindgen_anon_2.map_fd = raw_fd(array);
-    attributes.__bindgen_anon_2.key = address(&raw const index);
-    attributes.__bindgen_anon_2.__bindgen_anon_1.value = value.as_ref().map_or(0, |fd| address(fd));
+    attributes.__bindgen_anon_2.key = pointer_to_u64(&raw const index);
+    attributes.__bindgen_anon_2.__bindgen_anon_1.value =
+        value.as_ref().map_or(0, |fd| pointer_to_u64(fd));
     let command = value.map_or(bpf_cmd::BPF_MAP_DELETE_ELEM, |_| bpf_cmd::BPF_MAP_UPDATE_ELEM);
     // SAFETY: the key and the value have the sizes of a program array's, and outlive the call.
-    match unsafe { call(command, &mut attributes) } {
+    match unsafe { bpf_syscall(command, &mut attributes) } {
         Err(Errno::NOENT) if program.is_none() => Ok(()),
         result => result.map(drop),
     }
@@ -198,21 +200,21 @@ pub fn set_program(
 /// Pins a map or a program on a BPF file system.
 pub fn pin(object: BorrowedFd<'_>, path: &Path) -> Result<(), Errno> {
     let (mut attributes, path) = (ZEROED_ATTRS, path.into_c_str()?);
-    attributes.__bindgen_anon_4.pathname = address(path.as_ptr());
+    attributes.__bindgen_anon_4.pathname = pointer_to_u64(path.as_ptr());
     attributes.__bindgen_anon_4.bpf_fd = raw_fd(object);
     // SAFETY: the path outlives the call.
-    unsafe { call(bpf_cmd::BPF_OBJ_PIN, &mut attributes) }.map(drop)
+    unsafe { bpf_syscall(bpf_cmd::BPF_OBJ_PIN, &mut attributes) }.map(drop)
 }
 
 /// Opens a pinned map.
 pub fn open_pinned(path: &Path) -> Result<OwnedFd, Errno> {
     let (mut attributes, path) = (ZEROED_ATTRS, path.into_c_str()?);
-    attributes.__bindgen_anon_4.pathname = address(path.as_ptr());
+    attributes.__bindgen_anon_4.pathname = pointer_to_u64(path.as_ptr());
     // SAFETY: the path outlives the call, which returns a new descriptor.
     unsafe { bpf_new_fd(bpf_cmd::BPF_OBJ_GET, &mut attributes) }
 }
 
-/// Attaches an `sk_lookup` program to a network namespace until the result is closed.
+/// Attaches an `sk_lookup` program to a network namespace. It stays attached until the returned link descriptor is closed.
 pub(crate) fn link_sk_lookup(
     program: BorrowedFd<'_>,
     netns: BorrowedFd<'_>,
@@ -235,24 +237,26 @@ pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno>
     attributes.query.__bindgen_anon_1.target_ifindex = index;
     attributes.query.attach_type = BPF_TCX_INGRESS as u32;
     (attributes.query.prog_ids, attributes.query.__bindgen_anon_2.count) =
-        (address(&raw mut id), 1);
+        (pointer_to_u64(&raw mut id), 1);
     // SAFETY: the kernel writes at most one ID.
-    unsafe { call(bpf_cmd::BPF_PROG_QUERY, &mut attributes) }?;
+    unsafe { bpf_syscall(bpf_cmd::BPF_PROG_QUERY, &mut attributes) }?;
     attributes = ZEROED_ATTRS;
     attributes.__bindgen_anon_6.__bindgen_anon_1.prog_id = id;
     // SAFETY: the attributes hold no address, and the call returns a new descriptor.
     let open_old = || unsafe { bpf_new_fd(bpf_cmd::BPF_PROG_GET_FD_BY_ID, &mut attributes) };
-    let old = (id != 0).then(open_old).transpose()?;
+    let old_program = (id != 0).then(open_old).transpose()?;
     attributes = ZEROED_ATTRS;
     // SAFETY: all zeroes are valid for every member of the union.
-    let attach = unsafe { &mut attributes.__bindgen_anon_5 };
-    attach.__bindgen_anon_1.target_ifindex = index;
-    (attach.attach_bpf_fd, attach.attach_type) = (raw_fd(program), BPF_TCX_INGRESS as u32);
-    if let Some(old) = &old {
-        (attach.attach_flags, attach.replace_bpf_fd) = (BPF_F_REPLACE, raw_fd(old.as_fd()));
+    let attach_attrs = unsafe { &mut attributes.__bindgen_anon_5 };
+    attach_attrs.__bindgen_anon_1.target_ifindex = index;
+    (attach_attrs.attach_bpf_fd, attach_attrs.attach_type) =
+        (raw_fd(program), BPF_TCX_INGRESS as u32);
+    if let Some(old) = &old_program {
+        (attach_attrs.attach_flags, attach_attrs.replace_bpf_fd) =
+            (BPF_F_REPLACE, raw_fd(old.as_fd()));
     }
     // SAFETY: the attributes hold no address.
-    unsafe { call(bpf_cmd::BPF_PROG_ATTACH, &mut attributes) }.map(drop)
+    unsafe { bpf_syscall(bpf_cmd::BPF_PROG_ATTACH, &mut attributes) }.map(drop)
 }
 
 /// Runs a tc program on a frame (`BPF_PROG_TEST_RUN`) at the device with this index. Returns its verdict and the output frame, which must not be longer.
@@ -262,17 +266,19 @@ pub fn test_run(
     frame: &[u8],
 ) -> Result<(u32, Vec<u8>), Errno> {
     let (mut attributes, mut output) = (ZEROED_ATTRS, vec![0; frame.len()]);
-    // `struct __sk_buff`, up to `ifindex`.
-    let context = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, index];
-    (attributes.test.ctx_in, attributes.test.ctx_size_in) = (address(context.as_ptr()), 44);
+    // The program's context: the fields of `struct __sk_buff` up to and including `ifindex`.
+    let sk_buff = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, index];
+    (attributes.test.ctx_in, attributes.test.ctx_size_in) = (pointer_to_u64(sk_buff.as_ptr()), 44);
     let length = u32::try_from(frame.len()).map_err(|_| Errno::INVAL)?;
     attributes.test.prog_fd = raw_fd(program);
-    (attributes.test.data_in, attributes.test.data_size_in) = (address(frame.as_ptr()), length);
+    (attributes.test.data_in, attributes.test.data_size_in) =
+        (pointer_to_u64(frame.as_ptr()), length);
     (attributes.test.data_out, attributes.test.data_size_out) =
-        (address(output.as_mut_ptr()), length);
+        (pointer_to_u64(output.as_mut_ptr()), length);
     // SAFETY: the kernel uses at most `length` bytes of each buffer, reads the context, and writes the result.
     unsafe {
-        call(bpf_cmd::BPF_PROG_TEST_RUN, &mut attributes).map(|_| (attributes.test.retval, output))
+        bpf_syscall(bpf_cmd::BPF_PROG_TEST_RUN, &mut attributes)
+            .map(|_| (attributes.test.retval, output))
     }
 }
 
@@ -280,23 +286,23 @@ pub fn test_run(
 const ZEROED_ATTRS: bpf_attr = unsafe { std::mem::zeroed() };
 
 /// # Safety
-/// As for [`call`], and `command` must return a new descriptor.
+/// As for [`bpf_syscall`], and `command` must return a new descriptor.
 unsafe fn bpf_new_fd(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<OwnedFd, Errno> {
     // SAFETY: the caller guarantees the attributes, and that nothing else owns the descriptor.
-    unsafe { call(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
+    unsafe { bpf_syscall(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
 /// # Safety
 /// The addresses in `attributes` must be valid for what `command` does with them.
-unsafe fn call(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<i32, Errno> {
+unsafe fn bpf_syscall(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<i32, Errno> {
     let (pointer, size) = (&raw mut *attributes, size_of::<bpf_attr>());
     // SAFETY: the size is that of the attributes; the caller guarantees their contents.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command as u32, pointer, size) };
     i32::try_from(result).ok().filter(|result| *result >= 0).ok_or_else(crate::sockopt::last_error)
 }
 
-/// The first 15 bytes of a name, which `bpftool` shows.
-fn short_name(name: &str) -> [c_char; 16] {
+/// Truncates a name to the 15 bytes that the kernel stores for a BPF object and `bpftool` shows.
+fn object_name(name: &str) -> [c_char; 16] {
     let mut bytes = name.bytes().take(15);
     std::array::from_fn(|_| c_char::from_ne_bytes([bytes.next().unwrap_or(0)]))
 }
@@ -305,6 +311,6 @@ fn raw_fd(descriptor: BorrowedFd<'_>) -> u32 {
     descriptor.as_raw_fd().cast_unsigned()
 }
 
-fn address<T>(pointer: *const T) -> u64 {
+fn pointer_to_u64<T>(pointer: *const T) -> u64 {
     pointer.expose_provenance() as u64
 }

@@ -21,16 +21,15 @@ const ETHTOOL_SFEATURES: u32 = 0x3b;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
 const ETHTOOL_SCHANNELS: u32 = 0x3d;
 const ETH_SS_FEATURES: u32 = 4;
-/// Words of `struct ethtool_channels`: the command, four maximums, and the rx, tx, other and
-/// combined counts.
+/// The number of 32-bit words in `struct ethtool_channels`: the command, four maximums, and the rx, tx, other and combined counts.
 const CHANNELS_WORDS: usize = 9;
 /// Bytes of one feature's name with its padding (`ETH_GSTRING_LEN`).
 const ETH_GSTRING_LEN: usize = 32;
 /// An upper bound on the number of features; Linux had 60 in 2025.
 const MAX_FEATURES: u32 = 4096;
-/// Words of `struct ethtool_get_features_block`: available, requested, active, never changed.
+/// The number of 32-bit words in `struct ethtool_get_features_block`: available, requested, active, never changed.
 const GET_BLOCK_WORDS: usize = 4;
-/// Words of `struct ethtool_set_features_block`: valid, requested.
+/// The number of 32-bit words in `struct ethtool_set_features_block`: valid, requested.
 const SET_BLOCK_WORDS: usize = 2;
 /// The 32-bit words before the feature blocks of a request: the command and the number of blocks.
 const HEADER_WORDS: usize = 2;
@@ -111,9 +110,9 @@ pub fn features(device: &str) -> Result<Vec<Feature>, Error> {
         words[HEADER_WORDS + feature / 32 * GET_BLOCK_WORDS + word] >> (feature % 32) & 1 == 1
     };
     let named_bits = names.into_iter().enumerate().filter(|(_, name)| !name.is_empty());
-    let feature =
+    let to_feature =
         |(i, name)| Feature { name, active: bit(i, 2), changeable: bit(i, 0) && !bit(i, 3) };
-    Ok(named_bits.map(feature).collect())
+    Ok(named_bits.map(to_feature).collect())
 }
 
 /// Sets features by name. As with `ethtool -K`, unsupported ones stay unchanged and dependent ones
@@ -138,12 +137,12 @@ pub fn set_features(device: &str, settings: &[(&str, bool)]) -> Result<(), Error
     request.ioctl_command("set the features of", &mut words)
 }
 
-/// Enables or disables those [`OFFLOADS`] that are changeable.
+/// Enables or disables the [`OFFLOADS`] features, skipping any that the driver does not allow to change.
 pub fn set_offloads(device: &str, on: bool) -> Result<(), Error> {
     switch(device, &OFFLOADS, on)
 }
 
-/// Enables or disables those of the named features that are changeable.
+/// Enables or disables the named features, skipping any that the driver does not allow to change.
 pub fn switch(device: &str, names: &[&str], on: bool) -> Result<(), Error> {
     let settings = filter_features(device, names, |feature| feature.changeable)?
         .into_iter()
@@ -281,14 +280,15 @@ mod tests {
     fn offloads_can_be_disabled_and_enabled() {
         TempNetns::new().with_netlink(|netlink| {
             netlink.add_veth_pair();
-            let sample = ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
-            assert_eq!(active("a0", &sample).unwrap(), sample);
+            let feature_names =
+                ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
+            assert_eq!(active("a0", &feature_names).unwrap(), feature_names);
             set_offloads("a0", false).unwrap();
             assert!(active("a0", &OFFLOADS).unwrap().is_empty());
             set_offloads("a0", true).unwrap();
-            assert_eq!(active("a0", &sample).unwrap(), sample);
+            assert_eq!(active("a0", &feature_names).unwrap(), feature_names);
             set_features("a0", &[("tx-tcp-segmentation", false)]).unwrap();
-            assert_eq!(active("a0", &sample[..2]).unwrap(), [sample[1]]);
+            assert_eq!(active("a0", &feature_names[..2]).unwrap(), [feature_names[1]]);
         });
     }
 
@@ -306,13 +306,13 @@ mod tests {
     }
 
     #[test]
-    fn active_queues_can_be_fewer_than_allocated_ones() {
+    fn active_queue_count_can_be_set_below_the_allocated_count() {
         TempNetns::new().with_netlink(|netlink| {
             netlink.add_veth("a0", "b0", 3, None).unwrap();
             assert_eq!(queues("a0").unwrap(), Some(Queues { receive: 3, send: 3 }));
-            let counts = Queues { receive: 2, send: 1 };
-            set_queues("a0", counts).unwrap();
-            assert_eq!(queues("a0").unwrap(), Some(counts));
+            let queue_counts = Queues { receive: 2, send: 1 };
+            set_queues("a0", queue_counts).unwrap();
+            assert_eq!(queues("a0").unwrap(), Some(queue_counts));
             assert_eq!(netlink.expect_link("a0").rx_queues, 3);
             assert!(set_queues("a0", Queues { receive: 4, send: 1 }).is_err());
             assert_eq!(queues("lo").unwrap(), None);

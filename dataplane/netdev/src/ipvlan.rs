@@ -12,7 +12,7 @@ use super::netlink::{Link, Netlink};
 pub use super::tc::Error;
 use crate::bpf::Object;
 
-static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/ipvlan.o");
+static BPF_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/ipvlan.o");
 
 /// An endpoint or a gateway whose MAC address is translated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct Station {
     pub vlan: Option<Vid>,
     /// The endpoint's untranslated MAC address.
     pub mac: MacAddr,
-    /// The IP addresses that identify its incoming frames.
+    /// The endpoint's IP addresses, by which incoming frames are matched to it.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -41,13 +41,14 @@ pub fn attach(
     handle: u32,
     stations: &[Station],
 ) -> Result<(), Error> {
-    let entries: Vec<_> = stations.iter().flat_map(|station| station.entries(parent.mac)).collect();
-    let object = Object::with_entries(OBJECT, &entries)?;
+    let entries: Vec<_> =
+        stations.iter().flat_map(|station| station.map_entries(parent.mac)).collect();
+    let object = Object::with_entries(BPF_OBJECT, &entries)?;
     super::tc::attach(netlink, parent.index, handle, &object, ["heddle_to_lan", "heddle_from_lan"])
 }
 
 impl Station {
-    fn entries(&self, parent: MacAddr) -> impl Iterator<Item = (Key, [u8; 6])> {
+    fn map_entries(&self, parent: MacAddr) -> impl Iterator<Item = (Key, [u8; 6])> {
         let ingress_entries = self.addresses.iter().map(|address| match address {
             IpAddr::V4(address) => (self.map_key(address.octets()), self.mac.0),
             IpAddr::V6(address) => (self.map_key(address.octets()), self.mac.0),
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
     use crate::testing::TempNetns;
 
-    /// The object has a `.rodata` section, which must not be loaded as a map.
+    /// Also checks that the loader skips the BPF object's `.rodata` section instead of creating a map for it.
     #[test]
     fn ipvlan_tc_programs_load_and_attach() {
         let namespace = TempNetns::new();

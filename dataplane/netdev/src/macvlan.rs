@@ -24,8 +24,8 @@ struct Key {
     device_list_position: u16,
 }
 
-/// Bridges between heddle's `macs` and the macvlan `devices` (index and MAC) on a parent, replacing
-/// an earlier call with the same `handle`. [`Netlink::remove_classifiers`] undoes it.
+/// Attaches tc programs to a parent device that forward frames between heddle's `macs` and the macvlan `devices` (index and MAC). They
+/// replace earlier programs with the same `handle`. [`Netlink::remove_classifiers`] detaches them.
 pub fn attach(
     netlink: &mut Netlink,
     parent: u32,

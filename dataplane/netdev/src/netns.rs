@@ -30,7 +30,7 @@ const THREAD_NS_PATH: &str = "/proc/thread-self/ns/net";
 /// The file system type of namespace files (`linux/magic.h`, `NSFS_MAGIC`).
 const NSFS_MAGIC: u64 = 0x6e73_6673;
 
-/// The index of `lo`, which the kernel gives it in every namespace.
+/// The interface index of `lo`, which is the same in every namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
 /// An error of a network namespace operation.
@@ -39,8 +39,7 @@ const LOOPBACK_INDEX: u32 = 1;
 pub enum Error {
     #[error("cannot {operation} network namespace {}: {source}", path.display())]
     Refused { operation: &'static str, path: PathBuf, source: io::Error },
-    /// The file exists, but no namespace is mounted on it: its removal was interrupted, or it is
-    /// another file.
+    /// The file exists, but no namespace is mounted on it: either a removal was interrupted, or it is an ordinary file.
     #[error("{} is not a network namespace", .0.display())]
     NotNamespace(PathBuf),
     #[error("`{0}` is not a valid network namespace name: it must be a plain file name")]
@@ -61,8 +60,8 @@ impl Error {
     }
 }
 
-/// Identifies a namespace. The kernel reuses the numbers of destroyed namespaces, so compare only
-/// while one of the two is open.
+/// Identifies a network namespace. The kernel reuses the inode numbers of destroyed namespaces, so a comparison is valid only while one of
+/// the two namespaces is held open.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Identity {
     /// The device number of nsfs.
@@ -122,7 +121,7 @@ impl Netns {
     /// [`Error::Refused`], with `NotFound` if there is no such name.
     pub fn remove(name_or_path: impl AsRef<Path>) -> Result<(), Error> {
         let path = path_of(name_or_path);
-        // A file without a mount is a namespace whose creation or removal stopped halfway.
+        // Ignore unmount errors: an interrupted creation or removal leaves a file with nothing mounted on it.
         let _ = unmount(&path, UnmountFlags::DETACH);
         fs::remove_file(&path).map_err(os_error("remove", &path))
     }
@@ -150,14 +149,16 @@ impl Netns {
         })
     }
 
-    /// Like [`Netns::run`], but the calling thread enters the namespace and returns from it. On a busy host, waiting for
-    /// another thread takes milliseconds.
+    /// Like [`Netns::run`], but the calling thread itself enters the namespace and then switches back. This avoids waiting for another
+    /// thread, which takes milliseconds on a busy host.
     ///
-    /// The main thread still uses a new one: `/proc/self/net` and `ip netns pids` take its namespace for that of the process.
+    /// The main thread still delegates to a new thread, because `/proc/self/net` and `ip netns pids` treat its namespace as the process's.
     pub fn within<R: Send>(&self, work: impl FnOnce() -> R + Send) -> Result<R, Error> {
-        let home = (gettid() != getpid()).then(Self::current).and_then(Result::ok);
-        // Entering it now shows that the thread is allowed to return.
-        let Some(home) = home.filter(|home| home.enter().is_ok()) else { return self.run(work) };
+        let original = (gettid() != getpid()).then(Self::current).and_then(Result::ok);
+        // Re-enter the current namespace first, to check that the thread will be permitted to switch back.
+        let Some(home) = original.filter(|home| home.enter().is_ok()) else {
+            return self.run(work);
+        };
         self.enter()?;
         let result = panic::catch_unwind(AssertUnwindSafe(work));
         home.enter().expect("the thread must not continue in another network namespace");
@@ -204,9 +205,8 @@ fn os_error<E: Into<io::Error>>(operation: &'static str, path: &Path) -> impl Fn
     move |source| Error::Refused { operation, path: path.to_owned(), source: source.into() }
 }
 
-/// Makes [`RUN_DIR`] a shared mount, so that removing a name propagates to copies of this mount
-/// namespace, which would otherwise keep the network namespace alive. It takes the same lock as
-/// iproute2.
+/// Makes [`RUN_DIR`] a shared mount, so that removing a namespace's name propagates to cloned mount namespaces. Their mounts would
+/// otherwise keep the network namespace alive. Takes the same lock as iproute2.
 fn share_run_dir() -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o755).create(RUN_DIR)?;
     let directory = fs::File::open(RUN_DIR)?;
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn thread_returns_from_a_namespace_also_after_a_panic() {
+    fn thread_returns_to_its_original_namespace_even_after_a_panic() {
         let (home, other) = (TempNetns::new(), TempNetns::new());
         let current = || (thread::current().id(), identity_of(THREAD_NS_PATH).unwrap());
         let check = || {

@@ -14,7 +14,7 @@ pub const EMPTY_MMSGHDR: libc::mmsghdr = unsafe { std::mem::zeroed() };
 
 /// A filter that drops every packet.
 pub const DROP_ALL: [sock_filter; 1] =
-    // BPF_RET | BPF_K (`linux/bpf_common.h`) with a snap length of zero.
+    // The single instruction `ret #0` (`BPF_RET | BPF_K`, `linux/bpf_common.h`), which accepts no bytes.
     [sock_filter { code: 0x06, jt: 0, jf: 0, k: 0 }];
 
 /// Attaches a classic BPF filter, replacing the previous filter.
@@ -60,7 +60,7 @@ pub fn never_fragment(socket: impl AsFd, v4: bool) -> Result<(), Errno> {
 /// Restricts a raw ICMP or ICMPv6 socket to these message types (`linux/icmp.h`, `linux/icmpv6.h`).
 /// ICMP types from 32 on cannot be filtered.
 pub(crate) fn filter_icmp(socket: impl AsFd, v4: bool, allowed_types: &[u8]) -> Result<(), Errno> {
-    // One bit per blocked type.
+    // The filter is a bitmap with one bit set per blocked ICMP type.
     let mut blocked_types = [u32::MAX; 8];
     for &kind in allowed_types {
         blocked_types[usize::from(kind / 32)] &= !(1 << (kind % 32));
@@ -115,7 +115,7 @@ pub fn length_of<T>(value: &T) -> socklen_t {
     socklen_t::try_from(size_of_val(value)).unwrap_or(0)
 }
 
-/// Converts a system call's return value: a negative one means `errno`.
+/// Converts a system call's return value to a `Result`: a negative value becomes the current `errno`.
 #[inline]
 pub fn check_result(result: c_int) -> Result<(), Errno> {
     if result >= 0 { Ok(()) } else { Err(last_error()) }

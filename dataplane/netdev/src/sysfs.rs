@@ -31,7 +31,7 @@ mod tests {
     use crate::testing::TempNetns;
 
     #[test]
-    fn the_queues_in_use_are_counted_in_the_namespace_of_the_thread() {
+    fn tx_queue_count_is_read_in_the_calling_threads_namespace() {
         TempNetns::new().with_netlink(|netlink| {
             netlink.add_veth("a0", "b0", 5, None).unwrap();
             ethtool::set_queues("a0", Queues { receive: 5, send: 3 }).unwrap();

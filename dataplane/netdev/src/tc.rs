@@ -1,4 +1,4 @@
-//! Loads a pair of tc programs that share one constant hash map, and attaches them to a device.
+//! Loads an ingress and an egress tc program that share one read-only hash map, and attaches them to a device.
 
 use std::os::fd::AsFd;
 

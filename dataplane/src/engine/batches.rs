@@ -44,11 +44,12 @@ impl<P: Pipeline> Engine<P> {
         let mut split_packets = std::mem::take(&mut self.split_packets);
         if let Some(Some(PortState { counters, .. })) = self.port_states.get(port.index()) {
             counters.rx_bytes.add(total_bytes(packets));
-            let count_drop = |reason| counters.count_lost(reason, 1);
+            let count_drop = |reason| counters.count_rx_drops(reason, 1);
             self.pipeline.open_batches(packets, &mut split_packets, &mut self.pool, count_drop);
             counters.rx_packets.add(split_packets.len() as u64);
         }
-        // The pipeline processes one ingress port at a time, so group by port: the tunnel for decrypted packets, the underlay for others.
+        // The pipeline takes one ingress port at a time, so group the packets by port. Decrypted packets have their tunnel port, and the
+        // others the underlay port.
         while let Some(from) = split_packets.first().map(|first| first.in_port) {
             let count =
                 split_packets.iter().take(BATCH).take_while(|next| next.in_port == from).count();

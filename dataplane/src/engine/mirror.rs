@@ -17,7 +17,7 @@ pub type MirrorFilter = Box<dyn Fn(&Packet) -> Option<Layers> + Send>;
 
 /// A port mirror: its destination and its filter.
 pub struct Mirror {
-    /// The egress of the copies.
+    /// The port and segment to which the copies are sent.
     pub to: Egress,
     /// The maximum length of a copy, in bytes.
     pub snaplen: usize,
@@ -58,8 +58,7 @@ impl QueueMirror {
     fn copy(&mut self, packet: &Packet, layers: Layers, pool: &mut Pool) -> Result<(), Reason> {
         let data = packet.data();
         let length = data.len().min(self.mirror.snaplen);
-        // The copy has the destination as its ingress port, like a reply, so that port's ACLs do
-        // not apply.
+        // Set the copy's ingress port to the mirror destination, as for a reply, so that the destination's ACLs do not filter it.
         let mut copy = Packet::holding(pool, self.mirror.to.port, &data[..length])?;
         if length == data.len() {
             (copy.offload, copy.layers) = (packet.offload, layers);

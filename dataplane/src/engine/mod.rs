@@ -47,7 +47,7 @@ pub enum Placement {
     At(WorkerId),
     /// The port is a network's gateway: its packets go to heddle's internal IP stack.
     Host,
-    /// The port is a tunnel: its packets are transmitted on the queue of this underlay port.
+    /// The port is a tunnel, so its packets are transmitted on the queue of the given underlay port.
     Through(PortId),
 }
 
@@ -81,7 +81,7 @@ impl<P: Pipeline> Engine<P> {
             rings,
             underlay: None,
             verdicts: Vec::with_capacity(BATCH),
-            segments: Vec::with_capacity(transmit::SEGMENT_GROUP),
+            segments: Vec::with_capacity(transmit::SEGMENTS_PER_SEND),
             split_packets: Vec::with_capacity(2 * BATCH),
         }
     }
@@ -97,8 +97,8 @@ impl<P: Pipeline> Engine<P> {
         self.port_states[port.index()] = Some(PortState { counters, tx_target: placement.into() });
     }
 
-    /// Flushes and detaches a port, and returns this worker's queue of it. A thread that may block
-    /// must close the queue: see [`Port::close`].
+    /// Flushes and detaches a port, and returns this worker's queue of it. Close the queue on a thread that is allowed to block: see
+    /// [`Port::close`].
     #[must_use]
     pub fn detach(&mut self, port: PortId) -> Option<Box<dyn Port>> {
         self.flush();
@@ -177,13 +177,13 @@ impl<P: Pipeline> Engine<P> {
 
     /// Processes deferred packets and messages from other workers. Returns whether there were any.
     pub fn run_errands(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
-        let mut busy = self.process_deferred(batch, now);
+        let mut had_work = self.process_deferred(batch, now);
         for index in 0..self.rings.from.len() {
             self.pipeline.begin(now);
             let is_traced = self.pipeline.tracing();
             for _ in 0..BATCH {
                 let Ok(message) = self.rings.from[index].pop() else { break };
-                busy = true;
+                had_work = true;
                 match message {
                     WorkerMessage::Walk(packet) => batch.push(packet),
                     WorkerMessage::Transmit(egress, packet) if is_traced => {
@@ -196,7 +196,7 @@ impl<P: Pipeline> Engine<P> {
             }
             self.run_pipeline(batch);
         }
-        busy
+        had_work
     }
 
     /// When [`Engine::run_errands`] will process the deferred packets, if there are any.
@@ -211,13 +211,16 @@ impl<P: Pipeline> Engine<P> {
         }
         self.pipeline.begin(now);
         self.pipeline.release_held();
-        // The pipeline takes packets of one ingress port at a time. Packets that are deferred again go to the end.
+        // Process deferred packets in runs with the same ingress port, as the pipeline requires. Packets that are deferred again are
+        // appended to the list.
         let mut remaining = self.rings.held.len();
         while remaining > 0 {
-            let held = &mut self.rings.held;
-            let run_len =
-                held[..remaining].iter().take_while(|item| item.in_port == held[0].in_port).count();
-            batch.extend(held.drain(..run_len));
+            let deferred = &mut self.rings.held;
+            let run_len = deferred[..remaining]
+                .iter()
+                .take_while(|item| item.in_port == deferred[0].in_port)
+                .count();
+            batch.extend(deferred.drain(..run_len));
             remaining -= run_len;
             self.run_pipeline(batch);
         }
@@ -312,15 +315,17 @@ impl<P: Pipeline> Engine<P> {
                     rest = &rest[count - 1..];
                 }
             }
-            packets.each(unbatched_count, |packet| self.dispatch::<Untraced>(*verdict, packet));
+            packets.consume_each(unbatched_count, |packet| {
+                self.dispatch::<Untraced>(*verdict, packet)
+            });
             rest = &rest[1..];
         }
         verdicts.clear();
         self.verdicts = verdicts;
     }
 
-    /// Sends up to `count` packets that a local queue accepts without software offloads. Returns
-    /// how many it consumed.
+    /// Sends up to `count` consecutive packets with the same egress, as long as a local queue accepts them without software offloads.
+    /// Returns the number of packets taken from `packets`.
     #[inline(never)]
     fn send_consecutive(&mut self, egress: Egress, packets: &mut Drain<'_>, count: usize) -> usize {
         let tunnel = match self.port_states.get(egress.port.index()) {
@@ -351,27 +356,27 @@ impl<P: Pipeline> Engine<P> {
             self.count_tunnel_tx(egress.port, emitted.packets as u64, emitted.bytes);
         }
         let Some(verdict) = emitted.refused else { return emitted.packets };
-        packets.each(1, |packet| self.discard(drop_reason(verdict), packet));
+        packets.consume_each(1, |packet| self.drop_packet(drop_reason(verdict), packet));
         emitted.packets + 1
     }
 
     #[inline(always)]
     fn dispatch<T: Trace>(&mut self, verdict: Verdict, packet: Packet) {
-        // Tests the most frequent verdict first: a jump table costs more.
+        // Test the most frequent verdict first, which is cheaper than a jump table.
         match verdict {
             Verdict::Forward(egress) => self.send::<T>(egress, packet),
-            other => self.dispatch_rare::<T>(other, packet),
+            other => self.dispatch_cold::<T>(other, packet),
         }
     }
 
     #[inline(never)]
-    fn dispatch_rare<T: Trace>(&mut self, verdict: Verdict, packet: Packet) {
+    fn dispatch_cold<T: Trace>(&mut self, verdict: Verdict, packet: Packet) {
         match verdict {
             Verdict::Forward(egress) | Verdict::Reply(egress) => self.send::<T>(egress, packet),
             Verdict::Flood(segment, list) => self.replicate::<T>((segment, list), packet),
             Verdict::Punt(port) => self.punt::<T>(port, packet),
             Verdict::Handoff(worker) => self.hand_off::<T>(worker, WorkerMessage::Walk(packet)),
-            Verdict::Drop(reason) => self.discard(reason, packet),
+            Verdict::Drop(reason) => self.drop_packet(reason, packet),
         }
     }
 
@@ -386,9 +391,9 @@ impl<P: Pipeline> Engine<P> {
                 queue.flush(&mut self.pool, counters);
             }
             let packet = queue.push(packet, egress.port, &mut self.dirty_ports);
-            let step = self.pipeline.emit::<T>(egress, packet);
+            let emit_result = self.pipeline.emit::<T>(egress, packet);
             queue.tx_bytes += packet.len() as u64;
-            if let ControlFlow::Break(verdict) = step {
+            if let ControlFlow::Break(verdict) = emit_result {
                 self.drop_last_queued(egress.port, verdict);
             }
         } else {
@@ -405,7 +410,7 @@ impl<P: Pipeline> Engine<P> {
             && let Some(packet) = queue.tx_packets.pop()
         {
             queue.tx_bytes -= packet.len() as u64;
-            self.discard(drop_reason(verdict), packet);
+            self.drop_packet(drop_reason(verdict), packet);
         }
     }
 
@@ -439,12 +444,12 @@ impl<P: Pipeline> Engine<P> {
                 }
                 let inner_len = packet.len() as u64;
                 let packet = queue.push(packet, underlay, &mut self.dirty_ports);
-                let step = self.pipeline.emit::<T>(egress, packet);
-                if step.is_continue() {
+                let emit_result = self.pipeline.emit::<T>(egress, packet);
+                if emit_result.is_continue() {
                     self.pipeline.complete(std::slice::from_mut(packet));
                 }
                 queue.tx_bytes += packet.len() as u64;
-                match step {
+                match emit_result {
                     ControlFlow::Break(verdict) => self.drop_last_queued(underlay, verdict),
                     ControlFlow::Continue(()) => self.count_tunnel_tx(egress.port, 1, inner_len),
                 }
@@ -466,8 +471,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Passes a packet to heddle's internal IP stack. The packet's `in_port` is replaced by `to`, that stack's port in
-    /// the network, and the original ingress port is passed separately.
+    /// Passes a packet to heddle's internal IP stack. `to` is that stack's port in the packet's network, and replaces the packet's
+    /// `in_port`; the original ingress port is passed alongside.
     fn punt<T: Trace>(&mut self, to: PortId, mut packet: Packet) {
         let Some(host) = &mut self.rings.host else {
             return self.drop_and_report::<T>(drops::NO_HOST_STACK, packet);
@@ -494,12 +499,12 @@ impl<P: Pipeline> Engine<P> {
     #[inline(never)]
     fn drop_and_report<T: Trace>(&mut self, reason: Reason, packet: Packet) {
         self.pipeline.lost::<T>(reason, &packet);
-        self.discard(reason, packet);
+        self.drop_packet(reason, packet);
     }
 
     #[cold]
     #[inline(never)]
-    fn discard(&mut self, reason: Reason, packet: Packet) {
+    fn drop_packet(&mut self, reason: Reason, packet: Packet) {
         self.count_drop(reason, packet.in_port);
         self.pool.give(packet.into_frame());
     }
@@ -520,7 +525,7 @@ fn total_bytes(packets: &[Packet]) -> u64 {
     packets.iter().map(|packet| packet.len() as u64).sum()
 }
 
-/// The drop reason in a verdict of the pipeline's egress processing.
+/// Extracts the drop reason from the verdict that egress processing returned.
 fn drop_reason(verdict: Verdict) -> Reason {
     match verdict {
         Verdict::Drop(reason) => reason,

@@ -44,7 +44,7 @@ pub(super) struct Queue {
     pub(super) tx_packets: Vec<Packet>,
     /// The total length of the packets that wait for transmission. A UDP GSO batch counts its headers once per datagram.
     pub(super) tx_bytes: u64,
-    /// The number of waiting datagrams minus the number of waiting packets. They differ because a UDP GSO batch is one packet.
+    /// The number of queued datagrams beyond one per packet. It is nonzero when a queued packet is a UDP GSO batch.
     pub(super) extra_datagrams: u64,
     pub(super) needs_flush: bool,
     pub(super) mirror: Option<Box<QueueMirror>>,

@@ -17,30 +17,30 @@ use crate::time::Nanos;
 pub struct QueueHandoff {
     /// The queue's port.
     pub port: PortId,
-    /// Copies of its [descriptors](crate::port::Port::descriptors).
+    /// Duplicates of the queue's [file descriptors](crate::port::Port::descriptors).
     pub files: Vec<OwnedFd>,
-    /// Its [parameters](crate::port::Port::parameters).
+    /// The queue's [parameters](crate::port::Port::parameters), such as its ring sizes.
     pub parameters: Vec<u64>,
 }
 
 impl<P: Pipeline> Engine<P> {
-    /// Drains the packets that ports have buffered or other workers have passed on, without receiving more. Returns
-    /// whether there were any, in which case this worker may have passed packets to other workers.
+    /// Processes the packets that ports have buffered or other workers have handed over, without receiving new ones. Returns true if there
+    /// were any; some may then have been handed to other workers.
     pub fn finish(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
-        let mut busy = false;
+        let mut had_work = false;
         for port in (0..=u16::MAX).map(PortId).take(self.port_states.len()) {
             while self.take_buffered_packets(port, batch) {
                 self.process(port, batch, now);
                 self.flush();
-                busy = true;
+                had_work = true;
             }
         }
-        busy |= self.run_errands(batch, now);
+        had_work |= self.run_errands(batch, now);
         self.flush();
         while let Some(packet) = self.rings.held.pop() {
-            self.discard(drops::NO_QUEUE, packet);
+            self.drop_packet(drops::NO_QUEUE, packet);
         }
-        busy
+        had_work
     }
 
     /// The state that a new process needs to take over this worker's queues. Queues that cannot be
@@ -68,7 +68,7 @@ impl<P: Pipeline> Engine<P> {
         descriptors.iter().map(|fd| fd.try_clone_to_owned()).collect()
     }
 
-    /// Resumes with the queues and packet memory after another process has used them.
+    /// Resumes this worker's queues and frame pool after another process has used them in a hot restart.
     pub fn resume(&mut self, ledger: &Ledger, lent: &Lent, reclaim: Reclaim) {
         self.pool.take_over(ledger, reclaim);
         for slot in self.port_states.iter_mut().flatten() {

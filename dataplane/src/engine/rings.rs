@@ -38,7 +38,7 @@ pub struct RingSender<T> {
 }
 
 impl<T> RingSender<T> {
-    /// A sender on `ring` to a thread that `bell` wakes.
+    /// Creates a sender on `ring`. `doorbell` wakes the consumer thread.
     pub fn new(ring: Producer<T>, doorbell: Option<Arc<Bell>>) -> Self {
         Self { ring, doorbell, has_new_items: false }
     }
@@ -88,7 +88,7 @@ pub(super) const MAX_DEFERRED: usize = 128;
 const MAX_DEFERRED_PER_PORT: usize = 64;
 
 impl Rings {
-    /// Sends a message to a worker, or returns it if there is no room.
+    /// Sends a message to a worker. Returns the message as the error if there is no room for it.
     pub(super) fn hand_off(
         &mut self,
         worker: WorkerId,

@@ -14,11 +14,11 @@ use crate::wire::gso::{Finish, Segmentation};
 /// segments have at least 8 bytes (`TCP_MIN_GSO_SIZE` of `net/tcp.h`).
 const MAX_SEGMENTS: usize = 8192;
 
-/// Segments are sent in groups of this many, so that they are encrypted from the first-level cache.
-pub(super) const SEGMENT_GROUP: usize = 8;
+/// GSO segments are sent in groups of this size, so that they are still in the L1 cache when they are encrypted.
+pub(super) const SEGMENTS_PER_SEND: usize = 8;
 
 impl<P: Pipeline> Engine<P> {
-    /// Does the offload that the port lacks: segments a GSO packet, or completes a checksum.
+    /// Performs in software the offload that the egress port lacks: segments a GSO packet, or completes a checksum.
     pub(super) fn offload_in_software<T: Trace>(&mut self, egress: Egress, mut packet: Packet) {
         if packet.offload.is_super() {
             return self.segment::<T>(egress, packet);
@@ -49,7 +49,7 @@ impl<P: Pipeline> Engine<P> {
         let mut group = std::mem::take(&mut self.segments);
         for index in sent_count..count {
             let (small, runs) = self.pool.free();
-            if group.len() == SEGMENT_GROUP || small.min(runs) == 0 {
+            if group.len() == SEGMENTS_PER_SEND || small.min(runs) == 0 {
                 self.send_all::<T>(egress, &mut group);
             }
             let (in_port, len) = (packet.in_port, plan.segment_len());
@@ -81,10 +81,10 @@ impl<P: Pipeline> Engine<P> {
         let count = packets.len();
         let mut packets = Drain::new(packets);
         let sent_count = if T::ON { 0 } else { self.send_consecutive(egress, &mut packets, count) };
-        packets.each(count - sent_count, |packet| self.send::<T>(egress, packet));
+        packets.consume_each(count - sent_count, |packet| self.send::<T>(egress, packet));
     }
 
-    /// Sends a copy to each egress of a flood list; the last one gets the original.
+    /// Floods a packet: sends a copy to each egress in the flood list, and the original to the last one.
     #[cold]
     #[inline(never)]
     pub(super) fn replicate<T: Trace>(&mut self, flood: (SegmentId, List), packet: Packet) {
@@ -115,7 +115,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Allocates from the pool. If it is empty, flushes, collects returned frames and tries again.
+    /// Allocates from the frame pool. If the pool is empty, flushes the transmit queues, collects the returned frames and tries again.
     fn allocate_with_retry<R>(
         &mut self,
         allocate: impl Fn(&mut Pool) -> Result<R, Reason>,

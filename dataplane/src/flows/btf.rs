@@ -17,20 +17,20 @@ struct Header {
 }
 
 pub(super) struct Btf<'b> {
-    /// Indexed by type ID minus 1.
+    /// The types, indexed by BTF type ID minus 1.
     types: Vec<Type<'b>>,
     strings: &'b [u8],
 }
 
 struct Type<'b> {
-    name: u32,
+    name_offset: u32,
     kind: u32,
     /// The bytes after `struct btf_type`.
     data: &'b [u8],
 }
 
 impl<'b> Btf<'b> {
-    /// Reads the types up to the first one of an unknown kind.
+    /// Parses BTF data. Parsing stops at the first type of an unknown kind.
     pub(super) fn parse(bytes: &'b [u8]) -> Option<Self> {
         let (header, _) = Header::read_from_prefix(bytes).ok()?;
         let body = bytes.get(header.len as usize..).filter(|_| header.magic == MAGIC)?;
@@ -46,20 +46,20 @@ impl<'b> Btf<'b> {
     /// The offset in bits of a structure's member, which may be in an anonymous structure or union.
     pub(super) fn bit_offset(&self, structure: &str, member: &str) -> Option<u32> {
         let is_match = |candidate: &&Type<'_>| {
-            candidate.kind == KIND_STRUCT && self.is_named(candidate.name, structure)
+            candidate.kind == KIND_STRUCT && self.is_named(candidate.name_offset, structure)
         };
-        self.search(self.types.iter().find(is_match)?, member)
+        self.find_member(self.types.iter().find(is_match)?, member)
     }
 
-    fn search(&self, parent: &Type<'_>, member: &str) -> Option<u32> {
+    fn find_member(&self, parent: &Type<'_>, member: &str) -> Option<u32> {
         matches!(parent.kind, KIND_STRUCT | KIND_UNION).then_some(())?;
         parent.data.as_chunks::<12>().0.iter().find_map(|bytes| {
             let [name, id, offset]: [u32; 3] = zerocopy::transmute!(*bytes);
             let inner_offset = match name {
-                0 => self.search(self.types.get(id.checked_sub(1)? as usize)?, member)?,
+                0 => self.find_member(self.types.get(id.checked_sub(1)? as usize)?, member)?,
                 _ => self.is_named(name, member).then_some(0)?,
             };
-            // The top byte is the width of a bit field.
+            // Mask out the offset's top byte, which holds the width of a bit field.
             Some((offset & 0xff_ffff) + inner_offset)
         })
     }
@@ -71,14 +71,14 @@ impl<'b> Btf<'b> {
 }
 
 fn take_type<'b>(bytes: &mut &'b [u8]) -> Option<Type<'b>> {
-    let ([name, info, _], rest) = <[u32; 3]>::read_from_prefix(bytes).ok()?;
+    let ([name_offset, info, _], rest) = <[u32; 3]>::read_from_prefix(bytes).ok()?;
     let (kind, count) = (info >> 24 & 0x7f, info & 0xff_ffff);
-    let words = match kind {
+    let data_words = match kind {
         // BTF kinds without further data: PTR, FWD, TYPEDEF, VOLATILE, CONST, RESTRICT, FUNC, FLOAT and TYPE_TAG.
         2 | 7..=12 | 16 | 18 => 0,
         // BTF kinds with one more word: INT, VAR and DECL_TAG.
         1 | 14 | 17 => 1,
-        // `BTF_KIND_ARRAY`.
+        // `BTF_KIND_ARRAY` is followed by three words.
         3 => 3,
         // BTF kinds with two words per member: ENUM and FUNC_PROTO.
         6 | 13 => 2 * count,
@@ -87,8 +87,8 @@ fn take_type<'b>(bytes: &mut &'b [u8]) -> Option<Type<'b>> {
         _ => return None,
     };
     let data;
-    (data, *bytes) = rest.split_at_checked(4 * words as usize)?;
-    Some(Type { name, kind, data })
+    (data, *bytes) = rest.split_at_checked(4 * data_words as usize)?;
+    Some(Type { name_offset, kind, data })
 }
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_ip_header_has_the_layout_of_rfc_791() {
+    fn btf_offsets_of_iphdr_members_match_rfc_791() {
         let bytes = std::fs::read("/sys/kernel/btf/vmlinux").unwrap();
         let btf = Btf::parse(&bytes).unwrap();
         let offsets = ["version", "ttl", "daddr", "dad"].map(|name| btf.bit_offset("iphdr", name));

@@ -20,7 +20,7 @@ use crate::wire::{ethernet, ipv4, ipv6, protocol, tcp, udp};
 pub struct DeviceId(pub(super) u32);
 
 impl DeviceId {
-    const ON_HOST: u32 = 1 << 31;
+    const HOST_FLAG: u32 = 1 << 31;
     const PARENT: u32 = 1 << 30;
 
     /// No kernel device: the flow is cached by a worker instead of offloaded to tc. Its frames may have any Ethernet padding.
@@ -33,12 +33,12 @@ impl DeviceId {
 
     /// A device of the host, by its index.
     pub const fn on_host(index: u32) -> Self {
-        Self(index | Self::ON_HOST)
+        Self(index | Self::HOST_FLAG)
     }
 
     /// The parent device of a macvlan or ipvlan network, by its index; `None` if the index is 2^30 or more.
     pub const fn parent(index: u32) -> Option<Self> {
-        if index < Self::PARENT { Some(Self(index | Self::ON_HOST | Self::PARENT)) } else { None }
+        if index < Self::PARENT { Some(Self(index | Self::HOST_FLAG | Self::PARENT)) } else { None }
     }
 
     /// The device index, if it is a network's parent device.
@@ -56,9 +56,9 @@ impl DeviceId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub struct Fields {
-    /// Where the packet arrives or leaves.
+    /// The device on which the packet arrives or leaves.
     pub device: DeviceId,
-    /// Source and destination port. Zero stands for any port.
+    /// The source and destination ports. Zero is a wildcard.
     ports: [[u8; 2]; 2],
     /// Destination and source MAC address.
     macs: [[u8; 6]; 2],
@@ -66,17 +66,17 @@ pub struct Fields {
     /// TCP or UDP.
     pub protocol: u8,
     dscp: u8,
-    zero: u8,
-    /// Source and destination. An IPv4 address is followed by zeroes.
+    padding: u8,
+    /// The source and destination IP addresses. An IPv4 address is padded with zeroes.
     addresses: [[u8; 16]; 2],
-    /// For a packet on the VXLAN device: the remote VTEP's address, [mapped] to IPv6, and the VNI with the flag [`TUNNELLED`].
+    /// For a packet on the VXLAN device: the remote VTEP's address, [mapped] to IPv6, and the VNI with the flag [`TUNNEL_FLAG`].
     peer: [u8; 16],
     vni: u32,
     /// For a packet on a network's parent device: the VLAN tag as it is on the wire, or zeroes.
     tag: [u8; TAG_LEN],
 }
 
-const TUNNELLED: u32 = 1 << 31;
+const TUNNEL_FLAG: u32 = 1 << 31;
 
 /// The shortest Ethernet frame without its FCS. NICs pad shorter ones.
 const MIN_FRAME_LEN: usize = 60;
@@ -95,13 +95,13 @@ pub struct Segment {
 /// The forwarding action for a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Decision {
-    /// The packets that it applies to.
+    /// The header fields that a packet must match.
     pub matched: Fields,
     /// The egress device and the rewritten headers.
     pub result: Fields,
     /// The egress MTU. Longer IP packets or segments take the slow path.
     pub mtu: u16,
-    /// Whether the packets are routed.
+    /// Whether the TTL or hop limit is decremented, as for routed packets.
     pub decrements_ttl: bool,
     /// The maximum TCP MSS. A SYN that offers more takes the slow path, which clamps it.
     pub mss: u16,
@@ -117,15 +117,15 @@ impl Fields {
         })
     }
 
-    /// The other host and the VNI, if the packet is in VXLAN.
+    /// The remote VTEP's address and the VNI, if the packet is VXLAN-encapsulated.
     pub fn tunnel(&self) -> Option<(IpAddr, Vni)> {
-        Some((Ipv6Addr::from(self.peer).to_canonical(), Vni::new(self.vni ^ TUNNELLED)?))
+        Some((Ipv6Addr::from(self.peer).to_canonical(), Vni::new(self.vni ^ TUNNEL_FLAG)?))
     }
 
-    /// These fields inside a VXLAN tunnel with `peer`.
+    /// Returns this flow key with a VXLAN tunnel to `peer` added.
     #[must_use]
     pub fn through(self, peer: IpAddr, vni: Vni) -> Self {
-        Self { peer: mapped(peer), vni: vni.to_u32() | TUNNELLED, ..self }
+        Self { peer: mapped(peer), vni: vni.to_u32() | TUNNEL_FLAG, ..self }
     }
 
     /// The VLAN tag.
@@ -140,7 +140,7 @@ impl Fields {
         [MacAddr(self.macs[1]), MacAddr(self.macs[0])]
     }
 
-    /// Whether both ports are set, so that it identifies one connection.
+    /// Whether neither port is a wildcard, so that the key identifies one connection.
     pub fn has_ports(&self) -> bool {
         !self.ports.contains(&[0; 2])
     }
@@ -150,19 +150,19 @@ impl Fields {
         (self.ports[0] == [0; 2]) != (self.ports[1] == [0; 2])
     }
 
-    /// These fields without a DSCP.
+    /// Returns this flow key with the DSCP cleared.
     #[must_use]
-    pub const fn unmarked(self) -> Self {
+    pub const fn without_dscp(self) -> Self {
         Self { dscp: 0, ..self }
     }
 
-    /// These fields with wildcard ports.
+    /// Returns this flow key with both ports as wildcards.
     #[must_use]
     pub const fn any_ports(self) -> Self {
         self.with_ports([0, 0])
     }
 
-    /// These fields with another source and destination port.
+    /// Returns this flow key with the given source and destination ports.
     #[must_use]
     pub const fn with_ports(self, [source, destination]: [u16; 2]) -> Self {
         Self { ports: [source.to_be_bytes(), destination.to_be_bytes()], ..self }
@@ -174,18 +174,18 @@ impl Fields {
         self.ports.reverse();
         self.macs.reverse();
         self.addresses.reverse();
-        self.unmarked()
+        self.without_dscp()
     }
 
     pub(crate) const fn ports(self) -> [u16; 2] {
         [u16::from_be_bytes(self.ports[0]), u16::from_be_bytes(self.ports[1])]
     }
 
-    pub(super) fn words(self) -> [u64; 10] {
+    pub(super) fn to_words(self) -> [u64; 10] {
         zerocopy::transmute!(self)
     }
 
-    pub(super) fn port_word(self) -> u64 {
+    pub(super) fn ports_as_u64(self) -> u64 {
         let word: u32 = zerocopy::transmute!(self.ports);
         word.into()
     }
@@ -218,9 +218,9 @@ impl Segment {
         } else {
             let (header, _) = ipv4::Header::ref_from_prefix(ip).ok()?;
             let rest = payload(ipv4::HEADER_LEN, header.total_length.get().into())?;
-            let is_plain = ethertype == ethernet::IPV4 && header.version_ihl == 0x45;
-            let is_intact = Sum::of(header.as_bytes()).is_right();
-            (is_plain && is_intact && !header.is_fragment()).then_some(())?;
+            let is_plain_ipv4 = ethertype == ethernet::IPV4 && header.version_ihl == 0x45;
+            let has_valid_checksum = Sum::of(header.as_bytes()).is_right();
+            (is_plain_ipv4 && has_valid_checksum && !header.is_fragment()).then_some(())?;
             addresses[0][..4].copy_from_slice(&header.source_address);
             addresses[1][..4].copy_from_slice(&header.destination_address);
             (header.protocol, header.type_of_service, header.time_to_live, rest)
@@ -253,17 +253,17 @@ impl Segment {
     pub fn write<'b>(&self, buffer: &'b mut [u8; Self::MAX_LEN]) -> &'b [u8] {
         let Self { fields: Fields { ports, macs, protocol, dscp, addresses, .. }, ttl, .. } = *self;
         let mut length = 0;
-        let mut put = |bytes: &[u8]| {
+        let mut append = |bytes: &[u8]| {
             buffer[length..length + bytes.len()].copy_from_slice(bytes);
             length += bytes.len();
         };
         let l4_len = if protocol == protocol::TCP { 20 } else { 8 };
-        put(macs.as_flattened());
+        append(macs.as_flattened());
         if self.fields.tag().is_some() {
-            put(&self.fields.tag);
+            append(&self.fields.tag);
         }
         if self.fields.is_v6 == 0 {
-            put(&ethernet::IPV4.to_be_bytes());
+            append(&ethernet::IPV4.to_be_bytes());
             let mut header = [0; ipv4::HEADER_LEN];
             header[..10].copy_from_slice(&[
                 0x45,
@@ -280,17 +280,17 @@ impl Segment {
             header[12..16].copy_from_slice(&addresses[0][..4]);
             header[16..].copy_from_slice(&addresses[1][..4]);
             ipv4::fill_checksum(&mut header);
-            put(&header);
+            append(&header);
         } else {
-            put(&ethernet::IPV6.to_be_bytes());
-            put(&[0x60 | dscp >> 2, dscp << 6, 0, 0, 0, l4_len, protocol, ttl]);
-            put(addresses.as_flattened());
+            append(&ethernet::IPV6.to_be_bytes());
+            append(&[0x60 | dscp >> 2, dscp << 6, 0, 0, 0, l4_len, protocol, ttl]);
+            append(addresses.as_flattened());
         }
-        put(ports.as_flattened());
+        append(ports.as_flattened());
         if protocol == protocol::TCP {
-            put(&[0, 0, 0, 0, 0, 0, 0, 0, 0x50, self.tcp_flags, 0, 0, 0, 0, 0, 0]);
+            append(&[0, 0, 0, 0, 0, 0, 0, 0, 0x50, self.tcp_flags, 0, 0, 0, 0, 0, 0]);
         } else {
-            put(&[0, l4_len, 0, 0]);
+            append(&[0, l4_len, 0, 0]);
         }
         &buffer[..length]
     }
@@ -305,16 +305,16 @@ struct EncodedDecision {
     mtu: u16,
     mss: u16,
     flags: u32,
-    address_sum: u32,
-    port_sum: u32,
+    address_csum_delta: u32,
+    port_csum_delta: u32,
 }
 
 pub(super) const DECISION_WORDS: usize = size_of::<EncodedDecision>() / 8;
 
 /// The bits of a flow's `flags`, as in `flows.h`.
-const REWRITES: u32 = 1;
-const TRANSLATES: u32 = 2;
-const DECREMENTS_TTL: u32 = 4;
+const FLAG_REWRITE: u32 = 1;
+const FLAG_NAT: u32 = 2;
+const FLAG_DECREMENT_TTL: u32 = 4;
 
 impl Decision {
     /// The flow entry that rewrites the headers of `ingress` into those of `egress`, without an MSS limit.
@@ -323,7 +323,7 @@ impl Decision {
         Self { matched: ingress.fields, result: egress.fields, mtu, decrements_ttl, mss: u16::MAX }
     }
 
-    /// Whether it changes an IP address or a port.
+    /// Whether the flow applies NAT: it changes an IP address or a port.
     pub fn translates(&self) -> bool {
         (self.matched.addresses, self.matched.ports) != (self.result.addresses, self.result.ports)
     }
@@ -339,9 +339,9 @@ impl Decision {
         let Fields { device, peer, vni, tag, .. } = matched;
         let rewrites = decrements_ttl || Fields { device, peer, vni, tag, ..result } != matched;
         let flags = [
-            (rewrites, REWRITES),
-            (self.translates(), TRANSLATES),
-            (decrements_ttl, DECREMENTS_TTL),
+            (rewrites, FLAG_REWRITE),
+            (self.translates(), FLAG_NAT),
+            (decrements_ttl, FLAG_DECREMENT_TTL),
         ];
         zerocopy::transmute!(EncodedDecision {
             matched,
@@ -349,17 +349,17 @@ impl Decision {
             mtu,
             mss,
             flags: flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).sum(),
-            address_sum: sum_delta(
+            address_csum_delta: sum_delta(
                 matched.addresses.as_flattened(),
                 result.addresses.as_flattened()
             ),
-            port_sum: sum_delta(matched.ports.as_flattened(), result.ports.as_flattened()),
+            port_csum_delta: sum_delta(matched.ports.as_flattened(), result.ports.as_flattened()),
         })
     }
 
     pub(super) fn decode(words: [u64; DECISION_WORDS]) -> Self {
         let EncodedDecision { matched, result, mtu, mss, flags, .. } = zerocopy::transmute!(words);
-        Self { matched, result, mtu, mss, decrements_ttl: flags & DECREMENTS_TTL != 0 }
+        Self { matched, result, mtu, mss, decrements_ttl: flags & FLAG_DECREMENT_TTL != 0 }
     }
 }
 

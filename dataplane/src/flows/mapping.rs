@@ -1,4 +1,4 @@
-//! The only value of a BPF array, mapped into the process.
+//! Maps the single element of a BPF array into the process's memory.
 #![allow(unsafe_code)]
 
 use std::ops::Deref;

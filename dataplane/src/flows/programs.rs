@@ -35,10 +35,10 @@ const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
 const SKB_MEMBERS: [(&str, i32); 3] =
     [("csum_start", 0x736b_6200), ("mac_header", 0x736b_6201), ("ip_summed", 0x736b_6202)];
 
-static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
+static FLOWS_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
 static TRACKING_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/tracking.o");
 
-/// The programs that have a version with service flows, each with the program array and the index by which it calls that version.
+/// The tc programs that have a variant for service flows, each with the program array and index through which it tail-calls that variant.
 const TRACKING_PROGRAMS: [(&str, &str, u32); 3] = [
     ("heddle_veth", "classifiers", 0),
     ("heddle_tunnel", "classifiers", 1),
@@ -52,7 +52,7 @@ pub struct Programs {
     /// The lazily loaded programs, by name.
     loaded: HashMap<String, OnceLock<Result<OwnedFd, Errno>>>,
     table: Arc<Table>,
-    /// The bit offsets of [`SKB_MEMBERS`], if programs can read them.
+    /// The bit offsets of [`SKB_MEMBERS`] in `struct sk_buff`; `None` if the kernel does not let programs read them.
     skb_layout: Option<[i32; 3]>,
     /// A lock that keeps the clean-up of stale BPF pins from removing the maps: see [`Pins::share`].
     _lock: Option<File>,
@@ -63,13 +63,13 @@ pub struct Programs {
 pub enum Hook {
     /// The switch's end of a container's veth. Its packet sockets need [`Programs::socket_filter`].
     Veth,
-    /// The TAP by which the host's kernel reaches heddle.
+    /// The TAP device that connects the host's network stack to heddle.
     HostLink,
     /// A network's parent device. Its packet sockets need [`Programs::parent_filter`].
     Parent,
     /// The VXLAN device. It needs [`Table::set_underlay`].
     Tunnel,
-    /// The end in heddle's namespace of the transit veth, which carries offloaded packets between that namespace and the host's.
+    /// heddle's end of the transit veth, which carries offloaded packets between heddle's namespace and the host's.
     TransitInner,
     /// The host's end of the transit veth, which carries offloaded packets between the host's namespace and heddle's.
     TransitOuter,
@@ -78,7 +78,7 @@ pub enum Hook {
 /// Why flows cannot be offloaded.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The embedded object lacks this part.
+    /// The embedded BPF object lacks the named program or map.
     #[error("the offload programs are damaged: {0}")]
     Object(String),
     /// The kernel refused a program.
@@ -100,7 +100,7 @@ impl Programs {
         let lock = pins.map(|pins| pins.share(PIN_DIRECTORY)).transpose()?;
         // Removes an obsolete map that commit 713f164 pinned.
         let _ = directory.as_ref().map(|directory| fs::remove_file(directory.join("paths")));
-        let object = Object::open(OBJECT, directory.as_deref()).map_err(io::Error::from)?;
+        let object = Object::open(FLOWS_OBJECT, directory.as_deref()).map_err(io::Error::from)?;
         let mut programs = Self {
             loaded: object.programs().map(|name| (name.clone(), OnceLock::new())).collect(),
             table: Arc::new(Table::map(map_of(&object, TABLE_MAP)?, seed)?),
@@ -116,15 +116,15 @@ impl Programs {
         Ok(programs)
     }
 
-    /// Whether the tc programs check where a container's partial checksum will be written. Packets that fail take the
-    /// slow path, which drops them.
+    /// Whether the tc programs validate the offsets of partial checksums from containers. Packets with invalid offsets take the slow path,
+    /// which drops them.
     pub const fn validates_checksums(&self) -> bool {
         self.skb_layout.is_some()
     }
 
-    /// Whether an earlier process has left a table in a directory of [`Pins`].
+    /// Whether an earlier process has left a pinned flow table in this [`Pins`] directory.
     pub fn are_pinned(pins: &Path) -> bool {
-        pinned_table(pins).exists()
+        table_pin_path(pins).exists()
     }
 
     /// The directory of the pinned table, which [`Programs::discard`] removes.
@@ -136,7 +136,7 @@ impl Programs {
     /// then pass every packet.
     pub fn discard(pins: &Path) -> Result<(), Error> {
         if Self::are_pinned(pins) {
-            let array = bpf::open_pinned(&pinned_table(pins)).map_err(io::Error::from)?;
+            let array = bpf::open_pinned(&table_pin_path(pins)).map_err(io::Error::from)?;
             Table::map(array.as_fd(), 0)?.lease(Nanos(0));
             fs::remove_dir_all(pins.join(PIN_DIRECTORY))?;
         }
@@ -148,26 +148,27 @@ impl Programs {
         &self.table
     }
 
-    /// Makes the programs of veths and tunnels apply [service flows](super::ServiceFlow), with the conntrack table in this BPF array.
-    /// That takes over 100 ms, and lasts beyond the process.
+    /// Enables [service flows](super::ServiceFlow) in the veth and tunnel programs, with the BPF array `conntrack` as their conntrack
+    /// table. Loading takes over 100 ms, and the programs stay loaded after the process exits.
     pub fn start_tracking(&self, conntrack: BorrowedFd<'_>) -> Result<ServiceTable, Error> {
-        let open = |name: &str, shape| match self.object.maps.get(name) {
+        let open_map = |name: &str, shape| match self.object.maps.get(name) {
             Some(map) => fcntl_dupfd_cloexec(map, 0),
             None if name == "lines" => fcntl_dupfd_cloexec(conntrack, 0),
             None => bpf::create_map(name, shape),
         };
-        let object = Object::with_maps(TRACKING_OBJECT, open).map_err(io::Error::from)?;
+        let object = Object::with_maps(TRACKING_OBJECT, open_map).map_err(io::Error::from)?;
         for (name, array, index) in TRACKING_PROGRAMS {
             let array = map_of(&self.object, array)?;
-            let set = |program: OwnedFd| bpf::set_program(array, index, Some(program.as_fd()));
-            self.verify(&object, name)
-                .and_then(set)
+            let set_tail_call =
+                |program: OwnedFd| bpf::set_program(array, index, Some(program.as_fd()));
+            self.load_program(&object, name)
+                .and_then(set_tail_call)
                 .map_err(|errno| Error::Program(name.to_owned(), errno))?;
         }
         Ok(ServiceTable::map(map_of(&object, "services")?)?)
     }
 
-    /// Unloads the programs of [`Programs::start_tracking`], also an earlier process's, which releases their conntrack table.
+    /// Unloads the programs that [`Programs::start_tracking`] loaded in this or an earlier process, which releases their conntrack table.
     pub fn stop_tracking(&self) -> Result<(), Error> {
         TRACKING_PROGRAMS.into_iter().try_for_each(|(_, array, index)| {
             Ok(bpf::set_program(map_of(&self.object, array)?, index, None)
@@ -175,44 +176,44 @@ impl Programs {
         })
     }
 
-    /// The filter that keeps offloaded packets from a veth's packet sockets.
+    /// The socket filter that hides offloaded packets from a veth's packet sockets.
     pub fn socket_filter(&self) -> Result<BorrowedFd<'_>, Error> {
         self.program(VETH_FILTER)
     }
 
-    /// The filter for a parent's packet sockets, which also excludes the host's frames.
+    /// The socket filter for a parent device's packet sockets. It hides offloaded packets and the host's own frames.
     pub fn parent_filter(&self) -> Result<BorrowedFd<'_>, Error> {
         self.program(PARENT_FILTER)
     }
 
-    /// Attaches the [`Hook::Parent`] program ahead of the device's other tc filters, since heddle's packet sockets also
-    /// see frames before them.
+    /// Attaches the [`Hook::Parent`] program ahead of the device's other tc filters, to match heddle's packet sockets, which also see
+    /// frames before those filters.
     pub fn attach_parent(
         &self,
         netlink: &mut Netlink,
         index: u32,
         handle: u32,
     ) -> Result<(), Error> {
-        let name = Hook::Parent.program();
+        let name = Hook::Parent.program_name();
         Ok(netlink.set_first_classifier(index, handle, self.program(name)?, name)?)
     }
 
     /// Attaches a program to a device, in place of an earlier process's.
     pub fn attach(&self, netlink: &mut Netlink, index: u32, hook: Hook) -> Result<(), Error> {
-        let (program, is_ingress) = (self.program(hook.program())?, hook != Hook::HostLink);
-        Ok(netlink.set_last_classifier((index, is_ingress), 1, program, hook.program())?)
+        let (program, is_ingress) = (self.program(hook.program_name())?, hook != Hook::HostLink);
+        Ok(netlink.set_last_classifier((index, is_ingress), 1, program, hook.program_name())?)
     }
 
-    /// As [`Programs::attach`], for an end of the transit veth in this thread's namespace. It uses tcx where the kernel has it,
-    /// which makes a connection to a published port 1 to 2 % cheaper. Other devices keep `cls_bpf`: an administrator's filters
-    /// must run first on those of the host, and the RCU grace period of an attachment would delay each container's start.
+    /// Like [`Programs::attach`], for an end of the transit veth in this thread's namespace. It uses tcx if the kernel supports it, which
+    /// makes a connection to a published port 1 to 2 % cheaper. Other devices use `cls_bpf`: on host devices the administrator's filters
+    /// must run first, and on container veths a tcx attachment's RCU grace period would delay each container's start.
     pub fn attach_transit(
         &self,
         netlink: &mut Netlink,
         index: u32,
         hook: Hook,
     ) -> Result<(), Error> {
-        match bpf::set_tcx_ingress(index, self.program(hook.program())?) {
+        match bpf::set_tcx_ingress(index, self.program(hook.program_name())?) {
             // `EEXIST`: this program is already attached.
             Ok(()) | Err(Errno::EXIST) => Ok(()),
             Err(_) => self.attach(netlink, index, hook),
@@ -236,18 +237,18 @@ impl Programs {
         frame: &[u8],
     ) -> Result<Option<Vec<u8>>, Error> {
         const TC_ACT_REDIRECT: u32 = 7;
-        let result = bpf::test_run(self.program(hook.program())?, index, frame);
+        let result = bpf::test_run(self.program(hook.program_name())?, index, frame);
         let (action, frame) = result.map_err(io::Error::from)?;
         Ok((action == TC_ACT_REDIRECT).then_some(frame))
     }
 
     fn program(&self, name: &str) -> Result<BorrowedFd<'_>, Error> {
         let loaded = self.loaded.get(name).ok_or_else(|| Error::Object(name.to_owned()))?;
-        let loaded = loaded.get_or_init(|| self.verify(&self.object, name));
+        let loaded = loaded.get_or_init(|| self.load_program(&self.object, name));
         loaded.as_ref().map(AsFd::as_fd).map_err(|errno| Error::Program(name.to_owned(), *errno))
     }
 
-    fn verify(&self, object: &Object, name: &str) -> Result<OwnedFd, Errno> {
+    fn load_program(&self, object: &Object, name: &str) -> Result<OwnedFd, Errno> {
         let offsets = self.skb_layout.unwrap_or_default();
         let replacements = [0, 1, 2].map(|index| (SKB_MEMBERS[index].1, offsets[index]));
         object.load(name, &replacements).map_err(|error| error.source)
@@ -255,7 +256,7 @@ impl Programs {
 }
 
 impl Hook {
-    const fn program(self) -> &'static str {
+    const fn program_name(self) -> &'static str {
         match self {
             Self::Veth => "heddle_veth",
             Self::HostLink => "heddle_host",
@@ -276,10 +277,10 @@ fn skb_layout() -> Option<[i32; 3]> {
     let btf = Btf::parse(&bytes)?;
     let offset = |name| i32::try_from(btf.bit_offset("sk_buff", name)?).ok();
     let [start, frame, state] = SKB_MEMBERS.map(|(name, _)| offset(name));
-    // The program reads `csum_start` and `csum_offset` together.
+    // Require `csum_offset` to follow `csum_start` directly, because the program reads both in one load.
     (offset("csum_offset")? == start? + 16).then_some([start?, frame?, state?])
 }
 
-fn pinned_table(pins: &Path) -> PathBuf {
+fn table_pin_path(pins: &Path) -> PathBuf {
     pins.join(PIN_DIRECTORY).join(TABLE_MAP)
 }

@@ -1,8 +1,8 @@
-//! Service flows: flows for all TCP connections of one client to one service or backend, with zero as the client's port.
+//! Service flows: one offloaded flow for all TCP connections of a client to a service or backend. The client's port is a wildcard.
 //!
-//! They hold no state of a connection. The tc programs (`dataplane/xdp/services.h`) look each packet up in the workers' conntrack
-//! table and update its entry there. For a SYN they choose from the service's Maglev table and add the entry, before they forward it.
-//! A flow for one connection takes precedence.
+//! A service flow holds no per-connection state. The tc programs (`dataplane/xdp/services.h`) look up and update each packet's entry in the
+//! workers' conntrack table. For a SYN, they pick a backend from the service's Maglev table and add the entry before forwarding. A flow for
+//! a single connection takes precedence over a service flow.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,19 +20,19 @@ use crate::time::Nanos;
 pub enum ServiceFlow {
     /// Forwards connections that this host does not track.
     Stateless,
-    /// Finds or adds a packet's conntrack entry, which selects a [`ServiceFlow::Tracked`] with the same match. It forwards nothing.
-    /// Its byte counter has the number of added entries.
+    /// Looks up or creates a packet's conntrack entry, which then selects the [`ServiceFlow::Tracked`] flow that forwards the packet. A
+    /// lookup flow forwards nothing itself; its byte counter counts the conntrack entries that it created.
     Lookup {
-        /// The network of the entries.
+        /// The network segment to which the conntrack entries belong.
         segment: SegmentId,
         /// The backends for new connections.
         backends: Backends,
     },
-    /// Forwards the connections whose entries agree with its translation.
+    /// Forwards the connections whose conntrack entries have the same NAT translation as this flow.
     Tracked {
-        /// The backend for requests, and the service for replies.
+        /// The address that selects this flow: the backend's for requests, and the service's for replies.
         selector: SocketAddr,
-        /// The last word of those entries, with their MAC address and timeout.
+        /// The last 64-bit word of the matching conntrack entries, which holds their MAC address and timeout.
         last_word: u64,
     },
 }
@@ -41,9 +41,9 @@ pub enum ServiceFlow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Backends {
-    /// There is only this one.
+    /// All connections go to this single backend.
     One(SocketAddr),
-    /// By the Maglev table with this number: see [`ServiceTable::set_ring`].
+    /// The Maglev table with this index selects the backend: see [`ServiceTable::set_maglev_table`].
     Ring(usize),
 }
 
@@ -58,13 +58,13 @@ struct SharedLayout {
     backlog_expiry_ns: AtomicU64,
     conntrack: [AtomicU64; ServiceTable::CONNTRACK_WORDS],
     backend_ports: [AtomicU64; 1024],
-    rings: [Ring; ServiceTable::RINGS],
+    maglev_tables: [MaglevTable; ServiceTable::MAGLEV_TABLES],
 }
 
 #[repr(C)]
-struct Ring {
-    selectors: [AtomicU64; ServiceTable::RING_BACKENDS],
-    owners: [AtomicU8; 65_544],
+struct MaglevTable {
+    backend_hashes: [AtomicU64; ServiceTable::MAX_BACKENDS],
+    slot_backends: [AtomicU8; 65_544],
 }
 
 #[expect(unsafe_code)]
@@ -73,9 +73,9 @@ unsafe impl Atomics for SharedLayout {}
 
 impl ServiceTable {
     /// The number of Maglev tables.
-    pub const RINGS: usize = 32;
-    /// The most backends of a Maglev table.
-    pub const RING_BACKENDS: usize = 256;
+    pub const MAGLEV_TABLES: usize = 32;
+    /// The maximum number of backends per Maglev table.
+    pub const MAX_BACKENDS: usize = 256;
     /// The size of `struct conntrack_parameters` in `conntrack.h`.
     pub const CONNTRACK_WORDS: usize = 44;
 
@@ -83,7 +83,7 @@ impl ServiceTable {
         Mapping::new(array).map(Self)
     }
 
-    /// Describes the conntrack table. Call it before a service flow is installed.
+    /// Tells the tc programs the conntrack table's parameters. Call it before installing a service flow.
     pub fn set_conntrack(&self, parameters: [u64; Self::CONNTRACK_WORDS]) {
         self.0
             .conntrack
@@ -92,27 +92,31 @@ impl ServiceTable {
             .for_each(|(word, value)| word.store(value, Relaxed));
     }
 
-    /// Sets conntrack's clock: it is at `now` when `CLOCK_MONOTONIC` is at `clock`. Two seconds after the last call, the
-    /// programs take the daemon to be down, and no longer hold packets back behind those that wait for a worker.
+    /// Synchronises the tc programs' conntrack clock: `now` corresponds to the `CLOCK_MONOTONIC` time `clock`. Two seconds after the last
+    /// call, the programs assume that the daemon is down, and stop ordering packets behind those queued for a worker.
     pub fn set_time(&self, now: Nanos, clock: Nanos) {
         self.0.clock_offset_ns.store(now.0.wrapping_sub(clock.0), Relaxed);
         self.0.backlog_expiry_ns.store(clock.0 + 2 * Nanos::SECOND.0, Relaxed);
     }
 
-    /// Leaves the connections from a client port to the workers, because a backend may listen at that port.
+    /// Sends connections with this client port to the slow path, because a backend may be listening on that port.
     pub fn exclude_port(&self, port: u16) {
         self.0.backend_ports[usize::from(port / 64)].fetch_or(1 << (port % 64), Relaxed);
     }
 
-    /// Writes a Maglev table that no flow uses: each backend's [selector](super::Table::selector), and each slot's index into those.
-    pub fn set_ring(
+    /// Fills a Maglev table, which no flow may be using. `selectors` has each backend's [hash](super::Table::socket_hash), and `owners` has
+    /// each slot's backend index.
+    pub fn set_maglev_table(
         &self,
         number: usize,
         selectors: impl Iterator<Item = u64>,
         owners: impl Iterator<Item = u8>,
     ) {
-        let ring = &self.0.rings[number];
-        ring.selectors.iter().zip(selectors).for_each(|(word, value)| word.store(value, Relaxed));
-        ring.owners.iter().zip(owners).for_each(|(byte, value)| byte.store(value, Relaxed));
+        let ring = &self.0.maglev_tables[number];
+        ring.backend_hashes
+            .iter()
+            .zip(selectors)
+            .for_each(|(word, value)| word.store(value, Relaxed));
+        ring.slot_backends.iter().zip(owners).for_each(|(byte, value)| byte.store(value, Relaxed));
     }
 }

@@ -39,22 +39,22 @@ const TAG_RETIRED: u64 = 3;
 const STATE_MASK: u64 = 3;
 
 /// The bits of a slot's `events` word: see [`Events`].
-const NEW_DATA: u64 = 1 << 8;
-const NEW_FIN: u64 = 1 << 9;
-const NEW_SYN_ACK: u64 = 1 << 10;
-const NEW_EVENTS: u64 = NEW_DATA | NEW_FIN | NEW_SYN_ACK;
+const EVENT_DATA: u64 = 1 << 8;
+const EVENT_FIN: u64 = 1 << 9;
+const EVENT_SYN_ACK: u64 = 1 << 10;
+const EVENT_MASK: u64 = EVENT_DATA | EVENT_FIN | EVENT_SYN_ACK;
 
 /// The values of a slot's `admission` word for each kind of [`ServiceFlow`].
-const STATELESS: u64 = 8;
-const LOOKUP: u64 = 9;
-const TRACKED: u64 = 10;
+const SERVICE_STATELESS: u64 = 8;
+const SERVICE_LOOKUP: u64 = 9;
+const SERVICE_TRACKED: u64 = 10;
 
-/// The mapped table.
+/// The flow table, mapped from the BPF array that the tc programs read.
 #[derive(Debug)]
 pub struct Table {
     shared: Mapping<SharedLayout>,
     /// The number of this process's workers that trace or capture packets.
-    observers: AtomicUsize,
+    tracing_workers: AtomicUsize,
 }
 
 #[expect(unsafe_code)]
@@ -67,7 +67,7 @@ struct SharedLayout {
     seed: AtomicU64,
     transit_ifindices: [AtomicU64; 2],
     underlay: [AtomicU64; 3],
-    port: AtomicU32,
+    vxlan_port: AtomicU32,
     _unused: AtomicU32,
     _parents_without_tc: [AtomicU64; 64],
     tags: [AtomicU64; SLOTS],
@@ -89,7 +89,7 @@ struct Slot {
     admission: AtomicU64,
     events: AtomicU64,
     notes: Notes,
-    /// For [`Admission::WithSynAck`]: the index and the tag of the client's flow. For a [`ServiceFlow`]: its fields.
+    /// For [`Admission::WithSynAck`], the slot index and tag of the client's flow; for a [`ServiceFlow`], the fields of its variant.
     parameters: [AtomicU64; 2],
 }
 
@@ -126,9 +126,9 @@ pub enum Admission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Events {
-    /// Whether a packet without FIN has passed.
+    /// Whether a packet without FIN was forwarded.
     pub has_data: bool,
-    /// Whether a packet with FIN has passed.
+    /// Whether a packet with FIN was forwarded.
     pub has_fin: bool,
     /// Whether the fast path forwarded the connection's first SYN-ACK, in the reverse direction, before this flow's data or FIN.
     pub follows_syn_ack: bool,
@@ -139,7 +139,7 @@ pub struct Events {
 pub struct FlowHash {
     backlog_row: usize,
     wildcard: u64,
-    exact: u64,
+    exact_ports: u64,
 }
 
 /// A slot that holds a flow, live or retired.
@@ -162,14 +162,14 @@ impl Table {
         Self::map(std::os::fd::AsFd::as_fd(&file), seed)
     }
 
-    /// Maps a BPF array. A new one gets `seed`, which must be random.
+    /// Maps the BPF array that holds the table. A new table is initialised with the hash seed `seed`, which must be random.
     pub(super) fn map(array: BorrowedFd<'_>, seed: u64) -> io::Result<Self> {
-        let table = Self { shared: Mapping::new(array)?, observers: AtomicUsize::new(0) };
+        let table = Self { shared: Mapping::new(array)?, tracing_workers: AtomicUsize::new(0) };
         let _ = table.shared.seed.compare_exchange(0, seed | 1, Relaxed, Relaxed);
         Ok(table)
     }
 
-    /// Lets the programs use the table until this time of `CLOCK_MONOTONIC`.
+    /// Allows the tc programs to use the table until the `CLOCK_MONOTONIC` time `until`.
     pub fn lease(&self, until: Nanos) {
         self.shared.lease_ns.store(until.0, Release);
     }
@@ -192,33 +192,39 @@ impl Table {
         for (field, word) in self.shared.underlay.iter().zip([high, low, tap.into()]) {
             field.store(word, Release);
         }
-        self.shared.port.store(local.port().to_be().into(), Release);
+        self.shared.vxlan_port.store(local.port().to_be().into(), Release);
     }
 
     /// Hashes the fields of a packet.
     pub fn hash(&self, fields: &Fields) -> FlowHash {
         let seed = self.shared.seed.load(Relaxed);
-        let hash_of = |fields: Fields| fields.any_ports().words().into_iter().fold(seed, mix);
-        let (wildcard, unmarked) = (hash_of(*fields), fields.unmarked());
+        let hash_of =
+            |fields: Fields| fields.any_ports().to_words().into_iter().fold(seed, mix_hash);
+        let (wildcard, unmarked) = (hash_of(*fields), fields.without_dscp());
         let hash_without_dscp = if unmarked == *fields { wildcard } else { hash_of(unmarked) };
         let backlog_row = fields.device.0 as usize % BACKLOG_ROWS;
-        FlowHash { backlog_row, wildcard, exact: mix(hash_without_dscp, fields.port_word()) }
+        FlowHash {
+            backlog_row,
+            wildcard,
+            exact_ports: mix_hash(hash_without_dscp, fields.ports_as_u64()),
+        }
     }
 
     /// The live flow that matches a packet.
     pub fn find(&self, fields: &Fields, hash: FlowHash) -> Option<Entry<'_>> {
-        self.search(&fields.any_ports(), hash.wildcard).or_else(|| self.search(fields, hash.exact))
+        self.find_exact(&fields.any_ports(), hash.wildcard)
+            .or_else(|| self.find_exact(fields, hash.exact_ports))
     }
 
     /// The live flow for a packet's connection and direction, ignoring the DSCP. The tc programs support only one such flow.
-    pub fn of_connection(&self, fields: &Fields) -> Option<Entry<'_>> {
-        let mut entries = self.entries_with_hash(self.hash(fields).exact);
-        entries.find(|entry| entry.decision().matched.unmarked() == fields.unmarked())
+    pub fn find_connection(&self, fields: &Fields) -> Option<Entry<'_>> {
+        let mut entries = self.entries_with_hash(self.hash(fields).exact_ports);
+        entries.find(|entry| entry.decision().matched.without_dscp() == fields.without_dscp())
     }
 
     /// The live flow that has exactly these fields.
     pub fn get(&self, fields: &Fields) -> Option<Entry<'_>> {
-        self.search(fields, self.bucket_hash(fields))
+        self.find_exact(fields, self.bucket_hash(fields))
     }
 
     /// Adds a flow with these [flags](Notes::flags), unless its bucket is full.
@@ -232,8 +238,8 @@ impl Table {
         )
     }
 
-    /// Installs the reverse flow of a SYN that is about to be sent. It matches no packet until the SYN-ACK, which is
-    /// then recorded as an [event](Events::follows_syn_ack) of the `request` flow.
+    /// Installs the reverse flow for a SYN that is about to be sent. The flow stays inactive until the SYN-ACK arrives, which is then
+    /// recorded as an [event](Events::follows_syn_ack) of the `request` flow.
     pub fn insert_reply(&self, decision: &Decision, request: Entry<'_>, flags: u64) -> bool {
         let (hash, request_slot) =
             (self.bucket_hash(&decision.matched), [request.index as u64, request.tag_value]);
@@ -243,14 +249,14 @@ impl Table {
     /// Adds a service flow, unless its bucket is full.
     pub fn insert_service_flow(&self, decision: &Decision, kind: ServiceFlow, flags: u64) -> bool {
         let (admission, parameters) = match kind {
-            ServiceFlow::Stateless => (STATELESS, [0; 2]),
+            ServiceFlow::Stateless => (SERVICE_STATELESS, [0; 2]),
             ServiceFlow::Lookup { segment, backends: Backends::One(backend) } => {
-                (LOOKUP, [segment.0.into(), self.selector(backend)])
+                (SERVICE_LOOKUP, [segment.0.into(), self.socket_hash(backend)])
             }
             ServiceFlow::Lookup { segment, backends: Backends::Ring(number) } => {
-                (LOOKUP, [segment.0.into(), number as u64])
+                (SERVICE_LOOKUP, [segment.0.into(), number as u64])
             }
-            ServiceFlow::Tracked { last_word, .. } => (TRACKED, [last_word, 0]),
+            ServiceFlow::Tracked { last_word, .. } => (SERVICE_TRACKED, [last_word, 0]),
         };
         let hash = self.service_hash(&decision.matched, kind);
         self.insert_with(decision, hash, admission, flags, parameters)
@@ -258,36 +264,38 @@ impl Table {
 
     /// Whether there is a live service flow of this kind for these fields.
     pub fn has_service_flow(&self, fields: &Fields, kind: ServiceFlow) -> bool {
-        self.search(fields, self.service_hash(fields, kind)).is_some()
+        self.find_exact(fields, self.service_hash(fields, kind)).is_some()
     }
 
-    /// Revokes all service flows. A conntrack entry that a tc program adds meanwhile is either visible afterwards, or removed again.
+    /// Revokes all service flows. If a tc program adds a conntrack entry concurrently, the entry is either visible after this call or
+    /// removed again by the program.
     pub fn retire_service_flows(&self) {
         self.entries().filter(Entry::is_service_flow).for_each(|entry| entry.retire());
         fence(SeqCst);
     }
 
-    /// The hash by which the tc programs find the [`ServiceFlow::Tracked`] for a socket. It is never the number of a Maglev table.
-    pub fn selector(&self, socket: SocketAddr) -> u64 {
+    /// Hashes a socket address into the key by which the tc programs find its [`ServiceFlow::Tracked`] flow. The top bit is set, so the
+    /// hash cannot be mistaken for a Maglev table's index.
+    pub fn socket_hash(&self, socket: SocketAddr) -> u64 {
         let halves: [[u8; 8]; 2] = zerocopy::transmute!(mapped(socket.ip()));
         let words = halves.map(u64::from_be_bytes).into_iter().chain([socket.port().into()]);
-        words.fold(self.shared.seed.load(Relaxed), mix) | 1 << 63
+        words.fold(self.shared.seed.load(Relaxed), mix_hash) | 1 << 63
     }
 
     /// Records that a worker has started or stopped tracing or capturing packets.
     pub fn count_observer(&self, has_started: bool) {
-        self.observers.fetch_add(if has_started { 1 } else { usize::MAX }, Relaxed);
+        self.tracing_workers.fetch_add(if has_started { 1 } else { usize::MAX }, Relaxed);
     }
 
     /// Whether any worker traces or captures packets.
     pub fn is_observed(&self) -> bool {
-        self.observers.load(Relaxed) != 0
+        self.tracing_workers.load(Relaxed) != 0
     }
 
     fn service_hash(&self, fields: &Fields, kind: ServiceFlow) -> u64 {
         match kind {
             ServiceFlow::Tracked { selector, .. } => {
-                mix(self.bucket_hash(fields), self.selector(selector))
+                mix_hash(self.bucket_hash(fields), self.socket_hash(selector))
             }
             _ => self.bucket_hash(fields),
         }
@@ -302,15 +310,16 @@ impl Table {
         parameters: [u64; 2],
     ) -> bool {
         let SharedLayout { tags, slots, .. } = &*self.shared;
-        let claim = |index: &usize| {
+        let try_claim = |index: &usize| {
             tags[*index].load(Relaxed) == TAG_FREE
                 && tags[*index].compare_exchange(TAG_FREE, TAG_CLAIMED, Acquire, Relaxed).is_ok()
         };
-        let Some(index) = bucket(hash).find(claim) else { return false };
+        let Some(index) = bucket_slots(hash).find(try_claim) else { return false };
         let Slot { packets, bytes, events, notes, .. } = &slots[index];
-        let state = [packets, bytes, events, &notes.packets, &notes.bytes, &notes.changed_ns];
+        let words_to_reset =
+            [packets, bytes, events, &notes.packets, &notes.bytes, &notes.changed_ns];
         notes.flags.store(flags, Relaxed);
-        state.into_iter().for_each(|word| word.store(0, Relaxed));
+        words_to_reset.into_iter().for_each(|word| word.store(0, Relaxed));
         slots[index].admission.store(admission, Relaxed);
         let words = slots[index].decision.iter().zip(decision.encode());
         let words = words.chain(slots[index].parameters.iter().zip(parameters));
@@ -321,8 +330,8 @@ impl Table {
 
     /// Records that a worker has forwarded or dropped a packet that missed the flow table, so that the packet no longer
     /// delays its flow's activation.
-    pub fn settle(&self, FlowHash { backlog_row, wildcard, exact }: FlowHash) {
-        for hash in [wildcard, exact] {
+    pub fn settle(&self, FlowHash { backlog_row, wildcard, exact_ports }: FlowHash) {
+        for hash in [wildcard, exact_ports] {
             let column = (hash >> 56) as usize;
             self.shared.backlogs[backlog_row * BACKLOG_COLUMNS + column]
                 .forwarded
@@ -330,8 +339,8 @@ impl Table {
         }
     }
 
-    /// Resets each count of packets queued for the slow path that is unchanged since the last call, because a full
-    /// socket has dropped those packets. `previous` keeps the counts between calls.
+    /// Resets each slow-path backlog counter that has not changed since the last call: its packets were dropped by a full socket, so no
+    /// worker will ever count them. `previous` stores the counters between calls.
     pub fn write_off(&self, previous: &mut Vec<u64>) {
         let backlogs = &self.shared.backlogs;
         previous.resize(backlogs.len(), 0);
@@ -355,7 +364,7 @@ impl Table {
             .filter(|entry| entry.tag_value & STATE_MASK >= TAG_LIVE)
     }
 
-    /// Frees the slots that a killed process was writing. No worker may be inserting.
+    /// Frees the slots that a killed process left half-written. No worker may insert flows during this call.
     pub fn recover(&self) {
         for tag in self.shared.tags.iter().filter(|tag| tag.load(Relaxed) == TAG_CLAIMED) {
             tag.store(TAG_FREE, Relaxed);
@@ -363,18 +372,18 @@ impl Table {
     }
 
     fn bucket_hash(&self, fields: &Fields) -> u64 {
-        let FlowHash { wildcard, exact, .. } = self.hash(fields);
-        if fields.port_word() == 0 { wildcard } else { exact }
+        let FlowHash { wildcard, exact_ports, .. } = self.hash(fields);
+        if fields.ports_as_u64() == 0 { wildcard } else { exact_ports }
     }
 
-    fn search(&self, fields: &Fields, hash: u64) -> Option<Entry<'_>> {
+    fn find_exact(&self, fields: &Fields, hash: u64) -> Option<Entry<'_>> {
         self.entries_with_hash(hash).find(|entry| entry.decision().matched == *fields)
     }
 
     fn entries_with_hash(&self, hash: u64) -> impl Iterator<Item = Entry<'_>> {
         let has_tag =
             move |entry: &Entry<'_>| entry.tag_value >> 8 == hash << 8 >> 8 && entry.is_live();
-        bucket(hash).map(|index| self.entry(index)).filter(has_tag)
+        bucket_slots(hash).map(|index| self.entry(index)).filter(has_tag)
     }
 
     #[inline]
@@ -386,7 +395,7 @@ impl Table {
 }
 
 impl<'t> Entry<'t> {
-    /// The number of its slot, below [`SLOTS`].
+    /// The index of the flow's slot, below [`SLOTS`].
     pub const fn index(&self) -> usize {
         self.index
     }
@@ -409,18 +418,18 @@ impl<'t> Entry<'t> {
     /// Whether the flow has no packet counts and no TCP events that userspace has yet to collect.
     #[inline]
     pub fn is_unused(&self) -> bool {
-        self.slot.packets.load(Relaxed) == 0 && self.slot.events.load(Relaxed) & NEW_EVENTS == 0
+        self.slot.packets.load(Relaxed) == 0 && self.slot.events.load(Relaxed) & EVENT_MASK == 0
     }
 
     /// Returns the packets and bytes that the flow has forwarded since the last call, and adds them to the totals in its [`Notes`].
     pub fn take_counts(&self) -> (u64, u64) {
-        let take = |new: &AtomicU64, total: &AtomicU64| {
+        let take_count = |new: &AtomicU64, total: &AtomicU64| {
             let count = if new.load(Relaxed) == 0 { 0 } else { new.swap(0, Relaxed) };
             total.store(total.load(Relaxed) + count, Relaxed);
             count
         };
         let Slot { packets, bytes, notes, .. } = self.slot;
-        (take(packets, &notes.packets), take(bytes, &notes.bytes))
+        (take_count(packets, &notes.packets), take_count(bytes, &notes.bytes))
     }
 
     /// The TCP FIN flag if the flow has forwarded a FIN, otherwise zero. Always zero for a flow with wildcard ports.
@@ -430,18 +439,18 @@ impl<'t> Entry<'t> {
 
     /// Whether it is a [`ServiceFlow`].
     pub fn is_service_flow(&self) -> bool {
-        self.slot.admission.load(Relaxed) >= STATELESS
+        self.slot.admission.load(Relaxed) >= SERVICE_STATELESS
     }
 
     /// Whether it is a [`ServiceFlow::Lookup`].
     pub fn is_lookup(&self) -> bool {
-        self.slot.admission.load(Relaxed) == LOOKUP
+        self.slot.admission.load(Relaxed) == SERVICE_LOOKUP
     }
 
     /// The number of the flow's Maglev table, if it has one.
     pub fn ring(&self) -> Option<usize> {
         let number = usize::try_from(self.slot.parameters[1].load(Relaxed)).ok();
-        number.filter(|number| self.is_lookup() && *number < ServiceTable::RINGS)
+        number.filter(|number| self.is_lookup() && *number < ServiceTable::MAGLEV_TABLES)
     }
 
     /// Whether the flow is still waiting for its SYN-ACK.
@@ -449,18 +458,18 @@ impl<'t> Entry<'t> {
         self.slot.admission.load(Relaxed) == Admission::WithSynAck as u64
     }
 
-    /// Passes the TCP events since the last call to `replay`, if there are any. Each data or FIN event goes to one of several
-    /// concurrent callers. All of them get the SYN-ACK event until one has replayed it, since conntrack must see it first.
+    /// Passes the TCP events since the last call to `replay`, if there are any. With concurrent callers, each data or FIN event is
+    /// delivered to only one. The SYN-ACK event is delivered to all until one has replayed it, because conntrack must see it first.
     #[inline]
     pub fn take_events<R>(&self, replay: impl FnOnce(Events) -> R) -> Option<R> {
         let word = &self.slot.events;
-        (word.load(Acquire) & NEW_EVENTS != 0).then_some(())?;
-        let events = word.fetch_and(!(NEW_DATA | NEW_FIN), Acquire);
+        (word.load(Acquire) & EVENT_MASK != 0).then_some(())?;
+        let events = word.fetch_and(!(EVENT_DATA | EVENT_FIN), Acquire);
         let [has_data, has_fin, follows_syn_ack] =
-            [NEW_DATA, NEW_FIN, NEW_SYN_ACK].map(|bit| events & bit != 0);
+            [EVENT_DATA, EVENT_FIN, EVENT_SYN_ACK].map(|bit| events & bit != 0);
         let result = replay(Events { has_data, has_fin, follows_syn_ack });
         if follows_syn_ack {
-            word.fetch_and(!NEW_SYN_ACK, Release);
+            word.fetch_and(!EVENT_SYN_ACK, Release);
         }
         Some(result)
     }
@@ -482,12 +491,12 @@ impl<'t> Entry<'t> {
     }
 }
 
-fn bucket(hash: u64) -> std::ops::Range<usize> {
+fn bucket_slots(hash: u64) -> std::ops::Range<usize> {
     let first_slot = (hash >> 32) as usize & (SLOTS - BUCKET_SLOTS);
     first_slot..first_slot + BUCKET_SLOTS
 }
 
-const fn mix(hash: u64, word: u64) -> u64 {
+const fn mix_hash(hash: u64, word: u64) -> u64 {
     let hash = (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash ^ hash >> 32
 }

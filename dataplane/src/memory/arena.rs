@@ -15,7 +15,7 @@ use thiserror::Error;
 use super::frame::{Frame, RUN_BYTES, SMALL_BYTES, Size};
 use super::pool::Pool;
 use crate::ids::WorkerId;
-use crate::shm::HUGE_PAGE;
+use crate::shm::HUGE_PAGE_BYTES;
 
 /// The numbers of packet buffers (slots) in the arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ impl Geometry {
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ArenaError {
-    /// The number of owners is zero, or exceeds what a frame's tag can encode.
+    /// The number of pools is zero, or too large to encode in a frame's pointer tag.
     #[error("packet memory for {0} workers: the number must be 1 to 256")]
     Owners(u16),
     #[error("packet memory of {0:?} has no slots: raise `host.memory`")]
@@ -69,7 +69,7 @@ pub struct Arena {
     mapped_bytes: usize,
     geometry: Geometry,
     memfd: OwnedFd,
-    /// The number of free buffers in dropped pools. The arena is unmapped only if this covers all buffers.
+    /// The number of free buffers in pools that have been dropped. The arena is unmapped only if that accounts for all its buffers.
     slots_of_dropped_pools: AtomicUsize,
 }
 
@@ -199,7 +199,7 @@ impl Arena {
         usize::from(self.geometry.owners) * self.geometry.small
     }
 
-    /// Counts the free slots of a pool that is being dropped.
+    /// Records the free buffers of a pool that is being dropped, so that the arena can tell whether it is safe to unmap.
     pub(super) fn count_dropped_pool(&self, slots: usize) {
         self.slots_of_dropped_pools.fetch_add(slots, Ordering::AcqRel);
     }
@@ -207,11 +207,11 @@ impl Arena {
     fn map(geometry: Geometry) -> Result<Self, ArenaError> {
         let bytes = geometry.bytes();
         let huge_flags = MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB;
-        Self::map_pages(geometry, bytes.next_multiple_of(HUGE_PAGE), huge_flags)
+        Self::map_pages(geometry, bytes.next_multiple_of(HUGE_PAGE_BYTES), huge_flags)
             .or_else(|_| Self::map_pages(geometry, bytes, MemfdFlags::empty()))
     }
 
-    /// Creates and maps the memfd with the page size that `kind` selects. With huge pages, it fails unless all can be reserved.
+    /// Creates and maps the memfd with the page size that `kind` selects. With huge pages, it fails unless the whole size can be reserved.
     fn map_pages(geometry: Geometry, bytes: usize, kind: MemfdFlags) -> Result<Self, ArenaError> {
         let to_error = |step| move |source| ArenaError::System { bytes, step, source };
         let memfd = rustix::fs::memfd_create("heddle-packets", MemfdFlags::CLOEXEC | kind)

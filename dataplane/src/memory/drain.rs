@@ -10,7 +10,7 @@ use super::Packet;
 #[inline(always)]
 pub fn drain_each(batch: &mut Vec<Packet>, visit: impl FnMut(Packet)) {
     let count = batch.len();
-    Drain::new(batch).each(count, visit);
+    Drain::new(batch).consume_each(count, visit);
 }
 
 /// Owns the remaining packets of a batch, like `vec::Drain`. Packets that are never taken leak their buffers.
@@ -35,7 +35,7 @@ impl<'b> Drain<'b> {
 
     /// Passes the next `count` packets to `visit`.
     #[inline(always)]
-    pub(crate) fn each(&mut self, count: usize, mut visit: impl FnMut(Packet)) {
+    pub(crate) fn consume_each(&mut self, count: usize, mut visit: impl FnMut(Packet)) {
         for packet in self.split_off(count) {
             // SAFETY: the packet has left the slice, so this is its only copy.
             visit(unsafe { std::ptr::read(packet) });
@@ -45,7 +45,7 @@ impl<'b> Drain<'b> {
     /// Appends the next `count` packets to `target`.
     #[inline(always)]
     pub(crate) fn move_to(&mut self, count: usize, target: &mut Vec<Packet>) {
-        // SAFETY: as in `each`.
+        // SAFETY: as in `consume_each`.
         target.extend(self.split_off(count).iter().map(|packet| unsafe { std::ptr::read(packet) }));
     }
 
@@ -66,10 +66,10 @@ mod tests {
     #[test]
     fn draining_a_batch_yields_its_packets_in_order() {
         let mut pool = crate::test_packets::pool(8, 1);
-        let packet = |port| Packet::new(pool.take(Size::Small).unwrap(), PortId(port));
-        let (mut batch, mut moved) = ((1..8).map(packet).collect(), Vec::new());
+        let new_packet = |port| Packet::new(pool.take(Size::Small).unwrap(), PortId(port));
+        let (mut batch, mut moved) = ((1..8).map(new_packet).collect(), Vec::new());
         let mut drain = Drain::new(&mut batch);
-        drain.each(2, |packet| moved.push(packet));
+        drain.consume_each(2, |packet| moved.push(packet));
         drain.move_to(4, &mut moved);
         assert_eq!(drain.remaining().len(), 1);
         drain.move_to(1, &mut moved);

@@ -9,8 +9,7 @@ use crate::ids::WorkerId;
 /// The size of a small packet buffer: one UMEM chunk, of the largest size that AF_XDP supports.
 pub const SMALL_BYTES: usize = 4096;
 
-/// Bytes of a large slot (a *run*): adjacent chunks that hold a 64 KiB GSO packet with headroom and
-/// tailroom.
+/// The size of a large packet buffer (a *run* of adjacent UMEM chunks), which holds a 64 KiB GSO packet with headroom and tailroom.
 pub const RUN_BYTES: usize = 17 * SMALL_BYTES;
 
 /// The two size classes of packet buffers.
@@ -23,7 +22,7 @@ pub enum Size {
 }
 
 impl Size {
-    /// Bytes of a slot of this class.
+    /// The buffer size of this class, in bytes.
     #[inline(always)]
     pub const fn bytes(self) -> usize {
         match self {
@@ -33,11 +32,10 @@ impl Size {
     }
 }
 
-/// An owned slot of packet memory, in 8 bytes.
+/// An owning 8-byte handle to one packet buffer (*slot*).
 ///
-/// The word is the slot's address. Slots are 4 KiB-aligned, so the low bits hold the owning worker
-/// and the size class. Dropping a frame leaks its slot but is safe: the arena stays mapped while
-/// any frame is outstanding.
+/// It stores the buffer's address. Buffers are 4 KiB-aligned, so the low bits hold the owning worker and the size class. Dropping a frame
+/// leaks its buffer but is safe: the arena stays mapped while any frame is outstanding.
 #[must_use = "a frame that is dropped is a slot lost: give it back to a pool"]
 pub struct Frame(NonNull<u8>);
 
@@ -102,7 +100,7 @@ impl Frame {
         self.0.as_ptr().map_addr(|a| a & !TAG_MASK)
     }
 
-    /// The whole slot.
+    /// The whole buffer, including headroom and tailroom.
     #[inline(always)]
     pub fn bytes(&self) -> &[u8] {
         // SAFETY: the constructor guarantees that the slot is exclusively owned, initialised and
@@ -110,7 +108,7 @@ impl Frame {
         unsafe { std::slice::from_raw_parts(self.start(), self.size().bytes()) }
     }
 
-    /// The whole slot, writable.
+    /// The whole buffer, writable.
     #[inline(always)]
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `bytes`, and the frame is borrowed exclusively.

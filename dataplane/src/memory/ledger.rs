@@ -33,7 +33,7 @@ use crate::shm::SharedLines;
 use crate::shm::{Layout, SharedError};
 use crate::sync::{AtomicU64, Ordering};
 
-/// The ledger's format: one word per slot. A change of the slot sizes also needs a new version.
+/// The ledger's shared-memory format, with one word per packet buffer. Changing the buffer sizes also requires a new version.
 #[cfg(not(loom))]
 const LEDGER_LAYOUT: Layout = Layout { name: *b"heddlPKT", version: 1 };
 
@@ -49,7 +49,7 @@ pub enum Purpose {
 /// The result of reclaiming an address that the kernel returned.
 #[derive(Debug)]
 pub enum Return {
-    /// The slot's frame: all its descriptors have returned.
+    /// The kernel has returned all descriptors of the buffer, so the caller owns this frame again.
     Frame(Frame),
     /// The buffer was submitted as several descriptors, and the kernel has not returned all of them yet.
     Part,
@@ -57,8 +57,8 @@ pub enum Return {
     Foreign,
 }
 
-/// The ID under which the ledger records the frames that one AF_XDP socket has given to the kernel. It is unique, so `&mut Borrower` gives
-/// exclusive access to those entries. It must not be used while another process has the socket ([`Ledger::borrower_again`]).
+/// The ID under which the ledger records the frames that one AF_XDP socket has given to the kernel. IDs are unique, so `&mut Borrower`
+/// gives exclusive access to those entries. Do not use it while another process owns the socket ([`Ledger::borrower_again`]).
 #[derive(Debug)]
 pub struct Borrower(u64);
 
@@ -114,13 +114,13 @@ impl Ledger {
         Ok(ledger)
     }
 
-    /// The file that another process maps; `None` for a ledger in private memory.
+    /// The memfd that another process can map in a hot restart; `None` for a ledger in private memory.
     #[cfg(not(loom))]
     pub fn file(&self) -> Option<BorrowedFd<'_>> {
         self.lines.fd()
     }
 
-    /// The packet memory whose slots it tracks.
+    /// The packet memory whose buffers the ledger tracks.
     pub fn arena(&self) -> &Arc<Arena> {
         &self.arena
     }
@@ -136,7 +136,7 @@ impl Ledger {
         Borrower(number)
     }
 
-    /// Allocates an owner ID. Sockets and processes share the ID space, and only the first process has zero.
+    /// Allocates an owner ID. Sockets and processes draw from the same ID space, in which zero is reserved for the first process.
     fn next_id(&self) -> u64 {
         self.lines.notes().0[0].fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -155,58 +155,59 @@ impl Ledger {
         parts: u8,
     ) -> Result<usize, Frame> {
         let Some(start) = self.arena.offset_of(&frame) else { return Err(frame) };
-        let Some(entry) = self.entry(start) else { return Err(frame) };
+        let Some(entry) = self.entry_at(start) else { return Err(frame) };
         let count_bits = u64::from(parts.max(1)) << DESCRIPTOR_COUNT_SHIFT;
-        let value = to.owner_bits(purpose) | count_bits | u64::from(frame.tag());
-        entry.store(value, Ordering::Relaxed);
+        let entry_value = to.owner_bits(purpose) | count_bits | u64::from(frame.tag());
+        entry.store(entry_value, Ordering::Relaxed);
         Ok(start)
     }
 
     /// Takes back one ring descriptor that the kernel has returned, given any address inside its buffer.
     #[inline]
     pub fn reclaim(&self, from: &mut Borrower, purpose: Purpose, address: usize) -> Return {
-        let Some(entry) = self.entry(address) else { return Return::Foreign };
-        let value = entry.load(Ordering::Relaxed);
-        if value & OWNER_MASK != from.owner_bits(purpose) {
+        let Some(entry) = self.entry_at(address) else { return Return::Foreign };
+        let entry_value = entry.load(Ordering::Relaxed);
+        if entry_value & OWNER_MASK != from.owner_bits(purpose) {
             return Return::Foreign;
         }
-        if value & DESCRIPTOR_COUNT_MASK > 1 << DESCRIPTOR_COUNT_SHIFT {
-            entry.store(value - (1 << DESCRIPTOR_COUNT_SHIFT), Ordering::Relaxed);
+        if entry_value & DESCRIPTOR_COUNT_MASK > 1 << DESCRIPTOR_COUNT_SHIFT {
+            entry.store(entry_value - (1 << DESCRIPTOR_COUNT_SHIFT), Ordering::Relaxed);
             return Return::Part;
         }
         entry.store(self.this_process_entry, Ordering::Relaxed);
-        Return::Frame(self.recreate_frame(address, value))
+        Return::Frame(self.recreate_frame(address, entry_value))
     }
 
     /// Takes back all frames that a socket has on its fill or transmit ring, including incomplete descriptors. The
     /// socket must be closed, so that the kernel no longer uses them.
     pub fn reclaim_all(&self, from: &mut Borrower, purpose: Purpose, mut give: impl FnMut(Frame)) {
         for (slot, entry) in self.entries().enumerate() {
-            let value = entry.load(Ordering::Relaxed);
-            if value & OWNER_MASK == from.owner_bits(purpose) {
+            let entry_value = entry.load(Ordering::Relaxed);
+            if entry_value & OWNER_MASK == from.owner_bits(purpose) {
                 entry.store(self.this_process_entry, Ordering::Relaxed);
-                give(self.recreate_frame(self.arena.slot_offset(slot), value));
+                give(self.recreate_frame(self.arena.slot_offset(slot), entry_value));
             }
         }
     }
 
     /// Marks a frame's buffer as free for the process that takes over this memory in a hot restart.
     pub fn set_free(&self, frame: Frame) {
-        if let Some(entry) = self.arena.offset_of(&frame).and_then(|start| self.entry(start)) {
+        if let Some(entry) = self.arena.offset_of(&frame).and_then(|start| self.entry_at(start)) {
             entry.store(FREE_ENTRY, Ordering::Relaxed);
         }
     }
 
-    /// Takes over one pool's buffers from another process, each only once. While that process runs, only
-    /// [`Reclaim::Free`] is safe: it may write to the other buffers.
+    /// Takes over one pool's buffers from the old process of a hot restart, each buffer at most once. While the old process still runs,
+    /// only [`Reclaim::Free`] is safe, because it may write to the other buffers.
     pub fn take(&self, owner: WorkerId, reclaim: Reclaim, mut give: impl FnMut(Frame)) {
         for slot in self.arena.slot_ranges(owner).into_iter().flatten() {
             let Some(entry) = self.slot_entry(slot) else { return };
-            let value = entry.load(Ordering::Relaxed);
+            let entry_value = entry.load(Ordering::Relaxed);
             let is_reclaimable = match reclaim {
-                Reclaim::Free => value == FREE_ENTRY,
+                Reclaim::Free => entry_value == FREE_ENTRY,
                 Reclaim::All => {
-                    value & DESCRIPTOR_COUNT_MASK == 0 && value != self.this_process_entry
+                    entry_value & DESCRIPTOR_COUNT_MASK == 0
+                        && entry_value != self.this_process_entry
                 }
             };
             if is_reclaimable {
@@ -239,7 +240,7 @@ impl Ledger {
     }
 
     #[inline(always)]
-    fn entry(&self, address: usize) -> Option<&AtomicU64> {
+    fn entry_at(&self, address: usize) -> Option<&AtomicU64> {
         self.slot_entry(self.arena.slot_at(address)?)
     }
 
@@ -286,8 +287,8 @@ impl Borrower {
     }
 }
 
-// The fields of a ledger entry, from the low bits: the frame's pointer tag, the ring, the number of outstanding descriptors, and
-// the socket's ID. A buffer that the kernel does not hold has no descriptors, and the ID of the process that holds it.
+// The fields of a ledger entry, from the low bits: the frame's pointer tag, the ring, the number of outstanding descriptors, and the
+// socket's ID. For a buffer that the kernel does not hold, the descriptor count is zero and the ID is that of the owning process.
 const TAG_MASK: u16 = 0x1ff;
 const TRANSMIT_BIT: u64 = 1 << 9;
 /// The ownership entry of a buffer that the old process has released in a hot restart.
@@ -307,7 +308,7 @@ mod tests {
     const GEOMETRY: Geometry = Geometry { owners: 3, small: 67, runs: 5 };
     const SLOTS: usize = 3 * (67 + 5);
 
-    fn ledger() -> (Vec<Pool>, Ledger) {
+    fn new_ledger() -> (Vec<Pool>, Ledger) {
         let pools = Arena::create(GEOMETRY).unwrap();
         let ledger = Ledger::new(Arc::clone(pools[0].arena()));
         (pools, ledger)
@@ -320,7 +321,7 @@ mod tests {
 
     #[test]
     fn frame_given_to_the_kernel_is_reclaimed_unchanged_and_only_once() {
-        let (mut pools, ledger) = ledger();
+        let (mut pools, ledger) = new_ledger();
         let mut socket = ledger.borrower();
         for size in [Size::Small, Size::Run] {
             let mut frame = pools[2].take(size).unwrap();
@@ -340,8 +341,8 @@ mod tests {
     }
 
     #[test]
-    fn address_of_another_socket_or_ring_yields_no_frame() {
-        let (mut pools, ledger) = ledger();
+    fn frame_cannot_be_reclaimed_through_another_socket_or_ring() {
+        let (mut pools, ledger) = new_ledger();
         let (mut owner, mut socket2) = (ledger.borrower(), ledger.borrower());
         let frame = pools[1].take(Size::Small).unwrap();
         let offset = ledger.lend(frame, &mut owner, Purpose::Fill, 1).unwrap();
@@ -360,13 +361,13 @@ mod tests {
 
     #[test]
     fn multi_buffer_frame_is_reclaimed_with_its_last_descriptor() {
-        let (mut pools, ledger) = ledger();
+        let (mut pools, ledger) = new_ledger();
         let mut socket = ledger.borrower();
         let frame = pools[0].take(Size::Run).unwrap();
         let offset = ledger.lend(frame, &mut socket, Purpose::Transmit, 3).unwrap();
         for address in [offset + 300, offset + RUN_BYTES - 1] {
-            let part = ledger.reclaim(&mut socket, Purpose::Transmit, address);
-            assert!(matches!(part, Return::Part));
+            let partial_result = ledger.reclaim(&mut socket, Purpose::Transmit, address);
+            assert!(matches!(partial_result, Return::Part));
         }
         let result = ledger.reclaim(&mut socket, Purpose::Transmit, offset + 4396);
         let Return::Frame(frame) = result else { panic!("{result:?}") };
@@ -375,8 +376,8 @@ mod tests {
     }
 
     #[test]
-    fn frame_of_another_arena_is_not_given_to_the_kernel() {
-        let (_pools, ledger) = ledger();
+    fn frame_outside_the_umem_is_not_given_to_the_kernel() {
+        let (_pools, ledger) = new_ledger();
         let mut other_pools = Arena::create(GEOMETRY).unwrap();
         let mut socket = ledger.borrower();
         let frame = other_pools[0].take(Size::Small).unwrap();
@@ -386,7 +387,7 @@ mod tests {
 
     /// Simulates two processes with two mappings of the same files.
     #[test]
-    fn new_process_takes_over_free_kernel_owned_and_in_use_frames() {
+    fn hot_restart_transfers_all_packet_buffers_to_the_new_process() {
         let mut old_pools = Arena::create(GEOMETRY).unwrap();
         let ledger = Ledger::create(Arc::clone(old_pools[0].arena())).unwrap();
         let mut socket = ledger.borrower();
@@ -394,36 +395,37 @@ mod tests {
             [0, 2].map(|owner| old_pools[owner].take(Size::Small).unwrap());
         let offset = ledger.lend(fill_frame, &mut socket, Purpose::Fill, 1).unwrap();
         ledger.lend(tx_frame, &mut socket, Purpose::Transmit, 1).unwrap();
-        let mut in_use = old_pools[1].take(Size::Run).unwrap();
-        in_use.bytes_mut()[0] = 67;
+        let mut frame_in_use = old_pools[1].take(Size::Run).unwrap();
+        frame_in_use.bytes_mut()[0] = 67;
 
         let dup_fd = |file: BorrowedFd<'_>| file.try_clone_to_owned().unwrap();
         let map_arena = |geometry| Arena::take_over(dup_fd(ledger.arena().memfd()), geometry);
-        let too_large = map_arena(Geometry { small: 5000, ..GEOMETRY });
-        assert!(matches!(too_large, Err(crate::memory::ArenaError::Short { .. })));
+        let oversized_result = map_arena(Geometry { small: 5000, ..GEOMETRY });
+        assert!(matches!(oversized_result, Err(crate::memory::ArenaError::Short { .. })));
         let mut pools = map_arena(GEOMETRY).unwrap();
         let (arena, file) = (Arc::clone(pools[0].arena()), dup_fd(ledger.file().unwrap()));
-        let ledger2 = Ledger::take_over(arena, file).unwrap();
-        pools.iter_mut().for_each(|pool| pool.take_over(&ledger2, Reclaim::Free));
+        let new_process_ledger = Ledger::take_over(arena, file).unwrap();
+        pools.iter_mut().for_each(|pool| pool.take_over(&new_process_ledger, Reclaim::Free));
         assert_eq!(free_slots(&mut pools), 0, "nothing is free yet");
         old_pools.iter_mut().for_each(|pool| pool.leave(&ledger));
         assert_eq!(free_slots(&mut old_pools), 0);
         for _ in 0..2 {
-            pools.iter_mut().for_each(|pool| pool.take_over(&ledger2, Reclaim::Free));
+            pools.iter_mut().for_each(|pool| pool.take_over(&new_process_ledger, Reclaim::Free));
             assert_eq!(free_slots(&mut pools), SLOTS - 3, "all except lent and held frames");
         }
 
-        let mut socket = ledger2.borrower_again(socket.number());
-        assert_eq!(ledger2.lent_by_all().of(&socket), [1, 1]);
-        assert_ne!(ledger2.borrower().number(), socket.number());
-        let Return::Frame(frame) = ledger2.reclaim(&mut socket, Purpose::Fill, offset) else {
+        let mut socket = new_process_ledger.borrower_again(socket.number());
+        assert_eq!(new_process_ledger.lent_by_all().of(&socket), [1, 1]);
+        assert_ne!(new_process_ledger.borrower().number(), socket.number());
+        let Return::Frame(frame) = new_process_ledger.reclaim(&mut socket, Purpose::Fill, offset)
+        else {
             panic!()
         };
         assert_eq!((frame.home(), frame.size()), (WorkerId(0), Size::Small));
         pools[0].give(frame);
         // Simulate the old process's exit, with this frame still in use.
-        let _ = in_use;
-        pools.iter_mut().for_each(|pool| pool.take_over(&ledger2, Reclaim::All));
+        let _ = frame_in_use;
+        pools.iter_mut().for_each(|pool| pool.take_over(&new_process_ledger, Reclaim::All));
         assert_eq!(free_slots(&mut pools), SLOTS - 1);
         let mut large_frames = std::iter::from_fn(|| pools[1].take(Size::Run));
         assert!(large_frames.any(|frame| frame.bytes()[0] == 67), "the same memory");
@@ -437,7 +439,7 @@ mod tests {
             steps in prop::collection::vec(
                 (0usize..3, 0usize..2, any::<bool>(), any::<bool>(), 0..GEOMETRY.bytes()), 1..257)
         ) {
-            let (mut pools, ledger) = ledger();
+            let (mut pools, ledger) = new_ledger();
             let mut sockets = [ledger.borrower(), ledger.borrower()];
             let mut lent_count = 0;
             for (owner, socket, is_run, reclaims, address) in steps {

@@ -46,9 +46,9 @@ pub struct Layers {
     pub l4: u8,
     /// The IP protocol number of the transport header; zero when `l4` is.
     pub protocol: u8,
-    /// The type and priority of the stripped VLAN tag, which an egress tag inherits.
+    /// The TPID and priority of the VLAN tag that was stripped at ingress. A tag that is added at egress inherits them.
     pub marking: Marking,
-    /// Bytes of outer headers that are in front of the frame; zero for none.
+    /// The length in bytes of the outer tunnel headers in front of the frame; zero if there are none.
     pub outer: u8,
     /// Unused, and kept for compatibility: packets are now encrypted during egress processing.
     pub unsealed: bool,
@@ -93,15 +93,15 @@ pub struct Packet {
 const _: () = assert!(size_of::<Packet>() == 32);
 
 impl Packet {
-    /// An empty packet in `frame`, at the offset for received frames.
+    /// Creates an empty packet in `frame`, with the headroom of a received frame.
     ///
-    /// At one offset in every 4 KiB page, 256 headers would compete for a few sets of the L1 cache.
-    /// The offset therefore varies with the slot (cache colouring).
+    /// The headroom varies from buffer to buffer (cache colouring). If all packets started at the same offset in their 4 KiB pages, the 256
+    /// headers of a batch would compete for a few sets of the L1 cache.
     #[inline(always)]
     pub fn new(frame: Frame, in_port: PortId) -> Self {
-        let colour = (frame.start().addr() / SMALL_BYTES) % CACHE_COLOURS;
+        let cache_colour = (frame.start().addr() / SMALL_BYTES) % CACHE_COLOURS;
         #[expect(clippy::cast_possible_truncation, reason = "below 256 + 16 * 64")]
-        let start = (HEADROOM + colour * CACHE_LINE) as u16;
+        let start = (HEADROOM + cache_colour * CACHE_LINE) as u16;
         Self { frame, len: 0, start, in_port, offload: Offload::PLAIN, layers: Layers::UNKNOWN }
     }
 
@@ -137,7 +137,7 @@ impl Packet {
         Ok(packet)
     }
 
-    /// An empty packet that can grow to `len` bytes and leave the tailroom free.
+    /// Allocates an empty packet that can grow to `len` bytes without using its tailroom.
     pub fn with_room(pool: &mut Pool, in_port: PortId, len: usize) -> Result<Self, Reason> {
         for size in [Size::Small, Size::Run] {
             if len > size.bytes() - HEADROOM - CACHE_COLOURS * CACHE_LINE - TAILROOM {
@@ -202,13 +202,13 @@ impl Packet {
         prefetch(data_start.wrapping_add(self.len as usize));
     }
 
-    /// Bytes free in front of the packet.
+    /// The number of free bytes in front of the packet.
     #[inline(always)]
     pub fn headroom(&self) -> usize {
         usize::from(self.start)
     }
 
-    /// Bytes that the packet could grow to without moving.
+    /// The maximum length that the packet can have in its current buffer.
     #[inline(always)]
     pub fn capacity(&self) -> usize {
         self.frame.size().bytes() - usize::from(self.start)
@@ -253,8 +253,8 @@ impl Packet {
         Some(())
     }
 
-    /// The packet's bytes with `bytes` of headroom in front of them: a device's own header goes
-    /// there. `None` when the headroom is smaller.
+    /// The packet's bytes, preceded by `bytes` of its headroom for a device header such as virtio-net's. `None` if the headroom is too
+    /// small.
     #[inline(always)]
     pub fn data_behind(&mut self, bytes: usize) -> Option<&mut [u8]> {
         let start = usize::from(self.start).checked_sub(bytes)?;
@@ -278,7 +278,7 @@ impl Packet {
 const CACHE_LINE: usize = 64;
 const CACHE_COLOURS: usize = 16;
 
-// `start` fits a `u16` although a large buffer is longer, because `pull_front` only removes headers.
+// Checks that `start` fits a `u16`. A large buffer is longer than that, but `pull_front` only ever advances `start` past headers.
 const _: () = assert!(HEADROOM + CACHE_COLOURS * CACHE_LINE + TAILROOM + 2048 < SMALL_BYTES);
 
 #[cfg(test)]
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_pushed_and_pulled() {
+    fn bytes_can_be_prepended_to_and_removed_from_a_packet() {
         let (mut pool, mut packet) = packet(b"body");
         packet.push_front(3).unwrap();
         packet.data_mut()[..3].copy_from_slice(b"the");
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_is_independent_of_the_original() {
+    fn packet_copy_is_independent_of_the_original() {
         let (mut pool, mut packet) = packet(b"hello");
         packet.layers.l3 = 14;
         let copy = pool.duplicate(&packet).unwrap();

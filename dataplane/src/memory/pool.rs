@@ -18,11 +18,11 @@ use crate::ids::WorkerId;
 #[derive(Debug)]
 pub struct Pool {
     owner: WorkerId,
-    small: Vec<Frame>,
-    runs: Vec<Frame>,
+    free_small: Vec<Frame>,
+    free_large: Vec<Frame>,
     /// Return rings to the other owners, by worker number; this owner's entry is `None`.
     return_senders: Vec<Option<Producer<Frame>>>,
-    return_rings: Vec<Consumer<Frame>>,
+    return_receivers: Vec<Consumer<Frame>>,
     arena: Arc<Arena>,
 }
 
@@ -35,12 +35,12 @@ impl Pool {
         let pool_count = frames.len();
         let mut pools: Vec<Self> = (0..=u8::MAX)
             .zip(frames)
-            .map(|(owner, (small, runs))| Self {
+            .map(|(owner, (free_small, free_large))| Self {
                 owner: WorkerId(owner),
-                small,
-                runs,
+                free_small,
+                free_large,
                 return_senders: (0..pool_count).map(|_| None).collect(),
-                return_rings: Vec::new(),
+                return_receivers: Vec::new(),
                 arena: Arc::clone(arena),
             })
             .collect();
@@ -49,7 +49,7 @@ impl Pool {
             for other in (0..pool_count).filter(|&other| other != home) {
                 let (producer, consumer) = RingBuffer::new(slot_count);
                 pools[other].return_senders[home] = Some(producer);
-                pools[home].return_rings.push(consumer);
+                pools[home].return_receivers.push(consumer);
             }
         }
         pools
@@ -65,12 +65,12 @@ impl Pool {
         &self.arena
     }
 
-    /// A free frame of exactly this class, or `None` when all are in use.
+    /// Allocates a frame of exactly this size class; `None` if all are in use.
     #[inline(always)]
     pub fn take(&mut self, size: Size) -> Option<Frame> {
         match size {
-            Size::Small => self.small.pop(),
-            Size::Run => self.runs.pop(),
+            Size::Small => self.free_small.pop(),
+            Size::Run => self.free_large.pop(),
         }
     }
 
@@ -91,13 +91,13 @@ impl Pool {
     /// worker loop.
     #[inline]
     pub fn collect(&mut self) {
-        for index in 0..self.return_rings.len() {
-            let count = self.return_rings[index].slots();
+        for index in 0..self.return_receivers.len() {
+            let count = self.return_receivers[index].slots();
             if count == 0 {
                 continue;
             }
-            if let Ok(chunk) = self.return_rings[index].read_chunk(count) {
-                let (small, runs) = (&mut self.small, &mut self.runs);
+            if let Ok(chunk) = self.return_receivers[index].read_chunk(count) {
+                let (small, runs) = (&mut self.free_small, &mut self.free_large);
                 chunk.into_iter().for_each(|frame| push_free(small, runs, frame));
             }
         }
@@ -106,17 +106,19 @@ impl Pool {
     /// Marks all free frames in the [`Ledger`] as available to the new process of a hot restart.
     pub fn leave(&mut self, ledger: &Ledger) {
         self.collect();
-        self.small.drain(..).chain(self.runs.drain(..)).for_each(|frame| ledger.set_free(frame));
+        self.free_small
+            .drain(..)
+            .chain(self.free_large.drain(..))
+            .for_each(|frame| ledger.set_free(frame));
     }
 
     /// Takes over this pool's frames from the old process of a hot restart.
     pub fn take_over(&mut self, ledger: &Ledger, reclaim: Reclaim) {
-        let (small, runs) = (&mut self.small, &mut self.runs);
+        let (small, runs) = (&mut self.free_small, &mut self.free_large);
         ledger.take(self.owner, reclaim, |frame| push_free(small, runs, frame));
     }
 
-    /// A copy of `packet` in a frame of the smallest class that holds it, or the reason why there
-    /// is none.
+    /// Copies `packet` into the smallest buffer that holds it. Fails with a drop reason if there is no such buffer.
     pub fn duplicate(&mut self, packet: &Packet) -> Result<Packet, Reason> {
         let mut copy = Packet::holding(self, packet.in_port, packet.data())?;
         (copy.offload, copy.layers) = (packet.offload, packet.layers);
@@ -125,12 +127,12 @@ impl Pool {
 
     /// The numbers of free small and large slots.
     pub fn free(&self) -> (usize, usize) {
-        (self.small.len(), self.runs.len())
+        (self.free_small.len(), self.free_large.len())
     }
 
     #[inline(always)]
     fn push_free(&mut self, frame: Frame) {
-        push_free(&mut self.small, &mut self.runs, frame);
+        push_free(&mut self.free_small, &mut self.free_large, frame);
     }
 }
 
@@ -145,7 +147,7 @@ fn push_free(small: &mut Vec<Frame>, large: &mut Vec<Frame>, frame: Frame) {
 impl Drop for Pool {
     fn drop(&mut self) {
         self.collect();
-        self.arena.count_dropped_pool(self.small.len() + self.runs.len());
+        self.arena.count_dropped_pool(self.free_small.len() + self.free_large.len());
     }
 }
 
@@ -194,8 +196,8 @@ mod tests {
                 }
             }
             pools.iter_mut().for_each(Pool::collect);
-            let free: usize = pools.iter().map(|p| p.free().0 + p.free().1).sum();
-            prop_assert_eq!(free + taken_frames.len(), 3 * (67 + 5));
+            let free_count: usize = pools.iter().map(|p| p.free().0 + p.free().1).sum();
+            prop_assert_eq!(free_count + taken_frames.len(), 3 * (67 + 5));
             let mut starts: Vec<_> = taken_frames.iter().map(|f| f.bytes().as_ptr()).collect();
             starts.sort_unstable();
             starts.dedup();

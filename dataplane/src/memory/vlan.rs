@@ -1,5 +1,4 @@
-//! Pushes and pulls a packet's outermost VLAN tag in place: the MAC addresses move by the tag's
-//! length in the headroom, and nothing else does.
+//! Inserts and removes a packet's outermost VLAN tag in place. Only the MAC addresses are moved, into or out of the headroom.
 
 use crate::memory::{Layers, Packet};
 use crate::offload::{Checksum, Offload};
@@ -29,7 +28,7 @@ pub fn push(packet: &mut Packet, tag: Tag) -> Option<()> {
 
 /// Removes the outermost tag, and adjusts offsets as [`push`] does.
 ///
-/// `None`, and nothing changed, if there is no whole tag, or a partial checksum starts within it.
+/// Returns `None` and changes nothing if the packet has no complete tag, or if a partial checksum starts inside the tag.
 #[inline]
 pub fn pull(packet: &mut Packet) -> Option<Tag> {
     let tag = Tag::outermost(packet.data())?;
@@ -52,7 +51,7 @@ fn adjust_checksum(offload: Offload, adjust: impl FnOnce(u16) -> Option<u16>) ->
     }
 }
 
-/// The header offsets after a VLAN tag was inserted. The layer 3 offset is too small to overflow.
+/// Returns the header offsets after a VLAN tag was inserted. Only the layer 4 offset can overflow.
 #[inline(always)]
 fn shifted_by_push(layers: Layers) -> Layers {
     let l3 = if layers.l3 == 0 { 0 } else { layers.l3.saturating_add(TAG_LEN_U8) };
@@ -90,7 +89,7 @@ mod tests {
     use crate::ids::PortId;
     use crate::memory::Kind;
     use crate::offload::Gso;
-    use crate::test_packets::{partial, pool};
+    use crate::test_packets::{partial_offload, pool};
 
     /// Runs `test` on a packet with these bytes.
     fn with_packet<R>(frame: &[u8], test: impl FnOnce(&mut Packet) -> R) -> R {
@@ -101,7 +100,7 @@ mod tests {
         result
     }
 
-    fn udp() -> Vec<u8> {
+    fn udp_frame() -> Vec<u8> {
         let mut frame = Vec::new();
         let builder = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4([1; 4], [2; 4], 9).udp(67, 257);
         builder.write(&mut frame, b"odd").unwrap();
@@ -111,17 +110,17 @@ mod tests {
     #[test]
     fn pushed_tag_is_parsed_by_etherparse() {
         for (protocol, control) in [(0x8100, 0xa02a), (0x88a8, 0x7fff), (0x8100, 0)] {
-            with_packet(&udp(), |packet| {
+            with_packet(&udp_frame(), |packet| {
                 push(packet, Tag { protocol, control }).unwrap();
-                let sliced = SlicedPacket::from_ethernet(packet.data()).unwrap();
-                assert_eq!(sliced.ether_payload().unwrap().payload, &udp()[14..]);
-                let [LinkExtSlice::Vlan(tag)] = &sliced.link_exts[..] else { panic!("no tag") };
+                let parsed = SlicedPacket::from_ethernet(packet.data()).unwrap();
+                assert_eq!(parsed.ether_payload().unwrap().payload, &udp_frame()[14..]);
+                let [LinkExtSlice::Vlan(tag)] = &parsed.link_exts[..] else { panic!("no tag") };
                 let tci = u16::from(tag.priority_code_point().value()) << 13
                     | u16::from(tag.drop_eligible_indicator()) << 12
                     | tag.vlan_identifier().value();
-                assert_eq!((tci, &packet.data()[..12]), (control, &udp()[..12]));
+                assert_eq!((tci, &packet.data()[..12]), (control, &udp_frame()[..12]));
                 assert_eq!(packet.data()[12..14], protocol.to_be_bytes());
-                assert!(matches!(sliced.vlan(), Some(VlanSlice::SingleVlan(_))));
+                assert!(matches!(parsed.vlan(), Some(VlanSlice::SingleVlan(_))));
             });
         }
     }
@@ -129,7 +128,7 @@ mod tests {
     #[test]
     fn failed_push_or_pull_leaves_the_packet_unchanged() {
         let tag = Tag { protocol: 0x8100, control: 67 };
-        let mut tagged = udp();
+        let mut tagged = udp_frame();
         tagged.splice(12..12, [0x81, 0, 0, 67]);
         let truncated = tagged[..17].to_vec();
         let assert_fails = |frame: &[u8], offload, change: fn(&mut Packet, Tag) -> bool| {
@@ -139,34 +138,36 @@ mod tests {
                 assert_eq!((packet.data(), packet.offload), (frame, offload));
             });
         };
-        assert_fails(&udp()[..13], Offload::PLAIN, |packet, tag| push(packet, tag).is_some());
-        assert_fails(&udp(), partial(u16::MAX - 3, 6), |packet, tag| push(packet, tag).is_some());
+        assert_fails(&udp_frame()[..13], Offload::PLAIN, |packet, tag| push(packet, tag).is_some());
+        assert_fails(&udp_frame(), partial_offload(u16::MAX - 3, 6), |packet, tag| {
+            push(packet, tag).is_some()
+        });
         for (frame, offload) in [
-            (udp(), Offload::PLAIN),
+            (udp_frame(), Offload::PLAIN),
             (truncated, Offload::PLAIN),
-            (tagged.clone(), partial(17, 6)),
+            (tagged.clone(), partial_offload(17, 6)),
             (tagged[..13].to_vec(), Offload::PLAIN),
             (Vec::new(), Offload::PLAIN),
         ] {
             assert_fails(&frame, offload, |packet, _| pull(packet).is_some());
         }
         with_packet(&tagged, |packet| {
-            packet.offload = partial(18, 6);
+            packet.offload = partial_offload(18, 6);
             assert_eq!((pull(packet), packet.offload.csum_start), (Some(tag), 14));
         });
     }
 
     #[test]
-    fn tags_are_pushed_until_headroom_runs_out() {
-        with_packet(&udp(), |packet| {
+    fn vlan_push_succeeds_until_the_headroom_runs_out() {
+        with_packet(&udp_frame(), |packet| {
             let mut count = 0;
             while push(packet, Tag { protocol: 0x88a8, control: count }).is_some() {
                 count += 1;
             }
             assert!(count >= 64 && packet.headroom() < 4, "{count} tags");
-            assert_eq!(packet.len(), udp().len() + 4 * usize::from(count));
+            assert_eq!(packet.len(), udp_frame().len() + 4 * usize::from(count));
             (0..count).rev().for_each(|control| assert_eq!(pull(packet).unwrap().control, control));
-            assert_eq!(packet.data(), udp());
+            assert_eq!(packet.data(), udp_frame());
         });
     }
 
@@ -189,7 +190,7 @@ mod tests {
                 checksum,
                 gso,
                 gso_size,
-                ..partial(start, offset)
+                ..partial_offload(start, offset)
             },
         )
     }
@@ -221,9 +222,9 @@ mod tests {
     }
 
     #[test]
-    fn vlan_push_clears_a_transport_offset_that_overflows() {
+    fn vlan_push_resets_the_l4_offset_if_it_would_overflow() {
         for (l4, expected) in [(251, (255, 17)), (252, (0, 0)), (255, (0, 0)), (0, (0, 0))] {
-            with_packet(&udp(), |packet| {
+            with_packet(&udp_frame(), |packet| {
                 let protocol = if l4 == 0 { 0 } else { 17 };
                 packet.layers = Layers { l3: 14, l4, protocol, ..Layers::default() };
                 push(packet, Tag { protocol: 0x8100, control: 67 }).unwrap();

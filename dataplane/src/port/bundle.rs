@@ -1,5 +1,5 @@
-//! Several queues that one worker serves as one port: the receive queues of a card that has more of
-//! them than there are workers, or the sockets of two UDP ports.
+//! Combines several queues into one port of a worker. It is used when a NIC has more receive queues than there are workers, and for the
+//! sockets of two UDP ports.
 
 use std::os::fd::BorrowedFd;
 
@@ -16,8 +16,8 @@ pub struct Bundle {
     next_queue: usize,
     /// The queue that most recently had frames. When all queues are empty, it is the most likely to receive the next frame.
     last_rx_queue: usize,
-    /// Selects the packets that are sent on the last queue instead of the first, with a buffer to collect them.
-    alternate_transmit: Option<(Selector, Vec<Packet>)>,
+    /// A predicate for packets that are sent on the last queue instead of the first, and a buffer that collects those packets.
+    alternate_tx: Option<(Selector, Vec<Packet>)>,
     /// The offloads that all transmitting queues support.
     capabilities: Capabilities,
 }
@@ -37,15 +37,15 @@ impl Bundle {
             queues,
             next_queue: 0,
             last_rx_queue: 0,
-            alternate_transmit: None,
+            alternate_tx: None,
         }
     }
 
     /// Makes the last queue transmit the packets that `selects` matches. That queue is a UDP
     /// socket, which supports no offloads.
     pub(super) fn with_alternate_transmit(self, selects: Selector) -> Self {
-        let alternate_transmit = Some((selects, Vec::with_capacity(BATCH)));
-        Self { alternate_transmit, capabilities: Capabilities::default(), ..self }
+        let alternate_tx = Some((selects, Vec::with_capacity(BATCH)));
+        Self { alternate_tx, capabilities: Capabilities::default(), ..self }
     }
 
     /// Receives from each queue in turn, with the budget that is left.
@@ -62,7 +62,7 @@ impl Bundle {
         for index in (start..count).chain(0..start) {
             let budget_left = budget.saturating_sub(batch.len() - old_len);
             if budget_left == 0 {
-                // The queues that were not polled may have frames.
+                // The budget is used up, and the remaining queues may still have frames.
                 return ReceiveStatus::More;
             }
             let batch_len = batch.len();
@@ -117,7 +117,7 @@ impl Port for Bundle {
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
-        let Some((selects, diverted_packets)) = &mut self.alternate_transmit else {
+        let Some((selects, diverted_packets)) = &mut self.alternate_tx else {
             return self.queues[0].transmit(pool, packets);
         };
         diverted_packets.extend(packets.extract_if(.., |packet| selects(packet)));
@@ -174,7 +174,7 @@ mod tests {
     use crate::port::memory::Memory;
 
     #[test]
-    fn queues_are_polled_round_robin_and_the_first_transmits() {
+    fn bundled_queues_receive_round_robin_and_transmit_on_the_first() {
         let mut pool = crate::test_packets::pool(67, 1);
         let pairs = (0..3).map(|_| Memory::pair(PortId(0), 16, Capabilities::default()));
         let (queues, mut ends): (Vec<Box<dyn Port>>, Vec<_>) =

@@ -7,7 +7,7 @@ use arrayvec::ArrayVec;
 use rustix::io::Errno;
 use zerocopy::IntoBytes;
 
-use super::mmsg::MESSAGES;
+use super::mmsg::MAX_MESSAGES;
 use super::{Refused, uso};
 use crate::memory::{Packet, Pool};
 use crate::wire::gro::Run;
@@ -17,17 +17,17 @@ use crate::wire::vnet::{HEADER_LEN, Header};
 const MAX_COALESCED: usize = 48;
 
 /// The maximum number of I/O slices per call.
-const MAX_SLICES: usize = MESSAGES + MAX_COALESCED;
+const MAX_SLICES: usize = MAX_MESSAGES + MAX_COALESCED;
 
 const _: () = assert!(MAX_SLICES >= MAX_COALESCED, "one message always fits");
 
-/// The longest packet that starts a coalesced message: a longer one is already a GSO packet.
+/// The maximum length of a packet at which coalescing may start. A longer packet is already a GSO packet.
 const MAX_FIRST_LEN: usize = 16 << 10;
 
 /// Sends all of `packets` in order, and frees their frames.
 ///
-/// `send` gets messages, each a virtio-net header and a frame in one or more slices. It returns the
-/// number of leading messages that it has sent, at least one, or the first message's error.
+/// The `send` callback receives messages, each a virtio-net header and a frame in one or more slices. It must return how many leading
+/// messages it has sent (at least one), or the error of the first message.
 pub(super) fn transmit(
     pool: &mut Pool,
     packets: &mut Vec<Packet>,
@@ -58,8 +58,8 @@ pub(super) struct Counts {
 struct SendBatch<'a> {
     /// The slices of all messages, concatenated.
     slices: ArrayVec<IoSlice<'a>, MAX_SLICES>,
-    /// Each message's end index in `slices`, and its counts.
-    messages: ArrayVec<(usize, Counts), MESSAGES>,
+    /// For each message, its end index in `slices` and its packet and byte counts.
+    messages: ArrayVec<(usize, Counts), MAX_MESSAGES>,
 }
 
 impl<'a> SendBatch<'a> {
@@ -120,20 +120,20 @@ impl<'a> SendBatch<'a> {
         refused: &mut Refused,
         send: &mut impl FnMut(&[&[IoSlice<'_>]]) -> Result<usize, Errno>,
     ) {
-        let mut message_slices = ArrayVec::<_, MESSAGES>::new();
+        let mut message_slices = ArrayVec::<_, MAX_MESSAGES>::new();
         let mut start = 0;
         for &(end, _) in &self.messages {
             message_slices.push(&self.slices[start..end]);
             start = end;
         }
-        let mut sent = 0;
-        while sent < message_slices.len() {
-            match send(&message_slices[sent..]) {
-                Ok(count) => sent += count.max(1),
+        let mut sent_count = 0;
+        while sent_count < message_slices.len() {
+            match send(&message_slices[sent_count..]) {
+                Ok(count) => sent_count += count.max(1),
                 Err(Errno::INTR) => {}
                 Err(error) => {
-                    count_failure(refused, self.messages[sent].1, error);
-                    sent += 1;
+                    count_failure(refused, self.messages[sent_count].1, error);
+                    sent_count += 1;
                 }
             }
         }
@@ -176,8 +176,8 @@ mod tests {
     #[test]
     fn each_packet_is_sent_or_counted_as_dropped_once() {
         let mut pool = crate::test_packets::pool(67, 1);
-        let packet = |mark| Packet::holding(&mut pool, PortId(3), &[mark; 60]).unwrap();
-        let mut packets: Vec<Packet> = (0..PACKETS).map(packet).collect();
+        let new_packet = |mark| Packet::holding(&mut pool, PortId(3), &[mark; 60]).unwrap();
+        let mut packets: Vec<Packet> = (0..PACKETS).map(new_packet).collect();
         let (mut sent, mut calls) = (Vec::new(), 0);
         let refused = transmit(&mut pool, &mut packets, |messages| {
             calls += 1;

@@ -16,7 +16,7 @@ pub struct Impairment {
     pub seed: u64,
     /// Frames lost, per million.
     pub loss_ppm: u32,
-    /// Frames held back until the next one has passed, per million.
+    /// Frames per million that are reordered, by delivering them after the following frame.
     pub reorder_ppm: u32,
     /// The delay of each frame.
     pub delay: Nanos,
@@ -42,20 +42,22 @@ impl<P> Impaired<P> {
     }
 
     /// Returns true with a probability of `ppm` per million.
-    fn draw_event(&mut self, ppm: u32) -> bool {
+    fn with_probability(&mut self, ppm: u32) -> bool {
         // SplitMix64 (Steele, Lea, Flood 2014), which accepts any seed, including zero.
         self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.rng_state;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % 1_000_000 < u64::from(ppm)
+        let mut mixed = self.rng_state;
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (mixed ^ (mixed >> 31)) % 1_000_000 < u64::from(ppm)
     }
 
     /// Drops, reorders or delays one frame.
     fn impair(&mut self, pool: &mut Pool, packet: Packet, arrival: Nanos) {
-        if self.draw_event(self.impairment.loss_ppm) {
+        if self.with_probability(self.impairment.loss_ppm) {
             pool.give(packet.into_frame());
-        } else if self.reordered_packet.is_none() && self.draw_event(self.impairment.reorder_ppm) {
+        } else if self.reordered_packet.is_none()
+            && self.with_probability(self.impairment.reorder_ppm)
+        {
             self.reordered_packet = Some(packet);
         } else {
             self.delay_queue.push_back((arrival, packet));
@@ -76,10 +78,10 @@ impl<P: Port> Port for Impaired<P> {
     ) -> ReceiveStatus {
         let old_len = batch.len();
         let status = self.port.receive(pool, batch, budget, now, counters);
-        let arrival = Nanos(now.0.saturating_add(self.impairment.delay.0));
+        let due_time = Nanos(now.0.saturating_add(self.impairment.delay.0));
         let packets: Vec<Packet> = batch.drain(old_len..).collect();
         let is_idle = packets.is_empty();
-        packets.into_iter().for_each(|packet| self.impair(pool, packet, arrival));
+        packets.into_iter().for_each(|packet| self.impair(pool, packet, due_time));
         if is_idle && self.delay_queue.is_empty() {
             // Release the frame that was held back for reordering, since no later frame has arrived to overtake it.
             self.delay_queue.extend(self.reordered_packet.take().map(|packet| (now, packet)));

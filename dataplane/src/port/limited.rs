@@ -28,7 +28,7 @@ use crate::wire::gso::Segmentation;
 
 pub use meter::{Meter, Rate, Rates};
 
-/// The maximum number of delayed packets per direction and worker. Further ones wait in the device.
+/// The maximum number of delayed packets per direction and worker. Further received packets stay in the device's queue.
 const MAX_QUEUED: usize = 512;
 /// The minimum timer interval. Packets that become due within it are sent together.
 const MIN_TIMER_INTERVAL: Nanos = Nanos(100_000);
@@ -48,7 +48,7 @@ pub struct Limited {
     limits: Arc<Limits>,
     /// The origin of the worker's clock.
     origin: Instant,
-    /// Whether the worker polls the port only on readiness, rather than in every iteration.
+    /// Whether the port has a readiness descriptor. If so, the worker polls it only when it is readable, rather than in every iteration.
     has_readiness_fd: bool,
     timer: Timer,
     /// The timer's deadline. It stays set after expiry until the port is polled.
@@ -56,7 +56,7 @@ pub struct Limited {
     rx_queue: DelayQueue,
     tx_queue: DelayQueue,
     /// Scratch space for a batch; empty between calls.
-    scratch: Vec<Packet>,
+    scratch_batch: Vec<Packet>,
 }
 
 /// A timerfd that makes a port readable when a packet is due.
@@ -90,7 +90,7 @@ impl DelayQueue {
         Self(VecDeque::with_capacity(MAX_QUEUED), 0)
     }
 
-    /// Makes all queued packets due if the meter's rates have changed.
+    /// If the rate limit has changed, releases all queued packets at once, since their departure times are based on the old rate.
     fn apply_rate_change(&mut self, meter: &Meter) {
         let version = meter.edition();
         if self.1 != version {
@@ -99,7 +99,7 @@ impl DelayQueue {
         }
     }
 
-    fn room(&self) -> usize {
+    fn free_capacity(&self) -> usize {
         MAX_QUEUED - self.0.len().min(MAX_QUEUED)
     }
 
@@ -117,7 +117,7 @@ impl Limited {
     /// Applies `limits` to `port`, on a worker whose clock starts at `origin`.
     pub fn new(port: Box<dyn Port>, limits: Arc<Limits>, timer: Timer, origin: Instant) -> Self {
         let has_readiness_fd = !port.readiness().is_empty();
-        let (deadline, scratch) = (None, Vec::with_capacity(MAX_QUEUED));
+        let (deadline, scratch_batch) = (None, Vec::with_capacity(MAX_QUEUED));
         let (rx_queue, tx_queue) = (DelayQueue::new(), DelayQueue::new());
         Self {
             port,
@@ -128,13 +128,13 @@ impl Limited {
             deadline,
             rx_queue,
             tx_queue,
-            scratch,
+            scratch_batch,
         }
     }
 
-    /// Transmits the delayed packets that are due, and only now counts them.
+    /// Transmits the delayed packets that are due, and adds them to the transmit counters.
     fn transmit_due(&mut self, pool: &mut Pool, now: Nanos, counters: &PortCounters) {
-        let mut due_packets = std::mem::take(&mut self.scratch);
+        let mut due_packets = std::mem::take(&mut self.scratch_batch);
         let mut bytes = 0;
         while let Some(packet) = self.tx_queue.pop_due(now) {
             bytes += packet.len() as u64;
@@ -144,7 +144,7 @@ impl Limited {
             let packets = due_packets.len() as u64;
             self.port.transmit(pool, &mut due_packets).update_counters(packets, bytes, counters);
         }
-        self.scratch = due_packets;
+        self.scratch_batch = due_packets;
     }
 
     /// The earliest departure time of a delayed packet.
@@ -152,8 +152,8 @@ impl Limited {
         [self.rx_queue.next_departure(), self.tx_queue.next_departure()].into_iter().flatten().min()
     }
 
-    /// Arms the timer for the next due packet. An expired timer is not rearmed: that would clear
-    /// the port's readiness, and a busy worker would never see it.
+    /// Arms the timer for the next due packet. An expired timer is not rearmed, because that would clear its readiness before a busy worker
+    /// has noticed it.
     fn arm_timer(&mut self, now: Nanos) {
         let Some(departure) =
             self.next().map(|departure| departure.max(Nanos(now.0 + MIN_TIMER_INTERVAL.0)))
@@ -180,8 +180,8 @@ impl Port for Limited {
         self.rx_queue.apply_rate_change(&self.limits.received);
         self.tx_queue.apply_rate_change(&self.limits.transmitted);
         self.transmit_due(pool, now, counters);
-        let mut scratch = std::mem::take(&mut self.scratch);
-        let mut status = match budget.min(self.rx_queue.room()) {
+        let mut scratch = std::mem::take(&mut self.scratch_batch);
+        let mut status = match budget.min(self.rx_queue.free_capacity()) {
             // The delay queue is full, so receive nothing. The timer wakes the worker when a queued packet is due.
             0 => ReceiveStatus::Empty,
             room => self.port.receive(pool, &mut scratch, room, now, counters),
@@ -194,7 +194,7 @@ impl Port for Limited {
                 pool.give(packet.into_frame());
             }
         });
-        self.scratch = scratch;
+        self.scratch_batch = scratch;
         batch.extend(std::iter::from_fn(|| self.rx_queue.pop_due(now)).take(budget));
         self.arm_timer(now);
         if status == ReceiveStatus::Empty && !self.has_readiness_fd && self.next().is_some() {
@@ -208,12 +208,15 @@ impl Port for Limited {
         let mut refused = Refused::default();
         let (meter, queue) = (&self.limits.transmitted, &mut self.tx_queue);
         queue.apply_rate_change(meter);
-        let mut due = std::mem::take(&mut self.scratch);
+        let mut due_packets = std::mem::take(&mut self.scratch_batch);
         drain_each(packets, |packet| {
             // Charge the rate limit only for packets that fit the delay queue; otherwise dropped packets of a flood would use up the rate.
-            let departure = (queue.room() > 0).then(|| meter.reserve(wire_size(&packet), now));
+            let departure =
+                (queue.free_capacity() > 0).then(|| meter.reserve(wire_size(&packet), now));
             match departure.flatten() {
-                Some(departure) if departure <= now && queue.0.is_empty() => due.push(packet),
+                Some(departure) if departure <= now && queue.0.is_empty() => {
+                    due_packets.push(packet)
+                }
                 Some(departure) => {
                     refused.held(&packet);
                     queue.0.push_back((departure, packet));
@@ -224,10 +227,10 @@ impl Port for Limited {
                 }
             }
         });
-        if !due.is_empty() {
-            refused.add(self.port.transmit(pool, &mut due));
+        if !due_packets.is_empty() {
+            refused.add(self.port.transmit(pool, &mut due_packets));
         }
-        self.scratch = due;
+        self.scratch_batch = due_packets;
         self.arm_timer(now);
         refused
     }
@@ -280,7 +283,7 @@ impl Port for Limited {
     }
 }
 
-/// A packet's bytes and packets on the wire: a GSO packet counts as its segments.
+/// The number of bytes and packets that a packet occupies on the wire. A GSO packet counts as all its segments.
 fn wire_size(packet: &Packet) -> (u64, u64) {
     let plan =
         packet.offload.is_super().then(|| Segmentation::plan(packet.data(), packet.offload).ok());

@@ -12,9 +12,9 @@ use rustix::io::Errno;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// The maximum number of messages per system call.
-pub(super) const MESSAGES: usize = 32;
+pub(super) const MAX_MESSAGES: usize = 32;
 
-/// What the kernel reports of a received message.
+/// The metadata of a message that recvmmsg(2) returned.
 pub(super) struct Incoming<'a, Name> {
     pub(super) len: usize,
     pub(super) is_truncated: bool,
@@ -30,19 +30,20 @@ pub(super) struct Outgoing<'a> {
     pub(super) slices: &'a [IoSlice<'a>],
 }
 
-/// Receives one message into each set of I/O vectors, stores the result of `describe` for each in `received`, and returns their number. A
-/// short count means that the socket is empty, or that the next call returns an error. `Name` is the socket address type, or `()`.
+/// Receives one message into each set of I/O vectors, and returns the number of messages. `describe` converts each one's metadata, which is
+/// stored in `received`. A short count means that the socket is empty or has a pending error. `Name` is the socket address type, or `()`.
 #[inline(always)]
 pub(super) fn receive<'v, 'b: 'v, Name: FromBytes, T>(
     socket: BorrowedFd<'_>,
     vectors: impl ExactSizeIterator<Item = &'v mut [IoSliceMut<'b>]>,
     flags: c_int,
-    received: &mut [T; MESSAGES],
+    received: &mut [T; MAX_MESSAGES],
     describe: impl Fn(Incoming<'_, Name>) -> T,
 ) -> Result<usize, Errno> {
-    let mut metadata = ArrayVec::<_, MESSAGES>::new();
-    metadata.extend((0..vectors.len().min(MESSAGES)).map(|_| (Name::new_zeroed(), Control::EMPTY)));
-    let (mut messages, mut vlen) = (ArrayVec::<_, MESSAGES>::new(), 0);
+    let mut metadata = ArrayVec::<_, MAX_MESSAGES>::new();
+    metadata
+        .extend((0..vectors.len().min(MAX_MESSAGES)).map(|_| (Name::new_zeroed(), Control::EMPTY)));
+    let (mut messages, mut vlen) = (ArrayVec::<_, MAX_MESSAGES>::new(), 0);
     for ((name, control), vectors) in metadata.iter_mut().zip(vectors) {
         let mut message = EMPTY_MMSGHDR;
         let header = &mut message.msg_hdr;
@@ -62,8 +63,8 @@ pub(super) fn receive<'v, 'b: 'v, Name: FromBytes, T>(
     let count =
         unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), vlen, flags, std::ptr::null_mut()) };
     let count = usize::try_from(count).map_err(|_| last_error())?;
-    let parts = messages.iter().zip(&mut metadata).take(count);
-    for (received, (message, (source, control))) in received.iter_mut().zip(parts) {
+    let results = messages.iter().zip(&mut metadata).take(count);
+    for (received, (message, (source, control))) in received.iter_mut().zip(results) {
         control.len = message.msg_hdr.msg_controllen;
         let is_truncated = message.msg_hdr.msg_flags & libc::MSG_TRUNC != 0;
         let len = message.msg_len as usize;
@@ -72,7 +73,7 @@ pub(super) fn receive<'v, 'b: 'v, Name: FromBytes, T>(
     Ok(count)
 }
 
-/// Sends the first [`MESSAGES`] messages, and returns the number sent before the first failure.
+/// Sends the first [`MAX_MESSAGES`] messages, and returns the number sent before the first failure.
 ///
 /// # Errors
 /// The kernel's error, if the first message fails.
@@ -81,13 +82,13 @@ pub(super) fn send<'a>(
     socket: BorrowedFd<'_>,
     messages: impl Iterator<Item = Outgoing<'a>>,
 ) -> Result<usize, Errno> {
-    let mut outgoing = ArrayVec::<_, MESSAGES>::new();
-    outgoing.extend(messages.take(MESSAGES));
-    let (mut messages, mut vlen) = (ArrayVec::<_, MESSAGES>::new(), 0);
+    let mut outgoing = ArrayVec::<_, MAX_MESSAGES>::new();
+    outgoing.extend(messages.take(MAX_MESSAGES));
+    let (mut messages, mut vlen) = (ArrayVec::<_, MAX_MESSAGES>::new(), 0);
     for Outgoing { destination, control, slices } in &outgoing {
         let mut message = EMPTY_MMSGHDR;
         let header = &mut message.msg_hdr;
-        // The kernel only reads these buffers, and ignores the pointers of empty ones.
+        // Casting to mutable pointers is harmless: the kernel only reads these buffers, and ignores the pointers of empty ones.
         header.msg_name = destination.as_ptr().cast_mut().cast();
         header.msg_namelen = socklen_t::try_from(destination.len()).map_err(|_| Errno::INVAL)?;
         (header.msg_iov, header.msg_iovlen) = (slices.as_ptr().cast_mut().cast(), slices.len());
@@ -114,7 +115,7 @@ pub(super) struct Control {
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable)]
 #[repr(C)]
 struct ControlHeader {
-    /// Bytes of header and value.
+    /// The length of this header and the value, in bytes.
     len: usize,
     level: c_int,
     kind: c_int,
@@ -139,7 +140,7 @@ impl Control {
         }
     }
 
-    /// Appends a message, for which there must be room.
+    /// Appends a control message. The buffer must have room for it.
     #[inline(always)]
     pub(super) fn push(&mut self, level: c_int, kind: c_int, value: &[u8]) {
         let header = ControlHeader { len: HEADER_LEN + value.len(), level, kind };

@@ -65,8 +65,7 @@ pub trait Port: Send {
         self.receive(pool, batch, budget, now, counters)
     }
 
-    /// Whether [`transmit`](Self::transmit) accepts [batches](udp::Batch). It then counts each
-    /// refused datagram.
+    /// Whether [`transmit`](Self::transmit) accepts [UDP GSO batches](udp::Batch). If so, it counts drops per datagram, not per batch.
     fn sends_batches(&self) -> bool {
         false
     }
@@ -78,8 +77,7 @@ pub trait Port: Send {
     /// The offloads that the device supports.
     fn capabilities(&self) -> Capabilities;
 
-    /// The descriptors that become readable when frames arrive; empty if the sender wakes the
-    /// worker instead.
+    /// The descriptors that become readable when frames arrive; empty for ports whose sender wakes the worker directly.
     fn readiness(&self) -> Vec<BorrowedFd<'_>>;
 
     /// Appends up to `budget` frames that the port has buffered, without reading more from the
@@ -93,8 +91,8 @@ pub trait Port: Send {
     ) {
     }
 
-    /// The descriptors that another process needs to take over this queue, in the order that the
-    /// port's module expects; empty if it cannot be handed off.
+    /// The descriptors that another process needs to take over this queue in a hot restart, in the order that the back-end defines; empty
+    /// if the queue cannot be handed off.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         Vec::new()
     }
@@ -104,8 +102,8 @@ pub trait Port: Send {
         Vec::new()
     }
 
-    /// Resumes after another process has used the device. `lent` counts the frames that the kernel
-    /// holds. Most ports have nothing to update.
+    /// Resumes the queue after another process has used it in a hot restart. `lent` has the number of frames that the kernel holds for each
+    /// AF_XDP socket. Most ports have nothing to do.
     fn resume(&mut self, _pool: &mut Pool, _lent: &Lent) {}
 
     /// Closes the queue and appends the frames that it holds to `frames`.
@@ -138,7 +136,7 @@ pub struct Refused {
     pub limited: u64,
     /// Packets that the rate limit has queued. They are counted as transmitted when they are sent.
     pub held: u64,
-    /// The total length of these packets.
+    /// The total length in bytes of all packets counted here.
     pub bytes: u64,
 }
 
@@ -177,7 +175,7 @@ impl Refused {
         self.bytes += bytes;
     }
 
-    /// Updates the port's counters for a transmission of `packets` and `bytes` with this result.
+    /// Updates the port's counters after an attempt to transmit `packets` and `bytes`, of which `self` counts those that were not sent.
     pub(crate) fn update_counters(self, packets: u64, bytes: u64, counters: &PortCounters) {
         let Self { full, failed, limited, held, .. } = self;
         let dropped = full + failed + limited;

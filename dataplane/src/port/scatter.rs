@@ -12,12 +12,12 @@ use crate::offload::Offload;
 use crate::wire::vnet::{HEADER_LEN, Header};
 use crate::wire::{big_tcp, partial};
 
-/// The byte limit of a batch, so that received data is still in the L2 cache when it is
-/// transmitted. At 64 KiB the system calls cost more, and 1 MiB does not fit that cache.
+/// The maximum bytes per receive batch, chosen so that the data is still in the L2 cache when it is transmitted. 64 KiB needs too many
+/// system calls, and 1 MiB does not fit that cache.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
-/// A small and a large buffer for one vectored read. A short frame fits the small buffer. A longer frame continues in
-/// the large buffer, after a gap into which the small buffer's bytes are then copied.
+/// A small and a large buffer for one vectored read. A short frame fits the small buffer. A longer frame overflows into the large buffer,
+/// which leaves room at its start so that the small buffer's bytes can be copied there.
 #[derive(Debug)]
 pub(super) struct ScatterBuffer {
     small: Packet,
@@ -25,8 +25,8 @@ pub(super) struct ScatterBuffer {
 }
 
 impl ScatterBuffer {
-    /// Allocates buffers for one frame, or `None` if the pool is empty. Idle ports, of which there
-    /// may be thousands, hold no slots: unused buffers are [freed](Self::free).
+    /// Allocates the buffers for one frame; `None` if the pool is empty. Callers [free](Self::free) unused buffers, so that idle ports, of
+    /// which there may be thousands, hold none.
     #[inline]
     pub(super) fn new(pool: &mut Pool, port: PortId) -> Option<Self> {
         let small = pool.take(Size::Small)?;
@@ -84,8 +84,8 @@ impl ScatterBuffer {
         self.large.capacity()
     }
 
-    /// If the read returned a BIG TCP packet, copies its first bytes into `big_buffer`, which already holds the bytes beyond this buffer's
-    /// [capacity](Self::capacity). Returns the whole frame and its offload state.
+    /// If the read returned a BIG TCP packet, completes it in `big_buffer`, and returns the whole frame and its offload state. The read has
+    /// already put the bytes beyond this buffer's [capacity](Self::capacity) there, so only the first bytes are copied.
     #[inline]
     pub(super) fn assemble_big_tcp<'w>(
         &mut self,
@@ -95,7 +95,7 @@ impl ScatterBuffer {
         let len = read_len.checked_sub(HEADER_LEN).filter(|len| *len > u16::MAX.into())?;
         let (header, head) = Header::read_from_prefix(self.small.data_behind(HEADER_LEN)?).ok()?;
         let offload = header.to_offload(len).ok()?;
-        big_tcp::is_big(head, len, offload.gso).then_some(())?;
+        big_tcp::is_big_tcp(head, len, offload.gso).then_some(())?;
         let (small_len, large) = (head.len(), self.large.room());
         big_buffer[..small_len].copy_from_slice(head);
         big_buffer[small_len..large.len()].copy_from_slice(&large[small_len..]);

@@ -1,5 +1,5 @@
-//! A device shared with the host: unicast for heddle's MAC addresses arrives by one port;
-//! multicast, which the host gets too, by another.
+//! The port for a device that is shared with the host. It combines one port for unicast to heddle's MAC addresses with another for
+//! multicast, which the host receives too.
 
 use std::os::fd::BorrowedFd;
 
@@ -9,7 +9,7 @@ use crate::memory::{Frame, Lent, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 
-/// Two ports as one: both receive, and the first transmits.
+/// Combines a unicast and a multicast port. Both receive, and the unicast port transmits.
 #[derive(Debug)]
 pub struct Shared<U, G> {
     unicast: U,
@@ -67,7 +67,7 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
         self.unicast.leftover(pool, batch, budget.saturating_sub(batch.len()), counters);
     }
 
-    /// The multicast port's descriptors come last. A handoff needs those of both ports.
+    /// The unicast port's descriptors, then the multicast port's. A hot restart can hand the queue off only if both ports have some.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         let (unicast, groups) = (self.unicast.descriptors(), self.multicast.descriptors());
         if unicast.is_empty() || groups.is_empty() {

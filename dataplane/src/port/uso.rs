@@ -13,8 +13,8 @@ use crate::offload::Capabilities;
 
 static USO_SUPPORTED: OnceLock<bool> = OnceLock::new();
 
-/// Whether the kernel supports USO. Unless a TAP has been opened before, the first call probes it
-/// with a TAP in a temporary namespace; if that is not permitted, the answer is no. Not for workers.
+/// Whether the kernel supports UDP segmentation offload (USO). Unless a TAP has been opened before, the first call probes with a TAP in a
+/// temporary namespace, and returns false if that is not permitted. It may block, so workers must not call it.
 pub fn is_supported() -> bool {
     *USO_SUPPORTED.get_or_init(|| probe().unwrap_or(false))
 }
@@ -38,7 +38,7 @@ pub(super) fn record_support(supported: bool) {
 
 fn probe() -> Option<bool> {
     let (sender, receiver) = mpsc::channel();
-    // Closing the TAP takes some 20 ms, which the caller does not wait for.
+    // Probe on a separate thread, so that the caller does not wait the 20 ms that closing the TAP takes.
     let probe = move || {
         netns::isolated(move || {
             let queue = tap::device::open_queue("probe").ok()?;

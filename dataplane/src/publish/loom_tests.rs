@@ -49,7 +49,7 @@ fn loom_retired_state_is_not_read_after_the_grace_period() {
 }
 
 #[test]
-fn loom_worker_wakes_from_quiescence_with_the_new_snapshot() {
+fn loom_worker_sees_the_new_snapshot_after_being_offline() {
     loom::model(|| {
         let publication = Publication::new(Arc::new(true), 1);
         let retired_state = Arc::new(RetiredState(UnsafeCell::new(())));
@@ -75,7 +75,7 @@ impl Drop for ThreadBoundSnapshot {
 }
 
 #[test]
-fn loom_no_worker_frees_a_snapshot() {
+fn loom_snapshots_are_never_freed_on_a_worker_thread() {
     loom::model(|| {
         let control_thread = thread::current().id();
         let publication = Publication::new(Arc::new(ThreadBoundSnapshot(control_thread)), 1);

@@ -2,12 +2,12 @@
 
 use super::*;
 
-/// Reports the thread that drops it.
+/// A snapshot that reports which thread dropped it.
 struct Snapshot(&'static str, std::sync::mpsc::Sender<(&'static str, std::thread::ThreadId)>);
 
 impl Drop for Snapshot {
     fn drop(&mut self) {
-        // The receiver is gone at the end of a test.
+        // Ignore send errors: the receiver is already dropped at the end of a test.
         let _ = self.1.send((self.0, std::thread::current().id()));
     }
 }
@@ -40,13 +40,13 @@ fn grace_period_ends_when_the_last_worker_refreshes() {
 #[test]
 fn grace_period_skips_offline_and_dropped_workers() {
     let publication = Publication::new(Arc::new(1), 2);
-    let mut sleeper = publication.subscribe(WorkerId(0)).unwrap();
+    let mut offline_worker = publication.subscribe(WorkerId(0)).unwrap();
     let dropped_worker = publication.subscribe(WorkerId(1)).unwrap();
     let generation = publication.publish(Arc::new(2));
     assert!(!publication.quiesced(generation));
     drop(dropped_worker);
-    sleeper.offline(|| assert!(publication.quiesced(generation)));
-    assert_eq!(**sleeper.current(), 2, "back online, it is up to date");
+    offline_worker.offline(|| assert!(publication.quiesced(generation)));
+    assert_eq!(**offline_worker.current(), 2, "back online, it is up to date");
     assert!(!publication.quiesced(publication.advance()));
 }
 
@@ -69,8 +69,8 @@ fn duplicate_and_unknown_subscribers_are_rejected() {
     let worker = publication.subscribe(WorkerId(0)).unwrap();
     let error_of = |id| publication.subscribe(WorkerId(id)).err();
     assert_eq!(error_of(0), Some(SubscribeError::Taken(WorkerId(0))));
-    let unknown = SubscribeError::Unknown { worker: WorkerId(1), workers: 1 };
-    assert_eq!(error_of(1), Some(unknown));
+    let unknown_error = SubscribeError::Unknown { worker: WorkerId(1), workers: 1 };
+    assert_eq!(error_of(1), Some(unknown_error));
     drop(worker);
     assert_eq!(error_of(0), None);
 }

@@ -15,7 +15,7 @@ use rustix::fs::{
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, munmap};
 use thiserror::Error;
 
-use super::{Backing, HUGE_PAGE, Layout, Line, SUMMARY_LINES, SharedLines};
+use super::{Backing, HUGE_PAGE_BYTES, Layout, Line, SharedLines, USAGE_MAP_LINES};
 
 /// The header's size: one page before the lines.
 const HEADER_BYTES: usize = SharedLines::HEADER_LINES * size_of::<Line>();
@@ -25,9 +25,9 @@ const HEADER_VERSION: u64 = 1;
 /// The madvise(2) request that collapses a range into huge pages; Linux 6.1 and later (`asm-generic/mman-common.h`).
 const MADV_COLLAPSE: c_int = 25;
 
-/// `BPF_MAP_TYPE_ARRAY` and `BPF_F_MMAPABLE` (`linux/bpf.h`).
-const ARRAY_MAP: u32 = 2;
-const MMAPABLE: u32 = 1 << 10;
+/// The map type and flag of a BPF array that can be mapped into memory (`linux/bpf.h`).
+const BPF_MAP_TYPE_ARRAY: u32 = 2;
+const BPF_F_MMAPABLE: u32 = 1 << 10;
 
 /// The memfd seals that forbid resizing the file, and forbid further seals.
 const SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::SEAL);
@@ -45,7 +45,7 @@ pub enum SharedError {
     },
     #[error("{0} lines of shared memory exceed the address space")]
     TooLarge(usize),
-    /// The file's size could change under its mapping.
+    /// The file is not sealed against resizing, so its size could change while it is mapped.
     #[error("shared memory is not sealed against resizing (seals {found:#x})")]
     Unsealed { found: u32 },
     #[error("a file of {0} bytes is too short for shared memory")]
@@ -65,7 +65,7 @@ pub(super) struct Mapping {
     file: OwnedFd,
     base: NonNull<u8>,
     bytes: usize,
-    /// The length of the mapping's prefix that [`SharedLines::collapse`] has already tried to turn into huge pages.
+    /// The number of bytes from the mapping's start that [`SharedLines::collapse`] has already tried to turn into huge pages.
     collapsed_bytes: AtomicUsize,
 }
 
@@ -74,12 +74,12 @@ pub(super) struct Mapping {
 struct Header {
     /// Magic, header version, layout name, layout version, number of lines.
     format_id: Line,
-    notes: Line,
-    summary: [Line; SUMMARY_LINES],
+    parameters: Line,
+    usage_map: [Line; USAGE_MAP_LINES],
 }
 
 const _: () = assert!(size_of::<Header>() <= HEADER_BYTES && size_of::<Line>() == 64);
-const _: () = assert!(std::mem::offset_of!(Header, summary) == SharedLines::SUMMARY_LINE * 64);
+const _: () = assert!(std::mem::offset_of!(Header, usage_map) == SharedLines::USAGE_MAP_START * 64);
 
 impl SharedLines {
     /// `count` zeroed lines on a new memfd; `name` appears in `/proc/PID/maps`.
@@ -123,8 +123,9 @@ impl SharedLines {
         let bytes = file_size(count).ok_or(SharedError::TooLarge(count))?;
         let os_error = |call| move |source| system_error(call, bytes, source);
         let entries = u32::try_from(bytes / 64).map_err(|_| SharedError::TooLarge(count))?;
-        let array = bpf::create_map("heddle_lines", [ARRAY_MAP, 4, 64, entries, MMAPABLE])
-            .map_err(os_error("BPF_MAP_CREATE"))?;
+        let array =
+            bpf::create_map("heddle_lines", [BPF_MAP_TYPE_ARRAY, 4, 64, entries, BPF_F_MMAPABLE])
+                .map_err(os_error("BPF_MAP_CREATE"))?;
         path.map_or(Ok(()), |path| bpf::pin(array.as_fd(), path))
             .map_err(os_error("BPF_OBJ_PIN"))?;
         Self::initialize(array, bytes, layout, count)
@@ -140,15 +141,15 @@ impl SharedLines {
         Self::map(file.map_err(|source| system_error("open", 0, source))?, layout)
     }
 
-    /// Whether the lines are in a file with a name, or in a BPF array.
+    /// Whether the table outlives the process: it is in a named file or a BPF array.
     pub fn is_persistent(&self) -> bool {
         let is_named = |file| fstat(file).is_ok_and(|file| is_owner_only(file.st_mode));
-        self.is_array() || self.fd().is_some_and(is_named)
+        self.is_bpf_array() || self.fd().is_some_and(is_named)
     }
 
-    /// Whether the lines are in a BPF array.
-    pub fn is_array(&self) -> bool {
-        self.fd().and_then(array_size).is_some()
+    /// Whether the table is stored in a BPF array.
+    pub fn is_bpf_array(&self) -> bool {
+        self.fd().and_then(bpf_array_size).is_some()
     }
 
     /// Maps lines that were created with the same layout, by this or another process.
@@ -157,15 +158,15 @@ impl SharedLines {
     /// The variant of [`SharedError`] for the first mismatch with what [`SharedLines::create`]
     /// writes.
     pub fn map(file: OwnedFd, layout: Layout) -> Result<Self, SharedError> {
-        let size = array_size(file.as_fd()).map_or_else(|| stable_file_size(&file), Ok)?;
+        let size = bpf_array_size(file.as_fd()).map_or_else(|| stable_file_size(&file), Ok)?;
         let bytes = usize::try_from(size).ok().filter(|&bytes| bytes >= HEADER_BYTES);
         let mapping = Mapping::new(file, bytes.ok_or(SharedError::Short(size))?)?;
-        let lines = mapping.header().check(layout)?;
+        let lines = mapping.header().validate(layout)?;
         let count = usize::try_from(lines).ok().filter(|&n| file_size(n) == Some(mapping.bytes));
         Ok(Self::from_mapping(mapping, count.ok_or(SharedError::Geometry { lines, bytes: size })?))
     }
 
-    /// The file that a new process maps; `None` for lines on the heap.
+    /// The descriptor that a new process can map in a hot restart; `None` for a table on the heap.
     pub fn fd(&self) -> Option<BorrowedFd<'_>> {
         match &self.backing {
             Backing::Heap { .. } => None,
@@ -173,21 +174,23 @@ impl SharedLines {
         }
     }
 
-    /// Collapses up to `huge_pages` more 2 MiB ranges into huge pages, unless `shmem_enabled` is
-    /// `deny`. Each range becomes resident, and a thread that uses it waits while it is copied.
+    /// Converts up to `huge_pages` more 2 MiB ranges to huge pages (`MADV_COLLAPSE`), unless `shmem_enabled` is `deny`. Each range becomes
+    /// resident, and threads that access it block while it is copied.
     pub fn collapse(&self, huge_pages: usize) {
         let Backing::Mapped(Mapping { base, bytes, collapsed_bytes, .. }) = &self.backing else {
             return;
         };
         for _ in 0..huge_pages {
             let offset = collapsed_bytes.load(Ordering::Relaxed);
-            if bytes - offset < HUGE_PAGE {
+            if bytes - offset < HUGE_PAGE_BYTES {
                 return;
             }
-            collapsed_bytes.store(offset + HUGE_PAGE, Ordering::Relaxed);
+            collapsed_bytes.store(offset + HUGE_PAGE_BYTES, Ordering::Relaxed);
             // SAFETY: the range is inside the mapping, and the advice changes no contents. If the
             // kernel refuses it, the small pages remain.
-            unsafe { libc::madvise(base.add(offset).as_ptr().cast(), HUGE_PAGE, MADV_COLLAPSE) };
+            unsafe {
+                libc::madvise(base.add(offset).as_ptr().cast(), HUGE_PAGE_BYTES, MADV_COLLAPSE)
+            };
         }
     }
 
@@ -216,7 +219,7 @@ impl Mapping {
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: without `MAP_FIXED`, a new mapping overlaps nothing.
-        let address = unsafe { mmap(aligned_hint(bytes), bytes, protection, flags, &file, 0) }
+        let address = unsafe { mmap(aligned_mmap_hint(bytes), bytes, protection, flags, &file, 0) }
             .map_err(|source| system_error("mmap", bytes, source))?;
         // SAFETY: the range was just mapped, and the advice changes no contents. A kernel without
         // huge pages refuses it, which is harmless.
@@ -226,12 +229,12 @@ impl Mapping {
         Ok(Self { file, base, bytes, collapsed_bytes: AtomicUsize::new(0) })
     }
 
-    pub(super) fn notes(&self) -> &Line {
-        &self.header().notes
+    pub(super) fn parameters(&self) -> &Line {
+        &self.header().parameters
     }
 
-    pub(super) fn summary(&self) -> &[Line; SUMMARY_LINES] {
-        &self.header().summary
+    pub(super) fn usage_map(&self) -> &[Line; USAGE_MAP_LINES] {
+        &self.header().usage_map
     }
 
     fn header(&self) -> &Header {
@@ -242,12 +245,14 @@ impl Mapping {
 }
 
 /// The size in bytes of a BPF array map; `None` if `file` is not an array that supports mmap(2).
-fn array_size(file: BorrowedFd<'_>) -> Option<u64> {
-    let Ok([ARRAY_MAP, _, value, entries, MMAPABLE]) = bpf::shape_of(file) else { return None };
+fn bpf_array_size(file: BorrowedFd<'_>) -> Option<u64> {
+    let Ok([BPF_MAP_TYPE_ARRAY, _, value, entries, BPF_F_MMAPABLE]) = bpf::shape_of(file) else {
+        return None;
+    };
     Some(u64::from(value) * u64::from(entries))
 }
 
-/// Whether only its owner can open a file. The mode of a memfd allows everyone.
+/// Whether a file mode gives access only to the owner. This distinguishes heddle's named files from memfds, which allow everyone.
 const fn is_owner_only(mode: u32) -> bool {
     mode & 0o077 == 0
 }
@@ -263,18 +268,18 @@ fn stable_file_size(file: &OwnedFd) -> Result<u64, SharedError> {
     Ok(u64::try_from(status.st_size).unwrap_or(0))
 }
 
-/// A free address on a huge page boundary, or null. The kernel aligns shared memory by itself only where
+/// Finds a free, huge-page-aligned address as an mmap(2) hint, or returns null. The kernel aligns shared mappings itself only if
 /// `shmem_enabled` allows huge pages.
-fn aligned_hint(bytes: usize) -> *mut c_void {
+fn aligned_mmap_hint(bytes: usize) -> *mut c_void {
     let (length, flags) =
-        (bytes.saturating_add(HUGE_PAGE), MapFlags::PRIVATE | MapFlags::NORESERVE);
+        (bytes.saturating_add(HUGE_PAGE_BYTES), MapFlags::PRIVATE | MapFlags::NORESERVE);
     // SAFETY: the range is new, and is unmapped again before anything refers to it.
     unsafe {
         let Ok(start) = mmap_anonymous(ptr::null_mut(), length, ProtFlags::empty(), flags) else {
             return ptr::null_mut();
         };
         let _ = munmap(start, length);
-        start.map_addr(|address| address.next_multiple_of(HUGE_PAGE))
+        start.map_addr(|address| address.next_multiple_of(HUGE_PAGE_BYTES))
     }
 }
 
@@ -298,7 +303,7 @@ impl Header {
     }
 
     /// Validates the header, and returns the number of lines.
-    fn check(&self, expected: Layout) -> Result<u64, SharedError> {
+    fn validate(&self, expected: Layout) -> Result<u64, SharedError> {
         let [magic, version, name, layout_version, count, ..] =
             self.format_id.0.each_ref().map(|word| word.load(Ordering::Acquire));
         if magic != MAGIC {

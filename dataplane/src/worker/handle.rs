@@ -47,7 +47,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             batch: Vec::with_capacity(BATCH),
             clock_origin,
             is_running: true,
-            pause: PauseState::Running,
+            pause_state: PauseState::Running,
         };
         let thread = std::thread::Builder::new()
             .name(format!("worker-{worker}"))
@@ -123,22 +123,22 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })?
     }
 
-    /// Pauses the worker: it stops receiving, but finishes buffered packets and those from other workers, and still runs commands.
-    /// Returns whether it had work since the last call, in which case it may have passed packets to other workers.
+    /// Pauses the worker: it stops receiving, but still processes buffered packets, packets from other workers, and commands. Returns true
+    /// if it processed any packets since the last call; some may then have been handed to other workers.
     pub fn rest(&self) -> Result<bool, WorkerError> {
         self.ask(|worker| {
-            let previous = worker.pause;
+            let previous = worker.pause_state;
             worker.drain_pending();
-            let current = std::mem::replace(&mut worker.pause, PauseState::Finishing(false));
+            let current = std::mem::replace(&mut worker.pause_state, PauseState::Finishing(false));
             [previous, current].contains(&PauseState::Finishing(true))
         })
     }
 
-    /// Releases the worker's free frames to another process. All workers must be paused.
+    /// Releases the worker's free frames to the new process of a hot restart. All workers must be paused.
     pub fn leave(&self, ledger: &Arc<Ledger>) -> Result<(), WorkerError> {
         let ledger = Arc::clone(ledger);
         self.ask(move |worker| {
-            worker.pause = PauseState::HandedOff;
+            worker.pause_state = PauseState::HandedOff;
             worker.engine.pool().leave(&ledger);
         })
     }
@@ -153,7 +153,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         let (ledger, lent) = (Arc::clone(ledger), Arc::clone(lent));
         self.ask(move |worker| {
             worker.engine.resume(&ledger, &lent, reclaim);
-            worker.pause = PauseState::Running;
+            worker.pause_state = PauseState::Running;
         })
     }
 
@@ -164,8 +164,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         self.ask(move |worker| worker.detach(port).map(close)).map(drop)
     }
 
-    /// Closes a queue that holds this worker's frames but was never attached. They are freed as by
-    /// [`detach`](Self::detach).
+    /// Closes a queue that was never attached but holds frames of this worker. The frames are freed as in [`detach`](Self::detach).
     pub fn close(&self, queue: Box<dyn Port>) {
         drop(self.deferred_close()(queue));
     }
@@ -197,7 +196,7 @@ impl<P: Pipeline> Drop for DetachedQueue<P> {
         let free_frames = move |worker: &mut Worker<P>| {
             frames.into_iter().for_each(|frame| worker.engine.pool().give(frame));
         };
-        // If the worker has exited, its pool is gone too.
+        // A send error is harmless: it means that the worker has exited, and its frame pool with it.
         if self.commands.send(Box::new(free_frames)).is_ok() {
             let _ = self.doorbell.ring();
         }

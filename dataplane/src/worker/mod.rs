@@ -1,12 +1,11 @@
-//! The worker loop: a pinned thread that owns one queue of every port and runs each frame to
-//! completion.
+//! The worker loop: a pinned thread that owns one queue of every port and runs each frame to completion.
 //!
-//! Ports that had frames (*hot* ports) are polled again; the rest is watched by
-//! edge-triggered readiness, so a thousand idle ports cost nothing. When nothing is hot the worker
-//! polls briefly, then marks itself offline, so that no grace period waits for it, and sleeps.
+//! Ports that had frames at their last poll (*hot* ports) are polled again. The others are watched with edge-triggered epoll, so a thousand
+//! idle ports cost nothing. With no hot port, the worker polls briefly, then goes RCU-offline so that no grace period waits for it, and
+//! sleeps.
 //!
-//! The receive queues of a card that one worker serves are bundled into one. A removed port is closed
-//! by the control thread, because the kernel waits 7 to 19 ms per queue for a grace period of its own.
+//! Several receive queues of a NIC on one worker are bundled into one port. Removed ports are closed by the control thread, because closing
+//! a queue blocks for 7 to 19 ms in a kernel RCU grace period.
 
 mod handle;
 mod idle_time;
@@ -69,7 +68,7 @@ pub struct WorkerCounters {
 /// A closure that the worker runs between two batches.
 type Command<P> = Box<dyn FnOnce(&mut Worker<P>) + Send>;
 
-/// The epoll instance and the waker of a worker that has not started yet, so that other threads can get the waker beforehand.
+/// The epoll instance and waker of a worker. They are created before the worker starts, so that other threads can already get the waker.
 #[derive(Debug)]
 pub struct WorkerSlot {
     poll: Poll,
@@ -88,7 +87,7 @@ impl WorkerSlot {
         Ok(Self { poll, doorbell: Arc::new(Doorbell::new(waker)) })
     }
 
-    /// The waker of the worker that will start in this slot.
+    /// The waker of the worker that will be started with this slot.
     pub fn bell(&self) -> &Arc<Bell> {
         &self.doorbell
     }
@@ -130,21 +129,20 @@ pub struct Worker<P> {
     counters: Arc<WorkerCounters>,
     /// Ports that had frames at their last poll.
     hot_ports: Vec<PortId>,
-    /// Ports without a readiness descriptor, polled in every iteration. Their senders wake the
-    /// worker.
+    /// Ports without a readiness descriptor, which are polled in every iteration. A thread that sends to one wakes the worker itself.
     always_polled_ports: Vec<PortId>,
     batch: Vec<Packet>,
     clock_origin: Instant,
     is_running: bool,
-    pause: PauseState,
+    pause_state: PauseState,
 }
 
 /// A worker's state during a hot restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PauseState {
     Running,
-    /// The worker receives nothing, but still processes packets from other workers. The flag records whether it had work
-    /// since the last query.
+    /// The worker receives no new frames, but still processes packets from other workers. The flag is set if it has processed any since the
+    /// control thread last asked.
     Finishing(bool),
     /// A hot restart has handed the ports to another process.
     HandedOff,
@@ -152,10 +150,10 @@ enum PauseState {
 
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// The maximum number of packets that are read when a port is drained.
-const MAX_BACKLOG: usize = 1 << 16;
+const MAX_DRAIN_PACKETS: usize = 1 << 16;
 
 impl<P: Pipeline> Worker<P> {
-    /// The engine, for commands.
+    /// The worker's engine, for use by commands.
     pub fn engine(&mut self) -> &mut Engine<P> {
         &mut self.engine
     }
@@ -167,7 +165,7 @@ impl<P: Pipeline> Worker<P> {
         let mut events = Events::with_capacity(BATCH);
         let mut was_drained = false;
         while self.is_running {
-            if self.pause != PauseState::Running {
+            if self.pause_state != PauseState::Running {
                 self.wait_for_command();
                 continue;
             }
@@ -182,7 +180,7 @@ impl<P: Pipeline> Worker<P> {
             }
             let was_busy = self.poll_once(now);
             was_drained = self.hot_ports.is_empty();
-            self.polling.renew_suspension(now, || self.idle_time.read());
+            self.polling.extend_suspension(now, || self.idle_time.read());
             if self.polling.should_sleep(was_busy, now) {
                 self.sleep(&mut events);
                 continue;
@@ -207,7 +205,7 @@ impl<P: Pipeline> Worker<P> {
 
     /// Polls every hot port, and handles messages and commands. Returns whether there was any work.
     fn poll_once(&mut self, now: Nanos) -> bool {
-        let mut busy = !self.hot_ports.is_empty();
+        let mut had_work = !self.hot_ports.is_empty();
         let mut index = 0;
         while let Some(&port) = self.hot_ports.get(index) {
             if self.poll_port(port, BATCH, now) {
@@ -217,12 +215,12 @@ impl<P: Pipeline> Worker<P> {
             }
         }
         for index in 0..self.always_polled_ports.len() {
-            busy |= self.poll_port(self.always_polled_ports[index], BATCH, now);
+            had_work |= self.poll_port(self.always_polled_ports[index], BATCH, now);
         }
-        busy |= self.engine.run_errands(&mut self.batch, now);
+        had_work |= self.engine.run_errands(&mut self.batch, now);
         self.engine.flush();
         self.engine.pool().collect();
-        busy | self.run_commands()
+        had_work | self.run_commands()
     }
 
     /// Receives and processes one batch from a port. Returns whether more may be queued.
@@ -234,8 +232,8 @@ impl<P: Pipeline> Worker<P> {
             self.counters.packets.add(self.batch.len() as u64);
             self.engine.process_batches(port, &mut self.batch, now);
             self.engine.flush();
-            // Count a reply that the kernel forwards as request/response traffic too. Otherwise the worker would stop
-            // polling, and each new connection would need a wake-up.
+            // If the reply was offloaded to the kernel, still count this as request/response traffic. Otherwise the worker would stop busy
+            // polling, and each new connection would have to wake it.
             if self.engine.pipeline().take_bypassed_reply() {
                 self.polling.record_batch(PortId(u16::MAX), now);
             }
@@ -247,39 +245,41 @@ impl<P: Pipeline> Worker<P> {
     fn sleep(&mut self, events: &mut Events) {
         let started = self.now();
         let bell = Arc::clone(&self.doorbell);
-        let asleep = bell.prepare();
+        let sleep_guard = bell.prepare();
         // This last poll finds work that arrived before the worker was marked asleep; later work triggers a wake-up.
         if !self.poll_once(started) {
             self.counters.sleeps.add(1);
             let Self { engine, poll, .. } = self;
             let timeout = engine.held_until().map(|due| due.since(started).into());
-            // An interrupted wait counts as one without events.
+            // An interrupted wait (EINTR) is treated as a wait without events.
             let result = engine.pipeline().offline(|| poll.poll(events, timeout));
             self.mark_readable(events, result.is_ok());
             self.counters.asleep_ns.add(self.now().since(started).0);
         }
-        drop(asleep);
+        drop(sleep_guard);
     }
 
     /// Drains a port that no longer receives new frames.
     fn drain_port(&mut self, port: PortId) {
         let now = self.now();
         // The loop is bounded, in case frames still arrive.
-        let _ = (0..MAX_BACKLOG / BATCH).take_while(|_| self.poll_port(port, BATCH, now)).count();
+        let _ =
+            (0..MAX_DRAIN_PACKETS / BATCH).take_while(|_| self.poll_port(port, BATCH, now)).count();
     }
 
     /// Processes the packets that ports have buffered or other workers have passed on.
     fn drain_pending(&mut self) {
         let now = self.now();
         let had_work = self.engine.finish(&mut self.batch, now);
-        self.pause = PauseState::Finishing(had_work || self.pause == PauseState::Finishing(true));
+        self.pause_state =
+            PauseState::Finishing(had_work || self.pause_state == PauseState::Finishing(true));
     }
 
-    /// Waits for the next command while the worker is paused, and polls for packets from other workers until the new
-    /// process takes over. It does not watch the ports, since frames for the new process would wake this worker.
+    /// Waits for the next command while the worker is paused, and polls for packets from other workers until the new process takes over.
+    /// The ports are not watched, because frames meant for the new process would keep waking this worker.
     fn wait_for_command(&mut self) {
-        let Self { engine, commands, pause, .. } = self;
-        let received = engine.pipeline().offline(|| match pause {
+        let Self { engine, commands, pause_state, .. } = self;
+        let received = engine.pipeline().offline(|| match pause_state {
             PauseState::Finishing(_) => commands.recv_timeout(DRAIN_POLL_INTERVAL),
             _ => commands.recv().map_err(|_| RecvTimeoutError::Disconnected),
         });
@@ -292,12 +292,12 @@ impl<P: Pipeline> Worker<P> {
 
     /// Runs the pending commands. Returns whether there were any.
     fn run_commands(&mut self) -> bool {
-        let mut busy = false;
+        let mut had_commands = false;
         while let Ok(command) = self.commands.try_recv() {
             command(self);
-            busy = true;
+            had_commands = true;
         }
-        busy
+        had_commands
     }
 
     /// Adds ports that have become readable to those that are polled.

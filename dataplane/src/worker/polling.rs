@@ -23,19 +23,19 @@ use crate::time::Nanos;
 
 /// The extended polling time, as a multiple of [`Policy::linger`](super::Policy::linger).
 const EXTENSION_FACTOR: u64 = 10;
-/// A gap between batches counts as request/response traffic if it is at most this multiple of the polling time, which
-/// allows for a wake-up.
+/// A gap between batches counts as request/response traffic if it is at most this many times the normal polling time. The value allows for
+/// the latency of a wake-up.
 const SHORT_PAUSE_FACTOR: u64 = 13;
 const MAX_BACKOFF: u32 = 1024;
 
 /// A yield that takes more than this many nanoseconds means that a CPU-bound thread got a whole time slice.
 const LONG_YIELD_NS: u64 = 500_000;
-/// How many nanoseconds busy polling is suspended after a long yield. The time grows if another long yield follows
-/// within [`LONG_YIELD_RECURRENCE_NS`]. The minimum exceeds the resolution of the host's idle time, 10 ms.
-const MIN_SUSPENSION: u64 = 16_000_000;
-const MAX_SUSPENSION: u64 = 16 * MIN_SUSPENSION;
+/// The minimum time in nanoseconds for which a long yield suspends busy polling. The suspension grows if another long yield follows within
+/// [`LONG_YIELD_RECURRENCE_NS`]. It must exceed 10 ms, the resolution of the host's idle time counter.
+const MIN_SUSPENSION_NS: u64 = 16_000_000;
+const MAX_SUSPENSION_NS: u64 = 16 * MIN_SUSPENSION_NS;
 const LONG_YIELD_RECURRENCE_NS: u64 = 10_000_000;
-/// The host is saturated if its cores together were idle for less than this fraction of the time.
+/// The host counts as saturated if the total idle time of its cores is less than the elapsed time divided by this number.
 const SATURATION_IDLE_DIVISOR: u64 = 8;
 
 #[derive(Debug)]
@@ -47,14 +47,14 @@ pub(super) struct Polling {
     last_batch: (PortId, Nanos),
     idle_since: Option<Nanos>,
     has_slept: bool,
-    /// How many extended polling periods to skip after one that got no packet. Each such period doubles the number, and
-    /// a period with a packet lowers it by a quarter.
-    backoff: u32,
-    skips_left: u32,
+    /// The number of extended polling periods to skip after one that received no packet. Each empty period doubles the number, and each
+    /// successful one reduces it by a quarter.
+    backoff_periods: u32,
+    periods_to_skip: u32,
     /// The duration and the end time of the last suspension of busy polling, in nanoseconds.
-    suspension: u64,
+    suspension_ns: u64,
     suspended_until: Nanos,
-    /// When the current suspension began or was renewed, and the host's idle time then.
+    /// The time at which the current suspension of busy polling began or was extended, and the host's total idle time at that moment.
     idle_sample: Option<(Nanos, Nanos)>,
 }
 
@@ -68,9 +68,9 @@ impl Polling {
             last_batch,
             idle_since: None,
             has_slept: false,
-            backoff: 0,
-            skips_left: 0,
-            suspension: 0,
+            backoff_periods: 0,
+            periods_to_skip: 0,
+            suspension_ns: 0,
             suspended_until: Nanos(0),
             idle_sample: None,
         }
@@ -82,15 +82,15 @@ impl Polling {
         let is_short_gap = gap_ns <= self.poll_time_ns.saturating_mul(SHORT_PAUSE_FACTOR);
         let has_slept = std::mem::take(&mut self.has_slept);
         if self.is_extended && (has_slept || !is_short_gap) {
-            self.backoff = (2 * self.backoff + 1).min(MAX_BACKOFF);
-            self.skips_left = self.backoff;
+            self.backoff_periods = (2 * self.backoff_periods + 1).min(MAX_BACKOFF);
+            self.periods_to_skip = self.backoff_periods;
         } else if self.is_extended && gap_ns > self.poll_time_ns {
-            self.backoff = self.backoff * 3 / 4;
+            self.backoff_periods = self.backoff_periods * 3 / 4;
         }
         self.ports_alternate = port != last_port;
         let is_response = self.ports_alternate && is_short_gap;
-        self.is_extended = is_response && self.skips_left == 0;
-        self.skips_left = self.skips_left.saturating_sub(is_response.into());
+        self.is_extended = is_response && self.periods_to_skip == 0;
+        self.periods_to_skip = self.periods_to_skip.saturating_sub(is_response.into());
     }
 
     pub(super) const fn expects_response(&self) -> bool {
@@ -101,7 +101,7 @@ impl Polling {
         self.ports_alternate && now >= self.suspended_until
     }
 
-    /// Records a yield. `idle_time` reads the idle time of all cores together.
+    /// Records how long a CPU yield took, and suspends busy polling after a long one. `idle_time` reads the total idle time of all cores.
     pub(super) fn record_yield(
         &mut self,
         start: Nanos,
@@ -111,14 +111,15 @@ impl Polling {
         if end.since(start).0 > LONG_YIELD_NS {
             let factor =
                 if start.since(self.suspended_until).0 < LONG_YIELD_RECURRENCE_NS { 4 } else { 0 };
-            self.suspension = (factor * self.suspension).clamp(MIN_SUSPENSION, MAX_SUSPENSION);
-            self.suspended_until = Nanos(end.0 + self.suspension);
+            self.suspension_ns =
+                (factor * self.suspension_ns).clamp(MIN_SUSPENSION_NS, MAX_SUSPENSION_NS);
+            self.suspended_until = Nanos(end.0 + self.suspension_ns);
             self.idle_sample = idle_time().map(|idle| (end, idle));
         }
     }
 
     /// Extends an expired suspension of busy polling, if the host's CPUs were saturated during it.
-    pub(super) fn renew_suspension(
+    pub(super) fn extend_suspension(
         &mut self,
         now: Nanos,
         idle_time: impl FnOnce() -> Option<Nanos>,
@@ -128,7 +129,7 @@ impl Polling {
             && let Some(idle) = idle_time()
             && idle.since(idle_at_start).0 < now.since(start).0 / SATURATION_IDLE_DIVISOR
         {
-            self.suspended_until = Nanos(now.0 + MIN_SUSPENSION);
+            self.suspended_until = Nanos(now.0 + MIN_SUSPENSION_NS);
             self.idle_sample = Some((now, idle));
         }
     }
@@ -170,16 +171,16 @@ mod tests {
 
     #[test]
     fn busy_polling_is_extended_only_for_quick_request_response_traffic() {
-        let times = |ports, pause| {
+        let simulate = |ports, pause| {
             polling_times(&mut Polling::new(Duration::from_micros(20)), ports, pause)
         };
-        assert_eq!(times([1, 2], 67), [67; 4000]);
-        assert_eq!(times([0, 0], 67), [20; 4000], "one direction");
-        assert_eq!(times([1, 2], 357), [20; 4000], "slow responses");
+        assert_eq!(simulate([1, 2], 67), [67; 4000]);
+        assert_eq!(simulate([0, 0], 67), [20; 4000], "one direction");
+        assert_eq!(simulate([1, 2], 357), [20; 4000], "slow responses");
     }
 
     #[test]
-    fn extended_polling_backs_off_until_a_packet_arrives_in_time() {
+    fn extended_busy_polling_backs_off_while_it_receives_no_packets() {
         let mut polling = Polling::new(Duration::from_micros(20));
         let extended_polls =
             polling_times(&mut polling, [1, 2], 230).into_iter().filter(|time| *time == 200);
@@ -188,13 +189,13 @@ mod tests {
     }
 
     #[test]
-    fn repeated_long_cpu_yields_suspend_polling_exponentially() {
+    fn repeated_slow_yields_suspend_busy_polling_with_exponential_backoff() {
         let mut polling = Polling::new(Duration::from_micros(20));
         assert!(!polling.should_yield(micros(0)), "no traffic");
         polling.record_batch(PortId(1), micros(0));
         let mut now = 0;
         // Simulates a pause and then a yield, both in microseconds, and returns how many milliseconds busy polling is suspended.
-        let mut suspension = |pause, length| {
+        let mut suspension_ms = |pause, length| {
             now += pause + length;
             polling.record_yield(micros(now - length), micros(now), || None);
             let millis =
@@ -204,9 +205,9 @@ mod tests {
             now += millis * 1000;
             millis
         };
-        assert_eq!(suspension(0, 67), 0);
-        assert_eq!([(); 4].map(|()| suspension(67, 3000)), [16, 64, 256, 256]);
-        assert_eq!(suspension(67_000, 3000), 16);
+        assert_eq!(suspension_ms(0, 67), 0);
+        assert_eq!([(); 4].map(|()| suspension_ms(67, 3000)), [16, 64, 256, 256]);
+        assert_eq!(suspension_ms(67_000, 3000), 16);
     }
 
     #[test]
@@ -215,16 +216,16 @@ mod tests {
         let mut polling = Polling::new(Duration::from_micros(20));
         polling.record_batch(PortId(1), millis(0));
         polling.record_yield(millis(0), millis(3), || Some(millis(670)));
-        let mut reads = 0;
+        let mut idle_time_reads = 0;
         // The host is saturated for a second, and then one core is idle.
-        let resumed = (3..2000).find(|&now: &u64| {
-            polling.renew_suspension(millis(now), || {
-                reads += 1;
+        let resumed_at_ms = (3..2000).find(|&now: &u64| {
+            polling.extend_suspension(millis(now), || {
+                idle_time_reads += 1;
                 Some(millis(670 + now.saturating_sub(1000) / 10 * 10))
             });
             polling.should_yield(millis(now))
         });
-        assert_eq!((resumed, reads), (Some(1011), 63));
-        polling.renew_suspension(millis(2000), || panic!("read without a suspension"));
+        assert_eq!((resumed_at_ms, idle_time_reads), (Some(1011), 63));
+        polling.extend_suspension(millis(2000), || panic!("read without a suspension"));
     }
 }

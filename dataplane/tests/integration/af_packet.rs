@@ -17,14 +17,15 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
             side.container.run(|| ethtool::set_offloads("eth0", offloads)).unwrap();
             side.set_up(&switch, mtu);
             let mut sockets =
-                switch.run(|| socket::open(side.device, &Options::default())).unwrap();
+                switch.run(|| socket::open(side.switch_ifindex, &Options::default())).unwrap();
             side.attach(&worker, Queue::new(side.port, sockets.remove(0)));
         }
         // Drops at a full socket are excluded, since a busy machine can cause them.
         let worker_drops = |Endpoint { counters, .. }: &Endpoint| {
             let counters = std::sync::Arc::clone(counters);
-            let read = move || counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read();
-            worker.ask(move |_| read()).unwrap()
+            let count_drops =
+                move || counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read();
+            worker.ask(move |_| count_drops()).unwrap()
         };
         // Record the initial drop counts, which include frames that a container sent before the other port was attached.
         let drops_at_start = sides.each_ref().map(worker_drops);

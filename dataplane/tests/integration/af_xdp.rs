@@ -18,13 +18,13 @@ use crate::fixture::{
 };
 use crate::test_netns::{Bpffs, Namespace, addresses, wait_until};
 
-/// Two endpoints with XDP programs, and a worker. The fields are in the order in which they must be dropped.
+/// Two endpoints with XDP programs, and a worker. The field order is the required drop order.
 struct Fixture {
     worker: Handle<CrossConnect>,
     programs: [Program; 2],
     /// The handles to the kernel's socket statistics, for the ports that were opened last.
     stats_handles: Vec<Arc<Meter>>,
-    sides: [Endpoint; 2],
+    endpoints: [Endpoint; 2],
     umem: Umem,
     switch: Namespace,
     _bpffs: Bpffs,
@@ -34,26 +34,27 @@ impl Fixture {
     /// Creates both veths, up and with this MTU, but no ports yet.
     fn new(mtu: u32) -> Self {
         let (switch, bpffs, pool) = (Namespace::new(), Bpffs::new(), pool());
-        let sides = Endpoint::pair(&switch);
-        let programs = sides.each_ref().map(|side| {
-            let mut program = switch.run(|| Program::load(&bpffs.pins, side.device)).unwrap();
+        let endpoints = Endpoint::pair(&switch);
+        let programs = endpoints.each_ref().map(|side| {
+            let mut program =
+                switch.run(|| Program::load(&bpffs.pins, side.switch_ifindex)).unwrap();
             switch.run(|| program.attach(None)).unwrap();
             side.set_up(&switch, mtu);
             program
         });
         let ledger = Arc::new(Ledger::new(Arc::clone(pool.arena())));
         let (umem, worker) = (switch.run(|| Umem::register(ledger)).unwrap(), start_worker(pool));
-        Self { worker, programs, stats_handles: Vec::new(), sides, umem, switch, _bpffs: bpffs }
+        Self { worker, programs, stats_handles: Vec::new(), endpoints, umem, switch, _bpffs: bpffs }
     }
 
     /// Opens an AF_XDP port on each veth, and attaches it to the worker.
     fn open(&mut self, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
         self.stats_handles.clear();
-        for (side, program) in self.sides.iter().zip(&mut self.programs) {
+        for (side, program) in self.endpoints.iter().zip(&mut self.programs) {
             let mut queue = None;
             // Retry, because the kernel releases a device queue only some time after its last socket was closed.
             wait_until(|| {
-                let result = self.switch.run(|| open(&self.umem, settings(side)));
+                let result = self.switch.run(|| open(&self.umem, port_settings(side)));
                 !queue.insert(result).as_ref().is_err_and(Error::is_busy)
             });
             let queue = queue.unwrap().unwrap();
@@ -66,7 +67,7 @@ impl Fixture {
 
     /// Polls the first port once, discards its frames, and returns its status.
     fn poll(&self) -> ReceiveStatus {
-        let (port, mut batch) = (self.sides[0].port, Vec::new());
+        let (port, mut batch) = (self.endpoints[0].port, Vec::new());
         let command = move |worker: &mut Worker<CrossConnect>| {
             let status = worker.engine().receive(port, &mut batch, 256, Nanos::default());
             batch.into_iter().for_each(|packet| worker.engine().pool().give(packet.into_frame()));
@@ -77,35 +78,35 @@ impl Fixture {
 
     /// Closes the ports. Checks that the kernel reported no invalid descriptors, and that all frames are free.
     fn close(&self) {
-        self.sides.iter().for_each(|side| self.worker.detach(side.port).unwrap());
+        self.endpoints.iter().for_each(|side| self.worker.detach(side.port).unwrap());
         for stats in self.stats_handles.iter().map(|meter| meter.read()) {
             assert_eq!((stats.tx_invalid, stats.foreign, stats.quarantined), (0, 0, 0));
         }
         assert_eq!(free_frames(&self.worker), POOL_SIZES);
     }
 
-    /// Frames in = frames out + counted drops, at the worker's side of the ports.
+    /// Checks that the worker's port counters balance: frames received = frames transmitted + drops.
     fn assert_frames_conserved(&self) {
-        let total = |count: fn(&PortCounters) -> u64| {
-            count(&self.sides[0].counters) + count(&self.sides[1].counters)
+        let sum_counter = |count: fn(&PortCounters) -> u64| {
+            count(&self.endpoints[0].counters) + count(&self.endpoints[1].counters)
         };
-        let received = total(|port| port.rx_packets.read());
-        assert_eq!(received, total(|port| port.tx_packets.read() + port.drops.total()));
+        let received = sum_counter(|port| port.rx_packets.read());
+        assert_eq!(received, sum_counter(|port| port.tx_packets.read() + port.drops.total()));
         assert!(received > 0);
     }
 }
 
-fn settings(side: &Endpoint) -> Settings {
-    let queue = Queue { device: side.device, number: 0 };
+fn port_settings(side: &Endpoint) -> Settings {
+    let queue = Queue { device: side.switch_ifindex, number: 0 };
     Settings { port: side.port, queue, frames: 257, peer: Peer::Veth }
 }
 
 fn check_tcp(mtu: u32, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
     let mut fixture = Fixture::new(mtu);
     fixture.open(open);
-    addresses(2).into_iter().for_each(|to| check_echo(&fixture.sides, to));
+    addresses(2).into_iter().for_each(|to| check_echo(&fixture.endpoints, to));
     // Every redirected frame was received by a port, or dropped by the kernel.
-    for (index, Endpoint { counters, .. }) in fixture.sides.iter().enumerate() {
+    for (index, Endpoint { counters, .. }) in fixture.endpoints.iter().enumerate() {
         wait_until(|| {
             // The port reads the kernel's drop counter only periodically.
             let counted_drops = counters.drops.of(drops::QUEUE_FULL).read();
@@ -127,7 +128,7 @@ fn tcp_is_forwarded_in_jumbo_frames() {
     check_tcp(9000, AfXdp::open);
 }
 
-/// A device's own UMEM registration has aligned chunks and no metadata.
+/// Unlike the shared UMEM, a per-device UMEM has aligned chunks and no transmit metadata.
 #[test]
 fn tcp_is_forwarded_with_a_per_device_umem_in_copy_mode() {
     check_tcp(9000, |umem, settings| Ok(AfXdp::open_native(umem.ledger(), &[settings])?.remove(0)));
@@ -136,13 +137,14 @@ fn tcp_is_forwarded_with_a_per_device_umem_in_copy_mode() {
 #[test]
 fn reopening_ports_under_traffic_leaks_no_frames() {
     let mut fixture = Fixture::new(9000);
-    let socket = fixture.sides[0].container.run(|| UdpSocket::bind((addresses(1)[0], 0))).unwrap();
+    let socket =
+        fixture.endpoints[0].container.run(|| UdpSocket::bind((addresses(1)[0], 0))).unwrap();
     socket.set_broadcast(true).unwrap();
     let reopen_ports = || {
         for _ in 0..7 {
             fixture.open(AfXdp::open);
-            let old_count = fixture.sides[1].counters.tx_packets.read();
-            wait_until(|| fixture.sides[1].counters.tx_packets.read() > old_count + 257);
+            let old_count = fixture.endpoints[1].counters.tx_packets.read();
+            wait_until(|| fixture.endpoints[1].counters.tx_packets.read() > old_count + 257);
             fixture.close();
         }
     };
@@ -161,10 +163,10 @@ fn reopening_ports_under_traffic_leaks_no_frames() {
 fn port_recovers_after_its_device_was_down() {
     let mut fixture = Fixture::new(1500);
     fixture.open(AfXdp::open);
-    fixture.switch.netlink().set_down(fixture.sides[0].device).unwrap();
+    fixture.switch.netlink().set_down(fixture.endpoints[0].switch_ifindex).unwrap();
     assert_eq!(fixture.poll(), ReceiveStatus::Empty);
-    fixture.switch.netlink().set_up(fixture.sides[0].device).unwrap();
-    check_echo(&fixture.sides, addresses(2)[0]);
+    fixture.switch.netlink().set_up(fixture.endpoints[0].switch_ifindex).unwrap();
+    check_echo(&fixture.endpoints, addresses(2)[0]);
     fixture.close();
 }
 
@@ -172,8 +174,8 @@ fn port_recovers_after_its_device_was_down() {
 fn deleted_device_is_reported_gone_and_its_frames_are_reclaimed() {
     let mut fixture = Fixture::new(1500);
     fixture.open(AfXdp::open);
-    check_echo(&fixture.sides, addresses(2)[1]);
-    fixture.switch.netlink().delete(fixture.sides[0].device).unwrap();
+    check_echo(&fixture.endpoints, addresses(2)[1]);
+    fixture.switch.netlink().delete(fixture.endpoints[0].switch_ifindex).unwrap();
     wait_until(|| fixture.poll() == ReceiveStatus::Gone);
     fixture.close();
 }
@@ -182,7 +184,7 @@ fn deleted_device_is_reported_gone_and_its_frames_are_reclaimed() {
 fn binding_a_busy_or_missing_queue_fails() {
     let mut fixture = Fixture::new(1500);
     fixture.open(AfXdp::open);
-    let mut settings = settings(&fixture.sides[0]);
+    let mut settings = port_settings(&fixture.endpoints[0]);
     let error = fixture.switch.run(|| AfXdp::open(&fixture.umem, settings)).unwrap_err();
     assert_eq!((error.source, error.step), (Errno::BUSY, "bind"));
     settings.queue.number = 4711;

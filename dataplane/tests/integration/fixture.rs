@@ -20,7 +20,7 @@ use crate::test_netns::{Namespace, TIMEOUT};
 /// The numbers of small and of large buffers in a [`pool`].
 pub(crate) const POOL_SIZES: (usize, usize) = (4099, 257);
 
-/// Cross-connects the ports 0 and 1.
+/// A test pipeline that forwards every packet between ports 0 and 1.
 #[derive(Default)]
 pub(crate) struct CrossConnect {
     /// If set, all packets are passed to this worker instead of being forwarded.
@@ -83,33 +83,34 @@ pub(crate) fn free_frames(worker: &Handle<CrossConnect>) -> (usize, usize) {
     worker.ask(|worker| worker.engine().pool().free()).unwrap()
 }
 
-/// A container behind a veth, with the [addresses](crate::test_netns::addresses) of its port number plus one.
+/// A container that is connected through a veth. Its [addresses](crate::test_netns::addresses) are those of host number `port + 1`.
 pub(crate) struct Endpoint {
     pub(crate) port: PortId,
     pub(crate) container: Namespace,
     /// The index of the veth's end in the switch's namespace.
-    pub(crate) device: u32,
-    container_device: u32,
+    pub(crate) switch_ifindex: u32,
+    container_ifindex: u32,
     pub(crate) counters: Arc<PortCounters>,
 }
 
 impl Endpoint {
-    /// Creates the endpoints of both ports. Only the switch's ends are up.
+    /// Creates the endpoints for ports 0 and 1. Only the switch's end of each veth is up.
     pub(crate) fn pair(switch: &Namespace) -> [Self; 2] {
         [0, 1].map(PortId).map(|port| {
             let container = Namespace::new();
-            let [device, container_device] = switch.add_veth(&format!("side{port}"), &container);
-            switch.netlink().set_up(device).unwrap();
-            Self { port, container, device, container_device, counters: Arc::default() }
+            let [switch_ifindex, container_ifindex] =
+                switch.add_veth(&format!("side{port}"), &container);
+            switch.netlink().set_up(switch_ifindex).unwrap();
+            Self { port, container, switch_ifindex, container_ifindex, counters: Arc::default() }
         })
     }
 
     pub(crate) fn set_up(&self, switch: &Namespace, mtu: u32) {
-        switch.netlink().set_mtu(self.device, mtu).unwrap();
-        self.container.netlink().set_mtu(self.container_device, mtu).unwrap();
-        self.container.configure(self.container_device, (self.port.0 + 1).try_into().unwrap());
-        switch.wait_until_running(self.device);
-        self.container.wait_until_running(self.container_device);
+        switch.netlink().set_mtu(self.switch_ifindex, mtu).unwrap();
+        self.container.netlink().set_mtu(self.container_ifindex, mtu).unwrap();
+        self.container.configure(self.container_ifindex, (self.port.0 + 1).try_into().unwrap());
+        switch.wait_until_running(self.switch_ifindex);
+        self.container.wait_until_running(self.container_ifindex);
     }
 
     pub(crate) fn attach(&self, worker: &Handle<CrossConnect>, queue: impl Port + 'static) {
@@ -117,7 +118,7 @@ impl Endpoint {
     }
 }
 
-/// Sends a TCP stream of many windows and an odd length to the second container's address `to`, and checks that it is echoed.
+/// Sends a TCP stream that spans many windows and has an odd length to the server at `to`, and checks that it is echoed back intact.
 pub(crate) fn check_echo([client, server]: &[Endpoint; 2], to: IpAddr) {
     let with_timeouts = |stream: TcpStream| {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();

@@ -63,13 +63,13 @@ fn kernel_segments_a_coalesced_packet_into_the_originals() {
 /// Linux 7 raises smaller TCP segment sizes to this (`TCP_MIN_GSO_SIZE` in include/net/tcp.h).
 const MIN_GSO_SIZE: u16 = 8;
 
-/// Random packet descriptions that the kernel accepts: it drops a GSO packet with only one segment.
+/// Random GSO packet descriptions, restricted to those that the kernel accepts: it drops GSO packets with only one segment.
 fn kernel_specs() -> impl Iterator<Item = GsoSpec> {
     let mut runner = TestRunner::deterministic();
     (0..CASES).map(move |_| {
         let spec = any_spec().new_tree(&mut runner).unwrap().current();
         let gso_size = if spec.udp { spec.gso_size } else { spec.gso_size.max(MIN_GSO_SIZE) };
-        GsoSpec { payload: spec.payload.max(usize::from(gso_size) + 1), gso_size, ..spec }
+        GsoSpec { payload_len: spec.payload_len.max(usize::from(gso_size) + 1), gso_size, ..spec }
     })
 }
 

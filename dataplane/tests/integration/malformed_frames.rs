@@ -18,7 +18,7 @@ proptest! {
         header in any::<[u8; vnet::HEADER_LEN]>(),
         is_offload_valid in any::<bool>(),
     ) {
-        let (mut frame, mut offload) = GsoSpec { payload: spec.payload.min(4000), ..spec }.build();
+        let (mut frame, mut offload) = GsoSpec { payload_len: spec.payload_len.min(4000), ..spec }.build();
         for (offset, value) in changes {
             if let Some(byte) = frame.get_mut(offset) {
                 *byte = value;
@@ -33,13 +33,13 @@ proptest! {
     }
 
     #[test]
-    fn garbage_never_causes_a_panic(
+    fn random_bytes_never_panic_the_parsers(
         frame in prop::collection::vec(any::<u8>(), 0..257), ethertype in 0usize..4,
     ) {
         let mut frame = frame;
         if frame.len() > 14 {
-            let starts = [[0x08, 0, 0x45], [0x86, 0xdd, 0x60], [0x81, 0, 0], [0x88, 0xa8, 0]];
-            frame[12..15].copy_from_slice(&starts[ethertype]);
+            let header_prefixes = [[0x08, 0, 0x45], [0x86, 0xdd, 0x60], [0x81, 0, 0], [0x88, 0xa8, 0]];
+            frame[12..15].copy_from_slice(&header_prefixes[ethertype]);
         }
         for gso in [Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp] {
             for checksum in [Checksum::Unverified, Checksum::Verified] {
@@ -55,10 +55,10 @@ fn run_all_parsers(mut frame: Vec<u8>, mut offload: Offload) {
         checksum::verify(&frame, &layers);
     }
     if let Ok(plan) = Segmentation::plan(&frame, offload) {
-        let mut slot = vec![0; plan.segment_len()];
+        let mut buffer = vec![0; plan.segment_len()];
         for index in 0..plan.count() {
-            plan.write(index, &frame, &mut slot, Finish::Complete).unwrap();
-            plan.write(index, &frame, &mut slot, Finish::Partial).unwrap();
+            plan.write(index, &frame, &mut buffer, Finish::Complete).unwrap();
+            plan.write(index, &frame, &mut buffer, Finish::Partial).unwrap();
         }
     }
     if let Some(mut run) = Run::start(&frame, offload) {

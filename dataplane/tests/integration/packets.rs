@@ -1,4 +1,4 @@
-//! GSO packets for tests, built by an independent stack (etherparse) and summed word by word.
+//! Builds GSO packets for tests, using an independent stack (etherparse) and a naive word-by-word checksum.
 
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::gro::Run;
@@ -18,18 +18,18 @@ pub(crate) struct GsoSpec {
     pub(crate) udp: bool,
     pub(crate) vlan: Option<u16>,
     /// The length of the TCP options, in 32-bit words.
-    pub(crate) options: usize,
+    pub(crate) option_words: usize,
     pub(crate) flags: u8,
     pub(crate) identification: u16,
     pub(crate) dont_fragment: bool,
     pub(crate) sequence_number: u32,
     /// The payload's length, and the seed of its contents.
-    pub(crate) payload: usize,
+    pub(crate) payload_len: usize,
     pub(crate) seed: u64,
     pub(crate) gso_size: u16,
 }
 
-/// Any packet of at most 300 segments, or 128 for UDP, which is the kernel's limit.
+/// Generates GSO packets of at most 300 segments for TCP, and 128 (the kernel's limit) for UDP.
 pub(crate) fn any_spec() -> impl Strategy<Value = GsoSpec> {
     let layers = (any::<bool>(), any::<bool>(), prop::option::of(1u16..4095));
     let flags = prop::sample::subsequence(vec![tcp::PSH, tcp::FIN, tcp::CWR, tcp::ECE], 0..4);
@@ -38,18 +38,19 @@ pub(crate) fn any_spec() -> impl Strategy<Value = GsoSpec> {
     let lengths = prop_oneof![1usize..64, 1usize..3000, 1usize..65_000];
     let sizes = prop_oneof![1u16..64, Just(1448), 500u16..9000];
     (layers, tcp, ip, lengths, any::<u64>(), sizes).prop_map(|parts| {
-        let ((v6, udp, vlan), (options, flags, sequence_number), ip, payload, seed, size) = parts;
-        let min_size = payload.div_ceil(if udp { 128 } else { 300 }).try_into().unwrap();
+        let ((v6, udp, vlan), (option_words, flags, sequence_number), ip, payload_len, seed, size) =
+            parts;
+        let min_size = payload_len.div_ceil(if udp { 128 } else { 300 }).try_into().unwrap();
         GsoSpec {
             v6,
             udp,
             vlan,
-            options,
+            option_words,
             flags: tcp::ACK | flags.iter().sum::<u8>(),
             identification: ip.0,
             dont_fragment: ip.1,
             sequence_number,
-            payload,
+            payload_len,
             seed,
             gso_size: size.max(min_size),
         }
@@ -61,13 +62,14 @@ impl GsoSpec {
     pub(crate) fn build(&self) -> OffloadedFrame {
         let (mut layer4, csum_offset) = self.l4_header();
         let protocol = if self.udp { IpNumber::UDP } else { IpNumber::TCP };
-        let length = u16::try_from(layer4.len() + self.payload).unwrap();
+        let length = u16::try_from(layer4.len() + self.payload_len).unwrap();
         let (addresses, ip) = self.ip_header(protocol, length);
-        let seed = naive_sum(&[&addresses[..], &[0, protocol.0], &length.to_be_bytes()].concat());
-        layer4[csum_offset.into()..][..2].copy_from_slice(&seed.to_be_bytes());
+        let pseudo_sum =
+            naive_sum(&[&addresses[..], &[0, protocol.0], &length.to_be_bytes()].concat());
+        layer4[csum_offset.into()..][..2].copy_from_slice(&pseudo_sum.to_be_bytes());
         let mut frame = [self.link_header(), ip].concat();
         let csum_start = frame.len().try_into().unwrap();
-        frame.extend(layer4.into_iter().chain(random_bytes(self.seed).take(self.payload)));
+        frame.extend(layer4.into_iter().chain(random_bytes(self.seed).take(self.payload_len)));
         let tcp_gso = if self.v6 { Gso::Tcp6 } else { Gso::Tcp4 };
         let (gso, gso_size) = (if self.udp { Gso::Udp } else { tcp_gso }, self.gso_size);
         (frame, Offload { checksum: Checksum::Partial, gso, gso_size, csum_start, csum_offset })
@@ -100,13 +102,13 @@ impl GsoSpec {
     /// The TCP or UDP header, and the offset of its checksum field.
     fn l4_header(&self) -> (Vec<u8>, u16) {
         if self.udp {
-            let length = u16::try_from(8 + self.payload).unwrap();
+            let length = u16::try_from(8 + self.payload_len).unwrap();
             let header = UdpHeader { source_port: 4097, destination_port: 53, length, checksum: 0 };
             return (header.to_bytes().to_vec(), 6);
         }
         let mut header = TcpHeader::new(40_000, 5201, self.sequence_number, 512);
         header.acknowledgment_number = 0x0a0b_0c0d;
-        header.set_options_raw(&[1; 40][..4 * self.options]).unwrap();
+        header.set_options_raw(&[1; 40][..4 * self.option_words]).unwrap();
         let mut bytes = header.to_bytes().to_vec();
         bytes[13] = self.flags;
         (bytes, 16)
@@ -116,12 +118,12 @@ impl GsoSpec {
 /// All segments of a GSO packet, with their offload states.
 pub(crate) fn segment_all(frame: &[u8], offload: Offload, finish: Finish) -> Vec<OffloadedFrame> {
     let plan = Segmentation::plan(frame, offload).unwrap();
-    let mut slot = vec![0xee; plan.segment_len()];
-    let segment = |index| {
-        let (length, offload) = plan.write(index, frame, &mut slot, finish).unwrap();
-        (slot[..length].to_vec(), offload)
+    let mut buffer = vec![0xee; plan.segment_len()];
+    let write_segment = |index| {
+        let (length, offload) = plan.write(index, frame, &mut buffer, finish).unwrap();
+        (buffer[..length].to_vec(), offload)
     };
-    (0..plan.count()).map(segment).collect()
+    (0..plan.count()).map(write_segment).collect()
 }
 
 /// Coalesces consecutive segments as GRO does, and returns each resulting packet with its offload state.
@@ -154,10 +156,10 @@ pub(crate) fn naive_sum(bytes: &[u8]) -> u16 {
     u16::try_from(sum).unwrap()
 }
 
-/// Bytes without a pattern (Knuth's MMIX generator), the same for the same seed.
+/// Deterministic pseudo-random bytes for a seed (Knuth's MMIX generator).
 fn random_bytes(seed: u64) -> impl Iterator<Item = u8> {
-    let step = |state: &u64| {
+    let next_state = |state: &u64| {
         Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407))
     };
-    std::iter::successors(Some(seed), step).map(|state| state.to_be_bytes()[0])
+    std::iter::successors(Some(seed), next_state).map(|state| state.to_be_bytes()[0])
 }

@@ -17,9 +17,9 @@ const MAX_UDP_SEGMENTS: usize = 64;
 /// Parses a segment with etherparse, and returns its IP ID, sequence number, TCP flags and payload. Panics if a checksum or a length is
 /// wrong.
 fn parse_segment(frame: &[u8]) -> (u16, u32, u8, Vec<u8>) {
-    let sliced = LaxSlicedPacket::from_ethernet(frame).unwrap();
-    assert!(sliced.stop_err.is_none(), "{:?}", sliced.stop_err);
-    let (identification, pseudo, layer4) = match sliced.net.unwrap() {
+    let parsed = LaxSlicedPacket::from_ethernet(frame).unwrap();
+    assert!(parsed.stop_err.is_none(), "{:?}", parsed.stop_err);
+    let (identification, pseudo, layer4) = match parsed.net.unwrap() {
         LaxNetSlice::Ipv4(ip) => {
             let header = ip.header().to_header();
             assert_eq!(header.header_checksum, header.calc_header_checksum());
@@ -36,7 +36,7 @@ fn parse_segment(frame: &[u8]) -> (u16, u32, u8, Vec<u8>) {
     let length = u16::try_from(layer4.payload.len()).unwrap().to_be_bytes();
     let checksummed = [&pseudo[..], &[0, layer4.ip_number.0], &length, layer4.payload].concat();
     assert_eq!(naive_sum(&checksummed), 0xffff, "layer 4 checksum");
-    match sliced.transport.unwrap() {
+    match parsed.transport.unwrap() {
         TransportSlice::Tcp(tcp) => {
             let flags = tcp.header_slice()[13];
             (identification, tcp.sequence_number(), flags, tcp.payload().to_vec())
@@ -50,18 +50,18 @@ fn parse_segment(frame: &[u8]) -> (u16, u32, u8, Vec<u8>) {
     }
 }
 
-/// A bulk-transfer packet: `segments` full segments and 67 bytes.
+/// Describes a typical bulk-transfer GSO packet: `segments` full segments and a last one of 67 bytes.
 fn bulk_spec(udp: bool, v6: bool, segments: usize) -> GsoSpec {
     GsoSpec {
         v6,
         udp,
         vlan: None,
-        options: 3,
+        option_words: 3,
         flags: tcp::ACK | tcp::PSH,
         identification: 0xfffe,
         dont_fragment: true,
         sequence_number: u32::MAX - 2000,
-        payload: 1448 * segments + 67,
+        payload_len: 1448 * segments + 67,
         seed: 257,
         gso_size: 1448,
     }
@@ -77,28 +77,28 @@ proptest! {
     fn segments_are_valid_according_to_etherparse(spec in any_spec()) {
         let (frame, offload) = spec.build();
         let segments = segment_all(&frame, offload, Finish::Complete);
-        let count = spec.payload.div_ceil(usize::from(spec.gso_size));
+        let count = spec.payload_len.div_ceil(usize::from(spec.gso_size));
         prop_assert_eq!(segments.len(), count);
         let mut payload = Vec::new();
         for (index, (segment, _)) in segments.iter().enumerate() {
             let (identification, sequence, flags, bytes) = parse_segment(segment);
-            let ordinal = u16::try_from(index).unwrap();
-            let expected = if spec.v6 { 0 } else { spec.identification.wrapping_add(ordinal) };
+            let segment_number = u16::try_from(index).unwrap();
+            let expected = if spec.v6 { 0 } else { spec.identification.wrapping_add(segment_number) };
             prop_assert_eq!(identification, expected);
             if !spec.udp {
                 let offset = u32::try_from(payload.len()).unwrap();
                 prop_assert_eq!(sequence, spec.sequence_number.wrapping_add(offset));
-                let first_only = if index == 0 { 0 } else { tcp::CWR };
-                let last_only = if index + 1 == count { 0 } else { tcp::PSH | tcp::FIN };
-                prop_assert_eq!(flags, spec.flags & !first_only & !last_only);
+                let first_only_flags = if index == 0 { 0 } else { tcp::CWR };
+                let last_only_flags = if index + 1 == count { 0 } else { tcp::PSH | tcp::FIN };
+                prop_assert_eq!(flags, spec.flags & !first_only_flags & !last_only_flags);
             }
             payload.extend_from_slice(&bytes);
         }
-        prop_assert_eq!(&payload, &frame[frame.len() - spec.payload..]);
+        prop_assert_eq!(&payload, &frame[frame.len() - spec.payload_len..]);
     }
 
     #[test]
-    fn completing_partial_segment_checksums_gives_the_same_bytes(spec in any_spec()) {
+    fn partial_segment_checksums_complete_to_the_same_bytes_as_full_ones(spec in any_spec()) {
         let (frame, offload) = spec.build();
         let complete = segment_all(&frame, offload, Finish::Complete);
         let partial = segment_all(&frame, offload, Finish::Partial);
@@ -135,13 +135,13 @@ proptest! {
     #[test]
     fn gro_coalesces_smaller_gso_packets(spec in any_spec(), pieces in 1usize..20) {
         let size = usize::from(spec.gso_size) * pieces;
-        prop_assume!(size < 60_000 && spec.payload <= MAX_UDP_SEGMENTS * usize::from(spec.gso_size));
+        prop_assume!(size < 60_000 && spec.payload_len <= MAX_UDP_SEGMENTS * usize::from(spec.gso_size));
         let spec = GsoSpec { flags: spec.flags & !tcp::CWR, ..spec };
         let (frame, offload) = spec.build();
         // Split the packet into smaller GSO packets of `pieces` segments each.
         let large_offload = Offload { gso_size: u16::try_from(size).unwrap(), ..offload };
         let mut parts = segment_all(&frame, large_offload, Finish::Partial);
-        let headers_len = frame.len() - spec.payload;
+        let headers_len = frame.len() - spec.payload_len;
         let l3 = usize::from(offload.csum_start) - 20;
         for (ordinal, (part, offload_state)) in parts.iter_mut().enumerate() {
             if part.len() - headers_len > usize::from(spec.gso_size) {
@@ -157,7 +157,7 @@ proptest! {
         let packets = coalesce(&parts);
         prop_assert_eq!(packets.len(), 1);
         prop_assert_eq!(&packets[0].0, &frame);
-        if spec.payload > usize::from(spec.gso_size) {
+        if spec.payload_len > usize::from(spec.gso_size) {
             prop_assert_eq!(packets[0].1, offload);
         }
     }
@@ -166,18 +166,18 @@ proptest! {
 #[test]
 fn inconsistent_gso_state_is_rejected() {
     let (frame, offload) = bulk_spec(false, false, 3).build();
-    let plan = |offload| Segmentation::plan(&frame, offload).unwrap_err();
-    assert_eq!(plan(Offload { gso: Gso::None, ..offload }), SegmentationError::NotSuper);
-    assert_eq!(plan(Offload { gso_size: 0, ..offload }), SegmentationError::NoSize);
+    let plan_error = |offload| Segmentation::plan(&frame, offload).unwrap_err();
+    assert_eq!(plan_error(Offload { gso: Gso::None, ..offload }), SegmentationError::NotSuper);
+    assert_eq!(plan_error(Offload { gso_size: 0, ..offload }), SegmentationError::NoSize);
     let mismatch = |gso| SegmentationError::Mismatch { gso, version: Version::V4, protocol: 6 };
-    assert_eq!(plan(Offload { gso: Gso::Tcp6, ..offload }), mismatch(Gso::Tcp6));
-    assert_eq!(plan(Offload { gso: Gso::Udp, ..offload }), mismatch(Gso::Udp));
-    let misplaced = SegmentationError::Checksum { start: 34, offset: 6, l4: 34 };
-    assert_eq!(plan(Offload { csum_offset: 6, ..offload }), misplaced);
-    let short = &frame[..frame.len() - 1];
+    assert_eq!(plan_error(Offload { gso: Gso::Tcp6, ..offload }), mismatch(Gso::Tcp6));
+    assert_eq!(plan_error(Offload { gso: Gso::Udp, ..offload }), mismatch(Gso::Udp));
+    let checksum_error = SegmentationError::Checksum { start: 34, offset: 6, l4: 34 };
+    assert_eq!(plan_error(Offload { csum_offset: 6, ..offload }), checksum_error);
+    let truncated = &frame[..frame.len() - 1];
     assert_eq!(
-        Segmentation::plan(short, offload).unwrap_err(),
-        SegmentationError::NotIp(short.len())
+        Segmentation::plan(truncated, offload).unwrap_err(),
+        SegmentationError::NotIp(truncated.len())
     );
 }
 
@@ -192,7 +192,7 @@ fn segmentation_rejects_malformed_headers() {
     assert_eq!(error_with(20, 0x20, false), SegmentationError::Fragment);
     assert_eq!(error_with(46, 0x40, false), bad_header(32));
     assert_eq!(error_with(39, 9, true), bad_header(8), "UDP's own length");
-    let (frame, offload) = GsoSpec { payload: 0, ..bulk_spec(true, true, 0) }.build();
+    let (frame, offload) = GsoSpec { payload_len: 0, ..bulk_spec(true, true, 0) }.build();
     assert_eq!(Segmentation::plan(&frame, offload).unwrap_err(), SegmentationError::Empty);
 }
 
@@ -202,14 +202,14 @@ fn failed_segment_write_leaves_the_buffer_unchanged() {
     let plan = Segmentation::plan(&frame, offload).unwrap();
     let needed_len = 14 + 40 + 32 + 1448;
     assert_eq!((plan.count(), plan.segment_len()), (4, needed_len));
-    let mut slot = vec![0xee; needed_len - 1];
+    let mut buffer = vec![0xee; needed_len - 1];
     let mut write =
-        |index, frame: &[u8]| plan.write(index, frame, &mut slot, Finish::Complete).unwrap_err();
+        |index, frame: &[u8]| plan.write(index, frame, &mut buffer, Finish::Complete).unwrap_err();
     assert_eq!(write(4, &frame), WriteError::NoSegment { index: 4, count: 4 });
     let available = needed_len - 1;
     assert_eq!(write(0, &frame), WriteError::TooSmall { needed: needed_len, available });
     assert_eq!(write(3, &frame[..frame.len() - 1]), WriteError::Shrank(frame.len() - 1));
-    assert!(slot.iter().all(|byte| *byte == 0xee));
+    assert!(buffer.iter().all(|byte| *byte == 0xee));
 }
 
 /// Whether GRO still coalesces two segments after `bits` are flipped in byte number `byte` of the second.
@@ -219,10 +219,10 @@ fn joins_after_flip(udp: bool, v6: bool, byte: usize, bits: u8) -> bool {
     if !v6 {
         ipv4::fill_checksum(&mut segments[1].0[14..34]);
     }
-    joins(&segments[0], &segments[1])
+    can_coalesce(&segments[0], &segments[1])
 }
 
-fn joins(head: &OffloadedFrame, next: &OffloadedFrame) -> bool {
+fn can_coalesce(head: &OffloadedFrame, next: &OffloadedFrame) -> bool {
     Run::start(&head.0, head.1).unwrap().accept(&next.0, next.1).is_some()
 }
 
@@ -233,17 +233,19 @@ fn set_ip_id(frame: &mut [u8], id: u16) {
 }
 
 #[test]
-fn only_equal_headers_coalesce() {
+fn gro_coalesces_only_segments_with_matching_headers() {
     assert!(joins_after_flip(false, false, 0, 0) && joins_after_flip(true, true, 0, 0));
     // The offsets of the Ethernet, IP (without options) and TCP header fields whose change must prevent coalescing.
-    let link = [0, 6, 12];
-    let ipv4 = [14 + 1, 14 + 4, 14 + 8, 14 + 12, 14 + 16];
-    let ipv6 = [14, 14 + 3, 14 + 7, 14 + 8, 14 + 24];
-    let tcp = [0, 2, 4, 8, 14, 18, 20];
-    for byte in link.into_iter().chain(ipv4).chain(tcp.map(|byte| 34 + byte)) {
+    let ethernet_offsets = [0, 6, 12];
+    let ipv4_offsets = [14 + 1, 14 + 4, 14 + 8, 14 + 12, 14 + 16];
+    let ipv6_offsets = [14, 14 + 3, 14 + 7, 14 + 8, 14 + 24];
+    let tcp_offsets = [0, 2, 4, 8, 14, 18, 20];
+    for byte in
+        ethernet_offsets.into_iter().chain(ipv4_offsets).chain(tcp_offsets.map(|byte| 34 + byte))
+    {
         assert!(!joins_after_flip(false, false, byte, 1), "IPv4, TCP, byte {byte}");
     }
-    for byte in link.into_iter().chain(ipv6).chain([54, 56]) {
+    for byte in ethernet_offsets.into_iter().chain(ipv6_offsets).chain([54, 56]) {
         assert!(!joins_after_flip(true, true, byte, 1), "IPv6, UDP, byte {byte}");
     }
     assert!(!joins_after_flip(false, false, 14 + 6, 0x40), "DF");
@@ -271,12 +273,13 @@ fn gro_skips_control_flags_fragments_and_mismatched_offloads() {
     assert!(!starts_run_after(true, |frame, _| frame[40..42].fill(0)), "no UDP checksum");
     let udp_partial =
         Offload { checksum: Checksum::Partial, csum_start: 34, csum_offset: 6, ..Offload::PLAIN };
-    let gso = |checksum| Offload { checksum, gso: Gso::Tcp4, gso_size: 724, ..Offload::PLAIN };
-    let starts_with = |udp, state| starts_run_after(udp, |_, offload| *offload = state);
-    assert!(starts_with(true, udp_partial));
-    assert!(!starts_with(false, udp_partial), "a partial checksum of another layer");
-    assert!(starts_with(false, gso(Checksum::Verified)));
-    assert!(!starts_with(false, gso(Checksum::Unverified)), "an unverified GSO packet");
+    let gso_offload =
+        |checksum| Offload { checksum, gso: Gso::Tcp4, gso_size: 724, ..Offload::PLAIN };
+    let starts_gro = |udp, state| starts_run_after(udp, |_, offload| *offload = state);
+    assert!(starts_gro(true, udp_partial));
+    assert!(!starts_gro(false, udp_partial), "a partial checksum of another layer");
+    assert!(starts_gro(false, gso_offload(Checksum::Verified)));
+    assert!(!starts_gro(false, gso_offload(Checksum::Unverified)), "an unverified GSO packet");
 }
 
 #[test]
@@ -285,7 +288,7 @@ fn gso_packet_is_coalesced_only_with_the_same_segment_size() {
         let mut segments = bulk_segments(false, false);
         set_ip_id(&mut segments[1].0, id);
         (segments[1].1.gso, segments[1].1.gso_size) = (Gso::Tcp4, gso_size);
-        joins(&segments[0], &segments[1])
+        can_coalesce(&segments[0], &segments[1])
     };
     assert!(joins_with(1448, 0xffff) && joins_with(1448, 0xfffe), "a rising and a constant ID");
     assert!(!joins_with(724, 0xffff), "smaller segments");
@@ -297,10 +300,13 @@ fn gso_packet_is_coalesced_only_with_an_increasing_ip_id() {
     let mut head = GsoSpec { flags: tcp::ACK, ..spec }.build();
     (head.1.gso, head.1.gso_size) = (Gso::None, 0);
     let sequence_number = spec.sequence_number.wrapping_add(67);
-    let next = |identification| {
-        GsoSpec { payload: 670, gso_size: 67, identification, sequence_number, ..spec }.build()
+    let next_segment = |identification| {
+        GsoSpec { payload_len: 670, gso_size: 67, identification, sequence_number, ..spec }.build()
     };
-    assert!(joins(&head, &next(0xffff)) && !joins(&head, &next(0xfffe)), "the head's is 0xfffe");
+    assert!(
+        can_coalesce(&head, &next_segment(0xffff)) && !can_coalesce(&head, &next_segment(0xfffe)),
+        "the head's is 0xfffe"
+    );
 }
 
 #[test]
@@ -326,7 +332,7 @@ fn segment_with_a_bad_ip_checksum_is_not_coalesced() {
 }
 
 #[test]
-fn ip_ids_must_increase_or_be_constant_with_df() {
+fn gro_requires_ip_ids_to_increment_or_be_constant_with_df() {
     let packet_count = |ids: [u16; 4], dont_fragment| {
         let mut segments = bulk_segments(false, false);
         for ((frame, _), id) in segments.iter_mut().zip(ids) {
@@ -366,7 +372,7 @@ fn psh_flag_and_short_segments_end_coalescing() {
 
 #[test]
 fn coalesced_packet_never_exceeds_65535_bytes() {
-    let (frame, offload) = GsoSpec { payload: 60_000, ..bulk_spec(false, false, 0) }.build();
+    let (frame, offload) = GsoSpec { payload_len: 60_000, ..bulk_spec(false, false, 0) }.build();
     let segments = segment_all(&frame, offload, Finish::Complete);
     let mut run = Run::start(&segments[0].0, segments[0].1).unwrap();
     let sequence = u32::from_be_bytes(segments[0].0[38..42].try_into().unwrap());
@@ -386,13 +392,14 @@ fn coalesced_packet_never_exceeds_65535_bytes() {
 fn gso_packet_with_a_short_last_segment_is_not_extended_by_gro() {
     let (frame, offload) = bulk_spec(true, true, 2).build();
     assert!(Run::start(&frame, offload).is_none());
-    let (frame, offload) = GsoSpec { payload: 1448 * 2, ..bulk_spec(true, true, 0) }.build();
+    let (frame, offload) = GsoSpec { payload_len: 1448 * 2, ..bulk_spec(true, true, 0) }.build();
     assert!(Run::start(&frame, offload).is_some());
 }
 
 #[test]
 fn gro_omits_the_ethernet_padding_of_a_short_segment() {
-    let spec = GsoSpec { payload: 48, gso_size: 40, options: 0, ..bulk_spec(true, false, 0) };
+    let spec =
+        GsoSpec { payload_len: 48, gso_size: 40, option_words: 0, ..bulk_spec(true, false, 0) };
     let (frame, offload) = spec.build();
     let mut segments = segment_all(&frame, offload, Finish::Complete);
     segments[1].0.resize(60, 0xaa);

@@ -23,8 +23,8 @@ const IN_PORT: PortId = PortId(0);
 const OUT_PORT: PortId = PortId(1);
 const ROUNDS: u8 = 67;
 
-/// Sends packets one by one while two workers sleep: the first has `IN_PORT`, the second `OUT_PORT`. Returns the
-/// second one's count of traced packets.
+/// Sends packets one at a time through two sleeping workers: the first owns `IN_PORT` and the second `OUT_PORT`. Returns the number of
+/// packets that the second worker traced.
 fn check_handoff(first: CrossConnect, second: CrossConnect) -> Option<usize> {
     let mut pools = Arena::create(Geometry { owners: 3, small: 257, runs: 1 }).unwrap();
     let [first_slot, second_slot] = [0, 1].map(|n| WorkerSlot::new(WorkerId(n)).unwrap());
@@ -40,9 +40,9 @@ fn check_handoff(first: CrossConnect, second: CrossConnect) -> Option<usize> {
     second.attach(OUT_PORT, Placement::Here(Box::new(out_port)), Arc::default()).unwrap();
     for number in 0..ROUNDS {
         for worker in [&first, &second] {
-            let sleeps = worker.counters().sleeps.read();
+            let sleep_count = worker.counters().sleeps.read();
             worker.ask(|_| ()).unwrap();
-            wait_until(|| worker.counters().sleeps.read() > sleeps);
+            wait_until(|| worker.counters().sleeps.read() > sleep_count);
         }
         input.tx.push(Packet::holding(&mut pools[0], IN_PORT, &[number; 60]).unwrap()).unwrap();
         first.bell().ring().unwrap();
@@ -55,12 +55,12 @@ fn check_handoff(first: CrossConnect, second: CrossConnect) -> Option<usize> {
 }
 
 #[test]
-fn packet_passed_for_transmission_wakes_the_sleeping_worker() {
+fn handing_off_a_packet_for_transmission_wakes_the_sleeping_worker() {
     check_handoff(CrossConnect::default(), CrossConnect::default());
 }
 
 #[test]
-fn packet_passed_for_processing_wakes_the_sleeping_worker() {
+fn handing_off_a_packet_for_processing_wakes_the_sleeping_worker() {
     let first = CrossConnect { handoff: Some(WorkerId(1)), ..CrossConnect::default() };
     check_handoff(first, CrossConnect::default());
 }
@@ -124,7 +124,7 @@ fn worker_keeps_running_while_a_queue_closes() {
     thread::scope(|scope| {
         scope.spawn(|| worker.detach(IN_PORT).unwrap());
         close_started.recv_timeout(TIMEOUT).unwrap();
-        // The worker still runs commands, and the frames are not freed yet.
+        // While the queue is closing, the worker still runs commands, and the queue's frames are not freed yet.
         assert_eq!(free_frames(&worker), free_while_open);
         allow_close.send(()).unwrap();
     });

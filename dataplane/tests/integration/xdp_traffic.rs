@@ -17,11 +17,11 @@ use crate::wire_end::{in_a_namespace, packet_socket};
 const HOST_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const PEER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 
-/// The port of the host's own service, and of one that heddle publishes.
+/// The UDP port of a service on the host, and a port that heddle publishes.
 const HOST_PORT: u16 = 7000;
 const PUBLISHED_PORT: u16 = 7001;
 
-const DATAGRAMS: u64 = 67;
+const DATAGRAM_COUNT: u64 = 67;
 
 /// The host's device and sockets, and a packet socket on the veth's peer.
 struct Host {
@@ -41,14 +41,14 @@ fn host_traffic_passes_across_rule_changes_restart_and_detach() {
             host.expect_arrivals(&host.published_socket);
 
             let mut old_program = Program::load_with_rules(&bpffs.pins, host.index).unwrap();
-            old_program.set_rules([port_rule(), vxlan(7)]).unwrap();
+            old_program.set_rules([port_rule(), vxlan_rule(7)]).unwrap();
             assert_eq!(old_program.attach(Some(mode)).unwrap().adoption, Adoption::New);
             host.expect_only_host_traffic();
-            let unserved = old_program.counters().unwrap().unserved;
-            assert!(unserved >= DATAGRAMS, "heddle's, without a socket");
+            let no_socket_drops = old_program.counters().unwrap().unserved;
+            assert!(no_socket_drops >= DATAGRAM_COUNT, "heddle's, without a socket");
 
-            // A reload changes the VNI, which does not affect the host.
-            old_program.set_rules([port_rule(), vxlan(8)]).unwrap();
+            // Change the VNI, as a configuration reload would. The host's traffic must be unaffected.
+            old_program.set_rules([port_rule(), vxlan_rule(8)]).unwrap();
             host.expect_only_host_traffic();
             drop(old_program);
             host.expect_only_host_traffic();
@@ -74,15 +74,18 @@ fn frames_for_a_redirected_mac_do_not_reach_the_host() {
     in_a_namespace(|| {
         let (host, bpffs) = (Host::new(), Bpffs::new());
         let mut program = Program::load_with_rules(&bpffs.pins, host.index).unwrap();
-        // The rule has the host's own MAC address; the host would ignore any other anyway.
+        // Redirect the host's own MAC address, since the host would ignore frames for any other address even without XDP.
         program.set_rules([Rule::Station(host.mac)]).unwrap();
         program.attach(None).unwrap();
-        let passed = program.counters().unwrap().passed;
-        (0..DATAGRAMS).for_each(|_| host.send(host.mac, HOST_PORT));
+        let passed_count = program.counters().unwrap().passed;
+        (0..DATAGRAM_COUNT).for_each(|_| host.send(host.mac, HOST_PORT));
         host.send(MacAddr::BROADCAST, HOST_PORT);
         assert_eq!(count_arrivals(&host.host_socket, 1), 1, "the group frame, which was sent last");
         let counters = program.counters().unwrap();
-        assert!(counters.unserved >= DATAGRAMS && counters.passed > passed, "{counters:?}");
+        assert!(
+            counters.unserved >= DATAGRAM_COUNT && counters.passed > passed_count,
+            "{counters:?}"
+        );
         program.detach().unwrap();
     });
 }
@@ -92,7 +95,7 @@ fn port_rule() -> Rule {
     Rule::Ports { address: IpAddr::V4(HOST_IP), transport: Transport::Udp, ports }
 }
 
-fn vxlan(vni: u32) -> Rule {
+fn vxlan_rule(vni: u32) -> Rule {
     Rule::Vxlan { address: IpAddr::V4(HOST_IP), port: 4789, vni: Vni::new(vni).unwrap() }
 }
 
@@ -104,7 +107,7 @@ impl Host {
         netlink.add_address(near.index, (HOST_IP.into(), 24)).unwrap();
         netlink.set_up(near.index).unwrap();
         netlink.set_up(far.index).unwrap();
-        // Frames are lost until both ends are running.
+        // Wait until both ends of the veth are running, since frames are lost before that.
         let mut is_running = |index| netlink.link_at(index).unwrap().unwrap().running;
         wait_until(|| is_running(near.index) && is_running(far.index));
         let [host_socket, published_socket] =
@@ -113,16 +116,17 @@ impl Host {
         Self { index: near.index, mac: near.mac, peer_socket, host_socket, published_socket }
     }
 
-    /// Checks that only the host's datagrams arrive. The redirected ones are sent first, so that none is still in flight at the check.
+    /// Checks that only the host's datagrams arrive. The redirected ones are sent first, so any that leaked would have arrived by the
+    /// check.
     fn expect_only_host_traffic(&self) {
-        (0..DATAGRAMS).for_each(|_| self.send(self.mac, PUBLISHED_PORT));
+        (0..DATAGRAM_COUNT).for_each(|_| self.send(self.mac, PUBLISHED_PORT));
         self.expect_arrivals(&self.host_socket);
         assert_eq!(count_arrivals(&self.published_socket, 0), 0, "heddle's, at the host");
     }
 
     fn expect_arrivals(&self, socket: &UdpSocket) {
-        (0..DATAGRAMS).for_each(|_| self.send(self.mac, socket.local_addr().unwrap().port()));
-        assert_eq!(count_arrivals(socket, DATAGRAMS), DATAGRAMS);
+        (0..DATAGRAM_COUNT).for_each(|_| self.send(self.mac, socket.local_addr().unwrap().port()));
+        assert_eq!(count_arrivals(socket, DATAGRAM_COUNT), DATAGRAM_COUNT);
     }
 
     fn send(&self, to: MacAddr, port: u16) {
@@ -141,7 +145,7 @@ fn count_arrivals(socket: &UdpSocket, expected: u64) -> u64 {
     let receive = || socket.recv(&mut [0; 2048]).ok();
     socket.set_nonblocking(false).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let awaited_count = (0..expected).map_while(|_| receive()).count();
+    let received_count = (0..expected).map_while(|_| receive()).count();
     socket.set_nonblocking(true).unwrap();
-    (awaited_count + std::iter::from_fn(receive).count()) as u64
+    (received_count + std::iter::from_fn(receive).count()) as u64
 }

@@ -1,5 +1,5 @@
-//! The kernel's end of a TAP, for tests: a packet socket that sends frames into it as they are, with
-//! a virtio-net header in front of each. The workspace's end-to-end tests use it as well.
+//! Test helper: a packet socket that injects frames unchanged into a TAP from the kernel's side, each with a virtio-net header. The
+//! workspace's end-to-end tests use it as well.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -9,12 +9,12 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::ethernet;
 use crate::ids::MacAddr;
 
-/// `ar$op` of a request.
+/// The operation code (`ar$op`) of a request.
 pub const REQUEST: u16 = 1;
-/// `ar$op` of a reply.
+/// The operation code (`ar$op`) of a reply.
 pub const REPLY: u16 = 2;
 
-/// `ar$hrd` of Ethernet.
+/// The hardware type (`ar$hrd`) of Ethernet.
 const HTYPE_ETHERNET: u16 = 1;
 
 /// An ARP packet of RFC 826 with the address lengths of Ethernet and IPv4, 28 bytes.
@@ -35,11 +35,11 @@ pub struct Packet {
     pub operation: U16,
     /// `ar$sha`, the sender's MAC address.
     pub sender_hardware_address: MacAddr,
-    /// `ar$spa`; see [`Packet::sender`].
+    /// `ar$spa`, the sender's IPv4 address; see [`Packet::sender`].
     pub sender_protocol_address: [u8; 4],
-    /// `ar$tha`; meaningless in a request.
+    /// `ar$tha`, the target's MAC address, which is unused in a request.
     pub target_hardware_address: MacAddr,
-    /// `ar$tpa`; see [`Packet::target`].
+    /// `ar$tpa`, the target's IPv4 address; see [`Packet::target`].
     pub target_protocol_address: [u8; 4],
 }
 
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn non_ipv4_arp_is_recognised() {
+    fn arp_for_another_protocol_is_not_reported_as_ipv4() {
         let mut packet = Packet::request(CLIENT_MAC, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
         packet.protocol_length = 16;
         assert!(!packet.is_ethernet_ipv4());

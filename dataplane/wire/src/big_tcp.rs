@@ -10,13 +10,13 @@ use crate::offload::{Checksum, Gso, Offload};
 /// The longest frame that workers accept.
 pub const MAX_LEN: usize = 3 << 16;
 
-/// The maximum number of ordinary GSO packets into which a BIG TCP frame is split. Each but the last has more than half of `PART_PAYLOAD`.
-pub const MAX_PARTS: usize = MAX_LEN.div_ceil(PART_PAYLOAD / 2);
+/// The maximum number of ordinary GSO packets into which a BIG TCP frame is split. Each but the last is more than half full.
+pub const MAX_PARTS: usize = MAX_LEN.div_ceil(MAX_PART_PAYLOAD / 2);
 
 /// The maximum payload of each GSO packet that a BIG TCP packet is split into. `packet.h` must use the same value.
-const PART_PAYLOAD: usize = 0xffff - 120;
+const MAX_PART_PAYLOAD: usize = 0xffff - 120;
 
-const L3: usize = ethernet::HEADER_LEN;
+const L3_OFFSET: usize = ethernet::HEADER_LEN;
 
 /// The length and the first bytes of the IPv6 hop-by-hop header with the jumbo payload option, which many kernels add (RFC 2675, 2).
 const JUMBO_HEADER_LEN: usize = 8;
@@ -32,16 +32,17 @@ pub struct BigPacket<'f> {
     offload: Offload,
 }
 
-/// Whether a frame of `len` bytes that starts with `head` claims to be a BIG TCP packet.
+/// Whether a frame of `len` bytes that starts with `head` looks like a BIG TCP packet. It is not validated.
 #[inline]
-pub fn is_big(head: &[u8], len: usize, gso: Gso) -> bool {
-    let has_no_length = |offset| head.get(L3 + offset..L3 + offset + 2) == Some(&[0, 0]);
-    (L3 + 0x1_0000..=MAX_LEN).contains(&len)
+pub fn is_big_tcp(head: &[u8], len: usize, gso: Gso) -> bool {
+    let has_no_length =
+        |offset| head.get(L3_OFFSET + offset..L3_OFFSET + offset + 2) == Some(&[0, 0]);
+    (L3_OFFSET + 0x1_0000..=MAX_LEN).contains(&len)
         && (gso == Gso::Tcp4 && has_no_length(2) || gso == Gso::Tcp6 && has_no_length(4))
 }
 
 impl<'f> BigPacket<'f> {
-    /// `None` unless the headers match `offload`.
+    /// Parses a BIG TCP packet; `None` if its headers do not match `offload`.
     pub fn parse(frame: &'f [u8], offload: Offload) -> Option<Self> {
         let (l2, ip) = ethernet::Header::ref_from_prefix(frame).ok()?;
         let (ip_len, jumbo_len) = match (offload.gso, l2.ethertype.get()) {
@@ -61,27 +62,32 @@ impl<'f> BigPacket<'f> {
             },
             _ => return None,
         };
-        let (l2_l3_headers, l4) = (frame.get(..L3 + ip_len)?, L3 + ip_len + jumbo_len);
+        let (l2_l3_headers, l4) =
+            (frame.get(..L3_OFFSET + ip_len)?, L3_OFFSET + ip_len + jumbo_len);
         let (header, _) = tcp::Header::ref_from_prefix(frame.get(l4..)?).ok()?;
         let (tcp_header, payload) = frame[l4..].split_at_checked(header.length()?)?;
         let is_valid = offload.checksum == Checksum::Partial
             && (offload.csum_start.into(), offload.csum_offset) == (l4, tcp::CHECKSUM_OFFSET)
-            && (1..=PART_PAYLOAD).contains(&offload.gso_size.into());
+            && (1..=MAX_PART_PAYLOAD).contains(&offload.gso_size.into());
         let offload = Offload { csum_start: l2_l3_headers.len().try_into().ok()?, ..offload };
         is_valid.then_some(Self { l2_l3_headers, tcp_header, payload, offload })
     }
 
     /// The ordinary GSO packets into which it is split, in order.
     pub fn parts(&self) -> impl Iterator<Item = Part<'f>> {
-        let step = PART_PAYLOAD - PART_PAYLOAD % usize::from(self.offload.gso_size);
-        let parts = self.payload.chunks(step).enumerate();
-        parts.map(move |(index, payload)| Part { whole: *self, start: index * step, payload })
+        let part_len = MAX_PART_PAYLOAD - MAX_PART_PAYLOAD % usize::from(self.offload.gso_size);
+        let parts = self.payload.chunks(part_len).enumerate();
+        parts.map(move |(index, payload)| Part {
+            big_packet: *self,
+            start: index * part_len,
+            payload,
+        })
     }
 }
 
 /// One ordinary GSO packet of a [`BigPacket`].
 pub struct Part<'f> {
-    whole: BigPacket<'f>,
+    big_packet: BigPacket<'f>,
     start: usize,
     payload: &'f [u8],
 }
@@ -90,18 +96,18 @@ impl Part<'_> {
     /// The length of this GSO packet's Ethernet frame, in bytes.
     #[expect(clippy::len_without_is_empty, reason = "a part always has headers")]
     pub fn len(&self) -> usize {
-        self.whole.l2_l3_headers.len() + self.whole.tcp_header.len() + self.payload.len()
+        self.big_packet.l2_l3_headers.len() + self.big_packet.tcp_header.len() + self.payload.len()
     }
 
     /// Writes this GSO packet into `frame`, which must have exactly its length, and returns its offload state.
     pub fn write(&self, frame: &mut [u8]) -> Option<Offload> {
-        let BigPacket { l2_l3_headers, tcp_header, offload, .. } = self.whole;
+        let BigPacket { l2_l3_headers, tcp_header, offload, .. } = self.big_packet;
         let (headers, l4) = frame.split_at_mut_checked(l2_l3_headers.len())?;
         headers.copy_from_slice(l2_l3_headers);
         l4[..tcp_header.len()].copy_from_slice(tcp_header);
         l4[tcp_header.len()..].copy_from_slice(self.payload);
-        let (ip, l4_len) = (&mut headers[L3..], u16::try_from(l4.len()).ok()?);
-        let pseudo = if offload.gso == Gso::Tcp4 {
+        let (ip, l4_len) = (&mut headers[L3_OFFSET..], u16::try_from(l4.len()).ok()?);
+        let pseudo_sum = if offload.gso == Gso::Tcp4 {
             let total_len = l4_len.checked_add(ip.len().try_into().ok()?)?;
             let prior_segments =
                 u16::try_from(self.start / usize::from(offload.gso_size) % 0x1_0000).ok()?;
@@ -126,11 +132,11 @@ impl Part<'_> {
         let (header, _) = tcp::Header::mut_from_prefix(l4).ok()?;
         let sequence = header.sequence_number.get().wrapping_add(self.start.try_into().ok()?);
         header.sequence_number.set(sequence);
-        header.checksum = pseudo.fold();
+        header.checksum = pseudo_sum.fold();
         if self.start > 0 {
             header.flags &= !tcp::CWR;
         }
-        if self.start + self.payload.len() < self.whole.payload.len() {
+        if self.start + self.payload.len() < self.big_packet.payload.len() {
             header.flags &= !(tcp::FIN | tcp::PSH);
         }
         let is_one_segment = self.payload.len() <= offload.gso_size.into();
@@ -156,15 +162,15 @@ mod tests {
     fn big_packet(gso: Gso, jumbo: usize, payload: &[u8]) -> (Vec<u8>, Offload) {
         let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
         let (ip, length_at) = match gso {
-            Gso::Tcp4 => (ethernet.ipv4([10; 4], [11; 4], 64), L3 + 2),
-            _ => (ethernet.ipv6([10; 16], [11; 16], 64), L3 + 4),
+            Gso::Tcp4 => (ethernet.ipv4([10; 4], [11; 4], 64), L3_OFFSET + 2),
+            _ => (ethernet.ipv6([10; 16], [11; 16], 64), L3_OFFSET + 4),
         };
         let mut frame = Vec::new();
         ip.tcp(1, 2, SEQUENCE, 3).fin().write(&mut frame, &[]).unwrap();
         frame[length_at..][..2].fill(0);
         let l4 = frame.len() - tcp::HEADER_LEN;
         if jumbo > 0 {
-            frame[L3 + 6] = 0;
+            frame[L3_OFFSET + 6] = 0;
             frame.splice(l4..l4, JUMBO_BEFORE_TCP.into_iter().chain([0; 4]));
         }
         frame.extend(payload);
@@ -177,7 +183,7 @@ mod tests {
         let payload: Vec<u8> = (0..=250).cycle().take(135 * 1448 + 67).collect();
         for (gso, jumbo) in [(Gso::Tcp4, 0), (Gso::Tcp6, 0), (Gso::Tcp6, JUMBO_HEADER_LEN)] {
             let (frame, offload) = big_packet(gso, jumbo, &payload);
-            assert!(is_big(&frame, frame.len(), gso));
+            assert!(is_big_tcp(&frame, frame.len(), gso));
             let (mut received, mut kinds) = (Vec::new(), Vec::new());
             for part in BigPacket::parse(&frame, offload).unwrap().parts() {
                 let mut frame = vec![0; part.len()];

@@ -8,7 +8,7 @@ pub use super::sum::{Sum, copy_and_sum, update, update_partial};
 use super::{ipv4, ipv6, protocol, udp};
 use crate::offload::{Checksum, Offload};
 
-/// The sum of the pseudo-header of IPv4 (RFC 9293, 3.1), `length` being that of layer 4 in bytes.
+/// The checksum sum of the IPv4 pseudo-header (RFC 9293, 3.1). `length` is the layer 4 length in bytes.
 #[inline]
 pub fn pseudo_v4(source: [u8; 4], destination: [u8; 4], protocol: u8, length: u16) -> Sum {
     Sum::long(u32::from_be_bytes(source))
@@ -17,7 +17,7 @@ pub fn pseudo_v4(source: [u8; 4], destination: [u8; 4], protocol: u8, length: u1
         .combine(Sum::word(length))
 }
 
-/// The sum of the pseudo-header of IPv6 (RFC 8200, 8.1), `length` being that of layer 4 in bytes.
+/// The checksum sum of the IPv6 pseudo-header (RFC 8200, 8.1). `length` is the layer 4 length in bytes.
 #[inline]
 pub fn pseudo_v6(source: &[u8; 16], destination: &[u8; 16], protocol: u8, length: u32) -> Sum {
     Sum::of(source)
@@ -138,10 +138,10 @@ mod tests {
     }
 
     #[test]
-    fn carries_are_never_lost() {
+    fn sum_of_all_ones_data_loses_no_carries() {
         for length in [63, 64, 65, 67, 257, 65_535, 1 << 20] {
-            let ones = vec![0xff; length];
-            assert_eq!(Sum::of(&ones).fold().get(), naive_sum(&ones), "{length} bytes");
+            let all_ones = vec![0xff; length];
+            assert_eq!(Sum::of(&all_ones).fold().get(), naive_sum(&all_ones), "{length} bytes");
         }
         assert_eq!(Sum::ZERO.fold().get(), 0);
         assert_eq!(Sum::quad(u64::MAX).combine(Sum::quad(u64::MAX)).fold().get(), 0xffff);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checksum_outside_the_frame_is_refused() {
+    fn checksum_offset_outside_the_frame_is_rejected() {
         let mut frame = [7; 60];
         for (start, offset) in [(0, 59), (59, 0), (60, 0), (61, 0), (34, 25), (u16::MAX, u16::MAX)]
         {
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_udp_checksum_completes_to_all_ones_instead_of_zero() {
+    fn completed_udp_checksum_of_zero_is_written_as_all_ones() {
         // A UDP header whose words sum to 0xffff, so that its checksum computes to zero.
         let mut datagram = [0, 1, 0, 2, 0, 8, 0xff, 0xf4];
         complete(&mut datagram, &mut partial(0, 6)).unwrap();
@@ -214,7 +214,7 @@ mod tests {
         }
 
         #[test]
-        fn partial_sums_combine_at_any_offset(
+        fn sums_of_two_halves_combine_at_any_split_offset(
             bytes in prop::collection::vec(any::<u8>(), 1..300), index in any::<prop::sample::Index>(),
         ) {
             let (left, right) = bytes.split_at(index.index(bytes.len()));
@@ -228,7 +228,7 @@ mod tests {
         ) {
             let (old, original) = (u16::from_be_bytes([bytes[0], bytes[1]]), Sum::of(&bytes));
             bytes[..2].copy_from_slice(&word.to_be_bytes());
-            // Zero has two one's-complement representations; a real header is never all zero.
+            // Skip all-zero cases, where the two one's-complement representations of zero differ. A real header is never all zero.
             prop_assume!(bytes.iter().any(|byte| *byte != 0) && original.fold().get() != 0);
             let (old, new) = (Sum::word(old), Sum::word(word));
             prop_assert_eq!(update(original.checksum(), old, new), Sum::of(&bytes).checksum());

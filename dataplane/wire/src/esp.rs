@@ -26,7 +26,7 @@ pub const UDP_PORT: u16 = 4500;
 
 /// The lowest unreserved SPI (RFC 4303, 2.1). In UDP, zero marks IKE instead of ESP (RFC 3948,
 /// 2.2).
-pub const FIRST_SPI: u32 = crate::ids::Spi::FIRST;
+pub const FIRST_SPI: u32 = crate::ids::Spi::MIN_UNRESERVED;
 
 /// The ESP header with the IV, before the encrypted part.
 #[derive(
@@ -38,8 +38,7 @@ pub struct Header {
     pub spi: U32,
     /// The low 32 bits of the sequence number. The high bits of an extended one are not sent.
     pub sequence_number: U32,
-    /// With the key's salt, it forms the AEAD nonce, and must never repeat under one key (RFC 4106,
-    /// 3.1).
+    /// The IV. Together with the key's salt it forms the AEAD nonce, so it must never repeat under one key (RFC 4106, 3.1).
     pub initialization_vector: U64,
 }
 
@@ -49,13 +48,13 @@ pub struct Header {
 )]
 #[repr(C)]
 pub struct Trailer {
-    /// Bytes of padding, which are 1, 2, 3 and so on (RFC 4303, 2.4).
+    /// The number of padding bytes, whose values are 1, 2, 3 and so on (RFC 4303, 2.4).
     pub pad_length: u8,
     /// The payload's protocol: see [`protocol`](super::protocol).
     pub next_header: u8,
 }
 
-/// Bytes of padding behind a payload of `len` bytes.
+/// The number of padding bytes that follow a payload of `len` bytes.
 #[inline(always)]
 pub const fn padding(len: usize) -> usize {
     (len + TRAILER_LEN).wrapping_neg() % ALIGNMENT

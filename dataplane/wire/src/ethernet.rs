@@ -50,13 +50,13 @@ pub struct Tag {
 }
 
 impl Tag {
-    /// The tag of VLAN `vid`, of which the low 12 bits count, with priority zero.
+    /// Creates a tag with priority zero from the low 12 bits of `vid`.
     #[inline]
     pub const fn new(vid: u16, ethertype: u16) -> Self {
         Self { control: U16::new(vid & 0x0fff), ethertype: U16::new(ethertype) }
     }
 
-    /// The VLAN identifier, 0 to 4,095; 0 tags a priority only.
+    /// The VLAN identifier, 0 to 4,095. Zero marks a priority-tagged frame.
     #[inline(always)]
     pub const fn vid(&self) -> u16 {
         self.control.get() & 0x0fff
@@ -91,20 +91,20 @@ impl fmt::Display for Tag {
 mod tests {
     use super::*;
 
-    const TAGGED: [u8; 18] = [
+    const TAGGED_HEADER: [u8; 18] = [
         0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02, 0x42, 0x0a, 0, 9, 0x41, 0x81, 0x00, 0xa0, 0x2a,
         0x08, 0x06,
     ];
 
     #[test]
     fn header_layout_matches_the_specification() {
-        let (header, rest) = Header::ref_from_prefix(&TAGGED).unwrap();
+        let (header, rest) = Header::ref_from_prefix(&TAGGED_HEADER).unwrap();
         assert_eq!(header.to_string(), "02:42:0a:00:09:41 > ff:ff:ff:ff:ff:ff, ethertype 0x8100");
         assert!(header.destination.is_group() && is_tag(header.ethertype.get()));
         let (tag, rest) = Tag::ref_from_prefix(rest).unwrap();
         assert_eq!(tag.to_string(), "vlan 42, priority 5");
         assert_eq!((tag.ethertype.get(), rest.len()), (ARP, 0));
-        assert!(Header::ref_from_prefix(&TAGGED[..13]).is_err());
+        assert!(Header::ref_from_prefix(&TAGGED_HEADER[..13]).is_err());
     }
 
     #[test]

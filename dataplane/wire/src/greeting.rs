@@ -1,6 +1,6 @@
-//! Reachability probes that measure how long a new endpoint takes to become reachable across the cluster. One host sends
-//! a request to the endpoint's MAC address, and the endpoint's host replies in its place, so endpoints see neither. They
-//! use the first local experimental ethertype (IEEE 802-2014, 9.2.3).
+//! Reachability probes that measure how long a new endpoint takes to become reachable across the cluster. One host sends a request to the
+//! endpoint's MAC address, and the endpoint's host replies on its behalf, so the endpoint sees neither frame. Probes use the first local
+//! experimental ethertype (IEEE 802-2014, 9.2.3).
 
 use std::time::Duration;
 
@@ -21,12 +21,12 @@ const UNKNOWN_AGE: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Frame {
-    /// The destination is the endpoint's address, also in a reply.
+    /// The Ethernet header. Its destination is the probed endpoint's MAC address, in replies too.
     ethernet: ethernet::Header,
     kind: u8,
     reserved: u8,
     /// The endpoint's age in microseconds.
-    age: U64,
+    age_us: U64,
 }
 
 /// A probe that tests whether a new endpoint on another host is reachable yet, or that host's reply.
@@ -49,8 +49,8 @@ pub enum Greeting {
 impl Greeting {
     /// Parses a reachability probe or its reply; `None` for any other frame.
     pub fn of(frame: &[u8]) -> Option<Self> {
-        let (Frame { ethernet, kind, age, .. }, _) = Frame::read_from_prefix(frame).ok()?;
-        let age = (age != UNKNOWN_AGE).then(|| Duration::from_micros(age.get()));
+        let (Frame { ethernet, kind, age_us, .. }, _) = Frame::read_from_prefix(frame).ok()?;
+        let age = (age_us != UNKNOWN_AGE).then(|| Duration::from_micros(age_us.get()));
         match (ethernet.ethertype.get(), kind) {
             (ETHERTYPE, KIND_REQUEST) => Some(Self::Hello { to: ethernet.destination }),
             (ETHERTYPE, KIND_REPLY) => Some(Self::Answer { of: ethernet.destination, age }),
@@ -64,10 +64,10 @@ impl Greeting {
             Self::Hello { to } => (KIND_REQUEST, to, None),
             Self::Answer { of, age } => (KIND_REPLY, of, age),
         };
-        let age =
+        let age_us =
             age.and_then(|age| u64::try_from(age.as_micros()).ok()).unwrap_or(UNKNOWN_AGE).into();
         let ethernet = ethernet::Header { destination, source, ethertype: ETHERTYPE.into() };
-        Frame { ethernet, kind, reserved: 0, age }.as_bytes().to_vec()
+        Frame { ethernet, kind, reserved: 0, age_us }.as_bytes().to_vec()
     }
 }
 

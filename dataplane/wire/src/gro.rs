@@ -22,12 +22,11 @@ use crate::offload::{Checksum, Gso, Offload};
 /// The longest headers of a segment: Ethernet with two tags, IPv6, TCP with all options.
 const MAX_HEADERS_LEN: usize = 22 + 40 + 60;
 
-/// The longest GSO packet, link header included, so that every offset and length has 16 bits.
+/// The maximum length of a coalesced packet, including the link header, so that every offset and length fits 16 bits.
 const MAX_FRAME_LEN: usize = 65_535;
 
-/// The maximum number of datagrams per GSO packet: the kernel coalesces no more
-/// (`UDP_GRO_CNT_MAX`), and with a virtio-net header it rejects more than this before 6.9, and 128
-/// since (`UDP_MAX_SEGMENTS`).
+/// The maximum number of datagrams per GSO packet. It equals the kernel's GRO limit (`UDP_GRO_CNT_MAX`), and its limit for packets with a
+/// virtio-net header before Linux 6.9 (`UDP_MAX_SEGMENTS`, 128 since then).
 const MAX_DATAGRAMS: usize = 64;
 
 /// Consecutive segments of one flow (a *run*) that are coalesced into one GSO packet.
@@ -41,7 +40,7 @@ pub struct Run {
     /// Payload bytes of all segments.
     payload_len: usize,
     ip_ids: Ipv4IdSequence,
-    /// PSH and FIN of the last segment.
+    /// The PSH and FIN flags of the last segment.
     final_flags: u8,
     has_ended: bool,
 }
@@ -51,7 +50,7 @@ pub struct Run {
 struct Segment {
     layers: Layers,
     gso: Gso,
-    /// Where the payload starts; it ends with the IP packet.
+    /// The offset of the payload in the frame. The payload extends to the end of the IP packet.
     payload: usize,
     /// The payload size of each segment. A frame that is already a GSO packet holds several segments.
     segment_size: usize,
@@ -75,8 +74,8 @@ impl Run {
     /// It verifies an unverified checksum, which [`Run::finish`] then reports as verified.
     #[inline]
     pub fn start(frame: &[u8], mut offload: Offload) -> Option<Self> {
-        let head = Segment::of(frame, offload)?;
-        // Ethernet padding after the first segment would end up in the middle of the GSO packet.
+        let head = Segment::parse(frame, offload)?;
+        // Do not coalesce after a padded frame, because its Ethernet padding would end up in the middle of the GSO packet.
         let is_unpadded = head.layers.end == frame.len();
         let is_open =
             head.flags & (tcp::PSH | tcp::FIN) == 0 && head.payload_len() % head.segment_size == 0;
@@ -93,7 +92,7 @@ impl Run {
             head,
             offload,
             payload_len: head.payload_len(),
-            ip_ids: Ipv4IdSequence::first(frame, &head),
+            ip_ids: Ipv4IdSequence::starting_at(frame, &head),
             final_flags: 0,
             has_ended: false,
         })
@@ -106,9 +105,8 @@ impl Run {
         self.accept_if(frame, offload, |next| has_valid_checksums(frame, &next.layers, offload))
     }
 
-    /// Extends a TCP run by `frame`, if it is the next segment and its payload fits into `merged`,
-    /// which has the run's [bytes so far](Self::frame_len). The checksum is verified while the
-    /// payload is copied there.
+    /// Appends `frame` to the coalesced TCP packet in `merged`, if it is the next segment and its payload fits. `merged` must hold the
+    /// [bytes coalesced so far](Self::frame_len). The checksum is verified while the payload is copied.
     #[inline]
     pub fn append(&mut self, frame: &[u8], merged: &mut [u8]) -> bool {
         let free_space = merged.get_mut(self.frame_len()..).unwrap_or_default();
@@ -138,20 +136,20 @@ impl Run {
         if self.has_ended {
             return None;
         }
-        let next = Segment::of(frame, offload)?;
-        let bytes = self.payload_len + next.payload_len();
+        let next = Segment::parse(frame, offload)?;
+        let merged_len = self.payload_len + next.payload_len();
         let fits = next.layers.l4 == self.head.layers.l4
             && next.payload == self.head.payload
             && self.is_next_segment(&next)
-            && self.head.payload + bytes <= MAX_FRAME_LEN
-            && (next.gso != Gso::Udp || bytes <= self.head.segment_size * MAX_DATAGRAMS)
+            && self.head.payload + merged_len <= MAX_FRAME_LEN
+            && (next.gso != Gso::Udp || merged_len <= self.head.segment_size * MAX_DATAGRAMS)
             && self.same_flow(frame);
         let ip_ids = self.ip_ids.followed_by(frame, &next)?;
         if !fits || !is_valid(&next) {
             return None;
         }
         self.ip_ids = ip_ids;
-        self.payload_len = bytes;
+        self.payload_len = merged_len;
         self.final_flags = next.flags & (tcp::PSH | tcp::FIN);
         self.has_ended = self.final_flags != 0 || next.payload_len() % self.head.segment_size != 0;
         Some(next.payload..next.layers.end)
@@ -169,17 +167,15 @@ impl Run {
         !self.has_ended
     }
 
-    /// Length of the GSO packet: the head and all payloads behind it, in bytes.
+    /// The length in bytes of the coalesced packet: the first frame and the payloads of all following segments.
     #[inline(always)]
     pub const fn frame_len(&self) -> usize {
         self.head.payload + self.payload_len
     }
 
-    /// Rewrites the headers of `head`, the frame that started the run, for the whole GSO packet,
-    /// and returns that packet's offload state.
+    /// Rewrites the headers of `head`, the first segment, to describe the whole coalesced packet, and returns that packet's offload state.
     ///
-    /// A run of one segment keeps its bytes and its state, except that an unverified checksum is
-    /// now verified.
+    /// If nothing was coalesced, the bytes and the state are unchanged, except that an unverified checksum is now marked as verified.
     #[inline]
     pub fn finish(self, head: &mut [u8]) -> Offload {
         if self.payload_len == self.head.payload_len() {
@@ -228,22 +224,22 @@ impl Run {
         else {
             return false;
         };
-        let same_network = match version {
+        let same_l3 = match version {
             Version::V4 => equal_except(&head_bytes[l3..l4], &next_bytes[l3..l4], masked_ipv4),
             Version::V6 => equal_except(&head_bytes[l3..l4], &next_bytes[l3..l4], masked_ipv6),
         };
-        let same_transport = match self.head.gso {
+        let same_l4 = match self.head.gso {
             Gso::Udp => equal_except(&head_bytes[l4..], &next_bytes[l4..], masked_udp),
             _ => equal_except(&head_bytes[l4..], &next_bytes[l4..], masked_tcp),
         };
-        head_bytes[..l3] == next_bytes[..l3] && same_network && same_transport
+        head_bytes[..l3] == next_bytes[..l3] && same_l3 && same_l4
     }
 }
 
 impl Segment {
     /// Parses a segment; `None` if the frame can never be coalesced.
     #[inline]
-    fn of(frame: &[u8], offload: Offload) -> Option<Self> {
+    fn parse(frame: &[u8], offload: Offload) -> Option<Self> {
         let layers = Layers::of(frame)?;
         let ip_len = match layers.version {
             Version::V4 => ipv4::HEADER_LEN,
@@ -253,16 +249,16 @@ impl Segment {
             return None;
         }
         let segment = match (layers.protocol, layers.version) {
-            (protocol::TCP, Version::V4) => Self::of_tcp(frame, layers, Gso::Tcp4)?,
-            (protocol::TCP, Version::V6) => Self::of_tcp(frame, layers, Gso::Tcp6)?,
-            (protocol::UDP, _) => Self::of_udp(frame, layers)?,
+            (protocol::TCP, Version::V4) => Self::parse_tcp(frame, layers, Gso::Tcp4)?,
+            (protocol::TCP, Version::V6) => Self::parse_tcp(frame, layers, Gso::Tcp6)?,
+            (protocol::UDP, _) => Self::parse_udp(frame, layers)?,
             _ => return None,
         };
         segment.with_segment_size(offload)
     }
 
     #[inline(always)]
-    fn of_tcp(frame: &[u8], layers: Layers, gso: Gso) -> Option<Self> {
+    fn parse_tcp(frame: &[u8], layers: Layers, gso: Gso) -> Option<Self> {
         let (header, _) = tcp::Header::ref_from_prefix(frame.get(layers.l4..)?).ok()?;
         let payload_start = layers.l4 + header.length()?;
         let has_plain_flags =
@@ -279,7 +275,7 @@ impl Segment {
 
     /// A datagram without a checksum is not coalesced, since segmentation would add one.
     #[inline(always)]
-    fn of_udp(frame: &[u8], layers: Layers) -> Option<Self> {
+    fn parse_udp(frame: &[u8], layers: Layers) -> Option<Self> {
         let (header, _) = udp::Header::ref_from_prefix(frame.get(layers.l4..)?).ok()?;
         let payload_start = layers.l4 + udp::HEADER_LEN;
         let length_matches = layers.l4 + usize::from(header.length.get()) == layers.end;
@@ -293,7 +289,7 @@ impl Segment {
         })
     }
 
-    /// Takes the segment size from `offload`; `None` if a pending offload is for another layer.
+    /// Sets the segment size from `offload`; `None` if a pending offload refers to another header than this segment's.
     #[inline(always)]
     fn with_segment_size(mut self, offload: Offload) -> Option<Self> {
         let csum_offset = match self.gso {
@@ -323,9 +319,9 @@ impl Segment {
 
 impl Ipv4IdSequence {
     #[inline]
-    fn first(frame: &[u8], head: &Segment) -> Self {
+    fn starting_at(frame: &[u8], head: &Segment) -> Self {
         let segment_count = head.payload_len().div_ceil(head.segment_size);
-        let last_id = identification(frame, &head.layers).wrapping_add(to_u16(segment_count - 1));
+        let last_id = ip_id(frame, &head.layers).wrapping_add(to_u16(segment_count - 1));
         Self { last_id, is_constant: (segment_count > 1).then_some(false) }
     }
 
@@ -336,7 +332,7 @@ impl Ipv4IdSequence {
             return Some(self);
         }
         let segment_count = next.payload_len().div_ceil(next.segment_size);
-        let first_id = identification(frame, &next.layers);
+        let first_id = ip_id(frame, &next.layers);
         let last_id = first_id.wrapping_add(to_u16(segment_count - 1));
         if self.is_constant != Some(true) && first_id == self.last_id.wrapping_add(1) {
             return Some(Self { last_id, is_constant: Some(false) });
@@ -348,8 +344,8 @@ impl Ipv4IdSequence {
     }
 }
 
-/// Whether the checksums are valid or trusted. The IPv4 header's is always verified, since the GSO
-/// packet's new one would hide an error.
+/// Whether a segment's checksums are valid or trusted. The IPv4 header checksum is always verified, since recomputing it for the coalesced
+/// packet would hide an error.
 #[inline(always)]
 fn has_valid_checksums(frame: &[u8], layers: &Layers, offload: Offload) -> bool {
     has_valid_ip_header(frame, layers)
@@ -407,7 +403,7 @@ fn ipv4_header<'a>(frame: &'a [u8], layers: &Layers) -> Option<&'a ipv4::Header>
 
 /// The identification; zero for IPv6, which has none.
 #[inline(always)]
-fn identification(frame: &[u8], layers: &Layers) -> u16 {
+fn ip_id(frame: &[u8], layers: &Layers) -> u16 {
     ipv4_header(frame, layers).map_or(0, |header| header.identification.get())
 }
 
@@ -416,7 +412,7 @@ fn dont_fragment(frame: &[u8], segment: &Segment) -> bool {
     ipv4_header(frame, &segment.layers).is_some_and(ipv4::Header::dont_fragment)
 }
 
-/// Sets the length in the IP header for `l4_len` bytes behind it.
+/// Sets the IP header's length field for a layer 4 length of `l4_len` bytes.
 #[inline(always)]
 fn set_ip_length(frame: &mut [u8], layers: &Layers, l4_len: u16) {
     let packet = frame.get_mut(layers.l3..).unwrap_or_default();
@@ -461,7 +457,7 @@ const fn to_u16(value: usize) -> u16 {
     value as u16
 }
 
-/// Like [`to_u16`], in 32 bits.
+/// Casts a length within a GSO packet to 32 bits, which cannot truncate it.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME_LEN")]
 const fn to_u32(value: usize) -> u32 {

@@ -38,7 +38,7 @@ pub struct Record {
 pub enum Interest {
     /// The host is a member.
     Wanted,
-    /// The host has left the group, or some of its sources. Other members may remain.
+    /// The host has left the group, or stopped listening to some of its sources. Other hosts may still be members.
     Left,
 }
 
@@ -76,7 +76,7 @@ struct GroupRecord<const OCTETS: usize> {
     kind: u8,
     /// The length of the auxiliary data, in 4-byte words.
     aux_words: u8,
-    sources: U16,
+    source_count: U16,
     group: [u8; OCTETS],
 }
 
@@ -90,7 +90,7 @@ pub(super) fn decode(code: u8) -> u32 {
 }
 
 /// Parses an IGMPv3 or MLDv2 report. `group` converts the group addresses.
-pub(super) fn read_report<const OCTETS: usize>(
+pub(super) fn parse_report<const OCTETS: usize>(
     message: &[u8],
     group: impl Fn([u8; OCTETS]) -> Option<IpAddr>,
 ) -> Option<Vec<Record>> {
@@ -98,7 +98,7 @@ pub(super) fn read_report<const OCTETS: usize>(
     let mut records = Vec::new();
     for _ in 0..report.record_count.get() {
         let (record, tail) = GroupRecord::ref_from_prefix(rest).ok()?;
-        let sources = record.sources.get();
+        let sources = record.source_count.get();
         rest = tail.get(OCTETS * usize::from(sources) + 4 * usize::from(record.aux_words)..)?;
         let group = group(record.group)?;
         records.extend(interest_of(record.kind, sources).map(|wish| Record { group, wish }));
@@ -107,15 +107,15 @@ pub(super) fn read_report<const OCTETS: usize>(
 }
 
 /// Builds an IGMPv3 or MLDv2 report of state changes or of the current state, without its checksum.
-pub(super) fn write_report<const OCTETS: usize>(
+pub(super) fn build_report<const OCTETS: usize>(
     kind: u8,
     records: impl Iterator<Item = (Interest, [u8; OCTETS])>,
     is_change: bool,
 ) -> Vec<u8> {
     let (mut body, mut count) = (Vec::new(), 0);
     for (interest, group) in records {
-        let (kind, sources) = (record_kind(interest, is_change), U16::ZERO);
-        let record = GroupRecord { kind, aux_words: 0, sources, group };
+        let (kind, source_count) = (record_kind(interest, is_change), U16::ZERO);
+        let record = GroupRecord { kind, aux_words: 0, source_count, group };
         body.extend_from_slice(record.as_bytes());
         count += 1;
     }
@@ -128,9 +128,9 @@ pub(super) fn write_report<const OCTETS: usize>(
 /// RFC 3810, 5.2.12); `None` if it does neither or its type is unknown.
 fn interest_of(kind: u8, sources: u16) -> Option<Interest> {
     match (kind, sources) {
-        (IS_EXCLUDE | TO_EXCLUDE, _) => Some(Interest::Wanted),
-        (IS_INCLUDE | TO_INCLUDE | ALLOW_NEW, 1..) => Some(Interest::Wanted),
-        (TO_INCLUDE, 0) | (BLOCK_OLD, 1..) => Some(Interest::Left),
+        (MODE_IS_EXCLUDE | CHANGE_TO_EXCLUDE, _) => Some(Interest::Wanted),
+        (MODE_IS_INCLUDE | CHANGE_TO_INCLUDE | ALLOW_NEW_SOURCES, 1..) => Some(Interest::Wanted),
+        (CHANGE_TO_INCLUDE, 0) | (BLOCK_OLD_SOURCES, 1..) => Some(Interest::Left),
         _ => None,
     }
 }
@@ -138,27 +138,27 @@ fn interest_of(kind: u8, sources: u16) -> Option<Interest> {
 /// The record type for a join or a leave, as a state change or as the current state.
 const fn record_kind(interest: Interest, is_change: bool) -> u8 {
     match (interest, is_change) {
-        (Interest::Wanted, false) => IS_EXCLUDE,
-        (Interest::Wanted, true) => TO_EXCLUDE,
-        (Interest::Left, false) => IS_INCLUDE,
-        (Interest::Left, true) => TO_INCLUDE,
+        (Interest::Wanted, false) => MODE_IS_EXCLUDE,
+        (Interest::Wanted, true) => CHANGE_TO_EXCLUDE,
+        (Interest::Left, false) => MODE_IS_INCLUDE,
+        (Interest::Left, true) => CHANGE_TO_INCLUDE,
     }
 }
 
-const IS_INCLUDE: u8 = 1;
-const IS_EXCLUDE: u8 = 2;
-const TO_INCLUDE: u8 = 3;
-const TO_EXCLUDE: u8 = 4;
-const ALLOW_NEW: u8 = 5;
-const BLOCK_OLD: u8 = 6;
+const MODE_IS_INCLUDE: u8 = 1;
+const MODE_IS_EXCLUDE: u8 = 2;
+const CHANGE_TO_INCLUDE: u8 = 3;
+const CHANGE_TO_EXCLUDE: u8 = 4;
+const ALLOW_NEW_SOURCES: u8 = 5;
+const BLOCK_OLD_SOURCES: u8 = 6;
 
-/// The address, if it is multicast.
+/// Converts octets to an IPv4 group address; `None` if it is not multicast.
 pub(super) fn group_v4(octets: [u8; 4]) -> Option<IpAddr> {
     let group = Ipv4Addr::from(octets);
     group.is_multicast().then_some(group.into())
 }
 
-/// The address, if it is multicast.
+/// Converts octets to an IPv6 group address; `None` if it is not multicast.
 pub(super) fn group_v6(octets: [u8; 16]) -> Option<IpAddr> {
     let group = Ipv6Addr::from(octets);
     group.is_multicast().then_some(group.into())
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_types_map_to_join_leave_or_nothing() {
+    fn group_record_types_map_to_join_leave_or_ignore() {
         let interests =
             |records: [(u8, u16); 4]| records.map(|(kind, sources)| interest_of(kind, sources));
         assert_eq!(interests([(1, 0), (5, 0), (6, 0), (9, 1)]), [None; 4]);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn time_codes_from_128_are_floating_point() {
+    fn max_response_codes_from_128_decode_as_floating_point() {
         assert_eq!([decode(100), decode(0x80), decode(0xff)], [100, 128, 31_744]);
     }
 }

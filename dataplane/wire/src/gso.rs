@@ -20,9 +20,9 @@ pub use crate::released::gso::*;
 /// How to write a segment's layer 4 checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Finish {
-    /// Complete: summed while the payload is copied.
+    /// The full checksum, computed while the payload is copied.
     Complete,
-    /// The pseudo-header's sum only: the port completes it.
+    /// Only the pseudo-header's sum; the egress device completes the checksum.
     Partial,
 }
 
@@ -44,7 +44,7 @@ pub enum SegmentationError {
     BadHeader(usize),
     #[error("the packet has no payload")]
     Empty,
-    /// The partial checksum belongs to another layer than the segmented one.
+    /// The partial checksum's offsets do not point at the TCP or UDP header that is being segmented.
     #[error(
         "the checksum starts at {start} with its field at {offset}, the layer 4 header at {l4}"
     )]
@@ -70,7 +70,7 @@ pub struct Segmentation {
     l4_fields: TransportFields,
     l3: usize,
     l4: usize,
-    payload: usize,
+    payload_offset: usize,
     payload_end: usize,
     gso_size: usize,
     segment_count: usize,
@@ -80,7 +80,7 @@ pub struct Segmentation {
 #[derive(Clone, Copy, Debug)]
 enum IpFields {
     V4 {
-        /// The first segment's identification; it increases by one.
+        /// The IPv4 ID of the first segment, which is incremented for each further one.
         identification: u16,
         /// The sum of the header without total length, identification and checksum.
         common_sum: Sum,
@@ -109,7 +109,7 @@ impl Segmentation {
         let layers = Layers::of(frame).ok_or(SegmentationError::NotIp(frame.len()))?;
         check_protocol(offload.gso, &layers)?;
         check_checksum(offload, &layers)?;
-        let (l4_fields, header) = TransportFields::plan(frame, &layers)?;
+        let (l4_fields, header) = TransportFields::parse(frame, &layers)?;
         let payload_start = layers.l4 + header;
         let gso_size = usize::from(offload.gso_size);
         if gso_size == 0 {
@@ -119,33 +119,32 @@ impl Segmentation {
             return Err(SegmentationError::Empty);
         }
         Ok(Self {
-            ip_fields: IpFields::plan(frame, &layers)?,
+            ip_fields: IpFields::parse(frame, &layers)?,
             l4_fields,
             l3: layers.l3,
             l4: layers.l4,
-            payload: payload_start,
+            payload_offset: payload_start,
             payload_end: layers.end,
             gso_size,
             segment_count: (layers.end - payload_start).div_ceil(gso_size),
         })
     }
 
-    /// How many segments there will be: at least 1, and up to 65,515 if the sender chose a size
-    /// of one byte, so bound it where senders are not trusted.
+    /// The number of segments, at least 1. A segment size of one byte gives up to 65,515, so limit it for untrusted senders.
     #[inline(always)]
     pub const fn count(&self) -> usize {
         self.segment_count
     }
 
-    /// Length of all segments together, in bytes from their Ethernet headers on.
+    /// The total length of all segments in bytes, including their Ethernet headers.
     pub const fn total_len(&self) -> usize {
-        self.payload * self.segment_count + self.payload_end - self.payload
+        self.payload_offset * self.segment_count + self.payload_end - self.payload_offset
     }
 
-    /// Length of the longest segment, in bytes from its Ethernet header on.
+    /// The length of the longest segment in bytes, including its Ethernet header.
     #[inline]
     pub fn segment_len(&self) -> usize {
-        self.payload + self.gso_size.min(self.payload_end - self.payload)
+        self.payload_offset + self.gso_size.min(self.payload_end - self.payload_offset)
     }
 
     /// Writes segment `index` of the planned `frame` to the start of `buffer`; returns its length
@@ -163,13 +162,14 @@ impl Segmentation {
         finish: Finish,
     ) -> Result<(usize, Offload), WriteError> {
         let payload = self.payload_range(index)?;
-        let needed = self.payload + payload.len();
-        let (Some(headers), Some(source)) = (frame.get(..self.payload), frame.get(payload)) else {
+        let needed = self.payload_offset + payload.len();
+        let (Some(headers), Some(source)) = (frame.get(..self.payload_offset), frame.get(payload))
+        else {
             return Err(WriteError::Shrank(frame.len()));
         };
         let available = buffer.len();
         let segment = buffer.get_mut(..needed).ok_or(WriteError::TooSmall { needed, available })?;
-        let (new_headers, target) = segment.split_at_mut(self.payload);
+        let (new_headers, target) = segment.split_at_mut(self.payload_offset);
         new_headers.copy_from_slice(headers);
         let sum = match finish {
             Finish::Complete => Some(checksum::copy_and_sum(source, target)),
@@ -178,7 +178,7 @@ impl Segmentation {
                 None
             }
         };
-        self.patch(new_headers, index, source.len(), sum);
+        self.patch_headers(new_headers, index, source.len(), sum);
         Ok((needed, self.offload(finish)))
     }
 
@@ -188,15 +188,15 @@ impl Segmentation {
         if index >= self.segment_count {
             return Err(WriteError::NoSegment { index, count: self.segment_count });
         }
-        let start = self.payload + index * self.gso_size;
+        let start = self.payload_offset + index * self.gso_size;
         Ok(start..self.payload_end.min(start + self.gso_size))
     }
 
     /// Rewrites the headers for segment `index`, whose payload has `length` bytes. `payload` is the payload's checksum
     /// sum, or `None` to leave the checksum partial.
     #[inline(always)]
-    fn patch(&self, headers: &mut [u8], index: usize, length: usize, payload: Option<Sum>) {
-        let l4_len = to_u16(self.payload - self.l4 + length);
+    fn patch_headers(&self, headers: &mut [u8], index: usize, length: usize, payload: Option<Sum>) {
+        let l4_len = to_u16(self.payload_offset - self.l4 + length);
         let Some((network, transport)) = headers
             .get_mut(self.l3..)
             .and_then(|rest| rest.split_at_mut_checked(self.l4 - self.l3))
@@ -231,7 +231,7 @@ struct Position {
 }
 
 impl IpFields {
-    fn plan(frame: &[u8], layers: &Layers) -> Result<Self, SegmentationError> {
+    fn parse(frame: &[u8], layers: &Layers) -> Result<Self, SegmentationError> {
         if layers.version == Version::V6 {
             return Ok(Self::V6);
         }
@@ -245,7 +245,7 @@ impl IpFields {
         Ok(Self::V4 { identification: header.identification.get(), common_sum })
     }
 
-    /// Patches the IP header, with its options or extensions, for `l4_len` bytes behind it.
+    /// Patches a segment's IP header, including any options or extension headers, for a layer 4 length of `l4_len` bytes.
     #[inline(always)]
     fn patch(&self, header: &mut [u8], index: usize, l4_len: u16) {
         let length = to_u16(header.len()).wrapping_add(l4_len);
@@ -268,17 +268,17 @@ impl IpFields {
 
 impl TransportFields {
     /// Parses the TCP or UDP header, and returns its per-segment fields and its length in bytes.
-    fn plan(frame: &[u8], layers: &Layers) -> Result<(Self, usize), SegmentationError> {
+    fn parse(frame: &[u8], layers: &Layers) -> Result<(Self, usize), SegmentationError> {
         let layer4 = frame.get(layers.l4..layers.end).unwrap_or_default();
         let pseudo = checksum::pseudo_sum(frame, layers, 0);
         let result = match layers.protocol {
-            protocol::TCP => Self::plan_tcp(layer4, pseudo),
-            _ => Self::plan_udp(layer4, pseudo),
+            protocol::TCP => Self::parse_tcp(layer4, pseudo),
+            _ => Self::parse_udp(layer4, pseudo),
         };
         result.ok_or(SegmentationError::BadHeader(layer4.len()))
     }
 
-    fn plan_tcp(layer4: &[u8], pseudo: Sum) -> Option<(Self, usize)> {
+    fn parse_tcp(layer4: &[u8], pseudo: Sum) -> Option<(Self, usize)> {
         let (header, _) = tcp::Header::ref_from_prefix(layer4).ok()?;
         let length = header.length()?;
         let &tcp::Header { data_offset, flags, .. } = header;
@@ -291,7 +291,7 @@ impl TransportFields {
         Some((Self::Tcp { sequence_number, data_offset, flags, pseudo, common_sum }, length))
     }
 
-    fn plan_udp(layer4: &[u8], pseudo: Sum) -> Option<(Self, usize)> {
+    fn parse_udp(layer4: &[u8], pseudo: Sum) -> Option<(Self, usize)> {
         let (header, _) = udp::Header::ref_from_prefix(layer4).ok()?;
         let common_sum = pseudo
             .combine(Sum::word(header.source_port.get()))
@@ -330,7 +330,7 @@ impl TransportFields {
             }
             Self::Udp { pseudo, common_sum } => {
                 let Ok((header, _)) = udp::Header::mut_from_prefix(header) else { return };
-                // The length counts twice: in the pseudo-header and in the header.
+                // The UDP length is summed twice, since it appears in both the pseudo-header and the UDP header.
                 let length_sum = Sum::word(length);
                 header.length = U16::new(length);
                 header.checksum = match payload {
@@ -347,7 +347,7 @@ impl TransportFields {
 }
 
 impl Position {
-    /// Payload bytes before this segment.
+    /// The number of payload bytes in all earlier segments, which is added to the TCP sequence number.
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "below 65,536: it lies in an IP packet")]
     const fn sequence_offset(self) -> u32 {
@@ -373,13 +373,13 @@ const fn to_u16(value: usize) -> u16 {
 
 fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), SegmentationError> {
     let Layers { version, protocol, .. } = *layers;
-    let fits = match gso {
+    let is_match = match gso {
         Gso::Tcp4 => (version, protocol) == (Version::V4, protocol::TCP),
         Gso::Tcp6 => (version, protocol) == (Version::V6, protocol::TCP),
         Gso::Udp => protocol == protocol::UDP,
         Gso::None => false,
     };
-    match (fits, layers.fragment) {
+    match (is_match, layers.fragment) {
         (false, _) => Err(SegmentationError::Mismatch { gso, version, protocol }),
         (true, true) => Err(SegmentationError::Fragment),
         (true, false) => Ok(()),

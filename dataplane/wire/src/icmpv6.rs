@@ -84,7 +84,7 @@ pub struct Echo {
     pub sequence_number: U16,
 }
 
-/// The body of an error message. As much of the quoted packet as fits follows.
+/// The body of an error message. It is followed by as much of the offending packet as fits.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -142,7 +142,7 @@ impl LinkLayerAddress {
 /// message is to be discarded (RFC 4861, 7.1).
 #[inline]
 pub fn link_layer_address(mut options: &[u8], kind: u8) -> Option<MacAddr> {
-    // Each iteration consumes at least 8 bytes, so the packet bounds the loop.
+    // Each iteration consumes at least 8 bytes, so the loop is bounded by the packet's length.
     while let [option, length @ 1..=u8::MAX, ..] = *options {
         let bytes = 8 * usize::from(length);
         let (body, rest) = options.split_at_checked(bytes)?;

@@ -34,7 +34,7 @@ impl MacAddr {
     #[inline(always)]
     pub const fn to_u64(self) -> u64 {
         let [a, b, c, d, e, f] = self.0;
-        // Compiles to two loads; `u64::from_be_bytes` would take six.
+        // This form compiles to two loads, whereas `u64::from_be_bytes` would need six.
         (u32::from_be_bytes([a, b, c, d]) as u64) << 16 | u16::from_be_bytes([e, f]) as u64
     }
 
@@ -98,7 +98,7 @@ impl FromStr for MacAddr {
     }
 }
 
-/// A port of the switch: its row in the port table. Reused after a grace period.
+/// The ID of a switch port, which is its index in the port table. IDs are reused after an RCU grace period.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(transparent)]
 pub struct PortId(pub u16);
@@ -175,12 +175,12 @@ pub struct Spi(u32);
 pub struct Reserved(pub u32);
 
 impl Spi {
-    pub(crate) const FIRST: u32 = 256;
+    pub(crate) const MIN_UNRESERVED: u32 = 256;
 
     /// The SPI `number`, or `None` if it is reserved.
     #[inline(always)]
     pub const fn new(number: u32) -> Option<Self> {
-        if number < Self::FIRST { None } else { Some(Self(number)) }
+        if number < Self::MIN_UNRESERVED { None } else { Some(Self(number)) }
     }
 
     /// The number, at least 256.
@@ -233,7 +233,7 @@ impl Mtu {
         if bytes < Self::LEAST.0 { None } else { Some(Self(bytes)) }
     }
 
-    /// In bytes, without the Ethernet header.
+    /// The MTU in bytes, excluding the Ethernet header.
     #[inline(always)]
     pub const fn bytes(self) -> u16 {
         self.0
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_macs_are_refused() {
+    fn malformed_mac_addresses_are_rejected() {
         for text in [
             "",
             "02:42",
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vni_has_24_bits() {
+    fn vni_above_24_bits_is_rejected() {
         assert_eq!(Vni::new(0x00ff_ffff).map(Vni::to_u32), Some(0x00ff_ffff));
         assert_eq!(Vni::new(0x0100_0000), None);
     }

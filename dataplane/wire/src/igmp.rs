@@ -8,7 +8,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::checksum::Sum;
 use super::group_records::{
-    Interest, Message, Query, QueryTail, Record, decode, group_v4, read_report, write_report,
+    Interest, Message, Query, QueryTail, Record, build_report, decode, group_v4, parse_report,
 };
 #[doc(hidden)]
 pub use crate::released::igmp::*;
@@ -42,7 +42,7 @@ pub const MAX_RECORDS: usize = 140;
 pub struct Header {
     /// The message type.
     pub kind: u8,
-    /// The maximum response time in tenths of a second; in version 3, a code for it.
+    /// The maximum response time in tenths of a second. Version 3 encodes values from 128 on as floating point.
     pub max_resp: u8,
     /// The checksum of the whole message.
     pub checksum: U16,
@@ -50,7 +50,7 @@ pub struct Header {
     pub group: [u8; 4],
 }
 
-/// Whether this type is a query, report or leave, rather than another protocol's message.
+/// Whether this IGMP type is a membership query, report or leave. Other types belong to protocols such as DVMRP.
 #[inline]
 pub const fn is_of_membership(kind: u8) -> bool {
     matches!(kind, QUERY | REPORT_V1 | REPORT_V2 | LEAVE | REPORT_V3)
@@ -67,7 +67,7 @@ pub fn parse(message: &[u8]) -> Option<Message> {
         QUERY => parse_query(header, rest).map(Message::Query),
         REPORT_V1 | REPORT_V2 => report(Interest::Wanted),
         LEAVE => report(Interest::Left),
-        REPORT_V3 => read_report(message, group_v4).map(Message::Report),
+        REPORT_V3 => parse_report(message, group_v4).map(Message::Report),
         _ => None,
     }
 }
@@ -93,8 +93,8 @@ pub fn query(group: Option<Ipv4Addr>, max_response: Duration, interval: u8) -> V
     let tenths = u8::try_from(max_response.as_millis() / 100).unwrap_or(127).min(127);
     let group = group.unwrap_or(Ipv4Addr::UNSPECIFIED).octets();
     let header = Header { kind: QUERY, max_resp: tenths, checksum: U16::ZERO, group };
-    let tail = QueryTail { flags: 2, interval: interval.min(127), source_count: U16::ZERO };
-    with_checksum([header.as_bytes(), tail.as_bytes()].concat())
+    let v3_fields = QueryTail { flags: 2, interval: interval.min(127), source_count: U16::ZERO };
+    with_checksum([header.as_bytes(), v3_fields.as_bytes()].concat())
 }
 
 /// Builds a version 3 report, of state changes or of the current state. IPv6 groups and records
@@ -104,7 +104,7 @@ pub fn report(records: &[Record], is_change: bool) -> Vec<u8> {
         IpAddr::V4(group) => Some((record.wish, group.octets())),
         IpAddr::V6(_) => None,
     });
-    with_checksum(write_report(REPORT_V3, groups.take(MAX_RECORDS), is_change))
+    with_checksum(build_report(REPORT_V3, groups.take(MAX_RECORDS), is_change))
 }
 
 fn with_checksum(mut message: Vec<u8>) -> Vec<u8> {

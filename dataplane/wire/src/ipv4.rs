@@ -95,9 +95,9 @@ impl Header {
     }
 }
 
-/// Writes the header checksum of `header`: all of it, with options.
+/// Computes and writes the checksum of an IPv4 header. `header` must be the whole header, including options.
 ///
-/// A header shorter than [`HEADER_LEN`] is left alone.
+/// A header shorter than [`HEADER_LEN`] is left unchanged.
 #[inline]
 pub fn fill_checksum(header: &mut [u8]) {
     if let Ok((fixed_part, _)) = Header::mut_from_prefix(header) {
@@ -129,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    fn bytes() -> Vec<u8> {
+    fn header_bytes() -> Vec<u8> {
         let (source, destination) = ([10, 0, 9, 1], [10, 0, 9, 65]);
         let mut reference = Ipv4Header::new(1480, 64, IpNumber::TCP, source, destination).unwrap();
         reference.dont_fragment = true;
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn header_layout_matches_the_specification() {
-        let bytes = bytes();
+        let bytes = header_bytes();
         let header = Header::ref_from_bytes(&bytes).unwrap();
         let text = "IPv4 10.0.9.1 > 10.0.9.65, protocol 6, length 1500, ttl 64";
         assert_eq!(header.to_string(), text);
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn setting_the_length_updates_the_checksum() {
         for length in [20, 21, 67, 257, 1499, 1500, 40_000, 65_535] {
-            let mut bytes = bytes();
+            let mut bytes = header_bytes();
             let header = Header::mut_from_bytes(&mut bytes).unwrap();
             header.set_total_length(length);
             let updated = header.header_checksum;
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn first_and_later_fragments_are_recognised() {
-        let mut bytes = bytes();
+        let mut bytes = header_bytes();
         let header = Header::mut_from_bytes(&mut bytes).unwrap();
         header.flags_fragment_offset = U16::new(MORE_FRAGMENTS);
         assert!(header.is_fragment() && header.fragment_offset_bytes() == 0);
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn wrong_version_or_short_ihl_is_rejected() {
-        let mut bytes = bytes();
+        let mut bytes = header_bytes();
         for (version_ihl, length) in [(0x44, None), (0x65, None), (0x4f, Some(60))] {
             bytes[0] = version_ihl;
             assert_eq!(Header::ref_from_bytes(&bytes).unwrap().length(), length);

@@ -132,8 +132,8 @@ pub fn upper_layer(packet: &[u8]) -> Option<UpperLayer> {
     None
 }
 
-/// A fragment's fragment header, and its offset from the start of the IPv6 header. `None` for an
-/// unfragmented packet, and where [`upper_layer`] returns `None`.
+/// Finds a packet's fragment header, and its offset from the start of the IPv6 header. `None` if the packet is not a fragment, or if
+/// [`upper_layer`] cannot parse it.
 pub fn fragment(packet: &[u8]) -> Option<(Fragment, usize)> {
     let (header, _) = Header::ref_from_prefix(packet).ok()?;
     let mut upper =
@@ -161,7 +161,7 @@ fn skip_extension(upper: &mut UpperLayer, packet: &[u8]) -> Option<bool> {
         upper.fragment |= fragment.offset_bytes() != 0 || fragment.more_fragments();
         return Some(fragment.offset_bytes() != 0);
     }
-    // Next header, and length in units of 8 bytes without the first 8 (RFC 8200, 4.3, 4.4, 4.6).
+    // The header starts with the next header's type and its own length, in 8-byte units excluding the first (RFC 8200, 4.3, 4.4, 4.6).
     let [next_header, length, ..] = *rest else { return None };
     let bytes = 8 * (usize::from(length) + 1);
     upper.protocol = next_header;
@@ -229,7 +229,7 @@ impl fmt::Display for Header {
 mod tests {
     use super::*;
 
-    /// A packet with `chain` between its fixed header and `protocol`.
+    /// Builds an IPv6 packet with the extension headers `chain`, followed by `protocol`.
     fn packet(chain: &[(u8, &[u8])], protocol: u8) -> Vec<u8> {
         let mut types: Vec<u8> = chain.iter().map(|(kind, _)| *kind).collect();
         types.push(protocol);
@@ -250,17 +250,20 @@ mod tests {
 
     #[test]
     fn upper_layer_is_found_after_extension_headers() {
-        let layer = |protocol, offset, fragment| Some(UpperLayer { protocol, offset, fragment });
-        let tcp = |chain: &[(u8, &[u8])]| upper_layer(&packet(chain, protocol::TCP));
-        assert_eq!(tcp(&[]), layer(protocol::TCP, 40, false));
-        assert_eq!(tcp(&[OPTIONS, LONG_OPTIONS]), layer(protocol::TCP, 64, false));
-        assert_eq!(tcp(&[FIRST_FRAGMENT, OPTIONS]), layer(protocol::TCP, 56, true));
-        assert_eq!(tcp(&[ATOMIC_FRAGMENT]), layer(protocol::TCP, 48, false));
-        assert_eq!(tcp(&[LATER_FRAGMENT, OPTIONS]), layer(protocol::HOP_BY_HOP, 48, true));
+        let expected = |protocol, offset, fragment| Some(UpperLayer { protocol, offset, fragment });
+        let parse_chain = |chain: &[(u8, &[u8])]| upper_layer(&packet(chain, protocol::TCP));
+        assert_eq!(parse_chain(&[]), expected(protocol::TCP, 40, false));
+        assert_eq!(parse_chain(&[OPTIONS, LONG_OPTIONS]), expected(protocol::TCP, 64, false));
+        assert_eq!(parse_chain(&[FIRST_FRAGMENT, OPTIONS]), expected(protocol::TCP, 56, true));
+        assert_eq!(parse_chain(&[ATOMIC_FRAGMENT]), expected(protocol::TCP, 48, false));
+        assert_eq!(
+            parse_chain(&[LATER_FRAGMENT, OPTIONS]),
+            expected(protocol::HOP_BY_HOP, 48, true)
+        );
     }
 
     #[test]
-    fn the_fragment_header_is_found_wherever_it_is() {
+    fn fragment_header_is_found_anywhere_in_the_extension_chain() {
         let fragment_of = |chain: &[(u8, &[u8])]| {
             let header = fragment(&packet(chain, protocol::TCP))?;
             Some((header.0.next_header, header.0.identification.get(), header.1))

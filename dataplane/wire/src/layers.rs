@@ -40,14 +40,14 @@ impl Layers {
     pub fn of(frame: &[u8]) -> Option<Self> {
         let (ethertype, l3) = skip_tags(frame)?;
         match ethertype {
-            ethernet::IPV4 => Self::of_ipv4(frame, l3),
-            ethernet::IPV6 => Self::of_ipv6(frame, l3),
+            ethernet::IPV4 => Self::parse_ipv4(frame, l3),
+            ethernet::IPV6 => Self::parse_ipv6(frame, l3),
             _ => None,
         }
     }
 
     #[inline]
-    fn of_ipv4(frame: &[u8], l3: usize) -> Option<Self> {
+    fn parse_ipv4(frame: &[u8], l3: usize) -> Option<Self> {
         let (header, _) = ipv4::Header::ref_from_prefix(frame.get(l3..)?).ok()?;
         let l4 = l3 + header.length()?;
         let end = l3 + usize::from(header.total_length.get());
@@ -62,7 +62,7 @@ impl Layers {
     }
 
     #[inline]
-    fn of_ipv6(frame: &[u8], l3: usize) -> Option<Self> {
+    fn parse_ipv6(frame: &[u8], l3: usize) -> Option<Self> {
         let packet = frame.get(l3..)?;
         let (header, _) = ipv6::Header::ref_from_prefix(packet).ok()?;
         let length = ipv6::HEADER_LEN + usize::from(header.payload_length.get());
@@ -98,7 +98,7 @@ fn skip_tags(frame: &[u8]) -> Option<(u16, usize)> {
 mod tests {
     use super::*;
     use crate::protocol;
-    use crate::testing::{frame, tagged};
+    use crate::testing::{frame, with_vlan_tag};
 
     #[test]
     fn up_to_two_vlan_tags_are_skipped() {
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn truncated_frame_is_rejected() {
         for v6 in [false, true] {
-            let frame = tagged(&frame(v6, protocol::UDP, &[7; 67]));
+            let frame = with_vlan_tag(&frame(v6, protocol::UDP, &[7; 67]));
             assert!(Layers::of(&frame).is_some());
             for length in 0..frame.len() {
                 assert_eq!(Layers::of(&frame[..length]), None, "of {length} bytes");
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_that_contradict_each_other_are_refused() {
+    fn inconsistent_header_lengths_are_rejected() {
         let frame = frame(false, protocol::UDP, &[7; 67]);
         for (offset, value) in [(14, 0x55), (14, 0x44), (17, 19), (16, 1)] {
             let mut frame = frame.clone();

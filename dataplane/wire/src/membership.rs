@@ -58,16 +58,15 @@ fn parse_v4(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessa
     Some(ReceivedMessage { source: ip.source().into(), message })
 }
 
-/// Messages are from link-local addresses (RFC 3810, 5); reports also from hosts that have none yet
-/// (RFC 3590, 4).
+/// Parses an MLD message. Its source must be link-local (RFC 3810, 5), or for a report may be unspecified (RFC 3590, 4).
 fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessage> {
     let (ip, _) = ipv6::Header::ref_from_prefix(packet).ok()?;
     let length = u32::try_from(payload.len()).ok()?;
     let (source, destination) = (&ip.source_address, &ip.destination_address);
-    let pseudo = pseudo_v6(source, destination, protocol::ICMPV6, length);
+    let pseudo_sum = pseudo_v6(source, destination, protocol::ICMPV6, length);
     let is_valid = protocol == protocol::ICMPV6
         && ip.hop_limit == mld::HOP_LIMIT
-        && pseudo.combine(Sum::of(payload)).is_right();
+        && pseudo_sum.combine(Sum::of(payload)).is_right();
     let message = is_valid.then(|| mld::parse(payload))??;
     let source = ip.source();
     let is_report = matches!(message, Message::Report(_));
@@ -84,7 +83,7 @@ mod tests {
 
     use super::*;
 
-    /// An IPv4 packet with a report of this many groups.
+    /// Builds an IPv4 frame with an IGMP report for `groups` groups.
     fn frame(groups: u8) -> Vec<u8> {
         let record =
             |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: Interest::Wanted };

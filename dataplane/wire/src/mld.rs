@@ -7,7 +7,7 @@ use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::group_records::{
-    Interest, Message, Query, QueryTail, Record, group_v6, read_report, write_report,
+    Interest, Message, Query, QueryTail, Record, build_report, group_v6, parse_report,
 };
 #[doc(hidden)]
 pub use crate::released::mld::*;
@@ -43,7 +43,7 @@ pub struct Header {
     pub code: u8,
     /// The checksum of the pseudo-header and the message.
     pub checksum: U16,
-    /// The maximum response delay in milliseconds; in version 2, a code for it.
+    /// The maximum response delay in milliseconds. Version 2 encodes large values as floating point.
     pub max_resp: U16,
     /// Zero.
     pub reserved: U16,
@@ -60,7 +60,7 @@ pub const fn is_of_membership(kind: u8) -> bool {
 /// Parses a message whose checksum was verified; `None` if it is truncated or inconsistent.
 pub fn parse(message: &[u8]) -> Option<Message> {
     if *message.first()? == REPORT_V2 {
-        return read_report(message, group_v6).map(Message::Report);
+        return parse_report(message, group_v6).map(Message::Report);
     }
     let (header, rest) = Header::ref_from_prefix(message).ok()?;
     let report = |interest| {
@@ -103,8 +103,8 @@ pub fn query(group: Option<Ipv6Addr>, max_response: Duration, interval: u8) -> V
         reserved: U16::ZERO,
         group: group.unwrap_or(Ipv6Addr::UNSPECIFIED).octets(),
     };
-    let tail = QueryTail { flags: 2, interval: interval.min(127), source_count: U16::ZERO };
-    [header.as_bytes(), tail.as_bytes()].concat()
+    let v2_fields = QueryTail { flags: 2, interval: interval.min(127), source_count: U16::ZERO };
+    [header.as_bytes(), v2_fields.as_bytes()].concat()
 }
 
 /// Builds a version 2 report of state changes or of the current state, without its checksum. IPv4
@@ -114,7 +114,7 @@ pub fn report(records: &[Record], is_change: bool) -> Vec<u8> {
         IpAddr::V6(group) => Some((record.wish, group.octets())),
         IpAddr::V4(_) => None,
     });
-    write_report(REPORT_V2, groups.take(MAX_RECORDS), is_change)
+    build_report(REPORT_V2, groups.take(MAX_RECORDS), is_change)
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@ pub enum Checksum {
     Unverified,
     /// The checksum is complete, and a device or heddle has verified it.
     Verified,
-    /// The field holds the pseudo-header's sum only; the sum over the bytes from
-    /// [`Offload::csum_start`] to the end is still to be folded in. The contents are trusted.
+    /// The checksum field holds only the pseudo-header's sum. The bytes from [`Offload::csum_start`] to the end must still be added to it.
+    /// The packet's contents are trusted without verification.
     Partial,
 }
 
@@ -43,7 +43,7 @@ pub struct Offload {
     pub gso: Gso,
     /// Payload bytes of each segment but the last; zero without [`Offload::gso`].
     pub gso_size: u16,
-    /// Where a partial checksum starts to sum, in bytes from the frame's start.
+    /// The offset from the frame's start at which summing for a partial checksum begins.
     pub csum_start: u16,
     /// Where the checksum field is, in bytes from [`Offload::csum_start`].
     pub csum_offset: u16,
@@ -71,7 +71,7 @@ impl Offload {
 /// The offloads that a port's device supports. The others are done in software before transmission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Capabilities {
-    /// Completes partial checksums, or hands them to a kernel that understands them.
+    /// The device completes partial checksums, or passes them to a kernel that accepts them.
     pub checksum: bool,
     /// Accepts TCP GSO packets.
     pub tcp_gso: bool,

@@ -13,7 +13,7 @@ use super::layers::Layers;
 use super::{ethernet, protocol, tcp, udp, vxlan};
 use crate::offload::{Checksum, Offload};
 
-/// The maximum number of VLAN tags: a trunk's, a service tag and a customer tag.
+/// The maximum number of VLAN tags that are skipped: a trunk port's tag, a service tag and a customer tag.
 const MAX_TAGS: usize = 3;
 
 /// Detects a partial TCP or UDP checksum, and returns the frame's offload state.
@@ -32,11 +32,11 @@ pub fn recognise(frame: &[u8]) -> Offload {
     }
 }
 
-/// The state of a VXLAN packet whose inner TCP or UDP checksum is partial, with offsets from the
-/// start of the outer frame. `None` for every other frame.
+/// Detects a partial inner TCP or UDP checksum in a VXLAN packet, and returns its offload state with offsets from the outer frame's start.
+/// `None` for any other frame.
 ///
-/// A complete checksum that equals the sum of the pseudo-header is reported as partial. Completing
-/// it gives the same value again.
+/// A complete checksum that happens to equal the pseudo-header's sum is also reported as partial. That is harmless, because completing it
+/// gives the same value.
 #[inline]
 pub fn recognise_in_tunnel(frame: &[u8]) -> Option<Offload> {
     find_inner_partial_checksum(frame).map(|(_, partial)| partial)
@@ -44,9 +44,9 @@ pub fn recognise_in_tunnel(frame: &[u8]) -> Option<Offload> {
 
 /// Completes the partial inner checksum of a VXLAN packet, and returns whether it did.
 ///
-/// The sender computed the outer checksum as if the inner one were complete (local checksum
-/// offload, `Documentation/networking/checksum-offloads.rst`). A datagram whose outer checksum
-/// would be wrong afterwards only looks like such a packet, and is left unchanged.
+/// The sender computed the outer checksum as if the inner one were complete (local checksum offload,
+/// `Documentation/networking/checksum-offloads.rst`). If completion would leave the outer checksum wrong, the datagram is not such a packet
+/// and is left unchanged.
 #[inline]
 pub fn complete_in_tunnel(frame: &mut [u8]) -> bool {
     let Some((outer, mut partial)) = find_inner_partial_checksum(frame) else { return false };
@@ -89,21 +89,21 @@ fn find_pseudo_header_sum(frame: &[u8], offset: usize) -> Option<(Layers, Offloa
     Some((layers, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN }))
 }
 
-/// Whether a partial checksum, if the frame has one, is at the protocol's checksum field.
+/// Whether the offsets of a partial checksum, if the frame has one, point at the layer 4 checksum field.
 ///
-/// heddle or a NIC fills it in after filtering, and the sender can make it any value: elsewhere it
-/// could change addresses, ports or flags. In a tunnel, the partial checksum may be the inner
-/// packet's.
+/// heddle or a NIC writes the checksum after filtering, and the sender controls its value, so at any other offset it could overwrite
+/// addresses, ports or flags. In a tunnel, the offsets may refer to the inner packet.
 #[inline]
 pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
     if offload.checksum != Checksum::Partial {
         return true;
     }
-    let ethertype = |tags_len: usize| {
+    let ethertype_after = |tags_len: usize| {
         let (header, _) = ethernet::Header::ref_from_prefix(frame.get(tags_len..)?).ok()?;
         Some((tags_len, header.ethertype.get())).filter(|(_, kind)| !ethernet::is_tag(*kind))
     };
-    let mut ethertypes = (0..=MAX_TAGS).filter_map(|tags| ethertype(tags * ethernet::TAG_LEN));
+    let mut ethertypes =
+        (0..=MAX_TAGS).filter_map(|tags| ethertype_after(tags * ethernet::TAG_LEN));
     let Some((tags_len, ethertype)) = ethertypes.next() else { return false };
     let (l4, protocol) = match (ethertype, Layers::of(&frame[tags_len..])) {
         (_, Some(Layers { l4, protocol, fragment: false, .. })) => (l4, protocol),
@@ -131,7 +131,7 @@ fn checksum_field(frame: &[u8], layers: &Layers) -> Option<(u16, u16)> {
     let length = u16::try_from(layer4.len()).ok()?;
     match layers.protocol {
         protocol::TCP if layer4.len() >= tcp::HEADER_LEN => Some((tcp::CHECKSUM_OFFSET, length)),
-        // UDP has its own length field, which equals this length in a kernel's packets.
+        // Use the length from the IP header: in packets from a kernel, UDP's own length field has the same value.
         protocol::UDP if layer4.len() >= udp::HEADER_LEN => Some((udp::CHECKSUM_OFFSET, length)),
         _ => None,
     }
@@ -154,15 +154,15 @@ mod tests {
     }
 
     impl FrameSpec {
-        fn complete(&self) -> Vec<u8> {
+        fn complete_frame(&self) -> Vec<u8> {
             let protocol = if self.tcp { protocol::TCP } else { protocol::UDP };
             let frame = testing::frame(self.v6, protocol, &self.payload);
-            if self.tagged { testing::tagged(&frame) } else { frame }
+            if self.tagged { testing::with_vlan_tag(&frame) } else { frame }
         }
 
         /// The frame with a partial checksum, as a kernel passes it to a device.
-        fn partial(&self) -> (Vec<u8>, Offload) {
-            let mut frame = self.complete();
+        fn partial_frame(&self) -> (Vec<u8>, Offload) {
+            let mut frame = self.complete_frame();
             let layers = Layers::of(&frame).unwrap();
             let (csum_offset, length) = checksum_field(&frame, &layers).unwrap();
             let sum = pseudo_sum(&frame, &layers, length).fold().to_bytes();
@@ -184,14 +184,14 @@ mod tests {
         (0..=u16::MAX)
             .find_map(|word| {
                 spec.payload = word.to_be_bytes().to_vec();
-                let (complete, (partial, _)) = (spec.complete(), spec.partial());
+                let (complete, (partial, _)) = (spec.complete_frame(), spec.partial_frame());
                 (complete == partial).then_some(complete)
             })
             .unwrap()
     }
 
     #[test]
-    fn complete_checksum_equal_to_the_pseudo_header_sum_is_verified() {
+    fn complete_checksum_that_looks_partial_is_reported_as_verified() {
         for (v6, tcp) in [(false, true), (true, true), (false, false), (true, false)] {
             let frame = ambiguous_frame(&FrameSpec { v6, tcp, tagged: false, payload: Vec::new() });
             let verified = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
@@ -200,9 +200,9 @@ mod tests {
     }
 
     #[test]
-    fn fragments_zero_checksums_and_truncated_frames_are_not_partial() {
+    fn fragments_zero_checksums_and_truncated_frames_are_not_detected_as_partial() {
         let udp = FrameSpec { v6: false, tcp: false, tagged: false, payload: vec![7; 67] };
-        let (frame, _) = udp.partial();
+        let (frame, _) = udp.partial_frame();
         let mut fragment = frame.clone();
         fragment[20] |= 0x20;
         assert_eq!(recognise(&fragment), Offload::PLAIN);
@@ -215,9 +215,9 @@ mod tests {
     }
 
     /// Encapsulates `inner` in VXLAN. The outer UDP checksum is computed as if the payload were `summed_bytes`, or is zero for `None`.
-    fn tunnelled(inner: &[u8], summed_bytes: Option<&[u8]>, v6: bool) -> Vec<u8> {
+    fn encapsulate(inner: &[u8], summed_bytes: Option<&[u8]>, v6: bool) -> Vec<u8> {
         let payload = [&[8, 0, 0, 0, 0, 0, 67, 0], summed_bytes.unwrap_or(inner)].concat();
-        let mut frame = FrameSpec { v6, tcp: false, tagged: false, payload }.complete();
+        let mut frame = FrameSpec { v6, tcp: false, tagged: false, payload }.complete_frame();
         let start = frame.len() - inner.len();
         frame[start..].copy_from_slice(inner);
         if summed_bytes.is_none() {
@@ -231,10 +231,10 @@ mod tests {
         fn partial_checksums_inside_vxlan_are_completed(
             spec in any_spec(), v6 in any::<bool>(), has_checksum in any::<bool>(),
         ) {
-            let (complete_frame, (partial, offload)) = (spec.complete(), spec.partial());
+            let (complete_frame, (partial, offload)) = (spec.complete_frame(), spec.partial_frame());
             prop_assume!(partial != complete_frame);
             let summed_bytes = has_checksum.then_some(&*complete_frame);
-            let (mut frame, expected) = (tunnelled(&partial, summed_bytes, v6), tunnelled(&complete_frame, summed_bytes, v6));
+            let (mut frame, expected) = (encapsulate(&partial, summed_bytes, v6), encapsulate(&complete_frame, summed_bytes, v6));
             let csum_start = offload.csum_start + if v6 { 70 } else { 50 };
             prop_assert_eq!(recognise_in_tunnel(&frame), Some(Offload { csum_start, ..offload }));
             prop_assert!(complete_in_tunnel(&mut frame));
@@ -242,25 +242,25 @@ mod tests {
             prop_assert_eq!(recognise_in_tunnel(&frame), None);
 
             // If the outer checksum is already valid, the payload only looks like a partial checksum, and must stay unchanged.
-            let mut data = tunnelled(&partial, Some(&partial), v6);
+            let mut data = encapsulate(&partial, Some(&partial), v6);
             prop_assert!(!complete_in_tunnel(&mut data));
-            prop_assert_eq!(data, tunnelled(&partial, Some(&partial), v6));
+            prop_assert_eq!(data, encapsulate(&partial, Some(&partial), v6));
         }
 
         #[test]
         fn partial_checksums_are_detected_and_complete_correctly(spec in any_spec()) {
-            let (mut frame, expected) = spec.partial();
+            let (mut frame, expected) = spec.partial_frame();
             let mut detected = recognise(&frame);
             // Skips frames whose complete and partial checksums are equal by chance.
-            prop_assume!(frame != spec.complete());
+            prop_assume!(frame != spec.complete_frame());
             prop_assert_eq!(detected, expected);
             checksum::complete(&mut frame, &mut detected).unwrap();
-            prop_assert_eq!(frame, spec.complete());
+            prop_assert_eq!(frame, spec.complete_frame());
         }
 
         #[test]
         fn complete_checksums_are_not_reported_as_partial(spec in any_spec()) {
-            prop_assert_ne!(recognise(&spec.complete()).checksum, Checksum::Partial);
+            prop_assert_ne!(recognise(&spec.complete_frame()).checksum, Checksum::Partial);
         }
 
         #[test]
@@ -278,13 +278,13 @@ mod tests {
     }
 
     #[test]
-    fn partial_checksum_is_accepted_only_at_the_checksum_field() {
+    fn partial_checksum_offset_must_point_at_the_l4_checksum_field() {
         let accepts = |frame: &[u8], start: usize, offset| {
             is_in_place(frame, testing::partial(start.try_into().unwrap(), offset))
         };
         for bits in 0..8 {
             let [v6, tcp, tagged] = [1, 2, 4].map(|bit| bits & bit != 0);
-            let mut frame = FrameSpec { v6, tcp, tagged, payload: vec![7; 67] }.complete();
+            let mut frame = FrameSpec { v6, tcp, tagged, payload: vec![7; 67] }.complete_frame();
             let (l4, expected) = (Layers::of(&frame).unwrap().l4, if tcp { 16 } else { 6 });
             let positions =
                 (0..l4 + 8).flat_map(|start| (0..20).map(move |offset| (start, offset)));

@@ -11,8 +11,7 @@ const BLOCK_LEN: usize = 64;
 
 /// A one's-complement sum of 16-bit words, not yet folded to 16 bits.
 ///
-/// Kept modulo 2^64 - 1, of which 2^16 - 1 is a divisor: carries out of the top come in again at
-/// the bottom.
+/// It is kept modulo 2^64 - 1, using end-around carry. That preserves the 16-bit sum, because 2^16 - 1 divides 2^64 - 1.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Sum(u64);
 
@@ -20,36 +19,35 @@ impl Sum {
     /// The empty sum.
     pub const ZERO: Self = Self(0);
 
-    /// The sum of `bytes`, of which the first is the high byte of a word; an odd last one is the
-    /// high byte of a word whose low byte is zero.
+    /// Sums `bytes` as big-endian 16-bit words. An odd last byte is padded with a zero byte.
     #[inline]
     pub fn of(bytes: &[u8]) -> Self {
         let (blocks, tail) = bytes.as_chunks::<BLOCK_LEN>();
         let tail = Self::of_tail(tail);
-        if blocks.is_empty() { tail } else { LaneSums::of(blocks).sum().combine(tail) }
+        if blocks.is_empty() { tail } else { LaneSums::from_blocks(blocks).sum().combine(tail) }
     }
 
     /// The sum of one word in host order.
     #[inline(always)]
     pub const fn word(value: u16) -> Self {
-        // A lossless widening; `From` is not const.
+        // The cast is lossless; `u64::from` cannot be used in a `const fn`.
         Self(value.to_be() as u64)
     }
 
-    /// The sum of two words, given as one number in host order.
+    /// The sum of the two 16-bit words of a 32-bit number in host byte order.
     #[inline(always)]
     pub const fn long(value: u32) -> Self {
-        // A lossless widening; `From` is not const.
+        // The cast is lossless; `u64::from` cannot be used in a `const fn`.
         Self(value.to_be() as u64)
     }
 
-    /// The sum of four words, given as one number in host order.
+    /// The sum of the four 16-bit words of a 64-bit number in host byte order.
     #[inline(always)]
     pub const fn quad(value: u64) -> Self {
         Self(value.to_be())
     }
 
-    /// Adds two sums. Their data must start at even offsets from each other.
+    /// Adds two sums. The byte ranges that they cover must start an even distance apart.
     #[inline(always)]
     #[must_use]
     pub const fn combine(self, other: Self) -> Self {
@@ -73,7 +71,7 @@ impl Sum {
         if offset % 2 == 1 { Self(self.0.rotate_left(8)) } else { self }
     }
 
-    /// The sum in 16 bits: what a partial checksum's field holds.
+    /// Folds the sum to 16 bits, which is the value of a partial checksum's field.
     #[inline(always)]
     pub const fn fold(self) -> U16 {
         // Adding a value to its half-width rotation leaves the one's-complement sum of both halves in the upper half.
@@ -117,19 +115,19 @@ impl Sum {
     }
 }
 
-/// Per-lane running sums of 64-bit words, for SIMD units, which have no carry. `total` wraps around, but the lost
-/// carries can be recovered from `high`, the sum of the words' upper halves.
+/// Per-lane running sums of 64-bit words, for SIMD instructions, which have no carry flag. The sums wrap around, but the lost carries can
+/// be recovered from separate sums of the words' upper halves.
 #[derive(Clone, Copy, Default)]
 struct LaneSums {
     wrapping_sums: [u64; BLOCK_LEN / 8],
     high_half_sums: [u64; BLOCK_LEN / 8],
 }
 
-// The loops are functions of their own that return the lanes in memory: LLVM vectorises them only
-// when it sees the lanes stored side by side. AVX2 is no faster: with packets, memory is the limit.
+// Each loop is a separate function that returns the lanes in memory, because LLVM vectorises it only when the lanes are stored
+// contiguously. AVX2 is no faster, since summing packets is limited by memory bandwidth.
 impl LaneSums {
     #[inline(never)]
-    fn of(blocks: &[[u8; BLOCK_LEN]]) -> Self {
+    fn from_blocks(blocks: &[[u8; BLOCK_LEN]]) -> Self {
         blocks.iter().fold(Self::default(), Self::add_block)
     }
 
@@ -164,12 +162,12 @@ impl LaneSums {
             low = low.wrapping_add(total.wrapping_sub(upper << 32));
             high = high.wrapping_add(upper);
         }
-        // Upper and lower halves have the same weight: 2^32 is 1 modulo 2^16 - 1.
+        // The two sums can simply be added, because 2^32 is 1 modulo 2^16 - 1.
         Sum(low).combine(Sum(high))
     }
 }
 
-/// Copies as many bytes as both slices have, and sums them on the way.
+/// Copies `source` to `target`, up to the shorter one's length, and returns the sum of the copied bytes.
 #[inline]
 pub fn copy_and_sum(source: &[u8], target: &mut [u8]) -> Sum {
     let length = source.len().min(target.len());
@@ -194,8 +192,7 @@ pub fn update(checksum: U16, old: Sum, new: Sum) -> U16 {
     Sum::word(!checksum.get()).without(old).combine(new).checksum()
 }
 
-/// A partial checksum, a sum that is not complemented, after the pseudo-header changed from `old`
-/// to `new`.
+/// Updates a partial checksum (an uncomplemented sum) after the pseudo-header's sum has changed from `old` to `new`.
 #[inline(always)]
 pub fn update_partial(sum: U16, old: Sum, new: Sum) -> U16 {
     Sum::word(sum.get()).without(old).combine(new).fold()

@@ -96,12 +96,12 @@ mod tests {
         assert_eq!(header.to_string(), "TCP 49152 > 80 [SAC], seq 16909060, ack 99");
         assert_eq!((header.length(), header.window.get()), (Some(32), 512));
         assert_eq!(options, [1; 12]);
-        let field = usize::from(CHECKSUM_OFFSET);
-        assert_eq!(bytes[field..field + 2], header.checksum.to_bytes());
+        let checksum_offset = usize::from(CHECKSUM_OFFSET);
+        assert_eq!(bytes[checksum_offset..checksum_offset + 2], header.checksum.to_bytes());
     }
 
     #[test]
-    fn a_header_shorter_than_its_fixed_part_has_no_length() {
+    fn data_offset_below_the_minimum_is_rejected() {
         let bytes = [0x40; HEADER_LEN];
         assert_eq!(Header::ref_from_bytes(&bytes).unwrap().length(), None);
     }

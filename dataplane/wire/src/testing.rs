@@ -20,7 +20,7 @@ pub(crate) fn frame(v6: bool, protocol: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 /// The frame with an 802.1Q tag.
-pub(crate) fn tagged(frame: &[u8]) -> Vec<u8> {
+pub(crate) fn with_vlan_tag(frame: &[u8]) -> Vec<u8> {
     [&frame[..12], &[0x81, 0, 0, 0], &frame[12..]].concat()
 }
 

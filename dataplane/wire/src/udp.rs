@@ -44,8 +44,8 @@ mod tests {
         let bytes = reference.to_bytes();
         let header = Header::ref_from_bytes(&bytes).unwrap();
         assert_eq!(header.to_string(), "UDP 4097 > 53, length 30");
-        let field = usize::from(CHECKSUM_OFFSET);
-        assert_eq!(bytes[field..field + 2], header.checksum.to_bytes());
+        let checksum_offset = usize::from(CHECKSUM_OFFSET);
+        assert_eq!(bytes[checksum_offset..checksum_offset + 2], header.checksum.to_bytes());
         assert!(Header::ref_from_prefix(&bytes[..7]).is_err());
     }
 }

@@ -43,8 +43,8 @@ impl Marking {
     pub const NONE: Self = Self(0);
 
     /// Priority and drop eligible indicator, in the upper four bits as in [`Tag::control`].
-    const PRIORITY: u16 = 0xf000;
-    const SERVICE: u16 = 1;
+    const PRIORITY_MASK: u16 = 0xf000;
+    const SERVICE_TAG_FLAG: u16 = 1;
 }
 
 /// A frame's outermost VLAN tag: the TPID and the TCI that follow the MAC addresses, in host byte order.
@@ -60,9 +60,9 @@ impl Tag {
     /// The tag with this VLAN ID, and with the TPID, priority and drop eligibility of `marking`.
     #[inline(always)]
     pub const fn new(vid: Vid, marking: Marking) -> Self {
-        let is_service = marking.0 & Marking::SERVICE != 0;
+        let is_service = marking.0 & Marking::SERVICE_TAG_FLAG != 0;
         let protocol = if is_service { ethernet::SERVICE_VLAN } else { ethernet::VLAN };
-        Self { protocol, control: marking.0 & Marking::PRIORITY | vid.number() }
+        Self { protocol, control: marking.0 & Marking::PRIORITY_MASK | vid.number() }
     }
 
     /// The outermost tag of `frame`; `None` if it has none or is truncated.
@@ -87,7 +87,10 @@ impl Tag {
     #[inline(always)]
     pub const fn marking(self) -> Marking {
         let is_service = self.protocol == ethernet::SERVICE_VLAN;
-        Marking(self.control & Marking::PRIORITY | if is_service { Marking::SERVICE } else { 0 })
+        Marking(
+            self.control & Marking::PRIORITY_MASK
+                | if is_service { Marking::SERVICE_TAG_FLAG } else { 0 },
+        )
     }
 }
 

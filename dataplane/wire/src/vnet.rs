@@ -24,7 +24,7 @@ const GSO_TCPV4: u8 = 1;
 const GSO_TCPV6: u8 = 4;
 /// In [`Header::gso_type`]: UDP datagrams.
 const GSO_UDP_L4: u8 = 5;
-/// In [`Header::gso_type`], with TCP: the first segment has CWR set, the others not.
+/// A flag in [`Header::gso_type`] for TCP: CWR is set, and only the first segment keeps it.
 const GSO_ECN: u8 = 0x80;
 
 /// The header before a packet. Fields are in the machine's byte order, which is what TAP and
@@ -48,7 +48,7 @@ pub struct Header {
     pub flags: u8,
     /// The segmentation type.
     pub gso_type: u8,
-    /// Bytes of all headers of a GSO packet: a hint.
+    /// The total length of a GSO packet's headers in bytes. It is only a hint.
     pub hdr_len: U16<NativeEndian>,
     /// Payload bytes of each segment.
     pub gso_size: U16<NativeEndian>,
@@ -100,10 +100,9 @@ impl Header {
         Ok(offload)
     }
 
-    /// Encodes the header for `frame`, which must include at least all protocol headers.
+    /// Encodes the virtio-net header for `frame`, which must include at least all protocol headers.
     ///
-    /// The kernel accepts a GSO packet only with a partial checksum. Those from a kernel or from
-    /// [`gro`](super::gro) have one.
+    /// The kernel accepts a GSO packet only if its checksum is partial, which holds for packets from a kernel or from [`gro`](super::gro).
     #[inline]
     pub fn from_offload(offload: Offload, frame: &[u8]) -> Self {
         let mut header = Self::default();
@@ -217,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn gso_header_is_encoded_even_for_a_truncated_frame() {
+    fn vnet_header_for_gso_is_encoded_even_if_the_frame_is_truncated() {
         let encoded = Header::from_offload(TCP_GSO, &[]);
         assert_eq!((encoded.gso_type, encoded.hdr_len.get()), (GSO_TCPV4, 54));
         let out_of_range = Offload { csum_start: u16::MAX, ..TCP_GSO };

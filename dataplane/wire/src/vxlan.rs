@@ -12,7 +12,7 @@ pub const HEADER_LEN: usize = size_of::<Header>();
 /// The UDP port that IANA has assigned.
 pub const PORT: u16 = 4789;
 
-/// In [`Header::flags`]: there is a network identifier.
+/// The I flag in [`Header::flags`], which marks the VNI as valid.
 pub const VNI_IS_VALID: u8 = 0x08;
 
 /// The VXLAN header, between the UDP header and the inner frame.
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn vni_needs_the_flag_and_ignores_reserved_bits() {
+    fn vni_parsing_requires_the_i_flag_and_ignores_reserved_bits() {
         let header = Header::ref_from_bytes(&[0xff, 1, 2, 3, 0x01, 0, 0, 0xff]).unwrap();
         assert_eq!(header.vni(), Vni::new(65_536));
         let header = Header::ref_from_bytes(&[0xf7, 0, 0, 0, 0, 0x10, 0x01, 0]).unwrap();

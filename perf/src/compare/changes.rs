@@ -21,11 +21,11 @@ const FRAME_RATE: f64 = 100_000.0;
 
 const RELOAD_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Endpoints that each change adds or removes. They are in-memory ports, to exclude the kernel's device setup.
+/// The number of endpoints that each reload adds or removes. They are in-memory ports, so that no kernel device setup is measured.
 const ENDPOINTS_PER_CHANGE: usize = 50;
 
 /// The number of services in the large configuration, and the daemon's memory target for them in MiB.
-const SERVICES: u16 = 10_000;
+const SERVICE_COUNT: u16 = 10_000;
 const SERVICES_TARGET_MIB: f64 = 100.0;
 const MEMORY_QUANTITY: &str = "own memory";
 
@@ -37,22 +37,22 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         RELOAD_INTERVAL.as_millis()
     ));
     for _ in 0..context.budget.repeats {
-        reload_stall(context, table)?;
-        restart_time(context, table)?;
-        start_with_services(context, table)?;
+        measure_reload_stall(context, table)?;
+        measure_restart(context, table)?;
+        measure_large_start(context, table)?;
     }
     Ok(())
 }
 
-fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+fn measure_reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let [tester_core, _] = context.cores;
-    let testbed = context.testbed("changes")?;
+    let testbed = context.new_testbed("changes")?;
     let heddle = Heddle { kind: Kind::VethByAfXdp, pinned: true };
     let mut instance = heddle.start(&testbed, "")?;
     let mut tester = testbed.wire(64, SendBackend::AfXdp)?;
     let plan =
         Plan { rate: Some(FRAME_RATE), burst: 1, amount: Amount::Time(context.budget.time * 5) };
-    let extra_port = |number| network::memory_port(NETWORK.name, &format!("more-{number}"));
+    let extra_port = |number| network::memory_port_toml(NETWORK.name, &format!("more-{number}"));
     let extra_ports: String = (0..ENDPOINTS_PER_CHANGE).map(extra_port).collect();
     let configs = ["", &extra_ports].map(|ports| instance.configuration.clone() + ports);
     let run = thread::scope(|scope| {
@@ -74,8 +74,8 @@ fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
 }
 
 /// Restarts heddle with existing devices, and measures the time to the first echo reply.
-fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let testbed = context.testbed("starts")?;
+fn measure_restart(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let testbed = context.new_testbed("starts")?;
     let heddle = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed, "")?;
     heddle.switch.stop()?;
     let started = Instant::now();
@@ -93,12 +93,12 @@ fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
 }
 
 /// Starts heddle with many services. Each has a different port, so no two share a Maglev table.
-fn start_with_services(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let host = context.lab.container(&context.name("services"))?;
+fn measure_large_start(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let host = context.lab.container(&context.unique_name("services"))?;
     let mut config = network::host_toml(context.lab, &host, &[]);
     config += &network::network_toml("large", "bridge", "[\"10.1.0.0/16\"]");
-    config.extend(["a", "b"].map(|name| network::memory_port("large", name)));
-    for port in 1..=SERVICES {
+    config.extend(["a", "b"].map(|name| network::memory_port_toml("large", name)));
+    for port in 1..=SERVICE_COUNT {
         config += &format!(
             "[[service]]\nname = \"s{port}\"\nnetwork = \"large\"\nports = [{port}]\n\
              backends = [{{ endpoint = \"a\" }}, {{ endpoint = \"b\" }}]\n"
@@ -106,7 +106,8 @@ fn start_with_services(context: &Comparison<'_>, table: &mut Table<'_>) -> Resul
     }
     let started = Instant::now();
     let switch = Switch::start(context.lab, &host, &context.options.heddle, &config)?;
-    let (workload, seconds) = (format!("{SERVICES} services"), started.elapsed().as_secs_f64());
+    let (workload, seconds) =
+        (format!("{SERVICE_COUNT} services"), started.elapsed().as_secs_f64());
     table.add(&workload, HEDDLE, Reading::new("time until ready", "s", Better::Lower, seconds));
     table.add(&workload, HEDDLE, memory_reading(&switch));
     table.set_target(&workload, MEMORY_QUANTITY, HEDDLE, SERVICES_TARGET_MIB);

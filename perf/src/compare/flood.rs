@@ -29,14 +29,13 @@ use crate::threads::join;
 const MAX_LOSS_PERCENT: f64 = 25.0;
 const RATE_LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }\n";
 /// The number of samples per round when the flooder is rate-limited. On few cores, consecutive samples differ by up to 50 %.
-const SAMPLES: usize = 49;
-/// The uncertainty of one round's median, in percentage points. Rounds are added while the median is not clearly below
-/// the bound.
+const SAMPLES_PER_ROUND: usize = 49;
+/// The uncertainty of the median loss after one round of samples, in percentage points. It shrinks with the square root of the rounds.
 const UNCERTAINTY_PERCENT: f64 = 8.0;
 const MAX_ROUNDS: u8 = 10;
 const SAMPLE_TIME: Duration = Duration::from_millis(300);
 const LOSS_QUANTITY: &str = "throughput lost";
-/// The flooding container's index in the network, after the testbed's two.
+/// The index of the flooding container in the network. Indices 0 and 1 are the TCP client and server.
 const FLOODER_INDEX: u8 = 2;
 
 /// Ethernet frames that the flooding container sends repeatedly.
@@ -49,7 +48,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
          loopback device. Nothing is pinned.",
     );
     for (label, limits) in [("unlimited", ""), ("limited to 20 kpps", RATE_LIMITS)] {
-        let testbed = context.testbed("flood")?;
+        let testbed = context.new_testbed("flood")?;
         let attacker = context.lab.container(&format!("{}-3", testbed.name))?;
         let port = network::port(&NETWORK, Kind::Tap, FLOODER_INDEX, &attacker) + limits;
         let instance = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed, &port)?;
@@ -75,11 +74,11 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     Ok(())
 }
 
-/// Takes rounds of samples until their median is clearly below the bound, or the rounds are used up.
+/// Samples the throughput loss until its median is below [`MAX_LOSS_PERCENT`] by more than the uncertainty, for at most [`MAX_ROUNDS`].
 fn sample_until_significant(sample: impl Fn() -> Result<f64, Error>) -> Result<Vec<f64>, Error> {
     let mut losses = Vec::new();
     for round in 1..=MAX_ROUNDS {
-        for _ in 0..SAMPLES {
+        for _ in 0..SAMPLES_PER_ROUND {
             losses.push(sample()?);
         }
         let margin = UNCERTAINTY_PERCENT / f64::from(round).sqrt();
@@ -100,7 +99,7 @@ fn throughput_loss(
 ) -> Result<f64, Error> {
     let time = if context.options.quick { context.budget.time } else { SAMPLE_TIME };
     let (pair, plan, cancel) = (testbed.pair(false), Bulk::throughput(1, time), context.cancel);
-    let throughput = |device| {
+    let measure_with = |device| {
         let injector = Injector::open(attacker.netns(), device)?;
         let transfer = thread::scope(|scope| {
             let transfer = scope.spawn(|| tcp::bulk(&pair, &plan, cancel));
@@ -111,8 +110,8 @@ fn throughput_loss(
         });
         Ok::<_, Error>(transfer?.bits_per_second())
     };
-    let baseline = throughput("lo")?;
-    Ok(100.0 * (1.0 - throughput(DEVICE)? / baseline))
+    let baseline = measure_with("lo")?;
+    Ok(100.0 * (1.0 - measure_with(DEVICE)? / baseline))
 }
 
 fn flood_frames(
@@ -120,26 +119,27 @@ fn flood_frames(
     testbed: &Testbed<'_>,
     attacker: &Container,
 ) -> Result<[(&'static str, Frames); 5], Error> {
-    let flooder = resolve(context, &testbed.containers[0], testbed.address(FLOODER_INDEX, false))?;
-    let victim = resolve(context, attacker, testbed.address(1, false))?;
-    let gateway = resolve(context, attacker, NETWORK.gateways()[0])?;
+    let flooder =
+        resolve_mac(context, &testbed.containers[0], testbed.address(FLOODER_INDEX, false))?;
+    let victim = resolve_mac(context, attacker, testbed.address(1, false))?;
+    let gateway = resolve_mac(context, attacker, NETWORK.gateways()[0])?;
     let broadcast = (MacAddr::BROADCAST, Ipv4Addr::BROADCAST);
-    let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
-    let datagram = |from: MacAndIp, to: MacAndIp, port, payload: &[u8]| {
+    let dns_query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
+    let build_udp = |from: MacAndIp, to: MacAndIp, port, payload: &[u8]| {
         udp_frame([from.0, to.0], &[], [(from.1, 4000).into(), (to.1, port).into()], payload)
     };
-    let small_datagram = |source, destination| datagram(source, destination, 9, &[0; 18]);
+    let small_datagram = |source, destination| build_udp(source, destination, 9, &[0; 18]);
     Ok([
         ("small datagrams", vec![small_datagram(flooder, victim)]),
         ("spoofed source", vec![small_datagram(victim, gateway)]),
         ("broadcast", vec![small_datagram(flooder, broadcast)]),
         ("malformed frames", corrupt_copies(&small_datagram(flooder, victim))),
-        ("DNS queries", vec![datagram(flooder, gateway, 53, query)]),
+        ("DNS queries", vec![build_udp(flooder, gateway, 53, dns_query)]),
     ])
 }
 
 /// Resolves an IPv4 address by ARP from a container.
-fn resolve(
+fn resolve_mac(
     context: &Comparison<'_>,
     container: &Container,
     address: IpAddr,
@@ -157,7 +157,7 @@ fn resolve(
 /// Returns 1,000 copies of a frame, each with up to three bytes overwritten at random. The seed is fixed.
 fn corrupt_copies(frame: &[u8]) -> Frames {
     let mut random = Random(67);
-    let corrupt = |_| {
+    let corrupt_copy = |_| {
         let mut frame = frame.to_vec();
         for _ in 0..3 {
             let [.., position, value] = random.below(1 << 16).to_be_bytes();
@@ -166,5 +166,5 @@ fn corrupt_copies(frame: &[u8]) -> Frames {
         }
         frame
     };
-    (0..1000).map(corrupt).collect()
+    (0..1000).map(corrupt_copy).collect()
 }

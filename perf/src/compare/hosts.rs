@@ -38,15 +38,17 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     ];
     let mut topologies = Vec::new();
     for (subject, kind, encryption) in systems {
-        if context.includes(subject, KERNEL) {
+        if context.measures(subject, KERNEL) {
             topologies.push((subject, start(context, Underlay::default(), kind, encryption)?));
         }
     }
-    let additions: [(_, fn(&Topology) -> _); 2] = [
+    let kernel_variants: [(_, fn(&Topology) -> _); 2] = [
         (KERNEL_WITH_RULES, |hosts| (0..2).try_for_each(|host| add_docker_rules(hosts.host(host)))),
         (KERNEL_ESP, vxlan::enable_esp),
     ];
-    for (subject, add) in additions.into_iter().filter(|(name, _)| context.includes(name, KERNEL)) {
+    for (subject, add) in
+        kernel_variants.into_iter().filter(|(name, _)| context.measures(name, KERNEL))
+    {
         let topology = start(context, Underlay::default(), (HostKind::Kernel, veth), None)?;
         match add(&topology) {
             Ok(()) => topologies.push((subject, topology)),
@@ -69,7 +71,6 @@ fn idle_cpu(context: &Comparison<'_>, heddle: &mut Topology) -> Result<Reading, 
     context.idle_cpu(&Vec::from_iter(heddle.switches().map(|switch| switch.pid())))
 }
 
-/// Starts two hosts with a container each.
 fn start(
     context: &Comparison<'_>,
     underlay: Underlay,
@@ -77,10 +78,10 @@ fn start(
     encryption: Option<Encryption>,
 ) -> Result<Topology, Error> {
     context.show_progress("building two hosts");
-    let mut plan = Plan::pair(&(context.name("hosts") + "-"), underlay, [host_kind; 2]);
+    let mut plan = Plan::pair(&(context.unique_name("hosts") + "-"), underlay, [host_kind; 2]);
     plan.kind = if encryption.is_some() { Kind::plugin_default(true) } else { variant.kind() };
     plan.encryption = encryption;
-    plan.settings.host = variant.setting().to_owned();
+    plan.settings.host = variant.host_setting().to_owned();
     Topology::start(context.lab, &context.options.heddle, plan)
 }
 
@@ -115,8 +116,8 @@ fn measure_encrypted(
     let mut heddle =
         start(context, underlay, (HostKind::Heddle, Variant::Default), Some(Encryption::Agreed))?;
     let kernel = start(context, underlay, (HostKind::Kernel, Variant::Default), None)?;
-    let tunnel = Tunnel::start(context.lab, &context.name("wireguard"), underlay);
-    let tunnel = table.available(wireguard::PROGRAM, tunnel)?;
+    let tunnel = Tunnel::start(context.lab, &context.unique_name("wireguard"), underlay);
+    let tunnel = table.or_unavailable(wireguard::PROGRAM, tunnel)?;
     let mut systems =
         vec![(HEDDLE, heddle.pair(0, 1, Family::V4)), (KERNEL, kernel.pair(0, 1, Family::V4))];
     systems.extend(tunnel.as_ref().map(|tunnel| (wireguard::PROGRAM, tunnel.pair())));

@@ -13,7 +13,7 @@ use crate::lab::peers::{Heddle, Testbed};
 use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 
 /// The test cases: the kind of the rate-limited port, and its egress and ingress limits in Mbit/s.
-const CASES: [(Kind, Option<[u32; 2]>); 5] = [
+const LIMIT_CASES: [(Kind, Option<[u32; 2]>); 5] = [
     (Kind::Tap, Some([100, 50])),
     (Kind::VethByPacketSockets, Some([100, 50])),
     (Kind::VethByAfXdp, Some([100, 50])),
@@ -22,7 +22,7 @@ const CASES: [(Kind, Option<[u32; 2]>); 5] = [
 ];
 
 /// The fraction of a limit that TCP's payload has to reach. Headers take about 5 %.
-const MINIMUM_FRACTION: f64 = 0.75;
+const MIN_GOODPUT_RATIO: f64 = 0.75;
 /// The rate that a port without limits has to reach, in Mbit/s: twice the highest limit.
 const MIN_UNLIMITED_MBPS: f64 = 400.0;
 
@@ -30,8 +30,8 @@ const DURATION: Duration = Duration::from_secs(3);
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.add_note("Payload of two TCP streams while both send. Limits also count headers.");
-    for (kind, limits) in CASES {
-        let testbed = context.testbed("limits")?;
+    for (kind, limits) in LIMIT_CASES {
+        let testbed = context.new_testbed("limits")?;
         // These keys are appended to the configuration, whose last table is the server's `[[port]]`, so they limit that port.
         let limit_keys = limits.map_or(String::new(), |[egress, ingress]| {
             format!(
@@ -43,14 +43,14 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         for (index, (name, direction)) in directions.into_iter().enumerate() {
             let limit = limits.map(|limits| f64::from(limits[index]));
             let label = limit.map_or("unlimited".to_owned(), |limit| format!("{limit} Mbit/s"));
-            let workload = format!("{}, {name} {label}", kind.mode());
+            let workload = format!("{}, {name} {label}", kind.io_mode());
             context.show_progress(&workload);
             for _ in 0..context.budget.repeats {
                 let rate = steady_rate(context, &testbed, direction)?;
                 let reading = Reading::new(THROUGHPUT, "Mbit/s", Better::Higher, rate);
                 table.add(&workload, HEDDLE, reading);
             }
-            let target = limit.map_or(MIN_UNLIMITED_MBPS, |limit| limit * MINIMUM_FRACTION);
+            let target = limit.map_or(MIN_UNLIMITED_MBPS, |limit| limit * MIN_GOODPUT_RATIO);
             table.set_target(&workload, THROUGHPUT, HEDDLE, target);
         }
         instance.switch.stop()?;
@@ -68,13 +68,13 @@ fn steady_rate(
     let time = if context.options.quick { context.budget.time } else { DURATION };
     let plan = Bulk { streams: 2, amount: Amount::Time(time), direction, verify: Some(67) };
     let (started, received) = (Instant::now(), [0, 0].map(AtomicU64::new));
-    let record = |stream: usize, bytes| {
+    let record_bytes = |stream: usize, bytes| {
         if started.elapsed() < time {
             received[stream].store(bytes, Ordering::Relaxed);
         }
     };
     let never_stop = AtomicBool::new(false);
-    tcp::watched_bulk(&testbed.pair(false), &plan, context.cancel, &never_stop, &record)?;
+    tcp::watched_bulk(&testbed.pair(false), &plan, context.cancel, &never_stop, &record_bytes)?;
     let bytes: u64 = received.map(AtomicU64::into_inner).iter().sum();
     Ok(bytes as f64 * 8e-6 / time.as_secs_f64())
 }

@@ -42,12 +42,12 @@ pub struct Options {
 }
 
 impl Options {
-    fn selects(&self, name: &str) -> bool {
+    fn selects_table(&self, name: &str) -> bool {
         self.tables.is_empty() || self.tables.iter().any(|table| table == name)
     }
 }
 
-/// Options of `heddle perf compare` that select rows and paired measurements.
+/// Options of `heddle perf compare` that restrict which rows are measured, and how often heddle and its baseline alternate.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
 pub struct Selection {
@@ -59,16 +59,15 @@ pub struct Selection {
 }
 
 impl Selection {
-    fn has_row(&self, name: &str) -> bool {
+    fn selects_row(&self, name: &str) -> bool {
         self.rows.is_empty() || self.rows.iter().any(|part| name.contains(part))
     }
 }
 
-/// The function that measures one table.
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
 
 /// All tables: the name on the command line (consecutive tables may share one), the heading, and the measuring function.
-const TABLES: [(&str, &str, Measure); 13] = [
+const BENCHMARKS: [(&str, &str, Measure); 13] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
     ("services", "TCP through a virtual IP", tcp::measure_vip),
@@ -84,12 +83,15 @@ const TABLES: [(&str, &str, Measure); 13] = [
     ("vpp", "the pipeline beside VPP", vpp::measure),
 ];
 
-/// The names of all tables.
+/// The names of the benchmarks that [`Options::tables`] can select.
 pub fn tables() -> impl Iterator<Item = &'static str> {
-    TABLES.chunk_by(|table, next| table.0 == next.0).map(|tables| tables[0].0).chain([PIPELINE])
+    BENCHMARKS
+        .chunk_by(|table, next| table.0 == next.0)
+        .map(|tables| tables[0].0)
+        .chain([PIPELINE_TABLE])
 }
 
-/// The names of the rows of the table `apps`.
+/// The names of the rows of the application benchmark `apps`, which [`Selection::rows`] can select.
 pub fn app_rows() -> impl Iterator<Item = String> {
     apps::row_names()
 }
@@ -112,17 +114,19 @@ pub fn run_selection(
 ) -> Result<(), Error> {
     let lab = Lab::new(cancel.clone())?;
     let context = Comparison { selection, ..Comparison::new(&lab, options)? };
-    for (name, heading, measure) in TABLES.into_iter().filter(|(name, ..)| options.selects(name)) {
+    for (name, heading, measure) in
+        BENCHMARKS.into_iter().filter(|(name, ..)| options.selects_table(name))
+    {
         measure(&context, &mut Table::new(heading, document))?;
         cancel.check()?;
         context.show_progress(&format!("{name} is done"));
     }
-    if options.selects(PIPELINE) {
+    if options.selects_table(PIPELINE_TABLE) {
         context.show_progress("in-memory pipeline");
         // Run the pipeline benchmark on a separate thread, because it pins its thread to a core.
-        let options = context.budget.pipeline(context.cores[1]);
+        let options = context.budget.pipeline_options(context.cores[1]);
         let report = thread::scope(|scope| join(scope.spawn(|| pipeline::run(&options))))?;
-        let Document { figures, notes, .. } = report.document([PIPELINE]);
+        let Document { figures, notes, .. } = report.document([PIPELINE_TABLE]);
         document.figures.extend(figures);
         document.notes.extend(notes);
     }
@@ -172,7 +176,7 @@ pub fn deadlines(
     Ok(failures)
 }
 
-/// Describes a figure whose median is on the wrong side of its target.
+/// Returns a failure message if a measurement's median misses its target.
 fn missed_target(figure: &Figure) -> Option<String> {
     let (median, target) = (figure.spread()?.median, figure.target?);
     let (is_met, relation) = match figure.better? {
@@ -185,8 +189,8 @@ fn missed_target(figure: &Figure) -> Option<String> {
     })
 }
 
-/// The name of the in-memory pipeline's table, which has no baseline.
-const PIPELINE: &str = "pipeline";
+/// The name of the in-memory pipeline benchmark, which has no baseline.
+const PIPELINE_TABLE: &str = "pipeline";
 
 /// The duration of each alternating measurement with [`Selection::pairs`]. It is short, because a VM's speed changes within seconds.
 const PAIRED_DURATION: Duration = Duration::from_millis(50);
@@ -199,11 +203,11 @@ const IDLE_WINDOW: Duration = Duration::from_secs(1);
 struct MeasurementBudget {
     repeats: usize,
     /// The maximum number of attempts to measure one repeat without a thread being descheduled.
-    attempts: usize,
+    max_attempts: usize,
     /// The duration of one measurement.
     time: Duration,
     /// How many frame sizes the packet rate benchmark uses.
-    sizes: usize,
+    size_count: usize,
     /// For the throughput search: the initial trial duration, the final trial duration, and the total trial time per load.
     trials: [Duration; 3],
     /// The maximum gap between the bounds that a throughput search finds, relative to the upper bound.
@@ -213,24 +217,24 @@ struct MeasurementBudget {
 impl MeasurementBudget {
     const FULL: Self = Self {
         repeats: 5,
-        attempts: 3,
+        max_attempts: 3,
         time: Duration::from_millis(400),
-        sizes: 2,
+        size_count: 2,
         trials: [Duration::from_millis(50), Duration::from_millis(200), Duration::from_millis(600)],
         width: 0.02,
     };
 
     const QUICK: Self = Self {
         repeats: 1,
-        attempts: 1,
+        max_attempts: 1,
         time: Duration::from_millis(50),
-        sizes: 1,
+        size_count: 1,
         trials: [Duration::from_millis(10), Duration::from_millis(20), Duration::from_millis(60)],
         width: 0.1,
     };
 
     /// The options of the pipeline benchmark: cycles per packet, cost curves and scaling.
-    fn pipeline(&self, core: usize) -> pipeline::Options {
+    fn pipeline_options(&self, core: usize) -> pipeline::Options {
         let defaults = pipeline::Options { core, ..pipeline::Options::default() };
         if self.repeats > 1 {
             pipeline::Options { curves: true, scaling: true, ..defaults }
@@ -239,13 +243,13 @@ impl MeasurementBudget {
         }
     }
 
-    /// The search for the zero-loss and the 0.5 %-loss rate.
-    fn search(&self) -> Search {
+    /// Configures the throughput search for the highest rates with no loss and with 0.5 % loss.
+    fn rate_search(&self) -> Search {
         let [initial_trial, final_trial, duration_sum] = self.trials;
-        let goal =
+        let with_budget =
             |goal| Goal { width: self.width, initial_trial, final_trial, duration_sum, ..goal };
         Search {
-            goals: [Goal::no_drop(), Goal::partial_drop()].map(goal).to_vec(),
+            goals: [Goal::no_drop(), Goal::partial_drop()].map(with_budget).to_vec(),
             min_load: 1e3,
             max_load: 2e6,
             budget: duration_sum * 40,
@@ -281,9 +285,9 @@ impl<'a> Comparison<'a> {
         })
     }
 
-    /// Whether a TCP table measures the system named `subject`. Paired measurements omit most systems except heddle and `baseline`.
-    fn includes(&self, subject: &str, baseline: &str) -> bool {
-        let paired_systems = [HEDDLE, baseline, tcp::SOURCE_ROUTE, hosts::KERNEL_WITH_RULES];
+    /// Whether to measure the system named `subject`. With [`Selection::pairs`], only heddle, `baseline` and two related variants are.
+    fn measures(&self, subject: &str, baseline: &str) -> bool {
+        let paired_systems = [HEDDLE, baseline, tcp::HEDDLE_SOURCE_ROUTE, hosts::KERNEL_WITH_RULES];
         self.selection.pairs.is_none() || paired_systems.contains(&subject)
     }
 
@@ -297,7 +301,6 @@ impl<'a> Comparison<'a> {
         })
     }
 
-    /// The duration of one measurement of TCP.
     fn tcp_duration(&self) -> Duration {
         self.selection.pairs.map_or(self.budget.time, |_| PAIRED_DURATION)
     }
@@ -310,7 +313,7 @@ impl<'a> Comparison<'a> {
         Ok(Reading::new("idle CPU", "% of a core", Better::Lower, max_percent))
     }
 
-    fn name(&self, kind: &str) -> String {
+    fn unique_name(&self, kind: &str) -> String {
         format!("{kind}-{}", self.testbed_count.fetch_add(1, Ordering::Relaxed))
     }
 
@@ -318,8 +321,8 @@ impl<'a> Comparison<'a> {
         self.progress.set_message(activity.to_owned());
     }
 
-    fn testbed(&self, kind: &str) -> Result<Testbed<'_>, Error> {
-        Testbed::new(self.lab, &self.options.heddle, &self.name(kind), self.cores[1])
+    fn new_testbed(&self, kind: &str) -> Result<Testbed<'_>, Error> {
+        Testbed::new(self.lab, &self.options.heddle, &self.unique_name(kind), self.cores[1])
     }
 
     /// Creates two containers and connects them through a system under test.
@@ -332,7 +335,7 @@ impl<'a> Comparison<'a> {
         if let Some(reason) = subject.lacks() {
             return Err(Error::Unavailable(reason));
         }
-        let testbed = self.testbed(kind)?;
+        let testbed = self.new_testbed(kind)?;
         let connection = subject.connect(&testbed)?;
         Ok((testbed, connection))
     }
@@ -343,7 +346,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_is_compared_with_the_target() {
+    fn target_is_missed_if_the_median_is_on_the_wrong_side_of_it() {
         let miss_message = |better, target| {
             let key = Key::new("flood", "broadcast", "loss", "heddle");
             missed_target(&Figure { target, ..Figure::new(key, "%", better, [67.0, 3.0, 25.0]) })

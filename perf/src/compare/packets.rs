@@ -13,13 +13,13 @@ use crate::lab::peers::{
 use crate::pipeline::measure::on_core;
 
 /// Workload names and frame sizes, in bytes without FCS.
-const SIZES: [(&str, u16); 2] = [("64 B", 64), ("1514 B", 1514)];
+const FRAME_SIZES: [(&str, u16); 2] = [("64 B", 64), ("1514 B", 1514)];
 
-/// Frames per burst, like a sender's batch to its device.
+/// The number of frames that the generator sends back to back, as a real sender batches them.
 const BURST_FRAMES: u64 = 16;
 
 /// The fractions of the zero-loss rate at which latency is measured.
-const LOADS: [(&str, f64); 3] = [("10 %", 0.1), ("50 %", 0.5), ("90 %", 0.9)];
+const LATENCY_LOADS: [(&str, f64); 3] = [("10 %", 0.1), ("50 %", 0.5), ("90 %", 0.9)];
 
 const SYSTEMS: [&dyn Subject; 5] = [
     &Heddle { kind: Kind::VethByAfXdp, pinned: true },
@@ -36,11 +36,11 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
          on the containers' devices. The switch runs on core {worker}, except the Linux bridge, \
          which runs on the tester's core. Latency is measured from a frame's scheduled send time."
     ));
-    for (workload, size) in SIZES.into_iter().take(context.budget.sizes) {
+    for (workload, size) in FRAME_SIZES.into_iter().take(context.budget.size_count) {
         let mut systems = Vec::new();
         for system in SYSTEMS {
             let setup_result = SystemUnderTest::new(context, system, size);
-            systems.extend(table.available(system.name(), setup_result)?);
+            systems.extend(table.or_unavailable(system.name(), setup_result)?);
         }
         on_core(tester, || {
             for _ in 0..context.budget.repeats {
@@ -85,7 +85,7 @@ impl<'a> SystemUnderTest<'a> {
         workload: &str,
     ) -> Result<Readings, Error> {
         let mut readings = Vec::new();
-        for _ in 0..context.budget.attempts {
+        for _ in 0..context.budget.max_attempts {
             self.connection.rest(false)?;
             readings = self.measure(context, workload)?;
             self.connection.rest(true)?;
@@ -100,18 +100,18 @@ impl<'a> SystemUnderTest<'a> {
         let mut readings = Vec::new();
         let mut add = |workload: &str, reading| readings.push((workload.to_owned(), reading));
         let mut trials = self.tester.trials(self.connection.worker(), BURST_FRAMES, context.cancel);
-        let rates = throughputs(context, &mut trials)?;
+        let rates = search_rates(context, &mut trials)?;
         for (quantity, load) in [ZERO_LOSS, PARTIAL_LOSS].into_iter().zip(rates) {
             add(workload, Reading { conditions: trials.conditions, ..rate(quantity, load) });
         }
         let time = context.budget.time;
         let full_load_run = trials.run(None, time);
-        let received = rate("received at full load", full_load_run.received_per_second());
-        add(workload, Reading { conditions: Some(full_load_run.conditions), ..received });
-        for (load, fraction) in LOADS.into_iter().filter(|_| rates[0] > 0.0) {
+        let rx_reading = rate("received at full load", full_load_run.received_per_second());
+        add(workload, Reading { conditions: Some(full_load_run.conditions), ..rx_reading });
+        for (load, fraction) in LATENCY_LOADS.into_iter().filter(|_| rates[0] > 0.0) {
             let run = trials.run(Some(rates[0] * fraction), time);
             let workload = format!("{workload} at {load}");
-            latencies(&run).for_each(|reading| add(&workload, reading));
+            latency_readings(&run).for_each(|reading| add(&workload, reading));
         }
         let burst = trials.longest_burst() as f64;
         add(workload, Reading::new("longest burst", "frames", Better::Higher, burst));
@@ -123,8 +123,8 @@ impl<'a> SystemUnderTest<'a> {
 type Readings = Vec<(String, Reading)>;
 
 /// The zero-loss and 0.5 %-loss rates in frames per second; zero if even the minimum load loses more.
-fn throughputs(context: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2], Error> {
-    let results = context.budget.search().run(trials);
+fn search_rates(context: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2], Error> {
+    let results = context.budget.rate_search().run(trials);
     context.cancel.check()?;
     let results = results.map_err(|error| Error::Search(error.to_string()))?;
     Ok([0, 1].map(|goal| results[goal].map_or(0.0, |result| result.lower_bound)))
@@ -134,9 +134,9 @@ fn rate(quantity: &'static str, per_second: f64) -> Reading {
     Reading::new(quantity, "Mpps", Better::Higher, per_second / 1e6)
 }
 
-fn latencies(run: &Run) -> impl Iterator<Item = Reading> {
+fn latency_readings(run: &Run) -> impl Iterator<Item = Reading> {
     PERCENTILES.into_iter().map(|percentile| Reading {
-        at: Some(Point { axis: PERCENTILE.to_owned(), value: percentile }),
+        point: Some(Point { axis: PERCENTILE.to_owned(), value: percentile }),
         conditions: Some(run.conditions),
         ..Reading::new("latency, one way", "µs", Better::Lower, run.latency_us(percentile))
     })

@@ -22,15 +22,15 @@ use crate::lab::traffic::Pair;
 use crate::lab::underlay::{DEVICE, Fabric, Underlay};
 use crate::lab::{self, Error, process};
 
-const KERNEL: &str = "bridge plug-in, kernel VXLAN";
+const KERNEL_BASELINE: &str = "bridge plug-in, kernel VXLAN";
 /// Where Debian and Kubernetes install the reference plug-ins.
 const CNI_PATH: [&str; 2] = ["/usr/lib/cni", "/opt/cni/bin"];
 
 const ONE_STREAM: SocketWorkload = SocketWorkload::Bulk { streams: 1, v6: false };
 const WORKLOADS: [SocketWorkload; 2] = [ONE_STREAM, SocketWorkload::Connections];
-/// The name of each path, the server's node, and whether the client uses a ClusterIP. Direct paths come first,
-/// because heddle tracks all connections of a pod that has used a ClusterIP.
-const PATHS: [(&str, usize, bool); 4] = [
+/// The traffic paths to measure: (name, node of the server, whether the client uses a ClusterIP). Direct paths come first, because heddle
+/// tracks all connections of a pod once it has used a ClusterIP.
+const TRAFFIC_PATHS: [(&str, usize, bool); 4] = [
     ("pod to pod, one node", 0, false),
     ("pod to pod, two nodes", 1, false),
     ("ClusterIP, one node", 0, true),
@@ -43,36 +43,37 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         "Two nodes as namespaces, joined by a veth with its offloads, with the nftables rules of \
          kube-proxy. A new pod is ready when a pod of the other node has answered its ping.",
     );
-    let nodes = two_nodes(context)?;
+    let nodes = create_nodes(context)?;
     let cluster = Cluster::start(context.lab, &context.options.heddle, nodes, DEVICE)?;
     let heddle = PodNetwork::with_heddle(context, &cluster)?;
-    let kernel_nodes = two_nodes(context)?;
-    let kernel = table.available(KERNEL, PodNetwork::with_kernel(context, &kernel_nodes))?;
+    let kernel_nodes = create_nodes(context)?;
+    let kernel =
+        table.or_unavailable(KERNEL_BASELINE, PodNetwork::with_kernel(context, &kernel_nodes))?;
     let mut systems = Vec::new();
-    for (name, network) in [(HEDDLE, Some(heddle)), (KERNEL, kernel)] {
+    for (name, network) in [(HEDDLE, Some(heddle)), (KERNEL_BASELINE, kernel)] {
         let Some(network) = network else { continue };
         let pods = [network.add_pod(0)?, network.add_pod(0)?, network.add_pod(1)?];
         let rules = kube_proxy_rules([pods[1].address, pods[2].address]);
-        network.nodes.iter().try_for_each(|node| node.nft(&rules))?;
+        network.nodes.iter().try_for_each(|node| node.load_nft_rules(&rules))?;
         pods[0].container.time_to_reply(pods[2].address, TIMEOUT, context.cancel)?;
         systems.push((name, network, pods));
     }
-    for (path, node, is_service) in PATHS {
+    for (path, node, is_service) in TRAFFIC_PATHS {
         for workload in WORKLOADS {
-            let row = format!("{path}: {}", workload.name());
+            let row_name = format!("{path}: {}", workload.name());
             for index in context.run_order(systems.len()) {
                 let (name, _, [client, servers @ ..]) = &systems[index];
                 let address = if is_service { cluster_ip(node) } else { servers[node].address };
                 let [client, server] = [client, &servers[node]].map(|pod| pod.container.netns());
                 let readings = workload.run(&Pair { client, server, address }, &[], context)?;
-                readings.into_iter().for_each(|reading| table.add(&row, name, reading));
+                readings.into_iter().for_each(|reading| table.add(&row_name, name, reading));
             }
-            table.set_target(&row, THROUGHPUT, KERNEL, TARGET_RATIO);
+            table.set_target(&row_name, THROUGHPUT, KERNEL_BASELINE, TARGET_RATIO);
         }
     }
     for index in context.run_order(systems.len()) {
         let (name, network, [.., remote]) = &systems[index];
-        let container = context.lab.container(&context.name("pod"))?;
+        let container = context.lab.container(&context.unique_name("pod"))?;
         let started = Instant::now();
         network.run_plugin("ADD", 0, &container)?;
         container.time_to_reply(remote.address, TIMEOUT, context.cancel)?;
@@ -80,7 +81,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         table.add("a new pod", name, Reading::new("ready after", "ms", Better::Lower, time));
         network.run_plugin("DEL", 0, &container)?;
     }
-    table.set_target("a new pod", "ready after", KERNEL, 1.0);
+    table.set_target("a new pod", "ready after", KERNEL_BASELINE, 1.0);
     Ok(())
 }
 
@@ -104,7 +105,7 @@ impl<'a> PodNetwork<'a> {
             let api = cluster.api(node);
             json!({ "type": "heddle", "api": api, "driver": "overlay", "subnets": [POD_RANGE[0]] })
         });
-        // As `heddle setup` chooses it.
+        // Prefer the stand-alone `heddle-cni` binary if it exists, as `heddle setup` does.
         let (heddle, alone) =
             (&context.options.heddle, context.options.heddle.with_file_name("heddle-cni"));
         let plugin = if alone.exists() { alone } else { heddle.clone() };
@@ -129,7 +130,7 @@ impl<'a> PodNetwork<'a> {
     }
 
     fn add_pod(&self, node: usize) -> Result<Pod, Error> {
-        let container = self.context.lab.container(&self.context.name("pod"))?;
+        let container = self.context.lab.container(&self.context.unique_name("pod"))?;
         let text = self.run_plugin("ADD", node, &container)?;
         let result: Value = serde_json::from_str(&text).unwrap_or_default();
         let prefix = result["ips"][0]["address"].as_str().and_then(|net| net.parse::<IpNet>().ok());
@@ -150,8 +151,9 @@ impl<'a> PodNetwork<'a> {
     }
 }
 
-fn two_nodes(context: &Comparison<'_>) -> Result<Vec<Container>, Error> {
-    let (name, underlay) = (context.name("node"), Underlay { plain: true, ..Underlay::default() });
+fn create_nodes(context: &Comparison<'_>) -> Result<Vec<Container>, Error> {
+    let (name, underlay) =
+        (context.unique_name("node"), Underlay { plain: true, ..Underlay::default() });
     let nodes = context.lab.containers(&name, 2)?;
     Fabric::join(context.lab, &name, underlay, &[&nodes[0], &nodes[1]])?;
     Ok(nodes)

@@ -7,7 +7,7 @@ use crate::lab::Error;
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Reading {
     pub(super) quantity: &'static str,
-    pub(super) at: Option<Point>,
+    pub(super) point: Option<Point>,
     pub(super) unit: &'static str,
     pub(super) better: Better,
     pub(super) value: f64,
@@ -24,8 +24,8 @@ impl Reading {
         better: Better,
         value: f64,
     ) -> Self {
-        let (at, cpu, conditions, disturbed) = (None, None, None, None);
-        Self { quantity, at, unit, better, value, cpu, conditions, disturbed }
+        let (point, cpu, conditions, disturbed) = (None, None, None, None);
+        Self { quantity, point, unit, better, value, cpu, conditions, disturbed }
     }
 
     pub(super) fn is_disturbed(&self) -> bool {
@@ -44,8 +44,8 @@ impl<'a> Table<'a> {
     }
 
     pub(super) fn add(&mut self, workload: &str, subject: &str, reading: Reading) {
-        let Reading { quantity, at, unit, better, value, cpu, conditions, disturbed } = reading;
-        let key = Key { at, ..Key::new(self.name, workload, quantity, subject) };
+        let Reading { quantity, point, unit, better, value, cpu, conditions, disturbed } = reading;
+        let key = Key { at: point, ..Key::new(self.name, workload, quantity, subject) };
         let figures = &mut self.document.figures;
         let figure = match figures.iter().rposition(|figure| figure.key == key) {
             Some(index) => &mut figures[index],
@@ -53,7 +53,7 @@ impl<'a> Table<'a> {
         };
         figure.cpu = running_mean(figure.cpu.take(), figure.values.len(), cpu);
         figure.values.push(value);
-        figure.conditions = Conditions::worse(figure.conditions, conditions);
+        figure.conditions = Conditions::worse_of(figure.conditions, conditions);
         let disturbed = disturbed.or_else(|| figure.conditions.and_then(Conditions::disturbance));
         figure.disturbed = figure.disturbed.take().or(disturbed);
     }
@@ -82,8 +82,9 @@ impl<'a> Table<'a> {
         self.document.unavailable.push(Unavailable { table, subject, reason });
     }
 
-    /// If a baseline has failed, records it as unavailable and returns `None`. Only a cancellation remains an error.
-    pub(super) fn available<T>(
+    /// Returns the value of a successful set-up. On failure, records `subject` as unavailable and returns `None`; only cancellation is an
+    /// error.
+    pub(super) fn or_unavailable<T>(
         &mut self,
         subject: &str,
         result: Result<T, Error>,

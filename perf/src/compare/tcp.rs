@@ -18,9 +18,9 @@ use crate::lab::peers::{
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
 
-pub(super) const SOURCE_ROUTE: &str = "heddle, source route";
+pub(super) const HEDDLE_SOURCE_ROUTE: &str = "heddle, source route";
 const HEDDLE_WITH_TAPS: Driver = Driver::Heddle(Variant::Taps);
-const NFTABLES: &str = "Linux bridge, nftables";
+const NAT_BASELINE: &str = "Linux bridge, nftables";
 
 pub(super) const ONE_STREAM: SocketWorkload = SocketWorkload::Bulk { streams: 1, v6: false };
 pub(super) const EIGHT_STREAMS: SocketWorkload = SocketWorkload::Bulk { streams: 8, v6: false };
@@ -52,11 +52,11 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 
 /// Measures traffic to a virtual IP.
 pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    const AFFINITY: &str = "affinity = \"client_ip\"\n";
+    const AFFINITY_TOML: &str = "affinity = \"client_ip\"\n";
     table.add_note("The virtual IP has three backends.");
     let systems: [&dyn Subject; 5] = [
         &VirtualIp::Heddle,
-        &Setup("heddle, affinity", |bed| nat::start_service(bed, Variant::Default, AFFINITY)),
+        &Setup("heddle, affinity", |bed| nat::start_service(bed, Variant::Default, AFFINITY_TOML)),
         &Setup(Variant::OffloadOff.name(), |bed| nat::start_service(bed, Variant::OffloadOff, "")),
         &VirtualIp::Nftables,
         &VirtualIp::Ipvs,
@@ -68,12 +68,12 @@ pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Re
 
 /// Measures traffic to a published port.
 pub(super) fn measure_dnat(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    const CNI: Driver = Driver::Heddle(Variant::Default);
+    const CNI_DRIVER: Driver = Driver::Heddle(Variant::Default);
     let systems: [&dyn Subject; 4] = [
         &Setup(HEDDLE, |bed| host_nat::connect(bed, Driver::Handover, Published)),
-        &Setup(SOURCE_ROUTE, |bed| host_nat::connect(bed, CNI, Published)),
+        &Setup(HEDDLE_SOURCE_ROUTE, |bed| host_nat::connect(bed, CNI_DRIVER, Published)),
         &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, HEDDLE_WITH_TAPS, Published)),
-        &Setup(NFTABLES, |bed| host_nat::connect(bed, Driver::Bridge, Published)),
+        &Setup(NAT_BASELINE, |bed| host_nat::connect(bed, Driver::Bridge, Published)),
     ];
     run_host_nat(context, table, &systems)
 }
@@ -83,7 +83,7 @@ pub(super) fn measure_egress(context: &Comparison<'_>, table: &mut Table<'_>) ->
     let systems: [&dyn Subject; 3] = [
         &Setup(HEDDLE, |bed| host_nat::connect(bed, Driver::Heddle(Variant::Default), Egress)),
         &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, HEDDLE_WITH_TAPS, Egress)),
-        &Setup(NFTABLES, |bed| host_nat::connect(bed, Driver::Bridge, Egress)),
+        &Setup(NAT_BASELINE, |bed| host_nat::connect(bed, Driver::Bridge, Egress)),
     ];
     run_host_nat(context, table, &systems)
 }
@@ -92,10 +92,10 @@ pub(super) fn measure_egress(context: &Comparison<'_>, table: &mut Table<'_>) ->
 pub(super) fn measure_lan(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.add_note("The parent is a veth with its default offloads. The container sends.");
     let systems: [&dyn Subject; 4] = [
-        &Setup(HEDDLE, |bed| parent::heddle(bed, Variant::Default, "af_packet")),
-        &Setup(Variant::Taps.name(), |bed| parent::heddle(bed, Variant::Taps, "af_packet")),
-        &Setup("heddle, AF_XDP parent", |bed| parent::heddle(bed, Variant::Taps, "af_xdp")),
-        &Setup("macvlan", parent::macvlan),
+        &Setup(HEDDLE, |bed| parent::connect_heddle(bed, Variant::Default, "af_packet")),
+        &Setup(Variant::Taps.name(), |bed| parent::connect_heddle(bed, Variant::Taps, "af_packet")),
+        &Setup("heddle, AF_XDP parent", |bed| parent::connect_heddle(bed, Variant::Taps, "af_xdp")),
+        &Setup("macvlan", parent::connect_macvlan),
     ];
     run_interleaved(context, table, &systems, "macvlan", &IPV4_WORKLOADS)
 }
@@ -109,8 +109,8 @@ fn run_host_nat(
         "The outside is a namespace behind a veth with its default offloads. The client sends. \
          CPU seconds cover the whole machine.",
     );
-    run_interleaved(context, table, systems, NFTABLES, &NAT_WORKLOADS)?;
-    set_targets(table, NFTABLES, &NAT_WORKLOADS, 1.0);
+    run_interleaved(context, table, systems, NAT_BASELINE, &NAT_WORKLOADS)?;
+    set_targets(table, NAT_BASELINE, &NAT_WORKLOADS, 1.0);
     Ok(())
 }
 
@@ -136,8 +136,8 @@ fn run_interleaved(
     workloads: &[SocketWorkload],
 ) -> Result<(), Error> {
     let mut testbeds = Vec::new();
-    for system in systems.iter().filter(|system| context.includes(system.name(), baseline)) {
-        let setup = table.available(system.name(), context.connect(*system, "kernel"))?;
+    for system in systems.iter().filter(|system| context.measures(system.name(), baseline)) {
+        let setup = table.or_unavailable(system.name(), context.connect(*system, "kernel"))?;
         if let Some((testbed, mut connection)) = setup {
             connection.rest(true)?;
             testbeds.push((system.name(), testbed, connection));
@@ -166,7 +166,7 @@ pub(super) const THROUGHPUT: &str = "throughput";
 pub(super) const NO_TRAFFIC: &str = "no traffic";
 const CONNECTIONS: &str = "connections";
 
-/// The traffic between two containers.
+/// A kind of TCP or UDP traffic that is measured between two containers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SocketWorkload {
     Bulk { streams: usize, v6: bool },
@@ -215,7 +215,6 @@ impl SocketWorkload {
         Ok(())
     }
 
-    /// Runs the workload once.
     pub(super) fn run(
         self,
         pair: &Pair<'_>,
@@ -239,11 +238,12 @@ impl SocketWorkload {
             Self::RoundTrips => {
                 let stats = udp::replicated_round_trips(pair, replicas, 64, time, cancel)?;
                 let reading = |(percentile, value)| Reading {
-                    at: Some(Point { axis: PERCENTILE.to_owned(), value: percentile }),
+                    point: Some(Point { axis: PERCENTILE.to_owned(), value: percentile }),
                     ..Reading::new("round trip", "µs", Better::Lower, value)
                 };
-                let times = [(50.0, stats.p50_us), (99.0, stats.p99_us), (99.9, stats.p999_us)];
-                times.map(reading).into()
+                let percentiles =
+                    [(50.0, stats.p50_us), (99.0, stats.p99_us), (99.9, stats.p999_us)];
+                percentiles.map(reading).into()
             }
         })
     }

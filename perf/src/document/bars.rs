@@ -14,22 +14,23 @@ pub(super) struct BarChart<'a> {
 
 impl<'a> BarChart<'a> {
     /// The bar charts of a table: throughput, and every figure with a baseline, target or reference.
-    pub(super) fn of(document: &'a Document, table: &str) -> Vec<Self> {
+    pub(super) fn for_table(document: &'a Document, table: &str) -> Vec<Self> {
         let figures = document.figures_of(table).filter(|figure| figure.key.at.is_none());
-        let chart = |figures: Vec<&'a Figure>| {
+        let build_chart = |figures: Vec<&'a Figure>| {
             let mut workloads = group_by(figures.iter().copied(), |figure| &figure.key.workload);
             workloads.retain(|figures| needs_chart(figures));
             (!workloads.is_empty()).then_some(Self { first_figure: figures[0], workloads })
         };
         let quantities = group_by(figures, |figure| (&figure.key.quantity, &figure.unit));
-        quantities.into_iter().filter_map(chart).collect()
+        quantities.into_iter().filter_map(build_chart).collect()
     }
 
     /// Renders the chart. `class` returns the CSS class for the colour of a system under test.
     pub(super) fn draw(&self, class: impl Fn(&str) -> String) -> Markup {
         let values = self.workloads.iter().flatten().copied().flat_map(scale_values);
         let scale_max = values.fold(f64::MIN_POSITIVE, f64::max);
-        let percent = |value: f64| format!("{:.2}%", (value / scale_max * 100.0).clamp(0.0, 100.0));
+        let css_percent =
+            |value: f64| format!("{:.2}%", (value / scale_max * 100.0).clamp(0.0, 100.0));
         html! {
             figure.bars {
                 figcaption {
@@ -41,14 +42,14 @@ impl<'a> BarChart<'a> {
                     @for figure in figures {
                         div class={ "bar " (class(&figure.key.subject)) } {
                             span.name { (figure.key.subject) }
-                            span.track { (draw_bar(figure, figures, &percent)) }
+                            span.track { (draw_bar(figure, figures, &css_percent)) }
                             span.value { (figure.format_with(|values| number(values.median))) }
                         }
                     }
                     @for reference in figures.iter().filter_map(|figure| figure.reference.as_ref()) {
                         div.bar.reference {
                             span.name { (reference.subject) }
-                            span.track { i.fill style=(format!("width:{}", percent(reference.value))) {} }
+                            span.track { i.fill style=(format!("width:{}", css_percent(reference.value))) {} }
                             span.value { (number(reference.value)) }
                         }
                     }
@@ -65,12 +66,13 @@ fn needs_chart(figures: &[&Figure]) -> bool {
 
 /// The values of a figure that the chart's axis must cover.
 fn scale_values(figure: &Figure) -> impl Iterator<Item = f64> {
-    let highest = figure.spread().filter(|_| figure.disturbed.is_none()).map(|spread| spread.high);
+    let max_value =
+        figure.spread().filter(|_| figure.disturbed.is_none()).map(|spread| spread.high);
     let reference = figure.reference.as_ref().map(|reference| reference.value);
-    [highest, target(figure), reference].into_iter().flatten()
+    [max_value, target_value(figure), reference].into_iter().flatten()
 }
 
-/// Renders one bar with its spread, and on heddle's bar the targets.
+/// Renders one bar with its minimum and maximum. heddle's bar also gets the target markers.
 fn draw_bar(
     figure: &Figure,
     workload_figures: &[&Figure],
@@ -78,7 +80,7 @@ fn draw_bar(
 ) -> Markup {
     let values = figure.spread().filter(|_| figure.disturbed.is_none());
     let is_heddle = figure.key.subject == HEDDLE;
-    let targets = workload_figures.iter().copied().filter(|_| is_heddle).filter_map(target);
+    let targets = workload_figures.iter().copied().filter(|_| is_heddle).filter_map(target_value);
     html! {
         @if let Some(values) = values {
             i.fill style=(format!("width:{}", percent(values.median))) {}
@@ -91,7 +93,7 @@ fn draw_bar(
 }
 
 /// heddle's target value in the figure's unit. A baseline's figure stores the target as a ratio, which is converted here.
-fn target(figure: &Figure) -> Option<f64> {
+fn target_value(figure: &Figure) -> Option<f64> {
     let target = figure.target?;
     if figure.key.subject == HEDDLE { Some(target) } else { Some(target * figure.spread()?.median) }
 }

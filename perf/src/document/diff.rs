@@ -21,7 +21,7 @@ use super::number::format_spread;
 use super::{Better, Document, Figure, HEDDLE, Key, Pair};
 use crate::spread::Spread;
 
-/// The difference of two documents.
+/// The result of comparing two benchmark reports.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Diff {
     /// The changed figures, regressions first.
@@ -74,7 +74,7 @@ pub struct Incomparable {
     /// The figure's key.
     #[serde(flatten)]
     pub key: Key,
-    /// Why it cannot be compared.
+    /// The reason why the two measurements cannot be compared.
     pub reason: String,
 }
 
@@ -82,7 +82,7 @@ pub struct Incomparable {
 const SIGNIFICANCE_LEVEL: f64 = 0.05;
 
 /// Units of deterministic counts, for which one repeat is enough.
-const EXACT_UNITS: [&str; 3] = ["instructions", "allocations", "bytes"];
+const EXACT_COUNT_UNITS: [&str; 3] = ["instructions", "allocations", "bytes"];
 
 /// The spread and the number of a figure's repeats.
 #[derive(Clone, Copy)]
@@ -97,7 +97,7 @@ impl Diff {
         let (mut changes, mut incomparable, mut unchanged) = (Vec::new(), Vec::new(), 0);
         for old_figure in &old.figures {
             let Some(new_figure) = new.figure(&old_figure.key) else { continue };
-            for comparison in compare([old, new], [old_figure, new_figure]) {
+            for comparison in compare_figure([old, new], [old_figure, new_figure]) {
                 match comparison {
                     Ok(Some(change)) => changes.push(change),
                     Ok(None) => unchanged += 1,
@@ -113,13 +113,12 @@ impl Diff {
         Self { changes, unchanged, incomparable, only_old, only_new, other_machine }
     }
 
-    /// Whether anything got worse.
+    /// Whether any measurement has regressed.
     pub fn is_worse(&self) -> bool {
         self.changes.iter().any(|change| change.verdict == Verdict::Worse)
     }
 }
 
-/// The keys that are in `from` but not in `to`.
 fn missing_keys(from: &Document, to: &Document) -> Vec<Key> {
     let keys = from.figures.iter().map(|figure| &figure.key);
     keys.filter(|key| to.figure(key).is_none()).cloned().collect()
@@ -128,7 +127,7 @@ fn missing_keys(from: &Document, to: &Document) -> Vec<Key> {
 type Comparison = Result<Option<Change>, String>;
 
 /// Compares one of heddle's figures: by its ratio to each baseline that both reports have, or else by value.
-fn compare(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> {
+fn compare_figure(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> {
     let [old, new] = figures;
     if old.key.subject != HEDDLE {
         return Vec::new();
@@ -137,8 +136,9 @@ fn compare(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> 
         return vec![Err(format!("disturbed: {reason}"))];
     }
     let compare_ratio = |baseline: &Figure| {
-        let samples = [ratio(old, baseline)?, ratio(new, documents[1].figure(&baseline.key)?)?];
-        Some(change(new, Some(&baseline.key.subject), samples))
+        let samples =
+            [ratio_sample(old, baseline)?, ratio_sample(new, documents[1].figure(&baseline.key)?)?];
+        Some(detect_change(new, Some(&baseline.key.subject), samples))
     };
     let is_baseline =
         |figure: &&Figure| figure.key.subject != HEDDLE && figure.key.is_beside(&old.key);
@@ -147,22 +147,25 @@ fn compare(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> 
     if !ratio_changes.is_empty() {
         return ratio_changes;
     }
-    let values =
+    let sample_of =
         |figure: &Figure| Some(Sample { spread: figure.spread()?, repeats: figure.values.len() });
-    match (values(old), values(new)) {
-        (Some(old_sample), Some(new_sample)) => vec![change(new, None, [old_sample, new_sample])],
+    match (sample_of(old), sample_of(new)) {
+        (Some(old_sample), Some(new_sample)) => {
+            vec![detect_change(new, None, [old_sample, new_sample])]
+        }
         _ => vec![Err("no values".to_owned())],
     }
 }
 
-fn ratio(heddle: &Figure, peer: &Figure) -> Option<Sample> {
+fn ratio_sample(heddle: &Figure, peer: &Figure) -> Option<Sample> {
     let spread = Pair { heddle: Some(heddle), peer: Some(peer) }.ratio()?;
     Some(Sample { spread, repeats: heddle.values.len() })
 }
 
 /// Decides whether a figure differs significantly between the old and the new report.
-fn change(figure: &Figure, peer: Option<&str>, [old, new]: [Sample; 2]) -> Comparison {
-    let is_exact = old.repeats == 1 && new.repeats == 1 && EXACT_UNITS.contains(&&*figure.unit);
+fn detect_change(figure: &Figure, peer: Option<&str>, [old, new]: [Sample; 2]) -> Comparison {
+    let is_exact =
+        old.repeats == 1 && new.repeats == 1 && EXACT_COUNT_UNITS.contains(&&*figure.unit);
     if !is_exact && p_value(old.repeats, new.repeats) > SIGNIFICANCE_LEVEL {
         return Err(format!("too few repeats: {} and {}", old.repeats, new.repeats));
     }
@@ -207,9 +210,9 @@ impl fmt::Display for Diff {
                  comparable."
             )?;
         }
-        let count =
+        let count_of =
             |verdict| self.changes.iter().filter(|change| change.verdict == verdict).count();
-        let (worse, better) = (count(Verdict::Worse), count(Verdict::Better));
+        let (worse, better) = (count_of(Verdict::Worse), count_of(Verdict::Better));
         let (unchanged, skipped) = (self.unchanged, self.incomparable.len());
         writeln!(
             f,
@@ -254,12 +257,13 @@ mod tests {
         diff(old, new).changes.iter().map(|change| change.verdict).collect()
     }
 
-    const OLD: [f64; 5] = [10.0, 10.5, 11.0, 10.2, 10.1];
+    const OLD_VALUES: [f64; 5] = [10.0, 10.5, 11.0, 10.2, 10.1];
 
     #[test]
-    fn only_disjoint_ranges_count_as_a_change() {
-        let verdicts_for =
-            |values: &[f64]| verdicts(vec![figure(HEDDLE, &OLD)], vec![figure(HEDDLE, values)]);
+    fn change_is_reported_only_if_old_and_new_value_ranges_do_not_overlap() {
+        let verdicts_for = |values: &[f64]| {
+            verdicts(vec![figure(HEDDLE, &OLD_VALUES)], vec![figure(HEDDLE, values)])
+        };
         assert_eq!(verdicts_for(&[11.1, 12.0, 11.5, 11.2, 11.3]), [Verdict::Better]);
         assert_eq!(verdicts_for(&[11.0, 12.0, 11.5, 11.2, 11.3]), []);
         assert_eq!(verdicts_for(&[9.0, 9.9, 9.5, 9.6, 9.7]), [Verdict::Worse]);
@@ -269,12 +273,12 @@ mod tests {
 
     #[test]
     fn slowdown_shared_with_the_baseline_is_not_a_regression() {
-        let slower = OLD.map(|value| value / 2.0);
+        let slower_values = OLD_VALUES.map(|value| value / 2.0);
         let figures = |values: &[f64]| vec![figure(HEDDLE, values), figure("bridge", values)];
-        assert_eq!(verdicts(figures(&OLD), figures(&slower)), []);
-        let mut new = figures(&slower);
-        new[1] = figure("bridge", &OLD);
-        let diff = diff(figures(&OLD), new);
+        assert_eq!(verdicts(figures(&OLD_VALUES), figures(&slower_values)), []);
+        let mut new = figures(&slower_values);
+        new[1] = figure("bridge", &OLD_VALUES);
+        let diff = diff(figures(&OLD_VALUES), new);
         assert!(diff.is_worse());
         assert_eq!(diff.changes[0].peer.as_deref(), Some("bridge"));
         let text = diff.to_string();
@@ -296,10 +300,10 @@ mod tests {
     }
 
     #[test]
-    fn missing_and_disturbed_figures_are_listed() {
+    fn diff_lists_measurements_that_are_missing_or_unreliable() {
         let disturbed = Figure { disturbed: Some("load".to_owned()), ..figure(HEDDLE, &[1.0; 5]) };
-        let old = vec![figure(HEDDLE, &OLD), figure("bridge", &OLD)];
-        let diff = diff(old, vec![disturbed, figure("OVS", &OLD)]);
+        let old = vec![figure(HEDDLE, &OLD_VALUES), figure("bridge", &OLD_VALUES)];
+        let diff = diff(old, vec![disturbed, figure("OVS", &OLD_VALUES)]);
         assert_eq!((diff.incomparable.len(), diff.unchanged, diff.is_worse()), (1, 0, false));
         let text = diff.to_string();
         assert!(text.contains("not compared: tcp: one stream, throughput: disturbed: load"));

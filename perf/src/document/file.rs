@@ -21,7 +21,7 @@ pub enum Error {
     Schema { path: PathBuf, found: String },
 }
 
-/// The field that all format versions have.
+/// Only the `schema` field of a report, which is read first to check the format version.
 #[derive(Deserialize)]
 struct VersionField {
     schema: String,

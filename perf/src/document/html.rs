@@ -8,7 +8,7 @@ use super::plot::{Line, Plot};
 use super::text::LEGEND;
 use super::{Document, Figure, HEDDLE, group_by};
 
-const STYLE: &str = include_str!("page.css");
+const PAGE_CSS: &str = include_str!("page.css");
 
 const BARS_LEGEND: &str = "\
     In bar charts, the thin line spans the lowest to the highest repeat, and the double line marks \
@@ -18,7 +18,7 @@ impl Document {
     /// Renders the report as an HTML page.
     pub fn html(&self) -> String {
         let Self { command, origin, seconds, .. } = self;
-        let systems = SystemNames::of(self);
+        let systems = SystemNames::from_document(self);
         let page = html! {
             (DOCTYPE)
             html lang="en" {
@@ -26,7 +26,7 @@ impl Document {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { "heddle " (command.join(" ")) }
-                    style { (PreEscaped(STYLE)) }
+                    style { (PreEscaped(PAGE_CSS)) }
                 }
                 body {
                     h1 { "heddle " (command.join(" ")) }
@@ -45,8 +45,8 @@ impl Document {
             section {
                 h2 { (table) }
                 div.charts {
-                    @for bars in BarChart::of(self, table) { (bars.draw(|subject| systems.class(subject))) }
-                    @for curve in self.curves(table) { (draw(&curve, systems)) }
+                    @for bars in BarChart::for_table(self, table) { (bars.draw(|subject| systems.css_class(subject))) }
+                    @for curve in self.curves(table) { (draw_plot(&curve, systems)) }
                 }
                 (render_table(&self.pairs(table)))
                 @for note in self.notes_of(table) { p.note { (note) } }
@@ -76,15 +76,16 @@ impl Document {
     }
 }
 
-fn draw(curve: &[&Figure], systems: &SystemNames<'_>) -> Markup {
+fn draw_plot(curve: &[&Figure], systems: &SystemNames<'_>) -> Markup {
     let [first, ..] = curve else { return html! {} };
-    let line = |subject: &&'_ str| {
+    let line_of = |subject: &&'_ str| {
         let figures: Vec<&Figure> =
             curve.iter().filter(|figure| figure.key.subject == *subject).copied().collect();
-        (!figures.is_empty())
-            .then(|| Line::of(figures[0].key.subject.as_str(), systems.class(subject), &figures))
+        (!figures.is_empty()).then(|| {
+            Line::of(figures[0].key.subject.as_str(), systems.css_class(subject), &figures)
+        })
     };
-    let lines: Vec<Line<'_>> = systems.0.iter().filter_map(line).collect();
+    let lines: Vec<Line<'_>> = systems.0.iter().filter_map(line_of).collect();
     let axis_name = first.key.at.as_ref().map_or("", |at| &at.axis);
     let plot = Plot { axis_name, unit: &first.unit, lines };
     html! {
@@ -102,7 +103,7 @@ fn draw(curve: &[&Figure], systems: &SystemNames<'_>) -> Markup {
 struct SystemNames<'a>(Vec<&'a str>);
 
 impl<'a> SystemNames<'a> {
-    fn of(document: &'a Document) -> Self {
+    fn from_document(document: &'a Document) -> Self {
         let groups = group_by(&document.figures, |figure| &figure.key.subject);
         let baselines =
             groups.into_iter().map(|group| &*group[0].key.subject).filter(|name| *name != HEDDLE);
@@ -110,7 +111,7 @@ impl<'a> SystemNames<'a> {
     }
 
     /// The CSS class for the colour of a system under test. Baselines cycle through six colours.
-    fn class(&self, subject: &str) -> String {
+    fn css_class(&self, subject: &str) -> String {
         match self.0.iter().position(|name| *name == subject) {
             None | Some(0) => "s0".to_owned(),
             Some(index) => format!("s{}", (index - 1) % 6 + 1),
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn throughput_has_a_bar_and_latency_a_curve_per_system_under_test() {
+    fn html_report_draws_throughput_as_bars_and_latency_as_curves() {
         let page = document().html();
         assert_eq!(page.matches("class=\"fill\"").count(), 4);
         assert_eq!(page.matches("<svg").count(), 1);

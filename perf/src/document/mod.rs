@@ -24,13 +24,13 @@ use crate::spread::Spread;
 #[doc(hidden)]
 pub use crate::released::document::*;
 pub use file::Error;
-pub(crate) use origin::disturbance;
+pub(crate) use origin::disturbance_text;
 pub use pair::Pair;
 
 /// The format version of a [`Document`]. It is raised when readers have to change.
 pub const SCHEMA: &str = "heddle-perf/1";
 
-/// A thread that got less than this share of its core counts as disturbed.
+/// A measurement is marked as disturbed (unreliable) if its thread got less than this fraction of its core's time.
 pub const MIN_CPU_SHARE: f64 = 0.98;
 
 /// The axis name of a latency distribution, on which [`Point::value`] is a percentile such as 99.9.
@@ -211,7 +211,7 @@ impl Document {
         tables.iter().map(|table| &*table[0].key.table).collect()
     }
 
-    /// The figure of this key.
+    /// Looks up a measurement by its key.
     pub fn figure(&self, key: &Key) -> Option<&Figure> {
         self.figures.iter().find(|figure| figure.key == *key)
     }
@@ -279,7 +279,7 @@ impl Figure {
         }
     }
 
-    /// Attaches the scheduling conditions, and marks the figure as disturbed if they were poor.
+    /// Records the scheduling conditions of the measurement, and marks it as disturbed if its thread's CPU share was too low.
     #[must_use]
     pub fn under(self, conditions: Conditions) -> Self {
         let disturbed = self.disturbed.or_else(|| conditions.disturbance());

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn precision_depends_on_the_magnitude() {
+    fn larger_numbers_are_printed_with_fewer_decimals() {
         let numbers = [34_812.6, 257.4, 67.25, 1.5, 0.0625, 0.000_67, 0.0].map(number);
         assert_eq!(numbers, ["34813", "257", "67.2", "1.50", "0.062", "0.00067", "0"]);
         let labels = [1e6, 257_000.0, 300.0, 0.05, 99.9].map(axis_label);

@@ -13,9 +13,9 @@ impl Origin {
         let started = SystemTime::now().duration_since(UNIX_EPOCH);
         Self {
             machine: Machine::current(),
-            processor: processor(),
+            processor: processor_name(),
             clocks_per_second: dataplane::cpu::tsc_frequency(),
-            commit: commit(),
+            commit: git_commit(),
             started: started.map_or(0, |time| time.as_secs()),
         }
     }
@@ -39,8 +39,8 @@ impl fmt::Display for Origin {
 }
 
 impl Conditions {
-    /// Combines two optional conditions into the lower CPU share and the longer stall.
-    pub(crate) fn worse(left: Option<Self>, right: Option<Self>) -> Option<Self> {
+    /// Merges the scheduling conditions of two measurements: takes the lower CPU share and the longer stall.
+    pub(crate) fn worse_of(left: Option<Self>, right: Option<Self>) -> Option<Self> {
         let Some((left, right)) = left.zip(right) else { return left.or(right) };
         Some(Self {
             share: left.share.min(right.share),
@@ -53,19 +53,19 @@ impl Conditions {
         self.share >= MIN_CPU_SHARE
     }
 
-    /// Describes the disturbance, if there was one.
+    /// A message that states the thread's CPU share, if that was too low for a reliable measurement.
     pub fn disturbance(self) -> Option<String> {
-        (!self.undisturbed()).then(|| disturbance(self.share))
+        (!self.undisturbed()).then(|| disturbance_text(self.share))
     }
 }
 
 /// The message for a thread that had less than [`MIN_CPU_SHARE`] of its core.
-pub(crate) fn disturbance(share: f64) -> String {
+pub(crate) fn disturbance_text(share: f64) -> String {
     format!("the measured thread had {share:.3} of its core")
 }
 
 /// The model name in `/proc/cpuinfo`.
-fn processor() -> String {
+fn processor_name() -> String {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let line = text.lines().find(|line| line.starts_with("model name"));
     let name = line.and_then(|line| line.split_once(": "));
@@ -73,7 +73,7 @@ fn processor() -> String {
 }
 
 /// `HEDDLE_COMMIT` at build time, or else the Git revision of the current directory.
-fn commit() -> String {
+fn git_commit() -> String {
     if let Some(commit) = option_env!("HEDDLE_COMMIT") {
         return commit.to_owned();
     }

@@ -9,9 +9,9 @@ use crate::spread::{Spread, median_interval};
 /// heddle's figure and a baseline's for the same workload. At least one is present.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Pair<'a> {
-    /// heddle's figure.
+    /// heddle's measurement.
     pub heddle: Option<&'a Figure>,
-    /// The baseline's figure.
+    /// The baseline's measurement.
     pub peer: Option<&'a Figure>,
 }
 
@@ -54,7 +54,6 @@ impl<'a> Pair<'a> {
         ratios.map(|ratio| ratio.is_finite().then_some(ratio)).collect()
     }
 
-    /// heddle's figure, or else the baseline's.
     pub(super) fn heddle_or_baseline(self) -> Option<&'a Figure> {
         self.heddle.or(self.peer)
     }
@@ -62,17 +61,17 @@ impl<'a> Pair<'a> {
     /// The pair's table row, in the order of [`HEADINGS`].
     pub(super) fn cells(self) -> [String; HEADINGS.len()] {
         let Some(figure) = self.heddle_or_baseline() else { return Default::default() };
-        let value = |figure: Option<&Figure>| Some(figure?.format_with(format_spread));
+        let format_value = |figure: Option<&Figure>| Some(figure?.format_with(format_spread));
         let interval = self.ratios().and_then(median_interval);
         let reference =
             figure.reference.as_ref().map(|other| format!("{} {}", other.subject, other.value));
         [
             figure.key.workload_label(),
             figure.key.quantity.clone(),
-            value(self.heddle).unwrap_or_default(),
+            format_value(self.heddle).unwrap_or_default(),
             figure.unit.clone(),
             self.peer.map_or(String::new(), |peer| peer.key.subject.clone()),
-            value(self.peer).unwrap_or_default(),
+            format_value(self.peer).unwrap_or_default(),
             self.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}")),
             interval.map_or(String::new(), |(low, high)| format!("{low:.3}-{high:.3}")),
             self.target_cell(),
@@ -83,7 +82,6 @@ impl<'a> Pair<'a> {
         ]
     }
 
-    /// heddle's absolute target, and its target ratio to the baseline.
     fn target_cell(self) -> String {
         let describe = |(figure, suffix): (Option<&Figure>, &str)| {
             Some(format!("{}{}{suffix}", bound_symbol(figure?.better), figure?.target?))
@@ -94,8 +92,8 @@ impl<'a> Pair<'a> {
 
     /// The table cell with the CPU cost of heddle and of the baseline.
     fn cpu_cell(self) -> String {
-        let cost = |figure: Option<&'a Figure>| figure.and_then(|figure| figure.cpu.as_ref());
-        let (heddle, peer) = (cost(self.heddle), cost(self.peer));
+        let cost_of = |figure: Option<&'a Figure>| figure.and_then(|figure| figure.cpu.as_ref());
+        let (heddle, peer) = (cost_of(self.heddle), cost_of(self.peer));
         let Some(first_cost) = heddle.or(peer) else { return String::new() };
         let seconds =
             [heddle, peer].map(|cost| cost.map_or("-".to_owned(), |cost| number(cost.seconds)));
@@ -196,11 +194,11 @@ mod tests {
     #[test]
     fn each_baseline_is_paired_with_heddle_once() {
         let document = document();
-        let subjects = |pair: &Pair<'_>| {
+        let subjects_of = |pair: &Pair<'_>| {
             let name = |figure: Option<&Figure>| figure.map(|figure| figure.key.subject.clone());
             (name(pair.heddle), name(pair.peer))
         };
-        let pairs: Vec<_> = document.pairs("tcp").iter().map(subjects).collect();
+        let pairs: Vec<_> = document.pairs("tcp").iter().map(subjects_of).collect();
         let subject = |name: &str| Some(name.to_owned());
         assert_eq!(pairs[0], (subject(HEDDLE), subject("Linux bridge")));
         assert_eq!(pairs[1], (subject(HEDDLE), subject("<b>OVS</b>")));

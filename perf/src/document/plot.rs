@@ -18,15 +18,14 @@ pub(super) struct Plot<'a> {
 /// The curve of one system under test.
 pub(super) struct Line<'a> {
     pub(super) subject: &'a str,
-    /// The CSS class of its colour.
     pub(super) css_class: String,
     /// Position and values of each point, in ascending order of position.
     pub(super) points: Vec<(f64, Spread)>,
 }
 
 /// The plot's geometry in SVG units, which are pixels at its natural size.
-const WIDTH: f64 = 360.0;
-const HEIGHT: f64 = 220.0;
+const SVG_WIDTH: f64 = 360.0;
+const SVG_HEIGHT: f64 = 220.0;
 const PLOT_LEFT: f64 = 46.0;
 const PLOT_RIGHT: f64 = 346.0;
 const PLOT_TOP: f64 = 12.0;
@@ -37,12 +36,12 @@ const LABEL_WIDTH: f64 = 30.0;
 impl<'a> Line<'a> {
     /// Builds a curve from the undisturbed figures. Zero is omitted, because the axis is logarithmic.
     pub(super) fn of(subject: &'a str, css_class: String, figures: &[&Figure]) -> Self {
-        let point = |figure: &&Figure| {
+        let point_of = |figure: &&Figure| {
             let position = figure.key.at.as_ref()?.value;
             let values = figure.spread().filter(|_| figure.disturbed.is_none())?;
             (values.low > 0.0 && values.high.is_finite()).then_some((position, values))
         };
-        let mut points: Vec<(f64, Spread)> = figures.iter().filter_map(point).collect();
+        let mut points: Vec<(f64, Spread)> = figures.iter().filter_map(point_of).collect();
         points.sort_by(|(left, _), (right, _)| left.total_cmp(right));
         Self { subject, css_class, points }
     }
@@ -66,7 +65,7 @@ impl Plot<'_> {
         let x = |position: f64| x_scale.to_svg(self.axis_coordinate(position));
         let y = |value: f64| y_scale.to_svg(value.log10());
         html! {
-            svg viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) role="img" {
+            svg viewBox=(format!("0 0 {SVG_WIDTH} {SVG_HEIGHT}")) role="img" {
                 @for tick in &ticks {
                     line.grid x1=(PLOT_LEFT) x2=(PLOT_RIGHT) y1=(round_to_tenth(y(*tick))) y2=(round_to_tenth(y(*tick))) {}
                     text.value x=(PLOT_LEFT - 6.0) y=(round_to_tenth(y(*tick) + 4.0)) { (axis_label(*tick)) }
@@ -81,10 +80,10 @@ impl Plot<'_> {
     }
 
     fn line(&self, line: &Line<'_>, x: &impl Fn(f64) -> f64, y: &impl Fn(f64) -> f64) -> Markup {
-        let vertex = |(position, values): &(f64, Spread)| {
+        let svg_point = |(position, values): &(f64, Spread)| {
             format!("{},{}", round_to_tenth(x(*position)), round_to_tenth(y(values.median)))
         };
-        let path = line.points.iter().map(vertex).collect::<Vec<_>>().join(" ");
+        let path = line.points.iter().map(svg_point).collect::<Vec<_>>().join(" ");
         html! {
             g class=(line.css_class) {
                 polyline points=(path) {}
@@ -98,7 +97,7 @@ impl Plot<'_> {
         }
     }
 
-    /// The unscaled axis coordinate of a position. Percentiles use a logarithmic tail scale, so that 90, 99 and 99.9 are evenly spaced.
+    /// Maps an x value to the axis's logarithmic scale. Percentiles are scaled by their tail, so that 90, 99 and 99.9 are evenly spaced.
     fn axis_coordinate(&self, position: f64) -> f64 {
         const MAX_PERCENTILE: f64 = 99.9999;
         if self.axis_name == PERCENTILE {
@@ -133,7 +132,7 @@ impl Scale {
 /// Round tick values that enclose `low` and `high`: 1, 2, 5, 10, or only powers of ten if those would be too
 /// many.
 pub(super) fn ticks(low: f64, high: f64) -> Vec<f64> {
-    let with_steps = |steps: &'static [f64]| {
+    let ticks_with = |steps: &'static [f64]| {
         let lowest_decade = 10f64.powf(low.log10().floor());
         let decades = iter::successors(Some(lowest_decade), |decade| Some(decade * 10.0));
         let mut ticks = Vec::new();
@@ -149,8 +148,8 @@ pub(super) fn ticks(low: f64, high: f64) -> Vec<f64> {
         }
         ticks
     };
-    let fine_ticks = with_steps(&[1.0, 2.0, 5.0]);
-    if fine_ticks.len() <= 7 { fine_ticks } else { with_steps(&[1.0]) }
+    let fine_ticks = ticks_with(&[1.0, 2.0, 5.0]);
+    if fine_ticks.len() <= 7 { fine_ticks } else { ticks_with(&[1.0]) }
 }
 
 /// Selects the positions whose labels do not overlap.
@@ -173,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_are_round_and_enclose_all_values() {
+    fn axis_ticks_are_round_numbers_that_enclose_all_values() {
         assert_eq!(ticks(5.3, 5.4), [5.0, 10.0]);
         assert_eq!(ticks(1.0, 1.0), [1.0, 2.0]);
         assert_eq!(ticks(14.0, 257.0), [10.0, 20.0, 50.0, 100.0, 200.0, 500.0]);
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn percentile_axis_is_spaced_by_nines_and_an_empty_plot_has_a_note() {
+    fn p90_p99_and_p999_are_evenly_spaced_and_an_empty_plot_shows_a_note() {
         let values = |median| Spread { median, low: median, high: median };
         let points = [(90.0, 5.0), (99.0, 6.0), (99.9, 7.0), (100.0, 9.0)];
         let points = points.map(|(percentile, median)| (percentile, values(median))).to_vec();

@@ -12,23 +12,23 @@ use super::{Better, Document, Pair};
 use crate::spread::{Spread, median_interval};
 
 /// The chart's CSS. It sets a background, because the embedding page's colour theme may differ from the system's.
-const STYLE: &str = include_str!("ratios.css");
+const CHART_CSS: &str = include_str!("ratios.css");
 
 const LEGEND: &str = "heddle's speed over the baseline's: median and 95 % confidence interval \
                       (range, below six pairs). Orange: the whole interval is below 1.";
 
-/// The geometry, in pixels.
+/// The dimensions of the chart, in pixels.
 const MARGIN: f64 = 18.0;
 const ROW_HEIGHT: f64 = 24.0;
 const PANEL_WIDTH: f64 = 220.0;
 /// The width of the column at the right of each panel that shows the medians as text.
 const VALUE_WIDTH: f64 = 62.0;
-/// An upper estimate of a character's mean width.
+/// The assumed width of a character in pixels; rather too large than too small.
 const CHARACTER_WIDTH: f64 = 7.0;
 const MIN_WIDTH: f64 = 800.0;
 
 /// The range that the axis always covers, so that a difference of a few percent looks small.
-const MIN_RANGE: [f64; 2] = [0.5, 2.0];
+const MIN_AXIS_RANGE: [f64; 2] = [0.5, 2.0];
 
 /// One plotted ratio of heddle to a baseline.
 struct RatioPoint {
@@ -38,7 +38,7 @@ struct RatioPoint {
     ratio: Spread,
 }
 
-/// The plotted ratios of one report table.
+/// The chart of one report table: a grid of panels with heddle's ratios to its baselines.
 struct Grid<'a> {
     title: &'a str,
     points: Vec<RatioPoint>,
@@ -47,12 +47,12 @@ struct Grid<'a> {
 impl Document {
     /// Draws every ratio of heddle to a baseline as an SVG image; `None` if the report has none.
     pub fn ratio_chart(&self) -> Option<String> {
-        let grid = |title| {
+        let grid_of = |title| {
             let pairs = self.pairs(title).into_iter().filter(is_shown);
-            Grid { title, points: pairs.filter_map(RatioPoint::of).collect() }
+            Grid { title, points: pairs.filter_map(RatioPoint::from_pair).collect() }
         };
         let grids: Vec<_> =
-            self.tables().into_iter().map(grid).filter(|grid| !grid.points.is_empty()).collect();
+            self.tables().into_iter().map(grid_of).filter(|grid| !grid.points.is_empty()).collect();
         let width = grids.iter().map(Grid::width).reduce(f64::max)?.max(MIN_WIDTH);
         let (mut bottom, mut drawings) = (MARGIN, Vec::new());
         for grid in &grids {
@@ -60,19 +60,20 @@ impl Document {
             bottom += grid.height();
         }
         let (height, machine) = (bottom + 2.0 * MARGIN + 4.0, &self.origin.machine);
-        let disturbed = self.figures.iter().filter(|figure| figure.disturbed.is_some()).count();
+        let disturbed_count =
+            self.figures.iter().filter(|figure| figure.disturbed.is_some()).count();
         let svg = html! {
             svg xmlns="http://www.w3.org/2000/svg" width=(width) height=(height)
                 viewBox={ "0 0 " (width) " " (height) } role="img" {
                 title { "heddle " (self.command.join(" ")) }
-                style { (PreEscaped(STYLE)) }
+                style { (PreEscaped(CHART_CSS)) }
                 rect.paper width=(width) height=(height) rx="8" {}
                 @for drawing in drawings { (drawing) }
                 text.note x=(MARGIN) y=(bottom + 4.0) { (LEGEND) }
                 text.note x=(MARGIN) y=(bottom + 4.0 + MARGIN) {
                     (self.origin.processor) ", " (machine.cores) " cores, Linux " (machine.kernel)
                     ", heddle " (self.origin.commit)
-                    @if disturbed > 0 { ". Disturbed figures that are left out: " (disturbed) }
+                    @if disturbed_count > 0 { ". Disturbed figures that are left out: " (disturbed_count) }
                 }
             }
         };
@@ -82,7 +83,7 @@ impl Document {
 
 impl RatioPoint {
     /// Builds the point for heddle's ratio to a baseline; `None` unless the ratio is positive, as the logarithmic axis requires.
-    fn of(pair: Pair<'_>) -> Option<Self> {
+    fn from_pair(pair: Pair<'_>) -> Option<Self> {
         let (heddle, baseline, mut ratios) = (pair.heddle?, pair.peer?, pair.ratios()?);
         if heddle.better? == Better::Lower {
             ratios.iter_mut().for_each(|ratio| *ratio = ratio.recip());
@@ -128,7 +129,7 @@ impl Grid<'_> {
         let y = |index: usize| (index as f64 + 2.5) * ROW_HEIGHT;
         let (top, bottom) = (2.0 * ROW_HEIGHT, y(rows.len()) - ROW_HEIGHT / 2.0);
         let interval_bounds = self.points.iter().flat_map(|mark| [mark.ratio.low, mark.ratio.high]);
-        let interval_bounds: Vec<f64> = interval_bounds.chain(MIN_RANGE).collect();
+        let interval_bounds: Vec<f64> = interval_bounds.chain(MIN_AXIS_RANGE).collect();
         let scale = Scale::new(
             interval_bounds.iter().map(|end| end.ln()),
             [0.0, PANEL_WIDTH - VALUE_WIDTH],
@@ -195,8 +196,9 @@ mod tests {
     fn plotted_ratio_has_a_confidence_interval_and_is_inverted_where_lower_is_better() {
         let values: Vec<f64> = (1..=20).map(f64::from).collect();
         let (heddle, baseline) = (figure(HEDDLE, &values), figure("bridge", &[1.0; 20]));
-        let mark =
-            |heddle: &Figure| RatioPoint::of(Pair { heddle: Some(heddle), peer: Some(&baseline) });
+        let mark = |heddle: &Figure| {
+            RatioPoint::from_pair(Pair { heddle: Some(heddle), peer: Some(&baseline) })
+        };
         assert_eq!(mark(&heddle).unwrap().ratio, Spread { median: 10.5, low: 6.0, high: 15.0 });
         let latency = Figure { better: Some(Better::Lower), ..figure(HEDDLE, &[4.0; 20]) };
         assert_eq!(mark(&latency).unwrap().ratio, Spread { median: 0.25, low: 0.25, high: 0.25 });
@@ -204,12 +206,12 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_the_first_panel_lacks_keeps_its_place() {
+    fn merging_row_names_keeps_the_order_of_a_name_first_seen_later() {
         assert_eq!(merge_in_order(["a", "c", "a", "b", "c"].into_iter()), ["a", "b", "c"]);
     }
 
     #[test]
-    fn chart_has_a_point_per_shown_ratio_and_escapes_text() {
+    fn ratio_chart_draws_one_point_per_ratio_and_escapes_labels() {
         let svg = document().ratio_chart().unwrap();
         // Expect four points: throughput against two baselines, and the p50 and p99 latency.
         assert_eq!(svg.matches("<circle").count(), 4, "{svg}");

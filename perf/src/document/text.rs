@@ -46,9 +46,9 @@ mod tests {
     #[test]
     fn text_report_lists_results_and_unavailable_baselines() {
         let text = document().to_string();
-        let line = |word: &str| text.lines().find(|line| line.contains(word)).unwrap();
+        let line_with = |word: &str| text.lines().find(|line| line.contains(word)).unwrap();
         assert!(text.starts_with("heddle perf compare <script>\nheddle "), "{text}");
-        let (heading, bridge) = (line("baseline value"), line("Linux bridge"));
+        let (heading, bridge) = (line_with("baseline value"), line_with("Linux bridge"));
         assert_eq!(heading.find("baseline "), bridge.find("Linux"), "{text}");
         assert!(bridge.contains("15.0 (14.0-16.0)") && bridge.contains("≥ 0.97×"), "{text}");
         assert!(bridge.contains("0.062 / 0.067 per Gbit"), "{text}");

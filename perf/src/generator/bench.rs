@@ -14,10 +14,10 @@ use crate::pipeline;
 /// An error in setting up a [`Bench`].
 #[derive(Debug, Error)]
 pub enum BenchError {
-    /// A device can't be used.
+    /// A network device cannot be opened.
     #[error(transparent)]
     End(#[from] DeviceError),
-    /// A pipeline in memory can't be started.
+    /// The in-memory pipeline cannot be started.
     #[error(transparent)]
     Inside(#[from] pipeline::Error),
 }
@@ -25,7 +25,7 @@ pub enum BenchError {
 /// A packet generator and sink, together with the ports through which it sends and receives.
 pub struct Bench {
     tester: Tester,
-    /// Declared after the tester, so that it is dropped after it.
+    /// Must be declared after `tester`, so that the ports outlive it on drop.
     ports: BenchPorts,
 }
 
@@ -88,7 +88,7 @@ mod tests {
     use crate::generator::{Amount, Order, Stream, StreamSpec};
 
     #[test]
-    fn frames_cross_a_pipeline_in_memory() {
+    fn in_memory_pipeline_forwards_all_generated_frames_intact() {
         let mut spec = StreamSpec::example(1, false);
         (spec.sizes, spec.flows.order) = (vec![(60, 1.0), (1514, 1.0)], Order::Uniform);
         let source = Source::Stream(Box::new(Stream::new(spec, 257).unwrap()));

@@ -35,7 +35,7 @@ pub enum SendBackend {
 /// A device and its network namespace.
 #[derive(Clone, Copy, Debug)]
 pub struct DeviceRef<'a> {
-    /// The network namespace.
+    /// The device's network namespace.
     pub netns: &'a Netns,
     /// The device's name in that namespace.
     pub device: &'a str,
@@ -78,18 +78,18 @@ pub fn open(
     receiver: Option<DeviceRef<'_>>,
 ) -> Result<(OpenDevices, TesterIo), DeviceError> {
     let pool = Arena::create(POOL_GEOMETRY)?.remove(0);
-    let frame_owners = Arc::new(Ledger::new(Arc::clone(pool.arena())));
-    let umem = sender.netns.run(|| Umem::register(frame_owners))??;
+    let umem_ledger = Arc::new(Ledger::new(Arc::clone(pool.arena())));
+    let umem = sender.netns.run(|| Umem::register(umem_ledger))??;
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
     let mut receiver_claim = None;
     if let Some(DeviceRef { netns, device }) = receiver {
-        let settings = (PortId(1), RX_BUFFERS);
-        let claim_device = || Ok(Claim::take(&umem, pins, device, settings)?);
+        let port_and_buffers = (PortId(1), RX_BUFFERS);
+        let claim_device = || Ok(Claim::take(&umem, pins, device, port_and_buffers)?);
         let (claim, queues) = netns.run(|| retry_while_busy(claim_device))??;
         ports.extend(queues.into_iter().map(|port| Box::new(port) as Box<dyn Port>));
         receiver_claim = Some((Netns::open(netns.path())?, claim));
     }
-    // A queue can have only one AF_XDP socket, so the receiving socket also sends.
+    // If the same device sends and receives, reuse the receiving socket, because a queue can have only one AF_XDP socket.
     let is_also_sender = |receiver: DeviceRef<'_>| {
         let is_same_netns = receiver.netns.identity()? == sender.netns.identity()?;
         Ok::<_, netns::Error>(is_same_netns && receiver.device == sender.device)
@@ -101,8 +101,8 @@ pub fn open(
     Ok((OpenDevices { receiver: receiver_claim, _umem: umem }, TesterIo { pool, ports }))
 }
 
-/// Repeats `open` while a queue is busy. The kernel frees the queue of a closed AF_XDP socket from a work queue
-/// (`xp_put_pool`), so that of the previous run may still be bound.
+/// Retries `open` while the device queue is busy. The kernel releases a closed AF_XDP socket's queue asynchronously (`xp_put_pool`), so the
+/// previous run's socket may still be bound.
 fn retry_while_busy<T>(open: impl Fn() -> Result<T, DeviceError>) -> Result<T, DeviceError> {
     let started = Instant::now();
     loop {

@@ -39,10 +39,10 @@ impl AddressRange {
 /// The order in which flows send.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub enum Order {
-    /// Each flow in turn.
+    /// Flows send in round-robin order.
     #[default]
     RoundRobin,
-    /// Uniformly at random.
+    /// Each packet's flow is chosen uniformly at random.
     Uniform,
     /// A Zipf distribution with this exponent: flow k sends in proportion to k^-exponent.
     Zipf(f64),
@@ -75,7 +75,7 @@ pub(super) struct FlowAddresses {
     /// The source and destination MAC addresses.
     pub(super) macs: [MacAddr; 2],
     /// The offsets of the source and destination from the first address of their ranges.
-    pub(super) hosts: [u32; 2],
+    pub(super) host_offsets: [u32; 2],
     pub(super) source_port: u16,
 }
 
@@ -92,7 +92,7 @@ impl Flows {
         #[expect(clippy::cast_possible_truncation, reason = "below 64,512")]
         let source_port = SOURCE_PORTS.0 + port as u16;
         let macs = [self.sources.mac(source), self.destinations.mac(destination)];
-        FlowAddresses { macs, hosts: [source, destination], source_port }
+        FlowAddresses { macs, host_offsets: [source, destination], source_port }
     }
 }
 
@@ -100,18 +100,16 @@ impl Flows {
 /// cost per packet.
 #[derive(Clone, Debug)]
 pub(super) struct Samples {
-    /// The precomputed choices, which are repeated cyclically.
     pub(super) values: Vec<u32>,
     next: usize,
 }
 
-/// Minimum number of precomputed choices.
 const MIN_SAMPLES: usize = 1 << 16;
 
 impl Samples {
     /// Precomputes the order in which `count` flows send. Each flow occurs about eight times per cycle, or less often above two million
     /// flows.
-    pub(super) fn of_flows(count: u32, order: Order, random: &mut Random) -> Self {
+    pub(super) fn for_flows(count: u32, order: Order, random: &mut Random) -> Self {
         let length = (8 * count as usize).clamp(MIN_SAMPLES, 1 << 24);
         let values = match order {
             Order::RoundRobin => (0..count).collect(),
@@ -147,10 +145,10 @@ fn weighted(weights: impl Iterator<Item = f64>, length: usize, random: &mut Rand
         total += weight;
         total
     }));
-    let last = cumulative_weights.len().saturating_sub(1);
+    let last_index = cumulative_weights.len().saturating_sub(1);
     let draw = |_| {
         let threshold = f64::from(random.below(u32::MAX)) / f64::from(u32::MAX) * total;
-        u32::try_from(cumulative_weights.partition_point(|sum| *sum <= threshold).min(last))
+        u32::try_from(cumulative_weights.partition_point(|sum| *sum <= threshold).min(last_index))
             .unwrap_or(u32::MAX)
     };
     (0..length).map(draw).collect()
@@ -163,13 +161,13 @@ mod tests {
 
     use super::*;
 
-    fn hosts(count: u32) -> AddressRange {
+    fn host_range(count: u32) -> AddressRange {
         let address = Ipv4Addr::new(10, 0, 0, 1).into();
         AddressRange { count, ..AddressRange::one(MacAddr([2, 0, 0, 0, 0, 255]), address) }
     }
 
     fn flows(count: u32) -> Flows {
-        let (sources, destinations) = (hosts(67), hosts(10));
+        let (sources, destinations) = (host_range(67), host_range(10));
         let order = Order::RoundRobin;
         Flows { sources, destinations, port: 9, count, order, connection: None }
     }
@@ -179,10 +177,13 @@ mod tests {
         let flows = flows(10_007);
         let tuples: Vec<FlowAddresses> =
             (0..flows.count).map(|flow| flows.addresses_of(flow, 0)).collect();
-        let distinct: HashSet<_> =
-            tuples.iter().map(|addresses| (addresses.hosts, addresses.source_port)).collect();
-        assert_eq!(distinct.len(), 10_007);
-        let destinations: HashSet<_> = tuples.iter().map(|addresses| addresses.hosts[1]).collect();
+        let distinct_tuples: HashSet<_> = tuples
+            .iter()
+            .map(|addresses| (addresses.host_offsets, addresses.source_port))
+            .collect();
+        assert_eq!(distinct_tuples.len(), 10_007);
+        let destinations: HashSet<_> =
+            tuples.iter().map(|addresses| addresses.host_offsets[1]).collect();
         assert_eq!(destinations.len(), 10);
         let macs: HashSet<_> = tuples.iter().map(|addresses| addresses.macs[0]).collect();
         assert_eq!(macs.len(), 67);
@@ -202,14 +203,14 @@ mod tests {
     #[test]
     fn samples_follow_the_uniform_zipf_and_round_robin_orders() {
         let share_of_first_ten = |order| {
-            let samples = Samples::of_flows(1009, order, &mut Random(67));
+            let samples = Samples::for_flows(1009, order, &mut Random(67));
             let count = samples.values.iter().filter(|flow| **flow < 10).count();
             count as f64 / samples.values.len() as f64
         };
         assert!((0.005..0.015).contains(&share_of_first_ten(Order::Uniform)));
         // The ratio of the harmonic numbers H(10) / H(1009) is 2.93 / 7.49.
         assert!((0.37..0.41).contains(&share_of_first_ten(Order::Zipf(1.0))));
-        let mut samples = Samples::of_flows(3, Order::RoundRobin, &mut Random(67));
+        let mut samples = Samples::for_flows(3, Order::RoundRobin, &mut Random(67));
         assert_eq!([0; 7].map(|_| samples.next()), [0, 1, 2, 0, 1, 2, 0]);
     }
 }

@@ -12,7 +12,9 @@ use zerocopy::{FromZeros, IntoBytes};
 use super::flows::{FlowAddresses, Flows};
 use super::stamp::STAMP_LEN;
 use super::stream::{StreamSpec, StreamSpecError};
-use crate::headers::{at, ethernet_frame, ipv4_packet, ipv6_packet, length, over_udp, udp_frame};
+use crate::headers::{
+    ethernet_frame, header_at, ipv4_packet, ipv6_packet, length_field, udp_datagram, udp_frame,
+};
 use crate::pipeline::traffic::Random;
 
 /// The transport protocol of generated frames.
@@ -21,7 +23,7 @@ pub enum Transport {
     /// UDP (RFC 768).
     #[default]
     Udp,
-    /// One direction of TCP (RFC 9293). No reply is expected.
+    /// The client-to-server half of TCP connections (RFC 9293). No reply is expected.
     Tcp,
     /// Echo requests of ICMP, or of ICMPv6.
     Echo,
@@ -78,12 +80,13 @@ impl Template {
             false => (ethernet::IPV6, ipv6_packet(protocol, &segment)),
         };
         let frame = ethernet_frame([MacAddr::default(); 2], tags, ethertype, &packet);
-        let outer_headers = tunnel.as_ref().map_or(Vec::new(), |tunnel| tunnel.headers(&frame));
+        let outer_headers =
+            tunnel.as_ref().map_or(Vec::new(), |tunnel| tunnel.outer_headers(&frame));
         let l2 = outer_headers.len();
         if l2 + frame.len() > usize::from(u16::MAX) {
             return Err(StreamSpecError::TooLong(size));
         }
-        let segment_length = length(segment.len()).get();
+        let segment_length = length_field(segment.len()).get();
         Ok(Self {
             bytes: [outer_headers, frame].concat(),
             l2,
@@ -99,17 +102,17 @@ impl Template {
     #[inline(always)]
     pub(super) fn make_gso(&self, frame: &mut [u8], payload: usize) -> Offload {
         let (packet_len, datagram_len) =
-            (length(frame.len() - self.l3), length(frame.len() - self.l4));
+            (length_field(frame.len() - self.l3), length_field(frame.len() - self.l4));
         match self.l4 - self.l3 {
-            ipv4::HEADER_LEN => at::<ipv4::Header>(frame, self.l3).total_length = packet_len,
-            _ => at::<ipv6::Header>(frame, self.l3).payload_length = datagram_len,
+            ipv4::HEADER_LEN => header_at::<ipv4::Header>(frame, self.l3).total_length = packet_len,
+            _ => header_at::<ipv6::Header>(frame, self.l3).payload_length = datagram_len,
         }
-        at::<udp::Header>(frame, self.l4).length = datagram_len;
+        header_at::<udp::Header>(frame, self.l4).length = datagram_len;
         Offload {
             checksum: Checksum::Partial,
             gso: Gso::Udp,
-            gso_size: length(payload).get(),
-            csum_start: length(self.l4).get(),
+            gso_size: length_field(payload).get(),
+            csum_start: length_field(self.l4).get(),
             csum_offset: udp::CHECKSUM_OFFSET,
         }
     }
@@ -119,7 +122,7 @@ impl Template {
     pub(super) fn write_partial_checksum(&self, frame: &mut [u8], source_port: u16) {
         let sum = Sum::of(address_bytes(&frame[self.l3..self.l4]))
             .combine(Sum::word(protocol::UDP.into()));
-        let header: &mut udp::Header = at(frame, self.l4);
+        let header: &mut udp::Header = header_at(frame, self.l4);
         header.source_port = source_port.into();
         header.checksum = sum.combine(Sum::word(header.length.get())).fold();
     }
@@ -127,19 +130,19 @@ impl Template {
     /// Writes the MAC and IP addresses, and the IPv4 header checksum.
     #[inline(always)]
     pub(super) fn write_addresses(&self, frame: &mut [u8], flows: &Flows, flow: &FlowAddresses) {
-        let l2: &mut ethernet::Header = at(frame, self.l2);
+        let l2: &mut ethernet::Header = header_at(frame, self.l2);
         [l2.source, l2.destination] = flow.macs;
         let base_addresses = [flows.sources.address, flows.destinations.address];
-        let [source, destination] = flow.hosts;
+        let [source, destination] = flow.host_offsets;
         match base_addresses {
             [IpAddr::V4(from), IpAddr::V4(to)] => {
-                let l3: &mut ipv4::Header = at(frame, self.l3);
+                let l3: &mut ipv4::Header = header_at(frame, self.l3);
                 l3.source_address = from.to_bits().wrapping_add(source).to_be_bytes();
                 l3.destination_address = to.to_bits().wrapping_add(destination).to_be_bytes();
                 ipv4::fill_checksum(&mut frame[self.l3..self.l4]);
             }
             [IpAddr::V6(from), IpAddr::V6(to)] => {
-                let l3: &mut ipv6::Header = at(frame, self.l3);
+                let l3: &mut ipv6::Header = header_at(frame, self.l3);
                 l3.source_address = from.to_bits().wrapping_add(source.into()).to_be_bytes();
                 let to = to.to_bits().wrapping_add(destination.into());
                 l3.destination_address = to.to_be_bytes();
@@ -170,7 +173,7 @@ impl Transport {
     /// Builds the transport header and payload, without the per-packet fields.
     fn build_segment(self, is_ipv4: bool, port: u16, payload: &[u8]) -> Vec<u8> {
         match self {
-            Self::Udp => over_udp(0, port, payload),
+            Self::Udp => udp_datagram(0, port, payload),
             Self::Tcp => {
                 let header = tcp::Header {
                     destination_port: port.into(),
@@ -192,7 +195,7 @@ impl Transport {
 
 impl Tunnel {
     /// Builds the outer headers for an inner frame, without the per-packet fields.
-    fn headers(&self, frame: &[u8]) -> Vec<u8> {
+    fn outer_headers(&self, frame: &[u8]) -> Vec<u8> {
         let udp_payload = [vxlan::Header::new(self.vni).as_bytes(), frame].concat();
         let sockets = [(self.addresses[0], 0).into(), (self.addresses[1], self.port).into()];
         let mut headers = udp_frame(self.macs, &self.tags, sockets, &udp_payload);
@@ -203,16 +206,16 @@ impl Tunnel {
 
 /// Writes the flow's outer source port, and the UDP checksum that IPv6 requires.
 #[inline(always)]
-pub(super) fn finish_outer(tunnel: &Tunnel, frame: &mut [u8], l2: usize, flow: u32) {
+pub(super) fn write_outer_udp(tunnel: &Tunnel, frame: &mut [u8], l2: usize, flow: u32) {
     let l4 = l2 - vxlan::HEADER_LEN - udp::HEADER_LEN;
     // Use a source port from 49152 to 65535, as RFC 7348, section 5 recommends.
-    at::<udp::Header>(frame, l4).source_port = (0xc000 | low_half(flow) & 0x3fff).into();
+    header_at::<udp::Header>(frame, l4).source_port = (0xc000 | low_16_bits(flow) & 0x3fff).into();
     let [IpAddr::V6(from), IpAddr::V6(to)] = tunnel.addresses else { return };
     let length = u32::try_from(frame.len() - l4).unwrap_or(0);
     let pseudo_header_sum =
         checksum::pseudo_v6(&from.octets(), &to.octets(), protocol::UDP, length);
     let sum = pseudo_header_sum.combine(Sum::of(&frame[l4..]));
-    at::<udp::Header>(frame, l4).checksum = sum.udp_checksum();
+    header_at::<udp::Header>(frame, l4).checksum = sum.udp_checksum();
 }
 
 /// The bytes of the source and destination addresses in an IPv4 or IPv6 header without options.
@@ -223,7 +226,7 @@ pub(super) fn address_bytes(header: &[u8]) -> &[u8] {
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the lower half is what is wanted")]
-pub(super) fn low_half(word: u32) -> u16 {
+pub(super) fn low_16_bits(word: u32) -> u16 {
     word as u16
 }
 

@@ -26,7 +26,7 @@ use crate::pipeline::workload::{Network, SEGMENT};
 #[doc(hidden)]
 pub use crate::released::generator::memory::*;
 
-/// Frames that each port holds in each direction: as many as the queue of an AF_XDP port.
+/// The depth of each in-memory port's receive and transmit queue, in frames. It equals that of an AF_XDP port.
 const QUEUE_DEPTH: usize = 1024;
 
 /// Packet memory for the rings of both ports, and as much again for frames in processing.

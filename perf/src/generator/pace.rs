@@ -45,7 +45,7 @@ impl Pacer {
         Self { start: Instant::now(), interval_cycles, burst: burst.max(1), scheduled_frames: 0 }
     }
 
-    /// Takes the next `count` frames of one burst if they are due, and returns their scheduled time.
+    /// If the next `count` frames are due at `now`, advances the schedule past them and returns their scheduled send time.
     #[inline(always)]
     pub(super) fn next_due(&mut self, now: Instant, count: u64) -> Option<Instant> {
         let Some(interval) = self.interval_cycles else {
@@ -54,7 +54,7 @@ impl Pacer {
         };
         let first_of_burst = self.scheduled_frames - self.scheduled_frames % self.burst;
         // Round to the nearest cycle, because the product can be slightly below the exact integer.
-        let due = Instant(self.start.0 + truncate(first_of_burst as f64 * interval + 0.5));
+        let due = Instant(self.start.0 + to_count(first_of_burst as f64 * interval + 0.5));
         (due <= now).then(|| {
             self.scheduled_frames += count;
             due
@@ -64,13 +64,13 @@ impl Pacer {
 
 /// A duration in cycles of the time-stamp counter.
 pub(super) fn to_cycles(time: Duration) -> u64 {
-    truncate(time.as_secs_f64() * cpu::tsc_frequency() as f64)
+    to_count(time.as_secs_f64() * cpu::tsc_frequency() as f64)
 }
 
 /// Rounds a count of cycles or frames towards zero.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 #[inline(always)]
-pub(super) fn truncate(value: f64) -> u64 {
+pub(super) fn to_count(value: f64) -> u64 {
     value as u64
 }
 
@@ -95,8 +95,8 @@ mod tests {
             let mut pacer = Pacer::new(frequency, rate, 1);
             let sent = [0, 99, 100, 350].map(|cycles| count_due(&mut pacer, cycles));
             assert_eq!(sent, [1, 0, 1, 2], "at {frequency} Hz");
-            let mut bursts = Pacer::new(frequency, rate, 7);
-            let sent = [0, 699, 700].map(|cycles| count_due(&mut bursts, cycles));
+            let mut burst_pacer = Pacer::new(frequency, rate, 7);
+            let sent = [0, 699, 700].map(|cycles| count_due(&mut burst_pacer, cycles));
             assert_eq!(sent, [7, 0, 7], "at {frequency} Hz");
         }
     }

@@ -52,28 +52,28 @@ pub fn run(
     }
     let commands = device_commands(spec, rate, amount)?;
     let kthread = root.join(format!("kpktgend_{core}"));
-    command(&kthread, "rem_device_all")?;
-    command(&kthread, &format!("add_device {device}"))?;
+    write_command(&kthread, "rem_device_all")?;
+    write_command(&kthread, &format!("add_device {device}"))?;
     let path = root.join(device);
-    commands.iter().try_for_each(|line| command(&path, line))?;
-    let control = &root.join("pgctrl");
+    commands.iter().try_for_each(|line| write_command(&path, line))?;
+    let pgctrl = &root.join("pgctrl");
     thread::scope(|scope| {
         if let Amount::Time(time) = amount {
             scope.spawn(move || {
                 thread::sleep(time);
                 // This fails only if pktgen has already finished.
-                let _ = command(control, "stop");
+                let _ = write_command(pgctrl, "stop");
             });
         }
         // The write blocks until all frames are sent or pktgen is stopped.
-        command(control, "start")
+        write_command(pgctrl, "start")
     })?;
     let status = fs::read_to_string(&path).unwrap_or_default();
-    command(&kthread, "rem_device_all")?;
+    write_command(&kthread, "rem_device_all")?;
     Ok(Sent { frames: field(&status, "pkts-sofar:"), errors: field(&status, "errors:") })
 }
 
-fn command(path: &Path, line: &str) -> Result<(), KernelError> {
+fn write_command(path: &Path, line: &str) -> Result<(), KernelError> {
     let result = File::options().append(true).open(path);
     let result = result.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     result.map_err(|source| KernelError::Refused {
@@ -150,7 +150,7 @@ mod tests {
         spec
     }
 
-    /// The files that stand in for pktgen's `/proc` interface only record the commands and their order.
+    /// Ordinary files replace pktgen's `/proc` interface here, so only the commands and their order are tested.
     #[test]
     fn stream_is_translated_to_pktgen_commands() {
         let root = tempfile::tempdir().unwrap();
@@ -160,10 +160,10 @@ mod tests {
         fs::write(root.path().join("eth0"), "pkts-sofar: 257  errors: 3\n").unwrap();
         let sent = run(root.path(), ("eth0", 1), &spec(), Some(1e5), Amount::Frames(257)).unwrap();
         assert_eq!(sent, Sent { frames: 257, errors: 3 });
-        let status = |name| fs::read_to_string(root.path().join(name)).unwrap();
-        assert_eq!(status("kpktgend_1"), "rem_device_all\nadd_device eth0\nrem_device_all\n");
-        assert_eq!(status("pgctrl"), "start\n");
-        let device = status("eth0");
+        let read_file = |name| fs::read_to_string(root.path().join(name)).unwrap();
+        assert_eq!(read_file("kpktgend_1"), "rem_device_all\nadd_device eth0\nrem_device_all\n");
+        assert_eq!(read_file("pgctrl"), "start\n");
+        let device = read_file("eth0");
         let lines =
             ["count 257", "pkt_size 64", "src_max 10.0.9.3", "dst_min 10.0.9.101", "ratep 100000"];
         assert!(lines.iter().all(|line| device.lines().any(|status| status == *line)), "{device}");

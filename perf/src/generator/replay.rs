@@ -56,10 +56,10 @@ impl Replay {
             }
             // A frame with an earlier timestamp than its predecessor is due at once.
             let offset_ns = record.time.0.saturating_sub(*first_time.get_or_insert(record.time.0));
-            let due = super::pace::truncate(offset_ns as f64 * cycles_per_ns);
+            let due_cycles = super::pace::to_count(offset_ns as f64 * cycles_per_ns);
             let start = bytes.len();
             bytes.extend_from_slice(&record.bytes);
-            frames.push((due, start..bytes.len()));
+            frames.push((due_cycles, start..bytes.len()));
         }
         if frames.is_empty() {
             return Err(BadCapture::Empty);
@@ -89,7 +89,6 @@ impl Replay {
         (self.next, self.start) = (0, None);
     }
 
-    /// Whether every frame was sent.
     pub(super) fn is_finished(&self) -> bool {
         self.next == self.frames.len()
     }
@@ -120,18 +119,18 @@ mod tests {
 
     #[test]
     fn frames_are_replayed_at_their_timestamps_scaled_by_speed() {
-        let cycles = |us: u64| us * cpu::tsc_frequency() / 1_000_000;
+        let to_cycles = |us: u64| us * cpu::tsc_frequency() / 1_000_000;
         for (speed, due_us) in [(1.0, 40), (4.0, 10)] {
             let mut replay = Replay::read(&*capture(&[7, 7, 47]), speed).unwrap();
             let start = Instant(1 << 40);
             let mut due = |us| {
-                let now = Instant(start.0 + cycles(us));
-                let next = || {
-                    let mark = replay.due_frame(now)?[0];
+                let now = Instant(start.0 + to_cycles(us));
+                let next_frame = || {
+                    let first_byte = replay.due_frame(now)?[0];
                     replay.advance();
-                    Some(mark)
+                    Some(first_byte)
                 };
-                std::iter::from_fn(next).collect::<Vec<_>>()
+                std::iter::from_fn(next_frame).collect::<Vec<_>>()
             };
             assert_eq!([due(0), due(due_us - 1), due(due_us + 1)], [vec![0, 1], vec![], vec![2]]);
             assert!(replay.is_finished());

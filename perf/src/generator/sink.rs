@@ -18,11 +18,11 @@ const MAX_LATENCY_CYCLES: u64 = 1 << 35;
 pub struct Arrivals {
     /// Frames of the stream, each counted once.
     pub received: u64,
-    /// The bytes of those frames.
+    /// The total length of the received frames, in bytes.
     pub bytes: u64,
     /// Frames that a later frame of their flow had overtaken (RFC 4737, 3.3).
     pub reordered: u64,
-    /// Frames that were received before, or are too old for the duplicate window.
+    /// Duplicate frames, and frames that arrived too late for duplicates to be detected.
     pub duplicates: u64,
     /// Frames with a wrong checksum; they count as not received.
     pub corrupt: u64,
@@ -45,7 +45,7 @@ pub struct Sink {
 struct ReplayWindow {
     /// One more than the highest sequence number received.
     next_sequence: u32,
-    /// A bitmap of which of the 64 sequence numbers below `next_sequence` have been received. Bit 0 stands for `next - 1`.
+    /// Which of the last 64 sequence numbers have been received. Bit 0 stands for `next_sequence - 1`.
     bitmap: u64,
 }
 
@@ -60,15 +60,15 @@ enum Arrival {
 impl Sink {
     /// Creates a sink that verifies the trailers of the frames of a run with `flows` flows.
     pub fn new(run: u16, flows: u32) -> Self {
-        Self::of(Some(run), flows)
+        Self::with_run_id(Some(run), flows)
     }
 
     /// Creates a sink that only counts frames, for traffic that lacks the generator's trailer.
     pub fn of_strangers() -> Self {
-        Self::of(None, 0)
+        Self::with_run_id(None, 0)
     }
 
-    fn of(run_id: Option<u16>, flows: u32) -> Self {
+    fn with_run_id(run_id: Option<u16>, flows: u32) -> Self {
         // Three significant digits give a precision of 0.1 %.
         let latencies = Histogram::new_with_max(MAX_LATENCY_CYCLES, 3);
         Self {
@@ -83,7 +83,7 @@ impl Sink {
     #[inline]
     pub fn take(&mut self, packet: &Packet, now: Instant) {
         let frame = packet.data();
-        let Some(run) = self.run_id else { return self.arrivals.count(frame) };
+        let Some(run) = self.run_id else { return self.arrivals.count_frame(frame) };
         let stamp = Stamp::read(frame).filter(|stamp| stamp.run.get() == run);
         let flow = stamp.and_then(|stamp| self.windows.get_mut(stamp.flow.get() as usize));
         let (Some(stamp), Some(flow)) = (stamp, flow) else {
@@ -99,11 +99,11 @@ impl Sink {
             Arrival::Late => self.arrivals.reordered += 1,
             Arrival::InOrder => {}
         }
-        self.arrivals.count(frame);
+        self.arrivals.count_frame(frame);
         self.latencies.saturating_record(now.since(stamp.time));
     }
 
-    /// The counters so far.
+    /// The receive counters since the last reset.
     pub fn arrivals(&self) -> Arrivals {
         self.arrivals
     }
@@ -114,7 +114,7 @@ impl Sink {
         &self.latencies
     }
 
-    /// Clears the counters and latencies, and keeps the flows' windows.
+    /// Clears the counters and the latency histogram, but keeps each flow's sequence number state.
     pub fn reset(&mut self) {
         self.arrivals = Arrivals::default();
         self.latencies.reset();
@@ -123,7 +123,7 @@ impl Sink {
 
 impl Arrivals {
     #[inline(always)]
-    fn count(&mut self, frame: &[u8]) {
+    fn count_frame(&mut self, frame: &[u8]) {
         self.received += 1;
         self.bytes += frame.len() as u64;
     }
@@ -181,13 +181,12 @@ mod tests {
     }
 
     proptest! {
-        /// Within the window, each distinct sequence number is accepted exactly once.
         #[test]
         fn each_sequence_number_is_counted_once(sequences in proptest::collection::vec(0u32..60, 0..257)) {
             let mut flow = ReplayWindow::default();
             let accepted_count = sequences.iter().filter(|sequence| flow.record(**sequence) != Arrival::Duplicate).count();
-            let distinct: std::collections::HashSet<_> = sequences.iter().collect();
-            prop_assert_eq!(accepted_count, distinct.len());
+            let distinct_numbers: std::collections::HashSet<_> = sequences.iter().collect();
+            prop_assert_eq!(accepted_count, distinct_numbers.len());
         }
     }
 }

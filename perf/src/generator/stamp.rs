@@ -22,7 +22,7 @@ pub struct Stamp {
     /// A filler that makes the Internet checksum of the payload, including this trailer, valid (RFC 1071). A datagram's checksum then depends
     /// only on its headers.
     pub check: U16,
-    /// Bytes of the payload, this stamp included.
+    /// The length of the payload in bytes, including this trailer.
     pub payload: U16,
     /// The flow, counted from zero.
     pub flow: U32,
@@ -40,7 +40,7 @@ pub struct Instant(pub u64);
 const TIME_SHIFT: u32 = 5;
 
 impl Instant {
-    /// Reads the counter.
+    /// Reads the CPU's time-stamp counter.
     #[inline(always)]
     pub fn now() -> Self {
         Self(cpu::tsc())
@@ -52,8 +52,8 @@ impl Instant {
         U32::new(self.stamp_units())
     }
 
-    /// The cycles since a stamp's time, to within 32, for latencies below 50 seconds. Zero for a stamp slightly
-    /// in the future, as clock skew between cores can cause.
+    /// The TSC cycles elapsed since the send time `stamp`, with a resolution of 32 cycles; valid for up to 50 seconds. Returns zero if
+    /// `stamp` is slightly in the future, which clock skew between cores can cause.
     #[inline(always)]
     pub fn since(self, stamp: U32) -> u64 {
         let units = self.stamp_units().wrapping_sub(stamp.get());

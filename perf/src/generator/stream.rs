@@ -10,9 +10,9 @@ use dataplane::wire::{icmpv6, tcp, udp};
 use thiserror::Error;
 
 use super::flows::{AddressRange, Flows, Order, Samples};
-use super::frame::{Template, Transport, Tunnel, address_bytes, finish_outer, low_half};
+use super::frame::{Template, Transport, Tunnel, address_bytes, low_16_bits, write_outer_udp};
 use super::stamp::{Instant, Stamp};
-use crate::headers::{at, length};
+use crate::headers::{header_at, length_field};
 use crate::pipeline::traffic::Random;
 #[doc(hidden)]
 pub use crate::released::generator::stream::*;
@@ -20,7 +20,7 @@ pub use crate::released::generator::stream::*;
 /// Maximum number of segments in a UDP GSO packet (`UDP_MAX_SEGMENTS`, `linux/udp.h`).
 const MAX_GSO_SEGMENTS: u32 = 64;
 
-/// The description of a stream.
+/// The parameters of a generated packet stream.
 #[derive(Clone, PartialEq, Debug)]
 pub struct StreamSpec {
     /// The flows' addresses and order.
@@ -38,7 +38,7 @@ pub struct StreamSpec {
 }
 
 impl StreamSpec {
-    /// `flows` untagged UDP flows to the discard port, which send frames of `size` bytes in turn.
+    /// A stream of `flows` untagged UDP flows to the discard port, in round-robin order, with frames of `size` bytes.
     pub(crate) fn udp(
         sources: AddressRange,
         destinations: AddressRange,
@@ -75,7 +75,7 @@ pub enum StreamSpecError {
     /// The frame with all its headers is longer than any IP packet.
     #[error("frames of {0} bytes are too long for their headers")]
     TooLong(u16),
-    /// There is no size, or none has a weight.
+    /// No frame size is given, or all their weights are zero.
     #[error("no frame size")]
     NoSize,
     /// There are no flows, or an address range is empty.
@@ -85,7 +85,7 @@ pub enum StreamSpecError {
     Families(IpAddr, IpAddr),
 }
 
-/// The state of a stream's generator.
+/// Generates the frames of a packet stream.
 #[derive(Clone, Debug)]
 pub struct Stream {
     spec: StreamSpec,
@@ -93,7 +93,6 @@ pub struct Stream {
     templates: Vec<Template>,
     sizes: Samples,
     order: Samples,
-    /// The next sequence number of each flow.
     sequences: Vec<u32>,
 }
 
@@ -120,7 +119,7 @@ impl Stream {
         // The generator's state must not be zero, whatever the seed is.
         let mut random = Random(0x8000_0000_0000_0001 ^ spec.seed << 1);
         let sizes = Samples::weighted(spec.sizes.iter().map(|(_, weight)| *weight), &mut random);
-        let order = Samples::of_flows(count, order, &mut random);
+        let order = Samples::for_flows(count, order, &mut random);
         let sequences = vec![0; count as usize];
         Ok(Self { spec, run, templates, sizes, order, sequences })
     }
@@ -166,7 +165,7 @@ impl Stream {
         template.write_addresses(frame, &self.spec.flows, &addresses);
         self.write_transport(template, frame, addresses.source_port, index);
         if let Some(tunnel) = &self.spec.tunnel {
-            finish_outer(tunnel, frame, template.l2, flow);
+            write_outer_udp(tunnel, frame, template.l2, flow);
         }
         frame.len()
     }
@@ -206,8 +205,8 @@ impl Stream {
     /// Reserves `count` sequence numbers of a flow, and returns the first.
     #[inline(always)]
     fn take_sequence_numbers(&mut self, flow: u32, count: u32) -> u32 {
-        let next = &mut self.sequences[flow as usize];
-        std::mem::replace(next, next.wrapping_add(count))
+        let next_sequence = &mut self.sequences[flow as usize];
+        std::mem::replace(next_sequence, next_sequence.wrapping_add(count))
     }
 
     #[inline(always)]
@@ -215,7 +214,7 @@ impl Stream {
         let stamp = Stamp {
             run: self.run.into(),
             check: 0.into(),
-            payload: length(payload.len()),
+            payload: length_field(payload.len()),
             flow: flow.into(),
             sequence: sequence.into(),
             time: due.to_stamp(),
@@ -245,26 +244,26 @@ impl Stream {
         let payload_len = u32::try_from(frame.len() - payload).unwrap_or(0);
         match self.spec.transport {
             Transport::Udp => {
-                at::<udp::Header>(frame, l4).source_port = source_port.into();
+                header_at::<udp::Header>(frame, l4).source_port = source_port.into();
                 let sum = sum.combine(Sum::of(&frame[l4..payload]));
-                at::<udp::Header>(frame, l4).checksum = sum.udp_checksum();
+                header_at::<udp::Header>(frame, l4).checksum = sum.udp_checksum();
             }
             Transport::Tcp => {
-                let header: &mut tcp::Header = at(frame, l4);
+                let header: &mut tcp::Header = header_at(frame, l4);
                 header.source_port = source_port.into();
                 header.sequence_number = index.wrapping_mul(payload_len).into();
                 header.flags = self.tcp_flags(index);
                 let sum = sum.combine(Sum::of(&frame[l4..payload]));
-                at::<tcp::Header>(frame, l4).checksum = sum.checksum();
+                header_at::<tcp::Header>(frame, l4).checksum = sum.checksum();
             }
             Transport::Echo => {
-                let header: &mut icmpv6::Echo = at(frame, l4 + icmpv6::HEADER_LEN);
+                let header: &mut icmpv6::Echo = header_at(frame, l4 + icmpv6::HEADER_LEN);
                 header.identifier = source_port.into();
-                header.sequence_number = low_half(index).into();
+                header.sequence_number = low_16_bits(index).into();
                 // Only ICMPv6 has a pseudo-header.
                 let is_v4 = self.spec.flows.sources.address.is_ipv4();
                 let sum = Sum::of(&frame[l4..payload]).combine(if is_v4 { Sum::ZERO } else { sum });
-                at::<icmpv6::Header>(frame, l4).checksum = sum.checksum();
+                header_at::<icmpv6::Header>(frame, l4).checksum = sum.checksum();
             }
         }
     }
@@ -360,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn gso_packet_segments_into_valid_frames() {
+    fn segmenting_a_generated_gso_packet_gives_valid_frames() {
         for v6 in [false, true] {
             let udp_spec =
                 StreamSpec { sizes: vec![(101, 1.0)], tags: tags(), ..spec(v6, Transport::Udp) };
@@ -405,8 +404,8 @@ mod tests {
         assert_eq!(frames(spec_with_size(60), 1)[0].len(), 60);
         let error = Stream::new(spec_with_size(59), 7).unwrap_err();
         assert_eq!(error, StreamSpecError::TooShort { size: 59, least: 60 });
-        let mixed = Stream::new(spec(false, Transport::Udp), 7).unwrap();
-        assert!((500.0..565.0).contains(&mixed.mean_len()), "{}", mixed.mean_len());
+        let mixed_stream = Stream::new(spec(false, Transport::Udp), 7).unwrap();
+        assert!((500.0..565.0).contains(&mixed_stream.mean_len()), "{}", mixed_stream.mean_len());
         let empty_spec = StreamSpec { sizes: vec![], ..spec_with_size(60) };
         assert_eq!(Stream::new(empty_spec, 7).unwrap_err(), StreamSpecError::NoSize);
     }

@@ -28,15 +28,16 @@ impl Run {
         let figure = |quantity, unit, better, value| {
             Figure::new(key(quantity), unit, better, [value]).under(self.conditions)
         };
-        let count = |quantity, count: u64| figure(quantity, "frames", Better::Lower, count as f64);
+        let count_figure =
+            |quantity, count: u64| figure(quantity, "frames", Better::Lower, count as f64);
         let rate = self.received_per_second() / 1e6;
         let mut figures = vec![
             figure("received", "Mpps", Better::Higher, rate),
-            count("lost", self.lost()),
-            count("reordered", self.arrivals.reordered),
-            count("duplicates", self.arrivals.duplicates),
-            count("corrupt", self.arrivals.corrupt),
-            count("missed by the tester", self.missed),
+            count_figure("lost", self.lost()),
+            count_figure("reordered", self.arrivals.reordered),
+            count_figure("duplicates", self.arrivals.duplicates),
+            count_figure("corrupt", self.arrivals.corrupt),
+            count_figure("missed by the tester", self.missed),
         ];
         if !self.latencies.is_empty() {
             figures.extend(PERCENTILES.map(|value| {
@@ -56,8 +57,8 @@ impl fmt::Display for Run {
         let rate = *sent as f64 / seconds / 1e6;
         writeln!(f, "sent {sent} of {intended} frames in {seconds:.3} s: {rate:.4} Mpps")?;
         let lost = self.lost();
-        let share = lost as f64 * 100.0 / (*intended).max(1) as f64;
-        writeln!(f, "received {}, lost {lost} ({share:.4} %)", arrivals.received)?;
+        let loss_percent = lost as f64 * 100.0 / (*intended).max(1) as f64;
+        writeln!(f, "received {}, lost {lost} ({loss_percent:.4} %)", arrivals.received)?;
         let counts = [
             (arrivals.reordered, "reordered"),
             (arrivals.duplicates, "duplicates"),

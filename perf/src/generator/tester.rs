@@ -10,7 +10,7 @@ use dataplane::port::Port;
 use dataplane::time::Nanos;
 use hdrhistogram::Histogram;
 
-use super::pace::{Pacer, to_cycles, to_duration, truncate};
+use super::pace::{Pacer, to_count, to_cycles, to_duration};
 use super::replay::Replay;
 use super::sink::{Arrivals, Sink};
 use super::stamp::Instant;
@@ -22,10 +22,10 @@ use crate::pipeline::measure::CpuShareMeter;
 pub use crate::released::generator::tester::*;
 
 /// Frames per send or receive call.
-const BATCH: usize = 64;
+const BATCH_SIZE: usize = 64;
 
 /// A placeholder for the ingress port of generated frames.
-const PORT: PortId = PortId(0);
+const INGRESS_PORT: PortId = PortId(0);
 
 /// The default wait for frames after the last arrival. RFC 2544, section 23 specifies two seconds,
 /// for devices that buffer that long.
@@ -47,11 +47,11 @@ pub struct Plan {
     pub rate: Option<f64>,
     /// Frames per burst, at least one.
     pub burst: u64,
-    /// When sending stops.
+    /// The duration or frame count after which sending stops.
     pub amount: Amount,
 }
 
-/// When sending ends.
+/// The length of a run: a duration or a number of frames.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Amount {
     /// After this duration.
@@ -67,7 +67,7 @@ pub struct Run {
     pub intended: u64,
     /// Frames that the sending device accepted.
     pub sent: u64,
-    /// From the first frame until the last was sent, in seconds.
+    /// The time from the first sent frame to the last, in seconds.
     pub seconds: f64,
     /// Frames that arrived but were dropped because the tester fell behind. The system under test did not lose
     /// them.
@@ -114,7 +114,7 @@ impl Source {
         match self {
             Self::Stream(stream) => {
                 let capacity = stream.longest() * usize::try_from(count).unwrap_or(1);
-                let mut packet = Packet::with_room(pool, PORT, capacity).ok()?;
+                let mut packet = Packet::with_room(pool, INGRESS_PORT, capacity).ok()?;
                 let Some(due) = pacer.next_due(now, count) else {
                     pool.give(packet.into_frame());
                     return None;
@@ -132,7 +132,7 @@ impl Source {
                 Some(packet)
             }
             Self::Replay(replay) => {
-                let packet = Packet::holding(pool, PORT, replay.due_frame(now)?).ok()?;
+                let packet = Packet::holding(pool, INGRESS_PORT, replay.due_frame(now)?).ok()?;
                 replay.advance();
                 Some(packet)
             }
@@ -155,17 +155,17 @@ impl Source {
         }
     }
 
-    fn is_over(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         matches!(self, Self::Replay(replay) if replay.is_finished())
     }
 }
 
 impl Plan {
     /// The number of frames to send, or zero if that is not known in advance.
-    fn planned(&self) -> u64 {
+    fn frame_count(&self) -> u64 {
         match (self.amount, self.rate) {
             (Amount::Frames(count), _) => count,
-            (Amount::Time(time), Some(rate)) => truncate(time.as_secs_f64() * rate),
+            (Amount::Time(time), Some(rate)) => to_count(time.as_secs_f64() * rate),
             (Amount::Time(_), None) => 0,
         }
     }
@@ -197,12 +197,12 @@ impl Tester {
             Source::Stream(stream) => Sink::new(stream.run(), stream.flows()),
             Source::Replay(_) => Sink::of_strangers(),
         };
-        let (batch, counters) = (Vec::with_capacity(BATCH), PortCounters::default());
+        let (batch, counters) = (Vec::with_capacity(BATCH_SIZE), PortCounters::default());
         let drain_timeout = DRAIN_TIMEOUT;
         Self { pool, ports, source, sink, batch, gso_segments: 1, counters, drain_timeout }
     }
 
-    /// Runs a plan, after discarding the frames that earlier runs left in the receive queues.
+    /// Sends and receives traffic as `plan` specifies. Frames that earlier runs left in the receive queues are discarded first.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
         while self.receive() > 0 {}
         self.sink.reset();
@@ -219,7 +219,7 @@ impl Tester {
             longest_gap = longest_gap.max(now.0 - last.0);
             last = now;
             let remaining = plan.amount.frames_left(to_duration(now.0 - start.0), intended);
-            if remaining == 0 || self.source.is_over() {
+            if remaining == 0 || self.source.is_exhausted() {
                 break;
             }
             let batch_len = self.build_batch(&mut pacer, now, remaining);
@@ -229,8 +229,8 @@ impl Tester {
         }
         // If this thread is descheduled at the end, the last frames are sent late, as after any other stall. A
         // backlog of more than a batch means that the load was not offered, and counts as lost.
-        let overdue_frames = plan.planned().saturating_sub(intended);
-        if overdue_frames <= BATCH as u64 && !cancel.is_cancelled() {
+        let overdue_frames = plan.frame_count().saturating_sub(intended);
+        if overdue_frames <= BATCH_SIZE as u64 && !cancel.is_cancelled() {
             let batch_len = self.build_batch(&mut pacer, last, overdue_frames);
             intended += batch_len;
             sent += self.send(batch_len);
@@ -240,7 +240,8 @@ impl Tester {
         self.drain(sent);
         let (arrivals, latencies) = (self.sink.arrivals(), self.sink.latencies().clone());
         // A replayed capture can end before the planned number of frames; the remainder does not count as scheduled.
-        let intended = if self.source.is_over() { intended } else { intended.max(plan.planned()) };
+        let intended =
+            if self.source.is_exhausted() { intended } else { intended.max(plan.frame_count()) };
         Run { intended, sent, seconds, missed: 0, arrivals, latencies, conditions }
     }
 
@@ -257,7 +258,7 @@ impl Tester {
     /// Builds the frames that are due, up to `limit` and one batch, and returns their number.
     fn build_batch(&mut self, pacer: &mut Pacer, now: Instant, limit: u64) -> u64 {
         let Self { pool, source, batch, gso_segments, .. } = self;
-        let (limit, mut frame_count) = (limit.min(BATCH as u64), 0);
+        let (limit, mut frame_count) = (limit.min(BATCH_SIZE as u64), 0);
         while frame_count < limit {
             let segments = limit.min(*gso_segments);
             let Some(packet) = source.next_packet(pool, pacer, now, segments) else { break };
@@ -280,7 +281,7 @@ impl Tester {
         let mut received = 0;
         pool.collect();
         for port in ports {
-            port.receive(pool, batch, BATCH, Nanos::default(), counters);
+            port.receive(pool, batch, BATCH_SIZE, Nanos::default(), counters);
             let now = Instant::now();
             received += batch.len();
             for packet in batch.drain(..) {

@@ -19,7 +19,7 @@ pub struct Trials<'a> {
     pub worker: Option<Worker>,
     /// Frames per burst.
     pub burst: u64,
-    /// Ends the trials early.
+    /// The cancellation flag, which ends the trials early.
     pub cancel: &'a Cancel,
     /// The worst scheduling conditions of the trials that lost frames.
     pub conditions: Option<Conditions>,
@@ -28,10 +28,10 @@ pub struct Trials<'a> {
 /// Retries of a trial whose loss may be due to scheduling noise.
 const MAX_RETRIES: usize = 3;
 
-/// The largest burst after a stall of the generator that the system under test must absorb: half of a heddle queue.
-const MAX_BACKLOG: f64 = 512.0;
+/// The number of frames that may pile up during a generator stall before a loss is attributed to that stall: half of a heddle queue.
+const MAX_BACKLOG_FRAMES: f64 = 512.0;
 
-/// The largest burst that is tried.
+/// The upper bound of the search for the longest loss-free burst, in frames.
 const MAX_BURST: u64 = 1 << 16;
 
 impl Trials<'_> {
@@ -42,12 +42,12 @@ impl Trials<'_> {
     }
 
     fn run_plan(&mut self, plan: &Plan) -> Run {
-        let queue_time = || self.worker.as_ref().map_or(Duration::ZERO, Worker::waited);
-        let (started, before) = (Instant::now(), queue_time());
+        let runqueue_time = || self.worker.as_ref().map_or(Duration::ZERO, Worker::waited);
+        let (started, before) = (Instant::now(), runqueue_time());
         let mut run = self.bench.run(plan, self.cancel);
         // Divide by the elapsed time, not the runnable time: a worker that sleeps between frames waits briefly
         // at every wake-up.
-        let wait_share = (queue_time() - before).as_secs_f64() / started.elapsed().as_secs_f64();
+        let wait_share = (runqueue_time() - before).as_secs_f64() / started.elapsed().as_secs_f64();
         run.conditions.share = run.conditions.share.min(1.0 - wait_share);
         run
     }
@@ -71,14 +71,13 @@ impl Device for Trials<'_> {
     fn trial(&mut self, load: f64, duration: Duration) -> Result<Trial, Infallible> {
         let mut run = self.run(Some(load), duration);
         for _ in 0..MAX_RETRIES {
-            // A cancelled trial is not retried.
             if run.lost() == 0 || !loss_may_be_noise(&run, load) || self.cancel.is_cancelled() {
                 break;
             }
             run = self.run(Some(load), duration);
         }
         if run.lost() > 0 {
-            self.conditions = Conditions::worse(self.conditions, Some(run.conditions));
+            self.conditions = Conditions::worse_of(self.conditions, Some(run.conditions));
         }
         Ok(Trial { sent: run.intended, lost: run.lost() })
     }
@@ -87,7 +86,7 @@ impl Device for Trials<'_> {
 /// Whether a loss may be due to the tester or the worker being descheduled.
 fn loss_may_be_noise(run: &Run, load: f64) -> bool {
     let backlog = run.conditions.longest_gap_us / 1e6 * load;
-    !run.conditions.undisturbed() || backlog > MAX_BACKLOG
+    !run.conditions.undisturbed() || backlog > MAX_BACKLOG_FRAMES
 }
 
 #[cfg(test)]
@@ -103,7 +102,7 @@ mod tests {
 
     /// The run's duration expires before its first frame is built, which simulates a descheduled generator thread.
     #[test]
-    fn late_frames_are_sent_at_the_end_of_a_run_unless_they_exceed_a_batch() {
+    fn overdue_frames_are_sent_after_the_deadline_only_if_they_fit_one_batch() {
         let mut bench = bench();
         let mut run = |frames: f64| {
             let amount = Amount::Time(Duration::from_nanos(1));

@@ -18,17 +18,17 @@ const NETFILTER_SYSCTLS: &str = "/proc/sys/net/bridge";
 /// A container to attach to the bridge.
 #[derive(Debug)]
 pub struct Member<'a> {
-    /// The container.
+    /// The container to attach.
     pub container: &'a Container,
     /// The device's name in the container.
     pub device: &'a str,
-    /// The addresses that the device gets.
+    /// The IP addresses to assign to the device.
     pub addresses: &'a [IpNet],
 }
 
 impl<'a> Member<'a> {
     /// Creates one bridge member per container, each with its entry of `addresses`.
-    pub(crate) fn all(
+    pub(crate) fn list(
         containers: impl IntoIterator<Item = &'a Container>,
         device: &'a str,
         addresses: &'a [impl AsRef<[IpNet]>],
@@ -42,8 +42,9 @@ impl<'a> Member<'a> {
         self.container.with_device(self.device, |netlink, index| {
             netlink.set_mtu(index, mtu)?;
             netlink.set_up(index)?;
-            let add = |net: &IpNet| netlink.add_address(index, (net.addr(), net.prefix_len()));
-            self.addresses.iter().try_for_each(add)
+            let add_address =
+                |net: &IpNet| netlink.add_address(index, (net.addr(), net.prefix_len()));
+            self.addresses.iter().try_for_each(add_address)
         })
     }
 }
@@ -156,7 +157,7 @@ mod tests {
                 ["192.0.2.11/24", "2001:db8::11/64"].map(|a| a.parse().unwrap()),
                 ["192.0.2.12/24", "2001:db8::12/64"].map(|a| a.parse().unwrap()),
             ];
-            let members = Member::all(&containers, "eth0", &addresses);
+            let members = Member::list(&containers, "eth0", &addresses);
             connect(&lab, "bridge", 1500, &members).unwrap();
             Self { cancel: lab.cancel().clone(), containers, lab }
         }
@@ -172,7 +173,7 @@ mod tests {
     }
 
     const SERVER_ADDRESSES: [&str; 2] = ["192.0.2.12", "2001:db8::12"];
-    const SHORT_TEST: Duration = Duration::from_millis(100);
+    const TEST_DURATION: Duration = Duration::from_millis(100);
 
     #[test]
     fn ping_udp_and_tcp_connections_succeed_in_both_families() {
@@ -181,19 +182,20 @@ mod tests {
             let pair = bridged.pair(address);
             let pings = ping::ping(pair.client, pair.address, 3, 57, &bridged.cancel).unwrap();
             assert_eq!((pings.sent, pings.received), (3, 3));
-            let trips = udp::round_trips(&pair, 67, SHORT_TEST, &bridged.cancel).unwrap();
+            let trips = udp::round_trips(&pair, 67, TEST_DURATION, &bridged.cancel).unwrap();
             assert!(trips.received > 0 && trips.lost() == 0 && trips.p50_us <= trips.p99_us);
-            let connections = tcp::connections(&pair, SHORT_TEST, &bridged.cancel).unwrap();
+            let connections = tcp::connections(&pair, TEST_DURATION, &bridged.cancel).unwrap();
             assert!(connections.count > 0 && connections.per_second() > 0.0);
-            assert!(tcp::reaches(&pair, SHORT_TEST).unwrap());
+            assert!(tcp::reaches(&pair, TEST_DURATION).unwrap());
         }
     }
 
     #[test]
-    fn a_paced_flow_shows_losses_and_gaps() {
+    fn paced_udp_flow_reports_packet_loss_and_the_longest_gap() {
         let bridged = BridgedPair::new();
         let pair = bridged.pair(SERVER_ADDRESSES[0]);
-        let plan = udp::Flow { interval: Duration::from_millis(1), payload: 67, time: SHORT_TEST };
+        let plan =
+            udp::Flow { interval: Duration::from_millis(1), payload: 67, time: TEST_DURATION };
         let intact_flow = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
         let udp::Arrivals { sent, received, out_of_order, longest_gap_us } = intact_flow;
         assert_eq!((sent, received, out_of_order), (100, 100, 0));
@@ -207,14 +209,14 @@ mod tests {
     #[test]
     fn absent_and_unconnected_hosts_are_unreachable() {
         let bridged = BridgedPair::new();
-        let unconnected = bridged.lab.container("lone").unwrap();
-        let pair = Pair { client: unconnected.netns(), ..bridged.pair(SERVER_ADDRESSES[0]) };
-        assert!(!tcp::reaches(&pair, SHORT_TEST).unwrap());
+        let isolated_host = bridged.lab.container("lone").unwrap();
+        let pair = Pair { client: isolated_host.netns(), ..bridged.pair(SERVER_ADDRESSES[0]) };
+        assert!(!tcp::reaches(&pair, TEST_DURATION).unwrap());
         for pair in [bridged.pair("192.0.2.99"), pair] {
             let pings = ping::ping(pair.client, pair.address, 1, 8, &bridged.cancel).unwrap();
             assert_eq!((pings.sent, pings.received), (1, 0));
         }
-        let plan = Bulk::throughput(1, SHORT_TEST);
+        let plan = Bulk::throughput(1, TEST_DURATION);
         let error = tcp::bulk(&pair, &plan, &bridged.cancel).unwrap_err();
         assert!(error.to_string().starts_with("cannot connect to 192.0.2.12:"), "{error}");
     }
@@ -224,10 +226,10 @@ mod tests {
         let pair = bridged.pair(SERVER_ADDRESSES[1]);
         let plan = Bulk::throughput(1, Duration::from_secs(60));
         let (is_enough, (sender, progress)) = (Default::default(), mpsc::sync_channel(1));
-        let received = |_, bytes| _ = (bytes > 1 << 20).then(|| sender.try_send(()));
+        let on_receive = |_, bytes| _ = (bytes > 1 << 20).then(|| sender.try_send(()));
         thread::scope(|scope| {
             let transfer =
-                || tcp::watched_bulk(&pair, &plan, &bridged.cancel, &is_enough, &received);
+                || tcp::watched_bulk(&pair, &plan, &bridged.cancel, &is_enough, &on_receive);
             let transfer = scope.spawn(transfer);
             progress.recv_timeout(Duration::from_secs(10)).expect("traffic");
             disturb();

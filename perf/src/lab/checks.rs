@@ -24,7 +24,7 @@ const INTEGRITY_CHECK_BYTES: u64 = 48 << 20;
 const UNALIGNED_BYTES: u64 = 67;
 /// The factor by which transfers are shortened in quick mode.
 const QUICK_DIVISOR: u32 = 4;
-const PINGS: u16 = 5;
+const PING_COUNT: u16 = 5;
 /// How long requests must succeed without a failure before a change counts as settled. It exceeds the HTTP clients' timeout.
 pub(super) const STABLE_PERIOD: Duration = Duration::from_millis(1200);
 
@@ -38,7 +38,7 @@ pub(super) struct Checks {
     progress: ProgressBar,
 }
 
-/// One repeat of a measurement.
+/// The result of one run of a repeated measurement.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Sample {
     value: f64,
@@ -47,7 +47,7 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    pub(super) fn of(value: f64) -> Self {
+    pub(super) fn from_value(value: f64) -> Self {
         Self { value, ..Self::default() }
     }
 }
@@ -94,8 +94,9 @@ impl Checks {
         peer: Option<&Pair<'_>>,
     ) -> Result<Row, Error> {
         self.show_progress(&check);
-        let run_pings =
-            |pair: &Pair<'_>| ping::ping(pair.client, pair.address, PINGS, bytes, &self.cancel);
+        let run_pings = |pair: &Pair<'_>| {
+            ping::ping(pair.client, pair.address, PING_COUNT, bytes, &self.cancel)
+        };
         match (run_pings(heddle), peer.map(run_pings).transpose()) {
             (Ok(trips), Ok(baseline)) => {
                 let row = Row::plain(check, trips.lost() == 0, describe_loss(&trips));
@@ -107,7 +108,7 @@ impl Checks {
     }
 
     /// Checks that TCP delivers every byte intact in both directions. The usual failure is a wrong checksum.
-    pub(super) fn tcp_integrity(
+    pub(super) fn check_tcp_data(
         &self,
         check: String,
         streams: usize,
@@ -128,7 +129,7 @@ impl Checks {
     }
 
     /// Compares heddle's throughput with the baseline's, for one and for eight TCP streams. `sides` has heddle's client and server first.
-    pub(super) fn throughput(
+    pub(super) fn compare_tcp(
         &self,
         label: &str,
         repeats: usize,
@@ -137,7 +138,7 @@ impl Checks {
     ) -> Result<[Row; 2], Error> {
         let time = if self.is_quick { time / QUICK_DIVISOR } else { time };
         let mut compare = |streams| {
-            let check = format!("{label}, {}", streams_text(streams));
+            let check = format!("{label}, {}", streams_label(streams));
             self.compare(&check, repeats, Unit::GigabitsPerSecond, &mut sides, |pair| {
                 let transfer = tcp::bulk(pair, &Bulk::throughput(streams, time), &self.cancel)?;
                 let retransmissions = transfer.retransmissions();
@@ -149,7 +150,7 @@ impl Checks {
     }
 
     /// Compares the median time of UDP round trips.
-    pub(super) fn round_trips(
+    pub(super) fn compare_rtt(
         &self,
         check: &str,
         repeats: usize,
@@ -157,12 +158,12 @@ impl Checks {
         mut sides: [Pair<'_>; 2],
     ) -> Result<Row, Error> {
         self.compare(check, repeats, Unit::Microseconds, &mut sides, |pair| {
-            Ok(Sample::of(udp::round_trips(pair, 64, time, &self.cancel)?.p50_us))
+            Ok(Sample::from_value(udp::round_trips(pair, 64, time, &self.cancel)?.p50_us))
         })
     }
 
-    /// Waits until a count of events has stayed the same for [`STABLE_PERIOD`], or until `timeout` after
-    /// `started`. Returns the time from `started` to its last change.
+    /// Polls `count` until it has not increased for [`STABLE_PERIOD`], or until `timeout` after `started`. Returns the time from `started`
+    /// to its last increase.
     pub(super) fn wait_until_stable(
         &self,
         started: Instant,
@@ -253,7 +254,7 @@ impl Series {
     }
 }
 
-/// Turns an error into a failed row. Only a cancellation remains an error.
+/// Converts an error into a failed row of the report. A cancellation is returned as an error instead.
 pub(super) fn failed_row(check: String, error: impl Into<Error>) -> Result<Row, Error> {
     match error.into() {
         Error::Cancelled => Err(Error::Cancelled),
@@ -274,7 +275,7 @@ fn describe_loss(trips: &RoundTrips) -> String {
     }
 }
 
-pub(super) fn streams_text(streams: usize) -> String {
+pub(super) fn streams_label(streams: usize) -> String {
     if streams == 1 { "1 stream".to_owned() } else { format!("{streams} streams") }
 }
 
@@ -283,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_aggregates_cpu_cost_and_retransmissions() {
+    fn repeated_measurements_sum_up_cpu_cost_and_retransmissions() {
         let sample = |value, bytes, retransmissions| Sample { value, bytes, retransmissions };
         let samples = vec![sample(2.0, 100_000_000, 3), sample(4.0, 25_000_000, 0)];
         let series = Series { samples, busy_seconds: 1.0 };
@@ -300,7 +301,7 @@ mod tests {
         let mut order = Vec::new();
         let [heddle, baseline] = measure_interleaved(2, &mut [3.0, 2.0], |&mut value| {
             order.push(value);
-            Ok(Sample::of(value))
+            Ok(Sample::from_value(value))
         })
         .unwrap();
         assert_eq!(order, [3.0, 2.0, 3.0, 2.0]);

@@ -29,27 +29,26 @@ impl<'a> Cluster<'a> {
     ) -> Result<Self, Error> {
         let switches = hosts.iter().map(|_| None).collect();
         let mut cluster = Self { lab, heddle, device, hosts, switches };
-        (0..cluster.hosts.len()).try_for_each(|host| cluster.launch(host))?;
+        (0..cluster.hosts.len()).try_for_each(|host| cluster.start_heddle(host))?;
         Ok(cluster)
     }
 
-    pub(crate) fn launch(&mut self, host: usize) -> Result<(), Error> {
+    pub(crate) fn start_heddle(&mut self, host: usize) -> Result<(), Error> {
         let host_table = network::host_toml(self.lab, &self.hosts[host], &[]);
         let text = format!("{host_table}\n[underlay]\ndevice = \"{}\"\n", self.device);
         self.switches[host] = Some(Switch::start(self.lab, &self.hosts[host], self.heddle, &text)?);
         Ok(())
     }
 
-    /// Creates the cluster on the first host, which has `address`. The others join `batch` at a time, the first
-    /// ones as managers.
+    /// Initialises the cluster on host 0, which has `address`. The others join `batch` at a time; the first `managers` hosts are managers.
     pub(crate) fn form(&self, address: IpAddr, managers: usize, batch: usize) -> Result<(), Error> {
         self.run(0, "cluster init")?;
         let hosts = Vec::from_iter(0..self.hosts.len());
         for (role, hosts) in [("manager", &hosts[1..managers]), ("worker", &hosts[managers..])] {
             let token = self.run(0, &format!("cluster token {role}"))?;
-            let join = format!("cluster join {token} {address}");
+            let join_command = format!("cluster join {token} {address}");
             for hosts in hosts.chunks(batch) {
-                concurrently(hosts, |&host| self.run(host, &join))?;
+                concurrently(hosts, |&host| self.run(host, &join_command))?;
             }
         }
         Ok(())
@@ -69,7 +68,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// How many items of a list in `heddle show TOPIC` satisfy `is_match`.
-    pub(crate) fn count(
+    pub(crate) fn count_matching(
         &self,
         host: usize,
         [topic, list]: [&str; 2],
@@ -79,7 +78,7 @@ impl<'a> Cluster<'a> {
         Ok(report[list].as_array().into_iter().flatten().filter(|item| is_match(item)).count())
     }
 
-    /// Runs a command that prints an object, and returns the first address under `key`.
+    /// Runs a heddle command that prints a JSON object, and returns the first IP address in its field `key`.
     pub(crate) fn query_address(
         &self,
         host: usize,
@@ -100,7 +99,7 @@ impl<'a> Cluster<'a> {
         network: &str,
     ) -> Result<IpAddr, Error> {
         let (name, netns) = (container.name(), container.netns_name());
-        let create = format!("endpoint create {name} --network {network} --netns {netns}");
-        self.query_address(host, &create, "address")
+        let create_command = format!("endpoint create {name} --network {network} --netns {netns}");
+        self.query_address(host, &create_command, "address")
     }
 }

@@ -28,22 +28,23 @@ pub struct Usage {
 pub struct Meter {
     pid: Option<u32>,
     machine: CpuTimes,
-    process: Option<Duration>,
+    process_time: Option<Duration>,
 }
 
 impl Meter {
     /// Starts metering the machine, and optionally one process.
     pub fn start(pid: Option<u32>) -> Self {
-        Self { pid, machine: CpuTimes::read(), process: pid.and_then(procfs::cpu_time) }
+        Self { pid, machine: CpuTimes::read(), process_time: pid.and_then(procfs::cpu_time) }
     }
 
     /// The usage since the start. `process_seconds` is `None` if the process has exited.
     pub fn read(&self) -> Usage {
         let now = Self::start(self.pid);
-        let process = now.process.zip(self.process).map(|(now, then)| now.saturating_sub(then));
+        let process =
+            now.process_time.zip(self.process_time).map(|(now, then)| now.saturating_sub(then));
         Usage {
             busy_seconds: now.machine.busy.saturating_sub(self.machine.busy).as_secs_f64(),
-            stolen_seconds: now.machine.stolen.saturating_sub(self.machine.stolen).as_secs_f64(),
+            stolen_seconds: now.machine.steal.saturating_sub(self.machine.steal).as_secs_f64(),
             process_seconds: process.map(|spent| spent.as_secs_f64()),
         }
     }
@@ -60,17 +61,18 @@ pub(crate) fn percent_of_core(
     window: Duration,
     cancel: &Cancel,
 ) -> Result<Vec<f64>, Error> {
-    let times = || pids.iter().copied().map(thread_times).collect::<Result<Vec<_>, _>>();
+    let times = || pids.iter().copied().map(threads_cpu_time).collect::<Result<Vec<_>, _>>();
     let (started, before) = (Instant::now(), times()?);
     let mut is_over = || Ok(started.elapsed() >= window);
     let elapsed =
         cancel.poll("the end of the window", CANCEL_POLL_INTERVAL, Duration::MAX, &mut is_over)?;
-    let used = times()?.into_iter().zip(before).map(|(after, before)| after.saturating_sub(before));
-    Ok(used.map(|time| time.div_duration_f64(elapsed) * 100.0).collect())
+    let cpu_times =
+        times()?.into_iter().zip(before).map(|(after, before)| after.saturating_sub(before));
+    Ok(cpu_times.map(|time| time.div_duration_f64(elapsed) * 100.0).collect())
 }
 
 /// The CPU time of a process's current threads, from `schedstat`, which is more precise than clock ticks.
-fn thread_times(pid: u32) -> Result<Duration, Error> {
+fn threads_cpu_time(pid: u32) -> Result<Duration, Error> {
     let path = format!("/proc/{pid}/task");
     let threads = fs::read_dir(&path).map_err(|e| Error::file("list", Path::new(&path), e))?;
     let schedstats =
@@ -86,7 +88,7 @@ fn thread_times(pid: u32) -> Result<Duration, Error> {
 #[derive(Clone, Copy, Debug, Default)]
 struct CpuTimes {
     busy: Duration,
-    stolen: Duration,
+    steal: Duration,
 }
 
 impl CpuTimes {
@@ -103,7 +105,7 @@ impl CpuTimes {
         };
         // The kernel already includes guest time in `user`, so it is not added.
         let busy = user + nice + system + irq + softirq;
-        Self { busy: procfs::ticks(busy), stolen: procfs::ticks(steal) }
+        Self { busy: procfs::ticks(busy), steal: procfs::ticks(steal) }
     }
 }
 
@@ -115,7 +117,7 @@ mod tests {
     fn proc_stat_is_parsed_into_busy_and_steal_time() {
         let machine = CpuTimes::parse("cpu  100 20 30 4000 500 6 7 80 90 9\ncpu0 1 2 3\n");
         assert_eq!(machine.busy, Duration::from_millis(1630));
-        assert_eq!(machine.stolen, Duration::from_millis(800));
+        assert_eq!(machine.steal, Duration::from_millis(800));
     }
 
     #[test]

@@ -42,11 +42,11 @@ impl Daemon {
         self.child.id()
     }
 
-    /// Sends a signal until the program exits, for a limited time. The signal is repeated because wrk exits only
-    /// when its main thread gets it.
+    /// Sends `signal` repeatedly until the program exits or a timeout passes. Once is not enough: wrk exits only if its main thread gets
+    /// it.
     pub(crate) fn stop(&mut self, signal: Signal) {
         let started = Instant::now();
-        while self.check().is_ok() && started.elapsed() < START_TIMEOUT {
+        while self.check_running().is_ok() && started.elapsed() < START_TIMEOUT {
             process::signal(self.pid(), signal);
             thread::sleep(Duration::from_millis(5));
         }
@@ -58,17 +58,17 @@ impl Daemon {
     }
 
     /// Fails if the program has exited. The error contains the last line of its output.
-    pub(crate) fn check(&mut self) -> Result<(), Error> {
+    pub(crate) fn check_running(&mut self) -> Result<(), Error> {
         let Ok(Some(status)) = self.child.try_wait() else { return Ok(()) };
         let message = format!("{status}: {}", self.output().lines().last().unwrap_or_default());
         Err(Error::Command { command: self.program.clone(), said: message })
     }
 
     /// Waits until the program has created the file `path`. If it exits first, the error contains the last line of its output.
-    pub(crate) fn wait_for(&mut self, path: &Path) -> Result<(), Error> {
+    pub(crate) fn wait_for_file(&mut self, path: &Path) -> Result<(), Error> {
         let started = Instant::now();
         while !path.exists() {
-            self.check()?;
+            self.check_running()?;
             if started.elapsed() > START_TIMEOUT {
                 return Err(Error::file("wait for", path, io::ErrorKind::TimedOut.into()));
             }

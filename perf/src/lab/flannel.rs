@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::underlay::Underlay;
 
-/// The addresses of all pods.
+/// The IPv4 and IPv6 CIDR ranges from which all pods get their addresses.
 pub const POD_RANGE: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/56"];
 
 /// The shell commands that set up the pod network on the node with index `node`, whose underlay address is on `device`.

@@ -24,7 +24,7 @@ use super::process::{self, Identity};
 use super::traffic::ping::until_answered;
 use crate::cancel::Cancel;
 
-const PREFIX: &str = "hdl";
+const LAB_PREFIX: &str = "hdl";
 
 /// The owner of a lab's resources. Dropping it removes its namespaces and files, and kills the processes that
 /// it recorded.
@@ -33,7 +33,7 @@ pub struct Lab {
     prefix: String,
     directory: PathBuf,
     cancel: Cancel,
-    /// Whether scenarios measure only once, and briefly.
+    /// Whether scenarios take a single short measurement instead of several.
     pub(super) is_quick: bool,
 }
 
@@ -50,7 +50,7 @@ impl Lab {
         remove_leftovers();
         let owner = Identity::own().ok_or(Error::NoProc)?;
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
-        let prefix = format!("{PREFIX}-{}-{}-{number}", owner.pid, owner.start);
+        let prefix = format!("{LAB_PREFIX}-{}-{}-{number}", owner.pid, owner.start);
         let directory = std::env::temp_dir().join(&prefix);
         fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
         Ok(Self { prefix, directory, cancel, is_quick: false })
@@ -64,7 +64,7 @@ impl Lab {
         self.container_in_netns(name, name)
     }
 
-    /// Creates a container whose namespace's name is the lab's prefix and `netns`.
+    /// Creates the container `name` in a new network namespace that is named after `netns`.
     pub(crate) fn container_in_netns(&self, name: &str, netns: &str) -> Result<Container, Error> {
         let netns_name = format!("{}-{netns}", self.prefix);
         Ok(Container { name: name.to_owned(), netns: Netns::create(&netns_name)?, netns_name })
@@ -133,7 +133,7 @@ impl Container {
         &self.netns_name
     }
 
-    /// The name for the private namespace (`host.netns`) of a heddle that runs in this container.
+    /// The name of the private network namespace (`host.netns`) for a heddle daemon that runs in this container.
     pub fn own_netns(&self) -> String {
         format!("{}-own", self.netns_name)
     }
@@ -151,8 +151,8 @@ impl Container {
         Ok(self.netns.run(|| work(&mut Netlink::open()?))??)
     }
 
-    /// Runs `work` with an rtnetlink socket and the index of a device. For a missing device that is zero, so that
-    /// the request fails with the kernel's error.
+    /// Runs `work` with an rtnetlink socket and the device's interface index. The index is zero for a missing device, so that the request
+    /// fails with the kernel's error.
     pub(crate) fn with_device(
         &self,
         device: &str,
@@ -169,7 +169,7 @@ impl Container {
         Ok(self.netlink(|netlink| netlink.link(device))?.unwrap_or_default())
     }
 
-    /// Creates a veth whose other end is a container's [`DEVICE`], and sets this end up.
+    /// Creates a veth pair between `device` in this container and [`DEVICE`] in `peer`, and sets `device` up.
     pub(crate) fn add_veth(&self, device: &str, peer: &Self) -> Result<(), Error> {
         self.netlink(|netlink| netlink.add_veth(device, DEVICE, 1, Some(peer.netns())))?;
         self.with_device(device, Netlink::set_up)
@@ -181,8 +181,8 @@ impl Container {
 
     /// Runs `program` in the container once for each argument list in `lines`. Lists are separated by "; ", and arguments by spaces.
     pub(crate) fn run(&self, program: &str, lines: &str) -> Result<(), Error> {
-        let run = |line: &str| process::run(Command::new(program).args(line.split(' ')));
-        self.netns.run(|| lines.split("; ").try_for_each(run))?
+        let run_line = |line: &str| process::run(Command::new(program).args(line.split(' ')));
+        self.netns.run(|| lines.split("; ").try_for_each(run_line))?
     }
 
     /// Waits until a device in the container is running and has carrier.
@@ -216,7 +216,7 @@ impl Container {
         self.netns.run(|| super::write_file(&Path::new("/proc/sys/net").join(key), value))?
     }
 
-    pub(crate) fn nft(&self, rules: &str) -> Result<(), Error> {
+    pub(crate) fn load_nft_rules(&self, rules: &str) -> Result<(), Error> {
         process::require("nft")?;
         self.netns.run(|| process::run(Command::new("nft").arg(rules)))?
     }
@@ -248,7 +248,7 @@ impl Container {
 
 /// Removes namespaces, files and recorded processes of labs whose process is gone.
 pub fn remove_leftovers() {
-    let names = [names_in(Path::new(netns::RUN_DIR)), names_in(&std::env::temp_dir())].concat();
+    let names = [file_names(Path::new(netns::RUN_DIR)), file_names(&std::env::temp_dir())].concat();
     for prefix in BTreeSet::from_iter(names.iter().filter_map(|name| dead_lab_prefix(name))) {
         remove_lab(prefix, &std::env::temp_dir().join(prefix));
     }
@@ -257,18 +257,18 @@ pub fn remove_leftovers() {
 /// Removes one lab's resources. Whatever cannot be removed is left for the next lab.
 fn remove_lab(prefix: &str, directory: &Path) {
     let processes =
-        names_in(directory).into_iter().filter_map(|name| read_pid_file(directory, &name));
+        file_names(directory).into_iter().filter_map(|name| read_pid_file(directory, &name));
     // Comparing the start time avoids killing another process that has reused the pid.
     for process in processes.filter(|process| process.is_alive()) {
         process::signal(process.pid, Signal::KILL);
     }
     let name_prefix = format!("{prefix}-");
     let lab_names_in =
-        |path: &Path| names_in(path).into_iter().filter(|name| name.starts_with(&name_prefix));
+        |path: &Path| file_names(path).into_iter().filter(|name| name.starts_with(&name_prefix));
     for name in lab_names_in(Path::new(netns::RUN_DIR)) {
         let _ = Netns::remove(name);
     }
-    let [files, arrays] = [xdp::TABLES, xdp::PINNED_TABLES].map(Path::new);
+    let [files, arrays] = [xdp::TABLES, xdp::BPFFS_TABLES_DIR].map(Path::new);
     for pins in [&Path::new(xdp::MOUNT_POINT).join(xdp::OURS), files, arrays] {
         for name in lab_names_in(pins) {
             let _ = fs::remove_dir_all(pins.join(name));
@@ -277,7 +277,7 @@ fn remove_lab(prefix: &str, directory: &Path) {
     let _ = fs::remove_dir_all(directory);
 }
 
-/// The process that [`Lab::record`] has written to a file `PID.pid`.
+/// Reads a file `PID.pid` that [`Lab::record`] has written; `None` for any other file.
 fn read_pid_file(directory: &Path, file: &str) -> Option<Identity> {
     let pid = file.strip_suffix(".pid")?.parse().ok()?;
     Some(Identity { pid, start: fs::read_to_string(directory.join(file)).ok()?.parse().ok()? })
@@ -286,12 +286,14 @@ fn read_pid_file(directory: &Path, file: &str) -> Option<Identity> {
 /// Returns the lab prefix of a namespace or file name, if the process that created that lab has exited.
 fn dead_lab_prefix(name: &str) -> Option<&str> {
     let prefix = name.match_indices('-').nth(3).map_or(name, |(end, _)| &name[..end]);
-    let [PREFIX, pid, start, number] = Vec::from_iter(prefix.split('-'))[..] else { return None };
+    let [LAB_PREFIX, pid, start, number] = Vec::from_iter(prefix.split('-'))[..] else {
+        return None;
+    };
     let owner = Identity { pid: pid.parse().ok()?, start: start.parse().ok()? };
     (number.parse::<u32>().is_ok() && !owner.is_alive()).then_some(prefix)
 }
 
-fn names_in(directory: &Path) -> Vec<String> {
+fn file_names(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
@@ -315,10 +317,10 @@ mod tests {
     }
 
     #[test]
-    fn only_leftovers_of_a_dead_process_are_removed() {
+    fn cleanup_removes_a_dead_labs_namespaces_and_processes_but_no_others() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let owner = Identity::of(child.id()).unwrap();
-        let prefix = format!("{PREFIX}-{}-{}-0", owner.pid, owner.start);
+        let prefix = format!("{LAB_PREFIX}-{}-{}-0", owner.pid, owner.start);
         let (lab_netns, other_netns) =
             (format!("{prefix}-web-1"), format!("hdlx-{}", std::process::id()));
         Netns::create(&lab_netns).unwrap();

@@ -8,14 +8,13 @@ use std::path::{Path, PathBuf};
 use super::Error;
 use super::host::Lab;
 
-/// The cores of a host's workers. Each worker has its own outbound SA.
-pub(super) const CORES: [usize; 2] = [0, 1];
+/// The CPU cores of a host's worker threads. Each worker has its own outbound SA.
+pub(super) const WORKER_CORES: [usize; 2] = [0, 1];
 
 /// The security associations of all pairs of hosts.
 #[derive(Debug)]
 pub struct Keys {
     directory: PathBuf,
-    /// The prefix of the key files' names.
     file_prefix: String,
 }
 
@@ -32,8 +31,8 @@ impl Keys {
 
     /// The SPI and key file of each SA from one host to another.
     pub fn of(&self, [from, to]: [usize; 2]) -> impl Iterator<Item = (usize, PathBuf)> {
-        (0..CORES.len()).map(move |worker| {
-            let spi = 0x1000 + (from * 256 + to) * CORES.len() + worker;
+        (0..WORKER_CORES.len()).map(move |worker| {
+            let spi = 0x1000 + (from * 256 + to) * WORKER_CORES.len() + worker;
             (spi, self.directory.join(format!("{}{spi:x}.sa", self.file_prefix)))
         })
     }

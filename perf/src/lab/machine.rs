@@ -107,8 +107,8 @@ impl Machine {
         command
     }
 
-    /// The path by which this process reaches a file of the host.
-    pub(crate) fn path(&self, path: &str) -> PathBuf {
+    /// Translates a path inside the simulated host into one that this process can open.
+    pub(crate) fn outside_path(&self, path: &str) -> PathBuf {
         format!("/proc/{}/root{path}", self.init.id()).into()
     }
 

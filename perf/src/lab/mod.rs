@@ -108,7 +108,7 @@ pub enum Error {
     #[error("`{command}`: {said}")]
     Command {
         command: String,
-        /// Its standard error, or the error from starting it.
+        /// The command's standard error, or the reason why it could not be started.
         said: String,
     },
     #[error("device {device} in container {container} is not running after {within:?}")]
@@ -176,13 +176,13 @@ impl From<traffic::Error> for Error {
     }
 }
 
-/// A topology with its traffic and checks.
+/// A lab scenario: a network topology with its test traffic and checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Scenario {
     /// Containers on two networks of one host.
     #[default]
     Bridge,
-    /// Containers on every kind of port.
+    /// Containers attached by each kind of port: TAP, and veth with AF_PACKET or AF_XDP.
     Ports,
     /// Containers on an overlay network of two hosts.
     Overlay,

@@ -16,14 +16,13 @@ pub const DEVICE: &str = "eth0";
 pub(crate) struct Network {
     pub(crate) name: &'static str,
     pub(crate) number: u8,
-    /// The port kinds of the network's two containers.
     pub(crate) kinds: [Kind; 2],
 }
 
 /// A container's device type and heddle's I/O backend for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// A TAP.
+    /// A TAP device.
     Tap,
     /// A veth with AF_PACKET.
     VethByPacketSockets,
@@ -49,16 +48,16 @@ impl Network {
     }
 
     /// The subnets as a TOML array.
-    pub(crate) fn subnets(&self) -> String {
+    pub(crate) fn subnets_toml(&self) -> String {
         let number = self.number;
         format!("[\"10.200.{number}.0/24\", \"fd00:200:{number}::/64\"]")
     }
 
     /// The network's `[[network]]` table, and the `[[port]]` tables of these containers.
-    pub(crate) fn tables(&self, containers: &[Container]) -> String {
+    pub(crate) fn to_toml(self, containers: &[Container]) -> String {
         let members = (0..).zip(containers.iter().zip(self.kinds));
-        let ports = members.map(|(member, (container, kind))| port(self, kind, member, container));
-        network_toml(self.name, "bridge", &self.subnets()) + &ports.collect::<String>()
+        let ports = members.map(|(member, (container, kind))| port(&self, kind, member, container));
+        network_toml(self.name, "bridge", &self.subnets_toml()) + &ports.collect::<String>()
     }
 
     fn host_ips(&self, host: u8) -> [IpAddr; 2] {
@@ -85,8 +84,8 @@ impl Kind {
         }
     }
 
-    /// The prefix of the mode that `heddle show ports` reports.
-    pub(crate) fn mode(self) -> &'static str {
+    /// The I/O mode that `heddle show ports` reports for this kind of port, without any suffix.
+    pub(crate) fn io_mode(self) -> &'static str {
         match self {
             Self::Tap => "tap",
             Self::VethByPacketSockets => "af_packet",
@@ -119,7 +118,7 @@ pub(crate) fn network_toml(name: &str, driver: &str, subnets: &str) -> String {
 }
 
 /// The `[[port]]` table of an in-memory port.
-pub(crate) fn memory_port(network: &str, name: &str) -> String {
+pub(crate) fn memory_port_toml(network: &str, name: &str) -> String {
     format!("\n[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n")
 }
 

@@ -51,12 +51,12 @@ pub struct Topology {
     plan: Plan,
     fabric: Fabric,
     nodes: Vec<TopologyHost>,
-    /// The static keys, with [`Encryption::Given`].
-    keys: Option<Keys>,
+    /// The static ESP keys; only with [`Encryption::Given`].
+    static_keys: Option<Keys>,
     /// The hosts' certificate fingerprints, with [`Encryption::Agreed`].
     fingerprints: Vec<String>,
     containers: Vec<Container>,
-    /// The containers of the second network.
+    /// The containers of the second, unencrypted network.
     cleartext: Vec<Container>,
 }
 
@@ -76,15 +76,16 @@ impl Topology {
         let nodes = nodes.collect::<Result<Vec<_>, Error>>()?;
         let hosts = Vec::from_iter(nodes.iter().map(|node| &node.host));
         let fabric = Fabric::join(lab, &plan.name, plan.underlay, &hosts)?;
-        let members = |network: &Network| {
+        let create_members = |network: &Network| {
             lab.containers(&format!("{}{}", plan.name, network.name), plan.places.len())
         };
-        let containers = members(&WEB)?;
-        let cleartext = if plan.has_open { members(&CLEARTEXT)? } else { Vec::new() };
+        let containers = create_members(&WEB)?;
+        let cleartext = if plan.has_open { create_members(&CLEARTEXT)? } else { Vec::new() };
         let has_static_keys = plan.encryption == Some(Encryption::Given);
         let keys = has_static_keys.then(|| Keys::generate(lab, &plan.name, plan.hosts.len()));
-        let (keys, fingerprints) = (keys.transpose()?, Vec::new());
-        let mut topology = Self { plan, fabric, nodes, keys, fingerprints, containers, cleartext };
+        let (static_keys, fingerprints) = (keys.transpose()?, Vec::new());
+        let mut topology =
+            Self { plan, fabric, nodes, static_keys, fingerprints, containers, cleartext };
         for host in 0..topology.nodes.len() {
             match topology.plan.hosts[host] {
                 HostKind::Kernel => vxlan::set_up(lab, &topology, host)?,
@@ -101,29 +102,29 @@ impl Topology {
 
     /// Adds the peers' fingerprints to every host's configuration, and enables encryption.
     fn exchange_fingerprints(&mut self, heddle: &Path) -> Result<(), Error> {
-        let fingerprint = |node: &TopologyHost| {
+        let fingerprint_of = |node: &TopologyHost| {
             let report = query::show_json(heddle, &node.api, "keys")?;
             let fingerprint = report["fingerprint"].as_str().map(ToOwned::to_owned);
             fingerprint.ok_or_else(|| Error::Shown(report.to_string()))
         };
-        self.fingerprints = self.nodes.iter().map(fingerprint).collect::<Result<_, Error>>()?;
+        self.fingerprints = self.nodes.iter().map(fingerprint_of).collect::<Result<_, Error>>()?;
         self.replan(self.plan.clone())
     }
 
     /// Waits until the hosts with containers have keys and SAs for each other. The reload that enables encryption is asynchronous: traffic before it
     /// is sent in clear, and traffic between it and the key exchange is dropped.
     fn wait_for_keys(&self, lab: &Lab, heddle: &Path) -> Result<(), Error> {
-        let members = BTreeSet::from_iter(&self.plan.places);
-        let peers = members.len().saturating_sub(1);
-        members.into_iter().map(|host| &self.nodes[*host]).try_for_each(|node| {
-            let count = |topic, table: &str, field: &str| {
+        let used_hosts = BTreeSet::from_iter(&self.plan.places);
+        let peer_count = used_hosts.len().saturating_sub(1);
+        used_hosts.into_iter().map(|host| &self.nodes[*host]).try_for_each(|node| {
+            let count_rows = |topic, table: &str, field: &str| {
                 let report = query::show_json(heddle, &node.api, topic)?;
                 let rows = report[table].as_array().into_iter().flatten();
                 Ok::<_, Error>(rows.filter(|row| !row[field].is_null()).count())
             };
             let mut has_keys = || {
-                Ok(count("keys", "peers", "cipher")? >= peers
-                    && count("sas", "sas", "spi")? >= 2 * peers)
+                Ok(count_rows("keys", "peers", "cipher")? >= peer_count
+                    && count_rows("sas", "sas", "spi")? >= 2 * peer_count)
             };
             lab.cancel()
                 .poll("the key exchange", KEY_POLL_INTERVAL, KEY_TIMEOUT, &mut has_keys)
@@ -131,7 +132,7 @@ impl Topology {
         })
     }
 
-    /// The topology's description.
+    /// The specification from which the topology was built.
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
@@ -176,7 +177,7 @@ impl Topology {
         self.nodes.iter_mut().filter_map(|node| node.switch.as_mut())
     }
 
-    /// Starts heddle on a host, or starts it there again after [`Topology::take`].
+    /// Starts the heddle daemon on a host, or restarts it after [`Topology::take`].
     pub fn launch(&mut self, lab: &Lab, heddle: &Path, host: usize) -> Result<(), Error> {
         let configuration = self.configuration(host);
         let node = &mut self.nodes[host];
@@ -254,7 +255,7 @@ impl TopologyHost {
     fn new(lab: &Lab, plan: &Plan, number: usize) -> Result<Self, Error> {
         let host = lab.container(&plan.host_name(number))?;
         let has_static_keys = plan.encryption == Some(Encryption::Given);
-        let cores: &[usize] = if has_static_keys { &keys::CORES } else { &[] };
+        let cores: &[usize] = if has_static_keys { &keys::WORKER_CORES } else { &[] };
         let (host_toml, api) = (network::host_toml(lab, &host, cores), network::api(lab, &host));
         Ok(Self { host, host_toml, api, switch: None })
     }

@@ -31,18 +31,19 @@ impl Ovs {
         let directory = lab.directory().join(format!("{}.ovs", container.name()));
         std::fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
         let mut ovs = Self { directory, daemons: Vec::new() };
-        ovs.run("ovsdb-tool", &["create", &ovs.file("conf.db"), SCHEMA])?;
-        let (remote, file) = (format!("--remote=p{}", ovs.database()), ovs.file("conf.db"));
+        ovs.run("ovsdb-tool", &["create", &ovs.file_path("conf.db"), SCHEMA])?;
+        let (remote, file) = (format!("--remote=p{}", ovs.db_address()), ovs.file_path("conf.db"));
         let spawn = |command| Daemon::spawn(lab, container.netns(), command);
-        let server = spawn(ovs.command("ovsdb-server", &[&file, &remote, &ovs.unixctl("db")]))?;
-        ovs.daemons.push_mut(server).wait_for(&ovs.directory.join("db.sock"))?;
-        ovs.configure(&["--no-wait", "init"])?;
+        let server =
+            spawn(ovs.command("ovsdb-server", &[&file, &remote, &ovs.unixctl_option("db")]))?;
+        ovs.daemons.push_mut(server).wait_for_file(&ovs.directory.join("db.sock"))?;
+        ovs.vsctl(&["--no-wait", "init"])?;
         let enable_tso = "other_config:userspace-tso-enable=true";
-        ovs.configure(&[&["--no-wait", "set", "Open_vSwitch", ".", enable_tso], columns].concat())?;
-        let (database, unixctl) = (ovs.database(), ovs.unixctl("switch"));
+        ovs.vsctl(&[&["--no-wait", "set", "Open_vSwitch", ".", enable_tso], columns].concat())?;
+        let (database, unixctl) = (ovs.db_address(), ovs.unixctl_option("switch"));
         let arguments = [&*database, &unixctl, "--disable-system"];
         ovs.daemons.push(spawn(ovs.command("ovs-vswitchd", &arguments))?);
-        ovs.configure(&["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev"])?;
+        ovs.vsctl(&["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev"])?;
         Ok(ovs)
     }
 
@@ -51,9 +52,9 @@ impl Ovs {
         self.daemons.last().map_or(0, Daemon::pid)
     }
 
-    /// Adds a device of the namespace as a port, with these port columns, such as `tag=10`.
+    /// Adds a device to the bridge as a port. `columns` are settings of the OVSDB table `Port`, such as `tag=10`.
     pub fn plug(&self, device: &str, columns: &[&str]) -> Result<(), Error> {
-        self.configure(&[&["add-port", "br0", device], columns].concat())
+        self.vsctl(&[&["add-port", "br0", device], columns].concat())
     }
 
     /// Creates a container whose [`DEVICE`] is attached to a new port `name` with these columns. `container` is
@@ -70,7 +71,7 @@ impl Ovs {
         Ok(endpoint)
     }
 
-    /// As [`Ovs::station`], for an existing container.
+    /// Attaches the existing container `endpoint` to the bridge by a veth named `port`. `container` is the switch's namespace.
     pub fn connect(
         &self,
         container: &Container,
@@ -83,8 +84,8 @@ impl Ovs {
         self.plug(port, columns)
     }
 
-    fn configure(&self, arguments: &[&str]) -> Result<(), Error> {
-        let database = format!("--db={}", self.database());
+    fn vsctl(&self, arguments: &[&str]) -> Result<(), Error> {
+        let database = format!("--db={}", self.db_address());
         self.run("ovs-vsctl", &[&["--timeout=10", &database], arguments].concat())
     }
 
@@ -100,15 +101,15 @@ impl Ovs {
         command
     }
 
-    fn database(&self) -> String {
-        format!("unix:{}", self.file("db.sock"))
+    fn db_address(&self) -> String {
+        format!("unix:{}", self.file_path("db.sock"))
     }
 
-    fn unixctl(&self, daemon: &str) -> String {
-        format!("--unixctl={}", self.file(&format!("{daemon}.ctl")))
+    fn unixctl_option(&self, daemon: &str) -> String {
+        format!("--unixctl={}", self.file_path(&format!("{daemon}.ctl")))
     }
 
-    fn file(&self, name: &str) -> String {
+    fn file_path(&self, name: &str) -> String {
         self.directory.join(name).display().to_string()
     }
 }

@@ -22,7 +22,7 @@ struct State {
     pending_kill: Option<PendingKill>,
 }
 
-/// A completed call.
+/// A completed plug-in call from Docker Engine.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Call {
     /// The plugin's response time.
@@ -47,7 +47,7 @@ struct PendingKill {
     engine_pid: Pid,
     /// The number of calls that complete before the kill.
     calls_left: usize,
-    point: KillPoint,
+    kill_point: KillPoint,
 }
 
 const READ_ONLY_METHOD: &str = "NetworkDriver.EndpointOperInfo";
@@ -71,9 +71,10 @@ impl PluginProxy {
         Ok(proxy)
     }
 
-    /// Kills the engine during a call, once `calls_left` others have completed. Read-only calls do not count.
-    pub fn schedule_kill(&self, engine_pid: Pid, calls_left: usize, point: KillPoint) {
-        lock(&self.state).pending_kill = Some(PendingKill { engine_pid, calls_left, point });
+    /// Schedules a SIGKILL of Docker Engine at `point` of the plug-in call that follows `calls_left` more calls. Read-only calls do not
+    /// count.
+    pub fn schedule_kill(&self, engine_pid: Pid, calls_left: usize, kill_point: KillPoint) {
+        lock(&self.state).pending_kill = Some(PendingKill { engine_pid, calls_left, kill_point });
     }
 
     /// Cancels a scheduled kill. Returns false if it has already happened.
@@ -101,7 +102,9 @@ impl State {
             pending_kill.calls_left = remaining;
             return None;
         }
-        self.pending_kill.take().map(|pending_kill| (pending_kill.engine_pid, pending_kill.point))
+        self.pending_kill
+            .take()
+            .map(|pending_kill| (pending_kill.engine_pid, pending_kill.kill_point))
     }
 }
 
@@ -153,8 +156,8 @@ fn read_message(from: &mut UnixStream) -> io::Result<Vec<u8>> {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         message.extend_from_slice(&bytes[..count]);
-        let end = message.windows(4).position(|window| window == b"\r\n\r\n");
-        length = end.map(|end| end + 4 + content_length(&message[..end]));
+        let header_end = message.windows(4).position(|window| window == b"\r\n\r\n");
+        length = header_end.map(|end| end + 4 + content_length(&message[..end]));
     }
     Ok(message)
 }

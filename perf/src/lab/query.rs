@@ -52,7 +52,7 @@ fn exchange(api: &Path, request: &str, timeout: Duration) -> io::Result<String> 
 }
 
 /// The I/O mode of the port whose field `key` equals `value`, or the reason why it is not served.
-pub(super) fn mode(report: &Value, key: &str, value: &str) -> String {
+pub(super) fn port_mode(report: &Value, key: &str, value: &str) -> String {
     let port = report["ports"].as_array().into_iter().flatten().find(|port| port[key] == value);
     let Some(port) = port else { return "no such port".to_owned() };
     let mode = ["reason", "io", "kind"].iter().find_map(|&key| port[key].as_str());
@@ -76,8 +76,8 @@ mod tests {
             { "name": "c", "kind": "veth", "io": "af_xdp", "reason": "no memory" },
             { "name": "d", "kind": "underlay", "io": "udp", "reason": null },
         ]});
-        let modes = ["a", "b", "c", "e"].map(|port| mode(&report, "name", port));
+        let modes = ["a", "b", "c", "e"].map(|port| port_mode(&report, "name", port));
         assert_eq!(modes, ["tap", "af_packet", "no memory", "no such port"]);
-        assert_eq!(mode(&report, "kind", "underlay"), "udp");
+        assert_eq!(port_mode(&report, "kind", "underlay"), "udp");
     }
 }

@@ -37,7 +37,7 @@ pub struct Kept {
     pub netns: String,
 }
 
-/// One check: whether it passed, and figures if it measured.
+/// The result of one check: whether it passed, and its measurements, if any.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Row {
     /// The name of the check.
@@ -97,30 +97,31 @@ impl Report {
 }
 
 impl Row {
-    /// A check without figures.
+    /// Creates the result of a check that has no measurements.
     pub fn plain(check: impl Into<String>, passed: bool, note: impl Into<String>) -> Self {
         let (check, note) = (check.into(), note.into());
         Self { check, passed, note, heddle: None, peer: None, ratio: None }
     }
 
     fn cells(&self) -> [String; COLUMNS] {
-        let figure = |figure: &Option<Figure>| figure.map_or(String::new(), |f| f.to_string());
+        let format_figure =
+            |figure: &Option<Figure>| figure.map_or(String::new(), |f| f.to_string());
         let unit = self.heddle.map_or("", |figure| figure.unit.symbol());
         let ratio = self.ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
         let result = if self.passed { "ok" } else { "FAILED" };
         [
             self.check.clone(),
             result.to_owned(),
-            figure(&self.heddle),
-            figure(&self.peer),
+            format_figure(&self.heddle),
+            format_figure(&self.peer),
             unit.to_owned(),
             ratio,
-            self.cpu(),
+            self.cpu_cell(),
             self.note.clone(),
         ]
     }
 
-    fn cpu(&self) -> String {
+    fn cpu_cell(&self) -> String {
         let costs = [self.heddle, self.peer].map(|figure| figure?.cpu_seconds_per_gigabit);
         let texts = costs.map(|cost| cost.map_or("-".to_owned(), |cost| format!("{cost:.3}")));
         if costs == [None; 2] { String::new() } else { texts.join(" / ") }
@@ -139,7 +140,7 @@ impl Unit {
     }
 }
 
-/// The value without its unit.
+/// Prints the median and range, without the unit.
 impl fmt::Display for Figure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digits = match self.unit {

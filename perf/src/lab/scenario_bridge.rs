@@ -18,7 +18,7 @@ const REPEATS: usize = 3;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(600);
 const ROUND_TRIP_TIME: Duration = Duration::from_millis(200);
 /// How long the isolation check waits for a connection that must fail.
-const ISOLATION_TIME: Duration = Duration::from_millis(300);
+const ISOLATION_TIMEOUT: Duration = Duration::from_millis(300);
 const MTU: u32 = 1500;
 
 const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::VethByPacketSockets; 2] };
@@ -33,15 +33,15 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error>
     let host = lab.container("host")?;
     let [web, db, on_bridge] = ["web", "db", "bridged"].map(|name| lab.two_containers(name));
     let (web, db, baseline_pair) = (web?, db?, on_bridge?);
-    let configuration = network::host_toml(lab, &host, &[]) + &WEB.tables(&web) + &DB.tables(&db);
+    let configuration = network::host_toml(lab, &host, &[]) + &WEB.to_toml(&web) + &DB.to_toml(&db);
     let switch = Switch::start(lab, &host, heddle, &configuration)?;
     lab.wait_until_running(DEVICE, web.iter().chain(&db))?;
     let addresses = [0, 1].map(|member| WEB.addresses(member));
-    bridge::connect(lab, "bridge", MTU, &Member::all(&baseline_pair, DEVICE, &addresses))?;
+    bridge::connect(lab, "bridge", MTU, &Member::list(&baseline_pair, DEVICE, &addresses))?;
     let mut scenario = BridgeScenario { checks, switch, web, db, baseline_pair };
     let steps = [
         BridgeScenario::check_pings,
-        BridgeScenario::tcp_integrity,
+        BridgeScenario::check_tcp_data,
         BridgeScenario::compare_speed,
         BridgeScenario::check_isolation,
     ];
@@ -96,10 +96,10 @@ impl BridgeScenario {
         Ok(Row::plain("ARP resolves the neighbour", resolved_mac == device_mac, note))
     }
 
-    fn tcp_integrity(&self) -> Result<Vec<Row>, Error> {
+    fn check_tcp_data(&self) -> Result<Vec<Row>, Error> {
         let check = |(family, name)| {
             let check = format!("TCP {name} data intact, both directions");
-            self.checks.tcp_integrity(check, 3, &pair(&self.web, family))
+            self.checks.check_tcp_data(check, 3, &pair(&self.web, family))
         };
         FAMILY_NAMES.iter().enumerate().map(check).collect()
     }
@@ -108,16 +108,23 @@ impl BridgeScenario {
     fn compare_speed(&self) -> Result<Vec<Row>, Error> {
         let (checks, mut sides) = (&self.checks, self.sides(0));
         let connection_rate = |pair: &mut Pair<'_>| {
-            Ok(Sample::of(tcp::connections(pair, ROUND_TRIP_TIME, &checks.cancel)?.per_second()))
+            Ok(Sample::from_value(
+                tcp::connections(pair, ROUND_TRIP_TIME, &checks.cancel)?.per_second(),
+            ))
         };
         let (check, unit) = ("TCP connections", Unit::PerSecond);
         let mut rows = vec![
-            checks.round_trips("UDP round trip, p50", REPEATS, ROUND_TRIP_TIME, sides)?,
+            checks.compare_rtt("UDP round trip, p50", REPEATS, ROUND_TRIP_TIME, sides)?,
             checks.compare(check, REPEATS, unit, &mut sides, connection_rate)?,
         ];
         for (family, name) in FAMILY_NAMES.iter().enumerate() {
             let label = format!("TCP {name}");
-            rows.extend(checks.throughput(&label, REPEATS, THROUGHPUT_TIME, self.sides(family))?);
+            rows.extend(checks.compare_tcp(
+                &label,
+                REPEATS,
+                THROUGHPUT_TIME,
+                self.sides(family),
+            )?);
         }
         Ok(rows)
     }
@@ -127,7 +134,7 @@ impl BridgeScenario {
         let can_connect = |client: &Container, server: &Container, address| {
             let pair = Pair { client: client.netns(), server: server.netns(), address };
             let replies = ping::ping(pair.client, address, 1, 56, &self.checks.cancel)?.received;
-            Ok::<_, traffic::Error>(tcp::reaches(&pair, ISOLATION_TIME)? || replies > 0)
+            Ok::<_, traffic::Error>(tcp::reaches(&pair, ISOLATION_TIMEOUT)? || replies > 0)
         };
         let check = |(family, name): (usize, _)| {
             let check = format!("web and db are isolated, {name}");

@@ -20,8 +20,8 @@ use super::{Error, Options, RunningScenario, query};
 /// This scenario has no baseline.
 const BASELINE: &str = "none";
 
-const HOSTS: usize = 5;
-const MANAGERS: usize = 3;
+const HOST_COUNT: usize = 5;
+const MANAGER_COUNT: usize = 3;
 /// The hosts that are never killed. Their clients send requests from the service's creation to the end.
 const SURVIVING_HOSTS: [usize; 3] = [1, 2, 3];
 /// The manager and the worker that the partition isolates.
@@ -45,7 +45,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let checks = Checks::new(lab);
     checks.show_progress("building five hosts");
-    let hosts = lab.containers("host", HOSTS)?;
+    let hosts = lab.containers("host", HOST_COUNT)?;
     let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
     let fabric = Fabric::join(lab, "", underlay, &Vec::from_iter(&hosts))?;
     let cluster = Cluster::start(lab, &options.heddle, hosts, underlay::DEVICE)?;
@@ -87,7 +87,7 @@ impl Scenario<'_> {
     }
 
     /// Runs a check, which returns whether it passed and a note. An error becomes a failed row.
-    fn check(
+    fn run_check(
         &mut self,
         check: &str,
         work: impl FnOnce(&mut Self) -> Result<(bool, String), Error>,
@@ -101,13 +101,14 @@ impl Scenario<'_> {
     }
 
     fn form_cluster(&mut self) -> Result<(), Error> {
-        self.check("five hosts join with a token, three as managers", |scenario| {
-            scenario.cluster.form(Underlay::default().address(0), MANAGERS, 1)?;
+        self.run_check("five hosts join with a token, three as managers", |scenario| {
+            scenario.cluster.form(Underlay::default().address(0), MANAGER_COUNT, 1)?;
             let mut elapsed_ms = 0;
-            for host in 0..HOSTS {
+            for host in 0..HOST_COUNT {
                 elapsed_ms += scenario.wait("five members and three voters", || {
                     let voters = scenario.count_members(host, is_voter)?;
-                    Ok((scenario.count_members(host, |_| true)?, voters) == (HOSTS, MANAGERS))
+                    Ok((scenario.count_members(host, |_| true)?, voters)
+                        == (HOST_COUNT, MANAGER_COUNT))
                 })?;
             }
             Ok((true, format!("membership converged after {elapsed_ms} ms")))
@@ -115,7 +116,7 @@ impl Scenario<'_> {
     }
 
     fn count_members(&self, host: usize, is_match: fn(&Value) -> bool) -> Result<usize, Error> {
-        self.cluster.count(host, ["cluster", "members"], is_match)
+        self.cluster.count_matching(host, ["cluster", "members"], is_match)
     }
 
     /// Creates a container with an endpoint on a host, and returns its index.
@@ -127,45 +128,48 @@ impl Scenario<'_> {
         Ok(index)
     }
 
-    /// The milliseconds until one container gets an echo reply from another.
-    fn reach(&self, from: usize, to: usize) -> Result<u128, Error> {
+    /// Pings from the container `from` to the container `to`, and returns the milliseconds until the first reply.
+    fn ms_to_reach(&self, from: usize, to: usize) -> Result<u128, Error> {
         let (container, cancel) = (&self.containers[from], self.lab.cancel());
         Ok(container.time_to_reply(self.addresses[to], STEP_TIMEOUT, cancel)?.as_millis())
     }
 
     fn check_networks(&mut self) -> Result<(), Error> {
-        self.check("a network created on one host is usable on all", |scenario| {
+        self.run_check("a network created on one host is usable on all", |scenario| {
             let create = format!("network create {NETWORK} --driver overlay --encrypted");
             scenario.cluster.run(0, &create)?;
-            let mut slowest = 0;
-            for host in 0..HOSTS {
+            let mut slowest_ms = 0;
+            for host in 0..HOST_COUNT {
                 scenario.wait("the network", || {
                     Ok(scenario.cluster.run(host, "network ls")?.contains(NETWORK))
                 })?;
                 let index = scenario.add_container(host)?;
                 if index > 0 {
-                    slowest = slowest.max(scenario.reach(0, index)?);
+                    slowest_ms = slowest_ms.max(scenario.ms_to_reach(0, index)?);
                 }
             }
-            Ok((true, format!("first packet at most {slowest} ms after a container was created")))
+            Ok((
+                true,
+                format!("first packet at most {slowest_ms} ms after a container was created"),
+            ))
         })?;
-        self.check("a container added later is reachable from another host", |scenario| {
+        self.run_check("a container added later is reachable from another host", |scenario| {
             let index = scenario.add_container(3)?;
-            Ok((true, format!("first packet after {} ms", scenario.reach(4, index)?)))
+            Ok((true, format!("first packet after {} ms", scenario.ms_to_reach(4, index)?)))
         })?;
-        self.check("hosts report their convergence time", |scenario| {
-            let statistic = |key: &str| {
+        self.run_check("hosts report their convergence time", |scenario| {
+            let convergence = |key: &str| {
                 let report = scenario.cluster.show(0, "cluster")?;
                 report["convergence"][key].as_u64().ok_or_else(|| Error::Shown(report.to_string()))
             };
-            // The first host has measured the time to reach every container except its own.
+            // Host 0 reports one convergence measurement for each container on another host.
             let remote_count = scenario.containers.len() as u64 - 1;
             scenario
-                .wait("probes of all containers", || Ok(statistic("changes")? == remote_count))?;
+                .wait("probes of all containers", || Ok(convergence("changes")? == remote_count))?;
             let [median, slowest] =
-                [statistic("median_us")?, statistic("slowest_us")?].map(Duration::from_micros);
+                [convergence("median_us")?, convergence("slowest_us")?].map(Duration::from_micros);
             let note = format!("creation to first packet: median {median:.1?}, max {slowest:.1?}");
-            Ok((statistic("unreached")? == 0, note))
+            Ok((convergence("unreached")? == 0, note))
         })
     }
 
@@ -173,20 +177,20 @@ impl Scenario<'_> {
     fn start_clients(&self, hosts: &[usize]) -> Result<Vec<Clients>, Error> {
         let vip =
             self.cluster.query_address(hosts[0], &format!("service inspect {SERVICE}"), "vip")?;
-        let client = |&host: &usize| {
+        let start_client = |&host: &usize| {
             let (netns, address) = (self.containers[host].netns(), self.addresses[host]);
             Ok(Clients::paced(netns, address, (vip, SERVICE_PORT).into(), (1, REQUEST_INTERVAL))?)
         };
-        hosts.iter().map(client).collect()
+        hosts.iter().map(start_client).collect()
     }
 
     fn check_service(&mut self) -> Result<(), Error> {
-        self.check("a service created on one host is reachable on all", |scenario| {
+        self.run_check("a service created on one host is reachable on all", |scenario| {
             let mut create = format!(
                 "service create {SERVICE} --network {NETWORK} --port {SERVICE_PORT} \
                  --health tcp,interval=200ms,timeout=200ms,fall=2"
             );
-            for container in scenario.containers.iter().take(HOSTS) {
+            for container in scenario.containers.iter().take(HOST_COUNT) {
                 let name = container.name();
                 create += &format!(" --backend {name}");
                 scenario.servers.push(Server::start(container.netns(), SERVICE_PORT, name)?);
@@ -196,7 +200,7 @@ impl Scenario<'_> {
             scenario.wait("the service", || Ok(scenario.cluster.run(0, &inspect).is_ok()))?;
             let clients = scenario.start_clients(&[0, 1, 2, 3, 4])?;
             let elapsed = scenario.wait("responses of all backends to every client", || {
-                Ok(clients.iter().all(|client| client.outcome().served.len() == HOSTS))
+                Ok(clients.iter().all(|client| client.outcome().served.len() == HOST_COUNT))
             })?;
             scenario.live_clients = scenario.start_clients(&SURVIVING_HOSTS)?;
             Ok((true, format!("every client is served by all backends after {elapsed} ms")))
@@ -223,61 +227,61 @@ impl Scenario<'_> {
         Ok((last_failure < RECOVERY_TIMEOUT, note))
     }
 
-    /// The numbers of sent and failed requests so far. A client that reaches its own backend is seen with the
-    /// VIP as source, which is not a failure.
+    /// The numbers of sent and failed requests so far. Responses with an unexpected source address do not count as failed, because a
+    /// hairpinned request has the VIP as its source.
     fn request_counts(&self) -> [u64; 2] {
         let outcomes = self.live_clients.iter().map(Clients::outcome);
         outcomes
             .fold([0, 0], |[sent, failed], counts| [sent + counts.sent(), failed + counts.failed])
     }
 
-    fn kill(&mut self, host: usize) -> Result<(), Error> {
+    fn kill_host(&mut self, host: usize) -> Result<(), Error> {
         self.cluster.switches[host].take().map_or(Ok(()), Switch::kill)
     }
 
     fn check_host_failures(&mut self) -> Result<(), Error> {
-        self.check("the first manager is killed", |scenario| {
-            scenario.measure_fault(|scenario| scenario.kill(0))
+        self.run_check("the first manager is killed", |scenario| {
+            scenario.measure_fault(|scenario| scenario.kill_host(0))
         })?;
-        self.check("a network is created while that manager is down", |scenario| {
+        self.run_check("a network is created while that manager is down", |scenario| {
             let started = Instant::now();
             scenario.cluster.run(4, "network create other --driver overlay")?;
             Ok((true, format!("after {} ms", started.elapsed().as_millis())))
         })?;
         self.restart_host(0)?;
-        self.check("a worker is killed", |scenario| {
-            scenario.measure_fault(|scenario| scenario.kill(4))
+        self.run_check("a worker is killed", |scenario| {
+            scenario.measure_fault(|scenario| scenario.kill_host(4))
         })?;
         self.restart_host(4)
     }
 
     fn restart_host(&mut self, host: usize) -> Result<(), Error> {
-        self.check("the host restarts, and its containers are reachable", |scenario| {
-            scenario.cluster.launch(host)?;
-            Ok((true, format!("after {} ms", scenario.reach(SURVIVING_HOSTS[0], host)?)))
+        self.run_check("the host restarts, and its containers are reachable", |scenario| {
+            scenario.cluster.start_heddle(host)?;
+            Ok((true, format!("after {} ms", scenario.ms_to_reach(SURVIVING_HOSTS[0], host)?)))
         })
     }
 
     fn check_partition(&mut self) -> Result<(), Error> {
         let [manager, worker] = ISOLATED_HOSTS;
-        self.check("network partition: a manager and a worker are isolated", |scenario| {
+        self.run_check("network partition: a manager and a worker are isolated", |scenario| {
             let outcome =
                 scenario.measure_fault(|scenario| scenario.fabric.part(&ISOLATED_HOSTS))?;
-            scenario.reach(manager, worker)?;
-            scenario.reach(0, 1)?;
+            scenario.ms_to_reach(manager, worker)?;
+            scenario.ms_to_reach(0, 1)?;
             Ok(outcome)
         })?;
         let check = "a container starts in the minority partition, and is reachable there";
-        self.check(check, |scenario| {
+        self.run_check(check, |scenario| {
             let index = scenario.add_container(worker)?;
-            Ok((true, format!("first packet after {} ms", scenario.reach(manager, index)?)))
+            Ok((true, format!("first packet after {} ms", scenario.ms_to_reach(manager, index)?)))
         })?;
-        self.check("the isolated manager rejects changes without a quorum", |scenario| {
+        self.run_check("the isolated manager rejects changes without a quorum", |scenario| {
             let is_dead_voter = |member: &Value| is_voter(member) && member["state"] == "dead";
             scenario.wait("the loss of the quorum", || {
-                Ok(2 * scenario.count_members(manager, is_dead_voter)? >= MANAGERS)
+                Ok(2 * scenario.count_members(manager, is_dead_voter)? >= MANAGER_COUNT)
             })?;
-            // The message names the last manager that was tried, so only the status code is stable.
+            // Check only the HTTP status: the error message varies, because it names the last manager that was tried.
             let (api, network) =
                 (scenario.cluster.api(manager), r#"{"name": "third", "driver": "overlay"}"#);
             let (status, body) =
@@ -286,14 +290,15 @@ impl Scenario<'_> {
             let message = body["error"].as_str().unwrap_or_default();
             Ok((status == SERVICE_UNAVAILABLE, format!("status {status}: {message}")))
         })?;
-        self.check("the partition heals", |scenario| {
+        self.run_check("the partition heals", |scenario| {
             scenario.fabric.part(&[])?;
-            let slowest =
-                scenario.reach(0, manager)?.max(scenario.reach(scenario.containers.len() - 1, 1)?);
+            let slowest = scenario
+                .ms_to_reach(0, manager)?
+                .max(scenario.ms_to_reach(scenario.containers.len() - 1, 1)?);
             scenario.cluster.run(worker, "network create fourth --driver overlay")?;
             Ok((true, format!("containers reach each other after {slowest} ms")))
         })?;
-        self.check("clients were served throughout", |scenario| {
+        self.run_check("clients were served throughout", |scenario| {
             let (has_recovered, _) = scenario.measure_fault(|_| Ok(()))?;
             let [sent, failed] = scenario.request_counts();
             Ok((has_recovered && failed < sent / 10, format!("{failed} of {sent} requests failed")))

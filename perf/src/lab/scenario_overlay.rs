@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::checks::{Checks, FAMILY_NAMES, failed_row, streams_text};
+use super::checks::{Checks, FAMILY_NAMES, failed_row, streams_label};
 use super::host::Lab;
 use super::network::Kind;
 use super::overlay::{DEVICE, Family, HostKind, Plan, Topology};
@@ -24,7 +24,7 @@ const THROUGHPUT_TIME: Duration = Duration::from_millis(250);
 const ROUND_TRIP_TIME: Duration = Duration::from_millis(100);
 
 /// Datagrams in the multicast check.
-const DATAGRAMS: u16 = 67;
+const MULTICAST_COUNT: u16 = 67;
 
 /// The length of the IP and ICMP headers of an echo request, for IPv4 and IPv6.
 const ECHO_HEADER_LEN: [u32; 2] = [20 + 8, 40 + 8];
@@ -37,7 +37,7 @@ const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let (mut checks, mut running) = (Checks::new(lab), RunningScenario::new([], Vec::new()));
-    let start = |checks: &Checks, family: Family, role: &str, hosts: [HostKind; 2]| {
+    let start_hosts = |checks: &Checks, family: Family, role: &str, hosts: [HostKind; 2]| {
         let name = format!("{}-{role}", family_name(family));
         checks.show_progress(&format!("building {name}"));
         // Over a veth with offloads, the kernel leaves inner checksums unfinished without marking the packets.
@@ -48,15 +48,15 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
         Topology::start(lab, &options.heddle, Plan { kind: Kind::VethByPacketSockets, ..plan })
     };
     for family in Family::BOTH {
-        let topology = start(&checks, family, "heddle", [HostKind::Heddle; 2])?;
-        let kernel = start(&checks, family, "kernel", [HostKind::Kernel; 2])?;
+        let topology = start_hosts(&checks, family, "heddle", [HostKind::Heddle; 2])?;
+        let kernel = start_hosts(&checks, family, "kernel", [HostKind::Kernel; 2])?;
         let label = format!("over {}", family_name(family));
         let mut overlay = OverlayScenario { checks: &mut checks, label, topology };
         overlay.compare(options, &kernel)?;
         running = running.merge(overlay.topology.standing()).merge(kernel.standing());
     }
     for family in Family::BOTH {
-        let topology = start(&checks, family, "mixed", [HostKind::Heddle, HostKind::Kernel])?;
+        let topology = start_hosts(&checks, family, "mixed", [HostKind::Heddle, HostKind::Kernel])?;
         let label = format!("with kernel VXLAN over {}", family_name(family));
         let mut overlay = OverlayScenario { checks: &mut checks, label, topology };
         overlay.check_interop()?;
@@ -76,25 +76,25 @@ impl OverlayScenario<'_> {
     /// Checks two heddle hosts, and compares them with two kernel VXLAN hosts.
     fn compare(&mut self, options: &Options, kernel: &Topology) -> Result<(), Error> {
         self.record([self.check_io_mode(options)?, self.check_mtu()?])?;
-        self.record([self.neighbour_suppression()?])?;
+        self.record([self.check_arp_suppression()?])?;
         for family in Family::BOTH {
             let check = format!("{}: ping {}", self.label, family_name(family));
             let [heddle, baseline] = self.both_pairs(kernel, family);
             self.record([self.checks.ping(check, 56, &heddle, Some(&baseline))?])?;
         }
         self.full_size_pings(Some(kernel))?;
-        self.tcp_integrity(&[1, 8])?;
+        self.check_tcp_data(&[1, 8])?;
         self.record([self.check_multicast(Family::V4)?, self.check_multicast(Family::V6)?])?;
         let check = format!("{}: UDP round trip, p50", self.label);
         let sides = self.both_pairs(kernel, Family::V4);
-        self.record([self.checks.round_trips(&check, REPEATS, ROUND_TRIP_TIME, sides)?])?;
+        self.record([self.checks.compare_rtt(&check, REPEATS, ROUND_TRIP_TIME, sides)?])?;
         // An IPv6 underlay adds only 20 bytes of headers and a mandatory checksum, so one inner family is
         // enough.
         let family_count = if kernel.plan().underlay.family == Family::V4 { 2 } else { 1 };
         Family::BOTH.into_iter().take(family_count).try_for_each(|family| {
             let label = format!("{}: TCP {}", self.label, family_name(family));
             let sides = self.both_pairs(kernel, family);
-            self.record(self.checks.throughput(&label, REPEATS, THROUGHPUT_TIME, sides)?)
+            self.record(self.checks.compare_tcp(&label, REPEATS, THROUGHPUT_TIME, sides)?)
         })
     }
 
@@ -106,15 +106,15 @@ impl OverlayScenario<'_> {
             ping::until_answered(client, address, FIRST_REPLY_TIMEOUT, &self.checks.cancel)?;
         }
         self.full_size_pings(None)?;
-        self.tcp_integrity(&[3])
+        self.check_tcp_data(&[3])
     }
 
     fn check_io_mode(&self, options: &Options) -> Result<Row, Error> {
-        let mode = |host| {
+        let mode_of = |host| {
             let ports = query::show_json(&options.heddle, self.topology.api(host), "ports");
-            ports.map(|ports| query::mode(&ports, "kind", "underlay"))
+            ports.map(|ports| query::port_mode(&ports, "kind", "underlay"))
         };
-        let modes = [mode(0)?, mode(1)?];
+        let modes = [mode_of(0)?, mode_of(1)?];
         let passed = modes.iter().all(|mode| mode.starts_with("udp") || mode.starts_with("af_xdp"));
         let offloads = if options.plain_underlay { "with" } else { "without" };
         let (modes, mtu) = (query::describe_modes(&modes), self.topology.plan().underlay.mtu);
@@ -133,7 +133,7 @@ impl OverlayScenario<'_> {
     }
 
     /// Checks ARP and ND suppression: no request for a known address crosses the underlay.
-    fn neighbour_suppression(&self) -> Result<Row, Error> {
+    fn check_arp_suppression(&self) -> Result<Row, Error> {
         let check = format!("{}: ARP and ND are answered locally", self.label);
         let listener = Listener::open(self.topology.host(1).netns())?;
         for family in Family::BOTH {
@@ -167,13 +167,13 @@ impl OverlayScenario<'_> {
         Ok(())
     }
 
-    fn tcp_integrity(&mut self, stream_counts: &[usize]) -> Result<(), Error> {
+    fn check_tcp_data(&mut self, stream_counts: &[usize]) -> Result<(), Error> {
         for family in Family::BOTH {
             for &streams in stream_counts {
-                let workload = format!("TCP {}, {}", family_name(family), streams_text(streams));
+                let workload = format!("TCP {}, {}", family_name(family), streams_label(streams));
                 let check = format!("{}: {workload}, data intact, both directions", self.label);
                 let pair = self.topology.pair(0, 1, family);
-                self.record([self.checks.tcp_integrity(check, streams, &pair)?])?;
+                self.record([self.checks.check_tcp_data(check, streams, &pair)?])?;
             }
         }
         Ok(())
@@ -189,10 +189,10 @@ impl OverlayScenario<'_> {
             let link = container.link(DEVICE);
             link.map(|link| GroupMember { netns: container.netns(), device: link.index, address })
         };
-        match multicast::flood(group_member(0)?, group_member(1)?, DATAGRAMS) {
+        match multicast::flood(group_member(0)?, group_member(1)?, MULTICAST_COUNT) {
             Ok(count) => {
-                let note = format!("{count} of {DATAGRAMS} datagrams");
-                Ok(Row::plain(check, count == DATAGRAMS, note))
+                let note = format!("{count} of {MULTICAST_COUNT} datagrams");
+                Ok(Row::plain(check, count == MULTICAST_COUNT, note))
             }
             Err(error) => failed_row(check, error),
         }

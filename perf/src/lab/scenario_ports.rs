@@ -34,7 +34,7 @@ const DUAL_STACK_NETWORK: &str = "af-packet";
 const BRIDGE_DEVICE: &str = "eth1";
 
 /// The network that provides the containers' addresses on the baseline Linux bridge.
-const BRIDGE: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
+const BRIDGE_NETWORK: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
 
 /// Builds the scenario and runs its checks.
 ///
@@ -42,18 +42,18 @@ const BRIDGE: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
 /// If it cannot be built, heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
     let mut checks = Checks::new(lab);
-    let af_xdp = small_packets::compare(lab, heddle, &mut checks)?;
+    let small_packet_run = small_packets::compare(lab, heddle, &mut checks)?;
     let host = lab.container("host")?;
     let containers = NETWORKS.iter().map(|network| lab.two_containers(network.name));
     let containers = containers.collect::<Result<Vec<_>, _>>()?;
     let networks: Vec<_> = NETWORKS.into_iter().zip(&containers).collect();
     let tables: String =
-        networks.iter().map(|(network, members)| network.tables(*members)).collect();
+        networks.iter().map(|(network, members)| network.to_toml(*members)).collect();
     let mut switch =
         Switch::start(lab, &host, heddle, &(network::host_toml(lab, &host, &[]) + &tables))?;
     lab.wait_until_running(DEVICE, containers.iter().flatten())?;
-    let addresses: Vec<_> = (0..8).map(|member| BRIDGE.addresses(member)).collect();
-    let members = Member::all(containers.iter().flatten(), BRIDGE_DEVICE, &addresses);
+    let addresses: Vec<_> = (0..8).map(|member| BRIDGE_NETWORK.addresses(member)).collect();
+    let members = Member::list(containers.iter().flatten(), BRIDGE_DEVICE, &addresses);
     bridge::connect(lab, "bridge", MTU, &members)?;
     let ports = query::show_json(heddle, &network::api(lab, &host), "ports")?;
     let modes = networks.iter().map(|(network, members)| check_modes(&ports, network, members));
@@ -62,13 +62,14 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error>
         checks.record(check_tcp(&checks, network, containers, index)?, [&mut switch])?;
     }
     let running = RunningScenario::new(containers.iter().flatten(), vec![switch]);
-    Ok((checks.finish("ports", report::BRIDGE), af_xdp.merge(running)))
+    Ok((checks.finish("ports", report::BRIDGE), small_packet_run.merge(running)))
 }
 
 /// Checks that `heddle show ports` reports the requested I/O mode for a network's ports.
 fn check_modes(ports: &Value, network: &Network, containers: &[Container; 2]) -> Row {
-    let modes = containers.each_ref().map(|port| query::mode(ports, "name", port.name()));
-    let passed = modes.iter().zip(network.kinds).all(|(mode, kind)| mode.starts_with(kind.mode()));
+    let modes = containers.each_ref().map(|port| query::port_mode(ports, "name", port.name()));
+    let passed =
+        modes.iter().zip(network.kinds).all(|(mode, kind)| mode.starts_with(kind.io_mode()));
     Row::plain(format!("{}: I/O mode", network.name), passed, query::describe_modes(&modes))
 }
 
@@ -81,15 +82,15 @@ fn check_tcp(
 ) -> Result<Vec<Row>, Error> {
     let [client, server] = containers.each_ref().map(Container::netns);
     let both_pairs = |family: usize| {
-        let addresses = [network.member_ips(1), BRIDGE.member_ips(2 * index + 1)];
+        let addresses = [network.member_ips(1), BRIDGE_NETWORK.member_ips(2 * index + 1)];
         addresses.map(|addresses| Pair { client, server, address: addresses[family] })
     };
     let check = format!("{}: TCP v4 data intact, both directions", network.name);
-    let mut rows = vec![checks.tcp_integrity(check, 3, &both_pairs(0)[0])?];
+    let mut rows = vec![checks.check_tcp_data(check, 3, &both_pairs(0)[0])?];
     let family_count = if network.name == DUAL_STACK_NETWORK { 2 } else { 1 };
     for (family, name) in FAMILY_NAMES.iter().enumerate().take(family_count) {
         let label = format!("{}: TCP {name}", network.name);
-        rows.extend(checks.throughput(&label, REPEATS, THROUGHPUT_TIME, both_pairs(family))?);
+        rows.extend(checks.compare_tcp(&label, REPEATS, THROUGHPUT_TIME, both_pairs(family))?);
     }
     Ok(rows)
 }

@@ -43,13 +43,13 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     let mut plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
     (plan.encryption, plan.has_open) = (Some(Encryption::Agreed), true);
     let topology = Topology::start(lab, &options.heddle, plan)?;
-    let mut secure = SecureScenario { options, topology, checks };
-    secure.check_keys()?;
-    secure.check_traffic()?;
-    secure.check_attacks()?;
-    let pairs = secure.both_pairs(Family::V4);
-    secure.record(secure.checks.throughput("TCP v4", REPEATS, THROUGHPUT_TIME, pairs)?)?;
-    Ok((secure.checks.finish("secure", BASELINE), secure.topology.standing()))
+    let mut scenario = SecureScenario { options, topology, checks };
+    scenario.check_keys()?;
+    scenario.check_traffic()?;
+    scenario.check_attacks()?;
+    let pairs = scenario.both_pairs(Family::V4);
+    scenario.record(scenario.checks.compare_tcp("TCP v4", REPEATS, THROUGHPUT_TIME, pairs)?)?;
+    Ok((scenario.checks.finish("secure", BASELINE), scenario.topology.standing()))
 }
 
 struct SecureScenario<'a> {
@@ -95,7 +95,7 @@ impl SecureScenario<'_> {
             let [encrypted, clear] = self.both_pairs(family);
             let ping = self.checks.ping(format!("ping {name}"), 56, &encrypted, Some(&clear))?;
             let check = format!("TCP {name}, 8 streams, data intact, both directions");
-            self.record([ping, self.checks.tcp_integrity(check, 8, &encrypted)?])?;
+            self.record([ping, self.checks.check_tcp_data(check, 8, &encrypted)?])?;
         }
         Ok(())
     }
@@ -126,7 +126,7 @@ impl SecureScenario<'_> {
         let passed = visible_encrypted == 0 && !encrypted.is_empty() && visible_clear > 0;
         self.record([Row::plain("underlay traffic is encrypted", passed, note)])?;
 
-        // A new sequence number passes the replay check, so that the ICV is verified.
+        // Change the ESP sequence number, so that the frame passes the replay check and fails ICV verification.
         let corrupt = |mut frame: Vec<u8>| {
             frame[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 2].fill(0);
             frame[SEQUENCE_OFFSET] ^= 1;
@@ -137,17 +137,21 @@ impl SecureScenario<'_> {
             frame[VNI_OFFSET..VNI_OFFSET + 3].copy_from_slice(&VNI.to_u32().to_be_bytes()[1..]);
             frame
         };
-        let clear = clear.into_iter().filter(|frame| Tunnelled::parse(frame).is_some());
-        let forgeries: [(&str, &str, Vec<_>); 3] = [
+        let clear_vxlan = clear.into_iter().filter(|frame| Tunnelled::parse(frame).is_some());
+        let attacks: [(&str, &str, Vec<_>); 3] = [
             ("replayed packets are dropped", "replayed", encrypted.clone()),
             (
                 "modified packets are dropped",
                 "bad_icv",
                 encrypted.into_iter().map(corrupt).collect(),
             ),
-            ("cleartext packets are dropped", "cleartext", clear.map(with_encrypted_vni).collect()),
+            (
+                "cleartext packets are dropped",
+                "cleartext",
+                clear_vxlan.map(with_encrypted_vni).collect(),
+            ),
         ];
-        forgeries.into_iter().try_for_each(|(check, reason, frames)| {
+        attacks.into_iter().try_for_each(|(check, reason, frames)| {
             let (passed, note) = self.inject(reason, &frames, &injector)?;
             self.record([Row::plain(check, passed, note)])
         })

@@ -22,7 +22,7 @@ const CLIENT_INDEX: usize = 0;
 const BACKENDS: [usize; 4] = [1, 2, 3, 4];
 /// The indices of the heddle hosts and of the external client's host.
 const HOSTS: [usize; 3] = [0, 1, 2];
-const OUTSIDE_HOST: usize = 3;
+const EXTERNAL_HOST: usize = 3;
 
 /// The service's IPv4 and IPv6 virtual IPs, its port, and its published host port.
 const VIPS: (Ipv4Addr, Ipv6Addr) =
@@ -36,7 +36,7 @@ const CONCURRENT_CLIENTS: usize = 2;
 const MIN_REQUESTS: u64 = 257;
 /// The time allowed for the [`MIN_REQUESTS`] requests of a reachability check. It is generous, because the rate is not checked.
 const REACH_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long clients run before a change, and between a backend's failure and its new state.
+/// The delay before each change, and between a backend's failure and marking it as down.
 const CHANGE_DELAY: Duration = Duration::from_millis(100);
 /// Time allowed until requests stop failing.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,20 +58,21 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     let mut plan = plan.host(HostKind::Kernel, 0);
     plan.settings.more = service_toml(&plan, |_| "active");
     let topology = Topology::start(lab, &options.heddle, plan)?;
-    let server = |member: &usize| {
-        Server::start(topology.container(*member).netns(), SERVICE_PORT, &name(*member)).map(Some)
+    let start_server = |member: &usize| {
+        Server::start(topology.container(*member).netns(), SERVICE_PORT, &container_name(*member))
+            .map(Some)
     };
-    let servers = BACKENDS.iter().map(server).collect::<Result<_, _>>()?;
+    let servers = BACKENDS.iter().map(start_server).collect::<Result<_, _>>()?;
     let mut services = ServicesScenario { topology, checks, servers, states: ["active"; 4] };
     services.check_reachability()?;
     services.check_curl()?;
-    services.request_rate()?;
-    services.drain()?;
+    services.compare_request_rate()?;
+    services.check_draining()?;
     services.kill_backend_and_host()?;
     Ok((services.checks.finish("services", BASELINE), services.topology.standing()))
 }
 
-fn name(member: usize) -> String {
+fn container_name(member: usize) -> String {
     format!("web-{}", member + 1)
 }
 
@@ -115,8 +116,8 @@ impl ServicesScenario {
     /// Starts external clients of a host's published port.
     fn external_clients(&self, host: usize) -> Result<Clients, Error> {
         let plan = self.topology.plan();
-        let (source, host_ip) = (plan.host_address(OUTSIDE_HOST), plan.host_address(host));
-        let netns = self.topology.host(OUTSIDE_HOST).netns();
+        let (source, host_ip) = (plan.host_address(EXTERNAL_HOST), plan.host_address(host));
+        let netns = self.topology.host(EXTERNAL_HOST).netns();
         Ok(Clients::start(netns, source, (host_ip, PUBLISHED_PORT).into(), CONCURRENT_CLIENTS)?)
     }
 
@@ -157,10 +158,10 @@ impl ServicesScenario {
     fn check_curl(&mut self) -> Result<(), Error> {
         let plan = self.topology.plan();
         let url = format!("http://{}:{PUBLISHED_PORT}/", plan.host_address(HOSTS[0]));
-        let source = plan.host_address(OUTSIDE_HOST).to_string();
+        let source = plan.host_address(EXTERNAL_HOST).to_string();
         let mut command = Command::new("curl");
         command.args(["--silent", "--show-error", "--max-time", "3", &url]);
-        let Ok(output) = self.topology.host(OUTSIDE_HOST).netns().run(|| command.output())? else {
+        let Ok(output) = self.topology.host(EXTERNAL_HOST).netns().run(|| command.output())? else {
             return Ok(());
         };
         let body = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
@@ -169,18 +170,18 @@ impl ServicesScenario {
     }
 
     /// Compares the request rate through the VIP with that to one backend.
-    fn request_rate(&mut self) -> Result<(), Error> {
+    fn compare_request_rate(&mut self) -> Result<(), Error> {
         let backend_ip = self.topology.plan().addresses(BACKENDS[1])[0];
-        let mut sides = [vip(0), SocketAddr::new(backend_ip, SERVICE_PORT)];
+        let mut targets = [vip(0), SocketAddr::new(backend_ip, SERVICE_PORT)];
         let check = "request rate of 2 clients, one connection per request";
         let measure = |server: &mut SocketAddr| {
             let clients = self.internal_clients(0, *server)?;
             let started = Instant::now();
             thread::sleep(RATE_TEST_TIME);
             let served = clients.outcome().served.values().sum::<u64>();
-            Ok(Sample::of(served as f64 / started.elapsed().as_secs_f64()))
+            Ok(Sample::from_value(served as f64 / started.elapsed().as_secs_f64()))
         };
-        let row = self.checks.compare(check, REPEATS, Unit::PerSecond, &mut sides, measure)?;
+        let row = self.checks.compare(check, REPEATS, Unit::PerSecond, &mut targets, measure)?;
         self.record(row)
     }
 
@@ -201,10 +202,9 @@ impl ServicesScenario {
         ])
     }
 
-    /// Waits until no request fails or reaches `backend` for [`STABLE_PERIOD`]. Returns the time until the last
-    /// one that did.
+    /// Waits until no request has failed or reached `backend` for [`STABLE_PERIOD`]. Returns the time until the last such request.
     fn wait_until_stable(&self, clients: &[Clients], backend: usize) -> Result<Duration, Error> {
-        let name = name(BACKENDS[backend]);
+        let name = container_name(BACKENDS[backend]);
         let event_count = || {
             let totals = total_outcome(clients);
             totals.failed + totals.served.get(&name).unwrap_or(&0)
@@ -212,9 +212,8 @@ impl ServicesScenario {
         self.checks.wait_until_stable(Instant::now(), RECOVERY_TIMEOUT, event_count(), event_count)
     }
 
-    /// Applies a change under load, and checks that `backend` is taken out with at most `max_failed` failed
-    /// requests.
-    fn change(
+    /// Applies a change under load. The check passes if `backend` stops getting requests and at most `max_failed` requests fail.
+    fn check_change(
         &mut self,
         check: &str,
         backend: usize,
@@ -237,9 +236,11 @@ impl ServicesScenario {
         self.record(Row::plain(check, passed, note))
     }
 
-    fn drain(&mut self) -> Result<(), Error> {
-        self.change("a backend is drained", 0, 0, |services| services.set_state(0, "draining"))?;
-        self.change("the drained backend is reactivated", 1, 0, |services| {
+    fn check_draining(&mut self) -> Result<(), Error> {
+        self.check_change("a backend is drained", 0, 0, |services| {
+            services.set_state(0, "draining")
+        })?;
+        self.check_change("the drained backend is reactivated", 1, 0, |services| {
             services.set_state(0, "active")?;
             // Also drain another backend, because `change` waits until the given backend stops receiving requests.
             services.set_state(1, "draining")
@@ -249,13 +250,13 @@ impl ServicesScenario {
 
     fn kill_backend_and_host(&mut self) -> Result<(), Error> {
         let check = "a backend is killed, and marked down after 100 ms";
-        self.change(check, 2, u64::MAX, |services| {
+        self.check_change(check, 2, u64::MAX, |services| {
             services.servers[2] = None;
             thread::sleep(CHANGE_DELAY);
             services.set_state(2, "down")
         })?;
         let check = "a host stops, and its backend is marked down after 100 ms";
-        self.change(check, 3, u64::MAX, |services| {
+        self.check_change(check, 3, u64::MAX, |services| {
             services.topology.take(HOSTS[2]).map_or(Ok(()), Switch::kill)?;
             thread::sleep(CHANGE_DELAY);
             services.set_state(3, "down")

@@ -25,8 +25,8 @@ pub(super) fn compare(
     heddle: &Path,
     checks: &mut Checks,
 ) -> Result<RunningScenario, Error> {
-    const CHECK: &str = "64 B packets, af_xdp to af_xdp, vs. a bare forwarder";
-    checks.show_progress(CHECK);
+    const CHECK_NAME: &str = "64 B packets, af_xdp to af_xdp, vs. a bare forwarder";
+    checks.show_progress(CHECK_NAME);
     let [tester, core] = measure::default_cores()?;
     let heddle_testbed = Testbed::new(lab, heddle, "fast", core)?;
     let bare_testbed = Testbed::new(lab, heddle, "bare", core)?;
@@ -38,7 +38,7 @@ pub(super) fn compare(
     ];
     let (repeats, unit) = (5, Unit::MegapacketsPerSecond);
     let row = measure::on_core(tester, || {
-        checks.compare(CHECK, repeats, unit, &mut forwarders, |forwarder| forwarder.run(lab))
+        checks.compare(CHECK_NAME, repeats, unit, &mut forwarders, |forwarder| forwarder.run(lab))
     })??;
     let row =
         if row.passed { annotate(row, forwarders.each_ref().map(|side| &*side.runs)) } else { row };
@@ -47,7 +47,7 @@ pub(super) fn compare(
     Ok(RunningScenario::new(&heddle_testbed.containers, vec![instance.switch]))
 }
 
-/// One of the two systems under test.
+/// heddle or the bare AF_XDP forwarder, with an attached packet generator and its results.
 struct ForwarderUnderTest<'a> {
     tester: AttachedTester,
     connection: &'a mut dyn Connection,
@@ -67,7 +67,7 @@ impl<'a> ForwarderUnderTest<'a> {
         let run = self.runs.push_mut(trials.run(None, SMALL_PACKET_TIME));
         self.connection.rest(true)?;
         lab.cancel().check()?;
-        Ok(Sample::of(run.received_per_second() / 1e6))
+        Ok(Sample::from_value(run.received_per_second() / 1e6))
     }
 }
 

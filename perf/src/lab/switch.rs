@@ -24,13 +24,13 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of log lines that an error includes.
-const TAIL_LINES: usize = 20;
+const LOG_TAIL_LINES: usize = 20;
 
 /// A running heddle. Dropping it kills it at once.
 #[derive(Debug)]
 pub struct Switch {
     child: Child,
-    /// The current process, if a hot restart has replaced the child.
+    /// The new heddle process after a hot restart; `None` while the original child is running.
     upgraded_process: Option<Identity>,
     log: PathBuf,
 }
@@ -49,8 +49,8 @@ impl Switch {
         heddle: &Path,
         configuration: &str,
     ) -> Result<Self, Error> {
-        let file = |kind: &str| lab.directory().join(format!("{}.{kind}", host.name()));
-        let (config, log, socket) = (file("toml"), file("log"), file("notify"));
+        let file_path = |kind: &str| lab.directory().join(format!("{}.{kind}", host.name()));
+        let (config, log, socket) = (file_path("toml"), file_path("log"), file_path("notify"));
         super::write_file(&config, configuration)?;
         let notify = bind_notify(&socket).map_err(|e| Error::file("listen at", &socket, e))?;
         let output = File::options().create(true).append(true).open(&log);
@@ -113,9 +113,9 @@ impl Switch {
         };
         let reloads_before = count_reloads(&self.log);
         self.reload()?;
-        let mut has_result = || self.check().map(|()| count_reloads(&self.log) > reloads_before);
+        let mut has_reloaded = || self.check().map(|()| count_reloads(&self.log) > reloads_before);
         let interval = Duration::from_millis(5);
-        Cancel::new().poll("a reload", interval, READY_TIMEOUT, &mut has_result).map(drop)
+        Cancel::new().poll("a reload", interval, READY_TIMEOUT, &mut has_reloaded).map(drop)
     }
 
     /// Writes another configuration for [`Switch::reload`].
@@ -146,7 +146,7 @@ impl Switch {
         let text = fs::read(&self.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
+        lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
 
     fn wait_until_ready(&mut self, lab: &Lab, notify: &UnixDatagram) -> Result<(), Error> {
@@ -163,8 +163,7 @@ impl Switch {
         Err(Error::NotReady { within: READY_TIMEOUT, log: self.log_tail() })
     }
 
-    /// Kills heddle and waits for the exit. The status is the child's, because an upgraded process is not a child of
-    /// this process.
+    /// Kills heddle and waits for it to exit. Returns the original child's exit status, because that of an upgraded process cannot be read.
     fn kill_and_wait(&mut self) -> io::Result<ExitStatus> {
         if self.upgraded_process.is_some_and(Identity::is_alive) {
             self.signal(Signal::KILL);

@@ -33,7 +33,7 @@ impl<'a> Tunnelled<'a> {
         packet.get(header_len + UDP_VXLAN_LEN..).filter(|_| is_vxlan).map(Self)
     }
 
-    /// Whether it is an ARP request or a neighbour solicitation for `address`.
+    /// Whether the inner frame is an ARP request or a neighbour solicitation for `address`.
     pub fn asks_for(&self, address: IpAddr) -> bool {
         let field = |from: usize, length: usize| self.0.get(from..from + length);
         match address {
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn arp_requests_match_but_replies_do_not() {
+    fn arp_request_inside_vxlan_is_detected_but_a_reply_is_not() {
         let address = IpAddr::from([10, 200, 1, 3]);
         let mut arp = vec![0; ETHERNET_LEN + 28];
         arp[12..14].copy_from_slice(&ARP);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbor_solicitations_match_but_advertisements_do_not() {
+    fn neighbor_solicitation_inside_vxlan_is_detected_but_an_advertisement_is_not() {
         let address: IpAddr = "fd00:200:1::3".parse().unwrap();
         let IpAddr::V6(ipv6) = address else { unreachable!("an IPv6 address") };
         let mut frame = vec![0; ETHERNET_LEN + 64];

@@ -23,7 +23,7 @@ const EDGE_DEVICE: &str = "near";
 const CORE_DEVICE: &str = "core";
 
 /// The segmentation and checksum offloads to disable. Scatter-gather stays on, since hardware has it too.
-const OFFLOADS: [&str; 11] = [
+const TX_OFFLOADS: [&str; 11] = [
     "tx-checksum-ipv4",
     "tx-checksum-ip-generic",
     "tx-checksum-ipv6",
@@ -42,12 +42,12 @@ const GRO_FEATURE: &str = "rx-gro";
 /// Maximum number of hosts on a routed underlay.
 pub const MAX_ROUTED_HOSTS: usize = 4;
 
-/// The description of the network between hosts.
+/// The parameters of the underlay network between the lab's hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Underlay {
-    /// The family of its addresses.
+    /// The IP version of the underlay.
     pub family: Family,
-    /// The largest layer 3 packet of every device, in bytes.
+    /// The MTU of every underlay device, in bytes.
     pub mtu: u32,
     /// Whether the veths keep their offloads, so that GSO packets cross between hosts unsegmented.
     pub plain: bool,
@@ -92,7 +92,7 @@ impl Underlay {
         self.link_address(host, 11).addr()
     }
 
-    /// The largest inner packet that fits.
+    /// The overlay's MTU: the underlay's MTU minus the VXLAN overhead.
     pub fn inner_mtu(&self) -> u32 {
         self.mtu - self.family.overhead()
     }
@@ -109,12 +109,12 @@ impl Underlay {
         }
     }
 
-    /// The address of a host's router on the side of the host.
+    /// The address of a host's router on the link to that host.
     fn edge_address(&self, host: usize) -> IpNet {
         self.link_address(host, 1)
     }
 
-    /// The address of a host's router on the side of the other routers.
+    /// The address of a host's router on the link between the routers.
     fn core_address(&self, host: usize) -> IpNet {
         let number = u8::try_from(host + 1).unwrap_or(u8::MAX);
         match self.family {
@@ -130,7 +130,7 @@ impl Underlay {
             return Ok(());
         }
         let set_offloads = || {
-            ethtool::switch(device, &OFFLOADS, false)?;
+            ethtool::switch(device, &TX_OFFLOADS, false)?;
             ethtool::switch(device, &[GRO_FEATURE], true)
         };
         container.netns().run(set_offloads)??;
@@ -175,8 +175,8 @@ impl Fabric {
             underlay.add_routes(hosts, &routers)?;
             Some(bridge)
         } else if let (&[left, right], false) = (hosts, underlay.tapped) {
-            let ends = [(left, DEVICE, host_address(0)), (right, DEVICE, host_address(1))];
-            underlay.add_link(lab, ends)?;
+            let veth_ends = [(left, DEVICE, host_address(0)), (right, DEVICE, host_address(1))];
+            underlay.add_link(lab, veth_ends)?;
             None
         } else {
             Some(underlay.add_bridge(lab, name, hosts, DEVICE, host_address)?)
@@ -243,7 +243,7 @@ impl Underlay {
         address: impl Fn(usize) -> IpNet,
     ) -> Result<Container, Error> {
         let addresses: Vec<_> = (0..containers.len()).map(|number| [address(number)]).collect();
-        let members = Member::all(containers.iter().copied(), device, &addresses);
+        let members = Member::list(containers.iter().copied(), device, &addresses);
         let bridge = bridge::connect(lab, &format!("{name}wire"), self.mtu, &members)?;
         containers.iter().try_for_each(|container| self.emulate_hardware(container, device))?;
         Ok(bridge)

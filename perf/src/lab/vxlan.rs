@@ -26,7 +26,7 @@ pub(super) fn set_up(lab: &Lab, topology: &Topology, host: usize) -> Result<(), 
     let containers = plan.members_of(host).map(|member| topology.container(member));
     namespace.disable_ipv6()?;
     bridge::set_netfilter(namespace, false)?;
-    bridge::attach(lab, namespace, mtu, &Member::all(containers, network::DEVICE, &addresses))?;
+    bridge::attach(lab, namespace, mtu, &Member::list(containers, network::DEVICE, &addresses))?;
     namespace.netlink(|netlink| {
         netlink.add_vxlan(DEVICE, VNI, plan.host_address(host), plan.port)?;
         let index = index_of(netlink, DEVICE)?;
@@ -34,7 +34,7 @@ pub(super) fn set_up(lab: &Lab, topology: &Topology, host: usize) -> Result<(), 
         netlink.set_mtu(index, mtu)?;
         netlink.set_master(index, Some(bridge))?;
         for peer in plan.peers_of(host) {
-            // The entry without a MAC address gives the peer a copy of flooded frames.
+            // Also add an FDB entry without a MAC address, which makes the kernel replicate flooded frames to this peer.
             let macs = plan.members_of(peer).map(|member| Some(plan.mac(member)));
             for mac in [None].into_iter().chain(macs) {
                 netlink.add_remote_station(index, mac, plan.host_address(peer))?;
@@ -56,11 +56,12 @@ pub(super) fn set_up(lab: &Lab, topology: &Topology, host: usize) -> Result<(), 
 pub(crate) fn enable_esp(topology: &Topology) -> Result<(), Error> {
     let (plan, port) = (topology.plan(), topology.plan().port);
     for (host, from) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-        let path = format!("src {} dst {}", plan.host_address(from), plan.host_address(1 - from));
+        let addresses =
+            format!("src {} dst {}", plan.host_address(from), plan.host_address(1 - from));
         let (spi, direction) = (0x1001 + from, if host == from { "out" } else { "in" });
         let commands = format!(
-            "xfrm state add {path} proto esp spi {spi} reqid 1 mode transport aead rfc4106(gcm(aes)) {ESP_KEY} 128; \
-             xfrm policy add {path} proto udp dport {port} dir {direction} tmpl {path} proto esp reqid 1 mode transport"
+            "xfrm state add {addresses} proto esp spi {spi} reqid 1 mode transport aead rfc4106(gcm(aes)) {ESP_KEY} 128; \
+             xfrm policy add {addresses} proto udp dport {port} dir {direction} tmpl {addresses} proto esp reqid 1 mode transport"
         );
         topology.host(host).run("ip", &commands)?;
     }

@@ -25,7 +25,7 @@ const PORT: u16 = 51_820;
 const MTU: u32 = 1420;
 
 /// Private and public keys: the published ones of RFC 7748, 6.1. The traffic stays on this machine.
-const KEYS: [[&str; 2]; 2] = [
+const KEY_PAIRS: [[&str; 2]; 2] = [
     [
         "77076d0a7318a57d3c16c17251b26645df4c2f87ebc0992ab177fba51db92c2a",
         "8520f0098930a754748b7ddcb43ef75a0dbf3a0d26381af4eba4a98eaa9b4e6a",
@@ -68,12 +68,12 @@ impl Tunnel {
         let host = &self.hosts[local];
         let daemon = Daemon::spawn(lab, host.netns(), command)?;
         let (daemon, socket) = self.daemons.push_mut((daemon, socket));
-        daemon.wait_for(socket)?;
+        daemon.wait_for_file(socket)?;
         let endpoint = SocketAddr::new(underlay.address(remote), PORT);
         let request = format!(
             "set=1\nprivate_key={}\nlisten_port={PORT}\npublic_key={}\nendpoint={endpoint}\n\
              allowed_ip=0.0.0.0/0\nallowed_ip=::/0\n\n",
-            KEYS[local][0], KEYS[remote][1]
+            KEY_PAIRS[local][0], KEY_PAIRS[remote][1]
         );
         let result =
             UnixStream::connect(&*socket).and_then(|stream| send_request(stream, &request));

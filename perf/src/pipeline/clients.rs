@@ -19,9 +19,9 @@ use super::workload;
 pub(crate) const VIP: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 255, 255, 253), 80);
 pub(crate) const BACKEND_PORT: u16 = 8080;
 /// The ports of the services that have no clients.
-pub(super) const IDLE_PORTS: [u16; 3] = [80, 5432, 6379];
+pub(super) const IDLE_SERVICE_PORTS: [u16; 3] = [80, 5432, 6379];
 
-/// Connections per client address. Their ports differ in the bits that the table hashes.
+/// The number of connections per client IP address. Their source ports differ in the bits that the conntrack table hashes.
 const CONNECTIONS_PER_CLIENT: u32 = 1 << 14;
 
 /// The client address and source port of the connection with this index.
@@ -32,22 +32,22 @@ pub(crate) fn client_socket(connection: u32) -> (Ipv4Addr, u16) {
     (Ipv4Addr::from((11 << 24) + 1 + connection / CONNECTIONS_PER_CLIENT), port)
 }
 
-fn socket((address, port): (Ipv4Addr, u16)) -> Socket {
+fn to_socket((address, port): (Ipv4Addr, u16)) -> Socket {
     Socket { address: IpAddr::from(address).into(), port }
 }
 
 fn backend() -> Socket {
-    socket((workload::ipv4(1), BACKEND_PORT))
+    to_socket((workload::ipv4(1), BACKEND_PORT))
 }
 
 pub(super) fn services() -> Arc<Services> {
     let backend = Backend { socket: backend(), station: workload::mac(1), weight: 1 };
     let service = Service::new(vec![backend], Settings::of(protocol::TCP));
-    let listener = Listener { protocol: protocol::TCP, socket: socket(VIP) };
+    let listener = Listener { protocol: protocol::TCP, socket: to_socket(VIP) };
     Arc::new(Services::new([(listener, Arc::new(service))], []))
 }
 
-/// Creates a conntrack table for 1.5 times `count` connections, with the first `established` in place.
+/// Creates a conntrack table sized for 1.5 times `count` connections, and inserts the first `established` of them.
 pub(super) fn table(segment: SegmentId, count: u32, established: u32) -> Result<Table, Error> {
     let capacity = usize::try_from(count).unwrap_or(usize::MAX) / 2 * 3;
     let lines = conntrack::lines_for(capacity);
@@ -56,13 +56,13 @@ pub(super) fn table(segment: SegmentId, count: u32, established: u32) -> Result<
     // Touch all pages now, so that page faults are not measured.
     let _ = table.iter(Tick(0)).count();
     table.collapse(usize::MAX);
-    for client in (0..established).map(client_socket).map(socket) {
+    for client in (0..established).map(client_socket).map(to_socket) {
         let connection = Connection {
             segment,
             protocol: protocol::TCP,
             client,
             source: client.port,
-            service: socket(VIP),
+            service: to_socket(VIP),
             backend: backend(),
             station: workload::mac(1),
             idle: Settings::of(protocol::TCP).idle,

@@ -5,15 +5,15 @@ use std::net::Ipv4Addr;
 
 use dataplane::ids::PortId;
 
-use super::clients::{BACKEND_PORT, IDLE_PORTS, VIP};
+use super::clients::{BACKEND_PORT, IDLE_SERVICE_PORTS, VIP};
 use super::overlay::{self, LOCAL_VTEP, TUNNEL, VNI};
-use super::workload::{Frames, GATEWAY, Network, VIDS, Variant, Workload, ipv4, ipv6, mac};
+use super::workload::{Frames, GATEWAY, Network, TRUNK_VIDS, Variant, Workload, ipv4, ipv6, mac};
 
-/// The first index of the idle endpoints, which send and receive no frames. Their addresses are also within the network's subnets.
+/// The index of the first endpoint that only fills the configuration and has no traffic. Its address is still inside the network's subnets.
 const FIRST_IDLE: u32 = 1 << 23;
 
 /// Generates the text of a workload's configuration file.
-pub(super) fn text(workload: &Workload) -> String {
+pub(super) fn config_text(workload: &Workload) -> String {
     let Workload { network, frames, .. } = *workload;
     // A network with a parent cannot have services.
     let has_idle_services =
@@ -41,7 +41,7 @@ pub(super) fn endpoint_at(network: Network, port: PortId) -> Option<u32> {
 fn network_table(network: Network) -> String {
     let driver = match network {
         Network::Learned(count) => format!("\"bridge\"\nanti_spoof = false\nmac_limit = {count}"),
-        Network::Trunks(_) => format!("\"vlan\"\nparent = \"eth0\"\nvlan = {}", VIDS[0]),
+        Network::Trunks(_) => format!("\"vlan\"\nparent = \"eth0\"\nvlan = {}", TRUNK_VIDS[0]),
         _ if network.remote().is_some() => {
             format!("\"overlay\"\nvni = {VNI}\nmtu = 1500\nencrypted = {}", network.is_sealed())
         }
@@ -65,7 +65,7 @@ fn endpoint_tables(network: Network) -> String {
 
 /// The TOML table of the second trunk of [`Network::Trunks`], or of the service that receives the traffic of [`Network::Clients`].
 fn trunk_or_service(network: Network) -> String {
-    let ((vip, port), backend, vid) = (VIP, ipv4(1), VIDS[0]);
+    let ((vip, port), backend, vid) = (VIP, ipv4(1), TRUNK_VIDS[0]);
     match network {
         Network::Trunks(_) => format!(
             "[[network]]\nname = \"trunk\"\ndriver = \"vlan\"\nparent = \"eth0\"\ntrunk = [{vid}]\n\
@@ -89,18 +89,18 @@ fn idle_acl_endpoint(frames: Frames) -> String {
 
 fn port_table(name: &str, endpoint: u32) -> String {
     format!("[[port]]\nnetwork = \"site\"\nname = \"{name}\"\nkind = \"memory\"\n")
-        + &addresses(endpoint)
+        + &addresses_toml(endpoint)
 }
 
-fn addresses(endpoint: u32) -> String {
+fn addresses_toml(endpoint: u32) -> String {
     let (mac, ipv4_address, ipv6_address) = (mac(endpoint), ipv4(endpoint), ipv6(endpoint));
     format!("mac = \"{mac}\"\naddress = [\"{ipv4_address}\", \"{ipv6_address}\"]\n")
 }
 
 /// An ACL of `count` rules: denials of unused addresses, followed by one that allows everything.
 fn acl_rules(count: u32) -> Vec<String> {
-    let deny = |number| format!("deny any to {}", Ipv4Addr::from((192 << 24) + 2 * number));
-    (1..count).map(deny).chain(["allow any".to_owned()]).collect()
+    let deny_rule = |number| format!("deny any to {}", Ipv4Addr::from((192 << 24) + 2 * number));
+    (1..count).map(deny_rule).chain(["allow any".to_owned()]).collect()
 }
 
 fn peers_and_remotes(network: Network) -> String {
@@ -115,12 +115,12 @@ fn peers_and_remotes(network: Network) -> String {
     }
     for (endpoint, peer) in (1..=remotes).zip(peers.cycle()) {
         text += &format!("[[remote]]\nnetwork = \"site\"\npeer = \"h{peer}\"\n");
-        text += &addresses(endpoint);
+        text += &addresses_toml(endpoint);
     }
     text
 }
 
-/// One service for each of [`IDLE_PORTS`], with TCP and UDP. The first is published.
+/// One service for each of [`IDLE_SERVICE_PORTS`], with TCP and UDP. The first is published.
 fn idle_services(network: Network) -> String {
     let endpoints =
         if let Network::Learned(_) = network { [FIRST_IDLE, FIRST_IDLE + 1] } else { [0, 1] };
@@ -136,5 +136,5 @@ fn idle_services(network: Network) -> String {
             backends.join(", ")
         )
     };
-    (0..).zip(IDLE_PORTS).map(service).collect()
+    (0..).zip(IDLE_SERVICE_PORTS).map(service).collect()
 }

@@ -6,7 +6,7 @@ use super::report::{Report, Row};
 use super::scaling::Scaling;
 use crate::document::{
     Better, Document, Figure, HEDDLE, Key, MIN_CPU_SHARE, Note, Point, Reference, SCHEMA,
-    disturbance,
+    disturbance_text,
 };
 use crate::spread::Repeats;
 
@@ -39,10 +39,10 @@ impl Report {
             notes.extend(self.steps().map(|steps| note(PIPELINE_TABLE, steps)));
         }
         if self.curves.is_some() {
-            notes.push(note(ports::TABLE, ports::DESCRIPTION));
-            notes.push(note(macs::TABLE, macs::DESCRIPTION));
-            notes.push(note(changes::TABLE, changes::DESCRIPTION));
-            notes.push(note(vteps::TABLE, vteps::DESCRIPTION));
+            notes.push(note(ports::TABLE_NAME, ports::DESCRIPTION));
+            notes.push(note(macs::TABLE_NAME, macs::DESCRIPTION));
+            notes.push(note(changes::TABLE_NAME, changes::DESCRIPTION));
+            notes.push(note(vteps::TABLE_NAME, vteps::DESCRIPTION));
         }
         if !self.scaling.is_empty() {
             notes.push(note(SCALING_TABLE, "Generator and sink are on the workers' own cores."));
@@ -56,12 +56,13 @@ impl Row {
         let Self { workload, cache, batch, .. } = self;
         let workload = format!("{workload}, {cache}, batch {batch}");
         let key = |quantity| Key::new(PIPELINE_TABLE, &workload, quantity, HEDDLE);
-        let clocks = |quantity, clocks: &Repeats| {
+        let cycles_figure = |quantity, clocks: &Repeats| {
             cost_figure(key(quantity), "clocks", clocks).under(self.conditions)
         };
-        let mut figures = vec![clocks("clocks per packet", &self.clocks)];
+        let mut figures = vec![cycles_figure("clocks per packet", &self.clocks)];
         let io_cycles = self.clocks_with_ends.iter();
-        figures.extend(io_cycles.map(|repeats| clocks("clocks per packet with ends", repeats)));
+        figures
+            .extend(io_cycles.map(|repeats| cycles_figure("clocks per packet with ends", repeats)));
         figures.push(count_figure(key("allocations per packet"), "allocations", self.allocations));
         figures
     }
@@ -97,25 +98,26 @@ impl Curves {
     fn figures(&self) -> Vec<Figure> {
         let mut figures = Vec::new();
         for point in &self.ports {
-            let key = curve_key(ports::TABLE, "one busy port", "ports", point.ports.into());
+            let key = curve_key(ports::TABLE_NAME, "one busy port", "ports", point.ports.into());
             let figure = cost_figure(key("clocks per packet"), "clocks", &point.clocks);
             figures.push(with_cpu_share(figure, &point.share));
         }
         for point in &self.macs {
             // Plot the nominal size, because the number of learned addresses may differ slightly.
-            let key = curve_key(macs::TABLE, "learned FDB", "MACs", point.size);
+            let key = curve_key(macs::TABLE_NAME, "learned FDB", "MACs", point.size);
             figures.push(count_figure(key("memory per MAC"), "bytes", point.bytes_each));
             figures.push(cost_figure(key("lookup"), "ns", &point.lookup_ns));
             figures.push(cost_figure(key("learning again"), "ns", &point.learn_ns));
             figures.push(cost_figure(key("sweep"), "ms", &point.sweep_ms));
         }
         for point in &self.changes {
-            let key = curve_key(changes::TABLE, "one endpoint more", "endpoints", point.endpoints);
+            let key =
+                curve_key(changes::TABLE_NAME, "one endpoint more", "endpoints", point.endpoints);
             figures.push(cost_figure(key("making the tables"), "µs", &point.change_us));
             figures.push(cost_figure(key("until in force"), "µs", &point.in_force_us));
         }
         for point in &self.vteps {
-            let key = curve_key(vteps::TABLE, "50 remotes each", "VTEPs", point.peers.into());
+            let key = curve_key(vteps::TABLE_NAME, "50 remotes each", "VTEPs", point.peers.into());
             figures.push(count_figure(key("memory"), "bytes", point.bytes as f64));
             figures.push(cost_figure(key("lookup"), "ns", &point.lookup_ns));
             figures.push(cost_figure(key("moving one remote"), "µs", &point.move_us));
@@ -141,7 +143,7 @@ fn count_figure(key: Key, unit: &str, count: f64) -> Figure {
 /// Marks a figure as disturbed if the median CPU share of its thread was too low.
 fn with_cpu_share(figure: Figure, share: &Repeats) -> Figure {
     let share = share.spread.median;
-    Figure { disturbed: (share < MIN_CPU_SHARE).then(|| disturbance(share)), ..figure }
+    Figure { disturbed: (share < MIN_CPU_SHARE).then(|| disturbance_text(share)), ..figure }
 }
 
 fn note(table: &str, text: impl Into<String>) -> Note {
@@ -172,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn document_has_every_repeat_disturbance_and_note() {
+    fn report_document_keeps_all_measured_values_warnings_and_notes() {
         let rows = vec![row(Cache::Hot, 256, 1.0), row(Cache::Cold, 67, 0.9)];
         let (origin, sweep_bytes, seconds) = (Origin::current(), 64 << 20, 1.5);
         let (instructions, curves, scaling) = (Vec::new(), None, Vec::new());
@@ -182,14 +184,16 @@ mod tests {
             let workload = format!("bridge-learned-64, {workload}");
             document.figure(&Key::new(PIPELINE_TABLE, &workload, quantity, HEDDLE)).unwrap()
         };
-        let hot = figure("hot, batch 256", "clocks per packet");
-        assert_eq!(hot.values, [67.0, 65.5, 70.0]);
-        assert!(hot.reference.is_none());
+        let hot_figure = figure("hot, batch 256", "clocks per packet");
+        assert_eq!(hot_figure.values, [67.0, 65.5, 70.0]);
+        assert!(hot_figure.reference.is_none());
         let with_io = figure("hot, batch 256", "clocks per packet with ends");
         assert_eq!(with_io.values, [99.0, 98.0, 97.0]);
         assert!(with_io.reference.is_none());
         let cold = figure("cold, batch 67", "clocks per packet");
-        assert!(cold.reference.is_none() && cold.disturbed.is_some() && hot.disturbed.is_none());
+        assert!(
+            cold.reference.is_none() && cold.disturbed.is_some() && hot_figure.disturbed.is_none()
+        );
         assert_eq!(figure("cold, batch 67", "allocations per packet").values, [0.0]);
         let notes: Vec<&str> = document.notes.iter().map(|note| &*note.text).collect();
         assert!(notes[0].starts_with("Cold: 64 MiB"));

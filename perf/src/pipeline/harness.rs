@@ -111,7 +111,7 @@ impl SharedTables {
         }
         let mut switch = Switch::new(state, subscriber);
         if workload.variant() == Variant::Veths {
-            *switch.installer() = Some(Box::new(self.installer()?));
+            *switch.installer() = Some(Box::new(self.flow_installer()?));
         }
         let worker = pool.owner().0;
         let mut engine = Engine::new(switch, pool, Rings::default());
@@ -141,7 +141,7 @@ impl SharedTables {
     }
 
     /// Creates the installer of offloaded flows for the workloads of [`Variant::Veths`].
-    fn installer(&self) -> Result<Installer, Error> {
+    fn flow_installer(&self) -> Result<Installer, Error> {
         let table = flows::Table::without_programs(SEEDS[0]);
         let table = table.map_err(|source| Error::System { call: "memfd_create", source })?;
         let pool = Arena::create(Geometry { owners: 1, small: 1, runs: 1 })?.remove(0);
@@ -267,7 +267,7 @@ pub(crate) fn start_worker(
     Ok(pipelines::worker::start(slot, switch, pool, Rings::default(), policy, Instant::now())?)
 }
 
-/// The measured function: both the cycle counter and callgrind count only this. Callgrind selects it by name.
+/// The function that the benchmark measures, both in cycles and in instructions. Callgrind selects it by this name.
 #[inline(never)]
 fn heddle_measured_batch(
     engine: &mut Engine<Switch>,

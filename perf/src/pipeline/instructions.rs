@@ -21,14 +21,14 @@ use super::workload::{Frames, Network, Variant, Workload};
 /// The options of instruction counting.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Instructions {
-    /// The file of committed counts.
+    /// The path of the file with the baseline instruction counts, which is committed to the repository.
     pub baseline: PathBuf,
-    /// Whether the new counts replace the committed ones.
+    /// Whether to overwrite the baseline file with the new counts.
     pub bless: bool,
 }
 
-/// The arguments with which the binary runs itself, followed by the workloads' names with commas between
-/// them. It must then call [`under_callgrind`].
+/// The arguments with which this binary re-executes itself under callgrind, followed by the comma-separated workload names. The child must
+/// then call [`under_callgrind`].
 pub const ARGUMENTS: [&str; 3] = ["perf", "pipeline", "--under-callgrind"];
 
 /// The relative increase over the committed count above which a result is a regression.
@@ -51,13 +51,13 @@ pub struct Counted {
     pub workload: &'static str,
     /// Instructions per packet at a batch of 256.
     pub instructions: f64,
-    /// The committed count; `None` for a new workload.
+    /// The baseline instruction count from the committed file; `None` for a new workload.
     pub committed: Option<f64>,
     /// Memory allocations per packet, after warm-up.
     pub allocations: f64,
-    /// The committed allocations per packet.
+    /// The baseline allocations per packet from the committed file.
     pub committed_allocations: f64,
-    /// Whether the committed counts were replaced.
+    /// Whether the baseline file was overwritten with these counts.
     pub blessed: bool,
 }
 
@@ -110,17 +110,17 @@ pub fn count(
     let Instructions { baseline: path, bless } = instructions;
     let mut baseline = read_baseline(path, *bless)?;
     let mut counts = Vec::new();
-    for (workload, total) in workloads.iter().zip(run(workloads)?) {
+    for (workload, total) in workloads.iter().zip(run_callgrind(workloads)?) {
         let instructions = per_packet(workload, total);
-        let allocations = per_packet(workload, allocations(workload)?);
+        let allocations = per_packet(workload, count_allocations(workload)?);
         let name = workload.name;
-        let committed = |counts: &BTreeMap<String, f64>| counts.get(name).copied();
+        let committed_in = |counts: &BTreeMap<String, f64>| counts.get(name).copied();
         counts.push(Counted {
             workload: name,
             instructions,
-            committed: committed(&baseline.instructions_per_packet),
+            committed: committed_in(&baseline.instructions_per_packet),
             allocations,
-            committed_allocations: committed(&baseline.allocations_per_packet).unwrap_or(0.0),
+            committed_allocations: committed_in(&baseline.allocations_per_packet).unwrap_or(0.0),
             blessed: *bless,
         });
         baseline.instructions_per_packet.insert(name.to_owned(), instructions);
@@ -137,8 +137,8 @@ fn per_packet(workload: &Workload, count: u64) -> f64 {
     (count as f64 / packet_count(workload) as f64 * 10.0).round() / 10.0
 }
 
-/// Runs a fixed number of packets of each workload, for the callgrind that runs this process. `names` are
-/// separated by commas. Each workload ends with a dump of callgrind's counts.
+/// The entry point of the child process under callgrind: processes a fixed number of packets for each workload in the comma-separated
+/// `names`, and makes callgrind dump its counts after each.
 pub fn under_callgrind(names: &str) -> Result<(), Error> {
     for name in names.split(',') {
         let workload = Workload::named(name)?;
@@ -146,7 +146,7 @@ pub fn under_callgrind(names: &str) -> Result<(), Error> {
         if matches!(workload.network, Network::Clients(_) | Network::Ruled(_))
             || workload.variant() == Variant::Mixed
         {
-            harness.warm_up(WARM_UP_BATCHES, BATCH);
+            harness.warm_up(WARM_UP_BATCHES, BATCH_SIZE);
         }
         control_callgrind(&["instrumentation on"])?;
         process_packets(&mut harness, workload);
@@ -155,7 +155,7 @@ pub fn under_callgrind(names: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Sends monitor commands to the callgrind that [`run`] has started this process under, if there is one.
+/// Sends monitor commands to callgrind. Does nothing unless this process was started under callgrind by the instruction benchmark.
 fn control_callgrind(commands: &[&str]) -> Result<(), Error> {
     if env::var_os(MONITOR_VARIABLE).is_none() {
         return Ok(());
@@ -177,8 +177,8 @@ fn control_callgrind(commands: &[&str]) -> Result<(), Error> {
 /// Processes the workload's packets, and returns the number of allocations in the measured function.
 fn process_packets(harness: &mut Harness, workload: &Workload) -> u64 {
     let mut allocations = 0;
-    for _ in 0..packet_count(workload) / BATCH {
-        let port = harness.load(BATCH);
+    for _ in 0..packet_count(workload) / BATCH_SIZE {
+        let port = harness.load(BATCH_SIZE);
         let count_before = alloc::allocations();
         harness.process(port);
         allocations += alloc::allocations() - count_before;
@@ -188,7 +188,7 @@ fn process_packets(harness: &mut Harness, workload: &Workload) -> u64 {
 }
 
 /// Counts the memory allocations in a second pass over the workload, after a first pass has grown all buffers to their final size.
-fn allocations(workload: &'static Workload) -> Result<u64, Error> {
+fn count_allocations(workload: &'static Workload) -> Result<u64, Error> {
     if !alloc::is_counting() {
         return Err(Error::NotCounting);
     }
@@ -198,19 +198,19 @@ fn allocations(workload: &'static Workload) -> Result<u64, Error> {
     Error::check_drops(workload.name, harness.totals().dropped).map(|()| allocations)
 }
 
-/// The environment variable by which [`run`] tells its child that callgrind awaits commands.
+/// The environment variable that tells the child process that it runs under callgrind and may send monitor commands.
 const MONITOR_VARIABLE: &str = "HEDDLE_CALLGRIND_MONITOR";
 
-const BATCH: usize = 256;
+const BATCH_SIZE: usize = 256;
 /// The number of warm-up batches: enough for the flow cache to fill, or to disable itself.
 const WARM_UP_BATCHES: usize = 96;
 
 fn packet_count(workload: &Workload) -> usize {
-    if workload.frames == Frames::Super { BATCH } else { 8 * BATCH }
+    if workload.frames == Frames::Super { BATCH_SIZE } else { 8 * BATCH_SIZE }
 }
 
 /// Runs the workloads under callgrind, and returns the instructions of each in the measured function.
-fn run(workloads: &[&'static Workload]) -> Result<Vec<u64>, Error> {
+fn run_callgrind(workloads: &[&'static Workload]) -> Result<Vec<u64>, Error> {
     let binary = env::current_exe().map_err(|source| Error::System { call: "readlink", source })?;
     let prefix = env::temp_dir().join(format!("heddle-callgrind-{}", process::id()));
     let output = Command::new("valgrind")
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn increase_above_three_percent_is_a_regression_unless_blessed() {
+    fn instruction_increase_above_three_percent_fails_unless_the_baseline_is_updated() {
         let count_of = |instructions, blessed| Counted {
             workload: "flood-8-ports",
             instructions,
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn committed_counts_round_trip_and_bad_files_are_errors() {
+    fn instruction_baseline_file_round_trips_and_invalid_files_are_errors() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut baseline = Baseline::default();
         baseline.instructions_per_packet.insert("gateway-arp".to_owned(), 67.5);

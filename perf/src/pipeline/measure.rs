@@ -116,7 +116,7 @@ pub fn row(
 }
 
 /// Runs a measurement of `N` quantities `count` times, and returns the values of each quantity.
-pub(super) fn repeat<const N: usize>(
+pub(super) fn repeat_columns<const N: usize>(
     count: usize,
     measure: impl FnMut() -> Result<[f64; N], Error>,
 ) -> Result<[Repeats; N], Error> {
@@ -130,7 +130,7 @@ fn packet_count(workload: &Workload, batch: usize, cache: Cache, counts: SampleC
         Cache::Hot => (counts.packets / batch).max(1),
         Cache::Cold => counts.sweeps,
     };
-    // A GSO packet costs as much as all its segments, and needs a buffer of 64 KiB.
+    // Measure fewer GSO packets, because each costs as much as all its segments and needs a 64 KiB buffer.
     match workload.frames {
         Frames::Super => batch * (batches / 64).clamp(1, 64),
         _ => batch * batches,
@@ -185,15 +185,15 @@ fn timer_overhead() -> u64 {
     samples[samples.len() / 2]
 }
 
-/// A buffer that is read to evict everything else from the caches.
+/// A large buffer that is read to evict all other data from the CPU caches.
 #[derive(Default)]
 pub struct Sweep(Vec<u64>);
 
 impl Sweep {
     /// Allocates twice the size of the last-level cache, which is assumed to be 32 MiB if sysfs lacks it.
     pub fn of_this_machine() -> Self {
-        const PATH: &str = "/sys/devices/system/cpu/cpu0/cache/index3/size";
-        let text = std::fs::read_to_string(PATH).unwrap_or_default();
+        const LLC_SIZE_FILE: &str = "/sys/devices/system/cpu/cpu0/cache/index3/size";
+        let text = std::fs::read_to_string(LLC_SIZE_FILE).unwrap_or_default();
         let kib = text.trim().trim_end_matches('K').parse().unwrap_or(32 << 10);
         Self(vec![1; kib * 1024 * 2 / size_of::<u64>()])
     }
@@ -225,10 +225,13 @@ impl CpuShareMeter {
 
     /// Ends the measurement. `longest` is the longest stall that the caller observed, in cycles.
     pub fn stop(self, longest: u64) -> Conditions {
-        let wall = self.wall_start.elapsed().as_secs_f64();
-        let cpu = thread_time().saturating_sub(self.cpu_start).as_secs_f64();
+        let wall_seconds = self.wall_start.elapsed().as_secs_f64();
+        let cpu_seconds = thread_time().saturating_sub(self.cpu_start).as_secs_f64();
         let cycles_per_us = dataplane::cpu::tsc_frequency() as f64 / 1e6;
-        Conditions { share: (cpu / wall).min(1.0), longest_gap_us: longest as f64 / cycles_per_us }
+        Conditions {
+            share: (cpu_seconds / wall_seconds).min(1.0),
+            longest_gap_us: longest as f64 / cycles_per_us,
+        }
     }
 }
 
@@ -244,7 +247,7 @@ mod tests {
     const COUNTS: SampleCounts = SampleCounts { repeats: 3, packets: 1024, sweeps: 1 };
 
     #[test]
-    fn row_has_cycles_for_every_repeat_with_hot_and_cold_caches() {
+    fn benchmark_reports_cycles_per_repeat_with_hot_and_cold_caches() {
         let workload = Workload::named("bridge-learned-64").unwrap();
         let mut harness = Harness::new(workload).unwrap();
         let mut sweep = Sweep(vec![0; 67]);

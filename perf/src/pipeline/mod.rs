@@ -168,7 +168,7 @@ fn selected_workloads(options: &Options) -> Result<Vec<&'static Workload>, Error
     options.workloads.iter().map(|name| Workload::named(name)).collect()
 }
 
-/// All rows of a workload, hot ones first.
+/// Measures a workload at every batch size: first with hot caches, then with cold ones.
 fn rows_of(workload: &Workload, options: &Options, sweep: &mut Sweep) -> Result<Vec<Row>, Error> {
     let Options { repeats, packets, sweeps, .. } = *options;
     let mut harness = Harness::new(workload)?;

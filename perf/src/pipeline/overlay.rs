@@ -20,13 +20,13 @@ pub use crate::released::pipeline::overlay::*;
 /// The port of the underlay.
 pub const UNDERLAY: PortId = PortId(1);
 
-/// The port of the first peer; those of others follow.
+/// The tunnel port of the first peer. Further peers have consecutive port IDs.
 pub const TUNNEL: PortId = PortId(2);
 
 pub(crate) const LOCAL_VTEP: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 255, 254));
-/// The base of the peers' addresses, to which their port numbers are added.
+/// The base address of the peers. A peer's address is this plus its port ID.
 const PEER_BASE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
-pub(crate) const MACS: [MacAddr; 2] =
+pub(crate) const OUTER_MACS: [MacAddr; 2] =
     [MacAddr([2, 0x42, 0xfe, 0, 0, 11]), MacAddr([2, 0x42, 0xfe, 0, 0, 12])];
 const VXLAN_PORT: u16 = 4789;
 pub(crate) const VNI: Vni = Vni::new(4097).unwrap();
@@ -39,9 +39,10 @@ pub fn role(port: PortId) -> Role {
     match port {
         UNDERLAY => Role::Underlay(underlay),
         PortId(peer) if port >= TUNNEL => {
-            let hops = Vec::from_iter(outer_headers(LOCAL_VTEP, address(peer), MACS));
+            let next_hops = Vec::from_iter(outer_headers(LOCAL_VTEP, address(peer), OUTER_MACS));
             let networks = vec![Network { segment: SEGMENT, vni: VNI, sealed: false }];
-            let tunnel = Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None };
+            let tunnel =
+                Tunnel { underlay, networks, hops: next_hops, sealing: None, clear_mtu: None };
             Role::Tunnel(Arc::new(tunnel))
         }
         _ => Role::Endpoint(SEGMENT),
@@ -78,7 +79,7 @@ pub fn seal(tables: &mut Tables, peers: u16) {
     (TUNNEL.0..TUNNEL.0 + peers).map(PortId).for_each(|port| encrypt_peer(tables, port, port));
 }
 
-/// Enables encryption with the peer at `port`, using the keys of the workload's port `number`.
+/// Enables ESP for the peer at `port`. The keys derive from `number`, the port's ID in the workload's own numbering.
 pub(super) fn encrypt_peer(tables: &mut Tables, number: PortId, port: PortId) {
     if let Role::Tunnel(tunnel) = &mut tables.ports.row_mut(port.index()).role {
         let tunnel = Arc::make_mut(tunnel);
@@ -126,7 +127,7 @@ pub struct PeerEncapsulator {
 impl PeerEncapsulator {
     /// Creates the encapsulator for one worker; `None` if the network's frames do not come from peers.
     pub fn new(network: WorkloadNetwork, worker: u8) -> Option<Self> {
-        let headers = outer_headers(address(TUNNEL.0), LOCAL_VTEP, [MACS[1], MACS[0]])?;
+        let headers = outer_headers(address(TUNNEL.0), LOCAL_VTEP, [OUTER_MACS[1], OUTER_MACS[0]])?;
         let ports = (0..network.ports()).map(PortId).filter(|port| *port >= TUNNEL);
         let sas = ports.filter_map(|port| outbound_sa(port, worker));
         let sas = if network.is_sealed() { sas.collect() } else { Vec::new() };
@@ -138,7 +139,7 @@ impl PeerEncapsulator {
         Self { sas: self.sas.into_iter().map(Outbound::short).collect(), ..self }
     }
 
-    /// Encapsulates a frame as the peer that has `endpoint` would. `None` if the buffer has no room.
+    /// Encapsulates a frame as if it were sent by the peer that hosts `endpoint`. Returns `None` if the buffer has no room.
     pub fn wrap(&self, endpoint: u32, packet: &mut Packet) -> Option<()> {
         // The source port is per flow, and all frames of an endpoint are one flow here.
         let source_port = 0xc000 | u16::try_from(endpoint & 0x3fff).ok()?;

@@ -23,9 +23,9 @@ pub struct Report {
     pub rows: Vec<Row>,
     /// Instructions per packet.
     pub instructions: Vec<Counted>,
-    /// The cost curves.
+    /// The measurements of cost against table size and port count.
     pub curves: Option<Curves>,
-    /// Two workers against one.
+    /// The throughput of two workers compared with one.
     pub scaling: Vec<Scaling>,
 }
 
@@ -44,7 +44,7 @@ impl fmt::Display for Cache {
     }
 }
 
-/// A workload at one batch size.
+/// The result of one workload at one batch size and cache state.
 #[derive(Clone, PartialEq, Debug)]
 #[allow(deprecated, reason = "the released field `vpp` keeps its type, also in derived code")]
 pub struct Row {

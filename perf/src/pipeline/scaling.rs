@@ -17,7 +17,7 @@ use crate::threads::concurrently;
 /// The throughput gain from a second worker.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Scaling {
-    /// The workload.
+    /// The workload's name.
     pub workload: &'static str,
     /// One worker's rate in Mpps, including the generator and the sink.
     pub one_mpps: Repeats,
@@ -36,7 +36,7 @@ struct Run {
 }
 
 const WORKLOADS: [&str; 3] = ["bridge-learned-1k", "esp-out-64", "esp-in-64"];
-const BATCH: usize = 256;
+const BATCH_SIZE: usize = 256;
 /// The multiplier for the packet count of a run. A longer run makes a slightly late start of one worker negligible.
 const PACKETS_FACTOR: usize = 16;
 
@@ -56,11 +56,11 @@ fn compare(workload: &Workload, options: &Options, cores: [usize; 2]) -> Result<
     let packets = options.packets * PACKETS_FACTOR;
     let mut tables = SharedTables::new(workload, 2)?;
     let mut harnesses = vec![tables.rig(workload)?, tables.rig(workload)?];
-    let [one_mpps, two_mpps, ratio, share] = measure::repeat(options.repeats, || {
+    let [one_mpps, two_mpps, ratio, share] = measure::repeat_columns(options.repeats, || {
         let single_run = run_concurrently(&mut harnesses[..1], cores, packets)?;
         let dual_run = run_concurrently(&mut harnesses, cores, packets)?;
-        let rate = |runs: &[Run]| runs.iter().map(|run| run.packets_per_second).sum::<f64>();
-        let (single_rate, dual_rate) = (rate(&single_run), rate(&dual_run));
+        let total_rate = |runs: &[Run]| runs.iter().map(|run| run.packets_per_second).sum::<f64>();
+        let (single_rate, dual_rate) = (total_rate(&single_run), total_rate(&dual_run));
         let shares = single_run.iter().chain(&dual_run).map(|run| run.conditions.share);
         let lowest_share = shares.fold(1.0, f64::min);
         Ok([single_rate / 1e6, dual_rate / 1e6, dual_rate / single_rate, lowest_share])
@@ -85,8 +85,8 @@ fn run_concurrently(
 fn run_worker(harness: &mut Harness, packets: usize) -> Run {
     let meter = CpuShareMeter::start();
     let (begin, mut last, mut longest) = (tsc(), tsc(), 0);
-    for _ in 0..packets / BATCH {
-        harness.run_batch(BATCH);
+    for _ in 0..packets / BATCH_SIZE {
+        harness.run_batch(BATCH_SIZE);
         let now = tsc();
         longest = longest.max(now - last);
         last = now;

@@ -15,9 +15,9 @@ pub type Compiler = fn(&str, u64) -> io::Result<Tables>;
 
 static COMPILER: OnceLock<Compiler> = OnceLock::new();
 
-/// Makes this process's benchmarks get their tables from the daemon's compiler, which is in a crate that this
-/// one cannot depend on. Without it they use [`Network::tables`]. Only the first call has an effect. It is
-/// global because the released entry points have no parameter for it.
+/// Sets the configuration compiler that builds the benchmarks' tables. The daemon passes its own, because this crate cannot depend on it;
+/// the default is [`Network::tables`]. Only the first call has an effect. It is global because the released entry points have no parameter
+/// for it.
 pub fn set_compiler(compiler: Compiler) {
     COMPILER.get_or_init(|| compiler);
 }
@@ -28,13 +28,13 @@ pub(super) struct Topology {
     pub(super) gateway_mac: MacAddr,
     /// The port IDs in the tables, indexed by the workload's port numbers.
     pub(super) ports: Vec<PortId>,
-    /// Whether a VLAN has the same identifier on both trunks.
+    /// Whether both trunks use the same VLAN ID for the segment.
     pub(super) has_one_vlan: bool,
 }
 
 impl Topology {
     /// The network and port IDs in the tables that [`Network::tables`] builds.
-    pub(super) fn of(network: Network) -> Self {
+    pub(super) fn default_for(network: Network) -> Self {
         let ports = (0..network.ports()).map(PortId).collect();
         Self { segment: SEGMENT, gateway_mac: GATEWAY_MAC, ports, has_one_vlan: false }
     }
@@ -43,12 +43,13 @@ impl Topology {
     pub(super) fn build(workload: &Workload) -> Result<(Self, Tables), Error> {
         let network = workload.network;
         let Some(compile) = COMPILER.get() else {
-            return Ok((Self::of(network), network.tables()));
+            return Ok((Self::default_for(network), network.tables()));
         };
         let to_error =
             |source| Error::System { call: "compiling the workload's configuration", source };
-        let mut tables = compile(&configuration::text(workload), SEEDS[0]).map_err(to_error)?;
-        let topology = Self::find(network, &tables);
+        let mut tables =
+            compile(&configuration::config_text(workload), SEEDS[0]).map_err(to_error)?;
+        let topology = Self::from_tables(network, &tables);
         let topology = topology.ok_or_else(|| to_error(io::Error::other("a port is missing")))?;
         if network.is_sealed() {
             // The ESP keys are not in the configuration file, so they are installed here.
@@ -63,12 +64,12 @@ impl Topology {
         Ok((topology, tables))
     }
 
-    fn find(network: Network, tables: &Tables) -> Option<Self> {
+    fn from_tables(network: Network, tables: &Tables) -> Option<Self> {
         let (segment, gateway_mac) = (0..).zip(tables.segments.iter()).find_map(|(id, row)| {
             let gateway = row.gateway.as_ref().filter(|identity| identity.owns(GATEWAY.into()))?;
             Some((SegmentId(id), gateway.mac))
         })?;
-        // Trunks and the underlay, in the order of their numbers.
+        // Collect the trunk and underlay ports, in the order of their port IDs.
         let mut uplinks = (0..).zip(tables.ports.iter()).filter_map(|(id, row)| {
             matches!(row.role, Role::Trunk(_) | Role::Underlay(_)).then_some(PortId(id))
         });

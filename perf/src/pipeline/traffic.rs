@@ -10,7 +10,7 @@ use zerocopy::IntoBytes;
 
 use super::workload::{self, Frames, GATEWAY, GATEWAY_MAC, Network, Variant, Workload};
 use super::{clients, overlay};
-use crate::headers::{at, ethernet_frame, ipv4_packet, ipv6_packet, over_udp};
+use crate::headers::{ethernet_frame, header_at, ipv4_packet, ipv6_packet, udp_datagram};
 
 /// Bytes of a frame, FCS not included.
 pub const FRAME_LEN: usize = 64;
@@ -23,10 +23,10 @@ pub const SEGMENTS: usize = 45;
 const SEGMENT_BYTES: u16 = 1448;
 
 const L3_OFFSET: usize = ethernet::HEADER_LEN;
-const L4: usize = L3_OFFSET + ipv4::HEADER_LEN;
-/// The offset of the transport header, [`L4`], as the `u16` that [`Offload::csum_start`] needs.
+const L4_OFFSET: usize = L3_OFFSET + ipv4::HEADER_LEN;
+/// The offset of the transport header, [`L4_OFFSET`], as the `u16` that [`Offload::csum_start`] needs.
 const CSUM_START: u16 = 34;
-const _: () = assert!(CSUM_START as usize == L4);
+const _: () = assert!(CSUM_START as usize == L4_OFFSET);
 
 /// The frame generator of a workload.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Traffic {
         let (mut template, variant) = (template(workload.frames), workload.variant());
         if variant == Variant::Veths && workload.frames == Frames::Tcp {
             // Remove the padding, because a veth does not pad frames to the Ethernet minimum.
-            template.truncate(L4 + tcp::HEADER_LEN);
+            template.truncate(L4_OFFSET + tcp::HEADER_LEN);
         }
         Self {
             network: workload.network,
@@ -102,7 +102,7 @@ impl Traffic {
         let destination = self.choose_destination(port);
         let frame = &mut buffer[..self.template.len()];
         frame.copy_from_slice(&self.template);
-        let l2: &mut ethernet::Header = at(frame, 0);
+        let l2: &mut ethernet::Header = header_at(frame, 0);
         l2.source = workload::mac(source);
         l2.destination = match self.frame_kind {
             Frames::Udp4 | Frames::Long | Frames::Udp6 | Frames::Super => {
@@ -114,14 +114,14 @@ impl Traffic {
         };
         match self.frame_kind {
             Frames::Udp6 => {
-                let l3: &mut ipv6::Header = at(frame, L3_OFFSET);
+                let l3: &mut ipv6::Header = header_at(frame, L3_OFFSET);
                 l3.source_address = workload::ipv6(source).octets();
                 l3.destination_address = workload::ipv6(destination).octets();
             }
             Frames::Arp => {
                 let request =
                     arp::Packet::request(workload::mac(source), workload::ipv4(source), GATEWAY);
-                *at(frame, L3_OFFSET) = request;
+                *header_at(frame, L3_OFFSET) = request;
             }
             Frames::Udp4 | Frames::Long | Frames::Super => {
                 set_addresses(frame, workload::ipv4(source), workload::ipv4(destination));
@@ -131,7 +131,8 @@ impl Traffic {
             Frames::Broadcast => set_addresses(frame, workload::ipv4(source), Ipv4Addr::BROADCAST),
         }
         if self.variant == Variant::Mixed && self.frame_count % 16 == 7 {
-            at::<udp::Header>(frame, L4).destination_port = clients::IDLE_PORTS[0].into();
+            header_at::<udp::Header>(frame, L4_OFFSET).destination_port =
+                clients::IDLE_SERVICE_PORTS[0].into();
         }
         source
     }
@@ -147,7 +148,7 @@ impl Traffic {
             _ => ((workload::ipv4(1), clients::BACKEND_PORT), client),
         };
         set_addresses(frame, from.0, to.0);
-        let header: &mut tcp::Header = at(frame, L4);
+        let header: &mut tcp::Header = header_at(frame, L4_OFFSET);
         (header.source_port, header.destination_port) = (from.1.into(), to.1.into());
     }
 
@@ -182,20 +183,20 @@ impl Traffic {
 
 /// Sets the addresses of an IPv4 packet, and its header's checksum.
 fn set_addresses(frame: &mut [u8], source: Ipv4Addr, destination: Ipv4Addr) {
-    let l3: &mut ipv4::Header = at(frame, L3_OFFSET);
+    let l3: &mut ipv4::Header = header_at(frame, L3_OFFSET);
     l3.source_address = source.octets();
     l3.destination_address = destination.octets();
-    ipv4::fill_checksum(&mut frame[L3_OFFSET..L4]);
+    ipv4::fill_checksum(&mut frame[L3_OFFSET..L4_OFFSET]);
 }
 
 fn template(frames: Frames) -> Vec<u8> {
     let ipv4 = |protocol, payload: &[u8]| (ethernet::IPV4, ipv4_packet(protocol, payload));
     let (ethertype, body) = match frames {
-        Frames::Udp4 | Frames::Broadcast => ipv4(protocol::UDP, &udp(30)),
-        Frames::Long => ipv4(protocol::UDP, &udp(LONG_FRAME_LEN - L4)),
-        Frames::Udp6 => (ethernet::IPV6, ipv6_packet(protocol::UDP, &udp(10))),
+        Frames::Udp4 | Frames::Broadcast => ipv4(protocol::UDP, &udp_segment(30)),
+        Frames::Long => ipv4(protocol::UDP, &udp_segment(LONG_FRAME_LEN - L4_OFFSET)),
+        Frames::Udp6 => (ethernet::IPV6, ipv6_packet(protocol::UDP, &udp_segment(10))),
         Frames::Arp => (ethernet::ARP, vec![0; size_of::<arp::Packet>()]),
-        Frames::Echo => ipv4(protocol::ICMP, &echo()),
+        Frames::Echo => ipv4(protocol::ICMP, &echo_request()),
         Frames::Tcp => ipv4(protocol::TCP, tcp_header(tcp::ACK, 0).as_bytes()),
         Frames::Syn => ipv4(protocol::TCP, tcp_header(tcp::SYN, 0).as_bytes()),
         Frames::Super => ipv4(protocol::TCP, &gso_segment()),
@@ -206,16 +207,16 @@ fn template(frames: Frames) -> Vec<u8> {
 }
 
 /// A UDP datagram of `bytes`. It has no checksum, since a bridge does not verify one.
-fn udp(bytes: usize) -> Vec<u8> {
-    over_udp(4097, 53, &vec![0; bytes - udp::HEADER_LEN])
+fn udp_segment(bytes: usize) -> Vec<u8> {
+    udp_datagram(4097, 53, &vec![0; bytes - udp::HEADER_LEN])
 }
 
-fn echo() -> Vec<u8> {
+fn echo_request() -> Vec<u8> {
     let header = icmp::Header { kind: icmp::ECHO, code: 0, checksum: 0.into() };
     let mut message = header.as_bytes().to_vec();
-    message.resize(FRAME_LEN - L4, 0);
+    message.resize(FRAME_LEN - L4_OFFSET, 0);
     let sum = checksum::Sum::of(&message).checksum();
-    at::<icmp::Header>(&mut message, 0).checksum = sum;
+    header_at::<icmp::Header>(&mut message, 0).checksum = sum;
     message
 }
 
@@ -250,14 +251,14 @@ fn gso_segment() -> Vec<u8> {
 pub struct Random(pub u64);
 
 impl Random {
-    /// A number below `limit`, which is not zero.
+    /// Returns a pseudo-random number below `limit`, which must not be zero.
     #[inline]
     pub fn below(&mut self, limit: u32) -> u32 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        let scaled = (self.0 >> 32) * u64::from(limit);
-        u32::try_from(scaled >> 32).unwrap_or_default()
+        let scaled_value = (self.0 >> 32) * u64::from(limit);
+        u32::try_from(scaled_value >> 32).unwrap_or_default()
     }
 }
 
@@ -266,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_have_the_expected_length_and_a_source_behind_their_port() {
+    fn generated_frames_have_the_right_length_and_a_source_mac_of_their_ingress_port() {
         for workload in &workload::ALL {
             let mut traffic = Traffic::new(workload, 0);
             let mut buffer = vec![0; traffic.frame_len()];
@@ -279,7 +280,7 @@ mod tests {
             for _ in 0..67 {
                 let port = traffic.next_port();
                 traffic.write(port, &mut buffer);
-                let l2: &ethernet::Header = at(&mut buffer, 0);
+                let l2: &ethernet::Header = header_at(&mut buffer, 0);
                 let sender = (0..workload.network.stations())
                     .find(|&endpoint| workload::mac(endpoint) == l2.source);
                 let is_behind_port = |endpoint: u32| match workload.network {

@@ -24,7 +24,7 @@ pub struct Workload {
     pub name: &'static str,
     /// The network's endpoints and tables.
     pub network: Network,
-    /// The frames that they send.
+    /// The kind of frames that the endpoints send.
     pub frames: Frames,
     /// Always `None`. The field remains for compatibility with earlier releases.
     #[deprecated(note = "the constant VPP figures were removed")]
@@ -94,7 +94,7 @@ pub enum Frames {
 }
 
 #[expect(deprecated, reason = "the released field has to be initialized")]
-pub(super) const fn row(name: &'static str, network: Network, frames: Frames) -> Workload {
+pub(super) const fn workload_of(name: &'static str, network: Network, frames: Frames) -> Workload {
     Workload { name, network, frames, vpp: None, target: None }
 }
 
@@ -103,38 +103,38 @@ pub const ALL: [Workload; 32] = {
     use Frames::{Arp, Broadcast, Echo, Long, Super, Syn, Tcp, Udp4, Udp6};
     use Network::{Clients, Decap, Encap, Endpoints, Learned, Open, Ruled, Seal, Trunks};
     [
-        row("bridge-endpoints-2", Endpoints(2), Udp4),
-        row("bridge-endpoints-64", Endpoints(64), Udp4),
-        row("bridge-endpoints-1k", Endpoints(1000), Udp4),
-        row("bridge-endpoints-10k", Endpoints(10_000), Udp4),
-        row("rules-10", Ruled(10), Udp4),
-        row("rules-10k", Ruled(10_000), Udp4),
-        row("bridge-learned-64", Learned(64), Udp4),
-        row("bridge-learned-1k", Learned(1000), Udp4),
-        row("bridge-learned-10k", Learned(10_000), Udp4),
-        row("bridge-learned-100k", Learned(100_000), Udp4),
-        row("bridge-ipv6-2", Endpoints(2), Udp6),
-        row("trunk-learned-64", Trunks(64), Udp4),
-        row("vxlan-encap-1", Encap(1), Udp4),
-        row("vxlan-encap-1k", Encap(1000), Udp4),
-        row("vxlan-decap-1", Decap(1), Udp4),
-        row("vxlan-decap-1k", Decap(1000), Udp4),
-        row("esp-out-64", Seal(1), Udp4),
-        row("esp-out-1434", Seal(1), Long),
-        row("esp-out-64-sas-64", Seal(64), Udp4),
-        row("esp-out-64-sas-2k", Seal(2000), Udp4),
-        row("esp-in-64", Open(1), Udp4),
-        row("esp-in-1434", Open(1), Long),
-        row("esp-in-64-sas-64", Open(64), Udp4),
-        row("esp-in-64-sas-2k", Open(2000), Udp4),
-        row("vip-1k", Clients(1000), Tcp),
-        row("vip-100k", Clients(100_000), Tcp),
-        row("vip-1m", Clients(1_000_000), Tcp),
-        row("vip-new-1m", Clients(1_000_000), Syn),
-        row("gateway-arp", Endpoints(2), Arp),
-        row("gateway-echo", Endpoints(2), Echo),
-        row("flood-8-ports", Endpoints(9), Broadcast),
-        row("cut-64k", Endpoints(2), Super),
+        workload_of("bridge-endpoints-2", Endpoints(2), Udp4),
+        workload_of("bridge-endpoints-64", Endpoints(64), Udp4),
+        workload_of("bridge-endpoints-1k", Endpoints(1000), Udp4),
+        workload_of("bridge-endpoints-10k", Endpoints(10_000), Udp4),
+        workload_of("rules-10", Ruled(10), Udp4),
+        workload_of("rules-10k", Ruled(10_000), Udp4),
+        workload_of("bridge-learned-64", Learned(64), Udp4),
+        workload_of("bridge-learned-1k", Learned(1000), Udp4),
+        workload_of("bridge-learned-10k", Learned(10_000), Udp4),
+        workload_of("bridge-learned-100k", Learned(100_000), Udp4),
+        workload_of("bridge-ipv6-2", Endpoints(2), Udp6),
+        workload_of("trunk-learned-64", Trunks(64), Udp4),
+        workload_of("vxlan-encap-1", Encap(1), Udp4),
+        workload_of("vxlan-encap-1k", Encap(1000), Udp4),
+        workload_of("vxlan-decap-1", Decap(1), Udp4),
+        workload_of("vxlan-decap-1k", Decap(1000), Udp4),
+        workload_of("esp-out-64", Seal(1), Udp4),
+        workload_of("esp-out-1434", Seal(1), Long),
+        workload_of("esp-out-64-sas-64", Seal(64), Udp4),
+        workload_of("esp-out-64-sas-2k", Seal(2000), Udp4),
+        workload_of("esp-in-64", Open(1), Udp4),
+        workload_of("esp-in-1434", Open(1), Long),
+        workload_of("esp-in-64-sas-64", Open(64), Udp4),
+        workload_of("esp-in-64-sas-2k", Open(2000), Udp4),
+        workload_of("vip-1k", Clients(1000), Tcp),
+        workload_of("vip-100k", Clients(100_000), Tcp),
+        workload_of("vip-1m", Clients(1_000_000), Tcp),
+        workload_of("vip-new-1m", Clients(1_000_000), Syn),
+        workload_of("gateway-arp", Endpoints(2), Arp),
+        workload_of("gateway-echo", Endpoints(2), Echo),
+        workload_of("flood-8-ports", Endpoints(9), Broadcast),
+        workload_of("cut-64k", Endpoints(2), Super),
     ]
 };
 
@@ -146,7 +146,7 @@ pub(super) enum Variant {
     NoServices,
     /// The endpoints have flow offload programs, but every packet takes the slow path, because offload is disabled for the second endpoint.
     Veths,
-    /// Every 16th frame is for the port of a service's backend.
+    /// Every 16th frame is addressed to a port number on which a service's backend listens.
     Mixed,
 }
 
@@ -155,16 +155,16 @@ static VARIANTS: [(Workload, Variant); 10] = {
     use Network::{Clients, Decap, Encap, Endpoints, Learned, Seal};
     use Variant::{Mixed, NoServices, Veths};
     [
-        (row("bridge-endpoints-2-no-services", Endpoints(2), Udp4), NoServices),
-        (row("bridge-learned-1k-no-services", Learned(1000), Udp4), NoServices),
-        (row("vxlan-encap-1-no-services", Encap(1), Udp4), NoServices),
-        (row("vxlan-decap-1-no-services", Decap(1), Udp4), NoServices),
-        (row("gateway-arp-no-services", Endpoints(2), Arp), NoServices),
-        (row("gateway-echo-no-services", Endpoints(2), Echo), NoServices),
-        (row("bridge-endpoints-2-mixed", Endpoints(2), Udp4), Mixed),
-        (row("bridge-endpoints-2-veths", Endpoints(2), Udp4), Veths),
-        (row("esp-out-64-veths", Seal(1), Udp4), Veths),
-        (row("vip-1k-veths", Clients(1000), Tcp), Veths),
+        (workload_of("bridge-endpoints-2-no-services", Endpoints(2), Udp4), NoServices),
+        (workload_of("bridge-learned-1k-no-services", Learned(1000), Udp4), NoServices),
+        (workload_of("vxlan-encap-1-no-services", Encap(1), Udp4), NoServices),
+        (workload_of("vxlan-decap-1-no-services", Decap(1), Udp4), NoServices),
+        (workload_of("gateway-arp-no-services", Endpoints(2), Arp), NoServices),
+        (workload_of("gateway-echo-no-services", Endpoints(2), Echo), NoServices),
+        (workload_of("bridge-endpoints-2-mixed", Endpoints(2), Udp4), Mixed),
+        (workload_of("bridge-endpoints-2-veths", Endpoints(2), Udp4), Veths),
+        (workload_of("esp-out-64-veths", Seal(1), Udp4), Veths),
+        (workload_of("vip-1k-veths", Clients(1000), Tcp), Veths),
     ]
 };
 
@@ -244,7 +244,7 @@ impl Network {
         }
     }
 
-    /// The underlay port that carries `port`, if that is a tunnel.
+    /// If `port` is a tunnel, returns the underlay port that carries its packets.
     pub fn through(self, port: PortId) -> Option<PortId> {
         (self.peers() > 0 && port >= overlay::TUNNEL).then_some(overlay::UNDERLAY)
     }
@@ -292,7 +292,7 @@ impl Network {
 
     /// An FDB in which all of the workload's dynamic MAC addresses are already learned.
     pub fn fdb(self) -> Result<Arc<fdb::Table>, Error> {
-        self.build_fdb(&Topology::of(self))
+        self.build_fdb(&Topology::default_for(self))
     }
 
     pub(super) fn build_fdb(self, topology: &Topology) -> Result<Arc<fdb::Table>, Error> {
@@ -307,7 +307,7 @@ impl Network {
 
     /// The VLAN tag of frames that arrive on `port`, if any.
     pub fn tag(self, port: PortId) -> Option<Tag> {
-        let vid = VIDS.get(port.index()).filter(|_| matches!(self, Self::Trunks(_)));
+        let vid = TRUNK_VIDS.get(port.index()).filter(|_| matches!(self, Self::Trunks(_)));
         vid.map(|&vid| Tag::new(vid, Marking::NONE))
     }
 
@@ -317,7 +317,7 @@ impl Network {
                 Role::Endpoint(SEGMENT)
             }
             Self::Trunks(_) => {
-                let tagging = Tagging::Tagged(VIDS[usize::from(number)]);
+                let tagging = Tagging::Tagged(TRUNK_VIDS[usize::from(number)]);
                 Role::Trunk(Arc::new(Trunk::default().with(SEGMENT, tagging).unwrap_or_default()))
             }
             _ => overlay::role(PortId(number)),
@@ -340,14 +340,14 @@ impl Network {
             learns: has_learning,
             bars: if is_tunnel { Bars::PEER } else { Bars::NONE },
             mac_limit: u32::MAX,
-            policy: if let Self::Ruled(count) = self { Some(policy(count)) } else { None },
+            policy: if let Self::Ruled(count) = self { Some(acl_policy(count)) } else { None },
             ..Port::default()
         }
     }
 }
 
 /// An ACL of `count` rules: denials of unused addresses, followed by one that allows everything.
-fn policy(count: u32) -> Arc<Policy> {
+fn acl_policy(count: u32) -> Arc<Policy> {
     let allow_all =
         Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
     let host = |number| Some(Ranges::new([(Ipv4Addr::from((192 << 24) + 2 * number).into(), 32)]));
@@ -386,7 +386,7 @@ fn learn_macs(table: &fdb::Table, count: u32, segment: SegmentId, ports: &[PortI
 }
 
 /// The VLANs of the two trunks.
-pub(super) const VIDS: [Vid; 2] = [Vid::new(67).unwrap(), Vid::new(257).unwrap()];
+pub(super) const TRUNK_VIDS: [Vid; 2] = [Vid::new(67).unwrap(), Vid::new(257).unwrap()];
 
 /// The gateway's MAC address.
 pub const GATEWAY_MAC: MacAddr = MacAddr([0x02, 0x42, 0xff, 0, 0, 1]);
@@ -399,8 +399,8 @@ pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 255, 255, 254);
 #[inline]
 pub fn mac(endpoint: u32) -> MacAddr {
     // Multiplication by an odd number permutes the low 32 bits. The upper 16 are a fixed prefix.
-    let scrambled = endpoint.wrapping_mul(0x9e37_79b1);
-    MacAddr::from_u64(0x0242_0000_0000 | u64::from(scrambled ^ scrambled >> 15))
+    let hashed_index = endpoint.wrapping_mul(0x9e37_79b1);
+    MacAddr::from_u64(0x0242_0000_0000 | u64::from(hashed_index ^ hashed_index >> 15))
 }
 
 /// The IPv4 address of an endpoint, in 10.0.0.0/8.

@@ -13,7 +13,7 @@ use super::{Device, Goal, Search};
 const VENV_VARIABLE: &str = "HEDDLE_MLRSEARCH";
 
 #[test]
-fn matches_mlrsearch_at_a_sharp_capacity() {
+fn search_agrees_with_mlrsearch_on_a_device_with_a_hard_rate_limit() {
     assert_agreement(&SimulatedDevice::with_hard_limit(1_234_567.0));
 }
 
@@ -51,7 +51,7 @@ fn assert_agreement(device: &SimulatedDevice) -> [f64; 2] {
 
 /// The lower bounds that the MLRsearch package finds.
 fn run_mlrsearch(search: &Search, device: &mut SimulatedDevice) -> Vec<f64> {
-    let mut child = Command::new(python())
+    let mut child = Command::new(python_path())
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/search/testdata/mlrsearch.py"))
         .args([search.min_load, search.max_load].map(|load| load.to_string()))
         .args(search.goals.iter().map(|goal| serde_json::to_string(goal).unwrap()))
@@ -76,7 +76,7 @@ fn run_mlrsearch(search: &Search, device: &mut SimulatedDevice) -> Vec<f64> {
     bounds
 }
 
-fn python() -> PathBuf {
+fn python_path() -> PathBuf {
     let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/mlrsearch");
     let environment = std::env::var_os(VENV_VARIABLE).map_or_else(default, PathBuf::from);
     let python = environment.join("bin/python3");

@@ -10,7 +10,7 @@ use serde::Serialize;
 pub struct Goal {
     /// The fraction of its packets that a trial may lose, from 0 to below 1.
     pub loss_ratio: f64,
-    /// The fraction of the trial time at one load that may exceed the loss ratio, from 0 to below 1.
+    /// The fraction of the total trial time at one load in which the loss may exceed `loss_ratio`; from 0 to below 1.
     pub exceed_ratio: f64,
     /// The maximum gap between the bounds, relative to the upper bound. It should be at least the highest loss
     /// ratio of all goals, or a goal that allows more loss may report a lower throughput.
@@ -19,12 +19,12 @@ pub struct Goal {
     pub initial_trial: Duration,
     /// The duration of the trials that establish a lower bound.
     pub final_trial: Duration,
-    /// The total trial time at one load, unless the load is decided earlier.
+    /// The total duration of all trials at one load, unless fewer trials already show whether that load meets the goal.
     pub duration_sum: Duration,
 }
 
 impl Goal {
-    /// The number of stages of a search. The last one uses the goal itself.
+    /// The number of search stages. The earlier ones use relaxed versions of the goal, and the last one uses the goal itself.
     pub(super) const STAGES: usize = 3;
 
     /// The no-drop rate (NDR): trials without any loss.
@@ -61,17 +61,17 @@ impl Goal {
     }
 
     /// The intermediate goal of a search stage. On a logarithmic load scale, its width is twice that of the next stage.
-    pub(super) fn stage(&self, stage: usize) -> Self {
-        let width = |times| 1.0 - (1.0 - self.width).powi(times);
+    pub(super) fn for_stage(&self, stage: usize) -> Self {
+        let widened_by = |times| 1.0 - (1.0 - self.width).powi(times);
         let Self { initial_trial, final_trial, .. } = *self;
         match stage {
             0 => Self {
-                width: width(4),
+                width: widened_by(4),
                 final_trial: initial_trial,
                 duration_sum: initial_trial,
                 ..*self
             },
-            1 => Self { width: width(2), duration_sum: final_trial, ..*self },
+            1 => Self { width: widened_by(2), duration_sum: final_trial, ..*self },
             _ => *self,
         }
     }

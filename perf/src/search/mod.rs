@@ -104,7 +104,7 @@ struct Run<'a, D> {
     trial_time: Duration,
 }
 
-/// Scales a step to slightly less than the width, so that rounding never causes an extra step.
+/// Makes each load step slightly smaller than the goal's `width`, so that rounding never causes an extra trial.
 const STEP_FACTOR: f64 = 0.999;
 
 impl Search {
@@ -118,20 +118,20 @@ impl Search {
         &self,
         device: &mut D,
     ) -> Result<Vec<Option<Throughput>>, Error<D::Error>> {
-        self.check()?;
+        self.validate()?;
         let mut run =
             Run { search: self, device, trials: Trials::default(), trial_time: Duration::ZERO };
         let mut initial_loads = vec![run.max_forwarding_rate()?; self.goals.len()];
         for stage in 0..Goal::STAGES {
-            let goals: Vec<Goal> = self.goals.iter().map(|goal| goal.stage(stage)).collect();
+            let goals: Vec<Goal> = self.goals.iter().map(|goal| goal.for_stage(stage)).collect();
             run.run_stage(&goals, &initial_loads)?;
-            let lower = goals.iter().map(|goal| run.trials.bounds(goal).lower);
-            initial_loads = lower.map(|load| load.unwrap_or(self.min_load)).collect();
+            let lower_bounds = goals.iter().map(|goal| run.trials.bounds(goal).lower);
+            initial_loads = lower_bounds.map(|load| load.unwrap_or(self.min_load)).collect();
         }
         Ok(self.goals.iter().map(|goal| run.trials.throughput(goal)).collect())
     }
 
-    fn check<E>(&self) -> Result<(), Error<E>> {
+    fn validate<E>(&self) -> Result<(), Error<E>> {
         let Self { min_load, max_load, .. } = *self;
         if !(0.0 < min_load && min_load < max_load && max_load.is_finite()) {
             return Err(Error::BadLoads { min_load, max_load });
@@ -169,14 +169,14 @@ impl<D: Device> Run<'_, D> {
     fn max_forwarding_rate(&mut self) -> Result<f64, Error<D::Error>> {
         let Search { goals, min_load, max_load, .. } = self.search;
         let duration = goals.iter().map(|goal| goal.initial_trial).max().unwrap_or_default();
-        let loss_ratio = self.trial(*max_load, duration)?;
+        let loss_ratio = self.run_trial(*max_load, duration)?;
         Ok((max_load * (1.0 - loss_ratio)).clamp(*min_load, *max_load))
     }
 
     /// Runs trials until no goal needs another.
     fn run_stage(&mut self, goals: &[Goal], initial_loads: &[f64]) -> Result<(), Error<D::Error>> {
         while let Some((load, duration)) = self.next_trial(goals, initial_loads) {
-            self.trial(load, duration)?;
+            self.run_trial(load, duration)?;
         }
         Ok(())
     }
@@ -191,7 +191,7 @@ impl<D: Device> Run<'_, D> {
     }
 
     /// Runs one trial and returns its loss ratio.
-    fn trial(&mut self, load: f64, duration: Duration) -> Result<f64, Error<D::Error>> {
+    fn run_trial(&mut self, load: f64, duration: Duration) -> Result<f64, Error<D::Error>> {
         self.trial_time += duration;
         if self.trial_time > self.search.budget {
             return Err(Error::OverBudget(self.search.budget));

@@ -21,8 +21,8 @@ pub(super) struct SimulatedDevice {
     pub total_time: Duration,
 }
 
-/// The loss ratio of a device with a soft knee at its capacity.
-const SOFT_LOSS: f64 = 0.004;
+/// The loss ratio that a device with gradually rising loss has when the load reaches its capacity.
+const LOSS_AT_CAPACITY: f64 = 0.004;
 /// The additional loss ratio of a disturbed trial.
 const NOISE_LOSS: f64 = 0.02;
 
@@ -41,9 +41,9 @@ impl SimulatedDevice {
 
     fn lost_per_second(&mut self, load: f64) -> f64 {
         let load_above_knee = (load.min(self.capacity) - self.knee).max(0.0);
-        let severity =
+        let knee_fraction =
             if load_above_knee > 0.0 { load_above_knee / (self.capacity - self.knee) } else { 0.0 };
-        let soft_loss = load * SOFT_LOSS * severity.powi(2);
+        let soft_loss = load * LOSS_AT_CAPACITY * knee_fraction.powi(2);
         let noise =
             if self.random.below(100) < self.noise_percent { load * NOISE_LOSS } else { 0.0 };
         (load - self.capacity).max(0.0) + soft_loss + noise

@@ -11,7 +11,7 @@ fn search(goals: &[Goal]) -> Search {
 }
 
 #[test]
-fn capacity_outside_the_load_range_has_no_upper_bound_or_no_result() {
+fn search_has_no_upper_bound_above_max_load_and_no_result_below_min_load() {
     let run =
         |capacity| search(&[Goal::no_drop()]).run(&mut SimulatedDevice::with_hard_limit(capacity));
     let expected = Throughput { lower_bound: 3e7, upper_bound: None, conditional: 3e7 };
@@ -33,15 +33,14 @@ fn invalid_goals_and_loads_are_rejected_before_any_trial() {
     let mut device = SimulatedDevice::with_hard_limit(1e6);
     let zero_width = Goal { width: 0.0, ..Goal::no_drop() };
     assert!(matches!(search(&[zero_width]).run(&mut device), Err(Error::BadGoal(_))));
-    let inverted = Search { min_load: 1e8, ..search(&[Goal::no_drop()]) };
-    assert!(matches!(inverted.run(&mut device), Err(Error::BadLoads { .. })));
+    let inverted_range = Search { min_load: 1e8, ..search(&[Goal::no_drop()]) };
+    assert!(matches!(inverted_range.run(&mut device), Err(Error::BadLoads { .. })));
     assert_eq!(device.trials, 0);
 }
 
 proptest! {
-    /// For any capacity, the bounds enclose it and are within the requested width.
     #[test]
-    fn bounds_enclose_the_capacity(exponent in 3.01..7.4, width in 0.001..0.3) {
+    fn search_bounds_enclose_the_device_capacity(exponent in 3.01..7.4, width in 0.001..0.3) {
         let capacity = 10_f64.powf(exponent);
         let goal = Goal { width, ..Goal::no_drop() };
         let results = search(&[goal]).run(&mut SimulatedDevice::with_hard_limit(capacity)).unwrap();

@@ -16,9 +16,9 @@ pub(super) struct TrialResult {
 /// The relevant bounds of a goal, in packets per second.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub(super) struct Bounds {
-    /// The greatest load that reached the goal, below `upper`.
+    /// The highest load below `upper` that met the goal.
     pub lower: Option<f64>,
-    /// The least load that missed the goal.
+    /// The lowest load that missed the goal.
     pub upper: Option<f64>,
 }
 
@@ -59,8 +59,9 @@ impl Trials {
     pub(super) fn throughput(&self, goal: &Goal) -> Option<Throughput> {
         let Bounds { lower, upper } = self.bounds(goal);
         let lower_bound = lower?;
-        let at_bound = self.0.iter().filter(|trial| trial.load == lower_bound).copied().collect();
-        let conditional = lower_bound * (1.0 - quantile_loss(at_bound, goal));
+        let bound_trials =
+            self.0.iter().filter(|trial| trial.load == lower_bound).copied().collect();
+        let conditional = lower_bound * (1.0 - quantile_loss(bound_trials, goal));
         Some(Throughput { lower_bound, upper_bound: upper, conditional })
     }
 }
@@ -78,14 +79,16 @@ fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
         };
         trials.iter().filter(matches).map(|trial| trial.duration).sum()
     };
-    let offset = trial_time(false, false).mul_f64(goal.exceed_ratio / (1.0 - goal.exceed_ratio));
-    let high_loss = trial_time(true, true) + trial_time(false, true).saturating_sub(offset);
-    let low_loss = trial_time(true, false);
-    let total = (high_loss + low_loss).max(goal.duration_sum);
+    let credited_time =
+        trial_time(false, false).mul_f64(goal.exceed_ratio / (1.0 - goal.exceed_ratio));
+    let high_loss_time =
+        trial_time(true, true) + trial_time(false, true).saturating_sub(credited_time);
+    let low_loss_time = trial_time(true, false);
+    let total = (high_loss_time + low_loss_time).max(goal.duration_sum);
     let tolerated_time = total.mul_f64(goal.exceed_ratio);
-    if high_loss > tolerated_time {
+    if high_loss_time > tolerated_time {
         Class::UpperBound
-    } else if total - low_loss <= tolerated_time {
+    } else if total - low_loss_time <= tolerated_time {
         Class::LowerBound
     } else {
         Class::Undecided
@@ -134,7 +137,7 @@ mod tests {
     ///
     /// The appendix calls the load a lower bound for the last goal at the last two points, where 43 % and 27 %
     /// of the time exceed the loss ratio and 20 % are allowed. By the code of appendix A it is an upper bound.
-    const POINTS: [(usize, u64, f64, [Class; 4]); 6] = [
+    const RFC_EXAMPLE_TRIALS: [(usize, u64, f64, [Class; 4]); 6] = [
         (59, 1, 0.0, [Undecided; 4]),
         (1, 1, 0.01, [UpperBound, Undecided, Undecided, Undecided]),
         (59, 1, 0.01, [UpperBound, Undecided, Undecided, UpperBound]),
@@ -150,7 +153,7 @@ mod tests {
     #[test]
     fn classification_matches_the_example_of_rfc_9971() {
         let mut trials = Trials::default();
-        for (count, seconds, loss_ratio, expected) in POINTS {
+        for (count, seconds, loss_ratio, expected) in RFC_EXAMPLE_TRIALS {
             (0..count).for_each(|_| trials.add(trial_result(1e6, seconds, loss_ratio)));
             assert_eq!(goals().map(|goal| classify(&trials.0, &goal)), expected);
         }

@@ -26,7 +26,7 @@ pub(super) enum FlowKind {
         protocol: u8,
         /// For an ICMP echo, the identifier serves as the requester's port.
         ends: Ends,
-        /// The TCP flags; zero for other protocols.
+        /// The TCP flags; zero if the packet is not TCP.
         flags: u8,
     },
 }
@@ -53,12 +53,12 @@ impl FlowKind {
         }
         let frame = packet.data();
         let is_icmp = matches!(headers.protocol, protocol::ICMP | protocol::ICMPV6);
-        let echo_ends = || Ends::of_echo(frame, &headers);
-        let port_ends = || {
+        let echo_tuple = || Ends::of_echo(frame, &headers);
+        let port_tuple = || {
             let l4 = headers.l4.filter(|_| has_ports(headers.protocol));
             Ends::read(frame, &Headers { l4, ..headers })
         };
-        match is_icmp.then(echo_ends).flatten().or_else(port_ends) {
+        match is_icmp.then(echo_tuple).flatten().or_else(port_tuple) {
             Some(ends) => {
                 let protocol = headers.protocol;
                 let flags =
@@ -72,7 +72,7 @@ impl FlowKind {
 }
 
 /// The addresses of an IP packet, with zero ports.
-pub(super) fn ends(packet: &Packet) -> Option<Ends> {
+pub(super) fn ip_addresses(packet: &Packet) -> Option<Ends> {
     let layers = &packet.layers;
     let is_ip = matches!(layers.kind, Kind::Ipv4 | Kind::Ipv6);
     let headers =
@@ -87,7 +87,7 @@ fn header_offsets(packet: &Packet) -> Option<Headers> {
     match layers.l4 {
         0 => match Fragment::of_any_protocol(packet) {
             Some(fragment) => fragment.headers.l4.is_some().then_some(fragment.headers),
-            // Every IPv4 packet but a non-first fragment has a transport header.
+            // In IPv4, only a non-first fragment has no transport header.
             None if kind == Kind::Ipv4 => None,
             None => Some(Headers { kind, l3, l4: None, protocol: protocol::NO_NEXT_HEADER }),
         },

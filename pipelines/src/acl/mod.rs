@@ -29,14 +29,14 @@ use crate::tables::services::{Listener, Services};
 use crate::tables::{Role, Tables};
 use flow_kind::FlowKind;
 
-/// Applies the sender's ACLs and DSCP marking to a packet. Drops it if it is denied.
+/// Applies the sending endpoint's ACLs and DSCP marking to a packet, and drops the packet if an ACL denies it.
 pub fn send<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     (from, policy): (&Origin<'_>, &Policy),
     packet: &mut Packet,
 ) -> Step {
-    let acls = Acls::of(tables, policy, from.segment);
+    let acls = Acls::for_endpoint(tables, policy, from.segment);
     if let Some(acls) = acls
         && (!is_for_gateway(from, packet) || host::takes(tables, from, packet))
     {
@@ -48,7 +48,7 @@ pub fn send<T: Trace>(
     Continue(())
 }
 
-/// Applies the receiver's ACLs to a packet. Drops it if it is denied.
+/// Applies the receiving endpoint's ACLs to a packet, and drops the packet if an ACL denies it.
 #[cold]
 #[inline(never)]
 pub fn deliver<T: Trace>(
@@ -60,7 +60,7 @@ pub fn deliver<T: Trace>(
     // ACLs do not apply to packets from heddle's host stack, or to replies that the switch generates by rewriting a request.
     let is_from_heddle =
         packet.in_port == egress.port || matches!(tables.port(packet.in_port).role, Role::Host(_));
-    match Acls::of(tables, policy, egress.segment) {
+    match Acls::for_endpoint(tables, policy, egress.segment) {
         Some(acls) if !is_from_heddle => {
             check_packet::<T>(state, acls, egress.port, Direction::Received, packet)
         }
@@ -68,10 +68,11 @@ pub fn deliver<T: Trace>(
     }
 }
 
-/// Whether a packet is for heddle itself, and not for a service at one of the gateway's addresses. That includes a
-/// backend's hairpin replies to a VIP.
+/// Whether a packet is for heddle's own stack or is a backend's hairpin reply to a VIP, rather than a request to a service.
 fn is_for_gateway(from: &Origin<'_>, packet: &Packet) -> bool {
-    let Some((gateway, ends)) = from.gateway.zip(flow_kind::ends(packet)) else { return false };
+    let Some((gateway, ends)) = from.gateway.zip(flow_kind::ip_addresses(packet)) else {
+        return false;
+    };
     let address = ends.destination.address;
     let services = from.services.filter(|services| services.is_vip(address));
     let is_for_service = |services: &Services| {
@@ -96,14 +97,14 @@ struct Acls<'t> {
 
 impl<'t> Acls<'t> {
     /// Collects the endpoint's and the network's ACLs; `None` if there are none, so that everything is allowed.
-    fn of(tables: &'t Tables, policy: &'t Policy, segment: SegmentId) -> Option<Self> {
+    fn for_endpoint(tables: &'t Tables, policy: &'t Policy, segment: SegmentId) -> Option<Self> {
         let network = tables.rules.row(segment.index()).and_then(Option::as_deref);
         let endpoint = policy.rules.as_deref();
         (endpoint.is_some() || network.is_some()).then_some(Self { endpoint, network, tables })
     }
 
-    /// A hash of both rule sets and of the flow's initial direction, stored in the MAC address field of the flow's conntrack entry. The
-    /// direction is included because addresses can be forged, and so do not show which end is the endpoint.
+    /// Hashes both rule sets and the flow's initial direction, which cannot be inferred from addresses since those can be forged. The
+    /// result is a `MacAddr` because the flow's conntrack entry stores it in its MAC address field.
     fn ruleset_hash(self, initial_direction: Direction) -> MacAddr {
         let hash_of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
         let hash = hash_of(self.endpoint) ^ hash_of(self.network).rotate_left(24);
@@ -134,7 +135,7 @@ fn check_packet<T: Trace>(
     packet: &Packet,
 ) -> Step {
     let is_permitted = match FlowKind::of(packet) {
-        // Address resolution must always work, and later fragments are useless without their first one.
+        // ARP and ND must always work, and non-first fragments are harmless because they cannot be reassembled without the first.
         FlowKind::LinkControl | FlowKind::LaterFragment => true,
         FlowKind::HiddenPorts => false,
         FlowKind::NonIp => acls.allows_flow::<T>(state, &Flow::foreign(direction)),
@@ -164,7 +165,7 @@ fn is_tracked_allowed<T: Trace>(
         || acls.allows_flow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends))
 }
 
-/// The direction and sockets of a flow's first packet, given those of a packet in its original or reply direction.
+/// The direction, addresses and ports of a flow's first packet, derived from a later packet in either direction.
 fn initial_direction_and_ends(
     direction: Direction,
     ends: Ends,
@@ -189,7 +190,7 @@ fn track_flow<T: Trace>(
     };
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_original = match find_flow(state, port, protocol, &ends) {
-        // A SYN is never a reply. Otherwise an attacker could open a connection with a segment that looks like one.
+        // A SYN never counts as a reply. Otherwise an attacker could open a connection by reversing an allowed flow's tuple.
         Some((entry, is_original))
             if entry.connection.station == ruleset_hash(is_original)
                 && (is_original || !is_syn) =>
@@ -198,7 +199,7 @@ fn track_flow<T: Trace>(
             state.tell::<T>(|| TraceEvent::Followed);
             return true;
         }
-        // Only real traffic, not a simulated packet, creates a conntrack entry or increments a rule's counter.
+        // Flow offload's synthetic packets must not create a conntrack entry or increment a rule's hit counter.
         entry if probe::is_inspecting() || probe::is_running() && entry.is_none() => return false,
         // The rules have changed, so evaluate the flow again from its initiator's side. A denied flow stays tracked,
         // so that a reply is not taken for a new flow.
@@ -224,15 +225,15 @@ fn track_flow<T: Trace>(
             if acls.tables.remembers_more_of(port) {
                 // If the table is full or busy, the flow's next packet is evaluated again.
                 let connection = flow_entry(port, protocol, &first_ends, ruleset_hash(is_original));
-                let result = state.flows.insert(&connection, state.tick);
-                state.balancing.allowed.add(u64::from(matches!(result, Inserted::New(_))));
+                let inserted = state.flows.insert(&connection, state.tick);
+                state.balancing.allowed.add(u64::from(matches!(inserted, Inserted::New(_))));
             }
         }
     }
     true
 }
 
-/// The conntrack entry of an allowed flow. Its segment field holds the endpoint's port number.
+/// Builds the conntrack entry of a flow that the ACL allows. The entry's segment field holds the endpoint's port ID.
 fn flow_entry(port: PortId, protocol: u8, ends: &Ends, ruleset_hash: MacAddr) -> Connection {
     let Ends { source: client, destination } = *ends;
     Connection {

@@ -12,7 +12,7 @@ use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops::drop;
 use crate::observe::trace::TraceEvent;
-use crate::packet::headers::{layer3, layer4, split};
+use crate::packet::headers::{layer3, layer4, split_header};
 use crate::packet::parse::MacAddresses;
 use crate::tables::{Identity, Port, Tables};
 use crate::{bridge, drops};
@@ -52,8 +52,8 @@ pub fn storm_control(state: &WorkerState, port: &Port) -> Step {
     }
 }
 
-/// Drops a frame with a spoofed source MAC. It is logged as a duplicate only if another port owns that address, since an attacker can
-/// invent any number of others.
+/// Drops a frame with a spoofed source MAC. It is logged only if the address belongs to another port, since an attacker could fill the log
+/// with invented addresses.
 #[cold]
 fn drop_spoofed_mac(state: &WorkerState, tables: &Tables, from: &Origin<'_>, source: u64) -> Step {
     if let Some((key, owner)) = bridge::owner(tables, from, source) {
@@ -149,7 +149,7 @@ fn check_ndp(identity: &Identity, source: Ipv6Addr, packet: &Packet) -> Step {
     match header.kind {
         icmpv6::ROUTER_ADVERTISEMENT | icmpv6::REDIRECT => drop(drops::ROGUE_ROUTER),
         icmpv6::NEIGHBOR_SOLICITATION => {
-            let Some((_, options)) = split::<icmpv6::Neighbor>(body) else {
+            let Some((_, options)) = split_header::<icmpv6::Neighbor>(body) else {
                 return drop(drops::MALFORMED);
             };
             // A duplicate address probe must not carry a link-layer address.
@@ -159,7 +159,7 @@ fn check_ndp(identity: &Identity, source: Ipv6Addr, packet: &Packet) -> Step {
             if is_valid { Continue(()) } else { drop(drops::SPOOFED_ND) }
         }
         icmpv6::NEIGHBOR_ADVERTISEMENT => {
-            let Some((neighbor, options)) = split::<icmpv6::Neighbor>(body) else {
+            let Some((neighbor, options)) = split_header::<icmpv6::Neighbor>(body) else {
                 return drop(drops::MALFORMED);
             };
             let lladdr = icmpv6::link_layer_address(options, icmpv6::TARGET_LINK_LAYER_ADDRESS);

@@ -39,7 +39,8 @@ pub(super) fn passes_flood_copy(tables: &Tables, port: PortId, packet: &Packet) 
     let segment = if from.bars.is_host_port() { from.role.segment() } else { to.role.segment() };
     let Some(row) = tables.segment(segment) else { return false };
     match to.role {
-        // ARP and ND are not flooded to peers: they resolve addresses from their own tables, and would see a duplicate of their gateway.
+        // ARP and ND are not flooded to peers, which answer them from their own tables and would see the shared gateway address as a
+        // duplicate.
         Role::Tunnel(_) => {
             row.routes.as_ref().is_some_and(|routes| routes.lead_out)
                 && matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6)

@@ -47,7 +47,7 @@ pub fn learn<T: Trace>(
     Continue(())
 }
 
-/// Learns a source MAC address that has not been seen on this port in this second.
+/// Learns a source MAC address whose FDB entry is missing, is on another port, or was not yet refreshed in this second.
 #[cold]
 #[inline(never)]
 fn learn_slow<T: Trace>(
@@ -80,8 +80,8 @@ fn learn_slow<T: Trace>(
     Continue(())
 }
 
-/// The other port to which a source MAC address belongs: a configured endpoint's, or the gateway's. On a trunk the
-/// gateway's address is allowed, since it may be another host's gateway.
+/// The port that owns a source MAC address (a configured endpoint's or the gateway's), if that is not the ingress port. Trunks may use the
+/// gateway's address, since it may be another host's gateway.
 #[cold]
 pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, PortId)> {
     let key = Key::of_word(from.segment, source)?;
@@ -109,12 +109,12 @@ pub fn forward<'t, T: Trace>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<(Egress, &'t Port)> {
-    let flood = Break(Verdict::Flood(from.segment, List::ALL));
+    let flood_verdict = Break(Verdict::Flood(from.segment, List::ALL));
     if addresses.is_to_group() {
         return multicast::forward::<_, T>(state, tables, from, addresses, packet);
     }
-    let Some(key) = Key::of_word(from.segment, addresses.destination) else { return flood };
-    let egress_port = Location::of(tables, state.fdb.view(), state.tick, from.ageing, key)
+    let Some(key) = Key::of_word(from.segment, addresses.destination) else { return flood_verdict };
+    let egress_port = Location::lookup(tables, state.fdb.view(), state.tick, from.ageing, key)
         .and_then(|location| {
             let (port, row) = location.port(tables, from.segment)?;
             state.tell::<T>(|| {
@@ -137,13 +137,13 @@ pub fn forward<'t, T: Trace>(
         None => {
             state.tell::<T>(|| TraceEvent::Unknown(key.mac()));
             anti_spoof::storm_control(state, from.port)?;
-            flood
+            flood_verdict
         }
     }
 }
 
-/// Enforces port isolation: drops a frame between ports that share an isolation group. Also clamps the TCP MSS for tunnels, since every
-/// tunnel port is in a group and so reaches this function.
+/// Drops a frame between ports that share an isolation group. The TCP MSS is also clamped here, because all tunnel ports are in an
+/// isolation group, so all tunnel traffic passes this function.
 #[inline(never)]
 pub fn pass<T: Trace>(
     state: &mut WorkerState,
@@ -168,8 +168,8 @@ pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
             || host_port::passes_flood_copy(tables, port, packet))
 }
 
-/// The result of an FDB lookup, with the port in the upper 16 bits. The lower 16 have the port's generation for a
-/// learned address, and zero for a configured one.
+/// The packed result of an FDB lookup: the port in the upper 16 bits, and in the lower 16 the port's generation for a learned address or
+/// zero for a static one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Location(u32);
 
@@ -178,7 +178,7 @@ impl Location {
 
     /// Looks up a MAC address among the configured ones, then among those learned in the last `ageing` seconds.
     #[inline(always)]
-    pub(crate) fn of(
+    pub(crate) fn lookup(
         tables: &Tables,
         fdb: View<'_>,
         now: Tick,

@@ -135,7 +135,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_reported_offset_holds_a_whole_mss_value(options in prop::collection::vec(0u8..6, 0..=40)) {
+        fn mss_offsets_never_point_outside_the_options(options in prop::collection::vec(0u8..6, 0..=40)) {
             let mss_offsets = mss_offsets(&options).unwrap_or_default();
             for offset in (0..64).filter(|offset| mss_offsets >> offset & 1 == 1) {
                 prop_assert!(offset + 2 <= options.len());

@@ -19,12 +19,12 @@ use crate::tables::groups::NO_MEMBERS;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables};
 
-/// The source MAC address of heddle's IGMP and MLD messages and of its reachability (convergence) probes to peers. It is the same on every
-/// host, since it identifies frames from another heddle.
+/// The source MAC address of the IGMP and MLD messages and reachability probes that heddle sends to peers. All hosts use the same one, so a
+/// receiver can tell that a frame is from heddle.
 pub const SNOOPING_MAC: MacAddr = MacAddr([0x02, 0x68, 0x65, 0x64, 0x64, 0x6c]);
 
-/// Floods a multicast frame to its group's members, or to all ports. With snooping, IGMP and MLD messages go only to
-/// heddle, which proxies them.
+/// Floods a multicast frame to its group's members, or to all ports. With snooping, IGMP and MLD messages are punted to the host stack
+/// instead, which proxies them.
 #[inline(never)]
 pub fn forward<R, T: Trace>(
     state: &mut WorkerState,
@@ -37,19 +37,19 @@ pub fn forward<R, T: Trace>(
     if addresses.destination & !0xf == 0x0180_c200_0000 {
         return Break(Verdict::Drop(drops::RESERVED_GROUP));
     }
-    let flood = Break(Verdict::Flood(from.segment, List::ALL));
-    let Some(row) = tables.segment(from.segment) else { return flood };
-    let Some(snooping) = &row.snooping else { return flood };
+    let flood_verdict = Break(Verdict::Flood(from.segment, List::ALL));
+    let Some(row) = tables.segment(from.segment) else { return flood_verdict };
+    let Some(snooping) = &row.snooping else { return flood_verdict };
     if is_message(packet) && !matches!(from.port.role, Role::Host(_)) {
         return Break(punt(state, from, snooping.host));
     }
-    let Some(group) = group_address(packet) else { return flood };
+    let Some(group) = group_address(packet) else { return flood_verdict };
     let member_list = tables.groups.find(Neighbor { segment: from.segment, address: group.into() });
     state.tell::<T>(|| TraceEvent::Group { group: group.into(), known: member_list != NO_MEMBERS });
     Break(Verdict::Flood(from.segment, member_list))
 }
 
-/// Punts an IGMP or MLD message or a peer's reachability (convergence) probe to the host stack, within the ingress port's rate limit.
+/// Punts an IGMP or MLD message, or a peer's reachability probe, to the host stack, subject to the ingress port's rate limit.
 pub(crate) fn punt(state: &WorkerState, from: &Origin<'_>, host: PortId) -> Verdict {
     match &from.port.messages {
         Some(limit) if limit.admits(state.now) => Verdict::Punt(host),
@@ -98,8 +98,7 @@ pub fn is_heard(
     is_snooped && addresses.is_to_group() && is_message(packet)
 }
 
-/// Whether a peer may send this IGMP or MLD message from a MAC address that is not one of its endpoints. Another
-/// heddle sends proxy reports, and bridges send queries.
+/// Whether an IGMP or MLD message from a peer is exempt from the source MAC check: a proxy report from heddle, or a bridge's query.
 pub fn is_of_switch(
     tables: &Tables,
     segment: SegmentId,
@@ -109,6 +108,7 @@ pub fn is_of_switch(
     if !is_heard(tables, segment, addresses, packet) {
         return false;
     }
-    let kind = layer4::<u8>(packet).map(|(kind, _)| *kind);
-    addresses.source == SNOOPING_MAC.to_u64() || matches!(kind, Some(igmp::QUERY | mld::QUERY))
+    let message_type = layer4::<u8>(packet).map(|(kind, _)| *kind);
+    addresses.source == SNOOPING_MAC.to_u64()
+        || matches!(message_type, Some(igmp::QUERY | mld::QUERY))
 }

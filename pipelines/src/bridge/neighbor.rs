@@ -22,9 +22,8 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables, Unknown};
 
-/// Answers an ARP or ND request for a known address in place. A request for an unknown address is flooded or dropped,
-/// as configured. One for the sender's own address is an announcement, and gets no answer. Requests from peers pass,
-/// since the peer did not know the address.
+/// Answers an ARP or ND request for a known address in place, and floods or drops one for an unknown address, as configured. Gratuitous
+/// requests get no answer. Requests from peers pass unchanged, since the peer has already failed to resolve them.
 #[inline(always)]
 pub fn answer<T: Trace>(
     state: &mut WorkerState,
@@ -37,13 +36,13 @@ pub fn answer<T: Trace>(
         return Continue(());
     }
     match from.unknown_neighbor {
-        Some(unknown) => resolve::<T>(state, tables, from, unknown, addresses, packet),
+        Some(unknown) => answer_request::<T>(state, tables, from, unknown, addresses, packet),
         None => Continue(()),
     }
 }
 
 #[inline(never)]
-fn resolve<T: Trace>(
+fn answer_request<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,

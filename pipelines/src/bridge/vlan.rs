@@ -88,7 +88,7 @@ pub fn leave<T: Trace>(
     match tagging {
         Tagging::Tagged(vid) => {
             let tag = vlan::Tag::new(vid, packet.layers.marking);
-            // Pushing the tag can fail only for an invalid checksum offset, since there is always headroom.
+            // There is always headroom for the tag, so only an invalid checksum offset can make this fail.
             if dataplane::memory::vlan::push(packet, tag).is_none() {
                 return drop(BAD_OFFLOAD);
             }

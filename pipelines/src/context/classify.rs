@@ -5,7 +5,7 @@ use dataplane::wire::ethernet;
 
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
-use crate::packet::headers::split;
+use crate::packet::headers::split_header;
 use crate::packet::parse::{MALFORMED, MacAddresses, layers, plain_ipv4};
 use crate::tables::fdb::Key;
 use crate::tables::{Role, Tables};
@@ -45,7 +45,7 @@ fn parse_and_prefetch(
     from: &Origin<'_>,
     frame: &[u8],
 ) -> (MacAddresses, Layers) {
-    let Some((header, _)) = split::<ethernet::Header>(frame) else {
+    let Some((header, _)) = split_header::<ethernet::Header>(frame) else {
         return (MacAddresses::default(), MALFORMED);
     };
     let addresses = MacAddresses::of(header);

@@ -1,8 +1,7 @@
 //! The ingress context of a packet: the table entries of its port and network, looked up once for consecutive packets that share them.
 //!
-//! A packet from the underlay belongs to a peer if its outer headers name one and a network that
-//! both hosts have; otherwise to the underlay itself, in no segment. A decrypted packet has the
-//! peer's port from the start: see [`ipsec`](crate::ipsec).
+//! A packet from the underlay is attributed to a peer's port if its outer source address is that peer's and its VNI is a shared network.
+//! Otherwise it stays on the underlay port, without a segment. Decryption sets the peer's port earlier: see [`ipsec`](crate::ipsec).
 
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Packet;
@@ -12,8 +11,7 @@ use crate::packet::outer;
 use crate::tables::services::Services;
 use crate::tables::{HostStack, Identity, Port, Role, Segment, Tables, Unknown};
 
-/// The ingress port and segment of a packet, with their table rows. A batch comes from one port, so this seldom
-/// changes within a batch, except on trunks.
+/// A packet's ingress port and segment, with their table entries. It seldom changes within a batch, except on trunks.
 #[derive(Debug, Clone, Copy)]
 pub struct Origin<'t> {
     /// The ingress port, or the peer's port for a tunnelled packet.
@@ -24,7 +22,7 @@ pub struct Origin<'t> {
     pub segment: SegmentId,
     /// The gateway's addresses in the segment, if it has any.
     pub gateway: Option<&'t Identity>,
-    /// The gateway's MAC address as a word. Without a gateway, a value that matches no MAC address.
+    /// The gateway's MAC address as an integer, or an impossible value if the segment has no gateway.
     pub gateway_mac: u64,
     /// The segment's port to heddle's host stack, if it has one.
     pub host: Option<&'t HostStack>,
@@ -40,19 +38,20 @@ pub struct Origin<'t> {
     pub sealed: bool,
     /// The length of the outer headers, in bytes.
     pub outer: u8,
-    /// The port that received the packets: the underlay's, for a peer.
+    /// The port that physically received the packets. For tunnelled packets it is the underlay port, not the peer's.
     receiving_port: PortId,
     /// The VLAN ID, or the outer source address and VNI, that all packets with this ingress context share.
     origin_key: OriginKey,
-    /// The receiving port if all its packets share one ingress context (not a trunk, underlay or tunnel), otherwise [`NO_PORT`].
-    uniform_port: PortId,
+    /// The receiving port if it is an access port, so that all its packets have the same origin. [`NO_PORT`] for a trunk, underlay or
+    /// tunnel.
+    access_port: PortId,
     /// Whether the ingress port or segment has changed within the current run of packets.
     has_changed: bool,
     /// Whether any ingress port in the current run of packets has ACLs or DSCP marking.
     has_policy: bool,
 }
 
-/// The header fields that distinguish the segments or peers behind one port.
+/// The header fields that select a packet's segment or peer on a port that carries several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OriginKey {
     /// The port has only one segment.
@@ -105,7 +104,7 @@ impl<'t> Origin<'t> {
             },
             (role, _) => (receiving_port, port, role.segment(), 0),
         };
-        let uniform_port = if origin_key == OriginKey::None { receiving_port } else { NO_PORT };
+        let access_port = if origin_key == OriginKey::None { receiving_port } else { NO_PORT };
         let segment_row = tables.segment(segment);
         let gateway = segment_row.and_then(|row: &Segment| row.gateway.as_deref());
         Self {
@@ -123,7 +122,7 @@ impl<'t> Origin<'t> {
             outer,
             receiving_port,
             origin_key,
-            uniform_port,
+            access_port,
             has_changed: false,
             has_policy: port.policy.is_some(),
         }
@@ -134,7 +133,7 @@ impl<'t> Origin<'t> {
     }
 
     /// The outer source address and VNI, if the packets are tunnelled.
-    pub(crate) fn outer_mark(&self) -> Option<outer::Mark> {
+    pub(crate) fn tunnel_key(&self) -> Option<outer::Mark> {
         match self.origin_key {
             OriginKey::Outer(mark) => Some(mark),
             OriginKey::None | OriginKey::Vid(_) => None,
@@ -156,15 +155,14 @@ impl<'t> Origin<'t> {
         self.services.is_some_and(|services| !services.has_no_health_checks)
     }
 
-    /// Updates the ingress context for the next packet. Returns whether all packets of its port share one context; such packets have no
-    /// outer headers.
+    /// Updates the origin for the next packet. Returns true if the packet's port has a single origin, and so no outer headers.
     #[inline(always)]
     pub fn follow(&mut self, tables: &'t Tables, packet: &Packet) -> bool {
-        let is_uniform = self.uniform_port == packet.in_port;
-        if !is_uniform {
+        let is_access_port = self.access_port == packet.in_port;
+        if !is_access_port {
             self.update(tables, packet);
         }
-        is_uniform
+        is_access_port
     }
 
     #[inline(never)]

@@ -46,11 +46,11 @@ pub struct WorkerState {
     pub duplicates: Arc<DuplicateLog>,
     /// The MAC addresses of each packet that the slow path is processing, from the parse pass.
     pub addresses: Vec<MacAddresses>,
-    /// The conntrack hash of each packet that the slow path is processing, in networks with services.
+    /// The conntrack hash of each packet in the current slow-path batch. It is filled only in networks with services.
     pub hashes: Vec<u64>,
-    /// The probable conntrack slot of each packet that the slow path is processing.
+    /// The predicted conntrack slot of each packet in the current slow-path batch.
     pub hints: Vec<Hint>,
-    /// The probable conntrack slot of the current packet.
+    /// The predicted conntrack slot of the current packet, which a lookup tries first.
     pub hint: Hint,
     /// Always empty and kept for compatibility: packets are encrypted when they are transmitted.
     pub unsealed: Vec<PortId>,
@@ -58,9 +58,9 @@ pub struct WorkerState {
     pub seals: bool,
     /// The flow cache. Only a [`Switch`](crate::switch::Switch) has one.
     pub cache: Option<Box<FlowCache>>,
-    /// The lookups in the NAT conntrack table since the flow cache began to record a decision.
+    /// The NAT conntrack lookups for the current packet. The flow cache uses them to detect when its entry becomes stale.
     pub connection_reads: Cell<Reads>,
-    /// The lookups in the ACL conntrack table since the flow cache began to record a decision.
+    /// The ACL conntrack lookups for the current packet. The flow cache uses them to detect when its entry becomes stale.
     pub flow_reads: Cell<Reads>,
     /// The active tracer and capture recorder, if any.
     pub watch: Option<Box<Observers>>,
@@ -74,7 +74,7 @@ pub struct Learning {
     pub learned: Counter,
     /// MAC addresses that moved to another port.
     pub moved: Counter,
-    /// Entries that were evicted for a port with fewer entries.
+    /// FDB entries that were evicted to make room for a port with fewer entries.
     pub evicted: Counter,
     /// MAC addresses that were not learned because the port was at its limit.
     pub refused: Counter,

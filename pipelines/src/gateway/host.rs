@@ -19,7 +19,7 @@ use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::icmp::{error, too_big};
-use crate::nat::published::{locate, set_macs};
+use crate::nat::published::{find_endpoint, set_macs};
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::{Address, Socket};
 use crate::packet::fragment::Fragment;
@@ -34,8 +34,7 @@ use crate::tables::{Role, Tables};
 
 const DNS_PORT: u16 = 53;
 
-/// Delivers a packet that the host's kernel has sent on the TAP shared by all networks to a local endpoint of a routed subnet. Other
-/// packets continue.
+/// Routes a packet from the host's kernel, received on the TAP that all networks share, to a local endpoint. Other packets continue.
 #[inline(never)]
 pub fn enter<T: Trace>(
     state: &mut WorkerState,
@@ -50,8 +49,8 @@ pub fn enter<T: Trace>(
         return Break(Verdict::Drop(drops::NO_ROUTE));
     }
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
-    // A remote endpoint cannot be reached: its reply would go to its own host, which has the same gateway address.
-    let endpoint = locate(tables, Neighbor { segment, address })
+    // Only local endpoints are reachable: a remote one would reply to its own host, which has the same gateway address.
+    let endpoint = find_endpoint(tables, Neighbor { segment, address })
         .filter(|(_, port)| !matches!(tables.port(*port).role, Role::Tunnel(_)));
     if let Some((gateway, (mac, port))) = gateway.zip(endpoint) {
         let egress = Egress { port, segment };
@@ -64,8 +63,8 @@ pub fn enter<T: Trace>(
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
-/// Whether the kernel has routed an endpoint's packet back into the switch. Its firewall rules forbid that, but networks must stay isolated
-/// even without those rules.
+/// Whether a packet from the host's kernel originated at an endpoint. The host's firewall should have dropped it, but networks must stay
+/// isolated even if those rules are missing.
 fn is_from_endpoint(tables: &Tables, packet: &Packet) -> bool {
     Ends::of_addresses(packet).is_none_or(|Ends { source, .. }| {
         let sender = IpAddr::from(source.address);
@@ -108,8 +107,8 @@ fn forward<T: Trace>(
     Break(Verdict::Forward(egress))
 }
 
-/// Whether the kernel's route to a packet's sender leads directly to the network's own TAP device (its host port). That includes addresses
-/// outside the network's subnets: the host may have a route to them through an endpoint.
+/// Whether the host's kernel reaches a packet's sender through the network's own TAP device. That includes source addresses outside the
+/// network's subnets, which the host may route through an endpoint.
 fn is_on_link(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     let Some(Ends { source: Socket { address, .. }, .. }) = Ends::of_addresses(packet) else {
         return false;
@@ -125,8 +124,8 @@ fn is_on_link(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     })
 }
 
-/// Whether the host's replies to a packet would reach its sender. Over the TAP that all networks share, the sender has to be a configured
-/// endpoint of a routed subnet, with its own MAC address.
+/// Whether the host's kernel has a return route to a packet's sender. Over the TAP that all networks share, that requires a configured
+/// endpoint in a routed subnet that sends from its own MAC address.
 pub fn is_routed_back(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     let Some(Ends { source, .. }) = Ends::of_addresses(packet) else { return false };
     let neighbor = Neighbor { segment: from.segment, address: source.address };

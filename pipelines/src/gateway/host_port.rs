@@ -18,7 +18,7 @@ use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::icmp::too_big;
-use crate::nat::published::{RELAY_MAC, locate, set_macs};
+use crate::nat::published::{RELAY_MAC, find_endpoint, set_macs};
 use crate::nat::{self, reject, return_path, via_kernel};
 use crate::observe::trace::TraceEvent;
 use crate::packet::parse::MacAddresses;
@@ -27,7 +27,7 @@ use crate::tables::conntrack::return_path::Entry;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables};
 
-/// Handles frames from a host's kernel, and a peer's replies to them. Other frames continue.
+/// Handles frames that this host's or a peer's kernel has sent, and remote endpoints' replies to this host's kernel. Other frames continue.
 #[inline(always)]
 pub(crate) fn handle_kernel_frame<T: Trace>(
     state: &mut WorkerState,
@@ -37,13 +37,13 @@ pub(crate) fn handle_kernel_frame<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     if addresses.source == from.gateway_mac || addresses.destination == RELAY_MAC.to_u64() {
-        dispatch::<T>(state, tables, from, addresses, packet)?;
+        route_kernel_frame::<T>(state, tables, from, addresses, packet)?;
     }
     Continue(())
 }
 
 #[inline(never)]
-fn dispatch<T: Trace>(
+fn route_kernel_frame<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -65,7 +65,7 @@ fn dispatch<T: Trace>(
             Break(Verdict::Forward(egress))
         }
         Some(_) if !is_from_kernel && addresses.source != RELAY_MAC.to_u64() => {
-            if !spans_hosts(tables, from) {
+            if !allows_remote_kernel(tables, from) {
                 return Break(Verdict::Drop(drops::NO_ROUTE));
             }
             let addresses = set_gateway_mac(from, addresses, packet);
@@ -107,9 +107,11 @@ fn forward_from_kernel<T: Trace>(
     too_big::answer::<T>(state, from, (egress, to), packet)?;
     if matches!(to.role, Role::Tunnel(_)) {
         match client_mac {
-            // With the client's source MAC address, the peer treats the packet as one that the client has sent directly.
+            // Restore the client's source MAC address, because the peer accepts only the addresses of this host's endpoints.
             Some(mac) => set_macs(packet, [mac, MacAddr::from_u64(addresses.destination)]),
-            None if !spans_hosts(tables, from) => return Break(Verdict::Drop(drops::NO_ROUTE)),
+            None if !allows_remote_kernel(tables, from) => {
+                return Break(Verdict::Drop(drops::NO_ROUTE));
+            }
             None => {}
         }
     }
@@ -117,7 +119,7 @@ fn forward_from_kernel<T: Trace>(
 }
 
 /// Whether a host's kernel may reach this network's endpoints on other hosts. False for an internal network.
-pub(crate) fn spans_hosts(tables: &Tables, from: &Origin<'_>) -> bool {
+pub(crate) fn allows_remote_kernel(tables: &Tables, from: &Origin<'_>) -> bool {
     let routes = tables.segment(from.segment).and_then(|row| row.routes.as_deref());
     routes.is_some_and(|routes| routes.lead_out)
 }
@@ -131,10 +133,10 @@ fn set_gateway_mac(
     MacAddresses { destination: from.gateway_mac, ..addresses }
 }
 
-/// The MAC address of the local endpoint whose packet the kernel is forwarding to another endpoint, which the kernel does only after DNAT.
+/// The client's MAC address, if the kernel has DNATed a local endpoint's packet and is forwarding it to another endpoint.
 fn dnat_client_mac(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> Option<MacAddr> {
     let ends = Ends::of_addresses(packet)?;
-    let find = |address| locate(tables, Neighbor { segment: from.segment, address });
+    let find = |address| find_endpoint(tables, Neighbor { segment: from.segment, address });
     let ((mac, port), _) = find(ends.source.address).zip(find(ends.destination.address))?;
     (!matches!(tables.port(port).role, Role::Tunnel(_))).then_some(mac)
 }
@@ -143,7 +145,7 @@ fn is_from_gateway_to_local(tables: &Tables, from: &Origin<'_>, packet: &Packet)
     Ends::of_addresses(packet).is_some_and(|Ends { source, destination }| {
         let receiver = Neighbor { segment: from.segment, address: destination.address };
         from.gateway.is_some_and(|gateway| gateway.owns(source.address.into()))
-            && locate(tables, receiver)
+            && find_endpoint(tables, receiver)
                 .is_some_and(|(_, port)| !matches!(tables.port(port).role, Role::Tunnel(_)))
     })
 }

@@ -1,6 +1,5 @@
-//! A network's gateway address: answers ARP, neighbour discovery and echo in place by rewriting the
-//! request, gives other local traffic to the [`host`] or punts it to heddle's host stack, and passes
-//! the rest to routing.
+//! The gateway of a network. It answers ARP, neighbour discovery and echo requests in place, passes other packets for its addresses to the
+//! [`host`] or to heddle's host stack, and routes the rest.
 
 pub mod host;
 pub(crate) mod host_port;
@@ -85,7 +84,7 @@ fn has_bad_checksum(gateway: &Identity, packet: &Packet) -> bool {
             .is_some_and(|layers| !layers.fragment && !checksum::verify(frame, &layers))
 }
 
-/// Handles a packet for the gateway's MAC address that cannot be answered in place.
+/// Delivers or routes a packet for the gateway's MAC address that is not an ARP, ND or echo request.
 #[inline(never)]
 fn receive<T: Trace>(
     state: &mut WorkerState,
@@ -226,8 +225,8 @@ fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     address_to_sender(gateway.mac, packet)
 }
 
-/// Answers an IPv6 echo request fragment by fragment, since the host stack does not reassemble IPv6. Later
-/// fragments of other ICMPv6 messages return too; without their first one the sender discards them.
+/// Reflects each fragment of an ICMPv6 echo request, since the host stack does not reassemble IPv6. Non-first fragments of other ICMPv6
+/// messages are reflected too, but the sender discards them for lack of the first.
 fn reply_fragment(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     let headers = Fragment::of_any_protocol(packet)?.headers;
     if (headers.kind, headers.protocol) != (Kind::Ipv6, protocol::ICMPV6) {

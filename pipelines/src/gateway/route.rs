@@ -13,7 +13,7 @@ use super::host;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::icmp::{error, too_big};
-use crate::nat::published::locate;
+use crate::nat::published::find_endpoint;
 use crate::nat::snat;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::is_routable;
@@ -47,7 +47,7 @@ pub fn pass<T: Trace>(
         return send_icmp_error(state, IcmpCause::Expired, packet);
     }
     let neighbor = Neighbor { segment: from.segment, address: destination.into() };
-    match locate(tables, neighbor) {
+    match find_endpoint(tables, neighbor) {
         Some((mac, port)) => forward_routed::<T>(state, tables, from, mac, port, packet),
         None if routes.subnet(destination).is_some() => {
             send_icmp_error(state, IcmpCause::NoHost, packet)

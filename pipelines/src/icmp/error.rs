@@ -93,8 +93,8 @@ fn error_v6(
     finish_reply(packet, ipv6::HEADER_LEN, protocol::ICMPV6)
 }
 
-/// The gateway's addresses, if one of them may be the source of the ICMP error. An error for a sender on another host uses the original
-/// destination instead, since that host accepts only endpoints' addresses.
+/// The gateway's addresses, if they can be the source of an ICMP error. Errors for a remote sender come from the original destination
+/// instead, because its host accepts only endpoints' addresses.
 fn usable_gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
     // Peers and the host's kernel own the gateway's address too, and a kernel discards packets from its own address.
     let sender_has_gateway_address =
@@ -149,8 +149,8 @@ fn is_later_fragment_or_error(packet: &[u8]) -> bool {
     let Some(upper) = ipv6::upper_layer(packet) else { return true };
     let upper_bytes = packet.get(upper.offset..).unwrap_or_default();
     if upper.fragment {
-        // Parsing of a non-first fragment stops right after the fragment header. In a first fragment another header
-        // may be at this offset; at worst, that packet gets no error.
+        // For a non-first fragment, the fragment header directly precedes `upper.offset`. For a first fragment this may read another
+        // header, which at worst suppresses the ICMP error.
         let header = packet.get(upper.offset - size_of::<ipv6::Fragment>()..).unwrap_or_default();
         let is_first = ipv6::Fragment::ref_from_prefix(header)
             .is_ok_and(|(fragment, _)| fragment.offset_bytes() == 0);
@@ -163,8 +163,8 @@ fn is_later_fragment_or_error(packet: &[u8]) -> bool {
         && upper_bytes.first().is_none_or(|&kind| kind < 128 || kind == icmpv6::REDIRECT)
 }
 
-/// Inserts room for the headers `H` between the Ethernet header with its tags and the IP packet, of which the first
-/// `quote_len` bytes stay. Returns `None`, and changes nothing, if there is no headroom.
+/// Inserts space for the headers `H` in front of the IP packet, and truncates that packet to `quote_len` bytes. Returns `None`, and changes
+/// nothing, if there is no headroom.
 fn insert_headers<H>(packet: &mut Packet, quote_len: u16) -> Option<&mut H>
 where
     H: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,

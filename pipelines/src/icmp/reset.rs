@@ -74,13 +74,13 @@ fn ip_packet_end(frame: &[u8], headers: &Headers) -> Option<usize> {
     Some(headers.l3 + length)
 }
 
-/// Rewrites the IPv4 header for a RST, without its checksum. Returns its length and the pseudo-header's sum.
+/// Turns a segment's IPv4 header into that of its RST reply, except for the checksum. Returns the header length and pseudo-header sum.
 fn reverse_ipv4(ip: &mut ipv4::Header) -> (usize, Sum) {
     let (source, destination) = (ip.destination_address, ip.source_address);
     *ip = ipv4::Header {
         version_ihl: 0x45,
         type_of_service: 0,
-        total_length: (IPV4_LEN + SEGMENT_LEN).into(),
+        total_length: (IPV4_HEADER_LEN + TCP_HEADER_LEN).into(),
         identification: 0.into(),
         flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
         time_to_live: HOP_LIMIT,
@@ -89,26 +89,28 @@ fn reverse_ipv4(ip: &mut ipv4::Header) -> (usize, Sum) {
         source_address: source,
         destination_address: destination,
     };
-    (ipv4::HEADER_LEN, checksum::pseudo_v4(source, destination, protocol::TCP, SEGMENT_LEN))
+    (ipv4::HEADER_LEN, checksum::pseudo_v4(source, destination, protocol::TCP, TCP_HEADER_LEN))
 }
 
-/// Rewrites the IPv6 header for a RST. Returns its length and the pseudo-header's sum.
+/// Turns a segment's IPv6 header into that of its RST reply. Returns the header length and pseudo-header sum.
 fn reverse_ipv6(ip: &mut ipv6::Header) -> (usize, Sum) {
     let (source, destination) = (ip.destination_address, ip.source_address);
     *ip = ipv6::Header {
         version_class_flow: (6 << 28).into(),
-        payload_length: SEGMENT_LEN.into(),
+        payload_length: TCP_HEADER_LEN.into(),
         next_header: protocol::TCP,
         hop_limit: HOP_LIMIT,
         source_address: source,
         destination_address: destination,
     };
-    let pseudo = checksum::pseudo_v6(&source, &destination, protocol::TCP, SEGMENT_LEN.into());
-    (ipv6::HEADER_LEN, pseudo)
+    let pseudo_sum =
+        checksum::pseudo_v6(&source, &destination, protocol::TCP, TCP_HEADER_LEN.into());
+    (ipv6::HEADER_LEN, pseudo_sum)
 }
 
-const IPV4_LEN: u16 = 20;
+const IPV4_HEADER_LEN: u16 = 20;
 /// The length of a segment without options and data, in bytes.
-const SEGMENT_LEN: u16 = 20;
-const _: () =
-    assert!(tcp::HEADER_LEN == SEGMENT_LEN as usize && ipv4::HEADER_LEN == IPV4_LEN as usize);
+const TCP_HEADER_LEN: u16 = 20;
+const _: () = assert!(
+    tcp::HEADER_LEN == TCP_HEADER_LEN as usize && ipv4::HEADER_LEN == IPV4_HEADER_LEN as usize
+);

@@ -54,8 +54,7 @@ fn reject_oversized<T: Trace>(
         return Continue(());
     }
     undo::restore(state, from, packet);
-    // heddle's host stack already knows its network's MTU. A frame whose IP packet fits is too long only because of
-    // trailing bytes.
+    // Send no error to heddle's host stack, which knows the MTU, or if only bytes after the IP packet make the frame too long.
     let sends_error = !matches!(from.port.role, Role::Host(_)) && ip_length(packet) > mtu.bytes();
     if !sends_error || error::answer(from, None, IcmpCause::TooBig(mtu), packet).is_none() {
         return Break(Verdict::Drop(drops::TOO_BIG));
@@ -64,11 +63,10 @@ fn reject_oversized<T: Trace>(
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
-/// The offload state that turns a TCP packet with a partial checksum into a GSO packet whose segments fit `mtu`.
+/// The GSO metadata with which an oversized TCP packet with a partial checksum is segmented to fit `mtu`.
 ///
-/// A kernel VXLAN peer behind a veth or virtio-net sends TSO packets unsegmented, and a UDP socket
-/// delivers them without their segment size. They have not crossed a wire, or their checksum would
-/// be complete.
+/// A kernel VXLAN peer behind a veth or virtio-net sends TSO packets unsegmented, and a UDP socket delivers them without their segment
+/// size. The partial checksum identifies them, since a packet from a physical link has a complete one.
 fn as_gso_packet(packet: &Packet, mtu: Mtu) -> Option<Offload> {
     let (offload, layers) = (packet.offload, packet.layers);
     if offload.checksum != Checksum::Partial || layers.protocol != protocol::TCP {

@@ -9,7 +9,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 /// The length of the UDP and VXLAN headers at the start of the plaintext.
 pub(super) const UDP_VXLAN_LEN: u16 = 16;
 
-/// Ethernet and IP headers, which give the length and protocol of the payload.
+/// The Ethernet and IP headers in front of ESP, for one IP version.
 pub(crate) trait OuterHeaders:
     Copy + FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned
 {

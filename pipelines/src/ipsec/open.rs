@@ -19,9 +19,10 @@ use crate::packet::parse::parse;
 use crate::tables::sa::{Aad, Inbound};
 use crate::tables::{Role, Tables};
 
-/// The offload state of a decrypted packet. Its UDP checksum may cover addresses that a NAT has changed since
-/// (RFC 3948, 3.1.2), and the ICV is the stronger check.
-pub(super) const DECRYPTED: Offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
+/// The offload state of a decrypted packet. Its UDP checksum is skipped: NAT may have invalidated it (RFC 3948, 3.1.2), and the ICV has
+/// already verified the data.
+pub(super) const DECRYPTED_OFFLOAD: Offload =
+    Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
 
 /// Decrypts an ESP packet from the underlay in place, and sets its ingress port to the SA's peer, which marks it as
 /// authenticated. Packets that are not ESP for this host are left unchanged.
@@ -37,7 +38,7 @@ pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Pac
         let ingress_port = find_sa(tables, esp_bytes).map_or(packet.in_port, |sa| sa.peer);
         state.watched::<T>(|observers, now| observers.enter(packet, ingress_port, now));
     }
-    match decrypt_at(tables, state.worker, &offsets, packet) {
+    match decrypt_packet(tables, state.worker, &offsets, packet) {
         Ok(peer) => {
             state.watched::<T>(|observers, _| observers.opened(peer));
             Continue(())
@@ -61,7 +62,7 @@ fn locate_esp(address: IpAddr, packet: &Packet) -> Option<EspOffsets> {
     }
 }
 
-/// The position of an ESP packet according to its IP header. The frame may be shorter.
+/// The offsets of ESP in a frame, computed from the IP header. They may exceed a truncated frame.
 struct EspOffsets {
     outer_len: u16,
     /// The range from the ESP header to the end of the ICV.
@@ -92,7 +93,7 @@ fn is_esp_in_udp(datagram: &[u8]) -> bool {
 
 /// Decrypts the packet, and returns the peer that sent it.
 #[inline(always)]
-fn decrypt_at(
+fn decrypt_packet(
     tables: &Tables,
     worker: WorkerId,
     offsets: &EspOffsets,
@@ -102,10 +103,10 @@ fn decrypt_at(
     let esp_bytes = packet.data_mut().get_mut(offsets.esp.clone()).ok_or(malformed)?;
     let sa = find_sa(tables, esp_bytes).map_err(Verdict::Drop)?;
     sa.claim(worker).map_err(Verdict::Handoff)?;
-    let udp_range = decrypt_claimed(sa, esp_bytes).map_err(Verdict::Drop)?;
+    let udp_range = decrypt_as_owner(sa, esp_bytes).map_err(Verdict::Drop)?;
     strip_esp(packet, offsets, udp_range).ok_or(malformed)?;
     packet.in_port = sa.peer;
-    packet.offload = DECRYPTED;
+    packet.offload = DECRYPTED_OFFLOAD;
     Ok(sa.peer)
 }
 
@@ -121,7 +122,7 @@ pub(super) fn find_sa<'t>(tables: &'t Tables, esp_bytes: &[u8]) -> Result<&'t In
 /// Decrypts with an SA that this worker owns. If the SA's first packet fails, ownership is released, so that a forged packet cannot pin the
 /// SA to a worker.
 #[inline(always)]
-pub(super) fn decrypt_claimed(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
+pub(super) fn decrypt_as_owner(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
     decrypt(sa, esp_bytes).inspect_err(|_| sa.release_if_unauthenticated())
 }
 

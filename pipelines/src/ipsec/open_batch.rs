@@ -21,7 +21,7 @@ use dataplane::wire::{esp, ipv4, protocol, udp};
 use zerocopy::FromBytes;
 
 use super::carrier::{OuterHeaders, UDP_VXLAN_LEN, V4, V6};
-use super::open::{DECRYPTED, decrypt_claimed, find_sa, is_esp, open};
+use super::open::{DECRYPTED_OFFLOAD, decrypt_as_owner, find_sa, is_esp, open};
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::tables::{Role, Tables};
@@ -29,8 +29,8 @@ use crate::tables::{Role, Tables};
 /// The longest merged frame that fits into the outer IP packet.
 const MAX_MERGED_LEN: usize = u16::MAX as usize - ipv4::HEADER_LEN - UDP_VXLAN_LEN as usize;
 
-/// Implements [`Pipeline::open_batches`](dataplane::pipeline::Pipeline::open_batches). Packets outside batches are decrypted here too, in
-/// arrival order; otherwise later batches could advance the anti-replay window past them.
+/// Implements [`Pipeline::open_batches`](dataplane::pipeline::Pipeline::open_batches). Single packets are decrypted here too, in arrival
+/// order, or later batches could advance the anti-replay window past them.
 #[inline(never)]
 pub(crate) fn open_batches(
     state: &mut WorkerState,
@@ -40,7 +40,7 @@ pub(crate) fn open_batches(
     pool: &mut Pool,
     on_drop: &mut dyn FnMut(Reason),
 ) {
-    let mut output = Output { packets, pool, pending: None };
+    let mut output = Output { packets, pool, pending_merge: None };
     drain_each(received, |mut packet| {
         match Batch::received(&packet) {
             Some(batch) if batch.headers_len == usize::from(V4::LEN) + udp::HEADER_LEN => {
@@ -81,7 +81,7 @@ fn decrypt_batch<C: OuterHeaders>(
     for esp_bytes in payloads.chunks_mut(batch.payload_len) {
         let sa = find_sa(tables, esp_bytes).ok();
         let result = match sa.filter(|sa| is_for_this_host && sa.claim(state.worker).is_ok()) {
-            Some(sa) => decrypt_claimed(sa, esp_bytes).and_then(|datagram| {
+            Some(sa) => decrypt_as_owner(sa, esp_bytes).and_then(|datagram| {
                 output.add_decrypted(sa.peer, outer, &esp_bytes[esp::HEADER_LEN..][datagram])
             }),
             None => output.add_encrypted(in_port, outer, udp, esp_bytes),
@@ -90,18 +90,18 @@ fn decrypt_batch<C: OuterHeaders>(
     }
 }
 
-/// The decrypted packets that are complete, and the GSO packet to which segments are still being appended.
+/// The output of batch decryption: finished packets, and the GSO packet that TCP segments are still being merged into.
 struct Output<'o> {
     packets: &'o mut Vec<Packet>,
     pool: &'o mut Pool,
-    pending: Option<MergedPacket>,
+    pending_merge: Option<MergedPacket>,
 }
 
 /// A VXLAN packet that is being built by coalescing TCP segments (GRO).
 struct MergedPacket {
     packet: Packet,
     outer_len: u16,
-    tunnel: TunnelKey,
+    tunnel_key: TunnelKey,
     tcp_run: Run,
 }
 
@@ -109,9 +109,9 @@ struct MergedPacket {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct TunnelKey {
     peer: PortId,
-    class: u8,
+    traffic_class: u8,
     /// The UDP ports and the VXLAN header.
-    headers: ([u8; 4], [u8; 8]),
+    ports_and_vxlan: ([u8; 4], [u8; 8]),
 }
 
 impl Output<'_> {
@@ -145,8 +145,8 @@ impl Output<'_> {
         datagram: &[u8],
     ) -> Result<(), Reason> {
         let key_and_frame = split_vxlan(peer, outer.traffic_class(), datagram);
-        if let (Some(merge), Some((tunnel, frame))) = (&mut self.pending, key_and_frame)
-            && merge.tunnel == tunnel
+        if let (Some(merge), Some((tunnel, frame))) = (&mut self.pending_merge, key_and_frame)
+            && merge.tunnel_key == tunnel
             && merge
                 .tcp_run
                 .append(frame, &mut merge.packet.room()[merge.outer_len.into()..][..MAX_MERGED_LEN])
@@ -164,20 +164,21 @@ impl Output<'_> {
             }
         };
         write_datagram(&mut packet, outer, &[datagram]);
-        packet.offload = DECRYPTED;
+        packet.offload = DECRYPTED_OFFLOAD;
         let outer_len = C::LEN + UDP_VXLAN_LEN;
         match run {
-            Some((tunnel, tcp_run)) => {
-                self.pending = Some(MergedPacket { packet, outer_len, tunnel, tcp_run })
+            Some((tunnel_key, tcp_run)) => {
+                self.pending_merge = Some(MergedPacket { packet, outer_len, tunnel_key, tcp_run })
             }
             None => self.packets.push(packet),
         }
         Ok(())
     }
 
-    /// Outputs the pending coalesced packet with the offload state of its inner packet, as a kernel VXLAN device does.
+    /// Finishes the pending merged packet and outputs it. It gets the inner packet's offload state, as from a kernel VXLAN device.
     fn finish_merge(&mut self) {
-        let Some(MergedPacket { mut packet, outer_len, tcp_run, .. }) = self.pending.take() else {
+        let Some(MergedPacket { mut packet, outer_len, tcp_run, .. }) = self.pending_merge.take()
+        else {
             return;
         };
         let inner_offset = usize::from(outer_len);
@@ -200,10 +201,11 @@ impl Output<'_> {
 
 /// Splits a VXLAN datagram into its outer header fields and its inner frame; `None` if the UDP length field is wrong.
 #[inline(always)]
-fn split_vxlan(peer: PortId, class: u8, datagram: &[u8]) -> Option<(TunnelKey, &[u8])> {
+fn split_vxlan(peer: PortId, traffic_class: u8, datagram: &[u8]) -> Option<(TunnelKey, &[u8])> {
     let (udp, rest) = udp::Header::ref_from_prefix(datagram).ok()?;
     let (vxlan, frame) = rest.split_first_chunk()?;
-    let key = TunnelKey { peer, class, headers: (*datagram.first_chunk()?, *vxlan) };
+    let key =
+        TunnelKey { peer, traffic_class, ports_and_vxlan: (*datagram.first_chunk()?, *vxlan) };
     (usize::from(udp.length.get()) == datagram.len()).then_some((key, frame))
 }
 

@@ -69,7 +69,7 @@ impl Outbound {
 fn add_esp_framing<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Reason> {
     let start = usize::from(C::LEN + sa.header_len());
     let payload_len = packet.len().checked_sub(start).ok_or(BAD_OFFLOAD)?;
-    // Growing the packet can fail only for an invalid length, since there is always tailroom.
+    // There is always tailroom, so only an invalid length can make this fail.
     packet.set_len(start + encrypted_len(payload_len)).then_some(()).ok_or(BAD_OFFLOAD)?;
     let frame = packet.data_mut();
     if sa.tunnel {
@@ -77,7 +77,7 @@ fn add_esp_framing<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Resul
     }
     let next_header = if sa.tunnel { C::TUNNEL_PROTOCOL } else { protocol::UDP };
     wrap_payload(sa, frame, start, payload_len, next_header)?;
-    update_outer::<C>(sa.in_udp, frame).ok_or(BAD_OFFLOAD)
+    set_outer_headers::<C>(sa.in_udp, frame).ok_or(BAD_OFFLOAD)
 }
 
 /// The length of a payload with its padding, the trailer and the ICV.
@@ -141,7 +141,7 @@ fn write_header_and_trailer(
 
 /// Sets the IP header's protocol and length, and writes the UDP header if ESP is encapsulated.
 #[inline(always)]
-pub(super) fn update_outer<C: OuterHeaders>(
+pub(super) fn set_outer_headers<C: OuterHeaders>(
     in_udp: Option<UdpEncap>,
     frame: &mut [u8],
 ) -> Option<()> {

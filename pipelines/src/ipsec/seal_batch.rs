@@ -12,22 +12,22 @@ use dataplane::wire::{esp, protocol, udp};
 use zerocopy::FromBytes;
 
 use super::carrier::{self, V4, V6};
-use super::seal::{encrypt_payload, encrypted_len, update_outer, wrap_payload};
+use super::seal::{encrypt_payload, encrypted_len, set_outer_headers, wrap_payload};
 use crate::tables::sa::Outbound;
 use crate::tables::tunnels::Underlay;
 
-/// The number of segments that are written before any of them is encrypted. The cipher then does not stall on those writes, and still finds
-/// the data in the first-level cache.
-const GROUP_LEN: usize = 4;
+/// How many segments are written before they are encrypted together. The delay avoids store-forwarding stalls, and the data still fits the
+/// L1 cache.
+const CRYPTO_GROUP_LEN: usize = 4;
 
-const TUNNEL_LEN: usize = carrier::UDP_VXLAN_LEN as usize;
+const VXLAN_HEADERS_LEN: usize = carrier::UDP_VXLAN_LEN as usize;
 
-/// The segments of a GSO packet from number `first` on.
+/// The remaining segments of a GSO packet, starting at index `first_index`.
 #[derive(Clone, Copy)]
 pub(crate) struct Segments<'p> {
     pub(crate) frame: &'p [u8],
     pub(crate) plan: &'p Segmentation,
-    pub(crate) first: usize,
+    pub(crate) first_index: usize,
 }
 
 /// Encrypts as many segments as fit into `batch`, and returns their number. `batch` has the outer headers of an empty
@@ -44,18 +44,18 @@ pub(crate) fn seal_batch(
         return None;
     }
     let tunnel_headers = *batch.data().last_chunk()?;
-    let start = batch.len().checked_sub(esp::HEADER_LEN + TUNNEL_LEN)?;
-    let stride = esp::HEADER_LEN + encrypted_len(TUNNEL_LEN + segments.plan.segment_len());
+    let start = batch.len().checked_sub(esp::HEADER_LEN + VXLAN_HEADERS_LEN)?;
+    let stride = esp::HEADER_LEN + encrypted_len(VXLAN_HEADERS_LEN + segments.plan.segment_len());
     batch.offload = Batch::offload(u16::try_from(stride).ok()?);
     let (headers, room) = batch.room().split_at_mut_checked(start)?;
     match underlay.address {
-        IpAddr::V4(_) => update_outer::<V4>(sa.in_udp, headers)?,
-        IpAddr::V6(_) => update_outer::<V6>(sa.in_udp, headers)?,
+        IpAddr::V4(_) => set_outer_headers::<V4>(sa.in_udp, headers)?,
+        IpAddr::V6(_) => set_outer_headers::<V6>(sa.in_udp, headers)?,
     }
     let (mut count, mut len) = (0, 0);
     loop {
         let group_start = len;
-        for _ in 0..GROUP_LEN {
+        for _ in 0..CRYPTO_GROUP_LEN {
             let Some(esp_len) =
                 wrap_segment(sa, &tunnel_headers, segments, count, &mut room[len..])
             else {
@@ -66,7 +66,7 @@ pub(crate) fn seal_batch(
         for datagram in room[group_start..len].chunks_mut(stride) {
             encrypt_payload(sa, datagram)?;
         }
-        if len - group_start < GROUP_LEN * stride {
+        if len - group_start < CRYPTO_GROUP_LEN * stride {
             return batch.set_len(start + len).then_some(count);
         }
     }
@@ -77,14 +77,14 @@ pub(crate) fn seal_batch(
 #[inline(always)]
 fn wrap_segment(
     sa: &Outbound,
-    tunnel_headers: &[u8; TUNNEL_LEN],
-    Segments { frame, plan, first }: Segments<'_>,
+    tunnel_headers: &[u8; VXLAN_HEADERS_LEN],
+    Segments { frame, plan, first_index }: Segments<'_>,
     index: usize,
     room: &mut [u8],
 ) -> Option<usize> {
     let (headers, inner) = room.get_mut(esp::HEADER_LEN..)?.split_first_chunk_mut()?;
-    let (inner_len, _) = plan.write(first + index, frame, inner, Finish::Complete).ok()?;
-    let payload_len = TUNNEL_LEN + inner_len;
+    let (inner_len, _) = plan.write(first_index + index, frame, inner, Finish::Complete).ok()?;
+    let payload_len = VXLAN_HEADERS_LEN + inner_len;
     *headers = *tunnel_headers;
     udp::Header::mut_from_prefix(headers).ok()?.0.length = u16::try_from(payload_len).ok()?.into();
     let esp_bytes = room.get_mut(..esp::HEADER_LEN + encrypted_len(payload_len))?;

@@ -33,28 +33,33 @@ const ENCAP_PORTS: UdpEncap = UdpEncap { source_port: 50_001, destination_port: 
 #[derive(Debug, Clone, Copy)]
 struct Params {
     cipher: Cipher,
-    v6: bool,
+    is_v6: bool,
     in_udp: bool,
     uses_esn: bool,
     tunnel: bool,
 }
 
-const PLAIN: Params =
-    Params { cipher: Cipher::Aes128Gcm, v6: false, in_udp: false, uses_esn: true, tunnel: false };
+const DEFAULT: Params = Params {
+    cipher: Cipher::Aes128Gcm,
+    is_v6: false,
+    in_udp: false,
+    uses_esn: true,
+    tunnel: false,
+};
 
-const COMBINATIONS: usize = 48;
+const PARAMS_COUNT: usize = 48;
 
-/// One of the combinations of a cipher and the four flags.
+/// The SA parameters with index `number` among all combinations of cipher, IP version, UDP encapsulation, ESN and tunnel mode.
 fn nth_params(number: usize) -> Params {
-    let [v6, in_udp, uses_esn, tunnel] = [1, 2, 4, 8].map(|bit| (number / 3) & bit != 0);
-    Params { cipher: Cipher::ALL[number % 3], v6, in_udp, uses_esn, tunnel }
+    let [is_v6, in_udp, uses_esn, tunnel] = [1, 2, 4, 8].map(|bit| (number / 3) & bit != 0);
+    Params { cipher: Cipher::ALL[number % 3], is_v6, in_udp, uses_esn, tunnel }
 }
 
 fn all_pairs() -> impl Iterator<Item = (Params, SaPair)> {
-    (0..COMBINATIONS).map(nth_params).map(|params| (params, SaPair::new(params)))
+    (0..PARAMS_COUNT).map(nth_params).map(|params| (params, SaPair::new(params)))
 }
 
-/// Both ends of one SA, so that an encrypted packet can be decrypted again.
+/// The outbound and the inbound SA for one key, for round-trip tests.
 struct SaPair {
     params: Params,
     pool: Pool,
@@ -67,8 +72,8 @@ struct SaPair {
 impl SaPair {
     fn new(params: Params) -> Self {
         let address: IpAddr =
-            if params.v6 { "2001:db8::11" } else { "192.0.2.11" }.parse().unwrap();
-        let underlay = Underlay { id: UNDERLAY, address, port: 4789, checksum: params.v6 };
+            if params.is_v6 { "2001:db8::11" } else { "192.0.2.11" }.parse().unwrap();
+        let underlay = Underlay { id: UNDERLAY, address, port: 4789, checksum: params.is_v6 };
         let underlay = Arc::new(underlay);
         let tunnel = Tunnel {
             underlay: Arc::clone(&underlay),
@@ -101,8 +106,8 @@ impl SaPair {
     }
 
     /// A VXLAN packet for this host with this inner frame, and `gap` free bytes after the IP header.
-    fn packet(&mut self, inner: &[u8], gap: u16) -> Packet {
-        let source = if self.params.v6 { "2001:db8::12" } else { "192.0.2.12" }.parse().unwrap();
+    fn vxlan_packet(&mut self, inner: &[u8], gap: u16) -> Packet {
+        let source = if self.params.is_v6 { "2001:db8::12" } else { "192.0.2.12" }.parse().unwrap();
         let macs = (MacAddr([2, 0, 0, 0, 0, 12]), MacAddr([2, 0, 0, 0, 0, 11]));
         let ends = Ends { macs, source, destination: self.underlay.address, port: 4789 };
         let mut packet = Packet::holding(&mut self.pool, UNDERLAY, inner).unwrap();
@@ -114,19 +119,19 @@ impl SaPair {
 
     /// Builds a VXLAN packet with this inner frame, and returns its cleartext and its encrypted form.
     fn clear_and_esp(&mut self, inner: &[u8]) -> (Vec<u8>, Vec<u8>) {
-        let clear = self.packet(inner, 0);
-        (self.free(clear), self.encrypt_frame(inner).unwrap())
+        let clear = self.vxlan_packet(inner, 0);
+        (self.take_bytes(clear), self.encrypt_frame(inner).unwrap())
     }
 
     fn encrypt_frame(&mut self, inner: &[u8]) -> Result<Vec<u8>, Reason> {
-        let mut packet = self.packet(inner, self.outbound.gap(&self.underlay));
+        let mut packet = self.vxlan_packet(inner, self.outbound.gap(&self.underlay));
         let result = wrap(&self.outbound, &self.underlay, &mut packet)
             .map(|()| encrypt(&self.outbound, &self.underlay, &mut packet));
-        result.and(Ok(self.free(packet)))
+        result.and(Ok(self.take_bytes(packet)))
     }
 
-    /// Returns a packet to the pool, and its bytes to the caller.
-    fn free(&mut self, packet: Packet) -> Vec<u8> {
+    /// Frees a packet, and returns a copy of its bytes.
+    fn take_bytes(&mut self, packet: Packet) -> Vec<u8> {
         let bytes = packet.data().to_vec();
         self.pool.give(packet.into_frame());
         bytes
@@ -135,7 +140,8 @@ impl SaPair {
     fn decrypt(&mut self, frame: &[u8]) -> Outcome {
         let mut packet = Packet::holding(&mut self.pool, UNDERLAY, frame).unwrap();
         let step = open::<Untraced>(&mut self.state, &self.tables, &mut packet);
-        let (port, checksum, bytes) = (packet.in_port, packet.offload.checksum, self.free(packet));
+        let (port, checksum, bytes) =
+            (packet.in_port, packet.offload.checksum, self.take_bytes(packet));
         match step {
             Break(Verdict::Drop(reason)) => Dropped(reason),
             Continue(()) if (port, checksum) == (PEER, Checksum::Verified) => Opened(bytes),
@@ -145,7 +151,7 @@ impl SaPair {
         }
     }
 
-    /// Asserts that a damaged frame is not decrypted to another payload than that of `clear`.
+    /// Asserts that a corrupted frame is either rejected or still decrypts to the payload of `clear`.
     fn assert_not_forged(&mut self, damaged: &[u8], clear: &[u8]) {
         if let Opened(bytes) = self.decrypt(damaged) {
             assert_eq!(
@@ -158,7 +164,7 @@ impl SaPair {
     }
 
     fn ip_end(&self) -> usize {
-        if self.params.v6 { 54 } else { 34 }
+        if self.params.is_v6 { 54 } else { 34 }
     }
 
     fn esp_offset(&self) -> usize {
@@ -222,23 +228,23 @@ fn esp_packet_has_the_layout_of_rfc_4303() {
             assert_eq!((udp.source_port(), udp.destination_port()), (50_001, 4500));
             assert_eq!(usize::from(udp.length()), udp.payload().len() + 8);
             let pseudo = Sum::of(&sealed[22..54]).combine(Sum::word(17 + udp.length()));
-            assert_eq!(udp.checksum() != 0, params.v6, "IPv6 requires a UDP checksum");
-            assert!(!params.v6 || pseudo.combine(Sum::of(&sealed[54..])).is_right());
+            assert_eq!(udp.checksum() != 0, params.is_v6, "IPv6 requires a UDP checksum");
+            assert!(!params.is_v6 || pseudo.combine(Sum::of(&sealed[54..])).is_right());
         }
-        // Parsed independently, following RFC 4303 and RFC 4106.
+        // Parse and decrypt the packet without heddle's ESP code, following RFC 4303 and RFC 4106.
         let (header, rest) = sealed[pair.esp_offset()..].split_at(16);
         assert_eq!(header[..8], [1, 0x23, 0x45, 0x67, 0, 0, 0, 2]);
         assert_eq!(header[8..], 68u64.to_be_bytes(), "the second IV, counting from 67");
         assert_eq!(rest.len() % 4, 0);
         let (text, icv) = rest.split_last_chunk().unwrap();
-        let mut text = text.to_vec();
+        let mut ciphertext = text.to_vec();
         let esn_aad = [1, 0x23, 0x45, 0x67, 0, 0, 0, 0, 0, 0, 0, 2];
         let aad = if params.uses_esn { &esn_aad[..] } else { &header[..8] };
         let iv = header[8..].try_into().unwrap();
-        key(params.cipher).open(iv, aad, &mut text, icv).unwrap();
-        let ip_in_ip = if params.v6 { 41 } else { 4 };
+        key(params.cipher).open(iv, aad, &mut ciphertext, icv).unwrap();
+        let ip_in_ip = if params.is_v6 { 41 } else { 4 };
         let (start, next_header) = if params.tunnel { (14, ip_in_ip) } else { (pair.ip_end(), 17) };
-        assert_eq!(text, [&clear[start..], &[1, 2, 3, 3, next_header]].concat());
+        assert_eq!(ciphertext, [&clear[start..], &[1, 2, 3, 3, next_header]].concat());
     }
 }
 
@@ -287,7 +293,7 @@ fn corrupt_outer_header_never_changes_the_payload() {
 
 #[test]
 fn replayed_and_too_old_packets_are_dropped() {
-    let mut pair = SaPair::new(PLAIN);
+    let mut pair = SaPair::new(DEFAULT);
     let packets: Vec<_> = (0..1_100).map(|_| pair.clear_and_esp(&counting_bytes(67))).collect();
     let (clear, sealed) = &packets[1_099];
     assert_eq!(pair.decrypt(sealed), Opened(clear.clone()));
@@ -303,8 +309,8 @@ fn replayed_and_too_old_packets_are_dropped() {
 }
 
 #[test]
-fn forged_high_sequence_number_is_a_bad_icv_without_esn() {
-    let mut pair = SaPair::new(Params { uses_esn: false, ..PLAIN });
+fn without_esn_a_forged_high_sequence_number_fails_the_icv_check() {
+    let mut pair = SaPair::new(Params { uses_esn: false, ..DEFAULT });
     let (_, mut sealed) = pair.clear_and_esp(&counting_bytes(67));
     sealed[38..42].copy_from_slice(&0xf000_0000_u32.to_be_bytes());
     assert_eq!(pair.decrypt(&sealed), Dropped(drops::BAD_ICV));
@@ -314,7 +320,7 @@ fn forged_high_sequence_number_is_a_bad_icv_without_esn() {
 fn sequence_numbers_continue_beyond_32_bits_only_with_esn() {
     const MAX_SEQUENCE: u64 = u32::MAX as u64;
     for uses_esn in [true, false] {
-        let mut pair = SaPair::new(Params { uses_esn, ..PLAIN });
+        let mut pair = SaPair::new(Params { uses_esn, ..DEFAULT });
         pair.outbound.sealed.add(MAX_SEQUENCE - 3);
         for number in MAX_SEQUENCE - 2..=MAX_SEQUENCE {
             let (clear, sealed) = pair.clear_and_esp(&[]);
@@ -332,7 +338,7 @@ fn sequence_numbers_continue_beyond_32_bits_only_with_esn() {
 
 #[test]
 fn esn_is_inferred_after_sequence_gaps_smaller_than_2_to_the_32() {
-    let mut pair = SaPair::new(PLAIN);
+    let mut pair = SaPair::new(DEFAULT);
     for (ahead, opens) in [(1 << 31, true), ((1 << 32) - 2_000, true), (1 << 32, false)] {
         pair.outbound.sealed.add(ahead);
         let (clear, sealed) = pair.clear_and_esp(&[]);
@@ -343,7 +349,7 @@ fn esn_is_inferred_after_sequence_gaps_smaller_than_2_to_the_32() {
 
 #[test]
 fn packet_on_another_worker_is_handed_to_the_sa_owner() {
-    let mut pair = SaPair::new(PLAIN);
+    let mut pair = SaPair::new(DEFAULT);
     let (_, first) = pair.clear_and_esp(&[]);
     let (_, second) = pair.clear_and_esp(&[]);
     assert!(matches!(pair.decrypt(&first), Opened(_)));
@@ -355,25 +361,25 @@ fn packet_on_another_worker_is_handed_to_the_sa_owner() {
 
 #[test]
 fn dummy_packet_and_bad_padding_are_dropped() {
-    let mut pair = SaPair::new(PLAIN);
+    let mut pair = SaPair::new(DEFAULT);
     let (_, valid_frame) = pair.clear_and_esp(&[]);
     let start = pair.esp_offset();
     for (number, trailer) in [(2, [0, 59]), (3, [19, 17]), (4, [255, 17])] {
         // A dummy packet (RFC 4303, 2.6), and pad lengths that exceed the payload.
-        let mut text = [&[7; 18][..], &trailer].concat();
+        let mut plaintext = [&[7; 18][..], &trailer].concat();
         let aad = [SPI.to_be_bytes(), [0; 4], u32::to_be_bytes(number)].concat();
-        let icv = key(PLAIN.cipher).seal([9; 8], &aad, &mut text);
+        let icv = key(DEFAULT.cipher).seal([9; 8], &aad, &mut plaintext);
         let mut frame = valid_frame[..start].to_vec();
         frame.extend([SPI, number].map(u32::to_be_bytes).concat());
-        frame.extend([&[9; 8][..], &text, &icv].concat());
+        frame.extend([&[9; 8][..], &plaintext, &icv].concat());
         frame[16..18].copy_from_slice(&u16::to_be_bytes(20 + 16 + 20 + 16));
         assert_eq!(pair.decrypt(&frame), Dropped(drops::MALFORMED_ESP), "{trailer:?}");
     }
 }
 
 #[test]
-fn packet_of_a_removed_peer_has_an_unknown_spi() {
-    let mut pair = SaPair::new(PLAIN);
+fn packet_from_a_removed_peer_is_dropped_as_unknown_spi() {
+    let mut pair = SaPair::new(DEFAULT);
     let (_, sealed) = pair.clear_and_esp(&[]);
     pair.tables.ports.row_mut(PEER.index()).role = Role::Vacant;
     assert_eq!(pair.decrypt(&sealed), Dropped(drops::UNKNOWN_SPI));
@@ -381,18 +387,18 @@ fn packet_of_a_removed_peer_has_an_unknown_spi() {
 
 #[test]
 fn missing_tailroom_fails_without_using_a_sequence_number() {
-    let mut pair = SaPair::new(PLAIN);
-    let mut packet = pair.packet(&[], pair.outbound.gap(&pair.underlay));
+    let mut pair = SaPair::new(DEFAULT);
+    let mut packet = pair.vxlan_packet(&[], pair.outbound.gap(&pair.underlay));
     assert!(packet.set_len(packet.capacity() - 15));
     assert_eq!(wrap(&pair.outbound, &pair.underlay, &mut packet), Err(BAD_OFFLOAD));
     assert_eq!(pair.outbound.packets(), 0, "no number is lost");
-    pair.free(packet);
+    pair.take_bytes(packet);
 }
 
 proptest! {
     #[test]
     fn forged_packets_are_not_decrypted(
-        params in (0..COMBINATIONS).prop_map(nth_params),
+        params in (0..PARAMS_COUNT).prop_map(nth_params),
         changes in prop::collection::vec((0usize..150, any::<u8>()), 1..9),
         length in 0usize..190,
     ) {

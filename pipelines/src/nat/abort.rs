@@ -16,7 +16,7 @@ use dataplane::wire::{ethernet, ipv4, protocol, tcp};
 use zerocopy::IntoBytes;
 
 use super::client_snat;
-use super::published::{self, RELAY_MAC, locate};
+use super::published::{self, RELAY_MAC, find_endpoint};
 use super::translate::Flow;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -52,7 +52,7 @@ pub(super) fn ended_connection(
     let Target::FromBackend(socket) = lookup.way else { return None };
     let sender = Listener { protocol: lookup.protocol, socket };
     let is_backend = from.services?.has_backend(sender);
-    // Only backends are checked, because other senders' traffic may be offloaded to the kernel regardless of its ports.
+    // Skip senders that neither are nor recently were backends: offload ignores their ports, and both paths must behave alike.
     if !is_backend && !state.connections.has_aborted(socket.address, state.tick) {
         return None;
     }
@@ -60,7 +60,7 @@ pub(super) fn ended_connection(
     (age <= LINGER || is_backend && connection.protocol == protocol::TCP).then_some(connection)
 }
 
-/// Answers a packet that [`connect`](super::connect) has refused because its connection has ended.
+/// Turns a `CONNECTION_ENDED` drop from [`connect`](super::connect) into a TCP reset, and passes other results through.
 #[inline(always)]
 pub(super) fn reset_if_ended<T: Trace, C>(
     step: Step<C>,
@@ -111,8 +111,8 @@ pub fn probes<'a>(
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let probes = gateway.filter(|_| !connection.is_direct()).map(|gateway| {
             if tables.disguise(segment, service.address) == Some(service.address) {
-                // The SNAT entry of a masqueraded client stores the backend in its `client` field.
-                return [None, probe_backend(tables, segment, None, [service, client])];
+                // This is a client SNAT entry, which stores the backend in its `client` field.
+                return [None, backend_syn(tables, segment, None, [service, client])];
             }
             if tables.is_turned(connection) || connections.find(&request_lookup, now).is_some() {
                 return [None, None];
@@ -123,18 +123,19 @@ pub fn probes<'a>(
             let backend_probe = match mac {
                 _ if !is_to_vip => {
                     client_snat::translated_source(tables, connections, connection, now)
-                        .and_then(|source| probe_backend(tables, segment, None, [source, backend]))
+                        .and_then(|source| backend_syn(tables, segment, None, [source, backend]))
                 }
                 None => return [None, None],
                 Some(client_mac) if client_mac == connection.station => {
                     let hairpin_source = Socket { address: service.address, ..source };
-                    probe_backend(tables, segment, None, [hairpin_source, backend])
+                    backend_syn(tables, segment, None, [hairpin_source, backend])
                 }
                 Some(client_mac) => {
-                    probe_backend(tables, segment, Some(client_mac), [source, backend])
+                    backend_syn(tables, segment, Some(client_mac), [source, backend])
                 }
             };
-            // The client's reset probe is translated like a backend's reply. A client that has received a FIN needs no probe.
+            // The client's SYN-ACK is built as the backend's reply, so the pipeline translates it. It is skipped if the backend has sent a
+            // FIN.
             let frame = build_syn([gateway.mac; 2], [backend, source], tcp::SYN | tcp::ACK);
             let client_probe = frame.filter(|_| *phase != Phase::BackendDone);
             [client_probe.map(|frame| Probe { segment, to: None, frame }), backend_probe]
@@ -143,15 +144,15 @@ pub fn probes<'a>(
     })
 }
 
-/// Builds the SYN that provokes a backend's reset, from the client's MAC address or else from the gateway's. The gateway's is used only for
-/// a local backend, since a peer would not accept it.
-fn probe_backend(
+/// Builds the SYN that makes a backend send a challenge ACK. Its source MAC is the client's if known. Otherwise it is the gateway's, and
+/// the backend must be local, because peers would reject that address.
+fn backend_syn(
     tables: &Tables,
     segment: SegmentId,
     client: Option<MacAddr>,
     ends @ [_, backend]: [Socket; 2],
 ) -> Option<Probe> {
-    let (mac, port) = locate(tables, Neighbor { segment, address: backend.address })?;
+    let (mac, port) = find_endpoint(tables, Neighbor { segment, address: backend.address })?;
     let is_local = !matches!(tables.port(port).role, Role::Tunnel(_));
     let gateway = tables.segment(segment)?.gateway.as_ref().filter(|_| is_local);
     let source = client.or(gateway.map(|gateway| gateway.mac))?;
@@ -159,7 +160,7 @@ fn probe_backend(
     Some(Probe { segment, to: Some(Egress { port, segment }), frame })
 }
 
-/// Builds a TCP SYN without data. A stateful firewall ignores a SYN in an established connection, but would drop an out-of-window ACK.
+/// Builds a TCP SYN without data. A SYN is used because stateful firewalls pass it mid-connection, but drop an out-of-window ACK.
 fn build_syn(
     [source, destination]: [MacAddr; 2],
     [from, to]: [Socket; 2],

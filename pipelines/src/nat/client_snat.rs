@@ -1,8 +1,8 @@
-//! SNAT of external clients to the gateway's address (RFC 3022, 2.2): for clients with an address
-//! inside the service's network, which replies would not reach, and for services with `masquerade`.
+//! SNAT of external clients to the gateway's address (RFC 3022, 2.2). It applies to services with `masquerade`, and to clients whose
+//! address lies in the service's subnet, where replies would not reach them.
 //!
-//! The backend's host does it, on top of the connection to the service. In the conntrack table it
-//! is an SNAT connection, with the client as the endpoint and the backend as the external host.
+//! The backend's host applies it after DNAT. Its conntrack entry has the form of egress SNAT, with the client in the role of the endpoint
+//! and the backend in that of the external host.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -18,7 +18,7 @@ use crate::tables::conntrack::snat::{SnatAddress, SnatLookup};
 use crate::tables::conntrack::{Connection, Event, Inserted, Table};
 use crate::tables::published::Frontend;
 
-/// The client's socket as the backend sees it. Creates the SNAT entry if one is needed.
+/// The client's address and port as the backend sees them. Creates the SNAT entry if one is needed.
 #[inline(always)]
 pub(crate) fn source_for_backend(
     state: &WorkerState,
@@ -95,7 +95,7 @@ fn find_masqueraded(connections: &Table, connection: &Connection, now: Tick) -> 
     Some(connections.outward(&lookup, SnatAddress::Own, now)?.connection.service)
 }
 
-/// The source that the backend sees; `None` if it needs SNAT and that entry is gone.
+/// The client's address and port as the backend sees them; `None` if the client needs SNAT and its SNAT entry no longer exists.
 pub(super) fn translated_source(
     tables: &Tables,
     connections: &Table,
@@ -110,7 +110,7 @@ pub(super) fn translated_source(
     }
 }
 
-/// The original client behind the socket `translated`, if SNAT was applied.
+/// Reverses client SNAT: the real client for the address and port `translated`; `None` if no SNAT applies.
 #[inline(always)]
 pub(crate) fn original_client(
     state: &WorkerState,

@@ -21,7 +21,7 @@ pub(crate) struct Request<'q> {
     pub(crate) event: Event,
     /// The MAC address of the backend that another host has selected, if any.
     pub(crate) backend_mac: Option<MacAddr>,
-    /// The MAC address by which replies reach the client, if the entry is to store it.
+    /// The next hop towards an external client. It is stored in the conntrack entry, for the replies.
     pub(crate) next_hop: Option<MacAddr>,
 }
 
@@ -36,8 +36,8 @@ pub(crate) fn find_or_create<'s>(
 ) -> Step<Option<Connection>> {
     let Request { lookup, event, .. } = request;
     let entry = state.find(lookup).filter(|entry| {
-        // A SYN that reuses a tuple keeps its entry only if the old backend still accepts new connections. This also applies to half-open
-        // entries, whose backend may be on a dead host: each SYN retransmission would renew them.
+        // A SYN on an existing tuple keeps its backend only if that still accepts new connections. Otherwise retransmitted SYNs would keep
+        // a half-open connection on a dead backend forever.
         let reuses_entry = event != Event::Asked
             || service().is_some_and(|service| service.accepts_new(&entry.connection));
         reuses_entry || !entry.end()
@@ -94,7 +94,7 @@ fn create_connection(
         };
         match state.count(state.connections.insert(&connection, state.tick)) {
             Inserted::New(connection) => {
-                account_new(state, service, &connection);
+                record_new_connection(state, service, &connection);
                 return Continue(Some(connection));
             }
             Inserted::Known(connection) => return Continue(Some(connection)),
@@ -113,7 +113,7 @@ fn create_connection(
 }
 
 /// Updates the load count, the affinity entry and the counters for a new connection.
-fn account_new(state: &WorkerState, service: &Service, connection: &Connection) {
+fn record_new_connection(state: &WorkerState, service: &Service, connection: &Connection) {
     service.count_connection(connection.backend);
     if let Some(idle) = service.settings().affinity {
         state.connections.remember(connection, idle, state.tick);

@@ -101,7 +101,7 @@ pub(crate) fn forward_external<T: Trace>(
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_ref());
     let backend_path = connection.and_then(|connection| {
         let neighbor = Neighbor { segment, address: connection.backend.address };
-        Some((connection, gateway?, published::locate(tables, neighbor)?))
+        Some((connection, gateway?, published::find_endpoint(tables, neighbor)?))
     });
     let Some((connection, gateway, (mac, port))) = backend_path else {
         return Break(Verdict::Drop(drops::NO_BACKEND));
@@ -120,7 +120,7 @@ pub(crate) fn forward_external<T: Trace>(
     Break(Verdict::Forward(Egress { port, segment }))
 }
 
-/// Forwards an ICMP error that the backend's host has translated to the external client, which connected to this host.
+/// Forwards an ICMP error from a remote backend's host, which has already translated it, to the external client.
 fn relay_to_client(
     state: &mut WorkerState,
     tables: &Tables,
@@ -150,7 +150,7 @@ fn map_client_error(
     Some((connection, ends, Ends { source: backend, destination }))
 }
 
-/// Translates an ICMP error about a request to a backend, so that the client recognises the quoted packet. The backend may be its sender.
+/// Translates an ICMP error about a DNATed request, so that it quotes the packet as the client sent it.
 fn map_backend_error(
     state: &WorkerState,
     tables: &Tables,

@@ -22,16 +22,16 @@ pub fn prefetch(
     let connections = &*state.connections;
     state.hashes.clear();
     state.hashes.extend(packets.iter().zip(addresses).map(|(packet, addresses)| {
-        let lookup = lookup(from, packet, addresses.destination == from.gateway_mac);
+        let lookup = conntrack_key(from, packet, addresses.destination == from.gateway_mac);
         lookup.map_or(0, |lookup| connections.prefetch_tags(&lookup))
     }));
     state.hints.clear();
     state.hints.extend(state.hashes.iter().map(|hash| connections.hint(*hash, state.tick)));
 }
 
-/// The key of a packet's first conntrack lookup: as a request to a service if `is_request`, and otherwise as a backend's reply.
+/// The conntrack key that NAT will look up first for a packet: that of a request if `is_request`, otherwise that of a reply.
 #[inline(always)]
-fn lookup(from: &Origin<'_>, packet: &Packet, is_request: bool) -> Option<Lookup> {
+fn conntrack_key(from: &Origin<'_>, packet: &Packet, is_request: bool) -> Option<Lookup> {
     let layers = &packet.layers;
     if layers.l4 == 0 || !has_ports(layers.protocol) {
         return None;

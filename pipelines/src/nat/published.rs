@@ -62,15 +62,15 @@ pub fn enter<T: Trace>(
 ) -> Step {
     match &tables.published {
         Some(published) if published.underlay == from.id => {
-            balance::<T>(state, tables, published, from, packet)
+            load_balance::<T>(state, tables, published, from, packet)
         }
         _ => Continue(()),
     }
 }
 
-/// Load-balances an external client's packet for a published port to a backend, whichever port it has arrived on.
+/// Load-balances an external client's packet for a published port to a backend. The packet may come from the underlay or the kernel.
 #[inline(never)]
-pub(crate) fn balance<T: Trace>(
+pub(crate) fn load_balance<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     published: &Published,
@@ -97,22 +97,22 @@ pub(crate) fn balance<T: Trace>(
         return Break(Verdict::Drop(drops::SPOOFED_IP));
     }
     let services = segment_row.and_then(|row| row.services.as_deref());
-    let service = || services.and_then(|services| services.published(frontend));
+    let find_service = || services.and_then(|services| services.published(frontend));
     let lookup = flow.lookup(segment, client, Target::ToService(destination));
     // Replies go to the next hop that the request came from.
     let next_hop = header_mut::<ethernet::Header>(packet, 0).map(|l2| l2.source);
     let event = Event::of(flow.tcp_flags, true);
     let request = Request { tables, lookup: &lookup, event, backend_mac: None, next_hop };
-    let connection = find_or_create(state, service, request, |_| next_hop);
+    let connection = find_or_create(state, find_service, request, |_| next_hop);
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
     let backend_path = connection.and_then(|connection| {
         let neighbor = Neighbor { segment, address: connection.backend.address };
-        Some((connection, segment_row?.gateway.as_ref()?, locate(tables, neighbor)?))
+        Some((connection, segment_row?.gateway.as_ref()?, find_endpoint(tables, neighbor)?))
     });
     let Some((connection, gateway, (mac, port))) = backend_path else {
         return Break(reject_client::<T>(state, tables, from, segment, &flow, packet));
     };
-    state.connections.track(&connection, state.tick);
+    state.connections.track_address(&connection, state.tick);
     let (egress, to) = (Egress { port, segment }, tables.port(port));
     too_big::answer::<T>(state, from, (egress, to), packet)?;
     let mut ends = flow.ends;
@@ -131,13 +131,13 @@ pub(crate) fn balance<T: Trace>(
     {
         let (ends, verdict) = (ends.without_ports(), Some(Verdict::Forward(egress)));
         let translation =
-            fragments::Translation { ends, l2, is_reflected: false, first_len: 0, verdict };
+            fragments::Translation { ends, l2, is_hairpin: false, first_payload_len: 0, verdict };
         state.fragments.record_first(SegmentId::NONE, &fragment, translation, state.now);
     }
     Break(Verdict::Forward(egress))
 }
 
-/// Gives a non-first fragment the first fragment's translation. If there is none, the fragment is not for a published port.
+/// Applies the first fragment's translation to a non-first fragment. A fragment without a recorded translation continues unchanged.
 #[cold]
 #[inline(never)]
 fn translate_later_fragment(
@@ -167,7 +167,7 @@ pub(crate) fn is_relayed(from: &Origin<'_>, addresses: MacAddresses) -> bool {
 }
 
 /// The MAC address and the port of the endpoint that has an IP address.
-pub(crate) fn locate(tables: &Tables, neighbor: Neighbor) -> Option<(MacAddr, PortId)> {
+pub(crate) fn find_endpoint(tables: &Tables, neighbor: Neighbor) -> Option<(MacAddr, PortId)> {
     let mac = tables.neighbors.find(neighbor)?;
     Some((mac, tables.stations.find(Key::new(neighbor.segment, mac)?)?))
 }
@@ -188,8 +188,8 @@ pub(crate) fn receive_relayed<T: Trace>(
     if addresses.destination == RELAY_MAC.to_u64() {
         let lookup = flow.lookup(from.segment, destination, Target::ToService(source));
         let Some(entry) = state.connections.find(&lookup, state.tick) else {
-            // Both hosts may abort a connection at once, and each sends the client a SYN to provoke a reset. The client answers only the
-            // first.
+            // The entry may just have been aborted here too. Still relay the RST, because the client may not answer this host's own reset
+            // probe.
             let ended_entry = state.connections.find_ended(&lookup, state.tick);
             return match ended_entry.filter(|_| flow.tcp_flags & tcp::RST != 0) {
                 Some((connection, _)) => send_external(tables, from, connection.station, packet),
@@ -215,7 +215,7 @@ pub(crate) fn receive_relayed<T: Trace>(
     let Some(connection) = connection else {
         return Break(reject_client::<T>(state, tables, from, from.segment, &flow, packet));
     };
-    state.connections.track(&connection, state.tick);
+    state.connections.track_address(&connection, state.tick);
     let client = client_snat::source_for_backend(state, tables, &connection, event)?;
     let ends = Ends { source: client, destination: connection.backend };
     apply_translation::<T>(state, &connection, flow, ends, packet);
@@ -223,7 +223,7 @@ pub(crate) fn receive_relayed<T: Trace>(
     Continue(MacAddresses { destination: connection.station.to_u64(), ..addresses })
 }
 
-/// Translates a backend's reply for an external client, and sends it towards the entry host.
+/// Translates a backend's reply to an external client, and sends it towards the host that the client connected to.
 pub(crate) fn translate_reply<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
@@ -233,7 +233,7 @@ pub(crate) fn translate_reply<T: Trace>(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     let ends = Ends { source: connection.service, destination: connection.client };
-    state.connections.track(connection, state.tick);
+    state.connections.track_address(connection, state.tick);
     let path = reply_path(tables, from, connection);
     if let Some((egress, _)) = path {
         too_big::answer::<T>(state, from, (egress, tables.port(egress.port)), packet)?;
@@ -247,15 +247,15 @@ pub(crate) fn translate_reply<T: Trace>(
     send_on_path(tables, from, path, packet)
 }
 
-/// The egress and next-hop MAC address of a reply for an external client: a local port, or the tunnel to the entry
-/// host.
+/// The egress and next-hop MAC address for a reply to an external client: a local port, or the tunnel to the host that it connected to.
 fn reply_path(
     tables: &Tables,
     from: &Origin<'_>,
     connection: &Connection,
 ) -> Option<(Egress, MacAddr)> {
     let (entry, client) = (connection.service.address, connection.client.address);
-    let external = |port, next_hop| Some((Egress { port, segment: SegmentId::NONE }, next_hop));
+    let external_path =
+        |port, next_hop| Some((Egress { port, segment: SegmentId::NONE }, next_hop));
     if tables.is_entry(entry) {
         if connection.station.to_u64() == from.gateway_mac {
             let port = tables.host_port(from.segment)?;
@@ -265,22 +265,22 @@ fn reply_path(
             Some(KernelEgress { port, segment, next_hop, .. }) => {
                 Some((Egress { port: *port, segment: *segment }, *next_hop))
             }
-            None => external(tables.published.as_ref()?.underlay, connection.station),
+            None => external_path(tables.published.as_ref()?.underlay, connection.station),
         };
     }
-    // No direct server return for processes on the entry host, or for clients that came through its kernel: only it can reach them.
+    // Direct server return cannot reach a client that runs on the ingress host or came through that host's kernel.
     let allows_dsr = client != entry && !is_alias(entry);
     let dsr_egress = tables.direct.as_ref().filter(|direct| direct.returns && allows_dsr);
     if let Some(direct) = dsr_egress
         && let Some(next_hop) = direct.next_hop(client)
     {
-        return external(direct.underlay, next_hop);
+        return external_path(direct.underlay, next_hop);
     }
     let port = tables.peer_at(entry)?;
     Some((Egress { port, segment: from.segment }, RELAY_MAC))
 }
 
-/// Sends a packet for an external client towards the entry host.
+/// Sends a packet to an external client, through the host that the client connected to.
 pub(crate) fn send_to_client(
     tables: &Tables,
     from: &Origin<'_>,
@@ -308,7 +308,7 @@ fn send_on_path(
     }
 }
 
-/// The link to the host's kernel, if replies must take it: the request came from the kernel, or the underlay cannot send replies.
+/// The link to the host's kernel, if a reply to next hop `mac` must use it: `mac` is the kernel's, or the underlay no longer uses AF_XDP.
 fn kernel_egress(tables: &Tables, mac: MacAddr) -> Option<&KernelEgress> {
     tables.exit.as_deref().filter(|exit| exit.next_hop == mac || tables.host.takes_all_replies)
 }
@@ -330,7 +330,7 @@ pub(crate) fn send_external(
         return Break(Verdict::Drop(drops::STALE_EGRESS));
     };
     set_macs(packet, [published.station, next_hop]);
-    // The packet belongs to no network from here on.
+    // The reply leaves the overlay, so its egress has no segment.
     Break(Verdict::Forward(Egress { port: published.underlay, segment: SegmentId::NONE }))
 }
 

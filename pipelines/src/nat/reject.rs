@@ -53,7 +53,7 @@ pub(crate) fn reject_client<T: Trace>(
     Verdict::Reply(Egress { port: from.id, segment: from.segment })
 }
 
-/// Rejects a packet with ports from the host's kernel that no service has accepted.
+/// Answers the host's kernel with a TCP RST or ICMP port unreachable, for a packet to a port that has no service or backend.
 pub(crate) fn reject_unserved<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,

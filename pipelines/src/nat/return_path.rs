@@ -29,7 +29,7 @@ use crate::packet::icmp_error::IcmpError;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, rewrite};
 use crate::tables::conntrack::return_path::Entry;
-use crate::tables::conntrack::snat::{MAPPED_PORTS, SNAT_PORTS, SnatAddress, SnatLookup};
+use crate::tables::conntrack::snat::{LOW_SNAT_PORTS, SNAT_PORTS, SnatAddress, SnatLookup};
 use crate::tables::conntrack::{Connection, Event, IdleTimeout, Inserted, probe};
 use crate::tables::host::alias;
 use crate::tables::maps::Neighbor;
@@ -41,9 +41,9 @@ impl Entry {
         Some(Self::Peer(alias(tunnel.hops.first()?.destination().into(), true)))
     }
 
-    /// The client's address and port as stored in conntrack. All hosts share the gateway's address, so that is replaced with an address
-    /// that identifies the sending peer.
-    fn client(self, from: &Origin<'_>, source: Socket) -> Socket {
+    /// The client's address and port for the conntrack key. The gateway's address is the same on all hosts, so if a peer's kernel uses it,
+    /// a synthetic address that identifies the peer replaces it.
+    fn client_key(self, from: &Origin<'_>, source: Socket) -> Socket {
         match self {
             Self::Peer(peer)
                 if from.gateway.is_some_and(|gateway| gateway.owns(source.address.into())) =>
@@ -71,7 +71,7 @@ pub(crate) fn track_request<T: Trace>(
     };
     let Ends { source, destination: remote } = flow.ends;
     let (segment, protocol, client) =
-        (from.segment, flow.headers.protocol, entry.client(from, source));
+        (from.segment, flow.headers.protocol, entry.client_key(from, source));
     let lookup = SnatLookup { segment, protocol, own: client, remote };
     let connection = match state.connections.outward(&lookup, SnatAddress::Own, state.tick) {
         Some(hit) => {
@@ -79,34 +79,34 @@ pub(crate) fn track_request<T: Trace>(
             hit.move_to(entry.to_mac());
             hit.connection
         }
-        None => insert(state, tables, &lookup, entry, source.address)?,
+        None => insert_return_path(state, tables, &lookup, entry, source.address)?,
     };
-    state.connections.track(&connection, state.tick);
+    state.connections.track_address(&connection, state.tick);
     let ends = Ends { source: connection.service, ..flow.ends };
     state.tell::<T>(|| TraceEvent::Masqueraded { old: flow.ends, new: ends });
     rewrite(packet, &flow.headers, &flow.ends, &ends);
     Continue(())
 }
 
-/// Whether a packet that the kernel sends from the gateway's address needs a conntrack entry, because its source port may clash. A
-/// masquerade with random ports, such as kube-proxy's, also chooses the ports of peers' connections and of health checks. The replies of
-/// the host's UDP servers look like requests, and keep their port.
+/// Whether a packet that the kernel sends from the gateway's address needs its source port remapped. Masquerading with random ports (as in
+/// kube-proxy) can pick a port that is reserved for peers' connections or health checks. Replies of the host's UDP servers look like
+/// requests, so they match too, but keep their port.
 pub(crate) fn source_port_may_clash(
     state: &WorkerState,
     from: &Origin<'_>,
     packet: &Packet,
 ) -> bool {
-    // Packets without a flow are always looked up, since an ICMP error may quote a tracked connection.
+    // The packet may be an ICMP error that quotes a tracked connection, so it needs a conntrack lookup.
     let SnatPacketKind::Flow(flow, _) = SnatPacketKind::of(packet) else { return true };
     let (Ends { source, destination: remote }, protocol) = (flow.ends, flow.headers.protocol);
     let lookup = SnatLookup { segment: from.segment, protocol, own: source, remote };
     let may_connect = protocol != protocol::TCP || flow.tcp_flags & (SYN | ACK) == SYN;
     SNAT_PORTS.contains(&source.port) && from.has_health_checks()
-        || MAPPED_PORTS.contains(&source.port) && may_connect
+        || LOW_SNAT_PORTS.contains(&source.port) && may_connect
         || state.connections.outward(&lookup, SnatAddress::Own, state.tick).is_some()
 }
 
-fn insert(
+fn insert_return_path(
     state: &WorkerState,
     tables: &Tables,
     lookup: &SnatLookup,
@@ -127,7 +127,7 @@ fn insert(
     }
 }
 
-/// Translates an ICMP error about a reply.
+/// Applies the source port mapping to the reply that a client's ICMP error quotes.
 fn translate_client_error(
     state: &WorkerState,
     from: &Origin<'_>,
@@ -135,7 +135,7 @@ fn translate_client_error(
     packet: &mut Packet,
 ) -> Option<()> {
     let error = IcmpError::of(packet)?;
-    let (remote, client) = (error.quoted.source, entry.client(from, error.quoted.destination));
+    let (remote, client) = (error.quoted.source, entry.client_key(from, error.quoted.destination));
     let lookup =
         SnatLookup { segment: from.segment, protocol: error.inner.protocol, own: client, remote };
     let mapped_source =
@@ -144,7 +144,7 @@ fn translate_client_error(
     Some(())
 }
 
-/// Sends a reply to the kernel that its request came from. Other packets continue.
+/// Redirects a reply to the host kernel that sent or forwarded its request. Other packets continue.
 #[inline(always)]
 pub(crate) fn divert_reply<T: Trace>(
     state: &mut WorkerState,
@@ -179,24 +179,24 @@ fn translate_reply<T: Trace>(
     {
         return snat::translate_later_fragment(state, from, fragment, packet);
     }
-    let find = |protocol, Ends { source, destination }| {
-        let hit = state.connections.inward(
+    let find_reply = |protocol, Ends { source, destination }| {
+        let found = state.connections.inward(
             protocol,
             source,
             (destination, SnatAddress::Own),
             state.tick,
         )?;
         let entry =
-            Entry::of(&hit.connection).filter(|_| hit.connection.segment == from.segment)?;
-        Some((hit, Socket { port: hit.connection.backend.port, ..destination }, entry))
+            Entry::of(&found.connection).filter(|_| found.connection.segment == from.segment)?;
+        Some((found, Socket { port: found.connection.backend.port, ..destination }, entry))
     };
     match packet_kind {
         SnatPacketKind::Flow(flow, fragment) => {
-            let Some((hit, client, entry)) = find(flow.headers.protocol, flow.ends) else {
+            let Some((hit, client, entry)) = find_reply(flow.headers.protocol, flow.ends) else {
                 return Continue(());
             };
             hit.note(Event::of(flow.tcp_flags, false), state.tick);
-            state.connections.track(&hit.connection, state.tick);
+            state.connections.track_address(&hit.connection, state.tick);
             let adjacency = reply_path(tables, from, sender, entry)?;
             snat::enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
             let ends = Ends { destination: client, ..flow.ends };
@@ -205,7 +205,8 @@ fn translate_reply<T: Trace>(
         SnatPacketKind::LaterFragment(_) => Continue(()),
         SnatPacketKind::Other => {
             let Some(error) = IcmpError::of(packet) else { return Continue(()) };
-            let Some((_, client, entry)) = find(error.inner.protocol, error.quoted.reversed())
+            let Some((_, client, entry)) =
+                find_reply(error.inner.protocol, error.quoted.reversed())
             else {
                 return Continue(());
             };

@@ -107,7 +107,7 @@ pub fn leave<T: Trace>(
     match SnatPacketKind::of(packet) {
         SnatPacketKind::Flow(flow, fragment) => {
             let connection = find_or_create(state, tables, from, exit, flow, packet)?;
-            state.connections.track(&connection, state.tick);
+            state.connections.track_address(&connection, state.tick);
             let adjacency = exit.adjacency();
             enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
             let ends = Ends { source: connection.service, ..flow.ends };
@@ -128,8 +128,7 @@ pub fn leave<T: Trace>(
     }
 }
 
-/// Applies SNAT although the host has a route to the endpoint, if the packet's connection began before that route existed. Other packets
-/// continue.
+/// Keeps applying SNAT to connections that began before the host had a route to the endpoint. Other packets continue.
 #[inline(never)]
 pub(crate) fn snat_if_needed<T: Trace>(
     state: &mut WorkerState,
@@ -142,8 +141,9 @@ pub(crate) fn snat_if_needed<T: Trace>(
         SnatPacketKind::Flow(Flow { headers: Headers { protocol, .. }, ends, .. }, _) => {
             let Ends { source: endpoint, destination: remote } = ends;
             let lookup = SnatLookup { segment: from.segment, protocol, own: endpoint, remote };
-            // Packets that a peer would mistake for VXLAN also take the SNAT path, which drops them.
-            mimics_tunnel_packet(tables, protocol, remote) || find(state, &lookup).is_some()
+            // Send packets that a peer would mistake for this host's VXLAN to the SNAT path too, because it drops them.
+            mimics_tunnel_packet(tables, protocol, remote)
+                || find_outbound(state, &lookup).is_some()
         }
         SnatPacketKind::LaterFragment(fragment) => has_first_fragment(state, from, &fragment),
         // A first fragment may hide the VXLAN port behind extension headers.
@@ -168,14 +168,15 @@ fn find_or_create(
     let (segment, protocol) = (from.segment, flow.headers.protocol);
     let lookup = SnatLookup { segment, protocol, own: endpoint, remote };
     let mac = ethernet_header(packet).map_or(MacAddr([0; 6]), |l2| l2.source);
-    if let Some(entry) = find(state, &lookup) {
+    if let Some(entry) = find_outbound(state, &lookup) {
         entry.note(Event::of(flow.tcp_flags, true), state.tick);
         entry.move_to(mac);
         return Continue(entry.connection);
     }
     probe::refuse_new_entry()?;
-    let service = exit.address(packet.layers.kind);
-    let Some(service) = service.filter(|_| !mimics_tunnel_packet(tables, protocol, remote)) else {
+    let snat_source = exit.snat_address(packet.layers.kind);
+    let Some(service) = snat_source.filter(|_| !mimics_tunnel_packet(tables, protocol, remote))
+    else {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     };
     if !tables.admits(Neighbor { segment, address: endpoint.address }) {
@@ -191,7 +192,7 @@ fn find_or_create(
 }
 
 #[inline(always)]
-fn find<'s>(state: &'s WorkerState, lookup: &SnatLookup) -> Option<Found<'s>> {
+fn find_outbound<'s>(state: &'s WorkerState, lookup: &SnatLookup) -> Option<Found<'s>> {
     state.connections.outward(lookup, SnatAddress::Own, state.tick)
 }
 
@@ -204,7 +205,7 @@ pub(super) fn has_first_fragment(
     state.fragments.find(fragment_key_segment(from.segment), fragment, None, state.now).is_some()
 }
 
-/// Whether a peer would mistake the packet for one of this host's tunnel packets, which have the same source address.
+/// Whether a packet is UDP to a peer's VXLAN port. After masquerading, the peer could not tell it from this host's tunnel traffic.
 fn mimics_tunnel_packet(tables: &Tables, protocol: u8, remote: Socket) -> bool {
     let peer = tables.peers.find(remote.address).filter(|_| protocol == protocol::UDP);
     peer.is_some_and(|peer| match &tables.port(peer).role {
@@ -223,7 +224,7 @@ fn outbound_error(
     let Ends { source: remote, destination: endpoint } = error.quoted;
     let lookup =
         SnatLookup { segment: from.segment, protocol: error.inner.protocol, own: endpoint, remote };
-    Some((error, find(state, &lookup)?.connection))
+    Some((error, find_outbound(state, &lookup)?.connection))
 }
 
 /// Does nothing and is kept for compatibility: replies to SNAT connections arrive through the host's kernel, never by the underlay.
@@ -341,7 +342,7 @@ pub(super) fn apply_translation<T: Trace>(
     if let (Some(fragment), Some(l2)) = (fragment, ethernet_header(packet)) {
         let (ends, verdict) = (ends.without_ports(), Some(adjacency.verdict()));
         let translation =
-            fragments::Translation { ends, l2, is_reflected: false, first_len: 0, verdict };
+            fragments::Translation { ends, l2, is_hairpin: false, first_payload_len: 0, verdict };
         state.fragments.record_first(
             fragment_key_segment(from.segment),
             &fragment,
@@ -352,7 +353,7 @@ pub(super) fn apply_translation<T: Trace>(
     step
 }
 
-/// Gives a non-first fragment the translation of the first. One that arrives early is held and processed again.
+/// Applies the first fragment's translation to a non-first fragment. If the first has not arrived yet, the fragment is held and retried.
 #[inline(never)]
 pub(super) fn translate_later_fragment(
     state: &mut WorkerState,
@@ -394,7 +395,7 @@ fn ethernet_header(packet: &Packet) -> Option<ethernet::Header> {
     ethernet::Header::ref_from_prefix(packet.data()).ok().map(|(l2, _)| *l2)
 }
 
-/// The pseudo segment ID under which the fragment table stores a network's SNAT fragments, apart from its service fragments.
+/// The segment ID that keys a network's SNAT fragments in the fragment table. It differs from the real ID, which DNAT fragments use.
 const fn fragment_key_segment(segment: SegmentId) -> SegmentId {
     SegmentId(!segment.0)
 }

@@ -142,12 +142,12 @@ fn translate_error_or_fragment<T: Trace>(
         && let Some(l2) = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
         let ends = Ends::read(packet.data(), &fragment.headers).unwrap_or(flow.ends);
-        let is_reflected = matches!(step, Break(Verdict::Reply(_)));
+        let is_hairpin = matches!(step, Break(Verdict::Reply(_)));
         let translation = fragments::Translation {
             ends: ends.without_ports(),
             l2,
-            is_reflected,
-            first_len: 0,
+            is_hairpin,
+            first_payload_len: 0,
             verdict,
         };
         state.fragments.record_first(from.segment, &fragment, translation, state.now);
@@ -155,8 +155,8 @@ fn translate_error_or_fragment<T: Trace>(
     step
 }
 
-/// Gives a non-first fragment the first fragment's translation. A fragment that arrives early is held if `needs_nat` or `may_be_reply` is
-/// set. If the first fragment never arrives, it is dropped only if `needs_nat` is set.
+/// Applies the first fragment's translation to a non-first fragment. If the first has not arrived and `needs_nat` or `may_be_reply` is set,
+/// the fragment is held. On timeout it is dropped if `needs_nat` is set, and otherwise passes unchanged.
 fn translate_later_fragment(
     state: &mut WorkerState,
     from: &Origin<'_>,
@@ -186,14 +186,13 @@ fn translate_later_fragment(
     if let Some(verdict) = translation.verdict {
         return Break(verdict);
     }
-    if translation.is_reflected {
+    if translation.is_hairpin {
         return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
     }
     Continue(MacAddresses { destination: translation.l2.destination.to_u64(), ..addresses })
 }
 
-/// Makes the engine hold a packet and process it again later. A peer's packet gets back its outer headers, which are
-/// still in the headroom.
+/// Holds a packet for a later retry. A tunnelled packet's outer headers are restored from the headroom, since it is decapsulated again.
 fn hold_packet(state: &WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Verdict {
     if from.outer > 0 {
         if packet.push_front(from.outer.into()).is_none() {
@@ -219,14 +218,16 @@ fn translate_request<T: Trace>(
     let lookup = flow.lookup(from.segment, client, Target::ToService(destination));
     let listener = Listener { protocol: flow.protocol(), socket: destination };
     let event = Event::of(flow.tcp_flags, true);
-    // A hairpinned reply is addressed to the VIP at the client's port. If a service's port range includes that, it looks like a request.
+    // A hairpin reply goes to the VIP at the client's source port. If a service covers that port, the reply could be mistaken for a
+    // request.
     let is_syn = flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_hairpin_reply = || !is_syn && find_hairpin(state, from, &flow).is_some();
-    let service = || services.find(listener).filter(|_| !is_hairpin_reply());
+    let find_service = || services.find(listener).filter(|_| !is_hairpin_reply());
     let is_source_mac = |mac: MacAddr| mac.to_u64() == addresses.source;
     let request = Request { tables, lookup: &lookup, event, backend_mac: None, next_hop: None };
-    let connection = find_or_create(state, service, request, |backend| {
-        // An endpoint with several addresses can hairpin only to the address that it sends from.
+    let connection = find_or_create(state, find_service, request, |backend| {
+        // Skip a backend that is the sender itself at another of its IP addresses: hairpin NAT works only if client and backend address
+        // match.
         let is_other_address =
             is_source_mac(backend.station) && backend.socket.address != client.address;
         (!is_other_address).then_some(backend.station)
@@ -277,7 +278,7 @@ fn translate_reply<T: Trace>(
     let ended_entry = || abort::ended_connection(state, from, &lookup);
     if let Some(connection) = entry.map(|entry| entry.connection).or_else(ended_entry) {
         let neighbor = Neighbor { segment: from.segment, address: connection.client.address };
-        // An SNATed external client may have the same IP address as a local endpoint, so that endpoint's MAC address is ignored.
+        // A client with SNAT is external, even if a local endpoint has the same IP address.
         let mac = tables.neighbors.find(neighbor).filter(|_| client.is_none());
         // If the client has moved to another host, that host translates the reply.
         if mac.is_some_and(|mac| is_remote(tables, from, mac.to_u64())) {
@@ -285,7 +286,7 @@ fn translate_reply<T: Trace>(
         }
         match entry {
             Some(entry) => entry.note(event, state.tick),
-            // The SYN-ACK that heddle sends to provoke a reset at the client is translated like a backend's reply.
+            // The host stack sends a SYN-ACK in the backend's name to reset the client. Translate it although the entry has ended.
             None if matches!(from.port.role, Role::Host(_)) => {}
             None => return Break(abort::reset_or_drop::<T>(state, from, &flow, packet)),
         }
@@ -309,8 +310,8 @@ fn translate_reply<T: Trace>(
     hairpin_to_sender(from, packet)
 }
 
-/// Whether a connection whose client is not an endpoint has come from the host's kernel through the network's TAP: its destination is a VIP
-/// of the network, and not a published port.
+/// Whether a connection came from the host's kernel through the network's TAP, rather than through a published port. The caller has checked
+/// that the client is not an endpoint.
 pub(super) fn is_via_host_port(from: &Origin<'_>, connection: &Connection) -> bool {
     let is_to_vip = |gateway: &Identity| gateway.owns(connection.service.address.into());
     connection.is_direct() || from.gateway.is_some_and(is_to_vip)
@@ -333,8 +334,8 @@ fn hairpin_to_sender(from: &Origin<'_>, packet: &mut Packet) -> Step<MacAddresse
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
-/// Handles packets between endpoints: backends' replies, and direct connections to backends, whose tuples must not
-/// clash with those of balanced connections.
+/// NAT for packets bridged between endpoints. It un-DNATs backends' replies, and tracks direct connections to backends so that their tuples
+/// cannot clash with load-balanced ones.
 #[inline(always)]
 fn translate_bridged<T: Trace>(
     state: &mut WorkerState,
@@ -374,7 +375,7 @@ fn translate_bridged<T: Trace>(
         return Break(abort::reset_or_drop::<T>(state, from, &flow, packet));
     }
     let listener = Listener { protocol: flow.protocol(), socket: destination };
-    // Packets from peers are tracked by the peer, and the host stack's cannot clash with those of a service's client.
+    // Do not track packets from peers, which track their own clients, or from the host stack, whose address no client has.
     let is_client = !matches!(from.port.role, Role::Tunnel(_) | Role::Host(_));
     if is_client && services.has_backend(listener) {
         track_direct::<T>(state, tables, from, addresses, flow, packet)?;
@@ -436,7 +437,7 @@ fn track_direct<T: Trace>(
     Continue(())
 }
 
-/// Rewrites a packet's sockets, and records how to undo that.
+/// Rewrites a packet's addresses and ports, and saves the old headers so that an ICMP error can quote the original.
 #[inline(always)]
 pub(crate) fn apply_translation<T: Trace>(
     state: &mut WorkerState,
@@ -449,7 +450,7 @@ pub(crate) fn apply_translation<T: Trace>(
     state.tell::<T>(|| TraceEvent::Balanced { service, backend });
     let l2 = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2);
     rewrite(packet, &flow.headers, &flow.ends, &ends);
-    state.translated = l2.map(|l2| Translated { headers: flow.headers, l2, old: flow.ends });
+    state.translated = l2.map(|l2| Translated { headers: flow.headers, l2, old_ends: flow.ends });
 }
 
 #[derive(Clone, Copy)]

@@ -36,7 +36,7 @@ use crate::tables::published::Frontend;
 use crate::tables::services::Listener;
 use crate::tables::snat::KernelEgress;
 
-/// Sends a packet for a DNAT target to its backend. Other packets continue.
+/// Load-balances a packet that the kernel has DNATed to a published port's placeholder address. Other packets continue.
 #[inline(never)]
 pub fn enter<T: Trace>(
     state: &mut WorkerState,
@@ -56,7 +56,7 @@ pub fn enter<T: Trace>(
     if slot == 0 && entry.address != target {
         parsed.set_destination(entry.address, packet);
     }
-    match published::balance::<T>(state, tables, published, from, packet) {
+    match published::load_balance::<T>(state, tables, published, from, packet) {
         Continue(()) => Break(Verdict::Drop(drops::NO_BACKEND)),
         Break(Verdict::Reply(_)) => Break(leave(tables, exit, packet)),
         step => step,
@@ -74,7 +74,7 @@ pub(crate) fn balance_at_vip<T: Trace>(
     let find_frontend = |parsed: NatPacket| {
         let (protocol, vip) = parsed.request_target();
         let frontend = from.services?.frontend_of(Listener { protocol, socket: vip })?;
-        let address = tables.host.entry_for(vip.address)?.address_of(frontend.slot);
+        let address = tables.host.entry_for(vip.address)?.frontend_address(frontend.slot);
         Some((parsed, Socket { address, port: frontend.port }, tables.published.as_deref()?))
     };
     let Some((parsed, entry, published)) = NatPacket::of(packet).and_then(find_frontend) else {
@@ -85,7 +85,7 @@ pub(crate) fn balance_at_vip<T: Trace>(
         |ends| Ends { destination: with_port_if_any(ends.destination, entry), ..ends },
         packet,
     );
-    let verdict = match published::balance::<T>(state, tables, published, from, packet) {
+    let verdict = match published::load_balance::<T>(state, tables, published, from, packet) {
         Continue(()) => Verdict::Drop(drops::NO_BACKEND),
         Break(Verdict::Reply(_)) => reply_from_vip(tables, from.segment, packet),
         Break(verdict) => verdict,
@@ -96,7 +96,8 @@ pub(crate) fn balance_at_vip<T: Trace>(
         && let Some(l2) = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
         let (ends, verdict) = (translated.ends, Some(verdict));
-        let translation = Translation { ends, l2, is_reflected: false, first_len: 0, verdict };
+        let translation =
+            Translation { ends, l2, is_hairpin: false, first_payload_len: 0, verdict };
         state.fragments.record_first(from.segment, &fragment, translation, state.now);
     }
     Break(verdict)
@@ -118,8 +119,8 @@ pub(crate) fn reply_from_vip(tables: &Tables, segment: SegmentId, packet: &mut P
     Verdict::Forward(Egress { port, segment })
 }
 
-/// Removes the conntrack entry of a container's published port once the kernel DNATs that client directly to the container. The old entry
-/// would capture the replies.
+/// Removes a published port's stale conntrack entry when the kernel starts to DNAT the same client directly to the container. Otherwise the
+/// entry would translate the new connection's replies.
 pub(crate) fn end_superseded_connection(
     state: &WorkerState,
     tables: &Tables,
@@ -138,12 +139,12 @@ pub(crate) fn end_superseded_connection(
     tables.is_entry(entry.connection.service.address).then(|| entry.end())
 }
 
-/// The socket `new`, with a zero port if `old` has none, as in a later fragment.
+/// Returns `new`, but with port zero if `old` has port zero, as non-first fragments do.
 const fn with_port_if_any(old: Socket, new: Socket) -> Socket {
     Socket { port: if old.port == 0 { 0 } else { new.port }, ..new }
 }
 
-/// Hands a reply from a published port to the kernel by the shared link. The kernel undoes its DNAT.
+/// Sends a published port's reply to the host's kernel over the TAP that all networks share. The kernel then reverses its DNAT.
 pub(crate) fn leave(tables: &Tables, exit: &KernelEgress, packet: &mut Packet) -> Verdict {
     if let Some(parsed) = NatPacket::of(packet) {
         let source_ip = parsed.reply_source().1.address;
@@ -176,7 +177,7 @@ impl NatPacket {
         }
     }
 
-    /// The protocol and the destination of a request, or of the connection that a client's error is about.
+    /// The protocol and destination of a request. For an ICMP error, they are taken from the quoted reply.
     fn request_target(&self) -> (u8, Socket) {
         match self {
             Self::Packet(headers, ends) => (headers.protocol, ends.destination),
@@ -184,7 +185,7 @@ impl NatPacket {
         }
     }
 
-    /// The protocol and the source of a reply, or of the connection that a backend's error is about.
+    /// The protocol and source of a reply. For an ICMP error, they are taken from the quoted request.
     fn reply_source(&self) -> (u8, Socket) {
         match self {
             Self::Packet(headers, ends) => (headers.protocol, ends.source),

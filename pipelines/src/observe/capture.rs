@@ -28,7 +28,7 @@ pub enum Event {
     Received,
     /// The frame was received, and the pipeline dropped it.
     Dropped(Reason),
-    /// The frame, a copy or a segment was dropped on egress. Its reception has a separate record.
+    /// The frame, or a copy or segment of it, was dropped on egress. It also has a `Received` record.
     Lost(Reason),
     /// The frame was transmitted.
     Sent,
@@ -69,7 +69,8 @@ pub struct Recorder {
     records: Producer<Record>,
     bytes: Producer<u8>,
     missed: Arc<[Counter]>,
-    /// The record of the frame in the pipeline, which awaits its verdict. The bytes were copied first, since the pipeline may change them.
+    /// The record of the frame being processed, until its verdict is known. Its bytes are already in the ring, since the pipeline may
+    /// modify them.
     current: Option<Record>,
     /// Whether the frame was just decrypted, and will enter the pipeline again.
     is_decrypted: bool,
@@ -80,7 +81,7 @@ pub struct Recorder {
 pub struct Recording {
     records: Consumer<Record>,
     bytes: Consumer<u8>,
-    missed: Arc<[Counter]>,
+    missed_by_port: Arc<[Counter]>,
 }
 
 /// The ring has one record per this many bytes, which is about the size of a small frame.
@@ -95,7 +96,7 @@ impl CaptureSpec {
         let (records, bytes) = (ring(bytes / BYTES_PER_RECORD, BLANK_RECORD), ring(bytes, 0));
         let missed: Arc<[Counter]> = (0..PORT_COUNT).map(|_| Counter::default()).collect();
         let recording =
-            Recording { records: records.1, bytes: bytes.1, missed: Arc::clone(&missed) };
+            Recording { records: records.1, bytes: bytes.1, missed_by_port: Arc::clone(&missed) };
         let (records, bytes, current) = (records.0, bytes.0, None);
         (Recorder { spec: self, records, bytes, missed, current, is_decrypted: false }, recording)
     }
@@ -108,7 +109,7 @@ impl Recorder {
 
     /// Records a packet as it enters the pipeline.
     pub fn enter(&mut self, packet: &Packet, at: Nanos) {
-        // Skip the decrypted outer packet, which was never on a wire.
+        // Do not capture the decrypted VXLAN packet, which never appeared on the wire in this form.
         if !std::mem::take(&mut self.is_decrypted) {
             self.current = self.copy(packet, packet.in_port, Event::Received, at);
         }
@@ -171,7 +172,7 @@ impl Recorder {
         Some(Record { at, port, event, offload: packet.offload, len, captured })
     }
 
-    /// Appends a record. The ring was checked for room when the frame was copied.
+    /// Appends a record. This cannot fail, because free space was checked when the frame's bytes were copied.
     fn push(&mut self, record: Record) {
         let result = self.records.push(record);
         debug_assert!(result.is_ok(), "bytes without a record");
@@ -199,7 +200,7 @@ impl Recording {
 
     /// The number of a port's frames that were missed because the rings were full.
     pub fn missed(&self, port: PortId) -> u64 {
-        self.missed[port.index()].read()
+        self.missed_by_port[port.index()].read()
     }
 }
 
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn frame_is_recorded_as_it_was_received() {
+    fn capture_keeps_the_bytes_from_before_the_pipeline_changed_them() {
         let mut pool = pool();
         let (mut recorder, mut recording) = CAPTURE_ALL.recorder(4096);
         let mut packet = Packet::holding(&mut pool, PortId(1), &[7; 67]).unwrap();
@@ -264,7 +265,7 @@ mod tests {
         recorder.enter(&packet, Nanos(6));
         recorder.decided(Verdict::Drop(drops::SPOOFED_IP));
         recorder.lost(drops::TOO_BIG, &packet, Nanos(7));
-        // A verdict for a packet that another worker has processed.
+        // A second verdict without a new packet must add no record.
         recorder.decided(Verdict::Forward(EGRESS));
         assert_eq!(recording.next_at(), Some(Nanos(5)));
         let expected = [

@@ -55,7 +55,9 @@ impl Filter {
         self.kind.is_none_or(|kind| frame.layers.kind == kind)
             && self.protocol.is_none_or(|protocol| frame.layers.protocol == protocol)
             && self.mac.is_none_or(has_mac)
-            && self.host.is_none_or(|host| frame.hosts().is_some_and(|pair| pair.contains(&host)))
+            && self
+                .host
+                .is_none_or(|host| frame.ip_addresses().is_some_and(|pair| pair.contains(&host)))
             && self
                 .l4_port
                 .is_none_or(|port| frame.l4_ports().is_some_and(|pair| pair.contains(&port)))
@@ -68,7 +70,7 @@ struct Frame<'f> {
 }
 
 impl Frame<'_> {
-    fn hosts(&self) -> Option<[IpAddr; 2]> {
+    fn ip_addresses(&self) -> Option<[IpAddr; 2]> {
         let l3 = self.layers.l3;
         match self.layers.kind {
             Kind::Ipv4 => header_at::<ipv4::Header>(self.bytes, l3.into())

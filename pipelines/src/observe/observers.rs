@@ -27,7 +27,7 @@ impl Observers {
         self.teller.is_none() && self.recorder.is_none()
     }
 
-    /// The port and the filter by which each observer selects packets.
+    /// The port and the packet filter of the tracer and of the capture recorder, where present.
     pub(crate) fn packet_filters(&self) -> impl Iterator<Item = (Option<PortId>, &Filter)> {
         let filters = self.teller.iter().map(|tracer| (None, tracer.filter()));
         filters

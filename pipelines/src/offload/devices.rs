@@ -1,4 +1,4 @@
-//! The ports whose devices have an offload program, and each one's share of the flow table.
+//! The ports whose devices have a tc offload program, and how many flow table slots each one uses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::packet::outer::Decap;
 use crate::tables::fdb::PortGeneration;
 use crate::tables::{Role, Tables};
 
-/// The kernel network device of one port. The underlay's is a VXLAN device, which serves all peers.
+/// A kernel network device with a tc offload program. For the underlay port it is one VXLAN device for all peers.
 #[derive(Debug, Clone)]
 pub struct Device {
     /// The device's port.
@@ -60,15 +60,16 @@ pub enum Obstacle {
     Encrypted,
     /// Neither end is a local endpoint, as between the host's kernel and a peer.
     Relayed,
-    /// The host or a NIC would complete a partial checksum after the sender's ACL has checked the ports. A sender could aim that checksum
-    /// write at a port field, which tc programs cannot detect on this kernel.
+    /// The sender has an ACL, and the flow leads to the host or a NIC. A malicious checksum offset could make the host or NIC overwrite a
+    /// port number after the ACL check, and tc programs cannot detect that on this kernel.
     PolicyToOutside,
 }
 
 impl PartialEq for Device {
     fn eq(&self, other: &Self) -> bool {
-        let key = |device: &Self| (device.port, device.generation, device.id, device.is_open);
-        key(self) == key(other)
+        let identity_of =
+            |device: &Self| (device.port, device.generation, device.id, device.is_open);
+        identity_of(self) == identity_of(other)
     }
 }
 
@@ -99,7 +100,7 @@ impl Devices {
 
     /// The device of a port.
     pub fn of(&self, port: PortId) -> Option<&Device> {
-        self.index_of(port).map(|index| &self.rows[index])
+        self.index_by_port(port).map(|index| &self.rows[index])
     }
 
     /// The device of a port or a peer, if its flows may be offloaded.
@@ -157,9 +158,9 @@ impl Devices {
 
     /// Whether the flow of a packet that arrives with `ingress` and leaves as `frame` can be offloaded.
     ///
-    /// Beyond [`Self::check_path`], those are the connections of a local endpoint that the host's kernel has translated
-    /// to an endpoint of a peer. The kernel's own connections stay [relayed](Obstacle::Relayed): their replies come to
-    /// [`RELAY_MAC`], so the flow of one direction would not find the other.
+    /// In addition to the paths of [`Self::check_path`], this allows a local endpoint's connection that the host's kernel has DNATed to a
+    /// remote endpoint. The kernel's own connections stay [relayed](Obstacle::Relayed), because their replies go to [`RELAY_MAC`], so one
+    /// direction's flow cannot be derived from the other's.
     pub(super) fn can_offload(
         &self,
         tables: &Tables,
@@ -183,7 +184,7 @@ impl Devices {
                 .is_some_and(|(mac, gateway)| ![gateway.mac, RELAY_MAC].contains(&mac))
     }
 
-    /// Parses a received frame as the port's offload program saw it.
+    /// Parses a received frame into the flow key that the port's tc program has looked up.
     pub fn arriving(&self, tables: &Tables, port: PortId, frame: &[u8]) -> Option<Segment> {
         let device = self.of(port)?.id;
         let Role::Underlay(underlay) = &tables.port(port).role else {
@@ -194,7 +195,7 @@ impl Devices {
         Some(Segment { fields: inner.fields.through(outer.source.into(), outer.vni), ..inner })
     }
 
-    /// Parses a frame without outer headers as an offload program would send it to this egress.
+    /// Parses an outgoing frame, before encapsulation, into the header fields that a tc program would have to produce for this egress.
     pub(super) fn parse_egress(
         &self,
         tables: &Tables,
@@ -228,26 +229,25 @@ impl Devices {
         }
     }
 
-    /// Whether MAC addresses are learned at this end of a flow: it is a parent device, or the TAP to a Linux bridge.
-    pub(super) fn learns(&self, tables: &Tables, end: &Fields) -> bool {
+    /// Whether a flow's ingress or egress port learns MAC addresses, as a parent device or a TAP to a Linux bridge does.
+    pub(super) fn learns_macs(&self, tables: &Tables, end: &Fields) -> bool {
         end.device.is_parent()
             || self.find(end.device).is_some_and(|device| tables.port(device.port).learns)
     }
 
     /// The row of a device.
     pub fn find(&self, id: DeviceId) -> Option<&Device> {
-        self.position(id).map(|index| &self.rows[index])
+        self.index_by_id(id).map(|index| &self.rows[index])
     }
 
-    /// Whether flows from a port may take another slot. A port gets at most half as many as are
-    /// free, so however many ports flood, the others find room.
-    pub(super) fn has_room(&self, port: PortId) -> bool {
+    /// Whether a port may install another flow. It may use at most half as many slots as are free, so that no port can starve the others.
+    pub(super) fn has_free_slot(&self, port: PortId) -> bool {
         let free = SLOTS.saturating_sub(self.total_slots.load(Relaxed));
-        self.index_of(port).is_some_and(|index| self.slots[index].load(Relaxed) < free / 2)
+        self.index_by_port(port).is_some_and(|index| self.slots[index].load(Relaxed) < free / 2)
     }
 
     pub(super) fn take_slot(&self, port: PortId) {
-        if let Some(index) = self.index_of(port) {
+        if let Some(index) = self.index_by_port(port) {
             self.slots[index].fetch_add(1, Relaxed);
             self.total_slots.fetch_add(1, Relaxed);
         }
@@ -258,19 +258,19 @@ impl Devices {
     }
 
     /// Replaces the number of flow table slots in use for each device.
-    pub(super) fn set_slots(&self, counts: &BTreeMap<DeviceId, usize>) {
+    pub(super) fn set_slot_counts(&self, counts: &BTreeMap<DeviceId, usize>) {
         for (row, slots) in self.rows.iter().zip(&self.slots) {
             slots.store(counts.get(&row.id).copied().unwrap_or(0), Relaxed);
         }
         self.total_slots.store(counts.values().sum(), Relaxed);
     }
 
-    fn position(&self, id: DeviceId) -> Option<usize> {
+    fn index_by_id(&self, id: DeviceId) -> Option<usize> {
         let position = self.by_id.binary_search_by_key(&id, |index| self.rows[*index].id).ok()?;
         Some(self.by_id[position])
     }
 
-    fn index_of(&self, port: PortId) -> Option<usize> {
+    fn index_by_port(&self, port: PortId) -> Option<usize> {
         self.rows.binary_search_by_key(&port, |row| row.port).ok()
     }
 }

@@ -1,6 +1,6 @@
-//! The control thread's metadata for each slot of the kernel flow table. It lets a periodic scan skip a flow without reading it.
+//! The control thread's metadata for each slot of the kernel flow table, with which a sweep skips idle flows without reading them.
 //!
-//! Only the sweeper frees slots, so a record is valid from when it first finds a flow until then.
+//! Only the sweeper frees slots, so a slot's metadata stays valid until the sweeper itself frees it.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use super::devices::Devices;
 use super::scope::{Dependencies, Scope, dependencies};
 use crate::tables::Tables;
 
-/// The vectors are indexed by slot. They start as zero pages, so they take memory only as flows use them.
+/// Per-slot metadata of offloaded flows. The vectors are lazily zeroed, so only the slots in use take memory.
 pub(super) struct Index {
-    is_known: Vec<bool>,
+    is_recorded: Vec<bool>,
     dependencies: Vec<Dependencies>,
     uses_learned_mac: Vec<bool>,
     /// When each flow expires unless it sees a packet, in nanoseconds of `CLOCK_MONOTONIC`.
@@ -23,7 +23,7 @@ pub(super) struct Index {
 impl Index {
     pub(super) fn new() -> Self {
         Self {
-            is_known: vec![false; SLOTS],
+            is_recorded: vec![false; SLOTS],
             dependencies: vec![Dependencies::default(); SLOTS],
             uses_learned_mac: vec![false; SLOTS],
             deadlines: vec![0; SLOTS],
@@ -32,32 +32,31 @@ impl Index {
     }
 
     pub(super) fn is_recorded(&self, entry: Entry<'_>) -> bool {
-        self.is_known[entry.index()]
+        self.is_recorded[entry.index()]
     }
 
     /// Records a new flow, or updates the table keys that a known flow depends on after a configuration change.
     pub(super) fn record(&mut self, entry: Entry<'_>, tables: &Tables, devices: &Devices) {
         let (slot, decision) = (entry.index(), entry.decision());
-        if !std::mem::replace(&mut self.is_known[slot], true) {
+        if !std::mem::replace(&mut self.is_recorded[slot], true) {
             *self.slot_counts.entry(decision.matched.device).or_default() += 1;
         }
         self.dependencies[slot] = dependencies(tables, devices, &decision);
-        self.uses_learned_mac[slot] =
-            devices.learns(tables, &decision.matched) || devices.learns(tables, &decision.result);
+        self.uses_learned_mac[slot] = devices.learns_macs(tables, &decision.matched)
+            || devices.learns_macs(tables, &decision.result);
         self.deadlines[slot] = 0;
     }
 
-    pub(super) fn free(&mut self, entry: Entry<'_>) {
+    pub(super) fn free_slot(&mut self, entry: Entry<'_>) {
         let device = entry.decision().matched.device;
         if let Some(count @ 2..) = self.slot_counts.remove(&device) {
             self.slot_counts.insert(device, count - 1);
         }
-        self.is_known[entry.index()] = false;
+        self.is_recorded[entry.index()] = false;
         entry.free();
     }
 
-    /// Whether a table change can affect a flow. A flow that is not recorded yet always counts, since it may have been installed before or
-    /// after the change.
+    /// Whether a table change can affect a flow. True for a flow that is not indexed yet, since it may predate the change.
     pub(super) fn is_in_scope(&self, scope: &Scope, entry: Entry<'_>) -> bool {
         !self.is_recorded(entry) || scope.includes(&self.dependencies[entry.index()])
     }

@@ -14,7 +14,7 @@ use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::Devices;
-use super::flags::{SUPERSEDED, TRACKED};
+use super::flags::{STALE_EVENTS, TRACKED};
 use super::observed::is_selected;
 use super::probe::{Prober, classify_one};
 use crate::context::state::WorkerState;
@@ -22,7 +22,7 @@ use crate::tables::Tables;
 use crate::tables::conntrack::probe;
 use crate::{cache, walk};
 
-/// One worker's access to the flow table.
+/// Installs and revokes offloaded flows for one worker.
 pub struct Installer {
     table: Arc<Table>,
     devices: Arc<Devices>,
@@ -30,10 +30,11 @@ pub struct Installer {
     /// The flow hashes of packets that missed the kernel's flow table and that this worker has not yet transmitted.
     unsent_packets: Vec<FlowHash>,
     /// Whether the current packet's flow has no offloadable decision yet, as when it needs a new conntrack entry.
-    is_undecided: bool,
-    /// Whether the replies to a SYN have been offloaded since [`Installer::take_bypassed_reply`].
+    lacks_decision: bool,
+    /// Whether a reply flow was installed for a SYN since the last [`Installer::take_bypassed_reply`].
     has_bypassed_reply: bool,
-    /// The [generation](crate::tables::conntrack::Table::tracking_generation) for which flows were last revoked.
+    /// The conntrack [tracking generation](crate::tables::conntrack::Table::tracking_generation) at the last revocation of port-wildcard
+    /// flows.
     tracking_generation: u64,
     /// Whether this worker traces or captures packets.
     is_observing: bool,
@@ -47,7 +48,7 @@ impl Installer {
             devices: Arc::default(),
             prober,
             unsent_packets: Vec::with_capacity(BATCH),
-            is_undecided: false,
+            lacks_decision: false,
             has_bypassed_reply: false,
             tracking_generation: 0,
             is_observing: false,
@@ -61,14 +62,14 @@ impl Installer {
 
     /// Whether a port's device has an offload program.
     #[inline(never)]
-    pub(crate) fn covers(&self, port: PortId) -> bool {
+    pub(crate) fn has_program(&self, port: PortId) -> bool {
         self.devices.of(port).is_some()
     }
 
-    /// Accepts the fast path's verdicts for the leading packets whose path cannot be offloaded, and returns their number. Their replies are
-    /// not offloaded either, so conntrack needs no update from the kernel.
+    /// Accepts the fast path's verdicts for the leading packets that cannot be offloaded, and returns their count. The other packets need
+    /// the slow path, which installs their flows.
     #[inline(never)]
-    pub(crate) fn keep(
+    pub(crate) fn accept_fast_path(
         &mut self,
         tables: &Tables,
         from: PortId,
@@ -90,10 +91,10 @@ impl Installer {
         kept_count
     }
 
-    /// Computes the verdicts of cleartext packets of a port with offload, one at a time, so that conntrack sees their flags in
-    /// order.
+    /// Computes verdicts for cleartext packets from a port with offload. Packets are processed one by one, so that conntrack sees TCP flags
+    /// in order.
     #[inline(never)]
-    pub(crate) fn decide(
+    pub(crate) fn decide_misses(
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
@@ -103,8 +104,8 @@ impl Installer {
         for packet in packets {
             let mut missed = self.devices.arriving(tables, packet.in_port, packet.data());
             let (Continue(verdict) | Break(verdict)) =
-                self.walk(state, tables, &mut missed, packet);
-            self.after_walk(state, tables, missed, verdict, packet);
+                self.process_miss(state, tables, &mut missed, packet);
+            self.install_after_miss(state, tables, missed, verdict, packet);
             verdicts.push(verdict);
         }
     }
@@ -112,7 +113,7 @@ impl Installer {
     /// Passes a packet that missed the kernel's flow table through the pipeline. Clears `missed` if there is no flow to install or to
     /// revoke.
     #[inline(always)]
-    fn walk(
+    fn process_miss(
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
@@ -122,16 +123,19 @@ impl Installer {
         let (from, addresses) = classify_one(state, tables, packet);
         walk::find_network::<Untraced>(state, tables, &from, addresses, packet)?;
         let is_cached = cache::should_use(state, &from, 1);
-        // Flows to such an egress cannot be offloaded. The reply flows were already checked when the decision was cached.
+        // Use a cached decision only if the flow cannot be offloaded. Otherwise the packet must take the slow path, which installs the
+        // flow.
         let cannot_offload = |egress| self.devices.check_path(tables, from.id, egress).is_err();
-        if is_cached && let Some(egress) = cache::forward(state, &from, packet, cannot_offload) {
+        if is_cached
+            && let Some(egress) = cache::forward_cached(state, &from, packet, cannot_offload)
+        {
             if let Some(missed) = missed.take() {
                 self.record_unsent_packet(&missed.fields);
             }
             return Continue(Verdict::Forward(egress));
         }
         if let Some(missed) = *missed {
-            self.replay(state, tables, missed);
+            self.sync_conntrack(state, tables, missed);
         }
         if is_cached {
             walk::decide_cached(state, tables, &from, addresses, packet)
@@ -140,34 +144,33 @@ impl Installer {
         }
     }
 
-    /// Updates conntrack from the kernel's flows before a traced or captured packet is processed. Returns its headers as the tc program saw
-    /// them, if that counted a miss.
-    pub(crate) fn before_walk(
+    /// Syncs conntrack with the offloaded flows of a traced or captured packet. Returns the packet's flow key, if it missed the kernel's
+    /// flow table.
+    pub(crate) fn sync_before_trace(
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
         packet: &Packet,
     ) -> Option<Segment> {
         let missed = self.devices.arriving(tables, packet.in_port, packet.data())?;
-        self.replay(state, tables, missed);
+        self.sync_conntrack(state, tables, missed);
         Some(missed)
     }
 
-    /// Updates conntrack with the packets that the kernel has forwarded for this packet's connection, and revokes the flows that the packet
-    /// ends.
+    /// Syncs conntrack with the offloaded flows of a missed packet's connection, and revokes those flows if the packet makes them stale.
     #[inline(never)]
-    fn replay(&mut self, state: &mut WorkerState, tables: &Tables, missed: Segment) {
+    fn sync_conntrack(&mut self, state: &mut WorkerState, tables: &Tables, missed: Segment) {
         let Segment { fields, tcp_flags, .. } = missed;
         let devices = &*self.devices;
-        let forward_flow = self.table.of_connection(&fields);
+        let forward_flow = self.table.find_connection(&fields);
         let decision = forward_flow
             .map(|entry| entry.decision())
-            .or_else(|| self.prober.decide(state, tables, devices, fields));
-        self.is_undecided = decision.is_none();
+            .or_else(|| self.prober.decide_flow(state, tables, devices, fields));
+        self.lacks_decision = decision.is_none();
         let result = decision.map(|decision| decision.result).filter(Fields::has_ports);
-        let reverse_flow = result.and_then(|result| self.table.of_connection(&result.reversed()));
+        let reverse_flow = result.and_then(|result| self.table.find_connection(&result.reversed()));
         let ends_connection = tcp_flags & RST != 0 || tcp_flags & (SYN | ACK) == SYN;
-        // After this packet, a SYN-ACK may no longer be the first reply.
+        // A flow that waits for the first SYN-ACK is stale too, since this packet may change the handshake's state.
         let is_outdated = |entry: &Entry<'_>| ends_connection || entry.awaits_syn_ack();
         let is_replaced =
             |entry: &Entry<'_>| is_outdated(entry) || entry.decision().matched != fields;
@@ -179,12 +182,12 @@ impl Installer {
                 self.prober.replay(state, tables, devices, &entry.decision(), events)
             });
         }
-        outdated.into_iter().flatten().for_each(supersede);
+        outdated.into_iter().flatten().for_each(retire_as_stale);
     }
 
     /// Installs the flow of a packet that missed the kernel's flow table, once the pipeline has forwarded it.
     #[inline(never)]
-    pub(crate) fn after_walk(
+    pub(crate) fn install_after_miss(
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
@@ -204,11 +207,11 @@ impl Installer {
         }
     }
 
-    /// Records a packet that the kernel has passed to the worker, until it is [flushed](Self::flushed).
+    /// Records a packet that missed the kernel's flow table as in flight, until it is [flushed](Self::mark_flushed).
     #[inline(always)]
     fn record_unsent_packet(&mut self, fields: &Fields) -> FlowHash {
         if self.unsent_packets.len() == BATCH {
-            self.flushed();
+            self.mark_flushed();
         }
         let hash = self.table.hash(fields);
         self.unsent_packets.push(hash);
@@ -217,7 +220,7 @@ impl Installer {
 
     /// Reports the missed packets as transmitted, so that the tc programs can forward their flows without reordering.
     #[inline(never)]
-    pub(crate) fn flushed(&mut self) {
+    pub(crate) fn mark_flushed(&mut self) {
         self.unsent_packets.drain(..).for_each(|hash| self.table.settle(hash));
     }
 
@@ -231,12 +234,12 @@ impl Installer {
     pub(crate) fn revoke_if_newly_tracked(&mut self, state: &WorkerState) {
         let generation = state.connections.tracking_generation();
         if std::mem::replace(&mut self.tracking_generation, generation) != generation {
-            self.revoke_tracked(state);
+            self.revoke_wildcards(state);
         }
     }
 
     #[cold]
-    fn revoke_tracked(&self, state: &WorkerState) {
+    fn revoke_wildcards(&self, state: &WorkerState) {
         for entry in self.table.entries().filter(Entry::is_live) {
             let is_tracked = |socket: &SocketAddr| {
                 let (connections, address) = (&state.connections, socket.ip().into());
@@ -272,19 +275,18 @@ impl Installer {
         }
     }
 
-    /// Revokes the flows of a packet's replies if they would not undo the packet's translation: they then
-    /// belong to another connection.
+    /// Revokes offloaded flows that match this packet's replies but would not reverse its NAT. They are left over from another connection.
     fn revoke_replies(&self, tables: &Tables, ingress: Fields, egress: Egress, packet: &Packet) {
         let sent = self.devices.parse_egress(tables, egress, packet.data());
         let Some(Segment { fields: sent, .. }) = sent else { return };
         let conflicts = |entry: &Entry<'_>, ingress: Fields| {
             entry.decision().result.sockets() != ingress.reversed().sockets()
         };
-        let reply_flow = self.table.of_connection(&sent.reversed());
-        // Discard events from before the conntrack entry existed: they are not replies to it.
-        reply_flow.filter(|_| self.is_undecided).map(|entry| entry.take_events(drop));
-        reply_flow.filter(|entry| conflicts(entry, ingress)).into_iter().for_each(supersede);
-        // A port-wildcard flow of an endpoint that has just become a backend stays in the table until the next revalidation.
+        let reply_flow = self.table.find_connection(&sent.reversed());
+        // The conntrack entry is new, so discard the TCP events that the reply flow recorded for an earlier connection.
+        reply_flow.filter(|_| self.lacks_decision).map(|entry| entry.take_events(drop));
+        reply_flow.filter(|entry| conflicts(entry, ingress)).into_iter().for_each(retire_as_stale);
+        // A stale port-wildcard flow may also match the replies, if the endpoint has become a backend since the last revalidation.
         let wildcard_flow = self.table.get(&sent.any_ports().reversed());
         wildcard_flow.filter(|entry| conflicts(entry, ingress.any_ports())).inspect(Entry::retire);
     }
@@ -299,19 +301,24 @@ impl Installer {
     ) -> Option<()> {
         let devices = &*self.devices;
         let from = devices.find(fields.device)?.port;
-        self.devices.has_room(from).then_some(())?;
-        // A reset connection is not offloaded, because a worker has to see any later packet that proves the reset to be forged.
-        let decision =
-            self.prober.decide(state, tables, devices, fields).filter(|_| !probe::saw_closed())?;
+        self.devices.has_free_slot(from).then_some(())?;
+        // Do not offload a reset connection: if the RST was forged, a worker must see the next packet to reopen the conntrack entry.
+        let decision = self
+            .prober
+            .decide_flow(state, tables, devices, fields)
+            .filter(|_| !probe::saw_closed())?;
         if is_observed(state, tables, devices, &decision) {
             return None;
         }
-        // The first reply to a new conntrack entry has to reach a worker: recorded events would not show whether it preceded the next request.
-        if self.is_undecided {
-            self.table.of_connection(&decision.result.reversed()).into_iter().for_each(supersede);
+        // Revoke any old reply flow, so that a worker sees the new connection's first reply. Recorded TCP events have no order.
+        if self.lacks_decision {
+            self.table
+                .find_connection(&decision.result.reversed())
+                .into_iter()
+                .for_each(retire_as_stale);
         }
-        // A connection sends more packets only after its SYN has arrived, so its flow can start at once without reordering. A port-wildcard
-        // flow must wait, since other connections may have packets queued.
+        // No packet follows a SYN until it is delivered, so its flow can be enabled at once without reordering. A port-wildcard flow must
+        // wait, since other connections may have packets queued.
         let is_handshake = tcp_flags & SYN != 0 && decision.matched.has_ports();
         let admission = if is_handshake { AtOnce } else { AfterBacklog };
         self.table.insert(&decision, admission, TRACKED).then(|| self.devices.take_slot(from))?;
@@ -330,13 +337,13 @@ impl Installer {
     ) -> Option<()> {
         let (devices, fields) = (&*self.devices, request.result.reversed());
         let from = devices.find(fields.device)?.port;
-        let is_offloaded =
-            self.table.of_connection(&fields).or_else(|| self.table.get(&fields.any_ports()));
-        (is_offloaded.is_none() && devices.has_room(from)).then_some(())?;
+        let existing_flow =
+            self.table.find_connection(&fields).or_else(|| self.table.get(&fields.any_ports()));
+        (existing_flow.is_none() && devices.has_free_slot(from)).then_some(())?;
         let decision = self.prober.decide_reply(state, tables, devices, fields)?;
-        // The flows must be symmetric: a worker finds the client's flow, and so the record of the SYN-ACK, by reversing the reply's
-        // translated headers.
-        let is_symmetric = decision.result.reversed() == request.matched.unmarked();
+        // Offload the reply only if it mirrors the request, because a worker later finds the request's flow by reversing the reply's
+        // headers.
+        let is_symmetric = decision.result.reversed() == request.matched.without_dscp();
         (is_symmetric && !is_observed(state, tables, devices, &decision)).then_some(())?;
         let request = self.table.get(&request.matched)?;
         self.table.insert_reply(&decision, request, TRACKED).then(|| devices.take_slot(from))
@@ -352,7 +359,7 @@ fn is_observed(
     state.watch.as_ref().is_some_and(|observers| is_selected(observers, tables, devices, decision))
 }
 
-fn supersede(entry: Entry<'_>) {
-    entry.notes().flags.fetch_or(SUPERSEDED, Relaxed);
+fn retire_as_stale(entry: Entry<'_>) {
+    entry.notes().flags.fetch_or(STALE_EVENTS, Relaxed);
     entry.retire();
 }

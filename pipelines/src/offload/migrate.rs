@@ -1,6 +1,5 @@
-//! Takes over the offloaded flows of a process of release 713f164. That release's conntrack table ends with its process, and lacks the
-//! newest connections, which its tc programs created from template flows. Load-balancing those connections again might choose another
-//! backend.
+//! Migrates offloaded flows at an upgrade from release 713f164. That release does not hand over its conntrack table, so the connections are
+//! rebuilt from the flows. Load-balancing them again might choose another backend.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -15,7 +14,7 @@ use crate::tables::conntrack::{self, Connection, Event, Inserted};
 use crate::tables::published::Frontend;
 use crate::tables::services::Listener;
 
-/// Revokes the old release's template flows and any process's service flows, and adds the connections of its other flows to conntrack.
+/// Revokes inherited template flows and service flows, and creates conntrack entries for the old release's other flows.
 pub(super) fn adopt(
     table: &Table,
     connections: &conntrack::Table,
@@ -43,7 +42,7 @@ fn insert_established(connections: &conntrack::Table, connection: Connection, no
     }
 }
 
-/// The connection of a flow that leads from a client to a backend.
+/// Reconstructs the conntrack entry of an offloaded client-to-backend flow.
 fn balanced_connection(
     tables: &Tables,
     devices: &Devices,

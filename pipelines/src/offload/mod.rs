@@ -33,11 +33,12 @@ pub use probe::Prober;
 pub use scope::Scope;
 pub use sweep::Sweeper;
 
-/// The flags that heddle stores in a flow's [notes](dataplane::flows::Notes::flags). The values 2, 8 and 16 are taken by release 713f164.
+/// Bits of an offloaded flow's [flags](dataplane::flows::Notes::flags). The values 2, 8 and 16 are reserved, since release 713f164 used
+/// them.
 mod flags {
-    /// Conntrack has seen a later packet than any that this flow forwarded, so the flow's recorded TCP events must not be applied.
-    pub(super) const SUPERSEDED: u64 = 1;
-    pub(super) const SWEPT: u64 = 4;
-    /// Conntrack had the flow's connection, if it needs one, when the flow was installed.
+    /// The flow's recorded TCP events are stale and must be discarded, because conntrack has since seen a newer packet.
+    pub(super) const STALE_EVENTS: u64 = 1;
+    pub(super) const SEEN_RETIRED: u64 = 4;
+    /// The flow's connection was already in conntrack when the flow was installed, so an upgrade need not rebuild it.
     pub(super) const TRACKED: u64 = 32;
 }

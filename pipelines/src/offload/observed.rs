@@ -1,4 +1,4 @@
-//! Which flows a trace or a capture needs to see. Only those are excluded from offload.
+//! Finds the flows that a trace or capture filter may match. Those must not be offloaded, so that a worker sees their packets.
 
 use dataplane::flows::{Decision, Fields, Segment};
 use dataplane::memory::Kind;
@@ -10,10 +10,10 @@ use crate::observe::observers::Observers;
 use crate::packet::headers::HOP_LIMIT;
 use crate::tables::{Role, Tables};
 
-/// Outer source ports are in Linux's ephemeral range, or above.
+/// The lowest outer UDP source port of a VXLAN packet: the start of Linux's ephemeral range.
 const FIRST_SOURCE_PORT: u16 = 32_768;
 
-/// Whether an observer could select a packet of the flow, as it arrives or as it leaves.
+/// Whether a trace or capture filter could match a packet of the flow, on ingress or on egress.
 pub(super) fn is_selected(
     observers: &Observers,
     tables: &Tables,
@@ -41,7 +41,7 @@ fn may_match_frame(filter: &Filter, fields: &Fields) -> bool {
     filter.pick(segment.write(&mut [0; Segment::MAX_LEN])).is_some()
 }
 
-/// The kernel chooses the outer MAC addresses and the source port, so any of them may match.
+/// Whether a filter could match the flow's outer headers. The kernel chooses their MAC addresses and source port, so those always match.
 fn may_match_tunnel(filter: &Filter, tables: &Tables, devices: &Devices, fields: &Fields) -> bool {
     let role = devices.find(fields.device).map(|device| &tables.port(device.port).role);
     let (Some((peer, _)), Some(Role::Underlay(underlay))) = (fields.tunnel(), role) else {

@@ -41,11 +41,11 @@ impl Prober {
         devices: &Devices,
         decision: &Decision,
     ) -> bool {
-        self.decide(state, tables, devices, decision.matched).as_ref() == Some(decision)
+        self.decide_flow(state, tables, devices, decision.matched).as_ref() == Some(decision)
     }
 
-    /// Whether the pipeline would still make an offloaded flow's decision after `seconds` without a packet. Never true for a connection
-    /// that is not established, since conntrack may evict it. Changes no state.
+    /// Whether an offloaded flow's decision will still be valid after `seconds` of idleness. Always false for a connection that is not
+    /// established, since conntrack may evict it. Changes no state.
     pub(super) fn stays_valid_for(
         &mut self,
         state: &mut WorkerState,
@@ -54,7 +54,7 @@ impl Prober {
         decision: &Decision,
         seconds: u32,
     ) -> bool {
-        // Only the tables' clock advances: rate limiters would remember a later `state.now`.
+        // Advance only `state.tick`. Advancing `state.now` would leave a future time in the rate limiters.
         let (now, counters) = (state.tick, std::mem::take(&mut state.balancing));
         state.tick = now.after(seconds);
         let forecast =
@@ -73,8 +73,7 @@ impl Prober {
         events: Events,
     ) -> bool {
         if events.follows_syn_ack {
-            // For a connection without a reply yet, an ACK has the same effect as a SYN-ACK, and unlike a SYN-ACK it can safely be
-            // repeated.
+            // Replay the SYN-ACK as a plain ACK: it has the same effect on an unanswered connection, and is safe to repeat.
             self.walk(state, tables, devices, decision.result.reversed(), tcp::ACK, Mode::Replay);
         }
         let packets = [(events.has_data, tcp::ACK), (events.has_fin, tcp::FIN | tcp::ACK)];
@@ -86,7 +85,7 @@ impl Prober {
 
     /// The decision for the packets with these fields; `None` if the kernel cannot apply it, or if conntrack lacks an entry for it.
     /// Conntrack does not change.
-    pub(super) fn decide(
+    pub(super) fn decide_flow(
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
@@ -96,7 +95,7 @@ impl Prober {
         self.walk(state, tables, devices, fields, tcp::ACK, Mode::Inspect)
     }
 
-    /// The decision for the replies to a SYN, if it also holds for the SYN-ACK and that would be conntrack's first reply.
+    /// The offload decision for the replies to a SYN; `None` unless it is the same for the SYN-ACK and conntrack has seen no reply yet.
     pub(super) fn decide_reply(
         &mut self,
         state: &mut WorkerState,
@@ -124,10 +123,11 @@ impl Prober {
         let probe = Segment { fields, ttl: HOP_LIMIT, tcp_flags };
         let frame = probe.write(&mut buffer);
         let mut packet = Packet::holding(&mut self.0, from, frame).ok()?;
-        // The flow cache is bypassed: it would wrongly record that this flow's packets do not change conntrack.
+        // Disable the flow cache, or it would cache the result of this synthetic packet, which does not update conntrack as a real one
+        // does.
         let cache = state.cache.take();
         let decision = encapsulate(tables, fields, &mut packet).and_then(|()| {
-            probe::run(mode, || derive_decision(state, tables, devices, &probe, &mut packet))
+            probe::with_mode(mode, || derive_decision(state, tables, devices, &probe, &mut packet))
         });
         state.cache = cache;
         self.0.give(packet.into_frame());
@@ -188,7 +188,7 @@ fn derive_decision(
         .then_some(())?;
     let ports @ [from, to] = [packet.in_port, egress.port].map(|port| tables.port(port));
     let [is_from_peer, is_to_peer] = ports.map(|port| matches!(port.role, Role::Tunnel(_)));
-    // The kernel writes the outer headers.
+    // Packets for a peer skip the egress steps, since the kernel's VXLAN device encapsulates them.
     if !is_to_peer {
         walk::emit::<Untraced>(state, tables, egress, packet).continue_value()?;
     }
@@ -202,7 +202,7 @@ fn derive_decision(
     })
 }
 
-/// Whether a stage on the way reads the ports or tracks the connection.
+/// Whether any stage that the flow passes reads its transport ports or tracks its connection.
 fn depends_on_ports(
     state: &WorkerState,
     tables: &Tables,
@@ -214,5 +214,5 @@ fn depends_on_ports(
     let addresses = decision.matched.sockets().map(|socket| socket.ip().into());
     let pair =
         AddressPair { ports: [from, to], segment, protocol: decision.matched.protocol, addresses };
-    decision.translates() || stateful::reads_pair(state, tables, &pair)
+    decision.translates() || stateful::inspects_pair(state, tables, &pair)
 }

@@ -22,11 +22,11 @@ use crate::tables::published::Published;
 use crate::tables::services::Services;
 use crate::tables::{Identity, Port, Role, Segment, Tables};
 
-/// The flows that a change may forward differently.
+/// The set of offloaded flows that a table change can affect.
 #[derive(Debug, Clone)]
 pub struct Scope {
-    /// A bit for each hash of a [`Key`]; `None` for all flows.
-    keys: Option<Box<[u64; HASH_VALUES / 64]>>,
+    /// A bitmap indexed by the hash of each changed [`Key`]; `None` if the change affects all flows.
+    changed_keys: Option<Box<[u64; HASH_VALUES / 64]>>,
 }
 
 /// The hashed keys of the table rows that a flow depends on, for its ingress and its egress.
@@ -36,7 +36,7 @@ pub(super) type Dependencies = [[u16; 12]; 2];
 enum Key {
     Port(PortId),
     Segment(SegmentId),
-    /// How a network treats new connections. Only service flows depend on it.
+    /// The settings of a network that affect only new connections, and so only service flows.
     NewConnections(SegmentId),
     Address(Address),
     Mac(MacAddr),
@@ -46,10 +46,9 @@ const HASH_VALUES: usize = 1 << u16::BITS;
 
 impl Scope {
     /// Every flow.
-    pub const ALL: Self = Self { keys: None };
+    pub const ALL: Self = Self { changed_keys: None };
 
-    /// The flows that `new` may forward differently from `old`, or whose connections it ends. The cost is proportional to the number of
-    /// table pages that differ.
+    /// The flows that a change from `old` to `new` can affect. The cost is proportional to the number of table pages that differ.
     pub fn between(old: &Tables, new: &Tables) -> Self {
         let mut scope = Self::empty();
         scope.add_tables(old, new);
@@ -73,18 +72,18 @@ impl Scope {
     }
 
     pub(super) fn includes(&self, dependencies: &Dependencies) -> bool {
-        self.keys.as_ref().is_none_or(|keys| {
+        self.changed_keys.as_ref().is_none_or(|keys| {
             let bit = |hash: &u16| keys[usize::from(*hash) / 64] >> (hash % 64);
             dependencies.as_flattened().iter().fold(0, |bits, hash| bits | bit(hash)) & 1 != 0
         })
     }
 
     fn empty() -> Self {
-        Self { keys: Some(Box::new([0; _])) }
+        Self { changed_keys: Some(Box::new([0; _])) }
     }
 
     fn add(&mut self, key: Key) {
-        if let Some(keys) = &mut self.keys {
+        if let Some(keys) = &mut self.changed_keys {
             let hash = key.hash();
             keys[usize::from(hash) / 64] |= 1 << (hash % 64);
         }
@@ -152,7 +151,7 @@ impl Scope {
         vnis.difference(&other.vnis).for_each(|(_, segment)| self.add(Key::Segment(segment)));
     }
 
-    /// A host route affects the flows of its own network, and those that the kernel sends over the link that all networks share.
+    /// Adds the networks whose host routes have changed and, if there are any, the link to the host's kernel that all networks share.
     fn add_host_link(&mut self, tables: &Tables, link: &HostLink, other: &HostLink) {
         let HostLink { routes, entries, takes_all_replies } = link;
         if (entries, takes_all_replies) != (&other.entries, &other.takes_all_replies) {
@@ -188,7 +187,7 @@ impl Scope {
             return;
         }
         match port.role {
-            // SNAT refuses packets to the tunnels' UDP port.
+            // A new VXLAN port can affect any flow, because SNAT drops packets to that port.
             Role::Underlay(_) => *self = Self::ALL,
             _ => self.add(Key::Port(id)),
         }
@@ -203,13 +202,15 @@ impl Scope {
                 guarded,
                 services,
                 routes,
-                // Only floods, ARP and ND read these.
+                // These fields affect only floods, ARP and ND, which are never offloaded.
                 members: _,
                 unknown_neighbor: _,
                 snooping: _,
             } = segment;
             // Clients are SNATed to the gateway's first addresses.
-            let gateway = gateway.as_ref().map(|own| (own.mac, own.first(true), own.first(false)));
+            let gateway = gateway
+                .as_ref()
+                .map(|own| (own.mac, own.first_address(true), own.first_address(false)));
             let host_stack = host.as_ref().map(|host| host.port);
             let services = services.as_ref().map(|services| services.has_no_health_checks);
             (gateway, ageing, host_stack, guarded, services, routes)
@@ -239,19 +240,19 @@ pub(super) fn dependencies(
     devices: &Devices,
     decision: &Decision,
 ) -> Dependencies {
-    let keys_of = |end: &Fields| {
+    let dependencies_of = |end: &Fields| {
         let device = devices.find(end.device).map_or(PortId(u16::MAX), |device| device.port);
         let (port, segment) = devices.end(tables, end).unwrap_or((device, SegmentId::NONE));
         let [source, destination] = end.sockets().map(|socket| Address::from(socket.ip()));
         let [source_mac, destination_mac] = end.stations();
-        // The MAC address and the port of an address's owner need not be the flow's.
-        let owner = |address| {
+        // The endpoint that owns an address may have another MAC address and port than the flow, so those are dependencies too.
+        let owner_keys = |address| {
             let mac = tables.neighbors.find(Neighbor { segment, address });
             let port = mac.and_then(|mac| tables.stations.find(fdb::Key::new(segment, mac)?));
             [mac.map(Key::Mac), port.map(Key::Port)].map(|key| key.unwrap_or(Key::Address(address)))
         };
         let [[source_owner, source_port], [destination_owner, destination_port]] =
-            [source, destination].map(owner);
+            [source, destination].map(owner_keys);
         [
             Key::Port(device),
             Key::Port(port),
@@ -267,7 +268,7 @@ pub(super) fn dependencies(
             destination_port,
         ]
     };
-    [&decision.matched, &decision.result].map(|end| keys_of(end).map(Key::hash))
+    [&decision.matched, &decision.result].map(|end| dependencies_of(end).map(Key::hash))
 }
 
 impl Key {
@@ -283,7 +284,7 @@ impl Key {
     }
 }
 
-/// How published ports reach this host. The network of each port changes only with that network's services.
+/// The fields that determine how published ports reach this host. The port-to-network map is omitted, since it changes only with services.
 fn ingress_path(published: &Published) -> impl PartialEq {
     let Published { underlay, station, addresses, entrances: _ } = published;
     (underlay, station, addresses)

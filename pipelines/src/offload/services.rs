@@ -1,8 +1,8 @@
-//! Derives [service flows](dataplane::flows::ServiceFlow) from the flows that workers have installed for single TCP connections, so
-//! that the client's next connections need no worker.
+//! Derives [service flows](dataplane::flows::ServiceFlow) from offloaded TCP connections, so that the same client's later connections to
+//! the service need no worker.
 //!
-//! A service flow repeats what the pipeline did for one connection, for every other client port. That is exact if the client's port
-//! matters only to the choice of a backend and to one entry of the NAT table. A change that can affect a service flow revokes it.
+//! A service flow generalises one connection to all client ports. That is correct if the client's port affects only the choice of backend
+//! and one NAT entry. Any table change that can affect a service flow revokes it.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -30,16 +30,16 @@ use crate::tables::services::{Balance, Listener, Service, Services};
 #[derive(Default)]
 pub(super) struct ServiceFlows {
     /// `None` until the tc programs can use the NAT table.
-    pub(super) shared: Option<ServiceTable>,
-    /// The number of connections that a worker has handled although a service flow might have.
+    pub(super) service_table: Option<ServiceTable>,
+    /// The number of TCP connections to services and backends that a worker has handled, instead of a service flow.
     pub(super) missed_connections: u64,
-    /// One of those connections since the last sweep, for each flow that they need.
+    /// One sample connection for each service flow that the next sweep should install.
     samples: HashMap<Decision, Fields>,
     /// The service and the port of each Maglev table in the kernel.
-    rings: [Option<(Arc<Service>, u16)>; ServiceTable::RINGS],
+    maglev_users: [Option<(Arc<Service>, u16)>; ServiceTable::MAGLEV_TABLES],
 }
 
-/// What a sweep has for deriving flows.
+/// The parts of the sweeper that deriving service flows needs.
 pub(super) struct Context<'a> {
     pub(super) table: &'a Table,
     pub(super) devices: &'a Devices,
@@ -48,7 +48,7 @@ pub(super) struct Context<'a> {
     pub(super) state: &'a mut WorkerState,
 }
 
-/// The decisions for both directions of a connection whose client port no stage but NAT reads.
+/// The request and reply decisions of a connection that can be generalised to a service flow.
 struct Sample<'t> {
     request: Decision,
     reply: Decision,
@@ -57,8 +57,8 @@ struct Sample<'t> {
 }
 
 impl ServiceFlows {
-    /// Notes a new flow, if it has the requests of a TCP connection to a service or a backend.
-    pub(super) fn note(&mut self, tables: &Tables, devices: &Devices, decision: Decision) {
+    /// Keeps a newly offloaded flow as a sample, if it is the client's side of a TCP connection to a service or backend.
+    pub(super) fn add_sample(&mut self, tables: &Tables, devices: &Devices, decision: Decision) {
         let Decision { matched, .. } = decision;
         if matched.protocol != TCP || !matched.has_ports() {
             return;
@@ -68,13 +68,13 @@ impl ServiceFlows {
             services.find(listener).is_some() || services.has_backend(listener)
         }) {
             self.missed_connections += 1;
-            if self.shared.is_some() {
+            if self.service_table.is_some() {
                 self.samples.insert(without_client_port(decision, 0), matched);
             }
         }
     }
 
-    /// Installs the service flows of the connections that were noted since the last call.
+    /// Installs service flows for the samples collected since the last call.
     pub(super) fn install(&mut self, mut context: Context<'_>) {
         let samples = std::mem::take(&mut self.samples);
         if samples.is_empty() || context.table.is_observed() {
@@ -83,15 +83,16 @@ impl ServiceFlows {
         let generation = context.state.connections.tracking_generation();
         let mut excluded_segments = HashSet::new();
         for fields in samples.into_values() {
-            let Some(sample) = context.sample(fields) else { continue };
+            let Some(sample) = context.build_sample(fields) else { continue };
             if excluded_segments.insert(sample.segment) {
                 let ports = (0..=u16::MAX).filter(|port| context.is_backend_port(&sample, *port));
-                ports
-                    .for_each(|port| self.shared.iter().for_each(|table| table.exclude_port(port)));
+                ports.for_each(|port| {
+                    self.service_table.iter().for_each(|table| table.exclude_port(port))
+                });
             }
             self.install_sample(&context, &sample);
         }
-        // A worker that records a return path revokes the flows that it sees, which may not include these.
+        // A worker may have added a return path meanwhile and missed the new flows when it revoked, so check the generation again.
         fence(SeqCst);
         if context.state.connections.tracking_generation() != generation {
             context.table.retire_service_flows();
@@ -101,21 +102,21 @@ impl ServiceFlows {
     fn install_sample(&mut self, context: &Context<'_>, sample: &Sample<'_>) -> Option<()> {
         let Sample { request, reply, segment, services } = *sample;
         let flows = [without_client_port(request, 0), without_client_port(reply, 1)];
-        // A peer tracks the connections of its own clients.
+        // Connections from remote clients need no conntrack entry here, because the client's host tracks them.
         if request.matched.tunnel().is_some() {
             (!request.translates() && !reply.translates()).then_some(())?;
             return flows.iter().try_for_each(|flow| context.insert(flow, ServiceFlow::Stateless));
         }
         let ([client, service], [source, backend]) =
             (request.matched.sockets(), request.result.sockets());
-        let balanced = services.find(Listener { protocol: TCP, socket: service.into() });
-        let (station, idle) = match balanced {
+        let vip_service = services.find(Listener { protocol: TCP, socket: service.into() });
+        let (station, idle) = match vip_service {
             Some(balanced) => {
                 (balanced.backend_at(backend.into())?.station, balanced.settings().idle)
             }
             None => (request.matched.stations()[1], IdleTimeout::of(TCP)),
         };
-        // The entry that a worker would create for this connection now.
+        // Build the conntrack entry that a worker would create now, to check that the sample connection is typical.
         let entry = Connection {
             segment,
             protocol: TCP,
@@ -127,21 +128,21 @@ impl ServiceFlows {
             idle,
         };
         let WorkerState { connections, tick, .. } = &*context.state;
-        let way = Target::ToService(entry.service);
-        let lookup = Lookup { segment, protocol: TCP, client: entry.client, way };
+        let target = Target::ToService(entry.service);
+        let lookup = Lookup { segment, protocol: TCP, client: entry.client, way: target };
         let is_typical = source == client
             && connections.find(&lookup, *tick)?.connection == entry
             && context.tables.admits(Neighbor { segment, address: entry.client.address })
-            && balanced.map_or(entry.is_direct(), |balanced| balanced.accepts_new(&entry));
+            && vip_service.map_or(entry.is_direct(), |balanced| balanced.accepts_new(&entry));
         is_typical.then_some(())?;
-        let backends = match balanced {
-            Some(balanced) => self.backends(context.table, balanced, &entry)?,
+        let backends = match vip_service {
+            Some(balanced) => self.backend_choice(context.table, balanced, &entry)?,
             None => Backends::One(backend),
         };
-        self.shared.as_ref()?.set_conntrack(connections.kernel_parameters(&entry));
-        // The reply's flows come first, so that they are ready for the first SYN-ACK.
-        let kinds = [(backend, backends), (service, Backends::One(backend))];
-        for (flow, (selector, backends)) in flows.iter().zip(kinds).rev() {
+        self.service_table.as_ref()?.set_conntrack(connections.kernel_parameters(&entry));
+        // Install the reply direction first, so that it is ready for the first SYN-ACK.
+        let selectors = [(backend, backends), (service, Backends::One(backend))];
+        for (flow, (selector, backends)) in flows.iter().zip(selectors).rev() {
             context
                 .insert(flow, ServiceFlow::Tracked { selector, last_word: entry.last_word() })?;
             context.insert(flow, ServiceFlow::Lookup { segment, backends })?;
@@ -151,7 +152,7 @@ impl ServiceFlows {
 
     /// How the tc programs choose among a service's backends. `None` if the choice depends on earlier connections, or if there is no
     /// room for its Maglev table.
-    fn backends(
+    fn backend_choice(
         &mut self,
         table: &Table,
         service: &Arc<Service>,
@@ -162,30 +163,32 @@ impl ServiceFlows {
         let Some(ring) = service.maglev() else {
             return Some(Backends::One(sample.backend.into()));
         };
-        let is_same = |user: &Option<(Arc<Service>, u16)>| {
+        let is_same_service = |user: &Option<(Arc<Service>, u16)>| {
             user.as_ref().is_some_and(|user| Arc::ptr_eq(&user.0, service) && user.1 == port)
         };
-        if let Some(number) = self.rings.iter().position(is_same) {
+        if let Some(number) = self.maglev_users.iter().position(is_same_service) {
             return Some(Backends::Ring(number));
         }
-        (service.backends().len() <= ServiceTable::RING_BACKENDS).then_some(())?;
-        let used: HashSet<_> = table.entries().filter_map(|entry| entry.ring()).collect();
-        let number = (0..ServiceTable::RINGS).find(|number| !used.contains(number))?;
+        (service.backends().len() <= ServiceTable::MAX_BACKENDS).then_some(())?;
+        let used_rings: HashSet<_> = table.entries().filter_map(|entry| entry.ring()).collect();
+        let number =
+            (0..ServiceTable::MAGLEV_TABLES).find(|number| !used_rings.contains(number))?;
         let sockets =
             service.backends().iter().map(|backend| service.backend_socket(backend, port));
-        let selectors = sockets.map(|socket: Socket| table.selector(SocketAddr::from(socket)));
-        let owners = ring.owners().map(|owner| owner.to_le_bytes()[0]);
-        self.shared.as_ref()?.set_ring(number, selectors, owners);
-        self.rings[number] = Some((Arc::clone(service), port));
+        let selectors = sockets.map(|socket: Socket| table.socket_hash(SocketAddr::from(socket)));
+        let owners = ring.slot_owners().map(|owner| owner.to_le_bytes()[0]);
+        self.service_table.as_ref()?.set_maglev_table(number, selectors, owners);
+        self.maglev_users[number] = Some((Arc::clone(service), port));
         Some(Backends::Ring(number))
     }
 }
 
 impl<'a> Context<'a> {
-    fn sample(&mut self, fields: Fields) -> Option<Sample<'a>> {
+    fn build_sample(&mut self, fields: Fields) -> Option<Sample<'a>> {
         let Self { tables, devices, .. } = *self;
-        let request = self.prober.decide(self.state, tables, devices, fields)?;
-        let reply = self.prober.decide(self.state, tables, devices, request.result.reversed())?;
+        let request = self.prober.decide_flow(self.state, tables, devices, fields)?;
+        let reply =
+            self.prober.decide_flow(self.state, tables, devices, request.result.reversed())?;
         let (segment, services) = network_of(tables, devices, &fields)?;
         let sample = Sample { request, reply, segment, services };
         let [client, backend] = request.result.sockets();
@@ -199,13 +202,13 @@ impl<'a> Context<'a> {
             && request.result.stations().iter().all(|mac| ![gateway, RELAY_MAC].contains(mac));
         let is_eligible = is_bridged
             && request.matched.has_ports()
-            && reply.result.reversed() == request.matched.unmarked()
+            && reply.result.reversed() == request.matched.without_dscp()
             && !stateful::prevents_service_flows(self.state, tables, &pair)
             && !self.is_backend_port(&sample, client.port());
         is_eligible.then_some(sample)
     }
 
-    /// Whether the NAT stage may take a packet from or to this port for a backend's.
+    /// Whether `port` may be a backend's port. A client port with that number needs the slow path.
     fn is_backend_port(&self, sample: &Sample<'_>, port: u16) -> bool {
         let filters = [sample.services.backend_ports(), self.state.connections.backend_ports()];
         filters.iter().any(|filter| filter.may_contain(port))
@@ -217,13 +220,13 @@ impl<'a> Context<'a> {
         if self.table.has_service_flow(&decision.matched, kind) {
             return Some(());
         }
-        let is_inserted =
-            self.devices.has_room(from) && self.table.insert_service_flow(decision, kind, TRACKED);
+        let is_inserted = self.devices.has_free_slot(from)
+            && self.table.insert_service_flow(decision, kind, TRACKED);
         is_inserted.then(|| self.devices.take_slot(from))
     }
 }
 
-/// The decision with a wildcard for the client's port, which is the first (source) or the second (destination).
+/// Wildcards the client's port in a decision. `client` is 0 for the source port, and 1 for the destination port.
 fn without_client_port(decision: Decision, client: usize) -> Decision {
     decision.map(|fields| {
         let mut ports = fields.sockets().map(|socket| socket.port());

@@ -13,7 +13,7 @@ use dataplane::time::Nanos;
 use dataplane::wire::ethernet::TAG_LEN;
 
 use super::devices::Devices;
-use super::flags::{SUPERSEDED, SWEPT};
+use super::flags::{SEEN_RETIRED, STALE_EVENTS};
 use super::index::Index;
 use super::migrate;
 use super::probe::Prober;
@@ -27,21 +27,19 @@ use crate::tables::{Tables, conntrack};
 const SECOND: u64 = Nanos::SECOND.0;
 /// How long the kernel keeps forwarding offloaded flows without a sweep.
 const LEASE_NS: u64 = 30 * SECOND;
-/// How long any connection's flow may be idle. It is below the shortest timeout of conntrack, whose entry therefore outlasts the flow.
-/// After that, the flow stays only if its entry [will remain valid](Prober::stays_valid_for).
+/// The initial idle timeout of a connection's flow. It is shorter than every conntrack timeout. It is extended only if the conntrack entry
+/// [will remain valid](Prober::stays_valid_for).
 const CONNECTION_IDLE_NS: u64 = 3 * SECOND;
-/// The most by which an idle flow's lifetime is extended at a time. The other direction's FIN or SYN-ACK can cut the conntrack timeout to a
-/// minute.
+/// The longest single extension of an idle flow's timeout. It is under a minute, since a FIN or SYN-ACK can cut the conntrack timeout to
+/// that.
 const MAX_IDLE_EXTENSION_NS: u64 = 48 * SECOND;
-/// The idle timeout of port-wildcard flows, and of flows whose learned MAC addresses each sweep has to look up.
+/// The idle timeout of port-wildcard flows, and of flows with learned MAC addresses, which cost an FDB lookup per sweep.
 const LONG_IDLE_NS: u64 = 60 * SECOND;
-/// Above this many flows, idle flows are evicted. Up to this number no port has used up its share of the table, and one bucket in a
-/// thousand is full.
+/// The flow count above which idle flows are evicted. Below it, no port reaches its quota and only one bucket in a thousand is full.
 const EVICTION_THRESHOLD: usize = SLOTS / 4;
-/// How long a flow stays after a FIN without a packet, and a retired slot stays untouched for
-/// programs that are still reading it.
+/// The idle timeout of a flow after a FIN. It is also the grace period before a retired slot is reused, for tc programs that still read it.
 const LINGER_NS: u64 = SECOND / 10;
-/// Packets that the kernel has passed to a worker count as lost if their outstanding number does not change for this long.
+/// If the count of missed packets in flight to a worker stays the same for this long, they are assumed lost.
 const BACKLOG_TIMEOUT_NS: u64 = SECOND;
 
 /// Expires, revalidates and counts the flows in the kernel's flow table. There is only one, on the control thread.
@@ -64,8 +62,8 @@ struct SweepPass<'t> {
     /// The time of `CLOCK_MONOTONIC`.
     clock: Nanos,
     /// The time of the last pass, by any process; zero if there was none.
-    previous_ns: u64,
-    has_changed: bool,
+    last_pass_ns: u64,
+    tables_changed: bool,
 }
 
 impl Sweeper {
@@ -102,19 +100,19 @@ impl Sweeper {
         [self.state.connections, self.state.flows] = tables;
     }
 
-    /// The number of TCP connections to services and backends that have needed a worker.
+    /// The number of TCP connections to services and backends that a worker has handled, instead of a service flow.
     pub const fn missed_connections(&self) -> u64 {
         self.services.missed_connections
     }
 
     /// Installs service flows from now on. The tc programs must use the current NAT table, which must not be replaced.
     pub fn set_service_table(&mut self, table: ServiceTable) {
-        self.services.shared = Some(table);
+        self.services.service_table = Some(table);
     }
 
-    /// The data of service flows, once they are in use.
+    /// The table that service flows share with the tc programs; `None` until [`Sweeper::set_service_table`].
     pub const fn service_table(&self) -> Option<&ServiceTable> {
-        self.services.shared.as_ref()
+        self.services.service_table.as_ref()
     }
 
     /// Creates conntrack entries for the flows inherited from a process of release 713f164. `now` is the workers' time.
@@ -122,8 +120,8 @@ impl Sweeper {
         migrate::adopt(&self.table, &self.state.connections, tables, &self.devices, now.tick());
     }
 
-    /// Updates conntrack for the packets that the kernel has forwarded in the flows that a table change can affect, and revokes such
-    /// service flows. Call it before these tables are replaced.
+    /// Prepares a table change: syncs conntrack with the offloaded flows in `scope`, and revokes the service flows in it. Call it before
+    /// `tables` is replaced.
     pub fn replay(&mut self, scope: &Scope, tables: &Tables, now: Nanos) {
         self.set_time(now);
         let Self { table, devices, prober, state, index, .. } = self;
@@ -138,11 +136,11 @@ impl Sweeper {
                 entry.retire();
             }
         }
-        // See `Table::retire_service_flows`.
+        // Orders the retirements before the caller's later accesses: see `Table::retire_service_flows`.
         fence(SeqCst);
     }
 
-    /// Whether the last sweep has left a slot in use.
+    /// Whether any flow table slot was in use at the last sweep.
     pub fn has_flows(&self) -> bool {
         self.devices.used_slots() > 0
     }
@@ -157,7 +155,7 @@ impl Sweeper {
         for entry in table.entries() {
             if !self.index.is_recorded(entry) {
                 self.index.record(entry, tables, &self.devices);
-                self.services.note(tables, &self.devices, entry.decision());
+                self.services.add_sample(tables, &self.devices, entry.decision());
             }
             if !entry.is_live()
                 || !entry.is_unused()
@@ -169,19 +167,18 @@ impl Sweeper {
         }
         self.finish_pass(clock);
         let Self { devices, prober, state, services, .. } = self;
-        services.shared.iter().for_each(|shared| shared.set_time(now, clock));
+        services.service_table.iter().for_each(|shared| shared.set_time(now, clock));
         services.install(Context { table: &table, devices, tables, prober, state });
     }
 
-    /// As [`Sweeper::sweep`], and revokes every flow that these tables decide differently. All workers must have
-    /// switched to them.
+    /// Like [`Sweeper::sweep`], but also revokes every flow that `tables` forward differently. All workers must already use these tables.
     pub fn revalidate(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
         self.revalidate_in(&Scope::ALL, tables, now, clock);
     }
 
     /// Like [`Sweeper::revalidate`], but only for the flows that the changes since the last call can affect.
     pub fn revalidate_in(&mut self, scope: &Scope, tables: &Tables, now: Nanos, clock: Nanos) {
-        let pass = SweepPass { has_changed: true, ..self.begin_pass(tables, now, clock) };
+        let pass = SweepPass { tables_changed: true, ..self.begin_pass(tables, now, clock) };
         for entry in Arc::clone(&self.table).entries() {
             if self.index.is_in_scope(scope, entry) {
                 self.index.record(entry, tables, &self.devices);
@@ -193,16 +190,16 @@ impl Sweeper {
 
     fn begin_pass<'t>(&mut self, tables: &'t Tables, now: Nanos, clock: Nanos) -> SweepPass<'t> {
         self.set_time(now);
-        let previous_ns = self.table.leased_until().0.saturating_sub(LEASE_NS);
-        SweepPass { tables, clock, previous_ns, has_changed: false }
+        let last_pass_ns = self.table.leased_until().0.saturating_sub(LEASE_NS);
+        SweepPass { tables, clock, last_pass_ns, tables_changed: false }
     }
 
     /// Retires the flows that have been idle longest, until the table is below the threshold or none is idle.
     fn evict_idle(&self, clock: Nanos) {
-        let live = || self.table.entries().filter(Entry::is_live);
-        let excess = live().count().saturating_sub(EVICTION_THRESHOLD);
+        let live_flows = || self.table.entries().filter(Entry::is_live);
+        let excess = live_flows().count().saturating_sub(EVICTION_THRESHOLD);
         let with_idle_time =
-            live().filter(Entry::is_unused).map(|entry| (idle_ns(entry, clock), entry));
+            live_flows().filter(Entry::is_unused).map(|entry| (idle_ns(entry, clock), entry));
         let mut idle: Vec<_> = with_idle_time.filter(|(ns, _)| *ns >= CONNECTION_IDLE_NS).collect();
         if excess < idle.len() {
             // Of equally old flows, those in the fullest buckets are evicted first.
@@ -212,7 +209,7 @@ impl Sweeper {
     }
 
     fn finish_pass(&mut self, clock: Nanos) {
-        self.devices.set_slots(self.index.slot_counts());
+        self.devices.set_slot_counts(self.index.slot_counts());
         if clock >= self.next_backlog_check {
             self.table.write_off(&mut self.backlogs);
             self.next_backlog_check = Nanos(clock.0 + BACKLOG_TIMEOUT_NS);
@@ -223,27 +220,27 @@ impl Sweeper {
     /// Counts, expires and revalidates one flow, and frees its slot once no program can be reading it.
     fn sweep_flow(&mut self, pass: SweepPass<'_>, entry: Entry<'_>) {
         let (notes, decision) = (entry.notes(), &entry.decision());
-        let is_used = self.count(pass.tables, entry, decision);
-        if is_used || notes.changed_ns.load(Relaxed) == 0 {
+        let has_new_packets = self.update_counters(pass.tables, entry, decision);
+        if has_new_packets || notes.changed_ns.load(Relaxed) == 0 {
             notes.changed_ns.store(pass.clock.0, Relaxed);
         }
         let idle_ns = idle_ns(entry, pass.clock);
-        if self.is_current(pass, entry, decision, idle_ns)
+        if self.revalidate_flow(pass, entry, decision, idle_ns)
             && entry.is_live()
             && let Some(deadline_ns) = self.deadline_ns(pass, entry, decision, idle_ns)
         {
             return self.index.set_deadline(entry, deadline_ns);
         }
         entry.retire();
-        if notes.flags.fetch_or(SWEPT, Relaxed) & SWEPT == 0 {
+        if notes.flags.fetch_or(SEEN_RETIRED, Relaxed) & SEEN_RETIRED == 0 {
             notes.changed_ns.store(pass.clock.0, Relaxed);
         } else if idle_ns >= LINGER_NS {
-            self.index.free(entry);
+            self.index.free_slot(entry);
         }
     }
 
     /// Whether the pipeline would still make a flow's decision. Updates conntrack and the FDB for the flow's new packets.
-    fn is_current(
+    fn revalidate_flow(
         &mut self,
         pass: SweepPass<'_>,
         entry: Entry<'_>,
@@ -254,17 +251,19 @@ impl Sweeper {
             return false;
         }
         if entry.is_service_flow() {
-            return !pass.has_changed;
+            return !pass.tables_changed;
         }
         if !decision.matched.has_ports() {
             // Revalidating a flow from a learning port also refreshes its source MAC address in the FDB.
-            let is_refreshed = idle_ns == 0 && self.devices.learns(pass.tables, &decision.matched);
-            return !(pass.has_changed || is_refreshed) || self.probe_is_unchanged(pass, decision);
+            let is_refreshed =
+                idle_ns == 0 && self.devices.learns_macs(pass.tables, &decision.matched);
+            return !(pass.tables_changed || is_refreshed)
+                || self.probe_is_unchanged(pass, decision);
         }
         match take_events(entry, |events| self.replay_since_last_pass(pass, decision, events)) {
             Some(is_current) => is_current,
             // Idle flows are revoked instead of revalidated, which keeps a large table change quick.
-            None if pass.has_changed => {
+            None if pass.tables_changed => {
                 idle_ns < SECOND && entry.is_live() && self.probe_is_unchanged(pass, decision)
             }
             None => true,
@@ -279,21 +278,21 @@ impl Sweeper {
         decision: &Decision,
         idle_ns: u64,
     ) -> Option<u64> {
-        let timeout =
+        let deadline_after =
             |timeout_ns: u64| (idle_ns < timeout_ns).then(|| clock.0 + timeout_ns - idle_ns);
         if !decision.matched.has_ports() {
-            return timeout(LONG_IDLE_NS);
+            return deadline_after(LONG_IDLE_NS);
         } else if entry.ending() != 0 {
-            return timeout(LINGER_NS);
+            return deadline_after(LINGER_NS);
         } else if idle_ns < CONNECTION_IDLE_NS {
-            return timeout(CONNECTION_IDLE_NS);
+            return deadline_after(CONNECTION_IDLE_NS);
         } else if self.index.uses_learned_mac(entry) && idle_ns >= LONG_IDLE_NS {
             return None;
         } else if clock.0 < self.index.deadline_ns(entry) {
             return Some(self.index.deadline_ns(entry));
         }
-        // The extension grows with the idle time, so that flows with a short conntrack timeout are extended too. The conntrack entry has to
-        // outlast the flow.
+        // Extend in proportion to the idle time, so that connections with short timeouts get an extension too. It is granted only if the
+        // conntrack entry outlasts it.
         let extension_ns = (3 * idle_ns).min(MAX_IDLE_EXTENSION_NS);
         let seconds = Nanos(extension_ns + CONNECTION_IDLE_NS).tick().0;
         let is_kept =
@@ -315,19 +314,19 @@ impl Sweeper {
         };
         let ends = [(matched, matched.stations()[0]), (result, result.stations()[1])];
         ends.into_iter().all(|(end, mac)| {
-            !self.devices.learns(tables, end) || is_on_same_port(end, mac) == Some(true)
+            !self.devices.learns_macs(tables, end) || is_on_same_port(end, mac) == Some(true)
         })
     }
 
-    /// Applies a flow's recorded TCP events to conntrack. If sweeps have been missed, as without a daemon, the packets may have passed at
-    /// any time while the kernel kept forwarding. They are applied at intervals throughout that time, so that no short timeout expires.
+    /// Applies a flow's recorded TCP events to conntrack. After missed sweeps, as while the daemon was down, the packets' times are
+    /// unknown. The events are then applied at intervals across the gap, so that no short conntrack timeout expires.
     fn replay_since_last_pass(
         &mut self,
         pass: SweepPass<'_>,
         decision: &Decision,
         events: Events,
     ) -> bool {
-        let (now, previous_ns) = (self.state.now, pass.previous_ns);
+        let (now, previous_ns) = (self.state.now, pass.last_pass_ns);
         let gap_ns = if previous_ns == 0 { 0 } else { pass.clock.0.saturating_sub(previous_ns) };
         let steps =
             (1..=gap_ns.min(LEASE_NS) / CONNECTION_IDLE_NS).map(|step| step * CONNECTION_IDLE_NS);
@@ -345,7 +344,7 @@ impl Sweeper {
     }
 
     /// Adds a flow's new packets to the counters of its ports. Returns whether it had any.
-    fn count(&self, tables: &Tables, entry: Entry<'_>, decision: &Decision) -> bool {
+    fn update_counters(&self, tables: &Tables, entry: Entry<'_>, decision: &Decision) -> bool {
         let (packets, bytes) = entry.take_counts();
         if entry.is_lookup() {
             self.state.balancing.begun.add(bytes);
@@ -353,19 +352,19 @@ impl Sweeper {
         } else if packets == 0 {
             return false;
         }
-        for (from, overhead) in self.counters(tables, &decision.matched) {
+        for (from, overhead) in self.port_counters(tables, &decision.matched) {
             from.rx_packets.add(packets);
             from.rx_bytes.add(bytes + packets * overhead);
         }
-        for (to, overhead) in self.counters(tables, &decision.result) {
+        for (to, overhead) in self.port_counters(tables, &decision.result) {
             to.tx_packets.add(packets);
             to.tx_bytes.add(bytes + packets * overhead);
         }
         true
     }
 
-    /// The counters at one end of a flow, each with the bytes of outer headers that it includes.
-    fn counters(
+    /// The port counters for a flow's ingress or egress, each with the per-packet encapsulation overhead that it counts.
+    fn port_counters(
         &self,
         tables: &Tables,
         end: &Fields,
@@ -384,7 +383,7 @@ impl Sweeper {
     }
 }
 
-/// The time since a sweep first saw the flow, its latest packet, or its retirement.
+/// The time since a flow's last activity: its installation, latest packet or retirement, as observed by a sweep.
 fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
     match entry.notes().changed_ns.load(Relaxed) {
         0 => 0,
@@ -394,6 +393,6 @@ fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
 
 /// Passes a flow's recorded TCP events to `replay`, unless conntrack has already seen a later packet.
 fn take_events(entry: Entry<'_>, replay: impl FnOnce(Events) -> bool) -> Option<bool> {
-    let is_needed = || entry.notes().flags.load(Relaxed) & SUPERSEDED == 0;
+    let is_needed = || entry.notes().flags.load(Relaxed) & STALE_EVENTS == 0;
     entry.take_events(|events| is_needed().then(|| replay(events)))?
 }

@@ -56,7 +56,7 @@ fn decap<T: Trace>(
     let (address, port) = (underlay.address, underlay.port);
     let outer = match Decap::of(packet.data(), packet.offload, address, port) {
         Ok(outer) => outer,
-        // Without any inbound SA, an ESP packet skips decryption and arrives here.
+        // Decryption is skipped if there are no inbound SAs, so ESP packets arrive here.
         Err(drops::NOT_TUNNELED) if ipsec::is_esp(address, packet) => {
             return drop(drops::UNKNOWN_SPI);
         }
@@ -99,8 +99,8 @@ pub(crate) fn underlay_of(tables: &Tables, port: PortId) -> Option<(&Underlay, b
     }
 }
 
-/// The offload state of the inner frame of a packet with a partial checksum, behind `outer` bytes of headers. A kernel peer on the same
-/// hypervisor leaves the inner checksum partial, and a VXLAN device also merges segments.
+/// Rebases a packet's offload metadata onto its inner frame, which starts `outer` bytes in. A kernel peer on the same hypervisor sends
+/// inner packets with partial checksums or as GSO packets.
 #[cold]
 #[inline(never)]
 fn inner_offload(packet: &Packet, outer: u8) -> Offload {
@@ -160,8 +160,7 @@ fn is_from_peer_endpoint(
     is_peer_endpoint(tables, from, key, source_ip)
 }
 
-/// Whether a MAC address is an endpoint of the peer and may use the `source_ip` IP address. `None` stands for a source address that is
-/// never valid.
+/// Whether a MAC address belongs to one of the peer's endpoints, and that endpoint owns `source_ip`. A `source_ip` of `None` is invalid.
 #[inline(always)]
 pub(crate) fn is_peer_endpoint(
     tables: &Tables,
@@ -177,8 +176,8 @@ pub(crate) fn is_peer_endpoint(
     owner_mac.is_some_and(|mac| mac.to_u64() == key.mac_word()) || is_unspecified(address)
 }
 
-/// Handles a frame that is not from one of the peer's endpoints. Frames from its kernel, relayed frames and snooped IGMP and MLD pass.
-/// Reachability (convergence) probes are punted to the host stack, and the rest is dropped.
+/// Handles a peer's frame whose source is not one of its endpoints. Frames from its kernel, relayed frames, IGMP and MLD pass; reachability
+/// probes are punted; the rest is dropped.
 #[cold]
 #[inline(never)]
 fn check_other_source(
@@ -203,7 +202,7 @@ fn check_other_source(
     let is_relayed = addresses.source == published::RELAY_MAC.to_u64() && from.services.is_some();
     let is_from_kernel = addresses.source == from.gateway_mac
         && matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6)
-        && host_port::spans_hosts(tables, from);
+        && host_port::allows_remote_kernel(tables, from);
     if is_relayed || is_from_kernel || is_allowed_snooping(tables, from.segment, addresses, packet)
     {
         return Continue(());

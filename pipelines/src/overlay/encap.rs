@@ -18,9 +18,9 @@ use crate::tables::tunnels::{Network, Tunnel, Underlay};
 use crate::tables::{Port, Role, Tables};
 use crate::{drops, egress, ipsec};
 
-/// The number of packets that get their headers before any of them is encrypted. The cipher then does not stall on those writes, and still
-/// finds the data in the first-level cache.
-const GROUP_LEN: usize = 8;
+/// How many packets are encapsulated before they are encrypted together. The delay avoids store-forwarding stalls, and the data still fits
+/// the L1 cache.
+const CRYPTO_GROUP_LEN: usize = 8;
 
 /// The headroom is prefetched this many packets ahead, because the headroom of a whole batch would not stay in the first-level cache.
 const PREFETCH_DISTANCE: usize = 24;
@@ -39,7 +39,9 @@ pub fn leave<T: Trace>(
             Some(network) if network.sealed => {
                 let packets = slice::from_mut(packet);
                 let emitted =
-                    encrypt::<T>(state, tunnel, network, egress, packets, |_| Continue(()));
+                    encap_and_encrypt::<T>(state, tunnel, network, egress, packets, |_| {
+                        Continue(())
+                    });
                 emitted.refused.map_or(Continue(()), Break)
             }
             Some(network) => encap::<T>(state, tunnel, network, egress, packet),
@@ -52,7 +54,7 @@ pub fn leave<T: Trace>(
 
 /// Checks the MTU, writes the outer headers and encrypts, for a run of packets to one peer.
 #[inline(never)]
-pub(crate) fn run(
+pub(crate) fn encap_batch(
     state: &mut WorkerState,
     port: &Port,
     tunnel: &Tunnel,
@@ -98,7 +100,7 @@ fn encrypt_packets(
     packets: &mut [Packet],
 ) -> Emitted {
     let check_mtu = |packet: &Packet| egress::fit(port, egress, packet);
-    encrypt::<Untraced>(state, tunnel, network, egress, packets, check_mtu)
+    encap_and_encrypt::<Untraced>(state, tunnel, network, egress, packets, check_mtu)
 }
 
 /// Encrypts segments of the GSO packet `packet` into a batch of datagrams, and returns their number. On `None` the caller must emit the
@@ -121,11 +123,10 @@ pub(crate) fn encrypt_gso(
     ipsec::seal_batch(sa, underlay, segments, batch)
 }
 
-/// Writes the VXLAN and ESP headers of a group of packets, then encrypts the group. The
-/// cache misses of each group overlap with the encryption of the one before. It is inlined so that the loops
-/// disappear for a single packet.
+/// Encapsulates and encrypts packets in groups, so that one group's cache misses overlap with the previous group's encryption. It is
+/// inlined so that the loops disappear for a single packet.
 #[inline(always)]
-fn encrypt<T: Trace>(
+fn encap_and_encrypt<T: Trace>(
     state: &mut WorkerState,
     tunnel: &Tunnel,
     network: Network,
@@ -135,10 +136,10 @@ fn encrypt<T: Trace>(
 ) -> Emitted {
     let (sa, underlay) = (tunnel.outbound_sa(state.worker), &*tunnel.underlay);
     let mut total = Emitted { packets: 0, bytes: 0, refused: None };
-    packets.iter().take(GROUP_LEN).for_each(Packet::prefetch_surroundings);
+    packets.iter().take(CRYPTO_GROUP_LEN).for_each(Packet::prefetch_surroundings);
     while total.refused.is_none() && total.packets < packets.len() {
         let rest = &mut packets[total.packets..];
-        let (group, next_group) = rest.split_at_mut(rest.len().min(GROUP_LEN));
+        let (group, next_group) = rest.split_at_mut(rest.len().min(CRYPTO_GROUP_LEN));
         let Emitted { packets: count, bytes, refused } = Emitted::of(group, |packet| {
             check(packet)?;
             let (hop, fields) = select_headers(tunnel, network, packet)?;
@@ -190,7 +191,7 @@ fn select_headers<'t>(
     Continue((hop, PerPacket { vni, class, source_port: source_port(flow), checksum }))
 }
 
-/// Writes the outer headers, with a gap behind the IP header.
+/// Writes the outer headers, and leaves `gap` bytes after the IP header for ESP.
 #[inline(always)]
 fn write_outer<T: Trace>(
     state: &mut WorkerState,
@@ -199,7 +200,7 @@ fn write_outer<T: Trace>(
     gap: u16,
     packet: &mut Packet,
 ) -> Step {
-    // Writing the headers can fail only for an invalid length, since there is always headroom.
+    // There is always headroom, so only an invalid length can make this fail.
     if hop.write(packet, fields, gap).is_none() {
         return drop(BAD_OFFLOAD);
     }

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_round_trip() {
+    fn ip_addresses_convert_to_words_and_back() {
         for text in ["192.0.2.11", "2001:db8::1", "fe80::42:aff:fe00:941", "255.255.255.255"] {
             let address: IpAddr = text.parse().unwrap();
             assert_eq!(IpAddr::from(Address::from(address)), address);

@@ -43,7 +43,8 @@ impl Fragment {
                 let l4 = l3 + header + size_of::<ipv6::Fragment>();
                 let end = l3 + ipv6::HEADER_LEN + usize::from(ip.payload_length.get());
                 let identification = fragment.identification.get();
-                // If more extension headers follow in a first fragment, `l4` points at the next of them.
+                // In a first fragment with further extension headers, `l4` is the offset of the first of those, not of the transport
+                // header.
                 (fragment.offset_bytes(), identification, fragment.next_header, l4, end)
             }
             Kind::Arp | Kind::Other | Kind::Malformed => return None,

@@ -12,7 +12,7 @@ pub fn layer3<T>(packet: &Packet) -> Option<(&T, &[u8])>
 where
     T: FromBytes + KnownLayout + Immutable + Unaligned,
 {
-    split(packet.data().get(usize::from(packet.layers.l3)..)?)
+    split_header(packet.data().get(usize::from(packet.layers.l3)..)?)
 }
 
 /// The header at the packet's layer 4, if it has one, and what follows it.
@@ -23,12 +23,12 @@ where
 {
     match packet.layers.l4 {
         0 => None,
-        offset => split(packet.data().get(usize::from(offset)..)?),
+        offset => split_header(packet.data().get(usize::from(offset)..)?),
     }
 }
 
 #[inline(always)]
-pub(crate) fn split<T>(bytes: &[u8]) -> Option<(&T, &[u8])>
+pub(crate) fn split_header<T>(bytes: &[u8]) -> Option<(&T, &[u8])>
 where
     T: FromBytes + KnownLayout + Immutable + Unaligned,
 {
@@ -40,7 +40,7 @@ pub(crate) fn header_at<T>(bytes: &[u8], offset: usize) -> Option<&T>
 where
     T: FromBytes + KnownLayout + Immutable + Unaligned,
 {
-    split(bytes.get(offset..)?).map(|(header, _)| header)
+    split_header(bytes.get(offset..)?).map(|(header, _)| header)
 }
 
 pub(crate) fn header_mut<T>(packet: &mut Packet, offset: u8) -> Option<&mut T>

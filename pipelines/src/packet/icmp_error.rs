@@ -125,8 +125,8 @@ impl IcmpError {
 }
 
 fn address_sum(ends: &Ends) -> Sum {
-    let sum = |end: Socket| Sum::of(&end.address.to_v6());
-    sum(ends.source).combine(sum(ends.destination))
+    let sum_of = |end: Socket| Sum::of(&end.address.to_v6());
+    sum_of(ends.source).combine(sum_of(ends.destination))
 }
 
 /// Parses the quoted packet at `l3`. The layer 4 offset is set only for protocols with ports or an echo identifier.

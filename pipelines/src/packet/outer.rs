@@ -43,8 +43,7 @@ pub(crate) const V4_LEN: u8 = 50;
 pub(crate) const V6_LEN: u8 = 70;
 const _: () = assert!(size_of::<V4>() == V4_LEN as usize && size_of::<V6>() == V6_LEN as usize);
 
-/// The outer source address and VNI of a VXLAN packet. They are read without validation, only to detect when the peer
-/// and the network have to be looked up again.
+/// The unvalidated outer source address and VNI of a VXLAN packet. They serve as a cache key for the lookup of its peer and network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mark {
     /// The outer source address.
@@ -145,12 +144,12 @@ impl Decap {
         let ip_payload_len = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN);
         let datagram =
             datagram(frame, ethernet::HEADER_LEN + ipv4::HEADER_LEN, ip_payload_len, &outer.udp)?;
-        let pseudo = || {
+        let pseudo_sum = || {
             let length = outer.udp.length.get();
             checksum::pseudo_v4(ip.source_address, address, protocol::UDP, length)
         };
         if !skips_checksum {
-            verify(&outer.udp, datagram, pseudo)?;
+            verify(&outer.udp, datagram, pseudo_sum)?;
         }
         Ok(Self {
             source: Address::v4(ip.source_address),
@@ -183,12 +182,12 @@ impl Decap {
         let ip_payload_len = Some(usize::from(ip.payload_length.get()));
         let datagram =
             datagram(frame, ethernet::HEADER_LEN + ipv6::HEADER_LEN, ip_payload_len, &outer.udp)?;
-        let pseudo = || {
+        let pseudo_sum = || {
             let length = u32::from(outer.udp.length.get());
             checksum::pseudo_v6(&ip.source_address, &address, protocol::UDP, length)
         };
         if !skips_checksum {
-            verify(&outer.udp, datagram, pseudo)?;
+            verify(&outer.udp, datagram, pseudo_sum)?;
         }
         Ok(Self {
             source: Address::v6(ip.source_address),
@@ -348,8 +347,8 @@ fn write_v4(
     let (ip, rest) = copy_ethernet_and_ip_headers::<ipv4::Header>(template.as_bytes(), frame)?;
     ip.type_of_service = fields.class;
     ip.total_length = total_len.into();
-    let delta = Sum::word(fields.class.into()).combine(Sum::word(total_len));
-    ip.header_checksum = checksum::update(template.ip.header_checksum, Sum::default(), delta);
+    let csum_delta = Sum::word(fields.class.into()).combine(Sum::word(total_len));
+    ip.header_checksum = checksum::update(template.ip.header_checksum, Sum::default(), csum_delta);
     let pseudo_sum = || {
         let (source, destination) = (template.ip.source_address, template.ip.destination_address);
         checksum::pseudo_v4(source, destination, protocol::UDP, datagram)

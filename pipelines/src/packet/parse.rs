@@ -9,15 +9,13 @@ use dataplane::wire::{arp, ethernet, ipv4, ipv6, protocol};
 use zerocopy::IntoBytes;
 
 use crate::drops;
-use crate::packet::headers::split;
+use crate::packet::headers::split_header;
 
 /// The maximum number of VLAN tags inside a segment: a service tag and a customer tag.
 const MAX_TAGS: usize = 2;
 
-/// A frame's MAC addresses, as words: see [`MacAddr::to_u64`](dataplane::ids::MacAddr::to_u64).
-/// A `MacAddr` passed by value is split into octets and reassembled, at about 30 instructions each
-/// time. Steps also pass these words on instead of reading them again, because an acquire load in
-/// the FDB keeps the compiler from reusing earlier loads.
+/// A frame's MAC addresses as integers ([`MacAddr::to_u64`](dataplane::ids::MacAddr::to_u64)), which saves about 30 instructions per use
+/// over `MacAddr`. Stages pass them on, because the FDB's acquire loads would make the compiler read the frame again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MacAddresses {
     /// The destination MAC.
@@ -55,14 +53,14 @@ pub fn complete(packet: &Packet) -> Step {
 
 /// Parses a frame outside the pipeline, allowing as many VLAN tags as an endpoint may send.
 pub fn parse(frame: &[u8]) -> Layers {
-    match split::<ethernet::Header>(frame) {
+    match split_header::<ethernet::Header>(frame) {
         Some((header, _)) => layers(frame, header.ethertype.get(), || false),
         None => MALFORMED,
     }
 }
 
-/// The layers of `frame`, whose Ethernet header is complete and says `ethertype`. `is_trunk`
-/// tells whether its port is a trunk, and is called only for tagged frames.
+/// Parses the layers of a frame with a complete Ethernet header. `is_trunk` tells whether the ingress port is a trunk, and is called only
+/// for tagged frames.
 #[inline(always)]
 pub(crate) fn layers(frame: &[u8], ethertype: u16, is_trunk: impl FnOnce() -> bool) -> Layers {
     match ethertype {
@@ -77,26 +75,28 @@ pub(crate) fn layers(frame: &[u8], ethertype: u16, is_trunk: impl FnOnce() -> bo
 /// The layers of an untagged IPv4 packet without options that is not a later fragment.
 #[inline(always)]
 pub(crate) fn plain_ipv4(frame: &[u8], ethertype: u16) -> Option<Layers> {
-    const L3: usize = ethernet::HEADER_LEN;
-    let (header, rest) = split::<ipv4::Header>(frame.get(L3..)?)?;
+    const L3_OFFSET: usize = ethernet::HEADER_LEN;
+    let (header, rest) = split_header::<ipv4::Header>(frame.get(L3_OFFSET..)?)?;
     let total_len = usize::from(header.total_length.get());
     let is_plain = ethertype == ethernet::IPV4
         && header.version_ihl == 0x45
         && (ipv4::HEADER_LEN..=ipv4::HEADER_LEN + rest.len()).contains(&total_len)
         && header.fragment_offset_bytes() == 0;
-    is_plain.then(|| layers_at(Kind::Ipv4, L3, L3 + ipv4::HEADER_LEN, header.protocol))
+    is_plain
+        .then(|| layers_at(Kind::Ipv4, L3_OFFSET, L3_OFFSET + ipv4::HEADER_LEN, header.protocol))
 }
 
 /// The layers of an untagged IPv6 packet with TCP or UDP directly behind its header.
 #[inline(always)]
 pub(crate) fn plain_ipv6(frame: &[u8], ethertype: u16) -> Option<Layers> {
-    const L3: usize = ethernet::HEADER_LEN;
-    let (header, rest) = split::<ipv6::Header>(frame.get(L3..)?)?;
+    const L3_OFFSET: usize = ethernet::HEADER_LEN;
+    let (header, rest) = split_header::<ipv6::Header>(frame.get(L3_OFFSET..)?)?;
     let is_plain = ethertype == ethernet::IPV6
         && header.is_version_6()
         && usize::from(header.payload_length.get()) <= rest.len()
         && matches!(header.next_header, protocol::TCP | protocol::UDP);
-    is_plain.then(|| layers_at(Kind::Ipv6, L3, L3 + ipv6::HEADER_LEN, header.next_header))
+    is_plain
+        .then(|| layers_at(Kind::Ipv6, L3_OFFSET, L3_OFFSET + ipv6::HEADER_LEN, header.next_header))
 }
 
 #[inline(never)]
@@ -105,7 +105,7 @@ fn parse_tagged(frame: &[u8], is_trunk: impl FnOnce() -> bool) -> Layers {
     let max_tags = MAX_TAGS + usize::from(is_trunk());
     let mut offset = ethernet::HEADER_LEN;
     for _ in 0..max_tags {
-        let Some((tag, _)) = frame.get(offset..).and_then(split::<ethernet::Tag>) else {
+        let Some((tag, _)) = frame.get(offset..).and_then(split_header::<ethernet::Tag>) else {
             return MALFORMED;
         };
         offset += ethernet::TAG_LEN;
@@ -117,13 +117,13 @@ fn parse_tagged(frame: &[u8], is_trunk: impl FnOnce() -> bool) -> Layers {
             _ => return layers_at(Kind::Other, offset, 0, 0),
         }
     }
-    // Kernels strip any number of priority tags, so a packet behind more tags must not pass unchecked.
+    // Too many tags. The receiver's kernel strips any number of priority tags, so the packet would bypass the checks.
     MALFORMED
 }
 
 #[inline(always)]
 fn parse_ipv4(frame: &[u8], l3: usize) -> Layers {
-    let Some((header, rest)) = split::<ipv4::Header>(&frame[l3..]) else { return MALFORMED };
+    let Some((header, rest)) = split_header::<ipv4::Header>(&frame[l3..]) else { return MALFORMED };
     let Some(options_len) = header.length().map(|length| length - ipv4::HEADER_LEN) else {
         return MALFORMED;
     };
@@ -140,7 +140,7 @@ fn parse_ipv4(frame: &[u8], l3: usize) -> Layers {
 
 #[inline(always)]
 fn parse_ipv6(frame: &[u8], l3: usize) -> Layers {
-    let Some((header, rest)) = split::<ipv6::Header>(&frame[l3..]) else { return MALFORMED };
+    let Some((header, rest)) = split_header::<ipv6::Header>(&frame[l3..]) else { return MALFORMED };
     let length = usize::from(header.payload_length.get());
     if !header.is_version_6() || length > rest.len() {
         return MALFORMED;
@@ -166,14 +166,13 @@ fn parse_ipv6_extensions(packet: &[u8], l3: usize) -> Layers {
 
 #[inline(always)]
 fn parse_arp(frame: &[u8], l3: usize) -> Layers {
-    match split::<arp::Packet>(&frame[l3..]) {
+    match split_header::<arp::Packet>(&frame[l3..]) {
         Some((packet, _)) if packet.is_ethernet_ipv4() => layers_at(Kind::Arp, l3, 0, 0),
         _ => MALFORMED,
     }
 }
 
-/// Builds the layers. Offsets above 255 count as malformed: a receiver would read such a transport header, but the
-/// pipeline could not check it.
+/// Builds the layer offsets. A packet with an offset above 255 is marked malformed, since its transport header could not be checked.
 #[inline(always)]
 fn layers_at(kind: Kind, l3: usize, l4: usize, protocol: u8) -> Layers {
     let layers = |l3, l4, protocol| Layers { kind, l3, l4, protocol, ..Layers::UNKNOWN };

@@ -32,7 +32,7 @@ pub struct Headers {
     pub protocol: u8,
 }
 
-/// The first bytes of TCP, UDP and SCTP.
+/// The source and destination ports, with which TCP, UDP and SCTP headers start.
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Ports {
@@ -129,7 +129,7 @@ impl Ends {
     }
 
     #[inline(always)]
-    const fn ports(&self) -> Sum {
+    const fn port_sum(&self) -> Sum {
         Sum::word(self.source.port).combine(Sum::word(self.destination.port))
     }
 
@@ -154,7 +154,7 @@ impl Ends {
 #[inline(always)]
 pub fn rewrite(packet: &mut Packet, headers: &Headers, old: &Ends, new: &Ends) {
     let l4_offset = headers.l4.and_then(|l4| u16::try_from(l4).ok());
-    // A partial checksum may belong to a packet that is tunnelled inside this one.
+    // The partial checksum is this packet's only if `csum_start` is its transport header. Otherwise it is that of an encapsulated packet.
     let is_partial = packet.offload.checksum == Checksum::Partial
         && l4_offset == Some(packet.offload.csum_start);
     replace(packet.data_mut(), headers, (old, new), is_partial);
@@ -164,12 +164,12 @@ pub fn rewrite(packet: &mut Packet, headers: &Headers, old: &Ends, new: &Ends) {
 /// pseudo-header.
 #[inline(always)]
 pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), is_partial: bool) {
-    let addresses = [old.address_sum(), new.address_sum()];
+    let address_sums = [old.address_sum(), new.address_sum()];
     if headers.kind == Kind::Ipv4 {
         let Some(ip) = header_mut::<ipv4::Header>(frame, headers.l3) else { return };
         ip.source_address = new.source.address.to_v4();
         ip.destination_address = new.destination.address.to_v4();
-        ip.header_checksum = checksum::update(ip.header_checksum, addresses[0], addresses[1]);
+        ip.header_checksum = checksum::update(ip.header_checksum, address_sums[0], address_sums[1]);
     } else {
         let Some(ip) = header_mut::<ipv6::Header>(frame, headers.l3) else { return };
         ip.source_address = new.source.address.to_v6();
@@ -181,15 +181,16 @@ pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), 
     let csum_offset = match headers.protocol {
         protocol::TCP => l4 + usize::from(tcp::CHECKSUM_OFFSET),
         protocol::UDP => l4 + usize::from(udp::CHECKSUM_OFFSET),
-        _ => return rewrite_echo_identifier(frame, headers, addresses, old, new, is_partial),
+        _ => return rewrite_echo_identifier(frame, headers, address_sums, old, new, is_partial),
     };
     (ports.source, ports.destination) = (new.source.port.into(), new.destination.port.into());
     let Some(sum) = header_mut::<U16>(frame, csum_offset) else { return };
     if is_partial {
-        *sum = checksum::update_partial(*sum, addresses[0], addresses[1]);
+        *sum = checksum::update_partial(*sum, address_sums[0], address_sums[1]);
         return;
     }
-    let (old, new) = (addresses[0].combine(old.ports()), addresses[1].combine(new.ports()));
+    let (old, new) =
+        (address_sums[0].combine(old.port_sum()), address_sums[1].combine(new.port_sum()));
     // A zero UDP checksum means none, and a computed zero is sent as all ones (RFC 768).
     if headers.protocol == protocol::TCP {
         *sum = checksum::update(*sum, old, new);
@@ -215,7 +216,7 @@ fn rewrite_echo_identifier(
         return;
     };
     let Some(echo) = header_mut::<icmp::Echo>(frame, l4 + icmp::HEADER_LEN) else { return };
-    // An echo's identifier is stored as the requester's port and the other port is zero, so ORing them yields it.
+    // One of the two ports holds the echo identifier and the other is zero, so OR yields the identifier.
     let identifiers = [old, new].map(|ends| ends.source.port | ends.destination.port);
     echo.identifier = identifiers[1].into();
     let Some(header) = header_mut::<icmp::Header>(frame, l4) else { return };

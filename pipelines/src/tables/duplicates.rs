@@ -26,7 +26,7 @@ pub struct DuplicateEvent {
     pub key: Key,
     /// The port on which the address was seen.
     pub seen_at: PortId,
-    /// The port where the address is configured, is held or was learned before; `None` if no endpoint has it.
+    /// The port that owns the address, by configuration or earlier learning; `None` if no endpoint has it.
     pub belongs: Option<PortId>,
     /// The action taken.
     pub outcome: Outcome,
@@ -57,7 +57,7 @@ pub struct DuplicateRecord {
 /// The events that one worker has recorded.
 #[derive(Debug)]
 pub struct DuplicateLog {
-    sets: Box<[[Slot; WAYS]]>,
+    buckets: Box<[[Slot; WAYS]]>,
     missed_events: Counter,
 }
 
@@ -66,13 +66,13 @@ pub struct DuplicateLog {
 struct Slot([AtomicU64; 5]);
 
 const SEQUENCE_WORD: usize = 0;
-const KEY: usize = 1;
-const PORTS: usize = 2;
-const COUNT: usize = 3;
-const TIMES: usize = 4;
+const KEY_WORD: usize = 1;
+const PORTS_WORD: usize = 2;
+const COUNT_WORD: usize = 3;
+const TIMES_WORD: usize = 4;
 
 const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
-const SETS: usize = if cfg!(loom) { 1 } else { 64 };
+const BUCKETS: usize = if cfg!(loom) { 1 } else { 64 };
 /// How long an event keeps its slot after it last occurred. The control plane polls the log every second.
 const RETENTION_SECONDS: u32 = 3;
 /// A port number that the control plane never assigns.
@@ -80,8 +80,8 @@ const NO_PORT: PortId = PortId(u16::MAX);
 
 impl Default for DuplicateLog {
     fn default() -> Self {
-        let sets = (0..SETS).map(|_| std::array::from_fn(|_| Slot::default())).collect();
-        Self { sets, missed_events: Counter::default() }
+        let buckets = (0..BUCKETS).map(|_| std::array::from_fn(|_| Slot::default())).collect();
+        Self { buckets, missed_events: Counter::default() }
     }
 }
 
@@ -89,15 +89,15 @@ impl DuplicateLog {
     /// Records an event. Only the worker that owns the log may call this.
     #[cold]
     pub fn note(&self, event: DuplicateEvent, now: Tick) {
-        let set = self.bucket_of(&event);
+        let bucket = self.bucket_of(&event);
         let matches_event = |slot: &&Slot| slot.read().is_some_and(|record| record.matches(&event));
-        if let Some(slot) = set.iter().find(matches_event) {
-            return slot.write(&event, slot.load_word(COUNT) + 1, now);
+        if let Some(slot) = bucket.iter().find(matches_event) {
+            return slot.write(&event, slot.load_word(COUNT_WORD) + 1, now);
         }
         let is_stale = |slot: &&Slot| {
             slot.read().is_none_or(|record| record.last.age(now) >= RETENTION_SECONDS)
         };
-        match set.iter().find(is_stale) {
+        match bucket.iter().find(is_stale) {
             Some(slot) => slot.write(&event, 1, now),
             None => self.missed_events.add(1),
         }
@@ -106,7 +106,7 @@ impl DuplicateLog {
     /// Every record with its slot index, which is stable for the same address and port. A record that is being
     /// written is skipped.
     pub fn iter(&self) -> impl Iterator<Item = (usize, DuplicateRecord)> {
-        let slots = self.sets.iter().flatten().enumerate();
+        let slots = self.buckets.iter().flatten().enumerate();
         slots.filter_map(|(index, slot)| Some((index, slot.read()?)))
     }
 
@@ -118,7 +118,7 @@ impl DuplicateLog {
     fn bucket_of(&self, event: &DuplicateEvent) -> &[Slot; WAYS] {
         let word = event.key.word() ^ u64::from(event.seen_at.0) << 32;
         let hash = (word ^ word >> 29).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        &self.sets[usize::try_from(hash).unwrap_or(0) % self.sets.len()]
+        &self.buckets[usize::try_from(hash).unwrap_or(0) % self.buckets.len()]
     }
 }
 
@@ -146,7 +146,9 @@ impl Slot {
         let sequence = self.load_word(SEQUENCE_WORD);
         self.0[SEQUENCE_WORD].store(sequence.wrapping_add(1), Ordering::Relaxed);
         fence(Ordering::Release);
-        for (index, word) in [(KEY, key.word()), (PORTS, ports), (COUNT, count), (TIMES, times)] {
+        for (index, word) in
+            [(KEY_WORD, key.word()), (PORTS_WORD, ports), (COUNT_WORD, count), (TIMES_WORD, times)]
+        {
             self.0[index].store(word, Ordering::Relaxed);
         }
         self.0[SEQUENCE_WORD].store(sequence.wrapping_add(2), Ordering::Release);
@@ -156,7 +158,7 @@ impl Slot {
     fn read(&self) -> Option<DuplicateRecord> {
         let sequence = self.0[SEQUENCE_WORD].load(Ordering::Acquire);
         let [key, ports, count, times] =
-            [KEY, PORTS, COUNT, TIMES].map(|index| self.load_word(index));
+            [KEY_WORD, PORTS_WORD, COUNT_WORD, TIMES_WORD].map(|index| self.load_word(index));
         fence(Ordering::Acquire);
         if !sequence.is_multiple_of(2) || self.load_word(SEQUENCE_WORD) != sequence {
             return None;
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn record_keeps_the_latest_event_and_a_count() {
+    fn repeated_duplicate_mac_events_update_one_record_and_its_count() {
         let log = DuplicateLog::default();
         let moved = event(1, 3, Outcome::Moved);
         log.note(moved, Tick(5));
@@ -259,7 +261,7 @@ mod tests {
         log.note(first, Tick(5));
         (1..1_000_000).for_each(|n| log.note(event(n, 3, Outcome::Misplaced), Tick(6)));
         let snapshot = records(&log);
-        assert_eq!(snapshot.len(), SETS * WAYS);
+        assert_eq!(snapshot.len(), BUCKETS * WAYS);
         assert!(snapshot.iter().any(|record| record.sighting == first), "an unread record is kept");
         assert_eq!(log.missed(), 1_000_000 - u64::try_from(snapshot.len()).unwrap());
         (0..67)
@@ -278,7 +280,7 @@ mod tests {
             }
             let recorded: u64 = records(&log).iter().map(|record| record.count).sum();
             prop_assert_eq!(recorded + log.missed(), u64::try_from(sightings.len()).unwrap());
-            prop_assert!(records(&log).len() <= SETS * WAYS);
+            prop_assert!(records(&log).len() <= BUCKETS * WAYS);
         }
     }
 }

@@ -15,7 +15,7 @@ pub trait Key: Copy + Eq + fmt::Debug {
     /// Hashes the key with a random odd `seed`, so that the upper bits depend on the whole key.
     fn mix(self, seed: u64) -> u64;
 
-    /// A cheaper test than equality for long keys: true for equal ones, and seldom for others.
+    /// A cheap pre-check for long keys: always true for equal keys, and rarely true for different ones.
     #[inline(always)]
     fn resembles(self, other: Self) -> bool {
         self == other
@@ -28,9 +28,8 @@ pub trait Value: Copy + fmt::Debug {
     const VACANT: Self;
 }
 
-/// A hash table over copy-on-write pages. Each bucket has `WAYS` slots and is filled from the front. An entry that
-/// does not fit goes to the next bucket with room, and each bucket that it skips counts it, so nearly every search
-/// ends in the first bucket. The table doubles at a load of 75 %.
+/// A hash table in copy-on-write pages, with `WAYS` slots per bucket. Full buckets overflow into the next one and count their overflows, so
+/// nearly every lookup reads one bucket. The table doubles at a load of 75 %.
 #[derive(Debug, Clone)]
 pub struct Map<K, V, const WAYS: usize> {
     buckets: Pages<Bucket<K, V, WAYS>>,
@@ -65,9 +64,9 @@ impl<K: Key, V: Value, const WAYS: usize> Bucket<K, V, WAYS> {
     /// The first slot whose key resembles `key`. Branch-free, since the result cannot be predicted.
     #[inline(always)]
     fn candidate_slot(&self, key: K) -> Option<usize> {
-        let select =
+        let pick_match =
             |found, way: usize| select_unpredictable(self.keys[way].resembles(key), way, found);
-        Some((0..WAYS).rev().fold(WAYS, select)).filter(|&way| way < WAYS)
+        Some((0..WAYS).rev().fold(WAYS, pick_match)).filter(|&way| way < WAYS)
     }
 
     /// Removes an entry, and moves the last one into its slot.

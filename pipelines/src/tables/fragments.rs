@@ -38,7 +38,7 @@ struct Row {
 }
 
 struct WaitingDatagram {
-    /// The datagram's key, without a segment, since one fragment may be looked up for a service and for egress NAT.
+    /// The datagram's key with the segment cleared, so that the DNAT and the SNAT lookup of a fragment share one entry.
     key: Key,
     port: PortId,
     deadline: Nanos,
@@ -60,9 +60,9 @@ pub(crate) struct Translation {
     /// The rewritten Ethernet header.
     pub(crate) l2: ethernet::Header,
     /// Whether the fragment was sent back out of its ingress port.
-    pub(crate) is_reflected: bool,
+    pub(crate) is_hairpin: bool,
     /// The payload length of the first fragment. Later fragments must start at or beyond it.
-    pub(crate) first_len: u16,
+    pub(crate) first_payload_len: u16,
     /// The final verdict, for a packet to or from an external host.
     pub(crate) verdict: Option<Verdict>,
 }
@@ -95,7 +95,7 @@ impl Fragments {
         now: Nanos,
     ) {
         let (key, translation) =
-            (first.key(segment), Translation { first_len: first.length, ..translation });
+            (first.key(segment), Translation { first_payload_len: first.length, ..translation });
         self.datagrams[key.table_index()] = Some(Row { key, recorded_at: now, translation });
         let key = first.key(SegmentId::NONE);
         if let Some(index) = self.waiting.iter().position(|waiting| waiting.key == key) {
@@ -104,7 +104,8 @@ impl Fragments {
         }
     }
 
-    /// Looks up a non-first fragment. Without a translation yet, it may wait within the quota of `quota_port`.
+    /// Looks up the translation for a non-first fragment. If there is none yet, the fragment may wait, charged to the quota of
+    /// `quota_port`.
     pub(crate) fn find(
         &mut self,
         segment: SegmentId,
@@ -130,14 +131,14 @@ impl Fragments {
         self.retry_at
     }
 
-    /// Notes that the waiting fragments are being retried. Those that keep waiting set the next due time.
+    /// Clears the retry timer before held fragments are retried. Fragments that must keep waiting set it again.
     pub(crate) fn begin_retry(&mut self, now: Nanos) {
         self.retry_at = Nanos(now.0 + REORDER_TIMEOUT.0);
     }
 
     /// The time until which a datagram's fragments wait for the first one; `None` if too many datagrams are waiting.
     fn wait_deadline(&mut self, key: Key, port: PortId, now: Nanos) -> Option<Nanos> {
-        // An entry is kept past its deadline, because otherwise the datagram's held fragments would start a new wait when they are retried.
+        // Keep entries past their deadline, or a retried fragment would start a new wait instead of timing out.
         self.waiting.retain(|waiting| now.since(waiting.deadline) < REORDER_TIMEOUT);
         if let Some(waiting) = self.waiting.iter().find(|waiting| waiting.key == key) {
             return Some(waiting.deadline);
@@ -153,7 +154,7 @@ impl Fragments {
 
 impl Translation {
     pub(crate) const fn overlaps_first(&self, fragment: &Fragment) -> bool {
-        fragment.offset < self.first_len
+        fragment.offset < self.first_payload_len
     }
 }
 

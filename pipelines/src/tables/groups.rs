@@ -30,7 +30,7 @@ impl exact::Value for List {
     const VACANT: Self = NO_MEMBERS;
 }
 
-/// The list of a group without members. Such a group reaches only the ports that receive every group.
+/// The port list of a group without members. Its packets go only to multicast router ports and ports of unknown membership.
 pub const NO_MEMBERS: List = List(u16::MAX - 1);
 
 /// The maximum number of port lists.

@@ -1,5 +1,4 @@
-//! The subnets that the host has routes to, and the addresses by which published ports are known on the
-//! shared link and between hosts.
+//! The host kernel's routes into networks, and the addresses that identify this host in published-port traffic.
 
 use std::sync::Arc;
 
@@ -17,8 +16,7 @@ pub struct HostLink {
     pub routes: Arc<Vec<(Subnet, SegmentId)>>,
     /// The addresses for this host's published ports, for each IP version.
     pub entries: Vec<Entry>,
-    /// Whether replies of published ports go to the kernel even if their requests came by AF_XDP:
-    /// the underlay has switched to sockets since.
+    /// Whether all replies of published ports go through the kernel, because the underlay has switched from AF_XDP to sockets.
     pub takes_all_replies: bool,
 }
 
@@ -27,15 +25,14 @@ pub struct HostLink {
 pub struct Entry {
     /// The kernel's DNAT target for published ports that are not [bound to one host address](super::published::Frontend::slot).
     pub target: Address,
-    /// The address that replaces `target` in relayed packets, by which peers return replies: the underlay's address, or a synthetic one
-    /// ([`alias`]). Without an underlay it equals `target`.
+    /// The address that replaces `target` in packets relayed to peers, so that replies return to this host. It is the underlay address or
+    /// an [`alias`], or `target` itself without an underlay.
     pub address: Address,
 }
 
 impl Entry {
-    /// The address that stands for this host in connections to the published ports with this [host address
-    /// hash](super::published::Frontend::slot).
-    pub(crate) fn address_of(self, slot: u32) -> Address {
+    /// The frontend address in conntrack for a published port with this [host address hash](super::published::Frontend::slot).
+    pub(crate) fn frontend_address(self, slot: u32) -> Address {
         let [high, low] = self.target.to_words();
         if slot == 0 { self.address } else { Address::from_words([high, low | u64::from(slot)]) }
     }
@@ -65,20 +62,24 @@ impl HostLink {
 }
 
 /// The prefixes of the synthetic addresses that identify hosts: 127.0.0.0/8 and 100::/64 (RFC 6666), which no host has on a link.
-const ALIASES_V4: u64 = 0xffff_7f00_0000;
-const ALIASES_V6: u64 = 0x0100 << 48;
+const ALIAS_PREFIX_V4: u64 = 0xffff_7f00_0000;
+const ALIAS_PREFIX_V6: u64 = 0x0100 << 48;
 
-/// The address that stands for a host in relayed packets where its underlay address cannot: for
-/// clients of the other IP version, and for replies that must not use direct server return.
+/// A synthetic address that identifies a host in relayed packets. It replaces the underlay address for clients of the other IP version, and
+/// where direct server return must be prevented.
 ///
-/// IPv4 aliases have 24 bits. They are distinct for IPv4 hosts within one /8, and a hash for IPv6 hosts.
+/// IPv4 aliases have 24 bits: the low bits of an IPv4 host's address, or a hash of an IPv6 host's.
 pub fn alias(host: Address, is_v4: bool) -> Address {
     let [high, low] = host.to_words();
     let bits = if host.is_v4() { low } else { mix(mix(high) ^ low) };
-    Address::from_words(if is_v4 { [0, ALIASES_V4 | bits & 0xff_ffff] } else { [ALIASES_V6, bits] })
+    Address::from_words(if is_v4 {
+        [0, ALIAS_PREFIX_V4 | bits & 0xff_ffff]
+    } else {
+        [ALIAS_PREFIX_V6, bits]
+    })
 }
 
 pub(crate) fn is_alias(address: Address) -> bool {
     let [high, low] = address.to_words();
-    high == ALIASES_V6 || high == 0 && low >> 24 == ALIASES_V4 >> 24
+    high == ALIAS_PREFIX_V6 || high == 0 && low >> 24 == ALIAS_PREFIX_V4 >> 24
 }

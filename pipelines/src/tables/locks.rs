@@ -14,7 +14,7 @@ pub(crate) const fn lines_for(count: usize) -> usize {
 }
 
 impl<'a> Locks<'a> {
-    pub(crate) fn try_one(self, bucket: usize) -> Option<Locked<'a>> {
+    pub(crate) fn try_lock(self, bucket: usize) -> Option<Locked<'a>> {
         let word = &self.0[bucket / LINE_BITS].0[bucket / 64 % 8];
         let bit = 1 << (bucket % 64);
         (word.fetch_or(bit, Ordering::Acquire) & bit == 0).then(|| Locked { word, bit })
@@ -22,11 +22,11 @@ impl<'a> Locks<'a> {
 
     /// Locks two buckets, which may be the same.
     pub(crate) fn try_both(self, first: usize, second: usize) -> Option<[Option<Locked<'a>>; 2]> {
-        let first_guard = self.try_one(first)?;
+        let first_guard = self.try_lock(first)?;
         if first == second {
             return Some([Some(first_guard), None]);
         }
-        Some([Some(first_guard), Some(self.try_one(second)?)])
+        Some([Some(first_guard), Some(self.try_lock(second)?)])
     }
 }
 

@@ -10,8 +10,8 @@ use compact::Compact;
 
 /// The number of slots in a Maglev table. It is a prime, so that every step size visits all of them. With a hundred backends each one's
 /// share is right within 1 %.
-pub const RING_SIZE: usize = SIZE as usize;
-const SIZE: u32 = 65_537;
+pub const RING_SIZE: usize = SLOT_COUNT as usize;
+const SLOT_COUNT: u32 = 65_537;
 
 /// The lookup table: the number of a candidate for each slot. Copies share its memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct Candidate {
     pub weight: u16,
 }
 
-/// A candidate's order of preference over the slots.
+/// A backend's Maglev permutation: the order in which it tries to claim slots.
 struct Permutation {
     backend_index: u16,
     offset: u32,
@@ -54,7 +54,7 @@ impl Ring {
         let permutations: Vec<_> = weighted_candidates.into_iter().map(Permutation::of).collect();
         let slot_owners = populate(&permutations)?;
         let backend_index = |index: &u16| permutations[usize::from(*index)].backend_index;
-        Some(Self(match Compact::of(&permutations, &slot_owners) {
+        Some(Self(match Compact::compress(&permutations, &slot_owners) {
             Some(compact) => Storage::Compact(compact),
             None => Storage::Full(slot_owners.iter().map(backend_index).collect()),
         }))
@@ -63,12 +63,12 @@ impl Ring {
     /// The index of the backend that a flow hash selects.
     #[inline(always)]
     pub fn pick(&self, flow: u64) -> usize {
-        self.backend_at(scale_hash(flow, SIZE)).into()
+        self.backend_at(scale_hash(flow, SLOT_COUNT)).into()
     }
 
     /// The index of each slot's backend.
-    pub(crate) fn owners(&self) -> impl Iterator<Item = u16> {
-        (0..SIZE).map(|slot| self.backend_at(slot))
+    pub(crate) fn slot_owners(&self) -> impl Iterator<Item = u16> {
+        (0..SLOT_COUNT).map(|slot| self.backend_at(slot))
     }
 
     #[inline(always)]
@@ -84,8 +84,8 @@ impl Permutation {
     fn of((backend_index, candidate): (u16, &Candidate)) -> Self {
         Self {
             backend_index,
-            offset: scale_hash(mix(candidate.identity), SIZE),
-            skip: 1 + scale_hash(mix(candidate.identity ^ u64::MAX), SIZE - 1),
+            offset: scale_hash(mix(candidate.identity), SLOT_COUNT),
+            skip: 1 + scale_hash(mix(candidate.identity ^ u64::MAX), SLOT_COUNT - 1),
             weight: candidate.weight.into(),
         }
     }
@@ -93,7 +93,7 @@ impl Permutation {
     #[inline(always)]
     fn next_slot(&self, slot: u32) -> u32 {
         let sum = slot + self.skip;
-        sum.min(sum.wrapping_sub(SIZE))
+        sum.min(sum.wrapping_sub(SLOT_COUNT))
     }
 }
 
@@ -148,7 +148,7 @@ mod tests {
     }
 
     fn owners(ring: &Ring) -> Vec<u16> {
-        ring.owners().collect()
+        ring.slot_owners().collect()
     }
 
     /// The Maglev table as release 713f164 builds it, which later releases must match so that all hosts choose the same backend.
@@ -156,12 +156,12 @@ mod tests {
         let scale_hash = |hash: u64, limit| usize::try_from(((hash >> 32) * limit) >> 32).unwrap();
         let max_weight =
             candidates.iter().map(|candidate| u32::from(candidate.weight)).max().unwrap();
-        let start = |(number, candidate): (u16, &Candidate)| {
+        let first_cursor = |(number, candidate): (u16, &Candidate)| {
             let next = scale_hash(mix(candidate.identity), 65_537);
             let step = 1 + scale_hash(mix(candidate.identity ^ u64::MAX), 65_536);
             (number, *candidate, next, step, 0)
         };
-        let mut permutations: Vec<_> = (0..).zip(candidates).map(start).collect();
+        let mut permutations: Vec<_> = (0..).zip(candidates).map(first_cursor).collect();
         permutations.sort_by_key(|(_, candidate, ..)| candidate.identity);
         let (mut slots, mut free) = (vec![u16::MAX; 65_537], 65_537);
         loop {
@@ -195,7 +195,7 @@ mod tests {
                 );
             }
         }
-        // Identical candidates, which the compact formula cannot distinguish.
+        // Backends with the same identity, which the compact table cannot distinguish.
         for copies in [2, 3] {
             assert_matches_released_table(std::iter::repeat_n(
                 Candidate { identity: 67, weight: 1 },
@@ -272,11 +272,11 @@ mod tests {
     }
 
     #[test]
-    fn maglev_table_needs_a_nonzero_weight_and_selects_every_backend() {
+    fn maglev_table_is_built_only_with_a_nonzero_weight_and_uses_every_backend() {
         assert_eq!(Ring::new(&[]), None);
         assert_eq!(Ring::new(&[Candidate { identity: 1, weight: 0 }]), None);
         let ring = Ring::new(&candidates(3)).unwrap();
-        let picks: Vec<_> = (0..3000).map(|flow| ring.pick(mix(flow))).collect();
-        assert!((0..3).all(|n| picks.iter().filter(|picks| **picks == n).count() > 900));
+        let picked_backends: Vec<_> = (0..3000).map(|flow| ring.pick(mix(flow))).collect();
+        assert!((0..3).all(|n| picked_backends.iter().filter(|picks| **picks == n).count() > 900));
     }
 }

@@ -133,7 +133,7 @@ mod tests {
                 let mac = value.map(|value| MacAddr::from_u64(value.into()));
                 ((neighbor(segment, host, v6), mac), (mac_key(segment, host), value.map(PortId)))
             };
-            // Removing every key from the empty table first also gets the unused ones checked.
+            // Start by removing every possible key, so that keys which are never inserted are checked too.
             let all_keys = (1..4).flat_map(|segment| (0..257).map(move |host| (segment, host, false, None)));
             let (neighbors, macs) = all_keys.chain(steps).map(entries).unzip();
             check_against_hash_map(Neighbors::new(0x1234_5678_9abc_def1), neighbors);

@@ -124,8 +124,7 @@ impl Tables {
         self.segments.row(segment.index())
     }
 
-    /// The port of the TAP that attaches the host's kernel to a network, while the host has addresses there. It has the gateway's MAC
-    /// address.
+    /// The network's host port: the TAP that attaches the host's kernel, with the gateway's MAC address. `None` if there is none.
     pub fn host_port(&self, segment: SegmentId) -> Option<PortId> {
         let gateway = self.segment(segment)?.gateway.as_ref()?;
         self.stations.find(fdb::Key::new(segment, gateway.mac)?)

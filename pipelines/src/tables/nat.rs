@@ -37,14 +37,15 @@ impl Tables {
         if self.is_client_snat(connection) {
             return true;
         }
-        // The client is external. The host that it connected to stores the client's next hop in place of the backend's MAC address.
+        // A published port. On the ingress host, the entry's MAC field holds the client's next hop, so it is not compared with the
+        // backend's.
         let is_ingress_host = self.peer_at(service.address).is_none();
         let published = services.published(Frontend::at(protocol, service));
         let backend = published.and_then(|service| service.backend_at(backend));
         backend.is_some_and(|backend| is_ingress_host || backend.station == mac)
     }
 
-    /// Whether packets can create entries in the conntrack table of NAT, and in that of ACLs.
+    /// Whether the configuration needs the NAT conntrack table, and whether it needs the ACL one.
     pub fn uses_conntrack(&self) -> [bool; 2] {
         // SNAT is needed only for subnets that the host has no route to; its kernel masquerades the others.
         let has_unrouted_subnet = |segment, routes: &Routes| {
@@ -68,7 +69,7 @@ impl Tables {
         [nat, acl]
     }
 
-    /// Whether these tables have a service's address or port that `next` lacks.
+    /// Whether `next` removes a service address or published port that these tables have.
     pub fn has_services_beyond(&self, next: &Self) -> bool {
         let rows = (0..).map(SegmentId).zip(self.segments.iter());
         self.served != next.served
@@ -78,12 +79,12 @@ impl Tables {
             })
     }
 
-    /// The peer that this address identifies as the host at which a client connected to a published port.
+    /// The tunnel port of the peer with this underlay address or alias.
     pub fn peer_at(&self, entry: Address) -> Option<PortId> {
         if host::is_alias(entry) { self.aliases.find(entry) } else { self.peers.find(entry) }
     }
 
-    /// Whether this address identifies this host as the one at which a client connected to a published port.
+    /// Whether an address is one at which this host receives published-port traffic.
     pub fn is_entry(&self, entry: Address) -> bool {
         self.host.entries.iter().any(|local| local.address == entry)
             || Frontend::slot_of(entry).is_some()
@@ -96,17 +97,17 @@ impl Tables {
         self.disguise(connection.segment, address) == Some(address)
     }
 
-    /// The gateway's address to which clients are SNATed in this network, of the same IP version as `address`.
+    /// The gateway's address for client SNAT in this network, of the same IP version as `address`.
     #[inline(always)]
     pub fn disguise(&self, segment: SegmentId, address: Address) -> Option<Address> {
-        self.segment(segment)?.gateway.as_ref()?.first(address.is_v4())
+        self.segment(segment)?.gateway.as_ref()?.first_address(address.is_v4())
     }
 
     fn is_egress_nat(&self, connection: &Connection) -> bool {
         self.exit.as_ref().is_some_and(|exit| exit.is_snat_of(connection))
     }
 
-    /// Whether the initiator is stored in the `backend` field, as for egress NAT, client SNAT and return paths.
+    /// Whether an entry is stored reversed, with its initiator in the `backend` field, as for all kinds of SNAT.
     pub fn is_turned(&self, connection: &Connection) -> bool {
         self.is_egress_nat(connection)
             || self.is_client_snat(connection)

@@ -179,7 +179,7 @@ impl Identity {
         identity
     }
 
-    pub(crate) fn first(&self, is_v4: bool) -> Option<Address> {
+    pub(crate) fn first_address(&self, is_v4: bool) -> Option<Address> {
         match is_v4 {
             true => self.v4.first().map(|address| Address::v4(address.octets())),
             false => self.v6.first().map(|address| Address::v6(address.octets())),

@@ -1,4 +1,4 @@
-//! A set of transport ports that only grows, and may contain other ports too. A lookup is one load.
+//! An insert-only set of transport ports with false positives, like a Bloom filter. A lookup is one load.
 
 use std::fmt;
 use std::sync::atomic::AtomicU8;
@@ -24,7 +24,7 @@ impl PortFilter {
         self.slot(port).load(Relaxed) != 0
     }
 
-    /// A port's flag. Ports share a slot only within a block of 256, so well-known ports never match ephemeral ones.
+    /// The flag for a port. Only ports in the same block of 256 collide, so a well-known port never matches an ephemeral one.
     #[inline(always)]
     fn slot(&self, port: u16) -> &AtomicU8 {
         &self.0[usize::from(port.swap_bytes()) % SLOTS]

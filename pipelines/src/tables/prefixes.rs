@@ -64,7 +64,7 @@ mod tests {
 
     use super::*;
 
-    /// Few distinct bits, so that prefixes nest.
+    /// Generates addresses that differ in few bits, so that prefixes nest.
     fn address() -> impl Strategy<Value = IpAddr> {
         (any::<bool>(), 0_u8..8, 0_u8..8).prop_map(|(is_v4, first, last)| match is_v4 {
             true => Ipv4Addr::new(first << 5, 0, 0, last).into(),

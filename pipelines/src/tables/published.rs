@@ -12,19 +12,19 @@ pub struct Frontend {
     pub protocol: u8,
     /// Whether the port is published on IPv4, not IPv6.
     pub is_v4: bool,
-    /// A hash of the host address, for a port that is published on that address alone and only to local
-    /// backends; see [`Frontend::slot_for`]. Zero for every other port.
+    /// For a port that is published on a single host address, with local backends only: a hash of that address ([`Frontend::slot_for`]).
+    /// Otherwise zero.
     pub slot: u32,
     /// The published port.
     pub port: u16,
 }
 
-/// The kernel's DNAT targets: 240.0.0.0/4, which is reserved, and fd68:6564:646c:66::/96. The low 20 bits are the hash of the bound host
-/// address ([`Frontend::slot`]), and the next eight tell instances of heddle on one host apart.
-const TARGETS_V4: u64 = 0xffff_f000_0000;
-const TARGETS_V6: u64 = 0xfd68_6564_646c_0066;
-const SLOT_BITS: u32 = 20;
-const SLOT_MASK: u64 = (1 << SLOT_BITS) - 1;
+/// The prefixes of the placeholder addresses to which the kernel DNATs published ports: 240.0.0.0/4 and fd68:6564:646c:66::/96. The low 20
+/// bits hold [`Frontend::slot`], and the next eight identify the heddle instance.
+const DNAT_PREFIX_V4: u64 = 0xffff_f000_0000;
+const DNAT_PREFIX_V6: u64 = 0xfd68_6564_646c_0066;
+const HOST_HASH_BITS: u32 = 20;
+const HOST_HASH_MASK: u64 = (1 << HOST_HASH_BITS) - 1;
 
 impl Frontend {
     /// The frontend at a host's address and port.
@@ -39,24 +39,25 @@ impl Frontend {
     pub fn slot_for(address: Address) -> u32 {
         let [high, low] = address.to_words();
         let hash = (mix(mix(high) ^ low >> 16) >> 1) + (low & 0xffff);
-        u32::try_from(1 + hash % SLOT_MASK).unwrap_or(1)
+        u32::try_from(1 + hash % HOST_HASH_MASK).unwrap_or(1)
     }
 
-    /// The address to which the kernel DNATs the published ports with this host address hash. `instance` is any address that differs
-    /// between instances of heddle.
+    /// The placeholder address to which the kernel DNATs published ports with this host address hash. `instance` must be unique to this
+    /// heddle instance.
     pub fn target(slot: u32, is_v4: bool, instance: Address) -> Address {
         let [high, low] = instance.to_words();
         // The modulus keeps the result from being 255.255.255.255.
-        let bits = (mix(high ^ low) % 255) << SLOT_BITS | u64::from(slot);
-        Address::from_words(if is_v4 { [0, TARGETS_V4 | bits] } else { [TARGETS_V6, bits] })
+        let bits = (mix(high ^ low) % 255) << HOST_HASH_BITS | u64::from(slot);
+        Address::from_words(if is_v4 { [0, DNAT_PREFIX_V4 | bits] } else { [DNAT_PREFIX_V6, bits] })
     }
 
     /// The host address hash that a DNAT target encodes; `None` for other addresses.
     #[inline(always)]
     pub fn slot_of(address: Address) -> Option<u32> {
         let [high, low] = address.to_words();
-        let is_v4 = high == 0 && low >> 28 == TARGETS_V4 >> 28 && low >> SLOT_BITS & 0xff != 0xff;
-        (is_v4 || high == TARGETS_V6).then(|| u32::try_from(low & SLOT_MASK).unwrap_or(0))
+        let is_v4 =
+            high == 0 && low >> 28 == DNAT_PREFIX_V4 >> 28 && low >> HOST_HASH_BITS & 0xff != 0xff;
+        (is_v4 || high == DNAT_PREFIX_V6).then(|| u32::try_from(low & HOST_HASH_MASK).unwrap_or(0))
     }
 }
 

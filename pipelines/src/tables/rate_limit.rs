@@ -6,12 +6,10 @@ use dataplane::time::Nanos;
 
 use crate::tables::conntrack::probe;
 
-/// A rate with a burst, by the generic cell rate algorithm (ITU-T I.371, the virtual scheduling
-/// form): the time at which the next frame is due moves on by one interval per frame, and may run
-/// ahead of the clock by the burst.
+/// A token-bucket rate limiter, implemented as the generic cell rate algorithm (ITU-T I.371, virtual scheduling): each frame advances a due
+/// time by one interval, and that time may be ahead of the clock by at most the burst.
 ///
-/// All workers share a port's limiter. It limits flooded frames, whose copies cost far more than its
-/// compare-and-swap.
+/// All workers share a port's limiter. Its compare-and-swap costs little compared with the flooding that it limits.
 #[derive(Debug)]
 pub struct RateLimiter {
     interval_ns: u64,
@@ -29,13 +27,13 @@ impl RateLimiter {
 
     /// Whether one more frame may pass now; it is counted if so. Flow offload's synthetic packets always pass, and are not counted.
     pub fn admits(&self, now: Nanos) -> bool {
-        let advance = |due: u64| {
+        let next_due = |due: u64| {
             let conforms = due <= now.0.saturating_add(self.tolerance_ns);
             conforms.then(|| due.max(now.0).saturating_add(self.interval_ns))
         };
         // `fetch_update` retries if another worker's frame came first, so both are counted.
         probe::is_running()
-            || self.due_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok()
+            || self.due_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next_due).is_ok()
     }
 }
 
@@ -46,13 +44,13 @@ mod tests {
     #[test]
     fn sustained_rate_is_enforced_after_the_burst() {
         let limiter = RateLimiter::new(1000);
-        let admitted = |from: u64, to: u64| {
+        let count_admitted = |from: u64, to: u64| {
             (from..to).step_by(10_000).filter(|&ns| limiter.admits(Nanos(ns))).count()
         };
         let start = 5_000_000_000;
-        let first_second = admitted(start, start + 1_000_000_000);
+        let first_second = count_admitted(start, start + 1_000_000_000);
         assert!((1095..=1105).contains(&first_second), "{first_second} with the burst");
-        let next_second = admitted(start + 1_000_000_000, start + 2_000_000_000);
+        let next_second = count_admitted(start + 1_000_000_000, start + 2_000_000_000);
         assert!((995..=1005).contains(&next_second), "{next_second} without");
     }
 

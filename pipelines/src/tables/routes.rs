@@ -25,7 +25,7 @@ pub struct Subnet {
     network: u128,
     mask: u128,
     pub(crate) gateway: Option<IpAddr>,
-    /// For a route of the host: whether it leads to the network's own TAP, and not to the link that all networks share.
+    /// Whether the host's route to this subnet uses the network's own TAP, instead of the TAP that all networks share.
     pub(crate) is_on_link: bool,
 }
 

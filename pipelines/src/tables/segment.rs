@@ -60,8 +60,8 @@ pub struct Limits {
     pub questions: RateLimiter,
     /// The limit for all other punted packets.
     pub rest: RateLimiter,
-    /// Per-sender limits on punted packets, within the network's limit `rest`, so that one sender cannot starve the others. A port uses the
-    /// one at its number modulo their count. May be empty.
+    /// Per-sender punt limits, so that one sender cannot use up the network's limit `rest`. They are indexed by port number modulo their
+    /// count, and may be empty.
     pub senders: Box<[RateLimiter]>,
     /// The limit for TCP resets and ICMP errors to external clients that have no backend.
     pub refusals: RateLimiter,

@@ -22,13 +22,13 @@ pub struct Services {
     published: Vec<(Frontend, Arc<Service>)>,
     /// The sockets of all backends.
     backends: Vec<Listener>,
-    /// The backends' ports, including ranges. It quickly excludes most packets.
-    ports: Arc<PortFilter>,
+    /// A filter of all backend ports, which quickly rules out most packets.
+    port_filter: Arc<PortFilter>,
     /// The backends that listen on a port range: each one's first socket, and the number of further ports.
-    ranges: Vec<(Listener, u16)>,
+    backend_ranges: Vec<(Listener, u16)>,
     /// Whether any service SNATs external clients to the gateway's address.
     pub(crate) any_masquerade: bool,
-    /// Whether no service has a health check. The gateway's high ports, which health checks use, then belong to the host's kernel.
+    /// Whether no service has a health check. If so, the host's kernel may use the gateway ports that are otherwise reserved for checks.
     pub(crate) has_no_health_checks: bool,
     /// The VIP and port of each published service, with its first published port.
     frontends: Vec<(Listener, Frontend)>,
@@ -49,7 +49,7 @@ pub struct Listener {
 pub struct Service {
     backends: Vec<Backend>,
     settings: Settings,
-    /// For a port range: the first port, and how many follow. Each maps to the backend's port at the same offset.
+    /// The service's first port. In a port range, each port maps to the backend's port at the same offset.
     first: u16,
     extra_ports: u16,
     /// The Maglev lookup table; `None` if at most one backend accepts new connections.
@@ -103,10 +103,10 @@ pub enum Balance {
 }
 
 impl Listener {
-    /// Whether `other` is this listener, or at one of the `extra_ports` ports after it.
+    /// Whether `other` lies in the port range that starts at this listener and has `extra_ports` more ports.
     #[inline(always)]
-    fn spans(self, extra_ports: u16, other: Self) -> bool {
-        self.protocol == other.protocol && self.socket.spans(extra_ports, other.socket)
+    fn range_contains(self, extra_ports: u16, other: Self) -> bool {
+        self.protocol == other.protocol && self.socket.range_contains(extra_ports, other.socket)
     }
 }
 
@@ -120,15 +120,16 @@ impl Services {
         published.sort_by_key(|(frontend, _)| *frontend);
         let mut listeners: Vec<_> = services.into_iter().collect();
         listeners.sort_by_key(|(listener, _)| *listener);
-        let (mut backends, mut ranges) = (Vec::new(), Vec::new());
-        let ports = Arc::<PortFilter>::default();
+        let (mut backends, mut backend_ranges) = (Vec::new(), Vec::new());
+        let port_filter = Arc::<PortFilter>::default();
         for (Listener { protocol, .. }, service) in &listeners {
             for &Backend { socket, .. } in &service.backends {
                 let (backend, extra_ports) =
                     (Listener { protocol: *protocol, socket }, service.extra_ports);
                 backends.push(backend);
-                ranges.extend((extra_ports > 0).then_some((backend, extra_ports)));
-                (0..=extra_ports).for_each(|offset| ports.insert(socket.port.wrapping_add(offset)));
+                backend_ranges.extend((extra_ports > 0).then_some((backend, extra_ports)));
+                (0..=extra_ports)
+                    .for_each(|offset| port_filter.insert(socket.port.wrapping_add(offset)));
             }
         }
         backends.sort();
@@ -139,8 +140,8 @@ impl Services {
             listeners,
             published,
             backends,
-            ports,
-            ranges,
+            port_filter,
+            backend_ranges,
             any_masquerade,
             has_no_health_checks,
             frontends,
@@ -172,7 +173,8 @@ impl Services {
         let &(key, first) = self.frontends[..index].last()?;
         let service = self.published(first).filter(|service| !service.backends.is_empty())?;
         let port = || first.port + (listener.socket.port - key.socket.port);
-        key.spans(service.extra_ports, listener).then(|| Frontend { port: port(), ..first })
+        key.range_contains(service.extra_ports, listener)
+            .then(|| Frontend { port: port(), ..first })
     }
 
     /// The VIP and the port that the kernel translates a published port to.
@@ -188,7 +190,7 @@ impl Services {
     pub fn find(&self, listener: Listener) -> Option<&Arc<Service>> {
         let index = self.listeners.partition_point(|(key, _)| *key <= listener);
         let (key, service) = self.listeners[..index].last()?;
-        key.spans(service.extra_ports, listener).then_some(service)
+        key.range_contains(service.extra_ports, listener).then_some(service)
     }
 
     /// The service behind a published port.
@@ -201,18 +203,18 @@ impl Services {
 
     #[inline(always)]
     pub(crate) fn has_backend(&self, listener: Listener) -> bool {
-        self.ports.may_contain(listener.socket.port)
+        self.port_filter.may_contain(listener.socket.port)
             && (self.backends.binary_search(&listener).is_ok()
                 || self
-                    .ranges
+                    .backend_ranges
                     .iter()
-                    .any(|(first, extra_ports)| first.spans(*extra_ports, listener)))
+                    .any(|(first, extra_ports)| first.range_contains(*extra_ports, listener)))
     }
 
     /// A filter of the transport ports at which any [backend listens](Self::has_backend).
     #[inline(always)]
     pub(crate) fn backend_ports(&self) -> &PortFilter {
-        &self.ports
+        &self.port_filter
     }
 
     pub(crate) fn has_backend_at(&self, protocol: u8, address: Address) -> bool {
@@ -223,7 +225,7 @@ impl Services {
         })
     }
 
-    /// Whether both have the same service objects, by pointer, at the same listeners and published ports.
+    /// Whether both tables have identical listeners and published ports, and share the same service objects.
     pub fn is_same(&self, other: &Self) -> bool {
         let listener_key =
             |(listener, service): &(Listener, Arc<Service>)| (*listener, Arc::as_ptr(service));
@@ -261,14 +263,13 @@ impl Service {
         Self::beside([], backends, settings)
     }
 
-    /// As [`Service::new`], but shares the Maglev table of one of `others` that has the same backend addresses and
-    /// weights.
+    /// Like [`Service::new`], but reuses the Maglev table of a service in `others` that has the same backend addresses and weights.
     pub fn beside<'s>(
         others: impl IntoIterator<Item = &'s Self>,
         backends: Vec<Backend>,
         settings: Settings,
     ) -> Self {
-        let candidate = |backend: &Backend| Candidate {
+        let to_candidate = |backend: &Backend| Candidate {
             identity: backend.socket.stable_hash(),
             weight: backend.weight,
         };
@@ -276,14 +277,14 @@ impl Service {
         let maglev = match table_source {
             Some(other) => other.maglev.clone(),
             None if backends.iter().filter(|backend| backend.weight > 0).count() < 2 => None,
-            None => Ring::new(&backends.iter().map(candidate).collect::<Vec<_>>()),
+            None => Ring::new(&backends.iter().map(to_candidate).collect::<Vec<_>>()),
         };
         let loads = backends.iter().map(|_| AtomicU32::new(0)).collect();
         let shares_maglev_table = table_source.is_some();
         Self { backends, settings, first: 0, extra_ports: 0, maglev, shares_maglev_table, loads }
     }
 
-    /// Whether [`Service::beside`] would keep this service's Maglev table, given the other services with which it could share one.
+    /// Whether this service's Maglev table is still the one that [`Service::beside`] would choose, given `others`.
     pub fn has_ring_beside<'s>(&self, others: impl IntoIterator<Item = &'s Self>) -> bool {
         Self::with_same_backends(others, &self.backends)
             .map_or(!self.shares_maglev_table, |other| other.maglev == self.maglev)
@@ -366,12 +367,14 @@ impl Service {
     }
 
     fn backend_index(&self, backend: Socket) -> Option<usize> {
-        self.backends.iter().position(|candidate| candidate.socket.spans(self.extra_ports, backend))
+        self.backends
+            .iter()
+            .position(|candidate| candidate.socket.range_contains(self.extra_ports, backend))
     }
 
-    /// The candidate backends for a client's new connection to `listener`, preferred one first. A draining backend is
-    /// included if it has the MAC address in `remote_choice`, since the choosing host may learn of the drain
-    /// later. An external client with affinity gets the same backend on every host. `dataplane/xdp/services.h` has the same hash.
+    /// The backends to try for a new connection to `listener`, in order of preference. A draining backend is included if the ingress host
+    /// has selected it (`remote_choice`), since that host may not know of the drain yet. With affinity, an external client gets the same
+    /// backend on every host. The hash must match `dataplane/xdp/services.h`.
     pub(crate) fn choices(
         &self,
         [client, listener]: [Socket; 2],
@@ -380,14 +383,13 @@ impl Service {
         remote_choice: Option<MacAddr>,
     ) -> impl Iterator<Item = &Backend> {
         let has_affinity = self.settings.affinity.is_some();
-        let flow = if has_affinity {
+        let flow_hash = if has_affinity {
             Socket { port: 0, ..client }.stable_hash()
         } else {
-            // Hash the listener too: a client that uses one source port towards several hosts should not reach one backend with equal
-            // tuples.
+            // Include the listener, so that connections from one source port to several hosts spread over backends instead of clashing.
             client.stable_hash() ^ listener.stable_hash()
         };
-        let hashed_index = || self.maglev.as_ref().map_or(0, |ring| ring.pick(flow));
+        let hashed_index = || self.maglev.as_ref().map_or(0, |ring| ring.pick(flow_hash));
         let first_index = last.and_then(|last| self.backend_index(last)).unwrap_or_else(|| {
             match self.settings.balance {
                 Balance::Maglev => hashed_index(),
@@ -407,8 +409,10 @@ impl Service {
         let backend_loads = (0..).zip(self.backends.iter().zip(loads));
         let candidates = backend_loads.filter(|(_, (backend, _))| backend.weight > 0);
         // Fixed point with 16 fraction bits, so that weights matter from the first connection on.
-        let share = |load: u64, weight: u16| ((load + 1) << 16) / u64::from(weight);
-        candidates.min_by_key(|(_, (backend, load))| share(*load, backend.weight)).map(|(n, _)| n)
+        let weighted_load = |load: u64, weight: u16| ((load + 1) << 16) / u64::from(weight);
+        candidates
+            .min_by_key(|(_, (backend, load))| weighted_load(*load, backend.weight))
+            .map(|(n, _)| n)
     }
 
     pub(crate) fn count_connection(&self, backend: Socket) {
@@ -438,9 +442,9 @@ impl fmt::Debug for Service {
 }
 
 impl Socket {
-    /// Whether `other` is this socket, or at one of the `extra_ports` ports after it.
+    /// Whether `other` has this address, and a port from this socket's up to `extra_ports` above it.
     #[inline(always)]
-    fn spans(self, extra_ports: u16, other: Self) -> bool {
+    fn range_contains(self, extra_ports: u16, other: Self) -> bool {
         self.address == other.address && other.port.wrapping_sub(self.port) <= extra_ports
     }
 
@@ -464,14 +468,14 @@ mod tests {
         for balance in [Balance::Maglev, Balance::LeastConnections] {
             let settings =
                 Settings { balance, affinity: Some(IdleTimeout::TCP), ..Settings::of(6) };
-            let first = Service::new((10..20).map(backend).collect(), settings);
-            let second = Service::new((10..20).rev().map(backend).collect(), settings);
+            let host_a = Service::new((10..20).map(backend).collect(), settings);
+            let host_b = Service::new((10..20).rev().map(backend).collect(), settings);
             for client in 100..200 {
                 let pick = |service: &Service, entry, port| {
                     let ends = [socket(client, port), socket(entry, 8080)];
                     service.choices(ends, None, true, None).next().copied()
                 };
-                assert_eq!(pick(&first, 1, 1_000), pick(&second, 2, 2_000));
+                assert_eq!(pick(&host_a, 1, 1_000), pick(&host_b, 2, 2_000));
             }
         }
     }

@@ -28,7 +28,7 @@ pub struct KernelEgress {
 }
 
 impl KernelEgress {
-    pub(crate) fn address(&self, kind: Kind) -> Option<Socket> {
+    pub(crate) fn snat_address(&self, kind: Kind) -> Option<Socket> {
         let address =
             self.addresses.iter().find(|address| address.is_ipv4() == (kind == Kind::Ipv4))?;
         Some(Socket { address: (*address).into(), port: 0 })
@@ -45,7 +45,7 @@ impl KernelEgress {
     }
 }
 
-/// The underlay's port, by which replies of published ports bypass the host's kernel.
+/// The underlay as an egress for replies of published ports, bypassing the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectEgress {
     /// The underlay's port.
@@ -56,7 +56,7 @@ pub struct DirectEgress {
     pub addresses: Vec<Address>,
     /// The next hops of external destinations.
     pub hops: Arc<NextHops>,
-    /// Unused: endpoints leave through the kernel.
+    /// Unused, and kept for compatibility: the host's kernel does all masquerading.
     pub masquerades: bool,
     /// Whether direct server return is on: replies to clients that entered at another host leave by this port.
     pub returns: bool,

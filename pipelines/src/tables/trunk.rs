@@ -37,7 +37,7 @@ impl Tagging {
     }
 }
 
-/// Why a segment can't be on a trunk.
+/// The error for adding a segment to a trunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum TrunkError {
@@ -67,8 +67,8 @@ impl Trunk {
         if let Some(vid) = tagging.vid() {
             match self.by_vlan.binary_search_by_key(&vid, |&(vid, _)| vid) {
                 Ok(index) => {
-                    let taken = self.by_vlan[index].1;
-                    return Err(TrunkError::VlanTaken { vid, taken, segment });
+                    let owner = self.by_vlan[index].1;
+                    return Err(TrunkError::VlanTaken { vid, taken: owner, segment });
                 }
                 Err(index) => self.by_vlan.insert(index, (vid, segment)),
             }
@@ -176,7 +176,7 @@ mod tests {
         /// After any sequence of changes, the trunk equals one built from the remaining segments, and both maps
         /// agree.
         #[test]
-        fn incremental_changes_equal_a_rebuild(
+        fn incrementally_changed_trunk_equals_one_built_from_scratch(
             steps in prop::collection::vec((1u16..9, prop::option::weighted(0.7, tagging())), 0..67)
         ) {
             let (mut trunk, mut model) = (Trunk::default(), BTreeMap::new());

@@ -29,7 +29,7 @@ pub(crate) const PORT_SEGMENTS: [SegmentId; 9] =
     [SECURED, SECURED, SECURED, LEARNING, LEARNING, LEARNING, ISOLATED, ISOLATED, SegmentId::NONE];
 
 /// The MAC ageing time, in seconds.
-pub(crate) const AGEING: u64 = 10;
+pub(crate) const AGEING_SECONDS: u64 = 10;
 pub(crate) const MAC_LIMIT: u32 = 3;
 
 pub(crate) const GATEWAY: MacAddr = MacAddr([2, 0x42, 10, 0, 9, 1]);
@@ -135,7 +135,7 @@ pub(crate) struct Bench {
     now: Nanos,
     /// The drop counts at the last call of [`Bench::new_drops`]: the total, and by reason.
     last_drops: (u64, HashMap<&'static str, u64>),
-    pub(crate) learning: Arc<Learning>,
+    pub(crate) learning_counters: Arc<Learning>,
     pub(crate) balancing: Arc<Balancing>,
     pub(crate) duplicates: Arc<DuplicateLog>,
 }
@@ -145,7 +145,7 @@ pub(crate) const HOST_STACK: PortId = PortId(9);
 pub(crate) const UNDERLAY: PortId = PortId(8);
 pub(crate) const TUNNELS: [PortId; 2] = [PortId(10), PortId(11)];
 /// A network's punt limit in packets per second. The burst is a tenth of that.
-pub(crate) const PUNT_RATE: u64 = 670;
+pub(crate) const PUNTS_PER_SECOND: u64 = 670;
 /// Hash seeds for the FDB. They use all 64 bits, since small seeds would put all addresses into one bucket.
 const SEEDS: [u64; 2] = [0x9e37_79b9_7f4a_7c15, 0xd1b5_4a32_d192_ed03];
 const MEMORY: Geometry = Geometry { owners: 1, small: 257, runs: 67 };
@@ -160,16 +160,16 @@ impl Bench {
         let pool = Arena::create(MEMORY).unwrap().remove(0);
         let lines = SharedLines::create("walk-fdb", fdb::LAYOUT, 64).unwrap();
         let fdb = Arc::new(fdb::Table::new(lines, 64, SEEDS).unwrap());
-        let mut initial_tables = tables();
+        let mut initial_tables = default_tables();
         change(&mut initial_tables);
         let tables = Publication::new(Arc::new(initial_tables), 1);
         let state = WorkerState::new(fdb);
-        let learning = Arc::clone(&state.learning);
+        let learning_counters = Arc::clone(&state.learning);
         let balancing = Arc::clone(&state.balancing);
         let duplicates = Arc::clone(&state.duplicates);
         let switch = Switch::new(state, tables.subscribe(pool.owner()).unwrap());
         let (host_ring, punt_ring) = RingBuffer::new(1);
-        // The only ring leads to the host stack, since a single worker hands no packets to other workers.
+        // With a single worker there are no handoffs, so only the ring to the host stack is needed.
         let to_host = Some(RingSender::new(host_ring, None));
         let rings = Rings { to: vec![None], host: to_host, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
@@ -191,7 +191,7 @@ impl Bench {
             punt_ring,
             now,
             last_drops,
-            learning,
+            learning_counters,
             balancing,
             duplicates,
         }
@@ -229,7 +229,7 @@ impl Bench {
         *end = far_end;
     }
 
-    /// Sends packets from the underlay that may be batches of datagrams, and asserts that they cause no allocation.
+    /// Receives packets on the underlay, each of which may hold several datagrams (UDP GRO), and asserts that nothing is allocated.
     pub(crate) fn send_datagram_batches(&mut self, frames: &[(Vec<u8>, Offload)]) -> Outcome {
         self.new_drops();
         let mut packets = Vec::with_capacity(BATCH);
@@ -240,10 +240,10 @@ impl Bench {
         let old_allocations = allocations();
         self.engine.process_batches(UNDERLAY, &mut packets, self.now);
         assert_eq!(allocations(), old_allocations);
-        self.outcome()
+        self.collect_outcome()
     }
 
-    pub(crate) fn wait(&mut self, time: Duration) {
+    pub(crate) fn advance_clock(&mut self, time: Duration) {
         self.now = Nanos(self.now.0 + Nanos::from(time).0);
     }
 
@@ -298,7 +298,7 @@ impl Bench {
             let traffic = [&port.rx_packets, &port.rx_bytes, &port.tx_packets, &port.tx_bytes];
             (traffic.map(|counter| counter.read()), port.drops.total())
         };
-        (self.all_counters().map(read_port).collect(), self.learning.learned.read())
+        (self.all_counters().map(read_port).collect(), self.learning_counters.learned.read())
     }
 
     pub(crate) fn is_traced(&mut self) -> bool {
@@ -311,10 +311,10 @@ impl Bench {
         for frame in frames {
             let packet = self.packet(port, frame, Offload::PLAIN);
             self.engine.process(PortId(port), &mut vec![packet], self.now);
-            self.wait(gap);
+            self.advance_clock(gap);
             self.engine.run_errands(&mut Vec::new(), self.now);
         }
-        self.outcome()
+        self.collect_outcome()
     }
 
     fn packet(&mut self, port: u16, frame: &[u8], offload: Offload) -> Packet {
@@ -326,10 +326,10 @@ impl Bench {
     fn process(&mut self, mut batch: Vec<Packet>) -> Outcome {
         self.new_drops();
         self.engine.process(batch[0].in_port, &mut batch, self.now);
-        self.outcome()
+        self.collect_outcome()
     }
 
-    fn outcome(&mut self) -> Outcome {
+    fn collect_outcome(&mut self) -> Outcome {
         // Retry the fragments that wait for a first fragment, until none is left.
         while let Some(due) = self.engine.held_until() {
             self.now = self.now.max(due);
@@ -364,7 +364,7 @@ impl Bench {
         self.engine.pipeline().record(None).is_some()
     }
 
-    pub(crate) fn repeat_frame(&mut self, port: u16, frame: &[u8], count: usize) -> Vec<Packet> {
+    pub(crate) fn batch_of(&mut self, port: u16, frame: &[u8], count: usize) -> Vec<Packet> {
         (0..count).map(|_| self.packet(port, frame, Offload::PLAIN)).collect()
     }
 
@@ -389,7 +389,7 @@ impl Bench {
     /// The symbols of the drop reasons that were counted since the last call.
     fn new_drops(&mut self) -> Vec<&'static str> {
         let mut symbols = Vec::new();
-        // Most frames cause no drop, and the loop below is slow without optimisation.
+        // Return early if nothing was dropped, since the loop below is slow in debug builds.
         let total = self.all_counters().map(|counters| counters.drops.total()).sum();
         if std::mem::replace(&mut self.last_drops.0, total) == total {
             return symbols;
@@ -411,7 +411,7 @@ fn attach(engine: &mut Engine<Switch>, port: PortId, capabilities: Capabilities)
     (far_end, counters)
 }
 
-fn tables() -> Tables {
+fn default_tables() -> Tables {
     let mut tables = Tables::new(67);
     let gateway = Identity::new(GATEWAY, [V4_GATEWAY.into(), V6_GATEWAY.into()]);
     let gateway = Some(Arc::new(gateway));
@@ -433,7 +433,7 @@ fn tables() -> Tables {
             tables.add_mac(segment, mac(number), port);
         }
         let row = tables.segments.row_mut(segment.index());
-        let [rest, questions, refusals] = [PUNT_RATE; 3].map(RateLimiter::new);
+        let [rest, questions, refusals] = [PUNTS_PER_SECOND; 3].map(RateLimiter::new);
         let limits =
             Arc::new(tables::Limits { questions, rest, senders: Box::default(), refusals });
         let host = Some(tables::HostStack { port: HOST_STACK, limits });
@@ -441,6 +441,6 @@ fn tables() -> Tables {
         *row = Segment { gateway, ageing: 10, host, members, ..Segment::default() };
         Arc::make_mut(&mut row.members).push(port);
     }
-    assert_eq!(u64::from(tables.segment(LEARNING).unwrap().ageing), AGEING);
+    assert_eq!(u64::from(tables.segment(LEARNING).unwrap().ageing), AGEING_SECONDS);
     tables
 }

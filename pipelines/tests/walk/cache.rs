@@ -19,12 +19,12 @@ enum Step {
     Wait(u64),
 }
 
-pub(crate) fn hits(bench: &mut Bench) -> u64 {
+pub(crate) fn cache_hits(bench: &mut Bench) -> u64 {
     bench.switch().state().cache.as_ref().unwrap().hits()
 }
 
 /// Conntrack's entries with their phases, and its counters.
-pub(crate) fn connections(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 2], u64, u64) {
+pub(crate) fn conntrack_state(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 2], u64, u64) {
     let (now, state) = (bench.now().tick(), bench.switch().state());
     let tables =
         [&state.connections, &state.flows].map(|table| table.iter(now).collect::<Vec<_>>());
@@ -32,8 +32,8 @@ pub(crate) fn connections(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 2], 
 }
 
 #[test]
-fn flow_cache_changes_no_result() {
-    // A round has enough misses to make the switch bypass its cache, so each round starts with a new switch.
+fn forwarding_is_identical_with_and_without_the_flow_cache() {
+    // Start each round with new switches, because the misses of one round make a switch pause its flow cache.
     let mut steps = samples(steps());
     let hits: u64 = (0..ROUNDS).map(|_| compare_cached(steps.by_ref().take(STEPS / ROUNDS))).sum();
     assert!(hits > STEPS as u64 / 10, "only {hits} hits");
@@ -45,12 +45,13 @@ fn compare_cached(steps: impl Iterator<Item = Step>) -> u64 {
     benches[1].switch().disable_cache();
     let baseline = benches[0].tables();
     for (number, step) in steps.enumerate() {
-        let run =
-            |bench: &mut Bench| (step.run(bench, &baseline), connections(bench), bench.counters());
-        let [cached, uncached] = benches.each_mut().map(run);
+        let run_step = |bench: &mut Bench| {
+            (step.run(bench, &baseline), conntrack_state(bench), bench.counters())
+        };
+        let [cached, uncached] = benches.each_mut().map(run_step);
         assert_eq!(cached, uncached, "step {number}: {step:02x?}");
     }
-    hits(&mut benches[0])
+    cache_hits(&mut benches[0])
 }
 
 impl Step {
@@ -75,7 +76,7 @@ impl Step {
                 state.connections.retain(now, |_| false);
                 state.flows.retain(now, |_| false);
             }
-            Self::Wait(milliseconds) => bench.wait(Duration::from_millis(*milliseconds)),
+            Self::Wait(milliseconds) => bench.advance_clock(Duration::from_millis(*milliseconds)),
         }
         Vec::new()
     }
@@ -89,9 +90,9 @@ fn port_scan_temporarily_disables_the_flow_cache() {
         segment([mac(0), mac(1)], ends, None, 0)
     };
     let cache_hits_for_ten_packets = |bench: &mut Bench| {
-        let hits_before = hits(bench);
+        let hits_before = cache_hits(bench);
         (0..10).for_each(|_| _ = bench.send(0, &datagram_to(1)).only(1));
-        hits(bench) - hits_before
+        cache_hits(bench) - hits_before
     };
     // Only 8 of 10 packets hit: the first creates the conntrack entry, and the second fills the flow cache.
     assert_eq!(cache_hits_for_ten_packets(&mut bench), 8);
@@ -109,7 +110,7 @@ fn steps() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Both directions of a few flows: direct, routed and to a service. Some have a header byte changed.
+/// Generates packets in both directions of a few bridged, routed and load-balanced flows. Some have a corrupted header byte.
 fn frames() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
     let control_flags = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
     let flags = prop_oneof![6 => Just(ACK), 1 => control_flags];

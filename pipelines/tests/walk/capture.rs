@@ -127,7 +127,7 @@ fn capture_shows_the_vlan_tags_that_each_port_has_on_the_wire() {
 }
 
 #[test]
-fn capture_shows_only_its_port_and_filter() {
+fn capture_records_only_frames_matching_its_port_and_filter() {
     let mut bench = Bench::new();
     let filter = Filter { l4_port: Some(257), protocol: Some(6), ..Filter::ANY };
     let mut recording = bench.capture(CaptureSpec { port: Some(PortId(1)), filter, ..ALL_FRAMES });
@@ -148,14 +148,14 @@ fn capture_does_not_allocate_and_can_be_stopped() {
     let (mut bench, mut recording) = start_capture();
     let frame = udp_between(0, 1);
     let mut run_batch = |bench: &mut Bench| {
-        let mut batch = bench.repeat_frame(0, &frame, 67);
+        let mut batch = bench.batch_of(0, &frame, 67);
         let old_allocations = allocations();
         bench.run_pipeline(&mut batch);
         assert_eq!(allocations() - old_allocations, 0);
         bench.discard_output();
         take_records(&mut recording).len()
     };
-    // Neither the first batch nor a later one allocates.
+    // Run two batches, to check that neither the first nor a later one allocates.
     assert_eq!(run_batch(&mut bench), 2 * 67);
     assert_eq!(run_batch(&mut bench), 2 * 67);
     assert!(bench.stop_capturing());

@@ -11,12 +11,12 @@ const OVERLAPPING_CLIENT: (IpAddr, u16) =
 
 const RESERVED_PORT_CLIENT: (IpAddr, u16) = (CLIENT.0, 61_440);
 
-/// Clients that get SNAT, each with the service's `masquerade` setting.
+/// The test cases in which SNAT applies: a client, and the service's `masquerade` setting.
 const SNAT_CASES: [((IpAddr, u16), bool); 3] =
     [(CLIENT, true), (RESERVED_PORT_CLIENT, true), (OVERLAPPING_CLIENT, false)];
 
-/// The host at `LOCAL` with one backend and client SNAT.
-fn entry_host(backend: u8, masquerade: bool) -> Bench {
+/// A switch that publishes a service with one backend, and has client SNAT enabled.
+fn snat_host(backend: u8, masquerade: bool) -> Bench {
     Bench::with(|tables| {
         publish(tables, LOCAL, PEERS, &[(backend, 1)]);
         enable_client_snat(tables, masquerade);
@@ -43,7 +43,7 @@ fn client_request(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
     packet([ROUTER, UNDERLAY_MAC], [client, (ip(LOCAL), PUBLISHED_PORT)], protocol, b"question")
 }
 
-/// Checks a request as endpoint 1 or 70 receives it, and returns its translated source.
+/// Checks a request as the backend `endpoint` receives it, and returns its source address and port after SNAT.
 fn snat_source(frame: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) -> (IpAddr, u16) {
     let snat_source = (V4_GATEWAY.into(), source_port(frame));
     assert_eq!(snat_source.1 == client.1, client != RESERVED_PORT_CLIENT, "{snat_source:?}");
@@ -54,10 +54,10 @@ fn snat_source(frame: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) 
 }
 
 #[test]
-fn backend_sees_the_gateway_and_replies_reach_the_client() {
+fn client_snat_uses_the_gateway_address_and_is_reversed_for_replies() {
     for (client, masquerade) in SNAT_CASES {
         for protocol in [TCP, UDP] {
-            let mut bench = entry_host(1, masquerade);
+            let mut bench = snat_host(1, masquerade);
             let rx_frame = bench.receive(&client_request(client, protocol)).only(1);
             let snat_source = snat_source(&rx_frame, client, protocol, 1);
             assert_eq!(bench.receive(&client_request(client, protocol)).only(1), rx_frame);
@@ -65,7 +65,7 @@ fn backend_sees_the_gateway_and_replies_reach_the_client() {
             let (reply, expected) =
                 (backend_reply(1, snat_source, protocol), client_reply(client, protocol));
             assert_eq!(bench.send(1, &reply).only(UNDERLAY.0), expected);
-            // ICMP errors quote the addresses that their receiver knows.
+            // ICMP errors in both directions must quote the packet with the addresses that their receiver used.
             let error =
                 icmp_error([ROUTER, UNDERLAY_MAC], [ip("203.0.113.1"), frontend.0], &expected);
             let rx_error = bench.receive(&error).only(1);
@@ -76,15 +76,15 @@ fn backend_sees_the_gateway_and_replies_reach_the_client() {
             assert_eq!(bench.balancing.masqueraded.read(), 1);
         }
     }
-    let rx_frame = entry_host(1, false).receive(&client_request(CLIENT, TCP)).only(1);
+    let rx_frame = snat_host(1, false).receive(&client_request(CLIENT, TCP)).only(1);
     assert_eq!(source_port(&rx_frame), CLIENT.1, "other clients are not translated");
 }
 
 #[test]
 fn client_snat_is_done_on_the_backend_host() {
     for (client, masquerade) in SNAT_CASES {
-        let mut entry = entry_host(70, masquerade);
-        let mut remote = remote_host(&[(70, 1)]);
+        let mut entry = snat_host(70, masquerade);
+        let mut remote = backend_host(&[(70, 1)]);
         remote.change(|tables| enable_client_snat(tables, masquerade));
         let vxlan = entry.relay(&client_request(client, TCP));
         let rx_frame = remote.receive(&vxlan).only(1);

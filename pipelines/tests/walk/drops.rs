@@ -1,4 +1,4 @@
-//! Provokes every drop reason of the pipeline, each beside a similar frame that passes.
+//! Triggers every drop reason of the pipeline, and checks that similar valid frames pass.
 
 use pipelines::drops::OF_THE_WALK;
 
@@ -14,7 +14,7 @@ fn nd_message(icmp_type: u8) -> Neighbor {
     Neighbor { icmp_type, source: mac(0), from: v6(0), target, option, hop_limit: 255 }
 }
 
-fn with_byte(offset: usize, value: u8) -> Vec<u8> {
+fn udp_with_byte(offset: usize, value: u8) -> Vec<u8> {
     let mut frame = udp_between(0, 1);
     frame[offset] = value;
     frame
@@ -67,9 +67,9 @@ fn other_cases() -> Vec<Case> {
         ("no_network", 8, udp_between(8, 0)),
         ("runt", 0, udp_between(0, 1)[..13].to_vec()),
         ("runt", 0, Vec::new()),
-        ("malformed", 0, with_byte(14, 0x44)),
-        ("malformed", 0, with_byte(14, 0x65)),
-        ("malformed", 0, with_byte(16, 0xff)),
+        ("malformed", 0, udp_with_byte(14, 0x44)),
+        ("malformed", 0, udp_with_byte(14, 0x65)),
+        ("malformed", 0, udp_with_byte(16, 0xff)),
         ("malformed", 0, udp_between(0, 1)[..60].to_vec()),
         ("malformed", 0, unsupported_arp),
         ("malformed", 0, tagged(&udp(mac(0), mac(1), v4(1), 67), &[0x8100; 3])),
@@ -93,7 +93,13 @@ fn every_drop_reason_is_covered_by_a_test() {
     let mut tested: BTreeSet<&str> = ["storm", "stale_egress", "punt_limit"].into();
     tested.extend(["damped", "misplaced", "unknown_vlan", "untagged", "own_vlan", "native_tag"]);
     tested.extend(
-        [&overlay::REASONS[..], &esp::REASONS, &policy::REASONS, &services::REASONS].concat(),
+        [
+            &overlay::DROP_REASONS[..],
+            &esp::DROP_REASONS,
+            &policy::DROP_REASONS,
+            &services::DROP_REASONS,
+        ]
+        .concat(),
     );
     tested.extend([&service_fragments::DROP_REASONS[..], &published::DROP_REASONS].concat());
     for (reason, port, frame) in spoofing_cases().into_iter().chain(other_cases()) {
@@ -109,15 +115,16 @@ fn every_drop_reason_is_covered_by_a_test() {
 #[test]
 fn punts_are_rate_limited_per_network() {
     let mut bench = Bench::new();
-    let fragment = |port| as_first_fragment(echo(mac(port), GATEWAY, (v4(port), V4_GATEWAY), 67));
-    for _ in 0..PUNT_RATE / 10 {
-        assert_eq!(bench.send(0, &fragment(0)).punted, 1);
+    let fragment_from =
+        |port| as_first_fragment(echo(mac(port), GATEWAY, (v4(port), V4_GATEWAY), 67));
+    for _ in 0..PUNTS_PER_SECOND / 10 {
+        assert_eq!(bench.send(0, &fragment_from(0)).punted, 1);
     }
-    assert_eq!(bench.send(0, &fragment(0)).dropped, ["punt_limit"]);
-    assert_eq!(bench.send(1, &fragment(1)).dropped, ["punt_limit"]);
-    assert_eq!(bench.send(3, &fragment(3)).punted, 1, "another network");
-    bench.wait(Duration::from_millis(10));
-    assert_eq!(bench.send(0, &fragment(0)).punted, 1);
+    assert_eq!(bench.send(0, &fragment_from(0)).dropped, ["punt_limit"]);
+    assert_eq!(bench.send(1, &fragment_from(1)).dropped, ["punt_limit"]);
+    assert_eq!(bench.send(3, &fragment_from(3)).punted, 1, "another network");
+    bench.advance_clock(Duration::from_millis(10));
+    assert_eq!(bench.send(0, &fragment_from(0)).punted, 1);
 }
 
 #[test]
@@ -131,7 +138,7 @@ fn valid_frames_pass_anti_spoofing() {
         (udp6(mac(0), mac(1), link_local), vec![1]),
         (dhcp(mac(0), 67), vec![1, 2]),
         (arp_request(0, v4(1)), vec![1, 2]),
-        // A duplicate address probe.
+        // An ARP probe (RFC 5227), whose sender IP address is zero.
         (arp(ArpOperation::REQUEST, mac(0), (mac(0), [0; 4]), v4(0)), vec![1, 2]),
         (nd_message(135).frame(), vec![1, 2]),
         (nd_message(136).frame(), vec![1, 2]),
@@ -156,7 +163,7 @@ fn storm_control_drops_excess_floods_and_recovers() {
     assert_eq!(bench.send(3, &unknown_unicast).dropped, ["storm"]);
     assert_eq!(bench.send(3, &broadcast).dropped, ["storm"]);
     assert_eq!(bench.send(4, &udp_between(4, 3)).ports(), [3], "of another port");
-    bench.wait(Duration::from_millis(50));
+    bench.advance_clock(Duration::from_millis(50));
     assert_eq!(bench.send(3, &broadcast).ports(), [4, 5]);
     assert_eq!(bench.send(3, &broadcast).dropped, ["storm"]);
 }
@@ -164,7 +171,7 @@ fn storm_control_drops_excess_floods_and_recovers() {
 #[test]
 fn frame_never_leaves_by_a_port_of_another_network() {
     let mut bench = Bench::with(|tables| {
-        // As if the port numbers had been reused since the tables were read.
+        // Point a MAC address and the flood list at ports of another network, as after the reuse of a port number.
         tables.add_mac(SECURED, mac(99), PortId(3));
         Arc::make_mut(&mut tables.segment_mut(SECURED).members).push(PortId(4));
     });

@@ -20,7 +20,7 @@ fn duplicate_records(bench: &Bench) -> Vec<(MacAddr, u16, Option<u16>, Outcome, 
 
 /// A loop between ports 4 and 5 sends the frames that port 3 floods back into the switch.
 #[test]
-fn looped_mac_stays_reachable_at_its_original_port() {
+fn mac_flapping_in_a_loop_stays_reachable_at_its_original_port() {
     let mut bench = Bench::new();
     bench.send(5, &between(71, 99));
     for _ in 0..67 {
@@ -31,7 +31,7 @@ fn looped_mac_stays_reachable_at_its_original_port() {
     assert_eq!(bench.send(3, &between(70, 71)).ports(), [5], "the original port can still send");
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [3], "the address has not moved");
     assert_eq!(bench.send(4, &between(70, 71)).dropped, ["damped"]);
-    assert_eq!(bench.learning.moved.read(), 4);
+    assert_eq!(bench.learning_counters.moved.read(), 4);
     let damped = Outcome::Damped(Tick(1 + HOLD));
     let expected = [
         (mac(70), 3, Some(5), Outcome::Moved, 1),
@@ -40,18 +40,18 @@ fn looped_mac_stays_reachable_at_its_original_port() {
     ];
     assert_eq!(duplicate_records(&bench), expected);
 
-    // The hold expires on its own.
-    bench.wait(Duration::from_secs(u64::from(HOLD) - 1));
+    // The damping hold ends after `HOLD` seconds without intervention.
+    bench.advance_clock(Duration::from_secs(u64::from(HOLD) - 1));
     assert_eq!(bench.send(3, &between(70, 71)).dropped, [] as [&str; 0]);
     assert_eq!(bench.send(4, &between(70, 71)).dropped, ["damped"]);
-    bench.wait(Duration::from_secs(1));
+    bench.advance_clock(Duration::from_secs(1));
     assert_eq!(bench.send(4, &between(70, 71)).dropped, [] as [&str; 0]);
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [4]);
 }
 
 /// The address is configured on port 5 of the learning network.
 #[test]
-fn configured_mac_is_dropped_on_other_ports() {
+fn frame_from_a_static_mac_is_dropped_on_other_ports() {
     let mut bench = Bench::with(|tables| tables.add_mac(LEARNING, mac(77), PortId(5)));
     for source in [mac(77), GATEWAY] {
         let outcome = bench.send(3, &udp(source, mac(98), v4(3), 67));

@@ -8,13 +8,13 @@ use crate::prelude::*;
 use crate::published::conntrack_entry;
 use crate::routing::with_ttl;
 use crate::service_errors::error;
-use crate::service_fragments::{assert_same_frames, with_port};
+use crate::service_fragments::{assert_same_frames, on_port};
 
-/// The port of the link to the host's kernel that all networks share. It is in the learning network.
+/// The port of the TAP to the host's kernel that all networks share.
 pub(crate) const HOST: u8 = 3;
 pub(crate) const SNAT_ADDRESSES: [&str; 2] = ["169.254.104.1", "fd68::1"];
 pub(crate) const HOST_ADDRESSES: [&str; 2] = ["169.254.104.2", "fd68::2"];
-pub(crate) const REMOTE: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
+pub(crate) const EXTERNAL: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 
 /// Two networks with the same addresses, at ports 0 to 2 and at port 6, both with egress NAT.
 pub(crate) fn add_egress_nat(tables: &mut Tables) {
@@ -54,7 +54,7 @@ pub(crate) fn source_port(frame: &[u8]) -> u16 {
 /// The SNAT address, the external host and the endpoint of an IP version.
 fn addresses(is_v6: bool) -> [IpAddr; 3] {
     let version = usize::from(is_v6);
-    [ip(SNAT_ADDRESSES[version]), ip(REMOTE[version]), address(0, is_v6)]
+    [ip(SNAT_ADDRESSES[version]), ip(EXTERNAL[version]), address(0, is_v6)]
 }
 
 /// Sends a packet from port 0 or 6 to the external host, checks its translation, and returns the SNAT port.
@@ -108,15 +108,15 @@ fn snat_reply_to_an_unknown_mac_is_flooded_only_if_the_network_learns() {
         let port = tables.ports.row_mut(0);
         (port.identity, port.learns) = (None, true);
     });
-    let (endpoint, remote) = ((ip("10.0.9.67"), 50_000), (ip(REMOTE[0]), 443));
+    let (endpoint, remote) = ((ip("10.0.9.67"), 50_000), (ip(EXTERNAL[0]), 443));
     let tx_frame = packet([aged_mac, GATEWAY], [endpoint, remote], TCP, b"");
     let snat_socket =
         (ip(SNAT_ADDRESSES[0]), source_port(&bench.send(0, &tx_frame).only(HOST.into())));
     let reply = packet([mac(HOST), GATEWAY], [remote, snat_socket], TCP, b"answer");
     let expected = bench.send(HOST.into(), &reply).only(0);
-    bench.wait(Duration::from_secs(2 * AGEING));
-    let flooded = bench.send(HOST.into(), &reply);
-    assert_eq!((flooded.ports(), &flooded.out[0].1), (vec![0, 1, 2], &expected));
+    bench.advance_clock(Duration::from_secs(2 * AGEING_SECONDS));
+    let flood_outcome = bench.send(HOST.into(), &reply);
+    assert_eq!((flood_outcome.ports(), &flood_outcome.out[0].1), (vec![0, 1, 2], &expected));
     let segment = packet([mac(HOST), GATEWAY], [remote, snat_socket], TCP, &[7; 4_001]);
     for fragment in fragment_packet(&segment, 7) {
         assert_eq!(bench.send(HOST.into(), &fragment).ports(), [0, 1, 2]);
@@ -174,7 +174,7 @@ fn icmp_errors_are_translated_in_both_directions() {
             let expected = error([GATEWAY, mac(0)], [router, endpoint], &original, length);
             assert_eq!(rx_error, with_ttl(expected, 63), "{protocol}, {length} bytes quoted");
         }
-        // The endpoint rejects an inbound packet.
+        // The endpoint sends an ICMP error about an inbound packet.
         let rx_frame = packet(macs, [(remote, 443), (endpoint, 1_000)], protocol, b"answer");
         let tx_frame =
             packet(macs, [(remote, 443), (snat_address, snat_port)], protocol, b"answer");
@@ -186,7 +186,7 @@ fn icmp_errors_are_translated_in_both_directions() {
 
 #[test]
 fn later_fragments_get_the_first_fragments_translation() {
-    let payload = counting(4_001);
+    let payload = counting_bytes(4_001);
     for is_v6 in [false, true] {
         let mut bench = Bench::with(add_egress_nat);
         let [snat_address, remote, endpoint] = addresses(is_v6);
@@ -197,9 +197,9 @@ fn later_fragments_get_the_first_fragments_translation() {
         };
         let mut check_translation =
             |from: u8, to: u8, sent: Vec<Vec<u8>>, expected: Vec<Vec<u8>>| {
-                let mut sent = with_port(from, sent);
+                let mut sent = on_port(from, sent);
                 sent.swap(0, 1);
-                assert_same_frames(bench.send_all(&sent), with_port(to, expected));
+                assert_same_frames(bench.send_all(&sent), on_port(to, expected));
             };
         let [translated, original] = [(snat_address, snat_port), (endpoint, 1_000)];
         let remote = (remote, 443);
@@ -221,7 +221,7 @@ fn too_big_error_quotes_the_untranslated_packet() {
         add_egress_nat(tables);
         tables.set_mtu(HOST.into(), 1_400);
     });
-    let ends = [(address(0, false), 67), (ip(REMOTE[0]), 257)];
+    let ends = [(address(0, false), 67), (ip(EXTERNAL[0]), 257)];
     let segment = packet([mac(0), GATEWAY], ends, UDP, &[7; 1_373]);
     assert_eq!(too_big::reported_mtu(&bench.send(0, &segment).only(0), &segment), 1_400);
 }
@@ -229,7 +229,7 @@ fn too_big_error_quotes_the_untranslated_packet() {
 #[test]
 fn partial_checksum_is_valid_after_snat() {
     let mut bench = Bench::with(add_egress_nat);
-    let ends = [(address(0, false), 1_000), (ip(REMOTE[0]), 443)];
+    let ends = [(address(0, false), 1_000), (ip(EXTERNAL[0]), 443)];
     let (frame, offload) = with_partial_checksum(packet([mac(0), GATEWAY], ends, TCP, b"odd"), 16);
     let (_, rx_frame, _) = bench.send_with(0, &frame, offload).out.remove(0);
     let ends = [(ip(SNAT_ADDRESSES[0]), source_port(&rx_frame)), ends[1]];
@@ -244,7 +244,7 @@ fn unsolicited_inbound_packets_reach_no_endpoint() {
         let ends = [from, (ip(SNAT_ADDRESSES[0]), port)];
         packet([mac(HOST), GATEWAY], ends, TCP, b"let me in")
     };
-    let remote = ip(REMOTE[0]);
+    let remote = ip(EXTERNAL[0]);
     for (from, port) in [
         ((ip("192.0.2.2"), 443), snat_port),
         ((remote, 444), snat_port),
@@ -254,16 +254,16 @@ fn unsolicited_inbound_packets_reach_no_endpoint() {
         let outcome = bench.send(HOST.into(), &unsolicited_packet(from, port));
         assert_eq!((outcome.out.len(), outcome.punted), (0, 1), "it is punted to the host stack");
     }
-    // An endpoint is not reachable at its own address either.
+    // External hosts cannot reach an endpoint at its private address.
     let ends = [(remote, 443), (address(0, false), 1_000)];
     let frame = packet([mac(HOST), GATEWAY], ends, TCP, b"let me in");
     assert!(!bench.send(HOST.into(), &frame).ports().contains(&0));
 }
 
 #[test]
-fn sctp_and_networks_without_egress_get_no_snat() {
+fn snat_is_not_applied_to_sctp_or_to_networks_without_egress() {
     let mut bench = Bench::with(add_egress_nat);
-    let ends = [(address(0, false), 1_000), (ip(REMOTE[0]), 443)];
+    let ends = [(address(0, false), 1_000), (ip(EXTERNAL[0]), 443)];
     let frame = packet([mac(0), GATEWAY], ends, protocol::SCTP, b"");
     assert_eq!(bench.send(0, &frame).dropped, ["no_route"]);
     bench.change(|tables| tables.exit = None);
@@ -276,7 +276,8 @@ fn snat_entry_ends_when_its_network_loses_egress() {
     let mut tables = Tables::new(67);
     tables.segment_mut(SECURED).gateway = None;
     add_egress_nat(&mut tables);
-    let ends = [(ip(REMOTE[0]), 443), (ip(SNAT_ADDRESSES[0]), 50_000), (address(0, false), 1_000)];
+    let ends =
+        [(ip(EXTERNAL[0]), 443), (ip(SNAT_ADDRESSES[0]), 50_000), (address(0, false), 1_000)];
     let connection = conntrack_entry(TCP, ends, mac(0));
     assert!(tables.serves(&connection));
     let other_network = Connection { segment: SegmentId(67), ..connection };
@@ -288,7 +289,7 @@ fn snat_entry_ends_when_its_network_loses_egress() {
 #[test]
 fn trace_shows_the_snat_address() {
     let mut bench = Bench::with(add_egress_nat);
-    let ends = [(address(0, false), 1_000), (ip(REMOTE[0]), 443)];
+    let ends = [(address(0, false), 1_000), (ip(EXTERNAL[0]), 443)];
     let trace = bench.trace(0, &packet([mac(0), GATEWAY], ends, TCP, b""));
     let snat_source = trace.iter().find_map(|event| match event {
         TraceEvent::Masqueraded { new, .. } => Some(IpAddr::from(new.source.address)),
@@ -311,7 +312,7 @@ fn snat_entries_are_not_mistaken_for_service_connections() {
     }
 }
 
-/// A peer identifies this host by its address, which the kernel also gives to masqueraded packets.
+/// The kernel masquerades to the host's address, so a peer would take an endpoint's VXLAN packet for one of this host.
 #[test]
 fn endpoint_cannot_forge_vxlan_through_snat() {
     let mut bench = Bench::with(|tables| {

@@ -9,8 +9,8 @@ use pipelines::tables::tunnels::Network;
 use crate::overlay::{change_tunnel, remote_datagram, take_captured, vxlan};
 use crate::prelude::*;
 
-/// The drop reasons that are tested here. The last one needs 2^32 packets, and is tested in `ipsec`.
-pub(crate) const REASONS: [&str; 8] = [
+/// The drop reasons that this file covers. The last one needs 2^32 packets, so the unit tests of `ipsec` trigger it.
+pub(crate) const DROP_REASONS: [&str; 8] = [
     "unknown_spi",
     "replayed",
     "too_old",
@@ -156,17 +156,17 @@ fn frames_cross_the_underlay_encrypted() {
 #[test]
 fn encrypted_network_neither_sends_nor_accepts_cleartext() {
     let mut bench = local_bench();
-    let clear = vxlan_from(PEERS[0], &remote_datagram());
-    assert_eq!(bench.receive(&clear).dropped, ["cleartext"]);
+    let cleartext = vxlan_from(PEERS[0], &remote_datagram());
+    assert_eq!(bench.receive(&cleartext).dropped, ["cleartext"]);
     // Cleartext is also dropped without any SA.
     let mut bench = Bench::with(|tables| {
         overlay_over_v4(tables);
         set_encrypted(tables, true);
     });
-    assert_eq!(bench.receive(&clear).dropped, ["cleartext"]);
+    assert_eq!(bench.receive(&cleartext).dropped, ["cleartext"]);
     bench.send(0, &udp_between(0, 70)).assert_dropped("no_sa");
     bench.send(0, &arp_request(0, v4(99))).assert_ports(&[1, 2], &["no_sa"]);
-    // A worker without its own SA sends nothing.
+    // If a worker has no SA, it drops the packet instead of sending cleartext.
     bench.change(|tables| {
         let sa_set = Arc::new(OutboundSet::new(None::<Outbound>));
         change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sa_set));
@@ -180,17 +180,17 @@ fn sa_authorizes_only_the_endpoints_of_its_peer() {
     let mut peer_b = ipv4_peer(1);
     let valid_packet = esp_from_peer(&mut peer_b, 1, 67);
     assert_eq!(bench.receive(&valid_packet).ports(), [0]);
-    // The second peer claims the first peer's endpoint.
+    // The second peer spoofs the addresses of the first peer's endpoint.
     peer_b.change(|tables| tables.set_identity(0, mac(70), &[v4(70).into()]));
     let mut forged_packet = esp_from_peer(&mut peer_b, 0, 67);
     assert_eq!(bench.receive(&forged_packet).dropped, ["spoofed_remote"]);
-    // Forging the unauthenticated outer source address does not help.
+    // The packet is still dropped with the first peer's outer source address, because the SA identifies the sender.
     forged_packet = esp_from_peer(&mut peer_b, 0, 67);
     forged_packet[26..30].copy_from_slice(&[192, 0, 2, 12]);
     assert_eq!(bench.receive(&forged_packet).dropped, ["spoofed_remote"]);
-    let mut translated = esp_from_peer(&mut ipv4_peer(0), 0, 67);
-    translated[26..30].copy_from_slice(&[198, 51, 100, 7]);
-    let ports = bench.receive(&translated).ports();
+    let mut natted_packet = esp_from_peer(&mut ipv4_peer(0), 0, 67);
+    natted_packet[26..30].copy_from_slice(&[198, 51, 100, 7]);
+    let ports = bench.receive(&natted_packet).ports();
     assert_eq!(ports, [0], "the SA identifies the peer, not the outer address");
 }
 
@@ -232,14 +232,14 @@ fn add_cleartext_network(tables: &mut Tables) {
 }
 
 #[test]
-fn encrypted_and_cleartext_networks_share_a_peer() {
+fn one_peer_carries_both_encrypted_and_cleartext_networks() {
     let mut bench = local_bench();
     bench.change(add_cleartext_network);
     let (peer_a, mut peer_b) = (&mut ipv4_peer(0), ipv4_peer(1));
     let inner_frame = udp_between(80, 3);
     bench.send(3, &udp_between(3, 80));
-    let clear = vxlan(PEERS[0], LOCAL, CLEAR_VNI, &inner_frame);
-    assert_eq!(bench.receive(&clear).only(3), inner_frame);
+    let cleartext = vxlan(PEERS[0], LOCAL, CLEAR_VNI, &inner_frame);
+    assert_eq!(bench.receive(&cleartext).only(3), inner_frame);
     let tx_frame = bench.send(3, &udp_between(3, 80)).only(UNDERLAY.0);
     assert_eq!((tx_frame[23], &tx_frame[50..]), (17, &udp_between(3, 80)[..]));
     // One batch in which dropped packets alternate with valid ones.
@@ -247,7 +247,7 @@ fn encrypted_and_cleartext_networks_share_a_peer() {
     assert_eq!(bench.receive(&replayed_packet).ports(), [0]);
     let batch: Vec<_> = (0..201)
         .map(|number| match number % 7 {
-            0 => clear.clone(),
+            0 => cleartext.clone(),
             1 | 2 => esp_from_peer(peer_a, 0, number),
             3 => replayed_packet.clone(),
             4 => vxlan_from(PEERS[0], &remote_datagram()),
@@ -257,14 +257,14 @@ fn encrypted_and_cleartext_networks_share_a_peer() {
         .map(|packet| (UNDERLAY.0, packet))
         .collect();
     let outcome = bench.send_all(&batch);
-    let lengths = |port| {
+    let lengths_on = |port| {
         let out = outcome.out.iter().filter(|(out, ..)| *out == port);
         out.map(|(_, frame, _)| frame.len()).collect::<Vec<_>>()
     };
     let expected: Vec<_> =
         (0..201).filter(|number| [1, 2, 5].contains(&(number % 7))).map(|len| 42 + len).collect();
-    assert_eq!(lengths(0), expected, "in the order in which they came");
-    assert_eq!(lengths(3), [inner_frame.len(); 29]);
+    assert_eq!(lengths_on(0), expected, "in the order in which they came");
+    assert_eq!(lengths_on(3), [inner_frame.len(); 29]);
     assert_eq!(outcome.dropped, ["unknown_peer", "replayed", "cleartext"]);
     // Encrypted packets are accepted even if the network is not yet encrypted here.
     bench.change(|tables| set_encrypted(tables, false));
@@ -279,7 +279,7 @@ fn decrypted_packet_with_an_unknown_vni_is_dropped() {
 }
 
 #[test]
-fn esp_without_any_sa_has_an_unknown_spi() {
+fn esp_packet_is_dropped_as_unknown_spi_if_there_are_no_sas() {
     let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     let spis: Vec<_> = bench.tables().inbound.iter().map(|sa| sa.spi).collect();
     bench.change(|tables| spis.into_iter().for_each(|spi| _ = tables.inbound.remove(spi)));
@@ -287,7 +287,7 @@ fn esp_without_any_sa_has_an_unknown_spi() {
 }
 
 #[test]
-fn each_flooded_copy_is_encrypted_for_one_peer() {
+fn flooded_copies_are_encrypted_with_each_peers_own_sa() {
     let outcome = local_bench().send(0, &arp_request(0, v4(99)));
     assert_eq!(outcome.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
     for (number, (_, esp_packet, _)) in (0..).zip(&outcome.out[2..]) {
@@ -331,12 +331,12 @@ fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
         change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.clear_mtu = Mtu::new(1_450));
     });
     for (port, endpoint_number, max) in [(0, 70, 1_410), (3, 80, 1_450)] {
-        let packet = |len| udp(mac(port), mac(endpoint_number), v4(port), len - 28);
-        let outcome = bench.send(port.into(), &packet(max));
+        let datagram_of = |len| udp(mac(port), mac(endpoint_number), v4(port), len - 28);
+        let outcome = bench.send(port.into(), &datagram_of(max));
         assert_eq!(outcome.ports(), [UNDERLAY.0]);
         assert!(outcome.out[0].1.len() <= 1_514, "{} bytes", outcome.out[0].1.len());
-        let answer = bench.send(port.into(), &packet(max + 1)).only(port.into());
-        assert_eq!(answer[40..42], u16::try_from(max).unwrap().to_be_bytes(), "the reported MTU");
+        let error = bench.send(port.into(), &datagram_of(max + 1)).only(port.into());
+        assert_eq!(error[40..42], u16::try_from(max).unwrap().to_be_bytes(), "the reported MTU");
         let non_ip = too_big::non_ip_frame(port, endpoint_number, max + 1);
         assert_eq!(bench.send(port.into(), &non_ip).dropped, ["too_big"]);
     }
@@ -395,7 +395,7 @@ fn esp_does_not_allocate() {
     bench.send(0, &request);
     for esp_packet in &esp_packets[1..] {
         for (port, frame) in [(UNDERLAY.0, esp_packet), (0, &request)] {
-            let mut batch = bench.repeat_frame(port, frame, 1);
+            let mut batch = bench.batch_of(port, frame, 1);
             let old_allocations = allocations();
             bench.run_pipeline(&mut batch);
             assert_eq!(allocations(), old_allocations);

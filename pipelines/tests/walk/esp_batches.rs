@@ -10,7 +10,7 @@ use crate::prelude::*;
 
 const MSS: u16 = 1_300;
 
-/// An endpoint that accepts GSO packets, and one that does not.
+/// The port of an endpoint that accepts GSO packets. The next constant is a port that does not.
 const GSO_PORT: u8 = 1;
 const NON_GSO_PORT: u8 = 0;
 
@@ -40,7 +40,7 @@ impl Link {
         frames.iter().map(|frame| self.peer.send(0, frame).only(UNDERLAY.0)).collect()
     }
 
-    /// Receives each group of datagrams as one batch, all in one call.
+    /// Receives each group of datagrams as one UDP GRO packet, all in a single receive batch.
     fn receive(&mut self, groups: &[&[Vec<u8>]]) -> Outcome {
         let build_batch = |datagrams: &&[Vec<u8>]| {
             let payloads = datagrams.iter().flat_map(|datagram| &datagram[self.headers_len..]);
@@ -54,7 +54,8 @@ impl Link {
 
 fn gso_packet(to: u8, len: usize) -> (Vec<u8>, Offload) {
     let tcp = ethernet(mac(70), mac(to)).ipv4(v4(70), v4(to), 64).tcp(67, 257, 1, 2).ack(3).psh();
-    let (frame, _) = with_partial_checksum(build(|frame| tcp.write(frame, &counting(len))), 16);
+    let (frame, _) =
+        with_partial_checksum(build(|frame| tcp.write(frame, &counting_bytes(len))), 16);
     (frame, tcp4_gso(MSS, 34))
 }
 
@@ -91,12 +92,11 @@ fn datagrams(outcome: &Outcome, headers_len: usize) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn transmitted_batches_have_the_bytes_and_counts_of_single_datagrams() {
+fn batched_esp_transmit_gives_the_same_bytes_and_counters_as_unbatched() {
     for is_v6 in [false, true] {
         let (mut unbatched, mut batched) = (Link::new(is_v6), Link::new(is_v6));
         batched.peer.send_batches_on(UNDERLAY);
-        // These lengths cover last segments with every ESP padding and of full size, the ends of encryption groups, and more than one
-        // buffer holds.
+        // The lengths cover every ESP padding of the last segment, full last segments, encryption group boundaries, and several buffers.
         for len in [1_301, 2_599, 2_600, 3_902, 5_199, 5_200, 5_201, 10_400, 65_400] {
             let (frame, offload) = gso_packet(0, len);
             let expected = unbatched.peer.send_with(0, &frame, offload);
@@ -152,7 +152,7 @@ fn merged_tcp_segments_do_not_exceed_the_maximum_outer_ip_length() {
 }
 
 #[test]
-fn segment_with_a_bad_checksum_stays_invalid() {
+fn merging_does_not_repair_a_segment_with_a_bad_checksum() {
     // Corrupts the inner IPv4 header checksum or a payload byte, in the first, a middle and the last segment.
     for (index, offset) in [0, 4, 9].into_iter().flat_map(|index| [(index, 24), (index, 100)]) {
         let (mut link, mut frames) = (Link::new(false), bulk_segments(GSO_PORT));
@@ -188,7 +188,7 @@ fn invalid_datagram_is_dropped_from_its_batch() {
 }
 
 #[test]
-fn congestion_mark_applies_only_to_its_batch() {
+fn outer_ecn_mark_reaches_only_the_segments_of_its_own_batch() {
     let (mut link, frames) = (Link::new(false), bulk_segments(GSO_PORT));
     let mut esp_datagrams = link.encrypt(&frames);
     esp_datagrams[5][15] |= 0b11;

@@ -1,9 +1,9 @@
-//! Checks that random batches give the same bytes, ports and counters as in a traced switch, which processes each packet alone, without the
-//! fast path and the flow cache. Ports with flow offload are checked too.
+//! Differential test: random batches must give the same output and counters with the fast path, the flow cache and offload as on a traced
+//! switch, which uses only the slow path.
 
 use proptest::prelude::*;
 
-use crate::cache::connections;
+use crate::cache::conntrack_state;
 use crate::esp::{add_encryption, build_esp};
 use crate::offload::differential::{Change, changes};
 use crate::overlay::vxlan;
@@ -17,7 +17,7 @@ type Hosts = (&'static str, [&'static str; 2]);
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// A batch from a port, as runs of equal frames.
+    /// Sends one batch from a port. Each frame is repeated the given number of times.
     Send(u8, Vec<(Frame, usize)>),
     Change(Change),
     Wait(u64),
@@ -25,14 +25,14 @@ enum Step {
 
 #[derive(Debug, Clone)]
 struct Frame {
-    /// Indices of the source among the port's endpoints, and of the destination among the network's.
+    /// Indices that select the source endpoint among those of the ingress port, and the destination among those of the network.
     endpoints: [usize; 2],
     is_v6: bool,
     ports: [u16; 2],
     flags: Option<u8>,
     payload: usize,
     checksum: Checksum,
-    /// A byte to overwrite, outer headers included.
+    /// The offset and new value of a byte to corrupt, counted from the outer headers.
     damage: Option<(usize, u8)>,
     /// Whether the frame arrives in clear, even in an encrypted network.
     is_clear: bool,
@@ -68,11 +68,11 @@ fn compare_paths(hosts: Hosts, is_encrypted: bool) {
             Step::Send(port, runs) => {
                 let frames =
                     runs.iter().flat_map(|(frame, count)| std::iter::repeat_n(frame, *count));
-                let build = |frame: &Frame| {
+                let build_frame = |frame: &Frame| {
                     sequence_number += 1;
                     frame.build(*port, hosts, is_encrypted.then_some(sequence_number))
                 };
-                let batch: Vec<_> = frames.map(build).collect();
+                let batch: Vec<_> = frames.map(build_frame).collect();
                 let [fast, slow, missed] =
                     benches.each_mut().map(|bench| bench.send_batch(*port, &batch));
                 assert!(fast == slow, "step {number}: {step:?}\n{fast:02x?}\n{slow:02x?}");
@@ -85,20 +85,22 @@ fn compare_paths(hosts: Hosts, is_encrypted: bool) {
                 }
             }
             Step::Wait(seconds) => {
-                benches.iter_mut().for_each(|bench| bench.wait(Duration::from_secs(*seconds)));
+                benches
+                    .iter_mut()
+                    .for_each(|bench| bench.advance_clock(Duration::from_secs(*seconds)));
             }
         }
         let [fast, slow, missed] =
-            benches.each_mut().map(|bench| (bench.counters(), connections(bench)));
+            benches.each_mut().map(|bench| (bench.counters(), conntrack_state(bench)));
         assert_eq!([&fast, &missed], [&slow; 2], "step {number}: {step:?}");
     }
     assert!(benches[1].is_traced());
     let fast_path_counts = benches.each_mut().map(|bench| bench.switch().fast_path_packets());
     assert!(matches!(fast_path_counts, [(4000..), 0, (2000..)]), "{fast_path_counts:?}");
     let min_packets = |peer: &Arc<PortCounters>| peer.rx_packets.read().min(peer.tx_packets.read());
-    let per_peer = benches[0].tunnels.each_ref().map(min_packets);
+    let peer_packets = benches[0].tunnels.each_ref().map(min_packets);
     assert!(forwarded_frames > 4 * STEPS);
-    assert!(per_peer.iter().all(|count| *count > 300), "{per_peer:?}");
+    assert!(peer_packets.iter().all(|count| *count > 300), "{peer_packets:?}");
 }
 
 impl Frame {
@@ -122,7 +124,7 @@ impl Frame {
             frame = vxlan(hosts.1[usize::from(from - 70)], hosts.0, VNI, &frame);
             let outer_len = frame.len() - inner_len;
             csum_start += u16::try_from(outer_len).unwrap();
-            // Without a UDP checksum, damage is not caught before the inner frame is parsed.
+            // Clear the outer UDP checksum, so that the corruption reaches the inner frame's parser.
             frame[outer_len - 10..outer_len - 8].fill(0);
         }
         corrupt(&mut frame, self.damage);

@@ -3,24 +3,24 @@
 use crate::prelude::*;
 
 #[test]
-fn learned_mac_is_forwarded_to_its_port() {
+fn frame_for_a_learned_mac_goes_only_to_its_port() {
     let mut bench = Bench::new();
     assert_eq!(bench.send(3, &between(70, 71)).ports(), [4, 5], "71 is unknown");
     assert_eq!(bench.send(4, &between(71, 70)).ports(), [3]);
     assert_eq!(bench.send(3, &between(70, 71)).ports(), [4]);
-    assert_eq!(bench.learning.learned.read(), 2);
+    assert_eq!(bench.learning_counters.learned.read(), 2);
     // The address is unknown in other networks.
     assert_eq!(bench.send(0, &udp_between(0, 70)).ports(), [1, 2]);
 }
 
 #[test]
-fn moved_mac_is_forwarded_to_its_new_port() {
+fn frame_for_a_moved_mac_goes_to_its_new_port() {
     let mut bench = Bench::new();
     bench.send(3, &between(70, 71));
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [3]);
     bench.send(4, &between(70, 71));
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [4]);
-    assert_eq!(bench.learning.moved.read(), 1);
+    assert_eq!(bench.learning_counters.moved.read(), 1);
     // A frame for the moved address that arrives on its new port is dropped as a hairpin.
     assert_eq!(bench.send(4, &between(71, 70)).dropped, ["hairpin"]);
 }
@@ -29,9 +29,9 @@ fn moved_mac_is_forwarded_to_its_new_port() {
 fn idle_mac_ages_out() {
     let mut bench = Bench::new();
     bench.send(3, &between(70, 71));
-    bench.wait(Duration::from_secs(AGEING));
+    bench.advance_clock(Duration::from_secs(AGEING_SECONDS));
     assert_eq!(bench.send(4, &between(71, 70)).ports(), [3]);
-    bench.wait(Duration::from_secs(1));
+    bench.advance_clock(Duration::from_secs(1));
     assert_eq!(bench.send(4, &between(71, 70)).ports(), [3, 5]);
     bench.send(3, &between(70, 71));
     assert_eq!(bench.send(4, &between(71, 70)).ports(), [3]);
@@ -42,15 +42,15 @@ fn port_learns_no_more_than_its_mac_limit() {
     let mut bench = Bench::new();
     let limit = u8::try_from(MAC_LIMIT).unwrap();
     (70..70 + limit).for_each(|host| drop(bench.send(3, &between(host, 99))));
-    assert_eq!(bench.learning.refused.read(), 0);
+    assert_eq!(bench.learning_counters.refused.read(), 0);
     bench.send(3, &between(99, 98));
-    assert_eq!(bench.learning.refused.read(), 1);
+    assert_eq!(bench.learning_counters.refused.read(), 1);
     assert_eq!(bench.send(4, &between(71, 99)).ports(), [3, 5], "99 was not learned");
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [3], "70 was");
 }
 
 #[test]
-fn entry_of_a_reused_port_number_is_stale() {
+fn learned_mac_is_ignored_after_its_port_number_is_reused() {
     let mut bench = Bench::new();
     bench.send(3, &between(70, 71));
     bench.change(|tables| {

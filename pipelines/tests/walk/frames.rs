@@ -43,7 +43,7 @@ pub(crate) fn pseudo_header(frame: &[u8]) -> (Sum, u16) {
     (Sum::of(&frame[addresses]).combine(Sum::word(frame[protocol].into())).combine(length), start)
 }
 
-/// A TCP or UDP packet as a sender with checksum offload passes it on, with its checksum at `offset`.
+/// Gives a TCP or UDP packet a partial checksum, as a sender with checksum offload does. `offset` is that of the checksum field.
 pub(crate) fn with_partial_checksum(mut frame: Vec<u8>, offset: u16) -> (Vec<u8>, Offload) {
     let (sum, start) = pseudo_header(&frame);
     frame[usize::from(start + offset)..][..2].copy_from_slice(&sum.fold().to_bytes());
@@ -127,7 +127,7 @@ pub(crate) fn arp_reply(frame: &[u8]) -> ([MacAddr; 2], [[u8; 4]; 2]) {
 
 pub(crate) fn echo(from: MacAddr, to: MacAddr, ip: ([u8; 4], [u8; 4]), len: usize) -> Vec<u8> {
     let builder = ethernet(from, to).ipv4(ip.0, ip.1, 17).icmpv4_echo_request(67, 257);
-    build(|frame| builder.write(frame, &counting(len)))
+    build(|frame| builder.write(frame, &counting_bytes(len)))
 }
 
 /// Turns an IPv4 packet into the first fragment of a longer datagram.
@@ -140,7 +140,7 @@ pub(crate) fn as_first_fragment(mut frame: Vec<u8>) -> Vec<u8> {
 
 pub(crate) fn echo6(from: MacAddr, to: MacAddr, ip: ([u8; 16], [u8; 16]), len: usize) -> Vec<u8> {
     let builder = ethernet(from, to).ipv6(ip.0, ip.1, 17).icmpv6_echo_request(67, 257);
-    build(|frame| builder.write(frame, &counting(len)))
+    build(|frame| builder.write(frame, &counting_bytes(len)))
 }
 
 /// Parses a TCP, UDP or ICMP packet, and checks its lengths and checksums.
@@ -173,9 +173,9 @@ pub(crate) struct Icmp<'f> {
     pub(crate) addresses: [IpAddr; 2],
     pub(crate) hop_limit: u8,
     /// The type and the code.
-    pub(crate) kind: (u8, u8),
-    /// The second word of the header.
-    pub(crate) word: u32,
+    pub(crate) type_and_code: (u8, u8),
+    /// Bytes 4 to 7 of the ICMP header, such as the MTU or the echo identifier and sequence number.
+    pub(crate) rest_of_header: u32,
     pub(crate) body: &'f [u8],
 }
 
@@ -199,14 +199,14 @@ impl<'f> Icmp<'f> {
         };
         assert_eq!(message.as_ptr_range().end, frame.as_ptr_range().end, "the IP length");
         let macs = [6, 0].map(|offset| MacAddr(*frame[offset..].first_chunk().unwrap()));
-        let word = u32::from_be_bytes(*message[4..].first_chunk().unwrap());
-        let (kind, body) = ((message[0], message[1]), &message[8..]);
-        Self { macs, addresses, hop_limit, kind, word, body }
+        let rest_of_header = u32::from_be_bytes(*message[4..].first_chunk().unwrap());
+        let (type_and_code, body) = ((message[0], message[1]), &message[8..]);
+        Self { macs, addresses, hop_limit, type_and_code, rest_of_header, body }
     }
 }
 
 /// A payload in which adjacent bytes differ.
-pub(crate) fn counting(len: usize) -> Vec<u8> {
+pub(crate) fn counting_bytes(len: usize) -> Vec<u8> {
     (0..len).map(|byte| u8::try_from(byte % 251).unwrap()).collect()
 }
 
@@ -241,7 +241,7 @@ impl Neighbor {
 }
 
 pub(crate) fn tagged(frame: &[u8], types: &[u16]) -> Vec<u8> {
-    crate::vlan::tags(frame, &Vec::from_iter(types.iter().map(|&ethertype| (ethertype, 7))))
+    crate::vlan::with_tags(frame, &Vec::from_iter(types.iter().map(|&ethertype| (ethertype, 7))))
 }
 
 /// Inserts a destination options header of `units` times eight bytes (RFC 8200, 4.6). It holds one unknown option

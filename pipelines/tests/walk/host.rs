@@ -2,7 +2,7 @@
 
 use pipelines::tables::Limits;
 
-use crate::egress_nat::{HOST, REMOTE, SNAT_ADDRESSES, add_egress_nat, source_port};
+use crate::egress_nat::{EXTERNAL, HOST, SNAT_ADDRESSES, add_egress_nat, source_port};
 use crate::prelude::*;
 
 const GATEWAYS: [&str; 2] = ["10.0.9.1", "fd00:9::1"];
@@ -21,19 +21,19 @@ fn bench() -> Bench {
     })
 }
 
-/// A datagram from a port of endpoint 0 through the gateway.
+/// A UDP datagram from endpoint 0 with this source port, sent to the gateway's MAC address.
 fn outbound_udp(source: u16, (to, port): (&str, u16), payload: &[u8]) -> Vec<u8> {
     packet([mac(0), GATEWAY], [(address(0, false), source), (ip(to), port)], UDP, payload)
 }
 
-fn source(frame: &[u8]) -> IpAddr {
+fn source_ip(frame: &[u8]) -> IpAddr {
     <[u8; 4]>::try_from(&frame[26..30]).unwrap().into()
 }
 
 #[test]
 fn packets_via_the_host_keep_their_addresses_and_ttl() {
     let mut bench = bench();
-    for to in [REMOTE, GATEWAYS].concat().into_iter().map(ip) {
+    for to in [EXTERNAL, GATEWAYS].concat().into_iter().map(ip) {
         let (endpoint, remote) = ((address(0, to.is_ipv6()), 700), (to, 2049));
         for protocol in [TCP, UDP] {
             let frame = packet([mac(0), GATEWAY], [endpoint, remote], protocol, b"odd");
@@ -47,12 +47,12 @@ fn packets_via_the_host_keep_their_addresses_and_ttl() {
 }
 
 #[test]
-fn other_protocols_and_fragments_in_any_order_reach_the_kernel() {
+fn gre_and_out_of_order_fragments_are_routed_to_the_kernel() {
     let mut bench = bench();
-    let mut gre = outbound_udp(67, (REMOTE[0], 257), b"odd");
+    let mut gre = outbound_udp(67, (EXTERNAL[0], 257), b"odd");
     gre[23] = 47;
     fill_checksum(&mut gre[14..34]);
-    let fragments = fragment_packet(&outbound_udp(67, (REMOTE[0], 257), &[7; 4001]), 7);
+    let fragments = fragment_packet(&outbound_udp(67, (EXTERNAL[0], 257), &[7; 4001]), 7);
     for frame in fragments.iter().rev().chain([&gre]) {
         assert_eq!(bench.send(0, frame).only(HOST.into())[12..], frame[12..]);
     }
@@ -61,14 +61,14 @@ fn other_protocols_and_fragments_in_any_order_reach_the_kernel() {
 #[test]
 fn network_with_a_duplicate_subnet_uses_snat() {
     let mut bench = bench();
-    let (endpoint, remote) = ((address(0, false), 50_000), (ip(REMOTE[0]), 443));
+    let (endpoint, remote) = ((address(0, false), 50_000), (ip(EXTERNAL[0]), 443));
     let frame =
         bench.send(6, &packet([mac(6), GATEWAY], [endpoint, remote], UDP, b"?")).only(HOST.into());
-    assert_eq!(source(&frame), ip(SNAT_ADDRESSES[0]));
+    assert_eq!(source_ip(&frame), ip(SNAT_ADDRESSES[0]));
     let snat_socket = (ip(SNAT_ADDRESSES[0]), source_port(&frame));
     let reply = packet([mac(HOST), GATEWAY], [remote, snat_socket], UDP, b"!");
     assert_eq!(bench.send(HOST.into(), &reply).ports(), [6]);
-    // The host's replies would go to the other network.
+    // This network cannot reach the host, because the host's route to the same subnet leads to the other network.
     let to_host = packet([mac(6), GATEWAY], [endpoint, (ip(GATEWAYS[0]), 80)], TCP, b"");
     assert_eq!(bench.send(6, &to_host).ports(), [0_u16; 0]);
 }
@@ -76,15 +76,18 @@ fn network_with_a_duplicate_subnet_uses_snat() {
 #[test]
 fn existing_connection_keeps_snat_after_the_host_gets_a_route() {
     let mut bench = Bench::with(add_egress_nat);
-    let datagram_from = |port| outbound_udp(port, (REMOTE[0], 443), b"?");
+    let datagram_from = |port| outbound_udp(port, (EXTERNAL[0], 443), b"?");
     let translated = bench.send(0, &datagram_from(50_000)).only(HOST.into());
     bench.change(add_routes);
     assert_eq!(bench.send(0, &datagram_from(50_000)).only(HOST.into()), translated);
-    assert_eq!(source(&bench.send(0, &datagram_from(50_002)).only(HOST.into())), address(0, false));
+    assert_eq!(
+        source_ip(&bench.send(0, &datagram_from(50_002)).only(HOST.into())),
+        address(0, false)
+    );
 }
 
 #[test]
-fn dns_is_punted_and_an_internal_network_reaches_only_the_gateway() {
+fn dns_queries_are_punted_and_internal_networks_have_no_egress() {
     let mut bench = bench();
     let datagram_to = |to, port| outbound_udp(67, (to, port), b"?");
     let query = bench.send(0, &datagram_to(GATEWAYS[0], 53));
@@ -94,7 +97,7 @@ fn dns_is_punted_and_an_internal_network_reaches_only_the_gateway() {
         *routes = routes.as_deref().map(|old| Arc::new(Routes { lead_out: false, ..old.clone() }));
     });
     assert_eq!(bench.send(0, &datagram_to(GATEWAYS[0], 80)).ports(), [HOST.into()]);
-    assert_eq!(bench.send(0, &datagram_to(REMOTE[0], 80)).ports(), [0], "an ICMP error");
+    assert_eq!(bench.send(0, &datagram_to(EXTERNAL[0], 80)).ports(), [0], "an ICMP error");
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn mss_is_clamped_to_the_tunnel_mtu() {
 }
 
 #[test]
-fn mss_from_a_peer_is_clamped_to_both_ports() {
+fn mss_from_a_peer_is_clamped_to_the_smaller_mtu_of_both_ports() {
     for (mtu, limit) in [(1_500, 1_410), (1_400, 1_360)] {
         let mut bench = Bench::with(|tables| {
             overlay_over_v4(tables);
@@ -70,8 +70,8 @@ fn mss_is_unchanged_without_syn_or_tunnel() {
     let mut bench = Bench::with(overlay_over_v4);
     let local_syn = syn(0, 1, false, with_mss(8_960));
     assert_eq!(bench.send(0, &local_syn).only(1), local_syn);
-    let no_syn: fn(&mut TcpHeader) = |header| header.syn = false;
-    for change in [no_syn, |header| header.set_options(&[]).unwrap()] {
+    let clear_syn: fn(&mut TcpHeader) = |header| header.syn = false;
+    for change in [clear_syn, |header| header.set_options(&[]).unwrap()] {
         let frame = syn(0, 70, false, |header| {
             with_mss(8_960)(header);
             change(header);
@@ -111,7 +111,7 @@ proptest! {
         });
         let options: Vec<u8> = words.concat();
         let mut frame = syn(0, 70, false, |header| header.set_options_raw(&options).unwrap());
-        // The data offset may exceed the packet.
+        // In some cases, set a TCP data offset that points beyond the packet.
         if corruption == 0 {
             frame[46] = 0xf0;
         }
@@ -133,7 +133,7 @@ proptest! {
             use TcpOptionElement::MaximumSegmentSize;
             match (before, after) {
                 (Ok(MaximumSegmentSize(old)), Ok(MaximumSegmentSize(new))) => {
-                    // etherparse is stricter about other options than the pipeline.
+                    // The MSS may stay unchanged if etherparse finds the options malformed.
                     prop_assert!(new == old.min(max_mss) || !is_valid && new == old);
                 }
                 (before, after) => prop_assert_eq!(before, after),

@@ -18,8 +18,9 @@ const LINK_LOCAL_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 /// Ports 1 and 2 and the second peer are members of the group. Port 2 also receives every group.
 fn enable_snooping(tables: &mut Tables) {
     overlay_over_v4(tables);
-    let open = vec![PortId(2)];
-    tables.segment_mut(SECURED).snooping = Some(Arc::new(Snooping { host: PortId(9), open }));
+    let router_ports = vec![PortId(2)];
+    tables.segment_mut(SECURED).snooping =
+        Some(Arc::new(Snooping { host: PortId(9), open: router_ports }));
     let group = Neighbor { segment: SECURED, address: IpAddr::from(GROUP).into() };
     assert!(tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[1]]));
     for port in [PortId(0), PortId(1), PortId(2), TUNNELS[0], TUNNELS[1]] {
@@ -38,7 +39,7 @@ fn report(source: (MacAddr, [u8; 4])) -> Vec<u8> {
 }
 
 #[test]
-fn group_reaches_members_and_router_ports_once() {
+fn multicast_reaches_each_member_and_router_port_once() {
     let mut bench = Bench::with(enable_snooping);
     assert_eq!(bench.send(0, &datagram(0, GROUP)).ports(), [1, 2, UNDERLAY.0]);
     assert_eq!(bench.send(0, &datagram(0, UNJOINED_GROUP)).ports(), [2]);
@@ -83,7 +84,7 @@ fn igmp_reports_are_punted_within_a_per_port_limit() {
 #[test]
 fn mld_reports_are_accepted_from_any_link_local_address() {
     let mut bench = Bench::with(enable_snooping);
-    let mut send = |source: [u16; 8], kind: u8| {
+    let mut send_mld = |source: [u16; 8], kind: u8| {
         let all_routers = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
         let link = PacketBuilder::ethernet2(mac(0).0, [0x33, 0x33, 0, 0, 0, 0x16]);
         let ip = link.ipv6(Ipv6Addr::from(source).octets(), all_routers.octets(), 1);
@@ -91,24 +92,24 @@ fn mld_reports_are_accepted_from_any_link_local_address() {
         bench.send(0, &build(|frame| ip.write(frame, IpNumber::IPV6_ICMP, &body)))
     };
     let random_address = [0xfe80, 0, 0, 0, 67, 257, 67, 257];
-    assert_eq!(send(random_address, mld::REPORT_V2).punted, 1);
-    assert_eq!(send(random_address, mld::QUERY).dropped, ["spoofed_ip"]);
-    assert_eq!(send(random_address, 128).dropped, ["spoofed_ip"], "an echo");
-    assert_eq!(send([0xfd00, 0, 0, 0, 0, 0, 0, 67], mld::REPORT_V2).dropped, ["spoofed_ip"]);
+    assert_eq!(send_mld(random_address, mld::REPORT_V2).punted, 1);
+    assert_eq!(send_mld(random_address, mld::QUERY).dropped, ["spoofed_ip"]);
+    assert_eq!(send_mld(random_address, 128).dropped, ["spoofed_ip"], "an echo");
+    assert_eq!(send_mld([0xfd00, 0, 0, 0, 0, 0, 0, 67], mld::REPORT_V2).dropped, ["spoofed_ip"]);
 }
 
 #[test]
 fn peers_may_send_proxy_reports_and_queries() {
     let mut bench = Bench::with(enable_snooping);
-    let mut from_peer = |inner: &[u8]| bench.receive(&vxlan_from(PEERS[0], inner));
-    assert_eq!(from_peer(&report((SNOOPING_MAC, [0; 4]))).punted, 1);
-    assert_eq!(from_peer(&report((mac(0), [0; 4]))).dropped, ["spoofed_remote"]);
+    let mut send_from_peer = |inner: &[u8]| bench.receive(&vxlan_from(PEERS[0], inner));
+    assert_eq!(send_from_peer(&report((SNOOPING_MAC, [0; 4]))).punted, 1);
+    assert_eq!(send_from_peer(&report((mac(0), [0; 4]))).dropped, ["spoofed_remote"]);
     let query = igmp::query(None, std::time::Duration::from_secs(1), 125);
     let querier = (mac(99), [0; 4]);
     let query = packet(querier, igmp::ALL_SYSTEMS, IpNumber::IGMP, &query);
-    assert_eq!(from_peer(&query).punted, 1, "a bridge may send queries");
+    assert_eq!(send_from_peer(&query).punted, 1, "a bridge may send queries");
     let datagram = packet((SNOOPING_MAC, [0; 4]), GROUP, IpNumber::UDP, &[0; 67]);
-    assert_eq!(from_peer(&datagram).dropped, ["spoofed_remote"]);
+    assert_eq!(send_from_peer(&datagram).dropped, ["spoofed_remote"]);
     bench.change(|tables| tables.segment_mut(SECURED).snooping = None);
     let outcome = bench.receive(&vxlan_from(PEERS[0], &query));
     assert_eq!(outcome.dropped, ["spoofed_remote"], "snooping is off");
@@ -118,10 +119,10 @@ fn peers_may_send_proxy_reports_and_queries() {
 fn reachability_probes_from_peers_are_punted_and_rate_limited() {
     let mut bench = Bench::with(enable_snooping);
     let probe = Greeting::Hello { to: mac(0) };
-    let mut from_peer = |inner: &[u8]| bench.receive(&vxlan_from(PEERS[0], inner));
-    assert_eq!(from_peer(&probe.frame(mac(99))).dropped, ["spoofed_remote"]);
-    assert_eq!(from_peer(&probe.frame(SNOOPING_MAC)[..20]).dropped, ["spoofed_remote"]);
-    let results: Vec<_> = (0..9).map(|_| from_peer(&probe.frame(SNOOPING_MAC))).collect();
+    let mut send_from_peer = |inner: &[u8]| bench.receive(&vxlan_from(PEERS[0], inner));
+    assert_eq!(send_from_peer(&probe.frame(mac(99))).dropped, ["spoofed_remote"]);
+    assert_eq!(send_from_peer(&probe.frame(SNOOPING_MAC)[..20]).dropped, ["spoofed_remote"]);
+    let results: Vec<_> = (0..9).map(|_| send_from_peer(&probe.frame(SNOOPING_MAC))).collect();
     assert_eq!(results[0].punted, 1);
     assert!(results.iter().all(|result| result.punted + result.dropped.len() == 1));
     assert_eq!(results[8].dropped, ["punt_limit"]);

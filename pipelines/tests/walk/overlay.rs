@@ -12,10 +12,10 @@ pub(crate) const LOCAL: &str = "192.0.2.11";
 pub(crate) const PEERS: [&str; 2] = ["192.0.2.12", "192.0.2.13"];
 pub(crate) const LOCAL6: &str = "2001:db8::11";
 pub(crate) const PEERS6: [&str; 2] = ["2001:db8::12", "2001:db8::13"];
-const MACS: (MacAddr, MacAddr) = (MacAddr([2, 0, 0, 0, 2, 11]), MacAddr([2, 0, 0, 0, 2, 12]));
+const OUTER_MACS: (MacAddr, MacAddr) = (MacAddr([2, 0, 0, 0, 2, 11]), MacAddr([2, 0, 0, 0, 2, 12]));
 
 /// The drop reasons that are tested here.
-pub(crate) const REASONS: [&str; 10] = [
+pub(crate) const DROP_REASONS: [&str; 10] = [
     "not_tunneled",
     "outer_fragment",
     "outer_checksum",
@@ -38,7 +38,7 @@ pub(crate) fn add_overlay(tables: &mut Tables, local: &str, peers: [&str; 2], ch
     tables.vnis.insert(Some(vni), SECURED);
     for ((port, peer), endpoint) in TUNNELS.into_iter().zip(peers).zip([70, 71]) {
         let source = underlay.address;
-        let ends = Ends { macs: MACS, source, destination: ip(peer), port: 4789 };
+        let ends = Ends { macs: OUTER_MACS, source, destination: ip(peer), port: 4789 };
         let hops = vec![Template::new(&ends).unwrap()];
         let networks = vec![Network { segment: SECURED, vni, sealed: false }];
         let underlay = Arc::clone(&underlay);
@@ -75,7 +75,7 @@ pub(crate) fn take_captured(recording: &mut Recording) -> Vec<(PortId, Event, Ve
 
 pub(crate) fn vxlan(from: &str, to: &str, vni: u32, inner: &[u8]) -> Vec<u8> {
     let payload = [&[0x08, 0, 0, 0], &(vni << 8).to_be_bytes(), inner].concat();
-    let builder = ip_headers([MACS.1, MACS.0], [ip(from), ip(to)]);
+    let builder = ip_headers([OUTER_MACS.1, OUTER_MACS.0], [ip(from), ip(to)]);
     build(|frame| builder.udp(50_000, 4789).write(frame, &payload))
 }
 
@@ -115,7 +115,7 @@ fn frame_for_a_remote_endpoint_is_encapsulated() {
     let mut bench = Bench::with(overlay_over_v4);
     let frame = udp_between(0, 70);
     let output = bench.send(0, &frame).only(UNDERLAY.0);
-    assert_eq!((&output[..6], &output[6..12]), (&MACS.1.0[..], &MACS.0.0[..]));
+    assert_eq!((&output[..6], &output[6..12]), (&OUTER_MACS.1.0[..], &OUTER_MACS.0.0[..]));
     assert_eq!(inner_frame_of(&output, LOCAL, PEERS[0]), frame);
     assert_eq!(output[40..42], [0, 0], "no checksum");
     assert_eq!(bench.tunnels[0].tx_packets.read(), 1);
@@ -154,7 +154,7 @@ fn vxlan_packet_from_a_peer_reaches_the_endpoint() {
         assert_eq!(bench.receive(&packet).only(1), remote_datagram());
         let inner_frame = udp6(mac(71), mac(1), v6(71));
         let mut packet = vxlan(peer[1], local, VNI, &inner_frame);
-        // Clear the checksum, which covers the reserved bits. The kernel's VXLAN device rejects them too.
+        // Clear the UDP checksum, so that a reserved VXLAN bit can be set. Such packets are dropped, as by the kernel's VXLAN device.
         let udp_offset = packet.len() - inner_frame.len() - 16;
         packet[udp_offset + 6..udp_offset + 8].fill(0);
         assert_eq!(bench.receive(&packet).only(1), inner_frame);
@@ -247,7 +247,7 @@ fn arp_and_nd_for_known_addresses_are_answered_locally() {
     assert_eq!(reply[54], 136, "an advertisement");
     assert_eq!(reply[6..12], mac(71).0);
     assert_eq!(reply[58] & 0x80, 0, "the router flag is clear");
-    // A peer's request is flooded, since the peer has already answered for the addresses that it knows.
+    // A peer's ARP request is flooded and not answered, since the peer has already failed to resolve it.
     let request = vxlan_from(PEERS[0], &arp_request(70, v4(71)));
     assert_eq!(bench.receive(&request).ports(), [0, 1, 2]);
     // A request for the sender's own address is an announcement.
@@ -277,7 +277,7 @@ fn gso_packet_is_segmented_with_complete_checksums() {
 #[test]
 fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
     let mut bench = Bench::with(overlay_over_v4);
-    // A row per outer ECN value, and a column per inner one. CE on a packet without ECN is a drop.
+    // The expected ECN value, indexed by outer and then inner ECN. An outer CE on an inner Not-ECT packet is dropped instead.
     let ecn_table = [[0, 1, 2, 3], [0, 1, 1, 3], [0, 1, 2, 3], [0, 3, 3, 3]];
     for (outer, inner_ecn) in (0..4_u8).flat_map(|outer| (0..4_u8).map(move |ecn| (outer, ecn))) {
         let ecn = ecn_table[usize::from(outer)][usize::from(inner_ecn)];
@@ -314,7 +314,7 @@ pub(crate) fn set_class(frame: &mut [u8], class: u8) {
 fn flows_spread_over_source_ports_and_next_hops() {
     let mut bench = Bench::with(|tables| {
         overlay_over_v4(tables);
-        let second_hop_macs = (MACS.0, MacAddr([2, 0, 0, 0, 2, 99]));
+        let second_hop_macs = (OUTER_MACS.0, MacAddr([2, 0, 0, 0, 2, 99]));
         let (source, destination) = (ip(LOCAL), ip(PEERS[0]));
         let ends = Ends { macs: second_hop_macs, source, destination, port: 4789 };
         change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.hops.push(Template::new(&ends).unwrap()));
@@ -334,7 +334,7 @@ fn flows_spread_over_source_ports_and_next_hops() {
 }
 
 #[test]
-fn peer_without_a_next_hop_or_the_network_gets_nothing() {
+fn nothing_is_sent_to_a_peer_without_a_next_hop_or_outside_the_network() {
     let mut bench = Bench::with(overlay_over_v4);
     let frame = udp_between(0, 70);
     bench.change(|tables| change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.hops.clear()));

@@ -12,7 +12,7 @@ use crate::services::{request, service};
 use crate::{frames, service_errors, vlan};
 
 /// The drop reason that is tested here.
-pub(crate) const REASONS: [&str; 1] = ["denied"];
+pub(crate) const DROP_REASONS: [&str; 1] = ["denied"];
 
 pub(crate) const ANY: Rule =
     Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
@@ -35,10 +35,11 @@ fn datagram(from: u8, source: u16, to: u8, destination: u16, is_v6: bool) -> Vec
 }
 
 #[test]
-fn only_replies_of_allowed_flows_pass() {
-    let outbound = Rule { protocol: Some(UDP), ports: Some(53..=53), ..OUTBOUND_ONLY };
+fn outbound_only_acl_admits_only_replies_of_allowed_flows() {
+    let outbound_dns = Rule { protocol: Some(UDP), ports: Some(53..=53), ..OUTBOUND_ONLY };
     for is_v6 in [false, true] {
-        let mut bench = Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound)));
+        let mut bench =
+            Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_dns)));
         let request = datagram(0, 67, 1, 53, is_v6);
         let reply = datagram(1, 53, 0, 67, is_v6);
         assert_eq!(bench.send(1, &reply).dropped, ["denied"], "there was no request");
@@ -81,7 +82,7 @@ fn endpoint_rules_take_precedence_over_network_rules() {
 }
 
 #[test]
-fn arp_and_the_gateway_are_never_denied() {
+fn acl_never_blocks_arp_or_packets_for_the_gateway() {
     let mut bench = Bench::with(|tables| set_acl(tables, 0, &[]));
     assert_eq!(bench.send(0, &arp_request(0, v4(1))).ports(), [1, 2]);
     assert_eq!(bench.send(1, &arp_request(1, v4(0))).ports(), [0, 2]);
@@ -102,23 +103,23 @@ fn icmp_errors_about_allowed_flows_pass() {
     let mut bench = Bench::with(|tables| set_acl(tables, 0, &[OUTBOUND_ONLY]));
     let request = datagram(0, 67, 1, 53, false);
     let ends = [ip_of(1, false), ip_of(0, false)];
-    let error = |original: &[u8]| service_errors::error([mac(1), mac(0)], ends, original, 28);
-    assert_eq!(bench.send(1, &error(&request)).dropped, ["denied"]);
+    let error_about = |original: &[u8]| service_errors::error([mac(1), mac(0)], ends, original, 28);
+    assert_eq!(bench.send(1, &error_about(&request)).dropped, ["denied"]);
     assert_eq!(bench.send(0, &request).ports(), [1]);
-    assert_eq!(bench.send(1, &error(&request)).ports(), [0]);
+    assert_eq!(bench.send(1, &error_about(&request)).ports(), [0]);
     let other_flow = datagram(0, 67, 1, 54, false);
-    assert_eq!(bench.send(1, &error(&other_flow)).dropped, ["denied"]);
+    assert_eq!(bench.send(1, &error_about(&other_flow)).dropped, ["denied"]);
     // ICMP errors also pass for an allowed flow of a protocol without ports.
     let ip = ethernet(mac(0), mac(1)).ipv4(v4(0), v4(1), 64);
     let gre_packet = build(|frame| ip.write(frame, 47.into(), &[7; 67]));
-    assert_eq!(bench.send(1, &error(&gre_packet)).dropped, ["denied"]);
+    assert_eq!(bench.send(1, &error_about(&gre_packet)).dropped, ["denied"]);
     assert_eq!(bench.send(0, &gre_packet).ports(), [1]);
-    assert_eq!(bench.send(1, &error(&gre_packet)).ports(), [0]);
+    assert_eq!(bench.send(1, &error_about(&gre_packet)).ports(), [0]);
     // Errors pass as long as the current rules allow the flow.
     let outbound_udp = Rule { protocol: Some(UDP), ..OUTBOUND_ONLY };
     bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_udp)));
-    assert_eq!(bench.send(1, &error(&request)).ports(), [0]);
-    assert_eq!(bench.send(1, &error(&gre_packet)).dropped, ["denied"]);
+    assert_eq!(bench.send(1, &error_about(&request)).ports(), [0]);
+    assert_eq!(bench.send(1, &error_about(&gre_packet)).dropped, ["denied"]);
 }
 
 #[test]
@@ -136,7 +137,7 @@ fn rule_changes_apply_to_the_next_packet() {
 }
 
 /// A segment between a client at port 0 and an SSH server at port 1.
-fn segment(to_server: bool, payload: &[u8]) -> Vec<u8> {
+fn ssh_segment(to_server: bool, payload: &[u8]) -> Vec<u8> {
     let ends = [(ip_of(0, false), 40_000), (ip_of(1, false), 22)];
     let (macs, ends) =
         if to_server { ([mac(0), mac(1)], ends) } else { ([mac(1), mac(0)], [ends[1], ends[0]]) };
@@ -152,25 +153,25 @@ fn new_acl_evaluates_an_existing_connection_in_its_original_direction() {
         if !before.is_empty() {
             bench.change(|tables| set_acl(tables, 0, &before));
         }
-        assert_eq!(bench.send(0, &segment(true, b"")).ports(), [1]);
-        assert_eq!(bench.send(1, &segment(false, b"hello")).ports(), [0]);
+        assert_eq!(bench.send(0, &ssh_segment(true, b"")).ports(), [1]);
+        assert_eq!(bench.send(1, &ssh_segment(false, b"hello")).ports(), [0]);
         // Both directions are denied, whichever sends first.
         bench.change(|tables| set_acl(tables, 0, &[no_ssh.clone(), ANY]));
         for _ in 0..2 {
-            assert_eq!(bench.send(1, &segment(false, b"hello")).dropped, ["denied"]);
-            assert_eq!(bench.send(0, &segment(true, b"hello")).dropped, ["denied"]);
+            assert_eq!(bench.send(1, &ssh_segment(false, b"hello")).dropped, ["denied"]);
+            assert_eq!(bench.send(0, &ssh_segment(true, b"hello")).dropped, ["denied"]);
         }
-        // Replies pass again once the rules allow the request, even without an entry.
+        // Once the rules allow the outbound connection, its mid-stream replies pass, although conntrack has no entry for it.
         bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_ssh)));
-        assert_eq!(bench.send(1, &segment(false, b"hello")).ports(), [0]);
-        assert_eq!(bench.send(0, &segment(true, b"hello")).ports(), [1]);
+        assert_eq!(bench.send(1, &ssh_segment(false, b"hello")).ports(), [0]);
+        assert_eq!(bench.send(0, &ssh_segment(true, b"hello")).ports(), [1]);
     }
     // A SYN from the server's port is not taken for a reply.
     let mut bench = Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_ssh)));
-    assert_eq!(bench.send(1, &segment(false, b"")).dropped, ["denied"]);
+    assert_eq!(bench.send(1, &ssh_segment(false, b"")).dropped, ["denied"]);
 }
 
-/// A segment from the lower port is taken for a reply in a connection that predates the rules.
+/// A mid-stream segment from the lower port counts as a reply of an untracked connection, which must not let a SYN through.
 #[test]
 fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
     for is_v6 in [false, true] {
@@ -179,7 +180,7 @@ fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
         let [syn, ack] =
             [&b""[..], b"odd"].map(|payload| packet([mac(1), mac(0)], ends, TCP, payload));
         assert_eq!(bench.send(1, &ack).ports(), [0]);
-        // The first fragment either has the SYN flag, or ends before the flags and is padded with an ACK's.
+        // Two evasions: a SYN in a first fragment, and a first fragment that ends before the TCP flags but has an ACK flag in its padding.
         let evasive_frames = [first_fragment(&syn, 20), first_fragment(&ack, 8)];
         for frame in [&syn].into_iter().chain(&evasive_frames) {
             assert_eq!(bench.send(1, frame).dropped, ["denied"], "{frame:02x?}");
@@ -188,7 +189,7 @@ fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
     }
 }
 
-/// Any host behind a parent can send the endpoint a packet with the endpoint's own source address.
+/// A host behind an uplink can spoof the endpoint's own address as the source.
 #[test]
 fn spoofed_reply_does_not_admit_a_later_syn() {
     let mut bench = vlan::bench_with(|tables| set_acl(tables, 4, &[OUTBOUND_ONLY]));
@@ -223,10 +224,10 @@ fn ipv6_extension_headers_cannot_hide_ports_from_an_acl() {
         // The padding looks like the fragment header of a non-first fragment.
         let fragment = [protocol::DESTINATION_OPTIONS, 0, 0, 1, 0, 0, 0, 67];
         let options = [UDP, 0, 1, 4, 0, 0, 0, 0];
-        let mut evasive_frames = [&original[..54], &fragment, &options, &original[54..]].concat();
-        evasive_frames[19] += 16;
-        evasive_frames[20] = protocol::FRAGMENT;
-        assert_eq!(bench.send(0, &evasive_frames).dropped, ["denied"]);
+        let mut evasive_frame = [&original[..54], &fragment, &options, &original[54..]].concat();
+        evasive_frame[19] += 16;
+        evasive_frame[20] = protocol::FRAGMENT;
+        assert_eq!(bench.send(0, &evasive_frame).dropped, ["denied"]);
     }
 }
 
@@ -246,10 +247,10 @@ fn acl_applies_to_a_trunk_endpoint() {
 fn backend_with_an_acl_reaches_itself_through_its_vip() {
     for protocol in [TCP, UDP] {
         let (to, ports) = (host_range(ip(VIPS[0])), Some(80..=80));
-        let outbound = Rule { protocol: Some(protocol), to, ports, ..OUTBOUND_ONLY };
+        let allow_vip = Rule { protocol: Some(protocol), to, ports, ..OUTBOUND_ONLY };
         let mut bench = Bench::with(|tables| {
             set_services(tables, [service(VIPS[0], protocol, &[(0, 1)])]);
-            set_acl(tables, 0, &[outbound]);
+            set_acl(tables, 0, &[allow_vip]);
         });
         let (endpoint, vip) = (ip_of(0, false), ip(VIPS[0]));
         for payload in [&b""[..], b"odd"] {
@@ -299,19 +300,19 @@ impl PacketKind {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let port = || 0u8..3;
-    let peer = || prop::option::of(port().prop_map(|port| host_range(v4(port)).unwrap()));
+    let any_port = || 0u8..3;
+    let any_host = || prop::option::of(any_port().prop_map(|port| host_range(v4(port)).unwrap()));
     let direction = prop_oneof![Just(Direction::Sent), Just(Direction::Received)];
     let ports = prop::option::of((1u16..3).prop_map(|port| port..=port));
     let kind =
         || prop::sample::select(&[PacketKind::Datagram, PacketKind::Syn, PacketKind::Ack][..]);
-    let rule = (any::<bool>(), prop::option::of(direction), peer(), peer(), ports, kind());
+    let rule = (any::<bool>(), prop::option::of(direction), any_host(), any_host(), ports, kind());
     let rule = rule.prop_map(|(allows, direction, from, to, ports, kind)| {
         let protocol = ports.is_some().then_some(kind.protocol());
         Rule { allows, direction, protocol, from, to, ports }
     });
-    let rules = (port(), prop::collection::vec(rule, 0..4));
-    let any_socket = || (port(), 1u16..3);
+    let rules = (any_port(), prop::collection::vec(rule, 0..4));
+    let any_socket = || (any_port(), 1u16..3);
     prop_oneof![
         1 => rules.prop_map(|(port, rules)| Event::Rules(port, rules)),
         8 => (any_socket(), any_socket(), kind()).prop_map(|(from, to, kind)| Event::Packet(from, to, kind)),
@@ -342,7 +343,7 @@ impl Model {
         self.rules.iter().find(matches).is_some_and(|rule| rule.allows)
     }
 
-    fn passes(&mut self, direction: Direction, kind: PacketKind, ends: [Socket; 2]) -> bool {
+    fn check_packet(&mut self, direction: Direction, kind: PacketKind, ends: [Socket; 2]) -> bool {
         let [source, destination] = ends;
         let forward = (direction, kind.protocol(), [source, destination]);
         let backward = (direction.opposite(), kind.protocol(), [destination, source]);
@@ -378,8 +379,8 @@ proptest! {
                 Event::Packet(from, to, kind) => {
                     let sockets = [from, to].map(|(port, number)| (ip_of(port, false), number));
                     let ends = sockets.map(|(address, port)| Socket { address: address.into(), port });
-                    let passes = endpoints[usize::from(from.0)].passes(Direction::Sent, kind, ends)
-                        && endpoints[usize::from(to.0)].passes(Direction::Received, kind, ends);
+                    let passes = endpoints[usize::from(from.0)].check_packet(Direction::Sent, kind, ends)
+                        && endpoints[usize::from(to.0)].check_packet(Direction::Received, kind, ends);
                     let payload = if kind == PacketKind::Syn { &b""[..] } else { b"odd" };
                     let frame = packet([mac(from.0), mac(to.0)], sockets, kind.protocol(), payload);
                     let outcome = bench.send(from.0.into(), &frame);

@@ -44,8 +44,8 @@ pub(crate) use crate::overlay::{
 };
 pub(crate) use crate::policy::{ANY, OUTBOUND_ONLY, set_acl};
 pub(crate) use crate::published::{
-    CLIENT, PUBLISHED_PORT, ROUTER, UNDERLAY_MAC, backend_reply, backend_socket, client_reply,
-    icmp_error, publish, remote_host,
+    CLIENT, PUBLISHED_PORT, ROUTER, UNDERLAY_MAC, backend_host, backend_reply, backend_socket,
+    client_reply, icmp_error, publish,
 };
 pub(crate) use crate::routing::{add_routing, address, ip};
 pub(crate) use crate::service_fragments::fragment_packet;

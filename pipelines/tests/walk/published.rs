@@ -17,7 +17,7 @@ pub(crate) const CLIENT: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(198, 51, 100,
 pub(crate) const PUBLISHED_PORT: u16 = 8080;
 pub(crate) const BACKEND_PORT: u16 = 80;
 
-/// Makes the tables those of a host at `local` that publishes a service with these backends.
+/// Configures a host at underlay address `local` that publishes a service with these backends.
 pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backends: &[(u8, u16)]) {
     add_overlay(tables, local, peers, false);
     let backend = |&(endpoint, weight): &(u8, u16)| Backend {
@@ -42,7 +42,7 @@ pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backen
     tables.segment_mut(SECURED).services = Some(Arc::new(Services::new([], frontends)));
 }
 
-/// An entry of the secured network, from its client's, service's and backend's sockets.
+/// Builds a conntrack entry from the addresses and ports of its client, service and backend.
 pub(crate) fn conntrack_entry(protocol: u8, ends: [(IpAddr, u16); 3], mac: MacAddr) -> Connection {
     let [client, service, backend] = ends.map(|(ip, port)| Socket { address: ip.into(), port });
     let idle = if protocol == TCP { IdleTimeout::TCP } else { IdleTimeout::UDP };
@@ -51,12 +51,12 @@ pub(crate) fn conntrack_entry(protocol: u8, ends: [(IpAddr, u16); 3], mac: MacAd
 }
 
 /// The host at `LOCAL`, which publishes a service with these backends.
-pub(crate) fn entry_host(backends: &[(u8, u16)]) -> Bench {
+pub(crate) fn ingress_host(backends: &[(u8, u16)]) -> Bench {
     Bench::with(|tables| publish(tables, LOCAL, PEERS, backends))
 }
 
-/// The host of endpoint 70, which is at its port 1, with its own view of the backends.
-pub(crate) fn remote_host(backends: &[(u8, u16)]) -> Bench {
+/// The switch of the first peer, where endpoint 70 is local at port 1.
+pub(crate) fn backend_host(backends: &[(u8, u16)]) -> Bench {
     Bench::with(|tables| {
         publish(tables, PEERS[0], [LOCAL, PEERS[1]], backends);
         tables.add_mac(SECURED, mac(70), PortId(1));
@@ -89,7 +89,7 @@ pub(crate) fn client_reply(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
 #[test]
 fn external_client_reaches_a_local_backend() {
     for protocol in [TCP, UDP] {
-        let mut bench = entry_host(&[(1, 1)]);
+        let mut bench = ingress_host(&[(1, 1)]);
         for payload in [&b""[..], b"odd"] {
             let rx_packet = bench.receive(&request(LOCAL, protocol, payload)).only(1);
             assert_eq!(rx_packet, backend_request(1, protocol, payload));
@@ -101,9 +101,9 @@ fn external_client_reaches_a_local_backend() {
 
 /// The test carries the tunnel packets between the two switches.
 #[test]
-fn external_client_reaches_a_remote_backend_with_its_own_address() {
+fn remote_backend_sees_the_external_clients_source_address() {
     for protocol in [TCP, UDP] {
-        let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+        let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
         for payload in [&b""[..], b"odd"] {
             let vxlan = entry.relay(&request(LOCAL, protocol, payload));
             assert_eq!(remote.receive(&vxlan).only(1), backend_request(70, protocol, payload));
@@ -113,10 +113,10 @@ fn external_client_reaches_a_remote_backend_with_its_own_address() {
     }
 }
 
-/// The backend's host is the first to send the client a SYN-ACK that provokes a reset. The client ignores a second one for half a second.
+/// The backend's host sends its reset probe (a SYN-ACK) first. A Linux client ignores a second probe for half a second.
 #[test]
 fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
-    let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+    let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
     let (frontend, backend) = ((ip(LOCAL), PUBLISHED_PORT), backend_socket(70));
     let request = |flags| segment([ROUTER, UNDERLAY_MAC], [CLIENT, frontend], Some(flags), 0);
     let reply = |flags| segment([mac(70), GATEWAY], [backend, CLIENT], Some(flags), 0);
@@ -133,14 +133,14 @@ fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
     assert_eq!(entry.relay(&reset), expected);
 }
 
-/// Hosts learn of a change to a service at different times.
+/// The ingress host does not know yet that the backend is draining.
 #[test]
 fn draining_backend_accepts_connections_that_another_host_selected() {
-    let mut entry = entry_host(&[(70, 1)]);
+    let mut entry = ingress_host(&[(70, 1)]);
     let vxlan = entry.relay(&request(LOCAL, TCP, b""));
-    assert_eq!(remote_host(&[(70, 0)]).receive(&vxlan).ports(), [1]);
-    let frontend = remote_host(&[(70, 0)]).receive(&request(PEERS[0], TCP, b""));
-    assert_eq!(frontend.ports(), [UNDERLAY.0], "a new client at this host is rejected");
+    assert_eq!(backend_host(&[(70, 0)]).receive(&vxlan).ports(), [1]);
+    let direct_outcome = backend_host(&[(70, 0)]).receive(&request(PEERS[0], TCP, b""));
+    assert_eq!(direct_outcome.ports(), [UNDERLAY.0], "a new client at this host is rejected");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn relayed_connection_ends_when_its_backend_mac_changes() {
     let connection = |entry, dst_mac| {
         conntrack_entry(UDP, [CLIENT, (ip(entry), PUBLISHED_PORT), backend_socket(70)], dst_mac)
     };
-    remote_host(&[(70, 1)]).change(|tables| {
+    backend_host(&[(70, 1)]).change(|tables| {
         assert!(tables.serves(&connection(LOCAL, mac(70))));
         assert!(!tables.serves(&connection(LOCAL, mac(71))));
         assert!(tables.serves(&connection(PEERS[0], ROUTER)), "the client entered at this host");
@@ -158,7 +158,7 @@ fn relayed_connection_ends_when_its_backend_mac_changes() {
 /// A client uses one source port to reach one backend through two entry hosts.
 #[test]
 fn same_client_port_via_two_hosts_makes_two_connections() {
-    let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+    let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
     let vxlan = entry.relay(&request(LOCAL, TCP, b""));
     let relayed_request = remote.receive(&vxlan).only(1);
     let direct_request = remote.receive(&request(PEERS[0], TCP, b"")).only(1);
@@ -174,7 +174,7 @@ fn same_client_port_via_two_hosts_makes_two_connections() {
 
 #[test]
 fn unpublished_ports_and_addresses_are_dropped() {
-    let mut bench = entry_host(&[]);
+    let mut bench = ingress_host(&[]);
     let entry = (ip(LOCAL), PUBLISHED_PORT + 1);
     let frame = packet([ROUTER, UNDERLAY_MAC], [CLIENT, entry], TCP, b"");
     assert_eq!(bench.receive(&frame).dropped, ["not_tunneled"]);
@@ -198,7 +198,7 @@ pub(crate) fn quoted(error: &[u8]) -> [(IpAddr, u16); 2] {
 
 #[test]
 fn icmp_errors_are_relayed_between_client_and_remote_backend() {
-    let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+    let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
     let vxlan = entry.relay(&request(LOCAL, UDP, b"?"));
     let rx_frame = remote.receive(&vxlan).only(1);
     let (backend, frontend) = (backend_socket(70), (ip(LOCAL), PUBLISHED_PORT));
@@ -222,8 +222,8 @@ fn icmp_errors_are_relayed_between_client_and_remote_backend() {
 }
 
 #[test]
-fn icmp_error_reaches_a_backend_on_the_entry_host() {
-    let mut bench = entry_host(&[(1, 1)]);
+fn icmp_error_reaches_a_backend_on_the_ingress_host() {
+    let mut bench = ingress_host(&[(1, 1)]);
     bench.receive(&request(LOCAL, TCP, b"")).only(1);
     let error =
         icmp_error([ROUTER, UNDERLAY_MAC], [CLIENT.0, ip(LOCAL)], &client_reply(CLIENT, TCP));
@@ -231,9 +231,9 @@ fn icmp_error_reaches_a_backend_on_the_entry_host() {
 }
 
 #[test]
-fn fragments_reach_a_remote_backend_and_return() {
-    let payload = counting(4_001);
-    let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+fn fragments_are_translated_to_and_from_a_remote_backend() {
+    let payload = counting_bytes(4_001);
+    let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
     let (backend, frontend) = (backend_socket(70), (ip(LOCAL), PUBLISHED_PORT));
     let datagram = backend_request(70, UDP, &payload);
     let fragments = fragment_packet(&request(LOCAL, UDP, &payload), 7);
@@ -250,7 +250,7 @@ fn fragments_reach_a_remote_backend_and_return() {
 
 #[test]
 fn replies_use_the_clients_latest_next_hop() {
-    let mut bench = entry_host(&[(1, 1)]);
+    let mut bench = ingress_host(&[(1, 1)]);
     bench.receive(&request(LOCAL, UDP, b"")).only(1);
     let new_router = MacAddr([2, 0, 0, 0, 2, 2]);
     let entry = (ip(LOCAL), PUBLISHED_PORT);
@@ -260,14 +260,14 @@ fn replies_use_the_clients_latest_next_hop() {
 }
 
 #[test]
-fn entry_host_reports_packets_that_exceed_the_tunnel_mtu() {
-    let mut entry = entry_host(&[(70, 1)]);
+fn ingress_host_sends_icmp_too_big_for_packets_above_the_tunnel_mtu() {
+    let mut entry = ingress_host(&[(70, 1)]);
     let mut too_long = request(LOCAL, UDP, &[7; 1_472]);
     too_long[20] |= 0x40;
     fill_checksum(&mut too_long[14..34]);
-    let report = entry.relay(&too_long);
-    assert_eq!((&report[..6], quoted(&report)[0]), (&ROUTER.0[..], CLIENT));
-    assert_eq!(report[30..34], too_long[26..30], "it is for the client");
+    let icmp_reply = entry.relay(&too_long);
+    assert_eq!((&icmp_reply[..6], quoted(&icmp_reply)[0]), (&ROUTER.0[..], CLIENT));
+    assert_eq!(icmp_reply[30..34], too_long[26..30], "it is for the client");
 }
 
 /// Enables direct return, with one next hop for every external host.
@@ -281,9 +281,9 @@ fn set_direct_return(tables: &mut Tables, hop: Option<MacAddr>) {
 
 /// With direct server return, the reply bypasses the entry host.
 #[test]
-fn backend_host_replies_directly_from_the_entry_address() {
+fn direct_server_return_replies_from_the_ingress_hosts_address() {
     for protocol in [TCP, UDP] {
-        let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+        let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
         remote.change(|tables| set_direct_return(tables, Some(ROUTER)));
         remote.receive(&entry.relay(&request(LOCAL, protocol, b""))).only(1);
         let (reply, expected) =

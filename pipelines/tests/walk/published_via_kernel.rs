@@ -1,22 +1,23 @@
-//! Published ports through the host's kernel, which DNATs them to a target behind the egress port.
+//! Published ports whose traffic arrives through the host's kernel, which DNATs it to a placeholder address.
 
 use pipelines::packet::address::Address;
 use pipelines::tables::host::{Entry, alias};
 
 use crate::egress_nat::{
-    HOST, HOST_ADDRESSES, REMOTE, SNAT_ADDRESSES, add_egress_nat, add_shared_link,
+    EXTERNAL, HOST, HOST_ADDRESSES, SNAT_ADDRESSES, add_egress_nat, add_shared_link,
 };
 use crate::prelude::*;
 use crate::published::{backend_request, quoted};
 
-fn target(slot: u32) -> IpAddr {
+fn dnat_target(slot: u32) -> IpAddr {
     Frontend::target(slot, true, ip(SNAT_ADDRESSES[0]).into()).into()
 }
 
 /// Sets the address that identifies this host in relayed packets, in place of the kernel's default DNAT target.
 fn set_entry_address(tables: &mut Tables, address: Address) {
     add_shared_link(tables);
-    Arc::make_mut(&mut tables.host).entries = vec![Entry { target: target(0).into(), address }];
+    Arc::make_mut(&mut tables.host).entries =
+        vec![Entry { target: dnat_target(0).into(), address }];
 }
 
 fn bench(backend: u8) -> Bench {
@@ -28,11 +29,11 @@ fn bench(backend: u8) -> Bench {
 
 /// A client's request after the kernel's DNAT.
 fn request(protocol: u8, payload: &[u8]) -> Vec<u8> {
-    packet([mac(HOST), GATEWAY], [CLIENT, (target(0), PUBLISHED_PORT)], protocol, payload)
+    packet([mac(HOST), GATEWAY], [CLIENT, (dnat_target(0), PUBLISHED_PORT)], protocol, payload)
 }
 
 fn reply(protocol: u8, payload: &[u8]) -> Vec<u8> {
-    packet([GATEWAY, mac(HOST)], [(target(0), PUBLISHED_PORT), CLIENT], protocol, payload)
+    packet([GATEWAY, mac(HOST)], [(dnat_target(0), PUBLISHED_PORT), CLIENT], protocol, payload)
 }
 
 #[test]
@@ -49,8 +50,8 @@ fn client_via_the_kernel_reaches_a_local_backend() {
 #[test]
 fn fragmented_datagram_via_the_kernel_reaches_a_remote_backend() {
     let backend = backend_socket(70);
-    let payload = counting(4_001);
-    let (mut entry, mut remote) = (bench(70), remote_host(&[(70, 1)]));
+    let payload = counting_bytes(4_001);
+    let (mut entry, mut remote) = (bench(70), backend_host(&[(70, 1)]));
     let expected = backend_request(70, UDP, &payload);
     let fragments = fragment_packet(&request(UDP, &payload), 7);
     for (fragment, expected) in fragments.iter().zip(fragment_packet(&expected, 7)) {
@@ -68,15 +69,15 @@ fn fragmented_datagram_via_the_kernel_reaches_a_remote_backend() {
 #[test]
 fn packet_quoted_in_an_icmp_error_is_translated() {
     let backend = backend_socket(1);
-    let entry_socket = (target(0), PUBLISHED_PORT);
+    let entry_socket = (dnat_target(0), PUBLISHED_PORT);
     let mut bench = bench(1);
     let rx_frame = bench.send(HOST.into(), &request(UDP, b"?")).only(1);
-    // The backend rejects the request.
+    // The backend sends an ICMP error about the request.
     let rejection = icmp_error([mac(1), GATEWAY], [backend.0, CLIENT.0], &rx_frame);
     let rx_error = bench.send(1, &rejection).only(HOST.into());
     assert_eq!(Icmp::parse(&rx_error).addresses[0], entry_socket.0);
     assert_eq!(quoted(&rx_error), [CLIENT, entry_socket]);
-    // The client rejects the reply.
+    // The client sends an ICMP error about the reply.
     let kernel_frame = bench.send(1, &backend_reply(1, CLIENT, UDP)).only(HOST.into());
     let rejection = icmp_error([mac(HOST), GATEWAY], [CLIENT.0, entry_socket.0], &kernel_frame);
     let rx_error = bench.send(HOST.into(), &rejection).only(1);
@@ -85,18 +86,18 @@ fn packet_quoted_in_an_icmp_error_is_translated() {
     let mut request = request(UDP, &[7; 1_472]);
     request[20] |= 0x40;
     fill_checksum(&mut request[14..34]);
-    let report = self::bench(70).send(HOST.into(), &request).only(HOST.into());
-    assert_eq!((&report[..6], quoted(&report)), (&mac(HOST).0[..], [CLIENT, entry_socket]));
+    let icmp_reply = self::bench(70).send(HOST.into(), &request).only(HOST.into());
+    assert_eq!((&icmp_reply[..6], quoted(&icmp_reply)), (&mac(HOST).0[..], [CLIENT, entry_socket]));
 }
 
-/// The host sends such an error from its own address, as when an outbound packet exceeds the MTU.
+/// The host's kernel sends ICMP errors from its own address, for example when an outbound packet exceeds the MTU.
 #[test]
 fn icmp_error_from_the_host_reaches_the_endpoint() {
     let mut bench = Bench::with(|tables| {
         add_egress_nat(tables);
         publish(tables, LOCAL, PEERS, &[(1, 1)]);
     });
-    let ends = [(address(0, false), 50_000), (ip(REMOTE[0]), 443)];
+    let ends = [(address(0, false), 50_000), (ip(EXTERNAL[0]), 443)];
     let tx_frame = packet([mac(0), GATEWAY], ends, UDP, b"question");
     let kernel_frame = bench.send(0, &tx_frame).only(HOST.into());
     let addresses = [ip(HOST_ADDRESSES[0]), ip(SNAT_ADDRESSES[0])];
@@ -105,13 +106,13 @@ fn icmp_error_from_the_host_reaches_the_endpoint() {
 }
 
 #[test]
-fn only_dnat_targets_of_published_ports_reach_backends() {
+fn kernel_packets_reach_a_backend_only_at_a_published_ports_dnat_address() {
     let syn_to = |address, port| packet([mac(HOST), GATEWAY], [CLIENT, (address, port)], TCP, b"");
-    for frame in [syn_to(target(0), 81), syn_to(target(67), PUBLISHED_PORT)] {
+    for frame in [syn_to(dnat_target(0), 81), syn_to(dnat_target(67), PUBLISHED_PORT)] {
         let outcome = bench(1).send(HOST.into(), &frame);
         assert_eq!((outcome.ports(), outcome.punted), (vec![], 0));
     }
-    // Replies to heddle's own SNAT come to this address, at any port.
+    // The SNAT address is not a DNAT target, even at the published port's number.
     let outcome = bench(1).send(HOST.into(), &syn_to(ip(SNAT_ADDRESSES[0]), PUBLISHED_PORT));
     assert_eq!((outcome.ports(), outcome.punted), (vec![], 1));
 }
@@ -119,7 +120,7 @@ fn only_dnat_targets_of_published_ports_reach_backends() {
 #[test]
 fn reply_returns_to_an_ingress_host_identified_by_a_synthetic_address() {
     let (backend, entry_socket) = (backend_socket(70), alias(ip(LOCAL).into(), true));
-    let (mut entry, mut remote) = (bench(70), remote_host(&[(70, 1)]));
+    let (mut entry, mut remote) = (bench(70), backend_host(&[(70, 1)]));
     entry.change(|tables| set_entry_address(tables, entry_socket));
     remote.change(|tables| {
         tables.aliases.insert(entry_socket, tables.peers.find(ip(LOCAL).into()).unwrap())
@@ -154,7 +155,7 @@ fn port_ranges_published_on_different_host_addresses_reach_their_own_backends() 
     for (slot, endpoint) in [(slots[0], 1), (slots[1], 2)] {
         for (port, backend_port) in [(65_000, 100), (65_067, 167), (u16::MAX, 635)] {
             let (service, backend) =
-                ((target(slot), port), (IpAddr::from(v4(endpoint)), backend_port));
+                ((dnat_target(slot), port), (IpAddr::from(v4(endpoint)), backend_port));
             let frame = |macs, ends| packet(macs, ends, UDP, b"odd");
             let rx_frame = bench.send(HOST.into(), &frame([mac(HOST), GATEWAY], [CLIENT, service]));
             let expected = frame([GATEWAY, mac(endpoint)], [CLIENT, backend]);

@@ -2,7 +2,7 @@
 
 use crate::prelude::*;
 
-const LENGTHS: [usize; 9] = [0, 1, 2, 3, 56, 67, 257, 1_471, 1_472];
+const PAYLOAD_LENS: [usize; 9] = [0, 1, 2, 3, 56, 67, 257, 1_471, 1_472];
 
 #[test]
 fn gateway_answers_arp_requests() {
@@ -20,7 +20,7 @@ fn gateway_answers_arp_requests() {
 }
 
 #[test]
-fn arp_reply_is_flooded_or_punted() {
+fn arp_reply_is_flooded_if_broadcast_and_punted_if_for_the_gateway() {
     let mut bench = Bench::new();
     let reply = arp(ArpOperation::REPLY, mac(0), (mac(0), v4(0)), V4_GATEWAY);
     assert_eq!(bench.send(0, &reply).ports(), [1, 2]);
@@ -29,13 +29,14 @@ fn arp_reply_is_flooded_or_punted() {
     assert_eq!(bench.send(0, &to_the_gateway).punted, 1);
 }
 
-/// Checks a neighbour advertisement of the gateway, and returns its destinations and flags.
-fn advertisement(frame: &[u8]) -> (MacAddr, IpAddr, u8) {
-    let Icmp { macs, addresses, hop_limit, kind, word, body } = Icmp::parse(frame);
+/// Checks the gateway's neighbour advertisement, and returns its destination MAC and IP address and its flags.
+fn parse_advertisement(frame: &[u8]) -> (MacAddr, IpAddr, u8) {
+    let Icmp { macs, addresses, hop_limit, type_and_code, rest_of_header, body } =
+        Icmp::parse(frame);
     assert_eq!((macs[0], addresses[0]), (GATEWAY, V6_GATEWAY.into()));
-    assert_eq!((hop_limit, kind), (255, (136, 0)));
+    assert_eq!((hop_limit, type_and_code), (255, (136, 0)));
     assert_eq!(body, [&V6_GATEWAY[..], &[2, 1], &GATEWAY.0].concat());
-    (macs[1], addresses[1], word.to_be_bytes()[0])
+    (macs[1], addresses[1], rest_of_header.to_be_bytes()[0])
 }
 
 #[test]
@@ -45,12 +46,15 @@ fn gateway_answers_neighbor_solicitations() {
     for option in [Some((1, mac(0))), None] {
         let reply = bench.send(0, &solicitation(option).frame()).only(0);
         // The expected flags are Router, Solicited and Override.
-        assert_eq!(advertisement(&reply), (mac(0), v6(0).into(), 0xe0));
+        assert_eq!(parse_advertisement(&reply), (mac(0), v6(0).into(), 0xe0));
     }
     // A duplicate address probe is answered to all nodes (RFC 4861, 7.2.4).
     let probe = Neighbor { from: [0; 16], ..solicitation(None) };
     let reply = bench.send(0, &probe.frame()).only(0);
-    assert_eq!(advertisement(&reply), (MacAddr([0x33, 0x33, 0, 0, 0, 1]), ip("ff02::1"), 0xa0));
+    assert_eq!(
+        parse_advertisement(&reply),
+        (MacAddr([0x33, 0x33, 0, 0, 0, 1]), ip("ff02::1"), 0xa0)
+    );
     // A hop limit below 255 means that the packet was routed, so it gets no answer.
     let routed_solicitation = Neighbor { hop_limit: 254, ..solicitation(None) };
     assert_eq!(bench.send(0, &routed_solicitation.frame()).ports(), [1, 2]);
@@ -60,14 +64,14 @@ fn gateway_answers_neighbor_solicitations() {
 fn assert_echo_reply(frame: &[u8], addresses: [IpAddr; 2], kind: u8, len: usize) {
     let reply = Icmp::parse(frame);
     assert_eq!((reply.macs, reply.addresses, reply.hop_limit), ([GATEWAY, mac(0)], addresses, 64));
-    assert_eq!((reply.kind, reply.word), ((kind, 0), 67 << 16 | 257));
-    assert_eq!(reply.body, counting(len));
+    assert_eq!((reply.type_and_code, reply.rest_of_header), ((kind, 0), 67 << 16 | 257));
+    assert_eq!(reply.body, counting_bytes(len));
 }
 
 #[test]
 fn gateway_answers_ipv4_echo_requests() {
     let mut bench = Bench::new();
-    for len in LENGTHS {
+    for len in PAYLOAD_LENS {
         let request = echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), len);
         let partial = partial_checksum(34, 2);
         let mut partial_request = request.clone();
@@ -82,21 +86,21 @@ fn gateway_answers_ipv4_echo_requests() {
 #[test]
 fn gateway_answers_ipv6_echo_requests() {
     let mut bench = Bench::new();
-    for len in LENGTHS.into_iter().filter(|&len| len <= 1_452) {
+    for len in PAYLOAD_LENS.into_iter().filter(|&len| len <= 1_452) {
         let reply = bench.send(0, &echo6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), len)).only(0);
         assert_echo_reply(&reply, [V6_GATEWAY.into(), v6(0).into()], 129, len);
     }
 }
 
 #[test]
-fn other_packets_for_the_gateway_are_punted() {
+fn gateway_punts_packets_that_it_cannot_answer_in_place() {
     let mut bench = Bench::new();
     let fragment = as_first_fragment(echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67));
-    let link = || ethernet(mac(0), GATEWAY);
+    let to_gateway = || ethernet(mac(0), GATEWAY);
     let reply =
-        build(|to| link().ipv4(v4(0), V4_GATEWAY, 64).icmpv4_echo_reply(1, 1).write(to, &[]));
+        build(|to| to_gateway().ipv4(v4(0), V4_GATEWAY, 64).icmpv4_echo_reply(1, 1).write(to, &[]));
     let reply6 =
-        build(|to| link().ipv6(v6(0), V6_GATEWAY, 64).icmpv6_echo_reply(1, 1).write(to, &[]));
+        build(|to| to_gateway().ipv6(v6(0), V6_GATEWAY, 64).icmpv6_echo_reply(1, 1).write(to, &[]));
     for frame in [fragment, reply, reply6] {
         let outcome = bench.send(0, &frame);
         assert_eq!((outcome.punted, outcome.out.len(), outcome.dropped.len()), (1, 0, 0));

@@ -66,7 +66,7 @@ fn icmp_error_of(reply: &[u8], original: &[u8]) -> (IpAddr, (u8, u8)) {
     assert_eq!((&reply[..6], &reply[6..12]), (&original[6..12], &original[..6]));
     let error = Icmp::parse(reply);
     assert_eq!(error.body, &original[14..]);
-    (error.addresses[0], error.kind)
+    (error.addresses[0], error.type_and_code)
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn link_local_multicast_and_tagged_packets_are_not_routed() {
 }
 
 #[test]
-fn service_replies_to_a_client_in_another_subnet() {
+fn service_reply_is_routed_to_a_client_in_another_subnet() {
     const VIP: &str = "10.0.9.200";
     let mut bench = Bench::with(|tables| {
         set_services(tables, [service(VIP, TCP, &[(1, 1)])]);

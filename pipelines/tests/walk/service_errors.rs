@@ -24,7 +24,7 @@ fn send_request(bench: &mut Bench, vip: &str, protocol: u8) -> (Vec<u8>, Vec<u8>
 const QUOTE_LENS: [usize; 2] = [500, 8];
 
 #[test]
-fn backend_error_quotes_the_clients_original_packet() {
+fn icmp_error_from_a_backend_quotes_the_request_as_the_client_sent_it() {
     for (vip, protocol) in VIP_PROTOCOLS {
         for length in QUOTE_LENS {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
@@ -54,7 +54,7 @@ fn icmp_error_from_a_host_other_than_the_backend_keeps_its_source_address() {
 }
 
 #[test]
-fn client_error_quotes_the_backends_original_reply() {
+fn icmp_error_from_a_client_quotes_the_reply_as_the_backend_sent_it() {
     for (vip, protocol) in VIP_PROTOCOLS {
         for length in QUOTE_LENS {
             let (is_v6, mut bench) = (vip.contains(':'), bench());

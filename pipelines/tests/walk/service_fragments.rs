@@ -38,7 +38,7 @@ pub(crate) fn fragment_packet(datagram: &[u8], identification: u8) -> Vec<Vec<u8
     fragments.collect()
 }
 
-pub(crate) fn with_port(port: u8, frames: Vec<Vec<u8>>) -> Vec<(u16, Vec<u8>)> {
+pub(crate) fn on_port(port: u8, frames: Vec<Vec<u8>>) -> Vec<(u16, Vec<u8>)> {
     frames.into_iter().map(|frame| (port.into(), frame)).collect()
 }
 
@@ -53,22 +53,22 @@ pub(crate) fn assert_same_frames(outcome: Outcome, expected: Vec<(u16, Vec<u8>)>
 /// Tests both directions, in order and with the first two fragments swapped.
 #[test]
 fn all_fragments_reach_the_same_backend_as_the_first_fragment() {
-    let payload = counting(4_001);
+    let payload = counting_bytes(4_001);
     for vip in [VIPS[0], VIPS[1]] {
         for first in [0, 1] {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
             let mut fragments = fragment_packet(&request(1_000, vip, UDP, &payload), 7);
             fragments.swap(0, first);
-            let outcome = bench.send_all(&with_port(0, fragments));
+            let outcome = bench.send_all(&on_port(0, fragments));
             let server = u8::try_from(outcome.out[0].0).unwrap();
             let (client, backend) = ((ip_of(0, is_v6), 1_000), (ip_of(server, is_v6), 8080));
             let datagram = |macs, ends, id| fragment_packet(&packet(macs, ends, UDP, &payload), id);
             let expected = datagram([mac(0), mac(server)], [client, backend], 7);
-            assert_same_frames(outcome, with_port(server, expected));
+            assert_same_frames(outcome, on_port(server, expected));
 
-            let reply = with_port(server, datagram([mac(server), mac(0)], [backend, client], 9));
+            let reply = on_port(server, datagram([mac(server), mac(0)], [backend, client], 9));
             let expected = datagram([GATEWAY, mac(0)], [(vip.parse().unwrap(), 80), client], 9);
-            assert_eq!(bench.send_all(&reply).frames(), with_port(0, expected));
+            assert_eq!(bench.send_all(&reply).frames(), on_port(0, expected));
         }
     }
 }
@@ -133,7 +133,7 @@ fn a_fragmented_ipv6_echo_request_is_answered() {
     for address in [V6_GATEWAY, vip.octets()] {
         let request = fragment_packet(&echo6(mac(0), GATEWAY, (v6(0), address), 3_000), 7);
         let echo = ethernet(GATEWAY, mac(0)).ipv6(address, v6(0), 64).icmpv6_echo_reply(67, 257);
-        let reply = build(|frame| echo.write(frame, &counting(3_000)));
+        let reply = build(|frame| echo.write(frame, &counting_bytes(3_000)));
         let mut bench = bench();
         let replies: Vec<_> =
             request.iter().map(|fragment| bench.send(0, fragment).only(0)).collect();

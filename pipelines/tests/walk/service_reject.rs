@@ -1,7 +1,7 @@
 //! External clients without a backend are rejected as by a closed port.
 
 use crate::prelude::*;
-use crate::published::{entry_host, request};
+use crate::published::{ingress_host, request};
 
 const CLIENT6: &str = "2001:db8:7::7";
 
@@ -22,7 +22,7 @@ fn assert_port_unreachable(frame: &[u8], entry: &str, client: IpAddr, original: 
     let error = Icmp::parse(frame);
     assert_eq!((error.macs, error.addresses), ([UNDERLAY_MAC, ROUTER], [ip(entry), client]));
     let kind = if client.is_ipv4() { (3, 3) } else { (1, 4) };
-    assert_eq!((error.kind, error.body), (kind, &original[14..]));
+    assert_eq!((error.type_and_code, error.body), (kind, &original[14..]));
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn published_port_without_a_backend_rejects_clients() {
         let ends = [(client, CLIENT.1), (local.parse().unwrap(), PUBLISHED_PORT)];
         let client_packet =
             |protocol, payload: &[u8]| packet([ROUTER, UNDERLAY_MAC], ends, protocol, payload);
-        // A SYN counts as one byte. The RST for an ACK takes its acknowledgment number as sequence number.
+        // The RST for a SYN acknowledges one byte. The RST for an ACK uses the acknowledged number as its sequence number.
         let outcome = bench.receive(&client_packet(TCP, b""));
         assert_eq!(outcome.only(UNDERLAY.0), expected_rst(local, client, 0, Some(2)));
         let outcome = bench.receive(&client_packet(TCP, b"odd"));
@@ -45,8 +45,8 @@ fn published_port_without_a_backend_rejects_clients() {
 }
 
 #[test]
-fn rst_acknowledges_the_segment_without_ethernet_padding() {
-    let mut bench = entry_host(&[]);
+fn rst_acknowledgment_number_does_not_count_ethernet_padding() {
+    let mut bench = ingress_host(&[]);
     let ip = ip_headers([ROUTER, UNDERLAY_MAC], [CLIENT.0, LOCAL.parse().unwrap()]);
     let options = [etherparse::TcpOptionElement::MaximumSegmentSize(1_400)];
     let tcp = ip.tcp(CLIENT.1, PUBLISHED_PORT, u32::MAX, 2).syn().fin().options(&options).unwrap();
@@ -56,8 +56,8 @@ fn rst_acknowledges_the_segment_without_ethernet_padding() {
 }
 
 #[test]
-fn rst_gets_no_rst_and_rejects_are_rate_limited() {
-    let mut bench = entry_host(&[]);
+fn rst_is_not_answered_and_rejections_are_rate_limited() {
+    let mut bench = ingress_host(&[]);
     for acknowledged in [None, Some(1)] {
         let mut rst = expected_rst(LOCAL, CLIENT.0, 7, acknowledged);
         let (from, to) = (rst[26..30].to_vec(), rst[30..34].to_vec());
@@ -66,19 +66,19 @@ fn rst_gets_no_rst_and_rejects_are_rate_limited() {
         assert_eq!(bench.receive(&rst).dropped, ["no_backend"]);
     }
     let probe = request(LOCAL, TCP, b"");
-    for _ in 0..PUNT_RATE / 10 {
+    for _ in 0..PUNTS_PER_SECOND / 10 {
         assert_eq!(bench.receive(&probe).ports(), [UNDERLAY.0]);
     }
     assert_eq!(bench.receive(&probe).dropped, ["no_backend"]);
-    bench.wait(Duration::from_millis(10));
+    bench.advance_clock(Duration::from_millis(10));
     assert_eq!(bench.receive(&probe).ports(), [UNDERLAY.0]);
 }
 
 /// The entry host does not know yet that the backend is gone, and relays the rejection to the client.
 #[test]
-fn rejection_by_the_backend_host_returns_through_the_entry_host() {
+fn rejection_by_the_backend_host_returns_through_the_ingress_host() {
     for protocol in [TCP, UDP] {
-        let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[]));
+        let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[]));
         let probe = request(LOCAL, protocol, b"odd");
         let vxlan = remote.relay(&entry.relay(&probe));
         let rejection = entry.relay(&vxlan);
@@ -92,7 +92,7 @@ fn rejection_by_the_backend_host_returns_through_the_entry_host() {
 
 /// The backend has no known MAC address or port.
 #[test]
-fn backend_without_a_known_port_counts_as_absent() {
-    let rejection = entry_host(&[(99, 1)]).relay(&request(LOCAL, TCP, b""));
+fn client_is_rejected_if_its_backend_has_no_known_switch_port() {
+    let rejection = ingress_host(&[(99, 1)]).relay(&request(LOCAL, TCP, b""));
     assert_eq!(rejection, expected_rst(LOCAL, CLIENT.0, 0, Some(2)));
 }

@@ -6,7 +6,7 @@ use pipelines::tables::services::{Balance, Listener};
 use crate::prelude::*;
 
 /// The drop reasons that are tested here.
-pub(crate) const REASONS: [&str; 4] =
+pub(crate) const DROP_REASONS: [&str; 4] =
     ["tuple_clash", "connections_full", "client_limit", "connection_ended"];
 
 pub(crate) const VIPS: [&str; 3] = ["10.0.9.200", "fd00:9::200", "10.0.9.201"];
@@ -83,7 +83,7 @@ fn backend_of(bench: &mut Bench, port: u16, payload: &[u8]) -> u16 {
     backend
 }
 
-/// Leaves only a TCP service at the first VIP, with these backends and weights.
+/// Replaces all services with one TCP service at the first VIP, with these backends and weights.
 fn set_backends(bench: &mut Bench, backends: &[(u8, u16)]) {
     bench.change(|tables| set_services(tables, [service(VIPS[0], TCP, backends)]));
 }
@@ -131,10 +131,12 @@ fn partial_checksums_stay_valid_after_dnat() {
 #[test]
 fn connections_keep_their_backend_when_it_drains() {
     let mut bench = bench();
-    let before: Vec<_> = (1_000..1_050).map(|port| backend_of(&mut bench, port, b"")).collect();
+    let old_backends: Vec<_> =
+        (1_000..1_050).map(|port| backend_of(&mut bench, port, b"")).collect();
     set_backends(&mut bench, &[(1, 0), (2, 1)]);
-    let after: Vec<_> = (1_000..1_050).map(|port| backend_of(&mut bench, port, b"more")).collect();
-    assert_eq!(before, after);
+    let new_backends: Vec<_> =
+        (1_000..1_050).map(|port| backend_of(&mut bench, port, b"more")).collect();
+    assert_eq!(old_backends, new_backends);
     assert!((2_000..2_050).all(|port| backend_of(&mut bench, port, b"") == 2), "new connections");
 }
 
@@ -147,7 +149,7 @@ fn vip_port_without_a_service_is_punted() {
 }
 
 #[test]
-fn service_without_a_backend_is_punted_for_rejection() {
+fn packet_for_a_service_without_backends_is_punted_to_the_host_stack() {
     let services = [service(VIPS[0], TCP, &[]), service(VIPS[2], TCP, &[(1, 0)])];
     let mut bench = Bench::with(|tables| set_services(tables, services));
     for vip in [VIPS[0], VIPS[2]] {
@@ -161,7 +163,7 @@ fn service_without_a_backend_is_punted_for_rejection() {
 #[test]
 fn endpoint_reaches_itself_through_a_vip() {
     for (vip, protocol) in VIP_PROTOCOLS {
-        // The VIP also listens at the client's port, as one for all ports does.
+        // Add a service at the client's source port, so that the hairpin reply looks like a request to it.
         let listener = Listener { protocol, socket: socket(vip, 1_000) };
         let other_service = (listener, service(vip, protocol, &[(1, 1)]).1);
         let mut bench = Bench::with(|tables| {
@@ -182,7 +184,7 @@ fn endpoint_reaches_itself_through_a_vip() {
 
 /// One source port connects through two VIPs and directly, and the backend must see three different source ports.
 #[test]
-fn connections_from_one_port_to_one_backend_get_distinct_ports() {
+fn clashing_connections_to_one_backend_get_distinct_source_ports() {
     for protocol in [TCP, UDP] {
         let mut bench = Bench::with(|tables| {
             set_services(tables, [0, 2].map(|vip| service(VIPS[vip], protocol, &[(1, 1)])));
@@ -190,7 +192,7 @@ fn connections_from_one_port_to_one_backend_get_distinct_ports() {
         let (client, backend) = ((ip_of(0, false), 1_000), (ip_of(1, false), 8080));
         let [first, second] = [VIPS[0], VIPS[2]].map(|vip| (GATEWAY, (vip.parse().unwrap(), 80)));
         let targets = [first, (mac(1), backend), second];
-        // Several packets, since the first of each connection takes another path.
+        // Send several packets, since the first creates the conntrack entry and the later ones look it up.
         for payload in [&b""[..], b"odd", b"more"] {
             let mut sources = Vec::new();
             for (dst_mac, service) in targets {
@@ -253,7 +255,7 @@ fn session_affinity_keeps_a_client_on_its_backend() {
 }
 
 #[test]
-fn least_connections_respects_weights_and_counts() {
+fn least_connections_balances_by_connection_count_and_weight() {
     let (listener, maglev) = service(VIPS[0], TCP, &[(1, 1), (2, 2)]);
     let settings = Settings { balance: Balance::LeastConnections, ..maglev.settings() };
     let service = Arc::new(Service::new(maglev.backends().to_vec(), settings));
@@ -302,7 +304,7 @@ fn tcp_connection_survives_three_idle_hours() {
             let reply = bench.send(backend, &reply).only(0);
             let ends = [(vip.parse().unwrap(), 80), (ip_of(0, is_v6), 1_000)];
             assert_eq!(reply, packet([GATEWAY, mac(0)], ends, TCP, b"answer"));
-            bench.wait(Duration::from_secs(3 * 3600));
+            bench.advance_clock(Duration::from_secs(3 * 3600));
             assert_eq!(bench.send(0, &request(1_000, vip, TCP, b"more")).ports(), [backend]);
         }
     }
@@ -346,11 +348,11 @@ fn too_big_error_quotes_the_packet_before_dnat() {
 #[test]
 fn trace_shows_the_selected_backend() {
     let trace = bench().trace(0, &request(1_000, VIPS[0], TCP, b""));
-    let selection = trace.iter().find_map(|event| match event {
+    let traced_backend = trace.iter().find_map(|event| match event {
         TraceEvent::Balanced { service, backend } => Some((*service, backend.port)),
         _ => None,
     });
-    assert_eq!(selection, Some((socket(VIPS[0], 80), 8080)));
+    assert_eq!(traced_backend, Some((socket(VIPS[0], 80), 8080)));
 }
 
 #[test]
@@ -368,7 +370,7 @@ fn host_stack_can_connect_to_backends() {
 }
 
 /// Opens a connection from port 1,000, and returns its backend's port and a reply.
-fn establish(bench: &mut Bench, protocol: u8) -> (u16, Vec<u8>) {
+fn open_connection(bench: &mut Bench, protocol: u8) -> (u16, Vec<u8>) {
     let server = bench.send(0, &request(1_000, VIPS[0], protocol, b"")).ports()[0];
     let reply = reply(server, 1_000, false, protocol);
     bench.send(server, &reply).only(0);
@@ -379,8 +381,8 @@ fn establish(bench: &mut Bench, protocol: u8) -> (u16, Vec<u8>) {
 #[test]
 fn both_ends_of_an_expired_connection_get_a_reset() {
     let mut bench = bench();
-    let (server, reply) = establish(&mut bench, TCP);
-    bench.wait(Duration::from_secs(24 * 3_600));
+    let (server, reply) = open_connection(&mut bench, TCP);
+    bench.advance_clock(Duration::from_secs(24 * 3_600));
     for (port, segment) in [(server, reply), (0, request(1_000, VIPS[0], TCP, b"more"))] {
         let reset = bench.send(port, &segment).only(port);
         assert_eq!((reset[47], &reset[38..42]), (RST, &[0, 0, 0, 7][..]));
@@ -388,23 +390,23 @@ fn both_ends_of_an_expired_connection_get_a_reset() {
         assert_eq!((reset[23], &reset[26..30]), (TCP, &segment[30..34]));
     }
     // The ports are free for a new connection.
-    establish(&mut bench, TCP);
+    open_connection(&mut bench, TCP);
 }
 
 #[test]
 fn backend_datagram_is_dropped_after_its_conntrack_entry_expires() {
     let mut bench = bench();
-    let (server, reply) = establish(&mut bench, UDP);
-    bench.wait(Duration::from_secs(160));
+    let (server, reply) = open_connection(&mut bench, UDP);
+    bench.advance_clock(Duration::from_secs(160));
     assert_eq!(bench.send(server, &reply).dropped, ["connection_ended"]);
-    bench.wait(Duration::from_secs(60));
+    bench.advance_clock(Duration::from_secs(60));
     assert_eq!(bench.send(server, &reply).only(0), reply, "by then it starts a direct flow");
 }
 
 #[test]
 fn direct_connection_can_reuse_the_ports_of_an_aborted_one() {
     let mut bench = bench();
-    let (server, reply) = establish(&mut bench, TCP);
+    let (server, reply) = open_connection(&mut bench, TCP);
     set_backends(&mut bench, &[]);
     let now = bench.now().tick();
     assert_eq!(bench.switch().state().connections.abort(now, |_| false).len(), 1);

@@ -6,7 +6,7 @@ use pipelines::offload::{Device, Devices, Installer, Prober};
 use pipelines::tables::conntrack::{self, Table};
 use proptest::prelude::*;
 
-use crate::cache::{connections, hits};
+use crate::cache::{cache_hits, conntrack_state};
 use crate::prelude::*;
 
 const STEPS: usize = 12_000;
@@ -20,15 +20,15 @@ enum Step {
     Requests(Vec<(Request, Packet)>),
     /// A request that the host's kernel has translated, which needs a return path.
     Translated(Request, Packet),
-    /// Replies to requests that have reached the server, each selected by how recent the request is.
+    /// Replies to earlier requests, each selected by its index from the most recent one.
     Replies(Vec<(usize, Packet)>),
-    /// Moves the service to this backend port. The flag tells whether the control plane has ended the old port's connections yet.
-    Serve(u16, bool),
+    /// Changes the service's backend port. If the flag is set, the connections to the old port are ended too.
+    SetBackendPort(u16, bool),
     Rule(u8),
-    /// Removes the ACLs, and perhaps the services.
-    Clear(bool),
-    /// Simulates a hot restart that adopts the conntrack table. The flag tells whether all entries have been scanned yet.
-    TakeOver(bool),
+    /// Removes the ACLs and, unless the flag is set, the services.
+    RemoveAcls(bool),
+    /// Simulates a hot restart that adopts the conntrack table. If the flag is set, its filters are rebuilt at once.
+    HotRestart(bool),
     Wait(u64),
 }
 
@@ -58,13 +58,12 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
     add_installer(&mut benches[3], false);
     let (mut server_flows, mut host_port_frames) = (Vec::new(), 0);
     for (number, step) in samples(steps()).take(STEPS).enumerate() {
-        let batch = batch(&step, &server_flows);
+        let batch = build_batch(&step, &server_flows);
         let [reference, results @ ..] = benches.each_mut().map(|bench| {
             apply_change(bench, &step);
             let outcome = batch.as_ref().map(|(port, frames)| bench.send_batch(*port, frames));
-            let mut conntrack = connections(bench);
-            // A batch passes the sender's ACL before the receiver's, and a traced packet passes both at once. That
-            // changes which slots their entries get.
+            let mut conntrack = conntrack_state(bench);
+            // Sort the ACL entries, since batched and traced packets create them in a different order, and so in different slots.
             conntrack.0[1].sort_by_key(|(entry, _)| {
                 (entry.segment, entry.protocol, entry.client, entry.service)
             });
@@ -79,30 +78,31 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
         }
     }
     assert!(benches[0].is_traced() && host_port_frames > 20, "{host_port_frames}");
-    let counts = benches.each_mut().map(|bench| [bench.switch().fast_path_packets(), hits(bench)]);
-    // The fast path does not take packets that could be offloaded, so that the slow path can install their flows.
+    let counts =
+        benches.each_mut().map(|bench| [bench.switch().fast_path_packets(), cache_hits(bench)]);
+    // Check that each switch has used the expected shortcuts. Offloadable packets skip the fast path, since the slow path installs flows.
     let [[0, 0], [(1000..), (1000..)], [0, (1000..)], [(1000..), (1000..)]] = counts else {
         panic!("{counts:?}")
     };
 }
 
 #[test]
-fn only_the_packets_of_a_service_leave_the_fast_path() {
+fn only_packets_for_a_service_or_backend_take_the_slow_path() {
     let mut bench = bench();
-    apply_change(&mut bench, &Step::Serve(8080, true));
+    apply_change(&mut bench, &Step::SetBackendPort(8080, true));
     let request = |server_port| {
         let request = Request { is_v6: false, is_tcp: true, source: 40_000, server_port };
         (request, Packet::Whole(ACK))
     };
     let mut count_fast = |requests: Vec<_>| {
-        let (port, frames) = batch(&Step::Requests(requests), &[]).unwrap();
+        let (port, frames) = build_batch(&Step::Requests(requests), &[]).unwrap();
         let old_count = bench.switch().fast_path_packets();
         assert_eq!(bench.send_batch(port, &frames).ports(), vec![1; frames.len()]);
         bench.switch().fast_path_packets() - old_count
     };
     let [plain, direct, balanced] = [Some(443), Some(8080), None].map(request);
     assert_eq!(count_fast(vec![plain; 37]), 3 * 37);
-    // The fast path refuses three packets in a row: the slow path takes one, and then two.
+    // After consecutive rejections the slow path takes longer runs (one packet, then two), so it also gets some plain packets.
     assert_eq!(count_fast([plain, direct, plain, plain, balanced, plain].repeat(7)), 3 * 4 * 7);
     assert_eq!(count_fast(vec![balanced; 37]), 0);
 }
@@ -122,7 +122,7 @@ fn bench() -> Bench {
     bench
 }
 
-/// Gives ports 0, 1 and 8 offload programs that miss every packet. Unless port 1 `is_open`, it can have no flows.
+/// Gives ports 0, 1 and 8 offload devices on which every packet misses. `is_open` tells whether port 1 may have flows.
 pub(crate) fn add_installer(bench: &mut Bench, is_open: bool) {
     let tables = bench.tables();
     let device = |number: u16| Device {
@@ -143,33 +143,33 @@ fn apply_change(bench: &mut Bench, step: &Step) {
     let now = bench.now().tick();
     match *step {
         Step::Requests(_) | Step::Translated(..) | Step::Replies(_) => {}
-        Step::Serve(port, has_ended) => {
+        Step::SetBackendPort(port, has_ended) => {
             bench.change(|tables| set_backend_port(tables, port));
             let tables = bench.tables();
             let connections = &bench.switch().state().connections;
             connections.abort(now, |entry| !has_ended || tables.serves(entry));
         }
         Step::Rule(port) => bench.change(|tables| set_acl(tables, port, &[ANY])),
-        Step::Clear(has_services) => bench.change(|tables| {
+        Step::RemoveAcls(has_services) => bench.change(|tables| {
             (0..2).for_each(|port| tables.ports.row_mut(port).policy = None);
             tables.segment_mut(SECURED).services.take_if(|_| !has_services);
         }),
-        Step::TakeOver(has_read_all) => {
+        Step::HotRestart(has_read_all) => {
             let state = bench.switch().state();
             let file = state.connections.file().unwrap().try_clone_to_owned().unwrap();
             let table = Table::taken_over(SharedLines::map(file, conntrack::LAYOUT).unwrap());
-            table.recall_aborts();
+            table.rebuild_abort_filter();
             if has_read_all {
-                table.recall_tracked(now);
+                table.rebuild_nat_filters(now);
             }
             let tables = [Arc::new(table), Arc::clone(&state.flows)];
             bench.switch().set_conntrack(tables);
         }
-        Step::Wait(seconds) => bench.wait(Duration::from_secs(seconds)),
+        Step::Wait(seconds) => bench.advance_clock(Duration::from_secs(seconds)),
     }
 }
 
-/// Services whose backend is at this port of the server.
+/// Sets the services, with the server as their backend at this port.
 fn set_backend_port(tables: &mut Tables, port: u16) {
     let listeners = VIPS.into_iter().flat_map(|vip| [TCP, UDP].map(|protocol| (vip, protocol)));
     let services = listeners.map(|(vip, protocol)| {
@@ -181,7 +181,7 @@ fn set_backend_port(tables: &mut Tables, port: u16) {
     set_services(tables, services);
 }
 
-/// The client's and the server's socket, as the server has seen them, and whether the protocol is TCP.
+/// A flow as the server received it: the client's and the server's address and port, and whether it is TCP.
 #[derive(Clone, Copy)]
 struct ServerFlow(Sockets, bool);
 
@@ -200,7 +200,7 @@ impl ServerFlow {
 
 type Batch = (u8, Vec<(Vec<u8>, Offload)>);
 
-fn batch(step: &Step, server_flows: &[ServerFlow]) -> Option<Batch> {
+fn build_batch(step: &Step, server_flows: &[ServerFlow]) -> Option<Batch> {
     let request = |sender, (Request { is_v6, is_tcp, source, server_port }, packet)| {
         let vip = (ip(VIPS[usize::from(is_v6)]), 80);
         let (dst_mac, to) =
@@ -254,10 +254,10 @@ fn steps() -> impl Strategy<Value = Step> {
         60 => prop::collection::vec((request(), packet()), 1..6).prop_map(Step::Requests),
         60 => prop::collection::vec((0..24_usize, packet()), 1..6).prop_map(Step::Replies),
         1 => (request(), packet()).prop_map(|(request, packet)| Step::Translated(request, packet)),
-        6 => (0..2_usize, any::<bool>()).prop_map(|(port, has_ended)| Step::Serve(SERVER_PORTS[port], has_ended)),
+        6 => (0..2_usize, any::<bool>()).prop_map(|(port, has_ended)| Step::SetBackendPort(SERVER_PORTS[port], has_ended)),
         2 => (0..2_u8).prop_map(Step::Rule),
-        4 => any::<bool>().prop_map(Step::Clear),
-        2 => any::<bool>().prop_map(Step::TakeOver),
+        4 => any::<bool>().prop_map(Step::RemoveAcls),
+        2 => any::<bool>().prop_map(Step::HotRestart),
         3 => prop_oneof![3 => 0..100_u64, 1 => Just(20_000)].prop_map(Step::Wait),
     ]
 }

@@ -3,10 +3,10 @@
 use proptest::prelude::*;
 
 use crate::prelude::*;
-use crate::vlan::{UPLINK, VM, bench, bench_with, tagged, tags, transmitted};
+use crate::vlan::{UPLINK, VM, bench, bench_with, tagged, transmitted, with_tags};
 
 #[test]
-fn priority_is_kept_until_the_frame_leaves_untagged() {
+fn vlan_priority_is_kept_on_tagged_egress_and_lost_on_untagged() {
     let mut bench = bench();
     let frame = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
     for (port, others) in [(3, [VM, 5]), (VM, [3, 5])] {
@@ -30,10 +30,10 @@ fn vlan_translation_keeps_the_tag_type_and_priority() {
     bench.send(VM, &tagged(&between(70, 71), 100));
     let frame = between(72, 70);
     for (protocol, priority_bits) in [(0x8100, 0x7000), (0x88a8, 0xf000), (0x88a8, 0)] {
-        let inner = tags(&frame, &[(0x8100, 4095)]);
+        let inner = with_tags(&frame, &[(0x8100, 4095)]);
         for frame in [&frame, &inner] {
-            let outcome = bench.send(UPLINK, &tags(frame, &[(protocol, priority_bits | 257)]));
-            assert_eq!(outcome.only(VM), tags(frame, &[(protocol, priority_bits | 100)]));
+            let outcome = bench.send(UPLINK, &with_tags(frame, &[(protocol, priority_bits | 257)]));
+            assert_eq!(outcome.only(VM), with_tags(frame, &[(protocol, priority_bits | 100)]));
         }
     }
 }
@@ -49,7 +49,7 @@ fn up_to_two_inner_vlan_tags_are_forwarded_as_payload() {
         (&[(0x8100, 1), (0x8100, 2), (0x8100, 3)], false),
         (&[(0x8100, 1), (0x8100, 2), (0x8100, 3), (0x8100, 4)], false),
     ] {
-        let inner_frame = tags(&frame, inner);
+        let inner_frame = with_tags(&frame, inner);
         let outcome = bench.send(UPLINK, &tagged(&inner_frame, 257));
         if passes {
             assert_eq!(outcome.only(1), inner_frame);
@@ -62,7 +62,7 @@ fn up_to_two_inner_vlan_tags_are_forwarded_as_payload() {
 #[test]
 fn frames_truncated_in_their_tags_are_dropped() {
     let mut bench = bench();
-    let frame = tags(&between(70, 71), &[(0x8100, 67), (0x8100, 1), (0x88a8, 2)]);
+    let frame = with_tags(&between(70, 71), &[(0x8100, 67), (0x8100, 1), (0x88a8, 2)]);
     for length in 0..frame.len() {
         for port in [UPLINK, VM, 3] {
             let reason = if length < 14 { "runt" } else { "malformed" };
@@ -76,15 +76,15 @@ fn vlan_tag_does_not_count_against_the_mtu() {
     let mut bench = bench_with(|tables| tables.set_mtu(UPLINK, 257));
     bench.send(UPLINK, &tagged(&between(70, 71), 67));
     for inner in [&[][..], &[(0x8100, 20)], &[(0x88a8, 20), (0x8100, 21)]] {
-        let max_frame = tags(&udp(mac(72), mac(70), v4(3), 257 - 28), inner);
+        let max_frame = with_tags(&udp(mac(72), mac(70), v4(3), 257 - 28), inner);
         assert_eq!(bench.send(3, &max_frame).only(UPLINK), tagged(&max_frame, 67));
-        let too_long = tags(&udp(mac(72), mac(70), v4(3), 258 - 28), inner);
+        let too_long = with_tags(&udp(mac(72), mac(70), v4(3), 258 - 28), inner);
         let error = bench.send(3, &too_long).only(3);
         assert_eq!(too_big::reported_mtu(&error, &too_long), 257);
         // A non-IP frame is measured by its frame length.
         let mut non_ip = [&mac(70).0[..], &mac(72).0, &[0x88, 0xb5]].concat();
         non_ip.resize(14 + 257, 7);
-        let non_ip = tags(&non_ip, inner);
+        let non_ip = with_tags(&non_ip, inner);
         assert_eq!(bench.send(3, &non_ip).only(UPLINK), tagged(&non_ip, 67));
         assert_eq!(bench.send(3, &[&non_ip[..], &[7]].concat()).dropped, ["too_big"]);
     }
@@ -128,7 +128,7 @@ fn frame_whose_checksum_offset_points_into_a_vlan_tag_is_dropped() {
         let frame = tagged(&tcp(70, 1, 67), 100);
         bench.send_with(VM, &frame, partial_checksum(start, 16)).assert_dropped("bad_offload");
     }
-    // Adding the tag's length overflows a checksum offset near its maximum. This needs a tagged egress port with offloads.
+    // A checksum offset near `u16::MAX` overflows when a tag is added. The egress port must be tagged and have offloads.
     bench.send(VM, &tagged(&between(70, 71), 100));
     let mut frame = tcp(1, 2, 60_000);
     frame[..6].copy_from_slice(&mac(70).0);
@@ -148,27 +148,26 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
         let tag_type = |service| if service { 0x88a8 } else { 0x8100 };
         let inner_tags: Vec<_> =
             inner.into_iter().map(|(s, control)| (tag_type(s), control)).collect();
-        tags(&frame, &inner_tags)
+        with_tags(&frame, &inner_tags)
     })
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(67))]
 
-    /// From a trunk to an endpoint and on to another trunk, only the VLAN changes. An inner tag must not look like a
-    /// priority tag.
+    /// A frame that passes from a trunk to an endpoint and on to another trunk changes only its VLAN ID.
     #[test]
     fn frame_crosses_an_access_port_unchanged(mut frame in any_frame(), inner in 1u16..4095) {
-        let mut inbound = bench();
+        let mut first_switch = bench();
         if frame[12] == 0x81 || frame[12] == 0x88 && frame[13] == 0xa8 {
             frame[14..16].copy_from_slice(&inner.to_be_bytes());
         }
-        let outcome = inbound.send(UPLINK, &tagged(&frame, 257));
+        let outcome = first_switch.send(UPLINK, &tagged(&frame, 257));
         prop_assert!(outcome.dropped.is_empty(), "{outcome:?}");
         let untagged = outcome.out.iter().find(|(port, ..)| *port == 0).unwrap();
         prop_assert_eq!(&untagged.1, &frame);
-        let mut outbound = bench();
-        let outcome = outbound.send(3, &untagged.1);
+        let mut second_switch = bench();
+        let outcome = second_switch.send(3, &untagged.1);
         let uplink_copy = outcome.out.iter().find(|(port, ..)| *port == UPLINK).unwrap();
         prop_assert_eq!(&uplink_copy.1, &tagged(&frame, 67));
     }
@@ -176,8 +175,8 @@ proptest! {
     #[test]
     fn frame_crosses_trunks_with_only_its_vlan_changed(frame in any_frame(), priority_bits in 0u16..16, service: bool) {
         let tag_type = if service { 0x88a8 } else { 0x8100 };
-        let outcome = bench().send(VM, &tags(&frame, &[(tag_type, priority_bits << 12 | 100)]));
+        let outcome = bench().send(VM, &with_tags(&frame, &[(tag_type, priority_bits << 12 | 100)]));
         let uplink_copy = outcome.out.iter().find(|(port, ..)| *port == UPLINK).unwrap();
-        prop_assert_eq!(&uplink_copy.1, &tags(&frame, &[(tag_type, priority_bits << 12 | 257)]));
+        prop_assert_eq!(&uplink_copy.1, &with_tags(&frame, &[(tag_type, priority_bits << 12 | 257)]));
     }
 }

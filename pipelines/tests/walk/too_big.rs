@@ -6,7 +6,7 @@ use crate::prelude::*;
 
 /// A frame with an experimental ethertype and `len` bytes of payload.
 pub(crate) fn non_ip_frame(from: u8, to: u8, len: usize) -> Vec<u8> {
-    [&mac(to).0[..], &mac(from).0, &[0x88, 0xb5], &counting(len)].concat()
+    [&mac(to).0[..], &mac(from).0, &[0x88, 0xb5], &counting_bytes(len)].concat()
 }
 
 /// Checks the ICMP error about `original`, and returns its MTU. Its source must be the gateway or, without one, the
@@ -15,19 +15,20 @@ pub(crate) fn reported_mtu(error: &[u8], original: &[u8]) -> u16 {
     assert_eq!((&error[..6], &error[6..12]), (&original[6..12], &original[..6]));
     let l3 = 14 + 4 * SlicedPacket::from_ethernet(error).unwrap().vlan_ids().len();
     assert_eq!(error[12..l3], original[12..l3], "tags stay");
-    let Icmp { addresses: [from, to], hop_limit, kind, word, body: quoted, .. } =
-        Icmp::parse(error);
+    let Icmp {
+        addresses: [from, to], hop_limit, type_and_code, rest_of_header, body: quoted, ..
+    } = Icmp::parse(error);
     assert_eq!(quoted, &original[l3..l3 + quoted.len()]);
     if from.is_ipv4() {
         let [sender, destination] =
             [12, 16].map(|at| IpAddr::from(bytes_at::<4>(original, l3 + at)));
-        assert_eq!((kind, to, hop_limit), ((3, 4), sender, 64));
+        assert_eq!((type_and_code, to, hop_limit), ((3, 4), sender, 64));
         assert!([V4_GATEWAY.into(), destination].contains(&from));
         assert!(quoted.len() >= usize::from(original[l3] & 0xf) * 4 + 8);
     } else {
-        assert_eq!((kind, to), ((2, 0), bytes_at::<16>(original, l3 + 8).into()));
+        assert_eq!((type_and_code, to), ((2, 0), bytes_at::<16>(original, l3 + 8).into()));
     }
-    u16::try_from(word).unwrap()
+    u16::try_from(rest_of_header).unwrap()
 }
 
 fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> [u8; N] {
@@ -37,7 +38,7 @@ fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> [u8; N] {
 /// An IPv6 datagram of `len` bytes, including its headers.
 fn ipv6_datagram(from: u8, to: u8, source: [u8; 16], len: usize) -> Vec<u8> {
     let builder = ethernet(mac(from), mac(to)).ipv6(source, v6(to), 64).udp(67, 257);
-    build(|frame| builder.write(frame, &counting(len - 48)))
+    build(|frame| builder.write(frame, &counting_bytes(len - 48)))
 }
 
 fn bench() -> Bench {
@@ -75,7 +76,7 @@ fn ipv6_sender_gets_packet_too_big() {
 }
 
 #[test]
-fn error_comes_from_the_destination_without_a_gateway() {
+fn too_big_error_uses_the_destination_as_source_if_there_is_no_gateway() {
     let mut bench = bench();
     bench.change(|tables| tables.segment_mut(SECURED).gateway = None);
     let frame = udp(mac(0), mac(2), v4(0), 1_450);
@@ -114,7 +115,7 @@ fn icmp_error_quotes_a_gso_packet_without_segmenting_it() {
 }
 
 #[test]
-fn error_fits_the_mtu_of_the_ingress_port() {
+fn too_big_error_is_truncated_to_the_ingress_mtu() {
     let mut bench = bench();
     bench.change(|tables| tables.set_mtu(0, 257));
     for frame in [udp(mac(0), mac(2), v4(0), 1_450), ipv6_datagram(0, 2, v6(0), 1_451)] {
@@ -124,7 +125,7 @@ fn error_fits_the_mtu_of_the_ingress_port() {
 }
 
 #[test]
-fn packet_above_the_tunnel_mtu_gets_a_local_error() {
+fn packet_above_the_tunnel_mtu_gets_an_icmp_error_from_the_local_switch() {
     let mut bench = Bench::with(overlay_over_v4);
     for (max_frame, too_long) in [
         (udp(mac(0), mac(70), v4(0), 1_422), udp(mac(0), mac(70), v4(0), 1_423)),
@@ -158,7 +159,7 @@ fn vlan_tags_count_against_the_tunnel_mtu() {
 }
 
 #[test]
-fn error_for_a_remote_sender_comes_from_the_destination() {
+fn too_big_error_for_a_remote_sender_uses_the_destination_as_source() {
     let mut bench = Bench::with(|tables| {
         overlay_over_v4(tables);
         tables.set_mtu(1, 1_400);
@@ -199,40 +200,41 @@ fn learning_bench() -> Bench {
 }
 
 #[test]
-fn packets_that_may_get_no_icmp_error_are_dropped() {
+fn oversized_packets_are_dropped_silently_where_rfcs_forbid_an_icmp_error() {
     let mut bench = learning_bench();
     let icmp = |kind: u8| ipv4(|ip| ip.protocol = IpNumber::ICMP, &[kind, 0, 0, 0]);
     let icmp6 = |kind: u8| ipv6(v6(3), v6(4), 58, &[kind, 0, 0, 0]);
-    let in_fragment = |kind: u8| [&fragment(0, IpNumber::IPV6_ICMP)[..], &[kind, 0, 0, 0]].concat();
+    let fragmented_icmp6 =
+        |kind: u8| [&fragment(0, IpNumber::IPV6_ICMP)[..], &[kind, 0, 0, 0]].concat();
     let from_ip = |source: [u8; 4]| ipv4(|ip| ip.source = source, &[]);
     let to_ip = |destination: [u8; 4]| ipv4(|ip| ip.destination = destination, &[]);
-    let mut dropped_frames: Vec<_> = [3, 4, 5, 11, 12].map(icmp).into();
-    dropped_frames.extend([1, 2, 3, 4, 100, 127, 137].map(icmp6));
-    dropped_frames
+    let mut silent_drops: Vec<_> = [3, 4, 5, 11, 12].map(icmp).into();
+    silent_drops.extend([1, 2, 3, 4, 100, 127, 137].map(icmp6));
+    silent_drops
         .extend([[0; 4], [127, 0, 0, 1], [224, 0, 0, 9], [240, 0, 0, 1], [255; 4]].map(from_ip));
-    dropped_frames.extend([[224, 0, 0, 9], [255; 4]].map(to_ip));
-    dropped_frames.push(ipv4(|ip| ip.fragment_offset = IpFragOffset::try_new(185).unwrap(), &[]));
+    silent_drops.extend([[224, 0, 0, 9], [255; 4]].map(to_ip));
+    silent_drops.push(ipv4(|ip| ip.fragment_offset = IpFragOffset::try_new(185).unwrap(), &[]));
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9];
     let loopback = std::net::Ipv6Addr::LOCALHOST.octets();
-    dropped_frames.extend([[0; 16], group, loopback].map(|source| ipv6(source, v6(4), 17, &[])));
-    dropped_frames.push(ipv6(v6(3), group, 17, &[]));
-    dropped_frames.push(ipv6(v6(3), v6(4), 44, &fragment(181, IpNumber::UDP)));
-    dropped_frames.push(ipv6(v6(3), v6(4), 44, &in_fragment(1)));
-    dropped_frames.push(non_ip_frame(3, 4, 1_451));
-    // A short packet in a long frame.
-    dropped_frames.push([udp_between(3, 4), vec![0; 1_500]].concat());
-    for frame in dropped_frames {
+    silent_drops.extend([[0; 16], group, loopback].map(|source| ipv6(source, v6(4), 17, &[])));
+    silent_drops.push(ipv6(v6(3), group, 17, &[]));
+    silent_drops.push(ipv6(v6(3), v6(4), 44, &fragment(181, IpNumber::UDP)));
+    silent_drops.push(ipv6(v6(3), v6(4), 44, &fragmented_icmp6(1)));
+    silent_drops.push(non_ip_frame(3, 4, 1_451));
+    // A small IP packet with so much Ethernet padding that the frame exceeds the MTU.
+    silent_drops.push([udp_between(3, 4), vec![0; 1_500]].concat());
+    for frame in silent_drops {
         let Outcome { out, dropped, .. } = bench.send(3, &frame);
         assert!(out.is_empty() && dropped == ["too_big"], "{frame:02x?}: {dropped:?}");
     }
-    let mut reported_frames: Vec<_> = [0, 8, 13, 14].map(icmp).into();
-    reported_frames.extend([128, 129, 135].map(icmp6));
-    reported_frames.push(ipv4(|ip| ip.more_fragments = true, &[]));
-    reported_frames.push(ipv6(v6(3), v6(4), 44, &fragment(0, IpNumber::UDP)));
-    reported_frames.push(ipv6(v6(3), v6(4), 44, &in_fragment(128)));
-    reported_frames.push(ipv6(v6(3), v6(4), 59, &[]));
-    reported_frames.push(echo(mac(3), mac(4), (v4(3), v4(4)), 1_432));
-    for frame in reported_frames {
+    let mut frames_with_error: Vec<_> = [0, 8, 13, 14].map(icmp).into();
+    frames_with_error.extend([128, 129, 135].map(icmp6));
+    frames_with_error.push(ipv4(|ip| ip.more_fragments = true, &[]));
+    frames_with_error.push(ipv6(v6(3), v6(4), 44, &fragment(0, IpNumber::UDP)));
+    frames_with_error.push(ipv6(v6(3), v6(4), 44, &fragmented_icmp6(128)));
+    frames_with_error.push(ipv6(v6(3), v6(4), 59, &[]));
+    frames_with_error.push(echo(mac(3), mac(4), (v4(3), v4(4)), 1_432));
+    for frame in frames_with_error {
         assert_eq!(reported_mtu(&bench.send(3, &frame).only(3), &frame), 1_450);
     }
 }

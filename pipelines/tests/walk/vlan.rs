@@ -51,7 +51,7 @@ pub(crate) fn bench() -> Bench {
 }
 
 /// Inserts VLAN tags, outermost first, each as its ethertype and TCI.
-pub(crate) fn tags(frame: &[u8], tags: &[(u16, u16)]) -> Vec<u8> {
+pub(crate) fn with_tags(frame: &[u8], tags: &[(u16, u16)]) -> Vec<u8> {
     let words = tags.iter().flat_map(|&(protocol, tci)| [protocol, tci]);
     let words: Vec<u8> = words.flat_map(u16::to_be_bytes).collect();
     [&frame[..12], &words, &frame[12..]].concat()
@@ -59,7 +59,7 @@ pub(crate) fn tags(frame: &[u8], tags: &[(u16, u16)]) -> Vec<u8> {
 
 /// Inserts one customer tag with this TCI.
 pub(crate) fn tagged(frame: &[u8], tci: u16) -> Vec<u8> {
-    tags(frame, &[(0x8100, tci)])
+    with_tags(frame, &[(0x8100, tci)])
 }
 
 /// The transmitted frames with their ports. Asserts that nothing was dropped or punted.
@@ -119,14 +119,14 @@ fn macs_are_learned_per_vlan() {
     // One host behind the uplink uses the same MAC address in both VLANs.
     bench.send(UPLINK, &tagged(&between(70, 71), 67));
     bench.send(UPLINK, &tagged(&between(70, 71), 257));
-    assert_eq!(bench.learning.learned.read(), 2);
+    assert_eq!(bench.learning_counters.learned.read(), 2);
     let learning_frame = between(72, 70);
     assert_eq!(bench.send(3, &learning_frame).only(UPLINK), tagged(&learning_frame, 67));
     let secured_frame = udp_between(0, 70);
     assert_eq!(bench.send(0, &secured_frame).only(UPLINK), tagged(&secured_frame, 257));
     // The host moves to the other trunk in one VLAN only.
     bench.send(VM, &tagged(&between(70, 71), 100));
-    assert_eq!(bench.learning.moved.read(), 1);
+    assert_eq!(bench.learning_counters.moved.read(), 1);
     assert_eq!(bench.send(0, &secured_frame).only(VM), tagged(&secured_frame, 100));
     assert_eq!(bench.send(3, &learning_frame).only(UPLINK), tagged(&learning_frame, 67));
     let outcome = bench.send(UPLINK, &tagged(&between(73, 70), 257));
@@ -138,7 +138,7 @@ fn frame_never_returns_by_its_ingress_trunk() {
     let mut bench = bench();
     bench.send(UPLINK, &tagged(&between(70, 71), 67));
     bench.send(UPLINK, &tagged(&between(71, 70), 257));
-    // A destination in the same VLAN is a hairpin.
+    // The destination is behind the ingress trunk in the same VLAN, so the frame is dropped.
     assert_eq!(bench.send(UPLINK, &tagged(&between(72, 70), 67)).dropped, ["hairpin"]);
     // A destination in another VLAN is unknown, and the flood stays in its network.
     bench.send(UPLINK, &tagged(&between(72, 71), 67)).assert_ports(&[3, VM, 5], &[]);
@@ -160,24 +160,24 @@ fn vlans_that_a_trunk_does_not_carry_are_dropped() {
         (UPLINK, frame.clone(), "untagged"),
         (UPLINK, tagged(&frame, 0xe000), "untagged"),
         // Only the outermost tag counts.
-        (UPLINK, tags(&frame, &[(0x8100, 0), (0x8100, 67)]), "untagged"),
-        (UPLINK, tags(&frame, &[(0x88a8, 68), (0x8100, 67)]), "unknown_vlan"),
+        (UPLINK, with_tags(&frame, &[(0x8100, 0), (0x8100, 67)]), "untagged"),
+        (UPLINK, with_tags(&frame, &[(0x88a8, 68), (0x8100, 67)]), "unknown_vlan"),
     ] {
         let Outcome { out, dropped, .. } = bench.send(port, &frame);
         assert!(out.is_empty() && dropped == [reason], "{frame:02x?}: {dropped:?}");
     }
-    assert_eq!(bench.learning.learned.read(), 0);
+    assert_eq!(bench.learning_counters.learned.read(), 0);
 }
 
 #[test]
-fn endpoint_must_not_tag_its_own_vlan() {
+fn endpoint_frame_tagged_with_its_own_vlan_is_dropped() {
     let mut bench = bench_with(|tables| tables.ports.row_mut(3).vlan = Some(vid(67)));
     let frame = between(70, 71);
     assert_eq!(bench.send(3, &tagged(&frame, 67)).dropped, ["own_vlan"]);
     assert_eq!(bench.send(3, &tagged(&frame, 0xe043)).dropped, ["own_vlan"]);
     // Other VLANs pass transparently, as does the endpoint's own VLAN in an inner tag.
     for inner in [vec![(0x8100, 68)], vec![(0x8100, 68), (0x8100, 67)], vec![(0x8100, 4095)]] {
-        let frame = tags(&frame, &inner);
+        let frame = with_tags(&frame, &inner);
         let outcome = bench.send(3, &frame);
         outcome.assert_ports(&[5, UPLINK], &["native_tag"]);
         assert_eq!(outcome.out[0].1, frame);
@@ -221,7 +221,7 @@ fn double_tagging_cannot_hop_vlans() {
     let mut bench = bench();
     bench.send(VM, &between(70, 71));
     for protocol in [0x8100, 0x88a8] {
-        let double_tagged = tags(&between(72, 70), &[(protocol, 100)]);
+        let double_tagged = with_tags(&between(72, 70), &[(protocol, 100)]);
         assert_eq!(bench.send(3, &double_tagged).dropped, ["native_tag"]);
         // The same double-tagged frame behind a priority tag, which is removed.
         let behind_priority_tag = tagged(&double_tagged, 0xe000);
@@ -280,12 +280,12 @@ fn storm_and_mac_limits_apply_to_an_uplink() {
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).ports(), [3, VM, 5]);
     assert_eq!(bench.send(UPLINK, &tagged(&between(70, 71), 257)).ports(), [0, 1, 2, VM]);
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).dropped, ["storm"], "of both VLANs");
-    bench.wait(Duration::from_millis(50));
+    bench.advance_clock(Duration::from_millis(50));
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 257)).ports(), [0, 1, 2, VM]);
     for host in 0..u8::try_from(MAC_LIMIT).unwrap() {
         bench.send(UPLINK, &tagged(&between(100 + host, 1), 257));
     }
-    assert_eq!(bench.learning.refused.read(), 2, "70 is known in both VLANs");
+    assert_eq!(bench.learning_counters.refused.read(), 2, "70 is known in both VLANs");
 }
 
 #[test]
@@ -300,7 +300,7 @@ fn isolated_network_reaches_its_uplink() {
 }
 
 #[test]
-fn untagged_uplink_carries_no_vlans() {
+fn untagged_uplink_neither_accepts_nor_sends_tagged_frames() {
     let mut bench = bench_with(|tables| {
         add_trunk_port(tables, UPLINK, trunk([(LEARNING, Tagging::Native(None))]));
         Arc::make_mut(&mut tables.segment_mut(SECURED).members).pop();
@@ -316,7 +316,7 @@ fn untagged_uplink_carries_no_vlans() {
 }
 
 #[test]
-fn trace_shows_vlan_steps() {
+fn trace_shows_vlan_tag_removal_and_insertion() {
     let mut bench = bench();
     bench.send(VM, &tagged(&between(70, 71), 100));
     let egress = Egress { port: PortId(VM), segment: SECURED };

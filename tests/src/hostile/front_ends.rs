@@ -22,8 +22,9 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::{LocalSet, spawn_local};
 
 const DIRECTORY: &str = "/run/door";
-const API: &str = "/run/door/heddle.sock";
-/// The configured name of the egress device is already in use, so the daemon does not change the host's network stack.
+const API_SOCKET: &str = "/run/door/heddle.sock";
+/// The daemon's configuration. It names an existing device as the egress device, which keeps the daemon from changing the host's network
+/// stack.
 const CONFIG: &str = "[host]\nstate = \"/run/door/state\"\napi = \"/run/door/heddle.sock\"\n\
                       memory = \"64MiB\"\noffload = \"off\"\n\
                       [outside]\ndevice = \"lo\"\nsubnets = []\nmasquerade = false\n";
@@ -38,19 +39,20 @@ struct Objects {
     services: BTreeMap<String, Vec<BackendTarget>>,
 }
 
-/// Sends the requests of a script, each a line with its [target](FrontEnds::call) and a line of JSON. Returns their
-/// results. Panics if the daemon's state is inconsistent, contradicts a reply, or differs after a restart.
+/// Sends the requests of a script, and returns their results. A request is two lines: its [target](FrontEnds::call) and its JSON body.
+/// Panics if the daemon's state is inconsistent, contradicts a reply, or differs after a restart.
 pub fn run_plugin_requests(script: &str) -> Vec<Result<Effect, String>> {
     let lines: Vec<_> = script.lines().collect();
     let run = || {
         hide_host_files();
         let container = Netns::create("container").unwrap();
         let (results, final_objects) = with_daemon(|objects| {
-            let front_ends = FrontEnds::open(API.as_ref(), DIRECTORY.as_ref(), container.path());
+            let front_ends =
+                FrontEnds::open(API_SOCKET.as_ref(), DIRECTORY.as_ref(), container.path());
             let call = |request: &[&str]| {
                 let old_objects = objects();
                 let result = front_ends.call(request[0], request.get(1).unwrap_or(&""));
-                objects().check(&old_objects, &result);
+                objects().assert_consistent(&old_objects, &result);
                 result
             };
             (lines.chunks(2).take(MAX_REQUESTS).map(call).collect(), objects())
@@ -61,7 +63,7 @@ pub fn run_plugin_requests(script: &str) -> Vec<Result<Effect, String>> {
     netns::isolated(run).expect("it needs root")
 }
 
-/// Gives this thread, and those that it starts, empty directories for state and pins.
+/// Mounts empty directories for state and BPF pins, visible only to this thread and the threads that it starts.
 fn hide_host_files() {
     unshare(CloneFlags::CLONE_NEWNS).unwrap();
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
@@ -72,7 +74,7 @@ fn hide_host_files() {
     fs::write(Path::new(DIRECTORY).join("heddle.toml"), CONFIG).unwrap();
 }
 
-/// Runs a daemon on another thread during `work`, which can read its objects.
+/// Runs a daemon on another thread while `work` executes. `work` gets a function that returns the daemon's current objects.
 fn with_daemon<T>(work: impl FnOnce(&dyn Fn() -> Objects) -> T) -> T {
     let ((request_tx, requests), (reply_tx, replies)) = (unbounded_channel(), mpsc::channel());
     thread::scope(move |scope| {
@@ -94,16 +96,16 @@ fn run_daemon(mut requests: UnboundedReceiver<()>, reply_tx: &mpsc::Sender<Objec
     LocalSet::new().block_on(&runtime, async {
         let daemon = Daemon::start(&Path::new(DIRECTORY).join("heddle.toml")).unwrap();
         let daemon = Rc::new(RefCell::new(daemon));
-        let socket = Socket::bind(Path::new(API), None).unwrap();
+        let socket = Socket::bind(Path::new(API_SOCKET), None).unwrap();
         spawn_local(Api::new(Rc::clone(&daemon)).serve(socket, Rc::default()));
         while requests.recv().await.is_some() {
-            reply_tx.send(Objects::of(daemon.borrow().switch().inventory.model())).unwrap();
+            reply_tx.send(Objects::from_model(daemon.borrow().switch().inventory.model())).unwrap();
         }
     });
 }
 
 impl Objects {
-    fn of(model: &Model) -> Self {
+    fn from_model(model: &Model) -> Self {
         let networks = model.networks.values().filter(|network| network.origin == Origin::Api);
         let networks = networks.map(|network| &network.spec).map(|spec| {
             (spec.name.clone(), spec.subnets.iter().map(|subnet| subnet.prefix).collect())
@@ -123,7 +125,7 @@ impl Objects {
     }
 
     /// Checks that the daemon's objects are consistent, and agree with the result of the last request.
-    fn check(&self, before: &Self, result: &Result<Effect, String>) {
+    fn assert_consistent(&self, before: &Self, result: &Result<Effect, String>) {
         let mut used_addresses = BTreeSet::new();
         for (name, (network, addresses)) in &self.endpoints {
             for address in addresses {

@@ -44,13 +44,13 @@ const MUTATIONS: &[Mutation] = &[
     make_fragment,
     make_fragment,
     add_padding,
-    random_bytes,
+    replace_with_noise,
 ];
 
 impl Generator {
-    /// The same `seed` gives the same frames.
+    /// Creates a generator. The same `seed` gives the same frames.
     pub fn new(seed: u64) -> Self {
-        let (random, templates) = (Random::new(seed), templates::all());
+        let (random, templates) = (Random::new(seed), templates::local_frames());
         let remote_frames = templates::remote_frames();
         Self { random, templates, remote_frames, esp_sequence: 0, service_frame_count: 0 }
     }
@@ -77,10 +77,10 @@ impl Generator {
             1 => random_offload_header(random),
             _ => vnet::Header::from_offload(offload, &frame),
         };
-        // Most frames enter by the port that owns their source addresses.
+        // Most frames enter by the port that owns their source addresses, and the rest by a random port.
         let port = if random.below(3) == 0 { random.below(usize::from(PORTS)) } else { 0 };
-        let seconds = if random.below(1_000) == 0 { random.byte() } else { 0 };
-        InputFrame { port: PortId(u16::try_from(port).unwrap_or(0)), seconds, header, frame }
+        let delay_secs = if random.below(1_000) == 0 { random.byte() } else { 0 };
+        InputFrame { port: PortId(u16::try_from(port).unwrap_or(0)), delay_secs, header, frame }
     }
 
     /// A tunnel packet on the underlay. Its inner frame and its outer headers are mutated independently.
@@ -91,7 +91,7 @@ impl Generator {
         let ([first, second], unknown_peer) = (PEER_VTEPS, [192, 0, 2, 99]);
         let source = random.choose(&[first, first, first, second, unknown_peer]);
         let vni = random.choose(&[VNIS[0], VNIS[0], VNIS[0], VNIS[0], VNIS[1], ENCRYPTED_VNI]);
-        let mut frame = templates::vxlan(source, vni, &inner);
+        let mut frame = templates::vxlan_packet(source, vni, &inner);
         set_ecn(random, &mut frame);
         if random.below(3) == 0 {
             // Occasionally repeats the last sequence number, skips ahead, or uses one that is far behind.
@@ -102,7 +102,7 @@ impl Generator {
         }
         random.choose(MUTATIONS)(random, &mut frame);
         let header = vnet::Header::from_offload(Offload::PLAIN, &frame);
-        InputFrame { port: UNDERLAY, seconds: 0, header, frame }
+        InputFrame { port: UNDERLAY, delay_secs: 0, header, frame }
     }
 
     /// A frame to or from a service. Consecutive frames share a client port, so some connections get established.
@@ -119,7 +119,7 @@ impl Generator {
                 let fragment_field = random.choose(&[0x2000_u16, 0x2001, 0x2009]);
                 frame[20..22].copy_from_slice(&fragment_field.to_be_bytes());
             }
-            // From the client that has exceeded its connection limit.
+            // Uses the source address of the client that has exceeded its connection limit.
             3 if !matches!(kind, SegmentKind::Response) => {
                 frame[26..30].copy_from_slice(&OVER_LIMIT_CLIENT)
             }
@@ -133,7 +133,7 @@ impl Generator {
         }
         let header = vnet::Header::from_offload(Offload::PLAIN, &frame);
         let port = PortId(if matches!(kind, SegmentKind::Response) { 1 } else { 0 });
-        InputFrame { port, seconds: 0, header, frame }
+        InputFrame { port, delay_secs: 0, header, frame }
     }
 }
 
@@ -185,14 +185,14 @@ fn insert_tags(random: &mut Random, frame: &mut Vec<u8>) {
     for _ in 0..1 + random.below(4) {
         if frame.len() >= 12 {
             let tpid = random.choose(&[0x8100_u16, 0x88a8]);
-            let tci = random.next_u16() & 0xf000 | vid(random);
+            let tci = random.next_u16() & 0xf000 | random_vid(random);
             frame.splice(12..12, [tpid, tci].into_iter().flat_map(u16::to_be_bytes));
         }
     }
 }
 
 /// A random VLAN ID, zero, or a configured one.
-fn vid(random: &mut Random) -> u16 {
+fn random_vid(random: &mut Random) -> u16 {
     match random.below(8) {
         0 => random.next_u16() & 0xfff,
         1 | 2 => 0,
@@ -213,7 +213,7 @@ fn add_padding(random: &mut Random, frame: &mut Vec<u8>) {
     frame.resize(frame.len() + random.below(67), 0);
 }
 
-fn random_bytes(random: &mut Random, frame: &mut Vec<u8>) {
+fn replace_with_noise(random: &mut Random, frame: &mut Vec<u8>) {
     let len = random.below(257);
     frame.clear();
     frame.extend((0..len).map(|_| random.byte()));

@@ -26,7 +26,7 @@ pub struct InputFrame {
     /// The ingress port.
     pub port: PortId,
     /// Seconds since the previous frame.
-    pub seconds: u8,
+    pub delay_secs: u8,
     /// The frame's virtio-net header.
     pub header: vnet::Header,
     /// The frame, from its Ethernet header on.
@@ -40,30 +40,35 @@ impl InputFrame {
     /// Appends the frame to a script, the input format of the fuzz target. Panics above 65,535 bytes.
     pub fn write_to(&self, script: &mut Vec<u8>) {
         let length = u16::try_from(self.frame.len()).expect("scripts hold frames of 16 bits");
-        script.extend([self.port.0.to_be_bytes()[1], self.seconds]);
+        script.extend([self.port.0.to_be_bytes()[1], self.delay_secs]);
         script.extend(length.to_be_bytes());
         script.extend(self.header.as_bytes());
         script.extend(&self.frame);
     }
 
     /// Parses a fuzz input into frames. Any input is valid: port numbers wrap around, and the last frame may be truncated.
-    pub fn read(mut script: &[u8]) -> Vec<Self> {
+    pub fn parse_script(mut script: &[u8]) -> Vec<Self> {
         let mut inputs = Vec::new();
         while let Some((record, rest)) = script.split_at_checked(RECORD_HEADER_LEN) {
             let length = usize::from(u16::from_be_bytes([record[2], record[3]])).min(rest.len());
             let header = vnet::Header::read_from_bytes(&record[4..]).unwrap_or_default();
             let port = PortId(u16::from(record[0]) % PORTS);
-            inputs.push(Self { port, seconds: record[1], header, frame: rest[..length].to_vec() });
+            inputs.push(Self {
+                port,
+                delay_secs: record[1],
+                header,
+                frame: rest[..length].to_vec(),
+            });
             script = &rest[length..];
         }
         inputs
     }
 }
 
-/// The fuzz target `frame`: injects the frames of a script into a switch, and checks its accounting.
+/// The fuzz target `frame`: injects the frames of a script into a switch, and checks that no buffer leaks and every frame is counted.
 pub fn run_frames(script: &[u8]) {
     let mut switch = TestSwitch::new();
-    switch.inject(&InputFrame::read(script));
+    switch.inject(&InputFrame::parse_script(script));
     assert_eq!(switch.check_accounting(), Ok(()));
 }
 
@@ -145,8 +150,8 @@ mod tests {
             .collect();
         let mut script = Vec::new();
         inputs.iter().for_each(|input| input.write_to(&mut script));
-        assert_eq!(InputFrame::read(&script), inputs);
-        assert_eq!(InputFrame::read(&[7; RECORD_HEADER_LEN - 1]), []);
+        assert_eq!(InputFrame::parse_script(&script), inputs);
+        assert_eq!(InputFrame::parse_script(&[7; RECORD_HEADER_LEN - 1]), []);
     }
 
     #[test]

@@ -35,13 +35,13 @@ use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
 use pipelines::tables::{self, Bars, Identity, Port, Role, Segment, Tables, Unknown};
 use rtrb::{Consumer, RingBuffer};
 
-use super::templates::{PEER_V4, V4};
+use super::templates::{CLIENT_V4, PEER_V4};
 use super::{InputFrame, templates};
 
 /// The number of ingress ports.
 pub const PORTS: u16 = 11;
 
-/// How many of the ports are endpoints.
+/// The number of ingress ports that are endpoints.
 const ENDPOINT_COUNT: u16 = 7;
 
 pub(super) const UNDERLAY: PortId = PortId(10);
@@ -52,9 +52,9 @@ const TUNNELS: [PortId; 2] = [PortId(20), PortId(21)];
 pub(super) const LOCAL_VTEP: [u8; 4] = [192, 0, 2, 11];
 pub(super) const PEER_VTEPS: [[u8; 4]; 2] = [[192, 0, 2, 12], [192, 0, 2, 13]];
 
-/// The VNI of the first network, and the last address byte of one remote endpoint per peer.
+/// The VNI of the first network.
 pub(super) const VNI: u32 = 4097;
-pub(super) const REMOTES: [u8; 2] = [70, 71];
+pub(super) const REMOTE_OCTETS: [u8; 2] = [70, 71];
 
 pub(super) const ENCRYPTED_VNI: u32 = 4100;
 const ENCRYPTED_SEGMENT: SegmentId = SegmentId(2);
@@ -63,7 +63,7 @@ const ENCRYPTED_SEGMENT: SegmentId = SegmentId(2);
 pub(super) const SPI: Spi = Spi::new(0x6865_6464).unwrap();
 
 /// A multicast group that has members in the first network.
-pub(super) const GROUP: [u8; 4] = [239, 1, 2, 3];
+pub(super) const MULTICAST_GROUP: [u8; 4] = [239, 1, 2, 3];
 
 /// VIPs in the first network. The backend of the first VIP is the endpoint on port 0; all others use the endpoint on port 1.
 pub(super) const VIPS: [[u8; 4]; 6] = [v4(200), v4(201), v4(202), v4(203), v4(204), v4(205)];
@@ -76,10 +76,10 @@ pub(super) const SERVICE_PORT: u16 = 80;
 /// VLANs of the trunks.
 pub(super) const VIDS: [u16; 3] = [5, 67, 257];
 
-/// The pool is small, so that some frames exhaust it.
-const MEMORY: Geometry = Geometry { owners: 1, small: 500, runs: 16 };
+/// The size of the packet buffer pool. It is small, so that some frames exhaust it.
+const POOL_GEOMETRY: Geometry = Geometry { owners: 1, small: 500, runs: 16 };
 
-/// The ring size of each port. The segments of a flooded GSO packet overflow it.
+/// The ring size of each port. It is small enough for the segments of a flooded GSO packet to overflow it.
 const RING_DEPTH: usize = 300;
 
 /// A switch with three networks on in-memory ports: one with anti-spoofing, one that learns, and one that isolates its
@@ -118,15 +118,16 @@ struct FrameCounts {
 impl TestSwitch {
     /// Builds the switch and its tables.
     pub fn new() -> Self {
-        let pool = Arena::create(MEMORY).expect("packet memory").remove(0);
-        let lines = SharedLines::create("hostile-fdb", fdb::LAYOUT, 16).expect("learned table");
-        let fdb = Arc::new(fdb::Table::new(lines, 64, [67, 257]).expect("sixteen lines"));
+        let pool = Arena::create(POOL_GEOMETRY).expect("packet memory").remove(0);
+        let fdb_memory =
+            SharedLines::create("hostile-fdb", fdb::LAYOUT, 16).expect("learned table");
+        let fdb = Arc::new(fdb::Table::new(fdb_memory, 64, [67, 257]).expect("sixteen lines"));
         let tables = Publication::new(Arc::new(tables()), 1);
         let subscriber = tables.subscribe(pool.owner()).expect("the first of one");
         let switch = Switch::new(WorkerState::new(Arc::clone(&fdb)), subscriber);
         let (host_ring, host) = RingBuffer::new(3);
 
-        // With a single worker, no ring between workers is needed, only the one to the host stack.
+        // With a single worker, only the ring to the host stack is needed.
         let host_sender = Some(RingSender::new(host_ring, None));
         let rings = Rings { to: vec![None], host: host_sender, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
@@ -201,8 +202,8 @@ impl TestSwitch {
     /// describes the mismatch.
     pub fn check_accounting(&mut self) -> Result<(), String> {
         let free_slots = self.engine.pool().free();
-        if free_slots != (MEMORY.small, MEMORY.runs) {
-            return Err(format!("free slots are {free_slots:?} of {MEMORY:?}"));
+        if free_slots != (POOL_GEOMETRY.small, POOL_GEOMETRY.runs) {
+            return Err(format!("free slots are {free_slots:?} of {POOL_GEOMETRY:?}"));
         }
         let total =
             |counter: fn(&PortCounters) -> u64| self.all_counters().map(counter).sum::<u64>();
@@ -231,7 +232,7 @@ impl TestSwitch {
     }
 
     /// How many frames were dropped for `reason`.
-    pub fn dropped(&self, reason: Reason) -> u64 {
+    pub fn drop_count(&self, reason: Reason) -> u64 {
         self.all_counters().map(|counters| counters.drops.of(reason).read()).sum()
     }
 
@@ -247,7 +248,7 @@ impl TestSwitch {
     /// Queues a frame for reception at its port, as a device would.
     fn enqueue_rx(&mut self, input: &InputFrame) {
         self.frames.injected += 1;
-        self.advance_time(input.seconds);
+        self.advance_time(input.delay_secs);
         let (far_end, _, counters) = &mut self.ports[input.port.index()];
         let count_drop = |reason| {
             counters.rx_packets.add(1);
@@ -275,14 +276,14 @@ impl TestSwitch {
                 check_output(packet, *capabilities, mtu(number));
             }
             coalesce(&mut sent);
-            free(self.engine.pool(), sent);
+            free_packets(self.engine.pool(), sent);
         }
         let punted: Vec<Packet> =
             std::iter::from_fn(|| self.host.pop().ok()).map(|p| p.packet).collect();
         self.frames.punted += punted.len() as u64;
         let messages = punted.iter().filter_map(|packet| membership::parse(packet.data()));
         self.frames.membership_reports += messages.count() as u64;
-        free(self.engine.pool(), punted);
+        free_packets(self.engine.pool(), punted);
     }
 
     /// Advances the clock, and ages out MAC addresses as the control thread does.
@@ -307,7 +308,7 @@ impl Default for TestSwitch {
     }
 }
 
-fn free(pool: &mut Pool, packets: Vec<Packet>) {
+fn free_packets(pool: &mut Pool, packets: Vec<Packet>) {
     packets.into_iter().for_each(|packet| pool.give(packet.into_frame()));
 }
 
@@ -324,7 +325,7 @@ fn attach(engine: &mut Engine<Switch>, port: PortId) -> (FarEnd, Capabilities, A
     (far_end, capabilities, counters)
 }
 
-/// A packet must not request an offload that the device lacks, or exceed its MTU.
+/// Asserts that a transmitted packet neither requests an offload that the device lacks nor exceeds the MTU.
 fn check_output(packet: &Packet, capabilities: Capabilities, mtu: Mtu) {
     assert!(capabilities.takes(packet.offload), "{:?} for {capabilities:?}", packet.offload);
     // The MTU excludes up to three VLAN tags, and does not apply to GSO packets.
@@ -369,7 +370,7 @@ pub(super) const fn mac(port: u8) -> MacAddr {
     MacAddr([2, 0, 0, 0, 9, port])
 }
 
-pub(super) const GATEWAY: MacAddr = MacAddr([2, 0x42, 10, 0, 9, 1]);
+pub(super) const GATEWAY_MAC: MacAddr = MacAddr([2, 0x42, 10, 0, 9, 1]);
 
 fn tables() -> Tables {
     let mut tables = Tables::new(67);
@@ -387,7 +388,7 @@ fn tables() -> Tables {
     for (port, role) in [(8, tagged_trunk), (9, native)] {
         *tables.ports.row_mut(port) = Port { role, learns: true, mac_limit: 7, ..Port::default() };
     }
-    let gateway = Identity::new(GATEWAY, ["10.0.9.1", "fd00:9::1"].map(|a| a.parse().unwrap()));
+    let gateway = Identity::new(GATEWAY_MAC, ["10.0.9.1", "fd00:9::1"].map(|a| a.parse().unwrap()));
     let gateway = Some(Arc::new(gateway));
     for (segment, members) in
         [(1, vec![0, 1, 2, 4, 8, 9, 20, 21, 40]), (2, vec![3, 4, 8, 9]), (3, vec![5, 6])]
@@ -434,7 +435,7 @@ fn add_egress(tables: &mut Tables) {
         segment: SegmentId(2),
         port: PortId(4),
         next_hop: mac(4),
-        station: GATEWAY,
+        station: GATEWAY_MAC,
         addresses: vec![v4(1).into(), v6(1).into()],
         host: vec![v4(14).into(), v6(14).into()],
     }));
@@ -456,7 +457,7 @@ fn add_overlay(tables: &mut Tables) {
         Port { role: Role::Underlay(Arc::clone(&underlay)), ..Port::default() };
     tables.vnis.insert(Some(vni), segment);
     let macs = (mac(101), mac(102));
-    for ((port, vtep), remote) in TUNNELS.into_iter().zip(PEER_VTEPS).zip(REMOTES) {
+    for ((port, vtep), remote) in TUNNELS.into_iter().zip(PEER_VTEPS).zip(REMOTE_OCTETS) {
         let (source, destination) = (LOCAL_VTEP.into(), vtep.into());
         let template = Template::new(&Ends { macs, source, destination, port: 4789 });
         let hops = template.into_iter().filter(|_| port == TUNNELS[0]).collect();
@@ -485,7 +486,7 @@ fn add_overlay(tables: &mut Tables) {
     let flood_ports = vec![PortId(2), TUNNELS[1]];
     row.snooping = Some(Arc::new(Snooping { host: PortId(PORTS), open: flood_ports }));
     row.services = Some(Arc::new(services()));
-    let group = Neighbor { segment, address: IpAddr::from(GROUP).into() };
+    let group = Neighbor { segment, address: IpAddr::from(MULTICAST_GROUP).into() };
     let has_room = tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[0]]);
     assert!(has_room, "the group table is full");
     for port in [PortId(0), PortId(1), TUNNELS[0]] {
@@ -496,8 +497,8 @@ fn add_overlay(tables: &mut Tables) {
 fn services() -> Services {
     let socket =
         |address: [u8; 4]| Socket { address: IpAddr::from(address).into(), port: SERVICE_PORT };
-    // The first VIP hairpins to the client itself. The others share one backend.
-    let backends = std::iter::once((V4, 0)).chain(std::iter::repeat((PEER_V4, 1)));
+    // The backend of the first VIP is the client itself (a hairpin). The other VIPs share one backend.
+    let backends = std::iter::once((CLIENT_V4, 0)).chain(std::iter::repeat((PEER_V4, 1)));
     let services = VIPS.into_iter().zip(backends).flat_map(|(vip, (address, port))| {
         let backend = Backend { socket: socket(address), station: mac(port), weight: 1 };
         [protocol::TCP, protocol::SCTP].map(|protocol| {

@@ -14,29 +14,31 @@ use etherparse::{
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use pipelines::nat::published;
 
-use super::switch::{GATEWAY, GROUP, LOCAL_VTEP, REMOTES, SERVICE_PORT, SPI, VNI, mac, v6};
+use super::switch::{
+    GATEWAY_MAC, LOCAL_VTEP, MULTICAST_GROUP, REMOTE_OCTETS, SERVICE_PORT, SPI, VNI, mac, v6,
+};
 use crate::raw::{arp_frame, build};
 
 /// A frame and its offload metadata.
 pub(super) type Template = (Vec<u8>, Offload);
 
-pub(super) const V4: [u8; 4] = [10, 0, 9, 10];
+pub(super) const CLIENT_V4: [u8; 4] = [10, 0, 9, 10];
 pub(super) const PEER_V4: [u8; 4] = [10, 0, 9, 11];
 const GATEWAY_V4: [u8; 4] = [10, 0, 9, 1];
 const OUTSIDE_V4: [u8; 4] = [198, 51, 100, 67];
 
 /// Frames from the endpoint of port 0: to another endpoint, to the gateway, and broadcast.
-pub(super) fn all() -> Vec<Template> {
+pub(super) fn local_frames() -> Vec<Template> {
     let without_offload =
         |frames: &[Vec<Vec<u8>>]| frames.concat().into_iter().map(|frame| (frame, Offload::PLAIN));
     let mut templates = Vec::new();
-    for destination in [mac(1).0, GATEWAY.0, [0xff; 6], mac(77).0] {
+    for destination in [mac(1).0, GATEWAY_MAC.0, [0xff; 6], mac(77).0] {
         templates.extend(without_offload(&[datagrams((0, 10), destination, &[0, 1, 67, 1_472])]));
         templates.extend(without_offload(&[echo_requests(destination)]));
     }
-    templates.extend(without_offload(&[arp(), neighbour_discovery(), extension_headers()]));
+    templates.extend(without_offload(&[arp_frames(), neighbour_discovery(), extension_headers()]));
     templates.extend([mac(1).0, mac(2).0, [0xff; 6]].into_iter().flat_map(gso_packets));
-    templates.extend(without_offload(&[other_ethertypes(), egress_frames(), multicast()]));
+    templates.extend(without_offload(&[other_ethertypes(), egress_frames(), multicast_frames()]));
     templates
 }
 
@@ -44,33 +46,32 @@ fn ethernet(destination: [u8; 6]) -> PacketBuilderStep<Ethernet2Header> {
     PacketBuilder::ethernet2(mac(0).0, destination)
 }
 
-/// UDP over IPv4 and TCP over IPv6 with each payload length. The sender is given by the last bytes of its MAC address
-/// and of its IP addresses.
+/// UDP/IPv4 and TCP/IPv6 frames for each payload length. `port` is the last byte of the source MAC, and `host` that of the source IP.
 fn datagrams((port, host): (u8, u8), destination: [u8; 6], lengths: &[usize]) -> Vec<Vec<u8>> {
     let ethernet = || PacketBuilder::ethernet2(mac(port).0, destination);
-    let frames = |&len: &usize| {
+    let frames_of_len = |&len: &usize| {
         let udp = ethernet().ipv4([10, 0, 9, host], PEER_V4, 64).udp(67, 257);
         let tcp = ethernet().ipv6(v6(host), v6(11), 64).tcp(67, 257, 1, 2);
         let payload = vec![7; len];
         [build(|frame| udp.write(frame, &payload)), build(|frame| tcp.write(frame, &payload))]
     };
-    lengths.iter().flat_map(frames).collect()
+    lengths.iter().flat_map(frames_of_len).collect()
 }
 
 fn echo_requests(destination: [u8; 6]) -> Vec<Vec<u8>> {
     let frames = |payload: Vec<u8>| {
-        let v4 = ethernet(destination).ipv4(V4, GATEWAY_V4, 64).icmpv4_echo_request(1, 2);
+        let v4 = ethernet(destination).ipv4(CLIENT_V4, GATEWAY_V4, 64).icmpv4_echo_request(1, 2);
         let v6 = ethernet(destination).ipv6(v6(10), v6(1), 64).icmpv6_echo_request(1, 2);
         [build(|frame| v4.write(frame, &payload)), build(|frame| v6.write(frame, &payload))]
     };
     [0, 1, 56, 1_471].map(|len| frames(vec![7; len])).concat()
 }
 
-fn arp() -> Vec<Vec<u8>> {
+fn arp_frames() -> Vec<Vec<u8>> {
     let (request, reply, unknown) = (ArpOperation::REQUEST, ArpOperation::REPLY, ArpOperation(7));
     let packets =
         [(request, GATEWAY_V4), (request, PEER_V4), (reply, GATEWAY_V4), (unknown, GATEWAY_V4)];
-    packets.map(|(operation, target)| arp_frame(operation, (mac(0).0, V4), target)).into()
+    packets.map(|(operation, target)| arp_frame(operation, (mac(0).0, CLIENT_V4), target)).into()
 }
 
 /// Neighbour solicitations and advertisements, router advertisements and redirects.
@@ -107,7 +108,7 @@ fn gso_packets(destination: [u8; 6]) -> [Template; 4] {
     let template = |(gso, len, gso_size)| {
         let (ip, csum_start) = match gso {
             Gso::Tcp6 => (ethernet(destination).ipv6(v6(10), v6(11), 64), 54),
-            _ => (ethernet(destination).ipv4(V4, PEER_V4, 64), 34),
+            _ => (ethernet(destination).ipv4(CLIENT_V4, PEER_V4, 64), 34),
         };
         let (frame, csum_offset) = match gso {
             Gso::Udp => (build(|frame| ip.udp(67, 257).write(frame, &vec![7; len])), 6),
@@ -141,16 +142,16 @@ fn other_ethertypes() -> Vec<Vec<u8>> {
 }
 
 /// Multicast to a group with members and to one without, and IGMP and MLD reports and queries.
-fn multicast() -> Vec<Vec<u8>> {
+fn multicast_frames() -> Vec<Vec<u8>> {
     let mut frames = Vec::new();
     let mut push_ipv4 = |group: [u8; 4], number: IpNumber, body: &[u8]| {
-        let ip = ethernet([1, 0, 0x5e, group[1], group[2], group[3]]).ipv4(V4, group, 1);
+        let ip = ethernet([1, 0, 0x5e, group[1], group[2], group[3]]).ipv4(CLIENT_V4, group, 1);
         frames.push(build(|frame| ip.write(frame, number, body)));
     };
-    push_ipv4(GROUP, IpNumber::UDP, &[0; 67]);
+    push_ipv4(MULTICAST_GROUP, IpNumber::UDP, &[0; 67]);
     push_ipv4([239, 1, 2, 4], IpNumber::UDP, &[0; 67]);
     let records = [Interest::Wanted, Interest::Left]
-        .map(|interest| Record { group: GROUP.into(), wish: interest });
+        .map(|interest| Record { group: MULTICAST_GROUP.into(), wish: interest });
     push_ipv4([224, 0, 0, 22], IpNumber::IGMP, &igmp::report(&records, true));
     push_ipv4([224, 0, 0, 1], IpNumber::IGMP, &igmp::query(None, Duration::from_secs(1), 125));
     for (kind, group) in [(143, 0x16), (130, 1)] {
@@ -167,16 +168,16 @@ fn multicast() -> Vec<Vec<u8>> {
 
 /// Frames from the first peer's endpoint: to a local endpoint, to the other peer's, and broadcast.
 pub(super) fn remote_frames() -> Vec<Vec<u8>> {
-    let [sender, receiver] = REMOTES;
+    let [sender, receiver] = REMOTE_OCTETS;
     let datagrams_to = |destination| datagrams((sender, sender), destination, &[0, 67, 1_400]);
     let mut frames = [mac(1).0, mac(receiver).0, [0xff; 6]].map(datagrams_to).concat();
     frames.push(arp_frame(ArpOperation::REQUEST, (mac(sender).0, [10, 0, 9, sender]), PEER_V4));
-    // IGMP and MLD messages, as the snooper of a remote heddle sends them.
-    frames.extend(multicast().into_iter().map(|mut frame| {
+    // Adds IGMP and MLD messages in the form in which a remote heddle's snooping sends them.
+    frames.extend(multicast_frames().into_iter().map(|mut frame| {
         frame[6..12].copy_from_slice(&SNOOPING_MAC.0);
         frame
     }));
-    // A packet that the peer relays from an external client, for a port that is not published.
+    // Adds a packet that the peer relays from an external client to a port that is not published.
     let ethernet = PacketBuilder::ethernet2(published::RELAY_MAC.0, mac(1).0);
     let tcp = ethernet.ipv4(OUTSIDE_V4, LOCAL_VTEP, 64).tcp(67, SERVICE_PORT, 1, 2);
     frames.push(build(|frame| tcp.write(frame, &[7; 67])));
@@ -185,21 +186,21 @@ pub(super) fn remote_frames() -> Vec<Vec<u8>> {
 
 /// Egress traffic: an echo request, two fragments of a datagram, and an ICMP error.
 fn egress_frames() -> Vec<Vec<u8>> {
-    let ip = || ethernet(GATEWAY.0).ipv4(V4, OUTSIDE_V4, 64);
+    let ip = || ethernet(GATEWAY_MAC.0).ipv4(CLIENT_V4, OUTSIDE_V4, 64);
     let echo = build(|frame| ip().icmpv4_echo_request(67, 1).write(frame, &[7; 67]));
     let fragment = |field: u16| {
         let mut frame = build(|frame| ip().udp(67, 257).write(frame, &[7; 248]));
         frame[20..22].copy_from_slice(&field.to_be_bytes());
         frame
     };
-    let response = PacketBuilder::ipv4(OUTSIDE_V4, V4, 64).udp(257, 67);
+    let response = PacketBuilder::ipv4(OUTSIDE_V4, CLIENT_V4, 64).udp(257, 67);
     let quoted = build(|packet| response.write(packet, &[7; 67]));
     let error = build(|frame| ip().icmpv4_raw(3, 3, [0; 4]).write(frame, &quoted));
     vec![echo, fragment(0x2000), fragment(0x0020), error]
 }
 
 /// A VXLAN packet to this host that encapsulates the frame `inner`.
-pub(super) fn vxlan(from: [u8; 4], vni: u32, inner: &[u8]) -> Vec<u8> {
+pub(super) fn vxlan_packet(from: [u8; 4], vni: u32, inner: &[u8]) -> Vec<u8> {
     let payload = [&[8, 0, 0, 0][..], &(vni << 8).to_be_bytes(), inner].concat();
     let ip = PacketBuilder::ethernet2(mac(102).0, mac(101).0).ipv4(from, LOCAL_VTEP, 64);
     build(|frame| ip.udp(50_000, 4789).write(frame, &payload))
@@ -208,12 +209,13 @@ pub(super) fn vxlan(from: [u8; 4], vni: u32, inner: &[u8]) -> Vec<u8> {
 /// A TCP segment between the client on switch port 0, whose TCP port is `port`, and a service whose backend is on switch port 1.
 pub(super) fn service_segment(port: u16, vip: [u8; 4], kind: SegmentKind) -> Vec<u8> {
     let ethernet = |from: u8, to| PacketBuilder::ethernet2(mac(from).0, to);
-    let request = || ethernet(0, GATEWAY.0).ipv4(V4, vip, 64).tcp(port, SERVICE_PORT, 1, 2);
+    let request =
+        || ethernet(0, GATEWAY_MAC.0).ipv4(CLIENT_V4, vip, 64).tcp(port, SERVICE_PORT, 1, 2);
     let tcp = match kind {
         SegmentKind::Syn => request().syn(),
         SegmentKind::Request => request().ack(7),
         SegmentKind::Response => {
-            ethernet(1, mac(0).0).ipv4(PEER_V4, V4, 64).tcp(SERVICE_PORT, port, 1, 2).ack(7)
+            ethernet(1, mac(0).0).ipv4(PEER_V4, CLIENT_V4, 64).tcp(SERVICE_PORT, port, 1, 2).ack(7)
         }
     };
     build(|frame| tcp.write(frame, &[7; 67]))

@@ -34,7 +34,7 @@ pub struct Testbed<T = SingleHost> {
     // Fields are dropped in this order.
     topology: T,
     lab: Lab,
-    /// The lock that serialises tests. Only the first testbed of a test holds it.
+    /// The lock that serialises tests. If a test has several testbeds, only the first holds it.
     _lock: Option<TestLock>,
 }
 
@@ -124,7 +124,7 @@ impl Exit {
     }
 }
 
-/// Points `switch` at the new PID given in the output of `heddle upgrade --json`. Returns the parsed output.
+/// Updates `switch` to track the new process whose PID is in `report`, the output of `heddle upgrade --json`. Returns the parsed report.
 fn track_upgrade(lab: &Lab, switch: Option<&mut Switch>, report: &str) -> Value {
     let report: Value = serde_json::from_str(report).unwrap();
     let pid = report["pid"].as_u64().unwrap().try_into().unwrap();

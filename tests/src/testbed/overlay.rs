@@ -19,18 +19,18 @@ use crate::{
 
 pub use perf::lab::overlay::Topology as Overlay;
 
-/// The plan of hosts with heddle on the default underlay, each with this number of containers.
+/// Plans an overlay with one heddle host per element of `containers`, which is that host's number of containers.
 pub fn overlay_hosts(containers: &[usize]) -> Plan {
     let empty_plan = Plan::new("", Underlay::default());
     containers.iter().fold(empty_plan, |plan, count| plan.host(HostKind::Heddle, *count))
 }
 
-/// The plan of two hosts with heddle and one container each. `family` and `io` are the underlay's.
+/// Plans an overlay of two heddle hosts with one container each. The underlay has the IP version `family` and the I/O mode `io`.
 pub fn overlay_pair(family: Family, io: &str) -> Plan {
-    overlay_hosts(&[1, 1]).over(family).with_underlay(&format!("io = \"{io}\"\n"))
+    overlay_hosts(&[1, 1]).with_family(family).with_underlay(&format!("io = \"{io}\"\n"))
 }
 
-/// Each I/O mode of the underlay with each IP version.
+/// All combinations of the underlay's I/O mode and IP version.
 pub fn underlay_modes() -> impl Iterator<Item = (&'static str, Family)> {
     ["udp", "af_xdp"].into_iter().flat_map(|io| Family::BOTH.map(|family| (io, family)))
 }
@@ -41,12 +41,12 @@ pub trait OverlayPlan: Sized {
     fn with(self, change: impl FnOnce(&mut Plan)) -> Self;
 
     /// Adds a host with kernel VXLAN. Without containers, it is an external client.
-    fn kernel_host(self, containers: usize) -> Self {
+    fn with_kernel_host(self, containers: usize) -> Self {
         self.with(|plan| *plan = plan.clone().host(HostKind::Kernel, containers))
     }
 
     /// Sets the underlay's IP version.
-    fn over(self, family: Family) -> Self {
+    fn with_family(self, family: Family) -> Self {
         self.with(|plan| plan.underlay.family = family)
     }
 
@@ -69,7 +69,7 @@ pub trait OverlayPlan: Sized {
     fn with_underlay(self, settings: &str) -> Self {
         self.with(|plan| {
             plan.settings.underlay += settings;
-            // AF_XDP pins all packet memory, which takes a second of CPU time at the default size.
+            // Reduces the packet memory, because AF_XDP pins all of it, which takes a second of CPU time at the default size.
             let may_use_xdp = settings.contains("af_xdp") || settings.contains("direct_return");
             if may_use_xdp && !plan.settings.host.contains("memory") {
                 plan.settings.host += "memory = \"128MiB\"\n";
@@ -82,7 +82,7 @@ pub trait OverlayPlan: Sized {
         self.with(|plan| plan.settings.network += settings)
     }
 
-    /// Appends tables to each host's file.
+    /// Appends TOML tables to each host's configuration file.
     fn with_tables(self, tables: &str) -> Self {
         self.with(|plan| plan.settings.more += tables)
     }
@@ -95,7 +95,7 @@ impl OverlayPlan for Plan {
     }
 }
 
-/// The table of the service `front`, which publishes the port `target` of one backend.
+/// The TOML of a service named `front`, which publishes the port `target` of one backend at the host port `published`.
 pub fn published_service(backend: IpAddr, target: u16, published: u16) -> String {
     let ports = [json!({ "target": target, "published": published })];
     let backends = [json!({ "address": backend })];
@@ -173,7 +173,7 @@ impl Testbed<Overlay> {
         track_upgrade(&self.lab, self.topology.switch(host), &report.to_string());
     }
 
-    /// Upgrades a host from another build to the binary under test, with that build's command line.
+    /// Upgrades a host that runs another build to the binary under test, using the other build's `heddle upgrade` command.
     pub fn upgrade_from(&mut self, host: usize, binary: &Path) {
         let mut upgrade = self.on(host).command_with(binary, "upgrade --json --binary");
         track_upgrade(&self.lab, self.topology.switch(host), &stdout_of(upgrade.arg(heddle())));
@@ -199,7 +199,7 @@ impl Testbed<Overlay> {
         self.topology.switch(host).expect("heddle is running")
     }
 
-    /// Replaces a host's configuration file by an edited copy of the plan's, without a reload.
+    /// Rewrites a host's configuration file with `edit` applied to the plan's configuration. It does not reload heddle.
     pub fn configure(&mut self, host: usize, edit: impl FnOnce(String) -> String) {
         let text = edit(self.configuration(host));
         self.switch(host).configure(&text).unwrap();
@@ -213,11 +213,11 @@ impl Testbed<Overlay> {
 
     /// Like [`Self::reconfigure`], for each host with heddle.
     pub fn reconfigure_all(&mut self, edit: impl Fn(&str) -> String) {
-        (0..self.heddle_hosts()).for_each(|host| self.reconfigure(host, |text| edit(&text)));
+        (0..self.heddle_host_count()).for_each(|host| self.reconfigure(host, |text| edit(&text)));
     }
 
-    /// The number of hosts with heddle, which come first in a plan.
-    pub fn heddle_hosts(&self) -> usize {
+    /// The number of hosts that run heddle. In a plan, they precede the hosts with kernel VXLAN.
+    pub fn heddle_host_count(&self) -> usize {
         self.plan().hosts.iter().take_while(|kind| **kind == HostKind::Heddle).count()
     }
 
@@ -262,12 +262,12 @@ impl Testbed<Overlay> {
     }
 
     /// Sends eight verified TCP streams each way between the first two containers.
-    pub fn transfer(&self, family: Family) {
+    pub fn check_tcp(&self, family: Family) {
         transfer_both_ways(&self.pair(0, 1, family), 8, (1 << 20) + 257);
     }
 }
 
-/// Replaces the plan's default device, and applies `HEDDLE_OFFLOAD` as [`crate::Plan`] does.
+/// Replaces the plan's default TAPs by `default_kind`, and applies the `HEDDLE_OFFLOAD` environment variable.
 fn with_defaults(mut plan: Plan, default_kind: Kind) -> Plan {
     if plan.kind == Kind::Tap {
         plan.kind = default_kind;

@@ -17,7 +17,7 @@ use super::{Exit, Testbed, TopologyPlan, track_upgrade};
 use crate::raw::MacAndIp;
 use crate::{
     Client, DEVICE, DeviceCounters, Family, NIC, NIC_PEER, Namespace, Plan, TIMEOUT, add_addresses,
-    add_port_veth, eventually, heddle, host_device, wait_until,
+    add_port_veth, eventually, heddle, host_veth_name, wait_until,
 };
 
 /// One host with heddle, and a container for each port of a [`Plan`].
@@ -55,7 +55,7 @@ impl Testbed {
         Self::with_plan(Testbed::empty(), plan)
     }
 
-    /// Like [`Testbed::prepare`], for a further host of the same test.
+    /// Like [`Testbed::prepare`], for an additional host in the same test. It does not take the test lock again.
     pub fn prepare_another(&self, plan: Plan) -> Self {
         Self::with_plan(Testbed::with_lock(None), plan)
     }
@@ -223,7 +223,7 @@ impl Testbed {
         eventually("the parent is open", || self.port_of_kind("uplink")?.io)
     }
 
-    /// Creates a namespace, and its endpoint with these further keys through the API. Waits until its device is up.
+    /// Creates a namespace and, through the API, an endpoint in it with the extra settings in `keys`. Waits until its device is up.
     pub fn add_endpoint(&self, network: &str, name: &str, mut keys: Value) -> Container {
         let container = self.add_namespace(name);
         (keys["network"], keys["name"]) = (network.into(), name.into());
@@ -258,8 +258,8 @@ impl Testbed {
     pub fn connect_nic(&self, other: &Container, device: &str, mtu: u32) {
         let add = |netlink: &mut Netlink| netlink.add_veth(NIC, device, 1, Some(other.netns()));
         self.host().netlink(add).unwrap();
-        self.host().set_up(NIC, mtu);
-        other.set_up(device, mtu);
+        self.host().set_up_with_mtu(NIC, mtu);
+        other.set_up_with_mtu(device, mtu);
         other.wait_until_running(device, TIMEOUT, self.cancel()).unwrap();
     }
 
@@ -271,9 +271,10 @@ impl Testbed {
         lan
     }
 
-    /// Sets the MTU at both ends of the veth of a port of the kind `device`.
+    /// Sets the MTU at both ends of the veth of a port with `kind = "device"`.
     pub fn set_mtu(&self, port: &str, mtu: u32) {
-        self.host().change_link(&host_device(port), |netlink, index| netlink.set_mtu(index, mtu));
+        self.host()
+            .change_link(&host_veth_name(port), |netlink, index| netlink.set_mtu(index, mtu));
         self.netns(port).change_link(DEVICE, |netlink, index| netlink.set_mtu(index, mtu));
     }
 

@@ -26,7 +26,7 @@ fn anti_spoof_checks(host: &Container, client: &Client) -> Vec<Value> {
 }
 
 #[test]
-fn a_second_address_is_reported_once_with_the_option_that_allows_it() {
+fn a_spoofed_source_address_is_reported_once_with_a_hint_to_disable_anti_spoofing() {
     let plan = |settings| {
         let plan = Plan::pair(settings).port("quiet", "").port("private", "");
         plan.network("open", "anti_spoof = false").port("free", "")
@@ -66,7 +66,7 @@ fn a_second_address_is_reported_once_with_the_option_that_allows_it() {
 }
 
 #[test]
-fn a_docker_container_is_reported_by_its_name() {
+fn doctor_names_the_docker_container_that_spoofs_an_address() {
     let mut bed = Testbed::start(overlay_hosts(&[1]));
     bed.host(0).exec("ip link set lo up");
     let engine = Engine::start(&bed, 0);

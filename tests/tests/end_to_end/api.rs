@@ -1,4 +1,4 @@
-//! The command line against a running heddle: objects at run time, `show` and `stop`.
+//! Tests of the CLI against a running heddle: creating objects at run time, `heddle show` and `heddle stop`.
 
 use tests::prelude::*;
 
@@ -24,7 +24,7 @@ fn objects_created_at_run_time_carry_traffic_and_survive_a_crash() {
 
 /// Without `promote_secondaries`, the kernel deletes a subnet's secondary addresses with its primary one.
 #[test]
-fn an_address_change_keeps_an_endpoint_reachable_and_its_default_route() {
+fn an_endpoint_stays_reachable_and_keeps_its_default_route_after_an_address_change() {
     let bed = Testbed::start(Plan::pair(""));
     let container = bed.add_namespace("late");
     container.set_sysctl("ipv4/conf/all/promote_secondaries", "0");
@@ -56,8 +56,8 @@ fn stopping_with_detach_removes_the_devices() {
         let links = bed.netlink(port, Netlink::links);
         assert_eq!(links.len(), 1, "only lo is left in {port}: {links:?}");
     }
-    let host_devices = || bed.host().with_netlink(Netlink::links).len();
-    wait_until("the egress device is removed", || host_devices() == 1);
+    let host_device_count = || bed.host().with_netlink(Netlink::links).len();
+    wait_until("the egress device is removed", || host_device_count() == 1);
 }
 
 #[test]

@@ -6,12 +6,12 @@ use perf::lab::traffic::inject::Injector;
 use tests::hostile::Generator;
 use tests::prelude::*;
 
-use super::bridge::arp_entry;
+use super::bridge::cached_mac;
 
 /// The rate limit of the flooding container. It is low enough for a busy machine to exceed it.
 const LIMIT_PPS: f64 = 500.0;
 /// The number of packets that the rate limiter admits at once: its minimum burst size plus one.
-const BURST: f64 = 65.0;
+const BURST_PACKETS: f64 = 65.0;
 
 /// A flood has a bounded cost for other containers, because frames above the limit are dropped before the pipeline.
 #[test]
@@ -31,8 +31,9 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
             assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0, "{name}");
         });
         let admitted_frames = (bed.port("x").rx_packets - admitted_frames) as f64;
-        // The previous flood may have left a burst and 50 ms of frames in the queue.
-        let max_admitted = LIMIT_PPS * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST;
+        // The bound has slack, because the previous flood may have left a burst and 50 ms of frames in the queue.
+        let max_admitted =
+            LIMIT_PPS * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST_PACKETS;
         assert!(
             admitted_frames <= max_admitted,
             "{name}: {admitted_frames} admitted, {max_admitted:.0} allowed"
@@ -40,7 +41,7 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
     }
 }
 
-/// One client holds a hundred idle connections while another sends invalid requests.
+/// One API client holds a hundred idle connections and another sends invalid requests; valid requests and forwarding must still work.
 #[test]
 fn invalid_api_requests_block_neither_clients_nor_traffic() {
     let bed = Testbed::start(Plan::pair(""));
@@ -67,17 +68,17 @@ fn run_during<T: Send>(background: impl Fn(), work: impl FnOnce() -> T + Send) -
     })
 }
 
-/// The frames that container `x` floods, each set with a name.
+/// The sets of frames that container `x` floods, each with a label for failure messages.
 fn flood_frames(bed: &Testbed) -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let address = |port| bed.address(port, Family::V4);
     let gateway = bed.plan().gateway(1, Family::V4);
     let resolve_mac = |ip| {
         // A ping fills the ARP cache.
         assert!(bed.netns("x").can_ping(ip));
-        arp_entry(bed, "x", ip)
+        cached_mac(bed, "x", ip)
     };
     assert_eq!(bed.ping("a", "x", Family::V4).lost(), 0);
-    let sender = (arp_entry(bed, "a", address("x")), address("x"));
+    let sender = (cached_mac(bed, "a", address("x")), address("x"));
     let [neighbour, router] = [address("b"), gateway].map(|ip| (resolve_mac(ip), ip));
     let datagram =
         |from, to, port: u16, payload: &[u8]| vec![udp_frame(from, to, [4000, port], payload)];

@@ -24,14 +24,14 @@ fn neighbours_and_gateway_reply_to_ping() {
         assert_eq!(bed.ping("d", "e", family).lost(), 0);
     }
     let neighbour_mac = bed.link("b").unwrap().mac;
-    assert_eq!(arp_entry(&bed, "a", bed.address("b", Family::V4)), neighbour_mac);
-    let gateway = arp_entry(&bed, "a", bed.plan().gateway(1, Family::V4));
+    assert_eq!(cached_mac(&bed, "a", bed.address("b", Family::V4)), neighbour_mac);
+    let gateway = cached_mac(&bed, "a", bed.plan().gateway(1, Family::V4));
     assert_ne!(gateway, neighbour_mac);
     assert_ne!(gateway, gateway_mac(&bed, "d", 2), "each gateway has its own MAC");
 }
 
 #[test]
-fn link_local_addresses_work() {
+fn udp_passes_between_link_local_addresses() {
     let bed = Testbed::start(Plan::pair(""));
     let link_local = |port: &str| {
         eventually("a link-local address", || {
@@ -81,7 +81,7 @@ fn networks_are_isolated_from_each_other() {
     let bed = Testbed::start(two_networks());
     for family in Family::BOTH {
         let address = bed.address("d", family);
-        // First through the gateway, then directly with a static neighbour entry.
+        // Tries to reach the other network through the gateway, and then directly with a static neighbour entry.
         assert!(!can_connect(&bed.pair("a", "d", family)), "{family:?} by the gateway");
         bed.netns("a").exec(&format!("ip route add {address} dev {DEVICE}"));
         add_static_neighbour(&bed, "d", family);
@@ -108,12 +108,14 @@ fn isolated_endpoints_reach_only_the_gateway() {
 fn internal_networks_have_no_default_route() {
     let plan = |web| Plan::new().network("web", web).port("a", "").network("db", "internal = true");
     let mut bed = Testbed::start(plan("").port("d", "").port("e", ""));
-    assert_eq!(default_routes(&bed, "a"), 2);
-    assert_eq!(default_routes(&bed, "d"), 0);
+    assert_eq!(default_route_count(&bed, "a"), 2);
+    assert_eq!(default_route_count(&bed, "d"), 0);
     bed.assert_pings("d", "e");
     for (web, routes) in [("internal = true", 0), ("", 2)] {
         bed.reload(plan(web).port("d", "").port("e", ""));
-        wait_until("the default routes follow the setting", || default_routes(&bed, "a") == routes);
+        wait_until("the default routes follow the setting", || {
+            default_route_count(&bed, "a") == routes
+        });
     }
 }
 
@@ -188,7 +190,7 @@ fn broadcast_storms_are_rate_limited() {
     socket.set_broadcast(true).unwrap();
     (0..2000).for_each(|_| drop(socket.send_to(b"storm", (Ipv4Addr::BROADCAST, PORT_V4))));
     let delivered = read_all(&receiver, 1).len() as u64;
-    // The burst is 100 ms of the rate. ARP and ND may have used part of it.
+    // The limiter allows a burst of 100 ms at the configured rate. ARP and ND may have used part of that burst.
     let maximum = STORM_PPS / 10 + STORM_PPS * (started.elapsed().as_secs() + 1);
     assert!((1..=maximum).contains(&delivered), "{delivered} of 2000 in {:?}", started.elapsed());
     assert!(bed.drops("storm") >= 2000 - delivered);
@@ -244,7 +246,7 @@ fn set_mac(bed: &Testbed, mac: MacAddr) {
     bed.netns("a").change_link(DEVICE, |netlink, index| netlink.set_mac(index, mac));
 }
 
-pub(super) fn arp_entry(bed: &Testbed, port: &str, address: IpAddr) -> MacAddr {
+pub(super) fn cached_mac(bed: &Testbed, port: &str, address: IpAddr) -> MacAddr {
     let table = bed.netns(port).proc_net("arp");
     let address = address.to_string();
     let line = table.lines().find(|line| line.split_whitespace().next() == Some(&address));
@@ -255,11 +257,11 @@ pub(super) fn arp_entry(bed: &Testbed, port: &str, address: IpAddr) -> MacAddr {
 fn gateway_mac(bed: &Testbed, port: &str, network: u8) -> MacAddr {
     let gateway = bed.plan().gateway(network, Family::V4);
     assert!(bed.netns(port).can_ping(gateway));
-    arp_entry(bed, port, gateway)
+    cached_mac(bed, port, gateway)
 }
 
 /// The number of IPv4 and IPv6 default routes through a container's device.
-fn default_routes(bed: &Testbed, port: &str) -> usize {
+fn default_route_count(bed: &Testbed, port: &str) -> usize {
     let script = format!("for ip in -4 -6; do ip $ip route show default dev {DEVICE}; done");
     bed.netns(port).sh(&script).lines().count()
 }

@@ -52,7 +52,7 @@ impl Capture {
     }
 }
 
-/// Panics if tshark finds the file truncated.
+/// Parses a capture file with tshark. Panics if the file is truncated.
 fn read_with_tshark(file: &Path) -> Vec<Frame> {
     const TSHARK_FIELDS: &str = "frame.interface_name frame.packet_flags_direction frame.comment \
         frame.len frame.cap_len frame.time_epoch icmp.type udp.dstport tcp.len";
@@ -91,7 +91,7 @@ fn frames_at<'a>(frames: &'a [Frame], port: &str, is_tx: bool) -> impl Iterator<
     frames.iter().filter(move |frame| frame.port == port && frame.is_outbound == is_tx)
 }
 
-fn since_epoch() -> f64 {
+fn unix_seconds() -> f64 {
     UNIX_EPOCH.elapsed().unwrap().as_secs_f64()
 }
 
@@ -104,7 +104,7 @@ fn traffic_is_captured_in_both_directions_at_both_ports() {
     const TCP_BYTES: u64 = (1 << 20) + 67;
     let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let start = since_epoch();
+    let start = unix_seconds();
     let capture = Capture::start(&bed, ALL_PORTS);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     send_tcp(&bed, TCP_BYTES);
@@ -116,17 +116,17 @@ fn traffic_is_captured_in_both_directions_at_both_ports() {
         let echoes = frames_at(&frames, port, is_outbound).filter(|frame| frame.icmp_type == kind);
         assert_eq!(echoes.count(), 3, "{port} {is_outbound} {kind}");
     }
-    let payload = |port, is_outbound| {
+    let tcp_bytes = |port, is_outbound| {
         frames_at(&frames, port, is_outbound).map(|f| f.tcp_payload_len).sum::<u64>()
     };
-    assert!(payload("a", false) >= TCP_BYTES);
-    assert_eq!(payload("a", false), payload("b", true));
+    assert!(tcp_bytes("a", false) >= TCP_BYTES);
+    assert_eq!(tcp_bytes("a", false), tcp_bytes("b", true));
     let gso_frames: Vec<_> = frames.iter().filter(|frame| frame.length > 1514).collect();
     assert!(!gso_frames.is_empty(), "GSO packets are captured unsegmented");
     for frame in gso_frames {
         assert!(frame.comment.starts_with("GSO packet with "), "{frame:?}");
     }
-    let now = since_epoch();
+    let now = unix_seconds();
     for frame in &frames {
         assert_eq!(frame.captured_length, frame.length);
         assert!(frame.time > start - 1.0 && frame.time < now + 1.0, "{start} {now} {frame:?}");

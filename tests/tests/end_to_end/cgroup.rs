@@ -1,5 +1,5 @@
-//! A subtree of cgroup v2 without controllers, for container runtimes. It looks the same on machines with cgroup v1
-//! and v2, and in a container, where the processes of the tests would keep a runtime from enabling controllers.
+//! Gives container runtimes a cgroup v2 subtree without controllers. The subtree is the same on machines with cgroup v1 and v2, and also
+//! when the tests run in a container, where their own processes would keep a runtime from enabling controllers.
 
 use std::fs;
 use std::process::Command;

@@ -22,9 +22,9 @@ impl Cluster {
         cluster
     }
 
-    /// One manager and two workers, without a network.
+    /// Starts a cluster of one manager and two workers that has no network yet.
     fn form_cluster() -> Self {
-        Self { bed: start_cluster(overlay_hosts(&[1, 1, 1]).kernel_host(0), without_objects) }
+        Self { bed: start_cluster(overlay_hosts(&[1, 1, 1]).with_kernel_host(0), without_objects) }
     }
 
     /// Creates the network, and the service with a backend on each of the first `hosts`.
@@ -55,7 +55,7 @@ impl Cluster {
         Some((stream, backend))
     }
 
-    /// A connection to a host's published port that this backend serves.
+    /// Reconnects to a host's published port until `backend` serves the connection, and returns that connection.
     fn connect_to(&self, host: usize, backend: usize) -> TcpStream {
         let attempt = || self.connect(host).filter(|(_, server)| *server == backend);
         eventually(&format!("host {host} selects backend {backend}"), attempt).0
@@ -83,7 +83,7 @@ impl Cluster {
     /// Drops the packets from one host to another that match an nftables expression.
     fn block(&self, from: usize, to: usize, matching: &str) {
         let source = self.bed.host_address(from);
-        self.bed.host(to).block("input", &format!("ip saddr {source} {matching}"));
+        self.bed.host(to).drop_packets("input", &format!("ip saddr {source} {matching}"));
     }
 
     /// The `reason` that `show peers` gives for a peer.
@@ -100,7 +100,7 @@ impl Cluster {
 #[test]
 fn a_service_outlives_the_host_that_created_it() {
     let mut cluster = Cluster::start();
-    // This service is published on one host only, so it belongs to that host.
+    // A service with a host-mode port is owned by the creating host, and not by the cluster.
     cluster.run(0, "service create own --network app --port 9090:80,mode=host --backend app-1");
     let config: toml::Table = cluster.bed.configuration(2).parse().unwrap();
     let cache_path = format!("{}/cluster-records.json", config["host"]["state"].as_str().unwrap());
@@ -115,7 +115,8 @@ fn a_service_outlives_the_host_that_created_it() {
 
     cluster.bed.restart(2, Exit::Killed);
     cluster.bed.reconfigure(2, |text| without_objects(&text));
-    // The host restarts with its original configuration file, whose static port displaces the API-created endpoint until the reload.
+    // The restart restores the original configuration file, whose static port displaces the API-created endpoint. The reload brings it
+    // back.
     wait_until("its endpoint is back", || cluster.run(2, "show ports").contains("app-2"));
     cluster.wait_for_backends(2, &[1, 2]);
     assert_eq!(cluster.inspect(2, "service", "own")["host"], "host-1");
@@ -248,7 +249,7 @@ fn assert_survives_short_partition(cluster: &Cluster) {
 }
 
 #[test]
-fn a_network_is_updated_on_every_host() {
+fn a_network_update_reaches_every_host_including_one_that_was_stopped() {
     let mut cluster = Cluster::start();
     let mut stream = cluster.connect_to(0, 1);
     cluster.bed.stop(2, Exit::Stopped);
@@ -266,7 +267,7 @@ fn a_network_is_updated_on_every_host() {
 }
 
 #[test]
-fn a_round_robin_service_without_ports_resolves_on_every_host() {
+fn a_dns_round_robin_service_without_ports_resolves_on_every_host() {
     let cluster = Cluster::start();
     let create = "service create names --network app --mode dnsrr --backend app-0 --backend app-1";
     cluster.run(0, create);
@@ -285,7 +286,7 @@ fn a_round_robin_service_without_ports_resolves_on_every_host() {
     let rows: Vec<_> = table.lines().filter(|line| line.contains("names")).collect();
     assert!(rows.len() == 2 && rows[0].contains(&format!(" {} ", address(0))), "{table}");
 
-    // No backend listens on that port.
+    // Adds a health check on port 81, where no backend listens yet, so only the backend that starts to listen stays in DNS.
     cluster.run(2, "service update names --health tcp,port=81,interval=100ms");
     serve(cluster.bed.container(1), 81, 1);
     wait_for_names(&[address(1)]);

@@ -32,7 +32,7 @@ fn start() -> (Testbed<Overlay>, Runtime) {
 }
 
 /// An address of an ADD result, without its prefix length.
-fn address(result: &Value, index: usize) -> &str {
+fn result_address(result: &Value, index: usize) -> &str {
     result["ips"][index]["address"].as_str().unwrap().split('/').next().unwrap()
 }
 
@@ -61,7 +61,7 @@ fn add_check_and_del_manage_the_endpoints_of_containers() {
     assert_eq!(result["dns"]["nameservers"], json!(["10.66.0.1", "fd00:66::1"]));
     serve(pod_b.netns(), 80, 1);
     for family in [0, 1] {
-        bulk_echo(pod_a.netns(), (address(result, family), 80));
+        bulk_echo(pod_a.netns(), (result_address(result, family), 80));
     }
 
     let check_config = merged(config.clone(), json!({ "prevResult": result }));
@@ -71,14 +71,14 @@ fn add_check_and_del_manage_the_endpoints_of_containers() {
     assert_eq!(check(&pod_b), Ok(Value::Null), "the failed ADD has changed nothing");
     let lost_address = result["ips"][0]["address"].as_str().unwrap();
     pod_b.change_link(DEVICE, |netlink, index| {
-        netlink.remove_address(index, (address(result, 0).parse().unwrap(), 24))
+        netlink.remove_address(index, (result_address(result, 0).parse().unwrap(), 24))
     });
     assert_error(check(&pod_b), 100, &[&format!("`eth0` has lost {lost_address}")]);
 
     assert_eq!(runtime.run("DEL", &pod_b, &config), Ok(Value::Null));
     // DEL succeeds even if the endpoint or the namespace is already gone.
     for netns in [pod_a.path(), pod_a.path(), MISSING_NETNS] {
-        let variables = Runtime::variables("DEL", pod_a.netns_name(), netns, DEVICE);
+        let variables = Runtime::cni_variables("DEL", pod_a.netns_name(), netns, DEVICE);
         assert_eq!(runtime.call(&variables, &config), Ok(Value::Null));
     }
     assert_error(check(&pod_a), 100, &["heddle has no endpoint `cni-hdl-"]);
@@ -105,7 +105,7 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
         |runtime_config: &Value| config(&bed, json!({ "runtimeConfig": runtime_config }));
     let [front, client] = ["front", "client"].map(|name| bed.add_namespace(name));
     let result = runtime.run("ADD", &front, &with_runtime_config(&runtime_config)).unwrap();
-    assert_eq!(address(&result, 0), "10.66.0.77");
+    assert_eq!(result_address(&result, 0), "10.66.0.77");
     assert_eq!(result["interfaces"][0]["mac"], "02:00:00:00:00:67");
     let dns = json!({ "nameservers": ["10.66.0.9"], "search": ["example.org"] });
     assert_eq!(result["dns"], dns);
@@ -130,7 +130,7 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
     assert_error(add(json!({ "portMappings": mappings })), 100, &["8080"]);
     mappings[0]["hostIP"] = "224.0.0.1".into();
     assert_error(add(json!({ "portMappings": mappings })), 2, &["224.0.0.1"]);
-    // The first service is created before the second is refused, and must be removed again.
+    // The first mapping creates a service and the second conflicts, so the failed ADD must remove the first service again.
     let clashing_ports = json!([
         { "hostPort": 8067, "containerPort": 80 },
         { "hostPort": 8080, "containerPort": 80, "hostIP": "127.0.0.1" },
@@ -141,14 +141,14 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
     // The failed ADDs have left nothing behind, and a released address can be reused at once.
     assert_eq!(runtime.run("DEL", &front, &with_runtime_config(&runtime_config)), Ok(Value::Null));
     let result = add(runtime_config).unwrap();
-    assert_eq!(address(&result, 0), "10.66.0.77");
+    assert_eq!(result_address(&result, 0), "10.66.0.77");
 }
 
 #[test]
-fn cni_args_set_addresses_and_dns_keys_configure_the_network() {
+fn cni_args_set_static_addresses_and_the_dns_key_configures_the_network() {
     let (bed, runtime) = start();
     let container = bed.add_namespace("one");
-    let mut variables = Runtime::variables("ADD", "one", container.path(), DEVICE);
+    let mut variables = Runtime::cni_variables("ADD", "one", container.path(), DEVICE);
     variables.push(("CNI_ARGS", "IgnoreUnknown=1;IP=10.66.0.77;MAC=02:00:00:00:00:67"));
     let extra_keys =
         json!({ "args": { "cni": { "ips": ["fd00:66::77"] } }, "dns": { "loopback": false } });
@@ -160,7 +160,7 @@ fn cni_args_set_addresses_and_dns_keys_configure_the_network() {
 }
 
 #[test]
-fn ten_thousand_mappings_are_one_service_on_the_named_address() {
+fn ten_thousand_port_mappings_become_one_port_range_on_their_host_ip() {
     let (bed, runtime) = start();
     let mapping =
         |port: u16| json!({ "hostPort": port, "containerPort": port, "hostIP": "127.0.0.1" });
@@ -194,7 +194,7 @@ fn ipam_and_chained_plugins_work_with_heddle() {
     let mut cnitool = Cnitool::new(&runtime, list);
     let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
     let result = cnitool.add(&pod_a, json!({})).unwrap();
-    assert_eq!(address(&result, 0), "10.68.0.67");
+    assert_eq!(result_address(&result, 0), "10.68.0.67");
     assert_eq!(result["ips"][0]["gateway"], json!("10.68.0.254"));
     let routes = pod_a.exec("ip route");
     assert_contains(&routes, "default via 10.68.0.254");
@@ -213,7 +213,7 @@ fn ipam_and_chained_plugins_work_with_heddle() {
     assert_error(runtime.run("ADD", &pod_a, &plugin), 7, &["`nobody`"]);
 }
 
-/// netavark's description of a network named `pods`.
+/// The JSON by which netavark describes a network named `pods`, with `extra_keys` as additional options.
 fn podman_network(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
     let options = merged(json!({ "api": bed.api(0), "mtu": "1400" }), extra_keys);
     json!({
@@ -233,10 +233,10 @@ fn podman_network(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
 #[test]
 fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     let (bed, runtime) = start();
-    let info = runtime.run_with(&["info"], &Value::Null).unwrap();
+    let info = runtime.run_netavark(&["info"], &Value::Null).unwrap();
     assert_eq!(info["api_version"], "1.0.0");
     let assert_error = |arguments: &[&str], input: &Value, text: &str| {
-        let reply = runtime.run_with(arguments, input).unwrap_err();
+        let reply = runtime.run_netavark(arguments, input).unwrap_err();
         assert!(reply["error"].as_str().unwrap().contains(text), "{reply}");
     };
     assert_error(&["create"], &podman_network(&bed, json!({ "colour": "red" })), "colour");
@@ -244,9 +244,9 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     let mut expected = network.clone();
     expected["ipam_options"]["driver"] = "none".into();
     expected["dns_enabled"] = false.into();
-    assert_eq!(runtime.run_with(&["create"], &network), Ok(expected.clone()));
+    assert_eq!(runtime.run_netavark(&["create"], &network), Ok(expected.clone()));
 
-    let container = |name: &str, extra_keys: Value| {
+    let setup_request = |name: &str, extra_keys: Value| {
         let container = json!({
             "container_id": format!("752947ff91f961eb3cb47ffe9315016979f3ffbec09e4d96a4fae3fb0339{name}"),
             "container_name": name,
@@ -268,8 +268,9 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     });
     let ports = json!({ "port_mappings": runtime_config["port_mappings"] });
     let [server, client] = ["server", "client"].map(|name| bed.add_namespace(name));
-    let status =
-        runtime.run_with(&["setup", server.path()], &container("server", runtime_config)).unwrap();
+    let status = runtime
+        .run_netavark(&["setup", server.path()], &setup_request("server", runtime_config))
+        .unwrap();
     let eth0 = json!({
         "mac_address": "aa:bb:cc:dd:aa:00",
         "subnets": [{ "ipnet": "10.69.0.50/24", "gateway": "10.69.0.254" }],
@@ -283,29 +284,29 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     assert_eq!(status["dns_search_domains"][0], "dns.podman");
     // `create` returns the subnets of a network that is in use.
     let without_subnets = merged(network.clone(), json!({ "subnets": null }));
-    assert_eq!(runtime.run_with(&["create"], &without_subnets), Ok(expected));
+    assert_eq!(runtime.run_netavark(&["create"], &without_subnets), Ok(expected));
     assert!(server.exec("ip route get 198.51.100.1").contains("via 10.69.0.9"));
-    let client_request = container("client", json!({}));
-    runtime.run_with(&["setup", client.path()], &client_request).unwrap();
+    let client_request = setup_request("client", json!({}));
+    runtime.run_netavark(&["setup", client.path()], &client_request).unwrap();
     serve(server.netns(), 81, 67);
     bulk_echo(client.netns(), ("10.69.0.50", 81));
     assert_eq!(client.exec("dig +short @10.69.0.254 server"), "10.69.0.50\n");
     assert_eq!(tcp_greeting(bed.host(1), (bed.host_address(0), 8081)).0, 67);
 
     for _ in 0..2 {
-        let outcome = runtime.run_with(&["teardown", client.path()], &client_request);
+        let outcome = runtime.run_netavark(&["teardown", client.path()], &client_request);
         assert_eq!(outcome, Ok(Value::Null));
     }
     assert!(!client.exec("ip link").contains("eth0"));
     assert_error(&["setup", MISSING_NETNS], &client_request, MISSING_NETNS);
 
     // After a reboot, no teardown runs for old containers. Their ports are freed when their namespaces are gone.
-    assert_error(&["setup", client.path()], &container("client", ports.clone()), "8080");
+    assert_error(&["setup", client.path()], &setup_request("client", ports.clone()), "8080");
     Netns::remove(server.netns_name()).unwrap();
-    runtime.run_with(&["setup", client.path()], &container("client", ports)).unwrap();
+    runtime.run_netavark(&["setup", client.path()], &setup_request("client", ports)).unwrap();
     let internal_network = merged(network.clone(), json!({ "internal": true }));
     assert_error(&["create"], &internal_network, "`internal` is false, not true");
-    let late_request = container("late", json!({ "network": internal_network }));
+    let late_request = setup_request("late", json!({ "network": internal_network }));
     assert_error(&["setup", MISSING_NETNS], &late_request, "`internal` is false, not true");
     assert_error(&["create"], &podman_network(&bed, json!({ "mtu": "1300" })), "1400, not 1300");
 }
@@ -358,7 +359,7 @@ fn podmans_unsupported_routes_cause_warnings() {
         { "destination": "203.0.113.0/25", "gateway": "192.0.2.1" },
         { "destination": "203.0.113.128/25" },
     ]);
-    let created = Runtime::new().run_with(&["create"], &network).unwrap();
+    let created = Runtime::new().run_netavark(&["create"], &network).unwrap();
     let (container, warnings) = podman_container(&bed, &created);
     assert_eq!(warnings.matches("the route to").count(), 5, "{warnings}");
     assert!(container.exec("ip route get 198.51.100.1").contains("via 10.69.0.9"));
@@ -396,7 +397,7 @@ fn the_bandwidth_capability_sets_rate_limits() {
     runtime.run("ADD", &limited, &config).unwrap();
     let unlimited_config = self::config(&bed, json!({}));
     let result = runtime.run("ADD", &peer, &unlimited_config).unwrap();
-    let address = address(&result, 0).parse().unwrap();
+    let address = result_address(&result, 0).parse().unwrap();
     let pair = Pair { client: limited.netns(), server: peer.netns(), address };
     assert_limited(&pair, Direction::ClientSends, 40);
     assert_limited(&pair, Direction::ServerSends, 80);

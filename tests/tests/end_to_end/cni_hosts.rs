@@ -44,7 +44,7 @@ fn containers_lease_their_addresses_from_the_lan() {
 }
 
 #[test]
-fn containers_are_deleted_on_a_full_disk() {
+fn cni_del_succeeds_on_a_full_disk() {
     let bed = Testbed::<Lan<2>>::lan();
     let host = &bed.hosts[0];
     host.run("mkdir /var/lib/heddle && mount -t tmpfs -o size=16m tmpfs /var/lib/heddle");

@@ -7,7 +7,7 @@ use tests::prelude::*;
 use super::cni::{assert_error, merged};
 
 /// heddle's entry in a configuration list.
-fn heddle(bed: &Testbed<Overlay>) -> Value {
+fn heddle_plugin(bed: &Testbed<Overlay>) -> Value {
     json!({
         "type": "heddle",
         "api": bed.api(0),
@@ -56,7 +56,7 @@ fn results_conform_to_every_supported_cni_version() {
     let reply = json!({ "cniVersion": "67.0.0", "supportedVersions": versions });
     assert_eq!(runtime.call(&[("CNI_COMMAND", "VERSION")], &request), Ok(reply));
     for (number, version) in versions.into_iter().enumerate() {
-        let mut tool = Cnitool::new(&runtime, conflist(version, &[heddle(&bed)]));
+        let mut tool = Cnitool::new(&runtime, conflist(version, &[heddle_plugin(&bed)]));
         let container = bed.add_namespace(&format!("speaks-{number}"));
         let result = tool.add(&container, json!({})).unwrap();
         assert_valid_result(&result, version, &container);
@@ -72,7 +72,7 @@ fn results_conform_to_every_supported_cni_version() {
 fn only_declared_capabilities_are_applied() {
     let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
     let tuning = json!({ "type": "tuning", "capabilities": { "mac": false }, "sysctl": { "net.core.somaxconn": "67" } });
-    let mut tool = Cnitool::new(&runtime, conflist("1.0.0", &[heddle(&bed), tuning]));
+    let mut tool = Cnitool::new(&runtime, conflist("1.0.0", &[heddle_plugin(&bed), tuning]));
     let container = bed.add_namespace("one");
     let runtime_config = json!({
         "ips": ["10.66.0.77/24"],
@@ -95,7 +95,7 @@ fn only_declared_capabilities_are_applied() {
 #[test]
 fn gc_removes_attachments_that_are_not_listed_as_valid() {
     let (mut bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
-    let mut tool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle(&bed)]));
+    let mut tool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&bed)]));
     tool.run_for_network("STATUS", None).unwrap();
     let [kept_pod, stale_pod] = ["one", "other"].map(|name| bed.add_namespace(name));
     for container in [&kept_pod, &stale_pod] {
@@ -120,11 +120,12 @@ fn gc_removes_attachments_that_are_not_listed_as_valid() {
 fn errors_have_the_codes_of_the_specification() {
     let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
     let container = bed.add_namespace("one");
-    let valid_tool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle(&bed)]));
+    let valid_tool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&bed)]));
     let netns = container.path();
     let call = |command: &str, id: &str, netns: &str, device: &str, extra_keys: Value| {
-        let config = merged(heddle(&bed), json!({ "cniVersion": "1.1.0", "name": "pods" }));
-        runtime.call(&Runtime::variables(command, id, netns, device), &merged(config, extra_keys))
+        let config = merged(heddle_plugin(&bed), json!({ "cniVersion": "1.1.0", "name": "pods" }));
+        runtime
+            .call(&Runtime::cni_variables(command, id, netns, device), &merged(config, extra_keys))
     };
     let no_keys = || json!({});
     for command in ["ADD", "CHECK"] {
@@ -157,7 +158,7 @@ fn errors_have_the_codes_of_the_specification() {
     assert_eq!(container.link(DEVICE), None);
     valid_tool.run_for_network("STATUS", None).unwrap();
 
-    // Once the network exists, only a configuration that conflicts with its security is rejected.
+    // For an existing network, ADD rejects a differing security setting such as `isolated`, and accepts other differences.
     call("ADD", "first", netns, "eth1", no_keys()).unwrap();
     assert_error(add(json!({ "isolated": true })), 7, &["`isolated` is false, not true"]);
     add(json!({ "mtu": 1400 })).unwrap();

@@ -1,4 +1,4 @@
-//! `show`, `trace` and `explain` know the endpoints of plug-ins by the names of their containers.
+//! `heddle show`, `trace` and `explain` display and accept container names for the endpoints that CNI and Docker create.
 
 use tests::prelude::*;
 

@@ -52,27 +52,27 @@ fn mutate(input: &mut Vec<u8>, other_input: &[u8], random: &mut Random) {
         0 => (offset..input.len(), Vec::new()),
         1 => (byte, vec![random.byte()]),
         2 => (byte, vec![input.get(offset).unwrap_or(&0) ^ (1 << random.below(8))]),
-        3 | 4 => (span(input, offset, is_word), random.choose(&BOUNDARY_VALUES).into()),
+        3 | 4 => (matching_range(input, offset, is_word), random.choose(&BOUNDARY_VALUES).into()),
         5 => (
-            span(input, offset, is_word),
-            other_input[span(other_input, other_offset, is_word)].to_vec(),
+            matching_range(input, offset, is_word),
+            other_input[matching_range(other_input, other_offset, is_word)].to_vec(),
         ),
         _ => (
-            span(input, offset, is_line_byte),
-            other_input[span(other_input, other_offset, is_line_byte)].to_vec(),
+            matching_range(input, offset, is_line_byte),
+            other_input[matching_range(other_input, other_offset, is_line_byte)].to_vec(),
         ),
     };
     input.splice(range, bytes);
 }
 
 /// The longest range around `offset` whose bytes all match.
-fn span(bytes: &[u8], offset: usize, matches: fn(&u8) -> bool) -> Range<usize> {
+fn matching_range(bytes: &[u8], offset: usize, matches: fn(&u8) -> bool) -> Range<usize> {
     let left_len = bytes[..offset].iter().rev().take_while(|byte| matches(byte)).count();
     let right_len = bytes[offset..].iter().take_while(|byte| matches(byte)).count();
     offset - left_len..offset + right_len
 }
 
-/// Adapts a target that takes text to any bytes.
+/// Wraps a fuzz target that takes a string, so that it accepts arbitrary bytes.
 fn with_lossy_utf8<T>(run: fn(&str) -> T) -> impl Fn(&[u8]) {
     move |bytes| drop(run(&String::from_utf8_lossy(bytes)))
 }
@@ -87,7 +87,7 @@ test_cases! {
     mutated_plugin_requests_are_handled: fuzz("door", 30, with_lossy_utf8(run_plugin_requests)),
 }
 
-fn replay(target: &str, minimum: usize, run: impl Fn(&[u8])) {
+fn run_corpus(target: &str, minimum: usize, run: impl Fn(&[u8])) {
     for (file, input) in corpus(target, minimum) {
         println!("{}", file.display());
         run(&input);
@@ -95,19 +95,19 @@ fn replay(target: &str, minimum: usize, run: impl Fn(&[u8])) {
 }
 
 test_cases! {
-    the_frame_corpus_is_handled: replay("frame", 20, run_frames),
+    the_frame_corpus_is_handled: run_corpus("frame", 20, run_frames),
     the_configuration_corpus_is_parsed_or_rejected:
-        replay("config", 20, |bytes| _ = str::from_utf8(bytes).map(run_config)),
+        run_corpus("config", 20, |bytes| _ = str::from_utf8(bytes).map(run_config)),
     the_key_exchange_corpus_is_handled:
-        replay("message", 2, |bytes| run_key_exchange(str::from_utf8(bytes).unwrap())),
-    the_dns_corpus_is_handled: replay("names", 6, run_dns),
-    the_gossip_corpus_is_handled: replay("datagram", 4, run_gossip),
+        run_corpus("message", 2, |bytes| run_key_exchange(str::from_utf8(bytes).unwrap())),
+    the_dns_corpus_is_handled: run_corpus("names", 6, run_dns),
+    the_gossip_corpus_is_handled: run_corpus("datagram", 4, run_gossip),
     the_cluster_request_corpus_is_handled:
-        replay("request", 4, |bytes| run_cluster_requests(str::from_utf8(bytes).unwrap())),
+        run_corpus("request", 4, |bytes| run_cluster_requests(str::from_utf8(bytes).unwrap())),
 }
 
 #[test]
-fn the_plugin_request_corpus_is_handled() {
+fn the_plugin_request_corpus_causes_no_panic_and_its_lifecycles_succeed() {
     for (file, bytes) in corpus("door", 8) {
         println!("{}", file.display());
         let results = run_plugin_requests(std::str::from_utf8(&bytes).unwrap());

@@ -8,7 +8,7 @@ use tests::prelude::*;
 /// Add-and-remove cycles that run before resource use is first sampled, so that one-time allocations do not count as leaks.
 const WARM_UP_CYCLES: usize = 2;
 
-/// The tolerance for private memory, because the allocator need not return what is freed.
+/// The permitted growth of private memory. It is not zero, because the allocator need not return freed memory to the kernel.
 const MAX_GROWTH_BYTES: u64 = 2 << 20;
 
 #[test]
@@ -50,7 +50,7 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     assert_store_is_clean(&mut bed);
 }
 
-/// `a` and `b` are TAPs, so that workers forward their flow.
+/// The ports that carry background traffic. `a` and `b` are TAPs, so that their flow passes through the workers and is not offloaded.
 fn background_plan() -> Plan {
     Plan::pair("").with_all_ports_as(Kind::Tap).host("workers = [0, 1]").port("c", "").port("d", "")
 }
@@ -73,7 +73,7 @@ impl TransientPort {
         Self { kind, name, container, address }
     }
 
-    fn body(&self) -> Value {
+    fn endpoint_json(&self) -> Value {
         let (kind, address) = (self.kind.config_name(), [format!("{}/24", self.address)]);
         let mut body =
             json!({ "network": "web", "name": self.name, "kind": kind, "address": address });
@@ -81,7 +81,7 @@ impl TransientPort {
             body["io"] = io.into();
         }
         if self.kind.is_precreated() {
-            body["device"] = host_device(&self.name).into();
+            body["device"] = host_veth_name(&self.name).into();
             body["mac"] = container_mac(&self.name).to_string().into();
         } else {
             body["netns"] = self.container.netns_name().into();
@@ -90,7 +90,7 @@ impl TransientPort {
     }
 }
 
-/// Calls `inspect` whenever a port has been added.
+/// Adds, pings and removes each port, `cycles` times. Calls `inspect` while each port exists.
 fn add_and_remove(
     bed: &Testbed,
     ports: &[TransientPort],
@@ -99,7 +99,7 @@ fn add_and_remove(
 ) {
     for cycle in 0..cycles {
         for transient_port in ports {
-            bed.create("endpoints", &transient_port.body()).unwrap();
+            bed.create("endpoints", &transient_port.endpoint_json()).unwrap();
             transient_port.container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
             assert!(
                 bed.netns("a").can_ping(transient_port.address),
@@ -122,7 +122,7 @@ fn stable_resources(mut sample: impl FnMut() -> Resources) -> Resources {
     })
 }
 
-/// The store keeps nothing of the removed ports except their quarantined addresses.
+/// Stops heddle, and asserts that its state store has no record of the removed ports except their quarantined addresses.
 fn assert_store_is_clean(bed: &mut Testbed) {
     bed.stop(Exit::Stopped);
     let state = Store::open(&bed.directory().join("state")).unwrap().load().unwrap();
@@ -132,7 +132,7 @@ fn assert_store_is_clean(bed: &mut Testbed) {
     let ports: Vec<&str> = devices.iter().filter_map(|alias| alias.rsplit(':').next()).collect();
     let expected = ["_host.web", "_outside"].into_iter().chain(bed.plan().ports());
     assert_eq!(ports, expected.collect::<Vec<_>>(), "with the host's ports");
-    // The network's host port has no address of its own.
+    // Every port has one lease per IP version, except the network's host port, which uses the gateway's addresses.
     let active_leases = state.leases.iter().filter_map(|record| record.lease.as_ref());
     let active_leases = active_leases.filter(|lease| lease.rests_until.is_none()).count();
     assert_eq!(active_leases, Family::BOTH.len() * (ports.len() - 1), "{:?}", state.leases);

@@ -16,7 +16,7 @@ fn traffic_resumes_after_a_link_flap() {
         let mut bed = Testbed::start(plan(kind));
         flap_link(&bed, bed.netns("b"), DEVICE);
         if kind != Kind::Tap {
-            let (netns, switch_end) = switch_end(&bed, kind);
+            let (netns, switch_end) = heddle_end(&bed, kind);
             flap_link(&bed, &netns, &switch_end.name);
         }
         assert_idle(&mut bed, kind, 0);
@@ -52,10 +52,10 @@ fn a_device_mtu_below_the_network_mtu_is_reported() {
 
 /// heddle identifies a device by its name, not by its index.
 #[test]
-fn a_renamed_device_is_released_until_it_has_its_name_again() {
+fn a_renamed_device_is_released_until_it_is_renamed_back() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
         let mut bed = Testbed::start(plan(kind));
-        let (netns, switch_end) = switch_end(&bed, kind);
+        let (netns, switch_end) = heddle_end(&bed, kind);
         let rename =
             |name: &str| netns.with_netlink(|netlink| netlink.rename(switch_end.index, name));
         rename("renamed");
@@ -75,21 +75,23 @@ fn a_renamed_device_is_released_until_it_has_its_name_again() {
 #[test]
 fn a_new_device_with_the_same_name_replaces_the_old_one() {
     let mut bed = Testbed::start(plan(Kind::DeviceXdp));
-    let (netns, old_link) = switch_end(&bed, Kind::DeviceXdp);
+    let (netns, old_link) = heddle_end(&bed, Kind::DeviceXdp);
     netns.with_netlink(|netlink| netlink.rename(old_link.index, "old"));
     netns.with_netlink(|netlink| netlink.add_veth(&old_link.name, "other", 1, None));
-    let program = |index| netns.with_netlink(|netlink| netlink.xdp(index));
-    eventually("the new device gets an XDP program", || program(netns.link(&old_link.name)?.index));
-    assert_eq!(program(old_link.index), None);
+    let xdp_program = |index| netns.with_netlink(|netlink| netlink.xdp(index));
+    eventually("the new device gets an XDP program", || {
+        xdp_program(netns.link(&old_link.name)?.index)
+    });
+    assert_eq!(xdp_program(old_link.index), None);
     assert_idle(&mut bed, Kind::DeviceXdp, 1);
 }
 
 /// After a crash, the pinned XDP program drops the port's frames until the next process can bind the queue.
 #[test]
-fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
+fn frames_do_not_leak_to_the_host_while_another_socket_holds_the_af_xdp_queue() {
     let kind = Kind::DeviceXdp;
     let mut bed = Testbed::start(plan(kind));
-    let (netns, switch_end) = switch_end(&bed, kind);
+    let (netns, switch_end) = heddle_end(&bed, kind);
     // The host would reply at this address if frames reached its stack.
     let host_ip = Plan::address_of(1, 201, Family::V4);
     netns.with_netlink(|netlink| netlink.add_address(switch_end.index, (host_ip, 24)));
@@ -134,7 +136,7 @@ fn a_device_renamed_in_its_container_is_removed_with_its_endpoint() {
 fn deleted_veths_are_recreated() {
     for kind in [Kind::VethPacket, Kind::VethXdp] {
         let mut bed = Testbed::start(plan(kind));
-        let (netns, switch_end) = switch_end(&bed, kind);
+        let (netns, switch_end) = heddle_end(&bed, kind);
         netns.with_netlink(|netlink| netlink.delete(switch_end.index));
         wait_for_new_device(&mut bed);
         bed.netns("b").change_link(DEVICE, |netlink, index| netlink.delete(index));
@@ -148,7 +150,7 @@ fn a_port_waits_for_its_deleted_device_to_return() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
         let mut bed = Testbed::start(plan(kind));
         for _ in 0..2 {
-            let (netns, switch_end) = switch_end(&bed, kind);
+            let (netns, switch_end) = heddle_end(&bed, kind);
             netns.with_netlink(|netlink| netlink.delete(switch_end.index));
             wait_until("the port is waiting", || bed.port("b").state == State::Waiting);
             let addresses = Family::BOTH.map(|family| bed.address("b", family));
@@ -162,10 +164,10 @@ fn a_port_waits_for_its_deleted_device_to_return() {
 /// A device can enable more queues later, even more than there are workers. The kernel refuses to disable a queue that
 /// has an AF_XDP socket.
 #[test]
-fn newly_enabled_device_queues_are_served() {
+fn traffic_is_received_on_device_queues_that_are_enabled_at_run_time() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
         let mut bed = Testbed::start(plan(kind));
-        let (netns, switch_end) = switch_end(&bed, kind);
+        let (netns, switch_end) = heddle_end(&bed, kind);
         let mut reopen_count = 0;
         let queue_counts: &[u32] = if kind == Kind::DeviceXdp { &[2, 3] } else { &[2, 3, 2] };
         for &queues in queue_counts {
@@ -234,19 +236,19 @@ fn ping_continuously(bed: &Testbed, host: IpAddr) -> Repeater<bool> {
 }
 
 /// The namespace and the link of heddle's end of the device of port `b`.
-fn switch_end(bed: &Testbed, kind: Kind) -> (Netns, Link) {
+fn heddle_end(bed: &Testbed, kind: Kind) -> (Netns, Link) {
     let netns = match kind.is_precreated() {
         true => bed.host().reopen(),
         false => Netns::open(bed.host().own_netns()).unwrap(),
     };
     let links = netns.with_netlink(Netlink::links);
     let is_switch_end = |link: &Link| {
-        link.name == host_device("b") || link.alias.as_deref().is_some_and(|a| a.ends_with(":b"))
+        link.name == host_veth_name("b") || link.alias.as_deref().is_some_and(|a| a.ends_with(":b"))
     };
     (netns, links.into_iter().find(is_switch_end).expect("heddle's end"))
 }
 
-/// Why port `b` is waiting or impaired.
+/// The reason that `show ports` gives for a problem with port `b`, or an empty string.
 fn port_problem(bed: &Testbed) -> String {
     bed.port("b").reason.unwrap_or_default()
 }
@@ -304,7 +306,7 @@ fn a_partly_configured_veth_is_recreated_after_a_crash() {
     }
 }
 
-/// XDP cannot see an out-of-band VLAN tag, so such a frame would be taken for one of another VLAN.
+/// XDP cannot see a VLAN tag that is offloaded to packet metadata, so heddle would assign the frame to the wrong VLAN.
 #[test]
 fn vlan_tag_offload_is_disabled_on_af_xdp_veths() {
     let bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::VethXdp));

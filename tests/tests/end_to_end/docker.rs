@@ -7,7 +7,7 @@ use super::cluster::{start_cluster, without_objects};
 use super::swarm::check_downloads;
 
 /// Downloads a file in `client` from the container named `server`, and compares the checksums.
-fn download(engine: &Engine, client: &str, server: &str) {
+fn check_download(engine: &Engine, client: &str, server: &str) {
     let script = format!("wget -q -O - http://{server}/busybox | sha256sum");
     let expected_sum = engine.run(&["exec", server, "sha256sum", "/bin/busybox"]);
     let sum = engine.run(&["exec", client, "sh", "-c", &script]);
@@ -31,9 +31,9 @@ fn check_lifecycle(port: &str) {
     let error =
         engine.error_of(&format!("network create -d {} -o colour=red bad", engine.driver()));
     assert_contains(&error, "heddle has no option `colour`");
-    engine.container("client", "web", &[], &SLEEP);
+    engine.run_container("client", "web", &[], &SLEEP);
     engine.run_server("server", "web", &["--ip", "10.66.0.77"]);
-    download(&engine, "client", "server");
+    check_download(&engine, "client", "server");
     let mut ports = bed.on(0).ports();
     ports.retain(|row| row.name.starts_with("docker-"));
     assert_eq!(ports.len(), 2);
@@ -44,10 +44,10 @@ fn check_lifecycle(port: &str) {
     // A released address can be reused at once.
     engine.run("restart --time 0 server");
     engine.wait_for_http("server");
-    download(&engine, "client", "server");
+    check_download(&engine, "client", "server");
     engine.run("network disconnect web server");
     engine.run("network connect --ip 10.66.0.77 web server");
-    download(&engine, "client", "server");
+    check_download(&engine, "client", "server");
 
     engine.create_network("--internal --subnet 10.67.0.0/24 inside");
     engine.run("network connect inside client");
@@ -60,30 +60,30 @@ fn check_lifecycle(port: &str) {
 
     // An upgrade keeps the devices, although the engine has moved them into containers.
     assert_eq!(bed.upgrade(0)["anew"], json!([]));
-    download(&engine, "client", "server");
+    check_download(&engine, "client", "server");
 
     // Containers stay connected across a restart of heddle, the plugin or the engine.
     bed.restart(0, Exit::Killed);
-    download(&engine, "client", "server");
+    check_download(&engine, "client", "server");
     engine.kill_plugin();
     engine.stop();
     engine.launch_plugin(&bed);
     engine.launch(&bed);
-    download(&engine, "client", "server");
+    check_download(&engine, "client", "server");
     // Restarts heddle and the engine together, in both orders.
     engine.stop();
     engine.kill_plugin();
     bed.restart(0, Exit::Killed);
     engine.launch_plugin(&bed);
     engine.launch(&bed);
-    download(&engine, "client", "server");
+    check_download(&engine, "client", "server");
     bed.stop(0, Exit::Stopped);
     engine.stop();
     engine.launch(&bed);
     bed.launch(0);
-    download(&engine, "client", "server");
-    engine.container("late", "web", &[], &SLEEP);
-    download(&engine, "late", "server");
+    check_download(&engine, "client", "server");
+    engine.run_container("late", "web", &[], &SLEEP);
+    check_download(&engine, "late", "server");
 
     engine.run("rm --force client server late");
     engine.run("network rm web");
@@ -130,7 +130,7 @@ fn compose_files_work_unmodified() {
         |words: &str| stdout_of(engine.compose().arg("--file").arg(&file).args(words.to_args()));
     compose("--project-name demo up --detach");
     engine.wait_for_http("server");
-    download(&engine, "client", "server");
+    check_download(&engine, "client", "server");
     let address = engine.run("exec client ip addr show eth0");
     assert_contains_all(&address, &["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"]);
     compose("--project-name demo down --timeout 0");
@@ -142,7 +142,7 @@ fn compose_files_work_unmodified() {
 fn a_published_port_forwards_to_its_container() {
     // The daemon serves the plugin socket itself.
     let socket_setting = "docker = \"/run/docker/plugins/heddle-test-0.sock\"\n";
-    let bed = Testbed::start(overlay_hosts(&[1]).kernel_host(1).with_host(socket_setting));
+    let bed = Testbed::start(overlay_hosts(&[1]).with_kernel_host(1).with_host(socket_setting));
     let mut engine = Engine::start(&bed, 0);
     engine.create_network("web");
     let ports = ["--publish", "8080:80", "--publish", "8081-8089:80", "--publish", "8053:53/udp"];
@@ -190,7 +190,7 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
     let (bed, engines, subnet) = cluster_with_engines(overlay_hosts(&[1, 1]));
     let servers = [0, 1].map(|host| {
         let name = format!("server-{host}");
-        engines[host].container(&name, "web", &[], &FILE_SERVER);
+        engines[host].run_container(&name, "web", &[], &FILE_SERVER);
         (name.clone(), engines[host].address_of(&name))
     });
     assert_ne!(servers[0].1, servers[1].1);
@@ -203,7 +203,7 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
     assert_ne!(bed.on(0).show("sas")["sas"], json!([]), "the hosts have SAs");
     // A container with a static address can restart at once.
     let static_ip = ["--ip", &subnet.replace(".0/24", ".200")];
-    engines[1].container("fixed", "web", &static_ip, &FILE_SERVER);
+    engines[1].run_container("fixed", "web", &static_ip, &FILE_SERVER);
     engines[1].run("restart --time 0 fixed");
     let error = engines[0].error_of(&format!(
         "network create --driver {0} --ipam-driver {0} --ipam-opt name=web --opt encrypted other",
@@ -212,7 +212,7 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
     assert_contains(&error, "--ipam-opt");
     engines[1].run("rm --force fixed");
 
-    // Removing the network on the second host keeps it for the host that created it.
+    // When the second host removes its Docker network, the cluster's network remains, because the first host created it.
     engines[1].run("rm --force server-1");
     engines[1].run("network rm web");
     assert!(bed.on(1).run("network ls").contains("web"));
@@ -237,7 +237,12 @@ fn docker_adopts_an_existing_network_only_with_matching_options() {
 
     // Without `--ipv6`, containers get no IPv6 address and no AAAA record.
     engine.run(&format!("{create} --ipam-opt driver=overlay --subnet 10.66.0.0/24"));
-    engine.container("server", "name=web,driver-opt=aliases=db", &["--ip", "10.66.0.67"], &SLEEP);
+    engine.run_container(
+        "server",
+        "name=web,driver-opt=aliases=db",
+        &["--ip", "10.66.0.67"],
+        &SLEEP,
+    );
     let records = ["A", "AAAA"]
         .map(|kind| engine.netns("server").exec(&format!("dig +short @10.66.0.1 db {kind}")));
     assert_eq!(records, ["10.66.0.67\n", ""]);
@@ -245,7 +250,7 @@ fn docker_adopts_an_existing_network_only_with_matching_options() {
 
 /// Docker's address flags have the same effect with Docker's IPAM and with heddle's.
 #[test]
-fn address_flags_work_with_both_ipam_drivers() {
+fn subnet_ip_range_and_gateway_flags_work_with_both_ipam_drivers() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let engine = Engine::start(&bed, 0);
     let driver = engine.driver();
@@ -268,13 +273,13 @@ fn address_flags_work_with_both_ipam_drivers() {
         engine.run_server("server", "web", &"--ip 10.67.0.77 --ip6 fd00:66::77".to_args());
         let ip_output = engine.run("exec server ip addr show eth0");
         assert_contains_all(&ip_output, &["10.67.0.77/24", "fd00:66::77/64"]);
-        engine.container("client", "web", &["--ip", "10.66.0.67"], &SLEEP);
+        engine.run_container("client", "web", &["--ip", "10.66.0.67"], &SLEEP);
         assert_contains(&engine.run("exec client ip route"), "default via 10.66.0.65");
         serve(&engine.netns("server"), 81, 67);
         for address in ["10.67.0.77", "fd00:66::77"] {
             assert_eq!(tcp_greeting(&engine.netns("client"), (address, 81)).0, 67);
         }
-        engine.container("any", "web", &[], &SLEEP);
+        engine.run_container("any", "web", &[], &SLEEP);
         let assigned_ip = engine.address_of("any");
         // The engine may allocate from either subnet first.
         let is_allocatable = matches!(
@@ -305,7 +310,7 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
     );
     for options in ["--opt parent=lan0", &heddle_ipam] {
         engine.create_network(&format!("--subnet 10.66.0.0/24 --gateway {router} {options} lan"));
-        engine.container("client", "lan", &[], &SLEEP);
+        engine.run_container("client", "lan", &[], &SLEEP);
         assert_contains(&engine.run("exec client ip route"), &format!("default via {router}"));
         assert_eq!(tcp_greeting(&engine.netns("client"), (router, 80)).0, 67);
         assert_contains(&bed.on(0).show("flows")["ports"].to_string(), "lan0");
@@ -317,11 +322,11 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
 
 #[test]
 fn names_services_and_published_ports_are_the_same_on_all_hosts() {
-    let (bed, engines, subnet) = cluster_with_engines(overlay_hosts(&[1, 1]).kernel_host(1));
+    let (bed, engines, subnet) = cluster_with_engines(overlay_hosts(&[1, 1]).with_kernel_host(1));
     let gateway = subnet.replace(".0/24", ".1");
     let addresses = [0, 1].map(|host| {
         let name = format!("server-{host}");
-        engines[host].container(&name, "web", &["--dns", &gateway], &SLEEP);
+        engines[host].run_container(&name, "web", &["--dns", &gateway], &SLEEP);
         serve(&engines[host].netns(&name), 80, host);
         engines[host].address_of(&name).parse::<IpAddr>().unwrap()
     });
@@ -371,7 +376,7 @@ fn fifty_containers_are_started_and_removed_concurrently() {
     calls.sort();
     let [median, p99] = [50, 99].map(|percent| calls[calls.len() * percent / 100].duration);
     // The concurrent starts saturated all cores, so the plugin call latency of a single container start is measured too.
-    engine.container("late", "web", &[], &SLEEP);
+    engine.run_container("late", "web", &[], &SLEEP);
     let slowest_call = engine.proxy().take_completed().into_iter().max().unwrap();
     println!(
         "figure: calls of the driver while {CONTAINERS} containers start: median {median:.1?}, p99 {p99:.1?}; for one alone at most {:.1?} ({})",
@@ -392,7 +397,7 @@ fn fifty_containers_are_started_and_removed_concurrently() {
 }
 
 #[test]
-fn short_lived_containers_run_beside_the_engines_own_bridge() {
+fn short_lived_containers_get_default_routes_on_coexisting_heddle_and_bridge_networks() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let engine = Engine::start(&bed, 0);
     engine.create_network("ours");

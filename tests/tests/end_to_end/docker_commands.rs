@@ -1,14 +1,14 @@
-//! Docker's well-known `network create` commands as typed, on a host without a configuration file. Docker's
-//! own drivers are the reference, as far as the kernel has them.
+//! Runs common `docker network create` command lines unmodified, on a host without a heddle configuration file. The results are compared
+//! with Docker's built-in drivers where the kernel supports those.
 
 use tests::prelude::*;
 
-/// Serves the client's address on port 80.
+/// A command that starts an HTTP server on port 80, which replies with the client's address.
 const START_SERVER: &str = "busybox httpd -p 0.0.0.0:80 -h /tmp/image/www";
-/// A server in the namespace `lan` at `$1`, on the other end of the host's `eth2`.
+/// A command that creates the namespace `lan` at 192.168.57.1, connected by a veth to the host's `eth2`.
 const CREATE_LAN: &str = "ip netns add lan && ip link add eth2 up type veth peer name eth0 netns lan && \
                    ip -n lan link set eth0 up && ip -n lan address add 192.168.57.1/24 dev eth0";
-const NAMED_BRIDGE: &str = "-o com.docker.network.bridge.name=brnet brnet";
+const BRIDGE_ARGS: &str = "-o com.docker.network.bridge.name=brnet brnet";
 
 fn start() -> Testbed<Lan<2>> {
     let bed = Testbed::<Lan<2>>::lan();
@@ -32,15 +32,16 @@ fn probe_report(host: &Machine, requests: &[(&str, &str)]) -> String {
     report
 }
 
-const CONTAINER: &str = "nsenter --net=$(docker inspect -f '{{.NetworkSettings.SandboxKey}}' web)";
-const LAN_HOST: &str = "ip netns exec lan";
+const IN_CONTAINER: &str =
+    "nsenter --net=$(docker inspect -f '{{.NetworkSettings.SandboxKey}}' web)";
+const ON_LAN_HOST: &str = "ip netns exec lan";
 
 #[test]
 fn a_named_bridge_behaves_like_dockers_bridge() {
     let bed = start();
     let host = &bed.hosts[0];
     let [expected, actual] = ["bridge", "heddle"].map(|driver| {
-        host.run(&format!("docker network create -d {driver} {NAMED_BRIDGE}"));
+        host.run(&format!("docker network create -d {driver} {BRIDGE_ARGS}"));
         let gateway =
             host.run("docker network inspect -f '{{(index .IPAM.Config 0).Gateway}}' brnet");
         host.run(&format!("ip address show brnet | grep 'inet {gateway}/16'"));
@@ -59,25 +60,25 @@ fn a_named_bridge_behaves_like_dockers_bridge() {
 fn observe_bridge_with_lan_host(host: &Machine, driver: &str, router: &str) -> String {
     host.run(&format!(
         "docker network create -d {driver} --subnet=192.168.57.0/24 --ip-range=192.168.57.32/28 \
-         --gateway=192.168.57.11 {router} {NAMED_BRIDGE} && brctl addif brnet eth2 && ip -n lan neighbour flush all"
+         --gateway=192.168.57.11 {router} {BRIDGE_ARGS} && brctl addif brnet eth2 && ip -n lan neighbour flush all"
     ));
     host.run("docker run -d --name web --network brnet -p 8080:80 web");
-    host.retry(&format!("{LAN_HOST} busybox ping -c 1 -W 1 192.168.57.32"));
+    host.retry(&format!("{ON_LAN_HOST} busybox ping -c 1 -W 1 192.168.57.32"));
     if driver == "heddle" {
         host.signal("heddle", "KILL");
         host.start_heddle();
     }
     let requests = [
-        (LAN_HOST, "192.168.57.32"),
-        (LAN_HOST, "192.168.57.11"),
-        (CONTAINER, "192.168.57.1"),
-        (CONTAINER, "192.168.57.11"),
+        (ON_LAN_HOST, "192.168.57.32"),
+        (ON_LAN_HOST, "192.168.57.11"),
+        (IN_CONTAINER, "192.168.57.1"),
+        (IN_CONTAINER, "192.168.57.11"),
         ("", "192.168.57.1"),
         ("", "192.168.57.32"),
     ];
     let report = probe_report(host, &requests);
     if router.is_empty() {
-        host.run(&format!("{LAN_HOST} timeout 10 busybox wget -qO- 192.168.57.11:8080"));
+        host.run(&format!("{ON_LAN_HOST} timeout 10 busybox wget -qO- 192.168.57.11:8080"));
     }
     host.run("docker rm --force web && docker network rm brnet && ! ip link show brnet");
     report
@@ -92,14 +93,14 @@ fn macvlan_and_ipvlan_networks_share_the_nic_of_the_underlay() {
             "docker network create -d {driver} --subnet=192.168.57.0/24 --gateway=192.168.57.1 -o parent=eth2 lan && \
              ip -n lan neighbour flush all && docker run -d --name web --network lan web"
         ));
-        let report = probe_report(host, &[(LAN_HOST, "192.168.57.2"), (CONTAINER, "192.168.57.1")]);
+        let report = probe_report(host, &[(ON_LAN_HOST, "192.168.57.2"), (IN_CONTAINER, "192.168.57.1")]);
         host.run("docker rm --force web && docker network rm lan");
         report
     });
     assert_contains(&expected, "lan 192.168.57.2: 192.168.57.1\n");
     assert_eq!(actual, expected);
 
-    // The kernel may lack VLAN devices, so the routers are endpoints of the other host.
+    // The kernel may lack VLAN devices, so heddle endpoints on the other host act as the routers of the VLANs.
     peer.start_heddle();
     for vlan in [10, 20] {
         peer.run(&format!(
@@ -112,7 +113,7 @@ fn macvlan_and_ipvlan_networks_share_the_nic_of_the_underlay() {
         "docker network create -d heddle --subnet=10.1.10.0/24 --gateway=10.1.10.1 -o parent=eth0.10 mcvlan10 && \
          docker network create -d heddle --subnet=10.1.20.0/24 -o parent=eth0.20 -o ipvlan_mode=l2 ipvlan20",
     );
-    for (vlan, network, mac_of) in [(10, "mcvlan10", CONTAINER), (20, "ipvlan20", "")] {
+    for (vlan, network, mac_of) in [(10, "mcvlan10", IN_CONTAINER), (20, "ipvlan20", "")] {
         host.run(&format!("docker run -d --name web --network {network} web"));
         assert!(probe_report(host, &[]).contains(&format!("default via 10.1.{vlan}.1 dev eth0")));
         let report =

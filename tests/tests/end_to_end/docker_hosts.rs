@@ -31,11 +31,13 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
             "{CREATE_NETWORK} --subnet 10.72.0.0/24 --ip-range 10.72.0.{range}/25 net"
         ))
     };
-    let run = "docker run -d --network net --dns 10.72.0.1";
+    let docker_run = "docker run -d --network net --dns 10.72.0.1";
     create(first, 0);
-    first.run(&format!("{run} --name one --label heddle.aliases=blue --label app=web web"));
+    first.run(&format!("{docker_run} --name one --label heddle.aliases=blue --label app=web web"));
     create(second, 128);
-    second.run(&format!("{run} --name two --label app=web --label example.org/version=1.2 web"));
+    second.run(&format!(
+        "{docker_run} --name two --label app=web --label example.org/version=1.2 web"
+    ));
     assert!(second.retry("docker exec two wget -qO- one").ends_with(" 10.72.0.129"));
     first.run("docker rename one uno");
     second.retry("docker exec two wget -qO- uno && ! docker exec two wget -qO- one");
@@ -46,14 +48,15 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
     first.run(&format!(
         "heddle service create front --network {network} --vip 10.72.0.254 --port 80 {backends}"
     ));
-    let servers = "for i in $(seq 20); do docker exec two wget -qO- front; done | cut -d ' ' -f 1";
-    second.retry(&format!("{servers} | sort -u | wc -l | grep -x 2"));
+    let list_servers =
+        "for i in $(seq 20); do docker exec two wget -qO- front; done | cut -d ' ' -f 1";
+    second.retry(&format!("{list_servers} | sort -u | wc -l | grep -x 2"));
     first.run("! heddle show services | grep missing");
 
     for (label, count) in [("example.org/version=1.2", 1), ("app=web", 2)] {
         first.run(&format!("heddle service update front --drain 1s --backend {label}"));
         for (host, client) in [(first, "uno"), (second, "two")] {
-            let fetch_loop = servers.replace("two", client);
+            let fetch_loop = list_servers.replace("two", client);
             host.retry(&format!("{fetch_loop} | sort -u | wc -l | grep -x {count}"));
         }
     }
@@ -62,7 +65,7 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
     check_names_in_diagnostics(second);
     first.run("heddle service rm front");
 
-    // The other engine can still use a network that one has removed.
+    // After the first engine has removed the network, the second can still use it.
     second.run("docker rm --force two");
     first.run("docker rm --force uno && docker network rm net");
     second.retry("! heddle network ls | grep 10.72.0.0");
@@ -70,7 +73,7 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
     first.retry("! heddle network ls | grep 10.72.0.0");
 }
 
-/// The host runs the container `two`, and another host runs `uno`.
+/// Checks that diagnostic commands show container names. `two` runs on `host`, and `uno` on the other host.
 fn check_names_in_diagnostics(host: &Machine) {
     host.spawn("ping", "docker exec two ping -i 0.1 uno");
     for (command, name) in [

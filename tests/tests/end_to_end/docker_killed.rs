@@ -22,7 +22,7 @@ const REMOVE_CONTAINER: &Step = &["rm --force server"];
 
 const KILL_POINTS: [KillPoint; 3] = [KillPoint::After, KillPoint::During, KillPoint::Before];
 
-/// Runs a step's commands until the engine is found dead.
+/// Runs a step's `docker` commands, and returns early if the engine has been killed.
 fn run_step(engine: &Engine, step: &Step) {
     for command in step {
         let command = command.replace("DRIVER", &engine.driver());
@@ -96,7 +96,7 @@ fn kill_during_each_call(
 }
 
 #[test]
-fn a_network_that_a_killed_engine_has_not_stored_is_removed() {
+fn a_network_is_removed_if_the_engine_was_killed_before_storing_it() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let mut engine = Engine::start_with_proxy(&bed, 0);
     engine.create_network("--subnet 10.65.0.0/24 kept");

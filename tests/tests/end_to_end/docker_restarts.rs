@@ -59,20 +59,20 @@ fn check_restarts(cases: &[(Stop, bool)]) {
 }
 
 #[test]
-fn containers_return_after_a_stop_a_crash_and_a_reboot() {
+fn containers_restart_after_a_stop_a_crash_and_a_reboot() {
     let stops = [Stop::EngineFirst, Stop::Killed, Stop::Reboot];
     check_restarts(&stops.map(|stop| [(stop, false), (stop, true)]).concat());
 }
 
 #[test]
 #[ignore = "the engine waits for the plug-in: use tests/run docker-slow"]
-fn containers_return_if_heddle_stopped_first() {
+fn containers_restart_if_heddle_stopped_before_the_engine() {
     check_restarts(&[(Stop::HeddleFirst, false), (Stop::HeddleFirst, true)]);
 }
 
 /// An engine that is killed after it has moved a device has no record of the endpoint.
 #[test]
-fn an_endpoint_that_the_engine_has_forgotten_is_replaced() {
+fn an_orphaned_endpoint_is_replaced_by_a_new_one_with_its_address() {
     let (bed, disk) = (Testbed::empty(), tempfile::tempdir().unwrap());
     let namespace = bed.add_namespace("host");
     let host = Machine::boot(&namespace, disk.path());

@@ -51,7 +51,7 @@ struct DoctorSetup {
     directory: TempDir,
     program: PathBuf,
     /// A wrapper command, such as `setpriv`, that is put before `heddle` on the command line.
-    prefix: &'static str,
+    wrapper: &'static str,
     uses_config: bool,
 }
 
@@ -64,7 +64,7 @@ impl DoctorSetup {
             Some(response)
         });
         let directory = tempfile::tempdir().unwrap();
-        let setup = Self { bed, directory, program: heddle(), prefix: "", uses_config: true };
+        let setup = Self { bed, directory, program: heddle(), wrapper: "", uses_config: true };
         setup.write("resolv.conf", RESOLV_CONF);
         setup.write("heddle.toml", &setup.bed.configuration(0));
         setup
@@ -82,7 +82,7 @@ impl DoctorSetup {
     }
 
     fn doctor(&self) -> Report {
-        let (prefix, program) = (self.prefix, self.program.display());
+        let (prefix, program) = (self.wrapper, self.program.display());
         let api = self.bed.api(0).display();
         let config_flag = if self.uses_config { "--config heddle.toml" } else { "" };
         let output = self.shell(&format!(
@@ -99,8 +99,8 @@ impl DoctorSetup {
         report
     }
 
-    /// Waits until the `expected` lines have their statuses, and no other line fails. On a busy
-    /// machine a probe can time out.
+    /// Repeats `heddle doctor` until the `expected` checks have their statuses and no other check fails. On a busy machine a probe can time
+    /// out.
     fn wait_for(&self, expected: &[(&str, Status)]) {
         wait_within(&format!("{expected:?}"), 4 * TIMEOUT, || {
             let checks = self.doctor().checks;
@@ -114,7 +114,7 @@ impl DoctorSetup {
         });
     }
 
-    /// Stops the first host's heddle and removes its VXLAN device, whose port the probes need.
+    /// Stops the first host's heddle and removes its VXLAN device, so that the probes of `heddle doctor` can bind the VXLAN port.
     fn detach(&self) {
         self.bed.on(0).run("stop --detach");
     }
@@ -126,7 +126,7 @@ fn encrypted_pair() -> Plan {
 }
 
 #[test]
-fn a_healthy_host_passes_with_and_without_a_daemon_and_is_not_changed() {
+fn doctor_passes_a_healthy_host_with_and_without_a_daemon_and_changes_nothing() {
     let mut setup = DoctorSetup::start(encrypted_pair());
     let common_checks = [
         "kernel tun",
@@ -148,10 +148,11 @@ fn a_healthy_host_passes_with_and_without_a_daemon_and_is_not_changed() {
     .map(|line| (line, Passed));
     setup.wait_for(&[&common_checks[..], &[("esp host-2", Passed)]].concat());
     setup.bed.stop(0, Exit::Stopped);
-    let state = "nft -s list ruleset; ip -o link | cut -d: -f2; cat /proc/sys/net/ipv4/ip_forward";
-    let old_state = setup.shell(state);
+    let state_script =
+        "nft -s list ruleset; ip -o link | cut -d: -f2; cat /proc/sys/net/ipv4/ip_forward";
+    let old_state = setup.shell(state_script);
     setup.wait_for(&[&common_checks[..], &[("esp host-2", Skipped)]].concat());
-    assert_eq!(setup.shell(state), old_state);
+    assert_eq!(setup.shell(state_script), old_state);
     setup.uses_config = false;
     setup.wait_for(&[("config /etc/heddle/heddle.toml", Skipped), ("kernel tun", Passed)]);
 }
@@ -161,7 +162,7 @@ fn privileged_checks_are_reported_as_skipped_for_a_viewer() {
     let mut setup =
         DoctorSetup::start(overlay_hosts(&[1, 1]).with_host("viewers = [\"nobody\"]\n"));
     fs::set_permissions(setup.directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    (setup.program, setup.prefix) = (setup.directory.path().join("heddle"), AS_NOBODY);
+    (setup.program, setup.wrapper) = (setup.directory.path().join("heddle"), AS_NOBODY);
     fs::copy(heddle(), &setup.program).unwrap();
     setup.wait_for(&[
         ("kernel tun", Skipped),
@@ -175,10 +176,10 @@ fn privileged_checks_are_reported_as_skipped_for_a_viewer() {
 #[test]
 fn blocked_vxlan_in_either_direction_is_reported() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]));
-    setup.bed.host(0).block("input", "udp dport 4789");
+    setup.bed.host(0).drop_packets("input", "udp dport 4789");
     setup.wait_for(&[("vxlan host-2", Failed), ("firewall udp/4789", Failed)]);
     setup.bed.host(0).stop_dropping();
-    setup.bed.host(1).block("input", "udp dport 4789");
+    setup.bed.host(1).drop_packets("input", "udp dport 4789");
     setup.detach();
     setup.wait_for(&[("vxlan host-2", Failed), ("mtu host-2", Passed)]);
 }
@@ -187,7 +188,7 @@ fn blocked_vxlan_in_either_direction_is_reported() {
 fn blocked_esp_and_key_exchange_are_reported_while_vxlan_passes() {
     let setup = DoctorSetup::start(encrypted_pair());
     setup.bed.wait_for_keys();
-    setup.bed.host(1).block("input", "th dport { 4500 , 7947 }");
+    setup.bed.host(1).drop_packets("input", "th dport { 4500 , 7947 }");
     setup.wait_for(&[("esp host-2", Failed), ("keys host-2", Failed), ("vxlan host-2", Passed)]);
 }
 
@@ -199,7 +200,7 @@ fn a_blocked_cluster_port_is_reported() {
     form_cluster(&setup.bed);
     let passing_checks = [("gossip host-2", Passed), ("vxlan host-2", Passed)];
     setup.wait_for(&[("cluster host-2", Passed), passing_checks[0], passing_checks[1]]);
-    setup.bed.host(1).block("input", "tcp dport 7946 tcp flags syn");
+    setup.bed.host(1).drop_packets("input", "tcp dport 7946 tcp flags syn");
     setup.wait_for(&[("cluster host-2", Failed), passing_checks[0], passing_checks[1]]);
 }
 
@@ -207,7 +208,7 @@ fn a_blocked_cluster_port_is_reported() {
 fn a_path_mtu_black_hole_is_reported() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).routed());
     // Creates a PMTU black hole: the path MTU is one byte too small, and no ICMP error is sent.
-    setup.bed.wire().router(1).unwrap().block("forward", "meta length > 1499");
+    setup.bed.wire().router(1).unwrap().drop_packets("forward", "meta length > 1499");
     let expected = [("mtu host-2", Failed), ("vxlan host-2", Passed)];
     setup.wait_for(&expected);
     setup.detach();
@@ -216,7 +217,7 @@ fn a_path_mtu_black_hole_is_reported() {
 
 #[test]
 fn a_peer_that_is_not_heddle_is_reported_as_unconfirmed() {
-    let setup = DoctorSetup::start(overlay_hosts(&[1]).kernel_host(1));
+    let setup = DoctorSetup::start(overlay_hosts(&[1]).with_kernel_host(1));
     setup.wait_for(&[("vxlan host-2", Warning), ("mtu host-2", Passed)]);
 }
 
@@ -283,7 +284,7 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     setup.bed.stop(0, Exit::Stopped);
     setup.write("resolv.conf", &format!("{RESOLV_CONF}nameserver 127.0.0.54\n"));
     setup.bed.host(0).exec("ip address del 10.200.1.193/32 dev underlay");
-    setup.bed.host(0).block("input", "tcp dport { 8080 , 49151 }");
+    setup.bed.host(0).drop_packets("input", "tcp dport { 8080 , 49151 }");
     let config = setup.bed.configuration(0);
     let configure =
         |settings| setup.write("heddle.toml", &config.replace("firewall = \"own\"", settings));

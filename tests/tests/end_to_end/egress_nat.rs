@@ -68,7 +68,7 @@ pub(crate) fn exhaust_source_ports(client: &Netns, remote: &Netns, [source, addr
 }
 
 #[test]
-fn snat_port_reuse_fails_no_connection_to_one_server() {
+fn connections_to_one_server_succeed_when_snat_ports_are_reused() {
     let (bed, remote) = start(Plan::pair(""));
     for (host_ip, address) in HOST_IPS.into_iter().zip(OUTSIDE_IPS) {
         bed.container("a").wait_for_ping(ip(address));
@@ -81,7 +81,7 @@ fn internal_networks_have_no_egress() {
     let plan = Plan::new().network("web", "").port("a", "").network("db", "internal = true");
     let (mut bed, _remote) = start(plan.port("d", ""));
     bed.container("a").wait_for_ping(ip(OUTSIDE_IPS[0]));
-    // The endpoints of an internal network have no default route. If they add one, the gateway drops the packets.
+    // Endpoints of an internal network have no default route. Even if they add one, the gateway must drop their outbound packets.
     for (family, address) in Family::BOTH.into_iter().zip(OUTSIDE_IPS) {
         let gateway = bed.plan().gateway(2, family);
         bed.netns("d").change_link(DEVICE, |link, index| link.add_default_route(gateway, index));
@@ -158,19 +158,19 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
          [outside]\nsubnets = [\"169.254.105.0/30\"]\n\
          [[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.201.1.0/24\"]\n",
     );
-    let run = || Switch::start(&lab, bed.host(), &heddle(), &text).unwrap();
+    let start_second = || Switch::start(&lab, bed.host(), &heddle(), &text).unwrap();
     let api = Client::new(lab.directory().join("api.sock"));
     for _ in 0..2 {
         // After a restart, the second heddle must not mistake the first one's egress device for its own.
-        let second_switch = run();
+        let second_switch = start_second();
         assert_eq!(nat_table(&bed), old_table);
         drop(second_switch);
     }
-    let _second = run();
+    let _second = start_second();
     api.run("stop --detach");
     assert_eq!(nat_table(&bed), old_table);
     bed.container("b").wait_for_ping(ip(OUTSIDE_IPS[0]));
-    let _second = run();
+    let _second = start_second();
     bed.run("stop --detach");
     let snat = "snat ip to 169.254.105.2";
     wait_until("the second heddle takes over the table", || nat_table(&bed).contains(snat));

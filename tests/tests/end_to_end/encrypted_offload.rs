@@ -7,7 +7,7 @@ const PORT: u16 = 7001;
 const SECRET: &[u8] = b"this must not be on the wire";
 const ROUND_TRIPS: u64 = 67;
 
-/// Containers 0 and 1 are on the first host, and 2 on the second. A cleartext network gives both a VXLAN device.
+/// Starts two hosts with containers 0 and 1 on the first and 2 on the second. An extra cleartext network makes both create a VXLAN device.
 fn start() -> Testbed<Overlay> {
     let (kind, encryption) = (Kind::VethByPacketSockets, Some(Encryption::Agreed));
     Testbed::start(Plan { kind, encryption, has_open: true, ..overlay_hosts(&[2, 1]) })
@@ -25,7 +25,7 @@ fn local_traffic_and_egress_of_an_encrypted_network_are_offloaded() {
 }
 
 #[test]
-fn offloaded_flows_end_when_their_network_is_encrypted() {
+fn offloaded_cleartext_flows_are_revoked_when_encryption_is_enabled() {
     let conversions: [fn(&mut Testbed<Overlay>); 3] = [
         |bed| reload(bed, 0, |text| text),
         |bed| bed.restart(0, Exit::Killed),
@@ -85,7 +85,7 @@ fn reload(bed: &mut Testbed<Overlay>, host: usize, edit: impl FnOnce(String) -> 
 }
 
 fn wait_until_offloaded(bed: &Testbed<Overlay>, mut exchange: impl FnMut()) {
-    let packets = || ["workers", "flows"].map(|topic| bed.on(0).total(topic, "packets"));
+    let packets = || ["workers", "flows"].map(|topic| bed.on(0).column_sum(topic, "packets"));
     wait_until("the flow is offloaded", || {
         let [workers, flows] = packets();
         (0..ROUND_TRIPS).for_each(|_| exchange());
@@ -109,14 +109,14 @@ fn is_delivered(sender: &UdpSocket, receiver: &UdpSocket) -> bool {
     sender.send(SECRET).is_ok() && receiver.recv(&mut [0; 64]).is_ok()
 }
 
-/// Captures every device of the second host, whose containers are in other namespaces.
+/// Starts a capture on all devices in the second host's namespace. That excludes its containers' devices, which see decrypted frames.
 fn capture_second_host(bed: &Testbed<Overlay>) -> Listener {
     let listener = Listener::open(bed.host(1).netns()).unwrap();
     listener.set_buffer_size(16 << 20).unwrap();
     listener
 }
 
-/// Whether the secret was in a frame since the last call.
+/// Whether a frame captured since the last call contains [`SECRET`] in clear.
 fn has_secret(wire: &Listener) -> bool {
     let frames = wire.frames().unwrap();
     assert!(!frames.is_empty());

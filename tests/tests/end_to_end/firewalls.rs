@@ -2,14 +2,14 @@
 
 use tests::prelude::*;
 
-const HOST: &str = "198.51.100.1";
-const OUTSIDE: [&str; 2] = ["198.51.100.2", "2001:db8:67::2"];
+const HOST_IP: &str = "198.51.100.1";
+const OUTSIDE_IPS: [&str; 2] = ["198.51.100.2", "2001:db8:67::2"];
 /// The names of heddle's devices as they appear in its firewall allow rules and firewalld zones.
 const DEVICES: [&str; 2] = ["br-hd-+", "heddle-out"];
 const PORT: u16 = 6767;
 const PUBLISHED_PORT: u16 = 8067;
 
-/// Connects a machine to the host's device `device`. The host has address 1 in both subnets.
+/// Connects `machine` to the host by a veth named `device`. In the IPv4 and the IPv6 subnet, the host is address 1 and the machine 2.
 fn connect_machine(host: &Netns, machine: &Container, device: &str, [v4, v6]: [&str; 2]) {
     let peer = machine.netns_name();
     host.sh(&format!("ip link add {device} type veth peer name {device} netns {peer}"));
@@ -25,7 +25,7 @@ fn connect_machine(host: &Netns, machine: &Container, device: &str, [v4, v6]: [&
 /// Connects an outside host with an echo server, and makes it the host's default router.
 fn connect_outside(host: &Netns, remote: &Container) {
     connect_machine(host, remote, "wan", ["198.51.100.", "2001:db8:67::"]);
-    for router in OUTSIDE {
+    for router in OUTSIDE_IPS {
         host.sh(&format!("ip route replace default via {router}"));
     }
     echo::serve(remote.netns(), PORT, 67);
@@ -55,8 +55,8 @@ fn can_connect(client: &Netns, address: &str, port: u16) -> bool {
 #[track_caller]
 fn wait_for_traffic(bed: &Testbed, remote: &Container) {
     let wait = |client, address, port| wait_until(address, || can_connect(client, address, port));
-    OUTSIDE.into_iter().for_each(|address| wait(bed.netns("a"), address, PORT));
-    wait(remote.netns(), HOST, PUBLISHED_PORT);
+    OUTSIDE_IPS.into_iter().for_each(|address| wait(bed.netns("a"), address, PORT));
+    wait(remote.netns(), HOST_IP, PUBLISHED_PORT);
 }
 
 /// The numbers of heddle's allow rules for IPv4 and IPv6.
@@ -81,7 +81,7 @@ fn explain(bed: &Testbed, address: &str) -> (bool, String) {
 }
 
 fn assert_explained_as_unblocked(bed: &Testbed) {
-    for (passes, text) in OUTSIDE.map(|address| explain(bed, address)) {
+    for (passes, text) in OUTSIDE_IPS.map(|address| explain(bed, address)) {
         assert!(passes && text.contains("no rule of another firewall blocks it"), "{text}");
     }
 }
@@ -100,7 +100,7 @@ fn check_drop_policy(backend: &str) {
     set_drop_policy(&bed, backend);
     bed.launch();
     wait_for_traffic(&bed, &remote);
-    let (passes, text) = explain(&bed, OUTSIDE[1]);
+    let (passes, text) = explain(&bed, OUTSIDE_IPS[1]);
     assert!(passes && text.contains("the host's kernel routes and filters it"), "{text}");
 
     bed.host().sh(&format!("iptables-{backend} -w -F; ip6tables-{backend} -w -F"));
@@ -129,14 +129,14 @@ fn allow_rules_are_removed_when_disabled_or_without_networks() {
     let policy = "the drop policy of chain FORWARD in iptables-nft table filter";
     let warning = bed.wait_for_log(policy);
     assert_contains(&warning, "set `firewall = \"auto\"`");
-    let (passes, text) = explain(&bed, OUTSIDE[0]);
+    let (passes, text) = explain(&bed, OUTSIDE_IPS[0]);
     assert!(!passes && text.contains(policy), "{text}");
     let fix = "`iptables-nft -A FORWARD -i br-hd-web -j ACCEPT`";
     assert!(warning.contains(fix) && text.contains(fix), "{warning} {text}");
-    assert!(!can_connect(bed.netns("a"), OUTSIDE[0], PORT));
-    let text = bed.run(&["explain", "tcp", OUTSIDE[0], &format!("{HOST}:{PUBLISHED_PORT}")]);
+    assert!(!can_connect(bed.netns("a"), OUTSIDE_IPS[0], PORT));
+    let text = bed.run(&["explain", "tcp", OUTSIDE_IPS[0], &format!("{HOST_IP}:{PUBLISHED_PORT}")]);
     assert_contains_all(&text, &["result: not delivered", policy]);
-    assert!(!can_connect(remote.netns(), HOST, PUBLISHED_PORT));
+    assert!(!can_connect(remote.netns(), HOST_IP, PUBLISHED_PORT));
 
     bed.reload(plan("auto"));
     wait_for_traffic(&bed, &remote);
@@ -153,7 +153,7 @@ fn allow_rules_are_removed_when_disabled_or_without_networks() {
 }
 
 #[test]
-fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
+fn a_blocking_foreign_firewall_rule_is_reported_and_not_overridden() {
     let (mut bed, remote) = set_up_host();
     bed.launch();
     wait_for_traffic(&bed, &remote);
@@ -165,8 +165,8 @@ fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
     let rule =
         format!("the rule with handle {handle} of chain through in nftables table inet site");
     let warning = bed.wait_for_log(&rule);
-    assert!(!can_connect(bed.netns("a"), OUTSIDE[0], PORT));
-    let (passes, text) = explain(&bed, OUTSIDE[0]);
+    assert!(!can_connect(bed.netns("a"), OUTSIDE_IPS[0], PORT));
+    let (passes, text) = explain(&bed, OUTSIDE_IPS[0]);
     assert!(!passes && text.contains(&rule) && text.contains("result: not delivered"), "{text}");
     assert_eq!(bed.host().sh("nft --handle list table inet site"), ruleset);
 
@@ -175,30 +175,30 @@ fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
     }
     bed.host().sh(&format!("nft delete rule inet site through handle {handle}"));
     wait_for_traffic(&bed, &remote);
-    assert!(explain(&bed, OUTSIDE[0]).0);
+    assert!(explain(&bed, OUTSIDE_IPS[0]).0);
     bed.wait_for_log("no longer blocks");
     assert_eq!(log_lines(&bed, "change that rule").len(), 1);
 }
 
 /// This test covers a service with several backends. The published ports of single containers are tested in `docker_bridge::firewall`.
 #[test]
-fn rules_match_a_balanced_service_by_its_vip_and_target_port() {
+fn iptables_rules_can_match_a_load_balanced_service_by_vip_and_target_port() {
     let (mut bed, remote) = set_up_host();
     bed.launch();
     for condition in [
-        format!("-s {}", OUTSIDE[0]),
+        format!("-s {}", OUTSIDE_IPS[0]),
         format!("-o br-hd-web -d 10.200.1.200 -p tcp --dport {PORT}"),
         format!("-p tcp -m conntrack --ctorigdstport {PUBLISHED_PORT}"),
     ] {
         wait_for_traffic(&bed, &remote);
         bed.host().sh(&format!("iptables -w -I FORWARD -i wan {condition} -j DROP"));
-        assert!(!can_connect(remote.netns(), HOST, PUBLISHED_PORT), "{condition}");
+        assert!(!can_connect(remote.netns(), HOST_IP, PUBLISHED_PORT), "{condition}");
         bed.host().sh("iptables -w -D FORWARD 1");
     }
 }
 
 #[test]
-fn traffic_passes_ufw_whose_deny_rules_take_precedence() {
+fn traffic_passes_with_ufw_enabled_unless_a_ufw_rule_denies_it() {
     let (mut bed, remote) = set_up_host();
     let ufw_dir = bed.directory().join("ufw").display().to_string();
     bed.host().sh(&format!("cp -a /etc/ufw {ufw_dir}; : >{ufw_dir}/sysctl.conf"));
@@ -206,7 +206,7 @@ fn traffic_passes_ufw_whose_deny_rules_take_precedence() {
         let mounts = format!("mount --bind {ufw_dir} /etc/ufw; mount -t tmpfs tmpfs /run");
         bed.host().sh(&format!("unshare --mount sh -ec '{mounts}; ufw {arguments}'"));
     };
-    ufw(&bed, &format!("route deny to {} port {PORT} proto tcp from 10.200.1.3", OUTSIDE[0]));
+    ufw(&bed, &format!("route deny to {} port {PORT} proto tcp from 10.200.1.3", OUTSIDE_IPS[0]));
     bed.launch_with(plan("auto").port("b", ""));
     ufw(&bed, "--force enable");
     assert!(bed.host().sh("iptables -w -S FORWARD").starts_with("-P FORWARD DROP"));
@@ -214,12 +214,12 @@ fn traffic_passes_ufw_whose_deny_rules_take_precedence() {
         bed.host().sh("iptables -w -S FORWARD").lines().last()?.contains("heddle:").then_some(())
     });
     wait_for_traffic(&bed, &remote);
-    assert!(!can_connect(bed.netns("b"), OUTSIDE[0], PORT));
-    let text = bed.run(&["explain", "tcp", "b", &format!("{}:{PORT}", OUTSIDE[0])]);
+    assert!(!can_connect(bed.netns("b"), OUTSIDE_IPS[0], PORT));
+    let text = bed.run(&["explain", "tcp", "b", &format!("{}:{PORT}", OUTSIDE_IPS[0])]);
     assert_contains(&text, "blocks it: rule 1 of chain ufw-user-forward");
     assert_explained_as_unblocked(&bed);
     // As with a Linux bridge, ufw closes the host's own ports to containers.
-    let (passes, text) = explain(&bed, HOST);
+    let (passes, text) = explain(&bed, HOST_IP);
     assert!(!passes && text.contains("the drop policy of chain INPUT"), "{text}");
 }
 
@@ -246,7 +246,7 @@ fn devices_join_the_trusted_firewalld_zone_unless_they_have_a_zone() {
     bed.reload(plan("auto"));
     let warning = bed.wait_for_log("chain filter_FWD_block in nftables table inet firewalld");
     assert!(warning.contains("change that rule") && !warning.contains("trusted"), "{warning}");
-    assert!(!can_connect(bed.netns("a"), OUTSIDE[0], PORT) && !explain(&bed, OUTSIDE[0]).0);
+    assert!(!can_connect(bed.netns("a"), OUTSIDE_IPS[0], PORT) && !explain(&bed, OUTSIDE_IPS[0]).0);
     bed.run("stop --detach");
     assert_eq!(firewalld.zone("br-hd-+").as_deref(), Some("block"));
 }
@@ -267,7 +267,7 @@ fn check_beside_docker(docker_is_first: bool) {
     connect_outside(host, &remote);
     connect_machine(host, &neighbour, "lan", ["203.0.113.", "2001:db8:68::"]);
     neighbour.sh("ip route add default via 203.0.113.1");
-    remote.sh(&format!("ip route add 203.0.113.0/24 via {HOST}"));
+    remote.sh(&format!("ip route add 203.0.113.0/24 via {HOST_IP}"));
 
     let early_engine = docker_is_first.then(|| Engine::start(&bed, 0));
     // Docker Engine 28 enables IP forwarding when it creates its first bridge network.
@@ -280,15 +280,18 @@ fn check_beside_docker(docker_is_first: bool) {
     for (name, driver) in [("heddle", engine.driver().as_str()), ("docker", "bridge")] {
         let network = format!("of-{name}");
         engine.run(&["network", "create", "--driver", driver, &network]);
-        engine.container(name, &network, &[], &["sleep", "3600"]);
+        engine.run_container(name, &network, &[], &["sleep", "3600"]);
         let netns = engine.netns(name);
-        wait_until(&format!("{name} has egress"), || can_connect(&netns, OUTSIDE[0], PORT));
+        wait_until(&format!("{name} has egress"), || can_connect(&netns, OUTSIDE_IPS[0], PORT));
     }
     echo::serve(host, PORT, 0);
-    assert!(echo::connect(neighbour.netns(), (HOST, PORT)).is_ok());
-    assert!(!can_connect(neighbour.netns(), OUTSIDE[0], PORT), "the host routes for its neighbour");
+    assert!(echo::connect(neighbour.netns(), (HOST_IP, PORT)).is_ok());
+    assert!(
+        !can_connect(neighbour.netns(), OUTSIDE_IPS[0], PORT),
+        "the host routes for its neighbour"
+    );
 
-    // A routed network has no NAT by which heddle's forwarding guard could recognise it. Engines before 27 ignore the
+    // A routed Docker network has no NAT, so heddle's forwarding filter cannot recognise it by its NAT state. Engines before 27 ignore the
     // option.
     if engine.run("version --format {{.Server.Version}}").as_str() >= "27" {
         let mode = "com.docker.network.bridge.gateway_mode_ipv4=routed";
@@ -297,7 +300,7 @@ fn check_beside_docker(docker_is_first: bool) {
         wait_until("the neighbour reaches Docker's routed network", || {
             can_connect(neighbour.netns(), "172.28.0.2", 80)
         });
-        assert!(!can_connect(neighbour.netns(), OUTSIDE[0], PORT));
+        assert!(!can_connect(neighbour.netns(), OUTSIDE_IPS[0], PORT));
     }
 }
 

@@ -15,7 +15,7 @@ fn a_fragmented_echo_is_answered() {
 }
 
 #[test]
-fn closed_ports_refuse_the_first_syn_and_a_datagram() {
+fn closed_gateway_ports_reset_every_syn_and_reject_udp() {
     let bed = Testbed::start(two_networks());
     for family in Family::BOTH {
         let gateway = bed.plan().gateway(1, family);
@@ -32,7 +32,7 @@ fn closed_ports_refuse_the_first_syn_and_a_datagram() {
 
 #[test]
 fn flooding_one_gateway_does_not_affect_other_networks() {
-    // With a host route the kernel receives the flood. Without one, heddle's own stack does.
+    // If the host has a route to the network, its kernel receives the flood; otherwise heddle's own IP stack does. Both cases are tested.
     flood_gateway(&Testbed::start(two_networks()));
     let bed = Testbed::start(two_networks().host("[outside]\nsubnets = []"));
     flood_gateway(&bed);

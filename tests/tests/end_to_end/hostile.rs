@@ -35,8 +35,8 @@ fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
     assert_drop_coverage(&switch, total_frames);
 }
 
-/// Asserts that every reachable drop reason has occurred. Frames that all fail the first check would test nothing after
-/// it.
+/// Asserts that every reachable drop reason has occurred, which shows that the frames exercise the whole pipeline and not only its first
+/// check.
 fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
     // Drop reasons that cannot occur here: this setup has no other workers, failing or limited devices, device queues or host stack. It
     // sends fewer than 2^32 packets, removes no backend and delays no reply.
@@ -52,7 +52,7 @@ fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
     ];
     let unused_reasons: Vec<_> = drops::explanations()
         .filter(|entry| {
-            !unreachable_reasons.contains(&entry.reason) && switch.dropped(entry.reason) == 0
+            !unreachable_reasons.contains(&entry.reason) && switch.drop_count(entry.reason) == 0
         })
         .map(|entry| entry.symbol)
         .collect();

@@ -9,15 +9,15 @@ fn an_idle_switch_uses_almost_no_cpu() {
     let ports = ["a", "b", "c", "d"];
     let mut bed = Testbed::start(Plan::new().network("web", "").with_ports(&ports));
     let pid = bed.switch().pid();
-    let frames = || ports.iter().map(|port| bed.device_counters(port).tx_packets).sum::<u64>();
+    let sent_frames = || ports.iter().map(|port| bed.device_counters(port).tx_packets).sum::<u64>();
     // New containers send router solicitations and MLD reports for a few seconds.
     let rs_sysctl = format!("ipv6/conf/{DEVICE}/router_solicitations");
     ports.iter().for_each(|port| bed.netns(port).set_sysctl(&rs_sysctl, "0"));
     let cpu = (0..5).find_map(|_| {
-        let (frames_before, before) = (frames(), cpu_time(pid).unwrap());
+        let (frames_before, before) = (sent_frames(), cpu_time(pid).unwrap());
         thread::sleep(SAMPLE_PERIOD);
         let cpu = cpu_time(pid).unwrap() - before;
-        (frames() == frames_before).then_some(cpu)
+        (sent_frames() == frames_before).then_some(cpu)
     });
     let cpu = cpu.expect("a window without frames");
     println!("figure: {cpu:?} of CPU in {SAMPLE_PERIOD:?} without frames");

@@ -19,16 +19,17 @@ struct Case {
 
 fn cases(directory: &Path) -> Vec<Case> {
     let options = (0..16).flat_map(|bits| CIPHERS.map(|cipher| (bits, cipher)));
-    let case = |(number, (bits, (cipher, length))): (usize, (u8, (&'static str, usize)))| Case {
-        directory: directory.join(number.to_string()),
-        cipher,
-        key: (0..length + 4).map(|index| format!("{:02x}", index * 5 + number)).collect(),
-        has_esn: bits & 1 == 1,
-        is_tunnel: bits & 2 == 2,
-        has_udp_encap: bits & 4 == 4,
-        is_v6: bits & 8 == 8,
-    };
-    options.enumerate().map(case).collect()
+    let make_case =
+        |(number, (bits, (cipher, length))): (usize, (u8, (&'static str, usize)))| Case {
+            directory: directory.join(number.to_string()),
+            cipher,
+            key: (0..length + 4).map(|index| format!("{:02x}", index * 5 + number)).collect(),
+            has_esn: bits & 1 == 1,
+            is_tunnel: bits & 2 == 2,
+            has_udp_encap: bits & 4 == 4,
+            is_v6: bits & 8 == 8,
+        };
+    options.enumerate().map(make_case).collect()
 }
 
 impl Case {
@@ -107,8 +108,8 @@ impl Case {
     }
 }
 
-/// Runs `seal` or `open` of the scapy script on all cases, and returns its parsed output lines.
-fn scapy(action: &str, cases: &[Value]) -> Vec<Vec<String>> {
+/// Runs the scapy script on all cases with the action `seal` (encrypt) or `open` (decrypt), and returns its parsed output lines.
+fn run_scapy(action: &str, cases: &[Value]) -> Vec<Vec<String>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scapy/esp.py");
     // Only Debian's Python has the scapy package.
     let mut command = Command::new("/usr/bin/python3");
@@ -141,7 +142,7 @@ fn esp_interoperates_with_scapy_in_both_directions() {
     let inbound = frames([2, 1]);
     let hex_frames: Vec<_> = inbound.iter().map(|frame| hex(frame)).collect();
     let inputs = cases.iter().map(|case| case.to_json("in", "sealed.pcap", &hex_frames));
-    scapy("seal", &inputs.collect::<Vec<_>>());
+    run_scapy("seal", &inputs.collect::<Vec<_>>());
     for case in &cases {
         case.replay("eth0", "sealed.pcap", "opened");
         let decrypted = pcap::read(&case.directory.join("opened/w1.pcap"));
@@ -155,6 +156,6 @@ fn esp_interoperates_with_scapy_in_both_directions() {
         case.replay("w1", "clear.pcap", "closed");
     }
     let outputs = cases.iter().map(|case| case.to_json("out", "closed/eth0.pcap", &[]));
-    let decrypted = scapy("open", &outputs.collect::<Vec<_>>());
+    let decrypted = run_scapy("open", &outputs.collect::<Vec<_>>());
     assert_eq!(decrypted, vec![hex_frames; cases.len()]);
 }

@@ -11,12 +11,12 @@ const MAC_FILTER: &str = "nft add table netdev cloud && \
 fn endpoints_and_the_host_share_one_mac_address() {
     let bed = Testbed::<Lan<2>>::lan();
     let [host, lan_host] = &bed.hosts;
-    let filter = |mac: &str| {
+    let set_allowed_mac = |mac: &str| {
         host.run(&format!("ip link set eth0 address {mac}"));
         let rules = MAC_FILTER.replace("MAC", mac);
         lan_host.run(&format!("nft flush ruleset; ip neighbour flush all; {rules}"));
     };
-    filter("02:00:00:00:00:11");
+    set_allowed_mac("02:00:00:00:00:11");
     lan_host.run("ip address add 2001:db8::12/64 dev eth0 nodad");
     lan_host.run("head -c 4M /dev/urandom > /tmp/file && busybox httpd -h /tmp");
     host.run("echo 1 > /proc/sys/net/ipv4/ip_forward");
@@ -48,7 +48,7 @@ fn endpoints_and_the_host_share_one_mac_address() {
     let forward_counter = "awk '$1 == \"Ip:\" && $7 ~ /^[0-9]/ { print $7 }' /proc/net/snmp";
     assert_eq!(host.run(forward_counter), "0", "the host routes none of the endpoints' packets");
 
-    filter("02:00:00:00:00:12");
+    set_allowed_mac("02:00:00:00:00:12");
     check();
     host.signal("heddle", "KILL");
     host.start_heddle();

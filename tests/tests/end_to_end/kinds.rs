@@ -32,7 +32,7 @@ fn check_all_pairs(mtu: u32, offloads: bool) {
     let failed_at_start = bed.drops("port_failed");
     let pairs = (0..Kind::ALL.len()).flat_map(|b| (0..=b).map(move |a| (a, b)));
     let mut pairs = Vec::from_iter(pairs.map(|(a, b)| (&ports[0][a], &ports[1][b])));
-    // With AF_XDP, TCP finds the available rate through queue drops. Other kinds must not drop, so they come first.
+    // Pairs without AF_XDP run first, because they must have no queue drops. With AF_XDP, drops are TCP's normal congestion signal.
     pairs.sort_by_key(|((_, a), (_, b))| a.is_xdp() || b.is_xdp());
     for ((a, kind_a), (b, kind_b)) in pairs {
         let case = format!("{kind_a:?} and {kind_b:?}");

@@ -35,7 +35,7 @@ fn an_interrupted_lab_removes_its_namespaces_and_processes() {
     let _lock = TestLock::acquire();
     for scenario in ["bridge", "ports", "overlay", "secure", "services", "cluster"] {
         let mut lab = Lab::start(scenario);
-        let switch = lab.switch();
+        let switch = lab.heddle_process();
         send_signal(lab.child.id(), Signal::INT);
         assert_eq!(lab.child.wait().unwrap().code(), Some(1));
         assert_nothing_is_left(&lab.prefix);
@@ -47,7 +47,7 @@ fn an_interrupted_lab_removes_its_namespaces_and_processes() {
 fn a_new_lab_removes_the_leftovers_of_a_killed_lab() {
     let _lock = TestLock::acquire();
     let mut killed_lab = Lab::start("ports");
-    let switch = killed_lab.switch();
+    let switch = killed_lab.heddle_process();
     send_signal(killed_lab.child.id(), Signal::KILL);
     killed_lab.child.wait().unwrap();
     assert!(!leftovers(&killed_lab.prefix).is_empty() && switch.is_alive(), "nothing to remove");
@@ -62,7 +62,7 @@ fn a_new_lab_removes_the_leftovers_of_a_killed_lab() {
 
 struct Lab {
     child: Child,
-    /// The prefix of the names of its namespaces and files.
+    /// The prefix of the names of this lab's namespaces and files.
     prefix: String,
 }
 
@@ -76,7 +76,7 @@ impl Lab {
     }
 
     /// Waits for the lab's heddle process.
-    fn switch(&self) -> Identity {
+    fn heddle_process(&self) -> Identity {
         eventually("the lab's heddle starts", || {
             let directory = entries_named(&std::env::temp_dir(), &self.prefix).pop()?;
             let is_record = |path: &PathBuf| path.extension().is_some_and(|suffix| suffix == "pid");

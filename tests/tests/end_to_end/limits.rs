@@ -19,8 +19,8 @@ fn timed_transfer(pair: &Pair<'_>, direction: Direction, megabits: u32) -> Durat
     Duration::from_secs_f64(transfer(pair, 2, bytes_per_stream, direction).seconds)
 }
 
-/// Transfers two seconds' worth of a limit in Mbit/s, and checks that the rate is at most 5 % above it, which allows for
-/// the initial burst.
+/// Transfers as much data as `limit` (in Mbit/s) allows in two seconds, and asserts that the rate exceeds the limit by at most 5 %, which
+/// allows for the initial burst.
 #[track_caller]
 pub(super) fn assert_limited(pair: &Pair<'_>, direction: Direction, limit: u32) {
     let rate = f64::from(2 * limit) / timed_transfer(pair, direction, 2 * limit).as_secs_f64();
@@ -29,7 +29,7 @@ pub(super) fn assert_limited(pair: &Pair<'_>, direction: Direction, limit: u32) 
 }
 
 #[test]
-fn tcp_does_not_exceed_a_limit_and_follows_a_change() {
+fn tcp_stays_within_its_rate_limit_before_and_after_the_limit_changes() {
     for kind in [Kind::Tap, Kind::VethPacket, Kind::VethXdp] {
         println!("{kind:?}");
         let mut bed = Testbed::start(plan(kind, [100, 50]));

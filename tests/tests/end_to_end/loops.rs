@@ -4,10 +4,10 @@ use perf::lab::traffic::ping::ping;
 use pipelines::tables::fdb::HOLD;
 use tests::prelude::*;
 
-/// A MAC address that heddle has to learn.
+/// The MAC address of a guest behind a port. It is not configured, so heddle has to learn it.
 const GUEST_MAC: MacAddr = MacAddr([0x02, 0x67, 0, 0, 0, 0x43]);
 const GUEST_ADDRESS: &str = "10.200.1.67";
-/// Pinging this address causes ARP broadcasts.
+/// An address that no endpoint has, so pinging it causes ARP broadcasts.
 const UNUSED_ADDRESS: &str = "10.200.1.250";
 const LOOP_DEVICE: &str = "far-m";
 

@@ -3,20 +3,20 @@
 use tests::prelude::*;
 
 const HOST_MACVLAN: &str = "shim";
-/// The last address bytes of the host's macvlan device, and of another host on the LAN.
+/// The last octet of the addresses of the host's macvlan device.
 const HOST_LAST_OCTET: u8 = 201;
 const LAN_HOST_LAST_OCTET: u8 = 202;
 const PORT: u16 = 6767;
 
 #[test]
-fn the_host_reaches_offloaded_endpoints() {
+fn a_host_macvlan_device_reaches_offloaded_endpoints() {
     let bed = check_reachability(Kind::VethPacket);
     let flows = bed.run("show flows");
     assert!(flows.contains(&format!("\n{NIC} ")) && flows.contains("\na "), "{flows}");
 }
 
 #[test]
-fn the_host_reaches_endpoints_through_workers() {
+fn a_host_macvlan_device_reaches_endpoints_without_offload() {
     check_reachability(Kind::Tap);
 }
 
@@ -57,7 +57,7 @@ fn check_reachability(kind: Kind) -> Testbed {
             (endpoint, Plan::address_of(1, HOST_LAST_OCTET, family)),
         ];
         for (client, server) in directions {
-            // Each side has to resolve the other.
+            // Flushes the neighbour caches, so that ARP and ND are tested in each direction.
             for side in [bed.host(), bed.container("a")] {
                 side.sh("ip neighbour flush all");
             }
@@ -69,7 +69,7 @@ fn check_reachability(kind: Kind) -> Testbed {
     bed
 }
 
-/// Each of `members` sends a broadcast, and all receive it once: the sender by its own loopback.
+/// Sends a broadcast from each member, and asserts that every member receives it exactly once. The sender's copy comes from its own kernel.
 fn check_broadcasts(members: &[&Netns; 3]) {
     let sockets = members.map(|netns| netns.bind_udp(("0.0.0.0", PORT + 1)));
     // By default the kernel drops IP packets with a local source, which would hide a reflected broadcast.
@@ -79,15 +79,15 @@ fn check_broadcasts(members: &[&Netns; 3]) {
         sender.send_to(&[number], ("10.200.1.255", PORT + 1)).unwrap();
     }
     for (member, socket) in sockets.iter().enumerate() {
-        let next = |timeout| {
+        let receive = |timeout| {
             let mut number = [0];
             socket.set_read_timeout(Some(timeout)).unwrap();
             socket.recv(&mut number).ok().map(|_| number[0])
         };
-        let mut received = [TIMEOUT; 3].map(next);
+        let mut received = [TIMEOUT; 3].map(receive);
         received.sort_unstable();
         assert_eq!(received, [0, 1, 2].map(Some), "member {member}");
-        assert_eq!(next(Duration::from_millis(200)), None, "a duplicate for member {member}");
+        assert_eq!(receive(Duration::from_millis(200)), None, "a duplicate for member {member}");
     }
 }
 

@@ -33,8 +33,9 @@ fn check_many_ports(kind: Kind) {
     }
     let memory = Memory::of(switch.pid());
     let fd_count = fs::read_dir(format!("/proc/{}/fd", switch.pid())).unwrap().count();
-    let change = |((name, after), (_, before))| format!("{name} {:+} KiB", after - before);
-    let kernel_changes = Vec::from_iter(kernel_memory().into_iter().zip(old_memory).map(change));
+    let format_change = |((name, after), (_, before))| format!("{name} {:+} KiB", after - before);
+    let kernel_changes =
+        Vec::from_iter(kernel_memory().into_iter().zip(old_memory).map(format_change));
     let cpu = idle_cpu_time(&switch);
     println!(
         "figure: {ports} of {kind:?}: ready after {startup_time:.1?}; {} KiB of its own and {} of packet \

@@ -2,7 +2,7 @@
 
 use tests::prelude::*;
 
-const ADDRESS: (&str, u16) = ("127.0.0.1", 9477);
+const METRICS_ADDRESS: (&str, u16) = ("127.0.0.1", 9477);
 const PORT_COUNT: usize = 1003;
 
 /// A Python script that prints each metric family with its type, help text and samples.
@@ -37,7 +37,7 @@ fn scraped_metrics_agree_with_show_ports() {
 #[test]
 fn the_metrics_server_retries_while_its_address_is_in_use() {
     let mut bed = Testbed::prepare(Plan::pair(""));
-    let listener = bed.host().listen(ADDRESS);
+    let listener = bed.host().listen(METRICS_ADDRESS);
     bed.launch_and_wait();
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     bed.wait_for_log("set `metrics` in [host] to another address");
@@ -65,7 +65,7 @@ fn a_thousand_ports_are_scraped() {
 
 /// Fetches the metrics page, or returns `None` if the connection fails.
 fn scrape(host: &Netns) -> Option<String> {
-    let mut stream = connect(host, ADDRESS).ok()?;
+    let mut stream = connect(host, METRICS_ADDRESS).ok()?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: heddle\r\n\r\n").unwrap();
     let response = std::io::read_to_string(stream).unwrap();
     let (head, page) = response.split_once("\r\n\r\n").unwrap();

@@ -11,7 +11,7 @@ const DATAGRAMS: u16 = 1031;
 /// The payload size. GRO may merge datagrams, so the tests count bytes and not packets.
 const PAYLOAD_LEN: usize = 100;
 const BYTES_PER_BURST: u64 = 1031 * 100;
-/// The allowance for other traffic on a device, such as neighbour discovery.
+/// The number of bytes of unrelated traffic, such as neighbour discovery, that a device may receive during a burst.
 const BACKGROUND_BYTES: u64 = 30_000;
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -19,13 +19,13 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy)]
 struct Member<'a> {
     netns: &'a Netns,
-    device: u32,
+    ifindex: u32,
     address: IpAddr,
 }
 
 impl<'a> Member<'a> {
     fn new(container: &'a Container, address: IpAddr) -> Self {
-        Self { netns: container.netns(), device: container.link(DEVICE).unwrap().index, address }
+        Self { netns: container.netns(), ifindex: container.link(DEVICE).unwrap().index, address }
     }
 
     fn group(&self) -> IpAddr {
@@ -35,12 +35,12 @@ impl<'a> Member<'a> {
     /// A socket that has joined the group.
     fn join(&self) -> UdpSocket {
         let wildcard = if self.address.is_ipv4() { "0.0.0.0" } else { "::" };
-        let socket = self.netns.udp_receiver((wildcard, port(self.address)), ARRIVAL_TIMEOUT);
+        let socket = self.netns.udp_receiver((wildcard, udp_port(self.address)), ARRIVAL_TIMEOUT);
         // The socket buffer holds a whole burst, so a reader that is descheduled loses nothing.
         set_socket_recv_buffer_size_force(&socket, 4 << 20).unwrap();
         match self.address {
             IpAddr::V4(address) => socket.join_multicast_v4(&GROUP_V4, &address).unwrap(),
-            IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_V6, self.device).unwrap(),
+            IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_V6, self.ifindex).unwrap(),
         }
         socket
     }
@@ -48,12 +48,14 @@ impl<'a> Member<'a> {
     /// Returns a function that sends a numbered datagram to the group.
     fn sender(&self) -> impl Fn(u16) + Send + use<> {
         let group = match self.address {
-            IpAddr::V4(_) => SocketAddr::from((GROUP_V4, port(self.address))),
-            IpAddr::V6(_) => SocketAddrV6::new(GROUP_V6, port(self.address), 0, self.device).into(),
+            IpAddr::V4(_) => SocketAddr::from((GROUP_V4, udp_port(self.address))),
+            IpAddr::V6(_) => {
+                SocketAddrV6::new(GROUP_V6, udp_port(self.address), 0, self.ifindex).into()
+            }
         };
         let socket = self.netns.bind_udp((self.address, 0));
         move |number| {
-            // Some tests send while the device has no carrier.
+            // A send error is ignored, because some tests send while the device has no carrier.
             let _ = socket.send_to(&[number.to_be_bytes()[1]; PAYLOAD_LEN], group);
         }
     }
@@ -74,8 +76,8 @@ impl<'a> Member<'a> {
     }
 }
 
-/// Each IP version has its own port, because an IPv6 socket also binds the IPv4 port.
-fn port(address: IpAddr) -> u16 {
+/// The group's UDP port for this IP version. The versions need different ports, because an IPv6 socket also binds the IPv4 port.
+fn udp_port(address: IpAddr) -> u16 {
     if address.is_ipv4() { 6767 } else { 6768 }
 }
 
@@ -90,7 +92,7 @@ fn listeners(client: &Client, group: Option<IpAddr>) -> Vec<[Value; 2]> {
     rows.map(|row| ["port", "why"].map(|key| row[key].clone())).collect()
 }
 
-/// Waits until the initial queries are over, and no port receives all groups any more.
+/// Waits until heddle's initial IGMP and MLD queries are over, and it no longer floods multicast to any port.
 fn wait_for_snooping(client: &Client) {
     wait_until("the initial queries are over", || listeners(client, None).is_empty());
 }
@@ -148,7 +150,7 @@ fn without_snooping_multicast_is_flooded() {
     }
 }
 
-/// After a crash, the new process knows no members. The stream must continue while it queries them, and afterwards.
+/// After a crash, the new process has no group memberships. The multicast stream must continue while it queries for them, and afterwards.
 #[test]
 fn a_multicast_stream_resumes_after_a_crash() {
     let mut bed = Testbed::start(Plan::pair("").port("c", ""));
@@ -236,7 +238,7 @@ fn underlay_rx_bytes(bed: &Testbed<Overlay>, host: usize) -> u64 {
 /// The kernel peer forwards its members' reports, and receives heddle's proxy reports.
 #[test]
 fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
-    let bed = Testbed::start(overlay_hosts(&[1]).kernel_host(1));
+    let bed = Testbed::start(overlay_hosts(&[1]).with_kernel_host(1));
     // The Linux bridge may be a querier, which receives all groups.
     wait_until("the initial queries are over", || {
         listeners(&bed.on(0), None).iter().all(|[_, reason]| reason != "not_yet_known")

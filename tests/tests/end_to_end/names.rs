@@ -99,7 +99,7 @@ fn endpoint_names_resolve_only_within_their_network() {
         let response = dig(&bed, "a", &format!("{options} b MX")).concat();
         assert_contains_all(&response, &["status: NOERROR", "SOA"]);
     }
-    // The other network is internal, so it neither has this name nor forwards the query.
+    // Container `c` is in a separate, internal network, so it cannot resolve `db`, and its query is not forwarded upstream.
     assert_contains(&dig(&bed, "c", "@127.0.0.11 db").concat(), "status: NXDOMAIN");
     assert_eq!(dig(&bed, "c", "+short @127.0.0.11 c").len(), 1);
 
@@ -110,7 +110,7 @@ fn endpoint_names_resolve_only_within_their_network() {
 }
 
 #[test]
-fn other_names_are_forwarded_to_upstreams_and_cached() {
+fn queries_for_external_names_are_forwarded_upstream_and_cached() {
     let bed = start();
     let query_count = start_upstream(&bed);
     for options in resolver_options() {

@@ -19,13 +19,13 @@ test_cases! {
 }
 
 fn check_interoperability(outer: Family, mtu: u32) {
-    let plan = overlay_hosts(&[1]).kernel_host(1).over(outer);
+    let plan = overlay_hosts(&[1]).with_kernel_host(1).with_family(outer);
     let bed = Testbed::start(plan.with(|plan| plan.underlay.mtu = mtu));
     enable_neighbour_suppression(&bed);
     assert_no_arp_or_nd_on_underlay(&bed);
     for family in Family::BOTH {
         assert_eq!(full_mtu_pings_lost(&bed, family), 0, "{family:?}");
-        bed.transfer(family);
+        bed.check_tcp(family);
         for [from, to] in [[0, 1], [1, 0]] {
             let [from, to] = [from, to].map(|member| group_member(&bed, member, family));
             assert_eq!(multicast::flood(from, to, DATAGRAMS).unwrap(), DATAGRAMS, "{family:?}");
@@ -40,7 +40,7 @@ fn group_member(bed: &Testbed<Overlay>, container: usize, family: Family) -> Gro
     GroupMember { netns, device: netns.link(DEVICE).unwrap().index, address }
 }
 
-/// Makes the Linux bridge answer ARP and ND for heddle's container, as heddle does for the kernel's.
+/// Makes the peer's Linux bridge answer ARP and ND on behalf of heddle's container, as heddle does for the peer's container.
 fn enable_neighbour_suppression(bed: &Testbed<Overlay>) {
     let (plan, device) = (bed.plan(), vxlan::DEVICE);
     let run_on_peer = |command: &str| bed.host(1).exec(command);
@@ -113,8 +113,8 @@ fn check_mtu_limit(outer: Family, io: &str, mtu: u16) {
     assert_eq!(bed.on(1).drops("too_big"), 0);
 }
 
-/// A VLAN tag takes four bytes of the MTU. A packet that fits passes, and one more byte causes an ICMP error with the
-/// remaining MTU.
+/// A VLAN tag uses four bytes of the MTU. A packet that fits passes, and one byte more causes an ICMP error that reports the MTU minus
+/// four.
 #[test]
 fn vlan_tags_count_towards_the_overlay_mtu() {
     for (io, outer) in underlay_modes() {
@@ -150,7 +150,7 @@ fn vlan_tags_count_towards_the_overlay_mtu() {
 /// The MTU in an ICMP error to `source`, and the destination of the quoted packet.
 fn parse_too_big(frame: &[u8], source: IpAddr) -> Option<(u16, IpAddr)> {
     let packet = SlicedPacket::from_ethernet(frame).ok()?;
-    let quoted = |payload: &[u8]| match source {
+    let quoted_destination = |payload: &[u8]| match source {
         IpAddr::V4(_) => IpAddr::from(<[u8; 4]>::try_from(&payload[16..20]).unwrap()),
         IpAddr::V6(_) => IpAddr::from(<[u8; 16]>::try_from(&payload[24..40]).unwrap()),
     };
@@ -172,7 +172,7 @@ fn parse_too_big(frame: &[u8], source: IpAddr) -> Option<(u16, IpAddr)> {
         },
         _ => return None,
     };
-    (destination == source).then(|| (mtu, quoted(payload)))
+    (destination == source).then(|| (mtu, quoted_destination(payload)))
 }
 
 test_cases! {
@@ -184,7 +184,7 @@ test_cases! {
 const MARKER: &[u8] = b"forged, or as good as that";
 
 fn check_forged_packets(outer: Family, unknown_peer: &str) {
-    let bed = Testbed::start(overlay_hosts(&[1]).kernel_host(1).over(outer));
+    let bed = Testbed::start(overlay_hosts(&[1]).with_kernel_host(1).with_family(outer));
     let (kernel_host, unknown_peer) = (bed.host(1), unknown_peer.parse().unwrap());
     add_addresses(kernel_host, underlay::DEVICE, &[unknown_peer]);
     let socket = |address| kernel_host.wait_for_udp_socket((address, 0));
@@ -241,8 +241,8 @@ fn datagram(from: MacAndIp, to: MacAndIp) -> Vec<u8> {
     raw::udp_frame(from, to, [67, 257], MARKER)
 }
 
-/// The number of marked datagrams since the last call. The container answers a delivered datagram
-/// with an ICMP error that quotes the mark; that error is not counted, as it may be captured later.
+/// Counts the UDP datagrams with [`MARKER`] captured since the last call. ICMP errors that quote such a datagram are not counted, because
+/// they may be captured later.
 fn count_marked(capture: &Listener) -> usize {
     let is_udp = |frame: &[u8]| {
         let transport = SlicedPacket::from_ethernet(frame).ok().and_then(|packet| packet.transport);

@@ -5,9 +5,9 @@ use tests::prelude::*;
 /// One container moves between hosts. Local and remote containers reach it, other flows lose nothing, and every host
 /// reports its new location.
 #[test]
-fn a_container_moves_from_host_to_host() {
+fn a_container_stays_reachable_when_it_moves_between_hosts() {
     for outer in Family::BOTH {
-        let mut bed = Testbed::start(overlay_hosts(&[2, 2, 2]).over(outer));
+        let mut bed = Testbed::start(overlay_hosts(&[2, 2, 2]).with_family(outer));
         let moved_container = 2;
         for host in [2, 0] {
             let other_pairs = [[0, 4], [4, 3], [3, 1]];
@@ -41,7 +41,7 @@ fn traffic_follows_a_change_of_a_peers_underlay_address() {
         let mut plan = overlay_pair(outer, io).host(HostKind::Heddle, 1);
         let mut bed = Testbed::start(plan.clone());
         add_addresses(bed.host(1), underlay::DEVICE, &[address]);
-        // The kernel repeats a neighbour solicitation only once a second.
+        // Waits for the new address to be resolved, because the kernel repeats a neighbour solicitation only once a second.
         [0, 2].into_iter().for_each(|neighbour| bed.host(neighbour).wait_for_ping(address));
         let other_flow = start_flow(&bed, [0, 2], Family::V4);
         plan.renumbered.insert(1, address);
@@ -61,8 +61,9 @@ fn traffic_follows_a_change_of_a_peers_underlay_address() {
 #[test]
 fn overlay_traffic_is_forwarded_with_several_worker_threads() {
     for (io, outer) in underlay_modes() {
-        let plan = overlay_hosts(&[3, 2]).kernel_host(1).with_host("workers = [0, 1]\n");
-        let bed = Testbed::start(plan.over(outer).with_underlay(&format!("io = \"{io}\"\n")));
+        let plan = overlay_hosts(&[3, 2]).with_kernel_host(1).with_host("workers = [0, 1]\n");
+        let bed =
+            Testbed::start(plan.with_family(outer).with_underlay(&format!("io = \"{io}\"\n")));
         for pair in [[0, 3], [4, 1], [2, 5], [5, 3], [0, 2]] {
             assert_eq!(lost_pings(&bed, pair), 0, "{pair:?}, {io} over {outer:?}");
             check_tcp(&bed, pair);
@@ -86,7 +87,7 @@ fn lost_pings(bed: &Testbed<Overlay>, pair: [usize; 2]) -> usize {
     pairs.iter().filter(|pair| !pair.client.can_ping(pair.address)).count()
 }
 
-/// The host on which `host` believes a container to be, or `None` if the container is local.
+/// The index of the host that has a container according to the neighbour table of `host`, or `None` if the container is local.
 fn remote_host_of(bed: &Testbed<Overlay>, host: usize, member: usize) -> Option<usize> {
     let address = bed.plan().addresses(member)[0].to_string();
     let rows = bed.on(host).rows("neighbors");

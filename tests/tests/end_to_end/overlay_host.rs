@@ -66,7 +66,7 @@ fn hosts_reach_containers_and_vips_on_any_host() {
 
 /// All hosts share the gateway's address, and masquerading may choose any source port, so two hosts can use the same 5-tuple.
 #[test]
-fn two_hosts_reach_a_container_from_the_same_port() {
+fn two_hosts_reach_a_container_from_the_same_source_port() {
     let bed = start(None, "");
     let [server, _] = bed.plan().addresses(1).map(|ip| ip.to_string());
     let mut streams = Vec::new();
@@ -81,7 +81,7 @@ fn two_hosts_reach_a_container_from_the_same_port() {
 }
 
 #[test]
-fn acls_apply_to_other_hosts_and_an_internal_network_excludes_them() {
+fn acls_and_internal_networks_block_connections_from_remote_hosts() {
     let mut bed = start(None, "");
     let [ipv4, ipv6] = bed.plan().addresses(1);
     assert_reaches(bed.host(0).netns(), &ipv4.to_string(), GATEWAYS[0]);

@@ -27,7 +27,7 @@ fn open_offloaded(bed: &Testbed<Overlay>, family: Family) -> TcpStream {
     bed.on(0).wait_until_offloaded(connect(bed, family))
 }
 
-fn output(bed: &Testbed<Overlay>, arguments: &[&str]) -> String {
+fn stdout_on_host(bed: &Testbed<Overlay>, arguments: &[&str]) -> String {
     String::from_utf8(bed.host(0).output(&mut bed.on(0).command(arguments)).stdout).unwrap()
 }
 
@@ -38,18 +38,19 @@ fn offloaded_overlay_traffic_appears_in_peer_counters() {
         let bed = start(plan(outer, peer_kind));
         for family in Family::BOTH {
             let mut stream = open_offloaded(&bed, family);
-            let packets = || ["rx_packets", "tx_packets"].map(|key| bed.on(0).total("peers", key));
+            let packets =
+                || ["rx_packets", "tx_packets"].map(|key| bed.on(0).column_sum("peers", key));
             let before = packets();
             bed.on(0).worker_packets(&mut stream, EXCHANGES);
             assert!(packets().iter().zip(before).all(|(now, before)| now - before >= EXCHANGES));
-            bed.transfer(family);
+            bed.check_tcp(family);
         }
-        assert!(output(&bed, &["show", "flows"]).contains("host-2"));
+        assert!(stdout_on_host(&bed, &["show", "flows"]).contains("host-2"));
     }
 }
 
 #[test]
-fn new_connections_to_replicas_on_a_peer_need_no_worker_on_either_host() {
+fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
     const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
     let pair = plan(Family::V4, HostKind::Heddle);
     let mut plan = Plan { places: vec![0, 1, 1], ..pair };
@@ -64,7 +65,7 @@ fn new_connections_to_replicas_on_a_peer_need_no_worker_on_either_host() {
             listener.incoming().flatten().for_each(|mut client| _ = client.write_all(&[member]))
         });
     }
-    let packets = || [0, 1].map(|host| bed.on(host).total("workers", "packets"));
+    let packets = || [0, 1].map(|host| bed.on(host).column_sum("workers", "packets"));
     for vip in VIPS {
         let server = SocketAddr::new(vip.parse().unwrap(), 80);
         let backend = |_| {
@@ -93,7 +94,7 @@ fn big_tcp_reaches_peers_with_and_without_encryption() {
         let bed =
             start(Plan { encryption, ..plan(Family::V4, peer) }.with_host("big_tcp = true\n"));
         assert!(bed.container(0).sh("ip -details link show").contains("gso_max_size 196608"));
-        Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
+        Family::BOTH.into_iter().for_each(|family| bed.check_tcp(family));
         bed.on(0).assert_no_drops(&["oversized", "bad_offload"]);
     }
 }
@@ -159,10 +160,10 @@ fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
         (0, route("add"), route("delete")),
     ] {
         wait_until("the datagrams are offloaded", || {
-            let old_packets = bed.on(0).total("workers", "packets");
+            let old_packets = bed.on(0).column_sum("workers", "packets");
             let counts = datagrams.firewall_counts(&bed);
             assert!(counts.iter().all(|counts| *counts >= EXCHANGES), "{counts:?}");
-            bed.on(0).total("workers", "packets") - old_packets < EXCHANGES / 4
+            bed.on(0).column_sum("workers", "packets") - old_packets < EXCHANGES / 4
         });
         bed.host(0).sh(&change);
         assert!(!datagrams.arrives(from, Duration::from_millis(150)), "{change}");
@@ -179,20 +180,20 @@ fn offload_misses_dropped_at_a_full_worker_queue_are_counted() {
     let pid = bed.switch(0).pid();
     let target = (bed.plan().addresses(0)[0], ECHO_PORT);
     let socket = bed.container(1).bind_udp("0.0.0.0:0");
-    let old_packets = bed.on(0).total("peers", "rx_packets");
+    let old_packets = bed.on(0).column_sum("peers", "rx_packets");
     bed.host(0).sh(&format!(
         "kill -STOP {pid}; while grep -qv ') T ' /proc/{pid}/task/*/stat; do :; done"
     ));
     let sent = (0..DATAGRAMS).filter(|_| socket.send_to(b"x", target).is_ok()).count();
     bed.host(0).sh(&format!("kill -CONT {pid}"));
     wait_until("every datagram is forwarded or counted", || {
-        let forwarded = bed.on(0).total("peers", "rx_packets") - old_packets;
+        let forwarded = bed.on(0).column_sum("peers", "rx_packets") - old_packets;
         let lost = bed.on(0).drops("queue_full");
         lost > 0 && forwarded + lost >= sent as u64
     });
 }
 
-/// The VXLAN device merges what it receives, so workers get GSO packets.
+/// The kernel's VXLAN device applies GRO, so the workers receive GSO packets from it.
 #[test]
 fn a_port_without_offload_receives_through_the_kernel_vxlan_device() {
     for outer in Family::BOTH {
@@ -202,13 +203,13 @@ fn a_port_without_offload_receives_through_the_kernel_vxlan_device() {
         wait_until("the port is limited", || {
             bed.on(0).worker_packets(&mut connect(&bed, outer), EXCHANGES) >= 2 * EXCHANGES
         });
-        Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
+        Family::BOTH.into_iter().for_each(|family| bed.check_tcp(family));
         bed.on(0).assert_no_drops(&["bad_offload", "too_big", "malformed"]);
     }
 }
 
 #[test]
-fn a_flow_between_hosts_loses_nothing_in_restarts() {
+fn an_offloaded_flow_between_hosts_loses_no_packet_during_restarts() {
     let mut bed = start(plan(Family::V4, HostKind::Heddle));
     let mut stream = open_offloaded(&bed, Family::V4);
     let flows = bed.paced_both_ways(Duration::from_millis(1));
@@ -227,7 +228,7 @@ fn a_flow_between_hosts_loses_nothing_in_restarts() {
 }
 
 #[test]
-fn the_vxlan_port_moves_between_udp_sockets_and_the_kernel_device() {
+fn vxlan_switches_between_udp_sockets_and_the_kernel_device_as_offload_is_toggled() {
     let veth_plan = plan(Family::V4, HostKind::Kernel);
     let mut bed = start(Plan { kind: Kind::VethByAfXdp, ..veth_plan.clone() });
     assert!(bed.on(0).worker_packets(&mut connect(&bed, Family::V4), EXCHANGES) >= 2 * EXCHANGES);
@@ -235,7 +236,7 @@ fn the_vxlan_port_moves_between_udp_sockets_and_the_kernel_device() {
     let offloaded_ports = || bed.on(0).show("flows")["ports"].as_array().unwrap().len();
     wait_until("the port is offloaded", || offloaded_ports() >= 2);
     let mut stream = open_offloaded(&bed, Family::V4);
-    assert_contains(&output(&bed, &["doctor"]), "no conflict for VXLAN");
+    assert_contains(&stdout_on_host(&bed, &["doctor"]), "no conflict for VXLAN");
     bed.host(0).exec(&format!("ip -netns {} link delete vxlan-4789", bed.host(0).own_netns()));
     echo::round_trip(&mut stream);
     open_offloaded(&bed, Family::V6);
@@ -258,9 +259,10 @@ fn an_encrypted_network_is_not_offloaded_while_a_cleartext_one_is() {
     let frames = listener.frames().unwrap();
     assert!(frames.len() > 10 && frames.iter().find(is_leak).is_none());
     let flow = Paced::start(&bed.open_pair(0, 1, Family::V4), Duration::from_millis(1));
-    wait_until("the clear network is offloaded", || bed.on(0).total("flows", "packets") > 0);
+    wait_until("the clear network is offloaded", || bed.on(0).column_sum("flows", "packets") > 0);
     flow.stop();
     let [source, target] = [0, 1].map(|member| bed.plan().addresses(member)[0]);
-    let text = output(&bed, &["explain", "tcp", &source.to_string(), &format!("{target}:80")]);
+    let text =
+        stdout_on_host(&bed, &["explain", "tcp", &source.to_string(), &format!("{target}:80")]);
     assert!(text.contains("offload  no: its network is encrypted"), "{text}");
 }

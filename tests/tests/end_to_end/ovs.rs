@@ -50,7 +50,7 @@ fn plan(io: &str, anti_spoof: bool) -> Plan {
     plan.port("twenty", "").of(Kind::VethPacket)
 }
 
-/// The bytes of each transfer, with an odd remainder. Open vSwitch can buffer only a few GSO packets.
+/// The size of each TCP transfer. It is small because Open vSwitch can buffer only a few GSO packets, and odd to leave a partial segment.
 pub(super) const TRANSFER_BYTES: u64 = (512 << 10) + 67;
 
 /// Starts heddle and Open vSwitch on one link. Also returns the containers behind Open vSwitch.

@@ -31,13 +31,13 @@ fn open_offloaded(bed: &Testbed, family: Family) -> TcpStream {
 }
 
 #[test]
-fn the_kernel_forwards_to_and_from_the_lan_and_the_parent_is_restored() {
+fn lan_flows_are_offloaded_and_removing_the_network_restores_the_parent_device() {
     let (mut bed, _outside) = start();
     for family in Family::BOTH {
         let mut stream = open_offloaded(&bed, family);
-        let old_packets = bed.total("ports", "rx_packets");
+        let old_packets = bed.column_sum("ports", "rx_packets");
         bed.worker_packets(&mut stream, ROUND_TRIPS);
-        assert!(bed.total("ports", "rx_packets") - old_packets >= 2 * ROUND_TRIPS);
+        assert!(bed.column_sum("ports", "rx_packets") - old_packets >= 2 * ROUND_TRIPS);
         echo::bulk_echo(bed.netns("a"), (&Plan::address_of(1, 100, family).to_string(), ECHO_PORT));
     }
     let nic_state = |bed: &Testbed| {
@@ -91,10 +91,10 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
     let mut ends = [Raw::open(bed.netns("b"), DEVICE), Raw::open(outside.netns(), NIC_PEER)];
     let mut check = |is_inbound: bool, sent: &[Tag], received: &[Tag]| {
         let (from, source) = if is_inbound { (1, lan_mac) } else { (0, endpoint_mac) };
-        let (expected, before) = (frame(is_inbound, received), bed.total("flows", "packets"));
+        let (expected, before) = (frame(is_inbound, received), bed.column_sum("flows", "packets"));
         wait_until("the flow is offloaded", || {
             ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
-            bed.total("flows", "packets") > before
+            bed.column_sum("flows", "packets") > before
         });
         while !ends[1 - from].take_queued(&source).is_empty() {}
         ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);

@@ -3,7 +3,7 @@
 use perf::document::{Document, HEDDLE};
 use tests::prelude::*;
 
-/// Frames per run. They fit into every queue, so none is lost while a worker waits for a CPU.
+/// The number of frames per run. They fit into every queue, so none is lost while a worker waits for a CPU.
 const FRAMES: u32 = 245;
 
 fn perf(arguments: &(impl Args + ?Sized)) -> String {
@@ -68,7 +68,7 @@ fn a_capture_is_replayed_with_its_original_timing() {
     let generator = Generator::new(Kind::Tap);
     let path = generator.bed.directory().join("frames.pcap");
     let [from, to] = ["a", "b"].map(|port| generator.bed.mac_and_ip(port, Family::V4));
-    // Separate flows: after a stall, GRO would merge the datagrams of one flow, and the generator would count one frame.
+    // Each frame is a separate flow. Otherwise GRO could merge them after a scheduling delay, and the generator would count one frame.
     let frames = [4097, 4098, 4099, 4100].map(|port| udp_frame(from, to, [port, 9], &[0x5a; 67]));
     pcap::write(&path, &frames);
     for speed in [0.5, 1.0, 4.0] {
@@ -131,7 +131,7 @@ fn the_pairs_option_compares_heddle_only_with_the_main_baseline() {
 }
 
 #[test]
-fn selected_application_rows_are_measured_in_pairs_and_charted() {
+fn selected_application_benchmarks_are_compared_with_the_kernel_and_charted() {
     let _lock = TestLock::acquire();
     let directory = tempfile::tempdir().unwrap();
     let rows =
@@ -154,7 +154,7 @@ fn selected_application_rows_are_measured_in_pairs_and_charted() {
 }
 
 #[test]
-fn limits_are_measured_and_shown_with_their_targets() {
+fn perf_limits_reports_measurements_with_their_targets() {
     let _lock = TestLock::acquire();
     let report = perf_report(&["limits", "--quick", "--json"]);
     let target = |workload: &str| {
@@ -168,7 +168,7 @@ fn limits_are_measured_and_shown_with_their_targets() {
 }
 
 #[test]
-fn deadlines_are_measured_and_shown_with_their_targets() {
+fn perf_deadlines_reports_measurements_with_their_targets() {
     let _lock = TestLock::acquire();
     let report = perf_report(&["deadlines", "control", "--quick", "--json"]);
     let targets: Vec<_> = report.figures.iter().map(|figure| figure.target).collect();

@@ -1,4 +1,4 @@
-//! Records that API clients share within a network of a cluster.
+//! Tests of the key-value records that API clients replicate between the hosts of a cluster network.
 
 use tests::prelude::*;
 
@@ -43,7 +43,7 @@ fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
         |count: usize| a.retry(&format!("wc -l < /var/log/watch | grep -x {count}"));
     wait_for_events(3);
 
-    // A dead host's records are withdrawn, and return with it.
+    // A host's records are withdrawn when it dies, and restored when it restarts.
     b.signal("heddle", "KILL");
     wait_for_events(4);
     b.start_heddle();

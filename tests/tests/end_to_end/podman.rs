@@ -6,7 +6,7 @@ use std::env;
 use tests::prelude::*;
 
 use super::cgroup::Cgroup;
-use super::tutorial::{SYSTEMD, run_blocks};
+use super::tutorial::{FAKE_SYSTEMD, run_blocks};
 
 /// Installs Podman from `$root`, and imports an image that replies with its host name.
 const INSTALL_SCRIPT: &str = r#"
@@ -54,7 +54,7 @@ impl Podman {
         podman.run(&format!("root='{root}'\n{INSTALL_SCRIPT}"));
         // Fakes systemd only for heddle's driver: with the bridge driver, netavark would try to start its DNS server through the fake.
         if driver == "heddle" {
-            podman.run(SYSTEMD);
+            podman.run(FAKE_SYSTEMD);
         }
         podman
     }
@@ -86,7 +86,7 @@ impl Podman {
         self.run(&format!("podman run -d --name {name} --hostname {name} {flags} busybox"));
     }
 
-    /// The reply of the server that a container reaches at `address`.
+    /// Fetches the page at `address` from inside a container, with retries. The page is the server's host name.
     fn fetch(&self, container: &str, address: &str) -> String {
         self.host().retry(&format!("timeout 10 podman exec {container} wget -qO- {address}"))
     }
@@ -103,7 +103,7 @@ impl Podman {
 }
 
 #[test]
-fn the_commands_of_the_manual_work() {
+fn documented_podman_commands_work() {
     let podman = Podman::install("heddle");
     assert_eq!(run_blocks(&podman.bed.hosts, include_str!("../../../docs/podman.md")), [10]);
 }

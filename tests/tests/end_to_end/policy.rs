@@ -40,7 +40,7 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     assert!(rule_hits(&bed, "deny tcp to b port 81") >= 2);
     assert_eq!(rule_hits(&bed, "allow tcp from b port 80"), 2);
 
-    // Open connections are evaluated again. `a` opened this one, and the new ACL still allows that.
+    // An ACL change re-evaluates open connections. This connection from `a` must survive, because the new ACL still allows it.
     let mut outbound = echo::open(bed.netns("a"), (bed.address("b", Family::V4), 80));
     bed.reload(plan("acl = \"allow tcp to b port 80\""));
     let is_echoed = |stream: &mut TcpStream| {
@@ -53,7 +53,7 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     assert!(!bed.can_ping("a", "b", Family::V4));
     assert!(bed.can_ping("probe", "b", Family::V4));
     bed.reload(plan(""));
-    // The kernel retransmits the dropped segments.
+    // The connection resumes, because the kernel retransmits the segments that the ACL dropped.
     wait_until("the connection resumes", || is_echoed(&mut outbound));
 }
 
@@ -74,7 +74,7 @@ fn mistyped_rules_are_refused_or_reported() {
     assert_contains(&bed.switch().log_tail(), "`dbb`");
 }
 
-/// All packets before a change pass, and none after it, so the flow has exactly one gap per denial.
+/// Each ACL change must take effect at one instant, so the flow has exactly one gap of lost packets per deny period.
 #[test]
 fn an_acl_change_under_load_takes_effect_atomically() {
     const ROUNDS: usize = 7;

@@ -7,11 +7,11 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use rustix::thread::{Uid, set_thread_uid};
 use tests::prelude::*;
 
-/// CAP_NET_BIND_SERVICE, CAP_IPC_LOCK and CAP_SYS_NICE (`linux/capability.h`).
+/// The capabilities that sandboxed threads may keep: `CAP_NET_BIND_SERVICE`, `CAP_IPC_LOCK` and `CAP_SYS_NICE` (`linux/capability.h`).
 const CONFINED_CAPS: u64 = 1 << 10 | 1 << 14 | 1 << 23;
-/// `CAP_NET_ADMIN`, `CAP_NET_RAW` and `CAP_IPC_LOCK`.
+/// The capabilities that the firewall thread may keep: `CAP_NET_ADMIN`, `CAP_NET_RAW` and `CAP_IPC_LOCK`.
 const FIREWALL_CAPS: u64 = 1 << 12 | 1 << 13 | 1 << 14;
-/// `CAP_SYS_MODULE`, `CAP_SYS_RAWIO`, `CAP_SYS_BOOT`, `CAP_SETUID` and `CAP_MKNOD`.
+/// Capabilities that no thread may have: `CAP_SYS_MODULE`, `CAP_SYS_RAWIO`, `CAP_SYS_BOOT`, `CAP_SETUID` and `CAP_MKNOD`.
 const UNUSED_CAPS: u64 = 1 << 16 | 1 << 17 | 1 << 22 | 1 << 7 | 1 << 27;
 
 const NOBODY: u32 = 65_534;
@@ -62,7 +62,7 @@ fn threads_have_minimal_capabilities_and_seccomp_filters() {
     }
 }
 
-/// heddle's memory holds the keys of peers and of the cluster.
+/// heddle's memory must not reach swap or a core dump, because it holds the keys of peers and of the cluster.
 #[test]
 fn memory_is_locked_and_excluded_from_core_dumps() {
     let limit = getrlimit(Resource::Core);
@@ -101,7 +101,7 @@ fn viewers_have_read_only_api_access() {
     }
     let error = call(UNNAMED_USER, "show ports").unwrap_err();
     assert_contains_all(&error, &["Permission denied", "heddle-view"]);
-    // Root can connect however many connections viewers hold.
+    // Root must still be able to connect while a read-only user holds many API connections.
     let socket = bed.socket().to_owned();
     let open_connections = move || {
         set_thread_uid(Uid::from_raw(NOBODY)).unwrap();

@@ -10,7 +10,7 @@ use crate::egress_nat::{HTTP_PORT, exhaust_source_ports};
 
 const PORT: u16 = 8080;
 /// The backends' port.
-const TARGET: u16 = 8000;
+const TARGET_PORT: u16 = 8000;
 /// A port that only the second host publishes, with one backend.
 const HOST_MODE_PORT: u16 = 9090;
 /// A port that the default plan does not publish.
@@ -22,17 +22,17 @@ const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 1));
 /// The interval between datagrams of the background flows.
 const INTERVAL: Duration = Duration::from_micros(200);
 
-/// Two hosts with a backend each, and one without.
+/// Plans two hosts with a backend each, an external client, and the services `frontend` and `host-mode`.
 fn plan() -> Plan {
     let backends = [0, 1].map(|member| backend(member, Family::V4));
-    let host_mode = json!({ "target": TARGET, "published": HOST_MODE_PORT, "mode": "host" });
+    let host_mode = json!({ "target": TARGET_PORT, "published": HOST_MODE_PORT, "mode": "host" });
     let plan = hosts_plan().with_tables(&service("frontend", &tcp_and_udp(PORT), &backends));
     plan.with_tables(&service("host-mode", &[host_mode], &backends[1..]))
 }
 
 /// The hosts of [`plan`], without services.
 fn hosts_plan() -> Plan {
-    overlay_hosts(&[1, 1]).kernel_host(0)
+    overlay_hosts(&[1, 1]).with_kernel_host(0)
 }
 
 fn service(name: &str, ports: &[Value], backends: &[Value]) -> String {
@@ -41,11 +41,12 @@ fn service(name: &str, ports: &[Value], backends: &[Value]) -> String {
 }
 
 fn tcp_and_udp(published: u16) -> [Value; 2] {
-    ["tcp", "udp"]
-        .map(|protocol| json!({ "target": TARGET, "protocol": protocol, "published": published }))
+    ["tcp", "udp"].map(
+        |protocol| json!({ "target": TARGET_PORT, "protocol": protocol, "published": published }),
+    )
 }
 
-/// A container as a backend, by its address of one IP version.
+/// The JSON of a service backend: a container's address of the given IP version.
 fn backend(member: usize, family: Family) -> Value {
     json!({ "address": hosts_plan().addresses(member)[usize::from(family == Family::V6)] })
 }
@@ -59,7 +60,7 @@ fn single_backend_service(target: u16, published: u16) -> String {
 /// Starts the hosts, and a server in both containers. Also returns the external client.
 fn start(plan: Plan) -> (Testbed<Overlay>, Netns) {
     let bed = Testbed::start(plan);
-    [0, 1].into_iter().for_each(|member| serve(bed.container(member), TARGET, member));
+    [0, 1].into_iter().for_each(|member| serve(bed.container(member), TARGET_PORT, member));
     let client = bed.host(OUTSIDE_HOST).reopen();
     (bed, client)
 }
@@ -67,7 +68,7 @@ fn start(plan: Plan) -> (Testbed<Overlay>, Netns) {
 const DIRECT_RETURN: &str = "direct_return = true\n";
 const INTERNAL_LINE: &str = "internal = true\n";
 
-/// Underlay settings for each ingress path: the kernel, the kernel with AF_XDP for tunnels only, and AF_XDP.
+/// Underlay settings for the three ingress paths of a published port: the kernel, the kernel with an AF_XDP underlay, and AF_XDP directly.
 const INGRESS_SETTINGS: [&str; 3] =
     ["", "io = \"af_xdp\"\n", "io = \"af_xdp\"\ndirect_return = true\n"];
 
@@ -99,7 +100,7 @@ fn check_every_host(underlay: &str) {
 /// With `direct_return`, the first published port switches the underlay from UDP sockets to AF_XDP, and removing the
 /// last one switches it back. Overlay traffic continues meanwhile.
 #[test]
-fn switching_the_underlay_for_direct_return_loses_no_packet() {
+fn switching_the_underlay_to_af_xdp_and_back_for_direct_return_loses_no_packet() {
     for encryption in [None, Some(Encryption::Agreed)] {
         let plan = overlay_hosts(&[1, 1, 0]).with_underlay(DIRECT_RETURN);
         check_publishing_under_load(Plan { encryption, ..plan });
@@ -118,7 +119,7 @@ fn wait_for_both_backends(client: &Netns, server: (IpAddr, u16), source: IpAddr)
 }
 
 fn check_publishing_under_load(plan: Plan) {
-    let (service, encryption) = (single_backend_service(TARGET, PORT), plan.encryption);
+    let (service, encryption) = (single_backend_service(TARGET_PORT, PORT), plan.encryption);
     let (mut bed, client) = start(plan);
     if encryption.is_some() {
         bed.wait_for_keys();
@@ -141,16 +142,16 @@ fn check_publishing_under_load(plan: Plan) {
     }
 }
 
-/// Another XDP program is attached to the device, as with other switches.
+/// A foreign XDP program, such as another virtual switch's, is attached to the underlay device, so heddle cannot attach its own.
 #[test]
-fn published_ports_answer_while_direct_return_waits_for_af_xdp() {
+fn published_ports_work_through_the_kernel_while_another_xdp_program_blocks_direct_return() {
     let (mut bed, client) = start(hosts_plan().with_underlay(DIRECT_RETURN));
     let host = bed.host(0).reopen();
     let pins = Pins::open(MOUNT_POINT, "another").unwrap();
     let index = host.link(DEVICE).unwrap().index;
     let mut other_program = host.inside(|| Program::load_with_rules(&pins, index));
     host.inside(|| other_program.attach(None));
-    bed.reconfigure(0, |text| text + &single_backend_service(TARGET, PORT));
+    bed.reconfigure(0, |text| text + &single_backend_service(TARGET_PORT, PORT));
     assert_contains(&bed.on(0).show("ports").to_string(), "direct return unavailable: ");
     assert_eq!(bed.pings_lost([1, 0], Family::V4, 56), 0);
     let seen_source = || tcp_greeting(&client, (bed.host_address(0), PORT)).1;
@@ -166,11 +167,11 @@ fn published_ports_answer_while_direct_return_waits_for_af_xdp() {
 fn remote_backend_plan(family: Family) -> Plan {
     let plan =
         hosts_plan().with_tables(&service("frontend", &tcp_and_udp(PORT), &[backend(1, family)]));
-    plan.with_tables(&service("nobody", &tcp_and_udp(HOST_MODE_PORT), &[])).over(family)
+    plan.with_tables(&service("nobody", &tcp_and_udp(HOST_MODE_PORT), &[])).with_family(family)
 }
 
 /// The address of each hop that `traceroute` finds with these options.
-fn hops(client: &Netns, options: &[&str], ingress: IpAddr) -> Vec<String> {
+fn traceroute_hops(client: &Netns, options: &[&str], ingress: IpAddr) -> Vec<String> {
     let mut command = Command::new("traceroute");
     command.args(["-n", "-q", "1", "-w", "3", "-m", "7"]).args(options).arg(ingress.to_string());
     let output = client.stdout(&mut command);
@@ -193,9 +194,9 @@ fn traceroute_ends_at_the_service() {
         let [published, without_backends] = [PORT, HOST_MODE_PORT].map(|port| port.to_string());
         for method in ["-T", "-U"] {
             for port in [&*published, &*without_backends] {
-                let hops = hops(&client, &[method, "-p", port], ingress);
-                // Without `direct_return`, the host's kernel routes the packet, as it would to a Linux bridge, so the address appears as
-                // two hops.
+                let hops = traceroute_hops(&client, &[method, "-p", port], ingress);
+                // Without `direct_return`, the host's kernel routes the packet and decrements its TTL, so the host's address appears as two
+                // hops.
                 let host = vec![&*text; if path.contains("direct_return") { 1 } else { 2 }];
                 assert_eq!(hops, [&routers[..], &host].concat(), "{method} to port {port}, {path}");
             }
@@ -262,7 +263,7 @@ fn host_programs_reach_the_hosts_published_ports() {
 #[test]
 fn a_published_port_answers_over_both_ip_versions() {
     let backends = [0, 1].map(|member| backend(member, Family::V6));
-    let ports = [json!({ "target": TARGET, "published": EXTRA_PORT })];
+    let ports = [json!({ "target": TARGET_PORT, "published": EXTRA_PORT })];
     let plan = plan().with_tables(&service("both", &ports, &backends));
     let (mut bed, client) = start(plan.clone());
     let ipv6_of = |host: usize| ip(&format!("2001:db8:67::{}", host + 1));
@@ -293,7 +294,7 @@ fn a_published_port_answers_over_both_ip_versions() {
 /// The underlay is IPv4 only, and the ingress host gets its IPv6 address while heddle runs.
 #[test]
 fn an_ipv6_client_reaches_a_remote_backend_over_an_ipv4_underlay() {
-    let ports = [json!({ "target": TARGET, "published": EXTRA_PORT })];
+    let ports = [json!({ "target": TARGET_PORT, "published": EXTRA_PORT })];
     let (bed, client) =
         start(plan().with_tables(&service("six", &ports, &[backend(1, Family::V6)])));
     let [ingress, client_address] = ["2001:db8:67::1", "2001:db8:67::3"];
@@ -326,7 +327,7 @@ fn backends_without_a_default_route_answer_clients_outside() {
 #[test]
 fn an_automatically_assigned_port_survives_a_restart() {
     let backends = [0, 1].map(|member| backend(member, Family::V4));
-    let port = json!({ "target": TARGET, "published": "auto", "mode": "host" });
+    let port = json!({ "target": TARGET_PORT, "published": "auto", "mode": "host" });
     let (mut bed, client) = start(plan().with_tables(&service("chosen", &[port], &backends)));
     let ingress = bed.host_address(0);
     let address = |bed: &Testbed<Overlay>| {
@@ -367,7 +368,7 @@ fn direct_return_replies_bypass_the_ingress_host() {
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
 }
 
-/// The gateway's SNAT range is as large as a host's range of ephemeral ports.
+/// The test opens enough connections to use up the gateway's SNAT port range, which is as large as a host's ephemeral range.
 #[test]
 fn a_masquerading_service_handles_thousands_of_connections() {
     let service = single_backend_service(HTTP_PORT, HTTP_PORT) + "masquerade = true\n";

@@ -75,7 +75,7 @@ fn a_device_deleted_in_its_container_is_recreated() {
 fn a_device_name_conflict_is_logged() {
     let mut bed = Testbed::start(Plan::pair(""));
     bed.stop(Exit::Stopped);
-    // The replacement device has no alias, so it is not heddle's.
+    // Replaces heddle's device by a veth of the same name. It lacks heddle's interface alias, so heddle must treat it as foreign.
     bed.netns("b").change_link(DEVICE, |netlink, index| {
         netlink.delete(index)?;
         netlink.add_veth(DEVICE, "other", 1, None)
@@ -114,7 +114,7 @@ fn traffic_resumes(exit: Exit, kind: Kind) {
         .map(|family| Paced::start(&bed.pair("a", "b", family), Duration::from_millis(1)));
     for _ in 0..short_or_full(2, 3) {
         bed.stop(exit);
-        // Loss of carrier flushes the container's neighbour cache, which is the worst case for a start.
+        // Waits for carrier loss, which flushes the containers' neighbour caches and so is the worst case for resuming traffic.
         wait_until("the devices lose their carrier", || {
             let is_ready = |port: &&str| kind != Kind::Tap || !bed.link(port).unwrap().running;
             ["a", "b"].iter().all(is_ready)
@@ -132,8 +132,8 @@ fn network_configuration(bed: &Testbed, port: &str) -> impl PartialEq + std::fmt
     addresses.retain(|(address, _)| !address.to_string().starts_with("fe80"));
     addresses.sort();
 
-    // The metrics and reference counts of IPv6 routes change with use, and the route to the link-local address appears
-    // late (RFC 4862, 5.4).
+    // Compares only the stable part of the IPv6 routes: metrics and reference counts change with use, and the link-local route appears only
+    // after DAD (RFC 4862, 5.4).
     let [ipv4, ipv6] = ["route", "ipv6_route"].map(|file| bed.netns(port).proc_net(file));
     let ipv6 = ipv6.lines().filter(|line| !line.starts_with("fe80")).map(|line| &line[..70]);
     let ipv6: Vec<String> = ipv6.map(str::to_owned).collect();

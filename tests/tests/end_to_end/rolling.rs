@@ -4,9 +4,9 @@
 use perf::lab::traffic::http::{Clients, Server};
 use tests::prelude::*;
 
-use super::service_objects::service;
+use super::service_objects::run_service;
 
-const BACKENDS: usize = 3;
+const BACKEND_COUNT: usize = 3;
 /// The service's TCP port and UDP port.
 const PORTS: [u16; 2] = [80, 443];
 /// The number of clients per IP version, and the interval between each one's connections: 2,000 per second in all.
@@ -59,7 +59,7 @@ fn replying_backend(socket: &UdpSocket) -> Option<usize> {
     Some(echo::parse_greeting(&reply[..length]).0)
 }
 
-/// Stops a flow after 20 more datagrams, and at least 68 in all.
+/// Stops a flow once it has sent 20 more datagrams and at least 68 in total. Returns the backend that replied to each.
 fn stop_flow(flow: Repeater<Option<usize>>) -> Vec<Option<usize>> {
     let minimum = (flow.count(|_| true) + 20).max(67);
     wait_until("the flow continues", || flow.count(|_| true) > minimum);
@@ -71,15 +71,16 @@ fn a_rolling_update_loses_no_connection() {
     let bed = Testbed::start(Plan::new().network("web", "").port("client", ""));
     let client = bed.netns("client");
     let mut backends: Vec<_> =
-        (0..BACKENDS).map(|number| Backend::start(&bed, client, number)).collect();
+        (0..BACKEND_COUNT).map(|number| Backend::start(&bed, client, number)).collect();
     let backend_flags = backends.iter().map(|backend| format!(" --backend {}", backend.name));
     let backend_flags: String = backend_flags.collect();
     let [tcp, udp] = PORTS;
     let words = format!("create front --network web --port {tcp} --port {udp}/udp{backend_flags}");
-    let vips: Vec<IpAddr> = serde_json::from_value(service(&bed, &words)["vip"].clone()).unwrap();
+    let vips: Vec<IpAddr> =
+        serde_json::from_value(run_service(&bed, &words)["vip"].clone()).unwrap();
     assert_eq!(vips.len(), 2);
 
-    let last = BACKENDS - 1;
+    let last = BACKEND_COUNT - 1;
     let flows: Vec<_> =
         vips.iter().map(|vip| start_flow(client, SocketAddr::new(*vip, udp), last)).collect();
     let start_clients =
@@ -87,10 +88,10 @@ fn a_rolling_update_loses_no_connection() {
     let sources = Family::BOTH.map(|family| bed.address("client", family));
     let client_groups: Vec<_> = sources.into_iter().zip(vips.clone()).map(start_clients).collect();
     let (started, mut flows) = (Instant::now(), Some(flows));
-    for number in 0..BACKENDS {
+    for number in 0..BACKEND_COUNT {
         let old_backend = backends.remove(0);
-        service(&bed, "update front --drain 1h");
-        service(&bed, &format!("drain front {}", old_backend.name));
+        run_service(&bed, "update front --drain 1h");
+        run_service(&bed, &format!("drain front {}", old_backend.name));
         if number == last {
             // A UDP flow stays with its backend while that drains.
             for replies in flows.take().into_iter().flatten().map(stop_flow) {
@@ -98,15 +99,15 @@ fn a_rolling_update_loses_no_connection() {
                 assert!(replies.len() > 67 && unexpected == 0, "{unexpected} of {}", replies.len());
             }
         }
-        service(&bed, "update front --drain 2s");
+        run_service(&bed, "update front --drain 2s");
         wait_until("the backend is drained", || {
             let backends = bed.rows("services")[0]["backends"].take();
             backends.as_array().unwrap().iter().any(|row| row["state"] == "drained")
         });
-        service(&bed, &format!("update front --backend-rm {}", old_backend.name));
+        run_service(&bed, &format!("update front --backend-rm {}", old_backend.name));
         old_backend.remove(&bed);
-        let new_backend = Backend::start(&bed, client, number + BACKENDS);
-        service(&bed, &format!("update front --backend-add {}", new_backend.name));
+        let new_backend = Backend::start(&bed, client, number + BACKEND_COUNT);
+        run_service(&bed, &format!("update front --backend-add {}", new_backend.name));
         backends.push(new_backend);
         for clients in &client_groups {
             wait_until("the new backend serves connections", || {
@@ -119,6 +120,6 @@ fn a_rolling_update_loses_no_connection() {
         let outcome = clients.outcome();
         println!("figure: {vip}: {} connections in {seconds:.1} s", outcome.sent());
         assert_eq!((outcome.failed, outcome.mistaken), (0, 0), "{outcome:?}");
-        assert_eq!(outcome.served.len(), 2 * BACKENDS, "{outcome:?}");
+        assert_eq!(outcome.served.len(), 2 * BACKEND_COUNT, "{outcome:?}");
     }
 }

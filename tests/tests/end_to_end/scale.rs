@@ -10,7 +10,7 @@ const INTERVAL: Duration = Duration::from_micros(500);
 
 const HOST_ADDRESS: &str = "172.31.0.1";
 /// The addresses of the containers of the background flow.
-const ADDRESSES: [&str; 2] = ["10.255.0.2", "10.255.0.3"];
+const CONTAINER_IPS: [&str; 2] = ["10.255.0.2", "10.255.0.3"];
 
 #[test]
 fn changes_with_thousands_of_remotes_lose_no_packet() {
@@ -30,7 +30,7 @@ fn changes_with_thousands_of_remotes_lose_no_packet() {
         tables.len() >> 10,
         Memory::of(switch.pid()).anon_bytes >> 10
     );
-    let pair = Pair { client: a.netns(), server: b.netns(), address: ip(ADDRESSES[1]) };
+    let pair = Pair { client: a.netns(), server: b.netns(), address: ip(CONTAINER_IPS[1]) };
     let flow = Paced::start(&pair, INTERVAL);
     time_changes(&bed.client(), peers, env_number("HEDDLE_CHANGES", 31));
 
@@ -54,7 +54,8 @@ fn time_changes(api: &Client, peers: usize, count: usize) {
         json!({ "name": format!("r{n}"), "network": "web", "peer": peer(n),
                 "address": address(&[10, 254], n) })
     };
-    let host = |n: usize| json!({ "name": format!("new-{n}"), "address": address(&[172, 30], n) });
+    let peer_body =
+        |n: usize| json!({ "name": format!("new-{n}"), "address": address(&[172, 30], n) });
     let endpoint =
         |n: usize| json!({ "name": format!("e{n}"), "network": "web", "kind": "memory" });
     let create = |objects: &str, body: Value| drop(api.create(objects, &body).unwrap());
@@ -62,7 +63,7 @@ fn time_changes(api: &Client, peers: usize, count: usize) {
         |objects: &str, name: String, keys| drop(api.update(objects, &name, &keys).unwrap());
     let remove = |objects: &str, name: String| api.remove(objects, &name).unwrap();
     let move_remote = |n, peer: String| update("remotes", format!("r{n}"), json!({ "peer": peer }));
-    time_change("peer added", count, |n| create("peers", host(n)));
+    time_change("peer added", count, |n| create("peers", peer_body(n)));
     time_change("peer address changed", count, |n| {
         update("peers", format!("new-{n}"), json!({ "address": address(&[172, 29], n) }));
     });
@@ -86,14 +87,14 @@ fn time_change(what: &str, count: usize, change: impl Fn(usize)) {
     println!("figure: {what}: p50 {p50:.2?}, p99 {p99:.2?}, max {max:.2?} ({count})");
 }
 
-/// The address with this index in the range that starts with the two given bytes.
+/// Returns the `number`th IPv4 address of the range that starts at `a.b.0.0`.
 fn address([a, b]: &[u8; 2], number: usize) -> String {
     let number = number + 2;
     let (first, second) = (number / 250 % 250, 2 + number % 250);
     format!("{a}.{}.{first}.{second}", usize::from(*b) + number / 62_500)
 }
 
-/// Creates the underlay link, on which nothing replies.
+/// Creates the underlay veth. No host exists at its other end, so peers never reply.
 fn create_underlay(host: &Container, outside: &Container) {
     host.with_netlink(|netlink| netlink.add_veth(NIC_PEER, NIC_PEER, 1, Some(outside.netns())));
     host.sh(&format!("ip link set {NIC_PEER} up; ip address add {HOST_ADDRESS}/12 dev {NIC_PEER}"));
@@ -107,7 +108,7 @@ fn configuration(containers: [&Container; 2], peers: usize, remotes: usize) -> S
         "[underlay]\ndevice = \"{NIC_PEER}\"\naddress = \"{HOST_ADDRESS}\"\nio = \"udp\"\n\
          [[network]]\nname = \"web\"\ndriver = \"overlay\"\nsubnets = [\"10.0.0.0/8\"]\n"
     );
-    for (container, address) in containers.into_iter().zip(ADDRESSES) {
+    for (container, address) in containers.into_iter().zip(CONTAINER_IPS) {
         let (name, netns) = (container.name(), container.netns_name());
         text += &format!(
             "[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"tap\"\nnetns = \"{netns}\"\n\

@@ -56,8 +56,8 @@ fn filtered_esp_falls_back_to_udp_encapsulation() {
     let has_udp_encap =
         |bed: &Testbed<Overlay>| bed.on(0).row("sas", "direction", "out")?["udp_encap"].as_bool();
     assert_eq!(has_udp_encap(&bed), Some(false));
-    bed.wire().router(0).unwrap().block("forward", "meta l4proto esp");
-    // A peer from which ESP has already arrived is not probed again, so both hosts restart.
+    bed.wire().router(0).unwrap().drop_packets("forward", "meta l4proto esp");
+    // Restarts both hosts, because a host does not probe a peer again once it has received ESP from it.
     for host in [0, 1] {
         bed.restart(host, Exit::Stopped);
     }
@@ -86,7 +86,7 @@ fn adding_the_first_encrypted_network_loses_no_packet() {
         bed.reconfigure(host, |text| text.replace("\n[[peer]]\n", &tables));
         wait_until("UDP port 4500 is bound", || is_open(&bed));
     }
-    // heddle reads the new sockets: it counts a packet with an unknown SPI.
+    // Checks that heddle reads the new sockets, by sending a packet with an unknown SPI and waiting for the drop counter.
     let (socket, address) = (bed.host(1).bind_udp("0.0.0.0:0"), bed.host_address(0));
     wait_until("a packet with an unknown SPI is dropped", || {
         socket.send_to(&[1; 67], (address, 4500)).unwrap();
@@ -106,11 +106,11 @@ fn peers_behind_nat_are_identified_by_their_keys() {
          add rule ip nat p ip saddr {private_ip} udp dport 4500 snat to {public_ip}"
     );
     bed.wire().router(0).unwrap().nft(&rules);
-    // NAT applies only to new conntrack entries, so the host restarts.
+    // Restarts the host to get new flows, because a NAT rule applies only to new conntrack entries.
     bed.restart(0, Exit::Stopped);
     wait_for_keys(&bed);
     let listener = Listener::open(bed.host(1).netns()).unwrap();
-    bed.transfer(Family::V4);
+    bed.check_tcp(Family::V4);
     let is_translated =
         |frame: &Vec<u8>| frame.get(26..30) == Some(&NAT_ADDRESS) && frame[36..38] == [0x11, 0x94];
     let count = listener.frames().unwrap().into_iter().filter(is_translated).count();
@@ -165,7 +165,7 @@ test_cases! {
 
 /// Plain ESP has no UDP header, and may arrive on either worker's queue.
 #[test]
-fn plain_esp_over_af_xdp_has_no_drops() {
+fn esp_without_udp_encapsulation_has_no_drops_over_af_xdp() {
     for family in Family::BOTH {
         check_esp_traffic(&start(family, "af_xdp"), 4);
     }
@@ -195,12 +195,13 @@ fn check_decryption_needs_keys(bed: &Testbed<Overlay>) {
     check_esp_traffic(bed, 0);
 }
 
-/// Transfers TCP both ways. Asserts that each host has at least `associations` SAs that carried it, and no ESP drops.
+/// Transfers TCP both ways. Asserts that each host has at least `associations` SAs, that they counted the traffic, and that no ESP packet
+/// was dropped.
 fn check_esp_traffic(bed: &Testbed<Overlay>, associations: usize) {
     let reasons = ["bad_icv", "replayed", "too_old", "unknown_spi", "no_sa", "cleartext"];
     let drops = || [0, 1].map(|host| reasons.map(|reason| bed.on(host).drops(reason)));
     let old_drops = drops();
-    Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
+    Family::BOTH.into_iter().for_each(|family| bed.check_tcp(family));
     assert_eq!(drops(), old_drops, "{reasons:?} at each host");
     for host in [0, 1] {
         let sas = bed.on(host).rows("sas");
@@ -212,8 +213,8 @@ fn check_esp_traffic(bed: &Testbed<Overlay>, associations: usize) {
     }
 }
 
-/// The number of the first container's echo messages that tshark finds with the keys in its
-/// configuration directory. The hosts' own path MTU probes are echo messages too.
+/// Counts the first container's ICMP echo messages that tshark can decrypt with the keys in `configuration`. The filter excludes the hosts'
+/// path MTU probes, which are echo messages too.
 fn decrypted_echoes(bed: &Testbed<Overlay>, file: &Path, configuration: &Path) -> usize {
     let [ipv4, ipv6] = bed.plan().addresses(0);
     let filter = format!(
@@ -249,7 +250,7 @@ fn the_crypto_setting_selects_aws_lc() {
 }
 
 #[test]
-fn static_keys_use_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
+fn static_sas_use_udp_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
     let mut bed = start(Family::V4, "udp");
     for host in [0, 1] {
         let to_tunnel_mode = |text: String| text.replace("[[sa]]\n", "[[sa]]\nmode = \"tunnel\"\n");

@@ -12,16 +12,16 @@ fn start() -> Testbed {
 }
 
 /// Runs `heddle service` with these arguments, and returns its JSON output, if any.
-pub(super) fn service(bed: &Testbed, arguments: &str) -> Value {
+pub(super) fn run_service(bed: &Testbed, arguments: &str) -> Value {
     serde_json::from_str(&bed.run(&format!("service {arguments}"))).unwrap_or_default()
 }
 
 /// Creates the service with both backends, and returns its VIPs.
-fn create(bed: &Testbed, options: &str) -> Vec<IpAddr> {
+fn create_service(bed: &Testbed, options: &str) -> Vec<IpAddr> {
     let b = SocketAddr::new(bed.address("b", Family::V4), BACKENDS[1].1);
     let arguments =
         format!("create frontend --network web --port 80 --backend a --backend {b}{options}");
-    serde_json::from_value(service(bed, &arguments)["vip"].take()).unwrap()
+    serde_json::from_value(run_service(bed, &arguments)["vip"].take()).unwrap()
 }
 
 /// The last message of a client, after which the server closes the connection.
@@ -111,7 +111,7 @@ fn backend_status(bed: &Testbed, backend: usize) -> Value {
 fn draining_under_load_loses_no_request() {
     let bed = start();
     let _servers = BACKENDS.map(|backend| start_server(&bed, backend));
-    let vips = create(&bed, &format!(" --drain {}s", DRAIN_TIME.as_secs()));
+    let vips = create_service(&bed, &format!(" --drain {}s", DRAIN_TIME.as_secs()));
     assert_eq!(vips.len(), 2, "{vips:?}");
     let client = bed.netns("client");
     // The backend that is given by its IPv4 address does not serve the IPv6 VIP.
@@ -126,7 +126,7 @@ fn draining_under_load_loses_no_request() {
     ['a', 'b'].into_iter().for_each(|backend| requests.wait_for_served(backend, 67));
     // The time is taken before the command, because the drain period starts before it returns.
     let started = Instant::now();
-    service(&bed, "drain frontend a");
+    run_service(&bed, "drain frontend a");
     let mut is_alive = || echo_once(&mut connection.0, [67; LAST_MESSAGE.len()]).is_ok();
     assert!(is_alive(), "the draining backend keeps its connection");
     wait_until("new connections go to the second backend", || {
@@ -144,7 +144,7 @@ fn draining_under_load_loses_no_request() {
     assert!(started.elapsed() >= DRAIN_TIME, "only {:?}", started.elapsed());
     assert_eq!(backend_status(&bed, 0)["state"], "drained");
 
-    service(&bed, "activate frontend a");
+    run_service(&bed, "activate frontend a");
     requests.wait_for_served('a', 67);
     let (served, failed) = requests.stop();
     assert!(served > 500 && failed == 0, "{failed} of {served} failed");
@@ -154,20 +154,20 @@ fn draining_under_load_loses_no_request() {
 fn health_checks_detect_backend_failure_and_recovery() {
     let bed = start();
     let [a, _b] = BACKENDS.map(|backend| start_server(&bed, backend));
-    // The backends send one letter, which is no HTTP response, and do not listen on UDP.
+    // The backends send a single letter, which is not a valid HTTP response, and do not listen on UDP. Only the TCP check can pass.
     for (check, expected) in [("tcp", "answered"), ("http", "no answer"), ("udp", "refused")] {
         let health = format!(" --health {check},interval=100ms,timeout=100ms,rise=2,fall=2");
-        create(&bed, &health);
+        create_service(&bed, &health);
         wait_until(check, || {
             (0..2).all(|backend| backend_status(&bed, backend)["health"]["last"] == expected)
         });
         wait_until("the backend's state follows its health checks", || {
             backend_status(&bed, 0)["health"]["is_up"] == (expected == "answered")
         });
-        service(&bed, "rm frontend");
+        run_service(&bed, "rm frontend");
     }
 
-    let vips = create(&bed, " --health tcp,interval=100ms,timeout=100ms,rise=2,fall=2");
+    let vips = create_service(&bed, " --health tcp,interval=100ms,timeout=100ms,rise=2,fall=2");
     let requests = Requests::start(&bed, SocketAddr::new(vips[0], 80));
     ['a', 'b'].into_iter().for_each(|backend| requests.wait_for_served(backend, 67));
     drop(a);
@@ -190,23 +190,23 @@ fn health_checks_detect_backend_failure_and_recovery() {
 fn a_service_is_restored_after_a_crash() {
     let mut bed = start();
     let _servers = BACKENDS.map(|backend| start_server(&bed, backend));
-    let vips = create(&bed, "");
-    service(&bed, "update frontend --backend-add b,weight=0");
-    service(&bed, "drain frontend a");
-    let old_service = service(&bed, "inspect frontend");
+    let vips = create_service(&bed, "");
+    run_service(&bed, "update frontend --backend-add b,weight=0");
+    run_service(&bed, "drain frontend a");
+    let old_service = run_service(&bed, "inspect frontend");
     eventually("a second passes", || {
         backend_status(&bed, 0)["draining_for"].as_u64().filter(|seconds| *seconds > 0)
     });
     for exit in [Exit::Killed, Exit::Stopped] {
         bed.restart(exit);
         bed.wait_until_running();
-        assert_eq!(service(&bed, "inspect frontend"), old_service);
+        assert_eq!(run_service(&bed, "inspect frontend"), old_service);
         let drain_time = backend_status(&bed, 0)["draining_for"].as_u64().unwrap();
         assert!(drain_time > 0, "the drain time survives the restart");
         let (_, name) = connect(bed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap();
         assert_eq!(name, 'b');
     }
-    service(&bed, "rm frontend");
+    run_service(&bed, "rm frontend");
     let error = connect(bed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap_err();
     let is_refused = error.kind() == ErrorKind::ConnectionRefused;
     assert!(!is_refused, "the VIP is gone, so nothing sends a reset");

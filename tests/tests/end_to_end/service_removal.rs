@@ -5,18 +5,19 @@ use tests::prelude::*;
 use super::cluster::{add_endpoint, start_cluster, wait_for_network, without_objects};
 
 const VIP: &str = "10.200.1.200";
-/// The number of attempts. An attempt misses the removal if the test's thread is descheduled for the removal's whole duration.
+/// How often a test tries to make an API request during a removal. An attempt fails if the test's thread is descheduled until the removal
+/// is over.
 const ATTEMPTS: usize = 5;
 
 #[test]
-fn requests_are_answered_during_a_removal_by_the_api() {
+fn the_api_responds_while_a_local_service_is_being_removed() {
     let mut bed = Testbed::start(overlay_hosts(&[2, 1]));
     let backend = bed.plan().addresses(1)[0];
     check_removals_by_commands(&mut bed, &format!("--network web --backend {backend}"));
 }
 
 #[test]
-fn requests_are_answered_during_a_removal_by_a_reload() {
+fn the_api_responds_while_a_reload_removes_a_service() {
     let mut bed = Testbed::start(overlay_hosts(&[2, 1]));
     let backends = [json!({ "address": bed.plan().addresses(1)[0] })];
     let service = |ports: &[u16]| {
@@ -34,7 +35,7 @@ fn requests_are_answered_during_a_removal_by_a_reload() {
 }
 
 #[test]
-fn requests_are_answered_during_a_removal_by_the_cluster() {
+fn the_api_responds_while_a_cluster_service_is_being_removed() {
     let mut bed = start_cluster(overlay_hosts(&[2, 1]), without_objects);
     bed.on(0).run("network create app --driver overlay --subnet 10.200.1.0/24");
     wait_for_network(&bed, 0, "app");
@@ -52,8 +53,8 @@ fn check_removals_by_commands(bed: &mut Testbed<Overlay>, flags: &str) {
     check_removal(bed, restore, "service update front --port 81");
 }
 
-/// `create` defines a service with the backend container 1 and the ports 80 and 81. The command
-/// `remove` removes it, or its port 80.
+/// Checks that connections are reset and the API responds during a removal. `create` defines a service with ports 80 and 81, backed by
+/// container 1. The command `remove` removes the service or its port 80.
 fn check_removal(bed: &mut Testbed<Overlay>, create: impl Fn(&mut Testbed<Overlay>), remove: &str) {
     let listeners = [80, 81].map(|port| bed.container(1).listen(("::", port)));
     let is_answered_during_removal = |_| {

@@ -19,7 +19,7 @@ struct ServiceSetup {
 
 impl ServiceSetup {
     fn start(backend: usize, underlay: &str, settings: &str) -> Self {
-        let plan = overlay_hosts(&[2, 1]).kernel_host(0).with_underlay(underlay);
+        let plan = overlay_hosts(&[2, 1]).with_kernel_host(0).with_underlay(underlay);
         let service_toml = service(&plan.addresses(backend), settings);
         let bed = Testbed::start(plan.with_tables(&service_toml));
         let listener = bed.container(backend).listen(("::", 80));
@@ -106,7 +106,8 @@ fn both_ends_are_reset_when_a_service_or_its_port_is_removed() {
     }
 }
 
-/// Linux answers one invalid segment of a connection per half second, and a keepalive is such a segment.
+/// Linux rate-limits challenge ACKs to one per connection per 500 ms. The backend's keepalives use up that allowance before the reset
+/// arrives.
 #[test]
 fn a_client_is_reset_even_if_its_challenge_ack_is_rate_limited() {
     let mut setup = ServiceSetup::start(1, "", "");
@@ -122,7 +123,7 @@ fn a_client_is_reset_even_if_its_challenge_ack_is_rate_limited() {
 }
 
 #[test]
-fn both_ends_of_an_idle_connection_are_reset() {
+fn both_ends_are_reset_after_the_idle_timeout() {
     let snat_settings = "idle = { tcp = \"4s\" }\nmasquerade = true";
     for (backend, settings) in [(1, snat_settings), (2, "idle = { tcp = \"4s\" }")] {
         let setup = ServiceSetup::start(backend, "", settings);

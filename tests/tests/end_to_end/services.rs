@@ -12,7 +12,7 @@ fn plan() -> Plan {
     overlay_hosts(&[2, 1])
 }
 
-/// The service's table. Each backend is a container with its weight.
+/// The TOML of the service. Each backend is given as (container index, weight).
 fn service(backends: &[(usize, u16)]) -> String {
     let backends = Vec::from_iter(backends.iter().flat_map(|&(member, weight)| {
         let sockets = plan().addresses(member).map(|address| SocketAddr::new(address, PORTS[1]));

@@ -3,7 +3,7 @@
 
 use tests::prelude::*;
 
-/// The last address bytes of the host and of the outside namespace.
+/// The last octet of the host's addresses on the LAN.
 const HOST_LAST_OCTET: u8 = 201;
 const OUTSIDE_LAST_OCTET: u8 = 202;
 /// The last octets of extra addresses whose neighbour entries the test flushes. A flush can lose a packet, so the long-lived TCP session uses
@@ -26,7 +26,7 @@ fn auto_selects_af_packet_for_a_veth_parent() {
 /// The XDP program counts the frames that it redirects to heddle (`taken`) and those that it passes to the host.
 #[test]
 fn xdp_counts_redirected_and_passed_frames() {
-    const TRIPS: u16 = 67;
+    const PING_COUNT: u16 = 67;
     let settings = format!("parent = \"{NIC}\"\nio = \"af_xdp\"");
     let mut bed = Testbed::prepare(Plan::new().network("lan", &settings).port("a", ""));
     let outside = connect_lan(&bed);
@@ -34,14 +34,14 @@ fn xdp_counts_redirected_and_passed_frames() {
     check_host(&bed, &outside);
     let count = |to| {
         let old_counts = xdp_counters(&bed);
-        assert_eq!(outside.ping(to, TRIPS, 56).lost(), 0, "{to}");
+        assert_eq!(outside.ping(to, PING_COUNT, 56).lost(), 0, "{to}");
         let new_counts = xdp_counters(&bed);
         [new_counts[0] - old_counts[0], new_counts[1] - old_counts[1]]
     };
     let container_ip = bed.address("a", Family::V4);
-    wait_until("a first reply", || outside.ping(container_ip, TRIPS, 56).lost() == 0);
+    wait_until("a first reply", || outside.ping(container_ip, PING_COUNT, 56).lost() == 0);
     // ARP adds a few frames to the counts.
-    let trips = u64::from(TRIPS);
+    let trips = u64::from(PING_COUNT);
     let [taken, passed] = count(address(Family::V4, HOST_LAST_OCTET));
     assert!(passed >= trips && taken < trips / 2, "the host's: {taken} taken, {passed} passed");
     let [taken, passed] = count(container_ip);

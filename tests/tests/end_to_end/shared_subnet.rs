@@ -13,7 +13,7 @@ const ARP_CLIENT: &str = "asker";
 /// Addresses that are reachable only through the router.
 const ROUTED_IPS: [&str; 2] = ["198.51.100.67", "2001:db8::67"];
 
-/// The last address byte of the gateway that the third heddle provides, and of an unused address.
+/// The last octet of the gateway address, which only the third host's heddle provides.
 const GATEWAY_LAST_OCTET: u8 = 3;
 const UNUSED_LAST_OCTET: u8 = 250;
 
@@ -33,7 +33,7 @@ fn check_shared_subnet(io: &str) {
     configure_router(&router);
     for ((number, bed), port) in (0..).zip(&mut beds).zip(HOSTS) {
         bed.connect_nic(&lan, port, MTU);
-        add_addresses(bed.host(), NIC, &Family::BOTH.map(|family| host(number, family)));
+        add_addresses(bed.host(), NIC, &Family::BOTH.map(|family| host_ip(number, family)));
     }
     add_bridge(&lan, &[HOSTS.as_slice(), &[ROUTER, ARP_CLIENT]].concat(), MTU);
     beds.iter_mut().for_each(Testbed::launch_with_parent);
@@ -61,8 +61,8 @@ fn plan(io: &str, number: u8) -> Plan {
 fn add_lan_host(bed: &Testbed, lan: &Container, name: &str) -> Container {
     let container = bed.add_namespace(name);
     lan.with_netlink(|netlink| netlink.add_veth(name, DEVICE, 1, Some(container.netns())));
-    lan.set_up(name, MTU);
-    container.set_up(DEVICE, MTU);
+    lan.set_up_with_mtu(name, MTU);
+    container.set_up_with_mtu(DEVICE, MTU);
     container
 }
 
@@ -75,7 +75,7 @@ fn configure_router(router: &Container) {
     ));
 }
 
-fn host(number: u8, family: Family) -> IpAddr {
+fn host_ip(number: u8, family: Family) -> IpAddr {
     Plan::address_of(1, 201 + number, family)
 }
 
@@ -117,21 +117,22 @@ fn check_reachability(beds: &[Testbed], router: &Container, endpoints: &[Endpoin
         for from in endpoints {
             let endpoint_ips = endpoints.iter().map(|endpoint| endpoint.addresses[version]);
             let hosts = (0..3).filter(|number| usize::from(*number) != from.bed_index);
-            let hosts = hosts.map(|number| host(number, family));
+            let hosts = hosts.map(|number| host_ip(number, family));
             for to in endpoint_ips.chain(hosts).chain(outside) {
                 wait_for_reply(beds[from.bed_index].container(from.port), to);
             }
         }
         for (number, bed) in (0..).zip(beds) {
-            let hosts = (0..3).filter(|other| *other != number).map(|number| host(number, family));
+            let hosts =
+                (0..3).filter(|other| *other != number).map(|number| host_ip(number, family));
             for to in hosts.chain([outside[0]]) {
                 wait_for_reply(bed.host(), to);
             }
-            wait_for_reply(router, host(number, family));
+            wait_for_reply(router, host_ip(number, family));
         }
     }
     // A container cannot reach its own host: frames that heddle sends on the NIC do not return to the host's stack.
-    let (endpoint, to) = (&endpoints[0], host(0, Family::V4));
+    let (endpoint, to) = (&endpoints[0], host_ip(0, Family::V4));
     let container = beds[endpoint.bed_index].container(endpoint.port);
     assert_eq!(container.ping(to, 1, 67).lost(), 1);
 }
@@ -166,7 +167,7 @@ fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[
         expected.insert((ipv4_octets(endpoint.addresses[0]), mac(container, DEVICE)));
     }
     for (number, bed) in (0..).zip(beds) {
-        expected.insert((ipv4_octets(host(number, Family::V4)), mac(bed.host(), NIC)));
+        expected.insert((ipv4_octets(host_ip(number, Family::V4)), mac(bed.host(), NIC)));
     }
     let gateway_mac = [2, 0x42, 10, 200, 1, GATEWAY_LAST_OCTET];
     expected.insert(([10, 200, 1, GATEWAY_LAST_OCTET], gateway_mac));

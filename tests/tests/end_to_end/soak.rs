@@ -9,11 +9,10 @@ use tests::prelude::*;
 /// The interval between the datagrams of a flow.
 const INTERVAL: Duration = Duration::from_millis(2);
 const CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
-/// The tolerance for private memory after the first quarter of the run, because the allocator need not return what is
-/// freed.
+/// The permitted growth of private memory after the first quarter of the run. The allocator need not return freed memory to the kernel.
 const MAX_GROWTH_BYTES: u64 = 2 << 20;
 /// The number of rounds between two reloads, and between two captures.
-const RELOAD_PERIOD: usize = 8;
+const RELOAD_ROUNDS: usize = 8;
 
 const VIP: &str = "10.200.1.200";
 const PORT: u16 = 80;
@@ -52,7 +51,7 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     let mut probes = ArpProbes::watch(&bed);
     // The first two captures each allocate buffers, so they must run before the initial memory sample.
     (0..2).for_each(|_| capture_and_trace(&bed));
-    while started.elapsed() < duration || rounds < 2 * RELOAD_PERIOD {
+    while started.elapsed() < duration || rounds < 2 * RELOAD_ROUNDS {
         run_round(&mut bed, &guest, rounds);
         rounds += 1;
         memory.push([0, 1].map(|host| Memory::of(bed.switch(host).pid()).anon_bytes));
@@ -96,17 +95,18 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
 /// Two containers on one host and one on the other, in an encrypted network. Keys rotate every minute, or faster in a
 /// short run.
 fn plan(duration: Duration) -> Plan {
-    let plan = overlay_hosts(&[2, 1]).encrypted().with_network(&rules(0));
-    let age = (duration / 5).clamp(Duration::from_secs(2), Duration::from_secs(60)).as_secs();
+    let plan = overlay_hosts(&[2, 1]).encrypted().with_network(&acl_setting(0));
+    let key_lifetime =
+        (duration / 5).clamp(Duration::from_secs(2), Duration::from_secs(60)).as_secs();
     let backend = |member| json!({ "address": SocketAddr::new(plan.addresses(member)[0], PORT) });
     let keys =
         json!({ "vip": VIP, "ports": [{ "target": PORT }], "backends": ([1, 2].map(backend)) });
-    let rotation = format!("\n[encryption]\nrotate = {{ time = \"{age}s\" }}\n");
+    let rotation = format!("\n[encryption]\nrotate = {{ time = \"{key_lifetime}s\" }}\n");
     plan.with_tables(&rotation).with_tables(&service_toml("frontend", keys))
 }
 
 /// An ACL that differs for each number, and allows all traffic of the test.
-fn rules(number: usize) -> String {
+fn acl_setting(number: usize) -> String {
     format!("acl = [\"deny tcp to any port {}\", \"allow any\"]\n", 1000 + number)
 }
 
@@ -128,9 +128,9 @@ fn run_round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
     let client = bed.container(0).netns();
     assert!(client.can_ping(TRANSIENT_ENDPOINT_IP), "round {number}");
     assert!(client.can_ping(ip("10.200.1.201")), "round {number}");
-    match number % RELOAD_PERIOD {
+    match number % RELOAD_ROUNDS {
         0 => {
-            let (old, new) = (rules(0), rules(number + 1));
+            let (old, new) = (acl_setting(0), acl_setting(number + 1));
             bed.reconfigure_all(|text| text.replace(&old, &new));
         }
         4 => capture_and_trace(bed),
@@ -146,7 +146,7 @@ fn capture_and_trace(bed: &Testbed<Overlay>) {
     bed.on(1).run("trace --count 10 --json");
 }
 
-/// The growth in KiB from the median of the second quarter to that of the last.
+/// A host's memory growth in KiB: the median of the last quarter of the samples minus that of the second quarter.
 fn memory_growth(memory: &[[u64; 2]], host: usize) -> u64 {
     let quarter = memory.len() / 4;
     let median = |from: usize| {
@@ -163,7 +163,7 @@ fn memory_growth(memory: &[[u64; 2]], host: usize) -> u64 {
 struct FrameCounts {
     kernel: DeviceCounters,
     port_rx: u64,
-    sent: u64,
+    port_tx: u64,
 }
 
 impl FrameCounts {
@@ -172,9 +172,9 @@ impl FrameCounts {
         eventually("the container's counters are stable", || {
             let kernel = DeviceCounters::of(container, DEVICE);
             let port = bed.on(bed.plan().places[member]).port(container.name());
-            let (port_rx, sent) = (port.rx_packets, port.tx_packets);
+            let (port_rx, port_tx) = (port.rx_packets, port.tx_packets);
             let delta = DeviceCounters::of(container, DEVICE) - kernel;
-            (delta.tx_packets + delta.rx_packets == 0).then_some(Self { kernel, port_rx, sent })
+            (delta.tx_packets + delta.rx_packets == 0).then_some(Self { kernel, port_rx, port_tx })
         })
     }
 
@@ -182,14 +182,13 @@ impl FrameCounts {
     /// none of heddle's. The kernel counts a GRO batch as one packet.
     fn is_consistent_since(&self, before: &Self) -> bool {
         let kernel = self.kernel - before.kernel;
-        let [received, sent] = [self.port_rx - before.port_rx, self.sent - before.sent];
+        let [received, sent] = [self.port_rx - before.port_rx, self.port_tx - before.port_tx];
         received == kernel.tx_packets && sent >= kernel.rx_packets && kernel.rx_lost == 0
     }
 }
 
-/// Counts the unicast ARP probes (RFC 1122, 2.3.2.1) that the client's kernel sends to the guest. While the guest is
-/// removed, they are flooded: to the client's neighbour, where they are counted, and to the other host, which drops
-/// them as `hairpin`.
+/// Counts the unicast ARP probes (RFC 1122, 2.3.2.1) that the client's kernel sends to the removed guest endpoint. heddle floods them to
+/// the client's neighbour, where this counts them, and to the other host, which drops them as `hairpin`.
 struct ArpProbes {
     neighbor: Raw,
     count: u64,

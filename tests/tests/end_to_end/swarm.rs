@@ -8,7 +8,7 @@ use super::cluster::without_objects;
 /// The plugin's name on all nodes.
 const DRIVER: &str = "heddle";
 const TAGGED_DRIVER: &str = "heddle:latest";
-/// Swarm mode occupies the default VXLAN and cluster ports.
+/// A non-default VXLAN port, because Docker's swarm mode occupies heddle's default VXLAN and cluster ports.
 const VXLAN_PORT: u16 = 4790;
 /// How long the swarm may take to reach a service's desired state.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,11 +88,11 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
     }
     check_downloads(&engines, &tasks);
     assert_ne!(bed.on(0).show("sas")["sas"], json!([]), "the hosts have SAs");
-    engines[1].container("other", "web", &[], &["sleep", "3600"]);
+    engines[1].run_container("other", "web", &[], &["sleep", "3600"]);
     assert_eq!(resolve(&engines[1], "other", "app"), addresses);
     engines[1].run("rm --force other");
 
-    // After its restart, the swarm's leader allocates the network again.
+    // A restarted swarm leader allocates the network again, and must arrive at the same options.
     let options = ["network", "inspect", "--format", "{{.Options}}", "web"];
     let old_options = engines[0].run(&options);
     assert_contains(&old_options, "vni:");
@@ -115,7 +115,7 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
 fn a_labelled_swarm_service_is_reached_at_its_vip_and_published_port() {
     let directory = tempfile::tempdir().unwrap();
     let manager_socket = directory.path().join("docker.sock");
-    let mut plan = overlay_hosts(&[1, 1]).kernel_host(1);
+    let mut plan = overlay_hosts(&[1, 1]).with_kernel_host(1);
     // Both heddles watch the manager's services, as they would on two swarm managers.
     plan.settings.host = format!("swarm = {manager_socket:?}\n");
     let (bed, engines) = start_swarm(plan.clone());

@@ -6,7 +6,7 @@ use super::tutorial::{run_section, section};
 
 const HOSTS: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
-const HEADING: &str = "With Docker";
+const TUTORIAL_HEADING: &str = "With Docker";
 /// Docker health check flags, with which a task counts as running only once its server listens.
 const HEALTH_FLAGS: &str = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s";
 
@@ -19,8 +19,8 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
         host.run("docker tag web nginx");
     }
     add_swarm_ingress_rules(worker);
-    let commands = run_section(&bed.hosts, HEADING)[0];
-    assert!(section(HEADING).contains(&format!("{commands} commands")), "{commands}");
+    let commands = run_section(&bed.hosts, TUTORIAL_HEADING)[0];
+    assert!(section(TUTORIAL_HEADING).contains(&format!("{commands} commands")), "{commands}");
 
     let router = bed.router.netns();
     for host in HOSTS {
@@ -33,7 +33,7 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
         });
     }
     assert!(worker.run("heddle show sas").contains("host-a"), "the network is encrypted");
-    // Port 81 is not published.
+    // Requests port 81 of the VIP, which the service does not publish; it must still be balanced across all tasks.
     let requests =
         r#"timeout 30 docker exec $task sh -c "$(yes 'wget -qO- frontend:81' | head -n 40)""#;
     let expect_3_tasks = "cut -d ' ' -f 1 | sort -u | wc -l | grep -x 3";
@@ -66,7 +66,7 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
     }
 }
 
-/// Adds the listener and the DNAT rule that the engine creates for a published port if the kernel has IPVS.
+/// Imitates the listener and the DNAT rule that Docker's ingress network creates for a published port on kernels with IPVS.
 fn add_swarm_ingress_rules(host: &Machine) {
     host.spawn("ingress", "busybox httpd -f -p 8080");
     host.run("iptables -t nat -I PREROUTING -p tcp --dport 8080 -j DNAT --to 172.18.255.254");

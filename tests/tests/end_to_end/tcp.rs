@@ -13,7 +13,7 @@ test_cases! {
 }
 
 fn check_transfers(mtu: u32, offloads: [bool; 2]) {
-    // Veths reorder a sender's packets between CPUs, which causes retransmissions; `kinds` covers them.
+    // Uses TAPs, because veths reorder a sender's packets between CPUs, which causes retransmissions. The module `kinds` tests veths.
     let bed = Testbed::start(Plan::pair(&format!("mtu = {mtu}")).with_all_ports_as(Kind::Tap));
     // During the start, frames can be flooded to a port that is not up yet.
     let failed_at_start = bed.drops("port_failed");

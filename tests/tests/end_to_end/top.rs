@@ -51,8 +51,8 @@ impl Drop for Terminal {
     }
 }
 
-/// The cells of the line that begins with a word.
-fn line<'s>(screen: &'s str, name: &str) -> Vec<&'s str> {
+/// The columns of the screen line whose first word is `name`.
+fn row_cells<'s>(screen: &'s str, name: &str) -> Vec<&'s str> {
     let lines = screen.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     lines.into_iter().find(|cells| cells.first() == Some(&name)).unwrap_or_default()
 }
@@ -66,23 +66,24 @@ fn top_shows_traffic_and_restores_the_terminal() {
     let api = bed.socket();
     let top = format!("{} --api {} top --interval 200ms", heddle().display(), api.display());
     terminal.send_keys(&[&top, "Enter"]);
-    let shows_traffic = |screen: &str| line(screen, "a").get(3).is_some_and(|pps| *pps != "0");
+    let shows_traffic = |screen: &str| row_cells(screen, "a").get(3).is_some_and(|pps| *pps != "0");
     let screen = terminal.wait_for(&bed, "packets of port a", shows_traffic);
     assert_contains_all(&screen, &["1 ports", "q quit"]);
     assert_ne!(terminal.settings(), old_settings);
 
     // Sorts by port name, and then reverses the order.
     terminal.send_keys(&["s", "port", "Enter"]);
-    let order = |screen: &str| {
+    let row_positions = |screen: &str| {
         let row_of = |name| screen.lines().position(|line| line.starts_with(name));
         row_of("a ").zip(row_of("b "))
     };
-    terminal.wait_for(&bed, "a before b", |s| order(s).is_some_and(|(a, b)| a < b));
+    terminal.wait_for(&bed, "a before b", |s| row_positions(s).is_some_and(|(a, b)| a < b));
     terminal.send_keys(&["r"]);
-    terminal.wait_for(&bed, "b before a", |s| order(s).is_some_and(|(a, b)| a > b));
+    terminal.wait_for(&bed, "b before a", |s| row_positions(s).is_some_and(|(a, b)| a > b));
     terminal.send_keys(&["3"]);
     terminal.wait_for(&bed, "workers", |screen| {
-        screen.contains("cycles/packet") && line(screen, "0").get(3).is_some_and(|pps| *pps != "0")
+        screen.contains("cycles/packet")
+            && row_cells(screen, "0").get(3).is_some_and(|pps| *pps != "0")
     });
     terminal.send_keys(&["t", "icmp port a", "Enter"]);
     terminal.wait_for(&bed, "packets", |screen| screen.contains("verdict  forward to b"));
@@ -96,7 +97,7 @@ fn top_shows_traffic_and_restores_the_terminal() {
     let screen = terminal.wait_for(&bed, "the shell again", |screen| {
         screen.trim_end().ends_with("ready$") && !screen.contains("q quit")
     });
-    // Where the command line wraps depends on the binary's path.
+    // Removes all white space, because the position at which the command line wraps depends on the length of the binary's path.
     let joined_lines: String = screen.split_whitespace().collect();
     assert!(joined_lines.contains("--interval200ms"), "{screen}");
     // tmux reports the new size to programs after a delay.

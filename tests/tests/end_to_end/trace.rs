@@ -34,7 +34,7 @@ fn a_trace_stops_when_its_client_is_killed() {
     let child = KillOnDrop(bed.command("trace").stdout(Stdio::null()).spawn().unwrap());
     bed.wait_for_workers("tracing", true);
     drop(child);
-    // A worker stops tracing only at its next batch.
+    // Keeps sending traffic, because a worker stops tracing only when it processes its next batch.
     while bed.show("workers")["workers"][0]["tracing"] == true {
         assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     }

@@ -24,7 +24,7 @@ const ENDPOINTS: [(&str, Kind); 5] = [
     ("devxdp", Kind::DeviceXdp),
 ];
 
-/// Indices into the list of packet sockets.
+/// The index of the TAP endpoint in the list of packet sockets.
 const TAP_INDEX: usize = 0;
 const AF_PACKET_INDEX: usize = 1;
 const AF_XDP_INDEX: usize = 2;
@@ -32,9 +32,8 @@ const OUTSIDE_INDEX: usize = 3;
 
 type Tags = &'static [Tag];
 
-/// The tags of frames that enter a trunk of VLANs 10 and 20 with native VLAN 1, and their tags on other trunks or their
-/// drop reason.
-const CASES: [(Tags, Result<Tags, &str>); 13] = [
+/// Test cases for a trunk of VLANs 10 and 20 with native VLAN 1: the ingress tags, and the egress tags on other trunks or the drop reason.
+const TRUNK_CASES: [(Tags, Result<Tags, &str>); 13] = [
     (&[], Ok(&[])),
     (&[(C_TAG, 1)], Ok(&[])),
     (&[(C_TAG, 0xa000)], Ok(&[])),
@@ -62,7 +61,7 @@ const FULL_MTU_TAGS: [Tags; 4] = [&[], &[(C_TAG, 10)], &[(S_TAG, 10)], &[(S_TAG,
 /// The test case number in the full-MTU frames. No other frame has this number.
 const FULL_MTU_CASE_NUMBER: usize = 98;
 
-/// The payload of a GSO packet, with an odd remainder.
+/// The payload size of the test's GSO packet: 30 full segments and a partial one.
 const GSO_BYTES: usize = 30 * SEGMENT_LEN + 67;
 const SEGMENT_LEN: usize = 1440;
 
@@ -114,7 +113,7 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
     }
     check_outbound(&bed, &mut sockets);
 
-    // The next process restores a feature that the killed one has disabled.
+    // The restarted process must still restore the NIC's VLAN offload, although the killed process disabled it.
     bed.restart(Exit::Killed);
     bed.wait_for_parent();
     assert!(!strips_vlan_tags(&bed));
@@ -123,7 +122,7 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
 }
 
 #[test]
-fn tcp_crosses_trunks_on_existing_devices() {
+fn tcp_passes_through_trunk_ports_on_pre_existing_devices() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
         let keys = format!("parent = \"{NIC}\"\nio = \"af_packet\"");
         let plan = Plan::new().network("house", &keys).port("native", "");
@@ -165,7 +164,7 @@ fn sockets(bed: &Testbed, count: usize, device: &str, outside: (&Container, &str
     containers.chain([Raw::open(outside.0.netns(), outside.1)]).collect()
 }
 
-/// A veth passes VLAN tags to its peer out of band, where AF_XDP cannot see them.
+/// Disables VLAN tag offload on a veth, which would otherwise pass tags to its peer as metadata that AF_XDP cannot see.
 fn disable_tag_offload(container: &Container, device: &str) {
     container.inside(|| ethtool::switch(device, &ethtool::TAG_INSERTION, false));
 }
@@ -174,7 +173,7 @@ fn disable_tag_offload(container: &Container, device: &str) {
 fn put_behind_bridge(container: &Container, device: &str, bed: &Testbed) {
     container.netlink(|netlink| netlink.add_veth("port1", BRIDGED_DEVICE, 1, None)).unwrap();
     add_bridge(container, &[device, "port1"], 1500);
-    container.set_up(BRIDGED_DEVICE, TAGGED_MTU);
+    container.set_up_with_mtu(BRIDGED_DEVICE, TAGGED_MTU);
     container.wait_until_running(BRIDGED_DEVICE, TIMEOUT, bed.cancel()).unwrap();
 }
 
@@ -183,10 +182,10 @@ fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
     let reasons = ["native_tag", "unknown_vlan"];
     let old_drops = reasons.map(|reason| bed.drops(reason));
     for sender in 0..sockets.len() {
-        for (case, (tags, _)) in CASES.iter().enumerate() {
+        for (case, (tags, _)) in TRUNK_CASES.iter().enumerate() {
             sockets[sender].send(&frame(sender, case, tags), Offload::PLAIN);
         }
-        let cases = CASES.iter().enumerate();
+        let cases = TRUNK_CASES.iter().enumerate();
         let mut expected: Vec<_> =
             cases.filter_map(|(case, (_, tags))| Some(frame(sender, case, tags.ok()?))).collect();
         expected.sort();
@@ -203,8 +202,7 @@ fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
     assert_eq!(unknown_vlan_drops, 2 * (copies + 1));
 }
 
-/// The tags of frames from the wire, with the endpoint that receives each and its tags there. The native VLAN has no
-/// ID.
+/// Test cases for frames from the LAN: the ingress tags, and the receiving endpoint with the tags that it sees, or `None` for a drop.
 const INBOUND_CASES: [(Tags, Option<(usize, Tags)>); 8] = [
     (&[(C_TAG, 10)], Some((TAP_INDEX, &[]))),
     (&[(S_TAG, 0xe014)], Some((AF_XDP_INDEX, &[]))),
@@ -240,7 +238,7 @@ fn check_inbound(bed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
     wait_until("unknown VLANs are dropped", || bed.drops("unknown_vlan") == old_drops + 2);
 }
 
-/// The sender and tags of frames from endpoints, and their tags on the wire or their drop reason.
+/// Test cases for frames from endpoints: the sender, the tags that it sends, and the tags on the wire or the drop reason.
 const OUTBOUND_CASES: [(usize, Tags, Result<Tags, &str>); 10] = [
     (TAP_INDEX, &[], Ok(&[(C_TAG, 10)])),
     (TAP_INDEX, &[(C_TAG, 0xa000)], Ok(&[(C_TAG, 0xa00a)])),

@@ -3,7 +3,7 @@
 
 use tests::prelude::*;
 
-const PAGE: &str = include_str!("../../../docs/tutorial.md");
+const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
 
 const HOST_LETTERS: &str = "abcde";
 
@@ -11,7 +11,7 @@ const HOST_LETTERS: &str = "abcde";
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A script that installs a stand-in for `systemctl`, so that `heddle setup` can start the daemon.
-pub(super) const SYSTEMD: &str = r#"
+pub(super) const FAKE_SYSTEMD: &str = r#"
     mkdir -p /run/systemd/system
     cat > /usr/local/bin/systemctl <<'END'
 #!/bin/sh
@@ -24,7 +24,7 @@ END
 
 /// Runs the `console` blocks under a heading. Returns the number of commands in each block.
 pub(super) fn run_section(hosts: &[Machine], heading: &str) -> Vec<usize> {
-    hosts.iter().for_each(|host| _ = host.run(SYSTEMD));
+    hosts.iter().for_each(|host| _ = host.run(FAKE_SYSTEMD));
     run_blocks(hosts, section(heading))
 }
 
@@ -45,7 +45,7 @@ fn run_step(hosts: &[Machine], step: &str, token: &mut String) {
     let (line, expected) = rest.split_once('\n').unwrap_or((rest, ""));
     let line = line.replace("TOKEN", token);
     if !expected.is_empty() {
-        // Only commands with expected output are repeated: they change nothing.
+        // Only commands with expected output are retried, because those are read-only.
         return wait_within(&line, CONVERGENCE_TIMEOUT, || {
             let output = host.try_run(&line);
             String::from_utf8_lossy(&output.stdout).trim() == expected
@@ -59,7 +59,7 @@ fn run_step(hosts: &[Machine], step: &str, token: &mut String) {
 }
 
 pub(super) fn section(heading: &str) -> &'static str {
-    PAGE.split("\n## ").find(|section| section.starts_with(heading)).expect("the heading")
+    TUTORIAL.split("\n## ").find(|section| section.starts_with(heading)).expect("the heading")
 }
 
 #[test]

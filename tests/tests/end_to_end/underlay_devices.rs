@@ -14,7 +14,7 @@ fn tcp_from_a_kernel_peer_with_all_offloads_arrives_in_every_mode() {
         let mut plan = overlay_pair(family, io);
         (plan.hosts[1], plan.underlay.plain) = (HostKind::Kernel, true);
         let bed = Testbed::start(plan);
-        Family::BOTH.into_iter().for_each(|inner| bed.transfer(inner));
+        Family::BOTH.into_iter().for_each(|inner| bed.check_tcp(inner));
         bed.on(0).assert_no_drops(&["outer_checksum", "too_big", "bad_offload"]);
     }
 }
@@ -46,7 +46,7 @@ fn af_xdp_attaches_to_the_only_port_of_a_bridge_underlay() {
 }
 
 #[test]
-fn a_service_does_not_cut_off_a_peer_behind_another_device() {
+fn direct_return_avoids_af_xdp_while_a_peer_is_routed_through_another_device() {
     let mut bed = start();
     // The kernel routes to the peer through a macvlan, which AF_XDP on the underlay device cannot use.
     let route = format!("{} dev side", bed.host_address(1));
@@ -66,10 +66,10 @@ fn a_service_does_not_cut_off_a_peer_behind_another_device() {
     check_overlay(&bed);
 }
 
-/// heddle with a server in its container, and a kernel peer that is also the client outside.
+/// Starts a heddle host with an echo server in its container, and a kernel VXLAN peer that also acts as the external client.
 fn start() -> Testbed<Overlay> {
     // With `direct_return`, publishing a port makes the I/O mode `auto` choose AF_XDP.
-    let plan = overlay_hosts(&[1]).kernel_host(1).with_underlay("direct_return = true\n");
+    let plan = overlay_hosts(&[1]).with_kernel_host(1).with_underlay("direct_return = true\n");
     let bed = Testbed::start(plan);
     serve(bed.container(0), TARGET_PORT, 0);
     bed
@@ -81,7 +81,7 @@ fn service() -> String {
 
 fn check_overlay(bed: &Testbed<Overlay>) {
     bed.wait_for_ping([0, 1]);
-    bed.transfer(Family::V4);
+    bed.check_tcp(Family::V4);
 }
 
 fn check_published(bed: &Testbed<Overlay>) {

@@ -79,15 +79,15 @@ test_cases! {
     the_peer_mtu_follows_the_device_mtu_with_af_xdp: check_mtu_change("af_xdp"),
 }
 
-/// When the device's MTU drops, the MTU towards peers follows, and containers keep theirs. When it rises again, so does
-/// the peers'.
+/// Checks that the MTU towards peers follows the underlay device's MTU down and up again, while containers keep their MTU.
 fn check_mtu_change(io: &str) {
     let bed = start(io, Family::V4, true);
-    let peer = |key: &str| bed.on(0).show("peers")["peers"][0][key].as_u64().unwrap_or_default();
-    wait_until("the path MTU is known", || peer("mtu") == 1450);
+    let peer_field =
+        |key: &str| bed.on(0).show("peers")["peers"][0][key].as_u64().unwrap_or_default();
+    wait_until("the path MTU is known", || peer_field("mtu") == 1450);
     for (mtu, peer_mtu) in [(1400, 1350), (1500, 1450)] {
         run_ip(&bed, &format!("link set {DEVICE} mtu {mtu}"));
-        wait_until("the peer's MTU follows the device's", || peer("mtu") == peer_mtu);
+        wait_until("the peer's MTU follows the device's", || peer_field("mtu") == peer_mtu);
         let container_mtu = bed.container(0).link(tests::DEVICE).unwrap().mtu;
         assert_eq!(container_mtu, 1450, "containers keep their MTU");
         let payload = usize::try_from(peer_mtu - 28).unwrap();
@@ -106,7 +106,7 @@ fn start(io: &str, family: Family, finds_address: bool) -> Testbed<Overlay> {
     Testbed::start(plan.with(|plan| plan.settings.finds_address = finds_address))
 }
 
-/// Gives the first host's device the underlay address with the index `host`.
+/// Gives the first host's underlay device the address that the plan assigns to host number `host`.
 fn add_address(bed: &Testbed<Overlay>, host: usize) {
     let address = bed.plan().underlay.address(host);
     let prefix = if address.is_ipv4() { "24" } else { "64 nodad" };

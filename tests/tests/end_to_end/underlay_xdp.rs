@@ -58,7 +58,7 @@ fn check_host(bed: &Testbed<Overlay>, session: &Session) {
     for (from, to) in [(0, 1), (1, 0)] {
         let host = bed.host(from);
         assert_eq!(host.ping(kernel_vxlan_address(to), 3, 56).received, 3, "the kernel's VXLAN");
-        // A packet that is queued on a neighbour entry is lost when the entry is deleted.
+        // The session is paused for the flush, because deleting a neighbour entry drops the packets that are queued on it.
         let flush = format!("ip neigh del {} dev {}", bed.host_address(to), underlay::DEVICE);
         session.while_paused(|| host.exec(&flush));
         host.assert_pings(bed.host_address(to), 56);

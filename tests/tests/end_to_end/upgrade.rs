@@ -21,7 +21,7 @@ fn upgrades_lose_no_packet_between_containers() {
         serve(bed.netns("b"), 80, 1);
         let mut stream = echo::open(bed.netns("a"), (bed.address("b", Family::V4), 80));
         let received_before = bed.port("b").tx_packets;
-        let flows = Family::BOTH.map(|family| flow(&bed, ["a", "b"], family));
+        let flows = Family::BOTH.map(|family| start_flow(&bed, ["a", "b"], family));
         for _ in 0..3 {
             let report = bed.upgrade(&[]).unwrap();
             print_pause(kind, &report);
@@ -40,7 +40,7 @@ fn upgrades_lose_no_packet_between_containers() {
 }
 
 #[test]
-fn process_1_of_a_container_refuses_an_upgrade() {
+fn an_upgrade_is_refused_when_heddle_is_pid_1() {
     let bed = Testbed::<Lan<1>>::lan();
     let [host] = &bed.hosts;
     host.spawn("heddle", "unshare --pid --fork --mount-proc heddle run");
@@ -54,7 +54,7 @@ fn process_1_of_a_container_refuses_an_upgrade() {
 #[test]
 fn a_failed_upgrade_leaves_the_old_process_running() {
     let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
-    let flow = flow(&bed, ["a", "b"], Family::V4);
+    let flow = start_flow(&bed, ["a", "b"], Family::V4);
     let directory = bed.directory().to_owned();
     let fake_binary =
         |name: &str, text: &str| write_script(&directory.join(name), text).display().to_string();
@@ -93,13 +93,13 @@ fn an_upgrade_rolls_back_if_the_new_process_crashes_at_once() {
     let crashing_binary = crashing_binary(bed.directory());
     assert_contains(&bed.upgrade(&["--binary", &crashing_binary]).unwrap_err(), "signal: 9");
     bed.assert_pings("a", "b");
-    let flow = flow(&bed, ["a", "b"], Family::V4);
+    let flow = start_flow(&bed, ["a", "b"], Family::V4);
     bed.upgrade(&[]).unwrap();
     stop_without_loss(flow);
 }
 
-/// A script that runs heddle and kills it as soon as it has taken over. Its priority keeps the kill within the rollback
-/// window of 100 ms on a busy machine.
+/// Writes a script that runs heddle and kills it as soon as it has taken over. The script raises its priority, so that the kill falls
+/// within the 100 ms rollback window even on a busy machine.
 fn crashing_binary(directory: &Path) -> String {
     let (fifo, heddle) = (directory.join("log"), heddle());
     let (fifo, heddle) = (fifo.display(), heddle.display());
@@ -126,7 +126,7 @@ fn a_failed_upgrade_reuses_no_esp_nonce() {
     let flows = bed.paced_both_ways(INTERVAL * 5);
     let message = bed.on(0).error_of(&["upgrade", "--binary", &crashing_binary(bed.directory())]);
     assert_contains(&message, "signal: 9");
-    bed.transfer(Family::V4);
+    bed.check_tcp(Family::V4);
     flows.into_iter().for_each(|flow| _ = flow.stop());
     assert_unique_nonces(capture);
 }
@@ -148,13 +148,13 @@ test_cases! {
     upgrades_with_100_000_connections_lose_no_packet: upgrade_under_load(Paced::start, |_| 2000),
     #[ignore = "it measures the highest loss-free rate, which needs an idle machine"]
     upgrades_at_half_the_loss_free_rate_lose_no_packet:
-        upgrade_under_load(Paced::open_loop, |bed| loss_free_rate(bed) / 2),
+        upgrade_under_load(Paced::start_open_loop, |bed| loss_free_rate(bed) / 2),
 }
 
 /// The highest rate in packets per second that passes in both directions without a loss.
 fn loss_free_rate(bed: &Testbed<Overlay>) -> u32 {
     let is_loss_free = |rate: &u32| {
-        let flows = duplex_flows(bed, Paced::open_loop, Duration::from_secs(1) / *rate);
+        let flows = duplex_flows(bed, Paced::start_open_loop, Duration::from_secs(1) / *rate);
         thread::sleep(Duration::from_secs(1));
         let arrivals = flows.map(Paced::stop);
         println!("{rate}: {:?}", arrivals.each_ref().map(|flow| (flow.sent, flow.lost().len())));
@@ -178,13 +178,15 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
     let mut streams = open_streams(bed.container(0).netns());
     wait_within("the connection table is filled", TIMEOUT * 8, || {
         let sources = bed.plan().addresses(0);
-        for (service, source) in [81, 82].into_iter().flat_map(|port| services(port).zip(sources)) {
+        for (service, source) in
+            [81, 82].into_iter().flat_map(|port| vip_addresses(port).zip(sources))
+        {
             let open = || open_udp_flows(source, service, MIN_CONNECTIONS);
             bed.container(0).netns().run(open).unwrap();
         }
         connection_count(&bed.on(0)) >= MIN_CONNECTIONS
     });
-    // The reply is queued behind the earlier datagrams, so its arrival shows that they have all been processed.
+    // The ping queues behind the earlier datagrams, so its reply shows that they have all been processed.
     bed.wait_for_ping([0, 1]);
     let rate = rate(&bed);
     let connections = connection_count(&bed.on(0));
@@ -202,7 +204,7 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
 
 /// Two hosts with a container each, in an encrypted network whose keys are negotiated.
 fn start_encrypted(io: &str, tables: &str) -> Testbed<Overlay> {
-    // Frames that AF_XDP takes cannot be captured on the host, so a bridge between the hosts taps them.
+    // Puts a bridge between the hosts to capture on, because frames that AF_XDP receives are invisible to a capture on the host.
     let plan = overlay_pair(Family::V4, io).with(|plan| plan.underlay.tapped = true);
     let bed = Testbed::start(plan.encrypted().with_tables(tables));
     bed.wait_for_keys();
@@ -239,7 +241,7 @@ fn assert_unique_nonces(capture: Repeater<Vec<Vec<u8>>>) {
     let (mut nonces, mut reused_nonces) = (HashMap::new(), 0_usize);
     for frame in frames.iter().flatten() {
         let Some(nonce) = nonce(frame) else { continue };
-        // Each frame is captured twice: when it enters the bridge, and when it leaves.
+        // Each frame is captured twice, entering and leaving the bridge, so a nonce counts as reused only if the frames differ.
         reused_nonces += usize::from(*nonces.entry(nonce).or_insert(frame) != frame);
     }
     println!("figure: {} ESP packets on the wire, {reused_nonces} reused nonces", nonces.len());
@@ -262,21 +264,21 @@ fn connections_to_a_service_survive_an_upgrade() {
     let min_connections = short_or_full(10_000, MIN_CONNECTIONS);
     wait_within("the connection table is filled", TIMEOUT * 8, || {
         for client in ["x", "y"] {
-            for (service, family) in services(81).zip(Family::BOTH) {
+            for (service, family) in vip_addresses(81).zip(Family::BOTH) {
                 let source = bed.address(client, family);
                 bed.netns(client).run(|| open_udp_flows(source, service, min_connections)).unwrap();
             }
         }
         connection_count(&bed) >= min_connections
     });
-    // A reply is queued behind the earlier datagrams, so its arrival shows that they have all been processed.
+    // A ping queues behind the earlier datagrams, so its reply shows that they have all been processed.
     for client in ["x", "y"] {
         wait_until("the queues drain", || bed.can_ping(client, "server", Family::V4));
         assert_eq!(bed.ping(client, "server", Family::V4).lost(), 0);
     }
     let old_count = connection_count(&bed);
 
-    let flow = flow(&bed, ["x", "server"], Family::V4);
+    let flow = start_flow(&bed, ["x", "server"], Family::V4);
     print_pause(format!("{old_count} connections"), &bed.upgrade(&[]).unwrap());
     assert_eq!(connection_count(&bed), old_count);
     streams.iter_mut().for_each(round_trip);
@@ -288,8 +290,8 @@ fn connections_to_a_service_survive_an_upgrade() {
 fn an_upgrade_reports_the_ports_that_it_reopens() {
     let mut bed =
         Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap).port("x", "").of(Kind::VethXdp));
-    let [flow, reopened_flow] = ["b", "x"].map(|to| flow(&bed, ["a", to], Family::V4));
-    // The port's sockets no longer match its configured I/O mode.
+    let [flow, reopened_flow] = ["b", "x"].map(|to| start_flow(&bed, ["a", to], Family::V4));
+    // Changes the port's I/O mode in the configuration, so that the new process cannot reuse its sockets.
     let path = bed.directory().join("host.toml");
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.replace("af_xdp", "af_packet")).unwrap();
@@ -305,7 +307,7 @@ fn an_upgrade_reports_the_ports_that_it_reopens() {
 }
 
 /// Resolves the neighbour and then starts a flow. Packets that wait for ARP or ND would be reordered.
-fn flow(bed: &Testbed, [from, to]: [&str; 2], family: Family) -> Paced {
+fn start_flow(bed: &Testbed, [from, to]: [&str; 2], family: Family) -> Paced {
     assert_eq!(bed.ping(from, to, family).lost(), 0);
     Paced::start(&bed.pair(from, to, family), INTERVAL)
 }
@@ -319,7 +321,7 @@ fn open_streams(client: &Netns) -> Vec<TcpStream> {
 }
 
 /// The service's IPv4 and IPv6 socket addresses for this port.
-fn services(port: u16) -> impl Iterator<Item = SocketAddr> {
+fn vip_addresses(port: u16) -> impl Iterator<Item = SocketAddr> {
     VIPS.into_iter().map(move |vip| SocketAddr::new(vip.parse().unwrap(), port))
 }
 

@@ -10,7 +10,7 @@ fn tcp_is_intact_over_two_queues() {
         let bed = Testbed::start(plan(kind, "[0, 1]").host("workers = [0, 1]\noffload = \"off\""));
         check_tcp(&bed);
         if kind.is_precreated() && kind.is_xdp() {
-            // This device has one queue, which one worker serves. The other worker hands its packets off.
+            // This device has a single queue, so only one worker receives from it and the per-worker checks below do not apply.
             continue;
         }
         let workers = bed.show("workers");
@@ -73,7 +73,7 @@ fn flows_stick_to_a_queue_in_both_directions() {
         let local_tap = TapSide::open(&forward, &name, local, remote);
         let remote_tap = TapSide::open(&backward, &name, remote, local);
         for flow in 0..FLOWS {
-            // Each direction sends twice, because a flow must not move to the queue on which its last packet was written.
+            // Each direction sends twice, to check that a flow stays on its queue after its first packet.
             for _ in 0..2 {
                 local_tap.send(1000 + flow, 2000);
                 remote_tap.send(2000, 1000 + flow);
@@ -134,7 +134,7 @@ impl<'a> TapSide<'a> {
             for (number, queue) in self.queues.iter().enumerate() {
                 let mut frame = [0; 2048];
                 while let Ok(length) = rustix::io::read(queue, &mut frame) {
-                    let Some(ports) = self.ports(&frame[..length]) else { continue };
+                    let Some(ports) = self.udp_ports(&frame[..length]) else { continue };
                     frames += 1;
                     queues_by_flow.entry(ports).or_default().insert(number);
                 }
@@ -145,7 +145,7 @@ impl<'a> TapSide<'a> {
     }
 
     /// The ports of a UDP datagram behind a virtio-net header and an Ethernet header.
-    fn ports(&self, frame: &[u8]) -> Option<(u16, u16)> {
+    fn udp_ports(&self, frame: &[u8]) -> Option<(u16, u16)> {
         const IP_OFFSET: usize = 10 + 14;
         let (protocol, header_len) = if self.local.is_ipv4() { (9, 20) } else { (6, 40) };
         if frame[IP_OFFSET + protocol] != 17 {

@@ -31,7 +31,7 @@ const DNS_COUNTERS: [DnsCounter; 9] = [
 /// Formats a metrics snapshot in the Prometheus text format.
 pub(super) fn render_page(snapshot: &MetricsSnapshot) -> String {
     let mut page = Page::default();
-    write_host(&mut page, snapshot);
+    write_process(&mut page, snapshot);
     write_workers(&mut page, snapshot);
     write_ports(&mut page, snapshot);
     write_networks(&mut page, snapshot);
@@ -42,22 +42,23 @@ pub(super) fn render_page(snapshot: &MetricsSnapshot) -> String {
     page.into_text()
 }
 
-fn write_host(page: &mut Page, snapshot: &MetricsSnapshot) {
+fn write_process(page: &mut Page, snapshot: &MetricsSnapshot) {
     let pid = std::process::id();
     let cpu_seconds = dataplane::procfs::cpu_time(pid).unwrap_or_default().as_secs_f64();
     let memory = dataplane::procfs::own_memory(pid).unwrap_or_default();
     let version_samples = [([("version", env!("CARGO_PKG_VERSION"))], 1)];
     page.family("build_info", "The running version.", version_samples);
     let help = "Start time of the process, in seconds since the Unix epoch.";
-    page.single("start_time_seconds", help, snapshot.start_time.as_secs_f64());
-    page.single("cpu_seconds_total", "CPU time of all threads.", cpu_seconds);
+    page.add_value("start_time_seconds", help, snapshot.start_time.as_secs_f64());
+    page.add_value("cpu_seconds_total", "CPU time of all threads.", cpu_seconds);
     let help = "Private memory of the process, excluding packet memory and shared tables.";
-    page.single("memory_bytes", help, memory);
+    page.add_value("memory_bytes", help, memory);
     let help = "Time that the control thread spent collecting these metrics.";
-    page.single("metrics_reading_seconds", help, snapshot.read_duration.as_secs_f64());
+    page.add_value("metrics_reading_seconds", help, snapshot.read_duration.as_secs_f64());
     let help = "Objects that have no series because their kind exceeds the series limit.";
-    let omitted = snapshot.omitted_counts.iter().map(|(kind, count)| ([("kind", *kind)], count));
-    page.family("metrics_omitted", help, omitted);
+    let omitted_samples =
+        snapshot.omitted_counts.iter().map(|(kind, count)| ([("kind", *kind)], count));
+    page.family("metrics_omitted", help, omitted_samples);
 }
 
 fn write_workers(page: &mut Page, snapshot: &MetricsSnapshot) {
@@ -90,13 +91,13 @@ fn write_port_counters<'r, L: AsRef<[Label<'r>]>>(
 ) {
     for (name, counter_name, count) in PORT_COUNTERS {
         let samples = rows.clone().filter_map(|(labels, counts)| Some((labels, count(counts)?)));
-        page.family(&format!("{prefix}_{name}"), descriptions::of(counter_name), samples);
+        page.family(&format!("{prefix}_{name}"), descriptions::lookup(counter_name), samples);
     }
     let drops = rows.flat_map(|(labels, counts)| drop_samples(labels, &counts.drops));
     page.family(&format!("{prefix}_dropped_packets_total"), DROPS_HELP, drops);
 }
 
-/// The samples of drop counts, each with `labels` and the label `reason`.
+/// One sample per drop reason, labelled with `labels` and `reason`.
 fn drop_samples<'r>(
     labels: impl AsRef<[Label<'r>]>,
     drops: &'r BTreeMap<String, u64>,
@@ -126,14 +127,15 @@ fn write_networks(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.family("host_stack_transmitted_packets_total", help, tx_samples);
     let drops = with_labels().flat_map(|(labels, network)| drop_samples(labels, &network.drops));
     page.family("host_stack_dropped_packets_total", DROPS_HELP, drops);
-    page.single("learned_addresses", descriptions::of("stations"), snapshot.learned_macs);
-    let outcomes = snapshot.mac_learning.named().map(|(name, count)| ([("outcome", name)], count));
+    page.add_value("learned_addresses", descriptions::lookup("stations"), snapshot.learned_macs);
+    let outcome_samples =
+        snapshot.mac_learning.named_values().map(|(name, count)| ([("outcome", name)], count));
     let help = "MAC learning events by outcome.";
-    page.family("address_learning_total", help, outcomes);
+    page.family("address_learning_total", help, outcome_samples);
     let help = "MAC addresses recently seen on more than one port.";
-    page.single("duplicate_addresses", help, snapshot.duplicate_macs);
+    page.add_value("duplicate_addresses", help, snapshot.duplicate_macs);
     let help = "Multicast memberships of ports and peers, summed over all groups.";
-    page.single("multicast_listeners", help, snapshot.multicast_listeners);
+    page.add_value("multicast_listeners", help, snapshot.multicast_listeners);
 }
 
 fn write_peers(page: &mut Page, snapshot: &MetricsSnapshot) {
@@ -148,11 +150,11 @@ fn write_peers(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.family("peer_round_trip_seconds", help, round_trips);
     let rows = snapshot.peers.iter().map(|(peer, counts)| ([("peer", &*peer.name)], counts));
     write_port_counters(page, "peer", rows);
-    write_associations(page, snapshot);
+    write_sas(page, snapshot);
     write_keys(page, snapshot);
 }
 
-fn write_associations(page: &mut Page, snapshot: &MetricsSnapshot) {
+fn write_sas(page: &mut Page, snapshot: &MetricsSnapshot) {
     let with_labels = || {
         let sas = snapshot.sas.iter();
         sas.map(|sa| ([("peer", &*sa.peer), ("direction", &sa.direction), ("spi", &sa.spi)], sa))
@@ -177,7 +179,7 @@ fn write_keys(page: &mut Page, snapshot: &MetricsSnapshot) {
 }
 
 fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
-    // A backend of several listeners gets the sum of their connections.
+    // A backend that serves several ports of a service gets one series, with the connections of all those ports.
     let mut backends: BTreeMap<[Label<'_>; 3], (u8, usize)> = BTreeMap::new();
     for listener in &snapshot.services.services {
         for backend in &listener.backends {
@@ -201,22 +203,22 @@ fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
     let help = "Tracked connections to services and external hosts.";
     page.family("connections", help, connections);
     let help = "Capacity of the connection table.";
-    page.single("connections_limit", help, snapshot.connections_limit);
-    for (name, count) in snapshot.balancing.named() {
-        let help = descriptions::of(&format!("balancing.{name}"));
-        page.single(&format!("connections_{name}_total"), help, count);
+    page.add_value("connections_limit", help, snapshot.connections_limit);
+    for (name, count) in snapshot.balancing.named_values() {
+        let help = descriptions::lookup(&format!("balancing.{name}"));
+        page.add_value(&format!("connections_{name}_total"), help, count);
     }
 }
 
 fn write_dns(page: &mut Page, snapshot: &MetricsSnapshot) {
     for (name, help, count) in DNS_COUNTERS {
-        page.single(name, help, count(&snapshot.dns_queries));
+        page.add_value(name, help, count(&snapshot.dns_queries));
     }
     let [cached, in_flight, containers] = snapshot.dns_gauges;
-    page.single("dns_cache_entries", "Upstream responses in the DNS cache.", cached);
-    page.single("dns_under_way", "Queries in flight to upstream resolvers.", in_flight);
+    page.add_value("dns_cache_entries", "Upstream responses in the DNS cache.", cached);
+    page.add_value("dns_under_way", "Queries in flight to upstream resolvers.", in_flight);
     let help = "Containers in which heddle serves DNS on 127.0.0.11.";
-    page.single("dns_containers", help, containers);
+    page.add_value("dns_containers", help, containers);
 }
 
 fn write_cluster(page: &mut Page, snapshot: &MetricsSnapshot) {
@@ -230,18 +232,18 @@ fn write_cluster(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.family("cluster_hosts", "Cluster members, as seen from this host.", &host_counts);
     let is_leader = members.iter().any(|member| member.host == *local_host && member.leads);
     let help = "Whether this host is the Raft leader.";
-    page.single("cluster_leads", help, u8::from(is_leader));
+    page.add_value("cluster_leads", help, u8::from(is_leader));
     let help = "Gossip datagrams that failed authentication or were malformed.";
-    page.single("cluster_refused_datagrams_total", help, refused);
-    let seconds = |us: u64| Duration::from_micros(us).as_secs_f64();
+    page.add_value("cluster_refused_datagrams_total", help, refused);
+    let to_seconds = |us: u64| Duration::from_micros(us).as_secs_f64();
     let help = "Median time from a remote endpoint's creation to the first packet that reaches it \
                 from this host, over recent endpoints.";
-    page.single("cluster_convergence_median_seconds", help, seconds(convergence.median_us));
+    page.add_value("cluster_convergence_median_seconds", help, to_seconds(convergence.median_us));
     let help = "Longest time from a remote endpoint's creation to the first packet that reaches it \
                 from this host, over recent endpoints.";
-    page.single("cluster_convergence_slowest_seconds", help, seconds(convergence.slowest_us));
+    page.add_value("cluster_convergence_slowest_seconds", help, to_seconds(convergence.slowest_us));
     let help = "New endpoints on live hosts that were not reached within ten seconds.";
-    page.single("cluster_unreached_endpoints_total", help, convergence.unreached);
+    page.add_value("cluster_unreached_endpoints_total", help, convergence.unreached);
     let pools = || snapshot.pool_usage.iter().map(|pool| ([("pool", &*pool.of)], pool));
     let help = "Allocated entries of a pool. Reported by managers only.";
     page.family("cluster_pool_taken", help, pools().map(|(labels, pool)| (labels, pool.taken)));

@@ -28,7 +28,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
-use snapshot::{DeferredReads, MetricsSnapshot, Reader};
+use snapshot::{Collector, DeferredReads, MetricsSnapshot};
 
 /// A request from the metrics thread for a snapshot.
 pub struct ScrapeRequest(oneshot::Sender<(MetricsSnapshot, DeferredReads)>);
@@ -36,7 +36,7 @@ pub struct ScrapeRequest(oneshot::Sender<(MetricsSnapshot, DeferredReads)>);
 /// The control thread's handle to the exporter. Dropping it stops the metrics thread.
 pub struct Metrics {
     requests: UnboundedReceiver<ScrapeRequest>,
-    reader: Reader,
+    collector: Collector,
     _thread: Option<ServiceThread<Infallible>>,
 }
 
@@ -45,8 +45,8 @@ impl Metrics {
     /// namespace. On return the listener accepts connections, unless the address is in use.
     pub fn start(address: Option<SocketAddr>) -> io::Result<Self> {
         let (sender, requests) = unbounded_channel();
-        let thread = address.map(|address| serve(address, sender)).transpose()?;
-        Ok(Self { requests, reader: Reader::new(), _thread: thread })
+        let thread = address.map(|address| spawn_server(address, sender)).transpose()?;
+        Ok(Self { requests, collector: Collector::new(), _thread: thread })
     }
 
     /// Waits for the next scrape request; `None` if the exporter is disabled or has stopped.
@@ -57,11 +57,11 @@ impl Metrics {
     /// Answers a scrape request with a new snapshot.
     pub fn fulfil(&mut self, ScrapeRequest(client): ScrapeRequest, daemon: &Daemon) {
         // The client may have disconnected meanwhile.
-        let _ = client.send(self.reader.read(daemon));
+        let _ = client.send(self.collector.collect(daemon));
     }
 }
 
-fn serve(
+fn spawn_server(
     address: SocketAddr,
     sender: UnboundedSender<ScrapeRequest>,
 ) -> io::Result<ServiceThread<Infallible>> {
@@ -80,7 +80,7 @@ fn serve(
                 }
             });
         })?;
-    // heddle must not report readiness before this thread is sandboxed.
+    // Wait until the metrics thread has entered its sandbox, so that heddle does not report readiness earlier.
     let _ = ready_receiver.recv();
     Ok(thread)
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Write};
 
-/// A label and its value.
+/// A Prometheus label's name and value.
 pub(super) type Label<'t> = (&'static str, &'t str);
 
 /// The Prometheus text of one scrape response, while it is being built.
@@ -14,13 +14,13 @@ impl Page {
         self.0
     }
 
-    /// Adds a family that has one sample, without labels.
-    pub(super) fn single(&mut self, name: &str, help: &str, value: impl Display) {
+    /// Adds a metric that has one sample and no labels.
+    pub(super) fn add_value(&mut self, name: &str, help: &str, value: impl Display) {
         self.family(name, help, [([], value)]);
     }
 
-    /// Adds a family: its name without `heddle_`, its HELP text, and samples with distinct labels. It
-    /// is a counter if its name ends in `_total`, and otherwise a gauge. One without samples is omitted.
+    /// Adds a metric family. `name` lacks the prefix `heddle_`, and the samples must have distinct labels. A name that ends in `_total`
+    /// makes a counter, and any other a gauge. A family without samples is omitted.
     pub(super) fn family<'t, L: AsRef<[Label<'t>]>, V: Display>(
         &mut self,
         name: &str,
@@ -68,7 +68,7 @@ mod tests {
         let samples =
             [([("port", "a"), ("reason", "runt")], 67), ([("port", "q\"\\\n"), ("reason", "")], 1)];
         page.family("drops_total", "Drops.", samples);
-        page.single("share", "A share.", 0.25);
+        page.add_value("share", "A share.", 0.25);
         page.family("nothing", "Nothing.", [([], 0); 0]);
         let expected = r#"# HELP heddle_drops_total Drops.
 # TYPE heddle_drops_total counter

@@ -1,4 +1,4 @@
-//! Port counters for the metrics: per port, or summed by network above the series limit.
+//! Port counters for the metrics: one series per port, or one per network if there are too many ports.
 
 use std::collections::{BTreeMap, HashSet};
 use std::mem;
@@ -10,16 +10,16 @@ use switch::plane::{CountersByWorker, Device, Owner, Port};
 
 use super::snapshot::MAX_OBJECTS_PER_KIND;
 use crate::show::counters::{Counts, counts, port_counts_of};
-use crate::show::ports::networks;
+use crate::show::ports::network_names;
 
 /// The counters of a port, or the sum over a network's ports.
 #[derive(Debug, Default)]
 pub(super) struct Row {
-    /// The port's name; empty for a sum.
+    /// The port's name; empty if the row is a network's total.
     pub(super) port: String,
     /// The port's network, or all networks of an uplink.
     pub(super) network: String,
-    /// The number of ports that forward frames.
+    /// The number of ports in this row that forward frames: 0 or 1, unless the row is a network's total.
     pub(super) serving_ports: usize,
     pub(super) counts: Counts,
 }
@@ -37,9 +37,9 @@ struct NetworkTotal {
     serving_ports: usize,
 }
 
-/// Reads the counters of all ports. Once their number has exceeded the series limit, they stay
-/// summed by network, so that the set of series is stable.
-pub(super) fn read<'p>(
+/// Reads the counters of all ports. Once there have been more than `MAX_OBJECTS_PER_KIND` ports, the counters are always summed by network,
+/// so that the set of series is stable.
+pub(super) fn port_rows<'p>(
     sums: &mut Option<NetworkTotals>,
     model: &Model,
     ports: impl Iterator<Item = &'p Port> + Clone,
@@ -47,14 +47,15 @@ pub(super) fn read<'p>(
     if sums.is_none() && ports.clone().nth(MAX_OBJECTS_PER_KIND).is_none() {
         let port_row = |port: &Port| Row {
             port: port.label(model),
-            network: networks(&port.owner, model),
-            serving_ports: is_served(port).into(),
+            network: network_names(&port.owner, model),
+            serving_ports: is_forwarding(port).into(),
             counts: port_counts(port),
         };
         return ports.map(port_row).collect();
     }
-    let ports =
-        ports.map(|port| (networks(&port.owner, model), is_served(port), port.counters.clone()));
+    let ports = ports.map(|port| {
+        (network_names(&port.owner, model), is_forwarding(port), port.counters.clone())
+    });
     sums.get_or_insert_default().update(ports)
 }
 
@@ -107,7 +108,7 @@ impl NetworkTotal {
     }
 }
 
-fn is_served(port: &Port) -> bool {
+fn is_forwarding(port: &Port) -> bool {
     !matches!(port.device, Device::Waiting { .. })
 }
 
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_retain_the_counts_of_removed_ports() {
+    fn network_totals_retain_the_counts_of_removed_ports() {
         let port_counters = |packets: u64| {
             let counters: CountersByWorker = vec![Arc::default(), Arc::default()];
             counters.iter().for_each(|counters| counters.rx_packets.add(packets));
@@ -133,7 +134,7 @@ mod tests {
         let row =
             |network: &str, serving_ports, packets| (network.to_owned(), serving_ports, packets);
         assert_eq!(update(&[("a", &port1), ("b", &port2)]), [row("a", 1, 134), row("b", 1, 514)]);
-        // Packets counted between the last scrape and the removal are included.
+        // Packets that a port receives between the last scrape and its removal still count towards the total.
         port1[1].rx_packets.add(3);
         assert_eq!(update(&[("a", &port3), ("b", &port2)]), [row("a", 1, 139), row("b", 1, 514)]);
         assert_eq!(update(&[("a", &port3)]), [row("a", 1, 139)]);

@@ -22,8 +22,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{ScrapeRequest, families};
 
 const METRICS_PATH: &str = "/metrics";
-const PAGE_TYPE: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-/// How long a page is served from the cache.
+const PAGE_CONTENT_TYPE: HeaderValue =
+    HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+/// How long a rendered metrics response is cached.
 const PAGE_TTL: Duration = Duration::from_secs(1);
 /// Timeout for a client to send its request and read the page.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,20 +33,19 @@ const MAX_CLIENTS: usize = 16;
 /// Retry interval after a failed bind or accept.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The cached page and the time it was requested.
+/// Caches the rendered metrics, with the time at which their snapshot was requested.
 struct PageCache {
     scrape_requests: UnboundedSender<ScrapeRequest>,
     cached_page: Mutex<Option<(Instant, Bytes)>>,
 }
 
-/// Serves clients on `address`. `first_attempt` is the result of the caller's bind, which is
-/// retried if it failed.
+/// Serves metrics on `address`. `first_attempt` is the result of the caller's `bind`; if that failed, binding is retried.
 pub(super) async fn serve(
     address: SocketAddr,
     first_attempt: io::Result<std::net::TcpListener>,
     scrape_requests: UnboundedSender<ScrapeRequest>,
 ) {
-    let listener = listen(address, first_attempt).await;
+    let listener = bind_with_retry(address, first_attempt).await;
     let page_cache = Rc::new(PageCache { scrape_requests, cached_page: Mutex::default() });
     let client_slots = Arc::new(Semaphore::new(MAX_CLIENTS));
     loop {
@@ -68,7 +68,7 @@ pub(super) async fn serve(
 
 /// Retries until the bind succeeds: another process may have the port, or the address may not be
 /// assigned yet.
-async fn listen(
+async fn bind_with_retry(
     address: SocketAddr,
     first_attempt: io::Result<std::net::TcpListener>,
 ) -> TcpListener {
@@ -118,7 +118,7 @@ impl PageCache {
         match self.current_page().await {
             Some(page) => {
                 let mut response = Response::new(Full::new(page));
-                response.headers_mut().insert(CONTENT_TYPE, PAGE_TYPE);
+                response.headers_mut().insert(CONTENT_TYPE, PAGE_CONTENT_TYPE);
                 response
             }
             None => error_response(StatusCode::SERVICE_UNAVAILABLE, "heddle is shutting down\n"),

@@ -37,7 +37,7 @@ pub(super) struct MetricsSnapshot {
     pub(super) sas: Vec<sas::Sa>,
     pub(super) keys: Vec<keys::Peer>,
     pub(super) services: services::View,
-    /// The number of objects without their own series, by kind.
+    /// For each kind of object, how many have no series because they exceed `MAX_OBJECTS_PER_KIND`.
     pub(super) omitted_counts: BTreeMap<&'static str, usize>,
     pub(super) mac_learning: Learned,
     pub(super) learned_macs: usize,
@@ -50,13 +50,13 @@ pub(super) struct MetricsSnapshot {
     pub(super) dns_queries: Questions,
     /// Cached DNS responses, queries in flight, and containers with a DNS listener.
     pub(super) dns_gauges: [usize; 3],
-    /// Empty if this host is not in a cluster.
+    /// The cluster's members; empty if this host is not in a cluster.
     pub(super) cluster: cluster::View,
     /// The usage of the cluster's pools; empty unless this host is a manager.
     pub(super) pool_usage: Vec<Usage>,
 }
 
-/// The metrics of a network and of heddle's host stack in it.
+/// The metrics of one network, including those of heddle's own IP stack at its gateway address.
 #[derive(Debug, Default)]
 pub(super) struct Network {
     pub(super) name: String,
@@ -73,7 +73,7 @@ pub(super) struct Network {
 
 /// The inputs of the metrics that are too slow to read on the control thread. The metrics thread reads them.
 pub(super) struct DeferredReads {
-    /// The conntrack table, unless it has never had an entry.
+    /// The conntrack table and the current time; `None` if the table has never had an entry.
     connections: Option<(Arc<Table>, Tick)>,
     pool_usage: Option<oneshot::Receiver<Result<AdminReply, Error>>>,
 }
@@ -81,27 +81,28 @@ pub(super) struct DeferredReads {
 /// Timeout for the managers' report of pool usage.
 const POOL_USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Takes snapshots, and keeps the state that spans scrapes.
+/// Takes metrics snapshots, and keeps the start time and per-network totals between scrapes.
 #[derive(Debug)]
-pub(super) struct Reader {
+pub(super) struct Collector {
     start_time: Duration,
-    sums: Option<NetworkTotals>,
+    network_totals: Option<NetworkTotals>,
 }
 
-impl Reader {
+impl Collector {
     pub(super) fn new() -> Self {
-        Self { start_time: since_epoch(), sums: None }
+        Self { start_time: since_epoch(), network_totals: None }
     }
 
-    pub(super) fn read(&mut self, daemon: &Daemon) -> (MetricsSnapshot, DeferredReads) {
+    pub(super) fn collect(&mut self, daemon: &Daemon) -> (MetricsSnapshot, DeferredReads) {
         let start = Instant::now();
         let switch = daemon.switch();
         let model = switch.inventory.model();
         let mut snapshot =
             MetricsSnapshot { start_time: self.start_time, ..MetricsSnapshot::default() };
-        snapshot.ports = ports::read(&mut self.sums, model, switch.ports.iter().map(|(_, p)| p));
+        snapshot.ports =
+            ports::port_rows(&mut self.network_totals, model, switch.ports.iter().map(|(_, p)| p));
         snapshot.read_objects(daemon);
-        snapshot.read_host(switch);
+        snapshot.read_dataplane(switch);
         snapshot.cluster = cluster::View::of(daemon);
         let pool_usage = snapshot.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
         let has_entries = switch.plane.entries_created()[0] > 0;
@@ -116,17 +117,18 @@ impl MetricsSnapshot {
     fn read_objects(&mut self, daemon: &Daemon) {
         let switch = daemon.switch();
         let model = switch.inventory.model();
-        let count = networks::endpoint_counts(model);
-        let network =
-            |object: &Arc<model::Network>| network(switch, object, count(&object.spec.name));
-        self.networks = self.limited_rows("networks", model.networks.values(), network);
-        let peer =
-            |peer: &Arc<_>| (peers::with_counters(switch, peer), counters::of_peer(switch, peer));
-        self.peers = self.limited_rows("peers", model.peers.values(), peer);
+        let endpoint_count = networks::endpoint_counts(model);
+        let network_row = |object: &Arc<model::Network>| {
+            network_metrics(switch, object, endpoint_count(&object.spec.name))
+        };
+        self.networks = self.limited_rows("networks", model.networks.values(), network_row);
+        let peer_row =
+            |peer: &Arc<_>| (peers::peer_status(switch, peer), counters::peer_counts(switch, peer));
+        self.peers = self.limited_rows("peers", model.peers.values(), peer_row);
         self.sas = self.limited_rows("sas", sas::rows(switch), |sa| sa);
         self.keys =
             self.limited_rows("keys", keys::View::of(daemon).peers.into_iter(), |peer| peer);
-        // Each backend of a service is one series, so backends are what counts against the limit.
+        // The series limit applies to backends instead of services, because each backend has its own series.
         let mut remaining_series = MAX_OBJECTS_PER_KIND;
         let is_within_limit = |service: &&Arc<model::Service>| {
             let has_room = remaining_series > 0;
@@ -150,15 +152,15 @@ impl MetricsSnapshot {
         rows
     }
 
-    fn read_host(&mut self, switch: &Switch) {
+    fn read_dataplane(&mut self, switch: &Switch) {
         let plane = &switch.plane;
-        // If a worker has exited, heddle is about to terminate, so reporting no workers is acceptable.
+        // Reading fails only if a worker has exited. heddle then terminates, so an empty list is acceptable.
         self.workers = workers::View::of(switch).map(|view| view.workers).unwrap_or_default();
-        self.mac_learning = counters::learned(plane.learning());
+        self.mac_learning = counters::sum_learning(plane.learning());
         self.learned_macs = plane.fdb().len();
         self.duplicate_macs = switch.duplicates().rows().count();
         self.multicast_listeners = switch.snooper().rows().count();
-        self.balancing = counters::balanced(plane.balancing());
+        self.balancing = counters::sum_balancing(plane.balancing());
         self.connections_limit = plane.connections().capacity();
         self.dns_queries = plane.names().counters().into();
         self.dns_gauges = plane.names().counters().now();
@@ -188,7 +190,7 @@ impl MetricsSnapshot {
     }
 }
 
-fn network(switch: &Switch, network: &model::Network, endpoints: usize) -> Network {
+fn network_metrics(switch: &Switch, network: &model::Network, endpoints: usize) -> Network {
     let name = &network.spec.name;
     let host_counters = switch.plane.host_counters(network);
     let free_counts = switch.inventory.ipam().left(name);

@@ -8,7 +8,7 @@ use daemon::Kind;
 use daemon::testing::TestDaemon;
 use serde_json::{Value, json};
 
-use super::snapshot::{MetricsSnapshot, Network, Reader};
+use super::snapshot::{Collector, MetricsSnapshot, Network};
 use super::{families, ports};
 use crate::show::counters::{AfXdp, Counts, Xdp};
 use crate::show::peers::Peer;
@@ -77,9 +77,8 @@ fn from_json<T: serde::de::DeserializeOwned>(body: Value) -> T {
     serde_json::from_value(body).unwrap()
 }
 
-/// Returns a page's families, after checking that each has HELP and TYPE before its samples, and no
-/// duplicates.
-fn families_of(page: &str) -> BTreeSet<&str> {
+/// Returns the metric names in Prometheus text, and asserts that each has HELP and TYPE before its samples and that none is repeated.
+fn checked_family_names(page: &str) -> BTreeSet<&str> {
     let (mut families, mut samples) = (BTreeSet::new(), BTreeSet::new());
     let mut lines = page.lines();
     let mut family = "";
@@ -103,9 +102,9 @@ fn families_of(page: &str) -> BTreeSet<&str> {
 }
 
 #[test]
-fn page_has_a_well_formed_family_for_every_metric() {
+fn prometheus_output_is_well_formed_and_has_the_expected_samples() {
     let page = families::render_page(&full_snapshot());
-    let families = families_of(&page);
+    let families = checked_family_names(&page);
     assert!(families.len() > 80, "{families:?}");
     for line in [
         "heddle_port_received_packets_total{port=\"web-1\",network=\"web\"} 257",
@@ -136,7 +135,7 @@ fn grafana_dashboard_uses_only_existing_metrics() {
     let dashboard: Value =
         serde_json::from_str(include_str!("../../../grafana/heddle.json")).unwrap();
     let page = families::render_page(&full_snapshot());
-    let families = families_of(&page);
+    let families = checked_family_names(&page);
     let queries = collect_queries(&dashboard);
     assert!(queries.len() > 25, "{queries:?}");
     for expression in queries {
@@ -150,12 +149,13 @@ fn grafana_dashboard_uses_only_existing_metrics() {
 }
 
 #[test]
-fn metrics_reflect_a_running_daemon() {
+fn metrics_follow_the_creation_of_an_endpoint() {
     let mut fixture = TestDaemon::new(&crate::tests::CONFIG.replace("/24", "/29"));
-    let mut reader = Reader::new();
-    let mut scrape = |fixture: &TestDaemon| families::render_page(&reader.read(&fixture.daemon).0);
+    let mut collector = Collector::new();
+    let mut scrape =
+        |fixture: &TestDaemon| families::render_page(&collector.collect(&fixture.daemon).0);
     let before = scrape(&fixture);
-    families_of(&before);
+    checked_family_names(&before);
     let free_line = "heddle_network_free_addresses{network=\"web\",range=\"10.0.9.0/29\"} 4";
     assert!(before.contains(free_line), "{before}");
     assert!(before.contains("heddle_port_served{port=\"web-1\",network=\"web\"} 1"), "{before}");

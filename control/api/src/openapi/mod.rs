@@ -10,7 +10,7 @@ mod tests;
 
 use serde_json::{Map, Value, json};
 
-use self::operation::JSON;
+use self::operation::JSON_TYPE;
 
 /// Generates the OpenAPI 3.1 document.
 pub fn document() -> Value {
@@ -35,7 +35,7 @@ pub fn document() -> Value {
             "schemas": schemas::components(),
             "responses": { "Refused": {
                 "description": "The request failed.",
-                "content": { JSON: { "schema": { "$ref": "#/components/schemas/Refusal" } } },
+                "content": { JSON_TYPE: { "schema": { "$ref": "#/components/schemas/Refusal" } } },
             } },
         },
     })

@@ -1,8 +1,8 @@
-//! A builder for one OpenAPI operation: a method of a path.
+//! A builder for one OpenAPI operation, which describes one HTTP method on one path.
 
 use serde_json::{Map, Value, json};
 
-pub(super) const JSON: &str = "application/json";
+pub(super) const JSON_TYPE: &str = "application/json";
 
 /// Error statuses of every operation: bad request, forbidden, timeout and body too large.
 const COMMON_ERRORS: &[u16] = &[400, 403, 408, 413];
@@ -30,7 +30,7 @@ impl Operation {
             query_params: Vec::new(),
             body_schema: None,
             success_status: 200,
-            content_type: JSON,
+            content_type: JSON_TYPE,
             response_schema: json!({ "type": "object", "maxProperties": 0 }),
             error_statuses: &[],
         }
@@ -67,15 +67,16 @@ impl Operation {
         let content = json!({ self.content_type: { "schema": self.response_schema } });
         let success =
             (&self.success_status, json!({ "description": "Success.", "content": content }));
-        let error = |status| (status, json!({ "$ref": "#/components/responses/Refused" }));
-        let responses = COMMON_ERRORS.iter().chain(self.error_statuses).map(error).chain([success]);
+        let error_response = |status| (status, json!({ "$ref": "#/components/responses/Refused" }));
+        let responses =
+            COMMON_ERRORS.iter().chain(self.error_statuses).map(error_response).chain([success]);
         let responses: Map<_, _> =
             responses.map(|(status, response)| (status.to_string(), response)).collect();
         let mut json =
             json!({ "operationId": self.id(), "summary": self.summary, "responses": responses });
-        let names =
+        let param_names =
             self.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-        let path_params = names.map(|name| {
+        let path_params = param_names.map(|name| {
             json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } })
         });
         let parameters: Vec<Value> = path_params.chain(self.query_params.iter().cloned()).collect();
@@ -83,7 +84,7 @@ impl Operation {
             json["parameters"] = parameters.into();
         }
         if let Some(body) = &self.body_schema {
-            json["requestBody"] = json!({ "content": { JSON: { "schema": body } } });
+            json["requestBody"] = json!({ "content": { JSON_TYPE: { "schema": body } } });
         }
         json
     }

@@ -1,4 +1,4 @@
-//! The description of every route.
+//! The OpenAPI description of every API route.
 
 use cluster::ipam::allocator::Usage;
 use cluster::{Backup, Recovered, Rotated};
@@ -8,13 +8,13 @@ use diagnostics::explain::{Explanation, Question};
 use serde_json::json;
 
 use super::operation::Operation;
-use super::schemas::{component, object, patch, request, response, unsigned};
+use super::schemas::{object_with, patch_schema, request, response, schema_ref, uint_schema};
 use crate::cluster::{HostRemoval, Join, Leave, Pools, RoleChange, Token};
 use crate::cluster_maintenance::Recover;
 use crate::doctor::{DoctorInput, ProbedPaths};
 use crate::records::{Event, Put, Records};
-use crate::response::JSON_LINES;
-use crate::route::{KINDS, Stop, collection};
+use crate::response::NDJSON_TYPE;
+use crate::route::{KINDS, Stop, segment_and_topic};
 use crate::secrets::Secrets;
 use crate::show::Topic;
 use crate::swarm::{Address, Binding, SubmitResult, SwarmNetwork, Tasks};
@@ -23,14 +23,16 @@ use crate::upgrade::Upgrade;
 pub(super) fn all_operations() -> impl Iterator<Item = Operation> {
     let topics =
         Topic::ALL.into_iter().map(|topic| show_route(topic, &format!("/v1/{}", topic.name())));
-    let groups = [
+    let route_groups = [
         records_routes(),
         cluster_routes(),
         swarm_routes(),
         process_routes(),
         diagnostics_routes(),
     ];
-    topics.chain(KINDS.into_iter().flat_map(object_routes)).chain(groups.into_iter().flatten())
+    topics
+        .chain(KINDS.into_iter().flat_map(object_routes))
+        .chain(route_groups.into_iter().flatten())
 }
 
 fn show_route(topic: Topic, path: &str) -> Operation {
@@ -38,7 +40,7 @@ fn show_route(topic: Topic, path: &str) -> Operation {
     let names_help = "Show the names of containers in place of those of their endpoints.";
     let operation = Operation::new("get", path, &summary)
         .query("names", names_help, json!({ "enum": ["containers"] }))
-        .returns(component(topic.name()));
+        .returns(schema_ref(topic.name()));
     match topic {
         Topic::Fdb
         | Topic::Neighbors
@@ -47,7 +49,7 @@ fn show_route(topic: Topic, path: &str) -> Operation {
         | Topic::Connections
         | Topic::Dns
         | Topic::Flows => {
-            operation.query("limit", "Maximum number of rows. Default: 10000.", unsigned())
+            operation.query("limit", "Maximum number of rows. Default: 10000.", uint_schema())
         }
         Topic::Workers => operation.errors(&[500]),
         _ => operation,
@@ -55,17 +57,17 @@ fn show_route(topic: Topic, path: &str) -> Operation {
 }
 
 fn object_routes(kind: Kind) -> Vec<Operation> {
-    let (segment, topic) = collection(kind);
+    let (segment, topic) = segment_and_topic(kind);
     let (list_path, item_path) = (format!("/v1/{segment}"), format!("/v1/{segment}/{{name}}"));
-    let object_schema = || component(&kind.to_string());
-    let mut new_object = kind.schema().to_json();
+    let object_schema = || schema_ref(&kind.to_string());
+    let mut create_schema = kind.schema().to_json();
     // The API addresses a remote endpoint by name, so its schema must require `name`.
-    if let (Kind::Remote, Some(required)) = (kind, new_object["required"].as_array_mut()) {
+    if let (Kind::Remote, Some(required)) = (kind, create_schema["required"].as_array_mut()) {
         required.push("name".into());
     }
     let mut operations = vec![
         Operation::new("post", &list_path, &format!("Create a persistent {kind}."))
-            .body(new_object)
+            .body(create_schema)
             .with_status(201)
             .returns(object_schema())
             .errors(&[409, 422, 500, 503]),
@@ -73,13 +75,13 @@ fn object_routes(kind: Kind) -> Vec<Operation> {
             .returns(object_schema())
             .errors(&[404]),
         Operation::new("patch", &item_path, &format!("Update one {kind} (RFC 7396)."))
-            .body(patch(kind))
+            .body(patch_schema(kind))
             .returns(object_schema())
             .errors(&[404, 409, 422, 500, 503]),
         Operation::new("delete", &item_path, &format!("Remove one {kind}."))
             .errors(&[404, 409, 500, 503]),
     ];
-    // The other kinds of object need no list route here: the `show` topic with the same path lists them.
+    // Add a list route only if no `show` topic already serves that path.
     if topic.name() != segment {
         operations.push(show_route(topic, &list_path));
     }
@@ -114,7 +116,7 @@ fn cluster_routes() -> Vec<Operation> {
         post("leave", "Leave the cluster.").body(request::<Leave>()),
         post("token", "Get or rotate a role's join token.")
             .body(request::<Token>())
-            .returns(object("token", json!({ "type": "string" }))),
+            .returns(object_with("token", json!({ "type": "string" }))),
         post("appoint", "Promote or demote a host.").body(request::<RoleChange>()),
         post("dismiss", "Remove a host that is permanently gone.").body(request::<HostRemoval>()),
         post("rotate-keys", "Rotate the gossip encryption keys."),
@@ -127,7 +129,7 @@ fn cluster_routes() -> Vec<Operation> {
             .returns(response::<Rotated>()),
         post("pools", "Set the subnet pools for new networks.").body(request::<Pools>()),
         operation("get", "pools", "Get the usage of the cluster's pools.")
-            .returns(object("usage", response::<Vec<Usage>>())),
+            .returns(object_with("usage", response::<Vec<Usage>>())),
         operation("get", "health", "Examine this host's membership, for `heddle doctor`.")
             .returns(response::<doctor::Node>()),
     ]
@@ -152,22 +154,23 @@ fn swarm_routes() -> Vec<Operation> {
 }
 
 fn process_routes() -> Vec<Operation> {
-    let stop = "Stop the daemon; with `detach`, also remove its devices.";
-    let upgrade = "Replace the daemon with a new process without packet loss. Requires root.";
-    let secrets = "Get the keys of all security associations. Requires root.";
+    let stop_summary = "Stop the daemon; with `detach`, also remove its devices.";
+    let upgrade_summary =
+        "Replace the daemon with a new process without packet loss. Requires root.";
+    let secrets_summary = "Get the keys of all security associations. Requires root.";
     vec![
         Operation::new("post", "/v1/reload", "Reload the configuration file.")
             .returns(response::<Reloaded>())
             .errors(&[409, 422, 500]),
-        Operation::new("post", "/v1/stop", stop)
+        Operation::new("post", "/v1/stop", stop_summary)
             .body(request::<Stop>())
             .with_status(202)
-            .returns(object("detach", json!({ "type": "boolean" }))),
-        Operation::new("post", "/v1/upgrade", upgrade)
+            .returns(object_with("detach", json!({ "type": "boolean" }))),
+        Operation::new("post", "/v1/upgrade", upgrade_summary)
             .body(request::<Upgrade>())
             .returns(response::<Report>())
             .errors(&[409]),
-        Operation::new("get", "/v1/secrets", secrets).returns(response::<Secrets>()),
+        Operation::new("get", "/v1/secrets", secrets_summary).returns(response::<Secrets>()),
         Operation::new("get", "/v1/doctor", "Get what heddle needs from its host.")
             .returns(response::<DoctorInput>())
             .errors(&[500]),
@@ -181,15 +184,15 @@ fn diagnostics_routes() -> Vec<Operation> {
     let with_filter = |operation: Operation| {
         operation
             .query("filter", "Conditions that must all match, as for `heddle trace`.", text())
-            .query("count", "Stop after this many packets.", unsigned())
+            .query("count", "Stop after this many packets.", uint_schema())
             .errors(&[409, 500])
     };
-    let trace_line = json!({
+    let trace_schema = json!({
         "type": "object",
         "description": "One packet per line.",
         "properties": {
-            "worker": unsigned(),
-            "steps": { "type": "array", "items": object("step", text()) },
+            "worker": uint_schema(),
+            "steps": { "type": "array", "items": object_with("step", text()) },
             "text": text(),
         },
         "required": ["worker", "steps", "text"],
@@ -201,10 +204,10 @@ fn diagnostics_routes() -> Vec<Operation> {
             .returns(response::<Explanation>())
             .errors(&[422, 500]),
         with_filter(Operation::new("get", "/v1/trace", "Trace packets. One client at a time."))
-            .streams(JSON_LINES, trace_line),
+            .streams(NDJSON_TYPE, trace_schema),
         with_filter(capture.query("port", "A port's name, or `all`.", text()))
-            .query("snaplen", "Maximum bytes per frame.", unsigned())
-            .query("buffer", "Capture buffer size per worker, in bytes.", unsigned())
+            .query("snaplen", "Maximum bytes per frame.", uint_schema())
+            .query("buffer", "Capture buffer size per worker, in bytes.", uint_schema())
             .streams("application/x-pcapng", json!({})),
         Operation::new("delete", "/v1/capture", "End the running capture cleanly.").errors(&[404]),
     ]

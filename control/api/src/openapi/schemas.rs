@@ -11,14 +11,14 @@ use crate::show::Topic;
 
 /// The schemas that several operations share, by name.
 pub(super) fn components() -> Map<String, Value> {
-    let view = |topic: Topic| to_json(topic.schema(generator(Contract::Serialize)));
-    let topics = Topic::ALL.map(|topic| (capitalise(topic.name()), view(topic)));
+    let view_schema = |topic: Topic| to_json(topic.schema(generator(Contract::Serialize)));
+    let topics = Topic::ALL.map(|topic| (capitalise(topic.name()), view_schema(topic)));
     let kinds = KINDS.map(|kind| (capitalise(&kind.to_string()), object_schema(kind.schema())));
-    topics.into_iter().chain(kinds).chain([("Refusal".to_owned(), error_body())]).collect()
+    topics.into_iter().chain(kinds).chain([("Refusal".to_owned(), error_schema())]).collect()
 }
 
 /// A `$ref` to the shared schema of a `show` topic or of a kind of object.
-pub(super) fn component(name: &str) -> Value {
+pub(super) fn schema_ref(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{}", capitalise(name)) })
 }
 
@@ -31,31 +31,31 @@ pub(super) fn request<T: JsonSchema>() -> Value {
     to_json(generator(Contract::Deserialize).into_root_schema_for::<T>())
 }
 
-pub(super) fn object(key: &str, value: Value) -> Value {
+pub(super) fn object_with(key: &str, value: Value) -> Value {
     json!({ "type": "object", "properties": { key: value }, "required": [key] })
 }
 
-pub(super) fn unsigned() -> Value {
+pub(super) fn uint_schema() -> Value {
     json!({ "type": "integer", "minimum": 0 })
 }
 
-/// A merge patch of an object: every key is optional, and `null` restores its default.
-pub(super) fn patch(kind: Kind) -> Value {
+/// The schema of a JSON merge patch for a kind of object: every key is optional, and `null` restores its default.
+pub(super) fn patch_schema(kind: Kind) -> Value {
     let mut json = kind.schema().to_json();
     json["required"] = json!([]);
     for value in json["properties"].as_object_mut().into_iter().flat_map(Map::values_mut) {
         *value = json!({ "anyOf": [value.take(), { "type": "null" }] });
     }
     if kind == Kind::Service {
-        let changes =
+        let changes_schema =
             json!({ "type": "object", "description": "The backends to change, by name." });
         let variants = json["properties"]["backends"]["anyOf"].as_array_mut();
-        variants.into_iter().for_each(|variants| variants.push(changes.clone()));
+        variants.into_iter().for_each(|variants| variants.push(changes_schema.clone()));
     }
     json
 }
 
-fn error_body() -> Value {
+fn error_schema() -> Value {
     json!({
         "type": "object",
         "properties": {

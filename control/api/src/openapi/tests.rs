@@ -14,9 +14,9 @@ const CONFIG: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets 
                     [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/24\"]\n\
                     [cluster]\nlisten = \"127.0.0.67:46768\"\n";
 
-/// Calls that create an object of each kind. A call is a method, a path below `/v1/` and a body. An
-/// object's name is in braces.
-const CREATING_CALLS: &[&str] = &[
+/// Calls that create, read and update an object of each kind. Each is `METHOD PATH [BODY]`, with the path relative to `/v1/` and object
+/// names in braces.
+const SETUP_CALLS: &[&str] = &[
     r#"post networks {"name": "n", "driver": "bridge", "subnets": "10.8.0.0/24"}"#,
     "get networks/{n}",
     r#"patch networks/{n} {"isolated": false, "mtu": null}"#,
@@ -90,15 +90,14 @@ fn every_route_matches_the_openapi_document() {
     with_server(CONFIG, async |client, _| {
         let topics =
             Topic::ALL.map(|topic| format!("get {}?limit=1&names=containers", topic.name()));
-        for line in
-            [CREATING_CALLS, &topics.each_ref().map(String::as_str), SUCCESSFUL_CALLS].concat()
+        for line in [SETUP_CALLS, &topics.each_ref().map(String::as_str), SUCCESSFUL_CALLS].concat()
         {
-            let status = call(&document, &client, line, &mut tested_routes).await;
+            let status = validated_call(&document, &client, line, &mut tested_routes).await;
             assert!((200..300).contains(&status), "{line}: {status}");
         }
         for &(line, expected) in FAILING_CALLS {
             assert_eq!(
-                call(&document, &client, line, &mut tested_routes).await,
+                validated_call(&document, &client, line, &mut tested_routes).await,
                 expected,
                 "{line}"
             );
@@ -122,7 +121,7 @@ fn every_route_matches_the_openapi_document() {
 }
 
 /// Makes a call, validates its request and response against the document, and records its route.
-async fn call(
+async fn validated_call(
     document: &Value,
     client: &Client,
     line: &str,
@@ -130,7 +129,7 @@ async fn call(
 ) -> u16 {
     let mut words = line.splitn(3, ' ');
     let [method, target, body] = [(); 3].map(|()| words.next().unwrap_or_default());
-    // The first braces hold the object's name.
+    // Replace the object's name, which is in the first pair of braces, with `{name}` to get the OpenAPI path.
     let path = &match target.split_once('{').zip(target.split_once('}')) {
         Some(((before, _), (_, after))) => format!("/v1/{before}{{name}}{after}"),
         None => format!("/v1/{}", target.split('?').next().unwrap()),
@@ -159,7 +158,7 @@ async fn call(
 
 fn assert_valid(document: &Value, schema: &Value, value: &Value, path: &str) {
     assert!(schema.is_object(), "{path}: no schema for {value}");
-    // The schema may refer to shared components.
+    // Include the document's components, so that `$ref`s in the schema resolve.
     let schema = json!({ "allOf": [schema], "components": document["components"] });
     let validator = jsonschema::draft202012::new(&schema).unwrap();
     let errors: Vec<String> =

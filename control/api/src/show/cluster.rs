@@ -68,7 +68,7 @@ pub struct Convergence {
 }
 
 impl Convergence {
-    fn of(delays: impl Iterator<Item = Duration>, unreached: u64) -> Self {
+    fn from_delays(delays: impl Iterator<Item = Duration>, unreached: u64) -> Self {
         let mut delays_us: Vec<_> =
             delays.map(|delay| u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)).collect();
         delays_us.sort_unstable();
@@ -107,7 +107,7 @@ impl View {
         let local_member = members.iter().find(|member| member.fingerprint == local_fingerprint);
         let host = local_member.map(|member| member.host);
         let convergence =
-            Convergence::of(daemon.delays_of_cluster(), daemon.unreached_in_cluster());
+            Convergence::from_delays(daemon.delays_of_cluster(), daemon.unreached_in_cluster());
         Self { host, members, refused: daemon.refused_by_cluster(), convergence }
     }
 
@@ -117,7 +117,7 @@ impl View {
         let voters = self.members.iter().filter(|member| member.decides);
         let (dead, live): (Vec<_>, Vec<_>) = voters.partition(|member| is_dead(member));
         let has_quorum = live.len() > dead.len();
-        let role = |member: &Member| match (member.role, member.decides, member.leads) {
+        let role_cell = |member: &Member| match (member.role, member.decides, member.leads) {
             (Role::Worker, false, _) => "worker",
             (Role::Worker, true, _) => "worker (demoting)",
             (Role::Manager, false, _) => "manager (promoting)",
@@ -125,13 +125,15 @@ impl View {
             (Role::Manager, true, false) => "manager",
             (Role::Manager, true, true) => "manager, leader",
         };
-        let marker = |host| if self.host == Some(host) { " (this host)" } else { "" };
-        let since = |time: Option<u64>| time.map_or(String::new(), |time| format!(" {time}s"));
-        Table::of(&self.members, "this host is not in a cluster")
+        let local_marker = |host| if self.host == Some(host) { " (this host)" } else { "" };
+        let age_suffix = |time: Option<u64>| time.map_or(String::new(), |time| format!(" {time}s"));
+        Table::builder(&self.members, "this host is not in a cluster")
             .left("host", |member| member.host)
-            .left("name", |member| format!("{}{}", member.name, marker(member.host)))
-            .left("role", role)
-            .left("state", |member| format!("{}{}", member.state.name(), since(member.state_for)))
+            .left("name", |member| format!("{}{}", member.name, local_marker(member.host)))
+            .left("role", role_cell)
+            .left("state", |member| {
+                format!("{}{}", member.state.name(), age_suffix(member.state_for))
+            })
             .left("address", |member| member.address)
             .left("fingerprint", |member| member.fingerprint)
             .build()
@@ -144,7 +146,8 @@ mod tests {
 
     #[test]
     fn convergence_summary_reports_median_and_maximum_delay() {
-        let convergence = Convergence::of([3, 1, 2].map(Duration::from_millis).into_iter(), 0);
+        let convergence =
+            Convergence::from_delays([3, 1, 2].map(Duration::from_millis).into_iter(), 0);
         assert_eq!((convergence.median_us, convergence.slowest_us), (2_000, 3_000));
     }
 }

@@ -64,7 +64,7 @@ impl View {
         let network_names = switch.inventory.model().segments();
         let tables = switch.plane.tables();
         let to_row = |(entry, phase): (pipelines::tables::conntrack::Connection, Phase)| {
-            // For an egress connection, the table stores the external host as the client.
+            // For a connection to an external host, conntrack stores client and backend swapped.
             let (client, backend) = match tables.is_turned(&entry) {
                 true => (entry.backend, entry.client),
                 false => (entry.client, entry.backend),
@@ -79,9 +79,9 @@ impl View {
             }
         };
         let (mut connections, mut omitted) = (Vec::new(), 0);
-        let mut counts: HashMap<Neighbor, usize> = HashMap::new();
+        let mut client_counts: HashMap<Neighbor, usize> = HashMap::new();
         for entry in table.iter(now) {
-            *counts.entry(tables.client_of(&entry.0)).or_default() += 1;
+            *client_counts.entry(tables.client_of(&entry.0)).or_default() += 1;
             if connections.len() < limit {
                 connections.push(to_row(entry));
             } else {
@@ -93,7 +93,7 @@ impl View {
             address: client.address.into(),
             connections,
         };
-        let mut clients: Vec<_> = counts.into_iter().map(to_client_row).collect();
+        let mut clients: Vec<_> = client_counts.into_iter().map(to_client_row).collect();
         clients.sort_unstable_by(|a, b| {
             (b.connections, &a.network, a.address).cmp(&(a.connections, &b.network, b.address))
         });
@@ -103,7 +103,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let table = Table::of(&self.connections, "no connections")
+        let table = Table::builder(&self.connections, "no connections")
             .left("network", |entry| &entry.network)
             .left("protocol", |entry| &entry.protocol)
             .left("client", |entry| entry.client)

@@ -15,8 +15,8 @@ use switch::plane::{Port, XskStats, sum};
 use super::descriptions;
 use super::table::{Align, Table};
 
-/// A port or tunnel counter: the metric's name after `port_` or `peer_`, the name in `show counters`,
-/// and an accessor for the value, if there is one.
+/// A port or tunnel counter: its metric name without the `port_` or `peer_` prefix, its name in `show counters`, and a getter that returns
+/// `None` if the port lacks this counter.
 pub(crate) type PortCounter = (&'static str, &'static str, fn(&Counts) -> Option<u64>);
 
 pub(crate) const PORT_COUNTERS: [PortCounter; 17] = [
@@ -150,11 +150,11 @@ impl View {
         let model = switch.inventory.model();
         let ports = switch.ports.iter().map(|(_, port)| (port.label(model), port_counts_of(port)));
         let peers =
-            model.peers.values().map(|peer| (peer.spec.name.clone(), of_peer(switch, peer)));
+            model.peers.values().map(|peer| (peer.spec.name.clone(), peer_counts(switch, peer)));
         Self {
             ports: ports.chain(peers).collect(),
-            learning: learned(switch.plane.learning()),
-            balancing: balanced(switch.plane.balancing()),
+            learning: sum_learning(switch.plane.learning()),
+            balancing: sum_balancing(switch.plane.balancing()),
             stations: switch.plane.fdb().len(),
             meanings: descriptions::by_counter(),
         }
@@ -165,7 +165,7 @@ impl View {
         use Align::{Count, Left};
         let columns = [("counter", Left), ("value", Count), ("description", Left)];
         let mut table = Table::new(&columns, "all counters are zero");
-        let mut add = |port: &str, name: String, value: u64| {
+        let mut add_row = |port: &str, name: String, value: u64| {
             if value > 0 {
                 let description = self.meanings.get(&name).cloned().unwrap_or_default();
                 table.row([format!("{port}{name}"), value.to_string(), description]);
@@ -173,21 +173,21 @@ impl View {
         };
         for (port, counts) in &self.ports {
             let port = format!("port.{port}.");
-            counts.named().into_iter().for_each(|(name, value)| add(&port, name, value));
+            counts.named_values().into_iter().for_each(|(name, value)| add_row(&port, name, value));
         }
-        for (name, value) in self.learning.named() {
-            add("", format!("learning.{name}"), value);
+        for (name, value) in self.learning.named_values() {
+            add_row("", format!("learning.{name}"), value);
         }
-        for (name, value) in self.balancing.named() {
-            add("", format!("balancing.{name}"), value);
+        for (name, value) in self.balancing.named_values() {
+            add_row("", format!("balancing.{name}"), value);
         }
-        add("", "stations".to_owned(), u64::try_from(self.stations).unwrap_or(u64::MAX));
+        add_row("", "stations".to_owned(), u64::try_from(self.stations).unwrap_or(u64::MAX));
         table
     }
 }
 
 impl Counts {
-    fn named(&self) -> Vec<(String, u64)> {
+    fn named_values(&self) -> Vec<(String, u64)> {
         let counters = PORT_COUNTERS.map(|(_, name, get)| Some((name.to_owned(), get(self)?)));
         let drops = self.drops.iter().map(|(reason, &value)| (format!("drops.{reason}"), value));
         counters.into_iter().flatten().chain(drops).collect()
@@ -195,7 +195,7 @@ impl Counts {
 }
 
 impl Learned {
-    pub(crate) fn named(&self) -> [(&'static str, u64); 5] {
+    pub(crate) fn named_values(&self) -> [(&'static str, u64); 5] {
         [
             ("learned", self.learned),
             ("moved", self.moved),
@@ -207,7 +207,7 @@ impl Learned {
 }
 
 impl Balanced {
-    pub(crate) fn named(&self) -> [(&'static str, u64); 5] {
+    pub(crate) fn named_values(&self) -> [(&'static str, u64); 5] {
         [
             ("begun", self.begun),
             ("other_ports", self.other_ports),
@@ -223,7 +223,7 @@ pub(crate) fn port_counts_of(port: &Port) -> Counts {
     Counts { xdp, af_xdp, ..counts(&port.counters) }
 }
 
-pub(crate) fn of_peer(switch: &Switch, peer: &model::Peer) -> Counts {
+pub(crate) fn peer_counts(switch: &Switch, peer: &model::Peer) -> Counts {
     counts(switch.plane.tunnel_counters(peer.id).map_or(&[], Vec::as_slice))
 }
 
@@ -266,7 +266,7 @@ impl From<XskStats> for AfXdp {
 }
 
 /// Sums the workers' load-balancing counters.
-pub(crate) fn balanced(workers: &[Arc<Balancing>]) -> Balanced {
+pub(crate) fn sum_balancing(workers: &[Arc<Balancing>]) -> Balanced {
     let total =
         |counter: fn(&Balancing) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
     Balanced {
@@ -279,7 +279,7 @@ pub(crate) fn balanced(workers: &[Arc<Balancing>]) -> Balanced {
 }
 
 /// Sums the workers' MAC learning counters.
-pub(crate) fn learned(workers: &[Arc<Learning>]) -> Learned {
+pub(crate) fn sum_learning(workers: &[Arc<Learning>]) -> Learned {
     let total =
         |counter: fn(&Learning) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
     Learned {
@@ -324,13 +324,15 @@ mod tests {
 
     #[test]
     fn every_counter_has_a_description() {
-        let learned = Learned::default().named().map(|(name, _)| format!("learning.{name}"));
-        let balanced = Balanced::default().named().map(|(name, _)| format!("balancing.{name}"));
+        let learning_names =
+            Learned::default().named_values().map(|(name, _)| format!("learning.{name}"));
+        let balancing_names =
+            Balanced::default().named_values().map(|(name, _)| format!("balancing.{name}"));
         let names = PORT_COUNTERS
             .map(|(_, name, _)| name.to_owned())
             .into_iter()
-            .chain(learned)
-            .chain(balanced);
+            .chain(learning_names)
+            .chain(balancing_names);
         for name in names.chain(["stations".to_owned()]) {
             assert!(descriptions::by_counter()[&name].ends_with('.'), "{name}");
         }

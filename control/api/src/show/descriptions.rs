@@ -68,8 +68,8 @@ const DESCRIPTIONS: [(&str, &str); 28] = [
     ("stations", "Current number of learned MAC addresses."),
 ];
 
-/// The description of a counter other than a drop reason.
-pub(crate) fn of(name: &str) -> &'static str {
+/// The description of the counter `name`; empty for drop reasons and unknown names.
+pub(crate) fn lookup(name: &str) -> &'static str {
     DESCRIPTIONS.iter().find(|(key, _)| *key == name).map_or("", |(_, description)| description)
 }
 

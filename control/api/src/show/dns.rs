@@ -64,8 +64,8 @@ impl View {
     /// Builds the view, with at most `limit` names.
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let mut entries = dns::list(switch.inventory.model());
-        let name = |(network, name, addresses)| Name { network, name, addresses };
-        let mut names: Vec<Name> = entries.by_ref().take(limit).map(name).collect();
+        let to_row = |(network, name, addresses)| Name { network, name, addresses };
+        let mut names: Vec<Name> = entries.by_ref().take(limit).map(to_row).collect();
         names.sort();
         let counters = switch.plane.names().counters();
         let [cached, under_way, containers] = counters.now();
@@ -75,7 +75,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let table = Table::of(&self.names, "no names")
+        let table = Table::builder(&self.names, "no names")
             .left("network", |row| &row.network)
             .left("name", |row| &row.name)
             .left("addresses", |row| {

@@ -56,7 +56,7 @@ impl View {
     /// Formats the reasons with a non-zero count for the terminal.
     pub fn table(&self) -> Table {
         let format_entry = |entry: &AtPort| format!("{} ({})", entry.port, entry.count);
-        Table::of(self.drops.iter().filter(|drop| drop.count > 0), "nothing was dropped")
+        Table::builder(self.drops.iter().filter(|drop| drop.count > 0), "nothing was dropped")
             .left("reason", |drop| &drop.reason)
             .count("count", |drop| drop.count)
             .left("ports", |drop| Vec::from_iter(drop.ports.iter().map(format_entry)).join(", "))

@@ -59,7 +59,7 @@ impl View {
     pub fn of(switch: &Switch) -> Self {
         let now = switch.plane.now().tick();
         let mut duplicates: Vec<_> =
-            switch.duplicates().rows().map(|row| Duplicate::of(row, now)).collect();
+            switch.duplicates().rows().map(|row| Duplicate::from_row(row, now)).collect();
         duplicates.sort();
         let missed = switch.plane.duplicates().map(|events| events.missed()).sum();
         Self { duplicates, missed }
@@ -67,7 +67,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let table = Table::of(&self.duplicates, "no duplicate MAC addresses")
+        let table = Table::builder(&self.duplicates, "no duplicate MAC addresses")
             .left("network", |row| &row.network)
             .left("mac", |row| &row.mac)
             .left("home port", |row| or_dash(row.belongs.as_ref()))
@@ -89,7 +89,7 @@ impl View {
 }
 
 impl Duplicate {
-    fn of(row: &Row, now: Tick) -> Self {
+    fn from_row(row: &Row, now: Tick) -> Self {
         let (state, held) = match row.outcome {
             Outcome::Moved => (State::Moved, None),
             Outcome::Damped(until) => (State::Damped, Some(now.age(until)).filter(|&s| s > 0)),

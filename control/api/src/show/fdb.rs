@@ -62,7 +62,7 @@ impl View {
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
         let kind_text = |kind| if kind == Kind::Learned { "learned" } else { "configured" };
-        Table::of(&self.fdb, "no MAC addresses")
+        Table::builder(&self.fdb, "no MAC addresses")
             .left("network", |entry| &entry.network)
             .left("mac", |entry| &entry.mac)
             .left("port", |entry| &entry.port)
@@ -84,15 +84,16 @@ fn configured_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
         kind: Kind::Configured,
         age: None,
     };
-    let local = model.members().filter(|endpoint| endpoint.segment != SegmentId::NONE);
-    let local = local.map(move |local| entry(&local.spec.network, local.mac, &local.spec.name));
+    let local_endpoints = model.members().filter(|endpoint| endpoint.segment != SegmentId::NONE);
+    let local_entries =
+        local_endpoints.map(move |local| entry(&local.spec.network, local.mac, &local.spec.name));
     let remotes = model.remotes.values();
-    local.chain(
+    local_entries.chain(
         remotes.map(move |remote| entry(&remote.spec.network, remote.mac, &remote.spec.peer)),
     )
 }
 
-/// The learned MAC entries, except stale ones from a previous user of the same port number, which await removal.
+/// The learned MAC entries, except stale ones that were learned on a removed port whose ID has since been reused.
 fn learned_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     let networks = switch.inventory.model().segments();
     let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();

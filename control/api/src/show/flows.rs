@@ -67,10 +67,13 @@ impl View {
         let port_name = |fields: &Fields| name_of_port(devices.end(&tables, fields)?.0);
         let rows = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port).ok());
         view.ports = rows.filter_map(|row| name_of_port(row.port)).collect();
-        let live =
+        let live_flows =
             || sweeper.table().entries().filter(|entry| entry.is_live() && !entry.is_lookup());
-        view.total = live().count();
-        view.flows = live().filter_map(|entry| Flow::of(entry, port_name)).take(limit).collect();
+        view.total = live_flows().count();
+        view.flows = live_flows()
+            .filter_map(|entry| Flow::from_entry(entry, port_name))
+            .take(limit)
+            .collect();
         view
     }
 
@@ -79,7 +82,7 @@ impl View {
         if let Some(reason) = &self.unavailable {
             return format!("no flows are offloaded: {reason}\n");
         }
-        let table = Table::of(&self.flows, "no flows")
+        let table = Table::builder(&self.flows, "no flows")
             .left("from", |flow| &flow.from)
             .left("to", |flow| &flow.to)
             .left("protocol", |flow| &flow.protocol)
@@ -95,7 +98,7 @@ impl View {
 }
 
 impl Flow {
-    fn of(entry: Entry<'_>, name: impl Fn(&Fields) -> Option<String>) -> Option<Self> {
+    fn from_entry(entry: Entry<'_>, name: impl Fn(&Fields) -> Option<String>) -> Option<Self> {
         let decision @ Decision { matched, result, .. } = entry.decision();
         let to_flow_end = |socket: SocketAddr| FlowEnd {
             address: socket.ip(),
@@ -114,8 +117,8 @@ impl Flow {
 }
 
 fn format_ends(ends: [FlowEnd; 2]) -> String {
-    let text = |FlowEnd { address, port }| {
+    let format_end = |FlowEnd { address, port }| {
         port.map_or_else(|| address.to_string(), |port| SocketAddr::new(address, port).to_string())
     };
-    ends.map(text).join(" > ")
+    ends.map(format_end).join(" > ")
 }

@@ -80,7 +80,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        Table::of(&self.groups, "no listeners: no network uses multicast snooping")
+        Table::builder(&self.groups, "no listeners: no network uses multicast snooping")
             .left("network", |row| &row.network)
             .left("group", |row| row.group.as_deref().unwrap_or("all"))
             .left("port", |row| &row.port)

@@ -58,7 +58,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let table = Table::of(&self.peers, "no keys negotiated with any peer")
+        let table = Table::builder(&self.peers, "no keys negotiated with any peer")
             .left("peer", |peer| &peer.name)
             .left("cipher", |peer| or_dash(peer.cipher.as_ref()))
             .right("age", |peer| seconds_cell(peer.age))

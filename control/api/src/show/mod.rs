@@ -35,8 +35,8 @@ use self::Shown::{Counts, Text};
 
 pub use table::{Align, Table};
 
-/// Declares each topic once: its variant, the module that has its name and its `View`, and how that
-/// view is formatted for the terminal.
+/// Declares the topics of `heddle show`: for each, the enum variant, the module that holds its `View` and gives it its name, and its
+/// terminal formatter.
 macro_rules! topics {
     ($($(#[$doc:meta])+ $topic:ident($module:ident) => $format:expr,)+) => {
         /// A topic of `heddle show`.
@@ -117,7 +117,7 @@ topics! {
 }
 
 impl Topic {
-    /// The topic of this name.
+    /// Looks up a topic by its name on the command line.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|topic| topic.name() == name)
     }

@@ -42,7 +42,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        Table::of(&self.neighbors, "no neighbours: there is no overlay network")
+        Table::builder(&self.neighbors, "no neighbours: there is no overlay network")
             .left("network", |neighbor| &neighbor.network)
             .left("address", |neighbor| &neighbor.address)
             .left("mac", |neighbor| &neighbor.mac)
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_show_their_endpoint_or_peer() {
+    fn neighbor_table_lists_the_local_endpoint_or_peer_of_each_overlay_address() {
         let text = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                     [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
                     [[network]]\nname = \"web\"\ndriver = \"overlay\"\nsubnets = [\"10.0.9.0/24\"]\n\

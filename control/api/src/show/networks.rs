@@ -84,11 +84,12 @@ impl View {
                 network.origin == Origin::Api && daemon.definition(name).is_some();
             let origin = if is_cluster_managed { Origin::Cluster } else { network.origin };
             let mut row = row(&network.spec, origin, endpoint_count(name));
-            let host = &daemon.switch().host_network;
+            let host_network = &daemon.switch().host_network;
             for (subnet_row, subnet) in row.subnets.iter_mut().zip(&network.spec.subnets) {
-                let conflict =
-                    host.conflict(name, subnet.prefix).map(|reason| format!("no: {reason}"));
-                let route = host.has_route(name, subnet.prefix).then(|| "yes".to_owned());
+                let conflict = host_network
+                    .conflict(name, subnet.prefix)
+                    .map(|reason| format!("no: {reason}"));
+                let route = host_network.has_route(name, subnet.prefix).then(|| "yes".to_owned());
                 subnet_row.host_route = route.or(conflict);
             }
             row
@@ -111,7 +112,7 @@ impl View {
         let join_subnets = |network: &Network, field: fn(&Subnet) -> Option<&str>| {
             or_dash(Some(Vec::from_iter(network.subnets.iter().filter_map(field)).join(" ")))
         };
-        Table::of(&self.networks, "no networks")
+        Table::builder(&self.networks, "no networks")
             .left("network", |network| &network.name)
             .left("origin", |network| &network.origin)
             .left("driver", |network| &network.driver)
@@ -126,7 +127,7 @@ impl View {
 }
 
 impl Network {
-    /// The parent and its VLANs: `eth1`, `eth1 vlan 10`, or `eth1 vlans 10 20 native 1`.
+    /// Formats the parent device and its VLANs: `eth1`, `eth1 vlan 10`, or `eth1 vlans 10 20 native 1`.
     fn parent_cell(&self) -> Option<String> {
         let mut text = self.parent.clone()?;
         let is_trunk = self.vlans.iter().any(|vlan| vlan.tagged);
@@ -139,13 +140,14 @@ impl Network {
     }
 
     fn flags_cell(&self) -> String {
-        let labels = [
+        let flag_labels = [
             (self.encrypted, "encrypted"),
             (self.internal, "internal"),
             (self.isolated, "isolated"),
             (!self.anti_spoof, "any source"),
         ];
-        let flags = labels.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| (*word).to_owned());
+        let flags =
+            flag_labels.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| (*word).to_owned());
         let unrouted_subnets = self.subnets.iter().filter_map(|subnet| {
             let reason = subnet.host_route.as_ref()?.strip_prefix("no: ")?;
             Some(format!("no host route to {}: {reason}", subnet.prefix))
@@ -173,7 +175,7 @@ fn vlans(parent: Option<&Parent>) -> Vec<Vlan> {
 }
 
 fn row(spec: &config::Network, origin: Origin, endpoints: usize) -> Network {
-    let subnet = |subnet: &config::Subnet| Subnet {
+    let subnet_row = |subnet: &config::Subnet| Subnet {
         prefix: subnet.prefix.to_string(),
         gateway: subnet.gateway.map(|gateway| gateway.to_string()),
         range: subnet.range.to_string(),
@@ -185,7 +187,7 @@ fn row(spec: &config::Network, origin: Origin, endpoints: usize) -> Network {
         driver: spec.driver.to_string(),
         parent: spec.parent.as_ref().map(|parent| parent.device.clone()),
         vlans: vlans(spec.parent.as_ref()),
-        subnets: spec.subnets.iter().map(subnet).collect(),
+        subnets: spec.subnets.iter().map(subnet_row).collect(),
         gateway_mac: gateway_mac(spec).to_string(),
         mtu: spec.mtu.bytes(),
         encrypted: spec.is_encrypted(),

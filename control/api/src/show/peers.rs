@@ -53,18 +53,19 @@ impl View {
     /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
         let model = switch.inventory.model();
-        let mut endpoints: HashMap<PortId, usize> = HashMap::new();
+        let mut remote_counts: HashMap<PortId, usize> = HashMap::new();
         for remote in model.remotes.values() {
-            *endpoints.entry(remote.peer).or_default() += 1;
+            *remote_counts.entry(remote.peer).or_default() += 1;
         }
-        let endpoints = |peer: &ModelPeer| endpoints.get(&peer.id).copied().unwrap_or_default();
+        let remote_count =
+            |peer: &ModelPeer| remote_counts.get(&peer.id).copied().unwrap_or_default();
         let names = model.segments();
         let peer_row = |peer: &ModelPeer| {
-            let row = with_counters(switch, peer);
+            let row = peer_status(switch, peer);
             Peer {
                 networks: peer.segments.iter().filter_map(|s| names.get(s).cloned()).collect(),
-                endpoints: endpoints(peer),
-                reason: row.reason.or_else(|| blocked_tunnels(model.avoidance_of(&row.name)?)),
+                endpoints: remote_count(peer),
+                reason: row.reason.or_else(|| blocked_tunnels(model.peer_avoidance(&row.name)?)),
                 ..row
             }
         };
@@ -73,7 +74,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        Table::of(&self.peers, "no peers")
+        Table::builder(&self.peers, "no peers")
             .left("peer", |peer| &peer.name)
             .left("address", |peer| &peer.address)
             .left("networks", |peer| peer.networks.join(" "))
@@ -105,7 +106,7 @@ impl Peer {
     }
 }
 
-/// A message that names the blocked tunnel protocols, if a blocked tunnel is why load balancing avoids the peer's backends.
+/// If load balancing avoids a peer because its tunnels are blocked, returns a message that names their protocols.
 fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
     let tunnels = match avoidance {
         Avoidance::Tunnels { vxlan: true, esp: true } => "VXLAN or ESP",
@@ -116,8 +117,8 @@ fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
     Some(format!("no answer over {tunnels}: backends avoided"))
 }
 
-/// A peer's row with its path state and tunnel counters, but without its networks and endpoints.
-pub(crate) fn with_counters(switch: &Switch, peer: &ModelPeer) -> Peer {
+/// Builds a peer's row with path state and tunnel counters. The `networks` and `endpoints` fields are left empty.
+pub(crate) fn peer_status(switch: &Switch, peer: &ModelPeer) -> Peer {
     let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
     let route = switch.ways().way(peer.id);
     let underlay = switch.inventory.model().underlay.as_ref();

@@ -68,7 +68,8 @@ pub enum State {
 impl View {
     /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
-        Self { ports: switch.ports.iter().map(|(_, port)| row(switch, port)).collect() }.sorted()
+        Self { ports: switch.ports.iter().map(|(_, port)| port_row(switch, port)).collect() }
+            .sorted()
     }
 
     pub(super) fn sorted(mut self) -> Self {
@@ -78,7 +79,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        Table::of(&self.ports, "no ports")
+        Table::builder(&self.ports, "no ports")
             .left("port", |port| &port.name)
             .left("network", |port| &port.network)
             .left("origin", |port| &port.origin)
@@ -126,7 +127,7 @@ pub(super) fn origin(origin: Origin) -> String {
     .to_owned()
 }
 
-fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
+fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
     let (state, reason) = match &port.device {
         Device::Waiting { reason, .. } => (State::Waiting, Some(reason.clone())),
         Device::Tap { .. } | Device::Driven { .. } | Device::Memory(_) => {
@@ -139,7 +140,7 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
     };
     let row = Port {
         name: port.label(switch.inventory.model()),
-        network: networks(&port.owner, switch.inventory.model()),
+        network: network_names(&port.owner, switch.inventory.model()),
         device: port.device_name(),
         state,
         reason,
@@ -154,7 +155,7 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
     };
     let as_uplink = |row| Port { origin: "network".to_owned(), kind: "uplink".to_owned(), ..row };
     match &port.owner {
-        // This endpoint is heddle's port in a Linux bridge.
+        // The names differ only for heddle's port in a Linux bridge, which is shown as an uplink.
         Owner::Endpoint(endpoint) if row.name != endpoint.spec.name => {
             as_uplink(Port { mac: endpoint.mac.to_string(), ..row })
         }
@@ -176,7 +177,7 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
 }
 
 /// The network of a port, or all networks of an uplink.
-pub(crate) fn networks(owner: &Owner, model: &Model) -> String {
+pub(crate) fn network_names(owner: &Owner, model: &Model) -> String {
     match owner {
         Owner::Endpoint(endpoint) => endpoint.spec.network.clone(),
         Owner::Uplink(uplink) => {

@@ -76,7 +76,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        Table::of(&self.rules, "no access rules: everything is allowed")
+        Table::builder(&self.rules, "no access rules: everything is allowed")
             .left("network", |row| &row.network)
             .left("endpoint", |row| row.endpoint.as_deref().unwrap_or("all"))
             .right("number", |row| row.number)

@@ -44,7 +44,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        Table::of(&self.sas, "no security associations")
+        Table::builder(&self.sas, "no security associations")
             .left("peer", |sa| &sa.peer)
             .left("direction", |sa| &sa.direction)
             .left("spi", |sa| &sa.spi)

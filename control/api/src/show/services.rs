@@ -92,7 +92,7 @@ impl View {
         view
     }
 
-    /// Builds the view of some services, without connection counts.
+    /// Builds the view of `services`, with all connection counts at zero.
     pub(crate) fn of_services<'s>(
         switch: &Switch,
         services: impl Iterator<Item = &'s Arc<Service>>,
@@ -101,7 +101,7 @@ impl View {
         Self { services: services.flat_map(|service| builder.listeners(service)).collect() }
     }
 
-    /// Adds these conntrack entries to the backends' connection counts.
+    /// Adds the open connections among conntrack's `entries` to the backends' connection counts.
     pub fn count(&mut self, entries: impl Iterator<Item = (Connection, Phase)>) {
         let live_entries = entries.filter(|(_, phase)| !phase.is_over());
         self.count_sockets(live_entries.map(|(entry, _)| {
@@ -109,13 +109,13 @@ impl View {
         }));
     }
 
-    /// Adds connections to the backends' counts. Each is given by its segment and protocol, service socket and backend socket. A
-    /// connection to a published port at an unlisted host address is counted in that port's first row with the same backend.
+    /// Counts connections per backend. Each item is ((segment, protocol), service address, backend address). A connection to a published
+    /// port at a host address without its own row is counted in the first row for that port and backend.
     fn count_sockets(
         &mut self,
         connections: impl Iterator<Item = ((SegmentId, u8), SocketAddr, SocketAddr)>,
     ) {
-        // In a port range, the offset from the service's port to the backend's port is constant, so it can be part of the key.
+        // Key by the difference between backend port and service port, which is the same for all ports of a range.
         let key_of = |conntrack_key, service: SocketAddr, backend: SocketAddr| {
             (conntrack_key, backend.ip(), backend.port().wrapping_sub(service.port()))
         };
@@ -152,7 +152,7 @@ impl View {
             let backends = listener.backends.iter().map(Some).chain(placeholder);
             backends.map(move |backend| (listener, backend))
         });
-        Table::of(rows, "no services")
+        Table::builder(rows, "no services")
             .left("network", |(listener, _)| &listener.network)
             .left("service", |(listener, _)| &listener.service)
             .left("origin", |(listener, _)| listener.origin_cell())
@@ -171,7 +171,7 @@ impl View {
 }
 
 impl Listener {
-    /// Formats this listener's address, or a backend's, with the last port if it is a range.
+    /// Formats `first`, an address of this listener or of a backend, as `IP:PORT`, or as `IP:FIRST-LAST` for a port range.
     pub fn with_range(&self, first: SocketAddr) -> String {
         match self.port_count {
             Some(_) => format!("{first}-{}", self.last_port(first)),
@@ -205,8 +205,9 @@ impl Backend {
     }
 
     fn state_cell(&self) -> String {
-        let since = self.draining_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
-        format!("{}{since}", self.state)
+        let drain_suffix =
+            self.draining_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
+        format!("{}{drain_suffix}", self.state)
     }
 }
 
@@ -237,7 +238,7 @@ impl ViewBuilder<'_> {
         if host_addresses.is_empty() {
             host_addresses.extend(families().map(unspecified));
         }
-        let listener =
+        let to_row =
             |port: &service::Listener, v4, address, published: Option<Published>| Listener {
                 network: spec.network.clone(),
                 conntrack_key: (service.segment, port.protocol),
@@ -256,7 +257,7 @@ impl ViewBuilder<'_> {
         let mut rows = Vec::new();
         for port in ports {
             for &(v4, vip) in &vips {
-                rows.push(listener(port, v4, vip.map(|vip| SocketAddr::new(vip, port.port)), None));
+                rows.push(to_row(port, v4, vip.map(|vip| SocketAddr::new(vip, port.port)), None));
             }
             let Some(published) = port.published else { continue };
             let bind_address = published.address.as_ref().map(std::slice::from_ref);
@@ -264,7 +265,7 @@ impl ViewBuilder<'_> {
                 // If the network lacks this address's IP version, the userland proxy relays to backends of the other version.
                 let is_v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
                 let address = published.port.map(|port| SocketAddr::new(ip, port));
-                rows.push(listener(port, is_v4, address, Some(published)));
+                rows.push(to_row(port, is_v4, address, Some(published)));
             }
         }
         rows
@@ -285,7 +286,7 @@ impl ViewBuilder<'_> {
         published: Option<Published>,
     ) -> Vec<Backend> {
         let segment = service.segment;
-        let weighted = self.model.weighted_backends(service).zip(&service.standings);
+        let weighted_backends = self.model.weighted_backends(service).zip(&service.standings);
         let row = |(backend, eligibility, weight): (&service::Backend, _, _),
                    status: BackendStatus| {
             let resident = self.model.backend(segment, &backend.place, (v4, port.port));
@@ -294,7 +295,7 @@ impl ViewBuilder<'_> {
             if is_remote && published.is_some_and(|published| published.is_local) {
                 return None;
             }
-            // The backend has only an address of the other IP version.
+            // Skip a backend that exists but has no address of this row's IP version.
             if target.is_none() && self.model.resident(segment, &backend.place).is_some() {
                 return None;
             }
@@ -302,7 +303,8 @@ impl ViewBuilder<'_> {
             if target.is_none() && !self.model.with_alias(segment, &backend.place).is_empty() {
                 return None;
             }
-            let since = status.drains_since.map(|since| self.now.saturating_sub(since).as_secs());
+            let drain_secs =
+                status.drains_since.map(|since| self.now.saturating_sub(since).as_secs());
             let state = match backend.state {
                 _ if eligibility == BackendEligibility::Rest => "drained",
                 service::State::Active if target.is_none() => "missing",
@@ -313,18 +315,21 @@ impl ViewBuilder<'_> {
                 address: target,
                 weight,
                 state: state.to_owned(),
-                draining_for: since,
+                draining_for: drain_secs,
                 health: self.switch.backend_health(service, &backend.place, status),
                 connections: 0,
             })
         };
-        let removed = service.removed.iter().filter_map(|(place, since)| {
+        let removed_rows = service.removed.iter().filter_map(|(place, since)| {
             let state = service::State::Draining;
             let spec = service::Backend { place: place.clone(), weight: 0, state };
             let status = BackendStatus { drains_since: Some(*since), ..BackendStatus::default() };
             row((&spec, BackendEligibility::Old, 0), status).filter(|row| row.address.is_some())
         });
-        weighted.filter_map(|(backend, status)| row(backend, *status)).chain(removed).collect()
+        weighted_backends
+            .filter_map(|(backend, status)| row(backend, *status))
+            .chain(removed_rows)
+            .collect()
     }
 }
 
@@ -333,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_range_is_shown_as_one_row_with_summed_connections() {
+    fn service_port_range_is_shown_as_one_row_with_summed_connections() {
         let row = |address: &str, published: Option<&str>| {
             serde_json::json!({
                 "network": "web", "service": "rtp", "origin": "api", "protocol": "udp",

@@ -9,15 +9,15 @@ use dataplane::columns::{self, Column};
 /// The alignment of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Align {
-    /// Text.
+    /// Left-aligned, for text.
     Left,
-    /// Numbers.
+    /// Right-aligned, for numbers.
     Right,
     /// Counters: right-aligned, and followed by a rate under `--watch`.
     Count,
 }
 
-/// Rows under headings, aligned when they are printed.
+/// A text table, whose columns are aligned when it is printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
     columns: Vec<(&'static str, Align)>,
@@ -65,7 +65,7 @@ impl<T: Copy> TableBuilder<T> {
 
 impl Table {
     /// Starts a table with a row for each item; `empty_text` is printed if there is none.
-    pub(super) fn of<T>(
+    pub(super) fn builder<T>(
         items: impl IntoIterator<Item = T>,
         empty_text: &'static str,
     ) -> TableBuilder<T> {
@@ -79,7 +79,7 @@ impl Table {
         Self { columns: columns.to_vec(), rows: Vec::new(), empty_text }
     }
 
-    /// Adds a row: a text for each column.
+    /// Adds a row, with one cell per column.
     pub fn row<const N: usize>(&mut self, cells: [String; N]) {
         debug_assert_eq!(N, self.columns.len());
         self.rows.push(cells.into());
@@ -93,18 +93,19 @@ impl Table {
         }
     }
 
-    /// Adds a rate per second after each counter. `before` is an earlier table and its age.
+    /// Returns a copy with a per-second rate after each counter column. `before` is the age and the contents of an earlier sample.
     pub fn with_rates(&self, before: Option<(Duration, &Self)>) -> Self {
         let is_counter = |column: &(&str, Align)| column.1 == Align::Count;
         // The columns before the first counter identify a row.
         let key_len = self.columns.iter().position(is_counter).unwrap_or(self.columns.len());
         let (elapsed, old) = before.unzip();
-        let old = old.iter().flat_map(|old| &old.rows);
-        let old: HashMap<_, _> = old.map(|row| (&row[..key_len.min(row.len())], row)).collect();
+        let old_rows = old.iter().flat_map(|old| &old.rows);
+        let old_by_key: HashMap<_, _> =
+            old_rows.map(|row| (&row[..key_len.min(row.len())], row)).collect();
         let row = |row: &Vec<String>| {
-            let old_row = old.get(&row[..key_len]);
+            let old_row = old_by_key.get(&row[..key_len]);
             let cells = self.columns.iter().enumerate().flat_map(|(index, column)| {
-                let rate = || rate(&row[index], old_row?.get(index)?, elapsed?);
+                let rate = || format_rate(&row[index], old_row?.get(index)?, elapsed?);
                 let rate = is_counter(column).then(|| rate().unwrap_or_else(|| "-".to_owned()));
                 [Some(row[index].clone()), rate].into_iter().flatten()
             });
@@ -124,17 +125,17 @@ impl fmt::Display for Table {
         if self.rows.is_empty() {
             return writeln!(f, "{}", self.empty_text);
         }
-        let column = |&(heading, align): &(&str, Align)| Column {
+        let to_column = |&(heading, align): &(&str, Align)| Column {
             heading: heading.to_uppercase(),
             right_aligned: align != Align::Left,
         };
-        let columns: Vec<Column> = self.columns.iter().map(column).collect();
+        let columns: Vec<Column> = self.columns.iter().map(to_column).collect();
         columns::write(f, &columns, columns::GAP, &self.rows)
     }
 }
 
 /// The increase per second, or `None` if the counter was reset.
-fn rate(now: &str, before: &str, elapsed: Duration) -> Option<String> {
+fn format_rate(now: &str, before: &str, elapsed: Duration) -> Option<String> {
     let (now, before): (u64, u64) = (now.parse().ok()?, before.parse().ok()?);
     #[expect(clippy::cast_precision_loss, reason = "it is rounded")]
     let rate = now.checked_sub(before)? as f64 / elapsed.as_secs_f64().max(1e-3);
@@ -147,7 +148,7 @@ pub(super) fn or_dash(text: Option<impl ToString>) -> String {
     text.filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
 }
 
-/// A time such as `5s`, or a dash.
+/// Formats a number of seconds as in `5s`, or `None` as a dash.
 pub(super) fn seconds_cell(time: Option<impl fmt::Display>) -> String {
     or_dash(time.map(|seconds| format!("{seconds}s")))
 }
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn each_counter_is_followed_by_its_rate() {
+    fn rate_column_follows_each_counter_column() {
         let columns = [("name", Align::Left), ("packets", Align::Count), ("mtu", Align::Right)];
         let table = |rows: &[(&str, u64)]| {
             let mut table = Table::new(&columns, "none");

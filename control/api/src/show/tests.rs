@@ -1,4 +1,4 @@
-//! How the response of each topic is formatted for the terminal.
+//! Tests of the terminal output of each `heddle show` topic.
 
 use serde_json::{Value, json};
 
@@ -53,21 +53,24 @@ fn networks_are_shown_with_their_vlans_and_flags() {
         "origin": "file", "driver": "bridge", "vlans": [], "subnets": [], "gateway_mac": "",
         "mtu": 1500, "internal": false, "isolated": false, "anti_spoof": true, "endpoints": 257,
     });
-    let plain = json!({
+    let plain_network = json!({
         "name": "plain", "origin": "api", "mtu": 9000, "internal": true, "isolated": true,
         "anti_spoof": false, "endpoints": 0,
     });
     let subnets =
         [subnet("10.0.9.0/24", Some("10.0.9.1")), subnet("fd00:9::/64", Some("fd00:9::1"))];
-    let lan = json!({
+    let vlan_network = json!({
         "name": "lan10", "driver": "vlan", "parent": "eth1", "vlans": [vlan(10, false)],
         "subnets": [subnet("10.0.8.0/24", None)],
     });
-    let trunk = json!({
+    let trunk_network = json!({
         "name": "all", "driver": "vlan", "parent": "eth1", "anti_spoof": false,
         "vlans": [vlan(10, true), vlan(20, true), vlan(1, false)],
     });
-    let networks = rows(network, [plain, json!({ "name": "web", "subnets": subnets }), lan, trunk]);
+    let networks = rows(
+        network,
+        [plain_network, json!({ "name": "web", "subnets": subnets }), vlan_network, trunk_network],
+    );
     let expected = "\
 NETWORK  ORIGIN  DRIVER  PARENT                     SUBNETS                  GATEWAYS             MTU  ENDPOINTS  FLAGS
 plain    api     bridge  -                          -                        -                   9000          0  internal, isolated, any source
@@ -79,7 +82,7 @@ all      file    vlan    eth1 vlans 10 20 native 1  -                        -  
 }
 
 #[test]
-fn learned_entries_are_shown_with_their_age() {
+fn fdb_table_shows_the_age_of_learned_mac_addresses() {
     let static_entry = json!({ "mac": "02:42:0a:00:09:41", "kind": "configured" });
     let learned_entry = json!({ "mac": "02:42:0a:00:09:42", "kind": "learned", "age": 257 });
     let fdb = rows(json!({ "network": "web", "port": "web-1" }), [static_entry, learned_entry]);
@@ -106,7 +109,7 @@ web      239.1.2.3  web-1     257s  member
 }
 
 #[test]
-fn peers_and_security_associations_are_shown_in_columns() {
+fn peer_and_sa_tables_show_traffic_counters() {
     let peer = json!({
         "name": "host-b", "address": "192.0.2.12", "networks": ["db", "web"], "endpoints": 67,
         "mtu": 1450, "rx_packets": 1, "rx_bytes": 98, "tx_packets": 12, "tx_bytes": 3456, "drops": 0,
@@ -130,7 +133,7 @@ host-b  out        0x00001001  aes-128-gcm  yes             67  89012           
 }
 
 #[test]
-fn keys_are_shown_with_their_age_or_negotiation_error() {
+fn key_table_shows_each_peers_key_age_or_negotiation_error() {
     let keys = |peers| render(Topic::Keys, json!({ "fingerprint": "sha256:0f", "peers": peers }));
     let peers = json!([
         { "name": "host-b", "cipher": "aes-128-gcm", "age": 67, "renewal": 41_000, "left": 86_333 },
@@ -156,12 +159,12 @@ fn cluster_members_are_shown_with_their_roles() {
             "fingerprint": format!("sha256:{}", "0f".repeat(32)),
         })
     };
-    let cluster = |members: &[Value]| {
+    let render_cluster = |members: &[Value]| {
         render(Topic::Cluster, json!({ "host": 2, "members": members, "refused": 0 }))
     };
     let mut members =
         [member(1, "manager", "alive"), member(2, "manager", "alive"), member(3, "worker", "dead")];
-    let text = cluster(&members);
+    let text = render_cluster(&members);
     let expected = [
         "HOST  NAME                ROLE                 STATE      ADDRESS         FINGERPRINT",
         "1     host-1              manager, leader      alive 67s  192.0.2.1:7946",
@@ -170,9 +173,9 @@ fn cluster_members_are_shown_with_their_roles() {
     ];
     assert_eq!(Vec::from_iter(text.lines().flat_map(|line| line.split("  sha").next())), expected);
     (members[1]["decides"], members[1]["state"]) = (true.into(), "dead".into());
-    let text = cluster(&members);
+    let text = render_cluster(&members);
     assert!(text.contains("manager, no quorum  alive") && !text.contains("leader"), "{text}");
-    assert_eq!(cluster(&[]), "this host is not in a cluster\n");
+    assert_eq!(render_cluster(&[]), "this host is not in a cluster\n");
 }
 
 #[test]
@@ -197,7 +200,7 @@ web      names     file    -            tcp       none            -             
 }
 
 #[test]
-fn connections_are_shown_above_the_top_clients() {
+fn connection_table_is_followed_by_the_clients_with_most_connections() {
     let connection = json!({
         "network": "web", "protocol": "tcp", "client": "10.0.9.65:40000", "service": "10.0.9.2:80",
         "backend": "10.0.9.66:8080", "state": "open",
@@ -262,17 +265,17 @@ fn drop_reasons_with_a_zero_count_are_omitted() {
         let ports = json!([{ "port": "web-1", "count": count }]);
         json!({ "reason": reason, "count": count, "ports": ports, "sentence": "It was." })
     };
-    let drops = |drops: &[Value]| render(Topic::Drops, json!({ "drops": drops }));
+    let render_drops = |drops: &[Value]| render(Topic::Drops, json!({ "drops": drops }));
     let expected = "\
 REASON       COUNT  PORTS       DESCRIPTION
 spoofed_mac     67  web-1 (67)  It was.
 ";
-    assert_eq!(drops(&[drop_row("spoofed_mac", 67), drop_row("runt", 0)]), expected);
-    assert_eq!(drops(&[drop_row("runt", 0)]), "nothing was dropped\n");
+    assert_eq!(render_drops(&[drop_row("spoofed_mac", 67), drop_row("runt", 0)]), expected);
+    assert_eq!(render_drops(&[drop_row("runt", 0)]), "nothing was dropped\n");
 }
 
 #[test]
-fn workers_are_shown_in_columns() {
+fn worker_table_shows_core_batch_size_and_sleep_share() {
     let idle_worker = json!({
         "worker": 1, "batches": 67, "packets": 257, "packets_per_batch": ratio(0, 0), "sleeps": 9,
         "asleep_share": ratio(999, 1000), "tracing": false, "capturing": false,

@@ -78,7 +78,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        Table::of(&self.workers, "no workers")
+        Table::builder(&self.workers, "no workers")
             .right("worker", |worker| worker.worker)
             .right("core", |worker| worker.core.map_or("any".to_owned(), |core| core.to_string()))
             .count("batches", |worker| worker.batches)
@@ -96,7 +96,7 @@ impl View {
     }
 }
 
-/// `part / whole`, rounded to four decimals since further digits are noise; zero if `whole` is zero.
+/// Returns `part / whole` rounded to four decimals, or zero if `whole` is zero.
 #[expect(clippy::cast_precision_loss, reason = "the ratio is rounded far above that error")]
 pub(super) fn ratio(part: u64, whole: u64) -> f64 {
     if whole == 0 { 0.0 } else { (part as f64 / whole as f64 * 1e4).round() / 1e4 }

@@ -2,7 +2,7 @@
 //!
 //! | thread | capabilities | system calls |
 //! |---|---|---|
-//! | control, `porter`, and their threads that enter a namespace | `CONTROL_CAPS` | all |
+//! | control, `porter`, and their threads that enter a namespace | `CONTROL_THREAD_CAPS` | all |
 //! | `firewall`, and the programs that it runs | network administration, raw sockets | all |
 //! | workers, `host` | raised scheduling priority | I/O on open file descriptors |
 //! | `names`, `proxy`, `pulse` | none | the same, and sockets |
@@ -48,7 +48,7 @@ pub enum SandboxProfile {
 
 /// The control thread's capabilities: for devices, namespaces, all kinds of sockets, other users'
 /// files and processes, and dropping the capabilities of other threads.
-const CONTROL_CAPS: CapabilitySet = CapabilitySet::NET_ADMIN
+const CONTROL_THREAD_CAPS: CapabilitySet = CapabilitySet::NET_ADMIN
     .union(CapabilitySet::NET_RAW)
     .union(CapabilitySet::NET_BIND_SERVICE)
     .union(CapabilitySet::SYS_ADMIN)
@@ -66,10 +66,10 @@ type HardeningStep = (&'static str, fn() -> io::Result<()>);
 /// Call it before any other thread starts. Steps that the kernel rejects are logged in one warning.
 pub fn harden_process() {
     let steps: [HardeningStep; 5] = [
-        ("can't disable core dumps and debugger access", disable_dumps),
+        ("can't disable core dumps and debugger access", disable_core_dumps),
         ("can't lock memory, so keys may be swapped out", lock_memory),
         ("can't set no_new_privs", || Ok(set_no_new_privs(true)?)),
-        ("can't drop unneeded capabilities", || retain_capabilities(CONTROL_CAPS)),
+        ("can't drop unneeded capabilities", || retain_capabilities(CONTROL_THREAD_CAPS)),
         ("can't install seccomp filters", probe_seccomp),
     ];
     let run_step = |(warning, step): HardeningStep| Some(format!("{warning} ({})", step().err()?));
@@ -108,22 +108,22 @@ impl SandboxProfile {
 }
 
 /// Disables core dumps, and ptrace by processes without `CAP_SYS_PTRACE`.
-fn disable_dumps() -> io::Result<()> {
+fn disable_core_dumps() -> io::Result<()> {
     Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
 }
 
 /// Locks all current and future pages into memory when they are first touched.
 fn lock_memory() -> io::Result<()> {
-    let limit = getrlimit(Resource::Memlock);
+    let memlock_limit = getrlimit(Resource::Memlock);
     // With a finite `RLIMIT_MEMLOCK`, locking future pages could make later allocations fail. With a limit of zero, `mlockall` fails at
     // once unless the process may exceed the limit.
-    let is_limited = limit.current.is_some();
+    let is_limited = memlock_limit.current.is_some();
     if is_limited {
-        setrlimit(Resource::Memlock, Rlimit { current: Some(0), maximum: limit.maximum })?;
+        setrlimit(Resource::Memlock, Rlimit { current: Some(0), maximum: memlock_limit.maximum })?;
     }
     let result = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT);
     if is_limited {
-        setrlimit(Resource::Memlock, limit)?;
+        setrlimit(Resource::Memlock, memlock_limit)?;
     }
     Ok(result?)
 }
@@ -134,7 +134,7 @@ fn retain_capabilities(allowed: CapabilitySet) -> io::Result<()> {
         // Querying a capability that an older kernel does not have fails, and that capability is skipped.
         if capability_is_in_bounding_set(capability).unwrap_or(false) {
             match remove_capability_from_bounding_set(capability) {
-                // Without `CAP_SETPCAP` the thread is already restricted, and can't regain
+                // Without `CAP_SETPCAP` the bounding set cannot be changed. That is harmless, because the thread cannot regain
                 // capabilities.
                 Err(Errno::PERM) if !has_capability(CapabilitySet::SETPCAP)? => {}
                 result => result?,
@@ -170,8 +170,8 @@ mod tests {
     }
 
     fn status_field(status: &str, key: &str) -> String {
-        let line = status.lines().find_map(|line| line.strip_prefix(key)).unwrap();
-        line.trim_start_matches(':').trim().to_owned()
+        let value = status.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+        value.trim_start_matches(':').trim().to_owned()
     }
 
     fn run_on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -193,7 +193,7 @@ mod tests {
             TcpListener::bind("127.0.0.1:0").unwrap();
             ["CapPrm", "Seccomp", "NoNewPrivs"].map(thread_status_field)
         });
-        // A non-root test has no capabilities at all, so this checks for a subset.
+        // The test checks for a subset, because a process without root has no capabilities at all.
         let expected_caps = CapabilitySet::NET_BIND_SERVICE | CapabilitySet::IPC_LOCK;
         let permitted = u64::from_str_radix(&permitted, 16).unwrap();
         assert_eq!(permitted & !expected_caps.bits(), 0);

@@ -18,7 +18,7 @@ use super::SandboxProfile;
 type Rules = BTreeMap<i64, Vec<SeccompRule>>;
 
 /// The system calls for memory, time, synchronisation, and thread or process exit.
-const BASIC_CALLS: &[c_long] = &[
+const BASIC_SYSCALLS: &[c_long] = &[
     libc::SYS_brk,
     libc::SYS_munmap,
     libc::SYS_mremap,
@@ -52,7 +52,7 @@ const BASIC_CALLS: &[c_long] = &[
 ];
 
 /// The system calls for I/O on file descriptors that are already open.
-const IO_CALLS: &[c_long] = &[
+const IO_SYSCALLS: &[c_long] = &[
     libc::SYS_read,
     libc::SYS_readv,
     libc::SYS_pread64,
@@ -89,7 +89,7 @@ const IO_CALLS: &[c_long] = &[
     libc::SYS_poll,
 ];
 
-const SOCKET_CALLS: &[c_long] = &[
+const SOCKET_SYSCALLS: &[c_long] = &[
     libc::SYS_bind,
     libc::SYS_connect,
     libc::SYS_listen,
@@ -99,7 +99,7 @@ const SOCKET_CALLS: &[c_long] = &[
 ];
 
 /// The system calls for opening files and starting threads. DNS lookups need them too: the system resolver runs on other threads.
-const FILE_AND_THREAD_CALLS: &[c_long] = &[
+const FILE_AND_THREAD_SYSCALLS: &[c_long] = &[
     libc::SYS_socket,
     libc::SYS_socketpair,
     libc::SYS_mmap,
@@ -175,9 +175,8 @@ const PRCTL_OPERATIONS: &[i32] = &[
     libc::PR_SET_NO_NEW_PRIVS,
 ];
 
-/// Calls that libraries attempt but can do without, such as for a panic's backtrace. They fail with
-/// `EACCES`.
-const EACCES_CALLS: &[c_long] = &[
+/// System calls that fail with `EACCES` instead of killing the process. Libraries try them, as for a backtrace, and tolerate failure.
+const EACCES_SYSCALLS: &[c_long] = &[
     libc::SYS_openat,
     libc::SYS_newfstatat,
     libc::SYS_statx,
@@ -201,32 +200,36 @@ pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
     sigsys::install_handler()?;
     // The first clock read opens a file to locate the vDSO, which the filter would forbid.
     let _ = clock_gettime(ClockId::Monotonic);
-    let mut rules = allow_all(&[BASIC_CALLS, IO_CALLS]);
+    let mut rules = rules_for_calls(&[BASIC_SYSCALLS, IO_SYSCALLS]);
     // The third argument of `mmap` and `mprotect` holds the protection flags.
     let exec_flag = SeccompCmpOp::MaskedEq(libc::PROT_EXEC.unsigned_abs().into());
     let no_exec_rules = vec![argument_rule(2, exec_flag, 0)?];
     rules.extend([libc::SYS_mmap, libc::SYS_mprotect].map(|call| (call, no_exec_rules.clone())));
     rules.insert(libc::SYS_prctl, rules_for_values(0, PRCTL_OPERATIONS)?);
     if profile != SandboxProfile::Packets {
-        rules.extend(allow_all(&[SOCKET_CALLS]));
+        rules.extend(rules_for_calls(&[SOCKET_SYSCALLS]));
         rules.insert(libc::SYS_socket, rules_for_values(0, &[libc::AF_INET, libc::AF_INET6])?);
     }
     if profile == SandboxProfile::Record {
-        rules.extend(allow_all(&[FILE_AND_THREAD_CALLS]));
+        rules.extend(rules_for_calls(&[FILE_AND_THREAD_SYSCALLS]));
     } else {
-        rules.extend(allow_all(&[EACCES_CALLS]));
+        rules.extend(rules_for_calls(&[EACCES_SYSCALLS]));
         // The kernel evaluates both of the installed filters, and applies the stricter action.
-        install(allow_all(&[EACCES_CALLS]), Errno(libc::EACCES.unsigned_abs()), Allow)?;
+        load_filter(
+            rules_for_calls(&[EACCES_SYSCALLS]),
+            Errno(libc::EACCES.unsigned_abs()),
+            Allow,
+        )?;
     }
-    install(rules, Allow, Trap)
+    load_filter(rules, Allow, Trap)
 }
 
-/// Allows these calls with any arguments.
-fn allow_all(groups: &[&[c_long]]) -> Rules {
+/// Builds rules that match the given system calls with any arguments.
+fn rules_for_calls(groups: &[&[c_long]]) -> Rules {
     groups.iter().flat_map(|group| group.iter()).map(|&call| (call, Vec::new())).collect()
 }
 
-/// Rules that match if the argument has one of `values`.
+/// Builds rules that match if the system call argument at index `argument` has one of `values`.
 fn rules_for_values(argument: u8, values: &[i32]) -> io::Result<Vec<SeccompRule>> {
     let equality_rule =
         |value: &i32| argument_rule(argument, SeccompCmpOp::Eq, value.unsigned_abs().into());
@@ -240,7 +243,7 @@ fn argument_rule(argument: u8, comparison: SeccompCmpOp, value: u64) -> io::Resu
 }
 
 /// Installs a filter with one action for the calls that match a rule, and another for the rest.
-fn install(rules: Rules, on_match: SeccompAction, otherwise: SeccompAction) -> io::Result<()> {
+fn load_filter(rules: Rules, on_match: SeccompAction, otherwise: SeccompAction) -> io::Result<()> {
     let filter =
         ARCH.try_into().and_then(|arch| SeccompFilter::new(rules, otherwise, on_match, arch));
     let program = filter.and_then(BpfProgram::try_from).map_err(io::Error::other)?;

@@ -34,18 +34,18 @@ pub enum Role {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AllowedClients {
     /// The GID of the administrators' group.
-    pub(crate) admins: Option<u32>,
+    pub(crate) admin_gid: Option<u32>,
     /// The UIDs with read-only access.
-    pub(crate) users: Vec<u32>,
+    pub(crate) viewer_uids: Vec<u32>,
     /// The GIDs with read-only access.
-    pub(crate) groups: Vec<u32>,
+    pub(crate) viewer_gids: Vec<u32>,
 }
 
-/// The users and groups of this host, as texts in the formats of passwd(5) and group(5).
+/// The contents of this host's `/etc/passwd` and `/etc/group`.
 #[derive(Debug, Default)]
 struct Accounts {
-    users: String,
-    groups: String,
+    passwd: String,
+    group: String,
 }
 
 impl AllowedClients {
@@ -74,21 +74,21 @@ pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
 
 impl Accounts {
     fn load() -> Self {
-        let read = |file| fs::read_to_string(file).unwrap_or_default();
-        Self { users: read("/etc/passwd"), groups: read("/etc/group") }
+        let read_file = |file| fs::read_to_string(file).unwrap_or_default();
+        Self { passwd: read_file("/etc/passwd"), group: read_file("/etc/group") }
     }
 
     fn allowed_clients(&self, viewers: &[String]) -> AllowedClients {
-        let numeric_id = |text, name: &str| find_entry(text, 0, name)?.get(2)?.parse().ok();
+        let lookup_id = |text, name: &str| find_entry(text, 0, name)?.get(2)?.parse().ok();
         AllowedClients {
-            admins: numeric_id(&self.groups, ADMIN_GROUP),
-            users: viewers.iter().filter_map(|name| numeric_id(&self.users, name)).collect(),
-            groups: numeric_id(&self.groups, VIEWER_GROUP).into_iter().collect(),
+            admin_gid: lookup_id(&self.group, ADMIN_GROUP),
+            viewer_uids: viewers.iter().filter_map(|name| lookup_id(&self.passwd, name)).collect(),
+            viewer_gids: lookup_id(&self.group, VIEWER_GROUP).into_iter().collect(),
         }
     }
 
     fn role(&self, uid: u32, gid: u32, viewers: &[String]) -> Role {
-        let user = find_entry(&self.users, 2, &uid.to_string());
+        let user = find_entry(&self.passwd, 2, &uid.to_string());
         let name = user.and_then(|user| user.first().copied());
         if self.is_member(ADMIN_GROUP, name, gid) {
             return Role::Admin;
@@ -100,14 +100,14 @@ impl Accounts {
 
     /// Whether `group` is the user's primary group or one of its supplementary groups.
     fn is_member(&self, group: &str, name: Option<&str>, gid: u32) -> bool {
-        let Some(group) = find_entry(&self.groups, 0, group) else { return false };
+        let Some(group) = find_entry(&self.group, 0, group) else { return false };
         let members = group.get(3).into_iter().flat_map(|members| members.split(','));
         let is_primary = group.get(2).is_some_and(|id| *id == gid.to_string());
         is_primary || name.is_some_and(|name| members.into_iter().any(|member| member == name))
     }
 }
 
-/// The fields of the passwd(5) or group(5) entry whose field number `field`, counted from zero, equals `value`.
+/// Finds the line of a passwd(5) or group(5) file whose column `field` (from zero) equals `value`, and returns its columns.
 fn find_entry<'t>(text: &'t str, field: usize, value: &str) -> Option<Vec<&'t str>> {
     let mut entries = text.lines().map(|line| line.split(':').collect::<Vec<_>>());
     entries.find(|fields| fields.get(field) == Some(&value))
@@ -119,10 +119,10 @@ mod tests {
 
     fn accounts() -> Accounts {
         Accounts {
-            users: "root:x:0:0::/root:/bin/sh\nada:x:257:100::/:/bin/sh\ngrace:x:258:100::/:/bin/sh\n\
+            passwd: "root:x:0:0::/root:/bin/sh\nada:x:257:100::/:/bin/sh\ngrace:x:258:100::/:/bin/sh\n\
                     prometheus:x:67:67::/:/bin/false\nbroken\n"
                 .to_owned(),
-            groups: "root:x:0:\nheddle-x:x:66:grace\nheddle:x:68:ada\nheddle-view:x:69:joan,grace\nbroken\n"
+            group: "root:x:0:\nheddle-x:x:66:grace\nheddle:x:68:ada\nheddle-view:x:69:joan,grace\nbroken\n"
                 .to_owned(),
         }
     }
@@ -140,7 +140,8 @@ mod tests {
     #[test]
     fn allowed_clients_include_only_existing_accounts() {
         let viewers = ["nobody".to_owned(), "prometheus".to_owned()];
-        let expected = AllowedClients { admins: Some(68), users: vec![67], groups: vec![69] };
+        let expected =
+            AllowedClients { admin_gid: Some(68), viewer_uids: vec![67], viewer_gids: vec![69] };
         assert_eq!(accounts().allowed_clients(&viewers), expected);
         assert_eq!(Accounts::default().allowed_clients(&viewers), AllowedClients::default());
     }

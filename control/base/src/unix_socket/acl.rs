@@ -27,11 +27,11 @@ pub(crate) fn set_access_acl(path: &Path, users: &[u32], groups: &[u32]) -> io::
 }
 
 fn encode(users: &[u32], groups: &[u32]) -> Vec<u8> {
-    let sorted = |ids: &[u32]| ids.iter().copied().collect::<BTreeSet<_>>().into_iter();
+    let sorted_unique = |ids: &[u32]| ids.iter().copied().collect::<BTreeSet<_>>().into_iter();
     let mut entries = vec![(TAG_OWNER, READ_WRITE, UNDEFINED_ID)];
-    entries.extend(sorted(users).map(|id| (TAG_USER, READ_WRITE, id)));
+    entries.extend(sorted_unique(users).map(|id| (TAG_USER, READ_WRITE, id)));
     entries.push((TAG_OWNING_GROUP, READ_WRITE, UNDEFINED_ID));
-    entries.extend(sorted(groups).map(|id| (TAG_GROUP, READ_WRITE, id)));
+    entries.extend(sorted_unique(groups).map(|id| (TAG_GROUP, READ_WRITE, id)));
     entries.extend([(TAG_MASK, READ_WRITE, UNDEFINED_ID), (TAG_OTHERS, 0, UNDEFINED_ID)]);
     let bytes = entries.into_iter().flat_map(|(tag, permissions, id)| {
         [&tag.to_le_bytes()[..], &permissions.to_le_bytes(), &id.to_le_bytes()].concat()

@@ -65,7 +65,7 @@ impl Socket {
         remove_stale_socket(path)?;
         let listener = UnixListener::bind(path).map_err(io_error("listen on", path))?;
         let socket = Self { listener, path: path.to_owned() };
-        let admin_gid = clients.and_then(|clients| clients.admins);
+        let admin_gid = clients.and_then(|clients| clients.admin_gid);
         if admin_gid.is_some() {
             let result = std::os::unix::fs::chown(path, None, admin_gid);
             result.map_err(io_error("change the group of", path))?;
@@ -112,7 +112,7 @@ impl Socket {
         self.listener.local_addr().is_ok_and(|address| address.as_pathname() == Some(path))
     }
 
-    /// Closes the socket without removing its path, which the new process now serves.
+    /// Closes the socket but keeps its file, because the new process of a hot restart now listens on it.
     pub fn leave(mut self) {
         // `Drop` removes the file at `self.path`, so an empty path keeps the socket file in place.
         self.path = PathBuf::new();
@@ -136,11 +136,14 @@ fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> S
 }
 
 /// Grants the read-only clients access. A failure affects only them, so it is just logged.
-fn grant_read_only_access(AllowedClients { users, groups, .. }: &AllowedClients, path: &Path) {
-    if users.is_empty() && groups.is_empty() {
+fn grant_read_only_access(
+    AllowedClients { viewer_uids, viewer_gids, .. }: &AllowedClients,
+    path: &Path,
+) {
+    if viewer_uids.is_empty() && viewer_gids.is_empty() {
         return;
     }
-    if let Err(error) = acl::set_access_acl(path, users, groups) {
+    if let Err(error) = acl::set_access_acl(path, viewer_uids, viewer_gids) {
         let path = path.display();
         tracing::warn!(%path, %error, "cannot set the API socket's ACL; read-only users cannot connect");
     }
@@ -160,7 +163,7 @@ fn remove_stale_socket(path: &Path) -> Result<(), SocketError> {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             fs::remove_file(path).map_err(io_error("remove", path))
         }
-        // Any other result may mean that a process is listening.
+        // The socket counts as in use, because only a refused connection proves that no process is listening.
         _ => Err(SocketError::InUse(path.to_owned())),
     }
 }

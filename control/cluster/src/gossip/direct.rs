@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use crate::HostId;
 
-/// The minimum interval between direct probes, before and after a path is declared broken. Path checks have no timer of
-/// their own: the failure detector runs at least once per SWIM probe.
-const CHECK_INTERVAL: Duration = Duration::from_millis(150);
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum intervals between direct probes: before a path is declared broken, and after. They are minimums because path checks have no
+/// timer of their own, and run whenever the failure detector does, at least once per SWIM probe.
+const PATH_PROBE_INTERVAL: Duration = Duration::from_millis(150);
+const BROKEN_PATH_INTERVAL: Duration = Duration::from_secs(1);
 /// A direct path is declared broken after this many consecutive unanswered probes.
 const MAX_MISSED_PROBES: u8 = 5;
 
@@ -30,7 +30,7 @@ impl PathChecks {
     pub(super) fn start(&mut self, host: HostId, now: Duration) {
         self.0
             .entry(host)
-            .or_insert(PathCheck { probes_sent: 0, next_probe_at: now + CHECK_INTERVAL });
+            .or_insert(PathCheck { probes_sent: 0, next_probe_at: now + PATH_PROBE_INTERVAL });
     }
 
     /// Stops checking the path to `host`. Returns whether the path was considered broken.
@@ -46,11 +46,11 @@ impl PathChecks {
         self.0.get(&host).is_some_and(PathCheck::has_failed)
     }
 
-    pub(super) fn next_probe(&mut self, now: Duration) -> Option<HostId> {
+    pub(super) fn next_due_host(&mut self, now: Duration) -> Option<HostId> {
         let (host, check) = self.0.iter_mut().find(|(_, check)| check.next_probe_at <= now)?;
         check.probes_sent = check.probes_sent.saturating_add(1);
         check.next_probe_at =
-            now + if check.has_failed() { RECHECK_INTERVAL } else { CHECK_INTERVAL };
+            now + if check.has_failed() { BROKEN_PATH_INTERVAL } else { PATH_PROBE_INTERVAL };
         Some(*host)
     }
 }

@@ -16,8 +16,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::HostId;
 
-/// A host and its boot epoch. The epoch rises at each restart, so that messages about or for an
-/// earlier one are recognized as stale.
+/// A host's identity in gossip: its ID and its boot epoch (restart counter), by which messages from before a restart are recognized.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -64,7 +63,7 @@ pub(super) struct MessageHeader {
     /// The sender's incarnation number, which rises with each refutation.
     pub(super) incarnation: U16,
     pub(super) to: GossipId,
-    /// The receiver's state in the sender's view, so that the receiver can refute it.
+    /// The SWIM state that the sender has recorded for the receiver, so that the receiver can refute a suspicion.
     pub(super) state: MemberState,
     kind: u8,
     probe: u8,
@@ -101,7 +100,7 @@ const INDIRECT_PING: MessageKind = 3;
 const INDIRECT_ACK: MessageKind = 4;
 const FORWARDED_ACK: MessageKind = 5;
 const GOSSIP: MessageKind = 6;
-/// A hello message, which only announces the sender's identity.
+/// A hello message, which only announces the sender's identity and expects no acknowledgement.
 const HELLO: MessageKind = 7;
 
 const STATE_ALIVE: u8 = 0;
@@ -128,9 +127,9 @@ impl MemberState {
         Self { state, incarnation: incarnation.into() }
     }
 
-    /// Whether a host with this incarnation number still has to refute this state. A host that was declared dead cannot
-    /// refute that, and rejoins with a higher boot epoch instead.
-    pub(super) fn is_unrefuted(self, incarnation: u16) -> bool {
+    /// Whether the host that this state describes must refute it, given the host's current `incarnation`. Always true for a dead state,
+    /// which the host answers by rejoining with a higher boot epoch.
+    pub(super) fn needs_refutation(self, incarnation: u16) -> bool {
         self.state == STATE_DOWN || self.incarnation.get() >= incarnation
     }
 
@@ -166,7 +165,7 @@ impl MessageHeader {
         (self.kind == PING_REQ).then(|| self.indirect_peer.host())
     }
 
-    /// The host on whose behalf this is an indirect probe, if it is one.
+    /// If this message is an indirect probe, returns the host that requested it.
     pub(super) fn indirect_origin(&self) -> Option<HostId> {
         (self.kind == INDIRECT_PING).then(|| self.indirect_peer.host())
     }
@@ -220,7 +219,7 @@ impl Codec<GossipId> for GossipCodec {
             Message::IndirectAck { target, probe_number } => (INDIRECT_ACK, probe_number, target),
             Message::ForwardedAck { origin, probe_number } => (FORWARDED_ACK, probe_number, origin),
             Message::Gossip => (GOSSIP, 0, dst),
-            // `foca`'s other message types manage membership, which is the managers' job here, so they are sent as plain hello messages.
+            // `foca`'s other message types manage membership. Here the Raft managers do that, so those types are sent as hello messages.
             _ => (HELLO, 0, dst),
         };
         let hello = MessageHeader::hello(src, src_incarnation, dst);

@@ -46,23 +46,23 @@ use message::{GossipCodec, GossipId, MemberState, MessageHeader, Update};
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The probe interval of a host on which [slow probing](Detector::set_slow_probing) is enabled.
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// With at least this many peers, all alive, a probe is delayed by up to [`MAX_PROBE_DEFERRAL`] so that it can be sent when an
-/// incoming probe wakes the thread anyway. That halves the wake-ups, and delays failure detection by 0.15 s on average.
+/// With at least this many peers, all alive, a host delays its probe by up to [`MAX_PROBE_DEFERRAL`], to send it when an incoming probe
+/// wakes the thread anyway. This halves the wake-ups, and delays failure detection by 0.15 s on average.
 const MIN_PEERS_TO_DEFER_PROBES: usize = 16;
 const MAX_PROBE_DEFERRAL: Duration = Duration::from_millis(200);
 const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(60);
-/// How many hosts probe indirectly, and how many receive each round of gossip.
+/// The SWIM fanout: how many hosts are asked for an indirect probe, and how many receive each round of gossip.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(5).expect("it is not zero");
 /// How long a host stays suspect before it is declared dead. A host that stalls for two seconds can still refute the suspicion.
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(2_800);
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
 /// How often each host forwards an update: enough to reach all of 1,000 hosts.
 const MAX_TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(20).expect("it is not zero");
-/// The longest message. Encrypted, it stays below 1,200 bytes, which fits every path.
+/// The maximum size of a gossip message. With encryption it stays below 1,200 bytes, which fits the MTU of any path.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1_160;
 /// The interval between rounds of hello messages to unresponsive hosts. Each round covers a fraction of these hosts.
 const HELLO_INTERVAL: Duration = Duration::from_millis(200);
-const HELLO_ROUNDS: usize = 10;
+const HELLO_ROUNDS_PER_CYCLE: usize = 10;
 /// If a timer fires more than this late, this host is considered to have stalled.
 const MAX_TIMER_LAG: Duration = Duration::from_millis(50);
 
@@ -110,9 +110,9 @@ pub(crate) struct Detector {
     runtime: SwimRuntime,
     hosts: BTreeMap<HostId, Host>,
     changes: Vec<LivenessChange>,
-    /// The total time for which this host has stalled.
+    /// The total time for which this process was not running, for example because of CPU starvation or a suspend.
     stall_time: Duration,
-    next_hello: Duration,
+    next_hello_at: Duration,
     /// The last recipient in the previous round of hello messages. The next round continues after it.
     last_hello_to: HostId,
     sequence: u64,
@@ -128,21 +128,21 @@ struct Host {
     /// The host's ID with its latest known boot epoch, which is zero until one is known.
     id: GossipId,
     liveness: Liveness,
-    /// The host's SWIM state as seen from here. Each message to the host carries it, so that the host can refute it.
+    /// The SWIM state that this host has recorded for the peer. Every message to the peer carries it, so that the peer can refute it.
     state: MemberState,
     /// The boot epoch in the host's last message, and the anti-replay window for that epoch.
     replay_window: (u64, Window),
-    /// Whether this peer was already answered with a hello message in the current round, which limits such replies to one.
+    /// Whether the peer has already been sent a hello reply in the current round. At most one is sent per round.
     is_hello_answered: bool,
 }
 
-/// The messages and timers that the SWIM library `foca` requests. Times exclude periods in which this host was not running.
+/// Collects the outgoing messages and timers of the SWIM library `foca`. Its clock stops while this process is not running.
 #[derive(Debug, Default)]
 struct SwimRuntime {
     now: Duration,
     outgoing: Vec<(HostId, Vec<u8>)>,
     timers: BTreeMap<(Duration, u64), Timer<GossipId>>,
-    /// Orders timers with the same deadline.
+    /// A counter that orders timers with the same deadline.
     timer_sequence: u64,
     has_changes: bool,
     incarnation: u16,
@@ -175,7 +175,7 @@ impl Runtime<GossipId> for SwimRuntime {
 }
 
 impl Detector {
-    /// A failure detector without members. `boot_epoch` should be higher than at the previous start; otherwise other hosts correct it.
+    /// Creates a failure detector without members. If `boot_epoch` is not higher than at the previous start, peers make the host raise it.
     pub(crate) fn new(host: HostId, boot_epoch: u64, now: Duration) -> Self {
         Self {
             // Boot epoch zero is reserved to mean "unknown".
@@ -189,7 +189,7 @@ impl Detector {
             hosts: BTreeMap::new(),
             changes: Vec::new(),
             stall_time: Duration::ZERO,
-            next_hello: now,
+            next_hello_at: now,
             last_hello_to: host,
             sequence: 0,
             acked_by: None,
@@ -214,12 +214,12 @@ impl Detector {
                 Host { id, liveness, state, replay_window, is_hello_answered: false }
             });
         }
-        (self.next_hello, self.is_stable) = (self.runtime.now, false);
+        (self.next_hello_at, self.is_stable) = (self.runtime.now, false);
         self.flush_changes();
     }
 
-    /// Lets this host probe less often while all hosts are alive. Failures are detected as soon as before,
-    /// provided that many other hosts keep the normal interval.
+    /// Allows this host to probe less often while all hosts are alive. Failure detection stays as fast, provided that many other hosts keep
+    /// the normal probe interval.
     pub(crate) fn set_slow_probing(&mut self, is_allowed: bool) {
         self.may_probe_slowly = is_allowed;
     }
@@ -244,22 +244,22 @@ impl Detector {
             }
             let is_dead = sender.liveness == Liveness::Dead && sender.id == header.from;
             let state = header.state.to_member(local_id).map_err(|_| Rejection::Malformed)?;
-            let is_suspected = state.state() != State::Alive;
+            let suspects_us = state.state() != State::Alive;
             // A suspicion with an older incarnation number is already refuted, and needs no further gossip.
             let incarnation = self.runtime.incarnation;
-            if header.state.is_unrefuted(incarnation) {
+            if header.state.needs_refutation(incarnation) {
                 self.refute(state);
             }
             if !is_dead {
                 let message = message::filter_updates(header, updates, |Update { id, state }| {
-                    let is_about_self = *id == local_id && state.is_unrefuted(incarnation);
+                    let is_about_self = *id == local_id && state.needs_refutation(incarnation);
                     is_about_self || self.hosts.contains_key(&id.host())
                 });
                 let result = self.foca.handle_data(&message, &mut self.runtime);
                 result.map_err(|_| Rejection::Malformed)?;
                 self.acked_by = header.is_ack().then_some(header.from).or(self.acked_by);
             }
-            if is_dead || is_suspected {
+            if is_dead || suspects_us {
                 self.reply_with_hello(header.from, header.to);
             }
         }
@@ -283,10 +283,10 @@ impl Detector {
             });
         let next_due = match if may_defer_probe { deadlines.min() } else { deadlines.next() } {
             Some(deadline) if self.is_stable => deadline,
-            Some(deadline) => self.next_hello.min(deadline),
-            None => self.next_hello,
+            Some(deadline) => self.next_hello_at.min(deadline),
+            None => self.next_hello_at,
         };
-        // A timer that was deliberately deferred does not count as a stall.
+        // The deadline is never in the past, so that a deliberately deferred timer is not mistaken for a process stall.
         self.stall_time + next_due.max(self.runtime.now)
     }
 
@@ -302,8 +302,8 @@ impl Detector {
         }
         self.send_path_probes();
         self.flush_changes();
-        if self.next_hello <= self.runtime.now {
-            self.next_hello = self.runtime.now + HELLO_INTERVAL;
+        if self.next_hello_at <= self.runtime.now {
+            self.next_hello_at = self.runtime.now + HELLO_INTERVAL;
             if !self.is_stable {
                 self.update_liveness();
                 self.send_hellos();
@@ -316,7 +316,7 @@ impl Detector {
     pub(crate) fn take_outgoing(&mut self) -> Vec<(HostId, Vec<u8>)> {
         let mut messages = mem::take(&mut self.runtime.outgoing);
         messages.retain_mut(|(host, message)| {
-            // Another host may request an indirect probe of a host that is not a known member.
+            // Messages to non-members are dropped. They arise when a peer requests an indirect probe of a host that is unknown here.
             let Some(host) = self.hosts.get(host) else { return false };
             let Ok((header, _)) = MessageHeader::mut_from_prefix(message) else { return false };
             self.sequence += 1;
@@ -333,8 +333,7 @@ impl Detector {
         mem::take(&mut self.changes)
     }
 
-    /// Advances the clock. Time in which this host stalled is not counted, because replies may have
-    /// gone unread.
+    /// Advances the detector's clock, except for time in which this process was stalled and so could not read probe replies.
     fn advance_clock(&mut self, now: Duration) {
         self.stall_time += now.saturating_sub(self.next_deadline() + MAX_TIMER_LAG);
         self.runtime.now = now.saturating_sub(self.stall_time);
@@ -352,8 +351,8 @@ impl Detector {
         self.runtime.incarnation = incarnation;
     }
 
-    /// Answers with a hello message if the sender has a wrong boot epoch for this host, suspects this host, or is itself
-    /// considered dead. The sender's message may have been a replay, which a fresh exchange reveals.
+    /// Sends a hello message to a peer that has a wrong boot epoch for this host, suspects this host, or is itself considered dead. The
+    /// peer's message may have been a replay, which only a fresh exchange can reveal.
     fn reply_with_hello(&mut self, from: GossipId, to: GossipId) {
         self.is_stable = false;
         // The sender remembers a higher boot epoch for this host, which happens if this host's clock was set back.
@@ -373,7 +372,7 @@ impl Detector {
 
     fn send_path_probes(&mut self) {
         let Self { foca, hosts, runtime, .. } = self;
-        while let Some(id) = runtime.path_checks.next_probe(runtime.now) {
+        while let Some(id) = runtime.path_checks.next_due_host(runtime.now) {
             let Some(host) = hosts.get(&id).filter(|host| host.liveness != Liveness::Dead) else {
                 runtime.path_checks.stop(id);
                 continue;
@@ -387,7 +386,7 @@ impl Detector {
 
     /// Finishes the handling of a message or timer, and records the resulting changes of liveness.
     fn flush_changes(&mut self) {
-        // Only this call makes `foca` start or stop probing when members appear or disappear.
+        // `foca` starts or stops probing after a membership change only inside `apply_many`, so it is called without updates.
         let _ = self.foca.apply_many(iter::empty(), false, &mut self.runtime);
         self.is_stable &= !self.runtime.has_changes && self.foca.updates_backlog() == 0;
         if mem::take(&mut self.runtime.has_changes) {
@@ -395,8 +394,7 @@ impl Detector {
         }
     }
 
-    /// Derives each host's liveness from `foca`. A host that has never answered stays suspect, because
-    /// a firewall may block only the gossip.
+    /// Copies each host's liveness from `foca`. A host that has never answered stays suspect, because a firewall may block only gossip.
     fn update_liveness(&mut self) {
         let Self { foca, hosts, changes, runtime, .. } = self;
         for member in foca.iter_membership_state() {
@@ -418,8 +416,8 @@ impl Detector {
         }
     }
 
-    /// Sends hello messages to suspect hosts, and to a share of the hosts that are dead or were never heard from. Each
-    /// message tells its receiver how it is seen here, so that the receiver can refute that.
+    /// Sends hello messages to suspect hosts, and to a fraction of the hosts that are dead or have never answered. Each message carries the
+    /// receiver's recorded state, so that the receiver can refute it.
     fn send_hellos(&mut self) {
         let local_id = *self.foca.identity();
         self.hosts.values_mut().for_each(|host| host.is_hello_answered = false);
@@ -436,11 +434,11 @@ impl Detector {
         let is_unresponsive =
             |host: &&Host| host.id.boot_epoch == 0 || host.liveness == Liveness::Dead;
         let unresponsive_count = self.hosts.values().filter(is_unresponsive).count();
-        let last = self.last_hello_to;
-        let (before, after) = (self.hosts.range(..=last), self.hosts.range(last..));
-        let rotated_hosts = after.skip_while(|(host, _)| **host == last).chain(before);
-        let unresponsive_hosts = rotated_hosts.map(|(_, host)| host).filter(is_unresponsive);
-        for host in unresponsive_hosts.take(unresponsive_count.div_ceil(HELLO_ROUNDS)) {
+        let last_host = self.last_hello_to;
+        let (before, after) = (self.hosts.range(..=last_host), self.hosts.range(last_host..));
+        let round_robin = after.skip_while(|(host, _)| **host == last_host).chain(before);
+        let unresponsive_hosts = round_robin.map(|(_, host)| host).filter(is_unresponsive);
+        for host in unresponsive_hosts.take(unresponsive_count.div_ceil(HELLO_ROUNDS_PER_CYCLE)) {
             self.runtime.send_hello(local_id, host.id);
             self.last_hello_to = host.id.host();
         }
@@ -466,17 +464,18 @@ impl Host {
         if boot_epoch > *window_epoch {
             (*window_epoch, *window) = (boot_epoch, Window::new(DEFAULT_SIZE));
         }
-        let is_old = boot_epoch < *window_epoch || window.advance(header.sequence.get()).is_err();
-        if is_old { Err(Rejection::Replay) } else { Ok(()) }
+        let is_replay =
+            boot_epoch < *window_epoch || window.advance(header.sequence.get()).is_err();
+        if is_replay { Err(Rejection::Replay) } else { Ok(()) }
     }
 
     /// Sets the liveness, and returns the change if there is one.
     fn set_liveness(&mut self, liveness: Liveness, has_restarted: bool) -> Option<LivenessChange> {
-        let previous = mem::replace(&mut self.liveness, liveness);
+        let old_liveness = mem::replace(&mut self.liveness, liveness);
         let has_returned =
-            liveness != Liveness::Dead && (has_restarted || previous == Liveness::Dead);
+            liveness != Liveness::Dead && (has_restarted || old_liveness == Liveness::Dead);
         let change = LivenessChange { host: self.id.host(), liveness, has_returned };
-        (previous != liveness || has_returned).then_some(change)
+        (old_liveness != liveness || has_returned).then_some(change)
     }
 }
 
@@ -490,7 +489,7 @@ fn swim_config() -> Config {
         suspect_to_down_after: SUSPICION_TIMEOUT,
         remove_down_after: None,
         max_packet_size: NonZeroUsize::new(MAX_MESSAGE_BYTES).expect("it is not zero"),
-        // `foca` would also notify hosts that have since refuted their death. Every message carries the receiver's state anyway.
+        // Disabled, because `foca` would also notify hosts that have since rejoined. Every message carries the receiver's state anyway.
         notify_down_members: false,
         periodic_announce: None,
         periodic_announce_to_down_members: None,

@@ -14,7 +14,7 @@ use crate::simulation::seeds;
 
 const LATENCY_US: Range<u64> = 100..5_000;
 const FIRST_BOOT_EPOCH: u64 = 1_000;
-/// Messages queued for a stalled host: about what a socket buffer holds.
+/// How many messages are queued for a stalled host, which is about the capacity of a socket buffer.
 const SOCKET_QUEUE_LENGTH: usize = 128;
 
 #[derive(Default)]
@@ -26,11 +26,11 @@ struct World {
     event_sequence: u64,
     /// The message loss, per thousand.
     loss_per_mille: u32,
-    partitioned: BTreeSet<HostId>,
-    /// All messages from the first host to the second are lost.
+    isolated_hosts: BTreeSet<HostId>,
+    /// A sender and a receiver between which all messages are lost, in that direction only.
     broken_path: Option<(HostId, HostId)>,
     /// Each liveness change, with its time and the host that observed it.
-    changes_seen: Vec<(Duration, HostId, LivenessChange)>,
+    observations: Vec<(Duration, HostId, LivenessChange)>,
     messages_sent: u64,
     wakeups: u64,
 }
@@ -58,7 +58,7 @@ impl World {
             let start_time = Duration::from_micros(Random.gen_range(0..200_000));
             let mut detector = Detector::new(id, FIRST_BOOT_EPOCH, start_time);
             detector.set_members(&ids, start_time);
-            // In a large cluster, three hosts probe slowly, as its managers would.
+            // In a large cluster, the last three hosts stand in for the managers, which probe less often.
             detector.set_slow_probing(host_count >= 19 && id.0 > host_count - 3);
             let peers = ids.iter().filter(|&&other| other != id);
             let peers = peers.map(|&other| Member::alive(GossipId::new(other, FIRST_BOOT_EPOCH)));
@@ -70,7 +70,7 @@ impl World {
         world
     }
 
-    fn start(&mut self, id: HostId, boot_epoch: u64) {
+    fn restart_host(&mut self, id: HostId, boot_epoch: u64) {
         let mut detector = Detector::new(id, boot_epoch, self.now);
         let ids = self.hosts.keys().copied().chain([id]).collect();
         detector.set_members(&ids, self.now);
@@ -133,12 +133,13 @@ impl World {
         let detector = &mut self.hosts.get_mut(&id).unwrap().detector;
         let (outgoing, changes, due) =
             (detector.take_outgoing(), detector.take_changes(), detector.next_deadline());
-        self.changes_seen.extend(changes.into_iter().map(|change| (self.now, id, change)));
+        self.observations.extend(changes.into_iter().map(|change| (self.now, id, change)));
         self.schedule(due.max(self.now), Event::Wake(id));
         for (to, message) in outgoing {
             assert!(message.len() <= MAX_MESSAGE_BYTES);
             self.messages_sent += 1;
-            let is_path_blocked = self.partitioned.contains(&id) != self.partitioned.contains(&to)
+            let is_path_blocked = self.isolated_hosts.contains(&id)
+                != self.isolated_hosts.contains(&to)
                 || self.broken_path == Some((id, to));
             if !is_path_blocked && Random.gen_range(0..1_000) >= self.loss_per_mille {
                 let latency = Duration::from_micros(Random.gen_range(LATENCY_US));
@@ -147,10 +148,10 @@ impl World {
         }
     }
 
-    /// For each observing host, the delay from `since` until it first saw `host` with this liveness.
-    fn detection_times(&self, host: HostId, liveness: Liveness, since: Duration) -> Vec<Duration> {
+    /// For each other host, the time from `since` until it first reported `liveness` for `host`.
+    fn detection_delays(&self, host: HostId, liveness: Liveness, since: Duration) -> Vec<Duration> {
         let mut detection_delays = BTreeMap::new();
-        for (time, observer, change) in &self.changes_seen {
+        for (time, observer, change) in &self.observations {
             if *time >= since && change.host == host && change.liveness == liveness {
                 detection_delays.entry(*observer).or_insert(*time - since);
             }
@@ -162,11 +163,11 @@ impl World {
     fn has_no_false_deaths(&self) -> bool {
         let is_false_death =
             |change: &LivenessChange| change.liveness == Liveness::Dead || change.has_returned;
-        !self.changes_seen.iter().any(|(_, _, change)| is_false_death(change))
+        !self.observations.iter().any(|(_, _, change)| is_false_death(change))
     }
 
     fn count_changes(&self, liveness: Liveness) -> usize {
-        self.changes_seen.iter().filter(|(_, _, change)| change.liveness == liveness).count()
+        self.observations.iter().filter(|(_, _, change)| change.liveness == liveness).count()
     }
 }
 
@@ -184,7 +185,7 @@ fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) ->
         let stop_times: Vec<_> = stop_times.collect();
         world.advance(10 * SECOND);
         for (id, died_at) in stop_times {
-            let mut detection_delays = world.detection_times(id, Liveness::Dead, died_at);
+            let mut detection_delays = world.detection_delays(id, Liveness::Dead, died_at);
             detection_delays.sort();
             let survivors = usize::try_from(host_count - dead_count).unwrap();
             assert!(
@@ -196,7 +197,7 @@ fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) ->
         }
         let is_about_survivor =
             |(_, _, change): &&(_, _, LivenessChange)| change.host.0 > dead_count;
-        let false_reports = world.changes_seen.iter().filter(is_about_survivor);
+        let false_reports = world.observations.iter().filter(is_about_survivor);
         assert_eq!(
             false_reports.filter(|(_, _, change)| change.liveness == Liveness::Dead).count(),
             0
@@ -208,15 +209,16 @@ fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) ->
 /// Prints the percentiles, and checks the 99th.
 fn assert_p99_below(limit: Duration, label: &str, mut times: Vec<Duration>) {
     times.sort();
-    let time_at = |percentile: usize| times[(times.len() * percentile / 100).min(times.len() - 1)];
-    let (median, p99, max) = (time_at(50), time_at(99), time_at(100));
+    let at_percentile =
+        |percentile: usize| times[(times.len() * percentile / 100).min(times.len() - 1)];
+    let (median, p99, max) = (at_percentile(50), at_percentile(99), at_percentile(100));
     println!("figure: {label}: half within {median:.2?}, 99 % {p99:.2?}, all {max:.2?}");
     assert!(p99 < limit, "{label}: {p99:?}");
 }
 
 /// `HEDDLE_HOSTS` sets the size of the large cluster. A thousand hosts take minutes without optimisation.
 #[test]
-fn dead_host_is_detected_by_all_within_five_seconds() {
+fn all_hosts_detect_a_dead_host_within_five_seconds() {
     let large_host_count = std::env::var("HEDDLE_HOSTS").map_or(257, |text| text.parse().unwrap());
     let small_clusters = [(2, 1, 300), (3, 1, 300), (12, 2, 200), (19, 2, 100), (67, 5, 8)];
     let small_clusters = small_clusters.map(|(hosts, dead, runs)| (hosts, dead, seeds(runs)));
@@ -228,9 +230,9 @@ fn dead_host_is_detected_by_all_within_five_seconds() {
     }
 }
 
-/// A probe wakes its sender twice and its receiver once. In a large cluster, sending may share a wake-up with an incoming probe.
+/// A probe causes three wake-ups: two on the sender and one on the receiver. Large clusters save some by deferring probes.
 #[test]
-fn idle_hosts_wake_only_for_probes() {
+fn idle_failure_detector_wakes_only_for_swim_probes() {
     for (hosts, is_slow, expected) in
         [(12, false, 147..=153), (12, true, 27..=33), (33, false, 60..=75)]
     {
@@ -269,12 +271,12 @@ fn host_partitioned_for_two_seconds_is_not_declared_dead() {
         for run in seeds(100) {
             let mut world = World::new(run, hosts, 10);
             world.advance(SECOND + Duration::from_micros(Random.gen_range(0..400_000)));
-            world.partitioned.insert(HostId(1));
+            world.isolated_hosts.insert(HostId(1));
             world.advance(2 * SECOND);
-            world.partitioned.clear();
+            world.isolated_hosts.clear();
             world.advance(6 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
-            // Refutations must not trigger a storm of further refutations.
+            // The message count is bounded: a refuted suspicion must not trigger a storm of further gossip.
             assert!(
                 world.messages_sent < hosts * 9 * 100,
                 "{hosts} hosts: {} messages",
@@ -285,7 +287,7 @@ fn host_partitioned_for_two_seconds_is_not_declared_dead() {
 }
 
 #[test]
-fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
+fn broken_path_between_two_hosts_makes_only_those_two_suspect_each_other() {
     for (hosts, loss_per_mille) in [(3, 0), (12, 10)] {
         let probe_cycle = PROBE_INTERVAL * u32::try_from(hosts).unwrap();
         for run in 0..20 {
@@ -353,9 +355,9 @@ fn restarted_host_is_seen_alive_within_a_second() {
         let restarted_at = world.now;
         // If the host's clock was set back, it restarts with a lower boot epoch than its peers remember.
         let boot_epoch = run % 3 * FIRST_BOOT_EPOCH;
-        world.start(HostId(1), boot_epoch);
+        world.restart_host(HostId(1), boot_epoch);
         world.advance(3 * SECOND);
-        let detection_delays = world.detection_times(HostId(1), Liveness::Alive, restarted_at);
+        let detection_delays = world.detection_delays(HostId(1), Liveness::Alive, restarted_at);
         assert_eq!(detection_delays.len(), 11, "seed {run}");
         times.extend(detection_delays);
         assert_eq!(world.hosts[&HostId(1)].detector.alive_count(), 11, "seed {run}");
@@ -368,17 +370,17 @@ fn hosts_are_seen_alive_after_a_partition_heals() {
     let mut times = Vec::new();
     for run in 0..20 {
         let mut world = World::new(run, 12, 10);
-        world.partitioned = (1..=5).map(HostId).collect();
+        world.isolated_hosts = (1..=5).map(HostId).collect();
         world.advance(10 * SECOND);
         for (id, host) in &world.hosts {
-            let peer_count = if world.partitioned.contains(id) { 4 } else { 6 };
+            let peer_count = if world.isolated_hosts.contains(id) { 4 } else { 6 };
             assert_eq!(host.detector.alive_count(), peer_count, "{id}, seed {run}");
         }
-        world.partitioned.clear();
+        world.isolated_hosts.clear();
         let healed_at = world.now;
         world.advance(5 * SECOND);
         assert!(world.hosts.values().all(|host| host.detector.alive_count() == 11), "seed {run}");
-        let detection_delays = |id| world.detection_times(HostId(id), Liveness::Alive, healed_at);
+        let detection_delays = |id| world.detection_delays(HostId(id), Liveness::Alive, healed_at);
         times.extend((1..=12).flat_map(detection_delays));
     }
     assert_p99_below(3 * SECOND, "after a partition, a host is alive for each other one", times);

@@ -16,14 +16,14 @@ impl Detector {
 }
 
 /// A detector with one other member, which has not answered yet.
-fn detector(local: HostId, boot_epoch: u64) -> Detector {
+fn new_detector(local: HostId, boot_epoch: u64) -> Detector {
     let mut detector = Detector::new(local, boot_epoch, Duration::ZERO);
     detector.set_members(&BTreeSet::from([LOCAL, PEER]), Duration::ZERO);
     detector
 }
 
-/// Exchanges messages between two hosts for a time, and returns those sent to the first.
-fn exchange(local: &mut Detector, peer: &mut Detector, time: Range<Duration>) -> Vec<Vec<u8>> {
+/// Runs two failure detectors against each other during `time`, and returns the messages that `local` received.
+fn run_gossip(local: &mut Detector, peer: &mut Detector, time: Range<Duration>) -> Vec<Vec<u8>> {
     let mut received = Vec::new();
     let mut now = time.start;
     while now < time.end {
@@ -44,9 +44,9 @@ fn exchange(local: &mut Detector, peer: &mut Detector, time: Range<Duration>) ->
 
 #[test]
 fn replayed_messages_do_not_revive_a_dead_host() {
-    let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
+    let [mut local, mut peer] = [LOCAL, PEER].map(|host| new_detector(host, BOOT_EPOCH));
     // The exchange runs long enough to capture a reply for every probe number.
-    let captured_messages = exchange(&mut local, &mut peer, Duration::ZERO..60 * SECOND);
+    let captured_messages = run_gossip(&mut local, &mut peer, Duration::ZERO..60 * SECOND);
     assert_eq!((local.alive_count(), peer.alive_count()), (1, 1));
     let mut now = 60 * SECOND;
     while local.alive_count() > 0 {
@@ -59,7 +59,7 @@ fn replayed_messages_do_not_revive_a_dead_host() {
     }
     local.take_changes();
     // The captured messages are replayed to the original detector, and to one that has just restarted.
-    for mut detector in [local, detector(LOCAL, BOOT_EPOCH + 1)] {
+    for mut detector in [local, new_detector(LOCAL, BOOT_EPOCH + 1)] {
         for message in captured_messages.iter().cycle().take(3 * captured_messages.len()) {
             now += Duration::from_millis(1);
             let _ = detector.receive(message, now);
@@ -71,25 +71,26 @@ fn replayed_messages_do_not_revive_a_dead_host() {
 }
 
 #[test]
-fn local_stall_does_not_count_against_the_suspicion_timeout() {
-    let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
-    exchange(&mut local, &mut peer, Duration::ZERO..SECOND);
+fn peer_is_not_declared_dead_for_time_in_which_the_local_host_was_suspended() {
+    let [mut local, mut peer] = [LOCAL, PEER].map(|host| new_detector(host, BOOT_EPOCH));
+    run_gossip(&mut local, &mut peer, Duration::ZERO..SECOND);
     local.take_changes();
     while local.take_changes().is_empty() {
         local.handle_timeout(local.next_deadline());
         assert!(local.next_deadline() < 2 * SECOND);
     }
-    // Both hosts were suspended, as VMs on one hypervisor may be.
-    exchange(&mut local, &mut peer, 60 * SECOND..61 * SECOND);
-    let alive = LivenessChange { host: PEER, liveness: Liveness::Alive, has_returned: false };
-    assert_eq!(local.take_changes(), [alive]);
+    // The clock jumps by a minute, as if both hosts were VMs on a suspended hypervisor.
+    run_gossip(&mut local, &mut peer, 60 * SECOND..61 * SECOND);
+    let now_alive = LivenessChange { host: PEER, liveness: Liveness::Alive, has_returned: false };
+    assert_eq!(local.take_changes(), [now_alive]);
 }
 
 #[test]
 fn host_that_never_answered_stays_suspect_until_it_is_removed() {
-    let mut local = detector(LOCAL, BOOT_EPOCH);
-    let suspect = LivenessChange { host: PEER, liveness: Liveness::Suspect, has_returned: false };
-    assert_eq!(local.take_changes(), [suspect]);
+    let mut local = new_detector(LOCAL, BOOT_EPOCH);
+    let now_suspect =
+        LivenessChange { host: PEER, liveness: Liveness::Suspect, has_returned: false };
+    assert_eq!(local.take_changes(), [now_suspect]);
     while local.next_deadline() < 60 * SECOND {
         local.handle_timeout(local.next_deadline());
         assert_eq!(local.take_changes(), []);
@@ -102,13 +103,13 @@ fn host_that_never_answered_stays_suspect_until_it_is_removed() {
 
 #[test]
 fn malformed_messages_and_unknown_senders_are_rejected() {
-    let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
-    let captured_messages = exchange(&mut local, &mut peer, Duration::ZERO..SECOND);
+    let [mut local, mut peer] = [LOCAL, PEER].map(|host| new_detector(host, BOOT_EPOCH));
+    let captured_messages = run_gossip(&mut local, &mut peer, Duration::ZERO..SECOND);
     let longest_message = captured_messages.iter().max_by_key(|message| message.len()).unwrap();
     for length in 0..longest_message.len() {
         let result = local.receive(&longest_message[..length], SECOND);
-        let is_header = length == size_of::<MessageHeader>();
-        let expected = if is_header { Rejection::Replay } else { Rejection::Malformed };
+        let is_header_only = length == size_of::<MessageHeader>();
+        let expected = if is_header_only { Rejection::Replay } else { Rejection::Malformed };
         assert_eq!(result, Err(expected), "{length}");
     }
     let non_member = GossipId::new(HostId(3), 1);
@@ -119,12 +120,12 @@ fn malformed_messages_and_unknown_senders_are_rejected() {
 
 #[test]
 fn gossip_about_non_members_is_ignored() {
-    let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
+    let [mut local, mut peer] = [LOCAL, PEER].map(|host| new_detector(host, BOOT_EPOCH));
     let non_member = HostId(3);
     peer.set_members(&BTreeSet::from([LOCAL, PEER, non_member]), Duration::ZERO);
     let members = iter::once(Member::alive(GossipId::new(non_member, 1)));
     peer.foca.apply_many(members, true, &mut peer.runtime).unwrap();
-    let captured_messages = exchange(&mut local, &mut peer, Duration::ZERO..SECOND);
+    let captured_messages = run_gossip(&mut local, &mut peer, Duration::ZERO..SECOND);
     let mentions_non_member = |message: &Vec<u8>| {
         let (_, updates) = message::parse(message).unwrap();
         updates.iter().any(|update| update.id.host() == non_member)

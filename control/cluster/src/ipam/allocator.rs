@@ -29,12 +29,11 @@ const FIRST_VNI: u128 = 4096;
 const LAST_VNI: u128 = (1 << 24) - 1;
 /// The range from which published ports are chosen automatically.
 const DYNAMIC_PORTS: (u16, u16) = (30_000, 32_767);
-/// A leased block is 1/32 of its subnet, but at most 2^[`MAX_BLOCK_BITS`] addresses and at most 1/16 of
-/// the free ones.
+/// A leased address block covers 2^-5 of its subnet, but at most 2^[`MAX_BLOCK_BITS`] addresses and 1/16 of the free addresses.
 const BLOCK_FRACTION_BITS: u32 = 5;
 const MAX_BLOCK_BITS: u32 = 6;
 const FREE_SPACE_DIVISOR: u128 = 16;
-/// The pseudo-host that owns gateways, reserved addresses and the ports of the cluster's services.
+/// The pseudo host ID that is recorded as the owner of gateways, reserved addresses and the ports of cluster-wide services.
 const RESERVED_OWNER: HostId = HostId(0);
 
 pub(crate) type AllocResult = Result<Grant, AllocError>;
@@ -123,8 +122,7 @@ impl Allocations {
         self.ports.held().map(|(_, publisher)| publisher.network.clone()).collect()
     }
 
-    /// Applies a host's operation. An automatically chosen subnet contains no `underlay` address.
-    /// After an error nothing has changed.
+    /// Applies a host's allocation request. Automatically chosen subnets avoid the `underlay` addresses. An error changes nothing.
     pub fn apply(
         &mut self,
         host: HostId,
@@ -147,7 +145,7 @@ impl Allocations {
                 self.networks.insert(name, network);
                 Ok(Grant::Network(definition))
             }
-            AllocRequest::RemoveNetwork { name } => self.remove(name, now),
+            AllocRequest::RemoveNetwork { name } => self.remove_network(name, now),
             AllocRequest::Lease { network, v6 } => self.lease(network, v6, host, now),
             AllocRequest::Claim { network, address } => {
                 let subnet = self.subnet_of(&network, address)?;
@@ -160,13 +158,13 @@ impl Allocations {
                 }
             }
             AllocRequest::Return { network, first } => {
-                let until = now + self.settings.rest;
+                let quarantine_end = now + self.settings.rest;
                 let subnet = self.subnet_of(&network, first)?;
-                let was_held = subnet.blocks.release(to_number(first), &host, until);
+                let was_held = subnet.blocks.release(to_number(first), &host, quarantine_end);
                 if was_held { Ok(Grant::Done) } else { Err(AllocError::NotHeld) }
             }
             AllocRequest::Publish { protocol, port, service, network } => {
-                self.publish(protocol, port, PortOwner { host, service, network }, now)
+                self.publish_port(protocol, port, PortOwner { host, service, network }, now)
             }
             AllocRequest::Unpublish { protocol, port, service } => {
                 let key = port_key(protocol, port);
@@ -178,7 +176,7 @@ impl Allocations {
         }
     }
 
-    /// A host's address blocks and published ports. Networks belong to no host.
+    /// The address blocks and published ports that are allocated to `host`.
     pub fn held_by(&self, host: HostId) -> Vec<Grant> {
         let held_blocks = self.networks.iter().flat_map(|(name, network)| {
             let blocks = network.held_blocks().filter(|(_, holder)| **holder == host);
@@ -190,9 +188,9 @@ impl Allocations {
 
     /// Releases all of a host's address blocks and ports.
     pub fn forget(&mut self, host: HostId, now: Duration) {
-        let until = now + self.settings.rest;
+        let quarantine_end = now + self.settings.rest;
         for subnet in self.networks.values_mut().flat_map(|network| &mut network.subnets) {
-            subnet.blocks.release_all(|holder| *holder == host, until);
+            subnet.blocks.release_all(|holder| *holder == host, quarantine_end);
         }
         self.ports.release_all(|publisher| publisher.host == host, now);
     }
@@ -225,7 +223,7 @@ impl Allocations {
         self.networks.values().flat_map(|network| &network.subnets)
     }
 
-    fn remove(&mut self, name: String, now: Duration) -> Result<Grant, AllocError> {
+    fn remove_network(&mut self, name: String, now: Duration) -> Result<Grant, AllocError> {
         let network = self.network_mut(&name)?;
         let mut hosts: BTreeSet<_> = network.held_blocks().map(|(_, host)| *host).collect();
         hosts.remove(&RESERVED_OWNER);
@@ -304,20 +302,22 @@ impl Allocations {
         chosen: &[Subnet],
     ) -> Result<Subnet, AllocError> {
         let used_ranges = self.subnets().chain(chosen).map(|subnet| prefix_range(&subnet.prefix));
-        let hosts = underlay.iter().map(|address| (to_number(*address), to_number(*address)));
-        let mut used_ranges: Vec<Range> = used_ranges.chain(hosts).collect();
+        let host_ranges = underlay.iter().map(|address| (to_number(*address), to_number(*address)));
+        let mut used_ranges: Vec<Range> = used_ranges.chain(host_ranges).collect();
         used_ranges.sort_unstable();
-        let pools = || self.settings.pools.iter().filter(|pool| pool.base.addr().is_ipv6() == v6);
-        let free_prefix = pools().find_map(|pool| pool.first_free_subnet(&used_ranges));
+        let matching_pools =
+            || self.settings.pools.iter().filter(|pool| pool.base.addr().is_ipv6() == v6);
+        let free_prefix = matching_pools().find_map(|pool| pool.first_free_subnet(&used_ranges));
         if let Some(prefix) = free_prefix {
             return Ok(Subnet::new(prefix, None, &[], Duration::ZERO));
         }
-        let pools =
-            pools().map(|pool| pool.base.to_string()).reduce(|list, pool| list + ", " + &pool);
-        Err(AllocError::NoSubnet(pools.unwrap_or_else(|| format!("{}: none", ip_version(v6)))))
+        let pool_list = matching_pools()
+            .map(|pool| pool.base.to_string())
+            .reduce(|list, pool| list + ", " + &pool);
+        Err(AllocError::NoSubnet(pool_list.unwrap_or_else(|| format!("{}: none", ip_version(v6)))))
     }
 
-    fn publish(
+    fn publish_port(
         &mut self,
         protocol: u8,
         port: Option<u16>,
@@ -338,8 +338,9 @@ impl Allocations {
             result.map_err(|holder| holder.port_taken_error(port))?;
             key
         } else {
-            let keys = (port_key(protocol, DYNAMIC_PORTS.0), port_key(protocol, DYNAMIC_PORTS.1));
-            let block = self.ports.take(keys, self.next_port, 1, publisher.clone(), now);
+            let key_range =
+                (port_key(protocol, DYNAMIC_PORTS.0), port_key(protocol, DYNAMIC_PORTS.1));
+            let block = self.ports.take(key_range, self.next_port, 1, publisher.clone(), now);
             let (key, _) = block.ok_or(AllocError::NoPort)?;
             self.next_port = key + 1;
             key
@@ -373,7 +374,7 @@ impl Pool {
         *length >= base.prefix_len() && *length < base.max_prefix_len()
     }
 
-    /// The first subnet that overlaps none of the sorted `taken` ranges.
+    /// The pool's first subnet that overlaps none of the address ranges in `taken`, which must be sorted.
     fn first_free_subnet(&self, taken: &[Range]) -> Option<IpNet> {
         let (mut first, last) = prefix_range(&self.base);
         let host_bits = u32::from(self.base.max_prefix_len().checked_sub(self.length)?);
@@ -417,9 +418,9 @@ impl Subnet {
         let host_bits = u128::BITS - span.leading_zeros();
         let free_count = span.saturating_add(1).saturating_sub(self.blocks.taken(self.range));
         let max_bits = (free_count / FREE_SPACE_DIVISOR).max(1).ilog2().min(MAX_BLOCK_BITS);
-        let mut sizes = (0..=host_bits.saturating_sub(BLOCK_FRACTION_BITS).min(max_bits)).rev();
-        let block =
-            sizes.find_map(|bits| self.blocks.take(self.range, self.next, 1 << bits, host, now));
+        let mut size_bits = (0..=host_bits.saturating_sub(BLOCK_FRACTION_BITS).min(max_bits)).rev();
+        let block = size_bits
+            .find_map(|bits| self.blocks.take(self.range, self.next, 1 << bits, host, now));
         let Some(block) = block else {
             return Err(AllocError::NoAddress {
                 network,

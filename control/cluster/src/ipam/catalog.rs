@@ -114,7 +114,7 @@ impl SwarmObject {
         Self { swarm, id }
     }
 
-    pub(crate) fn is_bounded(&self) -> bool {
+    pub(crate) fn is_within_limits(&self) -> bool {
         self.swarm.len().max(self.id.len()) <= MAX_ID_BYTES
     }
 }
@@ -136,29 +136,31 @@ impl CatalogChange {
     }
 
     /// Whether the change is within the limits for a log entry.
-    pub(crate) fn is_bounded(&self) -> bool {
+    pub(crate) fn is_within_limits(&self) -> bool {
         match self {
             Self::PutService {
                 service: ServiceDefinition { name, network, swarm, .. }, ..
-            } => is_name(name) && is_name(network) && swarm.iter().all(SwarmObject::is_bounded),
+            } => {
+                is_name(name) && is_name(network) && swarm.iter().all(SwarmObject::is_within_limits)
+            }
             Self::RemoveService { name, .. } | Self::UpdateNetwork { name, .. } => is_name(name),
-            Self::BindNode { node, .. } => node.is_bounded(),
+            Self::BindNode { node, .. } => node.is_within_limits(),
         }
     }
 }
 
 impl CatalogEntry {
-    /// Whether this element of a cluster view's `networks` is an encoded catalog entry instead of a real network.
+    /// Whether `definition` is an encoded catalog entry instead of a real network. The `networks` of a cluster view hold both.
     pub fn is_in(definition: &NetworkDefinition) -> bool {
         definition.name.starts_with('/')
     }
 
-    /// Decodes the catalog entry in a pseudo-network; `None` for a real network, or for an entry from a later version.
+    /// Decodes the catalog entry that `definition` encodes; `None` for a real network, or for an entry from a newer version.
     pub fn of(definition: &NetworkDefinition) -> Option<Self> {
         Self::is_in(definition).then(|| serde_json::from_str(&definition.settings).ok()).flatten()
     }
 
-    /// Encodes this entry as a pseudo-network, for the `networks` of a cluster view.
+    /// Encodes this entry as a network definition, so that it can be sent in the `networks` of a cluster view.
     pub fn to_envelope(&self) -> NetworkDefinition {
         let name = match self {
             Self::Service(service) => format!("/service/{}", service.name),
@@ -180,17 +182,17 @@ impl Catalog {
     ) -> Result<(), AllocError> {
         match change {
             CatalogChange::PutService { service, expected } => {
-                let old = self.services.get(&service.name);
-                check_revision(old.map(|old| old.revision), expected)?;
+                let old_service = self.services.get(&service.name);
+                check_revision(old_service.map(|old| old.revision), expected)?;
                 self.check_size_limit(&service)?;
-                allocations.move_service_ports(old, Some(&service), now)?;
+                allocations.move_service_ports(old_service, Some(&service), now)?;
                 let service = ServiceDefinition { revision, ..service };
                 self.services.insert(service.name.clone(), service);
             }
             CatalogChange::RemoveService { name, expected } => {
-                let old = self.services.get(&name);
-                check_revision(old.map(|old| old.revision), Some(expected))?;
-                allocations.move_service_ports(old, None, now)?;
+                let old_service = self.services.get(&name);
+                check_revision(old_service.map(|old| old.revision), Some(expected))?;
+                allocations.move_service_ports(old_service, None, now)?;
                 self.services.remove(&name);
             }
             CatalogChange::UpdateNetwork { name, settings, expected } => {
@@ -203,8 +205,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Replaces all entries in a recovery, and gives the services their ports, overriding any other
-    /// holder. Returns the highest revision.
+    /// Replaces all entries during a cluster recovery, and reserves the services' published ports again. Returns the highest revision.
     pub(crate) fn restore(
         &mut self,
         entries: impl Iterator<Item = CatalogEntry>,
@@ -230,7 +231,7 @@ impl Catalog {
         revisions.chain(self.networks.values().copied()).max().unwrap_or_default()
     }
 
-    pub(crate) fn pseudo_networks(&self) -> impl Iterator<Item = NetworkDefinition> {
+    pub(crate) fn encode_as_networks(&self) -> impl Iterator<Item = NetworkDefinition> {
         let services = self.services.values().cloned().map(CatalogEntry::Service);
         let nodes = self.nodes.iter().map(|(host, node)| CatalogEntry::Node(*host, node.clone()));
         let networks = self.networks.iter();
@@ -286,9 +287,9 @@ fn encode(value: &impl Serialize) -> String {
 const CHANGE_REQUEST_NAME: &str = "/catalog";
 /// The size limit of one encoded change. It fits a service with the maximum number of backends.
 const MAX_CHANGE_BYTES: usize = 256 << 10;
-/// The size limit of all services. Together with the networks' settings, a full cluster view then fits into one RPC response.
+/// The total size limit of all service definitions, chosen so that a full cluster view fits into one RPC response.
 const MAX_TOTAL_BYTES: usize = 12 << 20;
-/// An allowance per catalog entry for its names, JSON keys and numbers.
+/// The estimated size of a catalog entry's names, JSON keys and numbers, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 const MAX_ID_BYTES: usize = 64;
 

@@ -48,7 +48,7 @@ pub struct HeldGrants {
 }
 
 impl HeldGrants {
-    pub(crate) fn put(&mut self, grant: &Grant) {
+    pub(crate) fn apply_grant(&mut self, grant: &Grant) {
         match grant.clone() {
             Grant::Addresses { network, first, last } => {
                 let grant = AddressBlock { network, first, last };
@@ -62,7 +62,7 @@ impl HeldGrants {
             }
             Grant::All(grants) => {
                 *self = Self::default();
-                grants.iter().for_each(|grant| self.put(grant));
+                grants.iter().for_each(|grant| self.apply_grant(grant));
             }
             Grant::Network(_) | Grant::Done => {}
         }

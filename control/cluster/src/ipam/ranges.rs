@@ -9,13 +9,12 @@ use serde::{Deserialize, Serialize};
 /// An inclusive range of numbers.
 pub type Range = (u128, u128);
 
-/// The owners of blocks of numbers. Its size is proportional to the number of allocated and
-/// quarantined blocks.
+/// Allocates blocks of numbers and records the holder of each. Memory use is proportional to the number of blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeAllocator<Holder> {
     /// The allocated and quarantined blocks, keyed by their first number.
     blocks: BTreeMap<u128, Block<Holder>>,
-    /// The end of each quarantine, with the first number of its block.
+    /// The quarantined blocks, each as the end of its quarantine and its first number.
     #[serde(rename = "resting")]
     quarantined: BTreeSet<(Duration, u128)>,
 }
@@ -55,8 +54,8 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         Some(range)
     }
 
-    /// Allocates a specific range. It succeeds if `holder` already holds or last held exactly that range.
-    /// The error is the holder of an overlapping block, which may be in quarantine.
+    /// Allocates a specific range to `holder`, which also succeeds if `holder` has, or last had, exactly that range. On a conflict, the
+    /// error is the holder of the overlapping block, which may be in quarantine.
     pub fn claim(&mut self, range: Range, holder: Holder, now: Duration) -> Result<(), Holder> {
         self.expire(now);
         if let Some((first, block)) = self.last_overlapping(range)
@@ -100,11 +99,11 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
 
     /// The count of allocated and quarantined numbers in a range.
     pub fn taken(&self, (first, last): Range) -> u128 {
-        let overlap = |(&start, block): (&u128, &Block<Holder>)| {
+        let overlap_size = |(&start, block): (&u128, &Block<Holder>)| {
             let (start, end) = (start.max(first), block.last.min(last));
             end.checked_sub(start).map_or(0, |span| span.saturating_add(1))
         };
-        self.blocks.range(..=last).map(overlap).fold(0, u128::saturating_add)
+        self.blocks.range(..=last).map(overlap_size).fold(0, u128::saturating_add)
     }
 
     /// The count of allocated and quarantined blocks.
@@ -120,7 +119,7 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         }
     }
 
-    /// Gives a range to a holder, and drops all blocks that overlap it.
+    /// Allocates `range` to `holder` unconditionally, and deletes all blocks that overlap it.
     pub(crate) fn reassign(&mut self, range: Range, holder: Holder) {
         while let Some((first, _)) = self.last_overlapping(range) {
             if let Some(Block { quarantined_until: Some(until), .. }) = self.blocks.remove(&first) {
@@ -162,16 +161,16 @@ mod tests {
 
     const QUARANTINE: Duration = Duration::from_secs(5);
 
-    /// For each number: the start of its block, its holder, and the end of its quarantine.
+    /// The reference model. It maps each allocated number to the start of its block, its holder, and the end of its quarantine.
     type Model = BTreeMap<u128, (u128, u8, Option<Duration>)>;
 
-    fn blocks(model: &Model) -> Vec<(Range, u8)> {
-        let starts =
+    fn held_blocks(model: &Model) -> Vec<(Range, u8)> {
+        let block_starts =
             model.iter().filter(|(number, (first, _, until))| *number == first && until.is_none());
-        let last = |first| {
+        let block_end = |first| {
             model.iter().filter(|(_, entry)| entry.0 == first).map(|(number, _)| *number).max()
         };
-        starts.map(|(first, entry)| ((*first, last(*first).unwrap()), entry.1)).collect()
+        block_starts.map(|(first, entry)| ((*first, block_end(*first).unwrap()), entry.1)).collect()
     }
 
     /// The start of the first aligned run of `size` free numbers.
@@ -184,9 +183,9 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the allocator with a model that tracks each number. A step takes, claims, releases or waits.
+        /// Compares the allocator with a model that tracks each number. Each step allocates, claims, releases or advances the clock.
         #[test]
-        fn range_allocator_matches_a_reference_model_and_allocates_nothing_twice(
+        fn range_allocator_matches_a_reference_model_under_random_operations(
             steps in prop::collection::vec((0..4u8, 0..3u8, any::<[u8; 4]>()), 0..200),
         ) {
             let (mut allocator, mut model) = (RangeAllocator::default(), Model::new());
@@ -227,7 +226,7 @@ mod tests {
                     }
                     _ => now += Duration::from_secs((a % 4).into()),
                 }
-                prop_assert!(allocator.held().map(|(range, holder)| (range, *holder)).eq(blocks(&model)));
+                prop_assert!(allocator.held().map(|(range, holder)| (range, *holder)).eq(held_blocks(&model)));
                 prop_assert!(allocator.quarantined.len() <= allocator.blocks.len());
             }
             let text = serde_json::to_string(&allocator).unwrap();

@@ -56,12 +56,12 @@ impl AllocTransport for ManagerClient {
     }
 }
 
-/// An operation, and the channel for its result.
+/// An allocation request, and the channel for its result.
 pub(crate) type Operation = (AllocRequest, GrantSender);
 
 /// The operations that have not been sent to the managers yet.
 struct Queue {
-    ops: UnboundedReceiver<Operation>,
+    receiver: UnboundedReceiver<Operation>,
     /// The operations that were queued while another request was in flight, each with its deadline.
     backlog: VecDeque<(Instant, Operation)>,
 }
@@ -71,27 +71,27 @@ impl Queue {
     async fn next(&mut self) -> Option<Operation> {
         match self.backlog.pop_front() {
             Some((_, operation)) => Some(operation),
-            None => self.ops.recv().await,
+            None => self.receiver.recv().await,
         }
     }
 
     fn try_next(&mut self) -> Option<Operation> {
         let oldest = self.backlog.pop_front().map(|(_, operation)| operation);
-        oldest.or_else(|| self.ops.try_recv().ok())
+        oldest.or_else(|| self.receiver.try_recv().ok())
     }
 
-    /// Fails queued operations at their deadlines, while another request is in flight.
+    /// Runs while a request is in flight: moves new operations to the backlog, and fails each one at its deadline.
     async fn expire_backlog(&mut self, reason: &str) -> Infallible {
         loop {
             let deadline = self.backlog.front().map(|(deadline, ..)| *deadline);
             tokio::select! {
                 biased;
-                Some(operation) = self.ops.recv() => {
+                Some(operation) = self.receiver.recv() => {
                     self.backlog.push_back((Instant::now() + MANAGER_TIMEOUT, operation));
                 }
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                     let Some((_, (_, reply_to))) = self.backlog.pop_front() else { continue };
-                    send_result(reply_to, Err(no_quorum(reason)));
+                    send_result(reply_to, Err(no_quorum_error(reason)));
                 }
                 else => pending().await,
             }
@@ -113,20 +113,20 @@ impl<T: AllocTransport> AllocClient<T> {
         transport: T,
         grants: Rc<GrantStore>,
         local_records: Rc<LocalRecordsWatch>,
-        ops: UnboundedReceiver<Operation>,
+        receiver: UnboundedReceiver<Operation>,
     ) -> Self {
-        let queue = Queue { ops, backlog: VecDeque::new() };
+        let queue = Queue { receiver, backlog: VecDeque::new() };
         Self { transport, grants, local_records, queue, next_grant_resync: None }
     }
 
-    /// Sends a host's operations and its network membership to the managers, until all senders are dropped.
+    /// Sends this host's allocation requests and network membership to the managers, until the request channel is closed.
     pub(crate) async fn run(mut self, host: HostId) {
         let mut sequencer = RequestSequencer::new(host, Random.next_u64());
-        let mut operation = (AllocRequest::Review, unread_sender());
+        let mut operation = (AllocRequest::Review, discarding_sender());
         let mut reported_networks = None;
         loop {
-            // A `Review` request lists this host's grants. It is not batched, because its result would restore a block that the same batch
-            // releases.
+            // A `Review` request fetches this host's grants. It is sent alone, because in a batch its result could bring back a block that
+            // the same batch releases.
             let must_be_sent_alone = operation.0 == AllocRequest::Review;
             self.enqueue(&mut sequencer, operation);
             while !must_be_sent_alone && let Some(operation) = self.queue.try_next() {
@@ -136,7 +136,7 @@ impl<T: AllocTransport> AllocClient<T> {
             let next_grant_resync = self.next_grant_resync;
             operation = tokio::select! {
                 () = sleep_until(next_grant_resync.unwrap_or_else(Instant::now)), if next_grant_resync.is_some() => {
-                    (AllocRequest::Review, unread_sender())
+                    (AllocRequest::Review, discarding_sender())
                 }
                 queued = self.queue.next() => match queued {
                     Some(queued) => queued,
@@ -144,7 +144,7 @@ impl<T: AllocTransport> AllocClient<T> {
                 },
                 networks = self.local_records.changed_networks(reported_networks.as_ref()) => {
                     reported_networks = Some(networks.clone());
-                    (AllocRequest::Attend { networks }, unread_sender())
+                    (AllocRequest::Attend { networks }, discarding_sender())
                 }
             };
         }
@@ -187,7 +187,10 @@ impl<T: AllocTransport> AllocClient<T> {
                     last_error = format!(": {failure}");
                     let reason = format!("{last_error}; {MAY_STILL_APPLY}");
                     for sender in sequencer.waiting() {
-                        send_result(replace(sender, unread_sender()), Err(no_quorum(&reason)));
+                        send_result(
+                            replace(sender, discarding_sender()),
+                            Err(no_quorum_error(&reason)),
+                        );
                     }
                     sleep(FAILOVER_DELAY).await;
                 }
@@ -196,7 +199,7 @@ impl<T: AllocTransport> AllocClient<T> {
     }
 
     fn store_grant(&mut self, grant: Grant) -> Result<Grant, GrantError> {
-        if let Err(error) = self.grants.update(|held| held.put(&grant)) {
+        if let Err(error) = self.grants.update(|held| held.apply_grant(&grant)) {
             self.next_grant_resync = Some(Instant::now() + STORE_RETRY_INTERVAL);
             return Err(store_error(&error));
         }
@@ -207,17 +210,17 @@ impl<T: AllocTransport> AllocClient<T> {
     }
 }
 
-/// Whether an operation must be retried until the managers apply it, because it reports a change that is already in effect here.
+/// Whether `op` must be retried until the managers apply it, because this host's local state already depends on it.
 fn must_be_delivered(op: &AllocRequest) -> bool {
     use AllocRequest::{Attend, Return, Review, Unpublish};
     matches!(op, Review | Attend { .. } | Return { .. } | Unpublish { .. })
 }
 
-fn unread_sender() -> GrantSender {
+fn discarding_sender() -> GrantSender {
     oneshot::channel().0
 }
 
-fn no_quorum(reason: &str) -> GrantError {
+fn no_quorum_error(reason: &str) -> GrantError {
     GrantError::Unanswered(format!("{NO_QUORUM_MESSAGE}{reason}"))
 }
 
@@ -248,11 +251,11 @@ mod tests {
     fn granted_address_blocks_survive_a_restart() {
         let directory = tempfile::tempdir().unwrap();
         let grants = GrantStore::open(directory.path().to_owned()).unwrap();
-        let block = |range: [&str; 2]| {
+        let parse_block = |range: [&str; 2]| {
             let [first, last] = range.map(|address| address.parse().unwrap());
             AddressBlock { network: "web".to_owned(), first, last }
         };
-        let blocks = vec![block(["10.0.9.8", "10.0.9.15"]), block(["fd00:9::7"; 2])];
+        let blocks = vec![parse_block(["10.0.9.8", "10.0.9.15"]), parse_block(["fd00:9::7"; 2])];
         let held = HeldGrants { slices: blocks.clone(), ports: Vec::new() };
         grants.update(|stored| stored.clone_from(&held)).unwrap();
         let reopened = GrantStore::open(directory.path().to_owned()).unwrap();
@@ -263,7 +266,7 @@ mod tests {
         assert!(GrantStore::open(directory.path().to_owned()).is_err());
     }
 
-    /// Managers that are unreachable until the given time.
+    /// A mock of the managers that is unreachable until the given time, and then applies requests to the given state.
     struct UnreachableManagers(Instant, RefCell<State>);
 
     impl AllocTransport for UnreachableManagers {
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn allocation_request_queued_behind_another_gets_its_own_full_timeout() {
+    fn timeout_of_a_queued_allocation_request_starts_when_it_is_queued() {
         let directory = tempfile::tempdir().unwrap();
         let grants = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
         run_paused(async {

@@ -18,8 +18,8 @@ pub(crate) struct GrantStore {
 
 impl GrantStore {
     pub(crate) fn open(directory: impl Directory + Send + 'static) -> io::Result<Self> {
-        let held = read_json(&directory, FILE_NAME)?.unwrap_or_default();
-        Ok(Self { directory: Box::new(directory), held_grants: watch::Sender::new(held) })
+        let grants = read_json(&directory, FILE_NAME)?.unwrap_or_default();
+        Ok(Self { directory: Box::new(directory), held_grants: watch::Sender::new(grants) })
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<HeldGrants> {
@@ -28,11 +28,11 @@ impl GrantStore {
 
     /// Modifies the grants and writes them to disk. If the write fails, the grants stay unchanged.
     pub(crate) fn update(&self, change: impl FnOnce(&mut HeldGrants)) -> io::Result<()> {
-        let mut held = self.held_grants.borrow().clone();
-        change(&mut held);
-        if held != *self.held_grants.borrow() {
-            write_private(&*self.directory, FILE_NAME, &serde_json::to_string(&held)?)?;
-            self.held_grants.send_replace(held);
+        let mut grants = self.held_grants.borrow().clone();
+        change(&mut grants);
+        if grants != *self.held_grants.borrow() {
+            write_private(&*self.directory, FILE_NAME, &serde_json::to_string(&grants)?)?;
+            self.held_grants.send_replace(grants);
         }
         Ok(())
     }

@@ -12,14 +12,13 @@ use model::ipam::{self, Ipam};
 use crate::AddressBlock;
 use crate::ipam::allocator::{AllocRequest, NetworkDefinition};
 
-/// Addresses per IP version to keep free where addresses are assigned automatically, so that
-/// containers can start while no manager is reachable.
+/// The number of free addresses that a host keeps per network and IP version, so that containers can start while no manager is reachable.
 const MIN_FREE_ADDRESSES: usize = 2;
 /// How long to wait before repeating a request that the managers refused.
 pub const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The address blocks that are being returned to the managers, each with the time of the request. No addresses are
-/// assigned from them. If the host still holds a block after a timeout, the request was lost.
+/// The address blocks that this host is returning to the managers. No addresses are assigned from them. If the host still holds such a
+/// block after a timeout, the release request counts as lost.
 #[derive(Debug, Default)]
 pub struct PendingReleases {
     blocks: Vec<(AddressBlock, Instant)>,
@@ -47,17 +46,17 @@ impl PendingReleases {
         PendingGrant { requested_at: now, _registration: Rc::clone(&self.grant_waiters) }
     }
 
-    /// Whether any caller still waits for a grant. An unused block may then be meant for that caller, and must not be released.
+    /// Whether a caller is waiting for an address block. If so, no unused block may be released, because it may be that caller's.
     pub fn is_awaited(&self) -> bool {
         Rc::strong_count(&self.grant_waiters) > 1
     }
 
-    /// Notes that `block` was granted again, and forgets any release of it that was started before `grant` was requested.
+    /// Makes `block` usable again after the managers granted it anew: cancels any release of it that began before `grant` was requested.
     pub fn take(&mut self, block: &AddressBlock, grant: &PendingGrant) {
         self.blocks.retain(|(released, since)| released != block || *since >= grant.requested_at);
     }
 
-    /// The held blocks that are available for assignment, by network.
+    /// The address blocks in `held` from which addresses may be assigned, by network name. Also forgets finished and timed-out releases.
     pub fn choice(
         &mut self,
         held: &[AddressBlock],
@@ -73,7 +72,7 @@ impl PendingReleases {
         by_network
     }
 
-    /// The held blocks that are not being released.
+    /// Returns `held` without the blocks that are being released.
     pub fn left_of(&self, mut held: Vec<AddressBlock>) -> Vec<AddressBlock> {
         held.retain(|block| !self.blocks.iter().any(|(released, _)| released == block));
         held
@@ -85,9 +84,8 @@ pub fn release_request(block: &AddressBlock) -> AllocRequest {
     AllocRequest::Return { network: block.network.clone(), first: block.first }
 }
 
-/// The next request to the managers that is needed before an endpoint can get its addresses: a claim of a `requested`
-/// address or, if `assigns_automatically`, a block lease for an IP version without a requested address. `None` if no
-/// request is needed.
+/// The request that the managers must grant before an endpoint can get its addresses, if any. It claims a `requested` static address or, if
+/// `assigns_automatically`, leases a block for an IP version that has no static and no free address.
 pub fn missing(
     ipam: &Ipam,
     (network, blocks): (&NetworkDefinition, &[AddressBlock]),
@@ -131,7 +129,8 @@ pub fn rebalance(
         let mut free_count = ipam.left_to_choose(name, family, now);
         let blocks = blocks.iter().filter(|block| Family::of(block.first) == family);
         let (singles, ranges): (Vec<_>, Vec<_>) = blocks.partition(|b| b.first == b.last);
-        // A host whose existing addresses are not granted yet needs spare addresses, in case another host already holds some of them.
+        // Addresses in use that the managers have not granted yet may belong to another host, so spare addresses are leased as
+        // replacements.
         let has_unclaimed = unclaimed.iter().any(|address| Family::of(*address) == family);
         if free_count < MIN_FREE_ADDRESSES && (has_unclaimed || !ranges.is_empty()) {
             requests.push(lease_request(name, family));
@@ -141,8 +140,8 @@ pub fn rebalance(
         idle_blocks.extend(singles.into_iter().filter(|block| is_free(block)).cloned());
         for block in ranges.into_iter().filter(|block| is_free(block)) {
             let free_in_block = ipam.left_in(name, (block.first, block.last), now);
-            // A block is released only if as many free addresses remain, so that the host does not alternate between
-            // releasing and leasing.
+            // A block is released only if at least its size in free addresses remains, so that the host does not release and lease in a
+            // loop.
             if free_count >= 2 * free_in_block && free_count - free_in_block >= MIN_FREE_ADDRESSES {
                 free_count -= free_in_block;
                 idle_blocks.push(block.clone());

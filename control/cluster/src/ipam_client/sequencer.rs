@@ -42,8 +42,8 @@ impl<Context> RequestSequencer<Context> {
         (!asks.is_empty()).then_some(Request { host, session, serial, asks })
     }
 
-    /// Drops the sent operations that fail `is_kept`, after the managers have refused the request, and
-    /// returns their contexts. The others are sent again.
+    /// Handles a refused request: drops its operations for which `is_kept` is false and returns their contexts. The others are queued
+    /// again.
     pub fn withdraw(&mut self, is_kept: impl Fn(&AllocRequest) -> bool) -> Vec<Context> {
         let (kept, dropped): (Vec<_>, Vec<_>) =
             self.in_flight.drain(..).partition(|(_, op)| is_kept(op));
@@ -60,8 +60,8 @@ impl<Context> RequestSequencer<Context> {
     pub fn reply(&mut self, reply: Reply) -> Vec<(Context, Result<Grant, AllocError>)> {
         match reply {
             Reply::Done { serial, answers } if serial == self.serial => {
-                let context = self.in_flight.drain(..).map(|(context, _)| context);
-                context.zip(answers).collect()
+                let contexts = self.in_flight.drain(..).map(|(context, _)| context);
+                contexts.zip(answers).collect()
             }
             // The managers still have a session from before this host's restart, so a higher session generation is needed.
             Reply::Late { generation } if generation >= self.session.generation => {
@@ -81,7 +81,7 @@ mod tests {
     use crate::testing::{apply, publish};
 
     #[test]
-    fn each_operation_is_applied_once_despite_retries() {
+    fn allocation_request_is_applied_exactly_once_despite_retries() {
         let (mut sequencer, mut state) = (RequestSequencer::new(HostId(1), 67), State::default());
         (0..67).for_each(|number| sequencer.ask(number, publish(None, "web", "")));
         let mut results = Vec::new();
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_operation_does_not_block_the_others() {
+    fn after_a_refused_batch_the_retained_operations_are_sent_in_a_new_request() {
         let mut sequencer = RequestSequencer::new(HostId(1), 67);
         sequencer.ask(1, AllocRequest::Review);
         sequencer.ask(2, publish(None, "web", ""));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_host_gets_a_new_session() {
+    fn restarted_host_raises_its_session_generation_so_its_requests_are_applied() {
         let mut state = State::default();
         for start in 1..=3 {
             let mut sequencer = RequestSequencer::new(HostId(1), start);

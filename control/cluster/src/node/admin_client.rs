@@ -23,7 +23,7 @@ use crate::state::members::{Change, addresses};
 use crate::{HostId, Role};
 
 /// How long a CA rotation waits for the members to adopt the new CA, and how often it polls them.
-const ROTATION_TIMEOUT: Duration = Duration::from_secs(8);
+const CA_ROTATION_TIMEOUT: Duration = Duration::from_secs(8);
 const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The client for admin requests to the managers. It holds a copy of this node's credentials, so it
@@ -37,10 +37,12 @@ pub(crate) struct AdminClient {
 impl AdminClient {
     pub(crate) async fn run(self, command: AdminCommand) -> Result<AdminReply, Error> {
         let change = match command {
-            AdminCommand::Appoint(name, role) => Change::Appoint { host: self.host(&name)?, role },
-            AdminCommand::Dismiss(name) => Change::Dismiss(self.host(&name)?),
+            AdminCommand::Appoint(name, role) => {
+                Change::Appoint { host: self.host_id(&name)?, role }
+            }
+            AdminCommand::Dismiss(name) => Change::Dismiss(self.host_id(&name)?),
             AdminCommand::Configure(pools) => Change::Configure(pools),
-            AdminCommand::Token(role, rotate) => return self.token(role, rotate).await,
+            AdminCommand::Token(role, rotate) => return self.join_token(role, rotate).await,
             AdminCommand::Usage => {
                 return Ok(AdminReply::Usage(self.managers.call(USAGE_PATH, &()).await?));
             }
@@ -48,7 +50,7 @@ impl AdminClient {
                 self.managers.call_mutating::<Reply>(ROTATE_KEYS_PATH, &()).await?;
                 return Ok(AdminReply::Done);
             }
-            // These commands change this host's own membership, so the cluster thread's event loop executes them instead.
+            // The event loop executes these three commands itself, because they change this host's own membership.
             AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_) => {
                 return Err(Error::Member);
             }
@@ -61,10 +63,11 @@ impl AdminClient {
     }
 
     /// Asks the leader to replace the CA, and waits for the members to adopt it.
-    pub(crate) async fn rotate_authority(self) -> Result<Rotated, MaintenanceError> {
+    pub(crate) async fn rotate_ca(self) -> Result<Rotated, MaintenanceError> {
         let (authority, _) =
             self.managers.call_mutating(ROTATE_CA_PATH, &()).await.map_err(Error::from)?;
-        let (id, deadline) = (self.credentials.admission.host, Instant::now() + ROTATION_TIMEOUT);
+        let (id, deadline) =
+            (self.credentials.admission.host, Instant::now() + CA_ROTATION_TIMEOUT);
         let mut pending = self.credentials.view.members;
         pending.entry(id).and_modify(|member| member.address = self.credentials.listen);
         while !pending.is_empty() && Instant::now() < deadline {
@@ -75,10 +78,10 @@ impl AdminClient {
         Ok(Rotated { authority, pending: pending.into_values().map(|peer| peer.name).collect() })
     }
 
-    async fn token(&self, role: Role, rotate: bool) -> Result<AdminReply, Error> {
+    async fn join_token(&self, role: Role, rotate: bool) -> Result<AdminReply, Error> {
         let authority = fingerprint(&der(&self.credentials.admission.authority)?);
         let secret = if rotate {
-            let secret = random_secret();
+            let secret = new_join_secret();
             self.submit_change(Change::Rotate { role, secret: secret.clone() }).await?;
             Some(secret)
         } else {
@@ -93,7 +96,7 @@ impl AdminClient {
         Ok(AdminReply::Done)
     }
 
-    fn host(&self, name: &str) -> Result<HostId, Error> {
+    fn host_id(&self, name: &str) -> Result<HostId, Error> {
         let mut members = self.credentials.view.members.iter();
         let entry = members.find(|(_, member)| member.name == name);
         entry.map(|(host, _)| *host).ok_or_else(|| Error::NoHost(name.to_owned()))
@@ -101,10 +104,10 @@ impl AdminClient {
 }
 
 pub(crate) fn new_join_secrets() -> BTreeMap<Role, SecretString> {
-    [Role::Worker, Role::Manager].map(|role| (role, random_secret())).into()
+    [Role::Worker, Role::Manager].map(|role| (role, new_join_secret())).into()
 }
 
 /// Generates a join secret: 128 random bits in hex.
-fn random_secret() -> SecretString {
+fn new_join_secret() -> SecretString {
     SecretString::random::<16>()
 }

@@ -22,7 +22,7 @@ use crate::ipam_client::grants::read_json;
 use crate::pki::certificate::der;
 use crate::pki::trust::ClusterTrust;
 use crate::raft::view::View;
-use crate::rpc::PROTOCOL;
+use crate::rpc::ALPN_PROTOCOL;
 use crate::state::members::Member;
 use crate::{HostId, Role};
 
@@ -58,7 +58,7 @@ pub(crate) struct NodeCredentials {
 impl NodeCredentials {
     pub(crate) fn new(admission: Admission, listen: SocketAddr, manager: SocketAddr) -> Self {
         Self {
-            issued_at: admission.issued(),
+            issued_at: admission.issued_at(),
             epoch: admission.epoch(),
             admission,
             listen,
@@ -71,19 +71,19 @@ impl NodeCredentials {
     }
 
     /// The addresses of the known managers. The list is never empty.
-    pub(crate) fn managers(&self) -> Vec<SocketAddr> {
+    pub(crate) fn manager_addresses(&self) -> Vec<SocketAddr> {
         let local_host = self.admission.host;
         let managers = self.view.members.iter().filter(|(_, member)| member.role == Role::Manager);
-        let address = |(host, member): (&HostId, &Member)| {
+        let address_of = |(host, member): (&HostId, &Member)| {
             if *host == local_host { self.listen } else { member.address }
         };
-        let managers: Vec<_> = managers.map(address).collect();
+        let managers: Vec<_> = managers.map(address_of).collect();
         if managers.is_empty() { vec![self.join_address] } else { managers }
     }
 
     /// An RPC client that authenticates with these credentials and trusts the cluster's CA and members.
     pub(crate) fn member_rpc(&self, identity: &Identity) -> Result<MemberRpc, Error> {
-        let tls = TlsEndpoint::new(certified_key(&self.admission, identity)?, PROTOCOL);
+        let tls = TlsEndpoint::new(certified_key(&self.admission, identity)?, ALPN_PROTOCOL);
         let trust = ClusterTrust::from(der(&self.admission.authority)?);
         trust.raise_epoch(self.epoch);
         trust.set_members(self.view.identities());
@@ -104,7 +104,7 @@ impl NodeCredentials {
     }
 }
 
-/// Returns a boot epoch higher than `previous`. It increases even if the clock or the disk was rolled back.
+/// Returns the restart counter for a new start: the current time in microseconds, but always more than `previous`.
 pub(crate) fn boot_epoch_after(previous: u64) -> u64 {
     u64::try_from(since_epoch().as_micros()).unwrap_or(u64::MAX).max(previous.saturating_add(1))
 }
@@ -115,7 +115,7 @@ mod tests {
     use crate::{HostId, Role};
 
     #[test]
-    fn boot_epoch_rises_even_if_the_clock_is_behind() {
+    fn restart_counter_increases_even_if_the_clock_was_set_back() {
         let addr = "192.0.2.1:7946".parse().unwrap();
         let (host, role, authority, certificate) =
             (HostId(1), Role::Worker, String::new(), String::new());

@@ -13,10 +13,10 @@ use super::credentials::NodeCredentials;
 use super::status::MemberRpc;
 use crate::HostId;
 
-/// How long to wait for a clone to answer at this host's registered address. It delays the start of a host whose address has changed.
+/// How long to wait for a process with this host's identity to answer at its registered address. A host that has moved starts this much
+/// later.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The shorter timeout for a host behind NAT. There the check may delay every restart, and a long delay would make other hosts declare this
-/// one dead.
+/// The shorter probe timeout for a host behind NAT, which probes at every restart. A long delay would get the host declared dead.
 const NAT_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Looks for another process with this host's identity.
@@ -56,7 +56,7 @@ pub(crate) async fn find_original(
     let timeout = match TcpListener::bind(credentials.listen).await {
         Ok(_) if credentials.listen == registered_address => return None,
         Ok(_) => NAT_PROBE_TIMEOUT,
-        // The port belongs to the previous process on this host, which is not a duplicate.
+        // The port is still bound by the previous heddle process on this host, so the state directory is not a copy.
         Err(error) if error.kind() == ErrorKind::AddrInUse => return None,
         Err(_) => PROBE_TIMEOUT,
     };

@@ -28,8 +28,7 @@ use crate::HostId;
 use crate::gossip::Detector;
 use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 
-/// Datagrams per batch, and the pause after a full batch. A host in a cluster of 1,000 receives a
-/// tenth of this rate.
+/// The number of datagrams read per batch, and the pause after a full batch. They allow ten times the traffic of a 1,000-host cluster.
 const RECEIVE_BATCH_LEN: usize = 128;
 const BATCH_PAUSE: Duration = Duration::from_millis(10);
 const MAX_DATAGRAM_BYTES: usize = 1_200;
@@ -53,7 +52,7 @@ pub(crate) fn start(
     let wakeup = Arc::new(Wakeup(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?));
     ServiceThread::start("pulse", move |configs| {
         confine(SandboxProfile::Talk);
-        run(transport, configs, &wakeup, &events);
+        run_gossip_loop(transport, configs, &wakeup, &events);
     })
 }
 
@@ -70,16 +69,17 @@ impl Wake for Wakeup {
 impl Wakeup {
     /// Waits for a wake-up, a datagram or the timeout. A signal only makes it return early.
     fn wait(&self, socket: &UdpSocket, timeout: Duration) {
-        let mut files = [PollFd::new(&self.0, PollFlags::IN), PollFd::new(socket, PollFlags::IN)];
-        let _ = poll(&mut files, Timespec::try_from(timeout).ok().as_ref());
-        if !files[0].revents().is_empty() {
+        let mut poll_fds =
+            [PollFd::new(&self.0, PollFlags::IN), PollFd::new(socket, PollFlags::IN)];
+        let _ = poll(&mut poll_fds, Timespec::try_from(timeout).ok().as_ref());
+        if !poll_fds[0].revents().is_empty() {
             let _ = read(&self.0, &mut [0; 8]);
         }
     }
 }
 
 /// The gossip thread's main loop. It runs the failure detector and reports liveness changes until the request channel is closed.
-fn run(
+fn run_gossip_loop(
     mut transport: GossipTransport,
     mut configs: UnboundedReceiver<GossipConfig>,
     wakeup: &Arc<Wakeup>,
@@ -121,19 +121,19 @@ struct GossipTransport {
     other_family_socket: Option<UdpSocket>,
     hosts: BTreeMap<HostId, SocketAddr>,
     cipher: GossipCipher,
-    /// The total number of rejected datagrams, and the total that was last reported, with the time of that report.
-    rejected: u64,
+    /// The number of rejected datagrams so far. `last_report` has the count and the time of the last report to the daemon.
+    rejected_count: u64,
     last_report: (u64, Instant),
 }
 
 impl GossipTransport {
     fn new(local_host: HostId, socket: UdpSocket) -> io::Result<Self> {
         let is_v4 = socket.local_addr()?.is_ipv4();
-        let other_wildcard =
+        let other_family_ip =
             if is_v4 { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { Ipv4Addr::UNSPECIFIED.into() };
         let boot_epoch = u64::try_from(since_epoch().as_millis()).unwrap_or_default();
         let started = Instant::now();
-        let other_socket = UdpSocket::bind((other_wildcard, 0)).ok();
+        let other_socket = UdpSocket::bind((other_family_ip, 0)).ok();
         Ok(Self {
             started,
             detector: Detector::new(local_host, boot_epoch, Duration::ZERO),
@@ -142,7 +142,7 @@ impl GossipTransport {
             other_family_socket: other_socket.filter(|socket| socket.set_nonblocking(true).is_ok()),
             hosts: BTreeMap::new(),
             cipher: GossipCipher::default(),
-            rejected: 0,
+            rejected_count: 0,
             last_report: (0, started),
         })
     }
@@ -163,7 +163,7 @@ impl GossipTransport {
             let message = self.cipher.open(&mut datagram[..length]);
             let now = self.started.elapsed();
             let result = message.and_then(|message| self.detector.receive(message, now).ok());
-            self.rejected += u64::from(result.is_none());
+            self.rejected_count += u64::from(result.is_none());
         }
         true
     }
@@ -183,10 +183,11 @@ impl GossipTransport {
     /// The number of rejected datagrams, if it has risen and a report is due.
     fn rejections_to_report(&mut self) -> Option<u64> {
         let (reported, reported_at) = self.last_report;
-        let is_due = self.rejected > reported && reported_at.elapsed() >= REJECT_REPORT_INTERVAL;
+        let is_due =
+            self.rejected_count > reported && reported_at.elapsed() >= REJECT_REPORT_INTERVAL;
         is_due.then(|| {
-            self.last_report = (self.rejected, Instant::now());
-            self.rejected
+            self.last_report = (self.rejected_count, Instant::now());
+            self.rejected_count
         })
     }
 }

@@ -16,7 +16,7 @@ use crate::rpc::paths::STATUS_PATH;
 use crate::{HostId, Role};
 
 /// How many workers are queried besides the managers.
-const MAX_WORKERS: usize = 16;
+const MAX_QUERIED_WORKERS: usize = 16;
 
 /// The state of this host's membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -77,12 +77,14 @@ impl Health {
             member.role == Role::Manager || view.deciding.contains(host)
         });
         let mut queries = JoinSet::new();
-        for (host, member) in managers.into_iter().chain(workers.into_iter().take(MAX_WORKERS)) {
-            queries.spawn_local(query(member_rpc.clone(), Some(*host), member.address));
+        for (host, member) in
+            managers.into_iter().chain(workers.into_iter().take(MAX_QUERIED_WORKERS))
+        {
+            queries.spawn_local(query_member(member_rpc.clone(), Some(*host), member.address));
         }
-        // A manager behind NAT may advertise an address other than the one through which this host joined the cluster.
+        // The join address is queried too if no member advertises it, because it may be the NAT address of a manager.
         if seed != listen && view.members.values().all(|peer| peer.address != *seed) {
-            queries.spawn_local(query(member_rpc, None, *seed));
+            queries.spawn_local(query_member(member_rpc, None, *seed));
         }
         let results = queries.join_all().await;
         let members = view.members.iter().map(|(host, member)| {
@@ -90,8 +92,7 @@ impl Health {
                 results.iter().find(|(to, _)| *to == Some(*host)).map(|(_, reply)| reply);
             let replies = direct_result.into_iter().chain(results.iter().map(|(_, reply)| reply));
             let contact = replies.flatten().find(|(identity, _)| *identity == member.fingerprint);
-            // A member that runs an earlier release refuses the status request. That proves it reachable, so it is not reported as an
-            // error.
+            // A member of an earlier release refuses the status request, which shows that it is reachable and so is no error.
             let error = direct_result.and_then(|result| result.as_ref().err());
             let error = error.filter(|error| !is_from_earlier_release(error));
             MemberHealth {
@@ -110,7 +111,7 @@ impl Health {
     }
 }
 
-async fn query(
+async fn query_member(
     member_rpc: MemberRpc,
     host: Option<HostId>,
     address: SocketAddr,
@@ -118,7 +119,7 @@ async fn query(
     let sent_at = since_epoch();
     let status = member_rpc.call(host, address, STATUS_PATH, &StatusRequest::default()).await;
     let contact = status.map(|Status { identity, time, seen_as, .. }| {
-        // The other host read its clock at some time during the request.
+        // The peer read its clock at an unknown time during the request, so only the offset beyond that interval is certain.
         let clock_offset_ms = difference_ms(time, time.max(sent_at).min(since_epoch()));
         (identity, Contact { reached_at: address, seen_as, clock_offset_ms })
     });

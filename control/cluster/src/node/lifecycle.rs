@@ -46,7 +46,7 @@ use crate::records::relays::{RELAY_THRESHOLD, sync_sources};
 use crate::records::replica::{ReplicaStore, SYNC_KEEPALIVE};
 use crate::records::{self, LocalRecordsWatch};
 use crate::rpc::paths::JOIN_PATH;
-use crate::rpc::{FAILOVER_DELAY, ManagerClient, PROTOCOL, RpcClient};
+use crate::rpc::{ALPN_PROTOCOL, FAILOVER_DELAY, ManagerClient, RpcClient};
 use crate::state::members::{Change, addresses};
 use crate::state::network_members::NetworkPeers;
 use crate::state::version::VERSION;
@@ -54,7 +54,7 @@ use crate::{HostId, Role};
 
 pub(crate) use renewal::{certified_key, self_signed_certificate};
 
-/// With this many workers, managers leave most gossip probes to them, which offsets the CPU time of Raft.
+/// From this many workers on, managers send fewer gossip probes, which makes up for the CPU time that they spend on Raft.
 const MIN_PROBING_WORKERS: usize = 16;
 
 #[derive(Debug)]
@@ -87,14 +87,14 @@ pub(crate) struct NodeResources {
 pub(crate) struct LocalNode {
     pub(super) credentials: NodeCredentials,
     /// Whether the credentials have changed since they were stored.
-    is_dirty: bool,
+    needs_saving: bool,
     resources: NodeResources,
     member_rpc: MemberRpc,
     event_sender: UnboundedSender<NodeEvent>,
     event_receiver: UnboundedReceiver<NodeEvent>,
     /// This host's current name and addresses, once the daemon has reported them.
-    info: Option<NodeInfo>,
-    reporter: NodeInfoReporter,
+    node_info: Option<NodeInfo>,
+    info_reporter: NodeInfoReporter,
     session: ManagerSession,
     alloc_requests: UnboundedSender<Operation>,
     sync_tasks: SyncTasks,
@@ -104,7 +104,7 @@ pub(crate) struct LocalNode {
     tasks: Tasks,
     /// When a newly issued certificate last showed that this host's clock disagrees with the leader's.
     clock_skew_seen_at: Option<Instant>,
-    /// The address that a recovered cluster's manager has announced. It is tried first until a view from after the recovery arrives.
+    /// The address of the manager that announced a cluster recovery. It is tried first, until a view of the recovered cluster arrives.
     announced_manager: Option<SocketAddr>,
     reconcile_error: Option<String>,
 }
@@ -113,7 +113,7 @@ pub(crate) struct LocalNode {
 struct Tasks {
     view_polling: JoinSet<()>,
     alloc_client: JoinSet<()>,
-    /// The RPC server and the failure detector's thread start once the port is bound.
+    /// The RPC server's task. It starts together with the gossip thread, once the cluster port is bound.
     server: JoinSet<()>,
     gossip: Option<ServiceThread<GossipConfig>>,
     raft: JoinSet<()>,
@@ -127,28 +127,30 @@ impl LocalNode {
     ) -> Result<Self, Error> {
         let NodeResources { identity, local_records, grants, .. } = resources.clone();
         let member_rpc = credentials.member_rpc(&identity)?;
-        let managers = ManagerClient::new(member_rpc.tls_for(None)?, credentials.managers());
+        let managers =
+            ManagerClient::new(member_rpc.tls_for(None)?, credentials.manager_addresses());
         let seeds = watch::Sender::new(credentials.seeds.clone());
         let session = ManagerSession { managers, seeds, last_warning: Rc::default() };
         let signer = renewal::signer(&credentials.admission, &identity)?;
         let (host, trust) = (credentials.admission.host, member_rpc.trust.clone());
         let replica = Rc::new(ReplicaStore::new(host, trust, signer, credentials.boot_epoch));
-        let local = LocalStatus::new(identity.fingerprint(), credentials.boot_epoch, grants);
-        let handler = Rc::new(RpcHandler::new(member_rpc.clone(), Rc::clone(&replica), local));
+        let status = LocalStatus::new(identity.fingerprint(), credentials.boot_epoch, grants);
+        let handler = Rc::new(RpcHandler::new(member_rpc.clone(), Rc::clone(&replica), status));
         let duplicates = DuplicateCheck::new(member_rpc.clone(), &credentials, &identity);
         let (event_sender, event_receiver) = unbounded_channel();
         let sync_tasks = SyncTasks::new(local_records, Rc::clone(&replica), event_sender.clone());
-        let reporter = NodeInfoReporter { duplicates, events: event_sender.clone(), running: None };
+        let info_reporter =
+            NodeInfoReporter { duplicates, events: event_sender.clone(), running: None };
         let view = credentials.view.clone();
         let mut node = Self {
             credentials,
-            is_dirty: true,
+            needs_saving: true,
             resources,
             member_rpc,
             event_sender,
             event_receiver,
-            info: None,
-            reporter,
+            node_info: None,
+            info_reporter,
             session,
             alloc_requests: unbounded_channel().0,
             sync_tasks,
@@ -192,7 +194,7 @@ impl LocalNode {
         seeds: Vec<Seed>,
         resources: NodeResources,
     ) -> Result<Self, Error> {
-        let tls = TlsEndpoint::new(resources.identity.certified.as_ref().clone(), PROTOCOL);
+        let tls = TlsEndpoint::new(resources.identity.certified.as_ref().clone(), ALPN_PROTOCOL);
         let tls = tls.client(Arc::new(TokenVerifier(token.authority)))?;
         let NodeInfo { name, listen, address, underlay } = info;
         // Checks that the cluster port can be bound before the managers add this host as a member.
@@ -219,11 +221,11 @@ impl LocalNode {
         let changed_hosts = self.replica.set_peers(view.present.clone(), view.stays.clone());
         send_records(&self.replica, changed_hosts, &self.event_sender);
         self.member_rpc.trust.set_members(view.identities());
-        self.handler.local.view.replace(view.clone());
-        let first_index = self.member_rpc.trust.epoch().first_index();
+        self.handler.local_status.view.replace(view.clone());
+        let first_index = self.member_rpc.trust.epoch().first_log_index();
         self.announced_manager.take_if(|_| view.revision >= first_index);
         self.credentials.view = view;
-        self.is_dirty = true;
+        self.needs_saving = true;
         let hosts = self.peer_addresses();
         self.liveness.retain(|host, state| *state == Liveness::Alive || hosts.contains_key(host));
         self.tasks.gossip.iter().for_each(|gossip| gossip.ask(self.gossip_config()));
@@ -233,23 +235,23 @@ impl LocalNode {
 
     fn gossip_config(&self) -> GossipConfig {
         let View { members, ring, .. } = &self.credentials.view;
-        let workers = members.values().filter(|member| member.role == Role::Worker).count();
-        let probes_slowly = self.is_manager() && workers >= MIN_PROBING_WORKERS;
+        let worker_count = members.values().filter(|member| member.role == Role::Worker).count();
+        let probes_slowly = self.is_manager() && worker_count >= MIN_PROBING_WORKERS;
         GossipConfig { hosts: self.peer_addresses(), keyring: ring.clone(), probes_slowly }
     }
 
-    /// Updates the managers' addresses, with this host and live managers first.
+    /// Updates the list of manager addresses to try, sorted so that this host and live managers come first.
     fn update_managers(&self) {
-        let (mut managers, peers) = (self.credentials.managers(), self.peer_addresses());
-        let alive: Vec<_> =
+        let (mut managers, peers) = (self.credentials.manager_addresses(), self.peer_addresses());
+        let live_peers: Vec<_> =
             self.hosts_with_liveness(Liveness::Alive).filter_map(|h| peers.get(h)).collect();
-        managers.sort_by_key(|addr| *addr != self.credentials.listen && !alive.contains(&addr));
+        managers
+            .sort_by_key(|addr| *addr != self.credentials.listen && !live_peers.contains(&addr));
         let managers = self.announced_manager.into_iter().chain(managers).collect();
         self.session.managers.addresses.send_replace(managers);
     }
 
-    /// Applies a liveness change. Sync with a restarted host reconnects, because its pending request
-    /// may never be answered.
+    /// Records a peer's new liveness. If the peer has restarted, its sync connection is reopened, because the old one may hang.
     pub(crate) fn apply_liveness(&mut self, change: gossip::LivenessChange) -> Result<(), Error> {
         let gossip::LivenessChange { host, liveness, has_returned } = change;
         self.liveness.insert(host, liveness);
@@ -275,9 +277,10 @@ impl LocalNode {
     /// Starts and stops sync tasks, so that this host gets all records of its networks.
     pub(crate) fn update_sync_tasks(&mut self) -> Result<(), Error> {
         let peers = self.peer_addresses();
-        let present = self.network_peers(&peers);
-        let dead = self.hosts_with_liveness(Liveness::Dead).copied().collect();
-        let sources = sync_sources(self.host_id(), &present, &dead, RELAY_THRESHOLD).into_iter();
+        let network_peers = self.network_peers(&peers);
+        let dead_hosts = self.hosts_with_liveness(Liveness::Dead).copied().collect();
+        let sources =
+            sync_sources(self.host_id(), &network_peers, &dead_hosts, RELAY_THRESHOLD).into_iter();
         let sources = sources.map(|(host, subscriptions)| (host, (peers[&host], subscriptions)));
         self.sync_tasks.set_sources(sources.collect(), |host, address| {
             Ok(RpcClient::new(address, self.member_rpc.tls_for(Some(host))?)
@@ -285,37 +288,38 @@ impl LocalNode {
         })
     }
 
-    /// The other hosts in each of this host's networks. For a network that the managers have not listed yet, these are all
-    /// hosts that share any network with this one.
+    /// The peers in each of this host's networks. If the managers have not listed a network yet, every host that shares any network with
+    /// this host is assumed to be in it.
     fn network_peers(&self, peers: &BTreeMap<HostId, SocketAddr>) -> NetworkPeers {
         let view = &self.credentials.view;
         let is_member = |host: &&HostId| peers.contains_key(host);
-        let peers_in = |vni| match view.present.as_ref().and_then(|present| present.get(vni)) {
+        let peers_of_vni = |vni| match view.present.as_ref().and_then(|present| present.get(vni)) {
             Some(hosts) => hosts.iter().filter(is_member).copied().collect(),
             None => peers.keys().filter(is_member).copied().filter(|h| view.is_near(*h)).collect(),
         };
         let records = self.resources.local_records.subscribe().borrow().clone().unwrap_or_default();
-        records.networks.iter().map(|vni| (*vni, peers_in(vni))).collect()
+        records.networks.iter().map(|vni| (*vni, peers_of_vni(vni))).collect()
     }
 
-    /// Reconciles the epoch, listener, role and certificate, and stores changed credentials.
+    /// Brings the recovery epoch, RPC listener, Raft role and certificate up to date, and stores the credentials if they changed.
     pub(crate) async fn reconcile(&mut self) {
         self.reconcile_epoch().await;
-        let attempt = async {
+        let reconciliation = async {
             self.start_server().await?;
             let member = self.credentials.view.members.get(&self.host_id());
-            self.reporter.reconcile(&self.session, self.info.as_ref(), member);
+            self.info_reporter.reconcile(&self.session, self.node_info.as_ref(), member);
             self.reconcile_role().await?;
             self.renew_if_due()
         };
-        let problem = attempt.await.err().map(|error| error.to_string());
+        let problem = reconciliation.await.err().map(|error| error.to_string());
         if let Some(error) = problem.as_ref().filter(|_| self.reconcile_error.is_none()) {
             tracing::error!(%error, "this host cannot perform its cluster role; retrying");
         }
         self.reconcile_error = problem;
-        if self.is_dirty {
-            let log = |error: &Error| tracing::error!(%error, "cannot store the cluster state");
-            self.is_dirty = self.store_credentials().inspect_err(log).is_err();
+        if self.needs_saving {
+            let log_error =
+                |error: &Error| tracing::error!(%error, "cannot store the cluster state");
+            self.needs_saving = self.store_credentials().inspect_err(log_error).is_err();
         }
     }
 
@@ -389,7 +393,7 @@ impl LocalNode {
     pub(crate) async fn set_info(&mut self, info: NodeInfo, seeds: Vec<Seed>) -> Result<(), Error> {
         self.session.seeds.send_replace([self.credentials.seeds.clone(), seeds].concat());
         let listen = info.listen;
-        self.info = Some(info);
+        self.node_info = Some(info);
         if listen == self.credentials.listen {
             return Ok(());
         }
@@ -397,7 +401,7 @@ impl LocalNode {
         self.tasks.server.shutdown().await;
         self.tasks.gossip = None;
         self.credentials.listen = listen;
-        self.is_dirty = true;
+        self.needs_saving = true;
         self.update_managers();
         // Long polls opened from this host's old address would never get a response, so they are restarted.
         self.restart_view_polling();

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::HostId;
 
 const BUCKET_COUNT: usize = 32;
-/// The sustained interval between connections in one bucket.
+/// The GCRA emission interval: each bucket admits one connection per interval on average.
 pub(crate) const EMISSION_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) const MAX_BURST: u32 = 64;
 
@@ -36,7 +36,7 @@ impl ConnectionLimiter {
         if self.member_addresses.values().any(|address| *address == from) {
             return true;
         }
-        let arrival_time = self.bucket(from);
+        let arrival_time = self.bucket_of(from);
         let next_arrival = now.max(*arrival_time) + EMISSION_INTERVAL;
         let is_admitted = next_arrival <= now + MAX_BURST * EMISSION_INTERVAL;
         if is_admitted {
@@ -45,16 +45,16 @@ impl ConnectionLimiter {
         is_admitted
     }
 
-    /// Exempts an address from the rate limit and refunds its last connection, after that connection has authenticated as a member.
+    /// Exempts `from` from the rate limit once a connection from it has authenticated as member `host`, and refunds that connection.
     pub(crate) fn exempt(&mut self, host: HostId, from: IpAddr) {
         if self.member_addresses.insert(host, from) != Some(from) {
-            let arrival_time = self.bucket(from);
+            let arrival_time = self.bucket_of(from);
             *arrival_time = arrival_time.checked_sub(EMISSION_INTERVAL).unwrap_or(*arrival_time);
         }
     }
 
     /// The bucket of an address. IPv6 addresses count by /64, since one client may own a whole prefix.
-    fn bucket(&mut self, from: IpAddr) -> &mut Instant {
+    fn bucket_of(&mut self, from: IpAddr) -> &mut Instant {
         let hash = match from.to_canonical() {
             IpAddr::V4(from) => fnv1a(from.octets().into_iter()),
             IpAddr::V6(from) => fnv1a(from.octets().into_iter().take(8)),

@@ -29,7 +29,7 @@ struct SyncTask {
 }
 
 impl SyncTasks {
-    /// Starts the task that publishes the local records, and no sync task yet.
+    /// Creates an empty set of sync tasks, and starts the task that publishes the local records.
     pub(crate) fn new(
         local_records: Rc<LocalRecordsWatch>,
         replica: Rc<ReplicaStore>,
@@ -44,7 +44,7 @@ impl SyncTasks {
         Self { replica, events, tasks: BTreeMap::new(), _publisher: publisher }
     }
 
-    /// Runs a record sync task for exactly these hosts. `connect` creates the transport for a host that has no task yet.
+    /// Starts and stops sync tasks so that there is one for each host in `sources`. `connect` creates the transport for a new task.
     pub(crate) fn set_sources<T: SyncTransport + 'static, E>(
         &mut self,
         sources: BTreeMap<HostId, (SocketAddr, Subscriptions)>,
@@ -73,8 +73,7 @@ impl SyncTasks {
         Ok(())
     }
 
-    /// Drops a host's task, whose pending request may never be answered. [`Self::set_sources`] starts a
-    /// new one.
+    /// Aborts the sync task for `host`, whose pending request may hang. [`Self::set_sources`] starts a new one.
     pub(crate) fn abort_task(&mut self, host: HostId) {
         self.tasks.remove(&host);
     }

@@ -58,10 +58,9 @@ impl StagedRecovery {
         let _ = directory.remove(STAGED_FILE_NAME);
         let log = LogStore::open(&directory.join(STAGED_FILE_NAME))?;
         let view = restart::init_recovered_log(&log, &state, host, address).await?;
-        let silent_members =
+        let unresponsive =
             view.members.iter().filter(|(h, _)| **h != host && !allocations.contains_key(h));
-        let unreachable =
-            silent_members.map(|(host, member)| (*host, member.name.clone())).collect();
+        let unreachable = unresponsive.map(|(host, member)| (*host, member.name.clone())).collect();
         let admission = new_admission(&state, epoch, host, identity)?;
         let mut credentials = NodeCredentials::new(admission, listen, listen);
         credentials.view = view;
@@ -84,7 +83,7 @@ impl StagedRecovery {
     }
 }
 
-/// Queries the members before a recovery. It authenticates as a manager of the old epoch, so that no host switches epochs yet.
+/// Queries the members before a recovery. It presents a manager certificate of the old epoch, so that no host adopts the new epoch yet.
 struct MemberSurvey {
     member_rpc: MemberRpc,
     /// The hosts to query: the members in the state being recovered, and those in this host's last cluster view.
@@ -101,7 +100,7 @@ impl MemberSurvey {
         let (host, epoch) = previous.map(|old| (old.admission.host, old.epoch)).unwrap_or_default();
         let admission = new_admission(state, epoch.max(state.roster.epoch), host, identity)?;
         if let Some(credentials) = previous {
-            // This host may have missed a CA rotation, and still trust the previous CA.
+            // A different CA is acceptable if this host is a member of the recovered state and has merely missed a CA rotation.
             let missed_ca_rotation = state.roster.known_by(identity.fingerprint()) == Some(host)
                 && credentials.view.revision <= state.view_revision;
             if credentials.admission.authority != admission.authority && !missed_ca_rotation {
@@ -130,27 +129,28 @@ impl MemberSurvey {
         if let Some((leader, _)) = statuses.iter().find(|(_, status)| status.has_quorum) {
             return Err(MaintenanceError::HasQuorum(self.hosts[leader].name.clone()));
         }
-        let newest_member = statuses.iter().max_by_key(|(_, status)| status.revision);
+        let freshest = statuses.iter().max_by_key(|(_, status)| status.revision);
         if let Some((&host, status)) =
-            newest_member.filter(|(_, status)| status.revision > state.view_revision)
+            freshest.filter(|(_, status)| status.revision > state.view_revision)
         {
             state.catch_up_with(&self.fetch_view(host, status).await?);
         }
         if let Some(LocalNode { credentials, .. }) = previous {
             state.catch_up_with(&credentials.view);
         }
-        let silent_members: BTreeSet<_> =
+        let unresponsive: BTreeSet<_> =
             self.hosts.keys().filter(|h| !statuses.contains_key(h)).collect();
         let peers =
-            addresses(state.roster.members()).filter(|(host, _)| !silent_members.contains(host));
+            addresses(state.roster.members()).filter(|(host, _)| !unresponsive.contains(host));
         let mut allocations = self.member_rpc.call_all(peers, MEMBER_ALLOCATIONS_PATH, ()).await;
-        allocations
-            .extend(previous.map(|node| (node.host_id(), node.handler.local.member_allocations())));
+        allocations.extend(
+            previous.map(|node| (node.host_id(), node.handler.local_status.member_allocations())),
+        );
         Ok(allocations)
     }
 
     async fn fetch_view(&self, host: HostId, status: &Status) -> Result<View, MaintenanceError> {
-        if status.authority != self.member_rpc.trust.authority() {
+        if status.authority != self.member_rpc.trust.ca_fingerprint() {
             return Err(MaintenanceError::OtherAuthority);
         }
         let view =
@@ -159,7 +159,7 @@ impl MemberSurvey {
     }
 }
 
-/// A manager's certificate for this host, from the CA in `state`.
+/// Issues a manager certificate for this host from the CA in `state`.
 fn new_admission(
     state: &State,
     epoch: Epoch,

@@ -15,10 +15,10 @@ use crate::HostId;
 use crate::raft::manager::Manager;
 use crate::rpc::RpcError;
 
-/// How long after its start a manager accepts a member's view revision as proof of a log rollback. The limit keeps a faulty worker from
-/// stopping one leader after another.
+/// How long after its start a manager believes a member whose view is newer than the Raft log, and so assumes a rollback. Without this
+/// limit, a faulty worker could stop one leader after another.
 const DETECTION_WINDOW: Duration = Duration::from_secs(600);
-/// How many members the only Raft voter asks for their revisions before it starts, and how long it waits for them.
+/// A sole Raft voter asks up to this many members for their view revisions before it starts. The next constant is the timeout.
 const MAX_QUERIED_MEMBERS: usize = 32;
 const REVISION_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -28,32 +28,33 @@ pub(crate) const ROLLBACK_MESSAGE: &str = "this manager's Raft log is older than
 /// Detects a rolled-back Raft log by comparing it with the view revisions that members send in their polls.
 #[derive(Default)]
 pub(crate) struct RollbackDetector {
-    armed_at: Cell<Option<Instant>>,
+    window_start: Cell<Option<Instant>>,
     pub(super) lost_revision: Cell<Option<u64>>,
 }
 
 impl RollbackDetector {
     pub(crate) fn start_window(&self) {
-        self.armed_at.set(Some(Instant::now()));
+        self.window_start.set(Some(Instant::now()));
         self.lost_revision.set(None);
     }
 
     /// Redirects a member to another manager if the member's view revision is beyond the end of this manager's Raft log.
     pub(crate) async fn check(&self, manager: &Manager, revision: u64) -> Result<(), RpcError> {
-        let lacks_revision = || revision > manager.machine.log.last_index();
-        if !lacks_revision() {
+        let log_is_behind = || revision > manager.machine.log.last_index();
+        if !log_is_behind() {
             return Ok(());
         }
         manager.ensure_linearizable().await?;
-        let is_armed = self.armed_at.get().is_some_and(|time| time.elapsed() < DETECTION_WINDOW);
-        if lacks_revision() && is_armed {
+        let in_window =
+            self.window_start.get().is_some_and(|time| time.elapsed() < DETECTION_WINDOW);
+        if log_is_behind() && in_window {
             self.lost_revision.set(Some(revision));
         }
         Err(RpcError::Elsewhere(None))
     }
 }
 
-/// The highest view revision among a sample of members. A sole voter checks it before starting, since it would commit entries at once.
+/// The highest view revision among a sample of members. A sole voter compares it with its log before starting, to detect a rollback.
 pub(crate) async fn newest_revision(
     member_rpc: &MemberRpc,
     members: impl IntoIterator<Item = (HostId, SocketAddr)>,

@@ -41,7 +41,7 @@ use crate::state::members::{Change, Member, default_version};
 use crate::state::{RaftOperation, Reply, Request};
 use crate::{HostId, Role};
 
-/// Long polls for the cluster view time out at the next multiple of this period that is at least `MIN_VIEW_POLL_WAIT` away.
+/// A long poll for the cluster view waits at least `MIN_VIEW_POLL_WAIT`, and then times out at the next multiple of this period.
 pub(crate) const VIEW_POLL_PERIOD: Duration = Duration::from_secs(25);
 const MIN_VIEW_POLL_WAIT: Duration = Duration::from_secs(5);
 /// How long a leader has to confirm its quorum for a status request.
@@ -81,7 +81,7 @@ impl Admission {
         peer_cert: &CertificateDer<'_>,
         claims: HostClaims,
     ) -> Result<Self, certificate::Error> {
-        let certificate = authority.issue_in(epoch, peer_cert, claims, since_epoch())?;
+        let certificate = authority.issue_for_epoch(epoch, peer_cert, claims, since_epoch())?;
         let HostClaims { host, role } = claims;
         Ok(Self { host, role, authority: authority.certificate.clone(), certificate })
     }
@@ -90,8 +90,8 @@ impl Admission {
         der(&self.certificate).map(|certificate| epoch_of(&certificate)).unwrap_or_default()
     }
 
-    /// When the certificate was issued, in Unix time; zero if it cannot be parsed.
-    pub(crate) fn issued(&self) -> Duration {
+    /// When the certificate was issued, in Unix time; zero if the certificate cannot be parsed.
+    pub(crate) fn issued_at(&self) -> Duration {
         let read_issue_time = || issued(&der(&self.certificate).ok()?, &der(&self.authority).ok()?);
         read_issue_time().unwrap_or_default()
     }
@@ -101,7 +101,7 @@ pub(crate) struct RpcHandler {
     pub(super) member_rpc: MemberRpc,
     /// When notified, all member connections are closed, so that the members have to authenticate again.
     pub(super) disconnect_all: Notify,
-    pub(crate) local: LocalStatus,
+    pub(crate) local_status: LocalStatus,
     pub(crate) rollback: RollbackDetector,
     replica: Rc<ReplicaStore>,
     /// The members that may sync records, with their addresses from the view.
@@ -116,13 +116,13 @@ impl RpcHandler {
     pub(crate) fn new(
         member_rpc: MemberRpc,
         replica: Rc<ReplicaStore>,
-        local: LocalStatus,
+        local_status: LocalStatus,
     ) -> Self {
         let (disconnect_all, rollback, members, addresses, manager, epoch) = Default::default();
         Self {
             member_rpc,
             disconnect_all,
-            local,
+            local_status,
             rollback,
             replica,
             members,
@@ -136,8 +136,9 @@ impl RpcHandler {
     pub(crate) fn set_members(&self, members: BTreeMap<HostId, SocketAddr>) {
         let previous = self.members.replace(members);
         let members = self.members.borrow();
-        let moved = members.iter().filter(|(host, address)| previous.get(host) != Some(address));
-        self.addresses.borrow_mut().extend(moved.map(|(host, address)| (*host, *address)));
+        let moved_members =
+            members.iter().filter(|(host, address)| previous.get(host) != Some(address));
+        self.addresses.borrow_mut().extend(moved_members.map(|(host, address)| (*host, *address)));
     }
 
     pub(crate) fn set_manager(&self, manager: Manager, epoch: Epoch) {
@@ -150,7 +151,7 @@ impl RpcHandler {
         self.manager.borrow().clone()
     }
 
-    /// The running manager, unless its log is known to be superseded or rolled back.
+    /// This host's Raft node, unless a cluster recovery has superseded its log or the log was rolled back.
     fn serving_manager(&self) -> Option<Manager> {
         let is_current_epoch = self.epoch.get() == self.member_rpc.trust.epoch();
         self.manager().filter(|_| is_current_epoch && self.rollback.lost_revision.get().is_none())
@@ -171,18 +172,21 @@ impl RpcHandler {
             (STATUS_PATH, Ok(peer)) => {
                 let StatusRequest { manager, confirms_quorum } = serde_json::from_slice(body)?;
                 if manager.is_some() && is_manager && peer.epoch == self.member_rpc.trust.epoch() {
-                    self.local.announced_manager.set(manager);
+                    self.local_status.announced_manager.set(manager);
                 }
                 let has_quorum = confirms_quorum && self.has_quorum().await;
-                let authority = self.member_rpc.trust.authority();
-                encode_response(&self.local.status(authority, caller.address, has_quorum))
+                let authority = self.member_rpc.trust.ca_fingerprint();
+                encode_response(&self.local_status.status(authority, caller.address, has_quorum))
             }
-            (KNOWN_VIEW_PATH, _) if is_manager => encode_response(&*self.local.view.borrow()),
+            (KNOWN_VIEW_PATH, _) if is_manager => {
+                encode_response(&*self.local_status.view.borrow())
+            }
             (MEMBER_ALLOCATIONS_PATH, _) if is_manager => {
-                encode_response(&self.local.member_allocations())
+                encode_response(&self.local_status.member_allocations())
             }
             (NODE_INFO_PATH, Ok(peer)) => {
-                // A member's new address is used before Raft commits it, because managers that cannot reach each other commit nothing.
+                // The new address is used before Raft commits it, because managers that have moved could otherwise never reach each other
+                // to commit.
                 let Member { address, .. } = serde_json::from_slice(body)?;
                 self.addresses.borrow_mut().insert(peer.claims.host, address);
                 self.serve_as_manager(caller, path, body).await
@@ -212,7 +216,7 @@ impl RpcHandler {
             RpcError::Refused(format!("only cluster members may make this request: {reason}"))
         });
         let Authenticated { claims: HostClaims { host, role }, epoch } = peer?;
-        // These requests need linearizable reads, as does a join.
+        // These requests read the replicated state, so this manager first confirms that it is the leader and up to date.
         if [RENEW_PATH, SECRET_PATH, CHANGE_PATH, USAGE_PATH, BACKUP_PATH].contains(&path) {
             manager.ensure_linearizable().await?;
         }
@@ -260,19 +264,19 @@ impl Manager {
         }
         let node = swarm_node_of(&secret);
         if let Some(node) = node.as_ref().filter(|_| known_host.is_none()) {
-            self.remove_silent_members(node, member_rpc).await?;
+            self.remove_unreachable_members(node, member_rpc).await?;
         }
-        let host = self.change(Change::Admit(member)).await?;
-        // The certificate is issued only after the member is associated with its Docker swarm node.
+        let host = self.commit_change(Change::Admit(member)).await?;
+        // The member is bound to its Docker swarm node first, so that no certificate exists for an unbound member.
         if let Some(node) = node {
             self.propose(RaftOperation::Serve(Request::bind_swarm_node(host, node))).await?;
         }
         self.issue_admission(&caller.certificate, host)
     }
 
-    /// Removes the unreachable members of a Docker swarm node. A node that has lost its state directory rejoins with a new
-    /// identity, and its old member entry would still occupy its name and address.
-    async fn remove_silent_members(
+    /// Removes the unreachable members that are bound to a Docker swarm node. A node that has lost its state directory rejoins with a new
+    /// identity, and its old member entry would block its name and address.
+    async fn remove_unreachable_members(
         &self,
         node: &SwarmObject,
         member_rpc: &MemberRpc,
@@ -281,18 +285,19 @@ impl Manager {
         let statuses = member_rpc.statuses(members.clone()).await;
         for (host, _) in members.into_iter().filter(|(host, _)| !statuses.contains_key(host)) {
             self.protect_last_voter(&Change::Dismiss(host))?;
-            self.change(Change::Dismiss(host)).await?;
+            self.commit_change(Change::Dismiss(host)).await?;
             tracing::info!(%host, "cluster host removed: its swarm node joins with a new identity");
         }
         Ok(())
     }
 
     fn member(&self, host: HostId) -> Result<Member, RpcError> {
-        let unknown = || RpcError::Refused(format!("host {host} is not a member of the cluster"));
-        self.machine.state().roster.members().get(&host).cloned().ok_or_else(unknown)
+        let not_a_member =
+            || RpcError::Refused(format!("host {host} is not a member of the cluster"));
+        self.machine.state().roster.members().get(&host).cloned().ok_or_else(not_a_member)
     }
 
-    async fn change(&self, change: Change) -> Result<HostId, RpcError> {
+    async fn commit_change(&self, change: Change) -> Result<HostId, RpcError> {
         match self.propose(RaftOperation::Change(change)).await? {
             Reply::Changed(changed) => changed.map_err(RpcError::refused),
             _ => Err(RpcError::refused("unexpected reply from the managers")),
@@ -307,21 +312,22 @@ impl Manager {
     ) -> Result<Admission, RpcError> {
         let state = self.machine.state();
         let claims = HostClaims { host, role: self.member(host)?.role };
-        let no_authority = || RpcError::refused("the cluster is not initialized yet");
-        let authority = state.roster.authority().ok_or_else(no_authority)?;
+        let no_ca_error = || RpcError::refused("the cluster is not initialized yet");
+        let authority = state.roster.authority().ok_or_else(no_ca_error)?;
         Admission::new(authority, state.roster.epoch, peer_cert, claims).map_err(RpcError::refused)
     }
 
-    /// Replaces the CA and the join secrets, both of which every former manager knows.
-    async fn rotate_authority(&self, host: HostId) -> Result<Fingerprint, RpcError> {
+    /// Replaces the CA and the join secrets, because every former manager knows them.
+    async fn rotate_ca(&self, host: HostId) -> Result<Fingerprint, RpcError> {
         let authority = Authority::new().map_err(RpcError::refused)?;
         let new_fingerprint = fingerprint(&der(&authority.certificate).map_err(RpcError::refused)?);
         let member = self.member(host)?;
-        self.change(Change::Found { authority, member, secrets: new_join_secrets() }).await?;
+        self.commit_change(Change::Found { authority, member, secrets: new_join_secrets() })
+            .await?;
         Ok(new_fingerprint)
     }
 
-    /// Refuses to remove or demote the only voter: other managers may still be learners.
+    /// Refuses to remove or demote the only Raft voter. Other managers may exist, but still be non-voting learners.
     fn protect_last_voter(&self, change: &Change) -> Result<(), RpcError> {
         let (Change::Dismiss(host) | Change::Appoint { host, role: Role::Worker }) = change else {
             return Ok(());
@@ -370,7 +376,7 @@ impl Manager {
             NODE_INFO_PATH => {
                 let member = serde_json::from_slice(body)?;
                 validate_member(&member)?;
-                encode_response(&self.change(Change::Update { host, member }).await?)
+                encode_response(&self.commit_change(Change::Update { host, member }).await?)
             }
             CHANGE_PATH => {
                 let change: Change = serde_json::from_slice(body)?;
@@ -378,12 +384,12 @@ impl Manager {
                     return refuse_worker("change the cluster's membership or settings");
                 }
                 self.protect_last_voter(&change)?;
-                encode_response(&self.change(change).await?)
+                encode_response(&self.commit_change(change).await?)
             }
             ROTATE_KEYS_PATH if !is_manager => refuse_worker("rotate the cluster's keys"),
             ROTATE_KEYS_PATH => encode_response(&self.rotate_gossip_keys(true).await?),
             ROTATE_CA_PATH if !is_manager => refuse_worker("rotate the CA"),
-            ROTATE_CA_PATH => encode_response(&self.rotate_authority(host).await?),
+            ROTATE_CA_PATH => encode_response(&self.rotate_ca(host).await?),
             BACKUP_PATH if !is_manager => refuse_worker("back up the cluster"),
             BACKUP_PATH => encode_response(&Backup::from_state(&self.machine.state())?),
             SECRET_PATH if !is_manager => refuse_worker("read the cluster's join tokens"),
@@ -396,19 +402,19 @@ impl Manager {
     }
 }
 
-/// The timeout of a long poll that starts at the Unix time `now`. All polls expire together, on all
-/// managers, so that a manager wakes for one burst per period instead of twice for each member.
+/// The timeout of a long poll that starts at the Unix time `now`. Timeouts are aligned across all polls and managers, so that a manager
+/// wakes once per period instead of twice per member.
 fn view_poll_timeout(now: Duration) -> Duration {
-    let phase = (now + MIN_VIEW_POLL_WAIT).as_nanos() % VIEW_POLL_PERIOD.as_nanos();
+    let offset_ns = (now + MIN_VIEW_POLL_WAIT).as_nanos() % VIEW_POLL_PERIOD.as_nanos();
     MIN_VIEW_POLL_WAIT + VIEW_POLL_PERIOD
-        - Duration::from_nanos(phase.try_into().unwrap_or_default())
+        - Duration::from_nanos(offset_ns.try_into().unwrap_or_default())
 }
 
 fn encode_response(response: &impl Serialize) -> Response {
     Ok(serde_json::to_vec(response)?)
 }
 
-/// Refuses a member that other hosts could not configure as a peer.
+/// Checks that a member's name, addresses and fingerprint form a valid `[[peer]]` configuration for other hosts.
 pub(crate) fn validate_member(member: &Member) -> Result<(), RpcError> {
     Peer::from_json(member.as_peer()).map(drop).map_err(|problems| {
         let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
@@ -440,17 +446,17 @@ mod tests {
     use crate::records::LocalRecords;
     use crate::records::relays::{RELAY_THRESHOLD, RecordScope, Subscriptions};
     use crate::records::replica::sync_from;
-    use crate::rpc::{PROTOCOL, RpcClient};
+    use crate::rpc::{ALPN_PROTOCOL, RpcClient};
     use crate::testing::{AUTHORITY, record, run_local};
 
     const HOST_COUNT: usize = RELAY_THRESHOLD;
-    const IDLE: Duration = Duration::from_secs(60);
+    const IDLE_TIME: Duration = Duration::from_secs(60);
 
     #[test]
-    fn long_polls_time_out_at_a_common_time_after_a_minimum_wait() {
-        let time = |millis: u64| 1_000 * VIEW_POLL_PERIOD + Duration::from_millis(millis);
+    fn long_poll_timeouts_are_aligned_to_the_poll_period_after_a_minimum_wait() {
+        let unix_time = |millis: u64| 1_000 * VIEW_POLL_PERIOD + Duration::from_millis(millis);
         for (start, end) in [(0, 25_000), (67, 25_000), (19_999, 25_000), (24_999, 50_000)] {
-            assert_eq!(time(start) + view_poll_timeout(time(start)), time(end));
+            assert_eq!(unix_time(start) + view_poll_timeout(unix_time(start)), unix_time(end));
         }
     }
 
@@ -460,8 +466,8 @@ mod tests {
     }
 
     fn resident_bytes() -> usize {
-        let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
-        4096 * pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap()
+        let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
+        4096 * statm.split(' ').nth(1).unwrap().parse::<usize>().unwrap()
     }
 
     fn cpu_time() -> Duration {
@@ -472,9 +478,9 @@ mod tests {
     /// --release -p cluster --lib sync_cost -- --ignored --nocapture`.
     #[test]
     #[ignore = "it measures, for more than a minute"]
-    fn sync_cost_in_memory_and_cpu_for_the_largest_full_mesh_network() {
-        let files = getrlimit(Resource::Nofile);
-        setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+    fn measure_memory_and_cpu_of_record_sync_in_the_largest_full_mesh() {
+        let fd_limit = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: fd_limit.maximum, ..fd_limit }).unwrap();
         run_local(async {
             let directory = tempfile::tempdir().unwrap();
             let identity = Identity::open(directory.path()).unwrap();
@@ -484,8 +490,9 @@ mod tests {
                 let identity_cert = self_signed_certificate(&identity);
                 let admission =
                     Admission::new(&AUTHORITY, Epoch(0), identity_cert, claims).unwrap();
-                let tls = TlsEndpoint::new(certified_key(&admission, &identity).unwrap(), PROTOCOL);
-                MemberRpc { tls, trust: trust.clone(), timeout: IDLE }
+                let tls =
+                    TlsEndpoint::new(certified_key(&admission, &identity).unwrap(), ALPN_PROTOCOL);
+                MemberRpc { tls, trust: trust.clone(), timeout: IDLE_TIME }
             };
             let new_replica = |host| Rc::new(new_replica(&AUTHORITY, host, 1).unwrap());
             let host = HostId(1);
@@ -525,8 +532,8 @@ mod tests {
             let bytes_per_host = (resident_bytes() - baseline) / HOST_COUNT;
             println!("figure: both ends of a connection take {bytes_per_host} B");
             let baseline = cpu_time();
-            sleep(IDLE).await;
-            println!("figure: idling for {IDLE:?} takes {:.2?} of CPU", cpu_time() - baseline);
+            sleep(IDLE_TIME).await;
+            println!("figure: idling for {IDLE_TIME:?} takes {:.2?} of CPU", cpu_time() - baseline);
             let (baseline, started) = (cpu_time(), Instant::now());
             server.publish(local_records(101));
             wait_for_updates(2).await;

@@ -39,11 +39,10 @@ pub(crate) const MAX_UNAUTHENTICATED: usize = 128;
 
 const MAX_CONNECTIONS_PER_MEMBER: usize = 32;
 
-/// The request size limits: of a non-member; of a worker, which may list all its record sets; and
-/// of a manager, which may send a snapshot.
+/// The maximum request sizes for a non-member, a worker (which may list all its record sets) and a manager (which may send a snapshot).
 const MAX_REQUEST_BYTES: [usize; 3] = [16 << 10, 16 << 20, 256 << 20];
 
-/// After this many rejected connections, accepting pauses for this long.
+/// Each time the rate limit has rejected about this many connections, the accept loop sleeps for the given time.
 const REJECT_BACKOFF: (u64, Duration) = (32, Duration::from_millis(2));
 
 /// The delay after an `accept` error, which is likely to recur.
@@ -68,7 +67,7 @@ impl Caller {
 struct OpenConnections(RefCell<BTreeMap<Option<HostId>, BTreeMap<u64, AbortHandle>>>);
 
 impl OpenConnections {
-    /// Registers a connection of the member `host`, or an unauthenticated one for `None`. Aborts that group's oldest if it has too many.
+    /// Registers a connection of the member `host`, or `None` if unauthenticated. Above the limit for `host`, aborts its oldest connection.
     fn add(&self, host: Option<HostId>, number: u64, task: AbortHandle) {
         let mut by_host = self.0.borrow_mut();
         let connections = by_host.entry(host).or_default();
@@ -155,7 +154,7 @@ async fn accept_tls(
     let peer_chain = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
     let (leaf, chain) = peer_chain.ok_or(io::ErrorKind::PermissionDenied)?;
     let peer = handler.member_rpc.trust.authenticate(leaf, chain, since_epoch());
-    let peer = peer.map_err(|error| error.explain("the requesting host"));
+    let peer = peer.map_err(|error| error.describe_rejection("the requesting host"));
     let certificate = leaf.clone().into_owned();
     Ok((stream, Caller { peer, address, certificate }))
 }
@@ -178,11 +177,11 @@ async fn respond(
 ) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
     let (head, body) = request.into_parts();
     let [non_member_limit, worker_limit, manager_limit] = MAX_REQUEST_BYTES;
-    let limit = caller.claims().map_or(non_member_limit, |claims| match claims.role {
+    let max_bytes = caller.claims().map_or(non_member_limit, |claims| match claims.role {
         Role::Worker => worker_limit,
         Role::Manager => manager_limit,
     });
-    let result = match timeout(REQUEST_TIMEOUT, Limited::new(body, limit).collect()).await {
+    let result = match timeout(REQUEST_TIMEOUT, Limited::new(body, max_bytes).collect()).await {
         Ok(Ok(body)) => handler.handle(caller, head.uri.path(), &body.to_bytes()).await,
         Ok(Err(error)) => Err(RpcError::refused(error)),
         Err(_) => Err(RpcError::refused("timed out reading the request")),

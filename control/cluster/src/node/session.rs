@@ -34,7 +34,7 @@ const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(16);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The manager addresses and configured seeds through which this host reaches the managers. Clones share them.
+/// The addresses through which this host reaches the managers: the known managers and the configured seeds. Clones share them.
 #[derive(Clone)]
 pub(crate) struct ManagerSession {
     pub(crate) managers: ManagerClient,
@@ -45,7 +45,7 @@ pub(crate) struct ManagerSession {
 impl ManagerSession {
     /// Long-polls the managers in turn, and sends each new view as an event.
     pub(crate) async fn poll_views(self, mut view: View, events: UnboundedSender<NodeEvent>) {
-        // Requests the stored view's revision again in full, because an older heddle version may have stored only part of that view.
+        // Lowers the stored revision so that the whole view is fetched again, because an older heddle may have stored only part of it.
         (view.revision, view.is_whole) = (view.revision.saturating_sub(1), false);
         // The connection to each manager stays open while others are polled, which saves a TLS handshake per poll.
         let (mut failures, mut clients) = (0, BTreeMap::new());
@@ -55,7 +55,7 @@ impl ManagerSession {
             let mut client = clients.remove(&address).unwrap_or_else(|| self.client_for(address));
             let has_responded = tokio::select! {
                 has_responded = self.poll_manager(&mut client, &mut view, &events) => has_responded,
-                never = self.connect_standbys(&mut clients, address) => match never {},
+                never = self.preconnect_other_managers(&mut clients, address) => match never {},
             };
             clients.insert(address, client);
             failures = if has_responded { 0 } else { failures + 1 };
@@ -66,8 +66,7 @@ impl ManagerSession {
         }
     }
 
-    /// Polls the first seed or member that answers, after all known managers have failed. They may have
-    /// moved, or another host may have been promoted.
+    /// Searches for a manager among the seeds and members after all known managers have failed, since they may have moved or been replaced.
     async fn search_managers(&self, view: &mut View, events: &UnboundedSender<NodeEvent>) {
         let mut candidates = self.seeds.borrow().clone();
         candidates.extend(view.members.values().map(|member| Seed::Address(member.address)));
@@ -102,7 +101,7 @@ impl ManagerSession {
                 }
                 Ok(Err(RpcError::Dismissed)) => {
                     let _ = events.send(NodeEvent::Dismissed);
-                    // A failed send is ignored, because this task is dropped when the host leaves the cluster.
+                    // The task waits here until it is dropped, which happens when the event loop ends this host's membership.
                     pending().await
                 }
                 // A manager that has no update may be cut off from the leader, so the next manager is polled.
@@ -120,9 +119,9 @@ impl ManagerSession {
         }
     }
 
-    /// Connects once to each manager except `current`, as soon as it is known. Otherwise all members would
-    /// start their handshakes with the next manager at the same moment.
-    async fn connect_standbys(
+    /// Opens a connection to each manager except `current` in advance. Otherwise, at a failover, all members would start a TLS handshake
+    /// with the next manager at once.
+    async fn preconnect_other_managers(
         &self,
         clients: &mut BTreeMap<SocketAddr, RpcClient>,
         current: SocketAddr,
@@ -155,7 +154,7 @@ impl ManagerSession {
     }
 }
 
-/// Reports this host's address and protocol version for as long as the managers have different ones.
+/// Reports this host's address and protocol version to the managers while their member entry for it is out of date.
 pub(crate) struct NodeInfoReporter {
     pub(super) duplicates: DuplicateCheck,
     pub(super) events: UnboundedSender<NodeEvent>,

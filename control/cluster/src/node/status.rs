@@ -1,6 +1,5 @@
-//! Requests that every member answers about itself, and the client that sends them to many members
-//! at once. They need no quorum, and serve recovery, the detection of cloned and rolled-back state,
-//! CA rotation and `heddle doctor`.
+//! Status requests, which any member answers about itself without a quorum, and the client that sends them to many members at once. They
+//! are used by recovery, CA rotation, `heddle doctor` and the detection of cloned or rolled-back state directories.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -55,13 +54,13 @@ pub(crate) struct Status {
     pub(crate) has_quorum: bool,
 }
 
-/// What this host reports about itself.
+/// The data with which this host answers status and recovery requests.
 pub(crate) struct LocalStatus {
     identity: Fingerprint,
     boot_epoch: u64,
     grants: Rc<GrantStore>,
     pub(crate) view: RefCell<View>,
-    /// The address that a recovered cluster's manager has announced, kept until the next reconciliation reads it.
+    /// The manager address from the latest announcement of a cluster recovery, until the next reconciliation takes it.
     pub(crate) announced_manager: Cell<Option<SocketAddr>>,
 }
 
@@ -143,7 +142,7 @@ impl MemberRpc {
         self.call(host, at, STATUS_PATH, &StatusRequest::default()).await
     }
 
-    /// The status of each of these hosts that answers.
+    /// Queries the status of each of `hosts`, and omits those that do not answer.
     pub(crate) async fn statuses(
         &self,
         hosts: impl IntoIterator<Item = (HostId, SocketAddr)>,

@@ -198,7 +198,7 @@ impl Thread {
         let mut credentials = NodeCredentials::load(&directory).map_err(system_error)?;
         if let Some(credentials) = &mut credentials {
             credentials.boot_epoch = boot_epoch_after(credentials.boot_epoch);
-            // The new boot epoch is stored before other hosts see it. If storing fails, later starts rely on the clock for a higher one.
+            // The restart counter is stored before other hosts see it. If that fails, the clock alone makes the next one higher.
             if let Err(error) = credentials.store(&directory) {
                 tracing::warn!(%error, "cannot store the new boot epoch yet");
             }
@@ -265,9 +265,9 @@ impl Thread {
     pub fn introduce(&self, info: NodeInfo, seeds: Vec<Seed>) {
         self.queue_job::<()>(async |event_loop, _| {
             event_loop.set_node_info(info, seeds).await;
-            // The daemon calls this once a second, so reconciling here and postponing the timer saves the thread separate wake-ups.
+            // The daemon calls this method every second, and it has just reconciled. Postponing the timer saves a second wake-up.
             if event_loop.local_node.is_some() {
-                event_loop.next_reconcile += RECONCILE_INTERVAL;
+                event_loop.reconcile_at += RECONCILE_INTERVAL;
             }
         });
     }
@@ -300,21 +300,14 @@ struct EventLoop {
     local_node: Option<LocalNode>,
     admin_tasks: JoinSet<()>,
     /// The address of the original host, if this host was found to run with a copy of its state directory.
-    original_address: Option<SocketAddr>,
-    next_reconcile: Instant,
+    clone_source: Option<SocketAddr>,
+    reconcile_at: Instant,
 }
 
 impl EventLoop {
     fn new(resources: NodeResources, events: UnboundedSender<ClusterEvent>) -> Self {
-        let (admin_tasks, next_reconcile) = (JoinSet::new(), Instant::now());
-        Self {
-            resources,
-            events,
-            local_node: None,
-            admin_tasks,
-            original_address: None,
-            next_reconcile,
-        }
+        let (admin_tasks, reconcile_at) = (JoinSet::new(), Instant::now());
+        Self { resources, events, local_node: None, admin_tasks, clone_source: None, reconcile_at }
     }
 
     async fn run(mut self, credentials: Option<NodeCredentials>, mut jobs: UnboundedReceiver<Job>) {
@@ -333,7 +326,7 @@ impl EventLoop {
                 Some(job) = jobs.recv() => job(&mut self).await,
                 event = next_event(self.local_node.as_mut()) => self.handle_event(event).await,
                 Some(_) = self.admin_tasks.join_next() => {}
-                () = sleep_until(self.next_reconcile), if self.local_node.is_some() => self.reconcile().await,
+                () = sleep_until(self.reconcile_at), if self.local_node.is_some() => self.reconcile().await,
             }
         }
     }
@@ -345,13 +338,13 @@ impl EventLoop {
         }
     }
 
-    /// Deletes cluster membership that was copied from another host, without notifying the managers.
+    /// Leaves the cluster after finding that the state directory is a copy. The managers are not told, since the original stays a member.
     async fn leave_as_duplicate(&mut self, original: SocketAddr) {
         tracing::error!(
             "this host has left its cluster: {}",
             duplicate::clone_error_message(original)
         );
-        self.original_address = Some(original);
+        self.clone_source = Some(original);
         self.end_membership().await;
     }
 
@@ -378,7 +371,7 @@ impl EventLoop {
     async fn reconcile(&mut self) {
         if let Some(member) = &mut self.local_node {
             member.reconcile().await;
-            self.next_reconcile = Instant::now() + RECONCILE_INTERVAL;
+            self.reconcile_at = Instant::now() + RECONCILE_INTERVAL;
         }
     }
 
@@ -405,7 +398,7 @@ impl EventLoop {
         Ok(AdminReply::Done)
     }
 
-    /// Clears address and port grants that remain because a power loss interrupted leaving the cluster.
+    /// Outside a cluster, deletes stored address and port grants. They remain if a power loss interrupted leaving the cluster.
     fn clear_stale_grants(&self) -> Result<(), Error> {
         if self.local_node.is_some() {
             return Ok(());
@@ -417,13 +410,13 @@ impl EventLoop {
     async fn handle_event(&mut self, event: NodeEvent) {
         match event {
             NodeEvent::View(view) => {
-                self.update_sync(|member| member.apply_view(view.clone()));
+                self.update_node(|member| member.apply_view(view.clone()));
                 self.emit(ClusterEvent::Cluster(view));
             }
             NodeEvent::Records(host, records) => self.emit(ClusterEvent::Said(host, records)),
-            NodeEvent::NetworksChanged => self.update_sync(LocalNode::update_sync_tasks),
+            NodeEvent::NetworksChanged => self.update_node(LocalNode::update_sync_tasks),
             NodeEvent::Liveness(change) => {
-                self.update_sync(|member| member.apply_liveness(change));
+                self.update_node(|member| member.apply_liveness(change));
                 self.emit(ClusterEvent::Liveness(change.host, change.liveness));
             }
             NodeEvent::GossipRejected(count) => self.emit(ClusterEvent::Refused(count)),
@@ -443,8 +436,8 @@ impl EventLoop {
         }
     }
 
-    /// Applies a change that may start or stop sync tasks.
-    fn update_sync(&mut self, change: impl FnOnce(&mut LocalNode) -> Result<(), Error>) {
+    /// Applies a change to the local node, if there is one, and logs a failure to update the record sync tasks.
+    fn update_node(&mut self, change: impl FnOnce(&mut LocalNode) -> Result<(), Error>) {
         if let Some(Err(error)) = self.local_node.as_mut().map(change) {
             tracing::error!(%error, "cannot sync records with other hosts");
         }
@@ -475,7 +468,7 @@ impl EventLoop {
     }
 }
 
-/// Waits for the membership's next event. It never completes outside a cluster.
+/// Waits for the local node's next event, or forever if this host is in no cluster.
 async fn next_event(member: Option<&mut LocalNode>) -> NodeEvent {
     match member {
         Some(member) => member.next_event().await,

@@ -72,18 +72,19 @@ pub enum Error {
 }
 
 impl Error {
-    /// Why the certificate of `owner` was rejected, with the clock as a possible cause.
-    pub(crate) fn explain(&self, owner: &str) -> String {
-        let hours = |from: &UnixTime, to: &UnixTime| to.as_secs().abs_diff(from.as_secs()) / 3_600;
+    /// Describes why the certificate of `owner` was rejected. For a validity error, the message names a wrong clock as a possible cause.
+    pub(crate) fn describe_rejection(&self, owner: &str) -> String {
+        let hours_between =
+            |from: &UnixTime, to: &UnixTime| to.as_secs().abs_diff(from.as_secs()) / 3_600;
         match self {
             Self::Foreign(webpki::Error::CertExpired { time, not_after }) => format!(
                 "the certificate of {owner} expired {} h ago, or one of the two clocks is wrong",
-                hours(not_after, time)
+                hours_between(not_after, time)
             ),
             Self::Foreign(webpki::Error::CertNotValidYet { time, not_before }) => format!(
                 "the certificate of {owner} was issued {} h in the future: one of the two clocks \
                  is wrong",
-                hours(time, not_before) + MAX_CLOCK_SKEW.as_secs() / 3_600
+                hours_between(time, not_before) + MAX_CLOCK_SKEW.as_secs() / 3_600
             ),
             _ => format!("the certificate of {owner} was not issued by the cluster's current CA"),
         }
@@ -105,11 +106,11 @@ impl Authority {
         claims: HostClaims,
         now: Duration,
     ) -> Result<String, Error> {
-        self.issue_in(Epoch::default(), peer_cert, claims, now)
+        self.issue_for_epoch(Epoch::default(), peer_cert, claims, now)
     }
 
     /// Issues a host certificate for a recovery epoch, whose number is encoded as a second DNS name.
-    pub(crate) fn issue_in(
+    pub(crate) fn issue_for_epoch(
         &self,
         Epoch(epoch): Epoch,
         peer_cert: &CertificateDer<'_>,
@@ -152,7 +153,7 @@ impl HostClaims {
 
 /// When a certificate was issued, in Unix time by the issuer's clock; `None` if it cannot be read.
 pub fn issued(peer_cert: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> Option<Duration> {
-    // `webpki` exposes the dates only in its validity errors.
+    // `webpki` has no accessor for the validity dates, so verifying at time zero provokes an error that contains the start date.
     match HostClaims::of(peer_cert, authority, Duration::ZERO) {
         Err(Error::Foreign(webpki::Error::CertNotValidYet { not_before, .. })) => {
             Some(Duration::from_secs(not_before.as_secs()) + MAX_CLOCK_SKEW)
@@ -223,9 +224,9 @@ mod tests {
         assert!(matches!(verify(&other_ca, NOW), Err(Error::Foreign(_))));
         let result = HostClaims::of(&peer_cert, &der(&ca.certificate).unwrap(), NOW);
         assert!(matches!(result, Err(Error::Foreign(_))), "{result:?}");
-        let key =
+        let public_key =
             |certificate| EndEntityCert::try_from(certificate).unwrap().subject_public_key_info();
-        assert_eq!(key(&issued), key(&peer_cert));
+        assert_eq!(public_key(&issued), public_key(&peer_cert));
     }
 
     #[test]
@@ -236,21 +237,21 @@ mod tests {
         let issued = authority.issue(&self_signed, CLAIMS, NOW).unwrap();
         let fake_ca =
             Authority { certificate: issued.clone(), key: SecretString(key.serialize_pem()) };
-        let forged = fake_ca.issue(&identity(), CLAIMS, NOW).unwrap();
+        let forged_cert = fake_ca.issue(&identity(), CLAIMS, NOW).unwrap();
         let anchor = der(&authority.certificate).unwrap();
-        assert!(HostClaims::of(&der(&forged).unwrap(), &anchor, NOW).is_err());
+        assert!(HostClaims::of(&der(&forged_cert).unwrap(), &anchor, NOW).is_err());
     }
 
     #[test]
-    fn only_p256_keys_get_a_certificate() {
+    fn ca_refuses_to_issue_a_certificate_for_a_non_p256_key() {
         let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let peer_cert = CertificateParams::default().self_signed(&key).unwrap();
-        let issued = Authority::new().unwrap().issue(peer_cert.der(), CLAIMS, NOW);
-        assert!(matches!(issued, Err(Error::OtherKey)), "{issued:?}");
+        let result = Authority::new().unwrap().issue(peer_cert.der(), CLAIMS, NOW);
+        assert!(matches!(result, Err(Error::OtherKey)), "{result:?}");
     }
 
     #[test]
-    fn host_and_role_are_parsed_from_the_dns_name() {
+    fn host_id_and_role_are_parsed_from_the_certificate_dns_name() {
         assert_eq!(HostClaims::parse("67.manager.heddle"), Some(CLAIMS));
         for bad in
             ["", "heddle", "67.heddle", "67.king.heddle", "-1.worker.heddle", "67.manager.heddler"]

@@ -65,21 +65,22 @@ impl FromStr for Token {
     }
 }
 
-/// The secret of a swarm node's token.
+/// Derives the join secret for one Docker swarm node from the join secret of its role.
 pub(crate) fn node_secret(role_secret: &SecretString, node: &SwarmObject) -> SecretString {
     let ids = format!("-{}-{}", node.swarm, node.id);
     let key = hmac::Key::new(hmac::HMAC_SHA256, role_secret.0.as_bytes());
     let mac = hmac::sign(&key, ids.as_bytes());
-    let digits = mac.as_ref()[..SECRET_DIGITS / 2].iter().map(|octet| format!("{octet:02x}"));
-    SecretString(digits.chain([ids]).collect())
+    let hex_digits = mac.as_ref()[..SECRET_DIGITS / 2].iter().map(|octet| format!("{octet:02x}"));
+    SecretString(hex_digits.chain([ids]).collect())
 }
 
-/// The swarm node that a secret names. This does not verify the secret.
+/// Extracts the Docker swarm node from a node-specific join secret, without verifying the secret.
 pub(crate) fn swarm_node_of(secret: &SecretString) -> Option<SwarmObject> {
     let (swarm, id) = secret.0.get(SECRET_DIGITS..)?.strip_prefix('-')?.split_once('-')?;
-    let is_id = |id: &str| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    let is_valid_id =
+        |id: &str| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
     let node = SwarmObject::new(swarm.to_owned(), id.to_owned());
-    (is_id(swarm) && is_id(id) && node.is_bounded()).then_some(node)
+    (is_valid_id(swarm) && is_valid_id(id) && node.is_within_limits()).then_some(node)
 }
 
 #[cfg(test)]
@@ -99,10 +100,11 @@ mod tests {
         }
         assert!(!format!("{token:?}").contains("0f0f"));
 
-        let node = |id: &str| token.for_node(&SwarmObject::new("s1".to_owned(), id.to_owned()));
-        assert_eq!(node("n1").unwrap().to_string().parse(), node("n1"));
+        let node_token =
+            |id: &str| token.for_node(&SwarmObject::new("s1".to_owned(), id.to_owned()));
+        assert_eq!(node_token("n1").unwrap().to_string().parse(), node_token("n1"));
         for bad in ["", "n-1", "é", &"n".repeat(65)] {
-            assert_eq!(node(bad), Err(BadToken), "{bad}");
+            assert_eq!(node_token(bad), Err(BadToken), "{bad}");
             assert_eq!(format!("{text}-s1-{bad}").parse::<Token>(), Err(BadToken), "{bad}");
         }
     }

@@ -19,7 +19,7 @@ use super::certificate::{Error, HostClaims, der, epoch_of};
 use crate::Role;
 use crate::epoch::Epoch;
 
-/// This host's trust anchors. Clones share them.
+/// The CA and the member fingerprints by which this host authenticates others. Clones share them.
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterTrust(Arc<Mutex<Anchors>>);
 
@@ -29,7 +29,7 @@ struct Anchors {
     members: BTreeMap<[u8; 32], HostClaims>,
     /// The highest recovery epoch of this host and of all hosts that it has authenticated.
     epoch: Epoch,
-    /// Whether a manager has presented another CA since the last renewal.
+    /// Whether a manager has presented a different CA certificate since this host last renewed its own certificate.
     has_seen_other_authority: bool,
 }
 
@@ -62,8 +62,8 @@ impl ClusterTrust {
             Err(error) => {
                 let claims = anchors.member_claims(leaf, chain).ok_or(error)?;
                 if claims.role == Role::Worker {
-                    // The CA has not verified this certificate, so its epoch is capped: a worker must not be able to
-                    // demote managers by claiming a recovery.
+                    // The epoch in an unverified worker certificate is capped. Otherwise a worker could fake a recovery and so demote the
+                    // managers.
                     epoch = epoch.min(anchors.epoch);
                 } else if let [authority, _] = chain {
                     anchors.has_seen_other_authority |= *authority != anchors.authority;
@@ -86,7 +86,7 @@ impl ClusterTrust {
         self.anchors().members = members.collect();
     }
 
-    pub(crate) fn authority(&self) -> Fingerprint {
+    pub(crate) fn ca_fingerprint(&self) -> Fingerprint {
         fingerprint(&self.anchors().authority)
     }
 
@@ -116,7 +116,7 @@ impl ClusterTrust {
 }
 
 impl Anchors {
-    /// The claims of the member whose identity certificate ends `chain`, if that has the same public key as `leaf`.
+    /// Looks up the member whose identity certificate is last in `chain`. `None` unless that certificate has the same public key as `leaf`.
     fn member_claims(
         &self,
         leaf: &CertificateDer<'_>,
@@ -124,8 +124,8 @@ impl Anchors {
     ) -> Option<HostClaims> {
         let identity = chain.last()?;
         let claims = self.members.get(&fingerprint(identity).0)?;
-        let key = |der| Some(EndEntityCert::try_from(der).ok()?.subject_public_key_info());
-        (key(leaf)? == key(identity)?).then_some(*claims)
+        let public_key = |der| Some(EndEntityCert::try_from(der).ok()?.subject_public_key_info());
+        (public_key(leaf)? == public_key(identity)?).then_some(*claims)
     }
 }
 
@@ -143,7 +143,7 @@ mod tests {
     const MANAGER: HostClaims = HostClaims { host: HostId(1), role: Role::Manager };
 
     /// Trust anchors with this CA, and with one worker whose identity certificate is pinned.
-    fn trust(authority: &Authority, worker: &CertificateDer<'_>) -> ClusterTrust {
+    fn new_trust(authority: &Authority, worker: &CertificateDer<'_>) -> ClusterTrust {
         let member = Member { fingerprint: fingerprint(worker), ..member(67, Role::Worker) };
         let trust = ClusterTrust::from(der(&authority.certificate).unwrap());
         let view = View { members: [(WORKER.host, member)].into(), ..View::default() };
@@ -152,9 +152,9 @@ mod tests {
     }
 
     #[test]
-    fn only_members_are_accepted_with_an_expired_certificate() {
+    fn expired_certificate_is_accepted_only_from_a_current_cluster_member() {
         let (authority, member, removed) = (Authority::new().unwrap(), identity(), identity());
-        let trust = trust(&authority, &member);
+        let trust = new_trust(&authority, &member);
         let verify = |key: &CertificateDer<'static>, presented: &CertificateDer<'static>| {
             let leaf = der(&authority.issue(key, WORKER, NOW).unwrap()).unwrap();
             trust.authenticate(&leaf, std::slice::from_ref(presented), NOW + 2 * LIFETIME).ok()
@@ -165,15 +165,16 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_from_another_ca_cannot_promote_a_worker_or_fake_a_recovery() {
+    fn certificate_from_a_foreign_ca_cannot_grant_the_manager_role_or_raise_the_epoch() {
         let (authority, member) = (Authority::new().unwrap(), identity());
-        let trust = trust(&authority, &member);
-        let claim = |issuer: &Authority| {
-            let leaf = der(&issuer.issue_in(Epoch(7), &member, MANAGER, NOW).unwrap()).unwrap();
+        let trust = new_trust(&authority, &member);
+        let authenticate = |issuer: &Authority| {
+            let leaf =
+                der(&issuer.issue_for_epoch(Epoch(7), &member, MANAGER, NOW).unwrap()).unwrap();
             trust.authenticate(&leaf, std::slice::from_ref(&member), NOW).unwrap()
         };
-        let outsider = claim(&Authority::new().unwrap());
-        assert_eq!((outsider.claims, outsider.epoch, trust.epoch()), (WORKER, Epoch(0), Epoch(0)));
-        assert_eq!((claim(&authority).claims, trust.epoch()), (MANAGER, Epoch(7)));
+        let forged = authenticate(&Authority::new().unwrap());
+        assert_eq!((forged.claims, forged.epoch, trust.epoch()), (WORKER, Epoch(0), Epoch(0)));
+        assert_eq!((authenticate(&authority).claims, trust.epoch()), (MANAGER, Epoch(7)));
     }
 }

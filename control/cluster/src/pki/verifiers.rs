@@ -15,7 +15,7 @@ use super::certificate::{self, HostClaims};
 use super::trust::{Authenticated, ClusterTrust};
 use crate::{HostId, Role};
 
-/// A TLS verifier that accepts the certificate of one given cluster host, or that of any manager of the newest recovery epoch.
+/// A TLS verifier that accepts only the certificate of `host` or, if that is `None`, of any manager of the newest recovery epoch.
 #[derive(Debug)]
 pub(crate) struct CaVerifier {
     pub(crate) trust: ClusterTrust,
@@ -54,7 +54,7 @@ impl Trust for TokenVerifier {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Rejection {
-    #[error("{}", .0.explain("that host"))]
+    #[error("{}", .0.describe_rejection("that host"))]
     Certificate(certificate::Error),
     #[error(
         "its CA certificate is not the token's: the token is of another cluster, or older than the \
@@ -67,14 +67,14 @@ pub(crate) enum Rejection {
     NoManager,
     #[error("that host was a manager before the cluster's last recovery")]
     OldEpoch,
-    /// The peer is a worker. Unlike `NoManager`, this is final: a joining host does not retry.
+    /// A joining host has contacted a worker. Unlike with `NoManager`, it does not retry.
     #[error("that host is a worker")]
     Worker,
 }
 
 impl Rejection {
     /// The rejection that caused a handshake error, if any.
-    pub(crate) fn of(error: &io::Error) -> Option<&Self> {
+    pub(crate) fn from_io_error(error: &io::Error) -> Option<&Self> {
         match error.get_ref()?.downcast_ref()? {
             Error::Other(OtherError(reason)) => reason.downcast_ref(),
             _ => None,

@@ -23,11 +23,11 @@ use crate::HostId;
 
 /// The leader's heartbeat interval. It is long, because heartbeats are most of an idle leader's extra CPU time.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay of a pre-vote after the leader's lease ends, and between two pre-votes.
+/// The range of the random delay before a pre-vote, counted from the end of the leader's lease or from the previous pre-vote.
 const PRE_VOTE_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
 const LEADER_VETO_TIMEOUT: Duration = Duration::from_millis(300);
-/// A follower that has had no heartbeat for this long starts an election without a pre-vote, which managers of the first
-/// release do not support.
+/// After this long without a heartbeat, a follower starts an election without a pre-vote, since managers of the first release lack
+/// pre-votes.
 const FORCED_ELECTION_TIMEOUT: Range<Duration> = Duration::from_secs(9)..Duration::from_secs(12);
 
 /// A Raft pre-vote request: asks whether the receiver would vote for the sender. The response is a boolean, or null if its
@@ -53,15 +53,15 @@ impl Manager {
                 self.send_heartbeats().await;
                 Duration::ZERO
             } else if heartbeat_age <= LEADER_LEASE {
-                // Without a known leader the sleep is capped, so that this manager sends heartbeats in time if it wins the election.
+                // While there is no leader the sleep is capped, so that this manager sends its first heartbeat in time if it is elected.
                 let remaining = LEADER_LEASE - heartbeat_age + Random.gen_range(PRE_VOTE_DELAY);
                 if leader.is_some() { remaining } else { remaining.min(RPC_TIMEOUT) }
             } else {
-                let may_start =
+                let may_elect =
                     heartbeat_age > election_timeout || self.pre_vote(leader, &connect).await;
                 // A heartbeat may have arrived during the pre-vote.
                 let is_still_idle = |current: Leadership| current.heartbeat_age >= heartbeat_age;
-                if may_start && self.leadership().await.is_some_and(is_still_idle) {
+                if may_elect && self.leadership().await.is_some_and(is_still_idle) {
                     let _ = self.raft.trigger().elect().await;
                     election_timeout = Random.gen_range(FORCED_ELECTION_TIMEOUT);
                 }
@@ -85,10 +85,10 @@ impl Manager {
     /// Whether this manager would vote for `candidate`. `None` if Raft has failed here, so that a failed leader cannot veto an election.
     pub(crate) async fn would_vote(&self, candidate: PreVote) -> Option<bool> {
         let Leadership { is_leader, heartbeat_age, .. } = self.leadership().await?;
-        Some(!is_leader && heartbeat_age > LEADER_LEASE && candidate.last_log >= self.last_log())
+        Some(!is_leader && heartbeat_age > LEADER_LEASE && candidate.last_log >= self.last_log_id())
     }
 
-    /// Whether this manager is a voter, a majority would vote for it, and `leader` does not object.
+    /// Runs a Raft pre-vote. Returns true if this manager is a voter, a majority would vote for it, and `leader` does not vote no.
     async fn pre_vote<L: RaftLink>(
         &self,
         leader: Option<HostId>,
@@ -101,7 +101,8 @@ impl Manager {
         let (started, mut responses) = (Instant::now(), JoinSet::new());
         for voter in membership.voter_ids().filter(|voter| *voter != self.host_id) {
             let Some(node) = membership.get_node(&voter) else { continue };
-            let (mut link, request) = (connect(voter, node), PreVote { last_log: self.last_log() });
+            let (mut link, request) =
+                (connect(voter, node), PreVote { last_log: self.last_log_id() });
             responses.spawn_local(async move {
                 // An older manager that does not support pre-votes counts as voting no.
                 let response = link.call(PRE_VOTE_PATH, &request).await;
@@ -135,7 +136,7 @@ impl Manager {
         leadership.await.ok()
     }
 
-    fn last_log(&self) -> Option<LogId> {
+    fn last_log_id(&self) -> Option<LogId> {
         self.raft.data_metrics().borrow().last_log
     }
 }

@@ -31,9 +31,9 @@ use super::types::{Entry, LogId, RaftTypes, StorageError, Vote};
 use crate::HostId;
 
 /// Log entries in JSON, by index.
-const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 /// The vote, the commit and purge positions and the snapshot, in JSON, by name.
-const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("rest");
+const METADATA_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("rest");
 const VOTE_KEY: &str = "vote";
 const PURGED_KEY: &str = "purged";
 const COMMITTED_KEY: &str = "committed";
@@ -67,7 +67,7 @@ struct Storage {
 #[derive(Debug, Default)]
 struct Log {
     entries: BTreeMap<u64, Entry>,
-    purged: Option<LogId>,
+    last_purged: Option<LogId>,
 }
 
 /// A Raft snapshot: the replicated state as of one log entry.
@@ -93,18 +93,18 @@ impl LogStore {
     pub fn open_on(backend: impl StorageBackend) -> Result<Self, Error> {
         let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend);
         let database = database.map_err(redb::Error::from)?;
-        let file =
+        let storage =
             Storage { database, log: RefCell::default(), snapshot: watch::Sender::default() };
-        let mut log = Log { purged: file.read(PURGED_KEY)?, ..Log::default() };
-        if let Some(table) = file.open_table(LOG)? {
+        let mut log = Log { last_purged: storage.read(PURGED_KEY)?, ..Log::default() };
+        if let Some(table) = storage.open_table(LOG_TABLE)? {
             for row in table.iter().map_err(redb::Error::from)? {
                 let (index, entry) = row.map_err(redb::Error::from)?;
                 log.entries.insert(index.value(), serde_json::from_slice(entry.value())?);
             }
         }
-        file.log.replace(log);
-        file.snapshot.send_replace(file.read(SNAPSHOT_KEY)?);
-        Ok(Self(Rc::new(file)))
+        storage.log.replace(log);
+        storage.snapshot.send_replace(storage.read(SNAPSHOT_KEY)?);
+        Ok(Self(Rc::new(storage)))
     }
 
     /// The latest snapshot.
@@ -137,16 +137,18 @@ impl LogStore {
 
     pub(crate) fn is_sole_voter(&self, host: HostId) -> bool {
         let (snapshot, log) = (self.snapshot(), self.0.log.borrow());
-        let stored = snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
-        let since = stored.and_then(|stored| *stored.log_id());
+        let in_snapshot = snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
+        let snapshot_id = in_snapshot.and_then(|stored| *stored.log_id());
         let mut newer_entries =
-            log.entries.values().rev().take_while(|entry| Some(entry.log_id) > since);
-        let logged = newer_entries.find_map(RaftPayload::get_membership);
-        logged.or(stored.map(|set| set.membership())).is_some_and(|set| set.voter_ids().eq([host]))
+            log.entries.values().rev().take_while(|entry| Some(entry.log_id) > snapshot_id);
+        let in_log = newer_entries.find_map(RaftPayload::get_membership);
+        in_log
+            .or(in_snapshot.map(|set| set.membership()))
+            .is_some_and(|set| set.voter_ids().eq([host]))
     }
 
-    /// Forces a restarted leader to stand for election again. openraft would resume its old term, and with a rolled-back
-    /// log it would then write different entries under the log IDs of committed ones.
+    /// Makes a restarted leader stand for election again. Otherwise openraft would resume the old term and, if the log was rolled back,
+    /// write new entries under the log IDs of committed ones.
     pub(crate) fn reset_leader_vote(&self, host: HostId) -> Result<(), Error> {
         match self.0.read::<Vote>(VOTE_KEY)? {
             Some(vote) if vote.is_committed() && vote.leader_id.node_id == host => {
@@ -156,11 +158,11 @@ impl LogStore {
         }
     }
 
-    /// Makes an empty log start after the snapshot that ends with `last`.
+    /// Initializes an empty log so that its first entry follows `last`, the last log ID of the snapshot.
     pub(crate) fn set_log_start(&self, last: LogId) -> Result<(), Error> {
         self.0.put(VOTE_KEY, &Vote::new(last.leader_id.term, last.leader_id.node_id))?;
         self.0.put(PURGED_KEY, &last)?;
-        self.0.log.borrow_mut().purged = Some(last);
+        self.0.log.borrow_mut().last_purged = Some(last);
         Ok(())
     }
 }
@@ -178,14 +180,14 @@ impl Storage {
     }
 
     fn read<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, Error> {
-        let Some(table) = self.open_table(METADATA)? else { return Ok(None) };
+        let Some(table) = self.open_table(METADATA_TABLE)? else { return Ok(None) };
         let value = table.get(key).map_err(redb::Error::from)?;
         Ok(value.map(|bytes| serde_json::from_slice(bytes.value())).transpose()?)
     }
 
     fn put(&self, key: &str, value: &impl Serialize) -> Result<(), Error> {
         let bytes = serde_json::to_vec(value)?;
-        self.write(|write| Ok(write.open_table(METADATA)?.insert(key, &*bytes).map(drop)?))
+        self.write(|write| Ok(write.open_table(METADATA_TABLE)?.insert(key, &*bytes).map(drop)?))
     }
 
     /// Runs a write transaction, which is durable when this returns.
@@ -214,7 +216,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError> {
         let log = self.0.log.borrow();
         let last = log.entries.last_key_value().map(|(_, entry)| entry.log_id);
-        Ok(LogState { last_purged_log_id: log.purged, last_log_id: last.or(log.purged) })
+        Ok(LogState { last_purged_log_id: log.last_purged, last_log_id: last.or(log.last_purged) })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -229,7 +231,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         Ok(self.0.read(VOTE_KEY).map_err(|error| StorageIOError::read_vote(&error))?)
     }
 
-    /// The state machine is in memory, so without the stored commit index it would revert to the last snapshot at a restart.
+    /// The commit index is stored, because the in-memory state machine would otherwise restart from the last snapshot.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         Ok(self.0.put(COMMITTED_KEY, &committed).map_err(|error| StorageIOError::write(&error))?)
     }
@@ -247,7 +249,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         let encoded: Result<Vec<_>, _> = entries.iter().map(serde_json::to_vec).collect();
         let result = encoded.map_err(Error::from).and_then(|encoded| {
             self.0.write(|write| {
-                let mut log = write.open_table(LOG)?;
+                let mut log = write.open_table(LOG_TABLE)?;
                 for (entry, text) in entries.iter().zip(&encoded) {
                     log.insert(entry.log_id.index, &**text)?;
                 }
@@ -264,7 +266,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     async fn truncate(&mut self, from: LogId) -> Result<(), StorageError> {
         let tail = from.index..;
         let result =
-            self.0.write(|write| Ok(write.open_table(LOG)?.retain_in(tail, |_, _| false)?));
+            self.0.write(|write| Ok(write.open_table(LOG_TABLE)?.retain_in(tail, |_, _| false)?));
         result.map_err(|error| StorageIOError::write_logs(&error))?;
         self.0.log.borrow_mut().entries.split_off(&from.index);
         Ok(())
@@ -273,24 +275,24 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     async fn purge(&mut self, up_to: LogId) -> Result<(), StorageError> {
         // The purge waits until a snapshot that covers these entries is stored, which another task may be about to do. Purging first would
         // lose the state in a crash.
-        let includes_purged = |snapshot: &Option<Rc<Snapshot>>| {
+        let covers_purge = |snapshot: &Option<Rc<Snapshot>>| {
             snapshot.as_ref().is_some_and(|snapshot| snapshot.meta.last_log_id >= Some(up_to))
         };
         let mut snapshots = self.0.snapshot.subscribe();
         let snapshot =
-            timeout(SNAPSHOT_WRITE_TIMEOUT, snapshots.wait_for(includes_purged)).await.map(drop);
+            timeout(SNAPSHOT_WRITE_TIMEOUT, snapshots.wait_for(covers_purge)).await.map(drop);
         snapshot.map_err(|elapsed| StorageIOError::write_logs(&elapsed))?;
         let purge = || {
             let text = serde_json::to_vec(&up_to)?;
             self.0.write(|write| {
-                write.open_table(METADATA)?.insert(PURGED_KEY, &*text)?;
-                Ok(write.open_table(LOG)?.retain_in(..=up_to.index, |_, _| false)?)
+                write.open_table(METADATA_TABLE)?.insert(PURGED_KEY, &*text)?;
+                Ok(write.open_table(LOG_TABLE)?.retain_in(..=up_to.index, |_, _| false)?)
             })
         };
         purge().map_err(|error| StorageIOError::write_logs(&error))?;
         let mut log = self.0.log.borrow_mut();
         log.entries = log.entries.split_off(&(up_to.index + 1));
-        log.purged = Some(up_to);
+        log.last_purged = Some(up_to);
         Ok(())
     }
 }

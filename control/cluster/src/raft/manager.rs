@@ -38,7 +38,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many entries a learner may lag behind when it is promoted to voter.
 const MAX_LEARNER_LAG: u64 = 64;
 /// The interval between checks of the voters and of the gossip keys.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why Raft cannot run on this host.
 #[derive(Debug, Error)]
@@ -71,8 +71,7 @@ pub(crate) struct Manager {
 }
 
 impl Manager {
-    /// Opens the log in the state directory. Only a new manager may start without one: the quorum
-    /// relies on a voter's log.
+    /// Opens the Raft log in the state directory. A missing log is an error for a voter, because the quorum relies on its entries.
     pub(crate) fn open_log(directory: &Path, is_voter: bool) -> Result<LogStore, Error> {
         let path = directory.join(FILE_NAME);
         if is_voter && !path.exists() {
@@ -135,7 +134,7 @@ impl Manager {
         }
     }
 
-    /// Commits an operation, if all members support it.
+    /// Commits an operation through Raft. It is refused if any member's protocol version is too old for it.
     pub(crate) async fn propose(&self, operation: RaftOperation) -> Result<Reply, RpcError> {
         let outdated_member =
             || self.machine.state().roster.lacks(required_version(&operation)).cloned();
@@ -173,21 +172,22 @@ impl Manager {
         loop {
             let has_snapshot = self.machine.is_kept();
             if !has_snapshot && self.machine.state().roster.authority().is_some() {
-                // A snapshot makes the CA available right at startup, which a manager needs to renew its own expired certificate.
+                // An early snapshot makes the CA available right after a restart, so that this manager can renew its own expired
+                // certificate.
                 let _ = self.raft.trigger().snapshot().await;
             }
             let is_membership_final = self.advance_membership().await;
             // openraft's periodic tick is enabled only during membership changes: a leader that has removed itself needs it to step down.
             self.raft.runtime_config().tick(!is_membership_final);
             if is_membership_final && has_snapshot {
-                // An error means that Raft has stopped.
+                // Waits for a change of the cluster view or the Raft role. Errors are ignored: they only mean that Raft has stopped.
                 tokio::select! {
                     biased;
                     _ = views.changed() => {}
                     _ = role.changed() => {}
                 }
             }
-            sleep(self.time_to_next_tick(CHECK_INTERVAL)).await;
+            sleep(self.time_to_next_tick(RECONCILE_INTERVAL)).await;
         }
     }
 
@@ -196,17 +196,17 @@ impl Manager {
         let mut role = self.raft.server_metrics();
         while role.wait_for(|role| role.current_leader == Some(self.host_id)).await.is_ok() {
             if self.machine.state().is_key_rotation_due(since_epoch()) {
-                // Without a quorum, the next tick retries.
+                // An error, such as a lost quorum, is ignored, because the next iteration retries.
                 let _ = self.rotate_gossip_keys(false).await;
             }
-            sleep(self.time_to_next_tick(CHECK_INTERVAL)).await;
+            sleep(self.time_to_next_tick(RECONCILE_INTERVAL)).await;
         }
     }
 
     /// The time until the next multiple of `period`, so that periodic tasks share their wake-ups.
     pub(super) fn time_to_next_tick(&self, period: Duration) -> Duration {
-        let phase = self.started.elapsed().as_nanos() % period.as_nanos();
-        period.saturating_sub(Duration::from_nanos(u64::try_from(phase).unwrap_or_default()))
+        let offset_ns = self.started.elapsed().as_nanos() % period.as_nanos();
+        period.saturating_sub(Duration::from_nanos(u64::try_from(offset_ns).unwrap_or_default()))
     }
 
     /// Commits the next step of the gossip key rotation. `force` requests a new key ahead of schedule.
@@ -226,16 +226,18 @@ impl Manager {
             return !metrics.state.is_leader();
         }
         let (state, membership) = (|| self.machine.state(), metrics.membership_config.membership());
-        // A manager that has removed itself steps down at Raft's next tick.
+        // A leader that is no longer in the Raft membership only has to wait until it steps down, at openraft's next tick.
         if state().roster.members().is_empty() || membership.get_node(&self.host_id).is_none() {
             return false;
         }
-        let node = |(host, member): (&HostId, &Member)| (*host, BasicNode::new(member.address));
-        let desired: BTreeMap<_, _> = state().roster.managers().map(node).collect();
+        let to_raft_node =
+            |(host, member): (&HostId, &Member)| (*host, BasicNode::new(member.address));
+        let desired: BTreeMap<_, _> = state().roster.managers().map(to_raft_node).collect();
         let voters: BTreeSet<_> = membership.voter_ids().collect();
-        let outdated = desired.iter().find(|(host, node)| membership.get_node(host) != Some(*node));
-        if let Some((host, node)) = outdated {
-            // A new manager is added as a learner. An existing voter or learner whose address has changed keeps its Raft role.
+        let stale_node =
+            desired.iter().find(|(host, node)| membership.get_node(host) != Some(*node));
+        if let Some((host, node)) = stale_node {
+            // `SetNodes` adds a new manager as a learner, or updates the address of an existing voter or learner.
             self.change_membership(ChangeMembers::SetNodes([(*host, node.clone())].into())).await;
             return false;
         }
@@ -243,17 +245,17 @@ impl Manager {
         let last_index = metrics.last_log_index.unwrap_or_default();
         let matched_index =
             |host: &HostId| Some((*metrics.replication.as_ref()?.get(host)?)?.index);
-        let is_ready = |host: &HostId| {
+        let is_caught_up = |host: &HostId| {
             matched_index(host).is_some_and(|index| index + MAX_LEARNER_LAG >= last_index)
         };
-        let hosts = desired.keys().filter(|&host| voters.contains(host) || is_ready(host));
-        let hosts = match &membership.get_joint_config()[..] {
-            // A pending joint consensus configuration is completed first: switching to another one could remove this leader halfway.
+        let new_voters = desired.keys().filter(|&host| voters.contains(host) || is_caught_up(host));
+        let new_voters = match &membership.get_joint_config()[..] {
+            // A pending joint-consensus change is completed first, because starting another could remove this leader midway.
             [_, next] => next.clone(),
-            _ => hosts.copied().collect(),
+            _ => new_voters.copied().collect(),
         };
-        if !hosts.is_empty() && *membership.get_joint_config() != [hosts.clone()] {
-            self.change_membership(ChangeMembers::ReplaceAllVoters(hosts)).await;
+        if !new_voters.is_empty() && *membership.get_joint_config() != [new_voters.clone()] {
+            self.change_membership(ChangeMembers::ReplaceAllVoters(new_voters)).await;
             return false;
         }
         let removed = membership.nodes().map(|(host, _)| *host);
@@ -289,8 +291,8 @@ impl Manager {
             APPEND_PATH => dispatch(body, async |entries| raft.append_entries(entries).await).await,
             VOTE_PATH => dispatch(body, async |vote| raft.vote(vote).await).await,
             PRE_VOTE_PATH => {
-                let answer = async |request| Ok::<_, Infallible>(self.would_vote(request).await);
-                dispatch(body, answer).await
+                let pre_vote = async |request| Ok::<_, Infallible>(self.would_vote(request).await);
+                dispatch(body, pre_vote).await
             }
             SNAPSHOT_PATH => {
                 let install = async |SnapshotMessage { vote, meta, state }| {

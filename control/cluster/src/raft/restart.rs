@@ -15,8 +15,7 @@ use super::view::{Revision, View};
 use crate::HostId;
 use crate::state::State;
 
-/// The state after all entries of a log, including those not known to be committed: the lost managers
-/// may have committed them.
+/// Replays a Raft log into its state. Entries not known to be committed are included, because the lost managers may have committed them.
 pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
     let mut machine = StateMachine::new(log.clone())?;
     let last_applied = log.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
@@ -33,7 +32,8 @@ pub(crate) async fn init_recovered_log(
     address: SocketAddr,
 ) -> Result<View, Error> {
     let epoch = state.roster.epoch;
-    let first_id = LogId::new(CommittedLeaderId::new(epoch.0.into(), host), epoch.first_index());
+    let first_id =
+        LogId::new(CommittedLeaderId::new(epoch.0.into(), host), epoch.first_log_index());
     let nodes = BTreeMap::from([(host, BasicNode::new(address))]);
     let voters = Membership::new(vec![BTreeSet::from([host])], nodes);
     let meta = SnapshotMeta {

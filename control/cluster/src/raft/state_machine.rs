@@ -21,15 +21,14 @@ use crate::state::{Reply, State};
 type Membership = StoredMembership<HostId, BasicNode>;
 
 /// How many views are kept as bases for incremental updates.
-const RECENT_VIEWS: usize = 8;
+const MAX_RECENT_VIEWS: usize = 8;
 
-/// The applied state and the store from which it is rebuilt. After a restart, openraft applies the
-/// committed entries to the last snapshot. Clones share it.
+/// The Raft state machine, with the log store from which openraft rebuilds it after a restart. Clones share it.
 #[derive(Debug, Clone)]
 pub struct StateMachine {
     applied: Rc<RefCell<AppliedState>>,
     pub(crate) log: LogStore,
-    /// Wakes the long polls at each change of the cluster view.
+    /// The change counters of the cluster view. Long polls wait on this channel.
     pub(super) counters: Rc<watch::Sender<ViewCounters>>,
     /// The latest views, newest first. A host that has one of them gets an incremental update.
     recent_views: Rc<RefCell<VecDeque<View>>>,
@@ -38,7 +37,7 @@ pub struct StateMachine {
 /// Counters that identify the latest changes of the cluster view, on which long polls wait.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ViewCounters {
-    /// The log index of the last change that concerns all hosts.
+    /// The Raft log index of the last change that is sent to all hosts.
     view_revision: u64,
     /// How often any host has joined or left an overlay network.
     network_changes: u64,
@@ -92,7 +91,7 @@ impl StateMachine {
             let general = counters.borrow_and_update().view_revision;
             let presence = self.state().presence.revision(host);
             let latest = Revision { general, neighbours: presence, is_whole: true };
-            // A removed host has no network peers, and must learn of its removal at once.
+            // A removed host is answered at once, so that it learns of its removal.
             let is_removed = self.state().roster.was_dismissed(host);
             if is_removed || latest.is_newer_than(known) {
                 let present = self.state().presence.around(host);
@@ -124,7 +123,7 @@ impl StateMachine {
         self.counters.send_if_modified(|counters| std::mem::replace(counters, latest) != latest);
         let mut recent_views = self.recent_views.borrow_mut();
         if recent_views.front().is_none_or(|last| last.revision != view_revision) {
-            recent_views.truncate(RECENT_VIEWS - 1);
+            recent_views.truncate(MAX_RECENT_VIEWS - 1);
             recent_views.push_front(self.view());
         }
     }
@@ -150,8 +149,8 @@ impl StateMachine {
 }
 
 impl AppliedState {
-    /// The state revision, the membership's log ID and the leader. If any changes, all hosts get a new view.
-    fn view_key(&self) -> (u64, Option<LogId>, Option<HostId>) {
+    /// The state revision, the log ID of the Raft membership, and the leader. If any of them changes, all hosts get a new view.
+    fn view_inputs(&self) -> (u64, Option<LogId>, Option<HostId>) {
         let leader = self.last.map(|last| last.leader_id.node_id);
         (self.state.revision(), *self.membership.log_id(), leader)
     }
@@ -184,7 +183,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     ) -> Result<Vec<Reply>, StorageError> {
         let mut applied = self.applied.borrow_mut();
         let replies = entries.into_iter().map(|Entry { log_id, payload }| {
-            let old_key = applied.view_key();
+            let old_inputs = applied.view_inputs();
             applied.last = Some(log_id);
             let reply = match payload {
                 EntryPayload::Blank => Reply::Nothing,
@@ -195,7 +194,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
                 }
             };
             // The view is compared after each entry, so that its revision does not depend on how entries are batched.
-            if applied.view_key() != old_key {
+            if applied.view_inputs() != old_inputs {
                 applied.state.view_revision = log_id.index;
             }
             reply
@@ -272,10 +271,10 @@ mod tests {
     }
 
     #[test]
-    fn incremental_cluster_state_updates_stay_small_with_many_hosts() {
+    fn incremental_cluster_view_updates_stay_under_1_kb_with_300_hosts() {
         testing::run_paused(async {
             let machine = new_machine();
-            let request = |serial, op| testing::serve(HostId(1), serial, op);
+            let request = |serial, op| testing::alloc_command(HostId(1), serial, op);
             let remove = || AllocRequest::RemoveNetwork { name: "b".to_owned() };
             let admissions = (1..=HOSTS).map(|number| vec![admit(number)]);
             let changes = [
@@ -299,7 +298,7 @@ mod tests {
         });
     }
 
-    /// The size of each update that a host receives until it knows all its peers.
+    /// Long-polls as `host` until it knows all its peers, and returns the size of each update in bytes.
     async fn update_sizes(machine: StateMachine, host: u16) -> Vec<usize> {
         let (mut view, mut sizes) = (View::default(), Vec::new());
         while view.present.iter().flatten().all(|(_, peers)| peers.len() < usize::from(HOSTS) - 1) {
@@ -310,7 +309,7 @@ mod tests {
         sizes
     }
 
-    /// Publishing the first port makes all hosts join the same network at once.
+    /// This happens in practice when the first port is published, because all hosts then join the same network.
     #[test]
     fn cluster_state_updates_are_batched_when_many_hosts_join_a_network() {
         types::seed(67);
@@ -324,7 +323,7 @@ mod tests {
             for number in 1..=HOSTS {
                 sleep(Duration::from_millis(Random.gen_range(0..10))).await;
                 let join = AllocRequest::Attend { networks: [5000].into() };
-                let join = testing::serve(HostId(number.into()), 1, join);
+                let join = testing::alloc_command(HostId(number.into()), 1, join);
                 apply(&machine, u64::from(HOSTS + number), join).await;
             }
             let mut sizes = Vec::new();

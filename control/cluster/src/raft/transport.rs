@@ -32,7 +32,7 @@ pub(crate) struct SnapshotMessage {
     pub(super) state: Box<RawValue>,
 }
 
-/// The address of each host. An address that a host has reported directly is used until the managers commit a new one.
+/// The current address of each host. An address that a host has reported directly applies until the managers commit another.
 pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
 
 /// Carries RPCs to one other manager.
@@ -63,7 +63,7 @@ impl RaftLink for RpcLink {
     }
 }
 
-/// A function that creates the link to a manager.
+/// The factory of openraft's connections. It wraps a function that creates the link to one manager.
 pub(super) struct RaftTransport<F>(pub(super) F);
 
 pub(super) struct RaftConnection<L> {

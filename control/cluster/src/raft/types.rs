@@ -40,20 +40,19 @@ pub(super) const VOTE_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// For this long after a heartbeat from the leader, a follower votes for no other manager.
 pub(super) const LEADER_LEASE: Duration = Duration::from_secs(2);
 
-/// The Raft configuration. A snapshot is taken every `entries` entries, and an eighth of that number
-/// stays in the log for followers that lag slightly.
+/// The Raft configuration. A snapshot is taken every `entries` log entries, and `entries / 8` are retained for lagging followers.
 pub fn config(entries: u64) -> Config {
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let to_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: "heddle".to_owned(),
-        // openraft's timers are replaced by the `election` module, so its three intervals only set the RPC timeout, the
-        // vote timeout and the leader lease.
+        // The `election` module replaces openraft's timers. The three intervals below therefore only set the RPC timeout, the vote timeout
+        // and the leader lease.
         enable_tick: false,
         enable_heartbeat: false,
         enable_elect: false,
-        heartbeat_interval: millis(RPC_TIMEOUT),
-        election_timeout_min: millis(VOTE_TIMEOUT),
-        election_timeout_max: millis(LEADER_LEASE),
+        heartbeat_interval: to_ms(RPC_TIMEOUT),
+        election_timeout_min: to_ms(VOTE_TIMEOUT),
+        election_timeout_max: to_ms(LEADER_LEASE),
         install_snapshot_timeout: 30_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(entries),
         replication_lag_threshold: entries,

@@ -19,7 +19,7 @@ const RELAY_DEGREE: u64 = 4;
 /// 2⁶⁴ divided by the golden ratio. Its multiples spread consecutive host IDs evenly on the ring.
 const GOLDEN_RATIO_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Whether a host is asked for its own records or for all that it has.
+/// Which records a sync request asks for: only the peer's own, or also those that it relays for other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RecordScope {
@@ -42,7 +42,7 @@ pub(crate) fn sync_sources(
     for (&vni, peers) in network_peers {
         let live_peers = peers - dead;
         let (hosts, scope) = if peers.len() > relay_threshold {
-            (relays(local_host, &live_peers), RecordScope::All)
+            (choose_relays(local_host, &live_peers), RecordScope::All)
         } else {
             (live_peers, RecordScope::Own)
         };
@@ -53,15 +53,15 @@ pub(crate) fn sync_sources(
     sources
 }
 
-/// A host's de Bruijn successors and its two ring neighbours, so that at least two hosts pull from each one.
-fn relays(host_id: HostId, peers: &BTreeSet<HostId>) -> BTreeSet<HostId> {
+/// Chooses the relays that a host pulls from: its de Bruijn successors, and both ring neighbours so that every host has two subscribers.
+fn choose_relays(host_id: HostId, peers: &BTreeSet<HostId>) -> BTreeSet<HostId> {
     let ring: BTreeMap<_, _> = peers.iter().map(|host| (ring_position(*host), *host)).collect();
-    let successor = |point| ring.range(point..).chain(&ring).next().map(|(_, host)| *host);
+    let successor_of = |point| ring.range(point..).chain(&ring).next().map(|(_, host)| *host);
     let position = ring_position(host_id);
     let predecessor = ring.range(..position).next_back().or_else(|| ring.last_key_value());
     let ring_targets =
         (0..RELAY_DEGREE).map(|edge| position / RELAY_DEGREE + edge * (u64::MAX / RELAY_DEGREE));
-    let successors = ring_targets.chain([position]).filter_map(successor);
+    let successors = ring_targets.chain([position]).filter_map(successor_of);
     successors.chain(predecessor.map(|(_, host)| *host)).collect()
 }
 
@@ -79,7 +79,7 @@ mod tests {
     fn hops_and_max_fanout(hosts: &BTreeSet<HostId>, origin: HostId) -> (usize, usize) {
         let (mut subscribers, mut relays_by_host) = (BTreeMap::<_, usize>::new(), BTreeMap::new());
         for &id in hosts {
-            let relays = relays(id, &(hosts - &[id].into()));
+            let relays = choose_relays(id, &(hosts - &[id].into()));
             assert!(!relays.contains(&id) && relays.len() <= 6);
             relays.iter().for_each(|relay| *subscribers.entry(*relay).or_default() += 1);
             relays_by_host.insert(id, relays);
@@ -88,10 +88,10 @@ mod tests {
         let (mut reached, mut hops) = (BTreeSet::from([origin]), 0);
         while reached != *hosts {
             let pulls_from_reached = |host: &&HostId| !relays_by_host[host].is_disjoint(&reached);
-            let frontier: Vec<_> =
+            let newly_reached: Vec<_> =
                 hosts.difference(&reached).filter(pulls_from_reached).copied().collect();
-            assert!(!frontier.is_empty(), "{origin} does not reach all hosts");
-            reached.extend(frontier);
+            assert!(!newly_reached.is_empty(), "{origin} does not reach all hosts");
+            reached.extend(newly_reached);
             hops += 1;
         }
         (hops, subscribers.into_values().max().unwrap_or_default())
@@ -101,14 +101,14 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn relay_graph_connects_all_hosts(
+        fn records_reach_every_host_through_the_relay_topology(
             hosts in prop::collection::btree_set((1..5_000_u64).prop_map(HostId), 2..400),
         ) {
             hops_and_max_fanout(&hosts, *hosts.first().unwrap());
         }
     }
 
-    /// The second case checks the relay graph after every third host has failed.
+    /// Checks the relay graph of all hosts, and again after every third host has failed.
     #[test]
     fn records_reach_a_thousand_hosts_within_seven_hops() {
         let all_hosts = (1..=1_000).map(HostId);
@@ -129,7 +129,7 @@ mod tests {
         let sources = sync_sources(HostId(1), &network_peers, &hosts(3..4), 20);
         assert_eq!(sources[&HostId(2)].get(&5), Some(&RecordScope::Own));
         assert!(sources.len() <= 1 + 6 && !sources.contains_key(&HostId(3)), "{sources:?}");
-        let mut large_scopes = sources.values().filter_map(|scopes| scopes.get(&6));
-        assert!(large_scopes.all(|scope| *scope == RecordScope::All));
+        let mut large_network_scopes = sources.values().filter_map(|scopes| scopes.get(&6));
+        assert!(large_network_scopes.all(|scope| *scope == RecordScope::All));
     }
 }

@@ -27,7 +27,7 @@ use super::signed_set::{
 use super::{LocalRecords, Records, RemoteRecords};
 use crate::HostId;
 use crate::pki::trust::ClusterTrust;
-use crate::rpc::{MAX_BYTES_PER_HOST, PAGE_BYTES};
+use crate::rpc::{MAX_BYTES_PER_HOST, SYNC_PAGE_BYTES};
 use crate::state::network_members::{MembershipEpochs, NetworkPeers};
 
 pub(crate) use sync_session::{SyncTransport, sync_from};
@@ -37,7 +37,7 @@ pub(crate) use sync_session::{SyncTransport, sync_from};
 const MAX_HISTORY_LEN: usize = 32;
 /// How long to keep a record set whose host is not known to be in the network. The managers may not have reported the host yet.
 const INACTIVE_SET_TTL: Duration = Duration::from_secs(60);
-/// The interval between full comparisons of record set versions with a peer: the minimum for small networks, and the maximum.
+/// The minimum and maximum interval between full comparisons of record set versions with a peer. It grows with the network's size.
 const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(600);
 /// The TCP keepalive time of a sync connection, whose requests may wait for minutes.
@@ -84,10 +84,10 @@ pub(crate) struct ReplicaStore {
 
 struct StoreState {
     signer: RecordSigner,
-    /// The store's version, which rises with any change.
+    /// The version of the whole store, which increases with every change of any record set.
     version: SetVersion,
     sets: BTreeMap<RecordSetId, StoredSet>,
-    /// The local records that are in this host's signed sets.
+    /// The local records as of the last signing, against which new changes are computed.
     signed_records: Records,
     scope: SyncScope,
     /// The sets that were rejected for exceeding the size limit.
@@ -110,7 +110,7 @@ struct SyncScope {
     /// The other hosts in each network, once the managers have reported them.
     peers: Option<NetworkPeers>,
     epochs: MembershipEpochs,
-    /// Dead hosts, whose sets are not relayed: a host that has just started could not tell that they are stale.
+    /// The dead hosts. Their record sets are not relayed, because a newly started receiver could not tell that they are stale.
     dead_hosts: BTreeSet<HostId>,
 }
 
@@ -118,7 +118,7 @@ struct SyncScope {
 struct StoredSet {
     set: RecordSet,
     /// An upper bound of the record set's memory use, in bytes.
-    size: usize,
+    size_bytes: usize,
     /// The [membership epoch](MembershipEpochs) in which the originating host signed the set.
     epoch: u64,
     /// The set's recent versions, newest first, each with the store version at which it arrived.
@@ -176,7 +176,7 @@ impl ReplicaStore {
         (state.scope.peers, state.scope.epochs) = (peers, epochs);
         let mut changed_hosts = state.update_active_sets();
         drop(state);
-        // Also reports hosts whose records are incomplete, since they may have left the network whose records are missing.
+        // Hosts with missing record sets are reported as changed too, because they may have left the networks in question.
         for (host, _) in self.decoded_cache.borrow().iter().filter(|(_, set)| set.is_partial) {
             changed_hosts.insert(*host);
         }
@@ -191,7 +191,7 @@ impl ReplicaStore {
             scope.dead_hosts.insert(host);
         } else if scope.dead_hosts.remove(&host) {
             version.number += 1;
-            // These sets were not relayed while their host was dead, so their history is reset to have them sent in full.
+            // The host's sets were not relayed while it was dead. Resetting their history makes the next responses carry them in full.
             for (_, stored) in sets.range_mut(set_ids_of(host)) {
                 stored.history = [(version.number, stored.set.version)].into();
             }
@@ -210,13 +210,13 @@ impl ReplicaStore {
         let empty_set = RecordSet::default();
         for &vni in old_sets.keys().chain(sets.keys()).collect::<BTreeSet<_>>() {
             let [old, new] = [&old_sets, &sets].map(|sets| sets.get(&vni).unwrap_or(&empty_set));
-            new.changes(old, |key, text| records.decode_into(key, vni, text));
+            new.changes(old, |key, text| records.apply_encoded(key, vni, text));
         }
-        let is_awaited =
+        let is_missing =
             |source| state.scope.shares_network(source) && !state.sets.contains_key(&source);
         let networks = state.scope.local_records.networks.iter().copied();
         let awaited: BTreeSet<_> =
-            networks.filter(|&vni| is_awaited(RecordSetId { host, vni })).collect();
+            networks.filter(|&vni| is_missing(RecordSetId { host, vni })).collect();
         let is_partial = !awaited.is_empty();
         if is_partial || !sets.is_empty() {
             decoded.insert(host, DecodedRecords { sets, records: records.clone(), is_partial });
@@ -302,11 +302,11 @@ impl SyncScope {
         self.shares_network(source) && epoch >= self.epochs.of(source.host, source.vni)
     }
 
-    /// Whether a host shares a network with this one. True if the managers have not reported that yet.
+    /// Whether both this host and `host` are in the network `vni`. Until the managers report the peers, `host` is assumed to be in it.
     fn shares_network(&self, RecordSetId { host, vni }: RecordSetId) -> bool {
         let has_host = |peers: &NetworkPeers| match peers.get(&vni) {
             Some(hosts) => hosts.contains(&host),
-            // The managers have not listed this network yet, so it may contain any host that shares another network with this one.
+            // The managers have not listed this network yet, so any peer from another shared network is assumed to be in it.
             None => peers.values().any(|hosts| hosts.contains(&host)),
         };
         let has_host = host == self.host || self.peers.as_ref().is_none_or(has_host);
@@ -329,7 +329,7 @@ impl StoreState {
         self.sets.range(set_ids_of(host))
     }
 
-    /// Recomputes which sets are active. Returns the other hosts for which that has changed.
+    /// Recomputes which record sets are active (their host is in the network). Returns the remote hosts whose sets changed state.
     fn update_active_sets(&mut self) -> BTreeSet<HostId> {
         let next_number = self.version.number + 1;
         let mut hosts = BTreeSet::new();
@@ -351,8 +351,7 @@ impl StoreState {
         hosts
     }
 
-    /// Signs a set for each of this host's networks, and for those that it has just left. Returns
-    /// whether any has changed.
+    /// Signs the changed record sets of this host's current and recently left networks. Returns whether any set has changed.
     fn sign_local_sets(&mut self) -> Result<bool, SetError> {
         let (host, empty_set) = (self.scope.host, RecordSet::default());
         let next_version = SetVersion { number: self.version.number + 1, ..self.version };
@@ -372,18 +371,20 @@ impl StoreState {
         Ok(self.version == next_version)
     }
 
-    /// For each local record set, the changes that are not signed yet. Every set has an entry, which may be empty.
+    /// The unsigned changes of this host's records, by VNI. Networks without changes have an empty entry.
     fn pending_changes(&self) -> Result<BTreeMap<u32, EncodedRecords>, SetError> {
         let LocalRecords { records, networks } = &*self.scope.local_records;
-        let existing: BTreeSet<_> =
+        let existing_vnis: BTreeSet<_> =
             self.sets_of(self.scope.host).map(|(source, _)| source.vni).collect();
         let mut pending: BTreeMap<_, _> =
-            networks.union(&existing).map(|vni| (*vni, EncodedRecords::new())).collect();
+            networks.union(&existing_vnis).map(|vni| (*vni, EncodedRecords::new())).collect();
         let changes = records.changes(&self.signed_records);
         // The record set of a newly joined network must also include the records that were published before the join.
-        let is_new = !networks.is_subset(&existing);
-        let earlier_records =
-            records.iter().take_while(|_| is_new).filter(|item| !existing.contains(&item.vni()));
+        let has_new_network = !networks.is_subset(&existing_vnis);
+        let earlier_records = records
+            .iter()
+            .take_while(|_| has_new_network)
+            .filter(|item| !existing_vnis.contains(&item.vni()));
         for (item, exists) in changes.chain(earlier_records.map(|item| (item, true))) {
             if let Some(items) = pending.get_mut(&item.vni()) {
                 items.insert(item.key(), exists.then(|| to_raw_value(item)).transpose()?);
@@ -394,14 +395,15 @@ impl StoreState {
 
     /// Stores a new version of a set, at the store's current version.
     fn insert_set(&mut self, source: RecordSetId, set: RecordSet) {
-        let (size, epoch, updated_at) = (set.size_bytes(), set.epoch(), Instant::now());
+        let (size_bytes, epoch, updated_at) = (set.size_bytes(), set.epoch(), Instant::now());
         let is_active = self.scope.is_valid_set(source, epoch);
         // An inactive set was not relayed, so its version history is dropped.
         let active_set = self.sets.remove(&source).filter(|stored| stored.is_active);
         let mut history = active_set.map(|stored| stored.history).unwrap_or_default();
         history.truncate(MAX_HISTORY_LEN - 1);
         history.push_front((self.version.number, set.version));
-        self.sets.insert(source, StoredSet { set, size, epoch, history, is_active, updated_at });
+        self.sets
+            .insert(source, StoredSet { set, size_bytes, epoch, history, is_active, updated_at });
     }
 
     /// The record set updates that a requester lacks, up to the size limit of one response.
@@ -431,7 +433,7 @@ impl StoreState {
             if !(is_requested && is_newer && may_receive(&source.vni)) {
                 continue;
             }
-            if bytes > PAGE_BYTES {
+            if bytes > SYNC_PAGE_BYTES {
                 response.version = None;
                 break;
             }
@@ -456,12 +458,12 @@ impl StoreState {
             self.sets.retain(|_, stored| stored.is_retained());
         }
         let other_set_bytes = |(key, stored): (&RecordSetId, &StoredSet)| {
-            if *key == source { 0 } else { stored.size }
+            if *key == source { 0 } else { stored.size_bytes }
         };
         let other_bytes: usize = if is_active {
             self.sets_of(source.host).map(other_set_bytes).sum()
         } else {
-            // Sets whose hosts are not known to be in the network share one size limit, equal to that of a single host.
+            // All inactive sets, whose hosts are not known to be in their networks, together count against one per-host size limit.
             self.sets.iter().filter(|(_, stored)| !stored.is_active).map(other_set_bytes).sum()
         };
         if other_bytes + set.size_bytes() > MAX_BYTES_PER_HOST {
@@ -480,7 +482,7 @@ impl StoredSet {
         self.is_active || self.updated_at.elapsed() < INACTIVE_SET_TTL
     }
 
-    /// The set's version as of a store version, if the history reaches back that far.
+    /// The version that this record set had when the store was at version `number`; `None` if the history is too short.
     fn version_at(&self, number: u64) -> Option<SetVersion> {
         self.history.iter().find(|(since, _)| *since <= number).map(|(_, version)| *version)
     }

@@ -24,19 +24,17 @@ use crate::HostId;
 use crate::pki::certificate::{self, der};
 use crate::pki::trust::ClusterTrust;
 
-/// The limit on tombstones, unless the set has more live records than this. Beyond the limit half of the tombstones are
-/// dropped, and a host that has missed one of those deletions receives the whole set.
+/// A set keeps up to this many tombstones, or as many as it has live records. Beyond that, the older half is dropped, and a peer that has
+/// missed one of those deletions receives the whole set.
 const MAX_TOMBSTONES: usize = 64;
 /// The minimum memory use of each parsed JSON value in a record, in bytes, regardless of the length of its text.
 const JSON_VALUE_OVERHEAD: usize = 32;
-const LEAF_OVERHEAD: usize = 256;
-/// The prefix of the signed data, which separates it from anything that TLS signs (RFC 8446,
-/// 4.4.3).
+const LEAF_OVERHEAD_BYTES: usize = 256;
+/// A domain separator at the start of the signed data, so that it cannot be confused with a TLS signature (RFC 8446, 4.4.3).
 const SIGNATURE_CONTEXT: &str = "heddle sheet";
 /// The key of the entry with the signer's certificate, in PEM.
 const CERTIFICATE_KEY: &str = "certificate";
-/// The key of the entry with the host's [membership epoch](crate::state::network_members::MembershipEpochs), unless that is
-/// zero.
+/// The key of the entry with the host's [membership epoch](crate::state::network_members::MembershipEpochs). It is absent for epoch zero.
 const MEMBERSHIP_EPOCH_KEY: &str = "stay";
 
 /// The version of a record set: its host's boot epoch (restart counter), and a sequence number that starts at zero at each boot.
@@ -57,7 +55,7 @@ pub(crate) struct RecordSetId {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RecordSet {
     pub(crate) version: SetVersion,
-    /// Tombstones up to this version have been dropped.
+    /// The oldest version from which a delta can be built. Tombstones up to this version have been dropped.
     oldest: u64,
     /// The Merkle leaves, keyed by the first byte of the SHA-256 of their records' keys. No leaf is empty.
     leaves: Map<u8, Arc<Leaf>>,
@@ -151,8 +149,7 @@ impl RecordSet {
         if items.is_empty() {
             return Ok(None);
         }
-        // If this set starts empty, other hosts may still have an earlier set from this host, so deltas against older versions are ruled
-        // out.
+        // A set that starts empty may replace an earlier one that peers still hold, so they must get it in full instead of as a delta.
         let oldest = if self.leaves.is_empty() { version.number } else { self.oldest };
         let mut new_set = Self { version, oldest, ..self.clone() };
         let changed_in = version.number;
@@ -170,7 +167,7 @@ impl RecordSet {
         Ok(Some(new_set))
     }
 
-    /// The update for a host that has the `known` version, or no version.
+    /// Builds the delta for a peer that has the `known` version. It is the whole set if that version is `None` or too old.
     pub(crate) fn delta_since(&self, source: RecordSetId, known: Option<SetVersion>) -> SetDelta {
         let Self { version, oldest, ref signature, .. } = *self;
         let known =
@@ -234,7 +231,7 @@ impl RecordSet {
 
     /// The JSON of the record under a key.
     fn json_of(&self, key: &str) -> Option<&str> {
-        self.leaves.get(&leaf_index(key))?.entries.get(key)?.text()
+        self.leaves.get(&leaf_index(key))?.entries.get(key)?.json()
     }
 
     fn put(&mut self, entries: impl IntoIterator<Item = (String, Entry)>) -> Result<(), SetError> {
@@ -266,7 +263,7 @@ impl RecordSet {
         };
         let text = serde_json::to_vec(&entries.iter().collect::<Vec<_>>())?;
         let (digest, size) =
-            (digest(&SHA256, &text).as_ref().to_vec(), LEAF_OVERHEAD + parsed_bytes(&text));
+            (digest(&SHA256, &text).as_ref().to_vec(), LEAF_OVERHEAD_BYTES + parsed_bytes(&text));
         let tombstones = entries.values().filter(|entry| entry.item.is_none()).count();
         self.leaves.insert(index, Arc::new(Leaf { entries, digest, changed_in, tombstones, size }));
         Ok(())
@@ -288,12 +285,12 @@ impl PartialEq for Leaf {
 /// Entries with the same content are equal, whatever their versions.
 impl PartialEq for Entry {
     fn eq(&self, other: &Self) -> bool {
-        self.text() == other.text()
+        self.json() == other.json()
     }
 }
 
 impl Entry {
-    fn text(&self) -> Option<&str> {
+    fn json(&self) -> Option<&str> {
         self.item.as_deref().map(RawValue::get)
     }
 }
@@ -303,7 +300,7 @@ impl SetDelta {
     pub(crate) fn wire_bytes(&self) -> usize {
         // JSON escaping can expand each byte of a key to six.
         let entry_bytes = |(key, entry): (&String, &Entry)| {
-            6 * key.len() + JSON_VALUE_OVERHEAD + entry.text().map_or(0, str::len)
+            6 * key.len() + JSON_VALUE_OVERHEAD + entry.json().map_or(0, str::len)
         };
         self.entries.iter().map(entry_bytes).sum()
     }

@@ -83,8 +83,8 @@ impl RpcClient {
             Some(connection) => connection,
             None => self.connect_in_time().await?,
         };
-        let connection_lost = |error| RpcError::Broken(self.to, error);
-        let response = connection.send_request(request).await.map_err(connection_lost)?;
+        let lost_error = |error| RpcError::Broken(self.to, error);
+        let response = connection.send_request(request).await.map_err(lost_error)?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(RpcError::refused)?.to_bytes();
@@ -104,23 +104,24 @@ impl RpcClient {
     }
 
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, RpcError> {
-        let unreachable = |error| RpcError::Unreachable(self.to, error);
+        let connect_error = |error| RpcError::Unreachable(self.to, error);
         let stream = timeout(self.handshake_timeout, TcpStream::connect(self.to)).await;
-        let stream = stream.map_err(|_| RpcError::Silent(self.to))?.map_err(unreachable)?;
-        stream.set_nodelay(true).map_err(unreachable)?;
+        let stream = stream.map_err(|_| RpcError::Silent(self.to))?.map_err(connect_error)?;
+        stream.set_nodelay(true).map_err(connect_error)?;
         if let Some(idle_time) = self.keepalive {
-            enable_keepalive(&stream, idle_time).map_err(unreachable)?;
+            enable_keepalive(&stream, idle_time).map_err(connect_error)?;
         }
         let connector = TlsConnector::from(Arc::clone(&self.tls));
         let stream = connector.connect(ServerName::from(self.to.ip()), stream).await;
-        let stream = TokioIo::new(stream.map_err(|error| match Rejection::of(&error) {
-            Some(Rejection::Worker) => RpcError::Worker(self.to),
-            Some(reason @ (Rejection::Certificate(_) | Rejection::OtherToken)) => {
-                RpcError::Untrusted(self.to, reason.to_string())
-            }
-            Some(rejection) => unreachable(io::Error::other(rejection.to_string())),
-            None => unreachable(error),
-        })?);
+        let stream =
+            TokioIo::new(stream.map_err(|error| match Rejection::from_io_error(&error) {
+                Some(Rejection::Worker) => RpcError::Worker(self.to),
+                Some(reason @ (Rejection::Certificate(_) | Rejection::OtherToken)) => {
+                    RpcError::Untrusted(self.to, reason.to_string())
+                }
+                Some(rejection) => connect_error(io::Error::other(rejection.to_string())),
+                None => connect_error(error),
+            })?);
         let connection_lost = |error| RpcError::Broken(self.to, error);
         let (sender, connection) = handshake(stream).await.map_err(connection_lost)?;
         // The connection's I/O task ends when its request sender is dropped.
@@ -129,7 +130,7 @@ impl RpcClient {
     }
 }
 
-/// Enables TCP keepalive: a host that has lost its address or power cannot close its connections.
+/// Enables TCP keepalive, to detect a peer that has lost its address or its power without closing the connection.
 fn enable_keepalive(stream: &TcpStream, idle_time: Duration) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, idle_time)?;

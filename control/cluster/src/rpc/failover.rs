@@ -19,8 +19,8 @@ pub(crate) const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) const FAILOVER_DELAY: Duration = Duration::from_millis(300);
 
-/// The TCP handshake timeout of a request's first attempts. It is short, so that an unreachable leader delays the request
-/// little longer than the election of a new leader takes.
+/// The TCP handshake timeout of a request's first attempts. It is short, so that an unreachable leader delays the request hardly longer
+/// than it takes to elect a new one.
 const FIRST_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The client for requests to any manager. Clones share the addresses.
@@ -43,12 +43,12 @@ impl ManagerClient {
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
         let started = Instant::now();
-        let attempt = async |to| self.connect(to, started).call(path, body).await;
+        let attempt = async |to| self.client_for(to, started).call(path, body).await;
         Ok(try_each_manager(&self.addresses, attempt).await?.0)
     }
 
-    /// Like [`Self::call`], for a request that changes state: the error tells whether the change may still be applied. Also returns the
-    /// address of the manager that responded.
+    /// Like [`Self::call`], for a request that changes state. Also returns the responding manager's address. If the request may have been
+    /// applied despite an error, that error is [`RpcError::Uncertain`].
     pub(crate) async fn call_mutating<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -56,7 +56,7 @@ impl ManagerClient {
     ) -> Result<(T, SocketAddr), RpcError> {
         let (started, may_have_arrived) = (Instant::now(), Cell::new(false));
         let attempt = async |to| {
-            let mut client = self.connect(to, started);
+            let mut client = self.client_for(to, started);
             client.open().await?;
             // The flag is set before sending, because the overall timeout may cancel the call after the request has arrived.
             let had_arrived = may_have_arrived.replace(true);
@@ -73,7 +73,7 @@ impl ManagerClient {
         }
     }
 
-    fn connect(&self, to: SocketAddr, started: Instant) -> RpcClient {
+    fn client_for(&self, to: SocketAddr, started: Instant) -> RpcClient {
         let is_early_attempt = started.elapsed() < CONNECT_TIMEOUT;
         let mut client = RpcClient::new(to, Arc::clone(&self.tls));
         client.handshake_timeout =
@@ -82,7 +82,7 @@ impl ManagerClient {
     }
 }
 
-/// The failover loop, independent of the transport.
+/// Calls `attempt` for one manager after another, following redirects to the leader, until one responds or the timeout expires.
 pub(crate) async fn try_each_manager<T>(
     managers: &watch::Sender<Vec<SocketAddr>>,
     attempt: impl AsyncFn(SocketAddr) -> Result<T, RpcError>,
@@ -99,8 +99,8 @@ pub(crate) async fn try_each_manager<T>(
             match attempt(to).await {
                 Err(RpcError::Elsewhere(Some(leader))) if leader != to => to = leader,
                 Err(failure) if failure.is_transient() => {
-                    // A seed address without a port is tried on two ports, one of which is closed. That connect error must not replace a
-                    // more informative one.
+                    // A seed without a port is tried on two ports, one of which is closed. That connect error must not hide a certificate
+                    // error.
                     let is_port_closed = matches!(failure, RpcError::Unreachable(..));
                     if is_port_closed || failure.is_cert_rejection() {
                         unusable.insert(to);

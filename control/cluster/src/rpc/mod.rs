@@ -17,7 +17,7 @@ pub(crate) use client::RpcClient;
 pub(crate) use failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, ManagerClient};
 
 /// The ALPN name (RFC 7301).
-pub(crate) const PROTOCOL: &[u8] = b"heddle-cluster/1";
+pub(crate) const ALPN_PROTOCOL: &[u8] = b"heddle-cluster/1";
 /// The timeout for connecting, including the TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The idle time before TCP keepalive probes start. The connection fails if they go unanswered for the same time again.
@@ -27,9 +27,9 @@ pub(crate) const KEEPALIVE: Duration = Duration::from_secs(3);
 /// thousand endpoints.
 pub(crate) const MAX_BYTES_PER_HOST: usize = 32 << 20;
 /// The size limit of one page of a record sync response, unless a single record set is larger. Further sets follow in the next response.
-pub(crate) const PAGE_BYTES: usize = 4 << 20;
+pub(crate) const SYNC_PAGE_BYTES: usize = 4 << 20;
 /// The maximum size of a response, including overhead.
-pub(crate) const MAX_RESPONSE_BYTES: usize = MAX_BYTES_PER_HOST + 2 * PAGE_BYTES;
+pub(crate) const MAX_RESPONSE_BYTES: usize = MAX_BYTES_PER_HOST + 2 * SYNC_PAGE_BYTES;
 
 /// The suffix of error messages for requests whose outcome is unknown, because the managers may still commit them.
 pub(crate) const MAY_STILL_APPLY: &str = "the request may still be applied";
@@ -74,7 +74,7 @@ impl RpcError {
         Self::Refused(reason.to_string())
     }
 
-    /// Whether this host has rejected the other one's certificate, which a retry does not change.
+    /// Whether this host rejected the peer's TLS certificate. Retrying with the same peer does not help.
     pub(crate) fn is_cert_rejection(&self) -> bool {
         matches!(self, Self::Worker(_) | Self::Untrusted(..))
     }

@@ -3,7 +3,7 @@
 /// Joins the cluster: takes a `JoinRequest` and returns an `Admission`.
 pub(crate) const JOIN_PATH: &str = "/v1/join";
 
-/// A member's allocations: takes a `Request` and returns a `Reply`.
+/// Requests addresses, ports and networks for a member: takes a `Request` and returns a `Reply`.
 pub(crate) const ALLOCATE_PATH: &str = "/v1/ask";
 
 /// Long poll for changes since a `Revision`: returns an `Update`, or nothing on timeout.
@@ -12,11 +12,10 @@ pub(crate) const VIEW_PATH: &str = "/v1/view";
 /// Renews a host's certificate, with its current role: returns an `Admission`.
 pub(crate) const RENEW_PATH: &str = "/v1/renew";
 
-/// Changes membership or settings, also for a host that leaves: takes a `Change` and returns the
-/// host concerned.
+/// Changes the cluster's membership or settings: takes a `Change` and returns the affected `HostId`. A leaving host uses it too.
 pub(crate) const CHANGE_PATH: &str = "/v1/change";
 
-/// Reports a member's own address and version: takes a `Member` and returns its number.
+/// Reports a member's own address and version: takes a `Member` and returns its `HostId`.
 pub(crate) const NODE_INFO_PATH: &str = "/v1/tell";
 
 /// Returns the join secret of a role, a `SecretString`.

@@ -16,7 +16,7 @@ const SECTOR_BYTES: usize = 512;
 /// The upper bound on the number of writes that still succeed once the disk starts to fill up.
 const MAX_WRITES_UNTIL_FULL: u32 = 12;
 
-/// A disk with one large file, which a database writes in place, and a directory with small ones.
+/// A simulated disk. It holds one large database file that is written in place, and a directory of small files.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk(Arc<Mutex<DiskContent>>);
 
@@ -28,8 +28,8 @@ struct DiskContent {
     synced: Vec<u8>,
     unsynced_changes: Vec<Change>,
     small_files: SmallFiles,
-    /// A snapshot of the small files from before each directory change that is not synced yet.
-    old_versions: Vec<SmallFiles>,
+    /// The state of the directory before each of its unsynced changes. A power loss may revert to any of them.
+    old_directories: Vec<SmallFiles>,
     /// The number of writes until the disk is full, if it is filling up.
     writes_left: Option<u32>,
 }
@@ -56,9 +56,8 @@ impl Change {
 }
 
 impl Disk {
-    /// The disk after a power loss, with a random part of the unsynced writes. Writes to the old handle
-    /// have no effect on it.
-    pub(super) fn lose_power(&self) -> Self {
+    /// Returns the disk as it is after a power loss: a random subset of the unsynced writes survives. The old handle no longer affects it.
+    pub(super) fn after_power_loss(&self) -> Self {
         let mut content = self.content();
         let mut file = std::mem::take(&mut content.synced);
         for change in std::mem::take(&mut content.unsynced_changes) {
@@ -74,17 +73,18 @@ impl Disk {
             }
         }
         // Directory changes reach the disk in order, so a power loss leaves one of the earlier directory states.
-        let version = Random.gen_range(0..=content.old_versions.len());
-        let small_files = content.old_versions.get(version).unwrap_or(&content.small_files).clone();
-        Self::synced(file, small_files, content.writes_left)
+        let version = Random.gen_range(0..=content.old_directories.len());
+        let small_files =
+            content.old_directories.get(version).unwrap_or(&content.small_files).clone();
+        Self::from_synced(file, small_files, content.writes_left)
     }
 
-    pub(super) fn kill_processes(&self) -> Self {
+    pub(super) fn after_process_crash(&self) -> Self {
         let content = self.content();
-        Self::synced(content.current.clone(), content.small_files.clone(), content.writes_left)
+        Self::from_synced(content.current.clone(), content.small_files.clone(), content.writes_left)
     }
 
-    fn synced(synced: Vec<u8>, small_files: SmallFiles, writes_left: Option<u32>) -> Self {
+    fn from_synced(synced: Vec<u8>, small_files: SmallFiles, writes_left: Option<u32>) -> Self {
         let current = synced.clone();
         let content =
             DiskContent { current, synced, small_files, writes_left, ..DiskContent::default() };
@@ -123,7 +123,7 @@ impl Disk {
     fn edit<T>(&self, change: impl FnOnce(&mut SmallFiles) -> T) -> T {
         let mut content = self.content();
         let snapshot = content.small_files.clone();
-        content.old_versions.push(snapshot);
+        content.old_directories.push(snapshot);
         change(&mut content.small_files)
     }
 }
@@ -187,7 +187,7 @@ impl Directory for Disk {
     }
 
     fn sync(&self) -> Result<(), Error> {
-        self.content().old_versions.clear();
+        self.content().old_directories.clear();
         Ok(())
     }
 }

@@ -39,7 +39,7 @@ const MAX_UPTIME_MS: u64 = 12_000;
 const MAX_DOWNTIME_MS: u64 = 2_000;
 const MAX_REQUESTS_PER_CONTAINER: usize = 8;
 
-/// The state of a host that outlives its daemon.
+/// The state of a simulated host that survives restarts of its daemon.
 #[derive(Clone)]
 pub(super) struct Host {
     pub(super) id: HostId,
@@ -83,8 +83,9 @@ impl Host {
             let disk = self.world.disk(self.id);
             let grants = Rc::new(GrantStore::open(disk.clone()).expect("what was synced is there"));
             let store = Store::open_on(disk.clone());
-            let check = |error: &_| assert!(disk.is_full(), "what was synced is there: {error}");
-            let Ok(store) = store.inspect_err(check) else { continue };
+            let assert_disk_full =
+                |error: &_| assert!(disk.is_full(), "what was synced is there: {error}");
+            let Ok(store) = store.inspect_err(assert_disk_full) else { continue };
             let (requests, receiver) = unbounded_channel();
             let daemon = Daemon::new(self.clone(), store, &grants, requests);
             let mut managers: Vec<_> = (1..=MANAGER_COUNT).map(|id| member(id).address).collect();
@@ -105,7 +106,7 @@ impl Host {
 struct Daemon {
     host: Host,
     store: RefCell<Store>,
-    held: watch::Receiver<HeldGrants>,
+    grants: watch::Receiver<HeldGrants>,
     requests: UnboundedSender<Operation>,
     ipam: RefCell<Ipam>,
     releases: RefCell<PendingReleases>,
@@ -122,7 +123,7 @@ impl Daemon {
         }
         let (store, ipam) = (RefCell::new(store), RefCell::new(ipam));
         let (releases, has_failed) = Default::default();
-        Self { host, store, held: grants.watch(), requests: ops, ipam, releases, has_failed }
+        Self { host, store, grants: grants.watch(), requests: ops, ipam, releases, has_failed }
     }
 
     /// Runs the workload. Returns true once the daemon has converged with the managers, and false after a failed disk write.
@@ -134,7 +135,7 @@ impl Daemon {
             // Operations are applied in order, so the reply to this request proves that all earlier ones are complete.
             is_drained = is_drained
                 || self.request_grant(AllocRequest::Attend { networks: [].into() }).await.is_ok();
-            if is_drained && world.grants_of(*id) == Some(sorted(self.held.borrow().clone())) {
+            if is_drained && world.grants_of(*id) == Some(sorted(self.grants.borrow().clone())) {
                 return true;
             }
             sleep(POOL_REFILL_INTERVAL).await;
@@ -155,7 +156,7 @@ impl Daemon {
         }
     }
 
-    /// Starts or stops a container, removes a network, or returns a request to send.
+    /// Performs a random action: starts or stops a container, removes a network, or returns an allocation request for the caller to send.
     async fn random_action(&self) -> Option<AllocRequest> {
         let name = NETWORKS.choose(&mut Random)?.to_string();
         let (protocol, service) = (6, "web".to_owned());
@@ -175,7 +176,7 @@ impl Daemon {
                 return Some(publish(port, "web", "web"));
             }
             _ => {
-                let port = self.held.borrow().ports.choose(&mut Random)?.port;
+                let port = self.grants.borrow().ports.choose(&mut Random)?.port;
                 return Some(AllocRequest::Unpublish { protocol, port, service });
             }
         }
@@ -202,17 +203,17 @@ impl Daemon {
             return;
         }
         let networks = view.networks.into_iter().map(|network| (network.name.clone(), network));
-        let new = KnownNetworks { revision: view.revision, networks: networks.collect() };
-        // A network may have been recreated with the same name and subnets, and only another VNI.
+        let latest = KnownNetworks { revision: view.revision, networks: networks.collect() };
+        // The VNI is not compared: a network that was recreated with the same name and subnets counts as unchanged.
         let is_deleted = |old: &&NetworkDefinition| {
-            new.networks.get(&old.name).is_none_or(|new| new.subnets != old.subnets)
+            latest.networks.get(&old.name).is_none_or(|new| new.subnets != old.subnets)
         };
         let deleted: Vec<_> =
             cached.networks.values().filter(is_deleted).map(|old| old.name.clone()).collect();
         let mut ipam = self.ipam.borrow_mut();
         if let Some(name) = deleted.iter().find(|name| has_containers(&ipam, name)) {
-            // The view may come from a lagging manager that has seen the network's removal but not its recreation. Like the real daemon,
-            // this one keeps a network that is in use.
+            // A lagging manager may report the network's removal but not yet its recreation. The real daemon also keeps a network that is
+            // in use.
             let has_network = |manager: Manager| {
                 manager.machine.view().networks.iter().any(|network| network.name == *name)
             };
@@ -221,13 +222,13 @@ impl Daemon {
             assert!(must_keep, "{id} has containers in {name}, which is gone");
             return;
         }
-        *cached = new;
+        *cached = latest;
         let mut records: Vec<_> =
             deleted.iter().flat_map(|name| ipam.remove_network(name)).collect();
         for network in cached.networks.values() {
             records.extend(ipam.set_network(&network_config(network)));
         }
-        self.write(&records);
+        self.store_records(&records);
     }
 
     /// The requests that rebalance the local pool, as in the daemon.
@@ -235,7 +236,7 @@ impl Daemon {
         self.update_assignable_blocks();
         let (ipam, mut releases) = (self.ipam.borrow(), self.releases.borrow_mut());
         let mut by_network: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
-        for block in releases.left_of(self.held.borrow().slices.clone()) {
+        for block in releases.left_of(self.grants.borrow().slices.clone()) {
             by_network.entry(block.network.clone()).or_default().push(block);
         }
         let (mut requests, mut idle) = (Vec::new(), Vec::new());
@@ -256,7 +257,7 @@ impl Daemon {
     }
 
     fn update_assignable_blocks(&self) {
-        let held = self.held.borrow();
+        let held = self.grants.borrow();
         let assignable_blocks =
             self.releases.borrow_mut().choice(&held.slices, Instant::now().into_std());
         self.ipam.borrow_mut().choose_from(assignable_blocks);
@@ -268,7 +269,7 @@ impl Daemon {
             self.update_assignable_blocks();
             let definition = self.host.view_cache.borrow().networks.get(network).cloned();
             let Some(definition) = definition else { return };
-            let blocks = self.releases.borrow().left_of(self.held.borrow().slices.clone());
+            let blocks = self.releases.borrow().left_of(self.grants.borrow().slices.clone());
             let now = self.host.world.elapsed();
             let address_request = (&static_addresses[..], requested.is_none());
             let missing = local_pool::missing(
@@ -300,7 +301,7 @@ impl Daemon {
         if has_containers(&self.ipam.borrow(), &name) {
             return;
         }
-        let blocks = self.releases.borrow().left_of(self.held.borrow().slices.clone());
+        let blocks = self.releases.borrow().left_of(self.grants.borrow().slices.clone());
         for block in blocks.into_iter().filter(|block| block.network == name) {
             let op = self.releases.borrow_mut().put(block, Instant::now().into_std());
             let _ = self.request_grant(op).await;
@@ -318,18 +319,18 @@ impl Daemon {
         self.commit(ipam, record);
     }
 
-    /// Commits a lease or release, which takes effect once it is on disk.
+    /// Writes an address lease or release to disk and, if that succeeds, makes `ipam` the current state.
     fn commit(&self, ipam: Ipam, record: Record) {
         let Host { id, world, view_cache } = &self.host;
         world.checker.borrow_mut().begin_write(*id, &record);
-        if self.write(std::slice::from_ref(&record)) {
+        if self.store_records(std::slice::from_ref(&record)) {
             self.ipam.replace(ipam);
             let vni = view_cache.borrow().networks[&record.network].vni;
             world.checker.borrow_mut().finish_write(*id, vni, world.elapsed());
         }
     }
 
-    fn write(&self, records: &[Record]) -> bool {
+    fn store_records(&self, records: &[Record]) -> bool {
         let is_written = records.is_empty() || self.store.borrow_mut().write(records, &[]).is_ok();
         self.has_failed.set(self.has_failed.get() || !is_written);
         is_written
@@ -342,7 +343,7 @@ impl Daemon {
         self.requests.send((op, reply_to)).unwrap();
         async move {
             let grant = reply.await.unwrap()?;
-            self.host.world.checker.borrow().check();
+            self.host.world.checker.borrow().assert_no_conflicts();
             if let Grant::Addresses { network, first, last } = grant {
                 self.releases.borrow_mut().take(&AddressBlock { network, first, last }, &pending);
             }
@@ -381,8 +382,8 @@ impl SimulatedTransport {
         let to = (1..=MANAGER_COUNT).find(|id| member(*id).address == addr).map(HostId).unwrap();
         let Host { id, world, .. } = &self.host;
         let newest_index = world.checker.borrow().newest_index;
-        let submitted = world.submit((*id, to), RaftOperation::Serve(request.clone()));
-        match timeout(REPLY_TIMEOUT, submitted).await {
+        let submission = world.submit((*id, to), RaftOperation::Serve(request.clone()));
+        match timeout(REPLY_TIMEOUT, submission).await {
             Ok(Ok(Ok((index, reply)))) => {
                 assert!(index > newest_index, "{index} is older than {newest_index}");
                 let mut checker = world.checker.borrow_mut();
@@ -399,7 +400,7 @@ impl SimulatedTransport {
 impl AllocTransport for SimulatedTransport {
     async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
         let world = &self.host.world;
-        world.calls.borrow_mut().begin(world, request);
+        world.calls.borrow_mut().record_start(world, request);
         let attempts =
             try_each_manager(&self.managers, async |addr| self.submit(addr, request).await);
         let ((index, reply), _) = attempts.await?;

@@ -20,12 +20,12 @@ pub(super) struct History {
 
 #[derive(Default)]
 pub(super) struct InvariantChecker {
-    /// Each host's grants as it knows them, or knew them before it was killed.
+    /// Each host's own list of its grants. For a killed host, this is its last list.
     grants: BTreeMap<HostId, watch::Receiver<HeldGrants>>,
     /// The host and name of the container at each address.
     containers: BTreeMap<(String, IpAddr), (HostId, String)>,
     /// The lease record that each host is currently writing to disk. It may or may not survive a crash.
-    in_flight: BTreeMap<HostId, Record>,
+    pending_writes: BTreeMap<HostId, Record>,
     /// When a host released an address, by host, VNI and address.
     released_at: BTreeMap<(HostId, u32, IpAddr), Duration>,
     /// The highest log index in any reply.
@@ -37,7 +37,8 @@ impl InvariantChecker {
     /// Checks that a restarted host has every container that it had committed.
     pub(super) fn check_restart(&mut self, id: HostId, grants: &GrantStore, leases: &[Record]) {
         self.grants.insert(id, grants.watch());
-        let in_flight = self.in_flight.remove(&id).map(|record| (record.network, record.address));
+        let in_flight =
+            self.pending_writes.remove(&id).map(|record| (record.network, record.address));
         let mut expected: BTreeMap<_, _> =
             self.containers.extract_if(.., |_, (host, _)| *host == id).collect();
         for Record { network, address, lease } in leases {
@@ -50,16 +51,16 @@ impl InvariantChecker {
         }
         expected.retain(|key, _| Some(key) != in_flight.as_ref());
         assert!(expected.is_empty(), "{expected:?} are gone");
-        self.check();
+        self.assert_no_conflicts();
     }
 
     pub(super) fn begin_write(&mut self, id: HostId, record: &Record) {
-        self.in_flight.insert(id, record.clone());
+        self.pending_writes.insert(id, record.clone());
     }
 
     /// Notes that a host has finished writing its pending lease record. `vni` is that of the record's network.
     pub(super) fn finish_write(&mut self, id: HostId, vni: u32, now: Duration) {
-        let Record { network, address, lease } = self.in_flight.remove(&id).unwrap();
+        let Record { network, address, lease } = self.pending_writes.remove(&id).unwrap();
         let lease = lease.unwrap();
         let (key, container) = ((network, address), (id, lease.owner));
         if lease.rests_until.is_some() {
@@ -72,11 +73,11 @@ impl InvariantChecker {
         }
         assert_eq!(self.containers.insert(key, container), None);
         self.history.container_count += 1;
-        self.check();
+        self.assert_no_conflicts();
     }
 
     /// Checks that no block or port has two holders, and that each container's address belongs to its host.
-    pub(super) fn check(&self) {
+    pub(super) fn assert_no_conflicts(&self) {
         let (mut blocks, mut ports) = (Vec::new(), BTreeSet::new());
         for (id, held) in &self.grants {
             let held = held.borrow();

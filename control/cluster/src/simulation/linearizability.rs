@@ -18,11 +18,11 @@ use crate::state::{Reply, Request};
 #[derive(Debug, Clone)]
 pub(super) struct Call {
     pub(super) host: HostId,
-    /// The session's random number, and the request's sequence number.
+    /// Identifies the request by its session's random ID and its sequence number.
     key: (u64, u64),
     pub(super) ops: Vec<AllocRequest>,
     pub(super) begin: Duration,
-    /// When the host got the reply or, if it restarted first, the list of its grants.
+    /// When the host received the reply. If it restarted before that, when it next fetched its grants.
     pub(super) end: Duration,
     /// Whether no manager's clock had been stepped by the end of the call.
     pub(super) are_clocks_synced: bool,
@@ -35,7 +35,7 @@ enum Outcome {
     /// The log index and the result of each operation. A retried request may have been applied at an
     /// earlier index.
     Answers(u64, Vec<Result<Grant, AllocError>>),
-    /// The host's grants after a restart. The request was applied before that, or never.
+    /// The reply was lost in a restart, after which the host had these grants. The request was applied before that, or never.
     Review(Vec<Grant>),
 }
 
@@ -46,16 +46,16 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    /// The current time, made unique for each event.
-    fn now(&mut self, world: &World) -> Duration {
+    /// The current simulated time, advanced by a nanosecond if necessary so that no two events share a timestamp.
+    fn unique_time(&mut self, world: &World) -> Duration {
         self.last_event = world.elapsed().max(self.last_event + Duration::from_nanos(1));
         self.last_event
     }
 
     /// Records the start of a call, unless it is a retry.
-    pub(super) fn begin(&mut self, world: &World, request: &Request) {
+    pub(super) fn record_start(&mut self, world: &World, request: &Request) {
         let (host, key) = (request.host, (request.session.start, request.serial));
-        let (ops, begin) = (request.asks.clone(), self.now(world));
+        let (ops, begin) = (request.asks.clone(), self.unique_time(world));
         if !self.calls.iter().any(|call| (call.host, call.key) == (host, key)) {
             let (end, are_clocks_synced, outcome) = (Duration::MAX, false, Outcome::Pending);
             self.calls.push(Call { host, key, ops, begin, end, are_clocks_synced, outcome });
@@ -65,7 +65,8 @@ impl Calls {
     /// Records a reply, with its log index.
     pub(super) fn end(&mut self, world: &World, request: &Request, index: u64, reply: &Reply) {
         let Reply::Done { serial, answers } = reply else { return };
-        let (end, are_clocks_synced) = (self.now(world), world.clock_offsets.borrow().is_empty());
+        let (end, are_clocks_synced) =
+            (self.unique_time(world), world.clock_offsets.borrow().is_empty());
         let key = (request.session.start, *serial);
         let listed_grants = answers.iter().find_map(|answer| match answer {
             Ok(Grant::All(held)) => Some(held),
@@ -83,7 +84,7 @@ impl Calls {
     }
 
     /// Panics unless the calls are linearizable.
-    pub(super) fn check(&self) {
+    pub(super) fn assert_linearizable(&self) {
         if let Err(next) = linearize(&self.calls) {
             panic!("no order of calls explains all replies; in the best one, {next:#?} comes next");
         }
@@ -93,13 +94,13 @@ impl Calls {
 struct Search<'a> {
     calls: &'a [Call],
     search_order: Vec<usize>,
-    /// The memoized dead ends: the applied calls, and the resulting model.
+    /// The search states that are known to fail: the set of applied calls, and the resulting model.
     dead_ends: HashSet<(Vec<bool>, Model)>,
     /// For failure reports: the length of the longest partial linearization so far, and the calls that could have come next.
     longest_prefix: (usize, Vec<usize>),
 }
 
-/// Finds a linearization, or returns the candidates at the end of the longest partial one.
+/// Searches for a linearization of `calls`. On failure, returns the calls that could have followed the longest valid prefix.
 fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
     let mut search_order: Vec<_> = (0..calls.len()).collect();
     // Unanswered calls are sorted last, so that they are tried only if no other order explains the replies.
@@ -140,7 +141,7 @@ impl Search<'_> {
         }
         for call in candidates {
             let mut new_model = model.clone();
-            // A call without a reply that changes nothing can be left out of the linearization.
+            // An unanswered call is only worth trying if it changes the model.
             let is_candidate = calls[call].matches_model(&mut new_model)
                 && (is_answered(&call) || new_model != *model);
             if is_candidate {
@@ -208,19 +209,19 @@ mod tests {
     }
 
     #[test]
-    fn port_granted_to_two_hosts_is_not_linearizable() {
+    fn linearizability_checker_rejects_a_port_granted_to_two_hosts_at_once() {
         let grant = call(1, (0, 2), publish(), port_granted());
         assert!(linearize(&[grant.clone(), call(2, (1, 3), publish(), port_taken_by(1))]).is_ok());
         let second = call(2, (4, 5), publish(), port_granted());
         assert!(linearize(&[grant.clone(), second.clone()]).is_err());
-        let release = |time| call(1, time, unpublish(), answered_with(Ok(Grant::Done)));
-        assert!(linearize(&[grant.clone(), second.clone(), release((3, 9))]).is_ok());
-        // The release starts after the second grant has ended.
-        assert!(linearize(&[grant, second, release((6, 9))]).is_err());
+        let release_call = |time| call(1, time, unpublish(), answered_with(Ok(Grant::Done)));
+        assert!(linearize(&[grant.clone(), second.clone(), release_call((3, 9))]).is_ok());
+        // This release starts only after the second grant has ended, so it cannot explain that grant.
+        assert!(linearize(&[grant, second, release_call((6, 9))]).is_err());
     }
 
     #[test]
-    fn request_without_a_reply_may_or_may_not_have_been_applied() {
+    fn linearizability_checker_allows_an_unanswered_request_to_be_applied_or_lost() {
         let unanswered_call = |time, op, held| call(1, time, op, Outcome::Review(held));
         let competing_call = |time, outcome| call(2, time, publish(), outcome);
         let held = vec![super::super::port_grant(80)];
@@ -231,8 +232,8 @@ mod tests {
             ])
             .is_ok()
         );
-        let unapplied = unanswered_call((0, 5), publish(), Vec::new());
-        assert!(linearize(&[unapplied, competing_call((1, 2), port_granted())]).is_ok());
+        let lost_call = unanswered_call((0, 5), publish(), Vec::new());
+        assert!(linearize(&[lost_call, competing_call((1, 2), port_granted())]).is_ok());
         assert!(linearize(&[competing_call((1, 2), port_taken_by(1))]).is_err());
         let prefix = [
             call(1, (0, 1), publish(), port_granted()),
@@ -242,7 +243,7 @@ mod tests {
             [competing_call((3, 4), port_taken_by(1)), competing_call(second, port_granted())]
         };
         assert!(linearize(&[prefix.clone(), competing_calls((6, 7))].concat()).is_ok());
-        // A request cannot take effect after the restart.
+        // The unanswered release cannot take effect after its host's restart at time 5.
         let late_calls =
             [competing_call((6, 7), port_taken_by(1)), competing_call((8, 9), port_granted())];
         assert!(linearize(&[prefix, late_calls].concat()).is_err());

@@ -55,7 +55,7 @@ async fn inject_faults(world: &Rc<World>) {
             0 | 1 => {
                 let id = random_manager();
                 world.prepare_crash(id).await;
-                world.crash(id);
+                world.cut_power(id);
             }
             10 => world.fill_disk(HostId(Random.gen_range(1..=MANAGER_COUNT + WORKER_COUNT))),
             2..=4 => world.repair_hosts(),
@@ -104,7 +104,7 @@ fn member(number: u64) -> Member {
 
 async fn init_cluster(world: &Rc<World>) {
     let leader = HostId(1);
-    world.start(leader).await;
+    world.start_manager(leader).await;
     let (authority, secrets) = (Authority::new().unwrap(), BTreeMap::new());
     let init = Change::Found { authority, member: member(1), secrets };
     let manager = world.manager(leader).unwrap();
@@ -130,9 +130,10 @@ fn simulate(seed: u64) -> History {
         };
         let managers: Vec<JoinHandle<()>> =
             (1..=MANAGER_COUNT).map(HostId).map(reconcile_role).collect();
-        let ids = || (MANAGER_COUNT + 1..=MANAGER_COUNT + WORKER_COUNT).map(HostId);
-        let host = |id| Host { id, world: Rc::clone(&world), view_cache: Rc::default() };
-        let hosts: Vec<_> = ids().map(|id| spawn_local(host(id).run_with_faults())).collect();
+        let worker_ids = || (MANAGER_COUNT + 1..=MANAGER_COUNT + WORKER_COUNT).map(HostId);
+        let new_host = |id| Host { id, world: Rc::clone(&world), view_cache: Rc::default() };
+        let hosts: Vec<_> =
+            worker_ids().map(|id| spawn_local(new_host(id).run_with_faults())).collect();
         inject_faults(&world).await;
         let convergence = async {
             for host in hosts {
@@ -140,20 +141,19 @@ fn simulate(seed: u64) -> History {
             }
             let has_converged =
                 |id| world.grants_of(id) == Some(sorted(world.checker.borrow().grants_of(id)));
-            while !ids().all(has_converged) {
+            while !worker_ids().all(has_converged) {
                 sleep(Duration::from_millis(100)).await;
             }
         };
         let outcome = timeout(Duration::from_secs(300), convergence).await;
         outcome.expect("all requests complete, and managers and hosts converge");
         assert!(!managers.iter().any(JoinHandle::is_finished), "a manager has failed");
-        world.calls.borrow().check();
+        world.calls.borrow().assert_linearizable();
         world.checker.take().history
     })
 }
 
-/// The half-open range in `HEDDLE_SEEDS`, such as `67..68`, or else `count` seeds. `HEDDLE_FEW_SEEDS`
-/// reduces that count to a fifth.
+/// The seeds to simulate: the range in `HEDDLE_SEEDS`, such as `67..68`, or else `0..count`. `HEDDLE_FEW_SEEDS` divides `count` by five.
 pub(crate) fn seeds(count: u64) -> Range<u64> {
     let has_few_seeds = std::env::var_os("HEDDLE_FEW_SEEDS").is_some();
     let count = if has_few_seeds { count.div_ceil(5) } else { count };
@@ -175,13 +175,13 @@ pub(crate) fn run_seeded<T>(seed: u64, simulation: impl Future<Output = T>) -> T
 pub(crate) fn for_each_seed(seeds: &Range<u64>, run: impl Fn(u64) + Sync) {
     let counter = AtomicU64::new(seeds.start);
     let next_seeds = || std::iter::repeat_with(|| counter.fetch_add(1, Ordering::Relaxed));
-    let work = || next_seeds().take_while(|seed| seeds.contains(seed)).for_each(&run);
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| (0..threads).for_each(|_| _ = scope.spawn(work)));
+    let run_seeds = || next_seeds().take_while(|seed| seeds.contains(seed)).for_each(&run);
+    let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| (0..thread_count).for_each(|_| _ = scope.spawn(run_seeds)));
 }
 
 #[test]
-fn allocations_stay_unique_and_linearizable_under_faults() {
+fn address_and_port_allocations_stay_unique_and_linearizable_under_faults() {
     let (seeds, replies, containers) = (seeds(100), AtomicUsize::new(0), AtomicUsize::new(0));
     for_each_seed(&seeds, |seed| {
         let history = simulate(seed);
@@ -195,12 +195,12 @@ fn allocations_stay_unique_and_linearizable_under_faults() {
 }
 
 /// Runs a scenario in a cluster where all managers are Raft voters and the first manager is the leader.
-fn with_voters(seed: u64, scenario: impl AsyncFnOnce(&World)) {
+fn run_raft_scenario(seed: u64, scenario: impl AsyncFnOnce(&World)) {
     run_seeded(seed, async {
         let world = Rc::new(World::default());
         init_cluster(&world).await;
         for id in (2..=MANAGER_COUNT).map(HostId) {
-            world.start(id).await;
+            world.start_manager(id).await;
         }
         sleep(Duration::from_millis(20_000 + Random.gen_range(0..1_000))).await;
         assert_eq!(leader_and_term(&world, HostId(2)).0, Some(HostId(1)));
@@ -216,8 +216,8 @@ fn leader_and_term(world: &World, id: HostId) -> (Option<HostId>, u64) {
 #[test]
 fn a_new_leader_is_elected_within_three_simulated_seconds() {
     for_each_seed(&seeds(50), |seed| {
-        with_voters(seed, async |world| {
-            world.crash(HostId(1));
+        run_raft_scenario(seed, async |world| {
+            world.cut_power(HostId(1));
             sleep(Duration::from_secs(3)).await;
             let (leader, _) = leader_and_term(world, HostId(2));
             assert!(leader.is_some_and(|leader| leader != HostId(1)), "{leader:?}");
@@ -228,7 +228,7 @@ fn a_new_leader_is_elected_within_three_simulated_seconds() {
 #[test]
 fn packet_loss_and_an_isolated_raft_follower_cause_no_election() {
     for_each_seed(&seeds(20), |seed| {
-        with_voters(seed, async |world| {
+        run_raft_scenario(seed, async |world| {
             let initial_leader = leader_and_term(world, HostId(2));
             let managers = (1..=MANAGER_COUNT).map(HostId);
             world.block_paths(managers.flat_map(|other| [(HostId(2), other), (other, HostId(2))]));
@@ -244,7 +244,7 @@ fn packet_loss_and_an_isolated_raft_follower_cause_no_election() {
 
 #[test]
 fn a_demoted_leader_steps_down() {
-    with_voters(67, async |world| {
+    run_raft_scenario(67, async |world| {
         let demotion = Change::Appoint { host: HostId(1), role: Role::Worker };
         let link = (HostId(1), HostId(1));
         world.submit(link, RaftOperation::Change(demotion)).await.unwrap().unwrap();

@@ -42,7 +42,7 @@ struct Block {
 }
 
 impl Model {
-    /// Applies a grant, and returns whether it is allowed.
+    /// Applies `grant` to the model, and returns whether it is a valid result of `op`.
     pub(super) fn apply_grant(&mut self, call: &Call, op: &AllocRequest, grant: &Grant) -> bool {
         let host = call.host;
         match (op, grant) {
@@ -58,7 +58,7 @@ impl Model {
                 self.networks.insert(name.clone(), network).is_none() && is_valid
             }
             (RemoveNetwork { name }, Grant::Done) => {
-                self.networks.remove(name).is_some_and(|network| network.hosts().is_empty())
+                self.networks.remove(name).is_some_and(|network| network.holders().is_empty())
             }
             (Lease { network, .. }, Grant::Addresses { network: name, first, last }) => {
                 let entry = self.networks.get_mut(network).filter(|_| network == name);
@@ -98,22 +98,23 @@ impl Model {
         op: &AllocRequest,
         refusal: &AllocError,
     ) -> bool {
-        let lookup = |name: &String| self.networks.get(name);
+        let find_network = |name: &String| self.networks.get(name);
         match (op, refusal) {
-            (CreateNetwork { name, .. }, AllocError::Exists(_)) => lookup(name).is_some(),
+            (CreateNetwork { name, .. }, AllocError::Exists(_)) => find_network(name).is_some(),
             (
                 RemoveNetwork { name } | Lease { network: name, .. } | Claim { network: name, .. },
                 AllocError::NoNetwork(_),
-            ) => lookup(name).is_none(),
+            ) => find_network(name).is_none(),
             (RemoveNetwork { name }, AllocError::InUse { hosts, .. }) => {
-                let holders = lookup(name).map(Network::hosts).unwrap_or_default();
+                let holders = find_network(name).map(Network::holders).unwrap_or_default();
                 !holders.is_empty() && holders == hosts.iter().copied().collect()
             }
             (Lease { network, .. }, AllocError::NoAddress { taken, all, .. }) => {
-                taken == all && lookup(network).is_some_and(|network| network.may_have_taken(*all))
+                taken == all
+                    && find_network(network).is_some_and(|network| network.may_have_taken(*all))
             }
             (Claim { network, address }, AllocError::Taken { host, .. }) => {
-                let Some(network) = lookup(network) else { return false };
+                let Some(network) = find_network(network) else { return false };
                 let Some((first, block)) = network.block_of(*address) else {
                     return network.definition.is_none();
                 };
@@ -121,7 +122,7 @@ impl Model {
                 block.host == *host && (*host != call.host || is_multi_address)
             }
             (Claim { network, address }, AllocError::OutsideSubnets { .. }) => {
-                lookup(network).is_some_and(|network| !network.may_contain(*address))
+                find_network(network).is_some_and(|network| !network.may_contain(*address))
             }
             (Publish { port: Some(port), .. }, AllocError::PortTaken { host, service, .. }) => {
                 self.ports.get(port) == Some(&(*host, service.clone()))
@@ -130,8 +131,7 @@ impl Model {
         }
     }
 
-    /// Applies an operation whose reply was lost, by inferring its result from the grants that the host
-    /// had `later`.
+    /// Applies an operation whose reply was lost. Its result is inferred from `later`, the host's grants after its restart.
     pub(super) fn infer_result(&mut self, call: &Call, op: &AllocRequest, later: &[Grant]) {
         let held = self.held_by(call.host);
         let mut new_grants = later.iter().filter(|grant| !held.contains(grant));
@@ -145,7 +145,8 @@ impl Model {
                     Grant::Addresses { network: name, first, .. } if name == network => Some((grant, *first)),
                     _ => None,
                 });
-                // If the same request also claimed an address, its block is attributed to that claim instead of the lease.
+                // A block that the same request claimed explicitly is chosen last, because it more likely belongs to the claim than to this
+                // lease.
                 let claim = |address| Claim { network: network.clone(), address };
                 leased.min_by_key(|(_, first)| call.ops.contains(&claim(*first))).map(|(grant, _)| grant)
             }
@@ -180,7 +181,7 @@ impl Model {
         blocks.chain(ports.map(|(port, _)| port_grant(*port))).collect()
     }
 
-    /// Whether a new network has the requested subnets, and shares no VNI or chosen subnet with another.
+    /// Whether the `created` network has the requested subnets, a unique VNI, and no automatically chosen subnet that overlaps another.
     fn is_disjoint(&self, requests: Option<&[SubnetRequest]>, created: &NetworkDefinition) -> bool {
         let networks = || self.networks.values().filter_map(|other| other.definition.as_ref());
         let overlaps = |a: &IpNet, b: &IpNet| a.contains(b) || b.contains(a);
@@ -212,7 +213,7 @@ impl Network {
         Self { definition: Some((vni, subnets.to_vec())), blocks }
     }
 
-    fn hosts(&self) -> BTreeSet<HostId> {
+    fn holders(&self) -> BTreeSet<HostId> {
         let held =
             self.blocks.values().filter(|block| block.is_held() && block.host != RESERVED_OWNER);
         held.map(|block| block.host).collect()
@@ -251,11 +252,13 @@ impl Network {
 
     /// Whether `count` is a possible number of allocated and quarantined addresses in this network.
     fn may_have_taken(&self, count: u128) -> bool {
-        let number = |address| match address {
+        let to_number = |address| match address {
             IpAddr::V4(address) => address.to_bits(),
             IpAddr::V6(_) => unreachable!("no network here has IPv6"),
         };
-        let size = |(first, block): (&IpAddr, &Block)| number(block.last) - number(*first) + 1;
-        self.definition.is_none() || count == u128::from(self.blocks.iter().map(size).sum::<u32>())
+        let block_size =
+            |(first, block): (&IpAddr, &Block)| to_number(block.last) - to_number(*first) + 1;
+        self.definition.is_none()
+            || count == u128::from(self.blocks.iter().map(block_size).sum::<u32>())
     }
 }

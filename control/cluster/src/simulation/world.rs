@@ -44,7 +44,7 @@ pub(super) struct World {
     blocked_paths: RefCell<BTreeSet<(HostId, HostId)>>,
     /// The message loss, per thousand.
     pub(super) loss_per_mille: Cell<u32>,
-    /// The share of Raft messages that are duplicated up to seconds later, per thousand.
+    /// How many of a thousand Raft messages are delivered a second time, up to three seconds later.
     pub(super) duplicates_per_mille: Cell<u32>,
     /// The clock offset of each manager.
     pub(super) clock_offsets: RefCell<BTreeMap<HostId, Duration>>,
@@ -60,7 +60,7 @@ struct RunningManager {
 #[derive(Debug)]
 pub(super) struct MessageLost;
 
-/// The result of submitting a command: its log index and reply, or as the error the current leader, if known.
+/// The log index and reply of a submitted command. The error is the current leader, if known.
 type SubmitResult = Result<(u64, Reply), Option<HostId>>;
 
 impl World {
@@ -70,14 +70,14 @@ impl World {
     }
 
     /// Starts a manager on its disk, unless the disk is full.
-    pub(super) async fn start(self: &Rc<Self>, id: HostId) {
+    pub(super) async fn start_manager(self: &Rc<Self>, id: HostId) {
         let disk = self.disk(id);
         let (sender, started) = tokio::sync::oneshot::channel();
         let world = Rc::clone(self);
         let connect =
             move |to, _: &BasicNode| SimulatedLink { link: (id, to), world: Rc::clone(&world) };
         // The manager has its own `LocalSet`, so that aborting it ends all its tasks.
-        let work = async move {
+        let manager_main = async move {
             let start_manager = async {
                 let log = LogStore::open_on(disk.clone())?;
                 Manager::start(id, log, connect.clone(), SNAPSHOT_INTERVAL).await
@@ -91,7 +91,7 @@ impl World {
                 Err(error) => assert!(disk.is_full(), "what was synced is there: {error}"),
             }
         };
-        let task = spawn_local(async move { LocalSet::new().run_until(work).await });
+        let task = spawn_local(async move { LocalSet::new().run_until(manager_main).await });
         if let Ok(manager) = started.await {
             self.managers.borrow_mut().insert(id, RunningManager { manager, task });
         } else {
@@ -99,15 +99,15 @@ impl World {
         }
     }
 
-    pub(super) fn crash(&self, id: HostId) {
+    pub(super) fn cut_power(&self, id: HostId) {
         self.powered_off.borrow_mut().insert(id);
-        if self.stop(id) {
-            self.disks.borrow_mut().entry(id).and_modify(|disk| *disk = disk.lose_power());
+        if self.stop_manager(id) {
+            self.disks.borrow_mut().entry(id).and_modify(|disk| *disk = disk.after_power_loss());
         }
     }
 
     /// Stops a manager. Returns whether it was running.
-    fn stop(&self, id: HostId) -> bool {
+    fn stop_manager(&self, id: HostId) -> bool {
         self.managers.borrow_mut().remove(&id).map(|running| running.task.abort()).is_some()
     }
 
@@ -115,13 +115,13 @@ impl World {
     pub(super) fn crash_disk(&self, id: HostId) {
         let loses_power = Random.r#gen();
         let apply_fault = |disk: &mut Disk| {
-            *disk = if loses_power { disk.lose_power() } else { disk.kill_processes() };
+            *disk = if loses_power { disk.after_power_loss() } else { disk.after_process_crash() };
             disk.set_full(false);
         };
         self.disks.borrow_mut().entry(id).and_modify(apply_fault);
     }
 
-    /// In half of the cases, lets a host's disk fill up, so that a crash interrupts a write.
+    /// With probability one half, starts to fill the host's disk, so that the following crash interrupts a write.
     pub(super) async fn prepare_crash(&self, id: HostId) {
         if Random.r#gen() {
             self.fill_disk(id);
@@ -144,8 +144,7 @@ impl World {
         self.disks.borrow().values().for_each(|disk| disk.set_full(false));
     }
 
-    /// Starts or stops Raft as a real node does: it fetches a view from some manager, and deletes its
-    /// log once it has left the Raft membership.
+    /// Starts or stops Raft on a host as the daemon would: by the role in its cluster view. A host that has left Raft deletes its log.
     pub(super) async fn reconcile_role(self: &Rc<Self>, id: HostId) {
         if self.powered_off.borrow().contains(&id) {
             return;
@@ -161,7 +160,7 @@ impl World {
         // A manager whose write has failed stops, and restarts from its disk.
         if let Some(failure) = self.manager(id).and_then(|manager| manager.fatal_error()) {
             assert!(matches!(failure, Fatal::StorageError(_)), "{id}: {failure}");
-            self.stop(id);
+            self.stop_manager(id);
         }
         if self.disks.borrow().get(&id).is_some_and(Disk::is_full) {
             return;
@@ -170,9 +169,9 @@ impl World {
         if needs_raft && !is_running {
             let has_log = self.disks.borrow().contains_key(&id);
             assert!(has_log || !cached.deciding.contains(&id), "{id} has lost its Raft log");
-            self.start(id).await;
+            self.start_manager(id).await;
         } else if !needs_raft && is_running && cached.revision > 0 {
-            self.stop(id);
+            self.stop_manager(id);
             self.disks.borrow_mut().remove(&id);
         }
     }
@@ -195,16 +194,18 @@ impl World {
         let newest = running_managers.max_by_key(|manager| manager.machine.view().revision)?;
         let View { members, deciding, .. } = newest.machine.view();
         let managers = members.iter().filter(|(_, member)| member.role == Role::Manager);
-        let is_same = |manager: Manager| *manager.machine.state() == *newest.machine.state();
+        let has_same_state = |manager: Manager| *manager.machine.state() == *newest.machine.state();
         let has_converged = managers.map(|(id, _)| id).eq(&deciding)
-            && deciding.iter().all(|id| self.manager(*id).is_some_and(is_same));
+            && deciding.iter().all(|id| self.manager(*id).is_some_and(has_same_state));
         has_converged.then(|| newest.clone())
     }
 
     /// A host's grants, if the managers have converged.
     pub(super) fn grants_of(&self, id: HostId) -> Option<HeldGrants> {
         let mut held = HeldGrants::default();
-        held.put(&Grant::All(self.converged_manager()?.machine.state().allocations.held_by(id)));
+        held.apply_grant(&Grant::All(
+            self.converged_manager()?.machine.state().allocations.held_by(id),
+        ));
         Some(sorted(held))
     }
 

@@ -23,7 +23,7 @@ use zerocopy::network_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 const KEY_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
-/// The time allowed for new keys to reach every host. It is long, because a host's connection to a failed manager may hang.
+/// The time allowed for a new key to reach every host. It is long, because a host may be waiting on a connection to a failed manager.
 const PROPAGATION_TIME: Duration = Duration::from_secs(120);
 /// How long the previous key still decrypts, for hosts that cannot reach a manager.
 const OLD_KEY_RETENTION: Duration = Duration::from_secs(3_600);
@@ -66,13 +66,13 @@ impl GossipKeyring {
 
     /// Whether a step of the [rotation](Self::rotate) is due. `now` is the cluster time.
     pub(crate) fn is_rotation_due(&self, now: Duration) -> bool {
-        self.due_step(now).is_some()
+        self.due_rotation_step(now).is_some()
     }
 
     /// Performs the key rotation step that is due, using `secret` if it adds a key. Returns whether the keyring has changed.
     pub(crate) fn rotate(&mut self, secret: SecretString, now: Duration) -> bool {
         let newest_number = self.keys.last().map_or(0, |key| key.number);
-        match self.due_step(now) {
+        match self.due_rotation_step(now) {
             None => return false,
             Some(Step::Add) => {
                 self.keys.retain(|key| key.number == self.primary);
@@ -89,7 +89,7 @@ impl GossipKeyring {
         true
     }
 
-    fn due_step(&self, now: Duration) -> Option<Step> {
+    fn due_rotation_step(&self, now: Duration) -> Option<Step> {
         let age = now.saturating_sub(self.rotated_at);
         let Some(newest) = self.keys.last() else { return Some(Step::Add) };
         let (step, min_age) = match newest.number == self.primary {
@@ -166,8 +166,8 @@ mod tests {
 
     type History = Vec<(Duration, GossipKeyring)>;
 
-    /// Rotates the keyring for a time, and returns each of its states with its start time.
-    fn rotate(keyring: &mut GossipKeyring, from: Duration, time: Duration) -> History {
+    /// Performs the due rotation steps for `time`, and returns each state of the keyring with the time at which it began.
+    fn run_rotation(keyring: &mut GossipKeyring, from: Duration, time: Duration) -> History {
         let mut history = vec![(from, keyring.clone())];
         let mut now = from;
         while now < from + time {
@@ -186,15 +186,15 @@ mod tests {
         let now = 100 * MINUTE;
         keyring.rotate(SecretString::random::<32>(), now);
         let initial_key = keyring.primary;
-        let mut history = rotate(&mut keyring, now, 30 * 60 * MINUTE);
+        let mut history = run_rotation(&mut keyring, now, 30 * 60 * MINUTE);
         assert_eq!(keyring.primary, initial_key + 2, "one in twelve hours");
         keyring.request_rotation();
         keyring.request_rotation();
-        history.extend(rotate(&mut keyring, now + 30 * 60 * MINUTE, 10 * MINUTE));
+        history.extend(run_rotation(&mut keyring, now + 30 * 60 * MINUTE, 10 * MINUTE));
         assert_eq!(keyring.primary, initial_key + 3, "one on request");
         assert!(history.iter().all(|(_, keyring)| keyring.keys.len() <= 2));
         for (number, (time, newer)) in history.iter().enumerate() {
-            // A host whose view lags by the full propagation time.
+            // The keyring of a host whose cluster view lags by the full propagation time.
             let lagging_keyring =
                 history[..number].iter().rfind(|(since, _)| *since + PROPAGATION_TIME <= *time);
             let Some((_, older)) = lagging_keyring else { continue };
@@ -207,12 +207,12 @@ mod tests {
     }
 
     #[test]
-    fn leaked_key_is_rejected_after_rotation_and_retention() {
+    fn old_gossip_key_stops_decrypting_after_rotation_and_the_retention_period() {
         let mut keyring = GossipKeyring::default();
         keyring.rotate(SecretString::random::<32>(), MINUTE);
         let leaked_cipher = GossipCipher::new(&keyring);
         keyring.request_rotation();
-        rotate(&mut keyring, MINUTE, OLD_KEY_RETENTION + 2 * PROPAGATION_TIME);
+        run_rotation(&mut keyring, MINUTE, OLD_KEY_RETENTION + 2 * PROPAGATION_TIME);
         let mut forged_datagram = leaked_cipher.seal(b"hello").unwrap();
         assert_eq!(GossipCipher::new(&keyring).open(&mut forged_datagram), None);
         assert!(!format!("{keyring:?}").contains(&keyring.keys[0].secret.0));

@@ -280,7 +280,7 @@ impl MemberTable {
         Ok(id)
     }
 
-    /// Notes that the log has a command which needs this protocol version.
+    /// Records that a command of protocol `version` was logged. If that is the cluster's version, older workers may no longer join.
     pub(super) fn record_version(&mut self, version: u32) {
         self.admits_older_workers &= version < self.version;
     }
@@ -324,7 +324,7 @@ mod tests {
         assert_eq!((table.authority(), table.members().len()), (Some(&authority), 1));
     }
 
-    fn address_taken() -> Result<HostId, MembershipError> {
+    fn address_taken_error() -> Result<HostId, MembershipError> {
         let address = member(1, Role::Worker).underlay[0];
         Err(MembershipError::AddressTaken { address, host: HostId(1) })
     }
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn host_can_update_only_its_addresses_and_version() {
+    fn member_update_changes_addresses_and_version_but_not_name_role_or_fingerprint() {
         let mut table = new_table();
         table.apply(Change::Admit(member(2, Role::Worker))).unwrap();
         let update = |host, member| Change::Update { host: HostId(host), member };
@@ -362,21 +362,21 @@ mod tests {
         let Member { address, underlay, version, .. } = reported.clone();
         let expected = Member { address, underlay, version, ..member(2, Role::Worker) };
         assert_eq!(table.members()[&HostId(2)], expected);
-        assert_eq!(table.apply(update(2, member(1, Role::Worker))), address_taken());
+        assert_eq!(table.apply(update(2, member(1, Role::Worker))), address_taken_error());
         assert_eq!(table.members()[&HostId(2)], expected);
         table.apply(Change::Dismiss(HostId(2))).unwrap();
         assert_eq!(table.apply(update(2, reported)), Err(MembershipError::NoHost(HostId(2))));
     }
 
     #[test]
-    fn duplicate_name_or_address_is_refused() {
+    fn new_member_with_a_duplicate_name_or_address_is_refused() {
         let mut table = new_table();
         let same_name = Member { name: "host-1".to_owned(), ..member(2, Role::Worker) };
         let error = MembershipError::NameTaken { name: "host-1".to_owned(), host: HostId(1) };
         assert_eq!(table.apply(Change::Admit(same_name)), Err(error));
         let same_address =
             Member { underlay: member(1, Role::Worker).underlay, ..member(2, Role::Worker) };
-        assert_eq!(table.apply(Change::Admit(same_address)), address_taken());
+        assert_eq!(table.apply(Change::Admit(same_address)), address_taken_error());
     }
 
     #[test]
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_admits_older_workers_until_a_command_needs_the_newer_protocol() {
+    fn workers_of_the_previous_protocol_version_may_join_until_a_newer_feature_is_used() {
         let with_version = |number, role, version| Member { version, ..member(number, role) };
         let (authority, secrets) = (Authority::new().unwrap(), BTreeMap::new());
         let mut table = MemberTable::default();

@@ -83,8 +83,8 @@ impl NetworkMembers {
         self.hosts.remove(&host);
     }
 
-    /// Raises the change counter to `count` after a recovery, and makes that the revision of these hosts, so that they get an update.
-    pub(super) fn raise_counter(&mut self, count: u64, hosts: impl Iterator<Item = HostId>) {
+    /// After a recovery, sets the change counter and the revision of each of `hosts` to `count`, so that they all receive an update.
+    pub(super) fn raise_revision(&mut self, count: u64, hosts: impl Iterator<Item = HostId>) {
         self.count = count;
         hosts.for_each(|host| self.hosts.entry(host).or_default().changed_at = count);
     }

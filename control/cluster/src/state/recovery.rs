@@ -47,8 +47,8 @@ impl State {
         }
     }
 
-    /// Starts a new recovery epoch with `manager` as the only manager, and returns its host ID. Members with the same name
-    /// or address are removed, unless they have reported their allocations in `reported`.
+    /// Starts a new recovery epoch with `manager` as the only manager, and returns its host ID. Other members with its name or address are
+    /// removed, unless their entry in `reported` shows that they are still running.
     pub(crate) fn begin_epoch(
         &mut self,
         epoch: Epoch,
@@ -78,8 +78,8 @@ impl State {
                 self.last_replies.remove(&host);
             }
         }
-        self.view_revision = epoch.first_index();
-        self.presence.raise_counter(self.view_revision, self.roster.members().keys().copied());
+        self.view_revision = epoch.first_log_index();
+        self.presence.raise_revision(self.view_revision, self.roster.members().keys().copied());
         Ok(host)
     }
 }
@@ -93,7 +93,7 @@ mod tests {
     use crate::node::maintenance::Backup;
     use crate::testing::{create_network_in, member, publish};
 
-    fn grant(state: &mut State, host: u64, request: AllocRequest) -> Grant {
+    fn allocate(state: &mut State, host: u64, request: AllocRequest) -> Grant {
         state.allocations.apply(HostId(host), request, &[], Duration::ZERO).unwrap()
     }
 
@@ -102,20 +102,20 @@ mod tests {
     }
 
     #[test]
-    fn restoring_a_backup_keeps_address_blocks_leased_after_it() {
+    fn recovery_from_a_backup_keeps_address_blocks_leased_after_the_backup() {
         let mut state = State::default();
         for number in 1..=3 {
             state.roster.apply(Change::Admit(member(number, Role::Manager))).unwrap();
         }
-        grant(&mut state, 1, create_network_in("old", "fd00:1::/64", String::new()));
-        let unreported_grant = grant(&mut state, 3, lease("old"));
+        allocate(&mut state, 1, create_network_in("old", "fd00:1::/64", String::new()));
+        let unreported_grant = allocate(&mut state, 3, lease("old"));
         let backup = Backup::from_state(&state).unwrap();
         assert_eq!(backup.parse_state().unwrap(), state);
 
-        grant(&mut state, 1, create_network_in("new", "fd00:2::/64", String::new()));
+        allocate(&mut state, 1, create_network_in("new", "fd00:2::/64", String::new()));
         let mut grants = HeldGrants::default();
         for request in [lease("old"), lease("new"), publish(None, "web", "new")] {
-            grants.put(&grant(&mut state, 2, request));
+            grants.apply_grant(&allocate(&mut state, 2, request));
         }
         let (members, networks) = (state.roster.members().clone(), state.allocations.networks());
         let view = View { revision: 67, members, networks: networks.collect(), ..View::default() };
@@ -134,7 +134,7 @@ mod tests {
         assert!(recovered.allocations.networks().eq(state.allocations.networks()));
         assert_eq!(recovered.allocations.held_by(HostId(2)), state.allocations.held_by(HostId(2)));
         assert_eq!(recovered.allocations.held_by(HostId(3)), [unreported_grant]);
-        let new_grant = grant(&mut recovered, 4, lease("new"));
+        let new_grant = allocate(&mut recovered, 4, lease("new"));
         assert!(!state.allocations.held_by(HostId(2)).contains(&new_grant));
     }
 }

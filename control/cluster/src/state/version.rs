@@ -37,7 +37,7 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
     }
 }
 
-/// The protocol version that introduced an allocation operation. The match is exhaustive, so a new one does not compile without a version.
+/// The protocol version that introduced an allocation operation. The match has no catch-all, so that a new operation must be added here.
 fn operation_version(op: &AllocRequest) -> u32 {
     match op {
         _ if CatalogChange::from_request(op).is_some() => CATALOG_VERSION,
@@ -55,7 +55,7 @@ fn operation_version(op: &AllocRequest) -> u32 {
 
 fn change_version(change: &Change) -> u32 {
     match change {
-        // `Found` also rotates the CA. A new cluster has no older members, so this requirement only affects a rotation in an existing one.
+        // `Found` creates a cluster or rotates its CA. Only the rotation is affected, because a new cluster has no older members.
         Change::Found { .. } => CA_ROTATION_VERSION,
         Change::Admit(_)
         | Change::Update { .. }
@@ -88,13 +88,14 @@ mod tests {
 
     type Examples = BTreeMap<String, Vec<Value>>;
 
-    fn contains(new: &Value, old: &Value) -> bool {
+    fn is_superset(new: &Value, old: &Value) -> bool {
         match (new, old) {
             (Value::Object(new), Value::Object(old)) => {
-                old.iter().all(|(key, old)| new.get(key).is_some_and(|new| contains(new, old)))
+                old.iter().all(|(key, old)| new.get(key).is_some_and(|new| is_superset(new, old)))
             }
             (Value::Array(new), Value::Array(old)) => {
-                new.len() == old.len() && new.iter().zip(old).all(|(new, old)| contains(new, old))
+                new.len() == old.len()
+                    && new.iter().zip(old).all(|(new, old)| is_superset(new, old))
             }
             _ => new == old,
         }
@@ -105,8 +106,8 @@ mod tests {
         for old in examples.remove(name).unwrap_or_else(|| panic!("no {name}")) {
             let parsed: T = serde_json::from_str(&old.to_string())
                 .unwrap_or_else(|error| panic!("{name}: {error} in {old}"));
-            let new = serde_json::to_value(parsed).unwrap();
-            assert!(contains(&new, &old), "{name}: {old} has become {new}");
+            let reencoded = serde_json::to_value(parsed).unwrap();
+            assert!(is_superset(&reencoded, &old), "{name}: {old} has become {reencoded}");
         }
     }
 

@@ -13,7 +13,7 @@ use crate::state::members::Member;
 use crate::state::network_members::{MembershipEpochs, NetworkPeers};
 use crate::{HostId, Role};
 
-/// How much longer a host waits before its next poll, for each peer in its largest network.
+/// After an update of its network peers, a host delays its next poll by this much per peer in its largest network, to batch updates.
 const POLL_DELAY_PER_PEER: Duration = Duration::from_millis(1);
 
 /// The version of a view.
@@ -29,8 +29,7 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// Whether this revision is strictly newer: no component is lower than in `other`, and one is higher. A lagging manager may have a
-    /// lower one.
+    /// Whether both components are at least those of `other`, and one is higher. A lagging manager may be behind in either.
     pub(crate) fn is_newer_than(self, other: Self) -> bool {
         let is_newer = self.general > other.general || self.neighbours > other.neighbours;
         is_newer && self.general >= other.general && self.neighbours >= other.neighbours

@@ -16,13 +16,12 @@ pub(crate) struct Fields<'a> {
     schema: &'static Schema,
     entries: &'a [Entry],
     problems: &'a mut Vec<Problem>,
-    /// The length of `problems` before this table's first value was read; later entries are errors in its values.
+    /// The index in `problems` at which the errors in this table's values begin.
     problems_start: usize,
 }
 
 impl<'a> Fields<'a> {
-    /// Reports the unknown keys of the table `node`, and calls `read` on it. Reports an error and
-    /// returns `None` if `node` is not a table.
+    /// Calls `read` on the table `node`, after reporting its unknown keys. If `node` is not a table, reports that and returns `None`.
     pub(crate) fn read<T>(
         node: &Node,
         path: Path,
@@ -59,7 +58,7 @@ impl<'a> Fields<'a> {
         self.parse(&key)
     }
 
-    /// Reads a key that is required only in combination with other keys, and reports an error if it is missing.
+    /// Reads a normally optional key that other settings make mandatory, and reports an error if it is missing.
     pub(crate) fn require<T>(&mut self, mut key: Key<T>, expected: &'static str) -> Option<T> {
         key.spec.required = Some(expected);
         self.parse(&key)
@@ -70,7 +69,7 @@ impl<'a> Fields<'a> {
         self.list_with_paths(key).into_iter().map(|(_, value)| value).collect()
     }
 
-    /// Like [`Self::list`], with each element's path for later errors.
+    /// Like [`Self::list`], but also returns each element's path, so that the caller can report errors against it.
     pub(crate) fn list_with_paths<T>(&mut self, key: Key<T>) -> Vec<(Path, T)> {
         let default = key.default_node();
         let Some(node) = self.lookup_key(&key).or(default.as_ref()) else { return Vec::new() };
@@ -84,7 +83,7 @@ impl<'a> Fields<'a> {
             let path = if is_list { path.index(index) } else { path };
             match (key.parse)(item) {
                 Ok(value) => values.push((path, value)),
-                Err(mismatch) => self.report(mismatch.at(path, item)),
+                Err(mismatch) => self.report(mismatch.into_problem(path, item)),
             }
         }
         values
@@ -96,7 +95,8 @@ impl<'a> Fields<'a> {
         let path = self.path(key.spec.name);
         let Value::Table(entries) = &node.value else {
             self.report(
-                ValueError::wrong_type(format!("a table such as {example}")).at(path, node),
+                ValueError::wrong_type(format!("a table such as {example}"))
+                    .into_problem(path, node),
             );
             return Vec::new();
         };
@@ -104,7 +104,7 @@ impl<'a> Fields<'a> {
         for Entry { key: name, node, .. } in entries {
             match (key.parse)(node) {
                 Ok(value) => values.push((path.key(name), name.as_str(), value)),
-                Err(mismatch) => self.report(mismatch.at(path.key(name), node)),
+                Err(mismatch) => self.report(mismatch.into_problem(path.key(name), node)),
             }
         }
         values
@@ -134,7 +134,7 @@ impl<'a> Fields<'a> {
         let path = self.path(key.spec.name);
         let Value::List(items) = &node.value else {
             let expected = format!("a list of tables with the keys of {}", schema.title);
-            self.report(ValueError::wrong_type(expected).at(path, node));
+            self.report(ValueError::wrong_type(expected).into_problem(path, node));
             return Vec::new();
         };
         let mut tables = Vec::new();
@@ -145,7 +145,7 @@ impl<'a> Fields<'a> {
                     let table = long_form.as_ref().unwrap_or(item);
                     tables.extend(Fields::read(table, path, schema, self.problems, read).flatten());
                 }
-                Err(mismatch) => self.report(mismatch.at(path, item)),
+                Err(mismatch) => self.report(mismatch.into_problem(path, item)),
             }
         }
         tables
@@ -180,7 +180,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Reports an error if the list under `key` has more than `max` elements. `unit` names the elements in the message.
-    pub(crate) fn limit_length(&mut self, key: &str, count: usize, max: usize, unit: &str) {
+    pub(crate) fn check_length(&mut self, key: &str, count: usize, max: usize, unit: &str) {
         if count > max {
             let (path, expected) = (self.path(key), format!("at most {max}{unit}"));
             self.report(Problem::new(Kind::BadValue, path, count.to_string(), expected, ""));
@@ -196,15 +196,15 @@ impl<'a> Fields<'a> {
         self.report(Problem::new(Kind::Conflict, path, found.to_string(), expected, ""));
     }
 
-    /// Reports each of `keys` that is present as not allowed in `context`. The message names `valid_context` as where it is allowed.
+    /// Reports each of `keys` that is present as a conflict: "found KEY `context`, expected KEY only `valid_context`".
     pub(crate) fn forbid(&mut self, keys: &[&str], context: &str, valid_context: &str) {
         for key in keys {
             self.reject_key(key, context, valid_context, &format!("remove `{key}`"));
         }
     }
 
-    /// Reports each of `keys` that is present as valid only for `required_driver`. The advice is
-    /// to change the driver, because removing the key would change what the user meant.
+    /// Reports each of `keys` that is present as valid only with `required_driver`. The error advises changing the driver instead of
+    /// removing the key, since the key shows what the user intended.
     pub(crate) fn require_driver(
         &mut self,
         keys: &[&str],
@@ -244,8 +244,9 @@ impl<'a> Fields<'a> {
 
     fn parse<T>(&mut self, key: &Key<T>) -> Option<T> {
         let node = self.lookup_key(key)?;
-        let report =
-            |mismatch: ValueError| self.report(mismatch.at(self.path(key.spec.name), node));
+        let report = |mismatch: ValueError| {
+            self.report(mismatch.into_problem(self.path(key.spec.name), node))
+        };
         (key.parse)(node).map_err(report).ok()
     }
 }
@@ -253,7 +254,7 @@ impl<'a> Fields<'a> {
 pub(crate) fn unknown_key(schema: &'static Schema, path: Path, key: &str) -> Problem {
     let title = schema.title;
     let key_excerpt: String = key.chars().take(60).collect();
-    if schema.reserved.contains(&key) {
+    if schema.reserved_keys.contains(&key) {
         let advice = format!("remove `{key_excerpt}`, or use a version of heddle that supports it");
         let expected = format!("only keys that this version supports in {title}");
         return Problem::new(

@@ -106,7 +106,7 @@ macro_rules! integer {
     };
 }
 
-/// The [`Format`] of a fixed set of strings, each with the value that it selects.
+/// Builds the [`Format`] of a key that accepts one of several keywords, from `"keyword" => value` pairs.
 macro_rules! choice {
     ($($keyword:literal => $value:expr),+ $(,)?) => {
         $crate::document::key::Format::new(
@@ -116,7 +116,7 @@ macro_rules! choice {
     };
 }
 
-/// Gives an enum its `FORMAT`, `keyword`, `Display` and `Serialize` from one list of keywords.
+/// Implements `FORMAT`, `keyword`, `Display` and `Serialize` for an enum, from `"keyword" => Variant` pairs.
 macro_rules! keywords {
     ($type:ident { $($keyword:literal => $variant:ident),+ $(,)? }) => {
         impl $type {
@@ -140,7 +140,7 @@ macro_rules! keywords {
     };
 }
 
-/// Implements `Serialize` with a function that returns the JSON.
+/// Implements `Serialize` for a type by calling a function that converts it to JSON.
 macro_rules! serialize_with {
     ($type:ty, $to_json:path) => {
         impl serde::Serialize for $type {

@@ -38,7 +38,7 @@ pub(crate) enum Value {
     /// The integer (`None` if it overflows 64 bits) and its source text.
     Integer(Option<i64>, String),
     Boolean(bool),
-    /// A type that no key accepts ("float", "datetime", "null"), and the source text.
+    /// A value of a type that no configuration key accepts: the type's name ("float", "datetime", "null") and the source text.
     Other(&'static str, String),
     List(Vec<Node>),
     Table(Vec<Entry>),
@@ -139,7 +139,7 @@ impl Node {
         }
     }
 
-    /// The value for error messages, truncated.
+    /// The value as shown in error messages, truncated to 80 characters.
     pub(crate) fn excerpt(&self) -> String {
         match &self.value {
             Value::Text(text) => format!("{:?}", text.chars().take(80).collect::<String>()),

@@ -10,7 +10,7 @@ use super::{Node, Path, Span};
 
 /// The maximum number of errors that a report prints; further ones are only counted.
 const MAX_SHOWN_PROBLEMS: usize = 50;
-/// The reader stops after this many errors, which bounds the cost of a file full of them.
+/// Parsing stops after this many errors, to bound the time spent on a badly broken file.
 pub(crate) const MAX_PROBLEMS: usize = 1_000;
 /// Maximum number of columns shown of a source line.
 const EXCERPT_WIDTH: usize = 100;

@@ -38,7 +38,7 @@ const MTU: Format<Mtu> = integer!(68, 65_535, Mtu::new);
 pub(crate) const MTU_OR_AUTO: Format<Option<Mtu>> =
     Format::new(Shape::AnyOf(&[AUTO, MTU.shape]), |node| parse_or_auto(node, MTU.parse));
 
-/// An object's name, which is used in file names, DNS labels and messages.
+/// The format of an object's name. It is restricted because names appear in file names, DNS labels and messages.
 pub(crate) const NAME: Format<String> =
     Format::new(Shape::text("a name", "web-1", "^[0-9A-Za-z][0-9A-Za-z_.-]{0,62}$"), |node| {
         let expected = "a name of at most 63 letters, digits, `_`, `.` or `-`, \
@@ -58,7 +58,7 @@ pub(crate) const PATH: Format<PathBuf> =
         parse_string(node, "an absolute path", "start it with `/`", is_absolute).map(PathBuf::from)
     });
 
-/// A prefix whose host bits are zero.
+/// The format of an IP prefix, whose host bits must be zero.
 pub(crate) const PREFIX: Format<IpNet> =
     Format::new(Shape::text("a prefix", "10.0.9.0/24", "^[0-9A-Fa-f.:]+/[0-9]{1,3}$"), |node| {
         let prefix: IpNet = parse(node, "a prefix such as \"10.0.9.0/24\" or \"fd00:9::/64\"")?;
@@ -112,7 +112,7 @@ impl ValueError {
     }
 
     /// Converts the error to a [`Problem`] about the invalid value `node` at `path`.
-    pub(crate) fn at(self, path: Path, node: &Node) -> Problem {
+    pub(crate) fn into_problem(self, path: Path, node: &Node) -> Problem {
         let found = match self.kind {
             Kind::WrongType => format!("{} ({})", node.excerpt(), node.type_name()),
             _ => node.excerpt(),
@@ -152,7 +152,7 @@ pub(crate) fn check_underlay_address(address: IpAddr) -> Result<IpAddr, ValueErr
     Err(ValueError::bad_value("the address of a host", format!("{address} is {address_kind}")))
 }
 
-/// Parses a string with `FromStr`, whose error becomes the advice.
+/// Parses a string value with `FromStr`. The parser's error message becomes the error's help text.
 pub(crate) fn parse<T: FromStr<Err: Display>>(
     node: &Node,
     expected: &str,
@@ -161,7 +161,7 @@ pub(crate) fn parse<T: FromStr<Err: Display>>(
     text.parse().map_err(|error: T::Err| ValueError::bad_value(expected, error.to_string()))
 }
 
-/// Parses a string with `FromStr`, and checks that the value is in the range described by `limits`.
+/// Parses a string value with `FromStr`, and checks that it is in `range`. `limits` describes that range in the error message.
 pub(crate) fn parse_in_range<T: FromStr<Err: Display> + PartialOrd>(
     node: &Node,
     expected: &str,

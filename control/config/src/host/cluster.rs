@@ -8,10 +8,10 @@ use crate::document::key::{Format, keys, list};
 use crate::document::values::{self, PORT_NUMBER, SOCKET_ADDRESS, ValueError};
 use crate::schema::shape::Shape;
 
-/// The addresses for cluster traffic. Membership itself is stored state, not configuration.
+/// The `[cluster]` settings: addresses for cluster traffic. Membership is kept in the state directory, not in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Cluster {
-    /// The listen address; `None` is the underlay address at `port`.
+    /// The listen address; with `None`, heddle listens on its underlay address at `port`.
     pub listen: Option<SocketAddr>,
     /// The port to listen on at the underlay address if `listen` is unset; `None` is the default port.
     pub port: Option<u16>,
@@ -51,7 +51,7 @@ const SEED: Format<Seed> = Format::new(
 );
 
 impl Cluster {
-    /// The listen address of a host with this underlay address.
+    /// The address on which to listen for cluster traffic: `listen` if it is set, or else `underlay` with the cluster port.
     pub fn address(&self, underlay: IpAddr) -> SocketAddr {
         self.listen.unwrap_or_else(|| SocketAddr::new(underlay, self.port.unwrap_or(CLUSTER_PORT)))
     }

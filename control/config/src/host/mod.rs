@@ -36,7 +36,7 @@ pub struct Host {
     pub metrics: Option<SocketAddr>,
     /// The budget for packet arenas and tables.
     pub memory: Size,
-    /// The name of heddle's own namespace, where it keeps its ends of veths.
+    /// The name of the private network namespace that holds heddle's ends of veth pairs.
     pub netns: String,
     /// The socket of the Docker network driver; `None` disables it.
     pub docker: Option<PathBuf>,
@@ -87,10 +87,10 @@ keys! {
     /// Users with read-only API access, like members of the group `heddle-view`.
     viewers: String = list(&NAME), default: [], restart: host.viewers;
     /// Listen address for [Prometheus metrics](observability.md#metrics).
-    metrics: Option<SocketAddr> = METRICS_ADDRESS, default: "127.0.0.1:9477", restart: host.metrics;
+    metrics: Option<SocketAddr> = METRICS_FORMAT, default: "127.0.0.1:9477", restart: host.metrics;
     /// Memory budget for packet buffers and learned MAC addresses, at least 64MiB. It also sizes
     /// [conntrack](operations.md#conntrack).
-    memory: Size = MEMORY_BUDGET, default: "512MiB", restart: host.memory;
+    memory: Size = MEMORY_FORMAT, default: "512MiB", restart: host.memory;
     /// Name of the private network namespace that holds heddle's ends of veth pairs. Must differ
     /// between heddle instances on a host.
     netns: String = NAME, default: "heddle", restart: host.netns;
@@ -120,7 +120,7 @@ keys! {
 const WORKERS_FORMAT: Format<Workers> =
     Format::new(Shape::AnyOf(&[AUTO, Shape::List(&Shape::Integer(0, 65_535))]), parse_workers);
 
-const METRICS_ADDRESS: Format<Option<SocketAddr>> =
+const METRICS_FORMAT: Format<Option<SocketAddr>> =
     Format::new(Shape::AnyOf(&[Shape::Keywords(&["off"]), SOCKET_ADDRESS]), |node| {
         if node.as_str() == Some("off") {
             return Ok(None);
@@ -133,7 +133,7 @@ const METRICS_ADDRESS: Format<Option<SocketAddr>> =
         Ok(Some(address))
     });
 
-const MEMORY_BUDGET: Format<Size> = Format::new(SIZE, |node| {
+const MEMORY_FORMAT: Format<Size> = Format::new(SIZE, |node| {
     let size: Size = values::parse(node, "a size such as \"512MiB\"")?;
     if size < MEMORY_FLOOR {
         let expected = format!("at least {MEMORY_FLOOR}");

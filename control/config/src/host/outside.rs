@@ -27,15 +27,15 @@ const MAX_DEVICE_NAME: usize = 15;
 /// The egress settings of non-internal networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outside {
-    /// Whether the host is a member of its networks, and masquerades their egress traffic.
+    /// Whether the host's kernel is attached to the networks, and masquerades their egress traffic.
     pub masquerade: bool,
     /// The name of the shared egress device on the host, and of heddle's nftables table.
     pub device: String,
-    /// The transfer subnets between heddle and the kernel, one for each IP version with egress.
+    /// The subnets of the egress link between heddle and the host's kernel, one per IP version.
     pub subnets: Vec<IpNet>,
     /// Which firewall rules heddle manages.
     pub firewall: Firewall,
-    /// Whether the host may forward other traffic than heddle's, if heddle enabled forwarding.
+    /// If heddle enabled IP forwarding, whether the host may also forward traffic that is unrelated to heddle.
     pub forward_other: bool,
 }
 
@@ -92,12 +92,12 @@ impl Outside {
         }
     }
 
-    /// Whether a network's endpoints have egress through this host.
+    /// Whether a network's endpoints can reach external hosts through this host's kernel.
     pub fn serves(network: &Network) -> bool {
         Self::includes_host(network) && !network.internal
     }
 
-    /// Whether the host's kernel is attached to a network, where it has the gateway's addresses.
+    /// Whether the host's kernel is attached to a network, with the network's gateway addresses as its own.
     pub fn includes_host(network: &Network) -> bool {
         let has_gateway = network.subnets.iter().any(|subnet| subnet.gateway.is_some());
         has_gateway && !network.is_on_lan() && network.name != OUTSIDE
@@ -117,11 +117,12 @@ impl Outside {
     }
 
     /// The name of a network's TAP device on the host: the prefix followed by the network's name, a shortened Docker ID, or a hash.
-    pub fn network_device(&self, network: &str) -> String {
+    pub fn host_tap_name(&self, network: &str) -> String {
         let prefix = self.device_prefix();
         let max_length = MAX_DEVICE_NAME - prefix.len();
-        let is_id = |id: &&str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        match network.strip_prefix("docker-").filter(is_id) {
+        let is_docker_id =
+            |id: &&str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        match network.strip_prefix("docker-").filter(is_docker_id) {
             Some(id) => prefix + &id[..max_length],
             None if network.len() <= max_length => prefix + network,
             None => prefix + &format!("{:016x}", fnv1a(network.bytes()))[16 - max_length..],
@@ -138,14 +139,14 @@ impl Outside {
         name.starts_with(HOST_PORT_PREFIX)
     }
 
-    /// The TAP port that connects the host's kernel to a network, if the host is attached to it or it has a Linux bridge.
+    /// The TAP port that connects the host's kernel to a network; `None` unless the host is attached or the network has a Linux bridge.
     pub fn host_port(&self, network: &Network) -> Option<Port> {
         let netns = Netns::Path(PathBuf::from(SELF_NETNS_PATH));
         let host_is_attached = self.masquerade && Self::includes_host(network);
         (host_is_attached || network.bridge().is_some()).then(|| Port {
             network: network.name.clone(),
             name: Self::host_port_name(&network.name),
-            device: Device::Tap { netns, name: self.network_device(&network.name) },
+            device: Device::Tap { netns, name: self.host_tap_name(&network.name) },
             allocate: false,
             ..self.port()
         })
@@ -160,7 +161,7 @@ impl Outside {
             overlay: None,
             subnets: self.subnets.iter().copied().map(Subnet::new).collect(),
             reserved: Vec::new(),
-            // The network is marked internal, because the host already has a default route.
+            // An internal network gets no default route, so the host keeps its existing one.
             internal: true,
             // Without masquerading, the link carries only traffic of published ports.
             isolated: !self.masquerade,
@@ -200,7 +201,7 @@ fn read_transfer_subnets(fields: &mut Fields<'_>) -> Vec<IpNet> {
     let mut subnets: Vec<IpNet> = Vec::new();
     for (path, subnet) in fields.list_with_paths(OutsideKeys::subnets) {
         let is_same_family = |earlier: &IpNet| earlier.addr().is_ipv4() == subnet.addr().is_ipv4();
-        // A transfer subnet needs two addresses: one for heddle and one for the host.
+        // The egress link's subnet needs two addresses: one for heddle and one for the host's kernel.
         if subnets.iter().any(is_same_family) || subnet.prefix_len() == subnet.max_prefix_len() {
             let expected = "one subnet of each IP version, with at least two addresses";
             fields.conflict_at(path, subnet, expected);

@@ -67,9 +67,9 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, BadSeed> {
         let unbracketed =
             text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-        let without_port =
+        let default_port_addr =
             unbracketed.parse().map(|address: IpAddr| SocketAddr::new(address, CLUSTER_PORT));
-        if let Ok(address) = without_port.or_else(|_| text.parse::<SocketAddr>()) {
+        if let Ok(address) = default_port_addr.or_else(|_| text.parse::<SocketAddr>()) {
             let is_unicast = !address.ip().is_unspecified() && !address.ip().is_multicast();
             let is_valid = is_unicast && address.port() > 0;
             return is_valid.then_some(Self::Address(address)).ok_or(BadSeed);
@@ -125,11 +125,11 @@ mod tests {
             assert_eq!(seed.to_string(), canonical);
             assert_eq!(canonical.parse(), Ok(seed));
         }
-        let addresses =
+        let bad_addresses =
             ["192.0.2", "192.0.2.256", "192.0.2.11:0", "192.0.2.11:65536", "0.0.0.0", "ff02::1"];
-        let names = ["", "[manager]", "man ager", "-manager", "http://manager"];
-        let ports = [":67", "manager:", "manager:0", "manager:67:67"];
-        for text in [&addresses[..], &names, &ports].concat() {
+        let bad_names = ["", "[manager]", "man ager", "-manager", "http://manager"];
+        let bad_ports = [":67", "manager:", "manager:0", "manager:67:67"];
+        for text in [&bad_addresses[..], &bad_names, &bad_ports].concat() {
             assert_eq!(text.parse::<Seed>(), Err(BadSeed), "{text}");
         }
     }

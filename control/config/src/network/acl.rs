@@ -36,7 +36,7 @@ pub struct Rule {
 /// The source or destination that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum RuleTarget {
-    /// Any address. Unlike an omitted `from` or `to`, it sets the direction of an endpoint's rule.
+    /// Any address. In an endpoint's rule, `from any` and `to any` also select the direction, which an omitted `from` or `to` does not.
     Any,
     /// The addresses of a prefix.
     Prefix(IpNet),
@@ -68,12 +68,12 @@ pub enum BadRule {
     /// An invalid port or port range.
     #[error("`{0}` is neither a port from 1 to 65535 nor a range such as 8000-8099")]
     Port(String),
-    /// Ports of a protocol that has none.
+    /// `port` is used with a protocol that has no ports.
     #[error("`{0}` has no ports: `port` applies only to tcp, udp and sctp")]
     NoPorts(String),
 }
 
-/// IP protocols by name. The first three have ports.
+/// IP protocol numbers by name. The first three entries must be the protocols that have ports.
 pub(crate) const PROTOCOLS: &[(&str, u8)] = &[
     ("tcp", protocol::TCP),
     ("udp", protocol::UDP),
@@ -91,7 +91,8 @@ pub(crate) const RULE: Format<Rule> = Format::new(
     |node| values::parse(node, "a rule such as \"deny tcp to any port 25\""),
 );
 
-/// Reads the key `acl`; `None` if it is absent. An endpoint's rule may have `from` or `to` but not both, since the endpoint is one end.
+/// Reads the key `acl`; `None` if it is absent. An endpoint's rule may have `from` or `to` but not both, since the endpoint itself is the
+/// other side of the flow.
 pub(crate) fn read(
     fields: &mut Fields<'_>,
     key: Key<Rule>,
@@ -100,7 +101,7 @@ pub(crate) fn read(
     let name = key.spec.name;
     fields.node(name)?;
     let rules = fields.list_with_paths(key);
-    fields.limit_length(name, rules.len(), MAX_RULES, " rules");
+    fields.check_length(name, rules.len(), MAX_RULES, " rules");
     let names_both_ends = |rule: &Rule| rule.from.is_some() && rule.to.is_some();
     if let Some((path, rule)) = rules.iter().find(|(_, rule)| is_endpoint && names_both_ends(rule))
     {
@@ -229,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_round_trip_through_their_canonical_form() {
+    fn acl_rules_round_trip_through_their_canonical_form() {
         for (text, canonical) in [
             ("deny tcp port 25 to any", "deny tcp to any port 25"),
             ("allow any", "allow any"),
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_rules_get_specific_errors() {
+    fn malformed_acl_rules_get_specific_errors() {
         let error = |text: &str| text.parse::<Rule>().unwrap_err();
         assert_eq!(error("permit any"), BadRule::Verdict("permit".to_owned()));
         assert_eq!(error(""), BadRule::Verdict(String::new()));

@@ -53,7 +53,7 @@ impl Dns {
             let valid_context = "on networks with external access";
             fields.forbid(&["upstreams"], "with internal = true", valid_context);
         }
-        fields.limit_length("upstreams", upstreams.as_ref().map_or(0, Vec::len), MAX_UPSTREAMS, "");
+        fields.check_length("upstreams", upstreams.as_ref().map_or(0, Vec::len), MAX_UPSTREAMS, "");
         Self { upstreams: upstreams.map(Arc::from), loopback: fields.get(DnsKeys::loopback) }
     }
 

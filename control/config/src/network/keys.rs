@@ -56,9 +56,9 @@ keys! {
     vlan: Vid = VLAN_ID, json: lan_parent(network).and_then(Parent::vlan).map(Vid::number);
     /// VLAN IDs of a trunk network, instead of `vlan`. Endpoints receive their frames tagged.
     trunk: Vid = list(&VLAN_ID),
-        json: trunk(network).map(|trunk| Vec::from_iter(trunk.tagged.iter().map(|id| id.number())));
+        json: lan_trunk(network).map(|trunk| Vec::from_iter(trunk.tagged.iter().map(|id| id.number())));
     /// Native VLAN of a trunk: untagged on the endpoints and on the parent.
-    native: Vid = VLAN_ID, json: trunk(network).and_then(|trunk| trunk.native).map(Vid::number);
+    native: Vid = VLAN_ID, json: lan_trunk(network).and_then(|trunk| trunk.native).map(Vid::number);
     /// Subnets of the network. A trunk has none.
     subnets: IpNet = list(&SUBNET), default: [],
         json: text::list(network.subnets.iter().map(|subnet| subnet.prefix));
@@ -95,7 +95,7 @@ keys! {
     /// the encapsulation overhead. `heddle show ports` lists parents and existing devices with less.
     mtu: Option<Mtu> = MTU_OR_AUTO, default: "auto", json: mtu_or_auto(network);
     /// Ageing time of learned MAC addresses.
-    ageing: Interval = AGEING_TIME, default: "300s", json: network.ageing.to_string();
+    ageing: Interval = AGEING_FORMAT, default: "300s", json: network.ageing.to_string();
     /// Maximum number of learned MAC addresses per port.
     mac_limit: u32 = integer!(1, 1_000_000), default: 1024, json: network.mac_limit;
     /// [IGMP/MLD snooping](multicast.md): forward multicast only to ports that have joined the
@@ -121,8 +121,9 @@ keys! {
 
 const VLAN_ID: Format<Vid> = integer!(1, 4094, Vid::new);
 
-/// The MAC ageing time. Its range is that of IEEE 802.1Q-2018, 8.8.3, except that the minimum is 1 s instead of 10 s, for tests.
-const AGEING_TIME: Format<Interval> = Format::new(DURATION, |node| {
+/// The format of the MAC ageing time. The range is that of IEEE 802.1Q-2018, 8.8.3, but starts at 1 s instead of 10 s, so that tests are
+/// fast.
+const AGEING_FORMAT: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_secs(1)..=Interval::from_secs(1_000_000);
     values::parse_duration(node, "a duration such as \"300s\"", range)
 });
@@ -132,7 +133,7 @@ fn lan_parent(network: &Network) -> Option<&Parent> {
     network.parent.as_ref().filter(|_| network.is_on_lan())
 }
 
-fn trunk(network: &Network) -> Option<&Trunk> {
+fn lan_trunk(network: &Network) -> Option<&Trunk> {
     lan_parent(network)?.trunk()
 }
 

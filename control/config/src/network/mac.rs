@@ -34,11 +34,11 @@ pub fn mac_seed(
     name: &str,
 ) -> String {
     let spans_hosts = network.is_shared();
-    let v6 = addresses.find(IpAddr::is_ipv6).filter(|_| spans_hosts);
-    v6.map_or_else(|| name.to_owned(), |v6| v6.to_string())
+    let ipv6_seed = addresses.find(IpAddr::is_ipv6).filter(|_| spans_hosts);
+    ipv6_seed.map_or_else(|| name.to_owned(), |v6| v6.to_string())
 }
 
-/// The MAC address that an endpoint with these addresses gets, unless it is already in use.
+/// The MAC address that an endpoint with these IP addresses gets if it has no explicit one and there is no collision.
 pub fn default_mac<A: Iterator<Item = IpAddr>>(
     network: &Network,
     addresses: impl Fn() -> A,

@@ -20,7 +20,7 @@ use self::dns::Dns;
 use self::keys::NetworkKeys as Keys;
 use self::overlay::Overlay;
 use self::parent::{Parent, ParentKind};
-use self::subnet::{Subnet, overlap};
+use self::subnet::{Subnet, prefixes_overlap};
 use crate::document::fields::Fields;
 use crate::document::key::{Key, keywords};
 use crate::document::report::{Kind, Problem};
@@ -52,8 +52,7 @@ pub struct Network {
     pub isolated: bool,
     /// Endpoints may send only from their own MAC and IP addresses.
     pub anti_spoof: bool,
-    /// The MTU of every endpoint's device. For an overlay with `mtu = "auto"`, it is 1500 until the
-    /// network is planned.
+    /// The MTU of every endpoint's device. For an overlay with `mtu = "auto"`, this is 1500 until the planner derives it from the underlay.
     pub mtu: Mtu,
     /// The ageing time of learned MAC addresses.
     pub ageing: Interval,
@@ -70,11 +69,11 @@ pub struct Network {
 /// A network's driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Driver {
-    /// Ports of this host, and the untagged frames of a parent, if there is one.
+    /// Connects this host's endpoints, and optionally the untagged traffic of a parent device.
     Bridge,
-    /// Ports of this host, and VLANs of a parent.
+    /// Connects this host's endpoints to VLANs of a parent device.
     Vlan,
-    /// Ports of this host and of other hosts, connected by VXLAN.
+    /// Connects endpoints on this host and on other hosts over VXLAN.
     Overlay,
 }
 
@@ -182,7 +181,7 @@ fn check_ipv6_mtu(fields: &mut Fields<'_>, network: &Network) {
     }
 }
 
-/// Rejects access rules and subnets on a VLAN trunk, because it carries several networks that each have their own.
+/// Rejects access rules and subnets on a trunk network: it carries several VLANs, so they belong on the per-VLAN networks.
 fn check_trunk(fields: &mut Fields<'_>, network: &Network) {
     if !network.is_trunk() {
         return;
@@ -212,8 +211,8 @@ fn read_anti_spoof(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
     explicit_value.unwrap_or(Keys::anti_spoof.default() && !is_trunk)
 }
 
-/// Reads `multicast_snooping`. Snooping is off on a network with a parent device, because that LAN has its own queriers, and multicast
-/// listeners that this host cannot query.
+/// Reads `multicast_snooping`. It is always off with a parent device, because that LAN has its own IGMP/MLD querier, and group members that
+/// heddle cannot query.
 fn read_multicast_snooping(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
     let explicit_value = fields.explicit(Keys::multicast_snooping);
     if parent.is_some() && explicit_value == Some(true) {
@@ -224,12 +223,12 @@ fn read_multicast_snooping(fields: &mut Fields<'_>, parent: Option<&Parent>) -> 
     explicit_value.unwrap_or(Keys::multicast_snooping.default() && parent.is_none())
 }
 
-/// Reads the subnets with their gateways and ranges. With a parent there is no default gateway,
-/// because another host on the LAN may have the first address.
+/// Reads the subnets with their gateways and allocation ranges. With a parent device, the gateway does not default to the first address,
+/// because another host on the LAN may use it.
 fn read_subnets(fields: &mut Fields<'_>) -> Vec<Subnet> {
     let mut prefixes: Vec<IpNet> = Vec::new();
     for (path, prefix) in fields.list_with_paths(Keys::subnets) {
-        if let Some(earlier) = prefixes.iter().find(|earlier| overlap(earlier, &prefix)) {
+        if let Some(earlier) = prefixes.iter().find(|earlier| prefixes_overlap(earlier, &prefix)) {
             let expected = format!("a prefix outside {earlier}, an earlier subnet of this network");
             fields.conflict_at(path, prefix, &expected);
         } else if prefixes.len() == MAX_SUBNETS {
@@ -251,7 +250,7 @@ fn read_subnets(fields: &mut Fields<'_>) -> Vec<Subnet> {
 /// Assigns each listed gateway to the subnet that contains it.
 fn read_gateways(fields: &mut Fields<'_>, subnets: &mut [Subnet], key: Key<IpAddr>, is_v4: bool) {
     let mut seen_prefixes = HashSet::new();
-    let family = if is_v4 { "v4" } else { "v6" };
+    let family_name = if is_v4 { "v4" } else { "v6" };
     for (path, address) in fields.list_with_paths(key) {
         let has_address = |subnet: &&mut Subnet| subnet.is_v4() == is_v4 && subnet.is_host(address);
         let (expected, advice) = match subnets.iter_mut().find(has_address) {
@@ -263,7 +262,7 @@ fn read_gateways(fields: &mut Fields<'_>, subnets: &mut [Subnet], key: Key<IpAdd
                 (format!("one gateway in {}", subnet.prefix), "specify one gateway per subnet")
             }
             None => (
-                format!("a host address in one of this network's {family} subnets"),
+                format!("a host address in one of this network's {family_name} subnets"),
                 "a subnet's first address, and in IPv4 its last, is not a host address",
             ),
         };

@@ -16,7 +16,7 @@ pub struct Overlay {
     pub unknown_neighbor: UnknownNeighbor,
     /// Whether all of its traffic between hosts is encrypted.
     pub encrypted: bool,
-    /// Whether the MTU is derived from the underlay's when the network is planned.
+    /// Whether `mtu` is `"auto"`, so that the planner derives it from the underlay's MTU.
     pub derives_mtu: bool,
 }
 
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!((inner_mtu(68, true, false), inner_mtu(68, false, true)), (None, None));
     }
 
-    /// The outer packet never exceeds the underlay's MTU, and would with one more inner byte.
+    /// The outer packet fits the underlay's MTU, and would not fit if the inner packet were one byte longer.
     #[test]
     fn encrypted_overlay_mtu_is_the_largest_that_fits_the_underlay() {
         for mtu in 300..=9001 {

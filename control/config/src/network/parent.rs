@@ -47,7 +47,7 @@ pub enum ParentKind {
     Bridge,
 }
 
-/// The frames of a parent that belong to a network.
+/// Selects which frames of a parent device belong to a network: untagged ones, one VLAN or a trunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Lan {
     /// Untagged and priority-tagged frames.

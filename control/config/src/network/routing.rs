@@ -16,7 +16,7 @@ pub type Routings = BTreeMap<String, Routing>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routing {
     /// The gateway modes of IPv4 and IPv6.
-    modes: [GatewayMode; 2],
+    gateway_modes: [GatewayMode; 2],
     masquerade: bool,
     snat: Vec<IpAddr>,
 }
@@ -46,14 +46,14 @@ keywords!(GatewayMode {
 const MODE_KEYS: [&str; 2] = [Keys::gateway_mode.spec.name, Keys::gateway_mode6.spec.name];
 
 impl Routing {
-    /// The routing of a network that sets none of these keys.
+    /// The default settings: gateway mode `nat`, with masquerading and no explicit SNAT address.
     pub const DEFAULT: Self =
-        Self { modes: [GatewayMode::Nat; 2], masquerade: true, snat: Vec::new() };
+        Self { gateway_modes: [GatewayMode::Nat; 2], masquerade: true, snat: Vec::new() };
 
     /// Checks the routing keys against the network's other keys.
     pub(super) fn validate(fields: &mut Fields<'_>, network: &Network) {
         let routing = Self::read(fields);
-        for (key, mode) in MODE_KEYS.into_iter().zip(routing.modes) {
+        for (key, mode) in MODE_KEYS.into_iter().zip(routing.gateway_modes) {
             let expected = match mode {
                 GatewayMode::Nat => continue,
                 _ if network.is_on_lan() => EXPECTED_NO_PARENT,
@@ -79,20 +79,20 @@ impl Routing {
         }
     }
 
-    /// Reads the routing keys of a table that [`Network::read`] accepts.
+    /// Reads the NAT and gateway mode keys of a network table that has already passed [`Network::read`].
     pub(crate) fn from_node(node: &Node) -> Self {
         Fields::read(node, Path::default(), &NETWORK, &mut Vec::new(), Self::read)
             .unwrap_or(Self::DEFAULT)
     }
 
-    /// Reads the routing keys of an API body that [`Network::from_json`] accepts.
+    /// Reads the NAT and gateway mode keys of an API body that has already passed [`Network::from_json`].
     pub fn from_json(json: serde_json::Value) -> Self {
         Self::from_node(&Node::from_json(json))
     }
 
     fn read(fields: &mut Fields<'_>) -> Self {
         Self {
-            modes: [fields.get(Keys::gateway_mode), fields.get(Keys::gateway_mode6)],
+            gateway_modes: [fields.get(Keys::gateway_mode), fields.get(Keys::gateway_mode6)],
             masquerade: fields.get(Keys::masquerade),
             snat: fields.list(Keys::snat),
         }
@@ -100,7 +100,7 @@ impl Routing {
 
     /// The gateway mode for IPv4 or IPv6.
     pub fn mode(&self, is_v4: bool) -> GatewayMode {
-        self.modes[usize::from(!is_v4)]
+        self.gateway_modes[usize::from(!is_v4)]
     }
 
     /// Whether the host translates the source of outgoing connections of an IP version.
@@ -113,10 +113,9 @@ impl Routing {
         self.snat.iter().copied().find(|address| address.is_ipv4() == is_v4)
     }
 
-    /// Adds the non-default keys to a network's body. Defaults are omitted because released
-    /// versions reject these keys.
+    /// Adds the non-default settings to a network's JSON. Defaults are omitted, because older versions of heddle reject these keys.
     pub fn add_to_json(&self, json: &mut serde_json::Value) {
-        for (key, mode) in MODE_KEYS.into_iter().zip(self.modes) {
+        for (key, mode) in MODE_KEYS.into_iter().zip(self.gateway_modes) {
             if mode != GatewayMode::Nat {
                 json[key] = mode.keyword().into();
             }

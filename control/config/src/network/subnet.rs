@@ -52,7 +52,7 @@ fn has_network_address(prefix: &IpNet) -> bool {
     prefix.max_prefix_len() - prefix.prefix_len() > 1
 }
 
-/// A unicast prefix.
+/// The format of a subnet: a prefix that overlaps no special-purpose block, such as loopback or multicast.
 pub(crate) const SUBNET: Format<IpNet> = Format::new(PREFIX.shape, |node| {
     let prefix = (PREFIX.parse)(node)?;
     match special_purpose_block(&prefix) {
@@ -78,7 +78,7 @@ impl Family {
 }
 
 /// Whether the prefixes share an address.
-pub(crate) fn overlap(a: &IpNet, b: &IpNet) -> bool {
+pub(crate) fn prefixes_overlap(a: &IpNet, b: &IpNet) -> bool {
     a.contains(b) || b.contains(a)
 }
 
@@ -92,7 +92,7 @@ fn special_purpose_block(prefix: &IpNet) -> Option<String> {
         ("fe80::/10", "link-local"),
         ("ff00::/8", "multicast"),
     ];
-    let overlaps = |block: &str| block.parse().is_ok_and(|block| overlap(&block, prefix));
+    let overlaps = |block: &str| block.parse().is_ok_and(|block| prefixes_overlap(&block, prefix));
     let (block, purpose) = special_blocks.into_iter().find(|(block, _)| overlaps(block))?;
     Some(format!("{block} ({purpose})"))
 }

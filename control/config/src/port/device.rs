@@ -44,7 +44,7 @@ pub(super) const NETNS: Format<Netns> = Format::new(
 );
 
 impl Device {
-    /// The value of the key `kind`.
+    /// The device's kind as it is written in the configuration, such as `tap` or `veth`.
     pub fn kind(&self) -> &'static str {
         let kind = match self {
             Self::Tap { .. } => DeviceKind::Tap,

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_codepoint_round_trips_by_name_or_number() {
+    fn every_dscp_value_round_trips_by_name_or_number() {
         let read = |json: serde_json::Value| parse(&Node::from_json(json));
         for number in 0..64 {
             let dscp = read(number.into()).unwrap().unwrap();

@@ -35,14 +35,14 @@ pub struct Rates {
     pub burst: Option<Size>,
 }
 
-/// Divides the byte rate to give the default burst size, which is 10 ms of traffic.
+/// The default burst is the per-second rate divided by this, which is 10 ms of traffic.
 const BURSTS_PER_SECOND: u64 = 100;
 /// Lower bound of the default burst in bytes: two GSO packets.
 const MIN_BURST_BYTES: u64 = 2 << 16;
 /// Lower bound of the burst in packets.
 const MIN_BURST_PACKETS: u64 = 64;
 
-/// Minimum rate in bits per second. Below it, a single packet would take seconds.
+/// The minimum rate limit in bits per second. At a lower rate, one packet would take seconds to pass.
 const MIN_BIT_RATE: u64 = 8_000;
 
 pub(crate) enum Rate {
@@ -56,12 +56,12 @@ keys! {
 
     /// Rate limit for each direction, in bits per second, packets per second or both. Excess packets
     /// are queued, and dropped if the delay would be long.
-    rate: Rate = list(&RATE);
+    rate: Rate = list(&RATE_FORMAT);
     /// Burst size. Defaults to 10ms of traffic at the rate limit, and at least 128KiB.
-    burst: Size = BURST;
+    burst: Size = BURST_FORMAT;
     /// Storm control: combined limit on the broadcast, multicast and unknown unicast packets that
     /// the endpoint sends. Defaults to 50000pps in overlays and to no limit elsewhere.
-    storm: PacketRate = STORM_RATE, json: text::optional(limits.storm);
+    storm: PacketRate = STORM_FORMAT, json: text::optional(limits.storm);
     /// Overrides `rate` and `burst` for packets that the endpoint sends.
     egress: Table = table(&RATES), json: limits.egress.to_json();
     /// Overrides `rate` and `burst` for packets that the endpoint receives.
@@ -73,13 +73,13 @@ keys! {
     struct RatesKeys for rates: Rates;
 
     /// Rate limit in bits per second, packets per second or both.
-    rate: Rate = list(&RATE),
+    rate: Rate = list(&RATE_FORMAT),
         json: [text::list(rates.bits), text::list(rates.packets)].concat();
     /// Burst size.
-    burst: Size = BURST, json: text::optional(rates.burst);
+    burst: Size = BURST_FORMAT, json: text::optional(rates.burst);
 }
 
-const RATE: Format<Rate> = Format::new(
+const RATE_FORMAT: Format<Rate> = Format::new(
     Shape::text(
         "a rate in bits or packets per second",
         "1Gbps",
@@ -88,12 +88,12 @@ const RATE: Format<Rate> = Format::new(
     parse_rate,
 );
 
-const BURST: Format<Size> = Format::new(SIZE, |node| {
+const BURST_FORMAT: Format<Size> = Format::new(SIZE, |node| {
     let (range, limits) = (Size(1)..=Size(u32::MAX.into()), "a size from 1B to 4294967295B");
     values::parse_in_range(node, "a size such as \"1MiB\"", range, limits)
 });
 
-const STORM_RATE: Format<PacketRate> = Format::new(
+const STORM_FORMAT: Format<PacketRate> = Format::new(
     Shape::text(
         "a rate in packets per second",
         "1000pps",
@@ -186,7 +186,7 @@ impl fmt::Display for Rates {
     }
 }
 
-/// Formats the limits as a suffix for an endpoint's one-line description; empty if there are no limits.
+/// Formats the limits as a suffix such as `, sends at most 1Gbps`; empty if there are none.
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(storm) = self.storm {

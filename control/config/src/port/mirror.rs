@@ -43,7 +43,7 @@ keys! {
 pub(super) const MIRROR_TO: Format<String> =
     Format::new(Shape::AnyOf(&[NAME.shape, Shape::Table(&MIRROR)]), NAME.parse);
 
-/// A filter and its source text.
+/// The format of a mirror's filter. It gives the parsed filter and its original text.
 const FILTER: Format<(Filter, String)> =
     Format::new(Shape::text("a packet filter", "tcp l4 port 80", "^[0-9A-Za-z:. ]*$"), |node| {
         let expected = "a `heddle capture` filter such as \"tcp l4 port 80\"";
@@ -53,7 +53,7 @@ const FILTER: Format<(Filter, String)> =
         Ok((filter.map_err(|error| ValueError::bad_value(expected, error.to_string()))?, text))
     });
 
-/// A snap length. A mirrored packet includes at least its Ethernet header.
+/// The format of a mirror's snap length, which must cover at least the Ethernet header.
 const SNAPLEN: Format<Size> = Format::new(SIZE, |node| {
     let range = Size(14)..=Size(u32::MAX.into());
     values::parse_in_range(node, "a size such as \"128B\"", range, "a size of at least 14B")

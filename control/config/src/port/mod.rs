@@ -36,11 +36,12 @@ pub struct Port {
     pub name: String,
     /// The port's device.
     pub device: Device,
-    /// The explicitly configured IP addresses. [Further ones](Self::is_given) may be allocated.
+    /// The explicitly configured IP addresses. heddle may allocate more: see [`Self::is_given`].
     pub addresses: Vec<Address>,
     /// Whether heddle allocates IP addresses for this port.
     pub allocate: bool,
-    /// Whether the explicit addresses are assigned even while quarantined, for external IPAM.
+    /// Whether explicit addresses are assigned even if they were recently released and are still quarantined; for callers with their own
+    /// IPAM.
     pub reuse: bool,
     /// The MAC address; `None` derives it from the IP address.
     pub mac: Option<MacAddr>,
@@ -96,8 +97,8 @@ impl Port {
         fields.is_valid().then_some(port)
     }
 
-    /// Whether heddle allocates addresses in addition to the explicit ones. It does not for a device whose container
-    /// engine has specified an address, because the engine would not configure others.
+    /// Whether heddle may allocate addresses in addition to the explicit ones. This is false if a container engine manages the device and
+    /// has specified an address, because the engine would not configure any others.
     pub fn takes_more(&self) -> bool {
         self.allocate && (self.addresses.is_empty() || !self.device.is_an_engines())
     }

@@ -13,7 +13,7 @@ use crate::network::Network;
 use crate::network::mac::default_mac;
 use crate::text;
 
-/// An endpoint on another host. `Display` gives its name in messages.
+/// An overlay endpoint on another host. `Display` formats it for error messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remote {
     /// The name of the remote endpoint's network.

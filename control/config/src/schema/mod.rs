@@ -1,5 +1,5 @@
-//! The untyped description of tables and keys. Error messages, the JSON schema, `heddle.toml(5)`
-//! and the manual's key tables are generated from it.
+//! Descriptions of configuration tables and keys, independent of their Rust types. Error messages, the JSON schema, `heddle.toml(5)` and
+//! the manual's key tables are generated from them.
 
 pub(crate) mod shape;
 mod suggest;
@@ -9,26 +9,26 @@ use serde_json::{Map, Value, json};
 use self::shape::Shape;
 pub(crate) use self::suggest::closest_match;
 
-/// The keys of a table.
+/// The schema of a configuration table: the keys that it accepts.
 #[derive(Debug)]
 pub struct Schema {
     /// The table's name in messages.
     pub(crate) title: &'static str,
     pub(crate) keys: &'static [KeySpec],
     /// Keys reserved for a later version, which this version rejects as not supported.
-    pub(crate) reserved: &'static [&'static str],
-    /// The scalar that a list may contain as shorthand for this table, such as `80` for a service port.
+    pub(crate) reserved_keys: &'static [&'static str],
+    /// The shape of a scalar that may replace this table in a list, such as `80` for a service port.
     pub(crate) short_form: Option<Shape>,
 }
 
-/// The part of a key's declaration that does not depend on its Rust type.
+/// A configuration key's name, shape, description and default, independent of its Rust type.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeySpec {
     pub(crate) name: &'static str,
     pub(crate) shape: Shape,
     /// The key's description: whole sentences, with Markdown links to pages of the manual.
-    pub(crate) markdown: &'static str,
-    /// Set if the key is required: the text that the missing-key error shows as the expected value.
+    pub(crate) doc_markdown: &'static str,
+    /// If the key is required, the text that the missing-key error shows after "expected".
     pub(crate) required: Option<&'static str>,
     /// The default value; `None` if there is none, or if it is computed from other keys.
     pub(crate) default: Option<fn() -> Value>,
@@ -38,11 +38,11 @@ pub(crate) struct KeySpec {
 
 impl Schema {
     pub(crate) const fn new(title: &'static str, keys: &'static [KeySpec]) -> Self {
-        Self { title, keys, reserved: &[], short_form: None }
+        Self { title, keys, reserved_keys: &[], short_form: None }
     }
 
-    pub(crate) const fn reserving(self, reserved: &'static [&'static str]) -> Self {
-        Self { reserved, ..self }
+    pub(crate) const fn reserving(self, reserved_keys: &'static [&'static str]) -> Self {
+        Self { reserved_keys, ..self }
     }
 
     pub(crate) const fn with_short_form(self, shape: Shape) -> Self {
@@ -80,7 +80,7 @@ impl Schema {
 
     /// The known key that `key` is probably a misspelling of.
     pub fn nearest(&self, key: &str) -> Option<&'static str> {
-        closest_match(key, self.names().chain(self.reserved.iter().copied()))
+        closest_match(key, self.names().chain(self.reserved_keys.iter().copied()))
     }
 
     /// The table as a JSON schema (2020-12, and draft 7 as well).
@@ -98,13 +98,13 @@ impl Schema {
 
 impl KeySpec {
     pub(crate) const fn new(name: &'static str, shape: Shape, markdown: &'static str) -> Self {
-        let markdown = markdown.trim_ascii();
-        Self { name, shape, markdown, required: None, default: None, needs_restart: false }
+        let doc_markdown = markdown.trim_ascii();
+        Self { name, shape, doc_markdown, required: None, default: None, needs_restart: false }
     }
 
     /// The description, with each link replaced by its text.
     pub(crate) fn description(&self) -> String {
-        let mut text = self.markdown.to_owned();
+        let mut text = self.doc_markdown.to_owned();
         while let Some((before, target)) = text.split_once("](")
             && let Some((before, label)) = before.rsplit_once('[')
             && let Some((_, after)) = target.split_once(')')

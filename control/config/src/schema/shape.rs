@@ -1,4 +1,4 @@
-//! The values that a key accepts, as far as a JSON schema can express it.
+//! Shapes: the type and range of a configuration key's value, as far as JSON Schema can express them.
 
 use std::fmt;
 

@@ -22,7 +22,7 @@ mod tests {
     use crate::{NETWORK, PORT};
 
     #[test]
-    fn typos_get_a_suggestion() {
+    fn misspelled_keys_get_the_nearest_key_as_a_suggestion() {
         assert_eq!(NETWORK.nearest("subnet"), Some("subnets"));
         assert_eq!(NETWORK.nearest("MTU"), Some("mtu"));
         assert_eq!(NETWORK.nearest("isloated"), Some("isolated"));

@@ -89,7 +89,7 @@ impl Backend {
 }
 
 impl State {
-    /// The value of the key `state`.
+    /// The state as it is written in the configuration, such as `draining`.
     pub const fn name(self) -> &'static str {
         self.keyword()
     }
@@ -101,7 +101,7 @@ impl BackendTarget {
         text.parse().unwrap_or_else(|_| Self::Endpoint(text.to_owned()))
     }
 
-    /// The port that overrides the service's.
+    /// The backend's own port, if it has one; it overrides the service's port.
     pub(crate) fn port(&self) -> Option<u16> {
         if let Self::Address(_, port) = self { *port } else { None }
     }

@@ -16,8 +16,9 @@ use crate::schema::shape::Shape;
 use crate::text;
 use crate::units::Interval;
 
-/// The range of idle and affinity timeouts, limited to what a conntrack entry can store.
-const TIMEOUTS: RangeInclusive<Interval> = Interval::from_secs(4)..=Interval::from_secs(60 * 3600);
+/// The valid range of idle and affinity timeouts, limited by what a conntrack entry can store.
+const TIMEOUT_RANGE: RangeInclusive<Interval> =
+    Interval::from_secs(4)..=Interval::from_secs(60 * 3600);
 
 /// How a service distributes and tracks connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
@@ -92,7 +93,7 @@ keys! {
 serialize_with!(Idle, IdleKeys::to_json);
 
 const IDLE_TIMEOUT: Format<Interval> = Format::new(DURATION, |node| {
-    values::parse_duration(node, "a duration such as \"2h\"", TIMEOUTS)
+    values::parse_duration(node, "a duration such as \"2h\"", TIMEOUT_RANGE)
 });
 
 impl BalancingPolicy {
@@ -131,7 +132,7 @@ impl FromStr for Affinity {
             // Three hours is the default timeout of Kubernetes' ClientIP session affinity.
             None if text == "client_ip" => Ok(Self(Some(Interval::from_secs(3 * 3600)))),
             Some(("client_ip", time)) => {
-                let timeout = time.parse().ok().filter(|time| TIMEOUTS.contains(time));
+                let timeout = time.parse().ok().filter(|time| TIMEOUT_RANGE.contains(time));
                 timeout.map(|time| Self(Some(time))).ok_or_else(error)
             }
             _ => Err(error()),

@@ -14,23 +14,24 @@ type BindAddress = Option<IpAddr>;
 /// Disjoint port ranges, keyed by their first port, each with its last port and the name of the service that owns it.
 type OwnedPortRanges = BTreeMap<u16, (u16, String)>;
 
-/// The published ports of listeners, with the names of their owners. Listeners without a fixed
-/// published port are ignored.
+/// An index of the published ports in use, with the service that owns each. Listeners without a fixed published port are ignored.
 #[derive(Debug, Clone, Default)]
 pub struct PortClaims {
-    scopes: BTreeMap<(u8, BindAddress), OwnedPortRanges>,
+    ranges_by_bind: BTreeMap<(u8, BindAddress), OwnedPortRanges>,
 }
 
 impl PortClaims {
-    /// A published port of `listener` that is already claimed, and its owner.
+    /// Returns one of `listener`'s published ports that is already in use, and the name of its owner.
     pub fn conflict(&self, listener: Listener) -> Option<(u16, &str)> {
         let ((protocol, scope), first, last) = claimed_range(listener)?;
         let overlap = |ranges| find_overlap(ranges, first, last);
         if let Some(address) = scope.filter(|address| !address.is_unspecified()) {
             let scopes = [None, Some(unspecified(address.is_ipv4())), scope].into_iter();
-            return scopes.filter_map(|key| self.scopes.get(&(protocol, key))).find_map(overlap);
+            return scopes
+                .filter_map(|key| self.ranges_by_bind.get(&(protocol, key)))
+                .find_map(overlap);
         }
-        let scopes = self.scopes.iter().filter(|((other_protocol, other_scope), _)| {
+        let scopes = self.ranges_by_bind.iter().filter(|((other_protocol, other_scope), _)| {
             *other_protocol == protocol && addresses_overlap(scope, *other_scope)
         });
         scopes.map(|(_, ranges)| ranges).find_map(overlap)
@@ -39,17 +40,17 @@ impl PortClaims {
     /// Claims the published ports of a listener that has no [conflict](Self::conflict).
     pub fn insert(&mut self, listener: Listener, owner: &str) {
         if let Some((key, first, last)) = claimed_range(listener) {
-            self.scopes.entry(key).or_default().insert(first, (last, owner.to_owned()));
+            self.ranges_by_bind.entry(key).or_default().insert(first, (last, owner.to_owned()));
         }
     }
 
     /// Releases the published ports of a listener that was inserted.
     pub fn remove(&mut self, listener: Listener) {
         let Some((key, first, _)) = claimed_range(listener) else { return };
-        let Some(ranges) = self.scopes.get_mut(&key) else { return };
+        let Some(ranges) = self.ranges_by_bind.get_mut(&key) else { return };
         ranges.remove(&first);
         if ranges.is_empty() {
-            self.scopes.remove(&key);
+            self.ranges_by_bind.remove(&key);
         }
     }
 }

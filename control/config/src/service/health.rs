@@ -75,7 +75,7 @@ keys! {
 
 serialize_with!(Health, HealthKeys::to_json);
 
-/// A check interval or timeout. Below 100 ms, a backend could not answer before the next check.
+/// The format of a health check's interval or timeout. The minimum of 100 ms gives a backend time to answer before the next check.
 const CHECK_DURATION: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_millis(100)..=Interval::from_secs(3600);
     values::parse_duration(node, "a duration such as \"2s\"", range)

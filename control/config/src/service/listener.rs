@@ -35,7 +35,7 @@ pub struct Published {
     pub port: Option<u16>,
     /// Whether the port is published only on hosts that have a backend, which forward only to their local backends.
     pub is_local: bool,
-    /// Whether Docker swarm publishes the port too. heddle then takes its traffic even if Docker Engine has bound the port.
+    /// Whether Docker swarm also publishes this port. heddle then receives the port's traffic even though Docker Engine has bound it.
     pub is_swarm: bool,
     /// The host address to publish on. `0.0.0.0` and `::` are all addresses of one IP version, and
     /// `None` is all addresses.
@@ -55,7 +55,7 @@ pub(crate) enum PublishMode {
 keywords!(PublishMode { "ingress" => Ingress, "host" => Host, "swarm" => Swarm });
 
 keys! {
-    pub(super) const LISTENER: "ports", with_short_form: SHORT_FORM;
+    pub(super) const LISTENER: "ports", with_short_form: PORT_SHORTHAND;
     struct ListenerKeys for listener: Listener;
 
     /// Port or port range of the service, and of each backend that does not specify its own first
@@ -74,7 +74,7 @@ keys! {
         json: listener.published.map(Published::mode);
 }
 
-const SHORT_FORM: Shape = Shape::AnyOf(&[
+const PORT_SHORTHAND: Shape = Shape::AnyOf(&[
     PORT_NUMBER.shape,
     Shape::text("a port as for `docker run -p`", "8080:80/tcp", "^[^ ]+$"),
 ]);
@@ -128,7 +128,7 @@ pub fn protocol_name(protocol: u8) -> &'static str {
 }
 
 impl Published {
-    /// The value of the key `mode`.
+    /// The publishing mode as it is written in the configuration: `ingress`, `host` or `swarm`.
     pub const fn mode(self) -> &'static str {
         let mode = match self {
             Self { is_local: true, .. } => PublishMode::Host,
@@ -138,7 +138,7 @@ impl Published {
         mode.keyword()
     }
 
-    /// Reads the keys `published` and `mode` of a listener whose own ports are `target`.
+    /// Reads a listener's `published` and `mode` keys. `target` is the service's port range, which `published` must match in length.
     fn read(fields: &mut Fields<'_>, protocol: u8, target: Option<PortRange>) -> Option<Self> {
         let mode = fields.explicit(ListenerKeys::mode);
         if !fields.has("published") && mode.is_some() {
@@ -180,24 +180,24 @@ impl Listener {
         target.map(|PortRange { first, count }| Self { port: first, protocol, published, count })
     }
 
-    /// The service's own ports.
+    /// The ports on which the service listens at its virtual IP addresses.
     pub fn ports(self) -> RangeInclusive<u16> {
         self.port..=self.range_from(self.port).last()
     }
 
-    /// The published ports, unless there are none or the port is not allocated yet.
+    /// The published host ports; `None` if the listener is not published or its port is not allocated yet.
     pub fn published_ports(self) -> Option<RangeInclusive<u16>> {
         let first = self.published?.port?;
         Some(first..=self.range_from(first).last())
     }
 
-    /// The value of the key `published`.
+    /// The host address and ports at which the listener is published, if it is.
     pub fn host_ports(self) -> Option<HostPorts> {
         let Published { port, address, .. } = self.published?;
         Some(HostPorts { address, ports: port.map(|first| self.range_from(first)) })
     }
 
-    /// The element of `ports` in an API body.
+    /// Serializes the listener as an element of a service's `ports` in an API body.
     pub fn to_json(self) -> Value {
         ListenerKeys::to_json(&self)
     }
@@ -213,7 +213,7 @@ impl fmt::Display for Listener {
     }
 }
 
-/// If `published` and `target` are ranges of different lengths, returns the text that the error shows as the expected value.
+/// If `published` and `target` have different numbers of ports, describes a valid `published` value for the error message.
 fn length_mismatch(target: PortRange, published: HostPorts) -> Option<String> {
     match (target.count, published.ports) {
         (1, None) => None,

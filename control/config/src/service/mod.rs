@@ -78,7 +78,7 @@ impl Service {
             fields.report_missing("ports", "the service's ports, such as [{ target = 80 }]");
         }
         let backends = fields.tables(Keys::backends, |_| Ok(None), Backend::read);
-        fields.limit_length("backends", backends.len(), MAX_BACKENDS, "");
+        fields.check_length("backends", backends.len(), MAX_BACKENDS, "");
         let drain = fields.get(Keys::drain);
         let health = fields.table(Keys::health, Health::read).flatten();
         let needs_port = health.as_ref().is_some_and(|health| health.port.is_none());
@@ -91,13 +91,13 @@ impl Service {
             .filter(|_| fields.values_are_valid())
     }
 
-    /// The service's name in messages.
+    /// Describes the service for error messages, including the host that defines it.
     pub fn title(&self) -> String {
         let host = self.host.as_ref().map_or(String::new(), |host| format!(" of host `{host}`"));
         format!("service `{}`{host}", self.name)
     }
 
-    /// Whether it has a published port.
+    /// Whether any of the service's ports is published on the host.
     pub fn is_published(&self) -> bool {
         self.ports.iter().any(|port| port.published.is_some())
     }
@@ -112,7 +112,7 @@ impl Service {
             && self.ports.iter().all(|port| port.published.is_some())
     }
 
-    /// Whether heddle chooses its virtual IP addresses.
+    /// Whether heddle allocates the service's virtual IP addresses.
     pub fn is_allocated(&self) -> bool {
         self.mode == Mode::Vip && self.vips.is_empty()
     }

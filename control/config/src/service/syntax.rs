@@ -112,7 +112,7 @@ impl FromStr for HostPorts {
 
     fn from_str(text: &str) -> Result<Self, PortSyntaxError> {
         let (address, ports) = match text.rsplit_once(':') {
-            Some((address, ports)) => (Some(bracketed_address(address)?), ports),
+            Some((address, ports)) => (Some(parse_bind_address(address)?), ports),
             None => (None, text),
         };
         Ok(Self { address, ports: if ports == "auto" { None } else { Some(ports.parse()?) } })
@@ -183,7 +183,7 @@ pub fn host_address(text: &str) -> Result<IpAddr, PortSyntaxError> {
     }
 }
 
-fn bracketed_address(text: &str) -> Result<IpAddr, PortSyntaxError> {
+fn parse_bind_address(text: &str) -> Result<IpAddr, PortSyntaxError> {
     match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(inner) => host_address(inner),
         None if text.contains(':') => Err(PortSyntaxError::Brackets),

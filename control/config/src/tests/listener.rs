@@ -67,7 +67,7 @@ fn invalid_published_ports_get_specific_errors() {
 }
 
 #[test]
-fn port_ranges_of_a_service_must_not_overlap_or_overflow_at_a_backend() {
+fn service_port_ranges_must_not_overlap_or_exceed_65535_at_a_backend() {
     let assert_error = |keys: &str, expected: &str| {
         let report = error_report(&[keys]).unwrap();
         assert!(report.contains(expected), "{report}");
@@ -82,7 +82,7 @@ fn port_ranges_of_a_service_must_not_overlap_or_overflow_at_a_backend() {
 }
 
 #[test]
-fn only_host_mode_listeners_on_different_addresses_share_a_port() {
+fn published_port_can_be_shared_only_in_host_mode_on_different_addresses() {
     let service_keys = |(published, mode): (&str, &str)| {
         format!("ports = [{{ target = 80, published = \"{published}\", mode = \"{mode}\" }}]")
     };
@@ -102,7 +102,7 @@ fn only_host_mode_listeners_on_different_addresses_share_a_port() {
 
 const HOST_ADDRESSES: [&str; 4] = ["127.0.0.1", "192.0.2.1", "::1", "2001:db8::1"];
 
-fn listener() -> impl Strategy<Value = Listener> {
+fn arbitrary_listener() -> impl Strategy<Value = Listener> {
     let addresses = [&HOST_ADDRESSES[..], &["", "0.0.0.0", "::"]].concat();
     let field_strategies =
         (1..40_u16, 1..8_u16, any::<bool>(), any::<bool>(), prop::sample::select(addresses));
@@ -123,20 +123,21 @@ fn occupied_sockets(listener: Listener) -> Vec<(u8, IpAddr, u16)> {
         Some(bind_address) if published.is_local => bind_address == *host,
         _ => true,
     };
-    let hosts = HOST_ADDRESSES.into_iter().map(|text| text.parse().unwrap()).filter(covers_address);
-    let ports = |host| listener.ports().map(move |port| (listener.protocol, host, port));
-    hosts.flat_map(ports).collect()
+    let host_ips =
+        HOST_ADDRESSES.into_iter().map(|text| text.parse().unwrap()).filter(covers_address);
+    let sockets_at = |host| listener.ports().map(move |port| (listener.protocol, host, port));
+    host_ips.flat_map(sockets_at).collect()
 }
 
 proptest! {
     #[test]
-    fn listeners_round_trip_through_json(listener in listener()) {
+    fn listeners_round_trip_through_json(listener in arbitrary_listener()) {
         prop_assert_eq!(read(&listener.to_json()), Ok(listener));
     }
 
     #[test]
     fn published_port_conflicts_match_a_brute_force_search(
-        steps in prop::collection::vec((listener(), any::<bool>()), 1..67),
+        steps in prop::collection::vec((arbitrary_listener(), any::<bool>()), 1..67),
     ) {
         let (mut claims, mut listeners) = (PortClaims::default(), Vec::new());
         for (listener, releases_oldest) in steps {

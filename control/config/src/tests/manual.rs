@@ -46,12 +46,12 @@ fn key_rows(schema: &Schema, prefix: &str) -> String {
         };
         let nested = key.shape.table().map(|nested| key_rows(nested, &format!("{name}.")));
         let nested = nested.unwrap_or_default();
-        format!("| `{name}` | {value} | {default} | {} |\n{nested}", key.markdown)
+        format!("| `{name}` | {value} | {default} | {} |\n{nested}", key.doc_markdown)
     };
     schema.keys.iter().map(row).collect()
 }
 
-/// A shorter form of the man page's description of `shape`.
+/// Describes the values that `shape` accepts, briefly enough for a table cell.
 fn accepted_values(shape: Shape) -> String {
     match shape {
         Shape::Boolean => "boolean".to_owned(),

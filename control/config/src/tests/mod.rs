@@ -30,7 +30,7 @@ pub(crate) fn network_body(keys: Value) -> Value {
 }
 
 /// The TOML of a bridge network (three lines), followed by `lines`.
-fn bridge(name: &str, lines: &str) -> String {
+fn bridge_toml(name: &str, lines: &str) -> String {
     format!("[[network]]\nname = \"{name}\"\ndriver = \"bridge\"\n{lines}\n")
 }
 
@@ -38,19 +38,19 @@ fn bridge(name: &str, lines: &str) -> String {
 const WEB: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
 /// The line, column, key and kind of each error in a configuration.
-fn problems(text: &str) -> Vec<(usize, usize, String, Kind)> {
+fn error_positions(text: &str) -> Vec<(usize, usize, String, Kind)> {
     let report = parse(text).expect_err("must be refused");
-    let summary = |problem: &Problem| {
+    let summarise = |problem: &Problem| {
         let place = problem.place.as_ref().unwrap();
         (place.line, place.column, problem.key.to_string(), problem.kind)
     };
-    report.problems.iter().map(summary).collect()
+    report.problems.iter().map(summarise).collect()
 }
 
 /// Asserts the position, key and kind of the configuration's only error, and returns it.
 #[track_caller]
 fn assert_rejected(text: &str, line: usize, column: usize, key: &str, kind: Kind) -> Problem {
-    assert_eq!(problems(text), [(line, column, key.to_owned(), kind)], "{text}");
+    assert_eq!(error_positions(text), [(line, column, key.to_owned(), kind)], "{text}");
     parse(text).unwrap_err().problems.remove(0)
 }
 
@@ -102,7 +102,7 @@ fn parses_host_network_and_port_keys() {
 }
 
 #[test]
-fn defaults_are_filled_in() {
+fn omitted_host_network_and_port_keys_get_their_defaults() {
     let text = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = \"10.1.0.0/16\"\nmtu = \"auto\"\n\
                 [[port]]\nnetwork = \"n\"\nname = \"p\"\nkind = \"tap\"\nnetns = \"/run/netns/p\"\n\
                 [[port]]\nnetwork = \"n\"\nname = \"q\"\nkind = \"handover\"\ndevice = \"q\"";
@@ -128,7 +128,7 @@ fn changed_host_settings_are_reported_as_needing_a_restart() {
 
 #[test]
 fn different_networks_may_use_the_same_addresses() {
-    let network = |name| bridge(name, "subnets = [\"10.0.0.0/24\"]");
+    let network = |name| bridge_toml(name, "subnets = [\"10.0.0.0/24\"]");
     let port = |name: &str, network: &str| {
         format!(
             "[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n\
@@ -140,7 +140,7 @@ fn different_networks_may_use_the_same_addresses() {
 }
 
 #[test]
-fn json_bodies_are_checked_like_the_file() {
+fn api_bodies_are_validated_like_the_configuration_file() {
     let body = json!({ "name": "n", "driver": "bridge", "subnet": ["10.0.0.0/24"], "mtu": 1.5 });
     let problems = Network::from_json(body).unwrap_err();
     let message: Vec<String> = problems.iter().map(Problem::to_string).collect();

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// A valid configuration of 25 lines, with extra keys in `[underlay]` (the first table), in the
-/// network `web`, and in the remote (the last table).
+/// A valid overlay configuration of 25 lines. The arguments are extra keys for `[underlay]` (the first table), the network `web` and the
+/// remote endpoint (the last table).
 fn overlay(underlay: &str, network: &str, remote: &str) -> String {
     format!(
         "[underlay]\ndevice = \"eth0\"\n{underlay}\n\
@@ -66,7 +66,7 @@ fn absent_underlay_and_overlay_keys_get_their_defaults() {
 }
 
 #[test]
-fn remote_mac_defaults_to_the_one_derived_on_its_host() {
+fn remote_endpoint_mac_defaults_to_one_derived_from_its_ip_address() {
     let mac_of = |remote: &str| {
         let config = parse(&overlay("", "", remote)).unwrap();
         config.remotes[0].station(&config.networks[0]).to_string()
@@ -109,7 +109,7 @@ fn invalid_underlay_and_overlay_values_are_rejected() {
 }
 
 /// A valid configuration of 25 lines with an encrypted network, and one `[[sa]]` for each of `sas`.
-fn encrypted(io: &str, sas: &[&str]) -> String {
+fn encrypted_toml(io: &str, sas: &[&str]) -> String {
     let sas = sas.iter().map(|lines| format!("\n[[sa]]\nkey_file = \"/k\"\n{lines}"));
     let io = format!("io = \"{io}\"");
     overlay(&io, "encrypted = true", &format!("{REMOTE}{}", sas.collect::<String>()))
@@ -120,17 +120,17 @@ const INBOUND_SA: &str = "peer = \"b\"\ndirection = \"in\"\nspi = 4098";
 
 #[test]
 fn static_sas_are_validated_and_required_in_both_directions() {
-    let config = parse(&encrypted("udp", &[OUTBOUND_SA, INBOUND_SA])).unwrap();
+    let config = parse(&encrypted_toml("udp", &[OUTBOUND_SA, INBOUND_SA])).unwrap();
     assert!(config.networks[0].is_encrypted());
     let [outbound, inbound] = &config.sas[..] else { panic!("two associations") };
     assert_eq!((outbound.spi.to_u32(), inbound.spi.to_u32()), (4097, 4098));
     assert_eq!((outbound.direction, outbound.esn, outbound.window), (Direction::Out, true, 1024));
     assert_eq!(outbound.cipher.to_string(), "aes-128-gcm");
-    let message = conflict_message(&encrypted("udp", &[OUTBOUND_SA]), 24, 8, "remote[0].peer");
+    let message = conflict_message(&encrypted_toml("udp", &[OUTBOUND_SA]), 24, 8, "remote[0].peer");
     assert!(message.contains("for both directions"), "{message}");
 
     let assert_invalid = |lines: &str, line, column, key: &str, kind| {
-        let text = encrypted("udp", &[OUTBOUND_SA, INBOUND_SA, lines]);
+        let text = encrypted_toml("udp", &[OUTBOUND_SA, INBOUND_SA, lines]);
         assert_rejected(&text, line, column, &format!("sa[2].{key}"), kind)
     };
     for (lines, line, column, key) in [
@@ -151,7 +151,7 @@ fn static_sas_are_validated_and_required_in_both_directions() {
     assert_invalid(&format!("{base_keys}window = 31"), 41, 10, "window", Kind::BadValue);
     assert_invalid(&format!("{base_keys}mode = \"beet\""), 41, 8, "mode", Kind::BadValue);
     let valid_keys = format!("{base_keys}window = 0\nesn = false\nudp_encap = false");
-    assert!(parse(&encrypted("af_xdp", &[OUTBOUND_SA, INBOUND_SA, &valid_keys])).is_ok());
+    assert!(parse(&encrypted_toml("af_xdp", &[OUTBOUND_SA, INBOUND_SA, &valid_keys])).is_ok());
 }
 
 #[test]
@@ -161,12 +161,12 @@ fn driver_specific_keys_are_rejected_with_other_drivers() {
         conflict_message(&overlay("", line, REMOTE), 15, 1, &key);
     }
     for line in ["vni = 1", "encrypted = true", "unknown_neighbor = \"drop\""] {
-        let text = bridge("n", line);
+        let text = bridge_toml("n", line);
         conflict_message(&text, 4, 1, &format!("network[0].{}", line.split(' ').next().unwrap()));
     }
     let text = "[[network]]\nname = \"n\"\ndriver = \"overlay\"";
     assert_eq!(conflict_message(text, 3, 10, "network[0].driver"), "an [underlay] for it");
-    // An invalid underlay is not also reported as missing.
+    // An invalid `[underlay]` gives one error, and no second one that says it is missing.
     let bad_underlay =
         format!("[underlay]\ndevice = 1\n{text}\n[[peer]]\nname = \"b\"\naddress = \"10.0.0.1\"");
     assert_rejected(&bad_underlay, 2, 10, "underlay.device", Kind::WrongType);
@@ -201,13 +201,15 @@ fn peer_names_and_addresses_must_not_conflict() {
         let table = format!("[[peer]]\nname = \"{name}\"\naddress = \"{address}\"");
         overlay("address = \"192.0.2.11\"", "", &format!("{REMOTE}\n{table}"))
     };
-    let name = |name: &str| conflict_message(&peer(name, "192.0.2.14"), 27, 8, "peer[2].name");
-    assert_eq!(name("b"), "a name that no other peer has");
-    assert!(name("eth0").contains("the underlay's device"));
-    let address = |address: &str| conflict_message(&peer("d", address), 28, 11, "peer[2].address");
-    assert_eq!(address("192.0.2.12"), "an address not used by peer `b`");
-    assert!(address("192.0.2.11").contains("this host's own"));
-    assert_eq!(address("2001:db8::1"), "an IPv4 address, to match [underlay]");
+    let name_error =
+        |name: &str| conflict_message(&peer(name, "192.0.2.14"), 27, 8, "peer[2].name");
+    assert_eq!(name_error("b"), "a name that no other peer has");
+    assert!(name_error("eth0").contains("the underlay's device"));
+    let address_error =
+        |address: &str| conflict_message(&peer("d", address), 28, 11, "peer[2].address");
+    assert_eq!(address_error("192.0.2.12"), "an address not used by peer `b`");
+    assert!(address_error("192.0.2.11").contains("this host's own"));
+    assert_eq!(address_error("2001:db8::1"), "an IPv4 address, to match [underlay]");
     let mixed_families = with_tables("[[peer]]\nname = \"d\"\naddress = \"2001:db8::1\"");
     let message = conflict_message(&mixed_families, 28, 11, "peer[2].address");
     assert_eq!(message, "an IPv4 address, to match peer `b`");
@@ -228,7 +230,7 @@ fn ports_and_parent_devices_must_not_reuse_the_name_of_a_peer_or_the_underlay() 
     assert!(message.contains("a peer"), "{message}");
     conflict_message(&port("eth0", "kind = \"memory\""), 27, 8, "port[1].name");
     conflict_message(&port("x", "kind = \"device\"\ndevice = \"eth0\""), 30, 10, "port[1].device");
-    let with_bridge = |lines| with_tables(&bridge("x", lines));
+    let with_bridge = |lines| with_tables(&bridge_toml("x", lines));
     conflict_message(&with_bridge("parent = \"b\""), 29, 10, "network[1].parent");
     assert!(parse(&with_bridge("parent = \"eth0\"")).is_ok());
     conflict_message(&with_bridge("parent = \"eth0\"\nio = \"af_xdp\""), 30, 6, "network[1].io");
@@ -239,14 +241,14 @@ fn remote_addresses_must_be_free_and_in_a_subnet() {
     let assert_invalid = |lines: &str, column, key: &str| {
         conflict_message(&overlay("", "", lines), 25, column, &format!("remote[0].{key}"))
     };
-    let address =
+    let address_error =
         |address: &str| assert_invalid(&format!("address = \"{address}\""), 11, "address");
-    assert!(address("10.0.8.70").contains("an address in a subnet of `web`"));
-    assert!(address("10.0.9.1").contains("the gateway's"));
-    assert!(address("10.0.9.9").contains("reserved"));
-    assert_eq!(address("10.0.9.2"), "an address not used by port `p`");
-    address("10.0.9.255");
-    address("10.0.9.70/25");
+    assert!(address_error("10.0.8.70").contains("an address in a subnet of `web`"));
+    assert!(address_error("10.0.9.1").contains("the gateway's"));
+    assert!(address_error("10.0.9.9").contains("reserved"));
+    assert_eq!(address_error("10.0.9.2"), "an address not used by port `p`");
+    address_error("10.0.9.255");
+    address_error("10.0.9.70/25");
     let mac_conflict = |mac: &str| assert_invalid(&format!("mac = \"{mac}\""), 7, "mac");
     assert_eq!(mac_conflict("02:00:00:00:00:02"), "a MAC address not used by port `p`");
     assert!(mac_conflict("02:42:0a:00:09:01").contains("the gateway's"));
@@ -276,9 +278,9 @@ fn remote_endpoints_must_refer_to_an_existing_peer_and_overlay() {
     assert_eq!(problem.advice, "did you mean `web`?");
     let problem = assert_rejected(&remote("web", "x"), 28, 8, "remote[1].peer", Kind::Conflict);
     assert_eq!((&*problem.expected, &*problem.advice), ("the name of a peer", "did you mean `b`?"));
-    let bridge_remote = remote("lan", "c") + "\n" + &bridge("lan", "");
+    let bridge_remote = remote("lan", "c") + "\n" + &bridge_toml("lan", "");
     assert_eq!(conflict_message(&bridge_remote, 27, 11, "remote[1].network"), "an overlay network");
-    // An invalid peer is not also reported as missing.
+    // An invalid peer gives one error, and no second one from the remote that refers to it.
     let text = remote("web", "c").replace("192.0.2.13", "192.0.2.12");
-    assert_eq!(problems(&text).len(), 1);
+    assert_eq!(error_positions(&text).len(), 1);
 }

@@ -6,7 +6,7 @@ use super::rejected::memory_port;
 use super::*;
 
 /// A network with the parent `eth1` and extra `lines`.
-fn with_parent(name: &str, driver: &str, lines: &str) -> String {
+fn parent_toml(name: &str, driver: &str, lines: &str) -> String {
     format!("[[network]]\nname = \"{name}\"\ndriver = \"{driver}\"\nparent = \"eth1\"\n{lines}\n")
 }
 
@@ -23,7 +23,7 @@ fn conflict_message(text: &str, key: &str) -> String {
 }
 
 #[test]
-fn parses_each_port_kind() {
+fn parses_the_device_of_each_kind_of_port() {
     let config = parse(FULL_CONFIG).unwrap();
     let (netns, name) = (Netns::Name("db".to_owned()), "eth0".to_owned());
     assert_eq!(config.ports[2].device, Device::Veth { netns, name, io: Io::AfXdp });
@@ -52,14 +52,14 @@ fn parses_untagged_vlan_and_trunk_parents() {
     assert_eq!(untagged.parent, parent("eth2", Io::Auto, Lan::Untagged).map(with_offload));
     // Anti-spoofing is off on a trunk, because the hosts behind it use their own addresses.
     assert!(lan10.anti_spoof && !trunked.anti_spoof && untagged.anti_spoof);
-    // On a LAN, heddle does not take the first address as its gateway.
+    // With a parent device, the gateway does not default to the subnet's first address.
     assert_eq!(lan10.subnets[0].gateway, None);
     assert_eq!(untagged.subnets[0].gateway, Some("192.168.57.11".parse().unwrap()));
     assert_eq!(untagged.subnets[1].gateway, None);
 }
 
 #[test]
-fn default_route_prefers_a_reserved_router_address_to_the_gateway() {
+fn default_route_uses_the_address_reserved_as_router_before_the_gateway() {
     let config = parse(FULL_CONFIG).unwrap();
     let next_hops = |network: usize| -> Vec<String> {
         config.networks[network].next_hops().map(|address| address.to_string()).collect()
@@ -79,25 +79,25 @@ fn default_route_prefers_a_reserved_router_address_to_the_gateway() {
 }
 
 #[test]
-fn keys_of_other_drivers_and_port_kinds_are_rejected() {
+fn keys_that_do_not_apply_to_the_driver_or_port_kind_are_rejected() {
     let assert_rejected =
         |text: &str, line, key: &str, kind| assert_rejected(text, line, 1, key, kind);
     for key in ["vlan = 10", "trunk = [10]", "native = 1"] {
         let name = key.split(' ').next().unwrap();
-        let text = with_parent("n", "bridge", key);
+        let text = parent_toml("n", "bridge", key);
         assert_rejected(&text, 5, &format!("network[0].{name}"), Kind::Conflict);
     }
-    assert_rejected(&with_parent("n", "vlan", ""), 1, "network[0].vlan", Kind::MissingKey);
-    let vlan_and_trunk = with_parent("n", "vlan", "vlan = 10\ntrunk = [20]");
+    assert_rejected(&parent_toml("n", "vlan", ""), 1, "network[0].vlan", Kind::MissingKey);
+    let vlan_and_trunk = parent_toml("n", "vlan", "vlan = 10\ntrunk = [20]");
     assert_rejected(&vlan_and_trunk, 6, "network[0].trunk", Kind::Conflict);
-    let vlan_and_native = with_parent("n", "vlan", "vlan = 10\nnative = 1");
+    let vlan_and_native = parent_toml("n", "vlan", "vlan = 10\nnative = 1");
     assert_rejected(&vlan_and_native, 6, "network[0].native", Kind::Conflict);
-    assert_rejected(&bridge("n", "io = \"auto\""), 4, "network[0].io", Kind::Conflict);
+    assert_rejected(&bridge_toml("n", "io = \"auto\""), 4, "network[0].io", Kind::Conflict);
     let without_parent = "[[network]]\nname = \"n\"\ndriver = \"vlan\"\nvlan = 10";
     assert_rejected(without_parent, 1, "network[0].parent", Kind::MissingKey);
     assert_rejected(&memory_port("io = \"auto\""), 10, "port[0].io", Kind::Conflict);
-    let tap = memory_port("netns = \"n\"\nio = \"af_xdp\"").replace("\"memory\"", "\"tap\"");
-    let problem = assert_rejected(&tap, 11, "port[0].io", Kind::Conflict);
+    let tap_toml = memory_port("netns = \"n\"\nio = \"af_xdp\"").replace("\"memory\"", "\"tap\"");
+    let problem = assert_rejected(&tap_toml, 11, "port[0].io", Kind::Conflict);
     assert_eq!(problem.expected, "`io` only for kind = \"veth\" or \"device\"");
     let veth = memory_port("").replace("\"memory\"", "\"veth\"");
     assert_rejected(&veth, 6, "port[0].netns", Kind::MissingKey);
@@ -108,7 +108,7 @@ fn keys_of_other_drivers_and_port_kinds_are_rejected() {
 #[test]
 fn invalid_vlan_ids_and_trunks_are_rejected() {
     let assert_invalid = |lines: &str, column, key: &str, kind| {
-        let text = with_parent("n", "vlan", lines);
+        let text = parent_toml("n", "vlan", lines);
         assert_rejected(&text, 5, column, &format!("network[0].{key}"), kind)
     };
     for vid in ["0", "4095", "-1", "65546"] {
@@ -123,17 +123,17 @@ fn invalid_vlan_ids_and_trunks_are_rejected() {
     assert_invalid("subnets = [\"10.0.0.0/24\"]\ntrunk = [10]", 11, "subnets", Kind::Conflict);
     assert_invalid("anti_spoof = true\ntrunk = [10]", 14, "anti_spoof", Kind::Conflict);
     let ids: Vec<String> = (1..=4094).map(|vid| vid.to_string()).collect();
-    let config = parse(&with_parent("n", "vlan", &format!("trunk = [{}]", ids.join(",")))).unwrap();
+    let config = parse(&parent_toml("n", "vlan", &format!("trunk = [{}]", ids.join(",")))).unwrap();
     assert_eq!(Network::from_json(config.networks[0].to_json()).as_ref(), Ok(&config.networks[0]));
 }
 
 #[test]
 fn networks_on_one_parent_must_use_different_vlans() {
-    let untagged = with_parent("house", "bridge", "");
+    let untagged = parent_toml("house", "bridge", "");
     let (vlan10, vlan1) =
-        (with_parent("ten", "vlan", "vlan = 10"), with_parent("one", "vlan", "vlan = 1"));
-    let trunk = with_parent("trunk", "vlan", "trunk = [10, 20]\nnative = 1");
-    let trunk2 = with_parent("same", "vlan", "trunk = [20]\nnative = 1");
+        (parent_toml("ten", "vlan", "vlan = 10"), parent_toml("one", "vlan", "vlan = 1"));
+    let trunk = parent_toml("trunk", "vlan", "trunk = [10, 20]\nnative = 1");
+    let trunk2 = parent_toml("same", "vlan", "trunk = [20]\nnative = 1");
     for networks in [[&untagged, &vlan10, &trunk, &trunk2], [&vlan1, &vlan10, &trunk2, &trunk]] {
         parse(&networks.map(String::as_str).concat()).unwrap();
     }
@@ -148,7 +148,7 @@ fn networks_on_one_parent_must_use_different_vlans() {
     assert_eq!(message, "a VLAN of eth1 not used by network `ten`");
     let message = conflict(&[&trunk, &trunk2.replace("native = 1", "native = 2")], "native");
     assert_eq!(message, "1, the native VLAN of eth1 set by network `trunk`");
-    // Two networks would own the native VLAN, in any order of definition.
+    // The untagged network and the VLAN 1 network conflict once a trunk makes VLAN 1 native, whichever is defined last.
     let message = conflict(&[&trunk, &vlan1, &untagged], "parent");
     assert!(message.contains("(set by `trunk`) belongs to network `one`"), "{message}");
     let message = conflict(&[&trunk, &untagged, &vlan1], "vlan");
@@ -159,7 +159,7 @@ fn networks_on_one_parent_must_use_different_vlans() {
 #[test]
 fn networks_on_one_parent_must_agree_on_the_io_backend() {
     let network = |vid: u16, io: &str| {
-        with_parent(&format!("n{vid}"), "vlan", &format!("vlan = {vid}\nio = \"{io}\""))
+        parent_toml(&format!("n{vid}"), "vlan", &format!("vlan = {vid}\nio = \"{io}\""))
     };
     let shared_parent = network(1, "auto") + &network(2, "af_xdp") + &network(3, "auto");
     parse(&(shared_parent.clone() + &network(4, "af_xdp"))).unwrap();
@@ -171,7 +171,7 @@ fn networks_on_one_parent_must_agree_on_the_io_backend() {
 
 #[test]
 fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
-    let lan = with_parent("lan", "bridge", "");
+    let lan = parent_toml("lan", "bridge", "");
     let port = |name: &str, lines: &str| {
         format!("[[port]]\nnetwork = \"lan\"\nname = \"{name}\"\nkind = \"device\"\n{lines}\n")
     };
@@ -188,7 +188,7 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
     assert_eq!(message, "a device not used by port `p` in heddle's namespace");
     let device_and_veth = port("p", "device = \"a\"\nnetns = \"n\"")
         + &port("q", "device = \"a\"\nnetns = \"n\"").replace("\"device\"", "\"veth\"");
-    assert_eq!(problems(&(lan.clone() + &device_and_veth)).len(), 1);
+    assert_eq!(error_positions(&(lan.clone() + &device_and_veth)).len(), 1);
 
     // The conflict is also detected if the network is added after the port, as happens at run time.
     let mut validator = ObjectValidator::default();
@@ -206,10 +206,10 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
 
 #[test]
 fn af_xdp_parent_device_rejects_trunks_and_networks_without_anti_spoofing() {
-    let xdp_network = with_parent("xdp", "vlan", "vlan = 10\nio = \"af_xdp\"");
-    let trunk = with_parent("trunk", "vlan", "trunk = [20]");
-    let no_anti_spoof = with_parent("open", "bridge", "anti_spoof = false");
-    parse(&(xdp_network.clone() + &with_parent("more", "vlan", "vlan = 11"))).unwrap();
+    let xdp_network = parent_toml("xdp", "vlan", "vlan = 10\nio = \"af_xdp\"");
+    let trunk = parent_toml("trunk", "vlan", "trunk = [20]");
+    let no_anti_spoof = parent_toml("open", "bridge", "anti_spoof = false");
+    parse(&(xdp_network.clone() + &parent_toml("more", "vlan", "vlan = 11"))).unwrap();
     parse(&(trunk.clone() + &no_anti_spoof)).unwrap();
     parse(&(xdp_network.replace("af_xdp", "af_packet") + &trunk + &no_anti_spoof)).unwrap();
     let needs_known_macs = "known MAC addresses only, since network `xdp` uses af_xdp on eth1";
@@ -239,7 +239,7 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
     let subnet = |number: u8| format!("subnets = [\"10.{number}.0.0/16\"]");
     let network = |number: u8, lines: &str| {
         let lines = format!("vlan = {number}\n{}\n{lines}", subnet(number));
-        with_parent(&format!("n{number}"), "vlan", &lines)
+        parent_toml(&format!("n{number}"), "vlan", &lines)
     };
     let ports = |count: usize| -> String {
         let port = |number: usize| {
@@ -275,14 +275,14 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
 
 #[test]
 fn ipvlan_and_named_bridges_reject_incompatible_keys() {
-    let ipvlan = |driver, lines: &str| with_parent("n", driver, &format!("ipvlan = true\n{lines}"));
+    let ipvlan = |driver, lines: &str| parent_toml("n", driver, &format!("ipvlan = true\n{lines}"));
     for (text, key) in [
-        (bridge("n", "ipvlan = true"), "ipvlan"),
+        (bridge_toml("n", "ipvlan = true"), "ipvlan"),
         (ipvlan("vlan", "trunk = [10]"), "ipvlan"),
         (ipvlan("bridge", "io = \"af_xdp\""), "io"),
         (ipvlan("bridge", "anti_spoof = false"), "anti_spoof"),
-        (bridge("n", "bridge = \"brnet\"\nparent = \"eth1\""), "parent"),
-        (with_parent("n", "vlan", "vlan = 10\nbridge = \"brnet\""), "bridge"),
+        (bridge_toml("n", "bridge = \"brnet\"\nparent = \"eth1\""), "parent"),
+        (parent_toml("n", "vlan", "vlan = 10\nbridge = \"brnet\""), "bridge"),
     ] {
         conflict_message(&text, &format!("network[0].{key}"));
     }

@@ -10,11 +10,11 @@ use crate::file::read_text;
 
 /// An otherwise valid configuration with `lines` in its first network, starting at line 4.
 fn network(lines: &str) -> String {
-    bridge("web", lines) + &bridge("other", "subnets = [\"10.7.0.0/24\"]")
+    bridge_toml("web", lines) + &bridge_toml("other", "subnets = [\"10.7.0.0/24\"]")
 }
 
 /// An otherwise valid configuration with `lines` in a port, starting at line 9.
-fn port(lines: &str) -> String {
+fn port_toml(lines: &str) -> String {
     format!(
         "[[network]]\nname = \"web\"\ndriver = \"bridge\"\n\
          subnets = [\"10.0.9.0/24\", \"fd00:9::/64\"]\nreserved = {{ r = \"10.0.9.9\" }}\n\
@@ -24,7 +24,7 @@ fn port(lines: &str) -> String {
 
 /// An otherwise valid configuration with `lines` in an in-memory port, starting at line 10.
 pub(super) fn memory_port(lines: &str) -> String {
-    port(&format!("kind = \"memory\"\n{lines}"))
+    port_toml(&format!("kind = \"memory\"\n{lines}"))
 }
 
 #[test]
@@ -56,7 +56,7 @@ error: network[0].mtu_: unknown key
 }
 
 #[test]
-fn reserved_keys_are_reported_as_unsupported() {
+fn keys_reserved_for_later_versions_are_reported_as_unsupported() {
     let problem = assert_rejected("[dns]\nttl = \"5s\"", 1, 2, "dns", Kind::NotSupported);
     assert!(problem.to_string().contains("not supported by this version"));
 }
@@ -80,7 +80,7 @@ fn wrong_types_units_and_ranges_are_rejected() {
     assert_invalid("ageing = \"0s\"", 10, "ageing", Kind::BadValue);
     assert_invalid("mac_limit = 0", 13, "mac_limit", Kind::BadValue);
     assert_invalid("multicast_snooping = 1", 22, "multicast_snooping", Kind::WrongType);
-    let text = bridge("n", "parent = \"eth1\"\nmulticast_snooping = true");
+    let text = bridge_toml("n", "parent = \"eth1\"\nmulticast_snooping = true");
     assert_rejected(&text, 5, 22, "network[0].multicast_snooping", Kind::Conflict);
     assert_invalid("reserved = [\"10.0.0.1\"]", 12, "reserved", Kind::WrongType);
     let problem = assert_invalid("ageing = \"300\"", 10, "ageing", Kind::BadValue);
@@ -103,19 +103,19 @@ fn gateways_ranges_and_reservations_must_fit_the_subnets() {
         assert_rejected(&network(lines), line, column, &format!("network[0].{key}"), Kind::Conflict)
     };
     reject("subnets = [\"10.0.0.0/16\", \"10.0.9.0/24\"]", 4, 27, "subnets[1]");
-    let keys = |line: &str| format!("subnets = [\"10.0.9.0/24\", \"fd00::/64\"]\n{line}");
-    reject(&keys("gateway = \"10.0.8.1\""), 5, 11, "gateway");
-    reject(&keys("gateway = \"10.0.9.0\""), 5, 11, "gateway");
-    reject(&keys("gateway = \"10.0.9.255\""), 5, 11, "gateway");
-    reject(&keys("gateway = \"fd00::1\""), 5, 11, "gateway");
-    reject(&keys("gateway = [\"10.0.9.1\", \"10.0.9.2\"]"), 5, 24, "gateway[1]");
-    reject(&keys("gateway6 = \"fd00::\""), 5, 12, "gateway6");
-    reject(&keys("ip_range = \"10.0.8.0/26\""), 5, 12, "ip_range");
-    reject(&keys("ip_range = \"10.0.0.0/16\""), 5, 12, "ip_range");
-    reject(&keys("reserved = { a = \"10.0.9.1\" }"), 5, 18, "reserved.a");
-    reject(&keys("reserved = { a = \"10.0.8.1\" }"), 5, 18, "reserved.a");
-    reject(&keys("reserved = { a = \"10.0.9.3\", b = \"10.0.9.3\" }"), 5, 34, "reserved.b");
-    reject(&keys("mtu = 1279"), 5, 7, "mtu");
+    let with_subnets = |line: &str| format!("subnets = [\"10.0.9.0/24\", \"fd00::/64\"]\n{line}");
+    reject(&with_subnets("gateway = \"10.0.8.1\""), 5, 11, "gateway");
+    reject(&with_subnets("gateway = \"10.0.9.0\""), 5, 11, "gateway");
+    reject(&with_subnets("gateway = \"10.0.9.255\""), 5, 11, "gateway");
+    reject(&with_subnets("gateway = \"fd00::1\""), 5, 11, "gateway");
+    reject(&with_subnets("gateway = [\"10.0.9.1\", \"10.0.9.2\"]"), 5, 24, "gateway[1]");
+    reject(&with_subnets("gateway6 = \"fd00::\""), 5, 12, "gateway6");
+    reject(&with_subnets("ip_range = \"10.0.8.0/26\""), 5, 12, "ip_range");
+    reject(&with_subnets("ip_range = \"10.0.0.0/16\""), 5, 12, "ip_range");
+    reject(&with_subnets("reserved = { a = \"10.0.9.1\" }"), 5, 18, "reserved.a");
+    reject(&with_subnets("reserved = { a = \"10.0.8.1\" }"), 5, 18, "reserved.a");
+    reject(&with_subnets("reserved = { a = \"10.0.9.3\", b = \"10.0.9.3\" }"), 5, 34, "reserved.b");
+    reject(&with_subnets("mtu = 1279"), 5, 7, "mtu");
 }
 
 #[test]
@@ -123,8 +123,9 @@ fn invalid_port_values_are_rejected() {
     let assert_invalid = |line: &str, column, key: &str, kind| {
         assert_rejected(&memory_port(line), 10, column, &format!("port[0].{key}"), kind)
     };
-    let ipv4 = ["10.0.8.1", "10.0.9.1/24", "10.0.9.0", "10.0.9.255", "10.0.9.9", "10.0.9.7/25"];
-    for value in ipv4.into_iter().chain(["fd00:9::", "fd00:9::1/64", "fd00:8::2"]) {
+    let bad_ipv4s =
+        ["10.0.8.1", "10.0.9.1/24", "10.0.9.0", "10.0.9.255", "10.0.9.9", "10.0.9.7/25"];
+    for value in bad_ipv4s.into_iter().chain(["fd00:9::", "fd00:9::1/64", "fd00:8::2"]) {
         assert_invalid(&format!("address = \"{value}\""), 11, "address", Kind::Conflict);
     }
     assert_invalid("address = \"10.0.9\"", 11, "address", Kind::BadValue);
@@ -146,10 +147,11 @@ fn invalid_port_values_are_rejected() {
     assert_invalid(without_unit, 31, "limits.egress.burst", Kind::WrongType);
     let duplicates = "limits = { rate = [\"1Gbps\", \"67kpps\", \"2Gbps\"] }";
     assert_invalid(duplicates, 39, "limits.rate[2]", Kind::Conflict);
-    let problem = assert_rejected(&port("kind = \"tap\""), 6, 1, "port[0].netns", Kind::MissingKey);
+    let problem =
+        assert_rejected(&port_toml("kind = \"tap\""), 6, 1, "port[0].netns", Kind::MissingKey);
     assert!(problem.advice.contains("add `netns`"));
     for device in ["", "sixteen-bytes-xx", "a/b", "..", "a b"] {
-        let text = port(&format!("kind = \"tap\"\nnetns = \"n\"\ndevice = \"{device}\""));
+        let text = port_toml(&format!("kind = \"tap\"\nnetns = \"n\"\ndevice = \"{device}\""));
         assert_rejected(&text, 11, 10, "port[0].device", Kind::BadValue);
     }
 }
@@ -158,10 +160,11 @@ fn invalid_port_values_are_rejected() {
 fn duplicate_names_addresses_and_devices_are_rejected() {
     let problems_of_two = |first_keys: &str, second_keys: &str| {
         let second_port = format!("\n[[port]]\nnetwork = \"web\"\n{second_keys}");
-        problems(&(port(first_keys) + &second_port))
+        error_positions(&(port_toml(first_keys) + &second_port))
     };
-    let tap = "kind = \"tap\"\nnetns = \"n\"\naddress = \"10.0.9.2\"\nmac = \"02:00:00:00:00:01\"";
-    let errors = problems_of_two(tap, &format!("name = \"p\"\n{tap}"));
+    let tap_keys =
+        "kind = \"tap\"\nnetns = \"n\"\naddress = \"10.0.9.2\"\nmac = \"02:00:00:00:00:01\"";
+    let errors = problems_of_two(tap_keys, &format!("name = \"p\"\n{tap_keys}"));
     let keys: Vec<&str> = errors.iter().map(|(_, _, key, _)| &**key).collect();
     // Without a `device` key, the error points at the port's table.
     assert_eq!(keys, ["port[1].device", "port[1].name", "port[1].address", "port[1].mac"]);
@@ -171,17 +174,17 @@ fn duplicate_names_addresses_and_devices_are_rejected() {
 
 #[test]
 fn unknown_network_name_gets_a_suggestion() {
-    let text = port("kind = \"memory\"").replace("network = \"web\"", "network = \"wed\"");
+    let text = port_toml("kind = \"memory\"").replace("network = \"web\"", "network = \"wed\"");
     let problem = assert_rejected(&text, 8, 11, "port[0].network", Kind::Conflict);
     assert_eq!(problem.advice, "did you mean `web`?");
-    // An invalid network causes no errors for its ports.
-    let text = port("kind = \"memory\"").replace("[\"10.0.9.0/24\"", "[\"10.0.9.0/33\"");
-    assert!(problems(&text).iter().all(|(_, _, key, _)| key.starts_with("network[0]")));
+    // An invalid network causes no follow-up errors in the ports that refer to it.
+    let text = port_toml("kind = \"memory\"").replace("[\"10.0.9.0/24\"", "[\"10.0.9.0/33\"");
+    assert!(error_positions(&text).iter().all(|(_, _, key, _)| key.starts_with("network[0]")));
 }
 
 #[test]
 fn toml_syntax_errors_have_positions() {
-    let errors = problems("[host]\nname = \"a\nmemory = 1 1\n[host]\n");
+    let errors = error_positions("[host]\nname = \"a\nmemory = 1 1\n[host]\n");
     assert!(errors.iter().all(|(.., kind)| *kind == Kind::Syntax), "{errors:?}");
     assert!(errors.len() >= 2 && errors[0].0 == 2, "{errors:?}");
     assert_rejected("[host]\nname = \"a\"\nname = \"b\"", 3, 1, "", Kind::Syntax);
@@ -208,7 +211,7 @@ fn error_count_and_file_size_are_bounded() {
 }
 
 #[test]
-fn loading_waits_until_the_file_is_no_longer_written() {
+fn config_file_is_read_only_after_writes_to_it_have_stopped() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("heddle.toml");
     let mut file = std::fs::File::create(&path).unwrap();

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// One change to a text.
+/// One random edit of a configuration text.
 #[derive(Debug, Clone)]
 enum Mutation {
     /// Inserts a fragment at a character offset.
@@ -68,7 +68,7 @@ fn mutate(text: String, mutation: &Mutation) -> String {
     lines.join("\n")
 }
 
-/// Parses a text, and checks the round trips of its objects or the positions of its errors.
+/// Parses `text`. If it is valid, checks that its objects round-trip through JSON; otherwise, that each error points at a line of the text.
 fn parse_and_check(text: &str) -> Result<(), TestCaseError> {
     match parse(text) {
         Ok(config) => {
@@ -126,12 +126,12 @@ proptest! {
 
 #[test]
 fn syntax_errors_are_collected_up_to_a_limit() {
-    let errors = |text: String| {
+    let first_line_and_count = |text: String| {
         let report = parse(&text).unwrap_err();
         (report.problems[0].place.as_ref().unwrap().line, report.problems.len() + report.omitted)
     };
-    assert_eq!(errors("= =\n".repeat(4 << 20)), (1, 1000));
+    assert_eq!(first_line_and_count("= =\n".repeat(4 << 20)), (1, 1000));
     let comments = "# a comment\n".repeat(10_000);
-    assert_eq!(errors(comments.clone() + &"= =\n".repeat(100_000)), (10_001, 1000));
-    assert_eq!(errors(format!("{comments}a\n{comments}")), (10_001, 1));
+    assert_eq!(first_line_and_count(comments.clone() + &"= =\n".repeat(100_000)), (10_001, 1000));
+    assert_eq!(first_line_and_count(format!("{comments}a\n{comments}")), (10_001, 1));
 }

@@ -128,12 +128,12 @@ static VALIDATOR: LazyLock<Validator> = LazyLock::new(|| {
     jsonschema::draft7::new(&schema).unwrap()
 });
 
-fn examples() -> [Value; 2] {
+fn example_configs() -> [Value; 2] {
     [FULL_CONFIG, EXTRA_KEYS_CONFIG].map(|text| toml::from_str(text).unwrap())
 }
 
 /// The key, kind and "expected" text of each error that the reader reports.
-fn problems(document: &Value) -> Vec<(String, Kind, String)> {
+fn parser_errors(document: &Value) -> Vec<(String, Kind, String)> {
     let mut problems = Vec::new();
     read_config(&Node::from_json(document.clone()), &mut problems);
     problems.into_iter().map(|p| (p.key.to_string(), p.kind, p.expected)).collect()
@@ -177,37 +177,39 @@ fn all_descriptions(keys: &'static [KeySpec]) -> Vec<*const str> {
         Shape::Table(schema) | Shape::Tables(schema) => all_descriptions(schema.keys),
         _ => Vec::new(),
     };
-    keys.iter().flat_map(|key| child(key).into_iter().chain([key.markdown as *const str])).collect()
+    keys.iter()
+        .flat_map(|key| child(key).into_iter().chain([key.doc_markdown as *const str]))
+        .collect()
 }
 
 #[test]
 fn example_configurations_cover_every_setting_and_are_valid() {
     let mut missing_keys = all_descriptions(ROOT.keys);
-    for example in examples() {
-        assert_eq!(problems(&example), []);
+    for example in example_configs() {
+        assert_eq!(parser_errors(&example), []);
         let errors: Vec<String> = VALIDATOR.iter_errors(&example).map(|e| e.to_string()).collect();
         assert_eq!(errors, [""; 0]);
         let example_keys = collect_keys(ROOT.keys, &example, "");
         missing_keys.retain(|markdown| {
-            !example_keys.iter().any(|(key, _)| std::ptr::eq(key.markdown, *markdown))
+            !example_keys.iter().any(|(key, _)| std::ptr::eq(key.doc_markdown, *markdown))
         });
     }
     assert_eq!(missing_keys.len(), 0, "keys without an example");
 }
 
-/// The parser and the JSON schema both reject values of the wrong type, which shows that each key is read. The parser
-/// accepts the schema's keywords, range limits and examples.
+/// Both the parser and the JSON schema must reject values of the wrong type, which proves that the parser reads every key. The parser must
+/// accept the schema's keywords, range limits and examples.
 #[test]
 fn config_parser_and_json_schema_accept_the_same_values_for_each_setting() {
     let wrong_type_values = json!([1.5, null, true, -1, "\u{1}", [[]], { "\u{1}": 1.5 }]);
-    for example in examples() {
+    for example in example_configs() {
         for (key, pointer) in collect_keys(ROOT.keys, &example, "") {
             let mut rejection_count = 0;
             for value in wrong_type_values.as_array().unwrap() {
                 let document = with_value(&example, &pointer, value.clone());
                 let is_type_error =
                     |kind: &Kind| matches!(kind, Kind::WrongType | Kind::UnknownKey);
-                let (problems, case) = (problems(&document), format!("{pointer} = {value}"));
+                let (problems, case) = (parser_errors(&document), format!("{pointer} = {value}"));
                 let reader_rejects = problems.iter().any(|(_, kind, _)| is_type_error(kind));
                 match VALIDATOR.is_valid(&document) {
                     true => assert!(!reader_rejects, "only the reader refuses {case}"),
@@ -224,7 +226,7 @@ fn config_parser_and_json_schema_accept_the_same_values_for_each_setting() {
 fn assert_values_agree(example: &Value, shape: Shape, pointer: &str) {
     let value_error = |value: Value| {
         let is_value_error = |kind: &Kind| matches!(kind, Kind::BadValue | Kind::WrongType);
-        let mut problems = problems(&with_value(example, pointer, value)).into_iter();
+        let mut problems = parser_errors(&with_value(example, pointer, value)).into_iter();
         problems.find(|(_, kind, _)| is_value_error(kind)).map(|(_, _, expected)| expected)
     };
     match shape {
@@ -253,21 +255,21 @@ fn assert_values_agree(example: &Value, shape: Shape, pointer: &str) {
     }
 }
 
-/// In at least one example, omitting a key has the same effect as writing its default.
+/// For each key with a default, omitting the key must equal writing the default in at least one example configuration.
 #[test]
 fn omitted_keys_equal_their_documented_defaults() {
-    let config = |document: &Value| {
+    let parse_config = |document: &Value| {
         let mut problems = Vec::new();
         let config = read_config(&Node::from_json(document.clone()), &mut problems);
         problems.is_empty().then_some(config)
     };
     let mut mismatches: Vec<&KeySpec> = Vec::new();
     let mut verified_keys = Vec::new();
-    for example in examples() {
+    for example in example_configs() {
         for (key, pointer) in collect_keys(ROOT.keys, &example, "") {
             let Some(default) = key.default else { continue };
-            let with_default = config(&with_value(&example, &pointer, default()));
-            let without_value = config(&without_key(&example, &pointer));
+            let with_default = parse_config(&with_value(&example, &pointer, default()));
+            let without_value = parse_config(&without_key(&example, &pointer));
             let is_equivalent = with_default.is_some() && with_default == without_value;
             if is_equivalent { verified_keys.push(key) } else { mismatches.push(key) }
         }
@@ -276,21 +278,21 @@ fn omitted_keys_equal_their_documented_defaults() {
     assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 
-/// Covers the manual's examples and the fuzz corpus. Conflicts are ignored, since examples are
-/// partial.
+/// Checks the TOML blocks in the docs and the fuzz corpus. Conflicts between objects are ignored, because many examples are fragments.
 #[test]
-fn schema_accepts_the_examples_in_the_repository() {
+fn json_schema_accepts_the_examples_in_the_docs_and_fuzz_corpus() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     let pages = fs::read_dir(format!("{root}/docs")).unwrap().map(|page| page.unwrap().path());
-    let pages = pages.chain([format!("{root}/README.md").into()]);
-    let texts: String = pages.map(|page| fs::read_to_string(page).unwrap()).collect();
-    let blocks = texts.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let all_pages = pages.chain([format!("{root}/README.md").into()]);
+    let texts: String = all_pages.map(|page| fs::read_to_string(page).unwrap()).collect();
+    let toml_blocks = texts.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
     let corpus = fs::read_dir(format!("{root}/fuzz/corpus/config")).unwrap();
     let corpus = corpus.filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
     let mut valid_count = 0;
-    for text in blocks.map(str::to_owned).chain(corpus) {
+    for text in toml_blocks.map(str::to_owned).chain(corpus) {
         let Ok(document) = toml::from_str::<Value>(&text) else { continue };
-        let is_refused = problems(&document).iter().any(|(_, kind, _)| *kind != Kind::Conflict);
+        let is_refused =
+            parser_errors(&document).iter().any(|(_, kind, _)| *kind != Kind::Conflict);
         assert!(is_refused || VALIDATOR.is_valid(&document), "{text}");
         valid_count += usize::from(!is_refused);
     }

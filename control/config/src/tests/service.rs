@@ -10,7 +10,7 @@ fn service(extra: &str) -> String {
     format!("{WEB}[[service]]\nname = \"a\"\nnetwork = \"web\"\n{extra}\n")
 }
 
-const PORTS: &str = "ports = [{ target = 80 }]";
+const PORT_80: &str = "ports = [{ target = 80 }]";
 
 #[test]
 fn parses_vip_ports_backends_and_drain() {
@@ -51,17 +51,17 @@ fn service_vip_network_and_name_are_validated() {
         ("10.0.9.255", "a host address"),
         ("10.0.8.2", "in a subnet of `web`"),
     ] {
-        let text = service(&format!("vip = \"{vip}\"\n{PORTS}"));
+        let text = service(&format!("vip = \"{vip}\"\n{PORT_80}"));
         let problem = assert_rejected(&text, 8, 7, "service[0].vip", Kind::Conflict);
         assert!(problem.expected.contains(expected), "{problem}");
     }
-    let text = service(&format!("vip = \"10.0.9.2\"\n{PORTS}"));
+    let text = service(&format!("vip = \"10.0.9.2\"\n{PORT_80}"));
     let isolated_network = text.replace("driver", "isolated = true\ndriver");
     assert_rejected(&isolated_network, 8, 11, "service[0].network", Kind::Conflict);
     let unknown_network = text.replace("network = \"web\"", "network = \"lan\"");
     assert_rejected(&unknown_network, 7, 11, "service[0].network", Kind::Conflict);
     let duplicate_name =
-        format!("{text}{}", &service(&format!("vip = \"10.0.9.3\"\n{PORTS}"))[WEB.len()..]);
+        format!("{text}{}", &service(&format!("vip = \"10.0.9.3\"\n{PORT_80}"))[WEB.len()..]);
     assert_rejected(&duplicate_name, 11, 8, "service[1].name", Kind::Conflict);
 }
 
@@ -69,7 +69,7 @@ fn service_vip_network_and_name_are_validated() {
 fn service_requires_ports_and_each_backend_either_an_endpoint_or_an_address() {
     assert_rejected(&service("vip = \"10.0.9.2\""), 5, 1, "service[0].ports", Kind::MissingKey);
     let text =
-        |backend: &str| service(&format!("vip = \"10.0.9.2\"\n{PORTS}\nbackends = [{backend}]"));
+        |backend: &str| service(&format!("vip = \"10.0.9.2\"\n{PORT_80}\nbackends = [{backend}]"));
     assert_rejected(&text("{}"), 10, 13, "service[0].backends[0].endpoint", Kind::MissingKey);
     let two_targets = text("{ endpoint = \"b\", address = \"10.0.9.3\" }");
     assert_rejected(&two_targets, 10, 31, "service[0].backends[0].address", Kind::Conflict);
@@ -92,15 +92,15 @@ fn a_dns_round_robin_service_needs_a_port_only_for_its_health_check() {
 }
 
 #[test]
-fn vip_is_allocated_except_with_dnsrr_or_on_overlays() {
-    let parse_with = |extra: &str| parse(&service(&format!("{PORTS}\n{extra}"))).unwrap();
+fn vip_is_auto_allocated_except_with_dns_round_robin_or_on_overlays() {
+    let parse_with = |extra: &str| parse(&service(&format!("{PORT_80}\n{extra}"))).unwrap();
     assert!(parse_with("").services[0].is_allocated());
     let dnsrr = parse_with("mode = \"dnsrr\"");
     assert!(!dnsrr.services[0].is_allocated());
-    let dnsrr_with_vip = service(&format!("{PORTS}\nmode = \"dnsrr\"\nvip = \"10.0.9.2\""));
+    let dnsrr_with_vip = service(&format!("{PORT_80}\nmode = \"dnsrr\"\nvip = \"10.0.9.2\""));
     assert_rejected(&dnsrr_with_vip, 10, 1, "service[0].vip", Kind::Conflict);
-    // Without a gateway, nothing answers ARP for the VIP. On an overlay, each host would allocate a different VIP.
-    let text = service(PORTS);
+    // A VIP needs a gateway to answer ARP for it. On an overlay it must be explicit, because each host would allocate a different one.
+    let text = service(PORT_80);
     let no_subnets = text.replace("subnets = [\"10.0.9.0/24\"]\n", "");
     assert_rejected(&no_subnets, 6, 11, "service[0].network", Kind::Conflict);
     let overlay = text.replace("bridge", "overlay");
@@ -111,7 +111,7 @@ fn vip_is_allocated_except_with_dnsrr_or_on_overlays() {
 
 #[test]
 fn health_check_keys_have_defaults_and_reject_invalid_values() {
-    let toml = |health: &str| service(&format!("{PORTS}\nhealth = {{ {health} }}"));
+    let toml = |health: &str| service(&format!("{PORT_80}\nhealth = {{ {health} }}"));
     let health = |text: &str| parse(&toml(text)).unwrap().services[0].health.clone().unwrap();
     let tcp = health("check = \"tcp\"");
     assert_eq!((tcp.interval.to_string(), tcp.timeout.to_string()), ("2s".into(), "1s".into()));
@@ -132,29 +132,30 @@ fn health_check_keys_have_defaults_and_reject_invalid_values() {
 }
 
 #[test]
-fn published_ports_need_no_underlay_and_belong_to_one_service() {
-    let published = |name: &str, port: &str| {
+fn published_ports_work_without_an_underlay_and_cannot_be_shared_by_services() {
+    let publishing = |name: &str, port: &str| {
         let keys = format!("name = \"{name}\"\nnetwork = \"web\"\nports = [{{ {port} }}]");
         format!("[[service]]\n{keys}\n")
     };
     let port = "target = 80, published = 8080";
-    let text = format!("[underlay]\ndevice = \"eth0\"\n{WEB}{}", published("a", port));
+    let text = format!("[underlay]\ndevice = \"eth0\"\n{WEB}{}", publishing("a", port));
     let published_of =
         |text: &str| parse(text).unwrap().services.last().unwrap().ports[0].published;
-    let ingress = |port| Some(Published { port, is_local: false, is_swarm: false, address: None });
-    assert_eq!(published_of(&text), ingress(Some(8080)));
+    let ingress_port =
+        |port| Some(Published { port, is_local: false, is_swarm: false, address: None });
+    assert_eq!(published_of(&text), ingress_port(Some(8080)));
     parse(&text.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
     parse(&text.replace("\"eth0\"", "\"eth0\"\nio = \"udp\"")).unwrap();
-    assert_reported(&format!("{text}{}", published("b", port)), "not used by service `a`");
-    let udp = published("b", "target = 80, published = 8080, protocol = \"udp\", mode = \"host\"");
+    assert_reported(&format!("{text}{}", publishing("b", port)), "not used by service `a`");
+    let udp = publishing("b", "target = 80, published = 8080, protocol = \"udp\", mode = \"host\"");
     assert!(published_of(&format!("{text}{udp}")).unwrap().is_local);
     assert_reported(&service("ports = [{ target = 80, mode = \"host\" }]"), "`mode`");
     let auto_port = text.replace("8080", "\"auto\"");
     let service = &parse(&auto_port).unwrap().services[0];
-    assert_eq!(published_of(&auto_port), ingress(None));
+    assert_eq!(published_of(&auto_port), ingress_port(None));
     assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
     parse(&auto_port.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
-    // Each host would allocate a different port, which is acceptable only in host mode.
+    // On an overlay, each host would allocate a different published port, so `auto` is allowed only in host mode.
     let overlay =
         auto_port.replace("bridge", "overlay").replace("\nports", "\nvip = \"10.0.9.2\"\nports");
     assert_reported(&overlay, "the same on every host");
@@ -164,7 +165,7 @@ fn published_ports_need_no_underlay_and_belong_to_one_service() {
 #[test]
 fn parses_balance_affinity_and_idle_timeouts() {
     let text = service(&format!(
-        "{PORTS}\nbalance = \"local_first\"\naffinity = \"client_ip 10m\"\nidle = {{ tcp = \"3h\" }}"
+        "{PORT_80}\nbalance = \"local_first\"\naffinity = \"client_ip 10m\"\nidle = {{ tcp = \"3h\" }}"
     ));
     let service = parse(&text).unwrap().services.remove(0);
     let tcp = Some(Interval::from_secs(3 * 3600));
@@ -175,6 +176,6 @@ fn parses_balance_affinity_and_idle_timeouts() {
     for (key, value) in
         [("balance", "\"random\""), ("affinity", "\"cookie\""), ("idle", "{ udp = \"1s\" }")]
     {
-        assert!(parse(&self::service(&format!("{PORTS}\n{key} = {value}"))).is_err(), "{key}");
+        assert!(parse(&self::service(&format!("{PORT_80}\n{key} = {value}"))).is_err(), "{key}");
     }
 }

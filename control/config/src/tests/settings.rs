@@ -51,7 +51,7 @@ fn parses_the_egress_nat_settings() {
 }
 
 #[test]
-fn transfer_subnets_need_two_addresses_and_distinct_ip_versions() {
+fn egress_link_subnets_need_two_addresses_and_distinct_ip_versions() {
     for subnets in ["[\"10.0.0.0/32\"]", "[\"10.0.0.0/30\", \"10.0.1.0/30\"]", "[\"fd00::1/128\"]"]
     {
         let text = format!("[outside]\nsubnets = {subnets}\n");
@@ -134,7 +134,7 @@ fn dns_upstreams_parse_and_round_trip_through_json() {
         ("upstreams = []", json!([]), true),
     ] {
         let text = if keys.is_empty() { String::new() } else { format!("dns = {{ {keys} }}") };
-        let config = parse(&bridge("web", &text)).unwrap();
+        let config = parse(&bridge_toml("web", &text)).unwrap();
         let expected = json!({ "upstreams": upstreams, "loopback": loopback });
         assert_eq!(config.networks[0].dns.to_json(), expected, "{text}");
         let reparsed = Network::from_json(config.networks[0].to_json()).unwrap();
@@ -151,12 +151,12 @@ fn invalid_dns_upstreams_are_rejected() {
         ("\"192.0.2.53:0\"", 21, key, Kind::BadValue),
         ("53", 21, key, Kind::WrongType),
     ] {
-        let text = bridge("web", &format!("dns = {{ upstreams = {upstreams} }}"));
+        let text = bridge_toml("web", &format!("dns = {{ upstreams = {upstreams} }}"));
         assert_rejected(&text, 4, column, key, kind);
     }
     let addresses = ["\"192.0.2.53\""; 9].join(", ");
-    let text = bridge("web", &format!("dns = {{ upstreams = [{addresses}] }}"));
+    let text = bridge_toml("web", &format!("dns = {{ upstreams = [{addresses}] }}"));
     assert_rejected(&text, 4, 21, key, Kind::BadValue);
-    let text = bridge("web", "internal = true\ndns = { upstreams = \"192.0.2.53\" }");
+    let text = bridge_toml("web", "internal = true\ndns = { upstreams = \"192.0.2.53\" }");
     assert_rejected(&text, 5, 9, key, Kind::Conflict);
 }

@@ -41,7 +41,7 @@ fn service_json_omits_unset_keys() {
 }
 
 #[test]
-fn remote_json_omits_unset_keys() {
+fn remote_endpoint_json_omits_unset_keys() {
     let body = json!({
         "network": "front", "peer": "b", "name": "db", "aliases": ["sql"],
         "address": ["10.0.9.5/24", "fd00::5"], "mac": "02:42:0a:00:09:05",

@@ -14,11 +14,10 @@ use crate::units::{Interval, Size};
 /// The default TCP port of the key exchange (`[encryption] port`).
 pub const KEY_EXCHANGE_PORT: u16 = 7947;
 
-/// The highest packet limit of a key. Extended sequence numbers wrap only at 2^64.
-const MAX_PACKETS: u64 = 1 << 40;
-/// The highest byte limit of a key. After these 2^44 blocks, an attacker distinguishes AES-GCM from
-/// random data with a probability below 2^-40 (Luykx and Paterson, *Limits on Authenticated
-/// Encryption Use in TLS*, 2017).
+/// The maximum number of packets per key, far below the 2^64 at which extended sequence numbers wrap.
+const MAX_KEY_PACKETS: u64 = 1 << 40;
+/// The maximum number of bytes per key. At 2^44 blocks, an attacker's chance of distinguishing AES-GCM from random data is below 2^-40
+/// (Luykx and Paterson, *Limits on Authenticated Encryption Use in TLS*, 2017).
 const MAX_BYTES: Size = Size(1 << 48);
 
 /// The settings of the key exchange.
@@ -68,7 +67,7 @@ keys! {
     struct RotateKeys for policy: KeyPolicy;
 
     /// Maximum key age, from 1s to 30d.
-    time: Interval = KEY_AGE, default: "12h";
+    time: Interval = KEY_AGE_FORMAT, default: "12h";
     /// Maximum number of packets per key. With auto, the highest safe number.
     packets: Option<u64> = PACKETS_OR_AUTO, default: "auto";
     /// Maximum amount of data per key, at least 1MiB. With auto, the highest safe amount.
@@ -77,12 +76,12 @@ keys! {
 
 /// The format of the maximum key age. It has a lower bound because each rekeying costs both hosts a handshake, and an upper bound because a
 /// stolen key decrypts all traffic recorded under it.
-const KEY_AGE: Format<Interval> = Format::new(DURATION, |node| {
+const KEY_AGE_FORMAT: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_secs(1)..=Interval::from_secs(30 * 86_400);
     values::parse_in_range(node, "a duration such as \"12h\"", range, "from \"1s\" to \"30d\"")
 });
 
-const PACKET_LIMIT: Format<u64> = integer!(1, MAX_PACKETS);
+const PACKET_LIMIT: Format<u64> = integer!(1, MAX_KEY_PACKETS);
 const PACKETS_OR_AUTO: Format<Option<u64>> =
     Format::new(Shape::AnyOf(&[AUTO, PACKET_LIMIT.shape]), |node| {
         values::parse_or_auto(node, PACKET_LIMIT.parse)
@@ -112,13 +111,13 @@ impl Encryption {
 }
 
 impl KeyPolicy {
-    /// Reads the table `rotate`. The other fields get their defaults.
+    /// Reads the rekeying limits from the `rotate` table. `cipher` and `udp_encap` get their defaults.
     fn read_limits(fields: &mut Fields<'_>) -> Self {
         Self {
             cipher: EncryptionKeys::cipher.default(),
             udp_encap: EncryptionKeys::udp_encap.default(),
             time: fields.get(RotateKeys::time).duration(),
-            packets: fields.get(RotateKeys::packets).unwrap_or(MAX_PACKETS),
+            packets: fields.get(RotateKeys::packets).unwrap_or(MAX_KEY_PACKETS),
             bytes: fields.get(RotateKeys::bytes).unwrap_or(MAX_BYTES).bytes(),
         }
     }

@@ -19,8 +19,8 @@ pub struct Underlay {
     pub device: String,
     /// This host's underlay address; `None` uses the device's.
     pub address: Option<IpAddr>,
-    /// This host's address of the other IP version, for published ports; `None` uses the device's,
-    /// if it has one.
+    /// On a dual-stack underlay, this host's address of the second IP version, which serves only published ports; `None` uses the device's,
+    /// if any.
     pub other: Option<IpAddr>,
     /// The address advertised to other hosts from behind NAT, of the same IP version as `address`.
     pub advertise: Option<IpAddr>,
@@ -31,8 +31,7 @@ pub struct Underlay {
     /// The maximum outer packet size on the path to every peer, including the IP header; `None` is
     /// the device's MTU.
     pub mtu: Option<Mtu>,
-    /// Whether outer UDP checksums are computed over IPv4 by AF_XDP and flow offload. Over IPv6, and
-    /// by sockets, they always are.
+    /// Whether AF_XDP and flow offload compute outer UDP checksums over IPv4. With IPv6 or UDP sockets, checksums are always computed.
     pub udp_checksum: bool,
     /// Obsolete and ignored: in earlier versions, this made egress traffic bypass the host's kernel.
     pub masquerade: bool,
@@ -44,7 +43,7 @@ pub struct Underlay {
 /// The I/O backend of the underlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Transport {
-    /// Selected by the device's capabilities.
+    /// heddle chooses the backend from the device's capabilities.
     #[default]
     Auto,
     /// AF_XDP sockets; heddle builds the outer headers.

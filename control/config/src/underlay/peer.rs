@@ -22,7 +22,7 @@ pub struct Peer {
     pub name: String,
     /// The peer's VXLAN tunnel address.
     pub address: IpAddr,
-    /// The peer's address of the other IP version, for published ports.
+    /// On a dual-stack underlay, the peer's address of the second IP version, which serves only published ports.
     pub other: Option<IpAddr>,
     /// The fingerprint of the peer's certificate.
     pub fingerprint: Option<Fingerprint>,

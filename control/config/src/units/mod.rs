@@ -48,7 +48,7 @@ const TIME_UNITS: [Unit; 7] = [
     ("us", 1_000),
     ("ns", 1),
 ];
-const TIME_NAMES: &str = "d, h, m, s, ms, us and ns";
+const TIME_UNIT_NAMES: &str = "d, h, m, s, ms, us and ns";
 
 const SIZE_UNITS: [Unit; 9] = [
     ("TiB", 1 << 40),
@@ -102,7 +102,8 @@ impl FromStr for Interval {
     fn from_str(text: &str) -> Result<Self, BadUnit> {
         let (mut total, mut rest, mut previous_scale) = (0_u64, text, u64::MAX);
         loop {
-            let (value, scale, after) = parse_quantity(text, rest, spelling::time, TIME_NAMES)?;
+            let (value, scale, after) =
+                parse_quantity(text, rest, spelling::time_scale, TIME_UNIT_NAMES)?;
             if scale >= previous_scale {
                 return Err(BadUnit::Order { text: text.to_owned() });
             }
@@ -138,7 +139,7 @@ macro_rules! quantity {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The number in the smallest unit.
+            /// The value in its base unit: bytes, bits per second or packets per second.
             pub const fn $accessor(self) -> u64 {
                 self.0
             }
@@ -227,8 +228,9 @@ fn overflow_error(text: &str) -> BadUnit {
 
 /// Formats `value` in the largest unit that gives a whole number.
 fn write_in_largest_unit(value: u64, units: &[Unit], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    let divides = |(_, scale): &&Unit| value != 0 && value.is_multiple_of(*scale);
-    let (name, scale) = units.iter().find(divides).or(units.last()).copied().unwrap_or(("", 1));
+    let is_exact_unit = |(_, scale): &&Unit| value != 0 && value.is_multiple_of(*scale);
+    let (name, scale) =
+        units.iter().find(is_exact_unit).or(units.last()).copied().unwrap_or(("", 1));
     write!(f, "{}{name}", value / scale)
 }
 
@@ -281,14 +283,14 @@ mod tests {
 
     #[test]
     fn malformed_quantities_get_specific_errors() {
-        let error = |text: &str| text.parse::<Size>().unwrap_err();
-        assert!(matches!(error(""), BadUnit::NoNumber { .. }));
-        assert!(matches!(error("-1B"), BadUnit::NoNumber { .. }));
-        assert!(matches!(error("64"), BadUnit::NoUnit { .. }));
-        assert!(matches!(error("1,5GiB"), BadUnit::Fraction { .. }));
-        assert!(matches!(error("1.5B"), BadUnit::Fraction { .. }));
-        assert!(matches!(error("1GiB2"), BadUnit::UnknownUnit { .. }));
-        assert!(matches!(error("99999999999TiB"), BadUnit::TooLarge { .. }));
+        let parse_error = |text: &str| text.parse::<Size>().unwrap_err();
+        assert!(matches!(parse_error(""), BadUnit::NoNumber { .. }));
+        assert!(matches!(parse_error("-1B"), BadUnit::NoNumber { .. }));
+        assert!(matches!(parse_error("64"), BadUnit::NoUnit { .. }));
+        assert!(matches!(parse_error("1,5GiB"), BadUnit::Fraction { .. }));
+        assert!(matches!(parse_error("1.5B"), BadUnit::Fraction { .. }));
+        assert!(matches!(parse_error("1GiB2"), BadUnit::UnknownUnit { .. }));
+        assert!(matches!(parse_error("99999999999TiB"), BadUnit::TooLarge { .. }));
         let message = "`1gbps` is ambiguous: it may mean bytes per second, as for tc (`GB/s`), or bits (`Gbit`)";
         assert_eq!("1gbps".parse::<BitRate>().unwrap_err().to_string(), message);
         assert!(matches!("5M".parse::<Interval>(), Err(BadUnit::Ambiguous { .. })));

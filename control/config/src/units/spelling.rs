@@ -2,13 +2,13 @@
 
 /// The result of looking up a unit suffix: its scale factor, or why it is ambiguous.
 pub(super) enum UnitScale {
-    /// A multiple of the smallest unit.
+    /// The unit's size in base units (nanoseconds, bytes, bits or packets).
     Factor(u64),
     /// Tools disagree on the unit's meaning. The string describes both meanings for the error message.
     Ambiguous(String),
 }
 
-pub(super) fn time(unit: &str) -> Option<UnitScale> {
+pub(super) fn time_scale(unit: &str) -> Option<UnitScale> {
     const SECOND_NS: u64 = 1_000_000_000;
     if unit == "M" {
         return Some(UnitScale::Ambiguous("minutes (`min`) or months".to_owned()));

@@ -59,7 +59,7 @@ impl AddressOwners {
         object_kind: &str,
     ) -> Vec<Problem> {
         let (key_path, mut seen_ips) = (Path::default().key(key), HashSet::new());
-        let problem = |(index, address): (usize, &Address)| {
+        let check_entry = |(index, address): (usize, &Address)| {
             let expected = match seen_ips.insert(address.ip) {
                 true => self.check_address(address, network)?,
                 false => format!("each address of this {object_kind} listed once"),
@@ -67,7 +67,7 @@ impl AddressOwners {
             let path = if addresses.len() > 1 { key_path.index(index) } else { key_path.clone() };
             Some(Problem::new(Kind::Conflict, path, format!("`{address}`"), expected, ""))
         };
-        addresses.iter().enumerate().filter_map(problem).collect()
+        addresses.iter().enumerate().filter_map(check_entry).collect()
     }
 
     /// If `address` can't be assigned in `network`, describes a valid address for the error message.
@@ -78,9 +78,9 @@ impl AddressOwners {
             let subnets = if subnets.is_empty() { "none".to_owned() } else { subnets.join(", ") };
             return Some(format!("an address in a subnet of `{}` ({subnets})", network.name));
         };
-        let length = subnet.prefix.prefix_len();
-        if address.prefix_len.is_some_and(|prefix_len| prefix_len != length) {
-            return Some(format!("{ip}/{length}, to match the subnet {}", subnet.prefix));
+        let subnet_len = subnet.prefix.prefix_len();
+        if address.prefix_len.is_some_and(|prefix_len| prefix_len != subnet_len) {
+            return Some(format!("{ip}/{subnet_len}, to match the subnet {}", subnet.prefix));
         }
         if Some(ip) == subnet.gateway {
             return Some("an address other than the gateway's".to_owned());

@@ -35,12 +35,12 @@ type DeviceKey = (Option<Netns>, String);
 /// methods fail with all conflicts, whose paths are relative to the object.
 #[derive(Debug, Clone, Default)]
 pub struct ObjectValidator {
-    /// The networks by name. `None` marks an invalid one, whose ports are not checked against it.
+    /// The networks by name. `None` marks a network that failed validation; its ports are not checked against it.
     networks: BTreeMap<String, Option<Network>>,
     ports: HashSet<String>,
     services: HashSet<String>,
     /// The service that owns each published port.
-    published: PortClaims,
+    published_ports: PortClaims,
     parents: ParentIndex,
     pub(crate) tunnels: TunnelIndex,
     remote_count: usize,
@@ -69,7 +69,7 @@ impl ObjectValidator {
     /// Validates a static SA against the other objects, and adds it.
     pub fn add_sa(&mut self, sa: &Sa) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.sa_conflicts(sa);
-        problems.extend(self.tunnels.unknown_peer(&sa.peer));
+        problems.extend(self.tunnels.check_peer_exists(&sa.peer));
         problems_to_result(problems)?;
         self.tunnels.insert_sa(sa);
         Ok(())
@@ -94,7 +94,7 @@ impl ObjectValidator {
         Ok(())
     }
 
-    /// Records a network's name, so that its ports don't report it as missing if it is invalid.
+    /// Records a network's name even if the network is invalid, so that its ports do not also fail with an unknown network.
     pub(crate) fn declare_network(&mut self, name: &str) {
         self.networks.entry(name.to_owned()).or_insert(None);
     }
@@ -142,7 +142,7 @@ impl ObjectValidator {
             let expected = format!("at most {MAX_REMOTES} remotes");
             problems.push(name_conflict("network", &remote.network, expected));
         }
-        problems.extend(self.tunnels.unknown_peer(&remote.peer));
+        problems.extend(self.tunnels.check_peer_exists(&remote.peer));
         if let Some(network) = self.referenced_network(&remote.network, &mut problems) {
             problems.extend(self.remote_conflicts(remote, network));
         }
@@ -189,7 +189,7 @@ impl ObjectValidator {
         }
         let mut problems =
             self.ip_owners.conflicts(&remote.addresses, network, "address", "remote");
-        problems.extend(self.tunnels.missing_keys(&remote.peer, network));
+        problems.extend(self.tunnels.check_peer_has_keys(&remote.peer, network));
         // A default MAC address is derived from the IP address, so after an IP conflict a MAC conflict is not reported as well.
         if remote.mac.is_some() || problems.is_empty() {
             let mac = remote.station(network);
@@ -229,27 +229,28 @@ impl ObjectValidator {
     fn insert_service(&mut self, service: &Service) {
         self.services.insert(service.name.clone());
         let owner = service.title();
-        service.ports.iter().for_each(|port| self.published.insert(*port, &owner));
+        service.ports.iter().for_each(|port| self.published_ports.insert(*port, &owner));
         self.ip_owners.insert(&service.network, &vips(service), None, owner);
     }
 
     fn remove_service(&mut self, service: &Service) {
         self.services.remove(&service.name);
-        service.ports.iter().for_each(|port| self.published.remove(*port));
+        service.ports.iter().for_each(|port| self.published_ports.remove(*port));
         self.ip_owners.remove(&service.network, &vips(service), None);
     }
 
     fn published_port_conflict(&self, service: &Service) -> Option<Problem> {
         let mut own_claims = PortClaims::default();
         service.ports.iter().find_map(|&listener| {
-            let (port, expected) = if let Some((port, owner)) = self.published.conflict(listener) {
-                (port, format!("a published port not used by {owner}"))
-            } else if let Some((port, _)) = own_claims.conflict(listener) {
-                (port, "each published port once".to_owned())
-            } else {
-                own_claims.insert(listener, "");
-                return None;
-            };
+            let (port, expected) =
+                if let Some((port, owner)) = self.published_ports.conflict(listener) {
+                    (port, format!("a published port not used by {owner}"))
+                } else if let Some((port, _)) = own_claims.conflict(listener) {
+                    (port, "each published port once".to_owned())
+                } else {
+                    own_claims.insert(listener, "");
+                    return None;
+                };
             let found = format!("{} {port}", protocol_name(listener.protocol));
             Some(name_conflict("ports", &found, expected))
         })

@@ -26,18 +26,18 @@ struct ParentUsage {
     explicit_io: Option<(Io, String)>,
     /// The number of MAC addresses: one gateway per network, and one per port.
     mac_count: usize,
-    /// A network without anti-spoofing, on which any MAC address may appear.
-    unrestricted_network: Option<String>,
+    /// The name of a network on this parent that has anti-spoofing off, so that frames for any MAC address must be received.
+    spoofable_network: Option<String>,
     /// The network that owns the untagged frames.
     untagged_owner: Option<String>,
-    /// The native VLAN, and the trunk that sets it.
-    native: Option<(Vid, String)>,
+    /// The native VLAN, and the name of the trunk network that sets it.
+    native_vlan: Option<(Vid, String)>,
     /// The network that owns each VLAN, not counting trunks.
     vlan_owners: BTreeMap<Vid, String>,
 }
 
 impl ParentIndex {
-    /// A network that the device is the parent of, if there is one.
+    /// The name of any network whose parent is `device`.
     pub(crate) fn network_on(&self, device: &str) -> Option<&str> {
         self.0.get(device).map(|usage| &*usage.example_network)
     }
@@ -69,7 +69,7 @@ impl ParentIndex {
         }
     }
 
-    /// Checks a new port of a network with this parent. The error's path is relative to the port.
+    /// Checks that the parent has room for the MAC address of one more port. The error's key path is relative to the port.
     pub(crate) fn port_conflict(&self, network: &Network, parent: &Parent) -> Option<Problem> {
         let device = &parent.device;
         self.0.get(device).filter(|usage| usage.mac_count >= MAX_MACS)?.af_xdp_network()?;
@@ -96,7 +96,7 @@ impl ParentIndex {
         usage.example_network = name();
         usage.mac_count += 1;
         if !network.anti_spoof {
-            usage.unrestricted_network = Some(name());
+            usage.spoofable_network = Some(name());
         }
         if parent.io != Io::Auto {
             usage.explicit_io.get_or_insert_with(|| (parent.io, name()));
@@ -106,7 +106,7 @@ impl ParentIndex {
             Lan::Vlan(vid) => _ = usage.vlan_owners.insert(*vid, name()),
             Lan::Trunk(trunk) => {
                 if let Some(native) = trunk.native {
-                    usage.native.get_or_insert_with(|| (native, name()));
+                    usage.native_vlan.get_or_insert_with(|| (native, name()));
                 }
             }
         }
@@ -120,12 +120,12 @@ impl ParentUsage {
         Some(network)
     }
 
-    /// Checks that AF_XDP, if a network selects it, can serve the parent with this network added.
+    /// If this or another network selects AF_XDP for the parent, checks that all MAC addresses stay known and within the limit.
     fn af_xdp_conflict(&self, network: &Network, parent: &Parent) -> Option<Problem> {
         let device = &parent.device;
         let reason = if !network.anti_spoof {
             "any MAC address may appear on this network".to_owned()
-        } else if let Some(unrestricted_network) = &self.unrestricted_network {
+        } else if let Some(unrestricted_network) = &self.spoofable_network {
             format!("any MAC address may appear on network `{unrestricted_network}`")
         } else if self.mac_count >= MAX_MACS {
             format!("{device} has {} MAC addresses", self.mac_count + 1)
@@ -153,7 +153,7 @@ impl ParentUsage {
             let reason = format!("whose untagged frames belong to network `{network}`");
             return Some(format!("a parent other than {device}, {reason}"));
         }
-        let (native, trunk) = self.native.as_ref()?;
+        let (native, trunk) = self.native_vlan.as_ref()?;
         let network = self.vlan_owners.get(native)?;
         let reason =
             format!("whose native VLAN {native} (set by `{trunk}`) belongs to network `{network}`");
@@ -165,7 +165,7 @@ impl ParentUsage {
         if let Some(network) = self.vlan_owners.get(&vid) {
             return Some(format!("a VLAN of {device} not used by network `{network}`"));
         }
-        let (native, trunk) = self.native.as_ref()?;
+        let (native, trunk) = self.native_vlan.as_ref()?;
         let network = self.untagged_owner.as_ref().filter(|_| *native == vid)?;
         let reason = format!("which belongs to network `{network}`");
         Some(format!("a VLAN of {device} other than the native one (set by `{trunk}`), {reason}"))
@@ -173,7 +173,9 @@ impl ParentUsage {
 
     /// If a trunk can't have this native VLAN, describes a valid one for the error message.
     fn native_conflict(&self, vid: Vid, device: &str) -> Option<String> {
-        if let Some((native, trunk)) = self.native.as_ref().filter(|(native, _)| *native != vid) {
+        if let Some((native, trunk)) =
+            self.native_vlan.as_ref().filter(|(native, _)| *native != vid)
+        {
             return Some(format!("{native}, the native VLAN of {device} set by network `{trunk}`"));
         }
         let (untagged, tagged) = (self.untagged_owner.as_ref()?, self.vlan_owners.get(&vid)?);

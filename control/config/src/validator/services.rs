@@ -8,10 +8,10 @@ use crate::network::Network;
 use crate::service::{Backend, Listener, Mode, Service};
 
 impl Service {
-    /// The service's conflicts with itself and its network, with paths relative to the service.
+    /// Validates the service's ports, backends and VIPs against each other and against its network. Key paths are relative to the service.
     pub(super) fn conflicts(&self, network: &Network) -> Vec<Problem> {
         let mut problems = Vec::new();
-        if let Some(listener) = self.repeated_listener() {
+        if let Some(listener) = self.overlapping_listener() {
             problems.push(conflict("ports", listener, "each port once"));
         }
         problems.extend(self.backend_port_overflow());
@@ -20,9 +20,11 @@ impl Service {
         if let Some(index) = (0..self.backends.len()).find(|&index| is_duplicate(index)) {
             problems.push(conflict("backends", target(index), "each backend once"));
         }
-        let sctp = self.ports.iter().find(|port| port.protocol == protocol::SCTP);
+        let sctp_listener = self.ports.iter().find(|port| port.protocol == protocol::SCTP);
         let overrides_port = |backend: &&Backend| {
-            sctp.zip(backend.place.port()).is_some_and(|(listener, port)| listener.port != port)
+            sctp_listener
+                .zip(backend.place.port())
+                .is_some_and(|(listener, port)| listener.port != port)
         };
         if let Some(backend) = self.backends.iter().find(overrides_port) {
             let expected = "the service's own port: sctp ports can't be translated";
@@ -59,7 +61,7 @@ impl Service {
     }
 
     /// A listener whose ports overlap those of another.
-    fn repeated_listener(&self) -> Option<Listener> {
+    fn overlapping_listener(&self) -> Option<Listener> {
         let mut listeners = self.ports.clone();
         listeners.sort_by_key(|listener| (listener.protocol, listener.port));
         let overlaps = |pair: &&[Listener]| {
@@ -68,7 +70,7 @@ impl Service {
         listeners.windows(2).find(overlaps).map(|pair| pair[1])
     }
 
-    /// Checks that a backend's port, as the start of the service's longest port range, does not make that range exceed 65535.
+    /// Checks that no backend's own port is so high that the service's longest port range, starting there, would exceed 65535.
     fn backend_port_overflow(&self) -> Option<Problem> {
         let count = self.ports.iter().map(|listener| listener.count).max()?;
         let max_port = u16::MAX - count.saturating_sub(1);

@@ -9,23 +9,23 @@ use super::problems::{check_name, conflict, name_conflict, unknown_reference};
 use crate::underlay::{self, Transport, Underlay};
 use crate::{Direction, FIRST_FOREIGN_SPI, Fingerprint, Network, Peer, Problem, Sa, overlay_mtu};
 
-const ADD_UNDERLAY: &str = "add [underlay] with the `device` that reaches the peers";
+const UNDERLAY_ADVICE: &str = "add [underlay] with the `device` that reaches the peers";
 
 /// The underlay, peers, static SAs and explicit VNIs.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TunnelIndex {
-    /// The underlay. `Some(None)` marks an invalid one, against which nothing is checked.
+    /// The underlay: `None` if there is none, and `Some(None)` if it failed validation, in which case checks against it are skipped.
     underlay: Option<Option<Underlay>>,
     /// The peers by name. `None` marks an invalid peer.
     peers: BTreeMap<String, Option<Peer>>,
     /// The direction, peer and SPI of each static SA.
     sas: BTreeSet<(Direction, String, Spi)>,
     /// The name of the peer that has each underlay address.
-    addresses: HashMap<IpAddr, String>,
+    address_owners: HashMap<IpAddr, String>,
     /// The name of the peer that has each certificate fingerprint.
-    fingerprints: HashMap<Fingerprint, String>,
+    fingerprint_owners: HashMap<Fingerprint, String>,
     /// The network of each explicit VNI.
-    vnis: HashMap<Vni, String>,
+    vni_owners: HashMap<Vni, String>,
 }
 
 impl TunnelIndex {
@@ -33,7 +33,7 @@ impl TunnelIndex {
         self.underlay = Some(underlay);
     }
 
-    /// Records a peer's name, so that its remotes don't report it as missing if it is invalid.
+    /// Records a peer's name even if the peer is invalid, so that its remotes do not also fail with an unknown peer.
     pub(crate) fn declare_peer(&mut self, name: &str) {
         self.peers.entry(name.to_owned()).or_insert(None);
     }
@@ -47,7 +47,7 @@ impl TunnelIndex {
     }
 
     /// Returns an unknown-reference error if no peer has this name.
-    pub(crate) fn unknown_peer(&self, name: &str) -> Option<Problem> {
+    pub(crate) fn check_peer_exists(&self, name: &str) -> Option<Problem> {
         let peer_names = self.peers.keys().map(String::as_str);
         (!self.is_peer(name)).then(|| unknown_reference(name, "peer", peer_names))
     }
@@ -64,9 +64,12 @@ impl TunnelIndex {
         let mut problems = Vec::new();
         if self.underlay.is_none() {
             let found = "\"overlay\" without [underlay]";
-            problems.push(conflict("driver", found, "an [underlay] for it").advise(ADD_UNDERLAY));
+            problems
+                .push(conflict("driver", found, "an [underlay] for it").advise(UNDERLAY_ADVICE));
         }
-        if let Some((vni, owner)) = overlay.vni.and_then(|vni| Some((vni, self.vnis.get(&vni)?))) {
+        if let Some((vni, owner)) =
+            overlay.vni.and_then(|vni| Some((vni, self.vni_owners.get(&vni)?)))
+        {
             let expected = format!("a VNI not used by network `{owner}`");
             problems.push(conflict("vni", vni, expected));
         }
@@ -74,9 +77,9 @@ impl TunnelIndex {
         problems
     }
 
-    /// Checks that there are keys for a peer that hosts a remote of an encrypted network. A peer
-    /// with static SAs does not negotiate keys, so it needs both directions.
-    pub(crate) fn missing_keys(&self, peer: &str, network: &Network) -> Option<Problem> {
+    /// For an encrypted network, checks that the peer has a fingerprint or static SAs. A peer with static SAs does not negotiate keys, so
+    /// it needs an SA in each direction.
+    pub(crate) fn check_peer_has_keys(&self, peer: &str, network: &Network) -> Option<Problem> {
         let spec = self.peers.get(peer)?.as_ref().filter(|_| network.is_encrypted())?;
         let has_sa = |direction| self.sas.iter().any(|sa| (sa.0, &*sa.1) == (direction, peer));
         let can_encrypt = match (has_sa(Direction::In), has_sa(Direction::Out)) {
@@ -97,7 +100,7 @@ impl TunnelIndex {
     /// Validates a static SA against the underlay and the other SAs.
     pub(crate) fn sa_conflicts(&self, sa: &Sa) -> Vec<Problem> {
         let mut problems = Vec::new();
-        // An SPI must be unique at its receiver.
+        // The receiver looks up an SA by SPI, so inbound SPIs must be unique on this host, and outbound SPIs per peer.
         let is_duplicate = |(sa_direction, peer, spi): &&(Direction, String, Spi)| {
             (*sa_direction, *spi) == (sa.direction, sa.spi)
                 && (*sa_direction == Direction::In || *peer == sa.peer)
@@ -151,13 +154,13 @@ impl TunnelIndex {
         if self.underlay.is_none() {
             let (found, expected) =
                 (format!("`{name}` without [underlay]"), "an [underlay] to reach it through");
-            problems.push(conflict("name", found, expected).advise(ADD_UNDERLAY));
+            problems.push(conflict("name", found, expected).advise(UNDERLAY_ADVICE));
         } else if let Some(expected) = self.address_conflict(peer) {
             problems.push(conflict("address", peer.address, expected));
         }
-        let duplicate_hash =
-            peer.fingerprint.and_then(|hash| Some((hash, self.fingerprints.get(&hash)?)));
-        if let Some((fingerprint, owner)) = duplicate_hash {
+        let duplicate =
+            peer.fingerprint.and_then(|hash| Some((hash, self.fingerprint_owners.get(&hash)?)));
+        if let Some((fingerprint, owner)) = duplicate {
             let expected = format!("a fingerprint not used by peer `{owner}`");
             problems.push(conflict("fingerprint", fingerprint, expected));
         }
@@ -171,7 +174,8 @@ impl TunnelIndex {
         if local_addresses.flatten().any(|local| peer.addresses().any(|address| address == local)) {
             return Some("an address other than this host's own on the underlay".to_owned());
         }
-        if let Some(owner) = peer.addresses().find_map(|address| self.addresses.get(&address)) {
+        if let Some(owner) = peer.addresses().find_map(|address| self.address_owners.get(&address))
+        {
             return Some(format!("an address not used by peer `{owner}`"));
         }
         let (reference_address, owner) = self.ip_version_source()?;
@@ -180,7 +184,7 @@ impl TunnelIndex {
         (reference_address.is_ipv4() != peer.address.is_ipv4()).then(expected)
     }
 
-    /// An address from `[underlay]`, or else from a peer, that fixes the underlay's IP version, and its source for error messages.
+    /// An address that determines the underlay's IP version, from `[underlay]` or else from a peer, and its origin for error messages.
     fn ip_version_source(&self) -> Option<(IpAddr, String)> {
         let local_address = self.underlay.iter().flatten().find_map(|underlay| underlay.address);
         let local_address = local_address.map(|address| (address, "[underlay]".to_owned()));
@@ -192,23 +196,23 @@ impl TunnelIndex {
 
     pub(crate) fn insert_network(&mut self, network: &Network) {
         if let Some(vni) = network.overlay.and_then(|overlay| overlay.vni) {
-            self.vnis.insert(vni, network.name.clone());
+            self.vni_owners.insert(vni, network.name.clone());
         }
     }
 
     pub(crate) fn insert_peer(&mut self, peer: &Peer) {
         self.peers.insert(peer.name.clone(), Some(peer.clone()));
-        self.addresses.extend(peer.addresses().map(|address| (address, peer.name.clone())));
+        self.address_owners.extend(peer.addresses().map(|address| (address, peer.name.clone())));
         if let Some(fingerprint) = peer.fingerprint {
-            self.fingerprints.insert(fingerprint, peer.name.clone());
+            self.fingerprint_owners.insert(fingerprint, peer.name.clone());
         }
     }
 
     pub(crate) fn remove_peer(&mut self, peer: &Peer) {
         self.peers.remove(&peer.name);
-        peer.addresses().for_each(|address| _ = self.addresses.remove(&address));
+        peer.addresses().for_each(|address| _ = self.address_owners.remove(&address));
         if let Some(fingerprint) = peer.fingerprint {
-            self.fingerprints.remove(&fingerprint);
+            self.fingerprint_owners.remove(&fingerprint);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Reconciles this host's cluster allocations with its model: published ports, and address blocks
-//! of its own, from which endpoints start while no manager is reachable.
+//! Requests and releases this host's cluster allocations to match its model: published ports, and the address blocks from which it can
+//! assign endpoint addresses even while no manager is reachable.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -65,10 +65,10 @@ impl SharedState {
         service: &config::Service,
         held: &[PortGrant],
     ) -> impl Iterator<Item = AllocRequest> {
-        let is_shared = self.cluster_network(model, &service.network).is_some();
+        let is_cluster_network = self.cluster_network(model, &service.network).is_some();
         let catalog_ports = self.catalog.services.get(&service.name);
         let catalog_ports = catalog_ports.map_or(&[][..], |service| &service.definition.ports);
-        to_allocate(service).filter(move |_| is_shared).filter_map(|(protocol, port)| {
+        to_allocate(service).filter(move |_| is_cluster_network).filter_map(|(protocol, port)| {
             let (service, network) = (service.name.clone(), service.network.clone());
             let is_same_port = |grant: &PortGrant| {
                 (grant.protocol, Some(grant.port), &grant.service, &grant.network)
@@ -100,15 +100,16 @@ impl ClusterState {
             }
             Kind::Service => {
                 let service = config::Service::from_json(body.clone()).ok()?;
-                let held = self.thread.held().ports;
-                let grant = self.shared.missing_port_grants(local.model(), &service, &held).next();
+                let held_ports = self.thread.held().ports;
+                let grant =
+                    self.shared.missing_port_grants(local.model(), &service, &held_ports).next();
                 if grant.is_some() {
                     return grant;
                 }
                 let (needs_allocation, mut vips) = (service.is_allocated(), service.vips);
-                let old = self.shared.catalog.services.get(&service.name);
-                let old = old.and_then(|old| old.spec.as_ref().ok());
-                vips.retain(|vip| old.is_none_or(|old| !old.vips.contains(vip)));
+                let old_service = self.shared.catalog.services.get(&service.name);
+                let old_spec = old_service.and_then(|old| old.spec.as_ref().ok());
+                vips.retain(|vip| old_spec.is_none_or(|old| !old.vips.contains(vip)));
                 (service.network, vips, needs_allocation)
             }
             Kind::Peer | Kind::Remote => return None,
@@ -155,12 +156,12 @@ impl ClusterState {
 
 impl AllocationRequests {
     /// Whether any request that the managers refused is due for a retry.
-    pub(super) fn has_retry(&self) -> bool {
+    pub(super) fn is_retry_due(&self) -> bool {
         self.refusals.iter().any(|(_, since)| since.elapsed() >= REFUSAL_RETRY_INTERVAL)
     }
 
-    /// Requests the allocations that this host uses and releases its surplus, unless requests are pending.
-    pub(super) fn send(&mut self, local: &mut LocalState, state: &mut ClusterState) {
+    /// Requests the allocations that this host needs and releases unused ones. Does nothing while earlier requests await a reply.
+    pub(super) fn send_requests(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         if !self.in_flight.is_empty() {
             return;
         }
@@ -201,7 +202,7 @@ impl AllocationRequests {
         grant_error: &GrantError,
     ) {
         let warning = match (&request, grant_error) {
-            // Another host has created the same network first, which has the same effect.
+            // Not an error: another host has already created the same network.
             (AllocRequest::CreateNetwork { .. }, GrantError::Refused(AllocError::Exists(_))) => {
                 None
             }
@@ -243,7 +244,7 @@ impl AllocationRequests {
 }
 
 impl ClusterState {
-    /// The requests for the overlays and addresses that this host uses, and its idle address blocks.
+    /// The allocation requests for the overlays and addresses that this host uses. Also returns its unused address blocks.
     fn network_requests(&mut self, local: &LocalState) -> (Vec<AllocRequest>, Vec<AddressBlock>) {
         let (model, ipam) = (local.model(), local.switch().inventory.ipam());
         let (mut requests, mut idle) = (Vec::new(), Vec::new());
@@ -289,23 +290,24 @@ impl ClusterState {
     /// The requests for this host's published ports. Releases go first, because another service may
     /// need a released port.
     fn port_requests(&self, model: &Model) -> Vec<AllocRequest> {
-        let held = self.thread.held().ports;
-        // No port is released while a caller waits for a grant: it may have been granted for a service that is about to be created.
-        let mut unused_ports = if self.releases.is_awaited() { Vec::new() } else { held.clone() };
+        let held_ports = self.thread.held().ports;
+        // Release no port while an API call awaits a grant: a port that looks unused may be meant for the service that the call creates.
+        let mut unused_ports =
+            if self.releases.is_awaited() { Vec::new() } else { held_ports.clone() };
         let mut missing_grants = Vec::new();
         for service in model.services.values().filter_map(|service| resolved_spec(service)) {
-            missing_grants.extend(self.shared.missing_port_grants(model, &service, &held));
+            missing_grants.extend(self.shared.missing_port_grants(model, &service, &held_ports));
             unused_ports.retain(|grant| {
                 grant.service != service.name
                     || to_allocate(&service).all(|port| port != (grant.protocol, Some(grant.port)))
             });
         }
-        let release = |PortGrant { protocol, port, service, .. }| AllocRequest::Unpublish {
+        let unpublish = |PortGrant { protocol, port, service, .. }| AllocRequest::Unpublish {
             protocol,
             port,
             service,
         };
-        unused_ports.into_iter().map(release).chain(missing_grants).collect()
+        unused_ports.into_iter().map(unpublish).chain(missing_grants).collect()
     }
 }
 

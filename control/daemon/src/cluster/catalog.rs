@@ -19,21 +19,21 @@ pub const CLUSTER_OWNER: &str = "*";
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     pub(super) services: BTreeMap<String, DefinedService>,
-    pub(super) nodes: BTreeMap<HostId, SwarmObject>,
+    pub(super) swarm_nodes: BTreeMap<HostId, SwarmObject>,
     /// The revisions of the networks that have been updated.
-    pub(super) networks: BTreeMap<String, u64>,
+    pub(super) network_revisions: BTreeMap<String, u64>,
     raw_entries: Vec<NetworkDefinition>,
 }
 
 #[derive(Debug)]
 pub(super) struct DefinedService {
     pub(super) definition: ServiceDefinition,
-    /// The parsed body with [`CLUSTER_OWNER`] as the host, or why that is invalid.
+    /// The parsed service, with [`CLUSTER_OWNER`] as its host, or the parse error.
     pub(super) spec: Result<config::Service, String>,
 }
 
 impl Catalog {
-    /// Replaces the entries with those of a new view. Only changed services are parsed.
+    /// Updates the catalog from a new cluster view. Only the services that have changed are parsed again.
     pub(super) fn update(&mut self, view: &View) {
         let raw_entries = || view.networks.iter().filter(|network| CatalogEntry::is_in(network));
         if raw_entries().eq(&self.raw_entries) {
@@ -49,8 +49,10 @@ impl Catalog {
                     let service = unchanged_service.unwrap_or_else(|| DefinedService::parse(new));
                     self.services.insert(service.definition.name.clone(), service);
                 }
-                CatalogEntry::Node(host, node) => _ = self.nodes.insert(host, node),
-                CatalogEntry::Network(name, revision) => _ = self.networks.insert(name, revision),
+                CatalogEntry::Node(host, node) => _ = self.swarm_nodes.insert(host, node),
+                CatalogEntry::Network(name, revision) => {
+                    _ = self.network_revisions.insert(name, revision)
+                }
                 _ => {}
             }
         }
@@ -93,7 +95,7 @@ impl SharedState {
         let catalog = &self.catalog;
         match kind {
             Kind::Service => catalog.services.get(name).map(|service| service.definition.revision),
-            Kind::Network => catalog.networks.get(name).copied(),
+            Kind::Network => catalog.network_revisions.get(name).copied(),
             Kind::Endpoint | Kind::Peer | Kind::Remote => None,
         }
     }

@@ -34,7 +34,7 @@ const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// How long to wait for a reply: longer than it takes to detect a dead host.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The outstanding probes and the results of earlier ones.
+/// The pending reachability probes, and the convergence times measured so far.
 #[derive(Debug, Default)]
 pub(crate) struct ConvergenceProbes {
     /// Creation times of the local endpoints that were created while this host was a member.
@@ -45,14 +45,14 @@ pub(crate) struct ConvergenceProbes {
     pending_probes: BTreeMap<(HostId, u32), PendingProbe>,
     pub(crate) next_send: Option<Instant>,
     /// Convergence times, newest first.
-    pub(crate) delays: VecDeque<Duration>,
+    pub(crate) convergence_times: VecDeque<Duration>,
     pub(crate) timeout_count: u64,
 }
 
-/// An endpoint whose probe has no reply yet.
+/// A reachability probe to a remote endpoint that awaits its reply.
 #[derive(Debug)]
 struct PendingProbe {
-    name: String,
+    endpoint_name: String,
     mac: MacAddr,
     learned_at: Instant,
     next_send: Instant,
@@ -73,30 +73,30 @@ impl ConvergenceProbes {
             match change {
                 Change::EndpointAdded(new) => _ = created_at.insert(new.spec.name.clone(), started),
                 Change::EndpointRemoved(old) => _ = created_at.remove(&old.spec.name),
-                // After a VNI change, other hosts see the existing endpoints as new, so the creation times would give wrong convergence
-                // delays.
+                // After a VNI change, other hosts treat existing endpoints as new, so forget the creation times to avoid false
+                // measurements.
                 Change::NetworkChanged { old, new } if old.vni != new.vni => created_at.clear(),
                 _ => {}
             }
         }
     }
 
-    pub(super) fn set_networks(&mut self, vnis: &BTreeSet<u32>) {
+    pub(super) fn set_joined_vnis(&mut self, vnis: &BTreeSet<u32>) {
         self.joined_at.retain(|vni, _| vnis.contains(vni));
         vnis.iter().for_each(|vni| _ = self.joined_at.entry(*vni).or_insert_with(Instant::now));
     }
 
     /// Starts probing a new endpoint, unless its host has a pending probe in that network.
-    pub(super) fn start(&mut self, host: HostId, record: &EndpointRecord) {
+    pub(super) fn start_probe(&mut self, host: HostId, record: &EndpointRecord) {
         let Ok(mac) = record.mac.parse() else { return };
         if let Entry::Vacant(entry) = self.pending_probes.entry((host, record.vni)) {
-            let (name, now) = (record.name.clone(), Instant::now());
-            entry.insert(PendingProbe { name, mac, learned_at: now, next_send: now });
+            let (endpoint_name, now) = (record.name.clone(), Instant::now());
+            entry.insert(PendingProbe { endpoint_name, mac, learned_at: now, next_send: now });
             self.next_send = Some(now);
         }
     }
 
-    /// Sends each due probe if its tunnel is ready, and drops the obsolete and expired ones.
+    /// Sends the due probes whose tunnels are ready. Drops the probes that have timed out or whose endpoint is gone.
     pub(super) fn send_due(
         &mut self,
         context: &ProbeContext<'_>,
@@ -118,7 +118,7 @@ impl ConvergenceProbes {
             let remote = remote.filter(|remote| context.is_peer_port(host, remote.peer));
             // The endpoint was removed, or its host died.
             let is_rejected =
-                || context.rejected_endpoints.contains_key(&(host, probe.name.clone()));
+                || context.rejected_endpoints.contains_key(&(host, probe.endpoint_name.clone()));
             if remote.is_none() && !is_rejected() {
                 return false;
             }
@@ -145,7 +145,7 @@ impl ConvergenceProbes {
         self.next_send = self.pending_probes.values().map(|probe| probe.next_send).min();
     }
 
-    /// Builds the reply to a reachability probe for `mac`, if that is a local endpoint's address or (`is_host`) this host's own.
+    /// Builds the reply to a reachability probe, if `mac` belongs to a local endpoint or, with `is_host`, to this host itself.
     pub(super) fn build_reply(
         &self,
         context: &ProbeContext<'_>,
@@ -181,8 +181,8 @@ impl ConvergenceProbes {
         // Skip endpoints created before this host joined the network: their age does not measure propagation delay.
         let membership_age = self.joined_at.get(&vni).map(Instant::elapsed);
         if let Some(age) = age.filter(|age| membership_age >= Some(*age)) {
-            self.delays.truncate(MAX_SAMPLES - 1);
-            self.delays.push_front(age);
+            self.convergence_times.truncate(MAX_SAMPLES - 1);
+            self.convergence_times.push_front(age);
         }
         Some(())
     }

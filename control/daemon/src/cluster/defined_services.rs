@@ -29,7 +29,7 @@ impl SharedState {
             && (service.ports.is_empty() || !service.ports.iter().all(is_local))
             && !self.catalog.services.contains_key(name);
         let body = local.object(Kind::Service, name).filter(|_| is_for_cluster)?;
-        let service = definition(&service.spec, body.body());
+        let service = to_definition(&service.spec, body.body());
         Some(CatalogChange::PutService { service, expected: None })
     }
 
@@ -39,26 +39,26 @@ impl SharedState {
         name: &str,
         patch: &Value,
     ) -> Result<Option<Value>, Error> {
-        let Some(defined) = self.defined_service(model, name) else { return Ok(None) };
+        let Some(defined) = self.catalog_service(model, name) else { return Ok(None) };
         let mut body = defined.body();
-        Kind::Service.patch(&mut body, patch.clone()).map(|()| Some(body))
+        Kind::Service.apply_patch(&mut body, patch.clone()).map(|()| Some(body))
     }
 
     pub(crate) fn service_removal(&self, model: &Model, name: &str) -> Option<CatalogChange> {
-        let expected = self.defined_service(model, name)?.definition.revision;
+        let expected = self.catalog_service(model, name)?.definition.revision;
         Some(CatalogChange::RemoveService { name: name.to_owned(), expected })
     }
 
     /// Returns a cluster-owned service as JSON, even if this host has not joined its network.
     pub(crate) fn inspect_defined_service(&self, model: &Model, name: &str) -> Option<Value> {
-        let spec = self.defined_service(model, name)?.spec.clone().ok()?;
+        let spec = self.catalog_service(model, name)?.spec.clone().ok()?;
         let mut json = spec.to_json();
         (json["origin"], json["vip"]) = ("cluster".into(), serde_json::json!(spec.vips));
         Some(json)
     }
 
     /// Looks up a cluster-owned service; `None` if a local service with the same name shadows it.
-    pub(super) fn defined_service(&self, model: &Model, name: &str) -> Option<&DefinedService> {
+    pub(super) fn catalog_service(&self, model: &Model, name: &str) -> Option<&DefinedService> {
         let applied_service = model.services.get(name);
         let is_shadowed = applied_service.is_some_and(|service| service.origin != Origin::Cluster);
         self.catalog.services.get(name).filter(|_| !is_shadowed)
@@ -74,11 +74,11 @@ impl ClusterSync {
     ) -> Result<CatalogChange, Error> {
         self.join_network(local, &body)?;
         self.state.shared.allocate_vip(local, &mut body)?;
-        let spec = parse(&body)?;
+        let spec = parse_service(&body)?;
         crate::port_conflicts::check_ports(local.model(), &Stored::Service(body.clone()))?;
-        let mut service = definition(&spec, &body);
-        let old = self.state.shared.defined_service(local.model(), &spec.name);
-        service.swarm = old.and_then(|old| old.definition.swarm.clone());
+        let mut service = to_definition(&spec, &body);
+        let old_service = self.state.shared.catalog_service(local.model(), &spec.name);
+        service.swarm = old_service.and_then(|old| old.definition.swarm.clone());
         let cluster_spec = config::Service { host: Some(CLUSTER_OWNER.to_owned()), ..spec };
         let object = Stored::Service(cluster_spec.to_json());
         local.check_plan(&self.state, Kind::Service, &storage_key(&cluster_spec.name), object)?;
@@ -136,7 +136,7 @@ impl RemoteServices {
             return;
         }
         match local.replace_objects(state, stored, &edits) {
-            Ok(()) => self.reload_applied(local.objects()),
+            Ok(()) => self.rebuild_applied(local.objects()),
             Err(error) => {
                 state.warnings.warn(format!("cannot hand services to the cluster: {error}"))
             }
@@ -144,17 +144,17 @@ impl RemoteServices {
     }
 }
 
-/// Whether two service specifications with the same name are equivalent from a client's point of view.
+/// Whether two specifications of one service look the same to its clients.
 pub(super) fn is_same_service(first: &config::Service, second: &config::Service) -> bool {
     first.network == second.network && first.vips == second.vips
 }
 
-pub(super) fn parse(body: &Value) -> Result<config::Service, Error> {
+pub(super) fn parse_service(body: &Value) -> Result<config::Service, Error> {
     let invalid = |problems| Error::Invalid { kind: Kind::Service, problems };
     config::Service::from_json(body.clone()).map_err(invalid)
 }
 
-pub(super) fn definition(spec: &config::Service, body: &Value) -> ServiceDefinition {
+pub(super) fn to_definition(spec: &config::Service, body: &Value) -> ServiceDefinition {
     let mut service = ServiceDefinition::default();
     (service.name, service.network) = (spec.name.clone(), spec.network.clone());
     service.ports = to_allocate(spec).filter_map(|(kind, port)| Some((kind, port?))).collect();

@@ -13,12 +13,12 @@ use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni};
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
 
-/// Replanning the whole model costs about as much as one incremental update per this many objects,
-/// and at least as much as [`MIN_FULL_PLAN_STEPS`] updates.
+/// A cost estimate: replanning this many objects takes about as long as one incremental update. A full replan never costs less than
+/// [`MIN_FULL_PLAN_STEPS`] updates.
 const OBJECTS_PER_STEP: usize = 100;
 const MIN_FULL_PLAN_STEPS: usize = 16;
 
-/// An endpoint of another host, by its name on that host.
+/// Identifies a remote endpoint by its host and its name on that host.
 pub(super) type EndpointKey = (HostId, String);
 
 /// A storage key and the remote endpoint to store there, or `None` to remove it.
@@ -27,19 +27,19 @@ type RemoteUpdate = (String, Option<Stored>);
 /// The local peer and remote endpoint objects that represent other cluster members and their endpoints.
 #[derive(Debug, Default)]
 pub(super) struct Topology {
-    /// The peers created for cluster members, with the bodies that were applied.
+    /// The peers created for cluster members: the applied JSON body of each, by name.
     pub(super) applied_peers: BTreeMap<String, Value>,
     /// The peers that conflict with local objects.
     pub(super) rejected_peers: BTreeMap<String, Value>,
     /// Remote endpoints whose records have changed and are not applied yet.
     pub(super) pending_endpoints: BTreeSet<EndpointKey>,
-    /// Remote endpoints that were rejected for a conflict, such as one that has moved while its old host still advertises it.
+    /// Remote endpoints that were rejected because of a conflict, for example after a move while the old host still advertises them.
     pub(super) rejected_endpoints: BTreeMap<EndpointKey, Option<Stored>>,
 }
 
 impl Topology {
-    /// Applies the current records of these remote endpoints: many by replanning the whole model,
-    /// few incrementally. Either way the forwarding tables change once, unless there is a conflict.
+    /// Applies the current records of these remote endpoints. A large batch replans the whole model; a small one is applied incrementally.
+    /// Either way there is one table update, unless there is a conflict.
     pub(super) fn apply_endpoints(
         &mut self,
         local: &mut LocalState,
@@ -47,17 +47,18 @@ impl Topology {
         keys: BTreeSet<EndpointKey>,
     ) {
         let update_and_key = |key| (self.remote_update(local.model(), state, &key), key);
-        let mut entries: Vec<_> = keys.into_iter().map(update_and_key).collect();
-        // Removals go first, so that a moved endpoint does not conflict with its old remote.
-        entries.sort_by_key(|((_, object), _)| object.is_some());
-        let changed = entries.iter().filter(|(update, _)| !is_applied(local, update));
-        let changed: Vec<_> = changed.map(|(update, _)| update.clone()).collect();
-        if changed.len() > MIN_FULL_PLAN_STEPS.max(local.objects().len() / OBJECTS_PER_STEP) {
-            Self::apply_remotes_in_bulk(local, state, changed);
+        let mut updates: Vec<_> = keys.into_iter().map(update_and_key).collect();
+        // Apply removals first, so that an endpoint that has moved does not conflict with its entry for the old host.
+        updates.sort_by_key(|((_, object), _)| object.is_some());
+        let changed_updates = updates.iter().filter(|(update, _)| !is_applied(local, update));
+        let changed_updates: Vec<_> = changed_updates.map(|(update, _)| update.clone()).collect();
+        if changed_updates.len() > MIN_FULL_PLAN_STEPS.max(local.objects().len() / OBJECTS_PER_STEP)
+        {
+            Self::apply_remotes_in_bulk(local, state, changed_updates);
         } else {
-            local.set_remotes(state, changed);
+            local.set_remotes(state, changed_updates);
         }
-        for (update, endpoint_key) in entries {
+        for (update, endpoint_key) in updates {
             let was_rejected = self.rejected_endpoints.remove(&endpoint_key);
             if is_applied(local, &update) {
                 continue;
@@ -90,9 +91,9 @@ impl Topology {
         let mut keys_by_label = HashMap::new();
         for (key, object) in updates.into_iter().filter_map(|(key, object)| Some((key, object?))) {
             let Ok(remote) = config::Remote::from_json(object.body().clone()) else { continue };
-            let label = remote.to_string();
+            let description = remote.to_string();
             if desired.add_remote(Origin::Api, Arc::new(remote)).is_ok() {
-                keys_by_label.insert(label, (Kind::Remote, key.clone()));
+                keys_by_label.insert(description, (Kind::Remote, key.clone()));
                 stored.insert((Kind::Remote, key), object);
             }
         }
@@ -108,15 +109,14 @@ impl Topology {
         }
     }
 
-    /// The update for an endpoint's current record, which is a removal if there is no usable
-    /// record.
+    /// Converts a remote endpoint's current record into an update, or into a removal if the record is missing or unusable.
     fn remote_update(
         &self,
         model: &Model,
         state: &ClusterState,
         (host, name): &EndpointKey,
     ) -> RemoteUpdate {
-        let body = || {
+        let build_body = || {
             let member = state.shared.view.members.get(host)?;
             let is_peer = !self.rejected_peers.contains_key(&member.name);
             let records = state.hosts.records.get(host).filter(|_| is_peer)?.endpoints_called(name);
@@ -126,26 +126,27 @@ impl Topology {
                 let network = &network_with_vni(model, *vni)?.spec.name;
                 let mut body =
                     json!({ "name": name, "network": network, "peer": member.name, "mac": mac });
-                let lists = [("address", json!(addresses)), ("aliases", json!(aliases))];
-                for (key, list) in lists.into_iter().filter(|(_, list)| *list != json!([])) {
+                let list_fields = [("address", json!(addresses)), ("aliases", json!(aliases))];
+                for (key, list) in list_fields.into_iter().filter(|(_, list)| *list != json!([])) {
                     body[key] = list;
                 }
                 Some(body)
             })
         };
-        (key_prefix(*host) + name, body().map(Stored::Remote))
+        (key_prefix(*host) + name, build_body().map(Stored::Remote))
     }
 
-    /// The endpoints in a host's records, and those of its endpoints that are still applied.
-    pub(super) fn endpoints_of(
+    /// The keys of a host's endpoints: those in its records, and those that are still applied locally.
+    pub(super) fn endpoint_keys(
         local: &LocalState,
         state: &ClusterState,
         host: HostId,
     ) -> BTreeSet<EndpointKey> {
         let advertised = state.hosts.records.get(&host).into_iter().flat_map(Records::endpoints);
         let prefix = key_prefix(host);
-        let applied = remotes_of(local, host).into_keys().map(|key| key[prefix.len()..].to_owned());
-        let names = advertised.map(|record| record.name.clone()).chain(applied);
+        let applied_names =
+            remotes_of(local, host).into_keys().map(|key| key[prefix.len()..].to_owned());
+        let names = advertised.map(|record| record.name.clone()).chain(applied_names);
         names.map(|name| (host, name)).collect()
     }
 
@@ -157,7 +158,7 @@ impl Topology {
         hosts: impl IntoIterator<Item = HostId>,
     ) {
         for host in hosts {
-            self.pending_endpoints.extend(Self::endpoints_of(local, state, host));
+            self.pending_endpoints.extend(Self::endpoint_keys(local, state, host));
         }
     }
 }
@@ -166,7 +167,7 @@ fn is_applied(local: &LocalState, (key, object): &RemoteUpdate) -> bool {
     local.object(Kind::Remote, key) == object.as_ref()
 }
 
-/// The start of the storage keys of a host's remotes.
+/// The common prefix of the storage keys of a host's remote endpoints.
 fn key_prefix(host: HostId) -> String {
     format!("{host}{CLUSTER_KEY_SEPARATOR}")
 }

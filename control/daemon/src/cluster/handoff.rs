@@ -64,7 +64,7 @@ impl ClusterSync {
         }
         // Imported endpoints are not new, so they are not probed.
         self.state.probes = ConvergenceProbes::default();
-        self.services.reload_applied(&objects);
+        self.services.rebuild_applied(&objects);
         local.preload_objects(objects);
     }
 }

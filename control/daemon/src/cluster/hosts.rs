@@ -26,13 +26,13 @@ pub(super) enum GraceReason {
     Unconfirmed,
 }
 
-/// The records of other members, and their liveness and grace periods, each with its start time.
+/// The state of the other cluster members: their records, their liveness and their grace periods.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteHosts {
     pub(super) records: BTreeMap<HostId, Records>,
     liveness: BTreeMap<HostId, (Liveness, Instant)>,
     grace_periods: BTreeMap<HostId, (GraceReason, Instant)>,
-    /// When each host went from alive to suspect. Hosts that were never alive are omitted: a firewall may block only their gossip.
+    /// When each host changed from alive to suspect. A host never seen alive is omitted, because a firewall may block just its gossip.
     suspect_since: BTreeMap<HostId, Instant>,
 }
 
@@ -107,10 +107,12 @@ impl RemoteHosts {
     /// Backends on a suspect host, or known only from the cache file, get them only as a last resort.
     pub(super) fn hosts_to_avoid(&self, now: Instant) -> impl Iterator<Item = (HostId, Avoidance)> {
         let is_past_delay = move |since| now.saturating_duration_since(since) >= SUSPICION_DELAY;
-        let suspect = self.suspect_since.iter().filter(move |(_, since)| is_past_delay(**since));
-        // Dead hosts are included because their endpoints stay in the model until the first update after the grace period.
-        let dead = self.liveness.keys().filter(|host| self.is_dead(**host));
-        let hosts = suspect.map(|(host, _)| host).chain(self.grace_periods.keys()).chain(dead);
+        let suspect_hosts =
+            self.suspect_since.iter().filter(move |(_, since)| is_past_delay(**since));
+        // Include dead hosts: their endpoints stay in the model until the first update after the grace period.
+        let dead_hosts = self.liveness.keys().filter(|host| self.is_dead(**host));
+        let hosts =
+            suspect_hosts.map(|(host, _)| host).chain(self.grace_periods.keys()).chain(dead_hosts);
         hosts.map(|&host| {
             (host, if self.is_dead(host) { Avoidance::Always } else { Avoidance::IfPossible })
         })

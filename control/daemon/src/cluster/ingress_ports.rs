@@ -18,7 +18,7 @@ pub(crate) fn free_ingress_port(model: &Model, protocol: u8, chosen: u16) -> u16
     candidates.find(|port| !used_ranges.iter().any(|ports| ports.contains(port))).unwrap_or(chosen)
 }
 
-/// The protocol and number of each port to allocate; `None` is a port for managers to choose.
+/// The protocol and port number of each ingress port that the managers must allocate. The number is `None` if they choose it.
 pub(super) fn to_allocate(service: &config::Service) -> impl Iterator<Item = (u8, Option<u16>)> {
     service.ports.iter().filter_map(|listener| {
         let published = listener.published.filter(|published| !published.is_local)?;
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ingress_port_range_takes_one_allocation() {
+    fn only_the_first_port_of_an_ingress_range_is_allocated() {
         let ports = json!([
             { "target": "20000-29999", "published": "20000-29999" },
             { "target": 90, "published": "auto" },

@@ -22,14 +22,14 @@ use crate::kind::vni_of;
 /// its connections if the record were withdrawn before the definition has reached them.
 const HANDOVER_OVERLAP: Duration = Duration::from_secs(10);
 
-/// The MAC address that represents this host itself in [`host_records`]. It is locally
-/// administered, and its prefix differs from that of endpoints' default addresses.
+/// The MAC address that identifies this host in its placeholder records ([`host_records`]). It is locally administered, with a different
+/// prefix from the default MAC addresses of endpoints.
 pub(super) fn host_mac(Fingerprint([a, b, c, d, e, ..]): Fingerprint) -> MacAddr {
     MacAddr([0x06, a, b, c, d, e])
 }
 
-/// Placeholder endpoint records without addresses, which represent this host's kernel in overlays that have no local endpoint. They are
-/// needed because, unless a network publishes ports, peers exchange packets and keys only with hosts that have an endpoint in it.
+/// Builds a placeholder endpoint record, without addresses, for each overlay that has no local endpoint, so that this host's kernel can
+/// still use it. Unless a network publishes ports, peers exchange packets and keys only with hosts that have an endpoint in it.
 fn host_records(model: &Model, mac: MacAddr) -> impl Iterator<Item = Item> {
     let networks = model.networks.values().filter(|network| {
         let has_services = || model.services_of(network.id).next().is_some();
@@ -53,7 +53,7 @@ pub(super) struct PublishedRecords {
     endpoints: Map<String, Arc<Endpoint>>,
     services: Map<String, Arc<Service>>,
     plugin_data: Map<DataKey, String>,
-    hosts: Vec<Item>,
+    host_items: Vec<Item>,
     /// The records of services whose ownership has moved to the cluster, each with the time of the transfer.
     moved_services: BTreeMap<String, (Item, Instant)>,
 }
@@ -71,7 +71,7 @@ impl PublishedRecords {
         data: &Map<DataKey, String>,
         host: MacAddr,
     ) -> bool {
-        let previous = self.snapshot.clone();
+        let old_snapshot = self.snapshot.clone();
         // A network change may change the VNI of any record.
         if model.networks.changes(&self.networks).next().is_some() {
             *self = Self::default();
@@ -79,10 +79,11 @@ impl PublishedRecords {
                 model.networks.keys().filter_map(|name| vni_of(model, name)).collect();
         }
         let records = &mut self.snapshot.records;
-        let old_hosts = std::mem::replace(&mut self.hosts, host_records(model, host).collect());
-        if old_hosts != self.hosts {
-            old_hosts.iter().for_each(|old| records.remove(old));
-            self.hosts.iter().for_each(|new| records.put(new.clone()));
+        let old_host_items =
+            std::mem::replace(&mut self.host_items, host_records(model, host).collect());
+        if old_host_items != self.host_items {
+            old_host_items.iter().for_each(|old| records.remove(old));
+            self.host_items.iter().for_each(|new| records.put(new.clone()));
         }
         let mut affected_services = BTreeSet::new();
         for (_, old, new) in model.endpoints.changes(&self.endpoints) {
@@ -102,21 +103,24 @@ impl PublishedRecords {
             is_kept
         });
         for (name, old, new) in model.services.changes(&self.services) {
-            match old.and_then(|old| service(model, old)) {
+            match old.and_then(|old| service_record(model, old)) {
                 Some(old) if is_cluster_service(name) => {
                     self.moved_services.insert(name.clone(), (old, Instant::now()));
                 }
                 Some(old) => records.remove(&old),
                 None => {}
             }
-            new.and_then(|new| service(model, new)).into_iter().for_each(|new| records.put(new));
+            new.and_then(|new| service_record(model, new))
+                .into_iter()
+                .for_each(|new| records.put(new));
             affected_services.insert(name);
             let backends = old.into_iter().chain(new).flat_map(|service| labelled(model, service));
             backends.filter_map(|local| endpoint(model, local)).for_each(|new| records.put(new));
         }
         for name in affected_services {
-            let old: Vec<_> = records.failing_of(name).cloned().map(Item::Failing).collect();
-            old.iter().for_each(|old| records.remove(old));
+            let old_failures: Vec<_> =
+                records.failing_of(name).cloned().map(Item::Failing).collect();
+            old_failures.iter().for_each(|old| records.remove(old));
             if let Some(service) = model.services.get(name) {
                 failing_records(model, service).for_each(|new| records.put(new));
             }
@@ -129,8 +133,8 @@ impl PublishedRecords {
         self.plugin_data = data.clone();
         let Model { networks, endpoints, services, .. } = model.clone();
         (self.networks, self.endpoints, self.services) = (networks, endpoints, services);
-        self.snapshot.networks != previous.networks
-            || self.snapshot.records.changes(&previous.records).next().is_some()
+        self.snapshot.networks != old_snapshot.networks
+            || self.snapshot.records.changes(&old_snapshot.records).next().is_some()
     }
 }
 
@@ -138,7 +142,7 @@ fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
     endpoint.station()?;
     let mut aliases = endpoint.spec.aliases.clone();
     if aliases.iter().any(|alias| is_label(alias)) {
-        let backends = model.backed_here(endpoint).flat_map(|service| labels(service));
+        let backends = model.backed_here(endpoint).flat_map(|service| label_selectors(service));
         let label_aliases: BTreeSet<_> = backends.map(|(_, alias)| alias).collect();
         aliases.retain(|alias| !is_label(alias) || label_aliases.contains(alias));
     }
@@ -152,7 +156,7 @@ fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
 }
 
 /// The service's backends that select endpoints by container label, each with the endpoint alias that encodes the label.
-fn labels(service: &Service) -> impl Iterator<Item = (&BackendTarget, &String)> {
+fn label_selectors(service: &Service) -> impl Iterator<Item = (&BackendTarget, &String)> {
     service.spec.backends.iter().filter_map(|backend| match &backend.place {
         target @ BackendTarget::Endpoint(alias) if is_label(alias) => Some((target, alias)),
         _ => None,
@@ -161,11 +165,12 @@ fn labels(service: &Service) -> impl Iterator<Item = (&BackendTarget, &String)> 
 
 /// The local endpoints that have one of a service's labels.
 fn labelled<'m>(model: &'m Model, service: &'m Service) -> impl Iterator<Item = &'m Arc<Endpoint>> {
-    let selected = labels(service).flat_map(|(label, _)| model.with_alias(service.segment, label));
+    let selected =
+        label_selectors(service).flat_map(|(label, _)| model.with_alias(service.segment, label));
     selected.filter_map(|(name, _)| model.endpoints.get(name))
 }
 
-fn service(model: &Model, service: &Service) -> Option<Item> {
+fn service_record(model: &Model, service: &Service) -> Option<Item> {
     let vni = vni_of(model, &service.spec.network)?;
     Some(Item::Service(records::Service { vni, body: resolved_spec(service)?.to_json() }))
 }

@@ -1,4 +1,4 @@
-//! Keeps the peers in step with the members of the cluster.
+//! Creates, updates and removes peers to match the members of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ impl Topology {
         departed: Vec<HostId>,
     ) {
         let peers = peer_specs(&state.shared.view, local.fingerprint());
-        // The remotes of a renamed peer are removed with it, and then added again.
+        // Renaming a host recreates its peer, so its remote endpoints must be removed and added again.
         let is_renamed = |(host, old): &(&HostId, &Member)| {
             state.shared.view.members.get(host).is_some_and(|member| member.name != old.name)
         };
@@ -34,8 +34,9 @@ impl Topology {
             renamed.iter().filter_map(|host| state.hosts.records.remove_entry(host)).collect();
         // Remotes must be removed before their peer.
         let stale_hosts = departed.into_iter().chain(renamed_records.iter().map(|(host, _)| *host));
-        let stale = stale_hosts.flat_map(|host| Self::endpoints_of(local, state, host)).collect();
-        self.apply_endpoints(local, state, stale);
+        let stale_endpoints =
+            stale_hosts.flat_map(|host| Self::endpoint_keys(local, state, host)).collect();
+        self.apply_endpoints(local, state, stale_endpoints);
         self.remove_peers(local, state, &peers);
         state.hosts.records.extend(renamed_records);
         self.requeue_endpoints(local, state, renamed);
@@ -115,7 +116,7 @@ impl Topology {
         if self.applied_peers.contains_key(name) {
             let hosts = state.shared.view.members.iter().filter(|(_, member)| member.name == name);
             let stale_endpoints =
-                hosts.flat_map(|(host, _)| Self::endpoints_of(local, state, *host)).collect();
+                hosts.flat_map(|(host, _)| Self::endpoint_keys(local, state, *host)).collect();
             self.apply_endpoints(local, state, stale_endpoints);
             if local.set_object(state, Kind::Peer, name, None).is_ok() {
                 self.applied_peers.remove(name);

@@ -1,4 +1,4 @@
-//! Updates of cluster networks: the catalog change for a patch, and its effect on each host.
+//! Updates of cluster networks: turns an API patch into a catalog change, and applies updated definitions on this host.
 
 use cluster::state::catalog::CatalogChange;
 use model::Stored;
@@ -23,7 +23,7 @@ impl ClusterState {
         let Some(old) = definition.map(network_body) else { return Ok(None) };
         let mut new = old.clone();
         merge(&mut new, patch.clone());
-        kind.check(&mut new)?;
+        kind.validate(&mut new)?;
         let [old_spec, new_spec] =
             [&old, &new].map(|body| config::Network::from_json(body.clone()).ok());
         if !self.shared.has_catalog()
@@ -36,14 +36,15 @@ impl ClusterState {
         Ok(Some(CatalogChange::UpdateNetwork { name: name.to_owned(), settings, expected }))
     }
 
-    /// Applies the settings of updated networks, except where the configuration file has its own.
+    /// Applies the cluster's updated network settings on this host, except to networks that the configuration file defines.
     pub(super) fn apply_network_updates(&mut self, local: &mut LocalState) {
-        let outdated = |name: &String| {
+        let pending_update = |name: &String| {
             let new = Stored::Network(network_body(self.shared.network_definition(name)?));
             local.object(Kind::Network, name).filter(|old| **old != new)?;
             self.shared.owns_network(local.model(), name).then(|| (name.clone(), new))
         };
-        let updates: Vec<_> = self.shared.catalog.networks.keys().filter_map(outdated).collect();
+        let updates: Vec<_> =
+            self.shared.catalog.network_revisions.keys().filter_map(pending_update).collect();
         for (name, new) in updates {
             match local.set_object(self, Kind::Network, &name, Some(new)) {
                 Ok(()) => tracing::info!(name, "cluster network updated on this host"),

@@ -26,12 +26,13 @@ impl SharedState {
     /// The request that creates a network in the cluster; `None` for a local network.
     pub(super) fn network_request(&self, body: &Value) -> Option<AllocRequest> {
         let spec = config::Network::from_json(body.clone()).ok()?;
-        let is_shared = spec.driver == Driver::Overlay && !self.view.members.is_empty();
+        let is_cluster_wide = spec.driver == Driver::Overlay && !self.view.members.is_empty();
         let has_subnets = body.get("subnets").is_some_and(|list| !list.is_null());
-        is_shared.then(|| create_request(&spec, &Routing::from_json(body.clone()), has_subnets))
+        is_cluster_wide
+            .then(|| create_request(&spec, &Routing::from_json(body.clone()), has_subnets))
     }
 
-    /// Returns whether a network belongs to the cluster, or an error if cluster services use it.
+    /// Checks that no cluster service uses a network that is to be removed. Returns whether the network belongs to the cluster.
     pub(crate) fn check_network_removal(&self, model: &Model, name: &str) -> Result<bool, Error> {
         if self.cluster_network(model, name).is_none() {
             return Ok(false);
@@ -73,9 +74,9 @@ impl SharedState {
     }
 
     pub(crate) fn unjoined_networks(&self, model: &Model) -> Vec<config::Network> {
-        let unjoined =
+        let definitions =
             self.networks().filter(|network| !model.networks.contains_key(&network.name));
-        unjoined.flat_map(|network| config::Network::from_json(network_body(network))).collect()
+        definitions.flat_map(|network| config::Network::from_json(network_body(network))).collect()
     }
 
     /// The cluster's network definitions, excluding the catalog entries that are encoded as networks in the same list.
@@ -83,8 +84,8 @@ impl SharedState {
         self.view.networks.iter().filter(|network| !CatalogEntry::is_in(network))
     }
 
-    /// Whether this host must keep a cluster network and its address blocks. A cluster service created through the API
-    /// is reason enough, because any host may have to allocate addresses for the next such service.
+    /// Whether this host must keep a cluster network and its address blocks. It must if the network has a cluster service that was created
+    /// through the API, because any host may have to allocate addresses for the next such service.
     pub(super) fn must_keep(&self, model: &Model, network: &Network) -> bool {
         is_used(model, network)
             || self.catalog.services_in(&network.spec.name).any(|service| service.swarm.is_none())
@@ -123,7 +124,7 @@ impl ClusterSync {
         }
         let definition = self.state.shared.network_definition(name);
         let Some(mut body) = definition.map(network_body) else { return Ok(()) };
-        Kind::Network.check(&mut body)?;
+        Kind::Network.validate(&mut body)?;
         local.set_object(&mut self.state, Kind::Network, name, Some(Stored::Network(body)))?;
         tracing::info!(name, "cluster network created on this host");
         // Cluster-owned services are applied first, so that their VIPs are reserved before any local object can be assigned them.
@@ -132,9 +133,8 @@ impl ClusterSync {
         Ok(())
     }
 
-    /// Removes the unused networks that the cluster has deleted; those in use are created in the
-    /// cluster again. A host that leaves keeps its networks, unless it has left a swarm: the next
-    /// swarm would reuse their VNIs.
+    /// Removes the unused local copies of networks that the cluster has deleted; networks in use are recreated in the cluster. A host that
+    /// leaves the cluster keeps its networks, except after leaving a swarm, because the next swarm would reuse their VNIs.
     pub(super) fn leave_deleted_networks(
         &mut self,
         local: &mut LocalState,
@@ -144,16 +144,19 @@ impl ClusterSync {
         if self.state.shared.view.members.is_empty() && !has_left_swarm {
             return;
         }
-        let joined = &local.model().networks;
+        let joined_networks = &local.model().networks;
         let was_deleted = |old: &&NetworkDefinition| {
-            joined.get(&old.name).is_some_and(|joined| matches_definition(&joined.spec, old))
+            joined_networks
+                .get(&old.name)
+                .is_some_and(|joined| matches_definition(&joined.spec, old))
                 && self.state.shared.network_definition(&old.name).is_none()
         };
-        let deleted = old_view.networks.iter().filter(was_deleted).map(|old| old.name.clone());
-        deleted.collect::<Vec<_>>().iter().for_each(|name| self.leave_network(local, name));
+        let deleted_names =
+            old_view.networks.iter().filter(was_deleted).map(|old| old.name.clone());
+        deleted_names.collect::<Vec<_>>().iter().for_each(|name| self.leave_network(local, name));
     }
 
-    /// Joins the networks that have services with ingress ports, which every host forwards.
+    /// Joins every network that has a service with ingress ports, because all hosts must forward those ports.
     pub(super) fn join_ingress_networks(&mut self, local: &mut LocalState) {
         for network in self.state.shared.view.publishing.clone() {
             if let Err(error) = self.join_network(local, &json!({ "network": network })) {
@@ -188,8 +191,8 @@ impl ClusterSync {
 
     /// Removes the cluster's remotes and services from a network that is about to be removed. They
     /// are applied again if the removal fails.
-    pub(crate) fn clear_network(&mut self, local: &mut LocalState, network: &str) {
-        self.services.clear_network(local, &mut self.state, network);
+    pub(crate) fn clear_cluster_objects(&mut self, local: &mut LocalState, network: &str) {
+        self.services.remove_services_in(local, &mut self.state, network);
         let network_remotes = cluster_remotes(local).filter(|(_, body)| body["network"] == network);
         for key in network_remotes.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             // The error is ignored: if a remote endpoint remains, the removal of the network fails and reports that.
@@ -204,7 +207,7 @@ impl ClusterSync {
             |network: &Network| network.spec.driver == Driver::Overlay && !is_used(model, network);
         let is_stored = local.object(Kind::Network, name).is_some();
         if is_stored && model.networks.get(name).is_some_and(|network| is_unused(network)) {
-            self.clear_network(local, name);
+            self.clear_cluster_objects(local, name);
             if let Err(error) = local.set_object(&mut self.state, Kind::Network, name, None) {
                 tracing::warn!(name, %error,
                     "cannot remove an unused cluster network from this host");
@@ -241,9 +244,10 @@ pub(super) fn create_request(
     routing.add_to_json(&mut settings);
     let subnet_request = |subnet: &config::Subnet| {
         let reserved = spec.reserved.iter().map(|reserved| reserved.address);
-        let kept = reserved.filter(|address| subnet.prefix.contains(address)).chain(subnet.gateway);
+        let excluded =
+            reserved.filter(|address| subnet.prefix.contains(address)).chain(subnet.gateway);
         let (prefix, range) = (subnet.prefix, Some(subnet.range));
-        SubnetRequest::Given { prefix, range, kept: kept.collect() }
+        SubnetRequest::Given { prefix, range, kept: excluded.collect() }
     };
     AllocRequest::CreateNetwork {
         name: spec.name.clone(),

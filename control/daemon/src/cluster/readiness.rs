@@ -1,4 +1,4 @@
-//! Whether a new endpoint of an overlay would reach this host and the cluster's other hosts.
+//! Checks whether a new endpoint in an overlay network could reach this host and the other hosts of the cluster.
 
 use config::Subnet;
 use ipnet::IpNet;
@@ -32,13 +32,13 @@ impl SharedState {
         }
         let network = local.model().networks.get(name).ok_or(Unready::Undefined)?;
         self.network_definition(name).ok_or(Unready::Pending)?;
-        let shared =
+        let definition =
             self.cluster_network(local.model(), name).ok_or(Unready::Differs("subnets"))?;
-        let cluster_spec = config::Network::from_json(network_body(shared));
+        let cluster_spec = config::Network::from_json(network_body(definition));
         if cluster_spec.is_ok_and(|spec| spec.is_encrypted() != network.spec.is_encrypted()) {
             return Err(Unready::Differs("encrypted"));
         }
-        if network.vni.map(|vni| vni.to_u32()) != Some(shared.vni) {
+        if network.vni.map(|vni| vni.to_u32()) != Some(definition.vni) {
             return Err(Unready::Pending);
         }
         let lacks_route =

@@ -18,7 +18,7 @@ use crate::handoff::HandoffRecords;
 use crate::reconcile::LocalState;
 use crate::reconcile::records::TASK_TABLE;
 
-/// The write schedule of the cache file.
+/// Tracks when the cache file must next be written.
 #[derive(Debug, Default)]
 pub(super) struct RecordCache {
     is_outdated: bool,
@@ -31,7 +31,7 @@ impl RecordCache {
     }
 
     /// Writes the file if it is outdated, and was not written recently.
-    pub(super) fn store(
+    pub(super) fn write_if_due(
         &mut self,
         local: &LocalState,
         state: &mut ClusterState,
@@ -55,7 +55,7 @@ impl RecordCache {
 #[derive(Serialize, Deserialize)]
 struct CacheFile {
     hosts: Vec<HandoffRecords>,
-    /// The applied services of the cluster and of other hosts.
+    /// The JSON bodies of the applied services that the cluster or other hosts own.
     services: Vec<Value>,
 }
 
@@ -102,6 +102,6 @@ fn write(local: &LocalState, state: &ClusterState, services: &RemoteServices) ->
 
 const FILE_NAME: &str = "cluster-records.json";
 const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval between cache writes is at least this multiple of the last write's duration, which caps them at 2 % of the control thread's
+/// The minimum interval between cache writes, as a multiple of the last write's duration. It limits writing to 2 % of the control thread's
 /// time.
 const WRITE_TIME_FACTOR: u32 = 50;

@@ -27,7 +27,7 @@ use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni, vni_o
 use crate::reconcile::{LocalState, ObjectMap};
 use crate::{Error, Kind};
 
-/// Maximum services, and failing backends, accepted from one host.
+/// The maximum number of services, and of failing backends, that are accepted from one host.
 const MAX_SERVICES_PER_HOST: usize = 10_000;
 /// The maximum number of service changes that are applied incrementally. Beyond this, the whole model is replanned.
 const MAX_INCREMENTAL_CHANGES: usize = 16;
@@ -44,15 +44,15 @@ pub(super) struct RemoteServices {
     failing_backends: BTreeMap<HostId, BTreeSet<(String, BackendTarget)>>,
     /// The remote services that are applied on this host, by name.
     applied: BTreeMap<String, config::Service>,
-    /// The logged reason for each service that is not applied because it is invalid or in conflict, by its log label.
+    /// Why each invalid or conflicting service is not applied, keyed by its description in the log.
     exclusions: BTreeMap<String, String>,
     /// The names of services that several hosts define identically.
     duplicate_names: BTreeSet<String>,
     /// The services whose records have changed and are not applied yet.
     pending_changes: BTreeSet<(HostId, String)>,
     /// The services that refuse new connections ahead of their removal, or of the removal of some of their ports.
-    closed_names: BTreeSet<String>,
-    /// The `closed_names` services whose connections are still being reset, each with the time at which to continue.
+    closed_services: BTreeSet<String>,
+    /// For each service in `closed_services` whose connections are still being reset, the time of the next step.
     pub(super) reset_deadlines: BTreeMap<String, Instant>,
     /// Whether conflicts must be resolved among all services, instead of incrementally.
     needs_full_resolution: bool,
@@ -60,14 +60,14 @@ pub(super) struct RemoteServices {
     health_changed: bool,
 }
 
-/// One host's services by name and VNI, each parsed or with its parse error.
+/// The services that one host advertises, by name and VNI. Each is a parsed service or a parse error.
 type AdvertisedServices = BTreeMap<(String, u32), Result<config::Service, String>>;
 
 /// Which services of other hosts are applied, and which are excluded.
 #[derive(Default)]
 struct ConflictResolution {
     accepted_specs: BTreeMap<String, config::Service>,
-    /// The reason for each excluded service, by its log label.
+    /// Why each excluded service is not applied, keyed by its description in the log.
     exclusions: BTreeMap<String, String>,
     duplicate_names: BTreeSet<String>,
     claims: ClaimedResources,
@@ -75,11 +75,11 @@ struct ConflictResolution {
 
 impl ConflictResolution {
     /// Accepts a service that `owner` advertises, or excludes it if it is invalid or conflicts with an already accepted service.
-    fn add(&mut self, name: &str, owner: &str, service: Result<config::Service, String>) {
+    fn add_candidate(&mut self, name: &str, owner: &str, service: Result<config::Service, String>) {
         match service.and_then(|service| Ok((self.claims.claim(service.clone())?, service))) {
             Ok((true, service)) => _ = self.accepted_specs.insert(name.to_owned(), service),
             Ok((false, _)) => _ = self.duplicate_names.insert(name.to_owned()),
-            Err(cause) => _ = self.exclusions.insert(log_label(name, owner), cause),
+            Err(cause) => _ = self.exclusions.insert(describe_for_log(name, owner), cause),
         }
     }
 }
@@ -91,9 +91,9 @@ impl RemoteServices {
         let key = (name.to_owned(), service.vni);
         if is_present {
             let spec = config::Service::from_other(service.body.clone());
-            let first =
+            let first_problem =
                 |problems: Vec<_>| problems.first().map_or(String::new(), Problem::to_string);
-            advertised.insert(key, spec.map_err(first));
+            advertised.insert(key, spec.map_err(first_problem));
         } else {
             advertised.remove(&key);
         }
@@ -117,13 +117,13 @@ impl RemoteServices {
         (self.needs_full_resolution, self.health_changed) = (true, true);
     }
 
-    /// Forces a full conflict resolution if any service is excluded.
+    /// Schedules a full conflict resolution if any service is excluded, since its conflict may be gone.
     pub(super) fn retry_excluded(&mut self) {
         self.needs_full_resolution |= !self.exclusions.is_empty();
     }
 
-    /// The labels of the applied remote services, as [`Error::InUse`] would list them.
-    pub(super) fn labels(&self) -> impl Iterator<Item = String> {
+    /// The descriptions of the applied remote services, in the format of [`Error::InUse`].
+    pub(super) fn descriptions(&self) -> impl Iterator<Item = String> {
         self.applied.keys().map(|name| format!("service `{name}`"))
     }
 
@@ -146,7 +146,7 @@ impl RemoteServices {
     }
 
     /// Rebuilds the set of applied services from the run-time objects.
-    pub(super) fn reload_applied(&mut self, objects: &ObjectMap) {
+    pub(super) fn rebuild_applied(&mut self, objects: &ObjectMap) {
         let services =
             objects.iter().filter(|((kind, key), _)| *kind == Kind::Service && is_cluster_key(key));
         let services = services.filter_map(|(_, object)| {
@@ -178,7 +178,7 @@ impl SharedState {
         kind: Kind,
         name: &str,
     ) -> Result<(), Error> {
-        if kind == Kind::Service && self.defined_service(model, name).is_some() {
+        if kind == Kind::Service && self.catalog_service(model, name).is_some() {
             return Err(Error::Exists { kind, name: name.to_owned(), origin: Origin::Cluster });
         }
         let service = model.services.get(name).filter(|_| kind == Kind::Service);
@@ -207,7 +207,7 @@ impl SharedState {
 }
 
 impl RemoteServices {
-    /// Applies the changed remote services that have no conflict, and other hosts' health checks.
+    /// Applies the changed remote services that have no conflict, and the health check results from other hosts.
     pub(super) fn apply(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         self.needs_full_resolution |=
             state.changed_services.drain(..).any(|name| self.duplicate_names.contains(&name));
@@ -217,8 +217,9 @@ impl RemoteServices {
             self.reset_deadlines.values().any(|due| *due <= now || !pending.is_empty());
         let is_incremental = pending.len() <= MAX_INCREMENTAL_CHANGES
             && !std::mem::take(&mut self.needs_full_resolution);
-        let mut apply_one = |(host, name): &(_, String)| self.apply_one(local, state, *host, name);
-        if !is_incremental || pending.iter().try_for_each(&mut apply_one).is_none() {
+        let mut apply_service =
+            |(host, name): &(_, String)| self.apply_service(local, state, *host, name);
+        if !is_incremental || pending.iter().try_for_each(&mut apply_service).is_none() {
             self.apply_all_services(local, state);
         }
         if std::mem::take(&mut self.health_changed) {
@@ -226,8 +227,8 @@ impl RemoteServices {
         }
     }
 
-    /// Applies one service's current record. Returns `None` if that may affect other services.
-    fn apply_one(
+    /// Applies one remote service incrementally. Returns `None` if a full conflict resolution is needed instead.
+    fn apply_service(
         &mut self,
         local: &mut LocalState,
         state: &mut ClusterState,
@@ -236,9 +237,9 @@ impl RemoteServices {
     ) -> Option<()> {
         let RemoteServices { advertised, exclusions, duplicate_names, .. } = &*self;
         let (advertised, member) = (advertised.get(&host)?, state.shared.view.members.get(&host)?);
-        let applied = local.model().services.get(name);
+        let applied_service = local.model().services.get(name);
         let is_same_owner =
-            applied.is_none_or(|applied| applied.spec.host.as_ref() == Some(&member.name));
+            applied_service.is_none_or(|applied| applied.spec.host.as_ref() == Some(&member.name));
         if !is_same_owner
             || !exclusions.is_empty()
             || duplicate_names.contains(name)
@@ -251,7 +252,7 @@ impl RemoteServices {
         match advertised[..] {
             [] => {
                 let withdrawn = self.applied.contains_key(name).then(|| (name.to_owned(), None));
-                self.withdraw(local, state, &withdrawn.into_iter().collect());
+                self.apply_withdrawals(local, state, &withdrawn.into_iter().collect());
                 // While the service's connections are being reset, fall back to resolving conflicts among all services.
                 self.reset_deadlines.is_empty().then_some(())
             }
@@ -271,9 +272,9 @@ impl RemoteServices {
         let ConflictResolution { accepted_specs, mut exclusions, duplicate_names, .. } =
             self.resolve_conflicts(local, state, local_services);
         let withdrawn = self.applied.keys().filter_map(|name| {
-            let next = accepted_specs.get(name);
-            let is_closed = next.is_none_or(|next| local.switch().loses_ports(next));
-            is_closed.then(|| (name.clone(), next.cloned()))
+            let new_spec = accepted_specs.get(name);
+            let is_closed = new_spec.is_none_or(|next| local.switch().loses_ports(next));
+            is_closed.then(|| (name.clone(), new_spec.cloned()))
         });
         let withdrawn: NextServices = withdrawn.collect();
         if self.count_changes(&accepted_specs) > MAX_INCREMENTAL_CHANGES {
@@ -283,21 +284,21 @@ impl RemoteServices {
             }
             // Incremental updates get slower with the number of services, so replan everything at
             // once. The loop below applies any service that this leaves out, and reports its error.
-            let objects = self.objects_for(local, state, local.config());
+            let objects = self.objects_to_keep(local, state, local.config());
             if local.replace_objects(state, objects, &[]).is_ok() {
-                self.reload_applied(local.objects());
+                self.rebuild_applied(local.objects());
             }
         }
-        self.withdraw(local, state, &withdrawn);
+        self.apply_withdrawals(local, state, &withdrawn);
         for (name, service) in accepted_specs {
             if self.reset_deadlines.contains_key(&name) {
                 continue;
             }
-            let label = service.title();
+            let description = service.title();
             let Err(error) = self.put_service(local, state, service) else { continue };
             if !self.reset_deadlines.is_empty() {
-                // The service is not excluded yet, because a withdrawn service whose connections are being reset may still hold its VIP or
-                // port.
+                // Retry later instead of excluding the service: its VIP or port may be held by a withdrawn service whose connections are
+                // being reset.
                 continue;
             }
             // The update was rejected, and the previously applied version of the service is outdated, so it is removed.
@@ -306,7 +307,7 @@ impl RemoteServices {
                 Error::Clash { problem, .. } => problem.to_string(),
                 other => other.to_string(),
             };
-            exclusions.insert(label, reason);
+            exclusions.insert(description, reason);
         }
         self.set_excluded(exclusions);
         state.changed_services.clear();
@@ -314,7 +315,7 @@ impl RemoteServices {
     }
 
     /// Removes or replaces those of the `withdrawn` services whose connections have been reset.
-    fn withdraw(
+    fn apply_withdrawals(
         &mut self,
         local: &mut LocalState,
         state: &mut ClusterState,
@@ -334,14 +335,14 @@ impl RemoteServices {
             finished_names.insert(name.clone());
         }
         local.reopen_services(&finished_names);
-        self.closed_names = &self.closed_names - &finished_names;
+        self.closed_services = &self.closed_services - &finished_names;
     }
 
-    /// Resets the connections of the `withdrawn` services or ports, and reopens the closed ones that are advertised again.
+    /// Resets the connections of the `withdrawn` services or ports. A closed service that is advertised again accepts connections again.
     fn reset_connections(&mut self, local: &mut LocalState, withdrawn: &NextServices) {
         let names = withdrawn.keys().cloned().collect();
-        local.reopen_services(&(&self.closed_names - &names));
-        (self.closed_names, self.reset_deadlines) = (names, local.close_services(withdrawn));
+        local.reopen_services(&(&self.closed_services - &names));
+        (self.closed_services, self.reset_deadlines) = (names, local.close_services(withdrawn));
     }
 
     fn put_service(
@@ -401,18 +402,20 @@ impl RemoteServices {
             let _ = resolution.claims.claim(service);
         }
         for (name, service) in state.joined_services(local) {
-            resolution.add(name, CLUSTER_OWNER, service);
+            resolution.add_candidate(name, CLUSTER_OWNER, service);
         }
         for (host, advertised) in &self.advertised {
             let Some(Member { name: host, .. }) = members.get(host) else { continue };
             if advertised.len() > MAX_SERVICES_PER_HOST {
                 let reason = format!("the host has more than {MAX_SERVICES_PER_HOST} services");
-                resolution.exclusions.insert(log_label("…", host), reason);
+                resolution.exclusions.insert(describe_for_log("…", host), reason);
             }
             for ((name, vni), service) in advertised.iter().take(MAX_SERVICES_PER_HOST) {
                 let to_local = |service| to_local_spec(local.model(), service, host, *vni);
                 let service = service.as_ref().map(to_local).map_err(String::clone).transpose();
-                service.into_iter().for_each(|service| resolution.add(name, host, service));
+                service
+                    .into_iter()
+                    .for_each(|service| resolution.add_candidate(name, host, service));
             }
         }
         resolution
@@ -420,7 +423,7 @@ impl RemoteServices {
 
     /// The run-time objects to keep when `config` is reloaded. It omits the cluster's remote
     /// endpoints in networks that will not exist, and the cluster's services that would conflict.
-    pub(super) fn objects_for(
+    pub(super) fn objects_to_keep(
         &self,
         local: &LocalState,
         state: &ClusterState,
@@ -453,7 +456,7 @@ impl RemoteServices {
     }
 
     /// Removes the remote services of a network that is about to be removed.
-    pub(super) fn clear_network(
+    pub(super) fn remove_services_in(
         &mut self,
         local: &mut LocalState,
         state: &mut ClusterState,
@@ -466,8 +469,7 @@ impl RemoteServices {
     }
 }
 
-/// Another host's service with its owner and the local name of its network; `None` if this host
-/// has not joined the network.
+/// Parses another host's service record, and fills in the owner and the local network name; `None` if this host has not joined the network.
 fn to_local_spec(
     model: &Model,
     spec: &config::Service,
@@ -478,7 +480,7 @@ fn to_local_spec(
     Some(config::Service { host, network, ..spec.clone() })
 }
 
-/// The names, VIPs and published ports that services have taken.
+/// The names, VIPs and published ports that the accepted services use.
 #[derive(Default)]
 struct ClaimedResources {
     names: HashMap<String, config::Service>,
@@ -487,8 +489,8 @@ struct ClaimedResources {
 }
 
 impl ClaimedResources {
-    /// Claims a service's name, VIPs and ports. Returns false for a duplicate of a service that has
-    /// already claimed them, and a description of any conflict as the error.
+    /// Reserves a service's name, VIPs and ports. Returns `Ok(false)` if an identical service already holds them, or an error that
+    /// describes the conflict.
     fn claim(&mut self, service: config::Service) -> Result<bool, String> {
         if let Some(other) = self.names.get(&service.name) {
             let is_cluster_copy = is_cluster_owned(other) && is_same_service(other, &service);
@@ -528,8 +530,8 @@ pub(super) fn storage_key(name: &str) -> String {
     format!("{CLUSTER_KEY_SEPARATOR}{name}")
 }
 
-/// The log label of another host's service, whose name is untrusted.
-fn log_label(name: &str, host: &str) -> String {
+/// Describes another host's service for the log. The name is untrusted input.
+fn describe_for_log(name: &str, host: &str) -> String {
     let name: String = name.chars().take(MAX_LOGGED_NAME_CHARS).collect();
     format!("service `{}` of host `{host}`", name.escape_debug())
 }

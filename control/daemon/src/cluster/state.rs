@@ -27,7 +27,7 @@ use crate::kind::{is_remote_change, vni_of};
 use crate::reconcile::records::Table;
 use crate::reconcile::{ClusterHooks, LocalState};
 
-/// The cluster state that the components which synchronise peers, endpoints, services and allocations all read and update.
+/// The cluster state that is shared by the components that synchronise peers, endpoints, services and allocations.
 pub(crate) struct ClusterState {
     pub(crate) thread: Thread,
     pub(crate) hosts: RemoteHosts,
@@ -42,7 +42,7 @@ pub(crate) struct ClusterState {
     pub(super) releases: PendingReleases,
     pub(super) warnings: WarnOnce,
     /// Whether a change may have resolved the conflict of a rejected peer, endpoint or service.
-    pub(super) retry_rejected: bool,
+    pub(super) should_retry_rejected: bool,
     /// Whether this host's networks have changed since the remote records were last applied.
     pub(super) networks_changed: bool,
     /// Whether the local model has changed since the allocations were last reconciled.
@@ -84,7 +84,7 @@ impl ClusterState {
             published: None,
             releases: PendingReleases::default(),
             warnings: WarnOnce::default(),
-            retry_rejected: true,
+            should_retry_rejected: true,
             networks_changed: false,
             local_model_changed: true,
             changed_services: Vec::new(),
@@ -131,16 +131,17 @@ impl ClusterState {
     ) -> Vec<(ProbeEvent, MacAddr)> {
         let received = local.switch.plane.greeted();
         let switch = local.switch();
-        let context = ProbeContext { switch, view: &self.shared.view, rejected_endpoints };
+        let probe_context = ProbeContext { switch, view: &self.shared.view, rejected_endpoints };
         let (mut frames, mut unmatched, mut has_answers) = (Vec::new(), Vec::new(), false);
         for event in received {
             match event.greeting {
                 Greeting::Hello { to } => {
                     let is_for_host = to == host_mac(local.fingerprint());
-                    frames.extend(self.probes.build_reply(&context, &event, to, is_for_host));
+                    frames.extend(self.probes.build_reply(&probe_context, &event, to, is_for_host));
                 }
                 Greeting::Answer { of, age } => {
-                    let is_convergence = self.probes.on_reply(&context, &event, of, age).is_some();
+                    let is_convergence =
+                        self.probes.on_reply(&probe_context, &event, of, age).is_some();
                     if !self.tunnels.on_answer(switch, &event, now) && !is_convergence {
                         unmatched.push((event, of));
                     }
@@ -148,7 +149,7 @@ impl ClusterState {
                 }
             }
         }
-        self.probes.send_due(&context, &mut self.warnings, now, &mut frames);
+        self.probes.send_due(&probe_context, &mut self.warnings, now, &mut frames);
         self.tunnels.send(switch, frames);
         if has_answers {
             self.avoid_unreachable(local, now);
@@ -161,7 +162,7 @@ impl ClusterState {
         let hosts = self.hosts.hosts_to_avoid(now);
         let peers = hosts
             .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
-        // If a peer is listed twice, the later entry wins, so host liveness overrides a blocked tunnel.
+        // If a peer appears in both lists, the later entry wins: its liveness takes precedence over its tunnel's state.
         let peers = self.tunnels.peers_to_avoid().chain(peers).collect();
         let Some(plan) = local.switch.inventory.avoid_peers(peers) else { return };
         let result = local.switch.carry_out(plan);
@@ -192,7 +193,7 @@ impl ClusterHooks for ClusterState {
             let is_local = !is_remote_change(change);
             self.local_model_changed |= is_local;
             match change {
-                // A new local service can override a remote one, and so unblock another remote service that conflicted with it.
+                // A new local service can override a remote one, which may resolve that remote service's conflict with a third.
                 Change::ServiceAdded(_) if is_local => {}
                 // Additions free no name, address or port, so they cannot resolve a conflict.
                 Change::EndpointAdded(_) | Change::RemoteAdded(_) | Change::ServiceAdded(_) => {
@@ -206,7 +207,7 @@ impl ClusterHooks for ClusterState {
                 }
                 _ => {}
             }
-            self.retry_rejected = true;
+            self.should_retry_rejected = true;
         }
         if self.published.is_some() {
             self.probes.on_changes(changes, started);
@@ -223,7 +224,7 @@ impl ClusterHooks for ClusterState {
         let mac = host_mac(local.fingerprint());
         if published.update(model, local.plugin_data().records(), mac) || is_first {
             self.thread.tell(published.snapshot.clone());
-            self.probes.set_networks(&published.snapshot.networks);
+            self.probes.set_joined_vnis(&published.snapshot.networks);
         }
     }
 }
@@ -235,7 +236,7 @@ pub(crate) fn node_info(local: &LocalState) -> Option<NodeInfo> {
         underlay.spec.advertise.filter(|ip| ip.is_ipv4() == underlay.address.is_ipv4());
     let advertised = advertised.unwrap_or(underlay.address);
     let listen = local.config().cluster.address(underlay.address);
-    // `advertise` replaces only the underlay's address, not a separate listen address.
+    // `underlay.advertise` applies to the cluster's listen address only if that equals the underlay address.
     let listens_on_underlay = listen.ip() == underlay.address;
     let address =
         SocketAddr::new(if listens_on_underlay { advertised } else { listen.ip() }, listen.port());

@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::defined_services::{definition, is_same_service, parse};
+use super::defined_services::{is_same_service, parse_service, to_definition};
 use super::state::{ClusterState, SharedState};
 use super::swarm_node::SwarmMember;
 use crate::reconcile::LocalState;
@@ -96,7 +96,7 @@ impl SharedState {
         origin: SwarmObject,
         body: &Value,
     ) -> Result<Option<CatalogChange>, Error> {
-        let spec = parse(body)?;
+        let spec = parse_service(body)?;
         let old = self.catalog.services.get(&spec.name);
         let old_origin = old.and_then(|old| old.definition.swarm.as_ref());
         let old_spec = old.and_then(|old| old.spec.as_ref().ok());
@@ -114,7 +114,7 @@ impl SharedState {
                 return Err(Error::Exists { kind: Kind::Service, name: spec.name, origin });
             }
         }
-        let mut service = definition(&spec, body);
+        let mut service = to_definition(&spec, body);
         service.swarm = Some(origin);
         let expected = old.map(|old| old.definition.revision);
         Ok(Some(CatalogChange::PutService { service, expected }))

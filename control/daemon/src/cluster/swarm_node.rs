@@ -23,8 +23,8 @@ pub(super) struct SwarmNode {
     nat_address: Option<IpAddr>,
     /// The setting `host.swarm_setup`. If it is off, the advertised address is ignored.
     is_setup_enabled: bool,
-    /// The cluster networks whose addresses the plug-in has reported as assigned by the swarm.
-    networks: BTreeSet<String>,
+    /// The cluster networks in which, according to the Docker plug-in, the swarm assigns the addresses.
+    swarm_networks: BTreeSet<String>,
 }
 
 impl SwarmNode {
@@ -32,7 +32,7 @@ impl SwarmNode {
     pub(super) fn load(host: &Host) -> Self {
         let text = fs::read_to_string(host.state.join(ADDRESS_FILE)).ok();
         let nat_address = text.and_then(|text| text.parse().ok());
-        Self { nat_address, is_setup_enabled: host.swarm_setup, networks: BTreeSet::new() }
+        Self { nat_address, is_setup_enabled: host.swarm_setup, swarm_networks: BTreeSet::new() }
     }
 
     pub(super) fn advertised_address(&self) -> Option<IpAddr> {
@@ -40,11 +40,12 @@ impl SwarmNode {
     }
 
     pub(super) fn retain_networks(&mut self, view: &View) {
-        self.networks.retain(|name| view.networks.iter().any(|network| network.name == *name));
+        self.swarm_networks
+            .retain(|name| view.networks.iter().any(|network| network.name == *name));
     }
 }
 
-/// The file in the state directory that has the advertised address.
+/// The file in the state directory that stores the address that the swarm advertises for this host.
 const ADDRESS_FILE: &str = "swarm-address";
 
 /// A member of the cluster, and its node.
@@ -90,7 +91,7 @@ impl ClusterState {
 
     pub(crate) fn note_swarm_network(&mut self, model: &Model, name: String) {
         if self.shared.cluster_network(model, &name).is_some() {
-            self.swarm.networks.insert(name);
+            self.swarm.swarm_networks.insert(name);
         }
     }
 
@@ -106,7 +107,7 @@ impl ClusterState {
                 own: is_local,
                 alive: is_local || matches!(self.hosts.liveness(host), Some((Liveness::Alive, _))),
                 addresses: member.underlay.iter().copied().chain([member.address.ip()]).collect(),
-                node: self.shared.catalog.nodes.get(&host).cloned(),
+                node: self.shared.catalog.swarm_nodes.get(&host).cloned(),
             }
         });
         members.collect()
@@ -116,13 +117,13 @@ impl ClusterState {
         self.swarm_members(local).iter().any(|member| member.own && member.node.is_some())
     }
 
-    /// Whether a swarm has assigned an endpoint's addresses, so that the cluster does not allocate them.
-    /// A task may start before its service is in the catalog, and a restart forgets the plug-in's reports.
+    /// Whether Docker swarm assigned an endpoint's addresses, in which case the cluster must not allocate them. Two sources are checked:
+    /// the catalog may not have a new task's service yet, and the plug-in's reports are lost at a restart.
     pub(super) fn is_addressed_by_swarm(&self, endpoint: &config::Port) -> bool {
         let mut services = self.shared.catalog.services_in(&endpoint.network);
         endpoint.device.is_an_engines()
             && !endpoint.takes_more()
-            && (self.swarm.networks.contains(&endpoint.network)
+            && (self.swarm.swarm_networks.contains(&endpoint.network)
                 || services.any(|service| service.swarm.is_some()))
     }
 }

@@ -1,6 +1,6 @@
-//! The backends of swarm services. A task's host announces whether it is ready, as a record in a
-//! table that API clients cannot name. The service's definition adds what only the swarm's managers
-//! know: which tasks are about to be stopped, and the tasks of hosts that announce none.
+//! The backends of swarm services. Each host announces whether its tasks are ready, in a plugin data table that is hidden from API clients.
+//! The service's definition adds what only swarm managers know: the tasks that are about to be stopped, and the tasks on hosts that make no
+//! announcements.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -58,8 +58,8 @@ pub(super) struct AnnouncedTasks {
     tasks: HashMap<(u32, IpAddr), Announcement>,
     /// The tasks' addresses, by VNI and service ID.
     addresses: HashMap<(u32, String), Vec<IpAddr>>,
-    /// The VNI and address of each endpoint on a host that announces tasks. One without an announcement
-    /// belongs to a container that has exited or not started yet.
+    /// The VNI and address of every endpoint on the hosts that announce tasks. If such an endpoint has no announcement, its container has
+    /// exited or not started yet.
     known_endpoints: HashSet<(u32, IpAddr)>,
 }
 
@@ -71,18 +71,20 @@ impl ClusterSync {
     ) -> Result<(), Error> {
         let (endpoints, records) = (&local.model().endpoints, local.plugin_data().records());
         let max_revision = self.state.shared.catalog.latest_revision();
-        let record = |SwarmTask { endpoint: key, service, state }| {
+        let to_record = |SwarmTask { endpoint: key, service, state }| {
             let endpoint = endpoints.get(&key).filter(|_| service.len() <= MAX_ID_BYTES)?;
             let (network, address) = (endpoint.spec.network.clone(), endpoint.addresses.first()?);
             let id = DataKey { network, table: TASK_TABLE.to_owned(), key };
-            let old = records.get(&id).and_then(|text| serde_json::from_str(text).ok());
-            let revision = old.map_or(max_revision, |old: Announcement| old.revision);
+            let old_announcement =
+                records.get(&id).and_then(|text| serde_json::from_str(text).ok());
+            let revision = old_announcement.map_or(max_revision, |old: Announcement| old.revision);
             let value = Announcement { service, address: address.addr(), state, revision };
             Some((id, serde_json::to_string(&value).ok()))
         };
-        let old = records.keys().filter(|id| id.table == TASK_TABLE).map(|id| (id.clone(), None));
-        let mut changes: BTreeMap<_, _> = old.collect();
-        changes.extend(tasks.into_iter().filter_map(record));
+        let old_records =
+            records.keys().filter(|id| id.table == TASK_TABLE).map(|id| (id.clone(), None));
+        let mut changes: BTreeMap<_, _> = old_records.collect();
+        changes.extend(tasks.into_iter().filter_map(to_record));
         changes.retain(|id, value| records.get(id) != value.as_ref());
         if changes.is_empty() {
             return Ok(());
@@ -100,14 +102,14 @@ impl ClusterSync {
 impl RemoteHosts {
     pub(super) fn announced_tasks(&self, local: &LocalState) -> AnnouncedTasks {
         let mut tasks = AnnouncedTasks::default();
-        // For an address that was reused, the later announcement replaces the earlier one.
+        // If a task's address was reused, the most recent announcement must win.
         let mut hosts: Vec<_> = self.records.iter().collect();
         hosts.retain(|(host, _)| !self.is_dead(**host) || self.is_in_grace(**host));
         hosts.sort_by_key(|(host, _)| !self.is_in_grace(**host));
         for (_, records) in hosts {
             for record in records.data(TASK_TABLE) {
                 let value = BASE64_STANDARD.decode(&record.value).unwrap_or_default();
-                tasks.insert(record.vni, &value);
+                tasks.add_announcement(record.vni, &value);
             }
             if records.data(TASK_TABLE).next().is_some() {
                 records
@@ -119,7 +121,7 @@ impl RemoteHosts {
         let local_tasks = || records.iter().filter(|(id, _)| id.table == TASK_TABLE);
         for (id, value) in local_tasks() {
             let Some(vni) = vni_of(model, &id.network) else { continue };
-            tasks.insert(vni, value.as_bytes());
+            tasks.add_announcement(vni, value.as_bytes());
         }
         if local_tasks().next().is_some() {
             for endpoint in model.endpoints.values() {
@@ -163,8 +165,8 @@ impl AnnouncedTasks {
         let tasks = addresses.filter_map(|address| self.tasks.get(&(vni, *address)));
         for task in tasks.filter(|task| is_backend(task)) {
             let target = BackendTarget::Address(task.address, None);
-            let default = Backend { place: target.clone(), weight: 1, state: State::Active };
-            let backend = backends.entry(target).or_insert(default);
+            let new_backend = Backend { place: target.clone(), weight: 1, state: State::Active };
+            let backend = backends.entry(target).or_insert(new_backend);
             if task.state == TaskState::Stopping && backend.state == State::Active {
                 backend.state = State::Draining;
             }
@@ -177,7 +179,7 @@ impl AnnouncedTasks {
     }
 
     /// Parses and stores one task announcement. A value that this version cannot parse is ignored.
-    fn insert(&mut self, vni: u32, value: &[u8]) {
+    fn add_announcement(&mut self, vni: u32, value: &[u8]) {
         let Ok(task) = serde_json::from_slice::<Announcement>(value) else { return };
         self.addresses.entry((vni, task.service.clone())).or_default().push(task.address);
         self.tasks.insert((vni, task.address), task);

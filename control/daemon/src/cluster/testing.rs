@@ -1,4 +1,4 @@
-//! Fixtures for tests that hand views and records directly to a daemon.
+//! Test fixtures that inject cluster views and other hosts' records directly into a daemon.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -15,14 +15,14 @@ use serde_json::json;
 use crate::testing::TestDaemon;
 
 /// A test configuration with an underlay whose device does not exist, an overlay network and one endpoint.
-pub(super) const OVERLAY: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.1\"\n\
+pub(super) const OVERLAY_TOML: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.1\"\n\
                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nvni = 5000\n\
                    subnets = [\"10.9.0.0/24\"]\n\
                    [[port]]\nnetwork = \"far\"\nname = \"own\"\nkind = \"memory\"\n\
                    address = \"10.9.0.9/24\"\n";
 
 impl TestDaemon {
-    /// Starts host 1 of a cluster with these members.
+    /// Starts a daemon as host 1 of a cluster whose members have the IDs in `hosts`.
     pub(super) fn member_of(hosts: &[u8], objects: &str) -> Self {
         let mut node = Self::new(objects);
         node.set_view(node.view(hosts));
@@ -47,7 +47,7 @@ impl TestDaemon {
         self.daemon.follow_cluster([ClusterEvent::Cluster(view)]);
     }
 
-    /// Changes the current view.
+    /// Applies an edited copy of the current cluster view.
     pub(super) fn edit_view(&mut self, edit: impl FnOnce(&mut View)) {
         let mut view = self.daemon.known_of_cluster().clone();
         edit(&mut view);
@@ -56,7 +56,7 @@ impl TestDaemon {
 
     /// Replaces the cluster's networks. Each has a name, a VNI and a subnet.
     pub(super) fn set_networks(&mut self, networks: &[(&str, u32, &str)]) {
-        self.edit_view(|view| view.networks = networks.iter().map(network).collect());
+        self.edit_view(|view| view.networks = networks.iter().map(network_definition).collect());
     }
 
     pub(super) fn set_records(&mut self, host: u64, items: impl IntoIterator<Item = Item>) {
@@ -68,7 +68,7 @@ impl TestDaemon {
         self.daemon.follow_cluster([ClusterEvent::Liveness(HostId(host), liveness)]);
     }
 
-    /// Updates the hosts that load balancing avoids, as if `delay` had passed.
+    /// Recomputes which hosts load balancing avoids, with the clock advanced by `delay`.
     pub(super) fn avoid_unreachable(&mut self, delay: Duration) {
         self.daemon.cluster.state.avoid_unreachable(&mut self.daemon.local, Instant::now() + delay);
     }
@@ -78,7 +78,7 @@ impl TestDaemon {
     }
 }
 
-pub(super) fn network(&(name, vni, subnet): &(&str, u32, &str)) -> NetworkDefinition {
+pub(super) fn network_definition(&(name, vni, subnet): &(&str, u32, &str)) -> NetworkDefinition {
     let (subnets, settings) = (vec![subnet.parse().unwrap()], json!({ "internal": true }));
     NetworkDefinition { name: name.to_owned(), vni, subnets, settings: settings.to_string() }
 }

@@ -9,7 +9,7 @@ use cluster::records::{Item, RemoteRecords};
 use cluster::{ClusterEvent, HostId, Liveness, NodeInfo};
 use serde_json::json;
 
-use super::testing::{OVERLAY, endpoint};
+use super::testing::{OVERLAY_TOML, endpoint};
 use crate::Kind;
 use crate::testing::TestDaemon;
 use crate::tests::{assert_refused, endpoint_at, memory_endpoint};
@@ -44,7 +44,7 @@ fn peers(node: &TestDaemon) -> Vec<String> {
 
 #[test]
 fn cluster_members_become_peers_and_their_endpoints_are_imported() {
-    let mut node = TestDaemon::new(OVERLAY);
+    let mut node = TestDaemon::new(OVERLAY_TOML);
     // Records may arrive before the view that has their host.
     node.set_records(2, records(5000, &[("web", 20), ("db", 21)]));
     assert!(remotes(&node).is_empty());
@@ -61,7 +61,7 @@ fn cluster_members_become_peers_and_their_endpoints_are_imported() {
     node.set_records(2, records(5000, &[("web", 22)]));
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.22/24", expected[2]]);
 
-    let restarted = node.after_crash(OVERLAY).unwrap();
+    let restarted = node.after_crash(OVERLAY_TOML).unwrap();
     assert_eq!((peers(&restarted), remotes(&restarted).len()), (peers(&node), 0));
     node.set_view(node.view(&[1, 3]));
     assert_eq!([peers(&node), remotes(&node)], [["host-3"], [expected[2]]]);
@@ -69,16 +69,16 @@ fn cluster_members_become_peers_and_their_endpoints_are_imported() {
     assert!(peers(&node).is_empty() && remotes(&node).is_empty());
 }
 
-/// A daemon that has a view of these hosts, and the endpoint `web` of host 2.
+/// Starts a daemon in a cluster of these hosts, with the remote endpoint `web` on host 2.
 fn with_remote_endpoint(hosts: &[u8]) -> TestDaemon {
-    let mut node = TestDaemon::member_of(hosts, OVERLAY);
+    let mut node = TestDaemon::member_of(hosts, OVERLAY_TOML);
     node.set_records(2, records(5000, &[("web", 20)]));
     node
 }
 
 #[test]
 fn member_with_new_address_keeps_its_peer_and_remotes() {
-    // One member moves, or two swap their addresses.
+    // In the first case one member changes its address; in the second, two members swap theirs.
     for last_octets in [[67, 3], [3, 2]] {
         let mut node = with_remote_endpoint(&[1, 2, 3]);
         node.edit_view(|view| {
@@ -94,7 +94,7 @@ fn member_with_new_address_keeps_its_peer_and_remotes() {
 fn dead_host_stays_dead_across_hot_restart_until_it_is_alive() {
     let mut node = with_remote_endpoint(&[1, 2]);
     node.set_liveness(2, Liveness::Dead);
-    let mut restarted = node.after_hot_restart(OVERLAY);
+    let mut restarted = node.after_hot_restart(OVERLAY_TOML);
     restarted.resync();
     for (liveness, count) in [(Liveness::Suspect, 0), (Liveness::Alive, 1)] {
         restarted.set_liveness(2, liveness);
@@ -113,7 +113,7 @@ fn node_info_has_listen_and_advertised_addresses() {
     ] {
         let cluster = listen.map(|listen| format!("[cluster]\nlisten = {listen:?}\n"));
         let tables = format!("{}[underlay]\n{advertise}", cluster.unwrap_or_default());
-        let node = TestDaemon::new(&OVERLAY.replace("[underlay]", &tables));
+        let node = TestDaemon::new(&OVERLAY_TOML.replace("[underlay]", &tables));
         let NodeInfo { listen, address, underlay, .. } = node.daemon.introduction().unwrap();
         assert_eq!(format!("{listen} {address} {underlay:?}"), expected);
     }
@@ -121,7 +121,7 @@ fn node_info_has_listen_and_advertised_addresses() {
 
 #[test]
 fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY);
+    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
     node.set_records(2, records(5000, &[("web", 20)]));
     node.set_records(3, records(5000, &[("web", 20), ("db", 21)]));
     assert_eq!(remotes(&node)[1], "`web` on `host-2` 10.9.0.20/24");
@@ -137,7 +137,7 @@ fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
 
 #[test]
 fn removing_a_network_removes_its_remote_endpoints() {
-    let mut node = TestDaemon::member_of(&[1, 2], OVERLAY);
+    let mut node = TestDaemon::member_of(&[1, 2], OVERLAY_TOML);
     let network =
         json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
     node.add(Kind::Network, network);
@@ -149,17 +149,17 @@ fn removing_a_network_removes_its_remote_endpoints() {
     node.daemon.remove(Kind::Endpoint, "on-it").unwrap();
     node.daemon.remove(Kind::Network, "db").unwrap();
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
-    let (underlay, _) = OVERLAY.split_once("[[network]]").unwrap();
+    let (underlay, _) = OVERLAY_TOML.split_once("[[network]]").unwrap();
     node.configure(underlay);
     assert_eq!(node.daemon.reload().unwrap().left_out, [""; 0]);
-    node.configure(OVERLAY);
+    node.configure(OVERLAY_TOML);
     node.daemon.reload().unwrap();
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
 }
 
 #[test]
 fn cluster_network_is_created_locally_for_its_first_endpoint() {
-    let mut node = TestDaemon::member_of(&[1, 2], OVERLAY);
+    let mut node = TestDaemon::member_of(&[1, 2], OVERLAY_TOML);
     let networks = [("db", 7000, "10.8.0.0/24")];
     node.set_networks(&networks);
     let inspected = node.daemon.inspect(Kind::Network, "db").unwrap();
@@ -190,7 +190,7 @@ fn cluster_network_is_created_locally_for_its_first_endpoint() {
 
 #[test]
 fn configured_network_without_vni_takes_the_cluster_assigned_vni() {
-    let config = OVERLAY.replace("vni = 5000\n", "");
+    let config = OVERLAY_TOML.replace("vni = 5000\n", "");
     let mut node = TestDaemon::member_of(&[1, 2], &config);
     let vni = |node: &TestDaemon| node.model().networks["far"].vni;
     assert_eq!(vni(&node).unwrap().to_u32(), 4096);
@@ -198,14 +198,14 @@ fn configured_network_without_vni_takes_the_cluster_assigned_vni() {
     assert_eq!(vni(&node).unwrap().to_u32(), 7000);
     node.set_records(2, records(7000, &[("web", 20)]));
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
-    node.configure(OVERLAY);
+    node.configure(OVERLAY_TOML);
     node.daemon.reload().unwrap();
     assert_eq!(vni(&node).unwrap().to_u32(), 5000, "the file's VNI wins");
 }
 
 #[test]
 fn endpoints_of_a_dead_host_are_removed_until_it_returns() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY);
+    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
     node.set_records(2, records(5000, &[("web", 20)]));
     node.set_records(3, records(5000, &[("db", 21), ("web", 20)]));
     let initial = ["`db` on `host-3` 10.9.0.21/24", "`web` on `host-2` 10.9.0.20/24"];
@@ -225,8 +225,8 @@ fn endpoints_of_a_dead_host_are_removed_until_it_returns() {
 }
 
 #[test]
-fn reachability_probe_timeout_counts_only_for_an_existing_endpoint_on_a_live_host() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3, 4], OVERLAY);
+fn probe_timeout_is_not_counted_for_a_removed_endpoint_or_dead_host() {
+    let mut node = TestDaemon::member_of(&[1, 2, 3, 4], OVERLAY_TOML);
     for host in 2..=4 {
         node.set_records(host.into(), records(5000, &[("web", 10 * host), ("db", 10 * host + 1)]));
     }
@@ -247,7 +247,7 @@ fn reachability_probe_timeout_counts_only_for_an_existing_endpoint_on_a_live_hos
 
 /// After an upgrade, a host's networks are synchronised one after the other.
 #[test]
-fn old_remote_endpoints_stay_until_their_network_is_synchronised() {
+fn old_remote_endpoints_are_kept_until_their_network_has_synchronised() {
     let mut node = with_remote_endpoint(&[1, 2]);
     for (awaited, count) in [([5000].into(), 1), ([6000].into(), 0)] {
         let update = RemoteRecords { awaited, ..RemoteRecords::default() };
@@ -259,7 +259,7 @@ fn old_remote_endpoints_stay_until_their_network_is_synchronised() {
 
 #[test]
 fn endpoints_of_a_conflicting_peer_are_applied_once_the_conflict_ends() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY);
+    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
     node.edit_view(|view| move_member(view, 2, 3));
     node.set_records(2, records(5000, &[("web", 20)]));
     assert!(remotes(&node).is_empty());
@@ -269,7 +269,7 @@ fn endpoints_of_a_conflicting_peer_are_applied_once_the_conflict_ends() {
 
 #[test]
 fn endpoint_that_loses_an_address_conflict_gets_a_stable_new_address() {
-    let mut node = TestDaemon::new(OVERLAY);
+    let mut node = TestDaemon::new(OVERLAY_TOML);
     node.add(Kind::Endpoint, memory_endpoint("far", "x"));
     let address = |node: &TestDaemon, name| node.model().endpoints[name].addresses[0].addr();
     let (old_address, static_address) = (address(&node, "x"), address(&node, "own"));
@@ -283,19 +283,19 @@ fn endpoint_that_loses_an_address_conflict_gets_a_stable_new_address() {
 }
 
 #[test]
-fn local_network_with_a_cluster_network_name_stays_local() {
-    let mut node = TestDaemon::member_of(&[1, 2], OVERLAY);
+fn local_network_named_like_a_cluster_network_stays_local() {
+    let mut node = TestDaemon::member_of(&[1, 2], OVERLAY_TOML);
     let bridge = json!({ "name": "db", "driver": "bridge", "subnets": ["10.8.0.0/24"] });
     node.add(Kind::Network, bridge);
-    let app = ("app", 7002, "10.6.0.0/24");
-    node.set_networks(&[("db", 7000, "10.8.0.0/24"), ("far", 7001, "10.7.0.0/24"), app]);
+    let app_network = ("app", 7002, "10.6.0.0/24");
+    node.set_networks(&[("db", 7000, "10.8.0.0/24"), ("far", 7001, "10.7.0.0/24"), app_network]);
     for network in ["db", "far"] {
         assert_eq!(node.daemon.needs(Kind::Endpoint, &memory_endpoint(network, "x")), None);
         assert_eq!(node.daemon.give_up(network).unwrap(), None);
     }
     node.set_networks(&[]);
     assert!(node.model().networks.contains_key("db"));
-    node.set_networks(&[app]);
+    node.set_networks(&[app_network]);
     let result = node.daemon.create(Kind::Network, json!({ "name": "app", "driver": "bridge" }));
     assert_refused(result, "network `app` is already defined by the cluster");
 }
@@ -303,54 +303,56 @@ fn local_network_with_a_cluster_network_name_stays_local() {
 #[test]
 fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     const ENDPOINTS: u16 = 3_000;
-    let config = OVERLAY.replace("10.9.0.0/24", "10.9.0.0/16").replace("10.9.0.9/24", "10.9.0.9");
+    let config =
+        OVERLAY_TOML.replace("10.9.0.0/24", "10.9.0.0/16").replace("10.9.0.9/24", "10.9.0.9");
     let mut node = TestDaemon::member_of(&[1, 2, 3], &config);
     let record = |host: u16, number: u16| {
         endpoint(5000, &format!("web-{number}"), (0x1000 * (host - 2) + number).to_be_bytes(), 16)
     };
     // The lowest addresses belong to the network, the gateway and a local endpoint.
-    let event = |host: u16, end| {
+    let records_event = |host: u16, end| {
         let records = (2..end).map(|number| record(host, number)).collect();
         ClusterEvent::Said(HostId(host.into()), RemoteRecords { records, ..Default::default() })
     };
     let started_at = Instant::now();
-    node.daemon.follow_cluster([event(2, ENDPOINTS), event(3, ENDPOINTS)]);
+    node.daemon.follow_cluster([records_event(2, ENDPOINTS), records_event(3, ENDPOINTS)]);
     println!("figure: {} endpoints of other hosts in {:.2?}", 2 * ENDPOINTS, started_at.elapsed());
-    let count = |node: &TestDaemon| node.model().remotes.len();
+    let remote_count = |node: &TestDaemon| node.model().remotes.len();
     let per_host = usize::from(ENDPOINTS) - 2;
-    assert_eq!(count(&node), 2 * per_host - 1, "this host has the address of one");
+    assert_eq!(remote_count(&node), 2 * per_host - 1, "this host has the address of one");
     let assert_one_rejected = |node: &TestDaemon| {
         let rejected = node.daemon.cluster.topology.rejected_endpoints.keys();
         assert!(rejected.eq([&(HostId(2), "web-9".to_owned())]));
     };
     assert_one_rejected(&node);
     node.set_liveness(3, Liveness::Dead);
-    assert_eq!(count(&node), per_host - 1);
-    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive), event(2, 9)]);
-    assert_eq!(count(&node), per_host + 7);
+    assert_eq!(remote_count(&node), per_host - 1);
+    node.daemon
+        .follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive), records_event(2, 9)]);
+    assert_eq!(remote_count(&node), per_host + 7);
     let time_event = |node: &mut TestDaemon, change: ClusterEvent| {
         let started_at = Instant::now();
         node.daemon.follow_cluster([change]);
         started_at.elapsed()
     };
-    let bulk_time = time_event(&mut node, event(2, 200));
-    assert_eq!(count(&node), per_host + 198 - 1);
+    let bulk_time = time_event(&mut node, records_event(2, 200));
+    assert_eq!(remote_count(&node), per_host + 198 - 1);
     // Take the fastest of several runs, since preemption on a busy machine can slow any single run.
     let time_removal = |_| {
-        node.daemon.follow_cluster([event(2, 200)]);
-        time_event(&mut node, event(2, 199))
+        node.daemon.follow_cluster([records_event(2, 200)]);
+        time_event(&mut node, records_event(2, 199))
     };
     let single_time = (0..5).map(time_removal).min().unwrap();
-    assert_eq!(count(&node), per_host + 197 - 1);
+    assert_eq!(remote_count(&node), per_host + 197 - 1);
     println!("figure: many changes take {bulk_time:.2?}, and one alone {single_time:.2?}");
     assert!(single_time < bulk_time / 4, "a single change must not need a full plan");
-    // The conflict with the local endpoint passes validation, and is detected only when the change is planned.
+    // The conflict with the local endpoint is not caught by validation, only by planning.
     assert_one_rejected(&node);
 }
 
 #[test]
 fn existing_remote_endpoints_keep_their_addresses_in_a_bulk_update() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY);
+    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
     let names: Vec<String> = (0..30).map(|number| format!("web-{number}")).collect();
     let endpoints = |count| -> Vec<(&str, u8)> {
         names.iter().zip(20..).take(count).map(|(name, last_octet)| (&**name, last_octet)).collect()
@@ -368,13 +370,13 @@ fn existing_remote_endpoints_keep_their_addresses_in_a_bulk_update() {
 }
 
 #[test]
-fn rejected_peer_is_not_retried_without_a_change() {
-    let config = format!("{OVERLAY}[[peer]]\nname = \"old\"\naddress = \"192.0.2.2\"\n");
+fn rejected_peer_is_not_retried_until_the_model_changes() {
+    let config = format!("{OVERLAY_TOML}[[peer]]\nname = \"old\"\naddress = \"192.0.2.2\"\n");
     let mut node = TestDaemon::member_of(&[1, 2, 3], &config);
     node.set_records(2, records(5000, &[("web-1", 20)]));
     let topology = &node.daemon.cluster.topology;
     assert_eq!((topology.rejected_peers.len(), topology.rejected_endpoints.len()), (1, 0));
     assert!(remotes(&node).is_empty());
     node.daemon.fit_in();
-    assert!(!node.daemon.cluster.state.retry_rejected, "a retry without a change");
+    assert!(!node.daemon.cluster.state.should_retry_rejected, "a retry without a change");
 }

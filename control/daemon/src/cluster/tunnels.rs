@@ -1,9 +1,9 @@
-//! Finds the tunnels to other members that do not work while gossip does, as behind a firewall that
-//! drops VXLAN or ESP. Services avoid the backends behind them.
+//! Detects tunnels to other members that are blocked although gossip works, for example by a firewall that drops VXLAN or ESP. Load
+//! balancing avoids the backends behind such tunnels.
 //!
-//! A tunnel is probed until its first answer, while it carries traffic, and while its probes are
-//! lost, so an idle one costs nothing. Received traffic does not replace a probe: it proves only one
-//! direction, and a peer's counters add up its cleartext and its encrypted tunnel.
+//! A tunnel is probed until its first reply, while it carries traffic, and while its probes are lost, so an idle one costs nothing.
+//! Received traffic does not replace a probe: it proves only one direction, and a peer's counters combine its cleartext and its encrypted
+//! tunnel.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -27,13 +27,13 @@ const MIN_PEER_VERSION: u32 = 2;
 const MAX_LOST_ROUNDS: u32 = 3;
 /// The number of probes per tick after a loss. Each targets a different endpoint, if the peer has enough of them.
 const PROBES_PER_RETRY: usize = 3;
-/// How long an answer is valid: a tunnel in use is probed at every second tick.
-const ANSWER_LIFETIME: Duration = Duration::from_millis(1500);
+/// How long a probe reply stays valid. With this value, a tunnel in use is probed at every second tick.
+const REPLY_LIFETIME: Duration = Duration::from_millis(1500);
 /// A tunnel counts as in use if it has transmitted in two ticks at most this far apart. A retransmitted SYN meets this condition, and a
 /// periodic multicast report does not.
-const TRAFFIC_WINDOW: Duration = Duration::from_secs(5);
+const IN_USE_WINDOW: Duration = Duration::from_secs(5);
 
-/// The tunnels to live members in the networks that have services.
+/// Monitors the tunnels to live cluster members, in the networks that have services.
 #[derive(Debug, Default)]
 pub(super) struct TunnelMonitor {
     /// The monitored tunnels, keyed by the peer's port and whether the tunnel is encrypted.
@@ -47,13 +47,13 @@ pub(super) struct TunnelMonitor {
 /// The probe schedule of one tunnel. It does no I/O.
 #[derive(Debug, Default)]
 struct ProbeState {
-    /// The peer's transmit counter at the last tick, plus the probes and answers sent since.
+    /// The peer's transmit counter if no user traffic was sent: its value at the last tick, plus the probes and replies sent since.
     expected_packets: u64,
     last_traffic: Option<Instant>,
     last_answer: Option<Instant>,
-    /// The ticks with probes since the last answer, including the latest.
+    /// The number of probe rounds since the last reply, including the current round.
     unanswered_rounds: u32,
-    /// The probes of the latest tick that have no answer yet.
+    /// The number of probes in the current round that have no reply yet.
     unanswered_probes: usize,
 }
 
@@ -73,8 +73,8 @@ impl TunnelMonitor {
         self.is_probing = false;
         let mut frames = Vec::new();
         for (path, state) in self.tunnels.values_mut() {
-            let sent = tunnel_total(switch, path.peer.id, |worker| worker.tx_packets.read());
-            let (was_blocked, count) = (state.is_blocked(), state.tick(sent, now));
+            let tx_packets = tunnel_total(switch, path.peer.id, |worker| worker.tx_packets.read());
+            let (was_blocked, count) = (state.is_blocked(), state.tick(tx_packets, now));
             self.is_probing |= count > 0;
             if state.is_blocked() && !was_blocked {
                 log_blocked(path);
@@ -100,7 +100,7 @@ impl TunnelMonitor {
         }
     }
 
-    /// Records a peer's answer to any probe. Returns whether a probe of the monitor was waiting for it.
+    /// Records a probe reply from a peer. Returns whether this monitor had a probe outstanding on that tunnel.
     pub(super) fn on_answer(&mut self, switch: &Switch, answer: &ProbeEvent, now: Instant) -> bool {
         let tables = switch.plane.tables();
         let Role::Tunnel(tunnel) = &tables.port(answer.from).role else { return false };
@@ -142,10 +142,10 @@ impl ProbeState {
         let has_traffic =
             sent_packets > std::mem::replace(&mut self.expected_packets, sent_packets);
         let is_in_use = has_traffic
-            && self.last_traffic.replace(now).is_some_and(|last| now - last <= TRAFFIC_WINDOW);
+            && self.last_traffic.replace(now).is_some_and(|last| now - last <= IN_USE_WINDOW);
         self.unanswered_probes = match self.last_answer {
             _ if self.unanswered_rounds > 0 => PROBES_PER_RETRY,
-            Some(answered_at) => usize::from(is_in_use && now - answered_at >= ANSWER_LIFETIME),
+            Some(answered_at) => usize::from(is_in_use && now - answered_at >= REPLY_LIFETIME),
             None => 1,
         };
         self.unanswered_rounds =
@@ -196,9 +196,9 @@ fn protocol(path: &Path) -> &'static str {
 mod tests {
     use super::*;
 
-    /// Runs one tick per character of `traffic`, in which `t` sends packets. The peer answers in the
-    /// ticks in which `path` has a `+`. Returns the probes of each tick, or `B` while blocked.
-    fn run(traffic: &str, path: &str) -> String {
+    /// Simulates one tick per character: `t` in `traffic` means that packets are sent, and `+` in `path` that the peer replies. Returns one
+    /// character per tick: the number of probes, or `B` while the tunnel is blocked.
+    fn simulate(traffic: &str, path: &str) -> String {
         let (mut state, mut sent, start) = (ProbeState::default(), 0, Instant::now());
         let tick = |(second, (traffic, path))| {
             let now = start + Duration::from_secs(second);
@@ -216,15 +216,15 @@ mod tests {
 
     #[test]
     fn working_tunnel_is_probed_once_and_then_only_while_in_use() {
-        assert_eq!(run("...........", "+++++++++++"), "10000000000");
-        assert_eq!(run("..t......t.", "+++++++++++"), "10000000000");
-        assert_eq!(run("..tttttt...", "+++++++++++"), "10010101000");
+        assert_eq!(simulate("...........", "+++++++++++"), "10000000000");
+        assert_eq!(simulate("..t......t.", "+++++++++++"), "10000000000");
+        assert_eq!(simulate("..tttttt...", "+++++++++++"), "10010101000");
     }
 
     #[test]
-    fn tunnel_is_blocked_after_three_lost_rounds_and_recovers_without_traffic() {
-        assert_eq!(run("...........", "------+++++"), "133BBB30000");
-        assert_eq!(run("..t.t......", "+--------++"), "1000133BB30");
-        assert_eq!(run("ttttttttttt", "+---+++++++"), "10133010101");
+    fn tunnel_is_marked_blocked_after_three_lost_probe_rounds_until_a_reply() {
+        assert_eq!(simulate("...........", "------+++++"), "133BBB30000");
+        assert_eq!(simulate("..t.t......", "+--------++"), "1000133BB30");
+        assert_eq!(simulate("ttttttttttt", "+---+++++++"), "10133010101");
     }
 }

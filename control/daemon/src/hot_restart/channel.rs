@@ -128,7 +128,7 @@ impl HandoffChannel {
     /// Waits for the peer to close the socket and exit, which releases all its resources. Returns
     /// false on a timeout.
     pub(super) fn wait_for_exit(&mut self) -> bool {
-        // A read with a timeout is interrupted even by an ignored SIGCHLD; `read_exact` tries again.
+        // Use `read_exact`, which retries on EINTR: even an ignored SIGCHLD interrupts a read that has a timeout.
         if !self.0.read_exact(&mut [0]).is_err_and(|end| end.kind() == io::ErrorKind::UnexpectedEof)
         {
             return false;
@@ -153,7 +153,7 @@ impl HandoffChannel {
         }
     }
 
-    /// The process that created the socket pair, unless that is this process.
+    /// The ID of the process that created the socket pair; `None` if this process created it.
     fn peer_pid(&self) -> Option<Pid> {
         let credentials = socket_peercred(&self.0).ok()?;
         (credentials.pid != getpid()).then_some(credentials.pid)

@@ -72,7 +72,7 @@ impl StateTransfer<'_> {
         Ok(())
     }
 
-    /// Installs the old process's SAs. For each of `sas`, returns the installed SA if it has the same key.
+    /// Installs the old process's SAs. Returns one entry per element of `sas`: the installed SA, or `None` if none has the same key.
     pub(crate) fn import_sas(self, sas: &[HandoffSa]) -> Result<Vec<Option<SaEnd>>, Error> {
         // Only peers that still share an encrypted network keep their negotiated SAs.
         let peers = keying_spec(self.local.config(), self.local.switch()).peers;
@@ -82,24 +82,25 @@ impl StateTransfer<'_> {
         });
         self.local.switch.agree(batches.collect()).map_err(Error::Switch)?;
 
-        let installed = self.local.switch().ways().ends().map(|(peer, is_static, sa, end)| {
+        let installed_sas = self.local.switch().ways().ends().map(|(peer, is_static, sa, end)| {
             ((peer.0, is_static, end.direction(), sa.spi), (sa, end))
         });
-        let installed: HashMap<_, _> = installed.collect();
+        let installed_sas: HashMap<_, _> = installed_sas.collect();
         let matching_sa = |old: &HandoffSa| {
             let sa = old.sa()?;
-            let (new, end) = installed.get(&(old.peer, old.is_given, old.direction(), sa.spi))?;
+            let (new, end) =
+                installed_sas.get(&(old.peer, old.is_given, old.direction(), sa.spi))?;
             (new.material.bytes() == sa.material.bytes()).then(|| end.clone())
         };
-        let ends: Vec<_> = sas.iter().map(matching_sa).collect();
-        for end in ends.iter().flatten().filter(|end| end.direction() == Direction::Outbound) {
+        let sa_ends: Vec<_> = sas.iter().map(matching_sa).collect();
+        for end in sa_ends.iter().flatten().filter(|end| end.direction() == Direction::Outbound) {
             // The SA must not encrypt until it has the old process's sequence number.
             let _ = end.give_away();
         }
-        Ok(ends)
+        Ok(sa_ends)
     }
 
-    pub(crate) fn finish(self) -> Result<(), Error> {
+    pub(crate) fn finish_takeover(self) -> Result<(), Error> {
         let store_result = self.local.finish_takeover()?;
         self.cluster.resync(self.local);
         store_result

@@ -63,7 +63,7 @@ pub use old_process::hand_over;
 /// The hot restart protocol version. It increases when the meaning of a message changes.
 pub const PROTOCOL: u32 = 1;
 
-/// Why the init process of a PID namespace cannot be replaced: the kernel kills all others when it exits.
+/// The error message for a hot restart of PID 1. When that process exits, the kernel kills all others in its PID namespace.
 const INIT_PROCESS_REFUSAL: &str = "the running heddle is process 1, so its exit would end the new \
                                     process too: restart the container instead";
 

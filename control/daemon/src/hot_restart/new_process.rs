@@ -18,7 +18,7 @@ use crate::Daemon;
 
 /// How long to wait for a message from the old process, which may be busy.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for the old process to exit. Resources that it still holds are retried later.
+/// How long to wait for the old process to exit. If it takes longer, acquiring its resources is retried later.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The connection to the old process, which started this one.
@@ -105,7 +105,7 @@ impl OldProcess {
         Ok(pause)
     }
 
-    /// Sends the reason for not taking over, if the old process is still connected.
+    /// Tells the old process, if it is still connected, why this process cannot take over.
     pub fn refuse(&mut self, reason: &dyn Display) {
         let reason = reason.to_string();
         let reason = reason.strip_prefix("error: ").unwrap_or(&reason);

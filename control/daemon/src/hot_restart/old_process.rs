@@ -31,9 +31,8 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The argument that tells the new process to take over.
 const TAKE_OVER_FLAG: &str = "--take-over";
 
-/// Hands over to a new process. API changes wait meanwhile, but packets are forwarded. After a
-/// failure this process continues, with new channels for [`Daemon::agreements`] and
-/// [`Daemon::news_of_cluster`].
+/// Hands over to a new process. Meanwhile packets are forwarded, but API changes wait. After a failure this process keeps running, and the
+/// caller must fetch new channels from [`Daemon::agreements`] and [`Daemon::news_of_cluster`].
 pub fn hand_over(
     daemon: &mut Daemon,
     sa_batches: &mut UnboundedReceiver<Batch>,
@@ -65,8 +64,7 @@ pub fn hand_over(
     Ok(Report { version, pid, pause_us, took_ms, anew: reinitialized })
 }
 
-/// Transfers all state to the new process. Returns what it had to reinitialize, and how long
-/// forwarding was paused.
+/// Transfers all state to the new process. Returns its warnings about reinitialized state, and how long forwarding was paused.
 fn transfer_state(
     daemon: &mut Daemon,
     sa_batches: &mut UnboundedReceiver<Batch>,
@@ -212,9 +210,8 @@ impl NewProcess {
         let _ = self.child.wait();
     }
 
-    /// Lets the process continue, and waits until it has checked the offloaded flows: before that, a
-    /// newly encrypted network could still send cleartext. The socket stays open until this process
-    /// exits, which the new process waits for.
+    /// Commits the upgrade, and waits until the new process has revalidated the offloaded flows; until then, a newly encrypted network
+    /// could still send cleartext. The socket stays open, because the new process detects this process's exit by its closing.
     fn commit(mut self) -> u32 {
         if self.adopts_flows {
             // A send error is ignored here, because receiving the reply then fails too.

@@ -1,4 +1,4 @@
-//! The path of every change: plan it, store its records, then apply it to the switch.
+//! The steps that every change goes through: plan it, store its records, then apply it to the switch.
 
 use std::time::Instant;
 
@@ -43,12 +43,12 @@ impl LocalState {
                 |entry| matches!(entry, Skipped::Unplaced { object: old, .. } if old == object),
             )
         };
-        self.plan_with(cluster, config, routings, objects.cloned().collect(), is_skipped)
+        self.plan_or_skip(cluster, config, routings, objects.cloned().collect(), is_skipped)
     }
 
-    /// Plans a file and `objects`. An object that cannot get its resources is skipped if `may_skip`
-    /// allows it, and otherwise fails the plan.
-    pub(super) fn plan_with(
+    /// Plans a configuration file together with `objects`. If an object cannot get its resources, it is skipped when `may_skip` allows
+    /// that; otherwise the plan fails.
+    pub(super) fn plan_or_skip(
         &self,
         cluster: &impl ClusterHooks,
         config: &Config,
@@ -56,7 +56,7 @@ impl LocalState {
         mut objects: Vec<Stored>,
         may_skip: impl Fn(&Stored) -> bool,
     ) -> Result<FullPlan, Error> {
-        let mut unallocated = Vec::new();
+        let mut unplaced_objects = Vec::new();
         loop {
             let (mut desired, mut skipped) = Desired::new(config, &objects);
             if let Some(underlay) = &config.underlay {
@@ -73,7 +73,7 @@ impl LocalState {
             }
             let errors = match result {
                 Ok(plan) => {
-                    skipped.append(&mut unallocated);
+                    skipped.append(&mut unplaced_objects);
                     return Ok(FullPlan { plan, validator: desired.into_census(), skipped });
                 }
                 Err(SwitchError::Plan(errors)) => errors,
@@ -82,7 +82,7 @@ impl LocalState {
             let count = objects.len();
             objects.retain(|object| {
                 let error = errors.iter().find(|e| is_caused_by(e, object) && may_skip(object));
-                unallocated.extend(error.map(|error| Skipped::Unplaced {
+                unplaced_objects.extend(error.map(|error| Skipped::Unplaced {
                     object: object.clone(),
                     reason: error.to_string(),
                 }));
@@ -94,8 +94,8 @@ impl LocalState {
         }
     }
 
-    /// Stores a plan's records and `edits`, then applies the plan. A device is in the store from
-    /// before its creation until after its removal.
+    /// Stores a plan's records and `edits`, then applies the plan. A device's record is written before the device is created, and deleted
+    /// after it is removed.
     pub(super) fn commit(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -137,14 +137,14 @@ impl LocalState {
                 matches!(change, Change::EndpointAdded(_) | Change::EndpointRemoved(_));
             change.is_of_sharing() || change.is_of_service() || is_endpoint
         });
-        // Local backends that fail their health checks may belong to another host's service.
+        // A change to another host's service can affect this host's records too, because they list its failing local backends.
         let affects_records =
             plan.changes.iter().any(|change| !is_remote_change(change) || change.is_of_service());
         let removes_network =
             plan.changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_)));
         cluster.on_changes(&plan.changes, started);
-        // Other hosts drop a new endpoint's packets until they have its record, so it is replicated while the
-        // device is created.
+        // Publish the records first, so that they replicate while the device is created: other hosts drop a new endpoint's packets until
+        // they have its record.
         let changes = plan.changes.iter().filter(|change| !change.is_of_service());
         if let [Change::EndpointAdded(_)] = Vec::from_iter(changes)[..] {
             cluster.publish_records_of(self, plan.next.model());

@@ -10,45 +10,50 @@ use switch::compile::NextServices;
 
 use super::LocalState;
 
-/// Services that began to refuse new connections at the same time, and the progress of resetting their existing ones.
+/// A batch of services that have stopped accepting connections, with the progress of resetting their existing connections.
 pub(super) struct ClosedServices {
     names: BTreeSet<String>,
-    aborted: AbortedConnections,
-    /// The number of rounds of probes that have been sent.
-    rounds: usize,
+    connections: AbortedConnections,
+    /// The number of rounds of reset probes sent so far.
+    probe_rounds: usize,
     /// The end of the current round; `None` after the last one.
-    due: Option<Instant>,
+    next_round: Option<Instant>,
 }
 
 impl LocalState {
-    /// Closes those of the services that are open, and sends the reset probes that are due. Returns
-    /// the services that cannot be changed yet, each with the time to call this again.
+    /// Makes the services refuse new connections, and sends the reset probes that are due. Returns the services whose resets are
+    /// unfinished, each with the time to call this again.
     pub(crate) fn close_services(&mut self, services: &NextServices) -> BTreeMap<String, Instant> {
         let mut open = services.clone();
         open.retain(|name, _| !self.closed.iter().any(|closed| closed.names.contains(name)));
         let result = self.switch.close_services(&open);
         let now = Instant::now();
         // An error is not returned here, because the removal of the services will then fail too.
-        if let Ok(aborted) = self.exit_on_error(result) {
+        if let Ok(connections) = self.exit_on_error(result) {
             let names = open.into_keys().collect();
-            self.closed.push(ClosedServices { names, aborted, rounds: 0, due: Some(now) });
+            self.closed.push(ClosedServices {
+                names,
+                connections,
+                probe_rounds: 0,
+                next_round: Some(now),
+            });
         }
         let mut deadlines = BTreeMap::new();
         for closed in &mut self.closed {
-            if closed.due.is_some_and(|due| due <= now) {
-                let delay = AbortedConnections::PROBE_DELAYS.get(closed.rounds);
-                let delay = delay.filter(|_| self.switch.probe_aborted(&closed.aborted));
-                closed.due = delay.map(|delay| Instant::now() + *delay);
-                closed.rounds += 1;
+            if closed.next_round.is_some_and(|due| due <= now) {
+                let delay = AbortedConnections::PROBE_DELAYS.get(closed.probe_rounds);
+                let delay = delay.filter(|_| self.switch.probe_aborted(&closed.connections));
+                closed.next_round = delay.map(|delay| Instant::now() + *delay);
+                closed.probe_rounds += 1;
             }
-            let Some(due) = closed.due else { continue };
+            let Some(due) = closed.next_round else { continue };
             let names = closed.names.iter().filter(|name| services.contains_key(*name));
             deadlines.extend(names.map(|name| (name.clone(), due)));
         }
         deadlines
     }
 
-    /// Lets services that [`close_services`](Self::close_services) has closed accept connections again, whether or not they were changed.
+    /// Lets services accept connections again after [`close_services`](Self::close_services), whether or not the change was made.
     pub(crate) fn reopen_services(&mut self, names: &BTreeSet<String>) {
         self.closed.iter_mut().for_each(|closed| closed.names.retain(|name| !names.contains(name)));
         self.closed.retain(|closed| !closed.names.is_empty());

@@ -20,7 +20,7 @@ impl LocalState {
         key: &str,
         new: Option<Stored>,
     ) -> Result<(), Error> {
-        if let Some(step) = kind.model_step(self.object(kind, key), new.as_ref())
+        if let Some(step) = kind.incremental_step(self.object(kind, key), new.as_ref())
             && self.skipped_objects.iter().all(Skipped::is_for_good)
         {
             // An incremental update takes constant time. Objects that others depend on always need a full plan.
@@ -61,7 +61,7 @@ impl LocalState {
         let started = Instant::now();
         let mut plan = Plan { next: self.switch.inventory.clone(), ..Plan::default() };
         for (key, new) in remotes {
-            let step = Kind::Remote.model_step(self.object(Kind::Remote, &key), new.as_ref());
+            let step = Kind::Remote.incremental_step(self.object(Kind::Remote, &key), new.as_ref());
             let Some(step) = step.filter(|step| self.validator.step(step).is_ok()) else {
                 continue;
             };
@@ -91,12 +91,12 @@ impl LocalState {
         Ok(())
     }
 
-    /// Plans the same objects again, over the current underlay device and cluster VNIs.
+    /// Replans the unchanged objects with the current underlay device and the VNIs that the cluster has assigned.
     pub(crate) fn replan(&mut self, cluster: &mut impl ClusterHooks) -> Result<(), Error> {
         self.replace_objects(cluster, self.objects.clone(), &[])
     }
 
-    /// Checks that all objects could stay applied with `new` at `key`.
+    /// Checks that storing `new` at `key` would not force any object to be skipped.
     pub(crate) fn check_plan(
         &self,
         cluster: &impl ClusterHooks,
@@ -107,7 +107,7 @@ impl LocalState {
         self.plan_replacement(cluster, kind, key, Some(&new)).map(drop)
     }
 
-    /// A full plan with `new` at `key`. It fails if an object is skipped for a new conflict.
+    /// Plans the whole model with the object at `key` replaced by `new`. Fails if a new conflict would cause an object to be skipped.
     fn plan_replacement(
         &self,
         cluster: &impl ClusterHooks,
@@ -115,10 +115,10 @@ impl LocalState {
         key: &str,
         new: Option<&Stored>,
     ) -> Result<FullPlan, Error> {
-        let remaining =
+        let other_objects =
             self.objects.iter().filter(|(other, _)| (other.0, &*other.1) != (kind, key));
         // The new object comes last, so that it loses any conflict.
-        let objects = remaining.map(|(_, object)| object).chain(new);
+        let objects = other_objects.map(|(_, object)| object).chain(new);
         let full = self.plan_all(cluster, &self.config, &self.routings, objects)?;
         full.skipped.iter().find_map(|skipped| self.new_conflict(skipped)).map_or(Ok(full), Err)
     }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::LocalState;
 use crate::{Error, Kind};
 
-/// The table of swarm task announcements, keyed by endpoint name. API clients cannot name it.
+/// The plugin data table for swarm task announcements, keyed by endpoint name. Its name is invalid in the API, which hides it.
 pub(crate) const TASK_TABLE: &str = "@tasks";
 
 /// The values of a table, by key and by the name of the owning host.
@@ -20,7 +20,7 @@ pub type Table = BTreeMap<(String, String), String>;
 pub(crate) struct PluginData {
     pub(super) records: Map<DataKey, String>,
     /// Signalled when any table may have changed.
-    pub(crate) changed: watch::Sender<()>,
+    pub(crate) change_signal: watch::Sender<()>,
 }
 
 impl PluginData {
@@ -37,7 +37,7 @@ impl PluginData {
     }
 
     pub(crate) fn notify_watchers(&self) {
-        self.changed.send_replace(());
+        self.change_signal.send_replace(());
     }
 }
 
@@ -69,9 +69,9 @@ impl LocalState {
                 || self.skipped_objects.iter().any(|skipped| is_skipped_network(skipped, name))
         };
         let ids = self.plugin_data.records.keys();
-        let orphans: Vec<_> = ids.filter(|id| !is_kept(&id.network)).cloned().collect();
-        orphans.iter().for_each(|id| _ = self.plugin_data.records.remove(id));
-        let edits: Vec<_> = orphans.into_iter().map(|id| Edit::Data(id, None)).collect();
+        let orphaned_keys: Vec<_> = ids.filter(|id| !is_kept(&id.network)).cloned().collect();
+        orphaned_keys.iter().for_each(|id| _ = self.plugin_data.records.remove(id));
+        let edits: Vec<_> = orphaned_keys.into_iter().map(|id| Edit::Data(id, None)).collect();
         if !edits.is_empty()
             && let Err(error) = self.write_store(&[], edits)
         {
@@ -83,5 +83,5 @@ impl LocalState {
 
 fn is_skipped_network(skipped: &Skipped, name: &str) -> bool {
     matches!(skipped, Skipped::Unplaced { object, .. }
-        if Kind::of(object) == Kind::Network && object.name() == name)
+        if Kind::of_object(object) == Kind::Network && object.name() == name)
 }

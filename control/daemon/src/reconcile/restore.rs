@@ -31,7 +31,8 @@ impl LocalState {
         keys: KeyExchange,
     ) -> Result<Self, Error> {
         let records = store.load_data()?.into_iter().collect();
-        let with_key = |object: Stored| ((Kind::of(&object), object.name().to_owned()), object);
+        let with_key =
+            |object: Stored| ((Kind::of_object(&object), object.name().to_owned()), object);
         Ok(Self {
             host: config.host.clone(),
             config,
@@ -55,7 +56,7 @@ impl LocalState {
         self.objects = objects;
     }
 
-    /// Applies the first plan. The file's objects win over run-time objects and stored leases.
+    /// Plans and applies the initial configuration. In a conflict, the configuration file wins over run-time objects and stored leases.
     pub(crate) fn restore(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -74,7 +75,7 @@ impl LocalState {
             };
             cluster.assign_address_blocks(&mut self.switch.inventory);
             let objects = self.objects.values().cloned().collect();
-            match self.plan_with(cluster, &self.config, &self.routings, objects, |_| true) {
+            match self.plan_or_skip(cluster, &self.config, &self.routings, objects, |_| true) {
                 Err(Error::Plan(errors)) => {
                     let counts = (leases.len(), published.len());
                     leases.retain(|lease| !errors.iter().any(|e| is_lease_conflict(e, lease)));
@@ -128,7 +129,7 @@ impl LocalState {
         Ok(store_result.map_err(Error::Store))
     }
 
-    /// Removes the unused devices that earlier runs have left in heddle's own namespaces.
+    /// Removes unused devices that earlier runs of the daemon left behind in heddle's private namespaces.
     pub(crate) fn clean_private_namespaces(&mut self) {
         let is_endpoint = |name: &str| self.model().endpoints.contains_key(name);
         if let Err(error) = remove_forgotten(self.switch.instance(), is_endpoint) {

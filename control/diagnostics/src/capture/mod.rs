@@ -66,11 +66,11 @@ const ALL_PORTS: &str = "all";
 /// A running packet capture, which lasts until [`Capture::stop`].
 pub struct Capture {
     /// The port that is captured; `None` if all ports are.
-    selected: Option<SelectedPort>,
+    selected_port: Option<SelectedPort>,
     recordings: Vec<Recording>,
-    file: Pcapng,
+    pcapng: Pcapng,
     interfaces: HashMap<PortId, Interface>,
-    /// The forwarding tables from which the pcapng interfaces were last named, to detect changes.
+    /// The forwarding tables as of the last update of the pcapng interfaces. New tables may have new or renamed ports.
     last_tables: Option<Arc<Tables>>,
     remaining_frames: Option<u64>,
     start_time: Duration,
@@ -84,13 +84,13 @@ struct SelectedPort {
 }
 
 struct Interface {
-    number: u32,
+    pcapng_id: u32,
     name: String,
-    written: u64,
-    /// The frames that the capture had missed on this port, because of full rings, when the pcapng interface was created.
+    written_frames: u64,
+    /// The port's count of frames lost to full capture rings, at the time when its pcapng interface was created.
     missed_at_start: u64,
     /// The port's counters for [`PORT_DROP_REASONS`] when the pcapng interface was created.
-    device_drops: DeviceDrops,
+    drops_at_start: DeviceDrops,
 }
 
 /// The reasons for which a port's I/O back-end drops frames. A capture does not see those frames.
@@ -102,16 +102,16 @@ impl Capture {
     pub fn start(switch: &Switch, request: &Request) -> Result<Self, Error> {
         let model = switch.inventory.model();
         let filter = parse_filter(&[&request.filter], model)?;
-        let selected = SelectedPort::from_name(switch, &request.port)?;
+        let selected_port = SelectedPort::from_name(switch, &request.port)?;
         if !BUFFER_RANGE.contains(&request.buffer) {
             return Err(Error::Buffer { found: request.buffer });
         }
         let start_time = since_epoch();
         let clock_origin = start_time.saturating_sub(switch.plane.now().into());
         let mut capture = Self {
-            selected,
+            selected_port,
             recordings: Vec::new(),
-            file: Pcapng::begin(clock_origin, request.snaplen)?,
+            pcapng: Pcapng::new(clock_origin, request.snaplen)?,
             interfaces: HashMap::new(),
             last_tables: None,
             remaining_frames: request.count,
@@ -120,7 +120,7 @@ impl Capture {
         };
         capture.describe_new_ports(switch);
         let snaplen = usize::try_from(request.snaplen).unwrap_or(usize::MAX);
-        let port = capture.selected.as_ref().map(|selected| selected.id);
+        let port = capture.selected_port.as_ref().map(|selected| selected.id);
         for worker in switch.plane.workers() {
             let (recorder, recording) =
                 CaptureSpec { port, filter, snaplen }.recorder(request.buffer);
@@ -131,23 +131,23 @@ impl Capture {
         Ok(capture)
     }
 
-    /// Returns the pcapng blocks that are ready, up to about `max_bytes` bytes.
+    /// Drains the workers' rings, and returns up to about `max_bytes` of pcapng blocks.
     pub fn look(&mut self, switch: &Switch, max_bytes: usize) -> Vec<u8> {
         let is_removed =
             |port: &SelectedPort| find_port(switch, &port.name) != Some((port.id, port.generation));
-        if self.selected.as_ref().is_some_and(is_removed) {
+        if self.selected_port.as_ref().is_some_and(is_removed) {
             // The captured port was removed. Frames that are still on the rings may belong to a new port with the same number.
             self.remaining_frames = Some(0);
         }
         self.describe_new_ports(switch);
         while self.remaining_frames != Some(0)
-            && self.file.len() < max_bytes
-            && self.write_next(switch)
+            && self.pcapng.buffered_len() < max_bytes
+            && self.write_next_record(switch)
         {}
-        self.file.take()
+        self.pcapng.take_bytes()
     }
 
-    /// Whether the capture has ended, because its count is reached or its port is gone.
+    /// Whether the capture has ended, because it has reached its frame limit or the captured port was removed.
     pub fn is_over(&self) -> bool {
         self.remaining_frames == Some(0)
     }
@@ -155,23 +155,24 @@ impl Capture {
     /// Stops the workers' recorders at once. Frames that are already on the rings can still be read.
     pub fn stop(&self, switch: &Switch) {
         for worker in switch.plane.workers() {
-            // Free the recorder on this thread, not on the worker. A stopped worker records nothing anyway.
+            // The worker returns its old recorder, so that it is freed on this thread. An error means that the worker has stopped.
             drop(worker.ask(|worker| worker.engine().pipeline().record(None)));
         }
     }
 
-    /// Returns the end of the file: the statistics of each interface.
+    /// Ends the capture, and returns the last pcapng blocks: the statistics of each interface.
     pub fn finish(mut self, switch: &Switch) -> Vec<u8> {
-        let time = [self.start_time, since_epoch()];
+        let time_span = [self.start_time, since_epoch()];
         let mut ports: Vec<_> = self.interfaces.iter().collect();
-        ports.sort_by_key(|(_, interface)| interface.number);
+        ports.sort_by_key(|(_, interface)| interface.pcapng_id);
         for (&port, interface) in ports {
             let missed = missed_frames(&self.recordings, port) - interface.missed_at_start;
-            let comment = device_drop_comment(interface.device_drops, device_drops(switch, port));
-            let statistics = Statistics { time, written: interface.written, missed, comment };
-            self.file.statistics(interface.number, &statistics);
+            let comment = device_drop_comment(interface.drops_at_start, device_drops(switch, port));
+            let statistics =
+                Statistics { time_span, written: interface.written_frames, missed, comment };
+            self.pcapng.write_statistics(interface.pcapng_id, &statistics);
         }
-        self.file.take()
+        self.pcapng.take_bytes()
     }
 
     /// Adds pcapng interface descriptions for new and renamed ports.
@@ -181,7 +182,7 @@ impl Capture {
             return;
         }
         let model = switch.inventory.model();
-        let selected = self.selected.as_ref().map(|selected| selected.name.clone());
+        let selected = self.selected_port.as_ref().map(|selected| selected.name.clone());
         let is_selected = |name: &str| selected.as_deref().is_none_or(|selected| selected == name);
         for (port, name, description) in named_ports(model).filter(|port| is_selected(port.1)) {
             self.describe_port(switch, port, name, &description);
@@ -206,17 +207,17 @@ impl Capture {
             return;
         }
         let interface = Interface {
-            number: self.file.add_interface(name, description),
+            pcapng_id: self.pcapng.add_interface(name, description),
             name: name.to_owned(),
-            written: 0,
+            written_frames: 0,
             missed_at_start: missed_frames(&self.recordings, port),
-            device_drops: device_drops(switch, port),
+            drops_at_start: device_drops(switch, port),
         };
         self.interfaces.insert(port, interface);
     }
 
     /// Writes the oldest pending record. Returns whether there was one.
-    fn write_next(&mut self, switch: &Switch) -> bool {
+    fn write_next_record(&mut self, switch: &Switch) -> bool {
         let recordings = self.recordings.iter_mut();
         let pending = recordings.filter_map(|recording| Some((recording.next_at()?, recording)));
         let Some((_, recording)) = pending.min_by_key(|(time, _)| *time) else { return false };
@@ -226,9 +227,9 @@ impl Capture {
             self.describe_port(switch, record.port, &name, "removed during the capture");
         }
         if let Some(interface) = self.interfaces.get_mut(&record.port) {
-            interface.written += 1;
+            interface.written_frames += 1;
             self.remaining_frames = self.remaining_frames.map(|count| count - 1);
-            self.file.write_frame(interface.number, &record, &self.frame_buffer);
+            self.pcapng.write_frame(interface.pcapng_id, &record, &self.frame_buffer);
         }
         true
     }
@@ -275,15 +276,16 @@ fn device_drops(switch: &Switch, port: PortId) -> DeviceDrops {
     })
 }
 
-/// The statistics comment for frames that were dropped inside the port.
+/// A pcapng comment that lists the frames which the port's I/O backend dropped during the capture; `None` if it dropped none.
 fn device_drop_comment(before: DeviceDrops, after: DeviceDrops) -> Option<String> {
     let describe = |((&reason, before), after): ((&Reason, u64), u64)| {
         let (symbol, sentence) = describe_drop(reason);
         (after > before).then(|| format!("{symbol} ({}): {sentence}", after - before))
     };
-    let parts =
+    let descriptions =
         Vec::from_iter(PORT_DROP_REASONS.iter().zip(before).zip(after).filter_map(describe));
-    (!parts.is_empty()).then(|| format!("dropped inside the port, {}", parts.join(" ")))
+    (!descriptions.is_empty())
+        .then(|| format!("dropped inside the port, {}", descriptions.join(" ")))
 }
 
 #[cfg(test)]

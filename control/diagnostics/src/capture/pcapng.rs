@@ -30,8 +30,8 @@ pub(super) struct Pcapng {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Statistics {
-    /// The start and end times, since 1970.
-    pub(super) time: [Duration; 2],
+    /// The start and end of the capture, as times since the Unix epoch.
+    pub(super) time_span: [Duration; 2],
     pub(super) written: u64,
     /// Frames that were lost because a worker's ring was full.
     pub(super) missed: u64,
@@ -46,7 +46,7 @@ const FLAG_OUTBOUND: u32 = 2;
 
 impl Pcapng {
     /// Starts a section. `clock_origin` is the wall-clock time at which the workers' clock was zero.
-    pub(super) fn begin(clock_origin: Duration, snaplen: u32) -> Result<Self, PcapError> {
+    pub(super) fn new(clock_origin: Duration, snaplen: u32) -> Result<Self, PcapError> {
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
         let section = SectionHeaderBlock {
             endianness: Endianness::Little,
@@ -68,7 +68,7 @@ impl Pcapng {
         let (linktype, snaplen) = (DataLink::ETHERNET, self.snaplen);
         let block = InterfaceDescriptionBlock { linktype, snaplen, options };
         // The writer keeps interface descriptions, so they must be owned.
-        self.write(block.into_owned());
+        self.write_block(block.into_owned());
         self.interface_count += 1;
         self.interface_count - 1
     }
@@ -79,7 +79,7 @@ impl Pcapng {
         let mut options = vec![Flags(direction)];
         options.extend(drop_comment(record.event).map(|text| Comment(text.into())));
         options.extend(offload_comment(record.offload).map(|text| Comment(text.into())));
-        self.write(EnhancedPacketBlock {
+        self.write_block(EnhancedPacketBlock {
             interface_id: interface,
             timestamp: self.clock_origin + Duration::from(record.at),
             original_len: record.len,
@@ -88,11 +88,11 @@ impl Pcapng {
         });
     }
 
-    pub(super) fn statistics(&mut self, interface: u32, statistics: &Statistics) {
+    pub(super) fn write_statistics(&mut self, interface: u32, statistics: &Statistics) {
         use InterfaceStatisticsOption::{
             Comment, IsbEndTime, IsbIfDrop, IsbIfRecv, IsbStartTime, IsbUsrDeliv,
         };
-        let Statistics { time: [start, end], written, missed, ref comment } = *statistics;
+        let Statistics { time_span: [start, end], written, missed, ref comment } = *statistics;
         let mut options = vec![
             IsbStartTime(swap_halves(start)),
             IsbEndTime(swap_halves(end)),
@@ -102,25 +102,25 @@ impl Pcapng {
         ];
         options.extend(comment.as_deref().map(|text| Comment(Cow::Borrowed(text))));
         let timestamp = swap_halves(end);
-        self.write(InterfaceStatisticsBlock { interface_id: interface, timestamp, options });
+        self.write_block(InterfaceStatisticsBlock { interface_id: interface, timestamp, options });
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn buffered_len(&self) -> usize {
         self.writer.get_ref().len()
     }
 
-    pub(super) fn take(&mut self) -> Vec<u8> {
+    pub(super) fn take_bytes(&mut self) -> Vec<u8> {
         std::mem::take(self.writer.get_mut())
     }
 
-    fn write<'a>(&mut self, block: impl PcapNgBlock<'a>) {
+    fn write_block<'a>(&mut self, block: impl PcapNgBlock<'a>) {
         let result = self.writer.write_pcapng_block(block);
         debug_assert!(result.is_ok(), "writing to memory cannot fail, and the interface exists");
     }
 }
 
-/// Swaps the halves of a timestamp. Statistics blocks have the high word first in any byte order, but the library
-/// writes one 64-bit number.
+/// Encodes a timestamp for a statistics block, which needs the high 32 bits first in any byte order. The library writes one 64-bit number,
+/// so the halves are swapped here.
 fn swap_halves(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX).rotate_left(32)
 }
@@ -165,7 +165,7 @@ mod tests {
         words.iter().map(|word| u32::from_le_bytes(*word)).collect()
     }
 
-    /// A string as padded 32-bit words.
+    /// Encodes a string as 32-bit words, padded with zeros.
     fn text(text: &str) -> Vec<u32> {
         let mut bytes = text.as_bytes().to_vec();
         bytes.resize(bytes.len().next_multiple_of(4), 0);
@@ -184,26 +184,29 @@ mod tests {
     }
 
     fn file_with_interface() -> Pcapng {
-        let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
+        let mut file = Pcapng::new(ORIGIN, 65_549).unwrap();
         file.add_interface("web-1", "network web");
-        file.take();
+        file.take_bytes();
         file
     }
 
     #[test]
     fn section_and_interface_blocks_match_the_format() {
-        let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
+        let mut file = Pcapng::new(ORIGIN, 65_549).unwrap();
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
         // The section header's body: byte-order magic, version 1.0, unspecified section length, and the `shb_userappl` option.
-        let head = [0x1a2b_3c4d, 1, u32::MAX, u32::MAX, option(4, application.len())];
-        assert_eq!(to_words(&file.take()), block(0x0a0d_0d0a, &[&head, &text(application), &[0]]));
+        let section_body = [0x1a2b_3c4d, 1, u32::MAX, u32::MAX, option(4, application.len())];
+        assert_eq!(
+            to_words(&file.take_bytes()),
+            block(0x0a0d_0d0a, &[&section_body, &text(application), &[0]])
+        );
 
         assert_eq!(file.add_interface("web-1", "network web"), 0);
         let name = [&[option(2, 5)][..], &text("web-1")].concat();
         let description = [&[option(3, 11)][..], &text("network web")].concat();
         // Link type 1 (Ethernet), snap length, options.
         let expected = block(1, &[&[1, 65_549], &name, &description, &[option(9, 1), 9, 0]]);
-        assert_eq!(to_words(&file.take()), expected);
+        assert_eq!(to_words(&file.take_bytes()), expected);
         assert_eq!(file.add_interface("web-2", "network web"), 1);
     }
 
@@ -216,21 +219,21 @@ mod tests {
             let (high, low) = ((time >> 32) as u32, u32::try_from(time & 0xffff_ffff).unwrap());
             let frame = [0, high, low, 5, 257, 0x0403_0201, 5];
             let options = [option(2, 4), direction, 0];
-            assert_eq!(to_words(&file.take()), block(6, &[&frame, &options]));
+            assert_eq!(to_words(&file.take_bytes()), block(6, &[&frame, &options]));
         }
     }
 
     #[test]
     fn statistics_block_matches_the_format() {
         let mut file = file_with_interface();
-        let time = [Duration::from_nanos(1 << 32), Duration::from_nanos((7 << 32) + 9)];
+        let time_span = [Duration::from_nanos(1 << 32), Duration::from_nanos((7 << 32) + 9)];
         let comment = Some("seven".to_owned());
-        file.statistics(0, &Statistics { time, written: 67, missed: 257, comment });
+        file.write_statistics(0, &Statistics { time_span, written: 67, missed: 257, comment });
         let times = [option(2, 8), 1, 0, option(3, 8), 7, 9];
         let counts = [option(4, 8), 67 + 257, 0, option(5, 8), 257, 0, option(8, 8), 67, 0];
         let expected =
             block(5, &[&[0, 7, 9], &times, &counts, &[option(1, 5)], &text("seven"), &[0]]);
-        assert_eq!(to_words(&file.take()), expected);
+        assert_eq!(to_words(&file.take_bytes()), expected);
     }
 
     #[test]
@@ -241,12 +244,12 @@ mod tests {
         let gso_comment = "GSO packet with 1448-byte segments, checksums offloaded";
         assert_eq!(comments, [None, Some("checksum offloaded".into()), Some(gso_comment.into())]);
         let reason = pipelines::drops::SPOOFED_MAC;
-        let sentence = "The source MAC was not the endpoint's own.";
+        let description = "The source MAC was not the endpoint's own.";
         for (event, prefix) in [
             (Event::Dropped(reason), "dropped, spoofed_mac"),
             (Event::Lost(reason), "dropped on egress, spoofed_mac"),
         ] {
-            assert_eq!(drop_comment(event), Some(format!("{prefix}: {sentence}")));
+            assert_eq!(drop_comment(event), Some(format!("{prefix}: {description}")));
         }
     }
 }

@@ -50,14 +50,14 @@ pub struct Dropped {
 }
 
 impl Explanation {
-    pub(super) fn of(
+    pub(super) fn from_trace(
         trace: &FrameTrace,
         names: &Names,
         note: Option<String>,
         kernel: Option<KernelVerdict>,
         offload_to: impl FnOnce(Egress) -> Option<FlowOffload>,
     ) -> Self {
-        let FrameTrace { events, reason, answers } = trace;
+        let FrameTrace { events, reason, reply_events } = trace;
         let counted_drop = reason.map(Dropped::from);
         let mut drops: Vec<Dropped> =
             events.iter().filter_map(drop_explanation).chain(counted_drop).collect();
@@ -67,7 +67,7 @@ impl Explanation {
         let to = egress_ports(events);
         let passes = match verdict {
             Some(Verdict::Forward(_) | Verdict::Flood(..)) => !to.is_empty(),
-            // A rejected packet also gets a reply, so the verdict alone is not enough: the packet passes only if no drop was recorded.
+            // A reply verdict may be an ICMP error or a TCP reset, so the packet counts as delivered only if no drop was recorded.
             Some(_) => drops.is_empty(),
             None => false,
         };
@@ -79,28 +79,31 @@ impl Explanation {
             Some(Verdict::Forward(egress)) if passes => offload_to(egress),
             _ => None,
         };
-        let port_names = to.into_iter().chain(egress_ports(answers)).map(|port| names.port(port));
-        let steps = |events: &[TraceEvent]| {
+        let port_names =
+            to.into_iter().chain(egress_ports(reply_events)).map(|port| names.port(port));
+        let to_json = |events: &[TraceEvent]| {
             events.iter().map(|event| TraceLine { told: event, names }.to_json()).collect()
         };
-        let (to, steps, replies) = (port_names.collect(), steps(events), steps(answers));
+        let (to, steps, replies) = (port_names.collect(), to_json(events), to_json(reply_events));
         let text = String::new();
-        let result = Self { passes, to, drops, note, offload, steps, answers: replies, text };
-        let all_events = events.iter().chain(answers);
+        let explanation = Self { passes, to, drops, note, offload, steps, answers: replies, text };
+        let all_events = events.iter().chain(reply_events);
         let lines = all_events.map(|event| TraceLine { told: event, names }.without_timestamp());
         let lines = lines.chain(kernel.map(|text| format!("  kernel   {text}")));
-        let lines = lines.chain(result.offload.as_ref().map(FlowOffload::to_line));
-        Self { text: result.to_text(verdict, lines.collect()), ..result }
+        let lines = lines.chain(explanation.offload.as_ref().map(FlowOffload::to_line));
+        Self { text: explanation.to_text(verdict, lines.collect()), ..explanation }
     }
 
     fn to_text(&self, verdict: Option<Verdict>, trace_lines: Vec<String>) -> String {
-        let to = self.to.join(", ");
-        let result = match verdict {
+        let port_list = self.to.join(", ");
+        let outcome = match verdict {
             _ if !self.passes => "not delivered".to_owned(),
             Some(Verdict::Reply(_)) => "answered by heddle".to_owned(),
-            Some(Verdict::Punt(_)) if to.is_empty() => "delivered to the host stack".to_owned(),
-            Some(Verdict::Punt(_)) => format!("answered by the host stack via {to}"),
-            _ => format!("forwarded to {to}"),
+            Some(Verdict::Punt(_)) if port_list.is_empty() => {
+                "delivered to the host stack".to_owned()
+            }
+            Some(Verdict::Punt(_)) => format!("answered by the host stack via {port_list}"),
+            _ => format!("forwarded to {port_list}"),
         };
         let note = self.note.iter().map(|note| format!("note: {note}"));
         let advice = self.drops.iter().flat_map(|Dropped { reason, sentence, remedy }| {
@@ -109,7 +112,7 @@ impl Explanation {
             let description = (!is_in_trace).then(|| format!("  {reason}: {sentence}"));
             description.into_iter().chain([format!("  to pass: {remedy}")])
         });
-        let summary = Vec::from_iter([format!("result: {result}")].into_iter().chain(advice));
+        let summary = Vec::from_iter([format!("result: {outcome}")].into_iter().chain(advice));
         note.chain(trace_lines).chain(summary).collect::<Vec<_>>().join("\n")
     }
 }

@@ -12,7 +12,7 @@ use model::{Endpoint, Model};
 use pipelines::nat::published::RELAY_MAC;
 
 use super::host_kernel::KernelVerdict;
-use super::ingress::{IngressFrame, RequestError, build_packet, sockets};
+use super::ingress::{IngressFrame, RequestError, build_packet, socket_addresses};
 use super::packet::frame;
 use super::request::{Host, Packet, Protocol, Question};
 
@@ -39,7 +39,7 @@ impl HostKernel<'_> {
         if self.is_endpoint(*source) {
             return Ok(None);
         }
-        let [client, service] = sockets(flow, [*source, *destination])?;
+        let [client, service] = socket_addresses(flow, [*source, *destination])?;
         let protocol = match flow.protocol {
             Protocol::Tcp => protocol::TCP,
             Protocol::Udp => protocol::UDP,
@@ -58,14 +58,17 @@ impl HostKernel<'_> {
             target.map(|to| format!("the host's kernel DNATs {service} to {to} on {device}"));
         let is_forwarded =
             target.is_some() && self.is_live && self.setup.firewall != config::Firewall::Off;
-        let step = is_forwarded.then(|| {
+        let verdict = is_forwarded.then(|| {
             let (source, destination) = (client.ip(), to.ip());
             let ports = Some((client.port(), to.port()));
             let flow = firewall::Flow { source, destination, protocol, ports, is_new: true };
-            KernelVerdict::inbound(&flow, [&self.setup.device, device], service.ip())
+            KernelVerdict::for_inbound(&flow, [&self.setup.device, device], service.ip())
         });
         let frame = frame(macs, None, &build_packet(flow, [client, to], is_syn)?);
-        Ok(Some((IngressFrame { port: port.id, frame, sockets: Some([client, to]), note }, step)))
+        Ok(Some((
+            IngressFrame { port: port.id, frame, sockets: Some([client, to]), note },
+            verdict,
+        )))
     }
 
     /// How the host's kernel reaches `address`: the switch port, the source and destination MAC addresses, and the host device's name.
@@ -80,7 +83,7 @@ impl HostKernel<'_> {
             return is_routed_via_outside_tap.then_some((&**port, macs, &*self.setup.device));
         };
         let mut ports = model.endpoints.values().filter(|port| port.is_host_port());
-        let port = ports.find(|port| device_of(model, port) == Some(&device.name))?;
+        let port = ports.find(|port| host_device_name(model, port) == Some(&device.name))?;
         let resident = model.resident(port.segment, &BackendTarget::Address(address, None));
         Some((port, [port.mac, resident.map_or(RELAY_MAC, |neighbor| neighbor.mac)], &device.name))
     }
@@ -106,7 +109,7 @@ impl HostKernel<'_> {
 }
 
 /// The name of the host's device for a TAP port: the network's Linux bridge if it has one, otherwise the TAP itself.
-pub(super) fn device_of<'m>(model: &'m Model, port: &'m Endpoint) -> Option<&'m str> {
+pub(super) fn host_device_name<'m>(model: &'m Model, port: &'m Endpoint) -> Option<&'m str> {
     let config::Device::Tap { name, .. } = &port.spec.device else { return None };
     Some(model.networks.get(&port.spec.network)?.spec.bridge().unwrap_or(name))
 }

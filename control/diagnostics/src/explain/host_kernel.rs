@@ -36,9 +36,11 @@ impl HostCapture {
         let frame = Reader::new(capture.as_slice()).ok()?.record().ok()??.bytes;
         let flow = parse_flow(&frame).filter(|_| frame.starts_with(&mac.0))?;
         Some(match is_live.then(|| flow.path_from_device(link, device)) {
-            Some(Ok(onward)) => KernelVerdict::of(&onward, flow.is_new),
-            Some(Err(error)) => KernelVerdict::pass(&format!("its rules cannot be read: {error}")),
-            None => KernelVerdict::pass("its rules are not checked with --config"),
+            Some(Ok(onward)) => KernelVerdict::from_path(&onward, flow.is_new),
+            Some(Err(error)) => {
+                KernelVerdict::passing(&format!("its rules cannot be read: {error}"))
+            }
+            None => KernelVerdict::passing("its rules are not checked with --config"),
         })
     }
 }
@@ -55,15 +57,15 @@ impl Write for HostCapture {
 
 impl KernelVerdict {
     /// The kernel's routing and firewall result for a client's packet to a published port, after DNAT.
-    pub(super) fn inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
+    pub(super) fn for_inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
         match flow.path_to_device(link, device, original) {
-            Ok(Some(onward)) => Self::of(&onward, flow.is_new),
-            Ok(None) => Self::pass("its rules are not checked for the host's own packets"),
-            Err(error) => Self::pass(&format!("its rules cannot be read: {error}")),
+            Ok(Some(onward)) => Self::from_path(&onward, flow.is_new),
+            Ok(None) => Self::passing("its rules are not checked for the host's own packets"),
+            Err(error) => Self::passing(&format!("its rules cannot be read: {error}")),
         }
     }
 
-    fn of(onward: &Onward, has_reply: bool) -> Self {
+    fn from_path(onward: &Onward, has_reply: bool) -> Self {
         match onward {
             Onward::Local(outcome) => {
                 Self::from_firewall_outcomes("it is for the host", &[("it", outcome)])
@@ -73,12 +75,12 @@ impl KernelVerdict {
                 let route = format!("its route is via {device}");
                 Self::from_firewall_outcomes(&route, &outcomes[..=usize::from(has_reply)])
             }
-            Onward::NoRoute => Self::block(
+            Onward::NoRoute => Self::blocking(
                 "host_no_route",
                 "the host has no route to the destination",
                 "Add a route on the host.",
             ),
-            Onward::NotForwarding(sysctl) => Self::block(
+            Onward::NotForwarding(sysctl) => Self::blocking(
                 "host_not_forwarding",
                 "IP forwarding is disabled on the host, for it or for its reply",
                 &format!("Run `sysctl -w {}=1`.", shell_word(sysctl)),
@@ -96,7 +98,7 @@ impl KernelVerdict {
                         Some(command) => format!("Run `{command}`."),
                         None => "If that is not intended, change that rule.".to_owned(),
                     };
-                    return Self::block("host_firewall", &sentence, &remedy);
+                    return Self::blocking("host_firewall", &sentence, &remedy);
                 }
                 Outcome::Unknown(blocker) => {
                     possible_blocker = possible_blocker.or(Some((packet, blocker)))
@@ -104,7 +106,7 @@ impl KernelVerdict {
                 Outcome::Passes => {}
             }
         }
-        Self::pass(&match possible_blocker {
+        Self::passing(&match possible_blocker {
             Some((packet, blocker)) => format!("{route}, and {blocker} may block {packet}"),
             None => format!(
                 "{route}, and no rule of another firewall blocks it in the IP filter chains"
@@ -112,12 +114,12 @@ impl KernelVerdict {
         })
     }
 
-    fn pass(detail: &str) -> Self {
+    fn passing(detail: &str) -> Self {
         Self { text: format!("the host's kernel routes and filters it; {detail}"), drop: None }
     }
 
-    fn block(reason: &str, sentence: &str, remedy: &str) -> Self {
-        Self { drop: Some(Dropped::new(reason, sentence, remedy)), ..Self::pass(sentence) }
+    fn blocking(reason: &str, sentence: &str, remedy: &str) -> Self {
+        Self { drop: Some(Dropped::new(reason, sentence, remedy)), ..Self::passing(sentence) }
     }
 }
 

@@ -206,13 +206,13 @@ fn underlay_ingress_frame(
             return Err(RequestError::NoReceiver(name.clone(), underlay.spec.device.clone()));
         }
     };
-    let ends = sockets(flow, [source, destination])?;
+    let ends = socket_addresses(flow, [source, destination])?;
     let frame = frame([EXTERNAL_MAC, underlay.mac], None, &build_packet(flow, ends, is_syn)?);
     Ok(IngressFrame { port: underlay.id, frame, sockets: Some(ends), note: None })
 }
 
 /// Adds the flow's ports to its source and destination addresses.
-pub(super) fn sockets(
+pub(super) fn socket_addresses(
     flow: &Flow,
     [source, destination]: [IpAddr; 2],
 ) -> Result<[SocketAddr; 2], RequestError> {
@@ -238,7 +238,7 @@ struct InternalFlow<'m> {
     network: &'m Network,
     segment: SegmentId,
     vlan: Option<u16>,
-    ends: [IpAddr; 2],
+    addresses: [IpAddr; 2],
     source_mac: MacAddr,
 }
 
@@ -252,17 +252,17 @@ impl<'m> InternalFlow<'m> {
     fn new(model: &'m Model, ingress: IngressPort<'m>, flow: &Flow) -> Result<Self, RequestError> {
         let network = select_network(model, ingress, flow)?;
         let (segment, vlan) = segment_and_vlan(ingress, network, flow.vlan);
-        let ends = resolve_addresses(model, network, segment, ingress, flow)?;
-        let target = BackendTarget::Address(ends[0], None);
+        let addresses = resolve_addresses(model, network, segment, ingress, flow)?;
+        let target = BackendTarget::Address(addresses[0], None);
         let source_mac = match ingress {
             IngressPort::Endpoint(endpoint) => endpoint.mac,
             _ => model.resident(segment, &target).map_or(EXTERNAL_MAC, |endpoint| endpoint.mac),
         };
-        Ok(Self { model, ingress, network, segment, vlan, ends, source_mac })
+        Ok(Self { model, ingress, network, segment, vlan, addresses, source_mac })
     }
 
     fn build_ingress_frame(&self, flow: &Flow, is_syn: bool) -> Result<IngressFrame, RequestError> {
-        let ends = sockets(flow, self.ends)?;
+        let ends = socket_addresses(flow, self.addresses)?;
         let packet = build_packet(flow, ends, is_syn)?;
         let (frame, note) = match self.next_hop() {
             NextHop::Mac(to) => (frame([self.source_mac, to], self.vlan, &packet), None),
@@ -273,9 +273,9 @@ impl<'m> InternalFlow<'m> {
                     self.network.spec.name
                 );
                 let solicitation =
-                    neighbor_request(self.source_mac, self.vlan, [self.ends[0], address]);
-                let versions = || RequestError::Versions(self.ends[0], address);
-                (solicitation.ok_or_else(versions)?, Some(note))
+                    neighbor_request(self.source_mac, self.vlan, [self.addresses[0], address]);
+                let version_error = || RequestError::Versions(self.addresses[0], address);
+                (solicitation.ok_or_else(version_error)?, Some(note))
             }
         };
         let (port, frame) = match self.ingress {
@@ -287,7 +287,7 @@ impl<'m> InternalFlow<'m> {
 
     /// The frame's next hop: the destination if it is on the link, and otherwise the router.
     fn next_hop(&self) -> NextHop {
-        let [source, destination] = self.ends;
+        let [source, destination] = self.addresses;
         let spec = &self.network.spec;
         let subnet = spec.subnet_of(source);
         let is_broadcast = subnet.is_some_and(|subnet| subnet.prefix.broadcast() == destination);
@@ -295,12 +295,12 @@ impl<'m> InternalFlow<'m> {
             return NextHop::Mac(group);
         }
         let is_on_link = subnet.is_none_or(|subnet| subnet.prefix.contains(&destination));
-        let router = || {
+        let find_router = || {
             let name = if source.is_ipv4() { "router" } else { "router6" };
             let reserved = spec.reserved.iter().find(|reserved| reserved.name == name);
             reserved.map(|reserved| reserved.address).or_else(|| subnet?.gateway)
         };
-        let next_hop = if is_on_link { destination } else { router().unwrap_or(destination) };
+        let next_hop = if is_on_link { destination } else { find_router().unwrap_or(destination) };
         let is_gateway = spec.subnets.iter().any(|subnet| subnet.gateway == Some(next_hop));
         let mut services = self.model.services.values();
         let is_service = services
@@ -318,10 +318,10 @@ impl<'m> InternalFlow<'m> {
         let no_network_error = || RequestError::NoNetwork(peer.spec.name.clone());
         let underlay = self.model.underlay.as_ref().ok_or_else(no_network_error)?;
         let vni = self.network.vni.ok_or_else(no_network_error)?;
-        let hosts = [peer.spec.address, underlay.address];
+        let vteps = [peer.spec.address, underlay.address];
         let frame =
-            vxlan_frame([EXTERNAL_MAC, underlay.mac], hosts, vni, underlay.spec.vxlan_port, inner);
-        let frame = frame.ok_or(RequestError::Versions(hosts[0], hosts[1]))?;
+            vxlan_frame([EXTERNAL_MAC, underlay.mac], vteps, vni, underlay.spec.vxlan_port, inner);
+        let frame = frame.ok_or(RequestError::Versions(vteps[0], vteps[1]))?;
         Ok((if self.network.spec.is_encrypted() { peer.id } else { underlay.id }, frame))
     }
 }
@@ -341,13 +341,14 @@ fn select_network<'m>(
             model.resident(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
         }
     };
-    let find = |end| networks().find(|network| contains(network, end));
-    let network =
-        find(&flow.source).or_else(|| find(&flow.destination)).or_else(|| networks().next());
+    let network_of = |end| networks().find(|network| contains(network, end));
+    let network = network_of(&flow.source)
+        .or_else(|| network_of(&flow.destination))
+        .or_else(|| networks().next());
     network.ok_or_else(|| RequestError::NoNetwork(ingress.name().to_owned()))
 }
 
-/// The layer 2 segment to which a network's frames on this ingress port belong, and the VLAN ID that they carry there.
+/// The layer 2 segment of a network's frames on this ingress port, and their VLAN tag on that port.
 fn segment_and_vlan(
     ingress: IngressPort<'_>,
     network: &Network,
@@ -358,7 +359,7 @@ fn segment_and_vlan(
         _ => None,
     };
     match (ingress, &network.trunk) {
-        // Without a requested VLAN, a network that has several uses the trunk's native VLAN.
+        // If the request names no VLAN and the network is a trunk, use its native VLAN.
         (_, Some(trunk)) => {
             let first_segment = || trunk.segments().next().map(|(segment, _)| segment);
             let native = Some(trunk.segment(0)).filter(|segment| *segment != SegmentId::NONE);
@@ -383,7 +384,7 @@ fn resolve_addresses(
     ingress: IngressPort<'_>,
     flow: &Flow,
 ) -> Result<[IpAddr; 2], RequestError> {
-    let addresses = |host: &Host| match host {
+    let addresses_of = |host: &Host| match host {
         Host::Address(address) => vec![*address],
         Host::Name(name) => match model.resident(segment, &BackendTarget::Endpoint(name.clone())) {
             Some(endpoint) => endpoint.addresses.iter().map(|prefix| prefix.addr()).collect(),
@@ -393,14 +394,14 @@ fn resolve_addresses(
             }
         },
     };
-    let (from, to) = (addresses(&flow.source.host), addresses(&flow.destination.host));
+    let (from, to) = (addresses_of(&flow.source.host), addresses_of(&flow.destination.host));
     if to.is_empty() {
         let (name, network) = (flow.destination.host.to_string(), network.spec.name.clone());
         return Err(RequestError::NoReceiver(name, network));
     }
-    let pairs = from.iter().flat_map(|from| to.iter().map(move |to| [*from, *to]));
-    let same_version = pairs.clone().find(|[from, to]| from.is_ipv4() == to.is_ipv4());
-    let no_sender =
+    let address_pairs = from.iter().flat_map(|from| to.iter().map(move |to| [*from, *to]));
+    let same_version = address_pairs.clone().find(|[from, to]| from.is_ipv4() == to.is_ipv4());
+    let sender_error =
         || RequestError::NoSender(format!("{}` at `{}", flow.source.host, ingress.name()));
-    same_version.or_else(|| pairs.clone().next()).ok_or_else(no_sender)
+    same_version.or_else(|| address_pairs.clone().next()).ok_or_else(sender_error)
 }

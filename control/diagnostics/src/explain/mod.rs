@@ -72,13 +72,12 @@ pub enum Error {
 
 const DNS_PORT: u16 = 53;
 
-/// A snapshot of the switch on which packets are simulated. Taking one from a running daemon is
-/// cheap; the simulation runs elsewhere.
+/// A snapshot of the switch, on which packets are simulated. Taking it is cheap, and the simulation can then run on another thread.
 pub struct Simulator {
     model: Model,
     paths: PeerPaths,
     /// The devices, routes and NAT rules that heddle configures in the host's kernel, if any.
-    host: Option<(Setup, Networks)>,
+    host_setup: Option<(Setup, Networks)>,
     /// The ports that have a device, as opposed to those still waiting for one.
     active_ports: Vec<PortId>,
     now: Nanos,
@@ -117,7 +116,7 @@ impl Simulator {
         Self {
             model: model.clone(),
             paths: switch.ways().rehearsal(model),
-            host: setup.zip(Some(switch.host_network.networks().clone())),
+            host_setup: setup.zip(Some(switch.host_network.networks().clone())),
             active_ports: active_ports.map(|(id, _)| *id).collect(),
             now: plane.now(),
             live: Some(live),
@@ -131,8 +130,8 @@ impl Simulator {
         let active_ports =
             model.ports().map(|(id, _)| id).filter(|id| !peers.contains(id)).collect();
         let mut paths = PeerPaths::planned(&model);
-        let host = host_network::planned_with_networks(&model, &mut paths);
-        Ok(Self { model, paths, host, active_ports, now: Nanos::SECOND, live: None })
+        let host_setup = host_network::planned_with_networks(&model, &mut paths);
+        Ok(Self { model, paths, host_setup, active_ports, now: Nanos::SECOND, live: None })
     }
 
     /// Simulates a packet, and explains the result.
@@ -166,19 +165,19 @@ impl Simulator {
         engine.close();
         // DNS queries are answered by the DNS thread, which the simulation lacks.
         if input.sockets.is_some_and(|[_, destination]| destination.port() == DNS_PORT) {
-            trace.answers.clear();
+            trace.reply_events.clear();
         }
         let ports = egress_ports(&trace.events);
         let kernel =
             host_devices.iter().find(|(port, _)| ports.contains(port) && **port != input.port);
-        let link = self.host.as_ref().map_or("", |(setup, _)| &setup.device);
+        let shared_link = self.host_setup.as_ref().map_or("", |(setup, _)| &setup.device);
         let kernel = kernel.and_then(|(port, device)| {
-            captures.get(port)?.step([link, device], self.host_mac(*port)?, live.is_some())
+            captures.get(port)?.step([shared_link, device], self.host_mac(*port)?, live.is_some())
         });
         let names = Names::of(&self.model);
         let offload =
-            |egress| Some(live?.offload.check(&live?.tables, &names, &input, &trace, egress));
-        Ok(Explanation::of(&trace, &names, input.note.clone(), step.or(kernel), offload))
+            |egress| Some(live?.offload.check_flow(&live?.tables, &names, &input, &trace, egress));
+        Ok(Explanation::from_trace(&trace, &names, input.note.clone(), step.or(kernel), offload))
     }
 
     /// Builds the ingress frame of a request, with the host kernel's routing and firewall result if the frame passes
@@ -188,10 +187,10 @@ impl Simulator {
         request: &Question,
         is_syn: bool,
     ) -> Result<(IngressFrame, Option<KernelVerdict>), RequestError> {
-        if let Some((setup, networks)) = &self.host {
-            let host =
+        if let Some((setup, networks)) = &self.host_setup {
+            let host_kernel =
                 HostKernel { model: &self.model, setup, networks, is_live: self.live.is_some() };
-            if let Some(input) = host.build_ingress_frame(request, is_syn)? {
+            if let Some(input) = host_kernel.build_ingress_frame(request, is_syn)? {
                 return Ok(input);
             }
         }
@@ -202,7 +201,9 @@ impl Simulator {
     fn host_devices(&self) -> BTreeMap<PortId, &str> {
         let ports = self.model.endpoints.values();
         let ports = ports.filter(|port| port.is_host_port() || port.spec.name == OUTSIDE);
-        ports.filter_map(|port| Some((port.id, from_host::device_of(&self.model, port)?))).collect()
+        ports
+            .filter_map(|port| Some((port.id, from_host::host_device_name(&self.model, port)?)))
+            .collect()
     }
 
     /// The kernel's MAC address on a port that leads to the host.
@@ -239,7 +240,7 @@ impl Simulator {
         })
     }
 
-    /// Copies the conntrack entries that have an address which occurs in the frame.
+    /// Copies the conntrack entries that involve any IP address found in the frame.
     fn copy_conntrack(
         &self,
         table: Option<&conntrack::Table>,
@@ -262,8 +263,8 @@ impl Simulator {
 fn has_tcp_endpoints(connection: &Connection, [source, destination]: [SocketAddr; 2]) -> bool {
     let [client, service, backend] =
         [connection.client, connection.service, connection.backend].map(SocketAddr::from);
-    let directions = [[client, service], [client, backend], [backend, client]];
-    connection.protocol == protocol::TCP && directions.contains(&[source, destination])
+    let socket_pairs = [[client, service], [client, backend], [backend, client]];
+    connection.protocol == protocol::TCP && socket_pairs.contains(&[source, destination])
 }
 
 /// Every `N`-byte window of a frame, which includes every address in any of its headers.

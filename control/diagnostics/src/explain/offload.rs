@@ -44,7 +44,7 @@ impl OffloadState {
     }
 
     /// Whether the kernel's fast path would take over the flow of a frame that the pipeline forwards to `egress`.
-    pub(super) fn check(
+    pub(super) fn check_flow(
         &self,
         tables: &Tables,
         names: &Names,
@@ -56,11 +56,11 @@ impl OffloadState {
             TraceEvent::Decapsulated { tunnel, .. } => Some(*tunnel),
             _ => None,
         });
-        let check = |devices: &Arc<Devices>| {
+        let can_offload = |devices: &Arc<Devices>| {
             devices.check_path(tables, peer.unwrap_or(input.port), egress)?;
             Ok(devices.arriving(tables, input.port, &input.frame).is_some())
         };
-        let reason = match self.0.as_ref().map(check) {
+        let reason = match self.0.as_ref().map(can_offload) {
             Err(reason) => Some(reason.clone()),
             Ok(Err(obstacle)) => Some(describe_obstacle(obstacle, names)),
             Ok(Ok(true)) => None,

@@ -100,15 +100,15 @@ impl Question {
         let resolve = |name: &mut String, other_end: Option<&Host>| {
             let shares_network =
                 |network| other_end.is_some_and(|host| host.belongs_to_network(model, network));
-            let attachments = containers::find(model, name);
+            let attachments = containers::find_endpoints(model, name);
             if let Some(best) = attachments.iter().min_by_key(|port| !shares_network(port.network))
             {
                 *name = best.endpoint.to_owned();
             }
         };
-        let mut question = self.clone();
+        let mut request = self.clone();
         let mut source = None;
-        if let Packet::Flow(flow) = &mut question.packet {
+        if let Packet::Flow(flow) = &mut request.packet {
             if let Host::Name(name) = &mut flow.source.host {
                 resolve(name, Some(&flow.destination.host));
             }
@@ -117,8 +117,8 @@ impl Question {
             }
             source = Some(&flow.source.host);
         }
-        question.from.iter_mut().for_each(|name| resolve(name, source));
-        question
+        request.from.iter_mut().for_each(|name| resolve(name, source));
+        request
     }
 }
 
@@ -129,7 +129,9 @@ impl Host {
             Self::Name(name) => {
                 model.resident(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
                     || model.listening.contains_key(&(network.id, name.clone()))
-                    || containers::find(model, name).iter().any(|port| port.network == network_name)
+                    || containers::find_endpoints(model, name)
+                        .iter()
+                        .any(|port| port.network == network_name)
             }
         })
     }

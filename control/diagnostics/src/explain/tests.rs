@@ -66,7 +66,7 @@ kind = "memory"
 address = "192.168.10.5"
 "#;
 
-fn simulator(text: &str) -> Simulator {
+fn simulator_for(text: &str) -> Simulator {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("heddle.toml");
     std::fs::write(&file, text).unwrap();
@@ -74,7 +74,7 @@ fn simulator(text: &str) -> Simulator {
 }
 
 /// Parses a request such as `tcp web-1 web-2:80`, optionally followed by `from PORT`.
-fn request(words: &str) -> Question {
+fn parse_request(words: &str) -> Question {
     let words: Vec<&str> = words.split(' ').collect();
     let protocol = serde_json::from_value(json!(words[0])).unwrap();
     let [source, destination] = [words[1], words[2]].map(|end| end.parse().unwrap());
@@ -83,12 +83,12 @@ fn request(words: &str) -> Question {
 }
 
 fn run_explain(simulator: &Simulator, words: &str) -> Explanation {
-    simulator.explain(&request(words)).unwrap_or_else(|error| panic!("{words}: {error}"))
+    simulator.explain(&parse_request(words)).unwrap_or_else(|error| panic!("{words}: {error}"))
 }
 
 #[test]
 fn delivered_packets_show_their_steps_and_egress_port() {
-    let simulator = simulator(CONFIG);
+    let simulator = simulator_for(CONFIG);
     let balance_line = "  service  192.0.2.11:8080 to backend 10.0.9.66:80";
     let dnat_line = "kernel DNATs 203.0.113.1:8080 to 10.0.9.2:80";
     for (words, to, line) in [
@@ -117,7 +117,7 @@ fn delivered_packets_show_their_steps_and_egress_port() {
 fn encrypted_network_shows_encryption_and_accepts_replies() {
     let with_fingerprint = format!("\"192.0.2.12\"\nfingerprint = \"sha256:{}\"", "ab".repeat(32));
     let file = CONFIG.replace("\"192.0.2.12\"", &with_fingerprint);
-    let simulator = simulator(&file.replace("\"overlay\"", "\"overlay\"\nencrypted = true"));
+    let simulator = simulator_for(&file.replace("\"overlay\"", "\"overlay\"\nencrypted = true"));
     let egress = run_explain(&simulator, "tcp web-1 web-3:80");
     let text = &egress.text;
     assert!(egress.passes && text.contains("  encrypt  esp 0x00000100, sequence 1"), "{text}");
@@ -126,18 +126,18 @@ fn encrypted_network_shows_encryption_and_accepts_replies() {
 }
 
 #[test]
-fn explanation_shows_who_answers_traffic_to_the_gateway() {
-    let simulator = simulator(CONFIG);
-    let verdict = |words| run_explain(&simulator, words).text.lines().last().unwrap().to_owned();
-    assert_eq!(verdict("udp web-1 10.0.9.1:53"), "result: delivered to the host stack");
-    assert_eq!(verdict("tcp web-1 10.0.9.1:22"), "result: forwarded to _host.web");
-    assert_eq!(verdict("tcp web-1 10.0.9.2:22"), "result: answered by the host stack via web-1");
-    assert_eq!(verdict("icmp web-1 10.0.9.1"), "result: answered by heddle");
+fn result_line_names_what_handles_traffic_to_the_gateway_or_a_vip() {
+    let simulator = simulator_for(CONFIG);
+    let last_line = |words| run_explain(&simulator, words).text.lines().last().unwrap().to_owned();
+    assert_eq!(last_line("udp web-1 10.0.9.1:53"), "result: delivered to the host stack");
+    assert_eq!(last_line("tcp web-1 10.0.9.1:22"), "result: forwarded to _host.web");
+    assert_eq!(last_line("tcp web-1 10.0.9.2:22"), "result: answered by the host stack via web-1");
+    assert_eq!(last_line("icmp web-1 10.0.9.1"), "result: answered by heddle");
 }
 
 #[test]
 fn dropped_packet_shows_its_reason_and_remedy() {
-    let simulator = simulator(CONFIG);
+    let simulator = simulator_for(CONFIG);
     for (words, reason, remedy) in [
         ("tcp alone-1 alone-2:80", "isolated", "Turn off `isolated`"),
         ("tcp web-1 web-2:80 from web-2", "spoofed_ip", "`anti_spoof = false`"),
@@ -156,7 +156,7 @@ fn dropped_packet_shows_its_reason_and_remedy() {
 
 #[test]
 fn unknown_destination_shows_the_arp_or_nd_request() {
-    let simulator = simulator(CONFIG);
+    let simulator = simulator_for(CONFIG);
     for (words, line) in [
         ("tcp web-1 10.0.9.200:80", "arp 10.0.9.65 asks for 10.0.9.200"),
         ("tcp web-1 [fd00:9::200]:80", "icmp6 type 135"),
@@ -169,7 +169,7 @@ fn unknown_destination_shows_the_arp_or_nd_request() {
 
 #[test]
 fn invalid_requests_name_the_problem() {
-    let simulator = simulator(CONFIG);
+    let simulator = simulator_for(CONFIG);
     for (words, text) in [
         ("tcp web-1 web-2", "`web-2` has no port"),
         ("tcp web-9 web-2:80", "unknown source `web-9`"),
@@ -178,28 +178,28 @@ fn invalid_requests_name_the_problem() {
         ("tcp 10.0.9.65 [fd00:9::66]:80", "different IP versions"),
         ("tcp 203.0.113.9 10.0.9.65:80", "specify the ingress port with --from"),
     ] {
-        let error = simulator.explain(&request(words)).unwrap_err().to_string();
+        let error = simulator.explain(&parse_request(words)).unwrap_err().to_string();
         assert!(error.contains(text), "{words}: {error}");
     }
 }
 
 #[test]
 fn raw_frame_enters_at_the_port_of_its_source_mac() {
-    let simulator = simulator(CONFIG);
+    let simulator = simulator_for(CONFIG);
     let input =
-        build_ingress_frame(&simulator.model, &request("tcp web-1 web-2:80"), true).unwrap();
-    let hex = |frame: &[u8]| frame.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        build_ingress_frame(&simulator.model, &parse_request("tcp web-1 web-2:80"), true).unwrap();
+    let to_hex = |frame: &[u8]| frame.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let run_explain = |frame: String, from: Option<&str>| {
         simulator.explain(&Question { from: from.map(str::to_owned), packet: Packet::Frame(frame) })
     };
-    assert_eq!(run_explain(hex(&input.frame), None).unwrap().to, ["web-2"]);
-    let spoofed = run_explain(hex(&input.frame), Some("web-2")).unwrap();
+    assert_eq!(run_explain(to_hex(&input.frame), None).unwrap().to, ["web-2"]);
+    let spoofed = run_explain(to_hex(&input.frame), Some("web-2")).unwrap();
     assert_eq!(spoofed.drops[0].reason, "spoofed_mac");
-    let runt = run_explain(hex(&input.frame[..7]), Some("web-1")).unwrap();
+    let runt = run_explain(to_hex(&input.frame[..7]), Some("web-1")).unwrap();
     assert_eq!(runt.drops[0].reason, "runt");
-    let error = |frame: &str| run_explain(frame.to_owned(), None).unwrap_err();
+    let error_for = |frame: &str| run_explain(frame.to_owned(), None).unwrap_err();
     for invalid_hex in ["0", "0g", "é"] {
-        assert!(matches!(error(invalid_hex), Error::Refused(RequestError::NotHex)));
+        assert!(matches!(error_for(invalid_hex), Error::Refused(RequestError::NotHex)));
     }
-    assert!(matches!(error(""), Error::Refused(RequestError::NoSender(_))));
+    assert!(matches!(error_for(""), Error::Refused(RequestError::NoSender(_))));
 }

@@ -33,33 +33,33 @@ use super::merge::Frame;
 pub(crate) struct FrameTrace {
     /// The pipeline's trace events for the frame and for its flooded copies.
     pub(crate) events: Vec<TraceEvent>,
-    /// The drop reason of the frame or a copy; the first one if a flood had several.
+    /// The first drop reason recorded for the frame or for one of its flooded copies.
     pub(crate) reason: Option<Reason>,
-    /// The events of the host stack's replies.
-    pub(crate) answers: Vec<TraceEvent>,
+    /// The trace events of the replies that heddle's host stack sent.
+    pub(crate) reply_events: Vec<TraceEvent>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FrameOutcome {
     /// The pipeline's verdict on the frame, or a drop if no copy of the frame was transmitted.
     pub(super) verdict: Verdict,
-    /// The drop reason of the frame or a copy; the first one if a flood had several.
+    /// The first drop reason recorded for the frame or for one of its flooded copies.
     pub(super) reason: Option<Reason>,
-    /// The egress ports of the copies, in order.
-    pub(super) to: Vec<PortId>,
+    /// The ports on which the frame or its flooded copies were transmitted, in order.
+    pub(super) egress_ports: Vec<PortId>,
     /// The egress ports of the host stack's replies.
-    pub(super) answers: Vec<PortId>,
+    pub(super) reply_ports: Vec<PortId>,
 }
 
 /// A forwarding engine without threads or devices. It also does the periodic work of the control thread, such as FDB ageing.
 pub(crate) struct OfflineEngine {
     engine: Engine<Switch>,
     tables: Publication<Tables>,
-    sweeper: Sweeper,
+    fdb_sweeper: Sweeper,
     counters: BTreeMap<PortId, Arc<PortCounters>>,
     /// The counters of the tunnel ports, whose frames arrive on the underlay port.
     tunnel_counters: Vec<Arc<PortCounters>>,
-    events: Consumer<TraceEvent>,
+    trace_events: Consumer<TraceEvent>,
     host_stack: SteppedHost,
     batch: Vec<Packet>,
     /// The time of the last FDB ageing sweep, in seconds; `None` before the first frame.
@@ -77,8 +77,8 @@ impl OfflineEngine {
     pub(crate) fn new(model: &Model, paths: &PeerPaths, memory: usize) -> Result<Self, PlaneError> {
         let tables = compile::compile_all(model, paths, SEED);
         let [connections, flows] = plane::conntrack_tables(memory, SEED)?;
-        let state = |fdb| WorkerState { connections, flows, ..WorkerState::new(fdb) };
-        Self::with_tables(model, tables, memory, state)
+        let new_state = |fdb| WorkerState { connections, flows, ..WorkerState::new(fdb) };
+        Self::with_tables(model, tables, memory, new_state)
     }
 
     /// Creates an engine with these tables. `state` builds the worker's state from the new FDB.
@@ -93,7 +93,7 @@ impl OfflineEngine {
         let (host_pool, pool) = (pools.remove(1), pools.remove(0));
         let mut switch = Switch::new(state(Arc::clone(&fdb)), tables.subscribe(pool.owner())?);
         // Size the trace ring for two events per flooded copy: one for its VLAN tagging and one for its transmission.
-        let (producer, events) =
+        let (producer, trace_events) =
             RingBuffer::new(2 * model.ports().count() + MAX_EVENTS_PER_VERDICT * (1 + BATCH));
         switch.follow(Some(Tracer::new(Filter::default(), producer)));
         let (to_worker, from_host) = RingBuffer::new(BATCH);
@@ -116,10 +116,10 @@ impl OfflineEngine {
         Ok(Self {
             engine,
             tables,
-            sweeper: Sweeper::new(fdb),
+            fdb_sweeper: Sweeper::new(fdb),
             counters: BTreeMap::new(),
             tunnel_counters,
-            events,
+            trace_events,
             host_stack,
             batch: Vec::new(),
             last_sweep: None,
@@ -134,17 +134,17 @@ impl OfflineEngine {
 
     /// Processes one frame, and transmits the results. Like the daemon, it recounts each load-balancer backend's
     /// connections once per second.
-    pub(super) fn process(&mut self, model: &Model, frame: &Frame) -> FrameOutcome {
+    pub(super) fn process_frame(&mut self, model: &Model, frame: &Frame) -> FrameOutcome {
         let tick = frame.time.tick();
         if self.last_sweep.is_some_and(|last_sweep| last_sweep != tick) {
             let connections = &self.engine.pipeline().state().connections;
             switch::recount_backends(model, &self.tables.current(), connections, tick);
         }
-        FrameOutcome::of(&self.trace_frame(frame.time, frame.port, &frame.bytes))
+        FrameOutcome::from_trace(&self.trace_frame(frame.time, frame.port, &frame.bytes))
     }
 
-    /// Processes the buffered out-of-order IP fragments if their deadline is at most `limit`, and calls `set_time`
-    /// before sending any. Returns their egress ports and drop reasons.
+    /// Releases the IP fragments that wait for their first fragment, if their deadline is at most `limit`. Calls `set_time` before
+    /// transmitting, and returns the fragments' egress ports and drop reasons.
     pub(super) fn release_held_fragments(
         &mut self,
         limit: Nanos,
@@ -183,11 +183,11 @@ impl OfflineEngine {
         let reason = reason.and_then(|number| u8::try_from(number).ok()).map(Reason::new);
         let events = self.take_events();
         self.run_host_stack(time);
-        FrameTrace { events, reason, answers: self.take_events() }
+        FrameTrace { events, reason, reply_events: self.take_events() }
     }
 
     fn take_events(&mut self) -> Vec<TraceEvent> {
-        std::iter::from_fn(|| self.events.pop().ok()).collect()
+        std::iter::from_fn(|| self.trace_events.pop().ok()).collect()
     }
 
     fn run_host_stack(&mut self, now: Nanos) {
@@ -211,12 +211,13 @@ impl OfflineEngine {
             return;
         }
         let tables = self.tables.current();
-        let retired = self.sweeper.sweep(self.sweeper.buckets(), |row| tables.remembers(row, tick));
+        let retired_slots =
+            self.fdb_sweeper.sweep(self.fdb_sweeper.buckets(), |row| tables.remembers(row, tick));
         // The only worker is idle here, so the RCU grace period ends as soon as it adopts the new generation.
         let generation = self.tables.advance();
         self.engine.pipeline().begin(now);
         debug_assert!(self.tables.quiesced(generation));
-        self.sweeper.recycle(retired);
+        self.fdb_sweeper.recycle(retired_slots);
     }
 
     fn count_drop(&self, port: PortId, reason: Reason) -> FrameTrace {
@@ -247,13 +248,13 @@ impl FrameTrace {
 }
 
 impl FrameOutcome {
-    fn of(trace @ FrameTrace { events, reason, answers }: &FrameTrace) -> Self {
+    fn from_trace(trace @ FrameTrace { events, reason, reply_events }: &FrameTrace) -> Self {
         let to = egress_ports(events);
         let verdict = match reason {
             Some(reason) if to.is_empty() => Verdict::Drop(*reason),
             _ => trace.verdict().unwrap_or(Verdict::Drop(drops::NO_NETWORK)),
         };
-        Self { verdict, reason: *reason, to, answers: egress_ports(answers) }
+        Self { verdict, reason: *reason, egress_ports: to, reply_ports: egress_ports(reply_events) }
     }
 }
 

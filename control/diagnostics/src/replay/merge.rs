@@ -17,7 +17,7 @@ pub(super) struct Frame {
     pub(super) port: PortId,
     /// The frame's zero-based position among the frames of its ingress port.
     pub(super) index: u64,
-    /// The frame, from its Ethernet header on.
+    /// The frame's bytes, starting at the Ethernet header.
     pub(super) bytes: Vec<u8>,
 }
 
@@ -47,20 +47,20 @@ impl Merge {
             Reader::new(file).map_err(|source| Error::Capture { file: path.into(), source })?;
         let (latest_time, bytes) = Default::default();
         self.sources.push(InputCapture { port, file: path.into(), reader, latest_time, bytes });
-        self.advance(self.sources.len() - 1)
+        self.read_ahead(self.sources.len() - 1)
     }
 
     pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, Error> {
         let Some(Reverse((time, index))) = self.next_times.pop() else { return Ok(None) };
         let source = &mut self.sources[index];
         let (port, bytes) = (source.port, std::mem::take(&mut source.bytes));
-        self.advance(index)?;
+        self.read_ahead(index)?;
         let count = self.frame_counts.entry(port).or_default();
         *count += 1;
         Ok(Some(Frame { time, port, index: *count - 1, bytes }))
     }
 
-    fn advance(&mut self, index: usize) -> Result<(), Error> {
+    fn read_ahead(&mut self, index: usize) -> Result<(), Error> {
         let source = &mut self.sources[index];
         let record = source.reader.record();
         let record =

@@ -111,7 +111,7 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     let clock = Arc::new(ReplayClock::default());
     let memory = usize::try_from(config.host.memory.0).unwrap_or(usize::MAX);
     let mut paths = PeerPaths::default();
-    // Derive the IVs from the clock, as the daemon does, so that a key in use never repeats one.
+    // Derive the ESP IVs from the clock, as the daemon does, so that replaying with a production key cannot reuse an IV.
     paths.secure(&model, &StaticSa::load(&config, 1)?, since_epoch());
     let mut engine = OfflineEngine::new(&model, &paths, memory)?;
     for (port, name) in ports_with_captures(&model) {
@@ -134,7 +134,7 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
         release_held_fragments(&mut engine, &mut summary, frame.time);
         crate::addresses::fill_missing_macs(&model, Some(frame.port), &mut frame.bytes);
         clock.set(frame.time);
-        let outcome = engine.process(&model, &frame);
+        let outcome = engine.process_frame(&model, &frame);
         check_write_errors(options, &names, &clock)?;
         if options.json {
             JsonLine::new(&names, &frame, &outcome).write_to(lines).map_err(Error::Lines)?;

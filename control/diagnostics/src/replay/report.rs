@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::Names;
 use super::engine::FrameOutcome;
 use super::merge::Frame;
-use crate::trace::{describe_drop, drop_text, verdict_word};
+use crate::trace::{describe_drop, drop_text, verdict_name};
 
 #[derive(Debug, Serialize)]
 pub(super) struct JsonLine<'a> {
@@ -37,9 +37,9 @@ impl<'a> JsonLine<'a> {
             time: frame.time.0,
             port: port_name(names, frame.port),
             index: frame.index,
-            verdict: verdict_word(outcome.verdict),
+            verdict: verdict_name(outcome.verdict),
             reason: outcome.reason.map(|reason| describe_drop(reason).0),
-            to: outcome.to.iter().map(|&port| port_name(names, port)).collect(),
+            to: outcome.egress_ports.iter().map(|&port| port_name(names, port)).collect(),
         }
     }
 
@@ -75,10 +75,10 @@ pub struct PortSummary {
 
 impl Summary {
     pub(super) fn new(names: &Names) -> Self {
-        let port = |(&port, name): (&PortId, &String)| {
+        let port_summary = |(&port, name): (&PortId, &String)| {
             (port, PortSummary { name: name.clone(), frames_in: 0, frames_out: 0 })
         };
-        let ports = names.iter().map(port).collect();
+        let ports = names.iter().map(port_summary).collect();
         Self { span: None, ports, punted: 0, dropped: BTreeMap::new() }
     }
 
@@ -87,7 +87,10 @@ impl Summary {
         self.span = Some((first_time, frame.time));
         self.ports.entry(frame.port).and_modify(|port| port.frames_in += 1);
         self.punted += u64::from(matches!(outcome.verdict, Verdict::Punt(_)));
-        self.count_egress_and_drops(outcome.to.iter().chain(&outcome.answers), outcome.reason);
+        self.count_egress_and_drops(
+            outcome.egress_ports.iter().chain(&outcome.reply_ports),
+            outcome.reason,
+        );
     }
 
     pub(super) fn count_egress_and_drops<'p>(
@@ -110,13 +113,14 @@ impl fmt::Display for Summary {
         let span = Duration::from(last.since(first));
         writeln!(f, "{}.{:09} s of frames", span.as_secs(), span.subsec_nanos())?;
         // Padded headings give the counters a minimum width.
-        let count = |name: &str| Column { heading: format!("{name:>10}"), right_aligned: true };
-        let port = Column { heading: "PORT".to_owned(), right_aligned: false };
-        let row = |port: &PortSummary| {
+        let count_column =
+            |name: &str| Column { heading: format!("{name:>10}"), right_aligned: true };
+        let port_column = Column { heading: "PORT".to_owned(), right_aligned: false };
+        let to_row = |port: &PortSummary| {
             vec![port.name.clone(), port.frames_in.to_string(), port.frames_out.to_string()]
         };
-        let rows: Vec<_> = self.ports.values().map(row).collect();
-        columns::write(f, &[port, count("IN"), count("OUT")], " ", &rows)?;
+        let rows: Vec<_> = self.ports.values().map(to_row).collect();
+        columns::write(f, &[port_column, count_column("IN"), count_column("OUT")], " ", &rows)?;
         if self.punted > 0 {
             writeln!(f, "{} punted to the host stack", self.punted)?;
         }

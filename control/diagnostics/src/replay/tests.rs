@@ -45,10 +45,10 @@ const PORTS: [(&str, &[&str]); 3] =
 
 const W1_MAC: [u8; 6] = [2, 0, 0, 0, 9, 1];
 const W2_MAC: [u8; 6] = [2, 0, 0, 0, 9, 2];
-const GATEWAY: [u8; 6] = [2, 0x42, 10, 0, 9, 1];
-const UNKNOWN_HOST: [u8; 6] = [2, 0, 0, 0, 7, 7];
+const GATEWAY_MAC: [u8; 6] = [2, 0x42, 10, 0, 9, 1];
+const UNKNOWN_MAC: [u8; 6] = [2, 0, 0, 0, 7, 7];
 const W1_IPV6: [u8; 16] = Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 0x11).octets();
-const V6_GATEWAY: [u8; 16] = Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 1).octets();
+const GATEWAY_IPV6: [u8; 16] = Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 1).octets();
 
 /// The start time of all captures, in seconds.
 const START_SECONDS: u64 = 1_700_000_000;
@@ -63,7 +63,7 @@ struct Replay {
 
 impl Replay {
     fn new(frames_in: &[InputFrame]) -> Self {
-        Self::with_config(&configuration(), frames_in)
+        Self::with_config(&config_text(), frames_in)
     }
 
     /// Writes the configuration, and one capture for each ingress port.
@@ -76,7 +76,7 @@ impl Replay {
             if inputs.iter().all(|input| input.port != port) {
                 let file = dir.path().join(format!("{port}.in"));
                 let frames = frames_in.iter().filter(|frame_in| frame_in.0 == port);
-                std::fs::write(&file, capture(frames)).unwrap();
+                std::fs::write(&file, to_pcap(frames)).unwrap();
                 inputs.push(Input { port: port.to_owned(), file });
             }
         }
@@ -105,7 +105,7 @@ impl Replay {
     }
 }
 
-fn configuration() -> String {
+fn config_text() -> String {
     let mut text = CONFIG.to_owned();
     for (network, ports) in PORTS {
         for (number, port) in (1..).zip(ports) {
@@ -130,7 +130,7 @@ fn memory_port(network: &str, name: &str, mac: [u8; 6], addresses: &[impl Debug]
     )
 }
 
-fn capture<'a>(frames_in: impl Iterator<Item = &'a InputFrame>) -> Vec<u8> {
+fn to_pcap<'a>(frames_in: impl Iterator<Item = &'a InputFrame>) -> Vec<u8> {
     let header = PcapHeader { ts_resolution: TsResolution::NanoSecond, ..PcapHeader::default() };
     let mut writer = PcapWriter::with_header(Vec::new(), header).unwrap();
     for (_, time_ns, bytes) in frames_in {
@@ -156,9 +156,9 @@ fn arp_request(source: [u8; 6], from: [u8; 4], to: [u8; 4]) -> Vec<u8> {
     frame
 }
 
-fn echo(source: [u8; 6], from: [u8; 4], to: [u8; 4]) -> Vec<u8> {
+fn echo_request(source: [u8; 6], from: [u8; 4], to: [u8; 4]) -> Vec<u8> {
     let mut frame = Vec::new();
-    let builder = PacketBuilder::ethernet2(source, GATEWAY).ipv4(from, to, 64);
+    let builder = PacketBuilder::ethernet2(source, GATEWAY_MAC).ipv4(from, to, 64);
     builder.icmpv4_echo_request(1, 2).write(&mut frame, b"odd").unwrap();
     frame
 }
@@ -177,14 +177,14 @@ fn solicitation(source: [u8; 6], from: [u8; 16], target: [u8; 16]) -> Vec<u8> {
 
 fn echo_v6(source: [u8; 6], from: [u8; 16]) -> Vec<u8> {
     let mut frame = Vec::new();
-    let builder = PacketBuilder::ethernet2(source, GATEWAY).ipv6(from, V6_GATEWAY, 64);
+    let builder = PacketBuilder::ethernet2(source, GATEWAY_MAC).ipv6(from, GATEWAY_IPV6, 64);
     builder.icmpv6_echo_request(1, 2).write(&mut frame, b"odd").unwrap();
     frame
 }
 
 const NS_PER_SECOND: u64 = 1_000_000_000;
 
-/// Frames that cover every verdict in the three networks, and ageing.
+/// Input frames that produce every kind of verdict in the three networks, and that exercise MAC table ageing.
 fn corpus() -> Vec<InputFrame> {
     let (w1, gateway) = ([10, 0, 9, 11], [10, 0, 9, 1]);
     let known_mac = [2, 0, 0, 0, 7, 2];
@@ -193,23 +193,23 @@ fn corpus() -> Vec<InputFrame> {
         ("w1", 0, udp(W1_MAC, W2_MAC, w1, [10, 0, 9, 12])),
         ("w1", 1, arp_request(W1_MAC, w1, [10, 0, 9, 13])),
         ("w1", 2, arp_request(W1_MAC, w1, gateway)),
-        ("w1", 3, solicitation(W1_MAC, W1_IPV6, V6_GATEWAY)),
-        ("w1", 4, echo(W1_MAC, w1, gateway)),
+        ("w1", 3, solicitation(W1_MAC, W1_IPV6, GATEWAY_IPV6)),
+        ("w1", 4, echo_request(W1_MAC, w1, gateway)),
         ("w1", 5, echo_v6(W1_MAC, W1_IPV6)),
         ("w1", 6, udp(W2_MAC, W1_MAC, w1, [10, 0, 9, 12])),
         ("w1", 7, udp(W1_MAC, W2_MAC, [10, 0, 9, 12], [10, 0, 9, 12])),
-        ("w1", 8, udp(W1_MAC, GATEWAY, w1, gateway)),
-        ("w1", 9, udp(W1_MAC, GATEWAY, w1, [192, 0, 2, 1])),
+        ("w1", 8, udp(W1_MAC, GATEWAY_MAC, w1, gateway)),
+        ("w1", 9, udp(W1_MAC, GATEWAY_MAC, w1, [192, 0, 2, 1])),
         ("w1", 10, vec![0xff; 13]),
         ("w1", 11, udp(W1_MAC, W1_MAC, w1, w1)),
         ("alone-1", 20, udp(isolated_mac, [2, 0, 0, 0, 8, 2], [10, 0, 8, 11], [10, 0, 8, 12])),
         ("alone-1", 21, arp_request(isolated_mac, [10, 0, 8, 11], [10, 0, 8, 12])),
-        ("a", 30, udp(UNKNOWN_HOST, known_mac, [192, 0, 2, 7], [192, 0, 2, 2])),
-        ("b", NS_PER_SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("b", 300 * NS_PER_SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("b", 301 * NS_PER_SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("c", 301 * NS_PER_SECOND, udp(UNKNOWN_HOST, known_mac, [192, 0, 2, 7], [192, 0, 2, 2])),
-        ("b", 302 * NS_PER_SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("a", 30, udp(UNKNOWN_MAC, known_mac, [192, 0, 2, 7], [192, 0, 2, 2])),
+        ("b", NS_PER_SECOND, udp(known_mac, UNKNOWN_MAC, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("b", 300 * NS_PER_SECOND, udp(known_mac, UNKNOWN_MAC, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("b", 301 * NS_PER_SECOND, udp(known_mac, UNKNOWN_MAC, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("c", 301 * NS_PER_SECOND, udp(UNKNOWN_MAC, known_mac, [192, 0, 2, 7], [192, 0, 2, 2])),
+        ("b", 302 * NS_PER_SECOND, udp(known_mac, UNKNOWN_MAC, [192, 0, 2, 2], [192, 0, 2, 7])),
     ]
 }
 
@@ -282,11 +282,11 @@ fn transmitted_frames_are_written_to_captures() {
     assert_eq!(replay.output_of("alone-2"), []);
     assert_eq!(replay.output_of("a"), corpus_frames(&[15, 16, 17]));
     assert_eq!(replay.output_of("c"), corpus_frames(&[17, 19]));
-    // The replies that the pipeline made by rewriting the request, and one from heddle's internal IP stack.
+    // `w1` gets the replies that the pipeline generates in place, and one reply from heddle's internal IP stack.
     let replies = replay.output_of("w1");
     assert_eq!(replies.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [2, 3, 4, 5, 8]);
     for (_, reply) in replies {
-        assert_eq!((&reply[..6], &reply[6..12]), (&W1_MAC[..], &GATEWAY[..]));
+        assert_eq!((&reply[..6], &reply[6..12]), (&W1_MAC[..], &GATEWAY_MAC[..]));
     }
 }
 
@@ -332,7 +332,7 @@ fn invalid_inputs_give_specific_errors() {
 
     replay.options.inputs[0].port = "w1".to_owned();
     let truncated = replay.dir.path().join("snapped.pcap");
-    let mut file = capture(corpus()[..2].iter());
+    let mut file = to_pcap(corpus()[..2].iter());
     let second_original_length = file.len() - corpus()[1].2.len() - 4;
     file[second_original_length] = 1;
     std::fs::write(&truncated, file).unwrap();

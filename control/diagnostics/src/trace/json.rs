@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{
     FrameSummary, TraceLine, describe_drop, icmp_cause_name, kind_name, learn_outcome,
-    verdict_word, vlan_id,
+    verdict_name, vlan_id,
 };
 
 impl TraceLine<'_> {
@@ -69,11 +69,11 @@ impl TraceLine<'_> {
             }
             TraceEvent::Routed(mac) => json!({ "step": "routed", "mac": mac.to_string() }),
             TraceEvent::Masqueraded { old, new } => {
-                let text = |Ends { source, destination }| {
+                let format_sockets = |Ends { source, destination }| {
                     let [source, destination] = [source, destination].map(SocketAddr::from);
                     json!({ "source": source, "destination": destination })
                 };
-                json!({ "step": "masqueraded", "old": text(old), "new": text(new) })
+                json!({ "step": "masqueraded", "old": format_sockets(old), "new": format_sockets(new) })
             }
             TraceEvent::Returned(cause) => {
                 json!({ "step": "returned", "reason": icmp_cause_name(cause) })
@@ -102,7 +102,7 @@ impl TraceLine<'_> {
     }
 
     fn verdict_json(&self, step: &str, verdict: Verdict) -> Value {
-        let mut json = json!({ "step": step, "verdict": verdict_word(verdict) });
+        let mut json = json!({ "step": step, "verdict": verdict_name(verdict) });
         match verdict {
             Verdict::Forward(egress) | Verdict::Reply(egress) => {
                 json["port"] = self.names.port(egress.port).into();

@@ -35,7 +35,7 @@ pub struct Names {
 }
 
 impl Names {
-    /// The names in `model`.
+    /// Collects the port and network names of `model`.
     pub fn of(model: &Model) -> Self {
         let ports = model.ports().map(|(id, name)| (id, name.to_owned()));
         let gateways = model.networks.values();
@@ -94,7 +94,7 @@ fn learn_outcome(learned: Learned) -> (&'static str, Option<PortId>) {
     }
 }
 
-pub(crate) fn verdict_word(verdict: Verdict) -> &'static str {
+pub(crate) fn verdict_name(verdict: Verdict) -> &'static str {
     match verdict {
         Verdict::Forward(_) => "forward",
         Verdict::Flood(..) => "flood",
@@ -137,10 +137,10 @@ fn kind_name(kind: Kind) -> &'static str {
     }
 }
 
-/// Parses a packet filter whose `port` conditions name ports of `model`, or containers that have one.
+/// Parses a packet filter. A `port` condition can name a port of `model`, or a container that has a single port.
 pub fn parse_filter<S: AsRef<str>>(words: &[S], model: &Model) -> Result<Filter, FilterError> {
     let container_port = |name: &str| {
-        let attachments = containers::find(model, name);
+        let attachments = containers::find_endpoints(model, name);
         let mut ports = attachments.iter().filter_map(|attachment| model.port(attachment.endpoint));
         ports.next().filter(|_| ports.next().is_none())
     };

@@ -24,7 +24,7 @@ impl FrameSummary<'_> {
         T::ref_from_prefix(bytes).ok().map(|(header, _)| header)
     }
 
-    fn show_transport(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt_transport(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Layers { l4, protocol, .. } = self.layers;
         if l4 == 0 {
             return write!(f, " fragment or unknown");
@@ -45,7 +45,7 @@ impl FrameSummary<'_> {
         }
     }
 
-    fn show_arp(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt_arp(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(arp) = self.header::<arp::Packet>(self.layers.l3) else {
             return write!(f, " arp");
         };
@@ -67,14 +67,14 @@ impl fmt::Display for FrameSummary<'_> {
             Kind::Ipv4 => {
                 let Some(ip) = self.header::<ipv4::Header>(l3) else { return write!(f, " ip") };
                 write!(f, " ip {} > {}", ip.source(), ip.destination())?;
-                self.show_transport(f)
+                self.fmt_transport(f)
             }
             Kind::Ipv6 => {
                 let Some(ip) = self.header::<ipv6::Header>(l3) else { return write!(f, " ip6") };
                 write!(f, " ip6 {} > {}", ip.source(), ip.destination())?;
-                self.show_transport(f)
+                self.fmt_transport(f)
             }
-            Kind::Arp => self.show_arp(f),
+            Kind::Arp => self.fmt_arp(f),
             Kind::Other => write!(f, " ethertype {:#06x}", ethernet.ethertype),
             Kind::Malformed => write!(f, " malformed, ethertype {:#06x}", ethernet.ethertype),
         }

@@ -22,7 +22,7 @@ impl TraceLine<'_> {
         }
     }
 
-    fn show_verdict(&self, f: &mut fmt::Formatter<'_>, verdict: Verdict) -> fmt::Result {
+    fn fmt_verdict(&self, f: &mut fmt::Formatter<'_>, verdict: Verdict) -> fmt::Result {
         let names = self.names;
         match verdict {
             Verdict::Forward(egress) => write!(f, "forward to {}", names.port(egress.port)),
@@ -37,7 +37,7 @@ impl TraceLine<'_> {
         }
     }
 
-    fn show_learned(&self, f: &mut fmt::Formatter<'_>, learned: Learned) -> fmt::Result {
+    fn fmt_learned(&self, f: &mut fmt::Formatter<'_>, learned: Learned) -> fmt::Result {
         let (outcome, from) = learn_outcome(learned);
         let is_eviction = matches!(learned, Learned::Evicted { .. });
         let outcome = if is_eviction { "new, evicting a MAC address" } else { outcome };
@@ -77,7 +77,7 @@ impl fmt::Display for TraceLine<'_> {
                 write!(f, "  rules    rule {} of {owner} {verdict} it", number + 1)
             }
             TraceEvent::Followed => write!(f, "  rules    part of an allowed flow"),
-            TraceEvent::Learned(learned) => self.show_learned(f, learned),
+            TraceEvent::Learned(learned) => self.fmt_learned(f, learned),
             TraceEvent::Station(port) => write!(f, "  locate   configured on {}", names.port(port)),
             TraceEvent::Heard(port) => write!(f, "  locate   learned on {}", names.port(port)),
             TraceEvent::Unknown(mac) => write!(f, "  locate   unknown destination {mac}"),
@@ -110,7 +110,7 @@ impl fmt::Display for TraceLine<'_> {
             TraceEvent::Clamped(mss) => write!(f, "  clamp    mss {mss}"),
             TraceEvent::Decided(verdict) => {
                 write!(f, "  verdict  ")?;
-                self.show_verdict(f, verdict)
+                self.fmt_verdict(f, verdict)
             }
             TraceEvent::Tagged(tagging) => match vlan_id(tagging) {
                 Some(vid) => write!(f, "  tag      vlan {vid}"),
@@ -125,7 +125,7 @@ impl fmt::Display for TraceLine<'_> {
             TraceEvent::Emitted(egress) => write!(f, "  emit     on {}", names.port(egress.port)),
             TraceEvent::Refused(egress, verdict) => {
                 write!(f, "  emit     not on {}: ", names.port(egress.port))?;
-                self.show_verdict(f, verdict)
+                self.fmt_verdict(f, verdict)
             }
         }
     }

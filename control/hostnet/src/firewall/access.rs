@@ -25,8 +25,8 @@ pub struct Access {
 }
 
 impl Access {
-    /// No traffic to allow.
-    pub(crate) fn none(device: String) -> Self {
+    /// An `Access` for `device` that allows no traffic, so that existing allow rules are removed.
+    pub(crate) fn empty(device: String) -> Self {
         Self { device, ..Self::default() }
     }
 
@@ -55,7 +55,7 @@ impl Access {
         rules
     }
 
-    pub(crate) fn of(setup: &Setup, networks: &Networks) -> Self {
+    pub(crate) fn from_setup(setup: &Setup, networks: &Networks) -> Self {
         let transits =
             setup.transits.iter().filter(|transit| setup.forwards(transit.heddle.is_ipv4()));
         let subnets = transits.flat_map(|transit| source_subnets(setup, transit)).collect();
@@ -72,8 +72,8 @@ impl Access {
     }
 }
 
-/// The source subnets of the packets that heddle passes to the kernel, in the IP version of `transit`: the routed subnets or, without any,
-/// heddle's own SNAT address.
+/// The source subnets of packets that heddle passes to the kernel, for the IP version of `transit`. These are the routed subnets or, if
+/// there are none, heddle's own SNAT address.
 fn source_subnets(setup: &Setup, transit: &Transit) -> Vec<IpNet> {
     let subnets = setup.subnets.iter().filter(|subnet| !subnet.is_internal);
     let subnets = subnets.filter(|subnet| subnet.gateway.is_ipv4() == transit.heddle.is_ipv4());

@@ -5,7 +5,7 @@ use std::fmt;
 use dataplane::wire::protocol;
 use netdev::netlink::nftables::Hook;
 
-use super::names::{iptables_device, nft_device, nft_word, shell_word};
+use super::names::{iptables_device, nft_device_match, nft_quote, shell_word};
 use super::packet::{Connection, Original, Packet, Version};
 use super::ruleset::Table;
 use super::stage::Stage;
@@ -36,17 +36,17 @@ pub struct Blocker {
 }
 
 impl Blocker {
-    /// [`Blocker::fix`], if there is such a command.
+    /// The suggested command that allows the packet; `None` if [`Blocker::fix`] is empty.
     pub fn command(&self) -> Option<&str> {
         Some(self.fix.as_str()).filter(|fix| !fix.is_empty())
     }
 
     /// A blocker that names a rule, or a chain's policy, and has no suggested command yet.
-    pub(super) fn at(table: &Table, chain: &str, rule: Option<u64>) -> Self {
+    pub(super) fn new(table: &Table, chain: &str, rule: Option<u64>) -> Self {
         let version = table.version.unwrap_or(Version::V4);
-        let (kind, rule_label) = match table.iptables {
+        let (kind, rule_label) = match table.backend {
             Some(backend) => (format!("{} table", backend.program(version)), "rule"),
-            None => (format!("nftables table {}", family(table)), "the rule with handle"),
+            None => (format!("nftables table {}", nft_family(table)), "the rule with handle"),
         };
         let (table, chain) = (format!("{kind} {}", table.name), chain.to_owned());
         let rule = rule.map(|number| format!("{rule_label} {number}"));
@@ -76,8 +76,8 @@ impl fmt::Display for Blocker {
 /// The command that appends a rule which accepts the packet.
 fn append_command(table: &Table, chain: &str, packet: &Packet, stage: &Stage) -> String {
     let name = &table.name;
-    let Some(backend) = table.iptables else {
-        let (family, name, chain) = (family(table), nft_word(name), nft_word(chain));
+    let Some(backend) = table.backend else {
+        let (family, name, chain) = (nft_family(table), nft_quote(name), nft_quote(chain));
         return format!("nft add rule {family} {name} {chain} {} accept", nft_match(packet, stage));
     };
     let (program, matches) = (backend.program(packet.version), iptables_match(packet, stage));
@@ -85,17 +85,17 @@ fn append_command(table: &Table, chain: &str, packet: &Packet, stage: &Stage) ->
     format!("{program}{option} -A {} {matches} -j ACCEPT", shell_word(chain))
 }
 
-fn family(table: &Table) -> &'static str {
+fn nft_family(table: &Table) -> &'static str {
     table.version.map_or("inet", |version| version.select("ip", "ip6"))
 }
 
 /// The packets that a suggested rule accepts.
-enum Scope {
+enum RuleScope {
     /// All packets from the input device.
     Input,
-    /// Packets for the host's port or protocol.
+    /// Packets to the host with the same protocol and server port.
     Service,
-    /// Replies and published ports that leave by the output device.
+    /// Reply packets and DNATed connections that leave by the output device.
     Output,
     /// Reply packets, in the prerouting hook.
     Replies,
@@ -103,60 +103,62 @@ enum Scope {
     LocalDestination,
 }
 
-fn scope(packet: &Packet, stage: &Stage) -> Scope {
+fn rule_scope(packet: &Packet, stage: &Stage) -> RuleScope {
     let is_prerouting = matches!(stage.hook, Hook::Prerouting);
     match (&packet.output, packet.connection) {
-        (None, _) if packet.subnet.is_some() => Scope::Input,
-        (Some(_), Connection::New) => Scope::Input,
-        (None, _) if !is_prerouting => Scope::Service,
-        _ if !is_prerouting => Scope::Output,
-        (_, Connection::Reply) if stage.is_tracked() => Scope::Replies,
-        (Some(_), _) if packet.original == Original::Same => Scope::Input,
-        _ => Scope::LocalDestination,
+        (None, _) if packet.subnet.is_some() => RuleScope::Input,
+        (Some(_), Connection::New) => RuleScope::Input,
+        (None, _) if !is_prerouting => RuleScope::Service,
+        _ if !is_prerouting => RuleScope::Output,
+        (_, Connection::Reply) if stage.is_tracked() => RuleScope::Replies,
+        (Some(_), _) if packet.original == Original::Same => RuleScope::Input,
+        _ => RuleScope::LocalDestination,
     }
 }
 
 fn iptables_match(packet: &Packet, stage: &Stage) -> String {
     let input = format!("-i {}", iptables_device(&packet.input.name));
     let output = iptables_device(&packet.output.clone().unwrap_or_default().name);
-    let service = match service_port(packet) {
+    let port_match = match service_port(packet) {
         Some((protocol, side, port)) => format!("-p {protocol} --{side} {port}"),
         None => format!("-p {}", packet.protocol),
     };
-    match scope(packet, stage) {
+    match rule_scope(packet, stage) {
         // iptables refuses `-i` in `POSTROUTING`.
-        Scope::Input if matches!(stage.hook, Hook::Postrouting) => {
+        RuleScope::Input if matches!(stage.hook, Hook::Postrouting) => {
             let source = packet.subnet.or(packet.source.map(Into::into));
             source.map_or(input, |source| format!("-s {source}"))
         }
-        Scope::Input => input,
-        Scope::Service => service,
-        Scope::Output => format!("-o {output} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT"),
-        Scope::Replies => format!("{input} -m conntrack --ctstate RELATED,ESTABLISHED"),
-        Scope::LocalDestination if stage.is_after_dnat(packet) => {
+        RuleScope::Input => input,
+        RuleScope::Service => port_match,
+        RuleScope::Output => format!("-o {output} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT"),
+        RuleScope::Replies => format!("{input} -m conntrack --ctstate RELATED,ESTABLISHED"),
+        RuleScope::LocalDestination if stage.is_after_dnat(packet) => {
             format!("{input} -m conntrack --ctstate DNAT")
         }
-        Scope::LocalDestination => format!("{input} {service} -m addrtype --dst-type LOCAL"),
+        RuleScope::LocalDestination => format!("{input} {port_match} -m addrtype --dst-type LOCAL"),
     }
 }
 
 fn nft_match(packet: &Packet, stage: &Stage) -> String {
-    let input = nft_device("iif", &packet.input);
-    let output = nft_device("oif", &packet.output.clone().unwrap_or_default());
-    let service = match service_port(packet) {
+    let input = nft_device_match("iif", &packet.input);
+    let output = nft_device_match("oif", &packet.output.clone().unwrap_or_default());
+    let port_match = match service_port(packet) {
         Some((protocol, side, port)) => format!("{protocol} {side} {port}"),
         None => format!("meta l4proto {}", packet.protocol),
     };
-    match scope(packet, stage) {
-        Scope::Input => input,
-        Scope::Service => service,
-        Scope::Output if packet.connection == Connection::Dnat => {
+    match rule_scope(packet, stage) {
+        RuleScope::Input => input,
+        RuleScope::Service => port_match,
+        RuleScope::Output if packet.connection == Connection::Dnat => {
             format!("{output} ct status dnat")
         }
-        Scope::Output => format!("{output} ct state established,related"),
-        Scope::Replies => format!("{input} ct state established,related"),
-        Scope::LocalDestination if stage.is_after_dnat(packet) => format!("{input} ct status dnat"),
-        Scope::LocalDestination => format!("{input} {service} fib daddr type local"),
+        RuleScope::Output => format!("{output} ct state established,related"),
+        RuleScope::Replies => format!("{input} ct state established,related"),
+        RuleScope::LocalDestination if stage.is_after_dnat(packet) => {
+            format!("{input} ct status dnat")
+        }
+        RuleScope::LocalDestination => format!("{input} {port_match} fib daddr type local"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Three-valued evaluation of a ruleset: a rule that may or may not match is followed both ways.
+//! Evaluates a ruleset for a packet. If it is unknown whether a rule matches, both possibilities are followed.
 
 use std::collections::HashMap;
 
@@ -10,7 +10,7 @@ use super::ruleset::{Action, Chain, Condition, Rule, Ruleset, Table};
 use super::stage::Stage;
 
 impl Ruleset {
-    /// The verdict of the foreign chains in all hooks on the packet's path.
+    /// Evaluates other programs' chains in all netfilter hooks on the packet's path.
     pub fn evaluate(&self, packet: &Packet) -> Outcome {
         let hooks: &[Hook] = match packet.output {
             Some(_) => &[Hook::Prerouting, Hook::Forward, Hook::Postrouting],
@@ -19,7 +19,7 @@ impl Ruleset {
         self.evaluate_at(hooks, packet)
     }
 
-    /// The verdict of the foreign chains in `hooks`.
+    /// Evaluates other programs' chains in the given netfilter hooks.
     pub(super) fn evaluate_at(&self, hooks: &[Hook], packet: &Packet) -> Outcome {
         let table_applies =
             |table: &&Table| table.version.is_none_or(|version| version == packet.version);
@@ -43,21 +43,22 @@ impl Ruleset {
 
 impl Table {
     fn evaluate(&self, name: &str, chain: &Chain, hook: Hook, packet: &Packet) -> Outcome {
-        let stage = |assume_probable| Stage::new(packet, hook, chain.priority, assume_probable);
-        let run = |stage: &Stage| {
+        let stage_for = |assume_probable| Stage::new(packet, hook, chain.priority, assume_probable);
+        let outcome_at = |stage: &Stage| {
             let mut evaluation = Evaluation { table: self, packet, stage, visited: HashMap::new() };
-            evaluation.eval_base_chain(name, chain.drops)
+            evaluation.eval_base_chain(name, chain.policy_drops)
         };
-        let certain_stage = stage(false);
+        let certain_stage = stage_for(false);
         // Reply packets skip NAT chains. The rule listing lacks the chain's type, so infer it from the priority and the actions.
         let may_be_skipped = packet.connection == Connection::Reply
             && (certain_stage.has_nat_priority()
                 || chain.rules.iter().any(|rule| rule.action == Action::Translate));
-        match run(&certain_stage) {
+        match outcome_at(&certain_stage) {
             Outcome::Blocked(blocker) if may_be_skipped => Outcome::Unknown(blocker),
-            // Retry with the packet's probable destination: rules for other addresses, such as Docker's in `raw`, then do not match.
+            // Retry with the most likely pre-NAT destination, which excludes rules for other addresses, such as Docker's in `raw`.
             Outcome::Unknown(_)
-                if matches!(hook, Hook::Prerouting) && run(&stage(true)) == Outcome::Passes =>
+                if matches!(hook, Hook::Prerouting)
+                    && outcome_at(&stage_for(true)) == Outcome::Passes =>
             {
                 Outcome::Passes
             }
@@ -77,26 +78,26 @@ struct Evaluation<'a> {
 /// The possible verdicts of a chain for a packet.
 #[derive(Debug, Clone, Copy, Default)]
 struct Verdicts<'a> {
-    accepts: bool,
+    may_accept: bool,
     may_return: bool,
     /// The chain and number of the last rule that can drop the packet. The number is `None` for a chain's policy.
-    drops: Option<(&'a str, Option<u64>)>,
+    drop_rule: Option<(&'a str, Option<u64>)>,
 }
 
 impl<'a> Evaluation<'a> {
     fn eval_base_chain(&mut self, name: &'a str, policy_drops: bool) -> Outcome {
-        let mut verdicts = self.chain(name);
+        let mut verdicts = self.eval_chain(name);
         if verdicts.may_return && policy_drops {
-            verdicts.drops = Some((name, None));
+            verdicts.drop_rule = Some((name, None));
         }
-        let Some((chain, rule)) = verdicts.drops else { return Outcome::Passes };
+        let Some((chain, rule)) = verdicts.drop_rule else { return Outcome::Passes };
         let blocker =
-            Blocker::at(self.table, chain, rule).with_fix(self.table, self.packet, self.stage);
-        let may_pass = verdicts.accepts || (verdicts.may_return && !policy_drops);
+            Blocker::new(self.table, chain, rule).with_fix(self.table, self.packet, self.stage);
+        let may_pass = verdicts.may_accept || (verdicts.may_return && !policy_drops);
         if may_pass { Outcome::Unknown(blocker) } else { Outcome::Blocked(blocker) }
     }
 
-    fn chain(&mut self, name: &'a str) -> Verdicts<'a> {
+    fn eval_chain(&mut self, name: &'a str) -> Verdicts<'a> {
         if let Some(verdicts) = self.visited.get(name) {
             return *verdicts;
         }
@@ -115,9 +116,9 @@ impl<'a> Evaluation<'a> {
                 continue;
             }
             let (rule_verdicts, continues) = self.eval_action(name, rule);
-            verdicts.accepts |= rule_verdicts.accepts;
+            verdicts.may_accept |= rule_verdicts.may_accept;
             verdicts.may_return |= rule_verdicts.may_return;
-            verdicts.drops = rule_verdicts.drops.or(verdicts.drops);
+            verdicts.drop_rule = rule_verdicts.drop_rule.or(verdicts.drop_rule);
             if matches == Some(true) && !continues {
                 return verdicts;
             }
@@ -127,16 +128,18 @@ impl<'a> Evaluation<'a> {
 
     /// The verdicts of a rule that matches, and whether the packet can also reach the next rule.
     fn eval_action(&mut self, chain: &'a str, rule: &'a Rule) -> (Verdicts<'a>, bool) {
-        let (no_verdict, drops) = (Verdicts::default(), Some((chain, Some(rule.number))));
+        let (no_verdict, drop_rule) = (Verdicts::default(), Some((chain, Some(rule.number))));
         match &rule.action {
             Action::Continue => (no_verdict, true),
-            Action::Accept | Action::Translate => (Verdicts { accepts: true, ..no_verdict }, false),
-            Action::Drop => (Verdicts { drops, ..no_verdict }, false),
+            Action::Accept | Action::Translate => {
+                (Verdicts { may_accept: true, ..no_verdict }, false)
+            }
+            Action::Drop => (Verdicts { drop_rule, ..no_verdict }, false),
             Action::Return => (Verdicts { may_return: true, ..no_verdict }, false),
-            Action::Unknown => (Verdicts { accepts: true, drops, ..no_verdict }, true),
-            Action::Goto(target) => (self.chain(target), false),
+            Action::Unknown => (Verdicts { may_accept: true, drop_rule, ..no_verdict }, true),
+            Action::Goto(target) => (self.eval_chain(target), false),
             Action::Jump(target) => {
-                let verdicts = self.chain(target);
+                let verdicts = self.eval_chain(target);
                 (Verdicts { may_return: false, ..verdicts }, verdicts.may_return)
             }
         }

@@ -12,8 +12,8 @@ use super::Error;
 use super::program::{Program, ProgramError};
 use super::ruleset::Ruleset;
 
-/// Binds each of `desired_devices` that has no zone to firewalld's zone `trusted`, and removes the bindings that heddle made for
-/// `link` and for other devices. A final `+` in a name matches any suffix. Returns whether anything had to change.
+/// Binds each of `desired_devices` that has no zone to firewalld's zone `trusted`, and removes heddle's other bindings, including that of
+/// the shared link `link`. A trailing `+` in a name is a wildcard. Returns whether anything had to change.
 pub(super) fn reconcile(
     ruleset: &Ruleset,
     link: &str,
@@ -79,12 +79,14 @@ fn bind_to_zone(device: &str) -> Result<bool, ProgramError> {
 /// Removes the device from the zone `trusted`, unless the administrator has changed the binding or made it permanent.
 fn unbind_from_zone(device: &str) -> Result<(), ProgramError> {
     let program = Program::find("firewall-cmd")?;
-    let zone = |arguments: &[&str]| match program.run(arguments) {
+    let query_zone = |arguments: &[&str]| match program.run(arguments) {
         Err(error) if error.exit_code() == Some(EXIT_NO_ZONE) => Ok(None),
         result => result.map(|zone| Some(zone.trim().to_owned())),
     };
     let query = format!("--get-zone-of-interface={device}");
-    if zone(&[&query])?.as_deref() == Some("trusted") && zone(&["--permanent", &query])?.is_none() {
+    if query_zone(&[&query])?.as_deref() == Some("trusted")
+        && query_zone(&["--permanent", &query])?.is_none()
+    {
         let arguments = ["--zone=trusted", &format!("--remove-interface={device}")];
         program.run(&arguments)?;
         let command = program.command_line(&arguments);

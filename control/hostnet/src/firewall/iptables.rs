@@ -8,16 +8,16 @@ use super::program::{Program, ProgramError};
 use super::ruleset::{Backend, Chain, FORWARD, Rule, Table};
 use super::shared_link::device_names;
 
-/// An allow rule, with the name of its device. A final `+` matches any suffix.
+/// One of heddle's allow rules, with the device name that it matches. A trailing `+` in the name is a wildcard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Allow {
-    /// Everything from the device.
+    /// Accepts all packets that arrive from the device.
     From(String),
     /// Accepts replies and connections to published ports that leave through the device.
     To(String),
     /// Accepts everything to the device. heddle's own nftables table then filters it by the networks' gateway modes.
     AllTo(String),
-    /// The frames between the ports of a bridge, which `br_netfilter` shows to iptables.
+    /// Accepts frames bridged between the ports of this Linux bridge, which pass through iptables if `br_netfilter` is loaded.
     Within(String),
 }
 
@@ -29,11 +29,12 @@ pub(super) fn reconcile(
     desired: impl Fn(Version) -> Vec<Allow>,
 ) -> Result<bool, ProgramError> {
     let (Some(chain), Some(backend), Some(version)) =
-        (table.iptables_forward(), table.iptables, table.version)
+        (table.iptables_forward(), table.backend, table.version)
     else {
         return Ok(false);
     };
-    let edits = plan(chain, device, if chain.drops { desired(version) } else { Vec::new() });
+    let edits =
+        plan_edits(chain, device, if chain.policy_drops { desired(version) } else { Vec::new() });
     for (edit, rule) in &edits {
         apply(*edit, &rule.rule_spec(device), backend, version)?;
     }
@@ -47,7 +48,7 @@ pub(super) fn is_heddle_rule(rule: &Rule) -> bool {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Edit {
-    /// Appends a rule of which the chain has no copy.
+    /// Appends a rule that is missing from the chain.
     Add,
     /// Appends a duplicate of the rule. The original is deleted afterwards, so that no packet is dropped during the move.
     Copy,
@@ -55,14 +56,15 @@ enum Edit {
     Delete,
 }
 
-fn plan(chain: &Chain, device: &str, desired: Vec<Allow>) -> Vec<(Edit, Allow)> {
+fn plan_edits(chain: &Chain, device: &str, desired: Vec<Allow>) -> Vec<(Edit, Allow)> {
     let comment = format!("{COMMENT_PREFIX}{device}");
     let own_rule =
-        |rule: &Rule| Allow::of(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
+        |rule: &Rule| Allow::from_rule(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
     let mut surplus_rules: Vec<_> = chain.rules.iter().filter_map(own_rule).collect();
-    // Rules of another heddle instance may come after this one's; otherwise both would keep moving their rules to the end.
-    let tail = chain.rules.iter().rev().take_while(|rule| is_heddle_rule(rule));
-    let (tail, mut edits): (Vec<_>, _) = (tail.filter_map(own_rule).collect(), Vec::new());
+    // Allow another heddle instance's rules to follow this instance's. Otherwise both would keep moving their rules to the end.
+    let trailing_rules = chain.rules.iter().rev().take_while(|rule| is_heddle_rule(rule));
+    let (tail, mut edits): (Vec<_>, _) =
+        (trailing_rules.filter_map(own_rule).collect(), Vec::new());
     for rule in desired {
         match surplus_rules.iter().position(|other| *other == rule) {
             Some(index) if tail.contains(&rule) => _ = surplus_rules.remove(index),
@@ -76,31 +78,32 @@ fn plan(chain: &Chain, device: &str, desired: Vec<Allow>) -> Vec<(Edit, Allow)> 
 
 fn apply(edit: Edit, rule: &str, backend: Backend, version: Version) -> Result<(), ProgramError> {
     let program = Program::iptables(backend, version, "")?;
-    // Device names contain no spaces.
-    let arguments = |command| -> Vec<&str> {
+    // Splitting the rule at spaces is safe, because device names contain none.
+    let args_for = |command| -> Vec<&str> {
         ["-w", LOCK_WAIT_SECONDS, command, FORWARD].into_iter().chain(rule.split(' ')).collect()
     };
     // After `nft -f` has restored a saved ruleset, a rule's comment may be in a form that only iptables can read. With iptables
     // 1.8.9 the comment is lost instead: neither heddle nor iptables recognises the rule, so a new one is added.
-    if edit == Edit::Add && program.run(&arguments("-C")).is_ok() {
+    if edit == Edit::Add && program.run(&args_for("-C")).is_ok() {
         return Ok(());
     }
     let (command, change) = if edit == Edit::Delete { ("-D", "removed") } else { ("-A", "added") };
-    let arguments = arguments(command);
+    let arguments = args_for(command);
     program.run(&arguments)?;
     tracing::info!(command = program.command_line(&arguments), "firewall: allow rule {change}");
     Ok(())
 }
 
 impl Allow {
-    fn of(rule: &Rule) -> Option<Self> {
-        let name = |field| {
-            let condition = rule.conditions.iter().find(|condition| condition.tests(field))?;
+    fn from_rule(rule: &Rule) -> Option<Self> {
+        let device_name = |field| {
+            let condition =
+                rule.conditions.iter().find(|condition| condition.tests_field(field))?;
             let text = String::from_utf8_lossy(device_names(condition).next()?);
             let name = text.split_once('\0').map(|(name, _)| name.to_owned());
             Some(name.unwrap_or_else(|| format!("{text}+")))
         };
-        Some(match (name(Field::InputName), name(Field::OutputName)) {
+        Some(match (device_name(Field::InputName), device_name(Field::OutputName)) {
             (Some(name), None) => Self::From(name),
             (Some(name), Some(_)) => Self::Within(name),
             (None, name) if rule.conditions.len() == 1 => Self::AllTo(name?),

@@ -51,11 +51,10 @@ impl Flow {
         self.path_from_device(device, device)
     }
 
-    /// Like [`Flow::onward`], for a packet received on a network's own device. `link` is the device
-    /// name from which heddle's nftables tables take their names.
+    /// Like [`Flow::onward`], for a packet received on a per-network device. heddle's own nftables tables, named after `link`, are ignored.
     pub fn path_from_device(&self, link: &str, device: &str) -> Result<Onward, Error> {
         let version = Version::of(self.destination);
-        let mut packet = self.packet(device);
+        let mut packet = self.packet_from(device);
         if is_local(self.destination)? {
             return Ok(Onward::Local(Ruleset::load(link)?.evaluate(&packet)));
         }
@@ -75,14 +74,13 @@ impl Flow {
         })
     }
 
-    /// The path of a client's packet that was DNATed from `original` to an address behind `device`.
-    /// `None` if the client is on this host, whose packets pass other hooks.
+    /// Predicts the path of a client's packet that was DNATed from `original` to an address behind `device`. `None` if the client is on
+    /// this host, because locally generated packets pass other netfilter hooks.
     pub fn inbound(&self, device: &str, original: IpAddr) -> Result<Option<Onward>, Error> {
         self.path_to_device(device, device, original)
     }
 
-    /// Like [`Flow::inbound`], for a target behind a network's own device. `link` is the device
-    /// name from which heddle's nftables tables take their names.
+    /// Like [`Flow::inbound`], for a target behind a per-network device. heddle's own nftables tables, named after `link`, are ignored.
     pub fn path_to_device(
         &self,
         link: &str,
@@ -102,7 +100,7 @@ impl Flow {
             output: Some(Device::named(device)),
             connection: Connection::Dnat,
             original: Original::Known(original),
-            ..self.packet(device)
+            ..self.packet_from(device)
         };
         let ruleset = Ruleset::load(link)?;
         Ok(Some(Onward::Forwarded {
@@ -112,7 +110,7 @@ impl Flow {
         }))
     }
 
-    fn packet(&self, input: &str) -> Packet {
+    fn packet_from(&self, input: &str) -> Packet {
         Packet {
             version: Version::of(self.destination),
             input: Device::named(input),

@@ -1,4 +1,4 @@
-//! The packet that rules are evaluated for, and the values that rules load from it.
+//! The simulated packet for which firewall rules are evaluated, and the header and metadata fields that rules can match.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -43,11 +43,11 @@ pub enum Original {
     Same,
     /// The original destination is this address of the host.
     Known(IpAddr),
-    /// The original destination is an address of the host, probably this one. A rule that matches it may block the packet.
+    /// The original destination is an unknown address of the host. Holds the most likely one, if there is a guess.
     Probably(Option<IpAddr>),
 }
 
-/// The address from which the host reaches `remote`. Nothing is sent.
+/// The source address that the host would use to reach `remote`. No packet is sent.
 pub(super) fn source_address_for(remote: IpAddr) -> Option<IpAddr> {
     let wildcard: IpAddr =
         Version::of(remote).select(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
@@ -72,7 +72,7 @@ pub enum Connection {
     New,
     /// The first packet of a connection whose destination was translated.
     Dnat,
-    /// A reply on a masqueraded connection; with [`Original::Same`], one from a published port.
+    /// A reply on a masqueraded connection or, with [`Original::Same`], a reply from a published port.
     Reply,
 }
 
@@ -85,14 +85,14 @@ pub struct Device {
     pub index: u32,
 }
 
-/// A value that a rule loads, in the byte order of an nftables register.
+/// A packet field that a rule can match. Its value is in the byte order of an nftables register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Field {
     InputName,
     OutputName,
     InputIndex,
     OutputIndex,
-    /// `NFPROTO_*`.
+    /// The netfilter protocol family (`NFPROTO_*`).
     Family,
     EtherType,
     Protocol,
@@ -100,9 +100,9 @@ pub(super) enum Field {
     Network(usize, usize),
     /// Bytes of the transport header: offset and length.
     Transport(usize, usize),
-    /// `ct state`.
+    /// The conntrack state bits (`ct state`).
     State,
-    /// `ct status`.
+    /// The conntrack status bits (`ct status`).
     Status,
     /// The state bits of the iptables `conntrack` match, which include SNAT and DNAT.
     XtState,
@@ -121,7 +121,7 @@ impl Version {
     }
 
     /// `NFPROTO_IPV4` or `NFPROTO_IPV6`.
-    pub(super) const fn family(self) -> u8 {
+    pub(super) const fn nfproto(self) -> u8 {
         self.select(2, 10)
     }
 
@@ -192,11 +192,11 @@ impl Packet {
     pub(super) fn load(&self, field: Field) -> Option<Vec<u8>> {
         let no_device = Device::default();
         let output = self.output.as_ref().unwrap_or(&no_device);
-        let number = |value: u32| value.to_ne_bytes().to_vec();
+        let to_bytes = |value: u32| value.to_ne_bytes().to_vec();
         let by_ct_state = |new, dnat, reply| match self.connection {
-            Connection::New => number(new),
-            Connection::Dnat => number(dnat),
-            Connection::Reply => number(reply),
+            Connection::New => to_bytes(new),
+            Connection::Dnat => to_bytes(dnat),
+            Connection::Reply => to_bytes(reply),
         };
         let is_published_reply = self.connection == Connection::Reply
             && self.original == Original::Same
@@ -207,11 +207,11 @@ impl Packet {
         Some(match field {
             Field::InputName => self.input.padded_name(),
             Field::OutputName => output.padded_name(),
-            Field::InputIndex => number(self.input.index),
-            Field::OutputIndex => number(output.index),
-            Field::ReverseIndex => number(self.input.index.max(1)),
+            Field::InputIndex => to_bytes(self.input.index),
+            Field::OutputIndex => to_bytes(output.index),
+            Field::ReverseIndex => to_bytes(self.input.index.max(1)),
             Field::HasReversePath => vec![1, 0, 0, 0],
-            Field::Family => vec![self.version.family()],
+            Field::Family => vec![self.version.nfproto()],
             Field::EtherType => {
                 self.version.select(ethernet::IPV4, ethernet::IPV6).to_be_bytes().to_vec()
             }
@@ -220,13 +220,13 @@ impl Packet {
             Field::Transport(offset, length) => {
                 return extract(self.transport_header(), offset, length);
             }
-            Field::State => by_ct_state(NEW, NEW, ESTABLISHED),
-            Field::Status if is_published_reply => number(STATUS_REPLY | STATUS_DNAT),
-            Field::XtState if is_published_reply => number(ESTABLISHED | XT_DNAT),
+            Field::State => by_ct_state(CT_NEW, CT_NEW, CT_ESTABLISHED),
+            Field::Status if is_published_reply => to_bytes(STATUS_REPLY | STATUS_DNAT),
+            Field::XtState if is_published_reply => to_bytes(CT_ESTABLISHED | XT_DNAT),
             Field::Status => by_ct_state(0, STATUS_DNAT, STATUS_MASQUERADED_REPLY),
-            Field::XtState => by_ct_state(NEW, NEW | XT_DNAT, ESTABLISHED | XT_SNAT),
+            Field::XtState => by_ct_state(CT_NEW, CT_NEW | XT_DNAT, CT_ESTABLISHED | XT_SNAT),
             Field::DestinationType => {
-                number(if self.output.is_some() { RTN_UNICAST } else { RTN_LOCAL })
+                to_bytes(if self.output.is_some() { RTN_UNICAST } else { RTN_LOCAL })
             }
         })
     }
@@ -280,8 +280,8 @@ fn write_at(header: &mut [Option<u8>], offset: usize, bytes: &[u8]) {
 }
 
 /// State bits of `linux/netfilter/nf_conntrack_common.h` and `xt_conntrack.h`.
-pub(super) const ESTABLISHED: u32 = 1 << 1;
-pub(super) const NEW: u32 = 1 << 3;
+pub(super) const CT_ESTABLISHED: u32 = 1 << 1;
+pub(super) const CT_NEW: u32 = 1 << 3;
 pub(super) const XT_SNAT: u32 = 1 << 6;
 pub(super) const XT_DNAT: u32 = 1 << 7;
 /// `IPS_DST_NAT`.

@@ -45,8 +45,8 @@ impl Program {
         file.map(Self).ok_or_else(|| ProgramError::Missing(name.into()))
     }
 
-    /// The iptables program of a back end. `suffix` is empty or `-save`. Some distributions install
-    /// one back end only, under the plain name.
+    /// Finds the iptables program of a back end; `suffix` is empty or `-save`. Some distributions install only one back end, as plain
+    /// `iptables`.
     pub(super) fn iptables(
         backend: Backend,
         version: Version,
@@ -54,8 +54,9 @@ impl Program {
     ) -> Result<Self, ProgramError> {
         Self::find(&format!("{}{suffix}", backend.program(version))).or_else(|missing| {
             let plain_name = version.select("iptables", "ip6tables");
-            let banner = Self::find(plain_name).and_then(|program| program.run(&["--version"]));
-            match banner.map(|banner| banner.contains("nf_tables")) {
+            let version_text =
+                Self::find(plain_name).and_then(|program| program.run(&["--version"]));
+            match version_text.map(|banner| banner.contains("nf_tables")) {
                 Ok(is_nft) if is_nft == (backend == Backend::Nft) => {
                     Self::find(&format!("{plain_name}{suffix}"))
                 }
@@ -67,7 +68,7 @@ impl Program {
     /// Runs the program until it exits, and returns its standard output.
     pub(super) fn run(&self, arguments: &[&str]) -> Result<String, ProgramError> {
         let command = self.command_line(arguments);
-        match self.output(arguments) {
+        match self.capture_output(arguments) {
             Ok((status, output, _)) if status.success() => Ok(output),
             Ok((status, _, message)) => {
                 let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -82,7 +83,7 @@ impl Program {
         format!("{name} {}", arguments.join(" "))
     }
 
-    fn output(&self, arguments: &[&str]) -> io::Result<(ExitStatus, String, String)> {
+    fn capture_output(&self, arguments: &[&str]) -> io::Result<(ExitStatus, String, String)> {
         // Capture output in memfds: unlike a pipe, a file cannot fill up and block the program.
         let new_memfd = || memfd_create("heddle-firewall", MemfdFlags::CLOEXEC).map(File::from);
         let (stdout, stderr) = (new_memfd()?, new_memfd()?);
@@ -90,12 +91,12 @@ impl Program {
         let mut command = Command::new(&self.0);
         command.args(arguments).env_clear().envs(variables).env("PATH", SYSTEM_PATH);
         command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
-        let status = wait(command.spawn()?, TIMEOUT)?;
+        let status = wait_or_kill(command.spawn()?, TIMEOUT)?;
         Ok((status, read_all(stdout)?, read_all(stderr)?))
     }
 }
 
-fn wait(mut child: Child, timeout: Duration) -> io::Result<ExitStatus> {
+fn wait_or_kill(mut child: Child, timeout: Duration) -> io::Result<ExitStatus> {
     let start = Instant::now();
     loop {
         if let Some(status) = child.try_wait()? {
@@ -129,7 +130,7 @@ mod tests {
     #[test]
     fn a_program_that_hangs_is_killed() {
         let child = Command::new("sleep").arg("60").spawn().unwrap();
-        let error = wait(child, Duration::from_millis(20)).unwrap_err();
+        let error = wait_or_kill(child, Duration::from_millis(20)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 

@@ -17,8 +17,7 @@ pub fn inspect(device: &str, subnets: &[IpNet]) -> Result<Report, Error> {
     inspect_devices(device, &[(device.to_owned(), subnets.to_vec())])
 }
 
-/// Like [`inspect`], for several devices with their subnets. `link` is the device name from which
-/// heddle's nftables tables take their names.
+/// Like [`inspect`], for several devices with their subnets. heddle's own nftables tables, named after `link`, are ignored.
 pub fn inspect_devices(link: &str, devices: &[(String, Vec<IpNet>)]) -> Result<Report, Error> {
     let ruleset = Ruleset::load(link)?;
     let mut auto_ruleset = ruleset.clone();
@@ -31,7 +30,7 @@ pub fn inspect_devices(link: &str, devices: &[(String, Vec<IpNet>)]) -> Result<R
     };
     let samples = devices.iter().flat_map(|(device, subnets)| sample_packets(device, subnets));
     let forwarding = samples.map(evaluate).collect();
-    let firewalls: BTreeSet<Kind> = ruleset.tables.iter().flat_map(Kind::of).collect();
+    let firewalls: BTreeSet<Kind> = ruleset.tables.iter().flat_map(Kind::from_table).collect();
     Ok(Report { firewalls: firewalls.into_iter().collect(), forwarding, ruleset, auto_ruleset })
 }
 
@@ -71,7 +70,7 @@ pub struct Forwarding {
     pub subnet: IpNet,
     /// The kind of traffic.
     pub traffic: Traffic,
-    /// The outcome with the rules as they are.
+    /// The outcome with the current firewall rules.
     pub now: Outcome,
     /// The outcome once heddle runs with `firewall = "auto"`.
     pub with_allow_rules: Outcome,
@@ -187,9 +186,9 @@ impl Packet {
 }
 
 impl Kind {
-    fn of(table: &Table) -> Vec<Self> {
+    fn from_table(table: &Table) -> Vec<Self> {
         let has_chain = |prefix: &str| table.chains.keys().any(|name| name.starts_with(prefix));
-        let backend = match table.iptables {
+        let backend = match table.backend {
             _ if table.is_firewalld() => Self::Firewalld,
             Some(Backend::Nft) => Self::IptablesNft,
             Some(Backend::Legacy) => Self::IptablesLegacy,

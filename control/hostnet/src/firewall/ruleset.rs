@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use netdev::netlink::nftables::Hook;
 
 use super::names::is_plain_name;
-use super::packet::{ESTABLISHED, Field, Packet, Version, XT_DNAT};
+use super::packet::{CT_ESTABLISHED, Field, Packet, Version, XT_DNAT};
 use super::shared_link::device_names;
 use super::stage::Stage;
 
@@ -19,7 +19,7 @@ pub struct Ruleset {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Table {
     /// The iptables back end that holds the table; `None` for a native nftables table.
-    pub iptables: Option<Backend>,
+    pub backend: Option<Backend>,
     /// The table's IP version; `None` for the `inet` family.
     pub version: Option<Version>,
     pub name: String,
@@ -39,12 +39,12 @@ pub(super) struct Chain {
     pub hook: Option<u32>,
     /// A base chain's priority in its netfilter hook.
     pub priority: i32,
-    /// Whether the policy is drop.
-    pub drops: bool,
+    /// Whether the base chain's default policy is `drop`.
+    pub policy_drops: bool,
     pub rules: Vec<Rule>,
 }
 
-/// A rule. One with a verdict map becomes one rule per element, all with the same number.
+/// A firewall rule. A rule with a verdict map is expanded into one `Rule` per map element, all with the same `number`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Rule {
     /// The line number in iptables, or the handle in a native table.
@@ -62,7 +62,7 @@ pub(super) enum Action {
     Accept,
     /// Drop or reject.
     Drop,
-    /// A NAT statement, which also accepts.
+    /// A NAT statement. It ends the chain with an accept verdict.
     Translate,
     Return,
     Jump(String),
@@ -73,8 +73,8 @@ pub(super) enum Action {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Condition {
-    /// The masked field is in one of the ranges, or in none if `negated`. Bytes are compared in
-    /// order, up to the length of the bounds. A mask shorter than the field leaves the rest as it is.
+    /// Matches if the field, ANDed with `mask`, lies in one of `ranges` (in none if `negated`). Values are compared bytewise, up to the
+    /// length of the range's bounds. Bytes beyond the end of `mask` are not masked.
     Test { field: Field, mask: Vec<u8>, ranges: Vec<RangeInclusive<Vec<u8>>>, negated: bool },
     /// The result is the same for all evaluated packets.
     Constant(bool),
@@ -97,10 +97,10 @@ impl Ruleset {
         if !is_plain_name(device) {
             return;
         }
-        // `Allow::From` and `Allow::To`, in the form in which they are read back from the kernel.
+        // Build the rules `Allow::From` and `Allow::To` as they would be decoded from the kernel.
         let accept = |conditions| Rule { conditions, action: Action::Accept, ..Rule::default() };
         let egress = accept(vec![Condition::device(Field::InputName, device)]);
-        let state = Condition::any_bit(Field::XtState, ESTABLISHED | XT_DNAT);
+        let state = Condition::any_bit(Field::XtState, CT_ESTABLISHED | XT_DNAT);
         let ingress = accept(vec![Condition::device(Field::OutputName, device), state]);
         let zone_hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook as u32));
         for table in &mut self.tables {
@@ -110,7 +110,7 @@ impl Ruleset {
                 if joins_zone && zone_hooks.contains(&chain.hook) {
                     chain.rules.insert(0, egress.clone());
                 }
-                if is_filter && name == FORWARD && chain.drops {
+                if is_filter && name == FORWARD && chain.policy_drops {
                     chain.rules.extend([egress.clone(), ingress.clone()]);
                 }
             }
@@ -120,7 +120,7 @@ impl Ruleset {
     /// The sorted names of Docker's bridges, taken from the output devices in Docker's forwarding chains.
     pub(super) fn docker_bridges(&self) -> Vec<String> {
         let chains = self.tables.iter().flat_map(|table| {
-            let is_docker_chain = |name: &str| match table.iptables {
+            let is_docker_chain = |name: &str| match table.backend {
                 Some(_) => {
                     table.name == "filter" && name.starts_with("DOCKER") && name != "DOCKER-USER"
                 }
@@ -133,9 +133,12 @@ impl Ruleset {
                 .map(|(_, chain)| chain)
         });
         let conditions = chains.flat_map(|chain| &chain.rules).flat_map(|rule| &rule.conditions);
-        let outputs = conditions.filter(|condition| condition.tests(Field::OutputName));
-        let name = |bytes| Some(String::from_utf8_lossy(bytes).split_once('\0')?.0.to_owned());
-        BTreeSet::from_iter(outputs.flat_map(device_names).filter_map(name)).into_iter().collect()
+        let outputs = conditions.filter(|condition| condition.tests_field(Field::OutputName));
+        let parse_name =
+            |bytes| Some(String::from_utf8_lossy(bytes).split_once('\0')?.0.to_owned());
+        BTreeSet::from_iter(outputs.flat_map(device_names).filter_map(parse_name))
+            .into_iter()
+            .collect()
     }
 }
 
@@ -144,18 +147,18 @@ impl Table {
     pub(super) fn iptables_forward(&self) -> Option<&Chain> {
         let chain = self.chains.get(FORWARD)?;
         let is_hooked = chain.hook == Some(Hook::Forward as u32);
-        (self.iptables.is_some() && self.name == "filter" && is_hooked).then_some(chain)
+        (self.backend.is_some() && self.name == "filter" && is_hooked).then_some(chain)
     }
 
     /// Whether firewalld manages this table, with either of its back ends.
     pub(super) fn is_firewalld(&self) -> bool {
-        match self.iptables {
+        match self.backend {
             None => self.name == "firewalld",
             Some(_) => self.chains.contains_key("INPUT_ZONES"),
         }
     }
 
-    /// Whether a rule of firewalld that dispatches by zone matches this input device.
+    /// Whether firewalld has assigned a zone to `device`, judging by the rules in its zone dispatch chains.
     pub(super) fn has_zone(&self, device: &str) -> bool {
         let stage = Stage::new(&Packet::from_device(device), Hook::Input, 0, false);
         let is_dispatch =
@@ -163,7 +166,7 @@ impl Table {
         let dispatch_chains = self.chains.iter().filter(|(name, _)| is_dispatch(name));
         let rules = dispatch_chains.flat_map(|(_, chain)| &chain.rules);
         rules.flat_map(|rule| &rule.conditions).any(|condition| {
-            condition.tests(Field::InputName) && condition.is_satisfied(&stage) == Some(true)
+            condition.tests_field(Field::InputName) && condition.is_satisfied(&stage) == Some(true)
         })
     }
 }
@@ -195,20 +198,20 @@ impl Condition {
         Self::masked(field, bits.to_ne_bytes().into(), vec![0; 4]).negated_if(true)
     }
 
-    /// A device name in iptables syntax, where a final `+` matches any suffix.
+    /// A condition that `field` equals a device name. As in iptables, a trailing `+` matches any suffix.
     pub(super) fn device(field: Field, name: &str) -> Self {
         let prefix = name.strip_suffix('+').map_or_else(|| format!("{name}\0"), str::to_owned);
         Self::equals(field, prefix.into_bytes())
     }
 
-    /// The port at an offset of the transport header is in one of these ranges.
+    /// A condition that the port number at `offset` in the transport header is in one of `ranges`.
     pub(super) fn ports(offset: usize, ranges: impl IntoIterator<Item = (u16, u16)>) -> Self {
-        let bytes = |port: u16| port.to_be_bytes().to_vec();
-        let ranges = ranges.into_iter().map(|(first, last)| bytes(first)..=bytes(last));
+        let to_bytes = |port: u16| port.to_be_bytes().to_vec();
+        let ranges = ranges.into_iter().map(|(first, last)| to_bytes(first)..=to_bytes(last));
         Self::in_ranges(Field::Transport(offset, 2), ranges.collect())
     }
 
-    pub(super) fn tests(&self, expected_field: Field) -> bool {
+    pub(super) fn tests_field(&self, expected_field: Field) -> bool {
         matches!(self, Self::Test { field, .. } if *field == expected_field)
     }
 

@@ -27,7 +27,7 @@ pub struct SharedLinkRule {
 pub type MappedPort = (u8, [u16; 2]);
 
 /// Only this many mapped ports are evaluated, so that thousands of ports do not delay a start.
-const MAX_PORTS: usize = 256;
+const MAX_EVALUATED_PORTS: usize = 256;
 
 /// The address ranges that only the device `heddle-out` uses: the placeholder DNAT targets and its
 /// default subnets. Each is given by its first address and its prefix length in bytes.
@@ -38,8 +38,8 @@ const SHARED_LINK_RANGES: [(IpAddr, usize); 4] = [
     (IpAddr::V6(Ipv6Addr::new(0xfd68, 0x6564, 0x646c, 0x65, 0, 0, 0, 0)), 8),
 ];
 
-/// Finds other programs' rules that match `device`, in chains that have no rule for the per-network devices named with
-/// `prefix`. Also finds rules that block the host port of one of `ports`, but not the port that it is translated to.
+/// Finds other programs' rules that match `device` in a chain that has no rule for the per-network devices, whose names start with
+/// `prefix`. Also finds rules that block the host port of an entry of `ports` but not its DNAT target port.
 pub fn shared_link_rules(
     device: &str,
     prefix: &str,
@@ -52,7 +52,8 @@ pub fn shared_link_rules(
             [Version::V4, Version::V6]
                 .map(|version| ruleset.rule_blocking_host_port(device, version, port))
         };
-        rules.extend(ports.iter().take(MAX_PORTS).copied().flat_map(check_port).flatten());
+        rules
+            .extend(ports.iter().take(MAX_EVALUATED_PORTS).copied().flat_map(check_port).flatten());
     }
     rules.sort();
     rules.dedup();
@@ -60,7 +61,7 @@ pub fn shared_link_rules(
 }
 
 impl SharedLinkRule {
-    /// The rule, and what it matches.
+    /// Describes the rule and what it matches, for a warning.
     pub fn description(&self) -> String {
         format!("{} matches {}", self.rule, self.match_text)
     }
@@ -98,7 +99,7 @@ impl Ruleset {
         version: Version,
         (protocol, [host, target]): MappedPort,
     ) -> Option<SharedLinkRule> {
-        let blocker = |port| {
+        let blocker_of = |port| {
             let packet = Packet {
                 version,
                 input: Device::towards(version.internet_address()).unwrap_or_default(),
@@ -114,7 +115,7 @@ impl Ruleset {
                 Outcome::Blocked(blocker) | Outcome::Unknown(blocker) => Some(blocker),
             }
         };
-        let rule = blocker(host).filter(|rule| Some(rule) != blocker(target).as_ref())?;
+        let rule = blocker_of(host).filter(|rule| Some(rule) != blocker_of(target).as_ref())?;
         Some(SharedLinkRule {
             rule: rule.to_string(),
             match_text: format!("the published port {host}, which is now {target} after DNAT"),
@@ -148,11 +149,12 @@ fn link_rules_in_chain(
             return Some((format!("the device {device}"), advice));
         }
         let advice = "match the containers' own addresses, or the services' VIPs".to_owned();
-        link_address(condition).map(|address| (format!("addresses from {address} on"), advice))
+        matched_link_range(condition)
+            .map(|address| (format!("addresses from {address} on"), advice))
     };
     let link_rules = rules().filter_map(|rule| {
         let (match_text, advice) = rule.conditions.iter().find_map(describe)?;
-        let rule = Blocker::at(table, name, Some(rule.number)).to_string();
+        let rule = Blocker::new(table, name, Some(rule.number)).to_string();
         Some(SharedLinkRule { rule, match_text, advice })
     });
     link_rules.collect()
@@ -188,9 +190,9 @@ fn has_index(condition: &Condition, index: [u8; 4]) -> bool {
         if index != [0; 4] && ranges.iter().any(|range| *range.start() == index))
 }
 
-/// The entry of [`SHARED_LINK_RANGES`] that a condition matches, if it compares the destination with
-/// that single range. Bogon filters name 240.0.0.0/4 too, but in a set or as the source.
-fn link_address(condition: &Condition) -> Option<IpAddr> {
+/// The entry of [`SHARED_LINK_RANGES`] with which a condition compares the destination address, if any. Matches on sets or on the source
+/// are ignored, because bogon filters list 240.0.0.0/4 that way.
+fn matched_link_range(condition: &Condition) -> Option<IpAddr> {
     let Condition::Test { field: Field::Network(offset, _), ranges, .. } = condition else {
         return None;
     };

@@ -17,13 +17,13 @@ pub(super) struct Stage {
     packet: Packet,
     /// The destination's route type; `None` if it is unknown.
     destination_type: Option<Vec<u8>>,
-    /// Whether the NAT bits of the conntrack entry are known.
+    /// Whether the packet's conntrack NAT status bits can be predicted at this stage.
     is_nat_status_known: bool,
 }
 
 impl Stage {
-    /// The packet as a chain of this hook and priority sees it. With `assume_probable`, its
-    /// probable destination before NAT is treated as certain.
+    /// The packet as a chain with this hook and priority sees it. With `assume_probable`, a guessed pre-NAT destination is treated as
+    /// known.
     pub(super) fn new(
         routed_packet: &Packet,
         hook: Hook,
@@ -73,7 +73,7 @@ impl Stage {
         routed_packet.connection == Connection::Dnat && self.priority > DNAT_PRIO
     }
 
-    /// Whether NAT chains have this priority by convention.
+    /// Whether this stage's priority is the standard one of DNAT or SNAT chains.
     pub(super) fn has_nat_priority(&self) -> bool {
         matches!(
             (self.hook, self.priority),

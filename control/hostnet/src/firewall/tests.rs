@@ -22,11 +22,14 @@ const ALLOW_RULES: [&str; 2] = [
     "-A FORWARD -o out -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -m comment --comment \"heddle:out\" -j ACCEPT",
 ];
 
-/// Runs a test on a host with the devices `out` (heddle's) and `uplink`.
-fn on_host(test: impl FnOnce(&Path) + Send) {
-    static COUNT: AtomicU32 = AtomicU32::new(0);
-    let name =
-        format!("heddle-firewall-{}-{}", process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+/// Runs a test in a new network namespace that has the devices `out` (heddle's TAP) and `uplink`.
+fn in_test_netns(test: impl FnOnce(&Path) + Send) {
+    static NETNS_COUNT: AtomicU32 = AtomicU32::new(0);
+    let name = format!(
+        "heddle-firewall-{}-{}",
+        process::id(),
+        NETNS_COUNT.fetch_add(1, Ordering::Relaxed)
+    );
     let netns = Netns::create(&name).unwrap();
     Netns::remove(&name).unwrap();
     let state = tempfile::tempdir().unwrap();
@@ -83,7 +86,7 @@ fn forward_rules(program: &str) -> Vec<String> {
     sh(&format!("{program} -w -S FORWARD")).lines().skip(1).map(str::to_owned).collect()
 }
 
-/// Steps a reconciler in simulated time, in which every poll is due.
+/// Polls a reconciler repeatedly, advancing simulated time so that each poll does its work.
 fn reconcile(reconciler: &mut Reconciler, now: &mut Instant) {
     for _ in 0..2 {
         *now += Duration::from_secs(60);
@@ -93,7 +96,7 @@ fn reconcile(reconciler: &mut Reconciler, now: &mut Instant) {
 
 #[test]
 fn nothing_is_created_on_a_host_without_a_firewall() {
-    on_host(|state| {
+    in_test_netns(|state| {
         reconcile(&mut Reconciler::new(access(&SUBNETS, true), Some(state)), &mut Instant::now());
         assert_eq!((report().firewalls, outcomes().as_str()), (vec![], "pppppp"));
         let tables = "nft list tables; cat /proc/net/ip_tables_names /proc/net/ip6_tables_names";
@@ -104,7 +107,7 @@ fn nothing_is_created_on_a_host_without_a_firewall() {
 #[test]
 fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
     for backend in BACKENDS {
-        on_host(|state| {
+        in_test_netns(|state| {
             let (v4, v6) = (&format!("iptables-{backend}"), &format!("ip6tables-{backend}"));
             let mut reconciler = Reconciler::new(access(&SUBNETS[..1], true), Some(state));
             let now = &mut Instant::now();
@@ -127,7 +130,7 @@ fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
                 assert_eq!(forward_rules(v4), expected, "{backend}: {change}");
             }
             assert_eq!(forward_rules(v6), ALLOW_RULES);
-            // A new process with `firewall = "own"`.
+            // Simulate a restart with `firewall = "own"`, which must remove the allow rules.
             reconcile(&mut Reconciler::new(access(&SUBNETS, false), Some(state)), now);
             assert_eq!([v4, v6].map(|program| forward_rules(program)), [&[foreign_rule][..], &[]]);
         });
@@ -135,8 +138,8 @@ fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
 }
 
 #[test]
-fn allow_rules_of_two_instances_converge() {
-    on_host(|state| {
+fn two_instances_do_not_keep_reordering_their_allow_rules() {
+    in_test_netns(|state| {
         sh("iptables-nft -P FORWARD DROP");
         let other_access = Access { device: "other".to_owned(), ..access(&SUBNETS, true) };
         let mut reconcilers = [access(&SUBNETS, true), other_access]
@@ -171,7 +174,7 @@ fn iptables_rules_are_evaluated_alike_with_both_back_ends() {
         ("-m mark --mark 7 -j LOG", "ppp"),
     ];
     for backend in BACKENDS {
-        on_host(|_| {
+        in_test_netns(|_| {
             let iptables = format!("iptables-{backend} -w");
             sh(&format!("{iptables} -N DOCKER-USER; {iptables} -A FORWARD -j DOCKER-USER"));
             sh(&format!("{iptables} -A DOCKER-USER -i lo -j RETURN; {iptables} -A DOCKER-USER"));
@@ -206,7 +209,7 @@ fn native_nftables_rules_are_evaluated() {
         ("policy drop; iifname . oifname { out . uplink } accept", "??????"),
         ("meta mark 7 drop; log; counter; drop", "bbbbbb"),
     ];
-    on_host(|_| {
+    in_test_netns(|_| {
         for (rules, expected) in cases {
             sh(&format!(
                 "nft -f - <<END\nflush ruleset\ntable inet own {{ chain empty {{ }}; chain deny {{ drop; }}
@@ -223,13 +226,14 @@ fn suggested_firewall_commands_unblock_the_traffic() {
         nft add chain inet own $hook \"{ type filter hook $hook priority 0; policy drop; }\"; done";
     let iptables = "for chain in FORWARD INPUT; do iptables-nft -P $chain DROP; done";
     for firewall in [nft_script, iptables] {
-        on_host(|_| {
+        in_test_netns(|_| {
             sh(firewall);
             let inbound =
                 |report: &Report| report.inbound(Version::V4, None, protocol::UDP, Some(4789));
-            let initial = report();
-            let outcomes_before = initial.forwarding[..3].iter().map(|entry| entry.now.clone());
-            for outcome in outcomes_before.chain([inbound(&initial)]) {
+            let first_report = report();
+            let outcomes_before =
+                first_report.forwarding[..3].iter().map(|entry| entry.now.clone());
+            for outcome in outcomes_before.chain([inbound(&first_report)]) {
                 sh(&blocker(outcome).fix);
             }
             assert_eq!((outcomes().as_str(), inbound(&report())), ("pppppp", Outcome::Passes));
@@ -244,7 +248,7 @@ fn no_suggested_fix_overrides_an_administrators_drop_rule() {
         add rule ip own through ip saddr 10.0.8.0/24 drop'";
     let iptables = "iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -s 10.0.8.0/24 -j DROP";
     for firewall in [nft_script, iptables] {
-        on_host(|_| {
+        in_test_netns(|_| {
             sh(firewall);
             sh(&blocker(egress_outcome("out", SUBNETS[0])).fix);
             assert_eq!(egress_outcome("out", SUBNETS[0]), Outcome::Passes);
@@ -255,17 +259,17 @@ fn no_suggested_fix_overrides_an_administrators_drop_rule() {
 
 #[test]
 fn heddle_tables_are_not_reported_as_blocking() {
-    on_host(|_| {
+    in_test_netns(|_| {
         sh("nft 'add table inet out-guard
             add chain inet out-guard forward { type filter hook forward priority 0; policy drop; }'");
         assert_eq!(outcomes(), "pppppp");
     });
 }
 
-/// The kernel is the reference for the rules that depend on ports and addresses.
+/// Sends real datagrams through rules that match ports and addresses, and compares their fate with the prediction.
 #[test]
-fn the_evaluation_of_the_input_hook_agrees_with_the_kernel() {
-    on_host(|_| {
+fn predicted_input_verdicts_match_those_of_the_kernel() {
+    in_test_netns(|_| {
         sh("iptables-nft -A INPUT -p udp -m multiport --dports 7001,7003:7004 -j DROP
             iptables-legacy -w -A INPUT -d 127.0.0.0/8 -p udp --dport 7006 -j DROP
             nft 'add table inet own; add chain inet own in { type filter hook input priority 5; }
@@ -294,7 +298,7 @@ fn the_evaluation_of_the_input_hook_agrees_with_the_kernel() {
 
 #[test]
 fn disabled_forwarding_and_missing_route_are_reported() {
-    on_host(|_| {
+    in_test_netns(|_| {
         let (source, destination) = ([10, 0, 9, 2].into(), [198, 51, 100, 1].into());
         let flow =
             Flow { source, destination, protocol: protocol::ICMP, ports: None, is_new: true };
@@ -314,8 +318,8 @@ fn disabled_forwarding_and_missing_route_are_reported() {
 }
 
 #[test]
-fn dropping_the_watcher_keeps_rules_and_closing_removes_them() {
-    on_host(|state| {
+fn allow_rules_survive_dropping_the_watcher_but_not_closing_it() {
+    in_test_netns(|state| {
         sh("iptables-nft -P FORWARD DROP");
         let mut watcher = Watcher::new(state);
         watcher.follow(Some(access(&SUBNETS, true)));
@@ -331,12 +335,12 @@ fn dropping_the_watcher_keeps_rules_and_closing_removes_them() {
     });
 }
 
-/// Names that are patterns, options or syntax to other programs.
+/// Device names that a shell, iptables or nft would read as a wildcard, an option or syntax.
 const UNUSUAL_NAMES: [&str; 7] = ["e+", "a;b", "a$(id)", "a'b", "!", "-j", "a`id`"];
 
 #[test]
-fn an_unusual_device_name_gets_no_allow_rules() {
-    on_host(|state| {
+fn device_name_with_special_characters_gets_no_allow_rules() {
+    in_test_netns(|state| {
         sh("iptables-nft -P FORWARD DROP");
         for name in UNUSUAL_NAMES {
             let access = Access { device: name.to_owned(), ..access(&SUBNETS, true) };
@@ -356,7 +360,7 @@ fn suggested_commands_quote_names_and_allow_no_other_device() {
     let iptables = "iptables-nft -P FORWARD DROP";
     let egress = |name| egress_outcome(name, SUBNETS[0]);
     for firewall in [nft_script, iptables] {
-        on_host(|_| {
+        in_test_netns(|_| {
             sh(firewall);
             for name in UNUSUAL_NAMES {
                 let blocker = blocker(egress(name));

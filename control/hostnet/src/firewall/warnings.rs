@@ -23,8 +23,8 @@ impl Warnings {
         self.last_messages == self.logged_messages
     }
 
-    /// Evaluates the rules. A result is logged when it is seen for the second time, because
-    /// firewalls block all traffic for a moment while they reload.
+    /// Evaluates the rules and logs those that block. A result must occur twice in a row to be logged, because firewalls briefly block all
+    /// traffic while they reload.
     pub(super) fn update(&mut self, ruleset: &Ruleset, access: &Access, networks: &Networks) {
         let messages_by_rule = messages(ruleset, access, networks);
         if messages_by_rule == self.last_messages {
@@ -53,17 +53,18 @@ struct BlockedTraffic {
 }
 
 /// Maximum number of network devices for which the rules are evaluated; they serve as a sample of all devices.
-const MAX_DEVICES: usize = 32;
+const MAX_SAMPLED_DEVICES: usize = 32;
 
 fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap<String, String> {
     if ruleset.tables.is_empty() {
         return BTreeMap::new();
     }
-    let sample = networks.on_link().filter(|device| !device.is_internal).take(MAX_DEVICES);
-    let mut devices: Vec<_> = sample
+    let sampled_devices =
+        networks.on_link().filter(|device| !device.is_internal).take(MAX_SAMPLED_DEVICES);
+    let mut devices: Vec<_> = sampled_devices
         .map(|device| (&device.name, device.addresses.iter().map(IpNet::trunc).collect()))
         .collect();
-    // Skip a subnet that is only heddle's own address on the shared link, if networks have their own devices to evaluate.
+    // If networks have their own devices, skip the pseudo-subnet that consists of heddle's SNAT address on the shared link.
     let is_used =
         |subnet: &IpNet| devices.is_empty() || subnet.prefix_len() < subnet.max_prefix_len();
     devices

@@ -52,7 +52,7 @@ impl Watcher {
         self.set_desired(Some((access, Networks { prefix, devices, forwards: Vec::new() })));
     }
 
-    /// The bridges that Docker has rules for, if the rules have been read since the last call.
+    /// The names of the bridges in Docker's firewall rules; `None` unless the rules have been read again since the last call.
     pub(crate) fn take_docker_bridges(&self) -> Option<Vec<String>> {
         self.docker_bridges.lock().ok()?.take()
     }
@@ -104,7 +104,7 @@ impl Watcher {
 }
 
 fn remove_rules(device: &str, state: Option<&Path>) {
-    Reconciler::new(Access::none(device.to_owned()), state).poll(Instant::now());
+    Reconciler::new(Access::empty(device.to_owned()), state).poll(Instant::now());
 }
 
 fn run(changes: &Receiver<Option<Request>>, state: Option<&Path>, docker_bridges: &DockerBridges) {
@@ -158,7 +158,7 @@ pub(super) struct Reconciler {
     ruleset: Ruleset,
     nftables: Option<Nftables>,
     /// The nftables generation of `ruleset`.
-    generation: Option<u32>,
+    nft_generation: Option<u32>,
     /// The times of the next reads of nftables and of legacy iptables; `None` means immediately.
     next_read: [Option<Instant>; 2],
     /// Whether the rules or `access` have changed since the last reconciliation.
@@ -194,7 +194,7 @@ impl Reconciler {
                     .then(|| (now + POLL_INTERVAL * (1 << attempts), attempts + 1));
                 self.next_read = [None; 2];
                 self.read_rules(now);
-                // If the edits have changed the rules, the next step evaluates them.
+                // If the edits changed the ruleset, evaluate it in the next poll, after it has been read again.
                 if self.has_changed {
                     return;
                 }
@@ -252,15 +252,15 @@ impl Reconciler {
         let mut nftables = self.nftables.take().map_or_else(Nftables::open, Ok)?;
         let generation = Some(nftables.generation()?);
         let read = || read::nft_tables(&mut nftables, &self.access.device);
-        let tables = (generation != self.generation).then(read).transpose()?;
-        (self.nftables, self.generation) = (Some(nftables), generation);
+        let tables = (generation != self.nft_generation).then(read).transpose()?;
+        (self.nftables, self.nft_generation) = (Some(nftables), generation);
         Ok(tables)
     }
 
     /// Replaces the cached legacy iptables tables, or else the nftables ones. nftables tables come first in the ruleset.
     fn replace_tables(&mut self, is_legacy: bool, tables: Vec<Table>) {
         let current_tables = &mut self.ruleset.tables;
-        let split = current_tables.partition_point(|table| table.iptables != Some(Backend::Legacy));
+        let split = current_tables.partition_point(|table| table.backend != Some(Backend::Legacy));
         let range = if is_legacy { split..current_tables.len() } else { 0..split };
         if current_tables[range.clone()] != tables {
             current_tables.splice(range, tables);

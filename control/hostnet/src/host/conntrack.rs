@@ -16,11 +16,11 @@ use crate::{Networks, Setup, stale};
 /// Dumps the conntrack table. The kernel visits every bucket, which takes over 10 ms even if the table is empty.
 #[derive(Debug, Default)]
 pub(super) struct Dumper {
-    /// Kept open: after a change of nftables, closing a netfilter socket waits for an RCU grace period.
+    /// The conntrack netlink socket. It stays open, because closing it after an nftables change blocks for an RCU grace period.
     socket: Option<Conntrack>,
     /// The thread that uses the socket during a background dump, and the released addresses whose entries it deletes.
     pass: Option<(DumpThread, BTreeSet<IpAddr>)>,
-    next_pass: Option<Instant>,
+    next_dump: Option<Instant>,
 }
 
 type DumpResult = Result<usize, netlink::Error>;
@@ -55,16 +55,16 @@ impl Host {
         // Routed subnets are disjoint, so only the last one that starts at or before the address can contain it.
         let route = self.record.routed.range(..=IpNet::from(address)).next_back();
         if route.is_some_and(|(prefix, owner)| prefix.contains(&address) && owner == network) {
-            self.stale.released.insert(address);
+            self.stale.released_ips.insert(address);
         }
     }
 
-    /// Records that an endpoint is about to get this address.
+    /// Records that an endpoint is about to get this address, so that a previous owner's conntrack entries are deleted first.
     pub fn reuse_address(&mut self, address: IpAddr) {
         if self.conntrack.pass.as_ref().is_some_and(|(_, released)| released.contains(&address)) {
             self.finish_background_pass();
         }
-        self.stale.has_reused_ip |= self.stale.released.contains(&address);
+        self.stale.has_reused_ip |= self.stale.released_ips.contains(&address);
     }
 
     /// Deletes the conntrack entries of addresses and subnets that are being reassigned. Call it before the new tables
@@ -99,11 +99,11 @@ impl Host {
         };
         self.finish_background_pass();
         let result = self.conntrack.retain(&mut collect_port);
-        self.report("list conntrack entries", result);
+        self.log_result("list conntrack entries", result);
         used_ports
     }
 
-    /// Deletes all outdated entries now. Call it before the process ends, since the next one does not know the changes.
+    /// Deletes all outdated conntrack entries now. Call it before exiting, because the next process cannot tell which are outdated.
     pub fn flush_conntrack(&mut self) {
         self.finish_background_pass();
         if !self.stale.is_empty() {
@@ -112,25 +112,25 @@ impl Host {
         }
     }
 
-    /// Starts a thread that deletes the outdated entries, if there may be any and the last one has finished.
+    /// Starts a thread that deletes outdated conntrack entries, unless nothing has changed or the previous thread is still running.
     pub(super) fn clean_conntrack(&mut self, now: Instant) {
         self.end_handover();
         if self.conntrack.pass.as_ref().is_some_and(|(thread, _)| !thread.is_finished()) {
             return;
         }
         self.finish_background_pass();
-        if self.stale.is_empty() || self.conntrack.next_pass.is_some_and(|next| now < next) {
+        if self.stale.is_empty() || self.conntrack.next_dump.is_some_and(|next| now < next) {
             return;
         }
         let (changes, mut dumper) = (self.stale.clone(), std::mem::take(&mut self.conntrack));
         let (setup, networks) = (self.setup.clone(), self.networks.clone());
         let thread = thread::Builder::new().name("conntrack".to_owned()).spawn(move || {
             let result = dumper.delete_stale(&changes, (setup.as_ref(), &networks), |_| true);
-            dumper.next_pass = Some(Instant::now() + backoff_after(now.elapsed()));
+            dumper.next_dump = Some(Instant::now() + backoff_after(now.elapsed()));
             (dumper, result)
         });
-        if let Some(thread) = self.report("start a thread for conntrack", thread) {
-            self.conntrack.pass = Some((thread, self.take_changes().released));
+        if let Some(thread) = self.log_result("start a thread for conntrack", thread) {
+            self.conntrack.pass = Some((thread, self.take_changes().released_ips));
         }
     }
 
@@ -139,7 +139,7 @@ impl Host {
     pub(super) fn finish_background_pass(&mut self) {
         if let Some(Ok((dumper, result))) = self.conntrack.pass.take().map(|pass| pass.0.join()) {
             self.conntrack = dumper;
-            self.report(DELETION_STEP, result);
+            self.log_result(DELETION_STEP, result);
         }
     }
 
@@ -147,7 +147,7 @@ impl Host {
         self.finish_background_pass();
         let applied_state = (self.setup.as_ref(), &self.networks);
         let result = self.conntrack.delete_stale(&self.stale, applied_state, is_selected);
-        self.report(DELETION_STEP, result);
+        self.log_result(DELETION_STEP, result);
     }
 
     fn take_changes(&mut self) -> stale::Changes {

@@ -21,13 +21,13 @@ use crate::firewall::{Access, MappedPort, Watcher};
 use crate::migration::{self, PendingMigration};
 use crate::record::Record;
 use crate::routes::{self, Candidate, Choice, Conflict};
-use crate::ruleset::Rules;
+use crate::ruleset::TableWithSets;
 use crate::{Forward, Networks, Setup, forwarding, link, stale};
 
 /// Interval at which the tables and sysctls are checked, and failed steps are repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Listing routes or conntrack entries is slow on some hosts. After each pass of maintenance, the
-/// next waits this many times as long as it took, up to [`MAX_BACKOFF`].
+/// After a maintenance pass, the next is delayed by the pass's duration times this factor, up to [`MAX_BACKOFF`]. Listing routes or
+/// conntrack entries is slow on some hosts.
 const BACKOFF_FACTOR: u32 = 10;
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 const IP_VERSIONS: [bool; 2] = [true, false];
@@ -43,7 +43,7 @@ pub struct Host {
     migration: PendingMigration,
     /// The names of the networks' own devices. Routes through them do not count as conflicts.
     own_devices: BTreeSet<String>,
-    /// The applied setup; `None` while heddle does not own the shared link's device.
+    /// The applied setup; `None` while heddle does not have the shared link's TAP open.
     setup: Option<Setup>,
     networks: Networks,
     devices: Devices,
@@ -52,18 +52,18 @@ pub struct Host {
     /// The ifindex of the shared link, heddle's TAP to the host's kernel.
     link_ifindex: Option<u32>,
     /// The tables as they were installed, by name.
-    tables: BTreeMap<String, Rules>,
+    tables: BTreeMap<String, TableWithSets>,
     /// The nftables generation at the last check of the tables.
     nft_generation: Option<u32>,
     nftables: Option<Nftables>,
     monitor: Option<Monitor>,
     stale: stale::Changes,
     conntrack: conntrack::Dumper,
-    /// Keeps the allow rules in other firewalls.
-    firewalls: Watcher,
+    /// Maintains heddle's allow rules in iptables and firewalld.
+    firewall_watcher: Watcher,
     /// The last error of each step that is failing.
-    failing: BTreeMap<&'static str, String>,
-    next_pass: Option<Instant>,
+    step_errors: BTreeMap<&'static str, String>,
+    next_maintenance: Option<Instant>,
     next_check: Option<Instant>,
 }
 
@@ -78,7 +78,7 @@ impl Host {
             record,
             migration,
             devices,
-            firewalls: Watcher::new(directory),
+            firewall_watcher: Watcher::new(directory),
             ..Self::default()
         }
     }
@@ -115,9 +115,9 @@ impl Host {
         }
     }
 
-    /// Moves networks from the shared link to their own devices, unless other programs' firewall rules match
-    /// that TAP. Once that has been refused, only a call with `is_requested` moves them, since rules are
-    /// missing briefly while a firewall reloads. Returns whether the networks moved.
+    /// Moves networks from the shared link to their own devices, unless another program's firewall rule matches the shared link. After one
+    /// refusal it tries again only if `is_requested`, because rules vanish briefly while a firewall reloads. Returns whether the networks
+    /// moved.
     pub fn migrate_shared_networks(
         &mut self,
         outside: &Outside,
@@ -129,7 +129,7 @@ impl Host {
         let keeps_link =
             migration::keeps_shared_link(&networks, outside, ports, needs_reload && !is_requested);
         let has_migrated = !keeps_link && !networks.is_empty();
-        self.set_shared(if keeps_link { networks } else { BTreeSet::new() });
+        self.set_shared_networks(if keeps_link { networks } else { BTreeSet::new() });
         has_migrated
     }
 
@@ -137,14 +137,14 @@ impl Host {
     pub fn forget_network(&mut self, network: &str) {
         if let Some(mut networks) = self.record.shared.clone() {
             networks.remove(network);
-            self.set_shared(networks);
+            self.set_shared_networks(networks);
         }
     }
 
-    fn set_shared(&mut self, networks: BTreeSet<String>) {
+    fn set_shared_networks(&mut self, networks: BTreeSet<String>) {
         if self.record.shared.as_ref() != Some(&networks) {
             self.record.shared = Some(networks);
-            self.report("write host.json", self.save_state());
+            self.log_result("write host.json", self.save_state());
         }
     }
 
@@ -156,7 +156,7 @@ impl Host {
         }
     }
 
-    /// Chooses the subnets that get a route through `device`. Returns whether those have changed.
+    /// Chooses which subnets get a host route through `device`. Returns whether the set of routed subnets has changed.
     pub fn choose_routes(
         &mut self,
         device: &str,
@@ -172,7 +172,7 @@ impl Host {
             routes::foreign_prefixes(is_own_device, Some(candidates))
         };
         let foreign_routes =
-            self.report("list the host's routes", foreign_routes).unwrap_or_default();
+            self.log_result("list the host's routes", foreign_routes).unwrap_or_default();
         let choice = routes::choose(candidates, &self.record.routed, &foreign_routes, peers);
         for (subnet, conflict) in &choice.conflicts {
             if self.route_choice.conflicts.get(subnet) != Some(conflict) {
@@ -193,8 +193,8 @@ impl Host {
             let removed_routes = old_routes
                 .into_iter()
                 .filter(|(prefix, network)| choice.routed.get(prefix) != Some(network));
-            self.stale.subnets.extend(removed_routes.map(|(prefix, _)| prefix));
-            self.report("write host.json", self.save_state());
+            self.stale.removed_subnets.extend(removed_routes.map(|(prefix, _)| prefix));
+            self.log_result("write host.json", self.save_state());
         }
         std::mem::replace(&mut self.route_choice, choice).routed != self.route_choice.routed
     }
@@ -211,8 +211,8 @@ impl Host {
             return;
         }
         let is_same_link = self.setup.as_ref().is_some_and(|old| {
-            (&old.device, old.mac, &old.transits, &old.subnets, old.targets())
-                == (&setup.device, setup.mac, &setup.transits, &setup.subnets, setup.targets())
+            (&old.device, old.mac, &old.transits, &old.subnets, old.placeholders())
+                == (&setup.device, setup.mac, &setup.transits, &setup.subnets, setup.placeholders())
                 && (&old.bridged, old.firewall) == (&setup.bridged, setup.firewall)
                 && self.networks.devices == networks.devices
         });
@@ -221,11 +221,11 @@ impl Host {
                 (&old.redirected, &old.exempt) == (&setup.redirected, &setup.exempt)
             });
         let (old, new) = (&self.networks.forwards, &networks.forwards);
-        let only_withdraws = only_ports_change && surplus(old, new).is_some();
+        let only_withdraws = only_ports_change && extra_forwards(old, new).is_some();
         let is_tcp = |port: &&Forward| port.publication.protocol == TCP;
-        let only_adds_tcp =
-            only_ports_change && surplus(new, old).is_some_and(|added| added.iter().all(is_tcp));
-        // A new TCP port outdates no conntrack entry, and a pass occupies a core for over 10 ms.
+        let only_adds_tcp = only_ports_change
+            && extra_forwards(new, old).is_some_and(|added| added.iter().all(is_tcp));
+        // Skip the conntrack dump, which takes over 10 ms, if only TCP ports are added: they make no existing entry stale.
         let needs_no_pass = only_adds_tcp && !self.stale.rules && self.verify_kernel();
         if !only_withdraws {
             self.finish_background_pass();
@@ -234,7 +234,7 @@ impl Host {
             self.devices.invalidate();
         }
         self.setup.iter().chain([&setup]).for_each(|setup| self.stale.record_targets(setup));
-        self.firewalls.set_access(Access::of(&setup, &networks), &networks);
+        self.firewall_watcher.set_access(Access::from_setup(&setup, &networks), &networks);
         self.setup = Some(setup);
         self.replace_networks(networks);
         if needs_no_pass && self.stale.rules {
@@ -245,7 +245,7 @@ impl Host {
         }
     }
 
-    /// Removes the published ports that are not among `kept`, while the routes to their targets are still there.
+    /// Removes the DNAT rules of the published ports that are not in `kept`. Call it while the routes to their targets still exist.
     pub fn withdraw(&mut self, kept: &[Forward]) {
         let (Some(mut setup), mut networks) = (self.setup.clone(), self.networks.clone()) else {
             return;
@@ -280,7 +280,7 @@ impl Host {
     pub fn suspend(&mut self) {
         (self.setup, self.networks) = Default::default();
         self.tables.clear();
-        self.firewalls.suspend();
+        self.firewall_watcher.suspend();
     }
 
     /// Removes the tables, and restores the sysctls unless another program needs forwarding.
@@ -292,7 +292,7 @@ impl Host {
         self.networks = Networks::default();
         self.configure_link();
         // While the table that restricts forwarding stays installed, keep watching for Docker's bridges, which it must exempt.
-        self.firewalls.follow(self.record.guarded.clone().map(Access::none));
+        self.firewall_watcher.follow(self.record.guarded.clone().map(Access::empty));
     }
 
     /// Like [`Host::release`], and waits until the allow rules in other firewalls are removed.
@@ -301,13 +301,13 @@ impl Host {
         self.set_route_choice(Choice::default());
         self.end_handover();
         self.finish_background_pass();
-        self.firewalls.close();
+        self.firewall_watcher.close();
     }
 
     /// Removes the NAT table and the allow rules that an earlier process has left for a device.
     pub fn clear(&self, device: &str) {
         tables::remove_table(&config::nft_identifier(device));
-        self.firewalls.clear(device);
+        self.firewall_watcher.clear(device);
     }
 
     /// Applies the setup again in full, ignoring the cached state.
@@ -323,7 +323,7 @@ impl Host {
     /// Repairs what other programs have changed. Call it several times a second. Returns whether
     /// the routes have to be chosen again.
     pub fn maintain(&mut self, now: Instant) -> bool {
-        if self.next_pass.is_some_and(|next| now < next) {
+        if self.next_maintenance.is_some_and(|next| now < next) {
             return false;
         }
         let (link_changed, routes_changed) = self.poll_events();
@@ -331,9 +331,11 @@ impl Host {
         if is_due {
             self.next_check = Some(now + CHECK_INTERVAL);
         }
-        let should_retry = is_due && !self.failing.is_empty();
-        let docker_bridges =
-            self.firewalls.take_docker_bridges().filter(|bridges| *bridges != self.docker_bridges);
+        let should_retry = is_due && !self.step_errors.is_empty();
+        let docker_bridges = self
+            .firewall_watcher
+            .take_docker_bridges()
+            .filter(|bridges| *bridges != self.docker_bridges);
         let is_guard_outdated =
             docker_bridges.map(|bridges| self.docker_bridges = bridges).is_some()
                 && self.record.guarded.is_some();
@@ -346,7 +348,7 @@ impl Host {
             self.configure_link();
         }
         self.clean_conntrack(Instant::now());
-        self.next_pass = Some(Instant::now() + backoff_after(now.elapsed()));
+        self.next_maintenance = Some(Instant::now() + backoff_after(now.elapsed()));
         routes_changed
     }
 
@@ -364,11 +366,11 @@ impl Host {
         let subnets = || routed.keys().chain(conflicts.keys().map(|subnet| &subnet.prefix));
         let is_relevant = |route: IpNet| {
             subnets().any(|subnet| routes::overlaps(*subnet, route))
-                || self.stale.targets.contains(&route.addr())
+                || self.stale.placeholders.contains(&route.addr())
         };
         let mut routes =
             changes.routes.iter().filter_map(|&(ip, length)| IpNet::new(ip, length).ok());
-        // The kernel deletes IPv4 routes with their device's carrier or address, without an event of their own.
+        // When a device loses its carrier or address, the kernel deletes its IPv4 routes without sending a route event.
         let mut conflicts = self.route_choice.conflicts.values();
         let has_route_conflict = conflicts.any(|cause| matches!(cause, Conflict::Route(_)));
         let may_be_resolved = !changes.links.is_empty() && has_route_conflict;
@@ -381,7 +383,7 @@ impl Host {
     fn configure_link(&mut self) {
         let has_rules = self.setup.as_ref().is_some_and(|setup| setup.firewall != Firewall::Off);
         let result = self.devices.configure(&self.networks.devices, has_rules);
-        self.report("configure the networks' devices", result);
+        self.log_result("configure the networks' devices", result);
         let Some(setup) = &self.setup else { return };
         let configure = |index: &mut Option<u32>| -> Result<(), Error> {
             let mut netlink = Netlink::open()?;
@@ -394,30 +396,30 @@ impl Host {
             Ok(localnet_result?)
         };
         let result = configure(&mut self.link_ifindex);
-        self.report("configure the host's addresses and routes", result);
+        self.log_result("configure the host's addresses and routes", result);
     }
 
     fn save_state(&self) -> std::io::Result<()> {
         self.state_dir.as_ref().map_or(Ok(()), |directory| self.record.save(directory))
     }
 
-    /// Logs a step's error, unless it is the same as last time.
-    fn report<T>(&mut self, step: &'static str, result: Result<T, impl ToString>) -> Option<T> {
+    /// Logs the error of the configuration step `step`, unless that step failed with the same error last time.
+    fn log_result<T>(&mut self, step: &'static str, result: Result<T, impl ToString>) -> Option<T> {
         let error = result.as_ref().err().map(ToString::to_string);
         match error {
-            None => _ = self.failing.remove(step),
-            Some(error) if self.failing.get(step) == Some(&error) => {}
+            None => _ = self.step_errors.remove(step),
+            Some(error) if self.step_errors.get(step) == Some(&error) => {}
             Some(error) => {
                 tracing::warn!(error, "cannot {step}; `heddle doctor` checks the host");
-                self.failing.insert(step, error);
+                self.step_errors.insert(step, error);
             }
         }
         result.ok()
     }
 }
 
-/// The ports that `all` has beyond `part`; `None` if it lacks one of those. Both lists have the same order.
-fn surplus<'f>(all: &'f [Forward], part: &[Forward]) -> Option<Vec<&'f Forward>> {
+/// The entries of `all` that are not in `part`; `None` unless `part` is a subsequence of `all`.
+fn extra_forwards<'f>(all: &'f [Forward], part: &[Forward]) -> Option<Vec<&'f Forward>> {
     let mut part = part.iter().peekable();
     let surplus = all.iter().filter(|port| part.next_if_eq(port).is_none()).collect();
     part.peek().is_none().then_some(surplus)

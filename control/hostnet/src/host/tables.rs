@@ -5,7 +5,7 @@ use netdev::netlink::{self, nftables::Nftables};
 
 use super::{Error, Host, IP_VERSIONS};
 use crate::forwarding;
-use crate::ruleset::{self, Rules};
+use crate::ruleset::{self, TableWithSets};
 
 impl Host {
     /// Whether the tables are complete and forwarding is on. Marks damaged tables for replacement.
@@ -18,7 +18,7 @@ impl Host {
         if std::mem::replace(&mut self.nft_generation, generation) == generation {
             return is_intact;
         }
-        for (name, Rules { table, .. }) in &mut self.tables {
+        for (name, TableWithSets { table, .. }) in &mut self.tables {
             if nftables.rules(Some(name)).is_ok_and(|rules| rules.len() != table.rule_count()) {
                 tracing::warn!(table = name, "another program changed heddle's nftables table");
                 table.chains.clear();
@@ -28,7 +28,7 @@ impl Host {
         is_intact
     }
 
-    /// Whether heddle's last transaction is the only one since the tables were found [intact](Self::verify_kernel).
+    /// Whether exactly one nftables transaction, heddle's own, was committed since [`Self::verify_kernel`] last checked the tables.
     pub(super) fn was_only_commit(&mut self) -> bool {
         let expected = self.nft_generation.and_then(|generation| generation.checked_add(1));
         let current = self.nftables().and_then(Nftables::generation);
@@ -41,7 +41,7 @@ impl Host {
 
     pub(super) fn configure_kernel(&mut self) {
         let result = self.try_configure_kernel();
-        self.report("set up NAT and IP forwarding", result);
+        self.log_result("set up NAT and IP forwarding", result);
     }
 
     /// Applies the nftables tables and forwarding sysctls. Forwarding is disabled before, and
@@ -55,7 +55,7 @@ impl Host {
                 guard_name.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
             // The first release did not sanitise table names for nft, so look for both spellings.
             let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
-            self.tables.extend(names.map(|name| (name, Rules::default())));
+            self.tables.extend(names.map(|name| (name, TableWithSets::default())));
         }
         let must_enable =
             IP_VERSIONS.map(|is_v4| self.needs_forwarding(is_v4) && forwarding::is_disabled(is_v4));
@@ -78,7 +78,7 @@ impl Host {
             self.save_state().inspect_err(|_| self.record = old_record.clone())?;
         }
         let setup = self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off);
-        let nat = setup.map(|setup| ruleset::nat(setup, &self.networks));
+        let nat = setup.map(|setup| ruleset::nat_table(setup, &self.networks));
         let guard_table = |device: &String| {
             ruleset::guard_table(device, &versions, &self.networks, &self.docker_bridges)
         };
@@ -124,7 +124,7 @@ impl Host {
     }
 
     /// Installs `tables`, and removes heddle's other tables.
-    fn install_tables(&mut self, tables: Vec<Rules>) -> Result<(), Error> {
+    fn install_tables(&mut self, tables: Vec<TableWithSets>) -> Result<(), Error> {
         let is_desired = |name: &&String| tables.iter().any(|rules| rules.table.name == **name);
         let obsolete_tables: Vec<_> =
             self.tables.keys().filter(|name| !is_desired(name)).cloned().collect();

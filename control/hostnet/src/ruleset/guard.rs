@@ -1,11 +1,11 @@
-//! The table that keeps the host from routing between its links, for the IP versions whose forwarding heddle enabled.
+//! The guard table, which stops the host from forwarding unrelated traffic in the IP versions for which heddle has enabled forwarding.
 
 use config::nft_identifier;
 use netdev::netlink::nftables::{
     Action, Chain, ChainKind, Hook, Key, Match, Rule, Set, Table, state, status,
 };
 
-use super::{ESTABLISHED, FILTER_PRIO, Rules};
+use super::{ESTABLISHED, FILTER_PRIO, TableWithSets};
 use crate::Networks;
 
 pub(crate) fn guard_name(device: &str) -> String {
@@ -24,7 +24,7 @@ pub(crate) fn guard_table(
     versions: &[bool],
     networks: &Networks,
     docker_bridges: &[String],
-) -> Rules {
+) -> TableWithSets {
     const VIRTUAL_KINDS: [&str; 2] = ["bridge", "tun"];
     let own_devices = networks.on_link().map(|device| device.name.as_str()).chain([device]);
     let devices = own_devices.map(str::to_owned).chain(docker_bridges.iter().cloned()).collect();
@@ -68,8 +68,8 @@ pub(crate) fn guard_table(
     let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
     let chains = vec![
         chain("forward", ChainKind::Filter, Hook::Forward, FILTER_PRIO, forward.collect()),
-        // The last NAT chain runs only if no other has translated the source.
+        // This chain has the last priority, so it sees only connections that no earlier NAT chain has source-translated.
         chain("postrouting", ChainKind::Nat, Hook::Postrouting, i32::MAX, postrouting.collect()),
     ];
-    Rules { table: Table { name: guard_name(device), port_sets: Vec::new(), chains }, sets }
+    TableWithSets { table: Table { name: guard_name(device), port_sets: Vec::new(), chains }, sets }
 }

@@ -17,7 +17,7 @@ use netdev::netlink::nftables::{
 
 use crate::{Forward, NetworkDevice, Networks, Setup};
 pub(crate) use guard::{guard_name, guard_table};
-use published::Published;
+use published::PublishedRules;
 
 /// The DNAT chains run just before `NF_IP_PRI_NAT_DST`, so they precede Docker's rules for a port that its swarm also publishes.
 const DNAT_PRIO: i32 = -101;
@@ -26,7 +26,7 @@ const FILTER_PRIO: i32 = 0;
 /// The SNAT chain runs after `NF_IP_PRI_NAT_SRC`, so an administrator's SNAT wins: the first chain to translate a connection decides.
 const SNAT_PRIO: i32 = 110;
 
-/// The set of the devices by which the host reaches endpoints.
+/// The name of the nftables set that holds the per-network devices through which the host reaches endpoints.
 const DEVICE_SET: &str = "networks";
 
 const LOOPBACK_V4: Prefix = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
@@ -42,9 +42,9 @@ const FIRST_USER_PORT: u16 = 1024;
 /// The smallest range of unprivileged ports that masquerading uses; a smaller one would be exhausted too easily.
 const MIN_SNAT_RANGE_LEN: usize = 256;
 
-/// A table and its sets.
+/// An nftables table and its named sets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Rules {
+pub(crate) struct TableWithSets {
     pub table: Table,
     pub sets: Vec<(String, Set)>,
 }
@@ -59,7 +59,7 @@ impl Sets {
         name
     }
 
-    /// Adds the host ports of `forwards`, if there are any, and returns the condition for them.
+    /// Adds a set with the host ports of `forwards`, and returns a match on that set; `None` if there are no ports.
     fn add_ports<'f>(
         &mut self,
         purpose: &str,
@@ -69,7 +69,7 @@ impl Sets {
         (!ports.is_empty()).then(|| Match::DestinationPortIn(self.add(purpose, Set::Ports(ports))))
     }
 
-    /// Adds the subnets of one IP version of the devices that `filter` accepts.
+    /// Adds a set with the IPv4 or IPv6 subnets of the devices for which `filter` returns true.
     fn add_subnets(
         &mut self,
         purpose: &str,
@@ -79,11 +79,11 @@ impl Sets {
     ) -> Option<String> {
         let devices = networks.on_link().filter(|device| filter(device));
         let subnets: Vec<_> =
-            devices.flat_map(|device| device.subnets(is_v4)).map(prefix).collect();
+            devices.flat_map(|device| device.subnets(is_v4)).map(to_prefix).collect();
         (!subnets.is_empty()).then(|| self.add(purpose, Set::Prefixes(is_v4, subnets)))
     }
 
-    /// Adds the subnets with SNAT. Returns each IP version (true for IPv4) that has any, with the name of its set.
+    /// Adds one set per IP version with the subnets that need SNAT, omitting empty sets. Returns `(is_v4, set name)` pairs.
     fn add_snat_subnets(&mut self, networks: &Networks) -> Vec<(bool, String)> {
         let add = |is_v4| {
             let has_snat = |device: &NetworkDevice| device.routing.translates(is_v4);
@@ -94,19 +94,21 @@ impl Sets {
 }
 
 /// The table with the NAT rules.
-pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
-    let mut sets = Sets(vec![(DEVICE_SET.to_owned(), Set::Devices(names(networks, |_| true)))]);
-    let Published { prerouting, output, mut input, mut postrouting } =
-        Published::of(setup, networks, &mut sets);
+pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
+    let mut sets =
+        Sets(vec![(DEVICE_SET.to_owned(), Set::Devices(device_names(networks, |_| true)))]);
+    let PublishedRules { prerouting, output, mut input, mut postrouting } =
+        PublishedRules::of(setup, networks, &mut sets);
     let snat_sets = sets.add_snat_subnets(networks);
     // Accept connections from external hosts into a network early, since no later rule translates them.
     let rule = Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET);
     let rule = rule.unless_in(Key::Input, DEVICE_SET).unless(Match::Input(setup.device.clone()));
-    let inbound = rule.unless(Match::FromLocal);
+    let accept_inbound = rule.unless(Match::FromLocal);
     // Put the rules for the most frequent connections first.
-    postrouting.splice(..0, [inbound].into_iter().chain(egress(setup, networks, &snat_sets)));
+    postrouting
+        .splice(..0, [accept_inbound].into_iter().chain(egress_rules(setup, networks, &snat_sets)));
     postrouting.extend(shared_link_snat(setup));
-    // `route_localnet` would let endpoints reach the host's servers at 127.0.0.1.
+    // Drop endpoints' packets to or from 127.0.0.0/8: with `route_localnet` they would reach the host's loopback servers.
     let loopback = [Match::Destination(LOOPBACK_V4), Match::Source(LOOPBACK_V4)];
     let loopback = loopback.map(|condition| {
         Rule::new([condition], Action::Drop).if_in(Key::Input, DEVICE_SET).unless(ESTABLISHED)
@@ -121,18 +123,19 @@ pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
     ];
     chains.retain(|chain| !chain.rules.is_empty());
     let table = Table { name: nft_identifier(&setup.device), port_sets: Vec::new(), chains };
-    Rules { table, sets: sets.0 }
+    TableWithSets { table, sets: sets.0 }
 }
 
-impl Rules {
-    /// Puts the filter for traffic that is forwarded into the networks at the start of this table's forward chain. It shares
-    /// that chain with the guard, because each base chain costs about 1 % of a short connection.
+impl TableWithSets {
+    /// Prepends the rules that filter traffic into the networks to this table's forward chain. They share that chain with the guard table's
+    /// rules, because each additional base chain slows a short connection by about 1 %.
     pub(crate) fn add_network_filter(&mut self, setup: &Setup, networks: &Networks) {
         let mut sets = Sets(std::mem::take(&mut self.sets));
         if !sets.0.iter().any(|(name, _)| name == DEVICE_SET) {
-            sets.0.push((DEVICE_SET.to_owned(), Set::Devices(names(networks, |_| true))));
+            sets.0.push((DEVICE_SET.to_owned(), Set::Devices(device_names(networks, |_| true))));
         }
-        let (chains, mut rules) = (&mut self.table.chains, forward(setup, networks, &mut sets));
+        let (chains, mut rules) =
+            (&mut self.table.chains, forward_rules(setup, networks, &mut sets));
         rules.extend(
             chains
                 .extract_if(.., |chain| chain.hook == Hook::Forward)
@@ -146,21 +149,21 @@ impl Rules {
 
 /// The forward chain's rules: only replies and DNATed connections may enter a network, unless its gateway mode allows more. Everything that
 /// they accept would also pass the guard table, which restricts forwarding.
-fn forward(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
+fn forward_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let (accept, drop) = (|| Rule::new([], Action::Accept), || Rule::new([], Action::Drop));
-    // Accept traffic that leaves by the device that it came from: routes via an endpoint, and with `br_netfilter` bridged frames.
-    let hairpin_set = names(networks, |device| device.is_bridge || !device.is_isolated);
+    // Accept hairpin traffic, whose input and output device are the same: routes via an endpoint, and bridged frames with `br_netfilter`.
+    let hairpin_set = device_names(networks, |device| device.is_bridge || !device.is_isolated);
     let hairpin_set = sets.add("within", Set::DevicePairs(hairpin_set));
     let internal_set =
-        sets.add("internal", Set::Devices(names(networks, |device| device.is_internal)));
+        sets.add("internal", Set::Devices(device_names(networks, |device| device.is_internal)));
     let mut rules = vec![
         Rule::new([ESTABLISHED], Action::Accept),
         accept().if_in(Key::InputAndOutput, &hairpin_set),
         drop().if_in(Key::Input, &internal_set),
     ];
     let internal_subnets = setup.subnets.iter().filter(|subnet| subnet.is_internal);
-    let from_subnet = |subnet| Rule::new([input(), Match::Source(prefix(subnet))], Action::Drop);
+    let from_subnet = |subnet| Rule::new([input(), Match::Source(to_prefix(subnet))], Action::Drop);
     rules.extend(internal_subnets.map(|subnet| from_subnet(subnet.prefix)));
     // Accept DNATed connections in a rule of their own. As an exception in the drop rules,
     // `ct status` would keep those rules from matching invalid or untracked packets.
@@ -189,7 +192,7 @@ fn forward(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     for Forward { publication, routed, .. } in &networks.forwards {
         let port_span = publication.ports.end() - publication.ports.start();
         rules.extend(routed.iter().map(|to| {
-            let address = Match::Destination(prefix(to.ip().into()));
+            let address = Match::Destination(to_prefix(to.ip().into()));
             let ports = Match::DestinationPorts(to.port()..=to.port().saturating_add(port_span));
             Rule::new([address, Match::Protocol(publication.protocol), ports], Action::Accept)
                 .if_in(Key::Output, DEVICE_SET)
@@ -214,7 +217,7 @@ fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
         // directly to a client in its own subnet.
         let bridged_subnets =
             setup.bridged.iter().filter(|subnet| subnet.prefix.addr().is_ipv4() == is_v4);
-        let clients = [input(), Match::Source(prefix(host.into()))].into_iter();
+        let clients = [input(), Match::Source(to_prefix(host.into()))].into_iter();
         let clients =
             clients.chain(bridged_subnets.map(|subnet| Match::Input(subnet.bridge.clone())));
         rules.extend(
@@ -237,7 +240,7 @@ fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
 }
 
 /// SNAT of connections to external hosts. `snat_sets` has the set of each IP version's subnets with SNAT.
-fn egress(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> Vec<Rule> {
+fn egress_rules(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let mut rules = Vec::new();
     for (device, is_v4) in networks.on_link().flat_map(|device| [(device, true), (device, false)]) {
@@ -246,7 +249,7 @@ fn egress(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> V
             continue;
         };
         let snat = |subnet| {
-            Rule::new([Match::Source(prefix(subnet))], Action::Snat(to))
+            Rule::new([Match::Source(to_prefix(subnet))], Action::Snat(to))
                 .if_in(Key::Input, DEVICE_SET)
         };
         rules.extend(device.subnets(is_v4).map(snat));
@@ -262,7 +265,7 @@ fn egress(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> V
     };
     for protocol in [TCP, UDP] {
         let xdp_ports = setup.bypassed.iter().filter(|(number, _)| *number == protocol);
-        let ranges = free_ranges(xdp_ports.map(|(_, ports)| ports.clone()).collect());
+        let ranges = snat_port_ranges(xdp_ports.map(|(_, ports)| ports.clone()).collect());
         for ports in &ranges {
             let conditions = [Match::Protocol(protocol), Match::SourcePorts(ports.clone())];
             masquerade(&conditions, Some(ports.clone()));
@@ -276,22 +279,23 @@ fn egress(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> V
 }
 
 /// The names of the on-link devices that `filter` accepts.
-fn names(networks: &Networks, filter: impl Fn(&NetworkDevice) -> bool) -> Vec<String> {
+fn device_names(networks: &Networks, filter: impl Fn(&NetworkDevice) -> bool) -> Vec<String> {
     networks.on_link().filter(|device| filter(device)).map(|device| device.name.clone()).collect()
 }
 
 /// The port ranges that masquerading may use: the gaps between the `bypassed` ports, which XDP redirects. Empty if there are no
 /// such ports. NAT takes one range and no exceptions, so a connection is masqueraded within the range of its source port.
-fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16>> {
+fn snat_port_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16>> {
     bypassed.sort_by_key(|ports| *ports.start());
-    let mut cursor = bypassed.first().map(|_| 1_u16);
+    let mut gap_start = bypassed.first().map(|_| 1_u16);
     let mut gaps = Vec::new();
     for ports in &bypassed {
-        gaps.extend(cursor.map(|first| first..=ports.start().saturating_sub(1)));
-        cursor = cursor.zip(ports.end().checked_add(1)).map(|(cursor, after)| cursor.max(after));
+        gaps.extend(gap_start.map(|first| first..=ports.start().saturating_sub(1)));
+        gap_start =
+            gap_start.zip(ports.end().checked_add(1)).map(|(cursor, after)| cursor.max(after));
     }
-    gaps.extend(cursor.map(|first| first..=u16::MAX));
-    // An unprivileged port must not become a privileged one.
+    gaps.extend(gap_start.map(|first| first..=u16::MAX));
+    // Split each gap at port 1024, so that SNAT never maps an unprivileged source port to a privileged one.
     let split = |gap: RangeInclusive<u16>| {
         let (first, last) = gap.into_inner();
         let low = first..=last.min(FIRST_USER_PORT - 1);
@@ -301,12 +305,12 @@ fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16
     gaps.into_iter().flat_map(split).flatten().collect()
 }
 
-/// Constructors of the two matches for heddle's shared link: as the input device, and as the output device.
+/// Returns two functions that build matches on the shared link: one for the input device, one for the output device.
 fn shared_link_matches(setup: &Setup) -> (impl Fn() -> Match, impl Fn() -> Match) {
     (|| Match::Input(setup.device.clone()), || Match::Output(setup.device.clone()))
 }
 
-pub(crate) fn prefix(net: IpNet) -> Prefix {
+pub(crate) fn to_prefix(net: IpNet) -> Prefix {
     (net.addr(), net.prefix_len())
 }
 
@@ -318,8 +322,8 @@ mod tests {
 
     #[test]
     fn masquerade_port_ranges_exclude_xdp_ports() {
-        assert_eq!(free_ranges(vec![]), []);
-        let ranges = free_ranges(vec![PROBE_PORTS, 8080..=8080, 80..=80, 8100..=8101]);
+        assert_eq!(snat_port_ranges(vec![]), []);
+        let ranges = snat_port_ranges(vec![PROBE_PORTS, 8080..=8080, 80..=80, 8100..=8101]);
         assert_eq!(ranges, [1..=79, 81..=1023, 1024..=8079, 8102..=61_439]);
     }
 
@@ -327,7 +331,7 @@ mod tests {
         #[test]
         fn no_masquerade_range_contains_a_port_redirected_by_xdp(ports in prop::collection::vec((1_u16.., 0..3000_u16), 1..9)) {
             let bypassed: Vec<_> = ports.iter().map(|&(first, extra)| first..=first.saturating_add(extra)).collect();
-            for range in free_ranges(bypassed.clone()) {
+            for range in snat_port_ranges(bypassed.clone()) {
                 prop_assert_eq!(*range.start() < FIRST_USER_PORT, *range.end() < FIRST_USER_PORT);
                 let is_disjoint = |ports: &RangeInclusive<u16>| ports.end() < range.start() || range.end() < ports.start();
                 prop_assert!(bypassed.iter().all(is_disjoint), "{range:?}");

@@ -1,4 +1,4 @@
-//! The rules of published ports: DNAT, and which clients are left to the proxy.
+//! The nftables rules for published ports: DNAT, and the exceptions for clients that the userland proxy serves instead.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,15 +7,15 @@ use std::ops::RangeInclusive;
 use dataplane::wire::protocol::{TCP, UDP};
 use netdev::netlink::nftables::{Action, Key, Match, Rule, Set, status};
 
-use super::{DEVICE_SET, ESTABLISHED, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, prefix};
+use super::{DEVICE_SET, ESTABLISHED, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, to_prefix};
 use crate::{Forward, Networks, Setup};
 
-/// A published range longer than this that keeps its port numbers gets its own DNAT rule, instead of one map element per port.
+/// A published port range longer than this gets its own DNAT rule instead of one map element per port, if DNAT keeps its port numbers.
 const MAX_MAPPED_RANGE: usize = 128;
 
 /// The nftables rules for published ports, by chain.
 #[derive(Default)]
-pub(super) struct Published {
+pub(super) struct PublishedRules {
     pub prerouting: Vec<Rule>,
     pub output: Vec<Rule>,
     pub input: Vec<Rule>,
@@ -35,21 +35,22 @@ struct GroupKey {
     /// The host address; `None` for all addresses of the IP version.
     address: Option<IpAddr>,
     is_v4: bool,
-    /// The DNAT address of all these ports, if they keep their numbers. With `None`, each port's target is in an nftables map.
+    /// The DNAT address of the whole group, if DNAT keeps the port numbers. With `None`, each port's target is in an nftables map.
     target: Option<IpAddr>,
 }
 
-impl Published {
+impl PublishedRules {
     pub(super) fn of(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Self {
-        let mut rules = Self { input: internal_clients(setup, networks, sets), ..Self::default() };
-        let groups = groups(&networks.forwards);
+        let mut rules =
+            Self { input: internal_client_rules(setup, networks, sets), ..Self::default() };
+        let groups = group_ports(&networks.forwards);
         if groups.is_empty() && setup.redirected.is_empty() {
             return rules;
         }
         let exemptions: Vec<_> = exemption_rules(setup).collect();
         let bridge_rules = hairpin_rules(networks, sets);
-        // Skip DNAT for loopback destinations and link-local sources, which the kernel cannot
-        // forward. DNAT precedes the check that drops packets for 127.0.0.1 from a link.
+        // Skip DNAT for loopback destinations and link-local sources, which cannot be forwarded. The kernel's own check against external
+        // packets for 127.0.0.1 runs only after DNAT, so it would not catch them.
         let unroutable = |loopback| {
             [Match::Destination(loopback), Match::Source(LINK_LOCAL)]
                 .map(|condition| Rule::new([condition], Action::Accept))
@@ -64,7 +65,7 @@ impl Published {
         let targets = [true, false].map(|is_v4| {
             let sockets = networks.forwards.iter().flat_map(Forward::dnat_sockets);
             let prefixes =
-                sockets.filter(|to| to.is_ipv4() == is_v4).map(|to| prefix(to.ip().into()));
+                sockets.filter(|to| to.is_ipv4() == is_v4).map(|to| to_prefix(to.ip().into()));
             sets.add("targets", Set::Prefixes(is_v4, prefixes.collect()))
         });
         for (key, group) in groups {
@@ -110,7 +111,7 @@ impl Published {
     }
 }
 
-fn groups(forwards: &[Forward]) -> BTreeMap<GroupKey, Group> {
+fn group_ports(forwards: &[Forward]) -> BTreeMap<GroupKey, Group> {
     let mut groups = BTreeMap::<_, Group>::new();
     for forward @ Forward { publication, .. } in forwards {
         let address = publication.address.filter(|address| !address.is_unspecified());
@@ -132,7 +133,7 @@ fn groups(forwards: &[Forward]) -> BTreeMap<GroupKey, Group> {
 }
 
 /// Blocks internal networks' access to the proxy, which would connect them to other networks.
-fn internal_clients(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
+fn internal_client_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     let subnets = setup.subnets.iter().filter(|subnet| subnet.is_internal);
     let devices = networks.on_link().filter(|device| device.is_internal);
     let device_subnets =
@@ -149,7 +150,7 @@ fn internal_clients(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<
             };
             if let Some(to) = sets.add_ports("proxied", networks.forwards.iter().filter(is_proxied))
             {
-                let conditions = [Match::Source(prefix(subnet)), Match::Protocol(protocol), to];
+                let conditions = [Match::Source(to_prefix(subnet)), Match::Protocol(protocol), to];
                 rules.push(Rule::new(conditions, Action::Drop).unless(ESTABLISHED));
             }
         }
@@ -221,8 +222,8 @@ fn redirect_rules(setup: &Setup, networks: &Networks) -> Vec<Rule> {
     rules
 }
 
-/// The condition for one host address, or for all of an IP version.
+/// A match on the destination `address`, or on the IP version alone if the address is absent or unspecified.
 fn destination(address: Option<IpAddr>, is_v4: bool) -> Match {
     let address = address.filter(|address| !address.is_unspecified());
-    address.map_or(Match::IsIpv4(is_v4), |address| Match::Destination(prefix(address.into())))
+    address.map_or(Match::IsIpv4(is_v4), |address| Match::Destination(to_prefix(address.into())))
 }

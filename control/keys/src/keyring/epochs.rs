@@ -13,8 +13,8 @@ use crate::{Command, Direction, OutboundStatus, Sa};
 
 /// How long old SAs are kept for packets in flight and for workers that have not switched yet.
 pub(super) const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// The grace period is also limited to the peer's SA lifetime divided by this.
-const GRACE_DIVISOR: u32 = 8;
+/// The grace period is at most the peer's SA lifetime divided by this number.
+const GRACE_PERIOD_DIVISOR: u32 = 8;
 const MAX_INBOUND_EPOCHS: usize = 16;
 
 /// The SAs with one peer. This has no secrets, and is passed on in a hot restart. Its methods return commands for the data plane.
@@ -60,10 +60,10 @@ impl SaEpochs {
         params: SaParameters,
         cx: &mut Context,
     ) -> Vec<Command> {
-        let sa = |worker| secret.sa(sender, worker, cx.allocate_spi(), params);
-        let sas: Vec<Sa> = params.workers().map(sa).collect();
+        let derive_sa = |worker| secret.sa(sender, worker, cx.allocate_spi(), params);
+        let sas: Vec<Sa> = params.workers().map(derive_sa).collect();
         let spis = sas.iter().map(|sa| sa.spi).collect();
-        let grace = MAX_GRACE_PERIOD.min(params.lifetime() / GRACE_DIVISOR);
+        let grace = MAX_GRACE_PERIOD.min(params.lifetime() / GRACE_PERIOD_DIVISOR);
         let expires_at = cx.now + EXCHANGE_TIMEOUT + params.lifetime() + grace;
         self.inbound.push(InboundEpoch { conn, spis, expires_at, grace });
         sas.into_iter().map(Command::InstallInbound).collect()
@@ -78,8 +78,9 @@ impl SaEpochs {
         params: SaParameters,
         cx: &Context,
     ) -> Vec<Command> {
-        let sa = |(worker, &spi)| Command::InstallOutbound(secret.sa(sender, worker, spi, params));
-        let commands = params.workers().zip(&spis).map(sa).collect();
+        let install =
+            |(worker, &spi)| Command::InstallOutbound(secret.sa(sender, worker, spi, params));
+        let commands = params.workers().zip(&spis).map(install).collect();
         let SaParameters { cipher, udp_encap: in_udp, .. } = params;
         let (installed_at, expires_at) = (cx.now, cx.now + params.lifetime());
         self.outbound = Some(OutboundEpoch { spis, cipher, in_udp, installed_at, expires_at });
@@ -113,7 +114,7 @@ impl SaEpochs {
         self.inbound.len() >= MAX_INBOUND_EPOCHS
     }
 
-    /// Starts the grace period of all inbound SAs, except those negotiated on `conn` and those from the same exchange as
+    /// Starts the grace period of old inbound SAs. Those negotiated on `conn` are kept, and so are those of the key exchange that created
     /// `sending`, the SPI that the peer reports using.
     pub(super) fn retire_old_inbound(
         &mut self,
@@ -129,7 +130,7 @@ impl SaEpochs {
         }
     }
 
-    /// Removes a connection's inbound SAs, which were never announced to the peer.
+    /// Removes the inbound SAs of an exchange that was aborted before their SPIs were sent to the peer.
     pub(super) fn remove_unannounced(
         &mut self,
         conn: ConnectionId,

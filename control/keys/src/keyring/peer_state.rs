@@ -12,7 +12,7 @@ use crate::message::{Message, SaParameters};
 use crate::secret::{Role, Secret};
 use crate::{Command, KeyExchangeError, Peer, Status, Usage};
 
-/// The delay after the first failure. It doubles with each further one, up to [`MAX_BACKOFF`].
+/// The retry delay after the first failed key exchange. It doubles with each further failure, up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// The longest delay, which bounds how long a returning peer waits for new keys.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -42,7 +42,7 @@ pub(super) struct PeerState {
 #[derive(Debug, Default)]
 struct Failures {
     count: u32,
-    /// The length of the latest run of similar failures: all refusals by the peer, or all other errors. Each run is logged once.
+    /// The number of consecutive failures of the same kind, either refusals by the peer or other errors. Each such series is logged once.
     similar_in_a_row: u32,
     last_error: Option<KeyExchangeError>,
     is_expiry_logged: bool,
@@ -72,17 +72,17 @@ enum Phase {
     Connecting,
     /// Initiator: waiting for `Accept`.
     Proposed(Secret),
-    /// Initiator: waiting for the data plane to install the inbound SAs, to send `Installed`.
+    /// Initiator: waiting for the data plane to install the inbound SAs. It then sends `Installed`.
     Preparing(Secret),
     /// Initiator: waiting for `Installed`.
     Offered(Secret),
-    /// Initiator: waiting for the data plane to install the outbound SAs, to send `Sending`.
+    /// Initiator: waiting for the data plane to install the outbound SAs. It then sends `Sending`.
     Switching,
     /// Responder: waiting for `Propose`.
     Authenticated(Secret),
     /// Responder: waiting for `Installed`.
     Accepted(Secret, SaParameters),
-    /// Responder: waiting for the data plane to install all SAs, to send `Installed`.
+    /// Responder: waiting for the data plane to install all SAs. It then sends `Installed`.
     Completing,
     /// Responder: waiting for `Sending`.
     Completed,
@@ -121,8 +121,8 @@ impl PeerState {
         self.close_exchange(cx);
     }
 
-    /// Brings the next key exchange forward to the time that the rekeying policy requires, but not before `start`. If the
-    /// SA parameters have changed, it begins at `start`.
+    /// Moves the next key exchange earlier if the rekeying policy requires that, or to `start` if the SA parameters have changed. It is
+    /// never moved before `start`.
     pub(super) fn reschedule(&mut self, start: Duration, parameters_changed: bool, cx: &Context) {
         let installed_at = self.epochs.installed_at().filter(|_| !parameters_changed);
         let deadline = installed_at.map_or(start, |time| start.max(time + cx.policy.time));
@@ -130,7 +130,7 @@ impl PeerState {
     }
 
     /// Closes the exchange and removes all SAs, because the hosts no longer share an encrypted network.
-    pub(super) fn remove_all(&mut self, cx: &mut Context) {
+    pub(super) fn remove_all_sas(&mut self, cx: &mut Context) {
         self.close_exchange(cx);
         let removals = self.epochs.expire(Duration::MAX, cx);
         self.queue_commands(removals, None, cx);
@@ -147,12 +147,12 @@ impl PeerState {
             self.close_exchange(cx);
             self.exchange = Some(self.new_exchange(conn, Phase::Authenticated(secret), cx));
         } else if let Some(exchange) = self.exchange.take_if(is_active) {
-            self.advance(exchange, event, cx);
+            self.advance_exchange(exchange, event, cx);
         }
     }
 
     /// Handles an event of a running key exchange, which then either moves to its next phase or ends.
-    fn advance(&mut self, exchange: Exchange, event: Event, cx: &mut Context) {
+    fn advance_exchange(&mut self, exchange: Exchange, event: Event, cx: &mut Context) {
         use Event::{Applied, Connected, Received};
         let Exchange { conn, phase, mut local, expires_at } = exchange;
         let mut send = |message| cx.actions.push_back(Action::Send { conn, message });
@@ -202,7 +202,7 @@ impl PeerState {
                 Phase::Switching
             }
             (phase, Applied) => {
-                // The outbound SAs may have expired in the meantime.
+                // `sending` is `None` if the new outbound SAs have already expired.
                 if let (Phase::Switching, Some(spi)) = (phase, sending) {
                     send(Message::Sending(spi));
                 }
@@ -235,7 +235,7 @@ impl PeerState {
         }
         let policy = cx.policy;
         let installed_at = self.epochs.installed_at().unwrap_or_default();
-        // Some networks silently drop everything but TCP and UDP.
+        // Some networks drop plain ESP silently, so a lack of replies triggers the fallback to ESP in UDP.
         let has_no_replies = usage.packets >= UDP_FALLBACK_PACKETS && usage.received == 0;
         let may_fall_back =
             policy.udp_encap.is_none() && !self.needs_udp && self.epochs.sends_plain_esp();
@@ -314,8 +314,8 @@ impl PeerState {
         }
     }
 
-    /// Whether this host's key exchange takes precedence if the peer starts one at the same time. The local exchange must
-    /// already be connected, so that the peer sees both and decides by the same rule.
+    /// Whether the local key exchange wins against one that the peer has started at the same time. It wins only if it has the lower
+    /// fingerprint and is already connected, because only then does the peer see both and decide alike.
     fn wins_collision(&self, cx: &Context) -> bool {
         let phase = self.exchange.as_ref().map(|exchange| &exchange.phase);
         let is_connected =

@@ -16,7 +16,7 @@ use crate::message::SaParameters;
 use crate::secret::Role;
 use crate::testing::{HOUR, PEER, spi};
 
-/// The descriptions of the SAs that a first key exchange installs.
+/// The output of `describe` for the SAs that the first key exchange installs.
 const INBOUND_SAS: [&str; 3] =
     ["in 0 1000 aes-256-gcm", "in 1 1001 aes-256-gcm", "in 2 1002 aes-256-gcm"];
 const OUTBOUND_SAS: [&str; 2] = ["out 0 2000 aes-128-gcm", "out 1 2001 aes-128-gcm"];
@@ -55,12 +55,12 @@ fn installed(first_spi: u32, sending: Option<u32>) -> Message {
 }
 
 impl Fixture {
-    /// A host with two workers, whose fingerprint repeats the byte 5 and whose SPIs count from 1,000.
+    /// Creates a host with two workers, the fingerprint `[5; 32]`, and SPIs that count up from 1,000.
     fn new(peers: &[Peer]) -> Self {
         Self::with(1000.., &spec(peers))
     }
 
-    /// A host whose random numbers come from `numbers`, and are zero after that ends.
+    /// Creates a host whose random number generator yields `numbers`, and then zeros.
     fn with(mut numbers: impl Iterator<Item = u32> + Send + 'static, spec: &KeyingSpec) -> Self {
         let host = Host { fingerprint: Fingerprint([5; 32]), workers: 2 };
         let mut keyring = Keyring::new(host, Box::new(move || numbers.next().unwrap_or(0)));
@@ -109,7 +109,7 @@ impl Fixture {
         self.handle(conn, Event::Received(message))
     }
 
-    /// Waits for the next outgoing connection, completes its handshake and discards `Propose`.
+    /// Advances to the next outgoing connection and completes its handshake, after which the host has sent `Propose`.
     fn propose(&mut self) -> ConnectionId {
         let conn = self.next_connection();
         self.handle(conn, Event::Connected(secret(1)));
@@ -117,7 +117,7 @@ impl Fixture {
     }
 
     /// Completes an exchange as the initiator. The peer's SPIs are 2,000 and 2,001.
-    fn exchange(&mut self) -> Vec<Command> {
+    fn complete_exchange(&mut self) -> Vec<Command> {
         let conn = self.propose();
         let messages = [accept(None), installed(2000, Some(2099))].map(Event::Received);
         let events = messages.into_iter().flat_map(|message| [message, Event::Applied]);
@@ -127,7 +127,7 @@ impl Fixture {
     /// A host that has completed an exchange with its peer.
     fn with_sas() -> Self {
         let mut test = Self::new(&[peer(9)]);
-        test.exchange();
+        test.complete_exchange();
         test
     }
 
@@ -137,18 +137,18 @@ impl Fixture {
 }
 
 fn commands(actions: Vec<Action>) -> Vec<Command> {
-    let commands =
+    let commands_of =
         |action| if let Action::Apply { commands, .. } = action { commands } else { vec![] };
-    actions.into_iter().flat_map(commands).collect()
+    actions.into_iter().flat_map(commands_of).collect()
 }
 
 /// One line of text for each action or data plane command.
 fn describe(actions: &[Action]) -> Vec<String> {
-    let sa =
+    let sa_line =
         |direction, sa: &Sa| format!("{direction} {} {} {}", sa.worker, sa.spi.to_u32(), sa.cipher);
-    let command = |command: &Command| match command {
-        Command::InstallInbound(inbound) => sa("in", inbound),
-        Command::InstallOutbound(outbound) => sa("out", outbound),
+    let command_line = |command: &Command| match command {
+        Command::InstallInbound(inbound) => sa_line("in", inbound),
+        Command::InstallOutbound(outbound) => sa_line("out", outbound),
         Command::Remove { direction, worker, spi, .. } => {
             format!("remove {direction:?} {worker} {}", spi.to_u32())
         }
@@ -157,7 +157,7 @@ fn describe(actions: &[Action]) -> Vec<String> {
         Action::Connect { .. } => "connect".to_owned(),
         Action::Close(_) => "close".to_owned(),
         Action::Send { message, .. } => String::from_utf8(message.encode()).unwrap(),
-        Action::Apply { commands, .. } => commands.iter().map(|c| command(c) + "\n").collect(),
+        Action::Apply { commands, .. } => commands.iter().map(|c| command_line(c) + "\n").collect(),
         Action::LogFailure(..) => "warn".to_owned(),
         Action::LogExpiry(_) => "alarm".to_owned(),
         Action::LogUdpFallback(_) => "udp fallback".to_owned(),
@@ -180,7 +180,7 @@ fn initiator_installs_inbound_sas_first_and_outbound_sas_last() {
 }
 
 #[test]
-fn responder_installs_both_directions_before_replying() {
+fn responder_installs_inbound_and_outbound_sas_before_confirming() {
     let mut test = Fixture::new(&[]);
     test.accept(9);
     assert_eq!(describe(&test.actions()), ["close"], "the peer is not configured");
@@ -200,13 +200,13 @@ fn responder_installs_both_directions_before_replying() {
 #[test]
 fn both_hosts_derive_the_same_keys() {
     let mut test = Fixture::new(&[peer(9)]);
-    for command in test.exchange() {
+    for command in test.complete_exchange() {
         let (sa, sender) = match &command {
             Command::InstallInbound(sa) => (sa, Role::Responder),
             Command::InstallOutbound(sa) => (sa, Role::Initiator),
             Command::Remove { .. } => panic!("{command:?}"),
         };
-        let expected = secret(1).material(sender, sa.worker, sa.spi, sa.cipher);
+        let expected = secret(1).derive_key(sender, sa.worker, sa.spi, sa.cipher);
         assert_eq!((sa.material.key(), sa.material.salt()), (expected.key(), expected.salt()));
     }
 }
@@ -285,7 +285,7 @@ fn spi_allocation_skips_reserved_and_used_values() {
 }
 
 #[test]
-fn lower_fingerprint_wins_simultaneous_exchanges() {
+fn simultaneous_key_exchanges_are_resolved_in_favour_of_the_lower_fingerprint() {
     for (fingerprint, local_wins) in [(9, true), (1, false)] {
         let mut test = Fixture::new(&[peer(fingerprint)]);
         let outgoing = test.propose();
@@ -297,7 +297,7 @@ fn lower_fingerprint_wins_simultaneous_exchanges() {
     }
 }
 
-/// The peer is authenticated, and reconnects repeatedly.
+/// An authenticated peer that reconnects repeatedly must not be able to accumulate SAs.
 #[test]
 fn inbound_sas_per_peer_are_bounded() {
     let mut test = Fixture::new(&[peer(1)]);
@@ -342,7 +342,7 @@ fn any_message() -> impl Strategy<Value = Message> {
 proptest! {
     /// Arbitrary messages from an authenticated peer keep the SAs bounded, and leak no state.
     #[test]
-    fn arbitrary_peer_messages_keep_sas_bounded_and_leak_no_state(
+    fn arbitrary_peer_messages_cannot_exceed_the_sa_limit_or_leak_state(
         messages in prop::collection::vec((any::<bool>(), any_message()), 0..99),
     ) {
         let mut test = Fixture::new(&[peer(1)]);
@@ -360,7 +360,7 @@ proptest! {
     }
 }
 
-/// After a suspend, the messages in a host's sockets are stale.
+/// A host that resumes from suspend may find days-old messages in its sockets.
 #[test]
 fn reply_after_the_exchange_timeout_is_ignored() {
     let mut test = Fixture::new(&[peer(9)]);
@@ -374,7 +374,7 @@ fn reply_after_the_exchange_timeout_is_ignored() {
 }
 
 #[test]
-fn exchange_waits_for_an_underlay_address() {
+fn key_exchange_starts_only_once_the_host_has_an_underlay_address() {
     let mut test = Fixture::with(1000.., &KeyingSpec { address: None, ..spec(&[peer(9)]) });
     assert!(test.actions().is_empty());
     assert_eq!(test.status().failure, Some(KeyExchangeError::Offline));

@@ -26,7 +26,7 @@ struct TestHost {
 struct HostPair {
     hosts: [TestHost; 2],
     used_keys: HashSet<Key>,
-    /// While SAs are torn down, a host may remove an inbound one before its peer removes the outbound one.
+    /// Suspends the check that no SA in use is removed: during teardown, either host may remove its SAs first.
     is_tearing_down: bool,
 }
 
@@ -156,9 +156,9 @@ async fn two_hosts_rotate_their_keys_and_survive_restarts() {
     assert!(inbound <= 5 * usize::from(WORKERS[1]), "{inbound} inbound SAs are left");
 }
 
-/// The SAs last for hours, so no timer is involved.
+/// The SA lifetime is hours, so only the configuration changes trigger key exchanges here.
 #[tokio::test]
-async fn sas_are_negotiated_and_removed_when_the_peer_list_changes() {
+async fn sas_are_negotiated_when_a_peer_is_added_and_deleted_when_it_is_removed() {
     let mut pair = HostPair::new(2, HOUR);
     pair.run_until(HostPair::sas_match).await;
     let status = pair.hosts[0].thread.status();
@@ -202,7 +202,7 @@ async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
 }
 
 #[tokio::test]
-async fn a_connection_that_breaks_during_the_handshake_is_not_a_refusal() {
+async fn connection_closed_during_the_handshake_is_reported_as_lost_and_not_as_refused() {
     let pair = HostPair::new(6, HOUR);
     let [host_a, host_b] = &pair.hosts;
     let listener = bind_listener(SocketAddr::new(address(6, 3), KEY_EXCHANGE_PORT)).unwrap();

@@ -22,8 +22,8 @@ impl Host {
     /// Two hosts that have pinned each other's fingerprint.
     fn pair() -> (Self, Self) {
         let (host_a, host_b) = (Self::new(new_identity()), Self::new(new_identity()));
-        host_a.tls.pin([host_b.identity.fingerprint()]);
-        host_b.tls.pin([host_a.identity.fingerprint()]);
+        host_a.tls.pin_fingerprints([host_b.identity.fingerprint()]);
+        host_b.tls.pin_fingerprints([host_a.identity.fingerprint()]);
         (host_a, host_b)
     }
 
@@ -38,7 +38,7 @@ impl Host {
     }
 }
 
-/// Both ends of the connection, or the client's and the server's error.
+/// The result of a handshake: the client and server connections, or the error of each side.
 type Handshake = Result<(ClientConnection, ServerConnection), Box<[Option<Error>; 2]>>;
 
 fn connect(client: &Host, server: &Host) -> Handshake {
@@ -89,7 +89,7 @@ fn exporter_secret_is_shared_and_unique_per_connection() {
 fn certificate_without_its_private_key_is_rejected() {
     let (host_a, host_b) = Host::pair();
     let impostor = host_b.impostor();
-    impostor.tls.pin([host_a.identity.fingerprint()]);
+    impostor.tls.pin_fingerprints([host_a.identity.fingerprint()]);
     let [error, _] = *connect(&host_a, &impostor).map(drop).unwrap_err();
     let bad_signature = Error::InvalidCertificate(CertificateError::BadSignature);
     assert_eq!(error, Some(bad_signature.clone()));
@@ -120,7 +120,7 @@ fn client_without_a_certificate_is_refused() {
 }
 
 #[test]
-fn no_secret_is_exported_without_the_alpn_name() {
+fn tls_secret_export_fails_if_alpn_was_not_negotiated() {
     let (host_a, host_b) = Host::pair();
     let mut client = host_a.tls.client(host_b.identity.fingerprint()).unwrap();
     Arc::make_mut(&mut client).alpn_protocols = Vec::new();

@@ -1,10 +1,10 @@
 //! Tests of the output of `heddle check`.
 
 use super::*;
-use crate::testing::{WEB, port};
+use crate::testing::{WEB_NETWORK, port};
 
-/// A configuration with every key.
-const FULL: &str = include_str!("../../../config/src/tests/full.toml");
+/// An example configuration that sets most keys.
+const FULL_CONFIG: &str = include_str!("../../../config/src/tests/full.toml");
 
 fn check_text(text: &str) -> Result<Summary, Report> {
     let directory = tempfile::tempdir().unwrap();
@@ -15,7 +15,7 @@ fn check_text(text: &str) -> Result<Summary, Report> {
 
 #[test]
 fn check_summarises_networks_ports_and_the_underlay() {
-    let summary = check_text(FULL).unwrap().to_string();
+    let summary = check_text(FULL_CONFIG).unwrap().to_string();
     for line in [
         "6 networks, 5 ports",
         "underlay eth0, address 192.0.2.11, mtu 1400, io udp, VXLAN on port 8472",
@@ -36,13 +36,14 @@ fn check_summarises_networks_ports_and_the_underlay() {
         ("af_xdp", " without checksums\n"),
         ("auto", ", without checksums when using af_xdp\n"),
     ] {
-        let text = FULL.replace("udp_checksum = true", "").replace("\"udp\"", &format!("\"{io}\""));
+        let text =
+            FULL_CONFIG.replace("udp_checksum = true", "").replace("\"udp\"", &format!("\"{io}\""));
         let (summary, line) =
             (check_text(&text).unwrap().to_string(), format!("port 8472{checksums}"));
         assert!(summary.contains(&line), "{io}: {summary}");
     }
-    assert!(check_text(&FULL.replace("10.0.9.64/26", "10.0.9.65/32")).is_ok());
-    let without_addresses = FULL.replace("address = [\"10.0.9.65/24\", \"fd00:9::65\"]", "");
+    assert!(check_text(&FULL_CONFIG.replace("10.0.9.64/26", "10.0.9.65/32")).is_ok());
+    let without_addresses = FULL_CONFIG.replace("address = [\"10.0.9.65/24\", \"fd00:9::65\"]", "");
     let text = without_addresses.replace("\"10.0.9.64/26\"", "\"10.0.9.9/32\"");
     let report = check_text(&text).unwrap_err().to_string();
     assert!(report.contains("no address is left in 10.0.9.9/32"), "{report}");
@@ -51,7 +52,7 @@ fn check_summarises_networks_ports_and_the_underlay() {
 
 #[test]
 fn check_shows_vlan_tagging_on_parents() {
-    let summary = check_text(FULL).unwrap().to_string();
+    let summary = check_text(FULL_CONFIG).unwrap().to_string();
     for line in [
         "parent eth1, mtu 1500, io af_packet\n  untagged vlan 1, trunk only\n  \
          tagged   vlan 10, lan10\n  tagged   vlan 20, trunk only\n",
@@ -71,8 +72,9 @@ fn check_shows_vlan_tagging_on_parents() {
 }
 
 #[test]
-fn check_lists_the_devices_and_firewall_tables_that_the_host_would_get() {
-    let summary_with = |extra: &str| check_text(&format!("{WEB}{extra}")).unwrap().to_string();
+fn check_reports_the_egress_device_and_nftables_table() {
+    let summary_with =
+        |extra: &str| check_text(&format!("{WEB_NETWORK}{extra}")).unwrap().to_string();
     assert!(summary_with("").contains("nftables table inet heddle-out"));
     let summary = summary_with("internal = true\n");
     assert!(summary.contains("link to the host") && !summary.contains("forwarding"), "{summary}");
@@ -88,12 +90,12 @@ fn check_lists_the_devices_and_firewall_tables_that_the_host_would_get() {
 fn check_shows_a_published_port_range_as_one_entry() {
     let text = "[[service]]\nname = \"a\"\nnetwork = \"web\"\n\
                 ports = [{ target = \"80-90\", published = \"[::1]:8080-8090\" }, { target = 91 }]\n";
-    let summary = check_text(&[WEB, text].concat()).unwrap().to_string();
+    let summary = check_text(&[WEB_NETWORK, text].concat()).unwrap().to_string();
     assert!(summary.contains("tcp 80-90 published as [::1]:8080-8090, tcp 91,"), "{summary}");
 }
 
 #[test]
-fn check_warns_of_backends_that_get_no_connections() {
+fn check_warns_of_unreachable_service_backends() {
     let service = r#"
         [[service]]
         name = "front"
@@ -110,6 +112,6 @@ fn check_warns_of_backends_that_get_no_connections() {
         "backend `10.0.9.66:0` of service front has port 0, and can never be reached",
         "backend `10.0.9.2` of service front is the service's own address, and can never be reached",
     ];
-    let text = [WEB, &port("web", "web-1", "address = \"10.0.9.65\""), service].concat();
+    let text = [WEB_NETWORK, &port("web", "web-1", "address = \"10.0.9.65\""), service].concat();
     assert_eq!(unresolved_references(&check_text(&text).unwrap().model), expected);
 }

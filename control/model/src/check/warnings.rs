@@ -1,5 +1,5 @@
-//! Warnings about obsolete keys and unresolved references. A reference is only a warning, because
-//! its object may be created later.
+//! Warnings about obsolete keys and unresolved references. An unresolved reference is not an error, because the object may be created
+//! later.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,13 @@ use dataplane::ids::SegmentId;
 
 use crate::{Model, Service};
 
-/// One warning for each key that is accepted, but has no effect any more.
+/// One warning for each configured key that no longer has any effect.
 pub fn obsolete_keys(model: &Model) -> Vec<String> {
-    let masquerade = model.underlay.iter().filter(|underlay| underlay.spec.masquerade).map(|_| {
+    let warnings = model.underlay.iter().filter(|underlay| underlay.spec.masquerade).map(|_| {
         "underlay.masquerade no longer bypasses the kernel: egress goes through the host's kernel and its \
          firewall; remove the key"
     });
-    masquerade.map(str::to_owned).collect()
+    warnings.map(str::to_owned).collect()
 }
 
 /// One warning for each unresolved reference in an access rule, a mirror or a service of this host.

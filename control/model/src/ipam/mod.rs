@@ -41,8 +41,7 @@ impl Lease {
     }
 }
 
-/// A change of a lease, which must be stored before it takes effect. The last record for an address
-/// wins.
+/// A change of a lease, which must be stored before it takes effect. A later record for the same address replaces an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// The network's name.
@@ -92,7 +91,7 @@ pub struct Ipam {
     /// This host's address blocks in networks whose addresses the cluster manages.
     address_blocks: Arc<BTreeMap<String, Vec<AddressBlock>>>,
     /// Locally allocated addresses that turned out to belong to another host. They stay listed until their local owners are readdressed.
-    yielded_addresses: Arc<BTreeSet<(String, IpAddr)>>,
+    conflicting_ips: Arc<BTreeSet<(String, IpAddr)>>,
 }
 
 /// A contiguous range of addresses: the first and the last.
@@ -116,8 +115,8 @@ impl Default for Ipam {
 impl Ipam {
     /// Creates an empty IPAM that quarantines released addresses for `quarantine`.
     pub fn new(quarantine: Duration) -> Self {
-        let (networks, address_blocks, yielded_addresses) = Default::default();
-        Self { quarantine, networks, address_blocks, yielded_addresses }
+        let (networks, address_blocks, conflicting_ips) = Default::default();
+        Self { quarantine, networks, address_blocks, conflicting_ips }
     }
 
     /// Restores the leases from stored records. No quarantine ends later than `now + quarantine`, in case the clock was set back.
@@ -159,18 +158,18 @@ impl Ipam {
     /// Marks a locally allocated address as belonging to another host, so that its local owner is
     /// readdressed.
     pub fn yield_address(&mut self, network: &str, address: IpAddr) {
-        Arc::make_mut(&mut self.yielded_addresses).insert((network.to_owned(), address));
+        Arc::make_mut(&mut self.conflicting_ips).insert((network.to_owned(), address));
     }
 
-    /// Clears the marks of [`Ipam::yield_address`], once the owners are readdressed.
+    /// Clears the conflicts that [`Ipam::yield_address`] recorded. Call it once their owners have new addresses.
     pub fn forget_yielded(&mut self) {
-        self.yielded_addresses = Arc::default();
+        self.conflicting_ips = Arc::default();
     }
 
-    /// Whether [`Ipam::yield_address`] has marked the address.
+    /// Whether a locally allocated address has turned out to belong to another host: see [`Ipam::yield_address`].
     pub fn is_yielded(&self, network: &str, address: IpAddr) -> bool {
-        !self.yielded_addresses.is_empty()
-            && self.yielded_addresses.contains(&(network.to_owned(), address))
+        !self.conflicting_ips.is_empty()
+            && self.conflicting_ips.contains(&(network.to_owned(), address))
     }
 
     /// The number of free addresses in this host's blocks of a network, which need not exist yet.
@@ -197,8 +196,7 @@ impl Ipam {
         })
     }
 
-    /// Replaces the addresses that endpoints on other hosts use, which are not allocated here.
-    /// Existing leases are unaffected.
+    /// Sets the addresses that endpoints on other hosts use, so that they are not allocated on this host. Existing leases are unaffected.
     pub fn set_elsewhere(&mut self, network: &str, addresses: impl IntoIterator<Item = IpAddr>) {
         if let Ok(state) = self.network_mut(network) {
             state.remote_ips = addresses.into_iter().map(|address| (address, ())).collect();
@@ -305,7 +303,7 @@ impl Ipam {
         let local_blocks = address_blocks.get(network).map_or(&[][..], Vec::as_slice);
         let state = self.network_mut(network)?;
         let Network { pools, leases, remote_ips } = &mut *state;
-        let in_use = InUse { leases, remote: remote_ips };
+        let in_use = InUse { leases, remote_ips };
         let mut candidates: Vec<_> = pools.iter_mut().filter(|pool| is_candidate(pool)).collect();
         let in_local_block = candidates
             .iter_mut()
@@ -384,14 +382,14 @@ impl Ipam {
 
 impl Network {
     fn in_use(&self) -> InUse<'_> {
-        InUse { leases: &self.leases, remote: &self.remote_ips }
+        InUse { leases: &self.leases, remote_ips: &self.remote_ips }
     }
 
     fn is_remote(&self, address: IpAddr) -> bool {
         self.remote_ips.contains_key(&address)
     }
 
-    /// Rebuilds the pools. An unchanged subnet keeps its cursor; any other starts after its highest
+    /// Rebuilds the pools from the network's subnets. An unchanged subnet keeps its next-fit cursor; a new one starts after its highest
     /// lease.
     fn rebuild_pools(&mut self, network: &config::Network) {
         let pool = |subnet| {

@@ -15,7 +15,7 @@ use super::{AddressBlock, Lease};
 pub(super) struct InUse<'a> {
     pub(super) leases: &'a Map<IpAddr, Lease>,
     /// Addresses of endpoints and services on other hosts.
-    pub(super) remote: &'a Map<IpAddr, ()>,
+    pub(super) remote_ips: &'a Map<IpAddr, ()>,
 }
 
 /// The allocation state of one subnet.
@@ -25,7 +25,7 @@ pub(super) struct Pool {
     /// The next-fit cursor: the address, as an integer, at which the next search begins.
     pub(super) cursor: u128,
     /// The gateway's and the reserved addresses in this subnet.
-    excluded: BTreeSet<IpAddr>,
+    reserved_ips: BTreeSet<IpAddr>,
 }
 
 impl Pool {
@@ -36,11 +36,11 @@ impl Pool {
     ) -> Self {
         let reserved = network.reserved.iter().map(|reserved| reserved.address);
         let excluded = reserved.filter(|address| subnet.prefix.contains(address));
-        let excluded = excluded.chain(subnet.gateway).collect();
+        let reserved_ips = excluded.chain(subnet.gateway).collect();
         let last_lease = leases.last_up_to(&subnet.range.broadcast());
         let last_lease = last_lease.filter(|(address, _)| **address >= subnet.range.network());
         let cursor = last_lease.map_or(0, |(address, _)| to_number(*address).saturating_add(1));
-        Self { subnet: subnet.clone(), cursor, excluded }
+        Self { subnet: subnet.clone(), cursor, reserved_ips }
     }
 
     pub(super) fn family(&self) -> Family {
@@ -48,7 +48,7 @@ impl Pool {
     }
 
     pub(super) fn is_for_endpoints(&self, address: IpAddr) -> bool {
-        self.subnet.is_host(address) && !self.excluded.contains(&address)
+        self.subnet.is_host(address) && !self.reserved_ips.contains(&address)
     }
 
     pub(super) fn with_prefix(&self, address: IpAddr) -> IpNet {
@@ -58,24 +58,25 @@ impl Pool {
     pub(super) fn is_free(
         &self,
         address: IpAddr,
-        InUse { leases, remote }: InUse<'_>,
+        InUse { leases, remote_ips }: InUse<'_>,
         now: Duration,
     ) -> bool {
         let is_unavailable = leases.get(&address).is_some_and(|lease| lease.prevents_reuse(now));
-        !is_unavailable && !remote.contains_key(&address) && self.is_for_endpoints(address)
+        !is_unavailable && !remote_ips.contains_key(&address) && self.is_for_endpoints(address)
     }
 
-    /// The number of free addresses in the range. An address that is both leased here and used by a
-    /// remote is subtracted twice until the conflict is resolved.
-    pub(super) fn free_count(&self, InUse { leases, remote }: InUse<'_>) -> u128 {
+    /// The number of free addresses in the allocation range. An address that both a local and a remote endpoint use counts as used twice,
+    /// until that conflict is resolved.
+    pub(super) fn free_count(&self, InUse { leases, remote_ips }: InUse<'_>) -> u128 {
         let Subnet { prefix, range, .. } = self.subnet;
         let (first, last) = (range.network(), range.broadcast());
-        let boundaries = BTreeSet::from([prefix.network(), prefix.broadcast()]);
-        let boundaries = boundaries.iter().filter(|boundary| !self.subnet.is_host(**boundary));
+        let first_and_last = BTreeSet::from([prefix.network(), prefix.broadcast()]);
+        let boundaries = first_and_last.iter().filter(|boundary| !self.subnet.is_host(**boundary));
         let unusable_count =
-            boundaries.chain(&self.excluded).filter(|address| range.contains(*address)).count();
+            boundaries.chain(&self.reserved_ips).filter(|address| range.contains(*address)).count();
         let lease_count = leases.from(&first).take_while(|(address, _)| **address <= last).count();
-        let remote_count = remote.from(&first).take_while(|(address, _)| **address <= last).count();
+        let remote_count =
+            remote_ips.from(&first).take_while(|(address, _)| **address <= last).count();
         let range_size = (to_number(last) - to_number(first)).saturating_add(1);
         range_size.saturating_sub((unusable_count + lease_count + remote_count) as u128)
     }
@@ -106,7 +107,8 @@ impl Pool {
         let range = self.subnet.range;
         let (first, last) = (to_number(range.network()), to_number(range.broadcast()));
         // The added 2 accounts for the network and broadcast addresses.
-        let max_in_use = in_use.leases.len() + in_use.remote.len() + self.excluded.len() + 2;
+        let max_in_use =
+            in_use.leases.len() + in_use.remote_ips.len() + self.reserved_ips.len() + 2;
         let mut candidate = if (first..=last).contains(&self.cursor) { self.cursor } else { first };
         let range_span = last - first;
         for _ in 0..=u128::try_from(max_in_use).unwrap_or(u128::MAX).min(range_span) {

@@ -14,7 +14,7 @@ fn network(body: serde_json::Value) -> config::Network {
     config::Network::from_json(json).unwrap()
 }
 
-fn ipam(body: serde_json::Value) -> Ipam {
+fn ipam_with(body: serde_json::Value) -> Ipam {
     let mut ipam = Ipam::default();
     assert_eq!(ipam.set_network(&network(body)), []);
     ipam
@@ -31,7 +31,7 @@ fn ip(text: &str) -> IpAddr {
 #[test]
 fn allocation_wraps_around_before_reusing_an_address() {
     let mut ipam =
-        ipam(json!({ "subnets": ["10.0.9.0/29"], "reserved": { "router": "10.0.9.3" } }));
+        ipam_with(json!({ "subnets": ["10.0.9.0/29"], "reserved": { "router": "10.0.9.3" } }));
     assert_eq!(allocate_next(&mut ipam, Family::V4, "a", 0).unwrap(), "10.0.9.2/29");
     assert_eq!(allocate_next(&mut ipam, Family::V4, "b", 0).unwrap(), "10.0.9.4/29");
     ipam.release("lan", ip("10.0.9.2"), "a", secs(0)).unwrap();
@@ -48,7 +48,7 @@ fn free_count_equals_the_number_of_allocatable_addresses() {
         if let Some(range) = range {
             body["ip_range"] = range.into();
         }
-        let mut ipam = ipam(body);
+        let mut ipam = ipam_with(body);
         let free_counts = |ipam: &Ipam| ipam.left("lan").map(|(_, left)| left).collect::<Vec<_>>();
         assert_eq!(free_counts(&ipam), left);
         ipam.set_elsewhere("lan", [ip("10.0.9.9"), ip("10.0.7.1")]);
@@ -63,7 +63,7 @@ fn free_count_equals_the_number_of_allocatable_addresses() {
 
 #[test]
 fn exhaustion_error_counts_quarantined_addresses() {
-    let mut ipam = ipam(json!({ "subnets": ["10.0.9.0/24"], "ip_range": "10.0.9.4/31" }));
+    let mut ipam = ipam_with(json!({ "subnets": ["10.0.9.0/24"], "ip_range": "10.0.9.4/31" }));
     allocate_next(&mut ipam, Family::V4, "a", 0).unwrap();
     allocate_next(&mut ipam, Family::V4, "b", 0).unwrap();
     ipam.release("lan", ip("10.0.9.5"), "b", secs(10)).unwrap();
@@ -75,7 +75,7 @@ fn exhaustion_error_counts_quarantined_addresses() {
 
 #[test]
 fn quarantined_address_can_be_claimed_only_by_its_last_owner() {
-    let mut ipam = ipam(json!({ "subnets": ["10.0.9.0/24"] }));
+    let mut ipam = ipam_with(json!({ "subnets": ["10.0.9.0/24"] }));
     let address = ip("10.0.9.77");
     ipam.claim("lan", address, "a", secs(0)).unwrap();
     ipam.release("lan", address, "a", secs(0)).unwrap();
@@ -90,7 +90,7 @@ fn quarantined_address_can_be_claimed_only_by_its_last_owner() {
 
 #[test]
 fn gateway_reserved_and_broadcast_addresses_cannot_be_claimed() {
-    let mut ipam = ipam(json!({
+    let mut ipam = ipam_with(json!({
         "subnets": ["10.0.9.0/24", "fd00::/64"],
         "gateway": "10.0.9.254",
         "reserved": { "router": "fd00::9" },
@@ -107,18 +107,18 @@ fn gateway_reserved_and_broadcast_addresses_cannot_be_claimed() {
 
 #[test]
 fn point_to_point_subnets_have_no_network_or_broadcast_address() {
-    let mut p2p = ipam(json!({ "subnets": ["10.0.9.6/31", "fd00::4/127"] }));
+    let mut p2p = ipam_with(json!({ "subnets": ["10.0.9.6/31", "fd00::4/127"] }));
     assert_eq!(allocate_next(&mut p2p, Family::V4, "a", 0).unwrap(), "10.0.9.7/31");
     assert_eq!(allocate_next(&mut p2p, Family::V6, "a", 0).unwrap(), "fd00::5/127");
     assert!(matches!(allocate_next(&mut p2p, Family::V4, "b", 0), Err(Error::Exhausted { .. })));
-    let mut host = ipam(json!({ "subnets": ["10.0.9.6/32"] }));
+    let mut host = ipam_with(json!({ "subnets": ["10.0.9.6/32"] }));
     assert!(matches!(allocate_next(&mut host, Family::V4, "a", 0), Err(Error::Exhausted { .. })));
     assert!(matches!(allocate_next(&mut host, Family::V6, "a", 0), Err(Error::NoSubnet { .. })));
 }
 
 #[test]
-fn large_subnets_store_only_their_leases() {
-    let mut ipam = ipam(json!({ "subnets": ["10.0.0.0/8", "fd00::/64"] }));
+fn large_subnets_store_only_leased_addresses() {
+    let mut ipam = ipam_with(json!({ "subnets": ["10.0.0.0/8", "fd00::/64"] }));
     for number in 0..257 {
         allocate_next(&mut ipam, Family::V4, &number.to_string(), 0).unwrap();
         allocate_next(&mut ipam, Family::V6, &number.to_string(), 0).unwrap();
@@ -133,8 +133,8 @@ fn large_subnets_store_only_their_leases() {
 }
 
 #[test]
-fn clock_set_back_does_not_extend_the_quarantine() {
-    let mut ipam = ipam(json!({ "subnets": ["10.0.9.0/24"] }));
+fn setting_the_clock_back_does_not_extend_address_quarantine() {
+    let mut ipam = ipam_with(json!({ "subnets": ["10.0.9.0/24"] }));
     ipam.claim("lan", ip("10.0.9.2"), "a", secs(1_000_000)).unwrap();
     ipam.release("lan", ip("10.0.9.2"), "a", secs(1_000_000)).unwrap();
     let restored = Ipam::restore(QUARANTINE, records(&ipam), secs(5));
@@ -150,7 +150,7 @@ fn records(ipam: &Ipam) -> Vec<Record> {
     ipam.leases().map(record).collect()
 }
 
-/// An operation on the reference model. Owners and hosts are small numbers, so that they collide.
+/// A random operation, applied to both the allocator and the reference model. Owners and host numbers are small, so that they collide.
 #[derive(Debug, Clone)]
 enum Operation {
     Allocate(u8),
@@ -172,11 +172,11 @@ fn operation() -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// The reference model, which checks every address of the network.
+/// A naive reference allocator, which scans every address of the network.
 #[derive(Default)]
 struct Reference {
-    held: BTreeMap<IpAddr, String>,
-    /// The last owner, and the time of the release.
+    owners: BTreeMap<IpAddr, String>,
+    /// For each released address, its last owner and the time of the release.
     released: BTreeMap<IpAddr, (String, u64)>,
 }
 
@@ -193,15 +193,15 @@ impl Reference {
         self.released.get(&address).is_some_and(|(_, since)| now < since + 60)
     }
 
-    fn free(&self, now: u64) -> HashSet<IpAddr> {
-        let is_free = |a: &IpAddr| !self.held.contains_key(a) && !self.is_quarantined(*a, now);
+    fn free_addresses(&self, now: u64) -> HashSet<IpAddr> {
+        let is_free = |a: &IpAddr| !self.owners.contains_key(a) && !self.is_quarantined(*a, now);
         Self::usable_addresses().into_iter().filter(is_free).collect()
     }
 
     /// Whether `owner` may claim `address`.
     fn may_claim(&self, address: IpAddr, owner: &str, now: u64) -> bool {
         let was_owner = self.released.get(&address).is_some_and(|(last, _)| last == owner);
-        match self.held.get(&address) {
+        match self.owners.get(&address) {
             Some(current_owner) => current_owner == owner,
             None => {
                 Self::usable_addresses().contains(&address)
@@ -212,7 +212,7 @@ impl Reference {
 
     fn add_lease(&mut self, address: IpAddr, owner: &str) {
         self.released.remove(&address);
-        self.held.insert(address, owner.to_owned());
+        self.owners.insert(address, owner.to_owned());
     }
 }
 
@@ -249,7 +249,7 @@ impl Harness {
     }
 
     fn allocate(&mut self, owner: &str) -> Result<(), TestCaseError> {
-        let free_addresses = self.reference.free(self.now);
+        let free_addresses = self.reference.free_addresses(self.now);
         match self.ipam.allocate("lan", Family::V4, owner, secs(self.now)) {
             Ok((net, record)) => {
                 prop_assert!(free_addresses.contains(&net.addr()));
@@ -258,7 +258,7 @@ impl Harness {
             }
             Err(Error::Exhausted { held, resting, .. }) => {
                 prop_assert!(free_addresses.is_empty());
-                prop_assert_eq!(held, self.reference.held.len());
+                prop_assert_eq!(held, self.reference.owners.len());
                 prop_assert_eq!(held + resting, Reference::usable_addresses().len());
             }
             Err(other) => prop_assert!(false, "{}", other),
@@ -277,7 +277,7 @@ impl Harness {
     }
 
     fn release(&mut self, address: IpAddr) -> Result<(), TestCaseError> {
-        let owner = self.reference.held.remove(&address);
+        let owner = self.reference.owners.remove(&address);
         let name = owner.clone().unwrap_or_default();
         let release = self.ipam.release("lan", address, &name, secs(self.now));
         prop_assert_eq!(release.is_ok(), owner.is_some());
@@ -302,7 +302,7 @@ proptest! {
         let subnet = json!({ "subnets": ["10.0.9.0/27"], "reserved": { "router": "10.0.9.9" } });
         let lan = network(subnet.clone());
         let (reference, stored_records) = (Reference::default(), BTreeMap::new());
-        let mut harness = Harness { ipam: ipam(subnet), reference, now: 0, stored_records };
+        let mut harness = Harness { ipam: ipam_with(subnet), reference, now: 0, stored_records };
         for operation in operations {
             harness.apply(operation, &lan)?;
             let stored = harness.stored_records.values().filter(|record| record.lease.is_some()).cloned();

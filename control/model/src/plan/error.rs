@@ -65,8 +65,8 @@ pub enum PlanError {
 }
 
 impl PlanError {
-    /// The error for a lease owner, which is an endpoint or a service.
-    pub(crate) fn address(owner: &str, source: ipam::Error) -> Self {
+    /// Wraps an IPAM error with the endpoint or service that `owner` names.
+    pub(crate) fn from_ipam(owner: &str, source: ipam::Error) -> Self {
         match service::service_of_owner(owner) {
             Some(service) => Self::Vip { service: service.to_owned(), source },
             None => Self::Address { endpoint: owner.to_owned(), source },

@@ -6,7 +6,7 @@ use crate::id_table::{IdTable, Owner};
 use crate::{Ids, Inventory, Model};
 
 impl Inventory {
-    /// Exports the ID assignments.
+    /// Exports the port and segment ID assignments for the new process in a hot restart.
     pub fn register(&self) -> IdTable {
         let segments = segment_owners(&self.model).map(|(owner, id)| (owner.to_string(), id.0));
         let ports = port_owners(&self.model).map(|(owner, id)| (owner.to_string(), id.0));
@@ -14,7 +14,7 @@ impl Inventory {
     }
 
     /// Imports the previous process's ID assignments, which apply until
-    /// [`forget_owners`](Self::forget_owners).
+    /// [`clear_inherited`](Self::forget_owners).
     pub fn registered(mut self, table: IdTable) -> Self {
         self.ids = Ids::import(table);
         self
@@ -22,17 +22,19 @@ impl Inventory {
 
     /// Drops the imported assignments, so that later objects get new IDs.
     pub fn forget_owners(&mut self) {
-        self.ids.forget_owners();
+        self.ids.clear_inherited();
     }
 }
 
 /// Every segment ID in use, with its owner.
 pub(super) fn segment_owners(model: &Model) -> impl Iterator<Item = (Owner<'_>, SegmentId)> {
     let without_uplink = model.networks.values().filter(|network| !network.spec.is_on_lan());
-    let on_uplinks = model.uplinks.values().flat_map(|uplink| {
+    let uplink_segments = model.uplinks.values().flat_map(|uplink| {
         uplink.trunk.segments().map(|(id, tagging)| (Owner::Vlan(&uplink.device, tagging), id))
     });
-    without_uplink.map(|network| (Owner::of_segment(&network.spec), network.id)).chain(on_uplinks)
+    without_uplink
+        .map(|network| (Owner::of_network_segment(&network.spec), network.id))
+        .chain(uplink_segments)
 }
 
 /// Every port ID in use, with its owner.
@@ -50,15 +52,15 @@ mod tests {
     use super::*;
     use crate::testing::{plan, port};
 
-    const OBJECTS: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
+    const CONFIG: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
         [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
         [[network]]\nname = \"gone\"\ndriver = \"bridge\"\n\
         [[network]]\nname = \"web\"\ndriver = \"overlay\"\n\
         [[network]]\nname = \"ten\"\ndriver = \"vlan\"\nparent = \"eth1\"\nvlan = 10\n\
         [[network]]\nname = \"all\"\ndriver = \"vlan\"\nparent = \"eth1\"\ntrunk = [10, 20]\nnative = 1\n";
 
-    /// Applies `objects` with these ports.
-    fn apply(inventory: &Inventory, objects: &str, ports: &[&str]) -> Inventory {
+    /// Plans and applies the configuration `objects`, with an in-memory endpoint for each name in `ports`.
+    fn apply_config(inventory: &Inventory, objects: &str, ports: &[&str]) -> Inventory {
         let ports: String = ports.iter().map(|name| port("web", name, "")).collect();
         let mut plan = plan(inventory, &format!("{objects}{ports}"));
         plan.next.release(&plan.retired).unwrap();
@@ -68,17 +70,17 @@ mod tests {
     /// Earlier additions and removals leave gaps in the IDs, which must be preserved.
     #[test]
     fn objects_keep_their_ids_across_a_hot_restart() {
-        let old = apply(&Inventory::default(), OBJECTS, &["x", "a"]);
-        let objects = OBJECTS.replace("[[network]]\nname = \"gone\"\ndriver = \"bridge\"\n", "");
-        let old = apply(&old, &objects, &["a", "d"]);
+        let old = apply_config(&Inventory::default(), CONFIG, &["x", "a"]);
+        let objects = CONFIG.replace("[[network]]\nname = \"gone\"\ndriver = \"bridge\"\n", "");
+        let old = apply_config(&old, &objects, &["a", "d"]);
         let text = serde_json::to_string(&old.register()).unwrap();
         let next = Inventory::default().registered(serde_json::from_str(&text).unwrap());
-        let mut next = apply(&next, &objects, &["a", "d"]);
+        let mut next = apply_config(&next, &objects, &["a", "d"]);
         assert_eq!(next.model(), old.model());
 
         // Later objects get the same free IDs and generations as in the old process.
         next.forget_owners();
-        let [old, next] = [old, next].map(|inventory| apply(&inventory, &objects, &["c"]));
+        let [old, next] = [old, next].map(|inventory| apply_config(&inventory, &objects, &["c"]));
         assert_eq!(next.model(), old.model());
     }
 }

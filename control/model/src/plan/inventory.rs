@@ -1,4 +1,4 @@
-//! The current model with its allocators, and the plan that leads to the next one.
+//! The inventory (the current model and its allocators), and the plan that transforms it into the next one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,7 +24,7 @@ pub struct Inventory {
     /// The start times of backend drains.
     pub(crate) drains: Drains,
     /// The automatically allocated published ports.
-    pub(crate) published: AllocatedPorts,
+    pub(crate) published_ports: AllocatedPorts,
     /// The number of remotes per peer and segment, without zero entries.
     pub(crate) remote_counts: Map<(PortId, SegmentId), usize>,
     /// Whether any endpoint has a fallback MAC address because its default one is in use. If so, removals need a full
@@ -55,7 +55,7 @@ pub struct Plan {
     pub retired: Retired,
 }
 
-/// IDs that can be reused after a grace period.
+/// IDs of removed objects, which can be reused once no worker refers to them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Retired {
     /// Segment IDs of networks and VLANs.
@@ -85,7 +85,7 @@ impl Inventory {
 
     /// Restores the stored allocations of published ports.
     pub fn publishing(self, published: impl IntoIterator<Item = (ListenerKey, u16)>) -> Self {
-        Self { published: published.into_iter().collect(), ..self }
+        Self { published_ports: published.into_iter().collect(), ..self }
     }
 
     /// The current model.
@@ -114,8 +114,7 @@ impl Inventory {
         self.ipam.choose_from(blocks);
     }
 
-    /// Marks a locally allocated address as belonging to another host. The next full plan replaces
-    /// it.
+    /// Marks a locally allocated address as belonging to another host. The next full plan gives its local owner another address.
     pub fn yield_address(&mut self, network: &str, address: IpAddr) {
         self.ipam.yield_address(network, address);
     }
@@ -138,10 +137,11 @@ impl Inventory {
         now: Duration,
     ) -> Result<Plan, Vec<PlanError>> {
         // Start with an empty model, and keep only the allocators' state.
-        let Self { ids, ipam, vnis, drains, published, .. } = self.clone();
+        let Self { ids, ipam, vnis, drains, published_ports, .. } = self.clone();
         let model = Model { avoided_peers: self.model.avoided_peers.clone(), ..Model::default() };
         let link = link.clone();
-        let next = Self { model, ids, ipam, vnis, drains, published, link, ..Self::default() };
+        let next =
+            Self { model, ids, ipam, vnis, drains, published_ports, link, ..Self::default() };
         let mut planner = Planner::new(&self.model, next, now);
         planner.plan_underlay(desired);
         planner.plan_uplinks(desired);

@@ -11,16 +11,16 @@ use super::service;
 use crate::{Desired, Inventory, PlanError, ipam};
 
 impl Planner<'_> {
-    /// Releases unused leases, then claims all explicit addresses, and then allocates the others.
+    /// Releases unused leases, claims all explicit addresses, and only then allocates automatic ones.
     pub(super) fn plan_leases(&mut self, desired: &Desired) {
-        self.release_unused(desired);
+        self.release_unused_leases(desired);
         desired.ports.iter().for_each(|(_, port)| self.claim_addresses(port));
         desired.services().for_each(|service| self.claim_vips(service));
         desired.ports.iter().for_each(|(_, port)| self.allocate_addresses(port));
         desired.services().for_each(|service| self.allocate_vips(service));
     }
 
-    fn release_unused(&mut self, desired: &Desired) {
+    fn release_unused_leases(&mut self, desired: &Desired) {
         let ports: HashMap<&str, _> =
             desired.ports.iter().map(|(_, port)| (&*port.name, port)).collect();
         let services: HashMap<&str, _> =
@@ -35,7 +35,7 @@ impl Planner<'_> {
                 let service = services.get(name).filter(|service| service.network == network);
                 let service = service.filter(|service| !is_yielded || !service.is_allocated());
                 let keeps_vip = |(service, spec): (&&_, _)| {
-                    service::keeps_address(service, spec, address, kept_addresses)
+                    service::keeps_vip(service, spec, address, kept_addresses)
                 };
                 service.zip(spec).is_some_and(keeps_vip)
             } else {
@@ -49,13 +49,13 @@ impl Planner<'_> {
             }
         }
         for (network, address, owner) in unused_leases {
-            self.release(&network, address, &owner);
+            self.release_lease(&network, address, &owner);
             self.released_addresses.insert((network, address));
         }
         self.next.ipam.forget_yielded();
     }
 
-    pub(super) fn release(&mut self, network: &str, address: IpAddr, owner: &str) {
+    pub(super) fn release_lease(&mut self, network: &str, address: IpAddr, owner: &str) {
         self.plan.records.extend(self.next.ipam.release(network, address, owner, self.now));
     }
 
@@ -64,18 +64,18 @@ impl Planner<'_> {
             if port.reuse {
                 self.next.ipam.wake(&port.network, address.ip);
             }
-            self.claim(&port.network, address.ip, &port.name);
+            self.claim_address(&port.network, address.ip, &port.name);
         }
     }
 
-    /// Claims the explicit VIPs of a service of this host.
+    /// Claims a service's explicit VIPs, unless another host defines the service.
     pub(super) fn claim_vips(&mut self, spec: &config::Service) {
         for vip in spec.vips.iter().filter(|_| spec.host.is_none()) {
-            self.claim(&spec.network, *vip, &service::lease_owner(&spec.name));
+            self.claim_address(&spec.network, *vip, &service::lease_owner(&spec.name));
         }
     }
 
-    fn claim(&mut self, network: &str, address: IpAddr, owner: &str) {
+    fn claim_address(&mut self, network: &str, address: IpAddr, owner: &str) {
         // An address that this plan moves to another owner skips the quarantine.
         if self.released_addresses.contains(&(network.to_owned(), address)) {
             self.next.ipam.wake(network, address);
@@ -110,8 +110,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Takes a port's leased addresses: IPv4 before IPv6, and then in the configured order.
-    pub(super) fn take_addresses(&mut self, port: &config::Port) -> Vec<IpNet> {
+    /// Removes and returns the addresses leased for a port: IPv4 before IPv6, each in the configured order.
+    pub(super) fn take_leased_ips(&mut self, port: &config::Port) -> Vec<IpNet> {
         let mut addresses = self.leased_ips.remove(&port.name).unwrap_or_default();
         let position = |net: &IpNet| port.addresses.iter().position(|a| a.ip == net.addr());
         addresses.sort_by_key(|net| (net.addr().is_ipv6(), position(net)));
@@ -132,13 +132,13 @@ impl Planner<'_> {
             }
             // The network failed to plan, and that error is already recorded.
             Err(ipam::Error::NoNetwork(_)) if !self.errors.is_empty() => {}
-            Err(source) => self.errors.push(PlanError::address(owner, source)),
+            Err(source) => self.errors.push(PlanError::from_ipam(owner, source)),
         }
     }
 }
 
-/// Whether a port keeps a leased address: either an explicit one, or its first automatic address of an IP version that is
-/// still valid. A kept automatic address is added to `kept_addresses`.
+/// Whether a port keeps a leased address. It keeps its explicit addresses, and the first still valid automatic address of each IP version,
+/// which is also added to `kept_addresses`.
 fn keeps_address(
     port: &config::Port,
     network: &config::Network,

@@ -21,7 +21,7 @@ const MIN_IPV6_MTU: u16 = 1280;
 
 impl Inventory {
     /// The segments in which a peer has remotes.
-    pub(crate) fn segments_of(&self, peer: PortId) -> BTreeSet<SegmentId> {
+    pub(crate) fn peer_segments(&self, peer: PortId) -> BTreeSet<SegmentId> {
         let entries = self.remote_counts.from(&(peer, SegmentId::NONE)).map(|(key, _)| *key);
         entries.take_while(|(id, _)| *id == peer).map(|(_, segment)| segment).collect()
     }
@@ -64,7 +64,7 @@ impl Planner<'_> {
         let mtu = spec.mtu.or(link.mtu).or(old_underlay.map(|old| old.mtu));
         self.is_underlay_mtu_known = spec.mtu.or(link.mtu).is_some();
         let old_id = old_underlay.map(|old| old.id);
-        let Some(id) = self.port_id(device, Owner::Underlay(device), old_id) else { return };
+        let Some(id) = self.assign_port_id(device, Owner::Underlay(device), old_id) else { return };
         let underlay = Underlay {
             id,
             generation: self.next.ids.generation(id),
@@ -78,8 +78,8 @@ impl Planner<'_> {
         self.next.model.underlay = Some(Arc::new(underlay));
     }
 
-    /// Assigns each overlay its VNI: the explicit one, or else its previous one unless another
-    /// network now requests that, or else the lowest free one.
+    /// Assigns VNIs. An overlay gets its explicit VNI, or keeps its previous one if no other network requests that, or gets the lowest free
+    /// one.
     pub(crate) fn assign_vnis(&mut self, desired: &Desired) {
         let overlays = desired.networks().filter_map(|spec| Some((&spec.name, spec.overlay?.vni)));
         let (explicit, automatic): (Vec<_>, Vec<_>) = overlays.partition(|(_, vni)| vni.is_some());
@@ -98,10 +98,10 @@ impl Planner<'_> {
         let old_vnis = std::mem::replace(&mut self.next.vnis, vnis);
         let vnis = &self.next.vnis;
         let record = |network: &String, vni| VniRecord { network: network.clone(), vni };
-        let released = old_vnis.keys().filter(|network| !vnis.contains_key(*network));
-        self.plan.vnis.extend(released.map(|network| record(network, None)));
-        let changed = vnis.iter().filter(|(network, vni)| old_vnis.get(*network) != Some(vni));
-        self.plan.vnis.extend(changed.map(|(network, vni)| record(network, Some(*vni))));
+        let released_vnis = old_vnis.keys().filter(|network| !vnis.contains_key(*network));
+        self.plan.vnis.extend(released_vnis.map(|network| record(network, None)));
+        let changed_vnis = vnis.iter().filter(|(network, vni)| old_vnis.get(*network) != Some(vni));
+        self.plan.vnis.extend(changed_vnis.map(|(network, vni)| record(network, Some(*vni))));
     }
 
     /// The network's MTU: the explicit one, or the maximum that the underlay allows. `None` if the
@@ -117,11 +117,12 @@ impl Planner<'_> {
         let min_mtu = Mtu::new(if has_ipv6 { MIN_IPV6_MTU } else { 68 })?;
         let old = self.old.networks.get(&spec.name).map(|old| &old.spec);
         let old = old.filter(|_| underlay.spec.mtu.is_none());
-        // Enabling encryption must lower the MTU, so the previous one is not kept then.
+        // The previous MTU is kept only if these settings are unchanged: enabling encryption, for example, must lower it.
         let mtu_settings = |overlay: config::Overlay| (overlay.derives_mtu, overlay.encrypted);
         let old = old.filter(|old| old.overlay.map(mtu_settings) == spec.overlay.map(mtu_settings));
         let old_mtu = old.map(|old| old.mtu);
-        // ESP tunnel mode adds a second IP header. Only a derived MTU allows for it; an explicit MTU may rely on ICMP errors instead.
+        // ESP tunnel mode adds a second IP header. It is subtracted only from a derived MTU; with an explicit MTU, senders get ICMP errors
+        // instead.
         let tunnel_overhead = match underlay.address {
             _ if !(overlay.encrypted && desired.has_tunnel_sa) => 0,
             IpAddr::V4(_) => 20,
@@ -165,15 +166,15 @@ impl Planner<'_> {
     /// Rejects remotes and other hosts' services whose addresses are leased locally.
     pub(crate) fn reject_remote_conflicts(&mut self, desired: &Desired) {
         for (network, address, owner) in self.next.ipam.held_elsewhere() {
-            let remote_uses = |remote: &config::Remote| {
+            let remote_has_ip = |remote: &config::Remote| {
                 remote.network == network && remote.addresses.iter().any(|a| a.ip == address)
             };
-            let service_uses = |spec: &config::Service| {
+            let service_has_ip = |spec: &config::Service| {
                 spec.host.is_some() && spec.network == network && spec.vips.contains(&address)
             };
-            let remote = desired.remotes.iter().find(|(_, remote)| remote_uses(remote));
+            let remote = desired.remotes.iter().find(|(_, remote)| remote_has_ip(remote));
             let service =
-                || desired.services().find(|spec| service_uses(spec)).map(|spec| spec.title());
+                || desired.services().find(|spec| service_has_ip(spec)).map(|spec| spec.title());
             if let Some(remote) = remote.map(|(_, remote)| remote.to_string()).or_else(service) {
                 let (network, owner) = (network.to_owned(), owner.to_owned());
                 self.errors.push(PlanError::RemoteAddress { remote, network, address, owner });
@@ -186,7 +187,7 @@ impl Planner<'_> {
         let mut ids = HashMap::with_capacity(desired.peers.len());
         for (_, peer) in &desired.peers {
             let old_id = self.old.peers.get(&peer.name).map(|old| old.id);
-            let id = self.port_id(&peer.name, Owner::Peer(&peer.name), old_id);
+            let id = self.assign_port_id(&peer.name, Owner::Peer(&peer.name), old_id);
             ids.extend(id.map(|id| (&*peer.name, id)));
         }
         self.plan_remotes(desired, &ids);
@@ -197,24 +198,24 @@ impl Planner<'_> {
         self.next.remote_counts = remote_counts.into_iter().collect();
         for (origin, spec) in &desired.peers {
             let Some(&id) = ids.get(&*spec.name) else { continue };
-            let segments = self.next.segments_of(id);
+            let segments = self.next.peer_segments(id);
             let generation = self.next.ids.generation(id);
             let peer = Peer { id, generation, origin: *origin, spec: spec.clone(), segments };
             self.next.model.peers.insert(spec.name.clone(), Arc::new(peer));
         }
     }
 
-    /// Plans the remotes. Unchanged ones are shared with the previous model.
+    /// Plans the remote endpoints. Unchanged ones reuse the `Arc` of the previous model.
     fn plan_remotes(&mut self, desired: &Desired, peers: &HashMap<&str, PortId>) {
         let networks = &self.next.model.networks;
-        let resolve = |(origin, spec): &(Origin, Arc<config::Remote>)| {
+        let plan_remote = |(origin, spec): &(Origin, Arc<config::Remote>)| {
             let network = networks.get(&spec.network)?;
             let remote = Remote::new(*origin, spec, network, *peers.get(&*spec.peer)?);
             let key = remote.station();
             let old = self.old.remotes.get(&key).filter(|old| ***old == remote);
             Some((key, old.cloned().unwrap_or_else(|| Arc::new(remote))))
         };
-        self.next.model.remotes = desired.remotes.iter().filter_map(resolve).collect();
+        self.next.model.remotes = desired.remotes.iter().filter_map(plan_remote).collect();
         self.next.model.whereabouts = AddressIndex::from_remotes(&self.next.model.remotes);
     }
 }

@@ -19,14 +19,14 @@ use crate::{Desired, Endpoint, IdError, Model, Network, Origin, PlanError, Uplin
 pub(crate) struct Planner<'a> {
     pub(crate) old: &'a Model,
     pub(crate) next: Inventory,
-    /// The plan built so far. Its field `next` is filled in at the end.
+    /// The plan built so far. `Plan::next` is set only by `finish`.
     pub(super) plan: Plan,
     pub(super) now: Duration,
     /// The addresses of each endpoint and service, by lease owner.
     pub(crate) leased_ips: HashMap<String, Vec<IpNet>>,
     /// The network and address of each lease that this plan releases.
     pub(super) released_addresses: HashSet<(String, IpAddr)>,
-    /// Whether the underlay's MTU is known, not assumed.
+    /// Whether the underlay's MTU is configured or was read from the device, as opposed to assumed.
     pub(crate) is_underlay_mtu_known: bool,
     pub(crate) errors: Vec<PlanError>,
 }
@@ -57,16 +57,20 @@ impl<'a> Planner<'a> {
             };
             let old = self.old.uplinks.get(device);
             let owner = Owner::Uplink(device);
-            let Some(id) = self.port_id(network, owner, old.map(|old| old.id)) else { continue };
+            let Some(id) = self.assign_port_id(network, owner, old.map(|old| old.id)) else {
+                continue;
+            };
             let (mut trunk, mut ageing) = (Trunk::default(), BTreeMap::new());
             for (tagging, interval) in spec.into_segments() {
                 let old_segment = old.and_then(|old| uplink::existing_segment(&old.trunk, tagging));
                 let old_segment = old_segment.filter(|segment| !ageing.contains_key(segment));
                 let owner = Owner::Vlan(device, tagging);
-                let Some(segment) = self.segment_id(network, owner, old_segment) else { return };
+                let Some(segment) = self.assign_segment_id(network, owner, old_segment) else {
+                    return;
+                };
                 ageing.insert(segment, interval);
                 let result = trunk.with(segment, tagging);
-                let Some(new_trunk) = self.check_vlans(network, result) else { return };
+                let Some(new_trunk) = self.record_vlan_error(network, result) else { return };
                 trunk = new_trunk;
             }
             let (generation, device) = (self.next.ids.generation(id), device.to_owned());
@@ -104,15 +108,15 @@ impl<'a> Planner<'a> {
             let uplink = self.next.model.uplinks.get(&parent.device)?;
             let id = uplink.segment(&parent.lan);
             vlan = uplink.vlan(id);
-            trunk = self.check_vlans(&spec.name, uplink.trunk_of(&parent.lan))?;
+            trunk = self.record_vlan_error(&spec.name, uplink.network_trunk(&parent.lan))?;
             id
         } else {
             let old_id = old.filter(|old| !old.spec.is_on_lan()).map(|old| old.id);
-            self.segment_id(&spec.name, Owner::of_segment(spec), old_id)?
+            self.assign_segment_id(&spec.name, Owner::of_network_segment(spec), old_id)?
         };
         let mtu = self.resolve_mtu(spec, desired)?;
         let old_gateway_port = old.filter(|old| old.id == id).map(|old| old.host);
-        let host = self.port_id(&spec.name, Owner::Gateway(&spec.name), old_gateway_port)?;
+        let host = self.assign_port_id(&spec.name, Owner::Gateway(&spec.name), old_gateway_port)?;
         self.plan.records.extend(self.next.ipam.set_network(spec));
         let network = Network {
             id,
@@ -143,8 +147,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Rejects an explicit MAC address that an existing endpoint has as its default, since
-    /// neighbours have cached it.
+    /// Rejects a new explicit MAC address if an existing endpoint already uses it as its default, because neighbours have cached that
+    /// mapping.
     fn reject_macs_in_use(
         &mut self,
         with_mac: &[&(Origin, config::Port)],
@@ -180,18 +184,18 @@ impl<'a> Planner<'a> {
     ) {
         let Some(network) = self.next.model.networks.get(&port.network).cloned() else { return };
         let segment = network.id;
-        let addresses = self.take_addresses(port);
+        let addresses = self.take_leased_ips(port);
         let remotes = &self.next.model.remotes;
         let ips = || addresses.iter().map(IpNet::addr);
         let seed = config::mac_seed(&network.spec, ips(), &port.name);
-        let derive = |attempt| config::derive_mac(ips(), &seed, attempt);
+        let derive_mac = |attempt| config::derive_mac(ips(), &seed, attempt);
         let is_remote = |mac| remotes.contains_key(&(segment, mac));
-        let mut claim = |mac| used_macs.insert((network.host, mac));
+        let mut claim_mac = |mac| used_macs.insert((network.host, mac));
         let is_host_port = Outside::is_host_port(&port.name);
         let mac = match port.mac {
             _ if is_host_port => Some(network.gateway_mac),
-            Some(mac) => claim(mac).then_some(mac),
-            None => (0..=u32::MAX).map(derive).find(|&mac| !is_remote(mac) && claim(mac)),
+            Some(mac) => claim_mac(mac).then_some(mac),
+            None => (0..=u32::MAX).map(derive_mac).find(|&mac| !is_remote(mac) && claim_mac(mac)),
         };
         let Some(mac) = mac else {
             let (endpoint, network) = (port.name.clone(), port.network.clone());
@@ -205,14 +209,14 @@ impl<'a> Planner<'a> {
         };
         let old_id = old.filter(keeps_port).map(|old| old.id);
         let owner = Owner::Endpoint(&port.name);
-        let Some(id) = self.port_id(&port.name, owner, old_id) else { return };
-        self.next.has_fallback_mac |= port.mac.is_none() && !is_host_port && mac != derive(0);
+        let Some(id) = self.assign_port_id(&port.name, owner, old_id) else { return };
+        self.next.has_fallback_mac |= port.mac.is_none() && !is_host_port && mac != derive_mac(0);
         let (generation, spec) = (self.next.ids.generation(id), port.clone());
         let endpoint = Endpoint { id, generation, segment, origin, spec, addresses, mac };
         self.next.model.insert_endpoint(Arc::new(endpoint));
     }
 
-    /// Starts the grace period of every ID that is no longer used.
+    /// Retires every port and segment ID that the old model uses and the new one does not.
     pub(super) fn retire_unused_ids(&mut self) -> Retired {
         let Inventory { model, ids, .. } = &mut self.next;
         let ((segments, ports), (old_segments, old_ports)) = (used_ids(model), used_ids(self.old));
@@ -224,34 +228,34 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn check_vlans<T>(&mut self, network: &str, vlans: Result<T, TrunkError>) -> Option<T> {
+    fn record_vlan_error<T>(&mut self, network: &str, vlans: Result<T, TrunkError>) -> Option<T> {
         let network = || network.to_owned();
         let report = |source| self.errors.push(PlanError::Vlans { network: network(), source });
         vlans.map_err(report).ok()
     }
 
-    /// Keeps the `old` port ID of the object `name`, or else gets an ID for `owner`. Records an error if none is free.
-    pub(super) fn port_id(
+    /// Returns `old` if the object already has a port ID, or else assigns one to `owner`. Records an error against `name` if none is free.
+    pub(super) fn assign_port_id(
         &mut self,
         name: &str,
         owner: Owner<'_>,
         old: Option<PortId>,
     ) -> Option<PortId> {
         let id = old.map_or_else(|| self.next.ids.assign_port(owner), Ok);
-        self.check_id(name, id)
+        self.record_id_error(name, id)
     }
 
-    fn segment_id(
+    fn assign_segment_id(
         &mut self,
         name: &str,
         owner: Owner<'_>,
         old: Option<SegmentId>,
     ) -> Option<SegmentId> {
         let id = old.map_or_else(|| self.next.ids.assign_segment(owner), Ok);
-        self.check_id(name, id)
+        self.record_id_error(name, id)
     }
 
-    fn check_id<T>(&mut self, name: &str, id: Result<T, IdError>) -> Option<T> {
+    fn record_id_error<T>(&mut self, name: &str, id: Result<T, IdError>) -> Option<T> {
         let report = |source| self.errors.push(PlanError::Number { name: name.to_owned(), source });
         id.map_err(report).ok()
     }

@@ -11,7 +11,7 @@ use config::service::{Listener, PortClaims, Published};
 use super::planner::Planner;
 use crate::{Desired, PlanError};
 
-/// The allocation range, which is below the kernel's ephemeral ports.
+/// The range of automatically allocated published ports, which lies below the kernel's ephemeral ports.
 const ALLOCATION_RANGE: RangeInclusive<u16> = 30_000..=32_767;
 
 /// Identifies a service's listener: the service's name, the protocol and the service's own port.
@@ -39,13 +39,16 @@ pub(crate) fn affects_port_allocation(spec: &config::Service) -> bool {
 }
 
 /// A service's listeners, with the allocated published ports filled in.
-pub(crate) fn ports(spec: &config::Service, allocations: &AllocatedPorts) -> Vec<Listener> {
-    let port = |listener: &Listener| {
+pub(crate) fn resolved_listeners(
+    spec: &config::Service,
+    allocations: &AllocatedPorts,
+) -> Vec<Listener> {
+    let resolve_port = |listener: &Listener| {
         let is_automatic = listener.published_ports().is_none();
         let port = is_automatic.then(|| allocations.get(&listener_key(spec, listener))).flatten();
         port.map_or(*listener, |port| with_published_port(*listener, *port))
     };
-    spec.ports.iter().map(port).collect()
+    spec.ports.iter().map(resolve_port).collect()
 }
 
 fn with_published_port(listener: Listener, port: u16) -> Listener {
@@ -68,7 +71,7 @@ impl Planner<'_> {
             .filter(|(_, port)| port.published.is_some_and(|published| published.port.is_none()))
             .map(|(spec, port)| (listener_key(spec, port), *port))
             .collect();
-        let old_allocations = std::mem::take(&mut self.next.published);
+        let old_allocations = std::mem::take(&mut self.next.published_ports);
         let (mut allocations, mut used_ports) = (AllocatedPorts::default(), HashSet::new());
         for (key, listener) in &auto_listeners {
             let Some(&port) = old_allocations.get(key) else { continue };
@@ -110,7 +113,7 @@ impl Planner<'_> {
             allocations.iter().filter(|(key, port)| old_allocations.get(*key) != Some(port));
         self.plan.published =
             released.chain(changed.map(|(key, port)| record(key, Some(*port)))).collect();
-        self.next.published = allocations;
+        self.next.published_ports = allocations;
     }
 }
 
@@ -130,41 +133,45 @@ mod tests {
 
     use super::*;
     use crate::Inventory;
-    use crate::testing::{WEB, desired, error, inventory_of, plan, secs, try_plan};
+    use crate::testing::{WEB_NETWORK, desired, inventory_of, plan, plan_error, secs, try_plan};
 
     fn service(name: &str, ports: &str) -> String {
         format!("[[service]]\nname = \"{name}\"\nnetwork = \"web\"\nports = [{ports}]\n")
     }
 
-    /// A file whose services publish their TCP and UDP port 53 at the given port.
+    /// A configuration with one service per (name, host port) pair, each publishing TCP and UDP port 53 at that host port.
     fn dns_services(services: &[(&str, &str)]) -> String {
         let table =
             |(name, port): &(&str, &str)| service(name, &format!("'{port}:53', '{port}:53/udp'"));
-        WEB.to_owned() + &services.iter().map(table).collect::<String>()
+        WEB_NETWORK.to_owned() + &services.iter().map(table).collect::<String>()
     }
 
-    fn published(inventory: &Inventory, service: &str) -> Vec<u16> {
+    fn published_ports(inventory: &Inventory, service: &str) -> Vec<u16> {
         let ports = &inventory.model().services[service].ports;
         ports.iter().map(|port| port.published.unwrap().port.unwrap()).collect()
     }
 
     #[test]
     fn allocated_published_port_is_stable_and_released_with_its_service() {
-        let first = plan(&Inventory::default(), &dns_services(&[("a", "auto")]));
-        let ports = published(&first.next, "a");
+        let first_plan = plan(&Inventory::default(), &dns_services(&[("a", "auto")]));
+        let ports = published_ports(&first_plan.next, "a");
         assert!(ports[0] == ports[1] && ALLOCATION_RANGE.contains(&ports[0]), "{ports:?}");
 
-        // The stored port wins over the one that would be allocated now.
-        let stored = ports[0] ^ 1;
-        let records = first.published.into_iter().map(|record| (record.listening, stored));
+        // After a restart, the stored port is used even if a new allocation would choose another.
+        let stored_port = ports[0] ^ 1;
+        let records =
+            first_plan.published.into_iter().map(|record| (record.listening, stored_port));
         let restored = Inventory::default().publishing(records);
-        let second = plan(&restored, &dns_services(&[("a", "auto"), ("b", "auto")]));
-        assert_eq!(published(&second.next, "a"), [stored; 2]);
-        assert!(second.published.iter().all(|entry| entry.listening.0 == "b"), "a's is stored");
-        let conflicting = dns_services(&[("a", "auto"), ("c", &stored.to_string())]);
-        let message = try_plan(&second.next, &conflicting, 0).unwrap_err()[0].to_string();
+        let second_plan = plan(&restored, &dns_services(&[("a", "auto"), ("b", "auto")]));
+        assert_eq!(published_ports(&second_plan.next, "a"), [stored_port; 2]);
+        assert!(
+            second_plan.published.iter().all(|entry| entry.listening.0 == "b"),
+            "a's is stored"
+        );
+        let conflicting = dns_services(&[("a", "auto"), ("c", &stored_port.to_string())]);
+        let message = try_plan(&second_plan.next, &conflicting, 0).unwrap_err()[0].to_string();
         assert!(message.contains("service `c`") && message.contains("service `a`"), "{message}");
-        let removal_plan = plan(&second.next, &dns_services(&[("b", "auto")]));
+        let removal_plan = plan(&second_plan.next, &dns_services(&[("b", "auto")]));
         let record =
             |protocol| PublishedRecord { listening: ("a".to_owned(), protocol, 53), port: None };
         assert_eq!(removal_plan.published, [protocol::TCP, protocol::UDP].map(record));
@@ -172,14 +179,15 @@ mod tests {
 
     #[test]
     fn allocated_ports_and_explicit_ranges_do_not_overlap() {
-        let automatic = service("a", "'127.0.0.1:auto:80'");
-        let with_range =
-            |range| [WEB, &automatic, &service("b", &format!("'{range}:{range}'"))].concat();
+        let auto_service = service("a", "'127.0.0.1:auto:80'");
+        let with_range = |range| {
+            [WEB_NETWORK, &auto_service, &service("b", &format!("'{range}:{range}'"))].concat()
+        };
         let inventory = inventory_of(&with_range("20000-32766"));
         let services = &inventory.model().services;
         assert_eq!(services["a"].ports[0].host_ports().unwrap().to_string(), "127.0.0.1:32767");
         assert!(affects_port_allocation(&services["b"].spec));
-        let error = error(&inventory, &with_range("20000-40000"));
+        let error = plan_error(&inventory, &with_range("20000-40000"));
         let (service, owner) = ("b".to_owned(), "a".to_owned());
         assert_eq!(error, PlanError::Published { service, port: 32_767, owner });
     }
@@ -190,7 +198,7 @@ mod tests {
         let tcp_ports = ALLOCATION_RANGE.map(|port| (protocol::TCP, port));
         desired_state.leave_out(tcp_ports.clone().filter(|(_, port)| *port != 31_067).collect());
         let plan = Inventory::default().plan(&desired_state, secs(0)).unwrap();
-        assert_eq!(published(&plan.next, "a")[0], 31_067);
+        assert_eq!(published_ports(&plan.next, "a")[0], 31_067);
         desired_state.leave_out(tcp_ports.collect());
         let errors = Inventory::default().plan(&desired_state, secs(0)).unwrap_err();
         assert_eq!(errors, [PlanError::NoPort { service: "a".to_owned() }]);

@@ -16,7 +16,7 @@ use super::leases::assignable_address;
 use super::planner::Planner;
 use super::published;
 use crate::ipam::{self, Ipam};
-use crate::service::{DrainRecord, Drains, Service, drains_of, has_timed_out};
+use crate::service::{DrainRecord, Drains, Service, has_timed_out, service_drains};
 use crate::{Change, Desired, Inventory, Origin, Plan, PlanError};
 
 /// Updates a service's entries in `drains`, or removes them if `service` is `None`. Returns the
@@ -26,8 +26,8 @@ pub(crate) fn update_drains(
     name: &str,
     service: Option<&Service>,
 ) -> Vec<DrainRecord> {
-    let old: BTreeMap<BackendTarget, Duration> =
-        drains_of(drains, name).map(|(target, since)| (target.clone(), since)).collect();
+    let old_drains: BTreeMap<BackendTarget, Duration> =
+        service_drains(drains, name).map(|(target, since)| (target.clone(), since)).collect();
     let new_drains = service.into_iter().flat_map(|service| {
         let statuses = service.spec.backends.iter().zip(&service.standings);
         statuses
@@ -35,10 +35,12 @@ pub(crate) fn update_drains(
             .chain(service.removed.iter().map(|(target, since)| (target, *since)))
     });
     let new_drains: BTreeMap<&BackendTarget, Duration> = new_drains.collect();
-    let ended_drains =
-        old.keys().filter(|target| !new_drains.contains_key(target)).map(|target| (target, None));
+    let ended_drains = old_drains
+        .keys()
+        .filter(|target| !new_drains.contains_key(target))
+        .map(|target| (target, None));
     let started_drains =
-        new_drains.iter().filter(|(target, since)| old.get(**target) != Some(since));
+        new_drains.iter().filter(|(target, since)| old_drains.get(**target) != Some(since));
     let changes = ended_drains.chain(started_drains.map(|(target, since)| (*target, Some(*since))));
     let record = |(backend, since): (&BackendTarget, Option<Duration>)| {
         let key = (name.to_owned(), backend.clone());
@@ -80,11 +82,10 @@ impl Inventory {
         let results = allocate(&mut self.ipam.clone(), service, &network.spec, &[], now);
         let address = |result: Result<(IpNet, _), _>| result.map(|(net, _)| net.addr());
         let results: Result<_, _> = results.into_iter().map(address).collect();
-        results.map_err(|source| PlanError::address(&lease_owner(&service.name), source))
+        results.map_err(|source| PlanError::from_ipam(&lease_owner(&service.name), source))
     }
 
-    /// Plans the health changes that `is_failing` reports for these services' backends; `None` if
-    /// nothing changes.
+    /// Plans an update of the backends' health in `services`, as `is_failing` reports it; `None` if nothing changes.
     pub fn judge(
         &self,
         services: &BTreeSet<String>,
@@ -98,7 +99,8 @@ impl Inventory {
         })
     }
 
-    /// Plans to mark all backends of these services as failing, and to end the drains of removed ones; `None` if nothing changes.
+    /// Plans marking all backends of the named services as failing, and ending the drains of their removed backends; `None` if nothing
+    /// changes.
     pub fn fail_backends(&self, names: &BTreeSet<String>) -> Option<Plan> {
         self.change_status(names, |service| {
             service.standings.iter_mut().for_each(|status| status.is_failing = true);
@@ -160,7 +162,7 @@ impl Planner<'_> {
             |target: &BackendTarget| drains.get(&(spec.name.clone(), target.clone())).copied();
         let standings = Service::standings(old, spec, drain_start, self.now);
         let removed = Service::removed_backends(old, spec, drains, self.now);
-        let ports = published::ports(spec, &self.next.published);
+        let ports = published::resolved_listeners(spec, &self.next.published_ports);
         let (segment, spec) = (network.id, Arc::clone(spec));
         let service = Arc::new(Service { segment, origin, spec, ports, vips, standings, removed });
         self.next.model.insert_service(Arc::clone(&service));
@@ -180,9 +182,9 @@ pub(crate) fn service_of_owner(owner: &str) -> Option<&str> {
 
 const OWNER_PREFIX: &str = "service ";
 
-/// Whether a service keeps a leased address: an explicit VIP or, if it has none, its first address in each subnet with a
-/// gateway. A kept automatic address is added to `kept`.
-pub(crate) fn keeps_address(
+/// Whether a service keeps a leased address. It keeps its explicit VIPs or, if there are none, the first address in each subnet with a
+/// gateway, which is also added to `kept`.
+pub(crate) fn keeps_vip(
     service: &config::Service,
     network: &config::Network,
     address: IpAddr,

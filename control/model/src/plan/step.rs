@@ -26,7 +26,7 @@ impl Inventory {
         let result = match step {
             Step::Peer { old, new } => planner.step_peer(old.as_ref(), new.as_ref()),
             Step::Service { old, new } => planner.plan_service_step(old.as_ref(), new.as_ref()),
-            // Only a full plan can reassign fallback MAC addresses, which a removal may free.
+            // A removal may free a default MAC address, and only a full plan can return it to the endpoint that had to use a fallback.
             _ if self.has_fallback_mac => None,
             _ if self.affects_selected_backends(step) => None,
             Step::Remote { old, new } => planner.plan_remote_step(old.as_ref(), new.as_ref()),
@@ -55,8 +55,8 @@ impl Inventory {
 }
 
 impl Plan {
-    /// Appends a plan that starts where this one ends. Both must change only remote endpoints, which have nothing to
-    /// store. The changes of each peer are merged into at most one.
+    /// Merges `later`, a plan computed from this plan's result, into this one. Both must change only remote endpoints, so that there is
+    /// nothing to store. Several changes of one peer are merged into at most one.
     pub fn join(&mut self, later: Self) {
         self.next = later.next;
         for mut change in later.changes {
@@ -77,8 +77,8 @@ impl Plan {
 
 /// The incremental planning methods. Each returns `None` if a full plan is needed instead.
 impl Planner<'_> {
-    /// Plans a peer's change. The underlay's IP version follows the peers', so the first peer, the
-    /// last peer and one of another IP version need a full plan.
+    /// Plans the addition, change or removal of a peer. The peers determine the underlay's IP version, so a full plan is needed for the
+    /// only peer and for a peer of another IP version.
     fn step_peer(&mut self, old: Option<&config::Peer>, new: Option<&config::Peer>) -> Option<()> {
         let model = self.old;
         let underlay = model.underlay.as_ref()?;
@@ -112,7 +112,7 @@ impl Planner<'_> {
         let next = &mut self.next;
         let id = next.ids.allocate_port().ok()?;
         let generation = next.ids.generation(id);
-        let (origin, segments) = (Origin::Api, next.segments_of(id));
+        let (origin, segments) = (Origin::Api, next.peer_segments(id));
         let peer = Arc::new(Peer { id, generation, origin, spec: spec.clone(), segments });
         next.model.peers.insert(spec.name.clone(), Arc::clone(&peer));
         self.plan.changes.push(Change::PeerAdded(peer));
@@ -127,7 +127,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Plans the removal of a peer. One that has remotes needs a full plan.
+    /// Plans the removal of a peer; `None` if it still has remote endpoints, which needs a full plan.
     fn remove_peer(&mut self, spec: &config::Peer) -> Option<()> {
         let peer = self.next.model.peers.remove(&spec.name)?;
         if !peer.segments.is_empty() {
@@ -144,8 +144,8 @@ impl Planner<'_> {
         old: Option<&Arc<config::Remote>>,
         new: Option<&Arc<config::Remote>>,
     ) -> Option<()> {
-        let removed = require_found(old.map(|spec| self.remove_remote(spec)))?;
-        let added = require_found(new.map(|spec| self.add_remote(spec)))?;
+        let removed = transpose_lookup(old.map(|spec| self.remove_remote(spec)))?;
+        let added = transpose_lookup(new.map(|spec| self.add_remote(spec)))?;
         self.update_remote_counts(removed.as_ref(), added.as_ref());
         self.plan.changes.extend(remote_changes(removed, added));
         Some(())
@@ -194,7 +194,7 @@ impl Planner<'_> {
         let peer_names = removed.into_iter().chain(added).map(|remote| &remote.spec.peer);
         for name in BTreeSet::from_iter(peer_names) {
             let Some(peer) = self.old.peers.get(name).cloned() else { continue };
-            let segments = self.next.segments_of(peer.id);
+            let segments = self.next.peer_segments(peer.id);
             let new_peer = Peer { segments, ..(*peer).clone() };
             self.change_peer(peer, new_peer);
         }
@@ -205,7 +205,7 @@ impl Planner<'_> {
         let network = self.old.networks.get(&spec.network).filter(|n| n.id != SegmentId::NONE)?;
         self.claim_addresses(spec);
         self.allocate_addresses(spec);
-        let addresses = self.take_addresses(spec);
+        let addresses = self.take_leased_ips(spec);
         let ips = || addresses.iter().map(|net| net.addr());
         let mac = spec.mac.unwrap_or_else(|| config::default_mac(&network.spec, ips, &spec.name));
         let (next, key) = (&mut self.next, (network.id, mac));
@@ -224,8 +224,7 @@ impl Planner<'_> {
         Some(())
     }
 
-    /// Handles new aliases, and a container engine moving the endpoint's device. Any other change
-    /// needs a full plan.
+    /// Plans a change of an endpoint's aliases, or a container engine's move of its device. Any other change needs a full plan.
     fn change_endpoint(&mut self, old: &config::Port, new: &config::Port) -> Option<()> {
         let (device, aliases) = (old.device.clone(), old.aliases.clone());
         let normalized_spec = config::Port { device, aliases, ..new.clone() };
@@ -246,7 +245,7 @@ impl Planner<'_> {
     fn remove_endpoint(&mut self, spec: &config::Port) -> Option<()> {
         let endpoint = self.next.model.remove_endpoint(&spec.name)?;
         for address in &endpoint.addresses {
-            self.release(&spec.network, address.addr(), &spec.name);
+            self.release_lease(&spec.network, address.addr(), &spec.name);
         }
         self.retire_port(endpoint.id);
         self.plan.changes.push(Change::EndpointRemoved(endpoint));
@@ -262,7 +261,7 @@ impl Planner<'_> {
         new: Option<&Arc<config::Service>>,
     ) -> Option<()> {
         let old_service =
-            require_found(old.map(|spec| self.next.model.remove_service(&spec.name)))?;
+            transpose_lookup(old.map(|spec| self.next.model.remove_service(&spec.name)))?;
         for spec in old_service.iter().map(|old_service| &old_service.spec).chain(new) {
             let network = self.old.networks.get(&spec.network)?;
             let other_services =
@@ -275,7 +274,7 @@ impl Planner<'_> {
         }
         old_service.iter().for_each(|old_service| self.release_vips(old_service, new));
         let new_service =
-            require_found(new.map(|spec| self.add_service(spec, old_service.as_ref())))?;
+            transpose_lookup(new.map(|spec| self.add_service(spec, old_service.as_ref())))?;
         if let Some(spec) = new.or(old) {
             let drains = &mut self.next.drains;
             self.plan.drains = service::update_drains(drains, &spec.name, new_service.as_deref());
@@ -300,7 +299,7 @@ impl Planner<'_> {
         self.plan_service(Origin::of_service(spec), spec, old)
     }
 
-    /// Marks an address as used by another host. It is an error if it is leased locally.
+    /// Marks an address as used by another host, and records an error if it is leased on this host.
     fn mark_remote(&mut self, network: &str, address: IpAddr, remote_name: impl Fn() -> String) {
         let lease = self.next.ipam.lease(network, address);
         if let Some(Lease { owner, rests_until: None }) = lease.cloned() {
@@ -319,9 +318,9 @@ impl Planner<'_> {
             if service.spec.host.is_some() {
                 self.next.ipam.move_elsewhere(name, vip, false);
             } else if !next
-                .is_some_and(|(spec, n)| service::keeps_address(spec, &n.spec, vip, kept_vips))
+                .is_some_and(|(spec, n)| service::keeps_vip(spec, &n.spec, vip, kept_vips))
             {
-                self.release(name, vip, &owner);
+                self.release_lease(name, vip, &owner);
             }
         }
     }
@@ -333,11 +332,11 @@ impl Planner<'_> {
 }
 
 /// Adapts an optional lookup for `?`: gives `Some(None)` if there was nothing to look up, and `None` if the lookup found nothing.
-fn require_found<T>(found: Option<Option<T>>) -> Option<Option<T>> {
+fn transpose_lookup<T>(found: Option<Option<T>>) -> Option<Option<T>> {
     found.map_or(Some(None), |found| found.map(Some))
 }
 
-/// The changes of a replaced remote: one change if it keeps its segment and MAC address.
+/// The changes that replace one remote endpoint with another: a single `RemoteChanged` if segment and MAC address stay the same.
 fn remote_changes(removed: Option<Arc<Remote>>, added: Option<Arc<Remote>>) -> Vec<Change> {
     match (removed, added) {
         (Some(old), Some(new)) if old == new => Vec::new(),

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 /// The size of the reserve: enough for the recovery after a failed write and for one transaction.
 const RESERVE_BYTES: u64 = 1 << 20;
 
-/// A file of zeroes beside the state file. Errors are ignored, because only removals on a full disk
-/// need it.
+/// A file of zeroes that reserves disk space next to the state file. I/O errors are ignored, because the space is needed only on a full
+/// disk.
 #[derive(Debug, Default)]
 pub(super) struct ReservedSpace {
-    /// `None` if the state is not in a file.
+    /// The reserve file; `None` for a store on a custom backend, as in tests.
     path: Option<PathBuf>,
     is_allocated: bool,
 }

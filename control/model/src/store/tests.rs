@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::*;
 
-/// The environment variable that makes the test run as the writing child process. Its value is the state directory.
+/// The environment variable that makes the test binary act as the writer child process. Its value is the state directory.
 const WRITER_DIRECTORY: &str = "HEDDLE_TEST_STORE_WRITER";
 
 /// An empty store in a directory that is removed on drop.
@@ -83,7 +83,7 @@ fn published_ports_survive_reopening() {
 }
 
 #[test]
-fn vnis_survive_reopening_and_invalid_ones_are_corruption() {
+fn vnis_survive_reopening_and_an_invalid_vni_is_reported_as_corruption() {
     let (directory, mut store) = new_store();
     assert_eq!(store.load().unwrap().vnis, []);
     let set_vni = |network: &str, vni: Option<u32>| {
@@ -105,7 +105,7 @@ fn second_open_fails_while_the_file_is_in_use() {
 }
 
 #[test]
-fn newer_format_is_rejected() {
+fn state_file_of_a_newer_format_is_rejected() {
     let (directory, store) = new_store();
     store.transaction(|write| Ok(write.open_table(META)?.insert("format", 7).map(drop)?)).unwrap();
     drop(store);
@@ -127,7 +127,7 @@ fn non_database_file_is_reported_as_corrupt() {
 
 /// A flipped bit is either detected, or in an unused part of the file.
 #[test]
-fn flipped_bits_never_cause_a_partial_load() {
+fn bit_flips_in_the_state_file_never_cause_a_partial_load() {
     let (directory, mut store) = new_store();
     let leases: Vec<Record> =
         (2..69).map(|host| lease("lan", &format!("10.0.9.{host}"), "owner", None)).collect();
@@ -139,9 +139,9 @@ fn flipped_bits_never_cause_a_partial_load() {
         (0..original.len()).filter(|&offset| original[offset] != 0).collect();
     let mut rejection_count = 0;
     for &offset in nonzero_offsets.iter().step_by(nonzero_offsets.len().div_ceil(67)) {
-        let mut damaged = original.clone();
-        damaged[offset] ^= 0x40;
-        fs::write(&path, &damaged).unwrap();
+        let mut damaged_file = original.clone();
+        damaged_file[offset] ^= 0x40;
+        fs::write(&path, &damaged_file).unwrap();
         match Store::open(directory.path()).and_then(|store| store.load()) {
             Ok(state) => assert_eq!(state.leases.len(), leases.len(), "byte {offset}"),
             Err(error) => {
@@ -176,7 +176,7 @@ fn a_killed_writer_loses_nothing_acknowledged() {
     assert!(acknowledged.len() >= 7 + 14 + 21 + 28 + 35);
 }
 
-/// Runs a writer, kills it after `count` acknowledgements, and returns all that it sent.
+/// Starts a writer process, kills it after `count` acknowledged writes, and returns the numbers of all writes that it acknowledged.
 fn kill_after(directory: &Path, count: usize) -> Vec<u64> {
     let name = "store::tests::a_killed_writer_loses_nothing_acknowledged";
     let mut child = Command::new(std::env::current_exe().unwrap())
@@ -198,7 +198,7 @@ fn kill_after(directory: &Path, count: usize) -> Vec<u64> {
 fn write_until_killed(directory: &Path) {
     let mut store = Store::open(directory).unwrap();
     let start = u64::try_from(store.load().unwrap().leases.len()).unwrap();
-    // Bounded, in case the parent fails to kill this process.
+    // The loop is bounded, so that this process ends even if the parent fails to kill it.
     for number in start..start + 100_000 {
         let owner = number.to_string();
         let address = std::net::Ipv6Addr::from_bits((0xfd << 120) | u128::from(number));
@@ -213,7 +213,7 @@ fn write_until_killed(directory: &Path) {
 }
 
 #[test]
-fn older_redb_format_is_not_reported_as_damage() {
+fn older_redb_file_format_is_not_reported_as_corruption() {
     let error = open_error(Path::new("state.redb"), DatabaseError::UpgradeRequired(2)).to_string();
     assert!(
         error.contains("format 2") && error.contains("keep the file") && !error.contains("damaged"),

@@ -16,9 +16,9 @@ pub(super) struct StaticAddresses {
 }
 
 impl StaticAddresses {
-    /// Collects the requested addresses. For each IP version and for the MAC address, `runtimeConfig` overrides `args.cni`, which overrides
-    /// `variable`, the text of `CNI_ARGS`.
-    pub(super) fn of(config: &Config, variable: &str, subnets: &[IpNet]) -> Self {
+    /// Collects the static addresses that the runtime requests. For each IP version and for the MAC address, the order of precedence is
+    /// `runtimeConfig`, `args.cni`, and the environment variable `CNI_ARGS`.
+    pub(super) fn of(config: &Config, cni_args: &str, subnets: &[IpNet]) -> Self {
         let runtime = &config.runtime_config;
         let capabilities =
             Self { ips: runtime.ips.clone().unwrap_or_default(), mac: runtime.mac.clone() };
@@ -26,12 +26,14 @@ impl StaticAddresses {
         let args = args.map(Option::<Self>::deserialize).transpose();
         let args = args.inspect_err(|error| tracing::warn!(%error, "ignoring args.cni"));
         let args = args.unwrap_or_default().flatten().unwrap_or_default();
-        capabilities.or(args.only_usable(subnets)).or(Self::parse(variable).only_usable(subnets))
+        capabilities
+            .with_fallback(args.retain_usable(subnets))
+            .with_fallback(Self::parse_cni_args(cni_args).retain_usable(subnets))
     }
 
-    /// Drops the addresses that a network with these subnets cannot have, with a warning. Unlike
-    /// capabilities, arguments are optional, and may be meant for another network of the container.
-    fn only_usable(mut self, subnets: &[IpNet]) -> Self {
+    /// Discards, with a warning, IP addresses outside `subnets` and MAC addresses that are not unicast. They are not errors, because CNI
+    /// arguments are optional and may be meant for another network of the container.
+    fn retain_usable(mut self, subnets: &[IpNet]) -> Self {
         let is_in_network = |text: &str| {
             let address =
                 text.parse::<IpAddr>().or_else(|_| text.parse().map(|net: IpNet| net.addr()));
@@ -50,18 +52,18 @@ impl StaticAddresses {
         self
     }
 
-    /// Parses `CNI_ARGS`. Other keys in it are for other plug-ins of the chain.
-    fn parse(variable: &str) -> Self {
-        let values = |key| {
-            let pairs = variable.split(';').filter_map(|pair| pair.split_once('='));
+    /// Reads the keys `IP` and `MAC` from the text of `CNI_ARGS`. Other keys are meant for other plug-ins.
+    fn parse_cni_args(cni_args: &str) -> Self {
+        let values_of = |key| {
+            let pairs = cni_args.split(';').filter_map(|pair| pair.split_once('='));
             let matching_pairs = pairs.filter(move |(name, _)| *name == key);
             let values = matching_pairs.flat_map(|(_, list)| list.split(','));
             values.filter(|value| !value.is_empty()).map(str::to_owned)
         };
-        Self { ips: values("IP").collect(), mac: values("MAC").next() }
+        Self { ips: values_of("IP").collect(), mac: values_of("MAC").next() }
     }
 
-    fn or(mut self, mut other: Self) -> Self {
+    fn with_fallback(mut self, mut other: Self) -> Self {
         let is_v6 = |address: &String| address.contains(':');
         other.ips.retain(|address| self.ips.iter().all(|chosen| is_v6(chosen) != is_v6(address)));
         self.ips.append(&mut other.ips);

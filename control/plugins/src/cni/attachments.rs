@@ -19,11 +19,11 @@ pub(super) struct Attachments {
     client: Client,
 }
 
-/// The number of characters of a container ID that appear in an endpoint's name. Some IDs start with the name of a group.
+/// How many characters of the container ID an endpoint's name includes. It is long because some IDs start with a shared group name.
 const ID_PREFIX_LEN: usize = 20;
 
 /// The endpoint name for a container's device: a readable prefix and a unique hash.
-pub(super) fn name(prefix: &str, container: &str, device: &str) -> String {
+pub(super) fn endpoint_name(prefix: &str, container: &str, device: &str) -> String {
     let digest = digest(&SHA256, format!("{container}/{device}").as_bytes());
     let hash: String = digest.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
     let is_allowed = |letter: &char| letter.is_ascii_alphanumeric() || "_.-".contains(*letter);
@@ -43,7 +43,7 @@ impl Attachments {
         Ok(Self { client: Client::new(api)? })
     }
 
-    /// Returns the network `name`, created from `keys` if it does not exist. It must match `required`.
+    /// Returns the network `name`, and creates it from `keys` if it does not exist. Fails if its settings differ from `required`.
     pub(super) fn network(&self, name: &str, keys: &Keys, required: &Keys) -> Result<Network> {
         let existing = self.call(async |api| {
             if let Some(network) = api.network(name).await? {
@@ -58,7 +58,8 @@ impl Attachments {
             }
         });
         let existing = existing.map_err(|error| error.with_code(Code::InvalidConfig))?;
-        network::check(&existing, required).map_err(|error| Code::InvalidConfig.error(error))?;
+        network::check_matches(&existing, required)
+            .map_err(|error| Code::InvalidConfig.error(error))?;
         Ok(existing)
     }
 
@@ -71,13 +72,13 @@ impl Attachments {
 
     /// Creates an endpoint, and fails unless the switch could open its device. On failure, the endpoint is removed again.
     pub(super) fn attach(&self, spec: &EndpointSpec<'_>) -> Result<Endpoint> {
-        // Services outlive an endpoint that an administrator has removed.
+        // First remove old published ports: their services remain if an administrator has deleted the endpoint.
         self.call(async |api| publish::remove(api, spec.name).await)?;
-        let result = self.call(async |api| match api.open_endpoint(spec).await {
+        let result = self.call(async |api| match api.create_and_open_endpoint(spec).await {
             // A stale endpoint may have this name, for example from before a reboot.
             Err(client::Error::Rejected { status, .. }) if status.is_client_error() => {
-                remove(api, spec.name).await?;
-                api.open_endpoint(spec).await
+                remove_endpoint(api, spec.name).await?;
+                api.create_and_open_endpoint(spec).await
             }
             result => result,
         });
@@ -99,7 +100,7 @@ impl Attachments {
 
     /// Removes an endpoint and its services, if they exist.
     pub(super) fn detach(&self, name: &str) -> Result<()> {
-        self.call(async |api| remove(api, name).await)
+        self.call(async |api| remove_endpoint(api, name).await)
     }
 
     /// Removes the endpoints with this name prefix whose namespaces are gone: runtimes send no teardown for containers lost in a reboot.
@@ -123,7 +124,7 @@ impl Attachments {
     }
 }
 
-async fn remove(api: &AsyncClient, endpoint: &str) -> Result<(), client::Error> {
+async fn remove_endpoint(api: &AsyncClient, endpoint: &str) -> Result<(), client::Error> {
     publish::remove(api, endpoint).await?;
     api.delete_endpoint(endpoint).await
 }
@@ -138,12 +139,12 @@ pub(super) fn set_subnets(network: &mut Keys, ips: &[Ip]) {
     network::set_gateways(network, &ips.iter().filter_map(|ip| ip.gateway).collect::<Vec<_>>());
 }
 
-/// A runtime's port mapping: protocol, host address, (first host port, first container port) and number of ports.
-pub(super) type Mapping<'m> = (&'m str, &'m str, (u16, u16), u16);
+/// A port mapping from the container runtime: (protocol, host address, (first host port, first container port), number of ports).
+pub(super) type RuntimeMapping<'m> = (&'m str, &'m str, (u16, u16), u16);
 
-/// The ports and ranges to publish for a runtime's mappings.
+/// Merges the container runtime's port mappings into the port ranges to publish.
 pub(super) fn ports_to_publish<'m>(
-    runtime_mappings: impl Iterator<Item = Mapping<'m>>,
+    runtime_mappings: impl Iterator<Item = RuntimeMapping<'m>>,
 ) -> Result<Vec<HostPort>> {
     let syntax_error =
         |message: PortSyntaxError| Code::UnsupportedField.error(format!("port mapping: {message}"));
@@ -187,10 +188,10 @@ mod tests {
     #[test]
     fn endpoint_names_are_short_and_unique() {
         let id = "c0ffee0123456789".repeat(4);
-        let name_of = |device| name("cni", &id, device);
+        let name_of = |device| endpoint_name("cni", &id, device);
         assert!(name_of("eth0").starts_with("cni-c0ffee0123456789c0ff-"));
         assert_eq!(name_of("eth0").len(), 41);
         assert_ne!(name_of("eth0"), name_of("eth1"));
-        assert_ne!(name_of("eth0"), name("cni", &format!("{id}0"), "eth0"));
+        assert_ne!(name_of("eth0"), endpoint_name("cni", &format!("{id}0"), "eth0"));
     }
 }

@@ -11,72 +11,74 @@ use super::dhcp;
 use super::error::{CniError, Code, Result};
 use super::ipam::{self, IpamResult, Route};
 use super::request::{Bandwidth, NAME_PREFIX, Request, VALID_ATTACHMENTS};
-use super::result::{ContainerSettings, Interface, IpConfig, entries};
+use super::result::{ContainerSettings, Interface, IpConfig, parse_entries};
 use super::sandbox::Sandbox;
 use crate::network::security_keys;
 
 /// ADD: attaches a container to a network.
 pub(super) fn add(request: &Request) -> Result<Value> {
-    request.reject_unknown()?;
-    let sandbox = sandbox(request)?;
+    request.reject_unknown_keys()?;
+    let sandbox = sandbox_of(request)?;
     if sandbox.addresses()?.is_some() {
         let message =
             format!("CNI_IFNAME is `{}`, which already exists in the container", sandbox.device);
         return Err(Code::InvalidEnvironment.error(message));
     }
     let client = Attachments::connect(&request.api)?;
-    let allocation = if request.uses_dhcp() { IpamResult::default() } else { ipam::add(request)? };
+    let allocation =
+        if request.uses_dhcp() { IpamResult::default() } else { ipam::allocate(request)? };
     attach(request, &client, &sandbox, allocation).inspect_err(|_| {
         _ = ipam::run_plugin(request, "DEL");
         _ = request.endpoint_name().and_then(|name| client.detach(&name));
     })
 }
 
-/// DEL: removes whatever remains of an attachment.
+/// CNI DEL: removes the container's endpoint, if it still exists, and releases its addresses.
 pub(super) fn delete(request: &Request) -> Result<()> {
     let (client, name) = (Attachments::connect(&request.api)?, request.endpoint_name()?);
-    let release = || ipam::run_plugin(request, "DEL").map(drop);
+    let release_ips = || ipam::run_plugin(request, "DEL").map(drop);
     if request.uses_dhcp() {
         // The DHCP release is sent through the container's device, so it must precede the device's removal.
-        return release().and(client.detach(&name));
+        return release_ips().and(client.detach(&name));
     }
-    client.detach(&name).and_then(|()| release())
+    client.detach(&name).and_then(|()| release_ips())
 }
 
 /// CHECK: verifies that the container still has what [`add`] configured.
 pub(super) fn check(request: &Request) -> Result<()> {
-    let sandbox = sandbox(request)?;
-    let result = request.config.prev_result.as_ref();
-    let result = result.ok_or_else(|| Code::InvalidConfig.error("prevResult is missing"))?;
+    let sandbox = sandbox_of(request)?;
+    let prev_result = request.config.prev_result.as_ref();
+    let prev_result =
+        prev_result.ok_or_else(|| Code::InvalidConfig.error("prevResult is missing"))?;
     Attachments::connect(&request.api)?.check_endpoint(&request.endpoint_name()?)?;
     let device = &sandbox.device;
-    let no_device = || Code::Heddle.error(format!("the container has no device `{device}`"));
-    let addresses = sandbox.addresses()?.ok_or_else(no_device)?;
+    let no_device_error = || Code::Heddle.error(format!("the container has no device `{device}`"));
+    let addresses = sandbox.addresses()?.ok_or_else(no_device_error)?;
     if let Some(lost) =
-        expected_addresses(&sandbox, result).find(|address| !addresses.contains(address))
+        expected_addresses(&sandbox, prev_result).find(|address| !addresses.contains(address))
     {
         return Err(Code::Heddle.error(format!("`{device}` has lost {lost}")));
     }
     // Only destinations are compared: other plug-ins may have changed the next hops.
     let routes = sandbox.with_device(|netlink, _| netlink.destinations())?.unwrap_or_default();
     let has_route = |dst: &IpNet| routes.contains(&(dst.network(), dst.prefix_len()));
-    if let Some(lost) = route_destinations(result).find(|dst| !has_route(dst)) {
+    if let Some(lost) = route_destinations(prev_result).find(|dst| !has_route(dst)) {
         let message = format!("the container has lost its route to {lost}");
         return Err(Code::Heddle.error(message));
     }
     ipam::run_plugin(request, "CHECK").map(drop)
 }
 
-/// GC: removes the endpoints that are not valid attachments, and continues after errors.
+/// CNI GC: removes the endpoints that the runtime does not list as valid attachments. An error does not stop the other removals.
 pub(super) fn garbage_collect(request: &Request) -> Result<()> {
     let client = Attachments::connect(&request.api)?;
     let network = client.call(async |api| api.network(&request.config.name).await)?;
-    let mut names = network.unwrap_or_default().endpoints;
-    names.retain(|name| name.starts_with(&format!("{NAME_PREFIX}-")));
+    let mut stale_names = network.unwrap_or_default().endpoints;
+    stale_names.retain(|name| name.starts_with(&format!("{NAME_PREFIX}-")));
     match request.valid_endpoints()? {
-        Some(valid) => names.retain(|name| !valid.contains(name)),
+        Some(valid) => stale_names.retain(|name| !valid.contains(name)),
         // `cnitool gc` sends no list of valid attachments, because it has already deleted all attachments that it knows.
-        None if names.is_empty() => {}
+        None if stale_names.is_empty() => {}
         None => {
             let message = format!(
                 "{VALID_ATTACHMENTS} is missing, but network `{}` has containers",
@@ -85,7 +87,7 @@ pub(super) fn garbage_collect(request: &Request) -> Result<()> {
             return Err(Code::InvalidConfig.error(message));
         }
     }
-    let results = names.iter().map(|name| client.detach(name));
+    let results = stale_names.iter().map(|name| client.detach(name));
     let results = results.chain([ipam::run_plugin(request, "GC").map(drop)]);
     let errors: Vec<_> = results.filter_map(Result::err).collect();
     if errors.is_empty() {
@@ -101,19 +103,19 @@ pub(super) fn status(request: &Request) -> Result<()> {
     ipam::run_plugin(request, "STATUS").map(drop)
 }
 
-fn sandbox(request: &Request) -> Result<Sandbox> {
+fn sandbox_of(request: &Request) -> Result<Sandbox> {
     Ok(Sandbox::new(request.env_var("CNI_NETNS")?, request.env_var("CNI_IFNAME")?))
 }
 
 /// The addresses that a CNI result lists for the container's device.
 fn expected_addresses(sandbox: &Sandbox, result: &Keys) -> impl Iterator<Item = IpNet> {
-    let interfaces = entries::<Interface>(result, "interfaces");
+    let interfaces = parse_entries::<Interface>(result, "interfaces");
     let is_on_device = move |ip: &IpConfig| {
         let interface = interfaces.get(ip.interface).and_then(Option::as_ref);
         interface
             .is_some_and(|entry| entry.name == sandbox.device && entry.sandbox == sandbox.netns)
     };
-    entries(result, "ips").into_iter().flatten().filter(is_on_device).map(|ip| ip.address)
+    parse_entries(result, "ips").into_iter().flatten().filter(is_on_device).map(|ip| ip.address)
 }
 
 fn attach(
@@ -122,8 +124,8 @@ fn attach(
     sandbox: &Sandbox,
     allocation: IpamResult,
 ) -> Result<Value> {
-    let options = &request.config.runtime_config;
-    let mappings = options.port_mappings.iter().flatten();
+    let capabilities = &request.config.runtime_config;
+    let mappings = capabilities.port_mappings.iter().flatten();
     let ports =
         attachments::ports_to_publish(mappings.map(|port| {
             (&*port.protocol, &*port.host_ip, (port.host_port, port.container_port), 1)
@@ -131,14 +133,14 @@ fn attach(
     let (keys, required) =
         (network_keys(request, &allocation), security_keys(request.network_keys()));
     let network = client.network(&request.config.name, &keys, &required)?;
-    let arguments = request.env_var("CNI_ARGS").unwrap_or_default();
-    let static_addresses = StaticAddresses::of(&request.config, &arguments, &network.subnets);
+    let cni_args = request.env_var("CNI_ARGS").unwrap_or_default();
+    let static_addresses = StaticAddresses::of(&request.config, &cni_args, &network.subnets);
     let addresses: Vec<String> = match request.ipam_plugin() {
         Some(_) => allocation.ips.iter().map(|ip| ip.address.to_string()).collect(),
         None => static_addresses.ips,
     };
-    let argument = |key| arguments.split(';').find_map(|pair| pair.strip_prefix(key));
-    let pod = argument("K8S_POD_NAMESPACE=").zip(argument("K8S_POD_NAME="));
+    let cni_arg = |key| cni_args.split(';').find_map(|pair| pair.strip_prefix(key));
+    let pod = cni_arg("K8S_POD_NAMESPACE=").zip(cni_arg("K8S_POD_NAME="));
     let pod = pod.and_then(|(namespace, name)| pod_alias(namespace, name));
     let name = request.endpoint_name()?;
     let spec = EndpointSpec {
@@ -150,9 +152,9 @@ fn attach(
         address: Some(addresses),
         mac: static_addresses.mac.as_deref(),
         aliases: Some(
-            pod.iter().chain(options.aliases.iter().flatten()).map(String::as_str).collect(),
+            pod.iter().chain(capabilities.aliases.iter().flatten()).map(String::as_str).collect(),
         ),
-        limits: options.bandwidth.as_ref().map(Bandwidth::limits).unwrap_or_default(),
+        limits: capabilities.bandwidth.as_ref().map(Bandwidth::limits).unwrap_or_default(),
         reuse: true,
         ..EndpointSpec::default()
     };
@@ -167,12 +169,14 @@ fn attach(
     let extra_routes = settings.routes.iter().filter(|route| route.dst.prefix_len() > 0);
     let mtu = sandbox.add_routes(&extra_routes.copied().collect::<Vec<_>>())?;
     let (name, netns) = (sandbox.device.clone(), sandbox.netns.clone());
-    Ok(settings
-        .result(request, Interface { name, sandbox: netns, mac: None, mtu: mtu.map(u64::from) }))
+    Ok(settings.into_result(
+        request,
+        Interface { name, sandbox: netns, mac: None, mtu: mtu.map(u64::from) },
+    ))
 }
 
 fn route_destinations(result: &Keys) -> impl Iterator<Item = IpNet> {
-    entries::<Route>(result, "routes").into_iter().flatten().map(|route| route.dst)
+    parse_entries::<Route>(result, "routes").into_iter().flatten().map(|route| route.dst)
 }
 
 /// The settings for creating the network. Subnets and gateways default to those of the IPAM result.

@@ -21,7 +21,7 @@ pub(super) fn attach(
     let mac = spec.mac.or(Some(&derived_mac));
     let spec = EndpointSpec { mac, allocate: Some(false), ..spec };
     client.attach(&spec)?;
-    let lease = ipam::add(request)?;
+    let lease = ipam::allocate(request)?;
     let patch = lease_patch(&network, &lease.ips);
     let addresses: Vec<_> = lease.ips.iter().map(|ip| ip.address).collect();
     client.call(async |api| {
@@ -32,7 +32,7 @@ pub(super) fn attach(
     })
 }
 
-/// A patch that adds the subnets and the router of a DHCP lease to a network, if the network lacks them.
+/// Builds the network update that adds a DHCP lease's subnets and router, if the network does not have them yet.
 fn lease_patch(network: &Network, leased: &[Ip]) -> Keys {
     let mut patch = Keys::new();
     let subnets = leased.iter().map(|ip| ip.address.trunc());

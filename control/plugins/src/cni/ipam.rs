@@ -32,7 +32,7 @@ pub(super) struct Ip {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Route {
     pub(super) dst: IpNet,
-    /// The next hop; by default the gateway.
+    /// The route's next hop; `None` means the network's default gateway.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) gw: Option<IpAddr>,
 }
@@ -45,7 +45,7 @@ struct Failure {
 }
 
 /// Runs the IPAM plug-in's ADD to allocate addresses. If that fails, runs its DEL to release any partial allocation.
-pub(super) fn add(request: &Request) -> Result<IpamResult> {
+pub(super) fn allocate(request: &Request) -> Result<IpamResult> {
     let output = run_plugin(request, "ADD").inspect_err(|_| _ = run_plugin(request, "DEL"))?;
     if output.is_null() {
         return Ok(IpamResult::default());

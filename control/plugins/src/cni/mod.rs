@@ -22,7 +22,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use error::{Code, Result};
-use request::{Request, VERSIONS};
+use request::{CNI_VERSIONS, Request};
 
 /// The environment variable that names the operation.
 pub const COMMAND: &str = "CNI_COMMAND";
@@ -37,12 +37,12 @@ pub type Reply = Result<Value, Value>;
 /// Runs the CNI command in the environment against the daemon at `api`, unless the configuration
 /// names another socket.
 pub fn run(api: &Path) -> Reply {
-    let text = input();
+    let text = read_stdin();
     let version = reply_version(text.as_deref().unwrap_or_default());
     text.and_then(|text| dispatch(api, &text)).map_err(|error| error.to_json(&version))
 }
 
-fn input() -> Result<String> {
+fn read_stdin() -> Result<String> {
     let io_error = |message: String| Code::Io.error(format!("standard input: {message}"));
     let mut text = String::new();
     let result = std::io::stdin().take(MAX_INPUT_BYTES + 1).read_to_string(&mut text);
@@ -57,13 +57,13 @@ fn input() -> Result<String> {
 pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let request = Request::read(Path::new("/"), text)?;
     request.valid_endpoints()?;
-    request.reject_unknown()?;
+    request.reject_unknown_keys()?;
     arguments::StaticAddresses::of(&request.config, "", &[]);
     let ipam = ipam::IpamResult::default();
     let network = client::objects::Network::from_keys(commands::network_keys(&request, &ipam));
     let settings =
         result::ContainerSettings::new(&Default::default(), &network.unwrap_or_default(), &ipam);
-    settings.result(&request, result::Interface::default());
+    settings.into_result(&request, result::Interface::default());
     Ok(())
 }
 
@@ -88,7 +88,7 @@ fn dispatch(api: &Path, text: &str) -> Result<Value> {
     let command = env::var(COMMAND).ok().filter(|command| !command.is_empty());
     let command = command.ok_or_else(|| request::missing_variable_error(COMMAND))?;
     if command == "VERSION" {
-        return Ok(json!({ "cniVersion": reply_version(text), "supportedVersions": VERSIONS }));
+        return Ok(json!({ "cniVersion": reply_version(text), "supportedVersions": CNI_VERSIONS }));
     }
     request::check_variables(&command)?;
     execute(&command, &Request::read(api, text)?)
@@ -111,5 +111,5 @@ fn execute(command: &str, request: &Request) -> Result<Value> {
 /// The CNI version of the reply: the `cniVersion` of the configuration `text`, or else the newest supported version.
 fn reply_version(text: &str) -> String {
     let config = serde_json::from_str::<Value>(text).unwrap_or_default();
-    config["cniVersion"].as_str().unwrap_or(VERSIONS[VERSIONS.len() - 1]).to_owned()
+    config["cniVersion"].as_str().unwrap_or(CNI_VERSIONS[CNI_VERSIONS.len() - 1]).to_owned()
 }

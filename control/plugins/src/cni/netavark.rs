@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 
 use super::attachments::{self, Attachments};
 use super::error::{Code, Result};
-use super::input;
 use super::ipam::{Ip, IpamResult};
+use super::read_stdin;
 use super::result::{self, ContainerSettings};
 use super::sandbox::Sandbox;
 use super::static_routes::{self, StaticRoute};
@@ -73,7 +73,7 @@ struct Network {
     subnets: Option<Vec<Subnet>>,
     routes: Option<Vec<StaticRoute>>,
     ipam_options: Option<BTreeMap<String, String>>,
-    /// The user's `-o` options.
+    /// The options of `podman network create -o`.
     options: Option<BTreeMap<String, String>>,
 }
 
@@ -112,9 +112,9 @@ const SEARCH_DOMAIN: &str = "dns.podman";
 /// another socket.
 pub fn run(api: &Path, command: &Netavark) -> super::Reply {
     let result = match command {
-        Netavark::Create => input().and_then(|text| create(api, read(&text)?)),
-        Netavark::Setup { netns } => input().and_then(|text| setup(api, netns, &read(&text)?)),
-        Netavark::Teardown { .. } => input().and_then(|text| teardown(api, &read(&text)?)),
+        Netavark::Create => read_stdin().and_then(|text| create(api, read(&text)?)),
+        Netavark::Setup { netns } => read_stdin().and_then(|text| setup(api, netns, &read(&text)?)),
+        Netavark::Teardown { .. } => read_stdin().and_then(|text| teardown(api, &read(&text)?)),
         Netavark::Info => {
             Ok(json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }))
         }
@@ -157,7 +157,7 @@ fn create(api: &Path, mut network: Value) -> Result<Value> {
     let spec = Network::deserialize(&network).map_err(|error| Code::Decode.error(error))?;
     let (api, requested_keys) = spec.requested_config(api)?;
     let client = Attachments::connect(&api)?;
-    networks::prune_conflicts(&client, &spec.name, &spec.prefixes())?;
+    networks::prune_conflicts(&client, &spec.name, &spec.subnet_prefixes())?;
     let mut keys = with_default_driver(requested_keys.clone());
     let exists = client.call(async |api| api.network(network_name(&keys)).await)?.is_some();
     if !exists && spec.wants_addresses() && is_host_local(&keys) && !keys.contains_key("subnets") {
@@ -268,7 +268,7 @@ impl Container {
 
     fn endpoint_name(&self) -> String {
         let prefix = PODMAN_PREFIX.trim_end_matches('-');
-        attachments::name(prefix, &self.container_id, &self.network_options.interface_name)
+        attachments::endpoint_name(prefix, &self.container_id, &self.network_options.interface_name)
     }
 
     fn host_ports(&self) -> Result<Vec<HostPort>> {
@@ -288,11 +288,11 @@ impl Container {
 }
 
 impl Network {
-    fn prefixes(&self) -> Vec<IpNet> {
+    fn subnet_prefixes(&self) -> Vec<IpNet> {
         self.subnets.iter().flatten().map(|subnet| subnet.subnet).collect()
     }
 
-    /// Whether containers are to get addresses from heddle; false with `--ipam-driver none` or `dhcp`.
+    /// Whether heddle assigns the containers' IP addresses. False with `--ipam-driver none` or `dhcp`.
     fn wants_addresses(&self) -> bool {
         let driver = self.ipam_options.as_ref().and_then(|options| options.get("driver"));
         driver.is_none_or(|driver| ["", "host-local"].contains(&driver.as_str()))
@@ -311,7 +311,7 @@ impl Network {
         Some(keys)
     }
 
-    /// A /64 whose global ID (RFC 4193, 3.2) is a hash of the network's name and random ID.
+    /// Derives a unique local IPv6 /64 whose global ID (RFC 4193, 3.2) is a hash of the network's name and random ID.
     fn unique_local_subnet(&self) -> IpNet {
         let hash = digest(&SHA256, format!("{}/{}", self.name, self.id).as_bytes());
         let mut octets = [0; 16];
@@ -332,18 +332,19 @@ impl Network {
             keys.insert("internal".to_owned(), true.into());
         }
         // Podman passes numbers and booleans as strings.
-        let value = |text: &String| serde_json::from_str(text).unwrap_or_else(|_| json!(text));
+        let parse_value =
+            |text: &String| serde_json::from_str(text).unwrap_or_else(|_| json!(text));
         let options = self.options.iter().flatten();
-        keys.extend(options.map(|(key, text)| (key.clone(), value(text))));
-        let ip = |subnet: &Subnet| Ip { address: subnet.subnet, gateway: subnet.gateway };
-        attachments::set_subnets(&mut keys, &subnets().map(ip).collect::<Vec<_>>());
+        keys.extend(options.map(|(key, text)| (key.clone(), parse_value(text))));
+        let to_ipam_ip = |subnet: &Subnet| Ip { address: subnet.subnet, gateway: subnet.gateway };
+        attachments::set_subnets(&mut keys, &subnets().map(to_ipam_ip).collect::<Vec<_>>());
         let api_option = keys.remove("api");
         let api = api_option.as_ref().and_then(Value::as_str).map_or(api, Path::new).to_owned();
         Ok((api, keys))
     }
 }
 
-/// Whether a network exists only on this host. The subnets of any other network must match those of a LAN or of other hosts.
+/// Whether a network is a bridge without a parent device. Only then can heddle choose its subnets without regard to a LAN or other hosts.
 fn is_host_local(keys: &Keys) -> bool {
     keys["driver"] == "bridge" && !keys.contains_key("parent")
 }

@@ -16,12 +16,12 @@ use super::attachments;
 use super::error::{CniError, Code, Result};
 
 /// The supported CNI versions, the newest last.
-pub(super) const VERSIONS: [&str; 3] = ["0.4.0", "1.0.0", "1.1.0"];
+pub(super) const CNI_VERSIONS: [&str; 3] = ["0.4.0", "1.0.0", "1.1.0"];
 
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) api: PathBuf,
-    /// The configuration text, for the IPAM plug-in.
+    /// The unparsed network configuration, which is passed on to the IPAM plug-in.
     pub(super) config_text: String,
     pub(super) config: Config,
     /// The environment variables that are not empty.
@@ -98,8 +98,8 @@ pub(super) struct Bandwidth {
     egress_burst: u64,
 }
 
-/// The range of burst sizes, in bits, that count as set by the user. Kubernetes specifies only rates, and
-/// containerd and CRI-O fill in bursts of half a gigabyte or more.
+/// Burst sizes in this range, in bits, are honoured. Larger ones are ignored as defaults: Kubernetes specifies only rates, and containerd
+/// and CRI-O fill in bursts of half a gigabyte or more.
 const EXPLICIT_BURST_BITS: Range<u64> = 1..u32::MAX as u64;
 
 impl Bandwidth {
@@ -141,7 +141,7 @@ const IGNORED_KEYS: [&str; 4] = ["type", "args", "capabilities", "ipMasq"];
 /// The keys of the CNI `dns` object that configure heddle's network. All other keys are returned to the runtime.
 pub(super) const NETWORK_DNS_KEYS: [&str; 2] = ["loopback", "upstreams"];
 /// The prefix of keys that runtimes add to the configuration.
-const RUNTIME_PREFIX: &str = "cni.dev/";
+const RUNTIME_KEY_PREFIX: &str = "cni.dev/";
 pub(super) const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
 
 impl Request {
@@ -150,8 +150,8 @@ impl Request {
         let decode_error =
             |error| Code::Decode.error(format!("invalid configuration on standard input: {error}"));
         let config: Config = serde_json::from_str(text).map_err(decode_error)?;
-        if !VERSIONS.contains(&&*config.cni_version) {
-            let (version, supported) = (&config.cni_version, VERSIONS.join(", "));
+        if !CNI_VERSIONS.contains(&&*config.cni_version) {
+            let (version, supported) = (&config.cni_version, CNI_VERSIONS.join(", "));
             let message = format!("unsupported cniVersion `{version}`; supported: {supported}");
             return Err(Code::IncompatibleVersion.error(message));
         }
@@ -167,17 +167,17 @@ impl Request {
         Ok(Self { api, config_text: text.to_owned(), config, env_vars: variables.collect() })
     }
 
-    /// A required environment variable.
+    /// The value of an environment variable; an error if it is not set.
     pub(super) fn env_var(&self, name: &str) -> Result<String> {
         self.env_vars.get(name).cloned().ok_or_else(|| missing_variable_error(name))
     }
 
     pub(super) fn endpoint_name(&self) -> Result<String> {
         let (container, device) = (self.env_var("CNI_CONTAINERID")?, self.env_var("CNI_IFNAME")?);
-        Ok(attachments::name(NAME_PREFIX, &container, &device))
+        Ok(attachments::endpoint_name(NAME_PREFIX, &container, &device))
     }
 
-    pub(super) fn reject_unknown(&self) -> Result<()> {
+    pub(super) fn reject_unknown_keys(&self) -> Result<()> {
         let network = self.network_keys();
         if let Some((key, value)) = network.iter().find(|(key, _)| !NETWORK.has(key)) {
             let suggestion = NETWORK.nearest(key).map(|known| format!("; did you mean `{known}`?"));
@@ -187,8 +187,8 @@ impl Request {
         }
         // `ipRanges` is accepted if there is an IPAM plug-in to handle it.
         let is_delegated = |key: &str| key == "ipRanges" && self.ipam_plugin().is_some();
-        let mut unknown = self.config.runtime_config.others.iter();
-        let unknown_arg = unknown.find(|(key, value)| !value.is_null() && !is_delegated(key));
+        let mut other_args = self.config.runtime_config.others.iter();
+        let unknown_arg = other_args.find(|(key, value)| !value.is_null() && !is_delegated(key));
         let Some((key, value)) = unknown_arg else { return Ok(()) };
         let capabilities = "portMappings, ips, mac, aliases, dns and bandwidth";
         let message =
@@ -212,16 +212,18 @@ impl Request {
             |error| Code::InvalidConfig.error(format!("{VALID_ATTACHMENTS}: {error}"));
         let list: Option<Vec<Attachment>> =
             serde_json::from_value(list.clone()).map_err(config_error)?;
-        let name =
-            |entry: Attachment| attachments::name(NAME_PREFIX, &entry.container, &entry.device);
-        Ok(Some(list.into_iter().flatten().map(name).collect()))
+        let name_of = |entry: Attachment| {
+            attachments::endpoint_name(NAME_PREFIX, &entry.container, &entry.device)
+        };
+        Ok(Some(list.into_iter().flatten().map(name_of).collect()))
     }
 
-    /// The network's keys, as a request body for the API.
+    /// The settings of heddle's network, as the body of an API request that creates it.
     pub(super) fn network_keys(&self) -> Map<String, Value> {
         let mut network = self.config.others.clone();
-        network
-            .retain(|key, _| !IGNORED_KEYS.contains(&&**key) && !key.starts_with(RUNTIME_PREFIX));
+        network.retain(|key, _| {
+            !IGNORED_KEYS.contains(&&**key) && !key.starts_with(RUNTIME_KEY_PREFIX)
+        });
         network.insert("name".to_owned(), self.config.name.clone().into());
         network.entry("driver").or_insert_with(|| "bridge".into());
         let mut dns = self.config.dns.clone();
@@ -273,7 +275,7 @@ mod tests {
 
     use super::*;
 
-    fn read(overrides: Value) -> Result<Request> {
+    fn test_request(overrides: Value) -> Result<Request> {
         let mut config = json!({
             "cniVersion": "1.1.0",
             "name": "pods",
@@ -289,22 +291,23 @@ mod tests {
     }
 
     #[test]
-    fn non_cni_keys_configure_the_network() {
-        let request = read(json!({ "api": "/other.sock", "driver": "overlay" })).unwrap();
+    fn config_keys_unknown_to_cni_become_heddle_network_settings() {
+        let request = test_request(json!({ "api": "/other.sock", "driver": "overlay" })).unwrap();
         assert_eq!(request.api, Path::new("/other.sock"));
         let network = json!({ "name": "pods", "driver": "overlay", "vni": 67 });
         assert_eq!(Value::Object(request.network_keys()), network);
         let endpoints = request.valid_endpoints();
         assert_eq!(endpoints, Ok(Some(BTreeSet::new())), "null differs from a missing key");
-        assert_eq!(request.reject_unknown(), Ok(()));
+        assert_eq!(request.reject_unknown_keys(), Ok(()));
     }
 
     #[test]
-    fn errors_name_the_key_and_value() {
-        let error = read(json!({ "subnet": "10.66.0.0/24" })).unwrap().reject_unknown();
+    fn invalid_config_error_names_the_key_and_value() {
+        let error =
+            test_request(json!({ "subnet": "10.66.0.0/24" })).unwrap().reject_unknown_keys();
         let message = "unknown key `subnet`, which is \"10.66.0.0/24\"; did you mean `subnets`?";
         assert_eq!(error, Err(Code::UnsupportedField.error(message)));
-        let error = read(json!({ "name": "../pods" })).unwrap_err();
+        let error = test_request(json!({ "name": "../pods" })).unwrap_err();
         assert!(error.to_string().contains("`../pods`"), "{error:?}");
     }
 
@@ -315,7 +318,8 @@ mod tests {
             "bandwidth": { "IngressRate": 1_000_000, "IngressBurst": u32::MAX, "EgressRate": 0, "EgressBurst": 0 },
             "dns": { "Servers": ["10.96.0.10"], "Searches": null, "Options": ["ndots:5"] },
         });
-        let options = read(json!({ "runtimeConfig": options })).unwrap().config.runtime_config;
+        let options =
+            test_request(json!({ "runtimeConfig": options })).unwrap().config.runtime_config;
         let port = &options.port_mappings.unwrap()[0];
         let port = (port.host_port, port.container_port, &*port.protocol, &*port.host_ip);
         assert_eq!(port, (8080, 80, "udp", "::"));
@@ -328,12 +332,12 @@ mod tests {
     #[test]
     fn unsupported_capabilities_are_rejected() {
         let ranges = json!({ "ipRanges": [], "bandwidth": null });
-        let request = read(json!({ "runtimeConfig": ranges })).unwrap();
-        let error = request.reject_unknown().unwrap_err();
+        let request = test_request(json!({ "runtimeConfig": ranges })).unwrap();
+        let error = request.reject_unknown_keys().unwrap_err();
         assert!(error.to_string().contains("`ipRanges`"), "{error:?}");
         let with_ipam = json!({ "runtimeConfig": ranges, "ipam": { "type": "host-local" } });
-        let with_ipam = read(with_ipam).unwrap();
+        let with_ipam = test_request(with_ipam).unwrap();
         assert_eq!(with_ipam.ipam_plugin(), Some("host-local"));
-        assert_eq!(with_ipam.reject_unknown(), Ok(()));
+        assert_eq!(with_ipam.reject_unknown_keys(), Ok(()));
     }
 }

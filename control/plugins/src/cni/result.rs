@@ -35,8 +35,8 @@ pub(super) struct IpConfig {
     version: Option<char>,
 }
 
-/// The entries of a list in a previous result, with `None` for those that are malformed.
-pub(super) fn entries<T: DeserializeOwned>(
+/// Parses the array `key` of a previous plug-in's CNI result. Malformed entries become `None`, so that indices are preserved.
+pub(super) fn parse_entries<T: DeserializeOwned>(
     result: &Map<String, Value>,
     key: &str,
 ) -> Vec<Option<T>> {
@@ -55,19 +55,19 @@ pub(super) struct ContainerSettings {
 }
 
 impl ContainerSettings {
-    /// Combines an endpoint, its network and the IPAM plug-in's result.
+    /// Builds a container's interface settings from its endpoint, its network and the IPAM plug-in's result.
     pub(super) fn new(endpoint: &Endpoint, network: &Network, ipam: &IpamResult) -> Self {
         let next_hops = network.next_hops();
-        let next_hop = |dst: IpNet| {
+        let next_hop_for = |dst: IpNet| {
             next_hops.iter().find(|next_hop| next_hop.is_ipv4() == dst.addr().is_ipv4()).copied()
         };
         let default_prefixes = [Ipv4Net::default().into(), Ipv6Net::default().into()].into_iter();
         let defaults = default_prefixes.filter(|_| !network.internal);
         let default_routes =
-            defaults.filter_map(|dst| Some(Route { dst, gw: Some(next_hop(dst)?) }));
+            defaults.filter_map(|dst| Some(Route { dst, gw: Some(next_hop_for(dst)?) }));
         let ipam_routes = ipam.routes.iter().filter(|route| route.dst.prefix_len() > 0);
         let ipam_routes = ipam_routes
-            .map(|route| Route { gw: route.gw.or_else(|| next_hop(route.dst)), ..*route });
+            .map(|route| Route { gw: route.gw.or_else(|| next_hop_for(route.dst)), ..*route });
         Self {
             mac: endpoint.mac.clone(),
             ips: with_gateways(&endpoint.address, network),
@@ -77,8 +77,8 @@ impl ContainerSettings {
         }
     }
 
-    /// Appends the settings to the previous result, in the runtime's CNI version.
-    pub(super) fn result(self, request: &Request, device: Interface) -> Value {
+    /// Builds the CNI result: the previous plug-in's result plus this interface, its addresses, routes and DNS settings.
+    pub(super) fn into_result(self, request: &Request, device: Interface) -> Value {
         let version = &request.config.cni_version;
         let mut result = Value::Object(request.config.prev_result.clone().unwrap_or_default());
         let interface = result["interfaces"].as_array().map_or(0, Vec::len);
@@ -115,11 +115,11 @@ impl ContainerSettings {
 /// Pairs each address or prefix with its default gateway.
 pub(super) fn with_gateways(addresses: &[IpNet], network: &Network) -> Vec<Ip> {
     let next_hops = network.next_hops();
-    let ip = |address: IpNet| {
+    let with_gateway = |address: IpNet| {
         let gateway = next_hops.iter().find(|next_hop| address.contains(*next_hop)).copied();
         Ip { address, gateway }
     };
-    addresses.iter().copied().map(ip).collect()
+    addresses.iter().copied().map(with_gateway).collect()
 }
 
 fn append_all(list: &mut Value, entries: Vec<Value>) {
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn result_extends_the_previous_plugins_result() {
+    fn cni_result_appends_to_the_previous_plugins_result() {
         let network = json!({
             "gateway": ["10.66.0.1"],
             "gateway6": [],
@@ -172,6 +172,6 @@ mod tests {
             "routes": [{ "dst": "0.0.0.0/0", "gw": "10.66.0.9" }],
             "dns": { "domain": "example.org", "nameservers": ["10.66.0.1"] },
         });
-        assert_eq!(settings.result(&request, device), expected);
+        assert_eq!(settings.into_result(&request, device), expected);
     }
 }

@@ -45,8 +45,8 @@ impl Sandbox {
 
     pub(super) fn addresses(&self) -> Result<Option<Vec<IpNet>>> {
         let prefixes = self.with_device(|netlink, link| netlink.addresses(link.index))?;
-        let net = |(address, length)| IpNet::new(address, length).ok();
-        Ok(prefixes.map(|addresses| addresses.into_iter().filter_map(net).collect()))
+        let to_prefix = |(address, length)| IpNet::new(address, length).ok();
+        Ok(prefixes.map(|addresses| addresses.into_iter().filter_map(to_prefix).collect()))
     }
 
     /// Adds routes through the device, and returns its MTU.

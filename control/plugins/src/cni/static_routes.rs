@@ -28,7 +28,7 @@ pub(super) fn install(sandbox: &Sandbox, routes: &[StaticRoute]) {
 }
 
 impl StaticRoute {
-    /// The route to install, with a warning if it differs from the requested one.
+    /// Converts Podman's route for installation. Logs a warning if the route must be skipped (`None`) or loses its metric.
     fn to_route(&self) -> Option<Route> {
         let Self { destination, gateway, metric } = *self;
         if gateway.is_none() {

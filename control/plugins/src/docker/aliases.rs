@@ -17,7 +17,7 @@ use super::services::SyncError;
 
 /// The container label that lists additional DNS aliases, separated by commas.
 const ALIASES_LABEL: &str = "heddle.aliases";
-/// The maximum number of a container's labels that can select it as a backend. Labels are taken in the order of their keys.
+/// The maximum number of container labels that become aliases, by which services select backends. The first in key order are used.
 const MAX_LABELS: usize = 256;
 
 /// The names of the running containers of the engine at `socket`, by heddle's names for their
@@ -51,8 +51,8 @@ impl Driver {
         loop {
             for id in &ids {
                 let container: ContainerDetails =
-                    match engine.fetch(&format!("/containers/{id}/json")).await {
-                        // The container has been removed.
+                    match engine.get_json(&format!("/containers/{id}/json")).await {
+                        // Skip a container that was removed after its event arrived.
                         Err(EngineError::Rejected(_)) => continue,
                         container => container?,
                     };
@@ -72,7 +72,7 @@ impl Driver {
                 "connect" => actor.attributes.remove("container").filter(|_| is_known(&actor.id)),
                 _ => Some(actor.id),
             };
-            let Some(batch) = events.next().await? else { return Ok(()) };
+            let Some(batch) = events.next_batch().await? else { return Ok(()) };
             ids = batch.into_iter().filter_map(container_id).collect();
         }
     }
@@ -88,9 +88,11 @@ impl Driver {
 
 /// The DNS aliases of a container's endpoint, starting with the container's name. Names that heddle does not allow are left out.
 fn aliases(container: &ContainerDetails, endpoint: &ContainerEndpoint) -> Vec<String> {
-    let option = endpoint.driver_opts.as_ref().and_then(|options| options.get(ALIASES_OPTION));
-    let label = container.config.labels.as_ref().and_then(|labels| labels.get(ALIASES_LABEL));
-    let lists = option.into_iter().chain(label).flat_map(|list| list.split(',')).map(str::trim);
+    let alias_option =
+        endpoint.driver_opts.as_ref().and_then(|options| options.get(ALIASES_OPTION));
+    let alias_label = container.config.labels.as_ref().and_then(|labels| labels.get(ALIASES_LABEL));
+    let lists =
+        alias_option.into_iter().chain(alias_label).flat_map(|list| list.split(',')).map(str::trim);
     let network_aliases = endpoint.aliases.iter().flatten().map(String::as_str);
     let names =
         [container.name.trim_start_matches('/')].into_iter().chain(network_aliases).chain(lists);

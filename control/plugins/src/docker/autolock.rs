@@ -31,8 +31,8 @@ struct EncryptedKey {
 }
 
 impl UnlockKey {
-    /// Decrypts a key in PEM without headers. `None` if this is not its unlock key, or if it is not
-    /// encrypted as the swarm does it: with PBKDF2, HMAC-SHA-1 and AES-256-CBC.
+    /// Decrypts a private key in PEM format without headers. Returns `None` if the unlock key is wrong, or if the encryption is not the one
+    /// that swarm uses: PBKDF2 with HMAC-SHA-1, and AES-256-CBC.
     pub(super) fn decrypt(&self, pem: &str) -> Option<PrivateKeyDer<'static>> {
         let password = BASE64_STANDARD_NO_PAD.decode(self.text.strip_prefix(UNLOCK_KEY_PREFIX)?);
         let password = Zeroizing::new(password.ok()?);

@@ -1,17 +1,17 @@
-//! The options of Docker's bridge, macvlan, ipvlan and overlay drivers, in heddle's terms.
+//! Translates the options of Docker's bridge, macvlan, ipvlan and overlay drivers into heddle's network options.
 
 use super::options::OptionError;
 
 /// Docker's option for the default host address of published ports.
 pub(super) const HOST_IP_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
-pub(super) const DEVICE_PREFIX: &str = "com.docker.network.container_iface_prefix";
+pub(super) const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
 /// Docker's options that enable IPv4 and IPv6. Recent engines handle them by allocating subnets; older ones pass them to the driver.
 pub(super) const IP_VERSION_OPTIONS: [&str; 2] =
     ["com.docker.network.enable_ipv4", "com.docker.network.enable_ipv6"];
 
 /// Translates an option of Docker's built-in drivers into heddle's option and value. Other options are
 /// returned unchanged. `None` if the option selects heddle's default behaviour.
-pub(super) fn translate<'o>(
+pub(super) fn translate_option<'o>(
     key: &'o str,
     text: &'o str,
 ) -> Result<Option<(&'o str, &'o str)>, OptionError> {

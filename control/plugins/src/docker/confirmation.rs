@@ -18,8 +18,8 @@ use super::engine_objects::NetworkDetails;
 use super::error::Result;
 use super::state::Entry;
 
-/// How long Docker Engine may take to store a new network. A network that it still does not list then belongs to a second engine.
-const STORE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long Docker Engine may take to list a new network. After that, the network is assumed to belong to another engine on this host.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for asking Docker Engine about a network. A starting engine creates endpoints before it answers API requests.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -34,7 +34,7 @@ impl Driver {
         loop {
             let ids = self.state.unconfirmed_ids();
             for id in &ids {
-                if let Err(error) = self.confirm(id, false).await {
+                if let Err(error) = self.confirm_network(id, false).await {
                     tracing::debug!(id, %error, "cannot confirm a Docker network; retrying");
                 }
             }
@@ -55,10 +55,11 @@ impl Driver {
         Ok(is_shareable.then(|| network.keys.clone()))
     }
 
-    /// Before an endpoint is added to a network that hosts may share: confirms the network, and recreates it if another host has removed it.
+    /// Prepares a possibly cluster-wide network for a new endpoint: confirms it with Docker Engine, and recreates it if another host has
+    /// removed it.
     pub(super) async fn prepare_network(&self, id: &str) -> Result<()> {
         if self.state.find(id).is_some_and(|entry| entry.shared_keys.is_some()) {
-            self.confirm(id, true).await?;
+            self.confirm_network(id, true).await?;
         }
         match self.state.find(id).and_then(|entry| entry.shared_keys) {
             Some(keys) => self.create_unless_present(&keys).await,
@@ -66,9 +67,9 @@ impl Driver {
         }
     }
 
-    /// Asks Docker Engine about an unconfirmed network, and then keeps, shares or removes it. Without a
-    /// conclusive answer the network stays unconfirmed, unless an endpoint needs it now (`is_needed`).
-    async fn confirm(&self, id: &str, is_needed: bool) -> Result<()> {
+    /// Checks whether Docker Engine has stored a new network, and accordingly keeps it, makes it cluster-wide or removes it. If the answer
+    /// is inconclusive, the network stays unconfirmed, unless an endpoint needs it now (`is_needed`).
+    async fn confirm_network(&self, id: &str, is_needed: bool) -> Result<()> {
         let pending_entry = || self.state.find(id).filter(|entry| entry.is_unconfirmed);
         let Some(engine) = self.engine.get().filter(|_| pending_entry().is_some()) else {
             return Ok(());
@@ -80,10 +81,10 @@ impl Driver {
         let Some(entry) = pending_entry() else { return Ok(()) };
         let entry = match lookup_result {
             Ok(Some(network)) => self.share_overlay(entry, &network).await?,
-            _ if is_needed || age.is_some_and(|age| age > STORE_TIMEOUT) => {
+            _ if is_needed || age.is_some_and(|age| age > CONFIRM_TIMEOUT) => {
                 Entry { shared_keys: None, ..entry }
             }
-            Ok(None) if age.is_none() => return self.remove_unfinished(id, entry).await,
+            Ok(None) if age.is_none() => return self.remove_unconfirmed(id, entry).await,
             _ => return Ok(()),
         };
         self.creation_times.borrow_mut().remove(id);
@@ -119,7 +120,7 @@ impl Driver {
         Ok(())
     }
 
-    async fn remove_unfinished(&self, id: &str, entry: Entry) -> Result<()> {
+    async fn remove_unconfirmed(&self, id: &str, entry: Entry) -> Result<()> {
         let Entry { name, is_owned, .. } = &entry;
         let network = self.api().await.network(name).await?.unwrap_or_default();
         if !network.endpoints.is_empty() {
@@ -175,19 +176,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shared_name_depends_on_name_and_options_but_not_on_the_gateway() {
-        let name = |name: &str, key: &str, value: Value| {
+    fn cluster_wide_network_name_depends_on_docker_name_and_options_but_not_gateway() {
+        let name_with = |name: &str, key: &str, value: Value| {
             let mut keys =
                 json!({ "subnets": ["10.72.0.0/24"], "encrypted": true, "gateway": ["10.72.0.1"] });
             keys[key] = value;
             shared_name(name, keys.as_object().unwrap())
         };
         let expected = "docker-net-84e686089916";
-        assert_eq!(name("net", "name", json!("docker-c0ffee")), expected);
-        assert_eq!(name("net", "gateway", json!(["10.72.0.128"])), expected);
-        assert_ne!(name("net", "encrypted", json!(false)), expected);
-        assert_ne!(name("net", "subnets", json!(["10.73.0.0/24"])), expected);
-        assert_ne!(name("n et", "encrypted", json!(true)), expected);
-        assert!(config::is_name(&name(&"ö/n".repeat(67), "encrypted", json!(true))));
+        assert_eq!(name_with("net", "name", json!("docker-c0ffee")), expected);
+        assert_eq!(name_with("net", "gateway", json!(["10.72.0.128"])), expected);
+        assert_ne!(name_with("net", "encrypted", json!(false)), expected);
+        assert_ne!(name_with("net", "subnets", json!(["10.73.0.0/24"])), expected);
+        assert_ne!(name_with("n et", "encrypted", json!(true)), expected);
+        assert!(config::is_name(&name_with(&"ö/n".repeat(67), "encrypted", json!(true))));
     }
 }

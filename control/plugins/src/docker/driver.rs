@@ -27,12 +27,12 @@ pub(super) struct Driver {
     pub(super) scope: Scope,
     pub(super) state: StateFile,
     pub(super) pools: Pools,
-    /// Held while freed swarm networks are removed.
+    /// Serialises the deletion of swarm networks that Docker has released with `FreeNetwork`.
     pub(super) removal_lock: Mutex<()>,
     /// Whether Docker Engine has restarted since the last orphan clean-up.
     pub(super) needs_orphan_cleanup: Cell<bool>,
     pub(super) cleanup_lock: Mutex<()>,
-    /// The IDs of the networks that the running engine has created.
+    /// The IDs of the networks that Docker Engine has created since it last started.
     pub(super) created_networks: RefCell<BTreeSet<String>>,
     /// The creation time of each network that Docker Engine has not yet confirmed storing. Kept only while that engine stays connected.
     pub(super) creation_times: RefCell<BTreeMap<String, Instant>>,
@@ -41,7 +41,7 @@ pub(super) struct Driver {
     pub(super) network_lock: RwLock<()>,
     /// The requested device names, by endpoint name. Docker does not repeat them in `Join`.
     pub(super) ifnames: RefCell<BTreeMap<String, String>>,
-    pub(super) cleanup_needed: Notify,
+    pub(super) cleanup_wakeup: Notify,
     /// Whether the last wait for the daemon timed out.
     pub(super) daemon_is_down: Cell<bool>,
     pub(super) is_in_daemon: Cell<bool>,
@@ -78,7 +78,7 @@ impl Driver {
             state,
             pools: Pools::default(),
             removal_lock: Mutex::default(),
-            // A managed plug-in restarts together with the engine.
+            // In swarm scope, start with a clean-up: a managed plug-in starts only when Docker Engine has (re)started.
             needs_orphan_cleanup: Cell::new(scope == Scope::Swarm),
             cleanup_lock: Mutex::default(),
             created_networks: RefCell::default(),
@@ -86,7 +86,7 @@ impl Driver {
             network_created: Notify::new(),
             network_lock: RwLock::default(),
             ifnames: RefCell::default(),
-            cleanup_needed: Notify::new(),
+            cleanup_wakeup: Notify::new(),
             daemon_is_down: Cell::new(false),
             is_in_daemon: Cell::new(false),
         }
@@ -101,7 +101,7 @@ impl Driver {
             true => Some(self.network_lock.read().await),
             false => None,
         };
-        let endpoint =
+        let endpoint_name =
             |body| from_value(body).map(|request: EndpointRequest| object_name(&request.endpoint));
         let reply = match method {
             "Plugin.Activate" => {
@@ -129,15 +129,17 @@ impl Driver {
                 json!(self.create_endpoint(&from_value(body)?).await?)
             }
             "NetworkDriver.EndpointOperInfo" => {
-                json!({ "Value": { "heddle.endpoint": endpoint(body)? } })
+                json!({ "Value": { "heddle.endpoint": endpoint_name(body)? } })
             }
-            "NetworkDriver.DeleteEndpoint" => json!(self.remove_endpoint(&endpoint(body)?).await?),
+            "NetworkDriver.DeleteEndpoint" => {
+                json!(self.remove_endpoint(&endpoint_name(body)?).await?)
+            }
             "NetworkDriver.Join" => json!(self.join(&from_value(body)?).await?),
             "NetworkDriver.ProgramExternalConnectivity" => {
-                json!(self.publish(&from_value(body)?).await?)
+                json!(self.publish_ports(&from_value(body)?).await?)
             }
             "NetworkDriver.RevokeExternalConnectivity" => {
-                json!(self.unpublish(&endpoint(body)?).await?)
+                json!(self.unpublish_ports(&endpoint_name(body)?).await?)
             }
             "IpamDriver.GetCapabilities"
             | "NetworkDriver.Leave"
@@ -156,7 +158,7 @@ impl Driver {
         self.created_networks.borrow_mut().insert(request.network.clone());
         let mut subnets = request.v4.iter().chain(&request.v6).flatten();
         if let Some(subnet) = subnets.find(|subnet| ADDRESS_SPACES.contains(&&*subnet.space)) {
-            return self.share_network(request, subnet.pool).await;
+            return self.adopt_network(request, subnet.pool).await;
         }
         let mut network = options::parse_network(request)?;
         if options::has_veths(request, true)? {
@@ -176,8 +178,8 @@ impl Driver {
         }
     }
 
-    /// Creates a network for the Docker network `id`. The entry is written first, so that a crash
-    /// leaves no network without an owner.
+    /// Creates the heddle network for the Docker network `id`. The state file is written first, so that a crash leaves no untracked
+    /// network.
     pub(super) async fn create_owned(&self, id: &str, entry: Entry, keys: &Keys) -> Result<()> {
         self.add_entry(id, entry)?;
         if let Err(error) = self.api().await.create_network(keys).await {
@@ -237,7 +239,7 @@ impl Driver {
     }
 }
 
-/// The name of an endpoint's device until Docker moves it.
+/// The temporary name of an endpoint's device on the host, before Docker moves it into the container.
 pub(super) fn device_name(endpoint: &str) -> String {
     format!("{DEVICE_PREFIX}{}", endpoint.get(..SHORT_ID_LEN).unwrap_or(endpoint))
 }

@@ -32,7 +32,7 @@ impl Driver {
         let nets = [address, address_v6].into_iter().filter_map(|text| text.parse().ok());
         let nets: Vec<IpNet> = nets.collect();
         self.prepare_network(&request.network).await?;
-        self.recover_network(&request.network, &nets)?;
+        self.restore_entry(&request.network, &nets)?;
         let entry = self.network_entry(request)?;
         let driver_options = request.options.as_ref().map(|options| &options.others);
         let aliases = driver_options.map(options::aliases).transpose()?.unwrap_or_default();
@@ -55,13 +55,13 @@ impl Driver {
         if let Some(ifname) = ifname::requested_name(request) {
             self.ifnames.borrow_mut().insert(name, ifname);
         }
-        // Docker rejects a reply that repeats a value from its request.
+        // Return the MAC address only if Docker did not supply one: Docker rejects a reply that repeats a value from its request.
         let mac_address = endpoint.mac.filter(|_| mac_address.is_empty());
         Ok(CreatedEndpoint { interface: CreatedInterface { mac_address } })
     }
 
-    /// Creates an endpoint. If that fails, removes Docker endpoints that have one of its addresses but no container, and tries again. If
-    /// this Docker Engine allocates all addresses of the network, a conflicting endpoint is stale even if its device is in a namespace.
+    /// Creates an endpoint. On failure, removes stale Docker endpoints that hold one of its addresses, and retries. An endpoint is stale if
+    /// it is in no container, or if this Docker Engine is the network's only address allocator.
     async fn create_replacing_orphans(
         &self,
         spec: &EndpointSpec<'_>,
@@ -105,7 +105,7 @@ impl Driver {
 
     pub(super) async fn remove_endpoint(&self, name: &str) -> Result<()> {
         self.ifnames.borrow_mut().remove(name);
-        self.unpublish(name).await?;
+        self.unpublish_ports(name).await?;
         Ok(self.api().await.delete_endpoint(name).await?)
     }
 
@@ -132,28 +132,30 @@ impl Driver {
     }
 
     /// Creates a service for each published port or range. On failure, none of them remains.
-    pub(super) async fn publish(&self, request: &EndpointRequest) -> Result<()> {
+    pub(super) async fn publish_ports(&self, request: &EndpointRequest) -> Result<()> {
         let bindings = request.options.as_ref().and_then(|options| options.published.as_deref());
         let (entry, endpoint) = (self.network_entry(request)?, object_name(&request.endpoint));
-        let publications = publications(bindings.unwrap_or_default(), entry.host_address)?;
-        if !publications.is_empty()
+        let port_requests = port_requests(bindings.unwrap_or_default(), entry.host_address)?;
+        if !port_requests.is_empty()
             && publish::warn_if_ignored(self.api().await.network(&entry.name).await?, &endpoint)
         {
             return Ok(());
         }
-        for (index, publication) in publications.iter().enumerate() {
+        for (index, publication) in port_requests.iter().enumerate() {
             let service = publish::service(&entry.name, &endpoint, index, publication.port.clone());
-            if let Err(error) = self.publish_port(service, publication.fallbacks.clone()).await {
+            if let Err(error) = self.publish_port(service, publication.fallback_ports.clone()).await
+            {
                 // Ignore a failed rollback: the publishing error is the one to report, and deleting the endpoint removes its services
                 // again.
-                let _ = self.unpublish(&endpoint).await;
+                let _ = self.unpublish_ports(&endpoint).await;
                 return Err(error);
             }
         }
         Ok(())
     }
 
-    /// Publishes a port on the first of its candidate host ports that the daemon accepts. Does nothing if its service exists.
+    /// Publishes a port on the requested host port, or else on the first of `fallbacks` that the daemon accepts. Does nothing if already
+    /// published.
     async fn publish_port(&self, mut service: ServiceSpec, fallbacks: Range<u32>) -> Result<()> {
         if self.api().await.service(&service.name).await?.is_some() {
             return Ok(());
@@ -169,7 +171,7 @@ impl Driver {
         Ok(result?)
     }
 
-    pub(super) async fn unpublish(&self, endpoint: &str) -> Result<()> {
+    pub(super) async fn unpublish_ports(&self, endpoint: &str) -> Result<()> {
         Ok(publish::remove(self.api().await, endpoint).await?)
     }
 
@@ -179,15 +181,15 @@ impl Driver {
     }
 }
 
-struct Publication {
+struct PortRequest {
     port: HostPort,
     /// The host ports to try if the first is refused, as for `-p 8000-8010:80`.
-    fallbacks: Range<u32>,
+    fallback_ports: Range<u32>,
 }
 
 /// Converts Docker's port bindings into ports to publish. Bindings with a fixed host port are merged into ranges and
 /// come first, so that no dynamic binding takes their ports. `default` is the host address for bindings without one.
-fn publications(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Vec<Publication>> {
+fn port_requests(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Vec<PortRequest>> {
     let (mut mappings, mut flexible_ports) = (publish::Mappings::default(), Vec::new());
     for binding in bindings {
         let protocol = match binding.proto {
@@ -205,10 +207,10 @@ fn publications(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Vec
         let target = PortRange::new(binding.port.into(), binding.port.into())?;
         let published = HostPorts { address, ports };
         let port = HostPort { target, protocol: protocol.to_owned(), published };
-        flexible_ports.push(Publication { port, fallbacks: first + 1..last + 1 });
+        flexible_ports.push(PortRequest { port, fallback_ports: first + 1..last + 1 });
     }
     let mappings =
-        mappings.coalesce()?.into_iter().map(|port| Publication { port, fallbacks: 0..0 });
+        mappings.coalesce()?.into_iter().map(|port| PortRequest { port, fallback_ports: 0..0 });
     Ok(mappings.chain(flexible_ports).collect())
 }
 
@@ -217,17 +219,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_bindings_with_a_fixed_host_port_are_coalesced() {
+    fn only_port_bindings_with_a_fixed_host_port_are_merged_into_ranges() {
         let binding = |(host_ip, host_port, host_port_end, port): (&str, u16, u16, u16)| {
             PortBinding { proto: 6, port, host_ip: host_ip.to_owned(), host_port, host_port_end }
         };
         let bindings =
             [("", 8000, 8010, 80), ("::1", 0, 0, 81), ("", 8002, 8002, 82), ("", 8001, 0, 81)];
-        let actual = publications(&bindings.map(binding), None).unwrap();
-        let text = |Publication { port, fallbacks }: &Publication| {
-            format!("{}:{} {}", port.published, port.target, fallbacks.len())
+        let actual = port_requests(&bindings.map(binding), None).unwrap();
+        let describe = |PortRequest { port, fallback_ports }: &PortRequest| {
+            format!("{}:{} {}", port.published, port.target, fallback_ports.len())
         };
-        let actual: Vec<_> = actual.iter().map(text).collect();
+        let actual: Vec<_> = actual.iter().map(describe).collect();
         assert_eq!(actual, ["8001-8002:81-82 0", "8000:80 10", "[::1]:auto:81 0"]);
     }
 }

@@ -69,7 +69,7 @@ impl Engine {
         path: &str,
         filters: &Value,
     ) -> Result<Vec<T>> {
-        self.fetch(&with_filters(path, filters)).await.map(decode_each)
+        self.get_json(&with_filters(path, filters)).await.map(decode_valid)
     }
 
     pub(super) async fn containers(&self, filters: &Value) -> Result<Vec<Container>> {
@@ -78,7 +78,7 @@ impl Engine {
 
     /// Looks up a network in Docker's network list. Inspecting the network instead would make Docker call back into its driver.
     pub(super) async fn network(&self, id: &str) -> Result<Option<NetworkDetails>> {
-        Ok(self.fetch::<Vec<_>>(&with_filters("/networks", &json!({ "id": [id] }))).await?.pop())
+        Ok(self.get_json::<Vec<_>>(&with_filters("/networks", &json!({ "id": [id] }))).await?.pop())
     }
 
     /// Subscribes to the events that pass Docker's `filters`.
@@ -97,11 +97,11 @@ impl Engine {
         let ping = self.get("/_ping").await?;
         Ok(match ping.headers().get("swarm") {
             Some(state) => NodeState::parse(state.to_str().unwrap_or_default()),
-            None => self.fetch::<Info>("/info").await?.swarm.state(),
+            None => self.get_json::<Info>("/info").await?.swarm.state(),
         })
     }
 
-    pub(super) async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+    pub(super) async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         Ok(serde_json::from_slice(self.get(path).await?.body())?)
     }
 
@@ -147,7 +147,7 @@ impl Engine {
 impl Events {
     /// Waits for data, and returns the events that are now complete; `None` at the end of the stream. Malformed events are skipped. This
     /// method is cancel-safe.
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<Event>>> {
+    pub(super) async fn next_batch(&mut self) -> Result<Option<Vec<Event>>> {
         let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
         self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
         if self.buffer.len() > MAX_RESPONSE_BYTES {
@@ -160,7 +160,7 @@ impl Events {
     }
 }
 
-/// Runs `requests` to Docker Engine with the timeout `limit`.
+/// Awaits a future that queries Docker Engine, and fails with a timeout error after `limit`.
 pub(super) async fn with_timeout<T>(
     limit: Duration,
     requests: impl Future<Output = Result<T>>,
@@ -173,6 +173,6 @@ fn with_filters(path: &str, filters: &Value) -> String {
 }
 
 /// Decodes a list, skipping malformed items.
-pub(super) fn decode_each<T: DeserializeOwned>(items: Vec<Value>) -> Vec<T> {
+pub(super) fn decode_valid<T: DeserializeOwned>(items: Vec<Value>) -> Vec<T> {
     items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect()
 }

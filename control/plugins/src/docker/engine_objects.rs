@@ -41,11 +41,11 @@ impl SwarmInfo {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeState {
-    /// In no swarm.
+    /// The node is not part of a swarm.
     Inactive,
     Worker,
     Manager,
-    /// Starting, locked or failed.
+    /// The node's swarm state is pending, locked or in error.
     Unknown,
 }
 
@@ -194,7 +194,7 @@ pub(super) struct NetworkDetails {
 }
 
 impl NetworkDetails {
-    /// Whether each of its subnets has an `--ip-range`.
+    /// Whether every subnet of the network was given an `--ip-range`.
     pub(super) fn has_ip_ranges(&self) -> bool {
         let pools = self.ipam.pools.as_deref().unwrap_or_default();
         !pools.is_empty() && pools.iter().all(|pool| !pool.range.is_empty())

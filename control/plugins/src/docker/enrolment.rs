@@ -28,9 +28,9 @@ use super::autolock::UnlockKey;
 use super::engine::{Engine, EngineError};
 
 /// The TCP port of the enrolment server, which runs on swarm managers.
-pub(super) const PORT: u16 = 7951;
+pub(super) const ENROLMENT_PORT: u16 = 7951;
 /// The DNS name that a swarm's CA puts into the certificates of managers only.
-const MANAGER_NAME: &str = "swarm-manager";
+const MANAGER_DNS_NAME: &str = "swarm-manager";
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LINE_BYTES: u64 = 4096;
 
@@ -89,15 +89,15 @@ pub(super) enum EnrolmentError {
 impl Credentials {
     /// Reads the credentials from the engine's data directory, where the swarm renews them.
     pub(super) async fn read(engine: &Engine, docker_root: &Path) -> Result<Self> {
-        let read = |name| {
+        let read_file = |name| {
             let path = docker_root.join("swarm/certificates").join(name);
             fs::read_to_string(&path).map_err(|source| EnrolmentError::Read { path, source })
         };
-        let (roots, chain) = (read("swarm-root-ca.crt")?, read("swarm-node.crt")?);
-        let key = read("swarm-node.key")?;
+        let (roots, chain) = (read_file("swarm-root-ca.crt")?, read_file("swarm-node.crt")?);
+        let key = read_file("swarm-node.key")?;
         let is_locked = key.contains("ENCRYPTED");
         let unlock_key =
-            if is_locked { Some(engine.fetch("/swarm/unlockkey").await?) } else { None };
+            if is_locked { Some(engine.get_json("/swarm/unlockkey").await?) } else { None };
         Self::parse(&roots, &chain, &key, unlock_key)
     }
 
@@ -118,19 +118,20 @@ impl Credentials {
         })
     }
 
-    /// Asks the manager at an address for an invitation for this `node`.
+    /// Requests a cluster join token for the swarm node with the ID `node` from the swarm manager at `manager`.
     pub(super) async fn request_invite(&self, manager: IpAddr, node: &str) -> Result<Invitation> {
         self.call(manager, &Request::Invite(node.to_owned())).await
     }
 
-    /// Asks the manager at an address for its fingerprint in the cluster.
+    /// Requests the certificate fingerprint of the heddle daemon on the swarm manager at `manager`.
     pub(super) async fn fetch_fingerprint(&self, manager: IpAddr) -> Result<Fingerprint> {
         self.call(manager, &Request::Identify {}).await
     }
 
     async fn call<T: DeserializeOwned>(&self, manager: IpAddr, request: &Request) -> Result<T> {
-        let exchange =
-            async { self.send_request(TcpStream::connect((manager, PORT)).await?, request).await };
+        let exchange = async {
+            self.send_request(TcpStream::connect((manager, ENROLMENT_PORT)).await?, request).await
+        };
         timeout(TIMEOUT, exchange).await.map_err(|_| EnrolmentError::Timeout)?
     }
 
@@ -143,13 +144,13 @@ impl Credentials {
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(Arc::clone(&self.roots))
             .with_client_auth_cert(self.chain.clone(), self.key.clone_key())?;
-        let name = ServerName::try_from(MANAGER_NAME).map_err(io::Error::other)?;
+        let name = ServerName::try_from(MANAGER_DNS_NAME).map_err(io::Error::other)?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         send(&mut stream, request).await?;
         receive::<Result<T, String>>(&mut stream).await?.map_err(EnrolmentError::Refused)
     }
 
-    /// Serves one connection. `invite` gets the ID of the authenticated node.
+    /// Answers one enrolment connection over TLS. `invite` is called with the authenticated node ID, and returns the join token.
     pub(super) async fn respond(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
@@ -180,8 +181,8 @@ impl Credentials {
 
 /// Whether the certificate was issued to the swarm node with the ID `node`. Swarm certificates carry that ID as a DNS name.
 fn belongs_to_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
-    let pair = ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
-    pair.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
+    let parsed = ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
+    parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
 }
 
 async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> Result<()> {
@@ -203,13 +204,13 @@ mod tests {
 
     type Authority = CertifiedIssuer<'static, KeyPair>;
 
-    fn authority() -> Authority {
+    fn new_ca() -> Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
     }
 
-    fn node(trusted: &Authority, issuer: &Authority, names: [&str; 2]) -> Credentials {
+    fn node_credentials(trusted: &Authority, issuer: &Authority, names: [&str; 2]) -> Credentials {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(names.map(str::to_owned)).unwrap();
         let certificate = params.signed_by(&key, issuer).unwrap();
@@ -239,27 +240,27 @@ mod tests {
 
     #[tokio::test]
     async fn fingerprint_request_succeeds_only_with_a_manager_of_the_same_swarm() {
-        let (swarm, other_swarm) = (authority(), authority());
-        let client = node(&swarm, &swarm, ["swarm-worker", "w1"]);
+        let (swarm, other_swarm) = (new_ca(), new_ca());
+        let client = node_credentials(&swarm, &swarm, ["swarm-worker", "w1"]);
         for (issuer, name, expected) in [
-            (&swarm, MANAGER_NAME, Some(FINGERPRINT)),
+            (&swarm, MANAGER_DNS_NAME, Some(FINGERPRINT)),
             (&swarm, "swarm-worker", None),
-            (&other_swarm, MANAGER_NAME, None),
+            (&other_swarm, MANAGER_DNS_NAME, None),
         ] {
-            let server = node(&swarm, issuer, [name, "n2"]);
+            let server = node_credentials(&swarm, issuer, [name, "n2"]);
             assert_eq!(exchange(&server, &client, Request::Identify {}).await, expected);
         }
     }
 
     #[tokio::test]
     async fn join_token_is_passed_only_from_a_manager_to_a_node_of_the_same_swarm() {
-        let (swarm, other_swarm) = (authority(), authority());
-        let manager = node(&swarm, &swarm, [MANAGER_NAME, "m1"]);
-        let worker = node(&swarm, &swarm, ["swarm-worker", "w1"]);
+        let (swarm, other_swarm) = (new_ca(), new_ca());
+        let manager = node_credentials(&swarm, &swarm, [MANAGER_DNS_NAME, "m1"]);
+        let worker = node_credentials(&swarm, &swarm, ["swarm-worker", "w1"]);
         assert_eq!(enrol(&manager, &worker, "w1").await.as_deref(), Some("w1"));
         assert_eq!(enrol(&manager, &worker, "m1").await, None, "another node's ID");
         assert_eq!(enrol(&worker, &manager, "m1").await, None, "a worker as the server");
-        let foreign_node = node(&swarm, &other_swarm, [MANAGER_NAME, "w1"]);
+        let foreign_node = node_credentials(&swarm, &other_swarm, [MANAGER_DNS_NAME, "w1"]);
         assert_eq!(enrol(&manager, &foreign_node, "w1").await, None, "a client of another swarm");
         assert_eq!(enrol(&foreign_node, &worker, "w1").await, None, "a server of another swarm");
     }

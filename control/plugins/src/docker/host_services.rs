@@ -18,10 +18,10 @@ use crate::Error;
 const PROPAGATION_DELAY: Duration = Duration::from_millis(300);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The swarm services that this host owns.
+/// Manages the heddle services that this host has created for swarm services.
 pub(super) struct HostServices {
     client: AsyncClient,
-    /// The services that this host has created.
+    /// The persistent list of the services that this host has created.
     state: StateFile,
     /// The specifications of the owned services, as last applied.
     applied: BTreeMap<String, ServiceSpec>,
@@ -48,7 +48,7 @@ impl HostServices {
             self.applied_since_resync.clear();
             self.last_resync = Instant::now();
         }
-        let mut failures = self.release(|name| !desired.contains_key(name)).await;
+        let mut failures = self.delete_obsolete(|name| !desired.contains_key(name)).await;
         self.announce_backends(desired).await;
         for (name, service) in desired {
             let Some(SwarmService { spec, .. }) = service else { continue };
@@ -61,8 +61,8 @@ impl HostServices {
         failures
     }
 
-    /// Deletes the services that are obsolete, unless the cluster has taken them over.
-    pub(super) async fn release(&mut self, is_obsolete: impl Fn(&str) -> bool) -> Failures {
+    /// Deletes this host's services for which `is_obsolete` is true. A service that the cluster now owns is only forgotten.
+    pub(super) async fn delete_obsolete(&mut self, is_obsolete: impl Fn(&str) -> bool) -> Failures {
         let mut failures = Failures::new();
         for (name, _) in self.state.entries_with_prefix("") {
             if is_obsolete(&name)
@@ -78,7 +78,7 @@ impl HostServices {
         if self.client.service(name).await?.is_some_and(|service| !service.is_from_cluster()) {
             self.client.delete_service(name).await?;
         }
-        self.disown(name)
+        self.forget_service(name)
     }
 
     /// Adds new backends in the draining state first, and waits for that to reach all hosts. Otherwise a backend's host
@@ -98,8 +98,8 @@ impl HostServices {
         }
     }
 
-    /// Gives up ownership of a service.
-    fn disown(&mut self, name: &str) -> Result<(), SyncError> {
+    /// Removes a service from this host's records, without deleting it in the daemon.
+    fn forget_service(&mut self, name: &str) -> Result<(), SyncError> {
         self.applied.remove(name);
         self.applied_since_resync.remove(name);
         Ok(self.state.write(name, None)?)
@@ -109,7 +109,7 @@ impl HostServices {
         let is_owned_here = self.state.find(name).is_some();
         match self.client.service(name).await? {
             // The swarm watcher on another manager has created the service.
-            Some(existing) if existing.is_from_cluster() => return self.disown(name),
+            Some(existing) if existing.is_from_cluster() => return self.forget_service(name),
             Some(_) if !is_owned_here => return Err(SyncError::NameConflict),
             Some(_) => {
                 let keys = [&SWARM_KEYS[..], &LABEL_KEYS].concat();

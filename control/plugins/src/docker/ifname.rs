@@ -7,17 +7,20 @@ use super::driver::device_name;
 use super::message::EndpointRequest;
 use super::reply::InterfaceName;
 
-const OPTION: &str = "com.docker.network.endpoint.ifname";
+const IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 
 /// The device name in a `CreateEndpoint` request, if any. Logs a warning if Docker may not apply that name.
 pub(super) fn requested_name(request: &EndpointRequest) -> Option<String> {
-    let name = request.options.as_ref()?.others.get(OPTION)?.as_str()?;
+    let name = request.options.as_ref()?.others.get(IFNAME_OPTION)?.as_str()?;
     if !config::is_device(name) {
-        tracing::warn!(name, "ignoring {OPTION}: not a valid device name");
+        tracing::warn!(name, "ignoring {IFNAME_OPTION}: not a valid device name");
         return None;
     }
     if prefix_of(name).is_none() {
-        tracing::warn!(name, "Docker may ignore {OPTION} for a plug-in unless the name ends in 0");
+        tracing::warn!(
+            name,
+            "Docker may ignore {IFNAME_OPTION} for a plug-in unless the name ends in 0"
+        );
     }
     Some(name.to_owned())
 }
@@ -39,14 +42,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn join_reply_has_the_requested_ifname_and_its_prefix_if_it_ends_in_zero() {
+    fn requested_ifname_sets_dst_name_and_also_dst_prefix_if_it_ends_in_zero() {
         for (name, expected) in [
             ("db0", json!(["db", "db0"])),
             ("uplink", json!(["lan", "uplink"])),
             ("0", json!(["lan", "0"])),
             ("a/0", json!(["lan", null])),
         ] {
-            let request = json!({ "NetworkID": "", "EndpointID": "", "Options": { OPTION: name } });
+            let request =
+                json!({ "NetworkID": "", "EndpointID": "", "Options": { IFNAME_OPTION: name } });
             let name = requested_name(&serde_json::from_value(request).unwrap());
             let reply = json!(reply("c0ffee", name, Some("lan")));
             assert_eq!(json!([reply["DstPrefix"], reply["DstName"]]), expected);

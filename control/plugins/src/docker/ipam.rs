@@ -20,7 +20,7 @@ use super::message::{AddressRequest, CreateNetwork, RequestPool};
 use super::options;
 use super::reply::{Address, Empty, Pool};
 use super::state::{Entry, pool_key};
-use crate::network::{check, prefer_offload};
+use crate::network::{check_matches, prefer_offload};
 
 /// The local and the global `AddressSpace` of Docker networks whose addresses heddle allocates. If they
 /// were equal, Engine 27 and newer would not check pools against the host's routes.
@@ -31,17 +31,17 @@ const POOL_ID_SEPARATOR: char = ' ';
 const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
 const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";
 
-/// Pools and addresses that Docker has received but does not use yet.
+/// Address pools and addresses that the IPAM driver has allocated to Docker, but that no network or endpoint uses yet.
 #[derive(Debug, Default)]
 pub(super) struct Pools {
-    /// The names of reservations, by network and address.
+    /// The name of the placeholder endpoint that reserves each allocated address, by network name and address.
     pub(super) reservations: RefCell<BTreeMap<(String, IpAddr), String>>,
     /// The pools whose Docker networks do not exist yet, each with its network's name.
     pub(super) pending_pools: RefCell<BTreeSet<(String, IpNet)>>,
 }
 
 impl Pools {
-    /// Whether Docker has received a pool of this heddle network, and has not yet created its own network with it.
+    /// Whether a pool of this heddle network was allocated to Docker, and Docker's `CreateNetwork` for it has not arrived yet.
     pub(super) fn has_pending_pool(&self, network: &str) -> bool {
         self.pending_pools.borrow().iter().any(|(name, _)| name == network)
     }
@@ -49,8 +49,8 @@ impl Pools {
     /// The name of the heddle network from which Docker received the subnet `pool`.
     fn network_of_pool(&self, pool: IpNet) -> Result<String> {
         let pending_pools = self.pending_pools.borrow();
-        let offers = pending_pools.iter().filter(|(_, subnet)| *subnet == pool);
-        match &offers.map(|(name, _)| &**name).collect::<Vec<_>>()[..] {
+        let matching_pools = pending_pools.iter().filter(|(_, subnet)| *subnet == pool);
+        match &matching_pools.map(|(name, _)| &**name).collect::<Vec<_>>()[..] {
             [name] => Ok((*name).to_owned()),
             [] => Err(DriverError::PoolNotOffered(pool)),
             names => Err(DriverError::AmbiguousPool(pool, names.join(", "))),
@@ -68,15 +68,15 @@ impl Driver {
             Some(network) => network,
             None => self.create_pool_network(&name, body.clone(), request).await?,
         };
-        let result = check(&network, &body).map_err(DriverError::from);
-        let result = result.and_then(|()| self.offer_pool(&name, &network, request));
+        let result = check_matches(&network, &body).map_err(DriverError::from);
+        let result = result.and_then(|()| self.assign_pool(&name, &network, request));
         if result.is_err() && self.state.docker_ids_using(&name).is_empty() {
             self.release_network(&name).await?;
         }
         result
     }
 
-    /// Creates a network that is removed when Docker releases it. Another host may create it first.
+    /// Creates the heddle network for a `RequestPool`; it is deleted on `ReleasePool`. If another host creates it first, that one is used.
     async fn create_pool_network(
         &self,
         name: &str,
@@ -101,7 +101,7 @@ impl Driver {
         }
     }
 
-    fn offer_pool(&self, name: &str, network: &Network, request: &RequestPool) -> Result<Pool> {
+    fn assign_pool(&self, name: &str, network: &Network, request: &RequestPool) -> Result<Pool> {
         let pool = if request.pool.is_empty() {
             let version = if request.v6 { 6 } else { 4 };
             let subnet =
@@ -113,7 +113,7 @@ impl Driver {
         if !request.sub_pool.is_empty() {
             parse_one_of(network, "ip_range", &network.ip_range, &request.sub_pool)?;
         }
-        // Fail on a repeated request for any pool: Docker would keep asking until it gets one that overlaps no route of the host.
+        // Fail if Docker asks again without naming a subnet: it repeats the request for ever while the pool overlaps a route of the host.
         if !self.pools.pending_pools.borrow_mut().insert((name.to_owned(), pool))
             && request.pool.is_empty()
         {
@@ -144,7 +144,7 @@ impl Driver {
     }
 
     /// Maps a new Docker network to the existing heddle network from which Docker received the subnet `pool`.
-    pub(super) async fn share_network(&self, request: &CreateNetwork, pool: IpNet) -> Result<()> {
+    pub(super) async fn adopt_network(&self, request: &CreateNetwork, pool: IpNet) -> Result<()> {
         if let Some((option, _)) = options::network_options(request).next() {
             return Err(DriverError::NeedsIpamOpt(option.clone()));
         }
@@ -178,20 +178,21 @@ impl Driver {
 
     pub(super) async fn request_address(&self, request: &AddressRequest) -> Result<Address> {
         let (network, pool) = parse_pool_id(&request.pool)?;
-        let reply = |address: IpAddr| -> Result<Address> {
+        let reply_with = |address: IpAddr| -> Result<Address> {
             Ok(Address { address: IpNet::new(address, pool.prefix_len())?, data: Empty {} })
         };
-        let kind = request.options.as_ref().and_then(|options| options.get(ADDRESS_TYPE_OPTION));
-        if kind.is_some_and(|kind| kind == GATEWAY_ADDRESS_TYPE) {
+        let address_type =
+            request.options.as_ref().and_then(|options| options.get(ADDRESS_TYPE_OPTION));
+        if address_type.is_some_and(|kind| kind == GATEWAY_ADDRESS_TYPE) {
             let existing = self.api().await.network(network).await?.unwrap_or_default();
-            return reply(gateway(&existing, pool, &request.address)?);
+            return reply_with(pool_gateway(&existing, pool, &request.address)?);
         }
         let is_new = self.state.docker_ids_using(network).is_empty();
         if is_new && self.pools.pending_pools.borrow().contains(&(network.to_owned(), pool)) {
-            // Before it creates the network, Docker requests only `--aux-address` addresses.
+            // An address request before `CreateNetwork` is for an `--aux-address`, which must be one of the network's reserved addresses.
             let existing = self.api().await.network(network).await?.unwrap_or_default();
             let reserved: Vec<_> = existing.reserved.values().copied().collect();
-            return reply(parse_one_of(&existing, "reserved", &reserved, &request.address)?);
+            return reply_with(parse_one_of(&existing, "reserved", &reserved, &request.address)?);
         }
         let reservation = format!("{RESERVATION_PREFIX}{}", SecretString::random::<8>().0);
         let spec = EndpointSpec {
@@ -243,8 +244,8 @@ impl Driver {
     }
 }
 
-/// The default gateway of a subnet: `requested`, or the preferred one if that is empty.
-fn gateway(network: &Network, pool: IpNet, requested: &str) -> Result<IpAddr> {
+/// The gateway address for a pool: `requested`, which must be a next hop of the network, or the first next hop if `requested` is empty.
+fn pool_gateway(network: &Network, pool: IpNet, requested: &str) -> Result<IpAddr> {
     let mut hops = network.next_hops();
     hops.retain(|hop| pool.contains(hop));
     let Some(&first_hop) = hops.first() else {
@@ -258,7 +259,7 @@ fn gateway(network: &Network, pool: IpNet, requested: &str) -> Result<IpAddr> {
     if requested.is_empty() { Ok(first_hop) } else { parse_one_of(network, key, &hops, requested) }
 }
 
-/// Parses `requested`, which must be one of the network's `values` for `key`.
+/// Parses `requested`, and fails unless it is one of `values`, the network's values of the setting `key`.
 fn parse_one_of<T: FromStr + PartialEq + Serialize>(
     network: &Network,
     key: &'static str,

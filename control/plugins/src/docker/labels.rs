@@ -14,13 +14,13 @@ use super::engine_objects::{Network, Service, Task};
 use super::listeners;
 use super::swarm_api::SwarmService;
 
-/// The prefix of labels that are flags of `heddle service create`.
+/// The prefix of swarm service labels that are interpreted as flags of `heddle service create`.
 const LABEL_PREFIX: &str = "heddle.";
 /// The label that lists the ports to balance, separated by spaces. Without it, all ports are balanced.
 const PORT_LABEL: &str = "heddle.port";
-/// The keys of `[[service]]` that come from the swarm.
+/// The `[[service]]` settings that are taken from the swarm service's definition, and that labels cannot set.
 pub(super) const SWARM_KEYS: [&str; 4] = ["network", "mode", "vip", "backends"];
-/// The keys of `[[service]]` that come from labels.
+/// The `[[service]]` settings that `heddle.*` labels can set.
 pub(super) const LABEL_KEYS: [&str; 7] =
     ["ports", "drain", "health", "balance", "affinity", "idle", "masquerade"];
 
@@ -41,14 +41,14 @@ pub(super) enum SpecError {
 pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]) -> DesiredSpecs {
     let networks: BTreeMap<_, _> =
         networks.iter().map(|network| (&network.id, heddle_name(network))).collect();
-    let mut by_service = BTreeMap::<_, Vec<_>>::new();
+    let mut tasks_by_service = BTreeMap::<_, Vec<_>>::new();
     for task in tasks {
-        by_service.entry(&task.service).or_default().push(task);
+        tasks_by_service.entry(&task.service).or_default().push(task);
     }
     let mut desired = DesiredSpecs::new();
     for service in services {
         let Some(first_name) = &service.spec.name else { continue };
-        let tasks = by_service.get(&service.id).map_or(&[][..], Vec::as_slice);
+        let tasks = tasks_by_service.get(&service.id).map_or(&[][..], Vec::as_slice);
         let targets = service.spec.task_template.networks.iter().flatten();
         let targets = targets.filter_map(|target| target.id.as_ref());
         let heddle_networks = targets.filter(|id| networks.get(id) != Some(&None));
@@ -60,14 +60,15 @@ pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]
             let network = networks.get(id).copied().flatten().ok_or(SpecError::UnknownNetwork);
             let spec = network.and_then(|network| {
                 let vips = service.endpoint.vips.iter().flatten();
-                let vip = vips.filter(|vip| vip.network == *id).find_map(|vip| address(&vip.addr));
+                let vip =
+                    vips.filter(|vip| vip.network == *id).find_map(|vip| parse_address(&vip.addr));
                 Ok(ServiceSpec {
                     name: name.clone(),
                     network: network.clone(),
                     mode: vip.is_none().then_some("dnsrr"),
                     vip: vip.into_iter().collect(),
                     ports: Vec::new(),
-                    backends: tasks.iter().filter_map(|task| backend(task, id)).collect(),
+                    backends: tasks.iter().filter_map(|task| task_backend(task, id)).collect(),
                     options: service_keys(service, index == 0, vip.is_some())?,
                 })
             });
@@ -98,11 +99,11 @@ fn service_keys(service: &Service, is_first: bool, has_vip: bool) -> Result<Keys
     Ok(keys)
 }
 
-/// The backend for a running task. A task that is shutting down drains.
-fn backend(task: &Task, network: &str) -> Option<BackendSpec> {
+/// The service backend for a running swarm task. It is in the draining state if the task is being shut down.
+fn task_backend(task: &Task, network: &str) -> Option<BackendSpec> {
     let mut attachments = task.networks_attachments.iter().flatten();
     let attachment = attachments.find(|attachment| attachment.network.id == network)?;
-    let address = attachment.addresses.iter().flatten().find_map(|text| address(text))?;
+    let address = attachment.addresses.iter().flatten().find_map(|text| parse_address(text))?;
     let state = if task.desired_state == "running" { "active" } else { "draining" };
     (task.status.state == "running").then_some(BackendSpec::Address { address, state })
 }
@@ -123,7 +124,7 @@ fn label_keys(service: &Service) -> Result<Keys, SpecError> {
 }
 
 /// Parses the IP address from CIDR notation (`ADDRESS/LENGTH`).
-fn address(text: &str) -> Option<IpAddr> {
+fn parse_address(text: &str) -> Option<IpAddr> {
     Some(text.parse::<IpNet>().ok()?.addr())
 }
 
@@ -132,14 +133,15 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::docker::engine::decode_each;
+    use crate::docker::engine::decode_valid;
 
     fn translate(services: &[Value], networks: &[Value], tasks: &[Value]) -> DesiredSpecs {
-        let (services, networks) = (decode_each(services.to_vec()), decode_each(networks.to_vec()));
-        desired(&services, &networks, &decode_each(tasks.to_vec()))
+        let (services, networks) =
+            (decode_valid(services.to_vec()), decode_valid(networks.to_vec()));
+        desired(&services, &networks, &decode_valid(tasks.to_vec()))
     }
 
-    fn service(labels: &Value) -> Value {
+    fn swarm_service(labels: &Value) -> Value {
         json!({
             "ID": "s1",
             "Spec": {
@@ -192,16 +194,16 @@ mod tests {
                 { "address": "10.0.1.4", "state": "draining" },
             ],
         });
-        assert_eq!(app_spec(service(&labels)), Ok(expected));
-        let mut without_vip = service(&labels);
+        assert_eq!(app_spec(swarm_service(&labels)), Ok(expected));
+        let mut without_vip = swarm_service(&labels);
         without_vip["Endpoint"] = json!({ "Spec": {} });
         let without_vip = app_spec(without_vip).unwrap();
         assert_eq!((&without_vip["mode"], &without_vip["vip"]), (&json!("dnsrr"), &Value::Null));
     }
 
     #[test]
-    fn a_round_robin_service_needs_no_ports() {
-        let mut service = service(&json!({}));
+    fn dns_round_robin_service_is_valid_without_a_port_label() {
+        let mut service = swarm_service(&json!({}));
         service["Endpoint"] = json!({});
         let spec = config::Service::from_json(app_spec(service).unwrap()).unwrap();
         assert_eq!((spec.mode, spec.is_published()), (config::service::Mode::Dnsrr, false));
@@ -214,21 +216,21 @@ mod tests {
             ("heddle.colour", "red", "--colour"),
             ("heddle.vip", "10.0.1.9", "vip"),
         ] {
-            let error = app_spec(service(&json!({ (label): value }))).unwrap_err();
+            let error = app_spec(swarm_service(&json!({ (label): value }))).unwrap_err();
             assert!(error.contains(named), "{error}");
         }
     }
 
     #[test]
     fn service_on_unlisted_network_is_an_error_and_on_non_heddle_network_is_omitted() {
-        let app = [service(&json!({ "heddle.port": "80" }))];
+        let app = [swarm_service(&json!({ "heddle.port": "80" }))];
         assert!(translate(&app, &[], &[])["app"].is_err());
         let foreign_networks = [json!({ "Id": "n1" }), json!({ "Id": "other" })];
         assert!(translate(&app, &foreign_networks, &[]).is_empty(), "no network is heddle's");
     }
 
     #[test]
-    fn malformed_objects_are_skipped() {
+    fn malformed_swarm_services_networks_and_tasks_are_skipped() {
         let malformed = [json!({}), json!([]), json!({ "Spec": { "Name": 7 } }), Value::Null];
         assert!(translate(&malformed, &malformed, &malformed).is_empty());
     }

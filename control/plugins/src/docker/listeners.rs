@@ -23,15 +23,15 @@ pub(super) fn for_all_ports(published: &[PortConfig]) -> Vec<Listener> {
         let ports: BTreeMap<_, _> =
             ports.map(|port| (port.target_port, port.published_port)).collect();
         let range_listener = |port, count| Listener { port, protocol, published: None, count };
-        let mut last_covered = 0;
+        let mut last_port = 0;
         for (target, host_port) in ports {
-            listeners.push(range_listener(last_covered + 1, target - 1 - last_covered));
+            listeners.push(range_listener(last_port + 1, target - 1 - last_port));
             let port = Some(host_port);
             let published = Published { port, is_local: false, is_swarm: true, address: None };
             listeners.push(Listener { published: Some(published), ..range_listener(target, 1) });
-            last_covered = target;
+            last_port = target;
         }
-        listeners.push(range_listener(last_covered.saturating_add(1), u16::MAX - last_covered));
+        listeners.push(range_listener(last_port.saturating_add(1), u16::MAX - last_port));
     }
     listeners.retain(|listener| listener.count > 0);
     listeners
@@ -55,7 +55,7 @@ mod tests {
             ("udp", "ingress", 1, 7),
             ("udp", "ingress", 65_535, 8),
         ];
-        let text = |listener: &Listener| {
+        let describe = |listener: &Listener| {
             (listener.to_string(), listener.published.and_then(|published| published.port))
         };
         let expected = [
@@ -67,7 +67,8 @@ mod tests {
             ("udp 2-65534", None),
             ("udp 65535", Some(8)),
         ];
-        let actual: Vec<_> = for_all_ports(&published_ports.map(port)).iter().map(text).collect();
+        let actual: Vec<_> =
+            for_all_ports(&published_ports.map(port)).iter().map(describe).collect();
         assert_eq!(actual, expected.map(|(ports, published)| (ports.to_owned(), published)));
     }
 }

@@ -14,14 +14,14 @@ use serde_json::{Value, json};
 /// The name of the plug-in's socket, in a directory shared with Docker.
 const SOCKET_NAME: &str = "heddle.sock";
 const PROGRAM_NAME: &str = "heddle";
-/// The host directories with the executable's shared libraries.
+/// The host directories that are mounted into the plug-in, to provide the executable's shared libraries.
 const LIBRARY_DIRS: [&str; 3] = ["/usr", "/lib", "/lib64"];
 /// The paths inside the plug-in at which the host's API and state directories are mounted.
 const API_MOUNT_POINT: &str = "/host/api";
 const STATE_MOUNT_POINT: &str = "/host/state";
 
-/// An environment variable that tells the plug-in to wait for the cluster. `swarm_setup` sets it.
-pub(super) const CLUSTER_EXPECTED: &str = "HEDDLE_CLUSTER_EXPECTED";
+/// The environment variable that makes the plug-in wait until its host has joined the cluster. It is set if `host.swarm_setup` installs it.
+pub(super) const EXPECT_CLUSTER_VAR: &str = "HEDDLE_CLUSTER_EXPECTED";
 
 /// Creates a directory for `docker plugin create`. The plug-in uses the daemon at `api`, and keeps
 /// its state in the host directory `state`. Fails if `directory` exists.
@@ -40,10 +40,10 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
     fs::create_dir_all(&state).map_err(file_error(&state))?;
     fs::copy(&program, root.join(PROGRAM_NAME)).map_err(file_error(&root))?;
     let path = directory.join("config.json");
-    fs::write(&path, format!("{:#}\n", config(&api, &state))).map_err(file_error(&path))
+    fs::write(&path, format!("{:#}\n", plugin_config(&api, &state))).map_err(file_error(&path))
 }
 
-/// The plug-in as a tar archive, for `swarm_setup`.
+/// Builds the managed plug-in as a tar archive, which `host.swarm_setup` uploads to Docker Engine.
 pub(super) fn archive(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
     // The running executable is read, because the file at its path may have been replaced since.
     archive_of(fs::File::open("/proc/self/exe")?, api, state)
@@ -55,8 +55,8 @@ fn archive_of(mut program: fs::File, api: &Path, state: &Path) -> io::Result<Vec
     archive.mode(tar::HeaderMode::Deterministic);
     // Docker cannot unpack GNU sparse entries, and linkers leave holes in executables.
     archive.sparse(false);
-    let mut config = config(&absolute(api)?, &absolute(state)?);
-    config["env"] = json!([{ "name": CLUSTER_EXPECTED, "value": "1" }]);
+    let mut config = plugin_config(&absolute(api)?, &absolute(state)?);
+    config["env"] = json!([{ "name": EXPECT_CLUSTER_VAR, "value": "1" }]);
     let config = config.to_string();
     let mut header = tar::Header::new_gnu();
     header.set_mode(0o600);
@@ -68,7 +68,7 @@ fn archive_of(mut program: fs::File, api: &Path, state: &Path) -> io::Result<Vec
 }
 
 /// The plug-in's `config.json` (moby's `types.PluginConfig`).
-fn config(api: &Path, state: &Path) -> Value {
+fn plugin_config(api: &Path, state: &Path) -> Value {
     let libraries = LIBRARY_DIRS.iter().map(Path::new).filter(|path| path.exists());
     let libraries = libraries.map(|path| bind_mount(path, path, "ro"));
     let (api_bind, api) = api_mount(api);
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sparse_program_is_archived_as_a_regular_file() {
+    fn sparse_executable_is_archived_as_a_regular_tar_entry() {
         let (program, state) = (tempfile::tempfile().unwrap(), tempfile::tempdir().unwrap());
         program.write_all_at(b"end", 1 << 20).unwrap();
         let bytes = archive_of(program, Path::new("/run/heddle.sock"), state.path()).unwrap();
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn api_mount_does_not_require_the_socket_to_exist() {
         let api = Path::new("/run/heddle/heddle.sock");
-        let config = config(api, Path::new("/var/lib/heddle/swarm"));
+        let config = plugin_config(api, Path::new("/var/lib/heddle/swarm"));
         assert_eq!(config["entrypoint"][2], "/host/api/heddle/heddle.sock");
         let mounts = config["mounts"].as_array().unwrap();
         let sources: Vec<_> = mounts.iter().map(|mount| &mount["source"]).rev().take(2).collect();

@@ -100,8 +100,8 @@ pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Ve
     bindings.into_iter().map(bind).chain(promotions).chain(other_actions).collect()
 }
 
-/// For a manager that the swarm has demoted: promotes the cluster's workers that are swarm managers. This
-/// host may be the cluster's only manager, and can no longer list the swarm's nodes.
+/// Plans the promotion of cluster workers that are swarm managers. Used when this host was demoted in the swarm: it may be the cluster's
+/// only manager, but can no longer list all swarm nodes.
 pub(super) fn promotions<'m>(members: &'m [Member], managers: &[Manager]) -> Vec<Action<'m>> {
     let promote = |member: &'m Member| {
         let node = member.node.as_ref()?;
@@ -116,11 +116,11 @@ pub(super) fn needs_recovery(members: &[Member], swarm: &str, nodes: &[Node]) ->
     let raft_status = |id: &str| nodes.iter().find(|node| node.id == id)?.manager_status.as_ref();
     let this_node =
         members.iter().find(|member| member.own).and_then(|this_node| this_node.node_in(swarm));
-    let is_lost = |member: &&Member| {
+    let is_lost_voter = |member: &&Member| {
         !member.alive && member.node_in(swarm).is_some_and(|id| raft_status(id).is_none())
     };
     let voters = members.iter().filter(|member| member.votes);
-    let lost_voters = voters.clone().filter(is_lost).count();
+    let lost_voters = voters.clone().filter(is_lost_voter).count();
     this_node.and_then(raft_status).is_some_and(|this_node| this_node.leader)
         && lost_voters > 0
         && 2 * lost_voters >= voters.count()
@@ -147,9 +147,9 @@ fn match_nodes<'m, 'n>(
     let has_address = |member: &Member, node: &Node| {
         let is_old_node_address = |address: &IpAddr| {
             let mut old_nodes = nodes.iter().filter(|old| is_bound(member, old));
-            old_nodes.any(|old| addresses(old).any(|old_address| old_address == *address))
+            old_nodes.any(|old| node_addresses(old).any(|old_address| old_address == *address))
         };
-        addresses(node).any(|address| {
+        node_addresses(node).any(|address| {
             member.addresses.contains(&address)
                 && (member.node_in(swarm).is_none() || is_old_node_address(&address))
         })
@@ -167,7 +167,7 @@ fn match_nodes<'m, 'n>(
     pairs
 }
 
-fn addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+fn node_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     let manager = node.manager_status.as_ref().and_then(Manager::address);
     let addresses = [node.status.addr.parse::<IpAddr>().ok(), manager];
     addresses.into_iter().flatten().filter(|address| !address.is_unspecified())
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_roles_follow_swarm_roles_only_for_members_that_are_nodes_of_that_swarm() {
+    fn only_members_bound_to_this_swarm_are_promoted_demoted_or_removed() {
         let members = [
             member(1, "manager", Some(("s", "a"))),
             member(2, "worker", Some(("s", "b"))),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     /// Test data: three managers, as cluster members and as swarm nodes. The first is this host and the swarm leader.
-    fn managers() -> ([Member; 3], [Node; 3]) {
+    fn three_managers() -> ([Member; 3], [Node; 3]) {
         let ids = [(1, "a"), (2, "b"), (3, "c")];
         let member = |(number, id)| Member {
             own: number == 1,
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn cluster_is_recovered_only_if_dead_voters_have_left_the_swarm_raft_group() {
-        let (mut members, mut nodes) = managers();
+        let (mut members, mut nodes) = three_managers();
         (members[1].alive, members[2].alive) = (false, false);
         assert!(!needs_recovery(&members, "s", &nodes), "a partition");
         nodes[1].manager_status = None;
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn managers_outside_the_swarm_raft_group_are_demoted_and_not_promoted_again() {
-        let (mut members, mut nodes) = managers();
+        let (mut members, mut nodes) = three_managers();
         (nodes[1].manager_status, nodes[2].manager_status) = (None, None);
         members[2].alive = false;
         let dead_first = [Action::Demote(&members[2]), Action::Demote(&members[1])];
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_cannot_take_over_another_node_by_reporting_its_address() {
+    fn member_is_not_bound_to_another_swarm_node_by_claiming_its_address() {
         let members = [member(2, "worker", Some(("s", "own")))];
         let nodes = [
             node("new", "worker", ("host-2", 2), "ready"),

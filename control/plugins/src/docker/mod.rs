@@ -68,10 +68,10 @@ const MAX_REQUEST_BYTES: usize = 16 << 20;
 /// The delay after accept(2) fails, for example for lack of descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
-/// The engine is considered gone this long after its last connection closed.
+/// Docker Engine is assumed to have exited if it has had no connection to the plug-in for this long.
 const ENGINE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The plug-in's server.
+/// The HTTP server of the Docker network and IPAM plug-in.
 pub struct Plugin {
     driver: Rc<Driver>,
     socket: Socket,
@@ -84,7 +84,7 @@ impl Plugin {
         Ok(Self { driver, socket })
     }
 
-    /// Makes a local driver ask Docker Engine, at the socket `engine`, for the names of networks and containers.
+    /// Sets the socket of Docker Engine, from which a local-scope driver then reads the names of networks and containers.
     #[must_use]
     pub fn with_engine(self, engine: Option<&Path>) -> Self {
         if let Some(socket) = engine.filter(|_| self.driver.scope == Scope::Local) {
@@ -105,7 +105,7 @@ impl Plugin {
         let Self { driver, socket } = self;
         let (mut connections, mut cleanups) = (JoinSet::new(), JoinSet::new());
         cleanups.spawn_local(remove_leftovers(Rc::clone(&driver)));
-        cleanups.spawn_local(follow_engine(Rc::clone(&driver)));
+        cleanups.spawn_local(watch_engine(Rc::clone(&driver)));
         let mut was_connected = false;
         loop {
             tokio::select! {
@@ -116,9 +116,9 @@ impl Plugin {
                     }
                 }
                 Some(_) = cleanups.join_next() => {}
-                () = driver.cleanup_needed.notified() => {
+                () = driver.cleanup_wakeup.notified() => {
                     let task_driver = Rc::clone(&driver);
-                    cleanups.spawn_local(retry(async move || task_driver.clean_up_once().await));
+                    cleanups.spawn_local(retry_cleanup(async move || task_driver.clean_up_once().await));
                 }
                 // A running Docker Engine keeps its connections open, so a period without any connection means that it has exited.
                 () = tokio::time::sleep(ENGINE_IDLE_TIMEOUT), if was_connected && connections.is_empty() => {
@@ -166,23 +166,23 @@ pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), 
 /// Cleans up at start: removes the address reservations of a previous plug-in process or, in a swarm, networks marked for removal.
 async fn remove_leftovers(driver: Rc<Driver>) {
     if driver.scope == Scope::Local {
-        return retry(async || driver.release_stale_reservations().await).await;
+        return retry_cleanup(async || driver.release_stale_reservations().await).await;
     }
     loop {
-        retry(async || driver.remove_freed(|_| true).await).await;
+        retry_cleanup(async || driver.remove_freed(|_| true).await).await;
         tokio::time::sleep(CLEANUP_INTERVAL).await;
     }
 }
 
-async fn follow_engine(driver: Rc<Driver>) {
+async fn watch_engine(driver: Rc<Driver>) {
     let Some(engine) = driver.engine.get() else { return };
     let follow = async || driver.follow_containers(engine).await;
-    let aliases = tasks::follow_engine("read the names of containers", follow);
+    let aliases = tasks::retry_event_stream("read the names of containers", follow);
     tokio::join!(aliases, driver.confirm_networks());
 }
 
 /// Retries a clean-up until it succeeds, however long the daemon is down.
-async fn retry(remove: impl AsyncFn() -> Result<()>) {
+async fn retry_cleanup(remove: impl AsyncFn() -> Result<()>) {
     while let Err(error) = remove().await {
         tracing::debug!(%error, "clean-up failed; retrying");
         tokio::time::sleep(CLEANUP_INTERVAL).await;
@@ -206,14 +206,16 @@ async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<B
         let body = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect().await;
         driver.handle(&method, parse_body(&body.map_err(DriverError::Body)?.to_bytes())?).await
     };
-    let failure = |status, message: String| (status, json!({ "Err": message }));
+    let error_reply = |status, message: String| (status, json!({ "Err": message }));
     let (status, json) = match result.await {
         Ok(Some(json)) => (StatusCode::OK, json),
         // Docker recognizes an unimplemented method by this status.
-        Ok(None) => failure(StatusCode::NOT_FOUND, format!("method `{method}` is not implemented")),
+        Ok(None) => {
+            error_reply(StatusCode::NOT_FOUND, format!("method `{method}` is not implemented"))
+        }
         Err(error) => {
             tracing::warn!(method, %error, "Docker request failed");
-            failure(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+            error_reply(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
         }
     };
     let mut response = Response::new(Full::new(Bytes::from(json.to_string())));
@@ -229,7 +231,7 @@ fn parse_body(bytes: &[u8]) -> Result<Value> {
     Ok(serde_json::from_slice(bytes)?)
 }
 
-/// Handles one request without a daemon.
+/// For fuzzing: handles one Docker plug-in request while no heddle daemon is reachable.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn dry_run(method: &str, request: &str) -> Result<(), Box<dyn std::error::Error>> {
     let driver = Driver::new(AsyncClient::at(Path::new("/")), StateFile::default(), Scope::Local);

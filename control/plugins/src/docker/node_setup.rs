@@ -28,8 +28,8 @@ use super::swarm_api::{Member, SwarmObject};
 use super::{managed, membership, swarm_api, tasks};
 
 /// The name of the managed plug-in. With the tag `latest`, it would shadow the host-local network driver `heddle`.
-const PLUGIN: &str = "heddle:swarm";
-/// The name of the swarm config object that elects the cluster's creator. Its label of the same name holds the creator's node ID.
+const PLUGIN_NAME: &str = "heddle:swarm";
+/// The name of the swarm config object whose creator initialises heddle's cluster. A label of the same name holds that node's ID.
 const CREATOR_CONFIG: &str = "heddle-cluster";
 /// The intervals for polling Docker Engine: while the swarm set-up is incomplete, and after it has completed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,15 +37,15 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A node has left its swarm after this many consecutive polls in which it was inactive.
 const INACTIVE_POLLS_TO_LEAVE: u32 = 2;
 /// How long a node that has left its swarm waits for its engine to remove its tasks.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
+const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The cluster is recovered after this many consecutive polls that found its quorum lost.
 const POLLS_BEFORE_RECOVERY: u32 = 3;
 /// The timeout for listing the swarm's nodes. Without it, a request that Docker forwards to a failed leader would block for 20 s.
-const NODES_TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum time between accepted enrolment connections, because TLS handshakes with unauthenticated clients run on the control thread.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_CLIENTS: usize = 256;
-/// An error is logged when it has occurred this often in a row. Earlier ones are usual during a start.
+/// The number of consecutive set-up failures after which a warning is logged. A few failures are normal while Docker starts.
 const FAILURES_BEFORE_WARNING: u32 = 5;
 
 /// Sets up this host as a node of a swarm.
@@ -61,7 +61,7 @@ pub struct NodeSetup {
     inactive_polls: u32,
     quorum_lost_polls: u32,
     /// The enrolment server, while this host is a swarm manager and a member of the cluster.
-    server: JoinSet<()>,
+    enrolment_task: JoinSet<()>,
 }
 
 /// The TLS server on a swarm manager that gives other swarm nodes a join token for heddle's cluster.
@@ -83,12 +83,12 @@ enum SetupError {
     Credentials(#[from] EnrolmentError),
     #[error("cannot package the plug-in: {0}")]
     Package(io::Error),
-    #[error("cannot listen on TCP port {port}: {0}", port = enrolment::PORT)]
+    #[error("cannot listen on TCP port {port}: {0}", port = enrolment::ENROLMENT_PORT)]
     Listen(io::Error),
     #[error(
         "no swarm manager has sent a join token from TCP port {port} ({0}). If the node that \
          created the cluster is lost, run `docker config rm {CREATOR_CONFIG}`",
-        port = enrolment::PORT
+        port = enrolment::ENROLMENT_PORT
     )]
     NoInvitation(String),
     #[error("node {0} is not in the swarm")]
@@ -96,7 +96,7 @@ enum SetupError {
     #[error(
         "member `{member}` is not promoted: the swarm manager at {address} has not confirmed on TCP \
          port {port} that it is this member ({reason})",
-        port = enrolment::PORT
+        port = enrolment::ENROLMENT_PORT
     )]
     Unconfirmed { member: String, address: IpAddr, reason: String },
 }
@@ -113,7 +113,7 @@ impl NodeSetup {
             has_reported_address: false,
             inactive_polls: 0,
             quorum_lost_polls: 0,
-            server: JoinSet::new(),
+            enrolment_task: JoinSet::new(),
         }
     }
 
@@ -157,10 +157,10 @@ impl NodeSetup {
         let is_inactive = matches!(state, Ok(NodeState::Inactive));
         self.inactive_polls = if is_inactive { self.inactive_polls.saturating_add(1) } else { 0 };
         let state = state?;
-        let plugin = if self.has_plugin { Ok(()) } else { self.install_plugin().await };
-        self.has_plugin = plugin.is_ok();
+        let install_result = if self.has_plugin { Ok(()) } else { self.install_plugin().await };
+        self.has_plugin = install_result.is_ok();
         let is_done = self.form_cluster(state).await?;
-        plugin.map(|()| is_done)
+        install_result.map(|()| is_done)
     }
 
     async fn install_plugin(&self) -> Result<(), SetupError> {
@@ -171,17 +171,19 @@ impl NodeSetup {
             let archive = tokio::task::spawn_blocking(move || managed::archive(&api, &state)).await;
             let archive =
                 archive.map_err(io::Error::from).flatten().map_err(SetupError::Package)?;
-            let path = format!("/plugins/create?name={PLUGIN}");
+            let path = format!("/plugins/create?name={PLUGIN_NAME}");
             engine.post(&path, "application/x-tar", archive).await?;
         }
         if !installed_plugin.is_some_and(|plugin| plugin.enabled) {
-            engine.post_json(&format!("/plugins/{PLUGIN}/enable?timeout=0"), &json!({})).await?;
-            tracing::info!("Docker plug-in {PLUGIN} enabled");
+            engine
+                .post_json(&format!("/plugins/{PLUGIN_NAME}/enable?timeout=0"), &json!({}))
+                .await?;
+            tracing::info!("Docker plug-in {PLUGIN_NAME} enabled");
         }
         Ok(())
     }
 
-    /// Returns whether this host is in a swarm and a member of a cluster.
+    /// Joins, creates or leaves heddle's cluster according to the node's swarm state. Returns whether this host is a member of both.
     async fn form_cluster(&mut self, state: NodeState) -> Result<bool, SetupError> {
         let is_manager = state == NodeState::Manager;
         let is_active = is_manager || state == NodeState::Worker;
@@ -189,15 +191,15 @@ impl NodeSetup {
             self.report_address().await?;
         }
         if self.inactive_polls == INACTIVE_POLLS_TO_LEAVE {
-            self.leave().await.inspect_err(|_| self.inactive_polls = 0)?;
+            self.leave_cluster().await.inspect_err(|_| self.inactive_polls = 0)?;
         }
         let member = if is_active { self.client.cluster_member().await? } else { None };
         let serves_enrolment = is_manager && member.is_some();
         if !serves_enrolment {
-            self.server = JoinSet::new();
+            self.enrolment_task = JoinSet::new();
         }
         if is_active {
-            let join_result = if member.is_some() { Ok(()) } else { self.join().await };
+            let join_result = if member.is_some() { Ok(()) } else { self.join_cluster().await };
             self.record_enrolment_error(join_result.as_ref().err());
             join_result?;
         }
@@ -210,7 +212,7 @@ impl NodeSetup {
 
     /// Tells the daemon the swarm node's advertised address if no local interface has it, as behind NAT.
     async fn report_address(&mut self) -> Result<(), SetupError> {
-        let info: Info = self.engine.fetch("/info").await?;
+        let info: Info = self.engine.get_json("/info").await?;
         let is_nonlocal = |address: &IpAddr| {
             let socket = UdpSocket::bind((*address, 0));
             socket.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
@@ -221,9 +223,9 @@ impl NodeSetup {
         Ok(())
     }
 
-    async fn leave(&self) -> Result<(), SetupError> {
+    async fn leave_cluster(&self) -> Result<(), SetupError> {
         // Docker reports the node as inactive before it has removed its tasks. Waits for that, because a network in use cannot be removed.
-        let _ = timeout(CLEANUP_TIMEOUT, tasks::wait_until_no_tasks(&self.engine)).await;
+        let _ = timeout(TASK_EXIT_TIMEOUT, tasks::wait_until_no_tasks(&self.engine)).await;
         membership::leave(&self.client).await?;
         self.record_enrolment_error(None);
         Ok(swarm_api::set_address(&self.client, None).await?)
@@ -254,12 +256,12 @@ impl NodeSetup {
         let mut result = Ok(());
         let actions = if is_manager {
             let fetch_nodes = async {
-                let swarm: Swarm = engine.fetch("/swarm").await?;
+                let swarm: Swarm = engine.get_json("/swarm").await?;
                 // Fail on a malformed node instead of skipping it, because a skipped node would be treated as removed from the swarm.
-                let nodes: Vec<Node> = engine.fetch("/nodes").await?;
+                let nodes: Vec<Node> = engine.get_json("/nodes").await?;
                 Ok((swarm.id, nodes))
             };
-            let (swarm, nodes) = with_timeout(NODES_TIMEOUT, fetch_nodes).await?;
+            let (swarm, nodes) = with_timeout(NODE_LIST_TIMEOUT, fetch_nodes).await?;
             if membership::needs_recovery(&status.members, &swarm, &nodes) {
                 if quorum_lost_polls + 1 < POLLS_BEFORE_RECOVERY {
                     self.quorum_lost_polls = quorum_lost_polls + 1;
@@ -279,16 +281,16 @@ impl NodeSetup {
             }
             membership::plan(&status.members, &swarm, &nodes)
         } else {
-            let managers = engine.fetch::<Info>("/info").await?.swarm.remote_managers;
+            let managers = engine.get_json::<Info>("/info").await?.swarm.remote_managers;
             membership::promotions(&status.members, &managers.unwrap_or_default())
         };
         for action in actions {
-            result = result.and(self.apply(&action).await);
+            result = result.and(self.apply_action(&action).await);
         }
         result
     }
 
-    async fn apply(&self, action: &Action<'_>) -> Result<(), SetupError> {
+    async fn apply_action(&self, action: &Action<'_>) -> Result<(), SetupError> {
         if let Action::Promote(member, address) = action {
             self.verify_manager(member, *address).await?;
         }
@@ -298,7 +300,7 @@ impl NodeSetup {
     /// Verifies by fingerprint that `member` is the swarm manager at `address`. The member may have been
     /// matched to that swarm node only by the address or name that it claims.
     async fn verify_manager(&self, member: &Member, address: IpAddr) -> Result<(), SetupError> {
-        let info: Info = self.engine.fetch("/info").await?;
+        let info: Info = self.engine.get_json("/info").await?;
         let credentials = Credentials::read(&self.engine, &info.docker_root_dir).await?;
         let reason = match credentials.fetch_fingerprint(address).await {
             Ok(fingerprint) if Some(fingerprint) == member.fingerprint => return Ok(()),
@@ -308,8 +310,8 @@ impl NodeSetup {
         Err(SetupError::Unconfirmed { member: member.name.clone(), address, reason })
     }
 
-    async fn join(&self) -> Result<(), SetupError> {
-        let Info { swarm, docker_root_dir } = &self.engine.fetch("/info").await?;
+    async fn join_cluster(&self) -> Result<(), SetupError> {
+        let Info { swarm, docker_root_dir } = &self.engine.get_json("/info").await?;
         let client = &self.client;
         let mut errors = Vec::new();
         let other_managers =
@@ -335,7 +337,7 @@ impl NodeSetup {
         Ok(())
     }
 
-    /// The node that creates the cluster: `this_node`, unless another one was first.
+    /// Returns the ID of the swarm node that must create heddle's cluster. Records `this_node` in the swarm config if none is recorded yet.
     async fn cluster_creator(&self, this_node: &str) -> Result<String, SetupError> {
         let engine = &self.engine;
         let configs: Vec<SwarmConfig> =
@@ -352,10 +354,10 @@ impl NodeSetup {
     }
 
     async fn start_server(&mut self) -> Result<(), SetupError> {
-        if !self.server.is_empty() {
+        if !self.enrolment_task.is_empty() {
             return Ok(());
         }
-        let info: Info = self.engine.fetch("/info").await?;
+        let info: Info = self.engine.get_json("/info").await?;
         // Records a creator even if the cluster was created by hand, so that no other swarm manager creates a second cluster.
         self.cluster_creator(&info.swarm.node).await?;
         Credentials::read(&self.engine, &info.docker_root_dir).await?;
@@ -364,12 +366,13 @@ impl NodeSetup {
             return Ok(());
         };
         let addresses = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
-        let addresses = addresses.map(|address| SocketAddr::new(address, enrolment::PORT));
+        let addresses =
+            addresses.map(|address| SocketAddr::new(address, enrolment::ENROLMENT_PORT));
         let listener = TcpListener::bind(&addresses[..]).await.map_err(SetupError::Listen)?;
         let (engine, client) = (self.engine.clone(), self.client.clone());
         let server =
             EnrolmentServer { engine, client, docker_root: info.docker_root_dir, fingerprint };
-        self.server.spawn_local(Rc::new(server).serve(listener));
+        self.enrolment_task.spawn_local(Rc::new(server).serve(listener));
         tracing::debug!("inviting swarm nodes to the cluster");
         Ok(())
     }
@@ -377,7 +380,7 @@ impl NodeSetup {
 
 async fn find_plugin(engine: &Engine) -> Result<Option<PluginState>, EngineError> {
     let plugins: Vec<PluginState> = engine.list("/plugins", &json!({})).await?;
-    Ok(plugins.into_iter().find(|plugin| plugin.name == PLUGIN))
+    Ok(plugins.into_iter().find(|plugin| plugin.name == PLUGIN_NAME))
 }
 
 impl EnrolmentServer {
@@ -407,14 +410,14 @@ impl EnrolmentServer {
     /// Creates a join token for the swarm node `id`. The swarm is queried for the node and its role, because a removed node's certificate
     /// stays valid.
     async fn invite(&self, id: &str) -> Result<Invitation, SetupError> {
-        let node: Node = self.engine.fetch(&format!("/nodes/{id}")).await?;
+        let node: Node = self.engine.get_json(&format!("/nodes/{id}")).await?;
         let member = self.client.cluster_member().await?;
         // Require an exact ID match, because Docker Engine also looks nodes up by host name.
         let member = member.filter(|_| node.id == id);
         let member = member.ok_or_else(|| SetupError::UnknownNode(id.to_owned()))?;
         // Version 1 of the cluster protocol cannot tie a join token to a swarm node.
         let token = if swarm_api::status(&self.client).await?.revision.is_some() {
-            let swarm: Swarm = self.engine.fetch("/swarm").await?;
+            let swarm: Swarm = self.engine.get_json("/swarm").await?;
             let binding = SwarmObject { swarm: swarm.id, id: node.id };
             swarm_api::node_token(&self.client, node.spec.role, &binding).await?
         } else {

@@ -9,7 +9,9 @@ use netdev::netlink::Netlink;
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use super::builtin_options::{DEVICE_PREFIX, HOST_IP_OPTION, IP_VERSION_OPTIONS, flag, translate};
+use super::builtin_options::{
+    HOST_IP_OPTION, IP_VERSION_OPTIONS, PREFIX_OPTION, flag, translate_option,
+};
 use super::error::DriverError;
 use super::message::{CreateNetwork, Subnet};
 use super::state::Entry;
@@ -17,7 +19,7 @@ use crate::network::set_gateways;
 
 #[derive(Debug, PartialEq, Error)]
 pub(super) enum OptionError {
-    #[error("heddle has no option `{0}`; valid options: {all}", all = OPTIONS.map(|(key, _)| key).join(", "))]
+    #[error("heddle has no option `{0}`; valid options: {all}", all = NETWORK_OPTIONS.map(|(key, _)| key).join(", "))]
     Unknown(String),
     #[error("heddle has no option `{0}` for a container; the only one is `aliases`")]
     UnknownForContainer(String),
@@ -42,12 +44,12 @@ impl OptionError {
 /// The key under which Docker passes `--opt` options.
 pub(super) const GENERIC_OPTIONS_KEY: &str = "com.docker.network.generic";
 const INTERNAL_OPTION: &str = "com.docker.network.internal";
-/// For each IP version: the `--aux-address` name that sets the default gateway, heddle's name for that
-/// reserved address, and the key of heddle's own gateway address.
+/// For each IP version: (the `--aux-address` name that sets the default gateway, its name in heddle's `reserved` table, the setting for
+/// heddle's own gateway address).
 const DEFAULT_GATEWAYS: [(&str, &str, &str); 2] =
     [("DefaultGatewayIPv4", "router", "gateway"), ("DefaultGatewayIPv6", "router6", "gateway6")];
 
-/// Options of heddle's IPAM driver, each with the flag to use when Docker allocates addresses.
+/// Network options that require heddle's IPAM driver, each with the `docker network create` flag to use instead with Docker's IPAM.
 const IPAM_OPTIONS: [(&str, &str); 5] = [
     ("subnets", "--subnet"),
     ("gateway", "--gateway"),
@@ -65,43 +67,43 @@ const DOCKER_PREFIX: &str = "com.docker.";
 
 /// The syntax of an option's value.
 #[derive(Clone, Copy)]
-enum Kind {
+enum ValueType {
     Text,
     Number,
     Flag,
-    /// Comma-separated.
+    /// A comma-separated list of values.
     List,
     /// A list of `NAME=VALUE`.
     Table,
 }
 
 /// The network options, named as in `[[network]]`.
-const OPTIONS: [(&str, Kind); 25] = [
-    ("name", Kind::Text),
-    ("driver", Kind::Text),
-    ("parent", Kind::Text),
-    ("ipvlan", Kind::Flag),
-    ("bridge", Kind::Text),
-    ("vlan", Kind::Number),
-    ("vni", Kind::Number),
-    ("mtu", Kind::Number),
-    ("encrypted", Kind::Flag),
-    ("isolated", Kind::Flag),
-    ("internal", Kind::Flag),
-    ("anti_spoof", Kind::Flag),
-    ("multicast_snooping", Kind::Flag),
-    ("gateway_mode", Kind::Text),
-    ("gateway_mode6", Kind::Text),
-    ("masquerade", Kind::Flag),
-    ("snat", Kind::List),
-    ("io", Kind::Text),
-    ("prefer_offload", Kind::Flag),
-    ("subnets", Kind::List),
-    ("gateway", Kind::List),
-    ("gateway6", Kind::List),
-    ("ip_range", Kind::List),
-    ("reserved", Kind::Table),
-    (PORT_OPTION, Kind::Text),
+const NETWORK_OPTIONS: [(&str, ValueType); 25] = [
+    ("name", ValueType::Text),
+    ("driver", ValueType::Text),
+    ("parent", ValueType::Text),
+    ("ipvlan", ValueType::Flag),
+    ("bridge", ValueType::Text),
+    ("vlan", ValueType::Number),
+    ("vni", ValueType::Number),
+    ("mtu", ValueType::Number),
+    ("encrypted", ValueType::Flag),
+    ("isolated", ValueType::Flag),
+    ("internal", ValueType::Flag),
+    ("anti_spoof", ValueType::Flag),
+    ("multicast_snooping", ValueType::Flag),
+    ("gateway_mode", ValueType::Text),
+    ("gateway_mode6", ValueType::Text),
+    ("masquerade", ValueType::Flag),
+    ("snat", ValueType::List),
+    ("io", ValueType::Text),
+    ("prefer_offload", ValueType::Flag),
+    ("subnets", ValueType::List),
+    ("gateway", ValueType::List),
+    ("gateway6", ValueType::List),
+    ("ip_range", ValueType::List),
+    ("reserved", ValueType::Table),
+    (PORT_OPTION, ValueType::Text),
 ];
 
 /// Builds the heddle network that a `CreateNetwork` request describes. Its default name derives from the Docker network ID.
@@ -160,7 +162,7 @@ pub(super) fn default_gateways(request: &CreateNetwork) -> impl Iterator<Item = 
 
 /// The `--opt` options that configure the network itself, without those that only affect how this Docker Engine attaches containers.
 pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
-    let is_local = |key: &str| [PORT_OPTION, HOST_IP_OPTION, DEVICE_PREFIX].contains(&key);
+    let is_local = |key: &str| [PORT_OPTION, HOST_IP_OPTION, PREFIX_OPTION].contains(&key);
     let options =
         request.options.get(GENERIC_OPTIONS_KEY).and_then(Value::as_object).into_iter().flatten();
     options.filter(move |(key, _)| !is_local(key) && !IP_VERSION_OPTIONS.contains(&key.as_str()))
@@ -168,7 +170,7 @@ pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (
 
 /// Builds the state file entry for a Docker network on heddle's `network`, with the options that apply only to this Docker Engine.
 pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry, OptionError> {
-    let option = |key: &str| request.options.get(GENERIC_OPTIONS_KEY)?.get(key).map(text);
+    let option = |key: &str| request.options.get(GENERIC_OPTIONS_KEY)?.get(key).map(value_text);
     for (key, is_v4) in IP_VERSION_OPTIONS.into_iter().zip([true, false]) {
         let has_subnet = subnets(request).any(|subnet| subnet.pool.addr().is_ipv4() == is_v4);
         if let Some(value) = option(key)
@@ -178,21 +180,21 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
             return Err(OptionError::Unsupported { key: key.into(), value: value.into(), reason });
         }
     }
-    let parse = |text: Cow<'_, str>| {
+    let parse_address = |text: Cow<'_, str>| {
         text.parse::<IpAddr>()
             .map_err(|_| OptionError::invalid(HOST_IP_OPTION, "an address", &text))
     };
-    let device_prefix = option(DEVICE_PREFIX).map(Cow::into_owned);
+    let device_prefix = option(PREFIX_OPTION).map(Cow::into_owned);
     if let Some(prefix) =
         device_prefix.as_ref().filter(|prefix| !config::is_device(&format!("{prefix}0")))
     {
-        return Err(OptionError::invalid(DEVICE_PREFIX, "the start of a device name", prefix));
+        return Err(OptionError::invalid(PREFIX_OPTION, "the start of a device name", prefix));
     }
-    let host_address = option(HOST_IP_OPTION).map(parse).transpose()?;
+    let host_address = option(HOST_IP_OPTION).map(parse_address).transpose()?;
     Ok(Entry {
         name: network.name.clone(),
         has_veths: has_veths(request, network.has_offload())?,
-        // In this option, Docker treats 0.0.0.0 as the default: all IPv4 and IPv6 addresses.
+        // Docker treats 0.0.0.0 in `host_binding_ipv4` as unset, which means all IPv4 and IPv6 addresses.
         host_address: host_address
             .filter(|address| !(address.is_ipv4() && address.is_unspecified())),
         device_prefix: device_prefix.filter(|prefix| !prefix.is_empty()),
@@ -200,7 +202,7 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
     })
 }
 
-/// Whether the network's containers get veth pairs. `default` applies without the option `port`.
+/// Whether the network's containers get veth pairs instead of TAP devices; `default` if the option `port` is not given.
 pub(super) fn has_veths(request: &CreateNetwork, default: bool) -> Result<bool, OptionError> {
     match request
         .options
@@ -223,14 +225,14 @@ pub(super) fn parse_options<'o>(
     options: impl Iterator<Item = (&'o String, &'o Value)>,
 ) -> Result<Keys, OptionError> {
     let mut parsed_keys = BTreeMap::<&str, (&String, Value)>::new();
-    let options: Vec<_> = options.map(|(option, value)| (option, text(value))).collect();
+    let options: Vec<_> = options.map(|(option, value)| (option, value_text(value))).collect();
     let has_own_mtu = options.iter().any(|(option, _)| *option == "mtu");
     for (option, text) in &options {
         if has_own_mtu && *option == MTU_KEY {
             tracing::warn!("ignoring {MTU_KEY}={text}: the option `mtu` takes precedence");
             continue;
         }
-        let Some((key, text)) = translate(option, text)? else { continue };
+        let Some((key, text)) = translate_option(option, text)? else { continue };
         let mut value = parse_value(key, text)?;
         // Docker has separate IPv4 and IPv6 options for `snat`, so their address lists are merged.
         if let (Some((_, Value::Array(earlier))), Value::Array(addresses)) =
@@ -272,7 +274,7 @@ fn has_device(name: &str) -> bool {
     Netlink::open().and_then(|mut netlink| netlink.link(name)).is_ok_and(|link| link.is_some())
 }
 
-fn text(value: &Value) -> Cow<'_, str> {
+fn value_text(value: &Value) -> Cow<'_, str> {
     value.as_str().map_or_else(|| value.to_string().into(), Cow::from)
 }
 
@@ -293,18 +295,20 @@ fn subnets(request: &CreateNetwork) -> impl Iterator<Item = &Subnet> {
 }
 
 fn parse_value(key: &str, text: &str) -> Result<Value, OptionError> {
-    let Some((_, kind)) = OPTIONS.iter().find(|(name, _)| *name == key) else {
+    let Some((_, kind)) = NETWORK_OPTIONS.iter().find(|(name, _)| *name == key) else {
         return Err(OptionError::Unknown(key.to_owned()));
     };
-    let invalid = |expected| OptionError::invalid(key, expected, text);
+    let syntax_error = |expected| OptionError::invalid(key, expected, text);
     match kind {
-        Kind::Text => Ok(text.into()),
-        Kind::Number => text.parse::<u32>().map(Value::from).map_err(|_| invalid("a number")),
-        Kind::Flag => flag(key, text).map(Value::from),
-        Kind::List => Ok(text.split(',').map(str::trim).collect()),
-        Kind::Table => {
+        ValueType::Text => Ok(text.into()),
+        ValueType::Number => {
+            text.parse::<u32>().map(Value::from).map_err(|_| syntax_error("a number"))
+        }
+        ValueType::Flag => flag(key, text).map(Value::from),
+        ValueType::List => Ok(text.split(',').map(str::trim).collect()),
+        ValueType::Table => {
             let pairs = text.split(',').map(|pair| pair.trim().split_once('='));
-            pairs.collect::<Option<_>>().ok_or_else(|| invalid("a list of NAME=ADDRESS"))
+            pairs.collect::<Option<_>>().ok_or_else(|| syntax_error("a list of NAME=ADDRESS"))
         }
     }
 }
@@ -330,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn options_become_network_keys() {
+    fn docker_options_are_converted_to_network_settings() {
         let body = network_keys(
             &json!({ MTU_KEY: "1400", "encrypted": "", "driver": "overlay", "vni": "67" }),
         );
@@ -360,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn builtin_docker_options_are_translated() {
+    fn options_of_dockers_builtin_drivers_map_to_heddle_settings() {
         let docker_option = |option: &str| format!("com.docker.network.{option}");
         let vnis = docker_option("driver.overlay.vxlanid_list");
         let body = network_keys(&json!({ &vnis: "67", "vni": "67", MTU_KEY: "0" })).unwrap();
@@ -417,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_are_the_only_container_option() {
+    fn container_driver_options_other_than_aliases_are_rejected() {
         let container_options = |key: &str| {
             BTreeMap::from([
                 (key.to_owned(), json!("db, sql")),

@@ -11,10 +11,10 @@ use super::error::Result;
 use super::state::Entry;
 
 impl Driver {
-    /// Schedules a clean-up, because the engine has exited or restarted.
+    /// Schedules the removal of orphaned endpoints and networks, after Docker Engine has exited or restarted.
     pub(super) fn schedule_orphan_cleanup(&self) {
         self.needs_orphan_cleanup.set(true);
-        self.cleanup_needed.notify_one();
+        self.cleanup_wakeup.notify_one();
     }
 
     /// Removes the endpoints and networks that a previous Docker Engine left behind. It runs once after each restart of the engine.
@@ -76,18 +76,19 @@ impl Driver {
         Ok(())
     }
 
-    /// Whether a previous engine created the network, so that it may be an orphan.
+    /// Whether the network was created before Docker Engine last started. Only such a network can be an orphan.
     pub(super) fn is_from_previous_engine(&self, network: &str) -> bool {
         !self.created_networks.borrow().contains(network)
     }
 
-    /// Restores the state entry of the Docker network `id`, which Docker does not announce again after it was killed.
-    /// The entry names the heddle network in which `addresses` are reserved.
-    pub(super) fn recover_network(&self, id: &str, addresses: &[IpNet]) -> Result<()> {
+    /// Recreates the missing state file entry of the Docker network `id`, which Docker does not announce again after it was killed. The
+    /// heddle network is identified by the reservation for one of `addresses`.
+    pub(super) fn restore_entry(&self, id: &str, addresses: &[IpNet]) -> Result<()> {
         let is_requested = |address: &IpAddr| addresses.iter().any(|net| net.addr() == *address);
         let reservations = self.pools.reservations.borrow();
-        let mut matches = reservations.keys().filter(|(_, address)| is_requested(address));
-        if let (None, Some((name, _)), None) = (self.state.find(id), matches.next(), matches.next())
+        let mut reserved = reservations.keys().filter(|(_, address)| is_requested(address));
+        if let (None, Some((name, _)), None) =
+            (self.state.find(id), reserved.next(), reserved.next())
         {
             self.state.write(id, Some(Entry { name: name.clone(), ..Entry::default() }))?;
         }

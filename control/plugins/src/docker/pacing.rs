@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-/// The pause is this multiple of a poll's duration, which limits the load on a large swarm.
-const PAUSE_FACTOR: u32 = 10;
-const MIN_PAUSE: Duration = Duration::from_secs(1);
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// The interval between polls as a multiple of a poll's duration. It limits the load on a large swarm.
+const INTERVAL_FACTOR: u32 = 10;
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum timeout is short because a request that Docker forwards to a failed swarm leader blocks for 20 s, even after an election.
 const MIN_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_TIMEOUT: Duration = Duration::from_secs(120);
@@ -25,10 +25,10 @@ impl Pacing {
             [self.last_two_polls[1], if is_success { duration } else { Duration::ZERO }];
     }
 
-    /// The pause before the next poll. Neither a single slow poll nor a failure extends it.
-    pub(super) fn pause(&self) -> Duration {
-        (self.last_two_polls[0].min(self.last_two_polls[1]) * PAUSE_FACTOR)
-            .clamp(MIN_PAUSE, MAX_PAUSE)
+    /// The interval before the next poll. It grows only after two consecutive successful polls that were slow.
+    pub(super) fn interval(&self) -> Duration {
+        (self.last_two_polls[0].min(self.last_two_polls[1]) * INTERVAL_FACTOR)
+            .clamp(MIN_INTERVAL, MAX_INTERVAL)
     }
 
     /// The timeout of the next poll. It doubles after a poll has timed out, so that a slow Docker Engine can respond.
@@ -44,18 +44,18 @@ mod tests {
     #[test]
     fn poll_interval_grows_only_after_consecutive_slow_polls_and_is_capped() {
         let mut pacing = Pacing::default();
-        let pauses = [10, 20_000, 10, 300, 300, 20_000, 20_000, 10].map(|duration_ms| {
+        let intervals = [10, 20_000, 10, 300, 300, 20_000, 20_000, 10].map(|duration_ms| {
             pacing.record(Duration::from_millis(duration_ms), true);
-            pacing.pause().as_secs()
+            pacing.interval().as_secs()
         });
-        assert_eq!(pauses, [1, 1, 1, 1, 3, 3, 5, 1]);
+        assert_eq!(intervals, [1, 1, 1, 1, 3, 3, 5, 1]);
     }
 
     #[test]
     fn poll_timeout_doubles_until_docker_engine_responds() {
         let mut pacing = Pacing::default();
         for expected in [3, 6, 12, 24, 48, 96, 120, 120].map(Duration::from_secs) {
-            assert_eq!((pacing.timeout(), pacing.pause()), (expected, MIN_PAUSE));
+            assert_eq!((pacing.timeout(), pacing.interval()), (expected, MIN_INTERVAL));
             pacing.record(expected, false);
         }
         pacing.record(Duration::from_millis(10), true);

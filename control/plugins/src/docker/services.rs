@@ -24,7 +24,7 @@ use super::swarm_api::{self, Services};
 use super::tasks;
 use crate::Error;
 
-/// The placeholder service name for logging errors that are not specific to one service.
+/// The name under which errors are logged that do not belong to one service.
 const ALL_SERVICES: &str = "the swarm's services";
 /// The interval at which unchanged services are submitted again: a user may have changed one.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
@@ -113,7 +113,7 @@ impl Watcher {
             pacing.record(started.elapsed(), poll_result.is_ok());
             let result = match poll_result {
                 Ok(snapshot) => self.reconcile(snapshot).await,
-                // Docker may be installed or started later.
+                // An unreachable Docker Engine is no error while there are no services: it may be installed or started later.
                 Err(SyncError::Engine(EngineError::Unreachable { .. }))
                     if self.host_services.is_empty() && self.last_submission.is_none() =>
                 {
@@ -122,7 +122,7 @@ impl Watcher {
                 Err(error) => Err(error),
             };
             self.log_failures(result);
-            tokio::time::sleep(pacing.pause()).await;
+            tokio::time::sleep(pacing.interval()).await;
         }
     }
 
@@ -132,7 +132,7 @@ impl Watcher {
         // Query only swarm managers: on any other node, Docker Engine would log an error for each of these requests.
         let (swarm, desired) = match state {
             NodeState::Manager => {
-                (self.engine.fetch::<Swarm>("/swarm").await?.id, self.fetch_services().await?)
+                (self.engine.get_json::<Swarm>("/swarm").await?.id, self.fetch_services().await?)
             }
             _ => Default::default(),
         };
@@ -181,8 +181,9 @@ impl Watcher {
         }
         match (snapshot.state, snapshot.revision) {
             (NodeState::Manager, Some(revision)) => {
-                failures
-                    .extend(self.host_services.release(|name| !services.contains_key(name)).await);
+                failures.extend(
+                    self.host_services.delete_obsolete(|name| !services.contains_key(name)).await,
+                );
                 failures.extend(self.submit(&snapshot.swarm, revision, services).await?);
             }
             // A demoted manager does not delete the services that it owns: another manager transfers them to the cluster.
@@ -236,12 +237,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn polling_continues_after_a_request_without_a_response() {
+    async fn watcher_polls_again_after_docker_engine_fails_to_respond() {
         let directory = tempfile::tempdir().unwrap();
         let [engine, api] = ["docker.sock", "heddle.sock"].map(|name| directory.path().join(name));
         let listener = UnixListener::bind(&engine).unwrap();
         let watcher = Watcher::open(&engine, &api, directory.path()).unwrap();
-        let two_requests = async {
+        let accept_two_pings = async {
             let mut open_streams = Vec::new();
             let mut pings = 0;
             while pings < 2 {
@@ -254,7 +255,7 @@ mod tests {
         };
         tokio::select! {
             () = watcher.watch() => panic!("the watcher ended"),
-            result = timeout(Duration::from_secs(25), two_requests) => result.unwrap(),
+            result = timeout(Duration::from_secs(25), accept_two_pings) => result.unwrap(),
         }
     }
 }

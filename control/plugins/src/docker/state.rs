@@ -30,16 +30,16 @@ pub(super) struct Entry {
     /// The prefix that replaces `eth` in the names of containers' devices.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) device_prefix: Option<String>,
-    /// Whether the engine has yet to confirm that it has stored the network.
+    /// Whether Docker Engine has not yet been seen to list the new network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_unconfirmed: bool,
-    /// The keys of a network that other hosts' engines share, or may share once it is confirmed.
+    /// The settings for recreating an overlay that Docker Engines on several hosts share, or will share once Docker has stored it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) shared_keys: Option<Keys>,
 }
 
 impl Entry {
-    /// The entry of a network that was created for Docker.
+    /// Creates the entry of a network that heddle creates for Docker, and deletes with the Docker network.
     pub(super) fn owned(name: &str) -> Self {
         Self { name: name.to_owned(), is_owned: true, ..Self::default() }
     }
@@ -49,7 +49,7 @@ impl Entry {
 #[derive(Debug, Default)]
 pub(super) struct StateFile {
     directory: PathBuf,
-    networks: RefCell<BTreeMap<String, Entry>>,
+    entries: RefCell<BTreeMap<String, Entry>>,
 }
 
 const FILE_NAME: &str = "docker.json";
@@ -66,7 +66,7 @@ impl StateFile {
         };
         let networks = load()
             .map_err(|error| Error::State { path: path.clone(), reason: error.to_string() })?;
-        Ok(Self { directory: state.to_owned(), networks: RefCell::new(networks) })
+        Ok(Self { directory: state.to_owned(), entries: RefCell::new(networks) })
     }
 
     pub(super) fn directory(&self) -> &Path {
@@ -74,18 +74,18 @@ impl StateFile {
     }
 
     pub(super) fn find(&self, network: &str) -> Option<Entry> {
-        self.networks.borrow().get(network).cloned()
+        self.entries.borrow().get(network).cloned()
     }
 
     pub(super) fn entries_with_prefix(&self, prefix: &str) -> Vec<(String, Entry)> {
-        let networks = self.networks.borrow();
+        let networks = self.entries.borrow();
         let entries = networks.iter().filter(|(key, _)| key.starts_with(prefix));
         entries.map(|(key, entry)| (key.clone(), entry.clone())).collect()
     }
 
     /// The names of heddle's networks.
     pub(super) fn network_names(&self) -> BTreeSet<String> {
-        self.networks.borrow().values().map(|entry| entry.name.clone()).collect()
+        self.entries.borrow().values().map(|entry| entry.name.clone()).collect()
     }
 
     /// The IDs of the Docker networks that use the heddle network `name` without owning it.
@@ -104,35 +104,35 @@ impl StateFile {
     }
 
     fn keys_where(&self, matches: impl Fn(&Entry) -> bool) -> Vec<String> {
-        let networks = self.networks.borrow();
+        let networks = self.entries.borrow();
         networks.iter().filter(|(_, entry)| matches(entry)).map(|(key, _)| key.clone()).collect()
     }
 
     /// Networks created by the IPAM driver that no Docker network uses.
     pub(super) fn unused_ipam_networks(&self) -> Vec<String> {
-        let is_unclaimed = |name: &String| {
+        let is_unused = |name: &String| {
             self.find(&pool_key(name)).is_some() && self.docker_ids_using(name).is_empty()
         };
-        self.network_names().into_iter().filter(is_unclaimed).collect()
+        self.network_names().into_iter().filter(is_unused).collect()
     }
 
     /// Sets or removes an entry. The change takes effect only once it is on disk.
     pub(super) fn write(&self, network: &str, entry: Option<Entry>) -> Result<(), WriteError> {
-        let mut updated_entries = self.networks.borrow().clone();
+        let mut updated_entries = self.entries.borrow().clone();
         match entry {
             Some(entry) => _ = updated_entries.insert(network.to_owned(), entry),
             None => _ = updated_entries.remove(network),
         }
-        if *self.networks.borrow() != updated_entries {
+        if *self.entries.borrow() != updated_entries {
             let text = serde_json::to_string(&updated_entries).map_err(io::Error::from)?;
             write_private(&self.directory, FILE_NAME, &text)?;
-            *self.networks.borrow_mut() = updated_entries;
+            *self.entries.borrow_mut() = updated_entries;
         }
         Ok(())
     }
 }
 
-/// The key of a network created by the IPAM driver.
+/// The state file key of a heddle network that the IPAM driver has created.
 pub(super) fn pool_key(network: &str) -> String {
     format!("made for {network}")
 }

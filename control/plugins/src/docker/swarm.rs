@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::driver::{Driver, object_name};
 use super::error::{DriverError, Result};
-use super::managed::CLUSTER_EXPECTED;
+use super::managed::EXPECT_CLUSTER_VAR;
 use super::message::{CreateNetwork, NetworkRequest};
 use super::options;
 use super::reply::AllocatedNetwork;
@@ -19,15 +19,15 @@ use super::state::Entry;
 /// The scope of the driver's networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// One Docker Engine.
+    /// Networks are local to one Docker Engine.
     Local,
-    /// All nodes of a swarm.
+    /// Networks span all nodes of a swarm.
     Swarm,
 }
 
 /// Key prefixes in the state file, for networks allocated on this host and for networks to remove once they are empty.
-const ALLOCATED_PREFIX: &str = "allocated for ";
-const FREED_PREFIX: &str = "freed by ";
+const ALLOCATED_KEY_PREFIX: &str = "allocated for ";
+const FREED_KEY_PREFIX: &str = "freed by ";
 /// The file in the state directory that holds the reason why this node has failed to join the cluster.
 pub(super) const ENROLMENT_ERROR_FILE: &str = "enrolment-error";
 /// How long a request waits for this node to join the cluster: half of Docker Engine's timeout for plug-in requests.
@@ -48,13 +48,13 @@ impl Driver {
         let name = requested.name.clone();
         wait_for_cluster(async || Ok(self.api().await.cluster_member().await?.is_some())).await?;
         self.remove_freed(|freed| freed == name).await?;
-        let key = format!("{ALLOCATED_PREFIX}{}", request.network);
+        let key = format!("{ALLOCATED_KEY_PREFIX}{}", request.network);
         // Detect a repeated allocation: it carries options that an earlier reply returned, or this host has already recorded it.
-        let is_repeat = name == object_name(&request.network)
+        let is_retry = name == object_name(&request.network)
             || params.contains_key("vni")
             || self.state.find(&key).is_some();
         let network = match self.api().await.network(&name).await? {
-            Some(existing) if is_repeat && matches_request(&existing, &requested) => existing,
+            Some(existing) if is_retry && matches_request(&existing, &requested) => existing,
             Some(_) => return Err(DriverError::NameConflict(name)),
             None => self.api().await.create_network(&requested.keys).await?,
         };
@@ -65,21 +65,22 @@ impl Driver {
         Ok(AllocatedNetwork { options: params })
     }
 
-    /// Marks a network that this host allocated for later removal, because other hosts may still have containers on it.
+    /// Handles `FreeNetwork`. The network is only marked for later removal, because other hosts may still have containers on it.
     pub(super) fn free_network(&self, request: &NetworkRequest) -> Result<()> {
-        let key = format!("{ALLOCATED_PREFIX}{}", request.network);
+        let key = format!("{ALLOCATED_KEY_PREFIX}{}", request.network);
         if let Some(entry) = self.state.find(&key) {
-            self.state.write(&format!("{FREED_PREFIX}{}", request.network), Some(entry))?;
+            self.state.write(&format!("{FREED_KEY_PREFIX}{}", request.network), Some(entry))?;
             self.state.write(&key, None)?;
         }
         Ok(())
     }
 
-    /// Removes the freed networks whose names match. Tries all, and returns the last error.
+    /// Deletes the networks that are marked for removal and whose names satisfy `matches`. Continues after errors, and returns the last
+    /// one.
     pub(super) async fn remove_freed(&self, matches: impl Fn(&str) -> bool) -> Result<()> {
         let _guard = self.removal_lock.lock().await;
         let mut result = Ok(());
-        for (key, Entry { name, .. }) in self.state.entries_with_prefix(FREED_PREFIX) {
+        for (key, Entry { name, .. }) in self.state.entries_with_prefix(FREED_KEY_PREFIX) {
             if matches(&name) {
                 match self.api().await.delete_network(&name).await {
                     Ok(()) => self.state.write(&key, None)?,
@@ -116,7 +117,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Why this node is not in the cluster that it should have joined.
+    /// The recorded reason why this node has failed to join heddle's cluster; `None` if there is none or the node is a member.
     async fn enrolment_error(&self) -> Result<Option<String>> {
         let reason = fs::read_to_string(self.state.directory().join(ENROLMENT_ERROR_FILE));
         let Ok(reason) = reason else { return Ok(None) };
@@ -128,18 +129,18 @@ impl Driver {
 /// the host, and its removal with its last task would interrupt its published ports.
 async fn wait_for_cluster(is_ready: impl AsyncFn() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
-    let expects_cluster = env::var_os(CLUSTER_EXPECTED).is_some();
+    let expects_cluster = env::var_os(EXPECT_CLUSTER_VAR).is_some();
     while expects_cluster && Instant::now() < deadline && !is_ready().await? {
         tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Whether an existing network is the requested one, as allocated by a previous swarm leader.
+/// Whether an existing network has the requested driver, VNI, encryption and subnets, as when a previous swarm leader allocated it.
 fn matches_request(existing: &Network, requested: &Network) -> bool {
-    let subnets = |network: &Network| network.subnets.iter().copied().collect::<BTreeSet<_>>();
+    let subnet_set = |network: &Network| network.subnets.iter().copied().collect::<BTreeSet<_>>();
     existing.driver == requested.driver
         && requested.vni.is_none_or(|vni| existing.vni == Some(vni))
         && existing.encrypted == requested.encrypted
-        && subnets(existing) == subnets(requested)
+        && subnet_set(existing) == subnet_set(requested)
 }

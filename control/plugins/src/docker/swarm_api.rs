@@ -1,4 +1,4 @@
-//! Client for the daemon's `/v1/swarm`, and for the changes of the cluster that follow a swarm.
+//! Client for the daemon's `/v1/swarm` API, and for the `/v1/cluster` requests that keep the membership in line with a swarm.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,7 +43,7 @@ pub(super) struct SwarmObject {
 }
 
 impl Status {
-    /// This host, if it is in a cluster.
+    /// The cluster member that is this host; `None` outside a cluster.
     pub(super) fn local_member(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.own)
     }

@@ -14,7 +14,7 @@ use super::engine_objects::{Container, Event};
 use super::services::SyncError;
 use super::swarm_api::{self, Task, TaskState};
 
-/// The label of a task's container that has the ID of its service.
+/// The container label in which Docker stores the ID of a task's swarm service.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 /// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
 const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
@@ -26,11 +26,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn report_tasks(engine: Engine, client: AsyncClient) {
     let mut stopping_ids = BTreeSet::new();
     let follow = async || announce_on_events(&engine, &client, &mut stopping_ids).await;
-    follow_engine("announce this node's swarm tasks", follow).await;
+    retry_event_stream("announce this node's swarm tasks", follow).await;
 }
 
 /// Runs `follow` again whenever Docker Engine's event stream ends or fails. Logs each distinct error once.
-pub(super) async fn follow_engine(
+pub(super) async fn retry_event_stream(
     purpose: &str,
     mut follow: impl AsyncFnMut() -> Result<(), SyncError>,
 ) {
@@ -64,12 +64,12 @@ async fn announce_on_events(
         let containers = engine.containers(&filters).await?;
         stopping.retain(|id| containers.iter().any(|container| container.id == *id));
         let tasks: Vec<_> =
-            containers.iter().flat_map(|container| tasks(container, stopping)).collect();
+            containers.iter().flat_map(|container| container_tasks(container, stopping)).collect();
         if last_tasks.as_ref() != Some(&tasks) {
             swarm_api::put_swarm(client, "tasks", &json!({ "tasks": tasks })).await?;
             last_tasks = Some(tasks);
         }
-        if let Ok(batch) = timeout(RESYNC_INTERVAL, events.next()).await {
+        if let Ok(batch) = timeout(RESYNC_INTERVAL, events.next_batch()).await {
             let Some(batch) = batch? else { return Ok(()) };
             stopping.extend(batch.into_iter().filter(is_stop_event).map(|event| event.actor.id));
         }
@@ -89,8 +89,8 @@ fn is_stop_event(event: &Event) -> bool {
     event.action == "die" || signal.is_some_and(|signal| STOP_SIGNALS.contains(&signal.as_str()))
 }
 
-/// One task entry for each network of a container. The daemon ignores those of other drivers.
-fn tasks(container: &Container, stopping: &BTreeSet<String>) -> Vec<Task> {
+/// Describes a swarm task's container to the daemon, with one entry per network. The daemon ignores entries for other drivers' networks.
+fn container_tasks(container: &Container, stopping: &BTreeSet<String>) -> Vec<Task> {
     let service = container.labels.as_ref().and_then(|labels| labels.get(SERVICE_LABEL));
     let Some(service) = service else { return Vec::new() };
     let status = &container.status;
@@ -105,8 +105,8 @@ fn tasks(container: &Container, stopping: &BTreeSet<String>) -> Vec<Task> {
         TaskState::Ready
     };
     let endpoints = container.network_settings.networks.values();
-    let task = |id: &str| Task { endpoint: object_name(id), service: service.clone(), state };
-    endpoints.map(|endpoint| task(&endpoint.id)).collect()
+    let task_of = |id: &str| Task { endpoint: object_name(id), service: service.clone(), state };
+    endpoints.map(|endpoint| task_of(&endpoint.id)).collect()
 }
 
 #[cfg(test)]
@@ -114,8 +114,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_is_ready_from_health_check_until_stop_signal() {
-        let state = |status: &str, signal: &str| {
+    fn swarm_task_is_ready_once_healthy_and_stopping_after_a_stop_signal() {
+        let task_state = |status: &str, signal: &str| {
             let container = json!({
                 "Id": "c1", "Names": [], "State": "running", "Status": status,
                 "Labels": { SERVICE_LABEL: "s1" },
@@ -126,12 +126,12 @@ mod tests {
                 serde_json::from_value(json!({ "Action": "kill", "Actor": actor })).unwrap();
             let stopping =
                 [event].into_iter().filter(is_stop_event).map(|event| event.actor.id).collect();
-            tasks(&serde_json::from_value(container).unwrap(), &stopping)[0].state
+            container_tasks(&serde_json::from_value(container).unwrap(), &stopping)[0].state
         };
-        assert_eq!(state("Up 1 second (health: starting)", "1"), TaskState::Starting);
-        assert_eq!(state("Up 2 seconds (healthy)", "1"), TaskState::Ready);
-        assert_eq!(state("Up 2 seconds", "1"), TaskState::Ready);
-        assert_eq!(state("Up 2 seconds (healthy)", "15"), TaskState::Stopping);
-        assert_eq!(state("Up 2 seconds (unhealthy)", "1"), TaskState::Stopping);
+        assert_eq!(task_state("Up 1 second (health: starting)", "1"), TaskState::Starting);
+        assert_eq!(task_state("Up 2 seconds (healthy)", "1"), TaskState::Ready);
+        assert_eq!(task_state("Up 2 seconds", "1"), TaskState::Ready);
+        assert_eq!(task_state("Up 2 seconds (healthy)", "15"), TaskState::Stopping);
+        assert_eq!(task_state("Up 2 seconds (unhealthy)", "1"), TaskState::Stopping);
     }
 }

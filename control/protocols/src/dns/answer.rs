@@ -18,17 +18,17 @@ const MAX_SRV_RECORDS: usize = 256;
 /// The domain suffix under which Podman's containers also resolve each other's names.
 const PODMAN_DOMAIN: &str = ".dns.podman";
 
-/// A source of unpredictable numbers.
+/// A random number generator, whose output must be unpredictable.
 pub(super) type Random<'r> = &'r mut dyn FnMut() -> u16;
 
-/// Answers a query from the zones of the networks in `scope`; `None` if the name is not heddle's.
+/// Answers a query from the zones of the networks in `scope`; `None` if heddle is not authoritative for the name.
 pub fn answer(
     zones: &Zones,
     scope: &[SegmentId],
     question: &Query,
     random: Random<'_>,
 ) -> Option<Response> {
-    let name = lowercase(&question.name)?;
+    let name = lowercase_name(&question.name)?;
     if let Some(name_match) = zones.find(scope, &name) {
         return Some(address_response(&name_match, question, random));
     }
@@ -75,9 +75,9 @@ fn srv_response(name_match: &NameMatch<'_>, port: u16, protocol: u8, question: &
         let target_name = server.target.map(|name| fqdn(&name));
         // Strip the port and protocol labels.
         let target = target_name.unwrap_or_else(|| question.name.base_name().base_name());
-        let glue =
+        let glue_records =
             server.addresses.into_iter().map(|address| address_record(target.clone(), address));
-        additionals.extend(glue);
+        additionals.extend(glue_records);
         let rdata = RData::SRV(SRV::new(0, server.weight, server.port, target));
         answers.push(Record::from_rdata(question.name.clone(), TTL, rdata));
     }
@@ -121,8 +121,8 @@ fn fqdn(name: &str) -> Name {
     name
 }
 
-/// The name in lower case; `None` if it has characters that no configured name can have.
-fn lowercase(name: &Name) -> Option<String> {
+/// Converts a DNS name to lower-case text; `None` if it contains characters that are invalid in configured names.
+fn lowercase_name(name: &Name) -> Option<String> {
     let mut text = String::with_capacity(name.len());
     for label in name.iter() {
         if !text.is_empty() {

@@ -12,12 +12,12 @@ use hickory_proto::rr::{DNSClass, LowerName, RData, RecordType};
 use super::message::{Request, Response};
 
 const MAX_CACHE_BYTES: usize = 8 << 20;
-/// Larger responses are not cached: each hit takes time in proportion to the records.
+/// The maximum number of records in a cached response, because the cost of a cache hit grows with the record count.
 const MAX_CACHED_RECORDS: usize = 256;
 /// The memory overhead of a cached record, in bytes.
-const RECORD_OVERHEAD: usize = 512;
+const RECORD_OVERHEAD_BYTES: usize = 512;
 /// The memory overhead of a cache entry, in bytes.
-const ENTRY_OVERHEAD: usize = 512;
+const ENTRY_OVERHEAD_BYTES: usize = 512;
 /// Longest time that a response is cached, in seconds.
 const MAX_TTL: u32 = 3600;
 /// The longest time that a negative response is cached (RFC 2308, 5 advises at most hours).
@@ -113,7 +113,7 @@ impl Cache {
         self.remove(key);
         self.last_entry_id += 1;
         let expiry = (now.saturating_add(Duration::from_secs(seconds.into())), self.last_entry_id);
-        let size_bytes = bytes + ENTRY_OVERHEAD + record_count * RECORD_OVERHEAD;
+        let size_bytes = bytes + ENTRY_OVERHEAD_BYTES + record_count * RECORD_OVERHEAD_BYTES;
         self.total_bytes += size_bytes;
         self.by_expiry.insert(expiry, key.clone());
         let entry = Entry { response: response.clone(), cached_at: now, expiry, size_bytes };

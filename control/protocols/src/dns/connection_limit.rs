@@ -1,7 +1,7 @@
 //! Limits on DNS connections over TCP, shared fairly between clients.
 //!
-//! A new connection is always accepted. At a limit it replaces a connection of the client that has
-//! the most, so a client cannot displace one that has fewer (RFC 7766, 6.2.2 and 10).
+//! A new connection is always accepted. At a limit, a connection of the client with the most connections is closed, so no client can
+//! displace one that has fewer (RFC 7766, 6.2.2 and 10).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -49,8 +49,8 @@ impl ConnectionLimit {
 mod tests {
     use super::*;
 
-    /// `connections` has one letter per connection, oldest first. The letter names the client, and a capital marks a busy connection.
-    fn victim(client: char, connections: &str) -> Option<u64> {
+    /// The connection evicted for `client`. `connections` has a letter per connection, oldest first: its client, in upper case if busy.
+    fn evicted_index(client: char, connections: &str) -> Option<u64> {
         let usages = (0..).zip(connections.chars()).map(|(index, letter)| {
             let (client, is_busy) = (letter.to_ascii_lowercase(), letter.is_uppercase());
             (index, Usage { client, is_busy, active_at: Duration::from_secs(index) })
@@ -59,17 +59,17 @@ mod tests {
     }
 
     #[test]
-    fn the_client_with_the_most_connections_has_one_evicted() {
-        assert_eq!(victim('a', "abbb"), None);
-        assert_eq!(victim('b', "abbb"), Some(1), "at its own limit");
-        assert_eq!(victim('d', "acbbb"), Some(2), "at the total limit");
-        assert_eq!(victim('d', "acBBB"), Some(2), "even if all are busy");
-        assert_eq!(victim('b', "aacbb"), Some(3), "the new connection counts");
+    fn eviction_closes_a_connection_of_the_client_with_the_most() {
+        assert_eq!(evicted_index('a', "abbb"), None);
+        assert_eq!(evicted_index('b', "abbb"), Some(1), "at its own limit");
+        assert_eq!(evicted_index('d', "acbbb"), Some(2), "at the total limit");
+        assert_eq!(evicted_index('d', "acBBB"), Some(2), "even if all are busy");
+        assert_eq!(evicted_index('b', "aacbb"), Some(3), "the new connection counts");
     }
 
     #[test]
-    fn idle_connections_are_closed_first() {
-        assert_eq!(victim('b', "BbB"), Some(1));
-        assert_eq!(victim('f', "Abcde"), Some(1));
+    fn idle_connections_are_evicted_before_busy_ones() {
+        assert_eq!(evicted_index('b', "BbB"), Some(1));
+        assert_eq!(evicted_index('f', "Abcde"), Some(1));
     }
 }

@@ -22,13 +22,13 @@ const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for an upstream before the next upstream is queried. It allows for one retransmission.
 const FAILOVER_DELAY: Duration = Duration::from_millis(1500);
 /// The time within which all upstreams are queried. With more than three upstreams, it shortens [`FAILOVER_DELAY`].
-const FAILOVER_PERIOD: Duration = Duration::from_secs(3);
+const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
 /// The cache lifetime, in seconds, of a fallback upstream's response, which the preferred upstream might contradict.
 const FALLBACK_TTL: u32 = 30;
 /// Longest wait for upstreams: most clients retry after five seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) const MAX_QUERIES_PER_CLIENT: usize = 256;
-/// Limit on waiting clients, as a multiple of the limit on in-flight queries.
+/// The maximum number of clients that wait for a response is this factor times the limit on in-flight queries.
 const WAITERS_PER_QUERY: usize = 4;
 
 /// The in-flight upstream queries. `C` identifies a client, and `W` holds what is needed to reply
@@ -43,7 +43,7 @@ pub struct Forwarder<C, W> {
     waiter_count: usize,
     max_in_flight: usize,
     cache: Cache,
-    last_number: u64,
+    last_query_id: u64,
 }
 
 #[derive(Debug)]
@@ -71,9 +71,9 @@ struct QueryOptions {
 pub enum QueryOutcome<W> {
     /// The response was in the cache.
     Known(W, Response),
-    /// The same query is already in flight.
+    /// An identical query is already in flight, and the client will get its response.
     Waits,
-    /// A new query with this number; send its [`Forwarder::messages`].
+    /// A new upstream query with this number has started; the caller must send its [`Forwarder::messages`].
     Begun(u64),
     /// A limit on in-flight queries has been reached.
     Crowded(W),
@@ -88,7 +88,7 @@ pub enum UpstreamOutcome<W> {
     Truncated,
     /// The upstream does not support EDNS: repeat the query without it.
     Simpler,
-    /// The upstream failed and others remain; [`Forwarder::messages`] may include a new one.
+    /// The upstream failed, but others remain; [`Forwarder::messages`] may now include a query to the next one.
     Useless,
     /// The query is complete: send this response to these waiters.
     Over(Vec<W>, Response),
@@ -106,9 +106,18 @@ pub enum QueryTimer<W> {
 impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
     /// Creates a forwarder with a limit on in-flight queries.
     pub fn new(max_in_flight: usize) -> Self {
-        let (in_flight, by_key, timers, clients, waiter_count, cache, last_number) =
+        let (in_flight, by_key, timers, clients, waiter_count, cache, last_query_id) =
             Default::default();
-        Self { in_flight, by_key, timers, clients, waiter_count, max_in_flight, cache, last_number }
+        Self {
+            in_flight,
+            by_key,
+            timers,
+            clients,
+            waiter_count,
+            max_in_flight,
+            cache,
+            last_query_id,
+        }
     }
 
     /// The number of in-flight queries.
@@ -146,30 +155,30 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
             query.waiters.push((client, waiter));
             return QueryOutcome::Waits;
         }
-        self.last_number += 1;
-        self.by_key.insert(key.clone(), self.last_number);
-        let options = |_| Some(QueryOptions { id: random(), has_edns: true });
+        self.last_query_id += 1;
+        self.by_key.insert(key.clone(), self.last_query_id);
+        let new_options = |_| Some(QueryOptions { id: random(), has_edns: true });
         let mut query = InFlightQuery {
-            upstream_options: key.upstreams.iter().map(options).collect(),
+            upstream_options: key.upstreams.iter().map(new_options).collect(),
             key,
             question: request.question.clone(),
             waiters: vec![(client, waiter)],
             queried_upstreams: 0,
             started_at: now,
         };
-        self.timers.set(self.last_number, Some(query.advance_failover(now)));
-        self.in_flight.insert(self.last_number, query);
-        QueryOutcome::Begun(self.last_number)
+        self.timers.set(self.last_query_id, Some(query.advance_failover(now)));
+        self.in_flight.insert(self.last_query_id, query);
+        QueryOutcome::Begun(self.last_query_id)
     }
 
-    /// The query messages to send, each with its upstream's index and address: one per upstream that failover has reached and that has not
-    /// failed.
+    /// The messages to send for a query, each with its upstream's index and address. There is one for every upstream that has been tried so
+    /// far and has not failed.
     pub fn messages(&self, query: u64) -> Vec<(usize, SocketAddr, Vec<u8>)> {
         let Some(query) = self.in_flight.get(&query) else { return Vec::new() };
         let upstreams = query.key.upstreams.iter().zip(&query.upstream_options).enumerate();
         let messages =
             upstreams.take(query.queried_upstreams).filter_map(|(upstream, (address, options))| {
-                Some((upstream, *address, query.message((*options)?).to_vec().ok()?))
+                Some((upstream, *address, query.build_query((*options)?).to_vec().ok()?))
             });
         messages.collect()
     }
@@ -207,7 +216,7 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         let response = Response { code, is_own: false, answers, authorities, additionals };
         let max_ttl = query.max_ttl(upstream, &response);
         self.cache.put_with_max_ttl(max_ttl, &query.key, &response, bytes.len(), now);
-        UpstreamOutcome::Over(self.finish(number), response)
+        UpstreamOutcome::Over(self.finish_query(number), response)
     }
 
     /// Records that an upstream has failed.
@@ -216,11 +225,11 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         if let Some(options) = query.upstream_options.get_mut(upstream) {
             *options = None;
         }
-        query.skip_failed();
+        query.skip_failed_upstream();
         if query.upstream_options.iter().any(Option::is_some) {
             return UpstreamOutcome::Useless;
         }
-        UpstreamOutcome::Over(self.finish(number), Response::of(ResponseCode::ServFail))
+        UpstreamOutcome::Over(self.finish_query(number), Response::of(ResponseCode::ServFail))
     }
 
     /// The time of the next timer.
@@ -234,7 +243,7 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         while let Some(number) = self.timers.pop_expired(now) {
             let Some(query) = self.in_flight.get_mut(&number) else { continue };
             if now >= query.deadline() {
-                expired.push(QueryTimer::Over(number, self.finish(number)));
+                expired.push(QueryTimer::Over(number, self.finish_query(number)));
             } else {
                 self.timers.set(number, Some(query.advance_failover(now)));
                 expired.push(QueryTimer::Again(number));
@@ -243,7 +252,7 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         expired
     }
 
-    fn finish(&mut self, number: u64) -> Vec<W> {
+    fn finish_query(&mut self, number: u64) -> Vec<W> {
         let Some(query) = self.in_flight.remove(&number) else { return Vec::new() };
         self.by_key.remove(&query.key);
         self.timers.set(number, None);
@@ -279,12 +288,12 @@ impl<C, W> InFlightQuery<C, W> {
         let last_index = u32::try_from(self.upstream_options.len().checked_sub(1)?).ok()?;
         let next_index =
             u32::try_from(self.queried_upstreams).ok().filter(|index| *index <= last_index)?;
-        let delay = FAILOVER_DELAY.min(FAILOVER_PERIOD / last_index.max(1));
+        let delay = FAILOVER_DELAY.min(MAX_FAILOVER_TIME / last_index.max(1));
         Some(self.started_at.saturating_add(delay * next_index))
     }
 
     /// Starts querying the next upstream if the most recently queried upstream has failed.
-    fn skip_failed(&mut self) {
+    fn skip_failed_upstream(&mut self) {
         while self.queried_upstreams < self.upstream_options.len()
             && matches!(self.upstream_options[..self.queried_upstreams], [.., None])
         {
@@ -292,8 +301,8 @@ impl<C, W> InFlightQuery<C, W> {
         }
     }
 
-    /// How many seconds a response may be cached at most. A short outage of the preferred upstream
-    /// must not hide its names for the whole TTL of a fallback's response.
+    /// The maximum cache lifetime of a response, in seconds. It is short for a fallback upstream, so that a brief outage of the preferred
+    /// upstream does not hide names that only it knows.
     fn max_ttl(&self, upstream: usize, response: &Response) -> u32 {
         let is_preferred_upstream_pending =
             self.upstream_options.iter().take(upstream).any(Option::is_some);
@@ -306,7 +315,7 @@ impl<C, W> InFlightQuery<C, W> {
         }
     }
 
-    fn message(&self, QueryOptions { id, has_edns }: QueryOptions) -> Message {
+    fn build_query(&self, QueryOptions { id, has_edns }: QueryOptions) -> Message {
         let mut message = Message::new(id, MessageType::Query, OpCode::Query);
         let (dnssec_ok, checking_disabled) = self.key.flags;
         message.metadata.recursion_desired = true;
@@ -316,8 +325,7 @@ impl<C, W> InFlightQuery<C, W> {
         message
     }
 
-    /// Disables EDNS for an upstream whose error may be due to EDNS (RFC 6891, 7). Returns whether
-    /// it did.
+    /// Turns EDNS off for an upstream if its error code suggests a lack of EDNS support (RFC 6891, 7). Returns whether to retry.
     fn disable_edns(&mut self, upstream: usize, code: ResponseCode) -> bool {
         let may_be_edns_error = [ResponseCode::FormErr, ResponseCode::NotImp].contains(&code);
         match self.upstream_options.get_mut(upstream) {

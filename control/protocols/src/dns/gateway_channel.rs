@@ -18,7 +18,7 @@ const RING_CAPACITY: usize = 1024;
 pub struct GatewayClient {
     /// The host stack's port in the client's network.
     pub host: PortId,
-    /// The network's unique number. It detects that the port ID has been reused for another network before the response arrives.
+    /// The network's unique number, which prevents delivering a late response to a newer network with the same port ID.
     pub network: u64,
     /// The client's address.
     pub client: SocketAddr,

@@ -1,7 +1,7 @@
-//! Name servers that programs of the host run at a network's gateway address.
+//! Finds DNS servers that other programs on this host run at a network's gateway address.
 //!
-//! heddle intercepts port 53 at a gateway, so it has to forward to such a server the queries that
-//! a Linux bridge would deliver to it. The servers are found in the kernel's list of UDP sockets.
+//! heddle intercepts port 53 at a gateway, so it must forward the queries that a Linux bridge would have delivered to such a server. The
+//! servers are found in the kernel's list of UDP sockets.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -14,7 +14,7 @@ use config::Network;
 use dataplane::wire::protocol;
 use model::Model;
 
-/// A name server of the host that receives queries at a gateway's address.
+/// Another program's DNS server on this host, which listens at a gateway address.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HostServer {
     address: SocketAddr,
@@ -33,8 +33,8 @@ pub(super) struct HostServers {
 }
 
 impl HostServer {
-    /// The upstreams for queries sent to this server's gateway address: the server itself, then the `system` resolvers if its socket is a
-    /// wildcard, since it may not serve this network or IP version.
+    /// The upstreams for queries to this server's gateway address. The server comes first. If it is bound to a wildcard address, it may not
+    /// serve this network or IP version, so the `system` resolvers follow.
     pub(super) fn upstreams(self, system: &[SocketAddr]) -> Arc<[SocketAddr]> {
         let fallbacks = system.iter().filter(|ip| self.is_wildcard && **ip != self.address);
         std::iter::once(self.address).chain(fallbacks.copied()).collect()
@@ -42,8 +42,8 @@ impl HostServer {
 }
 
 impl HostServers {
-    /// Finds the host's name server at one of the network's gateway addresses. A server bound to the address is preferred to a wildcard
-    /// socket, and then the gateway of the client's subnet to other gateways.
+    /// Finds another program's DNS server at one of the network's gateway addresses. An exact bind is preferred to a wildcard bind, and
+    /// then the gateway in the client's subnet to other gateways.
     pub(super) fn find(
         &mut self,
         network: &Network,
@@ -69,7 +69,8 @@ impl HostServers {
         let sockets = listeners.iter().map(|listener| listener.address);
         let addresses =
             sockets.filter(|socket| socket.port() == DNS_PORT).map(|socket| socket.ip());
-        self.bound_addresses = addresses.filter(|address| !is_published(model, *address)).collect();
+        self.bound_addresses =
+            addresses.filter(|address| !is_published_port(model, *address)).collect();
         self.local_gateways.clear();
     }
 
@@ -87,9 +88,9 @@ impl HostServers {
     }
 }
 
-/// Whether the socket at `address` is heddle's own, for a published port. Its backend may use the
-/// gateway as its upstream, which would be a forwarding loop.
-fn is_published(model: &Model, address: IpAddr) -> bool {
+/// Whether port 53 at `address` is one of heddle's own published ports. Forwarding to it could loop, because its backend may use the
+/// gateway as its upstream.
+fn is_published_port(model: &Model, address: IpAddr) -> bool {
     model.services.values().flat_map(|service| &service.ports).any(|port| {
         let ip = port.published.and_then(|published| published.address);
         port.protocol == protocol::UDP
@@ -98,14 +99,14 @@ fn is_published(model: &Model, address: IpAddr) -> bool {
     })
 }
 
-/// Whether the server's address is assigned to this host, detected by the kernel selecting it as the source address; no packet is sent. A
-/// query to a non-local address would go to another machine, or loop back to heddle through a `parent` device.
+/// Whether the server's address is assigned to this host, which is so if the kernel selects it as the source address; no packet is sent. A
+/// query to any other address would go to another machine, or loop back to heddle through a `parent` device.
 fn is_local(server: SocketAddr) -> bool {
-    let source = UdpSocket::bind(super::upstream::wildcard_for(server))
+    let source = UdpSocket::bind(super::upstream::wildcard_address(server))
         .and_then(|socket| socket.connect(server).and_then(|()| socket.local_addr()));
     source.is_ok_and(|source| source.ip() == server.ip())
 }
 
 const DNS_PORT: u16 = 53;
-/// The list of sockets is read at most this often, and only for a query that is to be forwarded.
+/// The minimum interval between reads of the kernel's socket list. The list is read only when a query must be forwarded.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ const HEADER_LEN: usize = 12;
 /// The TC (truncated) flag in the header's third byte.
 const TRUNCATED_FLAG: u8 = 0x02;
 /// The length of an OPT record without options (RFC 6891, 6.1.2).
-const OPT_LEN: usize = 11;
+const OPT_RECORD_LEN: usize = 11;
 
 /// The transport on which a query arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,13 +84,13 @@ impl Request {
         let id = u16::from_be_bytes([bytes[0], bytes[1]]);
         let fallback_metadata = Metadata::new(id, MessageType::Query, OpCode::Query);
         let message = Message::from_vec(bytes)
-            .map_err(|_| rejection(fallback_metadata, ResponseCode::FormErr))?;
+            .map_err(|_| reject_query(fallback_metadata, ResponseCode::FormErr))?;
         let Message { metadata, mut queries, edns, .. } = message;
         if metadata.op_code != OpCode::Query {
-            return Err(rejection(metadata, ResponseCode::NotImp));
+            return Err(reject_query(metadata, ResponseCode::NotImp));
         }
         let (Some(question), true) = (queries.pop(), queries.is_empty()) else {
-            return Err(rejection(metadata, ResponseCode::FormErr));
+            return Err(reject_query(metadata, ResponseCode::FormErr));
         };
         let max_response_len = match transport {
             QueryTransport::Stream => usize::from(u16::MAX),
@@ -136,27 +136,27 @@ impl Request {
         self.encode_records(&message, &response).unwrap_or_else(|| error_response(message.metadata))
     }
 
-    /// Adds the records to an empty message. Many clients use a truncated response, and some cannot
-    /// use TCP, so it has as many records as fit.
+    /// Encodes `empty_message` with as many of the response's records as fit. A truncated response still carries records, because many
+    /// clients use it and some cannot retry over TCP.
     fn encode_records(&self, empty_message: &Message, response: &Response) -> Option<Vec<u8>> {
         let encoded = empty_message.to_vec().ok()?;
-        let opt_len = if self.dnssec_ok.is_some() { OPT_LEN } else { 0 };
+        let opt_len = if self.dnssec_ok.is_some() { OPT_RECORD_LEN } else { 0 };
         let (head, opt) = encoded.split_at_checked(encoded.len().checked_sub(opt_len)?)?;
         let (header, question) = head.split_at_checked(HEADER_LEN)?;
         let mut message = Compressor::new(header, question)?;
         let sections = [&response.answers, &response.authorities, &response.additionals];
-        // `lengths[n]` is the length of the message with its first `n` records.
-        let mut lengths = vec![message.bytes.len()];
+        // `prefix_lengths[n]` is the length of the message with its first `n` records.
+        let mut prefix_lengths = vec![message.bytes.len()];
         for record in sections.into_iter().flatten() {
             if message.push(record).is_none()
                 || message.bytes.len() + opt_len > self.max_response_len
             {
                 break;
             }
-            lengths.push(message.bytes.len());
+            prefix_lengths.push(message.bytes.len());
         }
         let (fitting_count, [answers, authorities, additionals]) =
-            (lengths.len() - 1, sections.map(Vec::len));
+            (prefix_lengths.len() - 1, sections.map(Vec::len));
         let mut bytes = message.bytes;
         let mut counts = if fitting_count == answers + authorities + additionals {
             [answers, authorities, additionals]
@@ -167,7 +167,7 @@ impl Request {
             bytes[2] |= TRUNCATED_FLAG;
             [answers.min(fitting_count), 0, 0]
         };
-        bytes.truncate(lengths[counts.iter().sum::<usize>()]);
+        bytes.truncate(prefix_lengths[counts.iter().sum::<usize>()]);
         bytes.extend(opt);
         counts[2] += usize::from(self.dnssec_ok.is_some());
         for (field, count) in bytes[HEADER_LEN - 6..HEADER_LEN].chunks_exact_mut(2).zip(counts) {
@@ -192,7 +192,7 @@ fn rejection_code(question: &Query, edns: Option<&Edns>) -> Option<ResponseCode>
     }
 }
 
-fn rejection(mut metadata: Metadata, code: ResponseCode) -> InvalidQuery {
+fn reject_query(mut metadata: Metadata, code: ResponseCode) -> InvalidQuery {
     metadata.response_code = code;
     InvalidQuery::Refused(error_response(metadata))
 }

@@ -29,13 +29,13 @@ const MAX_OPENS_PER_SCAN: usize = 32;
 /// The namespaces that should have a DNS listener, and those that have one.
 #[derive(Default)]
 pub(super) struct NetnsListeners {
-    /// The endpoints in each namespace, by its name or path, with their networks.
+    /// For each namespace name or path, its endpoints and the network of each.
     endpoints_by_netns: BTreeMap<String, BTreeMap<String, SegmentId>>,
-    numbers: HashMap<Identity, usize>,
-    /// The listeners by their numbers, which are never reused.
-    by_number: HashMap<usize, NetnsListener>,
-    last_number: usize,
-    /// The namespaces in which opening the sockets failed, with the time.
+    ids_by_netns: HashMap<Identity, usize>,
+    /// The listeners by ID. IDs are never reused.
+    listeners_by_id: HashMap<usize, NetnsListener>,
+    last_id: usize,
+    /// When opening the sockets last failed, for each namespace where it did.
     failed_at: HashMap<Identity, Duration>,
     next_scan: Duration,
 }
@@ -64,21 +64,21 @@ impl NetnsListeners {
 
     /// The time of the next scan; `None` without containers.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        (!self.endpoints_by_netns.is_empty() || !self.by_number.is_empty())
+        (!self.endpoints_by_netns.is_empty() || !self.listeners_by_id.is_empty())
             .then_some(self.next_scan)
     }
 
     pub(super) fn len(&self) -> usize {
-        self.by_number.len()
+        self.listeners_by_id.len()
     }
 
     pub(super) fn find(&self, number: usize) -> Option<&NetnsListener> {
-        self.by_number.get(&number)
+        self.listeners_by_id.get(&number)
     }
 
-    /// The networks whose names a gateway's client can resolve: the gateway's network and, for a Podman container, all its other networks,
-    /// because its resolver treats the first gateway's NXDOMAIN as final. The other networks are included only with anti-spoofing, without
-    /// which the source address does not identify the container.
+    /// The networks whose names a client of a gateway can resolve. Besides the gateway's network, a Podman container gets all its other
+    /// networks, because its resolver treats the first gateway's NXDOMAIN as final. That requires anti-spoofing, without which the source
+    /// address does not identify the container.
     pub(super) fn gateway_scope(
         &self,
         zones: &Zones,
@@ -97,8 +97,7 @@ impl NetnsListeners {
         [segment].into_iter().chain(other_segments.filter(|id| *id != segment)).collect()
     }
 
-    /// Opens listeners in new containers, and closes those of removed ones, since a socket keeps
-    /// its namespace alive.
+    /// Opens listeners in new containers. Closes the listeners of removed containers, because an open socket keeps its namespace alive.
     pub(super) fn scan(
         &mut self,
         helper: &PrivilegedHelper,
@@ -111,23 +110,25 @@ impl NetnsListeners {
         let netns_ids = helper.ask(move || netns_identities(&paths)).unwrap_or_default();
         let all_netns_exist = netns_ids.iter().all(Result::is_ok);
         let namespaces = self.existing_namespaces(netns_ids, zones);
-        for (_, number) in self.numbers.extract_if(|id, _| !namespaces.contains_key(id)) {
-            self.by_number.remove(&number);
+        for (_, number) in self.ids_by_netns.extract_if(|id, _| !namespaces.contains_key(id)) {
+            self.listeners_by_id.remove(&number);
         }
         self.failed_at
             .retain(|id, since| namespaces.contains_key(id) && now < *since + BIND_RETRY_INTERVAL);
         let mut opened_count = 0;
         for (id, (netns, scope)) in namespaces {
-            if let Some(listener) = self.numbers.get(&id).and_then(|n| self.by_number.get_mut(n)) {
+            if let Some(listener) =
+                self.ids_by_netns.get(&id).and_then(|n| self.listeners_by_id.get_mut(n))
+            {
                 listener.scope = scope;
             } else if opened_count < MAX_OPENS_PER_SCAN && !self.failed_at.contains_key(&id) {
                 match open_sockets(helper, netns.clone()) {
                     Ok(mut sockets) => {
                         opened_count += 1;
-                        self.last_number += 1;
-                        sockets.register(registry, self.last_number);
-                        self.numbers.insert(id, self.last_number);
-                        self.by_number.insert(self.last_number, NetnsListener { sockets, scope });
+                        self.last_id += 1;
+                        sockets.register(registry, self.last_id);
+                        self.ids_by_netns.insert(id, self.last_id);
+                        self.listeners_by_id.insert(self.last_id, NetnsListener { sockets, scope });
                     }
                     Err(error) => {
                         tracing::debug!(netns, %error, "cannot listen for DNS queries at 127.0.0.11");
@@ -141,11 +142,11 @@ impl NetnsListeners {
             0 if all_netns_exist => IDLE_SCAN_INTERVAL,
             _ => SCAN_INTERVAL,
         };
-        self.next_scan = now + interval.max(pause_after(started_at.elapsed()));
+        self.next_scan = now + interval.max(pause_after_scan(started_at.elapsed()));
     }
 
-    /// The existing namespaces, each with a name or path and its networks. It excludes heddle's
-    /// own, and those with a network that has `dns.loopback = false`.
+    /// The container namespaces that exist now, each with its name or path and its networks. It excludes heddle's own namespace, and those
+    /// with a network that has `dns.loopback = false`.
     fn existing_namespaces(
         &self,
         identities: Vec<Result<Option<Identity>, netns::Error>>,
@@ -203,7 +204,7 @@ fn netns_identities(paths: &[String]) -> Vec<Result<Option<Identity>, netns::Err
     paths.iter().map(|path| identity_of(path).map(exclude_host_netns)).collect()
 }
 
-fn pause_after(scan: Duration) -> Duration {
+fn pause_after_scan(scan: Duration) -> Duration {
     scan.saturating_mul(SCAN_IDLE_FACTOR).min(MAX_SCAN_PAUSE)
 }
 
@@ -212,8 +213,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stalled_scan_does_not_suspend_scanning() {
-        let pauses = [2, 20_000].map(Duration::from_millis).map(pause_after);
+    fn pause_between_namespace_scans_is_capped_after_a_slow_scan() {
+        let pauses = [2, 20_000].map(Duration::from_millis).map(pause_after_scan);
         assert_eq!(pauses, [Duration::from_millis(200), MAX_SCAN_PAUSE]);
     }
 }

@@ -30,8 +30,8 @@ pub(super) struct NetnsSockets {
     /// Receives queries; [`NetnsSockets::send_to`] sends the responses.
     pub(super) udp_socket: UdpSocket,
     pub(super) listener: TcpListener,
-    /// The redirect, and a send-only raw socket for responses from port 53. `None` if the sockets
-    /// are bound to that port.
+    /// The redirect from port 53, and a raw socket that sends responses from that port. `None` if the sockets are bound to port 53
+    /// directly.
     redirect: Option<(Redirect, OwnedFd)>,
 }
 
@@ -107,7 +107,7 @@ impl NetnsSockets {
 
 fn bind_socket(kind: SocketType, port: u16) -> io::Result<OwnedFd> {
     let socket = net::socket_with(AddressFamily::INET, kind, SOCKET_FLAGS, None)?;
-    // Accepted connections use port 53 and inherit `SO_REUSEADDR`, so they do not keep another listener from binding that port.
+    // Accepted connections have local port 53. They inherit `SO_REUSEADDR`, so another server in the container can still bind that port.
     sockopt::set_socket_reuseaddr(&socket, kind == SocketType::STREAM)?;
     // `SO_REUSEPORT` lets the old and the new process bind the same fixed port during a hot restart.
     sockopt::set_socket_reuseport(&socket, port != 0)?;

@@ -17,11 +17,11 @@ use rustix::io::Errno;
 pub struct ResolvConf {
     /// At most three servers, in order of preference; 127.0.0.1 if no line has a valid address.
     pub servers: Vec<SocketAddr>,
-    /// The `nameserver` lines that add no server.
+    /// The `nameserver` lines that are ignored, each with the reason.
     pub unusable: Vec<UnusableLine>,
 }
 
-/// A `nameserver` line that adds no server. `Display` escapes its text.
+/// A `nameserver` line that is ignored. `Display` escapes its text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {number}, {text:?}: {fault}")]
 pub struct UnusableLine {
@@ -70,7 +70,7 @@ impl ResolvConf {
     pub fn read(path: impl AsRef<Path>) -> io::Result<Self> {
         let mut bytes = Vec::new();
         match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)) {
-            Err(error) if !is_persistent(&error) => Err(error),
+            Err(error) if !is_permanent(&error) => Err(error),
             _ => Ok(Self::parse(&String::from_utf8_lossy(&bytes))),
         }
     }
@@ -142,8 +142,8 @@ fn parse_line(
     index_of: impl Fn(&str) -> Option<u32>,
 ) -> Option<Result<SocketAddr, LineFault>> {
     let mut words = line.split([' ', '\t']).filter(|word| !word.is_empty());
-    words.next().filter(|word| *word == KEYWORD)?;
-    if !line.starts_with(KEYWORD) {
+    words.next().filter(|word| *word == NAMESERVER_KEYWORD)?;
+    if !line.starts_with(NAMESERVER_KEYWORD) {
         return Some(Err(LineFault::Indented));
     }
     let word = words.next().unwrap_or_default();
@@ -172,8 +172,8 @@ fn parse_c_integer(text: &str) -> Option<u32> {
     u32::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))
 }
 
-/// An address with an optional zone (RFC 4007, 11), which is an interface's name or index. The
-/// scope is 0 if the zone is invalid or the address needs none.
+/// Parses an IPv6 address with an optional zone (RFC 4007, 11): an interface name or index. The scope ID is 0 if the zone is invalid or the
+/// address needs none.
 fn parse_ipv6(word: &str, index_of: impl Fn(&str) -> Option<u32>) -> Option<SocketAddr> {
     let (address, zone) = word.split_once('%').unwrap_or((word, ""));
     let address: Ipv6Addr = address.parse().ok()?;
@@ -192,13 +192,13 @@ fn interface_index(name: &str) -> Option<u32> {
 }
 
 /// Whether a file error is permanent, such as a missing or inaccessible file, so that a retry would not help.
-fn is_persistent(error: &io::Error) -> bool {
+fn is_permanent(error: &io::Error) -> bool {
     use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied};
     matches!(error.kind(), NotFound | PermissionDenied | IsADirectory | NotADirectory)
         || Errno::from_io_error(error) == Some(Errno::LOOP)
 }
 
-const KEYWORD: &str = "nameserver";
+const NAMESERVER_KEYWORD: &str = "nameserver";
 const DNS_PORT: u16 = 53;
 /// `MAXNS` in glibc's `resolv.h`.
 const MAX_NAMESERVERS: usize = 3;

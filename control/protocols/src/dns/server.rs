@@ -45,18 +45,18 @@ pub(super) struct Server {
     connections: HashMap<usize, ClientConnection>,
     forwarder: Forwarder<ClientKey, PendingRequest>,
     sockets: Sockets,
-    resolv_conf: SystemResolvers,
+    system_resolvers: SystemResolvers,
     host_servers: HostServers,
     /// Opens files and sockets that this thread's sandbox forbids.
     helper: PrivilegedHelper,
     random: RandomPool,
-    /// Sources that used up their poll budget and may have more input.
+    /// The poll tokens of sockets that used up their budget and may have more input.
     pending_tokens: Vec<Token>,
     last_conn_id: usize,
-    running: bool,
+    is_running: bool,
 }
 
-/// A client, for per-client limits: an address in a network, or a container.
+/// Identifies a client for per-client limits: by its network and address, or by its container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum ClientKey {
     Address(SegmentId, IpAddr),
@@ -107,26 +107,26 @@ impl Server {
             connections: HashMap::new(),
             forwarder: Forwarder::new(max_in_flight),
             sockets: Sockets::default(),
-            resolv_conf: SystemResolvers::default(),
+            system_resolvers: SystemResolvers::default(),
             host_servers: HostServers::default(),
             helper,
             random: RandomPool::default(),
             pending_tokens: Vec::new(),
             last_conn_id: 0,
-            running: true,
+            is_running: true,
         }
     }
 
     /// Runs until [`Command::Stop`]. `bell` wakes this thread.
     pub(super) fn run(&mut self, bell: &Bell, origin: Instant) {
-        // Logs unusable lines of resolv.conf at the start instead of at the first query.
-        self.resolv_conf.upstreams(&self.helper, origin.elapsed());
+        // Read resolv.conf now, so that its unusable lines are logged at startup instead of at the first query.
+        self.system_resolvers.upstreams(&self.helper, origin.elapsed());
         let mut events = Events::with_capacity(256);
-        while self.running {
+        while self.is_running {
             let now = origin.elapsed();
             let mut has_work = self.poll_once(now);
             let sleep_guard = bell.prepare();
-            // Poll again after setting the sleep flag: work that is queued later wakes this thread.
+            // Check for work once more after setting the sleep flag, so that no wake-up is lost.
             has_work = has_work || self.poll_once(now);
             let poll_timeout = if has_work { Some(Duration::ZERO) } else { self.poll_timeout(now) };
             // Treat an interrupted poll as one without events.
@@ -150,7 +150,7 @@ impl Server {
                     changes.iter().for_each(|change| self.listeners.apply(change));
                     self.zones.follow(changes, *model);
                 }
-                Command::Stop => self.running = false,
+                Command::Stop => self.is_running = false,
             }
         }
         for _ in 0..POLL_BUDGET {
@@ -172,9 +172,9 @@ impl Server {
     fn run_timers(&mut self, now: Duration) {
         for timer in self.forwarder.tend(now) {
             match timer {
-                QueryTimer::Again(query_id) => self.send(query_id, None),
+                QueryTimer::Again(query_id) => self.send_upstream(query_id, None),
                 QueryTimer::Over(query_id, waiters) => {
-                    self.finish(query_id, waiters, &Response::of(ResponseCode::ServFail))
+                    self.finish_query(query_id, waiters, &Response::of(ResponseCode::ServFail))
                 }
             }
         }
@@ -196,7 +196,7 @@ impl Server {
         if token == WAKER {
             return;
         }
-        let has_more = match SocketKind::of(token) {
+        let has_more = match SocketKind::from_token(token) {
             (SocketKind::Datagrams, container) => self.read_datagrams(container, now),
             (SocketKind::Listener, container) => self.accept(container, now),
             (SocketKind::Connection, connection) => self.read_connection(connection, now),
@@ -272,7 +272,7 @@ impl Server {
     }
 
     /// Completes a forwarded query: closes its upstream sockets and sends the response to the waiting clients.
-    fn finish(&mut self, query_id: u64, waiters: Vec<PendingRequest>, response: &Response) {
+    fn finish_query(&mut self, query_id: u64, waiters: Vec<PendingRequest>, response: &Response) {
         self.sockets.close(query_id);
         self.counters.failed.add(u64::from(response.code == ResponseCode::ServFail));
         self.reply_to_all(waiters, response);
@@ -308,7 +308,7 @@ impl SocketKind {
         Token(number << 2 | self as usize)
     }
 
-    fn of(token: Token) -> (Self, usize) {
+    fn from_token(token: Token) -> (Self, usize) {
         let kind = match token.0 & 3 {
             0 => Self::Datagrams,
             1 => Self::Listener,

@@ -7,7 +7,7 @@ use mio::net::TcpStream;
 
 const READ_CHUNK_BYTES: usize = 4096;
 /// The maximum number of reads before other sockets are polled.
-const MAX_READS: usize = 16;
+const MAX_READS_PER_POLL: usize = 16;
 /// The maximum number of bytes buffered for a peer that does not read.
 const MAX_UNSENT_BYTES: usize = 256 << 10;
 
@@ -62,10 +62,10 @@ impl DnsConnection {
         Self { stream, decoder: FrameDecoder::default(), unsent: Vec::new(), has_eof: false }
     }
 
-    /// The complete messages received, and whether there may be more.
+    /// Reads from the stream. Returns the complete messages, and whether more input may be pending.
     pub(super) fn read(&mut self) -> io::Result<(Vec<Vec<u8>>, bool)> {
         let (mut chunk, mut messages) = ([0; READ_CHUNK_BYTES], Vec::new());
-        for _ in 0..MAX_READS {
+        for _ in 0..MAX_READS_PER_POLL {
             match self.stream.read(&mut chunk) {
                 Ok(0) => {
                     self.has_eof = true;
@@ -84,7 +84,7 @@ impl DnsConnection {
         self.unsent.is_empty()
     }
 
-    /// Makes closing send a reset. If that cannot be set, the connection closes normally.
+    /// Makes closing the connection send a TCP reset. If the socket option cannot be set, it closes normally.
     pub(super) fn reset_on_close(&self) {
         let _ = rustix::net::sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO));
     }

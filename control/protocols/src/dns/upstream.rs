@@ -31,20 +31,20 @@ enum Socket {
 
 impl Sockets {
     /// Sends or retransmits a query over UDP. It does nothing once the query uses TCP.
-    pub(super) fn send(
+    pub(super) fn send_over_udp(
         &mut self,
         key: UpstreamKey,
         address: SocketAddr,
         message: &[u8],
         registry: &Registry,
     ) -> io::Result<()> {
-        // The query's TCP connection, if any, is opened after its UDP socket and so comes last.
+        // The last socket is the current one: a TCP connection, if any, is opened after the UDP socket.
         match self.sockets_of(key).last() {
             Some(Socket::Stream(_)) => return Ok(()),
             Some(Socket::Datagrams(socket)) => return socket.send(message).map(drop),
             None => {}
         }
-        let mut socket = UdpSocket::bind(wildcard_for(address))?;
+        let mut socket = UdpSocket::bind(wildcard_address(address))?;
         // After `connect`, the kernel drops datagrams from other sources.
         socket.connect(address)?;
         registry.register(&mut socket, self.next_token(), Interest::READABLE)?;
@@ -53,7 +53,7 @@ impl Sockets {
         Ok(())
     }
 
-    pub(super) fn connect(
+    pub(super) fn send_over_tcp(
         &mut self,
         key: UpstreamKey,
         address: SocketAddr,
@@ -77,7 +77,9 @@ impl Sockets {
     pub(super) fn read(&mut self, number: usize) -> Option<(UpstreamKey, UpstreamRead)> {
         let (key, socket) = self.sockets_by_id.get_mut(&number)?;
         let result = match socket {
-            Socket::Datagrams(socket) => receive(socket).map(|messages| (messages, false)),
+            Socket::Datagrams(socket) => {
+                receive_datagrams(socket).map(|messages| (messages, false))
+            }
             Socket::Stream(connection) => {
                 let read_result = connection.flush().and_then(|()| connection.read());
                 read_result.and_then(|(messages, _)| match &messages[..] {
@@ -110,7 +112,7 @@ impl Sockets {
         SocketKind::Upstream.token(self.last_socket_id)
     }
 
-    /// Stores a socket under the most recently allocated poll token.
+    /// Stores a socket, keyed by the poll token that was just allocated for it.
     fn insert(&mut self, key: UpstreamKey, socket: Socket) {
         self.by_query.entry(key.0).or_default().push(self.last_socket_id);
         self.sockets_by_id.insert(self.last_socket_id, (key, socket));
@@ -118,12 +120,12 @@ impl Sockets {
 }
 
 /// The wildcard address of a server's IP version, with an ephemeral port.
-pub(super) fn wildcard_for(server: SocketAddr) -> SocketAddr {
+pub(super) fn wildcard_address(server: SocketAddr) -> SocketAddr {
     if server.is_ipv4() { ([0_u8; 4], 0).into() } else { ([0_u16; 8], 0).into() }
 }
 
 /// Reads the waiting datagrams. An ICMP port unreachable gives an error.
-fn receive(socket: &UdpSocket) -> io::Result<Vec<Vec<u8>>> {
+fn receive_datagrams(socket: &UdpSocket) -> io::Result<Vec<Vec<u8>>> {
     let (mut bytes, mut messages) = ([0; 4096], Vec::new());
     // Limit the reads, so that a flood cannot stall the thread; an upstream sends only one response.
     for _ in 0..16 {

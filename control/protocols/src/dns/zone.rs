@@ -25,7 +25,7 @@ pub struct Zones {
 #[derive(Default)]
 struct Zone {
     network: Option<Arc<Network>>,
-    /// Keyed by the name in lower case.
+    /// The endpoints and services that have each name, keyed by the name in lower case.
     names: HashMap<String, Vec<NameOwner>>,
     vips: HashMap<IpAddr, Arc<Service>>,
 }
@@ -79,7 +79,7 @@ impl Zones {
         self.model = model;
     }
 
-    /// The network in which heddle's host stack has this port.
+    /// The segment of the network whose host stack port is `host`.
     pub fn segment(&self, host: PortId) -> Option<SegmentId> {
         self.segments_by_port.get(&host).copied()
     }
@@ -93,8 +93,7 @@ impl Zones {
         self.zones.get(&segment)?.network.as_ref()
     }
 
-    /// Looks up a lower-case name in the first network of `scope` that has it, or in the network
-    /// that its suffix names.
+    /// Looks up a lower-case name in the networks of `scope`, in order. A name of the form `NAME.NETWORK` selects one of them.
     pub fn find(&self, scope: &[SegmentId], name: &str) -> Option<NameMatch<'_>> {
         let zones = || scope.iter().filter_map(|segment| self.zones.get(segment));
         let entry = zones().find_map(|zone| zone.find(name)).or_else(|| {
@@ -120,8 +119,8 @@ impl Zones {
         })
     }
 
-    /// Whether heddle is authoritative for an address: it is in one of these networks, and that network has no parent device that bridges
-    /// it to a physical LAN.
+    /// Whether heddle is authoritative for an address's reverse lookup: the address is in a network of `scope` that has no parent device,
+    /// and so is not bridged to a physical LAN.
     pub fn owns(&self, scope: &[SegmentId], address: IpAddr) -> bool {
         let networks = scope.iter().filter_map(|segment| self.network(*segment));
         let mut parentless_networks = networks.filter(|network| network.spec.parent.is_none());
@@ -140,8 +139,8 @@ impl Zones {
     /// The whole index as sorted lines of text.
     #[cfg(any(test, feature = "testing"))]
     pub fn dump_lines(&self) -> Vec<String> {
-        let hosts = self.segments_by_port.iter().map(|host| format!("{host:?}"));
-        let mut lines: Vec<String> = hosts.collect();
+        let port_lines = self.segments_by_port.iter().map(|host| format!("{host:?}"));
+        let mut lines: Vec<String> = port_lines.collect();
         for (segment, Zone { network, names, vips }) in &self.zones {
             lines.push(format!("{segment:?} {network:?}"));
             lines.extend(vips.iter().map(|vip| format!("{segment:?} {vip:?}")));
@@ -232,7 +231,7 @@ impl Zones {
 }
 
 impl Zone {
-    /// The owners of a name, and whether it has the `tasks.` prefix.
+    /// Looks up the endpoints and services with this name. Also returns whether the name has the `tasks.` prefix.
     fn find(&self, name: &str) -> Option<(&[NameOwner], bool)> {
         if let Some(owners) = self.names.get(name) {
             return Some((owners, false));
@@ -248,9 +247,9 @@ impl NameMatch<'_> {
     pub fn addresses(&self) -> Vec<IpAddr> {
         let mut addresses: Vec<IpAddr> = match self.service() {
             Some(service) if self.resolves_to_vip(service) => service.vips.clone(),
-            Some(service) => {
-                backends(self.model, service, 0).flat_map(|server| server.addresses).collect()
-            }
+            Some(service) => active_backends(self.model, service, 0)
+                .flat_map(|server| server.addresses)
+                .collect(),
             None => self.owners.iter().flat_map(NameOwner::addresses).map(IpNet::addr).collect(),
         };
         addresses.sort();
@@ -270,10 +269,10 @@ impl NameMatch<'_> {
             let addresses = service.vips.clone();
             return vec![SrvTarget { target: None, addresses, port, weight: 0 }];
         }
-        // A backend's port corresponds to the first port of the range.
+        // In a port range, the backend's configured port maps to the range's first port, so add the offset.
         let offset = port - listener.port;
-        let named_backends =
-            backends(self.model, service, listener.port).filter(|backend| backend.target.is_some());
+        let named_backends = active_backends(self.model, service, listener.port)
+            .filter(|backend| backend.target.is_some());
         named_backends
             .map(|backend| SrvTarget { port: backend.port.saturating_add(offset), ..backend })
             .collect()
@@ -304,7 +303,7 @@ pub fn list(model: &Model) -> impl Iterator<Item = (String, String, Vec<IpAddr>)
 }
 
 /// The backends of a service that take new connections.
-fn backends<'m>(
+fn active_backends<'m>(
     model: &'m Model,
     service: &'m Service,
     port: u16,

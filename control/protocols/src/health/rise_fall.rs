@@ -13,16 +13,16 @@ pub struct RiseFall {
     due: Duration,
     is_up: bool,
     /// Consecutive results that contradict `is_up`.
-    opposite_streak: u32,
+    contrary_results: u32,
 }
 
 impl RiseFall {
-    /// Starts with `is_up` as the state. `seed` places the first check within one interval, so that
-    /// different seeds spread the checks evenly.
+    /// Creates the state, initially up or down according to `is_up`. `seed` sets the first check's offset within the interval, which
+    /// spreads the checks of many backends.
     pub fn new(rule: &Health, is_up: bool, seed: u32, now: Duration) -> Self {
         let interval = rule.interval.duration();
         let due = now.saturating_add(interval.mul_f64(f64::from(seed) / f64::from(u32::MAX)));
-        Self { interval, rise: rule.rise, fall: rule.fall, due, is_up, opposite_streak: 0 }
+        Self { interval, rise: rule.rise, fall: rule.fall, due, is_up, contrary_results: 0 }
     }
 
     /// The time of the next check.
@@ -35,7 +35,7 @@ impl RiseFall {
         self.is_up
     }
 
-    /// Records that a check starts now, and schedules the next check a whole number of intervals after this one was due.
+    /// Records that a check starts now, and schedules the next one. Checks keep their phase in the interval, and missed ones are skipped.
     pub fn ask(&mut self, now: Duration) {
         let missed_intervals =
             now.saturating_sub(self.due).as_nanos() / self.interval.as_nanos().max(1);
@@ -46,12 +46,12 @@ impl RiseFall {
     /// Records the result of a check.
     pub fn hear(&mut self, has_passed: bool) {
         if has_passed == self.is_up {
-            self.opposite_streak = 0;
+            self.contrary_results = 0;
             return;
         }
-        self.opposite_streak += 1;
-        if self.opposite_streak >= if has_passed { self.rise } else { self.fall } {
-            (self.is_up, self.opposite_streak) = (has_passed, 0);
+        self.contrary_results += 1;
+        if self.contrary_results >= if has_passed { self.rise } else { self.fall } {
+            (self.is_up, self.contrary_results) = (has_passed, 0);
         }
     }
 }
@@ -63,7 +63,7 @@ mod tests {
 
     use super::*;
 
-    fn rule(rise: u32, fall: u32) -> Health {
+    fn health_config(rise: u32, fall: u32) -> Health {
         let service = serde_json::json!({
             "name": "s", "network": "web", "ports": [{ "target": 80 }],
             "health": { "check": "tcp", "interval": "2s", "rise": rise, "fall": fall },
@@ -75,12 +75,12 @@ mod tests {
         /// The backend is down after `fall` consecutive failures, and up after `rise` consecutive
         /// successes.
         #[test]
-        fn state_changes_only_after_consecutive_results(
+        fn health_state_changes_only_after_rise_or_fall_consecutive_results(
             rise in 1_u32..5,
             fall in 1_u32..5,
             results in prop::collection::vec(prop::bool::weighted(0.6), 0..67),
         ) {
-            let mut state = RiseFall::new(&rule(rise, fall), true, 0, Duration::ZERO);
+            let mut state = RiseFall::new(&health_config(rise, fall), true, 0, Duration::ZERO);
             let mut is_up = true;
             for (index, result) in results.iter().enumerate() {
                 state.hear(*result);
@@ -95,12 +95,12 @@ mod tests {
 
         /// There is one check per interval, and checks missed by a late thread are skipped.
         #[test]
-        fn checks_keep_their_phase_within_the_interval(
+        fn late_health_checks_stay_aligned_to_the_interval(
             seed in any::<u32>(),
             waits in prop::collection::vec(0_u64..7000, 1..67),
         ) {
             let interval = Duration::from_secs(2);
-            let mut state = RiseFall::new(&rule(2, 3), true, seed, Duration::ZERO);
+            let mut state = RiseFall::new(&health_config(2, 3), true, seed, Duration::ZERO);
             let first_due = state.due();
             prop_assert!(first_due <= interval);
             for wait in waits {

@@ -1,5 +1,5 @@
-//! Passes IGMP and MLD messages, and the probes with which peers measure convergence time, from the host stack's thread to the control
-//! thread. Also queues the frames that the control thread sends.
+//! Passes IGMP and MLD messages and peers' convergence probes from the host stack's thread to the control thread. Also queues the frames
+//! that the control thread sends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -54,14 +54,14 @@ pub(super) struct ControlEventSenders {
     pub(super) probes: EventSender<ProbeEvent>,
 }
 
-/// The host thread's end of the ring for one kind of message.
+/// The host thread's end of a ring that carries events of type `T` to the control thread.
 #[derive(Debug)]
 pub(super) struct EventSender<T> {
     ring: Producer<T>,
     notify: Arc<Notify>,
 }
 
-/// The control thread's end of the ring for one kind of message.
+/// The control thread's end of a ring that carries events of type `T` from the host thread.
 #[derive(Debug)]
 pub(super) struct EventReceiver<T> {
     pub(super) ring: Consumer<T>,
@@ -84,7 +84,7 @@ impl<T> EventSender<T> {
 
 /// Whether a punted packet is for the control thread. All others are for the TCP/IP stack.
 pub(super) fn is_control_message(packet: &Packet) -> bool {
-    // The group bit of the destination (IEEE 802.3, 3.2.3).
+    // Test the multicast bit of the destination MAC address (IEEE 802.3, 3.2.3).
     packet.data().first().is_some_and(|octet| octet & 1 != 0)
         || Greeting::of(packet.data()).is_some()
 }
@@ -108,7 +108,7 @@ impl ControlEventSenders {
 pub(super) struct Outbox(VecDeque<Outgoing>);
 
 impl Outbox {
-    /// Queues frames. The error is the number that did not fit.
+    /// Queues frames. If the queue overflows, the error is the number of frames dropped.
     pub(super) fn push(&mut self, frames: Vec<Outgoing>) -> Result<(), usize> {
         let free_slots = OUTBOX_CAPACITY - self.0.len().min(OUTBOX_CAPACITY);
         let dropped_count = frames.len().saturating_sub(free_slots);
@@ -135,7 +135,7 @@ impl Outbox {
                 Some(egress) => WorkerMessage::Transmit(egress, packet),
                 None => WorkerMessage::Walk(packet),
             };
-            output.push(message);
+            output.send_to_worker(message);
         }
         self.0.len() < queued_count
     }

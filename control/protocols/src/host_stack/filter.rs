@@ -18,7 +18,7 @@ use super::quota::Class;
 pub(super) struct FrameInfo<'f> {
     pub(super) mac: MacAddr,
     pub(super) class: Class,
-    /// The source and destination IP addresses; `None` for ARP, from which smoltcp learns the sender without a neighbour hint.
+    /// The source and destination IP addresses. `None` for ARP, which needs no neighbour hint because smoltcp learns the sender from it.
     pub(super) addresses: Option<[IpAddr; 2]>,
     pub(super) payload: &'f [u8],
 }

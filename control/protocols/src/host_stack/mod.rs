@@ -109,7 +109,7 @@ pub struct Counters {
     pub drops: Drops,
 }
 
-/// The rings on which workers punt packets to the host stack, and its waker. They are created before the threads start.
+/// The rings on which workers punt packets to the host stack, and the host thread's waker. Both are created before the threads start.
 #[derive(Debug)]
 pub struct Wiring {
     poll: Poll,
@@ -138,8 +138,8 @@ impl Wiring {
     }
 }
 
-/// The host stack without its thread, stepped by the caller alongside one worker's engine.
-/// Deterministic: the same packets at the same times give the same replies.
+/// A host stack without a thread, which the caller polls together with one worker's engine. It is deterministic: the same packets at the
+/// same times give the same replies.
 pub struct SteppedHost(Stack);
 
 impl SteppedHost {
@@ -171,13 +171,13 @@ pub struct Host {
     counters: BTreeMap<PortId, Arc<Counters>>,
     memberships: EventReceiver<MembershipEvent>,
     probes: EventReceiver<ProbeEvent>,
-    /// Present while the thread is paused; sending resumes it.
+    /// The channel that resumes the thread; `Some` only while the thread is paused.
     resume_sender: RefCell<Option<Sender<Reclaim>>>,
 }
 
 impl Host {
-    /// Starts the thread without any network. It sends from `pool` over `ring` to the worker that
-    /// `bell` wakes, and passes DNS queries to `dns_channel`.
+    /// Starts the host stack's thread, with no networks. It allocates frames from `pool`, sends them over `ring` to the worker that `bell`
+    /// wakes, and passes DNS queries to `dns_channel`.
     pub fn start(
         wiring: Wiring,
         pool: Pool,
@@ -253,8 +253,7 @@ impl Host {
         }
     }
 
-    /// Waits until a worker has taken the frames of [`Host::send`]. They are dropped if their port
-    /// is removed first.
+    /// Waits until a worker has dequeued the frames from [`Host::send`]. Call it before removing their port, or they are dropped.
     pub fn flush(&self) {
         if self.resume_sender.borrow().is_none() {
             let (flush_sender, flush_receiver) = channel();
@@ -301,7 +300,7 @@ impl Host {
         }
     }
 
-    /// Makes the thread reclaim the frames that another process has released.
+    /// Makes the thread reclaim the packet buffers that another process has released.
     pub fn take(&self, ledger: &Arc<Ledger>, reclaim: Reclaim) {
         self.send_command(Command::Reclaim(Arc::clone(ledger), reclaim));
     }

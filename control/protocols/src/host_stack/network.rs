@@ -42,7 +42,7 @@ const MAX_EGRESS_POLLS: usize = 64;
 pub(super) struct Network {
     port: PortId,
     /// A unique number, so that a late DNS response is not delivered to a newer network that reuses the port ID.
-    number: u64,
+    unique_id: u64,
     config: GatewayConfig,
     counters: Arc<Counters>,
     quotas: Quotas,
@@ -53,7 +53,7 @@ pub(super) struct Network {
     streams: Streams,
 }
 
-/// The TCP/IP stack. Services at the gateway's addresses are sockets in its set.
+/// A network's smoltcp interface, with the sockets that heddle has at the gateway addresses.
 struct IpStack {
     interface: Interface,
     sockets: SocketSet<'static>,
@@ -63,14 +63,14 @@ struct IpStack {
 impl Network {
     pub(super) fn new(
         port: PortId,
-        number: u64,
+        unique_id: u64,
         mut config: GatewayConfig,
         counters: Arc<Counters>,
     ) -> Self {
         let link_local = Ipv6Net::new_assert(ipv6::link_local(config.mac), 64);
         config.addresses.push(IpNet::V6(link_local));
         let (quotas, probes, streams) = (Quotas::new(), Probes::default(), Streams::default());
-        Self { port, number, config, counters, quotas, ip_stack: None, probes, streams }
+        Self { port, unique_id, config, counters, quotas, ip_stack: None, probes, streams }
     }
 
     pub(super) fn receive(&mut self, packet: &mut Packet, output: &mut StackOutput, now: Nanos) {
@@ -130,8 +130,8 @@ impl Network {
         if !self.quotas.try_admit(info.class, now) {
             return Err(drops::PUNT_LIMIT);
         }
-        let dns_sockets = self.dns_addresses(&info, output);
-        if let Some(sockets) = dns_sockets.filter(|_| info.class == Class::DnsQuery)
+        let dns_addresses = self.dns_addresses(&info, output);
+        if let Some(sockets) = dns_addresses.filter(|_| info.class == Class::DnsQuery)
             && self.relay_udp_query(frame, &info, sockets, output).is_some()
         {
             return Ok(());
@@ -144,7 +144,7 @@ impl Network {
         if let Some(hint) = &hint {
             ip_stack.deliver(hint, &mut phy, now);
         }
-        if let Some(sockets) = dns_sockets {
+        if let Some(sockets) = dns_addresses {
             self.streams.listen(sockets, &info, &mut ip_stack.sockets, phy.output, time.into());
         }
         ip_stack.deliver(frame, &mut phy, now);
@@ -159,7 +159,7 @@ impl Network {
     /// Runs health checks and expired timers. Returns whether there was any work.
     pub(super) fn run_timers(&mut self, output: &mut StackOutput, now: Nanos) -> bool {
         let ran_checks = self.run_health_checks(output, now);
-        let has_timed_out = self.streams.due().is_some_and(|due| Nanos::from(due) <= now);
+        let has_timed_out = self.streams.next_deadline().is_some_and(|due| Nanos::from(due) <= now);
         if has_timed_out {
             self.poll_streams(output, now);
         }
@@ -176,7 +176,8 @@ impl Network {
         let due = self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.next_poll);
         let due = due
             .map(|due| Nanos(u64::try_from(due.total_micros()).unwrap_or(0).saturating_mul(1000)));
-        let other_timers = self.probes.due().into_iter().chain(self.streams.due());
+        let other_timers =
+            self.probes.next_deadline().into_iter().chain(self.streams.next_deadline());
         due.into_iter().chain(other_timers.map(Nanos::from)).min()
     }
 
@@ -189,11 +190,11 @@ impl Network {
 impl IpStack {
     fn new(gateway: &GatewayConfig, phy: &mut Phy<'_>, now: Instant) -> Box<Self> {
         let mut config = Config::new(EthernetAddress(gateway.mac.0).into());
-        // Without sockets, the seed determines only fragment IDs.
+        // Without sockets, smoltcp uses the seed only for IP fragment IDs, so it may be predictable.
         config.random_seed = gateway.mac.to_u64();
         let mut interface = Interface::new(config, phy, now);
         interface.set_reassembly_timeout(REASSEMBLY_TIMEOUT);
-        // Every punted packet is for heddle, including those to a service's VIP.
+        // Accept any destination address: every punted packet is meant for heddle, including those to a service's VIP.
         interface.set_any_ip(true);
         interface.update_ip_addrs(|addresses| {
             let subnets = gateway.addresses.iter();

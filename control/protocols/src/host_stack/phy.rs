@@ -43,12 +43,12 @@ impl StackOutput {
     }
 
     /// A unique number for a network or connection, so that a late DNS response cannot reach a newer one that has replaced it.
-    pub(super) fn next_number(&mut self) -> u64 {
+    pub(super) fn next_unique_id(&mut self) -> u64 {
         self.last_unique_id += 1;
         self.last_unique_id
     }
 
-    /// Whether the worker must be woken. Clears the flag.
+    /// Whether anything was sent since the last call, in which case the worker must be woken.
     pub(super) fn take_sent_flag(&mut self) -> bool {
         std::mem::take(&mut self.has_sent)
     }
@@ -83,7 +83,7 @@ impl StackOutput {
     }
 
     /// Sends a message to the worker. Drops it and returns false if the ring is full.
-    pub(super) fn push(&mut self, message: WorkerMessage) -> bool {
+    pub(super) fn send_to_worker(&mut self, message: WorkerMessage) -> bool {
         let Err(PushError::Full(message)) = self.ring.push(message) else {
             self.has_sent = true;
             return true;
@@ -160,7 +160,7 @@ impl TxToken for &mut Phy<'_> {
         // Do not leak the contents of an earlier packet.
         packet.data_mut().fill(0);
         let result = f(packet.data_mut());
-        let is_sent = output.push(WorkerMessage::Walk(packet));
+        let is_sent = output.send_to_worker(WorkerMessage::Walk(packet));
         let counter = if is_sent { &counters.sent } else { counters.drops.of(drops::HANDOFF_FULL) };
         counter.add(1);
         result

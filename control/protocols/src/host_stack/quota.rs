@@ -33,14 +33,14 @@ impl Quotas {
         Self([neighbor, fragment, icmp, tcp, udp, DNS_QUERY_LIMIT, other].map(RateLimiter::new))
     }
 
-    /// Whether the class's rate admits one more packet, which is then counted.
+    /// Takes a token from the class's rate limiter. Returns false if the class is over its limit.
     pub(super) fn try_admit(&self, class: Class, now: Nanos) -> bool {
         self.0[class as usize].admits(now)
     }
 }
 
-/// Packets per second that the host stack accepts from one network, with a burst of a tenth. The
-/// same rate limits rejects sent to external clients of the network's services.
+/// The packets per second that the host stack accepts from one network; the burst size is a tenth of that. The same limit applies to the
+/// rejects that are sent to external clients of the network's services.
 pub const HOST_STACK_LIMIT: u64 = 4000;
 
 /// The limit on packets per second that one port may punt to the host stack. It is below the TCP quota, so that one container cannot

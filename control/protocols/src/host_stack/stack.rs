@@ -45,33 +45,42 @@ pub(super) enum Command {
 
 pub(super) struct Stack {
     pub(super) output: StackOutput,
-    punted: Vec<Consumer<Punted>>,
+    punt_rings: Vec<Consumer<Punted>>,
     commands: Receiver<Command>,
     /// Passes control messages to the control thread, if there is one.
     event_senders: Option<ControlEventSenders>,
     outbox: Outbox,
-    /// The senders of pending [`Command::Flush`] commands.
+    /// The reply channels of the [`Command::Flush`] commands that have not completed.
     flushes: Vec<Sender<()>>,
     /// The networks, keyed by the host stack's port in each.
     networks: BTreeMap<PortId, Network>,
-    running: bool,
+    is_running: bool,
 }
 
 impl Stack {
     pub(super) fn new(
         pool: Pool,
-        punted: Vec<Consumer<Punted>>,
+        punt_rings: Vec<Consumer<Punted>>,
         ring: Producer<WorkerMessage>,
         commands: Receiver<Command>,
         event_senders: Option<ControlEventSenders>,
     ) -> Self {
         let (output, networks) = (StackOutput::new(pool, ring), BTreeMap::new());
         let (outbox, flushes) = Default::default();
-        Self { output, punted, commands, event_senders, outbox, flushes, networks, running: true }
+        Self {
+            output,
+            punt_rings,
+            commands,
+            event_senders,
+            outbox,
+            flushes,
+            networks,
+            is_running: true,
+        }
     }
 
     pub(super) fn join(&mut self, port: PortId, config: GatewayConfig, counters: Arc<Counters>) {
-        let mut network = Network::new(port, self.output.next_number(), config, counters);
+        let mut network = Network::new(port, self.output.next_unique_id(), config, counters);
         if let Some(old_network) = self.networks.remove(&port) {
             network.inherit_from(old_network);
         }
@@ -81,13 +90,13 @@ impl Stack {
     /// Runs until [`Command::Stop`]. `bell` wakes this thread, and `worker` wakes worker 0.
     pub(super) fn run(&mut self, mut poll: Poll, bell: &Bell, worker: &Bell, origin: Instant) {
         let mut events = Events::with_capacity(1);
-        while self.running {
+        while self.is_running {
             if self.poll_once(Nanos::from(origin.elapsed())) {
                 self.wake_worker(worker);
                 continue;
             }
             let sleep_guard = bell.prepare();
-            // Poll again after setting the sleep flag: work that is queued later wakes this thread.
+            // Check for work once more after setting the sleep flag, so that no wake-up is lost.
             let now = Nanos::from(origin.elapsed());
             if self.poll_once(now) {
                 self.wake_worker(worker);
@@ -106,11 +115,11 @@ impl Stack {
         if self.outbox.is_empty() && self.output.is_drained() {
             self.flushes.clear();
         }
-        for index in 0..self.punted.len() {
-            let queued_count = self.punted[index].slots().min(BATCH);
+        for index in 0..self.punt_rings.len() {
+            let queued_count = self.punt_rings[index].slots().min(BATCH);
             // Run pending commands first, so that a newly added network exists before its first packet is processed.
             has_work |= queued_count > 0 && self.run_commands(now);
-            has_work |= self.take_punted(index, queued_count, now);
+            has_work |= self.drain_punt_ring(index, queued_count, now);
         }
         for network in self.networks.values_mut() {
             has_work |= network.run_timers(&mut self.output, now);
@@ -132,7 +141,7 @@ impl Stack {
 
     fn wake_worker(&mut self, worker: &Bell) {
         if self.output.take_sent_flag() {
-            // If the wake-up fails, the packets wait for the next one.
+            // The error is ignored: after a failed wake-up, the worker processes the packets when it next wakes.
             let _ = worker.ring();
         }
     }
@@ -140,17 +149,17 @@ impl Stack {
     fn poll_timeout(&self, now: Nanos) -> Option<Duration> {
         let timeout = self.networks.values().filter_map(Network::next_deadline).min();
         let timeout = timeout.map(|timeout| timeout.since(now).into());
-        // The worker does not signal when its ring has room again, so pending output is polled.
+        // The worker does not signal when its ring has room again, so keep polling while output is pending.
         let is_idle =
             self.outbox.is_empty() && self.flushes.is_empty() && !self.output.has_responses();
         timeout.into_iter().chain((!is_idle).then_some(FULL_RING_POLL_INTERVAL)).min()
     }
 
-    fn take_punted(&mut self, index: usize, limit: usize, now: Nanos) -> bool {
-        let Self { output, punted, networks, event_senders, .. } = self;
+    fn drain_punt_ring(&mut self, index: usize, limit: usize, now: Nanos) -> bool {
+        let Self { output, punt_rings, networks, event_senders, .. } = self;
         let mut has_work = false;
         for _ in 0..limit {
-            let Ok(mut punted) = punted[index].pop() else { break };
+            let Ok(mut punted) = punt_rings[index].pop() else { break };
             has_work = true;
             if let Some(network) = networks.get_mut(&punted.packet.in_port) {
                 match event_senders {
@@ -166,8 +175,8 @@ impl Stack {
     }
 
     fn take_all_punted(&mut self, now: Nanos) {
-        for index in 0..self.punted.len() {
-            self.take_punted(index, self.punted[index].slots(), now);
+        for index in 0..self.punt_rings.len() {
+            self.drain_punt_ring(index, self.punt_rings[index].slots(), now);
         }
     }
 
@@ -209,7 +218,7 @@ impl Stack {
                     }
                 }
                 Command::Reclaim(ledger, reclaim) => self.output.pool.take_over(&ledger, reclaim),
-                Command::Stop => self.running = false,
+                Command::Stop => self.is_running = false,
             }
         }
         has_work

@@ -14,11 +14,10 @@ use pipelines::tables::prefixes::{NextHops, Prefixes};
 use thiserror::Error as ThisError;
 
 const MAX_ROUTES: usize = 4096;
-/// Limit on mirrored on-link hosts, apart from gateways: the kernel has to refresh each
-/// periodically.
+/// The maximum number of on-link hosts that are mirrored, not counting gateways. The kernel must refresh each one periodically.
 const MAX_NEIGHBORS: usize = 512;
 
-/// Next hops of external hosts through the device, or why the kernel has to route.
+/// The next hops of external hosts through the device, or the reason why routing falls back to the kernel.
 pub type ExternalRoutes = Result<Arc<NextHops>, FallbackReason>;
 
 /// Why routing to external hosts falls back to the kernel.
@@ -83,12 +82,14 @@ impl FibMirror {
             Some(entries) if entries.len() > MAX_ROUTES => {
                 Err(FallbackReason::Routes(entries.len()))
             }
-            Some(entries) => {
-                Ok(Arc::new(self.resolve(netlink, device, &by_prefix(&entries, device, local))?))
-            }
+            Some(entries) => Ok(Arc::new(self.resolve(
+                netlink,
+                device,
+                &best_routes(&entries, device, local),
+            )?)),
         };
         if result.is_err() {
-            self.release_unused(netlink, device, &BTreeSet::new())?;
+            self.release_neighbors(netlink, device, &BTreeSet::new())?;
         }
         self.is_stale = false;
         if self.last_result.as_ref() == Some(&result) {
@@ -100,7 +101,7 @@ impl FibMirror {
 
     pub(super) fn clear(&mut self, netlink: &mut Netlink) -> Result<(), Error> {
         self.last_result = None;
-        self.release_unused(netlink, 0, &BTreeSet::new())
+        self.release_neighbors(netlink, 0, &BTreeSet::new())
     }
 
     fn resolve(
@@ -131,14 +132,14 @@ impl FibMirror {
         for address in &next_hops {
             match neighbors.get(address).map(|neighbor| neighbor.keeper) {
                 Some(Maintainer::Other) => continue,
-                // Already marked as managed, possibly by the previous process during a hot restart; track it so that it is released later.
-                // If a peer needs a released entry too, the next-hop resolver marks it again.
+                // The entry is already managed, possibly by the previous process before a hot restart. Track it, so that it is released
+                // later. If a peer still needs it then, the next-hop resolver marks it again.
                 Some(Maintainer::Ours) => {}
                 Some(Maintainer::Nobody) | None => _ = netlink.keep_neighbor(device, *address)?,
             }
             self.managed_neighbors.insert((device, *address));
         }
-        self.release_unused(netlink, device, &next_hops)?;
+        self.release_neighbors(netlink, device, &next_hops)?;
         let route_entries = routes.iter().map(|(prefix, via)| match via {
             Via::Gateway(gateway) => (*prefix, mac_of(gateway)),
             // On-link hosts get their own entries once they are resolved.
@@ -150,7 +151,7 @@ impl FibMirror {
         Ok(NextHops::new(route_entries.chain(host_entries)))
     }
 
-    fn release_unused(
+    fn release_neighbors(
         &mut self,
         netlink: &mut Netlink,
         device: u32,
@@ -162,7 +163,7 @@ impl FibMirror {
             self.managed_neighbors.iter().copied().filter(is_unused).collect();
         for (index, address) in unused_neighbors {
             match netlink.release_neighbor(index, address) {
-                // The kernel refuses if the entry was already removed together with its device.
+                // A refusal is harmless: it means that the entry was already removed together with its device.
                 Err(Error::Refused { .. }) => {}
                 result => result?,
             }
@@ -173,7 +174,7 @@ impl FibMirror {
 }
 
 /// The next hop for each prefix. The route with the lowest rank wins; a tie is left to the kernel.
-fn by_prefix(entries: &[Entry], device: u32, local: &[IpAddr]) -> BTreeMap<Prefix, Via> {
+fn best_routes(entries: &[Entry], device: u32, local: &[IpAddr]) -> BTreeMap<Prefix, Via> {
     let mut best_routes: BTreeMap<Prefix, ((usize, u32), Via)> = BTreeMap::new();
     for entry in entries {
         let candidate = (entry.rank, classify_route(entry, device, local));

@@ -59,14 +59,14 @@ impl FibMonitor {
     pub fn tend(&mut self) -> Result<Vec<(PortId, PeerRoute)>, Error> {
         let events = self.monitor.take();
         self.resolver.hear(&events);
-        self.fib_mirror.on_events(&events, self.resolver.index());
+        self.fib_mirror.on_events(&events, self.resolver.ifindex());
         self.resolver.tend(&mut self.netlink)
     }
 
     /// The next hops of external hosts for packets from `local` addresses, if they have changed.
     /// Call it after [`FibMonitor::tend`].
     pub fn look_beyond(&mut self, local: &[IpAddr]) -> Result<Option<ExternalRoutes>, Error> {
-        let Some(device) = self.resolver.index() else { return Ok(None) };
+        let Some(device) = self.resolver.ifindex() else { return Ok(None) };
         if !self.fib_mirror.is_stale()
             || self.last_dump.is_some_and(|last_dump| last_dump.elapsed() < MIN_DUMP_INTERVAL)
         {

@@ -37,7 +37,7 @@ pub use resolution::{Hop, NextHopError, PeerRoute};
 #[derive(Debug)]
 pub struct NextHopResolver {
     device: String,
-    sources: Vec<IpAddr>,
+    source_ips: Vec<IpAddr>,
     /// The device's index and MAC address, if it exists.
     link: Option<(u32, MacAddr)>,
     links: BTreeMap<u32, Device>,
@@ -53,12 +53,12 @@ pub struct NextHopResolver {
 
 #[derive(Debug, Default)]
 struct PendingLookups {
-    /// Reload all devices, and the managed neighbours that a previous process left.
-    full_reload: bool,
+    /// Whether to reload all devices, and the managed neighbour entries that a previous process left.
+    needs_reload: bool,
     links: BTreeSet<u32>,
     routes: BTreeSet<PortId>,
     neighbors: BTreeSet<IpAddr>,
-    /// Neighbours that are no longer needed, with their device.
+    /// The managed neighbour entries that are no longer needed and must be released, each with its device index.
     releases: BTreeSet<(u32, IpAddr)>,
 }
 
@@ -66,8 +66,7 @@ struct PendingLookups {
 struct Device {
     name: String,
     mac: MacAddr,
-    /// Whether the device is up with carrier. When that changes, routes change without netlink
-    /// events.
+    /// Whether the device is up and has carrier. A change of this state changes routes without any netlink route event.
     is_running: bool,
 }
 
@@ -87,11 +86,11 @@ struct Gateway {
 
 impl NextHopResolver {
     /// Creates a resolver for `device`, without peers. Routes are looked up from the address in
-    /// `sources` that has the peer's IP version.
-    pub fn new(device: String, sources: Vec<IpAddr>) -> Self {
+    /// `source_ips` that has the peer's IP version.
+    pub fn new(device: String, source_ips: Vec<IpAddr>) -> Self {
         let (link, links, peers, addresses, gateways, dirty) = Default::default();
-        let pending = PendingLookups { full_reload: true, ..PendingLookups::default() };
-        Self { device, sources, link, links, peers, addresses, gateways, pending, dirty }
+        let pending = PendingLookups { needs_reload: true, ..PendingLookups::default() };
+        Self { device, source_ips, link, links, peers, addresses, gateways, pending, dirty }
     }
 
     /// Adds a peer or changes its address. A new address discards its previous route.
@@ -115,12 +114,12 @@ impl NextHopResolver {
         self.dirty.remove(&id);
     }
 
-    /// Marks the lookups that these netlink events make necessary.
+    /// Schedules the route and neighbour lookups that these netlink events require.
     pub fn hear(&mut self, events: &RouteEvents) {
         let changes = match events {
             RouteEvents::Of(changes) => changes,
             RouteEvents::OfAny => {
-                self.pending.full_reload = true;
+                self.pending.needs_reload = true;
                 return;
             }
         };
@@ -133,7 +132,7 @@ impl NextHopResolver {
             let covered_peers = self.addresses.range((first, PortId(0))..=(last, PortId(u16::MAX)));
             self.pending.routes.extend(covered_peers.map(|(_, id)| id));
         }
-        let index = self.index();
+        let index = self.ifindex();
         let affected_neighbors = changes.neighbors.iter().filter(|(device, address)| {
             Some(*device) == index && self.gateways.contains_key(address)
         });
@@ -163,12 +162,12 @@ impl NextHopResolver {
         self.release_neighbors(kernel)
     }
 
-    fn index(&self) -> Option<u32> {
+    fn ifindex(&self) -> Option<u32> {
         self.link.map(|(index, _)| index)
     }
 
     fn query_links(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
-        if self.pending.full_reload {
+        if self.pending.needs_reload {
             let links = kernel.links()?;
             self.links = links.into_iter().map(|link| (link.index, Device::from(link))).collect();
             self.pending.routes.extend(self.peers.keys());
@@ -185,14 +184,14 @@ impl NextHopResolver {
         }
         let underlay_link = self.links.iter().find(|(_, link)| link.name == self.device);
         let link = underlay_link.map(|(index, link)| (*index, link.mac));
-        let new_index = link.map(|(index, _)| index).filter(|index| Some(*index) != self.index());
-        if let Some(index) = new_index.or(self.index().filter(|_| self.pending.full_reload)) {
+        let new_index = link.map(|(index, _)| index).filter(|index| Some(*index) != self.ifindex());
+        if let Some(index) = new_index.or(self.ifindex().filter(|_| self.pending.needs_reload)) {
             // Queue all managed neighbour entries for release; those that peers still need are skipped later.
             let addresses = kernel.kept(index)?;
             self.pending.releases.extend(addresses.into_iter().map(|address| (index, address)));
         }
         self.set_link(link);
-        self.pending.full_reload = false;
+        self.pending.needs_reload = false;
         Ok(())
     }
 
@@ -207,7 +206,7 @@ impl NextHopResolver {
         if old_state.as_ref().is_some_and(|old| is_running != Some(old.is_running)) {
             self.pending.routes.extend(self.peers.keys());
         } else if old_state.map(|old| old.name) != new_state.map(|new| new.name) {
-            // The device was renamed, added or removed: repeat the lookups whose error messages name a device.
+            // Some peers' error messages name a device, so repeat their lookups when a device is renamed, added or removed.
             let uses_other_device =
                 |peer: &Peer| matches!(peer.route, Err(NextHopError::OtherDevice(_)));
             let affected_peers = self.peers.iter().filter(|(_, peer)| uses_other_device(peer));
@@ -218,7 +217,7 @@ impl NextHopResolver {
     /// Sets the device's index and MAC address. A new index discards all routes and neighbours.
     fn set_link(&mut self, link: Option<(u32, MacAddr)>) {
         let old_link = std::mem::replace(&mut self.link, link);
-        if old_link == link && !self.pending.full_reload {
+        if old_link == link && !self.pending.needs_reload {
             return;
         }
         self.dirty.extend(self.peers.keys());
@@ -239,15 +238,15 @@ impl NextHopResolver {
     /// Does the pending route lookups, and returns the peers whose lookup must be repeated.
     fn query_routes(&mut self, kernel: &mut impl Kernel) -> Result<Vec<PortId>, Error> {
         let mut retry_peers = Vec::new();
-        let Some(index) = self.index() else {
-            // The underlay device is missing, so only report these peers; all routes are looked up when it appears.
+        let Some(index) = self.ifindex() else {
+            // Without the underlay device, just report these peers as unreachable. All routes are looked up when it appears.
             self.dirty.append(&mut self.pending.routes);
             return Ok(retry_peers);
         };
         while let Some(id) = self.pending.routes.first().copied() {
             if let Some(address) = self.peers.get(&id).map(|peer| peer.address) {
                 let source =
-                    self.sources.iter().find(|source| source.is_ipv4() == address.is_ipv4());
+                    self.source_ips.iter().find(|source| source.is_ipv4() == address.is_ipv4());
                 let route = match kernel.route(address, source.copied()) {
                     Ok(Ok(route)) => self.next_hops_on(index, address, &route),
                     Ok(Err(no_route)) => Err(NextHopError::Nowhere(no_route)),
@@ -281,7 +280,7 @@ impl NextHopResolver {
     }
 
     fn detach_from_gateways(&mut self, id: PortId) {
-        let index = self.index();
+        let index = self.ifindex();
         for address in self.peers.get(&id).iter().flat_map(|peer| peer.route.iter().flatten()) {
             let Some(gateway) = self.gateways.get_mut(address) else { continue };
             gateway.peers.remove(&id);
@@ -296,7 +295,8 @@ impl NextHopResolver {
     fn query_neighbors(&mut self, kernel: &mut impl Kernel) -> Result<Vec<IpAddr>, Error> {
         let mut retry_addresses = Vec::new();
         while let Some(address) = self.pending.neighbors.first().copied() {
-            if let (Some(index), Some(gateway)) = (self.index(), self.gateways.get_mut(&address)) {
+            if let (Some(index), Some(gateway)) = (self.ifindex(), self.gateways.get_mut(&address))
+            {
                 let resolution = match kernel.keep(index, address) {
                     // The kernel keeps retrying a failed neighbour; report it as failed until it
                     // resolves.
@@ -321,7 +321,7 @@ impl NextHopResolver {
 
     fn release_neighbors(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
         while let Some((index, address)) = self.pending.releases.first().copied() {
-            let is_needed = self.index() == Some(index) && self.gateways.contains_key(&address);
+            let is_needed = self.ifindex() == Some(index) && self.gateways.contains_key(&address);
             if !is_needed && let Err(error) = kernel.release(index, address) {
                 // A refusal means that the entry was removed with its device.
                 NextHopError::from_refusal(error)?;

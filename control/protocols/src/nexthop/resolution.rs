@@ -64,7 +64,7 @@ impl NextHopError {
 }
 
 impl NextHopResolver {
-    /// The sorted next hops of a route to `address` that are on the device.
+    /// The sorted next hops of the route to `address`, limited to those on the underlay device.
     pub(super) fn next_hops_on(
         &self,
         index: u32,

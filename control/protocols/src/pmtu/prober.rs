@@ -27,8 +27,7 @@ const POLL_BUDGET: usize = 64;
 /// others add, remove and query peers.
 pub struct Prober {
     socket: Socket,
-    /// A duplicate of the socket, only for readiness: tokio has no type for raw sockets, and
-    /// `AsyncFd` takes a file descriptor only in unsafe code.
+    /// A duplicate of the raw socket, used only to await readiness. tokio has no raw socket type, and `AsyncFd` would need unsafe code.
     poll_socket: UdpSocket,
     /// Notified when the next deadline may have become earlier.
     wakeup: Notify,
@@ -81,8 +80,8 @@ impl Prober {
         self.wakeup.notify_one();
     }
 
-    /// Records the total bytes sent to a peer. Its path is idle if the total has grown too little
-    /// since the last call to include a packet that may not fit.
+    /// Records the total bytes sent to a peer. The path counts as idle if the increase since the last call is too small to include a packet
+    /// that could exceed the path MTU.
     pub fn note_traffic(&self, peer: PortId, sent_bytes: u64) {
         if self.state.borrow_mut().scheduler.note_traffic(peer, sent_bytes, Instant::now()) {
             self.wakeup.notify_one();
@@ -104,14 +103,14 @@ impl Prober {
         self.state.borrow().scheduler.ignored_icmp
     }
 
-    /// Probes until a path changes. This is cancel-safe.
+    /// Runs path MTU discovery until a path's MTU or state changes, and returns the change. This is cancel-safe.
     pub async fn next(&self) -> PathChange {
         loop {
             self.send();
             if let Some(change) = self.state.borrow_mut().scheduler.next_change() {
                 return change;
             }
-            let due = self.state.borrow().scheduler.due();
+            let due = self.state.borrow().scheduler.next_deadline();
             tokio::select! {
                 _ = self.poll_socket.readable() => self.receive(),
                 () = sleep_until(due.unwrap_or_else(Instant::now).into()), if due.is_some() => {}

@@ -14,13 +14,13 @@ use super::status::{Ignored, Status};
 use super::{Options, PathChange, Probe};
 use crate::deadlines::Deadlines;
 
-/// Confirmation probes per second, for all peers together: with more peers, each gets fewer.
+/// The maximum number of confirmation probes per second, shared by all peers.
 const MAX_CONFIRMATION_RATE: u32 = 1000;
-/// The interval between two probes of idle paths, for all peers together.
+/// The minimum interval between probes of idle paths, shared by all peers.
 const IDLE_PROBE_GAP: Duration = Duration::from_millis(600);
 /// Probes of idle paths are sent in batches at this period, which saves wake-ups.
 const IDLE_BATCH_PERIOD: Duration = Duration::from_secs(4);
-/// A path that carried fewer bytes than this counts as idle: each of its frames fits the base MTU with any encapsulation.
+/// A path that carried fewer bytes than this counts as idle, because so small a frame fits the base MTU with any encapsulation.
 const MIN_ACTIVE_BYTES: u64 = 1000;
 /// The interval between the first probes of new peers, which avoids a burst.
 const FIRST_PROBE_GAP: Duration = Duration::from_millis(1);
@@ -30,11 +30,11 @@ pub(super) struct PathScheduler {
     options: Options,
     echo_id: u16,
     paths: HashMap<PortId, Path>,
-    addresses: HashMap<IpAddr, PortId>,
+    peers_by_address: HashMap<IpAddr, PortId>,
     deadlines: Deadlines<PortId, Instant>,
     changed_peers: VecDeque<PortId>,
     /// The earliest time for the first probe to the next peer that is added.
-    next_start: Instant,
+    next_first_probe: Instant,
     created_at: Instant,
     pub(super) ignored_icmp: Ignored,
 }
@@ -50,16 +50,16 @@ struct Path {
 
 impl PathScheduler {
     pub(super) fn new(options: Options, echo_id: u16, now: Instant) -> Self {
-        let (paths, addresses, deadlines, changed_peers, ignored_icmp) = Default::default();
-        let (next_start, created_at) = (now, now);
+        let (paths, peers_by_address, deadlines, changed_peers, ignored_icmp) = Default::default();
+        let (next_first_probe, created_at) = (now, now);
         Self {
             options,
             echo_id,
             paths,
-            addresses,
+            peers_by_address,
             deadlines,
             changed_peers,
-            next_start,
+            next_first_probe,
             created_at,
             ignored_icmp,
         }
@@ -71,13 +71,16 @@ impl PathScheduler {
         }
         self.remove(peer);
         // If another peer had this address, remove that peer's path.
-        self.peer(address).into_iter().for_each(|previous_peer| self.remove(previous_peer));
-        self.addresses.insert(address, peer);
-        let start = self.next_start.max(now);
-        self.next_start = start + FIRST_PROBE_GAP;
-        let base = if self.options.address.is_ipv4() { 1200 } else { 1280 };
-        let search =
-            Search::new(Limits { base, most: self.options.mtu }, self.options.timing, start);
+        self.peer_at(address).into_iter().for_each(|previous_peer| self.remove(previous_peer));
+        self.peers_by_address.insert(address, peer);
+        let start = self.next_first_probe.max(now);
+        self.next_first_probe = start + FIRST_PROBE_GAP;
+        let base_mtu = if self.options.address.is_ipv4() { 1200 } else { 1280 };
+        let search = Search::new(
+            Limits { base: base_mtu, most: self.options.mtu },
+            self.options.timing,
+            start,
+        );
         let last_report = PathChange { peer, mtu: search.mtu(), state: search.state() };
         self.deadlines.set(peer, Some(search.due()));
         self.paths
@@ -87,7 +90,7 @@ impl PathScheduler {
     pub(super) fn remove(&mut self, peer: PortId) {
         if let Some(path) = self.paths.remove(&peer) {
             self.deadlines.set(peer, None);
-            self.addresses.remove(&path.address);
+            self.peers_by_address.remove(&path.address);
         }
     }
 
@@ -99,7 +102,7 @@ impl PathScheduler {
         }
     }
 
-    /// Returns whether an idle path has become active.
+    /// Records the total bytes sent to a peer. Returns whether its path has changed from idle to active.
     pub(super) fn note_traffic(&mut self, peer: PortId, sent_bytes: u64, now: Instant) -> bool {
         let Some(path) = self.paths.get_mut(&peer) else { return false };
         let new_bytes = sent_bytes.wrapping_sub(replace(&mut path.sent_bytes, sent_bytes));
@@ -127,7 +130,7 @@ impl PathScheduler {
         })
     }
 
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.earliest()
     }
 
@@ -161,7 +164,7 @@ impl PathScheduler {
     pub(super) fn on_message(&mut self, received: Result<Message, icmp::Ignored>, now: Instant) {
         match received {
             Ok(Message::Reply { from, size, identifier, sequence, token }) => {
-                let peer = self.peer(from).filter(|_| identifier == self.echo_id);
+                let peer = self.peer_at(from).filter(|_| identifier == self.echo_id);
                 let on_reply = |search: &mut Search| search.answered(sequence, token, size, now);
                 if !peer.and_then(|peer| self.with_search(peer, on_reply)).unwrap_or(false) {
                     self.ignored_icmp.replies += 1;
@@ -200,14 +203,14 @@ impl PathScheduler {
             }
         };
         let is_from_this_host = is_own && quote.source == self.options.address;
-        match self.peer(quote.destination).filter(|_| is_from_this_host) {
+        match self.peer_at(quote.destination).filter(|_| is_from_this_host) {
             Some(peer) => _ = self.with_search(peer, |search| handle(search, quoted)),
             None => self.ignored_icmp.quotes += 1,
         }
     }
 
-    fn peer(&self, address: IpAddr) -> Option<PortId> {
-        self.addresses.get(&address).copied()
+    fn peer_at(&self, address: IpAddr) -> Option<PortId> {
+        self.peers_by_address.get(&address).copied()
     }
 
     /// Calls `work` on a peer's search, and records changes of its deadline, MTU or state.

@@ -57,10 +57,10 @@ pub enum QuotedPacket {
     Datagram(usize),
 }
 
-/// How many common MTUs are probed when a confirmation probe is lost, besides the minimum, the base and the reported MTU.
+/// The number of common MTUs that are probed after a confirmation probe is lost, in addition to the minimum, base and current MTU.
 const FALLBACK_SIZE_COUNT: usize = 8;
-/// How long after a false ICMP "packet too big" about a tunnel packet further such errors only trigger probes, without lowering the MTU.
-const PTB_HOLDDOWN: Duration = Duration::from_secs(60);
+/// After an ICMP "packet too big" for a tunnel packet proves false, further ones cannot lower the MTU for this long.
+const TOO_BIG_HOLDDOWN: Duration = Duration::from_secs(60);
 
 /// The search for one host's path MTU.
 #[derive(Debug)]
@@ -78,13 +78,13 @@ pub struct Search {
     next_raise_probe: Instant,
     ignore_icmp_until: Option<Instant>,
     /// Whether `failing_size` comes only from an ICMP error about a datagram, which could be forged.
-    is_unconfirmed: bool,
+    is_bound_unverified: bool,
     confirmed_at: Option<Instant>,
     in_flight: ProbesInFlight,
 }
 
 impl Search {
-    /// Starts a search, which reports the device's MTU until it knows better.
+    /// Starts a search. The reported MTU is the device's until probes or ICMP errors show a smaller one.
     pub fn new(limits: Limits, timing: Timing, now: Instant) -> Self {
         let mut search = Self {
             limits,
@@ -97,7 +97,7 @@ impl Search {
             due: now,
             next_raise_probe: now + timing.raise,
             ignore_icmp_until: None,
-            is_unconfirmed: false,
+            is_bound_unverified: false,
             confirmed_at: None,
             in_flight: ProbesInFlight::default(),
         };
@@ -135,7 +135,7 @@ impl Search {
         self.due
     }
 
-    /// Sets the time between confirmations, from the next one on.
+    /// Sets the interval between confirmations of the MTU. It takes effect after the next confirmation.
     pub fn confirm_every(&mut self, confirm: Duration) {
         self.timing.confirm = confirm;
     }
@@ -148,7 +148,7 @@ impl Search {
         }
     }
 
-    /// Rounds the next confirmation's time up to a multiple of `period` after `origin`, if it is far off, so that probes are batched.
+    /// Rounds a distant confirmation time up to a multiple of `period` after `origin`, so that the probes of many peers are batched.
     pub(super) fn align_deadline(&mut self, origin: Instant, period: Duration, now: Instant) {
         if self.trial.is_none() && self.due > now + 4 * period {
             let periods = self.due.duration_since(origin).div_duration_f64(period).ceil();
@@ -159,7 +159,7 @@ impl Search {
     /// Returns the probes to send now. `random` must be unpredictable.
     pub fn poll(&mut self, now: Instant, random: &mut impl FnMut() -> u64) -> Vec<Probe> {
         self.in_flight.expire(now, self.timing);
-        // Each iteration either waits or starts a set of probes that the next one sends, so the loop runs at most three times.
+        // This loop runs at most three times: each iteration either waits, or starts a trial whose probes the next iteration sends.
         while self.due <= now {
             match self.trial.as_mut() {
                 None => self.start_next_trial(now),
@@ -208,8 +208,8 @@ impl Search {
         }
     }
 
-    /// Processes an ICMP "packet too big" with this `mtu` (RFC 8899, 4.6.2). Returns whether it is
-    /// plausible: at least the base, and below the current limit. Probes then verify it.
+    /// Processes an ICMP "packet too big" that reports `mtu` (RFC 8899, 4.6.2). Returns whether `mtu` is plausible: at least the base MTU,
+    /// and below the current limit. Probes then verify it.
     pub fn too_big(&mut self, quoted: QuotedPacket, mtu: u32, now: Instant) -> bool {
         let (length, quotes_probe) = match quoted {
             QuotedPacket::Datagram(length) => (length, false),
@@ -236,7 +236,7 @@ impl Search {
         true
     }
 
-    /// Counts an ICMP "destination unreachable" of another kind.
+    /// Counts an ICMP "destination unreachable" error other than "packet too big".
     pub fn unreachable(&mut self) {
         self.in_flight.counts.unreachable += 1;
     }
@@ -249,10 +249,10 @@ impl Search {
         self.limits.most = device_mtu;
         (self.failing_size, self.rechecked_size) = (device_mtu.saturating_add(1), 0);
         // Until the peer has answered, the device's MTU is the best estimate.
-        let is_optimistic = matches!(self.state, State::Base | State::Unanswered);
+        let is_unmeasured = matches!(self.state, State::Base | State::Unanswered);
         self.mtu =
-            if is_optimistic { device_mtu } else { self.mtu.clamp(self.base_mtu(), device_mtu) };
-        self.confirm(now);
+            if is_unmeasured { device_mtu } else { self.mtu.clamp(self.base_mtu(), device_mtu) };
+        self.start_confirmation(now);
     }
 
     fn start_next_trial(&mut self, now: Instant) {
@@ -274,11 +274,11 @@ impl Search {
                 self.rechecked_size = self.mtu + 1;
                 self.start_trial(Purpose::Raise, vec![self.mtu, self.mtu + 1], now);
             }
-            _ => self.confirm(now),
+            _ => self.start_confirmation(now),
         }
     }
 
-    fn confirm(&mut self, now: Instant) {
+    fn start_confirmation(&mut self, now: Instant) {
         self.start_trial(Purpose::Confirm, vec![self.mtu], now);
         if self.state == State::Error {
             self.add_smaller_sizes();
@@ -330,16 +330,18 @@ impl Search {
         let Trial { purpose, largest_answered: answered_size, .. } = trial;
         match purpose {
             Purpose::Liveness if answered_size > 0 => {
-                self.confirm(now);
+                self.start_confirmation(now);
                 self.add_smaller_sizes();
             }
             Purpose::Confirm if answered_size >= self.mtu => self.continue_search(now, random),
             Purpose::Confirm if answered_size >= self.base_mtu() => {
                 self.apply_trial_result(&trial, now, random)
             }
-            Purpose::Confirm if answered_size > 0 => self.abandon(State::Error, now, random),
-            Purpose::Liveness | Purpose::Confirm => self.abandon(State::Unanswered, now, random),
-            // Even the reported MTU no longer passes.
+            Purpose::Confirm if answered_size > 0 => self.abandon_search(State::Error, now, random),
+            Purpose::Liveness | Purpose::Confirm => {
+                self.abandon_search(State::Unanswered, now, random)
+            }
+            // The path MTU has shrunk: not even a probe of the reported MTU was answered.
             Purpose::Raise | Purpose::Recheck if answered_size < self.mtu => self.recheck_mtu(now),
             Purpose::Raise => self.apply_trial_result(&trial, now, random),
             Purpose::Recheck => self.finish_recheck(answered_size, now, random),
@@ -348,12 +350,12 @@ impl Search {
 
     fn finish_recheck(&mut self, size: u16, now: Instant, random: &mut impl FnMut() -> u64) {
         self.rechecked_size = self.failing_size;
-        let has_unverified_ptb = std::mem::take(&mut self.is_unconfirmed);
+        let has_unverified_ptb = std::mem::take(&mut self.is_bound_unverified);
         if size >= self.failing_size {
             self.mtu = size;
             self.failing_size = self.limits.most.saturating_add(1);
             self.ignore_icmp_until =
-                has_unverified_ptb.then_some(now + PTB_HOLDDOWN).or(self.ignore_icmp_until);
+                has_unverified_ptb.then_some(now + TOO_BIG_HOLDDOWN).or(self.ignore_icmp_until);
         }
         self.continue_search(now, random);
     }
@@ -368,7 +370,7 @@ impl Search {
         let lost_size = trial.sizes.iter().copied().find(|&size| size > trial.largest_answered);
         let new_bound = lost_size.unwrap_or(u16::MAX).min(trial.smallest_failed);
         if new_bound < self.failing_size {
-            (self.failing_size, self.is_unconfirmed) = (new_bound, false);
+            (self.failing_size, self.is_bound_unverified) = (new_bound, false);
         }
         self.mtu = trial.largest_answered;
         self.continue_search(now, random);
@@ -398,8 +400,8 @@ impl Search {
         }
     }
 
-    fn abandon(&mut self, state: State, now: Instant, random: &mut impl FnMut() -> u64) {
-        (self.state, self.is_unconfirmed) = (state, false);
+    fn abandon_search(&mut self, state: State, now: Instant, random: &mut impl FnMut() -> u64) {
+        (self.state, self.is_bound_unverified) = (state, false);
         if state == State::Error {
             self.mtu = self.base_mtu();
             self.failing_size = self.limits.most.saturating_add(1);
@@ -419,9 +421,9 @@ impl Search {
         }
     }
 
-    /// Whether to act on an ICMP error about a tunnel datagram: not while an earlier error is being verified, nor soon after a false one.
+    /// Whether an ICMP error for a tunnel packet may lower the MTU: not while another is being verified, nor soon after a false one.
     fn trusts_icmp(&self, now: Instant) -> bool {
-        !self.is_unconfirmed && self.ignore_icmp_until.is_none_or(|until| until <= now)
+        !self.is_bound_unverified && self.ignore_icmp_until.is_none_or(|until| until <= now)
     }
 
     /// Confirms the MTU now, unless it was just confirmed.
@@ -438,16 +440,17 @@ impl Search {
 
     /// Lowers the reported MTU at once, and starts a confirmation.
     fn lower_mtu(&mut self, mtu: u16, has_unverified_ptb: bool, now: Instant) {
-        (self.mtu, self.failing_size, self.is_unconfirmed) = (mtu, mtu + 1, has_unverified_ptb);
+        (self.mtu, self.failing_size, self.is_bound_unverified) =
+            (mtu, mtu + 1, has_unverified_ptb);
         self.next_raise_probe = now + self.timing.raise;
         self.rechecked_size = if has_unverified_ptb { 0 } else { self.failing_size };
         self.start_trial(Purpose::Confirm, vec![MIN_SIZE, mtu], now);
     }
 
-    /// Probes exactly `mtu`, the link MTU from an ICMP error about a probe. It is at least the
-    /// reported MTU.
+    /// Probes the exact link MTU that an ICMP error reported for a probe. `mtu` is at least the currently reported MTU.
     fn probe_link_mtu(&mut self, mtu: u16, now: Instant) {
-        (self.failing_size, self.rechecked_size, self.is_unconfirmed) = (mtu + 1, mtu + 1, false);
+        (self.failing_size, self.rechecked_size, self.is_bound_unverified) =
+            (mtu + 1, mtu + 1, false);
         self.start_trial(Purpose::Raise, vec![self.mtu, mtu], now);
     }
 }

@@ -1,6 +1,5 @@
-//! Choice of probe sizes (left open by RFC 8899, 5.3.2): common MTUs first, then equal divisions of
-//! the remaining range, down to one byte. A loss costs a timeout and a packet costs little, so
-//! several sizes are probed at once.
+//! Chooses probe sizes (left open by RFC 8899, 5.3.2): first common MTUs, then sizes spaced evenly over the remaining range, until the MTU
+//! is exact. Several sizes are probed at once, because each loss costs a timeout while extra packets are cheap.
 
 /// Common MTUs in bytes: the plateaus of RFC 1191, 7.1, Ethernet with and without jumbo frames,
 /// both minus tunnel overheads, and those of cloud providers.
@@ -33,7 +32,7 @@ pub(super) fn common_mtus(first: u16, last: u16, count: usize) -> Vec<u16> {
     let is_in_range = |size: &u16| (first..=last).contains(size);
     let sizes: Vec<u16> = COMMON_MTUS.into_iter().filter(is_in_range).collect();
     let part_count = count.min(sizes.len());
-    // Take the largest of each equal part, since typical MTUs are near the top.
+    // Split the candidates into equal parts and take the largest of each, since typical MTUs are near the top of the range.
     (1..=part_count)
         .filter_map(|part| sizes.get((part * sizes.len() / part_count) - 1).copied())
         .collect()

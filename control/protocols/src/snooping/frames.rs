@@ -13,8 +13,7 @@ use zerocopy::IntoBytes;
 
 use super::QUERY_INTERVAL;
 
-/// Source address of heddle's MLD messages (IGMP uses 0.0.0.0). A real router has a lower address,
-/// so it stays the querier.
+/// The source address of heddle's MLD messages (IGMP uses 0.0.0.0). Real routers have lower addresses, so they win the querier election.
 pub(super) const MLD_SOURCE: Ipv6Addr =
     Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff, 0xffff, 0xff00);
 
@@ -25,9 +24,9 @@ const ROUTER_SOURCE_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum QuerierRole {
-    /// heddle itself, as a snooping switch.
+    /// heddle queries as a snooping switch.
     Switch,
-    /// A multicast router on this host, so the peer must forward every group.
+    /// heddle queries on behalf of a multicast router on this host, so that the peer forwards every group.
     Router,
 }
 
@@ -142,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_parse_back_with_their_querier_role() {
+    fn built_queries_parse_correctly_and_identify_switch_or_router() {
         let patience = Duration::from_secs(1);
         for (role, is_switch) in [(QuerierRole::Switch, true), (QuerierRole::Router, false)] {
             for frame in general(patience, role) {

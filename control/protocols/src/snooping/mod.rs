@@ -46,8 +46,7 @@ const ROBUSTNESS: u8 = 2;
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2 * 125 + 10);
 /// The time after which another querier is considered gone (RFC 3376, 8.5).
 const OTHER_QUERIER_INTERVAL: Duration = Duration::from_secs(2 * 125 + 5);
-/// The response time for each of the two queries after a leave, and for those on a new port (RFC
-/// 3376, 8.8).
+/// The maximum response time of the two queries that follow a leave, and of the startup queries on a new port (RFC 3376, 8.8).
 const LAST_MEMBER_INTERVAL: Duration = Duration::from_secs(1);
 /// Extra time for a report that is in transit.
 const REPORT_GRACE_PERIOD: Duration = Duration::from_millis(500);
@@ -66,11 +65,11 @@ pub const MAX_GROUPS_PER_NETWORK: usize = 4096;
 pub struct Snooper {
     networks: BTreeMap<SegmentId, Network>,
     /// The networks by their host stack port.
-    hosts: HashMap<PortId, SegmentId>,
+    segments_by_port: HashMap<PortId, SegmentId>,
     updates: GroupUpdates,
     cx: Context,
-    /// How many times the underlay port has been opened, which detects that it was reopened; `None` while it is closed.
-    underlay: Option<u32>,
+    /// The underlay port's open count, which changes when the port is reopened; `None` while it is closed.
+    underlay_open_count: Option<u32>,
 }
 
 /// The ports of a network with snooping.
@@ -155,7 +154,7 @@ struct Context {
     outbox: Vec<Outgoing>,
     random: SmallRng,
     /// The number of groups in all networks.
-    groups: usize,
+    group_count: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -187,7 +186,8 @@ impl Snooper {
             // No update is needed, because the network is removed from the forwarding tables anyway.
             self.updates.open.remove(&segment);
         }
-        self.hosts = networks.iter().map(|(segment, config)| (config.host, *segment)).collect();
+        self.segments_by_port =
+            networks.iter().map(|(segment, config)| (config.host, *segment)).collect();
         for (&segment, config) in networks {
             let network = || Network::new(segment, config.host);
             self.networks.entry(segment).or_insert_with(network);
@@ -195,15 +195,16 @@ impl Snooper {
         }
     }
 
-    /// Updates the ports' states. `open_count` returns how often a port has been opened, or `None`
-    /// if it is closed. A reopened port may have different listeners.
+    /// Updates which ports are open. `open_count` returns how often a port has been opened, or `None` if it is closed. A reopened port is
+    /// queried again, because its listeners may have changed.
     pub fn attend(
         &mut self,
         underlay: Option<u32>,
         open_count: impl Fn(PortId, PortKind) -> Option<u32>,
         now: Duration,
     ) {
-        let is_underlay_reopened = std::mem::replace(&mut self.underlay, underlay) != underlay;
+        let is_underlay_reopened =
+            std::mem::replace(&mut self.underlay_open_count, underlay) != underlay;
         let segments: Vec<SegmentId> = self.networks.keys().copied().collect();
         for segment in segments {
             self.with_network(segment, now, |network, cx| {
@@ -214,12 +215,12 @@ impl Snooper {
 
     /// Processes a message received on port `from`, in the network with host stack port `host`.
     pub fn hear(&mut self, host: PortId, from: PortId, message: &ReceivedMessage, now: Duration) {
-        let Some(&segment) = self.hosts.get(&host) else { return };
+        let Some(&segment) = self.segments_by_port.get(&host) else { return };
         self.with_network(segment, now, |network, cx| network.receive(from, message, cx));
     }
 
-    /// Whether a membership expires or is queried before `time`. General queries are less urgent, and
-    /// with many peers one is always about to be sent.
+    /// Whether a membership expires, or a group-specific query is due, before `time`. General queries are ignored: they are less urgent,
+    /// and with many peers one is always due soon.
     pub fn has_member_timer_before(&self, time: Duration) -> bool {
         let mut timers = self.cx.timers.iter().take_while(|(due, _)| *due < time);
         timers.any(|(_, (timer, _))| matches!(timer, Timer::Member(..)))
@@ -266,8 +267,8 @@ impl Snooper {
 
 impl Default for Context {
     fn default() -> Self {
-        let (now, timers, outbox, groups) = Default::default();
-        Self { now, timers, outbox, random: SmallRng::seed_from_u64(0), groups }
+        let (now, timers, outbox, group_count) = Default::default();
+        Self { now, timers, outbox, random: SmallRng::seed_from_u64(0), group_count }
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) struct Network {
     groups: BTreeMap<IpAddr, BTreeMap<PortId, Member>>,
     /// The groups that have been reported to peers as wanted on this host.
     reported_groups: BTreeSet<IpAddr>,
-    /// State changes to report, each with its remaining transmissions.
+    /// The groups whose state change must be reported to peers, each with the number of transmissions left.
     pending_reports: BTreeMap<IpAddr, u8>,
     next_report: Option<Duration>,
     last_report: Duration,
@@ -45,7 +45,7 @@ struct Member {
     expiry: Duration,
     is_leaving: bool,
     /// The time of the next group-specific query, and how many remain.
-    next_check: Option<(Duration, u8)>,
+    next_group_query: Option<(Duration, u8)>,
 }
 
 impl Network {
@@ -79,7 +79,7 @@ impl Network {
         self.update_timer(cx);
     }
 
-    /// Records which ports have been closed or reopened. A peer that was reachable keeps its state until the underlay port is reopened.
+    /// Records which ports have been closed or reopened. A peer's port counts as reopened only when the underlay port is.
     pub(super) fn update_port_states(
         &mut self,
         is_underlay_reopened: bool,
@@ -89,12 +89,12 @@ impl Network {
         let stays_reachable = |port: &Port| {
             port.kind == PortKind::Peer && port.open_count.is_some() && !is_underlay_reopened
         };
-        let change_of = |(id, port): (&PortId, &Port)| {
+        let state_change = |(id, port): (&PortId, &Port)| {
             let new_count =
                 if stays_reachable(port) { port.open_count } else { open_count(*id, port.kind) };
             (new_count != port.open_count).then_some((*id, new_count))
         };
-        let changed_ports: Vec<_> = self.ports.iter().filter_map(change_of).collect();
+        let changed_ports: Vec<_> = self.ports.iter().filter_map(state_change).collect();
         for (id, open_count) in changed_ports {
             self.remove_memberships(id, cx);
             if let Some(port) = self.ports.get_mut(&id) {
@@ -143,7 +143,7 @@ impl Network {
         let old_reason = port.flood_reason().map(|(reason, _)| reason);
         let actions = port.on_timer(cx.now);
         self.have_flood_ports_changed |= old_reason != port.flood_reason().map(|(why, _)| why);
-        cx.timers.set((Timer::Port(id), self.segment), port.due());
+        cx.timers.set((Timer::Port(id), self.segment), port.next_deadline());
         if actions.send_query {
             self.send(id, frames::general(LAST_MEMBER_INTERVAL, QuerierRole::Switch), cx);
         }
@@ -159,12 +159,12 @@ impl Network {
         if member.expiry <= cx.now {
             return self.remove_member(id, group, cx);
         }
-        if let Some((due, remaining)) = member.next_check
+        if let Some((due, remaining)) = member.next_group_query
             && due <= cx.now
         {
-            member.next_check =
+            member.next_group_query =
                 (remaining > 1).then_some((cx.now + LAST_MEMBER_INTERVAL, remaining - 1));
-            if self.ports.get(&id).is_some_and(|port| port.admits_query(cx.now)) {
+            if self.ports.get(&id).is_some_and(|port| port.try_admit_query(cx.now)) {
                 self.send(id, [frames::group_query(group, LAST_MEMBER_INTERVAL)], cx);
             }
         }
@@ -207,8 +207,8 @@ impl Network {
                 port.router_expiry.replace(cx.now + OTHER_QUERIER_INTERVAL).is_none();
         }
         match query.group {
-            // Don't answer a query sent for a peer's multicast router: the peer gets periodic reports anyway, and if this host has a router
-            // too, the answer would include a query and the two hosts would loop.
+            // Ignore a query sent on behalf of a peer's multicast router. The peer gets periodic reports anyway, and if this host had a
+            // router too, each answer would contain a query and the two hosts would loop.
             None if frames::is_for_router(source) => {}
             None => {
                 let due = cx.random_deadline(query.patience.min(QUERY_RESPONSE_INTERVAL) * 3 / 4);
@@ -229,7 +229,8 @@ impl Network {
         let group_members = self.groups.get(&group);
         let is_new = group_members.is_none_or(|members| !members.contains_key(&from));
         let is_first_member = group_members.is_none();
-        let is_table_full = self.groups.len() >= MAX_GROUPS_PER_NETWORK || cx.groups >= MAX_LISTS;
+        let is_table_full =
+            self.groups.len() >= MAX_GROUPS_PER_NETWORK || cx.group_count >= MAX_LISTS;
         let is_full = port.groups.len() >= MAX_GROUPS_PER_PORT || is_first_member && is_table_full;
         if is_new && is_full {
             self.have_flood_ports_changed |=
@@ -237,9 +238,9 @@ impl Network {
             return self.set_port_timer(from, cx);
         }
         port.groups.insert(group);
-        cx.groups += usize::from(is_first_member);
+        cx.group_count += usize::from(is_first_member);
         let expires_at = cx.now + MEMBERSHIP_INTERVAL;
-        let member = Member { expiry: expires_at, is_leaving: false, next_check: None };
+        let member = Member { expiry: expires_at, is_leaving: false, next_group_query: None };
         self.groups.entry(group).or_default().insert(from, member);
         self.set_member_timer(from, group, cx);
         if is_new {
@@ -252,8 +253,9 @@ impl Network {
         let member = self.groups.get_mut(&group).and_then(|members| members.get_mut(&from));
         let Some(member) = member.filter(|member| !member.is_leaving) else { return };
         let deadline = cx.now + LAST_MEMBER_INTERVAL * u32::from(ROBUSTNESS);
-        let next_check = Some((cx.now, ROBUSTNESS));
-        *member = Member { expiry: member.expiry.min(deadline), is_leaving: true, next_check };
+        let next_group_query = Some((cx.now, ROBUSTNESS));
+        *member =
+            Member { expiry: member.expiry.min(deadline), is_leaving: true, next_group_query };
         self.on_member_timer(from, group, cx);
     }
 
@@ -266,7 +268,7 @@ impl Network {
             members.remove(&from);
             if members.is_empty() {
                 self.groups.remove(&group);
-                cx.groups -= 1;
+                cx.group_count -= 1;
             }
         }
         self.on_members_changed(group, cx);
@@ -295,8 +297,8 @@ impl Network {
         }
     }
 
-    /// Sends peers and router ports a state-change report. It has each group's current state, since
-    /// that may have changed again.
+    /// Sends a state-change report to peers and router ports. It carries each group's current state, which may differ from when it was
+    /// queued.
     fn send_state_changes(&mut self, cx: &mut Context) {
         let groups: Vec<IpAddr> = self.pending_reports.keys().copied().collect();
         let record = |group, is_wanted| {
@@ -332,11 +334,11 @@ impl Network {
         let reachable_peers = peers.filter(|(_, port)| port.open_count.is_some());
         for (&id, port) in reachable_peers {
             port.report_due = Some(cx.random_deadline(LAST_MEMBER_INTERVAL));
-            cx.timers.set((Timer::Port(id), self.segment), port.due());
+            cx.timers.set((Timer::Port(id), self.segment), port.next_deadline());
         }
     }
 
-    /// Sends a port a report of the groups that other ports want.
+    /// Sends port `to` a current-state report of the groups that have receivers on other ports.
     fn send_current_state(&self, to: PortId, cx: &mut Context) {
         let wanted_groups = self.groups.keys().filter(|group| self.has_receivers(**group, to));
         let records: Vec<Record> =
@@ -359,14 +361,14 @@ impl Network {
     }
 
     fn set_port_timer(&self, id: PortId, cx: &mut Context) {
-        let due = self.ports.get(&id).and_then(Port::due);
+        let due = self.ports.get(&id).and_then(Port::next_deadline);
         cx.timers.set((Timer::Port(id), self.segment), due);
     }
 
     fn set_member_timer(&self, id: PortId, group: IpAddr, cx: &mut Context) {
         let member = self.groups.get(&group).and_then(|members| members.get(&id));
         let due = member.map(|member| {
-            member.next_check.map_or(member.expiry, |(due, _)| due.min(member.expiry))
+            member.next_group_query.map_or(member.expiry, |(due, _)| due.min(member.expiry))
         });
         cx.timers.set((Timer::Member(id, group), self.segment), due);
     }

@@ -8,7 +8,7 @@ use super::*;
 
 const SEGMENT: SegmentId = SegmentId(3);
 const GATEWAY_PORT: PortId = PortId(9);
-const LOCAL: [PortId; 3] = [PortId(1), PortId(2), PortId(3)];
+const ENDPOINTS: [PortId; 3] = [PortId(1), PortId(2), PortId(3)];
 const PEERS: [PortId; 2] = [PortId(11), PortId(12)];
 
 const fn seconds(seconds: u64) -> Duration {
@@ -27,24 +27,24 @@ struct Rig {
     snooper: Snooper,
     now: Duration,
     groups: BTreeMap<IpAddr, Vec<PortId>>,
-    open: Vec<PortId>,
+    flood_ports: Vec<PortId>,
 }
 
 impl Rig {
     /// Creates a rig in which all ports exist and are up.
     fn new() -> Self {
         let mut rig = Self { snooper: Snooper::new(67), now: seconds(1), ..Self::default() };
-        rig.set_ports(LOCAL.iter().chain(&PEERS).copied());
+        rig.set_ports(ENDPOINTS.iter().chain(&PEERS).copied());
         rig.set_open_counts(|_| Some(1));
         rig
     }
 
-    /// All ports have completed their startup queries.
+    /// Creates a rig in which all ports have completed their startup queries.
     fn after_startup() -> Self {
         let mut rig = Self::new();
         rig.advance(seconds(3));
         rig.sent();
-        assert!(rig.open.is_empty());
+        assert!(rig.flood_ports.is_empty());
         rig
     }
 
@@ -66,7 +66,8 @@ impl Rig {
         assert!(groups.keys().all(|(segment, _)| *segment == SEGMENT));
         self.groups.extend(groups.into_iter().map(|((_, group), ports)| (group, ports)));
         self.groups.retain(|_, ports| !ports.is_empty());
-        self.open = flood_ports.into_values().next_back().unwrap_or(std::mem::take(&mut self.open));
+        self.flood_ports =
+            flood_ports.into_values().next_back().unwrap_or(std::mem::take(&mut self.flood_ports));
         let rows: Vec<_> = self.snooper.rows().collect();
         let mut members: BTreeMap<IpAddr, Vec<PortId>> = BTreeMap::new();
         for (group, port) in rows.iter().filter_map(|row| Some((row.group?, row.port))) {
@@ -74,7 +75,7 @@ impl Rig {
         }
         assert_eq!(members, self.groups, "the rows match the table updates");
         let flood_ports = rows.iter().filter(|row| row.group.is_none()).map(|row| row.port);
-        assert_eq!(flood_ports.collect::<Vec<_>>(), self.open);
+        assert_eq!(flood_ports.collect::<Vec<_>>(), self.flood_ports);
     }
 
     fn advance(&mut self, time: Duration) {
@@ -107,7 +108,7 @@ impl Rig {
 
     fn receives(&self, port: PortId, group: IpAddr) -> bool {
         let is_member = self.groups.get(&group).is_some_and(|members| members.contains(&port));
-        is_member || self.open.contains(&port)
+        is_member || self.flood_ports.contains(&port)
     }
 
     /// The messages sent since the last call, each with its egress port.
@@ -142,45 +143,46 @@ fn new_port_receives_every_group_until_its_startup_queries_end() {
     let mut rig = Rig::new();
     let queries = |rig: &mut Rig| {
         let sent = rig.sent();
-        LOCAL.map(|port| sent.iter().filter(|sent| **sent == (Some(port), query(None, 1))).count())
+        ENDPOINTS
+            .map(|port| sent.iter().filter(|sent| **sent == (Some(port), query(None, 1))).count())
     };
     assert_eq!(queries(&mut rig), [2; 3], "both families at once");
-    rig.join(LOCAL[0], group(2));
+    rig.join(ENDPOINTS[0], group(2));
     rig.sent();
     rig.advance(Duration::from_millis(1000));
     assert_eq!(queries(&mut rig), [2; 3], "the second startup query");
     rig.advance(Duration::from_millis(1400));
-    assert!(LOCAL.iter().all(|port| rig.receives(*port, group(4))));
+    assert!(ENDPOINTS.iter().all(|port| rig.receives(*port, group(4))));
     rig.advance(Duration::from_millis(200));
-    assert!(!LOCAL.iter().any(|port| rig.receives(*port, group(4))));
-    assert!(rig.receives(LOCAL[0], group(2)) && !rig.receives(LOCAL[1], group(2)));
+    assert!(!ENDPOINTS.iter().any(|port| rig.receives(*port, group(4))));
+    assert!(rig.receives(ENDPOINTS[0], group(2)) && !rig.receives(ENDPOINTS[1], group(2)));
 }
 
 #[test]
 fn closed_port_is_queried_when_it_reopens() {
     let mut rig = Rig::after_startup();
-    rig.join(LOCAL[0], group(2));
-    rig.set_open_counts(|port| (port != LOCAL[0]).then_some(1));
+    rig.join(ENDPOINTS[0], group(2));
+    rig.set_open_counts(|port| (port != ENDPOINTS[0]).then_some(1));
     rig.advance(seconds(10));
-    assert!(rig.receives(LOCAL[0], group(9)), "a closed port stays open to all groups");
+    assert!(rig.receives(ENDPOINTS[0], group(9)), "a closed port stays open to all groups");
     rig.sent();
     rig.set_open_counts(|_| Some(2));
-    assert!(rig.sent().contains(&(Some(LOCAL[0]), query(None, 1))));
+    assert!(rig.sent().contains(&(Some(ENDPOINTS[0]), query(None, 1))));
     assert!(rig.groups.is_empty(), "reopening discards the memberships");
     rig.advance(seconds(3));
-    assert!(rig.open.is_empty());
+    assert!(rig.flood_ports.is_empty());
 }
 
 #[test]
 fn membership_expires_without_reports() {
     let mut rig = Rig::after_startup();
-    rig.join(LOCAL[0], group(2));
+    rig.join(ENDPOINTS[0], group(2));
     rig.advance(seconds(200));
-    rig.join(LOCAL[0], group(2));
+    rig.join(ENDPOINTS[0], group(2));
     rig.advance(seconds(259));
-    assert!(rig.receives(LOCAL[0], group(2)));
+    assert!(rig.receives(ENDPOINTS[0], group(2)));
     rig.advance(seconds(2));
-    assert!(!rig.receives(LOCAL[0], group(2)));
+    assert!(!rig.receives(ENDPOINTS[0], group(2)));
     assert_eq!(rig.snooper.cx.timers.iter().count(), 1, "only the general query timer remains");
 }
 
@@ -196,42 +198,42 @@ fn general_queries_are_sent_every_query_interval() {
 fn leave_triggers_group_specific_queries_and_keeps_remaining_listeners() {
     for has_listener in [false, true] {
         let mut rig = Rig::after_startup();
-        rig.join(LOCAL[0], group(2));
-        rig.join(LOCAL[1], group(2));
+        rig.join(ENDPOINTS[0], group(2));
+        rig.join(ENDPOINTS[1], group(2));
         rig.advance(seconds(2));
         rig.sent();
-        rig.leave(LOCAL[0], group(2));
-        rig.leave(LOCAL[0], group(2));
-        let queries = (Some(LOCAL[0]), query(Some(group(2)), 1));
+        rig.leave(ENDPOINTS[0], group(2));
+        rig.leave(ENDPOINTS[0], group(2));
+        let queries = (Some(ENDPOINTS[0]), query(Some(group(2)), 1));
         assert_eq!(rig.sent(), vec![queries.clone()], "one query, only on that port");
         rig.advance(seconds(1));
         assert_eq!(rig.sent(), vec![queries]);
         if has_listener {
-            rig.join(LOCAL[0], group(2));
+            rig.join(ENDPOINTS[0], group(2));
         }
         rig.advance(seconds(1));
-        assert_eq!(rig.receives(LOCAL[0], group(2)), has_listener);
-        assert!(rig.receives(LOCAL[1], group(2)));
+        assert_eq!(rig.receives(ENDPOINTS[0], group(2)), has_listener);
+        assert!(rig.receives(ENDPOINTS[1], group(2)));
         rig.advance(seconds(3));
-        assert_eq!(rig.receives(LOCAL[0], group(2)), has_listener);
+        assert_eq!(rig.receives(ENDPOINTS[0], group(2)), has_listener);
     }
 }
 
 #[test]
 fn peers_get_reports_for_the_first_join_and_the_last_leave() {
     let mut rig = Rig::after_startup();
-    rig.join(LOCAL[0], group(2));
+    rig.join(ENDPOINTS[0], group(2));
     assert_eq!(rig.reports_to(PEERS[0]), [join_record(group(2))]);
     rig.advance(seconds(1));
     assert_eq!(rig.reports_to(PEERS[1]), [join_record(group(2))], "the report is repeated");
-    rig.join(LOCAL[1], group(2));
+    rig.join(ENDPOINTS[1], group(2));
     rig.join(PEERS[0], group(4));
     rig.advance(seconds(3));
     assert_eq!(rig.reports_to(PEERS[1]), [], "the set of local groups is unchanged");
-    rig.leave(LOCAL[0], group(2));
+    rig.leave(ENDPOINTS[0], group(2));
     rig.advance(seconds(3));
     assert_eq!(rig.reports_to(PEERS[0]), [], "one local member remains");
-    rig.leave(LOCAL[1], group(2));
+    rig.leave(ENDPOINTS[1], group(2));
     rig.advance(seconds(4));
     let leave_record = Record { group: group(2), wish: Interest::Left };
     assert_eq!(rig.reports_to(PEERS[0]), [leave_record; 2]);
@@ -241,7 +243,7 @@ fn peers_get_reports_for_the_first_join_and_the_last_leave() {
 fn rapid_state_changes_are_batched_into_few_reports() {
     let mut rig = Rig::after_startup();
     for number in 0..67 {
-        rig.join(LOCAL[0], group(number));
+        rig.join(ENDPOINTS[0], group(number));
     }
     let first_count = rig.sent().into_iter().filter(|(to, _)| *to == Some(PEERS[0])).count();
     assert_eq!(first_count, 1, "the first at once");
@@ -253,8 +255,8 @@ fn rapid_state_changes_are_batched_into_few_reports() {
 #[test]
 fn peer_query_gets_a_report_of_local_groups_only() {
     let mut rig = Rig::after_startup();
-    rig.join(LOCAL[0], group(2));
-    rig.join(LOCAL[1], group(3));
+    rig.join(ENDPOINTS[0], group(2));
+    rig.join(ENDPOINTS[1], group(3));
     rig.join(PEERS[1], group(4));
     rig.advance(seconds(2));
     rig.sent();
@@ -270,12 +272,12 @@ fn peer_query_gets_a_report_of_local_groups_only() {
 }
 
 #[test]
-fn router_port_receives_every_group_and_peers_are_asked_to_forward_all() {
+fn router_port_receives_all_groups_including_those_from_peers() {
     let mut rig = Rig::after_startup();
     rig.join(PEERS[0], group(4));
     rig.sent();
-    rig.receive(LOCAL[2], "10.0.9.4", query(None, 10));
-    assert!(rig.receives(LOCAL[2], group(9)));
+    rig.receive(ENDPOINTS[2], "10.0.9.4", query(None, 10));
+    assert!(rig.receives(ENDPOINTS[2], group(9)));
     rig.advance(seconds(8));
     let sent = rig.snooper.outgoing();
     let messages_to = |port| {
@@ -286,16 +288,16 @@ fn router_port_receives_every_group_and_peers_are_asked_to_forward_all() {
         received.message == query(None, 10) && !frames::is_from_switch(received.source)
     };
     assert_eq!(messages_to(PEERS[0]).filter(is_query).count(), 2, "both families");
-    let to_router: Vec<_> = messages_to(LOCAL[2]).map(|received| received.message).collect();
+    let to_router: Vec<_> = messages_to(ENDPOINTS[2]).map(|received| received.message).collect();
     assert_eq!(to_router, [Message::Report(vec![join_record(group(4))])]);
     rig.advance(seconds(248));
-    assert!(!rig.receives(LOCAL[2], group(9)), "the router port has expired");
+    assert!(!rig.receives(ENDPOINTS[2], group(9)), "the router port has expired");
 }
 
 #[test]
 fn router_queries_between_peers_do_not_loop() {
     let mut rig = Rig::after_startup();
-    rig.receive(LOCAL[2], "10.0.9.4", query(None, 10));
+    rig.receive(ENDPOINTS[2], "10.0.9.4", query(None, 10));
     rig.advance(seconds(8));
     rig.sent();
     for source in ["192.0.0.8", "fe80::ffff:ffff:ffff:ff01"] {
@@ -310,18 +312,18 @@ fn router_queries_between_peers_do_not_loop() {
 fn port_above_the_group_limit_receives_every_group() {
     let mut rig = Rig::after_startup();
     for number in 0..256 {
-        rig.join(LOCAL[0], group(number));
+        rig.join(ENDPOINTS[0], group(number));
     }
-    assert!(!rig.receives(LOCAL[0], group(1000)));
-    rig.join(LOCAL[0], group(256));
-    assert!(rig.receives(LOCAL[0], group(1000)) && !rig.groups.contains_key(&group(256)));
+    assert!(!rig.receives(ENDPOINTS[0], group(1000)));
+    rig.join(ENDPOINTS[0], group(256));
+    assert!(rig.receives(ENDPOINTS[0], group(1000)) && !rig.groups.contains_key(&group(256)));
     let flood_rows: Vec<_> = rig.snooper.rows().filter(|row| row.group.is_none()).collect();
     assert_eq!(flood_rows[0].why, ForwardReason::TooMany);
-    rig.join(LOCAL[1], group(256));
-    assert!(rig.receives(LOCAL[1], group(256)));
-    assert!(!rig.receives(LOCAL[1], group(1000)), "other ports are unaffected");
+    rig.join(ENDPOINTS[1], group(256));
+    assert!(rig.receives(ENDPOINTS[1], group(256)));
+    assert!(!rig.receives(ENDPOINTS[1], group(1000)), "other ports are unaffected");
     rig.advance(seconds(261));
-    assert!(rig.open.is_empty() && rig.groups.is_empty());
+    assert!(rig.flood_ports.is_empty() && rig.groups.is_empty());
 }
 
 #[test]
@@ -362,14 +364,14 @@ fn groups_across_all_networks_are_limited() {
     let expected = [13, 14, 15].map(|port| (SegmentId(15), PortId(port)));
     assert_eq!(overflowing_ports, expected, "they get every group");
     snooper.follow(&BTreeMap::new(), seconds(6));
-    assert_eq!(snooper.cx.groups, 0);
+    assert_eq!(snooper.cx.group_count, 0);
 }
 
 #[test]
 fn link_scoped_groups_are_not_tracked() {
     let mut rig = Rig::after_startup();
     for link in ["224.0.0.251", "ff02::fb", "ff01::1"] {
-        rig.join(LOCAL[0], link.parse().unwrap());
+        rig.join(ENDPOINTS[0], link.parse().unwrap());
     }
     assert!(rig.groups.is_empty());
 }
@@ -377,7 +379,7 @@ fn link_scoped_groups_are_not_tracked() {
 #[test]
 fn removed_network_leaves_no_groups_or_timers() {
     let mut rig = Rig::after_startup();
-    rig.join(LOCAL[0], group(2));
+    rig.join(ENDPOINTS[0], group(2));
     rig.snooper.follow(&BTreeMap::new(), rig.now);
     let GroupUpdates { groups, open } = rig.snooper.news();
     assert_eq!(groups, BTreeMap::from([((SEGMENT, group(2)), Vec::new())]));
@@ -388,10 +390,10 @@ proptest! {
     /// A join on an existing port creates a membership, all state expires eventually, and the rows
     /// match the table updates (see [`Rig::apply_updates`]).
     #[test]
-    fn joins_create_memberships_and_all_state_expires(
+    fn random_joins_create_memberships_that_all_expire_eventually(
         events in prop::collection::vec((0..12_u8, 0..5_usize, any::<u8>()), 1..67),
     ) {
-        let all_ports = [LOCAL[0], LOCAL[1], LOCAL[2], PEERS[0], PEERS[1]];
+        let all_ports = [ENDPOINTS[0], ENDPOINTS[1], ENDPOINTS[2], PEERS[0], PEERS[1]];
         let (mut rig, mut ports) = (Rig::after_startup(), all_ports.to_vec());
         for (kind, port, value) in events {
             let (port, group) = (all_ports[port], group(u16::from(value % 9)));
@@ -413,6 +415,6 @@ proptest! {
             }
         }
         rig.advance(seconds(600));
-        prop_assert!(rig.groups.is_empty() && rig.open.is_empty());
+        prop_assert!(rig.groups.is_empty() && rig.flood_ports.is_empty());
     }
 }

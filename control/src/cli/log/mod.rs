@@ -14,7 +14,7 @@ use tracing_subscriber::fmt::format::{Writer, debug_fn};
 /// The variable with the log filter, such as `debug` or `switch::plane=trace`.
 const FILTER_VARIABLE: &str = "HEDDLE_LOG";
 
-/// Libraries log only when the filter names them, as in `openraft=debug`.
+/// Default filter directives that silence libraries, unless the user's filter names them, as in `openraft=debug`.
 const LIBRARY_DIRECTIVES: &str = "openraft=off";
 
 /// Starts logging, at `info` unless the environment says otherwise.

@@ -42,9 +42,10 @@ fn draw_rows(state: &State, table: &ViewTable, area: Rect, detail: Rect, frame: 
         (true, true) => format!("{heading}▲"),
     };
     let headings: Vec<String> = table.headings.iter().enumerate().map(heading).collect();
-    let widths = widths(table, &headings, area.width);
-    let rows = table.rows.iter().map(|row| line(table, row.cells.iter().map(|cell| &*cell.text)));
-    let header = line(table, headings.iter().map(String::as_str)).style(Modifier::BOLD);
+    let widths = column_widths(table, &headings, area.width);
+    let rows =
+        table.rows.iter().map(|row| table_row(table, row.cells.iter().map(|cell| &*cell.text)));
+    let header = table_row(table, headings.iter().map(String::as_str)).style(Modifier::BOLD);
     let selected = state.selected_row.min(table.rows.len().saturating_sub(1));
     let mut table_state = TableState::new().with_selected(Some(selected));
     let widget = Table::new(rows, widths).header(header).row_highlight_style(Modifier::REVERSED);
@@ -55,7 +56,7 @@ fn draw_rows(state: &State, table: &ViewTable, area: Rect, detail: Rect, frame: 
 }
 
 /// A table row, with numeric columns aligned to the right.
-fn line<'t>(table: &ViewTable, texts: impl Iterator<Item = &'t str>) -> Row<'t> {
+fn table_row<'t>(table: &ViewTable, texts: impl Iterator<Item = &'t str>) -> Row<'t> {
     let cells = texts.enumerate().map(|(column, text)| {
         let first_cell = table.rows.first().and_then(|row| row.cells.get(column));
         let is_number = first_cell.is_some_and(|cell| cell.number.is_some());
@@ -65,7 +66,7 @@ fn line<'t>(table: &ViewTable, texts: impl Iterator<Item = &'t str>) -> Row<'t> 
 }
 
 /// Each column is as wide as its content. If the total exceeds `width`, the widest ones shrink.
-fn widths(table: &ViewTable, headings: &[String], width: u16) -> Vec<u16> {
+fn column_widths(table: &ViewTable, headings: &[String], width: u16) -> Vec<u16> {
     let len = |text: &str| u16::try_from(text.chars().count()).unwrap_or(u16::MAX);
     let column_width = |(column, heading): (usize, &String)| {
         let cells = table.rows.iter().filter_map(|row| row.cells.get(column));
@@ -119,7 +120,7 @@ mod tests {
 
     use super::*;
 
-    fn screen(state: &State, width: u16, height: u16) -> String {
+    fn render_screen(state: &State, width: u16, height: u16) -> String {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         terminal.draw(|frame| draw(state, frame)).unwrap();
         terminal.backend().to_string()
@@ -137,7 +138,7 @@ mod tests {
             .collect();
         state.add_sample(json!({ "drops": drops }), 1.0);
         let assert_shows = |state: &State, texts: &[&str]| {
-            let screen = screen(state, 80, 24);
+            let screen = render_screen(state, 80, 24);
             assert!(texts.iter().all(|text| screen.contains(text)), "{texts:?} in\n{screen}");
         };
         assert_shows(&state, &["2 drops", "7 connections", "reason", "drops/s▼", "t trace"]);
@@ -145,7 +146,7 @@ mod tests {
         state.trace = Some(("tcp".to_owned(), ["  emit     on web-2".to_owned()].into()));
         assert_shows(&state, &["trace: tcp", "emit     on web-2"]);
         for (width, height) in [(1, 1), (7, 3), (20, 5), (300, 100)] {
-            screen(&state, width, height);
+            render_screen(&state, width, height);
         }
     }
 }

@@ -25,7 +25,7 @@ use state::{KeyAction, State};
 
 pub(super) use views::View;
 
-/// Delay before a view's second sample, which is short because rates need two samples.
+/// The delay between a view's first two samples. It is short, because no rates can be shown before the second.
 const SECOND_SAMPLE_DELAY: Duration = Duration::from_millis(250);
 const TRACE_REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// Capacity of the queue of traced packets that wait to be drawn. While it is full, the daemon omits packets from the trace.
@@ -131,7 +131,7 @@ async fn poll_view(
         }
         let is_new_view = last_view.replace(view) != Some(view);
         let poll_delay = if is_new_view { interval.min(SECOND_SAMPLE_DELAY) } else { interval };
-        // A change of view ends the pause early. The sender outlives this task.
+        // Switching the view ends the wait early. `changed` cannot fail, because the sender outlives this task.
         let _ = tokio::time::timeout(poll_delay, current_view.changed()).await;
     }
 }

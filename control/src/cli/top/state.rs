@@ -16,14 +16,14 @@ pub(super) struct State {
     pub(super) view: View,
     /// Each view's sort column, and whether the order is reversed.
     sorting: HashMap<View, (usize, bool)>,
-    /// The latest API response, and the previous one with the seconds between them.
+    /// The latest API response, and the previous response together with the seconds between the two.
     samples: Option<(Value, Option<(Value, f64)>)>,
     /// Only rows that contain this text are shown.
     pub(super) filter: String,
     pub(super) selected_row: usize,
     /// The open prompt and the text typed so far.
     pub(super) prompt: Option<(Prompt, String)>,
-    /// The last error, until the next command key.
+    /// The last error message, which is shown until the next command key is pressed.
     pub(super) error: Option<String>,
     /// The filter and output lines of the running packet trace.
     pub(super) trace: Option<(String, VecDeque<String>)>,
@@ -176,7 +176,7 @@ mod tests {
 
     use super::*;
 
-    fn state() -> State {
+    fn sample_state() -> State {
         let mut state = State::new(View::Drops);
         let drop_row = |reason, count| json!({ "reason": reason, "count": count, "ports": [], "sentence": "" });
         state.add_sample(
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn key_presses_sort_and_filter_the_rows() {
-        let mut state = state();
+        let mut state = sample_state();
         press(&mut state, ">");
         assert_eq!(reasons(&state), ["storm", "hairpin", "runt"]);
         press(&mut state, "r");
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn key_presses_switch_the_view_start_a_trace_and_quit() {
-        let mut state = state();
+        let mut state = sample_state();
         assert_eq!(press(&mut state, "3"), KeyAction::ChangeView);
         assert_eq!((state.view, state.table().unwrap().rows.len()), (View::Workers, 0));
         assert_eq!(press(&mut state, "ttcp port q\n"), KeyAction::Trace("tcp port q".to_owned()));

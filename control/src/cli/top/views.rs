@@ -73,9 +73,8 @@ impl View {
         }
     }
 
-    /// Builds the table from the latest response, and from the previous one with its age in
-    /// seconds.
-    /// Fails if a response does not parse, because the daemon has another version.
+    /// Builds the view's table from the latest API response, and from the previous response and its age in seconds. Fails if a response
+    /// cannot be parsed, which means that the daemon has another version.
     pub(super) fn table(
         self,
         latest: &Value,
@@ -129,8 +128,8 @@ impl<V: DeserializeOwned> Samples<V> {
         Ok(Self { latest: V::deserialize(latest)?, previous, seconds: elapsed_secs })
     }
 
-    /// The objects of the latest response, each with the previous one that has the same `key`.
-    fn pairs<'l, T: 'l, K: Eq + Hash>(
+    /// Pairs each object of the latest response with the object that has the same `key` in the previous response.
+    fn pair_objects<'l, T: 'l, K: Eq + Hash>(
         &'l self,
         objects: impl Fn(&'l V) -> &'l [T],
         key: impl Fn(&'l T) -> K,
@@ -154,17 +153,17 @@ impl<T> Samples<&T> {
 }
 
 fn ports_table(samples: &Samples<ports::View>) -> ViewTable {
-    let rows = samples.pairs(|view| &*view.ports, |port| &*port.name).map(|pair| {
+    let rows = samples.pair_objects(|view| &*view.ports, |port| &*port.name).map(|pair| {
         let port = pair.latest;
         let state = if port.state == ports::State::Serving { "serving" } else { "waiting" };
         let cells = vec![
             Cell::text(&port.name),
             Cell::text(&port.network),
-            Cell::si_number(pair.rate(|port| port.drops)),
-            Cell::si_number(pair.rate(|port| port.rx_packets)),
-            Cell::si_number(pair.rate(|port| port.rx_bytes) * 8.0),
-            Cell::si_number(pair.rate(|port| port.tx_packets)),
-            Cell::si_number(pair.rate(|port| port.tx_bytes) * 8.0),
+            Cell::abbreviated(pair.rate(|port| port.drops)),
+            Cell::abbreviated(pair.rate(|port| port.rx_packets)),
+            Cell::abbreviated(pair.rate(|port| port.rx_bytes) * 8.0),
+            Cell::abbreviated(pair.rate(|port| port.tx_packets)),
+            Cell::abbreviated(pair.rate(|port| port.tx_bytes) * 8.0),
             Cell::text(state),
         ];
         let device = port.device.as_deref().unwrap_or(&port.kind);
@@ -177,14 +176,14 @@ fn ports_table(samples: &Samples<ports::View>) -> ViewTable {
 }
 
 fn drops_table(samples: &Samples<drops::View>) -> ViewTable {
-    let pairs = samples.pairs(|view| &*view.drops, |drop| &*drop.reason);
+    let pairs = samples.pair_objects(|view| &*view.drops, |drop| &*drop.reason);
     let rows = pairs.filter(|pair| pair.latest.count > 0).map(|pair| {
         let drop = pair.latest;
         let ports = drop.ports.iter().map(|entry| format!("{} ({})", entry.port, entry.count));
         let cells = vec![
             Cell::text(&drop.reason),
-            Cell::si_number(pair.rate(|drop| drop.count)),
-            Cell::si_number(count_to_f64(drop.count)),
+            Cell::abbreviated(pair.rate(|drop| drop.count)),
+            Cell::abbreviated(count_to_f64(drop.count)),
             Cell::text(Vec::from_iter(ports).join(", ")),
         ];
         Row { cells, detail: drop.sentence.clone() }
@@ -194,7 +193,7 @@ fn drops_table(samples: &Samples<drops::View>) -> ViewTable {
 
 fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
     let tsc_hz = count_to_f64(dataplane::cpu::tsc_frequency());
-    let rows = samples.pairs(|view| &*view.workers, |worker| worker.worker).map(|pair| {
+    let rows = samples.pair_objects(|view| &*view.workers, |worker| worker.worker).map(|pair| {
         let worker = pair.latest;
         let (packets, batches) = (pair.rate(|w| w.packets), pair.rate(|w| w.batches));
         let sleep_s = pair.previous.map(|old| worker.asleep_seconds - old.asleep_seconds);
@@ -205,10 +204,10 @@ fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
             Cell::new(worker.worker.to_string(), worker.worker.into()),
             Cell::text(worker.core.map_or("any".to_owned(), |core| core.to_string())),
             Cell::new(format!("{:.1}%", load * 100.0), load),
-            Cell::si_number(packets),
+            Cell::abbreviated(packets),
             Cell::new(format!("{:.1}", ratio(packets, batches)), ratio(packets, batches)),
-            Cell::si_number(ratio(load * tsc_hz, packets)),
-            Cell::si_number(pair.rate(|w| w.sleeps)),
+            Cell::abbreviated(ratio(load * tsc_hz, packets)),
+            Cell::abbreviated(pair.rate(|w| w.sleeps)),
         ];
         let detail = "Cycles per packet include all time awake, busy polling too.";
         Row { cells, detail: detail.to_owned() }
@@ -218,17 +217,17 @@ fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
 }
 
 fn peers_table(samples: &Samples<peers::View>) -> ViewTable {
-    let rows = samples.pairs(|view| &*view.peers, |peer| &*peer.name).map(|pair| {
+    let rows = samples.pair_objects(|view| &*view.peers, |peer| &*peer.name).map(|pair| {
         let peer = pair.latest;
         let round_trip = peer.path.and_then(|path| path.round_trip_us);
         let cells = vec![
             Cell::text(&peer.name),
             Cell::text(&peer.address),
-            Cell::si_number(pair.rate(|peer| peer.drops)),
-            Cell::si_number(pair.rate(|peer| peer.rx_packets)),
-            Cell::si_number(pair.rate(|peer| peer.rx_bytes) * 8.0),
-            Cell::si_number(pair.rate(|peer| peer.tx_packets)),
-            Cell::si_number(pair.rate(|peer| peer.tx_bytes) * 8.0),
+            Cell::abbreviated(pair.rate(|peer| peer.drops)),
+            Cell::abbreviated(pair.rate(|peer| peer.rx_packets)),
+            Cell::abbreviated(pair.rate(|peer| peer.rx_bytes) * 8.0),
+            Cell::abbreviated(pair.rate(|peer| peer.tx_packets)),
+            Cell::abbreviated(pair.rate(|peer| peer.tx_bytes) * 8.0),
             round_trip.map_or(Cell::text("-"), |us| Cell::new(format!("{us}us"), count_to_f64(us))),
         ];
         let (networks, endpoints, mtu) = (peer.networks.join(" "), peer.endpoints, peer.mtu);
@@ -240,13 +239,14 @@ fn peers_table(samples: &Samples<peers::View>) -> ViewTable {
 }
 
 fn sas_table(samples: &Samples<sas::View>) -> ViewTable {
-    let rows =
-        samples.pairs(|view| &*view.sas, |sa| (&sa.peer, &sa.direction, &sa.spi)).map(|pair| {
+    let rows = samples
+        .pair_objects(|view| &*view.sas, |sa| (&sa.peer, &sa.direction, &sa.spi))
+        .map(|pair| {
             let sa = pair.latest;
             let mut cells =
                 Vec::from([&sa.peer, &sa.direction, &sa.spi, &sa.cipher].map(Cell::text));
             cells.extend(
-                [pair.rate(|sa| sa.packets), pair.rate(|sa| sa.bytes) * 8.0].map(Cell::si_number),
+                [pair.rate(|sa| sa.packets), pair.rate(|sa| sa.bytes) * 8.0].map(Cell::abbreviated),
             );
             let (packets, number) = (sa.packets, sa.sequence_number);
             Row { cells, detail: format!("{packets} packets so far, sequence number {number}") }
@@ -263,8 +263,8 @@ fn services_table(view: &services::View) -> ViewTable {
                 Cell::text(&service.service),
                 Cell::text(address.as_deref().unwrap_or("-")),
                 Cell::text(&backend.backend),
-                Cell::si_number(count_to_f64(backend.connections.try_into().unwrap_or(u64::MAX))),
-                Cell::si_number(backend.weight.into()),
+                Cell::abbreviated(count_to_f64(backend.connections.try_into().unwrap_or(u64::MAX))),
+                Cell::abbreviated(backend.weight.into()),
                 Cell::text(&backend.state),
                 backend.health.as_ref().map_or(Cell::text("-"), Cell::text),
             ];
@@ -300,8 +300,8 @@ impl Cell {
         Self { text: text.to_string(), number: None }
     }
 
-    /// A number in few digits: 12, 345k, 1.2M.
-    fn si_number(number: f64) -> Self {
+    /// A cell with a number abbreviated by an SI prefix: 12, 345k, 1.2M.
+    fn abbreviated(number: f64) -> Self {
         let units = ["", "k", "M", "G", "T"];
         let (mut value, mut unit) = (number, 0);
         while value >= 999.5 && unit + 1 < units.len() {
@@ -329,7 +329,7 @@ mod tests {
 
     #[test]
     fn amounts_are_abbreviated_with_si_prefixes() {
-        let text = |number| Cell::si_number(number).text;
+        let text = |number| Cell::abbreviated(number).text;
         let texts = [0.0, 0.25, 1.0, 67.0, 999.0, 1234.0, 99_960.0, 1e9, 1e15].map(text);
         assert_eq!(texts, ["0", "0.2", "1", "67", "999", "1.2k", "100k", "1.0G", "1000T"]);
     }

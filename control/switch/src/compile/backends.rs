@@ -45,7 +45,7 @@ pub(super) fn backends(
     };
     let mut backends: Vec<_> = candidates.into_iter().filter_map(with_weight).collect();
     for (removed, _) in service.removed.iter().filter_map(|(target, _)| resolve(target, 0)) {
-        // Skip a removed backend that the service still lists under another name.
+        // Skip a removed backend if a current backend has the same socket address.
         if backends.iter().all(|backend| backend.socket != removed.socket) {
             backends.push(removed);
         }

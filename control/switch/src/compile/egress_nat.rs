@@ -13,7 +13,7 @@ use pipelines::tables::snat::{DirectEgress, KernelEgress};
 use crate::adjacency::PeerPaths;
 
 /// Writes the kernel egress and direct server return entries.
-pub(super) fn put(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
+pub(super) fn put_egress(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
     let kernel_egress = kernel_egress(model);
     if tables.exit.as_deref() != kernel_egress.as_ref() {
         tables.served += u64::from(tables.exit.is_some());
@@ -62,11 +62,11 @@ fn kernel_egress(model: &Model) -> Option<KernelEgress> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compile::tests::{Incremental, WEB, tables_of};
+    use crate::compile::tests::{TestSwitch, WEB, tables_of};
 
     #[test]
     fn kernel_egress_entry_exists_only_while_a_network_needs_the_host_stack() {
-        let mut switch = Incremental::new(0);
+        let mut switch = TestSwitch::new(0);
         let internal = format!("{WEB}internal = true\n");
         let no_nat = format!("{WEB}[outside]\nmasquerade = false\n");
         let steps = [(WEB, true), (&internal, true), (WEB, true), (&no_nat, false), ("", false)];

@@ -17,9 +17,9 @@ use pipelines::tables::routes::Subnet;
 use crate::adjacency::PeerPaths;
 use crate::host_routes::HostRoutes;
 
-pub(super) fn put(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
+pub(super) fn put_host_tables(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
     let host_routes = paths.host_route_view();
-    let route = |(prefix, network): (&IpNet, &String)| {
+    let to_route = |(prefix, network): (&IpNet, &String)| {
         let network = model.networks.get(network)?;
         let subnet = network.spec.subnets.iter().find(|subnet| subnet.prefix == *prefix)?;
         let subnet = Subnet::new((prefix.network(), prefix.prefix_len()), subnet.gateway);
@@ -29,9 +29,10 @@ pub(super) fn put(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
     for network in model.networks.values() {
         put_host_mac(tables, model, network, host_routes);
     }
-    let mut routes: Vec<_> = paths.host_routes.iter().filter_map(route).collect();
+    let mut routes: Vec<_> = paths.host_routes.iter().filter_map(to_route).collect();
     routes.sort_by_key(|(subnet, _)| subnet.first());
-    let entries = [true, false].into_iter().filter_map(|is_v4| entry(model, is_v4)).collect();
+    let entries =
+        [true, false].into_iter().filter_map(|is_v4| ingress_entry(model, is_v4)).collect();
     let link =
         HostLink { routes: Arc::new(routes), entries, takes_all_replies: paths.are_of_sockets() };
     if *tables.host != link {
@@ -45,7 +46,7 @@ fn put_host_mac(tables: &mut Tables, model: &Model, network: &Network, routes: H
     let Some(port) = model.host_port(&network.spec.name) else { return };
     let is_on_link = routes.uses_host_port(model, &network.spec.name)
         && routes.addresses(&network.spec).next().is_some();
-    // The network's TAP to the host has no row yet if a later change in this batch adds it.
+    // The TAP's port row may not exist yet, if a later change in this batch adds it.
     match (is_on_link && tables.port(port.id).bars.is_host_port(), tables.stations.find(key)) {
         (true, mapped_port) if mapped_port != Some(port.id) => tables.stations.insert(key, port.id),
         (false, Some(mapped_port)) if mapped_port == port.id => _ = tables.stations.remove(key),
@@ -55,18 +56,18 @@ fn put_host_mac(tables: &mut Tables, model: &Model, network: &Network, routes: H
 
 pub(crate) fn update_routes(tables: &Tables, model: &Model, paths: &PeerPaths) -> Tables {
     let mut tables = tables.clone();
-    put(&mut tables, model, paths);
+    put_host_tables(&mut tables, model, paths);
     tables
 }
 
-/// A number that distinguishes published ports by their host address. Ports with `mode = "host"`
-/// may have the same port number if their addresses differ.
-pub(crate) fn slot(published: Published) -> u32 {
+/// A number that identifies the host address of a published port. It separates ports with `mode = "host"` that have the same port number
+/// but different addresses.
+pub(crate) fn address_slot(published: Published) -> u32 {
     let address = published.address.filter(|_| published.is_local);
     address.map_or(0, |address| Frontend::slot_for(address.into()))
 }
 
-/// The placeholder address to which the kernel DNATs the published ports of a [`slot`]. `None` if
+/// The placeholder address to which the kernel DNATs the published ports of a [`address_slot`]. `None` if
 /// heddle's shared link lacks this IP version.
 pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAddr> {
     let subnets = &model.networks.get(OUTSIDE)?.spec.subnets;
@@ -74,9 +75,9 @@ pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAdd
     Some(Frontend::target(slot, is_v4, gateway_ip.into()).into())
 }
 
-/// The address that peers use for this host's published ports in one IP version: an underlay address, the advertised address or, as a last
-/// resort, a synthetic address derived from it, which released versions do not support.
-fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
+/// The address at which peers reach this host's published ports in one IP version. It is an underlay address or the advertised address.
+/// Failing that, it is a synthetic alias of the primary address, which earlier releases do not support.
+fn ingress_entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let target = Address::from(dnat_target(model, 0, is_v4)?);
     let Some(underlay) = &model.underlay else { return Some(Entry { target, address: target }) };
     // If any peer is configured with a single address, it probably knows only this host's primary address too.

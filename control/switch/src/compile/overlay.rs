@@ -21,8 +21,8 @@ use pipelines::tables::{Bars, Port, Role, Tables, tunnels};
 use super::set_port;
 use crate::adjacency::PeerPaths;
 
-/// Broadcast, unknown-unicast and multicast (BUM) frames per second accepted from one peer, and
-/// from an overlay endpoint without a limit of its own, since each is replicated to every peer.
+/// The limit on broadcast, unknown-unicast and multicast (BUM) frames per second from one peer. It is also the default for overlay
+/// endpoints, because each of their BUM frames is replicated to every peer.
 pub(super) const MAX_BUM_RATE: u64 = 50_000;
 
 /// Writes the underlay's row, and the rows of all peers, which refer to it.
@@ -39,7 +39,7 @@ pub(super) fn put_underlay(tables: &mut Tables, model: &Model, paths: &PeerPaths
     }
 }
 
-/// The local endpoint of all tunnels. Kernel sockets compute the UDP checksum themselves.
+/// This host's tunnel endpoint (VTEP). The pipeline computes no UDP checksum if kernel sockets send the packets.
 fn local_endpoint(underlay: &Underlay, paths: &PeerPaths) -> Arc<tunnels::Underlay> {
     let (id, address, port) = (underlay.id, underlay.address, underlay.spec.vxlan_port);
     let checksum = underlay.udp_checksum && !paths.are_of_sockets();
@@ -167,7 +167,7 @@ pub(super) fn remove_mac_entries(
     addresses: &[IpNet],
     port: PortId,
 ) {
-    for neighbor in neighbors(station, addresses) {
+    for neighbor in neighbor_keys(station, addresses) {
         if tables.neighbors.find(neighbor) == Some(station.1) {
             tables.neighbors.remove(neighbor);
         }
@@ -186,11 +186,11 @@ pub(super) fn remove_mac_entries(
 }
 
 pub(super) fn add_neighbors(tables: &mut Tables, owner: MacKey, addresses: &[IpNet]) {
-    neighbors(owner, addresses).for_each(|neighbor| tables.neighbors.insert(neighbor, owner.1));
+    neighbor_keys(owner, addresses).for_each(|neighbor| tables.neighbors.insert(neighbor, owner.1));
 }
 
 /// The neighbour table keys of an endpoint: its addresses and its link-local address. A trunk has none, as it has no single segment.
-fn neighbors((segment, mac): MacKey, addresses: &[IpNet]) -> impl Iterator<Item = Neighbor> {
+fn neighbor_keys((segment, mac): MacKey, addresses: &[IpNet]) -> impl Iterator<Item = Neighbor> {
     let addresses = addresses.iter().map(IpNet::addr).chain([ipv6::link_local(mac).into()]);
     let addresses = addresses.filter(move |_| segment != SegmentId::NONE);
     addresses.map(move |address| Neighbor { segment, address: address.into() })

@@ -14,7 +14,7 @@ use pipelines::tables::{Role, Tables};
 
 /// An endpoint's ACL and DSCP policy. Unchanged rules are shared with the previous tables, with
 /// their hit counters.
-pub(super) fn of_endpoint(
+pub(super) fn endpoint_policy(
     tables: &Tables,
     model: &Model,
     network: &Network,
@@ -33,7 +33,7 @@ pub(super) fn of_endpoint(
     })
 }
 
-pub(super) fn put(tables: &mut Tables, model: &Model, network: &Network) {
+pub(super) fn put_network_acl(tables: &mut Tables, model: &Model, network: &Network) {
     let old_rules = tables.rules.row(network.id.index()).cloned().flatten();
     let rules = network.spec.acl.as_ref().map(|acl| {
         let rules = acl.iter().map(|rule| network_rule(model, network, rule)).collect();
@@ -53,7 +53,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model) {
     let is_affected = |rule: &Rule| rule.names().any(|name| names.contains(name));
     for network in model.networks.values() {
         if network.spec.acl.iter().flatten().any(is_affected) {
-            put(tables, model, network);
+            put_network_acl(tables, model, network);
         }
     }
     for endpoint in names.iter().flat_map(|name| model.naming(name)) {
@@ -61,7 +61,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model) {
         // Skip an endpoint that has no row yet: a later change in this batch adds it.
         let has_row = tables.port(endpoint.id).role != Role::Vacant;
         if let Some(network) = network.filter(|_| has_row) {
-            let policy = of_endpoint(tables, model, network, endpoint);
+            let policy = endpoint_policy(tables, model, network, endpoint);
             if tables.port(endpoint.id).policy != policy {
                 tables.ports.row_mut(endpoint.id.index()).policy = policy;
             }
@@ -69,7 +69,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model) {
     }
 }
 
-/// The names whose addresses a change may affect.
+/// The names that ACL rules can refer to and whose addresses may differ after `change`.
 fn affected_names(change: &Change) -> Vec<&str> {
     match change {
         Change::EndpointAdded(object) | Change::EndpointRemoved(object) => vec![&object.spec.name],
@@ -122,7 +122,7 @@ fn network_rule(model: &Model, network: &Network, rule: &Rule) -> policy::Rule {
     }
 }
 
-/// The addresses that a rule's source or destination stands for; none while the name is unknown.
+/// Resolves a rule's source or destination to address ranges. A name that does not exist resolves to no addresses.
 fn resolve_addresses(model: &Model, network: &Network, target: &RuleTarget) -> Ranges {
     let host_prefix = |net: &IpNet| IpNet::from(net.addr());
     let nets: Vec<IpNet> = match target {
@@ -154,14 +154,14 @@ mod tests {
     use std::net::IpAddr;
 
     use super::*;
-    use crate::compile::tests::{Incremental, WEB, desired_of};
+    use crate::compile::tests::{TestSwitch, WEB, parse_desired};
 
-    fn port(name: &str, extra_keys: &str) -> String {
+    fn port_toml(name: &str, extra_keys: &str) -> String {
         format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n{extra_keys}\n")
     }
 
-    /// For the ACLs of endpoint `a` and of the network: the heap address of the compiled rules, and the last rule's destination.
-    fn rules(tables: &Tables, model: &Model) -> [Option<(usize, Option<Ranges>)>; 2] {
+    /// For the ACLs of endpoint `a` and the network: a pointer to the compiled rules, to detect rebuilds, and the last rule's destination.
+    fn acl_snapshot(tables: &Tables, model: &Model) -> [Option<(usize, Option<Ranges>)>; 2] {
         let endpoint = tables.port(model.endpoints["a"].id).policy.clone();
         let endpoint = endpoint.and_then(|policy| policy.rules.clone());
         let network_rules = tables.rules.row(model.networks["web"].id.index()).cloned().flatten();
@@ -174,24 +174,24 @@ mod tests {
 
     #[test]
     fn acl_names_resolve_to_current_addresses_and_keep_counters() {
-        let port_a = port("a", "acl = [\"deny tcp to any port 25\", \"allow any to b\"]");
-        let web = format!("{WEB}acl = [\"allow any to b\"]\n");
-        let port_b = |host: u8| port("b", &format!("address = \"10.0.9.{host}\""));
+        let port_a = port_toml("a", "acl = [\"deny tcp to any port 25\", \"allow any to b\"]");
+        let network_toml = format!("{WEB}acl = [\"allow any to b\"]\n");
+        let port_b = |host: u8| port_toml("b", &format!("address = \"10.0.9.{host}\""));
         let service = "[[service]]\nname = \"b\"\nnetwork = \"web\"\nvip = \"10.0.9.200\"\nports = [{ target = 80 }]\n";
         let steps = [
-            (format!("{web}{port_a}"), None),
-            (format!("{web}{port_a}{}", port_b(66)), Some(66)),
-            (format!("{web}{port_a}{}{}", port_b(66), port("c", "")), Some(66)),
-            (format!("{web}{port_a}{}", port_b(67)), Some(67)),
-            (format!("{web}{port_a}{service}"), Some(200)),
-            (format!("{web}{port_a}"), None),
+            (format!("{network_toml}{port_a}"), None),
+            (format!("{network_toml}{port_a}{}", port_b(66)), Some(66)),
+            (format!("{network_toml}{port_a}{}{}", port_b(66), port_toml("c", "")), Some(66)),
+            (format!("{network_toml}{port_a}{}", port_b(67)), Some(67)),
+            (format!("{network_toml}{port_a}{service}"), Some(200)),
+            (format!("{network_toml}{port_a}"), None),
         ];
-        let mut switch = Incremental::new(0);
+        let mut switch = TestSwitch::new(0);
         let (mut old_rules, mut hits) = ([None, None], 0);
         for (step, (text, expected)) in (1..).zip(steps) {
-            switch.apply_desired(&desired_of(&text), step);
+            switch.apply_desired(&parse_desired(&text), step);
             let (tables, model) = (&switch.tables, switch.inventory.model());
-            let new_rules = rules(tables, model);
+            let new_rules = acl_snapshot(tables, model);
             let endpoint = model.endpoints.get("b");
             let addresses = endpoint.map(|port_b| (ipv6::link_local(port_b.mac).into(), 128));
             let addresses =

@@ -20,7 +20,7 @@ use pipelines::tables::services::{Balance, Listener, Service, Services, Settings
 use pipelines::tables::{Identity, Tables};
 
 use super::backends::backends;
-use super::host::slot;
+use super::host::address_slot;
 use super::{overlay, to_seconds};
 use crate::adjacency::PeerPaths;
 
@@ -46,7 +46,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
     for &name in affected_networks.union(&rebuilt_networks) {
         let Some(network) = model.networks.get(name) else { continue };
         let is_rebuilt = rebuilt_networks.contains(name);
-        put(tables, model, network, &NextServices::new(), |service| {
+        put_services(tables, model, network, &NextServices::new(), |service| {
             is_rebuilt || changed_names.contains(&service.spec.name)
         });
     }
@@ -65,12 +65,14 @@ pub(crate) fn close_lost_ports(tables: &Tables, model: &Model, next: &NextServic
     let services = next.keys().filter_map(|name| model.services.get(name));
     let networks: BTreeSet<_> = services.map(|service| &service.spec.network).collect();
     for network in networks.into_iter().filter_map(|name| model.networks.get(name)) {
-        put(&mut tables, model, network, next, |service| next.contains_key(&service.spec.name));
+        put_services(&mut tables, model, network, next, |service| {
+            next.contains_key(&service.spec.name)
+        });
     }
     tables
 }
 
-/// Whether `next` lacks one of a service's listeners or published ports.
+/// Whether updating `service` to `next` removes one of its listeners or published ports.
 pub(crate) fn loses_ports(service: &model::Service, next: &config::Service) -> bool {
     let is_port_removed = |port: &ListenerConfig| {
         service.vips.iter().any(|vip| !has_listener(next, *vip, port))
@@ -93,7 +95,8 @@ fn has_published(service: &config::Service, old: &ListenerConfig) -> bool {
     let mut targets = service.backends.iter().map(|backend| &backend.place);
     let has_fixed_port = targets.any(|target| matches!(target, BackendTarget::Address(_, Some(_))));
     service.ports.iter().any(|new| {
-        (new.protocol, new.published.map(slot)) == (old.protocol, old.published.map(slot))
+        (new.protocol, new.published.map(address_slot))
+            == (old.protocol, old.published.map(address_slot))
             && new.published_ports().zip(old.published_ports()).is_none_or(|(a, b)| overlap(a, b))
             && (has_fixed_port || overlap(new.ports(), old.ports()))
     })
@@ -134,7 +137,7 @@ pub(super) fn put_published(tables: &mut Tables, model: &Model) -> bool {
 /// client may arrive through another host or the proxy.
 fn base_frontends(listener: &ListenerConfig) -> impl Iterator<Item = Frontend> + use<> {
     let protocol = listener.protocol;
-    let published = listener.published.and_then(|value| Some((slot(value), value.port?)));
+    let published = listener.published.and_then(|value| Some((address_slot(value), value.port?)));
     let both_versions =
         move |(slot, port)| [true, false].map(|is_v4| Frontend { protocol, is_v4, slot, port });
     published.into_iter().flat_map(both_versions)
@@ -148,8 +151,8 @@ fn services_of_change(change: &Change) -> Vec<&Arc<model::Service>> {
     }
 }
 
-/// The network whose services must all be recompiled after `change`. That includes an endpoint's removal,
-/// which is applied before all other changes, even those of services that no longer list the endpoint.
+/// The network whose services must all be recompiled after `change`, if any. An endpoint's removal counts, because it is applied before the
+/// changes that remove it from services' backend lists.
 fn rebuilt_network(change: &Change) -> Option<&str> {
     match change {
         Change::NetworkAdded(new) | Change::NetworkChanged { new, .. } => Some(&new.spec.name),
@@ -160,7 +163,7 @@ fn rebuilt_network(change: &Change) -> Option<&str> {
 
 /// Compiles a network's services, reusing those for which `may_differ` is false. A service with unchanged
 /// backends keeps its Maglev lookup table; if all services do, the forwarding tables are unchanged.
-pub(super) fn put<'m>(
+pub(super) fn put_services<'m>(
     tables: &mut Tables,
     model: &'m Model,
     network: &Network,
@@ -175,9 +178,9 @@ pub(super) fn put<'m>(
     let vips = all_services().flat_map(|service| service.vips.iter().copied());
     add_vips_to_gateway(tables, network, vips);
     let (had_services, old_table) = (old_table.is_some(), old_table.unwrap_or_default());
-    // The ports of a service share their Maglev lookup tables.
+    // Remember each service's compiled ports, so that they can share Maglev lookup tables.
     let compiled_ports = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
-    let next = |service: &model::Service| next_services.get(&service.spec.name)?.as_ref();
+    let next_version = |service: &model::Service| next_services.get(&service.spec.name)?.as_ref();
     let compile = |service: &'m model::Service,
                    port: &ListenerConfig,
                    (is_v4, first_port, is_local),
@@ -188,7 +191,7 @@ pub(super) fn put<'m>(
         }
         let backends =
             if is_open { backends(model, service, is_v4, port.port, is_local) } else { Vec::new() };
-        let settings = balance_settings(&service.spec.sharing, port.protocol);
+        let settings = lb_settings(&service.spec.sharing, port.protocol);
         let ports = ListenerConfig { port: first_port, ..*port }.ports();
         let mut compiled_ports = compiled_ports.borrow_mut();
         let siblings = compiled_ports.entry(&service.spec.name).or_default();
@@ -208,13 +211,13 @@ pub(super) fn put<'m>(
             let socket = Socket { address: vip.into(), port: port.port };
             let listener = Listener { protocol: port.protocol, socket };
             let previous = old_table.find(listener);
-            let is_open = next(service).is_none_or(|next| has_listener(next, vip, port));
+            let is_open = next_version(service).is_none_or(|next| has_listener(next, vip, port));
             (listener, compile(service, port, (vip.is_ipv4(), port.port, false), is_open, previous))
         })
     });
     let published = ports().flat_map(|(service, port)| {
         let is_local = port.published.is_some_and(|published| published.is_local);
-        let is_retained = next(service).is_none_or(|next| has_published(next, port));
+        let is_retained = next_version(service).is_none_or(|next| has_published(next, port));
         let (compile, old_table) = (&compile, &old_table);
         base_frontends(port).map(move |frontend| {
             let old_service = old_table.published(frontend);
@@ -244,7 +247,7 @@ pub(super) fn put<'m>(
 type ListenerConfig = config::service::Listener;
 type PreviousService<'s> = Option<&'s Arc<Service>>;
 
-fn balance_settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
+fn lb_settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
     let defaults = Settings::of(protocol);
     let idle_timeout = |time: Interval| IdleTimeout::at_least(to_seconds(time));
     let idle_time = match protocol {

@@ -24,7 +24,7 @@ pub(super) fn message_limiter(networks: usize) -> Arc<RateLimiter> {
 }
 
 /// Writes a segment's multicast snooping state. Ports that receive all groups continue to do so.
-pub(super) fn put(row: &mut Segment, network: &Network) {
+pub(super) fn put_snooping(row: &mut Segment, network: &Network) {
     let old_snooping = row.snooping.take();
     row.snooping = network.spec.multicast_snooping.then(|| {
         let kept_snooping = old_snooping.filter(|old_snooping| old_snooping.host == network.host);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_group_frees_a_slot_for_a_new_one_in_the_same_update() {
+    fn removed_multicast_group_frees_its_slot_within_the_same_update() {
         let group = |number: usize| {
             IpAddr::from([0xff05, 0, 0, 0, 0, 0, 0, u16::try_from(number).unwrap()])
         };

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::compile::testing::{SEED, format_tables};
 
-/// How a network is attached to a parent. The flag selects one of two devices.
+/// How a test network is attached to a parent device. The `bool` selects `eth1` instead of `eth0`.
 #[derive(Debug, Clone)]
 enum Attachment {
     Nothing,
@@ -32,8 +32,8 @@ enum Attachment {
 /// Network options: whether it is isolated, whether anti-spoofing is on, its MTU and its MAC ageing time.
 type Options = (bool, bool, u16, u8);
 
-/// Five networks, the network of each of nine endpoints, and an optional rotation of fixed MAC
-/// addresses among them. Objects that conflict with earlier ones are skipped.
+/// A random configuration: five optional networks, the network index of each of nine endpoints, and an optional offset that rotates fixed
+/// MAC addresses among the endpoints. Objects that conflict with earlier ones are skipped.
 type Scenario = ([Option<(Attachment, Options)>; 5], [Option<usize>; 9], Option<usize>);
 
 fn attachment() -> impl Strategy<Value = Attachment> {
@@ -89,7 +89,7 @@ fn network_body(number: usize, attachment: &Attachment, options: Options) -> Val
     }
     body["anti_spoof"] = anti_spoof.into();
     body["subnets"] = format!("10.0.{number}.0/24").into();
-    // Some networks have no gateway address.
+    // Leave some networks without a gateway address; the random ageing time decides which.
     if ageing > 1 {
         body["gateway"] = format!("10.0.{number}.1").into();
     }
@@ -128,7 +128,7 @@ proptest! {
     /// Incremental compilation, with removals before additions as in the switch, gives the same rows as a full compilation.
     #[test]
     fn incremental_compilation_agrees_with_full_compilation(scenarios in prop::collection::vec(scenario(), 1..7)) {
-        let mut switch = Incremental::new(60);
+        let mut switch = TestSwitch::new(60);
         for (step, scenario) in (0..).zip(&scenarios) {
             switch.apply_desired(&desired_state(scenario), step * 100);
         }
@@ -138,14 +138,14 @@ proptest! {
 pub(super) const WEB: &str =
     "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
-pub(super) fn desired_of(text: &str) -> Desired {
+pub(super) fn parse_desired(text: &str) -> Desired {
     let (desired, skipped) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
     assert!(skipped.is_empty(), "{skipped:?}");
     desired
 }
 
 pub(crate) fn inventory_of(text: &str) -> Inventory {
-    Inventory::default().plan(&desired_of(text), Duration::ZERO).unwrap().next
+    Inventory::default().plan(&parse_desired(text), Duration::ZERO).unwrap().next
 }
 
 pub(super) fn tables_of(model: &Model) -> Tables {
@@ -158,12 +158,12 @@ fn tunnel(tables: &Tables, peer: PortId) -> &Tunnel {
 }
 
 /// An inventory and its tables, which are compiled incrementally as the switch does.
-pub(super) struct Incremental {
+pub(super) struct TestSwitch {
     pub inventory: Inventory,
     pub tables: Tables,
 }
 
-impl Incremental {
+impl TestSwitch {
     /// An empty model, whose released addresses are reusable after `quarantine_secs`.
     pub(super) fn new(quarantine_secs: u64) -> Self {
         let inventory = Inventory::new(Ipam::new(Duration::from_secs(quarantine_secs)));
@@ -183,14 +183,14 @@ impl Incremental {
             self.tables = apply(&self.tables, &changes, model, &paths);
         }
         assert_eq!(format_tables(&self.tables), format_tables(&tables_of(model)));
-        check_members(&self.tables);
+        check_flood_lists(&self.tables);
         self.inventory = plan.next;
         self.inventory.release(&plan.retired).unwrap();
     }
 }
 
-/// A segment's flood list has exactly the ports that carry it.
-fn check_members(tables: &Tables) {
+/// Asserts that each segment's flood list contains exactly the ports whose role includes that segment.
+fn check_flood_lists(tables: &Tables) {
     for (number, row) in (0u16..).zip(tables.segments.iter()) {
         let ports = (0u16..).map(PortId).zip(tables.ports.iter());
         let member_ports = ports.filter(|(_, port)| {
@@ -235,11 +235,11 @@ fn overlay_endpoints_have_a_default_storm_limit() {
     let inventory = inventory_of(text);
     let model = inventory.model();
     let tables = tables_of(model);
-    let burst = |name: &str| {
+    let burst_of = |name: &str| {
         let storm = tables.port(model.endpoints[name].id).storm.as_ref()?;
         Some((0..10_000).filter(|_| storm.admits(Nanos::SECOND)).count())
     };
-    assert_eq!(["a", "b", "c"].map(burst), [Some(5_000), Some(67), None]);
+    assert_eq!(["a", "b", "c"].map(burst_of), [Some(5_000), Some(67), None]);
 }
 
 /// The expected table rows. A trunk endpoint that carries all of its parent's VLANs has the same port role as the parent.

@@ -26,15 +26,15 @@ impl HostNetwork {
         let (mut removals, mut additions) = (Vec::new(), Vec::new());
         for change in changes {
             let (old_entries, new_entries) = match change {
-                Change::EndpointAdded(new) => (Vec::new(), of_endpoint(next, new)),
-                Change::EndpointRemoved(previous) => (of_endpoint(old, previous), Vec::new()),
+                Change::EndpointAdded(new) => (Vec::new(), endpoint_entries(next, new)),
+                Change::EndpointRemoved(previous) => (endpoint_entries(old, previous), Vec::new()),
                 Change::EndpointChanged { old: previous, new } => {
-                    (of_endpoint(old, previous), of_endpoint(next, new))
+                    (endpoint_entries(old, previous), endpoint_entries(next, new))
                 }
-                Change::ServiceAdded(new) => (Vec::new(), of_service(new)),
-                Change::ServiceRemoved(previous) => (of_service(previous), Vec::new()),
+                Change::ServiceAdded(new) => (Vec::new(), service_entries(new)),
+                Change::ServiceRemoved(previous) => (service_entries(previous), Vec::new()),
                 Change::ServiceChanged { old: previous, new } => {
-                    (of_service(previous), of_service(new))
+                    (service_entries(previous), service_entries(new))
                 }
                 Change::NetworkChanged { new, .. } => {
                     (network_entries(old, new), network_entries(next, new))
@@ -63,22 +63,25 @@ impl HostNetwork {
     }
 }
 
-/// A network, an address in it, and the MAC address of its permanent entry.
+/// A neighbour entry: the network's name, the IP address, and the MAC address if the entry is permanent.
 type Entry<'a> = (&'a str, IpAddr, Option<MacAddr>);
 
-fn of_endpoint<'a>(model: &Model, endpoint: &'a Endpoint) -> Vec<Entry<'a>> {
+fn endpoint_entries<'a>(model: &Model, endpoint: &'a Endpoint) -> Vec<Entry<'a>> {
     let network = &*endpoint.spec.network;
     let has_fixed_mac = model.networks.get(network).is_some_and(|network| network.spec.anti_spoof);
     let mac = (has_fixed_mac && can_offload(endpoint)).then_some(endpoint.mac);
     endpoint.addresses.iter().map(IpNet::addr).map(|address| (network, address, mac)).collect()
 }
 
-fn of_service(service: &Service) -> Vec<Entry<'_>> {
+fn service_entries(service: &Service) -> Vec<Entry<'_>> {
     service.vips.iter().map(|vip| (&*service.spec.network, *vip, Some(RELAY_MAC))).collect()
 }
 
 fn network_entries<'a>(model: &'a Model, network: &'a model::Network) -> Vec<Entry<'a>> {
-    let endpoints =
-        model.endpoints_of(&network.spec.name).flat_map(|endpoint| of_endpoint(model, endpoint));
-    endpoints.chain(model.services_of(network.id).flat_map(|service| of_service(service))).collect()
+    let endpoints = model
+        .endpoints_of(&network.spec.name)
+        .flat_map(|endpoint| endpoint_entries(model, endpoint));
+    endpoints
+        .chain(model.services_of(network.id).flat_map(|service| service_entries(service)))
+        .collect()
 }

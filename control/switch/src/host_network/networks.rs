@@ -8,17 +8,17 @@ use hostnet::firewall::MappedPort;
 use hostnet::{Forward, NetworkDevice, Networks, Publication};
 use model::{BackendEligibility, Model, Network, Service};
 
-use crate::compile::{dnat_target, slot};
+use crate::compile::{address_slot, dnat_target};
 use crate::host_routes::HostRoutes;
 
-/// The desired host devices of the networks whose TAP to the host passes `is_served`, and the DNAT targets of published ports.
-pub(super) fn of(
+/// Derives the per-network host devices and the DNAT targets of published ports. Networks whose TAP fails `is_served` get no device.
+pub(super) fn from_model(
     model: &Model,
     settings: &Outside,
     routes: HostRoutes<'_>,
     is_served: impl Fn(&model::Endpoint) -> bool,
 ) -> Networks {
-    let device = |network: &Network| {
+    let device_of = |network: &Network| {
         let (spec, name) = (&network.spec, &*network.spec.name);
         model.host_port(name).filter(|port| is_served(port))?;
         let routing = model.routing(name).clone();
@@ -33,16 +33,16 @@ pub(super) fn of(
     };
     let mut networks = Networks::default();
     networks.prefix = settings.device_prefix();
-    networks.devices = model.networks.values().filter_map(|network| device(network)).collect();
-    networks.forwards = forwards(model, routes);
+    networks.devices = model.networks.values().filter_map(|network| device_of(network)).collect();
+    networks.forwards = port_forwards(model, routes);
     networks
 }
 
 pub(super) fn device_name(settings: &Outside, network: &config::Network) -> String {
-    network.bridge().map_or_else(|| settings.network_device(&network.name), str::to_owned)
+    network.bridge().map_or_else(|| settings.host_tap_name(&network.name), str::to_owned)
 }
 
-pub(super) fn forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
+pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
     let mut forwards = Vec::new();
     for service in model.services.values().filter(|service| service.spec.is_published()) {
         let Some(network) = model.networks.get(&service.spec.network) else { continue };
@@ -56,7 +56,7 @@ pub(super) fn forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
             if published.is_local && !service.has_backend_here(model) {
                 continue;
             }
-            let placeholder = |is_v4| dnat_target(model, slot(published), is_v4);
+            let placeholder = |is_v4| dnat_target(model, address_slot(published), is_v4);
             let targets = versions.clone().filter_map(placeholder).collect();
             let (protocol, address) = (listener.protocol, published.address);
             let mut forward =
@@ -103,7 +103,7 @@ fn port_target(
     if let Some(vip) = service.vips.iter().find(|vip| vip.is_ipv4() == is_v4) {
         return Some(SocketAddr::new(*vip, listener.port));
     }
-    // In an internal network, DNAT cannot target the container directly: the gateway passes only replies that heddle's own conntrack knows.
+    // In an internal network, DNAT must target the VIP, because the gateway passes only replies that are in heddle's own conntrack.
     let allows_direct_dnat =
         service.spec.is_container_port() && service.removed.is_empty() && !network.spec.internal;
     let (backend, _) = service
@@ -114,7 +114,7 @@ fn port_target(
     resident.endpoint.and(Some(socket)).filter(|_| backend.weight > 0)
 }
 
-/// The published ports whose number differs from their target's.
+/// The published ports whose host port number differs from the port number of their DNAT target.
 pub(super) fn mapped_ports(model: &Model) -> Vec<MappedPort> {
     let listeners = model.services.values().flat_map(|service| &service.ports);
     let port_pair =

@@ -10,7 +10,7 @@ use crate::compile::dnat_target;
 use crate::host_routes::HostRoutes;
 
 /// Builds the host setup, except for the parts that depend on local programs' sockets and on AF_XDP; `None` if none is needed.
-pub(super) fn of(
+pub(super) fn from_model(
     model: &Model,
     settings: &Outside,
     routes: HostRoutes<'_>,
@@ -18,15 +18,15 @@ pub(super) fn of(
 ) -> Option<Setup> {
     let (link, port) = (model.networks.get(OUTSIDE)?, model.endpoints.get(OUTSIDE)?);
     let Device::Tap { name, .. } = &port.spec.device else { return None };
-    let subnet = |(prefix, network): (&IpNet, &String)| {
+    let to_subnet = |(prefix, network): (&IpNet, &String)| {
         let network = &model.networks.get(network)?.spec;
         let gateway = network.subnets.iter().find(|subnet| subnet.prefix == *prefix)?.gateway?;
         Some(RoutedSubnet { prefix: *prefix, gateway, is_internal: network.internal })
     };
-    let via_link =
+    let link_routes =
         || routes.routed.iter().filter(|(_, network)| !routes.uses_host_port(model, network));
-    let subnets: Vec<_> = via_link().filter_map(subnet).collect();
-    let transit = |host: &IpNet| {
+    let subnets: Vec<_> = link_routes().filter_map(to_subnet).collect();
+    let to_transit = |host: &IpNet| {
         let is_v4 = host.addr().is_ipv4();
         let has_version = |network: &config::Network| {
             network.subnets.iter().any(|subnet| subnet.is_v4() == is_v4 && subnet.gateway.is_some())
@@ -49,9 +49,11 @@ pub(super) fn of(
         device: name.clone(),
         mac: port.mac,
         heddle_mac: link.gateway_mac,
-        transits: port.addresses.iter().filter_map(transit).collect(),
+        transits: port.addresses.iter().filter_map(to_transit).collect(),
         subnets,
-        bridged: via_link().filter_map(|(prefix, name)| bridged(model, *prefix, name)).collect(),
+        bridged: link_routes()
+            .filter_map(|(prefix, name)| bridged_subnet(model, *prefix, name))
+            .collect(),
         publications,
         firewall: settings.firewall,
         forward_other: settings.forward_other,
@@ -59,7 +61,7 @@ pub(super) fn of(
     })
 }
 
-fn bridged(model: &Model, prefix: IpNet, network: &str) -> Option<BridgedSubnet> {
+fn bridged_subnet(model: &Model, prefix: IpNet, network: &str) -> Option<BridgedSubnet> {
     let bridge = model.networks.get(network)?.spec.bridge()?.to_owned();
     let addresses = model.endpoints_of(network).flat_map(|endpoint| &endpoint.addresses);
     let endpoints = addresses.map(IpNet::addr).filter(|address| prefix.contains(address)).collect();

@@ -26,7 +26,7 @@ struct Bridge {
 
 impl Bridges {
     pub(super) fn new(instance: &str) -> Self {
-        Self { alias: alias(instance), applied: None }
+        Self { alias: bridge_alias(instance), applied: None }
     }
 
     pub(super) fn update(&mut self, model: &Model, has_link_events: bool) {
@@ -98,17 +98,18 @@ pub(crate) fn bridge_name_conflicts(
     desired: &Desired,
     model: &Model,
 ) -> Vec<PlanError> {
-    let conflict = |network: &config::Network| {
+    let find_conflict = |network: &config::Network| {
         let old_bridge = model.networks.get(&network.name).and_then(|old| old.spec.bridge());
         let device = network.bridge().filter(|name| old_bridge != Some(name))?;
         let link = Netlink::open().and_then(|mut netlink| netlink.link(device)).ok()??;
         let (network, device) = (network.name.clone(), device.to_owned());
-        (link.alias != Some(alias(instance))).then_some(PlanError::BridgeTaken { network, device })
+        (link.alias != Some(bridge_alias(instance)))
+            .then_some(PlanError::BridgeTaken { network, device })
     };
-    desired.networks().filter_map(conflict).collect()
+    desired.networks().filter_map(find_conflict).collect()
 }
 
 /// The `ifalias` that marks this instance's bridges. It contains a space, so it cannot equal the alias of an endpoint's device.
-fn alias(instance: &str) -> String {
+fn bridge_alias(instance: &str) -> String {
     format!("{instance} bridge")
 }

@@ -1,4 +1,4 @@
-//! Keeps the tc filters of one kind on parents. Each parent is recorded, so that a later process can remove them.
+//! Installs and removes one kind of tc filter on parent devices. Each device is recorded on disk, so that a later process can clean up.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -8,13 +8,13 @@ use std::path::PathBuf;
 use netdev::ipvlan;
 use netdev::netlink::Netlink;
 
-/// One instance's filters of one kind, with settings of type `T` for each parent.
+/// The ipvlan or macvlan tc filters of this heddle instance, with settings of type `T` for each parent device.
 #[derive(Debug)]
 pub(super) struct Filters<T> {
     /// The tc handle of the filters. It is even, while the handles of the flow offload filters are odd.
     pub(super) handle: u32,
     /// The directory that records which parent devices have the filters, as one empty file named after each device.
-    pub(super) records: PathBuf,
+    pub(super) record_dir: PathBuf,
     /// The installed settings, by parent device; `None` until a previous process's filters have been removed or replaced.
     pub(super) applied: Option<BTreeMap<String, T>>,
 }
@@ -30,12 +30,12 @@ impl<T: PartialEq> Filters<T> {
     ) {
         let old_settings = self.applied.take();
         if old_settings.as_ref().is_none_or(|old| !old.keys().eq(desired.keys())) {
-            self.retain(&desired);
+            self.remove_undesired(&desired);
         }
         for (parent, settings) in &desired {
             let record_and_attach = || -> Result<(), Box<dyn Error>> {
-                fs::create_dir_all(&self.records)?;
-                fs::write(self.records.join(parent), "")?;
+                fs::create_dir_all(&self.record_dir)?;
+                fs::write(self.record_dir.join(parent), "")?;
                 Ok(attach(&mut Netlink::open()?, self.handle, settings)?)
             };
             if old_settings.as_ref().and_then(|old| old.get(parent)) != Some(settings)
@@ -47,8 +47,8 @@ impl<T: PartialEq> Filters<T> {
         self.applied = Some(desired);
     }
 
-    fn retain(&self, desired: &BTreeMap<String, T>) {
-        for record in fs::read_dir(&self.records).into_iter().flatten().flatten() {
+    fn remove_undesired(&self, desired: &BTreeMap<String, T>) {
+        for record in fs::read_dir(&self.record_dir).into_iter().flatten().flatten() {
             let parent = record.file_name().to_string_lossy().into_owned();
             let remove = || -> Result<(), Box<dyn Error>> {
                 let mut netlink = Netlink::open()?;

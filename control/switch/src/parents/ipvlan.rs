@@ -13,7 +13,7 @@ use pipelines::tables::trunk::Tagging;
 
 use super::filters::Filters;
 
-/// A parent device, of which only the ifindex and MAC address are set, and the addresses of the endpoints behind it.
+/// The settings of one ipvlan filter: the parent device (only its ifindex and MAC address are set), and its endpoints' addresses.
 pub(super) type Translation = (Link, Vec<Station>);
 
 pub(super) fn update(filters: &mut Filters<Translation>, model: &Model) {

@@ -1,4 +1,4 @@
-//! Connects the host's macvlan devices with the endpoints on the same parent, while there are such devices.
+//! Installs tc filters that let the host's macvlan devices reach heddle's endpoints on the same parent device.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,15 +14,15 @@ use crate::plane::{Port, Ports};
 #[derive(Debug)]
 pub(super) struct Macvlans {
     pub(super) filters: Filters<MacvlanParent>,
-    /// The parents that use AF_XDP and have been warned about.
+    /// The parent devices for which the warning that AF_XDP bypasses these filters has been logged.
     pub(super) warned_parents: BTreeSet<String>,
 }
 
 /// The endpoints and macvlan devices that share one parent.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct MacvlanParent {
-    /// The parent's index.
-    parent: u32,
+    /// The parent device's ifindex.
+    ifindex: u32,
     /// Whether the parent uses AF_XDP, whose transmitted frames bypass tc.
     uses_xdp: bool,
     macs: Vec<MacAddr>,
@@ -48,7 +48,7 @@ impl Macvlans {
         }
         let consequence = "the host's macvlan devices do not reach endpoints";
         self.filters.apply(desired, consequence, |netlink, handle, members| {
-            macvlan::attach(netlink, members.parent, handle, &members.macs, &members.devices)
+            macvlan::attach(netlink, members.ifindex, handle, &members.macs, &members.devices)
         });
     }
 }
@@ -65,14 +65,14 @@ fn desired_filters(
     let mut netlink = Netlink::open()?;
     let macvlans = netlink.bridged_macvlans()?;
     for uplink in model.uplinks.values().filter(|_| !macvlans.is_empty()) {
-        let Some(parent) = netlink.link(&uplink.device)?.map(|link| link.index) else { continue };
-        let devices = macvlans.iter().filter(|link| link.up && link.lower == Some(parent));
+        let Some(ifindex) = netlink.link(&uplink.device)?.map(|link| link.index) else { continue };
+        let devices = macvlans.iter().filter(|link| link.up && link.lower == Some(ifindex));
         let devices: Vec<_> = devices.map(|link| (link.index, link.mac)).collect();
         let macs = endpoint_macs(model, &uplink.device);
         if !devices.is_empty() && !macs.is_empty() {
             let uses_xdp = ports.port(uplink.id).is_some_and(Port::is_raw);
             desired
-                .insert(uplink.device.clone(), MacvlanParent { parent, uses_xdp, macs, devices });
+                .insert(uplink.device.clone(), MacvlanParent { ifindex, uses_xdp, macs, devices });
         }
     }
     Ok(desired)

@@ -1,7 +1,7 @@
-//! The last AF_XDP socket on each queue of a device.
+//! Remembers the last AF_XDP socket on each device queue, so that its frames can be reclaimed.
 //!
-//! A zero-copy driver keeps using a socket's frames for a while after the socket is closed. The
-//! kernel binds the next socket to the queue only after that, so the frames are reclaimed then.
+//! A zero-copy driver keeps using a socket's frames for a while after the socket is closed. The kernel lets a new socket bind to the queue
+//! only once the driver has finished, so that is when the frames are reclaimed.
 
 use std::cell::RefCell;
 use std::collections::HashMap;

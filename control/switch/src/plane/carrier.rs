@@ -1,4 +1,4 @@
-//! Raises the carrier of a container's device once its port is served, so that its first packets pass.
+//! Raises the carrier of a container's device once workers serve its port, so that the container's first packets are not lost.
 
 use std::os::fd::AsFd;
 
@@ -11,7 +11,7 @@ use super::private_netns::PortResources;
 
 /// Raises the carrier of each port's device. All devices must pass packets before any of them
 /// flushes its unresolved neighbours, so that the new solicitations get answers.
-pub(super) fn raise(resources: &PortResources, ports: &[&Port]) {
+pub(super) fn raise_all(resources: &PortResources, ports: &[&Port]) {
     for port in ports {
         set_carrier(resources, port);
     }

@@ -1,5 +1,5 @@
-//! The control thread's side of conntrack: gives the workers their tables, aborts the entries of
-//! removed backends and idle connections, and [resets](pipelines::nat::abort) both ends.
+//! Conntrack maintenance on the control thread: gives the workers their tables, aborts connections that are idle or whose backend was
+//! removed, and sends [TCP resets](pipelines::nat::abort) to both ends.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -27,17 +27,17 @@ const MAX_PROBES: usize = 32_768;
 /// The delay before the probes of a removed service are repeated. Linux ignores a probe for 500 ms
 /// after it has answered another invalid segment, such as a reordered ACK
 /// (`net.ipv4.tcp_invalid_ratelimit`).
-pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(520);
+pub(crate) const PROBE_RETRY_DELAY: Duration = Duration::from_millis(520);
 /// How long a removed service stays in the tables after the repeated probes, so that workers answer challenge ACKs with resets.
 pub(crate) const RESET_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest time between two scans for expired entries, in seconds.
 const MAX_EXPIRY_INTERVAL: u32 = 60;
 
-/// The seconds after a start within which peers must have announced the backends of inherited connections.
+/// How long after a start inherited connections are kept, in seconds, while waiting for peers to announce their backends.
 const ADOPTION_SECONDS: u32 = 30;
 
-/// The number of connections that workers open before the tc programs get the NAT table. A BPF array is resident in full, but that many
-/// connections have touched most pages of a tmpfs file too.
+/// The NAT table moves to a BPF array, where the tc programs can use it, after this many connections. A BPF array is always fully resident
+/// in memory, but by then most pages of the tmpfs file are too.
 const CONNECTIONS_BEFORE_TRACKING: u64 = 4096;
 
 /// Whether the tc programs use the NAT table.
@@ -47,7 +47,7 @@ enum Tracking {
     #[default]
     Inherited,
     Off,
-    /// It has been started, or has failed to start.
+    /// Conntrack in the tc programs has been enabled, or enabling it has failed. It is not attempted again.
     Decided,
 }
 
@@ -56,11 +56,11 @@ pub(crate) struct Connections {
     /// The deadline after which connections inherited from a previous process are aborted if their backend is still unknown.
     adoption_deadline: Option<Tick>,
     /// The underlay addresses that an earlier version may have used for egress SNAT in the pipeline, bypassing the kernel.
-    direct_egress: Vec<IpAddr>,
-    /// The value of [`Tables::served`] when connections were last checked against the tables.
+    old_snat_ips: Vec<IpAddr>,
+    /// The revision of the service tables ([`Tables::served`]) against which connections were last checked.
     checked_revision: u64,
     expiry: ExpiryScan,
-    tracking: Tracking,
+    tc_tracking: Tracking,
 }
 
 /// The parts of the data plane that conntrack maintenance uses.
@@ -79,16 +79,16 @@ pub(super) struct Datapath<'a> {
 #[derive(Default)]
 struct ExpiryScan {
     /// The number of entries created up to that scan.
-    created: u64,
+    created_total: u64,
     /// The earliest time at which one of those entries can expire.
-    due: Option<Tick>,
+    next_expiry: Option<Tick>,
 }
 
 impl Connections {
     pub(super) fn new(tables: ConntrackTables) -> Self {
-        let (adoption_deadline, direct_egress, checked_revision, expiry, tracking) =
+        let (adoption_deadline, old_snat_ips, checked_revision, expiry, tc_tracking) =
             Default::default();
-        Self { tables, adoption_deadline, direct_egress, checked_revision, expiry, tracking }
+        Self { tables, adoption_deadline, old_snat_ips, checked_revision, expiry, tc_tracking }
     }
 
     /// Records the IDs of new networks and endpoints in the conntrack tables. Also notes the
@@ -99,7 +99,7 @@ impl Connections {
             if let Change::UnderlayAdded(underlay) = change
                 && underlay.spec.masquerade
             {
-                self.direct_egress = underlay.addresses().collect();
+                self.old_snat_ips = underlay.addresses().collect();
             }
         }
     }
@@ -151,19 +151,19 @@ impl Connections {
         self.prepare_tables(datapath, &datapath.tables)
     }
 
-    /// Lets the tc programs open connections, once workers have opened many.
+    /// Lets the tc programs create conntrack entries themselves, once workers have created `CONNECTIONS_BEFORE_TRACKING` of them.
     fn maintain_tracking(&mut self, datapath: &Datapath<'_>) -> Result<(), Box<dyn Error>> {
         let offload = datapath.offload.zip(datapath.programs).filter(|_| !datapath.is_taking_over);
         let Some((FlowOffload { sweeper, .. }, programs)) = offload else { return Ok(()) };
-        if self.tracking == Tracking::Inherited {
-            self.tracking = Tracking::Off;
+        if self.tc_tracking == Tracking::Inherited {
+            self.tc_tracking = Tracking::Off;
             programs.stop_tracking()?;
         }
         let is_needed = sweeper.borrow().missed_connections() >= CONNECTIONS_BEFORE_TRACKING;
-        if self.tracking == Tracking::Decided || !is_needed {
+        if self.tc_tracking == Tracking::Decided || !is_needed {
             return Ok(());
         }
-        self.tracking = Tracking::Decided;
+        self.tc_tracking = Tracking::Decided;
         if !self.tables.nat().is_shareable() {
             let previous = self.tables.move_nat_to_array()?;
             let tables = self.tables.current();
@@ -178,21 +178,24 @@ impl Connections {
         Ok(())
     }
 
-    /// Resets idle connections to services. `created` is the number of entries ever created.
-    pub(super) fn expire(&mut self, datapath: &Datapath<'_>, created: u64) {
+    /// Resets idle connections to services. `created_total` is the number of entries ever created.
+    pub(super) fn expire(&mut self, datapath: &Datapath<'_>, created_total: u64) {
         let now = datapath.now();
-        let is_due = self.expiry.due.is_none_or(|due| now.age(due) == 0);
-        if !datapath.is_taking_over && created > 0 && (is_due || created != self.expiry.created) {
+        let is_due = self.expiry.next_expiry.is_none_or(|due| now.age(due) == 0);
+        if !datapath.is_taking_over
+            && created_total > 0
+            && (is_due || created_total != self.expiry.created_total)
+        {
             let expired = self.tables.nat().take_expired(now);
             let due = now.after(expired.next_in.min(MAX_EXPIRY_INTERVAL));
-            self.expiry = ExpiryScan { created, due: Some(due) };
+            self.expiry = ExpiryScan { created_total, next_expiry: Some(due) };
             self.send_probes(datapath, &expired.connections);
         }
     }
 
     /// Moves connections that an earlier version masqueraded in its own pipeline to the kernel's conntrack.
     pub(super) fn move_direct_egress(&self, tables: &Tables, now: Tick) {
-        direct_egress::move_to_kernel(&self.direct_egress, tables, self.tables.nat(), now);
+        direct_egress::move_to_kernel(&self.old_snat_ips, tables, self.tables.nat(), now);
     }
 
     /// Pins the tables and checks the inherited connections, after the old process has exited.
@@ -206,17 +209,17 @@ impl Connections {
         let now = datapath.now();
         let is_pinned = self.tables.has_pinned_source();
         if is_pinned {
-            // The previous process's service flows would go on changing the table that is copied.
+            // Retire the previous process's service flows first, or its tc programs would keep writing to the table while it is copied.
             datapath.programs.inspect(|programs| programs.table().retire_service_flows());
             self.adoption_deadline =
                 Some(now.after(if next.peers.is_empty() { 0 } else { ADOPTION_SECONDS }));
         }
-        if !self.tables.has_unused() {
+        if !self.tables.has_unused_table() {
             return Ok(());
         }
         let [nat, acl] = next.uses_conntrack();
         // A table from a hot restart is copied only if it is needed.
-        let nat = nat || datapath.is_taking_over && !self.direct_egress.is_empty();
+        let nat = nat || datapath.is_taking_over && !self.old_snat_ips.is_empty();
         if !self.tables.prepare([nat, acl], now) {
             return Ok(());
         }
@@ -255,7 +258,7 @@ impl Connections {
         aborted
     }
 
-    /// Resets the connections of services that `next` removes, while the published tables have them.
+    /// Resets the connections of services that `next` removes. Call it before `next` is published, so that workers can still answer them.
     fn reset_removed_services(&self, datapath: &Datapath<'_>, next: &Tables, scope: &Scope) {
         if datapath.is_taking_over || !datapath.tables.has_services_beyond(next) {
             return;
@@ -264,7 +267,7 @@ impl Connections {
         // Wait for a fixed time: the reset counter cannot show that all probes were answered, since it counts other resets too.
         if self.send_probes(datapath, &aborted) > 0 {
             datapath.host.flush();
-            std::thread::sleep(RETRY_DELAY);
+            std::thread::sleep(PROBE_RETRY_DELAY);
             self.send_probes(datapath, &aborted);
             datapath.host.flush();
             std::thread::sleep(RESET_TIMEOUT);
@@ -278,15 +281,15 @@ impl Connections {
         self.send_probes(datapath, &aborted);
     }
 
-    /// Returns the number of probes sent.
+    /// Sends the TCP probes that reset the `aborted` connections, and returns their number.
     fn send_probes(&self, datapath: &Datapath<'_>, aborted: &[(Connection, Phase)]) -> usize {
         let tables = &*datapath.tables;
-        let outgoing = |Probe { segment, to, frame }| {
+        let to_outgoing = |Probe { segment, to, frame }| {
             let host = tables.segment(segment)?.host.as_ref()?.port;
             Some(Outgoing { host, to, frame: frame.into() })
         };
         let probes = abort::probes((tables, self.tables.nat()), aborted, datapath.now());
-        let frames: Vec<_> = probes.filter_map(outgoing).take(MAX_PROBES).collect();
+        let frames: Vec<_> = probes.filter_map(to_outgoing).take(MAX_PROBES).collect();
         let count = frames.len();
         datapath.host.send(frames);
         count
@@ -296,7 +299,7 @@ impl Connections {
 impl Plane {
     /// Aborts the connections whose service or backend is missing from `next`. Returns those that need a TCP probe to reset them.
     pub(crate) fn abort_connections(&mut self, next: &Tables) -> Vec<(Connection, Phase)> {
-        let (connections, datapath) = self.split();
+        let (connections, datapath) = self.conntrack_parts();
         let scope = Scope::between(&datapath.tables, next);
         datapath.replay_flows(&scope);
         connections.abort_before_publish(&datapath, next, &scope)
@@ -304,7 +307,7 @@ impl Plane {
 
     /// Sends the probes of aborted connections. Returns whether there were any.
     pub(crate) fn send_probes(&mut self, aborted: &[(Connection, Phase)]) -> bool {
-        let (connections, datapath) = self.split();
+        let (connections, datapath) = self.conntrack_parts();
         let count = connections.send_probes(&datapath, aborted);
         datapath.host.flush();
         count > 0

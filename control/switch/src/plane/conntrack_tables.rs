@@ -1,9 +1,9 @@
-//! The two conntrack tables, and how they outlive the process.
+//! The NAT and ACL conntrack tables, and how they outlive the process.
 //!
-//! A table starts as an untouched memfd. Before the first tables that can create entries in it are published,
-//! a tmpfs file or a BPF array replaces it. For return paths, which few hosts have, that happens after the first entry.
-//! The file is *pinned* when it gets the name that the next start looks for. That start copies it into a new
-//! one, since numbers and the size may differ. A hot restart maps the same file.
+//! Each table starts as an untouched memfd. A tmpfs file or a BPF array replaces the memfd before any forwarding tables that can create
+//! entries are published. Return-path entries are rare, so they trigger this only once the first one exists. *Pinning* gives the file the
+//! name that the next start looks for. That start copies the entries into a new file, since IDs and the size may differ. A hot restart maps
+//! the same file.
 //!
 //! The NAT table moves from its tmpfs file to a BPF array when the tc programs need it for service flows.
 
@@ -21,12 +21,12 @@ use base::hash::fnv1a;
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::{Nanos, Tick};
 use model::Change;
-use netdev::xdp::{PINNED_TABLES, Pins, TABLES};
+use netdev::xdp::{BPFFS_TABLES_DIR, Pins, TABLES};
 use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_2};
 
-use super::handoff::NOT_RECEIVED;
+use super::handoff::MISSING_FD_ERROR;
 
-/// Bytes of `host.memory` for each entry of a table. The tables' own memory comes on top of that budget.
+/// A conntrack table gets one entry per this many bytes of `host.memory`. The table's own memory is not charged to that budget.
 const BYTES_PER_ENTRY: usize = 1024;
 /// The index of the word in a table's header metadata that holds its time origin, in nanoseconds of `CLOCK_MONOTONIC`.
 const TIME_ORIGIN_WORD: usize = 4;
@@ -34,15 +34,15 @@ const TIME_ORIGIN_WORD: usize = 4;
 /// The NAT and ACL conntrack tables.
 pub(crate) struct ConntrackTables {
     tables: [Table; 2],
-    /// For tmpfs files, and for BPF arrays.
+    /// The directories in which tables are pinned: the first for tmpfs files, the second for BPF arrays.
     directories: [Directory; 2],
     /// The origin of the workers' time, by `CLOCK_MONOTONIC`.
-    pub(super) origin: Duration,
+    pub(super) time_origin: Duration,
 }
 
 /// The directory of the tables' files.
 struct Directory {
-    /// The mount point under which the files are kept: see [`Pins::tables_base`].
+    /// The mount point under which the files are kept: see [`Pins::tables_dir`].
     base: &'static str,
     /// The directory's path is `base/owner/name`.
     owner: String,
@@ -52,78 +52,78 @@ struct Directory {
 }
 
 struct Table {
-    /// The name of its file.
+    /// The file name under which the table is pinned.
     name: &'static str,
     current: Arc<conntrack::Table>,
     /// Whether `current` is still the initial memfd, which no published tables have needed.
     is_unused: bool,
-    /// Whether it can have entries that this process has not counted.
+    /// Whether the table may contain entries from an earlier process, which this process's counters do not include.
     is_inherited: bool,
     /// The temporary name of `current`, until it is pinned.
     temp_path: Option<PathBuf>,
-    /// A table whose entries are still to be copied.
+    /// An earlier process's table, whose entries still have to be copied into `current`.
     source: Option<Source>,
     /// The hash of each network's or port's name, by its ID. A later process uses the hashes to renumber entries.
-    owners: BTreeMap<u16, u64>,
+    name_hashes: BTreeMap<u16, u64>,
 }
 
 enum Source {
     /// A pinned table that a process left when it exited.
     Pinned(conntrack::Table),
-    /// The memfd of a hot restart's old process, which writes it until this one forwards.
+    /// The memfd of the old process in a hot restart. That process keeps writing to it until this one takes over forwarding.
     Inherited(conntrack::Table),
-    /// The old process's memfd, in the layout of commits 147231e and 713f164.
+    /// The old process's memfd, in the table layout of releases 147231e and 713f164.
     Layout2(SharedLines),
 }
 
-/// The conntrack tables of NAT and of ACLs that go with a memory budget.
+/// Allocates the NAT and ACL conntrack tables, sized for a memory budget.
 pub fn conntrack_tables(
     bytes: usize,
     seed: u64,
 ) -> Result<[Arc<conntrack::Table>; 2], SharedError> {
-    let table = |name| {
+    let create_table = |name| {
         let lines =
             SharedLines::create(name, LAYOUT, conntrack::lines_for(bytes / BYTES_PER_ENTRY))?;
         Ok::<_, SharedError>(Arc::new(conntrack::Table::new(lines, seed)))
     };
-    Ok([table("heddle-connections")?, table("heddle-flows")?])
+    Ok([create_table("heddle-connections")?, create_table("heddle-flows")?])
 }
 
 impl ConntrackTables {
-    /// Empty tables, whose files belong to the heddle with this `host.netns` and this instance name.
+    /// Wraps two empty tables. `host.netns` and the instance name determine the directory in which they are pinned.
     pub(super) fn new(
         [nat, acl]: [Arc<conntrack::Table>; 2],
         owner: &str,
         instance: &str,
-        origin: Duration,
+        time_origin: Duration,
     ) -> Self {
-        let table = |name, current| Table {
+        let new_table = |name, current| Table {
             name,
             current,
             is_unused: true,
             is_inherited: false,
             temp_path: None,
             source: None,
-            owners: BTreeMap::new(),
+            name_hashes: BTreeMap::new(),
         };
         let name = format!("conntrack-{}-{:016x}", LAYOUT.version, fnv1a(instance.bytes()));
         let directory =
             |base| Directory { base, owner: owner.to_owned(), name: name.clone(), lock: None };
-        let tables = [table("nat", nat), table("acl", acl)];
-        Self { tables, directories: [TABLES, PINNED_TABLES].map(directory), origin }
+        let tables = [new_table("nat", nat), new_table("acl", acl)];
+        Self { tables, directories: [TABLES, BPFFS_TABLES_DIR].map(directory), time_origin }
     }
 
     /// Opens the conntrack tables that a previous process has left, and continues from their time origin.
     pub(super) fn open_pinned(&mut self) {
         self.directories.iter_mut().for_each(Directory::remove_stale);
         for table in &mut self.tables {
-            // Only a crash in `pin` leaves both, and they then have the same entries.
+            // A table exists as both a tmpfs file and a BPF array only after a crash in `pin`. Both then have the same entries.
             let paths =
                 self.directories.each_ref().map(|directory| directory.path().join(table.name));
             let Some(path) = paths.into_iter().rfind(|path| path.exists()) else { continue };
             match SharedLines::open_file(&path, LAYOUT) {
                 Ok(lines) => {
-                    self.origin =
+                    self.time_origin =
                         Duration::from_nanos(lines.notes().0[TIME_ORIGIN_WORD].load(Relaxed));
                     table.source = Some(Source::Pinned(conntrack::Table::taken_over(lines)));
                 }
@@ -141,7 +141,7 @@ impl ConntrackTables {
         files: [Option<OwnedFd>; 2],
         origin: Duration,
     ) -> Vec<String> {
-        self.origin = origin;
+        self.time_origin = origin;
         let tables = self.tables.iter_mut().zip(files).zip(["conntrack", "ACL flow"]);
         let errors =
             tables.filter_map(|((table, file), name)| Some((name, table.take_over(file).err()?)));
@@ -161,9 +161,10 @@ impl ConntrackTables {
     }
 
     /// For each table, an upper bound on the entries that earlier processes have created in it.
-    pub(super) fn inherited(&self) -> [u64; 2] {
-        let bound = |table: &Table| if table.is_inherited { table.current.capacity() } else { 0 };
-        self.tables.each_ref().map(|table| bound(table) as u64)
+    pub(super) fn inherited_bounds(&self) -> [u64; 2] {
+        let upper_bound =
+            |table: &Table| if table.is_inherited { table.current.capacity() } else { 0 };
+        self.tables.each_ref().map(|table| upper_bound(table) as u64)
     }
 
     /// Records the IDs and name hashes of new networks and endpoints, before any conntrack entry can refer to them.
@@ -188,12 +189,12 @@ impl ConntrackTables {
         self.tables.iter().any(|table| matches!(table.source, Some(Source::Pinned(_))))
     }
 
-    /// Whether a table has not been needed yet.
-    pub(super) fn has_unused(&self) -> bool {
+    /// Whether either table is still the initial memfd, because no published forwarding tables have needed it.
+    pub(super) fn has_unused_table(&self) -> bool {
         self.tables.iter().any(|table| table.is_unused)
     }
 
-    /// Moves each table that is needed for the first time into a file. Returns whether there was one.
+    /// Moves each table that is needed for the first time from its memfd into a file. Returns whether any table was moved.
     pub(super) fn prepare(&mut self, needed: [bool; 2], now: Tick) -> bool {
         let mut has_changed = false;
         for (table, is_needed) in self.tables.iter_mut().zip(needed) {
@@ -202,10 +203,10 @@ impl ConntrackTables {
             if table.is_unused && (is_needed || is_pinned || has_entries) {
                 has_changed = true;
                 let previous = Arc::clone(&table.current);
-                let directory = &mut self.directories[usize::from(Pins::tables_base() != TABLES)];
+                let directory = &mut self.directories[usize::from(Pins::tables_dir() != TABLES)];
                 (table.is_unused, table.is_inherited) = (false, table.source.is_some());
                 if let Err(error) =
-                    table.move_to_file(directory, self.origin, RandomState::new().hash_one(0))
+                    table.move_to_file(directory, self.time_origin, RandomState::new().hash_one(0))
                 {
                     tracing::warn!(%error, "conntrack cannot use a file: a restart loses its connections");
                 }
@@ -226,10 +227,10 @@ impl ConntrackTables {
     /// Replaces the NAT table with an empty one that the tc programs can use. Returns the previous one, whose entries have to be copied.
     pub(super) fn move_nat_to_array(&mut self) -> Result<Arc<conntrack::Table>, Box<dyn Error>> {
         let previous = Arc::clone(self.nat());
-        if Pins::tables_base() == TABLES && !Pins::are_persistent() {
+        if Pins::tables_dir() == TABLES && !Pins::are_persistent() {
             return Err("the BPF file system ends with heddle's mount namespace".into());
         }
-        self.tables[0].move_to_file(&mut self.directories[1], self.origin, previous.seed())?;
+        self.tables[0].move_to_file(&mut self.directories[1], self.time_origin, previous.seed())?;
         self.tables[0].is_unused = false;
         Ok(previous)
     }
@@ -237,12 +238,12 @@ impl ConntrackTables {
     /// Copies the entries of a hot restart's old process, whose workers are paused.
     pub(super) fn import_inherited(&self, now: Tick) {
         for table in self.tables.iter().filter(|table| !table.is_unused) {
-            // After a failed upgrade, the new process may have been killed during an insertion.
+            // Clear stale bucket locks: in a failed upgrade, the new process may have been killed during an insertion.
             table.current.clear_locks();
             table.copy_entries(now);
         }
         if self.tables[0].source.is_none() && self.tables[0].is_inherited {
-            self.nat().recall_tracked(now);
+            self.nat().rebuild_nat_filters(now);
         }
     }
 
@@ -251,7 +252,7 @@ impl ConntrackTables {
         for table in &mut self.tables {
             table.source.take_if(|source| !matches!(source, Source::Pinned(_)));
             let is_persistent = table.current.memory().is_persistent();
-            let is_array = table.current.memory().is_array();
+            let is_array = table.current.memory().is_bpf_array();
             let mut pin = || -> Result<(), Box<dyn Error>> {
                 let path = self.directories[usize::from(is_array)].open()?.join(table.name);
                 if let Some(temp_path) = table.temp_path.take() {
@@ -310,11 +311,11 @@ impl Directory {
 
 impl Table {
     fn take_over(&mut self, file: Option<OwnedFd>) -> Result<(), Box<dyn Error>> {
-        let file = file.ok_or(NOT_RECEIVED)?;
+        let file = file.ok_or(MISSING_FD_ERROR)?;
         match SharedLines::map(file.try_clone()?, LAYOUT) {
             Ok(lines) if lines.is_persistent() => {
                 self.current = Arc::new(conntrack::Table::taken_over(lines));
-                self.current.recall_aborts();
+                self.current.rebuild_abort_filter();
                 (self.is_unused, self.is_inherited) = (false, true);
             }
             Ok(lines) => self.source = Some(Source::Inherited(conntrack::Table::taken_over(lines))),
@@ -328,7 +329,7 @@ impl Table {
 
     fn set_owner(&mut self, number: u16, name: &str) {
         let owner = fnv1a(name.bytes()) | 1;
-        self.owners.insert(number, owner);
+        self.name_hashes.insert(number, owner);
         self.current.set_owner(number, owner);
     }
 
@@ -339,16 +340,16 @@ impl Table {
         seed: u64,
     ) -> Result<(), Box<dyn Error>> {
         let path = directory.open()?.join(format!("{}-new", self.name));
-        // A failed hot restart leaves this file.
+        // Remove the temporary file that a failed hot restart may have left.
         let _ = fs::remove_file(&path);
-        let count = conntrack::with_trailer(self.current.capacity());
+        let count = conntrack::lines_with_trailer(self.current.capacity());
         let lines = match directory.base {
-            PINNED_TABLES => SharedLines::create_array(Some(&path), LAYOUT, count),
+            BPFFS_TABLES_DIR => SharedLines::create_array(Some(&path), LAYOUT, count),
             _ => SharedLines::create_file(&path, LAYOUT, count),
         }?;
         lines.notes().0[TIME_ORIGIN_WORD].store(Nanos::from(origin).0, Relaxed);
         let table = conntrack::Table::with_owners(lines, seed);
-        self.owners.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
+        self.name_hashes.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
         (self.current, self.temp_path) = (Arc::new(table), Some(path));
         Ok(())
     }
@@ -370,9 +371,9 @@ impl Table {
         let lost = match &self.source {
             None => 0,
             Some(Source::Pinned(source)) => {
-                let numbers: HashMap<_, _> =
-                    self.owners.iter().map(|(number, owner)| (*owner, *number)).collect();
-                let renumber = |number| numbers.get(&source.owner(number)).copied();
+                let ids_by_hash: HashMap<_, _> =
+                    self.name_hashes.iter().map(|(number, owner)| (*owner, *number)).collect();
+                let renumber = |number| ids_by_hash.get(&source.owner(number)).copied();
                 self.current.import(source, &renumber, now)
             }
             Some(Source::Inherited(source)) => self.current.import(source, &Some, now),

@@ -28,18 +28,18 @@ pub fn site(instance: &str, endpoint: &Endpoint) -> Option<DeviceLocation> {
     else {
         return None;
     };
-    let alias = alias(instance, endpoint);
+    let alias = device_alias(instance, endpoint);
     Some(DeviceLocation { netns: path(netns), name: name.clone(), alias })
 }
 
 pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Network) -> PortSpec {
-    let config = |name: &str| device_config(instance, name, endpoint, network);
+    let config_for = |name: &str| device_config(instance, name, endpoint, network);
     match &endpoint.spec.device {
         config::Device::Tap { netns, name } => {
-            PortSpec::Tap(TapDevice { netns: path(netns), config: config(name) })
+            PortSpec::Tap(TapDevice { netns: path(netns), config: config_for(name) })
         }
         config::Device::Veth { netns, name, io } => {
-            PortSpec::Veth(VethDevice { netns: path(netns), config: config(name), io: *io })
+            PortSpec::Veth(VethDevice { netns: path(netns), config: config_for(name), io: *io })
         }
         config::Device::Existing { netns, name, io } => {
             let (netns, name, mtu) = (netns.as_ref().map(path), name.clone(), network.spec.mtu);
@@ -48,7 +48,7 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
         config::Device::Handover { name, netns, io } => {
             // The container engine configures addresses and routes.
             let (addresses, gateways, source_routes) = Default::default();
-            let config = DeviceConfig { addresses, gateways, source_routes, ..config(name) };
+            let config = DeviceConfig { addresses, gateways, source_routes, ..config_for(name) };
             let target_netns = netns.as_ref().map(path);
             PortSpec::Engine(EngineDevice { target_netns, config, veth_io: *io })
         }
@@ -67,7 +67,7 @@ pub(super) fn parent_spec(uplink: &Uplink, model: &Model) -> PortSpec {
     PortSpec::Host(HostDevice::Parent { name, io: uplink.io, macs, mtu: uplink.mtu, has_veths })
 }
 
-/// Whether an endpoint has a veth with packet sockets, the one kind of device that has a tc program.
+/// Whether an endpoint's flows can be offloaded. That needs a veth served by packet sockets, since only those get a tc program.
 pub(crate) fn can_offload(endpoint: &Endpoint) -> bool {
     use config::Device::{Handover, Veth};
     matches!(endpoint.spec.device, Veth { io, .. } | Handover { io: Some(io), .. } if io != Io::AfXdp)
@@ -123,12 +123,12 @@ fn parent_macs(device: &str, model: &Model) -> MacSet {
 /// network has published ports.
 fn source_routes(endpoint: &Endpoint, network: &Network) -> Vec<(IpAddr, IpAddr)> {
     let addresses = endpoint.addresses.iter().map(IpNet::addr).filter(|_| network.publishes);
-    let gateway = |address: IpAddr| Some((address, network.spec.subnet_of(address)?.gateway?));
-    addresses.filter_map(gateway).collect()
+    let with_gateway = |address: IpAddr| Some((address, network.spec.subnet_of(address)?.gateway?));
+    addresses.filter_map(with_gateway).collect()
 }
 
 /// The alias by which heddle recognises an endpoint's device after a restart.
-fn alias(instance: &str, endpoint: &Endpoint) -> String {
+fn device_alias(instance: &str, endpoint: &Endpoint) -> String {
     format!("{instance}{}", endpoint.spec.name)
 }
 
@@ -141,16 +141,17 @@ fn device_config(
     let is_reachable =
         |next_hop: &IpAddr| endpoint.addresses.iter().any(|address| address.contains(next_hop));
     let mut next_hops = network.spec.next_hops().filter(is_reachable);
-    let first = next_hops.next();
-    let other_family = first.and_then(|first| next_hops.find(|ip| ip.is_ipv4() != first.is_ipv4()));
+    let first_hop = next_hops.next();
+    let other_family =
+        first_hop.and_then(|first| next_hops.find(|ip| ip.is_ipv4() != first.is_ipv4()));
     DeviceConfig {
         name: name.to_owned(),
-        alias: alias(instance, endpoint),
+        alias: device_alias(instance, endpoint),
         instance: instance.to_owned(),
         mac: endpoint.mac,
         mtu: network.spec.mtu,
         addresses: endpoint.addresses.clone(),
-        gateways: first.into_iter().chain(other_family).collect(),
+        gateways: first_hop.into_iter().chain(other_family).collect(),
         source_routes: source_routes(endpoint, network),
     }
 }
@@ -169,7 +170,7 @@ mod tests {
 
     const LAN: &str = "[[network]]\nname = \"lan\"\ndriver = \"vlan\"\nparent = \"eth1\"\nvlan = 10\n\
                        subnets = [\"10.0.9.0/24\"]\n";
-    const PORT: &str = "[[port]]\nnetwork = \"lan\"\nname = \"a\"\nkind = \"memory\"\n\
+    const PORT_TOML: &str = "[[port]]\nnetwork = \"lan\"\nname = \"a\"\nkind = \"memory\"\n\
                         mac = \"02:00:00:00:00:67\"\n";
     const TRUNK: &str =
         "[[network]]\nname = \"all\"\ndriver = \"vlan\"\nparent = \"eth1\"\ntrunk = [10]\n";
@@ -180,11 +181,12 @@ mod tests {
 
     #[test]
     fn xdp_filters_a_parent_by_mac_only_without_mac_learning() {
-        let macs = macs_of(&format!("{LAN}{PORT}")).expect("anti-spoofing fixes the MAC addresses");
+        let macs =
+            macs_of(&format!("{LAN}{PORT_TOML}")).expect("anti-spoofing fixes the MAC addresses");
         assert!(macs.contains(&"02:00:00:00:00:67".parse().unwrap()));
         assert_eq!(macs.len(), 2, "gateway and endpoint MAC addresses");
-        assert_eq!(macs_of(&format!("{LAN}anti_spoof = false\n{PORT}")), None);
-        assert_eq!(macs_of(&format!("{LAN}{PORT}{TRUNK}")), None);
+        assert_eq!(macs_of(&format!("{LAN}anti_spoof = false\n{PORT_TOML}")), None);
+        assert_eq!(macs_of(&format!("{LAN}{PORT_TOML}{TRUNK}")), None);
     }
 
     #[test]

@@ -102,7 +102,7 @@ pub(super) fn reconfigure(netns: &Netns, config: &DeviceConfig) -> Result<(), De
 /// Waits until the device is operationally up (`IFF_RUNNING`). Until then the kernel drops the container's packets, and a lost ARP request
 /// is repeated only after a second.
 pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), DeviceError> {
-    let (mut netlink, deadline) = (connect(netns)?, Instant::now() + CARRIER_TIMEOUT);
+    let (mut netlink, deadline) = (open_netlink(netns)?, Instant::now() + CARRIER_TIMEOUT);
     let is_pending = |link: Link| link.up && !link.running;
     while is_pending(find_link(&mut netlink, name)?) && Instant::now() < deadline {
         std::thread::sleep(CARRIER_TIMEOUT / 100);
@@ -113,7 +113,7 @@ pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), Device
 /// Flushes the neighbour entries that an adopted device failed to resolve while heddle was down.
 /// Otherwise traffic would wait up to a second for the next solicitation.
 pub(super) fn flush_unresolved_neighbors(netns: &Netns, name: &str) -> Result<(), DeviceError> {
-    let mut netlink = connect(netns)?;
+    let mut netlink = open_netlink(netns)?;
     let index = find_link(&mut netlink, name)?.index;
     Ok(netlink.forget_unresolved_neighbors(index).map(drop)?)
 }
@@ -140,7 +140,7 @@ pub(super) fn find_previous(
 }
 
 /// Opens an rtnetlink socket in a namespace. Any thread can use it.
-pub(super) fn connect(netns: &Netns) -> Result<Netlink, DeviceError> {
+pub(super) fn open_netlink(netns: &Netns) -> Result<Netlink, DeviceError> {
     Ok(netns.within(Netlink::open)??)
 }
 
@@ -160,7 +160,7 @@ pub(super) fn remove_device(location: &DeviceLocation) -> Result<(), DeviceError
     let mut netlink = match Netns::open(&location.netns) {
         // The device was deleted with its namespace.
         Err(error) if error.is_gone() => return Ok(()),
-        netns => connect(&netns?)?,
+        netns => open_netlink(&netns?)?,
     };
     for link in netlink.links()?.iter().filter(|link| link.alias.as_ref() == Some(&location.alias))
     {
@@ -180,7 +180,7 @@ pub(super) fn configure(
     set_up(netlink, link, config)
 }
 
-/// The part of [`configure`] that works while the device is down.
+/// Applies the settings of [`configure`] that do not need the device to be up.
 pub(super) fn configure_link(
     netlink: &mut Netlink,
     link: &Link,

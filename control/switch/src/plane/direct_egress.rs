@@ -78,7 +78,7 @@ fn source_for_kernel(
         return None;
     };
     let lookup = SnatLookup { segment, protocol, own: local, remote };
-    // These events mark the connection as established.
+    // Replay a reply and a further packet, so that the new entry is in the established state.
     for event in [Event::Answered, Event::Spoken] {
         table.outward(&lookup, SnatAddress::Own, now)?.note(event, now);
     }

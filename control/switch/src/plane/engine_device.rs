@@ -13,7 +13,7 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns};
 
 use super::device::{
-    DeviceConfig, DeviceError, configure_link, connect, delete_links, find_previous,
+    DeviceConfig, DeviceError, configure_link, delete_links, find_previous, open_netlink,
 };
 use super::frame_match::FrameMatch;
 use super::port::{Device, PortQueues};
@@ -58,7 +58,7 @@ impl DeviceKind for EngineDevice {
             veth::set_near_mtu(resources, &self.config)?;
         }
         let Some((netns, link)) = self.locate_device()? else { return Ok(()) };
-        Ok(connect(&netns)?.set_mtu(link.index, self.config.mtu.bytes().into())?)
+        Ok(open_netlink(&netns)?.set_mtu(link.index, self.config.mtu.bytes().into())?)
     }
 
     fn frame_match(&self) -> Option<FrameMatch<'_>> {
@@ -76,12 +76,13 @@ impl EngineDevice {
     /// `rcu_barrier` (`netdev_run_todo` in Linux's `net/core/dev.c`), so a separate thread waits for the acknowledgement.
     pub(super) fn remove(&self, resources: &PortResources) -> Result<(), DeviceError> {
         // Deleting heddle's end of a veth deletes both, and needs no search.
-        let near =
+        let heddle_end =
             self.veth_io.and_then(|_| veth::find_heddle_end(resources, &self.config).ok()?);
-        let near = near.and_then(|near| Some((self.socket_netns(resources).ok()?, near)));
-        let device = if near.is_some() { near } else { self.locate_device()? };
+        let heddle_end =
+            heddle_end.and_then(|near| Some((self.socket_netns(resources).ok()?, near)));
+        let device = if heddle_end.is_some() { heddle_end } else { self.locate_device()? };
         let Some((netns, link)) = device else { return Ok(()) };
-        let (mut netlink, mut deleter) = (connect(&netns)?, connect(&netns)?);
+        let (mut netlink, mut deleter) = (open_netlink(&netns)?, open_netlink(&netns)?);
         let index = link.index;
         if let Ok(deletion) = thread::Builder::new().spawn(move || deleter.delete(index)) {
             while !deletion.is_finished() {
@@ -125,7 +126,7 @@ impl EngineDevice {
         let veth::Opened { near, is_adopted } =
             match veth::find_heddle_end(queues.resources(), &self.config)? {
                 Some(near) => veth::Opened { near, is_adopted: true },
-                None => veth::open_pair(queues, &netns, &mut connect(&netns)?, &self.config)?,
+                None => veth::open_pair(queues, &netns, &mut open_netlink(&netns)?, &self.config)?,
             };
         if is_adopted {
             self.in_container(queues.port_name(), &veth::restrict_features);
@@ -143,7 +144,7 @@ impl EngineDevice {
                 Err(error) if error.is_gone() => continue,
                 netns => netns?,
             };
-            let mut links = connect(&netns)?.links()?.into_iter();
+            let mut links = open_netlink(&netns)?.links()?.into_iter();
             if let Some(link) = links.find(|link| link.alias.as_ref() == Some(&self.config.alias)) {
                 return Ok(Some((netns, link)));
             }

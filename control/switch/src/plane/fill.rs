@@ -53,11 +53,11 @@ impl Budget {
             / (2 * existing_queues + queue_count.div_ceil(self.worker_count) + 2))
             .clamp(MIN_FILL_DEPTH, MAX_FILL_DEPTH);
         (depth * queue_count <= remaining_frames).then_some(())?;
-        Some(self.record(queues.get(), u32::try_from(depth).ok()?))
+        Some(self.charge(queues.get(), u32::try_from(depth).ok()?))
     }
 
-    /// Charges the budget for frames that existing queues already hold, `depth` for each queue.
-    pub(super) fn record(&self, queues: u32, fill_depth: u32) -> Grant {
+    /// Charges the budget for queues that already exist and hold `fill_depth` frames each, as after a hot restart.
+    pub(super) fn charge(&self, queues: u32, fill_depth: u32) -> Grant {
         let queues = queues as usize;
         self.totals.frames.fetch_add(queues * fill_depth as usize, Relaxed);
         self.totals.queues.fetch_add(queues, Relaxed);

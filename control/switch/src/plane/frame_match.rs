@@ -12,7 +12,7 @@ use thiserror::Error;
 
 use super::io_backend::IoBackendError;
 
-/// heddle's inbound SPIs: those whose top bit is zero.
+/// The SPI range of heddle's inbound SAs: all SPIs whose top bit is zero.
 const LOCAL_SPIS: SpiPrefix = SpiPrefix::new(0, 1).unwrap();
 const _: () = assert!(FIRST_FOREIGN_SPI == 1 << 31);
 
@@ -21,8 +21,7 @@ const _: () = assert!(FIRST_FOREIGN_SPI == 1 << 31);
 pub(super) enum FrameMatch<'a> {
     /// Every frame: the host does not use the device.
     All(Io),
-    /// Frames for these MAC addresses, on a parent. `has_veths` is set if it has endpoints whose
-    /// flows can be offloaded.
+    /// Frames for these MAC addresses on a parent device. `has_veths` is set if the parent has endpoints whose flows can be offloaded.
     Macs { io: Io, macs: &'a MacSet, has_veths: bool },
     /// Tunnel packets from peers, on a device shared with the host.
     Tunnels(Transport, &'a Tunnels),
@@ -89,8 +88,8 @@ impl FrameMatch<'_> {
         }
     }
 
-    /// If AF_XDP is required, the configuration change that would allow kernel sockets.
-    pub(super) fn advice(&self) -> Option<&'static str> {
+    /// If the configuration requires AF_XDP, advice on the setting to change so that kernel sockets can be used instead.
+    pub(super) fn fallback_advice(&self) -> Option<&'static str> {
         self.requires_xdp().then_some(match self {
             Self::All(_) => "set io = \"auto\" for this port",
             Self::Macs { .. } => "set io = \"auto\" in every network of this parent",
@@ -100,8 +99,8 @@ impl FrameMatch<'_> {
         })
     }
 
-    /// Whether published ports need AF_XDP: conntrack cannot follow direct server return.
-    pub(super) fn publishes(&self) -> bool {
+    /// Whether any published port uses direct server return. Such ports need AF_XDP, because the kernel's conntrack cannot track them.
+    pub(super) fn has_dsr_ports(&self) -> bool {
         matches!(self, Self::Tunnels(_, tunnels) if !tunnels.published.is_empty())
     }
 
@@ -146,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn advice_for_af_xdp_errors_yields_a_valid_configuration() {
+    fn setting_suggested_after_an_af_xdp_error_is_valid_configuration() {
         let tunnels = Tunnels::for_test(11, 67);
         let bridge =
             "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
@@ -167,7 +166,7 @@ mod tests {
             (FrameMatch::Tunnels(Transport::AfXdp, &tunnels), underlay),
         ] {
             Config::parse(&format!("{text}io = \"af_xdp\"\n"), "test").unwrap();
-            let advice = frame_match.advice().unwrap();
+            let advice = frame_match.fallback_advice().unwrap();
             let setting = advice.split(' ').skip(1).take(3).collect::<Vec<_>>().join(" ");
             let is_removed =
                 |line: &str| advice.split('`').nth(1).is_some_and(|key| line.starts_with(key));
@@ -175,6 +174,6 @@ mod tests {
             let advised_config = format!("{}\n{setting}\n", kept_lines.join("\n"));
             assert!(Config::parse(&advised_config, "test").is_ok(), "{advised_config}");
         }
-        assert_eq!(FrameMatch::All(Io::Auto).advice(), None);
+        assert_eq!(FrameMatch::All(Io::Auto).fallback_advice(), None);
     }
 }

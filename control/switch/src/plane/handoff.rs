@@ -22,7 +22,7 @@ use super::port::{Device, Port};
 use super::reserved::Reservation;
 use super::{Plane, Ports};
 
-pub(super) const NOT_RECEIVED: &str = "its memory descriptor was not received";
+pub(super) const MISSING_FD_ERROR: &str = "its memory descriptor was not received";
 
 /// The state that a data plane hands over at a hot restart.
 #[derive(Debug, Serialize, Deserialize)]
@@ -85,7 +85,7 @@ pub(super) struct Queue<F> {
 impl PlaneHandoff {
     /// Takes over packet memory if its geometry matches. Otherwise the AF_XDP queues, which refer
     /// to it, are discarded too.
-    pub(super) fn packets(
+    pub(super) fn take_packet_memory(
         &mut self,
         files: &mut FdList,
         geometry: Geometry,
@@ -106,9 +106,10 @@ impl PlaneHandoff {
 
     /// Returns an empty port set that holds the inherited sockets of published ports.
     pub(crate) fn take_ports(&mut self, files: &mut FdList) -> Ports {
-        let take = |(reservation, file)| Some((reservation, files.take(file)?));
+        let take_socket = |(reservation, file)| Some((reservation, files.take(file)?));
         let mut ports = Ports::default();
-        ports.reservations.inherited = self.reserved_sockets.drain(..).filter_map(take).collect();
+        ports.reservations.inherited_sockets =
+            self.reserved_sockets.drain(..).filter_map(take_socket).collect();
         ports
     }
 }
@@ -147,11 +148,11 @@ impl Plane {
             }
         }
         let open_ports = ports.iter().filter_map(|(id, port)| {
-            Some((id.0, PortHandoff::of(port, queues.remove(id).unwrap_or_default())?))
+            Some((id.0, PortHandoff::from_port(port, queues.remove(id).unwrap_or_default())?))
         });
         let sockets = ports.reservations.duplicate_sockets().collect::<io::Result<Vec<_>>>()?;
         Ok(PlaneHandoff {
-            origin: self.conntrack.tables.origin,
+            origin: self.conntrack.tables.time_origin,
             cores: cores.to_vec(),
             mac_table,
             connections,
@@ -166,7 +167,7 @@ impl Plane {
 
 impl PortHandoff {
     /// Describes an open port for the new process; `None` if the port is closed or has no kernel device.
-    fn of(port: &Port, queues: Vec<Queue<FdIndex>>) -> Option<Self> {
+    fn from_port(port: &Port, queues: Vec<Queue<FdIndex>>) -> Option<Self> {
         let (link, has_esp, backend) = match &port.device {
             Device::Tap { .. } => (None, false, "tap".to_owned()),
             Device::Driven { link, drive, .. } => {

@@ -7,7 +7,7 @@ use dataplane::ids::Mtu;
 use netdev::netlink::LinkEvents;
 use netdev::netns::{Identity, Netns, identity_of};
 
-use super::device::{DeviceError, connect};
+use super::device::{DeviceError, open_netlink};
 use super::frame_match::{FrameMatch, MacSet, Tunnels};
 use super::io_backend::IoBackendError;
 use super::mtu_mismatch::MtuMismatch;
@@ -96,7 +96,7 @@ impl HostDevice {
 impl DeviceKind for HostDevice {
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
         let netns = self.socket_netns(queues.resources()).map_err(IoBackendError::from)?;
-        let Some(link) = connect(&netns)?.link(self.name()).map_err(DeviceError::from)? else {
+        let Some(link) = open_netlink(&netns)?.link(self.name()).map_err(DeviceError::from)? else {
             let (name, netns) = (self.name().to_owned(), self.netns_path().cloned());
             return Err(PortError::NoDevice { name, netns });
         };

@@ -26,8 +26,8 @@ impl Plane {
     pub fn rest(&self) -> Result<(), WorkerError> {
         let frame_tracker = &self.resources.ledger;
         self.workers.drain()?;
-        // Drain the workers again after this, since the host stack may still reply to the last packets that it received.
-        self.host.rest(frame_tracker);
+        // Pause the host stack between two drains of the workers, because it may still reply to the last packets that it received.
+        self.host_stack.rest(frame_tracker);
         self.workers.drain()?;
         self.workers().iter().try_for_each(|worker| worker.leave(frame_tracker))
     }
@@ -39,13 +39,13 @@ impl Plane {
     pub fn urgently<R>(&self, work: impl FnOnce() -> R) -> Result<R, WorkerError> {
         let old_policy = Scheduling::FIRST.begin();
         // Raise the host stack's priority first: workers at real-time priority may never yield their cores to it.
-        let old_host_policy = self.host.schedule(Scheduling::URGENT);
+        let old_host_policy = self.host_stack.schedule(Scheduling::URGENT);
         let result = self.workers.set_scheduling(repeat(Scheduling::URGENT)).and_then(|policies| {
             let result = work();
             self.workers.set_scheduling(policies).map(|_| result)
         });
         if let Some(policy) = old_host_policy {
-            self.host.schedule_again(policy);
+            self.host_stack.schedule_again(policy);
         }
         old_policy.begin();
         result
@@ -64,15 +64,15 @@ impl Plane {
         self.workers()
             .iter()
             .try_for_each(|worker| worker.resume(frame_tracker, &kernel_frames, reclaim))?;
-        self.host.resume(reclaim);
+        self.host_stack.resume(reclaim);
         Ok(())
     }
 
-    /// Takes sole ownership after the old process has exited. `None` outside a hot restart.
+    /// Completes a hot restart after the old process has exited, and returns the state inherited from it. `None` outside a hot restart.
     pub(super) fn finish_takeover(&mut self) -> Result<Option<InheritedState>, WorkerError> {
         let Some(inherited) = self.inherited.take() else { return Ok(None) };
-        inherited.reclaim_frames(self.workers(), &self.host, &self.resources.ledger)?;
-        let (connections, datapath) = self.split();
+        inherited.reclaim_frames(self.workers(), &self.host_stack, &self.resources.ledger)?;
+        let (connections, datapath) = self.conntrack_parts();
         connections.finish_takeover(&datapath);
         Ok(Some(inherited))
     }

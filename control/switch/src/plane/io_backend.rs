@@ -78,7 +78,7 @@ pub(super) struct OpenedBackend {
 
 impl OpenedBackend {
     /// Packet sockets or UDP sockets, one queue for each worker.
-    fn sockets(
+    fn from_sockets(
         request: &OpenRequest<'_>,
         queues: Vec<Box<dyn Port>>,
         has_esp: bool,
@@ -119,7 +119,7 @@ pub(super) fn reopen_sockets(
 ) -> Result<OpenedBackend, IoBackendError> {
     let reason = match xdp_unreachable_peer {
         Some(error) => BackendReason::NoXdp(error.to_string()),
-        // Assume no zero-copy support: with it, AF_XDP would have been chosen even without published ports.
+        // Pass `false` for zero-copy support: a device that has it would use AF_XDP even without published ports.
         None => choose(&request.frame_match, request.link, || Ok(false))?.1,
     };
     open_sockets(request, reason)
@@ -160,9 +160,9 @@ fn open_sockets(
     why: BackendReason,
 ) -> Result<OpenedBackend, IoBackendError> {
     let FrameMatch::Tunnels(_, tunnels) = request.frame_match else {
-        let queues = packet_queues(request, packet_frames(request), request.workers.len())?;
+        let queues = packet_queues(request, frames_to_receive(request), request.workers.len())?;
         let queues = queues.into_iter().map(|queue| Box::new(queue) as _).collect();
-        return Ok(OpenedBackend::sockets(request, queues, false, why));
+        return Ok(OpenedBackend::from_sockets(request, queues, false, why));
     };
     let open = |port| {
         udp_queues(request.netns, request.workers.len(), request.port, tunnels.address, port)
@@ -172,11 +172,11 @@ fn open_sockets(
         queues.extend(open(tunnels.port)?);
     }
     let Some(Ok(esp)) = tunnels.has_esp.then(|| open(wire::esp::UDP_PORT)) else {
-        return Ok(OpenedBackend::sockets(request, queues, false, why));
+        return Ok(OpenedBackend::from_sockets(request, queues, false, why));
     };
     let paired_queues =
         queues.into_iter().zip(esp).map(|pair| Box::new(udp::both(pair.into())) as _);
-    Ok(OpenedBackend::sockets(request, paired_queues.collect(), true, why))
+    Ok(OpenedBackend::from_sockets(request, paired_queues.collect(), true, why))
 }
 
 /// Opens the kernel VXLAN device, and returns each worker's queue for the packets that match no
@@ -220,7 +220,7 @@ fn packet_queues(
     Ok(sockets.into_iter().map(|socket| Queue::new(request.port, socket)).collect())
 }
 
-fn packet_frames(request: &OpenRequest<'_>) -> Frames {
+fn frames_to_receive(request: &OpenRequest<'_>) -> Frames {
     if matches!(request.frame_match, FrameMatch::All(_)) { Frames::All } else { Frames::ForOthers }
 }
 

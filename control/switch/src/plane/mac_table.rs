@@ -14,7 +14,7 @@ use pipelines::tables::fdb::{self, Sweeper};
 use super::PlaneError;
 use super::workers::quiesce;
 
-/// From this many entries on, lookups miss the TLB unless the MAC table is in huge pages.
+/// The number of entries at which the MAC table is moved to huge pages, because lookups start to miss the TLB.
 const HUGE_FDB_ENTRIES: usize = 256;
 const MAX_PORTS: usize = 1 << 16;
 
@@ -22,7 +22,7 @@ pub(crate) struct MacTable {
     pub(super) table: Arc<fdb::Table>,
     sweeper: Sweeper,
     ports_to_flush: RefCell<BTreeSet<PortId>>,
-    /// Whether the last ageing pass found the table empty. If so, all entries are newer, and none belongs to a removed port.
+    /// Whether the last ageing pass found the table empty. All current entries were then learned since, so none belongs to a removed port.
     was_empty: bool,
 }
 

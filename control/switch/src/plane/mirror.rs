@@ -34,7 +34,7 @@ impl Ports {
     }
 }
 
-/// The port to which an endpoint's packets are mirrored. A port that is itself mirrored is refused, since copies could loop.
+/// The port to which an endpoint's packets are mirrored. `None` if that port is itself mirrored, since copies could loop.
 fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget> {
     let spec = endpoint.spec.mirror.clone()?;
     let destination = model.endpoints.get(&spec.port)?;
@@ -47,13 +47,13 @@ fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget
 pub(super) fn install(plane: &Plane, port: &Port) -> Result<(), WorkerError> {
     let id = port.id();
     plane.workers().iter().try_for_each(|worker| {
-        let mirror = port.mirror.as_ref().map(MirrorTarget::mirror);
+        let mirror = port.mirror.as_ref().map(MirrorTarget::to_mirror);
         worker.ask(move |worker| worker.engine().mirror(id, mirror))
     })
 }
 
 impl MirrorTarget {
-    fn mirror(&self) -> engine::Mirror {
+    fn to_mirror(&self) -> engine::Mirror {
         let (filter, snaplen) = (self.spec.filter, self.spec.snaplen);
         engine::Mirror {
             to: self.egress,

@@ -109,7 +109,7 @@ pub type CountersByWorker = Vec<Arc<PortCounters>>;
 /// The control thread's handle on the data plane: packet memory, worker threads and forwarding tables.
 pub struct Plane {
     workers: Workers,
-    pub(crate) host: Host,
+    pub(crate) host_stack: Host,
     dns: DnsServer,
     gateways: VirtualPorts,
     tunnels: VirtualPorts,
@@ -141,7 +141,7 @@ impl Plane {
         &self.resources
     }
 
-    /// The shared port resources, for cleanup.
+    /// Mutable access to the resources that socket-backed ports share, for cleaning them up.
     pub fn backstage_mut(&mut self) -> &mut PortResources {
         &mut self.resources
     }
@@ -166,7 +166,7 @@ impl Plane {
         let total = |count: fn(&Balancing) -> u64| {
             self.balancing().iter().map(|worker| count(worker)).sum::<u64>()
         };
-        let [nat, acl] = self.conntrack.tables.inherited();
+        let [nat, acl] = self.conntrack.tables.inherited_bounds();
         [nat + total(|worker| worker.begun.read()), acl + total(|worker| worker.allowed.read())]
     }
 
@@ -204,13 +204,13 @@ impl Plane {
     /// refers to removed objects, including connections and offloaded flows. Fails with
     /// [`PlaneError::Stuck`] if a worker does not switch in time.
     pub fn publish(&mut self, tables: Tables) -> Result<(), PlaneError> {
-        let (connections, datapath) = self.split();
+        let (connections, datapath) = self.conntrack_parts();
         let scope = Scope::between(&datapath.tables, &tables);
         connections.before_publish(&datapath, &tables, &scope)?;
         let old_tables = datapath.tables;
         let generation = self.tables.publish(Arc::new(tables));
         workers::quiesce(&self.tables, generation)?;
-        let (connections, datapath) = self.split();
+        let (connections, datapath) = self.conntrack_parts();
         connections.after_publish(&datapath, &old_tables, &scope);
         Ok(())
     }
@@ -266,20 +266,20 @@ impl Plane {
 
     /// Does the periodic work of conntrack. Call it about once a second.
     pub(crate) fn maintain_connections(&mut self, has_services: bool) -> Result<(), PlaneError> {
-        let (connections, datapath) = self.split();
+        let (connections, datapath) = self.conntrack_parts();
         connections.maintain(&datapath)?;
         if has_services {
             let [created, _] = self.entries_created();
-            let (connections, datapath) = self.split();
+            let (connections, datapath) = self.conntrack_parts();
             connections.expire(&datapath, created);
         }
         Ok(())
     }
 
-    fn split(&mut self) -> (&mut Connections, Datapath<'_>) {
+    fn conntrack_parts(&mut self) -> (&mut Connections, Datapath<'_>) {
         let datapath = Datapath {
             workers: &self.workers,
-            host: &self.host,
+            host: &self.host_stack,
             offload: self.offload.as_ref(),
             programs: self.resources.offload().loaded().map(|programs| &**programs),
             tables: self.tables.current(),

@@ -29,14 +29,14 @@ pub(super) use port::PortOffload;
 
 pub(super) struct FlowOffload {
     pub sweeper: RefCell<Sweeper>,
-    /// Present while the underlay has a VXLAN device.
+    /// Counts drops on the way from the kernel VXLAN device to the workers; `None` if the underlay has no such device.
     slow_path_drops: RefCell<Option<vxlan::SlowPathDrops>>,
     /// Whether the veth that carries offloaded packets into the host's namespace is ready; `None` if that must be checked.
     has_transit_veth: Option<bool>,
     is_first_update: bool,
 }
 
-/// The parts of the data plane that attaching programs uses.
+/// The parts of the data plane that are needed to attach the tc programs.
 pub(super) struct OffloadContext<'a> {
     pub resources: &'a PortResources,
     pub programs: &'a Programs,
@@ -44,7 +44,7 @@ pub(super) struct OffloadContext<'a> {
     pub tables: &'a Tables,
 }
 
-/// Why a program is not attached. It is only logged, since workers forward those flows instead.
+/// An error in attaching a tc program. It is only logged, since workers then forward the port's flows.
 type AttachError = Box<dyn std::error::Error + Send + Sync>;
 
 const DEVICE_GONE: &str = "the device is gone";
@@ -74,11 +74,11 @@ impl FlowOffload {
     }
 
     pub(super) fn sweep(&self, tables: &Tables, now: Nanos) {
-        self.slow_path_drops.borrow_mut().iter_mut().for_each(vxlan::SlowPathDrops::count);
+        self.slow_path_drops.borrow_mut().iter_mut().for_each(vxlan::SlowPathDrops::poll);
         self.sweeper.borrow_mut().sweep(tables, now, monotonic().into());
     }
 
-    /// Revokes the flows in `scope` that `tables` forward differently.
+    /// Revokes the offloaded flows in `scope` whose forwarding decision differs under the new `tables`.
     pub(super) fn revalidate(&self, scope: &Scope, tables: &Tables, now: Nanos) {
         self.sweeper.borrow_mut().revalidate_in(scope, tables, now, monotonic().into());
     }
@@ -97,8 +97,8 @@ impl FlowOffload {
         let devices = self.attach_programs(context, ports);
         let sweeper = self.sweeper.get_mut();
         let is_unchanged = sweeper.devices().rows() == devices;
-        let hook = |device: &offload::Device| ports.port(device.port).and_then(port::hook);
-        let tunnel = devices.iter().find(|device| hook(device) == Some(Hook::Tunnel));
+        let hook_of = |device: &offload::Device| ports.port(device.port).and_then(port::tc_hook);
+        let tunnel = devices.iter().find(|device| hook_of(device) == Some(Hook::Tunnel));
         if !is_unchanged {
             let open_counter = |device: &offload::Device| {
                 vxlan::SlowPathDrops::open(resources, Arc::clone(&device.counters)).ok()
@@ -142,7 +142,7 @@ impl FlowOffload {
     ) -> Vec<offload::Device> {
         let prepare_transit = || transit::ensure_veth(context.resources, context.programs);
         let attach_port = |port: &mut Port| {
-            let hook = port::hook(port)?;
+            let hook = port::tc_hook(port)?;
             let needs_transit = matches!(hook, Hook::HostLink | Hook::Parent);
             if needs_transit && !*self.has_transit_veth.get_or_insert_with(prepare_transit) {
                 return None;

@@ -1,5 +1,4 @@
-//! The offload programs of this process: loaded with the first veth, and removed with the last
-//! device.
+//! The tc programs of flow offload. They are loaded when the first veth is created, and unloaded when heddle removes all its devices.
 
 use std::cell::{Cell, OnceCell};
 use std::hash::{BuildHasher, RandomState};
@@ -19,7 +18,7 @@ use super::private_netns::pin_directory;
 #[derive(Debug)]
 pub struct OffloadPrograms {
     /// The name of heddle's namespace and of its directory of pins.
-    owner: String,
+    netns_name: String,
     setting: Offload,
     loaded: OnceCell<Result<Arc<Programs>, String>>,
     /// Whether an endpoint needs the VXLAN device.
@@ -27,20 +26,20 @@ pub struct OffloadPrograms {
 }
 
 impl OffloadPrograms {
-    pub(super) fn new(owner: String, setting: Offload) -> Self {
-        Self { owner, setting, loaded: OnceCell::new(), has_tunnels: Cell::new(false) }
+    pub(super) fn new(netns_name: String, setting: Offload) -> Self {
+        Self { netns_name, setting, loaded: OnceCell::new(), has_tunnels: Cell::new(false) }
     }
 
-    pub(super) fn owner(&self) -> &str {
-        &self.owner
+    pub(super) fn netns_name(&self) -> &str {
+        &self.netns_name
     }
 
-    /// The programs, if the underlay should use a VXLAN device.
+    /// The loaded tc programs, if the underlay should use a kernel VXLAN device; otherwise `None`.
     pub(super) fn for_tunnels(&self) -> Option<&Arc<Programs>> {
         self.has_tunnels.get().then(|| self.load())?
     }
 
-    /// Why offload is unavailable for all ports, if it is.
+    /// The reason why flow offload is unavailable for all ports; `None` if it is available.
     pub fn obstacle(&self) -> Option<&str> {
         match self.setting {
             Offload::Off => Some("`host.offload` is \"off\""),
@@ -50,7 +49,7 @@ impl OffloadPrograms {
 
     /// Adopts the flows of a previous process, or removes them if offload is off.
     pub(super) fn adopt(&self) {
-        if Programs::are_pinned(&pin_directory(&self.owner)) && self.load().is_none() {
+        if Programs::are_pinned(&pin_directory(&self.netns_name)) && self.load().is_none() {
             self.discard();
         }
     }
@@ -58,7 +57,8 @@ impl OffloadPrograms {
     /// Loads the programs on first use.
     pub(super) fn load(&self) -> Option<&Arc<Programs>> {
         let load = || {
-            let pins = Pins::open(MOUNT_POINT, &self.owner).map_err(|error| error.to_string())?;
+            let pins =
+                Pins::open(MOUNT_POINT, &self.netns_name).map_err(|error| error.to_string())?;
             let programs = Programs::load(Some(&pins), RandomState::new().hash_one(0));
             if programs.as_ref().is_ok_and(|programs| !programs.validates_checksums()) {
                 tracing::warn!(
@@ -80,17 +80,17 @@ impl OffloadPrograms {
     }
 
     pub(super) fn transit_name(&self) -> String {
-        format!("heddle-{:08x}", fnv1a(self.owner.bytes()) >> 32)
+        format!("heddle-{:08x}", fnv1a(self.netns_name.bytes()) >> 32)
     }
 
     /// The tc handle of this instance's filters on host devices, which another heddle instance may also use.
-    pub(super) fn handle(&self) -> u32 {
-        u32::try_from(fnv1a(self.owner.bytes()) >> 32).unwrap_or_default() | 1
+    pub(super) fn tc_handle(&self) -> u32 {
+        u32::try_from(fnv1a(self.netns_name.bytes()) >> 32).unwrap_or_default() | 1
     }
 
     /// The directory with a record for each host device that has a program attached.
-    pub(super) fn device_records(&self) -> PathBuf {
-        Programs::directory(&pin_directory(&self.owner)).join("cards")
+    pub(super) fn record_dir(&self) -> PathBuf {
+        Programs::directory(&pin_directory(&self.netns_name)).join("cards")
     }
 
     /// Ends all flows, restores the host's devices, and removes the pins and the transit veth.
@@ -100,12 +100,12 @@ impl OffloadPrograms {
             let mut netlink = Netlink::open()?;
             netlink.link(&self.transit_name())?.map_or(Ok(()), |link| netlink.delete(link.index))
         };
-        if let Err(error) =
-            Programs::discard(&pin_directory(&self.owner)).and(remove_transit().map_err(Into::into))
+        if let Err(error) = Programs::discard(&pin_directory(&self.netns_name))
+            .and(remove_transit().map_err(Into::into))
         {
             tracing::warn!(%error, "cannot remove the offloaded flows");
         }
         // The error is ignored: the directory stays if it holds other BPF pins.
-        let _ = std::fs::remove_dir(pin_directory(&self.owner));
+        let _ = std::fs::remove_dir(pin_directory(&self.netns_name));
     }
 }

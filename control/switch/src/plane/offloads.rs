@@ -13,8 +13,8 @@ pub struct DisabledOffloads {
     features: Vec<&'static str>,
 }
 
-/// The first of `names` that is fixed on for a device in the current namespace.
-pub(super) fn fixed_on(link: &Link, names: &[&str]) -> Result<Option<String>, IoBackendError> {
+/// The first of the ethtool features `names` that is on and cannot be turned off. The device must be in the current namespace.
+pub(super) fn find_fixed_on(link: &Link, names: &[&str]) -> Result<Option<String>, IoBackendError> {
     let mut features = ethtool::features(&link.name)?.into_iter();
     let fixed_feature = features
         .find(|feature| feature.active && !feature.changeable && names.contains(&&*feature.name));
@@ -22,9 +22,8 @@ pub(super) fn fixed_on(link: &Link, names: &[&str]) -> Result<Option<String>, Io
 }
 
 impl DisabledOffloads {
-    /// Disables VLAN stripping on a device in the current namespace, and fails if it stays on. If
-    /// the device was `adopted`, the previous process has disabled it, and it is restored later
-    /// too.
+    /// Disables VLAN stripping on a device in the current namespace, and fails if it stays on. With `adopted`, the previous process is
+    /// assumed to have disabled it, so it is restored later even if it is already off.
     pub(super) fn disable_vlan_stripping(
         link: &Link,
         adopted: bool,

@@ -11,7 +11,7 @@ use dataplane::port::af_xdp::Umem;
 use serde::{Deserialize, Serialize};
 
 use super::PlaneError;
-use super::handoff::{NOT_RECEIVED, add_copy};
+use super::handoff::{MISSING_FD_ERROR, add_copy};
 use super::private_netns::PortResources;
 
 /// Packet memory, before its pools are given to the workers.
@@ -53,7 +53,7 @@ impl PacketMemory {
                 format!("the old process has {geometry:?}, this one needs {required:?}").into()
             );
         }
-        let mut take_fd = |file| files.take(file).ok_or(NOT_RECEIVED);
+        let mut take_fd = |file| files.take(file).ok_or(MISSING_FD_ERROR);
         let pools = Arena::take_over(take_fd(arena)?, geometry)?;
         let arena = Arc::clone(pools.first().ok_or("the arena has no pools")?.arena());
         let ledger = Arc::new(Ledger::take_over(arena, take_fd(ledger)?)?);

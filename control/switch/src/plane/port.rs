@@ -48,7 +48,7 @@ pub struct Port {
     open_count: u32,
     limits: RateLimits,
     closed_stats: Option<XskStats>,
-    /// For an underlay: a peer whose route AF_XDP cannot follow, with the reason.
+    /// For an underlay: describes a peer that AF_XDP cannot reach, and why.
     xdp_unreachable_peer: Option<String>,
 }
 
@@ -112,15 +112,14 @@ pub enum Device {
     Waiting {
         /// Why the port is closed.
         reason: String,
-        /// The time of the last attempt. The next follows after an interval, or when the namespace
-        /// changes.
+        /// When opening was last attempted. It is retried after an interval, or as soon as the namespace changes.
         tried: Instant,
         /// The namespace in which the attempt failed.
         netns: Option<Identity>,
         /// Whether a device or an address was missing. If so, a link event triggers the next
         /// attempt.
         missing: bool,
-        /// A previous process's XDP program, which keeps dropping heddle's frames on the device.
+        /// The pins of a previous process's XDP program, which stays attached and drops heddle's frames while the port is closed.
         left: Option<InheritedPins>,
     },
 }
@@ -205,7 +204,7 @@ impl Port {
         self.backend().is_some_and(IoBackend::has_kernel_vxlan)
     }
 
-    /// Always false: egress goes through the host's kernel.
+    /// Always false, and kept for API compatibility: the host's kernel does all masquerading.
     pub fn masquerades(&self) -> bool {
         false
     }
@@ -213,26 +212,30 @@ impl Port {
     /// The counters of the device's XDP program since it was first attached, possibly by a previous
     /// process. `None` without a program.
     pub fn program(&self) -> Option<xdp::Counters> {
-        let read = |part: &IoBackend| {
+        let read_counters = |part: &IoBackend| {
             let IoBackend::Xdp { program: Some((program, _)), .. } = part else { return None };
             let warn =
                 |error: &_| tracing::warn!(port = self.name(), %error, "cannot read XDP counters");
             program.counters().inspect_err(warn).ok()
         };
-        self.backend()?.parts().iter().filter_map(read).reduce(|sum, part| xdp::Counters {
-            taken: sum.taken + part.taken,
-            passed: sum.passed + part.passed,
-            unserved: sum.unserved + part.unserved,
-            malformed: sum.malformed + part.malformed,
-            fragments: sum.fragments + part.fragments,
-            unknown_vni: sum.unknown_vni + part.unknown_vni,
+        self.backend()?.device_backends().iter().filter_map(read_counters).reduce(|sum, part| {
+            xdp::Counters {
+                taken: sum.taken + part.taken,
+                passed: sum.passed + part.passed,
+                unserved: sum.unserved + part.unserved,
+                malformed: sum.malformed + part.malformed,
+                fragments: sum.fragments + part.fragments,
+                unknown_vni: sum.unknown_vni + part.unknown_vni,
+            }
         })
     }
 
     /// The statistics of the port's AF_XDP sockets. `None` if it has never had any.
     pub fn sockets(&self) -> Option<XskStats> {
         match self.backend().filter(|backend| backend.is_xdp()) {
-            Some(backend) => Some(self.closed_stats.unwrap_or_default().with(backend.meters())),
+            Some(backend) => {
+                Some(self.closed_stats.unwrap_or_default().plus_sockets(backend.socket_stats()))
+            }
             None => self.closed_stats,
         }
     }

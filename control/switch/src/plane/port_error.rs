@@ -1,4 +1,4 @@
-//! Why a port cannot be served.
+//! The errors that keep a port closed.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -25,9 +25,9 @@ pub(super) enum PortError {
     #[error("{error}{}", advice.map(|advice| format!("; {advice}")).unwrap_or_default())]
     BackendUnavailable {
         error: Box<IoBackendError>,
-        /// A configuration change that would work.
+        /// Advice on a configuration change that would let the port open.
         advice: Option<&'static str>,
-        /// A previous process's XDP program, which stays attached in the meantime.
+        /// The pins of a previous process's XDP program, which stays attached while the port is closed.
         left: Option<InheritedPins>,
     },
     /// The old process of a hot restart has not handed over the port's queues.

@@ -42,8 +42,8 @@ pub(super) trait DeviceKind {
     /// The namespace in which the device is opened, if that exists.
     fn netns(&self) -> Option<Identity>;
 
-    /// Identifies the device and its I/O mode in a hot restart, across versions. Inherited queues are
-    /// reused only if their key is equal.
+    /// A key that identifies the device and its I/O mode, and is stable across versions. A hot restart reuses queues only if their keys
+    /// match.
     fn queue_key(&self) -> Option<String>;
 
     /// Applies changed settings to an open device that heddle created.

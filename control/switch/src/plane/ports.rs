@@ -26,7 +26,7 @@ pub struct Ports {
     pub(crate) reservations: PortReservations,
     /// The published ports that AF_XDP redirects, if the underlay uses it. A change takes effect
     /// with the next update of the underlay.
-    pub(crate) bypassed: BTreeSet<PublishedPort>,
+    pub(crate) xdp_ports: BTreeSet<PublishedPort>,
 }
 
 impl Ports {
@@ -92,11 +92,11 @@ impl Ports {
         self.update(plane, Owner::Underlay(Arc::clone(underlay)), spec)
     }
 
-    /// Adds the published ports that AF_XDP redirects to the underlay's spec.
+    /// Returns the underlay's `spec` with the published ports that XDP must redirect filled in.
     fn with_bypassed_ports(&self, mut spec: PortSpec) -> PortSpec {
         if let PortSpec::Host(HostDevice::Underlay { tunnels, .. }) = &mut spec {
             let port = |&(protocol, port): &PublishedPort| (transport(protocol), port);
-            tunnels.published = self.bypassed.iter().map(port).collect();
+            tunnels.published = self.xdp_ports.iter().map(port).collect();
         }
         spec
     }
@@ -138,7 +138,7 @@ impl Ports {
     /// Raises the carrier of these endpoints' devices.
     pub fn raise(&self, plane: &Plane, ports: &[PortId]) {
         let ports: Vec<_> = ports.iter().filter_map(|port| self.ports.get(port)).collect();
-        carrier::raise(&plane.resources, &ports);
+        carrier::raise_all(&plane.resources, &ports);
     }
 
     /// Updates an endpoint that keeps its port and device.
@@ -160,7 +160,9 @@ impl Ports {
         // The last close of a packet socket waits about 10 ms for an RCU grace period, and the container engine waits for this function. So
         // duplicate the sockets, and close the duplicates on a separate thread.
         let sockets = match (&port.spec, port.backend()) {
-            (PortSpec::Engine(_), Some(IoBackend::Packet(_))) => plane.workers.sockets(port.id()),
+            (PortSpec::Engine(_), Some(IoBackend::Packet(_))) => {
+                plane.workers.duplicate_fds(port.id())
+            }
             _ => Vec::new(),
         };
         port.release_queues(plane, "the port was removed")?;
@@ -200,7 +202,7 @@ impl Ports {
         self.ports.values_mut().try_for_each(|port| port.finish_takeover(plane, &inherited))
     }
 
-    /// Records a peer whose route AF_XDP on the underlay cannot follow, with the reason, or that there is none.
+    /// Tells the underlay's port about a peer that AF_XDP cannot reach; `None` if AF_XDP reaches all peers.
     pub(crate) fn set_xdp_unreachable_peer(
         &mut self,
         plane: &Plane,

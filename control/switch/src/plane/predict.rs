@@ -21,8 +21,7 @@ pub struct Prediction {
     pub mtu_mismatch: Option<String>,
 }
 
-/// Predicts the underlay, the parents and the ports of kind `device` in the calling thread's
-/// namespace.
+/// Predicts the I/O backends of the underlay, the parent devices and the ports of kind `device` in the calling thread's namespace.
 pub fn predict(model: &Model) -> Vec<Prediction> {
     let underlay =
         model.underlay.iter().map(|underlay| ("underlay", spec_with_ports(underlay, model)));

@@ -25,8 +25,8 @@ use super::offload_programs::OffloadPrograms;
 /// use.
 pub struct PortResources {
     pub(super) ledger: Arc<Ledger>,
-    pub(super) fill: Budget,
-    pub(super) bindings: Bindings,
+    pub(super) fill_budget: Budget,
+    pub(super) xsk_bindings: Bindings,
     netns: OnceCell<Netns>,
     netlink: OnceCell<RefCell<Netlink>>,
     pub(super) umem: OnceCell<Umem>,
@@ -77,13 +77,14 @@ impl PortResources {
         offload: config::Offload,
     ) -> Self {
         let offload = OffloadPrograms::new(name, offload);
-        let (bindings, netns, netlink, pins, private_monitor, host_monitor) = Default::default();
-        let fill = Budget::new(ledger.arena().geometry().small * workers / 4 * 3, workers);
+        let (xsk_bindings, netns, netlink, pins, private_monitor, host_monitor) =
+            Default::default();
+        let fill_budget = Budget::new(ledger.arena().geometry().small * workers / 4 * 3, workers);
         let umem = umem.map(OnceCell::from).unwrap_or_default();
         Self {
             ledger,
-            fill,
-            bindings,
+            fill_budget,
+            xsk_bindings,
             netns,
             netlink,
             umem,
@@ -102,12 +103,12 @@ impl PortResources {
     /// The private namespace, which is opened or created on first use.
     pub(super) fn netns(&self) -> Result<&Netns, PortResourcesError> {
         get_or_try_init(&self.netns, || {
-            let netns = match Netns::open(self.offload.owner()) {
-                Err(error) if error.is_not_found() => Netns::create(self.offload.owner())?,
+            let netns = match Netns::open(self.offload.netns_name()) {
+                Err(error) if error.is_not_found() => Netns::create(self.offload.netns_name())?,
                 // The path is no longer a namespace: its bind mount disappeared with a previous process's mount namespace.
                 Err(netns::Error::NotNamespace(_)) => {
-                    Netns::remove(self.offload.owner())?;
-                    Netns::create(self.offload.owner())?
+                    Netns::remove(self.offload.netns_name())?;
+                    Netns::create(self.offload.netns_name())?
                 }
                 netns => netns?,
             };
@@ -135,14 +136,14 @@ impl PortResources {
 
     /// The BPF pins, which let programs and maps outlive the process.
     pub(super) fn pins(&self) -> Result<&Pins, PortResourcesError> {
-        get_or_try_init(&self.pins, || Ok(Pins::open(MOUNT_POINT, self.offload.owner())?))
+        get_or_try_init(&self.pins, || Ok(Pins::open(MOUNT_POINT, self.offload.netns_name())?))
     }
 
     /// Reserves fill ring frames for a device's queues. All fill rings together get at most three
     /// quarters of the workers' small frames; the rest is for packets in transit.
-    pub(super) fn fill(&self, queues: u32) -> Result<Grant, PortResourcesError> {
+    pub(super) fn reserve_fill(&self, queues: u32) -> Result<Grant, PortResourcesError> {
         let queues = NonZeroU32::new(queues).unwrap_or(NonZeroU32::MIN);
-        self.fill.grant(queues).ok_or(PortResourcesError::Spent)
+        self.fill_budget.grant(queues).ok_or(PortResourcesError::Spent)
     }
 
     /// The link events since the last call. The first call reports that any link may have changed.
@@ -162,7 +163,7 @@ impl PortResources {
         if self.offload.loaded().is_none() {
             vxlan::remove(self);
         }
-        if pin_directory(self.offload.owner()).exists() {
+        if pin_directory(self.offload.netns_name()).exists() {
             self.pins()?.sweep()?;
         }
         if self.netns.get().is_none() {
@@ -186,13 +187,13 @@ impl PortResources {
     /// Removes the namespace if it is empty: another heddle instance may share it.
     fn remove_netns(&mut self) -> Result<(), PortResourcesError> {
         (self.netns, self.netlink) = Default::default();
-        let netns = match Netns::open(self.offload.owner()) {
+        let netns = match Netns::open(self.offload.netns_name()) {
             Err(error) if error.is_not_found() => return Ok(()),
             netns => netns?,
         };
-        // Only `lo` is left.
+        // The namespace is empty if only `lo` is left.
         if netns.run(|| Netlink::open()?.links())??.len() <= 1 {
-            Netns::remove(self.offload.owner())?;
+            Netns::remove(self.offload.netns_name())?;
         }
         Ok(())
     }

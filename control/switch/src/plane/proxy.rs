@@ -26,9 +26,9 @@ use tokio::time::{sleep, timeout};
 use backends::{Backends, OriginalPorts};
 use datagram::Client;
 
-/// Concurrent clients per socket. Further connections wait; further datagrams are dropped.
+/// The maximum number of concurrent clients per socket. Further TCP connections wait; datagrams from further UDP clients are dropped.
 const MAX_CLIENTS: usize = 1024;
-/// Concurrent clients of all sockets, which bounds memory and descriptors. Further ones are dropped.
+/// The maximum number of concurrent clients of all sockets, which bounds memory and descriptors. Further clients are dropped.
 const MAX_TOTAL_CLIENTS: usize = 4096;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The TCP keepalive idle time, which keeps conntrack entries of idle connections alive.
@@ -78,9 +78,8 @@ impl Proxy {
         Ok(Self { runtime, client_permits, original_ports: None, _stop: stop_sender })
     }
 
-    /// Serves a bound UDP socket or a TCP listener. Clients go to the first of `targets` that
-    /// accepts them. `redirected` are the ports whose clients also arrive at this socket; they need
-    /// access to conntrack, which can fail.
+    /// Serves a bound UDP socket or a TCP listener, relaying each client to the first of `targets` that accepts it. `redirected` is a port
+    /// range that nftables redirects to this socket; serving it fails without access to conntrack.
     pub(super) fn serve(
         &mut self,
         protocol: u8,
@@ -177,7 +176,7 @@ async fn relay_udp_clients(
 ) -> io::Result<()> {
     let udp_socket = UdpSocket::from_std(socket.try_clone()?.into())?;
     let bound_address = udp_socket.local_addr()?;
-    let receive = || read(|bytes| datagram::receive(&socket, bytes));
+    let receive = || read_datagram(|bytes| datagram::receive(&socket, bytes));
     let (mut clients, mut tasks) = (HashMap::<_, mpsc::Sender<_>>::new(), JoinSet::new());
     loop {
         tokio::select! {
@@ -222,7 +221,7 @@ async fn relay_udp_client(
             }
             ready = upstream.readable() => {
                 ready?;
-                match read(|bytes| Ok((upstream.try_recv(bytes)?, ()))) {
+                match read_datagram(|bytes| Ok((upstream.try_recv(bytes)?, ()))) {
                     // A reply that finds the socket's buffer full is dropped.
                     Ok((reply, ())) => _ = datagram::send(&socket, &reply, client),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -234,7 +233,9 @@ async fn relay_udp_client(
     }
 }
 
-fn read<T>(receive: impl FnOnce(&mut [u8]) -> io::Result<(usize, T)>) -> io::Result<(Vec<u8>, T)> {
+fn read_datagram<T>(
+    receive: impl FnOnce(&mut [u8]) -> io::Result<(usize, T)>,
+) -> io::Result<(Vec<u8>, T)> {
     let mut bytes = vec![0; usize::from(u16::MAX)];
     let (length, metadata) = receive(&mut bytes)?;
     bytes.truncate(length);
@@ -280,7 +281,7 @@ mod tests {
         client.read_to_end(&mut echoed_bytes).unwrap();
         echo.join().unwrap();
         assert!(echoed_bytes == expected, "{} bytes", echoed_bytes.len());
-        // The backend has stopped listening.
+        // The backend has stopped listening, so the proxy must reset the next client.
         let mut reset_client = net::TcpStream::connect(address).unwrap();
         assert!(reset_client.read(&mut [0]).is_err(), "the client is reset");
         drop(proxy);

@@ -27,7 +27,7 @@ pub(crate) type PublishedPort = (u8, u16);
 /// A published range longer than this gets a socket only at its first port, so that its cost does not grow with its length.
 const MAX_RESERVED_RANGE: usize = 128;
 const BACKLOG: i32 = 1024;
-/// Interval at which the host's sockets are listed while a program has a published port.
+/// How often the host's sockets are listed again while a local program occupies a published port.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The sockets that heddle binds to reserve published ports, and the conflicting sockets of local programs.
@@ -36,14 +36,14 @@ pub(crate) struct PortReservations {
     forwards: Vec<Forward>,
     /// The ports that Docker's swarm also publishes. Another program's socket on one of them is not a conflict.
     pub(crate) shared_with_swarm: BTreeSet<PublishedPort>,
-    held: BTreeMap<Reservation, ReservedSocket>,
+    bound: BTreeMap<Reservation, ReservedSocket>,
     /// The sockets that could not be bound.
-    missing: BTreeMap<Reservation, ProxyConfig>,
+    unbound: BTreeMap<Reservation, ProxyConfig>,
     conflicts: Vec<Conflict>,
     last_scan: Option<Instant>,
     proxy: Option<Proxy>,
     /// Sockets of the old process in a hot restart, for reuse by matching reservations.
-    pub(super) inherited: Vec<(Reservation, OwnedFd)>,
+    pub(super) inherited_sockets: Vec<(Reservation, OwnedFd)>,
     /// Whether sockets were bound at the end of a hot restart. The next call of `retry_binds` reports that as a change.
     has_bound_after_takeover: bool,
 }
@@ -86,8 +86,7 @@ struct ReservedSocket {
 struct Conflict {
     listener: Listener,
     program: String,
-    /// Whether the program has bound only a loopback address, while the port is published more
-    /// widely.
+    /// Whether the program has bound only a loopback address, while the port is also published on other addresses.
     is_loopback_only: bool,
 }
 
@@ -98,22 +97,22 @@ impl PortReservations {
         if forwards == self.forwards {
             return;
         }
-        self.missing = forwards.iter().flat_map(sockets_of).collect();
-        self.held.retain(|reservation, _| self.missing.contains_key(reservation));
-        for (reservation, held) in &mut self.held {
+        self.unbound = forwards.iter().flat_map(sockets_of).collect();
+        self.bound.retain(|reservation, _| self.unbound.contains_key(reservation));
+        for (reservation, held) in &mut self.bound {
             // Keep the socket and its connections, and change only the targets.
             if let Some(config) =
-                self.missing.get(reservation).filter(|new| new.range == held.config.range)
+                self.unbound.get(reservation).filter(|new| new.range == held.config.range)
             {
                 held.proxied_socket.set_targets(ordered_targets(*reservation, config));
                 held.config = config.clone();
             }
         }
-        self.held.retain(|reservation, held| self.missing.get(reservation) == Some(&held.config));
-        self.missing.retain(|reservation, _| !self.held.contains_key(reservation));
+        self.bound.retain(|reservation, held| self.unbound.get(reservation) == Some(&held.config));
+        self.unbound.retain(|reservation, _| !self.bound.contains_key(reservation));
         let old_list = std::mem::replace(&mut self.forwards, forwards);
         self.bind_missing();
-        // The lists are sorted, so the new entries lie between their common prefix and suffix.
+        // Find the added entries cheaply: both lists are sorted, so they differ only between their common prefix and suffix.
         let prefix_len = old_list.iter().zip(&self.forwards).take_while(|(a, b)| a == b).count();
         let (old_list, new_list) = (&old_list[prefix_len..], &self.forwards[prefix_len..]);
         let suffix_len =
@@ -128,7 +127,7 @@ impl PortReservations {
             );
         }
         let has_new_range = publications.iter().any(is_long_range);
-        if has_new_range || !self.missing.is_empty() || !self.conflicts.is_empty() {
+        if has_new_range || !self.unbound.is_empty() || !self.conflicts.is_empty() {
             self.scan_conflicts(&publications);
         }
     }
@@ -136,7 +135,7 @@ impl PortReservations {
     /// Starts accepting clients on the new sockets. Install the DNAT rules first, or the proxy would take their clients and backends would
     /// see the host's address instead of the client's.
     pub(super) fn start_accepting(&mut self) {
-        for held in self.held.values_mut().filter(|held| held.is_filtered) {
+        for held in self.bound.values_mut().filter(|held| held.is_filtered) {
             held.is_filtered = false;
             if let Err(error) = sockopt::hear(&held.socket) {
                 tracing::error!(%error, "the proxy cannot serve a published port");
@@ -144,7 +143,7 @@ impl PortReservations {
         }
     }
 
-    /// Tries the missing sockets again. Returns whether anything has changed.
+    /// Retries binding the ports that were in use, and rechecks the conflicts. Returns whether anything has changed.
     pub(crate) fn retry_binds(&mut self, now: Instant) -> bool {
         let has_bound = self.bind_missing() | std::mem::take(&mut self.has_bound_after_takeover);
         let is_due = self.last_scan.is_none_or(|last_scan| now >= last_scan + SCAN_INTERVAL);
@@ -169,15 +168,15 @@ impl PortReservations {
 
     /// The published ports that heddle has bound on the wildcard address.
     pub(crate) fn wildcard_ports(&self) -> impl Iterator<Item = PublishedPort> {
-        let held = self.held.iter().map(|(reservation, held)| (reservation, &held.config));
+        let held = self.bound.iter().map(|(reservation, held)| (reservation, &held.config));
         held.filter(|(reservation, config)| reservation.is_dual_stack && config.range.is_none())
             .map(|(reservation, _)| (reservation.protocol, reservation.address.port()))
     }
 
     /// The long published port ranges whose clients nftables redirects to the proxy's socket at the first port.
-    pub(crate) fn redirected(&self) -> Vec<Publication> {
+    pub(crate) fn redirected_ranges(&self) -> Vec<Publication> {
         let is_bound = |publication: &&Publication| {
-            self.held.contains_key(&Reservation::of(publication, *publication.ports.start()))
+            self.bound.contains_key(&Reservation::of(publication, *publication.ports.start()))
         };
         let long_ranges = self.publications().filter(|publication| is_long_range(publication));
         long_ranges.filter(is_bound).cloned().collect()
@@ -186,12 +185,12 @@ impl PortReservations {
     pub(super) fn duplicate_sockets(
         &self,
     ) -> impl Iterator<Item = io::Result<(Reservation, OwnedFd)>> {
-        self.held.iter().map(|(reservation, held)| Ok((*reservation, held.socket.try_clone()?)))
+        self.bound.iter().map(|(reservation, held)| Ok((*reservation, held.socket.try_clone()?)))
     }
 
     /// Closes the inherited sockets that were not reused, and binds the ports that they blocked.
     pub(super) fn finish_takeover(&mut self) {
-        self.inherited.clear();
+        self.inherited_sockets.clear();
         self.has_bound_after_takeover = self.bind_missing();
     }
 
@@ -201,23 +200,23 @@ impl PortReservations {
 
     /// Tries to bind the sockets that are still missing. Returns whether any was bound.
     fn bind_missing(&mut self) -> bool {
-        let missing_count = self.missing.len();
-        for (reservation, config) in std::mem::take(&mut self.missing) {
+        let missing_count = self.unbound.len();
+        for (reservation, config) in std::mem::take(&mut self.unbound) {
             match self.reserve(reservation, &config) {
-                Ok(held) => _ = self.held.insert(reservation, held),
-                Err(_) => _ = self.missing.insert(reservation, config),
+                Ok(held) => _ = self.bound.insert(reservation, held),
+                Err(_) => _ = self.unbound.insert(reservation, config),
             }
         }
-        self.missing.len() < missing_count
+        self.unbound.len() < missing_count
     }
 
-    /// Finds local programs at the `new` ports, and drops known conflicts that have ended. A
-    /// program that binds later does not get a published port. Returns whether the conflicts have
-    /// changed.
+    /// Records the local programs that listen on the `new` published ports, and forgets conflicts that have ended. A program that binds a
+    /// port after it was published is not exempted from DNAT. Returns whether the conflicts have changed.
     fn scan_conflicts(&mut self, new: &[Publication]) -> bool {
         self.last_scan = Some(Instant::now());
-        let own_sockets = self.held.values().map(|held| &*held.socket);
-        let own_sockets = own_sockets.chain(self.inherited.iter().map(|(_, socket)| socket));
+        let own_sockets = self.bound.values().map(|held| &*held.socket);
+        let own_sockets =
+            own_sockets.chain(self.inherited_sockets.iter().map(|(_, socket)| socket));
         let own_sockets: BTreeSet<_> =
             own_sockets.filter_map(|socket| Some(rustix::fs::fstat(socket).ok()?.st_ino)).collect();
         let to_conflict = |listener: Listener| {
@@ -251,8 +250,8 @@ impl PortReservations {
         reservation: Reservation,
         config: &ProxyConfig,
     ) -> io::Result<ReservedSocket> {
-        let index = self.inherited.iter().position(|(other, _)| *other == reservation);
-        let old_socket = index.map(|index| self.inherited.swap_remove(index).1);
+        let index = self.inherited_sockets.iter().position(|(other, _)| *other == reservation);
+        let old_socket = index.map(|index| self.inherited_sockets.swap_remove(index).1);
         let is_filtered = old_socket.is_none();
         let socket = Arc::new(old_socket.map_or_else(|| reservation.bind(), Ok)?);
         let (protocol, targets) = (reservation.protocol, ordered_targets(reservation, config));
@@ -278,7 +277,7 @@ impl Reservation {
             if self.address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let socket =
             match socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None) {
-                // The kernel has no IPv6.
+                // The kernel has no IPv6, so fall back from the dual-stack wildcard address to the IPv4 one.
                 Err(Errno::AFNOSUPPORT) if self.is_dual_stack && self.address.is_ipv6() => {
                     let address = (Ipv4Addr::UNSPECIFIED, self.address.port()).into();
                     return Self { address, ..self }.bind();
@@ -291,7 +290,7 @@ impl Reservation {
         // Use `IP_FREEBIND`, because the address may be assigned to the host only later.
         set_ip_freebind(&socket, true)?;
         sockopt::deafen(&socket)?;
-        // Connections in TIME-WAIT must not keep the port.
+        // Set `SO_REUSEADDR` for TCP, so that old connections in TIME-WAIT do not make the bind fail.
         set_socket_reuseaddr(&socket, is_tcp)?;
         bind(&socket, &self.address)?;
         if is_tcp {
@@ -339,12 +338,12 @@ mod tests {
     use super::*;
 
     const PUBLISHED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 67));
-    const TARGET: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    const BACKEND_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-    /// Reservations for TCP and UDP.
+    /// Reserves `ports` at `address` for both TCP and UDP.
     fn reserve(ports: RangeInclusive<u16>, address: Option<IpAddr>) -> PortReservations {
         let forward = |protocol| {
-            let (ports, targets) = (ports.clone(), vec![TARGET]);
+            let (ports, targets) = (ports.clone(), vec![BACKEND_IP]);
             Forward::to_placeholders(Publication { protocol, ports, address, targets })
         };
         let mut reservations = PortReservations::default();
@@ -377,9 +376,9 @@ mod tests {
     }
 
     #[test]
-    fn reserved_socket_accepts_clients_only_after_open() {
+    fn reserved_socket_drops_clients_until_it_starts_accepting() {
         // Without a backend, the proxy could reset the client before `connect` returns.
-        let backend = TcpListener::bind((TARGET, 0)).unwrap();
+        let backend = TcpListener::bind((BACKEND_IP, 0)).unwrap();
         let socket = SocketAddr::new(PUBLISHED_ADDRESS, backend.local_addr().unwrap().port());
         let mut reservations = reserve(socket.port()..=socket.port(), Some(PUBLISHED_ADDRESS));
         let error = TcpStream::connect_timeout(&socket, Duration::from_millis(100)).unwrap_err();
@@ -397,7 +396,7 @@ mod tests {
         assert!(is_exempt(&reservations, socket));
         assert_eq!(reservations.owning_program((protocol::TCP, socket.port())), None);
         // A program that binds later is not exempt, although heddle could not bind the port.
-        let late_listener = TcpListener::bind((TARGET, socket.port())).unwrap();
+        let late_listener = TcpListener::bind((BACKEND_IP, socket.port())).unwrap();
         reservations.retry_binds(Instant::now() + SCAN_INTERVAL);
         assert!(!is_exempt(&reservations, late_listener.local_addr().unwrap()));
     }
@@ -408,7 +407,7 @@ mod tests {
         let socket = foreign_socket.local_addr().unwrap();
         let reservations = reserve(1024..=u16::MAX, Some(PUBLISHED_ADDRESS));
         assert_eq!(reservations.duplicate_sockets().count(), 2);
-        assert!(reservations.redirected().iter().eq(reservations.publications()));
+        assert!(reservations.redirected_ranges().iter().eq(reservations.publications()));
         assert!(is_exempt(&reservations, socket));
     }
 }

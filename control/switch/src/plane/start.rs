@@ -21,7 +21,7 @@ use super::virtual_ports::VirtualPorts;
 use super::workers::{Workers, connect_rings};
 use super::{Plane, PlaneError, PlaneHandoff, PortResources, monotonic};
 
-/// The MAC table gets the memory budget divided by this: at 512 MiB, room for 400,000 addresses.
+/// The MAC table gets 1/`FDB_DIVISOR` of the memory budget: with 512 MiB, that is room for 400,000 addresses.
 const FDB_DIVISOR: usize = 32;
 
 /// The resources and options of the data plane.
@@ -66,7 +66,9 @@ impl Plane {
         let pool_count = u16::try_from(worker_count + 1).unwrap_or(u16::MAX);
         let mut fdb = mac_table::allocate(settings.memory / FDB_DIVISOR, seed)?;
         let geometry = geometry(settings.memory, pool_count);
-        let memory = handoff.as_mut().and_then(|(handoff, files)| handoff.packets(files, geometry));
+        let memory = handoff
+            .as_mut()
+            .and_then(|(handoff, files)| handoff.take_packet_memory(files, geometry));
         let PacketMemory { mut pools, ledger, umem } =
             memory.map_or_else(|| PacketMemory::create(geometry), Ok)?;
         let netns = settings.netns.clone();
@@ -91,7 +93,7 @@ impl Plane {
         }
         let started_at = Instant::now();
         let origin = started_at
-            .checked_sub(monotonic().saturating_sub(conntrack.origin))
+            .checked_sub(monotonic().saturating_sub(conntrack.time_origin))
             .unwrap_or(started_at);
         let tables = Publication::new(Arc::new(tables), worker_count);
         let mut workers = Workers::new(origin);
@@ -106,7 +108,7 @@ impl Plane {
             Host::start(wiring, host_pool, from_host, first_waker, Some(dns_channel), origin);
         let plane = Self {
             workers,
-            host: host_stack.map_err(PlaneError::Host)?,
+            host_stack: host_stack.map_err(PlaneError::Host)?,
             dns,
             gateways: VirtualPorts::default(),
             tunnels: VirtualPorts::default(),

@@ -18,8 +18,8 @@ use pipelines::tables::fdb;
 use protocols::host_stack::Host;
 
 use super::conntrack_tables::ConntrackTables;
-use super::device::{DeviceError, connect};
-use super::handoff::{NOT_RECEIVED, PlaneHandoff, PortHandoff, Queue};
+use super::device::{DeviceError, open_netlink};
+use super::handoff::{MISSING_FD_ERROR, PlaneHandoff, PortHandoff, Queue};
 use super::io_backend::{self, IoBackendError};
 use super::port::{Device, PortQueues};
 use super::port_error::PortError;
@@ -48,8 +48,8 @@ pub(super) struct InheritedPort {
 }
 
 impl InheritedPort {
-    /// Why the old process did not use a faster XDP mode on the port's device number `device`.
-    pub(super) fn refusal(&self, device: usize) -> String {
+    /// Why the old process did not use a faster XDP mode on the port's lower device with index `device`.
+    pub(super) fn fallback_reason(&self, device: usize) -> String {
         const UNKNOWN_REASON: &str = "kept from before the upgrade; a restart chooses again";
         let reason = self.handoff.refusals.get(device).cloned().flatten();
         reason.unwrap_or_else(|| UNKNOWN_REASON.to_owned())
@@ -75,7 +75,7 @@ impl InheritedPort {
         };
         let frame_match = spec.frame_match().ok_or(PortError::Held)?;
         let socket_netns = spec.socket_netns(queues.resources()).map_err(IoBackendError::from)?;
-        let link = connect(&socket_netns)?.link_at(index).map_err(DeviceError::from)?;
+        let link = open_netlink(&socket_netns)?.link_at(index).map_err(DeviceError::from)?;
         let link = link.ok_or(PortError::Held)?;
         let request = queues.open_request(&socket_netns, &link, frame_match);
         let opened = io_backend::take_over(&request, self)?.ok_or(PortError::Held)?;
@@ -182,7 +182,7 @@ impl InheritedState {
 
 /// Maps the MAC table of the old process.
 fn take_fdb(indices: [FdIndex; 2], files: &mut FdList) -> Result<fdb::Table, Box<dyn Error>> {
-    let [addresses, counts] = indices.map(|index| files.take(index).ok_or(NOT_RECEIVED));
+    let [addresses, counts] = indices.map(|index| files.take(index).ok_or(MISSING_FD_ERROR));
     let addresses = SharedLines::map(addresses?, fdb::LAYOUT)?;
     Ok(fdb::Table::taken_over(addresses, SharedLines::map(counts?, fdb::COUNTS)?)?)
 }

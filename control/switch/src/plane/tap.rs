@@ -95,8 +95,8 @@ fn open(netns: &Netns, config: &DeviceConfig, queues: usize) -> Result<Opened, D
     })
 }
 
-/// Deletes TAPs with a temporary name and an alias that starts with `prefix` from the current
-/// namespace. A previous process died before it could move them into a container.
+/// Deletes the TAPs in the current namespace that have a temporary name and an alias starting with `prefix`. They are left over from a
+/// process that died before moving them into a container.
 pub fn remove_strays(prefix: &str) -> Result<(), DeviceError> {
     Ok(delete_links(&mut Netlink::open()?, |link| {
         let has_prefix = link.alias.as_deref().is_some_and(|alias| alias.starts_with(prefix));

@@ -18,7 +18,7 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{
-    self, DeviceConfig, DeviceError, configure_link, connect, find_link, find_previous,
+    self, DeviceConfig, DeviceError, configure_link, find_link, find_previous, open_netlink,
 };
 use super::frame_match::FrameMatch;
 use super::io_backend::{IoBackend, IoBackendError};
@@ -41,7 +41,7 @@ impl DeviceKind for VethDevice {
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
         let netns = Netns::open(&self.netns)?;
         let (identity, private) = (netns.identity()?, queues.private_netns()?);
-        let mut netlink = connect(&netns)?;
+        let mut netlink = open_netlink(&netns)?;
         let Opened { near, is_adopted } = open_pair(queues, &netns, &mut netlink, &self.config)?;
         if self.io == Io::AfXdp {
             disable_vlan_insertion(&netns, &self.config)?;
@@ -131,14 +131,16 @@ fn open(
     if let Some(unfinished) = private.link(&name)?.filter(|near| near.alias.is_none()) {
         private.delete(unfinished.index)?;
     }
-    let has_far = find_previous(container, netns, config, LINK_KIND)?.is_some();
-    let mut old_near =
+    let has_container_end = find_previous(container, netns, config, LINK_KIND)?.is_some();
+    let mut old_heddle_end =
         private.link(&name)?.filter(|near| near.alias.as_ref() == Some(&config.alias));
-    if let Some(stale) = old_near.take_if(|near| !has_far || near.rx_queues != queues) {
-        // Deleting one end deletes both.
+    if let Some(stale) =
+        old_heddle_end.take_if(|near| !has_container_end || near.rx_queues != queues)
+    {
+        // Deleting heddle's end of the stale veth also deletes the container's end.
         private.delete(stale.index)?;
     }
-    let is_adopted = old_near.is_some();
+    let is_adopted = old_heddle_end.is_some();
     if !is_adopted {
         private.add_veth(&name, &config.name, queues, Some(netns))?;
     }
@@ -198,9 +200,9 @@ fn private_netlink(resources: &PortResources) -> Result<RefMut<'_, Netlink>, Dev
     Ok(resources.netlink().map_err(IoBackendError::from)?)
 }
 
-/// Brings up the container's end of the veth and adds its routes. For a new pair, heddle's end is set down first and raised later, because
-/// only the end that comes up last passes packets at once; the other waits for the kernel's linkwatch. The container can wait for its own
-/// end, but cannot see the state of heddle's.
+/// Brings up the container's end of the veth and adds its routes. For a new pair, heddle's end is set down here and raised later. The end
+/// that comes up last can transmit at once, while the other must wait for the kernel's linkwatch. That other end should be the container's,
+/// because a container can observe only its own end.
 fn set_up(
     container: &mut Netlink,
     private: &mut Netlink,
@@ -234,8 +236,8 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
     let restrict = || {
         let features = ethtool::features(name)?;
         let enabled = features.iter().filter(|feature| feature.active && feature.changeable);
-        let extra = enabled.map(|feature| &*feature.name).filter(|name| !is_allowed(name));
-        ethtool::set_features(name, &Vec::from_iter(extra.map(|name| (name, false))))
+        let unsupported = enabled.map(|feature| &*feature.name).filter(|name| !is_allowed(name));
+        ethtool::set_features(name, &Vec::from_iter(unsupported.map(|name| (name, false))))
     };
     Ok(netns.within(restrict)??)
 }
@@ -296,23 +298,23 @@ mod tests {
     }
 
     #[test]
-    fn new_veth_has_no_carrier_until_raised_and_is_adopted_without_a_flap() {
+    fn veth_has_no_carrier_until_raised_and_keeps_it_when_reopened() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let [inside, private] = ["inside", "own"].map(|name| lab.container(name).unwrap());
         let (netns, config) = (inside.netns(), config(&lab));
-        let netlink = |container: &Container| connect(container.netns()).unwrap();
+        let netlink = |container: &Container| open_netlink(container.netns()).unwrap();
         let open =
             || open(netns, &mut netlink(&inside), &mut netlink(&private), &config, 3).unwrap();
         let Opened { near, is_adopted } = open();
-        let ends = || (link_in(&private, &near.name), link_in(&inside, "eth0"));
-        let (current_near, far) = ends();
+        let both_ends = || (link_in(&private, &near.name), link_in(&inside, "eth0"));
+        let (current_near, far) = both_ends();
         assert!(!is_adopted && current_near.up && !current_near.carrier && !far.up);
         assert_eq!((current_near.mtu, far.mtu, far.mac), (1504, 1500, config.mac));
 
         let set_up =
             || set_up(&mut netlink(&inside), &mut netlink(&private), &config, &near).unwrap();
         set_up();
-        let (current_near, far) = ends();
+        let (current_near, far) = both_ends();
         assert!(!current_near.up && far.up && !far.carrier);
         private.netlink(|netlink| netlink.set_up(near.index)).unwrap();
         assert!(link_in(&inside, "eth0").carrier);

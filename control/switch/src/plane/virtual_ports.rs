@@ -39,55 +39,55 @@ impl Plane {
             worker.attach(network.host, Placement::Host, Arc::clone(counters))?;
         }
         self.gateways.insert(network.host, port_counters);
-        self.host.join(network.host, GatewayConfig::of(network));
+        self.host_stack.join(network.host, GatewayConfig::of(network));
         Ok(())
     }
 
     /// Updates the host stack's configuration for a network.
     pub fn rejoin(&mut self, network: &Network) {
-        self.host.join(network.host, GatewayConfig::of(network));
+        self.host_stack.join(network.host, GatewayConfig::of(network));
     }
 
     /// Detaches the host stack from a network. The tables must no longer refer to its port.
     pub fn leave(&mut self, network: &Network) -> Result<(), WorkerError> {
-        self.host.leave(network.host);
+        self.host_stack.leave(network.host);
         self.gateways.remove(&network.host);
         self.workers.detach(network.host)
     }
 
     /// The next IGMP or MLD message that the host stack has received.
     pub fn hear(&mut self) -> Option<MembershipEvent> {
-        self.host.hear()
+        self.host_stack.hear()
     }
 
-    /// Notified when [`Plane::hear`] has a message.
+    /// A signal that is notified when an IGMP or MLD message is waiting for [`Plane::hear`].
     pub fn news(&self) -> Arc<Notify> {
-        self.host.news()
+        self.host_stack.news()
     }
 
     /// The reachability probes and replies received from other hosts since the last call.
     pub fn greeted(&mut self) -> Vec<ProbeEvent> {
-        self.host.greeted()
+        self.host_stack.greeted()
     }
 
     /// Notified when reachability probes from other hosts are waiting in [`Plane::greeted`].
     pub fn greetings(&self) -> Arc<Notify> {
-        self.host.greetings()
+        self.host_stack.greetings()
     }
 
     /// Sends frames from the host stack's ports.
     pub fn say(&self, frames: Vec<Outgoing>) {
-        self.host.send(frames);
+        self.host_stack.send(frames);
     }
 
     /// Sets a service's health checks in the network whose host stack port is `host`.
     pub fn watch(&self, host: PortId, watch: HealthWatch) {
-        self.host.watch(host, watch);
+        self.host_stack.watch(host, watch);
     }
 
     /// The host stack's counters for a network.
     pub fn host_counters(&self, network: &Network) -> Option<&Arc<Counters>> {
-        self.host.counters(network.host)
+        self.host_stack.counters(network.host)
     }
 
     /// The drops at a network's gateway: by the host stack on receive, and by workers on transmit.

@@ -76,7 +76,7 @@ impl Workers {
     }
 
     /// Duplicates the descriptors of a port's queues, skipping those that cannot be duplicated.
-    pub(super) fn sockets(&self, port: PortId) -> Vec<OwnedFd> {
+    pub(super) fn duplicate_fds(&self, port: PortId) -> Vec<OwnedFd> {
         let duplicate =
             |worker: &Handle<Switch>| worker.ask(move |worker| worker.engine().descriptors(port));
         self.handles.iter().filter_map(|worker| duplicate(worker).ok()?.ok()).flatten().collect()
@@ -96,14 +96,14 @@ impl Workers {
         Ok(())
     }
 
-    /// Stops all workers between two batches, runs `copy`, and continues them with other conntrack tables. Packets wait in their queues meanwhile.
+    /// Pauses all workers between two batches, runs `copy`, and resumes them with the new conntrack tables. Packets queue up meanwhile.
     pub(super) fn replace_conntrack(
         &self,
         tables: &[Arc<conntrack::Table>; 2],
         copy: impl FnOnce(),
     ) -> Result<(), WorkerError> {
         std::thread::scope(|scope| {
-            // Nothing is sent on these channels: `recv` returns when all senders are dropped.
+            // These channels act as barriers. Nothing is sent on them: `recv` returns once all senders are dropped.
             let (running, all_stopped) = channel::<()>();
             let stop = |worker| {
                 let ((resume, resumed), running, tables) =

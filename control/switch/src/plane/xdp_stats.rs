@@ -18,7 +18,7 @@ pub struct XskStats {
 }
 
 impl XskStats {
-    pub(super) fn with<'m>(self, meters: impl Iterator<Item = &'m Arc<Meter>>) -> Self {
+    pub(super) fn plus_sockets<'m>(self, meters: impl Iterator<Item = &'m Arc<Meter>>) -> Self {
         meters.map(|meter| meter.read()).fold(self, |sum, stats| Self {
             fill_ring_empty: sum.fill_ring_empty + stats.fill_ring_empty,
             tx_invalid: sum.tx_invalid + stats.tx_invalid,

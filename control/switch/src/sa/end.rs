@@ -48,7 +48,7 @@ impl SaEnd {
         match (self, progress) {
             (Self::Inbound(end), progress) => end.take_over(progress),
             (Self::Outbound(end), &[packets, bytes]) => end.take_over([packets, bytes]),
-            // Without a sequence number, the SA stays disabled.
+            // The old process sent no sequence number, so the outbound SA stays disabled rather than risk repeating one.
             (Self::Outbound(_), _) => {}
         }
     }

@@ -69,12 +69,12 @@ impl StaticSas {
 
     /// The keys of all SAs.
     pub fn secrets(&self) -> impl Iterator<Item = Secret<'_>> {
-        let inbound = self.inbound.iter().map(|(sa, end)| secret(sa, end.top()));
-        inbound.chain(self.outbound.iter().map(|(sa, end)| secret(sa, end.packets())))
+        let inbound = self.inbound.iter().map(|(sa, end)| to_secret(sa, end.top()));
+        inbound.chain(self.outbound.iter().map(|(sa, end)| to_secret(sa, end.packets())))
     }
 
     /// Each SA with its parameters, for a hot restart.
-    pub(crate) fn ends(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
+    pub(crate) fn installed_sas(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
         let sa = |worker: usize, sa: &StaticSa| {
             let (spi, cipher, in_udp) = (sa.spec.spi, sa.spec.cipher, sa.in_udp);
             let worker = WorkerId(u8::try_from(worker).ok()?);
@@ -96,7 +96,7 @@ impl StaticSas {
     }
 }
 
-fn secret(sa: &StaticSa, last: u64) -> Secret<'_> {
+fn to_secret(sa: &StaticSa, last: u64) -> Secret<'_> {
     let config::Sa { spi, cipher, esn: extended, .. } = sa.spec;
     Secret { spi, cipher, bytes: sa.secret(), extended, last }
 }
@@ -116,9 +116,8 @@ fn inbound_sa(sa: &StaticSa, peer: PortId) -> Option<Inbound> {
     Some(if sa.spec.esn { inbound } else { inbound.short() })
 }
 
-/// The first IV of a key installed at `now`, the time since the epoch, in nanoseconds. No worker
-/// encrypts a packet per nanosecond, so a key reused after a restart never repeats an IV, unless
-/// the clock was set back.
+/// The first IV for a key installed at `now` (time since the epoch): that time in nanoseconds. Workers encrypt less than one packet per
+/// nanosecond, so a key reused after a restart never repeats an IV, unless the clock was set back.
 pub fn vector_at(now: Duration) -> u64 {
     #[expect(clippy::cast_possible_truncation, reason = "enough until the year 2554")]
     let iv = now.as_nanos() as u64;
@@ -150,7 +149,7 @@ pub fn wrap(state: Outbound, in_udp: bool) -> Outbound {
 mod tests {
     use super::*;
 
-    /// Workers with old and new tables must never share an outbound SA.
+    /// During a reload, workers use old and new tables at once. If an SA moved to another worker, two workers would share it.
     #[test]
     fn unchanged_outbound_sas_keep_their_worker() {
         let [a, b, c] = [257, 258, 259].map(|spi| StaticSa::for_test(Direction::Out, spi));

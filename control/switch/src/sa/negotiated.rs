@@ -45,14 +45,15 @@ impl NegotiatedSas {
         for command in commands {
             match command {
                 Command::InstallInbound(sa) => {
-                    let end = key(sa).map(|key| Inbound::new(sa.spi, key, self.peer.port));
-                    self.inbound.extend(end.map(|end| (sa.clone(), Arc::new(end))));
+                    let inbound = aead_key(sa).map(|key| Inbound::new(sa.spi, key, self.peer.port));
+                    self.inbound.extend(inbound.map(|end| (sa.clone(), Arc::new(end))));
                 }
                 Command::InstallOutbound(sa) => {
                     // Each rekeying produces a fresh key, so the IV can start at zero.
-                    let end = key(sa).map(|key| wrap(Outbound::new(sa.spi, key, 0), sa.in_udp));
-                    let end = end.map(|end| (sa.worker, (sa.clone(), Arc::new(end))));
-                    self.outbound.extend(end);
+                    let end =
+                        aead_key(sa).map(|key| wrap(Outbound::new(sa.spi, key, 0), sa.in_udp));
+                    let entry = end.map(|end| (sa.worker, (sa.clone(), Arc::new(end))));
+                    self.outbound.extend(entry);
                 }
                 Command::Remove { direction: Direction::Inbound, spi, .. } => {
                     self.inbound.retain(|(sa, _)| sa.spi != *spi);
@@ -82,7 +83,7 @@ impl NegotiatedSas {
     }
 
     /// Each SA with its parameters, for a hot restart.
-    pub(crate) fn ends(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
+    pub(crate) fn installed_sas(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
         let inbound = self.inbound.iter();
         let inbound = inbound.map(|(sa, end)| (sa.clone(), SaEnd::Inbound(Arc::clone(end))));
         let outbound = self.outbound.values();
@@ -91,17 +92,17 @@ impl NegotiatedSas {
 
     /// The keys of all SAs.
     pub fn secrets(&self) -> impl Iterator<Item = Secret<'_>> {
-        let inbound = self.inbound.iter().map(|(sa, end)| secret(sa, end.top()));
-        inbound.chain(self.outbound.values().map(|(sa, end)| secret(sa, end.packets())))
+        let inbound = self.inbound.iter().map(|(sa, end)| to_secret(sa, end.top()));
+        inbound.chain(self.outbound.values().map(|(sa, end)| to_secret(sa, end.packets())))
     }
 }
 
-fn secret(sa: &Sa, last: u64) -> Secret<'_> {
+fn to_secret(sa: &Sa, last: u64) -> Secret<'_> {
     let Sa { spi, cipher, material, .. } = sa;
     Secret { spi: *spi, cipher: *cipher, bytes: material.bytes(), extended: true, last }
 }
 
 /// Expands an SA's key material into an AEAD key. Never `None` in practice: the material has the length that its cipher needs.
-fn key(sa: &Sa) -> Option<Key> {
+fn aead_key(sa: &Sa) -> Option<Key> {
     Key::new(sa.cipher, sa.material.key(), sa.material.salt()).ok()
 }

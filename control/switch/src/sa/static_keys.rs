@@ -22,7 +22,7 @@ pub struct StaticSa {
     pub spec: Sa,
     /// Whether ESP is encapsulated in UDP.
     pub in_udp: bool,
-    /// The key, then the salt.
+    /// The AEAD key followed by the salt.
     secret: Zeroizing<Vec<u8>>,
 }
 
@@ -79,7 +79,7 @@ impl StaticSa {
         Ok(sas)
     }
 
-    /// The key, then the salt.
+    /// The secret bytes: the AEAD key followed by the salt.
     pub fn secret(&self) -> &[u8] {
         &self.secret
     }
@@ -150,7 +150,7 @@ mod tests {
     const UNDERLAY: &str = "[underlay]\ndevice = \"eth0\"\n\
                             [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n";
 
-    fn sa(direction: &str, spi: u32, file: &Path) -> String {
+    fn sa_toml(direction: &str, spi: u32, file: &Path) -> String {
         format!(
             "[[sa]]\npeer = \"b\"\ndirection = \"{direction}\"\nspi = {spi}\nkey_file = \"{}\"\n",
             file.display()
@@ -166,7 +166,8 @@ mod tests {
     fn key_files_are_checked_for_mode_format_uniqueness_and_count() {
         let directory = tempfile::tempdir().unwrap();
         let [first, second] = ["first", "second"].map(|name| directory.path().join(name));
-        let text = format!("{UNDERLAY}{}{}", sa("out", 257, &first), sa("in", 258, &second));
+        let text =
+            format!("{UNDERLAY}{}{}", sa_toml("out", 257, &first), sa_toml("in", 258, &second));
         let config = Config::parse(&text, "test").unwrap();
         let load = |workers| StaticSa::load(&config, workers);
 

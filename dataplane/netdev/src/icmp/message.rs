@@ -33,7 +33,7 @@ pub enum Message {
     Reply {
         /// The replying host.
         from: IpAddr,
-        /// Bytes of the packet, its IP header included. Fragments count together.
+        /// The packet's length in bytes, including its IP header, after reassembly of any fragments.
         size: usize,
         /// See [`Probe::identifier`](super::Probe::identifier).
         identifier: u16,
@@ -95,11 +95,11 @@ pub enum Quoted {
 /// Why a received packet was ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ignored {
-    /// It is truncated.
+    /// The packet is truncated.
     Short,
-    /// Its checksum is wrong.
+    /// The ICMP checksum is wrong.
     Checksum,
-    /// Its ICMP type is not handled.
+    /// The ICMP type is not one that the parser handles.
     Kind,
     /// The quoted packet is neither UDP nor an echo request.
     Quote,
@@ -154,7 +154,7 @@ fn error_message(too_big: bool, code: u8, mtu: u32, quote: Quote) -> Message {
     if too_big { Message::TooBig { mtu, quote } } else { Message::Unreachable { code, quote } }
 }
 
-/// A quoted IPv4 packet: its header, and at least 8 bytes more (RFC 792).
+/// Parses the IPv4 packet that an ICMP error quotes: its header and at least 8 more bytes (RFC 792).
 fn parse_quote_v4(bytes: &[u8]) -> Option<Quote> {
     let (ip, _) = ipv4::Header::ref_from_prefix(bytes).ok()?;
     let body = bytes.get(ip.length()?..)?;

@@ -44,10 +44,10 @@ pub struct OpenError {
 /// Why an echo request was not sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum SendError {
-    /// It exceeds the egress device's MTU.
+    /// The request exceeds the egress device's MTU.
     #[error("a packet of {0} bytes exceeds the device's MTU")]
     TooLong(u16),
-    /// It is too short for the header and the token.
+    /// The requested size is too small for the headers and the token.
     #[error("{0} bytes are too few for an echo request")]
     TooShort(u16),
     /// The socket's send buffer is full.
@@ -61,7 +61,7 @@ pub enum SendError {
 /// An echo request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Probe {
-    /// Bytes of the packet, its IP header included.
+    /// The packet's length in bytes, including its IP header.
     pub size: u16,
     /// The echo identifier, which identifies the prober.
     pub identifier: u16,

@@ -32,7 +32,7 @@ fn loopback_sockets(namespace: &TempNetns) -> [Socket; 2] {
 }
 
 #[test]
-fn probes_up_to_the_mtu_get_replies() {
+fn echo_requests_up_to_the_mtu_get_replies() {
     let namespace = TempNetns::new();
     for socket in loopback_sockets(&namespace) {
         let to = socket.address();
@@ -67,16 +67,16 @@ fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
 }
 
 #[test]
-fn port_unreachable_quotes_the_datagram() {
+fn port_unreachable_error_identifies_the_original_datagram() {
     let namespace = TempNetns::new();
     for socket in loopback_sockets(&namespace) {
         let local = socket.address();
-        let send = || {
+        let send_datagram = || {
             let sender = std::net::UdpSocket::bind((local, 0)).unwrap();
             sender.send_to(&[0; 67], (local, 4789)).unwrap();
             sender.local_addr().unwrap().port()
         };
-        let source_port = namespace.netns.run(send).unwrap();
+        let source_port = namespace.netns.run(send_datagram).unwrap();
         let quoted = Quoted::Datagram { source_port, destination_port: 4789 };
         let (code, ip) = if local.is_ipv4() { (icmp::PORT_UNREACHABLE, 20) } else { (4, 40) };
         let quote = Quote { source: local, destination: local, length: ip + 8 + 67, quoted };
@@ -130,9 +130,9 @@ fn truncated_corrupt_and_unrelated_errors_are_ignored() {
         let parsed = Message::of_v6([0xfc; 16].into(), &packet[..length]);
         assert!(matches!(parsed, Err(Ignored::Short | Ignored::Quote)), "{length} bytes");
     }
-    let mut corrupt = too_big_v4(1400);
-    corrupt[27] ^= 1;
-    assert_eq!(Message::of_v4(&corrupt), Err(Ignored::Checksum));
+    let mut corrupt_packet = too_big_v4(1400);
+    corrupt_packet[27] ^= 1;
+    assert_eq!(Message::of_v4(&corrupt_packet), Err(Ignored::Checksum));
     // Errors that quote a fragment or a TCP segment are ignored.
     for (offset, value) in [(28 + 6, 0x20), (28 + 9, 6)] {
         let mut message = too_big_v4(1400);
@@ -149,7 +149,7 @@ proptest! {
     fn arbitrary_bytes_never_panic_the_parser(bytes in prop::collection::vec(any::<u8>(), 0..257), offset in 0..64usize) {
         let _ = Message::of_v4(&bytes);
         let _ = Message::of_v6([0xfc; 16].into(), &bytes);
-        // Mutations of valid packets reach deeper into the parser.
+        // Also mutate valid packets, which exercises more of the parser than random bytes do.
         for mut packet in [too_big_v4(1400), too_big_v6(1400)] {
             for (target, byte) in packet[offset % 48..].iter_mut().zip(&bytes) {
                 *target ^= byte;

@@ -31,8 +31,8 @@ impl Netlink {
         Ok(self.dump(context, &request)?.into_iter().filter_map(parse_address).collect())
     }
 
-    /// Adds an address to a device, unless it has it. An IPv6 address is usable at once: duplicate
-    /// address detection (RFC 4862, 5.4) is off, since heddle allocates the addresses.
+    /// Adds an address to a device, unless it is already there. An IPv6 address is usable at once: duplicate address detection (RFC 4862,
+    /// 5.4) is off, since heddle allocates the addresses.
     pub fn add_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let request = RouteNetlinkMessage::NewAddress(address_message(index, address));
         self.add_if_missing("add an address to", index, request)
@@ -46,7 +46,7 @@ impl Netlink {
         self.add_if_missing("add an address to", index, RouteNetlinkMessage::NewAddress(message))
     }
 
-    /// Removes an address from a device, if it has it.
+    /// Removes an address from a device. A missing address is not an error.
     pub fn remove_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let request = RouteNetlinkMessage::DelAddress(address_message(index, address));
         self.remove_if_present("remove an address from", index, request, &[Errno::ADDRNOTAVAIL])
@@ -64,14 +64,14 @@ impl Netlink {
         // IPv6 routes without a metric get 1,024 (`IP6_RT_PRIO_USER`, `include/net/ip6_fib.h`).
         route.attributes.push(RouteAttribute::Priority(BASE_METRIC.saturating_add(index)));
         let request = RouteNetlinkMessage::NewRoute(route);
-        self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+        self.modify_device("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Removes the device's default route that [`Netlink::add_default_route`] or
     /// [`Netlink::offer_default_route`] added, if it exists.
     pub fn remove_default_route(&mut self, v6: bool, index: u32) -> Result<(), Error> {
         let mut route = route_message(default_prefix(v6), None, index);
-        // `NoWhere` matches any scope.
+        // In a delete request, the scope `NoWhere` matches a route of any scope.
         (route.header.scope, route.header.kind) = (RouteScope::NoWhere, RouteType::Unspec);
         let request = RouteNetlinkMessage::DelRoute(route);
         // These errors mean that the route does not exist, for example because IPv6 is disabled.
@@ -92,7 +92,7 @@ impl Netlink {
         index: u32,
     ) -> Result<(), Error> {
         let request = RouteNetlinkMessage::NewRoute(route_message(destination, via, index));
-        self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+        self.modify_device("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 }
 
@@ -107,7 +107,7 @@ pub(super) fn default_prefix(v6: bool) -> Prefix {
 pub(super) fn route_message(destination: Prefix, via: Option<IpAddr>, index: u32) -> RouteMessage {
     let mut route = RouteMessage::default();
     route.header = RouteHeader {
-        address_family: family(destination.0),
+        address_family: address_family(destination.0),
         destination_prefix_length: destination.1,
         table: RouteHeader::RT_TABLE_MAIN,
         protocol: RouteProtocol::Static,
@@ -121,14 +121,14 @@ pub(super) fn route_message(destination: Prefix, via: Option<IpAddr>, index: u32
     route
 }
 
-pub(super) fn family(address: IpAddr) -> AddressFamily {
+pub(super) fn address_family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
 fn address_message(index: u32, (address, prefix_len): Prefix) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.index = index;
-    message.header.family = family(address);
+    message.header.family = address_family(address);
     message.header.prefix_len = prefix_len;
     message.header.flags = AddressHeaderFlags::Nodad;
     message.attributes = vec![AddressAttribute::Local(address), AddressAttribute::Address(address)];
@@ -139,15 +139,15 @@ fn address_message(index: u32, (address, prefix_len): Prefix) -> AddressMessage 
 /// IPv6 gives only `IFA_ADDRESS` unless there is a peer.
 fn parse_address(message: RouteNetlinkMessage) -> Option<(u32, Prefix)> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
-    let mut local = None;
+    let mut local_address = None;
     for attribute in message.attributes {
         match attribute {
-            AddressAttribute::Local(address) => local = Some(address),
-            AddressAttribute::Address(address) => local = local.or(Some(address)),
+            AddressAttribute::Local(address) => local_address = Some(address),
+            AddressAttribute::Address(address) => local_address = local_address.or(Some(address)),
             _ => {}
         }
     }
-    Some((message.header.index, (local?, message.header.prefix_len)))
+    Some((message.header.index, (local_address?, message.header.prefix_len)))
 }
 
 #[cfg(test)]
@@ -156,7 +156,7 @@ mod tests {
     use std::net::UdpSocket;
 
     #[test]
-    fn addresses_are_usable_at_once_and_changes_are_idempotent() {
+    fn added_address_is_usable_at_once_and_add_and_remove_are_idempotent() {
         let (near, far) = (TempNetns::new(), TempNetns::new());
         let [ipv4, ipv6] = ["192.0.2.7", "2001:db8::7"].map(parse_ip);
         near.with_netlink(|nl| {
@@ -196,8 +196,8 @@ mod tests {
                 assert!(is_reachable());
                 let host_len = if remote.is_ipv4() { 32 } else { 128 };
                 nl.add_route((remote, host_len), None, index).unwrap();
-                let off_link = nl.add_default_route("203.0.113.1".parse().unwrap(), index);
-                assert!(off_link.unwrap_err().to_string().contains("route through a0"));
+                let off_link_result = nl.add_default_route("203.0.113.1".parse().unwrap(), index);
+                assert!(off_link_result.unwrap_err().to_string().contains("route through a0"));
             }
         });
     }

@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use wire::protocol::TCP;
 
 use super::netfilter::{
-    ANY_FAMILY, Attributes, Message, attribute, family, nested, number, octets,
+    ANY_FAMILY, Attributes, Message, attribute, nested, nfproto, octets, u32_attr,
 };
 use super::{Context, Error, Netlink, ignore_errnos};
 
@@ -24,10 +24,10 @@ const CTA_NAT_SRC: u16 = 6;
 const CTA_TIMEOUT: u16 = 7;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
-/// `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
+/// The conntrack status bits of an established connection: `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
 const STATUS_ESTABLISHED: u32 = 0b1110;
 
-/// A connection to conntrack of the namespace in which it was opened.
+/// A netlink connection to the kernel's conntrack table, in the namespace where it was opened.
 #[derive(Debug)]
 pub struct Conntrack(Netlink);
 
@@ -53,7 +53,7 @@ impl Conntrack {
     /// The connection whose replies have this source and destination, if there is one.
     pub fn find_by_reply(&mut self, protocol: u8, reply: [SocketAddr; 2]) -> Option<Entry> {
         let context = Context { operation: "search", device: "the conntrack table" };
-        let family = family(reply[0].is_ipv4());
+        let family = nfproto(reply[0].is_ipv4());
         let tuple = encode_tuple(CTA_TUPLE_REPLY, protocol, reply);
         let response = self.0.query(context, Message::new(CT_GET, family, tuple)).ok()??;
         parse_entry(Attributes(&response.attributes))
@@ -74,15 +74,15 @@ impl Conntrack {
         let context = Context { operation: "add an entry to", device: "the conntrack table" };
         let mut attributes = vec![
             encode_tuple(CTA_TUPLE_ORIG, protocol, original),
-            // The kernel applies the SNAT to the reply tuple.
+            // Pass the untranslated reply tuple: the kernel applies the SNAT attribute to it.
             encode_tuple(CTA_TUPLE_REPLY, protocol, [destination, source]),
             encode_snat(translated),
-            number(CTA_STATUS, STATUS_ESTABLISHED),
-            number(CTA_TIMEOUT, u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)),
+            u32_attr(CTA_STATUS, STATUS_ESTABLISHED),
+            u32_attr(CTA_TIMEOUT, u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)),
         ];
         attributes.extend((protocol == TCP).then(tcp_protoinfo));
-        let message = Message::new(CT_NEW, family(source.is_ipv4()), attributes.concat());
-        self.0.change(context, message, NLM_F_CREATE | NLM_F_EXCL)
+        let message = Message::new(CT_NEW, nfproto(source.is_ipv4()), attributes.concat());
+        self.0.modify(context, message, NLM_F_CREATE | NLM_F_EXCL)
     }
 
     /// Visits every entry, and deletes those for which `keep` returns false. Returns the number
@@ -93,8 +93,8 @@ impl Conntrack {
     pub fn retain(&mut self, mut keep: impl FnMut(&Entry) -> bool) -> Result<usize, Error> {
         let context = Context { operation: "update", device: "the conntrack table" };
         let mut deletions = Vec::new();
-        let dump = Message::new(CT_GET, ANY_FAMILY, vec![]);
-        self.0.request(context, dump, NLM_F_DUMP, &mut |message| {
+        let dump_request = Message::new(CT_GET, ANY_FAMILY, vec![]);
+        self.0.request(context, dump_request, NLM_F_DUMP, &mut |message| {
             if parse_entry(Attributes(&message.attributes)).is_some_and(|entry| !keep(&entry)) {
                 deletions.push(delete_request(&message));
             }
@@ -116,14 +116,15 @@ fn delete_request(entry: &Message) -> Message {
 }
 
 /// Encodes a conntrack tuple (protocol, source and destination) as a nested attribute of type `kind`.
-fn encode_tuple(kind: u16, protocol: u8, ends: [SocketAddr; 2]) -> Vec<u8> {
-    let address = |index: u16| {
-        let ip = ends[usize::from(index)].ip();
+fn encode_tuple(kind: u16, protocol: u8, endpoints: [SocketAddr; 2]) -> Vec<u8> {
+    let address_attr = |index: u16| {
+        let ip = endpoints[usize::from(index)].ip();
         attribute(if ip.is_ipv4() { 1 + index } else { 3 + index }, &octets(ip))
     };
-    let port = |index: u16| attribute(2 + index, &ends[usize::from(index)].port().to_be_bytes());
-    let transport = nested(2, &[attribute(1, &[protocol]), port(0), port(1)]);
-    nested(kind, &[nested(1, &[address(0), address(1)]), transport])
+    let port_attr =
+        |index: u16| attribute(2 + index, &endpoints[usize::from(index)].port().to_be_bytes());
+    let transport = nested(2, &[attribute(1, &[protocol]), port_attr(0), port_attr(1)]);
+    nested(kind, &[nested(1, &[address_attr(0), address_attr(1)]), transport])
 }
 
 /// Encodes `CTA_NAT_SRC`, whose nested attribute types are 1 (minimum IPv4 address), 4 (minimum IPv6 address) and 3
@@ -138,8 +139,9 @@ fn encode_snat(to: SocketAddr) -> Vec<u8> {
 fn tcp_protoinfo() -> Vec<u8> {
     const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
     const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 8;
-    let flags = |kind| attribute(kind, &[IP_CT_TCP_FLAG_BE_LIBERAL; 2]);
-    let tcp = nested(1, &[attribute(1, &[TCP_CONNTRACK_ESTABLISHED]), flags(4), flags(5)]);
+    let flags_attr = |kind| attribute(kind, &[IP_CT_TCP_FLAG_BE_LIBERAL; 2]);
+    let tcp =
+        nested(1, &[attribute(1, &[TCP_CONNTRACK_ESTABLISHED]), flags_attr(4), flags_attr(5)]);
     nested(CTA_PROTOINFO, &[tcp])
 }
 
@@ -157,10 +159,10 @@ fn parse_entry(attributes: Attributes<'_>) -> Option<Entry> {
 /// and 4 for IPv6; the ports in `CTA_TUPLE_PROTO` have types 2 and 3.
 fn parse_tuple(tuple: Attributes<'_>) -> Option<[SocketAddr; 2]> {
     let (ip, transport) = (tuple.nested(1), tuple.nested(2));
-    let endpoint = |index: u16| {
+    let parse_endpoint = |index: u16| {
         let address = ip.address(1 + index).or_else(|| ip.address(3 + index))?;
         let port = transport.bytes(2 + index).and_then(|port| port.try_into().ok());
         Some(SocketAddr::new(address, port.map_or(0, u16::from_be_bytes)))
     };
-    Some([endpoint(0)?, endpoint(1)?])
+    Some([parse_endpoint(0)?, parse_endpoint(1)?])
 }

@@ -53,7 +53,7 @@ impl Netlink {
         let mut route = route_message(destination, Some(via), index);
         route.attributes.push(RouteAttribute::PrefSource(source.into()));
         let request = RouteNetlinkMessage::NewRoute(route);
-        self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_EXCL)
+        self.modify_device("add a route through", index, request, NLM_F_CREATE | NLM_F_EXCL)
     }
 
     /// Adds two on-link routes for an IPv4 subnet: one with global scope in the main table, and one with link scope in
@@ -67,7 +67,7 @@ impl Netlink {
         subnet_routes(subnet, index).into_iter().try_for_each(|mut route| {
             route.attributes.push(RouteAttribute::PrefSource(source.into()));
             let request = RouteNetlinkMessage::NewRoute(route);
-            let result = self.change_device("add a route through", index, request, NLM_F_CREATE);
+            let result = self.modify_device("add a route through", index, request, NLM_F_CREATE);
             ignore_errnos(&[Errno::EXIST], result)
         })
     }
@@ -99,16 +99,16 @@ fn subnet_routes(subnet: Prefix, index: u32) -> [RouteMessage; 2] {
 
 fn to_host_route(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
     let (is_local, mut next_hop) = (route.header.kind == RouteType::Local, None);
-    let mut summary =
+    let mut host_route =
         HostRoute { prefix: paths::prefix(route)?, device: None, has_gateway: false, is_local };
     for attribute in &route.attributes {
         match attribute {
-            RouteAttribute::Oif(index) => summary.device = Some(*index),
+            RouteAttribute::Oif(index) => host_route.device = Some(*index),
             RouteAttribute::Gateway(gateway) => {
-                (summary.has_gateway, next_hop) = (true, to_ip_addr(gateway))
+                (host_route.has_gateway, next_hop) = (true, to_ip_addr(gateway))
             }
             _ => {}
         }
     }
-    (is_local || route.header.kind == RouteType::Unicast).then_some((summary, next_hop))
+    (is_local || route.header.kind == RouteType::Unicast).then_some((host_route, next_hop))
 }

@@ -31,8 +31,8 @@ pub struct Link {
     pub up: bool,
     /// Whether it has carrier (`IFF_LOWER_UP`).
     pub carrier: bool,
-    /// Whether it is operationally up (`IFF_RUNNING`, RFC 2863). This follows the carrier with a
-    /// delay, during which all packets are lost.
+    /// Whether the device is operationally up (`IFF_RUNNING`, RFC 2863). The kernel sets this some time after the carrier comes up, and
+    /// drops all packets until then.
     pub running: bool,
     /// The alias: up to 255 bytes of text that survive a move to another namespace.
     pub alias: Option<String>,
@@ -44,9 +44,9 @@ pub struct Link {
     pub rx_queues: u32,
     /// The index of the bridge or bond that it is a port of.
     pub master: Option<u32>,
-    /// Whether its frames have an Ethernet header; not so on `lo`, a TUN or WireGuard.
+    /// Whether the device's frames have an Ethernet header; false for `lo`, TUN and WireGuard devices.
     pub is_ethernet: bool,
-    /// The index of the device that it is stacked on (`IFLA_LINK`), if that is in the same namespace.
+    /// The index of the lower device (`IFLA_LINK`), such as a VLAN's parent, if that is in the same namespace.
     pub lower: Option<u32>,
     /// Its VLAN, if it is an IEEE 802.1Q device.
     pub vlan: Option<Vid>,
@@ -65,9 +65,9 @@ impl Netlink {
         self.find_link(index, None)
     }
 
-    /// The packets that a device has dropped instead of transmitting them.
+    /// The device's count of dropped outgoing packets (`tx_dropped`).
     pub fn transmit_drops(&mut self, name: &str) -> Result<u64, Error> {
-        let drops = |attribute| match attribute {
+        let to_tx_drops = |attribute| match attribute {
             LinkAttribute::Stats64(counters) => Some(counters.tx_dropped),
             _ => None,
         };
@@ -75,7 +75,7 @@ impl Netlink {
             .query_link_message(0, Some(name))?
             .attributes
             .into_iter()
-            .find_map(drops)
+            .find_map(to_tx_drops)
             .unwrap_or(0))
     }
 
@@ -118,9 +118,10 @@ impl Netlink {
     /// `EINVAL` before Linux 5.19. Before 6.3 it applies to IPv6 only.
     pub fn enable_big_tcp(&mut self, index: u32) -> Result<(), Error> {
         let bytes = u32::try_from(big_tcp::MAX_LEN).unwrap_or(u32::MAX);
-        let sizes = vec![LinkAttribute::GsoMaxSize(bytes), LinkAttribute::GsoIpv4MaxSize(bytes)];
-        let request = RouteNetlinkMessage::SetLink(link_message(index, sizes));
-        self.change_device("enable BIG TCP on", index, request, 0)
+        let gso_limits =
+            vec![LinkAttribute::GsoMaxSize(bytes), LinkAttribute::GsoIpv4MaxSize(bytes)];
+        let request = RouteNetlinkMessage::SetLink(link_message(index, gso_limits));
+        self.modify_device("enable BIG TCP on", index, request, 0)
     }
 
     /// Renames a device.
@@ -189,7 +190,7 @@ impl Netlink {
     /// `EOPNOTSUPP` for hardware.
     pub fn delete(&mut self, index: u32) -> Result<(), Error> {
         let request = RouteNetlinkMessage::DelLink(link_message(index, vec![]));
-        self.change_device("delete", index, request, 0)
+        self.modify_device("delete", index, request, 0)
     }
 
     /// Creates a veth pair: `name` here, and `peer` here or in `peer_netns`, each with `queues`
@@ -226,7 +227,7 @@ impl Netlink {
         }
     }
 
-    /// Queries the link message of the device with this name, or else with this index.
+    /// Requests a link's netlink message by `name`, or by `index` if no name is given.
     pub(super) fn query_link_message(
         &mut self,
         index: u32,
@@ -267,7 +268,7 @@ impl Netlink {
         attributes
             .extend([LinkAttribute::IfName(device.to_owned()), LinkAttribute::LinkInfo(info)]);
         let request = RouteNetlinkMessage::NewLink(link_message(0, attributes));
-        self.change(Context { operation, device }, request, NLM_F_CREATE | NLM_F_EXCL)
+        self.modify(Context { operation, device }, request, NLM_F_CREATE | NLM_F_EXCL)
     }
 
     fn set(
@@ -277,7 +278,7 @@ impl Netlink {
         attribute: LinkAttribute,
     ) -> Result<(), Error> {
         let request = RouteNetlinkMessage::SetLink(link_message(index, vec![attribute]));
-        self.change_device(operation, index, request, 0)
+        self.modify_device(operation, index, request, 0)
     }
 
     fn set_flag(
@@ -290,7 +291,7 @@ impl Netlink {
         let mut request = link_message(index, vec![]);
         request.header.change_mask = flag;
         request.header.flags.set(flag, is_on);
-        self.change_device(operation, index, RouteNetlinkMessage::SetLink(request), 0)
+        self.modify_device(operation, index, RouteNetlinkMessage::SetLink(request), 0)
     }
 }
 
@@ -400,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_are_set_and_read_back() {
+    fn link_attributes_are_set_and_read_back() {
         TempNetns::new().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
             let (index, bridge) = (nl.add_veth_pair(), nl.expect_link("br0"));

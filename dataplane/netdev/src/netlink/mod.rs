@@ -51,13 +51,13 @@ pub const TIMEOUT: Duration = Duration::from_secs(10);
 /// `net/netlink`).
 const RECV_BUFFER_LEN: usize = 64 << 10;
 
-/// How often a dump is tried while concurrent changes interrupt it.
+/// The maximum number of attempts at a dump that concurrent changes keep interrupting.
 const DUMP_ATTEMPTS: u32 = 10;
 
 /// An error of a netlink request.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The socket could not be made.
+    /// The netlink socket could not be opened.
     #[error("cannot open a netlink socket: {0}")]
     Open(io::Error),
     /// The kernel refused an operation.
@@ -144,19 +144,19 @@ impl Netlink {
 
     /// Opens a socket for a netlink protocol; `None` is rtnetlink.
     fn connect(protocol: Option<Protocol>) -> Result<Self, Error> {
-        let open = || {
+        let open_socket = || {
             let flags = SocketFlags::CLOEXEC;
             let family = AddressFamily::NETLINK;
             let socket = rustix::net::socket_with(family, SocketType::RAW, flags, protocol)?;
             set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT))?;
             Ok(socket)
         };
-        let socket = open().map_err(|e: Errno| Error::Open(e.into()))?;
+        let socket = open_socket().map_err(|e: Errno| Error::Open(e.into()))?;
         Ok(Self { socket, buffer: vec![0; RECV_BUFFER_LEN], sequence: 0 })
     }
 
     /// Sends a request that modifies kernel state, and waits for its acknowledgement.
-    fn change(
+    fn modify(
         &mut self,
         context: Context<'_>,
         message: impl Message,
@@ -165,8 +165,8 @@ impl Netlink {
         self.request(context, message, NLM_F_ACK | flags, &mut drop).map(drop)
     }
 
-    /// Like [`Netlink::change`], and names the device in the error.
-    fn change_device<M: Message>(
+    /// Sends a request that modifies a device, and waits for its acknowledgement. An error includes the device's name.
+    fn modify_device<M: Message>(
         &mut self,
         operation: &'static str,
         index: u32,
@@ -174,7 +174,7 @@ impl Netlink {
         flags: u16,
     ) -> Result<(), Error> {
         let context = Context { operation, device: &format!("device {index}") };
-        let mut result = self.change(context, message, flags);
+        let mut result = self.modify(context, message, flags);
         if let Err(Error::Refused { device, .. }) = &mut result
             && let Ok(Some(link)) = self.link_at(index)
         {
@@ -190,7 +190,7 @@ impl Netlink {
         index: u32,
         request: RouteNetlinkMessage,
     ) -> Result<(), Error> {
-        let result = self.change_device(operation, index, request, NLM_F_CREATE | NLM_F_EXCL);
+        let result = self.modify_device(operation, index, request, NLM_F_CREATE | NLM_F_EXCL);
         ignore_errnos(&[Errno::EXIST], result)
     }
 
@@ -202,7 +202,7 @@ impl Netlink {
         request: RouteNetlinkMessage,
         absent: &[Errno],
     ) -> Result<(), Error> {
-        ignore_errnos(absent, self.change_device(operation, index, request, 0))
+        ignore_errnos(absent, self.modify_device(operation, index, request, 0))
     }
 
     /// Requests one object, and returns it.
@@ -228,7 +228,7 @@ impl Netlink {
         Err(context.decode_error("the dump was repeatedly interrupted by changes"))
     }
 
-    /// Sends a single request message, and passes the objects of the response to `visit`: see [`Netlink::exchange`].
+    /// Sends a single request message, and passes the objects of the response to `visit`: see [`Netlink::send_and_receive`].
     fn request<M: Message>(
         &mut self,
         context: Context<'_>,
@@ -237,13 +237,13 @@ impl Netlink {
         visit: &mut dyn FnMut(M),
     ) -> Result<bool, Error> {
         let datagram = self.encode([(message, flags)]);
-        self.exchange(context, &datagram, &mut |object| {
+        self.send_and_receive(context, &datagram, &mut |object| {
             visit(object);
             true
         })
     }
 
-    /// Encodes the next request's datagram. All its messages have the same sequence number.
+    /// Encodes messages into one netlink datagram, all with the same new sequence number.
     fn encode<M: Message>(&mut self, messages: impl IntoIterator<Item = (M, u16)>) -> Vec<u8> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut datagram = Vec::new();
@@ -262,7 +262,7 @@ impl Netlink {
 
     /// Sends a request, and passes the objects of the response to `visit` until it returns false.
     /// Returns false if a dump was interrupted by changes.
-    fn exchange<M: Message>(
+    fn send_and_receive<M: Message>(
         &mut self,
         context: Context<'_>,
         datagram: &[u8],
@@ -278,7 +278,7 @@ impl Netlink {
             };
             for message in decode_messages(response) {
                 let message = message.map_err(|error| context.decode_error(&error.to_string()))?;
-                // Other sequence numbers are late responses to requests that timed out.
+                // Skip messages with other sequence numbers: they are late responses to requests that timed out.
                 if message.header.sequence_number == self.sequence {
                     is_consistent &= message.header.flags & NLM_F_DUMP_INTR == 0;
                     if context.handle_response(message.payload, visit)? {
@@ -291,7 +291,7 @@ impl Netlink {
 }
 
 impl Context<'_> {
-    /// Handles one message of a response. Returns true for the last.
+    /// Handles one message of a netlink response. Returns true if it ends the response.
     fn handle_response<M: Message>(
         self,
         payload: NetlinkPayload<M>,
@@ -326,7 +326,7 @@ impl Context<'_> {
     }
 }
 
-/// The messages of a datagram. Each starts with its length, at a multiple of four bytes (`NLMSG_ALIGN`).
+/// Decodes the netlink messages in a datagram. Each starts with its length and is aligned to four bytes (`NLMSG_ALIGN`).
 fn decode_messages<M: Message>(
     mut rest: &[u8],
 ) -> impl Iterator<Item = Result<NetlinkMessage<M>, DecodeError>> {

@@ -33,7 +33,7 @@ pub enum LinkEvents {
 }
 
 impl LinkEvents {
-    /// Whether a device may have changed.
+    /// Whether the device with this index may have changed.
     pub fn concern(&self, index: u32) -> bool {
         match self {
             Self::Of(devices) => devices.contains(&index),
@@ -72,7 +72,7 @@ impl Monitor {
 }
 
 impl Netlink {
-    /// A connection that receives the events of these multicast groups, one bit each.
+    /// Opens an rtnetlink socket that is subscribed to the multicast groups in the bit mask `groups`.
     pub(super) fn subscribe(groups: u32) -> Result<Self, Error> {
         let netlink = Self::open()?;
         let result = rustix::net::bind(&netlink.socket, &SocketAddrNetlink::new(0, groups));
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn event_overflow_reports_any_device_as_changed() {
+    fn netlink_overflow_marks_all_links_as_changed() {
         TempNetns::new().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             let index = netlink.add_veth_pair();

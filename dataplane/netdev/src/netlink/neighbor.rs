@@ -12,13 +12,13 @@ use netlink_packet_route::route::RouteProtocol;
 use rustix::io::Errno;
 use wire::ids::MacAddr;
 
-use super::address::family;
+use super::address::address_family;
 use super::{Context, Error, Netlink, ignore_errnos};
 #[doc(hidden)]
 pub use crate::released::netlink::neighbor::*;
 
-/// The `NDA_PROTOCOL` of heddle's entries, unassigned in `rtnetlink.h`. It identifies the entries
-/// that a killed process left behind.
+/// The `NDA_PROTOCOL` value that marks heddle's neighbour entries, so that those left by a killed process can be found. `rtnetlink.h` does
+/// not assign this number.
 const HEDDLE_PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
 
 /// The maximum number of attempts to update a neighbour entry, which may appear or expire between the lookup and the update.
@@ -40,19 +40,18 @@ pub enum Resolution {
     Pending,
     /// Resolution has timed out.
     Silent,
-    /// The MAC address, which may be stale or being probed but is still used.
+    /// The neighbour is resolved to this MAC address. The entry may be stale or being probed, but the kernel still uses it.
     At(MacAddr),
 }
 
-/// Who keeps a neighbour entry up to date.
+/// What refreshes a neighbour entry: nothing, the kernel at heddle's request, or another program.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Maintainer {
     /// No one refreshes the entry: it expires when the kernel sends no traffic to the neighbour.
     Nobody,
     /// The kernel refreshes the entry, because heddle requested that with [`Netlink::keep_neighbor`].
     Ours,
-    /// Another program: the entry is permanent, learned by a routing daemon, or managed for that
-    /// program.
+    /// Another program owns the entry: it is permanent, learned by a routing daemon, or kernel-managed at that program's request.
     Other,
 }
 
@@ -61,7 +60,7 @@ impl Netlink {
     pub fn neighbor(&mut self, index: u32, address: IpAddr) -> Result<Option<Neighbor>, Error> {
         let name = format!("{address} on device {index}");
         let context = Context { operation: "look up neighbour", device: &name };
-        let request = RouteNetlinkMessage::GetNeighbour(entry_message(index, address));
+        let request = RouteNetlinkMessage::GetNeighbour(neighbor_message(index, address));
         match self.query(context, request) {
             Ok(Some(RouteNetlinkMessage::NewNeighbour(entry))) => Ok(Some(parse(&entry))),
             Err(error) if error.has_errno(Errno::NOENT) => Ok(None),
@@ -87,7 +86,7 @@ impl Netlink {
             let managed = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
             let request = ntf_use_request(index, address, HEDDLE_PROTOCOL, Some(managed));
             // The entry may have appeared or expired since the lookup.
-            ignore_errnos(&[Errno::EXIST, Errno::NOENT], self.change(context, request, flags))?;
+            ignore_errnos(&[Errno::EXIST, Errno::NOENT], self.modify(context, request, flags))?;
         }
         let pending = Neighbor { answer: Resolution::Pending, keeper: Maintainer::Nobody };
         Ok(self.neighbor(index, address)?.unwrap_or(pending))
@@ -103,17 +102,17 @@ impl Netlink {
                 ntf_use_request(index, address, RouteProtocol::Kernel, None)
             }
             Some(Neighbor { keeper: Maintainer::Ours, .. }) => {
-                RouteNetlinkMessage::DelNeighbour(entry_message(index, address))
+                RouteNetlinkMessage::DelNeighbour(neighbor_message(index, address))
             }
             _ => return Ok(()),
         };
         // The entry may have expired meanwhile.
-        ignore_errnos(&[Errno::NOENT], self.change(context, request, 0))
+        ignore_errnos(&[Errno::NOENT], self.modify(context, request, 0))
     }
 
     /// All neighbour entries of a device.
     pub fn known_neighbors(&mut self, index: u32) -> Result<Vec<(IpAddr, Neighbor)>, Error> {
-        let entries = self.neighbors(index)?;
+        let entries = self.dump_neighbors(index)?;
         Ok(entries.iter().filter_map(|entry| Some((destination(entry)?, parse(entry)))).collect())
     }
 
@@ -127,7 +126,7 @@ impl Netlink {
     /// Deletes a device's unresolved entries, so that the next packet triggers a solicitation at
     /// once instead of after `retrans_time_ms`, up to a second. Returns their number.
     pub fn forget_unresolved_neighbors(&mut self, index: u32) -> Result<usize, Error> {
-        let mut entries = self.neighbors(index)?;
+        let mut entries = self.dump_neighbors(index)?;
         entries.retain(|entry| {
             matches!(entry.header.state, NeighbourState::Incomplete | NeighbourState::Failed)
         });
@@ -143,51 +142,50 @@ impl Netlink {
     pub fn set_neighbor(&mut self, index: u32, address: IpAddr, mac: MacAddr) -> Result<(), Error> {
         let name = format!("{address} on device {index}");
         let context = Context { operation: "set neighbour", device: &name };
-        let mut entry = entry_message(index, address);
+        let mut entry = neighbor_message(index, address);
         entry.header.state = NeighbourState::Permanent;
         entry.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
-        self.change(context, RouteNetlinkMessage::NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
+        self.modify(context, RouteNetlinkMessage::NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Removes an entry, if there is one.
     pub fn remove_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
         let name = format!("{address} on device {index}");
         let context = Context { operation: "remove neighbour", device: &name };
-        let request = RouteNetlinkMessage::DelNeighbour(entry_message(index, address));
-        ignore_errnos(&[Errno::NOENT], self.change(context, request, 0))
+        let request = RouteNetlinkMessage::DelNeighbour(neighbor_message(index, address));
+        ignore_errnos(&[Errno::NOENT], self.modify(context, request, 0))
     }
 
-    fn neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {
+    fn dump_neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {
         let device = format!("device {index}");
         let context = Context { operation: "list the neighbours of", device: &device };
         let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-        let on_device = |message| match message {
+        let entry_on_device = |message| match message {
             RouteNetlinkMessage::NewNeighbour(entry) if entry.header.ifindex == index => {
                 Some(entry)
             }
             _ => None,
         };
-        Ok(self.dump(context, &request)?.into_iter().filter_map(on_device).collect())
+        Ok(self.dump(context, &request)?.into_iter().filter_map(entry_on_device).collect())
     }
 }
 
-fn entry_message(index: u32, address: IpAddr) -> NeighbourMessage {
+fn neighbor_message(index: u32, address: IpAddr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = family(address);
+    message.header.family = address_family(address);
     message.header.ifindex = index;
     message.attributes.push(NeighbourAttribute::Destination(address.into()));
     message
 }
 
-/// A request that changes an entry's protocol and flags, and leaves its state to the kernel
-/// (`NTF_USE`).
+/// Builds an `NTF_USE` request, which changes a neighbour entry's protocol and flags but not its NUD state.
 fn ntf_use_request(
     index: u32,
     address: IpAddr,
     protocol: RouteProtocol,
     flags: Option<NeighbourAttribute>,
 ) -> RouteNetlinkMessage {
-    let mut message = entry_message(index, address);
+    let mut message = neighbor_message(index, address);
     message.header.flags = NeighbourFlags::Use;
     message.attributes.push(NeighbourAttribute::Protocol(protocol));
     message.attributes.extend(flags);
@@ -245,22 +243,22 @@ mod tests {
     #[test]
     fn only_unresolved_neighbours_are_flushed() {
         let (near, far) = (TempNetns::new(), TempNetns::new());
-        let addresses = |host: u8| {
+        let addresses_of = |host: u8| {
             [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|a| parse_ip(&a))
         };
-        let configure = |nl: &mut Netlink, name: &str, host: u8| {
+        let configure_link = |nl: &mut Netlink, name: &str, host: u8| {
             let index = nl.expect_link(name).index;
-            for (address, length) in addresses(host).into_iter().zip([24, 64]) {
+            for (address, length) in addresses_of(host).into_iter().zip([24, 64]) {
                 nl.add_address(index, (address, length)).unwrap();
             }
             nl.set_up(index).unwrap();
             index
         };
         near.with_netlink(|nl| nl.add_veth("a0", "b0", 1, Some(&far.netns)).unwrap());
-        far.with_netlink(|nl| configure(nl, "b0", 2));
+        far.with_netlink(|nl| configure_link(nl, "b0", 2));
         near.with_netlink(|nl| {
-            let index = configure(nl, "a0", 1);
-            for (source, to) in addresses(1).iter().zip(addresses(3)) {
+            let index = configure_link(nl, "a0", 1);
+            for (source, to) in addresses_of(1).iter().zip(addresses_of(3)) {
                 UdpSocket::bind((*source, 0)).unwrap().send_to(b"67", (to, 9)).unwrap();
             }
             assert_eq!(nl.forget_unresolved_neighbors(index + 1).unwrap(), 0);
@@ -271,15 +269,15 @@ mod tests {
         });
     }
 
-    /// Two hosts on a veth pair: `192.0.2.1` on `a0`, which probes its neighbours several times a
-    /// second, and `192.0.2.2`.
+    /// Creates two namespaces joined by a veth pair: `192.0.2.1` on `a0`, with neighbour timers shortened to a fraction of a second, and
+    /// its peer `192.0.2.2`.
     fn linked_hosts() -> (TempNetns, TempNetns, u32) {
         let (near, index) = host_with_veth();
-        let far = TempNetns::new();
-        near.ip(&format!("link set b0 netns {}", far.name));
-        far.ip("address add 192.0.2.2/24 dev b0");
-        far.ip("link set b0 address 02:00:00:00:00:02");
-        far.ip("link set b0 up");
+        let peer_netns = TempNetns::new();
+        near.ip(&format!("link set b0 netns {}", peer_netns.name));
+        peer_netns.ip("address add 192.0.2.2/24 dev b0");
+        peer_netns.ip("link set b0 address 02:00:00:00:00:02");
+        peer_netns.ip("link set b0 up");
         let shorten_timers = || {
             for (timer, value) in [
                 ("base_reachable_time_ms", "200"),
@@ -291,14 +289,14 @@ mod tests {
             }
         };
         near.netns.run(shorten_timers).unwrap();
-        (near, far, index)
+        (near, peer_netns, index)
     }
 
     const PEER_MAC: Resolution = Resolution::At(MacAddr([2, 0, 0, 0, 0, 2]));
 
-    /// The NUD state of `192.0.2.2`.
-    fn state(nl: &mut Netlink, index: u32) -> NeighbourState {
-        let entries = nl.neighbors(index).unwrap();
+    /// The kernel's neighbour (NUD) state for the peer `192.0.2.2`.
+    fn nud_state(nl: &mut Netlink, index: u32) -> NeighbourState {
+        let entries = nl.dump_neighbors(index).unwrap();
         let entry = entries.iter().find(|entry| destination(entry) == Some(parse_ip("192.0.2.2")));
         entry.unwrap().header.state
     }
@@ -313,7 +311,7 @@ mod tests {
             assert_eq!(entry.keeper, Maintainer::Ours);
             assert_eq!(nl.kept_neighbors(index).unwrap(), [to]);
             for _ in 0..3 {
-                let is_reachable = |nl: &mut _| state(nl, index) == NeighbourState::Reachable;
+                let is_reachable = |nl: &mut _| nud_state(nl, index) == NeighbourState::Reachable;
                 wait_until("the neighbour is reachable", || is_reachable(nl));
                 wait_until("reachability expires", || !is_reachable(nl));
                 assert_eq!(nl.keep_neighbor(index, to).unwrap().answer, PEER_MAC);
@@ -321,22 +319,25 @@ mod tests {
             nl.release_neighbor(index, to).unwrap();
             nl.release_neighbor(index, to).unwrap();
             let keeper = Maintainer::Nobody;
-            let released = nl.neighbor(index, to).unwrap();
-            assert_eq!(released, Some(Neighbor { answer: PEER_MAC, keeper }));
-            wait_until("the released entry is stale", || state(nl, index) == NeighbourState::Stale);
+            let released_entry = nl.neighbor(index, to).unwrap();
+            assert_eq!(released_entry, Some(Neighbor { answer: PEER_MAC, keeper }));
+            wait_until("the released entry is stale", || {
+                nud_state(nl, index) == NeighbourState::Stale
+            });
             assert!(nl.kept_neighbors(index).unwrap().is_empty());
         });
     }
 
     #[test]
-    fn managed_neighbour_keeps_its_mac_and_a_failed_entry_is_deleted_on_release() {
+    fn managing_a_neighbour_keeps_its_mac_and_release_deletes_it_if_unresolved() {
         let (near, _far, index) = linked_hosts();
         near.with_netlink(|nl| {
             // Traffic makes the kernel resolve this neighbour.
             UdpSocket::bind("192.0.2.1:0").unwrap().send_to(b"67", "192.0.2.2:9").unwrap();
             let to = parse_ip("192.0.2.2");
-            let resolution = |nl: &mut Netlink| nl.neighbor(index, to).unwrap().map(|n| n.answer);
-            wait_until("the neighbour is resolved", || resolution(nl) == Some(PEER_MAC));
+            let resolution_of =
+                |nl: &mut Netlink| nl.neighbor(index, to).unwrap().map(|n| n.answer);
+            wait_until("the neighbour is resolved", || resolution_of(nl) == Some(PEER_MAC));
             let keeper = Maintainer::Ours;
             assert_eq!(nl.keep_neighbor(index, to).unwrap(), Neighbor { answer: PEER_MAC, keeper });
             let absent_host = parse_ip("192.0.2.3");
@@ -351,26 +352,26 @@ mod tests {
     }
 
     #[test]
-    fn neighbour_entries_of_other_programs_are_unchanged() {
+    fn managing_or_releasing_leaves_foreign_neighbour_entries_unchanged() {
         let (near, _far, index) = linked_hosts();
         let lladdr = "lladdr 02:00:00:00:00:43 dev a0";
         near.ip(&format!("neigh add 192.0.2.2 {lladdr} nud permanent"));
         near.ip(&format!("neigh add 192.0.2.3 {lladdr} nud reachable extern_learn"));
         near.ip("neigh add 192.0.2.4 dev a0 managed");
         near.with_netlink(|nl| {
-            let old_entries = nl.neighbors(index).unwrap();
+            let old_entries = nl.dump_neighbors(index).unwrap();
             for to in ["192.0.2.2", "192.0.2.3", "192.0.2.4"].map(parse_ip) {
                 assert_eq!(nl.keep_neighbor(index, to).unwrap().keeper, Maintainer::Other, "{to}");
                 nl.release_neighbor(index, to).unwrap();
             }
-            let flags = |entries: &[NeighbourMessage]| {
+            let flags_of = |entries: &[NeighbourMessage]| {
                 let key_of = |message: &NeighbourMessage| {
                     (destination(message), message.header.flags, parse(message).keeper)
                 };
                 entries.iter().map(key_of).collect::<Vec<_>>()
             };
-            assert_eq!(flags(&nl.neighbors(index).unwrap()), flags(&old_entries));
-            assert_eq!(state(nl, index), NeighbourState::Permanent);
+            assert_eq!(flags_of(&nl.dump_neighbors(index).unwrap()), flags_of(&old_entries));
+            assert_eq!(nud_state(nl, index), NeighbourState::Permanent);
         });
     }
 }

@@ -19,7 +19,7 @@ const FAMILY_NAME: &CStr = c"netdev";
 const NETDEV_CMD_DEV_GET: u8 = 1;
 const NETDEV_A_DEV_IFINDEX: u16 = 1;
 const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
-/// A flag in `NETDEV_A_DEV_XDP_FEATURES`.
+/// The bit in `NETDEV_A_DEV_XDP_FEATURES` that indicates zero-copy AF_XDP support.
 const NETDEV_XDP_ACT_XSK_ZEROCOPY: u64 = 8;
 
 /// Whether the driver of a device in the calling thread's namespace supports zero-copy AF_XDP.
@@ -39,7 +39,7 @@ pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
     let mut netlink = Netlink::connect(Some(netlink::GENERIC))?;
     let name = index.to_string();
     let context = Context { operation: "query the XDP features of device", device: &name };
-    let mut query = |family, command, attributes, kind| {
+    let mut query_attribute = |family, command, attributes, kind| {
         // The header is `struct genlmsghdr`: command, version, two reserved bytes.
         let request = RawMessage { kind: family, header: [command, 1, 0, 0], attributes };
         let response = netlink.query(context, request)?;
@@ -48,15 +48,17 @@ pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
         )
     };
     let name = attribute(CTRL_ATTR_FAMILY_NAME, FAMILY_NAME.to_bytes_with_nul());
-    let family = match query(GENL_ID_CTRL, CTRL_CMD_GETFAMILY, name, CTRL_ATTR_FAMILY_ID) {
+    let family = match query_attribute(GENL_ID_CTRL, CTRL_CMD_GETFAMILY, name, CTRL_ATTR_FAMILY_ID)
+    {
         Err(error) if error.has_errno(Errno::NOENT) => return Ok(None),
         response => response?,
     };
     let Some(family) = family.and_then(|number| u16::try_from(number).ok()) else {
         return Err(context.decode_error("the generic netlink family has no id"));
     };
-    let device = attribute(NETDEV_A_DEV_IFINDEX, &index.to_ne_bytes());
-    let features = query(family, NETDEV_CMD_DEV_GET, device, NETDEV_A_DEV_XDP_FEATURES)?;
+    let ifindex_attr = attribute(NETDEV_A_DEV_IFINDEX, &index.to_ne_bytes());
+    let features =
+        query_attribute(family, NETDEV_CMD_DEV_GET, ifindex_attr, NETDEV_A_DEV_XDP_FEATURES)?;
     Ok(features.map(|features| features & NETDEV_XDP_ACT_XSK_ZEROCOPY != 0))
 }
 
@@ -78,7 +80,7 @@ mod tests {
         assert!(missing.unwrap_err().errno().is_some());
     }
 
-    /// The XDP features are a 64-bit attribute.
+    /// 64-bit attributes are covered because the kernel reports XDP features in one.
     #[test]
     fn attributes_of_16_32_and_64_bits_are_decoded() {
         let attributes = [

@@ -16,8 +16,8 @@ const NLA_F_NESTED: u16 = 1 << 15;
 /// Netfilter's protocol families (`NFPROTO_*`).
 pub(super) const ANY_FAMILY: u8 = 0;
 pub(super) const INET: u8 = 1;
-const IPV4: u8 = 2;
-const IPV6: u8 = 10;
+const NFPROTO_IPV4: u8 = 2;
+const NFPROTO_IPV6: u8 = 10;
 
 /// A netfilter message. Its type has the subsystem in the upper byte and the operation in the
 /// lower. Its header is `struct nfgenmsg`: family, version, resource.
@@ -39,15 +39,15 @@ impl Netlink {
     }
 }
 
-pub(super) const fn family(is_v4: bool) -> u8 {
-    if is_v4 { IPV4 } else { IPV6 }
+pub(super) const fn nfproto(is_v4: bool) -> u8 {
+    if is_v4 { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
 }
 
 pub(super) fn nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     attribute(kind | NLA_F_NESTED, &attributes.concat())
 }
 
-pub(super) fn number(kind: u16, value: u32) -> Vec<u8> {
+pub(super) fn u32_attr(kind: u16, value: u32) -> Vec<u8> {
     attribute(kind, &value.to_be_bytes())
 }
 
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn nested_attributes_round_trip() {
-        let bytes = [text(1, "odd"), nested(2, &[attribute(1, &[7]), number(3, 67)])].concat();
+        let bytes = [text(1, "odd"), nested(2, &[attribute(1, &[7]), u32_attr(3, 67)])].concat();
         let attributes = Attributes(&bytes);
         assert_eq!(attributes.text(1).as_deref(), Some("odd"));
         assert_eq!(attributes.nested(2).number(3), Some(67));
@@ -79,7 +79,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn attribute_parser_stays_within_arbitrary_input(bytes in prop::collection::vec(0..24_u8, 0..67)) {
+        fn attribute_parser_never_reads_past_the_end_of_random_input(bytes in prop::collection::vec(0..24_u8, 0..67)) {
             let length: usize = Attributes(&bytes).map(|(_, value)| 4 + value.len()).sum();
             prop_assert!(length <= bytes.len());
         }

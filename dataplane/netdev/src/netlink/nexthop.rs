@@ -8,7 +8,7 @@ use super::{Context, Error, Netlink};
 
 const RTM_GETNEXTHOP: u16 = 106;
 
-/// A next hop or a group. Its header is `struct nhmsg`: family, scope, protocol, a reserved byte, flags.
+/// A netlink message for a next hop or a next-hop group. Its header is `struct nhmsg`: family, scope, protocol, a reserved byte, flags.
 type NextHopMessage = RawMessage<8>;
 
 const NHA_ID: u16 = 1;
@@ -22,7 +22,7 @@ const NHA_ENCAP_TYPE: u16 = 7;
 const GROUP_MEMBER_LEN: usize = 8;
 
 /// The flags of an unusable next hop (`RTNH_F_DEAD`, `RTNH_F_LINKDOWN`).
-const DOWN_FLAGS: u32 = 1 | 16;
+const HOP_DOWN_FLAGS: u32 = 1 | 16;
 
 impl Netlink {
     /// Resolves a next-hop ID to one next hop or to the members of a group. Members that were
@@ -55,12 +55,12 @@ impl Netlink {
 /// Parses a single next hop; `None` for a next-hop group or a blackhole.
 fn parse_hop(object: &NextHopMessage, weight: u16) -> Option<NextHop> {
     let ([.., a, b, c, d], attributes) = (object.header, Attributes(&object.attributes));
-    let is_down = u32::from_ne_bytes([a, b, c, d]) & DOWN_FLAGS != 0;
+    let is_down = u32::from_ne_bytes([a, b, c, d]) & HOP_DOWN_FLAGS != 0;
     Some(NextHop {
         device: attributes.host_order_number(NHA_OIF)?.try_into().ok()?,
         gateway: attributes.address(NHA_GATEWAY),
         weight,
-        standing: NextHopState::of(is_down, attributes.bytes(NHA_ENCAP_TYPE).is_some()),
+        standing: NextHopState::from_flags(is_down, attributes.bytes(NHA_ENCAP_TYPE).is_some()),
     })
 }
 
@@ -88,7 +88,7 @@ mod tests {
         }
         namespace.ip("route add 198.51.100.0/24 nhid 3");
         namespace.ip("route add 198.51.101.0/24 nhid 1");
-        let hop = |gateway: &str, weight| {
+        let next_hop = |gateway: &str, weight| {
             let gateway = Some(gateway.parse().unwrap());
             NextHop { device: index, gateway, weight, standing: NextHopState::Usable }
         };
@@ -97,7 +97,7 @@ mod tests {
                 fs::write("/proc/sys/net/ipv4/nexthop_compat_mode", compatible).unwrap();
                 let mut hops =
                     |to: &str| nl.route(to.parse().unwrap(), None).unwrap().unwrap().hops;
-                let expected = [hop("192.0.2.2", 1), hop("2001:db8::2", 67)];
+                let expected = [next_hop("192.0.2.2", 1), next_hop("2001:db8::2", 67)];
                 assert_eq!(hops("198.51.100.1"), expected, "{compatible}");
                 assert_eq!(hops("198.51.101.1"), expected[..1], "{compatible}");
             }

@@ -16,10 +16,10 @@ pub use crate::released::netlink::paths::*;
 
 /// The multicast groups (`enum rtnetlink_groups`, `linux/rtnetlink.h`): links, neighbours;
 /// addresses, routes and rules for IPv4 and IPv6; next-hop objects.
-const MULTICAST_GROUPS: [u32; 9] = [1, 3, 5, 7, 8, 9, 11, 19, 32];
+const RTNL_GROUPS: [u32; 9] = [1, 3, 5, 7, 8, 9, 11, 19, 32];
 
-/// The receive buffer's size, including the kernel's overhead: a few thousand messages.
-const BUFFER_BYTES: usize = 4 << 20;
+/// The socket's receive buffer size, including the kernel's overhead: enough for a few thousand events.
+const RECV_BUFFER_BYTES: usize = 4 << 20;
 
 /// A subscription to the routing events of the namespace in which it was opened.
 #[derive(Debug)]
@@ -58,9 +58,9 @@ impl RouteEvents {
 impl Monitor {
     /// Subscribes in the calling thread's namespace.
     pub fn open() -> Result<Self, Error> {
-        let groups = MULTICAST_GROUPS.iter().fold(0, |groups, group| groups | 1 << (group - 1));
+        let groups = RTNL_GROUPS.iter().fold(0, |groups, group| groups | 1 << (group - 1));
         let netlink = Netlink::subscribe(groups)?;
-        let result = set_socket_recv_buffer_size_force(&netlink.socket, BUFFER_BYTES);
+        let result = set_socket_recv_buffer_size_force(&netlink.socket, RECV_BUFFER_BYTES);
         result.map(|()| Self(netlink)).map_err(|error| Error::Open(error.into()))
     }
 
@@ -73,7 +73,7 @@ impl Monitor {
 }
 
 impl AsFd for Monitor {
-    /// Readable when there are events.
+    /// The netlink socket, which becomes readable when events are pending.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.socket.as_fd()
     }
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn event_overflow_reports_everything_as_changed() {
+    fn netlink_overflow_marks_all_routes_as_changed() {
         let (namespace, index) = host_with_veth();
         namespace.with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
@@ -195,7 +195,7 @@ mod tests {
         });
     }
 
-    /// A message of a subscribed type, with arbitrary content.
+    /// Generates a netlink message of a subscribed type, with arbitrary content.
     fn any_message() -> impl Strategy<Value = Vec<u8>> {
         let kind = prop_oneof![0u16..120, 16..34u16, 103..107u16];
         let contents = prop_oneof![vec(any::<u8>(), 0..67), vec(0..9u8, 0..257)];

@@ -19,7 +19,7 @@ pub const FIFO: &str = "pfifo";
 
 const FIRST_PRIORITY: u32 = 1;
 
-/// A filter priority after `tc`'s default one, so that the user's filters see every packet.
+/// A tc filter priority that runs after `tc`'s default priority, so that the user's filters see every packet first.
 const LAST_PRIORITY: u32 = 0xc100;
 
 /// Identifies a list of tc filters: the device, the `clsact` hook (ingress or egress) and the priority.
@@ -43,7 +43,7 @@ impl FilterLocation {
     }
 }
 
-fn qdisc(index: u32, parent: TcHandle, kind: &str) -> TcMessage {
+fn qdisc_message(index: u32, parent: TcHandle, kind: &str) -> TcMessage {
     let mut message = TcMessage::default();
     message.header.index = index.cast_signed();
     message.header.parent = parent;
@@ -52,7 +52,7 @@ fn qdisc(index: u32, parent: TcHandle, kind: &str) -> TcMessage {
 }
 
 fn clsact_message(index: u32) -> TcMessage {
-    let mut message = qdisc(index, TcHandle::CLSACT, "clsact");
+    let mut message = qdisc_message(index, TcHandle::CLSACT, "clsact");
     message.header.handle.major = TcHandle::CLSACT.major;
     message
 }
@@ -65,15 +65,16 @@ impl Netlink {
     /// queues or drops packets and never pushes back.
     pub fn remove_queue(&mut self, index: u32) -> Result<(), Error> {
         let request =
-            RouteNetlinkMessage::NewQueueDiscipline(qdisc(index, TcHandle::ROOT, NO_QUEUE));
-        self.change_device("remove the qdisc of", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+            RouteNetlinkMessage::NewQueueDiscipline(qdisc_message(index, TcHandle::ROOT, NO_QUEUE));
+        self.modify_device("remove the qdisc of", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Sets a FIFO root qdisc, which holds packets while the driver is busy, as on hardware. A veth
     /// has none by default, and drops them.
     pub fn add_queue(&mut self, index: u32) -> Result<(), Error> {
-        let request = RouteNetlinkMessage::NewQueueDiscipline(qdisc(index, TcHandle::ROOT, FIFO));
-        self.change_device("set a FIFO qdisc on", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+        let request =
+            RouteNetlinkMessage::NewQueueDiscipline(qdisc_message(index, TcHandle::ROOT, FIFO));
+        self.modify_device("set a FIFO qdisc on", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Attaches a direct-action BPF classifier to a device's ingress or egress, or replaces the one
@@ -108,9 +109,9 @@ impl Netlink {
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), Error> {
-        let filters =
+        let location =
             FilterLocation { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
-        self.set_filter(filters, handle, program, name)
+        self.set_filter(location, handle, program, name)
     }
 
     /// Removes the classifiers with this handle, and the `clsact` qdisc if it has no other filter.
@@ -138,8 +139,8 @@ impl Netlink {
             [ingress, FilterLocation { priority: LAST_PRIORITY, ..ingress }, egress].into_iter();
         for filters in hooks.filter(|filters| priorities.contains(&filters.priority)) {
             let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
-            let result = self.change(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
-            // `EINVAL`: the hook has no filter, or another kind at this priority.
+            let result = self.modify(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
+            // `EINVAL` means that the hook has no filter, or has a filter of another kind at this priority.
             ignore_errnos(&[Errno::INVAL, Errno::NOENT], result)?;
         }
         for hook in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
@@ -151,7 +152,7 @@ impl Netlink {
         }
         // Delete the now empty `clsact` qdisc. That fails with `EINVAL` if the filter was on an `ingress` qdisc instead.
         let qdisc = RouteNetlinkMessage::DelQueueDiscipline(clsact_message(index));
-        ignore_errnos(&[Errno::INVAL], self.change(context, qdisc, 0))
+        ignore_errnos(&[Errno::INVAL], self.modify(context, qdisc, 0))
     }
 
     fn set_filter(
@@ -172,7 +173,7 @@ impl Netlink {
         let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
         let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned()), options]);
         let request = RouteNetlinkMessage::NewTrafficFilter(filter);
-        self.change_device(operation, index, request, NLM_F_CREATE | NLM_F_REPLACE)
+        self.modify_device(operation, index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 }
 
@@ -190,7 +191,7 @@ mod tests {
             netlink.remove_queue(index).unwrap();
             netlink.set_up(index).unwrap();
             assert_eq!(netlink.expect_link("tap0").discipline.as_deref(), Some(NO_QUEUE));
-            // The default qdisc does not return after a link flap or a new queue length.
+            // Check that a link flap or a new queue length does not restore the default qdisc.
             netlink.set_down(index).unwrap();
             netlink.set_queue_length(index, 67).unwrap();
             netlink.set_up(index).unwrap();
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn veth_gets_a_fifo_qdisc() {
+    fn fifo_qdisc_can_be_added_to_a_veth() {
         TempNetns::new().with_netlink(|netlink| {
             let index = netlink.add_running_pair();
             assert_eq!(netlink.expect_link("a0").discipline.as_deref(), Some(NO_QUEUE));

@@ -7,7 +7,7 @@ use netlink_packet_core::{DecodeError, NetlinkDeserializable, NetlinkHeader, Net
 /// The mask that removes the flag bits from a netlink attribute's type (`NLA_TYPE_MASK`).
 const TYPE_MASK: u16 = 0x3fff;
 
-/// A message's type, the `N` bytes of its protocol's header, and its encoded [`Attributes`].
+/// A netlink message: its type, the `N` bytes of its protocol's header, and its encoded [`Attributes`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RawMessage<const N: usize> {
     pub kind: u16,
@@ -54,7 +54,7 @@ impl<'a> Attributes<'a> {
         Self(self.bytes(kind).unwrap_or_default())
     }
 
-    /// A number of 16, 32 or 64 bits in the host's byte order.
+    /// Reads an attribute as a 16-, 32- or 64-bit number in host byte order.
     pub(super) fn host_order_number(self, kind: u16) -> Option<u64> {
         match self.bytes(kind)? {
             &[a, b] => Some(u16::from_ne_bytes([a, b]).into()),
@@ -69,12 +69,12 @@ impl<'a> Attributes<'a> {
         <[u8; 4]>::try_from(bytes).map(IpAddr::from).or(v6).ok()
     }
 
-    /// A 32-bit number in network byte order.
+    /// Reads an attribute as a 32-bit number in network byte order.
     pub fn number(self, kind: u16) -> Option<u32> {
         Some(u32::from_be_bytes(self.bytes(kind)?.try_into().ok()?))
     }
 
-    /// A string, without its terminator.
+    /// Reads an attribute as a string, without its NUL terminator.
     pub fn text(self, kind: u16) -> Option<String> {
         let bytes = self.bytes(kind)?.split(|byte| *byte == 0).next()?;
         Some(String::from_utf8_lossy(bytes).into_owned())
@@ -93,7 +93,7 @@ impl<'a> Iterator for Attributes<'a> {
     }
 }
 
-/// An attribute, padded to a multiple of four bytes. Callers keep values below 64 KiB.
+/// Encodes a netlink attribute, padded to a multiple of four bytes. The value must be shorter than 64 KiB.
 pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
     let mut bytes = [length.to_ne_bytes(), kind.to_ne_bytes()].concat();

@@ -12,7 +12,7 @@ use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
-use super::address::{Prefix, family};
+use super::address::{Prefix, address_family};
 use super::source::TABLE_ID_BASE;
 use super::{Context, Error, Netlink, paths};
 #[doc(hidden)]
@@ -46,16 +46,16 @@ pub struct NextHop {
 /// The state of a next hop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NextHopState {
-    /// It can carry packets.
+    /// The next hop can carry packets.
     Usable,
-    /// Its device is down or has no carrier.
+    /// The next hop's device is down or has no carrier.
     Down,
-    /// It needs lightweight-tunnel encapsulation, such as MPLS or segment routing.
+    /// The next hop needs lightweight-tunnel encapsulation, such as MPLS or segment routing.
     Encapsulated,
 }
 
 impl NextHopState {
-    pub(super) const fn of(is_down: bool, is_encapsulated: bool) -> Self {
+    pub(super) const fn from_flags(is_down: bool, is_encapsulated: bool) -> Self {
         match (is_down, is_encapsulated) {
             (true, _) => Self::Down,
             (false, true) => Self::Encapsulated,
@@ -113,15 +113,14 @@ impl Netlink {
         }
         let mut entries = Vec::new();
         for route in self.dump_routes(AddressFamily::Unspec)? {
-            if let Some((prefix, rank)) = paths::prefix(&route).zip(lookup_order(&route)) {
+            if let Some((prefix, rank)) = paths::prefix(&route).zip(route_rank(&route)) {
                 entries.push(Entry { prefix, rank, route: self.resolve_route(route)? });
             }
         }
         Ok(Some(entries))
     }
 
-    /// The destination prefixes of all routes, except in the tables of
-    /// [`Netlink::set_source_routes`].
+    /// The destination prefixes of all routes, except those in the per-device tables that [`Netlink::set_source_routes`] creates.
     pub fn destinations(&mut self) -> Result<BTreeSet<Prefix>, Error> {
         let is_source_routing_table = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLE_ID_BASE);
         let routes = self.dump_routes(AddressFamily::Unspec)?;
@@ -166,15 +165,15 @@ impl Netlink {
             RouteAttribute::NhId(id) => Some(*id),
             _ => None,
         });
-        let mut parsed = parse_route(message);
-        if let (Some(id), Ok(route)) = (next_hop_id, &mut parsed)
+        let mut parsed_route = parse_route(message);
+        if let (Some(id), Ok(route)) = (next_hop_id, &mut parsed_route)
             && route.hops.is_empty()
         {
             route.hops = self.next_hops(id)?;
         }
-        Ok(parsed.and_then(
-            |route| if route.hops.is_empty() { Err(NoRoute::NoRoute) } else { Ok(route) },
-        ))
+        Ok(parsed_route.and_then(|route| {
+            if route.hops.is_empty() { Err(NoRoute::NoRoute) } else { Ok(route) }
+        }))
     }
 }
 
@@ -188,13 +187,13 @@ fn is_custom_rule(message: &RouteNetlinkMessage) -> bool {
             _ => {}
         }
     }
-    // The dump also has multicast routing rules.
+    // Skip multicast routing rules, which the dump also contains.
     let is_unicast = matches!(rule.header.family, AddressFamily::Inet | AddressFamily::Inet6);
     is_unicast && !DEFAULT_RULES.contains(&(priority, table))
 }
 
 /// The position of a route's table in the lookup order, and the route's metric; `None` if no default policy rule uses that table.
-fn lookup_order(route: &RouteMessage) -> Option<(usize, u32)> {
+fn route_rank(route: &RouteMessage) -> Option<(usize, u32)> {
     let (mut table, mut metric) = (u32::from(route.header.table), 0);
     for attribute in &route.attributes {
         match attribute {
@@ -210,7 +209,7 @@ fn lookup_order(route: &RouteMessage) -> Option<(usize, u32)> {
 fn lookup_request(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
     let host_length = |address: IpAddr| if address.is_ipv4() { 32 } else { 128 };
     let mut message = RouteMessage::default();
-    message.header.address_family = family(to);
+    message.header.address_family = address_family(to);
     message.header.destination_prefix_length = host_length(to);
     message.header.flags = RouteFlags::FibMatch;
     message.attributes.push(RouteAttribute::Destination(to.into()));
@@ -265,7 +264,7 @@ fn parse_route(message: RouteMessage) -> Result<Route, NoRoute> {
     Ok(route)
 }
 
-/// Parses a next hop from route attributes; `None` if neither they nor `device` give an egress device.
+/// Parses a next hop from route attributes; `None` if there is no egress device in the attributes or in `device`.
 fn hop(
     device: Option<u32>,
     weight_minus_one: u8,
@@ -284,7 +283,7 @@ fn hop(
         }
     }
     let is_down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
-    let standing = NextHopState::of(is_down, is_encapsulated);
+    let standing = NextHopState::from_flags(is_down, is_encapsulated);
     Some(NextHop { device: device?, gateway, weight: u16::from(weight_minus_one) + 1, standing })
 }
 
@@ -322,12 +321,12 @@ mod tests {
     }
 
     #[test]
-    fn the_matching_route_is_found_with_all_of_its_next_hops() {
+    fn route_lookup_returns_all_next_hops() {
         let (namespace, index) = host_with_veth();
-        let on_link = route(&namespace, "192.0.2.7", None).unwrap();
+        let on_link_route = route(&namespace, "192.0.2.7", None).unwrap();
         let hop = NextHop { device: index, gateway: None, weight: 1, standing: Usable };
         let source = Some(parse_ip("192.0.2.1"));
-        assert_eq!(on_link, Route { hops: vec![hop], source, mtu: None });
+        assert_eq!(on_link_route, Route { hops: vec![hop], source, mtu: None });
         assert_eq!(route(&namespace, "2001:db8::7", None).unwrap().hops, [hop]);
         for arguments in [
             "route add 198.51.100.0/24 via 192.0.2.2 mtu 1400",
@@ -358,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_are_listed_only_without_policy_rules() {
+    fn route_listing_is_unavailable_with_custom_policy_rules() {
         let (namespace, index) = host_with_veth();
         namespace.ip("route add default via 192.0.2.2 metric 67");
         namespace.ip("-6 route add default via 2001:db8::2");
@@ -366,25 +365,25 @@ mod tests {
         namespace.ip("route add 203.0.113.0/24 via 192.0.2.3 table 67");
         let list_routes = || namespace.with_netlink(|nl| nl.routes().unwrap());
         let entries = list_routes().expect("there are no other rules");
-        let find = |to: &str, length| {
+        let find_route = |to: &str, length| {
             let has_prefix = |entry: &&Entry| entry.prefix == (parse_ip(to), length);
             entries.iter().find(has_prefix).map(|entry| (entry.rank, entry.route.clone()))
         };
-        let (rank, route) = find("0.0.0.0", 0).unwrap();
+        let (rank, route) = find_route("0.0.0.0", 0).unwrap();
         assert_eq!((rank, hops(route)), ((1, 67), via(&[("192.0.2.2", 1)], Usable)));
-        assert_eq!(hops(find("::", 0).unwrap().1), via(&[("2001:db8::2", 1)], Usable));
-        assert_eq!(find("192.0.2.0", 24).unwrap().1.unwrap().hops[0].device, index);
-        assert_eq!(find("198.51.100.0", 24).unwrap().1, Err(NoRoute::Blackhole));
+        assert_eq!(hops(find_route("::", 0).unwrap().1), via(&[("2001:db8::2", 1)], Usable));
+        assert_eq!(find_route("192.0.2.0", 24).unwrap().1.unwrap().hops[0].device, index);
+        assert_eq!(find_route("198.51.100.0", 24).unwrap().1, Err(NoRoute::Blackhole));
         for (local, length) in [("192.0.2.1", 32), ("2001:db8::1", 128)] {
-            assert_eq!(find(local, length).unwrap(), ((0, 0), Err(NoRoute::Local)));
+            assert_eq!(find_route(local, length).unwrap(), ((0, 0), Err(NoRoute::Local)));
         }
-        assert_eq!(find("203.0.113.0", 24), None, "no default rule uses table 67");
+        assert_eq!(find_route("203.0.113.0", 24), None, "no default rule uses table 67");
         namespace.ip("rule add from 192.0.2.1 table 67");
         assert_eq!(list_routes(), None);
     }
 
     #[test]
-    fn unusable_routes_report_their_type() {
+    fn lookup_of_an_unusable_route_reports_the_route_type() {
         let (namespace, _) = host_with_veth();
         for (kind, octet) in [("blackhole", 1), ("unreachable", 2), ("prohibit", 3)] {
             namespace.ip(&format!("route add {kind} 198.51.{octet}.0/24"));

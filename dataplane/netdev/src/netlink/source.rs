@@ -11,13 +11,12 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
-use super::address::{default_prefix, family, route_message};
+use super::address::{address_family, default_prefix, route_message};
 use super::{Context, Error, Netlink, ignore_errnos};
 
-/// A device's routing table ID is this base plus its index.
+/// Each device gets its own routing table, whose ID is this base plus the device's index.
 pub(super) const TABLE_ID_BASE: u32 = 0x6865_0000;
-/// The rules' priority: ahead of the main table's 32766 (`fib_default_rules_init`,
-/// `net/ipv4/fib_rules.c`).
+/// The priority of heddle's policy rules, ahead of the main table's 32766 (`fib_default_rules_init`, `net/ipv4/fib_rules.c`).
 const RULE_PRIORITY: u32 = 32_000;
 
 impl Netlink {
@@ -47,7 +46,7 @@ impl Netlink {
             route.attributes.push(RouteAttribute::Table(table));
             let request = RouteNetlinkMessage::NewRoute(route);
             let flags = NLM_F_CREATE | NLM_F_REPLACE;
-            self.change_device("add a source route through", index, request, flags)?;
+            self.modify_device("add a source route through", index, request, flags)?;
             for rule in source_rules(source, table) {
                 self.add_if_missing("add a rule for", index, RouteNetlinkMessage::NewRule(rule))?;
             }
@@ -57,9 +56,9 @@ impl Netlink {
 
     /// Copies the local table's IPv4 routes into the main table, and returns the copies.
     ///
-    /// The kernel keeps both tables merged until a namespace's first policy rule. It splits them before it enables rules
-    /// (`fib4_rule_configure`), and in between finds local addresses only through these copies. Splitting earlier would slow every route
-    /// lookup of containers that never get a rule.
+    /// The kernel keeps the two tables merged until a namespace gets its first policy rule. It then splits them before it enables rule
+    /// lookup (`fib4_rule_configure`), so for a moment local addresses are reachable only through these copies. Splitting the tables in
+    /// advance would slow every route lookup in containers that never get a rule.
     fn copy_local_routes(&mut self, index: u32) -> Result<Vec<RouteMessage>, Error> {
         const RT_TABLE_LOCAL: u8 = 255;
         let mut copied_routes = Vec::new();
@@ -73,17 +72,16 @@ impl Netlink {
             let request = RouteNetlinkMessage::NewRoute(copy.clone());
             let flags = NLM_F_CREATE | NLM_F_EXCL;
             // Adding the copy can fail harmlessly: its device may be down, or the main table may already have the route.
-            if self.change_device("copy a route for", index, request, flags).is_ok() {
+            if self.modify_device("copy a route for", index, request, flags).is_ok() {
                 copied_routes.push(copy);
             }
         }
         Ok(copied_routes)
     }
 
-    /// Removes a device's rules from [`Netlink::set_source_routes`], which would outlive the
-    /// device.
+    /// Removes the policy rules that [`Netlink::set_source_routes`] added for a device. Deleting the device would not remove them.
     pub fn remove_source_routes(&mut self, index: u32) -> Result<(), Error> {
-        // A kernel without rules has none to remove.
+        // `EOPNOTSUPP` means that the kernel lacks policy routing, so there are no rules to remove.
         ignore_errnos(&[Errno::OPNOTSUPP], self.remove_rules(index, |_| true))
     }
 
@@ -115,7 +113,7 @@ impl Netlink {
     }
 }
 
-/// The rules for one source: the main table without its default route, and then `table`.
+/// Builds the two policy rules for a source address: look up the main table, ignoring its default route, and then `table`.
 fn source_rules(source: IpAddr, table: u32) -> [RuleMessage; 2] {
     let mut main_rule = rule_message(source, RouteHeader::RT_TABLE_MAIN.into(), RULE_PRIORITY);
     main_rule.attributes.push(RuleAttribute::SuppressPrefixLen(0));
@@ -125,7 +123,7 @@ fn source_rules(source: IpAddr, table: u32) -> [RuleMessage; 2] {
 /// A rule that looks up packets from `source` in `table`.
 fn rule_message(source: IpAddr, table: u32, priority: u32) -> RuleMessage {
     let mut rule = RuleMessage::default();
-    rule.header.family = family(source);
+    rule.header.family = address_family(source);
     rule.header.src_len = if source.is_ipv4() { 32 } else { 128 };
     rule.header.action = RuleAction::ToTable;
     rule.attributes = vec![
@@ -149,7 +147,7 @@ mod tests {
     #[test]
     fn source_routes_override_the_default_route() {
         let (namespace, index) = host_with_veth();
-        // A default route through another device.
+        // Add a default route through a second device, which the source routes must override.
         namespace.ip("link add c0 type veth peer name d0");
         namespace.ip("link set c0 up");
         namespace.ip("link set d0 up");
@@ -159,13 +157,13 @@ mod tests {
             let route = namespace.with_netlink(|nl| nl.route(parse_ip(to), from.map(parse_ip)));
             route.unwrap().ok()?.hops[0].gateway
         };
-        let set = |routes: &[(IpAddr, IpAddr)]| {
+        let apply_routes = |routes: &[(IpAddr, IpAddr)]| {
             namespace.with_netlink(|nl| nl.set_source_routes(index, routes).unwrap());
         };
         let pairs = [("192.0.2.1", "192.0.2.254"), ("2001:db8::1", "2001:db8::fe")];
         let routes = pairs.map(|(local, gateway)| (parse_ip(local), parse_ip(gateway)));
         for _ in 0..2 {
-            set(&routes);
+            apply_routes(&routes);
             assert_eq!(hop("203.0.113.1", Some(pairs[0].0)), Some(routes[0].1));
             assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), Some(routes[1].1));
         }
@@ -173,7 +171,7 @@ mod tests {
         assert_eq!(hop("203.0.113.1", None), default, "other sources use the default route");
         assert_eq!(hop("2001:db8:9::1", None), None);
         assert_eq!(hop("192.0.2.7", Some(pairs[0].0)), None, "an on-link host needs no gateway");
-        set(&routes[1..]);
+        apply_routes(&routes[1..]);
         assert_eq!(hop("203.0.113.1", Some(pairs[0].0)), default);
         assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), Some(routes[1].1));
         namespace.with_netlink(|nl| nl.remove_source_routes(index).unwrap());
@@ -181,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn local_addresses_stay_reachable_while_the_first_rule_is_added() {
+    fn local_addresses_stay_reachable_while_the_first_policy_rule_is_added() {
         for _ in 0..8 {
             let (namespace, index) = host_with_veth();
             namespace.ip("link set lo up");
@@ -191,8 +189,8 @@ mod tests {
             socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
             let set_routes = || Netlink::open().unwrap().set_source_routes(index, &routes).unwrap();
             thread::scope(|scope| {
-                let setter = scope.spawn(|| namespace.netns.run(set_routes).unwrap());
-                while !setter.is_finished() {
+                let route_thread = scope.spawn(|| namespace.netns.run(set_routes).unwrap());
+                while !route_thread.is_finished() {
                     socket.send_to(&[1], local).unwrap();
                     socket.recv(&mut [0]).expect("the datagram arrives");
                 }

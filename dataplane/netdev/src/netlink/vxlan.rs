@@ -32,26 +32,26 @@ impl Netlink {
             IpAddr::V4(address) => InfoVxlan::Local(address),
             IpAddr::V6(address) => InfoVxlan::Local6(address),
         };
-        let settings = vec![
+        let vxlan_attrs = vec![
             InfoVxlan::Id(vni.to_u32()),
             local,
             InfoVxlan::Port(port),
             InfoVxlan::Learning(false),
         ];
-        let data = Some(InfoData::Vxlan(settings));
+        let data = Some(InfoData::Vxlan(vxlan_attrs));
         self.create_link("add VXLAN device", name, InfoKind::Vxlan, data, vec![])
     }
 
-    /// Creates a collect-metadata VXLAN device in `netns`, for all VNIs and peers. Once it is up,
-    /// its socket is in this namespace. Its GRO limit leaves room for the outer headers within an
-    /// IP packet's length.
+    /// Creates a collect-metadata VXLAN device in `netns`, which serves all VNIs and peers. Its UDP socket opens in this netlink
+    /// connection's namespace when the device comes up. Its GRO size limit leaves room for the outer headers within the maximum IP packet
+    /// length.
     pub fn add_external_vxlan(
         &mut self,
         name: &str,
         port: u16,
         netns: &Netns,
     ) -> Result<(), Error> {
-        let settings = vec![
+        let vxlan_attrs = vec![
             InfoVxlan::CollectMetadata(true),
             // The source port range is small, because each source port needs one entry per peer in the host's conntrack table.
             InfoVxlan::PortRange((49_152, 49_152 + 64)),
@@ -62,7 +62,7 @@ impl Netlink {
             LinkAttribute::NetNsFd(netns.as_fd().as_raw_fd()),
             LinkAttribute::GroMaxSize(65_000),
         ];
-        let data = Some(InfoData::Vxlan(settings));
+        let data = Some(InfoData::Vxlan(vxlan_attrs));
         self.create_link("add VXLAN device", name, InfoKind::Vxlan, data, attributes)
     }
 
@@ -87,7 +87,7 @@ impl Netlink {
             NeighbourAttribute::Destination(NeighbourAddress::from(host)),
         ];
         let request = RouteNetlinkMessage::NewNeighbour(entry);
-        self.change_device("add an FDB entry to", index, request, NLM_F_CREATE | NLM_F_APPEND)
+        self.modify_device("add an FDB entry to", index, request, NLM_F_CREATE | NLM_F_APPEND)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Queries the XDP program that is attached to a device, heddle's or not.
+//! Queries the XDP program that is attached to a device, whichever process attached it.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ pub use crate::released::netlink::xdp::*;
 /// Where in a device's receive path a program runs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Mode {
-    /// In the driver, before there is a socket buffer.
+    /// In the driver (native XDP), before an skb is allocated.
     Driver,
     /// In the network stack (generic XDP), for drivers without XDP support.
     Skb,
@@ -29,7 +29,7 @@ impl fmt::Display for Mode {
     }
 }
 
-/// A device's XDP program. If several are attached in different modes, one of them.
+/// The XDP program on a device. If several are attached in different modes, only one is reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AttachedProgram {
     /// The program ID, which is unique until the next boot.

@@ -57,7 +57,7 @@ impl Program {
                 self.attach_new(mode)?
             }
         };
-        // The kernel keeps an attached program alive without a descriptor. Pinned maps that the program does not use are removed.
+        // Close the program's descriptor, since the attachment keeps it alive. Then remove the pinned maps that it does not use.
         self.loaded_program = None;
         self.pins.unpin_maps_except(&self.map_names)?;
         Ok(attached)
@@ -72,8 +72,8 @@ impl Program {
         self.pins.remove()
     }
 
-    /// Removes the pins of a device whose namespace is gone. If the kernel has moved the device
-    /// elsewhere, that detaches the program.
+    /// Removes the pins of a device whose namespace was deleted. If the kernel has moved the device to another namespace, this also
+    /// detaches the program.
     pub fn abandon(mut self) -> Result<(), Error> {
         self.pins.remove()
     }
@@ -89,23 +89,23 @@ impl Program {
         if !path.exists() {
             return Ok(None);
         }
-        let open = || -> Result<_, Cause> {
+        let open_link = || -> Result<_, Cause> {
             let link = FdLink::from(PinnedLink::from_pin(path)?);
             Ok(Some((link.info()?.program_id(), link)))
         };
-        open().map_err(self.device.refused("open the XDP link"))
+        open_link().map_err(self.device.refused("open the XDP link"))
     }
 
     fn adopt_link(&mut self, running: AttachedProgram, link: FdLink) -> Result<Adoption, Error> {
         let to_error = self.device.refused("replace the XDP program");
-        let replace = || -> Result<Adoption, Cause> {
+        let replace_program = || -> Result<Adoption, Cause> {
             if self.has_same_code_and_maps(running.program)? {
                 return Ok(Adoption::Kept);
             }
             self.loaded_xdp()?.attach_to_link(XdpLink::try_from(link)?)?;
             Ok(Adoption::Replaced)
         };
-        replace().map_err(to_error)
+        replace_program().map_err(to_error)
     }
 
     /// Whether a running program has the same instructions and maps as the loaded one.
@@ -122,7 +122,7 @@ impl Program {
             (mode, result) = (Mode::Skb, self.attach_in_mode(Mode::Skb));
         }
         let Err(cause) = result else { return Ok(Attached { mode, adoption: Adoption::New }) };
-        // Another process may have attached a program first.
+        // The attach may have failed because another process attached a program first.
         match self.device.attached_program()? {
             Some(current) => Err(self.device.occupied_error(current)),
             None => Err(Error::Attach { device: self.device.name.clone(), mode, cause }),

@@ -1,4 +1,4 @@
-//! The device of an XDP program: what is attached to it, and its name in errors.
+//! The network device of an XDP program: queries the attached program, and builds errors that name the device.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -43,8 +43,7 @@ impl Device {
         }
     }
 
-    /// Waits until a program is detached. The kernel releases it some time after its last pin and
-    /// descriptor.
+    /// Waits until a program is detached. The kernel does that asynchronously, after the last pin and descriptor are gone.
     pub(super) fn wait_until_detached(&self, program: u32) -> Result<(), Error> {
         let deadline = Instant::now() + DETACH_TIMEOUT;
         loop {

@@ -30,7 +30,7 @@ use rustix::io::Errno;
 
 pub use self::attach::{Adoption, Attached};
 pub use self::error::{Cause, Error};
-pub use self::pins::{InheritedPins, MOUNT_POINT, OURS, PINNED_TABLES, Pins, TABLES};
+pub use self::pins::{BPFFS_TABLES_DIR, InheritedPins, MOUNT_POINT, OURS, Pins, TABLES};
 pub use self::rule::{
     BadRules, MAX_ADDRESSES, MAX_BLOCKS, MAX_MACS, MAX_TUNNELS, PortRange, Rule, SpiPrefix,
     Transport,
@@ -49,22 +49,23 @@ type EmbeddedProgram = (&'static [u8], &'static str);
 
 static REDIRECT_ALL: EmbeddedProgram =
     (include_bytes_aligned!("../../../xdp/everything.o"), "heddle_all");
-static RULES: EmbeddedProgram = (include_bytes_aligned!("../../../xdp/rules.o"), "heddle_rules");
+static RULE_PROGRAM: EmbeddedProgram =
+    (include_bytes_aligned!("../../../xdp/rules.o"), "heddle_rules");
 
 /// A program's frame counters since it was first attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
     /// Frames redirected to an AF_XDP socket. Overflows of the socket are counted in its own statistics.
     pub taken: u64,
-    /// Passed to the kernel.
+    /// Frames passed to the kernel's network stack.
     pub passed: u64,
     /// Frames that matched a rule, but were dropped because their receive queue has no AF_XDP socket.
     pub unserved: u64,
-    /// Passed because a header is truncated or inconsistent; included in `passed`.
+    /// Frames passed to the kernel because a header is truncated or inconsistent; included in `passed`.
     pub malformed: u64,
-    /// First fragments of heddle's tunnel packets, which go to the kernel as later fragments do; included in `passed`.
+    /// First fragments of heddle's tunnel packets. They are passed to the kernel like the later fragments, and included in `passed`.
     pub fragments: u64,
-    /// VXLAN packets for heddle's port with another VNI, which may be the kernel's; part of `passed`.
+    /// VXLAN packets on heddle's UDP port with an unknown VNI, which may belong to a kernel VXLAN device; included in `passed`.
     pub unknown_vni: u64,
 }
 
@@ -77,7 +78,7 @@ pub struct Program {
     loaded_program: Option<Xdp>,
     sockets: XskMap<MapData>,
     counters: PerCpuArray<MapData, [u64; 6]>,
-    tables: Option<RuleMaps>,
+    rule_maps: Option<RuleMaps>,
     rules: BTreeSet<Rule>,
 }
 
@@ -96,22 +97,23 @@ impl Program {
     /// they can be set before it is attached. An earlier process's rules apply until the first
     /// change.
     pub fn load_with_rules(pins: &Pins, index: u32) -> Result<Self, Error> {
-        Self::load_object(RULES, pins, index)
+        Self::load_object(RULE_PROGRAM, pins, index)
     }
 
     /// Checks that the kernel can load the rule-matching XDP program. Nothing is pinned or attached.
     pub fn check_support() -> Result<(), Cause> {
-        let (bytes, name) = RULES;
+        let (bytes, name) = RULE_PROGRAM;
         Object::open(bytes, None)?.load(name, &[])?;
         Ok(())
     }
 
     fn load_object((bytes, name): EmbeddedProgram, pins: &Pins, index: u32) -> Result<Self, Error> {
         let device = Device::look_up(index)?;
-        let (pins, refused) = (pins.hold(&device)?, device.refused("load the XDP program"));
+        let (pins, refused) =
+            (pins.lock_device_dir(&device)?, device.refused("load the XDP program"));
         let load = || -> Result<_, Cause> {
             let mut object = Object::open(bytes, Some(&pins.path))?;
-            // `aya` can adopt a program that it has not loaded itself only through a bpffs pin.
+            // Pin the program, because `aya` can take over a program that it has not loaded itself only from a bpffs pin.
             pins.unpin(name)?;
             bpf::pin(object.load(name, &[])?.as_fd(), &pins.pin_path(name))?;
             let loaded_program = Xdp::from_pin(pins.pin_path(name), XdpAttachType::Interface)?;
@@ -121,7 +123,9 @@ impl Program {
                 loaded_program: Some(loaded_program),
                 sockets: take_map(&mut object, "sockets")?,
                 counters: take_map(&mut object, "counters")?,
-                tables: (name == RULES.1).then(|| RuleMaps::take(&mut object)).transpose()?,
+                rule_maps: (name == RULE_PROGRAM.1)
+                    .then(|| RuleMaps::from_object(&mut object))
+                    .transpose()?,
                 rules: BTreeSet::new(),
                 device,
                 pins,
@@ -143,8 +147,8 @@ impl Program {
     /// and some of the old or new rules may be in effect.
     pub fn set_rules(&mut self, rules: impl IntoIterator<Item = Rule>) -> Result<(), Error> {
         let rules: BTreeSet<Rule> = rules.into_iter().collect();
-        let compiled = self.compile(&rules)?;
-        let Some(tables) = &mut self.tables else {
+        let compiled = self.compile_rules(&rules)?;
+        let Some(tables) = &mut self.rule_maps else {
             return Err(Error::TakesEverything { device: self.device.name.clone() });
         };
         tables.sync_to(&compiled).map_err(self.device.refused("change the XDP rules"))?;
@@ -154,10 +158,10 @@ impl Program {
 
     /// Checks that rules are valid and fit the maps, without setting them.
     pub fn check_rules(&self, rules: &[Rule]) -> Result<(), Error> {
-        self.compile(rules).map(drop)
+        self.compile_rules(rules).map(drop)
     }
 
-    fn compile<'a>(
+    fn compile_rules<'a>(
         &self,
         rules: impl IntoIterator<Item = &'a Rule>,
     ) -> Result<CompiledRules, Error> {
@@ -165,13 +169,13 @@ impl Program {
             .map_err(|source| Error::Rules { device: self.device.name.clone(), source })
     }
 
-    /// Adds a rule. The first change removes an earlier process's rules.
+    /// Adds a rule. The first rule change also removes any rules that an earlier heddle process left.
     pub fn add_rule(&mut self, rule: Rule) -> Result<(), Error> {
         let rules = self.rules.iter().copied().chain([rule]).collect::<Vec<_>>();
         self.set_rules(rules)
     }
 
-    /// Removes a rule, if present. The first change removes an earlier process's rules.
+    /// Removes a rule, if present. The first rule change also removes any rules that an earlier heddle process left.
     pub fn remove_rule(&mut self, rule: &Rule) -> Result<(), Error> {
         let rules = self.rules.iter().copied().filter(|other| other != rule).collect::<Vec<_>>();
         self.set_rules(rules)
@@ -204,14 +208,14 @@ impl Program {
     pub fn counters(&self) -> Result<Counters, Error> {
         let counts = self.counters.get(&0, 0);
         let counts = counts.map_err(self.device.refused("read the XDP counters"))?;
-        let sum = |index: usize| counts.iter().map(|per_cpu| per_cpu[index]).sum();
+        let sum_over_cpus = |index: usize| counts.iter().map(|per_cpu| per_cpu[index]).sum();
         Ok(Counters {
-            taken: sum(0),
-            passed: sum(1),
-            unserved: sum(2),
-            malformed: sum(3),
-            fragments: sum(4),
-            unknown_vni: sum(5),
+            taken: sum_over_cpus(0),
+            passed: sum_over_cpus(1),
+            unserved: sum_over_cpus(2),
+            malformed: sum_over_cpus(3),
+            fragments: sum_over_cpus(4),
+            unknown_vni: sum_over_cpus(5),
         })
     }
 

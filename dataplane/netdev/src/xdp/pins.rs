@@ -24,9 +24,9 @@ pub const MOUNT_POINT: &str = "/sys/fs/bpf";
 pub const TABLES: &str = "/run/heddle-tables";
 
 /// The bpffs directory for persistent tables. They are kept there as pinned BPF arrays when a tmpfs mount would not outlive the process.
-pub const PINNED_TABLES: &str = "/sys/fs/bpf/heddle-tables";
+pub const BPFFS_TABLES_DIR: &str = "/sys/fs/bpf/heddle-tables";
 
-/// The subdirectory of the mount point for all heddle instances.
+/// The name of the bpffs subdirectory that holds the pins of all heddle instances.
 pub const OURS: &str = "heddle";
 
 /// The file name of a device's pinned link.
@@ -55,7 +55,7 @@ impl Pins {
         Self::create(mount_point.join(OURS).join(owner))
     }
 
-    /// Opens or creates the directory of the instance `owner` under `base`, which is [`TABLES`] or [`PINNED_TABLES`].
+    /// Opens or creates the directory of the instance `owner` under `base`, which is [`TABLES`] or [`BPFFS_TABLES_DIR`].
     /// Mounts its file system if there is none.
     ///
     /// # Errors
@@ -74,10 +74,11 @@ impl Pins {
         Ok(Self { root })
     }
 
-    /// The base directory for new tables: [`TABLES`] if it is mounted, or if a new mount lasts until the next boot. In a container
-    /// or under `ip netns exec`, that mount would end with the mount namespace, while the BPF file system can be the host's.
-    pub fn tables_base() -> &'static str {
-        if is_on_host() || is_mount_point(TABLES.as_ref()) { TABLES } else { PINNED_TABLES }
+    /// The directory for new persistent tables: [`TABLES`] if its tmpfs is mounted, or if a new mount would last until reboot. In a
+    /// container or under `ip netns exec`, a new mount would vanish with the mount namespace, so the BPF file system is used, which can be
+    /// the host's.
+    pub fn tables_dir() -> &'static str {
+        if is_on_host() || is_mount_point(TABLES.as_ref()) { TABLES } else { BPFFS_TABLES_DIR }
     }
 
     /// Whether BPF pins outlive the process. They do not if heddle has mounted their file system in a private mount namespace.
@@ -129,16 +130,15 @@ impl Pins {
     }
 
     /// Creates and locks a device's directory.
-    pub(super) fn hold(&self, device: &Device) -> Result<LockedDir, Error> {
+    pub(super) fn lock_device_dir(&self, device: &Device) -> Result<LockedDir, Error> {
         let path = self.root.join(format!("{}@{}", device.index, device.netns_inode));
         let in_use_error = || Error::InUse { device: device.name.clone(), path: path.clone() };
         LockedDir::create(path.clone())?.ok_or_else(in_use_error)
     }
 }
 
-/// A lock on the pins that an earlier heddle left on a device, until a [`Program`](super::Program) can adopt them.
-/// Meanwhile heddle's frames are dropped, and [`Pins::sweep`] skips the pins. Dropping the lock
-/// leaves the program attached.
+/// A lock on the pins that an earlier heddle process left for a device, held until a [`Program`](super::Program) can adopt them. While it
+/// is held, [`Pins::sweep`] skips the pins and the old program drops heddle's frames. Dropping the lock leaves the program attached.
 #[derive(Debug)]
 pub struct InheritedPins(LockedDir);
 
@@ -146,7 +146,7 @@ impl InheritedPins {
     /// Locks the pins of a device in the calling thread's namespace; `None` if it has none. While
     /// they are locked, no program can be loaded for the device.
     pub fn hold(pins: &Pins, index: u32) -> Result<Option<Self>, Error> {
-        let directory = pins.hold(&Device::look_up(index)?)?;
+        let directory = pins.lock_device_dir(&Device::look_up(index)?)?;
         // If the directory has no pinned link, dropping the lock removes the directory.
         Ok(directory.pin_path(LINK_PIN).exists().then_some(Self(directory)))
     }
@@ -157,7 +157,7 @@ impl InheritedPins {
     }
 }
 
-/// The directory of one device, locked.
+/// A device's pin directory, locked for exclusive use by this process.
 #[derive(Debug)]
 pub(super) struct LockedDir {
     pub(super) path: PathBuf,
@@ -243,7 +243,7 @@ fn mount_if_missing(mount_point: &Path) -> io::Result<()> {
 
 /// Whether the process is in the initial PID and mount namespaces.
 fn is_on_host() -> bool {
-    /// `PROC_PID_INIT_INO` (`linux/proc_ns.h`).
+    /// The inode number of the initial PID namespace (`PROC_PID_INIT_INO`, `linux/proc_ns.h`).
     const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
     // Mount IDs are unique across namespaces, so a process's first mount identifies its mount namespace.
     let first_mount = |pid| {
@@ -269,8 +269,8 @@ fn mount_tmpfs_if_missing(mount_point: &Path) -> io::Result<()> {
 }
 
 fn is_mount_point(path: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    device(path) != device(&path.join(".."))
+    let device_id_of = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    device_id_of(path) != device_id_of(&path.join(".."))
 }
 
 fn create_directory(path: &Path) -> io::Result<()> {

@@ -20,7 +20,7 @@ pub const MAX_MACS: usize = 4096;
 pub const MAX_ADDRESSES: usize = 256;
 /// The maximum number of VXLAN tunnels.
 pub const MAX_TUNNELS: usize = 4096;
-/// The maximum number of blocks of 2,048 ports in use, each for one address and protocol.
+/// The maximum number of port bitmaps. Each covers a block of 2,048 ports for one address and protocol.
 pub const MAX_BLOCKS: usize = 1024;
 
 /// Selects frames for heddle. A frame is redirected if any rule matches.
@@ -49,15 +49,15 @@ pub enum Rule {
         /// The VNI.
         vni: Vni,
     },
-    /// ESP (RFC 4303), on IP or in UDP to port 4500 (RFC 3948). An address has one such rule.
+    /// ESP (RFC 4303), directly on IP or in UDP to port 4500 (RFC 3948). There can be only one ESP rule per address.
     Esp {
         /// The destination address.
         address: IpAddr,
         /// The local SPIs.
         spis: SpiPrefix,
     },
-    /// Restricts all other rules to frames with this IEEE 802.1Q tag, which is removed from the
-    /// redirected frames. For the lower device of a VLAN device; a program has one such rule.
+    /// Restricts all other rules to frames with this IEEE 802.1Q tag, and strips the tag from redirected frames. It is used on the lower
+    /// device of a VLAN device. A program can have only one VLAN rule.
     Vlan(Vid),
 }
 
@@ -148,21 +148,21 @@ const KIND_MACS: u32 = 1;
 const KIND_ADDRESSES: u32 = 2;
 const VLAN_SHIFT: u32 = 16;
 
-/// The value in maps that are used as sets.
+/// The dummy value of entries in BPF maps that serve as sets.
 const SET_MEMBER: [u8; 4] = [1, 0, 0, 0];
 
 /// The placeholder VNI of the map entry that marks a UDP port as heddle's VXLAN port.
 const ANY_VNI: u32 = u32::MAX;
 
-const SERVICE_TUNNELS: u32 = 1;
-const SERVICE_PORTS: u32 = 2;
-const SERVICE_ESP: u32 = 4;
+const HAS_VXLAN_RULE: u32 = 1;
+const HAS_PORT_RULE: u32 = 2;
+const HAS_ESP_RULE: u32 = 4;
 
 /// The rule kinds and the SPI prefix of one local address (`struct local`).
 #[derive(Clone, Copy, Default, IntoBytes, Immutable)]
 #[repr(C)]
 struct LocalAddress {
-    services: u32,
+    rule_flags: u32,
     spi_mask: U32,
     spi_value: U32,
 }
@@ -187,7 +187,7 @@ struct PortBlock {
     padding: [u8; 2],
 }
 
-const BLOCK_PORTS: u16 = 2048;
+const PORTS_PER_BLOCK: u16 = 2048;
 
 impl CompiledRules {
     pub(super) fn new<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Self, BadRules> {
@@ -200,11 +200,12 @@ impl CompiledRules {
                     compiled.macs.insert([a, b, c, d, e, f, 0, 0], SET_MEMBER);
                 }
                 Rule::Ports { address, transport, ports } => {
-                    local_addresses.entry(mapped(address)).or_default().services |= SERVICE_PORTS;
+                    local_addresses.entry(mapped(address)).or_default().rule_flags |= HAS_PORT_RULE;
                     compiled.add_ports(address, transport, ports);
                 }
                 Rule::Vxlan { address, port, vni } => {
-                    local_addresses.entry(mapped(address)).or_default().services |= SERVICE_TUNNELS;
+                    local_addresses.entry(mapped(address)).or_default().rule_flags |=
+                        HAS_VXLAN_RULE;
                     compiled.add_tunnel(address, port, vni);
                 }
                 Rule::Esp { address, spis } => {
@@ -240,7 +241,7 @@ impl CompiledRules {
 
     fn add_ports(&mut self, address: IpAddr, transport: Transport, ports: PortRange) {
         let PortRange { first, last } = ports;
-        for number in first / BLOCK_PORTS..=last / BLOCK_PORTS {
+        for number in first / PORTS_PER_BLOCK..=last / PORTS_PER_BLOCK {
             let key = PortBlock {
                 address: mapped(address),
                 protocol: match transport {
@@ -251,8 +252,8 @@ impl CompiledRules {
                 padding: [0; 2],
             };
             let port_bitmap = self.ports.entry(transmute!(key)).or_insert([0; 256]);
-            let base_port = number * BLOCK_PORTS;
-            for port in first.max(base_port)..=last.min(base_port + (BLOCK_PORTS - 1)) {
+            let base_port = number * PORTS_PER_BLOCK;
+            for port in first.max(base_port)..=last.min(base_port + (PORTS_PER_BLOCK - 1)) {
                 let bit = port - base_port;
                 port_bitmap[usize::from(bit / 8)] |= 1 << (bit % 8);
             }
@@ -263,10 +264,10 @@ impl CompiledRules {
 impl LocalAddress {
     fn add_esp(&mut self, address: IpAddr, spis: SpiPrefix) -> Result<(), BadRules> {
         let (mask, value) = (U32::new(spis.mask()), U32::new(spis.value));
-        if self.services & SERVICE_ESP != 0 && (self.spi_mask, self.spi_value) != (mask, value) {
+        if self.rule_flags & HAS_ESP_RULE != 0 && (self.spi_mask, self.spi_value) != (mask, value) {
             return Err(BadRules::TwoPrefixes(address));
         }
-        self.services |= SERVICE_ESP;
+        self.rule_flags |= HAS_ESP_RULE;
         (self.spi_mask, self.spi_value) = (mask, value);
         Ok(())
     }
@@ -345,8 +346,8 @@ mod tests {
         assert_eq!(multicast_error, Some(BadRules::GroupStation(MacAddr::BROADCAST)));
         let esp =
             |value| Rule::Esp { address: LOCAL_ADDRESS, spis: SpiPrefix::new(value, 4).unwrap() };
-        let conflict = CompiledRules::new([&esp(0xd000_0000), &esp(0xe000_0000)]).err();
-        assert_eq!(conflict, Some(BadRules::TwoPrefixes(LOCAL_ADDRESS)));
+        let conflict_error = CompiledRules::new([&esp(0xd000_0000), &esp(0xe000_0000)]).err();
+        assert_eq!(conflict_error, Some(BadRules::TwoPrefixes(LOCAL_ADDRESS)));
         let mac_rules: Vec<_> = (0..4097).map(|n| Rule::Station(MacAddr::from_u64(n))).collect();
         let error = CompiledRules::new(&mac_rules).err().unwrap();
         assert_eq!(error, BadRules::TooMany { what: "stations", count: 4097, most: 4096 });

@@ -18,7 +18,7 @@ pub(super) struct RuleMaps {
 
 impl RuleMaps {
     /// Takes the maps of a loaded object, including an earlier process's entries.
-    pub(super) fn take(object: &mut Object) -> Result<Self, Cause> {
+    pub(super) fn from_object(object: &mut Object) -> Result<Self, Cause> {
         Ok(Self {
             rule_kinds: take_map(object, "kinds")?,
             macs: CachedHashMap::from_object(object, "stations")?,

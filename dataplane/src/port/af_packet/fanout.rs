@@ -12,11 +12,10 @@ use super::socket::Socket;
 use super::system::{packet_option, set_packet_option};
 use crate::port::steering::{self, Layer};
 
-/// The fanout type: an eBPF program selects the socket. The option has a 16-bit ID and a 16-bit
-/// type (`linux/if_packet.h`).
+/// The fanout type in which an eBPF program selects the socket. `PACKET_FANOUT` takes a 16-bit ID and a 16-bit type (`linux/if_packet.h`).
 const FANOUT_TYPE: u32 = libc::PACKET_FANOUT_EBPF | libc::PACKET_FANOUT_FLAG_IGNORE_OUTGOING;
 
-/// Makes the kernel choose an ID that no group of the namespace has.
+/// The flag that makes the kernel allocate an unused fanout group ID.
 const UNIQUE_ID_FLAG: u32 = libc::PACKET_FANOUT_FLAG_UNIQUEID;
 
 const TYPE_SHIFT: u32 = 16;

@@ -4,8 +4,8 @@ use libc::sock_filter;
 
 use super::socket::Frames;
 
-/// A filter that accepts `frames`, and never outgoing ones. Sockets also set
-/// `PACKET_IGNORE_OUTGOING`, but fanout groups on older kernels ignore that.
+/// Builds a socket filter that accepts `frames` and rejects all outgoing frames. Sockets also set `PACKET_IGNORE_OUTGOING`, but fanout
+/// groups on older kernels ignore that option.
 pub(super) const fn frame_filter(frames: Frames) -> [sock_filter; 7] {
     // Whether unicast frames are rejected.
     let skips_unicast = matches!(frames, Frames::Groups) as u8;
@@ -19,14 +19,14 @@ pub(super) const fn frame_filter(frames: Frames) -> [sock_filter; 7] {
         sock_filter { code: JUMP_IF_EQUAL, jt: 4, jf: 0, k: libc::PACKET_OUTGOING as u32 },
         sock_filter { code: JUMP_IF_EQUAL, jt: 3, jf: 0, k: rejected_type as u32 },
         instruction(LOAD_BYTE, 0, 0),
-        sock_filter { code: JUMP_IF_SET, jt: 0, jf: skips_unicast, k: GROUP_BIT },
+        sock_filter { code: JUMP_IF_SET, jt: 0, jf: skips_unicast, k: MULTICAST_BIT },
         instruction(BPF_RET_K, 0, snap_len),
         instruction(BPF_RET_K, 0, SNAP_NONE),
     ]
 }
 
 /// The I/G bit in the destination's first octet (IEEE 802-2014, 8.2.2).
-const GROUP_BIT: u32 = 1;
+const MULTICAST_BIT: u32 = 1;
 
 const LOAD_WORD: u16 = 0x20;
 const LOAD_BYTE: u16 = 0x30;
@@ -37,7 +37,7 @@ const BPF_RET_K: u16 = 0x06;
 /// The load offset of `skb->pkt_type` (`SKF_AD_OFF + SKF_AD_PKTTYPE`).
 const PKTTYPE_OFFSET: u32 = (-0x1000i32 + 4).cast_unsigned();
 
-/// Snap lengths, which reject or accept a frame.
+/// The filter's return values: the number of bytes to keep, so zero rejects a frame.
 const SNAP_NONE: u32 = 0;
 const SNAP_ALL: u32 = u32::MAX;
 

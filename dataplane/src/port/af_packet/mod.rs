@@ -27,13 +27,12 @@ use crate::time::Nanos;
 use receive::{ReadCounts, ReceiveBuffers};
 use socket::{Frames, Socket};
 
-/// The minimum number of frames between two reads of the kernel's drop counter. A socket drops only when its buffer is
-/// full, which normally takes more frames than this; with a smaller buffer, drops are counted a little later.
+/// The minimum number of received frames between two reads of the kernel's drop counter. A socket drops only when its buffer is full, which
+/// normally takes more frames than this. With a smaller buffer, drops are just counted a little later.
 const DROP_POLL_FRAMES: usize = 64;
 
-/// One worker's socket on a device. RPS and GRO are left off on the veths. Both lowered TCP
-/// throughput, RPS most: it adds an inter-processor interrupt per batch, and retransmissions did
-/// not occur without it.
+/// One worker's packet socket on a device. RPS and GRO stay off on the veths, because both lowered TCP throughput. RPS was worse: it adds
+/// an inter-processor interrupt per batch, and it caused retransmissions.
 #[derive(Debug)]
 pub struct Queue {
     port: PortId,
@@ -56,7 +55,7 @@ enum LinkState {
 }
 
 impl Queue {
-    /// A port on one socket from [`socket::open`].
+    /// Creates a port from a socket that [`socket::open`] returned.
     pub fn new(port: PortId, socket: Socket) -> Self {
         let (buffers, capabilities) = (ReceiveBuffers::new(), uso::capabilities());
         Self {
@@ -78,8 +77,8 @@ impl Queue {
         counters: &PortCounters,
     ) -> Result<ReadCounts, Errno> {
         let Self { port, socket, buffers, .. } = self;
-        let count_drop = |reason| counters.count_lost(reason, 1);
-        let counts = buffers.take(socket.as_fd(), *port, limit, pool, batch, count_drop)?;
+        let count_drop = |reason| counters.count_rx_drops(reason, 1);
+        let counts = buffers.receive(socket.as_fd(), *port, limit, pool, batch, count_drop)?;
         self.received_since_drop_check += counts.frames;
         if self.link_state == LinkState::Down {
             self.link_state = LinkState::Up;
@@ -90,16 +89,16 @@ impl Queue {
     /// Counts the frames that the kernel has dropped since the last call.
     fn poll_drops(&mut self, counters: &PortCounters) {
         let dropped = system::take_drops(self.socket.as_fd()).unwrap_or(0);
-        counters.count_lost(drops::QUEUE_FULL, u64::from(dropped));
+        counters.count_rx_drops(drops::QUEUE_FULL, u64::from(dropped));
         self.received_since_drop_check = 0;
     }
 
-    fn status_after(&mut self, error: Errno, counters: &PortCounters) -> ReceiveStatus {
+    fn status_for_error(&mut self, error: Errno, counters: &PortCounters) -> ReceiveStatus {
         match error {
             Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,
             // The kernel dropped a frame whose GSO type a virtio-net header cannot describe.
             Errno::INVAL => {
-                counters.count_lost(drops::BAD_OFFLOAD, 1);
+                counters.count_rx_drops(drops::BAD_OFFLOAD, 1);
                 ReceiveStatus::More
             }
             // The socket reports ENETDOWN once, ahead of frames that are still queued, so those must still be read.
@@ -108,7 +107,7 @@ impl Queue {
                 ReceiveStatus::More
             }
             _ if self.link_state == LinkState::Up => ReceiveStatus::Empty,
-            // The socket does not report a deletion, only that the device went down first, so check whether the device still exists.
+            // When a device is deleted, the socket only reports that it went down, so check whether it still exists.
             _ => {
                 self.link_state = LinkState::Down;
                 if self.socket.is_there() { ReceiveStatus::Empty } else { ReceiveStatus::Gone }
@@ -135,7 +134,7 @@ impl Port for Queue {
                         ReadCounts { frames: total.frames + frames, bytes: total.bytes + bytes };
                 }
                 Err(error) => {
-                    status = self.status_after(error, counters);
+                    status = self.status_for_error(error, counters);
                     break;
                 }
             }
@@ -177,9 +176,9 @@ impl Port for Queue {
     }
 
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
-        let mut surplus = Vec::new();
-        self.buffers.take_excess(usize::MAX, &mut surplus);
-        frames.extend(surplus.into_iter().map(Packet::into_frame));
+        let mut excess_packets = Vec::new();
+        self.buffers.take_excess(usize::MAX, &mut excess_packets);
+        frames.extend(excess_packets.into_iter().map(Packet::into_frame));
     }
 }
 

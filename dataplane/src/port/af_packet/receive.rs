@@ -1,8 +1,7 @@
 //! Receives frames from a packet socket, several per system call.
 //!
-//! A call costs half as much as all other work on a small frame. The number of frames requested
-//! follows recent results: one from a mostly empty socket, so that no slots are taken in vain, and
-//! only as many GSO packets as stay in the second-level cache.
+//! A system call costs half as much as all other work on a small frame. The number of frames requested adapts to recent results: one if the
+//! socket is mostly empty, so that no buffers are allocated needlessly, and only as many GSO packets as fit the L2 cache.
 
 use std::array;
 use std::cell::RefCell;
@@ -18,37 +17,37 @@ use crate::ids::PortId;
 use crate::memory::vlan;
 use crate::memory::{Packet, Pool};
 use crate::offload::Offload;
-use crate::port::mmsg::MESSAGES;
+use crate::port::mmsg::MAX_MESSAGES;
 use crate::port::scatter::{BATCH_BYTES, ScatterBuffer};
 use crate::wire::big_tcp::{self, BigPacket, Part};
 
 thread_local! {
     /// A buffer with room for one BIG TCP packet per recvmmsg(2) message. Its pages become resident only if such packets arrive.
-    static BIG_TCP_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MESSAGES * big_tcp::MAX_LEN]);
+    static BIG_TCP_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_MESSAGES * big_tcp::MAX_LEN]);
 }
 
 #[derive(Debug)]
 pub(super) struct ReceiveBuffers {
     /// The buffers of the current receive call; empty between calls.
-    pending: Vec<ScatterBuffer>,
+    scatter_buffers: Vec<ScatterBuffer>,
     /// The number of frames to request next.
     request_count: usize,
-    /// Packets that exceeded the caller's budget, because a BIG TCP packet was split.
+    /// Parts of a split BIG TCP packet that exceeded the caller's budget, kept for the next call.
     excess_packets: VecDeque<Packet>,
 }
 
 /// The result of one receive call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ReadCounts {
-    /// The number of frames read, or the number of resulting packets if BIG TCP packets were split.
+    /// The number of frames read, where a split BIG TCP packet counts once per part.
     pub(super) frames: usize,
     pub(super) bytes: usize,
 }
 
 impl ReceiveBuffers {
     pub(super) fn new() -> Self {
-        let excess_packets = VecDeque::with_capacity(MESSAGES * big_tcp::MAX_PARTS);
-        Self { pending: Vec::with_capacity(MESSAGES), request_count: 1, excess_packets }
+        let excess_packets = VecDeque::with_capacity(MAX_MESSAGES * big_tcp::MAX_PARTS);
+        Self { scatter_buffers: Vec::with_capacity(MAX_MESSAGES), request_count: 1, excess_packets }
     }
 
     /// Appends up to `limit` packets that exceeded an earlier call's budget, and returns their
@@ -63,7 +62,7 @@ impl ReceiveBuffers {
     ///
     /// # Errors
     /// `ENOBUFS` if the pool is empty, or the socket's error. Nothing was received then.
-    pub(super) fn take(
+    pub(super) fn receive(
         &mut self,
         socket: BorrowedFd<'_>,
         port: PortId,
@@ -73,12 +72,12 @@ impl ReceiveBuffers {
         mut count_drop: impl FnMut(Reason),
     ) -> Result<ReadCounts, Errno> {
         let requested = self.request_count.min(limit);
-        self.pending.extend((0..requested).map_while(|_| ScatterBuffer::new(pool, port)));
-        let mut received = [Received::default(); MESSAGES];
+        self.scatter_buffers.extend((0..requested).map_while(|_| ScatterBuffer::new(pool, port)));
+        let mut received = [Received::default(); MAX_MESSAGES];
         let (mut packets, mut bytes) = (0, 0);
         let result = BIG_TCP_BUFFER.with_borrow_mut(|big_buffer| {
             let count = self.read_messages(socket, big_buffer, &mut received)?;
-            let mut add = |packet: Result<Packet, Reason>| match packet {
+            let mut deliver = |packet: Result<Packet, Reason>| match packet {
                 Ok(packet) => {
                     (packets, bytes) = (packets + 1, bytes + packet.len());
                     if packets <= limit {
@@ -90,20 +89,24 @@ impl ReceiveBuffers {
                 Err(reason) => count_drop(reason),
             };
             let messages = received.iter().zip(big_buffer.chunks_mut(big_tcp::MAX_LEN));
-            for (mut buffer, (received, big_buffer)) in self.pending.drain(..count).zip(messages) {
+            for (mut buffer, (received, big_buffer)) in
+                self.scatter_buffers.drain(..count).zip(messages)
+            {
                 let Some((frame, offload)) = buffer.assemble_big_tcp(received.len, big_buffer)
                 else {
-                    add(buffer
-                        .into_packet(received.len, pool)
-                        .and_then(|packet| reinsert_vlan_tag(packet, received, pool)));
+                    deliver(
+                        buffer
+                            .into_packet(received.len, pool)
+                            .and_then(|packet| reinsert_vlan_tag(packet, received, pool)),
+                    );
                     continue;
                 };
                 buffer.free(pool);
-                split_big_tcp(frame, offload, port, received, pool, &mut add);
+                split_big_tcp(frame, offload, port, received, pool, &mut deliver);
             }
             Ok(count)
         });
-        self.pending.drain(..).for_each(|buffer| buffer.free(pool));
+        self.scatter_buffers.drain(..).for_each(|buffer| buffer.free(pool));
         self.request_count =
             next_request_count(requested, ReadCounts { frames: result.unwrap_or(0), bytes });
         result.map(|frames| ReadCounts { frames: frames.max(packets), bytes })
@@ -113,15 +116,15 @@ impl ReceiveBuffers {
         &mut self,
         socket: BorrowedFd<'_>,
         big_buffer: &mut [u8],
-        received: &mut [Received; MESSAGES],
+        received: &mut [Received; MAX_MESSAGES],
     ) -> Result<usize, Errno> {
-        if self.pending.is_empty() {
+        if self.scatter_buffers.is_empty() {
             return Err(Errno::NOBUFS);
         }
-        let count = self.pending.len();
-        let mut vectors: [[IoSliceMut<'_>; 3]; MESSAGES] =
+        let count = self.scatter_buffers.len();
+        let mut vectors: [[IoSliceMut<'_>; 3]; MAX_MESSAGES] =
             array::from_fn(|_| array::from_fn(|_| IoSliceMut::new(&mut [])));
-        let buffers = self.pending.iter_mut().zip(big_buffer.chunks_mut(big_tcp::MAX_LEN));
+        let buffers = self.scatter_buffers.iter_mut().zip(big_buffer.chunks_mut(big_tcp::MAX_LEN));
         for (vectors, (buffer, big_buffer)) in vectors.iter_mut().zip(buffers) {
             let rest = IoSliceMut::new(&mut big_buffer[buffer.capacity()..]);
             let [small, run] = buffer.io_vectors();
@@ -176,5 +179,5 @@ fn reinsert_vlan_tag(
 fn next_request_count(requested: usize, ReadCounts { frames, bytes }: ReadCounts) -> usize {
     let request_count = if frames == requested { 2 * frames } else { frames.max(requested / 2) };
     let mean_len = bytes / frames.max(1);
-    request_count.min(BATCH_BYTES / mean_len.max(1)).clamp(1, MESSAGES)
+    request_count.min(BATCH_BYTES / mean_len.max(1)).clamp(1, MAX_MESSAGES)
 }

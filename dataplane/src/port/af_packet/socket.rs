@@ -20,18 +20,16 @@ pub enum Frames {
     All,
     /// All frames except those for the device's own MAC address, which belong to the host.
     ForOthers,
-    /// Only multicast and broadcast. The port does not transmit: another port carries a shared
-    /// NIC's other traffic.
+    /// Only multicast and broadcast frames. Such a port never transmits: on a shared NIC, another port carries all other traffic.
     Groups,
-    /// No frames; the port only transmits. AF_XDP receives on the lower devices of a bond, a bridge
-    /// or a VLAN.
+    /// No frames: the port only transmits. Used on a bond, bridge or VLAN device, whose frames AF_XDP receives on the lower devices.
     Nothing,
 }
 
 /// The receive mode that the sockets request from the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Membership {
-    /// No request: a veth does not filter by address.
+    /// The receive mode is left unchanged, which suffices for a veth because it does not filter by address.
     #[default]
     None,
     /// Promiscuous mode, while the sockets are open.
@@ -45,7 +43,7 @@ pub enum Membership {
 pub struct Options {
     /// The number of sockets: one per worker, up to 256.
     pub sockets: usize,
-    /// The frames that they receive.
+    /// The frames that the sockets receive.
     pub frames: Frames,
     /// The device's receive mode.
     pub membership: Membership,
@@ -87,8 +85,8 @@ pub struct Socket {
     frame_filter: Frames,
 }
 
-/// Opens sockets on a device in the calling thread's namespace. None receives a frame before all
-/// are ready, or a frame of another device.
+/// Opens packet sockets on a device in the calling thread's namespace. No socket receives frames until all are ready, and none ever
+/// receives a frame of another device.
 pub fn open(index: u32, options: &Options) -> Result<Vec<Socket>, SocketError> {
     open_filtered(index, options, None)
 }
@@ -116,12 +114,12 @@ pub fn open_filtered(
 }
 
 impl Socket {
-    /// Adopts a socket that another process has [opened](open) for these frames.
+    /// Adopts a socket that another process has [opened](open) with the same frame filter.
     pub fn taken_over(fd: OwnedFd, frame_filter: Frames) -> Self {
         Self { fd: Arc::new(fd), frame_filter }
     }
 
-    /// The frames that it receives.
+    /// The kinds of frames that the socket receives.
     pub fn frames(&self) -> Frames {
         self.frame_filter
     }
@@ -149,7 +147,7 @@ fn open_bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     enable_metadata(&socket).map_err(to_error("PACKET_VNET_HDR"))?;
     system::set_packet_option(&socket, libc::PACKET_IGNORE_OUTGOING, 1)
         .map_err(to_error("PACKET_IGNORE_OUTGOING"))?;
-    // The kernel doubles the requested size, for its overhead.
+    // Request half of each buffer size, because the kernel doubles it to allow for its overhead.
     let [receive, send] =
         [options.receive_bytes, options.send_bytes].map(|bytes| bytes as usize / 2);
     set_socket_recv_buffer_size_force(&socket, receive).map_err(to_error("SO_RCVBUFFORCE"))?;

@@ -10,7 +10,7 @@ use netdev::sockopt::{check_result, get, length_of, set};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
-use crate::port::mmsg::{self, Control, Incoming, MESSAGES, Outgoing};
+use crate::port::mmsg::{self, Control, Incoming, MAX_MESSAGES, Outgoing};
 use crate::wire::ethernet;
 use crate::wire::vlan::Tag;
 
@@ -31,7 +31,7 @@ pub(super) struct Received {
 pub(super) fn receive(
     socket: BorrowedFd<'_>,
     vectors: &mut [[IoSliceMut<'_>; 3]],
-    received: &mut [Received; MESSAGES],
+    received: &mut [Received; MAX_MESSAGES],
 ) -> Result<usize, Errno> {
     let vectors = vectors.iter_mut().map(|vectors| &mut vectors[..]);
     mmsg::receive(socket, vectors, libc::MSG_TRUNC, received, |message: Incoming<'_, ()>| {
@@ -125,7 +125,7 @@ pub(super) fn bind(socket: impl AsFd, index: u32) -> Result<(), Errno> {
     check_result(unsafe { libc::bind(fd, (&raw const address).cast(), len) })
 }
 
-/// The index of the device that the socket is bound to; -1 once that is gone.
+/// The index of the device that the socket is bound to; -1 if the device was deleted.
 pub(super) fn bound_ifindex(socket: impl AsFd) -> Result<i32, Errno> {
     let mut address = zeroed_address();
     let (fd, mut len) = (socket.as_fd().as_raw_fd(), length_of(&address));

@@ -9,9 +9,8 @@ pub(super) const METADATA_LEN: usize = 24;
 /// Requests checksum offload (`XDP_TXMD_FLAGS_CHECKSUM`).
 const CHECKSUM_FLAG: u64 = 1 << 1;
 
-/// Writes a checksum offload request into the packet's headroom. Returns false and writes nothing
-/// if the checksum is not partial or the request is impossible: the field must be in the frame's
-/// `first_len` bytes, or the kernel retries for ever.
+/// Writes a checksum offload request into the packet's headroom. Returns false and writes nothing if the checksum is not partial or the
+/// request would be invalid. The checksum field must lie in the first `first_len` bytes, or the kernel would retry the frame forever.
 #[inline]
 pub(super) fn request_checksum(packet: &mut Packet, first_len: usize) -> bool {
     let offload = packet.offload;
@@ -34,18 +33,18 @@ pub(super) fn request_checksum(packet: &mut Packet, first_len: usize) -> bool {
 mod tests {
     use super::*;
     use crate::ids::PortId;
-    use crate::test_packets::{partial, pool};
+    use crate::test_packets::{partial_offload, pool};
 
     #[test]
     fn checksum_request_is_written_into_the_headroom() {
         let mut pool = pool(1, 1);
         let mut packet = Packet::holding(&mut pool, PortId(0), &[7; 67]).unwrap();
         assert!(!request_checksum(&mut packet, 67), "the checksum is not partial");
-        packet.offload = partial(34, 16);
+        packet.offload = partial_offload(34, 16);
         assert!(!request_checksum(&mut packet, 51) && request_checksum(&mut packet, 52));
         let bytes = packet.data_behind(METADATA_LEN).unwrap();
         let expected = [2u64.to_ne_bytes(), [34, 0, 16, 0, 0, 0, 0, 0], [0; 8]].concat();
-        // The offsets are in the host's order.
+        // The kernel expects the offsets in host byte order.
         if cfg!(target_endian = "little") {
             assert_eq!(bytes[..METADATA_LEN], expected);
         }

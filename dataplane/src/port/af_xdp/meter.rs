@@ -35,9 +35,9 @@ impl Statistics {
 /// A handle to one socket's statistics, which keeps the last values after the socket is closed.
 #[derive(Debug)]
 pub struct Meter {
-    source: Mutex<SocketState>,
+    state: Mutex<SocketState>,
     pub(super) unknown_addrs: Counter,
-    pub(super) unreclaimed: Counter,
+    pub(super) unreclaimed_frames: Counter,
 }
 
 #[derive(Debug)]
@@ -49,28 +49,28 @@ enum SocketState {
 
 impl Meter {
     pub(super) fn new(sockets: Arc<SocketPair>) -> Self {
-        let source = Mutex::new(SocketState::Open(sockets));
-        Self { source, unknown_addrs: Counter::default(), unreclaimed: Counter::default() }
+        let state = Mutex::new(SocketState::Open(sockets));
+        Self { state, unknown_addrs: Counter::default(), unreclaimed_frames: Counter::default() }
     }
 
     /// The current statistics. While the port is open, this queries the kernel.
     pub fn read(&self) -> Statistics {
-        let stats = match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {
+        let stats = match &*self.state.lock().unwrap_or_else(PoisonError::into_inner) {
             SocketState::Open(sockets) => query_statistics(sockets),
             SocketState::Closed(last) => *last,
         };
-        let (foreign, quarantined) = (self.unknown_addrs.read(), self.unreclaimed.read());
+        let (foreign, quarantined) = (self.unknown_addrs.read(), self.unreclaimed_frames.read());
         Statistics { foreign, quarantined, ..stats }
     }
 
     /// Whether the port is open.
     pub fn is_open(&self) -> bool {
-        matches!(*self.source.lock().unwrap_or_else(PoisonError::into_inner), SocketState::Open(_))
+        matches!(*self.state.lock().unwrap_or_else(PoisonError::into_inner), SocketState::Open(_))
     }
 
     /// A duplicate of the receive socket, while the port is open.
     pub fn socket(&self) -> Option<OwnedFd> {
-        match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.state.lock().unwrap_or_else(PoisonError::into_inner) {
             SocketState::Open(sockets) => sockets.receive.try_clone().ok(),
             SocketState::Closed(_) => None,
         }
@@ -78,7 +78,7 @@ impl Meter {
 
     /// Saves the final statistics, and releases the sockets.
     pub(super) fn close(&self) {
-        let mut socket_state = self.source.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut socket_state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let SocketState::Open(sockets) = &*socket_state {
             *socket_state = SocketState::Closed(query_statistics(sockets));
         }
@@ -92,7 +92,7 @@ fn query_statistics(sockets: &SocketPair) -> Statistics {
 }
 
 pub(super) fn receive_statistics(sockets: &SocketPair) -> Statistics {
-    // This cannot fail on a bound socket.
+    // The query cannot fail on a bound socket.
     let Ok(stats) = sockopt::xdp_statistics(&sockets.receive) else {
         return Statistics::default();
     };

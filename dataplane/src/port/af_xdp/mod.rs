@@ -62,7 +62,7 @@ pub struct AfXdp {
     frame_owners: Arc<Ledger>,
     owner_id: Borrower,
     link_kind: Peer,
-    sizes: RingSizes,
+    ring_sizes: RingSizes,
     /// The target number of frames on the fill ring.
     fill_target: u32,
     /// The number of frames that the kernel holds for receiving.
@@ -111,7 +111,7 @@ impl AfXdp {
         self.fill_target
     }
 
-    /// The handle to the kernel's statistics.
+    /// A handle for reading the socket's kernel statistics.
     pub fn meter(&self) -> &Arc<Meter> {
         &self.stats_handle
     }
@@ -120,7 +120,7 @@ impl AfXdp {
     fn poll_drops(&mut self, counters: &PortCounters) {
         let lost = meter::receive_statistics(&self.socket.sockets).lost();
         let new_drops = lost.saturating_sub(self.kernel_drops);
-        counters.count_lost(drops::QUEUE_FULL, new_drops);
+        counters.count_rx_drops(drops::QUEUE_FULL, new_drops);
         (self.kernel_drops, self.received_since_drop_check) = (self.kernel_drops.max(lost), 0);
     }
 
@@ -129,7 +129,7 @@ impl AfXdp {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         let mut free_frame = |frame| frames.push(frame);
         loop {
-            self.kick(&mut 1, &mut free_frame);
+            self.kick_tx(&mut 1, &mut free_frame);
             self.reclaim_completed(&mut free_frame);
             if self.tx_in_flight == 0 || Instant::now() > deadline {
                 return;
@@ -168,7 +168,7 @@ impl Port for AfXdp {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { checksum: self.layout.metadata, ..Capabilities::default() }
+        Capabilities { checksum: self.layout.tx_metadata, ..Capabilities::default() }
     }
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
@@ -187,14 +187,14 @@ impl Port for AfXdp {
         while self.reassembly.is_some() && self.receive_frames(pool, batch, 1, counters) {}
     }
 
-    /// The receive socket, then the transmit socket.
+    /// The descriptors of the receive socket and the transmit socket, in that order.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         vec![self.socket(), self.socket.sockets.send.as_fd()]
     }
 
     /// The socket's owner ID in the [`Ledger`], the fill ring's target depth, the receive and transmit ring sizes, and the UMEM layout.
     fn parameters(&self) -> Vec<u64> {
-        let RingSizes { receive, transmit } = self.sizes;
+        let RingSizes { receive, transmit } = self.ring_sizes;
         let [depth, receive, transmit] = [self.fill_target, receive, transmit].map(u64::from);
         vec![self.owner_id.number(), depth, receive, transmit, self.layout.into()]
     }
@@ -204,19 +204,18 @@ impl Port for AfXdp {
         self.socket.resync();
         [self.fill_count, self.tx_in_flight] = lent.of(&self.owner_id);
         // Transmits descriptors that the previous process left in the ring.
-        self.kick(&mut { MAX_WAKEUPS }, &mut |frame| pool.give(frame));
+        self.kick_tx(&mut { MAX_WAKEUPS }, &mut |frame| pool.give(frame));
     }
 
     /// Closes the sockets, and reclaims the frames that the kernel no longer uses.
     ///
-    /// In copy mode, closing waits for the last receive copy (`xsk_unbind_dev`). Transmitted frames
-    /// are copied when the kernel takes the descriptor, except on a few devices that refer to the
-    /// UMEM's pages until completion (`IFF_TX_SKB_NO_LINEAR`); a veth is not one of them. A
+    /// In copy mode, closing waits for the last receive copy (`xsk_unbind_dev`). Transmitted frames are copied when the kernel takes the
+    /// descriptor, except on a few devices (not veths) that refer to the UMEM's pages until completion (`IFF_TX_SKB_NO_LINEAR`). A
     /// zero-copy driver uses the UMEM until the kernel asynchronously releases the socket.
     ///
-    /// So a [`Peer::Veth`] port reclaims all frames, another copy-mode port all but those in
-    /// transmission, and a zero-copy port only completed ones. The rest stays lent and is counted,
-    /// until [`AfXdp::reclaim`]. A queue that another process still has is left untouched.
+    /// So a [`Peer::Veth`] port reclaims all frames, any other copy-mode port all except those being transmitted, and a zero-copy port only
+    /// completed ones. The other frames are counted, and stay with the kernel until [`AfXdp::reclaim`]. A queue that was handed to another
+    /// process is left untouched.
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
         if self.is_handed_off {
             self.stats_handle.close();
@@ -239,7 +238,7 @@ impl Port for AfXdp {
         }
         let lent_counts =
             [Purpose::Fill, Purpose::Transmit].map(|purpose| frame_owners.lent(&owner_id, purpose));
-        stats_handle.unreclaimed.add(lent_counts.iter().sum::<usize>() as u64);
+        stats_handle.unreclaimed_frames.add(lent_counts.iter().sum::<usize>() as u64);
     }
 }
 

@@ -9,7 +9,7 @@ use super::socket::{self, RingSizes, Socket, SocketPair, UmemBinding};
 use super::{AfXdp, Binding, Error, Layout, Meter, Mode, Queue, Settings, Umem, meter};
 use crate::memory::{Frame, Ledger, Purpose};
 
-/// The size of the transmit and completion rings, in descriptors: enough for two batches, or for one batch of jumbo frames.
+/// The size of the transmit and completion rings, in descriptors: enough for two batches of packets, or one batch of jumbo frames.
 const TX_RING_SIZE: u32 = 1024;
 /// The maximum size of a fill ring, in slots.
 const MAX_FILL_FRAMES: u32 = 1 << 15;
@@ -19,7 +19,7 @@ impl AfXdp {
     /// device's namespace, with the XDP program attached.
     pub fn open(umem: &Umem, settings: Settings) -> Result<Self, Error> {
         let umem_binding = UmemBinding::Shared(umem.anchor());
-        let socket = Socket::bind(settings.queue, RingSizes::of(settings), umem_binding)?;
+        let socket = Socket::bind(settings.queue, RingSizes::for_settings(settings), umem_binding)?;
         Ok(Self::from_socket(socket, umem.layout(), Arc::clone(umem.ledger()), settings))
     }
 
@@ -35,9 +35,9 @@ impl AfXdp {
         let first_queue = fallbacks
             .into_iter()
             .fold(open(preferred), |result, next| result.or_else(|_| open(next)))?;
-        let siblings = siblings.iter().map(|&settings| first_queue.open_sibling(settings));
-        let siblings = siblings.collect::<Result<Vec<_>, _>>()?;
-        Ok([first_queue].into_iter().chain(siblings).collect())
+        let other_queues = siblings.iter().map(|&settings| first_queue.open_sibling(settings));
+        let other_queues = other_queues.collect::<Result<Vec<_>, _>>()?;
+        Ok([first_queue].into_iter().chain(other_queues).collect())
     }
 
     /// Opens the first port of a device with its own UMEM registration. Call it like
@@ -51,17 +51,17 @@ impl AfXdp {
         settings: Settings,
         binding: Binding,
     ) -> Result<Self, Error> {
-        let layout = Layout { multi_buffer: binding.multi_buffer, ..Layout::NATIVE };
+        let layout = Layout { multi_buffer: binding.multi_buffer, ..Layout::ZERO_COPY };
         let umem_binding = UmemBinding::Own(layout.registration(ledger), binding.flags());
-        let socket = Socket::bind(settings.queue, RingSizes::of(settings), umem_binding)?;
+        let socket = Socket::bind(settings.queue, RingSizes::for_settings(settings), umem_binding)?;
         Ok(Self::from_socket(socket, layout, Arc::clone(ledger), settings))
     }
 
-    /// Opens a port on another queue of the same device, sharing this port's UMEM registration and bind flags. Call it
-    /// like [`AfXdp::open`].
+    /// Opens a port on another queue of the same device, sharing this port's UMEM registration and bind flags. Call it in the device's
+    /// namespace, with the XDP program attached.
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
         let umem_binding = UmemBinding::Shared(self.socket());
-        let socket = Socket::bind(settings.queue, RingSizes::of(settings), umem_binding)?;
+        let socket = Socket::bind(settings.queue, RingSizes::for_settings(settings), umem_binding)?;
         Ok(Self::from_socket(socket, self.layout, Arc::clone(&self.frame_owners), settings))
     }
 
@@ -69,7 +69,8 @@ impl AfXdp {
     /// The test restarts the queue if it succeeds. Call it in the device's namespace.
     pub fn probe_zero_copy(ledger: &Ledger, queue: Queue) -> bool {
         let binding = Binding { mode: Mode::ZeroCopy, multi_buffer: false };
-        socket::anchor(queue, Layout::NATIVE.registration(ledger), binding.flags()).is_ok()
+        socket::open_umem_socket(queue, Layout::ZERO_COPY.registration(ledger), binding.flags())
+            .is_ok()
     }
 
     /// Adopts another process's queue on this memory, from its [descriptors](crate::port::Port::descriptors) and
@@ -89,12 +90,13 @@ impl AfXdp {
             sockets.ok_or(to_error(Errno::INVAL))?;
         let to_u32 = |word| u32::try_from(word).map_err(|_| to_error(Errno::INVAL));
         let settings = Settings { frames: to_u32(frames)?, ..settings };
-        let sizes = RingSizes { receive: to_u32(rx_size)?, transmit: to_u32(tx_size)? };
-        let socket = Socket::take_over(SocketPair { receive, send }, sizes).map_err(to_error)?;
+        let ring_sizes = RingSizes { receive: to_u32(rx_size)?, transmit: to_u32(tx_size)? };
+        let socket =
+            Socket::take_over(SocketPair { receive, send }, ring_sizes).map_err(to_error)?;
         let kernel_drops = meter::receive_statistics(&socket.sockets).lost();
         let port = Self::from_socket(socket, Layout::from(layout), Arc::clone(ledger), settings);
         let owner_id = ledger.borrower_again(borrower);
-        Ok(Self { owner_id, sizes, kernel_drops, is_handed_off: true, ..port })
+        Ok(Self { owner_id, ring_sizes, kernel_drops, is_handed_off: true, ..port })
     }
 
     /// Reclaims the UMEM frames of another process's closed queues, given their [parameters](crate::port::Port::parameters).
@@ -102,7 +104,7 @@ impl AfXdp {
     pub fn forsake(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
         for queue in parameters.as_chunks::<{ Self::PARAMETERS }>().0 {
             let [.., layout] = *queue;
-            // Only the UMEM that the copy-mode ports share has unaligned chunks, so this tests for such a port.
+            // Unaligned chunks identify a copy-mode port, because only the UMEM that those ports share has them.
             if Layout::from(layout).unaligned {
                 Self::reclaim(ledger, queue, &mut give);
             }
@@ -132,7 +134,7 @@ impl AfXdp {
             owner_id: frame_owners.borrower(),
             frame_owners,
             link_kind: settings.peer,
-            sizes: RingSizes::of(settings),
+            ring_sizes: RingSizes::for_settings(settings),
             fill_target: settings.frames.clamp(1, MAX_FILL_FRAMES),
             fill_count: 0,
             tx_in_flight: 0,
@@ -146,7 +148,7 @@ impl AfXdp {
 }
 
 impl RingSizes {
-    fn of(settings: Settings) -> Self {
+    fn for_settings(settings: Settings) -> Self {
         let receive = settings.frames.clamp(1, MAX_FILL_FRAMES).next_power_of_two();
         Self { receive, transmit: TX_RING_SIZE }
     }

@@ -42,12 +42,13 @@ impl AfXdp {
         for _ in 0..count {
             let buffer = self.socket.rx.pop(Descriptor::load);
             let Some(packet) = self.reclaim_packet(buffer, pool) else { continue };
-            let continues = buffer.options & XDP_PKT_CONTD != 0;
-            // Multi-buffer frames are copied into one packet. So is a frame that the kernel wrote up to the chunk's end, leaving no
-            // tailroom.
-            if continues || self.reassembly.is_some() || packet.capacity() < packet.len() + TAILROOM
+            let has_more_buffers = buffer.options & XDP_PKT_CONTD != 0;
+            // Copy multi-buffer frames into one packet. Also copy a frame that fills its chunk, since it has no tailroom.
+            if has_more_buffers
+                || self.reassembly.is_some()
+                || packet.capacity() < packet.len() + TAILROOM
             {
-                self.reassemble(packet, continues, pool, batch, counters);
+                self.reassemble(packet, has_more_buffers, pool, batch, counters);
             } else {
                 batch.push(self.detect_checksum(packet));
             }
@@ -94,7 +95,7 @@ impl AfXdp {
         }
     }
 
-    /// Reclaims a descriptor's frame, and makes it a packet.
+    /// Takes back the buffer of a receive descriptor from the kernel, and wraps it in a packet.
     #[inline(always)]
     fn reclaim_packet(&mut self, buffer: DescriptorFields, pool: &mut Pool) -> Option<Packet> {
         let offset =
@@ -136,7 +137,7 @@ impl AfXdp {
         match reassembly {
             reassembly if continues => self.reassembly = Some(reassembly),
             Reassembly::Partial(packet) => batch.push(self.detect_checksum(packet)),
-            Reassembly::Lost(reason) => counters.count_lost(reason, 1),
+            Reassembly::Lost(reason) => counters.count_rx_drops(reason, 1),
         }
     }
 
@@ -166,7 +167,7 @@ impl Reassembly {
         Self::Lost(drops::OVERSIZED)
     }
 
-    /// Ends the reassembly, and returns its frame.
+    /// Abandons the reassembly, and returns its buffer so that it can be freed.
     pub(super) fn into_frame(self) -> Option<Frame> {
         match self {
             Self::Partial(packet) => Some(packet.into_frame()),

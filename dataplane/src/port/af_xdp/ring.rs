@@ -30,7 +30,7 @@ pub(super) struct Descriptor {
 /// The contents of a [`Descriptor`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct DescriptorFields {
-    /// The byte offset in the UMEM; the upper 16 bits hold a further offset.
+    /// The byte offset in the UMEM. With unaligned chunks, the upper 16 bits hold the data's offset within the buffer.
     pub(super) address: u64,
     pub(super) length: u32,
     /// The descriptor's flags: `XDP_PKT_CONTD` and `XDP_TX_METADATA`.
@@ -90,8 +90,8 @@ pub(super) trait RingMemory {
 #[derive(Debug)]
 pub(super) struct Producer<B> {
     memory: B,
-    /// The next index to write, not yet published.
-    next: u32,
+    /// The index of the next slot to write. The shared producer index catches up with it on publication.
+    write_index: u32,
     /// The end of the writable range: the consumer's cached index plus the size.
     write_limit: u32,
 }
@@ -99,60 +99,63 @@ pub(super) struct Producer<B> {
 impl<B: RingMemory> Producer<B> {
     pub(super) fn new(memory: B) -> Self {
         let write_limit = memory.ring().size();
-        Self { memory, next: 0, write_limit }
+        Self { memory, write_index: 0, write_limit }
     }
 
     /// Reloads this side's index after another process has used the ring.
     pub(super) fn resync(&mut self) {
-        self.next = self.memory.ring().producer.load(Ordering::Acquire);
-        self.write_limit = self.next;
+        self.write_index = self.memory.ring().producer.load(Ordering::Acquire);
+        self.write_limit = self.write_index;
     }
 
     /// The number of free slots. Reloads the consumer's index only if fewer than `needed` are
     /// known.
     #[inline(always)]
     pub(super) fn free_slots(&mut self, needed: u32) -> u32 {
-        let cached_free = self.write_limit.wrapping_sub(self.next);
+        let cached_free = self.write_limit.wrapping_sub(self.write_index);
         if cached_free >= needed { cached_free } else { self.reload_free() }
     }
 
     #[inline(never)]
     fn reload_free(&mut self) -> u32 {
         let ring = self.memory.ring();
-        let used = self.next.wrapping_sub(ring.consumer.load(Ordering::Acquire));
+        let used = self.write_index.wrapping_sub(ring.consumer.load(Ordering::Acquire));
         let free = ring.size().saturating_sub(used);
-        self.write_limit = self.next.wrapping_add(free);
+        self.write_limit = self.write_index.wrapping_add(free);
         free
     }
 
     /// Writes the next slot, which [`Producer::free_slots`] must have reported as free.
     #[inline(always)]
     pub(super) fn push(&mut self, write: impl FnOnce(&B::Slot)) {
-        debug_assert!(self.write_limit != self.next, "no slot is free");
-        write(self.memory.ring().slot(self.next));
-        self.next = self.next.wrapping_add(1);
+        debug_assert!(self.write_limit != self.write_index, "no slot is free");
+        write(self.memory.ring().slot(self.write_index));
+        self.write_index = self.write_index.wrapping_add(1);
     }
 
     /// Hands the slots that were written to the consumer.
     #[inline(always)]
     pub(super) fn publish(&mut self) {
-        self.memory.ring().producer.store(self.next, Ordering::Release);
+        self.memory.ring().producer.store(self.write_index, Ordering::Release);
     }
 
-    /// How many published slots the consumer has not taken.
+    /// The number of published slots that the consumer has not read yet.
     #[inline(always)]
-    pub(super) fn waiting(&self) -> u32 {
+    pub(super) fn pending_count(&self) -> u32 {
         let ring = self.memory.ring();
-        let used = self.next.wrapping_sub(ring.consumer.load(Ordering::Acquire));
+        let used = self.write_index.wrapping_sub(ring.consumer.load(Ordering::Acquire));
         used.min(ring.size())
     }
 
     /// Reads the published slots that the consumer has not taken. Valid only while the consumer is
     /// stopped.
-    pub(super) fn unconsumed<R>(&self, read: impl Fn(&B::Slot) -> R) -> Vec<R> {
+    pub(super) fn read_pending<R>(&self, read: impl Fn(&B::Slot) -> R) -> Vec<R> {
         let ring = self.memory.ring();
-        let waiting = self.waiting();
-        (1..=waiting).rev().map(|back| read(ring.slot(self.next.wrapping_sub(back)))).collect()
+        let pending = self.pending_count();
+        (1..=pending)
+            .rev()
+            .map(|back| read(ring.slot(self.write_index.wrapping_sub(back))))
+            .collect()
     }
 
     /// Whether the kernel needs a system call to see published slots.
@@ -166,52 +169,53 @@ impl<B: RingMemory> Producer<B> {
 #[derive(Debug)]
 pub(super) struct Consumer<B> {
     memory: B,
-    /// The next index to read, not yet released.
-    next: u32,
+    /// The index of the next slot to read. The shared consumer index catches up with it on release.
+    read_index: u32,
     /// The end of the readable range: the producer's cached index.
-    limit: u32,
+    read_limit: u32,
 }
 
 impl<B: RingMemory> Consumer<B> {
     pub(super) fn new(memory: B) -> Self {
-        Self { memory, next: 0, limit: 0 }
+        Self { memory, read_index: 0, read_limit: 0 }
     }
 
     /// Reloads this side's index after another process has used the ring.
     pub(super) fn resync(&mut self) {
-        self.next = self.memory.ring().consumer.load(Ordering::Acquire);
-        self.limit = self.next;
+        self.read_index = self.memory.ring().consumer.load(Ordering::Acquire);
+        self.read_limit = self.read_index;
     }
 
     /// The number of readable slots. Reloads the producer's index only if fewer than `needed` are
     /// known.
     #[inline(always)]
     pub(super) fn ready_slots(&mut self, needed: u32) -> u32 {
-        let cached_ready = self.limit.wrapping_sub(self.next);
+        let cached_ready = self.read_limit.wrapping_sub(self.read_index);
         if cached_ready >= needed { cached_ready } else { self.reload_ready() }
     }
 
     #[inline(always)]
     fn reload_ready(&mut self) -> u32 {
         let ring = self.memory.ring();
-        let ready = ring.producer.load(Ordering::Acquire).wrapping_sub(self.next).min(ring.size());
-        self.limit = self.next.wrapping_add(ready);
+        let ready =
+            ring.producer.load(Ordering::Acquire).wrapping_sub(self.read_index).min(ring.size());
+        self.read_limit = self.read_index.wrapping_add(ready);
         ready
     }
 
     /// Reads the next slot, which [`Consumer::ready_slots`] must have reported as readable.
     #[inline(always)]
     pub(super) fn pop<R>(&mut self, read: impl FnOnce(&B::Slot) -> R) -> R {
-        debug_assert!(self.limit != self.next, "no slot is ready");
-        let value = read(self.memory.ring().slot(self.next));
-        self.next = self.next.wrapping_add(1);
+        debug_assert!(self.read_limit != self.read_index, "no slot is ready");
+        let value = read(self.memory.ring().slot(self.read_index));
+        self.read_index = self.read_index.wrapping_add(1);
         value
     }
 
     /// Hands the slots that were read back to the producer.
     #[inline(always)]
     pub(super) fn release(&mut self) {
-        self.memory.ring().consumer.store(self.next, Ordering::Release);
+        self.memory.ring().consumer.store(self.read_index, Ordering::Release);
     }
 }
 
@@ -220,23 +224,24 @@ mod heap {
     use super::*;
     use crate::sync::Arc;
 
-    /// A ring on the heap, seen from both sides.
+    /// A ring in heap memory for tests, shared by a producer and a consumer.
     #[derive(Clone)]
     pub(super) struct HeapRing(Arc<(AtomicU32, AtomicU32, AtomicU32, Box<[AtomicU64]>)>);
 
     impl HeapRing {
         pub(super) fn new(size: usize) -> Self {
             let slots = (0..size).map(|_| AtomicU64::new(0)).collect();
-            let zero = || AtomicU32::new(0);
-            Self(Arc::new((zero(), zero(), zero(), slots)))
+            let zero_word = || AtomicU32::new(0);
+            Self(Arc::new((zero_word(), zero_word(), zero_word(), slots)))
         }
 
         pub(super) fn starting_at(size: usize, index: u32) -> (Producer<Self>, Consumer<Self>) {
             let heap = Self::new(size);
             heap.ring().producer.store(index, Ordering::Relaxed);
             heap.ring().consumer.store(index, Ordering::Relaxed);
-            let producer = Producer { memory: heap.clone(), next: index, write_limit: index };
-            (producer, Consumer { memory: heap, next: index, limit: index })
+            let producer =
+                Producer { memory: heap.clone(), write_index: index, write_limit: index };
+            (producer, Consumer { memory: heap, read_index: index, read_limit: index })
         }
     }
 
@@ -274,7 +279,7 @@ mod tests {
                     written += 1;
                 }
                 producer.publish();
-                prop_assert_eq!(u64::from(producer.waiting()), written - read);
+                prop_assert_eq!(u64::from(producer.pending_count()), written - read);
                 let to_pop = to_pop.min(consumer.ready_slots(to_pop));
                 for _ in 0..to_pop {
                     prop_assert_eq!(consumer.pop(|slot| slot.load(Ordering::Relaxed)), read);
@@ -286,7 +291,7 @@ mod tests {
         }
 
         #[test]
-        fn producer_and_consumer_resume_from_the_shared_indices(
+        fn reopened_ring_continues_at_the_indices_in_shared_memory(
             (written, read, extra) in (0u64..=64, 0u64..=64, 0u64..=64), start in any::<u32>(),
         ) {
             let (mut producer, mut consumer) = HeapRing::starting_at(64, start);
@@ -297,17 +302,17 @@ mod tests {
             prop_assert!(u64::from(consumer.ready_slots(64)) == written);
             (0..read).for_each(|_| consumer.pop(|_| ()));
             consumer.release();
-            let mut sides = (Producer::new(producer.memory), Consumer::new(consumer.memory));
-            sides.0.resync();
-            sides.1.resync();
-            let extra_count = extra.min(sides.0.free_slots(64).into());
+            let mut resumed = (Producer::new(producer.memory), Consumer::new(consumer.memory));
+            resumed.0.resync();
+            resumed.1.resync();
+            let extra_count = extra.min(resumed.0.free_slots(64).into());
             prop_assert!(extra_count + written - read <= 64);
             (written..written + extra_count)
-                .for_each(|n| sides.0.push(|slot| slot.store(n, Ordering::Relaxed)));
-            sides.0.publish();
-            prop_assert_eq!(u64::from(sides.1.ready_slots(65)), extra_count + written - read);
+                .for_each(|n| resumed.0.push(|slot| slot.store(n, Ordering::Relaxed)));
+            resumed.0.publish();
+            prop_assert_eq!(u64::from(resumed.1.ready_slots(65)), extra_count + written - read);
             for n in read..written + extra_count {
-                prop_assert_eq!(sides.1.pop(|slot| slot.load(Ordering::Relaxed)), n);
+                prop_assert_eq!(resumed.1.pop(|slot| slot.load(Ordering::Relaxed)), n);
             }
         }
 
@@ -317,14 +322,14 @@ mod tests {
             let mut producer = Producer::new(heap.clone());
             let mut consumer = Consumer::new(heap.clone());
             heap.ring().consumer.store(corrupt_index, Ordering::Relaxed);
-            prop_assert!(producer.free_slots(65) <= 64 && producer.waiting() <= 64);
+            prop_assert!(producer.free_slots(65) <= 64 && producer.pending_count() <= 64);
             heap.ring().producer.store(corrupt_index, Ordering::Relaxed);
             prop_assert!(consumer.ready_slots(65) <= 64);
         }
     }
 
     #[test]
-    fn slots_become_visible_only_after_publish_and_release() {
+    fn ring_updates_are_invisible_to_the_other_side_until_published() {
         let (mut producer, mut consumer) = HeapRing::starting_at(8, u32::MAX);
         assert_eq!((producer.free_slots(1), consumer.ready_slots(1)), (8, 0));
         (0..8).for_each(|n| producer.push(|slot| slot.store(n, Ordering::Relaxed)));
@@ -334,11 +339,11 @@ mod tests {
         consumer.pop(|_| ());
         assert_eq!(producer.free_slots(1), 0, "not released yet");
         consumer.release();
-        assert_eq!((producer.free_slots(1), producer.waiting()), (1, 7));
+        assert_eq!((producer.free_slots(1), producer.pending_count()), (1, 7));
     }
 
     #[test]
-    fn need_wakeup_flag_is_read() {
+    fn producer_reports_the_kernels_need_wakeup_flag() {
         let heap = HeapRing::new(2);
         let producer = Producer::new(heap.clone());
         assert!(!producer.needs_wakeup());
@@ -352,8 +357,7 @@ mod loom_tests {
     use super::heap::HeapRing;
     use super::*;
 
-    /// Three values through a ring of two, across the wrap of the index: each is seen once, in
-    /// order, as it was written.
+    /// Sends three values through a two-slot ring while the index wraps around. Each must be read once, in order and intact.
     #[test]
     fn loom_consumer_reads_ring_entries_in_order() {
         loom::model(|| {

@@ -30,7 +30,7 @@ pub struct Error {
 }
 
 impl Error {
-    /// Whether another socket has the queue.
+    /// Whether another AF_XDP socket is already bound to the queue.
     pub fn is_busy(&self) -> bool {
         self.source == Errno::BUSY
     }
@@ -52,8 +52,8 @@ pub struct Settings {
     pub port: PortId,
     /// The queue.
     pub queue: Queue,
-    /// Frames in the fill ring, at most 32,768. An idle port holds this many, and absorbs a burst
-    /// of this size while its worker is busy.
+    /// The number of frames in the fill ring, at most 32,768. An idle port holds this many buffers, and can absorb a burst of this size
+    /// while its worker is busy.
     pub frames: u32,
     /// The kind of link.
     pub peer: Peer,
@@ -88,7 +88,7 @@ pub struct Binding {
 }
 
 impl Binding {
-    /// All bindings, in order of preference. The kernel rejects those that it or the driver lacks.
+    /// All combinations of bind options, in order of preference. Binding fails for those that the kernel or the driver does not support.
     pub const ALL: [Self; 4] = [
         Self { mode: Mode::ZeroCopy, multi_buffer: true },
         Self { mode: Mode::ZeroCopy, multi_buffer: false },
@@ -100,7 +100,7 @@ impl Binding {
     /// (`XDP_PACKET_HEADROOM`), the Ethernet header, two tags and the FCS.
     pub const SINGLE_BUFFER_MTU: u32 = 4096 - 256 - 14 - 2 * 4 - 4;
 
-    /// Whether it receives all frames of a device with this MTU.
+    /// Whether a socket with these options can receive full-size frames at this MTU.
     pub const fn carries(self, mtu: u32) -> bool {
         self.multi_buffer || mtu <= Self::SINGLE_BUFFER_MTU
     }

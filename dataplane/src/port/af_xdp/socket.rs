@@ -45,11 +45,10 @@ pub(super) enum UmemBinding<'a> {
     Shared(BorrowedFd<'a>),
 }
 
-/// The descriptors of a queue's two sockets.
+/// The file descriptors of a queue's receive and transmit sockets.
 ///
-/// Each transmit completion wakes the pollers of the sending socket. A worker polls for received
-/// frames and would pay for that on every packet, so a separate socket, which is not polled,
-/// transmits.
+/// Each transmit completion wakes whatever polls the sending socket. The worker polls the receive socket, so transmitting on it would cost
+/// a wake-up per packet. A separate socket that is never polled transmits instead.
 #[derive(Debug)]
 pub(super) struct SocketPair {
     /// The receive socket, which has the fill and completion rings and is polled.
@@ -57,10 +56,9 @@ pub(super) struct SocketPair {
     pub(super) send: OwnedFd,
 }
 
-/// Two sockets bound to the same queue, with their rings.
+/// Two AF_XDP sockets bound to the same queue, with their rings.
 ///
-/// The rings are declared first: a mapping keeps the socket, and so the queue, in use, and must be
-/// dropped before the descriptor.
+/// The ring fields come first so that they are dropped before the descriptors: a mapping keeps its socket open and the queue busy.
 #[derive(Debug)]
 pub(super) struct Socket {
     pub(super) rx: Consumer<Mapping<Descriptor>>,
@@ -91,8 +89,8 @@ impl Socket {
         let socket = socket.map_err(to_error("mapping a ring"))?;
         let SocketPair { receive, send } = &*socket.sockets;
         bind(receive.as_fd(), queue, memory).map_err(to_error("bind"))?;
-        let memory = UmemBinding::Shared(receive.as_fd());
-        bind(send.as_fd(), queue, memory).map_err(to_error("bind to send"))?;
+        let umem_binding = UmemBinding::Shared(receive.as_fd());
+        bind(send.as_fd(), queue, umem_binding).map_err(to_error("bind to send"))?;
         socket.set_options().map_err(to_error("XDP_OPTIONS"))
     }
 
@@ -116,10 +114,10 @@ impl Socket {
         let (rx, tx) = (XDP_PGOFF_RX_RING, XDP_PGOFF_TX_RING);
         let (fr, cr) = (XDP_UMEM_PGOFF_FILL_RING, XDP_UMEM_PGOFF_COMPLETION_RING);
         Ok(Self {
-            rx: Consumer::new(map(fd, rx, offsets.rx, sizes.receive)?),
-            tx: Producer::new(map(send, tx, offsets.tx, sizes.transmit)?),
-            fill: Producer::new(map(fd, fr, offsets.fr, sizes.receive)?),
-            completion: Consumer::new(map(fd, cr, offsets.cr, sizes.transmit)?),
+            rx: Consumer::new(map_ring(fd, rx, offsets.rx, sizes.receive)?),
+            tx: Producer::new(map_ring(send, tx, offsets.tx, sizes.transmit)?),
+            fill: Producer::new(map_ring(fd, fr, offsets.fr, sizes.receive)?),
+            completion: Consumer::new(map_ring(fd, cr, offsets.cr, sizes.transmit)?),
             zero_copy: false,
             sockets: Arc::new(sockets),
         })
@@ -145,7 +143,7 @@ impl Socket {
 }
 
 /// Opens an AF_XDP socket that carries no traffic, and only registers the UMEM and keeps it registered.
-pub(super) fn anchor(
+pub(super) fn open_umem_socket(
     queue: Queue,
     registration: XdpUmemReg,
     flags: SocketAddrXdpFlags,
@@ -176,7 +174,7 @@ fn bind(fd: BorrowedFd<'_>, queue: Queue, memory: UmemBinding<'_>) -> Result<(),
     match memory {
         UmemBinding::Own(_, flags) => rustix::net::bind(fd, &address(flags)),
         UmemBinding::Shared(shared_umem_fd) => {
-            // The flags are inherited from the other socket, and must not be repeated.
+            // A socket that shares a UMEM inherits the owner's bind flags, and must not pass them again.
             let addr = address(SocketAddrXdpFlags::XDP_SHARED_UMEM);
             rustix::net::bind(fd, &SocketAddrXdpWithSharedUmem { addr, shared_umem_fd })
         }
@@ -206,28 +204,32 @@ struct Offsets {
 unsafe impl<T: Sync> Send for Mapping<T> {}
 
 impl Offsets {
-    /// `None` if the kernel's offsets are misaligned or exceed `bytes`. `slots` is the slot array's
-    /// size in bytes.
+    /// Validates the kernel's ring offsets; `None` if they are misaligned or exceed `bytes`. `slots` is the slot array's size in bytes.
     fn new(layout: XdpRingOffset, bytes: usize, slots: usize) -> Option<Self> {
         let checked_offset = |offset: u64, align: usize, length: usize| {
             let start = usize::try_from(offset).ok()?;
             let fits = start.checked_add(length).is_some_and(|end| end <= bytes);
             (start.is_multiple_of(align) && fits).then_some(start)
         };
-        let index =
+        let word_offset =
             |offset| checked_offset(offset, align_of::<AtomicU32>(), size_of::<AtomicU32>());
         Some(Self {
-            producer: index(layout.producer)?,
-            consumer: index(layout.consumer)?,
+            producer: word_offset(layout.producer)?,
+            consumer: word_offset(layout.consumer)?,
             // Kernels before 5.4 have no ring flags field and no `need_wakeup`, and are not supported.
-            flags: index(layout.flags?)?,
+            flags: word_offset(layout.flags?)?,
             slots: checked_offset(layout.desc, align_of::<AtomicU64>(), slots)?,
         })
     }
 }
 
 /// Maps a ring of `slots` elements of type `T`.
-fn map<T>(fd: &OwnedFd, page: u64, layout: XdpRingOffset, slots: u32) -> Result<Mapping<T>, Errno> {
+fn map_ring<T>(
+    fd: &OwnedFd,
+    page: u64,
+    layout: XdpRingOffset,
+    slots: u32,
+) -> Result<Mapping<T>, Errno> {
     let slots = usize::try_from(slots).map_err(|_| Errno::INVAL)?;
     let array_len = slots.checked_mul(size_of::<T>()).ok_or(Errno::INVAL)?;
     let start = usize::try_from(layout.desc).map_err(|_| Errno::INVAL)?;

@@ -15,7 +15,7 @@ use crate::port::Refused;
 use crate::sync::Ordering;
 use crate::wire::{checksum, ethernet};
 
-/// Metadata precedes the frame (`XDP_TX_METADATA`).
+/// The descriptor flag that indicates transmit metadata in front of the frame (`XDP_TX_METADATA`).
 const HAS_METADATA: u32 = 1 << 1;
 
 /// The maximum number of send calls per flush: enough for a batch at 32 descriptors per call.
@@ -40,7 +40,7 @@ impl AfXdp {
                 pool.give(packet.into_frame());
             }
         });
-        self.kick(&mut wakeups_left, &mut |frame| pool.give(frame));
+        self.kick_tx(&mut wakeups_left, &mut |frame| pool.give(frame));
         refused
     }
 
@@ -80,7 +80,7 @@ impl AfXdp {
     #[inline(always)]
     fn has_room(&mut self, count: u32, pool: &mut Pool, wakeups_left: &mut u32) -> bool {
         self.socket.tx.free_slots(count) >= count || {
-            self.kick(wakeups_left, &mut |frame| pool.give(frame));
+            self.kick_tx(wakeups_left, &mut |frame| pool.give(frame));
             self.socket.tx.free_slots(count) >= count
         }
     }
@@ -112,7 +112,7 @@ impl AfXdp {
         if packet.len() < ethernet::HEADER_LEN {
             return Err((packet, TransmitError::Failed));
         }
-        if self.layout.metadata && packet.headroom() < METADATA_LEN {
+        if self.layout.tx_metadata && packet.headroom() < METADATA_LEN {
             // The packet lacks headroom for the metadata, so it is copied. None of heddle's encapsulations uses that much headroom.
             let Ok(copy) = pool.duplicate(&packet) else {
                 return Err((packet, TransmitError::Full));
@@ -124,7 +124,7 @@ impl AfXdp {
             return Ok((packet, false));
         }
         let first_buffer = self.layout.tx_buffers(packet.headroom(), packet.len()).next();
-        if self.layout.metadata
+        if self.layout.tx_metadata
             && metadata::request_checksum(&mut packet, first_buffer.map_or(0, |buffer| buffer.1))
         {
             return Ok((packet, true));
@@ -136,20 +136,20 @@ impl AfXdp {
         }
     }
 
-    /// Publishes the written descriptors, and wakes the kernel while it makes progress and `wakeups_left`
-    /// remain. Descriptors that it does not take stay in the ring.
-    pub(super) fn kick(&mut self, wakeups_left: &mut u32, give: &mut impl FnMut(Frame)) {
+    /// Publishes the written transmit descriptors, and calls send(2) repeatedly while the kernel consumes some and `wakeups_left` is not
+    /// used up. Unconsumed descriptors stay in the ring.
+    pub(super) fn kick_tx(&mut self, wakeups_left: &mut u32, give: &mut impl FnMut(Frame)) {
         self.socket.tx.publish();
         while *wakeups_left > 0 && self.socket.tx.needs_wakeup() {
-            let pending = self.socket.tx.waiting();
+            let pending = self.socket.tx.pending_count();
             if pending == 0 {
                 break;
             }
             *wakeups_left -= 1;
-            // Only the ring's progress matters, not the result: EAGAIN at the budget or with a full
-            // send buffer, EBUSY if the device dropped a frame, ENETDOWN while it is down.
+            // Ignore the result, since the ring's indices show the progress. Expected errors are EAGAIN (budget reached or send buffer
+            // full), EBUSY (the device dropped a frame) and ENETDOWN.
             let _ = rustix::net::send(self.socket.sockets.send.as_fd(), &[], SendFlags::DONTWAIT);
-            if self.reclaim_completed(give) == 0 && self.socket.tx.waiting() == pending {
+            if self.reclaim_completed(give) == 0 && self.socket.tx.pending_count() == pending {
                 break;
             }
         }
@@ -174,7 +174,7 @@ impl AfXdp {
 
     /// Reclaims the transmit descriptors that the kernel has not consumed. No send call may follow, or the kernel would still read them.
     pub(super) fn reclaim_unsent(&mut self, frames: &mut Vec<Frame>) {
-        for buffer in self.socket.tx.unconsumed(Descriptor::load) {
+        for buffer in self.socket.tx.read_pending(Descriptor::load) {
             self.reclaim_descriptor(buffer.address, &mut |frame| frames.push(frame));
         }
     }
@@ -192,8 +192,8 @@ impl AfXdp {
     }
 }
 
-/// Copies a packet that crosses the border of a chunk to the start of a small slot, for sockets
-/// without multi-buffer frames. Those have no metadata either, so no headroom is needed.
+/// Copies a packet that crosses a UMEM chunk boundary to the start of a small buffer, for sockets without multi-buffer support. Such
+/// sockets have no transmit metadata either, so the copy needs no headroom.
 #[cold]
 #[inline(never)]
 fn into_one_chunk(packet: Packet, pool: &mut Pool) -> Result<Packet, (Packet, TransmitError)> {

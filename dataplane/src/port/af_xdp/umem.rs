@@ -10,23 +10,21 @@ use super::metadata::METADATA_LEN;
 use super::{Binding, Error, Mode, Queue, socket};
 use crate::memory::{Ledger, SMALL_BYTES};
 
-/// The device of the socket that holds the registration: `lo`, which has index 1 in every
-/// namespace.
+/// The queue to which the socket that keeps the UMEM registered is bound: that of `lo`, which has index 1 in every namespace.
 const LOOPBACK_QUEUE: Queue = Queue { device: 1, number: 0 };
 
-/// [`XdpUmemReg::tx_metadata_len`] is valid (`XDP_UMEM_TX_METADATA_LEN`).
+/// The flag that tells the kernel to use [`XdpUmemReg::tx_metadata_len`] (`XDP_UMEM_TX_METADATA_LEN`).
 const TX_METADATA_LEN: XdpUmemRegFlags = XdpUmemRegFlags::from_bits_retain(1 << 2);
 
 /// The chunk layout and the features of a UMEM registration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
-    /// The chunk size in bytes. It bounds a receive buffer with the kernel's headroom, and a
-    /// transmit buffer with its metadata.
-    pub(super) chunk: usize,
+    /// The chunk size in bytes. A receive buffer including the kernel's headroom, or a transmit buffer including its metadata, must fit it.
+    pub(super) chunk_size: usize,
     /// Whether buffers may cross chunk boundaries.
     pub(super) unaligned: bool,
     /// Whether transmit metadata precedes each buffer.
-    pub(super) metadata: bool,
+    pub(super) tx_metadata: bool,
     /// Whether a frame may span several buffers.
     pub(super) multi_buffer: bool,
 }
@@ -44,7 +42,7 @@ pub struct Layout {
 /// socket: 3 % of the arena.
 #[derive(Debug)]
 pub struct Umem {
-    anchor: OwnedFd,
+    umem_socket: OwnedFd,
     frame_owners: Arc<Ledger>,
     layout: Layout,
 }
@@ -53,16 +51,20 @@ impl Umem {
     /// Registers the packet memory as a UMEM, through a socket on `lo` in the calling thread's namespace. A namespace
     /// can have only one such socket at a time.
     pub fn register(ledger: Arc<Ledger>) -> Result<Self, Error> {
-        let all_features =
-            Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, multi_buffer: true };
-        let no_metadata = Layout { metadata: false, ..all_features };
+        let all_features = Layout {
+            chunk_size: SMALL_BYTES,
+            unaligned: true,
+            tx_metadata: true,
+            multi_buffer: true,
+        };
+        let no_metadata = Layout { tx_metadata: false, ..all_features };
         let register = |layout: Layout| {
             let flags = Binding { mode: Mode::Copy, multi_buffer: layout.multi_buffer }.flags();
-            let anchor = socket::anchor(LOOPBACK_QUEUE, layout.registration(&ledger), flags)?;
-            Ok(Self { anchor, frame_owners: Arc::clone(&ledger), layout })
+            let umem_socket =
+                socket::open_umem_socket(LOOPBACK_QUEUE, layout.registration(&ledger), flags)?;
+            Ok(Self { umem_socket, frame_owners: Arc::clone(&ledger), layout })
         };
-        // Kernels before 6.8 lack metadata, and those before 6.6 multi-buffer frames. Both give
-        // EINVAL.
+        // Fall back to fewer features on EINVAL: kernels before 6.8 lack transmit metadata, and those before 6.6 lack multi-buffer frames.
         for layout in [all_features, no_metadata] {
             match register(layout) {
                 Err(Error { source: Errno::INVAL, .. }) => {}
@@ -72,10 +74,10 @@ impl Umem {
         register(Layout { multi_buffer: false, ..no_metadata })
     }
 
-    /// Adopts another process's registration of the same memory, from its [`anchor`](Self::anchor)
+    /// Adopts another process's registration of the same memory, from its [`open_umem_socket`](Self::anchor)
     /// and [`layout`](Self::layout).
-    pub fn take_over(anchor: OwnedFd, frame_owners: Arc<Ledger>, layout: Layout) -> Self {
-        Self { anchor, frame_owners, layout }
+    pub fn take_over(umem_socket: OwnedFd, frame_owners: Arc<Ledger>, layout: Layout) -> Self {
+        Self { umem_socket, frame_owners, layout }
     }
 
     /// The record of the frames that the kernel holds.
@@ -95,47 +97,46 @@ impl Umem {
 
     /// The socket that keeps the UMEM registered.
     pub fn anchor(&self) -> BorrowedFd<'_> {
-        self.anchor.as_fd()
+        self.umem_socket.as_fd()
     }
 }
 
 impl From<Layout> for u64 {
     /// Encodes the layout for a hot restart: the chunk size above three flag bits.
-    fn from(Layout { chunk, unaligned, metadata, multi_buffer }: Layout) -> Self {
-        let bits = [unaligned, metadata, multi_buffer].map(Self::from);
-        (chunk as Self) << 3 | bits[0] << 2 | bits[1] << 1 | bits[2]
+    fn from(Layout { chunk_size, unaligned, tx_metadata, multi_buffer }: Layout) -> Self {
+        let bits = [unaligned, tx_metadata, multi_buffer].map(Self::from);
+        (chunk_size as Self) << 3 | bits[0] << 2 | bits[1] << 1 | bits[2]
     }
 }
 
 impl From<u64> for Layout {
     fn from(word: u64) -> Self {
-        let [unaligned, metadata, multi_buffer] = [4, 2, 1].map(|bit| word & bit != 0);
+        let [unaligned, tx_metadata, multi_buffer] = [4, 2, 1].map(|bit| word & bit != 0);
         let chunk = usize::try_from(word >> 3).ok().filter(|&chunk| chunk > METADATA_LEN);
-        let chunk = chunk.unwrap_or(SMALL_BYTES);
-        Self { chunk, unaligned, metadata, multi_buffer }
+        let chunk_size = chunk.unwrap_or(SMALL_BYTES);
+        Self { chunk_size, unaligned, tx_metadata, multi_buffer }
     }
 }
 
 impl Layout {
-    /// The layout for a zero-copy driver: it needs aligned chunks, and its metadata support cannot
-    /// be queried.
-    pub(super) const NATIVE: Self =
-        Self { chunk: SMALL_BYTES, unaligned: false, metadata: false, multi_buffer: true };
+    /// The layout for zero-copy drivers. They need aligned chunks, and transmit metadata is off because support for it cannot be queried.
+    pub(super) const ZERO_COPY: Self =
+        Self { chunk_size: SMALL_BYTES, unaligned: false, tx_metadata: false, multi_buffer: true };
 
     pub(super) fn registration(self, ledger: &Ledger) -> XdpUmemReg {
         let (addr, len) = ledger.arena().span();
         let mut flags = XdpUmemRegFlags::empty();
         flags.set(XdpUmemRegFlags::XDP_UMEM_UNALIGNED_CHUNK_FLAG, self.unaligned);
-        flags.set(TX_METADATA_LEN, self.metadata);
+        flags.set(TX_METADATA_LEN, self.tx_metadata);
         #[expect(clippy::cast_possible_truncation, reason = "a chunk and less")]
-        let (chunk_size, tx_metadata_len) = (self.chunk as u32, self.metadata_bytes() as u32);
+        let (chunk_size, tx_metadata_len) = (self.chunk_size as u32, self.metadata_bytes() as u32);
         XdpUmemReg { addr, len, chunk_size, headroom: 0, flags, tx_metadata_len }
     }
 
     /// The headroom in bytes that a transmitted frame needs for its AF_XDP metadata.
     #[inline(always)]
     pub(super) const fn metadata_bytes(self) -> usize {
-        if self.metadata { METADATA_LEN } else { 0 }
+        if self.tx_metadata { METADATA_LEN } else { 0 }
     }
 
     /// Splits a frame of `length` bytes at offset `start` of its slot into buffers, each as
@@ -158,11 +159,11 @@ impl Iterator for Buffers {
 
     #[inline(always)]
     fn next(&mut self) -> Option<(usize, usize)> {
-        let Layout { chunk, unaligned, .. } = self.layout;
+        let Layout { chunk_size, unaligned, .. } = self.layout;
         let limit = if unaligned {
-            chunk - self.layout.metadata_bytes()
+            chunk_size - self.layout.metadata_bytes()
         } else {
-            chunk - self.offset % chunk
+            chunk_size - self.offset % chunk_size
         };
         let buffer = (self.offset, self.remaining_len.min(limit));
         self.offset += buffer.1;
@@ -179,7 +180,7 @@ mod tests {
     use crate::memory::RUN_BYTES;
 
     const COPY_LAYOUT: Layout =
-        Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, multi_buffer: true };
+        Layout { chunk_size: SMALL_BYTES, unaligned: true, tx_metadata: true, multi_buffer: true };
 
     proptest! {
         /// The buffers are contiguous, cover the frame, and pass the kernel's checks
@@ -189,17 +190,17 @@ mod tests {
             start in METADATA_LEN..SMALL_BYTES, length in 1usize..65_600, native in any::<bool>(),
         ) {
             let length = length.min(RUN_BYTES - start);
-            let layout = if native { Layout::NATIVE } else { COPY_LAYOUT };
+            let layout = if native { Layout::ZERO_COPY } else { COPY_LAYOUT };
             let mut next_offset = start;
             for (offset, bytes) in layout.tx_buffers(start, length) {
                 prop_assert_eq!(offset, next_offset);
                 next_offset += bytes;
-                let metadata = layout.metadata_bytes();
-                let chunk_offset = if native { offset % layout.chunk } else { 0 };
-                prop_assert!(bytes > 0 && chunk_offset + metadata + bytes <= layout.chunk);
+                let metadata_len = layout.metadata_bytes();
+                let chunk_offset = if native { offset % layout.chunk_size } else { 0 };
+                prop_assert!(bytes > 0 && chunk_offset + metadata_len + bytes <= layout.chunk_size);
             }
             prop_assert_eq!(next_offset, start + length);
-            // The limit of an skb: its head and 17 fragments.
+            // An skb holds at most 18 buffers: its head and 17 fragments.
             prop_assert!(layout.tx_buffers(start, length).count() <= 18);
         }
     }

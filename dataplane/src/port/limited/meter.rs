@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::time::Nanos;
 
-/// A rate with a burst. Zero per second is no limit.
+/// A rate limit and its burst allowance. A rate of zero means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rate {
-    /// Bytes or packets a second.
+    /// The rate, in bytes or packets per second.
     pub per_second: u64,
     /// The bytes or packets that may pass at once after an idle period.
     pub burst: u64,
@@ -30,9 +30,9 @@ pub struct Meter {
     version: AtomicU64,
 }
 
-/// The lower bound of the queueing delay limit, in nanoseconds. The limit is higher at rates where a few GSO packets take longer to send.
+/// The smallest limit on queueing delay, in nanoseconds. At rates so low that a few GSO packets take longer to send, the limit is raised.
 const MIN_DELAY_LIMIT: u64 = 50_000_000;
-/// Bytes of two GSO packets.
+/// The size of two maximum GSO packets, in bytes.
 const TWO_GSO_PACKETS: u64 = 2 << 16;
 
 impl Meter {
@@ -50,8 +50,7 @@ impl Meter {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Charges these bytes and packets, and returns their departure time; `None` if the delay would
-    /// exceed the limit.
+    /// Charges a packet's size against both rate limits, and returns its departure time; `None` if it would be delayed too long.
     pub fn reserve(&self, (bytes, packets): (u64, u64), now: Nanos) -> Option<Nanos> {
         let bytes = self.bytes.reserve(bytes, now)?;
         // The bytes stay charged even if the packet rate rejects the packet.
@@ -59,9 +58,8 @@ impl Meter {
     }
 }
 
-/// One rate, as the virtual scheduling form of GCRA (ITU-T I.371): each packet advances a virtual
-/// clock by its transmission time. That clock may lag real time by the burst; when it is ahead,
-/// packets wait.
+/// The state of one rate limit, using GCRA's virtual scheduling (ITU-T I.371): each packet advances a virtual clock by its transmission
+/// time. The clock may lag real time by the burst allowance. When it is ahead of real time, packets are delayed.
 #[derive(Debug, Default)]
 struct Bucket {
     per_second: AtomicU64,
@@ -93,12 +91,12 @@ impl Bucket {
         let earliest = now.0.saturating_sub(self.burst_ns.load(Ordering::Relaxed));
         let latest = now.0.saturating_add(self.max_delay_ns.load(Ordering::Relaxed));
         let cost_ns = duration_ns(amount, per_second);
-        let advance = |clock: u64| {
+        let advance_clock = |clock: u64| {
             let start = clock.max(earliest);
             (start <= latest).then(|| start.saturating_add(cost_ns))
         };
         let order = Ordering::Relaxed;
-        let old_clock = self.virtual_time_ns.fetch_update(order, order, advance).ok()?;
+        let old_clock = self.virtual_time_ns.fetch_update(order, order, advance_clock).ok()?;
         Some(Nanos(old_clock.max(earliest).max(now.0)))
     }
 }
@@ -145,16 +143,18 @@ mod tests {
     }
 
     #[test]
-    fn rate_change_resets_the_meter() {
-        let slow = Rates { bytes: Rate { per_second: 1_000, burst: 1_000 }, ..Rates::default() };
-        let fast = Rates { bytes: Rate { per_second: 1_000_000, ..slow.bytes }, ..slow };
+    fn rate_change_resets_the_shaper_state() {
+        let slow_rates =
+            Rates { bytes: Rate { per_second: 1_000, burst: 1_000 }, ..Rates::default() };
+        let fast_rates =
+            Rates { bytes: Rate { per_second: 1_000_000, ..slow_rates.bytes }, ..slow_rates };
         let (meter, now) = (Meter::default(), Nanos(67_000_000_000));
-        meter.set(slow);
+        meter.set(slow_rates);
         while meter.reserve((65_000, 1), now).is_some() {}
         let version = meter.edition();
-        meter.set(slow);
+        meter.set(slow_rates);
         assert_eq!((meter.reserve((1, 1), now), meter.edition()), (None, version));
-        meter.set(fast);
+        meter.set(fast_rates);
         assert_eq!(meter.reserve((1, 1), now), Some(now));
         assert_ne!(meter.edition(), version);
     }
@@ -175,7 +175,7 @@ mod tests {
         /// For any arrival pattern, no interval carries more than the rate plus a burst and one
         /// packet.
         #[test]
-        fn the_rate_is_never_exceeded(
+        fn shaped_traffic_never_exceeds_the_rate_plus_burst(
             packets in prop::collection::vec((60u64..65_000, 0u64..3_000_000), 1..257),
             burst in 0u64..200_000,
         ) {

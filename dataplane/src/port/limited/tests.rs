@@ -53,10 +53,10 @@ impl Fixture {
     fn receive(&mut self, now: Nanos) -> Vec<u16> {
         let mut batch = Vec::new();
         self.port.receive(&mut self.pool, &mut batch, 256, now, &self.counters);
-        batch.into_iter().map(|packet| self.take_number(packet)).collect()
+        batch.into_iter().map(|packet| self.consume_packet(packet)).collect()
     }
 
-    fn take_number(&mut self, packet: Packet) -> u16 {
+    fn consume_packet(&mut self, packet: Packet) -> u16 {
         let number = u16::from_be_bytes([packet.data()[0], packet.data()[1]]);
         self.pool.give(packet.into_frame());
         number
@@ -82,15 +82,15 @@ fn received_packets_above_the_rate_are_delayed_in_order() {
 fn delayed_packets_are_counted_when_transmitted() {
     let mut fixture = Fixture::new(|limits| limits.transmitted.set(RATES));
     let refused = fixture.transmit(0..8);
-    let undelayed = fixture.far_end.rx.slots() as u64;
-    assert_eq!((refused.limited, refused.held), (0, 8 - undelayed));
-    assert!((2..8).contains(&undelayed), "{undelayed}");
+    let sent_at_once = fixture.far_end.rx.slots() as u64;
+    assert_eq!((refused.limited, refused.held), (0, 8 - sent_at_once));
+    assert!((2..8).contains(&sent_at_once), "{sent_at_once}");
     refused.update_counters(8, 8_000, &fixture.counters);
-    assert_eq!(fixture.counters.tx_packets.read(), undelayed);
+    assert_eq!(fixture.counters.tx_packets.read(), sent_at_once);
     fixture.receive(Nanos(67_000_000_000));
     assert_eq!((fixture.counters.tx_packets.read(), fixture.counters.tx_bytes.read()), (8, 8_000));
     let numbers: Vec<_> = std::iter::from_fn(|| fixture.far_end.rx.pop().ok()).collect();
-    let numbers = numbers.into_iter().map(|packet| fixture.take_number(packet));
+    let numbers = numbers.into_iter().map(|packet| fixture.consume_packet(packet));
     assert_eq!(numbers.collect::<Vec<_>>(), (0..8).collect::<Vec<_>>());
 }
 
@@ -108,7 +108,7 @@ fn removing_the_limit_keeps_packet_order() {
 }
 
 #[test]
-fn gso_packet_is_charged_as_its_segments() {
+fn gso_packet_counts_against_the_rate_limit_per_segment() {
     let (mut pool, (frame, offload)) = (pool(1, 1), gso_packet(2_067, 1_000));
     let mut packet = Packet::holding(&mut pool, PortId(3), &frame).unwrap();
     assert_eq!(wire_size(&packet), (54 + 2_067, 1));
@@ -117,7 +117,7 @@ fn gso_packet_is_charged_as_its_segments() {
     pool.give(packet.into_frame());
 }
 
-/// A busy worker may keep transmitting on the port before it sees the timer's readiness.
+/// A busy worker may transmit on the port again before it polls the timer, and must not lose the timer's readiness by that.
 #[test]
 fn transmit_does_not_rearm_an_expired_timer() {
     let mut fixture = Fixture::new(|limits| limits.transmitted.set(RATES));
@@ -131,8 +131,8 @@ fn transmit_does_not_rearm_an_expired_timer() {
 }
 
 #[test]
-fn packets_dropped_by_a_full_queue_consume_no_rate() {
-    // All packets would take 19 ms; those that fit the queue take 5.12 ms.
+fn packets_dropped_by_a_full_queue_do_not_count_against_the_rate_limit() {
+    // At this rate, sending all packets would take 19 ms, and sending those that fit the delay queue takes 5.12 ms.
     let bytes = Rate { per_second: 100_000_000, burst: 0 };
     let mut fixture = Fixture::new(|limits| limits.transmitted.set(Rates { bytes, ..RATES }));
     let refused = fixture.transmit(0..1_900);

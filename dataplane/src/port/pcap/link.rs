@@ -5,7 +5,7 @@ use pcap_file::DataLink;
 use super::Fault;
 use crate::wire::ethernet;
 
-/// The longest frame that a truncated record is padded to: tcpdump's default snap length.
+/// The maximum length to which a truncated record is padded: tcpdump's default snap length.
 const MAX_PADDED_LEN: usize = 256 << 10;
 
 /// The link layer of a capture or of one of its interfaces.
@@ -19,7 +19,7 @@ pub(super) struct Link {
 impl Link {
     /// Decodes a pcap header's link type field. If bit 26 is set, the top four bits count the
     /// 16-bit words of an FCS (draft-ietf-opsawg-pcap, 4).
-    pub(super) fn of_pcap(field: DataLink) -> Self {
+    pub(super) fn from_pcap_field(field: DataLink) -> Self {
         let field = u32::from(field);
         let fcs_len = if field & 1 << 26 == 0 { 0 } else { 2 * (field >> 28) as usize };
         Self { kind: DataLink::from(field & 0xffff), fcs_len }
@@ -29,7 +29,7 @@ impl Link {
         self.to_ethernet(Vec::new()).map(drop)
     }
 
-    /// The frame of a record that had `original_len` bytes. Zeroes replace what was not captured.
+    /// Converts a captured record to an Ethernet frame. If the record was truncated, it is padded with zeroes to `original_len`.
     pub(super) fn decode_frame(self, captured: &[u8], original_len: u32) -> Result<Vec<u8>, Fault> {
         let length = usize::try_from(original_len).unwrap_or(usize::MAX).max(captured.len());
         if length > captured.len().max(MAX_PADDED_LEN) {
@@ -72,31 +72,31 @@ mod tests {
     use super::*;
 
     const SOURCE: [u8; 6] = [2, 0, 0, 0, 9, 1];
-    const IP: [u8; 3] = [0x60, 6, 7];
+    const IP_PACKET: [u8; 3] = [0x60, 6, 7];
 
-    fn frame(field: u32, record: &[u8]) -> Vec<u8> {
-        let link = Link::of_pcap(field.into());
+    fn decode(field: u32, record: &[u8]) -> Vec<u8> {
+        let link = Link::from_pcap_field(field.into());
         link.decode_frame(record, record.len().try_into().unwrap()).unwrap()
     }
 
     #[test]
-    fn other_link_types_get_an_ethernet_header() {
-        let expected = [&[0; 6][..], &SOURCE, &[0x86, 0xdd], &IP].concat();
-        let sll = [&[0, 4, 0, 1, 0, 6][..], &SOURCE, &[0, 0, 0x86, 0xdd], &IP].concat();
-        assert_eq!(frame(113, &sll), expected);
-        let sll2 =
-            [&[0x86, 0xdd, 0, 0, 0, 0, 0, 2, 0, 1, 4, 6][..], &SOURCE, &[0, 0], &IP].concat();
-        assert_eq!(frame(276, &sll2), expected);
-        assert_eq!(frame(101, &IP), [&[0; 12][..], &[0x86, 0xdd], &IP].concat());
-        assert_eq!(frame(228, &[0x45])[12..], [8, 0, 0x45]);
-        assert_eq!(frame(113, &sll[..15]), []);
+    fn non_ethernet_records_are_converted_to_ethernet_frames() {
+        let expected = [&[0; 6][..], &SOURCE, &[0x86, 0xdd], &IP_PACKET].concat();
+        let sll = [&[0, 4, 0, 1, 0, 6][..], &SOURCE, &[0, 0, 0x86, 0xdd], &IP_PACKET].concat();
+        assert_eq!(decode(113, &sll), expected);
+        let sll2 = [&[0x86, 0xdd, 0, 0, 0, 0, 0, 2, 0, 1, 4, 6][..], &SOURCE, &[0, 0], &IP_PACKET]
+            .concat();
+        assert_eq!(decode(276, &sll2), expected);
+        assert_eq!(decode(101, &IP_PACKET), [&[0; 12][..], &[0x86, 0xdd], &IP_PACKET].concat());
+        assert_eq!(decode(228, &[0x45])[12..], [8, 0, 0x45]);
+        assert_eq!(decode(113, &sll[..15]), []);
     }
 
     #[test]
-    fn an_fcs_is_removed_and_missing_bytes_are_zero() {
-        assert_eq!(frame(0x2400_0001, &[7; 68]), [7; 64]);
-        assert_eq!(frame(0x2000_0001, &[7; 68]), [7; 68], "the length alone is no FCS");
-        let link = Link::of_pcap(0x2400_0001.into());
+    fn fcs_is_stripped_and_uncaptured_bytes_are_zero_filled() {
+        assert_eq!(decode(0x2400_0001, &[7; 68]), [7; 64]);
+        assert_eq!(decode(0x2000_0001, &[7; 68]), [7; 68], "the length alone is no FCS");
+        let link = Link::from_pcap_field(0x2400_0001.into());
         assert_eq!(link.decode_frame(&[7; 2], 7).unwrap(), [7, 7, 0]);
         assert!(matches!(link.decode_frame(&[7; 2], u32::MAX), Err(Fault::Snapped { .. })));
     }

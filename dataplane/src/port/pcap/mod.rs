@@ -1,7 +1,6 @@
 //! The capture port: writes transmitted packets to a pcap file.
 //!
-//! It receives nothing: a replay merges the records of several [`Reader`]s by time stamp, which
-//! determines the next frame and the current time.
+//! It receives nothing. A replay gets its input frames and the current time by merging the records of several [`Reader`]s in time order.
 
 mod link;
 mod pcapng;
@@ -27,7 +26,7 @@ use crate::time::Nanos;
 pub use crate::released::port::pcap::*;
 pub use reader::{CaptureError, Fault, Reader, Record};
 
-/// What all captures of one replay share: the current time, and the first write error.
+/// The state that all capture ports of one replay share: the current time, and the first write error.
 #[derive(Debug, Default)]
 pub struct ReplayClock {
     now: AtomicU64,
@@ -58,7 +57,7 @@ pub struct Capture<W: Write> {
     clock: Arc<ReplayClock>,
 }
 
-/// The snap length, which is tcpdump's default and exceeds any slot.
+/// The snap length of written captures: tcpdump's default, which exceeds the largest packet buffer.
 const SNAPLEN: u32 = 256 << 10;
 
 impl<W: Write> Capture<W> {
@@ -163,7 +162,7 @@ mod tests {
     #[test]
     fn write_error_is_reported_with_its_port() {
         let (mut pool, clock) = (pool(8, 2), Arc::new(ReplayClock::default()));
-        // Room for the file's header and one record.
+        // This buffer has room for only the pcap header and one record, so the second write fails.
         let mut file = [0; 24 + 16 + 67];
         assert!(Capture::new(PortId(3), &mut file[..3], Arc::clone(&clock)).is_err());
         let mut port = Capture::new(PortId(3), &mut file[..], Arc::clone(&clock)).unwrap();

@@ -1,5 +1,4 @@
-//! Reads pcapng (draft-ietf-opsawg-pcapng). `pcap-file` refuses options without an end marker, which
-//! the format allows.
+//! Reads pcapng (draft-ietf-opsawg-pcapng). The `pcap-file` crate is not used, because it rejects valid option lists without an end marker.
 
 use std::io::{BufRead, Read};
 use std::time::Duration;
@@ -47,11 +46,12 @@ impl<R: BufRead> Reader<R> {
         while let Some((kind, body)) = self.next_block()? {
             match kind {
                 INTERFACE_BLOCK if self.interfaces.len() == MAX_INTERFACES => {
-                    return Err(invalid("too many interfaces"));
+                    return Err(invalid_field("too many interfaces"));
                 }
                 INTERFACE_BLOCK => {
-                    let interface =
-                        self.interface(&body).ok_or(invalid("interface description"))?;
+                    let interface = self
+                        .parse_interface(&body)
+                        .ok_or(invalid_field("interface description"))?;
                     self.interfaces.push(interface);
                 }
                 ENHANCED_PACKET => return self.parse_packet(&body).map(Some),
@@ -74,17 +74,17 @@ impl<R: BufRead> Reader<R> {
             self.is_big_endian = match block.get(8..) {
                 Some([0x1a, 0x2b, 0x3c, 0x4d]) => true,
                 Some([0x4d, 0x3c, 0x2b, 0x1a]) => false,
-                _ => return Err(invalid("byte-order magic")),
+                _ => return Err(invalid_field("byte-order magic")),
             };
         }
         let is_valid = |length: &u32| (12..=MAX_BLOCK_LEN).contains(length);
         let (kind, length) = self
             .u32_at(&block, 0)
             .zip(self.u32_at(&block, 4).filter(is_valid))
-            .ok_or(invalid("block length"))?;
+            .ok_or(invalid_field("block length"))?;
         self.read_more(&mut block, length - 12)?;
         if self.u32_at(&block, block.len() - 4) != Some(length) {
-            return Err(invalid("trailing block length"));
+            return Err(invalid_field("trailing block length"));
         }
         Ok(Some((kind, block[8..block.len() - 4].to_vec())))
     }
@@ -97,14 +97,14 @@ impl<R: BufRead> Reader<R> {
         }
     }
 
-    fn interface(&self, body: &[u8]) -> Option<Interface> {
+    fn parse_interface(&self, body: &[u8]) -> Option<Interface> {
         let link =
-            Link { kind: u32::try_from(self.number(body.get(..2)?)).ok()?.into(), fcs_len: 0 };
+            Link { kind: u32::try_from(self.decode_uint(body.get(..2)?)).ok()?.into(), fcs_len: 0 };
         let mut interface = Interface { link, units_per_second: 1_000_000, offset_seconds: 0 };
         let mut options = body.get(8..)?;
         while let Some((head, rest)) = options.split_first_chunk::<4>() {
-            let length = usize::try_from(self.number(&head[2..])).ok()?;
-            match (self.number(&head[..2]), rest.get(..length)?) {
+            let length = usize::try_from(self.decode_uint(&head[2..])).ok()?;
+            match (self.decode_uint(&head[..2]), rest.get(..length)?) {
                 (IF_TSRESOL, &[bits @ 0x80..=0xff]) => {
                     interface.units_per_second = 1 << (bits & 0x7f)
                 }
@@ -115,7 +115,7 @@ impl<R: BufRead> Reader<R> {
                 (IF_FCSLEN, &[size]) => {
                     interface.link.fcs_len = if size < 8 { size } else { size / 8 }.into()
                 }
-                (IF_TSOFFSET, seconds) => interface.offset_seconds = self.number(seconds),
+                (IF_TSOFFSET, seconds) => interface.offset_seconds = self.decode_uint(seconds),
                 _ => {}
             }
             options = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -124,11 +124,11 @@ impl<R: BufRead> Reader<R> {
     }
 
     fn parse_packet(&self, body: &[u8]) -> Result<(Duration, Vec<u8>), Fault> {
-        let (head, data) = body.split_first_chunk::<20>().ok_or(invalid("packet block"))?;
+        let (head, data) = body.split_first_chunk::<20>().ok_or(invalid_field("packet block"))?;
         let [id, high, low, captured, original] =
             [0, 4, 8, 12, 16].map(|offset| self.u32_at(head, offset).unwrap_or(0));
         let interface = self.interfaces.get(id as usize).ok_or(Fault::Interface(id))?;
-        let data = data.get(..captured as usize).ok_or(invalid("captured length"))?;
+        let data = data.get(..captured as usize).ok_or(invalid_field("captured length"))?;
         Ok((
             interface.timestamp(u128::from(high) << 32 | u128::from(low)),
             interface.link.decode_frame(data, original)?,
@@ -136,11 +136,11 @@ impl<R: BufRead> Reader<R> {
     }
 
     fn u32_at(&self, bytes: &[u8], offset: usize) -> Option<u32> {
-        u32::try_from(self.number(bytes.get(offset..offset + 4)?)).ok()
+        u32::try_from(self.decode_uint(bytes.get(offset..offset + 4)?)).ok()
     }
 
     /// Decodes an integer in the section's byte order.
-    fn number(&self, bytes: &[u8]) -> u64 {
+    fn decode_uint(&self, bytes: &[u8]) -> u64 {
         let push = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
         if self.is_big_endian { bytes.iter().fold(0, push) } else { bytes.iter().rfold(0, push) }
     }
@@ -156,6 +156,6 @@ impl Interface {
     }
 }
 
-fn invalid(field: &'static str) -> Fault {
+fn invalid_field(field: &'static str) -> Fault {
     PcapError::InvalidField(field).into()
 }

@@ -25,7 +25,7 @@ pub struct Record {
 #[derive(Debug, Error)]
 #[error("record {record}: {fault}")]
 pub struct CaptureError {
-    /// The number of the record, counted from 1 as protocol analysers do; 0 is the file's header.
+    /// The record's number, counted from 1 as in Wireshark; 0 means the file header.
     pub record: u64,
     /// The reason.
     #[source]
@@ -58,7 +58,7 @@ pub enum Fault {
     /// A time stamp after 2106, which pcap cannot represent.
     #[error("its time stamp, {0:?} after 1970, is out of range")]
     Time(Duration),
-    /// The frame is too long to be padded.
+    /// The record is truncated, and its original length is too large to pad it to.
     #[error("it holds {captured} of {original} bytes, which is more than any frame has")]
     Snapped {
         /// Bytes in the record.
@@ -129,7 +129,7 @@ impl<R: Read> Format<R> {
             }
             _ => {
                 let reader = PcapReader::new(source)?;
-                Link::of_pcap(reader.header().datalink).check_supported()?;
+                Link::from_pcap_field(reader.header().datalink).check_supported()?;
                 Ok(Self::Pcap(reader))
             }
         }
@@ -156,12 +156,13 @@ fn next_pcap_record<R: Read>(
     reader: &mut PcapReader<R>,
 ) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
     let header = reader.header();
-    // Reads the raw record, since the library rejects an original length above the snap length.
+    // Read the raw record, because `pcap-file` would reject an original length above the snap length.
     let Some(raw) = reader.next_raw_packet().transpose()? else { return Ok(None) };
     let RawPcapPacket { ts_sec, ts_frac, orig_len, data, .. } = raw;
-    let unit = if header.ts_resolution == TsResolution::MicroSecond { 1_000 } else { 1 };
-    let time = Duration::from_secs(ts_sec.into()) + Duration::from_nanos(u64::from(ts_frac) * unit);
-    Ok(Some((time, Link::of_pcap(header.datalink).decode_frame(&data, orig_len)?)))
+    let nanos_per_unit = if header.ts_resolution == TsResolution::MicroSecond { 1_000 } else { 1 };
+    let time = Duration::from_secs(ts_sec.into())
+        + Duration::from_nanos(u64::from(ts_frac) * nanos_per_unit);
+    Ok(Some((time, Link::from_pcap_field(header.datalink).decode_frame(&data, orig_len)?)))
 }
 
 /// Rejects a time stamp that could not be written to a pcap file again.
@@ -199,8 +200,8 @@ mod tests {
         writer.into_writer()
     }
 
-    /// A pcapng file of one frame on an interface with these options, at a time in its units.
-    fn pcapng(options: Vec<InterfaceDescriptionOption<'static>>, units: u64) -> Vec<u8> {
+    /// Builds a pcapng file with one interface that has these options, and one frame whose raw time stamp is `units`.
+    fn pcapng_file(options: Vec<InterfaceDescriptionOption<'static>>, units: u64) -> Vec<u8> {
         let mut writer = PcapNgWriter::new(Vec::new()).unwrap();
         let interface =
             InterfaceDescriptionBlock { linktype: DataLink::ETHERNET, snaplen: 0, options };
@@ -239,13 +240,13 @@ mod tests {
             (vec![resolution(127)], u64::MAX, 0),
             (vec![resolution(0xff)], u64::MAX, 0),
         ] {
-            let record = first_record(&pcapng(options, units)).unwrap().unwrap();
+            let record = first_record(&pcapng_file(options, units)).unwrap().unwrap();
             assert_eq!((record.time.0, record.bytes.len()), (nanos, 67));
         }
     }
 
     #[test]
-    fn a_truncated_frame_is_padded_unless_its_length_is_impossible() {
+    fn snaplen_truncated_frame_is_padded_unless_its_length_is_too_large() {
         let header = PcapHeader { snaplen: 96, ..PcapHeader::default() };
         let second = Duration::from_secs(1);
         let file = pcap(header, &[(second, 1514, 96), (second, 1 << 20, 96)]);
@@ -260,7 +261,9 @@ mod tests {
 
     #[test]
     fn gzip_compressed_captures_are_read() {
-        for file in [pcap(PcapHeader::default(), &[(Duration::ZERO, 67, 67)]), pcapng(vec![], 1)] {
+        for file in
+            [pcap(PcapHeader::default(), &[(Duration::ZERO, 67, 67)]), pcapng_file(vec![], 1)]
+        {
             let mut compressed = Vec::new();
             let mut encoder = flate2::read::GzEncoder::new(&file[..], flate2::Compression::fast());
             encoder.read_to_end(&mut compressed).unwrap();
@@ -270,13 +273,13 @@ mod tests {
     }
 
     #[test]
-    fn pcapng_options_need_no_end_marker() {
+    fn pcapng_options_without_an_end_marker_are_accepted() {
         let block = |kind: u32, body: &[u32]| {
             let length = 12 + 4 * u32::try_from(body.len()).unwrap();
             [&[kind, length], body, &[length]].concat()
         };
         let section = block(0x0a0d_0d0a, &[0x1a2b_3c4d, 1 << 16, u32::MAX, u32::MAX]);
-        // An FCS of 32 bits.
+        // An interface block whose `if_fcslen` option declares a 32-bit FCS.
         let interface = block(1, &[1 << 16, 0, 13 << 16 | 1, 32 << 24]);
         let packet = block(6, &[0, 0, 67, 8, 8, 0x0102_0304, 0x0506_0708]);
         let file: Vec<u8> =
@@ -296,9 +299,9 @@ mod tests {
         assert!(matches!(error_of(b"").fault, Fault::Empty));
         assert!(matches!(error_of(b"\xff\xfe\xd4\0").fault, Fault::Utf16));
         assert!(matches!(error_of(b"this is no capture").fault, Fault::Format(_)));
-        let late_file =
-            pcapng(vec![InterfaceDescriptionOption::IfTsResol(0)], u64::from(u32::MAX) + 1);
-        assert!(matches!(error_of(&late_file).fault, Fault::Time(_)));
+        let far_future_file =
+            pcapng_file(vec![InterfaceDescriptionOption::IfTsResol(0)], u64::from(u32::MAX) + 1);
+        assert!(matches!(error_of(&far_future_file).fault, Fault::Time(_)));
     }
 
     #[test]
@@ -319,7 +322,7 @@ mod tests {
             // A file that ends after its header is a valid empty capture.
             assert_eq!(first_record(&file[..length]).is_ok(), length == 24, "of {length} bytes");
         }
-        let file = pcapng(vec![], 1);
+        let file = pcapng_file(vec![], 1);
         for length in 0..file.len() {
             assert!(!matches!(first_record(&file[..length]), Ok(Some(_))), "of {length} bytes");
         }

@@ -1,9 +1,8 @@
-//! The device behind TAP queues: `/dev/net/tun` and its ioctls (`linux/if_tun.h`).
+//! Opens and configures TAP devices through `/dev/net/tun` and its ioctls (`linux/if_tun.h`).
 //!
-//! A device is persistent: when heddle dies it stays in its namespace with its addresses and
-//! routes, without carrier, and the next heddle opens its queues again. The namespace of a device
-//! is that of the thread at the moment in which it opens `/dev/net/tun`, so a device that has moved
-//! into a container is opened on a thread inside that container's namespace.
+//! Devices are persistent: when heddle dies they keep their addresses and routes, without carrier, and the next heddle reopens their
+//! queues. The kernel looks a device up in the namespace of the thread that opens `/dev/net/tun`, so a device that has moved into a
+//! container must be opened from a thread in that container's namespace.
 #![allow(unsafe_code)]
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -40,7 +39,7 @@ pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     if let Some(queue) = queues.first() {
         let program =
             steering::load(Layer::Ethernet).map_err(to_error("loading the steering program"))?;
-        set_by_pointer(queue, libc::TUNSETSTEERINGEBPF, program.as_raw_fd())
+        ioctl_by_pointer(queue, libc::TUNSETSTEERINGEBPF, program.as_raw_fd())
             .map_err(to_error("TUNSETSTEERINGEBPF"))?;
     }
     Ok(queues)
@@ -62,7 +61,7 @@ pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapErro
 /// # Errors
 /// The kernel's error, when the device is gone.
 pub fn set_carrier(queue: BorrowedFd<'_>, up: bool) -> Result<(), Errno> {
-    set_by_pointer(queue, libc::TUNSETCARRIER, c_int::from(up))
+    ioctl_by_pointer(queue, libc::TUNSETCARRIER, c_int::from(up))
 }
 
 /// The current name of a queue's device; `None` if the device or its namespace was deleted.
@@ -76,7 +75,7 @@ pub fn name(queue: BorrowedFd<'_>) -> Option<String> {
     (result >= 0).then(|| String::from_utf8_lossy(&name).into_owned())
 }
 
-/// Whether the device behind a queue is still there.
+/// Whether the TAP device of this queue still exists.
 pub fn is_there(queue: BorrowedFd<'_>) -> bool {
     name(queue).is_some()
 }
@@ -86,7 +85,7 @@ pub fn is_there(queue: BorrowedFd<'_>) -> bool {
 /// # Errors
 /// The kernel's error, when the device is gone.
 pub fn set_persistent(queue: BorrowedFd<'_>) -> Result<(), Errno> {
-    set(queue, libc::TUNSETPERSIST, 1)
+    ioctl_by_value(queue, libc::TUNSETPERSIST, 1)
 }
 
 pub(in crate::port) fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
@@ -96,7 +95,7 @@ pub(in crate::port) fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
         .map_err(to_error("opening /dev/net/tun"))?;
     attach_queue(&queue, name).map_err(to_error("TUNSETIFF"))?;
     #[expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "ten bytes")]
-    set_by_pointer(&queue, libc::TUNSETVNETHDRSZ, HEADER_LEN as c_int)
+    ioctl_by_pointer(&queue, libc::TUNSETVNETHDRSZ, HEADER_LEN as c_int)
         .map_err(to_error("TUNSETVNETHDRSZ"))?;
     Ok(queue)
 }
@@ -125,22 +124,24 @@ fn attach_queue(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
 
 /// Enables checksum and segmentation offload on the TAP. Returns whether that includes UDP segmentation, which kernels before 6.2 reject.
 pub(in crate::port) fn set_offloads(queue: &OwnedFd) -> Result<bool, Errno> {
-    let tcp = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
-    let udp = libc::TUN_F_USO4 | libc::TUN_F_USO6;
-    match set(queue, libc::TUNSETOFFLOAD, (tcp | udp).into()) {
-        Err(Errno::INVAL) => set(queue, libc::TUNSETOFFLOAD, tcp.into()).map(|()| false),
+    let tcp_offloads = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
+    let udp_offloads = libc::TUN_F_USO4 | libc::TUN_F_USO6;
+    match ioctl_by_value(queue, libc::TUNSETOFFLOAD, (tcp_offloads | udp_offloads).into()) {
+        Err(Errno::INVAL) => {
+            ioctl_by_value(queue, libc::TUNSETOFFLOAD, tcp_offloads.into()).map(|()| false)
+        }
         result => result.map(|()| true),
     }
 }
 
-/// An ioctl whose argument is the value itself.
-fn set(queue: impl AsFd, request: libc::Ioctl, value: c_ulong) -> Result<(), Errno> {
+/// Calls an ioctl that takes its argument by value.
+fn ioctl_by_value(queue: impl AsFd, request: libc::Ioctl, value: c_ulong) -> Result<(), Errno> {
     // SAFETY: the request takes its argument by value and touches no process memory.
     check_result(unsafe { libc::ioctl(queue.as_fd().as_raw_fd(), request, value) })
 }
 
-/// An ioctl whose argument is the address of an int that the kernel reads.
-fn set_by_pointer(queue: impl AsFd, request: libc::Ioctl, value: c_int) -> Result<(), Errno> {
+/// Calls an ioctl that takes a pointer to an int.
+fn ioctl_by_pointer(queue: impl AsFd, request: libc::Ioctl, value: c_int) -> Result<(), Errno> {
     // SAFETY: the kernel reads one int from the address, which outlives the call.
     check_result(unsafe { libc::ioctl(queue.as_fd().as_raw_fd(), request, &raw const value) })
 }

@@ -28,7 +28,7 @@ pub struct Tap {
 }
 
 impl Tap {
-    /// A port on one queue from [`device::open`].
+    /// Creates a port from a queue that [`device::open`] returned.
     pub fn new(port: PortId, queue: OwnedFd) -> Self {
         Self { port, queue, capabilities: uso::capabilities() }
     }
@@ -66,7 +66,7 @@ impl Port for Tap {
     fn close(self: Box<Self>, _frames: &mut Vec<Frame>) {}
 }
 
-/// [`Port::receive`] on a queue of a TAP.
+/// Implements [`Port::receive`] for a TAP queue.
 #[inline]
 pub(super) fn receive(
     queue: BorrowedFd<'_>,
@@ -83,7 +83,7 @@ pub(super) fn receive(
             Ok(read_len) => read_len,
             Err(error) => {
                 buffer.free(pool);
-                return status_after(error);
+                return status_for_error(error);
             }
         };
         match buffer.into_packet(read_len, pool) {
@@ -91,7 +91,7 @@ pub(super) fn receive(
                 bytes += packet.len();
                 batch.push(packet);
             }
-            Err(reason) => counters.count_lost(reason, 1),
+            Err(reason) => counters.count_rx_drops(reason, 1),
         }
         if bytes >= BATCH_BYTES {
             break;
@@ -100,13 +100,13 @@ pub(super) fn receive(
     ReceiveStatus::More
 }
 
-/// Writes the first message: a TAP takes one per call.
+/// Writes only the first message, because a TAP accepts one frame per system call.
 fn write(queue: BorrowedFd<'_>, messages: &[&[IoSlice<'_>]]) -> Result<usize, Errno> {
     let message = messages.first().copied().unwrap_or_default();
     rustix::io::writev(queue, message).map(|_| 1)
 }
 
-fn status_after(error: Errno) -> ReceiveStatus {
+fn status_for_error(error: Errno) -> ReceiveStatus {
     match error {
         Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,
         // The device was deleted with its namespace, or the queue was detached.

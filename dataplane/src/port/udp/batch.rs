@@ -5,9 +5,8 @@ use crate::memory::Packet;
 use crate::offload::{Checksum, Gso, Offload};
 use crate::wire::esp;
 
-/// The layout of a packet that has the payloads of several datagrams behind one set of Ethernet, IP
-/// and UDP headers. All payloads but the last have one length. The lengths in the headers are not
-/// used.
+/// The layout of a UDP GSO or GRO batch: the payloads of several datagrams behind one set of Ethernet, IP and UDP headers. All payloads but
+/// the last have the same length. The length fields in the headers are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Batch {
@@ -24,21 +23,21 @@ impl Batch {
         Offload { checksum, gso, gso_size: payload_len, ..Offload::PLAIN }
     }
 
-    /// The length of a packet's Ethernet, IP and UDP headers; zero if it has others.
+    /// The total length of a packet's Ethernet, IP and UDP headers; zero if it does not start with those headers.
     pub(crate) fn headers_len(packet: &Packet) -> usize {
-        OuterHeaders::of(packet.data()).map_or(0, |address| address.headers_len)
+        OuterHeaders::parse(packet.data()).map_or(0, |address| address.headers_len)
     }
 
-    /// The layout of a received packet, if it holds GRO-coalesced datagrams for the ESP port, 4500. Any other GSO packet
-    /// on the underlay comes from a VXLAN device, and its segment size refers to the inner packet.
+    /// The layout of a received packet, if it holds GRO-coalesced datagrams for the ESP port, 4500. Any other GSO packet on the underlay is
+    /// not a batch: it comes from a VXLAN device, and its segment size refers to the inner packet.
     #[inline]
     pub fn received(packet: &Packet) -> Option<Self> {
         let size = packet.offload.gso_size;
         if size == 0 || packet.offload != Self::offload(size) {
             return None;
         }
-        let address =
-            OuterHeaders::of(packet.data()).filter(|outer| outer.to.port == esp::UDP_PORT)?;
+        let address = OuterHeaders::parse(packet.data())
+            .filter(|outer| outer.destination.port == esp::UDP_PORT)?;
         Some(Self { headers_len: address.headers_len, payload_len: size.into() })
     }
 }

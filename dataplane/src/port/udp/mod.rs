@@ -43,17 +43,18 @@ use receive::ReceiveBuffers;
 use socket::Sockets;
 use transmit::Sender;
 
-/// The minimum number of messages between two reads of the kernel's drop counter. A socket drops only when its buffer is
-/// full, which normally takes more messages than this; with a smaller buffer, drops are counted a little later.
+/// The minimum number of received messages between two reads of the kernel's drop counter. A socket drops only when its buffer is full,
+/// which normally takes more messages than this. With a smaller buffer, drops are just counted a little later.
 const DROP_POLL_MESSAGES: usize = 64;
 
-/// One worker's queues on two UDP ports: that of VXLAN, and that of ESP in UDP (RFC 3948).
+/// A port that combines one worker's queues on the VXLAN port and on the ESP-in-UDP port (RFC 3948).
 pub type Both = super::bundle::Bundle;
 
-/// Bundles the VXLAN and the ESP queue. Packets from port 4500 are sent on the second.
+/// Combines the VXLAN queue and the ESP queue into one port. Packets with source port 4500 are sent on the ESP queue.
 pub fn both(queues: [Box<dyn Port>; 2]) -> Both {
     Both::new(queues).with_alternate_transmit(|packet| {
-        OuterHeaders::of(packet.data()).is_some_and(|address| address.source_port == esp::UDP_PORT)
+        OuterHeaders::parse(packet.data())
+            .is_some_and(|address| address.source_port == esp::UDP_PORT)
     })
 }
 
@@ -61,7 +62,8 @@ pub fn both(queues: [Box<dyn Port>; 2]) -> Both {
 /// packets except ESP are sent on `clear`.
 pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
     Box::new(Both::new([raw, clear]).with_alternate_transmit(|packet| {
-        OuterHeaders::of(packet.data()).is_some_and(|address| address.source_port != esp::UDP_PORT)
+        OuterHeaders::parse(packet.data())
+            .is_some_and(|address| address.source_port != esp::UDP_PORT)
     }))
 }
 
@@ -86,7 +88,7 @@ pub fn port(id: PortId, sockets: Sockets) -> Box<dyn Port> {
 }
 
 impl Queue {
-    /// A port on one worker's sockets from [`socket::open`].
+    /// Creates a port from one worker's sockets, as returned by [`socket::open`].
     pub fn new(port: PortId, sockets: Sockets) -> Self {
         let Sockets { local, receive_fd, send_fds } = sockets;
         let mut sender = Sender::new(send_fds);
@@ -112,7 +114,7 @@ impl Queue {
     pub fn taken_over(port: PortId, sockets: Sockets) -> Self {
         let queue = Self::new(port, sockets);
         // The previous process has already counted the socket's drops up to now.
-        let kernel_drops = system::drops(queue.receive_fd.as_fd()).unwrap_or(0);
+        let kernel_drops = system::drop_count(queue.receive_fd.as_fd()).unwrap_or(0);
         Self { kernel_drops, ..queue }
     }
 
@@ -130,14 +132,14 @@ impl Queue {
         }
         let (mut room, mut bytes) = (budget, 0);
         while room > 0 && bytes < BATCH_BYTES {
-            match self.next(keeps_batches, pool) {
+            match self.next_packet(keeps_batches, pool) {
                 Some(Ok(packet)) => {
                     bytes += packet.len();
                     let datagrams = packet.len().checked_div(packet.offload.gso_size.into());
                     room = room.saturating_sub(datagrams.unwrap_or(1));
                     batch.push(packet);
                 }
-                Some(Err(reason)) => counters.count_lost(reason, 1),
+                Some(Err(reason)) => counters.count_rx_drops(reason, 1),
                 None => match self.read_messages(room, pool, counters) {
                     Ok(()) => {}
                     Err(Errno::AGAIN) => return ReceiveStatus::Empty,
@@ -151,8 +153,12 @@ impl Queue {
 
     /// The next buffered datagram or batch, with its outer headers.
     #[inline]
-    fn next(&mut self, keeps_batches: bool, pool: &mut Pool) -> Option<Result<Packet, Reason>> {
-        let (mut packet, message) = match self.buffers.next(keeps_batches, pool)? {
+    fn next_packet(
+        &mut self,
+        keeps_batches: bool,
+        pool: &mut Pool,
+    ) -> Option<Result<Packet, Reason>> {
+        let (mut packet, message) = match self.buffers.next_packet(keeps_batches, pool)? {
             Ok(datagram) => datagram,
             Err(reason) => return Some(Err(reason)),
         };
@@ -178,9 +184,10 @@ impl Queue {
         self.received_since_drop_check +=
             self.buffers.read_messages(self.receive_fd.as_fd(), limit, pool)?;
         if self.received_since_drop_check >= DROP_POLL_MESSAGES {
-            let kernel_drops = system::drops(self.receive_fd.as_fd()).unwrap_or(self.kernel_drops);
+            let kernel_drops =
+                system::drop_count(self.receive_fd.as_fd()).unwrap_or(self.kernel_drops);
             let new_drops = u64::from(kernel_drops.wrapping_sub(self.kernel_drops));
-            counters.count_lost(drops::QUEUE_FULL, new_drops);
+            counters.count_rx_drops(drops::QUEUE_FULL, new_drops);
             (self.received_since_drop_check, self.kernel_drops) = (0, kernel_drops);
         }
         Ok(())
@@ -234,15 +241,15 @@ impl Port for Queue {
         counters: &PortCounters,
     ) {
         for _ in 0..budget {
-            match self.next(false, pool) {
+            match self.next_packet(false, pool) {
                 Some(Ok(packet)) => batch.push(packet),
-                Some(Err(reason)) => counters.count_lost(reason, 1),
+                Some(Err(reason)) => counters.count_rx_drops(reason, 1),
                 None => return,
             }
         }
     }
 
-    /// The receive socket, then the transmit sockets.
+    /// The descriptors of the receive socket and then of the transmit sockets.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         [self.receive_fd.as_fd()].into_iter().chain(self.sender.sockets()).collect()
     }

@@ -14,7 +14,7 @@ use crate::wire::{ethernet, ipv4, ipv6, protocol, udp};
 pub(super) const V4_HEADERS_LEN: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN + udp::HEADER_LEN;
 pub(super) const V6_HEADERS_LEN: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + udp::HEADER_LEN;
 
-/// The TTL of synthesised headers, since the socket does not report it.
+/// The TTL written into reconstructed outer headers, since the socket does not report the real one.
 const TTL: u8 = 64;
 
 /// IPv4's first byte: version 4, and a header of five words.
@@ -27,7 +27,7 @@ const CLASS_SHIFT: u32 = 20;
 /// The fields of a packet's outer headers that a socket needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct OuterHeaders {
-    pub(super) to: SockAddr,
+    pub(super) destination: SockAddr,
     pub(super) traffic_class: u8,
     /// The source port, which is a hash of the inner flow.
     pub(super) source_port: u16,
@@ -38,7 +38,7 @@ impl OuterHeaders {
     /// Reads the outer headers of a frame; `None` if it does not begin with Ethernet, IPv4 without
     /// options or IPv6 without extensions, and UDP.
     #[inline]
-    pub(super) fn of(frame: &[u8]) -> Option<Self> {
+    pub(super) fn parse(frame: &[u8]) -> Option<Self> {
         let (ethernet, rest) = ethernet::Header::ref_from_prefix(frame).ok()?;
         match ethernet.ethertype.get() {
             ethernet::IPV4 => Self::parse_v4(rest),
@@ -52,7 +52,7 @@ impl OuterHeaders {
         let (ip, rest) = ipv4::Header::ref_from_prefix(packet).ok()?;
         let (udp, _) = udp::Header::ref_from_prefix(rest).ok()?;
         (ip.version_ihl == VERSION_IHL && ip.protocol == protocol::UDP).then_some(Self {
-            to: SockAddr::v4(ip.destination_address, udp.destination_port),
+            destination: SockAddr::v4(ip.destination_address, udp.destination_port),
             traffic_class: ip.type_of_service,
             source_port: udp.source_port.get(),
             headers_len: V4_HEADERS_LEN,
@@ -65,7 +65,7 @@ impl OuterHeaders {
         let (udp, _) = udp::Header::ref_from_prefix(rest).ok()?;
         let [traffic_class, ..] = (ip.version_class_flow.get() >> CLASS_SHIFT).to_le_bytes();
         (ip.is_version_6() && ip.next_header == protocol::UDP).then_some(Self {
-            to: SockAddr::v6(ip.destination_address, udp.destination_port),
+            destination: SockAddr::v6(ip.destination_address, udp.destination_port),
             traffic_class,
             source_port: udp.source_port.get(),
             headers_len: V6_HEADERS_LEN,
@@ -73,11 +73,9 @@ impl OuterHeaders {
     }
 }
 
-/// Prepends the outer headers to a payload that was received at `local`. `None` if the headroom is
-/// too small or the payload too long.
+/// Prepends outer headers to a payload that was received at `local`. `None` if the headroom is too small or the payload too long.
 ///
-/// The MAC addresses are zero. So is the UDP checksum, for IPv6 too, which shows that the kernel
-/// has verified it.
+/// The MAC addresses are zero. The UDP checksum is zero as well, even for IPv6, to indicate that the kernel has already verified it.
 #[inline]
 pub(super) fn prepend(local: SocketAddr, packet: &mut Packet, received: &Received) -> Option<()> {
     let length = udp::HEADER_LEN + packet.len();

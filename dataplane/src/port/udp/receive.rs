@@ -1,11 +1,11 @@
 //! UDP receive path, with GRO.
 //!
-//! The kernel delivers a batch of equal-sized datagrams of one flow (`UDP_GRO`) as one message of up to 64 KiB. It is scattered over slots
-//! sized like the datagrams of recent batches: while that prediction holds, each datagram is received into its own slot and never copied.
-//! Bytes beyond these slots go into a large buffer and are copied from there. Batches of another size are copied once.
+//! The kernel delivers a batch of equal-sized datagrams of one flow (`UDP_GRO`) as one message of up to 64 KiB. The message is scattered
+//! over buffers whose size is predicted from recent batches. While the prediction holds, each datagram lands in its own buffer and is never
+//! copied. Bytes beyond those buffers go into a large buffer and are copied from there. A batch of another size is copied once.
 //!
-//! A caller that takes whole batches gets the large buffer instead. While it does, one slot is predicted, and only that
-//! slot's bytes are copied.
+//! A caller that accepts whole batches gets the large buffer instead. Only one per-datagram buffer is then used, and only its bytes are
+//! copied.
 
 use std::io::IoSliceMut;
 use std::mem;
@@ -20,7 +20,7 @@ use super::system::{self, Received};
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool, Size};
-use crate::port::mmsg::MESSAGES;
+use crate::port::mmsg::MAX_MESSAGES;
 use crate::port::scatter::BATCH_BYTES;
 
 /// The maximum number of I/O vectors per call.
@@ -46,13 +46,13 @@ pub(super) struct ReceiveBuffers {
     request_limit: usize,
     /// The receive buffers for individual datagrams: `prediction.count` buffers of `prediction.size` bytes per message.
     slots: Vec<Packet>,
-    /// One large buffer per message, for the bytes that exceed its per-datagram buffers. They are stored at their offset in the message.
+    /// One large buffer per message, for the bytes that exceed its per-datagram buffers. Those bytes keep their offset within the message.
     large_buffers: Vec<Packet>,
-    metadata: [Received; MESSAGES],
+    metadata: [Received; MAX_MESSAGES],
     /// The number of messages in the last read, and how many of them have been split into datagrams.
     count: usize,
     split_count: usize,
-    /// The byte offset in the first message that is not completely split.
+    /// The byte offset of the next datagram in the message that is being split.
     split_offset: usize,
     /// Whether a message of the last read was delivered as one GRO batch, without splitting.
     delivered_whole_batch: bool,
@@ -72,8 +72,8 @@ impl ReceiveBuffers {
             prediction: PredictedLayout::ONE_SLOT,
             request_limit: 1,
             slots: Vec::with_capacity(MAX_VECTORS),
-            large_buffers: Vec::with_capacity(MESSAGES),
-            metadata: [Received::default(); MESSAGES],
+            large_buffers: Vec::with_capacity(MAX_MESSAGES),
+            metadata: [Received::default(); MAX_MESSAGES],
             count: 0,
             split_count: 0,
             split_offset: 0,
@@ -81,10 +81,9 @@ impl ReceiveBuffers {
         }
     }
 
-    /// The next buffered datagram or batch, without outer headers, and its message; or the drop
-    /// reason.
+    /// Returns the next buffered datagram or GRO batch, without outer headers, and its metadata; or the reason why it was dropped.
     #[inline]
-    pub(super) fn next(
+    pub(super) fn next_packet(
         &mut self,
         keeps_batches: bool,
         pool: &mut Pool,
@@ -123,8 +122,10 @@ impl ReceiveBuffers {
     ) -> Result<usize, Errno> {
         debug_assert!(self.split_count == self.count, "unsplit messages would be overwritten");
         self.update_prediction(pool);
-        let requested =
-            self.reserve(self.request_limit.min(limit).min(self.prediction.request_limit()), pool)?;
+        let requested = self.reserve_buffers(
+            self.request_limit.min(limit).min(self.prediction.request_limit()),
+            pool,
+        )?;
         (self.count, self.split_count) = (0, 0);
         let mut vectors = ArrayVec::<_, MAX_VECTORS>::new();
         let targets = self
@@ -176,16 +177,18 @@ impl ReceiveBuffers {
         self.prediction = prediction;
     }
 
-    /// Allocates receive buffers for up to `messages` messages. It leaves as many free in the pool, since each buffer
-    /// that becomes a packet must be replaced. With too little memory, a message gets fewer buffers than predicted.
-    fn reserve(&mut self, messages: usize, pool: &mut Pool) -> Result<usize, Errno> {
+    /// Allocates receive buffers for up to `messages` messages, and returns how many messages they suffice for. It leaves as many buffers
+    /// free in the pool as it holds, since each delivered buffer must be replaced. If memory is short, a message gets fewer buffers than
+    /// predicted.
+    fn reserve_buffers(&mut self, messages: usize, pool: &mut Pool) -> Result<usize, Errno> {
         while self.large_buffers.len() < messages && pool.free().1 > self.large_buffers.len() {
             let Some(run) = allocate(pool, self.port, Size::Run, MAX_MESSAGE_LEN) else { break };
             self.large_buffers.push(run);
         }
         let slot_count = messages * self.prediction.count;
-        while self.slots.len() < slot_count && self.prediction.free(pool) > self.slots.len() {
-            let Some(slot) = self.prediction.slot(pool, self.port) else { break };
+        while self.slots.len() < slot_count && self.prediction.free_buffers(pool) > self.slots.len()
+        {
+            let Some(slot) = self.prediction.allocate_buffer(pool, self.port) else { break };
             self.slots.push(slot);
         }
         self.prediction.count = self.prediction.count.min(self.slots.len());
@@ -198,17 +201,18 @@ impl ReceiveBuffers {
     #[inline(always)]
     fn slot_for_range(&self, message: usize, range: &Range<usize>) -> Option<usize> {
         let PredictedLayout { size, count } = self.prediction;
-        let number = range.start / size;
-        let is_aligned = number < count && range.start == number * size && range.len() <= size;
+        let datagram_index = range.start / size;
+        let is_aligned =
+            datagram_index < count && range.start == datagram_index * size && range.len() <= size;
         // A datagram that fits a small slot must not occupy a large one.
         let fits = self.prediction.size_class() == Size::Small || range.len() > SMALL_CAPACITY;
-        (is_aligned && fits).then_some(message * count + number)
+        (is_aligned && fits).then_some(message * count + datagram_index)
     }
 
     /// Takes the datagram in buffer `slot` as a packet, and allocates a replacement buffer. If none is free, the datagram is dropped.
     #[inline(always)]
     fn take_slot(&mut self, slot: usize, len: usize, pool: &mut Pool) -> Result<Packet, Reason> {
-        let new_slot = self.prediction.slot(pool, self.port).ok_or(drops::NO_MEMORY)?;
+        let new_slot = self.prediction.allocate_buffer(pool, self.port).ok_or(drops::NO_MEMORY)?;
         let mut packet = mem::replace(&mut self.slots[slot], new_slot);
         let fits = packet.set_len(len);
         debug_assert!(fits, "shorter than before");
@@ -245,10 +249,10 @@ impl ReceiveBuffers {
         debug_assert!(fits, "the slot was chosen for this length");
         let (mut rest, mut offset) = (packet.data_mut(), range.start);
         while !rest.is_empty() {
-            let piece = self.bytes_from(message, offset);
-            let len = piece.len().min(rest.len());
+            let chunk = self.bytes_from(message, offset);
+            let len = chunk.len().min(rest.len());
             let (target, remaining) = rest.split_at_mut(len);
-            target.copy_from_slice(&piece[..len]);
+            target.copy_from_slice(&chunk[..len]);
             (rest, offset) = (remaining, offset + len);
         }
         Ok(packet)
@@ -272,11 +276,11 @@ impl PredictedLayout {
     /// The maximum number of messages per call.
     fn request_limit(self) -> usize {
         let iovec_limit = MAX_VECTORS / (self.count + 1);
-        iovec_limit.min(BATCH_BYTES / (self.count * self.size)).clamp(1, MESSAGES)
+        iovec_limit.min(BATCH_BYTES / (self.count * self.size)).clamp(1, MAX_MESSAGES)
     }
 
-    /// Predicts the datagram size and count of the next GRO batch from the last messages that needed several buffers.
-    /// The count falls by at most one per read, since long messages alternate with short ones.
+    /// Predicts the datagram size and count of the next GRO batch from the last messages that needed several buffers. The count decreases
+    /// by at most one per read, because long and short messages often alternate.
     fn predict_next(self, messages: &[Received]) -> Self {
         let mut prediction = self;
         let mut count = 1;
@@ -292,19 +296,19 @@ impl PredictedLayout {
         prediction
     }
 
-    /// The size class that holds one datagram.
+    /// The smallest buffer size class that holds one datagram of the predicted size.
     #[inline(always)]
     fn size_class(self) -> Size {
         if self.size <= SMALL_CAPACITY { Size::Small } else { Size::Run }
     }
 
-    fn free(self, pool: &Pool) -> usize {
+    fn free_buffers(self, pool: &Pool) -> usize {
         let (small, large_buffers) = pool.free();
         if self.size_class() == Size::Small { small } else { large_buffers }
     }
 
     #[inline(always)]
-    fn slot(self, pool: &mut Pool, port: PortId) -> Option<Packet> {
+    fn allocate_buffer(self, pool: &mut Pool, port: PortId) -> Option<Packet> {
         allocate(pool, port, self.size_class(), self.size)
     }
 }
@@ -329,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn every_receive_buffer_holds_the_capacity_of_its_size_class() {
+    fn receive_buffers_fit_the_maximum_length_of_their_size_class() {
         let (mut pool, small_slots) = (pool(67, 1), [(Size::Small, SMALL_CAPACITY); 67]);
         let allocate_exactly = |(size, len)| {
             allocate(&mut pool, PortId(3), size, len).filter(|slot| slot.len() == len).unwrap()
@@ -340,23 +344,24 @@ mod tests {
     }
 
     #[test]
-    fn size_prediction_follows_gro_batches_and_ignores_short_messages() {
+    fn buffer_size_prediction_adapts_to_gro_batches_and_ignores_short_datagrams() {
         let initial = PredictedLayout::ONE_SLOT;
-        let batch = initial.predict_next(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
-        assert_eq!(batch, PredictedLayout { size: 1472, count: 45 });
+        let batch_layout =
+            initial.predict_next(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
+        assert_eq!(batch_layout, PredictedLayout { size: 1472, count: 45 });
         assert_eq!(
-            batch.predict_next(&messages(&[(100, 0), (1000, 100)])),
-            PredictedLayout { count: 44, ..batch }
+            batch_layout.predict_next(&messages(&[(100, 0), (1000, 100)])),
+            PredictedLayout { count: 44, ..batch_layout }
         );
-        assert_eq!(batch.predict_next(&[]), batch);
-        let small = batch.predict_next(&messages(&[(60 * 257, 257)]));
-        assert_eq!(small.size, 1472, "below `MIN_SCATTER_LEN`");
+        assert_eq!(batch_layout.predict_next(&[]), batch_layout);
+        let small_layout = batch_layout.predict_next(&messages(&[(60 * 257, 257)]));
+        assert_eq!(small_layout.size, 1472, "below `MIN_SCATTER_LEN`");
         assert_eq!(
-            batch.predict_next(&messages(&[(8972, 0)])),
+            batch_layout.predict_next(&messages(&[(8972, 0)])),
             PredictedLayout { size: 8972, count: 8 }
         );
         assert_eq!(
-            batch.predict_next(&messages(&[(65_507, 0)])),
+            batch_layout.predict_next(&messages(&[(65_507, 0)])),
             PredictedLayout { size: 65_507, count: 2 }
         );
         for size in MIN_SCATTER_LEN..=MAX_MESSAGE_LEN {
@@ -371,16 +376,16 @@ mod tests {
     #[test]
     fn truncated_message_is_dropped_without_affecting_the_next() {
         let (mut pool, mut buffers) = (pool(8, 8), ReceiveBuffers::new(PortId(3)));
-        assert_eq!(buffers.reserve(2, &mut pool), Ok(2));
+        assert_eq!(buffers.reserve_buffers(2, &mut pool), Ok(2));
         buffers.metadata[0] =
             Received { len: 6000, segment_size: 1000, truncated: true, ..Received::default() };
         buffers.metadata[1] = Received { len: 7, ..Received::default() };
         buffers.count = 2;
-        assert_eq!(buffers.next(false, &mut pool).unwrap().unwrap_err(), drops::OVERSIZED);
-        let (packet, _) = buffers.next(false, &mut pool).unwrap().unwrap();
+        assert_eq!(buffers.next_packet(false, &mut pool).unwrap().unwrap_err(), drops::OVERSIZED);
+        let (packet, _) = buffers.next_packet(false, &mut pool).unwrap().unwrap();
         assert_eq!(packet.len(), 7);
         pool.give(packet.into_frame());
-        assert!(buffers.next(false, &mut pool).is_none());
+        assert!(buffers.next_packet(false, &mut pool).is_none());
         let mut frames = Vec::new();
         buffers.close(&mut frames);
         frames.into_iter().for_each(|frame| pool.give(frame));

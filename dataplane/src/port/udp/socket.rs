@@ -28,7 +28,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// A worker's sockets on this address and port, with eight source ports.
+    /// The default options for one worker on this address and port, with eight source ports.
     pub fn on(address: IpAddr, port: u16) -> Self {
         let size = 8 << 20;
         Self { address, port, workers: 1, sending: 8, receive_bytes: size, send_bytes: size }
@@ -96,8 +96,7 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
         .collect()
 }
 
-/// Opens the sending sockets of a worker that receives by `receive_fd`: a socket, or a queue of the
-/// TAP behind a VXLAN device.
+/// Opens the transmit sockets of a worker. `receive_fd` is its receive socket, or a queue of the TAP that a kernel VXLAN device feeds.
 pub fn with_senders(options: &Options, receive_fd: OwnedFd) -> Result<Sockets, Error> {
     let send_fds = (0..options.sending).map(|_| open_sender(options)).collect::<Result<_, _>>()?;
     Ok(Sockets { local: SocketAddr::new(options.address, options.port), receive_fd, send_fds })
@@ -119,7 +118,7 @@ fn open_receiver(options: &Options, reuse_port: bool) -> Result<OwnedFd, Error> 
     Ok(socket)
 }
 
-/// Opens a transmit socket with its own source port, which drops everything that it receives.
+/// Opens a transmit socket with its own source port. A socket filter drops everything that the socket receives.
 fn open_sender(options: &Options) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
     let to_error = |step| os_error(options, step);

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::port::mmsg::{self, Control, Incoming, MESSAGES, Outgoing};
+use crate::port::mmsg::{self, Control, Incoming, MAX_MESSAGES, Outgoing};
 
 /// A socket address: `struct sockaddr_in6`, or the shorter `struct sockaddr_in` (`linux/in.h`,
 /// `linux/in6.h`).
@@ -23,29 +23,29 @@ pub(super) struct SockAddr {
     /// `AF_INET` or `AF_INET6`, in the machine's byte order.
     family: u16,
     pub(super) port: U16,
-    /// The IPv4 address, or IPv6's flow information.
+    /// The IPv4 address, or `sin6_flowinfo` in an IPv6 socket address.
     pub(super) v4: [u8; 4],
     pub(super) v6: [u8; 16],
     scope: u32,
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "2 and 10")]
-const FAMILIES: [u16; 2] = [libc::AF_INET as u16, libc::AF_INET6 as u16];
+const ADDRESS_FAMILIES: [u16; 2] = [libc::AF_INET as u16, libc::AF_INET6 as u16];
 
 impl SockAddr {
     #[inline(always)]
     pub(super) const fn v4(address: [u8; 4], port: U16) -> Self {
-        Self { family: FAMILIES[0], port, v4: address, v6: [0; 16], scope: 0 }
+        Self { family: ADDRESS_FAMILIES[0], port, v4: address, v6: [0; 16], scope: 0 }
     }
 
     #[inline(always)]
     pub(super) const fn v6(address: [u8; 16], port: U16) -> Self {
-        Self { family: FAMILIES[1], port, v4: [0; 4], v6: address, scope: 0 }
+        Self { family: ADDRESS_FAMILIES[1], port, v4: [0; 4], v6: address, scope: 0 }
     }
 
     #[inline(always)]
     const fn is_v4(&self) -> bool {
-        self.family == FAMILIES[0]
+        self.family == ADDRESS_FAMILIES[0]
     }
 }
 
@@ -74,13 +74,13 @@ pub(super) struct Received {
 /// An outgoing message: one datagram, or a GSO batch.
 #[derive(Clone, Copy)]
 pub(super) struct Message<'a> {
-    pub(super) to: &'a SockAddr,
+    pub(super) destination: &'a SockAddr,
     /// Type of service or traffic class, ECN included.
     pub(super) traffic_class: u8,
     /// The length of each packet's outer headers, for drop accounting.
-    pub(super) headers: usize,
+    pub(super) headers_len: usize,
     /// The length of each datagram's payload but the last.
-    pub(super) size: usize,
+    pub(super) segment_size: usize,
     /// The datagram payloads. Each I/O slice holds one or more complete payloads.
     pub(super) payloads: &'a [IoSlice<'a>],
 }
@@ -89,14 +89,14 @@ impl Message<'_> {
     /// Whether it has several datagrams.
     #[inline(always)]
     pub(super) fn is_batch(&self) -> bool {
-        !matches!(self.payloads, [only] if only.len() <= self.size)
+        !matches!(self.payloads, [only] if only.len() <= self.segment_size)
     }
 
     /// The payload of each datagram.
     pub(super) fn datagrams(&self) -> impl Iterator<Item = &[u8]> {
         self.payloads.iter().flat_map(|slice| {
-            let empty = slice.is_empty().then_some(&**slice);
-            slice.chunks(self.size.max(1)).chain(empty)
+            let empty_datagram = slice.is_empty().then_some(&**slice);
+            slice.chunks(self.segment_size.max(1)).chain(empty_datagram)
         })
     }
 }
@@ -107,22 +107,24 @@ pub(super) fn receive(
     socket: BorrowedFd<'_>,
     vectors: &mut [IoSliceMut<'_>],
     count: usize,
-    received: &mut [Received; MESSAGES],
+    received: &mut [Received; MAX_MESSAGES],
 ) -> Result<usize, Errno> {
-    mmsg::receive(socket, vectors.chunks_exact_mut(count.max(1)), 0, received, describe)
+    mmsg::receive(socket, vectors.chunks_exact_mut(count.max(1)), 0, received, parse_metadata)
 }
 
 #[inline(always)]
-fn describe(Incoming { len, is_truncated, source, control }: Incoming<'_, SockAddr>) -> Received {
-    let int = |level, kind| control.find::<c_int>(level, kind).unwrap_or(0);
+fn parse_metadata(
+    Incoming { len, is_truncated, source, control }: Incoming<'_, SockAddr>,
+) -> Received {
+    let cmsg_int = |level, kind| control.find::<c_int>(level, kind).unwrap_or(0);
     let traffic_class = if source.is_v4() {
         control.find(libc::IPPROTO_IP, libc::IP_TOS)
     } else {
-        u8::try_from(int(libc::IPPROTO_IPV6, libc::IPV6_TCLASS)).ok()
+        u8::try_from(cmsg_int(libc::IPPROTO_IPV6, libc::IPV6_TCLASS)).ok()
     };
     Received {
         len,
-        segment_size: usize::try_from(int(libc::SOL_UDP, libc::UDP_GRO)).unwrap_or(0),
+        segment_size: usize::try_from(cmsg_int(libc::SOL_UDP, libc::UDP_GRO)).unwrap_or(0),
         truncated: is_truncated,
         traffic_class: traffic_class.unwrap_or(0),
         source: *source,
@@ -140,9 +142,9 @@ fn to_outgoing<'a>(message: &Message<'a>) -> Outgoing<'a> {
     let mut control = Control::EMPTY;
     if message.is_batch() {
         #[expect(clippy::cast_possible_truncation, reason = "a datagram is below 64 KiB")]
-        control.push(libc::SOL_UDP, libc::UDP_SEGMENT, (message.size as u16).as_bytes());
+        control.push(libc::SOL_UDP, libc::UDP_SEGMENT, (message.segment_size as u16).as_bytes());
     }
-    let (address_len, level, kind) = if message.to.is_v4() {
+    let (address_len, level, kind) = if message.destination.is_v4() {
         (size_of::<libc::sockaddr_in>(), libc::IPPROTO_IP, libc::IP_TOS)
     } else {
         (size_of::<libc::sockaddr_in6>(), libc::IPPROTO_IPV6, libc::IPV6_TCLASS)
@@ -150,7 +152,7 @@ fn to_outgoing<'a>(message: &Message<'a>) -> Outgoing<'a> {
     if message.traffic_class != 0 {
         control.push(level, kind, c_int::from(message.traffic_class).as_bytes());
     }
-    let destination = &message.to.as_bytes()[..address_len];
+    let destination = &message.destination.as_bytes()[..address_len];
     Outgoing { destination, control, slices: message.payloads }
 }
 
@@ -168,15 +170,14 @@ pub(super) fn enable_gro(socket: impl AsFd) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The kernel's error, before Linux 4.12.
-pub(super) fn drops(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
+pub(super) fn drop_count(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
     let mut values = [0u32; MEMINFO_VALUES];
     // SAFETY: the values are plain integers.
     unsafe { get(socket, libc::SOL_SOCKET, libc::SO_MEMINFO, &mut values) }?;
     Ok(values[MEMINFO_VALUES - 1])
 }
 
-/// The number of `SO_MEMINFO` values, of which the drops are the last (`linux/sock_diag.h`,
-/// `SK_MEMINFO_DROPS`).
+/// The number of values that `SO_MEMINFO` returns. The last one is the drop count (`SK_MEMINFO_DROPS`, `linux/sock_diag.h`).
 const MEMINFO_VALUES: usize = 9;
 
 const _: () = assert!(size_of::<SockAddr>() == size_of::<libc::sockaddr_in6>());
@@ -197,8 +198,8 @@ mod tests {
         }
         let mut buffers = [[0; 4]; 5 * 3];
         let mut vectors: Vec<_> = buffers.iter_mut().map(|p| IoSliceMut::new(&mut p[..])).collect();
-        let mut received = [Received::default(); MESSAGES];
-        // Each message has three vectors, 12 bytes in total.
+        let mut received = [Received::default(); MAX_MESSAGES];
+        // Each message gets three 4-byte I/O vectors, so longer datagrams are truncated.
         assert_eq!(receive(socket.as_fd(), &mut vectors, 3, &mut received), Ok(4));
         for (received, size) in received.iter().zip(sizes) {
             assert_eq!((received.truncated, received.len), (size > 12, size.min(12)));

@@ -16,17 +16,17 @@ use super::system::{self, Message};
 use crate::memory::{Packet, Pool};
 use crate::port::Refused;
 use crate::port::coalesce::{Counts, count_failure};
-use crate::port::mmsg::MESSAGES;
+use crate::port::mmsg::MAX_MESSAGES;
 
 /// The maximum number of payload slices in one batch of messages.
 const MAX_SLICES: usize = 256;
 
-/// The maximum number of datagrams per message. Later kernels allow twice as many, but only small
-/// datagrams would then fit [`MAX_BATCH_BYTES`].
+/// The maximum number of datagrams per UDP GSO message. Newer kernels allow twice as many, but that would help only small datagrams,
+/// because of [`MAX_BATCH_BYTES`].
 const MAX_GSO_SEGMENTS: usize = 64;
 
-/// The maximum payload of one message: an IP packet's limit, less its headers. An encrypted GSO packet of 64 KiB needs two
-/// messages. Limiting the container's `gso_max_segs`, so that one suffices, changes throughput by less than 3 %.
+/// The maximum payload of one UDP GSO message: the IP length limit minus the headers. An encrypted 64 KiB GSO packet thus needs two
+/// messages. Lowering the container's `gso_max_segs` so that it needs only one changes throughput by less than 3 %.
 const MAX_BATCH_BYTES: usize = 65_000;
 
 /// A worker's transmit sockets. Each has its own source port, which gives entropy for ECMP and RSS.
@@ -38,7 +38,7 @@ pub(super) struct Sender {
     sockets: Vec<OwnedFd>,
     /// The number of sockets that flows are spread over.
     flow_socket_count: usize,
-    /// The port of an additional socket, which sends only packets with this source port.
+    /// The source port of an extra socket that is not used for flow spreading, and sends only the packets with that source port.
     fixed_port: Option<u16>,
     /// Whether the kernel supports UDP GSO on this route.
     has_gso: bool,
@@ -65,7 +65,7 @@ impl Sender {
         let mut refused = Refused::default();
         let mut plan = SendPlan::default();
         for packet in &*packets {
-            let Some(address) = OuterHeaders::of(packet.data()) else {
+            let Some(address) = OuterHeaders::parse(packet.data()) else {
                 refused.failed(packet);
                 continue;
             };
@@ -97,9 +97,9 @@ impl Sender {
         let mut payloads = ArrayVec::new();
         plan.group_slices(&mut payloads);
         for socket in 0..self.sockets.len() {
-            let mut messages = ArrayVec::<_, MESSAGES>::new();
+            let mut messages = ArrayVec::<_, MAX_MESSAGES>::new();
             let planned = plan.messages.iter().filter(|planned| planned.socket == socket);
-            messages.extend(planned.map(|planned| planned.message(&payloads)));
+            messages.extend(planned.map(|planned| planned.build_message(&payloads)));
             self.send(socket, &messages, refused);
         }
         plan.messages.clear();
@@ -107,14 +107,14 @@ impl Sender {
     }
 
     fn send(&mut self, socket: usize, messages: &[Message<'_>], refused: &mut Refused) {
-        let mut sent = 0;
-        while sent < messages.len() {
-            match system::send(self.sockets[socket].as_fd(), &messages[sent..]) {
-                Ok(count) => sent += count.max(1),
+        let mut sent_count = 0;
+        while sent_count < messages.len() {
+            match system::send(self.sockets[socket].as_fd(), &messages[sent_count..]) {
+                Ok(count) => sent_count += count.max(1),
                 Err(Errno::INTR) => {}
                 Err(error) => {
-                    self.send_singly(socket, &messages[sent], error, refused);
-                    sent += 1;
+                    self.send_without_gso(socket, &messages[sent_count], error, refused);
+                    sent_count += 1;
                 }
             }
         }
@@ -123,7 +123,7 @@ impl Sender {
     /// Retries a failed message as single datagrams where that may help. Routes and devices without
     /// GSO return `EINVAL` or `EIO`; after `EMSGSIZE`, the shorter last datagram may still fit.
     #[cold]
-    fn send_singly(
+    fn send_without_gso(
         &mut self,
         socket: usize,
         message: &Message<'_>,
@@ -153,7 +153,7 @@ impl Sender {
 }
 
 fn message_counts(message: &Message<'_>) -> Counts {
-    let bytes = message.datagrams().map(|payload| payload.len() + message.headers);
+    let bytes = message.datagrams().map(|payload| payload.len() + message.headers_len);
     Counts { packets: message.datagrams().count() as u64, bytes: bytes.sum::<usize>() as u64 }
 }
 
@@ -161,7 +161,7 @@ fn message_counts(message: &Message<'_>) -> Counts {
 #[derive(Default)]
 struct SendPlan<'a> {
     /// The messages, in the order of their first datagrams.
-    messages: ArrayVec<PlannedMessage, MESSAGES>,
+    messages: ArrayVec<PlannedMessage, MAX_MESSAGES>,
     /// Slices of one or more payloads, each with the index of its message.
     slices: ArrayVec<(usize, &'a [u8]), MAX_SLICES>,
 }
@@ -171,7 +171,7 @@ struct SendPlan<'a> {
 struct PlannedMessage {
     socket: usize,
     outer_headers: OuterHeaders,
-    /// Bytes of each payload but the last.
+    /// The length of each datagram's payload, except the last one's.
     size: usize,
     /// The number of payload bytes that may still be added.
     bytes_left: usize,
@@ -185,8 +185,8 @@ impl<'a> SendPlan<'a> {
         self.messages.is_full() || self.slices.is_full()
     }
 
-    /// Adds the leading datagrams of `payloads`, which have `size` bytes each, to a message, and returns the remaining bytes. The plan must
-    /// not be full.
+    /// Adds as many datagrams from the start of `payloads` as fit to a message, and returns the remaining bytes. Each datagram has `size`
+    /// bytes. The plan must not be full.
     #[inline(always)]
     fn add(
         &mut self,
@@ -199,8 +199,10 @@ impl<'a> SendPlan<'a> {
         let (messages, size) = (&mut self.messages, size.min(payloads.len()));
         // Only the flow's last message is considered, so that a change of traffic class cannot
         // reorder packets.
-        let last = messages.iter().rposition(|message| message.has_destination(socket, address));
-        let index = last.filter(|&last| messages[last].accepts(address.traffic_class, size));
+        let last_of_flow =
+            messages.iter().rposition(|message| message.has_destination(socket, address));
+        let index =
+            last_of_flow.filter(|&last| messages[last].can_append(address.traffic_class, size));
         let index = index.unwrap_or_else(|| {
             let limit = if has_gso { MAX_BATCH_BYTES.min(MAX_GSO_SEGMENTS * size) } else { 0 };
             let (outer_headers, bytes_left) = (*address, limit.max(size));
@@ -238,17 +240,17 @@ impl PlannedMessage {
     /// Whether packets with these headers have the message's socket and destination.
     #[inline(always)]
     fn has_destination(&self, socket: usize, address: &OuterHeaders) -> bool {
-        self.socket == socket && self.outer_headers.to == address.to
+        self.socket == socket && self.outer_headers.destination == address.destination
     }
 
     #[inline(always)]
-    fn accepts(&self, traffic_class: u8, size: usize) -> bool {
+    fn can_append(&self, traffic_class: u8, size: usize) -> bool {
         (1..=self.size.min(self.bytes_left)).contains(&size)
             && traffic_class == self.outer_headers.traffic_class
     }
 
-    /// Adds as many payloads of `size` bytes as fit, out of `available` bytes, and returns their
-    /// length. A payload that is shorter than the first ends the message.
+    /// Adds as many datagrams of `size` bytes as fit the message and the `available` bytes, and returns their total length. A datagram that
+    /// is shorter than the first one ends the message.
     #[inline(always)]
     fn add(&mut self, size: usize, available: usize) -> usize {
         let is_last = size < self.size;
@@ -263,12 +265,12 @@ impl PlannedMessage {
     }
 
     #[inline(always)]
-    fn message<'a>(&'a self, payloads: &'a [IoSlice<'a>]) -> Message<'a> {
+    fn build_message<'a>(&'a self, payloads: &'a [IoSlice<'a>]) -> Message<'a> {
         Message {
-            to: &self.outer_headers.to,
+            destination: &self.outer_headers.destination,
             traffic_class: self.outer_headers.traffic_class,
-            headers: self.outer_headers.headers_len,
-            size: self.size,
+            headers_len: self.outer_headers.headers_len,
+            segment_size: self.size,
             payloads: &payloads[self.first_slice..][..self.slice_count],
         }
     }
@@ -290,8 +292,13 @@ mod tests {
         // More segments than any kernel accepts, which gives EINVAL.
         let payloads = [IoSlice::new(&[7; 1660]), IoSlice::new(&[7; 10])];
         let to = SockAddr::from(local);
-        let message =
-            Message { to: &to, payloads: &payloads, size: 10, headers: 42, traffic_class: 0 };
+        let message = Message {
+            destination: &to,
+            payloads: &payloads,
+            segment_size: 10,
+            headers_len: 42,
+            traffic_class: 0,
+        };
         let mut refused = Refused::default();
         sender.send(0, &[message], &mut refused);
         assert_eq!(refused, Refused::default());

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::programs::{PORTS, Service};
+use super::programs::{SERVER_PORTS, Service};
 use crate::compare::Comparison;
 use crate::lab::Error;
 use crate::lab::bridge::{self, Member};
@@ -18,10 +18,10 @@ const VIP: Ipv4Addr = Ipv4Addr::new(10, 200, 1, 200);
 /// The indices of the client's container and of the replicas' containers in the network.
 const CONTAINER_INDICES: [u8; 4] = [0, 1, 2, 3];
 
-/// Where the client and the replicas run.
+/// How the client and the server replicas are distributed over hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum HostLayout {
-    One,
+    OneHost,
     /// The replicas are on a second host.
     Overlay,
     /// The replicas are on a second host, and heddle encrypts the overlay.
@@ -29,11 +29,11 @@ pub(super) enum HostLayout {
 }
 
 impl HostLayout {
-    pub(super) const ALL: [Self; 3] = [Self::One, Self::Overlay, Self::Encrypted];
+    pub(super) const ALL: [Self; 3] = [Self::OneHost, Self::Overlay, Self::Encrypted];
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::One => "one host",
+            Self::OneHost => "one host",
             Self::Overlay => "overlay",
             Self::Encrypted => "encrypted",
         }
@@ -41,7 +41,7 @@ impl HostLayout {
 }
 
 pub(super) struct Deployment {
-    /// The client, and then the replicas.
+    /// The client's container, followed by the server replicas' containers.
     containers: Vec<Container>,
     switches: Vec<Switch>,
 }
@@ -53,8 +53,8 @@ impl Deployment {
         hosts: HostLayout,
         has_underlay_offloads: bool,
     ) -> Result<Self, Error> {
-        let name = context.name("apps");
-        let deployment = if hosts == HostLayout::One {
+        let name = context.unique_name("apps");
+        let deployment = if hosts == HostLayout::OneHost {
             Self::on_one_host(context, &name, kind)?
         } else {
             let underlay = Underlay { plain: has_underlay_offloads, ..Underlay::default() };
@@ -62,14 +62,14 @@ impl Deployment {
             let is_encrypted = hosts == HostLayout::Encrypted && kind == HostKind::Heddle;
             plan.encryption = is_encrypted.then_some(Encryption::Agreed);
             plan.kind = Kind::plugin_default(is_encrypted);
-            plan.settings.more = service_table();
+            plan.settings.more = service_toml();
             let topology = Topology::start(context.lab, &context.options.heddle, plan)?;
             let (containers, switches) = topology.into_parts();
             Self { containers, switches }
         };
         if kind == HostKind::Kernel {
             let rules = dnat_rules("output", VIP.into(), &replica_addresses());
-            deployment.containers[0].nft(&rules)?;
+            deployment.containers[0].load_nft_rules(&rules)?;
         }
         Ok(deployment)
     }
@@ -79,16 +79,16 @@ impl Deployment {
         let containers = lab.containers(name, CONTAINER_INDICES.len())?;
         if kind == HostKind::Kernel {
             let addresses = CONTAINER_INDICES.map(|member| WEB.addresses(member));
-            bridge::connect(lab, name, 1500, &Member::all(&containers, DEVICE, &addresses))?;
+            bridge::connect(lab, name, 1500, &Member::list(&containers, DEVICE, &addresses))?;
             return Ok(Self { containers, switches: Vec::new() });
         }
         let host = lab.container(name)?;
-        let mut config = network::host_toml(lab, &host, &[]) + &WEB.tables(&[]);
+        let mut config = network::host_toml(lab, &host, &[]) + &WEB.to_toml(&[]);
         for (member, container) in CONTAINER_INDICES.into_iter().zip(&containers) {
             config += &network::port(&WEB, Kind::plugin_default(false), member, container);
         }
         let switch =
-            Switch::start(lab, &host, &context.options.heddle, &(config + &service_table()))?;
+            Switch::start(lab, &host, &context.options.heddle, &(config + &service_toml()))?;
         lab.wait_until_running(DEVICE, &containers)?;
         Ok(Self { containers, switches: vec![switch] })
     }
@@ -107,11 +107,11 @@ fn replica_addresses() -> Vec<IpAddr> {
     CONTAINER_INDICES[1..].iter().map(|&member| WEB.member_ips(member)[0]).collect()
 }
 
-fn service_table() -> String {
-    let backend = |address| format!("{{ address = \"{address}\" }}");
-    let backends: Vec<_> = replica_addresses().into_iter().map(backend).collect();
+fn service_toml() -> String {
+    let backend_toml = |address| format!("{{ address = \"{address}\" }}");
+    let backends: Vec<_> = replica_addresses().into_iter().map(backend_toml).collect();
     format!(
-        "\n[[service]]\nname = \"front\"\nnetwork = \"{}\"\nvip = \"{VIP}\"\nports = {PORTS:?}\n\
+        "\n[[service]]\nname = \"front\"\nnetwork = \"{}\"\nvip = \"{VIP}\"\nports = {SERVER_PORTS:?}\n\
          backends = [{}]\n",
         WEB.name,
         backends.join(", ")

@@ -16,9 +16,9 @@ use crate::lab::traffic::StopOnDrop;
 use deployment::{Deployment, HostLayout};
 use programs::{Program, RunningPrograms};
 
-const KERNEL: &str = "kernel, nftables DNAT";
-/// The warm-up has the thousands of connections after which heddle uses service flows. Its turns are short, because wrk's requests time out
-/// while it is paused.
+const KERNEL_BASELINE: &str = "kernel, nftables DNAT";
+/// The number and length of warm-up time slices. heddle offloads a service only after thousands of connections. The slices are short,
+/// because wrk's requests time out while it is suspended.
 const WARM_UP_TURNS: usize = 25;
 const WARM_UP_TURN: Duration = Duration::from_millis(100);
 
@@ -77,7 +77,7 @@ fn rows() -> impl Iterator<Item = Row> {
             Row { name, layout, workload, target_ratio: workload.target_ratios[column] }
         })
     });
-    rows.filter(|row| row.layout != HostLayout::One || !row.workload.has_underlay_offloads)
+    rows.filter(|row| row.layout != HostLayout::OneHost || !row.workload.has_underlay_offloads)
 }
 
 pub(super) fn row_names() -> impl Iterator<Item = String> {
@@ -91,17 +91,19 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
          and never encrypts. The wire is a veth, without offloads unless the row says otherwise. \
          Busy: a thread spins on every core. A row with a failed request has no value.",
     );
-    let mut selected = Vec::new();
-    for row in rows().filter(|row| context.selection.has_row(&row.name)) {
-        selected.extend(table.available(&row.name, row.workload.program.require())?.map(|()| row));
+    let mut selected_rows = Vec::new();
+    for row in rows().filter(|row| context.selection.selects_row(&row.name)) {
+        selected_rows.extend(
+            table.or_unavailable(&row.name, row.workload.program.check_installed())?.map(|()| row),
+        );
     }
-    for rows in selected.chunk_by(|row, next| row.layout == next.layout) {
-        let hosts = rows[0].layout;
+    for rows in selected_rows.chunk_by(|row, next| row.layout == next.layout) {
+        let layout = rows[0].layout;
         // The deployments of heddle and of the kernel, without and with offloads on the underlay.
         let mut deployments = [None, None];
         for row in rows {
             let has_offloads = row.workload.has_underlay_offloads;
-            let start = |kind| Deployment::start(context, kind, hosts, has_offloads);
+            let start = |kind| Deployment::start(context, kind, layout, has_offloads);
             let heddle_and_kernel = match &mut deployments[usize::from(has_offloads)] {
                 Some(heddle_and_kernel) => heddle_and_kernel,
                 slot => slot.insert([start(HostKind::Heddle)?, start(HostKind::Kernel)?]),
@@ -109,7 +111,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             measure_row(context, table, row, heddle_and_kernel)?;
         }
         if let Some([heddle, _]) = deployments.iter().flatten().next() {
-            let workload = format!("{}: no traffic", hosts.name());
+            let workload = format!("{}: no traffic", layout.name());
             table.add(&workload, HEDDLE, context.idle_cpu(&heddle.pids())?);
         }
     }
@@ -124,26 +126,28 @@ fn measure_row(
 ) -> Result<(), Error> {
     context.show_progress(&row.name);
     let Workload { program, has_cpu_load, .. } = *row.workload;
-    let start = |side: &Deployment| RunningPrograms::start(context.lab, program, &side.service());
-    let running_programs = [(HEDDLE, start(heddle)?), (KERNEL, start(kernel)?)];
+    let start_programs =
+        |side: &Deployment| RunningPrograms::start(context.lab, program, &side.service());
+    let running_programs =
+        [(HEDDLE, start_programs(heddle)?), (KERNEL_BASELINE, start_programs(kernel)?)];
     let (quantity, unit, cost_unit, cost_scale) = match program {
         Program::LargeFiles => ("throughput", "Gbit/s", "Gbit", 1.0),
         _ => ("requests", "/s", "million requests", 1e6),
     };
     if matches!(program, Program::NewConnections(2..)) && !context.options.quick {
         for (_, load) in running_programs.iter().cycle().take(2 * WARM_UP_TURNS) {
-            load.run(WARM_UP_TURN, context.cancel)?;
+            load.run_slice(WARM_UP_TURN, context.cancel)?;
         }
     }
     with_spinners(has_cpu_load, || {
         context.run_order(running_programs.len()).try_for_each(|index| {
             let (subject, load) = &running_programs[index];
-            let sample = load.run(context.tcp_duration(), context.cancel)?;
-            let seconds = sample.cpu_seconds / sample.work * cost_scale;
+            let sample = load.run_slice(context.tcp_duration(), context.cancel)?;
+            let seconds = sample.cpu_seconds / sample.work_done * cost_scale;
             let cpu = (!has_cpu_load && seconds.is_finite())
                 .then(|| Cost { seconds, per: cost_unit.to_owned() });
             let reading =
-                Reading::new(quantity, unit, Better::Higher, sample.work / sample.seconds);
+                Reading::new(quantity, unit, Better::Higher, sample.work_done / sample.seconds);
             table.add(&row.name, subject, Reading { cpu, ..reading });
             Ok::<_, Error>(())
         })
@@ -155,7 +159,7 @@ fn measure_row(
             figure.disturbed = Some(failures);
         }
     }
-    table.set_target(&row.name, quantity, KERNEL, row.target_ratio);
+    table.set_target(&row.name, quantity, KERNEL_BASELINE, row.target_ratio);
     Ok(())
 }
 

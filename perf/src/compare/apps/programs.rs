@@ -18,10 +18,10 @@ use crate::lab::process::{require, set_paused};
 use crate::lab::{Cancel, Error, write_file};
 
 /// The ports of nginx and of Redis.
-pub(super) const PORTS: [u16; 2] = [80, 6379];
+pub(super) const SERVER_PORTS: [u16; 2] = [80, 6379];
 
 /// The unmeasured start of a client's time slice, in which it reads the responses that arrived while it was suspended.
-const WARM_UP: Duration = Duration::from_millis(10);
+const WARM_UP_TIME: Duration = Duration::from_millis(10);
 
 /// How long a time slice waits for its first request: longer than the retransmission timeout of a SYN.
 const MAX_STALL: Duration = Duration::from_millis(1500);
@@ -42,7 +42,7 @@ pub(super) enum Program {
     Redis,
 }
 
-/// The containers of a service.
+/// The client container, the virtual IP and the server replicas of a benchmarked service.
 pub(super) struct Service<'a> {
     pub(super) client: &'a Container,
     /// The address that the client connects to.
@@ -60,8 +60,8 @@ pub(super) struct RunningPrograms {
 
 /// The result of the measured part of one time slice of the client.
 pub(super) struct Sample {
-    /// Gigabits for [`Program::LargeFiles`], and otherwise requests.
-    pub(super) work: f64,
+    /// The work done: gigabits transferred for [`Program::LargeFiles`], and otherwise the number of requests.
+    pub(super) work_done: f64,
     pub(super) seconds: f64,
     /// The CPU time of the whole machine.
     pub(super) cpu_seconds: f64,
@@ -69,7 +69,7 @@ pub(super) struct Sample {
 
 impl Program {
     /// Fails with [`Error::Unavailable`] if the server, the client or the I/O accounting is missing.
-    pub(super) fn require(self) -> Result<(), Error> {
+    pub(super) fn check_installed(self) -> Result<(), Error> {
         if fs::metadata("/proc/self/io").is_err() {
             return Err(Error::Unavailable("the kernel has no /proc/PID/io".to_owned()));
         }
@@ -79,7 +79,7 @@ impl Program {
     }
 
     fn port(self) -> u16 {
-        PORTS[usize::from(self == Self::Redis)]
+        SERVER_PORTS[usize::from(self == Self::Redis)]
     }
 
     fn server(self, lab: &Lab, replica: &Container) -> Result<Command, Error> {
@@ -91,21 +91,22 @@ impl Program {
             return Ok(redis);
         }
         let page_len = if self == Self::LargeFiles { 1_000_000 } else { 1000 };
-        let file = |extension| directory.join(replica.name()).with_extension(extension);
-        write_file(&file("html"), &"x".repeat(page_len))?;
+        let file_path = |extension| directory.join(replica.name()).with_extension(extension);
+        write_file(&file_path("html"), &"x".repeat(page_len))?;
         let (root, name) = (directory.display(), replica.name());
         let config = format!(
             "daemon off;\nmaster_process off;\npid {root}/{name}.nginx;\nevents {{}}\n\
              http {{\n  access_log off;\n  sendfile on;\n  keepalive_requests 1000000000;\n  \
              server {{ listen {port}; location = /page {{ alias {root}/{name}.html; }} }}\n}}\n"
         );
-        write_file(&file("conf"), &config)?;
+        write_file(&file_path("conf"), &config)?;
         let mut nginx = Command::new("nginx");
-        nginx.args(["-e", "stderr", "-c"]).arg(file("conf"));
+        nginx.args(["-e", "stderr", "-c"]).arg(file_path("conf"));
         Ok(nginx)
     }
 
-    /// The client's command. Its limit of an hour or of 100 million requests ends the client if this process is killed.
+    /// Builds the load generator's command line. It is limited to an hour or 100 million requests, so that it ends if this process is
+    /// killed.
     fn client_command(self, address: IpAddr) -> Command {
         let connections = match self {
             Self::KeepAlive => 32,
@@ -147,7 +148,7 @@ impl RunningPrograms {
             let connect =
                 || TcpStream::connect_timeout(&address, Duration::from_millis(200)).is_ok();
             lab.cancel().poll(&address.to_string(), POLL_INTERVAL, START_TIMEOUT, &mut || {
-                server.check()?;
+                server.check_running()?;
                 Ok(client.netns().run(connect)?)
             })?;
         }
@@ -155,7 +156,7 @@ impl RunningPrograms {
         let mut programs = Self { program, client, servers };
         let writes_before = programs.server_writes();
         lab.cancel().poll("the first responses", POLL_INTERVAL, START_TIMEOUT, &mut || {
-            programs.client.check()?;
+            programs.client.check_running()?;
             Ok(programs.server_writes() > writes_before + 16)
         })?;
         programs.pause(lab.cancel())?;
@@ -163,27 +164,29 @@ impl RunningPrograms {
     }
 
     /// Resumes the client for a warm-up and a measurement of length `time`, and then suspends it.
-    pub(super) fn run(&self, time: Duration, cancel: &Cancel) -> Result<Sample, Error> {
+    pub(super) fn run_slice(&self, time: Duration, cancel: &Cancel) -> Result<Sample, Error> {
         set_paused(self.client.pid(), false);
-        thread::sleep(WARM_UP);
+        thread::sleep(WARM_UP_TIME);
         let meter = Meter::start(None);
-        let (work_before, started) = (self.work(), Instant::now());
+        let (work_before, started) = (self.total_work(), Instant::now());
         thread::sleep(time);
         // Extend a measurement until a request completes: zero progress gives no ratio, and the whole stall should be counted.
-        while self.work() <= work_before && started.elapsed() < MAX_STALL {
+        while self.total_work() <= work_before && started.elapsed() < MAX_STALL {
             cancel.check()?;
             thread::sleep(POLL_INTERVAL);
         }
-        let (work, seconds) = (self.work() - work_before, started.elapsed().as_secs_f64());
+        let (work_done, seconds) =
+            (self.total_work() - work_before, started.elapsed().as_secs_f64());
         let cpu_seconds = meter.read().busy_seconds;
         self.pause(cancel)?;
-        Ok(Sample { work, seconds, cpu_seconds })
+        Ok(Sample { work_done, seconds, cpu_seconds })
     }
 
     /// Ends the programs, and describes the failures of the whole run, if there were any.
     pub(super) fn finish(mut self) -> Option<String> {
         // redis-benchmark exits at its first error.
-        let status = self.servers.iter_mut().chain([&mut self.client]).try_for_each(Daemon::check);
+        let status =
+            self.servers.iter_mut().chain([&mut self.client]).try_for_each(Daemon::check_running);
         if let Err(error) = status {
             return Some(error.to_string());
         }
@@ -206,8 +209,8 @@ impl RunningPrograms {
         cancel.check()
     }
 
-    /// The client's total requests or gigabits so far (see [`Sample::work`]). Each wrk request and each Redis reply is one write(2).
-    fn work(&self) -> f64 {
+    /// The client's total requests or gigabits so far (see [`Sample::work_done`]). Each wrk request and each Redis reply is one write(2).
+    fn total_work(&self) -> f64 {
         match self.program {
             Program::LargeFiles => io_counter(&self.client, "rchar: ") as f64 * 8e-9,
             Program::Redis => self.server_writes() as f64,
@@ -254,11 +257,13 @@ mod tests {
     }
 
     fn run_until_progress(load: &RunningPrograms, lab: &Lab) {
-        assert!((0..100).any(|_| load.run(TIME_SLICE, lab.cancel()).unwrap().work > 0.0));
+        assert!(
+            (0..100).any(|_| load.run_slice(TIME_SLICE, lab.cancel()).unwrap().work_done > 0.0)
+        );
     }
 
     #[test]
-    fn counted_requests_match_the_total_of_wrk() {
+    fn request_count_from_proc_io_matches_the_total_that_wrk_prints() {
         for (program, in_flight) in [(Program::KeepAlive, 32.0), (Program::NewConnections(1), 1.0)]
         {
             let (mut load, _container, lab) = start(program);
@@ -267,9 +272,10 @@ mod tests {
             // Suspend the servers, so that the client sends no further request and its request count is final.
             load.servers.iter().for_each(|server| set_paused(server.pid(), true));
             let mut requests = 0.0;
-            let mut is_final = || Ok(std::mem::replace(&mut requests, load.work()) == requests);
+            let mut is_count_stable =
+                || Ok(std::mem::replace(&mut requests, load.total_work()) == requests);
             lab.cancel()
-                .poll("the last request", 4 * TIME_SLICE, START_TIMEOUT, &mut is_final)
+                .poll("the last request", 4 * TIME_SLICE, START_TIMEOUT, &mut is_count_stable)
                 .unwrap();
             load.client.stop(Signal::INT);
             let output = load.client.output();
@@ -280,11 +286,11 @@ mod tests {
     }
 
     #[test]
-    fn error_responses_are_reported() {
+    fn http_error_responses_are_reported_as_failed_requests() {
         let (load, _container, lab) = start(Program::KeepAlive);
         fs::remove_file(lab.directory().join("app.html")).unwrap();
-        let requests_before = load.work();
-        while load.work() < requests_before + 100.0 {
+        let requests_before = load.total_work();
+        while load.total_work() < requests_before + 100.0 {
             run_until_progress(&load, &lab);
         }
         let failures = load.finish().unwrap();
@@ -297,7 +303,7 @@ mod tests {
         run_until_progress(&load, &lab);
         load.servers.clear();
         set_paused(load.client.pid(), false);
-        let mut has_exited = || Ok(load.client.check().is_err());
+        let mut has_exited = || Ok(load.client.check_running().is_err());
         lab.cancel().poll("the exit", POLL_INTERVAL, START_TIMEOUT, &mut has_exited).unwrap();
         let failure = load.finish().unwrap();
         assert!(failure.starts_with("`redis-benchmark`: exit status: 1"), "{failure}");

@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 
 use super::host::{Host, Port};
 use super::overlay;
-use super::rig::{Rig, TIMEOUT, longest, percentile, with_sockets};
+use super::rig::{Rig, TIMEOUT, max_time, percentile, with_sockets};
 use crate::lab::network::{self, Kind};
 use crate::lab::{Error, query};
 
-const PEERS: u32 = 67;
-const REMOTES: u32 = 5003;
-const PORTS: u32 = 1003;
-const NETWORKS: u32 = 500;
+const PEER_COUNT: u32 = 67;
+const REMOTE_COUNT: u32 = 5003;
+const PORT_COUNT: u32 = 1003;
+const NETWORK_COUNT: u32 = 500;
 
-/// The method, path and body of each kind of change. `%` stands for the repeat's number.
+/// The API requests to time: HTTP method, path and body. `%` is replaced by the iteration number.
 #[rustfmt::skip]
-const CHANGES: [(&str, &str, &str); 9] = [
+const API_REQUESTS: [(&str, &str, &str); 9] = [
     ("POST", "peers", r#"{"name": "new-%", "address": "172.30.0.%"}"#),
     ("PATCH", "peers/new-%", r#"{"address": "172.29.0.%"}"#),
     ("POST", "remotes", r#"{"name": "r%", "network": "large", "peer": "peer-0", "address": "10.1.254.%"}"#),
@@ -32,10 +32,10 @@ const CHANGES: [(&str, &str, &str); 9] = [
 
 /// The given percentile of API request latency with many peers and remote endpoints, for the slowest kind of configuration change.
 pub(super) fn config_change_time(rig: &Rig<'_>, percent: usize) -> Result<Duration, Error> {
-    let mut plan = overlay::plan("udp");
-    plan.settings.more = large_network("overlay", 2) + &peers_and_remotes();
+    let mut plan = overlay::two_host_plan("udp");
+    plan.settings.more = large_network_toml("overlay", 2) + &peers_and_remotes();
     let hosts = overlay::start(rig, plan)?;
-    slowest_request_time(hosts.api(0), &CHANGES, percent, &mut || Ok(()))
+    slowest_request_time(hosts.api(0), &API_REQUESTS, percent, &mut || Ok(()))
 }
 
 /// Repeats each of these API requests, and returns the highest of their latency percentiles. `prepare` runs before each request's repeats.
@@ -45,7 +45,7 @@ pub(super) fn slowest_request_time(
     percent: usize,
     prepare: &mut dyn FnMut() -> Result<(), Error>,
 ) -> Result<Duration, Error> {
-    longest(changes, |(method, path, body)| {
+    max_time(changes, |(method, path, body)| {
         prepare()?;
         percentile(percent, 31, &mut |number| {
             let [path, body] =
@@ -55,41 +55,44 @@ pub(super) fn slowest_request_time(
     })
 }
 
-/// How long a scrape of many ports blocks the control thread, as heddle reports it.
+/// How long a Prometheus scrape blocks heddle's control thread with about 1,000 ports, according to heddle's own metric.
 pub(super) fn metrics_scrape_time(rig: &Rig<'_>) -> Result<Duration, Error> {
-    let host = Host::start(rig, Port::Created(Kind::Tap), &large_network("bridge", PORTS - 2))?;
+    let host =
+        Host::start(rig, Port::Created(Kind::Tap), &large_network_toml("bridge", PORT_COUNT - 2))?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9477));
-    let page = with_sockets(host.host.netns(), address, &|| {
+    let metrics_text = with_sockets(host.host.netns(), address, &|| {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: heddle\r\n\r\n")?;
         io::read_to_string(stream)
     })?;
     let name = "heddle_metrics_reading_seconds";
-    let seconds = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    let seconds =
+        metrics_text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     seconds.map(Duration::from_secs_f64).ok_or_else(|| Error::Shown(format!("no metric {name}")))
 }
 
 /// The time from process start to the first forwarded packet, on a host that is a member of many networks.
 pub(super) fn start_time_with_many_networks(rig: &Rig<'_>) -> Result<Duration, Error> {
-    let network = |number: u32| {
+    let network_toml = |number: u32| {
         let subnets = format!("[\"10.{}.{}.0/24\"]", 1 + number / 256, number % 256);
         network::network_toml(&format!("n{number}"), "bridge", &subnets)
     };
-    let (tables, started) = ((0..NETWORKS).map(network).collect::<String>(), Instant::now());
+    let (tables, started) =
+        ((0..NETWORK_COUNT).map(network_toml).collect::<String>(), Instant::now());
     let _host = Host::start(rig, Port::Created(Kind::VethByPacketSockets), &tables)?;
     Ok(started.elapsed())
 }
 
 /// The time of the API request that publishes 10,000 ports of a container on a different port range.
 pub(super) fn port_publishing_time(rig: &Rig<'_>) -> Result<Duration, Error> {
-    const SERVICE: &str = r#"{"name": "range", "network": "site", "mode": "dnsrr",
+    const SERVICE_JSON: &str = r#"{"name": "range", "network": "site", "mode": "dnsrr",
         "ports": ["20000-29999:10000-19999"], "backends": [{"endpoint": "p0"}]}"#;
     let host = Host::start(rig, Port::Existing("af_packet"), "")?;
-    time_request(&host.api, "POST", "/v1/services", SERVICE)
+    time_request(&host.api, "POST", "/v1/services", SERVICE_JSON)
 }
 
-/// The time of an API request, which has to succeed.
+/// Measures the latency of one API request. Fails unless the status is 2xx.
 fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Duration, Error> {
     let started = Instant::now();
     match query::request(api, method, path, body, TIMEOUT)? {
@@ -99,20 +102,20 @@ fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Dura
 }
 
 /// The TOML tables of the network `large` and its in-memory ports.
-fn large_network(driver: &str, ports: u32) -> String {
-    let ports = (0..ports).map(|port| network::memory_port("large", &format!("m{port}")));
+fn large_network_toml(driver: &str, ports: u32) -> String {
+    let ports = (0..ports).map(|port| network::memory_port_toml("large", &format!("m{port}")));
     network::network_toml("large", driver, "[\"10.1.0.0/16\"]") + &ports.collect::<String>()
 }
 
 fn peers_and_remotes() -> String {
     let mut text = String::new();
-    for peer in 0..PEERS {
+    for peer in 0..PEER_COUNT {
         text +=
             &format!("[[peer]]\nname = \"peer-{peer}\"\naddress = \"192.0.2.{}\"\n", 100 + peer);
     }
-    for remote in 0..REMOTES {
+    for remote in 0..REMOTE_COUNT {
         let (peer, address) =
-            (remote % PEERS, format!("10.1.{}.{}", 1 + remote / 256, remote % 256));
+            (remote % PEER_COUNT, format!("10.1.{}.{}", 1 + remote / 256, remote % 256));
         text += &format!(
             "[[remote]]\nnetwork = \"large\"\npeer = \"peer-{peer}\"\naddress = \"{address}\"\n"
         );

@@ -15,24 +15,24 @@ use crate::lab::process::require;
 
 /// The median extra time that `docker run --rm` takes on a heddle network compared with Docker's bridge; zero if it is faster.
 pub(super) fn container_run_overhead(rig: &Rig<'_>) -> Result<Duration, Error> {
-    let machine = start_machine(rig, &Lan::build(rig, 2)?.hosts[0], lan::address(1))?;
+    let machine = start_machine(rig, &Lan::build(rig, 2)?.hosts[0], lan::host_address(1))?;
     machine
         .run("docker network create --driver heddle heddle && docker network create baseline")?;
-    let run = |network| {
+    let time_run = |network| {
         let started = Instant::now();
         machine
             .run(&format!("docker run --rm --network {network} web true"))
             .map(|_| started.elapsed())
     };
-    percentile(50, 9, &mut |_| Ok(run("heddle")?.saturating_sub(run("baseline")?)))
+    percentile(50, 9, &mut |_| Ok(time_run("heddle")?.saturating_sub(time_run("baseline")?)))
 }
 
 /// The response times of the driver, while containers with a published port start and are removed.
 pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<(), Error> {
     let lan = Lan::build(rig, 2)?;
-    let machine = start_machine(rig, &lan.hosts[0], lan::address(1))?;
-    let [timed, plugin] =
-        ["timed", "heddle"].map(|name| machine.path(&format!("/run/docker/plugins/{name}.sock")));
+    let machine = start_machine(rig, &lan.hosts[0], lan::host_address(1))?;
+    let [timed, plugin] = ["timed", "heddle"]
+        .map(|name| machine.outside_path(&format!("/run/docker/plugins/{name}.sock")));
     let proxy = PluginProxy::start(&timed, &plugin).map_err(|e| Error::file("bind", &timed, e))?;
     machine.run("docker network create --driver timed timed")?;
     let container_count = if figures.is_quick { 20 } else { 50 };
@@ -44,17 +44,17 @@ pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) ->
         ))?;
         machine.run(&format!("{xargs_prefix} rm --force cN"))?;
         let calls = proxy.take_completed();
-        let p99 =
+        let p99_of =
             |calls: Vec<&Call>| percentile(99, calls.len(), &mut |index| Ok(calls[index].duration));
         let deletions = calls.iter().filter(|call| call.method.ends_with("DeleteEndpoint"));
         figures.add_time(
             &format!("driver calls, p99, {workload}"),
-            p99(calls.iter().collect())?,
+            p99_of(calls.iter().collect())?,
             Some(50.0),
         );
         figures.add_time(
             &format!("DeleteEndpoint, p99, {workload}"),
-            p99(deletions.collect())?,
+            p99_of(deletions.collect())?,
             None,
         );
     }
@@ -74,14 +74,14 @@ pub(super) fn start_machine(
     let machine = Machine::boot(host, &disk, rig.heddle, &path)?;
     machine.run("heddle setup")?;
     machine.spawn("heddle", "heddle run")?;
-    retry(rig, &machine, "heddle show ports")?;
+    retry_command(rig, &machine, "heddle show ports")?;
     machine.spawn_docker()?;
-    retry(rig, &machine, "docker plugin ls | grep true")?;
+    retry_command(rig, &machine, "docker plugin ls | grep true")?;
     machine.import_image().map(|()| machine)
 }
 
 /// Repeats a command line until it succeeds, and returns its output.
-pub(super) fn retry(rig: &Rig<'_>, machine: &Machine, line: &str) -> Result<String, Error> {
+pub(super) fn retry_command(rig: &Rig<'_>, machine: &Machine, line: &str) -> Result<String, Error> {
     let mut output = None;
     rig.wait_long(line, &mut || {
         output = machine.run(line).ok();

@@ -18,20 +18,20 @@ const SENDER_INDICES: [u8; 4] = [2, 3, 4, 5];
 const MIN_FLOWS: u64 = 40_000;
 
 /// A service that exists from the start, because adding a network's first service would affect all flows of that network.
-const IDLE_SERVICE: &str =
+const IDLE_SERVICE_TOML: &str =
     "[[service]]\nname = \"idle\"\nnetwork = \"site\"\nports = [{ target = 80 }]\n";
 
 #[rustfmt::skip]
-const CHANGES: [(&str, &str, &str); 4] = [
+const API_REQUESTS: [(&str, &str, &str); 4] = [
     ("POST", "endpoints", r#"{"name": "e%", "network": "site", "kind": "memory"}"#),
     ("PATCH", "endpoints/e%", r#"{"acl": ["deny any"]}"#),
     ("POST", "services", r#"{"name": "s%", "network": "site", "ports": [{"target": 80}]}"#),
     ("PATCH", "services/s%", r#"{"backends": [{"endpoint": "e%"}]}"#),
 ];
 
-/// The median time of the slowest kind of change, while other endpoints have active flows through an ACL.
+/// The median latency of the slowest kind of API change, while the flow table holds 40,000 offloaded flows of other endpoints.
 pub(super) fn config_change_time(rig: &Rig<'_>) -> Result<Duration, Error> {
-    let (mut containers, mut tables) = (Vec::new(), IDLE_SERVICE.to_owned());
+    let (mut containers, mut tables) = (Vec::new(), IDLE_SERVICE_TOML.to_owned());
     for member in SENDER_INDICES {
         let container = containers.push_mut(rig.lab.container(&format!("sender{member}"))?);
         tables += &network::port(&NETWORK, PORT_KIND, member, container);
@@ -56,7 +56,7 @@ pub(super) fn config_change_time(rig: &Rig<'_>) -> Result<Duration, Error> {
         }
         Ok(rig.show(&host.api, "flows")?["total"].as_u64() >= Some(MIN_FLOWS))
     };
-    slowest_request_time(&host.api, &CHANGES, 50, &mut || {
+    slowest_request_time(&host.api, &API_REQUESTS, 50, &mut || {
         rig.wait("40,000 flows", &mut fill_table).map(drop)
     })
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::lab::Error;
 
-/// Memory in MiB.
+/// A process's memory use, in MiB.
 #[derive(Clone, Copy, Default, Debug, PartialEq)]
 pub(super) struct Memory {
     /// Resident pages, and the whole of mapped BPF arrays. The pages of the executable and its libraries count in full.
@@ -14,13 +14,15 @@ pub(super) struct Memory {
     pub(super) anonymous_mib: f64,
 }
 
-pub(super) fn memory(pid: u32) -> Result<Memory, Error> {
+pub(super) fn process_memory(pid: u32) -> Result<Memory, Error> {
     let path = format!("/proc/{pid}/smaps");
-    Ok(parse(&fs::read_to_string(&path).map_err(|e| Error::file("read", Path::new(&path), e))?))
+    Ok(parse_smaps(
+        &fs::read_to_string(&path).map_err(|e| Error::file("read", Path::new(&path), e))?,
+    ))
 }
 
 /// Parses the format of proc_pid_smaps(5).
-fn parse(smaps: &str) -> Memory {
+fn parse_smaps(smaps: &str) -> Memory {
     let (mut memory, mut is_bpf) = (Memory::default(), false);
     for line in smaps.lines() {
         let mut words = line.split_whitespace();
@@ -43,9 +45,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bpf_maps_are_counted_by_size() {
+    fn resident_memory_counts_bpf_maps_by_mapped_size_instead_of_rss() {
         let smaps = "1000-9000 rw-s 00000000 00:10 67   anon_inode:bpf-map\nSize: 8192 kB\nRss: 1024 kB\n\
                      a000-f000 rw-p 00000000 00:00 0\nSize: 4096 kB\nRss: 3072 kB\nAnonymous: 2048 kB\n";
-        assert_eq!(parse(smaps), Memory { resident_mib: 11.0, anonymous_mib: 2.0 });
+        assert_eq!(parse_smaps(smaps), Memory { resident_mib: 11.0, anonymous_mib: 2.0 });
     }
 }

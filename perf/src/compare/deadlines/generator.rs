@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::host::{Host, Port};
-use super::rig::{Rig, longest};
+use super::rig::{Rig, max_time};
 use crate::generator::replay::{Replay, pcap};
 use crate::generator::{Amount, Bench, Plan, Run, SendBackend, Source};
 use crate::lab::Error;
@@ -13,10 +13,10 @@ use crate::pipeline::measure::on_core;
 /// The time of the last frame in the replayed capture.
 const CAPTURE_DURATION: Duration = Duration::from_millis(300);
 
-/// The time in which 10,007 frames cross the in-memory pipeline.
+/// Measures how long the in-memory pipeline takes to forward 10,007 frames at 20 kpps.
 pub(super) fn in_memory_transfer_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Created(Kind::Tap), "")?;
-    let source = Source::Stream(Box::new(host.testbed.stream(67)?));
+    let source = Source::Stream(Box::new(host.testbed.udp_stream(67)?));
     time_to_receive(rig, &mut Bench::in_memory(rig.cores[1], source)?, 10_007, 1)
 }
 
@@ -24,16 +24,17 @@ pub(super) fn in_memory_transfer_time(rig: &Rig<'_>) -> Result<Duration, Error> 
 pub(super) fn replay_delay(rig: &Rig<'_>) -> Result<Duration, Error> {
     let frames = [Duration::ZERO, CAPTURE_DURATION].map(|time| (time, [2; 64]));
     let capture = pcap(frames.into_iter()).map_err(|error| Error::Shown(error.to_string()))?;
-    longest([1.0, 4.0], |speed| {
+    max_time([1.0, 4.0], |speed| {
         let replay =
             Replay::read(&*capture, speed).map_err(|error| Error::Shown(error.to_string()))?;
         let mut bench = Bench::in_memory(rig.cores[1], Source::Replay(replay))?;
-        let run = run(rig, &mut bench, Plan { rate: None, burst: 1, amount: Amount::Frames(2) })?;
+        let run =
+            run_pinned(rig, &mut bench, Plan { rate: None, burst: 1, amount: Amount::Frames(2) })?;
         Ok(Duration::from_secs_f64(run.seconds).saturating_sub(CAPTURE_DURATION.div_f64(speed)))
     })
 }
 
-/// The time in which 19,000 frames cross a running heddle.
+/// Measures how long a heddle daemon takes to forward 19,000 frames between two veths at 20 kpps.
 pub(super) fn veth_transfer_time(
     rig: &Rig<'_>,
     backend: SendBackend,
@@ -53,11 +54,12 @@ fn time_to_receive(
     frames: u64,
     burst: u64,
 ) -> Result<Duration, Error> {
-    let run = run(rig, bench, Plan { rate: Some(2e4), burst, amount: Amount::Frames(frames) })?;
+    let run =
+        run_pinned(rig, bench, Plan { rate: Some(2e4), burst, amount: Amount::Frames(frames) })?;
     Duration::try_from_secs_f64(frames as f64 / run.received_per_second())
         .map_err(|_| Error::Shown("no frame arrived".to_owned()))
 }
 
-fn run(rig: &Rig<'_>, bench: &mut Bench, plan: Plan) -> Result<Run, Error> {
+fn run_pinned(rig: &Rig<'_>, bench: &mut Bench, plan: Plan) -> Result<Run, Error> {
     Ok(on_core(rig.cores[0], || bench.run(&plan, rig.lab.cancel()))?)
 }

@@ -1,4 +1,4 @@
-//! Deadline measurements on one host with two containers.
+//! Measures restart, upgrade and recovery times on one host with two containers.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::probe::Probe;
-use super::rig::{Rig, SHUTDOWNS, Shutdown, TIMEOUT, longest, percentile, with_sockets};
+use super::rig::{Rig, STOP_METHODS, Shutdown, TIMEOUT, max_time, percentile, with_sockets};
 use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Kind, Network};
@@ -29,17 +29,17 @@ pub(super) enum Port {
 pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
     let mut host = Host::start(rig, port, "")?;
     let probes = host.start_probes(NETWORK.member_ips(1))?;
-    longest(SHUTDOWNS, |shutdown| {
+    max_time(STOP_METHODS, |shutdown| {
         percentile(0, 5, &mut |_| {
-            host.shut_down(shutdown)?;
+            host.stop_heddle(shutdown)?;
             // Wait for the worst case: the container's kernel flushes its neighbour table once it detects the loss of carrier.
             rig.wait("the loss of the carrier", &mut || {
                 let link = host.testbed.containers[0].netlink(|netlink| netlink.link(DEVICE))?;
                 Ok(port != Port::Created(Kind::Tap) || link.is_some_and(|link| !link.running))
             })?;
             let started = Instant::now();
-            host.launch()?;
-            longest(&probes, |probe| probe.first_after(rig, started))
+            host.start_heddle()?;
+            max_time(&probes, |probe| probe.next_arrival(rig, started))
         })
     })
 }
@@ -48,10 +48,10 @@ pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration, Error>
 pub(super) fn upgrade_pause(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
     let mut host = Host::start(rig, port, "")?;
     let _traffic = host.start_probes(NETWORK.member_ips(1))?;
-    longest(&mut host.switch, |switch| longest(0..3, |_| rig.upgrade(&host.api, switch)))
+    max_time(&mut host.switch, |switch| max_time(0..3, |_| rig.upgrade(&host.api, switch)))
 }
 
-/// The time from readiness after a crash to the first packet of a multicast stream.
+/// Measures the time from heddle's readiness after a crash until a multicast stream is forwarded again.
 pub(super) fn multicast_resume_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     Ok(crash_during_multicast(rig)?.2)
 }
@@ -63,17 +63,17 @@ pub(super) fn multicast_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
     rig.wait("the groups' members", &mut || {
         Ok(!rig.show(&host.api, "groups")?.to_string().contains("not_yet_known"))
     })?;
-    longest(&probes, |probe| probe.longest_gap(rig, resumed_at))
+    max_time(&probes, |probe| probe.longest_gap(rig, resumed_at))
 }
 
 fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2], Duration), Error> {
     let mut host = Host::start(rig, Port::Created(Kind::VethByPacketSockets), "")?;
     let probes =
         host.start_probes([[239, 67, 67, 67].into(), [0xff05, 0, 0, 0, 0, 0, 0, 0x67].into()])?;
-    host.shut_down(Switch::kill)?;
-    host.launch()?;
+    host.stop_heddle(Switch::kill)?;
+    host.start_heddle()?;
     let ready_at = Instant::now();
-    let time = longest(&probes, |probe| probe.first_after(rig, ready_at))?;
+    let time = max_time(&probes, |probe| probe.next_arrival(rig, ready_at))?;
     Ok((host, probes, time))
 }
 
@@ -85,20 +85,20 @@ pub(super) fn host_traffic_gap(rig: &Rig<'_>, io: &str) -> Result<Duration, Erro
     host.host.run("ip", &format!("address add {host_address} dev near1"))?;
     let [container, lan] = &host.testbed.containers;
     let port = network::port(&NETWORK, Kind::VethByPacketSockets, 0, container);
-    host.config += &format!("{}parent = \"near1\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
+    host.config += &format!("{}parent = \"near1\"\nio = \"{io}\"\n{port}", NETWORK.to_toml(&[]));
     let inbound =
         Pair { client: lan.netns(), server: host.host.netns(), address: host_address.addr() };
     let outbound = Pair { client: host.host.netns(), ..host.testbed.pair(false) };
     let probes = [Probe::start(rig, &inbound)?, Probe::start(rig, &outbound)?];
     let started = Instant::now();
-    for shutdown in SHUTDOWNS {
-        host.launch()?;
+    for shutdown in STOP_METHODS {
+        host.start_heddle()?;
         rig.reach(&host.testbed.pair(false))?;
-        rig.run(&host.api, "endpoint create extra --network site --kind memory")?;
-        rig.run(&host.api, "endpoint rm extra")?;
-        host.shut_down(shutdown)?;
+        rig.run_cli(&host.api, "endpoint create extra --network site --kind memory")?;
+        rig.run_cli(&host.api, "endpoint rm extra")?;
+        host.stop_heddle(shutdown)?;
     }
-    longest(&probes, |probe| probe.longest_gap(rig, started))
+    max_time(&probes, |probe| probe.longest_gap(rig, started))
 }
 
 /// The extra one-way latency over a Linux bridge, for a packet after 50 ms without traffic.
@@ -106,7 +106,7 @@ pub(super) fn wake_up_latency(rig: &Rig<'_>) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Created(Kind::Tap), "")?;
     let baseline = Testbed::new(&rig.lab, rig.heddle, "bridge", rig.cores[1])?;
     let _bridge = LinuxBridge.connect(&baseline)?;
-    let round_trip = |pair: Pair<'_>| {
+    let median_rtt = |pair: Pair<'_>| {
         percentile(50, 31, &mut |_| {
             thread::sleep(Duration::from_millis(50));
             let stats = ping(pair.client, pair.address, 1, 56, rig.lab.cancel())?;
@@ -114,18 +114,19 @@ pub(super) fn wake_up_latency(rig: &Rig<'_>) -> Result<Duration, Error> {
             Ok(if stats.lost() == 0 { time } else { TIMEOUT })
         })
     };
-    Ok(round_trip(host.testbed.pair(false))?.saturating_sub(round_trip(baseline.pair(false))?) / 2)
+    Ok(median_rtt(host.testbed.pair(false))?.saturating_sub(median_rtt(baseline.pair(false))?) / 2)
 }
 
-/// The time until a gateway resets a connection, right after another network has flooded its own gateway.
+/// Measures how long a gateway takes to reset a TCP connection to a closed port, right after a UDP flood at another network's gateway.
 pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Duration, Error> {
-    let neighbour = Network { name: "other", number: 8, ..NETWORK };
+    let other_network = Network { name: "other", number: 8, ..NETWORK };
     let flooder = [rig.lab.container("flooder")?];
     let host =
-        Host::start(rig, Port::Created(Kind::Tap), &(neighbour.tables(&flooder) + settings))?;
-    let (pair, target) = (host.testbed.pair(false), SocketAddr::new(neighbour.gateways()[0], 67));
+        Host::start(rig, Port::Created(Kind::Tap), &(other_network.to_toml(&flooder) + settings))?;
+    let (pair, target) =
+        (host.testbed.pair(false), SocketAddr::new(other_network.gateways()[0], 67));
     rig.reach(&Pair { client: flooder[0].netns(), address: target.ip(), ..pair })?;
-    longest(NETWORK.gateways(), |address| {
+    max_time(NETWORK.gateways(), |address| {
         rig.reach(&Pair { address, ..pair })?;
         with_sockets(flooder[0].netns(), target, &|| {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
@@ -141,7 +142,7 @@ pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Durati
     })
 }
 
-/// The time from a missing device's return to the first echo reply through it.
+/// Measures the time from the reappearance of a port's missing device until a ping through it is answered.
 pub(super) fn device_recovery_time(rig: &Rig<'_>, io: &'static str) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Existing(io), "")?;
     host.host.run("ip", "link set near1 name renamed")?;
@@ -165,8 +166,8 @@ impl<'a> Host<'a> {
     pub(super) fn start(rig: &'a Rig<'a>, port: Port, extra_config: &str) -> Result<Self, Error> {
         let mut host = Self::new(rig)?;
         let ports = [host.prepare_port(port, 0)?, host.prepare_port(port, 1)?].concat();
-        host.config += &(NETWORK.tables(&[]) + &ports + extra_config);
-        host.launch()?;
+        host.config += &(NETWORK.to_toml(&[]) + &ports + extra_config);
+        host.start_heddle()?;
         rig.reach(&host.testbed.pair(false))?;
         Ok(host)
     }
@@ -204,13 +205,13 @@ impl<'a> Host<'a> {
         Ok(mac)
     }
 
-    fn launch(&mut self) -> Result<(), Error> {
+    fn start_heddle(&mut self) -> Result<(), Error> {
         self.switch =
             Some(Switch::start(&self.rig.lab, &self.host, self.rig.heddle, &self.config)?);
         Ok(())
     }
 
-    fn shut_down(&mut self, shutdown: Shutdown) -> Result<(), Error> {
+    fn stop_heddle(&mut self, shutdown: Shutdown) -> Result<(), Error> {
         self.switch.take().map_or(Ok(()), shutdown)
     }
 

@@ -19,22 +19,22 @@ pub(super) struct Lan {
 impl Lan {
     /// Creates a LAN of `count` hosts. Neighbour entries are permanent, because the kernel's limit on dynamic ones spans all namespaces.
     pub(super) fn build(rig: &Rig<'_>, count: usize) -> Result<Self, Error> {
-        let hosts = (0..count).map(|host| rig.lab.container(&name(host)));
+        let hosts = (0..count).map(|host| rig.lab.container(&host_name(host)));
         let hosts = hosts.collect::<Result<Vec<_>, _>>()?;
         let prefixes: Vec<_> =
-            (0..count).map(|host| [IpNet::new_assert(address(host), 24)]).collect();
+            (0..count).map(|host| [IpNet::new_assert(host_address(host), 24)]).collect();
         let bridge =
-            bridge::connect(&rig.lab, "lan", 1500, &Member::all(&hosts, DEVICE, &prefixes))?;
-        let mac = |host: usize| format!("02:00:00:00:02:{host:02x}");
-        let batch = rig.lab.directory().join("neighbours");
+            bridge::connect(&rig.lab, "lan", 1500, &Member::list(&hosts, DEVICE, &prefixes))?;
+        let host_mac = |host: usize| format!("02:00:00:00:02:{host:02x}");
+        let batch_file = rig.lab.directory().join("neighbours");
         for (index, host) in hosts.iter().enumerate() {
-            let mut commands = format!("link set {DEVICE} address {}\n", mac(index));
+            let mut commands = format!("link set {DEVICE} address {}\n", host_mac(index));
             for peer in (0..count).filter(|peer| *peer != index) {
-                let (address, mac) = (address(peer), mac(peer));
+                let (address, mac) = (host_address(peer), host_mac(peer));
                 commands += &format!("neighbour replace {address} lladdr {mac} dev {DEVICE}\n");
             }
-            write_file(&batch, &commands)?;
-            host.run("ip", &format!("-batch {}", batch.display()))?;
+            write_file(&batch_file, &commands)?;
+            host.run("ip", &format!("-batch {}", batch_file.display()))?;
         }
         Ok(Self { hosts, bridge })
     }
@@ -45,10 +45,10 @@ impl Lan {
     }
 }
 
-pub(super) fn name(host: usize) -> String {
+pub(super) fn host_name(host: usize) -> String {
     format!("host-{host}")
 }
 
-pub(super) fn address(host: usize) -> IpAddr {
+pub(super) fn host_address(host: usize) -> IpAddr {
     Ipv4Addr::new(192, 0, 2, u8::try_from(host + 1).unwrap_or(u8::MAX)).into()
 }

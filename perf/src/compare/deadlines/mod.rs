@@ -30,10 +30,10 @@ use host::Port::{Created, Existing};
 use rig::Rig;
 
 /// One measurement: its group (as named on the command line), its workload name, its target in milliseconds, and its function.
-type Row = (&'static str, &'static str, u32, fn(&Rig<'_>) -> Result<Duration, Error>);
+type Measurement = (&'static str, &'static str, u32, fn(&Rig<'_>) -> Result<Duration, Error>);
 
 #[rustfmt::skip]
-const ROWS: &[Row] = &[
+const MEASUREMENTS: &[Measurement] = &[
     ("restart", "first packet, TAP", 100, |rig| host::restart_time(rig, Created(Tap))),
     ("restart", "first packet, veth, af_packet", 100, |rig| host::restart_time(rig, Created(VethByPacketSockets))),
     ("restart", "first packet, veth, af_xdp", 1000, |rig| host::restart_time(rig, Created(VethByAfXdp))),
@@ -83,7 +83,7 @@ const ROWS: &[Row] = &[
     ("generator", "delay of a replay's last frame", 100, generator::replay_delay),
 ];
 
-/// A group of measurements that share a slow setup: its name, its maximum number of repeats, and the function that measures.
+/// A scenario whose measurements share a slow set-up: (group name, maximum number of repeats, measuring function).
 type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<(), Error>);
 
 const SCENARIOS: [Scenario; 3] = [
@@ -120,8 +120,8 @@ impl Results<'_, '_> {
 }
 
 pub(super) fn groups() -> impl Iterator<Item = &'static str> {
-    let groups = ROWS.chunk_by(|row, next| row.0 == next.0).map(|rows| rows[0].0);
-    let has_no_rows = |group: &&str| ROWS.iter().all(|row| row.0 != *group);
+    let groups = MEASUREMENTS.chunk_by(|row, next| row.0 == next.0).map(|rows| rows[0].0);
+    let has_no_rows = |group: &&str| MEASUREMENTS.iter().all(|row| row.0 != *group);
     groups.chain(SCENARIOS.map(|row| row.0).into_iter().filter(has_no_rows))
 }
 
@@ -147,8 +147,9 @@ pub(super) fn measure(
         }
         context.cancel.check()
     };
-    let is_selected = |group| context.options.selects(group);
-    for &(group, workload, target, measure) in ROWS.iter().filter(|row| is_selected(row.0)) {
+    let is_selected = |group| context.options.selects_table(group);
+    for &(group, workload, target, measure) in MEASUREMENTS.iter().filter(|row| is_selected(row.0))
+    {
         run_repeats(group, &format!("{group}: {workload}"), usize::MAX, &|rig, figures| {
             measure(rig).map(|time| figures.add_time(workload, time, Some(target.into())))
         })?;

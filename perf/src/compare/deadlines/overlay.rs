@@ -1,37 +1,39 @@
-//! Deadline measurements on an overlay network between statically configured hosts.
+//! Measures restart, upgrade and reconfiguration times on an overlay network between statically configured hosts.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use super::probe::Probe;
-use super::rig::{Rig, SHUTDOWNS, Shutdown, longest, with_sockets};
+use super::rig::{Rig, STOP_METHODS, Shutdown, max_time, with_sockets};
 use crate::lab::Error;
 use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
 use crate::lab::switch::Switch;
 use crate::lab::traffic::Pair;
 use crate::lab::underlay::{DEVICE, Underlay};
 
-/// The time from readiness to the first packet: after a crash, a stop, and a crash with a new MAC address.
+/// Measures the time from heddle's readiness until the overlay forwards again. Returns the worst of three restarts: after a crash, after a
+/// clean stop, and after a crash with a changed underlay MAC address.
 pub(super) fn restart_time(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
-    let mut hosts = start(rig, plan(io))?;
+    let mut hosts = start(rig, two_host_plan(io))?;
     let probes = start_probes(rig, &hosts)?;
     let cases: [(Shutdown, bool); 3] =
         [(Switch::kill, false), (Switch::stop, false), (Switch::kill, true)];
-    longest(cases, |(shutdown, has_new_mac)| {
+    max_time(cases, |(shutdown, has_new_mac)| {
         hosts.take(1).map_or(Ok(()), shutdown)?;
         if has_new_mac {
             hosts.host(1).run("ip", &format!("link set {DEVICE} address 02:00:00:00:02:67"))?;
         }
         hosts.launch(&rig.lab, rig.heddle, 1)?;
         let ready_at = Instant::now();
-        longest(&probes, |probe| probe.first_after(rig, ready_at))
+        max_time(&probes, |probe| probe.next_arrival(rig, ready_at))
     })
 }
 
-/// The time from process start to the first packet with new keys, after a crash of one host and a stop of the other.
+/// Measures the time from process start until encrypted traffic flows again: the worse of a restart after SIGKILL and after SIGTERM.
 pub(super) fn esp_restart_time(rig: &Rig<'_>) -> Result<Duration, Error> {
-    let mut hosts = start(rig, Plan { encryption: Some(Encryption::Agreed), ..plan("udp") })?;
-    longest(SHUTDOWNS.into_iter().enumerate(), |(host, shutdown)| {
+    let mut hosts =
+        start(rig, Plan { encryption: Some(Encryption::Agreed), ..two_host_plan("udp") })?;
+    max_time(STOP_METHODS.into_iter().enumerate(), |(host, shutdown)| {
         hosts.take(host).map_or(Ok(()), shutdown)?;
         let started = Instant::now();
         hosts.launch(&rig.lab, rig.heddle, host)?;
@@ -41,9 +43,9 @@ pub(super) fn esp_restart_time(rig: &Rig<'_>) -> Result<Duration, Error> {
 
 /// The longest gap in the host's own traffic on an AF_XDP underlay, while heddle crashes, stops and starts.
 pub(super) fn host_traffic_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
-    let mut hosts = start(rig, plan("af_xdp"))?;
+    let mut hosts = start(rig, two_host_plan("af_xdp"))?;
     let (probe, started) = (Probe::start(rig, &host_pair(&hosts))?, Instant::now());
-    for shutdown in SHUTDOWNS {
+    for shutdown in STOP_METHODS {
         hosts.take(1).map_or(Ok(()), shutdown)?;
         hosts.launch(&rig.lab, rig.heddle, 1)?;
         time_to_reach(rig, &hosts, [0, 1])?;
@@ -53,16 +55,16 @@ pub(super) fn host_traffic_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
 
 /// The longest pause in upgrades of both hosts, with encryption and 100,000 conntrack entries.
 pub(super) fn upgrade_pause(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
-    let mut plan = Plan { encryption: Some(Encryption::Agreed), ..plan(io) };
+    let mut plan = Plan { encryption: Some(Encryption::Agreed), ..two_host_plan(io) };
     let ports = "{ target = 80, protocol = \"udp\" }, { target = 81, protocol = \"udp\" }";
-    plan.settings.more = service(&plan, ports) + "idle = { udp = \"5m\" }\n";
+    plan.settings.more = service_toml(&plan, ports) + "idle = { udp = \"5m\" }\n";
     let mut hosts = start(rig, plan)?;
-    let vip = |port| SocketAddr::from((VIP, port));
+    let vip_socket = |port| SocketAddr::from((VIP, port));
     rig.wait("100,000 connections", &mut || {
-        with_sockets(hosts.container(0).netns(), vip(80), &|| {
+        with_sockets(hosts.container(0).netns(), vip_socket(80), &|| {
             for socket in (1024..=u16::MAX).flat_map(|port| UdpSocket::bind(("0.0.0.0", port))) {
-                socket.send_to(&[0], vip(80))?;
-                socket.send_to(&[0], vip(81))?;
+                socket.send_to(&[0], vip_socket(80))?;
+                socket.send_to(&[0], vip_socket(81))?;
             }
             Ok(())
         })?;
@@ -70,13 +72,13 @@ pub(super) fn upgrade_pause(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> 
     })?;
     let _traffic = start_probes(rig, &hosts)?;
     let apis = [0, 1].map(|host| hosts.api(host).to_owned());
-    longest(apis.iter().zip(hosts.switches()), |(api, switch)| rig.upgrade(api, switch))
+    max_time(apis.iter().zip(hosts.switches()), |(api, switch)| rig.upgrade(api, switch))
 }
 
 /// The time from the reload that moves a container to another host until containers on all hosts reach it.
 pub(super) fn container_move_time(rig: &Rig<'_>) -> Result<Duration, Error> {
-    let mut hosts = start(rig, plan("udp").host(HostKind::Heddle, 2))?;
-    longest([1, 0], |host| {
+    let mut hosts = start(rig, two_host_plan("udp").host(HostKind::Heddle, 2))?;
+    max_time([1, 0], |host| {
         hosts.relocate(&rig.lab, 3, host)?;
         (0..3).map(|client| time_to_reach(rig, &hosts, [client, 3])).sum()
     })
@@ -84,7 +86,7 @@ pub(super) fn container_move_time(rig: &Rig<'_>) -> Result<Duration, Error> {
 
 /// The time from the reload that changes a host's address until the containers reach each other again.
 pub(super) fn address_change_time(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
-    let mut plan = plan(io);
+    let mut plan = two_host_plan(io);
     let mut hosts = start(rig, plan.clone())?;
     let address = plan.underlay.address(6);
     hosts.host(1).run("ip", &format!("address add {address}/24 dev {DEVICE}"))?;
@@ -97,30 +99,30 @@ pub(super) fn address_change_time(rig: &Rig<'_>, io: &str) -> Result<Duration, E
 
 /// The time from restoring the underlay's IP address to the first packet, whether or not heddle had noticed its removal.
 pub(super) fn address_recovery_time(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
-    let mut plan = plan(io);
+    let mut plan = two_host_plan(io);
     plan.settings.finds_address = true;
     let (address, hosts) = (plan.host_address(0), start(rig, plan)?);
     let probe = Probe::start(rig, &hosts.pair(0, 1, Family::V4))?;
-    longest([false, true], |is_noticed| {
+    max_time([false, true], |is_noticed| {
         hosts.host(0).run("ip", &format!("address flush dev {DEVICE}"))?;
         if is_noticed {
             rig.wait_until_shown(hosts.api(0), "ports", "no address")?;
         }
         hosts.host(0).run("ip", &format!("address add {address}/24 dev {DEVICE}"))?;
-        probe.first_after(rig, Instant::now())
+        probe.next_arrival(rig, Instant::now())
     })
 }
 
-/// The longest traffic gap while publishing the first port switches the underlay to AF_XDP, and removing the last switches it back.
+/// Measures the longest traffic gap while the underlay changes to AF_XDP (when the first port is published) and back (when it is removed).
 pub(super) fn port_publishing_gap(
     rig: &Rig<'_>,
     encryption: Option<Encryption>,
 ) -> Result<Duration, Error> {
-    let mut plan = Plan { encryption, ..plan("auto") };
+    let mut plan = Plan { encryption, ..two_host_plan("auto") };
     plan.settings.underlay += "direct_return = true\n";
     let mut hosts = start(rig, plan.clone())?;
     let (probes, started) = (start_probes(rig, &hosts)?, Instant::now());
-    let service_table = service(&plan, "{ target = 80, published = 8080 }");
+    let service_table = service_toml(&plan, "{ target = 80, published = 8080 }");
     for (tables, io) in [(service_table, "\"af_xdp"), (String::new(), "\"udp (")] {
         plan.settings.more = tables;
         hosts.replan(plan.clone())?;
@@ -128,33 +130,33 @@ pub(super) fn port_publishing_gap(
             rig.wait_until_shown(hosts.api(host), "ports", io)?;
         }
     }
-    longest(&probes, |probe| probe.longest_gap(rig, started))
+    max_time(&probes, |probe| probe.longest_gap(rig, started))
 }
 
 /// The mean time between new outbound SAs, with a rotation time of one second.
 pub(super) fn mean_rekey_interval(rig: &Rig<'_>) -> Result<Duration, Error> {
-    const ROTATIONS: u32 = 5;
-    let mut plan = Plan { encryption: Some(Encryption::Agreed), ..plan("udp") };
+    const REKEY_COUNT: u32 = 5;
+    let mut plan = Plan { encryption: Some(Encryption::Agreed), ..two_host_plan("udp") };
     plan.settings.more = "[encryption]\nrotate = { time = \"1s\" }\n".to_owned();
     let hosts = start(rig, plan)?;
     let _traffic = start_probes(rig, &hosts)?;
-    let spi = || -> Result<_, Error> {
+    let outbound_spi = || -> Result<_, Error> {
         let report = rig.show(hosts.api(0), "sas")?;
         let mut sas = report["sas"].as_array().into_iter().flatten();
         Ok(sas.find(|sa| sa["direction"] == "out").map(|sa| sa["spi"].clone()))
     };
-    let rotation = || {
-        let old_spi = spi()?;
-        rig.wait("a new SA", &mut || Ok(spi()? != old_spi))
+    let wait_for_rekey = || {
+        let old_spi = outbound_spi()?;
+        rig.wait("a new SA", &mut || Ok(outbound_spi()? != old_spi))
     };
-    rotation()?;
+    wait_for_rekey()?;
     let started = Instant::now();
-    (0..ROTATIONS).try_for_each(|_| rotation().map(drop))?;
-    Ok(started.elapsed() / ROTATIONS)
+    (0..REKEY_COUNT).try_for_each(|_| wait_for_rekey().map(drop))?;
+    Ok(started.elapsed() / REKEY_COUNT)
 }
 
 /// A topology of two heddle hosts whose containers use TAP devices, so that no flow is offloaded to the kernel.
-pub(super) fn plan(io: &str) -> Plan {
+pub(super) fn two_host_plan(io: &str) -> Plan {
     let mut plan = Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]);
     plan.settings.underlay = format!("io = \"{io}\"\n");
     plan
@@ -193,7 +195,7 @@ fn host_pair(hosts: &Topology) -> Pair<'_> {
 }
 
 /// The `[[service]]` table of a service whose backend is the second container.
-fn service(plan: &Plan, ports: &str) -> String {
+fn service_toml(plan: &Plan, ports: &str) -> String {
     let [backend, _] = plan.addresses(1);
     format!(
         "[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"{VIP}\"\nports = [{ports}]\n\

@@ -10,7 +10,7 @@ use crate::lab::Error;
 use crate::lab::traffic::Pair;
 
 /// The time between datagrams, and so the resolution of the arrival times.
-const INTERVAL: Duration = Duration::from_millis(1);
+const SEND_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A running UDP flow, which stops on drop.
 pub(super) struct Probe(Arc<Mutex<Vec<Instant>>>);
@@ -25,26 +25,26 @@ impl Probe {
             while let Some(probe) = arrivals.upgrade().map(Self) {
                 // Ignore send errors: a failed send appears as a gap between arrivals.
                 let _ = client.send_to(&[0], address);
-                thread::sleep(INTERVAL);
+                thread::sleep(SEND_INTERVAL);
                 while server.recv(&mut [0]).is_ok() {
                     probe.arrivals().push(Instant::now());
                 }
             }
         });
-        probe.first_after(rig, Instant::now())?;
+        probe.next_arrival(rig, Instant::now())?;
         Ok(probe)
     }
 
     /// Waits for the first datagram that arrives after `moment`, and returns the time from `moment` to its arrival.
-    pub(super) fn first_after(&self, rig: &Rig<'_>, moment: Instant) -> Result<Duration, Error> {
+    pub(super) fn next_arrival(&self, rig: &Rig<'_>, moment: Instant) -> Result<Duration, Error> {
         rig.wait("a datagram", &mut || Ok(self.arrivals().last() > Some(&moment)))?;
         let arrivals = self.arrivals();
         Ok(arrivals[arrivals.partition_point(|time| *time <= moment)] - moment)
     }
 
-    /// The longest time between two arrivals, from `since` to the next arrival after this call.
+    /// The longest gap between two received datagrams since the time `since`. Waits for one more datagram, so that an ongoing gap counts.
     pub(super) fn longest_gap(&self, rig: &Rig<'_>, since: Instant) -> Result<Duration, Error> {
-        self.first_after(rig, Instant::now())?;
+        self.next_arrival(rig, Instant::now())?;
         let arrivals = self.arrivals();
         let gaps = arrivals.windows(2).filter(|pair| pair[1] > since).map(|pair| pair[1] - pair[0]);
         Ok(gaps.max().unwrap_or_default())
@@ -55,7 +55,7 @@ impl Probe {
     }
 }
 
-/// The non-blocking sockets of the client and the server, and the destination.
+/// Opens non-blocking UDP sockets. Returns the client's, the server's, and the address to send to.
 fn open_sockets(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
     let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
     let bind = || -> std::io::Result<UdpSocket> {

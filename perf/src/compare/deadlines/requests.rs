@@ -11,7 +11,7 @@ use netdev::netns::Netns;
 use crate::lab::Error;
 
 /// The time between two requests to one server.
-const INTERVAL: Duration = Duration::from_millis(20);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// The request timeout. It is shorter than TCP's first SYN retransmission, so a lost SYN is a failure.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(900);
 
@@ -35,18 +35,18 @@ impl Requests {
         let log = Arc::default();
         let weak_log = Arc::downgrade(&log);
         // Spawn the thread inside the client's network namespace, which it inherits.
-        client.run(|| thread::spawn(move || run(&servers, &weak_log)))?;
+        client.run(|| thread::spawn(move || send_requests(&servers, &weak_log)))?;
         Ok(Self(log))
     }
 
     /// The requests that completed at or after `moment`.
-    pub(super) fn since(&self, moment: SystemTime) -> Vec<Request> {
+    pub(super) fn completed_since(&self, moment: SystemTime) -> Vec<Request> {
         let log = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         log.iter().filter(|request| request.end >= moment).cloned().collect()
     }
 }
 
-fn run(servers: &[SocketAddr], log: &Weak<Log>) {
+fn send_requests(servers: &[SocketAddr], log: &Weak<Log>) {
     for &server in servers.iter().cycle().take_while(|_| log.strong_count() > 0) {
         let log = log.clone();
         thread::spawn(move || {
@@ -56,7 +56,7 @@ fn run(servers: &[SocketAddr], log: &Weak<Log>) {
                 log.lock().unwrap_or_else(PoisonError::into_inner).push(request);
             }
         });
-        thread::sleep(INTERVAL.div_f64(servers.len() as f64));
+        thread::sleep(REQUEST_INTERVAL.div_f64(servers.len() as f64));
     }
 }
 

@@ -17,19 +17,19 @@ use crate::lab::{Error, query};
 /// The timeout for waiting on any condition. It is far above all measurement targets.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The two ways to end heddle: SIGKILL and SIGTERM.
-pub(super) const SHUTDOWNS: [Shutdown; 2] = [Switch::kill, Switch::stop];
+/// The two ways to terminate the heddle process: SIGKILL and SIGTERM.
+pub(super) const STOP_METHODS: [Shutdown; 2] = [Switch::kill, Switch::stop];
 pub(super) type Shutdown = fn(Switch) -> Result<(), Error>;
 
 pub(super) struct Rig<'a> {
     pub(super) lab: Lab,
     pub(super) heddle: &'a Path,
-    /// The cores of the generator and of the worker.
+    /// The CPU cores for the packet generator and for heddle's worker thread.
     pub(super) cores: [usize; 2],
 }
 
 impl Rig<'_> {
-    pub(super) fn run(&self, api: &Path, arguments: &str) -> Result<String, Error> {
+    pub(super) fn run_cli(&self, api: &Path, arguments: &str) -> Result<String, Error> {
         query::run(self.heddle, api, arguments)
     }
 
@@ -78,7 +78,7 @@ impl Rig<'_> {
             pid: u32,
             pause_us: u64,
         }
-        let text = self.run(api, "upgrade --json")?;
+        let text = self.run_cli(api, "upgrade --json")?;
         let report: Report = serde_json::from_str(&text).map_err(|_| Error::Shown(text.clone()))?;
         switch.follow(&self.lab, report.pid)?;
         Ok(Duration::from_micros(report.pause_us))
@@ -97,7 +97,7 @@ pub(super) fn with_sockets<T: Send>(
 }
 
 /// Calls `measure` for each case, and returns the longest time.
-pub(super) fn longest<T>(
+pub(super) fn max_time<T>(
     cases: impl IntoIterator<Item = T>,
     mut measure: impl FnMut(T) -> Result<Duration, Error>,
 ) -> Result<Duration, Error> {

@@ -10,50 +10,53 @@ use serde_json::Value;
 use super::Results;
 use super::footprint::{self, Memory};
 use super::lan::{self, Lan};
-use super::rig::{Rig, longest, with_sockets};
+use super::rig::{Rig, max_time, with_sockets};
 use crate::lab::cluster::Cluster;
 use crate::lab::switch::Switch;
 use crate::lab::{Error, cpu};
 use crate::threads::concurrently;
 
-const HOSTS: usize = 100;
-const QUICK_HOSTS: usize = 20;
-const MANAGERS: usize = 3;
+const HOST_COUNT: usize = 100;
+const QUICK_HOST_COUNT: usize = 20;
+const MANAGER_COUNT: usize = 3;
 /// How many hosts join or attach at once. All share this machine's cores.
 const CONCURRENT_JOINS: usize = 5;
-const CHANGES: usize = 5;
-/// The time from the last change to the measurement of idle hosts.
+const NEW_CONTAINERS: usize = 5;
+/// How long to wait after the last configuration change before idle CPU and memory are measured.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
 /// How long idle hosts are measured: one cycle of path MTU probes.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
-const PORT: u16 = 7;
+const ECHO_PORT: u16 = 7;
 
 struct LargeCluster<'a> {
     rig: &'a Rig<'a>,
     cluster: Cluster<'a>,
-    hosts: usize,
+    host_count: usize,
 }
 
 /// A container's UDP socket, and the address at which other containers reach that socket.
 type Endpoint = (UdpSocket, SocketAddr);
 
 pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<(), Error> {
-    let hosts = if figures.is_quick { QUICK_HOSTS } else { HOSTS };
-    let cluster = Cluster::start(&rig.lab, rig.heddle, Lan::build(rig, hosts)?.hosts, lan::DEVICE)?;
-    let (mut scale, started) = (LargeCluster { rig, cluster, hosts }, Instant::now());
-    scale.cluster.form(lan::address(0), MANAGERS, CONCURRENT_JOINS)?;
+    let host_count = if figures.is_quick { QUICK_HOST_COUNT } else { HOST_COUNT };
+    let cluster =
+        Cluster::start(&rig.lab, rig.heddle, Lan::build(rig, host_count)?.hosts, lan::DEVICE)?;
+    let (mut scale, started) = (LargeCluster { rig, cluster, host_count }, Instant::now());
+    scale.cluster.form(lan::host_address(0), MANAGER_COUNT, CONCURRENT_JOINS)?;
     let is_alive = |member: &Value| member["state"] == "alive";
-    (0..hosts)
-        .try_for_each(|host| scale.wait_for(host, ["cluster", "members"], hosts, is_alive))?;
-    figures.add_time(&format!("{hosts} hosts join"), started.elapsed(), None);
+    (0..host_count).try_for_each(|host| {
+        scale.wait_for_count(host, ["cluster", "members"], host_count, is_alive)
+    })?;
+    figures.add_time(&format!("{host_count} hosts join"), started.elapsed(), None);
     let started = Instant::now();
     let endpoints = scale.attach_all()?;
     figures.add_time("all attach and have keys", started.elapsed(), None);
     scale.create_service()?;
     thread::sleep(SETTLING_TIME);
     scale.measure_idle(figures)?;
-    let slowest_change = longest(0..CHANGES, |number| scale.time_attach(number, &endpoints))?;
+    let slowest_change =
+        max_time(0..NEW_CONTAINERS, |number| scale.time_attach(number, &endpoints))?;
     figures.add_time("a new container reaches all, slowest", slowest_change, Some(2000.0));
     for (workload, message) in [
         ("hosts declared dead", "cluster host is dead"),
@@ -70,7 +73,7 @@ impl LargeCluster<'_> {
     fn attach_all(&self) -> Result<Vec<Endpoint>, Error> {
         self.cluster
             .run(0, "network create web --driver overlay --encrypted --subnet 10.0.0.0/16")?;
-        let (hosts, mut endpoints): (Vec<_>, _) = ((0..self.hosts).collect(), Vec::new());
+        let (hosts, mut endpoints): (Vec<_>, _) = ((0..self.host_count).collect(), Vec::new());
         for batch in hosts.chunks(CONCURRENT_JOINS) {
             endpoints.extend(concurrently(batch, |&host| {
                 let mut has_network = || Ok(self.cluster.run(host, "network ls")?.contains("web"));
@@ -79,7 +82,7 @@ impl LargeCluster<'_> {
             })?);
             let has_key = |peer: &Value| peer["cipher"].is_string();
             batch.iter().try_for_each(|host| {
-                self.wait_for(*host, ["keys", "peers"], endpoints.len() - 1, has_key)
+                self.wait_for_count(*host, ["keys", "peers"], endpoints.len() - 1, has_key)
             })?;
         }
         Ok(endpoints)
@@ -87,50 +90,51 @@ impl LargeCluster<'_> {
 
     fn create_service(&self) -> Result<(), Error> {
         let backends: Vec<_> =
-            (0..self.hosts).map(|host| format!("--backend web-{host}")).collect();
+            (0..self.host_count).map(|host| format!("--backend web-{host}")).collect();
         let create =
             format!("service create front --network web --port 8080:80 {}", backends.join(" "));
         self.cluster.run(0, &create)?;
-        (0..self.hosts)
-            .try_for_each(|host| self.wait_for(host, ["services", "services"], 1, |_| true))
+        (0..self.host_count)
+            .try_for_each(|host| self.wait_for_count(host, ["services", "services"], 1, |_| true))
     }
 
     fn measure_idle(&self, figures: &mut Results<'_, '_>) -> Result<(), Error> {
         let pids: Vec<_> = self.cluster.switches.iter().flatten().map(Switch::pid).collect();
         let mut cpu_percentages = cpu::percent_of_core(&pids, IDLE_TIME, self.rig.lab.cancel())?;
-        let (managers, workers) = cpu_percentages.split_at_mut(MANAGERS);
+        let (managers, workers) = cpu_percentages.split_at_mut(MANAGER_COUNT);
         workers.sort_by(f64::total_cmp);
         let cpu = ("CPU", "% of a core");
         figures.add("idle worker, median", cpu, workers[workers.len() / 2], None);
         figures.add("idle worker, highest", cpu, maximum(workers.iter().copied()), Some(0.5));
         figures.add("idle manager, highest", cpu, maximum(managers.iter().copied()), Some(0.5));
-        let memory = pids.into_iter().map(footprint::memory).collect::<Result<Vec<_>, _>>()?;
-        let mut add = |workload, part: fn(&Memory) -> f64, target| {
+        let memory =
+            pids.into_iter().map(footprint::process_memory).collect::<Result<Vec<_>, _>>()?;
+        let mut add_memory = |workload, part: fn(&Memory) -> f64, target| {
             figures.add(workload, ("memory", "MiB"), maximum(memory.iter().map(part)), target);
         };
-        add("resident, highest", |host| host.resident_mib, Some(64.0));
-        add("of that anonymous", |host| host.anonymous_mib, None);
+        add_memory("resident, highest", |host| host.resident_mib, Some(64.0));
+        add_memory("of that anonymous", |host| host.anonymous_mib, None);
         Ok(())
     }
 
-    /// The time from the command that creates a container until it has had a reply from all others.
+    /// Creates one more container, and measures the time until it has received a UDP reply from every other container.
     fn time_attach(&self, number: usize, peers: &[Endpoint]) -> Result<Duration, Error> {
-        let (started, host) = (Instant::now(), number * (peers.len() - 1) / (CHANGES - 1));
+        let (started, host) = (Instant::now(), number * (peers.len() - 1) / (NEW_CONTAINERS - 1));
         let (socket, _) = self.add_container(host, &format!("new-{number}"))?;
-        let mut unanswered: Vec<_> = peers.iter().collect();
+        let mut pending_peers: Vec<_> = peers.iter().collect();
         self.rig.wait("replies from all containers", &mut || {
             // Ignore send errors: the next round sends to every unanswered container again.
-            unanswered.iter().for_each(|(_, address)| _ = socket.send_to(&[0], address));
+            pending_peers.iter().for_each(|(_, address)| _ = socket.send_to(&[0], address));
             thread::sleep(PROBE_INTERVAL);
-            for (peer, _) in &unanswered {
+            for (peer, _) in &pending_peers {
                 while let Ok((_, from)) = peer.recv_from(&mut [0]) {
                     let _ = peer.send_to(&[0], from);
                 }
             }
             while let Ok((_, from)) = socket.recv_from(&mut [0]) {
-                unanswered.retain(|(_, address)| *address != from);
+                pending_peers.retain(|(_, address)| *address != from);
             }
-            Ok(unanswered.is_empty())
+            Ok(pending_peers.is_empty())
         })?;
         Ok(started.elapsed())
     }
@@ -140,34 +144,35 @@ impl LargeCluster<'_> {
         // Disable IPv6, as Docker does on an IPv4-only network. Otherwise router solicitations would be flooded to all hosts.
         container.disable_ipv6()?;
         let address = self.cluster.attach(host, &container, "web")?;
-        let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));
+        let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, ECHO_PORT));
         let socket = with_sockets(container.netns(), wildcard, &|| {
             let socket = UdpSocket::bind(wildcard)?;
             socket.set_nonblocking(true).map(|()| socket)
         })?;
-        Ok((socket, SocketAddr::new(address, PORT)))
+        Ok((socket, SocketAddr::new(address, ECHO_PORT)))
     }
 
     /// Waits until `count` items of a list in `heddle show TOPIC` satisfy `is_match`.
-    fn wait_for(
+    fn wait_for_count(
         &self,
         host: usize,
         [topic, list]: [&str; 2],
         count: usize,
         is_match: impl Fn(&Value) -> bool,
     ) -> Result<(), Error> {
-        let event = format!("{count} {list} on {}", lan::name(host));
-        let mut is_complete = || Ok(self.cluster.count(host, [topic, list], &is_match)? >= count);
+        let event = format!("{count} {list} on {}", lan::host_name(host));
+        let mut is_complete =
+            || Ok(self.cluster.count_matching(host, [topic, list], &is_match)? >= count);
         self.rig.wait_long(&event, &mut is_complete).map(drop)
     }
 
     fn count_logged(&self, message: &str) -> Result<usize, Error> {
-        let count = |host| {
-            let log = self.rig.lab.directory().join(lan::name(host)).with_extension("log");
+        let count_on = |host| {
+            let log = self.rig.lab.directory().join(lan::host_name(host)).with_extension("log");
             let text = fs::read_to_string(&log).map_err(|e| Error::file("read", &log, e))?;
             Ok(text.matches(message).count())
         };
-        (0..self.hosts).map(count).sum()
+        (0..self.host_count).map(count_on).sum()
     }
 }
 

@@ -9,15 +9,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 
 use super::Results;
-use super::docker::{retry, start_machine};
+use super::docker::{retry_command, start_machine};
 use super::lan::{self, Lan};
 use super::requests::{self, Request, Requests};
-use super::rig::{Rig, longest};
+use super::rig::{Rig, max_time};
 use crate::lab::Error;
 use crate::lab::machine::Machine;
 use crate::threads::concurrently;
 
-const NODES: usize = 4;
+const NODE_COUNT: usize = 4;
 const WORKER_INDEX: usize = 3;
 /// The delay between a node's failure and the service update that starts new tasks.
 const UPDATE_DELAY: Duration = Duration::from_secs(6);
@@ -37,17 +37,19 @@ struct Swarm<'a> {
 
 pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<(), Error> {
     let swarm = Swarm::start(rig)?;
-    let requests =
-        Requests::start(swarm.lan.hosts[NODES].netns(), (0..NODES).map(node_address).collect())?;
+    let requests = Requests::start(
+        swarm.lan.hosts[NODE_COUNT].netns(),
+        (0..NODE_COUNT).map(node_address).collect(),
+    )?;
     for role in ["worker", "leader", "other manager"] {
         swarm.wait_until_healthy(&requests)?;
         let leaders = swarm.leaders()?;
-        let victim = match role {
+        let failing_node = match role {
             "worker" => WORKER_INDEX,
             "leader" => leaders[0],
             _ => (0..WORKER_INDEX).find(|node| !leaders.contains(node)).unwrap_or_default(),
         };
-        let [failure_time, task_delay] = swarm.fail_node(victim, &requests)?;
+        let [failure_time, task_delay] = swarm.fail_node(failing_node, &requests)?;
         figures.add_time(&format!("failures after the {role} dies"), failure_time, Some(5000.0));
         figures.add_time(&format!("new task, {role} down"), task_delay, Some(1000.0));
     }
@@ -56,17 +58,18 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()
 
 impl<'a> Swarm<'a> {
     fn start(rig: &'a Rig<'a>) -> Result<Self, Error> {
-        let lan = Lan::build(rig, NODES + 1)?;
-        let machines = concurrently(&lan.hosts[..NODES], |host| {
-            start_machine(rig, host, lan::address(NODES))
+        let lan = Lan::build(rig, NODE_COUNT + 1)?;
+        let machines = concurrently(&lan.hosts[..NODE_COUNT], |host| {
+            start_machine(rig, host, lan::host_address(NODE_COUNT))
         })?;
         let swarm = Self { rig, machines, lan };
         let manager = &swarm.machines[0];
         manager.run("docker swarm init")?;
         for (node, machine) in swarm.machines.iter().enumerate().skip(1) {
             let role = if node == WORKER_INDEX { "worker" } else { "manager" };
-            let token = retry(rig, manager, &format!("docker swarm join-token --quiet {role}"))?;
-            machine.run(&format!("docker swarm join --token {token} {}", lan::address(0)))?;
+            let token =
+                retry_command(rig, manager, &format!("docker swarm join-token --quiet {role}"))?;
+            machine.run(&format!("docker swarm join --token {token} {}", lan::host_address(0)))?;
         }
         swarm.wait_for_members()?;
         manager.run("docker network create --driver heddle:swarm --opt encrypted web")?;
@@ -76,30 +79,33 @@ impl<'a> Swarm<'a> {
     /// Isolates the node `victim`, and replaces the tasks on the other nodes. Returns the time until the last failed request started, and
     /// the longest time from a task's readiness to its first response through a node.
     fn fail_node(&self, victim: usize, requests: &Requests) -> Result<[Duration; 2], Error> {
-        let survivors: Vec<_> = (0..NODES).filter(|node| *node != victim).collect();
+        let survivors: Vec<_> = (0..NODE_COUNT).filter(|node| *node != victim).collect();
         let failed_at = SystemTime::now();
         self.lan.isolate(&[victim])?;
         thread::sleep(UPDATE_DELAY);
-        let update = "timeout 10 docker service update --detach --no-resolve-image --force front";
-        retry(self.rig, &self.machines[survivors[0]], update)?;
+        let update_command =
+            "timeout 10 docker service update --detach --no-resolve-image --force front";
+        retry_command(self.rig, &self.machines[survivors[0]], update_command)?;
         let tasks = concurrently(&survivors, |node| self.next_ready_task(*node, failed_at))?;
         let pairs = tasks
             .iter()
             .flat_map(|task| survivors.iter().map(move |node| (task, node_address(*node))));
-        let task_delay = longest(pairs, |((task, ready_at), server)| {
+        let task_delay = max_time(pairs, |((task, ready_at), server)| {
             let is_from_task = |request: &Request| {
                 request.server == server && request.response.as_ref() == Some(task)
             };
-            let response = || requests.since(failed_at).into_iter().find(is_from_task);
-            self.rig.wait_long("a new task's response", &mut || Ok(response().is_some()))?;
-            let delay = response().and_then(|response| response.end.duration_since(*ready_at).ok());
+            let first_response =
+                || requests.completed_since(failed_at).into_iter().find(is_from_task);
+            self.rig.wait_long("a new task's response", &mut || Ok(first_response().is_some()))?;
+            let delay =
+                first_response().and_then(|response| response.end.duration_since(*ready_at).ok());
             Ok(delay.unwrap_or_default())
         })?;
         thread::sleep(2 * requests::TIMEOUT);
         let is_failure = |request: &Request| {
             request.response.is_none() && request.server != node_address(victim)
         };
-        let failures = requests.since(failed_at).into_iter().filter(is_failure);
+        let failures = requests.completed_since(failed_at).into_iter().filter(is_failure);
         let last_failure = failures.map(|request| request.start).max();
         self.lan.isolate(&[])?;
         let failure_time = last_failure.and_then(|start| start.duration_since(failed_at).ok());
@@ -113,30 +119,33 @@ impl<'a> Swarm<'a> {
         since: SystemTime,
     ) -> Result<(String, SystemTime), Error> {
         let since = since.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        // `head` returns after the first event. `docker events` then exits at its next write, or when its engine stops.
-        let events = format!(
+        // `head` returns after the first event. `docker event_query` then exits at its next write, or when its engine stops.
+        let event_query = format!(
             "head -n 1 < <(timeout 120 docker events --since {since} --filter 'event=health_status: healthy' \
              --format '{{{{index .Actor.Attributes \"com.docker.swarm.task.id\"}}}} {{{{.TimeNano}}}}' 2> /dev/null)"
         );
-        let line = self.machines[node].run(&events)?;
+        let line = self.machines[node].run(&event_query)?;
         let event = line.split_once(' ').and_then(|(task, ns)| Some((task, ns.parse().ok()?)));
         let (task, ns) =
             event.ok_or_else(|| Error::Shown(format!("no new task on node {node}")))?;
         Ok((task.to_owned(), UNIX_EPOCH + Duration::from_nanos(ns)))
     }
 
-    /// The indices of the Raft leaders of heddle's cluster and of the swarm. Both are the first node until that node fails.
+    /// The node indices of the Raft leaders of heddle's cluster and of the swarm. Initially both are node 0.
     fn leaders(&self) -> Result<[usize; 2], Error> {
         let leader = self.members(0)?.into_iter().find(|member| member["leads"] == true);
         let leader_name =
             leader.unwrap_or_default()["name"].as_str().unwrap_or_default().to_owned();
-        let list =
+        let leader_query =
             "docker node ls --format '{{.Hostname}} {{.ManagerStatus}}' | sed -n 's/ Leader//p'";
-        let find = |name: String| {
-            let node = (0..NODES).find(|node| lan::name(*node) == name);
+        let node_index = |name: String| {
+            let node = (0..NODE_COUNT).find(|node| lan::host_name(*node) == name);
             node.ok_or_else(|| Error::Shown(format!("the leader is `{name}`")))
         };
-        Ok([find(leader_name)?, find(retry(self.rig, &self.machines[0], list)?)?])
+        Ok([
+            node_index(leader_name)?,
+            node_index(retry_command(self.rig, &self.machines[0], leader_query)?)?,
+        ])
     }
 
     fn members(&self, node: usize) -> Result<Vec<Value>, Error> {
@@ -146,18 +155,18 @@ impl<'a> Swarm<'a> {
     }
 
     fn wait_for_members(&self) -> Result<(), Error> {
-        (0..NODES).try_for_each(|node| {
+        (0..NODE_COUNT).try_for_each(|node| {
             let mut is_complete = || {
                 let members = self.members(node)?;
                 let live_members = members.iter().filter(|member| member["state"] == "alive");
                 let voters = members.iter().filter(|member| member["decides"] == true);
-                Ok((live_members.count(), voters.count()) == (NODES, WORKER_INDEX))
+                Ok((live_members.count(), voters.count()) == (NODE_COUNT, WORKER_INDEX))
             };
             self.rig.wait_long("all members and voters", &mut is_complete).map(drop)
         })
     }
 
-    /// Waits until each node runs only its task of the last update, and all are served through every node.
+    /// Waits until each node runs exactly one current task, and every task answers requests through every node's published port.
     fn wait_until_healthy(&self, requests: &Requests) -> Result<(), Error> {
         self.wait_for_members()?;
         let task_query = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
@@ -166,11 +175,11 @@ impl<'a> Swarm<'a> {
             let task_ids = self.machines[0].run(task_query).unwrap_or_default();
             let tasks: BTreeSet<_> = task_ids.lines().map(|id| Some(id.to_owned())).collect();
             let mut responses = BTreeMap::<_, BTreeSet<_>>::new();
-            for request in requests.since(SystemTime::now() - Duration::from_secs(3)) {
+            for request in requests.completed_since(SystemTime::now() - Duration::from_secs(3)) {
                 responses.entry(request.server).or_default().insert(request.response);
             }
-            Ok(tasks.len() == NODES
-                && responses.values().filter(|ids| **ids == tasks).count() == NODES)
+            Ok(tasks.len() == NODE_COUNT
+                && responses.values().filter(|ids| **ids == tasks).count() == NODE_COUNT)
         };
         self.rig.wait_long("responses of all tasks", &mut is_served).map(drop)
     }
@@ -186,5 +195,5 @@ impl Drop for Swarm<'_> {
 }
 
 fn node_address(node: usize) -> SocketAddr {
-    SocketAddr::new(lan::address(node), 8080)
+    SocketAddr::new(lan::host_address(node), 8080)
 }

@@ -18,7 +18,7 @@ use process::Vpp;
 use scenario::Scenario;
 
 const VPP: &str = "VPP";
-const QUANTITY: &str = "clocks per packet";
+const CYCLES_QUANTITY: &str = "clocks per packet";
 
 /// The pipeline workloads for which an equivalent VPP configuration exists.
 const WORKLOADS: [&str; 13] = [
@@ -41,11 +41,11 @@ const WORKLOADS: [&str; 13] = [
 const TARGET_RATIO: f64 = 0.7;
 
 /// The number of packets that heddle and VPP each process in one repeat.
-const PACKETS: usize = 1 << 19;
+const PACKETS_PER_REPEAT: usize = 1 << 19;
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let availability = process::PROGRAMS.into_iter().try_for_each(require);
-    if table.available(VPP, availability)?.is_none() {
+    if table.or_unavailable(VPP, availability)?.is_none() {
         return Ok(());
     }
     table.add_note(
@@ -56,20 +56,21 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     );
     for name in WORKLOADS {
         context.show_progress(&format!("{name}: {VPP}"));
-        let result = compare(context, table, Workload::named(name)?);
-        table.available(&format!("{VPP}, {name}"), result)?;
+        let result = compare_workload(context, table, Workload::named(name)?);
+        table.or_unavailable(&format!("{VPP}, {name}"), result)?;
     }
     Ok(())
 }
 
-fn compare(
+fn compare_workload(
     context: &Comparison<'_>,
     table: &mut Table<'_>,
     workload: &Workload,
 ) -> Result<(), Error> {
-    let vpp = Vpp::start(context.lab, workload.name, context.cores, &Scenario::of(workload)?)?;
-    let cycles = |value| Reading::new(QUANTITY, "clocks", Better::Lower, value);
-    let counts = SampleCounts { repeats: 15, packets: PACKETS / 16, sweeps: 0 };
+    let vpp =
+        Vpp::start(context.lab, workload.name, context.cores, &Scenario::for_workload(workload)?)?;
+    let to_reading = |value| Reading::new(CYCLES_QUANTITY, "clocks", Better::Lower, value);
+    let counts = SampleCounts { repeats: 15, packets: PACKETS_PER_REPEAT / 16, sweeps: 0 };
     measure::on_core(context.cores[1], || {
         let mut harness = Harness::new(workload)?;
         for _ in 0..context.budget.repeats {
@@ -77,14 +78,16 @@ fn compare(
             let row = measure::row(&mut harness, workload, parameters, counts, sweep)?;
             // The thread that polls VPP must not share its worker's core.
             let vpp_cycles =
-                measure::on_core(context.cores[0], || vpp.cycles_per_packet(PACKETS))??;
-            let reading =
-                Reading { conditions: Some(row.conditions), ..cycles(row.clocks.spread.median) };
+                measure::on_core(context.cores[0], || vpp.cycles_per_packet(PACKETS_PER_REPEAT))??;
+            let reading = Reading {
+                conditions: Some(row.conditions),
+                ..to_reading(row.clocks.spread.median)
+            };
             table.add(workload.name, HEDDLE, reading);
-            table.add(workload.name, VPP, cycles(vpp_cycles));
+            table.add(workload.name, VPP, to_reading(vpp_cycles));
         }
         Ok::<_, Error>(())
     })??;
-    table.set_target(workload.name, QUANTITY, VPP, TARGET_RATIO);
+    table.set_target(workload.name, CYCLES_QUANTITY, VPP, TARGET_RATIO);
     Ok(())
 }

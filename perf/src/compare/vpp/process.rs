@@ -32,7 +32,7 @@ pub(super) struct Vpp {
 }
 
 impl Vpp {
-    /// `cores` are those of the main thread and of the worker.
+    /// Starts and configures VPP. `cores` are the CPU cores of its main thread and of its worker.
     pub(super) fn start(
         lab: &Lab,
         name: &str,
@@ -47,16 +47,16 @@ impl Vpp {
         let mut command = Command::new(PROGRAMS[0]);
         command.arg("-c").arg(&file);
         let mut daemon = Daemon::spawn(lab, host.netns(), command)?;
-        daemon.wait_for(&directory.join("cli.sock"))?;
+        daemon.wait_for_file(&directory.join("cli.sock"))?;
         let mut vpp =
             Self { daemon, directory, stream_name: String::new(), cancel: lab.cancel().clone() };
         for command in scenario.commands.lines() {
-            vpp.run(command)?;
+            vpp.vppctl(command)?;
         }
         for (number, stream) in scenario.streams.iter().enumerate() {
             vpp.stream_name = format!("stream{number}");
             vpp.add_stream(stream)?;
-            vpp.send(stream.frames.len())?;
+            vpp.send_packets(stream.frames.len())?;
         }
         set_paused(vpp.daemon.pid(), true);
         Ok(vpp)
@@ -66,7 +66,7 @@ impl Vpp {
     pub(super) fn cycles_per_packet(&self, packets: usize) -> Result<f64, Error> {
         set_paused(self.daemon.pid(), false);
         // Send a shorter, unmeasured round first to warm the CPU caches.
-        let runtime = self.send(packets / 4).and_then(|_| self.send(packets));
+        let runtime = self.send_packets(packets / 4).and_then(|_| self.send_packets(packets));
         set_paused(self.daemon.pid(), true);
         let Runtime { cycles, packets_sent } = runtime?;
         if packets_sent != packets as u64 {
@@ -83,22 +83,22 @@ impl Vpp {
             .and_then(|capture| fs::write(&path, capture))
             .map_err(|e| Error::file("write", &path, e))?;
         let (name, interface, file) = (&self.stream_name, stream.interface, path.display());
-        let input = format!("source pg{interface} node ethernet-input worker 0");
-        self.run(&format!("packet-generator new name {name} {input} pcap {file}"))?;
+        let input_args = format!("source pg{interface} node ethernet-input worker 0");
+        self.vppctl(&format!("packet-generator new name {name} {input_args} pcap {file}"))?;
         fs::remove_file(&path).map_err(|e| Error::file("remove", &path, e))
     }
 
-    fn send(&self, packets: usize) -> Result<Runtime, Error> {
+    fn send_packets(&self, packets: usize) -> Result<Runtime, Error> {
         let name = self.stream_name.as_str();
-        self.run(&format!("packet-generator configure {name} limit {packets}"))?;
-        self.run("clear runtime")?;
-        self.run(&format!("packet-generator enable-stream {name}"))?;
+        self.vppctl(&format!("packet-generator configure {name} limit {packets}"))?;
+        self.vppctl("clear runtime")?;
+        self.vppctl(&format!("packet-generator enable-stream {name}"))?;
         let started = Instant::now();
         let is_enabled = |line: &str| line.split_whitespace().take(2).eq([name, "Yes"]);
         loop {
             thread::sleep(Duration::from_millis(50));
-            if !self.run("show packet-generator")?.lines().any(is_enabled) {
-                return Ok(Runtime::parse(&self.run("show runtime")?));
+            if !self.vppctl("show packet-generator")?.lines().any(is_enabled) {
+                return Ok(Runtime::parse(&self.vppctl("show runtime")?));
             }
             self.cancel.check()?;
             if started.elapsed() > STREAM_TIMEOUT {
@@ -107,8 +107,8 @@ impl Vpp {
         }
     }
 
-    /// Returns a command's output. `vppctl` exits with 0 after a refused command too.
-    fn run(&self, command: &str) -> Result<String, Error> {
+    /// Runs a `vppctl` command and returns its output. Errors are detected in the output, because `vppctl` exits with 0 even then.
+    fn vppctl(&self, command: &str) -> Result<String, Error> {
         let to_error =
             |message| Error::Command { command: format!("vppctl {command}"), said: message };
         let mut vppctl = Command::new(PROGRAMS[1]);
@@ -137,8 +137,9 @@ fn segment_prefix() -> String {
 fn startup_config(directory: &Path, [main, worker]: [usize; 2], plugin: Option<&str>) -> String {
     let (directory, prefix) = (directory.display(), segment_prefix());
     let free_pages = fs::read_to_string("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages");
-    let is_huge = free_pages.unwrap_or_default().trim().parse().unwrap_or(0) >= MIN_HUGE_PAGES;
-    let page_size = if is_huge { "2M" } else { "default" };
+    let has_huge_pages =
+        free_pages.unwrap_or_default().trim().parse().unwrap_or(0) >= MIN_HUGE_PAGES;
+    let page_size = if has_huge_pages { "2M" } else { "default" };
     let plugin =
         plugin.map_or(String::new(), |name| format!("plugin {name}_plugin.so {{ enable }}"));
     format!(

@@ -6,9 +6,9 @@ use dataplane::ids::PortId;
 use dataplane::memory::{Arena, Geometry, Packet};
 use dataplane::wire::ethernet;
 
-use crate::headers::{at, udp_frame};
+use crate::headers::{header_at, udp_frame};
 use crate::lab::Error;
-use crate::pipeline::overlay::{self, LOCAL_VTEP, MACS, PeerEncapsulator, SALT, TUNNEL, VNI};
+use crate::pipeline::overlay::{self, LOCAL_VTEP, OUTER_MACS, PeerEncapsulator, SALT, TUNNEL, VNI};
 use crate::pipeline::traffic::{FRAME_LEN, Traffic};
 use crate::pipeline::workload::{self, GATEWAY_MAC, Network, Workload};
 use crate::pipeline::{self, clients};
@@ -30,7 +30,7 @@ const BRIDGE_COMMANDS: &str = "create bridge-domain 1 learn 1 forward 1 uu-flood
                       set interface l2 bridge pg0 1\n";
 
 impl Scenario {
-    pub(super) fn of(workload: &Workload) -> Result<Self, Error> {
+    pub(super) fn for_workload(workload: &Workload) -> Result<Self, Error> {
         let network = workload.network;
         let (plugin, commands, streams) = match network {
             Network::Clients(count) => (Some("nat"), nat_commands(), vec![client_stream(count)]),
@@ -41,33 +41,36 @@ impl Scenario {
                     _ => network,
                 };
                 let outbound = Network::Encap(network.stations() - 1);
-                let mut streams =
-                    vec![stream(workload, outbound, 0)?, stream(workload, inbound, 1)?];
+                let mut streams = vec![
+                    workload_stream(workload, outbound, 0)?,
+                    workload_stream(workload, inbound, 1)?,
+                ];
                 if !network.is_from_peer() {
-                    streams.push(stream(workload, network, 0)?);
+                    streams.push(workload_stream(workload, network, 0)?);
                 }
                 (Some("vxlan"), tunnel_commands(network.is_sealed()), streams)
             }
             _ => {
                 let streams = [0, 1].map(|port| learning_stream(workload, port));
-                let streams = streams.into_iter().chain([stream(workload, network, 0)]);
+                let streams = streams.into_iter().chain([workload_stream(workload, network, 0)]);
                 let commands = format!("{BRIDGE_COMMANDS}set interface l2 bridge pg1 1\n");
                 (None, commands, streams.collect::<Result<_, _>>()?)
             }
         };
-        let interface = |(number, mac)| {
+        let interface_setup = |(number, mac)| {
             format!(
                 "create packet-generator interface pg{number} hw-addr {mac}\n\
                  set interface mtu packet 9000 pg{number}\nset interface state pg{number} up\n"
             )
         };
-        let commands = [(0, GATEWAY_MAC), (1, MACS[0])].map(interface).concat() + &commands;
+        let commands =
+            [(0, GATEWAY_MAC), (1, OUTER_MACS[0])].map(interface_setup).concat() + &commands;
         Ok(Self { plugin, commands, streams })
     }
 }
 
 fn tunnel_commands(is_encrypted: bool) -> String {
-    let (peer, next_hop) = (overlay::address(TUNNEL.0), MACS[1]);
+    let (peer, next_hop) = (overlay::address(TUNNEL.0), OUTER_MACS[1]);
     let vxlan = format!(
         "{BRIDGE_COMMANDS}set interface ip address pg1 {LOCAL_VTEP}/15\nset ip neighbor pg1 {peer} {next_hop}\n\
          create vxlan tunnel src {LOCAL_VTEP} dst {peer} vni {VNI}\n\
@@ -106,8 +109,8 @@ fn nat_commands() -> String {
     )
 }
 
-/// The workload's frames in `network`, as they arrive at a port.
-fn stream(workload: &Workload, network: Network, interface: u16) -> Result<Stream, Error> {
+/// Builds the VPP packet stream with the frames of `workload` for `network`, encapsulated if they come from a peer.
+fn workload_stream(workload: &Workload, network: Network, interface: u16) -> Result<Stream, Error> {
     let (workload, port) = (Workload { network, ..*workload }, PortId(interface));
     let mut traffic = Traffic::new(&workload, 0);
     // A replayed capture repeats its ESP sequence numbers, which a receiver with ESN would interpret as a wrap-around.
@@ -115,7 +118,7 @@ fn stream(workload: &Workload, network: Network, interface: u16) -> Result<Strea
     let pools = Arena::create(Geometry { owners: 1, small: 1, runs: 1 });
     let mut pool = pools.map_err(pipeline::Error::from)?.remove(0);
     let mut bytes = vec![0; traffic.frame_len()];
-    let frame = |_| {
+    let next_frame = |_| {
         let endpoint = traffic.write(port, &mut bytes);
         let mut packet = Packet::holding(&mut pool, port, &bytes).ok()?;
         let result = peer.as_ref().map_or(Some(()), |peer| peer.wrap(endpoint, &mut packet));
@@ -123,28 +126,28 @@ fn stream(workload: &Workload, network: Network, interface: u16) -> Result<Strea
         pool.give(packet.into_frame());
         frame
     };
-    let frames = (0..stream_length(network.stations())).filter_map(frame).collect();
+    let frames = (0..stream_length(network.stations())).filter_map(next_frame).collect();
     Ok(Stream { interface, frames })
 }
 
 /// Frames from every MAC address behind a port, so that the bridge learns them.
 fn learning_stream(workload: &Workload, interface: u16) -> Result<Stream, Error> {
-    let mut stream = stream(workload, workload.network, interface)?;
+    let mut stream = workload_stream(workload, workload.network, interface)?;
     let endpoints = (u32::from(interface)..workload.network.stations()).step_by(2);
     for (frame, endpoint) in stream.frames.iter_mut().zip(endpoints) {
-        at::<ethernet::Header>(frame, 0).source = workload::mac(endpoint);
+        header_at::<ethernet::Header>(frame, 0).source = workload::mac(endpoint);
     }
     Ok(stream)
 }
 
 /// Datagrams from `count` clients to the service, in a scattered order.
 fn client_stream(count: u32) -> Stream {
-    let frame = |number: u32| {
+    let client_frame = |number: u32| {
         let client = clients::client_socket((number.wrapping_mul(0x9e37_79b1) >> 8) % count);
         let sockets = [client.into(), clients::VIP.into()];
         udp_frame([workload::mac(0), GATEWAY_MAC], &[], sockets, &[0; FRAME_LEN - 42])
     };
-    Stream { interface: 0, frames: (0..stream_length(count)).map(frame).collect() }
+    Stream { interface: 0, frames: (0..stream_length(count)).map(client_frame).collect() }
 }
 
 /// The length of a stream: enough frames to hit most table entries, and too many for a branch predictor to

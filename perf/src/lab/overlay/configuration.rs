@@ -17,13 +17,13 @@ impl Topology {
             text += &format!("address = \"{}\"\n", self.plan.host_address(host));
         }
         text += &format!("vxlan_port = {port}\n{}", settings.underlay);
-        text.push_str(&overlay_table(&WEB, VNI));
+        text.push_str(&overlay_toml(&WEB, VNI));
         text.push_str(&settings.network);
-        if self.keys.is_some() || !self.fingerprints.is_empty() {
+        if self.static_keys.is_some() || !self.fingerprints.is_empty() {
             text.push_str("encrypted = true\n");
         }
         if self.plan.has_open {
-            text.push_str(&overlay_table(&CLEARTEXT, CLEARTEXT_VNI));
+            text.push_str(&overlay_toml(&CLEARTEXT, CLEARTEXT_VNI));
         }
         for (network, containers) in self.networks() {
             for member in self.plan.members_of(host) {
@@ -42,7 +42,7 @@ impl Topology {
         if let Some(fingerprint) = self.fingerprints.get(peer) {
             *text += &format!("fingerprint = \"{fingerprint}\"\n");
         }
-        if let Some(keys) = &self.keys {
+        if let Some(keys) = &self.static_keys {
             text.push_str(&keys.sa_tables([host, peer], &name));
         }
         for (network, _) in self.networks() {
@@ -64,8 +64,8 @@ impl Topology {
 }
 
 /// The `[[network]]` table of an overlay.
-fn overlay_table(network: &Network, vni: Vni) -> String {
-    let (name, subnets) = (network.name, network.subnets());
+fn overlay_toml(network: &Network, vni: Vni) -> String {
+    let (name, subnets) = (network.name, network.subnets_toml());
     format!(
         "\n[[network]]\nname = \"{name}\"\ndriver = \"overlay\"\nvni = {vni}\nsubnets = {subnets}\n"
     )

@@ -9,9 +9,9 @@ use super::{Kind, WEB, member_number};
 use crate::lab::underlay::Underlay;
 
 /// The UDP port that IANA has assigned to VXLAN.
-const PORT: u16 = 4789;
+const VXLAN_PORT: u16 = 4789;
 
-/// The description of a topology.
+/// The specification of an overlay test topology: its hosts, containers and settings.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The prefix of all names, so that a lab can have several topologies.
@@ -24,7 +24,7 @@ pub struct Plan {
     pub places: Vec<usize>,
     /// The port type of containers on heddle hosts.
     pub kind: Kind,
-    /// The hosts whose address differs from the underlay's default for them.
+    /// Underlay addresses that override the default address of a host, by host index.
     pub renumbered: BTreeMap<usize, IpAddr>,
     /// The UDP port of VXLAN.
     pub port: u16,
@@ -33,11 +33,11 @@ pub struct Plan {
     /// Whether heddle hosts have a second, always unencrypted network. It has one container for each of the
     /// first network's: `open-1`, `open-2`.
     pub has_open: bool,
-    /// Further lines of every heddle's configuration.
+    /// Extra TOML for the configuration file of every heddle host.
     pub settings: Settings,
 }
 
-/// Lines of the configuration file, each ending in a newline.
+/// Extra TOML for sections of heddle's configuration file. Each line must end in a newline.
 #[derive(Clone, Default, Debug)]
 pub struct Settings {
     /// Whether `underlay.address` is omitted, so that heddle reads it from the device.
@@ -55,7 +55,7 @@ pub struct Settings {
 /// The source of the ESP keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Encryption {
-    /// Negotiated between hosts that authenticate by fingerprint.
+    /// Keys are negotiated between the hosts, which authenticate each other by certificate fingerprint.
     Agreed,
     /// Static keys in files in the lab's directory.
     Given,
@@ -80,7 +80,7 @@ impl Plan {
             places: Vec::new(),
             kind: Kind::Tap,
             renumbered: BTreeMap::new(),
-            port: PORT,
+            port: VXLAN_PORT,
             encryption: None,
             has_open: false,
             settings: Settings::default(),

@@ -37,7 +37,7 @@ pub(crate) fn with_big_tcp(testbed: &Testbed<'_>) -> ConnectResult {
 pub(crate) fn bare_veth(testbed: &Testbed<'_>) -> ConnectResult {
     let [client, server] = &testbed.containers;
     client.netlink(|netlink| netlink.add_veth(DEVICE, DEVICE, 1, Some(server.netns())))?;
-    (0..2).try_for_each(|member| testbed.configure(member))?;
+    (0..2).try_for_each(|member| testbed.configure_device(member))?;
     testbed.wait()?;
     Ok(Box::new(KernelConnection))
 }
@@ -55,7 +55,7 @@ pub(crate) fn add_docker_rules(host: &Container) -> Result<(), Error> {
     }
     let [v4, v6] = NETWORK.addresses(0).map(|address| address.trunc());
     bridge::set_netfilter(host, true)?;
-    host.nft(&format!(
+    host.load_nft_rules(&format!(
         "table inet docker {{
             chain forward {{
                 type filter hook forward priority filter; policy drop
@@ -74,7 +74,7 @@ pub(crate) fn add_docker_rules(host: &Container) -> Result<(), Error> {
 /// Attaches both containers to a new bridge, and returns the bridge's namespace.
 fn create_bridge(testbed: &Testbed<'_>) -> Result<Container, Error> {
     let addresses = [0, 1].map(|member| NETWORK.addresses(member));
-    let members = Member::all(&testbed.containers, DEVICE, &addresses);
+    let members = Member::list(&testbed.containers, DEVICE, &addresses);
     bridge::connect(testbed.lab, &testbed.name, MTU, &members)
 }
 

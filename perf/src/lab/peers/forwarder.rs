@@ -28,11 +28,11 @@ impl Subject for BareForwarder {
     }
 
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let host = testbed.host()?;
+        let host = testbed.create_host()?;
         host.disable_ipv6()?;
         for (member, (veth, container)) in (0..).zip(HOST_VETHS.iter().zip(&testbed.containers)) {
             host.add_veth(veth, container)?;
-            testbed.configure(member)?;
+            testbed.configure_device(member)?;
             testbed.lab.wait_until_running(veth, [&host])?;
         }
         let pins = Pins::open(MOUNT_POINT, host.netns_name())?;
@@ -43,9 +43,9 @@ impl Subject for BareForwarder {
     }
 }
 
-/// A connected forwarder. It busy-polls, so its thread runs only during a measurement.
+/// A running bare AF_XDP forwarder. It busy-polls, so its thread runs only during a measurement.
 struct ForwarderConnection {
-    /// The namespace and XDP pins of its devices.
+    /// The network namespace of the forwarder's devices, and their pinned XDP programs.
     devices: Option<(Container, Pins)>,
     active_thread: Option<ForwarderThread>,
     /// The forwarder; `None` while the forwarding thread owns it.
@@ -72,7 +72,7 @@ impl Connection for ForwarderConnection {
         let stop = Arc::new(AtomicBool::new(false));
         let (should_stop, core) = (Arc::clone(&stop), self.core);
         let forward = move || {
-            // If pinning fails, the reported CPU share shows it.
+            // A failure to pin the thread is ignored here; it shows in the reported CPU share.
             let _ = measure::pin(core);
             while !should_stop.load(Ordering::Relaxed) {
                 forwarder.turn();

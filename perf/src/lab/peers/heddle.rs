@@ -7,7 +7,7 @@ use crate::lab::host::Container;
 use crate::lab::network::{self, Kind, Network};
 use crate::lab::switch::Switch;
 
-/// A heddle with one worker.
+/// A heddle daemon with one worker thread, as a system under test.
 #[derive(Clone, Copy, Debug)]
 pub struct Heddle {
     /// The kind of the containers' ports.
@@ -46,7 +46,7 @@ impl Variant {
     }
 
     /// The line that this variant adds to the `[host]` table of the configuration.
-    pub(crate) const fn setting(self) -> &'static str {
+    pub(crate) const fn host_setting(self) -> &'static str {
         match self {
             Self::OffloadOff => "offload = \"off\"\n",
             Self::BigTcp => "big_tcp = true\n",
@@ -61,13 +61,14 @@ impl Variant {
         host: Container,
         tables: &str,
     ) -> Result<Instance, Error> {
-        let instance = Instance::spawn(testbed, host, &[], &(self.setting().to_owned() + tables))?;
+        let instance =
+            Instance::spawn(testbed, host, &[], &(self.host_setting().to_owned() + tables))?;
         testbed.wait().map(|()| instance)
     }
 
     /// Connects both containers of a testbed, with `extra` appended to the configuration.
     pub(super) fn start_pair(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance, Error> {
-        self.start(testbed, testbed.host()?, &(bridge_tables(testbed, self.kind()) + extra))
+        self.start(testbed, testbed.create_host()?, &(bridge_toml(testbed, self.kind()) + extra))
     }
 }
 
@@ -94,18 +95,18 @@ pub(crate) struct Instance {
 }
 
 impl Heddle {
-    /// As [`Subject::connect`], with `extra` appended to the configuration.
+    /// Starts heddle for both containers of a testbed, with `extra` appended to the configuration, and waits for their devices.
     pub(crate) fn start(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance, Error> {
         let cores = if self.pinned { &[testbed.core][..] } else { &[] };
-        let tables = bridge_tables(testbed, self.kind) + extra;
-        let instance = Instance::spawn(testbed, testbed.host()?, cores, &tables)?;
+        let tables = bridge_toml(testbed, self.kind) + extra;
+        let instance = Instance::spawn(testbed, testbed.create_host()?, cores, &tables)?;
         testbed.wait().map(|()| instance)
     }
 }
 
 /// The TOML tables of a bridge network that contains both containers of a testbed.
-fn bridge_tables(testbed: &Testbed<'_>, kind: Kind) -> String {
-    Network { kinds: [kind; 2], ..NETWORK }.tables(&testbed.containers)
+fn bridge_toml(testbed: &Testbed<'_>, kind: Kind) -> String {
+    Network { kinds: [kind; 2], ..NETWORK }.to_toml(&testbed.containers)
 }
 
 impl Instance {

@@ -41,14 +41,14 @@ pub(crate) fn connect(
 ) -> ConnectResult {
     let [client, server] = &testbed.containers;
     let (inside, outside, address) = match direction {
-        Direction::Published => (server, client, OUTSIDE.gateways()[0]),
-        Direction::Egress => (client, server, OUTSIDE.member_ips(0)[0]),
+        Direction::Published => (server, client, EXTERNAL_NET.gateways()[0]),
+        Direction::Egress => (client, server, EXTERNAL_NET.member_ips(0)[0]),
     };
     if direction == Direction::Published {
         restrict_ports(server)?;
     }
-    let host = testbed.host()?;
-    connect_routed(&host, outside, &OUTSIDE, 0)?;
+    let host = testbed.create_host()?;
+    connect_routed(&host, outside, &EXTERNAL_NET, 0)?;
     let heddle = match driver {
         Driver::Handover => Some(start_with_handover(testbed, host, inside, direction)?),
         Driver::Heddle(variant) => {
@@ -63,15 +63,15 @@ pub(crate) fn connect(
     NatConnection::wait(testbed, address, Vec::new(), heddle)
 }
 
-/// heddle's configuration, with the service that `docker run -p` creates.
-/// It has an underlay and no port ranges, so that the first release accepts it too.
+/// Builds heddle's configuration, with the service that `docker run -p` would create. It names an underlay and avoids port ranges, so that
+/// heddle's first release can be benchmarked with it too.
 fn heddle_config(container: &Container, kind: Kind, direction: Direction) -> String {
     let network = Network { kinds: [kind; 2], ..NETWORK };
     let mut tables = format!("\n[underlay]\ndevice = \"{UPLINK}\"\n");
-    tables += &network.tables(std::slice::from_ref(container));
+    tables += &network.to_toml(std::slice::from_ref(container));
     if direction == Direction::Published {
-        let port = |port| format!("{{ target = {port}, published = {port} }}");
-        let ports = BACKEND_PORTS.map(port).collect::<Vec<_>>().join(", ");
+        let port_toml = |port| format!("{{ target = {port}, published = {port} }}");
+        let ports = BACKEND_PORTS.map(port_toml).collect::<Vec<_>>().join(", ");
         tables += &format!(
             "\n[[service]]\nname = \"published\"\nnetwork = \"{}\"\nmode = \"dnsrr\"\n\
              ports = [{ports}]\nbackends = [{{ endpoint = \"{}\" }}]\n",
@@ -113,7 +113,7 @@ fn start_bridge(
     host.set_sysctl("ipv4/ip_forward", "1")?;
     let (backend, subnet) = (addresses[0].addr(), addresses[0].trunc());
     let (first, last) = (BACKEND_PORTS.start(), BACKEND_PORTS.end());
-    host.nft(&format!(
+    host.load_nft_rules(&format!(
         "table ip nat {{
             chain prerouting {{
                 type nat hook prerouting priority dstnat
@@ -128,7 +128,7 @@ fn start_bridge(
 }
 
 /// The subnet of the link between the host and the external machine. The host has the gateway address.
-const OUTSIDE: Network = Network { name: "outside", number: 9, kinds: [Kind::Tap; 2] };
+const EXTERNAL_NET: Network = Network { name: "outside", number: 9, kinds: [Kind::Tap; 2] };
 
 /// The name that [`connect_routed`] gives the host's device on the link to the external machine.
 const UPLINK: &str = "near-0";

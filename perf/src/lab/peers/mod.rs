@@ -124,12 +124,12 @@ impl<'a> Testbed<'a> {
     }
 
     /// Gives a container's device its addresses, and sets it up.
-    fn configure(&self, member: u8) -> Result<(), Error> {
+    fn configure_device(&self, member: u8) -> Result<(), Error> {
         let container = &self.containers[usize::from(member)];
         Member { container, device: DEVICE, addresses: &NETWORK.addresses(member) }.configure(MTU)
     }
 
-    fn host(&self) -> Result<Container, Error> {
+    fn create_host(&self) -> Result<Container, Error> {
         self.lab.container(&self.name)
     }
 }

@@ -23,8 +23,8 @@ pub enum VirtualIp {
     Ipvs,
 }
 
-/// The index of the first replica in a network, after a testbed's two containers.
-const FIRST_REPLICA: u8 = 2;
+/// The container index of the first extra backend. Indices 0 and 1 are the testbed's client and server.
+const FIRST_REPLICA_INDEX: u8 = 2;
 
 /// The virtual IP, which no device has.
 const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 51, 100, 1));
@@ -32,7 +32,7 @@ const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 51, 100, 1));
 /// The backend's possible listening ports. A heddle service has to list each of them.
 pub(super) const BACKEND_PORTS: std::ops::RangeInclusive<u16> = 40_000..=40_007;
 
-/// The firewall mark of the IPVS service, which would otherwise serve only one port.
+/// The fwmark that selects the IPVS service. A service selected by address would cover only one port.
 const FIREWALL_MARK: &str = "257";
 
 impl Subject for VirtualIp {
@@ -60,18 +60,18 @@ impl Subject for VirtualIp {
         if *self == Self::Heddle {
             return start_service(testbed, Variant::Default, "");
         }
-        let (host, replicas) = (testbed.host()?, create_replicas(testbed)?);
+        let (host, replicas) = (testbed.create_host()?, create_replicas(testbed)?);
         // Each container has its own subnet.
-        let network = |member| Network { number: NETWORK.number + member, ..NETWORK };
+        let subnet_of = |member| Network { number: NETWORK.number + member, ..NETWORK };
         for (container, member) in testbed.containers.iter().chain(&replicas).zip(0..) {
-            connect_routed(&host, container, &network(member), member)?;
+            connect_routed(&host, container, &subnet_of(member), member)?;
         }
         host.set_sysctl("ipv4/ip_forward", "1")?;
-        let backends = [1, 2, 3].map(|member| network(member).member_ips(member)[0]);
+        let backends = [1, 2, 3].map(|member| subnet_of(member).member_ips(member)[0]);
         if *self == Self::Ipvs {
             start_ipvs(&host, &backends)?;
         } else {
-            host.nft(&dnat_rules("prerouting", VIP, &backends))?;
+            host.load_nft_rules(&dnat_rules("prerouting", VIP, &backends))?;
         }
         NatConnection::wait(testbed, VIP, replicas, None)
     }
@@ -81,10 +81,10 @@ fn create_replicas(testbed: &Testbed<'_>) -> Result<Vec<Container>, Error> {
     (3..=4).map(|number| testbed.lab.container(&format!("{}-{number}", testbed.name))).collect()
 }
 
-/// The nftables rules that give the connections to `vip` to each backend in turn, at a netfilter hook.
+/// Builds nftables rules, at the netfilter hook `hook`, that DNAT connections to `vip` to the backends in round-robin order.
 pub(crate) fn dnat_rules(hook: &str, vip: IpAddr, backends: &[IpAddr]) -> String {
-    let entry = |(index, backend)| format!("{index} : {backend}");
-    let entries: Vec<_> = backends.iter().enumerate().map(entry).collect();
+    let map_entry = |(index, backend)| format!("{index} : {backend}");
+    let entries: Vec<_> = backends.iter().enumerate().map(map_entry).collect();
     format!(
         "table ip nat {{
             chain balance {{
@@ -98,7 +98,7 @@ pub(crate) fn dnat_rules(hook: &str, vip: IpAddr, backends: &[IpAddr]) -> String
 }
 
 fn start_ipvs(host: &Container, backends: &[IpAddr]) -> Result<(), Error> {
-    host.nft(&format!(
+    host.load_nft_rules(&format!(
         "table ip marks {{
             chain before {{
                 type filter hook prerouting priority mangle
@@ -109,8 +109,9 @@ fn start_ipvs(host: &Container, backends: &[IpAddr]) -> Result<(), Error> {
     // IPVS sees only packets that are delivered locally.
     host.netlink(|netlink| netlink.add_address(1, (VIP, 32)))?;
     host.run("ipvsadm", &format!("-A -f {FIREWALL_MARK} -s rr"))?;
-    let add = |backend| host.run("ipvsadm", &format!("-a -f {FIREWALL_MARK} -r {backend} -m"));
-    backends.iter().try_for_each(add)
+    let add_backend =
+        |backend| host.run("ipvsadm", &format!("-a -f {FIREWALL_MARK} -r {backend} -m"));
+    backends.iter().try_for_each(add_backend)
 }
 
 /// Makes a server choose its listening port from [`BACKEND_PORTS`].
@@ -123,10 +124,11 @@ pub(super) fn restrict_ports(server: &Container) -> Result<(), Error> {
 pub(crate) fn start_service(testbed: &Testbed<'_>, variant: Variant, keys: &str) -> ConnectResult {
     restrict_ports(&testbed.containers[1])?;
     let (address, replicas) = (NETWORK.member_ips(198)[0], create_replicas(testbed)?);
-    let port = |(replica, member)| network::port(&NETWORK, variant.kind(), member, replica);
-    let replica_ports: String = replicas.iter().zip(FIRST_REPLICA..).map(port).collect();
-    let backend = |container: &Container| format!("{{ endpoint = \"{}\" }}", container.name());
-    let backends: Vec<_> = testbed.containers[1..].iter().chain(&replicas).map(backend).collect();
+    let port_toml = |(replica, member)| network::port(&NETWORK, variant.kind(), member, replica);
+    let replica_ports: String = replicas.iter().zip(FIRST_REPLICA_INDEX..).map(port_toml).collect();
+    let backend_toml = |container: &Container| format!("{{ endpoint = \"{}\" }}", container.name());
+    let backends: Vec<_> =
+        testbed.containers[1..].iter().chain(&replicas).map(backend_toml).collect();
     let tcp_and_udp =
         |port| format!("{{ target = {port} }}, {{ target = {port}, protocol = \"udp\" }}");
     let (network, ports) =

@@ -34,7 +34,7 @@ impl Subject for OpenVSwitch {
     }
 
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let host = testbed.host()?;
+        let host = testbed.create_host()?;
         let cores = format!("other_config:pmd-cpu-mask={:#x}", 1_u64 << testbed.core);
         let ovs = Ovs::start(testbed.lab, &host, &[&cores])?;
         for (member, container) in (0..).zip(&testbed.containers) {
@@ -44,7 +44,7 @@ impl Subject for OpenVSwitch {
                 Interface::AfXdp => &["--", "set", "interface", &port, "type=afxdp"],
             };
             ovs.connect(&host, container, &port, columns)?;
-            testbed.configure(member)?;
+            testbed.configure_device(member)?;
         }
         testbed.wait()?;
         Ok(Box::new(OvsConnection { ovs, interface: self.0 }))

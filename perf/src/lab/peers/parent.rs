@@ -7,29 +7,31 @@ use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE};
 
-const PARENT: &str = "lan0";
+const PARENT_DEVICE: &str = "lan0";
 
 /// Connects the container through heddle, with this I/O mode on the parent device.
-pub(crate) fn heddle(testbed: &Testbed<'_>, variant: Variant, io: &str) -> ConnectResult {
+pub(crate) fn connect_heddle(testbed: &Testbed<'_>, variant: Variant, io: &str) -> ConnectResult {
     let port = network::port(&NETWORK, variant.kind(), 0, &testbed.containers[0]);
-    let tables = format!("{}parent = \"{PARENT}\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
+    let tables =
+        format!("{}parent = \"{PARENT_DEVICE}\"\nio = \"{io}\"\n{port}", NETWORK.to_toml(&[]));
     Ok(Box::new(variant.start(testbed, host_on_lan(testbed)?, &tables)?))
 }
 
-pub(crate) fn macvlan(testbed: &Testbed<'_>) -> ConnectResult {
+pub(crate) fn connect_macvlan(testbed: &Testbed<'_>) -> ConnectResult {
     let netns = testbed.containers[0].netns_name();
-    let add =
-        format!("link add link {PARENT} name {DEVICE} netns {netns} type macvlan mode bridge");
-    host_on_lan(testbed)?.run("ip", &add)?;
-    testbed.configure(0)?;
+    let add_command = format!(
+        "link add link {PARENT_DEVICE} name {DEVICE} netns {netns} type macvlan mode bridge"
+    );
+    host_on_lan(testbed)?.run("ip", &add_command)?;
+    testbed.configure_device(0)?;
     testbed.wait()?;
     Ok(Box::new(KernelConnection))
 }
 
-/// Creates the client's host, with the server behind its device [`PARENT`].
+/// Creates the client's host, with the server behind its device [`PARENT_DEVICE`].
 fn host_on_lan(testbed: &Testbed<'_>) -> Result<Container, Error> {
-    let host = testbed.host()?;
-    host.add_veth(PARENT, &testbed.containers[1])?;
-    testbed.configure(1)?;
+    let host = testbed.create_host()?;
+    host.add_veth(PARENT_DEVICE, &testbed.containers[1])?;
+    testbed.configure_device(1)?;
     Ok(host)
 }

@@ -9,8 +9,8 @@ use crate::generator::{
 use crate::lab::network::DEVICE;
 use crate::lab::{Cancel, Error};
 
-/// Flows between the two containers, which differ in their source ports.
-const FLOWS: u32 = 64;
+/// The number of UDP flows between the two containers. They differ only in their source ports.
+const FLOW_COUNT: u32 = 64;
 
 /// A packet generator that sends on the first container's device and verifies what arrives on the second's.
 pub struct AttachedTester {
@@ -26,7 +26,7 @@ impl Testbed<'_> {
         let pins = Pins::open(MOUNT_POINT, sender.netns_name())?;
         let [from, to] = [sender, receiver]
             .map(|container| DeviceRef { netns: container.netns(), device: DEVICE });
-        let source = Source::Stream(Box::new(self.stream(size)?));
+        let source = Source::Stream(Box::new(self.udp_stream(size)?));
         let bench = Bench::between(&pins, (from, backend), Some(to), source)?;
         // Attaching the XDP program resets the link.
         self.wait()?;
@@ -34,12 +34,12 @@ impl Testbed<'_> {
     }
 
     /// A UDP stream with the addresses of the first and the second container.
-    pub(crate) fn stream(&self, size: u16) -> Result<Stream, Error> {
-        let addresses = |member: u8| {
+    pub(crate) fn udp_stream(&self, size: u16) -> Result<Stream, Error> {
+        let range_of = |member: u8| {
             let mac = self.containers[usize::from(member)].link(DEVICE)?.mac;
             Ok::<_, Error>(AddressRange::one(mac, self.address(member, false)))
         };
-        Ok(Stream::new(StreamSpec::udp(addresses(0)?, addresses(1)?, FLOWS, size), 1)?)
+        Ok(Stream::new(StreamSpec::udp(range_of(0)?, range_of(1)?, FLOW_COUNT, size), 1)?)
     }
 }
 

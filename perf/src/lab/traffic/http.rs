@@ -88,12 +88,12 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// The total number of requests.
+    /// The number of requests sent: those answered plus those that failed.
     pub fn sent(&self) -> u64 {
         self.served.values().sum::<u64>() + self.failed
     }
 
-    /// The difference from an earlier reading.
+    /// The counts since the earlier snapshot `before`.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
         let served = self.served.iter().map(|(name, count)| {
@@ -161,7 +161,7 @@ impl Clients {
         Ok(Self { stop, outcome, threads })
     }
 
-    /// The counters so far.
+    /// A snapshot of the request counters.
     pub fn outcome(&self) -> Outcome {
         self.outcome.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

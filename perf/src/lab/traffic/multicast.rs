@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use netdev::netns::Netns;
 
-use super::{Error, is_timeout, socket_error, wildcard};
+use super::{Error, any_address, is_timeout, socket_error};
 #[doc(hidden)]
 pub use crate::released::lab::traffic::multicast::*;
 
@@ -32,7 +32,8 @@ pub struct GroupMember<'a> {
 /// Loss is not an error.
 pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u16, Error> {
     let local = SocketAddr::new(to.address, 0);
-    let listener = to.netns.run(|| listen(to))?.map_err(socket_error("join a group at", local))?;
+    let listener =
+        to.netns.run(|| join_group(to))?.map_err(socket_error("join a group at", local))?;
     let port = listener.local_addr().map_err(socket_error("join a group at", local))?.port();
     let group = match from.address {
         IpAddr::V4(_) => SocketAddr::from((GROUP_V4, port)),
@@ -40,7 +41,7 @@ pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u
     };
     let send_error = socket_error("send to", group);
     let sender = from.netns.run(|| UdpSocket::bind((from.address, 0)))?.map_err(send_error)?;
-    warm_up(&listener, || sender.send_to(&[0], group)).map_err(send_error)?;
+    wait_for_join(&listener, || sender.send_to(&[0], group)).map_err(send_error)?;
     for number in 0..count {
         sender.send_to(&number.to_be_bytes(), group).map_err(send_error)?;
     }
@@ -48,7 +49,7 @@ pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u
 }
 
 /// Sends until a datagram arrives, because a snooping switch learns of a listener shortly after its join.
-fn warm_up(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> io::Result<()> {
+fn wait_for_join(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> io::Result<()> {
     listener.set_read_timeout(Some(RECEIVE_TIMEOUT / 50))?;
     let deadline = Instant::now() + RECEIVE_TIMEOUT;
     while Instant::now() < deadline {
@@ -62,8 +63,8 @@ fn warm_up(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> io::Re
     listener.set_read_timeout(Some(RECEIVE_TIMEOUT))
 }
 
-fn listen(to: GroupMember<'_>) -> io::Result<UdpSocket> {
-    let socket = UdpSocket::bind(wildcard(to.address, 0))?;
+fn join_group(to: GroupMember<'_>) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind(any_address(to.address, 0))?;
     match to.address {
         IpAddr::V4(address) => socket.join_multicast_v4(&GROUP_V4, &address)?,
         IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_V6, to.device)?,

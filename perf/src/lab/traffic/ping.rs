@@ -87,10 +87,10 @@ impl Echo {
     fn open(address: IpAddr, payload: usize) -> Result<Self, Errno> {
         static NEXT_IDENTIFIER: AtomicU16 = AtomicU16::new(1);
         let identifier = NEXT_IDENTIFIER.fetch_add(1, Ordering::Relaxed);
-        let mut contents = vec![0; payload];
-        Pattern::new(identifier.into()).fill(0, &mut contents);
+        let mut payload_bytes = vec![0; payload];
+        Pattern::new(identifier.into()).fill(0, &mut payload_bytes);
         let socket = raw_socket(address)?;
-        Ok(Self { socket, is_v4: address.is_ipv4(), identifier, payload: contents })
+        Ok(Self { socket, is_v4: address.is_ipv4(), identifier, payload: payload_bytes })
     }
 
     fn round_trip(&self, sequence: u16, timeout: Duration) -> Result<Option<Duration>, Errno> {

@@ -14,8 +14,8 @@ use serde::Serialize;
 use super::counters::Counters;
 use super::pattern::Pattern;
 use super::{
-    CONNECT, Error, Pair, STALL, bind_servers, check_cancelled, is_timeout, set_poll_timeouts,
-    socket_error, wildcard, with_servers,
+    CONNECT, Error, Pair, STALL, any_address, bind_servers, check_cancelled, is_timeout,
+    set_poll_timeouts, socket_error, with_servers,
 };
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
@@ -120,10 +120,10 @@ pub fn watched_bulk(
     bulk_with(pair, plan, cancel, Watch { is_enough, received, stall: STALL })
 }
 
-/// How a running bulk transfer is observed and ended.
+/// The progress callback, stop flag and stall timeout of a bulk transfer.
 #[derive(Clone, Copy)]
 pub struct Watch<'a> {
-    /// Nothing more is sent once this is set.
+    /// A flag that stops the senders when it is set.
     pub is_enough: &'a AtomicBool,
     /// Called after every read, with the stream's number and the bytes that it has received.
     pub received: &'a (dyn Fn(usize, u64) + Sync),
@@ -334,7 +334,7 @@ struct Progress {
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    TcpListener::bind(wildcard(address.ip(), address.port()))
+    TcpListener::bind(any_address(address.ip(), address.port()))
 }
 
 /// Opens one connection, and returns the client's and the server's socket. The kernel completes the handshake

@@ -8,7 +8,7 @@ use std::{io, thread};
 use serde::Serialize;
 
 use super::{
-    Error, Pair, RoundTrips, bind_servers, check_cancelled, is_timeout, socket_error, wildcard,
+    Error, Pair, RoundTrips, any_address, bind_servers, check_cancelled, is_timeout, socket_error,
     with_servers,
 };
 use crate::cancel::Cancel;
@@ -17,7 +17,7 @@ use crate::lab::host::Container;
 /// How long to wait for a reply, or for the last datagram of a flow.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Larger than any datagram.
+/// The size of the receive buffer, which fits any UDP datagram.
 const BUFFER_LEN: usize = 64 << 10;
 
 /// The length of the sequence number at the start of each datagram.
@@ -58,7 +58,7 @@ pub(crate) fn replicated_round_trips(
         }
         Ok(RoundTrips::new(sent, times))
     };
-    Ok(with_servers((&servers, address), echo, send_requests)?.0)
+    Ok(with_servers((&servers, address), serve_echo, send_requests)?.0)
 }
 
 /// The parameters of a paced UDP flow.
@@ -102,10 +102,10 @@ fn open_sockets(
 ) -> Result<(Vec<UdpSocket>, UdpSocket, SocketAddr), Error> {
     // Fall back to the wildcard address, because a server does not own a virtual IP.
     let (servers, address) = bind_servers(pair, replicas, |address| {
-        UdpSocket::bind(&[address, wildcard(address.ip(), address.port())][..])
+        UdpSocket::bind(&[address, any_address(address.ip(), address.port())][..])
     })?;
     let connect = || {
-        let socket = UdpSocket::bind(wildcard(address.ip(), 0))?;
+        let socket = UdpSocket::bind(any_address(address.ip(), 0))?;
         socket.connect(address)?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(socket)
@@ -141,7 +141,7 @@ fn is_icmp_error(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable)
 }
 
-fn echo(server: &UdpSocket, stop: &AtomicBool) -> io::Result<()> {
+fn serve_echo(server: &UdpSocket, stop: &AtomicBool) -> io::Result<()> {
     let mut buffer = [0; BUFFER_LEN];
     while !stop.load(Ordering::Relaxed) {
         match server.recv_from(&mut buffer) {

@@ -23,7 +23,7 @@ use super::super::Error;
 use super::super::harness::{Sink, start_worker};
 use super::super::measure::thread_time;
 use super::super::traffic::Traffic;
-use super::super::workload::{Frames, Network, row};
+use super::super::workload::{Frames, Network, workload_of};
 
 /// Packets per batch from the busy port. The batch is small, so that the worker loop's overhead is visible.
 pub(super) const BURST_PACKETS: u64 = 32;
@@ -32,11 +32,11 @@ pub(super) const BURST_PACKETS: u64 = 32;
 pub(super) struct BusyWorker {
     pub(super) publication: Arc<Publication<Tables>>,
     handle: Handle<Switch>,
-    result: Receiver<WorkerCost>,
+    result_receiver: Receiver<WorkerCost>,
     counters: Vec<Arc<PortCounters>>,
 }
 
-/// The worker's cost from the busy port's first frame to its last.
+/// The worker's CPU use while it forwarded the busy port's frames.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WorkerCost {
     /// The worker's CPU time, in cycles.
@@ -57,8 +57,8 @@ impl BusyWorker {
         let publication = Arc::new(Publication::new(Arc::new(tables), 1));
         let pool = Arena::create(Geometry { owners: 1, small: 4096, runs: 1 })?.remove(0);
         let handle = start_worker(core, &publication, pool, 1024)?;
-        let (results, result) = channel();
-        let mut worker = Self { publication, handle, result, counters: Vec::new() };
+        let (results, result_receiver) = channel();
+        let mut worker = Self { publication, handle, result_receiver, counters: Vec::new() };
         worker.attach(1, Box::new(Sink))?;
         for number in 2..idle_ports + 2 {
             worker.attach(number, Box::new(Generator::new(0, results.clone())?))?;
@@ -69,7 +69,7 @@ impl BusyWorker {
 
     /// Waits until the busy port has sent all its packets.
     pub(super) fn finish(self) -> Result<WorkerCost, Error> {
-        let cost = self.result.recv().map_err(|_| Error::ThreadEnded)?;
+        let cost = self.result_receiver.recv().map_err(|_| Error::ThreadEnded)?;
         drop(self.handle);
         let dropped = self.counters.iter().map(|port| port.drops.total()).sum();
         Error::check_drops("one busy port", dropped).map(|()| cost)
@@ -87,15 +87,15 @@ struct Generator {
     event_fd: OwnedFd,
     packets_left: u64,
     started: Option<(u64, Duration)>,
-    results: Sender<WorkerCost>,
+    result_sender: Sender<WorkerCost>,
 }
 
 impl Generator {
-    fn new(packets: u64, results: Sender<WorkerCost>) -> Result<Self, Error> {
-        let traffic = Traffic::new(&row("busy", Network::Endpoints(2), Frames::Udp4), 0);
+    fn new(packets: u64, result_sender: Sender<WorkerCost>) -> Result<Self, Error> {
+        let traffic = Traffic::new(&workload_of("busy", Network::Endpoints(2), Frames::Udp4), 0);
         let event_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .map_err(|error| Error::System { call: "eventfd", source: error.into() })?;
-        Ok(Self { traffic, event_fd, packets_left: packets, started: None, results })
+        Ok(Self { traffic, event_fd, packets_left: packets, started: None, result_sender })
     }
 
     fn send_result(&self) {
@@ -104,7 +104,7 @@ impl Generator {
         let cycles = thread_time().saturating_sub(start_cpu).as_secs_f64() * frequency;
         let elapsed = tsc().wrapping_sub(start_tsc) as f64;
         // The receiver is gone if the measurement was abandoned.
-        let _ = self.results.send(WorkerCost { cycles, cpu_share: cycles / elapsed });
+        let _ = self.result_sender.send(WorkerCost { cycles, cpu_share: cycles / elapsed });
     }
 }
 
@@ -144,8 +144,7 @@ impl Port for Generator {
         Capabilities::default()
     }
 
-    /// The descriptor is never ready. The worker polls the port when it is attached, and then while it reports
-    /// more frames.
+    /// This descriptor never becomes ready. The worker polls a port once when it is attached, and again as long as it reports more frames.
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
         vec![self.event_fd.as_fd()]
     }

@@ -8,7 +8,7 @@ use dataplane::ids::PortId;
 use pipelines::tables::{Port, Tables};
 
 use super::super::Error;
-use super::super::measure::repeat;
+use super::super::measure::repeat_columns;
 use super::super::workload::{Network, SEGMENT, insert_mac};
 use super::busy::BusyWorker;
 use super::{REPEATS, Repeats};
@@ -25,7 +25,7 @@ pub struct Point {
 }
 
 /// The curve's table name in reports.
-pub(in crate::pipeline) const TABLE: &str = "changes";
+pub(in crate::pipeline) const TABLE_NAME: &str = "changes";
 
 pub(super) const HEADINGS: [&str; 3] = ["endpoints", "build µs", "publish µs"];
 
@@ -40,7 +40,7 @@ impl Point {
     }
 }
 
-pub(super) const SIZES: [u32; 4] = [100, 1000, 10_000, 100_000];
+pub(super) const ENDPOINT_COUNTS: [u32; 4] = [100, 1000, 10_000, 100_000];
 const MAX_PORTS: u16 = 50_000;
 /// A worker that has not picked up new tables within this time is stuck.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,16 +48,16 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn measure_point(core: usize, endpoints: u32) -> Result<Point, Error> {
     let worker = BusyWorker::start(core, build_tables(endpoints), 0, u64::MAX)?;
     let mut number = endpoints;
-    let mut change = || {
+    let mut add_endpoint = || {
         number += 1;
-        let current = worker.publication.current();
+        let current_tables = worker.publication.current();
         let started = Instant::now();
-        let tables = Arc::new(with_endpoint_added(&current, number));
+        let tables = Arc::new(with_endpoint_added(&current_tables, number));
         (started.elapsed(), tables)
     };
-    let [change_us] = repeat(REPEATS, || Ok([change().0.as_secs_f64() * 1e6]))?;
-    let [in_force_us] = repeat(REPEATS, || {
-        let (_, tables) = change();
+    let [change_us] = repeat_columns(REPEATS, || Ok([add_endpoint().0.as_secs_f64() * 1e6]))?;
+    let [in_force_us] = repeat_columns(REPEATS, || {
+        let (_, tables) = add_endpoint();
         let started = Instant::now();
         let generation = worker.publication.publish(tables);
         while !worker.publication.quiesced(generation) {
@@ -103,8 +103,8 @@ mod tests {
         let old_tables = build_tables(257);
         let new_tables = with_endpoint_added(&old_tables, 300);
         assert_eq!((old_tables.stations.len(), new_tables.stations.len()), (257, 258));
-        let members = |tables: &Tables| tables.segment(SEGMENT).unwrap().members.len();
-        assert_eq!((members(&old_tables), members(&new_tables)), (257, 258));
+        let member_count = |tables: &Tables| tables.segment(SEGMENT).unwrap().members.len();
+        assert_eq!((member_count(&old_tables), member_count(&new_tables)), (257, 258));
     }
 
     #[test]

@@ -9,16 +9,16 @@ use dataplane::time::Tick;
 use pipelines::tables::fdb::{self, Entry, Key, PortGeneration, Sweeper, Table};
 
 use super::super::Error;
-use super::super::measure::repeat;
+use super::super::measure::repeat_columns;
 use super::super::workload::{SEGMENT, empty_fdb, learn, mac};
 use super::{REPEATS, Repeats, time_per_endpoint};
 
 /// The cost of an FDB that is filled to its nominal size.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Point {
-    /// The nominal number of addresses.
+    /// The number of MAC addresses that the FDB was sized for.
     pub size: u32,
-    /// Addresses learned.
+    /// The number of MAC addresses that were actually learned.
     pub macs: usize,
     /// Bytes of table memory per address.
     pub bytes_each: f64,
@@ -31,7 +31,7 @@ pub struct Point {
 }
 
 /// The curve's table name in reports.
-pub(in crate::pipeline) const TABLE: &str = "learned addresses";
+pub(in crate::pipeline) const TABLE_NAME: &str = "learned addresses";
 
 pub(super) const HEADINGS: [&str; 5] = ["MACs", "bytes each", "lookup ns", "learn ns", "sweep ms"];
 
@@ -51,7 +51,7 @@ impl Point {
     }
 }
 
-pub(super) const SIZES: [u32; 4] = [1000, 10_000, 100_000, 1_000_000];
+pub(super) const MAC_COUNTS: [u32; 4] = [1000, 10_000, 100_000, 1_000_000];
 
 pub(super) fn measure_point(size: u32, lookups: u32) -> Result<Point, Error> {
     let lines = fdb::lines_for(size);
@@ -64,7 +64,7 @@ pub(super) fn measure_point(size: u32, lookups: u32) -> Result<Point, Error> {
     let learn_ns = time_per_endpoint(size, lookups, |endpoint| {
         black_box(Key::new(SEGMENT, mac(endpoint)).map(|key| relearn(&table, endpoint, key)));
     })?;
-    let [sweep_ms] = repeat(REPEATS, || Ok([time_sweep(&table)]))?;
+    let [sweep_ms] = repeat_columns(REPEATS, || Ok([time_sweep(&table)]))?;
     let bytes_each = (lines * 64) as f64 / macs.max(1) as f64;
     Ok(Point { size, macs, bytes_each, lookup_ns, learn_ns, sweep_ms })
 }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_fdb_is_measured_within_its_memory_budget() {
+    fn fdb_benchmark_reports_memory_per_mac_within_the_limit() {
         let point = measure_point(257, 67).unwrap();
         assert!(point.macs > 250 && point.bytes_each < 64.0, "{point:?}");
         assert!(point.lookup_ns.spread.low > 0.0 && point.sweep_ms.spread.low > 0.0);

@@ -21,30 +21,31 @@ use crate::spread::Repeats;
 /// The results of all cost curves.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Curves {
-    /// The worker's loop with one busy port among many.
+    /// The cost per packet against the number of idle ports.
     pub ports: Vec<ports::Point>,
-    /// The learned FDB, filled to its nominal size.
+    /// The cost of FDB operations against the number of learned MAC addresses.
     pub macs: Vec<macs::Point>,
-    /// One change to tables with many endpoints.
+    /// The cost of adding one endpoint against the number of endpoints.
     pub changes: Vec<changes::Point>,
-    /// Tables with many VTEPs.
+    /// The cost of lookups and changes against the number of VTEPs.
     pub vteps: Vec<vteps::Point>,
 }
 
 const REPEATS: usize = 5;
 /// The number of packets, and of table lookups, in one repeat of a measurement.
-const PACKETS: u64 = 1 << 19;
-const LOOKUPS: u32 = 1 << 17;
+const PACKET_COUNT: u64 = 1 << 19;
+const LOOKUP_COUNT: u32 = 1 << 17;
 
 /// Measures all points, which takes a few seconds. Workers are pinned to the first core, and the calling
 /// thread, which publishes changes, to the second.
 pub fn draw([core, publisher_core]: [usize; 2]) -> Result<Curves, Error> {
     raise_descriptor_limit()?;
     measure::pin(publisher_core)?;
-    let ports = ports::SIZES.iter().map(|&size| ports::measure_point(core, size, PACKETS));
-    let macs = macs::SIZES.iter().map(|&size| macs::measure_point(size, LOOKUPS));
-    let changes = changes::SIZES.iter().map(|&size| changes::measure_point(core, size));
-    let vteps = vteps::SIZES.iter().map(|&size| vteps::measure_point(size, LOOKUPS));
+    let ports =
+        ports::PORT_COUNTS.iter().map(|&size| ports::measure_point(core, size, PACKET_COUNT));
+    let macs = macs::MAC_COUNTS.iter().map(|&size| macs::measure_point(size, LOOKUP_COUNT));
+    let changes = changes::ENDPOINT_COUNTS.iter().map(|&size| changes::measure_point(core, size));
+    let vteps = vteps::VTEP_COUNTS.iter().map(|&size| vteps::measure_point(size, LOOKUP_COUNT));
     Ok(Curves {
         ports: ports.collect::<Result<_, _>>()?,
         macs: macs.collect::<Result<_, _>>()?,
@@ -69,7 +70,7 @@ fn raise_descriptor_limit() -> Result<(), Error> {
 
 /// The mean time of `count` calls of `operation` on a random endpoint below `size`, in nanoseconds.
 fn time_per_endpoint(size: u32, count: u32, operation: impl Fn(u32)) -> Result<Repeats, Error> {
-    let [times] = measure::repeat(REPEATS, || {
+    let [times] = measure::repeat_columns(REPEATS, || {
         let (mut random, started) = (Random(0x5851_f42d_4c95_7f2d), Instant::now());
         for _ in 0..count {
             operation(random.below(size));

@@ -13,7 +13,7 @@ use pipelines::tables::static_fdb::StaticFdb;
 use pipelines::tables::{Port, Tables};
 
 use super::super::Error;
-use super::super::measure::repeat;
+use super::super::measure::repeat_columns;
 use super::super::overlay::{self, TUNNEL};
 use super::super::workload::{SEEDS, SEGMENT, insert_mac, ipv4, mac};
 use super::{REPEATS, Repeats, time_per_endpoint};
@@ -36,7 +36,7 @@ pub struct Point {
 const ENDPOINTS_PER_VTEP: u32 = 50;
 
 /// The curve's table name in reports.
-pub(in crate::pipeline) const TABLE: &str = "other hosts";
+pub(in crate::pipeline) const TABLE_NAME: &str = "other hosts";
 
 pub(super) const HEADINGS: [&str; 5] = ["VTEPs", "remotes", "KiB", "lookup ns", "move µs"];
 
@@ -57,7 +57,7 @@ impl Point {
     }
 }
 
-pub(super) const SIZES: [u16; 4] = [2, 20, 200, 2000];
+pub(super) const VTEP_COUNTS: [u16; 4] = [2, 20, 200, 2000];
 
 pub(super) fn measure_point(peers: u16, lookups: u32) -> Result<Point, Error> {
     let mut tables = build_tables(peers);
@@ -69,7 +69,7 @@ pub(super) fn measure_point(peers: u16, lookups: u32) -> Result<Point, Error> {
         black_box(tables.neighbors.find(neighbor));
     })?;
     let mut endpoint = 0;
-    let [move_us] = repeat(REPEATS, || {
+    let [move_us] = repeat_columns(REPEATS, || {
         endpoint += 67;
         let started = Instant::now();
         let new_tables = with_endpoint_moved(&tables, endpoint % remotes, peers);
@@ -113,7 +113,7 @@ fn peer_port(peer: u16) -> PortId {
     PortId(TUNNEL.0 + peer)
 }
 
-/// The index of the peer that has an endpoint.
+/// The index of the peer (VTEP) that hosts this endpoint.
 fn peer_of(endpoint: u32, peers: u16) -> u16 {
     u16::try_from(endpoint % u32::from(peers)).unwrap_or(0)
 }

@@ -16,8 +16,8 @@ use crate::packet::headers::HOP_LIMIT;
 pub(super) const V4_WORDS: usize = 5;
 pub(super) const V6_WORDS: usize = 8;
 
-const L3: usize = ethernet::HEADER_LEN;
-const IP_CSUM_OFFSET: usize = L3 + 10;
+const L3_OFFSET: usize = ethernet::HEADER_LEN;
+const IP_CSUM_OFFSET: usize = L3_OFFSET + 10;
 const PORTS_LEN: usize = 4;
 
 /// The header words of an untagged packet without IP options.
@@ -26,15 +26,17 @@ pub(super) struct Header<const N: usize>(pub(super) [u64; N]);
 
 impl<const N: usize> Header<N> {
     const IS_V4: bool = N == V4_WORDS;
-    const L4: usize = L3 + if Self::IS_V4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
-    const ADDRESS_RANGE: Range<usize> = Self::L4 - if Self::IS_V4 { 8 } else { 32 }..Self::L4;
-    const PORT_RANGE: Range<usize> = Self::L4..Self::L4 + PORTS_LEN;
+    const L4_OFFSET: usize =
+        L3_OFFSET + if Self::IS_V4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
+    const ADDRESS_RANGE: Range<usize> =
+        Self::L4_OFFSET - if Self::IS_V4 { 8 } else { 32 }..Self::L4_OFFSET;
+    const PORT_RANGE: Range<usize> = Self::L4_OFFSET..Self::L4_OFFSET + PORTS_LEN;
 
-    /// The mask of the header bits in the flow key ([`Fields`]), and of the bits that reveal IP options and fragments.
+    /// Selects the header bits that form the flow key ([`Fields`]), and the bits that indicate IP options or fragmentation.
     const KEY_MASK: [u64; N] = {
         let (mut mask, mut offset) = ([0; N], 0);
         while offset < Self::PORT_RANGE.end {
-            let bits: u64 = match (Self::IS_V4, offset.wrapping_sub(L3)) {
+            let byte_mask: u64 = match (Self::IS_V4, offset.wrapping_sub(L3_OFFSET)) {
                 // Masks out ECN, DF and the flow label.
                 (true, 1) => 0xfc,
                 (true, 6) => 0x3f,
@@ -43,27 +45,27 @@ impl<const N: usize> Header<N> {
                 (_, 2..=5) | (true, 8 | 10 | 11) | (false, 7) => 0,
                 _ => 0xff,
             };
-            mask[offset / 8] |= bits << (offset % 8 * 8);
+            mask[offset / 8] |= byte_mask << (offset % 8 * 8);
             offset += 1;
         }
         mask
     };
 
-    /// The key of a packet. `None` for one that is not cached: without a complete TCP or UDP header,
-    /// at its last hop, or opening or closing a connection.
+    /// A frame's cache key. `None` if the frame is not cacheable: its TCP or UDP header is incomplete, its TTL expires, or it has SYN, FIN
+    /// or RST.
     #[inline(always)]
     pub(super) fn key_of(frame: &[u8]) -> Option<Self> {
         let words = Self::read(frame)?;
         let (protocol, ttl, l4_len) = if Self::IS_V4 {
-            let (ip, _) = ipv4::Header::ref_from_prefix(frame.get(L3..)?).ok()?;
+            let (ip, _) = ipv4::Header::ref_from_prefix(frame.get(L3_OFFSET..)?).ok()?;
             let length = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
             (ip.protocol, ip.time_to_live, length)
         } else {
-            let (ip, _) = ipv6::Header::ref_from_prefix(frame.get(L3..)?).ok()?;
+            let (ip, _) = ipv6::Header::ref_from_prefix(frame.get(L3_OFFSET..)?).ok()?;
             (ip.next_header, ip.hop_limit, ip.payload_length.get().into())
         };
         let is_mid_connection = if protocol == protocol::TCP {
-            let (segment, _) = tcp::Header::ref_from_prefix(frame.get(Self::L4..)?).ok()?;
+            let (segment, _) = tcp::Header::ref_from_prefix(frame.get(Self::L4_OFFSET..)?).ok()?;
             l4_len >= tcp::HEADER_LEN && !segment.has(tcp::SYN | tcp::FIN | tcp::RST)
         } else {
             l4_len >= udp::HEADER_LEN
@@ -87,8 +89,8 @@ impl<const N: usize> Header<N> {
     }
 }
 
-/// The deltas to add to the header words and to the checksums (RFC 1624). No carry reaches a bit
-/// outside the changed fields, since those have known values, and the TTL is above 1.
+/// A header rewrite, as deltas to add to the header words and checksums (RFC 1624). The additions cannot carry into other fields, because
+/// the old field values are known and the TTL is above 1.
 #[derive(Clone, Copy, FromZeros)]
 pub(super) struct Rewrite<const N: usize> {
     word_deltas: [u64; N],
@@ -99,9 +101,9 @@ pub(super) struct Rewrite<const N: usize> {
     is_nat: bool,
 }
 
-/// The key and the rewrite of a decision for the IP version of `N`.
+/// Compiles a forwarding decision into a cache key and a header rewrite. `N` selects the IP version.
 pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>, Rewrite<N>)> {
-    let frame = |fields: Fields, ttl| {
+    let build_frame = |fields: Fields, ttl| {
         let mut frame = [0; Segment::MAX_LEN];
         Segment { fields, ttl, tcp_flags: 0 }.write(&mut frame);
         if Header::<N>::IS_V4 {
@@ -109,15 +111,15 @@ pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>,
         }
         frame
     };
-    let old_frame = frame(decision.matched, HOP_LIMIT);
-    let after = frame(decision.result, HOP_LIMIT - u8::from(decision.decrements_ttl));
-    let (old, new) = (Header::<N>::read(&old_frame)?, Header::<N>::read(&after)?);
+    let old_frame = build_frame(decision.matched, HOP_LIMIT);
+    let new_frame = build_frame(decision.result, HOP_LIMIT - u8::from(decision.decrements_ttl));
+    let (old, new) = (Header::<N>::read(&old_frame)?, Header::<N>::read(&new_frame)?);
     let csum_delta = |span: Range<usize>| {
-        Sum::of(&after[span.clone()]).without(Sum::of(&old_frame[span])).fold()
+        Sum::of(&new_frame[span.clone()]).without(Sum::of(&old_frame[span])).fold()
     };
     let rewrite = Rewrite {
         word_deltas: std::array::from_fn(|index| new.0[index].wrapping_sub(old.0[index])),
-        ip_csum_delta: csum_delta(L3..Header::<N>::L4),
+        ip_csum_delta: csum_delta(L3_OFFSET..Header::<N>::L4_OFFSET),
         address_delta: csum_delta(Header::<N>::ADDRESS_RANGE),
         tuple_delta: csum_delta(Header::<N>::ADDRESS_RANGE.start..Header::<N>::PORT_RANGE.end),
         has_changes: !old.equals(&new),
@@ -132,7 +134,7 @@ impl<const N: usize> Rewrite<N> {
     pub(super) fn passes_ip_checksum(&self, packet: &Packet) -> bool {
         let has_valid_checksum = |header: &[u8]| Sum::of(header).is_right();
         !(Header::<N>::IS_V4 && self.is_nat)
-            || packet.data().get(L3..Header::<N>::L4).is_some_and(has_valid_checksum)
+            || packet.data().get(L3_OFFSET..Header::<N>::L4_OFFSET).is_some_and(has_valid_checksum)
     }
 
     #[inline(always)]
@@ -158,7 +160,7 @@ impl<const N: usize> Rewrite<N> {
     /// Updates the TCP or UDP checksum as [`replace`](crate::packet::rewrite::replace) does.
     #[inline(always)]
     fn update_transport_checksum(&self, packet: &mut Packet) {
-        let (l4, offload) = (Header::<N>::L4, packet.offload);
+        let (l4, offload) = (Header::<N>::L4_OFFSET, packet.offload);
         let is_tcp = packet.layers.protocol == protocol::TCP;
         let csum_offset = if is_tcp { tcp::CHECKSUM_OFFSET } else { udp::CHECKSUM_OFFSET };
         let Some(sum) = word_at(packet, l4 + usize::from(csum_offset)) else { return };
@@ -207,21 +209,23 @@ mod tests {
     }
 
     fn check_rewrite<const N: usize>([old, new]: [Ends; 2], ttl: u8, hops: u8) {
-        let segment = |frame: &[u8]| Segment::parse(DeviceId::NONE, frame);
-        let ingress = segment(&datagram::<N>(old, 9)).unwrap();
-        let egress = segment(&datagram::<N>(new, 9 - hops)).unwrap();
+        let parse_fields = |frame: &[u8]| Segment::parse(DeviceId::NONE, frame);
+        let ingress = parse_fields(&datagram::<N>(old, 9)).unwrap();
+        let egress = parse_fields(&datagram::<N>(new, 9 - hops)).unwrap();
         let (key, rewrite) = compile::<N>(&Decision::between(&ingress, &egress, 1500)).unwrap();
         let frame = datagram::<N>(old, ttl);
 
         // Flips each bit, and checks that the compiled key and the parser agree. Length fields are skipped: only the parser checks them.
-        let length_field = if N == V4_WORDS { L3 + 2..L3 + 4 } else { L3 + 4..L3 + 6 };
+        let length_field =
+            if N == V4_WORDS { L3_OFFSET + 2..L3_OFFSET + 4 } else { L3_OFFSET + 4..L3_OFFSET + 6 };
         for bit in (0..64 * N).filter(|bit| !length_field.contains(&(bit / 8))) {
             let mut flipped = frame.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             if N == V4_WORDS {
-                ipv4::fill_checksum(&mut flipped[L3..Header::<N>::L4]);
+                ipv4::fill_checksum(&mut flipped[L3_OFFSET..Header::<N>::L4_OFFSET]);
             }
-            let matches = segment(&flipped).is_some_and(|parsed| parsed.fields == ingress.fields);
+            let matches =
+                parse_fields(&flipped).is_some_and(|parsed| parsed.fields == ingress.fields);
             assert_eq!(
                 Header::key_of(&flipped).is_some_and(|parsed| parsed.equals(&key)),
                 matches,
@@ -239,7 +243,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn compiled_rewrite_agrees_with_its_decision(ends: [Ends; 2], ttl in 2..=255_u8, hops in 0..2_u8) {
+        fn cached_rewrite_produces_the_same_headers_as_the_slow_path(ends: [Ends; 2], ttl in 2..=255_u8, hops in 0..2_u8) {
             check_rewrite::<V4_WORDS>(ends, ttl, hops);
             check_rewrite::<V6_WORDS>(ends, ttl, hops);
         }

@@ -24,8 +24,8 @@ const PAUSE_PACKETS: u32 = 64 * WINDOW_LOOKUPS;
 pub struct FlowCache {
     v4: Table<V4_WORDS>,
     v6: Table<V6_WORDS>,
-    /// The entries are valid only for this table generation, clock second, and generation of the state that is not revalidated per packet.
-    epoch: Option<(Generation, Tick, u64)>,
+    /// The table generation, clock second and generation of uncacheable state for which the entries are valid.
+    valid_for: Option<(Generation, Tick, u64)>,
     lookups: u32,
     misses: u32,
     /// The remaining number of packets for which the cache is bypassed.
@@ -42,8 +42,8 @@ impl FlowCache {
 
     #[inline(always)]
     pub(crate) fn set_epoch(&mut self, epoch: (Generation, Tick, u64)) {
-        if self.epoch != Some(epoch) {
-            self.epoch = Some(epoch);
+        if self.valid_for != Some(epoch) {
+            self.valid_for = Some(epoch);
             self.clear();
         }
     }

@@ -15,7 +15,7 @@ const WAYS: usize = 8;
 #[expect(clippy::cast_possible_truncation, reason = "a constant")]
 pub(super) const CAPACITY: u32 = (SETS * WAYS) as u32;
 
-/// The lowest and the highest bit of every byte.
+/// Masks of the lowest and the highest bit of each byte, for comparing eight tags at once.
 const LOW_BITS: u64 = u64::MAX / 0xff;
 const HIGH_BITS: u64 = LOW_BITS << 7;
 
@@ -36,7 +36,7 @@ impl Context {
 pub(crate) struct Outcome {
     pub(crate) egress: Egress,
     pub(crate) nat_witness: Witness,
-    pub(crate) flow: Witness,
+    pub(crate) acl_witness: Witness,
 }
 
 /// A cached flow. It takes two CPU cache lines for IPv4, and three for IPv6.
@@ -53,7 +53,7 @@ struct Entry<const N: usize> {
 pub(super) struct Table<const N: usize> {
     /// One byte of each entry's hash. Zero marks a free entry.
     tags: [[u8; WAYS]; SETS],
-    sets: Box<[[Entry<N>; WAYS]]>,
+    buckets: Box<[[Entry<N>; WAYS]]>,
     /// Insertions since the table was cleared. This also selects the victim in a full set.
     insertions: usize,
 }
@@ -61,10 +61,14 @@ pub(super) struct Table<const N: usize> {
 impl<const N: usize> Default for Table<N> {
     fn default() -> Self {
         let egress = Egress { port: PortId(0), segment: SegmentId::NONE };
-        let outcome = Outcome { egress, nat_witness: Witness::NONE, flow: Witness::NONE };
+        let outcome = Outcome { egress, nat_witness: Witness::NONE, acl_witness: Witness::NONE };
         let (context, header) = (Context::default(), Header([0; N]));
         let free_entry = Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome, mtu: 0 };
-        Self { tags: [[0; WAYS]; SETS], sets: vec![[free_entry; WAYS]; SETS].into(), insertions: 0 }
+        Self {
+            tags: [[0; WAYS]; SETS],
+            buckets: vec![[free_entry; WAYS]; SETS].into(),
+            insertions: 0,
+        }
     }
 }
 
@@ -103,7 +107,7 @@ impl<const N: usize> Table<N> {
         let way = existing_way.or_else(free_way).unwrap_or(self.insertions % WAYS);
         self.insertions += 1;
         self.tags[set][way] = tag;
-        self.sets[set][way] = Entry { context, header, rewrite, outcome, mtu: decision.mtu };
+        self.buckets[set][way] = Entry { context, header, rewrite, outcome, mtu: decision.mtu };
     }
 
     #[inline(always)]
@@ -115,9 +119,9 @@ impl<const N: usize> Table<N> {
     ) -> Option<(usize, &Entry<N>)> {
         let tags = u64::from_le_bytes(self.tags[set]);
         // Compares all eight tags at once: sets the top bit of each byte that equals `tag`. `& tags` excludes free entries.
-        let differences = tags ^ (LOW_BITS * u64::from(tag));
-        let mut candidates = differences.wrapping_sub(LOW_BITS) & !differences & HIGH_BITS & tags;
-        let entries = self.sets.get(set)?;
+        let tag_xor = tags ^ (LOW_BITS * u64::from(tag));
+        let mut candidates = tag_xor.wrapping_sub(LOW_BITS) & !tag_xor & HIGH_BITS & tags;
+        let entries = self.buckets.get(set)?;
         while candidates != 0 {
             let way = candidates.trailing_zeros() as usize / 8 % WAYS;
             let entry = &entries[way];

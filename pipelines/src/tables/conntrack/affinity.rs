@@ -5,8 +5,8 @@ use dataplane::time::Tick;
 use super::{Connection, Event, IdleTimeout, Lookup, Table, Target};
 use crate::packet::address::Socket;
 
-/// The protocol number of hop-by-hop options, which no connection uses.
-pub(super) const PROTOCOL: u8 = 0;
+/// The protocol number that marks affinity entries. Zero is IPv6 hop-by-hop options, so no real connection has it.
+pub(super) const AFFINITY_PROTOCOL: u8 = 0;
 
 impl Table {
     /// The backend of the client's last connection to this service, unless the affinity has expired.
@@ -29,7 +29,7 @@ impl Table {
         }
         let Lookup { protocol, client, .. } = lookup;
         let entry = Connection { protocol, client, source: client.port, idle, ..*connection };
-        // If this fails, the client's next connection is balanced by its address.
+        // If the insertion fails, the client's next connection falls back to the hash of its address.
         let _ = self.insert(&entry, now);
     }
 }
@@ -37,5 +37,5 @@ impl Table {
 /// The key of the affinity entry, which all of a client's connections to a service share.
 fn affinity_key(lookup: &Lookup, service: Socket) -> Lookup {
     let client = Socket { port: service.port, ..lookup.client };
-    Lookup { protocol: PROTOCOL, client, ..*lookup }
+    Lookup { protocol: AFFINITY_PROTOCOL, client, ..*lookup }
 }

@@ -14,13 +14,13 @@ pub struct Connection {
     pub segment: SegmentId,
     /// The transport protocol.
     pub protocol: u8,
-    /// The initiator.
+    /// The address and port of the end that opened the connection.
     pub client: Socket,
     /// The client's port as the backend sees it. It is remapped if another connection uses the original port.
     pub source: u16,
     /// The client's destination: a virtual IP address with the service's port, or else the backend.
     pub service: Socket,
-    /// The responder.
+    /// The address and port of the end that accepted the connection, after DNAT.
     pub backend: Socket,
     /// The backend's MAC address.
     pub station: MacAddr,
@@ -28,7 +28,7 @@ pub struct Connection {
     pub idle: IdleTimeout,
 }
 
-/// The direction of a packet in its connection, with the end that is not the client.
+/// A packet's direction in its connection, with the server's address and port as the packet has them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
     /// From a client to this address of a service.
@@ -46,7 +46,7 @@ pub struct Lookup {
     pub protocol: u8,
     /// The client's address and port.
     pub client: Socket,
-    /// The packet's direction, and the other end.
+    /// The packet's direction, with the server's address and port.
     pub way: Target,
 }
 
@@ -64,7 +64,7 @@ impl Connection {
         Lookup { segment, protocol, client, way: Target::ToService(service) }
     }
 
-    pub(super) const fn reply(&self) -> Lookup {
+    pub(super) const fn reply_key(&self) -> Lookup {
         let Self { segment, protocol, client, source, backend, .. } = *self;
         let client = Socket { port: source, ..client };
         Lookup { segment, protocol, client, way: Target::FromBackend(backend) }
@@ -105,7 +105,7 @@ impl Connection {
         }
     }
 
-    /// The word with the protocol, the flags and the MAC address.
+    /// The last word of the stored entry, which packs the protocol, the flags and the MAC address.
     #[inline(always)]
     pub(crate) fn last_word(&self) -> u64 {
         let flags = self.idle.to_bits() << 2 | u8::from(self.source != self.client.port);
@@ -121,7 +121,7 @@ impl Lookup {
             Target::ToService(socket) => (client.port, socket, service),
             Target::FromBackend(socket) => (source, socket, backend),
         };
-        // No branch for each field: an entry with the right tag nearly always matches.
+        // Compare all fields without branching, since an entry with the right hash tag nearly always matches.
         socket.equals(stored_socket)
             & Socket { port, ..client }.equals(self.client)
             & (self.segment.0 == segment.0)

@@ -1,5 +1,5 @@
-//! Entries that have ended while their connections were open: by idle expiry, or because they were
-//! aborted. Their slots are free, but keep the connection until they are used again.
+//! Conntrack entries that expired or were aborted while their connections were open. Their slots count as free, but keep their contents
+//! until reuse, so that late packets can be reset.
 
 use std::sync::atomic::AtomicU32;
 
@@ -12,11 +12,11 @@ use super::{Connection, IdleTimeout, Lookup, Phase, Slot, State, Table, affinity
 use crate::packet::address::Address;
 use crate::tables::maglev::mix;
 
-/// The seconds for which an ended entry still applies to UDP, and to a sender that is no longer a backend. Later
-/// packets may belong to a direct flow between the same ports.
+/// For how many seconds late packets of an ended entry are refused, for UDP or if the sender is no longer a backend. After that, they may
+/// belong to a new direct flow.
 pub const LINGER: u32 = 60;
 
-/// The time until which a backend's aborted entries apply, by a hash of its address.
+/// A hash filter of the backends with recently aborted connections. Each slot holds its expiry time.
 pub(super) struct AbortedBackends(Box<[AtomicU32; 1024]>);
 
 impl Default for AbortedBackends {
@@ -29,13 +29,13 @@ impl AbortedBackends {
     /// Records the backend of an aborted entry, and ignores other entries.
     pub(super) fn record(&self, connection: &Connection, state: State) {
         if state.is_aborted() {
-            let expiry = state.until().after(LINGER);
-            self.of(connection.backend.address).fetch_max(expiry.0, Ordering::Relaxed);
+            let expiry = state.expiry().after(LINGER);
+            self.expiry_slot(connection.backend.address).fetch_max(expiry.0, Ordering::Relaxed);
         }
     }
 
     #[inline(always)]
-    fn of(&self, backend: Address) -> &AtomicU32 {
+    fn expiry_slot(&self, backend: Address) -> &AtomicU32 {
         let [high, low] = backend.to_words();
         &self.0[(mix(high ^ low) >> 54) as usize]
     }
@@ -50,40 +50,42 @@ pub struct Expired {
 }
 
 impl Table {
-    /// The translated connection of a packet that [`Table::find`] does not find, and the seconds since
-    /// its entry has ended.
+    /// Looks up a NAT connection that has expired or been aborted. Returns it with the seconds since it ended.
     #[inline]
     pub fn find_ended(&self, lookup: &Lookup, now: Tick) -> Option<(Connection, u32)> {
-        self.ended(lookup, now).map(|(connection, _, state)| (connection, state.until().age(now)))
+        self.lookup_ended(lookup, now)
+            .map(|(connection, _, state)| (connection, state.expiry().age(now)))
     }
 
     /// Whether a backend at this address may have had an entry aborted within [`LINGER`].
     #[inline(always)]
     pub fn has_aborted(&self, backend: Address, now: Tick) -> bool {
-        self.aborts.of(backend).load(Ordering::Relaxed) > now.0
+        self.aborted_backends.expiry_slot(backend).load(Ordering::Relaxed) > now.0
     }
 
-    /// Rebuilds the state behind [`Table::has_aborted`] from the entries that a previous process has written.
-    pub fn recall_aborts(&self) {
+    /// Rebuilds the filter for [`Table::has_aborted`] from the entries inherited from a previous process.
+    pub fn rebuild_abort_filter(&self) {
         let aborted_slots = self.slots().filter(|(_, state)| state.is_aborted());
         for (connection, state) in
             aborted_slots.filter_map(|(slot, state)| self.read_if_same(slot, state))
         {
-            self.aborts.record(&connection, state);
+            self.aborted_backends.record(&connection, state);
         }
     }
 
     /// Removes the expired or aborted entry that matches this lookup.
     pub fn forget_ended(&self, lookup: &Lookup, now: Tick) {
-        if let Some((_, slot, state)) = self.ended(lookup, now).filter(|_| !probe::is_running()) {
-            self.exchange(slot, state, state.ended());
+        if let Some((_, slot, state)) =
+            self.lookup_ended(lookup, now).filter(|_| !probe::is_running())
+        {
+            self.compare_swap(slot, state, state.to_vacant());
         }
     }
 
     /// Ends the entries that `keep` rejects. Returns the established, translated TCP connections among them.
     pub fn abort(&self, now: Tick, keep: impl Fn(&Connection) -> bool) -> Vec<(Connection, Phase)> {
         let is_rejected = |connection: &Connection| {
-            connection.protocol != affinity::PROTOCOL && !keep(connection)
+            connection.protocol != affinity::AFFINITY_PROTOCOL && !keep(connection)
         };
         let mut aborted_connections = Vec::new();
         for (slot, mut state) in self.slots() {
@@ -92,10 +94,10 @@ impl Table {
                 let (connection, old) = (entry.connection, entry.state);
                 // A direct connection continues without its entry.
                 let needs_abort = !old.phase().is_over() && !connection.is_direct();
-                let new = if needs_abort { old.aborted(now) } else { old.ended() };
-                self.aborts.record(&connection, new);
-                if self.exchange(slot, old, new) {
-                    // The SYN-ACK with which the backend's host provokes a reset at the client looks like a retransmitted one.
+                let new = if needs_abort { old.to_aborted(now) } else { old.to_vacant() };
+                self.aborted_backends.record(&connection, new);
+                if self.compare_swap(slot, old, new) {
+                    // A reset probe from the backend's host looks like a retransmitted SYN-ACK, so these phases count as established too.
                     let has_seen_reset_probe =
                         matches!(old.phase(), Phase::Doubted | Phase::DoneDoubted);
                     if needs_abort
@@ -117,14 +119,14 @@ impl Table {
         let mut expired = Expired { connections: Vec::new(), next_in: u32::MAX };
         for (slot, state) in self.slots() {
             if state.is_alive(now) {
-                // An entry that becomes established lives for the shortest idle timeout at least.
+                // A connection that is not established yet cannot time out as an established one sooner than the shortest idle timeout.
                 let min_idle = const { IdleTimeout::at_least(0).seconds() };
                 let seconds_left =
-                    if state.is_established() { state.remaining(now) + 1 } else { min_idle };
+                    if state.is_established() { state.seconds_left(now) + 1 } else { min_idle };
                 expired.next_in = expired.next_in.min(seconds_left);
             } else if state.is_established()
                 && let Some((connection, _)) = self.read_if_same(slot, state)
-                && self.exchange(slot, state, state.aborted(state.until()))
+                && self.compare_swap(slot, state, state.to_aborted(state.expiry()))
                 && connection.protocol == protocol::TCP
             {
                 expired.connections.push((connection, state.phase()));
@@ -134,22 +136,21 @@ impl Table {
     }
 
     #[inline(always)]
-    fn ended(&self, lookup: &Lookup, now: Tick) -> Option<(Connection, Slot, State)> {
+    fn lookup_ended(&self, lookup: &Lookup, now: Tick) -> Option<(Connection, Slot, State)> {
         let hash = self.key.hash(Kind::Dnat, lookup);
-        let visit = |slot| self.ended_in(slot, lookup, now);
+        let visit = |slot| self.read_ended(slot, lookup, now);
         if hash.is_reply() { self.find_indexed(hash, visit) } else { self.find_tagged(hash, visit) }
     }
 
     #[cold]
-    fn ended_in(
+    fn read_ended(
         &self,
         slot: Slot,
         lookup: &Lookup,
         now: Tick,
     ) -> Option<(Connection, Slot, State)> {
         let state = self.state(slot);
-        // The entry of a TCP connection in another phase may expire while the connection lives on, as
-        // with direct server return.
+        // Only established TCP entries count. With direct server return an entry stays half-open, and may expire during a live connection.
         let was_open = match lookup.protocol {
             protocol::TCP => state.is_established(),
             _ => matches!(state.phase(), Phase::Opening | Phase::Open),

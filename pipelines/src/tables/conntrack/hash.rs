@@ -41,20 +41,21 @@ impl Key {
             Target::FromBackend(backend) => (true, backend),
         };
         if kind == Kind::Snat && !is_reply {
-            // SNAT keys omit some fields: a packet from outside has no segment, and `has_port` does not know the SNAT address.
+            // The SNAT hash omits the segment and the SNAT address: inbound packets have no segment, and `has_port` does not know the
+            // address.
             (segment, server) = (SegmentId(0), Socket { address: Address::UNSPECIFIED, ..server });
         }
         let ([a, b], [c, d], key) = (client.address.to_words(), server.address.to_words(), &self.0);
-        let addresses = fold(a ^ key[0], b ^ key[1]) ^ fold(c ^ key[2], d ^ key[3]);
+        let addresses = folded_mul(a ^ key[0], b ^ key[1]) ^ folded_mul(c ^ key[2], d ^ key[3]);
         let ports = u64::from(client.port) << 16 | u64::from(server.port);
         let other_fields = u64::from(protocol) << 48 | u64::from(segment.0) << 32 | ports;
-        let hash = fold(fold(addresses ^ key[4], other_fields ^ key[5]), GOLDEN_RATIO);
+        let hash = folded_mul(folded_mul(addresses ^ key[4], other_fields ^ key[5]), GOLDEN_RATIO);
         Hash(hash & !3 | u64::from(is_reply) << 1 | kind as u64)
     }
 
     /// The hashes of the client's packets and of the backend's.
-    pub(super) fn both(&self, kind: Kind, connection: &Connection) -> [Hash; 2] {
-        [self.hash(kind, &connection.request()), self.hash(kind, &connection.reply())]
+    pub(super) fn hash_both_ways(&self, kind: Kind, connection: &Connection) -> [Hash; 2] {
+        [self.hash(kind, &connection.request()), self.hash(kind, &connection.reply_key())]
     }
 }
 
@@ -64,9 +65,9 @@ impl Hash {
         self.0 & 2 != 0
     }
 
-    /// Derives two indices below `count`.
+    /// The two candidate buckets for this hash, in a table of `count` buckets.
     #[inline(always)]
-    pub(super) const fn choices(self, count: usize) -> [usize; 2] {
+    pub(super) const fn candidates(self, count: usize) -> [usize; 2] {
         let count = count as u64;
         [
             (((self.0 >> 32) * count) >> 32) as usize,
@@ -76,7 +77,7 @@ impl Hash {
 
     /// The hash bits that a reverse index entry stores, to skip most mismatches.
     #[inline(always)]
-    pub(super) const fn long_tag(self) -> u64 {
+    pub(super) const fn index_tag(self) -> u64 {
         self.0.wrapping_mul(GOLDEN_RATIO) >> 32 & !1 | self.0 & 1
     }
 
@@ -86,7 +87,7 @@ impl Hash {
         (self.0.wrapping_mul(GOLDEN_RATIO) >> 48) as u16 & !1 | (self.0 & 1) as u16
     }
 
-    /// An endless sequence of ports in a range, the same for the same hash.
+    /// An endless pseudo-random sequence of ports from `first` to `last`, seeded by this hash.
     pub(super) fn ports(self, first: u16, last: u16) -> impl Iterator<Item = u16> {
         let count = u64::from(last - first) + 1;
         (1..).map(move |number: u64| {
@@ -105,7 +106,7 @@ impl Kind {
 /// A folded multiplication: the XOR of the two halves of the 128-bit product.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "the lower half")]
-const fn fold(a: u64, b: u64) -> u64 {
+const fn folded_mul(a: u64, b: u64) -> u64 {
     let product = a as u128 * b as u128;
     product as u64 ^ (product >> 64) as u64
 }

@@ -6,9 +6,9 @@ use dataplane::sync::Ordering;
 use dataplane::time::Tick;
 
 use super::hash::{Hash, Kind};
-use super::{Found, LINES, Lookup, Slot, State, Table, WAYS};
+use super::{BUCKET_LINES, Found, Lookup, Slot, State, Table, WAYS};
 
-/// The slot that a connection is probably in.
+/// A prediction of the table slot that holds a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hint(u32);
 
@@ -38,24 +38,24 @@ impl Table {
     #[inline(always)]
     fn find_at(&self, hint: Hint, lookup: &Lookup, now: Tick) -> Option<Found<'_>> {
         let slot @ (bucket, way) = hint.slot();
-        let state = State(self.lines.get(bucket * LINES)?.0[way].load(Ordering::Acquire));
+        let state = State(self.lines.get(bucket * BUCKET_LINES)?.0[way].load(Ordering::Acquire));
         self.live_entry(slot, state, now, |connection| lookup.matches(connection))
     }
 
-    /// Finds a connection's slot. Not inlined and with a small result, so that a connection found in the predicted slot stays in registers.
+    /// Finds a connection's slot by a full lookup. It is out of line to keep the hinted fast path's values in registers.
     #[inline(never)]
     fn locate(&self, lookup: &Lookup, now: Tick) -> Option<Hint> {
         self.find(lookup, now).map(|entry| entry.hint)
     }
 
-    /// Prefetches the tags that a lookup reads. Returns the argument for [`Table::hint`].
+    /// Prefetches the hash tags that a lookup will read. Returns the lookup's hash, to pass to [`Table::hint`].
     #[inline(always)]
     pub(crate) fn prefetch_tags(&self, lookup: &Lookup) -> u64 {
         let hash = self.key.hash(Kind::Dnat, lookup);
         let lines = if hash.is_reply() {
             self.index_lines(hash).map(|number| self.index_line(number))
         } else {
-            self.buckets_of(hash).map(|bucket| self.lines.get(bucket * LINES))
+            self.buckets_of(hash).map(|bucket| self.lines.get(bucket * BUCKET_LINES))
         };
         lines.into_iter().flatten().for_each(|line| prefetch(line));
         hash.0
@@ -70,9 +70,9 @@ impl Table {
         } else {
             self.find_tagged(hash, Some)
         };
-        let free_slot = || self.vacant(hash, now).map(|(slot, _)| slot);
+        let free_slot = || self.find_free_slot(hash, now).map(|(slot, _)| slot);
         if let Some(slot) = slot.or_else(|| (!hash.is_reply()).then(free_slot)?) {
-            prefetch(self.line(slot));
+            prefetch(self.entry_line(slot));
         }
         slot.map_or(Hint::NONE, Hint::of)
     }

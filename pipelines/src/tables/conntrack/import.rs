@@ -1,7 +1,7 @@
-//! Copies entries into a new table: at a start, at an upgrade from version 2 of the memory layout, and for `heddle explain`.
+//! Copies conntrack entries into a new table: at startup, at an upgrade from version 2 of the memory layout, and for `heddle explain`.
 //!
-//! An entry names its network by number, or in the ACL table its port. A start assigns those numbers
-//! again, so a table that outlives the process records the *owner* of each number.
+//! Entries refer to networks (or ports, in the ACL table) by number, and a restart may renumber those. So a persistent table also stores
+//! the *owner* of each number: a hash of that network's or port's name.
 
 use dataplane::ids::SegmentId;
 use dataplane::shm::{Layout, SharedLines};
@@ -9,25 +9,26 @@ use dataplane::sync::{AtomicU64, Ordering};
 use dataplane::time::Tick;
 
 use super::hash::Kind;
-use super::{Connection, Inserted, LAYOUT, LINES, State, Table, WAYS, notes};
+use super::{BUCKET_LINES, Connection, Inserted, LAYOUT, State, Table, WAYS, notes};
 use crate::tables::maglev::mix;
 
-/// The layout of commits 147231e and 713f164: a bucket is a line of state words and a line per connection.
+/// The shared-memory layout of releases 147231e and 713f164: each bucket has one cache line of states, and one per connection.
 pub const LAYOUT_2: Layout = Layout { version: 2, ..LAYOUT };
 
-/// The cache lines for the hashes of the owners' names.
+/// The number of cache lines that store a name hash for each network or port number.
 pub(super) const OWNER_LINES: usize = (1 << u16::BITS) / 8;
-/// A bucket needs three locks, and a line holds 512.
-const LINES_PER_LOCK_LINE: usize = LINES * 512 / 3;
+/// How many bucket cache lines one cache line of locks covers: it holds 512 locks, and each bucket needs three.
+const LINES_PER_LOCK_LINE: usize = BUCKET_LINES * 512 / 3;
 
-/// The number of lines with which [`Table::with_owners`] has this [capacity](Table::capacity).
-pub const fn with_trailer(capacity: usize) -> usize {
-    let bucket_lines = capacity.div_ceil(WAYS) * LINES;
+/// The size in cache lines that [`Table::with_owners`] needs for this [capacity](Table::capacity).
+pub const fn lines_with_trailer(capacity: usize) -> usize {
+    let bucket_lines = capacity.div_ceil(WAYS) * BUCKET_LINES;
     bucket_lines + OWNER_LINES + bucket_lines / (LINES_PER_LOCK_LINE - 1) + 2
 }
 
 impl Table {
-    /// Like [`Table::new`], but the [last lines](with_trailer) record which network or port has each number, and hold the locks.
+    /// Like [`Table::new`], for a table that outlives the process: its [last cache lines](lines_with_trailer) hold the locks, and a name
+    /// hash for each network or port number.
     pub fn with_owners(lines: SharedLines, seed: u64) -> Self {
         let lock_lines = lines.len().saturating_sub(OWNER_LINES) / LINES_PER_LOCK_LINE + 1;
         lines.notes().0[notes::TRAILER_LINES]
@@ -35,7 +36,7 @@ impl Table {
         Self::new(lines, seed)
     }
 
-    /// Records a hash of the name of the network or port that has a number. It must not be zero.
+    /// Records which network or port has `number`. `owner` is a hash of its name, and must not be zero.
     pub fn set_owner(&self, number: u16, owner: u64) {
         self.owner_word(number).inspect(|word| word.store(owner, Ordering::Relaxed));
     }
@@ -45,8 +46,8 @@ impl Table {
         self.owner_word(number).map_or(0, |word| word.load(Ordering::Relaxed))
     }
 
-    /// Adds the entries of an earlier process's table that `renumber` has a new number for. Returns how many
-    /// live entries found no room. No other thread may add connections meanwhile.
+    /// Imports a previous process's entries, mapping their network numbers through `renumber` and skipping those without one. Returns how
+    /// many live entries did not fit. No other thread may add connections meanwhile.
     pub fn import(&self, from: &Self, renumber: &dyn Fn(u16) -> Option<u16>, now: Tick) -> usize {
         let entries = from.entries(now).filter_map(|(connection, state)| {
             let segment = SegmentId(renumber(connection.segment.0)?);
@@ -58,14 +59,14 @@ impl Table {
     /// Makes this empty table a copy of one with the same capacity and [seed](Table::seed). Every entry keeps its slot, so unlike
     /// [`Table::import`] it loses none of a full table. No other thread may use either meanwhile.
     pub fn copy_slots(&self, from: &Self, now: Tick) {
-        for (slot, state) in from.slots().filter(|(_, state)| state.is_kept(now)) {
+        for (slot, state) in from.slots().filter(|(_, state)| state.survives_copy(now)) {
             let (connection, _) = from.read(slot);
-            let [_, reverse] = self.key.both(Kind::of_tag(state.tag()), &connection);
+            let [_, reverse] = self.key.hash_both_ways(Kind::of_tag(state.tag()), &connection);
             let new_state = |filling: State| filling.copied_from(state.tag(), state);
-            let _ = self.fill(slot, State(0), reverse, &connection, new_state, now);
-            self.aborts.record(&connection, state);
+            let _ = self.write_slot(slot, State(0), reverse, &connection, new_state, now);
+            self.aborted_backends.record(&connection, state);
         }
-        self.tracked.copy_addresses(&from.tracked);
+        self.tracked_addresses.copy_addresses(&from.tracked_addresses);
     }
 
     /// The secret of the table's hash.
@@ -82,15 +83,14 @@ impl Table {
             .for_each(|word| word.store(0, Ordering::Relaxed));
     }
 
-    /// As [`Table::import`], from lines with [`LAYOUT_2`]. Their network numbers are still valid, and their writers
-    /// are paused.
+    /// Like [`Table::import`], from a table with [`LAYOUT_2`]. Network numbers are kept, and the old table's writers must be paused.
     pub fn import_layout_2(&self, from: &SharedLines, now: Tick) -> usize {
         let seed = from.notes().0[notes::SEED].load(Ordering::Relaxed);
         let slots =
             from.chunks_exact(1 + WAYS).flat_map(|bucket| bucket[0].0.iter().zip(&bucket[1..]));
         let entries = slots.filter_map(|(state, line)| {
-            let state =
-                Some(State(state.load(Ordering::Acquire))).filter(|state| state.is_kept(now))?;
+            let state = Some(State(state.load(Ordering::Acquire)))
+                .filter(|state| state.survives_copy(now))?;
             let connection = Connection::read(line, |port, high| port ^ u16::from(high) << 14);
             let is_dnat = state.tag() == layout_2_tag(seed, &connection);
             Some((if is_dnat { Kind::Dnat } else { Kind::Snat }, connection, state))
@@ -109,13 +109,13 @@ impl Table {
     }
 
     fn owner_word(&self, number: u16) -> Option<&AtomicU64> {
-        let line = self.lines.get(self.buckets * LINES + usize::from(number / 8))?;
+        let line = self.lines.get(self.buckets * BUCKET_LINES + usize::from(number / 8))?;
         Some(&line.0[usize::from(number % 8)])
     }
 
-    /// The live entries, and the ended ones that lookups still report.
+    /// The live entries, and the expired or aborted ones whose late packets are still refused.
     pub(super) fn entries(&self, now: Tick) -> impl Iterator<Item = (Connection, State)> {
-        let entries = self.slots().filter(move |(_, state)| state.is_kept(now));
+        let entries = self.slots().filter(move |(_, state)| state.survives_copy(now));
         entries.filter_map(|(slot, state)| self.read_if_same(slot, state))
     }
 
@@ -124,19 +124,19 @@ impl Table {
         entries: impl Iterator<Item = (Kind, Connection, State)>,
         now: Tick,
     ) -> usize {
-        let is_lost = |(kind, connection, state): &(Kind, Connection, State)| {
-            self.aborts.record(connection, *state);
+        let fails_to_insert = |(kind, connection, state): &(Kind, Connection, State)| {
+            self.aborted_backends.record(connection, *state);
             if state.is_alive(now) && !connection.is_direct() {
-                self.track(connection, now);
+                self.track_address(connection, now);
             }
-            let [forward, reverse] = self.key.both(*kind, connection);
+            let [forward, reverse] = self.key.hash_both_ways(*kind, connection);
             let new_state = |filling: State| filling.copied_from(forward.tag(), *state);
             let result = self
-                .vacant(forward, now)
-                .map(|(slot, old)| self.fill(slot, old, reverse, connection, new_state, now));
+                .find_free_slot(forward, now)
+                .map(|(slot, old)| self.write_slot(slot, old, reverse, connection, new_state, now));
             !matches!(result, Some(Inserted::New(_))) && state.is_alive(now)
         };
-        entries.filter(is_lost).count()
+        entries.filter(fails_to_insert).count()
     }
 }
 

@@ -9,29 +9,29 @@ use dataplane::sync::{AtomicU64, Ordering};
 use dataplane::time::Tick;
 
 use super::hash::Hash;
-use super::{Connection, Found, INDEX_LINES, LINES, Slot, Table, WAYS};
+use super::{BUCKET_LINES, Connection, Found, INDEX_LINES, Slot, Table, WAYS};
 
 const SLOT_MASK: u64 = 0xffff_ffff;
 
 impl Table {
     #[inline(always)]
     pub(super) fn index_lines(&self, hash: Hash) -> [usize; 2] {
-        hash.choices(self.buckets * INDEX_LINES)
+        hash.candidates(self.buckets * INDEX_LINES)
     }
 
     #[inline(always)]
     pub(super) fn index_line(&self, number: usize) -> Option<&Line> {
-        self.lines.get(line_of(number))
+        self.lines.get(table_line(number))
     }
 
-    /// The first result of `visit` for the slots whose index words have the hash's tag.
+    /// Calls `visit` for each slot that the reverse index lists under this hash, and returns the first result.
     #[inline(always)]
     pub(super) fn find_indexed<R>(
         &self,
         hash: Hash,
         visit: impl Fn(Slot) -> Option<R>,
     ) -> Option<R> {
-        let tag = hash.long_tag();
+        let tag = hash.index_tag();
         for number in self.index_lines(hash) {
             for word in &self.index_line(number)?.0[..WAYS] {
                 let word = word.load(Ordering::Acquire);
@@ -55,8 +55,8 @@ impl Table {
         self.find_indexed(hash, |slot| self.live_entry(slot, self.state(slot), now, &matches))
     }
 
-    /// The position in the reverse index for a new connection's entry. Both candidate cache lines must be locked. An ended connection with
-    /// the same tuple is replaced, or a reused port would fill both lines.
+    /// Finds a reverse index position for a new connection. Both candidate cache lines must be locked. It replaces an ended connection with
+    /// the same tuple, since a client that reuses its port would otherwise fill both lines.
     pub(super) fn free_index_position(&self, hash: Hash, now: Tick) -> Option<usize> {
         let lines = self.index_lines(hash).map(|line| line * WAYS..(line + 1) * WAYS);
         let word = |position: &usize| self.index_word(*position).load(Ordering::Acquire);
@@ -72,12 +72,12 @@ impl Table {
             emptier_line.next()
         };
         let stale_position = positions()
-            .find(|position| word(position) >> 32 == hash.long_tag() && has_ended(position));
+            .find(|position| word(position) >> 32 == hash.index_tag() && has_ended(position));
         stale_position.or_else(empty_position).or_else(|| positions().find(has_ended))
     }
 
     /// Clears a slot's entry in the reverse index, unless another slot has taken that position.
-    pub(super) fn unindex(&self, position: usize, slot: Slot) {
+    pub(super) fn remove_from_index(&self, position: usize, slot: Slot) {
         if position < self.buckets * INDEX_LINES * WAYS {
             let word = self.index_word(position);
             let old = word.load(Ordering::Relaxed);
@@ -87,13 +87,13 @@ impl Table {
         }
     }
 
-    pub(super) fn index(&self, position: usize, hash: Hash, (bucket, way): Slot) {
-        let word = hash.long_tag() << 32 | (bucket * WAYS + way + 1) as u64;
+    pub(super) fn add_to_index(&self, position: usize, hash: Hash, (bucket, way): Slot) {
+        let word = hash.index_tag() << 32 | (bucket * WAYS + way + 1) as u64;
         self.index_word(position).store(word, Ordering::Release);
     }
 
     fn index_word(&self, position: usize) -> &AtomicU64 {
-        &self.lines[line_of(position / WAYS)].0[position % WAYS]
+        &self.lines[table_line(position / WAYS)].0[position % WAYS]
     }
 
     #[inline(always)]
@@ -103,8 +103,8 @@ impl Table {
     }
 }
 
-/// The table line that holds a line of the reverse index: those are the last cache lines of each bucket.
+/// Maps a cache line of the reverse index to its line in the table. The index occupies the last lines of each bucket.
 #[inline(always)]
-const fn line_of(number: usize) -> usize {
-    number / INDEX_LINES * LINES + LINES - INDEX_LINES + number % INDEX_LINES
+const fn table_line(number: usize) -> usize {
+    number / INDEX_LINES * BUCKET_LINES + BUCKET_LINES - INDEX_LINES + number % INDEX_LINES
 }

@@ -8,7 +8,7 @@ use super::hash::{Hash, Kind};
 use super::{Connection, Found, Lookup, Slot, State, Table, probe};
 
 /// The lowest port that needs no privilege (`net.ipv4.ip_unprivileged_port_start`).
-pub(super) const UNPRIVILEGED: u16 = 1024;
+pub(super) const MIN_UNPRIVILEGED: u16 = 1024;
 /// The maximum number of ports that are tried for one connection.
 pub(super) const PORT_ATTEMPTS: usize = 64;
 
@@ -29,7 +29,7 @@ pub enum Inserted {
 }
 
 enum InsertError<'t> {
-    /// This other connection uses the port.
+    /// The candidate port is in use by this other connection.
     Taken(Found<'t>),
     NoRoom,
 }
@@ -41,21 +41,21 @@ impl Table {
         let client_port = connection.client.port;
         // SCTP's checksum covers its ports, and cannot be updated incrementally.
         let attempts = if connection.protocol == protocol::SCTP { 1 } else { PORT_ATTEMPTS };
-        let substitutes = (1..4).map(|high| client_port ^ high << 14).filter(|port| *port != 0);
+        let alternate_ports = (1..4).map(|high| client_port ^ high << 14).filter(|port| *port != 0);
         let random_ports =
             std::iter::once_with(|| self.key.hash(Kind::Dnat, &connection.request()));
-        let random_ports = random_ports.flat_map(|hash| hash.ports(UNPRIVILEGED, u16::MAX));
-        let sources =
-            [client_port].into_iter().chain(substitutes).chain(random_ports).take(attempts);
+        let random_ports = random_ports.flat_map(|hash| hash.ports(MIN_UNPRIVILEGED, u16::MAX));
+        let source_ports =
+            [client_port].into_iter().chain(alternate_ports).chain(random_ports).take(attempts);
         self.insert_first_free(
             Kind::Dnat,
-            sources.map(|source| Connection { source, ..*connection }),
+            source_ports.map(|source| Connection { source, ..*connection }),
             now,
         )
     }
 
-    /// Tries a connection with each candidate port, and inserts the first whose port is free. If none is, it takes the port of the closed
-    /// connection that would expire first, which its other end is least likely to have in TIME-WAIT.
+    /// Inserts a connection with the first candidate port that is free. If none is, it reuses the port of the closed connection that
+    /// expires first, since that one is least likely to be in TIME-WAIT.
     #[inline(always)]
     pub(super) fn insert_first_free(
         &self,
@@ -75,7 +75,7 @@ impl Table {
                 Err(InsertError::NoRoom) => evicting_variant = evicting_variant.or(Some(variant)),
                 Err(InsertError::Taken(holder)) => {
                     let is_older = |(_, other): &(_, Found<'_>)| {
-                        holder.state.remaining(now) < other.state.remaining(now)
+                        holder.state.seconds_left(now) < other.state.seconds_left(now)
                     };
                     if holder.phase().is_over() && oldest_closed.as_ref().is_none_or(is_older) {
                         oldest_closed = Some((variant, holder));
@@ -83,8 +83,9 @@ impl Table {
                 }
             }
         }
-        let reuse = || oldest_closed.filter(|(_, holder)| holder.end()).map(|(variant, _)| variant);
-        let last_resort = evicting_variant.or_else(reuse);
+        let reuse_closed_port =
+            || oldest_closed.filter(|(_, holder)| holder.end()).map(|(variant, _)| variant);
+        let last_resort = evicting_variant.or_else(reuse_closed_port);
         match last_resort.map(|variant| self.try_insert(kind, &variant, true, now)) {
             Some(Ok(inserted)) => inserted,
             Some(Err(InsertError::NoRoom)) => Inserted::Full,
@@ -99,7 +100,7 @@ impl Table {
         may_evict: bool,
         now: Tick,
     ) -> Result<Inserted, InsertError<'_>> {
-        let [forward, reverse] = self.key.both(kind, connection);
+        let [forward, reverse] = self.key.hash_both_ways(kind, connection);
         let ([first, second], [third, fourth]) =
             (self.buckets_of(forward), self.index_lines(reverse));
         // Always lock in this order, so that one of two competing workers gets all the locks.
@@ -110,17 +111,17 @@ impl Table {
         else {
             return Ok(Inserted::Busy);
         };
-        let (request, reply) = (connection.request(), connection.reply());
+        let (request, reply) = (connection.request(), connection.reply_key());
         let by_client = || {
-            let segment = |other: &Connection| {
+            let segment_of = |other: &Connection| {
                 if kind == Kind::Snat { other.segment } else { request.segment }
             };
             self.search(forward, now, |other| {
-                Lookup { segment: segment(other), ..request }.matches(other)
+                Lookup { segment: segment_of(other), ..request }.matches(other)
             })
         };
         let by_backend = || self.search_index(reverse, now, |other| reply.matches(other));
-        // The initiator's tuple is the same in all variants.
+        // A match on the initiator's tuple is the same connection; a match on the translated tuple is a port conflict.
         let (existing, conflicting) = match kind {
             Kind::Dnat => (by_client(), by_backend()),
             Kind::Snat => (by_backend(), by_client()),
@@ -131,21 +132,22 @@ impl Table {
         if let Some(conflicting) = conflicting {
             return Err(InsertError::Taken(conflicting));
         }
-        let free_slot =
-            self.vacant(forward, now).or_else(|| self.victim(forward).filter(|_| may_evict));
+        let free_slot = self
+            .find_free_slot(forward, now)
+            .or_else(|| self.find_victim(forward).filter(|_| may_evict));
         let (slot, old) = free_slot.ok_or(InsertError::NoRoom)?;
-        let new_state = |filling: State| filling.opened(forward.tag(), connection, now);
-        Ok(self.fill(slot, old, reverse, connection, new_state, now))
+        let new_state = |filling: State| filling.for_new_entry(forward.tag(), connection, now);
+        Ok(self.write_slot(slot, old, reverse, connection, new_state, now))
     }
 
-    /// A free slot of the emptier bucket, and its state. If the first bucket were filled first, seven times as
-    /// many connections would find no room.
+    /// A free slot in the emptier of the hash's two buckets, and its state. Always filling the first bucket would make seven times as many
+    /// insertions fail.
     #[inline(always)]
-    pub(super) fn vacant(&self, hash: Hash, now: Tick) -> Option<(Slot, State)> {
+    pub(super) fn find_free_slot(&self, hash: Hash, now: Tick) -> Option<(Slot, State)> {
         let [first, second] = self.buckets_of(hash);
         let is_free = |state: State| !state.is_alive(now);
-        let (mut bucket, mut ways) = (first, self.ways_where(first, is_free));
-        let second_ways = self.ways_where(second, is_free);
+        let (mut bucket, mut ways) = (first, self.matching_slots(first, is_free));
+        let second_ways = self.matching_slots(second, is_free);
         if second_ways.count_ones() > ways.count_ones() {
             (bucket, ways) = (second, second_ways);
         }
@@ -153,17 +155,17 @@ impl Table {
         Some((slot, self.state(slot))).filter(|(_, state)| is_free(*state))
     }
 
-    fn victim(&self, hash: Hash) -> Option<(Slot, State)> {
+    fn find_victim(&self, hash: Hash) -> Option<(Slot, State)> {
         let slots = self.buckets_of(hash).into_iter().flat_map(|bucket| self.slots_of(bucket));
         let ranked_slots = slots.filter_map(|slot| Some((slot.1.eviction_rank()?, slot)));
         ranked_slots.min_by_key(|(rank, _)| *rank).map(|(_, slot)| slot)
     }
 
-    /// Writes a connection into a slot that had the state `old`. Its buckets and index lines are locked.
+    /// Writes a connection into a slot whose state was `old`. The caller holds the locks of its buckets and index lines.
     ///
-    /// The order makes a crash harmless. The slot counts as free until the last store, and the position of its reverse index entry is
-    /// stored before that entry is written, so the slot's next use clears the entry.
-    pub(super) fn fill(
+    /// The order of stores is crash-safe: the slot counts as free until the last one, and the reverse index position is saved before the
+    /// index entry is written, so that the slot's next use can clear it.
+    pub(super) fn write_slot(
         &self,
         slot: Slot,
         old: State,
@@ -173,19 +175,19 @@ impl Table {
         now: Tick,
     ) -> Inserted {
         self.mark_used(slot.0);
-        let filling = old.filling();
-        if !self.exchange(slot, old, filling) {
-            // A packet of the old connection has just arrived.
+        let filling = old.to_filling();
+        if !self.compare_swap(slot, old, filling) {
+            // A packet has just refreshed the entry that was to be replaced.
             return Inserted::Busy;
         }
         fence(Ordering::Release);
         let side_word = self.side_word(slot);
-        self.unindex((side_word.load(Ordering::Relaxed) >> 16) as usize, slot);
+        self.remove_from_index((side_word.load(Ordering::Relaxed) >> 16) as usize, slot);
         let Some(position) = self.free_index_position(reverse, now) else { return Inserted::Full };
         side_word.store((position as u64) << 16 | u64::from(connection.source), Ordering::Relaxed);
-        connection.write(self.line(slot));
-        self.tracked.record_port(Kind::of_tag(reverse.tag()), connection);
-        self.index(position, reverse, slot);
+        connection.write(self.entry_line(slot));
+        self.tracked_addresses.record_port(Kind::of_tag(reverse.tag()), connection);
+        self.add_to_index(position, reverse, slot);
         self.state_word(slot).store(new(filling).0, Ordering::Release);
         Inserted::New(*connection)
     }

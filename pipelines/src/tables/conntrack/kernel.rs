@@ -5,11 +5,11 @@ use dataplane::shm::SharedLines;
 use dataplane::time::Tick;
 use zerocopy::IntoBytes;
 
-use super::state::{State, lifetime};
+use super::state::{State, timeout_seconds};
 use super::{Connection, Event, Phase, Table};
 
-/// The flag of a phase whose timeout is the connection's idle timeout.
-const ESTABLISHED: u8 = 0x80;
+/// In the state machine for the tc programs, this bit marks a phase that uses the connection's idle timeout.
+const ESTABLISHED_FLAG: u8 = 0x80;
 
 #[derive(IntoBytes)]
 #[repr(C)]
@@ -21,7 +21,7 @@ struct Parameters {
     group_shift: u64,
     short_timeout: u64,
     key: [u64; 6],
-    /// The next phase, by the current one, by whether the packet is a reply, and by its flags FIN, SYN and RST.
+    /// The TCP state machine: the next phase, indexed by current phase, direction, and the FIN, SYN and RST flags.
     transitions: [[[u8; 8]; 2]; 16],
 }
 
@@ -29,10 +29,11 @@ impl Table {
     /// Whether the tc programs can use the table: it is a BPF array that holds its own locks.
     #[cfg(not(loom))]
     pub fn is_shareable(&self) -> bool {
-        self.private_locks.is_none() && self.lines.is_array()
+        self.private_locks.is_none() && self.lines.is_bpf_array()
     }
 
-    /// The table's geometry and hash key, and the state machine for the protocol of `sample`.
+    /// The parameters with which the tc programs use this table: its geometry, hash key, and the state machine for the protocol of
+    /// `sample`.
     pub(crate) fn kernel_parameters(
         &self,
         sample: &Connection,
@@ -40,10 +41,10 @@ impl Table {
         let transition = |phase: usize, is_reply: usize, flags: u8| {
             let state = State((phase as u64) << 32);
             let next = match state.phase() {
-                Phase::Filling => state.opened(0, sample, Tick(0)),
-                _ => state.after(Event::of(flags, is_reply == 0), sample, Tick(0)),
+                Phase::Filling => state.for_new_entry(0, sample, Tick(0)),
+                _ => state.after_event(Event::of(flags, is_reply == 0), sample, Tick(0)),
             };
-            next.phase() as u8 | if next.is_established() { ESTABLISHED } else { 0 }
+            next.phase() as u8 | if next.is_established() { ESTABLISHED_FLAG } else { 0 }
         };
         let by_flags = |phase, is_reply| {
             [0, 1, 2, 3, 4, 5, 6, 7].map(|flags| transition(phase, is_reply, flags))
@@ -53,9 +54,9 @@ impl Table {
             buckets: self.buckets as u64,
             first_bucket_word: word_of_line(0),
             first_lock_word: word_of_line(self.first_lock_line()),
-            first_used_word: SharedLines::SUMMARY_LINE as u64 * 8,
+            first_used_word: SharedLines::USAGE_MAP_START as u64 * 8,
             group_shift: self.group_shift().into(),
-            short_timeout: lifetime(Phase::Opening, sample).into(),
+            short_timeout: timeout_seconds(Phase::Opening, sample).into(),
             key: self.key.0,
             transitions: std::array::from_fn(|phase| [by_flags(phase, 0), by_flags(phase, 1)]),
         })

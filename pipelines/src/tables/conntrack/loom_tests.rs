@@ -1,5 +1,4 @@
-//! Loom tests of two workers on a bucket of two slots. A worker is preempted at most twice, since a
-//! connection has eight words.
+//! Loom tests of two workers that share a bucket of two slots. Preemptions are limited to two, to keep the state space small.
 
 use dataplane::ids::SegmentId;
 use dataplane::sync::Arc;
@@ -10,7 +9,7 @@ use super::*;
 use crate::packet::address::Address;
 
 fn table() -> Arc<Table> {
-    Arc::new(Table::new(SharedLines::heap(LINES), 67))
+    Arc::new(Table::new(SharedLines::heap(BUCKET_LINES), 67))
 }
 
 fn connection(client: u16, backend: u16) -> Connection {
@@ -27,15 +26,15 @@ fn connection(client: u16, backend: u16) -> Connection {
     }
 }
 
-fn check(model: impl Fn() + Sync + Send + 'static) {
+fn run_model(model: impl Fn() + Sync + Send + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound = Some(2);
     builder.check(model);
 }
 
 #[test]
-fn loom_concurrent_inserts_agree_on_one_backend() {
-    check(|| {
+fn loom_concurrent_inserts_of_one_connection_get_the_same_backend() {
+    run_model(|| {
         let table = table();
         let table_clone = table.clone();
         let handle = thread::spawn(move || table_clone.insert(&connection(1, 2), Tick(9)));
@@ -55,7 +54,7 @@ fn loom_concurrent_inserts_agree_on_one_backend() {
 /// A reader of a slot that is being reused finds the old connection, the new one, or nothing.
 #[test]
 fn loom_reader_never_sees_a_torn_entry() {
-    check(|| {
+    run_model(|| {
         let table = table();
         for client in [1, 2] {
             let new = connection(client, 2);
@@ -74,7 +73,7 @@ fn loom_reader_never_sees_a_torn_entry() {
 /// Two endpoints that connect to the same external host at once get different SNAT ports.
 #[test]
 fn loom_concurrent_snat_inserts_get_different_ports() {
-    check(|| {
+    run_model(|| {
         let table = table();
         let table_clone = table.clone();
         let outward = |endpoint_port| Connection {

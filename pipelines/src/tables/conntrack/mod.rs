@@ -68,7 +68,7 @@ pub use connection::{Connection, Lookup, Target};
 pub use ended::{Expired, LINGER};
 use hash::{Hash, Key, Kind};
 pub use hint::Hint;
-pub use import::{LAYOUT_2, with_trailer};
+pub use import::{LAYOUT_2, lines_with_trailer};
 pub use insert::Inserted;
 use state::State;
 pub use state::{Event, IdleTimeout, Phase};
@@ -81,23 +81,22 @@ pub const LAYOUT: Layout = Layout { name: *b"heddlCON", version: 4 };
 const WAYS: usize = if cfg!(loom) { 2 } else { 8 };
 const INDEX_LINES: usize = 2;
 /// Cache lines per bucket.
-const LINES: usize = 1 + WAYS + 1 + INDEX_LINES;
+const BUCKET_LINES: usize = 1 + WAYS + 1 + INDEX_LINES;
 
-/// The indices of the words in the shared memory's header ([`SharedLines::notes`]) that the table uses. The last four words are left to the
-/// caller.
+/// Indices of the table's parameters in the shared memory's header ([`SharedLines::notes`]). The caller may use its last four words.
 mod notes {
     pub(super) const SEED: usize = 0;
     /// The number of lines after the buckets.
     pub(super) const TRAILER_LINES: usize = 1;
 }
 
-/// A bucket, and a way in it.
+/// A slot's position: the bucket index, and the index within the bucket.
 type Slot = (usize, usize);
 
 /// The number of lines for `capacity` connections, 108 bytes each. At capacity, one insertion in two hundred finds
 /// both of its buckets full.
 pub const fn lines_for(capacity: usize) -> usize {
-    (capacity * 9).div_ceil(8 * WAYS) * LINES
+    (capacity * 9).div_ceil(8 * WAYS) * BUCKET_LINES
 }
 
 impl From<Socket> for SocketAddr {
@@ -113,7 +112,7 @@ pub struct Found<'t> {
     pub connection: Connection,
     hint: Hint,
     line: &'t Line,
-    word: &'t AtomicU64,
+    state_word: &'t AtomicU64,
     state: State,
 }
 
@@ -122,16 +121,16 @@ impl Found<'_> {
     #[inline(always)]
     pub fn note(&self, event: Event, now: Tick) {
         if !self.state.is_unchanged_by(event, &self.connection, now) {
-            self.advance(event, now);
+            self.update_state(event, now);
         }
     }
 
     #[inline(never)]
-    fn advance(&self, event: Event, now: Tick) {
+    fn update_state(&self, event: Event, now: Tick) {
         let mut state = self.state;
         loop {
-            let next = state.after(event, &self.connection, now);
-            // Offloaded packets must not reopen a reset connection: they are older than the reset, which only workers forward.
+            let next = state.after_event(event, &self.connection, now);
+            // A replay of offloaded packets must not reopen a reset connection: RSTs are never offloaded, so those packets preceded it.
             if state.phase().is_over() && probe::is_running() {
                 return probe::record_closed();
             }
@@ -142,7 +141,7 @@ impl Found<'_> {
                 return;
             }
             let (success, failure) = (Ordering::Relaxed, Ordering::Relaxed);
-            match self.word.compare_exchange(state.0, next.0, success, failure) {
+            match self.state_word.compare_exchange(state.0, next.0, success, failure) {
                 Err(current) if State(current).is_of_same_connection(state) => {
                     state = State(current)
                 }
@@ -178,8 +177,8 @@ impl Found<'_> {
 
     /// Frees the slot. Returns false if the entry's state has changed since the lookup.
     pub fn end(&self) -> bool {
-        let (old, new, relaxed) = (self.state.0, self.state.ended().0, Ordering::Relaxed);
-        !probe::is_running() && self.word.compare_exchange(old, new, relaxed, relaxed).is_ok()
+        let (old, new, relaxed) = (self.state.0, self.state.to_vacant().0, Ordering::Relaxed);
+        !probe::is_running() && self.state_word.compare_exchange(old, new, relaxed, relaxed).is_ok()
     }
 }
 
@@ -188,10 +187,10 @@ pub struct Table {
     lines: SharedLines,
     buckets: usize,
     key: Key,
-    /// `None` if the locks are in `lines`.
+    /// Process-local locks; `None` if the locks are stored in the shared `lines`.
     private_locks: Option<SharedLines>,
-    aborts: ended::AbortedBackends,
-    tracked: tracked::TrackedAddresses,
+    aborted_backends: ended::AbortedBackends,
+    tracked_addresses: tracked::TrackedAddresses,
 }
 
 impl Table {
@@ -200,21 +199,22 @@ impl Table {
     pub fn new(lines: SharedLines, seed: u64) -> Self {
         lines.notes().0[notes::SEED].store(seed, Ordering::Relaxed);
         let table = Self::taken_over(lines);
-        table.tracked.set_complete();
+        table.tracked_addresses.mark_ports_complete();
         table
     }
 
-    /// Adopts the table that is already on these lines. Only one process at a time may add connections, since locks
-    /// may be private.
+    /// Adopts an existing table in shared memory. Only one process at a time may add connections, since the locks may be process-local.
     pub fn taken_over(lines: SharedLines) -> Self {
-        let note = |index: usize| lines.notes().0[index].load(Ordering::Relaxed);
-        let trailer_lines = usize::try_from(note(notes::TRAILER_LINES)).unwrap_or(usize::MAX);
-        let buckets = lines.len().saturating_sub(trailer_lines) / LINES;
+        let header_word = |index: usize| lines.notes().0[index].load(Ordering::Relaxed);
+        let trailer_lines =
+            usize::try_from(header_word(notes::TRAILER_LINES)).unwrap_or(usize::MAX);
+        let buckets = lines.len().saturating_sub(trailer_lines) / BUCKET_LINES;
         let lock_lines = locks::lines_for(buckets * (1 + INDEX_LINES));
         let has_locks = trailer_lines >= import::OWNER_LINES + lock_lines;
         let private_locks = (!has_locks).then(|| SharedLines::heap(lock_lines));
-        let (key, (aborts, tracked)) = (Key::new(note(notes::SEED)), Default::default());
-        Self { lines, buckets, key, private_locks, aborts, tracked }
+        let (key, (aborted_backends, tracked_addresses)) =
+            (Key::new(header_word(notes::SEED)), Default::default());
+        Self { lines, buckets, key, private_locks, aborted_backends, tracked_addresses }
     }
 
     /// Backs the table with huge pages: see [`SharedLines::collapse`].
@@ -250,7 +250,7 @@ impl Table {
     pub fn iter(&self, now: Tick) -> impl Iterator<Item = (Connection, Phase)> {
         self.slots().filter_map(move |(slot, state)| {
             let entry = self.live_entry(slot, state, now, |connection| {
-                connection.protocol != affinity::PROTOCOL
+                connection.protocol != affinity::AFFINITY_PROTOCOL
             })?;
             Some((entry.connection, entry.state.phase()))
         })
@@ -259,7 +259,7 @@ impl Table {
     /// Ends the connections that `keep` rejects. Later packets start new ones.
     pub fn retain(&self, now: Tick, keep: impl Fn(&Connection) -> bool) {
         let is_rejected = |connection: &Connection| {
-            connection.protocol != affinity::PROTOCOL && !keep(connection)
+            connection.protocol != affinity::AFFINITY_PROTOCOL && !keep(connection)
         };
         for (slot, mut state) in self.slots() {
             // Retry if a packet changes the state concurrently.
@@ -289,12 +289,12 @@ impl Table {
 
     #[inline(always)]
     const fn first_lock_line(&self) -> usize {
-        self.buckets * LINES + import::OWNER_LINES
+        self.buckets * BUCKET_LINES + import::OWNER_LINES
     }
 
     #[inline(always)]
     fn buckets_of(&self, hash: Hash) -> [usize; 2] {
-        hash.choices(self.buckets)
+        hash.candidates(self.buckets)
     }
 
     /// Looks for a connection by the hash of its client's tuple.
@@ -308,12 +308,12 @@ impl Table {
         self.find_tagged(hash, |slot| self.live_entry(slot, self.state(slot), now, &matches))
     }
 
-    /// The first result of `visit` for the slots whose state words have the hash's tag.
+    /// Calls `visit` for each slot in the hash's buckets that has its tag, and returns the first result.
     #[inline(always)]
     fn find_tagged<R>(&self, hash: Hash, visit: impl Fn(Slot) -> Option<R>) -> Option<R> {
         let tag = hash.tag();
         for bucket in self.buckets_of(hash) {
-            let mut ways = self.ways_where(bucket, |state| state.tag() == tag);
+            let mut ways = self.matching_slots(bucket, |state| state.tag() == tag);
             while ways != 0 {
                 if let Some(result) = visit((bucket, ways.trailing_zeros() as usize)) {
                     return Some(result);
@@ -326,25 +326,25 @@ impl Table {
 
     /// A bit mask of the bucket's slots whose state satisfies `matches`.
     #[inline(always)]
-    fn ways_where(&self, bucket: usize, matches: impl Fn(State) -> bool) -> u32 {
-        let Some(states) = self.lines.get(bucket * LINES) else { return 0 };
+    fn matching_slots(&self, bucket: usize, matches: impl Fn(State) -> bool) -> u32 {
+        let Some(states) = self.lines.get(bucket * BUCKET_LINES) else { return 0 };
         let is_match = |way: usize| matches(State(states.0[way].load(Ordering::Relaxed)));
         (0..WAYS).fold(0, |bits, way| bits | u32::from(is_match(way)) << way)
     }
 
-    /// The slots that may ever have had an entry.
+    /// All slots with their states, except those in buckets that were never used.
     fn slots(&self) -> impl Iterator<Item = (Slot, State)> {
         self.used_buckets().flat_map(|bucket| self.slots_of(bucket))
     }
 
     #[inline(always)]
     fn slots_of(&self, bucket: usize) -> impl Iterator<Item = (Slot, State)> {
-        let states = self.lines.get(bucket * LINES);
+        let states = self.lines.get(bucket * BUCKET_LINES);
         let states = states.into_iter().flat_map(|line| &line.0[..WAYS]).enumerate();
         states.map(move |(way, state)| ((bucket, way), State(state.load(Ordering::Acquire))))
     }
 
-    /// The live connection in a slot that had this state, if `matches` accepts it.
+    /// Reads the connection in a slot, if `state` is unexpired, the slot was not reused meanwhile, and `matches` accepts it.
     #[inline(always)]
     fn live_entry(
         &self,
@@ -360,8 +360,8 @@ impl Table {
         (current.is_of_same_connection(state) && matches(&connection)).then_some(Found {
             connection,
             hint: Hint::of(slot),
-            line: self.line(slot),
-            word: self.state_word(slot),
+            line: self.entry_line(slot),
+            state_word: self.state_word(slot),
             state: current,
         })
     }
@@ -372,12 +372,12 @@ impl Table {
         (current == state || current.is_of_same_connection(state)).then_some(read)
     }
 
-    /// A slot's contents, and its state afterwards.
+    /// Reads a slot's connection, and then its state, with which the caller detects a concurrent write.
     #[inline(always)]
     fn read(&self, slot: Slot) -> (Connection, State) {
         let remapped_port =
             || connection::split_into_u16s(self.side_word(slot).load(Ordering::Relaxed))[3];
-        let connection = Connection::read(self.line(slot), |client_port, flags| {
+        let connection = Connection::read(self.entry_line(slot), |client_port, flags| {
             if flags == 0 { client_port } else { remapped_port() }
         });
         fence(Ordering::Acquire);
@@ -390,23 +390,23 @@ impl Table {
     }
 
     /// Compares and swaps a state word. Returns false if it has changed.
-    fn exchange(&self, slot: Slot, old: State, new: State) -> bool {
+    fn compare_swap(&self, slot: Slot, old: State, new: State) -> bool {
         let relaxed = Ordering::Relaxed;
         self.state_word(slot).compare_exchange(old.0, new.0, relaxed, relaxed).is_ok()
     }
 
     #[inline(always)]
     fn state_word(&self, (bucket, way): Slot) -> &AtomicU64 {
-        &self.lines[bucket * LINES].0[way]
+        &self.lines[bucket * BUCKET_LINES].0[way]
     }
 
     #[inline(always)]
-    fn line(&self, (bucket, way): Slot) -> &Line {
-        &self.lines[bucket * LINES + 1 + way]
+    fn entry_line(&self, (bucket, way): Slot) -> &Line {
+        &self.lines[bucket * BUCKET_LINES + 1 + way]
     }
 
     #[inline(always)]
     fn side_word(&self, (bucket, way): Slot) -> &AtomicU64 {
-        &self.lines[bucket * LINES + 1 + WAYS].0[way]
+        &self.lines[bucket * BUCKET_LINES + 1 + WAYS].0[way]
     }
 }

@@ -1,7 +1,6 @@
-//! Restricts the tables while a thread passes a probe, the synthetic packet from which flow offload derives a decision, through the
-//! pipeline. No probe creates an entry.
+//! Keeps flow offload's synthetic packets (probes) from creating conntrack entries, and records which entries they matched.
 //!
-//! The mode is thread-local, so that the tables enforce it for every stage. Only the paths that would write read it.
+//! The mode is thread-local, so the tables enforce it without help from the stages. It is read only on paths that would write.
 
 use std::cell::Cell;
 use std::ops::ControlFlow::{Break, Continue};
@@ -15,7 +14,7 @@ use crate::drops;
 pub(crate) enum Mode {
     /// The synthetic packet changes no conntrack entry.
     Inspect,
-    /// Like `Inspect`, but the synthetic packet stands for a future one, so it does not refresh the FDB either.
+    /// Like `Inspect`, but for predicting a future packet, so the FDB is not refreshed either.
     Forecast,
     /// The synthetic packet updates the phase and expiry of existing entries, on behalf of packets that the kernel has forwarded.
     Replay,
@@ -28,7 +27,7 @@ thread_local! {
     static IS_FIRST_SYN_ACK: Cell<bool> = const { Cell::new(true) };
 }
 
-pub(crate) fn run<R>(mode: Mode, walk: impl FnOnce() -> R) -> R {
+pub(crate) fn with_mode<R>(mode: Mode, walk: impl FnOnce() -> R) -> R {
     MODE.set(Some(mode));
     SAW_CLOSED.set(false);
     SAW_UNESTABLISHED.set(false);
@@ -38,8 +37,8 @@ pub(crate) fn run<R>(mode: Mode, walk: impl FnOnce() -> R) -> R {
     result
 }
 
-/// Drops the packet if it is flow offload's synthetic one. A stage calls this before it creates a conntrack entry, so that such a flow is
-/// not offloaded.
+/// Drops the current packet if it is a synthetic offload probe. Stages call this before they create a conntrack entry, which a probe must
+/// not do.
 #[inline]
 pub(crate) fn refuse_new_entry() -> Step {
     if is_running() { Break(Verdict::Drop(drops::CONNECTIONS_FULL)) } else { Continue(()) }
@@ -72,7 +71,7 @@ pub(crate) fn saw_only_established() -> bool {
     !SAW_UNESTABLISHED.get() && !saw_closed()
 }
 
-/// Whether this thread's last read-only synthetic packet, a SYN-ACK, was the first reply in every conntrack entry that it matched.
+/// Whether this thread's last synthetic SYN-ACK matched only conntrack entries that had seen no reply yet.
 pub(crate) fn was_first_syn_ack() -> bool {
     IS_FIRST_SYN_ACK.get() && !saw_closed()
 }

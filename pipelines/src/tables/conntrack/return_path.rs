@@ -6,19 +6,18 @@ use super::Connection;
 use crate::packet::address::Address;
 use crate::tables::host::alias;
 
-/// Which host's kernel has sent or forwarded a connection's first packet into the network, and so must get the replies.
+/// The host kernel that a connection's first packet came from. Replies must return through the same kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Entry {
-    /// This host's kernel, with the address of a local endpoint.
+    /// This host's kernel, forwarding a local endpoint's packet after DNAT.
     Local,
-    /// This host's kernel, with the gateway's address.
+    /// This host's kernel, sending from the gateway's address.
     Gateway,
     /// The kernel of a peer, which this synthetic IPv4 address ([`alias`]) identifies.
     Peer(Address),
 }
 
-/// An [`Entry`] is stored in the connection's MAC address field. These values have the group bit, which no
-/// endpoint's address has.
+/// Pseudo MAC addresses that encode an [`Entry`] in a connection's MAC field. Their multicast bit is set, so no endpoint has them.
 const LOCAL_MAC: u64 = 0x0368_6500_0000;
 const GATEWAY_MAC: u64 = LOCAL_MAC + 1;
 const PEER_MAC_PREFIX: u64 = 0x0368_6400_0000;

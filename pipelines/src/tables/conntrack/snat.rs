@@ -11,16 +11,16 @@ use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::time::Tick;
 
 use super::hash::Kind;
-use super::insert::{PORT_ATTEMPTS, UNPRIVILEGED};
+use super::insert::{MIN_UNPRIVILEGED, PORT_ATTEMPTS};
 use super::{Connection, Found, IdleTimeout, Inserted, Lookup, Table, Target};
 use crate::packet::address::{Address, Socket};
 
-/// The SNAT ports at an address that heddle shares with the host: the last 4,096, above the host's ephemeral ports
-/// (Linux: 32,768 to 60,999). At heddle's own addresses they are reserved for its host stack.
+/// The SNAT port range for an address that is shared with the host: the top 4,096 ports, above Linux's ephemeral range (32,768 to 60,999).
+/// At heddle's own addresses, this range is reserved for its host stack instead.
 pub const SNAT_PORTS: std::ops::RangeInclusive<u16> = FIRST_SHARED_PORT..=u16::MAX;
 
-/// The ports for SNAT at an address from which the host's kernel connects too: unprivileged, and below the ephemeral range.
-pub(crate) const MAPPED_PORTS: std::ops::Range<u16> = UNPRIVILEGED..FIRST_EPHEMERAL_PORT;
+/// The SNAT port range for an address that the host's kernel also connects from: unprivileged ports below the ephemeral range.
+pub(crate) const LOW_SNAT_PORTS: std::ops::Range<u16> = MIN_UNPRIVILEGED..FIRST_EPHEMERAL_PORT;
 
 const FIRST_SHARED_PORT: u16 = 0xf000;
 const FIRST_EPHEMERAL_PORT: u16 = 0x8000;
@@ -28,7 +28,7 @@ const FIRST_EPHEMERAL_PORT: u16 = 0x8000;
 /// Whether the SNAT address is heddle's own or shared with the host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnatAddress {
-    /// The address is shared with a host, which leaves [`SNAT_PORTS`] to endpoints.
+    /// The address is shared with a host, so SNAT uses only [`SNAT_PORTS`].
     Shared,
     /// The address is heddle's alone. An endpoint keeps its source port if that is free, so that a server in
     /// TIME-WAIT accepts a reused port by its sequence numbers and timestamps (RFC 6191).
@@ -41,7 +41,7 @@ impl SnatAddress {
     pub fn has(self, port: u16) -> bool {
         match self {
             Self::Shared => SNAT_PORTS.contains(&port),
-            Self::Own => (UNPRIVILEGED..FIRST_SHARED_PORT).contains(&port),
+            Self::Own => (MIN_UNPRIVILEGED..FIRST_SHARED_PORT).contains(&port),
         }
     }
 }
@@ -82,7 +82,7 @@ impl SnatLookup {
         }
     }
 
-    const fn outbound(&self) -> Lookup {
+    const fn outbound_key(&self) -> Lookup {
         let Self { segment, protocol, own: endpoint, remote } = *self;
         Lookup { segment, protocol, client: remote, way: Target::FromBackend(endpoint) }
     }
@@ -97,7 +97,7 @@ impl Table {
         snat_address: SnatAddress,
         now: Tick,
     ) -> Option<Found<'_>> {
-        let lookup = packet.outbound();
+        let lookup = packet.outbound_key();
         let matches =
             |entry: &Connection| lookup.matches(entry) && snat_address.has(entry.service.port);
         self.search_index(self.key.hash(Kind::Snat, &lookup), now, matches)
@@ -118,19 +118,24 @@ impl Table {
         let matches = |entry: &Connection| {
             (entry.protocol, entry.client, entry.service) == (protocol, remote, translated)
         };
-        self.search(self.key.hash(Kind::Snat, &inbound(protocol, remote, translated)), now, matches)
+        self.search(
+            self.key.hash(Kind::Snat, &inbound_key(protocol, remote, translated)),
+            now,
+            matches,
+        )
     }
 
-    /// Whether an endpoint's new connection would get a port that no recent connection has used.
+    /// Whether a new SNAT connection can get a source port that no live or recently closed connection uses.
     pub fn has_port(&self, packet: &SnatLookup, snat_address: SnatAddress, now: Tick) -> bool {
         let SnatLookup { protocol, own: endpoint, remote, .. } = *packet;
-        self.ports(packet, snat_address, u16::MAX).any(|port| {
-            let hash =
-                self.key.hash(Kind::Snat, &inbound(protocol, remote, Socket { port, ..endpoint }));
+        self.candidate_ports(packet, snat_address, u16::MAX).any(|port| {
+            let hash = self
+                .key
+                .hash(Kind::Snat, &inbound_key(protocol, remote, Socket { port, ..endpoint }));
             let matches = |entry: &Connection| {
                 (entry.protocol, entry.client, entry.service.port) == (protocol, remote, port)
             };
-            self.search(hash, now, matches).is_none() && self.vacant(hash, now).is_some()
+            self.search(hash, now, matches).is_none() && self.find_free_slot(hash, now).is_some()
         })
     }
 
@@ -142,16 +147,16 @@ impl Table {
         snat_address: SnatAddress,
         now: Tick,
     ) -> Inserted {
-        self.insert_masked(connection, snat_address, u16::MAX, now)
+        self.insert_with_port_mask(connection, snat_address, u16::MAX, now)
     }
 
-    /// As [`Table::insert_outward`], at an address from which the host's kernel connects too: the port is below the
-    /// ephemeral range. A client's port maps to the same port each time, if that is free.
+    /// Like [`Table::insert_outward`], but chooses a port below the ephemeral range, for an address that the host's kernel also uses. A
+    /// given client port maps to the same port each time, if that is free.
     pub(crate) fn insert_below_ephemeral(&self, connection: &Connection, now: Tick) -> Inserted {
-        self.insert_masked(connection, SnatAddress::Own, FIRST_EPHEMERAL_PORT - 1, now)
+        self.insert_with_port_mask(connection, SnatAddress::Own, FIRST_EPHEMERAL_PORT - 1, now)
     }
 
-    fn insert_masked(
+    fn insert_with_port_mask(
         &self,
         connection: &Connection,
         snat_address: SnatAddress,
@@ -160,23 +165,23 @@ impl Table {
     ) -> Inserted {
         let Connection { segment, protocol, client: remote, service, backend: endpoint, .. } =
             *connection;
-        let ports = self.ports(
+        let ports = self.candidate_ports(
             &SnatLookup { segment, protocol, own: endpoint, remote },
             snat_address,
             mask,
         );
-        let variant = |port| Connection {
+        let with_port = |port| Connection {
             service: Socket { port, ..service },
             source: remote.port,
             ..*connection
         };
-        self.insert_first_free(Kind::Snat, ports.map(variant), now)
+        self.insert_first_free(Kind::Snat, ports.map(with_port), now)
     }
 
-    /// The ports to try for an endpoint's connection. Only the bits of `mask` are set in them.
+    /// The candidate SNAT ports for a connection, each ANDed with `mask`.
     ///
-    /// Linux gives its connections even ports first, so odd substitutes let other endpoints keep theirs.
-    fn ports(
+    /// Odd ports are tried first: Linux prefers even source ports, so more endpoints can keep their own.
+    fn candidate_ports(
         &self,
         packet: &SnatLookup,
         snat_address: SnatAddress,
@@ -184,21 +189,24 @@ impl Table {
     ) -> impl Iterator<Item = u16> + use<> {
         let is_own = snat_address == SnatAddress::Own;
         let (first, last) = if is_own {
-            (UNPRIVILEGED, mask.min(FIRST_SHARED_PORT - 1))
+            (MIN_UNPRIVILEGED, mask.min(FIRST_SHARED_PORT - 1))
         } else {
             (FIRST_SHARED_PORT, u16::MAX)
         };
         let original_port =
             Some(packet.own.port & mask).filter(|port| is_own && snat_address.has(*port));
-        let random_ports =
-            self.key.hash(Kind::Snat, &packet.outbound()).ports(first, last).zip(0..PORT_ATTEMPTS);
+        let random_ports = self
+            .key
+            .hash(Kind::Snat, &packet.outbound_key())
+            .ports(first, last)
+            .zip(0..PORT_ATTEMPTS);
         let odd_first =
             move |(port, attempt)| port | u16::from(is_own && attempt < PORT_ATTEMPTS / 2);
         original_port.into_iter().chain(random_ports.map(odd_first))
     }
 }
 
-const fn inbound(protocol: u8, remote: Socket, translated: Socket) -> Lookup {
+const fn inbound_key(protocol: u8, remote: Socket, translated: Socket) -> Lookup {
     Lookup {
         segment: SegmentId::NONE,
         protocol,

@@ -16,7 +16,7 @@ pub enum Phase {
     Filling = 1,
     /// The client has sent a request, and there is no reply yet.
     Opening = 2,
-    /// The backend has sent a SYN-ACK. A SYN flood gets this far.
+    /// The backend has sent a SYN-ACK, and the handshake is not complete. Connections of a SYN flood stay in this phase.
     Answered = 3,
     /// The connection is established.
     Open = 4,
@@ -26,12 +26,12 @@ pub enum Phase {
     BackendDone = 6,
     /// Both ends have sent a FIN, or the connection was reset before it was established.
     Closing = 7,
-    /// The client has reset an established connection. If it sends again, the reset was forged.
+    /// The client has reset an established connection. Another packet from the client shows that the RST was forged, and reopens it.
     ClientGone = 8,
-    /// The backend has reset an established connection. If it sends again, the reset was forged.
+    /// The backend has reset an established connection. Another packet from the backend shows that the RST was forged, and reopens it.
     BackendGone = 9,
-    /// The connection seemed established, but the backend has sent another SYN-ACK. The client's next packet
-    /// establishes it again.
+    /// The backend has retransmitted its SYN-ACK, so the client's ACK was lost or forged. The client's next packet establishes the
+    /// connection.
     Doubted = 10,
     /// The backend has sent another SYN-ACK after the client's FIN, so the handshake may not have completed.
     DoneDoubted = 11,
@@ -49,7 +49,7 @@ impl Phase {
 pub enum Event {
     /// A SYN from the client.
     Asked,
-    /// A client's packet without SYN, FIN or RST, or its SYN-ACK, which opens no connection.
+    /// A client's packet without SYN, FIN or RST. A SYN-ACK from the client also counts as this.
     Spoken,
     /// A SYN-ACK from the backend, possibly a retransmission.
     Accepted,
@@ -82,8 +82,8 @@ impl Event {
     }
 }
 
-/// A pseudo-phase: an established datagram flow whose last packet was its first reply.
-const REPLIED: u64 = 12;
+/// An extra phase value for UDP and other datagram flows: exactly one reply has been seen, so the short timeout still applies.
+const FIRST_REPLY_PHASE: u64 = 12;
 /// The default timeout of a datagram flow with at most one reply (`nf_conntrack_udp_timeout`).
 const SINGLE_EXCHANGE_TIMEOUT_SECONDS: u32 = 30;
 
@@ -103,7 +103,7 @@ impl State {
             1 => Phase::Filling,
             2 => Phase::Opening,
             3 => Phase::Answered,
-            4 | REPLIED => Phase::Open,
+            4 | FIRST_REPLY_PHASE => Phase::Open,
             5 => Phase::ClientDone,
             6 => Phase::BackendDone,
             7 => Phase::Closing,
@@ -116,19 +116,19 @@ impl State {
 
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "the lower half")]
-    pub(super) const fn until(self) -> Tick {
+    pub(super) const fn expiry(self) -> Tick {
         Tick(self.0 as u32)
     }
 
     #[inline(always)]
     pub(super) const fn is_alive(self, now: Tick) -> bool {
-        // Two workers' clocks can differ, so half of the wrapping range counts as the future.
-        self.0 >> 32 & 0xff > Phase::Filling as u64 && self.remaining(now) <= u32::MAX / 2
+        // The expiry time wraps around, so up to half of its range counts as the future.
+        self.0 >> 32 & 0xff > Phase::Filling as u64 && self.seconds_left(now) <= u32::MAX / 2
     }
 
     #[inline(always)]
-    pub(super) const fn remaining(self, now: Tick) -> u32 {
-        self.until().0.wrapping_sub(now.0)
+    pub(super) const fn seconds_left(self, now: Tick) -> u32 {
+        self.expiry().0.wrapping_sub(now.0)
     }
 
     /// Whether the slot has not been reused between the two states.
@@ -138,8 +138,8 @@ impl State {
     }
 
     /// Whether the entry is copied when the table is replaced: it is live, or it has ended and its late packets are still refused.
-    pub(super) fn is_kept(self, now: Tick) -> bool {
-        let is_unanswered = self.phase() == Phase::Opening && self.until().age(now) <= LINGER;
+    pub(super) fn survives_copy(self, now: Tick) -> bool {
+        let is_unanswered = self.phase() == Phase::Opening && self.expiry().age(now) <= LINGER;
         self.is_alive(now) || self.is_established() || self.is_aborted() || is_unanswered
     }
 
@@ -152,17 +152,17 @@ impl State {
         }
     }
 
-    pub(super) const fn ended(self) -> Self {
+    pub(super) const fn to_vacant(self) -> Self {
         Self(self.0 & 0xff << 40)
     }
 
-    /// The state of an aborted entry: the slot is free, but keeps its hash tag and the time of the abort, which is never zero.
-    pub(super) fn aborted(self, at: Tick) -> Self {
+    /// The state after an abort at time `at`. The slot is free, but keeps its hash tag and the time, so that late packets are recognised.
+    pub(super) fn to_aborted(self, at: Tick) -> Self {
         Self(self.0 & !0xff_ffff_ffff | u64::from(at.0.max(1)))
     }
 
     pub(super) fn is_aborted(self) -> bool {
-        self.phase() == Phase::Vacant && self.until().0 != 0
+        self.phase() == Phase::Vacant && self.expiry().0 != 0
     }
 
     /// Whether the handshake has completed and at least one direction is still open. The entry may have expired.
@@ -171,15 +171,15 @@ impl State {
     }
 
     /// The state while a worker writes the slot's next version.
-    pub(super) const fn filling(self) -> Self {
+    pub(super) const fn to_filling(self) -> Self {
         let version = ((self.0 >> 40) + 1) & 0xff;
         Self(version << 40 | (Phase::Filling as u64) << 32)
     }
 
     /// The state of a newly written connection.
-    pub(super) fn opened(self, tag: u16, connection: &Connection, now: Tick) -> Self {
+    pub(super) fn for_new_entry(self, tag: u16, connection: &Connection, now: Tick) -> Self {
         let version = self.0 & 0xff << 40;
-        Self(u64::from(tag) << 48 | version).with(Phase::Opening, connection, now)
+        Self(u64::from(tag) << 48 | version).with_phase(Phase::Opening, connection, now)
     }
 
     /// The state of a newly written connection that has the phase and expiry of `other`.
@@ -192,7 +192,7 @@ impl State {
     pub(super) fn is_unchanged_by(self, event: Event, connection: &Connection, now: Tick) -> bool {
         matches!(event, Event::Spoken | Event::Answered)
             && self.0 >> 32 & 0xff == Phase::Open as u64
-            && now.age(self.until()) >= connection.idle.seconds()
+            && now.age(self.expiry()) >= connection.idle.seconds()
     }
 
     /// The state after a packet of this connection.
@@ -202,7 +202,7 @@ impl State {
     /// never establishes one. A forged final ACK of a handshake does not last either: the backend ignores it and
     /// retransmits its SYN-ACK, which only a real client acknowledges (RFC 5961, 4.2).
     #[inline(never)]
-    pub(super) fn after(self, event: Event, connection: &Connection, now: Tick) -> Self {
+    pub(super) fn after_event(self, event: Event, connection: &Connection, now: Tick) -> Self {
         let phase = match (self.phase(), event) {
             (
                 Phase::Opening | Phase::Answered | Phase::Closing,
@@ -235,28 +235,27 @@ impl State {
         if (self.phase(), phase) == (Phase::Opening, Phase::Open)
             && starts_with_short_timeout(connection)
         {
-            return self.with_timeout(REPLIED, SINGLE_EXCHANGE_TIMEOUT_SECONDS, now);
+            return self.with_timeout(FIRST_REPLY_PHASE, SINGLE_EXCHANGE_TIMEOUT_SECONDS, now);
         }
-        let remaining = now.age(self.until());
-        if phase == self.phase() && remaining >= lifetime(phase, connection) {
+        let remaining = now.age(self.expiry());
+        if phase == self.phase() && remaining >= timeout_seconds(phase, connection) {
             return self;
         }
-        self.with(phase, connection, now)
+        self.with_phase(phase, connection, now)
     }
 
-    fn with(self, phase: Phase, connection: &Connection, now: Tick) -> Self {
-        self.with_timeout(phase as u64, lifetime(phase, connection), now)
+    fn with_phase(self, phase: Phase, connection: &Connection, now: Tick) -> Self {
+        self.with_timeout(phase as u64, timeout_seconds(phase, connection), now)
     }
 
-    /// Adds an eighth to the timeout, so that not every packet has to store a new expiry.
+    /// The state with this phase and timeout. The expiry is an eighth later than needed, so that most packets need not update it.
     fn with_timeout(self, phase: u64, seconds: u32, now: Tick) -> Self {
-        let until = now.after(seconds + seconds / 8 + 1);
-        Self(self.0 & !0xff_ffff_ffff | phase << 32 | u64::from(until.0))
+        let expiry = now.after(seconds + seconds / 8 + 1);
+        Self(self.0 & !0xff_ffff_ffff | phase << 32 | u64::from(expiry.0))
     }
 }
 
-/// Whether a datagram flow keeps a short timeout until it has more than one request and one reply, as in Linux. A configured timeout
-/// applies from the start.
+/// Whether a datagram flow has a short timeout until its second exchange, as in Linux. False if its timeout is configured.
 const fn starts_with_short_timeout(connection: &Connection) -> bool {
     matches!(connection.protocol, protocol::UDP | protocol::ICMP | protocol::ICMPV6)
         && connection.idle.0 == IdleTimeout::UDP.0
@@ -267,7 +266,7 @@ const fn starts_with_short_timeout(connection: &Connection) -> bool {
 /// Half-closed TCP connections live as long as established ones. Closed ones live for the client's TIME-WAIT (RFC
 /// 9293, 3.4.2; 60 s in Linux).
 #[inline(always)]
-pub(super) const fn lifetime(phase: Phase, connection: &Connection) -> u32 {
+pub(super) const fn timeout_seconds(phase: Phase, connection: &Connection) -> u32 {
     match phase {
         Phase::Open | Phase::ClientDone | Phase::BackendDone => connection.idle.seconds(),
         _ if connection.protocol == protocol::TCP => 60,

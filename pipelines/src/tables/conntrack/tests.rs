@@ -39,7 +39,7 @@ fn example() -> Connection {
     connection(socket(5, 1000), 1, 2)
 }
 
-fn udp(connection: Connection) -> Connection {
+fn as_udp(connection: Connection) -> Connection {
     Connection { protocol: protocol::UDP, idle: IdleTimeout::UDP, ..connection }
 }
 
@@ -51,7 +51,7 @@ fn table_with(connection: Connection) -> Table {
 }
 
 fn find(table: &Table, connection: &Connection, now: Tick) -> Option<Connection> {
-    let [forward, reverse] = [connection.request(), connection.reply()]
+    let [forward, reverse] = [connection.request(), connection.reply_key()]
         .map(|lookup| table.find(&lookup, now).map(|found| found.connection));
     assert_eq!(forward, reverse, "the two directions disagree");
     forward
@@ -73,12 +73,12 @@ fn insert_unchanged(table: &Table, connection: Connection, now: Tick) {
 /// The packets after a SYN that establish a connection.
 const HANDSHAKE: &[Event] = &[Answered, Spoken];
 
-/// Records packets of a connection, each by the lookup of its direction.
+/// Applies TCP events to a connection, looking each one up in the direction of its sender.
 #[track_caller]
-fn note(table: &Table, connection: &Connection, events: &[Event], now: Tick) {
+fn apply_events(table: &Table, connection: &Connection, events: &[Event], now: Tick) {
     for event in events {
         let is_reply = matches!(event, Accepted | Answered | BackendDone | BackendReset);
-        let lookup = if is_reply { connection.reply() } else { connection.request() };
+        let lookup = if is_reply { connection.reply_key() } else { connection.request() };
         table.find(&lookup, now).unwrap().note(*event, now);
     }
 }
@@ -111,41 +111,43 @@ fn clashing_source_ports_are_remapped() {
         sources.push(inserted.source);
     }
     assert_eq!(sources, [1000, 1000 | 1 << 14, 1000 | 2 << 14, 1000 | 3 << 14]);
-    // Further clashes get random ports.
+    // Once the three fixed substitutes are taken, a clashing connection gets a random port.
     let fifth = insert_new(&table, connection(socket(5, 1000), 17, 2), Tick(9));
     assert!(!sources.contains(&fifth.source) && find(&table, &fifth, Tick(9)) == Some(fifth));
     // The client's port is still free at another backend.
     insert_unchanged(&table, connection(socket(5, 1000), 14, 3), Tick(9));
-    // A client port that equals a remapped port at another backend is kept.
+    // A client keeps its port even if a connection to another backend was remapped to the same number.
     insert_unchanged(&table, connection(socket(5, 1000 | 1 << 14), 15, 3), Tick(9));
     // SCTP's ports are never remapped, since its checksum covers them.
     let sctp = Connection { protocol: protocol::SCTP, ..example() };
     insert_unchanged(&table, sctp, Tick(9));
     let clashing = Connection { service: socket(2, 80), ..sctp };
     assert_eq!(table.insert(&clashing, Tick(9)), Inserted::Clash);
-    // A closed connection keeps its port while there are others, since its backend may be in TIME-WAIT.
-    let third = Connection { source: sources[2], ..connection(socket(5, 1000), 12, 2) };
-    note(&table, &third, &[ClientReset], Tick(9));
-    let sixth = insert_new(&table, connection(socket(5, 1000), 16, 2), Tick(9));
-    assert!(!sources.contains(&sixth.source) && find(&table, &third, Tick(9)).is_some());
+    // A closed connection's port is not reused while other ports are free, since the backend may be in TIME-WAIT.
+    let closed_entry = Connection { source: sources[2], ..connection(socket(5, 1000), 12, 2) };
+    apply_events(&table, &closed_entry, &[ClientReset], Tick(9));
+    let next_entry = insert_new(&table, connection(socket(5, 1000), 16, 2), Tick(9));
+    assert!(
+        !sources.contains(&next_entry.source) && find(&table, &closed_entry, Tick(9)).is_some()
+    );
 }
 
 #[test]
 fn affinity_entry_lasts_until_its_timeout() {
     let (table, first, timeout) = (table(64), example(), IdleTimeout::at_least(64));
-    let request = |port| Lookup { client: socket(5, port), ..first.request() };
-    assert_eq!(table.last(&request(1000), Tick(0)), None);
+    let lookup_from = |port| Lookup { client: socket(5, port), ..first.request() };
+    assert_eq!(table.last(&lookup_from(1000), Tick(0)), None);
     table.remember(&first, timeout, Tick(0));
-    assert_eq!(table.last(&request(2000), Tick(60)), Some(first.backend));
-    assert_eq!(table.last(&request(2000), Tick(100)), None);
+    assert_eq!(table.last(&lookup_from(2000), Tick(60)), Some(first.backend));
+    assert_eq!(table.last(&lookup_from(2000), Tick(100)), None);
     table.remember(&first, timeout, Tick(100));
     table.remember(&first, timeout, Tick(150));
-    assert_eq!(table.last(&request(2000), Tick(200)), Some(first.backend));
+    assert_eq!(table.last(&lookup_from(2000), Tick(200)), Some(first.backend));
     table.remember(&connection(socket(5, 1000), 1, 3), timeout, Tick(200));
-    assert_eq!(table.last(&request(2000), Tick(200)), Some(socket(3, 8080)));
+    assert_eq!(table.last(&lookup_from(2000), Tick(200)), Some(socket(3, 8080)));
     assert_eq!(table.iter(Tick(200)).count(), 0, "an affinity entry is not listed");
     table.retain(Tick(200), |_| false);
-    assert_eq!(table.last(&request(2000), Tick(200)), Some(socket(3, 8080)));
+    assert_eq!(table.last(&lookup_from(2000), Tick(200)), Some(socket(3, 8080)));
 }
 
 #[test]
@@ -158,7 +160,7 @@ fn idle_timeout_rounds_up_by_at_most_a_quarter() {
     assert_eq!(IdleTimeout::at_least(u32::MAX).seconds(), 229_376);
 }
 
-/// Inserts connections, records `events` for each that finds room, and counts the others.
+/// Inserts connections and applies `events` to each. Returns how many insertions failed.
 fn count_refusals(
     table: &Table,
     connections: impl IntoIterator<Item = Connection>,
@@ -167,13 +169,13 @@ fn count_refusals(
 ) -> usize {
     let is_refused = |entry: &Connection| {
         let is_new = table.insert(entry, now) == Inserted::New(*entry);
-        note(table, entry, if is_new { events } else { &[] }, now);
+        apply_events(table, entry, if is_new { events } else { &[] }, now);
         !is_new
     };
     connections.into_iter().filter(is_refused).count()
 }
 
-/// A listener answers every SYN of a flood.
+/// The backend answers every SYN of the flood, so the flood's entries are half-open.
 #[test]
 fn established_connections_survive_a_syn_flood() {
     let table = table(16);
@@ -186,38 +188,38 @@ fn established_connections_survive_a_syn_flood() {
 }
 
 #[test]
-fn tcp_lives_for_two_hours_and_a_closed_connection_for_a_minute() {
+fn established_tcp_entry_expires_after_two_hours_and_a_closed_one_after_a_minute() {
     let (table, connection) = (table_with(example()), example());
     assert!(find(&table, &connection, Tick(60)).is_some());
     assert_eq!(find(&table, &connection, Tick(70)), None, "an unanswered connection expires");
     insert_unchanged(&table, connection, Tick(100));
-    note(&table, &connection, HANDSHAKE, Tick(100));
+    apply_events(&table, &connection, HANDSHAKE, Tick(100));
     assert!(find(&table, &connection, Tick(100 + 8_192)).is_some());
     // A half-closed connection keeps the long timeout, since one end still sends.
-    note(&table, &connection, &[ClientDone], Tick(7_000));
+    apply_events(&table, &connection, &[ClientDone], Tick(7_000));
     assert!(find(&table, &connection, Tick(14_000)).is_some());
-    note(&table, &connection, &[BackendDone], Tick(14_000));
+    apply_events(&table, &connection, &[BackendDone], Tick(14_000));
     assert!(find(&table, &connection, Tick(14_060)).is_some());
     assert_eq!(find(&table, &connection, Tick(14_070)), None);
 }
 
 #[test]
 fn connection_survives_a_forged_rst_and_is_closed_by_a_real_one() {
-    // A reset, data from the same end, and data from the other end that was in flight.
+    // Each case has a RST, later data from the RST's sender, and data from the other end.
     for [reset, data, late_data] in
         [[ClientReset, Spoken, Answered], [BackendReset, Answered, Spoken]]
     {
         let (table, connection) = (table_with(example()), example());
-        note(&table, &connection, HANDSHAKE, Tick(0));
+        apply_events(&table, &connection, HANDSHAKE, Tick(0));
         for (event, second) in [(reset, 10), (data, 60), (reset, 7_060), (late_data, 7_061)] {
-            note(&table, &connection, &[event], Tick(second));
+            apply_events(&table, &connection, &[event], Tick(second));
         }
         assert!(find(&table, &connection, Tick(7_120)).is_some());
         assert_eq!(find(&table, &connection, Tick(7_130)), None, "{reset:?}");
     }
     // A client's packets alone do not establish a connection.
     let table = table_with(example());
-    note(&table, &example(), &[ClientReset, Spoken, Spoken], Tick(0));
+    apply_events(&table, &example(), &[ClientReset, Spoken, Spoken], Tick(0));
     assert!(table.find(&example().request(), Tick(0)).unwrap().phase().is_over());
 }
 
@@ -234,21 +236,21 @@ fn spoofed_handshake_gets_only_the_short_timeout() {
         (&[syn_ack, ack], true),
         // The first ACK was lost.
         (&[syn_ack, ack, syn_ack, ack], true),
-        // The backend may still answer.
+        // The client sends its FIN before the backend retransmits the SYN-ACK.
         (&[syn_ack, ack, fin, syn_ack, ack], true),
         (&[syn_ack, ack, fin, syn_ack, ack, backend_fin, ack], false),
         // The SYN-ACK and the RST were forged, since the backend still sends.
         (&[syn_ack, ack, syn_ack, backend_rst, backend_ack], true),
     ] {
         let table = table_with(example());
-        note(&table, &example(), events, Tick(0));
+        apply_events(&table, &example(), events, Tick(0));
         assert_eq!(find(&table, &example(), Tick(70)).is_some(), is_established, "{events:?}");
     }
 }
 
 #[test]
-fn active_flow_does_not_expire_and_rarely_stores_its_expiry() {
-    let (table, request) = (table_with(udp(example())), udp(example()).request());
+fn active_flow_never_expires_and_most_packets_do_not_rewrite_its_expiry() {
+    let (table, request) = (table_with(as_udp(example())), as_udp(example()).request());
     let (mut stores, mut state) = (0, None);
     for second in 0..1_000 {
         let found = table.find(&request, Tick(second)).unwrap();
@@ -260,7 +262,7 @@ fn active_flow_does_not_expire_and_rarely_stores_its_expiry() {
 }
 
 #[test]
-fn retain_removes_rejected_connections() {
+fn retain_removes_only_connections_that_fail_the_predicate() {
     let table = table(1_000);
     let from_port = |port: u16| connection(socket(5, port), 1, u8::try_from(port % 3).unwrap());
     let connections: Vec<_> = (0..200).map(from_port).collect();
@@ -278,7 +280,7 @@ fn four_million_connections_take_109_bytes_each() {
     assert!(lines * 64 <= (4 << 20) * 109, "{} bytes each", lines * 64 / (4 << 20));
     let capacity = 20_000;
     let many_clients = (0..100).flat_map(|host| (0..200).map(move |port| socket(host, port)));
-    // One client with as many ports as Linux has: some differ only in their upper bits.
+    // One client that uses 20,000 ephemeral ports, some of which differ only in their upper bits.
     let one_client = (32_768..52_768).map(|port| socket(5, port));
     for clients in [many_clients.collect::<Vec<_>>(), one_client.collect()] {
         // Established connections are not evicted.
@@ -289,7 +291,7 @@ fn four_million_connections_take_109_bytes_each() {
 }
 
 #[test]
-fn one_socket_reaches_a_hundred_thousand_destinations() {
+fn one_client_port_can_connect_to_a_hundred_thousand_destinations() {
     let table = table(1 << 18);
     let entry_to = |number: u32| {
         let service =
@@ -306,24 +308,24 @@ fn udp_timeouts_are_no_shorter_than_the_kernels() {
     for (events, seconds) in
         [(&[][..], 30), (&[Answered], 30), (&[Answered, Spoken], 120), (&[Answered, Answered], 120)]
     {
-        let (table, connection) = (table_with(udp(example())), udp(example()));
-        note(&table, &connection, events, Tick(0));
+        let (table, connection) = (table_with(as_udp(example())), as_udp(example()));
+        apply_events(&table, &connection, events, Tick(0));
         assert!(find(&table, &connection, Tick(seconds)).is_some(), "{events:?}");
         assert!(find(&table, &connection, Tick(seconds * 5 / 4)).is_none(), "{events:?}");
     }
 }
 
 #[test]
-fn synthetic_offload_packet_neither_creates_nor_removes_entries() {
+fn offload_probe_neither_creates_nor_removes_conntrack_entries() {
     let (table, existing) = (table_with(example()), example());
-    let found = || table.find(&existing.request(), Tick(0)).unwrap();
+    let find_existing = || table.find(&existing.request(), Tick(0)).unwrap();
     for (mode, phase) in
         [(probe::Mode::Inspect, Phase::Opening), (probe::Mode::Replay, Phase::Answered)]
     {
-        probe::run(mode, || {
+        probe::with_mode(mode, || {
             assert_eq!(table.insert(&connection(socket(6, 1000), 1, 2), Tick(0)), Inserted::Full);
-            assert!(!found().end());
-            found().note(Accepted, Tick(0));
+            assert!(!find_existing().end());
+            find_existing().note(Accepted, Tick(0));
         });
         assert_eq!(table.iter(Tick(0)).collect::<Vec<_>>(), [(existing, phase)]);
     }
@@ -331,27 +333,27 @@ fn synthetic_offload_packet_neither_creates_nor_removes_entries() {
 
 /// A process can die after any store of an insertion, with the buckets locked.
 #[test]
-fn a_crash_in_an_insertion_leaves_no_lock_and_no_half_entry() {
+fn crash_during_an_insertion_leaves_no_held_lock_or_partial_entry() {
     let (old, new) = (example(), connection(socket(6, 2000), 3, 4));
-    let words = |table: &Table| -> Vec<u64> {
+    let memory_words = |table: &Table| -> Vec<u64> {
         let words = table.lines.iter().flat_map(|line| &line.0);
         words.map(|word| word.load(Ordering::Relaxed)).collect()
     };
-    let table = Table::new(SharedLines::heap(LINES), SEED);
+    let table = Table::new(SharedLines::heap(BUCKET_LINES), SEED);
     insert_unchanged(&table, old, Tick(0));
-    let (before, filling) = (words(&table), table.state((0, 0)).filling());
+    let (before, filling) = (memory_words(&table), table.state((0, 0)).to_filling());
     // The old connection has expired, so the new one reuses its slot.
     insert_unchanged(&table, new, Tick(100));
-    let after = words(&table);
+    let final_words = memory_words(&table);
     let changed_words: Vec<_> =
-        (1..after.len()).filter(|index| before[*index] != after[*index]).collect();
+        (1..final_words.len()).filter(|index| before[*index] != final_words[*index]).collect();
     for written_mask in 0..1_u32 << changed_words.len() {
-        let (lines, mut image) = (SharedLines::heap(LINES), before.clone());
+        let (lines, mut image) = (SharedLines::heap(BUCKET_LINES), before.clone());
         image[0] = filling.0;
         for (_, index) in
             changed_words.iter().enumerate().filter(|(bit, _)| written_mask >> bit & 1 != 0)
         {
-            image[*index] = after[*index];
+            image[*index] = final_words[*index];
         }
         for (word, value) in lines.iter().flat_map(|line| &line.0).zip(image) {
             word.store(value, Ordering::Relaxed);
@@ -360,7 +362,7 @@ fn a_crash_in_an_insertion_leaves_no_lock_and_no_half_entry() {
         assert_eq!((table.iter(Tick(100)).count(), find(&table, &new, Tick(100))), (0, None));
         for entry in (0..8).map(|port| connection(socket(6, 2000 + port), 3, 4)) {
             insert_unchanged(&table, entry, Tick(100));
-            note(&table, &entry, HANDSHAKE, Tick(100));
+            apply_events(&table, &entry, HANDSHAKE, Tick(100));
             assert_eq!(find(&table, &entry, Tick(100)), Some(entry));
         }
     }
@@ -372,7 +374,7 @@ fn import_keeps_states_timeouts_and_ports_when_networks_are_renumbered() {
     let removed = Connection { segment: SegmentId(8), ..example() };
     let connections = [example(), connection(socket(5, 1000), 3, 2), removed]
         .map(|entry| insert_new(&old, entry, Tick(0)));
-    note(&old, &connections[0], HANDSHAKE, Tick(0));
+    apply_events(&old, &connections[0], HANDSHAKE, Tick(0));
     let new = Table::new(SharedLines::heap(lines_for(1_000)), !SEED);
     assert_eq!(new.import(&old, &|number| (number == 7).then_some(9), Tick(10)), 0);
     let [open, opening] =
@@ -395,14 +397,14 @@ proptest! {
         let mut now = 0;
         for (host, port, service, backend, pause) in steps {
             now += pause;
-            // Three client ports, each with two of the ports that it would be remapped to first.
+            // Three client ports, and for each the first two substitutes that a clash would give it.
             let port = (1 + port / 3) | ((port % 3) << 14);
-            let new = udp(connection(socket(host, port), 100 + service, 200 + backend));
+            let new = as_udp(connection(socket(host, port), 100 + service, 200 + backend));
             // Without a reply, an entry lives for 30 s, plus an eighth, plus 1 s.
             model.retain(|_, (_, since)| now - *since <= 34);
             let is_free = |source: &u16| !model.values().any(|(other, _)| {
-                let ends = |entry: &Connection| (entry.client.address, entry.backend);
-                ends(other) == ends(&new) && other.source == *source
+                let tuple_of = |entry: &Connection| (entry.client.address, entry.backend);
+                tuple_of(other) == tuple_of(&new) && other.source == *source
             });
             let source = [0, 1, 2, 3].map(|high| port ^ high << 14).into_iter().find(is_free);
             let inserted = table.insert(&new, Tick(now));
@@ -436,6 +438,6 @@ fn scans_find_every_entry_and_leave_unused_pages_unallocated() {
     }
     let blocks = file.metadata().unwrap().blocks();
     assert_eq!(table.iter(now).count(), 67);
-    // A group of buckets touches at most two pages more than a single entry does.
+    // Scans must not touch unused memory: each entry adds at most two pages.
     assert!((file.metadata().unwrap().blocks() - blocks) * 512 <= 67 * 2 * 4096);
 }

@@ -33,15 +33,15 @@ impl Table {
         groups.flat_map(move |group| group << shift..((group + 1) << shift).min(self.buckets))
     }
 
-    /// The binary logarithm of the number of buckets in a group.
+    /// The base-2 logarithm of the number of buckets that share one bit of the usage bitmap.
     #[inline(always)]
     pub(super) fn group_shift(&self) -> u32 {
-        let excess_bits = self.buckets >> (self.lines.summary().len() * LINE_BITS).ilog2();
+        let excess_bits = self.buckets >> (self.lines.usage_map().len() * LINE_BITS).ilog2();
         usize::BITS - excess_bits.leading_zeros()
     }
 
     #[inline(always)]
     fn used_word(&self, index: usize) -> &AtomicU64 {
-        &self.lines.summary()[index / 8].0[index % 8]
+        &self.lines.usage_map()[index / 8].0[index % 8]
     }
 }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use dataplane::sync::Ordering;
 
-use super::{Found, Hint, LINES, Table};
+use super::{BUCKET_LINES, Found, Hint, Table};
 
 /// A conntrack slot and its state at the time of a lookup, with which the flow cache detects that the entry has changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,7 +15,7 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// The result of a lookup that found no entry. It is always valid.
+    /// The value for a lookup that found no entry. It never becomes stale.
     pub const NONE: Self = Self { slot: Hint::NONE, state: 0 };
 }
 
@@ -52,7 +52,7 @@ impl Table {
         slot == Hint::NONE
             || self
                 .lines
-                .get(bucket * LINES)
+                .get(bucket * BUCKET_LINES)
                 .is_some_and(|states| states.0[way].load(Ordering::Acquire) == state)
     }
 }

@@ -13,8 +13,8 @@ pub(super) const WAYS: usize = if cfg!(loom) { 2 } else { 4 };
 
 /// The key word of a slot that was never used.
 pub(super) const EMPTY: u64 = 0;
-/// The key word of a reusable slot in a bucket that has been full. Like [`RETIRED`], it is no valid [`Key`], since
-/// keys have a segment.
+/// The key word of a reusable slot in a bucket that was once full, so that lookups must also try the secondary bucket. Like [`RETIRED`], it
+/// cannot equal a valid [`Key`].
 pub(super) const FREED: u64 = 1;
 /// The key word of a removed entry whose slot cannot be reused until its RCU grace period is over.
 pub(super) const RETIRED: u64 = 2;
@@ -52,7 +52,7 @@ impl Value {
 
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "the tick is the lower half")]
-    pub(super) fn seen(self) -> Tick {
+    pub(super) fn last_seen(self) -> Tick {
         Tick(self.0 as u32)
     }
 
@@ -99,9 +99,9 @@ impl<'a> Slot<'a> {
         (word > RETIRED).then_some(Key(word))
     }
 
-    pub(super) fn row(self) -> Option<Row> {
+    pub(super) fn to_row(self) -> Option<Row> {
         let (key, value) = (self.key()?, self.value());
-        Some(Row { key, entry: value.entry()?, seen: value.seen() })
+        Some(Row { key, entry: value.entry()?, seen: value.last_seen() })
     }
 
     /// Removes the key of a deleted entry. The bucket must be locked, so that no worker learns the key into this slot again.
@@ -119,10 +119,8 @@ pub(super) fn slots(line: &Line) -> impl Iterator<Item = Slot<'_>> {
     (0..WAYS).map(|way| Slot::at(line, way))
 }
 
-/// The slot that has `key`. In a table with as many lines as keys, four of five keys are in the first slot, so
-/// testing that first saves 16 instructions. The other slots are compared without branches, since the position cannot
-/// be predicted. In a table filled to capacity (1.6 keys per line) the first test is a loss, because half of the keys
-/// are in other slots.
+/// Finds the slot with `key`. The first slot is tested separately, which saves 16 instructions for four of five keys at typical load (but
+/// not in a full table). The other slots are compared without branches.
 #[inline(always)]
 pub(super) fn find(line: &Line, key: Key) -> Option<Slot<'_>> {
     if line.0[0].load(Ordering::Acquire) == key.0 {
@@ -141,8 +139,7 @@ pub(super) fn was_ever_full(line: &Line) -> bool {
     line.0[..WAYS].iter().all(|key| key.load(Ordering::Relaxed) != EMPTY)
 }
 
-/// A free slot of the line. Previously used slots come first, so that as few lines as possible count as having been
-/// full.
+/// A free slot in the bucket. Previously used slots are preferred, because a bucket without never-used slots makes lookups slower.
 pub(super) fn free_slot(line: &Line) -> Option<Slot<'_>> {
     let find_key_word = |word| slots(line).find(|slot| slot.key.load(Ordering::Acquire) == word);
     find_key_word(FREED).or_else(|| find_key_word(EMPTY))

@@ -38,7 +38,9 @@ impl Table {
         seen_value: Value,
         limit: u32,
     ) -> Learned {
-        if old_value.entry() == seen_value.entry() && old_value.seen().age(seen_value.seen()) == 0 {
+        if old_value.entry() == seen_value.entry()
+            && old_value.last_seen().age(seen_value.last_seen()) == 0
+        {
             return Learned::Known;
         }
         if old_value.port() == seen_value.port() {
@@ -48,7 +50,7 @@ impl Table {
                 Learned::Busy
             };
         }
-        let (hash, now) = (self.view().hash(key), seen_value.seen());
+        let (hash, now) = (self.view().hash(key), seen_value.last_seen());
         match self.moves.check_move(key, hash, now) {
             MoveDecision::Allowed => {
                 let learned = self.move_entry(slot, old_value, seen_value, limit);
@@ -129,8 +131,8 @@ impl Table {
         Learned::New
     }
 
-    /// Evicts an entry of the port with the most entries, if that port has at least two more than `port`. With only one more, two ports
-    /// would evict each other in turn. Nothing is evicted while the buckets have a deleted entry that awaits reuse.
+    /// Evicts an entry of the port with the most entries, if it has at least two more than `port`; a margin of one would let two ports
+    /// evict each other forever. Nothing is evicted while a deleted slot awaits reuse.
     fn evict(&self, primary: &Line, secondary: &Line, port: PortId) -> Learned {
         let slots = || bucket::slots(primary).chain(bucket::slots(secondary));
         let candidates = slots().map(|slot| (slot, slot.value()));

@@ -11,7 +11,7 @@ use super::*;
 const BLUE: SegmentId = SegmentId(1);
 const RED: SegmentId = SegmentId(2);
 const AGEING: u32 = 300;
-const LIMIT: u32 = 2;
+const MAC_LIMIT: u32 = 2;
 
 fn key(segment: SegmentId, host: u8) -> Key {
     Key::new(segment, MacAddr([2, 0, 0, 0, 0, host])).unwrap()
@@ -21,7 +21,7 @@ fn at(port: u16) -> Entry {
     Entry { port: PortId(port), generation: PortGeneration::FIRST }
 }
 
-fn one_bucket() -> Arc<Table> {
+fn one_bucket_table() -> Arc<Table> {
     Arc::new(Table::new(SharedLines::heap(1), 3, [3, 5]).unwrap())
 }
 
@@ -35,9 +35,10 @@ fn assert_counts_match(table: &Table) {
 #[test]
 fn loom_reader_sees_an_inserted_key_with_its_value() {
     loom::model(|| {
-        let table = one_bucket();
+        let table = one_bucket_table();
         let table_clone = table.clone();
-        let writer = thread::spawn(move || table_clone.learn(key(BLUE, 1), at(1), Tick(9), LIMIT));
+        let writer =
+            thread::spawn(move || table_clone.learn(key(BLUE, 1), at(1), Tick(9), MAC_LIMIT));
         let found = table.lookup(key(BLUE, 1), Tick(9), AGEING);
         assert!(found.is_none_or(|entry| entry == at(1)));
         assert_eq!(writer.join().unwrap(), Learned::New);
@@ -48,10 +49,10 @@ fn loom_reader_sees_an_inserted_key_with_its_value() {
 #[test]
 fn loom_concurrent_learning_inserts_a_key_once() {
     loom::model(|| {
-        let table = one_bucket();
-        // Twice, to detect a lock that is released by a thread that failed to take it.
+        let table = one_bucket_table();
+        // Insert twice, to detect a thread that releases a lock which it failed to take.
         let insert = |table: &Table, port| {
-            [(); 2].map(|()| table.learn(key(BLUE, 1), at(port), Tick(9), LIMIT))
+            [(); 2].map(|()| table.learn(key(BLUE, 1), at(port), Tick(9), MAC_LIMIT))
         };
         let table_clone = table.clone();
         let handle = thread::spawn(move || insert(&table_clone, 1));
@@ -66,12 +67,12 @@ fn loom_concurrent_learning_inserts_a_key_once() {
 #[test]
 fn loom_concurrent_moves_leave_one_entry() {
     loom::model(|| {
-        let table = one_bucket();
-        assert_eq!(table.learn(key(BLUE, 1), at(0), Tick(8), LIMIT), Learned::New);
+        let table = one_bucket_table();
+        assert_eq!(table.learn(key(BLUE, 1), at(0), Tick(8), MAC_LIMIT), Learned::New);
         let movers = [1, 2].map(|port| {
             let table = table.clone();
             thread::spawn(move || {
-                let outcome = table.learn(key(BLUE, 1), at(port), Tick(9), LIMIT);
+                let outcome = table.learn(key(BLUE, 1), at(port), Tick(9), MAC_LIMIT);
                 let is_damped = matches!(outcome, Learned::Damped { at: PortId(0), .. });
                 assert!(is_damped || matches!(outcome, Learned::Moved { .. } | Learned::Busy));
             })
@@ -90,18 +91,18 @@ fn loom_concurrent_moves_leave_one_entry() {
 #[test]
 fn loom_flapping_address_returns_to_its_port() {
     loom::model(|| {
-        let table = one_bucket();
-        assert_eq!(table.learn(key(BLUE, 1), at(0), Tick(8), LIMIT), Learned::New);
+        let table = one_bucket_table();
+        assert_eq!(table.learn(key(BLUE, 1), at(0), Tick(8), MAC_LIMIT), Learned::New);
         let movers = [1, 2].map(|port| {
             let table = table.clone();
-            thread::spawn(move || table.learn(key(BLUE, 1), at(port), Tick(9), LIMIT))
+            thread::spawn(move || table.learn(key(BLUE, 1), at(port), Tick(9), MAC_LIMIT))
         });
         let outcomes = movers.map(|mover| mover.join().unwrap());
         let is_damped = |outcome: &Learned| matches!(outcome, Learned::Damped { .. });
         let entry = table.lookup(key(BLUE, 1), Tick(9), AGEING).unwrap();
         if outcomes.iter().any(is_damped) {
             assert_eq!(entry, at(0));
-            let later_outcome = table.learn(key(BLUE, 1), at(2), Tick(10), LIMIT);
+            let later_outcome = table.learn(key(BLUE, 1), at(2), Tick(10), MAC_LIMIT);
             assert_eq!(later_outcome, Learned::Damped { at: PortId(0), until: Tick(9 + HOLD) });
         } else {
             assert_ne!(entry, at(0));
@@ -110,9 +111,9 @@ fn loom_flapping_address_returns_to_its_port() {
     });
 }
 
-/// When two keys compete for a record, neither is damped for the other's moves.
+/// Two MAC addresses compete for one move record. Neither may be damped because of the other's moves.
 #[test]
-fn loom_move_record_is_not_shared_between_keys() {
+fn loom_one_macs_moves_never_damp_another_mac() {
     loom::model(|| {
         let moves = Arc::new(moves::Moves::new());
         let moves_clone = moves.clone();
@@ -134,13 +135,13 @@ fn loom_move_record_is_not_shared_between_keys() {
 }
 
 fn table_with_old_entry() -> Arc<Table> {
-    let table = one_bucket();
-    assert_eq!(table.learn(key(BLUE, 1), at(1), Tick(1), LIMIT), Learned::New);
+    let table = one_bucket_table();
+    assert_eq!(table.learn(key(BLUE, 1), at(1), Tick(1), MAC_LIMIT), Learned::New);
     table
 }
 
 fn refresh(table: &Table) -> Learned {
-    table.learn(key(BLUE, 1), at(1), Tick(999), LIMIT)
+    table.learn(key(BLUE, 1), at(1), Tick(999), MAC_LIMIT)
 }
 
 fn sweep_old(table: Arc<Table>) -> Retired {
@@ -167,7 +168,7 @@ fn loom_refreshed_entry_is_not_swept() {
 
 /// The race between refresh and sweep, with the threads swapped: loom prunes different interleavings depending on which thread runs first.
 #[test]
-fn loom_swept_entry_is_learned_again() {
+fn loom_entry_swept_during_a_refresh_is_learned_again() {
     loom::model(|| {
         let table = table_with_old_entry();
         let table_clone = table.clone();
@@ -177,8 +178,7 @@ fn loom_swept_entry_is_learned_again() {
     });
 }
 
-/// Looks up a MAC address as a worker with the old tables does: a key of network `BLUE` must return its own value, and only while the port
-/// is still in that network.
+/// Looks up a MAC address with a worker's possibly outdated tables, and checks that it never gets an entry of network `RED`.
 fn look_up_blue(worker: &Subscriber<PortGeneration>, table: &Table) {
     if let Some(entry) = table.lookup(key(BLUE, 1), Tick(9), AGEING) {
         assert_eq!(entry, at(1), "another key's value");
@@ -195,17 +195,17 @@ fn reuse_port_and_slot(publication: &Publication<PortGeneration>, table: &Arc<Ta
     if publication.quiesced(generation) {
         sweeper.recycle(retired);
         let red_entry = Entry { port: PortId(1), generation: next_generation };
-        assert_eq!(table.learn(key(RED, 1), red_entry, Tick(9), LIMIT), Learned::New);
+        assert_eq!(table.learn(key(RED, 1), red_entry, Tick(9), MAC_LIMIT), Learned::New);
     }
 }
 
 #[test]
-fn loom_reused_slot_and_port_leak_no_old_entry() {
+fn loom_lookup_never_returns_another_networks_entry_after_slot_reuse() {
     loom::model(|| {
         let publication = Publication::new(Arc::new(PortGeneration::FIRST), 1);
-        let table = one_bucket();
+        let table = one_bucket_table();
         for (host, port) in [(1, 1), (2, 2)] {
-            let outcome = table.learn(key(BLUE, host), at(port), Tick(9), LIMIT);
+            let outcome = table.learn(key(BLUE, host), at(port), Tick(9), MAC_LIMIT);
             assert_eq!(outcome, Learned::New);
         }
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();

@@ -146,8 +146,7 @@ impl Key {
     }
 }
 
-/// Counts the uses of a port number, so that entries learned for an earlier port of that number are recognised as
-/// stale. It starts at one and skips zero.
+/// A counter of how often a port number has been reused, which identifies FDB entries of an earlier port as stale. It is never zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
 pub struct PortGeneration(NonZeroU16);
@@ -170,7 +169,7 @@ impl PortGeneration {
         self.0.get()
     }
 
-    /// The next generation. It wraps after 65,535 uses, and each reuse of a port number waits for an ageing sweep of the FDB.
+    /// The next generation. Wrapping after 65,535 is harmless, since the FDB is swept before each reuse of a port number.
     pub const fn next(self) -> Self {
         match self.0.checked_add(1) {
             Some(number) => Self(number),
@@ -231,7 +230,7 @@ pub enum Learned {
     Busy,
     /// The port has reached its entry limit.
     Refused,
-    /// The buckets are full, and no other port has enough entries to be evicted.
+    /// The buckets are full, and no other port has so many entries that one of them may be evicted.
     Full,
 }
 
@@ -349,7 +348,7 @@ impl Table {
 
     /// Every entry, in no order, including stale ones that are not yet removed.
     pub fn iter(&self) -> impl Iterator<Item = Row> {
-        self.lines.iter().flat_map(bucket::slots).filter_map(Slot::row)
+        self.lines.iter().flat_map(bucket::slots).filter_map(Slot::to_row)
     }
 
     /// The number of entries of one port, including outdated ones.

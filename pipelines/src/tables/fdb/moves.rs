@@ -36,7 +36,7 @@ pub const HOLD: u32 = 30;
 /// The number of records per hash bucket.
 const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
 /// The number of hash buckets, sized to exceed the 2,048 addresses that two ports of an attacker can learn by default.
-const SETS: usize = if cfg!(loom) { 1 } else { 4096 };
+const BUCKETS: usize = if cfg!(loom) { 1 } else { 4096 };
 
 /// The hash table of recent MAC moves: 256 KiB.
 pub(super) struct Moves(Box<[[Record; WAYS]]>);
@@ -59,7 +59,7 @@ pub(super) enum MoveDecision {
 impl Moves {
     pub(super) fn new() -> Self {
         let record = || Record { key: AtomicU64::new(0), state: AtomicU64::new(0) };
-        Self((0..SETS).map(|_| std::array::from_fn(|_| record())).collect())
+        Self((0..BUCKETS).map(|_| std::array::from_fn(|_| record())).collect())
     }
 
     pub(super) fn check_move(&self, key: Key, hash: u64, now: Tick) -> MoveDecision {
@@ -69,13 +69,13 @@ impl Moves {
             if state.is_held() {
                 return MoveDecision::Held { until: state.hold_end(now) };
             }
-            if state.count() + 1 < MOVES {
+            if state.move_count() + 1 < MOVES {
                 return MoveDecision::Allowed;
             }
-            let held_state = State::new(state.original(), State::HELD, now);
-            if record.replace(state, held_state) {
+            let held_state = State::new(state.original_port(), State::HELD_COUNT, now);
+            if record.compare_swap(state, held_state) {
                 return MoveDecision::StartsHold {
-                    original: state.original(),
+                    original: state.original_port(),
                     until: held_state.hold_end(now),
                 };
             }
@@ -84,8 +84,7 @@ impl Moves {
         MoveDecision::Allowed
     }
 
-    /// Counts a completed move away from `from`. If another worker has started a hold meanwhile, returns the port to
-    /// move back to.
+    /// Counts a completed move away from `from`. If the address was frozen at its original port meanwhile, returns that port.
     #[must_use]
     pub(super) fn record_move(&self, key: Key, hash: u64, from: Entry, now: Tick) -> Option<Entry> {
         for _ in 0..MAX_RETRIES {
@@ -94,11 +93,11 @@ impl Moves {
                 return None;
             };
             let next = match (state.is_unexpired(now), state.is_held()) {
-                (true, true) => return Some(state.original()),
+                (true, true) => return Some(state.original_port()),
                 (true, false) => state.incremented(),
                 (false, _) => State::new(from, 1, now),
             };
-            if record.replace(state, next) {
+            if record.compare_swap(state, next) {
                 return None;
             }
         }
@@ -108,14 +107,16 @@ impl Moves {
     /// Allocates a move-tracking record for a MAC address's first move, if one is available.
     fn claim_record(&self, key: Key, hash: u64, from: Entry, now: Tick) {
         let states = self.bucket_of(hash).iter().map(|record| (record, record.state()));
-        let rank = |&(_, state): &(&Record, State)| match state {
+        let eviction_rank = |&(_, state): &(&Record, State)| match state {
             State::VACANT => 0,
-            State::CLAIMED => State::HELD,
+            State::CLAIMED => State::HELD_COUNT,
             state if !state.is_unexpired(now) => 0,
-            state => state.count(),
+            state => state.move_count(),
         };
-        let Some((record, state)) = states.min_by_key(rank) else { return };
-        if rank(&(record, state)) < State::HELD && record.replace(state, State::CLAIMED) {
+        let Some((record, state)) = states.min_by_key(eviction_rank) else { return };
+        if eviction_rank(&(record, state)) < State::HELD_COUNT
+            && record.compare_swap(state, State::CLAIMED)
+        {
             record.key.store(key.0, Ordering::Release);
             record.state.store(State::new(from, 1, now).0, Ordering::Release);
         }
@@ -129,7 +130,7 @@ impl Moves {
         })
     }
 
-    /// The records for a hash. Uses other bits than those that select the FDB buckets of small tables.
+    /// The bucket of move records for a hash. It uses different hash bits from the FDB's own bucket index.
     fn bucket_of(&self, hash: u64) -> &[Record; WAYS] {
         let bits = usize::try_from(hash >> 16 & 0xffff_ffff).unwrap_or(0);
         &self.0[bits % self.0.len()]
@@ -142,7 +143,7 @@ impl Record {
         State(self.state.load(Ordering::Acquire))
     }
 
-    fn replace(&self, old_state: State, next: State) -> bool {
+    fn compare_swap(&self, old_state: State, next: State) -> bool {
         let (success, failure) = (Ordering::AcqRel, Ordering::Relaxed);
         self.state.compare_exchange(old_state.0, next.0, success, failure).is_ok()
     }
@@ -157,12 +158,12 @@ pub(super) const MAX_RETRIES: usize = 8;
 struct State(u64);
 
 impl State {
-    /// The record was never used. No other state is zero or one, since generations are not zero.
+    /// The state of an unused record. A real state is never zero or one, because its port generation is nonzero.
     const VACANT: Self = Self(0);
     /// The record is being reassigned to another key.
     const CLAIMED: Self = Self(1);
     /// The move count that marks a held address.
-    const HELD: u32 = 0xf;
+    const HELD_COUNT: u32 = 0xf;
     const TICK_MASK: u32 = 0x0fff_ffff;
 
     fn new(original: Entry, count: u32, since: Tick) -> Self {
@@ -176,36 +177,40 @@ impl State {
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "a field has 16 bits")]
-    fn original(self) -> Entry {
+    fn original_port(self) -> Entry {
         let generation = PortGeneration::new((self.0 >> 32) as u16);
         let generation = generation.unwrap_or(PortGeneration::FIRST);
         Entry { port: PortId((self.0 >> 48) as u16), generation }
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "a field has 4 bits")]
-    fn count(self) -> u32 {
+    fn move_count(self) -> u32 {
         (self.0 >> 28) as u32 & 0xf
     }
 
-    /// Adds one move. The count saturates below [`State::HELD`].
+    /// Adds one move. The count saturates below [`State::HELD_COUNT`].
     fn incremented(self) -> Self {
-        Self::new(self.original(), (self.count() + 1).min(Self::HELD - 1), Tick(self.since()))
+        Self::new(
+            self.original_port(),
+            (self.move_count() + 1).min(Self::HELD_COUNT - 1),
+            Tick(self.start_tick()),
+        )
     }
 
     fn is_held(self) -> bool {
-        self.count() == Self::HELD
+        self.move_count() == Self::HELD_COUNT
     }
 
     /// The start of the window or the hold, as the low 28 bits of a tick.
     #[expect(clippy::cast_possible_truncation, reason = "a field has 28 bits")]
-    fn since(self) -> u32 {
+    fn start_tick(self) -> u32 {
         self.0 as u32 & Self::TICK_MASK
     }
 
-    /// The seconds since the window or the hold began, modulo 8.5 years. An age near that maximum counts as zero: the writer's clock was
-    /// ahead.
+    /// The seconds since the window or the hold began, modulo 2^28. A slightly negative age, from clock skew between workers, counts as
+    /// zero.
     fn age(self, now: Tick) -> u32 {
-        let age = now.0.wrapping_sub(self.since()) & Self::TICK_MASK;
+        let age = now.0.wrapping_sub(self.start_tick()) & Self::TICK_MASK;
         if age > Self::TICK_MASK - WINDOW { 0 } else { age }
     }
 
@@ -244,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn fifth_move_within_the_window_starts_a_hold() {
+    fn fifth_mac_move_within_the_window_freezes_the_address() {
         for start in [0, 1000, State::TICK_MASK - 3] {
             let moves = Moves::new();
             for n in 0..4 {
@@ -274,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn moves_in_different_windows_are_not_added() {
+    fn mac_moves_in_different_windows_do_not_trigger_damping() {
         let moves = Moves::new();
         for n in 0..67 {
             assert_eq!(try_move(&moves, 1, 9, 0, n * (WINDOW / 4)), MoveDecision::Allowed);
@@ -282,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_hold_stays_expired_for_years() {
+    fn expired_damping_does_not_resume_years_later() {
         for years in [1, 4, 5, 8] {
             let moves = Moves::new();
             (0..5).for_each(|n| _ = try_move(&moves, 1, 9, n, 100));
@@ -301,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn record_of_a_held_address_is_never_evicted() {
+    fn move_record_of_a_damped_mac_is_never_evicted() {
         let moves = Moves::new();
         // Equal hashes put all of them into one set.
         for host in 0..4 {

@@ -7,8 +7,8 @@ use super::bucket::{self, EMPTY, FREED, Slot, Value, WAYS};
 use super::{Row, Table};
 use crate::tables::locks::Locks;
 
-/// Removed slots that wait for their grace period. Start one (`Publication::advance`) after the sweep that returned
-/// them, and recycle them when it is over. Dropping this value leaks the slots.
+/// FDB slots that were removed and await their grace period. Start one (`Publication::advance`) after the sweep, and recycle the slots when
+/// it is over. Dropping this value leaks them.
 #[must_use = "slots that are not recycled are lost to the table"]
 #[derive(Debug, Default)]
 pub struct Retired(Vec<u32>);
@@ -28,13 +28,13 @@ impl Retired {
 /// Ages the FDB, a range of buckets at a time. A table has one sweeper.
 pub struct Sweeper {
     table: Arc<Table>,
-    cursor: usize,
+    next_bucket: usize,
 }
 
 impl Sweeper {
     /// A sweeper that begins at the table's first bucket.
     pub fn new(table: Arc<Table>) -> Self {
-        Self { table, cursor: 0 }
+        Self { table, next_bucket: 0 }
     }
 
     /// Visits the next `buckets` buckets ([`Sweeper::buckets`] for all), removes the entries that `keep` rejects, and
@@ -42,13 +42,13 @@ impl Sweeper {
     pub fn sweep(&mut self, buckets: usize, mut keep: impl FnMut(&Row) -> bool) -> Retired {
         let mut retired = Retired::default();
         for _ in 0..buckets.min(self.buckets()) {
-            for slot in bucket::slots(&self.table.lines[self.cursor]) {
-                if let Some(row) = slot.row().filter(|row| !keep(row)) {
+            for slot in bucket::slots(&self.table.lines[self.next_bucket]) {
+                if let Some(row) = slot.to_row().filter(|row| !keep(row)) {
                     self.remove(slot, &row);
                 }
             }
-            self.retire(&mut retired);
-            self.cursor = (self.cursor + 1) % self.buckets();
+            self.retire_deleted(&mut retired);
+            self.next_bucket = (self.next_bucket + 1) % self.buckets();
         }
         retired
     }
@@ -57,7 +57,7 @@ impl Sweeper {
     pub fn recycle(&self, retired: Retired) {
         for slot in retired.0 {
             let (bucket, way) = (slot as usize / WAYS, slot as usize % WAYS);
-            self.free(bucket, way);
+            self.free_slot(bucket, way);
         }
     }
 
@@ -73,25 +73,25 @@ impl Sweeper {
 
     /// Removes the keys of the deleted entries in the current bucket, and queues their slots for reuse. If a worker is inserting there, the
     /// next sweep does it.
-    fn retire(&self, retired: &mut Retired) {
-        let line = &self.table.lines[self.cursor];
+    fn retire_deleted(&self, retired: &mut Retired) {
+        let line = &self.table.lines[self.next_bucket];
         let is_dead = |slot: &Slot<'_>| slot.key().is_some() && !slot.value().is_alive();
         if !bucket::slots(line).any(|slot| is_dead(&slot)) {
             return;
         }
-        let Some(_locked) = Locks(&self.table.locks).try_one(self.cursor) else { return };
+        let Some(_locked) = Locks(&self.table.locks).try_lock(self.next_bucket) else { return };
         for (way, slot) in bucket::slots(line).enumerate().filter(|(_, slot)| is_dead(slot)) {
             slot.retire();
             // The table's size is limited so that slots have numbers in 32 bits.
-            retired.0.extend(u32::try_from(self.cursor * WAYS + way));
+            retired.0.extend(u32::try_from(self.next_bucket * WAYS + way));
         }
     }
 
     /// Frees a slot. If the bucket has never been full, none of its keys is in a secondary bucket, so the slot can
     /// become [`EMPTY`] again. The lock keeps the bucket from filling meanwhile.
-    fn free(&self, bucket: usize, way: usize) {
+    fn free_slot(&self, bucket: usize, way: usize) {
         let line = &self.table.lines[bucket];
-        let guard = Locks(&self.table.locks).try_one(bucket);
+        let guard = Locks(&self.table.locks).try_lock(bucket);
         let was_never_full = guard.is_some() && !bucket::was_ever_full(line);
         Slot::at(line, way).mark_free(if was_never_full { EMPTY } else { FREED });
     }

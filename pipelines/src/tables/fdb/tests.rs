@@ -79,7 +79,7 @@ fn learned_address_is_found_until_it_ages_out() {
 }
 
 #[test]
-fn move_respects_the_limit_of_the_new_port() {
+fn mac_does_not_move_to_a_port_at_its_mac_limit() {
     let table = table(lines_for(67), 4);
     assert_eq!(table.learn(key(1), at(1), Tick(1), 1), Learned::New);
     assert_eq!(table.learn(key(2), at(2), Tick(1), 1), Learned::New);
@@ -90,7 +90,7 @@ fn move_respects_the_limit_of_the_new_port() {
 }
 
 /// Learns an address on port 1, and moves it between other ports until it is damped.
-fn flap(table: &Table, now: Tick) -> Learned {
+fn flap_until_damped(table: &Table, now: Tick) -> Learned {
     assert_eq!(table.learn(key(1), at(1), now, 67), Learned::New);
     for n in 1..MOVES {
         let (from, to) = if n % 2 == 0 { (3, 2) } else { (if n == 1 { 1 } else { 2 }, 3) };
@@ -105,7 +105,7 @@ fn flapping_address_is_held_at_its_original_port() {
     let table = table(lines_for(67), 4);
     let (now, until) = (Tick(1000), Tick(1000 + HOLD));
     let damped = Learned::Damped { at: PortId(1), until };
-    assert_eq!(flap(&table, now), damped);
+    assert_eq!(flap_until_damped(&table, now), damped);
     assert_eq!(table.lookup(key(1), now, AGEING), Some(at(1)), "where it was before");
     assert_counts_match(&table);
     let last_held_tick = Tick(until.0 - 1);
@@ -184,7 +184,7 @@ fn full_bucket_evicts_only_from_a_port_with_at_least_two_more_entries() {
 }
 
 #[test]
-fn mac_flood_does_not_evict_other_ports() {
+fn mac_flood_does_not_evict_the_entries_of_other_ports() {
     let table = table(lines_for(257), 3);
     let slots = table.slots();
     for host in 0..67 {
@@ -197,7 +197,7 @@ fn mac_flood_does_not_evict_other_ports() {
     assert!((0..67).all(|n| table.lookup(key(n), Tick(1), AGEING) == Some(at(1))));
     assert_eq!(table.slots(), slots);
 
-    // Other ports still find room within a few sweeps: each address first evicts, then inserts.
+    // Other ports can still learn: an address evicts a flood entry in one round, and is inserted after the next sweep.
     let mut hosts: Vec<_> = (200..267).collect();
     for _ in 0..8 {
         hosts.retain(|&host| table.learn(key(host), at(2), Tick(1), NO_LIMIT) != Learned::New);
@@ -256,17 +256,17 @@ fn operations() -> impl Strategy<Value = Vec<Operation>> {
 /// The reference model: the port and time at which each address was last learned.
 struct Model {
     table: Arc<Table>,
-    limit: u32,
+    mac_limit: u32,
     now: Tick,
     generations: [PortGeneration; 5],
     learned: HashMap<u32, (Entry, Tick)>,
 }
 
 impl Model {
-    fn new(lines: usize, limit: u32) -> Self {
+    fn new(lines: usize, mac_limit: u32) -> Self {
         // The clock starts just before the tick counter wraps, so that some runs cross the wraparound.
         let (now, generations) = (Tick(u32::MAX - 500), [PortGeneration::FIRST; 5]);
-        Self { table: table(lines, 5), limit, now, generations, learned: HashMap::new() }
+        Self { table: table(lines, 5), mac_limit, now, generations, learned: HashMap::new() }
     }
 
     fn is_current(&self, entry: Entry, seen: Tick) -> bool {
@@ -291,7 +291,7 @@ impl Model {
         let entry = Entry { port: PortId(port), generation: self.generations[usize::from(port)] };
         let old_entry = self.learned.get(&host).copied();
         let old_len = self.table.port_len(entry.port);
-        match self.table.learn(key(host), entry, self.now, self.limit) {
+        match self.table.learn(key(host), entry, self.now, self.mac_limit) {
             Learned::Known => assert_eq!(old_entry, Some((entry, self.now))),
             Learned::Refreshed => assert_eq!(old_entry.map(|(e, _)| e.port), Some(entry.port)),
             Learned::New => assert_eq!(old_entry, None),
@@ -307,7 +307,7 @@ impl Model {
                 }
                 return;
             }
-            Learned::Refused => return assert!(old_len >= self.limit),
+            Learned::Refused => return assert!(old_len >= self.mac_limit),
             Learned::Evicted { from } => return self.check_eviction(from, old_len),
             Learned::Full => return assert!(self.table.slots() < 300, "room for all"),
             Learned::Busy => panic!("busy with one thread"),

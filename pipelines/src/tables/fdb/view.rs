@@ -24,7 +24,7 @@ impl<'t> View<'t> {
     #[inline(always)]
     pub(crate) fn lookup(self, key: Key, now: Tick, ageing: u32) -> Option<Entry> {
         let value = self.find(key)?.value();
-        if value.seen().age(now) > ageing { None } else { value.entry() }
+        if value.last_seen().age(now) > ageing { None } else { value.entry() }
     }
 
     #[inline(always)]

@@ -10,15 +10,15 @@
 
 use std::sync::Arc;
 
-use super::{Permutation, RING_SIZE, SIZE};
+use super::{Permutation, RING_SIZE, SLOT_COUNT};
 
-/// The most candidates in a compact table. A lookup takes about ten instructions per candidate.
+/// The maximum number of backends in a compact table. A lookup takes about ten instructions per backend.
 const MAX_CANDIDATES: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 5;
-/// The most exceptions in a compact table; with more, the full table would take less memory.
+/// The maximum number of mispredicted slots in a compact table. With more, the full table is smaller.
 const MAX_EXCEPTIONS: usize = RING_SIZE / 2;
 /// The number of slots whose ranks are computed at once, with SIMD instructions.
-const LANES: u32 = 16;
+const SIMD_LANES: u32 = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Compact {
@@ -32,7 +32,7 @@ pub(super) struct Compact {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ranking {
     backend_index: u16,
-    /// The rank of slot 0; `step` is what each further slot adds to the rank.
+    /// The rank of slot 0 in this backend's permutation. Each further slot adds `rank_step`.
     first_rank: u32,
     rank_step: u32,
     /// The smallest weight of all backends divided by this backend's, in 16.16 fixed point. `None` if all weights are equal.
@@ -40,22 +40,22 @@ struct Ranking {
 }
 
 impl Compact {
-    /// Compresses the table `owners`, which `permutations` have filled; `None` if the full table is better.
-    pub(super) fn of(permutations: &[Permutation], owners: &[u16]) -> Option<Self> {
+    /// Compresses the full Maglev table `owners`; `None` if it has too many backends or mispredicted slots.
+    pub(super) fn compress(permutations: &[Permutation], owners: &[u16]) -> Option<Self> {
         (permutations.len() <= MAX_CANDIDATES).then_some(())?;
         let min_weight = permutations.iter().map(|permutation| permutation.weight).min()?;
         let is_weighted = permutations.iter().any(|permutation| permutation.weight != min_weight);
-        let ranking = |permutation: &Permutation| {
+        let ranking_of = |permutation: &Permutation| {
             let rank_step = inverse_mod(permutation.skip);
             let inverse_weight = is_weighted.then(|| (min_weight << 16) / permutation.weight);
             Ranking {
                 backend_index: permutation.backend_index,
-                first_rank: mul_mod(SIZE - permutation.offset, rank_step),
+                first_rank: mul_mod(SLOT_COUNT - permutation.offset, rank_step),
                 rank_step,
                 inverse_weight,
             }
         };
-        let rankings: Arc<[_]> = permutations.iter().map(ranking).collect();
+        let rankings: Arc<[_]> = permutations.iter().map(ranking_of).collect();
         let exceptions = find_exceptions(&rankings, owners);
         (exceptions.len() < MAX_EXCEPTIONS)
             .then(|| Self { rankings, exceptions: exceptions.into() })
@@ -84,15 +84,15 @@ impl Compact {
 impl Ranking {
     #[inline(always)]
     fn rank(self, slot: u32) -> u32 {
-        (self.first_rank + mul_mod(slot, self.rank_step)) % SIZE
+        (self.first_rank + mul_mod(slot, self.rank_step)) % SLOT_COUNT
     }
 
-    /// The estimated time at which this backend reaches `rank` while the table is filled, with `index` in the lowest bits. It is below
-    /// 2^31.
+    /// Estimates when this backend would reach `rank` while the Maglev table is filled. `index` is packed into the low bits, and the result
+    /// is below 2^31.
     #[inline(always)]
     fn claim_time(self, rank: u32, index: u32) -> u32 {
         let time = self.inverse_weight.map_or(rank, |inverse_weight| {
-            let scaled = (log2(SIZE) - log2(SIZE - rank)) * u64::from(inverse_weight);
+            let scaled = (log2(SLOT_COUNT) - log2(SLOT_COUNT - rank)) * u64::from(inverse_weight);
             u32::try_from(scaled >> 11).unwrap_or_default()
         });
         time << INDEX_BITS | index
@@ -101,24 +101,25 @@ impl Ranking {
 
 /// The slots whose backend in the filled table differs from the one that the formula predicts.
 fn find_exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
-    let mut earliest_times = vec![i32::MAX; RING_SIZE.next_multiple_of(LANES as usize)];
+    let mut earliest_times = vec![i32::MAX; RING_SIZE.next_multiple_of(SIMD_LANES as usize)];
     for (index, ranking) in (0..).zip(rankings) {
         let mut slots = 0..;
-        let mut ranks = [(); LANES as usize]
+        let mut ranks = [(); SIMD_LANES as usize]
             .map(|()| slots.next().map_or(0, |position| ranking.rank(position)));
-        let step = mul_mod(LANES, ranking.rank_step);
+        let step = mul_mod(SIMD_LANES, ranking.rank_step);
         // Signed, because SSE2 has no unsigned comparison.
-        for times in earliest_times.as_chunks_mut::<{ LANES as usize }>().0 {
+        for times in earliest_times.as_chunks_mut::<{ SIMD_LANES as usize }>().0 {
             for (time, rank) in times.iter_mut().zip(&mut ranks) {
                 *time = ranking.claim_time(*rank, index).cast_signed().min(*time);
                 *rank += step;
-                *rank -= if rank.cast_signed() >= SIZE.cast_signed() { SIZE } else { 0 };
+                *rank -=
+                    if rank.cast_signed() >= SLOT_COUNT.cast_signed() { SLOT_COUNT } else { 0 };
             }
         }
     }
     let mut exceptions = Vec::new();
-    let chunks = earliest_times.chunks(LANES as usize).zip(owners.chunks(LANES as usize));
-    for (first, (times, owners)) in (0..).step_by(LANES as usize).zip(chunks) {
+    let chunks = earliest_times.chunks(SIMD_LANES as usize).zip(owners.chunks(SIMD_LANES as usize));
+    for (first, (times, owners)) in (0..).step_by(SIMD_LANES as usize).zip(chunks) {
         let pairs = || times.iter().zip(owners);
         let is_mispredicted = |(time, owner): (&i32, &u16)| {
             time.cast_unsigned() % (1 << INDEX_BITS) != u32::from(*owner)
@@ -141,7 +142,7 @@ const fn unpack_index(word: u32) -> usize {
 /// The product modulo the Maglev table's size.
 #[inline(always)]
 fn mul_mod(a: u32, b: u32) -> u32 {
-    u32::try_from(u64::from(a) * u64::from(b) % u64::from(SIZE)).unwrap_or_default()
+    u32::try_from(u64::from(a) * u64::from(b) % u64::from(SLOT_COUNT)).unwrap_or_default()
 }
 
 /// The inverse modulo the Maglev table's size: by Fermat's little theorem, `x` to the power of 2^16 - 1.
@@ -152,9 +153,11 @@ fn inverse_mod(x: u32) -> u32 {
 /// The binary logarithm in 16.16 fixed point, with an error of about 10 units: linear between powers of two, with a polynomial correction.
 #[inline(always)]
 fn log2(x: u32) -> u64 {
-    const ONE: u64 = 1 << 16;
+    const FIXED_ONE: u64 = 1 << 16;
     let exponent = x.max(1).ilog2();
-    let fraction = ((u64::from(x) * ONE) >> exponent) % ONE;
-    let factor = 28_710 - fraction * (15_512 - fraction * 5_263 / ONE) / ONE;
-    u64::from(exponent) * ONE + fraction + fraction * (ONE - fraction) / ONE * factor / ONE
+    let fraction = ((u64::from(x) * FIXED_ONE) >> exponent) % FIXED_ONE;
+    let correction = 28_710 - fraction * (15_512 - fraction * 5_263 / FIXED_ONE) / FIXED_ONE;
+    u64::from(exponent) * FIXED_ONE
+        + fraction
+        + fraction * (FIXED_ONE - fraction) / FIXED_ONE * correction / FIXED_ONE
 }

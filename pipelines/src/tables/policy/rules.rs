@@ -60,7 +60,7 @@ pub struct Rule {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Ranges(Vec<(u128, u128)>);
 
-const MAPPED_RANGE: (u128, u128) = (0xffff_0000_0000, 0xffff_ffff_ffff);
+const V4_MAPPED_RANGE: (u128, u128) = (0xffff_0000_0000, 0xffff_ffff_ffff);
 
 impl Ranges {
     /// The union of prefixes, each given as an address and a length.
@@ -69,9 +69,9 @@ impl Ranges {
         for item in prefixes {
             let (first, mask) = network_and_mask(item);
             let last = first | !mask;
-            if item.0.is_ipv6() && first < MAPPED_RANGE.0 && last > MAPPED_RANGE.1 {
+            if item.0.is_ipv6() && first < V4_MAPPED_RANGE.0 && last > V4_MAPPED_RANGE.1 {
                 // A short IPv6 prefix must not match IPv4 addresses.
-                ranges.extend([(first, MAPPED_RANGE.0 - 1), (MAPPED_RANGE.1 + 1, last)]);
+                ranges.extend([(first, V4_MAPPED_RANGE.0 - 1), (V4_MAPPED_RANGE.1 + 1, last)]);
             } else {
                 ranges.push((first, last));
             }
@@ -126,23 +126,23 @@ pub struct Rules {
     rules: Vec<Rule>,
     rules_hash: u64,
     hits: Box<[AtomicU64]>,
-    /// Bitmaps of [`CHUNK`] rules each. The first one is empty.
+    /// Bitmaps of [`CHUNK_RULES`] rules each. The first one is empty.
     chunks: Vec<Chunk>,
-    kinds: Dimension,
+    protocols: Dimension,
     sources: Dimension,
     destinations: Dimension,
     ports: Dimension,
 }
 
 /// Rules per chunk: one cache line of bits.
-const CHUNK: usize = 512;
-type Chunk = [u64; CHUNK / 64];
+const CHUNK_RULES: usize = 512;
+type Chunk = [u64; CHUNK_RULES / 64];
 
 /// The lookup table for one match field: the start of each value range, and the indices of that range's rule bitmaps.
 #[derive(Debug, Default)]
 struct Dimension {
-    starts: Vec<u128>,
-    chunks: Vec<u32>,
+    range_starts: Vec<u128>,
+    chunk_indices: Vec<u32>,
 }
 
 /// The protocol number of non-IP frames, above all real ones.
@@ -157,17 +157,17 @@ impl Rules {
         rules.hash(&mut hasher);
         let mut builder = DimensionBuilder::new(rules.len());
         let full_range = || vec![(0, u128::MAX)];
-        let addresses =
+        let address_ranges =
             |ranges: &Option<Ranges>| ranges.as_ref().map_or_else(full_range, |set| set.0.clone());
-        let ports = |rule: &Rule| match &rule.ports {
+        let port_ranges = |rule: &Rule| match &rule.ports {
             Some(ports) => vec![((*ports.start()).into(), (*ports.end()).into())],
             None => full_range(),
         };
         Self {
-            kinds: builder.build(rules.iter().map(protocol_ranges)),
-            sources: builder.build(rules.iter().map(|rule| addresses(&rule.from))),
-            destinations: builder.build(rules.iter().map(|rule| addresses(&rule.to))),
-            ports: builder.build(rules.iter().map(ports)),
+            protocols: builder.build(rules.iter().map(protocol_ranges)),
+            sources: builder.build(rules.iter().map(|rule| address_ranges(&rule.from))),
+            destinations: builder.build(rules.iter().map(|rule| address_ranges(&rule.to))),
+            ports: builder.build(rules.iter().map(port_ranges)),
             chunks: builder.chunks,
             rules_hash: hasher.finish() >> 16,
             hits: rules.iter().map(|_| AtomicU64::new(0)).collect(),
@@ -186,13 +186,14 @@ impl Rules {
         self.rules.iter().zip(self.hits.iter().map(|hits| hits.load(Ordering::Relaxed)))
     }
 
-    /// Takes over the hit counts of `previous`, if the rules differ at most in their addresses.
+    /// Copies the hit counts from `previous`, if its rules differ from these only in their addresses.
     pub fn count_on(&self, previous: &Self) {
-        let signature = |rule: &Rule| {
+        let without_addresses = |rule: &Rule| {
             let has_addresses = [&rule.from, &rule.to].map(Option::is_some);
             (rule.allows, rule.direction, rule.protocol, rule.ports.clone(), has_addresses)
         };
-        if self.rules.iter().map(signature).eq(previous.rules.iter().map(signature)) {
+        if self.rules.iter().map(without_addresses).eq(previous.rules.iter().map(without_addresses))
+        {
             for (count, previous) in self.hits.iter().zip(&previous.hits) {
                 count.store(previous.load(Ordering::Relaxed), Ordering::Relaxed);
             }
@@ -207,12 +208,14 @@ impl Rules {
     }
 
     fn first_match(&self, flow: &Flow) -> Option<usize> {
-        let received = if flow.direction == Direction::Received { INBOUND_OFFSET } else { 0 };
+        let direction_offset =
+            if flow.direction == Direction::Received { INBOUND_OFFSET } else { 0 };
         let rows = [
-            self.kinds.row(flow.protocol.map_or(NON_IP, u128::from) + received)?,
-            self.sources.row(to_bits(flow.source))?,
-            self.destinations.row(to_bits(flow.destination.address))?,
-            self.ports.row(flow.destination.port.into())?,
+            self.protocols
+                .chunks_for(flow.protocol.map_or(NON_IP, u128::from) + direction_offset)?,
+            self.sources.chunks_for(to_bits(flow.source))?,
+            self.destinations.chunks_for(to_bits(flow.destination.address))?,
+            self.ports.chunks_for(flow.destination.port.into())?,
         ];
         (0..rows[0].len()).find_map(|chunk_index| {
             let [a, b, c, d] = rows.map(|row| row[chunk_index]);
@@ -222,17 +225,17 @@ impl Rules {
             let [a, b, c, d] = [a, b, c, d].map(|chunk| &self.chunks[chunk as usize]);
             let words = (0..a.len()).map(|word| a[word] & b[word] & c[word] & d[word]);
             let (word, bits) = words.enumerate().find(|(_, bits)| *bits != 0)?;
-            Some(chunk_index * CHUNK + word * 64 + bits.trailing_zeros() as usize)
+            Some(chunk_index * CHUNK_RULES + word * 64 + bits.trailing_zeros() as usize)
         })
     }
 }
 
 impl Dimension {
     /// The indices of the rule bitmaps for the range that contains `value`.
-    fn row(&self, value: u128) -> Option<&[u32]> {
-        let range = self.starts.partition_point(|start| *start <= value).checked_sub(1)?;
-        let width = self.chunks.len() / self.starts.len();
-        self.chunks.get(range * width..(range + 1) * width)
+    fn chunks_for(&self, value: u128) -> Option<&[u32]> {
+        let range = self.range_starts.partition_point(|start| *start <= value).checked_sub(1)?;
+        let chunks_per_row = self.chunk_indices.len() / self.range_starts.len();
+        self.chunk_indices.get(range * chunks_per_row..(range + 1) * chunks_per_row)
     }
 }
 
@@ -256,48 +259,50 @@ struct DimensionBuilder {
     chunks: Vec<Chunk>,
     chunk_indices: HashMap<Chunk, u32>,
     /// The number of bitmap chunks that hold one bit per rule.
-    width: usize,
+    chunks_per_row: usize,
 }
 
 impl DimensionBuilder {
     fn new(rules: usize) -> Self {
-        let (empty, width) = (Chunk::default(), rules.div_ceil(CHUNK));
-        Self { chunks: vec![empty], chunk_indices: [(empty, 0)].into(), width }
+        let (empty, chunks_per_row) = (Chunk::default(), rules.div_ceil(CHUNK_RULES));
+        Self { chunks: vec![empty], chunk_indices: [(empty, 0)].into(), chunks_per_row }
     }
 
     /// Builds one dimension from each rule's ranges, which must neither touch nor overlap.
     fn build(&mut self, rules: impl Iterator<Item = Vec<(u128, u128)>>) -> Dimension {
-        let mut edges = Vec::new();
+        let mut boundaries = Vec::new();
         for (rule, ranges) in rules.enumerate() {
             let bounds =
                 ranges.into_iter().flat_map(|(first, last)| [Some(first), last.checked_add(1)]);
-            edges.extend(bounds.flatten().map(|edge| (edge, rule)));
+            boundaries.extend(bounds.flatten().map(|edge| (edge, rule)));
         }
-        edges.sort_unstable();
-        let (mut bits, mut row) = (vec![Chunk::default(); self.width], vec![0; self.width]);
-        let mut table = Dimension { starts: vec![0], chunks: Vec::new() };
-        for edges in edges.chunk_by(|item, next| item.0 == next.0) {
+        boundaries.sort_unstable();
+        let (mut bits, mut row) =
+            (vec![Chunk::default(); self.chunks_per_row], vec![0; self.chunks_per_row]);
+        let mut table = Dimension { range_starts: vec![0], chunk_indices: Vec::new() };
+        for edges in boundaries.chunk_by(|item, next| item.0 == next.0) {
             let start = edges[0].0;
             if start > 0 {
-                table.chunks.extend_from_slice(&row);
-                table.starts.push(start);
+                table.chunk_indices.extend_from_slice(&row);
+                table.range_starts.push(start);
             }
             // Each range boundary toggles its rule's bit.
             for (_, rule) in edges {
-                bits[rule / CHUNK][rule % CHUNK / 64] ^= 1 << (rule % 64);
+                bits[rule / CHUNK_RULES][rule % CHUNK_RULES / 64] ^= 1 << (rule % 64);
             }
-            let mut changed_chunks: Vec<_> = edges.iter().map(|(_, rule)| rule / CHUNK).collect();
+            let mut changed_chunks: Vec<_> =
+                edges.iter().map(|(_, rule)| rule / CHUNK_RULES).collect();
             changed_chunks.dedup();
             changed_chunks.into_iter().for_each(|index| row[index] = self.chunk_index(bits[index]));
         }
-        table.chunks.extend_from_slice(&row);
+        table.chunk_indices.extend_from_slice(&row);
         table
     }
 
     fn chunk_index(&mut self, chunk: Chunk) -> u32 {
         *self.chunk_indices.entry(chunk).or_insert_with(|| {
             self.chunks.push(chunk);
-            // The index fits in 32 bits: each bitmap comes from a range boundary, and a rule's range has at most four boundaries.
+            // The conversion cannot fail: there are at most four bitmaps per address or port range of a rule.
             u32::try_from(self.chunks.len() - 1).unwrap_or(0)
         })
     }
@@ -327,7 +332,7 @@ mod tests {
 
     use super::*;
 
-    /// Few distinct values, so that rules overlap.
+    /// Generates addresses from a small set, so that rules overlap.
     fn address() -> impl Strategy<Value = IpAddr> {
         prop_oneof![
             (0u8..4, 0u8..4).prop_map(|(a, b)| Ipv4Addr::new(10, 0, a, b).into()),
@@ -396,7 +401,7 @@ mod tests {
             flows in prop::collection::vec(flow(), 67),
             unmatched_count in prop_oneof![Just(0usize), Just(509), Just(1_030)],
         ) {
-            // Rules that match nothing push the others into later chunks.
+            // Prepend rules that never match, so that the real rules lie beyond the first bitmap chunk.
             let unmatched = Rule {
                 allows: false, direction: None, protocol: Some(67), from: None, to: None, ports: None,
             };
@@ -426,9 +431,11 @@ mod tests {
         let flow = Flow::new(Direction::Sent, protocol::TCP, &ends);
         assert_eq!(rules.judge(&flow), Some((2_500, true)));
         assert_eq!(rules.iter().nth(2_500).unwrap().1, 1);
-        let tables = [&rules.kinds, &rules.sources, &rules.destinations, &rules.ports];
-        let rows: usize =
-            tables.iter().map(|table| 16 * table.starts.len() + 4 * table.chunks.len()).sum();
+        let tables = [&rules.protocols, &rules.sources, &rules.destinations, &rules.ports];
+        let rows: usize = tables
+            .iter()
+            .map(|table| 16 * table.range_starts.len() + 4 * table.chunk_indices.len())
+            .sum();
         let bytes = rows + rules.chunks.len() * size_of::<Chunk>();
         assert!(bytes < 4 << 20, "{bytes} bytes");
     }

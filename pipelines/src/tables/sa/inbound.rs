@@ -104,8 +104,8 @@ impl Inbound {
         Ok(number)
     }
 
-    /// The drop reason for a packet that failed the ICV check. With ESN, a packet older than the window is assigned
-    /// to the next 2^32 block (RFC 4303, A2.2), so it appears further ahead than packet loss can explain.
+    /// The drop reason for a packet that failed the ICV check. With ESN, a very old packet also fails it, because its high sequence bits
+    /// are inferred wrongly (RFC 4303, A2.2). An implausibly large jump identifies that case.
     #[cold]
     pub(crate) fn icv_failure_reason(&self, number: u64) -> Reason {
         let distance = number.saturating_sub(self.window.top());
@@ -131,7 +131,7 @@ impl Inbound {
     #[cold]
     #[inline(never)]
     fn claim_unowned(&self, claimant: u16) -> Result<(), WorkerId> {
-        // Relaxed is enough: only a permanent owner ever writes the window.
+        // Relaxed ordering is enough: the replay window is written only by a worker that then owns the SA permanently.
         match self.owner_worker.compare_exchange(NO_OWNER, claimant, Relaxed, Relaxed) {
             Ok(_) => Ok(()),
             Err(owner) => Err(WorkerId(u8::try_from(owner - 1).unwrap_or(u8::MAX))),
@@ -161,7 +161,7 @@ impl fmt::Debug for Inbound {
 pub struct Table {
     index_by_spi: Rows,
     /// Densely packed: the first `rows.len()` entries are in use.
-    associations: Pages<Option<Arc<Inbound>>>,
+    sas: Pages<Option<Arc<Inbound>>>,
 }
 
 /// The row of each SPI. `None` marks a free slot.
@@ -188,7 +188,7 @@ impl exact::Key for Option<Spi> {
 impl Table {
     /// Creates an empty table. The seed must be random: see [`Map::new`](exact::Map::new).
     pub fn new(seed: u64) -> Self {
-        Self { index_by_spi: Rows::new(seed), associations: Pages::default() }
+        Self { index_by_spi: Rows::new(seed), sas: Pages::default() }
     }
 
     /// Whether the table has no SAs.
@@ -201,7 +201,7 @@ impl Table {
     #[inline(always)]
     pub fn find(&self, spi: Spi) -> Option<&Arc<Inbound>> {
         let Row(row) = self.index_by_spi.find(Some(spi))?;
-        self.associations.row(row as usize)?.as_ref()
+        self.sas.row(row as usize)?.as_ref()
     }
 
     /// Inserts an SA, replacing one with the same SPI.
@@ -212,25 +212,25 @@ impl Table {
             self.index_by_spi.insert(spi, new_row);
             new_row
         });
-        *self.associations.row_mut(row as usize) = Some(sa);
+        *self.sas.row_mut(row as usize) = Some(sa);
     }
 
     /// Removes an SA, and moves the last one into its row.
     pub fn remove(&mut self, spi: Spi) -> Option<Arc<Inbound>> {
         let Row(row) = self.index_by_spi.remove(Some(spi))?;
-        let last_sa = self.associations.row_mut(self.index_by_spi.len()).take();
+        let last_sa = self.sas.row_mut(self.index_by_spi.len()).take();
         if last_sa.as_ref().is_some_and(|last| last.spi == spi) {
             return last_sa;
         }
         if let Some(last) = &last_sa {
             self.index_by_spi.insert(Some(last.spi), Row(row));
         }
-        std::mem::replace(self.associations.row_mut(row as usize), last_sa)
+        std::mem::replace(self.sas.row_mut(row as usize), last_sa)
     }
 
     /// All SAs, in no order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Inbound>> {
-        self.associations.iter().flatten()
+        self.sas.iter().flatten()
     }
 }
 
@@ -286,10 +286,10 @@ mod tests {
     }
 
     #[test]
-    fn first_authentic_packet_decides_the_owning_worker() {
+    fn inbound_sa_is_owned_by_the_worker_that_first_authenticates_a_packet() {
         let sa = inbound(257, 3);
         let [first, second] = [WorkerId(0), WorkerId(1)];
-        // A forged packet on another queue holds the SA only until its ICV check fails.
+        // A forged packet on another worker claims the SA only until its ICV check fails.
         assert_eq!(sa.claim(second), Ok(()));
         assert_eq!(sa.claim(first), Err(second));
         sa.release_if_unauthenticated();

@@ -92,8 +92,8 @@ impl Outbound {
         self.first_iv
     }
 
-    /// Exports the packet and byte counts for the one SA with the same key that takes over in a hot restart. This SA is then exhausted, so
-    /// that no sequence number is used twice. No worker may be encrypting.
+    /// Exports the packet and byte counts for a hot restart, and disables this SA so that no sequence number is used twice. Only one SA may
+    /// import them, and no worker may be encrypting.
     #[must_use = "the key cannot be used again without these counts"]
     pub fn give_away(&self) -> [u64; 2] {
         let counts = [self.sealed.read(), self.bytes.read()];

@@ -18,14 +18,14 @@ pub const DEFAULT_SIZE: u32 = 1_024;
 pub const SIZES: std::ops::RangeInclusive<u32> = 32..=65_536;
 
 /// Bits per block.
-const BLOCK: u64 = 64;
+const BLOCK_BITS: u64 = 64;
 
 /// A sliding window of the sequence numbers that have been authenticated.
 #[derive(Debug)]
 pub struct Window {
     size: u64,
     /// The highest number so far, zero for none.
-    top: AtomicU64,
+    highest_seq: AtomicU64,
     /// The bitmap. The number of blocks is a power of two, and at least one more than the window needs, since the first and last blocks
     /// are usually partial (RFC 6479, 2).
     blocks: Box<[AtomicU64]>,
@@ -36,15 +36,15 @@ impl Window {
     /// keys that outlive the sender's counter (RFC 4303, 3.4.3).
     pub fn new(size: u32) -> Self {
         let size = if size == 0 { 0 } else { size.clamp(*SIZES.start(), *SIZES.end()) };
-        let blocks = (u64::from(size).div_ceil(BLOCK) + 1).next_power_of_two();
-        let (size, top) = (size.into(), AtomicU64::new(0));
-        Self { size, top, blocks: (0..blocks).map(|_| AtomicU64::new(0)).collect() }
+        let blocks = (u64::from(size).div_ceil(BLOCK_BITS) + 1).next_power_of_two();
+        let (size, highest_seq) = (size.into(), AtomicU64::new(0));
+        Self { size, highest_seq, blocks: (0..blocks).map(|_| AtomicU64::new(0)).collect() }
     }
 
     /// The highest sequence number that has been authenticated, zero for none.
     #[inline(always)]
     pub fn top(&self) -> u64 {
-        self.top.load(Relaxed)
+        self.highest_seq.load(Relaxed)
     }
 
     /// Exports the highest number and the blocks, for [`Window::import_state`].
@@ -55,14 +55,15 @@ impl Window {
     /// Imports another window's state. If the sizes differ, all numbers up to its highest count as received.
     pub(super) fn import_state(&self, words: &[u64]) {
         let Some((&top, blocks)) = words.split_first() else { return };
-        self.top.store(top, Relaxed);
+        self.highest_seq.store(top, Relaxed);
         if blocks.len() == self.blocks.len() {
             for (stored, block) in self.blocks.iter().zip(blocks) {
                 stored.store(*block, Relaxed);
             }
         } else {
             self.blocks.iter().for_each(|stored| stored.store(u64::MAX, Relaxed));
-            self.block(top / BLOCK).store(u64::MAX >> (BLOCK - 1 - top % BLOCK), Relaxed);
+            self.block(top / BLOCK_BITS)
+                .store(u64::MAX >> (BLOCK_BITS - 1 - top % BLOCK_BITS), Relaxed);
         }
     }
 
@@ -105,8 +106,8 @@ impl Window {
         self.check(number)?;
         let top = self.top();
         if number > top {
-            self.clear_blocks(top / BLOCK, number / BLOCK);
-            self.top.store(number, Relaxed);
+            self.clear_blocks(top / BLOCK_BITS, number / BLOCK_BITS);
+            self.highest_seq.store(number, Relaxed);
         }
         let (block, bit) = self.block_and_bit(number);
         block.store(block.load(Relaxed) | bit, Relaxed);
@@ -124,7 +125,7 @@ impl Window {
 
     #[inline(always)]
     fn block_and_bit(&self, number: u64) -> (&AtomicU64, u64) {
-        (self.block(number / BLOCK), 1 << (number % BLOCK))
+        (self.block(number / BLOCK_BITS), 1 << (number % BLOCK_BITS))
     }
 
     #[inline(always)]
@@ -165,7 +166,7 @@ mod tests {
         }
     }
 
-    /// The next number's distance from the highest: near, at the window's edge, or far.
+    /// Generates offsets from the highest sequence number: small ones, ones at the window's edge, and large ones.
     fn sequence_delta() -> impl Strategy<Value = i64> {
         prop_oneof![
             20 => -70i64..70,
@@ -178,7 +179,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn window_agrees_with_a_set_of_numbers(
+        fn replay_window_agrees_with_a_reference_model(
             size in prop_oneof![Just(32u32), Just(64), Just(67), Just(257), Just(1_024)],
             steps in prop::collection::vec(sequence_delta(), 0..700),
         ) {

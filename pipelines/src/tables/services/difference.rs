@@ -6,8 +6,8 @@ use super::{Backend, Service, Services};
 use crate::packet::address::Address;
 
 impl Services {
-    /// Visits the VIPs and backends that `other` lacks, or whose established connections it treats differently.
-    /// Weights and the other backends of a service matter only to new connections.
+    /// Calls `visit` for each VIP and backend address whose established connections are affected by a change to `other`. Changes of weights
+    /// are ignored, since they affect only new connections.
     pub(crate) fn visit_changed(&self, other: &Self, mut visit: impl FnMut(Address)) {
         for (listener, service) in changed_range(&self.listeners, &other.listeners, is_same_entry) {
             let vip = Some(listener.socket.address);
@@ -35,12 +35,14 @@ impl Service {
             (service.settings, service.first, service.extra_ports, service.backends.is_empty())
         };
         let other = other.filter(|other| frontend_config(other) == frontend_config(self));
-        let location = |backend: &Backend| (backend.socket, backend.station);
+        let socket_and_mac = |backend: &Backend| (backend.socket, backend.station);
         let mut kept_backends: Vec<_> =
-            other.iter().flat_map(|other| &other.backends).map(location).collect();
+            other.iter().flat_map(|other| &other.backends).map(socket_and_mac).collect();
         kept_backends.sort_unstable();
-        let removed_backends =
-            self.backends.iter().filter(|old| kept_backends.binary_search(&location(old)).is_err());
+        let removed_backends = self
+            .backends
+            .iter()
+            .filter(|old| kept_backends.binary_search(&socket_and_mac(old)).is_err());
         let vip = vip.filter(|_| other.is_none());
         removed_backends.map(|backend| backend.socket.address).chain(vip).for_each(visit);
     }

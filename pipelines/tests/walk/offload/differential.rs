@@ -31,26 +31,28 @@ pub(crate) enum Change {
 
 #[test]
 fn offload_forwards_as_the_pipeline_does() {
-    let hits = compare(|offloaded, change| offloaded.change(change)).unwrap();
+    let hits = compare_offload(|offloaded, change| offloaded.change(change)).unwrap();
     assert!(hits > STEPS / 4, "only {hits} packets were offloaded");
 }
 
 #[test]
-fn offload_comparison_fails_without_revocation() {
-    assert!(compare(|offloaded, change| offloaded.change_without_revocation(change)).is_err());
+fn differential_test_detects_stale_flows_if_revocation_is_disabled() {
+    assert!(
+        compare_offload(|offloaded, change| offloaded.change_without_revocation(change)).is_err()
+    );
 }
 
 type Publish = fn(&mut Offloaded, &dyn Fn(&mut Tables));
 
-/// Returns the number of offloaded packets, or the first difference.
-fn compare(publish: Publish) -> Result<usize, String> {
+/// Compares offload with the pipeline over random steps. Returns the number of offloaded packets, or the first mismatch.
+fn compare_offload(publish: Publish) -> Result<usize, String> {
     let mut offloaded = Offloaded::new(Bench::with(add_routing));
     let (baseline, mut expected, mut hits) = (offloaded.bench.tables(), vec![[0; 4]; 3], 0);
     for step in samples(steps()).take(STEPS) {
         match step {
             Step::Send(port, frame, times) => {
                 for _ in 0..times {
-                    let kernel_frame = offloaded.run(port, &frame);
+                    let kernel_frame = offloaded.run_tc(port, &frame);
                     let outcome = offloaded.bench.send(port, &frame);
                     let Some(kernel_out) = kernel_frame else { continue };
                     let [(to, ref walk_out, _)] = outcome.out[..] else {
@@ -123,14 +125,14 @@ pub(crate) fn changes() -> impl Strategy<Value = Change> {
 }
 
 /// Services with two backends, either of which may be draining.
-pub(super) fn replicas() -> impl Strategy<Value = Change> {
+pub(super) fn backend_weights() -> impl Strategy<Value = Change> {
     [0..3_u16, 0..3].prop_map(|weights| Change::Replicas { weights })
 }
 
 fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
         60 => (frames(), 1..4_usize).prop_map(|((port, frame), times)| Step::Send(port, frame, times)),
-        1 => prop_oneof![4 => changes(), 1 => replicas()].prop_map(Step::Change),
+        1 => prop_oneof![4 => changes(), 1 => backend_weights()].prop_map(Step::Change),
         1 => (0..1500_u64).prop_map(Step::Wait),
     ]
 }

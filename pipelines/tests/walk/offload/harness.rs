@@ -10,12 +10,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::prelude::*;
 
-/// `BPF_PROG_TEST_RUN` always uses the loopback device, whose index is 1, so the test tells ports apart by using a different program for
-/// each.
+/// The tc program for each of ports 0 and 1. They must differ, because `BPF_PROG_TEST_RUN` reports the same ifindex for every packet.
 const HOOKS: [Hook; 2] = [Hook::Veth, Hook::HostLink];
 const DEVICES: [DeviceId; 3] = [DeviceId::private(1), DeviceId::on_host(1), DeviceId::private(67)];
 
-/// The sweeper's clock starts far ahead of the kernel's, so that the kernel never stops forwarding for lack of sweeps.
+/// The sweeper's clock is this far ahead of the kernel's, so that the offload lease never expires during a test.
 const CLOCK_OFFSET: u64 = 1 << 62;
 
 /// The test switch with flow offload. Ports 0 and 1 send through the tc programs, and port 2 can receive from them. If port 1 is a trunk,
@@ -25,17 +24,17 @@ pub(super) struct Offloaded {
     pub(super) programs: Programs,
     sweeper: Sweeper,
     /// The sweeper's counters.
-    counters: Arc<Balancing>,
+    nat_counters: Arc<Balancing>,
     hooks: [Hook; 2],
 }
 
 impl Offloaded {
     pub(super) fn new(bench: Bench) -> Self {
-        Self::over(bench, Programs::load(None, 0x9e37_79b9_7f4a_7c15).unwrap())
+        Self::with_programs(bench, Programs::load(None, 0x9e37_79b9_7f4a_7c15).unwrap())
     }
 
     /// Starts offload as a new process does after a restart, over existing tc programs and their flows.
-    pub(super) fn over(mut bench: Bench, programs: Programs) -> Self {
+    pub(super) fn with_programs(mut bench: Bench, programs: Programs) -> Self {
         let tables = bench.tables();
         let device = |(port, id)| {
             let (generation, counters) = (tables.port(port).generation, Arc::default());
@@ -48,17 +47,17 @@ impl Offloaded {
         let vxlan = (!tables.peers.is_empty()).then_some((UNDERLAY, DeviceId::private(68)));
         let devices = Devices::new((0..).map(PortId).zip(ids).chain(vxlan).map(device).collect());
         let devices = Arc::new(devices.with_checksum_validation(programs.validates_checksums()));
-        let counters = Arc::default();
-        let sweeper = start(&mut bench, &programs, devices, &counters);
-        let mut offloaded = Self { bench, programs, sweeper, counters, hooks };
+        let nat_counters = Arc::default();
+        let sweeper = start_offload(&mut bench, &programs, devices, &nat_counters);
+        let mut offloaded = Self { bench, programs, sweeper, nat_counters, hooks };
         offloaded.revalidate();
         offloaded
     }
 
-    /// The frame as the kernel forwards it; `None` on a miss.
-    pub(super) fn run(&self, port: u16, frame: &[u8]) -> Option<Vec<u8>> {
+    /// Runs the port's tc program on a frame. Returns the forwarded frame, or `None` if no flow matched.
+    pub(super) fn run_tc(&self, port: u16, frame: &[u8]) -> Option<Vec<u8>> {
         if let Some(services) = self.sweeper.service_table() {
-            // Conntrack counts whole seconds. The kernel's coarse clock lags by some milliseconds.
+            // Set the tc programs' clock to the middle of the current second, since the kernel's coarse clock lags by some milliseconds.
             let now = u64::from(self.bench.now().tick().0) * Nanos::SECOND.0 + Nanos::SECOND.0 / 20;
             let clock = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap();
             services.set_time(Nanos(now), clock.into());
@@ -71,7 +70,7 @@ impl Offloaded {
 
     /// Gives a frame to the kernel, and on a miss to the pipeline. Returns whether it was a hit.
     pub(super) fn send(&mut self, port: u16, frame: &[u8]) -> bool {
-        let is_hit = self.run(port, frame).is_some();
+        let is_hit = self.run_tc(port, frame).is_some();
         if !is_hit {
             self.bench.send(port, frame);
         }
@@ -111,7 +110,7 @@ impl Offloaded {
         });
         self.bench.switch().set_conntrack(copies);
         let devices = Arc::clone(self.sweeper.devices());
-        self.sweeper = start(&mut self.bench, &self.programs, devices, &self.counters);
+        self.sweeper = start_offload(&mut self.bench, &self.programs, devices, &self.nat_counters);
         self.revalidate();
     }
 
@@ -123,9 +122,9 @@ impl Offloaded {
         self.sweeper.set_conntrack(tables);
     }
 
-    /// A switch with service flows, and conntrack tables for this many connections. Only veths have such flows, so port 1 is a second device,
-    /// in a new network namespace that this thread enters.
-    pub(super) fn tracking(bench: Bench, capacity: usize) -> Self {
+    /// Creates a switch with service flows enabled, and conntrack tables of this capacity. Service flows need veth hooks on both ports, so
+    /// this thread enters a new network namespace to get a second device.
+    pub(super) fn with_services(bench: Bench, capacity: usize) -> Self {
         netns::isolated(Netns::current).unwrap().unwrap().enter().unwrap();
         Netlink::open().unwrap().add_veth("near", "far", 1, None).unwrap();
         let mut offloaded = Self::new(bench);
@@ -144,7 +143,7 @@ impl Offloaded {
 
     /// The NAT entries that the worker and the tc programs have created, as of the last sweep.
     pub(super) fn created_entries(&mut self) -> u64 {
-        self.bench.switch().state().balancing.begun.read() + self.counters.begun.read()
+        self.bench.switch().state().balancing.begun.read() + self.nat_counters.begun.read()
     }
 
     /// Simulates a kernel whose tc programs cannot validate partial checksums.
@@ -172,7 +171,7 @@ impl Offloaded {
     }
 
     pub(super) fn sweep_after(&mut self, time: Duration) {
-        self.bench.wait(time);
+        self.bench.advance_clock(time);
         let now = self.bench.now();
         self.sweeper.sweep(&self.bench.tables(), now, Nanos(CLOCK_OFFSET + now.0));
     }
@@ -207,14 +206,14 @@ impl Offloaded {
 
 pub(super) fn shareable_table(capacity: usize, seed: u64) -> Arc<conntrack::Table> {
     let lines =
-        SharedLines::create_array(None, conntrack::LAYOUT, conntrack::with_trailer(capacity));
+        SharedLines::create_array(None, conntrack::LAYOUT, conntrack::lines_with_trailer(capacity));
     let table = conntrack::Table::with_owners(lines.unwrap(), seed);
     assert!(table.is_shareable() && table.capacity() == capacity);
     Arc::new(table)
 }
 
 /// Enables flow offload in the worker, and returns the sweeper that expires and revalidates its flows.
-fn start(
+fn start_offload(
     bench: &mut Bench,
     programs: &Programs,
     devices: Arc<Devices>,

@@ -20,17 +20,17 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 
 #[test]
 fn one_offloaded_flow_covers_all_connections_between_endpoints_without_nat_or_acls() {
-    // The network has a service, with another endpoint as its backend.
+    // The network has a service, but neither endpoint of these connections is its backend.
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
-    assert!(!offloaded.send(0, &direct(0, 40_000, SYN)));
+    assert!(!offloaded.send(0, &direct_segment(0, 40_000, SYN)));
     for (port, flags) in (40_001..40_067).zip([SYN, ACK, FIN | ACK, RST].into_iter().cycle()) {
-        assert!(offloaded.send(0, &direct(0, port, flags)));
+        assert!(offloaded.send(0, &direct_segment(0, port, flags)));
     }
     assert_eq!(offloaded.flows(), 1);
 }
 
 #[test]
-fn conntrack_follows_an_offloaded_connection() {
+fn conntrack_state_is_updated_by_offloaded_packets() {
     let mut offloaded = with_connection();
     assert_eq!(offloaded.phases(), [Phase::Opening]);
     offloaded.sweep_after(SWEEP_INTERVAL);
@@ -44,31 +44,31 @@ fn conntrack_follows_an_offloaded_connection() {
 }
 
 #[test]
-fn a_bad_header_checksum_is_not_routed_in_an_offloaded_flow() {
+fn offload_does_not_route_a_packet_with_a_bad_ipv4_checksum() {
     let mut offloaded = Offloaded::new(Bench::with(add_routing));
     let ends = [(address(0, false), 40_000), (address(2, false), 80)];
     let mut frame = segment([mac(0), GATEWAY], ends, Some(ACK), 0);
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
     frame[24] ^= 1;
-    assert_eq!(offloaded.run(0, &frame), None);
+    assert_eq!(offloaded.run_tc(0, &frame), None);
     assert!(offloaded.bench.send(0, &frame).ports().is_empty());
 }
 
 #[test]
 fn reply_of_a_newly_added_backend_is_translated_before_flows_are_revalidated() {
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
-    assert!(!offloaded.send(1, &direct(1, 40_000, ACK)));
+    assert!(!offloaded.send(1, &direct_segment(1, 40_000, ACK)));
     offloaded.change_without_revocation(|tables| {
         set_services(tables, [service(VIPS[0], TCP, &[(1, 1)])])
     });
     assert!(!offloaded.send(0, &request(SYN)));
     let replies = [reply(SYN | ACK), reply(ACK)];
-    let kernel_frames = replies.each_ref().map(|frame| offloaded.run(1, frame).unwrap());
+    let kernel_frames = replies.each_ref().map(|frame| offloaded.run_tc(1, frame).unwrap());
     assert_eq!(replies.map(|frame| offloaded.bench.send(1, &frame).only(0)), kernel_frames);
 }
 
 #[test]
-fn reset_connection_stays_closed() {
+fn offloaded_packets_do_not_reopen_a_reset_connection() {
     let mut offloaded = with_connection();
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(offloaded.send(0, &request(ACK)) && !offloaded.send(0, &request(RST)));
@@ -77,7 +77,7 @@ fn reset_connection_stays_closed() {
 }
 
 #[test]
-fn forged_rst_and_second_syn_ack_act_as_without_offload() {
+fn forged_rst_and_repeated_syn_ack_have_the_same_effect_with_offload() {
     let mut offloaded = with_connection();
     assert!(!offloaded.send(0, &request(RST)) && !offloaded.send(0, &request(ACK)));
     offloaded.sweep_after(SWEEP_INTERVAL);
@@ -99,7 +99,7 @@ fn handshake_packets_in_any_order_give_the_same_conntrack_state_as_without_offlo
         offloaded.bench.switch().state().connections.retain(now, |_| false);
         offloaded.programs.table().entries().for_each(|entry| entry.retire());
         (0..2).for_each(|_| offloaded.sweep_after(SWEEP_INTERVAL));
-        without_offload.wait(2 * SWEEP_INTERVAL);
+        without_offload.advance_clock(2 * SWEEP_INTERVAL);
         let sequence = [0, number % 6, number / 6 % 6, number / 36].map(|digit| &packets[digit]);
         for (port, frame) in sequence {
             offloaded.send(*port, frame);
@@ -141,23 +141,24 @@ fn offloaded_packets_refresh_the_idle_timeout() {
 }
 
 #[test]
-fn flow_inherited_from_the_last_release_keeps_its_backend() {
+fn offloaded_connection_keeps_its_backend_after_an_upgrade() {
     let old_process = with_connection();
     old_process.programs.table().entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
-    let translated = old_process.run(0, &request(ACK)).unwrap();
+    let translated = old_process.run_tc(0, &request(ACK)).unwrap();
     // New connections now go to the other backend.
-    let mut new_process = Offloaded::over(with_backends(&[(1, 0), (2, 1)]), old_process.programs);
+    let mut new_process =
+        Offloaded::with_programs(with_backends(&[(1, 0), (2, 1)]), old_process.programs);
     assert_eq!(new_process.phases(), [Phase::Open]);
-    assert_eq!(new_process.run(0, &request(ACK)).as_ref(), Some(&translated));
+    assert_eq!(new_process.run_tc(0, &request(ACK)).as_ref(), Some(&translated));
     assert_eq!(new_process.bench.send(0, &request(ACK)).only(1), translated);
 }
 
 #[test]
 fn offloaded_packet_does_not_overtake_a_queued_one() {
-    let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
-    assert_eq!([offloaded.run(0, &frame), offloaded.run(0, &frame)], [None, None]);
+    let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct_segment(0, 40_000, ACK));
+    assert_eq!([offloaded.run_tc(0, &frame), offloaded.run_tc(0, &frame)], [None, None]);
     offloaded.bench.send(0, &frame);
-    assert_eq!((offloaded.flows(), offloaded.run(0, &frame)), (1, None));
+    assert_eq!((offloaded.flows(), offloaded.run_tc(0, &frame)), (1, None));
     offloaded.bench.send_all(&[(0, frame.clone()), (0, frame.clone())]);
     assert!(offloaded.send(0, &frame));
 }
@@ -165,7 +166,7 @@ fn offloaded_packet_does_not_overtake_a_queued_one() {
 #[test]
 fn packets_on_the_fast_path_do_not_delay_later_offload() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
-    let frame = direct(0, 40_000, ACK);
+    let frame = direct_segment(0, 40_000, ACK);
     offloaded.set_offload_enabled(false);
     assert!((0..67).all(|_| !offloaded.send(0, &frame)));
     assert_eq!((offloaded.bench.switch().fast_path_packets(), offloaded.flows()), (67, 0));
@@ -175,8 +176,8 @@ fn packets_on_the_fast_path_do_not_delay_later_offload() {
 
 #[test]
 fn packet_lost_between_kernel_and_worker_delays_offload_by_at_most_two_seconds() {
-    let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
-    assert_eq!(offloaded.run(0, &frame), None);
+    let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct_segment(0, 40_000, ACK));
+    assert_eq!(offloaded.run_tc(0, &frame), None);
     for _ in 0..2 {
         assert!(!offloaded.send(0, &frame));
         offloaded.sweep_after(Duration::from_secs(1));
@@ -185,49 +186,50 @@ fn packet_lost_between_kernel_and_worker_delays_offload_by_at_most_two_seconds()
 }
 
 #[test]
-fn a_scan_evicts_no_flow_and_leaves_room_for_other_ports() {
+fn port_scan_evicts_no_offloaded_flow_and_does_not_starve_other_ports() {
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 1, &[ANY])));
-    let established_frame = direct(0, 1, ACK);
-    // The receiver's ACL creates its entry as a packet leaves, so the second packet installs the flow.
+    let established_frame = direct_segment(0, 1, ACK);
+    // The first packet creates the receiver's ACL entry only on egress, so the flow is installed by the second.
     assert!(!offloaded.send(0, &established_frame) && !offloaded.send(0, &established_frame));
     for port in (2..40_000).flat_map(|port| [port; 2]) {
-        assert_eq!(offloaded.bench.send(0, &direct(0, port, ACK)).ports(), [1]);
+        assert_eq!(offloaded.bench.send(0, &direct_segment(0, port, ACK)).ports(), [1]);
     }
     assert!((SLOTS / 4..=SLOTS / 3 + 1).contains(&offloaded.flows()), "{}", offloaded.flows());
     assert!(offloaded.send(0, &established_frame));
-    let is_offloaded = |port: &u16| [(); 2].map(|()| offloaded.send(1, &direct(1, *port, ACK)))[1];
+    let is_offloaded =
+        |port: &u16| [(); 2].map(|()| offloaded.send(1, &direct_segment(1, *port, ACK)))[1];
     assert!((1..=100).filter(is_offloaded).count() >= 95);
 }
 
 #[test]
-fn kernel_offload_stops_during_tracing_and_when_the_daemon_stops_renewing_it() {
-    let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
+fn offload_stops_during_a_trace_and_when_its_lease_expires() {
+    let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct_segment(0, 40_000, ACK));
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
     offloaded.programs.table().lease(Nanos(1));
-    assert_eq!(offloaded.run(0, &frame), None);
+    assert_eq!(offloaded.run_tc(0, &frame), None);
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(offloaded.send(0, &frame));
     offloaded.bench.trace(0, &frame);
-    assert_eq!((offloaded.flows(), offloaded.run(0, &frame)), (0, None));
+    assert_eq!((offloaded.flows(), offloaded.run_tc(0, &frame)), (0, None));
 }
 
 #[test]
-fn trace_keeps_unselected_flows_offloaded() {
+fn flows_that_do_not_match_a_trace_filter_stay_offloaded() {
     let mut offloaded = with_connection();
     let port_filter = |port| Filter { l4_port: Some(port), ..Filter::ANY };
     offloaded.bench.trace_filtered(port_filter(53), 0, &request(ACK));
     assert!(offloaded.send(0, &request(ACK)) && offloaded.send(1, &reply(ACK)));
-    // The backend's port is in the packets only after the translation.
+    // A filter on the backend's port matches the flow only after DNAT, and must revoke it too.
     offloaded.bench.trace_filtered(port_filter(8080), 2, &[0; 60]);
     assert_eq!(offloaded.flows(), 0);
 }
 
 #[test]
-fn a_reply_with_another_dscp_is_translated() {
+fn reply_with_a_changed_dscp_is_still_un_natted() {
     let mut offloaded = with_connection();
     let mut marked_reply = reply(ACK);
     set_class(&mut marked_reply, 0x10);
-    assert_eq!(offloaded.run(1, &marked_reply), None);
+    assert_eq!(offloaded.run_tc(1, &marked_reply), None);
     let translated = offloaded.bench.send(1, &marked_reply).only(0);
     assert_eq!(translated[26..30], VIPS[0].parse::<Ipv4Addr>().unwrap().octets());
 }
@@ -244,15 +246,15 @@ fn a_new_acl_blocks_existing_offloaded_flows_to_a_udp_server() {
     }
     assert_eq!(offloaded.flows(), 2);
     offloaded.change(|tables| set_acl(tables, 1, &[OUTBOUND_ONLY]));
-    assert_eq!(offloaded.run(0, &query), None);
+    assert_eq!(offloaded.run_tc(0, &query), None);
     assert_eq!(offloaded.bench.send(0, &query).dropped, ["denied"]);
 }
 
 #[test]
-fn a_bad_header_checksum_does_not_reach_a_backend() {
+fn offload_does_not_dnat_a_packet_with_a_bad_ipv4_checksum() {
     let (mut offloaded, mut frame) = (with_connection(), request(ACK));
     frame[24] ^= 1;
-    assert_eq!(offloaded.run(0, &frame), None);
+    assert_eq!(offloaded.run_tc(0, &frame), None);
     let outcome = offloaded.bench.send(0, &frame);
     assert_eq!((outcome.ports().len(), outcome.dropped.len()), (0, 1));
 }
@@ -278,7 +280,7 @@ fn reply(flags: u8) -> Vec<u8> {
 }
 
 /// A segment between ports 0 and 1.
-fn direct(from: u8, port: u16, flags: u8) -> Vec<u8> {
+fn direct_segment(from: u8, port: u16, flags: u8) -> Vec<u8> {
     let ends = [(ip_of(from, false), port), (ip_of(1 - from, false), 443)];
     segment([mac(from), mac(1 - from)], ends, Some(flags), 0)
 }

@@ -9,16 +9,17 @@ use crate::vlan::{add_trunk_port, trunk};
 
 const LEARNED_HOST: u8 = 67;
 
-/// Port 1 is the parent, and port 4 another trunk. Returns a frame from the learned host and one to it.
+/// Creates a switch with trunks on ports 1 and 4, and offloaded flows to and from a host learned on port 1. Returns a frame of each flow.
 fn with_parent_flow() -> (Offloaded, Vec<u8>, Vec<u8>) {
-    let role = || trunk([(SECURED, Tagging::Native(None))]);
-    let add_trunks = |tables: &mut Tables| [1, 4].map(|port| add_trunk_port(tables, port, role()));
+    let trunk_role = || trunk([(SECURED, Tagging::Native(None))]);
+    let add_trunks =
+        |tables: &mut Tables| [1, 4].map(|port| add_trunk_port(tables, port, trunk_role()));
     let mut offloaded = Offloaded::new(Bench::with(|tables| _ = add_trunks(tables)));
     let [inbound, outbound] = [[LEARNED_HOST, 0], [0, LEARNED_HOST]]
         .map(|ends| segment(ends.map(mac), ends.map(|end| (ip_of(end, false), 443)), Some(ACK), 0));
     for (port, frame) in [(1, &inbound), (0, &outbound)] {
         assert!(!offloaded.send(port, frame));
-        assert_eq!(offloaded.run(port, frame).as_ref(), Some(frame));
+        assert_eq!(offloaded.run_tc(port, frame).as_ref(), Some(frame));
     }
     (offloaded, inbound, outbound)
 }
@@ -26,12 +27,12 @@ fn with_parent_flow() -> (Offloaded, Vec<u8>, Vec<u8>) {
 #[test]
 fn offloaded_packets_refresh_the_fdb_and_flows_end_when_the_mac_ages_out() {
     let (mut offloaded, inbound, outbound) = with_parent_flow();
-    for _ in 0..2 * AGEING {
+    for _ in 0..2 * AGEING_SECONDS {
         assert!(offloaded.send(1, &inbound));
         offloaded.sweep_after(Duration::from_secs(1));
     }
     assert_eq!(offloaded.bench.send(0, &outbound).ports(), [1]);
-    offloaded.sweep_after(Duration::from_secs(AGEING + 2));
+    offloaded.sweep_after(Duration::from_secs(AGEING_SECONDS + 2));
     assert_eq!(offloaded.flows(), 0);
 }
 
@@ -42,7 +43,7 @@ fn an_idle_connection_does_not_refresh_the_fdb() {
     for (port, frame) in [(0, &outbound), (1, &inbound)].repeat(3) {
         offloaded.send(port, frame);
     }
-    (0..AGEING - 2).for_each(|_| offloaded.sweep_after(Duration::from_secs(1)));
+    (0..AGEING_SECONDS - 2).for_each(|_| offloaded.sweep_after(Duration::from_secs(1)));
     assert_eq!(offloaded.flows(), 1, "the flow from the learned host");
     (0..4).for_each(|_| offloaded.sweep_after(Duration::from_secs(1)));
     assert_eq!(offloaded.flows(), 0);
@@ -50,7 +51,7 @@ fn an_idle_connection_does_not_refresh_the_fdb() {
 }
 
 #[test]
-fn mac_move_revokes_offloaded_flows_and_they_do_not_move_the_mac_back() {
+fn mac_move_revokes_offloaded_flows_and_is_not_undone_by_a_sweep() {
     let (mut offloaded, inbound, outbound) = with_parent_flow();
     offloaded.bench.send(4, &inbound);
     offloaded.sweep_after(SWEEP_INTERVAL);

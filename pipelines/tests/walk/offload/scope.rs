@@ -11,15 +11,14 @@ use proptest::sample::select;
 
 use super::harness::Offloaded;
 use super::sequences::reply;
-use super::{direct, segment, with_backends};
+use super::{direct_segment, segment, with_backends};
 use crate::prelude::*;
 
 const HOST_PORT: u8 = 2;
 /// Two local endpoints, and one on each peer.
 const ENDPOINTS: [u8; 4] = [0, 1, 70, 71];
 
-/// A named change to one table row, often one that the control plane would not make alone. The function's second argument selects an
-/// endpoint.
+/// A named change to one table row. The function's second argument selects an endpoint.
 type Change = (&'static str, fn(&mut Tables, u8));
 
 const CHANGES: &[Change] = &[
@@ -36,9 +35,9 @@ const CHANGES: &[Change] = &[
     ("policy", |tables, host| {
         tables.ports.row_mut((host % 2).into()).policy = Some(Arc::new(Policy::default()));
     }),
-    ("MAC removed", |tables, host| _ = tables.stations.remove(key(mac(host)))),
-    ("MAC moved", |tables, host| tables.stations.insert(key(mac(host)), TUNNELS[1])),
-    ("host port removed", |tables, _| _ = tables.stations.remove(key(GATEWAY))),
+    ("MAC removed", |tables, host| _ = tables.stations.remove(fdb_key(mac(host)))),
+    ("MAC moved", |tables, host| tables.stations.insert(fdb_key(mac(host)), TUNNELS[1])),
+    ("host port removed", |tables, _| _ = tables.stations.remove(fdb_key(GATEWAY))),
     ("address removed", |tables, host| _ = tables.neighbors.remove(neighbor(ip_of(host, false)))),
     ("address moved", |tables, host| tables.neighbors.insert(neighbor(ip_of(host, false)), mac(1))),
     ("address added", |tables, host| tables.neighbors.insert(neighbor(CLIENT.0), mac(host))),
@@ -78,7 +77,7 @@ fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
     let single_changes: Vec<_> =
         CHANGES.iter().flat_map(|change| ENDPOINTS.map(|host| (change, host))).collect();
     let random_changes = samples(vec(select(single_changes.clone()), 2..4)).take(67);
-    let mut offloaded = Offloaded::new(Bench::with(configure));
+    let mut offloaded = Offloaded::new(Bench::with(add_all_features));
     offloaded.grow_conntrack(1 << 12);
     let (baseline, mut effective_changes) = (offloaded.bench.tables(), BTreeSet::new());
     for (round, sequence) in
@@ -93,7 +92,7 @@ fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
         }
         history.push((&"undone", 0));
         check_revocation(&mut offloaded, round, |tables| *tables = (*baseline).clone(), &history);
-        // This frees the slots of revoked flows, and lets the other connections expire.
+        // Sweep twice, to free the slots of revoked flows and to expire the other connections.
         (0..2).for_each(|_| offloaded.sweep_after(Duration::from_secs(20_000)));
     }
     // Every kind of change must have revoked a flow at least once, except a change of weights, which revokes none.
@@ -106,12 +105,12 @@ fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
 fn table_change_keeps_the_offloaded_flows_of_unaffected_endpoints() {
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
     offloaded.change(|tables| set_acl(tables, 0, &[ANY]));
-    (0..3).for_each(|_| _ = offloaded.send(0, &direct(0, 40_000, ACK)));
+    (0..3).for_each(|_| _ = offloaded.send(0, &direct_segment(0, 40_000, ACK)));
     (0..2).for_each(|_| offloaded.sweep_after(Duration::from_secs(2)));
     let changes: [fn(&mut Tables); 4] = [
         |tables| set_acl(tables, 2, &[ANY]),
         |tables| set_services(tables, [service(VIPS[2], TCP, &[(2, 1), (70, 1)])]),
-        |tables| tables.stations.insert(key(mac(70)), TUNNELS[0]),
+        |tables| tables.stations.insert(fdb_key(mac(70)), TUNNELS[0]),
         |tables| tables.neighbors.insert(neighbor(ip_of(70, false)), mac(70)),
     ];
     changes.into_iter().for_each(|change| offloaded.change(change));
@@ -155,7 +154,7 @@ fn open_connections(bench: &mut Bench, client_port: u16) {
         (HOST_PORT, [GATEWAY, mac(1)], [(CLIENT.0, client_port), socket(1, 443)]),
         (HOST_PORT, [GATEWAY, mac(0)], [socket(71, client_port), socket(0, 444)]),
     ];
-    // A connection whose replies must return through the kernel keeps endpoint 0 from having port-wildcard flows.
+    // Open a connection with a return path only in every other round, since it prevents port-wildcard flows for endpoint 0.
     if client_port % 2 == 1 {
         requests.push((HOST_PORT, [GATEWAY, mac(1)], [socket(0, client_port), socket(1, 444)]));
     }
@@ -182,13 +181,13 @@ fn open_connections(bench: &mut Bench, client_port: u16) {
 }
 
 /// An overlay with a host port, egress and a published service.
-fn configure(tables: &mut Tables) {
+fn add_all_features(tables: &mut Tables) {
     add_routing(tables);
     overlay_over_v4(tables);
     tables.ports.row_mut(1).policy = Some(Arc::default());
     let row = tables.ports.row_mut(HOST_PORT.into());
     (row.identity, row.bars) = (None, Bars::HOST_PORT);
-    tables.stations.insert(key(GATEWAY), PortId(HOST_PORT.into()));
+    tables.stations.insert(fdb_key(GATEWAY), PortId(HOST_PORT.into()));
     let (segment, port, addresses) = (LEARNING, PortId(4), vec![ip("169.254.0.2")]);
     let exit =
         KernelEgress { segment, port, next_hop: mac(4), station: GATEWAY, addresses, host: vec![] };
@@ -220,7 +219,7 @@ fn port_of(endpoint: u8) -> PortId {
     endpoint.checked_sub(70).map_or(PortId(endpoint.into()), |peer| TUNNELS[usize::from(peer)])
 }
 
-fn key(mac: MacAddr) -> Key {
+fn fdb_key(mac: MacAddr) -> Key {
     Key::new(SECURED, mac).unwrap()
 }
 

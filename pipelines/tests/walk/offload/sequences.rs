@@ -6,14 +6,14 @@ use etherparse::LinkSlice;
 use pipelines::tables::conntrack::{Table, lines_for};
 use proptest::prelude::*;
 
-use super::differential::{Change, changes, replicas};
+use super::differential::{Change, backend_weights, changes};
 use super::harness::Offloaded;
 use super::{SWEEP_INTERVAL, segment};
-use crate::cache::{connections, hits};
+use crate::cache::{cache_hits, conntrack_state};
 use crate::prelude::*;
 
 const STEPS: usize = 20_000;
-/// Few connections, so that their tuples are reused.
+/// The number of distinct connections. It is small, so that tuples are reused.
 const CONNECTIONS: usize = 8;
 
 #[derive(Debug, Clone, Copy)]
@@ -25,12 +25,12 @@ enum Step {
         class: u8,
     },
     Change(Change),
-    /// Long pauses let flows and entries expire.
+    /// Advances the clock, possibly so far that flows and conntrack entries expire.
     Pause(Duration),
     Restart,
     /// Whether offload is enabled on port 1. Without it, the port's packets take the fast path and the flow cache.
-    Open(bool),
-    /// Retires the flows of single connections that arrive at ports 0 and 1, as selected, so that service flows take their packets.
+    SetOffload(bool),
+    /// Revokes the per-connection flows from ports 0 and 1, where the flag is set, so that packets match service flows instead.
     Evict([bool; 2]),
 }
 
@@ -40,46 +40,46 @@ struct SwitchPair {
     initial_tables: [Arc<Tables>; 2],
     /// For each connection, the last packet that has reached its server, and the server's port.
     requests: [Option<(u16, Vec<u8>)>; CONNECTIONS],
-    hits: usize,
+    offload_hits: usize,
     /// The SYNs to the service that the kernel has forwarded.
     syn_hits: usize,
 }
 
 #[test]
-fn offload_changes_neither_packets_nor_conntrack() {
-    let mut pair = compare(Offloaded::new(bench(add_routing)), bench(add_routing), steps());
+fn output_and_conntrack_are_identical_with_and_without_offload() {
+    let mut pair = run_both(Offloaded::new(bench(add_routing)), bench(add_routing), steps());
     let counts =
-        [pair.offloaded.bench.switch().fast_path_packets(), hits(&mut pair.offloaded.bench)];
+        [pair.offloaded.bench.switch().fast_path_packets(), cache_hits(&mut pair.offloaded.bench)];
     assert!(counts.iter().all(|count| *count > 100), "fast path and cache: {counts:?}");
 }
 
 #[test]
-fn service_flows_change_neither_packets_nor_conntrack() {
-    // Most changes prevent service flows, so they are rarer here. A restart would load the programs again.
+fn output_and_conntrack_are_identical_with_and_without_service_flows() {
+    // Table changes are rare here, since most disable service flows. Restarts are omitted, since they would reload the tc programs.
     let steps = prop_oneof![
         40 => steps().prop_filter("a restart", |step| !matches!(step, Step::Restart)),
         400 => packets(),
         40 => [prop::bool::weighted(0.8); 2].prop_map(Step::Evict),
         3 => Just(Step::Change(Change::Reset)),
-        2 => replicas().prop_map(Step::Change),
+        2 => backend_weights().prop_map(Step::Change),
     ];
-    // Without the last two connections, the client's second port clashes with no direct connection.
+    // Omit the last two connections, so that the client's second source port has no direct connection to clash with.
     let steps =
         steps.prop_filter("a clash", |step| !matches!(step, Step::Packet { connection: 6.., .. }));
-    let with_service = || bench(|tables| set_services(tables, [service(VIPS[0], TCP, &[(1, 1)])]));
-    let offloaded = Offloaded::tracking(with_service(), 1 << 14);
-    let SwitchPair { syn_hits, .. } = compare(offloaded, with_service(), steps);
+    let service_bench = || bench(|tables| set_services(tables, [service(VIPS[0], TCP, &[(1, 1)])]));
+    let offloaded = Offloaded::with_services(service_bench(), 1 << 14);
+    let SwitchPair { syn_hits, .. } = run_both(offloaded, service_bench(), steps);
     assert!(syn_hits > 30, "only {syn_hits} SYNs were offloaded");
 }
 
-fn compare(offloaded: Offloaded, plain: Bench, steps: impl Strategy<Value = Step>) -> SwitchPair {
+fn run_both(offloaded: Offloaded, plain: Bench, steps: impl Strategy<Value = Step>) -> SwitchPair {
     let initial_tables = [offloaded.bench.tables(), plain.tables()];
     let mut pair = SwitchPair {
         offloaded,
         plain,
         initial_tables,
         requests: Default::default(),
-        hits: 0,
+        offload_hits: 0,
         syn_hits: 0,
     };
     let history: Vec<_> = samples(steps).take(STEPS).collect();
@@ -89,12 +89,11 @@ fn compare(offloaded: Offloaded, plain: Bench, steps: impl Strategy<Value = Step
             panic!("step {number}: {difference}\nsteps, from the last one backwards: {steps:#?}");
         }
     }
-    assert!(pair.hits > STEPS / 8, "only {} packets were offloaded", pair.hits);
+    assert!(pair.offload_hits > STEPS / 8, "only {} packets were offloaded", pair.offload_hits);
     pair
 }
 
-/// A test switch whose conntrack tables are large enough that ended entries are not overwritten, since a restart changes which ones would
-/// be.
+/// A test switch with conntrack tables so large that no ended entry is overwritten, which would make the results depend on restarts.
 fn bench(change: fn(&mut Tables)) -> Bench {
     let table = |seed| Arc::new(Table::new(SharedLines::heap(lines_for(1 << 14)), seed));
     let mut bench = Bench::with(change);
@@ -111,9 +110,10 @@ impl SwitchPair {
                     (true, Some((server, request))) => (*server, reply(request, flags)),
                     (true, None) => return Ok(()),
                 };
-                let (earlier_hits, mut outcome) = (self.hits, self.send(port, frame, class)?);
+                let (earlier_hits, mut outcome) =
+                    (self.offload_hits, self.send(port, frame, class)?);
                 if (connection & 3, is_reply, flags) == (1, false, SYN) {
-                    self.syn_hits += self.hits - earlier_hits;
+                    self.syn_hits += self.offload_hits - earlier_hits;
                 }
                 // A packet that returns to the client is a reset or an ICMP error.
                 if !is_reply && let Some((server @ 1.., frame, _)) = outcome.out.pop() {
@@ -137,7 +137,7 @@ impl SwitchPair {
                     let interval =
                         if sweep < 20 { remaining.min(SWEEP_INTERVAL) } else { remaining };
                     self.offloaded.sweep_after(interval);
-                    self.plain.wait(interval);
+                    self.plain.advance_clock(interval);
                     remaining -= interval;
                     if remaining.is_zero() {
                         break;
@@ -159,9 +159,10 @@ impl SwitchPair {
                 }
             }
             Step::Restart => self.offloaded.restart(),
-            Step::Open(is_open) => self.offloaded.set_offload_enabled(is_open),
+            Step::SetOffload(is_open) => self.offloaded.set_offload_enabled(is_open),
         }
-        let [offloaded, plain] = [&mut self.offloaded.bench, &mut self.plain].map(conntrack);
+        let [offloaded, plain] =
+            [&mut self.offloaded.bench, &mut self.plain].map(conntrack_entries);
         let differences = offloaded.symmetric_difference(&plain);
         let entries = Vec::from_iter(differences.map(|entry| (offloaded.contains(entry), entry)));
         if entries.is_empty() {
@@ -175,12 +176,12 @@ impl SwitchPair {
         set_class(&mut frame, class);
         let expected = self.plain.send(port, &frame);
         // Only ports 0 and 1 have a tc program.
-        let kernel_frame = (port < 2).then(|| self.offloaded.run(port, &frame)).flatten();
+        let kernel_frame = (port < 2).then(|| self.offloaded.run_tc(port, &frame)).flatten();
         let outcomes_match = match &kernel_frame {
             Some(sent) => matches!(&expected.out[..], [(_, only, _)] if only == sent),
             None => self.offloaded.bench.send(port, &frame) == expected,
         };
-        self.hits += usize::from(kernel_frame.is_some());
+        self.offload_hits += usize::from(kernel_frame.is_some());
         if !outcomes_match {
             return Err(format!("{kernel_frame:02x?}, expected {expected:02x?}"));
         }
@@ -188,13 +189,13 @@ impl SwitchPair {
     }
 }
 
-fn conntrack(bench: &mut Bench) -> BTreeSet<String> {
-    let ([nat, acl], ..) = connections(bench);
+fn conntrack_entries(bench: &mut Bench) -> BTreeSet<String> {
+    let ([nat, acl], ..) = conntrack_state(bench);
     let nat = nat.iter().map(|entry| format!("NAT {entry:?}"));
     nat.chain(acl.iter().map(|entry| format!("ACL {entry:?}"))).collect()
 }
 
-/// A packet from port 0. The bits of a connection's number choose the protocol, the server and the client's port.
+/// A packet from endpoint 0. The bits of `connection` select the protocol, the server and the source port.
 fn request(connection: usize, flags: u8) -> Vec<u8> {
     let [is_tcp, is_direct, is_second_port] = [1, 2, 4].map(|bit| connection & bit != 0);
     let (dst_mac, server) = match is_direct {
@@ -240,18 +241,19 @@ fn steps() -> impl Strategy<Value = Step> {
         2 => changes().prop_map(Step::Change),
         4 => milliseconds.prop_map(|time| Step::Pause(Duration::from_millis(time))),
         1 => Just(Step::Restart),
-        1 => prop::bool::weighted(0.8).prop_map(Step::Open),
+        1 => prop::bool::weighted(0.8).prop_map(Step::SetOffload),
     ]
 }
 
-/// The last steps, without the packets of the other protocol.
+/// The last steps before a failure, for its message. Packets of the other transport protocol are omitted.
 fn recent_steps(history: &[Step]) -> Vec<String> {
-    let protocol = |step: &Step| match step {
+    let protocol_of = |step: &Step| match step {
         Step::Packet { connection, .. } => Some(connection & 1),
         _ => None,
     };
-    let last_protocol = history.last().and_then(protocol);
-    let is_related =
-        |step: &&Step| last_protocol.zip(protocol(step)).is_none_or(|(last, other)| last == other);
+    let last_protocol = history.last().and_then(protocol_of);
+    let is_related = |step: &&Step| {
+        last_protocol.zip(protocol_of(step)).is_none_or(|(last, other)| last == other)
+    };
     history.iter().rev().filter(is_related).take(100).map(|step| format!("{step:?}")).collect()
 }

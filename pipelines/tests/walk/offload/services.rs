@@ -12,21 +12,21 @@ use super::sequences::reply;
 use super::{SWEEP_INTERVAL, with_backends};
 use crate::prelude::*;
 
-const REPLICAS: [(u8, u16); 2] = [(1, 1), (2, 3)];
+const BACKENDS: [(u8, u16); 2] = [(1, 1), (2, 3)];
 
-/// A small table overflows and reuses its slots. The pauses let some entries expire, and keep others.
+/// The table is small, so that slots are reused, and the pauses let some entries expire.
 #[test]
 fn tc_programs_write_the_same_bytes_to_conntrack_as_a_worker() {
     for (vip, capacity) in [(VIPS[0], 256), (VIPS[1], 4096)] {
-        let bench = || Bench::with(|tables| set_services(tables, [service(vip, TCP, &REPLICAS)]));
-        let (mut offloaded, mut plain) = (Offloaded::tracking(bench(), capacity), bench());
+        let bench = || Bench::with(|tables| set_services(tables, [service(vip, TCP, &BACKENDS)]));
+        let (mut offloaded, mut plain) = (Offloaded::with_services(bench(), capacity), bench());
         plain.switch().set_conntrack([67, 257].map(|seed| shareable_table(capacity, seed)));
         let mut hits = 0;
         for number in 0..6_000_u16 {
             let flags = if number % 7 == 6 { RST } else { SYN };
             let frame = request_to(vip, 32_768 + number.wrapping_mul(40_503) % 521, flags);
             let expected = plain.send(0, &frame);
-            match offloaded.run(0, &frame) {
+            match offloaded.run_tc(0, &frame) {
                 Some(sent) => {
                     assert_eq!(sent, expected.out[0].1, "packet {number}");
                     hits += 1;
@@ -35,19 +35,19 @@ fn tc_programs_write_the_same_bytes_to_conntrack_as_a_worker() {
             }
             if number % 20 == 0 {
                 offloaded.sweep_after(Duration::from_secs(4));
-                plain.wait(Duration::from_secs(4));
+                plain.advance_clock(Duration::from_secs(4));
             }
         }
         assert!(hits > 2_000, "only {hits} packets were offloaded");
-        assert!(words(&mut offloaded.bench) == words(&mut plain));
+        assert!(nat_table_words(&mut offloaded.bench) == nat_table_words(&mut plain));
         offloaded.sweep_after(Duration::ZERO);
         assert_eq!(offloaded.created_entries(), plain.switch().state().balancing.begun.read());
     }
 }
 
 #[test]
-fn a_full_table_keeps_every_entry_when_it_moves_to_an_array() {
-    let mut bench = with_backends(&REPLICAS);
+fn copying_a_full_conntrack_table_to_a_bpf_array_loses_no_entry() {
+    let mut bench = with_backends(&BACKENDS);
     bench.switch().set_conntrack([67, 257].map(|seed| shareable_table(256, seed)));
     (40_000..42_000).for_each(|port| drop(bench.send(0, &request(port, SYN))));
     let (now, full) = (bench.now().tick(), Arc::clone(&bench.switch().state().connections));
@@ -67,7 +67,7 @@ fn service_flows_track_a_connection_from_syn_to_fin_in_the_kernel() {
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let (flows, [syn, ack, fin, rst]) =
         (offloaded.flows(), [SYN, ACK, FIN | ACK, RST].map(|flags| request(50_000, flags)));
-    let translated = offloaded.run(0, &syn).unwrap();
+    let translated = offloaded.run_tc(0, &syn).unwrap();
     let steps = [
         (1, reply(&translated, SYN), Phase::Answered),
         (0, ack.clone(), Phase::Open),
@@ -79,24 +79,24 @@ fn service_flows_track_a_connection_from_syn_to_fin_in_the_kernel() {
     ];
     for (port, frame, expected) in steps {
         assert!(offloaded.send(port, &frame), "before {expected:?}");
-        assert_eq!(entry(&mut offloaded, 50_000).unwrap().1, expected);
+        assert_eq!(conntrack_entry_of(&mut offloaded, 50_000).unwrap().1, expected);
     }
     assert_eq!(offloaded.flows(), flows);
 }
 
 #[test]
-fn a_tuple_that_is_taken_at_the_backend_is_left_to_a_worker() {
+fn kernel_leaves_a_syn_to_the_worker_if_its_translated_tuple_is_in_use() {
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let ends = [(ip_of(0, false), 50_000), (ip_of(1, false), 8080)];
     offloaded.send(0, &segment([mac(0), mac(1)], ends, Some(SYN), 0));
     assert!(!offloaded.send(0, &request(50_000, SYN)));
-    assert_ne!(entry(&mut offloaded, 50_000).unwrap().0.source, 50_000);
+    assert_ne!(conntrack_entry_of(&mut offloaded, 50_000).unwrap().0.source, 50_000);
 }
 
 #[test]
 fn concurrent_insertions_by_the_kernel_and_a_worker_create_each_entry_once() {
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
-    let (sample, _) = entry(&mut offloaded, 40_000).unwrap();
+    let (sample, _) = conntrack_entry_of(&mut offloaded, 40_000).unwrap();
     let (now, table) = (offloaded.bench.now().tick(), offloaded.connections());
     let (before, ports) = (table.iter(now).count(), 50_000..52_000);
     let current_port = std::sync::atomic::AtomicU16::new(ports.start);
@@ -111,8 +111,9 @@ fn concurrent_insertions_by_the_kernel_and_a_worker_create_each_entry_once() {
         for port in ports.clone() {
             let frame = request(port, SYN);
             current_port.store(port, Relaxed);
-            // A miss, for a bucket that was locked, would make later packets wait for a worker.
-            while !offloaded.send(0, &frame) && entry(&mut offloaded, port).is_none() {}
+            // The tc program misses if the other thread holds the bucket's lock, so retry until the entry exists.
+            while !offloaded.send(0, &frame) && conntrack_entry_of(&mut offloaded, port).is_none() {
+            }
         }
         current_port.store(ports.end, Relaxed);
     });
@@ -132,25 +133,25 @@ fn changes_that_affect_new_connections_revoke_service_flows() {
         },
     ];
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
-    let initial = offloaded.bench.tables();
+    let initial_tables = offloaded.bench.tables();
     for (change, port) in changes.into_iter().zip(50_000..) {
         assert!(offloaded.send(0, &request(port, SYN)));
         offloaded.change(change);
         assert!(!offloaded.send(0, &request(port + 100, SYN)), "change {port}");
-        offloaded.change(|tables| *tables = (*initial).clone());
+        offloaded.change(|tables| *tables = (*initial_tables).clone());
         offloaded.send(0, &request(port + 200, SYN));
         offloaded.sweep_after(SWEEP_INTERVAL);
     }
 }
 
 #[test]
-fn affinity_least_connections_and_acls_get_no_service_flows() {
+fn service_flows_are_not_installed_with_affinity_least_connections_or_acls() {
     let with_settings = |settings| {
-        let (listener, plain) = service(VIPS[0], TCP, &REPLICAS);
+        let (listener, plain) = service(VIPS[0], TCP, &BACKENDS);
         let service = Arc::new(Service::new(plain.backends().to_vec(), settings));
         Bench::with(|tables| set_services(tables, [(listener, service)]))
     };
-    let mut with_acl = with_backends(&REPLICAS);
+    let mut with_acl = with_backends(&BACKENDS);
     with_acl.change(|tables| set_acl(tables, 0, &[ANY]));
     for bench in [
         with_settings(Settings { affinity: Some(IdleTimeout::TCP), ..Settings::of(TCP) }),
@@ -164,10 +165,10 @@ fn affinity_least_connections_and_acls_get_no_service_flows() {
 }
 
 #[test]
-fn a_trace_sees_new_connections() {
+fn tracing_revokes_service_flows_so_that_it_sees_new_connections() {
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let (producer, _events) = RingBuffer::new(67);
-    // This selects no packet of the connection from which the flows would be derived again.
+    // The filter does not match the next connection, so that one is offloaded. It must not lead to a new service flow.
     let filter = Filter { l4_port: Some(50_001), ..Filter::ANY };
     offloaded.bench.switch().follow(Some(Tracer::new(filter, producer)));
     offloaded.send(0, &request(50_000, SYN));
@@ -180,10 +181,10 @@ fn a_trace_sees_new_connections() {
 }
 
 #[test]
-fn a_backend_answers_a_peers_client_without_a_worker_except_at_a_backends_port() {
+fn replies_to_a_remote_client_are_offloaded_unless_its_port_is_a_backend_port() {
     let mut bench = Bench::with(overlay_over_v4);
     bench.change(|tables| set_services(tables, [service(VIPS[0], TCP, &[(0, 1)])]));
-    let mut offloaded = Offloaded::tracking(bench, 256);
+    let mut offloaded = Offloaded::with_services(bench, 256);
     let request = |port| {
         let ends = [(ip_of(70, false), port), (ip_of(0, false), 8080)];
         segment([mac(70), mac(0)], ends, Some(SYN), 0)
@@ -192,13 +193,13 @@ fn a_backend_answers_a_peers_client_without_a_worker_except_at_a_backends_port()
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.programs.table().entries().filter(Entry::is_service_flow).count(), 2);
     let syn_ack = reply(&request(50_000), SYN);
-    assert_eq!(offloaded.run(0, &syn_ack), Some(syn_ack));
-    assert_eq!(offloaded.run(0, &reply(&request(8080), SYN)), None);
+    assert_eq!(offloaded.run_tc(0, &syn_ack), Some(syn_ack));
+    assert_eq!(offloaded.run_tc(0, &reply(&request(8080), SYN)), None);
 }
 
-/// A switch whose client has connected to each backend.
+/// A switch with service flows installed, by connecting the client to each backend once.
 fn with_service_flows(bench: Bench) -> Offloaded {
-    let mut offloaded = Offloaded::tracking(bench, 1 << 14);
+    let mut offloaded = Offloaded::with_services(bench, 1 << 14);
     for port in (40_000..40_016).flat_map(|port| [port; 2]) {
         offloaded.send(0, &request(port, SYN));
     }
@@ -216,7 +217,7 @@ fn request_to(vip: &str, port: u16, flags: u8) -> Vec<u8> {
 }
 
 /// The entry of the client's connection from this port to the service.
-fn entry(offloaded: &mut Offloaded, port: u16) -> Option<(Connection, Phase)> {
+fn conntrack_entry_of(offloaded: &mut Offloaded, port: u16) -> Option<(Connection, Phase)> {
     let client = Socket { address: ip_of(0, false).into(), port };
     let way = Target::ToService(Socket { address: ip(VIPS[0]).into(), port: 80 });
     let lookup = Lookup { segment: SECURED, protocol: TCP, client, way };
@@ -225,8 +226,8 @@ fn entry(offloaded: &mut Offloaded, port: u16) -> Option<(Connection, Phase)> {
 }
 
 /// The whole memory of the NAT table.
-fn words(bench: &mut Bench) -> Vec<u64> {
+fn nat_table_words(bench: &mut Bench) -> Vec<u64> {
     let memory = bench.switch().state().connections.memory();
-    let lines = memory.summary().iter().chain(memory.iter());
+    let lines = memory.usage_map().iter().chain(memory.iter());
     lines.flat_map(|line| &line.0).map(|word| word.load(Relaxed)).collect()
 }

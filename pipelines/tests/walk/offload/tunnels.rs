@@ -7,7 +7,7 @@ use super::harness::Offloaded;
 use crate::prelude::*;
 
 #[test]
-fn tunnel_flow_has_its_peer_and_vni_and_keeps_the_inner_frame() {
+fn offloaded_tunnel_flow_records_peer_and_vni_and_leaves_the_inner_frame_unchanged() {
     let offloaded = with_both_directions(|_| ());
     let tunnel = Some((PEERS[0].parse().unwrap(), Vni::new(VNI).unwrap()));
     let flows = offloaded.programs.table().entries().map(|entry| entry.decision());
@@ -15,14 +15,14 @@ fn tunnel_flow_has_its_peer_and_vni_and_keeps_the_inner_frame() {
         flows.map(|decision| [decision.matched.tunnel(), decision.result.tunnel()]).collect();
     ends.sort_by_key(|[from, _]| from.is_some());
     assert_eq!(ends, [[None, tunnel], [tunnel, None]]);
-    assert_eq!(offloaded.run(0, &frame([0, 70], 1410)), Some(frame([0, 70], 1410)));
-    assert_eq!(offloaded.run(0, &frame([0, 70], 1411)), None);
+    assert_eq!(offloaded.run_tc(0, &frame([0, 70], 1410)), Some(frame([0, 70], 1410)));
+    assert_eq!(offloaded.run_tc(0, &frame([0, 70], 1411)), None);
 }
 
 #[test]
 fn tunnel_flows_are_revoked_by_encryption_peer_removal_or_a_new_vni() {
     let changes: [fn(&mut Tables); 3] = [
-        encrypt,
+        enable_encryption,
         |tables| *tables.ports.row_mut(TUNNELS[0].index()) = Default::default(),
         |tables| {
             let (old, new) = (Vni::new(VNI), Vni::new(VNI + 1));
@@ -37,13 +37,13 @@ fn tunnel_flows_are_revoked_by_encryption_peer_removal_or_a_new_vni() {
         offloaded.revalidate();
         assert_eq!(offloaded.flows(), 2);
         offloaded.change(change);
-        assert_eq!((offloaded.flows(), offloaded.run(0, &frame([0, 70], 0))), (0, None));
+        assert_eq!((offloaded.flows(), offloaded.run_tc(0, &frame([0, 70], 0))), (0, None));
     }
 }
 
 #[test]
 fn encrypted_and_spoofed_tunnel_traffic_is_not_offloaded() {
-    let mut offloaded = with_both_directions(encrypt);
+    let mut offloaded = with_both_directions(enable_encryption);
     assert_eq!(offloaded.flows(), 0);
     offloaded.change(overlay_over_v4);
     offloaded.bench.receive(&vxlan_from(PEERS[1], &frame([70, 0], 0)));
@@ -62,7 +62,7 @@ fn sender_with_an_acl_is_offloaded_only_if_the_kernel_validates_checksums() {
     assert_eq!(from_peer, [true]);
 }
 
-/// An overlay whose workers have seen a packet from endpoint 0 to remote 70, and one back.
+/// Creates an overlay switch with offloaded flows from local endpoint 0 to remote endpoint 70 and back.
 fn with_both_directions(change: impl FnOnce(&mut Tables)) -> Offloaded {
     let mut bench = Bench::with(overlay_over_v4);
     bench.change(change);
@@ -72,7 +72,7 @@ fn with_both_directions(change: impl FnOnce(&mut Tables)) -> Offloaded {
     offloaded
 }
 
-fn encrypt(tables: &mut Tables) {
+fn enable_encryption(tables: &mut Tables) {
     change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks[0].sealed = true);
 }
 

@@ -7,7 +7,7 @@ const GATEWAY: &str = "10.200.1.1";
 #[test]
 fn a_service_created_on_one_host_works_on_all_hosts() {
     // The third host is an external client.
-    let plan = overlay_hosts(&[2, 2]).kernel_host(0);
+    let plan = overlay_hosts(&[2, 2]).with_kernel_host(0);
     let mut bed = Testbed::start(plan.clone());
     for host in [0, 1] {
         // Each host allocates from its own range.
@@ -77,7 +77,7 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
 
 #[test]
 fn a_published_service_is_reachable_through_every_host() {
-    let plan = overlay_hosts(&[1, 1, 1]).kernel_host(0);
+    let plan = overlay_hosts(&[1, 1, 1]).with_kernel_host(0);
     let mut bed = start_cluster(plan.clone(), without_objects);
     bed.on(0).run("network create app --driver overlay");
     for host in [0, 1] {
@@ -100,7 +100,7 @@ fn a_published_service_is_reachable_through_every_host() {
     }
     let backends_seen: BTreeSet<_> = (0..20).filter_map(|_| next_backend()).collect();
     assert_eq!(backends_seen, BTreeSet::from([0, 1]));
-    // A hot restart keeps the published port, although this host knows the service only from other hosts.
+    // A hot restart must keep the published port open, even on a host that learned the service only through replication.
     let mut streams = [(); 7].map(|()| echo::open(&outside, ingress));
     for _ in 0..2 {
         assert_eq!(bed.upgrade(2)["anew"], json!([]));
@@ -110,7 +110,7 @@ fn a_published_service_is_reachable_through_every_host() {
     let error = bed.on(1).error_of(&create("db", &format!("{port}:80")));
     assert_contains(&error, "published for the service `web`");
 
-    // This range includes the ports that the managers would assign next.
+    // Publishes the range from which the managers would assign the next automatic ports, so that they have to skip it.
     let (first, last) = (port + 1, port + 2000);
     bed.on(0).run(&create("rtp", &format!("{first}-{last}:10001-12000")));
     [0, 1].into_iter().for_each(|host| serve(bed.container(host), 12_000, 7));

@@ -10,13 +10,13 @@ fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
     bed.wire().part(&[]).unwrap();
     bed.on(2).run("network create before --driver overlay");
     (0..3).for_each(|host| wait_for_network(&bed, host, "before"));
-    assert_eq!([0, 1, 2].map(|host| leader(&bed, host)), [Some(0); 3]);
+    assert_eq!([0, 1, 2].map(|host| leader_index(&bed, host)), [Some(0); 3]);
 
     bed.wire().part(&[0]).unwrap();
     let started = Instant::now();
     bed.on(1).run("network create after --driver overlay");
     println!("figure: a network is created {:.1?} after the leader was cut off", started.elapsed());
-    eventually("the leader is known", || leader(&bed, 1).filter(|host| *host != 0));
+    eventually("the leader is known", || leader_index(&bed, 1).filter(|host| *host != 0));
 }
 
 #[test]
@@ -35,7 +35,8 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     };
     disk.fill();
     let mut networks = Vec::new();
-    // Fills the host's database and then the cluster's. Both files have some free space at first.
+    // Creates networks until the host's database cannot grow, and then until the cluster's cannot. Both files have some free space at
+    // first.
     for (driver, reason) in [("bridge", "heddle.redb"), ("overlay", "has no quorum")] {
         let error = loop {
             let name = format!("{driver}-{}", networks.len());
@@ -47,7 +48,7 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
         };
         assert_contains(&error, reason);
     }
-    disk.clear();
+    disk.free_space();
     for driver in ["bridge", "overlay"] {
         within("requests succeed again", ELECTION_TIMEOUT, || create(&bed, driver, driver).ok());
         networks.push(driver.to_owned());
@@ -65,8 +66,8 @@ pub(super) fn three_managers() -> Testbed<Overlay> {
     bed
 }
 
-/// The index of the leader, as `host` knows it.
-fn leader(bed: &Testbed<Overlay>, host: usize) -> Option<usize> {
+/// The index of the Raft leader according to `host`.
+fn leader_index(bed: &Testbed<Overlay>, host: usize) -> Option<usize> {
     status(bed, host).members.iter().position(|member| member.leads)
 }
 
@@ -85,7 +86,7 @@ impl SmallTmpfs {
         while file.write_all(&[1; 512]).is_ok() {}
     }
 
-    fn clear(&self) {
+    fn free_space(&self) {
         fs::remove_file(self.0.join("ballast")).unwrap();
     }
 }

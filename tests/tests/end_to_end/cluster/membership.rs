@@ -5,9 +5,9 @@ use perf::lab::underlay::DEVICE;
 use super::*;
 
 #[test]
-fn joined_hosts_encrypt_their_overlay_traffic() {
+fn hosts_that_join_a_cluster_encrypt_overlay_traffic_without_configured_peers() {
     for family in Family::BOTH {
-        let mut bed = Testbed::start(overlay_hosts(&[1, 1]).over(family));
+        let mut bed = Testbed::start(overlay_hosts(&[1, 1]).with_family(family));
         let overlay = "driver = \"overlay\"\n";
         let encrypted_overlay = format!("{overlay}encrypted = true\n");
         bed.reconfigure_all(|text| without_peers(text).replacen(overlay, &encrypted_overlay, 1));
@@ -16,7 +16,7 @@ fn joined_hosts_encrypt_their_overlay_traffic() {
         // The hosts learn each other's endpoints and keys from the cluster.
         bed.wait_for_ping([0, 1]);
         assert!(!bed.on(0).rows("sas").is_empty());
-        Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
+        Family::BOTH.into_iter().for_each(|family| bed.check_tcp(family));
         assert!(bed.on(1).error_of("cluster init").contains("belongs to a cluster already"));
         bed.on(1).run("cluster leave");
         wait_until("the host has left the cluster", || {
@@ -27,7 +27,7 @@ fn joined_hosts_encrypt_their_overlay_traffic() {
 }
 
 #[test]
-fn a_host_restarts_while_the_manager_is_down() {
+fn a_host_regains_connectivity_after_a_restart_while_the_manager_is_down() {
     let mut bed = start_cluster(overlay_hosts(&[1, 1, 1]), without_peers);
     bed.wait_for_ping([1, 2]);
     wait_until("the server responds", || member_state(&bed, 1, 0) == "alive");
@@ -36,7 +36,7 @@ fn a_host_restarts_while_the_manager_is_down() {
     assert_eq!(bed.pings_lost([1, 2], Family::V4, 56), 0, "forwarding needs no manager");
     bed.stop(2, Exit::Killed);
     for host in [2, 0] {
-        // The host restarts with its original configuration file, which includes the static peers.
+        // The restart restores the original configuration file, so its static peers have to be removed again.
         bed.launch(host);
         bed.reconfigure(host, |text| without_peers(&text));
         bed.wait_for_ping([1, host]);
@@ -77,12 +77,12 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
             bed.container(from).assert_pings(address(&bed, to), 56);
         }
         bed.on(1).run("cluster leave");
-        join(&bed, 1);
+        join_cluster(&bed, 1);
     }
 }
 
 #[test]
-fn a_host_without_endpoints_reaches_an_overlay_from_its_config_file() {
+fn a_host_without_endpoints_can_ping_into_an_overlay_defined_in_its_config_file() {
     let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
     let network = "[[network]]\nname = 'app'\ndriver = 'overlay'\nencrypted = true\nsubnets = ['10.50.0.0/24']";
     bed.reconfigure_all(|text| without_objects(text) + "\n" + network);
@@ -91,7 +91,7 @@ fn a_host_without_endpoints_reaches_an_overlay_from_its_config_file() {
 }
 
 #[test]
-fn a_host_without_endpoints_reaches_the_overlays_of_its_services() {
+fn a_host_without_endpoints_can_ping_into_an_overlay_after_creating_a_service_there() {
     let bed = start_cluster(overlay_hosts(&[0, 2]), without_objects);
     for (container, (name, port)) in [("private", "80"), ("public", "8080:80")].iter().enumerate() {
         bed.on(1).run(&format!("network create {name} --driver overlay --encrypted"));
@@ -109,7 +109,7 @@ fn acknowledged_changes_are_visible_to_the_next_command() {
     bed.reconfigure_all(without_objects);
     bed.on(0).run("cluster init");
     assert_eq!(member_count(&bed, 0), 1);
-    join(&bed, 1);
+    join_cluster(&bed, 1);
     assert_eq!(member_count(&bed, 1), 2);
 
     bed.on(0).run("network create app --driver overlay --encrypted");

@@ -38,9 +38,9 @@ pub(super) fn start_cluster(plan: Plan, edit: fn(&str) -> String) -> Testbed<Ove
 
 /// Makes the first host the manager and the others workers. Waits until each lists all members.
 pub(super) fn form_cluster(bed: &Testbed<Overlay>) {
-    let hosts = bed.heddle_hosts();
+    let hosts = bed.heddle_host_count();
     bed.on(0).run("cluster init");
-    (1..hosts).for_each(|host| join(bed, host));
+    (1..hosts).for_each(|host| join_cluster(bed, host));
     for host in 0..hosts {
         wait_until("the host lists all members", || member_count(bed, host) == hosts);
     }
@@ -56,7 +56,7 @@ pub(super) fn promote_all(bed: &Testbed<Overlay>) {
     });
 }
 
-fn join(bed: &Testbed<Overlay>, host: usize) {
+fn join_cluster(bed: &Testbed<Overlay>, host: usize) {
     let (token, manager) = (bed.on(0).run("cluster token"), bed.host_address(0));
     bed.on(host).run(&format!("cluster join {token} {manager}"));
 }

@@ -10,7 +10,7 @@ fn hosts_are_upgraded_one_by_one() {
     for (host, expected) in [[3, 2, 2], [3, 3, 2], [3, 3, 3]].into_iter().enumerate() {
         bed.stop(host, Exit::Stopped);
         if host == 2 {
-            // The other two elect a leader, which must reject a request that the third host cannot parse.
+            // The two upgraded hosts elect a leader, which must reject a request that the third host's older version cannot parse.
             let error_text = "`host-3` runs an older heddle";
             let is_rejected = || bed.on(0).error_of("cluster rotate-keys").contains(error_text);
             wait_within("the old host blocks the request", ELECTION_TIMEOUT, is_rejected);
@@ -34,7 +34,7 @@ fn hosts_are_upgraded_one_by_one() {
         }
     }
     bed.on(1).run("cluster rotate-keys");
-    bed.transfer(Family::V4);
+    bed.check_tcp(Family::V4);
 }
 
 /// After the restart, the new process learns the cluster's networks one at a time; none may lose packets meanwhile.

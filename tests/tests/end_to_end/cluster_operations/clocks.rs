@@ -17,7 +17,7 @@ pub(super) fn shift_clock(hosts: &[&Machine], offset: &str) {
 #[test]
 #[ignore = "it restarts the hosts several times"]
 fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
-    let bed = start::<3>();
+    let bed = start_hosts::<3>();
     let [a, b, c] = &bed.hosts;
     deploy_service(&bed, &["worker"]);
     let check_cluster = |network| {
@@ -30,9 +30,9 @@ fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
     let error = c.error_of(&join_command(a, ""));
     assert_contains(&error, "in the future: one of the two clocks is wrong");
 
-    let grep = "grep -o '\"admitted\":{\"secs\":[0-9]*' /var/lib/heddle/cluster.json";
+    let grep_admission = "grep -o '\"admitted\":{\"secs\":[0-9]*' /var/lib/heddle/cluster.json";
     let issue_time = |host: &Machine| -> u64 {
-        host.run(&format!("{grep} | grep -o '[0-9]*$'")).parse().unwrap()
+        host.run(&format!("{grep_admission} | grep -o '[0-9]*$'")).parse().unwrap()
     };
     let old_issue_time = issue_time(b);
     shift_clock(&[a, b], "+200d");

@@ -25,7 +25,7 @@ fn create_networks(host: &Machine, prefix: &str) -> Vec<String> {
 
 #[test]
 fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
-    let bed = start::<2>();
+    let bed = start_hosts::<2>();
     let [a, b] = &bed.hosts;
     deploy_service(&bed, &["worker"]);
     let new_subnets = roll_back(&[a], || {
@@ -47,7 +47,7 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
 #[test]
 #[ignore = "it takes several elections"]
 fn a_rolled_back_leader_or_follower_catches_up() {
-    let bed = start::<3>();
+    let bed = start_hosts::<3>();
     deploy_service(&bed, &["manager", "manager"]);
     let find_by_role =
         |leads| status(&bed.hosts[0]).members.iter().position(|member| member.leads == leads);
@@ -63,7 +63,7 @@ fn a_rolled_back_leader_or_follower_catches_up() {
         subnets.extend(new_subnets);
         let next_subnet = create_network(host, &format!("after-{prefix}"));
         assert!(!subnets.contains(&next_subnet), "{next_subnet} in {subnets:?}");
-        // The quorum now needs the restored manager.
+        // Kills another manager, so that the quorum depends on the rolled-back one.
         other_manager.signal("heddle", "KILL");
         subnets.extend([next_subnet, create_network(host, &format!("last-{prefix}"))]);
         other_manager.start_heddle();
@@ -74,8 +74,8 @@ fn a_rolled_back_leader_or_follower_catches_up() {
 
 #[test]
 #[ignore = "it takes several elections"]
-fn a_rollback_of_all_managers_is_detected_through_a_worker() {
-    let bed = start::<4>();
+fn a_workers_newer_state_reveals_that_all_managers_were_rolled_back() {
+    let bed = start_hosts::<4>();
     let [a, b, c, worker] = &bed.hosts;
     deploy_service(&bed, &["manager", "manager", "worker"]);
     let new_subnets = roll_back(&[a, b, c], || {
@@ -101,7 +101,7 @@ fn a_rollback_of_all_managers_is_detected_through_a_worker() {
 #[test]
 #[ignore = "it restarts the hosts several times"]
 fn a_cloned_state_directory_does_not_displace_the_running_member() {
-    let bed = start::<3>();
+    let bed = start_hosts::<3>();
     let [a, b, clone] = &bed.hosts;
     deploy_service(&bed, &["worker"]);
     let member_ip = || status(a).members[1].address.ip().to_string();

@@ -12,8 +12,8 @@ fn wait_for_check(host: &Machine, status: &str, name: &str, text: &str) {
 }
 
 #[test]
-fn voters_clocks_certificates_and_the_disk_are_checked() {
-    let bed = start::<2>();
+fn doctor_reports_quorum_clock_certificate_and_disk_problems() {
+    let bed = start_hosts::<2>();
     let [a, b] = &bed.hosts;
     a.run("heddle cluster init");
     b.run(&join_command(a, "worker"));
@@ -38,7 +38,7 @@ fn voters_clocks_certificates_and_the_disk_are_checked() {
 
 #[test]
 fn a_host_behind_nat_is_reported_until_it_advertises_its_public_address() {
-    let bed = start::<2>();
+    let bed = start_hosts::<2>();
     let [a, b] = &bed.hosts;
     // NAT makes the second host appear to the first as 198.51.100.12.
     a.run("ip route add 198.51.100.12 via 192.0.2.12");
@@ -51,7 +51,7 @@ fn a_host_behind_nat_is_reported_until_it_advertises_its_public_address() {
     b.run(&join_command(a, "worker"));
     let line = MANUAL_PAGE.lines().find(|line| line.starts_with("advertise")).unwrap();
     wait_for_check(b, "FAILED", "nat this host", line);
-    // `[underlay]` is the file's last table.
+    // Appending the line adds it to `[underlay]`, which is the last table of the file.
     b.run(&format!("echo '{line}' >> /etc/heddle/heddle.toml && heddle reload"));
     wait_for_check(b, "ok", "nat this host", "advertises 198.51.100.12");
     a.retry("heddle cluster status | grep 'alive.* 198.51.100.12'");
@@ -66,7 +66,7 @@ fn a_host_behind_nat_is_reported_until_it_advertises_its_public_address() {
 #[test]
 #[ignore = "it starts two Docker Engines"]
 fn a_missing_plugin_and_an_unenrolled_swarm_node_are_reported() {
-    let bed = start::<2>();
+    let bed = start_hosts::<2>();
     let [a, b] = &bed.hosts;
     bed.hosts.iter().for_each(Machine::start_docker);
     wait_for_check(b, "ok", "plugin heddle:swarm", "enabled");

@@ -14,8 +14,8 @@ use tests::prelude::*;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const STATE_DIRECTORY: &str = "/var/lib/heddle";
 
-/// Hosts with heddle running and in no cluster.
-fn start<const N: usize>() -> Testbed<Lan<N>> {
+/// Starts heddle on `N` hosts, without forming a cluster.
+fn start_hosts<const N: usize>() -> Testbed<Lan<N>> {
     let bed = Testbed::lan();
     for host in &bed.hosts {
         host.run("heddle setup");
@@ -98,7 +98,7 @@ fn wait_for_log(host: &Machine, text: &str) {
     host.retry(&format!("grep -F \"{text}\" /var/log/heddle"));
 }
 
-/// Stops the background `ping`. Only its last request, which may be in flight, may lack a reply.
+/// Stops the background `ping`, and asserts that every request got a reply, except possibly the last one, which may be in flight.
 fn stop_ping_without_loss(host: &Machine) {
     host.signal("ping", "INT");
     let summary = host.run("grep transmitted /var/log/ping");

@@ -8,7 +8,7 @@ const BACKUP_PATH: &str = "lib/heddle-cluster.backup";
 
 #[test]
 fn documented_cluster_commands_work() {
-    let bed = start::<4>();
+    let bed = start_hosts::<4>();
     let [a, b, c, d] = &bed.hosts;
     let mut blocks = MANUAL_PAGE
         .match_indices("```console")

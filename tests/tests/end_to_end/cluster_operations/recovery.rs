@@ -5,7 +5,7 @@ use super::*;
 #[test]
 #[ignore = "it takes several elections"]
 fn recovery_on_a_surviving_manager_keeps_all_state_and_fences_the_old_managers() {
-    let bed = start::<3>();
+    let bed = start_hosts::<3>();
     let [a, b, c] = &bed.hosts;
     deploy_service(&bed, &["manager", "manager"]);
     let old_subnet = create_network(a, "spare");
@@ -19,7 +19,7 @@ fn recovery_on_a_surviving_manager_keeps_all_state_and_fences_the_old_managers()
     assert_ne!(new_subnet, old_subnet);
     wait_for_backends(c, 1);
 
-    // The two old managers together have a quorum of the old epoch.
+    // Restarts both old managers. Together they could form a quorum of the epoch before the recovery.
     [a, b].iter().for_each(|host| host.start_heddle());
     for host in [a, b] {
         wait_for_log(host, "follows the new epoch");
@@ -36,7 +36,7 @@ fn recovery_on_a_surviving_manager_keeps_all_state_and_fences_the_old_managers()
 #[test]
 #[ignore = "`page` has a short form"]
 fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
-    let bed = start::<4>();
+    let bed = start_hosts::<4>();
     let [a, b, c, d] = &bed.hosts;
     deploy_service(&bed, &["worker"]);
     create_network(a, "removed");
@@ -77,8 +77,8 @@ fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
 
 #[test]
 #[ignore = "it waits for requests to time out"]
-fn an_error_says_whether_the_request_may_still_be_applied() {
-    let bed = start::<3>();
+fn an_error_without_quorum_says_whether_the_request_may_still_be_applied() {
+    let bed = start_hosts::<3>();
     let [a, b, c] = &bed.hosts;
     deploy_service(&bed, &["manager"]);
     let token = a.run("heddle cluster token");

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 #[ignore = "it waits for a stopped host"]
 fn a_new_ca_loses_no_traffic_and_locks_out_a_removed_manager() {
-    let bed = start::<4>();
+    let bed = start_hosts::<4>();
     let [a, b, offline_host, removed_host] = &bed.hosts;
     deploy_service(&bed, &["manager", "worker"]);
     let join = join_command(a, "manager");

@@ -30,6 +30,6 @@ fn assert_others_are_served(count: usize, server: impl Fn(&Testbed) -> SocketAdd
 test_cases! {
     held_tcp_connections_do_not_block_dns_at_the_gateway:
         assert_others_are_served(1, |bed| SocketAddr::new(bed.plan().gateway(1, Family::V4), 53)),
-    /// 17 containers exceed the limit that all containers share.
+    /// The connections of 17 containers together exceed the global limit on DNS connections.
     held_tcp_connections_do_not_block_dns_at_127_0_0_11: assert_others_are_served(17, |_| EMBEDDED_DNS),
 }

@@ -3,7 +3,7 @@
 use super::resolv_conf::Host;
 use super::*;
 
-const NAME: &str = "git.corp.test.";
+const QUERY_NAME: &str = "git.corp.test.";
 const HOST_ANSWER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
 const SYSTEM_ANSWER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
 const NETWORK_ANSWER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 9);
@@ -47,9 +47,10 @@ fn lookup(bed: &Testbed, client: &str, server: SocketAddr, name: &str) -> Option
 #[track_caller]
 fn wait_for_answer(bed: &Testbed, expected: Option<Ipv4Addr>) {
     let text = expected.map(|address| address.to_string());
-    let is_expected = || resolve_udp(bed.netns("a"), gateway(1), NAME).is_ok_and(|ip| ip == text);
+    let is_expected =
+        || resolve_udp(bed.netns("a"), gateway(1), QUERY_NAME).is_ok_and(|ip| ip == text);
     wait_until(&format!("the gateway answers {expected:?}"), is_expected);
-    assert_eq!(lookup(bed, "a", gateway(1), NAME), expected);
+    assert_eq!(lookup(bed, "a", gateway(1), QUERY_NAME), expected);
 }
 
 #[test]
@@ -61,8 +62,8 @@ fn a_host_server_at_the_gateway_address_is_used_as_upstream() {
         let server = start_server(host.bind(&address), Ok(HOST_ANSWER));
         wait_for_answer(bed, Some(HOST_ANSWER));
         assert_eq!(lookup(bed, "a", gateway(1), "b."), Some(Ipv4Addr::new(10, 200, 1, 3)));
-        assert_eq!(lookup(bed, "a", EMBEDDED_DNS, NAME), Some(SYSTEM_ANSWER));
-        assert_eq!(lookup(bed, "c", gateway(2), NAME), Some(SYSTEM_ANSWER));
+        assert_eq!(lookup(bed, "a", EMBEDDED_DNS, QUERY_NAME), Some(SYSTEM_ANSWER));
+        assert_eq!(lookup(bed, "c", gateway(2), QUERY_NAME), Some(SYSTEM_ANSWER));
         drop(server);
         wait_for_answer(bed, Some(SYSTEM_ANSWER));
     }
@@ -72,7 +73,7 @@ fn a_host_server_at_the_gateway_address_is_used_as_upstream() {
 }
 
 #[test]
-fn a_wildcard_host_server_is_preferred_unless_the_network_has_upstreams() {
+fn a_host_dns_server_on_the_wildcard_address_is_used_unless_the_network_has_upstreams() {
     let plan = Plan::pair("").network("own", "dns = { upstreams = [\"127.0.0.1:5353\"] }");
     let (host, _system_server) =
         start(plan.port("c", "").network("closed", "internal = true").port("d", ""));
@@ -81,11 +82,11 @@ fn a_wildcard_host_server_is_preferred_unless_the_network_has_upstreams() {
     for address in ["0.0.0.0:53", "[::]:53"] {
         let server = start_server(host.bind(address), Ok(HOST_ANSWER));
         wait_for_answer(bed, Some(HOST_ANSWER));
-        assert_eq!(lookup(bed, "c", gateway(2), NAME), Some(NETWORK_ANSWER));
-        assert_eq!(lookup(bed, "d", gateway(3), NAME), None);
+        assert_eq!(lookup(bed, "c", gateway(2), QUERY_NAME), Some(NETWORK_ANSWER));
+        assert_eq!(lookup(bed, "d", gateway(3), QUERY_NAME), None);
         drop(server);
         let _refusing_server = start_server(host.bind(address), Err(ResponseCode::Refused));
-        assert_eq!(lookup(bed, "a", gateway(1), NAME), Some(SYSTEM_ANSWER));
+        assert_eq!(lookup(bed, "a", gateway(1), QUERY_NAME), Some(SYSTEM_ANSWER));
     }
 }
 
@@ -102,7 +103,7 @@ fn a_published_port_53_is_not_used_as_upstream() {
     // Acts as a barrier: once heddle has discovered this server, it has also seen the published port's socket.
     let _server = start_server(host.bind(&gateway(1).to_string()), Ok(HOST_ANSWER));
     wait_for_answer(bed, Some(HOST_ANSWER));
-    let host_answer = resolve_udp(bed.host().netns(), gateway(2), NAME).unwrap();
+    let host_answer = resolve_udp(bed.host().netns(), gateway(2), QUERY_NAME).unwrap();
     assert_eq!(host_answer, Some(NETWORK_ANSWER.to_string()));
-    assert_eq!(lookup(bed, "c", gateway(2), NAME), Some(SYSTEM_ANSWER));
+    assert_eq!(lookup(bed, "c", gateway(2), QUERY_NAME), Some(SYSTEM_ANSWER));
 }

@@ -1,4 +1,4 @@
-//! 127.0.0.11:53 and a container's own use of port 53.
+//! heddle's embedded DNS at 127.0.0.11:53 coexists with a container's own server on port 53.
 
 use netdev::sk_lookup::Redirect;
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
@@ -27,7 +27,7 @@ impl Server {
         Self(bind(SocketType::DGRAM).into(), listener.into())
     }
 
-    /// Checks that the next datagram and connection that arrive are those from `client` to `ip`.
+    /// Sends a datagram and opens a connection from `client` to port 53 of `ip`, and asserts that this server receives both.
     fn assert_reached(&self, bed: &Testbed, client: &str, ip: IpAddr) {
         let (netns, address) = (bed.netns(client), SocketAddr::new(ip, 53));
         let socket = netns.bind_udp("0.0.0.0:0");
@@ -38,7 +38,7 @@ impl Server {
         let stream = connect(netns, address);
         let (connection, from) = self.1.accept().unwrap();
         assert_eq!(from.port(), stream.local_addr().unwrap().port());
-        // Leaves no TIME_WAIT on port 53.
+        // Closes with a reset, so that no TIME_WAIT socket remains on port 53.
         sockopt::set_socket_linger(&connection, Some(Duration::ZERO)).unwrap();
     }
 

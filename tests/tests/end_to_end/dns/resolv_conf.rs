@@ -99,7 +99,7 @@ fn unreachable_and_failing_servers_are_skipped() {
 }
 
 #[test]
-fn a_silent_server_is_skipped() {
+fn an_unresponsive_nameserver_is_skipped() {
     let host = Host::start("options timeout:1\nnameserver 127.0.0.2\nnameserver 127.0.0.3\n");
     let _silent = host.bind("127.0.0.2:53");
     host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC_IP));
@@ -127,7 +127,7 @@ fn a_link_local_server_is_used_once_its_interface_exists() {
 }
 
 #[test]
-fn unusable_lines_are_logged_once_and_the_default_applies() {
+fn invalid_nameserver_lines_are_logged_once_and_localhost_is_used() {
     let bad_lines = " nameserver 127.0.0.2\nnameserver 127.0.0.2\r\nnameserver 127.0.0.2#one\n";
     let mut host = Host::start(bad_lines);
     host.serve("127.0.0.1:53", Duration::ZERO, Ok(PRIVATE_IP));

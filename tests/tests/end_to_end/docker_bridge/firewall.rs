@@ -5,7 +5,7 @@ use tests::prelude::*;
 use super::hosts::Client::{Container, Host, Outside};
 use super::hosts::{
     Addresses, CONTAINER_IPS, DriverComparison, Flow, GATEWAY, HOST_IPS, OUTSIDE_IPS, PORTS,
-    PUBLISHED, SUBNET, flows,
+    PUBLISHED_PORTS, SUBNET, flows,
 };
 
 /// A placeholder in firewall rules for the network's device, whose name differs between hosts.
@@ -24,7 +24,7 @@ fn compare_rule_sets(options: &str) {
     let mut comparison = DriverComparison::start();
     comparison.create_networks(options);
     comparison.hosts.iter().for_each(super::hosts::Host::serve_at_gateway);
-    let devices: Vec<_> = comparison.hosts.iter().map(super::hosts::Host::device).collect();
+    let devices: Vec<_> = comparison.hosts.iter().map(super::hosts::Host::gateway_device).collect();
     let flows = all_flows();
     comparison.wait_for_flows(&flows);
     assert!(comparison.offloaded_flow_count(1) > 0 && comparison.offloaded_flow_count(2) == 0);
@@ -53,7 +53,7 @@ fn all_flows() -> Vec<Flow> {
     let flows_of_container = |number: usize| {
         let port = PORTS[number];
         [
-            flows(Outside, HOST_IPS, PUBLISHED[number]),
+            flows(Outside, HOST_IPS, PUBLISHED_PORTS[number]),
             flows(Host, CONTAINER_IPS[number], port),
             flows(Container(number), OUTSIDE_IPS, port),
             flows(Container(number), [GATEWAY, HOST_IPS][number], port),
@@ -125,7 +125,7 @@ impl Condition {
         let [first, second] = CONTAINER_IPS;
         let address =
             random.choose(&[first, second, SUBNET, PRIVATE_RANGES, GATEWAY, HOST_IPS, OUTSIDE_IPS]);
-        let port = random.choose(&[PORTS, PUBLISHED].concat());
+        let port = random.choose(&[PORTS, PUBLISHED_PORTS].concat());
         let device = random.choose(&[DEVICE_MARKER, DEVICE_MARKER, "br-+", "wan"]);
         let state = random.choose(&["new", "established", "related,established", "invalid"]);
         random.choose(&[
@@ -197,7 +197,7 @@ fn iptables_script(rules: &[Rule]) -> String {
     script
 }
 
-/// A script that loads the rules into a table of their own.
+/// A script that loads the rules into a separate nftables table.
 fn nftables_script(rules: &[Rule], priority: i32) -> String {
     const HOOKS: [&str; 3] = ["forward", "input", "output"];
     let mut script = "nft -f - <<'END'\nadd table inet site\n".to_owned();

@@ -15,8 +15,8 @@ pub(super) const CONTAINER_IPS: [Addresses; 2] =
     [["172.19.0.4", "fd00:19::4"], ["172.19.0.5", "fd00:19::5"]];
 /// Every server listens at these ports.
 pub(super) const PORTS: [u16; 2] = [80, 443];
-/// Container `n` publishes `PORTS[n]` at `PUBLISHED[n]`.
-pub(super) const PUBLISHED: [u16; 2] = [8080, 8443];
+/// Container `n` publishes `PORTS[n]` at `PUBLISHED_PORTS[n]`.
+pub(super) const PUBLISHED_PORTS: [u16; 2] = [8080, 8443];
 
 const DRIVER_NAMES: [&str; 3] = ["Docker's bridge", "heddle", "heddle without offload"];
 const NETWORK: &str = "own";
@@ -65,7 +65,7 @@ pub(super) fn flows(client: Client, server: Addresses, port: u16) -> Vec<Flow> {
 
 impl DriverComparison {
     pub(super) fn start() -> Self {
-        let plan = overlay_hosts(&[]).kernel_host(0);
+        let plan = overlay_hosts(&[]).with_kernel_host(0);
         let mut bed = Testbed::start(plan.host(HostKind::Heddle, 0).host(HostKind::Heddle, 0));
         let mut plan = bed.plan().clone();
         plan.settings.host = "offload = \"off\"\n".to_owned();
@@ -75,17 +75,18 @@ impl DriverComparison {
         Self { hosts, bed }
     }
 
-    /// Creates the network and its containers on each host, in place of the earlier ones.
+    /// Creates the network and its containers on each host, after removing those of a previous call.
     pub(super) fn create_networks(&mut self, options: &str) {
         concurrently(&mut self.hosts, |host| host.create_network(options));
     }
 
-    /// The outcomes of flows, which have to be the same on all hosts. A flow that is slow on a busy machine looks blocked,
-    /// so one that passes on another host is tried again.
+    /// Tries each flow on all hosts, asserts that the outcomes are equal, and returns them. A slow flow on a busy machine looks blocked, so
+    /// a flow that fails on one host and passes on another is retried.
     #[track_caller]
     pub(super) fn compare(&self, flows: &[Flow], situation: &str) -> Vec<Outcome> {
         let outcomes = concurrently(flows, |flow| {
-            let attempts = concurrently(&self.hosts, |host| host.attempt(flow, REPLY_TIMEOUT).ok());
+            let attempts =
+                concurrently(&self.hosts, |host| host.try_flow(flow, REPLY_TIMEOUT).ok());
             let passes = attempts.iter().any(Option::is_some);
             let retry = |(host, outcome): (&Host, Outcome)| outcome.or_else(|| host.retry(flow));
             if passes { concurrently(self.hosts.iter().zip(attempts), retry) } else { attempts }
@@ -110,7 +111,7 @@ impl DriverComparison {
         }
     }
 
-    /// How many flows the kernel forwards for the heddle of a host.
+    /// The number of flows that a host's heddle has offloaded to the kernel.
     pub(super) fn offloaded_flow_count(&self, host: usize) -> usize {
         self.bed.on(host).show("flows")["flows"].as_array().map_or(0, Vec::len)
     }
@@ -160,7 +161,7 @@ impl Host {
             "network create --driver {driver} --ipv6 --subnet {ipv4} --subnet {ipv6} {options} {NETWORK}"
         ));
         for (number, addresses @ [ipv4, ipv6]) in CONTAINER_IPS.into_iter().enumerate() {
-            let ports = format!("{}:{}", PUBLISHED[number], PORTS[number]);
+            let ports = format!("{}:{}", PUBLISHED_PORTS[number], PORTS[number]);
             let name = format!("container-{number}");
             run(&format!(
                 "run --detach --name {name} --network {NETWORK} --ip {ipv4} --ip6 {ipv6} \
@@ -182,7 +183,7 @@ impl Host {
     }
 
     /// The device that has the gateway's address.
-    pub(super) fn device(&self) -> String {
+    pub(super) fn gateway_device(&self) -> String {
         let line = self.sh(&format!("ip -brief address show to {}", GATEWAY[0]));
         line.split(' ').next().unwrap().to_owned()
     }
@@ -190,12 +191,12 @@ impl Host {
     fn retry(&self, flow: &Flow) -> Outcome {
         let deadline = Instant::now() + TIMEOUT;
         let attempts = std::iter::repeat_with(|| {
-            self.attempt(flow, REPLY_TIMEOUT * 4).inspect_err(|_| thread::sleep(REPLY_TIMEOUT / 4))
+            self.try_flow(flow, REPLY_TIMEOUT * 4).inspect_err(|_| thread::sleep(REPLY_TIMEOUT / 4))
         });
         attempts.take_while(|_| Instant::now() < deadline).find_map(Result::ok)
     }
 
-    fn attempt(&self, flow: &Flow, timeout: Duration) -> io::Result<IpAddr> {
+    fn try_flow(&self, flow: &Flow, timeout: Duration) -> io::Result<IpAddr> {
         let netns = match flow.client {
             Client::Outside => self.outside.netns(),
             Client::Host => &self.netns,

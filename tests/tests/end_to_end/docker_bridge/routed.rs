@@ -2,17 +2,17 @@
 
 use super::hosts::Client::{Container, Host, Outside};
 use super::hosts::{
-    CONTAINER_IPS, DriverComparison, HOST_IPS, OUTSIDE_IPS, PORTS, PUBLISHED,
+    CONTAINER_IPS, DriverComparison, HOST_IPS, OUTSIDE_IPS, PORTS, PUBLISHED_PORTS,
     SECOND_HOST_ADDRESSES, flows,
 };
 
 #[test]
-fn gateway_modes_masquerading_and_isolation_have_the_same_effect() {
+fn gateway_mode_masquerade_and_icc_options_behave_as_with_the_bridge_driver() {
     let ([ipv4, ipv6], [inside, _]) = (SECOND_HOST_ADDRESSES, CONTAINER_IPS);
     let mut comparison = DriverComparison::start();
     let egress = flows(Container(0), OUTSIDE_IPS, PORTS[0]);
     let inbound = [
-        flows(Outside, HOST_IPS, PUBLISHED[0]),
+        flows(Outside, HOST_IPS, PUBLISHED_PORTS[0]),
         flows(Outside, inside, PORTS[0]),
         flows(Outside, inside, PORTS[1]),
         flows(Host, inside, PORTS[1]),

@@ -4,10 +4,10 @@ use netdev::netlink::conntrack::Conntrack;
 
 use super::*;
 
-/// Connects the containers of [`super::setup::plan`].
+/// Connects the containers of [`super::setup::plan`] with Linux bridges and nftables rules, in place of heddle.
 pub(super) fn set_up_bridges(setup: &HostSetup) {
     setup.set_forwarding("host", true);
-    // Where `br_netfilter` is loaded, bridged frames would also pass the IP hooks.
+    // Disables `br_netfilter`, if it is loaded, so that bridged frames do not pass the IP netfilter hooks.
     setup.run(
         "host",
         "for file in /proc/sys/net/bridge/bridge-nf-call-ip*; do

@@ -1,6 +1,6 @@
 //! The conntrack tables across restarts, and under many short connections.
 
-use netdev::xdp::{PINNED_TABLES, TABLES};
+use netdev::xdp::{BPFFS_TABLES_DIR, TABLES};
 
 use super::*;
 
@@ -28,7 +28,7 @@ fn plan(b_settings: &str, backends: &[&str], extra_config: &str) -> Plan {
     plan.tables(&(service + extra_config)).with_all_ports_as(Kind::VethPacket)
 }
 
-/// The client and its destination, through the virtual IP and through the published port.
+/// The two client-to-service paths, as (client, destination): through the virtual IP, and through the published port.
 fn paths() -> [(&'static str, SocketAddr); 2] {
     [("a", (VIP.parse().unwrap(), ECHO_PORT)), ("outside", (HOST[0], PUBLISHED_PORT))]
         .map(|(client, to)| (client, to.into()))
@@ -41,11 +41,11 @@ fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
 
 /// The test's process has its own mount namespace, as in a container. A tmpfs that heddle mounted there would vanish with the namespace.
 #[test]
-fn conntrack_table_is_pinned_if_a_tmpfs_mount_would_vanish_with_the_process() {
+fn the_conntrack_table_falls_back_to_a_bpf_pin_in_a_private_mount_namespace() {
     assert!(Command::new("umount").args(["--lazy", TABLES]).status().unwrap().success());
     let _setup = restart_with_idle_connections();
     let entry_count = |path| fs::read_dir(path).unwrap().count();
-    assert_eq!([entry_count(TABLES), entry_count(PINNED_TABLES)], [0, 1]);
+    assert_eq!([entry_count(TABLES), entry_count(BPFFS_TABLES_DIR)], [0, 1]);
 }
 
 fn restart_with_idle_connections() -> HostSetup {
@@ -83,11 +83,12 @@ fn restart_with_idle_connections() -> HostSetup {
 }
 
 #[test]
-fn connections_that_the_kernel_opens_keep_their_backend_through_an_upgrade_and_a_crash() {
+fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_and_a_crash() {
     let mut setup = HostSetup::start(plan("", &["b", "c"], ""));
     for (backend, name) in [("b", 1), ("c", 2)] {
         let listener = setup.netns(backend).listen(("::", ECHO_PORT));
-        // Sends its name, and keeps the connections that send a byte, to answer each further one.
+        // Sends the backend's ID on connect. If the client then sends a byte, the connection stays open and each byte is answered with the
+        // ID.
         let serve = move |mut client: TcpStream| {
             if client.write_all(&[name]).is_ok() && client.read_exact(&mut [0]).is_ok() {
                 thread::spawn(move || {
@@ -106,49 +107,50 @@ fn connections_that_the_kernel_opens_keep_their_backend_through_an_upgrade_and_a
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         (read_name(&mut stream), stream)
     };
-    let ask = |(name, stream): &mut (u8, TcpStream)| {
+    let assert_same_backend = |(name, stream): &mut (u8, TcpStream)| {
         stream.write_all(b"?").unwrap();
         assert_eq!(read_name(stream), *name);
     };
-    let mut kept = Vec::new();
+    let mut open_connections = Vec::new();
     let mut open_until_offloaded = |setup: &HostSetup| {
         let open = |count, keep: bool| {
-            let keep = |mut connection| keep.then(|| (ask(&mut connection), connection).1);
+            let keep =
+                |mut connection| keep.then(|| (assert_same_backend(&mut connection), connection).1);
             setup
                 .netns("a")
                 .run(|| Vec::from_iter((0..count).filter_map(|_| keep(connect()))))
                 .unwrap()
         };
-        kept.extend(open(8, true));
+        open_connections.extend(open(8, true));
         open(4096, false);
         wait_until("new connections need no worker", || {
-            let before = setup.bed.total("workers", "packets");
+            let before = setup.bed.column_sum("workers", "packets");
             open(200, false);
-            setup.bed.total("workers", "packets") - before < 20
+            setup.bed.column_sum("workers", "packets") - before < 20
         });
-        kept.extend(open(16, true));
-        kept.iter_mut().for_each(ask);
+        open_connections.extend(open(16, true));
+        open_connections.iter_mut().for_each(assert_same_backend);
     };
     open_until_offloaded(&setup);
     let entries = |path| fs::read_dir(path).unwrap().count();
-    assert_eq!(entries(PINNED_TABLES), 1);
+    assert_eq!(entries(BPFFS_TABLES_DIR), 1);
     setup.bed.upgrade(&[]).unwrap();
     open_until_offloaded(&setup);
     setup.bed.stop(Exit::Killed);
-    // The tc programs go on without the daemon, whatever else is lost.
+    // The tc programs must still handle new connections while the daemon is down, even after a burst of unrelated datagrams.
     let socket = setup.netns("a").bind_udp(("0.0.0.0", 0));
     (1..2_000).for_each(|port| drop(socket.send_to(b"x", (paths()[0].1.ip(), port))));
     let mut without_daemon = setup.netns("a").run(connect).unwrap();
-    ask(&mut without_daemon);
-    kept.push(without_daemon);
-    assert_eq!(BTreeSet::from_iter(kept.iter().map(|(name, _)| *name)), [1, 2].into());
-    // With this backend, Maglev would move a third of the connections.
+    assert_same_backend(&mut without_daemon);
+    open_connections.push(without_daemon);
+    assert_eq!(BTreeSet::from_iter(open_connections.iter().map(|(name, _)| *name)), [1, 2].into());
+    // Adding backend `a` changes the Maglev table, which would move a third of the connections if conntrack had lost them.
     setup.bed.launch_with(plan("", &["a", "b", "c"], ID_SHIFTING_CONFIG));
-    kept.iter_mut().for_each(ask);
+    open_connections.iter_mut().for_each(assert_same_backend);
 }
 
 #[test]
-fn an_acl_admits_replies_after_a_restart_until_heddle_is_detached() {
+fn acl_connection_state_survives_a_restart_but_not_a_detach() {
     const ACL: &str = "acl = [\"allow any to 10.200.1.2\"]";
     let mut setup = HostSetup::start(plan(ACL, &["c"], ""));
     let bind = |name, port| setup.netns(name).bind_udp(("0.0.0.0", port));
@@ -203,7 +205,7 @@ fn tunnel_and_sctp_offloads_are_disabled_in_containers() {
 
 #[test]
 #[ignore = "a benchmark: tests/run --full benchmarks"]
-fn a_million_short_connections_take_each_path_without_a_failure() {
+fn a_million_short_connections_to_a_vip_and_a_published_port_all_succeed() {
     const CLIENTS: usize = 4;
     const CONNECTIONS: usize = 1_000_000;
     let setup = HostSetup::start(plan("", &["b", "c"], ""));

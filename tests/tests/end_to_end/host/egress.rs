@@ -5,15 +5,15 @@ use super::server::TFTP_PORT;
 use super::*;
 
 #[test]
-fn egress_keeps_source_ports_and_carries_other_protocols_and_related_flows() {
+fn egress_nat_preserves_source_ports_and_passes_raw_ip_and_related_tftp_flows() {
     compare_with_bridges(|setup| {
         server::start_raw(setup.netns("outside"), "outside");
         server::start_tftp(setup.netns("outside"), "outside");
-        let (egress, tftp) = (probe("a", OUTSIDE, PORT), probe("a", OUTSIDE, TFTP_PORT).by(Tftp));
+        let (egress, tftp) = (probe("a", OUTSIDE, PORT), probe("a", OUTSIDE, TFTP_PORT).over(Tftp));
         setup.check(&[
-            egress.by(Tcp).source_port(700).reaches("outside", AddressAndPort(HOST)),
-            egress.by(Udp).source_port(5060).reaches("outside", AddressAndPort(HOST)),
-            probe("a", OUTSIDE, 0).by(Raw).reaches("outside", Address(HOST)),
+            egress.over(Tcp).source_port(700).reaches("outside", AddressAndPort(HOST)),
+            egress.over(Udp).source_port(5060).reaches("outside", AddressAndPort(HOST)),
+            probe("a", OUTSIDE, 0).over(Raw).reaches("outside", Address(HOST)),
             // Without conntrack's TFTP helper, the reply belongs to no connection.
             tftp.source_port(6901).expect_blocked(),
         ]);
@@ -23,13 +23,13 @@ fn egress_keeps_source_ports_and_carries_other_protocols_and_related_flows() {
 }
 
 #[test]
-fn a_reply_never_reaches_the_container_that_published_its_port() {
+fn egress_replies_are_not_misdelivered_if_the_source_port_is_a_published_port() {
     compare_with_bridges(check_published_source_ports);
 }
 
 /// With `direct_return`, AF_XDP takes packets for published ports before the kernel's conntrack sees them.
 #[test]
-fn a_reply_never_reaches_the_container_that_published_its_port_by_af_xdp() {
+fn egress_replies_are_not_misdelivered_to_a_published_port_with_af_xdp() {
     let underlay = "[underlay]\ndevice = \"wan\"\nio = \"af_xdp\"\ndirect_return = true";
     let mut setup = HostSetup::start(Plan::pair("").host(underlay));
     setup.publish("a", None, 8080);
@@ -41,12 +41,12 @@ fn a_reply_never_reaches_the_container_that_published_its_port_by_af_xdp() {
 }
 
 #[test]
-fn underlay_masquerade_leaves_egress_to_the_kernel_and_warns() {
+fn the_obsolete_underlay_masquerade_setting_logs_a_warning_and_kernel_nat_is_used() {
     let underlay = "[underlay]\ndevice = \"wan\"\nio = \"af_xdp\"\nmasquerade = true";
     let mut setup = HostSetup::start(Plan::pair("").host(underlay));
     let log = setup.bed.switch().log_tail();
     assert_eq!(log.matches("underlay.masquerade no longer").count(), 1, "{log}");
-    // Earlier releases' own SNAT rewrote the first of these source ports, and intercepted the replies to the second.
+    // The built-in SNAT of earlier releases rewrote source port 700, and intercepted the replies to port 65000.
     let egress = probe("a", OUTSIDE, PORT).reaches("outside", AddressAndPort(HOST));
     setup.check(&[700, 65_000].map(|port| egress.source_port(port)));
 }
@@ -97,7 +97,7 @@ fn a_reused_address_receives_no_replies_for_its_previous_owner() {
         change(&mut setup, address);
         let new_socket = bind(&setup, "new", address);
         server.send_to(b"for old", old_source).unwrap();
-        // The new container's own flow follows on the same path, so a stray datagram would arrive first.
+        // A reply on the new container's own flow takes the same path later, so a misdelivered datagram would arrive before it.
         let new_server = setup.netns("outside").udp_receiver((OUTSIDE[0], 5061), TIMEOUT);
         new_socket.send_to(b"new", (OUTSIDE[0], 5061)).unwrap();
         new_server.send_to(b"for new", new_server.recv_from(&mut [0; 8]).unwrap().1).unwrap();

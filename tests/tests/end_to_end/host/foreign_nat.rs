@@ -3,9 +3,9 @@
 use super::*;
 
 #[test]
-fn an_administrators_snat_rule_wins() {
+fn an_administrators_snat_rule_takes_precedence_over_masquerading() {
     let mut setup = HostSetup::start(plan());
-    let snat_ips @ [ipv4, ipv6] = on_link(1, 11);
+    let snat_ips @ [ipv4, ipv6] = link_ips(1, 11);
     let script = format!(
         "ip address add {ipv4}/24 dev wan; ip address add {ipv6}/64 dev wan nodad preferred_lft 0
          iptables -w -t nat -A POSTROUTING -s 10.200.1.0/24 -o wan -j SNAT --to-source {ipv4}
@@ -15,7 +15,7 @@ fn an_administrators_snat_rule_wins() {
     setup.check(&[probe("a", OUTSIDE, PORT).reaches("outside", Address(snat_ips)), egress("c")]);
 }
 
-/// A masquerade with random ports can choose one that health checks use too.
+/// Another program's masquerade rule can choose a source port from the range that heddle's health checks use.
 #[test]
 fn a_flow_masqueraded_to_a_health_check_source_port_gets_its_replies() {
     for kind in [Kind::Tap, Kind::VethPacket] {
@@ -46,7 +46,7 @@ fn a_flow_masqueraded_to_a_health_check_source_port_gets_its_replies() {
 fn dnat_between_containers_keeps_the_clients_address() {
     for kind in [Kind::Tap, Kind::VethPacket] {
         let mut setup = HostSetup::start(Plan::pair("").with_all_ports_as(kind));
-        let (service, [a, b]) = (on_link(9, 1), [address(1, 2), address(1, 3)]);
+        let (service, [a, b]) = (link_ips(9, 1), [address(1, 2), address(1, 3)]);
         for ((program, from), to) in ["iptables", "ip6tables"].into_iter().zip(service).zip(b) {
             let to = SocketAddr::new(to, PORT);
             for protocol in ["tcp", "udp"] {

@@ -7,7 +7,7 @@ use rustix::net::{AddressFamily, SocketType, ipproto, socket};
 use super::*;
 
 #[test]
-fn the_host_does_not_become_a_router_and_detaching_restores_it() {
+fn the_host_forwards_no_transit_traffic_and_detaching_restores_its_settings() {
     let mut setup = prepare_router(Plan::pair(""));
     setup.run("host", &format!("echo 1 >{ACCEPT_RA}"));
     let old_config = host_settings(&setup);
@@ -21,7 +21,9 @@ fn the_host_does_not_become_a_router_and_detaching_restores_it() {
     assert_eq!(setup.run("host", &format!("cat {ACCEPT_RA}")), "2\n");
 
     setup.nft("flush ruleset");
-    wait_until("the tables are restored", || has_tables(&setup, [TABLE, GUARD_TABLE]) == [true; 2]);
+    wait_until("the tables are restored", || {
+        has_tables(&setup, [NAT_TABLE, GUARD_TABLE]) == [true; 2]
+    });
     setup.check(&probes);
 
     setup.bed.stop(Exit::Killed);
@@ -35,7 +37,7 @@ fn the_host_does_not_become_a_router_and_detaching_restores_it() {
 }
 
 #[test]
-fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
+fn a_foreign_bridge_has_egress_while_heddle_runs_and_after_it_detaches() {
     let mut setup = prepare_router(Plan::pair(""));
     setup.launch();
     setup.check(&[egress("a")]);
@@ -48,12 +50,12 @@ fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
 
     detach(&mut setup);
     assert_eq!(setup.forwarding_flags(), [true, true]);
-    assert_eq!(has_tables(&setup, [GUARD_TABLE, "foreign", TABLE]), [true, true, false]);
+    assert_eq!(has_tables(&setup, [GUARD_TABLE, "foreign", NAT_TABLE]), [true, true, false]);
     setup.check(&[guest_probe, inward, outward]);
 }
 
 #[test]
-fn packets_that_skip_nat_pass_within_a_foreign_bridge_but_not_between_two() {
+fn packets_without_nat_are_bridged_within_a_foreign_bridge_but_not_routed_to_another() {
     let mut setup = prepare_router(Plan::pair(""));
     setup.launch();
     setup.check(&[egress("a")]);
@@ -125,12 +127,12 @@ fn prepare_router(plan: Plan) -> HostSetup {
     let mut setup = HostSetup::prepare(plan);
     setup.add_namespace("inner");
     setup.add_veth("lan", "inner", DEVICE);
-    setup.add_addresses("host", "lan", on_link(2, 1));
+    setup.add_addresses("host", "lan", link_ips(2, 1));
     setup.add_addresses("inner", DEVICE, INNER_IPS);
-    setup.add_default_routes("inner", on_link(2, 1));
+    setup.add_default_routes("inner", link_ips(2, 1));
     setup.check(&[
         probe("host", OUTSIDE, PORT).reaches("outside", Address(HOST)),
-        probe("host", INNER_IPS, PORT).reaches("inner", Address(on_link(2, 1))),
+        probe("host", INNER_IPS, PORT).reaches("inner", Address(link_ips(2, 1))),
     ]);
     setup
 }
@@ -144,10 +146,10 @@ fn check_router(setup: &mut HostSetup) {
         outward,
         probe("outside", address(1, 2), PORT).expect_blocked(),
     ]);
-    assert_eq!(has_tables(setup, [TABLE, GUARD_TABLE]), [true, false]);
+    assert_eq!(has_tables(setup, [NAT_TABLE, GUARD_TABLE]), [true, false]);
 }
 
-/// Traffic between the two neighbours, as a router forwards it.
+/// Probes in both directions between `outside` and `inner`, which succeed only if the host routes between its links.
 fn transit_probes() -> [Probe; 2] {
     [
         probe("outside", INNER_IPS, PORT).reaches("inner", Address(OUTSIDE)),
@@ -178,9 +180,9 @@ fn host_settings(setup: &HostSetup) -> Vec<String> {
     setup.run("host", script).lines().map(str::to_owned).collect()
 }
 
-const INNER_IPS: Addresses = on_link(2, 2);
+const INNER_IPS: Addresses = link_ips(2, 2);
 
-const TABLE: &str = "heddle-out";
+const NAT_TABLE: &str = "heddle-out";
 const GUARD_TABLE: &str = "heddle-out-guard";
 const ACCEPT_RA: &str = "/proc/sys/net/ipv6/conf/wan/accept_ra";
 

@@ -1,11 +1,11 @@
-//! The host's device in a network behaves as a Linux bridge's.
+//! The host's TAP in a network must behave like the host's interface on a Linux bridge.
 
 use super::*;
 
 #[test]
 fn the_host_reaches_a_floating_ip_after_it_moves_and_routes_through_a_container() {
     compare_plan_with_bridges(&|| plan_with("anti_spoof = false"), |setup| {
-        let (floating @ [ipv4, ipv6], routed_ips) = (address(1, 100), on_link(7, 1));
+        let (floating @ [ipv4, ipv6], routed_ips) = (address(1, 100), link_ips(7, 1));
         for owner in ["a", "b"] {
             let script = format!(
                 "echo 1 >/proc/sys/net/ipv6/conf/{DEVICE}/ndisc_notify
@@ -13,7 +13,7 @@ fn the_host_reaches_a_floating_ip_after_it_moves_and_routes_through_a_container(
                  busybox arping -U -c 1 -I {DEVICE} {ipv4} || true"
             );
             setup.run(owner, &script);
-            let owner_probe = probe("host", floating, PORT).by(Tcp);
+            let owner_probe = probe("host", floating, PORT).over(Tcp);
             setup.check(&[owner_probe.reaches(owner, Address(gateway(1)))]);
             setup.run(owner, &format!("ip address del {ipv4}/24 dev {DEVICE}"));
             setup.run(owner, &format!("ip address del {ipv6}/64 dev {DEVICE}"));
@@ -22,7 +22,7 @@ fn the_host_reaches_a_floating_ip_after_it_moves_and_routes_through_a_container(
             setup.run("a", &format!("ip address add {destination} dev lo"));
             setup.run("host", &format!("ip route add {destination} via {router}"));
         }
-        setup.check(&[probe("host", routed_ips, PORT).by(Tcp).reaches("a", Address(gateway(1)))]);
+        setup.check(&[probe("host", routed_ips, PORT).over(Tcp).reaches("a", Address(gateway(1)))]);
     });
 }
 
@@ -35,8 +35,8 @@ fn multicast_passes_between_the_host_and_a_container() {
     compare_with_bridges(|setup| {
         setup.check(&[probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1)))]);
         for group in GROUPS {
-            let host = join(setup, "host", (&setup.device(1), gateway(1)), group);
-            let container = join(setup, "a", (DEVICE, address(1, 2)), group);
+            let host = join_group(setup, "host", (&setup.gateway_device(1), gateway(1)), group);
+            let container = join_group(setup, "a", (DEVICE, address(1, 2)), group);
             for ((from, to), (receiver, _)) in [(&host, &container), (&container, &host)] {
                 eventually(&format!("a datagram to {group} arrives"), || {
                     from.send_to(b"?", to).unwrap();
@@ -48,7 +48,7 @@ fn multicast_passes_between_the_host_and_a_container() {
 }
 
 /// Joins an mDNS group with multicast loopback disabled. Returns the socket and the group's socket address.
-fn join(
+fn join_group(
     setup: &HostSetup,
     namespace: &str,
     (device, [local_ip, _]): (&str, Addresses),
@@ -77,7 +77,7 @@ fn join(
 
 /// Mimics VPN routing: OpenVPN adds two /1 routes, and wg-quick adds a routing table and a rule that suppresses only the default route.
 #[test]
-fn the_longest_prefix_wins_beside_the_routes_of_a_vpn() {
+fn container_routes_take_precedence_over_the_broader_routes_of_a_vpn() {
     let mut setup = HostSetup::prepare(Plan::pair(""));
     let [ipv4, ipv6] = OUTSIDE;
     let script = format!(

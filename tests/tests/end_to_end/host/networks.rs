@@ -22,7 +22,7 @@ fn invalid_and_untracked_packets_from_outside_do_not_enter_a_network() {
             from.send_to(&segment, (address(1, 2)[0], 0)).unwrap();
         };
         // This probe fills the ARP caches, so the host then forwards each packet before the sender's system call returns.
-        setup.check(&[probe("a", OUTSIDE, PORT).by(Udp).reaches("outside", Address(HOST))]);
+        setup.check(&[probe("a", OUTSIDE, PORT).over(Udp).reaches("outside", Address(HOST))]);
         send(&outside, 22, FIN);
         send(&outside, 23, SYN);
         send(&host, 24, FIN);
@@ -64,14 +64,14 @@ fn the_host_is_a_member_of_each_network_and_networks_are_isolated() {
     });
 }
 
-/// A Linux bridge differs here: its containers reach every address of the host.
+/// This test does not compare with a Linux bridge, whose containers can reach every address of the host.
 #[test]
 fn an_internal_network_reaches_the_host_only_at_its_gateway() {
     let mut setup = HostSetup::start(plan());
     setup.add_default_routes("d", gateway(3));
     setup.check(&[
         probe("d", gateway(3), PORT).reaches("host", Address(address(3, 2))),
-        probe("a", HOST, PORT).by(Tcp).reaches("host", Address(address(1, 2))),
+        probe("a", HOST, PORT).over(Tcp).reaches("host", Address(address(1, 2))),
         probe("d", HOST, PORT).expect_blocked(),
         probe("d", gateway(1), PORT).expect_blocked(),
     ]);
@@ -103,11 +103,11 @@ fn acls_apply_to_and_from_the_host() {
     let plan = Plan::new().network("web", "").port("a", &protocol_acl).port("b", &source_acl);
     let [a, b] = [address(1, 2), address(1, 3)];
     HostSetup::start(plan).check(&[
-        probe("host", a, PORT).by(Tcp).reaches("a", Address(gateway(1))),
-        probe("host", a, PORT).by(Udp).expect_blocked(),
-        probe("a", gateway(1), PORT).by(Udp).reaches("host", Address(a)),
-        probe("a", gateway(1), PORT).by(Tcp).expect_blocked(),
-        probe("a", b, PORT).by(Udp).reaches("b", Address(a)),
+        probe("host", a, PORT).over(Tcp).reaches("a", Address(gateway(1))),
+        probe("host", a, PORT).over(Udp).expect_blocked(),
+        probe("a", gateway(1), PORT).over(Udp).reaches("host", Address(a)),
+        probe("a", gateway(1), PORT).over(Tcp).expect_blocked(),
+        probe("a", b, PORT).over(Udp).reaches("b", Address(a)),
         probe("b", gateway(1), PORT).reaches("host", Address(b)),
         probe("host", b, PORT).expect_blocked(),
     ]);
@@ -141,7 +141,7 @@ fn a_network_does_not_replace_a_host_route_with_the_same_prefix() {
     setup.add_network("web", "a", &addresses);
     setup.check(&[
         egress("a"),
-        probe("host", addresses, PORT).by(Tcp).reaches("outside", Address(HOST)),
+        probe("host", addresses, PORT).over(Tcp).reaches("outside", Address(HOST)),
     ]);
     let route_status = host_route_status(&setup, "web");
     assert!(routes.iter().any(|route| route_status.contains(route)), "{route_status}");

@@ -8,7 +8,7 @@ const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
 const ECHO_PORT: u16 = 7001;
 const PUBLISHED_PORT: u16 = 8080;
 
-/// The containers `a` and `b` on veths, with the settings of `b`, which is a service's backend.
+/// Plans containers `a` and `b` on veths, and a service whose backend is `b`.
 fn plan(b_settings: &str) -> Plan {
     let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
     let keys = json!({ "vip": VIPS, "ports": ports, "backends": [{ "endpoint": "b" }] });
@@ -48,10 +48,10 @@ fn offloaded_streams(setup: &HostSetup) -> Vec<TcpStream> {
 }
 
 #[test]
-fn the_kernel_forwards_on_every_local_path_and_ports_count_it() {
+fn flows_on_every_local_path_are_offloaded_and_appear_in_port_counters() {
     const ROUND_TRIPS: u64 = 500;
     let setup = start(plan(""));
-    let rx_packets = || setup.bed.total("ports", "rx_packets");
+    let rx_packets = || setup.bed.column_sum("ports", "rx_packets");
     for path @ (client, address, port) in &paths() {
         echo::bulk_echo(setup.netns(client), (address, *port));
         let (mut stream, before) = (connect(&setup, path), rx_packets());
@@ -64,7 +64,7 @@ fn the_kernel_forwards_on_every_local_path_and_ports_count_it() {
 }
 
 #[test]
-fn big_tcp_crosses_every_path_with_and_without_offload() {
+fn big_tcp_transfers_succeed_on_every_path_with_and_without_offload() {
     for setting in ["auto", "off"] {
         let setup = start(plan("").host(&format!("big_tcp = true\noffload = \"{setting}\"")));
         assert!(setup.run("a", "ip -details link show").contains("gso_max_size 196608"));
@@ -114,7 +114,7 @@ fn offloaded_connections_continue_while_heddle_is_down_and_after_it_starts() {
 fn an_offloaded_flow_is_neither_lost_nor_reordered_by_restarts() {
     let mut setup = start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
     let flow = Paced::start(&setup.bed.pair("a", "b", Family::V4), Duration::from_micros(500));
-    wait_until("the flow is offloaded", || setup.bed.total("flows", "packets") > 0);
+    wait_until("the flow is offloaded", || setup.bed.column_sum("flows", "packets") > 0);
     setup.bed.restart(Exit::Killed);
     setup.bed.upgrade(&[]).unwrap();
     setup.bed.restart(Exit::Stopped);
@@ -152,7 +152,7 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
     let bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
     let [a, b] = ["a", "b"].map(|port| bed.link(port).unwrap().mac);
     let sender = Raw::open(bed.netns("a"), DEVICE);
-    let hits = || bed.total("flows", "packets");
+    let offloaded_packets = || bed.column_sum("flows", "packets");
     for (family, is_tcp) in Family::BOTH.into_iter().flat_map(|f| [(f, true), (f, false)]) {
         let mut frame = Vec::new();
         // No endpoint has the destination address, so nothing replies.
@@ -166,10 +166,10 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
         };
         let partial = |start: u16, csum_offset| partial_checksum(l4_offset + start, csum_offset);
         for valid in [partial(0, csum_field), Offload::PLAIN] {
-            let old_hits = hits();
+            let old_hits = offloaded_packets();
             wait_until("the flow is offloaded", || {
                 sender.send(&frame, valid);
-                hits() > old_hits
+                offloaded_packets() > old_hits
             });
         }
         let old_drops = bed.drops("bad_offload");

@@ -26,7 +26,7 @@ pub(super) struct Probe {
 pub(super) enum Transport {
     Tcp,
     Udp,
-    /// UDP whose reply comes from another port.
+    /// A TFTP request: UDP whose reply comes from a different server port.
     Tftp,
     /// An IP protocol without ports.
     Raw,
@@ -36,7 +36,7 @@ pub(super) enum Transport {
 #[derive(Clone, Copy)]
 pub(super) enum Source {
     Address(Addresses),
-    /// This address with the probe's own source port.
+    /// The given address, with the probe's source port unchanged.
     AddressAndPort(Addresses),
     /// Any address of the host except its loopback addresses.
     Host,
@@ -64,8 +64,8 @@ pub(super) fn published_probe(port: u16) -> Probe {
     probe("outside", HOST, port).reaches("a", Source::Address(OUTSIDE))
 }
 
-/// Runs the probes that have to succeed, concurrently and each until it does. Then runs those that
-/// have to be blocked, concurrently and once, so that they find a network that is known to work.
+/// Runs the probes concurrently in two phases. Those that must succeed are retried until they do. Those that must be blocked then run once,
+/// when the network is known to work.
 pub(super) fn run(setup: &HostSetup, probes: &[Probe]) -> Vec<Report> {
     let flows = probes.iter().flat_map(Probe::flows);
     let (allowed_flows, blocked_flows): (Vec<_>, Vec<_>) =
@@ -90,7 +90,7 @@ impl Probe {
         Self { family: Some(family), ..self }
     }
 
-    pub(super) fn by(self, transport: Transport) -> Self {
+    pub(super) fn over(self, transport: Transport) -> Self {
         Self { transport: Some(transport), ..self }
     }
 
@@ -118,7 +118,7 @@ struct Flow {
 impl Flow {
     fn run(&self, setup: &HostSetup) -> Report {
         let Probe { client, source_port, .. } = self.probe;
-        let (expected, deadline) = (self.expected(), Instant::now() + TIMEOUT);
+        let (expected, deadline) = (self.expected_outcome(), Instant::now() + TIMEOUT);
         let mut outcome = self.attempt(setup);
         while outcome != expected && expected != BLOCKED_OUTCOME && Instant::now() < deadline {
             thread::sleep(RETRY_INTERVAL);
@@ -129,7 +129,7 @@ impl Flow {
         Report { description, expected, outcome }
     }
 
-    fn expected(&self) -> String {
+    fn expected_outcome(&self) -> String {
         match self.probe.expected {
             None => BLOCKED_OUTCOME.to_owned(),
             Some((server, Source::Host)) => format!("{server} sees the host"),
@@ -154,7 +154,7 @@ impl Flow {
             _ => self.send(&request),
         };
         match setup.netns(self.probe.client).run(exchange).unwrap() {
-            Ok(reply) => self.describe(setup, &reply),
+            Ok(reply) => self.describe_reply(setup, &reply),
             Err(_) => match setup.servers.receiver_of(&request) {
                 Some(server) => format!("{server} receives the request, but no reply returns"),
                 None => BLOCKED_OUTCOME.to_owned(),
@@ -162,8 +162,8 @@ impl Flow {
         }
     }
 
-    /// Formats a reply with as much detail as the expected outcome has.
-    fn describe(&self, setup: &HostSetup, reply: &str) -> String {
+    /// Formats a server's reply for comparison with the expected outcome. It includes the source port only if the probe checks it.
+    fn describe_reply(&self, setup: &HostSetup, reply: &str) -> String {
         let Some((server, address, port)) = server::parse_reply(reply) else {
             return format!("connected, with the reply {reply:?}");
         };
@@ -180,7 +180,7 @@ impl Flow {
 
     /// Connects by TCP and returns the reply, which is empty if the connection was accepted and nothing was sent.
     fn connect(&self) -> io::Result<String> {
-        let socket = self.open(SocketType::STREAM);
+        let socket = self.open_socket(SocketType::STREAM);
         rustix::net::connect(&socket, &self.destination())?;
         let mut bytes = [0; 257];
         let length = TcpStream::from(socket).read(&mut bytes).unwrap_or(0);
@@ -192,7 +192,7 @@ impl Flow {
         let socket = if is_raw {
             server::raw_socket(self.address_family())
         } else {
-            self.open(SocketType::DGRAM).into()
+            self.open_socket(SocketType::DGRAM).into()
         };
         socket.set_read_timeout(Some(self.timeout()))?;
         if self.transport == Transport::Udp {
@@ -204,7 +204,7 @@ impl Flow {
     }
 
     /// A bound socket with timeouts. The send timeout also limits `connect`.
-    fn open(&self, kind: SocketType) -> OwnedFd {
+    fn open_socket(&self, kind: SocketType) -> OwnedFd {
         let family = self.address_family();
         let socket = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, None).unwrap();
         for direction in [Timeout::Send, Timeout::Recv] {

@@ -7,7 +7,7 @@ use tests::Family::{V4, V6};
 use super::*;
 
 #[test]
-fn a_port_answers_on_every_address_and_device_and_to_local_clients() {
+fn a_published_port_is_reachable_on_every_host_address_and_from_local_clients() {
     compare_with_bridges(|setup| {
         setup.publish("a", None, 8080);
         setup.check(&[
@@ -20,7 +20,7 @@ fn a_port_answers_on_every_address_and_device_and_to_local_clients() {
             probe("b", HOST, 8080).reaches("a", Host),
             probe("b", gateway(1), 8080).reaches("a", Host),
             probe("c", HOST, 8080).reaches("a", Host),
-            // The port of another machine is not translated.
+            // A connection to the same port number on another machine must not be DNATed.
             probe("host", OUTSIDE, 8080).expect_blocked(),
             probe("b", OUTSIDE, 8080).expect_blocked(),
         ]);
@@ -28,7 +28,7 @@ fn a_port_answers_on_every_address_and_device_and_to_local_clients() {
         add_second_addresses(setup);
         let _relay = add_devices(setup);
         let device_probes = [2, 3, 4, 5].map(|link| {
-            probe("outside", on_link(link, 1), 8080).reaches("a", Address(on_link(link, 2)))
+            probe("outside", link_ips(link, 1), 8080).reaches("a", Address(link_ips(link, 2)))
         });
         setup.check(&[probe("outside", SECOND_ADDRESSES, 8080).reaches("a", Address(OUTSIDE))]);
         setup.check(&device_probes);
@@ -70,7 +70,7 @@ fn a_port_is_published_only_on_the_requested_addresses() {
             from_outside(SECOND_ADDRESSES, 8002).reaches("b", Address(OUTSIDE)),
         ]);
 
-        // The neighbour sends packets for 127.0.0.1 to the host.
+        // Makes the external host route 127.0.0.1 to heddle's host, to test that loopback ports are not exposed.
         let script = format!(
             "ip -4 address flush dev lo
              echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet
@@ -88,7 +88,7 @@ fn a_port_is_published_only_on_the_requested_addresses() {
 }
 
 #[test]
-fn port_65535_ranges_and_ports_with_stale_conntrack_entries_can_be_published() {
+fn publishing_works_for_port_65535_a_range_and_a_port_with_stale_conntrack_entries() {
     compare_with_bridges(|setup| {
         setup.publish("a", None, 65_535);
         setup.check(&[published_probe(65_535)]);
@@ -97,8 +97,8 @@ fn port_65535_ranges_and_ports_with_stale_conntrack_entries_can_be_published() {
         setup.publish_ports(&range);
         check_range(setup, &range);
 
-        // The first datagrams leave conntrack entries without NAT, which later ones would refresh.
-        let early_probe = probe("outside", HOST, 5060).by(Udp).source_port(5060);
+        // Datagrams sent before the port is published create conntrack entries without NAT, which later datagrams would keep alive.
+        let early_probe = probe("outside", HOST, 5060).over(Udp).source_port(5060);
         setup.check(&[early_probe.expect_blocked()]);
         setup.publish("b", None, 5060);
         setup.check(&[early_probe.reaches("b", Address(OUTSIDE))]);
@@ -107,7 +107,7 @@ fn port_65535_ranges_and_ports_with_stale_conntrack_entries_can_be_published() {
 
 /// The kernel cannot translate `::1`, so Docker also needs a proxy for it.
 #[test]
-fn a_port_answers_at_the_ipv6_loopback_address() {
+fn a_published_port_is_reachable_at_the_ipv6_loopback_address() {
     let mut setup = HostSetup::start(Plan::pair(""));
     setup.publish("a", None, 8080);
     setup.publish("b", Some(LOOPBACK[1]), 8081);
@@ -121,7 +121,7 @@ fn a_port_answers_at_the_ipv6_loopback_address() {
 
 /// For a long port range, the userspace proxy uses one socket per protocol instead of one per port.
 #[test]
-fn the_proxy_serves_every_port_of_a_long_range() {
+fn the_userspace_proxy_serves_a_large_published_port_range() {
     let mut setup = HostSetup::start(Plan::pair(""));
     let ports = ["tcp", "udp"].map(|protocol| {
         json!({ "target": "10000-19999", "protocol": protocol, "published": "20000-29999" })
@@ -129,7 +129,7 @@ fn the_proxy_serves_every_port_of_a_long_range() {
     let backends = json!([{ "address": address(1, 2)[0] }]);
     let service = json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
     // This flow gets a conntrack entry before the DNAT rules of the published ports exist.
-    let early_probe = probe("outside", HOST, 29_999).by(Udp).with_family(V6).source_port(5060);
+    let early_probe = probe("outside", HOST, 29_999).over(Udp).with_family(V6).source_port(5060);
     setup.check(&[early_probe]);
     setup.bed.create("services", &service).unwrap();
     let range = PublishedPorts { backend: "b", address: None, ports: 1000..=1999, target: 1000 };
@@ -156,7 +156,7 @@ fn the_proxy_serves_every_port_of_a_long_range() {
 
 /// If the userspace proxy replied first, the flow would keep a conntrack entry without NAT for its whole lifetime.
 #[test]
-fn a_busy_udp_client_keeps_its_address_when_its_port_is_published() {
+fn the_backend_sees_the_real_address_of_a_udp_client_that_sends_during_publishing() {
     let mut setup = HostSetup::start(Plan::pair(""));
     let client = setup.netns("outside").udp_receiver((OUTSIDE[0], 0), Duration::from_millis(1));
     let deadline = Instant::now() + TIMEOUT;
@@ -177,7 +177,7 @@ fn a_busy_udp_client_keeps_its_address_when_its_port_is_published() {
 #[test]
 fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
     let mut setup = HostSetup::start(Plan::pair(""));
-    // Counts UDP that leaves by the default route for any address but the neighbour's.
+    // Counts leaked UDP packets: those that leave by `wan` for any destination other than the external host.
     setup.nft(&format!(
         "table inet watch {{
             chain postrouting {{
@@ -189,7 +189,7 @@ fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
     ));
     for round in 1..=3 {
         setup.publish("a", None, 5060);
-        let inbound = probe("outside", HOST, 5060).by(Udp);
+        let inbound = probe("outside", HOST, 5060).over(Udp);
         setup.check(&[inbound.with_family(V4).reaches("a", Address(OUTSIDE))]);
         let paths = [("host", LOOPBACK), ("host", HOST), ("outside", HOST), ("b", HOST)];
         let senders = paths.map(|(client, to)| {
@@ -211,7 +211,7 @@ fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
 #[test]
 fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
     let mut setup = HostSetup::start(Plan::pair(""));
-    // The baseline includes the one-time cost of the first published port.
+    // Publishes one port first, so that the baseline measurement includes the one-time cost of publishing.
     setup.publish("b", None, 8080);
     setup.check(&[probe("outside", HOST, 8080).reaches("b", Address(OUTSIDE))]);
     let usage = |setup: &mut HostSetup| {
@@ -250,7 +250,7 @@ fn add_second_addresses(setup: &HostSetup) {
     setup.run("host", &script);
 }
 
-/// Adds links 2 to 5 to the neighbour. The host's ends are a veth, a bridge, a macvlan and a TUN.
+/// Adds four links (numbers 2 to 5) between the host and the external host. The host's ends are a veth, a bridge, a macvlan and a TUN.
 fn add_devices(setup: &HostSetup) -> [KillOnDrop; 2] {
     for (device, link) in [("second", 2), ("member", 3), ("lower", 4)] {
         setup.add_veth(device, "outside", &format!("link{link}"));
@@ -263,8 +263,8 @@ fn add_devices(setup: &HostSetup) -> [KillOnDrop; 2] {
     );
     let relay = start_relay(setup, "tunnel", "link5");
     for (device, link) in [("second", 2), ("lan", 3), ("virtual", 4), ("tunnel", 5)] {
-        setup.add_addresses("host", device, on_link(link, 1));
-        setup.add_addresses("outside", &format!("link{link}"), on_link(link, 2));
+        setup.add_addresses("host", device, link_ips(link, 1));
+        setup.add_addresses("outside", &format!("link{link}"), link_ips(link, 2));
     }
     relay
 }
@@ -287,4 +287,4 @@ fn start_relay(setup: &HostSetup, host_device: &str, peer_device: &str) -> [Kill
 }
 
 /// More addresses of the host on `wan`.
-const SECOND_ADDRESSES: Addresses = on_link(1, 11);
+const SECOND_ADDRESSES: Addresses = link_ips(1, 11);

@@ -13,7 +13,7 @@ fn an_egress_connection_survives_a_crash() {
 
 /// udev changes the MAC address of new devices, and network managers set unknown ones down.
 #[test]
-fn changes_to_the_hosts_device_are_repaired() {
+fn connectivity_recovers_after_a_host_tap_is_set_down_or_gets_another_mac() {
     let mut setup = start();
     for change in ["address 02:00:00:00:67:67", "down"] {
         for device in ["heddle-out", "br-hd-web"] {

@@ -26,7 +26,7 @@ impl Servers {
         });
     }
 
-    /// The server that has received this UDP datagram.
+    /// The name of the server that has received a UDP datagram with this payload, if any.
     pub(super) fn receiver_of(&self, request: &str) -> Option<String> {
         let received = self.received.lock().unwrap();
         received.iter().find(|(_, text)| text == request).map(|(name, _)| name.clone())

@@ -76,7 +76,7 @@ pub(super) fn plan_with(web: &str) -> Plan {
     plan.network("other", "").port("c", "").network("db", "internal = true").port("d", "")
 }
 
-/// The addresses of a member of a network. The first container is member 2.
+/// The IPv4 and IPv6 addresses with the host part `member` in a network. The gateway is 1, and the first container 2.
 pub(super) fn address(network: u8, member: u8) -> Addresses {
     Plan::addresses_of(network, member)
 }
@@ -85,21 +85,21 @@ pub(super) fn gateway(network: u8) -> Addresses {
     address(network, 1)
 }
 
-/// The addresses of a member of one of the host's links. The host is member 1.
-pub(super) const fn on_link(link: u8, member: u8) -> Addresses {
+/// The IPv4 and IPv6 addresses with the host part `member` on one of the host's external links. The host itself is 1.
+pub(super) const fn link_ips(link: u8, member: u8) -> Addresses {
     let ipv6 = Ipv6Addr::new(0x2001, 0xdb8, link as u16, 0, 0, 0, 0, member as u16);
     [IpAddr::V4(Ipv4Addr::new(198, 18, link, member)), IpAddr::V6(ipv6)]
 }
 
 impl HostSetup {
-    /// A running heddle with the networks of `plan`.
+    /// Creates the topology, and starts heddle with the networks of `plan`.
     pub(super) fn start(plan: Plan) -> Self {
         let mut setup = Self::prepare(plan);
         setup.launch();
         setup
     }
 
-    /// The namespaces and the link between host and neighbour. IP forwarding is off everywhere.
+    /// Creates the namespaces and the link between the host and `outside`, without starting heddle. IP forwarding is off everywhere.
     pub(super) fn prepare(plan: Plan) -> Self {
         let mut setup = Self {
             bed: Testbed::prepare(plan),
@@ -161,7 +161,8 @@ impl HostSetup {
             Driver::Bridges => bridges::add_dnat(self, published_ports),
             Driver::Heddle => {
                 self.service_count += 1;
-                let service = published_ports.service(&format!("service-{}", self.service_count));
+                let service =
+                    published_ports.to_service(&format!("service-{}", self.service_count));
                 self.bed.create("services", &service).unwrap();
             }
         }
@@ -223,8 +224,8 @@ impl HostSetup {
         self.run(namespace, &script);
     }
 
-    /// The host's device in a network.
-    pub(super) fn device(&self, network: u8) -> String {
+    /// The name of the host's device that has a network's gateway address.
+    pub(super) fn gateway_device(&self, network: u8) -> String {
         let line = self.run("host", &format!("ip -brief address show to {}", gateway(network)[0]));
         line.split(' ').next().unwrap().to_owned()
     }
@@ -257,7 +258,7 @@ impl HostSetup {
         }
     }
 
-    /// Starts a namespace's server, and turns off forwarding and the reverse path filter, which it can inherit.
+    /// Starts a namespace's server, and disables IP forwarding and reverse path filtering, which a new namespace can inherit.
     fn init_namespace(&self, name: &str) {
         self.set_forwarding(name, false);
         self.run(name, "for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$file; done");
@@ -273,8 +274,8 @@ impl HostSetup {
 }
 
 impl PublishedPorts {
-    /// The equivalent service of the API, in the network `web`.
-    fn service(&self, name: &str) -> Value {
+    /// The API's JSON for a service in the network `web` that publishes these ports.
+    fn to_service(&self, name: &str) -> Value {
         let (first, last) = (*self.ports.start(), *self.ports.end());
         let target = match last - first {
             0 => json!(self.target),
@@ -309,9 +310,9 @@ fn with_prefix(address: IpAddr) -> IpNet {
 pub(super) const PORT: u16 = 7000;
 const ECHO_PORT: u16 = 7001;
 
-/// The host and its neighbour on `wan`.
-pub(super) const HOST: Addresses = on_link(1, 1);
-pub(super) const OUTSIDE: Addresses = on_link(1, 2);
+/// The host's addresses on the link `wan`.
+pub(super) const HOST: Addresses = link_ips(1, 1);
+pub(super) const OUTSIDE: Addresses = link_ips(1, 2);
 pub(super) const LOOPBACK: Addresses =
     [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 

@@ -42,7 +42,8 @@ pub(crate) trait Backend: Sized {
     /// Creates the device, and a port on it.
     fn open(switch: &mut TestSwitch) -> (Self, Box<dyn Port>);
 
-    /// The kernel's counters of the device. The default is for a veth: either its peer receives a frame, or the sender counts a drop.
+    /// The kernel's counters of the device. The default implementation is for a veth, where a frame is either received or counted as a TX
+    /// drop.
     fn kernel_counters(&self) -> KernelCounters {
         let [switch_end, peer] = [SWITCH_DEVICE, KERNEL_DEVICE].map(counters);
         let (accepted, queued) = (switch_end.tx_packets, switch_end.rx_packets);
@@ -108,7 +109,7 @@ impl Backend for VethPacket {
     const SEGMENTS_GSO: bool = true;
 
     fn open(_: &mut TestSwitch) -> (Self, Box<dyn Port>) {
-        let index = veth();
+        let index = create_veth();
         let options = socket::Options { receive_bytes: 64 << 10, ..Default::default() };
         let socket = socket::open(index, &options).unwrap().remove(0);
         (Self { trigger_frames: Cell::new(0) }, Box::new(af_packet::Queue::new(PORT, socket)))
@@ -139,7 +140,7 @@ impl Backend for VethXdp {
     const MAX_BURST: usize = 97;
 
     fn open(switch: &mut TestSwitch) -> (Self, Box<dyn Port>) {
-        let index = veth();
+        let index = create_veth();
         let ledger = Arc::new(Ledger::new(Arc::clone(switch.arena())));
         let umem = Umem::register(ledger).unwrap();
         let pin_directory =
@@ -169,7 +170,7 @@ impl Drop for VethXdp {
 
 /// Creates a veth that is up, with jumbo frames and without IPv6, so the kernel sends nothing on it. Returns the index
 /// of heddle's end.
-fn veth() -> u32 {
+fn create_veth() -> u32 {
     Netlink::open().unwrap().add_veth(SWITCH_DEVICE, KERNEL_DEVICE, 1, None).unwrap();
     [SWITCH_DEVICE, KERNEL_DEVICE].map(|name| set_up(name, 9000))[0]
 }

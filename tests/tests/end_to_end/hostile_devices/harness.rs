@@ -49,8 +49,8 @@ impl<E: Backend> Harness<E> {
         Self { socket, backend, switch, generator, uncounted_drops: 0 }
     }
 
-    /// Writes frames at the kernel's end, in bursts of every length. Injects as many at another port, addressed to the
-    /// device.
+    /// Writes `frames` frames at the kernel's end of the device, in bursts of varying length. For the opposite direction, injects the same
+    /// number at another switch port, addressed to the device.
     pub(crate) fn write(&mut self, frames: usize, change: impl Fn(&mut Header)) -> WriteCounts {
         let mut written = WriteCounts::default();
         let mut remaining = frames;
@@ -83,9 +83,9 @@ impl<E: Backend> Harness<E> {
     fn read_all(&mut self) {
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
         while self.kernel().queued
-            != self.read() + self.backend.dropped_after_queue() + self.uncounted_drops
+            != self.frames_read() + self.backend.dropped_after_queue() + self.uncounted_drops
         {
-            assert!(Instant::now() < deadline, "{:?}, {} read", self.kernel(), self.read());
+            assert!(Instant::now() < deadline, "{:?}, {} read", self.kernel(), self.frames_read());
             self.backend.trigger_counter_read(&self.socket);
             self.switch.poll();
         }
@@ -114,7 +114,7 @@ impl<E: Backend> Harness<E> {
     }
 
     /// The number of frames from the device that were dropped for `reason`.
-    pub(crate) fn dropped(&self, reason: Reason) -> u64 {
+    pub(crate) fn drop_count(&self, reason: Reason) -> u64 {
         self.switch.counters(PORT).drops.of(reason).read()
     }
 
@@ -127,8 +127,8 @@ impl<E: Backend> Harness<E> {
         self.backend.kernel_counters()
     }
 
-    /// Frames that the port has read, without the ring overflows that it also counts as received.
-    fn read(&self) -> u64 {
+    /// The number of frames that the port has read. Its `rx_packets` counter also includes ring overflows, which are subtracted.
+    fn frames_read(&self) -> u64 {
         let counters = self.switch.counters(PORT);
         let overflows =
             counters.drops.of(drops::QUEUE_FULL).read().min(self.backend.dropped_after_queue());

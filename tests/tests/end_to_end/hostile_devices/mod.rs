@@ -20,11 +20,11 @@ const FRAME_COUNT: usize = 20_011;
 
 test_cases! {
     malformed_frames_on_a_tap_are_all_accounted_for: check_backend::<Tap>(|harness| {
-        assert!(harness.dropped(drops::PORT_FAILED) > 0, "the kernel rejects some frames");
+        assert!(harness.drop_count(drops::PORT_FAILED) > 0, "the kernel rejects some frames");
     }),
     malformed_frames_on_af_packet_are_all_accounted_for: check_backend::<VethPacket>(|harness| {
-        assert!(harness.dropped(drops::QUEUE_FULL) > 0, "bursts are longer than the queue");
-        assert!(harness.dropped(drops::BAD_OFFLOAD) > 0, "some offload requests are invalid");
+        assert!(harness.drop_count(drops::QUEUE_FULL) > 0, "bursts are longer than the queue");
+        assert!(harness.drop_count(drops::BAD_OFFLOAD) > 0, "some offload requests are invalid");
     }),
     malformed_frames_on_af_xdp_are_all_accounted_for: check_backend::<VethXdp>(|harness| {
         assert!(harness.dropped_after_queue() > 0, "bursts are longer than the ring");

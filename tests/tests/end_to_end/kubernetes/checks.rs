@@ -13,7 +13,7 @@ use super::workload::{
     EXTERNAL_IPS, HOST_PORT, NODE_PORTS, PORTS, Pod, SECOND_PORT_ID_OFFSET, Workload,
 };
 
-/// The probability that this many connections all go to the same one of two backends is 2^-31.
+/// The number of connections per load-balancing check. The probability that all go to the same one of two backends is 2^-31.
 const SAMPLES: usize = 32;
 
 /// Runs all connectivity checks that do not modify a Kubernetes object.
@@ -66,7 +66,7 @@ fn check_cluster_ips(workload: &Workload, family: Family) {
         assert_eq!(tcp_greeting(client, at("host")).0, HostNetwork as usize);
     }
     assert_eq!(tcp_greeting(workload.pod(Near), at("near")).0, Near as usize, "hairpin");
-    assert_eq!(backends(node, at("both")), pod_ids([Near, Far]));
+    assert_eq!(backends_reached(node, at("both")), pod_ids([Near, Far]));
     let over_udp = (0..SAMPLES).map(|_| udp_greeting(client, (at("both").0, 53)).0);
     assert_eq!(over_udp.collect::<BTreeSet<_>>(), pod_ids([Near, Far]));
     assert_eq!(connect(client, at("empty")).unwrap_err().kind(), ErrorKind::ConnectionRefused);
@@ -75,16 +75,16 @@ fn check_cluster_ips(workload: &Workload, family: Family) {
 fn check_backend_selection(workload: &Workload, family: Family) {
     let (client, remote_client) = (workload.pod(Client), workload.pod(Probed));
     let service_addr = |service| (workload.cluster_ip(service, family), 80);
-    assert_eq!(backends(client, service_addr("both")), pod_ids([Near, Far]));
+    assert_eq!(backends_reached(client, service_addr("both")), pod_ids([Near, Far]));
     assert_eq!(
-        backends(client, service_addr("named")),
+        backends_reached(client, service_addr("named")),
         [Near as usize, Far as usize + SECOND_PORT_ID_OFFSET].into()
     );
-    assert_eq!(backends(client, (service_addr("named").0, 81)), pod_ids([Near, Far]));
-    assert_eq!(backends(client, service_addr("ready")), pod_ids([Near]));
+    assert_eq!(backends_reached(client, (service_addr("named").0, 81)), pod_ids([Near, Far]));
+    assert_eq!(backends_reached(client, service_addr("ready")), pod_ids([Near]));
     for (client, local_backend) in [(client, Near), (remote_client, Far)] {
-        assert_eq!(backends(client, service_addr("sticky")).len(), 1);
-        assert_eq!(backends(client, service_addr("internal")), pod_ids([local_backend]));
+        assert_eq!(backends_reached(client, service_addr("sticky")).len(), 1);
+        assert_eq!(backends_reached(client, service_addr("internal")), pod_ids([local_backend]));
     }
 }
 
@@ -125,7 +125,7 @@ pub(super) fn check_changes(workload: &mut Workload) {
             workload.set_selector("moving", Near);
         }
         for (stream, socket) in &mut connections {
-            // kube-proxy deletes conntrack entries after it has changed its rules.
+            // The flow moves only after a delay, because kube-proxy deletes conntrack entries after it has changed its rules.
             poll_until(&format!("the UDP flow reaches {backend:?}"), || {
                 let mut reply = [0; 67];
                 let length = socket.send(b"?").and_then(|_| socket.recv(&mut reply)).ok()?;
@@ -203,7 +203,7 @@ fn assert_reaches(client: &impl Namespace, server: (IpAddr, u16), pod: Pod) {
 }
 
 /// The IDs of the backends that serve a sample of connections to `server`.
-fn backends(client: &Netns, server: (IpAddr, u16)) -> BTreeSet<usize> {
+fn backends_reached(client: &Netns, server: (IpAddr, u16)) -> BTreeSet<usize> {
     (0..SAMPLES).map(|_| tcp_greeting(client, server).0).collect()
 }
 

@@ -19,7 +19,7 @@ fn start(network: PodNetwork, proxy_mode: &'static str, families: &'static [Fami
 }
 
 #[test]
-fn pods_and_services_work_as_the_manual_sets_them_up() {
+fn pods_and_services_are_reachable_after_the_documented_setup() {
     start(Encrypted, "iptables", &Family::BOTH);
 }
 

@@ -11,9 +11,9 @@ use serde::de::DeserializeOwned;
 use tests::prelude::*;
 
 use crate::cgroup::Cgroup;
-use crate::tutorial::{SYSTEMD, run_blocks};
+use crate::tutorial::{FAKE_SYSTEMD, run_blocks};
 
-const PAGE: &str = include_str!("../../../../docs/kubernetes.md");
+const MANUAL_PAGE: &str = include_str!("../../../../docs/kubernetes.md");
 pub(super) const NODE_NAMES: [&str; 2] = ["host-a", "host-b"];
 const SERVICE_RANGE: [&str; 2] = ["10.96.0.0/16", "fd00:10:96::/112"];
 
@@ -57,7 +57,7 @@ pub(super) fn lan_address(number: usize, family: Family) -> IpAddr {
     format!("{prefix}{number}").parse().unwrap()
 }
 
-/// Polls at a long interval, because each attempt puts load on the API server.
+/// Polls until `attempt` returns a value. The interval is long, because each attempt puts load on the API server.
 #[track_caller]
 pub(super) fn poll_until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     within(what, KUBERNETES_TIMEOUT, || {
@@ -88,8 +88,9 @@ impl Nodes {
             (0..2).for_each(|node| nodes.set_up_kernel_network(node));
         } else {
             let flag = if settings.network == PodNetwork::Encrypted { " --encrypted" } else { "" };
-            let page = PAGE.replace(&POD_RANGE.join(","), &nodes.join_enabled_families(POD_RANGE));
-            nodes.machines.iter().for_each(|machine| _ = machine.run(SYSTEMD));
+            let page =
+                MANUAL_PAGE.replace(&POD_RANGE.join(","), &nodes.join_enabled_families(POD_RANGE));
+            nodes.machines.iter().for_each(|machine| _ = machine.run(FAKE_SYSTEMD));
             assert_eq!(run_blocks(&nodes.machines, &page.replace(" --encrypted", flag)), [7]);
         }
         nodes
@@ -103,7 +104,7 @@ impl Nodes {
         self.machines[1].start_heddle();
     }
 
-    /// Runs an idempotent command, once more if a busy API server has timed out.
+    /// Runs an idempotent `kubectl` command, and retries it once, because a busy API server can time out.
     pub(super) fn kubectl(&self, arguments: &str) {
         self.machines[0].run(&format!("kubectl {arguments} || kubectl {arguments}"));
     }
@@ -114,7 +115,8 @@ impl Nodes {
         self.kubectl(&format!("apply --server-side --validate=false --filename - <<< '{list}'"));
     }
 
-    /// The objects at a path of the API; none while it is unavailable. curl needs less CPU time than kubectl.
+    /// Lists the objects at a Kubernetes API path, or nothing while the API is unavailable. It uses curl, which needs less CPU time than
+    /// kubectl.
     pub(super) fn list<T: DeserializeOwned>(&self, path: &str) -> Vec<T> {
         let request = format!("curl -sfk --oauth2-bearer test https://192.0.2.11:6443{path}");
         let list = serde_json::from_slice(&self.machines[0].try_run(&request).stdout);

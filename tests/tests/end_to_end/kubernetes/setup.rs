@@ -1,8 +1,8 @@
-//! `heddle setup --pod-range`, and the CNI configuration that the daemon writes. No Kubernetes runs.
+//! Tests `heddle setup --pod-range` and the CNI configuration that the daemon writes, without running Kubernetes.
 
 use tests::prelude::*;
 
-use crate::tutorial::SYSTEMD;
+use crate::tutorial::FAKE_SYSTEMD;
 
 const SETUP_COMMAND: &str = "heddle setup --pod-range 10.240.0.0/12";
 const CNI_CONFIG: &str = "/etc/cni/net.d/10-heddle.conflist";
@@ -20,7 +20,7 @@ fn the_cni_configuration_exists_only_while_the_node_can_serve_pods() {
     let bed = Testbed::<Lan<2>>::lan();
     let [first, second] = &bed.hosts;
     for host in &bed.hosts {
-        host.run(SYSTEMD);
+        host.run(FAKE_SYSTEMD);
         host.run("rm -rf /etc/cni && mount -t tmpfs tmpfs /opt");
     }
     let assert_waits = |host: &Machine, reason: &str| {
@@ -53,7 +53,7 @@ fn the_cni_configuration_exists_only_while_the_node_can_serve_pods() {
 }
 
 #[test]
-fn the_pod_network_is_added_to_an_earlier_setup_unless_it_overlaps() {
+fn setup_adds_the_pod_network_to_an_existing_config_unless_the_ranges_overlap() {
     let bed = Testbed::<Lan<1>>::lan();
     let [host] = &bed.hosts;
     host.run("mount -t tmpfs tmpfs /opt && heddle setup && cp /etc/heddle/heddle.toml /tmp/before");

@@ -14,12 +14,12 @@ use super::nodes::{NODE_NAMES, Nodes, poll_until};
 pub(super) const PORTS: [u16; 2] = [8080, 9090];
 pub(super) const SECOND_PORT_ID_OFFSET: usize = 100;
 pub(super) const HOST_PORT: u16 = 7000;
-/// The node ports of the services `far` and `local`, and the health check of the latter.
+/// The node ports of the services `far` and `local`, followed by the health-check node port of `local`.
 pub(super) const NODE_PORTS: [u16; 3] = [30_080, 30_081, 30_082];
 /// The addresses of the load balancer of the service `local`.
 pub(super) const EXTERNAL_IPS: [&str; 2] = ["198.51.100.1", "2001:db8:100::1"];
 
-/// A test pod. Its echo server identifies itself by the number of the variant.
+/// A test pod. Its echo server identifies itself by the variant's discriminant.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Pod {
     Client,
@@ -252,7 +252,8 @@ impl Workload {
                 let addresses = status["podIPs"].as_array()?.iter();
                 let addresses: Vec<_> =
                     addresses.map(|ip| IpAddr::deserialize(&ip["ip"]).unwrap()).collect();
-                // After a reboot, the status is at first that of the old sandbox.
+                // After a reboot, the pod's status lists the old sandbox's address at first, so the address is compared with the
+                // namespace's.
                 let is_current =
                     self.pod(pod).exec("ip address").contains(&format!(" {}/", addresses[0]));
                 let is_ready = status["containerStatuses"][0]["ready"] == (pod != Pod::Unready);

@@ -93,13 +93,13 @@ impl LocalHost {
         for name in self.bed.plan().ports() {
             let container = self.bed.container(name);
             add_port_veth(host, name, container, &[self.address(name)]);
-            host.wait_until_running(&host_device(name), TIMEOUT, self.bed.cancel()).unwrap();
-            host.sh(&format!("ip link set {} master net1", host_device(name)));
+            host.wait_until_running(&host_veth_name(name), TIMEOUT, self.bed.cancel()).unwrap();
+            host.sh(&format!("ip link set {} master net1", host_veth_name(name)));
             container.sh(&format!("ip route add default via {GATEWAY}"));
         }
     }
 
-    /// The kernel's equivalent of [`Self::create_service`].
+    /// Adds nftables DNAT rules that are equivalent to the service of [`Self::create_service`].
     fn add_dnat(&self, path: Path) {
         let ports: Vec<_> =
             listeners().map(|(protocol, port)| format!("{protocol} . {port}")).collect();

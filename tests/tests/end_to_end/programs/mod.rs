@@ -18,7 +18,7 @@ use topology::Path;
 use workload::Case;
 use workload::Workload::{Bulk, Greeting, ManyServers, Pool, Short};
 
-/// Declares both tests of each path.
+/// Declares two tests per network path: one with the listed cases, and an ignored one with all cases.
 macro_rules! paths {
     ($($name:ident: $path:ident [$($program:ident $workload:ident),*];)*) => {
         $(#[test]

@@ -18,11 +18,11 @@ use tests::prelude::*;
 
 use super::program::{Program, Reply};
 
-/// Bounds the start of a server, and the lifetime of a client.
+/// The time limit for a server to start, and for a client to run.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(90);
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const FORWARDER_PORT: u16 = 5401;
-/// Each word has 16 bytes, so the payload is about 4 MiB.
+/// The number of 16-byte words in the test payload, which is about 4 MiB.
 const PAYLOAD_WORDS: u32 = (1 << 18) + 257;
 
 /// The files that all runs of a test share.
@@ -47,7 +47,7 @@ pub(super) struct Client<'a> {
     pub(super) destination: SocketAddr,
 }
 
-/// A running client. Errors contain what it printed.
+/// A running client process. The errors of its methods include its output.
 pub(super) struct Session {
     child: Child,
     /// The client's combined standard output and standard error.
@@ -68,7 +68,7 @@ impl Files {
         files
     }
 
-    /// A command without the user's environment, which could name proxies and configuration files.
+    /// Builds a command with a clean environment, because the user's could select proxies and configuration files.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
@@ -132,7 +132,7 @@ impl<'a> Client<'a> {
     /// Connects, sends one request and disconnects.
     pub(super) fn request_once(self, number: u16, request: &str) -> Result<Reply, String> {
         let spec = self.program.spec();
-        let mut session = self.spawn(number, spec.one_shot.unwrap_or(spec.session_script));
+        let mut session = self.spawn(number, spec.one_shot_script.unwrap_or(spec.session_script));
         let reply = session.request(request)?;
         session.finish().map(|_| reply)
     }
@@ -146,7 +146,7 @@ impl<'a> Client<'a> {
     }
 
     fn command(self, wrapper: &str) -> Command {
-        // With an absolute path, `Command` uses posix_spawn and does not copy this process.
+        // An absolute path lets `Command` use `posix_spawn`, which avoids forking this large process.
         let mut command = self.files.command(&format!("/usr/bin/{wrapper}"));
         command.stdin(Stdio::piped()).envs([
             ("ADDRESS", self.destination.ip().to_string()),

@@ -25,16 +25,16 @@ pub(super) struct Spec {
     /// A client script that keeps one connection open, and prints a [`Reply`] for each `request` on its standard input.
     pub(super) session_script: &'static str,
     pub(super) request: &'static str,
-    /// The client for a single request, if that is not `session_script`.
-    pub(super) one_shot: Option<&'static str>,
+    /// A client script for a single request. If it is `None`, `session_script` is used.
+    pub(super) one_shot_script: Option<&'static str>,
     /// A script that uploads the file `payload` and prints its download, on one connection. It can call `session_script` as a shell
     /// function.
-    pub(super) bulk: Option<&'static str>,
+    pub(super) bulk_script: Option<&'static str>,
     /// A substring of the server's banner, for protocols in which the server sends first.
     pub(super) banner: Option<&'static str>,
 }
 
-/// A connection as its server sees it. All servers report it in the format of Redis's `CLIENT INFO`.
+/// The addresses of a connection as reported by the server. All servers use the format of Redis's `CLIENT INFO`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Reply {
     /// The client's address as the server sees it. `None` for dnsmasq, which cannot report it.
@@ -83,14 +83,14 @@ const MARIADB: Spec = Spec {
               --connect-timeout=$TIMEOUT --skip-reconnect --batch --unbuffered --skip-column-names",
     request: "select concat('addr=', host, ' laddr=', @@report_host, ':', @@port) \
               from information_schema.processlist where id = connection_id();\n",
-    one_shot: None,
-    bulk: Some(SELECT_PAYLOAD),
+    one_shot_script: None,
+    bulk_script: Some(SELECT_PAYLOAD),
     banner: Some("MariaDB"),
 };
 
 const POSTGRESQL: Spec = Spec {
     port: 5432,
-    // The link bypasses Debian's Perl wrapper, which costs more than psql itself.
+    // The symlink bypasses Debian's Perl wrapper for psql, which takes longer to start than psql itself.
     prepare_script: Some(
         "ln -s $(dirname $(ls -v /usr/lib/postgresql/*/bin/initdb | tail -n 1)) postgresql
          install --directory --owner=postgres cluster
@@ -102,20 +102,20 @@ const POSTGRESQL: Spec = Spec {
               --no-align --tuples-only --set=ON_ERROR_STOP=1",
     request: "select format('addr=%s:%s laddr=%s:%s', \
               inet_client_addr(), inet_client_port(), inet_server_addr(), inet_server_port());\n",
-    one_shot: None,
-    bulk: Some(SELECT_PAYLOAD),
+    one_shot_script: None,
+    bulk_script: Some(SELECT_PAYLOAD),
     banner: None,
 };
 
 const REDIS: Spec = Spec {
     port: 6379,
-    // The binary is in redis-tools. The package redis-server adds this link and a system service.
+    // Creates the `redis-server` symlink to the binary in redis-tools. The package redis-server would also install a system service.
     prepare_script: Some("ln -s /usr/bin/redis-check-rdb redis-server"),
     server_script: "../redis-server --port $PORT --protected-mode no --save ''",
     session_script: "redis-cli -h $ADDRESS -p $PORT",
     request: "client info\n",
-    one_shot: Some("redis-cli -h $ADDRESS -p $PORT client info"),
-    bulk: Some("redis-cli -h $ADDRESS -p $PORT -x echo <payload"),
+    one_shot_script: Some("redis-cli -h $ADDRESS -p $PORT client info"),
+    bulk_script: Some("redis-cli -h $ADDRESS -p $PORT -x echo <payload"),
     banner: None,
 };
 
@@ -126,8 +126,10 @@ const NGINX: Spec = Spec {
     // Uses socat instead of curl, because curl reads all its requests before it sends the first.
     session_script: "socat - TCP:$ADDRESS:$PORT",
     request: "GET / HTTP/1.1\r\nHost: nginx\r\n\r\n",
-    one_shot: Some("curl -q -fsS http://$ADDRESS:$PORT/"),
-    bulk: Some("url=http://$ADDRESS:$PORT/file; curl -q -fsS -T payload $url --next -f $url"),
+    one_shot_script: Some("curl -q -fsS http://$ADDRESS:$PORT/"),
+    bulk_script: Some(
+        "url=http://$ADDRESS:$PORT/file; curl -q -fsS -T payload $url --next -f $url",
+    ),
     banner: None,
 };
 
@@ -141,8 +143,8 @@ const OPENSSH: Spec = Spec {
     session_script: r#"ssh -F none -o BatchMode=yes -o UserKnownHostsFile=known_hosts -i user_key \
                 -p $PORT root@$ADDRESS "${1:-sh}""#,
     request: "set -- $SSH_CONNECTION; echo addr=$1:$2 laddr=$3:$4\n",
-    one_shot: None,
-    bulk: Some("session cat <payload"),
+    one_shot_script: None,
+    bulk_script: Some("session cat <payload"),
     banner: Some("SSH-2.0-OpenSSH"),
 };
 
@@ -156,7 +158,7 @@ const DNSMASQ: Spec = Spec {
                       +short +tries=1 +timeout=$TIMEOUT $name TXT
               done",
     request: "server.test\n",
-    one_shot: None,
-    bulk: None,
+    one_shot_script: None,
+    bulk_script: None,
     banner: None,
 };

@@ -43,7 +43,7 @@ enum Hosts {
     Overlay(Box<Testbed<Overlay>>),
 }
 
-/// The client and the servers of a network path. They do not borrow the topology, so heddle can restart under a workload.
+/// The client and the servers of a network path. The namespace handles are owned, so that heddle can be restarted while a workload runs.
 pub(super) struct Route {
     pub(super) client: Netns,
     pub(super) destination: IpAddr,
@@ -125,7 +125,7 @@ impl Route {
     }
 }
 
-/// Two hosts with one container each, which has the device that it would get from Docker.
+/// Starts two hosts with one container each. The containers have veths, as they would under Docker.
 fn start_overlay(path: Path, driver: Driver) -> Box<Testbed<Overlay>> {
     let host = if driver == Driver::Kernel { HostKind::Kernel } else { HostKind::Heddle };
     let is_encrypted = path == Path::EncryptedOverlay && host == HostKind::Heddle;

@@ -6,12 +6,12 @@ use super::local::HOST_SOURCE_ADDRESSES;
 use super::process::{Client, Server, Session};
 use super::program::{DNS_PORTS, Program, Reply};
 
-/// The observation of a client in one exchange with a server, or its error message.
+/// The result of one client-server exchange: a description of what the client observed, or its error message.
 pub(super) type Exchange = Result<String, String>;
 
 const NO_BANNER: &str = "connected, but no greeting arrived";
 
-/// The probability that 47 connections miss one of three backends is 3 × (2/3)^47, or 2e-8.
+/// The number of connections per workload. The probability that they miss one of three backends is 3 × (2/3)^47, or 2e-8.
 const CONNECTIONS: u16 = 47;
 /// The time between the starts of two connections.
 const INTERVAL: Duration = Duration::from_millis(25);
@@ -49,7 +49,7 @@ impl Case {
     fn is_applicable(&self) -> bool {
         match self.workload {
             Workload::Pool | Workload::Short => true,
-            Workload::Bulk => self.program.spec().bulk.is_some(),
+            Workload::Bulk => self.program.spec().bulk_script.is_some(),
             Workload::Greeting => self.program.spec().banner.is_some(),
             Workload::ManyServers => self.program == Program::Dnsmasq,
         }
@@ -112,7 +112,7 @@ impl Pool {
 
 fn transfer(client: Client<'_>) -> Exchange {
     let spec = client.program.spec();
-    let script = format!("session() {{ {}; }}; {}", spec.session_script, spec.bulk.unwrap());
+    let script = format!("session() {{ {}; }}; {}", spec.session_script, spec.bulk_script.unwrap());
     let output = client.spawn(0, &script).finish()?;
     let (sent, received) = (&client.files.payload, output.trim_ascii_end());
     if sent == received {
@@ -127,7 +127,7 @@ fn short_connection(client: Client<'_>, number: u16) -> Exchange {
     Ok(format!("from {} to {}", observed_source(reply), reply.server))
 }
 
-/// Uses a plain socket, because ssh does not wait for the greeting before it sends its own.
+/// Reads the server's banner with a plain socket, because the ssh client would send its own banner without waiting.
 fn read_banner(client: Client<'_>) -> Exchange {
     let stream = client.netns.connect_tcp(client.destination, TIMEOUT);
     let mut stream = stream.map_err(|error| error.to_string())?;

@@ -1,4 +1,5 @@
-//! `heddle upgrade` keeps the connections that a release carried by AF_XDP, and that now go through the kernel.
+//! Connections that an earlier release NATed over AF_XDP must survive `heddle upgrade` to this version, which sends them through the
+//! kernel.
 
 use perf::lab::overlay::Plan;
 use perf::lab::underlay::DEVICE;
@@ -41,7 +42,7 @@ fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
             open_egress().filter(|[_, end]| SNAT_PORTS.contains(&end.peer_addr().unwrap().port()))
         })
     };
-    // For each kind of connection, the client sends first on one and the server on the other.
+    // Opens two connections of each kind, so that after the upgrade the client sends first on one and the server on the other.
     let mut streams = vec![open_direct(), open_direct()];
     streams.extend([(); 2].map(|()| eventually("the published port", open_published)));
     streams.iter_mut().step_by(2).for_each(|ends| ends.reverse());
@@ -68,7 +69,7 @@ fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
 
 /// A host with one endpoint, which has a published port, and a host outside.
 fn plan(family: Family) -> Plan {
-    let plan = overlay_hosts(&[1]).kernel_host(0).over(family);
+    let plan = overlay_hosts(&[1]).with_kernel_host(0).with_family(family);
     let backend = plan.addresses(0)[usize::from(family == Family::V6)];
     let service = published_service(backend, PORT, PUBLISHED_PORT);
     plan.with_underlay("io = \"af_xdp\"\nmasquerade = true\n").with_tables(&service)

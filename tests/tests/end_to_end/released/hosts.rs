@@ -1,4 +1,4 @@
-//! Two hosts on one link, each with any version of heddle, and the objects that the fixtures hold.
+//! Two hosts on one link, each running any version of heddle, and the API objects that the release fixtures contain.
 
 use serde::Deserialize;
 use tests::prelude::*;
@@ -6,7 +6,7 @@ use tests::prelude::*;
 use super::interface::{self, Names};
 use super::release::Release;
 
-/// Long enough for a Raft election with an unoptimised binary on a busy machine.
+/// The timeout of retried operations. It is long enough for a Raft election with an unoptimised binary on a busy machine.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The stored state refers to these namespaces by name, so they cannot have a lab's unique prefix.
 const FIXED_NAMESPACES: [&str; 2] = ["heddle-released-web", "heddle-released-db"];
@@ -15,8 +15,8 @@ pub(crate) const SECOND_ADDRESS: &str = "192.0.2.12";
 const FRONT_SERVICE: (&str, u16) = ("10.66.0.201", 80);
 const DOCKER_NETWORK: &str = "0123456789abcdef";
 
-/// The commands that create one object of every kind. The objects named `first` are removed again, so that a new
-/// allocation would give the others different addresses, VNIs and ports.
+/// CLI commands that create one object of every kind. The objects named `first` are removed at the end, so that the others would get
+/// different addresses, VNIs and ports if an upgrade allocated them again.
 const OBJECTS: &str = "\
 network create first --driver overlay --subnet 10.65.0.0/24
 network create secure --driver overlay --encrypted --subnet 10.66.0.0/24 --ip-range 10.66.0.0/25
@@ -108,7 +108,7 @@ impl HostPair {
         self.start(0, "host-a", FIRST_ADDRESS, binary)
     }
 
-    /// Starts the second host under a name and an address that the first one's cluster may or may not know.
+    /// Starts heddle on the second host with the given host name and underlay address.
     pub(crate) fn start_second(&self, name: &str, address: &str, binary: &Path) -> Host<'_> {
         self.start(1, name, address, binary)
     }
@@ -142,8 +142,8 @@ impl HostPair {
         open_stream(self.client.netns(), FRONT_SERVICE)
     }
 
-    /// Opens connections through the hosts themselves: from each to the other's published port, and
-    /// from `web` to a server on the second. [`HostPair::attach_client`] comes first.
+    /// Opens connections that pass the hosts' own network stacks: from each host to the other's published port, and from `web` to a server
+    /// on the second host. Call [`HostPair::attach_client`] first.
     pub(crate) fn connect_through_hosts(&self) -> [TcpStream; 3] {
         let [first, second] = self.hosts.each_ref().map(Container::netns);
         [
@@ -172,7 +172,7 @@ impl HostPair {
         ]
         .map(|(netns, to)| (netns.bind_udp("0.0.0.0:0"), to));
         retry("the metrics", || {
-            // The host stack drops this malformed IGMP message.
+            // Sends a malformed IGMP message, so that the drop metric of heddle's host stack has a sample.
             self.db.sh("echo malformed | socat -u - IP4-SENDTO:224.0.0.22:2");
             for (socket, destination) in &probes {
                 let _ = socket.send_to(b"probe", destination);
@@ -258,7 +258,7 @@ impl Host<'_> {
         }
     }
 
-    /// Each route comes before those of the objects that it depends on.
+    /// The API routes of all objects, in an order that is safe for deletion: dependents first.
     fn object_routes(&self) -> impl Iterator<Item = &str> {
         let routes = self.pair.release.objects.iter().rev().map(|object| object.route.as_str());
         routes.chain(OBJECT_ROUTES.split(' '))
@@ -289,7 +289,7 @@ impl Host<'_> {
         });
     }
 
-    /// Runs `heddle upgrade`. Returns what the new process could not take over.
+    /// Runs `heddle upgrade`. Returns the report's messages about ports that were reopened instead of handed over.
     pub(crate) fn upgrade(&mut self, binary: &Path) -> Vec<String> {
         let report = self.run(&format!("upgrade --json --binary {}", binary.display()));
         let UpgradeReport { pid, reopened } = serde_json::from_str(&report).unwrap();

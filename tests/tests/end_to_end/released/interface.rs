@@ -5,7 +5,7 @@ use tests::prelude::*;
 
 pub(crate) type Names = BTreeSet<String>;
 
-/// Labels whose values heddle defines. The values of other labels name objects or depend on the traffic.
+/// Metric labels with a fixed set of values, which are compared too. The values of other labels are object names or depend on the traffic.
 const FIXED_LABELS: [&str; 7] =
     ["direction", "kind", "outcome", "pool", "protocol", "role", "state"];
 
@@ -19,7 +19,7 @@ pub(crate) fn commands(binary: &Path) -> Names {
         for entry in help_entries(&help) {
             let (syntax, text) = entry.split_once("  ").unwrap_or((&entry, ""));
             let spellings = match syntax.chars().next() {
-                Some('-') => flags(syntax),
+                Some('-') => flag_spellings(syntax),
                 Some('<' | '[') => {
                     positional_count += 1;
                     vec![format!("ARGUMENT{positional_count}")]
@@ -57,7 +57,7 @@ fn help_entries(help: &str) -> Vec<String> {
 }
 
 /// Expands clap's flag syntax into each spelling: `-w, --write <FILE>` gives `-w VALUE` and `--write VALUE`.
-fn flags(syntax: &str) -> Vec<String> {
+fn flag_spellings(syntax: &str) -> Vec<String> {
     let value = match syntax.find(['<', '[']).map(|index| &syntax[index..=index]) {
         Some("<") => " VALUE",
         Some(_) => " [VALUE]",
@@ -83,7 +83,7 @@ pub(crate) fn schema(document: &Value) -> Names {
 
 struct SchemaVisitor<'d> {
     document: &'d Value,
-    /// The references that lead to the current node, to stop at a recursive type.
+    /// The stack of `$ref`s that led to the current node, used to stop at recursive types.
     references: Vec<&'d str>,
     names: Names,
 }
@@ -97,15 +97,15 @@ impl<'d> SchemaVisitor<'d> {
                 "properties" | "paths" | "responses" | "content" => {
                     let separator = if keyword == "properties" { '.' } else { ' ' };
                     for (name, inner) in value.as_object().unwrap() {
-                        self.enter(inner, &format!("{path}{separator}{name}"));
+                        self.record_and_visit(inner, &format!("{path}{separator}{name}"));
                     }
                 }
                 "get" | "put" | "post" | "patch" | "delete" | "requestBody" => {
-                    self.enter(value, &format!("{path} {keyword}"));
+                    self.record_and_visit(value, &format!("{path} {keyword}"));
                 }
                 "parameters" => {
                     for parameter in items {
-                        self.enter(parameter, &format!("{path} ?{}", parameter["name"]));
+                        self.record_and_visit(parameter, &format!("{path} ?{}", parameter["name"]));
                     }
                 }
                 "enum" | "const" => self.names.extend(items.map(|item| format!("{path} = {item}"))),
@@ -120,7 +120,7 @@ impl<'d> SchemaVisitor<'d> {
         }
     }
 
-    fn enter(&mut self, node: &'d Value, path: &str) {
+    fn record_and_visit(&mut self, node: &'d Value, path: &str) {
         self.names.insert(path.to_owned());
         self.visit(node, path);
     }

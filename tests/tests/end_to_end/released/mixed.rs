@@ -53,7 +53,7 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
         retry("the objects", || check_objects(&old_objects, &hosts[0].objects()?));
         hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
         if upgraded_host == order[0] {
-            replicate(&hosts);
+            check_replication(&hosts);
         }
     }
 
@@ -69,7 +69,7 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
 }
 
 /// Makes both hosts managers. Each change then needs both versions to accept it into the Raft log.
-fn replicate(hosts: &[Host<'_>; 2]) {
+fn check_replication(hosts: &[Host<'_>; 2]) {
     hosts[0].run_until_accepted("cluster promote host-b");
     hosts.iter().for_each(|host| host.wait_for_members(|member| member.decides));
     for (from, to) in [(0, 1), (1, 0)] {

@@ -1,7 +1,7 @@
-//! Compatibility with the releases: today's binary offers their interfaces and opens their state.
+//! Backward compatibility: the current binary must offer every interface of earlier releases, and load their state.
 //! `tests/released/README.md` describes the fixtures.
 
-/// Declares the test `rRELEASE::FUNCTION` for each release and each function of a [`Release`].
+/// For each release, declares a module `rRELEASE` with one test per listed function, which is called with that [`Release`].
 macro_rules! test_each_release {
     (@ $release:ident $($(#[$attribute:meta])* $test:ident,)+) => {
         mod $release {
@@ -85,13 +85,14 @@ fn check_names(released: &Names, current: &Names) -> Result<(), String> {
     to_result(released.difference(current).map(|name| format!("{name} is gone")).collect())
 }
 
-/// Fails with the places where today's responses differ from the released ones.
+/// Returns an error that lists where the current API responses differ from the released ones.
 fn check_objects(released: &hosts::Objects, current: &hosts::Objects) -> Result<(), String> {
     let changes = released.iter().flat_map(|(route, old)| differences(old, &current[route], route));
     to_result(changes.collect())
 }
 
-/// Responses may gain keys. The lists in a report may also gain items and change their order; those in an object may not.
+/// Lists the incompatible differences between two responses. New keys are allowed. Lists may gain items or change order in reports, but not
+/// in objects.
 fn differences(released: &Value, current: &Value, path: &str) -> Vec<String> {
     match (released, current) {
         (Value::Object(old), Value::Object(new)) => {
@@ -101,7 +102,7 @@ fn differences(released: &Value, current: &Value, path: &str) -> Vec<String> {
             };
             old.iter().flat_map(compare).collect()
         }
-        (Value::Array(old), Value::Array(new)) if !is_object(path) => {
+        (Value::Array(old), Value::Array(new)) if !is_object_route(path) => {
             let is_still_present =
                 |old: &&Value| new.iter().any(|new| differences(old, new, path).is_empty());
             let missing = old.iter().filter(|old| !is_still_present(old));
@@ -115,7 +116,7 @@ fn differences(released: &Value, current: &Value, path: &str) -> Vec<String> {
     }
 }
 
-fn is_object(path: &str) -> bool {
+fn is_object_route(path: &str) -> bool {
     let route = path.split('.').next();
     hosts::REPORTS.iter().all(|(report, _)| route != Some(report))
 }

@@ -3,8 +3,8 @@
 use serde::Deserialize;
 use tests::prelude::*;
 
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released");
-const BINARIES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/released");
+const FIXTURE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released");
+const BINARY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/released");
 
 /// A release with the contents of its `objects.toml`.
 #[derive(Clone, Deserialize)]
@@ -13,7 +13,7 @@ pub(crate) struct Release {
     #[serde(skip)]
     name: String,
     pub(crate) docker_options: BTreeMap<String, String>,
-    /// The objects that the first release does not accept, in the order of creation.
+    /// Additional API objects, which the first release did not support, in the order of creation.
     #[serde(default, rename = "object")]
     pub(crate) objects: Vec<Object>,
     /// The API routes of the plugin data tables in which the tests create a record.
@@ -31,13 +31,13 @@ pub(crate) struct Object {
 
 impl Release {
     pub(crate) fn load(name: &str) -> Self {
-        let file = format!("{FIXTURES}/{name}/objects.toml");
+        let file = format!("{FIXTURE_DIR}/{name}/objects.toml");
         let text = fs::read_to_string(&file).unwrap_or_else(|error| panic!("{file}: {error}"));
         Self { name: name.to_owned(), ..toml::from_str(&text).unwrap() }
     }
 
     pub(crate) fn fixture(&self, file: &str) -> PathBuf {
-        Path::new(FIXTURES).join(&self.name).join(file)
+        Path::new(FIXTURE_DIR).join(&self.name).join(file)
     }
 
     /// Panics unless the binary accepts this release's `every-key.toml`.
@@ -54,7 +54,7 @@ impl Release {
     }
 
     pub(crate) fn binary(&self) -> PathBuf {
-        let file = format!("{BINARIES}/heddle-{}", self.name);
+        let file = format!("{BINARY_DIR}/heddle-{}", self.name);
         fs::canonicalize(&file)
             .unwrap_or_else(|error| panic!("{file}: {error}; run tests/released/build"))
     }

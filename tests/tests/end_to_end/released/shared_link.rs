@@ -55,7 +55,7 @@ fn a_firewall_rule_for_the_egress_device_still_applies_after_an_upgrade(release:
 
 /// A host with one endpoint, which has a published port, and a host outside.
 fn start(released: &Path, kind: Kind) -> Testbed<Overlay> {
-    let plan = overlay_hosts(&[1]).kernel_host(0).with(|plan| plan.kind = kind);
+    let plan = overlay_hosts(&[1]).with_kernel_host(0).with(|plan| plan.kind = kind);
     let service = published_service(plan.addresses(0)[0], PORT, PUBLISHED_PORT);
     let bed = Testbed::start_binary(released, plan.with_tables(&service));
     for netns in [bed.container(0).netns(), bed.host(0).netns(), bed.host(1).netns()] {
@@ -65,7 +65,7 @@ fn start(released: &Path, kind: Kind) -> Testbed<Overlay> {
     bed
 }
 
-/// Opens a connection on each path through the host. The first release does not route to containers.
+/// Opens a connection on each path through the host. Paths between host and container are skipped if the release lacks a host route.
 fn open_streams(bed: &Testbed<Overlay>) -> Vec<TcpStream> {
     let (plan, inside) = (bed.plan(), bed.container(0).netns());
     let [host, outside] = [0, 1].map(|host| plan.host_address(host).to_string());

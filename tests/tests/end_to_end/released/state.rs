@@ -112,7 +112,7 @@ struct Contents {
     files: Names,
     /// The number of rows of each `FILE TABLE`.
     tables: BTreeMap<String, u64>,
-    /// The keys in the JSON files. They are compared because renaming a key that has a default would not cause a parse error.
+    /// The keys in the JSON files. They are compared explicitly, because a renamed key with a default value would still parse.
     keys: Names,
 }
 

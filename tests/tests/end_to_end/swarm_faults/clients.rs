@@ -11,10 +11,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUIRED_SUCCESSES: usize = 20;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The start of each request, and the task that served it.
+/// The start time of each request, and the ID of the task that served it or the error.
 type Log = Mutex<Vec<(Instant, io::Result<String>)>>;
 
-/// The clients end when this is dropped.
+/// One background HTTP client per swarm node. Dropping this stops them.
 pub(super) struct Clients([Arc<Log>; 3]);
 
 impl Clients {
@@ -47,7 +47,7 @@ impl Clients {
         });
     }
 
-    /// The requests to these hosts that failed, with their start after `since`.
+    /// The failed requests to `hosts` that started after `since`, each with its delay from `since` and its error.
     pub(super) fn failures(&self, hosts: &[usize], since: Instant) -> Vec<(Duration, String)> {
         let mut failures = Vec::new();
         for host in hosts {

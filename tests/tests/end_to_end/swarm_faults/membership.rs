@@ -1,9 +1,9 @@
-//! heddle's cluster follows the nodes of its swarm.
+//! heddle's cluster membership and roles must track those of the Docker swarm.
 
 use super::*;
 
 #[test]
-fn roles_and_members_follow_the_swarm() {
+fn cluster_roles_and_membership_mirror_those_of_the_swarm() {
     let scenario = Scenario::deploy(Swarm::start("worker"));
     scenario.wait_for_service(&HOSTS);
     let swarm = &scenario.swarm;
@@ -67,7 +67,7 @@ fn a_node_that_cannot_enrol_refuses_tasks() {
 
 #[test]
 #[ignore = "it takes minutes: tests/run swarm-faults"]
-fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
+fn swarm_force_new_cluster_triggers_cluster_recovery_but_a_partition_does_not() {
     let mut scenario = Scenario::start();
     let count_recoveries = "grep -c 'recovered the cluster as' /var/log/heddle || true";
 
@@ -75,7 +75,7 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     let hosts = HOSTS.map(|host| scenario.swarm.host(host));
     hosts.iter().for_each(|host| _ = host.run(&block_command(7950)));
     hosts[0].retry("heddle cluster status | grep -c dead | grep 2");
-    // The key rotation fails after 20 s, which is several times as long as a wrongful automatic recovery would take to start.
+    // This command fails after 20 s. That wait is several times as long as an unwanted automatic recovery would take to start.
     hosts[0].run("! heddle cluster rotate-keys && docker node ls");
     for host in hosts {
         assert_eq!(host.run(count_recoveries), "0");
@@ -136,7 +136,7 @@ fn a_non_swarm_host_with_a_swarm_managers_name_is_not_promoted() {
 
 #[test]
 #[ignore = "it starts three engines: tests/run swarm-faults"]
-fn a_member_whose_name_and_address_differ_from_its_swarm_node_is_replaced_and_removed() {
+fn a_member_named_unlike_its_swarm_node_can_re_enrol_and_is_removed_with_the_node() {
     let swarm = Swarm::install();
     let [first, second, _] = HOSTS.map(|host| swarm.host(host));
     second.signal("heddle", "TERM");

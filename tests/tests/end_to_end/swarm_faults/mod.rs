@@ -11,8 +11,8 @@ use tests::prelude::*;
 use clients::Clients;
 use swarm::{HOSTS, Swarm, address, name};
 
-/// A task is healthy once it listens, and finishes its requests when it is stopped. Its host name is
-/// its ID.
+/// The command that creates the test service. A task is healthy once it listens, finishes its requests when stopped, and has its ID as host
+/// name.
 const CREATE_SERVICE: &str = "docker service create --detach --no-resolve-image --name frontend \
     --network mynet --replicas 3 --publish 8080:80 --hostname '{{.Task.ID}}' --restart-delay 1s \
     --update-parallelism 0 --update-order start-first --update-failure-action continue \
@@ -99,7 +99,7 @@ impl Scenario {
             Fault::RoleChange => self.change_role(host),
             Fault::Removal => self.remove_and_join(host),
             Fault::ColdStart => {
-                self.update(host);
+                self.start_update(host);
                 HOSTS.into_iter().for_each(|host| self.swarm.power_off(host));
                 self.swarm.power_on(&HOSTS);
             }
@@ -129,7 +129,7 @@ impl Scenario {
     /// A host fails during an update. The others must recover, and fail no request in the next update.
     fn fail_host(&mut self, fault: Fault, host: usize) {
         let started = Instant::now();
-        self.update(other_hosts(host)[0]);
+        self.start_update(other_hosts(host)[0]);
         match fault {
             Fault::Partition => self.swarm.set_connected(host, false),
             Fault::EngineStop => self.swarm.host(host).signal("dockerd", "TERM"),
@@ -147,7 +147,7 @@ impl Scenario {
         println!("figure: {fault:?}: {count} requests fail, the last after {last_failure:.1?}");
 
         let (started, manager) = (Instant::now(), other_hosts(host)[0]);
-        self.update(manager);
+        self.start_update(manager);
         self.swarm.host(manager).retry("docker service inspect frontend | grep '\"completed\"'");
         self.wait_for_service(&other_hosts(host));
         assert_eq!(self.clients.failures(&other_hosts(host), started), []);
@@ -155,7 +155,7 @@ impl Scenario {
 
     fn change_role(&self, host: usize) {
         let manager = other_hosts(host)[0];
-        self.update(manager);
+        self.start_update(manager);
         for (command, voters) in [("demote", 2), ("promote", 3)] {
             self.swarm.host(manager).retry(&format!("docker node {command} {}", name(host)));
             self.swarm.wait_for_cluster(manager, 3, voters);
@@ -165,7 +165,7 @@ impl Scenario {
     fn remove_and_join(&self, host: usize) {
         let (started, [manager, _], node) = (Instant::now(), other_hosts(host), name(host));
         let machine = self.swarm.host(manager);
-        self.update(manager);
+        self.start_update(manager);
         machine.retry(&format!("docker node update --availability drain {node}"));
         machine.retry(&format!("docker node demote {node}"));
         self.swarm.host(host).retry("[ -z \"$(docker ps --quiet)\" ] && docker swarm leave");
@@ -177,8 +177,8 @@ impl Scenario {
         assert_eq!(self.clients.failures(&other_hosts(host), started), []);
     }
 
-    /// Starts to replace every task.
-    fn update(&self, manager: usize) {
+    /// Starts a rolling update that replaces every task of the service.
+    fn start_update(&self, manager: usize) {
         let update = "docker service update --detach --no-resolve-image --force frontend";
         self.swarm.host(manager).retry(update);
     }

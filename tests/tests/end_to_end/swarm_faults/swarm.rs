@@ -5,7 +5,7 @@ use tests::prelude::*;
 pub(super) const HOSTS: [usize; 3] = [0, 1, 2];
 
 pub(super) struct Swarm {
-    /// `None` while a host has no power.
+    /// Each host's machine and network namespace, or `None` while the host is powered off.
     hosts: [Option<(Machine, Container)>; 3],
     pub(super) router: Container,
     disks: TempDir,

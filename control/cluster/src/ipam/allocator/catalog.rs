@@ -25,7 +25,7 @@ impl Allocations {
         let (service, network) = (name.clone(), network.clone());
         let holder = PortOwner { host: RESERVED_OWNER, service, network };
         for &(protocol, port) in ports {
-            self.publish(protocol, Some(port), holder.clone(), now)?;
+            self.publish_port(protocol, Some(port), holder.clone(), now)?;
         }
         Ok(())
     }

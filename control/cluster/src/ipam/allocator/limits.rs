@@ -12,7 +12,7 @@ use crate::ipam::catalog::CatalogChange;
 pub(super) const MAX_NETWORKS: usize = 4096;
 pub(super) const MAX_SUBNETS: usize = 16;
 pub(super) const MAX_RESERVED: usize = 256;
-/// Maximum size of one network's settings, and of all networks' settings together. JSON escaping at most doubles it on the wire.
+/// The maximum size of one network's settings, and of all networks' settings together. JSON escaping can double these sizes.
 pub(super) const MAX_SETTINGS_BYTES: usize = 16 << 10;
 pub(super) const MAX_TOTAL_SETTINGS_BYTES: usize = 8 << 20;
 /// Maximum blocks and single addresses in all networks, including those in quarantine.
@@ -23,14 +23,14 @@ pub(super) const MAX_PUBLISHED_PORTS: usize = 1 << 16;
 const MAX_NETWORKS_PER_HOST: usize = 2 * MAX_NETWORKS;
 
 impl AllocRequest {
-    /// Whether the operation is small and well-formed enough for a Raft log entry, even if it is then refused.
+    /// Whether the request has valid names and is small enough for a Raft log entry. The allocator may still refuse it.
     pub fn is_bounded(&self) -> bool {
         let reserved_count = |subnet: &SubnetRequest| match subnet {
             SubnetRequest::Given { kept, .. } => kept.len(),
             SubnetRequest::V4 | SubnetRequest::V6 => 0,
         };
         if let Some(change) = CatalogChange::from_request(self) {
-            return change.is_bounded();
+            return change.is_within_limits();
         }
         match self {
             Self::Review => true,
@@ -59,7 +59,7 @@ impl AllocRequest {
 }
 
 impl Allocations {
-    /// Whether the cluster's limits allow what this operation would add.
+    /// Whether applying `op` keeps the numbers of networks, address blocks and ports within the cluster's limits.
     pub(super) fn is_within_limits(&mut self, op: &AllocRequest, now: Duration) -> bool {
         match op {
             AllocRequest::CreateNetwork { settings, .. } => {
@@ -111,27 +111,28 @@ mod tests {
         allocations: &mut Allocations,
         op: impl Fn(u32) -> AllocRequest,
     ) -> usize {
-        let refusal_at = |number| Some((number, apply(allocations, op(number), 0).err()?));
+        let try_operation = |number| Some((number, apply(allocations, op(number), 0).err()?));
         let (granted_count, first_error) =
-            (0..1 << 20).find_map(refusal_at).expect("a limit is reached");
+            (0..1 << 20).find_map(try_operation).expect("a limit is reached");
         assert_eq!(first_error, AllocError::TooMuch);
         granted_count as usize
     }
 
     #[test]
-    fn cluster_state_with_maximum_allocations_fits_an_rpc_response() {
+    fn cluster_state_at_the_allocation_limits_fits_into_one_rpc_response() {
         let mut allocations = Allocations::default();
         let name = |number| format!("{number:063}");
         let settings = "\"".repeat(MAX_SETTINGS_BYTES);
-        let create = |number| create_network_in(&name(number), "fd00::/64", settings.clone());
-        let networks = repeat_until_refused(&mut allocations, create);
-        assert_eq!(networks, MAX_TOTAL_SETTINGS_BYTES / MAX_SETTINGS_BYTES);
-        let ports = repeat_until_refused(&mut allocations, |number| {
+        let create_network =
+            |number| create_network_in(&name(number), "fd00::/64", settings.clone());
+        let network_count = repeat_until_refused(&mut allocations, create_network);
+        assert_eq!(network_count, MAX_TOTAL_SETTINGS_BYTES / MAX_SETTINGS_BYTES);
+        let port_count = repeat_until_refused(&mut allocations, |number| {
             let [_, protocol, high, low] = number.to_be_bytes();
             let port = Some(u16::from_be_bytes([high, low]));
             AllocRequest::Publish { protocol, port, service: name(number), network: name(number) }
         });
-        assert_eq!(ports, MAX_PUBLISHED_PORTS);
+        assert_eq!(port_count, MAX_PUBLISHED_PORTS);
         let networks: Vec<_> = allocations.networks().collect();
         let json = serde_json::to_vec(&(networks, allocations.publishing()));
         // The last third of the response size is left for additional subnets and for the member list.
@@ -142,14 +143,15 @@ mod tests {
     fn released_address_blocks_count_against_the_limit_until_their_quarantine_ends() {
         let mut allocations = Allocations::default();
         apply(&mut allocations, create_network_in("web", "fd00::/64", String::new()), 0).unwrap();
-        let ip = |number| to_address((0xfd << 120) + 2 + u128::from(number));
-        let claim = |number| AllocRequest::Claim { network: "web".to_owned(), address: ip(number) };
+        let nth_ip = |number| to_address((0xfd << 120) + 2 + u128::from(number));
+        let claim =
+            |number| AllocRequest::Claim { network: "web".to_owned(), address: nth_ip(number) };
         assert_eq!(
             repeat_until_refused(&mut allocations, claim),
             MAX_BLOCKS - 2,
             "two are reserved"
         );
-        let release = AllocRequest::Return { network: "web".to_owned(), first: ip(67) };
+        let release = AllocRequest::Return { network: "web".to_owned(), first: nth_ip(67) };
         apply(&mut allocations, release, 0).unwrap();
         assert_eq!(apply(&mut allocations, claim(u32::MAX), 59), Err(AllocError::TooMuch));
         apply(&mut allocations, claim(u32::MAX), 60).unwrap();

@@ -9,7 +9,7 @@ use crate::HostId;
 use crate::ipam::grants::{AddressBlock, HeldGrants, PortGrant};
 
 impl Allocations {
-    /// Replaces the networks. Those that exist already keep their address blocks.
+    /// Replaces all networks with `definitions`. A network whose name, VNI and subnets are unchanged keeps its address blocks.
     pub(crate) fn restore_networks(&mut self, definitions: &[NetworkDefinition], now: Duration) {
         let mut old_networks = std::mem::take(&mut self.networks);
         for (name, network) in &old_networks {
@@ -32,14 +32,14 @@ impl Allocations {
         }
     }
 
-    /// Gives a host exactly these grants, overriding any other holder.
+    /// Replaces the address blocks and ports of `host` with `grants`, and takes them from any other host that holds them.
     pub(crate) fn restore_grants(&mut self, host: HostId, grants: &HeldGrants, now: Duration) {
         self.forget(host, now);
         for AddressBlock { network, first, last } in &grants.slices {
             let Some(Network { subnets, .. }) = self.networks.get_mut(network) else { continue };
-            let has_block =
+            let contains_block =
                 |prefix: IpNet| first <= last && prefix.contains(first) && prefix.contains(last);
-            if let Some(subnet) = subnets.iter_mut().find(|subnet| has_block(subnet.prefix)) {
+            if let Some(subnet) = subnets.iter_mut().find(|subnet| contains_block(subnet.prefix)) {
                 subnet.blocks.reassign((to_number(*first), to_number(*last)), host);
             }
         }
@@ -50,7 +50,7 @@ impl Allocations {
     }
 }
 
-/// A subnet with the range, gateway and reserved addresses that its network's settings give it.
+/// Builds a subnet with the allocation range, gateway and reserved addresses from its network's JSON `settings`.
 fn subnet_from_settings(prefix: IpNet, settings: &str, now: Duration) -> Subnet {
     let spec = serde_json::from_str(settings).ok();
     let spec = spec.and_then(|spec| config::Network::from_json(spec).ok());

@@ -30,7 +30,7 @@ fn network(ipam: &mut Allocations, name: &str, subnets: Vec<SubnetRequest>) -> (
     (created.vni, created.subnets.iter().map(ToString::to_string).collect())
 }
 
-fn block(grant: Grant) -> (IpAddr, IpAddr) {
+fn block_range(grant: Grant) -> (IpAddr, IpAddr) {
     let Grant::Addresses { first, last, .. } = grant else { panic!("{grant:?}") };
     (first, last)
 }
@@ -62,7 +62,7 @@ fn networks_get_distinct_subnets_and_vnis() {
 }
 
 #[test]
-fn pools_are_used_up_to_their_last_subnet() {
+fn subnets_are_allocated_from_the_pools_until_all_are_exhausted() {
     let mut ipam = Allocations::default();
     let pool = |base: &str, length| Pool { base: base.parse().unwrap(), length };
     let pools = vec![pool("10.0.0.0/22", 24), pool("fd00::/63", 64), pool("192.0.2.64/26", 27)];
@@ -72,8 +72,8 @@ fn pools_are_used_up_to_their_last_subnet() {
     let v4_subnets =
         ["c", "d", "e"].map(|name| network(&mut ipam, name, vec![SubnetRequest::V4]).1).concat();
     assert_eq!(v4_subnets, ["10.0.3.0/24", "192.0.2.64/27", "192.0.2.96/27"]);
-    let usage = |usage: &Usage| format!("{}: {} of {}", usage.of, usage.taken, usage.all);
-    let usage: Vec<_> = ipam.usage().iter().map(usage).collect();
+    let describe_usage = |usage: &Usage| format!("{}: {} of {}", usage.of, usage.taken, usage.all);
+    let usage: Vec<_> = ipam.usage().iter().map(describe_usage).collect();
     assert_eq!(
         usage[..2],
         ["subnets /24 of 10.0.0.0/22: 3 of 4", "subnets /64 of fd00::/63: 2 of 2"]
@@ -89,7 +89,7 @@ fn address_blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
     let mut ipam = Allocations::default();
     network(&mut ipam, "web", vec![subnet("10.0.9.0/24")]);
     let error = (1..=7).cycle().find_map(|host| lease(&mut ipam, host, NOW).err()).unwrap();
-    let blocks = (1..=7).flat_map(|host| ipam.held_by(HostId(host))).map(block);
+    let blocks = (1..=7).flat_map(|host| ipam.held_by(HostId(host))).map(block_range);
     let held_count: u128 = blocks.map(|(first, last)| to_number(last) - to_number(first) + 1).sum();
     assert_eq!(held_count, 253, "all but the network, gateway and broadcast addresses");
     assert_eq!(
@@ -97,21 +97,24 @@ fn address_blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
         "no address is left in 10.0.9.0 to 10.0.9.255 of the network `web`: 256 of 256 are \
          allocated or were recently released"
     );
-    let released = block(ipam.held_by(HostId(3)).remove(0));
+    let released = block_range(ipam.held_by(HostId(3)).remove(0));
     let release = AllocRequest::Return { network: "web".to_owned(), first: released.0 };
     assert_eq!(apply(&mut ipam, 4, release.clone()), Err(AllocError::NotHeld));
     assert_eq!(apply(&mut ipam, 3, release), Ok(Grant::Done));
     let quarantine = ipam.settings().rest;
     assert!(lease(&mut ipam, 4, NOW + quarantine - Duration::from_secs(1)).is_err());
-    // Blocks are small when few addresses are free.
-    assert_eq!(block(lease(&mut ipam, 4, NOW + quarantine).unwrap()), (released.0, released.0));
-    let remove = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
-    let error = apply(&mut ipam, 1, remove()).unwrap_err().to_string();
+    // The new block has a single address, because the block size shrinks when few addresses are free.
+    assert_eq!(
+        block_range(lease(&mut ipam, 4, NOW + quarantine).unwrap()),
+        (released.0, released.0)
+    );
+    let remove_web = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
+    let error = apply(&mut ipam, 1, remove_web()).unwrap_err().to_string();
     let message = "`web` still has endpoints or services on these hosts: 1, 2, 3, 4, 5, 6, 7";
     assert!(error.ends_with(message), "{error}");
     (1..=7).for_each(|host| ipam.forget(HostId(host), NOW + quarantine));
     assert!((1..=7).all(|host| ipam.held_by(HostId(host)).is_empty()));
-    assert_eq!(apply(&mut ipam, 1, remove()), Ok(Grant::Done));
+    assert_eq!(apply(&mut ipam, 1, remove_web()), Ok(Grant::Done));
 }
 
 #[test]
@@ -121,7 +124,7 @@ fn claimed_or_reserved_address_is_refused_to_other_hosts() {
     let mut claim = |host, address: &str| {
         let (network, address) = ("web".to_owned(), address.parse().unwrap());
         let result = apply(&mut ipam, host, AllocRequest::Claim { network, address });
-        result.map(|grant| block(grant).0.to_string()).map_err(|error| error.to_string())
+        result.map(|grant| block_range(grant).0.to_string()).map_err(|error| error.to_string())
     };
     for address in ["10.0.9.77", "fd00:9::77"] {
         assert_eq!(claim(1, address), Ok(address.to_owned()));
@@ -136,29 +139,30 @@ fn claimed_or_reserved_address_is_refused_to_other_hosts() {
 }
 
 #[test]
-fn published_port_belongs_to_one_service() {
+fn published_port_is_refused_to_other_services_until_it_is_released() {
     let mut ipam = Allocations::default();
     let publish = |port, service: &str| testing::publish(port, service, &format!("{service}-net"));
-    let port = |result| match result {
+    let granted_port = |result| match result {
         Ok(Grant::Port { port, .. }) => port,
         other => panic!("{other:?}"),
     };
-    assert_eq!(port(apply(&mut ipam, 1, publish(Some(8080), "web"))), 8080);
-    assert_eq!(port(apply(&mut ipam, 1, publish(None, "web"))), 30_000);
+    assert_eq!(granted_port(apply(&mut ipam, 1, publish(Some(8080), "web"))), 8080);
+    assert_eq!(granted_port(apply(&mut ipam, 1, publish(None, "web"))), 30_000);
     assert!(ipam.publishing().into_iter().eq(["web-net"]));
     let moved_request = testing::publish(Some(8080), "web", "other");
-    assert_eq!(port(apply(&mut ipam, 1, moved_request)), 8080);
+    assert_eq!(granted_port(apply(&mut ipam, 1, moved_request)), 8080);
     assert!(ipam.publishing().into_iter().eq(["other", "web-net"]));
-    assert_eq!(port(apply(&mut ipam, 2, publish(None, "db"))), 30_001);
+    assert_eq!(granted_port(apply(&mut ipam, 2, publish(None, "db"))), 30_001);
     let error = apply(&mut ipam, 2, publish(Some(8080), "db")).unwrap_err();
     assert_eq!(error.to_string(), "port 8080 is already published for the service `web` of host 1");
     let (service, network) = ("db".to_owned(), "db-net".to_owned());
-    let udp = AllocRequest::Publish { protocol: protocol::UDP, port: Some(8080), service, network };
-    assert_eq!(port(apply(&mut ipam, 2, udp)), 8080);
+    let publish_udp =
+        AllocRequest::Publish { protocol: protocol::UDP, port: Some(8080), service, network };
+    assert_eq!(granted_port(apply(&mut ipam, 2, publish_udp)), 8080);
     let release =
         AllocRequest::Unpublish { protocol: protocol::TCP, port: 8080, service: "web".to_owned() };
     assert_eq!(apply(&mut ipam, 1, release), Ok(Grant::Done));
-    assert_eq!(port(apply(&mut ipam, 2, publish(Some(8080), "db"))), 8080);
-    (30_002..=32_767).for_each(|_| _ = port(apply(&mut ipam, 1, publish(None, "web"))));
+    assert_eq!(granted_port(apply(&mut ipam, 2, publish(Some(8080), "db"))), 8080);
+    (30_002..=32_767).for_each(|_| _ = granted_port(apply(&mut ipam, 1, publish(None, "web"))));
     assert_eq!(apply(&mut ipam, 1, publish(None, "web")), Err(AllocError::NoPort));
 }

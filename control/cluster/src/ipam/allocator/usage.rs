@@ -21,14 +21,14 @@ pub struct Usage {
 impl Allocations {
     /// The utilization of the pools, the VNIs, the dynamic ports and each network's subnets.
     pub fn usage(&self) -> Vec<Usage> {
-        let pools = self.settings.pools.iter().map(|pool| {
+        let pool_usage = self.settings.pools.iter().map(|pool| {
             let in_pool = self.subnets().filter(|subnet| pool.base.contains(&subnet.prefix));
             let Pool { base, length } = pool;
             let subnet_bits = u32::from(length.saturating_sub(base.prefix_len()));
             let capacity = 1_u64.checked_shl(subnet_bits).unwrap_or(u64::MAX);
             usage(format!("subnets /{length} of {base}"), in_pool.count() as u128, capacity.into())
         });
-        let networks = self.networks.iter().flat_map(|(name, network)| {
+        let subnet_usage = self.networks.iter().flat_map(|(name, network)| {
             network.subnets.iter().map(move |subnet| {
                 let (first, last) = prefix_range(&subnet.prefix);
                 let resource = format!("addresses of `{name}` in {}", subnet.prefix);
@@ -37,15 +37,15 @@ impl Allocations {
             })
         });
         let used_vnis = self.vnis.taken((FIRST_VNI, LAST_VNI));
-        let vnis = usage("VXLAN identifiers".to_owned(), used_vnis, LAST_VNI - FIRST_VNI + 1);
-        let ports = [TCP, UDP, SCTP].map(|protocol| {
+        let vni_usage = usage("VXLAN identifiers".to_owned(), used_vnis, LAST_VNI - FIRST_VNI + 1);
+        let port_usage = [TCP, UDP, SCTP].map(|protocol| {
             let (low, high) = DYNAMIC_PORTS;
             let (first, last) = (port_key(protocol, low), port_key(protocol, high));
             let resource =
                 format!("published {} ports from {low} to {high}", protocol_name(protocol));
             usage(resource, self.ports.taken((first, last)), last - first + 1)
         });
-        pools.chain([vnis]).chain(ports).chain(networks).collect()
+        pool_usage.chain([vni_usage]).chain(port_usage).chain(subnet_usage).collect()
     }
 }
 

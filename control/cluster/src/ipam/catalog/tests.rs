@@ -30,7 +30,7 @@ impl Cluster {
     fn allocate(&mut self, host: HostId, op: AllocRequest) -> Result<Grant, AllocError> {
         assert!(op.is_bounded());
         self.serial += 1;
-        match apply(&mut self.state, testing::serve(host, self.serial, op)) {
+        match apply(&mut self.state, testing::alloc_command(host, self.serial, op)) {
             Reply::Done { mut answers, .. } => answers.remove(0),
             other => panic!("{other:?}"),
         }
@@ -53,7 +53,7 @@ impl Cluster {
     }
 }
 
-fn put(name: &str, ports: &[u16], expected: Option<u64>) -> AllocRequest {
+fn put_service(name: &str, ports: &[u16], expected: Option<u64>) -> AllocRequest {
     let (name, network) = (name.to_owned(), "web".to_owned());
     let ports = ports.iter().map(|port| (6, *port)).collect();
     let service = ServiceDefinition { name, network, ports, ..ServiceDefinition::default() };
@@ -61,28 +61,28 @@ fn put(name: &str, ports: &[u16], expected: Option<u64>) -> AllocRequest {
 }
 
 #[test]
-fn a_service_and_its_port_outlive_the_host_that_created_them() {
+fn cluster_service_keeps_its_published_port_after_its_creator_is_removed() {
     let mut cluster = Cluster::new();
     cluster.allocate(WORKER, publish(Some(8080), "front", "web")).unwrap();
-    cluster.allocate(WORKER, put("front", &[8080], None)).unwrap();
+    cluster.allocate(WORKER, put_service("front", &[8080], None)).unwrap();
     apply(&mut cluster.state, RaftOperation::Change(Change::Dismiss(WORKER)));
     let result = cluster.allocate(MANAGER, publish(Some(8080), "other", "web"));
     assert!(matches!(result, Err(AllocError::PortTaken { .. })), "{result:?}");
-    let remove = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
-    assert!(matches!(cluster.allocate(MANAGER, remove()), Err(AllocError::InUse { .. })));
+    let remove_web = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
+    assert!(matches!(cluster.allocate(MANAGER, remove_web()), Err(AllocError::InUse { .. })));
 
     cluster.remove_service("front");
     assert!(cluster.entries().is_empty() && cluster.state.allocations.publishing().is_empty());
-    cluster.allocate(MANAGER, remove()).unwrap();
+    cluster.allocate(MANAGER, remove_web()).unwrap();
 }
 
 #[test]
-fn restoring_a_backup_keeps_the_services_that_changed_after_it() {
+fn recovery_from_a_backup_keeps_service_changes_made_after_the_backup() {
     let mut cluster = Cluster::new();
-    cluster.allocate(MANAGER, put("old", &[8080, 8081], None)).unwrap();
+    cluster.allocate(MANAGER, put_service("old", &[8080, 8081], None)).unwrap();
     let backup = cluster.state.clone();
     cluster.remove_service("old");
-    cluster.allocate(WORKER, put("new", &[9090], None)).unwrap();
+    cluster.allocate(WORKER, put_service("new", &[9090], None)).unwrap();
     let (networks, revision) = (cluster.state.definitions(), cluster.revision());
     let members = cluster.state.roster.members().clone();
     let view = View { revision: 67, members, networks, ..View::default() };
@@ -93,7 +93,7 @@ fn restoring_a_backup_keeps_the_services_that_changed_after_it() {
     let result = cluster.allocate(WORKER, publish(Some(9090), "other", "web"));
     assert!(matches!(result, Err(AllocError::PortTaken { .. })), "{result:?}");
     cluster.allocate(WORKER, publish(Some(8081), "other", "web")).unwrap();
-    cluster.allocate(MANAGER, put("new", &[9090], Some(revision))).unwrap();
+    cluster.allocate(MANAGER, put_service("new", &[9090], Some(revision))).unwrap();
     assert!(cluster.revision() > revision);
 }
 
@@ -101,14 +101,14 @@ fn restoring_a_backup_keeps_the_services_that_changed_after_it() {
 fn a_refused_service_change_leaves_the_state_unchanged() {
     let mut cluster = Cluster::new();
     cluster.allocate(WORKER, publish(Some(9090), "other", "web")).unwrap();
-    cluster.allocate(MANAGER, put("front", &[8080], None)).unwrap();
+    cluster.allocate(MANAGER, put_service("front", &[8080], None)).unwrap();
     let (initial, before) = (cluster.revision(), cluster.state.allocations.clone());
-    assert_eq!(cluster.allocate(WORKER, put("front", &[], None)), Err(AllocError::NotHeld));
-    assert!(cluster.allocate(WORKER, put("front", &[8081, 9090], Some(initial))).is_err());
+    assert_eq!(cluster.allocate(WORKER, put_service("front", &[], None)), Err(AllocError::NotHeld));
+    assert!(cluster.allocate(WORKER, put_service("front", &[8081, 9090], Some(initial))).is_err());
     assert_eq!((cluster.revision(), &cluster.state.allocations), (initial, &before));
 
-    cluster.allocate(WORKER, put("front", &[8081], Some(initial))).unwrap();
-    let stale_request = put("front", &[], Some(initial));
+    cluster.allocate(WORKER, put_service("front", &[8081], Some(initial))).unwrap();
+    let stale_request = put_service("front", &[], Some(initial));
     assert_eq!(cluster.allocate(MANAGER, stale_request), Err(AllocError::NotHeld));
     cluster.allocate(WORKER, publish(Some(8080), "other", "web")).unwrap();
 }
@@ -117,10 +117,10 @@ fn a_refused_service_change_leaves_the_state_unchanged() {
 fn only_a_manager_may_associate_a_cluster_member_with_a_docker_swarm_node() {
     let mut cluster = Cluster::new();
     let node = SwarmObject::new("swarm".to_owned(), "node".to_owned());
-    let bind = |host| CatalogChange::BindNode { host, node: node.clone() }.to_request();
-    assert!(cluster.allocate(WORKER, bind(WORKER)).is_err());
-    assert!(cluster.allocate(MANAGER, bind(HostId(67))).is_err());
-    cluster.allocate(MANAGER, bind(WORKER)).unwrap();
+    let bind_request = |host| CatalogChange::BindNode { host, node: node.clone() }.to_request();
+    assert!(cluster.allocate(WORKER, bind_request(WORKER)).is_err());
+    assert!(cluster.allocate(MANAGER, bind_request(HostId(67))).is_err());
+    cluster.allocate(MANAGER, bind_request(WORKER)).unwrap();
     assert_eq!(cluster.entries(), [CatalogEntry::Node(WORKER, node.clone())]);
     apply(&mut cluster.state, RaftOperation::Change(Change::Dismiss(WORKER)));
     assert_eq!(cluster.entries(), []);
@@ -128,18 +128,21 @@ fn only_a_manager_may_associate_a_cluster_member_with_a_docker_swarm_node() {
 
 #[test]
 fn cluster_wide_services_require_protocol_version_2() {
-    assert_eq!(required_version(&testing::serve(WORKER, 1, put("a", &[], None))), 2);
+    assert_eq!(
+        required_version(&testing::alloc_command(WORKER, 1, put_service("a", &[], None))),
+        2
+    );
 }
 
 #[test]
 fn service_definitions_beyond_the_total_size_limit_are_refused() {
     let mut cluster = Cluster::new();
-    let put_numbered = |number: usize| {
+    let put_large = |number: usize| {
         let (name, network, body) = (format!("s{number}"), "web".to_owned(), "\"".repeat(100_000));
         let service = ServiceDefinition { name, network, body, ..ServiceDefinition::default() };
         CatalogChange::PutService { service, expected: None }.to_request()
     };
-    let refusal = (0..257).find_map(|number| cluster.allocate(WORKER, put_numbered(number)).err());
+    let refusal = (0..257).find_map(|number| cluster.allocate(WORKER, put_large(number)).err());
     assert_eq!(refusal, Some(AllocError::TooMuch));
     assert!(encode(&cluster.state.definitions()).len() <= MAX_TOTAL_BYTES);
 }

@@ -25,7 +25,7 @@ use crate::state::members::addresses;
 use crate::{HostId, Role};
 
 /// How often a manager announces a cluster recovery to the members that have not adopted the new epoch.
-const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(3);
+const EPOCH_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(3);
 
 impl LocalNode {
     /// Runs Raft if this host is a manager, or is still in the Raft membership.
@@ -62,9 +62,9 @@ impl LocalNode {
                 "the cluster was recovered; this host follows the new epoch as a worker"
             );
             self.delete_raft_log().await;
-            (self.credentials.epoch, self.is_dirty) = (epoch, true);
-            // The cached roles are reset only if no cluster view from after the recovery has arrived yet.
-            if self.credentials.view.revision < epoch.first_index() {
+            (self.credentials.epoch, self.needs_saving) = (epoch, true);
+            // A cached view from before the recovery may still list this host as a manager, so it is corrected here.
+            if self.credentials.view.revision < epoch.first_log_index() {
                 let view = &mut self.credentials.view;
                 view.members.entry(host).and_modify(|member| member.role = Role::Worker);
                 view.deciding.remove(&host);
@@ -74,8 +74,8 @@ impl LocalNode {
             self.restart_view_polling();
             self.resync_grants();
         }
-        if let Some(manager) = self.handler.local.announced_manager.take()
-            && self.credentials.view.revision < epoch.first_index()
+        if let Some(manager) = self.handler.local_status.announced_manager.take()
+            && self.credentials.view.revision < epoch.first_log_index()
         {
             self.announced_manager = Some(manager);
             self.update_managers();
@@ -145,16 +145,17 @@ impl LocalNode {
         Ok(log)
     }
 
-    /// Records that the Raft log was rolled back, so that Raft does not start even after a restart at which no member is reachable.
+    /// Records in the credentials that the Raft log was rolled back, so that Raft stays stopped after a restart. Returns the error to
+    /// report.
     fn record_rollback(&mut self, revision: u64) -> Error {
-        self.is_dirty |= self.credentials.lost_revision.replace(revision) != Some(revision);
+        self.needs_saving |= self.credentials.lost_revision.replace(revision) != Some(revision);
         RpcError::Refused(rollback::ROLLBACK_MESSAGE.to_owned()).into()
     }
 
     pub(super) async fn delete_raft_log(&mut self) {
         self.stop_raft().await;
         Manager::delete_log(&self.resources.directory);
-        self.is_dirty |= self.credentials.lost_revision.take().is_some();
+        self.needs_saving |= self.credentials.lost_revision.take().is_some();
     }
 
     pub(super) async fn stop_raft(&mut self) {
@@ -168,8 +169,8 @@ impl LocalNode {
     }
 }
 
-/// Announces the recovery epoch to each member until that member has a view from it. A member may still follow a manager of the old epoch,
-/// be such a manager, or not know this host's address.
+/// Announces a cluster recovery to each member, until that member has a view of the new epoch. Otherwise a member could keep following an
+/// old manager, remain one itself, or never learn this host's address.
 async fn announce_epoch(manager: Manager, member_rpc: MemberRpc, id: HostId) {
     let mut hosts_in_new_epoch = BTreeSet::from([id]);
     loop {
@@ -179,12 +180,12 @@ async fn announce_epoch(manager: Manager, member_rpc: MemberRpc, id: HostId) {
             let peers: Vec<_> = addresses(roster.members())
                 .filter(|(host, _)| !hosts_in_new_epoch.contains(host))
                 .collect();
-            (roster.epoch.first_index(), roster.members().get(&id).map(|m| m.address), peers)
+            (roster.epoch.first_log_index(), roster.members().get(&id).map(|m| m.address), peers)
         };
         let request = StatusRequest { manager, ..StatusRequest::default() };
         let statuses = member_rpc.call_all::<Status>(peers, STATUS_PATH, request).await.into_iter();
         hosts_in_new_epoch
             .extend(statuses.filter(|(_, peer)| peer.revision >= first_index).map(|(h, _)| h));
-        sleep(ANNOUNCE_INTERVAL).await;
+        sleep(EPOCH_ANNOUNCE_INTERVAL).await;
     }
 }

@@ -22,16 +22,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const WRONG_CLOCK_INTERVAL: Duration = Duration::from_secs(3_600);
 
 impl LocalNode {
-    /// Renews the certificate if that is due. A manager issues its own unless the CA has changed. Other
-    /// hosts ask the leader, and get the result as an event.
+    /// Renews this host's certificate if that is due. A manager issues its own, unless the CA has changed. In all other cases the leader is
+    /// asked, and the certificate arrives as an event.
     pub(super) fn renew_if_due(&mut self) -> Result<(), Error> {
         let old_admission = &self.credentials.admission;
-        let issuer = self.handler.manager();
-        let has_other_authority = issuer.as_ref().is_some_and(|manager| {
+        let local_manager = self.handler.manager();
+        let has_other_authority = local_manager.as_ref().is_some_and(|manager| {
             let state = manager.machine.state();
             state.roster.authority().is_some_and(|ca| ca.certificate != old_admission.authority)
         });
-        let is_rotated = has_other_authority || self.member_rpc.trust.has_seen_other_authority();
+        let is_ca_rotated = has_other_authority || self.member_rpc.trust.has_seen_other_authority();
         let is_renewal_paused =
             self.clock_skew_seen_at.is_some_and(|t| t.elapsed() < WRONG_CLOCK_INTERVAL);
         let is_raft_member = self.credentials.view.keeping.contains(&old_admission.host);
@@ -40,11 +40,11 @@ impl LocalNode {
             Role::Manager => !self.is_manager() && !is_raft_member,
         };
         let is_outdated = has_other_role || old_admission.epoch() < self.credentials.epoch;
-        if !(is_rotated || is_outdated || self.is_renewal_due() && !is_renewal_paused) {
+        if !(is_ca_rotated || is_outdated || self.is_renewal_due() && !is_renewal_paused) {
             return Ok(());
         }
         let identity_cert = self_signed_certificate(&self.resources.identity);
-        let self_issued = issuer
+        let self_issued = local_manager
             .and_then(|manager| manager.issue_admission(identity_cert, old_admission.host).ok());
         // A manager whose Raft state lags may issue itself a certificate with an outdated role or CA. Such a certificate is discarded.
         let new_admission = self_issued
@@ -72,9 +72,10 @@ impl LocalNode {
     pub(crate) fn install_certificate(&mut self, admission: Admission) -> Result<(), Error> {
         self.replica.set_signer(signer(&admission, &self.resources.identity)?);
         self.member_rpc.tls.show(certified_key(&admission, &self.resources.identity)?);
-        let is_rotated = self.member_rpc.trust.set_authority(der(&admission.authority)?);
-        (self.credentials.issued_at, self.credentials.admission) = (admission.issued(), admission);
-        self.is_dirty = true;
+        let is_ca_rotated = self.member_rpc.trust.set_authority(der(&admission.authority)?);
+        (self.credentials.issued_at, self.credentials.admission) =
+            (admission.issued_at(), admission);
+        self.needs_saving = true;
         self.clock_skew_seen_at = self.is_renewal_due().then(Instant::now);
         if self.clock_skew_seen_at.is_some() {
             let (now, issued) = (since_epoch(), self.credentials.issued_at);
@@ -84,11 +85,11 @@ impl LocalNode {
                 if now < issued { "behind" } else { "ahead of" }
             );
         }
-        if !is_rotated {
+        if !is_ca_rotated {
             return Ok(());
         }
-        tracing::info!(authority = %self.member_rpc.trust.authority(), "switched to the new cluster CA");
-        // Closes the connections that the old CA may have authenticated. Clients learn of the new CA when they reconnect.
+        tracing::info!(authority = %self.member_rpc.trust.ca_fingerprint(), "switched to the new cluster CA");
+        // Closes inbound connections, because the old CA may have authenticated them. Clients learn of the new CA when they reconnect.
         self.handler.disconnect_all.notify_waiters();
         self.restart_view_polling();
         self.sync_tasks.clear();
@@ -119,8 +120,7 @@ pub(crate) fn certified_key(
     Ok(certified)
 }
 
-/// Creates the signer of this host's records, with its cluster and identity certificates. Earlier releases read only the cluster
-/// certificate.
+/// Creates the signer of this host's records. Its chain has the cluster and identity certificates; earlier releases read only the first.
 pub(super) fn signer(admission: &Admission, identity: &Identity) -> Result<RecordSigner, Error> {
     let chain = admission.certificate.clone() + &to_pem(self_signed_certificate(identity));
     Ok(RecordSigner::new(chain, &*identity.certified.key)?)

@@ -23,7 +23,7 @@ impl Thread {
                 event_loop.admin_tasks.spawn_local(async { _ = reply_to.send(health.await) });
             }
             None => {
-                let problem = event_loop.original_address.map(duplicate::clone_error_message);
+                let problem = event_loop.clone_source.map(duplicate::clone_error_message);
                 let _ = reply_to.send(Health { problem, ..Health::default() });
             }
         })
@@ -39,12 +39,12 @@ impl Thread {
     /// Replaces the cluster's CA and join tokens. This host must be a manager.
     pub fn rotate_ca(&self) -> ResultReceiver<Rotated> {
         self.queue_job(async |event_loop, reply_to| {
-            event_loop.spawn_admin_task(reply_to, AdminClient::rotate_authority)
+            event_loop.spawn_admin_task(reply_to, AdminClient::rotate_ca)
         })
     }
 
-    /// Makes this host the only manager of a cluster that has lost its quorum, with the state of a
-    /// backup or else of its own Raft log. `info` and `seeds` are those of [`Self::introduce`].
+    /// Recovers a cluster that has lost its quorum, with this host as its only manager. The state comes from `backup`, or else from this
+    /// host's Raft log. `info` and `seeds` are as for [`Self::introduce`].
     pub fn recover(
         &self,
         info: NodeInfo,
@@ -70,18 +70,18 @@ impl EventLoop {
             (None, None) => return Err(MaintenanceError::NoLog),
         };
         self.clear_stale_grants()?;
-        let previous = self.local_node.as_ref();
-        let staged =
-            StagedRecovery::prepare(state, info.clone(), previous, &self.resources).await?;
-        // Unreachable members are marked dead here, because a new failure detector never declares a host dead that it has not heard from.
-        for host in staged.unreachable.keys() {
+        let local_node = self.local_node.as_ref();
+        let recovery =
+            StagedRecovery::prepare(state, info.clone(), local_node, &self.resources).await?;
+        // Unreachable members are reported dead here, because the new failure detector would keep hosts that it never heard from suspect.
+        for host in recovery.unreachable.keys() {
             self.emit(ClusterEvent::Liveness(*host, Liveness::Dead));
         }
         let old_credentials = match self.local_node.take() {
             Some(member) => Some(member.stop().await),
             None => None,
         };
-        let (credentials, outcome) = match staged.commit(&self.resources.directory) {
+        let (credentials, outcome) = match recovery.commit(&self.resources.directory) {
             Ok((credentials, recovered)) => {
                 let epoch = recovered.epoch;
                 tracing::warn!(epoch, "recovered the cluster as its only manager");

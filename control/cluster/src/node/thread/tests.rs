@@ -53,7 +53,7 @@ impl Host {
         Self::start_in(self.number, self.stop())
     }
 
-    /// The host's name and loopback address in the test cluster with this number.
+    /// This host's name and loopback address. The number `cluster` keeps the addresses of concurrent tests apart.
     fn node_info(&self, cluster: u8) -> NodeInfo {
         let address = IpAddr::from([127, 79, cluster, self.number]);
         let name = format!("host-{}", self.number);
@@ -211,7 +211,7 @@ fn cluster_survives_the_loss_and_removal_of_its_first_manager() {
 }
 
 #[test]
-fn join_requires_a_current_token_of_this_cluster() {
+fn join_is_refused_with_a_revoked_guessed_or_foreign_token() {
     let [first, other, joiner] = [1, 2, 3].map(Host::start);
     first.init(2);
     other.init(3);
@@ -247,7 +247,7 @@ fn join_token_for_a_docker_swarm_node_is_valid_for_that_node_only() {
 }
 
 #[test]
-fn rejoining_swarm_node_replaces_its_old_cluster_member_unless_that_is_still_running() {
+fn reinstalled_swarm_node_replaces_its_old_member_entry_only_if_the_old_host_is_down() {
     let [mut first, mut old, new] = [1, 2, 2].map(Host::start);
     first.init(42);
     let node = SwarmObject::new("swarm".to_owned(), "node2".to_owned());
@@ -285,17 +285,17 @@ fn records(vni: u32, count: u32) -> Vec<EndpointRecord> {
     endpoints
 }
 
-/// A service in each network, with a failing backend.
+/// Builds a service record and a failing-backend record for each network.
 fn service_records(networks: &[u32]) -> Vec<Item> {
     let services = networks.iter().map(|&vni| {
         let body = serde_json::json!({ "name": format!("in-{vni}") });
         records::Service { vni, body }
     });
-    let failing = networks.iter().map(|&vni| {
+    let failing_backends = networks.iter().map(|&vni| {
         let (service, backend) = (format!("in-{vni}"), "web".to_owned());
         records::FailingBackend { vni, service, backend }
     });
-    failing.map(Item::Failing).chain(services.map(Item::Service)).collect()
+    failing_backends.map(Item::Failing).chain(services.map(Item::Service)).collect()
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn lease() -> AllocRequest {
 }
 
 #[test]
-fn pool_usage_is_reported_and_exhaustion_names_the_pool() {
+fn subnet_pool_usage_is_reported_and_the_exhaustion_error_names_the_pool() {
     let [first] = form_cluster(18);
     let pool = Pool { base: "172.30.0.0/23".parse().unwrap(), length: 24 };
     first.execute(AdminCommand::Configure(vec![pool])).unwrap();
@@ -350,7 +350,7 @@ fn pool_usage_is_reported_and_exhaustion_names_the_pool() {
 }
 
 #[test]
-fn managers_grant_each_address_to_one_host() {
+fn managers_never_grant_the_same_ip_address_to_two_hosts() {
     let standalone_result = Host::start(3).allocate(lease());
     assert!(matches!(standalone_result, Err(GrantError::Unanswered(_))));
     let [mut first, mut second] = form_cluster(8);
@@ -372,7 +372,7 @@ fn managers_grant_each_address_to_one_host() {
     second.allocate(release).unwrap();
     let remaining_blocks = second.thread.held().slices;
     assert_eq!(remaining_blocks.len(), 1);
-    // Without its only manager, the cluster grants nothing.
+    // Once the only manager has stopped, existing grants remain and new requests fail.
     drop(first.thread);
     let mut second = second.restart();
     assert_eq!(second.thread.held().slices, remaining_blocks);

@@ -41,7 +41,7 @@ impl SyncTransport for RpcClient {
 
 #[derive(Debug, Default)]
 pub(super) struct SyncSession {
-    /// The peer's store version that this host has in full; `None` after an interruption or a partial response.
+    /// The version of the peer's store up to which this host is fully synced; `None` after an interruption or a partial response.
     pub(super) synced_version: Option<SetVersion>,
     /// The record sets whose update was rejected, each with the rejected version if the update was a complete set.
     pub(super) rejected_sets: BTreeMap<RecordSetId, Option<SetVersion>>,
@@ -49,22 +49,21 @@ pub(super) struct SyncSession {
 }
 
 impl SyncSession {
-    /// Builds the next sync request. A set whose delta was rejected is requested in full. A set whose full copy was rejected is requested
-    /// only in a newer version.
+    /// Builds the next sync request. After a rejected delta it asks for the whole set, and after a rejected whole set for a newer version.
     pub(super) fn sync_request(
         &self,
         replica: &ReplicaStore,
         host: HostId,
         networks: &Subscriptions,
     ) -> SyncRequest {
-        let query = |(vni, scope): (&u32, &RecordScope)| {
+        let empty_query = |(vni, scope): (&u32, &RecordScope)| {
             (*vni, NetworkQuery { scope: *scope, sets: BTreeMap::new() })
         };
-        let mut networks: BTreeMap<_, _> = networks.iter().map(query).collect();
+        let mut networks: BTreeMap<_, _> = networks.iter().map(empty_query).collect();
         if self.synced_version.is_none() {
             let state = replica.state.borrow();
-            let stored = state.sets.iter().map(|(source, s)| (*source, Some(s.set.version)));
-            for (source, version) in stored.chain(self.rejected_sets.clone()) {
+            let versions = state.sets.iter().map(|(source, s)| (*source, Some(s.set.version)));
+            for (source, version) in versions.chain(self.rejected_sets.clone()) {
                 let Some(query) = networks.get_mut(&source.vni) else { continue };
                 match version {
                     Some(version) if query.scope == RecordScope::All || source.host == host => {
@@ -102,8 +101,7 @@ impl SyncSession {
                     tracing::debug!(?source, %error, "record set update rejected");
                     self.synced_version = None;
                     self.rejected_sets.insert(source, is_whole.then_some(version));
-                    // Only `TooLarge` is attributed to the set's originating host: with any other error, the set's origin is not
-                    // authenticated.
+                    // Only `TooLarge` is reported for the originating host, because after any other error the set's origin is unverified.
                     if matches!(error, SetError::TooLarge) {
                         on_change(source.host);
                     }
@@ -127,7 +125,7 @@ pub(crate) async fn sync_from(
     let (mut session, mut last_comparison) = (SyncSession::default(), Instant::now());
     let mut interval = anti_entropy_interval(replica.peer_count());
     loop {
-        // A rejected record set is requested again at the next full version comparison, so the shortest interval is used.
+        // A rejected record set is retried only at the next full version comparison, so that comparison is brought forward.
         if !session.rejected_sets.is_empty() {
             interval = ANTI_ENTROPY_INTERVAL;
         }
@@ -170,12 +168,12 @@ pub(crate) async fn sync_from(
             // Nothing is sent on this channel: the consumer drops the sender once it has applied the records.
             let _ = applied.await;
         }
-        sleep(poll_pause(session.processing_time)).await;
+        sleep(poll_delay(session.processing_time)).await;
     }
 }
 
-/// A random delay until the next full version comparison with a peer. It grows with the number of `peers`, so that a host
-/// makes about one comparison every three seconds in total.
+/// A random interval until the next full version comparison with a peer. It grows with the number of `peers`, so that a host makes about
+/// one comparison every three seconds over all its peers.
 fn anti_entropy_interval(peers: usize) -> Duration {
     let factor = u32::try_from(peers / 2).unwrap_or(u32::MAX).max(1);
     let max_interval = MAX_ANTI_ENTROPY_INTERVAL.min(ANTI_ENTROPY_INTERVAL * factor);
@@ -183,7 +181,7 @@ fn anti_entropy_interval(peers: usize) -> Duration {
 }
 
 /// The pause after processing a response, which limits the CPU time that one peer can consume.
-fn poll_pause(processing: Duration) -> Duration {
+fn poll_delay(processing: Duration) -> Duration {
     (3 * processing).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
@@ -192,8 +190,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pause_between_sync_requests_is_capped_after_a_process_stall() {
-        let pauses = [2, 20_000].map(Duration::from_millis).map(poll_pause);
+    fn delay_between_sync_requests_grows_with_processing_time_up_to_a_cap() {
+        let pauses = [2, 20_000].map(Duration::from_millis).map(poll_delay);
         assert_eq!(pauses, [Duration::from_millis(6), MAX_POLL_INTERVAL]);
     }
 }

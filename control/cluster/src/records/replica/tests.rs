@@ -15,7 +15,7 @@ use crate::records::{EndpointRecord, Item};
 use crate::state::network_members::NetworkMembers;
 use crate::testing::{AUTHORITY, record};
 
-const FIRST: HostId = HostId(1);
+const ORIGIN: HostId = HostId(1);
 const RELAY: HostId = HostId(2);
 const RECEIVER: HostId = HostId(3);
 const VNI: u32 = 5000;
@@ -32,9 +32,9 @@ fn local_records(records: impl IntoIterator<Item = EndpointRecord>) -> LocalReco
     LocalRecords { records: records.into_iter().collect(), networks }
 }
 
-/// The first host's endpoints in a store, sorted by network and name.
-fn endpoints_of_first(replica: &ReplicaStore) -> Vec<EndpointRecord> {
-    let mut endpoints: Vec<_> = replica.records_of(FIRST).records.endpoints().cloned().collect();
+/// The endpoints that `replica` has received from the originating host, sorted by network and name.
+fn origin_endpoints(replica: &ReplicaStore) -> Vec<EndpointRecord> {
+    let mut endpoints: Vec<_> = replica.records_of(ORIGIN).records.endpoints().cloned().collect();
     endpoints.sort_by_key(|record| record.vni);
     endpoints
 }
@@ -97,13 +97,13 @@ fn publish(store: &ReplicaStore, records: impl IntoIterator<Item = EndpointRecor
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Records also converge through a relay, and after interrupted sync sessions.
+    /// The records must converge both directly and through a relay, even if sync sessions are interrupted.
     #[test]
     fn incremental_sync_converges_on_the_published_records(
         steps in prop::collection::vec(((0..3_u32, 0..9_u8), any::<Option<u8>>(), 0..6_u8), 1..60),
     ) {
         crate::testing::run_paused(async {
-            let [first, relay, last] = [FIRST, RELAY, RECEIVER].map(new_store);
+            let [first, relay, last] = [ORIGIN, RELAY, RECEIVER].map(new_store);
             let mut published = BTreeMap::new();
             let mut links = [Link::new(&relay, &first, Own), Link::new(&last, &relay, All)];
             for ((vni, name), last_octet, sync_choice) in steps {
@@ -120,7 +120,7 @@ proptest! {
                 for link in &mut links {
                     link.session.synced_version.take_if(|_| sync_choice == 1);
                     prop_assert!(link.sync().await);
-                    prop_assert_eq!(&endpoints_of_first(link.requester), &expected);
+                    prop_assert_eq!(&origin_endpoints(link.requester), &expected);
                 }
             }
             Ok(())
@@ -128,12 +128,12 @@ proptest! {
     }
 }
 
-/// The measured cost includes the pruning of tombstones.
+/// The 200 additions and removals are enough to include the cost of pruning tombstones.
 #[test]
-fn cost_of_a_change_is_independent_of_the_number_of_records() {
+fn heap_allocations_to_sync_one_change_do_not_grow_with_the_record_count() {
     let allocations_for = |count: usize| {
         crate::testing::run_paused(async {
-            let [first, receiver] = [FIRST, RECEIVER].map(new_store);
+            let [first, receiver] = [ORIGIN, RECEIVER].map(new_store);
             let mut local_records = local_records((0..count).map(|number| record(VNI, number, 1)));
             let mut link = Link::new(&receiver, &first, Own);
             let mut change = async |item: Item, exists| {
@@ -145,7 +145,7 @@ fn cost_of_a_change_is_independent_of_the_number_of_records() {
                 }
                 first.publish(local_records.clone());
                 assert!(link.sync().await);
-                let remote = receiver.records_of(FIRST);
+                let remote = receiver.records_of(ORIGIN);
                 let alloc_count = allocations() - baseline;
                 assert_eq!(remote.records, local_records.records);
                 alloc_count
@@ -174,71 +174,72 @@ fn tamper(delta: &mut SetDelta, before: &str, after: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn relay_cannot_tamper_with_or_replay_a_record_set() {
-    let [first, relay, last] = [FIRST, RELAY, RECEIVER].map(new_store);
+    let [first, relay, last] = [ORIGIN, RELAY, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1), record(VNI, "b", 2)]);
     Link::new(&relay, &first, Own).sync().await;
     let response = Link::new(&last, &relay, All).round_trip().unwrap();
-    let is_target = |delta: &&SetDelta| delta.source == RecordSetId { host: FIRST, vni: VNI };
+    let is_target = |delta: &&SetDelta| delta.source == RecordSetId { host: ORIGIN, vni: VNI };
     let delta = response.sets.iter().find(is_target).unwrap();
-    let changes: [fn(&mut SetDelta); 5] = [
+    let tamperings: [fn(&mut SetDelta); 5] = [
         |delta| delta.version.number = 1_000,
         |delta| tamper(delta, r#""endpoint/a":"#, r#""endpoint/c":"#),
         |delta| tamper(delta, "02:42:0a:00:00:01", "02:42:0a:00:00:03"),
         |delta| delta.source.vni = 2,
         |delta| delta.source.host = HostId(4),
     ];
-    for change in changes {
+    for change in tamperings {
         let mut delta = delta.clone();
         change(&mut delta);
         last.apply_delta(delta).unwrap_err();
-        assert_eq!(endpoints_of_first(&last), []);
+        assert_eq!(origin_endpoints(&last), []);
     }
     assert!(last.apply_delta(delta.clone()).unwrap());
-    assert_eq!(endpoints_of_first(&last).len(), 2);
+    assert_eq!(origin_endpoints(&last).len(), 2);
     publish(&first, []);
     Link::new(&relay, &first, Own).sync().await;
     Link::new(&last, &relay, All).sync().await;
     assert!(!last.apply_delta(delta.clone()).unwrap(), "a superseded version is ignored");
-    assert_eq!(endpoints_of_first(&last), []);
+    assert_eq!(origin_endpoints(&last), []);
 }
 
 #[tokio::test(start_paused = true)]
 async fn corrupted_record_set_is_rejected_and_fetched_again() {
-    let [first, relay, last] = [FIRST, RELAY, RECEIVER].map(new_store);
+    let [first, relay, last] = [ORIGIN, RELAY, RECEIVER].map(new_store);
     publish(&first, [record(0, "a", 1), record(VNI, "b", 2)]);
     Link::new(&relay, &first, Own).sync().await;
     let mut link = Link::new(&last, &relay, All);
     for _ in 0..3 {
         let Some(mut response) = link.round_trip() else { break };
-        let is_target = |delta: &&mut SetDelta| delta.source == RecordSetId { host: FIRST, vni: 0 };
+        let is_target =
+            |delta: &&mut SetDelta| delta.source == RecordSetId { host: ORIGIN, vni: 0 };
         if let Some(delta) = response.sets.iter_mut().find(is_target) {
             delta.version.number += 1;
         }
         link.session.apply(&last, response, drop).await;
     }
-    assert_eq!(endpoints_of_first(&last), [record(VNI, "b", 2)]);
+    assert_eq!(origin_endpoints(&last), [record(VNI, "b", 2)]);
     Link::new(&last, &relay, All).sync().await;
-    assert_eq!(endpoints_of_first(&last).len(), 2);
+    assert_eq!(origin_endpoints(&last).len(), 2);
 }
 
-/// A set that arrives before the managers list its host becomes active once they do.
+/// A record set that arrives before the managers list its host in the network is held back until they do.
 #[tokio::test(start_paused = true)]
 async fn records_are_valid_only_while_their_host_is_in_the_network() {
-    let [first, peer] = [FIRST, RECEIVER].map(new_store);
+    let [first, peer] = [ORIGIN, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
     set_peers(&peer, &[]);
     Link::new(&peer, &first, Own).sync().await;
-    assert_eq!(endpoints_of_first(&peer), []);
-    assert_eq!(set_peers(&peer, &[FIRST]), [FIRST].into());
-    assert_eq!(endpoints_of_first(&peer).len(), 1);
-    assert_eq!(set_peers(&peer, &[RELAY]), [FIRST].into());
-    assert_eq!(endpoints_of_first(&peer), []);
+    assert_eq!(origin_endpoints(&peer), []);
+    assert_eq!(set_peers(&peer, &[ORIGIN]), [ORIGIN].into());
+    assert_eq!(origin_endpoints(&peer).len(), 1);
+    assert_eq!(set_peers(&peer, &[RELAY]), [ORIGIN].into());
+    assert_eq!(origin_endpoints(&peer), []);
 }
 
 /// The relay has not learned that the host left the network, and still has its old records.
 #[tokio::test(start_paused = true)]
 async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
-    let [first, relay, last] = [FIRST, RELAY, RECEIVER].map(new_store);
+    let [first, relay, last] = [ORIGIN, RELAY, RECEIVER].map(new_store);
     let mut members = NetworkMembers::default();
     let apply_membership = |members: &NetworkMembers, host, replica: &ReplicaStore| {
         replica.set_peers(Some(members.around(host)), members.stays(host));
@@ -247,7 +248,7 @@ async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
         Link::new(&relay, &first, Own).sync().await;
         Link::new(&last, &relay, All).sync().await;
     };
-    for host in [FIRST, RELAY, RECEIVER] {
+    for host in [ORIGIN, RELAY, RECEIVER] {
         members.attend(host, local_records([]).networks);
     }
     publish(&first, [record(0, "stays", 1), record(VNI, "a", 2)]);
@@ -255,98 +256,98 @@ async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
     publish(&first, [record(0, "stays", 1), record(VNI, "a", 2), record(VNI, "b", 3)]);
     Link::new(&relay, &first, Own).sync().await;
     for networks in [[0, 2].into(), local_records([]).networks] {
-        members.attend(FIRST, networks);
+        members.attend(ORIGIN, networks);
         apply_membership(&members, RECEIVER, &last);
         Link::new(&last, &relay, All).sync().await;
-        assert_eq!(endpoints_of_first(&last), [record(0, "stays", 1)]);
+        assert_eq!(origin_endpoints(&last), [record(0, "stays", 1)]);
     }
     let current_records = [record(0, "stays", 1), record(VNI, "c", 4)];
     first.publish(local_records(current_records.clone()));
-    apply_membership(&members, FIRST, &first);
+    apply_membership(&members, ORIGIN, &first);
     sync_through_relay().await;
-    assert_eq!(endpoints_of_first(&last), current_records);
+    assert_eq!(origin_endpoints(&last), current_records);
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_of_a_network_are_pending_until_they_arrive_or_their_host_leaves() {
-    let [first, receiver] = [FIRST, RECEIVER].map(new_store);
-    set_peers(&receiver, &[FIRST]);
+async fn peer_records_are_reported_as_missing_until_they_arrive_or_the_peer_leaves_the_network() {
+    let [first, receiver] = [ORIGIN, RECEIVER].map(new_store);
+    set_peers(&receiver, &[ORIGIN]);
     let mut link = Link::new(&receiver, &first, Own);
     let (mut response, mut awaited) = (link.round_trip().unwrap(), Vec::new());
     response.sets.pop();
     let on_change = |host| awaited.push(receiver.records_of(host).awaited);
     link.session.apply(&receiver, response, on_change).await;
     assert_eq!(awaited, [[2, VNI].into(), [VNI].into()]);
-    let peers = [(0, [FIRST].into()), (2, [FIRST].into()), (VNI, [].into())].into();
-    assert_eq!(receiver.set_peers(Some(peers), MembershipEpochs::default()), [FIRST].into());
-    assert_eq!(receiver.records_of(FIRST).awaited, [].into());
+    let peers = [(0, [ORIGIN].into()), (2, [ORIGIN].into()), (VNI, [].into())].into();
+    assert_eq!(receiver.set_peers(Some(peers), MembershipEpochs::default()), [ORIGIN].into());
+    assert_eq!(receiver.records_of(ORIGIN).awaited, [].into());
 }
 
 #[tokio::test(start_paused = true)]
-async fn dead_hosts_records_are_not_relayed_until_it_returns() {
-    let [first, relay, last] = [FIRST, RELAY, RECEIVER].map(new_store);
+async fn records_of_a_dead_host_are_not_relayed_until_it_is_alive_again() {
+    let [first, relay, last] = [ORIGIN, RELAY, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
     Link::new(&relay, &first, Own).sync().await;
     let mut link = Link::new(&last, &relay, All);
     for (is_dead, count) in [(true, 0), (false, 1)] {
-        relay.set_dead(FIRST, is_dead);
+        relay.set_dead(ORIGIN, is_dead);
         link.sync().await;
-        assert_eq!(endpoints_of_first(&last).len(), count);
+        assert_eq!(origin_endpoints(&last).len(), count);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn records_are_sent_only_to_hosts_in_the_network() {
-    let [first, receiver] = [FIRST, RECEIVER].map(new_store);
+    let [first, receiver] = [ORIGIN, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
     let mut link = Link::new(&receiver, &first, Own);
     for (hosts, count) in [(&[RELAY][..], 0), (&[RECEIVER, RELAY], 1)] {
         set_peers(&first, hosts);
         link.sync().await;
-        assert_eq!(endpoints_of_first(&receiver).len(), count);
+        assert_eq!(origin_endpoints(&receiver).len(), count);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn unchanged_records_still_sync_after_a_long_idle_period() {
-    let [first, early_peer, late_peer] = [FIRST, RELAY, RECEIVER].map(new_store);
+async fn records_reach_old_and_new_peers_after_a_long_idle_period() {
+    let [first, early_peer, late_peer] = [ORIGIN, RELAY, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1), record(VNI, "b", 2)]);
     Link::new(&early_peer, &first, Own).sync().await;
     advance(2 * INACTIVE_SET_TTL).await;
     set_peers(&first, &[RELAY, RECEIVER]);
     Link::new(&late_peer, &first, Own).sync().await;
-    assert_eq!(endpoints_of_first(&late_peer).len(), 2);
+    assert_eq!(origin_endpoints(&late_peer).len(), 2);
     publish(&first, [record(VNI, "b", 2)]);
     assert!(Link::new(&early_peer, &first, Own).sync().await);
-    assert_eq!(endpoints_of_first(&early_peer), [record(VNI, "b", 2)]);
+    assert_eq!(origin_endpoints(&early_peer), [record(VNI, "b", 2)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn records_sync_after_a_host_rejoins_a_network() {
-    let [first, receiver] = [FIRST, RECEIVER].map(new_store);
+    let [first, receiver] = [ORIGIN, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
     publish(&first, []);
     Link::new(&receiver, &first, Own).sync().await;
     first.publish(LocalRecords { networks: [2].into(), ..LocalRecords::default() });
     advance(2 * INACTIVE_SET_TTL).await;
     first.publish(LocalRecords::default());
-    let old_source = RecordSetId { host: FIRST, vni: VNI };
+    let old_source = RecordSetId { host: ORIGIN, vni: VNI };
     assert!(!first.state.borrow().sets.contains_key(&old_source));
     publish(&first, [record(VNI, "b", 2)]);
     assert!(Link::new(&receiver, &first, Own).sync().await);
-    assert_eq!(endpoints_of_first(&receiver), [record(VNI, "b", 2)]);
+    assert_eq!(origin_endpoints(&receiver), [record(VNI, "b", 2)]);
 }
 
 /// The subscription changes while a response is being applied.
 #[tokio::test(start_paused = true)]
 async fn records_of_a_newly_subscribed_network_are_requested_immediately() {
-    let [first, replica] = [FIRST, RECEIVER].map(|host| Rc::new(new_store(host)));
+    let [first, replica] = [ORIGIN, RECEIVER].map(|host| Rc::new(new_store(host)));
     publish(&first, [record(0, "a", 1), record(VNI, "b", 2)]);
     let (subscribe, subscriptions) = watch::channel(Subscriptions::from([(0, Own)]));
     let (events, mut received) = unbounded_channel();
     let transport = LocalTransport { host: RECEIVER, responder: first };
     let on_records = |_, remote| _ = events.send(remote);
-    let sync_task = sync_from(FIRST, transport, &replica, subscriptions, on_records);
+    let sync_task = sync_from(ORIGIN, transport, &replica, subscriptions, on_records);
     let receiver = async {
         let first: RemoteRecords = received.recv().await.unwrap();
         // The consumer has not finished applying the first response yet.
@@ -361,10 +362,10 @@ async fn records_of_a_newly_subscribed_network_are_requested_immediately() {
     assert_eq!(received, Ok(2));
 }
 
-/// The size limit is per host, over all its networks. The names consist of commas, each of which counts as the overhead of a JSON value.
+/// The limit applies to a host's total over all networks. Commas inflate the names cheaply: each is counted as one JSON value.
 #[tokio::test(start_paused = true)]
-async fn records_per_host_are_limited_in_size() {
-    let [first, receiver] = [FIRST, RECEIVER].map(new_store);
+async fn record_sets_beyond_the_per_host_size_limit_are_rejected() {
+    let [first, receiver] = [ORIGIN, RECEIVER].map(new_store);
     let long_name = |name: &str| format!("{name}{}", ",".repeat(MAX_BYTES_PER_HOST / 180));
     for (names, expected) in [
         (&[(2, "a")][..], (1, false)),
@@ -373,11 +374,11 @@ async fn records_per_host_are_limited_in_size() {
         (&[(0, "c"), (VNI, "b")], (2, false)),
     ] {
         publish(&first, names.iter().map(|(vni, name)| record(*vni, long_name(name), 1)));
-        // A set that exceeded the limit is requested again by the next full comparison.
+        // The sync runs twice, because a set that exceeded the limit is only retried at the next full comparison.
         for _ in 0..2 {
             Link::new(&receiver, &first, Own).sync().await;
         }
-        let remote = receiver.records_of(FIRST);
+        let remote = receiver.records_of(ORIGIN);
         assert_eq!((remote.records.iter().count(), remote.is_cut), expected, "{names:?}");
     }
 }

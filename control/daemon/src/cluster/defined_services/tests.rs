@@ -1,4 +1,4 @@
-//! Tests of the cluster's services, with a daemon that is handed views and records directly.
+//! Tests of cluster-owned services. Cluster views and records are injected directly into one daemon.
 
 use std::time::{Duration, Instant};
 
@@ -10,16 +10,16 @@ use serde_json::{from_value, json};
 
 use super::*;
 use crate::cluster::hosts::GRACE_PERIOD;
-use crate::cluster::testing::{OVERLAY, endpoint, network};
+use crate::cluster::testing::{OVERLAY_TOML, endpoint, network_definition};
 use crate::reconcile::records::TASK_TABLE;
 use crate::testing::TestDaemon;
 
-/// Applies a view of two hosts with these services, on the first host.
+/// Makes the daemon the first host of a two-host cluster whose catalog has these services.
 fn apply_view(node: &mut TestDaemon, services: &[ServiceDefinition]) {
     let mut view = node.view(&[1, 2]);
     view.members.values_mut().for_each(|member| member.version = 2);
     let entries = services.iter().map(|spec| CatalogEntry::Service(spec.clone()).to_envelope());
-    view.networks = entries.chain([network(&("far", 5000, "10.9.0.0/24"))]).collect();
+    view.networks = entries.chain([network_definition(&("far", 5000, "10.9.0.0/24"))]).collect();
     node.set_view(view);
 }
 
@@ -31,16 +31,16 @@ fn service_body(backends: &[(u8, &str)]) -> Value {
 
 fn swarm_service(revision: u64, backends: &[(u8, &str)]) -> ServiceDefinition {
     let body = service_body(backends);
-    let mut service = definition(&parse(&body).unwrap(), &body);
+    let mut service = to_definition(&parse_service(&body).unwrap(), &body);
     service.revision = revision;
     service.swarm = Some(SwarmObject::new("swarm".to_owned(), "s1".to_owned()));
     service
 }
 
-/// The state of a task that has an endpoint, but no announcement.
-const EXITED: &str = "exited";
+/// A pseudo-state for a swarm task whose endpoint still exists but whose host no longer announces it.
+const TASK_EXITED: &str = "exited";
 
-/// The second host announces tasks, each with its address, service and state.
+/// Injects swarm task announcements from the second host: the last address octet, service ID and state of each task.
 fn announce_tasks(node: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
     let records = tasks.iter().flat_map(|(last_octet, service, state)| {
         let (vni, name, address) =
@@ -49,7 +49,7 @@ fn announce_tasks(node: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
         let (table, value) = (TASK_TABLE.to_owned(), BASE64_STANDARD.encode(value));
         let endpoint = endpoint(vni, &name, [0, *last_octet], 24);
         let announcement = Item::Data(DataRecord { vni, table, key: name, value });
-        (*state != EXITED).then_some(announcement).into_iter().chain([endpoint])
+        (*state != TASK_EXITED).then_some(announcement).into_iter().chain([endpoint])
     });
     node.set_records(2, records);
 }
@@ -61,7 +61,7 @@ fn backends(node: &TestDaemon) -> Vec<String> {
 
 #[test]
 fn swarm_backends_combine_task_readiness_with_the_managers_drain_state() {
-    let mut node = TestDaemon::new(OVERLAY);
+    let mut node = TestDaemon::new(OVERLAY_TOML);
     let listed_backends = [(20, "draining"), (21, "active"), (22, "active"), (23, "active")];
     apply_view(&mut node, &[swarm_service(1, &listed_backends)]);
     let tasks = [
@@ -80,18 +80,18 @@ fn swarm_backends_combine_task_readiness_with_the_managers_drain_state() {
 
 #[test]
 fn outdated_service_definition_does_not_make_an_exited_task_a_backend() {
-    let mut node = TestDaemon::new(OVERLAY);
+    let mut node = TestDaemon::new(OVERLAY_TOML);
     apply_view(&mut node, &[swarm_service(1, &[(20, "active")])]);
     announce_tasks(&mut node, &[(20, "s1", "stopping"), (21, "s1", "ready")]);
     assert_eq!(backends(&node), ["10.9.0.20 draining", "10.9.0.21 active"]);
     // Docker Engine removes a container's endpoint only some time after the container has exited.
-    announce_tasks(&mut node, &[(20, "s1", EXITED), (21, "s1", "ready")]);
+    announce_tasks(&mut node, &[(20, "s1", TASK_EXITED), (21, "s1", "ready")]);
     assert_eq!(backends(&node), ["10.9.0.21 active"]);
 }
 
 #[test]
 fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
-    let mut node = TestDaemon::new(OVERLAY);
+    let mut node = TestDaemon::new(OVERLAY_TOML);
     apply_view(&mut node, &[swarm_service(1, &[])]);
     announce_tasks(&mut node, &[(20, "s1", "ready"), (21, "other", "ready")]);
     let remotes = |node: &TestDaemon| node.model().remotes.len();
@@ -114,7 +114,7 @@ fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
 
 #[test]
 fn new_task_does_not_inherit_draining_from_reused_address() {
-    let mut node = TestDaemon::new(OVERLAY);
+    let mut node = TestDaemon::new(OVERLAY_TOML);
     for (revision, state, expected) in
         [(7, "starting", None), (7, "ready", Some("active")), (8, "ready", Some("draining"))]
     {
@@ -128,7 +128,7 @@ fn new_task_does_not_inherit_draining_from_reused_address() {
 
 #[test]
 fn service_stays_applied_and_advertised_when_the_cluster_takes_ownership() {
-    let mut node = TestDaemon::new(OVERLAY);
+    let mut node = TestDaemon::new(OVERLAY_TOML);
     apply_view(&mut node, &[]);
     node.add(Kind::Service, service_body(&[(9, "active")]));
     let Some(CatalogChange::PutService { service, .. }) = node.daemon.service_handover("web")
@@ -144,25 +144,25 @@ fn service_stays_applied_and_advertised_when_the_cluster_takes_ownership() {
     assert!(is_advertised(&node), "others may lack the definition");
     apply_view(&mut node, &[]);
     assert!(!is_advertised(&node));
-    let restarted = node.after_crash(OVERLAY).unwrap();
+    let restarted = node.after_crash(OVERLAY_TOML).unwrap();
     assert!(restarted.daemon.inspect(Kind::Service, "web").is_err(), "this host has no copy");
 }
 
 #[test]
-fn swarm_service_sync_never_overwrites_newer_revisions_or_another_swarms_services() {
-    let mut node = TestDaemon::new(OVERLAY);
+fn swarm_sync_keeps_newer_revisions_and_services_of_other_swarms() {
+    let mut node = TestDaemon::new(OVERLAY_TOML);
     apply_view(&mut node, &[swarm_service(7, &[])]);
     let submit = |swarm: &str, revision: u64, services: &Value| {
         let submission = json!({ "swarm": swarm, "revision": revision, "services": services });
         let result = node.daemon.swarm_changes(&from_value(submission).unwrap());
         (result.changes.len(), result.is_stale)
     };
-    let web = |backends| json!({ "web": { "id": "s1", "spec": service_body(backends) } });
-    for services in [json!({}), web(&[(20, "active")])] {
+    let web_service = |backends| json!({ "web": { "id": "s1", "spec": service_body(backends) } });
+    for services in [json!({}), web_service(&[(20, "active")])] {
         assert_eq!(submit("swarm", 6, &services), (0, true));
         assert_eq!(submit("swarm", 7, &services), (1, false));
     }
-    assert_eq!(submit("swarm", 7, &web(&[])), (0, false));
+    assert_eq!(submit("swarm", 7, &web_service(&[])), (0, false));
     assert_eq!(submit("swarm", 7, &json!({ "web": null })), (0, false));
     assert_eq!(submit("other", 7, &json!({})), (0, false));
 }

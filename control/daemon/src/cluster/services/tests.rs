@@ -1,4 +1,4 @@
-//! Tests of services across hosts, with daemons that are handed each other's records directly.
+//! Tests of services that span hosts. The test copies records between the daemons in place of the cluster transport.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -17,23 +17,23 @@ use switch::compile::testing::{SEED, format_tables};
 use super::*;
 use crate::cluster::hosts::{GRACE_PERIOD, SUSPICION_DELAY};
 use crate::cluster::local_records::PublishedRecords;
-use crate::cluster::testing::{OVERLAY, endpoint};
+use crate::cluster::testing::{OVERLAY_TOML, endpoint};
 use crate::testing::TestDaemon;
 use crate::tests::{assert_refused, endpoint_at, memory_endpoint};
 
 /// The configuration of a host with an endpoint `web-NUMBER` at 10.9.0.NUMBER0.
-fn file(number: u8) -> String {
+fn host_config(number: u8) -> String {
     let port =
         format!("name = \"web-{number}\"\nkind = \"memory\"\naddress = \"10.9.0.{number}0/24\"");
-    OVERLAY.replace("name = \"own\"\nkind = \"memory\"\naddress = \"10.9.0.9/24\"", &port)
+    OVERLAY_TOML.replace("name = \"own\"\nkind = \"memory\"\naddress = \"10.9.0.9/24\"", &port)
 }
 
-fn host(number: u8) -> TestDaemon {
-    member(number, &file(number))
+fn start_host(number: u8) -> TestDaemon {
+    start_member(number, &host_config(number))
 }
 
 /// Starts host `number` of a cluster of four.
-fn member(number: u8, file: &str) -> TestDaemon {
+fn start_member(number: u8, file: &str) -> TestDaemon {
     let mut node = TestDaemon::new(file);
     let mut view = node.view(&[number, 1, 2, 3, 4]);
     // Host 1 gets a different underlay address, because every test daemon uses its default one, and a peer must not have the local address.
@@ -42,12 +42,12 @@ fn member(number: u8, file: &str) -> TestDaemon {
     node
 }
 
-/// Gives `node` all records of the host `origin`, whose ID is `number`.
+/// Delivers all records that `origin` publishes to `node`, as coming from host ID `number`.
 fn replicate(node: &mut TestDaemon, number: u64, origin: &TestDaemon) {
     node.set_records(number, published_records(origin).iter().cloned());
 }
 
-/// A host's published records, checked against records derived from scratch.
+/// Returns the records that a host publishes, after asserting that they equal a fresh computation from its model.
 fn published_records(node: &TestDaemon) -> &Records {
     let mut from_scratch = PublishedRecords::default();
     from_scratch.update(node.model(), &Default::default(), Default::default());
@@ -102,7 +102,7 @@ fn exclusion_reason(node: &TestDaemon, service: &str, host: u8) -> String {
 
 #[test]
 fn service_is_replicated_to_all_hosts_and_owned_by_one() {
-    let [mut first, mut second] = [1, 2].map(host);
+    let [mut first, mut second] = [1, 2].map(start_host);
     let service = json!({
         "name": "frontend", "network": "far", "ports": [{ "target": 80, "published": 8080 }],
         "backends": [{ "endpoint": "web-1" }, { "endpoint": "web-2", "weight": 2 }],
@@ -117,7 +117,7 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
     let inspected = second.daemon.inspect(Kind::Service, "frontend").unwrap();
     assert_eq!((&inspected["origin"], &inspected["host"]), (&json!("cluster"), &json!("host-1")));
 
-    // Other hosts can neither change the service nor store it.
+    // The service is read-only on the other hosts, and they do not persist it.
     let (daemon, reason) = (&mut second.daemon, "belongs to host `host-1`");
     assert_refused(daemon.create(Kind::Service, service), reason);
     assert_refused(daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" })), reason);
@@ -143,19 +143,19 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
 
 #[test]
 fn hot_restart_keeps_remote_services_unless_the_config_file_conflicts() {
-    let [mut first, mut second] = [1, 2].map(host);
+    let [mut first, mut second] = [1, 2].map(start_host);
     let ports = json!([{ "target": 80, "published": 8080 }]);
     first.add(Kind::Service, json!({ "name": "frontend", "network": "far", "ports": ports }));
     replicate(&mut second, 1, &first);
     let remotes = |node: &TestDaemon| node.model().remotes.len();
-    let mut restarted = second.after_hot_restart(&file(2));
+    let mut restarted = second.after_hot_restart(&host_config(2));
     for _ in 0..2 {
         assert_eq!((services(&restarted), remotes(&restarted)), (services(&second), 1));
         restarted.resync();
     }
     let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.77\"\n\
                ports = [{ target = 80 }]\n";
-    let mut restarted = second.after_hot_restart(&(file(2) + file_service));
+    let mut restarted = second.after_hot_restart(&(host_config(2) + file_service));
     for _ in 0..3 {
         assert_eq!(services(&restarted), ["frontend here 10.9.0.77"]);
         assert_eq!(remotes(&restarted), 1);
@@ -164,29 +164,29 @@ fn hot_restart_keeps_remote_services_unless_the_config_file_conflicts() {
 }
 
 #[test]
-fn label_is_replicated_only_while_a_service_selects_it() {
+fn container_label_is_replicated_only_while_a_service_selects_it() {
     let aliases = "aliases = [\"db\", \"web.app._label\", \"x.secret._label\"]";
-    let (mut first, mut second) = (host(1), member(2, &(file(2) + aliases)));
-    let published =
+    let (mut first, mut second) = (start_host(1), start_member(2, &(host_config(2) + aliases)));
+    let published_aliases =
         |node: &TestDaemon| published_records(node).endpoints().next().unwrap().aliases.clone();
-    assert_eq!(published(&second), ["db"]);
+    assert_eq!(published_aliases(&second), ["db"]);
     let service = json!({
         "name": "frontend", "network": "far", "ports": [{ "target": 80 }], "vip": "10.9.0.200",
         "backends": [{ "endpoint": "web.app._label" }],
     });
     first.add(Kind::Service, service);
     replicate(&mut second, 1, &first);
-    assert_eq!(published(&second), ["db", "web.app._label"]);
+    assert_eq!(published_aliases(&second), ["db", "web.app._label"]);
     replicate(&mut first, 2, &second);
     assert_eq!([backends(&first), backends(&second)], [["1 10.9.0.20"]; 2]);
     first.daemon.remove(Kind::Service, "frontend").unwrap();
     replicate(&mut second, 1, &first);
-    assert_eq!(published(&second), ["db"]);
+    assert_eq!(published_aliases(&second), ["db"]);
 }
 
 #[test]
-fn backend_failing_on_its_host_is_removed_on_all_hosts() {
-    let [mut first, mut second] = [1, 2].map(host);
+fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
+    let [mut first, mut second] = [1, 2].map(start_host);
     let service = json!({
         "name": "frontend", "network": "far", "ports": [{ "target": 80 }], "vip": "10.9.0.200",
         "backends": [{ "endpoint": "web-1" }, { "endpoint": "web-2" }], "health": { "check": "tcp" },
@@ -209,9 +209,9 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
     first.patch(Kind::Service, "frontend", json!({ "drain": "5s" }));
     assert_eq!(backends(&first).len(), 1);
     // A host's report about another host's backend is ignored.
-    let forged =
+    let forged_report =
         FailingBackend { vni: 5000, service: "frontend".to_owned(), backend: "web-1".to_owned() };
-    first.set_records(3, [Item::Failing(forged)]);
+    first.set_records(3, [Item::Failing(forged_report)]);
     assert_eq!(backends(&first), ["1 10.9.0.10"]);
     assert_eq!(report_health(&mut second, "web-2", true), 0);
     replicate(&mut first, 2, &second);
@@ -227,7 +227,8 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
 fn hosts_with_configured_service() -> [TestDaemon; 2] {
     let service = "[[service]]\nname = \"web\"\nnetwork = \"far\"\nvip = \"10.9.0.200\"\nports = [80]\n\
                    backends = [{ endpoint = \"web-1\" }, { endpoint = \"web-2\" }]";
-    let [mut first, mut second] = [member(1, &format!("{}\n{service}", file(1))), host(2)];
+    let [mut first, mut second] =
+        [start_member(1, &format!("{}\n{service}", host_config(1))), start_host(2)];
     replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
     [first, second]
@@ -268,8 +269,8 @@ fn backends_on_a_persistently_suspect_host_are_avoided_while_others_exist() {
     first.set_liveness(2, Liveness::Suspect);
     assert_eq!(backends_after_delay(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
 
-    let mut third = host(3);
-    replicate(&mut third, 2, &host(2));
+    let mut third = start_host(3);
+    replicate(&mut third, 2, &start_host(2));
     let mut service = body("only", 201, 8080);
     service["backends"] = json!([{ "endpoint": "web-2" }, { "endpoint": "missing" }]);
     advertise(&mut third, 4, &[service]);
@@ -278,9 +279,9 @@ fn backends_on_a_persistently_suspect_host_are_avoided_while_others_exist() {
     assert_eq!(backends_after_delay(&mut third), ["1 10.9.0.20"]);
 }
 
-/// The test's underlay has no device, so every probe is lost.
+/// The underlay device does not exist in this test, so every tunnel probe is lost.
 #[test]
-fn backends_behind_a_blocked_tunnel_are_avoided_unless_the_peer_has_protocol_version_1() {
+fn backends_behind_a_blocked_tunnel_are_avoided_if_the_peer_supports_probes() {
     let [mut first, _] = hosts_with_configured_service();
     let backends_after_ticks = |node: &mut TestDaemon| {
         (0..4).for_each(|_| node.daemon.fit_in());
@@ -297,7 +298,7 @@ fn backends_behind_a_blocked_tunnel_are_avoided_unless_the_peer_has_protocol_ver
 fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     let frontend = |vip| body("frontend", vip, 8080);
     for order in [[2, 3], [3, 2]] {
-        let mut node = host(1);
+        let mut node = start_host(1);
         for number in order {
             let vip = u8::try_from(200 + number).unwrap();
             advertise(&mut node, number, &[frontend(vip), body("db", 99, 9000 + u16::from(vip))]);
@@ -308,25 +309,25 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
         assert_eq!(*db, "service `db` of host `host-3`");
         assert_eq!(*service, "service `frontend` of host `host-3`");
         assert_eq!(*cause, "its name is already used by service `frontend` of host `host-2`");
-        // The excluded service replaces the withdrawn one.
+        // Once host 2 withdraws its service, the conflicting service that was excluded is applied.
         advertise(&mut node, 2, &[]);
         assert_eq!(services(&node), ["db host-3 10.9.0.99", "frontend host-3 10.9.0.203"]);
         assert!(node.daemon.cluster.services.exclusions.is_empty());
     }
-    let mut node = host(1);
+    let mut node = start_host(1);
     advertise(&mut node, 2, &[frontend(200), body("db", 201, 8081)]);
     // An identical service on several hosts is no conflict.
     let bodies = [frontend(200), body("a", 201, 1), body("b", 202, 8081), body("c", 10, 2)];
     advertise(&mut node, 3, &bodies);
     assert_eq!(services(&node), ["db host-2 10.9.0.201", "frontend host-2 10.9.0.200"]);
-    let cause = |name| exclusion_reason(&node, name, 3);
+    let reason_for = |name| exclusion_reason(&node, name, 3);
     let used_by_db =
         |resource| format!("its {resource} is already used by service `db` of host `host-2`");
-    assert_eq!(cause("a"), used_by_db("address 10.9.0.201"));
-    assert_eq!(cause("b"), used_by_db("published port tcp 8081"));
-    assert!(cause("c").contains("port `web-1`"), "{}", cause("c"));
+    assert_eq!(reason_for("a"), used_by_db("address 10.9.0.201"));
+    assert_eq!(reason_for("b"), used_by_db("published port tcp 8081"));
+    assert!(reason_for("c").contains("port `web-1`"), "{}", reason_for("c"));
 
-    // The file's service wins, and the remote one returns when it is removed.
+    // A service in the configuration file overrides the remote one, which is applied again once the file drops it.
     let file = std::fs::read_to_string(node.directory.path().join("heddle.toml")).unwrap();
     let (_, objects) = file.split_once("masquerade = false\n").unwrap();
     let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.210\"\nports = [{ target = 81 }]\n";
@@ -346,19 +347,19 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
 
 #[test]
 fn invalid_remote_services_are_excluded_and_unknown_keys_ignored() {
-    let mut node = host(1);
+    let mut node = start_host(1);
     let mut newer_body = body("newer", 200, 8080);
     newer_body["colour"] = json!("red");
     newer_body["ports"][0]["colour"] = json!("red");
     newer_body["idle"] = json!({ "tcp": "1h", "colour": "red" });
-    let address = |vip: &str| json!({ "name": "x", "network": "far", "vip": vip, "ports": [{ "target": 80 }] });
+    let body_with_vip = |vip: &str| json!({ "name": "x", "network": "far", "vip": vip, "ports": [{ "target": 80 }] });
     let invalid_bodies = [
         json!(null),
         json!([[1]]),
         json!({ "name": "../x" }),
-        address("10.8.0.1"),
-        address("10.9.0.1"),
-        address("10.9.0.10"),
+        body_with_vip("10.8.0.1"),
+        body_with_vip("10.9.0.1"),
+        body_with_vip("10.9.0.10"),
         json!({ "name": "x", "network": "far", "ports": [{ "target": 80 }] }),
         json!({ "name": "x", "network": "far", "mode": "dnsrr", "ports": [{ "target": 0 }] }),
     ];
@@ -384,8 +385,8 @@ fn invalid_remote_services_are_excluded_and_unknown_keys_ignored() {
 }
 
 #[test]
-fn remote_port_range_excludes_overlapping_services() {
-    let mut node = host(1);
+fn remote_service_overlapping_a_published_port_range_is_excluded() {
+    let mut node = start_host(1);
     let mut range = body("range", 200, 0);
     range["ports"] = json!([{ "target": "80-90", "published": "8080-8090" }]);
     advertise(&mut node, 2, &[range]);
@@ -400,7 +401,7 @@ fn remote_port_range_excludes_overlapping_services() {
 
 #[test]
 fn many_remote_services_are_added_and_removed_at_once() {
-    let mut node = host(1);
+    let mut node = start_host(1);
     node.add(Kind::Endpoint, memory_endpoint("far", "x"));
     let allocated = node.model().endpoints["x"].addresses[0].addr();
     let services_with = |extra: Value| {
@@ -425,10 +426,10 @@ fn many_remote_services_are_added_and_removed_at_once() {
 }
 
 fn host_with_large_subnet() -> TestDaemon {
-    member(1, &file(1).replace("/24", "/16"))
+    start_member(1, &host_config(1).replace("/24", "/16"))
 }
 
-/// The printed tables without multicast snooping state, which is not in the model.
+/// The forwarding tables as text rows, without multicast snooping state, which does not come from the model.
 fn table_rows(tables: &Tables) -> Vec<String> {
     let text = format_tables(tables);
     text.lines().filter(|line| !line.contains("Snooping")).map(str::to_owned).collect()
@@ -437,13 +438,13 @@ fn table_rows(tables: &Tables) -> Vec<String> {
 /// A change on a host. Host 1 is the local one.
 #[derive(Debug, Clone)]
 enum Event {
-    /// The host, the service's index, and its VIP and port, or `None` for a removal.
+    /// Sets a service: the host, the service's index, and its VIP and port (`None` removes it).
     Service(u64, u8, Option<(u8, u16)>),
-    /// The host, the endpoint's index, and its address, or `None` for a removal.
+    /// Sets an endpoint: the host, the endpoint's index, and its address (`None` removes it).
     Endpoint(u64, u8, Option<u8>),
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn any_event() -> impl Strategy<Value = Event> {
     let (host, name, octet) = (1..4_u64, 0..3_u8, 20..26_u8);
     prop_oneof![
         (host.clone(), name.clone(), prop::option::of((octet.clone(), 8080..8085_u16)))
@@ -453,7 +454,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// Applies an event. A local change may be refused.
+/// Applies a test event to the daemon. Errors of local changes are ignored.
 fn apply_event(node: &mut TestDaemon, remote_records: &mut BTreeMap<u64, Records>, event: Event) {
     let (host, kind, mut body, item, is_present) = match event {
         Event::Service(host, name, address) => {
@@ -486,7 +487,7 @@ proptest! {
     /// The model, the forwarding tables and the published records must be the same after both kinds of update.
     #[test]
     fn incremental_updates_equal_a_full_resynchronisation(
-        batches in prop::collection::vec(prop::collection::vec(event(), 1..4), 1..20),
+        batches in prop::collection::vec(prop::collection::vec(any_event(), 1..4), 1..20),
     ) {
         let (mut node, mut remote_records) = (host_with_large_subnet(), BTreeMap::new());
         for events in batches {
@@ -505,14 +506,14 @@ proptest! {
     }
 }
 
-/// Heap allocations for four kinds of change, with `count` remote endpoints and a tenth as many
-/// services and local endpoints.
+/// Counts the heap allocations of four kinds of change, in a model with `count` remote endpoints and a tenth as many services and local
+/// endpoints.
 fn allocation_counts(count: u16) -> [u64; 4] {
     let port = |number| {
         format!("[[port]]\nnetwork = \"far\"\nname = \"own-{number}\"\nkind = \"memory\"\n")
     };
     let ports: String = (0..count / 10).map(port).collect();
-    let mut node = member(1, &(file(1).replace("/24", "/16") + &ports));
+    let mut node = start_member(1, &(host_config(1).replace("/24", "/16") + &ports));
     let service = |number: u16, first: u16| {
         let backends: Vec<_> =
             (first..first + 5).map(|index| json!({ "endpoint": format!("end-{index}") })).collect();
@@ -528,7 +529,7 @@ fn allocation_counts(count: u16) -> [u64; 4] {
     let mut records: Records = (1..count).map(remote_endpoint).chain(services).collect();
     node.daemon.follow_cluster([records_event(2, &records)]);
     node.daemon.cluster.apply_records(&mut node.daemon.local);
-    let cost = |work: &mut dyn FnMut()| {
+    let count_allocations = |work: &mut dyn FnMut()| {
         let baseline = allocations();
         work();
         allocations() - baseline
@@ -537,14 +538,15 @@ fn allocation_counts(count: u16) -> [u64; 4] {
         .map(|item| {
             records.put(item);
             let tables = node.daemon.switch().plane.tables();
-            let cost = cost(&mut || node.daemon.follow_cluster([records_event(2, &records)]));
+            let apply_cost =
+                count_allocations(&mut || node.daemon.follow_cluster([records_event(2, &records)]));
             assert_ne!(format_tables(&node.daemon.switch().plane.tables()), format_tables(&tables));
-            cost
+            apply_cost
         });
     let mut published = PublishedRecords::default();
     published.update(node.model(), &Default::default(), Default::default());
     node.add(Kind::Endpoint, memory_endpoint("far", "new"));
-    let publish_cost = cost(&mut || {
+    let publish_cost = count_allocations(&mut || {
         assert!(published.update(node.model(), &Default::default(), Default::default()))
     });
     [remote, backend, service, publish_cost]

@@ -1,4 +1,4 @@
-//! An overlay network: the underlay's port is named after its device, and peers are reported by name.
+//! Replay tests of an overlay network. The underlay's port is named after its device, and the output names peers as ports.
 
 use super::*;
 

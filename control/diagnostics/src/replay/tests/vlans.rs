@@ -44,12 +44,12 @@ mac     = "02:00:00:00:99:02"
 
 const H: [u8; 6] = [2, 0, 0, 0, 0x57, 0x70];
 const A: [u8; 6] = [2, 0, 0, 0, 0x10, 2];
-const VM: [u8; 6] = [2, 0, 0, 0, 0x99, 1];
+const VM_MAC: [u8; 6] = [2, 0, 0, 0, 0x99, 1];
 const BCAST: [u8; 6] = [0xff; 6];
 /// The MAC address of heddle's gateway in the test network `house`.
 const HEDDLE_MAC: [u8; 6] = [2, 0x42, 192, 168, 57, 11];
 /// The MAC addresses of external hosts on the parent device's link, one in each VLAN.
-const UNTAGGED: [u8; 6] = [2, 0, 0, 0, 1, 1];
+const UNTAGGED_MAC: [u8; 6] = [2, 0, 0, 0, 1, 1];
 const VLAN10_MAC: [u8; 6] = [2, 0, 0, 0, 1, 10];
 const VLAN20_MAC: [u8; 6] = [2, 0, 0, 0, 1, 20];
 
@@ -62,17 +62,17 @@ fn tagged(protocol: u16, priority: u16, vid: u16, frame: &[u8]) -> Vec<u8> {
 }
 
 fn udp_frame(source: [u8; 6], destination: [u8; 6]) -> Vec<u8> {
-    let address = |mac: [u8; 6]| match mac {
+    let ip_of = |mac: [u8; 6]| match mac {
         H => [192, 168, 57, 70],
         A => [10, 0, 10, 2],
         BCAST => [255; 4],
         other => [192, 168, 57, other[5]],
     };
-    udp(source, destination, address(source), address(destination))
+    udp(source, destination, ip_of(source), ip_of(destination))
 }
 
 fn arp_for_gateway() -> Vec<u8> {
-    arp_request(UNTAGGED, [192, 168, 57, 1], [192, 168, 57, 11])
+    arp_request(UNTAGGED_MAC, [192, 168, 57, 1], [192, 168, 57, 11])
 }
 
 const fn forward(port: &'static str, index: u64, to: &'static [&'static str]) -> Expected {
@@ -94,7 +94,7 @@ fn in_vlan(vid: u16, frame: &[u8]) -> Vec<u8> {
 /// The input frames, one nanosecond apart, and their expected outcomes.
 fn test_cases() -> Vec<(Vec<u8>, Expected)> {
     vec![
-        (udp_frame(UNTAGGED, BCAST), flood("eth1", 0, &["h", "vm", "router"])),
+        (udp_frame(UNTAGGED_MAC, BCAST), flood("eth1", 0, &["h", "vm", "router"])),
         (tagged(CUSTOMER_TPID, 5, 10, &udp_frame(VLAN10_MAC, A)), forward("eth1", 1, &["a"])),
         (
             tagged(SERVICE_TPID, 3, 20, &udp_frame(VLAN20_MAC, BCAST)),
@@ -102,15 +102,15 @@ fn test_cases() -> Vec<(Vec<u8>, Expected)> {
         ),
         (in_vlan(30, &udp_frame(VLAN20_MAC, BCAST)), drop("eth1", 3, "unknown_vlan")),
         // The native VLAN is accepted untagged or tagged.
-        (in_vlan(1, &udp_frame(UNTAGGED, H)), forward("eth1", 4, &["h"])),
-        (tagged(CUSTOMER_TPID, 7, 0, &udp_frame(UNTAGGED, H)), forward("eth1", 5, &["h"])),
+        (in_vlan(1, &udp_frame(UNTAGGED_MAC, H)), forward("eth1", 4, &["h"])),
+        (tagged(CUSTOMER_TPID, 7, 0, &udp_frame(UNTAGGED_MAC, H)), forward("eth1", 5, &["h"])),
         // An inner VLAN tag is forwarded as payload, unless stripping the outer tag would expose it as the outermost tag.
         (
             in_vlan(10, &in_vlan(7, &udp_frame(VLAN10_MAC, BCAST))),
             flood("eth1", 6, &["a", "b", "vm", "router"]),
         ),
         (
-            in_vlan(1, &in_vlan(7, &udp_frame(UNTAGGED, BCAST))),
+            in_vlan(1, &in_vlan(7, &udp_frame(UNTAGGED_MAC, BCAST))),
             ("eth1", 7, "flood", Some("native_tag"), &["h"]),
         ),
         (arp_for_gateway(), ("eth1", 8, "reply", None, &["eth1"])),
@@ -118,15 +118,15 @@ fn test_cases() -> Vec<(Vec<u8>, Expected)> {
         (udp_frame(A, VLAN10_MAC), forward("a", 0, &["eth1"])),
         (udp_frame(A, BCAST), flood("a", 1, &["eth1", "b", "vm", "router"])),
         (in_vlan(10, &udp_frame(A, BCAST)), drop("a", 2, "own_vlan")),
-        (udp_frame(H, UNTAGGED), forward("h", 0, &["eth1"])),
-        (udp_frame(VM, UNTAGGED), forward("vm", 0, &["eth1"])),
-        (tagged(CUSTOMER_TPID, 6, 10, &udp_frame(VM, A)), forward("vm", 1, &["a"])),
-        (tagged(SERVICE_TPID, 2, 20, &udp_frame(VM, VLAN20_MAC)), forward("vm", 2, &["eth1"])),
-        (in_vlan(30, &udp_frame(VM, BCAST)), drop("vm", 3, "unknown_vlan")),
+        (udp_frame(H, UNTAGGED_MAC), forward("h", 0, &["eth1"])),
+        (udp_frame(VM_MAC, UNTAGGED_MAC), forward("vm", 0, &["eth1"])),
+        (tagged(CUSTOMER_TPID, 6, 10, &udp_frame(VM_MAC, A)), forward("vm", 1, &["a"])),
+        (tagged(SERVICE_TPID, 2, 20, &udp_frame(VM_MAC, VLAN20_MAC)), forward("vm", 2, &["eth1"])),
+        (in_vlan(30, &udp_frame(VM_MAC, BCAST)), drop("vm", 3, "unknown_vlan")),
         // A MAC address is looked up only in the frame's VLAN.
-        (in_vlan(20, &udp_frame(VM, VLAN10_MAC)), flood("vm", 4, &["eth1", "router"])),
+        (in_vlan(20, &udp_frame(VM_MAC, VLAN10_MAC)), flood("vm", 4, &["eth1", "router"])),
         // This MAC address was learned earlier in VLAN 10, on a trunk port.
-        (udp_frame(A, VM), forward("a", 3, &["vm"])),
+        (udp_frame(A, VM_MAC), forward("a", 3, &["vm"])),
     ]
 }
 
@@ -150,36 +150,37 @@ fn parent_vlans_are_demultiplexed_and_tagged_again() {
     };
     // Frames leave an access port without the network's VLAN tag.
     let nested = in_vlan(7, &udp_frame(VLAN10_MAC, BCAST));
-    let untagged = [udp_frame(UNTAGGED, BCAST), udp_frame(UNTAGGED, H), udp_frame(UNTAGGED, H)];
+    let untagged =
+        [udp_frame(UNTAGGED_MAC, BCAST), udp_frame(UNTAGGED_MAC, H), udp_frame(UNTAGGED_MAC, H)];
     assert_eq!(output_of("h")[..3], untagged);
-    assert_eq!(output_of("h")[3..], [in_vlan(7, &udp_frame(UNTAGGED, BCAST))]);
-    assert_eq!(output_of("a"), [udp_frame(VLAN10_MAC, A), nested.clone(), udp_frame(VM, A)]);
+    assert_eq!(output_of("h")[3..], [in_vlan(7, &udp_frame(UNTAGGED_MAC, BCAST))]);
+    assert_eq!(output_of("a"), [udp_frame(VLAN10_MAC, A), nested.clone(), udp_frame(VM_MAC, A)]);
     assert_eq!(output_of("b"), [nested.clone(), udp_frame(A, BCAST)]);
     // Frames leave a trunk port with their original tags, and untagged in the native VLAN.
-    let service = tagged(SERVICE_TPID, 3, 20, &udp_frame(VLAN20_MAC, BCAST));
-    let to_trunk = [
-        udp_frame(UNTAGGED, BCAST),
-        service,
+    let qinq_frame = tagged(SERVICE_TPID, 3, 20, &udp_frame(VLAN20_MAC, BCAST));
+    let trunk_frames = [
+        udp_frame(UNTAGGED_MAC, BCAST),
+        qinq_frame,
         in_vlan(10, &nested),
         in_vlan(10, &udp_frame(A, BCAST)),
     ];
-    assert_eq!(output_of("vm")[..4], to_trunk);
-    assert_eq!(output_of("vm")[4..], [in_vlan(10, &udp_frame(A, VM))]);
-    assert_eq!(output_of("router")[..4], to_trunk);
-    assert_eq!(output_of("router")[4..], [in_vlan(20, &udp_frame(VM, VLAN10_MAC))]);
+    assert_eq!(output_of("vm")[..4], trunk_frames);
+    assert_eq!(output_of("vm")[4..], [in_vlan(10, &udp_frame(A, VM_MAC))]);
+    assert_eq!(output_of("router")[..4], trunk_frames);
+    assert_eq!(output_of("router")[4..], [in_vlan(20, &udp_frame(VM_MAC, VLAN10_MAC))]);
     // The frames that are transmitted on the parent device.
-    let to_parent = output_of("eth1");
-    for reply in &to_parent[..2] {
-        assert_eq!((&reply[..6], &reply[6..12]), (&UNTAGGED[..], &HEDDLE_MAC[..]));
+    let parent_frames = output_of("eth1");
+    for reply in &parent_frames[..2] {
+        assert_eq!((&reply[..6], &reply[6..12]), (&UNTAGGED_MAC[..], &HEDDLE_MAC[..]));
         assert_eq!(reply[12..14], [8, 6]);
     }
     let expected = [
         in_vlan(10, &udp_frame(A, VLAN10_MAC)),
         in_vlan(10, &udp_frame(A, BCAST)),
-        udp_frame(H, UNTAGGED),
-        udp_frame(VM, UNTAGGED),
-        tagged(SERVICE_TPID, 2, 20, &udp_frame(VM, VLAN20_MAC)),
-        in_vlan(20, &udp_frame(VM, VLAN10_MAC)),
+        udp_frame(H, UNTAGGED_MAC),
+        udp_frame(VM_MAC, UNTAGGED_MAC),
+        tagged(SERVICE_TPID, 2, 20, &udp_frame(VM_MAC, VLAN20_MAC)),
+        in_vlan(20, &udp_frame(VM_MAC, VLAN10_MAC)),
     ];
-    assert_eq!(to_parent[2..], expected);
+    assert_eq!(parent_frames[2..], expected);
 }

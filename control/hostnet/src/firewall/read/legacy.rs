@@ -25,9 +25,9 @@ pub(super) fn read_tables(candidates: &[(&str, i32)]) -> Result<Vec<Table>, Prog
         let names = fs::read_to_string(file).unwrap_or_default();
         for &table in candidates.iter().filter(|(name, _)| names.lines().any(|line| line == *name))
         {
-            // Unlike `iptables -S`, this takes no xtables lock, so it never fails another program.
+            // Unlike `iptables -S`, `iptables-save` does not take the xtables lock, so it cannot make another program's update fail.
             let save_program = Program::iptables(Backend::Legacy, version, "-save")?;
-            tables.push(parse(&save_program.run(&["-t", table.0])?, version, table));
+            tables.push(parse_table(&save_program.run(&["-t", table.0])?, version, table));
         }
     }
     Ok(tables)
@@ -37,7 +37,7 @@ pub(super) fn read_tables(candidates: &[(&str, i32)]) -> Result<Vec<Table>, Prog
 pub(super) const TABLES: [(&str, i32); 5] =
     [("nat", 100), ("filter", 0), ("raw", -300), ("mangle", -150), ("security", 50)];
 
-fn parse(text: &str, version: Version, (table, priority): (&str, i32)) -> Table {
+fn parse_table(text: &str, version: Version, (table, priority): (&str, i32)) -> Table {
     let mut chains = BTreeMap::new();
     for line in text.lines() {
         match split_words(line).as_slice() {
@@ -49,7 +49,8 @@ fn parse(text: &str, version: Version, (table, priority): (&str, i32)) -> Table 
                     FORWARD => Some(Hook::Forward as u32),
                     _ => None,
                 };
-                let chain = Chain { hook, priority, drops: policy == "DROP", rules: Vec::new() };
+                let chain =
+                    Chain { hook, priority, policy_drops: policy == "DROP", rules: Vec::new() };
                 chains.insert(name[1..].to_owned(), chain);
             }
             [command, name, options @ ..] if command == "-A" => {
@@ -62,7 +63,7 @@ fn parse(text: &str, version: Version, (table, priority): (&str, i32)) -> Table 
         }
     }
     let name = table.to_owned();
-    Table { iptables: Some(Backend::Legacy), version: Some(version), name, chains }
+    Table { backend: Some(Backend::Legacy), version: Some(version), name, chains }
 }
 
 /// Splits a line at spaces outside double quotes.
@@ -141,7 +142,7 @@ fn parse_condition(option: &str, value: &str, version: Version) -> Option<Condit
         }
         "--icmp-type" | "--icmpv6-type" => xtables::icmp_type(value.parse().ok()?),
         "--dst-type" => xtables::destination_type(value.split(',').map(route_type_bit).sum()),
-        // Evaluated packets are no fragments and have no IPv6 routing header.
+        // Simulated packets are never fragments and have no IPv6 routing header, so these options never match.
         "-f" => Condition::Constant(false),
         "-m" if value == "rt" => Condition::Constant(false),
         _ => return None,
@@ -168,13 +169,13 @@ fn protocol_number(name: &str) -> Option<u8> {
     })
 }
 
-/// Parses `80,8000:8080`.
+/// Parses a list of ports and port ranges, such as `80,8000:8080`.
 fn port_ranges(list: &str) -> Option<Vec<(u16, u16)>> {
-    let range = |range: &str| {
+    let parse_range = |range: &str| {
         let (first, last) = range.split_once(':').unwrap_or((range, range));
         first.parse().ok().zip(last.parse().ok())
     };
-    list.split(',').map(range).collect()
+    list.split(',').map(parse_range).collect()
 }
 
 fn tcp_flags(list: &str) -> u8 {
@@ -185,8 +186,8 @@ fn tcp_flags(list: &str) -> u8 {
 /// The bit for a conntrack state name; 0 for states that no simulated packet has.
 fn state_bit(name: &str) -> u32 {
     match name {
-        "NEW" => packet::NEW,
-        "ESTABLISHED" => packet::ESTABLISHED,
+        "NEW" => packet::CT_NEW,
+        "ESTABLISHED" => packet::CT_ESTABLISHED,
         "SNAT" => packet::XT_SNAT,
         "DNAT" => packet::XT_DNAT,
         _ => 0,
@@ -210,10 +211,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_comment_is_not_read_as_options() {
+    fn iptables_comment_text_is_not_parsed_as_options() {
         let text =
             ":FORWARD DROP [0:0]\n-A FORWARD -m comment --comment \"-j \\\"DROP\\\"\" -j ACCEPT";
-        let table = parse(text, Version::V4, ("filter", 0));
+        let table = parse_table(text, Version::V4, ("filter", 0));
         let comment = Some("-j \"DROP\"".to_owned());
         let rule = Rule { number: 1, conditions: vec![], action: Action::Accept, comment };
         assert_eq!(table.iptables_forward().unwrap().rules, [rule]);

@@ -16,13 +16,13 @@ pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<
     let hooks = [Hook::Prerouting, Hook::Input, Hook::Forward, Hook::Postrouting]
         .map(|hook| Some(hook as u32));
     tables_matching(nftables, device, |table| {
-        // The `nat` table of iptables cannot drop.
-        let is_nat = table.iptables.is_some() && table.name == "nat";
+        // Skip the `nat` table of iptables, because it cannot drop packets.
+        let is_nat = table.backend.is_some() && table.name == "nat";
         !is_nat && table.chains.values().any(|chain| hooks.contains(&chain.hook))
     })
 }
 
-/// The foreign tables that `filter` accepts by their names and chains.
+/// Reads other programs' tables, keeping those for which `filter` returns true. `filter` sees a table's name and chains, but no rules.
 pub(super) fn tables_matching(
     nftables: &mut Nftables,
     device: &str,
@@ -30,7 +30,7 @@ pub(super) fn tables_matching(
 ) -> Result<Vec<Table>, Error> {
     let own_names = [config::nft_identifier(device), crate::ruleset::guard_name(device)];
     let mut tables = BTreeMap::new();
-    for ListedChain { id, hook, drops } in nftables.chains()? {
+    for ListedChain { id, hook, drops: policy_drops } in nftables.chains()? {
         let version = match id.family {
             1 if !own_names.contains(&id.table) => None,
             2 => Some(Version::V4),
@@ -38,17 +38,17 @@ pub(super) fn tables_matching(
             _ => continue,
         };
         let table = tables.entry((id.family, id.table.clone())).or_insert_with(|| Table {
-            iptables: None,
+            backend: None,
             version,
             name: id.table,
             chains: BTreeMap::new(),
         });
         if version.is_some() && hook.is_some() && is_iptables_chain(&table.name, &id.name) {
-            table.iptables = Some(Backend::Nft);
+            table.backend = Some(Backend::Nft);
         }
         let priority = hook.map_or(0, |(_, priority)| priority);
         let hook = hook.map(|(hook, _)| hook);
-        table.chains.insert(id.name, Chain { hook, priority, drops, rules: Vec::new() });
+        table.chains.insert(id.name, Chain { hook, priority, policy_drops, rules: Vec::new() });
     }
     tables.retain(|_, table| filter(table));
     if tables.is_empty() {
@@ -59,7 +59,9 @@ pub(super) fn tables_matching(
         let Some(table) = tables.get_mut(&(id.family, id.table.clone())) else { continue };
         let Some(chain) = table.chains.get_mut(&id.name) else { continue };
         let line_number = chain.rules.last().map_or(1, |rule| rule.number + 1);
-        chain.rules.extend(decode(&entry, table.iptables.map_or(entry.handle, |_| line_number)));
+        chain
+            .rules
+            .extend(decode_rule(&entry, table.backend.map_or(entry.handle, |_| line_number)));
     }
     Ok(tables.into_values().collect())
 }
@@ -79,7 +81,7 @@ struct LoadedRegister {
     mask: Vec<u8>,
 }
 
-fn decode(entry: &ListedRule, number: u64) -> Vec<Rule> {
+fn decode_rule(entry: &ListedRule, number: u64) -> Vec<Rule> {
     let mut rule = Rule { number, ..Rule::default() };
     let mut loaded: Option<LoadedRegister> = None;
     for expression in &entry.expressions {
@@ -89,13 +91,15 @@ fn decode(entry: &ListedRule, number: u64) -> Vec<Rule> {
                 let load = |(register, field)| LoadedRegister { register, field, mask: Vec::new() };
                 loaded = attrs.number(1).zip(loaded_field(name, attrs)).map(load);
             }
-            "bitwise" => loaded = loaded.and_then(|loaded| bitwise(loaded, attrs)),
-            "cmp" => rule.conditions.push(condition(&loaded, attrs.number(1), comparison(attrs))),
-            "range" => rule.conditions.push(condition(&loaded, attrs.number(1), range(attrs))),
+            "bitwise" => loaded = loaded.and_then(|loaded| apply_bitwise(loaded, attrs)),
+            "cmp" => rule.conditions.push(condition(&loaded, attrs.number(1), decode_cmp(attrs))),
+            "range" => {
+                rule.conditions.push(condition(&loaded, attrs.number(1), decode_range(attrs)))
+            }
             "lookup" => {
                 let elements = attrs.text(1).and_then(|set| sets::elements(&entry.chain, &set));
                 if attrs.number(3) == Some(VERDICT_REGISTER) {
-                    return verdict_map(rule, &loaded, attrs.number(2), elements);
+                    return expand_verdict_map(rule, &loaded, attrs.number(2), elements);
                 }
                 let keys = elements
                     .map(|elements| elements.into_iter().map(|element| element.keys).collect());
@@ -103,7 +107,7 @@ fn decode(entry: &ListedRule, number: u64) -> Vec<Rule> {
                 rule.conditions.push(condition(&loaded, attrs.number(2), keys.zip(Some(negated))));
             }
             "immediate" if attrs.number(1) == Some(VERDICT_REGISTER) => {
-                rule.action = verdict(attrs.nested(2));
+                rule.action = decode_verdict(attrs.nested(2));
             }
             "reject" => rule.action = Action::Drop,
             "nat" | "masq" | "redir" => rule.action = Action::Translate,
@@ -122,7 +126,7 @@ fn decode(entry: &ListedRule, number: u64) -> Vec<Rule> {
 }
 
 fn loaded_field(expression: &str, attrs: Attributes<'_>) -> Option<Field> {
-    let size = |kind| usize::try_from(attrs.number(kind)?).ok();
+    let usize_attr = |kind| usize::try_from(attrs.number(kind)?).ok();
     Some(match (expression, attrs.number(2)?) {
         ("meta", 1) => Field::EtherType,
         ("meta", 4) => Field::InputIndex,
@@ -133,19 +137,19 @@ fn loaded_field(expression: &str, attrs: Attributes<'_>) -> Option<Field> {
         ("meta", 16) => Field::Protocol,
         ("ct", 0) => Field::State,
         ("ct", 2) => Field::Status,
-        ("payload", 1) => Field::Network(size(3)?, size(4)?),
-        ("payload", 2) => Field::Transport(size(3)?, size(4)?),
-        // `fib daddr type`.
+        ("payload", 1) => Field::Network(usize_attr(3)?, usize_attr(4)?),
+        ("payload", 2) => Field::Transport(usize_attr(3)?, usize_attr(4)?),
+        // The expression `fib daddr type`, which loads the destination's route type.
         ("fib", 3) if attrs.number(3) == Some(2) => Field::DestinationType,
-        // `fib saddr oif`, by `NFTA_FIB_F_SADDR` and `NFTA_FIB_F_PRESENT`.
+        // The reverse path check `fib saddr oif`, with the flags `NFTA_FIB_F_SADDR` and `NFTA_FIB_F_PRESENT`.
         ("fib", 1) if attrs.number(3)? & 0x21 == 0x21 => Field::HasReversePath,
         ("fib", 1) if attrs.number(3)? & 0x01 != 0 => Field::ReverseIndex,
         _ => return None,
     })
 }
 
-/// Applies a mask. Shifts and XOR are not implemented.
-fn bitwise(loaded: LoadedRegister, attrs: Attributes<'_>) -> Option<LoadedRegister> {
+/// Applies the AND mask of a `bitwise` expression to the loaded field. Shifts and XOR are not supported.
+fn apply_bitwise(loaded: LoadedRegister, attrs: Attributes<'_>) -> Option<LoadedRegister> {
     let is_simple_mask = attrs.number(1) == Some(loaded.register)
         && loaded.mask.is_empty()
         && data_value(attrs, 5)?.iter().all(|byte| *byte == 0);
@@ -153,13 +157,13 @@ fn bitwise(loaded: LoadedRegister, attrs: Attributes<'_>) -> Option<LoadedRegist
     is_simple_mask.then_some(LoadedRegister { register, mask, ..loaded })
 }
 
-/// Ranges of values, and whether the test is negated.
-type Values = (Vec<RangeInclusive<Vec<u8>>>, bool);
+/// The value ranges that a comparison accepts, and whether the comparison is negated.
+type ValueRanges = (Vec<RangeInclusive<Vec<u8>>>, bool);
 
 fn condition(
     loaded: &Option<LoadedRegister>,
     register: Option<u32>,
-    values: Option<Values>,
+    values: Option<ValueRanges>,
 ) -> Condition {
     match (loaded, values) {
         (Some(loaded), Some((ranges, negated))) if register == Some(loaded.register) => {
@@ -169,7 +173,7 @@ fn condition(
     }
 }
 
-fn comparison(attrs: Attributes<'_>) -> Option<Values> {
+fn decode_cmp(attrs: Attributes<'_>) -> Option<ValueRanges> {
     let value = data_value(attrs, 3)?;
     let (lowest, highest) = (vec![0; value.len()], vec![u8::MAX; value.len()]);
     // `enum nft_cmp_ops`: ==, !=, <, <=, >, >=.
@@ -181,11 +185,11 @@ fn comparison(attrs: Attributes<'_>) -> Option<Values> {
     })
 }
 
-fn range(attrs: Attributes<'_>) -> Option<Values> {
+fn decode_range(attrs: Attributes<'_>) -> Option<ValueRanges> {
     Some((vec![data_value(attrs, 3)?..=data_value(attrs, 4)?], attrs.number(2)? == 1))
 }
 
-fn verdict_map(
+fn expand_verdict_map(
     rule: Rule,
     loaded: &Option<LoadedRegister>,
     register: Option<u32>,
@@ -193,7 +197,7 @@ fn verdict_map(
 ) -> Vec<Rule> {
     let Some(elements) = elements else { return vec![Rule { action: Action::Unknown, ..rule }] };
     let expand = |sets::Element { keys, data }| {
-        let mut rule = Rule { action: verdict(Attributes(&data)), ..rule.clone() };
+        let mut rule = Rule { action: decode_verdict(Attributes(&data)), ..rule.clone() };
         rule.conditions.push(condition(loaded, register, Some((vec![keys], false))));
         rule
     };
@@ -201,7 +205,7 @@ fn verdict_map(
 }
 
 /// Decodes `NFTA_DATA_VERDICT`; the codes are `NF_DROP`, `NF_ACCEPT` and `enum nft_verdicts`.
-fn verdict(attrs: Attributes<'_>) -> Action {
+fn decode_verdict(attrs: Attributes<'_>) -> Action {
     let verdict = attrs.nested(2);
     match (verdict.number(1).map(u32::cast_signed), verdict.text(2)) {
         (Some(0), _) => Action::Drop,

@@ -8,7 +8,7 @@ use netdev::netlink::nftables::{Attributes, ChainId, Nftables};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Element {
     pub keys: RangeInclusive<Vec<u8>>,
-    /// The attributes in `NFTA_SET_ELEM_DATA`; empty in a set.
+    /// The raw attributes of a map element's value (`NFTA_SET_ELEM_DATA`); empty for an element of a plain set.
     pub data: Vec<u8>,
 }
 
@@ -21,7 +21,7 @@ pub(super) fn elements(chain: &ChainId, set: &str) -> Option<Vec<Element>> {
     let is_interval_set = bounds.iter().any(|bound| !bound.is_start);
     // Where two intervals are adjacent, the end of the first sorts before the start of the second.
     bounds.sort();
-    let element = |(index, bound): (usize, &Bound)| {
+    let to_element = |(index, bound): (usize, &Bound)| {
         let last_key = match bounds.get(index + 1) {
             _ if !is_interval_set => bound.key.clone(),
             Some(end) => decrement(end.key.clone()),
@@ -29,7 +29,7 @@ pub(super) fn elements(chain: &ChainId, set: &str) -> Option<Vec<Element>> {
         };
         Element { keys: bound.key.clone()..=last_key, data: bound.data.clone() }
     };
-    Some(bounds.iter().enumerate().filter(|(_, bound)| bound.is_start).map(element).collect())
+    Some(bounds.iter().enumerate().filter(|(_, bound)| bound.is_start).map(to_element).collect())
 }
 
 /// One boundary of a set interval. The kernel stores an interval as its first key and the key after its last.

@@ -13,7 +13,7 @@ pub(super) fn add_match(rule: &mut Rule, attrs: Attributes<'_>) {
         rule.comment = attrs.text(3);
         return;
     }
-    let conditions = conditions(&name, revision, MatchData(attrs.bytes(3).unwrap_or_default()));
+    let conditions = decode_match(&name, revision, MatchData(attrs.bytes(3).unwrap_or_default()));
     rule.conditions.extend(conditions.unwrap_or_else(|| vec![Condition::Unknown]));
 }
 
@@ -33,7 +33,7 @@ pub(super) fn destination_type(types: u16) -> Condition {
     Condition::in_ranges(Field::DestinationType, ranges.collect())
 }
 
-/// The ICMP type is `kind`, where 255 matches all types.
+/// A condition that the ICMP type equals `kind`. As in iptables, 255 matches every type.
 pub(super) fn icmp_type(kind: u8) -> Condition {
     match kind {
         u8::MAX => Condition::Constant(true),
@@ -59,13 +59,13 @@ impl MatchData<'_> {
     }
 }
 
-fn conditions(name: &str, revision: u32, info: MatchData<'_>) -> Option<Vec<Condition>> {
+fn decode_match(name: &str, revision: u32, info: MatchData<'_>) -> Option<Vec<Condition>> {
     let condition = match (name, revision) {
         ("tcp", 0) => return tcp_conditions(info),
         ("udp", 0) => return port_conditions(info, info.u8_at(8)?),
-        ("multiport", 1) => multiport(info)?,
+        ("multiport", 1) => decode_multiport(info)?,
         ("state", 0) => Condition::any_bit(Field::State, info.u32_at(0)?),
-        ("conntrack", 2 | 3) => conntrack(info)?,
+        ("conntrack", 2 | 3) => decode_conntrack(info)?,
         ("icmp" | "icmp6", 0) => icmp_type(info.u8_at(0)?).negated_if(info.u8_at(3)? & 1 != 0),
         // An `addrtype` match is supported only if it tests the destination and has no flag other than `XT_ADDRTYPE_INVERT_DEST`.
         ("addrtype", 1) if info.u16_at(0)? == 0 && info.u32_at(4)? & !2 == 0 => {
@@ -73,14 +73,14 @@ fn conditions(name: &str, revision: u32, info: MatchData<'_>) -> Option<Vec<Cond
         }
         // Evaluated packets are assumed to pass the reverse path filter. The flag is `XT_RPFILTER_INVERT`.
         ("rpfilter", 0) => Condition::Constant(info.u8_at(0)? & 8 == 0),
-        // Evaluated packets have no IPv6 routing header.
+        // Simulated packets have no IPv6 routing header, so the `rt` extension never matches.
         ("rt", _) => Condition::Constant(false),
         _ => return None,
     };
     Some(vec![condition])
 }
 
-/// `struct xt_tcp`.
+/// Decodes `struct xt_tcp` into conditions on the ports and the TCP flags.
 fn tcp_conditions(info: MatchData<'_>) -> Option<Vec<Condition>> {
     let (option, mask, flags, invert_flags) =
         (info.u8_at(8)?, info.u8_at(9)?, info.u8_at(10)?, info.u8_at(11)?);
@@ -103,7 +103,7 @@ fn port_conditions(info: MatchData<'_>, invert_flags: u8) -> Option<Vec<Conditio
 }
 
 /// Decodes `struct xt_multiport_v1`: direction, port count, 15 ports, 15 flags that mark the start of a range, invert flag.
-fn multiport(info: MatchData<'_>) -> Option<Condition> {
+fn decode_multiport(info: MatchData<'_>) -> Option<Condition> {
     let offset = *[0, 2].get(usize::from(info.u8_at(0)?))?;
     let (mut ranges, mut index) = (Vec::new(), 0);
     while index < usize::from(info.u8_at(1)?) {
@@ -115,7 +115,7 @@ fn multiport(info: MatchData<'_>) -> Option<Condition> {
 }
 
 /// Decodes `struct xt_conntrack_mtinfo2` or `xt_conntrack_mtinfo3`; `None` if it tests more than the conntrack state.
-fn conntrack(info: MatchData<'_>) -> Option<Condition> {
+fn decode_conntrack(info: MatchData<'_>) -> Option<Condition> {
     const STATE_FLAG: u16 = 1;
     const ALIAS_FLAG: u16 = 1 << 13;
     let (flags, invert_flags, states) = (info.u16_at(146)?, info.u16_at(148)?, info.u16_at(150)?);
@@ -137,7 +137,7 @@ mod tests {
             revision in 0..4_u32,
             bytes in prop::collection::vec(any::<u8>(), 0..167),
         ) {
-            let result = conditions(&name, revision, MatchData(&bytes));
+            let result = decode_match(&name, revision, MatchData(&bytes));
             prop_assert!(result.is_none() || bytes.len() >= 4);
         }
     }

@@ -1,4 +1,4 @@
-//! The prerouting and postrouting hooks, forwarding per device, and the gateway.
+//! Tests of rules in the prerouting and postrouting hooks, of per-device forwarding sysctls, and of traffic to the gateway address.
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn iptables_rules_before_and_after_routing_are_evaluated() {
         ("mangle", "POSTROUTING -o out -j DROP", "pbb"),
     ];
     for backend in BACKENDS {
-        on_host(|_| {
+        in_test_netns(|_| {
             for (table, rule, expected) in cases {
                 let iptables = format!("iptables-{backend} -w -t {table}");
                 sh(&format!("{iptables} -A {rule}"));
@@ -30,7 +30,7 @@ fn iptables_rules_before_and_after_routing_are_evaluated() {
 }
 
 #[test]
-fn nftables_chain_priority_decides_whether_nat_is_visible() {
+fn chain_priority_decides_whether_rules_see_translated_addresses() {
     let cases = [
         ("prerouting priority 10", "fib saddr . mark . iif oif missing drop", "pppppp"),
         ("prerouting priority -300", "fib saddr . iif oif 0 drop", "pppppp"),
@@ -41,7 +41,7 @@ fn nftables_chain_priority_decides_whether_nat_is_visible() {
         ("postrouting priority 0", "ip saddr 10.0.9.0/24 drop", "bppppp"),
         ("postrouting priority 200", "oif uplink ip saddr 10.0.9.0/24 drop", "?ppppp"),
     ];
-    on_host(|_| {
+    in_test_netns(|_| {
         for (hook, rule, expected) in cases {
             sh(&format!(
                 "nft 'flush ruleset; add table inet own
@@ -65,7 +65,7 @@ fn suggested_commands_override_policies_before_and_after_routing() {
         )
     });
     for firewall in iptables.chain(nft_scripts) {
-        on_host(|_| {
+        in_test_netns(|_| {
             sh(&firewall);
             assert!(outcomes().contains('b'), "{firewall}");
             for entry in report().forwarding {
@@ -80,7 +80,7 @@ fn suggested_commands_override_policies_before_and_after_routing() {
 
 #[test]
 fn disabled_forwarding_on_the_uplink_is_reported() {
-    on_host(|_| {
+    in_test_netns(|_| {
         let (endpoint, remote) = ([10, 0, 9, 2].into(), [198, 51, 100, 1].into());
         let (protocol, ports) = (protocol::TCP, Some((6000, 80)));
         let egress = Flow { source: endpoint, destination: remote, protocol, ports, is_new: true };
@@ -97,8 +97,8 @@ fn disabled_forwarding_on_the_uplink_is_reported() {
 }
 
 #[test]
-fn the_reply_of_a_published_port_is_evaluated() {
-    on_host(|_| {
+fn rule_that_drops_replies_from_a_published_port_is_reported() {
+    in_test_netns(|_| {
         let (source, destination) = ([198, 51, 100, 1].into(), [240, 0, 0, 1].into());
         let (protocol, ports) = (protocol::TCP, Some((6000, 80)));
         let client = Flow { source, destination, protocol, ports, is_new: true };
@@ -118,7 +118,7 @@ fn the_reply_of_a_published_port_is_evaluated() {
 
 #[test]
 fn input_drop_policy_blocks_the_gateway_address() {
-    on_host(|_| {
+    in_test_netns(|_| {
         let outcome = || report().to_gateway("out", SUBNETS[0].parse().unwrap(), true);
         sh("iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p tcp --dport 443 -j ACCEPT");
         let Outcome::Blocked(blocker) = outcome() else { panic!() };

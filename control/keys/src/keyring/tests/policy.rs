@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn volume_limits_trigger_rekeying_and_then_remove_the_sas() {
+fn soft_packet_or_byte_limit_triggers_rekeying_and_the_hard_limit_removes_the_sas() {
     let policy = KeyPolicy::default();
     let usage = |packets, bytes| Usage { peer: PEER, spi: spi(2001), packets, bytes, received: 1 };
     for (packets, bytes) in [(policy.packets, 0), (0, policy.bytes)] {
@@ -62,7 +62,7 @@ fn unanswered_plain_esp_falls_back_to_udp() {
         let mut test = Fixture::new(&[peer(9)]);
         test.set_policy(KeyPolicy { udp_encap, ..KeyPolicy::default() });
         test.now += Duration::from_millis(10);
-        test.exchange();
+        test.complete_exchange();
         let usage = Usage { received, ..unanswered_usage };
         assert!(test.report(usage).is_empty(), "an answer takes time");
         test.now += Duration::from_secs(2);
@@ -77,7 +77,7 @@ fn unanswered_plain_esp_falls_back_to_udp() {
 }
 
 #[test]
-fn repeated_key_exchange_errors_are_logged_even_after_refusals_by_the_peer() {
+fn repeated_peer_refusals_and_repeated_connection_errors_are_each_logged_once() {
     let mut test = Fixture::new(&[peer(9)]);
     let (refused, broken) = (KeyExchangeError::Refused, KeyExchangeError::Broken);
     for (failure, count, warnings) in [(&refused, 7, 1), (&broken, 3, 0), (&broken, 7, 1)] {

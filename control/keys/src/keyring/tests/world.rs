@@ -37,7 +37,7 @@ struct World {
     hosts: [Node; 2],
     connections: Vec<Connection>,
     max_latency_ms: u64,
-    down_until: Duration,
+    outage_end: Duration,
     used_keys: HashSet<Key>,
     /// For each inbound SA, how often its host had restarted when it installed the SA.
     installed_in_boot: HashMap<(usize, Spi, Key), u32>,
@@ -61,11 +61,11 @@ struct Packet {
     key: Key,
 }
 
-/// A connection: each host's ID for it, and the events in flight to each host.
+/// A simulated TCP connection. Both arrays are indexed by host: its ID for the connection, and the events in flight to it.
 struct Connection {
     is_broken: bool,
     ends: [Option<ConnectionId>; 2],
-    to: [VecDeque<(Duration, Event)>; 2],
+    inbox: [VecDeque<(Duration, Event)>; 2],
 }
 
 impl Node {
@@ -93,7 +93,7 @@ impl World {
             hosts,
             connections: Vec::new(),
             max_latency_ms: 10,
-            down_until: Duration::ZERO,
+            outage_end: Duration::ZERO,
             used_keys: HashSet::new(),
             installed_in_boot: HashMap::new(),
             packets: VecDeque::new(),
@@ -101,7 +101,7 @@ impl World {
         }
     }
 
-    fn inject(&mut self, step: Step) {
+    fn apply_step(&mut self, step: Step) {
         match step {
             Step::AdvanceMs(ms) => self.advance(Duration::from_millis(ms)),
             Step::Rekey(only) => {
@@ -112,22 +112,22 @@ impl World {
             Step::Cut(resets) => {
                 for tcp in &mut self.connections {
                     tcp.is_broken = true;
-                    tcp.to = [(); 2].map(|()| {
+                    tcp.inbox = [(); 2].map(|()| {
                         resets.then_some((self.now, CONNECTION_RESET)).into_iter().collect()
                     });
                 }
             }
             Step::Restart(host, resets) => {
                 for tcp in &mut self.connections {
-                    tcp.to[host].clear();
+                    tcp.inbox[host].clear();
                     if tcp.ends[host].take().is_some() && resets {
-                        tcp.to[1 - host].push_back((self.now, CONNECTION_RESET));
+                        tcp.inbox[1 - host].push_back((self.now, CONNECTION_RESET));
                     }
                 }
                 self.hosts[host] = Node::new(host, self.hosts[host].boot + 1, self.now);
             }
             Step::MaxLatencyMs(ms) => self.max_latency_ms = ms,
-            Step::OutageMs(ms) => self.down_until = self.now + Duration::from_millis(ms),
+            Step::OutageMs(ms) => self.outage_end = self.now + Duration::from_millis(ms),
             Step::SuspendSeconds(host, seconds) => {
                 self.hosts[host].resume_at = self.now + Duration::from_secs(seconds);
             }
@@ -137,7 +137,7 @@ impl World {
     fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
-            self.run();
+            self.run_due_events();
             if self.now == end {
                 return;
             }
@@ -150,7 +150,8 @@ impl World {
         let send_time = self.hosts.iter().any(is_sending).then_some(self.next_send_time);
         let wakeups = self.hosts.iter().enumerate().filter_map(|(index, host)| {
             let commands = host.commands.front().map(|(time, ..)| *time);
-            let events = self.connections.iter().filter_map(|tcp| Some(tcp.to[index].front()?.0));
+            let events =
+                self.connections.iter().filter_map(|tcp| Some(tcp.inbox[index].front()?.0));
             let due = events.chain(commands).chain(host.keyring.next_timeout()).min()?;
             Some(due.max(host.resume_at))
         });
@@ -158,14 +159,14 @@ impl World {
         wakeups.chain(send_time).chain(arrival).min().unwrap_or(Duration::MAX)
     }
 
-    fn run(&mut self) {
+    fn run_due_events(&mut self) {
         for host in 0..2 {
             if self.hosts[host].resume_at > self.now {
                 continue;
             }
             for tcp in 0..self.connections.len() {
                 while let Some((_, event)) =
-                    self.connections[tcp].to[host].pop_front_if(|(at, _)| *at <= self.now)
+                    self.connections[tcp].inbox[host].pop_front_if(|(at, _)| *at <= self.now)
                 {
                     self.deliver(host, tcp, event);
                     self.execute_actions(host);
@@ -176,11 +177,11 @@ impl World {
             self.execute_actions(host);
         }
         self.connections
-            .retain(|tcp| tcp.ends != [None; 2] || tcp.to.iter().any(|to| !to.is_empty()));
-        self.receive();
+            .retain(|tcp| tcp.ends != [None; 2] || tcp.inbox.iter().any(|to| !to.is_empty()));
+        self.receive_packets();
         if self.next_send_time <= self.now {
             self.next_send_time = self.now + PACKET_INTERVAL;
-            (0..2).for_each(|host| self.send(host));
+            (0..2).for_each(|host| self.send_packets(host));
         }
     }
 
@@ -207,8 +208,9 @@ impl World {
                     ends.filter(|end| **end == Some(conn)).for_each(|end| *end = None);
                 }
                 Action::Apply { commands, conn, .. } => {
-                    let last = self.hosts[host].commands.back().map_or(self.now, |(due, ..)| *due);
-                    let due = last.max(self.now + self.delay(MAX_APPLY_DELAY_MS));
+                    let last_due =
+                        self.hosts[host].commands.back().map_or(self.now, |(due, ..)| *due);
+                    let due = last_due.max(self.now + self.delay(MAX_APPLY_DELAY_MS));
                     self.hosts[host].commands.push_back((due, commands, conn));
                 }
                 _ => {}
@@ -216,29 +218,29 @@ impl World {
         }
     }
 
-    /// The initiator completes the handshake before the responder does.
+    /// Simulates an outgoing connection. The initiator's handshake completes before the responder's.
     fn connect(&mut self, host: usize, conn: ConnectionId) {
-        let (mut ends, mut to) = ([None; 2], [VecDeque::new(), VecDeque::new()]);
+        let (mut ends, mut inbox) = ([None; 2], [VecDeque::new(), VecDeque::new()]);
         ends[host] = Some(conn);
         let reply_time = self.now + self.delay(self.max_latency_ms);
-        if self.down_until > self.now {
-            to[host].push_back((reply_time, CONNECTION_RESET));
+        if self.outage_end > self.now {
+            inbox[host].push_back((reply_time, CONNECTION_RESET));
         } else if self.hosts[1 - host].resume_at <= self.now {
             let seed = xorshift(&mut self.rng_state);
             let accept_time = reply_time + self.delay(self.max_latency_ms);
-            to[host].push_back((reply_time, Event::Connected(secret(seed))));
-            to[1 - host]
+            inbox[host].push_back((reply_time, Event::Connected(secret(seed))));
+            inbox[1 - host]
                 .push_back((accept_time, Event::Accepted(FINGERPRINTS[host], secret(seed))));
         }
-        self.connections.push(Connection { is_broken: false, ends, to });
+        self.connections.push(Connection { is_broken: false, ends, inbox });
     }
 
     fn transmit(&mut self, host: usize, conn: ConnectionId, event: Event) {
         let arrival = self.now + self.delay(self.max_latency_ms);
         let tcp = self.connections.iter_mut().find(|tcp| tcp.ends[host] == Some(conn));
         if let Some(tcp) = tcp.filter(|tcp| !tcp.is_broken) {
-            let last = tcp.to[1 - host].back().map_or(arrival, |(arrival, _)| *arrival);
-            tcp.to[1 - host].push_back((last.max(arrival), event));
+            let last_arrival = tcp.inbox[1 - host].back().map_or(arrival, |(arrival, _)| *arrival);
+            tcp.inbox[1 - host].push_back((last_arrival.max(arrival), event));
         }
     }
 
@@ -258,20 +260,20 @@ impl World {
         }
     }
 
-    /// Whether a host has been running for a second since its last suspend, the time it is allowed for noticing that its SAs expired.
+    /// Whether a host has been running for at least a second since its last suspend, which is enough to notice that its SAs expired.
     fn is_awake(&self, host: usize) -> bool {
         self.hosts[host].resume_at + Duration::from_secs(1) <= self.now
     }
 
     /// Sends a packet from each worker.
-    fn send(&mut self, host: usize) {
+    fn send_packets(&mut self, host: usize) {
         let (arrival, to, is_awake) = (self.now + PACKET_LATENCY, 1 - host, self.is_awake(host));
         let sas = self.hosts[host].sas.outbound.values().filter(|_| is_awake).cloned();
         self.packets.extend(sas.map(|(spi, key)| Packet { arrival, to, spi, key }));
     }
 
-    /// Checks that each packet finds its SA, unless the receiver has restarted or is suspended.
-    fn receive(&mut self) {
+    /// Delivers the due packets, and asserts that each has an inbound SA, unless the receiver has restarted or is suspended.
+    fn receive_packets(&mut self) {
         while let Some(packet) = self.packets.pop_front_if(|packet| packet.arrival <= self.now) {
             let Packet { to, spi, key, .. } = packet;
             let has_sa = self.hosts[to].sas.inbound.get(&spi) == Some(&key);
@@ -321,15 +323,15 @@ fn any_fault() -> impl Strategy<Value = Step> {
 }
 
 /// A fault during a key exchange, followed by a period in which connections fail.
-fn interruption() -> impl Strategy<Value = Vec<Step>> {
+fn interrupted_rekey() -> impl Strategy<Value = Vec<Step>> {
     (any_rekey(), 1..1000u64, any_fault(), 1..60_000u64).prop_map(|(rekey, ms, fault, outage)| {
         vec![rekey, Step::AdvanceMs(ms), Step::OutageMs(outage), fault, Step::AdvanceMs(outage)]
     })
 }
 
 fn scenario() -> impl Strategy<Value = Vec<Step>> {
-    let part = prop_oneof![any_step().prop_map(|step| vec![step]), interruption()];
-    prop::collection::vec(part, 0..20).prop_map(|parts| parts.concat())
+    let any_phase = prop_oneof![any_step().prop_map(|step| vec![step]), interrupted_rekey()];
+    prop::collection::vec(any_phase, 0..20).prop_map(|parts| parts.concat())
 }
 
 proptest! {
@@ -339,12 +341,12 @@ proptest! {
     #[test]
     fn hosts_converge_on_matching_sas_after_any_faults(seed: u64, steps in scenario()) {
         let mut world = World::new(seed);
-        steps.into_iter().for_each(|step| world.inject(step));
+        steps.into_iter().for_each(|step| world.apply_step(step));
         let resume_time = world.hosts.iter().map(|host| host.resume_at).max().unwrap_or_default();
-        // Waits until both hosts have resumed. The other host keeps sending.
+        // Advances until no host is suspended. A host that is awake keeps sending packets meanwhile.
         world.advance(resume_time.saturating_sub(world.now));
         world.max_latency_ms = 10;
-        world.down_until = Duration::ZERO;
+        world.outage_end = Duration::ZERO;
         world.advance(Duration::from_secs(60));
         prop_assert!(world.sas_match());
         // Rekeying continues, and old SAs do not accumulate.
@@ -366,20 +368,20 @@ fn peer_suspended_for_days_rekeys_on_resume() {
     let mut world = World::new(67);
     world.advance(Duration::from_secs(5));
     assert!(world.sas_match());
-    world.inject(Step::SuspendSeconds(1, 3 * 86_400));
+    world.apply_step(Step::SuspendSeconds(1, 3 * 86_400));
     world.advance(Duration::from_secs(3 * 86_400));
     assert!(!world.sas_match(), "the other host's SAs have expired");
     world.advance(Duration::from_secs(1));
     assert!(world.sas_match());
 }
 
-/// The exchange does not wait for any timer of the other host.
+/// A restarted host starts the key exchange itself, without waiting for the peer's rekeying timer.
 #[test]
 fn restarted_host_negotiates_sas_immediately() {
     for host in [0, 1] {
         let mut world = World::new(257);
         world.advance(Duration::from_secs(5));
-        world.inject(Step::Restart(host, false));
+        world.apply_step(Step::Restart(host, false));
         world.advance(Duration::from_millis(6 * 10 + 3 * MAX_APPLY_DELAY_MS));
         assert!(world.sas_match());
     }

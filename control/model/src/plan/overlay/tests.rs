@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::*;
 use crate::ipam::{Ipam, QUARANTINE};
-use crate::testing::{change_kinds, desired, error, inventory_of, link, plan, port, try_plan};
+use crate::testing::{change_kinds, desired, inventory_of, link, plan, plan_error, port, try_plan};
 use crate::{Change, Inventory, Model, Plan, Stored};
 
 const BASE: &str = r#"
@@ -46,7 +46,7 @@ fn without_remote() -> &'static str {
 }
 
 /// Plans the configuration `text` with `link` as the state of the underlay's device.
-fn plan_over(old: &Inventory, text: &str, link: &Link) -> Result<Inventory, Vec<PlanError>> {
+fn plan_with_link(old: &Inventory, text: &str, link: &Link) -> Result<Inventory, Vec<PlanError>> {
     old.plan_over(&desired(text, &[]), link, Duration::ZERO).map(|plan| plan.next)
 }
 
@@ -63,7 +63,7 @@ fn underlay(inventory: &Inventory) -> &Underlay {
     inventory.model().underlay.as_ref().unwrap()
 }
 
-fn remote(model: &Model) -> Arc<Remote> {
+fn only_remote(model: &Model) -> Arc<Remote> {
     let mut remotes = model.remotes.values();
     let remote = remotes.next().unwrap();
     assert!(remotes.next().is_none());
@@ -71,7 +71,7 @@ fn remote(model: &Model) -> Arc<Remote> {
 }
 
 #[test]
-fn plans_underlay_peers_vni_and_remotes() {
+fn first_plan_adds_the_underlay_peers_vni_and_remote_endpoints() {
     let Plan { next, changes, vnis, .. } = plan(&Inventory::default(), BASE);
     let model = next.model();
     let (underlay, web) = (model.underlay.as_ref().unwrap(), &model.networks["web"]);
@@ -79,7 +79,7 @@ fn plans_underlay_peers_vni_and_remotes() {
     assert!(!underlay.udp_checksum);
     assert_eq!((web.vni, web.spec.mtu.bytes()), (Vni::new(4096), 1450));
     assert_eq!(vnis, [VniRecord { network: "web".to_owned(), vni: Vni::new(4096) }]);
-    let remote = remote(model);
+    let remote = only_remote(model);
     assert_eq!((remote.segment, remote.peer), (web.id, model.peers["b"].id));
     assert_eq!(remote.mac.to_string(), "02:42:0a:00:09:02");
     assert_eq!(remote.addresses, ["10.0.9.2/28".parse().unwrap()]);
@@ -116,8 +116,8 @@ fn remote_endpoint_moving_to_another_peer_is_a_single_change() {
 #[test]
 fn endpoint_migrating_to_this_host_is_added_before_its_remote_entry_is_removed() {
     let inventory = inventory_of(BASE);
-    let migrated = without_remote().to_owned() + &port("web", "q", "address = \"10.0.9.2\"");
-    let Plan { next, changes, .. } = plan(&inventory, &migrated);
+    let migrated_config = without_remote().to_owned() + &port("web", "q", "address = \"10.0.9.2\"");
+    let Plan { next, changes, .. } = plan(&inventory, &migrated_config);
     let [changed, added, removed] = &changes[..] else { panic!("{changes:?}") };
     assert!(matches!(changed, Change::PeerChanged { .. }));
     let Change::EndpointAdded(endpoint) = added else { panic!("{added:?}") };
@@ -155,9 +155,9 @@ fn peer_keeps_its_port_id_when_its_address_changes() {
 #[test]
 fn changing_the_underlay_device_replaces_its_port() {
     let inventory = inventory_of(BASE);
-    let port = BASE.replace("\"eth0\"", "\"eth0\"\nvxlan_port = 8472");
+    let new_vxlan_port = BASE.replace("\"eth0\"", "\"eth0\"\nvxlan_port = 8472");
     assert!(matches!(
-        &plan(&inventory, &port).changes[..],
+        &plan(&inventory, &new_vxlan_port).changes[..],
         [Change::UnderlayChanged { old, new }] if old.id == new.id
     ));
     let Plan { changes, retired, .. } = plan(&inventory, &BASE.replace("eth0", "eth1"));
@@ -174,12 +174,12 @@ fn changing_the_underlay_device_replaces_its_port() {
 #[test]
 fn overlay_mtu_is_derived_from_the_underlay_mtu() {
     let (inventory, jumbo) = (inventory_of(BASE), link_with_mtu(9000));
-    assert_eq!(web_mtu(&plan_over(&inventory, BASE, &jumbo).unwrap()), 8950);
+    assert_eq!(web_mtu(&plan_with_link(&inventory, BASE, &jumbo).unwrap()), 8950);
 
     let explicit_mtu = BASE.replace("subnets", "mtu = 1451\nsubnets");
-    let message = error(&inventory, &explicit_mtu).to_string();
+    let message = plan_error(&inventory, &explicit_mtu).to_string();
     assert!(["1451", "1450", "1500"].iter().all(|figure| message.contains(figure)), "{message}");
-    assert!(plan_over(&inventory, &explicit_mtu, &jumbo).is_ok());
+    assert!(plan_with_link(&inventory, &explicit_mtu, &jumbo).is_ok());
 
     let over_ipv6 = inventory_of(&BASE.replace("192.0.2.", "2001:db8::"));
     assert_eq!((web_mtu(&over_ipv6), underlay(&over_ipv6).udp_checksum), (1430, true));
@@ -191,7 +191,8 @@ fn overlay_mtu_is_derived_from_the_underlay_mtu() {
 
     // An overlay with an IPv6 subnet needs an MTU of at least 1280.
     let ipv6_subnet = BASE.replace("10.0.9.0/28\"", "10.0.9.0/28\", \"fd00:9::/64\"");
-    let plan_with_mtu = |mtu| plan_over(&Inventory::default(), &ipv6_subnet, &link_with_mtu(mtu));
+    let plan_with_mtu =
+        |mtu| plan_with_link(&Inventory::default(), &ipv6_subnet, &link_with_mtu(mtu));
     assert!(plan_with_mtu(1330).is_ok());
     assert!(matches!(&plan_with_mtu(1329).unwrap_err()[..], [PlanError::Mtu { most: 1279, .. }]));
     assert!(matches!(&plan_with_mtu(68).unwrap_err()[..], [PlanError::Mtu { most: 0, .. }]));
@@ -200,7 +201,8 @@ fn overlay_mtu_is_derived_from_the_underlay_mtu() {
 /// A derived MTU grows with the device's MTU, but never shrinks with it.
 #[test]
 fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
-    let plan_with = |old: &Inventory, text: &str, mtu| plan_over(old, text, &link_with_mtu(mtu));
+    let plan_with =
+        |old: &Inventory, text: &str, mtu| plan_with_link(old, text, &link_with_mtu(mtu));
     let (empty, mut inventory) = (Inventory::default(), Inventory::default());
     for (mtu, expected) in [
         (0, (1500, 1450)),
@@ -224,13 +226,13 @@ fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
     assert_eq!(web_mtu(&plan_with(&inventory, &underlay_1400, 1500).unwrap()), 1350);
 }
 
-/// If a failed plan recorded the link state, the next plan would miss the change.
+/// If a failed plan recorded the device's new state, the next plan would not notice that it has changed.
 #[test]
 fn underlay_device_state_is_recorded_only_if_planning_succeeds() {
     let inventory = inventory_of(BASE);
     assert_eq!(inventory.link(), &link());
     let smaller_mtu = link_with_mtu(1400);
-    let plan_with = |text: &str| plan_over(&inventory, text, &smaller_mtu);
+    let plan_with = |text: &str| plan_with_link(&inventory, text, &smaller_mtu);
     assert!(plan_with(&BASE.replace("subnets", "mtu = 1451\nsubnets")).is_err());
     assert_eq!(inventory.link(), &link());
     assert_eq!(plan_with(BASE).unwrap().link(), &smaller_mtu);
@@ -250,7 +252,7 @@ fn underlay_address_changes_only_when_a_replacement_is_assigned() {
     ] {
         let addresses =
             assigned.iter().chain(&["0.0.0.0", "::"]).map(|a| a.parse().unwrap()).collect();
-        inventory = plan_over(&inventory, BASE, &Link { addresses, ..link() }).unwrap();
+        inventory = plan_with_link(&inventory, BASE, &Link { addresses, ..link() }).unwrap();
         assert_eq!(underlay(&inventory).address.to_string(), expected, "{assigned:?}");
     }
 }
@@ -258,20 +260,20 @@ fn underlay_address_changes_only_when_a_replacement_is_assigned() {
 #[test]
 fn underlay_needs_an_ip_address_that_differs_from_those_of_the_peers() {
     let empty = Inventory::default();
-    let result = plan_over(&empty, BASE, &Link::default());
+    let result = plan_with_link(&empty, BASE, &Link::default());
     assert!(matches!(&result.unwrap_err()[..], [PlanError::NoUnderlayAddress { .. }]));
-    let error = error(&empty, &BASE.replace("192.0.2.12", "192.0.2.11"));
+    let error = plan_error(&empty, &BASE.replace("192.0.2.12", "192.0.2.11"));
     assert!(matches!(error, PlanError::PeerIsSelf { peer, .. } if peer == "b"));
     let address_without_peers = |addresses: Vec<IpAddr>| {
         let link = Link { addresses, ..Link::default() };
-        underlay(&plan_over(&empty, "[underlay]\ndevice = \"eth0\"", &link).unwrap()).address
+        underlay(&plan_with_link(&empty, "[underlay]\ndevice = \"eth0\"", &link).unwrap()).address
     };
     assert_eq!(address_without_peers(link().addresses), link().addresses[1]);
     assert_eq!(address_without_peers(link().addresses[..1].to_vec()), link().addresses[0]);
 }
 
 /// A configuration of overlay networks, each with an optional explicit VNI.
-fn overlays(networks: &[(&str, Option<u32>)]) -> String {
+fn overlay_config(networks: &[(&str, Option<u32>)]) -> String {
     let vni_key = |vni: Option<u32>| vni.map_or(String::new(), |vni| format!("vni = {vni}\n"));
     let network = |(name, vni): &(&str, _)| {
         format!("[[network]]\nname = \"{name}\"\ndriver = \"overlay\"\n{}", vni_key(*vni))
@@ -285,13 +287,13 @@ fn allocated_vni_is_stable_while_the_network_exists() {
     let vni = |inventory: &Inventory, network: &str| {
         inventory.model().networks[network].vni.unwrap().to_u32()
     };
-    let inventory = inventory_of(&overlays(&[("x", None), ("y", Some(4097)), ("z", None)]));
+    let inventory = inventory_of(&overlay_config(&[("x", None), ("y", Some(4097)), ("z", None)]));
     assert_eq!(["x", "y", "z"].map(|n| vni(&inventory, n)), [4096, 4097, 4098]);
     // VNIs survive a restart, even if the networks' order changes.
     let vnis = inventory.vnis.clone();
     let restored = Inventory::new(Ipam::new(QUARANTINE)).numbered(vnis);
     let Plan { next, vnis, .. } =
-        plan(&restored, &overlays(&[("w", None), ("z", None), ("y", None)]));
+        plan(&restored, &overlay_config(&[("w", None), ("z", None), ("y", None)]));
     assert_eq!(["w", "y", "z"].map(|n| vni(&next, n)), [4096, 4097, 4098]);
     let record = |network: &str, vni: Option<u32>| VniRecord {
         network: network.to_owned(),
@@ -300,7 +302,7 @@ fn allocated_vni_is_stable_while_the_network_exists() {
     assert_eq!(vnis, [record("x", None), record("w", Some(4096))]);
     // An allocated VNI is replaced if another network requests it explicitly.
     let Plan { next, changes, .. } =
-        plan(&next, &overlays(&[("w", None), ("z", None), ("v", Some(4098))]));
+        plan(&next, &overlay_config(&[("w", None), ("z", None), ("v", Some(4098))]));
     assert_eq!(["w", "z", "v"].map(|n| vni(&next, n)), [4096, 4097, 4098]);
     assert!(matches!(
         &changes[..],
@@ -310,15 +312,15 @@ fn allocated_vni_is_stable_while_the_network_exists() {
 }
 
 #[test]
-fn remote_cannot_use_a_locally_leased_address() {
+fn remote_endpoint_cannot_use_a_locally_leased_address() {
     assert_eq!(
-        error(&inventory_of(without_remote()), BASE).to_string(),
+        plan_error(&inventory_of(without_remote()), BASE).to_string(),
         "remote 10.0.9.2 on `b`: 10.0.9.2 in the network `web` is already used by `p` on this host"
     );
 }
 
 #[test]
-fn addresses_of_remotes_are_not_allocated_locally() {
+fn addresses_of_remote_endpoints_are_not_allocated_locally() {
     let remote = |host| {
         format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\naddress = \"10.0.9.{host}\"\n")
     };
@@ -326,9 +328,9 @@ fn addresses_of_remotes_are_not_allocated_locally() {
         |hosts: std::ops::Range<u8>| BASE.to_owned() + &hosts.map(remote).collect::<String>();
     let next = inventory_of(&with_remotes(3..14));
     assert_eq!(next.model().endpoints["p"].addresses, ["10.0.9.14/28".parse().unwrap()]);
-    let error = error(&Inventory::default(), &with_remotes(3..15)).to_string();
+    let error = plan_error(&Inventory::default(), &with_remotes(3..15)).to_string();
     assert!(error.contains("no address is left"), "{error}");
-    // A default MAC address also avoids that of a remote.
+    // A local endpoint gets a hashed MAC address if a remote endpoint already uses its default one.
     let mac_in_use = BASE.to_owned()
         + "[[remote]]\nnetwork = \"web\"\npeer = \"c\"\nmac = \"02:42:0a:00:09:03\"";
     assert_eq!(inventory_of(&mac_in_use).model().endpoints["p"].mac.0[0], 0x06);
@@ -345,7 +347,7 @@ fn overlays_peers_and_remotes_can_be_added_at_run_time() {
     assert_eq!((late.vni, late.spec.mtu.bytes(), late.origin), (Vni::new(77), 1450, Origin::Api));
     let (_, skipped) = Desired::new(&Config::default(), &[network]);
     assert_eq!(skipped.len(), 1);
-    // Remotes and peers from any origin go through the same validation.
+    // Remote endpoints and peers from the API are validated like those from the file.
     let mut desired_state = desired(BASE, &[]);
     let remote = json!({ "name": "r", "network": "web", "peer": "c", "address": "10.0.9.7" });
     let remote = Arc::new(config::Remote::from_json(remote).unwrap());
@@ -359,8 +361,8 @@ fn overlays_peers_and_remotes_can_be_added_at_run_time() {
     assert_eq!((plan.next.model().remotes.len(), plan.next.model().peers.len()), (2, 3));
 }
 
-/// Generates a configuration in which each address from 10.0.9.2 upwards is unused, local or on one of two optional peers, and in which
-/// some more local endpoints have automatic addresses.
+/// Generates an overlay configuration. Each address from 10.0.9.2 upwards is unused, local, or on one of up to two peers. Some additional
+/// local endpoints have automatic addresses.
 fn config_text() -> impl Strategy<Value = String> {
     let locations = prop::collection::vec(0_u8..4, 1..12);
     (locations, 0_u8..4, any::<[bool; 2]>(), 0_u8..8).prop_map(|(locations, automatic, peers, device)| {
@@ -411,7 +413,7 @@ fn apply_change(model: &mut Model, change: &Change) {
 proptest! {
     /// After any sequence of migrations, addresses and IDs are unique, and applying a plan's changes to a model gives the next model.
     #[test]
-    fn migrations_keep_addresses_and_ids_unique(configs in prop::collection::vec(config_text(), 1..17)) {
+    fn endpoint_migrations_keep_addresses_and_port_ids_unique(configs in prop::collection::vec(config_text(), 1..17)) {
         let (mut inventory, mut replayed) = (Inventory::default(), Model::default());
         let mut stored_vnis = BTreeMap::new();
         for (text, now) in configs.iter().zip(0..) {

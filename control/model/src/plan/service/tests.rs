@@ -7,9 +7,9 @@ use serde_json::json;
 use super::*;
 use crate::Stored;
 use crate::service::BackendEligibility;
-use crate::testing::{WEB, desired, secs};
+use crate::testing::{WEB_NETWORK, desired, secs};
 
-const BACKENDS: usize = 3;
+const BACKEND_COUNT: usize = 3;
 
 #[derive(Debug, Clone)]
 enum Operation {
@@ -23,7 +23,7 @@ enum Operation {
 fn operation() -> impl Strategy<Value = Operation> {
     let states = [State::Active, State::Draining, State::Draining, State::Down].to_vec();
     prop_oneof![
-        4 => (0..BACKENDS, prop::sample::select(states)).prop_map(|(b, s)| Operation::SetState(b, s)),
+        4 => (0..BACKEND_COUNT, prop::sample::select(states)).prop_map(|(b, s)| Operation::SetState(b, s)),
         1 => (0_u64..40).prop_map(Operation::SetTimeout),
         4 => (0_u64..20).prop_map(Operation::Wait),
         1 => Just(Operation::Restart),
@@ -32,7 +32,7 @@ fn operation() -> impl Strategy<Value = Operation> {
 
 /// The reference model: each backend's administrative state, and the time when it was set.
 struct Reference {
-    states: [(State, u64); BACKENDS],
+    states: [(State, u64); BACKEND_COUNT],
     timeout: u64,
     now: u64,
 }
@@ -45,7 +45,7 @@ impl Reference {
             "name": "s", "network": "web", "ports": [{ "target": 80 }], "backends": backends,
             "drain": format!("{}s", self.timeout),
         }));
-        desired(WEB, &[service])
+        desired(WEB_NETWORK, &[service])
     }
 
     fn eligibilities(&self) -> Vec<BackendEligibility> {
@@ -62,7 +62,7 @@ impl Reference {
 proptest! {
     #[test]
     fn backends_drain_until_the_timeout_across_restarts(operations in prop::collection::vec(operation(), 1..40)) {
-        let mut reference = Reference { states: [(State::Active, 0); BACKENDS], timeout: 30, now: 0 };
+        let mut reference = Reference { states: [(State::Active, 0); BACKEND_COUNT], timeout: 30, now: 0 };
         let mut inventory = Inventory::default();
         let mut stored_drains = BTreeMap::new();
         for operation in operations {
@@ -97,10 +97,10 @@ proptest! {
 }
 
 #[test]
-fn a_removed_backend_drains_across_a_restart() {
+fn removed_backend_keeps_draining_after_a_restart() {
     let desired = |backends: serde_json::Value| {
         let service = json!({ "name": "s", "network": "web", "ports": [80], "backends": backends });
-        desired(WEB, &[Stored::Service(service)])
+        desired(WEB_NETWORK, &[Stored::Service(service)])
     };
     let initial = desired(json!([{ "endpoint": "up" }, { "endpoint": "down", "state": "down" }]));
     let inventory = Inventory::default().plan(&initial, secs(0)).unwrap().next;
@@ -119,14 +119,14 @@ fn a_removed_backend_drains_across_a_restart() {
 }
 
 #[test]
-fn alias_backend_expands_to_endpoints_that_take_the_state_of_their_first_alias() {
+fn backend_naming_an_alias_expands_to_all_endpoints_with_that_alias() {
     use crate::testing::{inventory_of, port};
 
     let service = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 80 }]\n\
         backends = [{ endpoint = \"app\", weight = 2 }, { endpoint = \"app-2\", state = \"down\" }]\n";
     let ports = [("a", r#"["app-1", "app"]"#), ("b", r#"["app-2", "app"]"#), ("c", r#"["db"]"#)];
     let ports = ports.map(|(name, aliases)| port("web", name, &format!("aliases = {aliases}")));
-    let inventory = inventory_of(&format!("{WEB}{}{service}", ports.concat()));
+    let inventory = inventory_of(&format!("{WEB_NETWORK}{}{service}", ports.concat()));
     let backends = inventory.model().services["s"].spec.backends[2..].iter();
     let backends: Vec<_> = backends.map(|b| (b.place.to_string(), b.weight, b.state)).collect();
     assert_eq!(backends, [("a".into(), 2, State::Active), ("b".into(), 1, State::Down)]);

@@ -26,19 +26,19 @@ use super::super::error::{Code, Result};
 
 /// Where Podman keeps a file `NAME.json` for each network, unless `network_config_dir` is set.
 pub const NETWORK_DIRECTORY: &str = "/etc/containers/networks";
-/// The table and key of the record that marks a network as created for Podman. Its value is Podman's name for the network.
+/// The (table, key) of the daemon's record that marks a network as created for Podman. The value is the network's name in Podman.
 const OWNER_RECORD: (&str, &str) = ("heddle.podman", "network");
-/// How often the watcher looks for a directory that does not exist yet.
+/// The interval between attempts to watch Podman's network directory while it does not exist.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Deletes the networks that Podman removes, through the API at `api`. Never returns, unless inotify fails.
 pub async fn watch_removals(api: PathBuf) {
-    if let Err(error) = watch(&api).await {
+    if let Err(error) = watch_directory(&api).await {
         tracing::warn!(%error, "cannot watch {NETWORK_DIRECTORY} for removed Podman networks");
     }
 }
 
-async fn watch(api: &Path) -> io::Result<()> {
+async fn watch_directory(api: &Path) -> io::Result<()> {
     while !Path::new(NETWORK_DIRECTORY).exists() {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -51,9 +51,9 @@ async fn watch(api: &Path) -> io::Result<()> {
         let Ok(readiness) = timeout(RETRY_INTERVAL, events.readable()).await else { continue };
         readiness?.clear_ready();
         let (api, names) = (api.to_owned(), deleted_networks(events.get_ref()));
-        let is_removed = move |name: &str, _: &_| names.iter().any(|deleted| deleted == name);
+        let was_deleted = move |name: &str, _: &_| names.iter().any(|deleted| deleted == name);
         if let Err(error) =
-            spawn_blocking(move || prune(&Attachments::connect(&api)?, is_removed)).await?
+            spawn_blocking(move || prune(&Attachments::connect(&api)?, was_deleted)).await?
         {
             tracing::warn!(%error, "cannot delete a network that Podman has removed");
         }
@@ -65,7 +65,7 @@ fn deleted_networks(events: &OwnedFd) -> Vec<String> {
     let mut reader = inotify::Reader::new(events, &mut buffer);
     while let Ok(event) = reader.next() {
         let name = event.file_name().and_then(|file| file.to_str().ok()?.strip_suffix(".json"));
-        names.extend(name.filter(|name| !has_file(name)).map(str::to_owned));
+        names.extend(name.filter(|name| !has_network_file(name)).map(str::to_owned));
     }
     names
 }
@@ -74,7 +74,8 @@ fn deleted_networks(events: &OwnedFd) -> Vec<String> {
 /// Podman rejects duplicate names, so a network with the same name must be a leftover.
 pub(super) fn prune_conflicts(client: &Attachments, name: &str, subnets: &[IpNet]) -> Result<()> {
     prune(client, |other, network| {
-        other == name || subnets.iter().any(|subnet| network.overlaps(subnet)) && !has_file(other)
+        other == name
+            || subnets.iter().any(|subnet| network.overlaps(subnet)) && !has_network_file(other)
     })
 }
 
@@ -91,8 +92,8 @@ fn prune(client: &Attachments, is_removed: impl Fn(&str, &NetworkSummary) -> boo
     Ok(())
 }
 
-/// Like [`Attachments::network`], for the Podman network named `owner`. A new network is marked for deletion with `owner`, unless
-/// it is an overlay, which other hosts share, or was selected by `-o name`, so that other Podman networks may share it.
+/// Returns a network, and creates it if necessary. A new network is marked for deletion together with the Podman network `owner`, except if
+/// it may be shared: by other hosts (an overlay), or by other Podman networks (selected with `-o name`).
 pub(super) fn find_or_create(
     client: &Attachments,
     owner: &str,
@@ -138,9 +139,9 @@ fn podman_subnets() -> impl Iterator<Item = IpNet> {
     let files = fs::read_dir(NETWORK_DIRECTORY).into_iter().flatten().flatten();
     let texts = files.filter_map(|file| fs::read_to_string(file.path()).ok());
     let networks = texts.filter_map(|text| super::read::<super::Network>(&text).ok());
-    networks.flat_map(|network| network.prefixes())
+    networks.flat_map(|network| network.subnet_prefixes())
 }
 
-fn has_file(name: &str) -> bool {
+fn has_network_file(name: &str) -> bool {
     Path::new(&format!("{NETWORK_DIRECTORY}/{name}.json")).exists()
 }

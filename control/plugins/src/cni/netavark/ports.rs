@@ -9,7 +9,7 @@ use super::super::attachments::Attachments;
 use super::super::error::Result;
 use crate::publish;
 
-/// The network namespace of an endpoint, in the form in which the API reports it.
+/// The path of an endpoint's network namespace, as the API reports it.
 pub(super) fn netns_of(client: &Attachments, endpoint: &str) -> Result<Option<String>> {
     let ports = client.call(AsyncClient::ports)?;
     Ok(ports.into_iter().find(|port| port.name == endpoint).and_then(|port| port.netns))
@@ -32,8 +32,9 @@ pub(super) fn publish(client: &Attachments, netns: &str, ports: Vec<HostPort>) -
             (network.parent.is_some(), network.internal, !has_published_ports(&endpoint.name));
         candidates.push((rank, &endpoint.name, &endpoint.network));
     }
-    let best = candidates.into_iter().min().filter(|(_, name, _)| !has_published_ports(name));
-    let Some((_, name, network)) = best else { return Ok(()) };
+    let best_endpoint =
+        candidates.into_iter().min().filter(|(_, name, _)| !has_published_ports(name));
+    let Some((_, name, network)) = best_endpoint else { return Ok(()) };
     for previous in endpoints.iter().filter(|endpoint| has_published_ports(&endpoint.name)) {
         client.call(async |api| publish::remove(api, &previous.name).await)?;
     }

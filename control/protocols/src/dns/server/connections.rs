@@ -33,8 +33,8 @@ impl ClientConnection {
 }
 
 impl Drop for ClientConnection {
-    /// Resets the connection unless the client closed it first. A normal close would leave the socket in TIME_WAIT, which keeps a server in
-    /// the container from binding port 53 for a minute unless it sets `SO_REUSEADDR`.
+    /// Resets the connection unless the client closed it first. A normal close would leave the socket in TIME_WAIT, and for a minute a
+    /// server in the container could not bind port 53 without `SO_REUSEADDR`.
     fn drop(&mut self) {
         if !self.connection.has_eof {
             self.connection.reset_on_close();
@@ -43,7 +43,7 @@ impl Drop for ClientConnection {
 }
 
 impl Server {
-    /// Accepts a container's connections. Returns whether there may be more.
+    /// Accepts a container's pending TCP connections. Returns whether more may be pending.
     pub(super) fn accept(&mut self, number: usize, now: Duration) -> bool {
         for _ in 0..POLL_BUDGET {
             let Some(container) = self.listeners.find(number) else { return false };
@@ -70,7 +70,7 @@ impl Server {
         true
     }
 
-    /// Reads and answers queries. Returns whether there may be more.
+    /// Reads and answers the queries on a TCP connection. Returns whether more input may be pending.
     pub(super) fn read_connection(&mut self, number: usize, now: Duration) -> bool {
         let Some(client) = self.connections.get_mut(&number) else { return false };
         let result = client.connection.flush().and_then(|()| client.connection.read());
@@ -95,7 +95,7 @@ impl Server {
         has_more
     }
 
-    /// Sends a response. Returns whether the connection took it.
+    /// Sends a response on a TCP connection. Returns whether it was sent or queued.
     pub(super) fn write_connection(&mut self, number: usize, message: &[u8]) -> bool {
         let Some(client) = self.connections.get_mut(&number) else { return false };
         client.in_flight = client.in_flight.saturating_sub(1);

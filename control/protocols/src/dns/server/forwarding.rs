@@ -14,14 +14,14 @@ use crate::dns::message::Response;
 use crate::dns::upstream::UpstreamKey;
 
 impl Server {
-    /// The upstreams of a network without configured upstreams: for a query to a gateway, the host's name server at that address if there
-    /// is one; otherwise the resolvers of `resolv.conf`.
+    /// The upstreams for a network that configures none. A query to a gateway goes to this host's DNS server at that address, if there is
+    /// one; all other queries go to the resolvers of `resolv.conf`.
     pub(super) fn default_upstreams(
         &mut self,
         client: ClientKey,
         now: Duration,
     ) -> Arc<[SocketAddr]> {
-        let system_upstreams = self.resolv_conf.upstreams(&self.helper, now);
+        let system_upstreams = self.system_resolvers.upstreams(&self.helper, now);
         let ClientKey::Address(segment, client) = client else { return system_upstreams };
         let server = self.zones.network(segment).and_then(|network| {
             self.host_servers.find(&network.spec, client, self.zones.model(), &self.helper, now)
@@ -52,7 +52,7 @@ impl Server {
             QueryOutcome::Waits => self.counters.forwarded.add(1),
             QueryOutcome::Begun(query_id) => {
                 self.counters.forwarded.add(1);
-                self.send(query_id, None);
+                self.send_upstream(query_id, None);
             }
             QueryOutcome::Crowded(waiter) => {
                 self.counters.crowded.add(1);
@@ -62,12 +62,12 @@ impl Server {
     }
 
     /// Sends a query to all of its pending upstreams, or to `only_upstream`.
-    pub(super) fn send(&mut self, query_id: u64, only_upstream: Option<usize>) {
+    pub(super) fn send_upstream(&mut self, query_id: u64, only_upstream: Option<usize>) {
         let mut messages = self.forwarder.messages(query_id);
         messages.retain(|(upstream, ..)| only_upstream.is_none_or(|index| index == *upstream));
         let registry = self.poll.registry();
         messages.retain(|(upstream, address, message)| {
-            self.sockets.send((query_id, *upstream), *address, message, registry).is_err()
+            self.sockets.send_over_udp((query_id, *upstream), *address, message, registry).is_err()
         });
         // Failures are handled after all sends, because a failure can start the next upstream or end the query.
         for (upstream, ..) in messages {
@@ -78,7 +78,7 @@ impl Server {
     fn retry_over_tcp(&mut self, key @ (query_id, upstream): UpstreamKey) {
         let mut messages = self.forwarder.messages(query_id).into_iter();
         if let Some((_, address, message)) = messages.find(|message| message.0 == upstream)
-            && self.sockets.connect(key, address, &message, self.poll.registry()).is_err()
+            && self.sockets.send_over_tcp(key, address, &message, self.poll.registry()).is_err()
         {
             self.fail_upstream(key);
         }
@@ -89,11 +89,11 @@ impl Server {
         self.handle_outcome(key, outcome);
     }
 
-    /// Fails over: sends the query to the most recently started upstream, unless it has already been sent there.
+    /// Sends the query to the upstream that failover has just added, unless it has already been sent there.
     fn fail_over(&mut self, query_id: u64) {
         let last_upstream = self.forwarder.messages(query_id).pop().map(|(upstream, ..)| upstream);
         if last_upstream.is_some_and(|upstream| !self.sockets.contains((query_id, upstream))) {
-            self.send(query_id, last_upstream);
+            self.send_upstream(query_id, last_upstream);
         }
     }
 
@@ -115,11 +115,13 @@ impl Server {
     fn handle_outcome(&mut self, key: UpstreamKey, outcome: UpstreamOutcome<PendingRequest>) {
         let (query_id, upstream) = key;
         match outcome {
-            UpstreamOutcome::Over(waiters, response) => self.finish(query_id, waiters, &response),
+            UpstreamOutcome::Over(waiters, response) => {
+                self.finish_query(query_id, waiters, &response)
+            }
             UpstreamOutcome::Strange => self.counters.strange.add(1),
             UpstreamOutcome::Useless => self.fail_over(query_id),
             UpstreamOutcome::Truncated => self.retry_over_tcp(key),
-            UpstreamOutcome::Simpler => self.send(query_id, Some(upstream)),
+            UpstreamOutcome::Simpler => self.send_upstream(query_id, Some(upstream)),
         }
     }
 }

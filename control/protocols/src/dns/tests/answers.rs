@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// The response in one line: its code, the sorted answer data, and the owner of its SOA record.
+/// Resolves a name, and summarises the response in one line: its code, the sorted answers, and the owner of its SOA record.
 fn resolve(zones: &Zones, scope: &[SegmentId], name: &str, kind: RecordType) -> String {
     let request = request(name, kind);
     let Some(response) = answer(zones, scope, &request.question, &mut || 7) else {
@@ -124,9 +124,9 @@ fn address_records_are_shuffled() {
 }
 
 #[test]
-fn invalid_queries_get_an_error_code_and_responses_are_ignored() {
+fn invalid_queries_get_an_error_code_and_stray_responses_get_no_reply() {
     let valid_query = query_message("db.", RecordType::A);
-    let read = |bytes: &[u8]| Request::read(bytes, QueryTransport::Stream).unwrap_err();
+    let parse_error = |bytes: &[u8]| Request::read(bytes, QueryTransport::Stream).unwrap_err();
     let cases: [(fn(&mut Message), _); 6] = [
         (|message| message.metadata.op_code = OpCode::Status, ResponseCode::NotImp),
         (|message| message.queries.clear(), ResponseCode::FormErr),
@@ -138,7 +138,7 @@ fn invalid_queries_get_an_error_code_and_responses_are_ignored() {
     for (change, code) in cases {
         let mut query = valid_query.clone();
         change(&mut query);
-        let InvalidQuery::Refused(bytes) = read(&query.to_vec().unwrap()) else {
+        let InvalidQuery::Refused(bytes) = parse_error(&query.to_vec().unwrap()) else {
             panic!("{query}")
         };
         let header = Message::from_vec(&bytes).unwrap().metadata;
@@ -147,9 +147,9 @@ fn invalid_queries_get_an_error_code_and_responses_are_ignored() {
         assert_eq!(u16::from(header.response_code), u16::from(code));
     }
     let bytes = valid_query.to_vec().unwrap();
-    assert_eq!(read(&bytes[..11]), InvalidQuery::Noise);
-    assert!(matches!(read(&bytes[..15]), InvalidQuery::Refused(_)));
-    assert_eq!(read(&valid_query.into_response().to_vec().unwrap()), InvalidQuery::Noise);
+    assert_eq!(parse_error(&bytes[..11]), InvalidQuery::Noise);
+    assert!(matches!(parse_error(&bytes[..15]), InvalidQuery::Refused(_)));
+    assert_eq!(parse_error(&valid_query.into_response().to_vec().unwrap()), InvalidQuery::Noise);
 }
 
 proptest! {
@@ -214,11 +214,12 @@ proptest! {
 }
 
 #[test]
-fn names_of_a_large_answer_are_compressed() {
+fn large_response_uses_name_compression() {
     let name = Name::from_ascii("a-rather-long-name.in-a-long-zone.example.").unwrap();
     let a_rdata = |number: u32| RData::A(A(number.into()));
-    let pointer = |number: u32| RData::PTR(PTR(name.prepend_label(format!("h{number}")).unwrap()));
-    for rdata_of in [&a_rdata as &dyn Fn(u32) -> RData, &pointer] {
+    let ptr_rdata =
+        |number: u32| RData::PTR(PTR(name.prepend_label(format!("h{number}")).unwrap()));
+    for rdata_of in [&a_rdata as &dyn Fn(u32) -> RData, &ptr_rdata] {
         let answers =
             (0..2_000).map(|number| Record::from_rdata(name.clone(), 60, rdata_of(number)));
         let response = Response { answers: answers.collect(), ..Response::own() };

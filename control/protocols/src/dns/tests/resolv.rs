@@ -15,7 +15,7 @@ fn assert_parsed(text: &str, servers: &[&str], unusable: &[(usize, LineFault)]) 
 }
 
 #[test]
-fn the_first_three_valid_addresses_are_used_in_order() {
+fn first_three_valid_name_servers_are_used_in_order() {
     let text = "search a.example\nnameserver 192.0.2.9 # one\n nameserver 192.0.2.8\n\
                 #nameserver 192.0.2.7\n; nameserver 192.0.2.6\nnameserver\t 2001:db8::1\t192.0.2.5\n\
                 nameserver here\nnameserver 192.0.2.2\nnameserver 192.0.2.3";
@@ -41,7 +41,7 @@ fn invalid_addresses_are_reported() {
 }
 
 #[test]
-fn ipv4_addresses_have_the_notation_of_inet_aton() {
+fn ipv4_addresses_are_parsed_like_inet_aton() {
     for word in ["10.0.1.8", "10.264", "10.0.264", "012.0.1.010", "0xa.0X0.1.8", "167772424"] {
         assert_parsed(&format!("nameserver {word}"), &["10.0.1.8:53"], &[]);
     }
@@ -59,7 +59,7 @@ fn link_local_addresses_need_a_zone() {
 }
 
 #[test]
-fn unusable_lines_are_escaped_and_shortened() {
+fn unusable_lines_are_escaped_and_truncated_in_warnings() {
     let conf = ResolvConf::parse(&format!("nameserver \x1b[2J\r{}", "x".repeat(4096)));
     let message = conf.unusable[0].to_string();
     assert!(message.starts_with(r#"line 1, "nameserver \u{1b}[2J\rxxx"#), "{message}");
@@ -67,7 +67,7 @@ fn unusable_lines_are_escaped_and_shortened() {
 }
 
 #[test]
-fn a_file_may_be_missing_or_not_be_utf8() {
+fn missing_or_non_utf8_resolv_conf_is_not_an_error() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("resolv.conf");
     assert_eq!(ResolvConf::read(&path).unwrap(), ResolvConf::parse(""));

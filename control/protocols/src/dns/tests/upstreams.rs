@@ -12,31 +12,32 @@ use super::*;
 use crate::dns::QueryOutcome::{Begun, Crowded, Known, Waits};
 use crate::dns::UpstreamOutcome::{Over, Simpler, Strange, Truncated, Useless};
 
-const SECOND: Duration = Duration::from_secs(1);
-const NAME: &str = "a.example.";
+const ONE_SECOND: Duration = Duration::from_secs(1);
+const QUERY_NAME: &str = "a.example.";
 
-/// Test fixture: a forwarder with one query for [`NAME`] in flight, submitted by client 1 at time zero.
+/// Test fixture: a forwarder with one query for [`QUERY_NAME`] in flight, submitted by client 1 at time zero.
 struct Lookup {
     forwarder: Forwarder<u32, u32>,
-    upstreams: u8,
+    upstream_count: u8,
     now: Duration,
 }
 
 impl Lookup {
-    fn new(upstreams: u8) -> Self {
-        let mut lookup = Self { forwarder: Forwarder::new(4096), upstreams, now: Duration::ZERO };
-        assert_eq!(lookup.ask(NAME, 1), Begun(1));
+    fn new(upstream_count: u8) -> Self {
+        let mut lookup =
+            Self { forwarder: Forwarder::new(4096), upstream_count, now: Duration::ZERO };
+        assert_eq!(lookup.ask(QUERY_NAME, 1), Begun(1));
         lookup
     }
 
     /// Submits a query, using `client` as both the client key and the waiter. Each upstream gets a different transaction ID.
     fn ask(&mut self, name: &str, client: u32) -> QueryOutcome<u32> {
         let (key, request, mut ids) =
-            (key(name, self.upstreams), request(name, RecordType::A), 1..);
+            (cache_key(name, self.upstream_count), request(name, RecordType::A), 1..);
         self.forwarder.ask(key, &request, (client, client), &mut || ids.next().unwrap(), self.now)
     }
 
-    /// Runs all timers up to this time, and returns the upstreams whose responses are awaited.
+    /// Runs all timers up to `millis`, and returns the indices of the upstreams that the query is waiting for.
     fn awaited_upstreams(&mut self, millis: u64) -> Vec<usize> {
         self.now = Duration::from_millis(millis);
         while let Some(due) = self.forwarder.due().filter(|due| *due <= self.now) {
@@ -45,11 +46,11 @@ impl Lookup {
         self.forwarder.messages(1).into_iter().map(|(upstream, ..)| upstream).collect()
     }
 
-    /// The first query as it is sent to an upstream.
+    /// The message that the first query sends to this upstream.
     fn query(&self, upstream: usize) -> Message {
         let query = self.forwarder.messages(1).into_iter().find(|query| query.0 == upstream);
         let (_, address, bytes) = query.unwrap();
-        assert_eq!(address, key(NAME, self.upstreams).upstreams[upstream]);
+        assert_eq!(address, cache_key(QUERY_NAME, self.upstream_count).upstreams[upstream]);
         Message::from_vec(&bytes).unwrap()
     }
 
@@ -62,19 +63,19 @@ impl Lookup {
     }
 
     fn cached_seconds(&self) -> usize {
-        let key = key(NAME, self.upstreams);
+        let key = cache_key(QUERY_NAME, self.upstream_count);
         (0..100)
-            .filter_map(|age| self.forwarder.cache().find(&key, self.now + age * SECOND))
+            .filter_map(|age| self.forwarder.cache().find(&key, self.now + age * ONE_SECOND))
             .count()
     }
 }
 
-fn key(name: &str, upstreams: u8) -> Key {
+fn cache_key(name: &str, upstreams: u8) -> Key {
     let addresses = (0..upstreams).map(|host| SocketAddr::from(([192, 0, 2, host], 53)));
     Key::new(addresses.collect(), &request(name, RecordType::A))
 }
 
-/// A response with EDNS that may be cached for 67 s. `NoError` has an address, and others an SOA record.
+/// Builds a response with EDNS and a TTL of 67 s. It has an address record if `code` is `NoError`, and otherwise an SOA record.
 fn response(query: Message, code: ResponseCode) -> Message {
     let (name, mut response) = (query.queries[0].name.clone(), query.into_response());
     (response.metadata.response_code, response.edns) = (code, Some(edns_record(false)));
@@ -110,15 +111,15 @@ fn first_valid_response_answers_all_waiters_and_is_cached() {
     assert_eq!((lookup.forwarder.under_way(), lookup.forwarder.due()), (0, None));
     assert_eq!(lookup.receive(0, &reply), Strange);
 
-    lookup.now += 66 * SECOND;
+    lookup.now += 66 * ONE_SECOND;
     let Known(3, answer) = lookup.ask("a.EXAMPLE.", 3) else { panic!("not cached") };
     assert_eq!(answer.answers[0].ttl, 1);
-    lookup.now += SECOND;
-    assert_eq!(lookup.ask(NAME, 4), Begun(2));
+    lookup.now += ONE_SECOND;
+    assert_eq!(lookup.ask(QUERY_NAME, 4), Begun(2));
 }
 
 #[test]
-fn cache_ttl_follows_record_ttl_or_soa_minimum_and_is_capped_for_fallback_upstreams() {
+fn cache_lifetime_is_the_record_ttl_but_shorter_for_a_fallback_upstream() {
     // Each case has the responding upstream, whether the first upstream has failed, the response, and the expected cache lifetime in
     // seconds.
     for case @ (upstream, has_failed, code, seconds) in [
@@ -155,12 +156,12 @@ fn truncated_response_is_retried_over_tcp() {
     let full_response = reply.to_vec().unwrap();
     reply.metadata.truncation = true;
     assert_eq!(lookup.receive(0, &reply), Truncated);
-    assert!(matches!(lookup.forwarder.hear(1, 0, (&full_response, true), SECOND), Over(..)));
+    assert!(matches!(lookup.forwarder.hear(1, 0, (&full_response, true), ONE_SECOND), Over(..)));
 }
 
 /// Only the first FORMERR or NOTIMP triggers a retry without EDNS; later errors count as failures of the upstream.
 #[test]
-fn upstream_without_edns_is_retried_without_it() {
+fn query_is_retried_without_edns_if_the_upstream_rejects_edns() {
     for code in [FormErr, NotImp] {
         let mut lookup = Lookup::new(2);
         let mut refusal = response(lookup.query(0), code);
@@ -179,17 +180,17 @@ fn query_ends_on_timeout_or_when_all_upstreams_fail() {
     let mut lookup = Lookup::new(2);
     assert_eq!(lookup.forwarder.tend(Duration::ZERO), []);
     for second in 1..=3 {
-        assert_eq!(lookup.forwarder.tend(second * SECOND), [QueryTimer::Again(1)]);
+        assert_eq!(lookup.forwarder.tend(second * ONE_SECOND), [QueryTimer::Again(1)]);
     }
-    assert_eq!(lookup.forwarder.tend(4 * SECOND), [QueryTimer::Over(1, vec![1])]);
-    assert_eq!(lookup.ask(NAME, 2), Begun(2));
+    assert_eq!(lookup.forwarder.tend(4 * ONE_SECOND), [QueryTimer::Over(1, vec![1])]);
+    assert_eq!(lookup.ask(QUERY_NAME, 2), Begun(2));
     assert_eq!(lookup.forwarder.fail(2, 1), Useless);
     assert_eq!(lookup.forwarder.fail(2, 0), Over(vec![2], Response::of(ServFail)));
     assert_eq!((lookup.forwarder.under_way(), lookup.forwarder.due()), (0, None));
 }
 
 #[test]
-fn a_slow_upstream_stays_pending_when_the_next_is_added() {
+fn slow_upstream_can_still_answer_after_failover_to_the_next() {
     let mut lookup = Lookup::new(3);
     assert_eq!(lookup.awaited_upstreams(1499), [0]);
     assert_eq!(lookup.awaited_upstreams(1500), [0, 1]);
@@ -199,14 +200,14 @@ fn a_slow_upstream_stays_pending_when_the_next_is_added() {
 }
 
 #[test]
-fn every_upstream_is_queried_a_second_before_the_timeout() {
+fn all_upstreams_are_queried_at_least_one_second_before_the_timeout() {
     for count in 1..=8 {
         assert_eq!(Lookup::new(count).awaited_upstreams(3000).len(), usize::from(count));
     }
 }
 
 #[test]
-fn upstream_failure_starts_the_next_upstream_at_once() {
+fn failed_upstream_causes_immediate_failover() {
     for code in [ServFail, Refused, NotImp] {
         let mut lookup = Lookup::new(3);
         assert_eq!((lookup.respond(0, code), lookup.awaited_upstreams(0)), (Useless, vec![1]));
@@ -216,7 +217,7 @@ fn upstream_failure_starts_the_next_upstream_at_once() {
 }
 
 #[test]
-fn an_empty_response_is_final_unless_it_is_a_referral() {
+fn empty_response_ends_the_query_unless_it_is_a_referral() {
     for (upstreams, is_recursive, is_final) in
         [(2, false, false), (1, false, true), (2, true, true)]
     {
@@ -235,30 +236,32 @@ fn in_flight_queries_are_limited_per_client_and_in_total() {
         assert_eq!(lookup.ask(&format!("n{number}.example."), 1), Begun(number));
     }
     assert_eq!([1, 2].map(|client| lookup.ask("b.example.", client)), [Crowded(1), Begun(257)]);
-    assert_eq!(lookup.forwarder.tend(10 * SECOND).len(), 257);
-    assert_eq!(lookup.ask(NAME, 1), Begun(258));
+    assert_eq!(lookup.forwarder.tend(10 * ONE_SECOND).len(), 257);
+    assert_eq!(lookup.ask(QUERY_NAME, 1), Begun(258));
 
     lookup.forwarder = Forwarder::new(1);
-    assert_eq!(lookup.ask(NAME, 1), Begun(1));
-    assert_eq!(["b.example.", NAME].map(|name| lookup.ask(name, 2)), [Crowded(2), Waits]);
+    assert_eq!(lookup.ask(QUERY_NAME, 1), Begun(1));
+    assert_eq!(["b.example.", QUERY_NAME].map(|name| lookup.ask(name, 2)), [Crowded(2), Waits]);
 }
 
 #[test]
-fn cache_evicts_the_earliest_expiry_at_its_size_limit() {
+fn full_cache_evicts_the_entry_that_expires_first() {
     let mut cache = Cache::default();
     let with_ttl = |ttl| {
-        let mut answers = response(query_message(NAME, RecordType::A), NoError).answers;
+        let mut answers = response(query_message(QUERY_NAME, RecordType::A), NoError).answers;
         answers[0].ttl = ttl;
         Response { answers, ..Response::of(NoError) }
     };
-    let key = |number| key(&format!("n{number}."), 2);
+    let key = |number| cache_key(&format!("n{number}."), 2);
     for number in 0..257 {
-        cache.put(&key(number), &with_ttl(60 + number), 65_000, SECOND);
+        cache.put(&key(number), &with_ttl(60 + number), 65_000, ONE_SECOND);
     }
     assert!((100..200).contains(&cache.len()), "{}", cache.len());
-    assert!(cache.find(&key(0), SECOND).is_none() && cache.find(&key(256), SECOND).is_some());
-    cache.put(&key(0), &with_ttl(0), 100, SECOND);
-    assert!(cache.find(&key(0), SECOND).is_none());
-    cache.put(&key(0), &with_ttl(1), 100, 3600 * SECOND);
+    assert!(
+        cache.find(&key(0), ONE_SECOND).is_none() && cache.find(&key(256), ONE_SECOND).is_some()
+    );
+    cache.put(&key(0), &with_ttl(0), 100, ONE_SECOND);
+    assert!(cache.find(&key(0), ONE_SECOND).is_none());
+    cache.put(&key(0), &with_ttl(1), 100, 3600 * ONE_SECOND);
     assert_eq!(cache.len(), 1);
 }

@@ -1,6 +1,5 @@
-//! DNS queries ([`crate::dns`]) to a gateway address. UDP payloads go straight to the DNS thread
-//! and responses return to the sender's MAC address; TCP connections are in
-//! [`dns_streams`](super::dns_streams).
+//! Relays DNS queries ([`crate::dns`]) that are sent to a gateway address. UDP payloads go straight to the DNS thread, and responses go to
+//! the sender's MAC address. TCP is handled in [`dns_streams`](super::dns_streams).
 
 use std::net::SocketAddr;
 
@@ -49,7 +48,7 @@ impl Network {
         let headers_len = u16::try_from(udp::headers_len(gateway)).ok()?;
         let max_len = self.config.mtu.bytes().saturating_sub(headers_len);
         let route = ReturnPath::Datagram { mac: info.mac, own: gateway, room: max_len };
-        let visitor = GatewayClient { host: self.port, network: self.number, client, route };
+        let visitor = GatewayClient { host: self.port, network: self.unique_id, client, route };
         let message = udp.payload().to_vec();
         output.send_query(GatewayMessage { visitor, message }, &self.counters);
         Some(())
@@ -57,7 +56,7 @@ impl Network {
 
     /// Whether the client's query arrived in this network, and not in a removed network that had the same port ID.
     pub(in crate::host_stack) fn is_origin_of(&self, client: &GatewayClient) -> bool {
-        self.number == client.network
+        self.unique_id == client.network
     }
 
     pub(in crate::host_stack) fn send_response(
@@ -87,7 +86,7 @@ impl Network {
         let mut phy = output.phy(self.port, &self.config, &self.counters);
         let ip_stack =
             self.ip_stack.get_or_insert_with(|| IpStack::new(&self.config, &mut phy, time));
-        self.streams.poll(self.number, &mut ip_stack.sockets, &mut phy, now.into());
+        self.streams.poll(self.unique_id, &mut ip_stack.sockets, &mut phy, now.into());
         ip_stack.send(&mut phy, time);
     }
 }

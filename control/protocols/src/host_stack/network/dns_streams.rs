@@ -21,9 +21,9 @@ use crate::dns::{FrameDecoder, framed};
 /// The limits on connections: per network, and per MAC address, since a client can have many IP
 /// addresses.
 const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { max_total: 128, max_per_client: 32 };
-/// The maximum number of unanswered queries per connection; reading pauses at this limit. All connections of one client together can then
-/// fill only half of the ring to the DNS thread.
-const MAX_PIPELINED: usize = 16;
+/// The maximum number of unanswered queries per connection, at which reading pauses. It limits one client's connections to half of the ring
+/// to the DNS thread.
+const MAX_PIPELINED_QUERIES: usize = 16;
 /// Time allowed for the next complete query, or for progress in sending a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,7 +51,7 @@ struct Stream {
 }
 
 impl Streams {
-    pub(super) fn due(&self) -> Option<Duration> {
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
         self.connections.iter().map(Stream::deadline).min()
     }
 
@@ -81,7 +81,7 @@ impl Streams {
             sockets.get_mut::<tcp::Socket<'_>>(victim).abort();
         }
         self.connections.push(Stream {
-            connection_id: output.next_number(),
+            connection_id: output.next_unique_id(),
             socket: sockets.add(listening_socket(gateway)),
             mac: frame.mac,
             client,
@@ -103,7 +103,7 @@ impl Streams {
         true
     }
 
-    /// Passes queries on, sends responses, and removes connections that have ended or timed out.
+    /// Relays queries to the DNS thread, sends responses, and removes connections that have ended or timed out.
     pub(super) fn poll(
         &mut self,
         network: u64,
@@ -132,7 +132,7 @@ impl Stream {
         Usage { client: self.mac, is_busy: self.in_flight > 0, active_at: self.last_active }
     }
 
-    /// Returns whether the connection stays open.
+    /// Relays this connection's queries and responses. Returns whether it stays open.
     fn poll(
         &mut self,
         socket: &mut tcp::Socket<'static>,
@@ -143,7 +143,7 @@ impl Stream {
         self.is_established |= socket.may_send();
         let route = ReturnPath::Stream(self.connection_id);
         let gateway_client = GatewayClient { host: phy.port, network, client: self.client, route };
-        while self.in_flight < MAX_PIPELINED
+        while self.in_flight < MAX_PIPELINED_QUERIES
             && let Some(message) = self.next_query(socket)
         {
             self.last_active = now;

@@ -21,11 +21,11 @@ use super::{IpStack, Network, to_smoltcp_time};
 use crate::health::{CheckFailure, CheckResult, CheckResults, RiseFall, Target};
 use crate::host_stack::quota::HOST_STACK_LIMIT;
 
-/// Limit on concurrent probes, and separately on connections that are closing. Further probes wait.
+/// The maximum number of concurrent health probes; further probes wait. The same limit applies separately to closing connections.
 const MAX_OPEN_PROBES: usize = 128;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of source ports for health checks, taken from the start of [`SNAT_PORTS`]. It is prime so that, for any number of backends,
-/// each backend sees every port before one repeats; a backend may still have state for the earlier connection.
+/// The number of source ports for health checks, taken from the start of [`SNAT_PORTS`]. A backend may still have state for an earlier
+/// connection, so the count is prime: with any number of backends, each then sees every port before one repeats.
 const SOURCE_PORT_COUNT: u16 = 4_093;
 /// The bytes of an HTTP response that are read: `HTTP/1.1 200`.
 const STATUS_LINE_LEN: usize = 12;
@@ -41,13 +41,13 @@ pub struct HealthWatch {
     pub findings: CheckResults,
 }
 
-/// The checked backends of a network, and their open probes.
+/// The health checks of one network: the backends to check, and the probes in progress.
 #[derive(Default)]
 pub(super) struct Probes {
     backends: BTreeMap<u32, CheckedBackend>,
     /// The time of each backend's next check.
     timers: BTreeSet<(Duration, u32)>,
-    open: Vec<Probe>,
+    open_probes: Vec<Probe>,
     /// Whether packets have arrived since the probes were last polled.
     pub(super) has_input: bool,
     results: CheckResults,
@@ -89,11 +89,11 @@ impl Network {
         self.probes.set_checks(watch, now.into());
     }
 
-    /// Takes over the health checks of the network's previous configuration.
+    /// Takes over the health checks from the `previous` instance of this network, when it is reconfigured.
     pub(in crate::host_stack) fn inherit_from(&mut self, previous: Self) {
-        self.number = previous.number;
+        self.unique_id = previous.unique_id;
         // Discard the open probes, because their sockets belonged to the previous TCP/IP stack.
-        self.probes = Probes { open: Vec::new(), ..previous.probes };
+        self.probes = Probes { open_probes: Vec::new(), ..previous.probes };
     }
 
     /// Starts due checks and collects results. Returns whether there was any work.
@@ -102,7 +102,7 @@ impl Network {
         if !self.probes.is_due(time) {
             return false;
         }
-        let (probes, load) = (&mut self.probes, PuntLoad::of(&self.counters));
+        let (probes, load) = (&mut self.probes, PuntLoad::from_counters(&self.counters));
         let due_backends = probes.take_due_backends(time, &self.config.addresses);
         let build_neighbor_hint = |(backend, local): &(u32, IpAddr)| {
             let target = &probes.backends.get(backend)?.target;
@@ -118,7 +118,7 @@ impl Network {
             ip_stack.deliver(hint, &mut phy, instant);
         }
         for backend in due_backends {
-            probes.start(backend, ip_stack, time, load);
+            probes.start_probe(backend, ip_stack, time, load);
         }
         probes.poll(&mut ip_stack.sockets, time, load);
         ip_stack.send(&mut phy, instant);
@@ -153,20 +153,22 @@ impl Probes {
         }
     }
 
-    pub(super) fn due(&self) -> Option<Duration> {
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
         let next_check = self.timers.first().filter(|_| self.free_slots() > 0).map(|(due, _)| *due);
-        self.open.iter().map(|probe| probe.deadline).chain(next_check).min()
+        self.open_probes.iter().map(|probe| probe.deadline).chain(next_check).min()
     }
 
     fn is_due(&self, now: Duration) -> bool {
-        (self.has_input && !self.open.is_empty()) || self.due().is_some_and(|due| due <= now)
+        (self.has_input && !self.open_probes.is_empty())
+            || self.next_deadline().is_some_and(|due| due <= now)
     }
 
     fn free_slots(&self) -> usize {
-        MAX_OPEN_PROBES.saturating_sub(self.open.iter().filter(|probe| !probe.has_result).count())
+        MAX_OPEN_PROBES
+            .saturating_sub(self.open_probes.iter().filter(|probe| !probe.has_result).count())
     }
 
-    /// Takes the backends that are due, each with the gateway address in its subnet.
+    /// Dequeues the backends whose check is due, each with the gateway address in its subnet.
     fn take_due_backends(&mut self, now: Duration, local: &[IpNet]) -> Vec<(u32, IpAddr)> {
         let (mut due_backends, free_slots) = (Vec::new(), self.free_slots());
         while due_backends.len() < free_slots
@@ -184,7 +186,7 @@ impl Probes {
         due_backends
     }
 
-    fn start(
+    fn start_probe(
         &mut self,
         backend: (u32, IpAddr),
         stack: &mut IpStack,
@@ -208,7 +210,7 @@ impl Probes {
             (sockets.add(socket), None)
         };
         let deadline = now.saturating_add(target.rule.timeout.duration());
-        self.open.push(Probe {
+        self.open_probes.push(Probe {
             backend_id: number,
             socket,
             icmp_errors,
@@ -220,7 +222,7 @@ impl Probes {
         });
     }
 
-    /// The next source port. A port's earlier probe has ended by the time it is reused.
+    /// Allocates the next source port, round-robin. By the time a port is reused, its previous probe has ended.
     fn next_port(&mut self) -> u16 {
         self.source_port_offset = (self.source_port_offset + 1) % SOURCE_PORT_COUNT;
         SNAT_PORTS.start() + self.source_port_offset
@@ -229,7 +231,7 @@ impl Probes {
     /// Collects the results of open probes, and removes finished ones.
     fn poll(&mut self, sockets: &mut SocketSet<'static>, now: Duration, load: PuntLoad) {
         self.has_input = false;
-        let (mut probes, mut closing_count) = (std::mem::take(&mut self.open), 0);
+        let (mut probes, mut closing_count) = (std::mem::take(&mut self.open_probes), 0);
         probes.retain_mut(|probe| {
             let backend = self.backends.get_mut(&probe.backend_id);
             let check = backend.as_ref().map(|backend| backend.target.rule.check.clone());
@@ -238,7 +240,7 @@ impl Probes {
                 let is_inconclusive = outcome == Err(CheckFailure::Silent)
                     && load.may_have_dropped_reply(probe.load_at_start, now - probe.started_at);
                 if let Some(backend) = backend.filter(|_| !is_inconclusive) {
-                    backend.record(outcome, &self.results);
+                    backend.record_outcome(outcome, &self.results);
                 }
                 probe.close(sockets, now);
             }
@@ -252,13 +254,13 @@ impl Probes {
             }
             is_open
         });
-        self.open = probes;
+        self.open_probes = probes;
     }
 }
 
 impl CheckedBackend {
     /// Records a check's outcome, and reports the result if it has changed.
-    fn record(&mut self, outcome: Result<(), CheckFailure>, results: &CheckResults) {
+    fn record_outcome(&mut self, outcome: Result<(), CheckFailure>, results: &CheckResults) {
         self.state.hear(outcome.is_ok());
         let result = CheckResult { is_up: self.state.is_up(), ailment: outcome.err() };
         if self.last_report.as_ref() != Some(&result) {
@@ -282,8 +284,8 @@ impl Probe {
                 return Some(Err(CheckFailure::Refused));
             }
             let socket = sockets.get::<udp::Socket<'_>>(self.socket);
-            // Few services reply to an empty datagram, so silence passes, unless the datagram is
-            // still queued because the address did not resolve.
+            // Few UDP services reply to an empty datagram, so a timeout counts as success, unless address resolution failed and the
+            // datagram was never sent.
             let timeout_result =
                 if socket.send_queue() == 0 { Ok(()) } else { Err(CheckFailure::Silent) };
             return socket.can_recv().then_some(Ok(())).or(has_timed_out.then_some(timeout_result));
@@ -340,14 +342,14 @@ impl Probe {
 }
 
 impl PuntLoad {
-    fn of(counters: &Counters) -> Self {
+    fn from_counters(counters: &Counters) -> Self {
         let dropped_count = counters.drops.of(PUNT_LIMIT).read();
         // Leave out DNS queries, which have a separate rate limit.
         let received = counters.received.read().saturating_sub(counters.questions.read());
         Self { received, dropped: dropped_count }
     }
 
-    /// Whether the rate limits may have dropped a reply, given the load since `earlier_load`.
+    /// Whether enough packets were punted since `earlier_load` that the rate limits may have dropped a probe's reply.
     fn may_have_dropped_reply(self, earlier_load: Self, elapsed: Duration) -> bool {
         // Nine tenths of the workers' punt limit.
         let threshold = u128::from(HOST_STACK_LIMIT) * elapsed.as_millis() * 9 / 10_000;

@@ -6,7 +6,7 @@ use etherparse::{Icmpv4Type, Icmpv6Type, NetSlice, SlicedPacket, TransportSlice,
 use pipelines::drops;
 
 use super::Rig;
-use super::frames::{self, L3};
+use super::frames::{self, L3_OFFSET};
 
 const IPV4_HEADER_LEN: usize = 20;
 const IPV6_HEADER_LEN: usize = 40;
@@ -15,7 +15,7 @@ const IPV6_HEADER_LEN: usize = 40;
 fn fragmented_echo_request_gets_a_fragmented_reply() {
     let mut rig = Rig::new();
     let payload: Vec<u8> = (0..8000_u32).map(|i| i.to_le_bytes()[0] ^ 0x5a).collect();
-    let fragments = frames::echo(&payload, 1480);
+    let fragments = frames::echo_fragments(&payload, 1480);
     assert_eq!(fragments.len(), 6);
     // Send the fragments in reverse order.
     let mut replies = Vec::new();
@@ -32,7 +32,7 @@ fn fragmented_echo_request_gets_a_fragmented_reply() {
         let offset = usize::from(header.fragments_offset().value()) * 8;
         message[offset..offset + data.len()].copy_from_slice(data);
         assert_eq!(header.more_fragments(), offset + data.len() < 8008);
-        assert!(checksum::Sum::of(&reply[L3..L3 + IPV4_HEADER_LEN]).is_right());
+        assert!(checksum::Sum::of(&reply[L3_OFFSET..L3_OFFSET + IPV4_HEADER_LEN]).is_right());
     }
     assert_eq!((message[0], &message[8..]), (0, &payload[..]));
     assert!(checksum::Sum::of(&message).is_right());
@@ -41,7 +41,7 @@ fn fragmented_echo_request_gets_a_fragmented_reply() {
 #[test]
 fn incomplete_reassembly_times_out() {
     let mut rig = Rig::new();
-    let fragments = frames::echo(&[7; 2000], 1480);
+    let fragments = frames::echo_fragments(&[7; 2000], 1480);
     assert_eq!(rig.exchange(&fragments[0]).len(), 0);
     rig.now.0 += 3_000_000_000;
     assert_eq!(rig.exchange(&fragments[1]).len(), 0);
@@ -68,24 +68,24 @@ fn closed_udp_port_gets_icmp_port_unreachable() {
     let replies = rig.exchange(&request);
     let packet = SlicedPacket::from_ethernet(&replies[0]).unwrap();
     let Some(TransportSlice::Icmpv4(icmp)) = packet.transport else { panic!("not ICMP") };
-    let port = icmpv4::DestUnreachableHeader::Port;
-    assert_eq!(icmp.icmp_type(), Icmpv4Type::DestinationUnreachable(port));
-    assert!(checksum::Sum::of(&replies[0][L3 + IPV4_HEADER_LEN..]).is_right());
+    let unreachable = icmpv4::DestUnreachableHeader::Port;
+    assert_eq!(icmp.icmp_type(), Icmpv4Type::DestinationUnreachable(unreachable));
+    assert!(checksum::Sum::of(&replies[0][L3_OFFSET + IPV4_HEADER_LEN..]).is_right());
     // The error quotes the datagram. smoltcp rebuilds the quoted IP header, so skip that.
-    assert_eq!(&icmp.payload()[IPV4_HEADER_LEN..], &request[L3 + IPV4_HEADER_LEN..]);
+    assert_eq!(&icmp.payload()[IPV4_HEADER_LEN..], &request[L3_OFFSET + IPV4_HEADER_LEN..]);
 
     let request = frames::datagram(6, b"question");
     let replies = rig.exchange(&request);
     let packet = SlicedPacket::from_ethernet(&replies[0]).unwrap();
     let Some(TransportSlice::Icmpv6(icmp)) = packet.transport else { panic!("not ICMPv6") };
-    let port = icmpv6::DestUnreachableCode::Port;
-    assert_eq!(icmp.icmp_type(), Icmpv6Type::DestinationUnreachable(port));
+    let unreachable = icmpv6::DestUnreachableCode::Port;
+    assert_eq!(icmp.icmp_type(), Icmpv6Type::DestinationUnreachable(unreachable));
     assert!(icmp.is_checksum_valid(frames::v6(1), frames::v6(2)));
-    assert_eq!(&icmp.payload()[IPV6_HEADER_LEN..], &request[L3 + IPV6_HEADER_LEN..]);
+    assert_eq!(&icmp.payload()[IPV6_HEADER_LEN..], &request[L3_OFFSET + IPV6_HEADER_LEN..]);
 }
 
 #[test]
-fn ipv6_fragment_gets_a_parameter_problem() {
+fn ipv6_fragment_gets_an_icmp_parameter_problem() {
     let mut rig = Rig::new();
     let replies = rig.exchange(&frames::fragment_v6(&[128, 0, 0, 0, 0, 7, 0, 1]));
     let packet = SlicedPacket::from_ethernet(&replies[0]).unwrap();
@@ -97,8 +97,9 @@ fn ipv6_fragment_gets_a_parameter_problem() {
 fn partial_checksum_is_completed_before_delivery() {
     let mut rig = Rig::new();
     let mut request = frames::datagram(4, b"question");
-    let pseudo_header = checksum::pseudo_v4(frames::CLIENT_IP, frames::GATEWAY, 17, 16);
-    request[L3 + IPV4_HEADER_LEN + 6..][..2].copy_from_slice(&pseudo_header.fold().to_bytes());
+    let pseudo_header = checksum::pseudo_v4(frames::CLIENT_IP, frames::GATEWAY_IP, 17, 16);
+    request[L3_OFFSET + IPV4_HEADER_LEN + 6..][..2]
+        .copy_from_slice(&pseudo_header.fold().to_bytes());
     assert_eq!(rig.exchange(&request).len(), 0, "without offload state the checksum is wrong");
     let offload =
         Offload { checksum: Checksum::Partial, csum_start: 34, csum_offset: 6, ..Offload::PLAIN };
@@ -108,7 +109,7 @@ fn partial_checksum_is_completed_before_delivery() {
 }
 
 #[test]
-fn gso_packet_is_segmented_and_each_segment_within_the_quota_gets_rst() {
+fn gso_packet_is_segmented_and_answered_up_to_the_rate_limit() {
     let mut rig = Rig::new();
     let frame = frames::data_segment(&[9; 3001]);
     let (gso, gso_size, csum_start, csum_offset) = (Gso::Tcp4, 1000, 34, 16);

@@ -16,7 +16,7 @@ use super::{Command, GATEWAY, INGRESS_PORT, Rig, frames};
 const OTHER_GATEWAY: PortId = PortId(9);
 
 #[test]
-fn flood_of_one_class_or_network_does_not_starve_others() {
+fn flood_of_one_traffic_class_or_network_does_not_starve_others() {
     let mut rig = Rig::new();
     rig.join(OTHER_GATEWAY);
     for _ in 0..257 {
@@ -54,7 +54,7 @@ fn igmp_reports_reach_the_control_thread_unless_corrupt_or_the_queue_is_full() {
 }
 
 #[test]
-fn replies_to_a_full_ring_are_counted_as_drops() {
+fn replies_are_counted_as_drops_when_the_worker_ring_is_full() {
     let mut rig = Rig::new();
     for _ in 0..150 {
         rig.punt(GATEWAY, &frames::syn(4), Offload::PLAIN);
@@ -78,7 +78,7 @@ fn replies_without_packet_memory_are_counted_as_drops() {
 }
 
 #[test]
-fn removed_network_answers_queued_packets_and_no_later_ones() {
+fn removing_a_network_answers_its_queued_packets_and_ignores_later_ones() {
     let mut rig = Rig::new();
     for _ in 0..300 {
         rig.punt(GATEWAY, &frames::fragment(0, &[8, 0, 0, 0, 0, 0, 0, 0], true), Offload::PLAIN);
@@ -95,7 +95,7 @@ fn removed_network_answers_queued_packets_and_no_later_ones() {
 }
 
 fn seed_frames() -> Vec<Vec<u8>> {
-    let mut seed_frames = frames::echo(&[1; 67], 16);
+    let mut seed_frames = frames::echo_fragments(&[1; 67], 16);
     seed_frames.extend([frames::fragment_v6(&[128; 64]), frames::data_segment(&[2; 257])]);
     seed_frames.extend([4, 6].map(frames::syn));
     seed_frames.extend([4, 6].map(|version| frames::datagram(version, &[3; 67])));

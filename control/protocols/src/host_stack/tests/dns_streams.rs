@@ -4,7 +4,7 @@ use dataplane::time::Nanos;
 use etherparse::{PacketBuilder, PacketBuilderStep, TcpHeader};
 
 use super::Rig;
-use super::frames::{GATEWAY, GATEWAY_MAC, build, tcp_header};
+use super::frames::{GATEWAY_IP, GATEWAY_MAC, build_frame, tcp_header};
 
 pub(super) const QUERY: &[u8] = b"\0\x05query";
 
@@ -17,7 +17,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Sends a SYN, a few milliseconds after the previous one to stay within the rate limit.
+    /// Opens a connection with a SYN, after advancing the clock a few milliseconds to stay within the rate limit.
     pub(super) fn open(rig: &mut Rig, host: u8, port: u16) -> Self {
         rig.now.0 += 2_000_000;
         let mut connection = Self { host, port, sequence: 100, ack_number: 0 };
@@ -37,17 +37,22 @@ impl Connection {
 
     fn segment(&self) -> PacketBuilderStep<TcpHeader> {
         let ethernet = PacketBuilder::ethernet2([2, 0x42, 10, 0, 9, self.host], GATEWAY_MAC);
-        ethernet.ipv4([10, 0, 9, self.host], GATEWAY, 64).tcp(self.port, 53, self.sequence, 65_535)
+        ethernet.ipv4([10, 0, 9, self.host], GATEWAY_IP, 64).tcp(
+            self.port,
+            53,
+            self.sequence,
+            65_535,
+        )
     }
 }
 
 fn exchange(rig: &mut Rig, segment: PacketBuilderStep<TcpHeader>, data: &[u8]) -> Vec<TcpHeader> {
-    let frame = build(|frame| segment.write(frame, data));
+    let frame = build_frame(|frame| segment.write(frame, data));
     rig.exchange(&frame).iter().filter_map(|reply| tcp_header(reply)).collect()
 }
 
 #[test]
-fn incomplete_queries_do_not_displace_other_clients() {
+fn connections_with_incomplete_queries_do_not_evict_other_clients() {
     // Test with connection counts below and above the network's limit.
     for hosts in [1, 5] {
         let mut rig = Rig::new();
@@ -76,7 +81,7 @@ fn a_client_at_its_limit_loses_its_oldest_connection() {
 }
 
 #[test]
-fn incomplete_handshakes_block_no_new_connection_and_time_out() {
+fn half_open_connections_time_out_and_do_not_block_new_ones() {
     let mut rig = Rig::new();
     (2000..2067).for_each(|port| _ = Connection::open(&mut rig, 2, port));
     rig.now.0 += 60 * Nanos::SECOND.0;
@@ -97,7 +102,7 @@ fn a_repeated_syn_opens_no_second_connection() {
 }
 
 #[test]
-fn only_complete_queries_extend_the_timeout() {
+fn only_complete_queries_extend_the_idle_timeout() {
     let mut rig = Rig::new();
     let [mut slow_client, mut active_client] =
         [2000, 2001].map(|port| Connection::open(&mut rig, 2, port));

@@ -128,7 +128,7 @@ impl Drop for Rig {
 }
 
 #[test]
-fn host_thread_wakes_on_punt_replies_and_stops_on_drop() {
+fn host_thread_answers_a_punted_packet_and_stops_when_dropped() {
     let mut pools = Arena::create(ARENA_GEOMETRY).unwrap();
     let (host_pool, mut pool) = (pools.remove(1), pools.remove(0));
     assert_eq!(host_pool.owner(), WorkerId(1));
@@ -164,7 +164,7 @@ fn host_thread_wakes_on_punt_replies_and_stops_on_drop() {
 }
 
 #[test]
-fn flush_completes_when_the_worker_has_taken_the_frames() {
+fn flush_completes_once_the_worker_has_dequeued_the_frames() {
     let mut rig = Rig::new();
     let frame = crate::snooping::Outgoing { host: GATEWAY, to: None, frame: [0; 60].into() };
     let (flush_sender, flush_receiver) = channel();

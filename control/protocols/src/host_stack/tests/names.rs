@@ -6,7 +6,7 @@ use etherparse::PacketHeaders;
 use pipelines::drops;
 
 use super::dns_streams::{Connection, QUERY};
-use super::frames::{self, L3};
+use super::frames::{self, L3_OFFSET};
 use super::{Command, GATEWAY, PortId, Rig};
 use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 
@@ -18,7 +18,7 @@ fn respond(rig: &mut Rig, client: GatewayClient) -> Vec<(PortId, Vec<u8>)> {
 }
 
 #[test]
-fn udp_query_reaches_the_dns_thread_and_its_response_the_client() {
+fn udp_dns_query_and_its_response_are_relayed_through_the_gateway() {
     for (version, client) in [(4, "10.0.9.2:40000"), (6, "[fd00:9::2]:40000")] {
         let mut rig = Rig::new();
         let query = frames::datagram_to(version, 53, b"question");
@@ -45,7 +45,7 @@ fn dns_queries_are_dropped_if_corrupt_or_if_the_queue_is_full() {
     let mut rig = Rig::new();
     let valid_query = frames::datagram_to(4, 53, b"question");
     let mut corrupt_query = valid_query.clone();
-    corrupt_query[L3 + 30] ^= 1;
+    corrupt_query[L3_OFFSET + 30] ^= 1;
     assert_eq!((rig.exchange(&corrupt_query).len(), rig.dns.questions.slots()), (0, 0));
     for _ in 0..1031 {
         assert_eq!(rig.exchange(&valid_query).len(), 0);
@@ -55,13 +55,13 @@ fn dns_queries_are_dropped_if_corrupt_or_if_the_queue_is_full() {
     assert_eq!(rig.dns.questions.slots(), 1024);
 }
 
-/// Sends a query over TCP from this port, and returns its client.
+/// Sends a DNS query over TCP from source port `port`, and returns the client as the DNS thread sees it.
 fn query_over_tcp(rig: &mut Rig, port: u16) -> GatewayClient {
     Connection::open(rig, 2, port).send(rig, QUERY);
     rig.dns.questions.pop().unwrap().visitor
 }
 
-/// The gateway is reconfigured, and then another network takes its port.
+/// Two cases: the gateway is reconfigured, and then another network reuses its port ID.
 #[test]
 fn late_dns_response_is_not_delivered_to_a_newer_connection_or_network() {
     let mut rig = Rig::new();

@@ -35,7 +35,7 @@ fn backend_reply(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
     let Some(NetSlice::Ipv4(ip)) = packet.net else { return None };
     let backend_ip = ip.header().destination();
     let builder =
-        PacketBuilder::ethernet2(CLIENT_MAC, GATEWAY_MAC).ipv4(backend_ip, frames::GATEWAY, 64);
+        PacketBuilder::ethernet2(CLIENT_MAC, GATEWAY_MAC).ipv4(backend_ip, frames::GATEWAY_IP, 64);
     let ack_number = tcp.sequence_number().wrapping_add(1);
     let reply = |sequence| builder.tcp(80, tcp.source_port(), sequence, 65_535);
     let (reply, text) = match backend {
@@ -53,7 +53,7 @@ fn backend_reply(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
     Some(frame)
 }
 
-/// Runs health checks for a while. Returns the time and the last address byte of each SYN.
+/// Runs health checks against a scripted backend. Returns each SYN's time and the last byte of its destination address.
 fn run_checks(
     rig: &mut Rig,
     watch: Option<HealthWatch>,
@@ -70,7 +70,7 @@ fn run_checks(
             assert_eq!(port, GATEWAY);
             if let Some(syn) = frames::tcp_header(&frame).filter(|tcp| tcp.syn) {
                 assert!(!SnatAddress::Own.has(syn.source_port), "that port is for client SNAT");
-                checks.push((now, frame[frames::L3 + 19]));
+                checks.push((now, frame[frames::L3_OFFSET + 19]));
             }
             if let Some(backend_reply) = backend_reply(&frame, backend) {
                 rig.punt(GATEWAY, &backend_reply, Offload::PLAIN);
@@ -133,11 +133,11 @@ fn checks_are_spread_evenly_over_the_interval() {
 }
 
 #[test]
-fn timeouts_are_ignored_while_the_gateway_is_flooded() {
+fn health_check_timeouts_are_ignored_while_the_gateway_is_flooded() {
     let (mut rig, results) = (Rig::new(), CheckResults::default());
     let health = serde_json::json!({ "check": "tcp", "interval": "100ms", "fall": 1 });
-    let health_watch = watch(vec![target(CLIENT_IP[3], health)], &results);
-    rig.commands.send(Command::Watch(GATEWAY, health_watch)).unwrap();
+    let initial_watch = watch(vec![target(CLIENT_IP[3], health)], &results);
+    rig.commands.send(Command::Watch(GATEWAY, initial_watch)).unwrap();
     for _ in 0..1000 {
         rig.now = Nanos(rig.now.0 + 1_000_000);
         for _ in 0..5 {

@@ -10,10 +10,10 @@ use super::super::{ExternalRoutes, FallbackReason, FibMonitor};
 use super::*;
 use crate::testing::Namespace;
 
-/// The timeout for the kernel, which probes neighbours a few times a second here.
+/// How long to wait for the kernel to resolve a neighbour. In these tests it probes a few times a second.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timers of neighbours, in the namespace's `/proc/sys/net/*/neigh/NAME`.
+/// Shortened neighbour timers, which are written to `/proc/sys/net/*/neigh/NAME` in the test namespace.
 const NEIGHBOR_TIMERS: [(&str, &str); 5] = [
     ("base_reachable_time_ms", "300"),
     ("interval_probe_time_ms", "200"),
@@ -67,7 +67,7 @@ impl Lan {
         self.monitor.set(PortId(id), ip(address));
     }
 
-    fn expect(&mut self, id: u16, is_expected: impl Fn(&PeerRoute) -> bool) {
+    fn wait_for_route(&mut self, id: u16, is_expected: impl Fn(&PeerRoute) -> bool) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             self.routes.extend(self.monitor.tend().unwrap());
@@ -80,11 +80,13 @@ impl Lan {
     }
 
     fn expect_via(&mut self, id: u16, macs: &[u8]) {
-        self.expect(id, |route| *route == via(macs));
+        self.wait_for_route(id, |route| *route == via(macs));
     }
 
     fn expect_error(&mut self, id: u16, message: &str) {
-        self.expect(id, |route| route.as_ref().is_err_and(|reason| reason.to_string() == message));
+        self.wait_for_route(id, |route| {
+            route.as_ref().is_err_and(|reason| reason.to_string() == message)
+        });
     }
 
     fn expect_external(&mut self, is_expected: impl Fn(&ExternalRoutes) -> bool) {
@@ -99,8 +101,7 @@ impl Lan {
         }
     }
 
-    /// Waits until each host has the next hop with this last MAC byte; `None` leaves it to the
-    /// kernel.
+    /// Waits until each host resolves to the next hop whose MAC address ends in the given byte. `None` expects a fallback to the kernel.
     fn expect_next_hops(&mut self, hosts: &[(&str, Option<u8>)]) {
         let has_expected_next_hop =
             |external: &ExternalRoutes, (host, last_byte): &(&str, Option<u8>)| {
@@ -208,7 +209,7 @@ fn failed_or_changed_neighbours_are_detected_without_traffic() {
     lan.expect_via(1, &[0x43, 0x44]);
     // The neighbour table is flushed.
     lan.host.ip("neigh flush dev eth0");
-    lan.expect(1, |route| *route == via(&[0x43, 0x44]));
+    lan.wait_for_route(1, |route| *route == via(&[0x43, 0x44]));
     lan.set_peer(3, "192.0.2.3");
     lan.expect_via(3, &[0x44]);
     assert_eq!(lan.managed(), ["192.0.2.2", "192.0.2.3"].map(ip).into());
@@ -233,11 +234,11 @@ fn peer_is_unreachable_while_the_device_is_down_or_missing() {
     lan.routers.ip("link set wire up");
     lan.expect_via(1, &[2]);
     lan.host.ip("link set eth0 down");
-    lan.expect(1, Result::is_err);
+    lan.wait_for_route(1, Result::is_err);
     lan.host.ip("link set eth0 up");
     lan.expect_via(1, &[2]);
     lan.host.ip("link set eth0 address 02:00:00:00:00:99");
-    lan.expect(1, |route| route.iter().flatten().any(|hop| hop.source_mac.0[5] == 0x99));
+    lan.wait_for_route(1, |route| route.iter().flatten().any(|hop| hop.source_mac.0[5] == 0x99));
     lan.host.ip("link del eth0");
     lan.expect_error(1, "there is no device eth0");
     lan.create_device();
@@ -246,14 +247,14 @@ fn peer_is_unreachable_while_the_device_is_down_or_missing() {
 }
 
 #[test]
-fn managed_neighbours_survive_a_restart_and_are_adopted() {
+fn managed_neighbour_entries_are_reused_after_a_restart() {
     let mut lan = Lan::new();
     lan.set_peer(1, "192.0.2.2");
     lan.set_peer(2, "192.0.2.3");
     lan.expect_via(1, &[2]);
     lan.expect_via(2, &[3]);
 
-    // This drops the old monitor without closing it.
+    // Simulate a restart: drop the old monitor without closing it, which leaves its managed entries in place.
     lan.monitor = open_monitor(&lan.host, Vec::new());
     lan.routes.clear();
     assert_eq!(lan.managed(), ["192.0.2.2", "192.0.2.3"].map(ip).into());
@@ -266,7 +267,7 @@ fn managed_neighbours_survive_a_restart_and_are_adopted() {
 }
 
 #[test]
-fn external_hosts_resolve_only_through_single_next_hop_routes() {
+fn external_routes_with_several_next_hops_fall_back_to_the_kernel() {
     let mut lan = Lan::new();
     lan.host.ip("route add default via 192.0.2.2; -6 route add default via 2001:db8::3");
     lan.host.ip("route add 198.51.100.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3");
@@ -295,7 +296,7 @@ fn external_hosts_resolve_only_through_single_next_hop_routes() {
 }
 
 #[test]
-fn neighbour_marked_managed_by_the_old_process_during_hot_restart_is_released() {
+fn managed_neighbour_entry_inherited_in_a_hot_restart_is_released() {
     let mut lan = Lan::new();
     lan.set_peer(1, "192.0.2.3");
     lan.expect_via(1, &[3]);

@@ -115,13 +115,13 @@ fn resolver() -> NextHopResolver {
     NextHopResolver::new("eth0".to_owned(), vec![ip("192.0.2.100"), ip("2001:db8::100")])
 }
 
-/// A route through the next hops with these last MAC bytes.
+/// The expected route through next hops whose MAC addresses end in these bytes.
 fn via(macs: &[u8]) -> PeerRoute {
     let hop = |last_octet: &u8| Hop { source_mac: LOCAL_MAC, destination_mac: mac(*last_octet) };
     Ok(macs.iter().map(hop).collect())
 }
 
-fn errors(updates: Vec<(PortId, PeerRoute)>) -> Vec<(u16, String)> {
+fn error_messages(updates: Vec<(PortId, PeerRoute)>) -> Vec<(u16, String)> {
     updates.into_iter().map(|(id, route)| (id.0, route.unwrap_err().to_string())).collect()
 }
 
@@ -136,7 +136,7 @@ fn neighbor_event(address: &str) -> RouteEvents {
 }
 
 #[test]
-fn next_hops_are_the_on_link_peer_or_its_sorted_gateways() {
+fn next_hop_is_the_peer_itself_if_on_link_and_otherwise_its_gateways() {
     let (mut kernel, mut resolver) = (MockKernel::new(), resolver());
     kernel.add_route("192.0.2.1", &[(ETH0, None)]);
     kernel.add_route("2001:db8:1::1", &[(ETH0, Some("2001:db8::3")), (ETH0, Some("2001:db8::2"))]);
@@ -169,7 +169,7 @@ fn unreachable_peer_reports_the_reason() {
     kernel.add_route("192.0.2.4", &[(ETH0, Some("192.0.2.9"))]);
     kernel.neighbors.insert(ip("192.0.2.9"), Resolution::Silent);
     kernel.add_route("192.0.2.5", &[(ETH0, None)]);
-    let updates = errors(resolver.tend(&mut kernel).unwrap());
+    let updates = error_messages(resolver.tend(&mut kernel).unwrap());
     let expected = [
         "there is no route",
         "its route is a blackhole",
@@ -188,7 +188,7 @@ fn unreachable_peer_reports_the_reason() {
     // The device disappears.
     kernel.links.remove(&ETH0);
     resolver.hear(&route_events(|changes| changes.links.extend([ETH0])));
-    let updates = errors(resolver.tend(&mut kernel).unwrap());
+    let updates = error_messages(resolver.tend(&mut kernel).unwrap());
     assert_eq!(updates.len(), 5);
     assert!(updates.iter().all(|(_, message)| message == "there is no device eth0"), "{updates:?}");
 }
@@ -225,7 +225,7 @@ fn managed_neighbours_of_a_previous_process_are_adopted_or_released() {
 }
 
 #[test]
-fn lookups_are_one_per_peer_and_one_per_gateway() {
+fn each_peer_route_and_each_gateway_is_looked_up_only_once() {
     let (mut kernel, mut resolver) = (MockKernel::new(), resolver());
     kernel.add_neighbor("192.0.2.1", 1);
     for id in 1..=2000 {
@@ -257,7 +257,7 @@ fn lookups_are_one_per_peer_and_one_per_gateway() {
 }
 
 #[test]
-fn prefix_range_covers_first_to_last_address() {
+fn address_range_of_a_prefix_spans_its_first_and_last_address() {
     let range_of = |text: &str, length| address_range((ip(text), length));
     assert_eq!(range_of("192.0.2.77", 24), (ip("192.0.2.0"), ip("192.0.2.255")));
     assert_eq!(range_of("192.0.2.77", 32), (ip("192.0.2.77"), ip("192.0.2.77")));

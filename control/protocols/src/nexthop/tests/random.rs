@@ -25,7 +25,7 @@ enum Event {
 const PEERS: [&str; 4] = ["198.51.100.1", "198.51.100.2", "203.0.113.1", "192.0.2.1"];
 const GATEWAYS: [&str; 3] = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
 
-fn event() -> impl Strategy<Value = Event> {
+fn any_event() -> impl Strategy<Value = Event> {
     let index = || select(vec![ETH0, ETH1, 4]);
     let gateway = || select(GATEWAYS.to_vec());
     let hop = (index(), proptest::option::of(gateway()));
@@ -120,7 +120,7 @@ impl Simulation {
 
 proptest! {
     #[test]
-    fn incremental_routes_equal_those_of_a_fresh_resolver(events in vec(event(), 1..67)) {
+    fn incremental_routes_equal_those_of_a_fresh_resolver(events in vec(any_event(), 1..67)) {
         let (peers, reported_routes) = Default::default();
         let mut simulation = Simulation { kernel: MockKernel::new(), resolver: resolver(), peers, reported_routes };
         for event in events {

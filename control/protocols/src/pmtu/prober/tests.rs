@@ -16,7 +16,7 @@ use crate::pmtu::{State, Timing};
 use crate::testing::Namespace;
 
 const PEER: PortId = PortId(3);
-const PORT: u16 = 4789;
+const VXLAN_PORT: u16 = 4789;
 /// A timeout that is long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -28,13 +28,14 @@ struct Topology {
     is_v4: bool,
     is_routed: bool,
     /// The interval after which a larger MTU is probed.
-    raise: Duration,
+    raise_interval: Duration,
 }
 
 impl Topology {
     fn new(is_v4: bool, is_routed: bool) -> Self {
         let [host, middle, peer] = [(); 3].map(|()| Namespace::new());
-        let lab = Self { host, middle, peer, is_v4, is_routed, raise: Duration::from_secs(2) };
+        let lab =
+            Self { host, middle, peer, is_v4, is_routed, raise_interval: Duration::from_secs(2) };
         lab.middle.sysctl("ipv4/ip_forward", "1");
         lab.middle.sysctl("ipv6/conf/all/forwarding", "1");
         lab.middle.ip("link add br0 up type bridge");
@@ -42,7 +43,7 @@ impl Topology {
         for (end, side, address) in
             [(&lab.host, 1, lab.local_address()), (&lab.peer, 2, lab.peer_address())]
         {
-            // Otherwise the router cannot resolve neighbours until its link-local addresses are valid.
+            // Disable duplicate address detection: the router cannot resolve neighbours while its link-local addresses are tentative.
             lab.middle.sysctl("ipv6/conf/default/accept_dad", "0");
             lab.middle.ip(&format!("link add m{side} up type veth peer nic0 netns {}", end.name));
             end.ip(&format!("address add dev nic0 {address}/{prefix}; link set nic0 up"));
@@ -83,8 +84,9 @@ impl Topology {
 
     /// Opens a prober of the path. Each seed gives another echo identifier.
     fn open_prober(&self, seed: u64) -> Prober {
-        let timing = Timing { raise: self.raise, ..Timing::default() };
-        let options = Options { address: self.local_address(), port: PORT, mtu: 1500, timing };
+        let timing = Timing { raise: self.raise_interval, ..Timing::default() };
+        let options =
+            Options { address: self.local_address(), port: VXLAN_PORT, mtu: 1500, timing };
         let mut random = SmallRng::seed_from_u64(seed);
         let prober = Prober::open(options, move || random.next_u64()).unwrap();
         prober.insert(PEER, self.peer_address());
@@ -110,7 +112,7 @@ impl Topology {
             set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE).unwrap();
             48
         };
-        socket.send_to(&vec![0; size - headers_len], (self.peer_address(), PORT)).unwrap();
+        socket.send_to(&vec![0; size - headers_len], (self.peer_address(), VXLAN_PORT)).unwrap();
     }
 }
 
@@ -137,7 +139,7 @@ fn mtu_changes_are_detected_with_and_without_icmp_errors() {
 }
 
 #[test]
-fn too_big_for_a_tunnel_packet_lowers_the_mtu_and_is_confirmed() {
+fn icmp_too_big_for_a_tunnel_packet_lowers_the_mtu_and_probes_confirm_it() {
     for is_v4 in [true, false] {
         let topology = Topology::new(is_v4, true);
         topology.with_prober(async |prober| {
@@ -151,9 +153,9 @@ fn too_big_for_a_tunnel_packet_lowers_the_mtu_and_is_confirmed() {
 }
 
 #[test]
-fn peer_that_ignores_echo_gets_the_mtu_from_icmp_errors() {
+fn mtu_is_learned_from_icmp_errors_if_the_peer_ignores_echo_requests() {
     for is_v4 in [true, false] {
-        let topology = Topology { raise: 2 * TIMEOUT, ..Topology::new(is_v4, true) };
+        let topology = Topology { raise_interval: 2 * TIMEOUT, ..Topology::new(is_v4, true) };
         let file = if is_v4 { "ipv4/icmp_echo_ignore_all" } else { "ipv6/icmp/echo_ignore_all" };
         topology.peer.sysctl(file, "1");
         topology.set_path_mtu(1400);

@@ -8,8 +8,8 @@ use rand::{RngCore, SeedableRng};
 use super::*;
 use crate::pmtu::{State, Timing};
 
-const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 11));
-const IDENTIFIER: u16 = 7;
+const LOCAL_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 11));
+const ECHO_ID: u16 = 7;
 
 fn address(peer: u16) -> IpAddr {
     let [high, low] = peer.to_be_bytes();
@@ -24,9 +24,10 @@ struct Simulation {
 
 impl Simulation {
     fn new(peers: u16) -> Self {
-        let options = Options { address: LOCAL, port: 4789, mtu: 1500, timing: Timing::default() };
+        let options =
+            Options { address: LOCAL_IP, port: 4789, mtu: 1500, timing: Timing::default() };
         let now = Instant::now();
-        let mut scheduler = PathScheduler::new(options, IDENTIFIER, now);
+        let mut scheduler = PathScheduler::new(options, ECHO_ID, now);
         for peer in 0..peers {
             scheduler.insert(PortId(peer), address(peer), now);
         }
@@ -34,9 +35,9 @@ impl Simulation {
     }
 
     /// Advances the clock and counts the probes. Every peer answers those of at most `path_mtu` bytes.
-    fn run(&mut self, time: Duration, path_mtu: u16) -> usize {
+    fn run_for(&mut self, time: Duration, path_mtu: u16) -> usize {
         let (end, mut sent_count) = (self.now + time, 0);
-        while let Some(due) = self.scheduler.due().filter(|due| *due <= end) {
+        while let Some(due) = self.scheduler.next_deadline().filter(|due| *due <= end) {
             self.now = self.now.max(due);
             let (_, from, probes) =
                 self.scheduler.poll(self.now, &mut || self.random.next_u64()).unwrap();
@@ -62,47 +63,47 @@ impl Simulation {
 
 fn quote(destination: IpAddr, destination_port: u16) -> Quote {
     let quoted = Quoted::Datagram { source_port: 50_000, destination_port };
-    Quote { source: LOCAL, destination, length: 1500, quoted }
+    Quote { source: LOCAL_IP, destination, length: 1500, quoted }
 }
 
 #[test]
-fn two_thousand_peers_share_a_thousand_probes_per_second() {
+fn probe_rate_is_capped_at_1000_per_second_with_2000_peers() {
     let mut sim = Simulation::new(2000);
-    sim.run(Duration::from_secs(3), 1500);
+    sim.run_for(Duration::from_secs(3), 1500);
     let changes = sim.changes();
     assert_eq!(changes.len(), 2000);
     assert!(changes.iter().all(|change| (change.mtu, change.state) == (1500, State::Complete)));
     for _ in 0..20 {
-        let sent_count = sim.run(Duration::from_secs(1), 1500);
+        let sent_count = sim.run_for(Duration::from_secs(1), 1500);
         // Jitter shortens the confirmation intervals by up to an eighth.
         assert!((900..=1200).contains(&sent_count), "{sent_count} in a second");
     }
     assert!(sim.changes().is_empty());
     // All paths shrink without an ICMP error.
-    sim.run(Duration::from_millis(2000 + 3 * 250 + 1), 1400);
+    sim.run_for(Duration::from_millis(2000 + 3 * 250 + 1), 1400);
     assert!((0..2000).all(|peer| sim.scheduler.mtu(PortId(peer)) == Some(1400)));
 }
 
 #[test]
-fn idle_paths_are_probed_rarely_and_confirmed_when_they_are_used() {
+fn idle_paths_are_probed_rarely_and_rechecked_when_traffic_resumes() {
     let mut sim = Simulation::new(100);
     for peer in 0..100 {
         assert!(!sim.scheduler.note_traffic(PortId(peer), 67, sim.now));
     }
-    sim.run(Duration::from_secs(3), 1500);
-    let sent_count = sim.run(Duration::from_secs(600), 1500);
+    sim.run_for(Duration::from_secs(3), 1500);
+    let sent_count = sim.run_for(Duration::from_secs(600), 1500);
     assert!((1000..=1150).contains(&sent_count), "{sent_count}");
     for peer in 0..100 {
         assert!(sim.scheduler.note_traffic(PortId(peer), 67 + 1400, sim.now));
     }
-    sim.run(Duration::from_millis(1500 + 3 * 250 + 1), 1400);
+    sim.run_for(Duration::from_millis(1500 + 3 * 250 + 1), 1400);
     assert!((0..100).all(|peer| sim.scheduler.mtu(PortId(peer)) == Some(1400)));
 }
 
 #[test]
-fn icmp_error_affects_only_the_quoted_path() {
+fn icmp_error_affects_only_the_peer_whose_packet_it_quotes() {
     let mut sim = Simulation::new(67);
-    sim.run(Duration::from_secs(1), 1500);
+    sim.run_for(Duration::from_secs(1), 1500);
     sim.changes();
     let too_big = |quote| Ok(Message::TooBig { mtu: 1400, quote });
     // A wrong port, an unknown peer, a foreign source, and unparsable messages.
@@ -126,7 +127,7 @@ fn icmp_error_affects_only_the_quoted_path() {
 fn replies_with_a_wrong_source_or_identifier_are_ignored() {
     let mut sim = Simulation::new(2);
     let (_, _, probes) = sim.scheduler.poll(sim.now, &mut || 9).unwrap();
-    for (peer, identifier) in [(1, IDENTIFIER), (0, IDENTIFIER + 1), (9, IDENTIFIER)] {
+    for (peer, identifier) in [(1, ECHO_ID), (0, ECHO_ID + 1), (9, ECHO_ID)] {
         sim.reply(address(peer), icmp::Probe { identifier, ..probes[0] });
     }
     assert_eq!(sim.scheduler.ignored_icmp.replies, 3);
@@ -137,7 +138,7 @@ fn replies_with_a_wrong_source_or_identifier_are_ignored() {
 #[test]
 fn peers_can_be_added_readdressed_and_removed() {
     let mut sim = Simulation::new(3);
-    sim.run(Duration::from_secs(6), 1400);
+    sim.run_for(Duration::from_secs(6), 1400);
     sim.changes();
     let now = sim.now;
     // The same address changes nothing; a new one restarts the search.
@@ -149,9 +150,9 @@ fn peers_can_be_added_readdressed_and_removed() {
     sim.scheduler.insert(PortId(2), address(1), now);
     assert_eq!(sim.scheduler.mtu(PortId(1)), None);
     sim.scheduler.remove(PortId(1));
-    assert_eq!(sim.scheduler.peer(address(1)), Some(PortId(2)));
+    assert_eq!(sim.scheduler.peer_at(address(1)), Some(PortId(2)));
     sim.scheduler.remove(PortId(0));
     sim.scheduler.remove(PortId(2));
-    assert!(sim.scheduler.due().is_none() && sim.scheduler.addresses.is_empty());
+    assert!(sim.scheduler.next_deadline().is_none() && sim.scheduler.peers_by_address.is_empty());
     assert!(sim.changes().is_empty());
 }

@@ -53,7 +53,7 @@ impl Simulation {
         }
     }
 
-    /// A completed search on an Ethernet device.
+    /// Creates a simulation on an Ethernet device, and runs it until the search has completed.
     fn converged(path_mtu: u16) -> Self {
         let mut sim = Self::new(path_mtu, Limits { base: 1200, most: 1500 });
         sim.run_to_completion();
@@ -72,7 +72,7 @@ impl Simulation {
     }
 
     /// Advances the clock to the next event, if that is before `end`.
-    fn step(&mut self, end: Instant) -> bool {
+    fn run_next_event(&mut self, end: Instant) -> bool {
         let reply_time = self.replies.front().map(|(arrival, _)| *arrival);
         let next_event =
             reply_time.map_or(self.search.due(), |arrival| arrival.min(self.search.due()));
@@ -103,15 +103,15 @@ impl Simulation {
     }
 
     /// Advances the clock, and returns the number of probes sent.
-    fn run(&mut self, time: Duration) -> u64 {
+    fn run_for(&mut self, time: Duration) -> u64 {
         let (end, sent_before) = (self.now + time, self.search.counts().sent);
-        while self.step(end) {}
+        while self.run_next_event(end) {}
         self.search.counts().sent - sent_before
     }
 
     fn run_to_completion(&mut self) -> Duration {
         let (start, end) = (self.now, self.now + Duration::from_secs(60));
-        while self.step(end) {
+        while self.run_next_event(end) {
             if self.search.state() == State::Complete {
                 return self.now - start;
             }
@@ -138,7 +138,7 @@ fn device_mtu_is_confirmed_with_two_probes() {
     assert_eq!(sim.search.confirmed(), Some(sim.now));
     assert_eq!(sim.search.round_trip(), Some(ROUND_TRIP));
     // Once the search is complete, one probe is sent per confirmation interval.
-    let sent_count = sim.run(Duration::from_secs(150));
+    let sent_count = sim.run_for(Duration::from_secs(150));
     assert!((100..=115).contains(&sent_count), "{sent_count}");
 }
 
@@ -161,7 +161,7 @@ fn smaller_path_mtu_is_found_exactly() {
 }
 
 #[test]
-fn only_plausible_too_big_errors_lower_the_mtu() {
+fn only_plausible_icmp_too_big_errors_lower_the_mtu() {
     let mut sim = Simulation::converged(1500);
     // Rejected: below the base, not below the current MTU, for a packet that fits, or above 64 KiB.
     for (length, mtu) in [(1500, 1199), (1500, 68), (1500, 0), (1500, 1500), (1400, 1400)] {
@@ -179,17 +179,17 @@ fn only_plausible_too_big_errors_lower_the_mtu() {
 }
 
 #[test]
-fn forged_too_big_is_detected_and_later_ones_are_distrusted() {
+fn after_a_forged_icmp_too_big_later_ones_do_not_lower_the_mtu() {
     let mut sim = Simulation::converged(1500);
     assert!(sim.datagram_was_too_big(1500, 1300));
     assert_eq!(sim.search.mtu(), 1300);
-    let sent_count = sim.run(10 * ROUND_TRIP);
+    let sent_count = sim.run_for(10 * ROUND_TRIP);
     assert_eq!(sim.mtu_and_state(), (1500, State::Complete));
     assert!(sent_count < 30, "{sent_count}");
     let mut sent_count = 0;
     for _ in 0..50_000 {
         assert!(sim.datagram_was_too_big(1500, 1301));
-        sent_count += sim.run(Duration::from_millis(1));
+        sent_count += sim.run_for(Duration::from_millis(1));
         assert_eq!(sim.search.mtu(), 1500);
     }
     // At most one probe per minimum timeout.
@@ -197,34 +197,34 @@ fn forged_too_big_is_detected_and_later_ones_are_distrusted() {
 }
 
 #[test]
-fn continuous_too_big_errors_do_not_stall_the_search() {
+fn continuous_icmp_too_big_errors_do_not_stall_the_search() {
     let mut sim = Simulation::converged(1500);
     for mtu in (1210..1490).rev() {
         sim.datagram_was_too_big(1500, mtu);
-        sim.run(Duration::from_micros(100));
+        sim.run_for(Duration::from_micros(100));
     }
-    sim.run(10 * ROUND_TRIP);
+    sim.run_for(10 * ROUND_TRIP);
     assert_eq!(sim.mtu_and_state(), (1500, State::Complete));
 }
 
 #[test]
-fn unresponsive_peer_uses_the_device_mtu_and_icmp_errors() {
+fn mtu_of_an_unresponsive_peer_comes_from_the_device_or_icmp_errors() {
     let mut sim = Simulation { answers_probes: false, ..Simulation::new(1500, LIMITS) };
-    sim.run(Duration::from_secs(10));
+    sim.run_for(Duration::from_secs(10));
     assert_eq!(sim.mtu_and_state(), (9216, State::Unanswered));
     assert!(sim.datagram_was_too_big(9216, 4000));
     assert!(!sim.datagram_was_too_big(9216, 4000), "the MTU is already that low");
-    sim.run(Duration::from_secs(10));
+    sim.run_for(Duration::from_secs(10));
     assert!(sim.datagram_was_too_big(4000, 1500), "the next router");
-    sim.run(Duration::from_secs(30));
+    sim.run_for(Duration::from_secs(30));
     assert_eq!(sim.mtu_and_state(), (1500, State::Unanswered));
-    let sent_count = sim.run(Duration::from_secs(100));
+    let sent_count = sim.run_for(Duration::from_secs(100));
     assert!(sent_count <= 100, "{sent_count} small probes, or fewer than one in a second");
     // An unconfirmed MTU expires.
-    sim.run(TIMING.raise);
+    sim.run_for(TIMING.raise);
     assert_eq!(sim.mtu_and_state(), (9216, State::Unanswered));
     (sim.answers_probes, sim.path_mtu) = (true, 1450);
-    sim.run(MAX_OVERESTIMATE + TIMING.most);
+    sim.run_for(MAX_OVERESTIMATE + TIMING.most);
     assert!(sim.search.mtu() <= 1450);
     sim.run_to_completion();
     assert_eq!(sim.mtu_and_state(), (1450, State::Complete));
@@ -234,20 +234,20 @@ fn unresponsive_peer_uses_the_device_mtu_and_icmp_errors() {
 fn peer_outage_keeps_the_last_path_mtu() {
     let mut sim = Simulation::converged(1450);
     sim.answers_probes = false;
-    sim.run(Duration::from_secs(30));
+    sim.run_for(Duration::from_secs(30));
     assert_eq!(sim.mtu_and_state(), (1450, State::Unanswered));
     sim.answers_probes = true;
-    sim.run(Duration::from_secs(2));
+    sim.run_for(Duration::from_secs(2));
     assert_eq!(sim.mtu_and_state(), (1450, State::Complete));
 }
 
 #[test]
-fn path_below_the_base_mtu_is_an_error_until_it_recovers() {
+fn state_is_error_while_the_path_mtu_is_below_the_base_mtu() {
     let mut sim = Simulation::new(1000, LIMITS);
-    sim.run(Duration::from_secs(10));
+    sim.run_for(Duration::from_secs(10));
     assert_eq!(sim.mtu_and_state(), (1200, State::Error));
     sim.path_mtu = 1450;
-    sim.run(Duration::from_secs(2));
+    sim.run_for(Duration::from_secs(2));
     sim.run_to_completion();
     assert_eq!(sim.mtu_and_state(), (1450, State::Complete));
 }
@@ -256,16 +256,16 @@ fn path_below_the_base_mtu_is_an_error_until_it_recovers() {
 fn larger_mtu_is_found_after_the_raise_timer() {
     let mut sim = Simulation::converged(1450);
     sim.path_mtu = 1500;
-    sim.run(TIMING.raise - Duration::from_secs(2));
+    sim.run_for(TIMING.raise - Duration::from_secs(2));
     assert_eq!(sim.search.mtu(), 1450);
-    sim.run(Duration::from_secs(4));
+    sim.run_for(Duration::from_secs(4));
     assert_eq!(sim.mtu_and_state(), (1500, State::Complete));
     // A raise attempt that finds no larger MTU costs three lost probes.
     sim.path_mtu = 1450;
-    sim.run(Duration::from_secs(20));
+    sim.run_for(Duration::from_secs(20));
     assert_eq!(sim.mtu_and_state(), (1450, State::Complete));
     let lost_before = sim.search.counts().lost;
-    sim.run(2 * TIMING.raise);
+    sim.run_for(2 * TIMING.raise);
     let lost_count = sim.search.counts().lost - lost_before;
     assert!((3..=6).contains(&lost_count), "{lost_count}");
 }
@@ -290,7 +290,7 @@ fn replies_that_match_no_probe_are_ignored() {
 }
 
 #[test]
-fn sizes_refused_by_the_device_fail_without_a_timeout() {
+fn probe_sizes_that_the_device_refuses_fail_without_waiting_for_a_timeout() {
     let mut sim = Simulation::new(9216, LIMITS);
     sim.run_to_completion();
     let end = sim.now + Duration::from_millis(1510);
@@ -311,7 +311,7 @@ fn sizes_refused_by_the_device_fail_without_a_timeout() {
     for new_mtu in [1400, 1450] {
         sim.path_mtu = new_mtu;
         sim.search.limit(new_mtu, sim.now);
-        sim.run(Duration::from_secs(1));
+        sim.run_for(Duration::from_secs(1));
         assert_eq!(sim.mtu_and_state(), (new_mtu, State::Complete));
     }
 }
@@ -326,15 +326,15 @@ fn check(sim: &mut Simulation, path_changes: &[(u16, bool, u64)]) -> Result<(), 
     for &(path_mtu, sends_too_big, milliseconds) in path_changes {
         (sim.path_mtu, sim.sends_too_big) = (path_mtu, sends_too_big);
         sim.too_high_since = None;
-        sim.run(Duration::from_millis(milliseconds));
+        sim.run_for(Duration::from_millis(milliseconds));
         prop_assert!(sim.search.in_flight.sent_probes.len() <= MAX_IN_FLIGHT + 16);
         if sim.loss_per_mille == 0 {
             prop_assert!(sim.max_overestimate <= MAX_OVERESTIMATE, "{:?}", sim.max_overestimate);
         }
     }
-    // With loss, a search may end too low, and later searches correct it.
+    // Lost probes can make a search end below the real MTU, so allow later searches to correct it.
     for _ in 0..20 {
-        sim.run(TIMING.raise + Duration::from_secs(10));
+        sim.run_for(TIMING.raise + Duration::from_secs(10));
         if sim.search.mtu() == sim.path_mtu {
             return Ok(());
         }
@@ -347,7 +347,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn any_path_mtu_is_found_exactly_and_overestimated_only_briefly(
+    fn search_finds_any_path_mtu_exactly_and_overestimates_only_briefly(
         path_changes in path_changes(), seed in any::<u64>(),
     ) {
         let mut sim = Simulation { random: SmallRng::seed_from_u64(seed), ..Simulation::new(9216, LIMITS) };
@@ -380,7 +380,7 @@ proptest! {
                 4 => search.limit(size.max(68), now),
                 _ => search.unreachable(),
             }
-            sim.run(Duration::from_millis(milliseconds));
+            sim.run_for(Duration::from_millis(milliseconds));
             let device_mtu = sim.search.limits.most;
             prop_assert!(sim.search.mtu() <= device_mtu && sim.search.mtu() >= 1200.min(device_mtu));
             prop_assert!(sim.search.in_flight.sent_probes.len() <= MAX_IN_FLIGHT + 16);

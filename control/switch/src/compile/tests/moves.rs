@@ -60,11 +60,11 @@ prop_compose! {
 proptest! {
     /// 256 cases of up to 32 states, in each of which up to eight endpoints move.
     #[test]
-    fn moving_endpoints_leave_no_stale_rows(texts in prop::collection::vec(config_text(), 1..33)) {
-        // Addresses are reusable at once.
-        let mut switch = Incremental::new(0);
+    fn endpoints_that_move_between_hosts_leave_no_stale_table_rows(texts in prop::collection::vec(config_text(), 1..33)) {
+        // Use no quarantine, so that released addresses can be reused at once.
+        let mut switch = TestSwitch::new(0);
         for (step, text) in (1..).zip(&texts) {
-            switch.apply_desired(&desired_of(text), step * 100);
+            switch.apply_desired(&parse_desired(text), step * 100);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const WEB: &str = "\
+const WEB_CONFIG: &str = "\
 [underlay]
 device = \"eth0\"
 address = \"192.0.2.11\"
@@ -20,34 +20,34 @@ vip = [\"10.0.9.200\", \"fd00:9::200\"]
 ports = [{ target = 80 }, { target = 53, protocol = \"udp\" }]
 backends = [{ endpoint = \"one\", weight = 2 }, { address = \"10.0.9.66:8000\" }, { endpoint = \"two\" }]
 ";
-const LOCAL: &str = "[[port]]\nnetwork = \"web\"\nname = \"one\"\nkind = \"memory\"\n\
+const LOCAL_BACKEND: &str = "[[port]]\nnetwork = \"web\"\nname = \"one\"\nkind = \"memory\"\n\
                    address = [\"10.0.9.65\", \"fd00:9::65\"]\n";
-const REMOTE: &str =
+const REMOTE_BACKEND: &str =
     "[[remote]]\nnetwork = \"web\"\npeer = \"b\"\nname = \"two\"\naddress = \"10.0.9.66\"\n";
 
 #[test]
 fn service_tables_track_added_moved_and_removed_backends() {
-    let moved_port = LOCAL.replace(".65\"", ".67\"");
-    let zero_weight = WEB.replace("weight = 2", "weight = 0");
-    let other_port = LOCAL.replace("one", "three").replace("65\"", "68\"");
-    let no_service = &WEB[..WEB.find("[[service]]").unwrap()];
+    let moved_port = LOCAL_BACKEND.replace(".65\"", ".67\"");
+    let zero_weight = WEB_CONFIG.replace("weight = 2", "weight = 0");
+    let other_port = LOCAL_BACKEND.replace("one", "three").replace("65\"", "68\"");
+    let no_service = &WEB_CONFIG[..WEB_CONFIG.find("[[service]]").unwrap()];
     // Each configuration, with the expected number of IPv4 and IPv6 backends.
     let states = [
-        (WEB.to_owned(), [0, 0]),
-        (format!("{WEB}{LOCAL}"), [1, 1]),
-        (format!("{WEB}{LOCAL}{REMOTE}"), [3, 1]),
-        (format!("{WEB}{LOCAL}{REMOTE}{other_port}"), [3, 1]),
-        (format!("{WEB}{moved_port}{REMOTE}"), [3, 1]),
-        (format!("{zero_weight}{moved_port}{REMOTE}"), [3, 1]),
-        (format!("{WEB}{REMOTE}"), [2, 0]),
-        (format!("{no_service}{REMOTE}"), [0, 0]),
-        (format!("{WEB}{LOCAL}{REMOTE}"), [3, 1]),
+        (WEB_CONFIG.to_owned(), [0, 0]),
+        (format!("{WEB_CONFIG}{LOCAL_BACKEND}"), [1, 1]),
+        (format!("{WEB_CONFIG}{LOCAL_BACKEND}{REMOTE_BACKEND}"), [3, 1]),
+        (format!("{WEB_CONFIG}{LOCAL_BACKEND}{REMOTE_BACKEND}{other_port}"), [3, 1]),
+        (format!("{WEB_CONFIG}{moved_port}{REMOTE_BACKEND}"), [3, 1]),
+        (format!("{zero_weight}{moved_port}{REMOTE_BACKEND}"), [3, 1]),
+        (format!("{WEB_CONFIG}{REMOTE_BACKEND}"), [2, 0]),
+        (format!("{no_service}{REMOTE_BACKEND}"), [0, 0]),
+        (format!("{WEB_CONFIG}{LOCAL_BACKEND}{REMOTE_BACKEND}"), [3, 1]),
     ];
-    let mut switch = Incremental::new(0);
+    let mut switch = TestSwitch::new(0);
     for (step, (text, expected)) in (1..).zip(states) {
         let (old_ring, old_revision) = (service_pointer(&switch.tables), switch.tables.served);
-        switch.apply_desired(&desired_of(&text), step);
-        let Incremental { inventory, tables } = &switch;
+        switch.apply_desired(&parse_desired(&text), step);
+        let TestSwitch { inventory, tables } = &switch;
         let segment = inventory.model().networks["web"].id;
         let services = tables.segment(segment).unwrap().services.clone().unwrap_or_default();
         let backend_counts: Vec<_> =
@@ -72,10 +72,11 @@ fn service_tables_track_added_moved_and_removed_backends() {
 #[test]
 fn draining_backends_get_new_connections_only_without_active_ones() {
     let weights = |first: &str, second: &str| {
-        let text = WEB.replace("weight = 2", &format!("weight = 2, state = \"{first}\""));
+        let text = WEB_CONFIG.replace("weight = 2", &format!("weight = 2, state = \"{first}\""));
         let text = text.replace("8000\"", &format!("8000\", state = \"{second}\""));
         let text = text.replace("{ endpoint = \"two\" }", "").replace("}, ]", "}]");
-        let tables = tables_of(inventory_of(&format!("{text}{LOCAL}{REMOTE}")).model());
+        let tables =
+            tables_of(inventory_of(&format!("{text}{LOCAL_BACKEND}{REMOTE_BACKEND}")).model());
         let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
         let (_, service) = services.all().next().unwrap();
         service.backends().iter().map(|backend| backend.weight).collect::<Vec<_>>()

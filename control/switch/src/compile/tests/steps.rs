@@ -19,7 +19,7 @@ const CONFIG: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                     [[port]]\nname = \"p\"\nnetwork = \"n0\"\nkind = \"memory\"\n\
                     [[remote]]\nnetwork = \"n1\"\npeer = \"file\"\naddress = \"10.0.9.3\"\n";
 
-/// The kind and number of an object, and its new parameters; `None` removes it.
+/// A random edit: the kind and number of an object, and its new parameters, or `None` to remove it.
 type Edit = (Kind, u8, Option<(u8, u8, bool)>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,13 +30,13 @@ enum Kind {
     Service,
 }
 
-fn edit() -> impl Strategy<Value = Edit> {
+fn any_edit() -> impl Strategy<Value = Edit> {
     let kinds = [Kind::Peer, Kind::Endpoint, Kind::Remote, Kind::Remote, Kind::Service];
     let parameters = prop::option::weighted(0.7, (0u8..4, 0u8..8, any::<bool>()));
     (prop::sample::select(kinds.to_vec()), 0u8..5, parameters)
 }
 
-fn body(kind: Kind, number: u8, (variant, address, has_extras): (u8, u8, bool)) -> Value {
+fn object_json(kind: Kind, number: u8, (variant, address, has_extras): (u8, u8, bool)) -> Value {
     let name_prefix = if kind != Kind::Remote && variant > 1 { "b" } else { "n" };
     let network = format!("{name_prefix}{}", variant % 2);
     let mut body = match kind {
@@ -73,14 +73,14 @@ fn body(kind: Kind, number: u8, (variant, address, has_extras): (u8, u8, bool)) 
             if has_extras || name_prefix == "n" {
                 body["vip"] = format!("10.0.9.{}", 2 + address).into();
             }
-            // Some services belong to other hosts.
+            // Make some services remote, as if another host of the cluster had announced them.
             if name_prefix == "n" && address % 2 == 1 {
                 body["host"] = format!("h{variant}").into();
             }
             return body;
         }
     };
-    // Some objects request the default addresses of others.
+    // Make some objects request an address that would otherwise be allocated to another object.
     if has_extras && address > 3 {
         body["mac"] = format!("02:42:0a:00:09:0{address}").into();
     } else if has_extras && kind == Kind::Endpoint {
@@ -90,7 +90,7 @@ fn body(kind: Kind, number: u8, (variant, address, has_extras): (u8, u8, bool)) 
     body
 }
 
-fn stored(kind: Kind, body: Value) -> Stored {
+fn stored_object(kind: Kind, body: Value) -> Stored {
     match kind {
         Kind::Peer => Stored::Peer(body),
         Kind::Endpoint => Stored::Endpoint(body),
@@ -128,7 +128,7 @@ fn full_desired(objects: &Objects, last: (Kind, u8)) -> Option<Desired> {
     let mut sorted: Vec<_> = objects.iter().collect();
     sorted.sort_by_key(|(key, _)| **key == last);
     let objects: Vec<Stored> =
-        sorted.into_iter().map(|((kind, _), body)| stored(*kind, body.clone())).collect();
+        sorted.into_iter().map(|((kind, _), body)| stored_object(*kind, body.clone())).collect();
     let (desired, skipped) = Desired::new(&config, &objects);
     skipped.is_empty().then_some(desired)
 }
@@ -160,17 +160,17 @@ proptest! {
     /// Incremental and full plans reject the same changes and give the same results, including the
     /// tables and DNS zones.
     #[test]
-    fn incremental_plans_equal_full_plans(edits in prop::collection::vec(edit(), 1..40)) {
+    fn incremental_plans_equal_full_plans(edits in prop::collection::vec(any_edit(), 1..40)) {
         let mut objects = Objects::new();
         let desired = full_desired(&objects, (Kind::Peer, 0)).unwrap();
-        let mut switch = Incremental::new(3);
+        let mut switch = TestSwitch::new(3);
         switch.apply_desired(&desired, 0);
         let mut zones = Zones::of(switch.inventory.model());
         let mut validator: ObjectValidator = desired.into_census();
         for (second, (kind, number, parameters)) in (1u64..).zip(edits) {
             let (now, key) = (Duration::from_secs(second), (kind, number));
             let (inventory, old) = (&switch.inventory, objects.get(&key).cloned());
-            let new = parameters.map(|parameters| body(kind, number, parameters));
+            let new = parameters.map(|parameters| object_json(kind, number, parameters));
             if old.is_none() && new.is_none() {
                 continue;
             }
@@ -211,15 +211,15 @@ proptest! {
 #[test]
 fn single_object_changes_are_planned_incrementally() {
     let mut inventory = inventory_of(CONFIG);
-    let peer = |number| Some(body(Kind::Peer, number, (number, 0, false)));
-    let remote = |peer_number| Some(body(Kind::Remote, 0, (peer_number, 6, false)));
-    let endpoint = || Some(body(Kind::Endpoint, 0, (0, 0, false)));
-    let service = |address| Some(body(Kind::Service, 0, (2, address, false)));
+    let peer = |number| Some(object_json(Kind::Peer, number, (number, 0, false)));
+    let remote = |peer_number| Some(object_json(Kind::Remote, 0, (peer_number, 6, false)));
+    let endpoint = || Some(object_json(Kind::Endpoint, 0, (0, 0, false)));
+    let service = |address| Some(object_json(Kind::Service, 0, (2, address, false)));
     let moved_peer = || Some(json!({ "name": "h3", "address": "192.0.2.99" }));
     for (kind, old, new, change_count) in [
         (Kind::Peer, None, peer(1), 1),
         (Kind::Peer, None, peer(3), 1),
-        // The first remote also changes its peer, and a move changes both peers.
+        // Adding a peer's first remote endpoint also changes the peer, and moving a remote endpoint changes both peers.
         (Kind::Remote, None, remote(1), 2),
         (Kind::Remote, remote(1), remote(3), 3),
         (Kind::Remote, remote(3), None, 2),

@@ -16,15 +16,14 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct QueueBinder<'a> {
     pub(super) request: &'a OpenRequest<'a>,
     pub(super) link: &'a Link,
-    pub(super) queues: u32,
+    pub(super) queue_count: u32,
     /// Frames in each fill ring.
-    pub(super) depth: u32,
+    pub(super) fill_depth: u32,
 }
 
 impl QueueBinder<'_> {
-    /// Binds all queues and appends them to `sockets`. Hardware uses the first of `bindings` that
-    /// works, and a virtual device uses copy mode. Returns why zero-copy failed, if it was tried.
-    /// If every binding fails, returns the last error and leaves nothing open.
+    /// Binds all queues and appends their sockets to `sockets`. Hardware uses the first mode in `bindings` that works; a virtual device
+    /// uses copy mode. Returns why zero-copy failed, if it was tried. If all modes fail, it returns the last error and leaves nothing open.
     pub(super) fn bind(
         &self,
         bindings: &[Binding],
@@ -72,8 +71,8 @@ impl QueueBinder<'_> {
         open: impl Fn(af_xdp::Settings) -> Result<AfXdp, af_xdp::Error> + Sync,
     ) -> Result<(), IoBackendError> {
         let (first_index, open) = (sockets.queues.len(), &open);
-        let result = (0..self.queues.max(1)).try_for_each(|number| {
-            let settings = socket_settings(self.request, self.link, number, self.depth);
+        let result = (0..self.queue_count.max(1)).try_for_each(|number| {
+            let settings = socket_settings(self.request, self.link, number, self.fill_depth);
             // Borrow mutably to pass the socket to the namespace's thread: its rings are not `Sync`, so only `&mut` is `Send`.
             let first_socket = sockets.queues.get_mut(first_index);
             let bind = move || match &first_socket {
@@ -95,7 +94,7 @@ impl QueueBinder<'_> {
         sockets: &mut Sockets,
     ) -> Result<(), IoBackendError> {
         let OpenRequest { resources, netns, workers, .. } = self.request;
-        let old_ring_state = resources.bindings.replace(netns.identity()?, queue, &socket);
+        let old_ring_state = resources.xsk_bindings.replace(netns.identity()?, queue, &socket);
         let frame_tracker = Arc::clone(&resources.ledger);
         let socket = workers[sockets.next_worker()].ask(move |worker| {
             let pool = worker.engine().pool();

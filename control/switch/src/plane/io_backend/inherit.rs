@@ -20,7 +20,7 @@ use super::stack::DeviceStack;
 use super::xdp_backend::receiving_stack;
 use super::{
     BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, choose,
-    offload_filter, packet_frames,
+    frames_to_receive, offload_filter,
 };
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::handoff::Queue;
@@ -36,15 +36,17 @@ pub(in crate::plane) fn take_over(
     }
     // Keep working sockets even if AF_XDP is possible: replacing them would lose packets.
     let why = match choose(&request.frame_match, request.link, || Ok(true))? {
-        (BackendKind::Xdp, BackendReason::Hardware) => BackendReason::NoXdp(inherited.refusal(0)),
+        (BackendKind::Xdp, BackendReason::Hardware) => {
+            BackendReason::NoXdp(inherited.fallback_reason(0))
+        }
         (BackendKind::Xdp, _) => return Ok(None),
         (BackendKind::Sockets, why) => why,
     };
     let has_esp = inherited.handoff.has_esp;
-    let queues = inherited.queues.into_iter().map(|old| queue(request, old.files, has_esp));
+    let queues = inherited.queues.into_iter().map(|old| restore_queue(request, old.files, has_esp));
     let queues =
         queues.collect::<Option<Vec<_>>>().filter(|queues| queues.len() == request.workers.len());
-    Ok(queues.map(|queues| OpenedBackend::sockets(request, queues, has_esp, why)))
+    Ok(queues.map(|queues| OpenedBackend::from_sockets(request, queues, has_esp, why)))
 }
 
 /// Adopts AF_XDP sockets. Their queue numbers follow from the devices' queue counts, so these must
@@ -68,13 +70,14 @@ fn take_over_xdp(
             remaining_queues.split_at(queue_counts.receive.max(1) as usize);
         for (number, socket) in (0..).zip(device_sockets) {
             let queue = socket_settings(request, &link, number, 0).queue;
-            request.resources.bindings.replace(netns, queue, socket);
+            request.resources.xsk_bindings.replace(netns, queue, socket);
         }
         let is_copy_mode = link.kind.is_none() && device_sockets[0].mode() == Mode::Copy;
         let mut receiver = Receiver::new(link, stack.vlan, !sockets.vxlan_queues.is_empty());
-        (receiver.queues, receiver.refusal) =
-            (queue_counts, is_copy_mode.then(|| inherited.refusal(backends.len())));
-        let fill = request.resources.fill.record(queue_counts.receive, device_sockets[0].depth());
+        (receiver.queue_counts, receiver.fallback_reason) =
+            (queue_counts, is_copy_mode.then(|| inherited.fallback_reason(backends.len())));
+        let fill =
+            request.resources.fill_budget.charge(queue_counts.receive, device_sockets[0].depth());
         backends.push(receiver.into_backend(device_sockets, fill, None, why.clone()));
     }
     Ok(Some(sockets.into_placements(request.workers.len(), backends, why)))
@@ -91,7 +94,7 @@ fn restore_sockets(
     let mut sockets = Sockets { owners: workers.len(), ..Sockets::default() };
     if stack.uses_lower_devices {
         let take_socket = |worker_queue| take_packet_socket(request, worker_queue, Frames::Nothing);
-        sockets.senders.extend(workers.iter_mut().filter_map(take_socket));
+        sockets.tx_sockets.extend(workers.iter_mut().filter_map(take_socket));
     }
     for (link, queue_counts) in stack.devices.iter().zip(counts) {
         for number in 0..queue_counts.receive.max(1) {
@@ -105,15 +108,17 @@ fn restore_sockets(
         }
     }
     let mut is_complete =
-        !stack.uses_lower_devices || sockets.senders.len() == request.workers.len();
+        !stack.uses_lower_devices || sockets.tx_sockets.len() == request.workers.len();
     match request.frame_match {
         FrameMatch::Macs { .. } => {
-            sockets.groups = take_packet_socket(request, &mut workers[0], Frames::Groups);
-            is_complete &= sockets.groups.is_some();
+            sockets.multicast_socket = take_packet_socket(request, &mut workers[0], Frames::Groups);
+            is_complete &= sockets.multicast_socket.is_some();
         }
         FrameMatch::Tunnels(..) => {
             let files = workers.iter_mut().map(|worker| std::mem::take(&mut worker.files));
-            sockets.vxlan_queues.extend(files.filter_map(|files| queue(request, files, false)));
+            sockets
+                .vxlan_queues
+                .extend(files.filter_map(|files| restore_queue(request, files, false)));
         }
         FrameMatch::All(_) => {}
     }
@@ -122,7 +127,7 @@ fn restore_sockets(
     Ok(is_complete.then_some(sockets))
 }
 
-/// The reason to keep these AF_XDP queues; `None` if the port must use kernel sockets.
+/// The reason to report for keeping the inherited AF_XDP queues; `None` if the port must use kernel sockets instead.
 fn reason_to_keep(
     request: &OpenRequest<'_>,
     queues: &[AfXdp],
@@ -164,32 +169,33 @@ impl IoBackend {
             let Self::Xdp { program: program @ None, off, meters, receiver, .. } = part else {
                 continue;
             };
-            let rules = receiver.rules(&request.frame_match)?;
+            let rules = receiver.xdp_rules(&request.frame_match)?;
             let sockets: Vec<_> = meters.iter().map_while(|meter| meter.socket()).collect();
             let attached =
                 AttachedProgram::new(request, &receiver.link, rules.as_deref(), true, &sockets)?;
-            (*program, *off) = (Some((attached.program, attached.mode)), attached.off);
+            (*program, *off) =
+                (Some((attached.program, attached.mode)), attached.disabled_offloads);
         }
         Ok(())
     }
 }
 
 /// Rebuilds one worker's queue from its descriptors.
-fn queue(
+fn restore_queue(
     request: &OpenRequest<'_>,
     mut files: Vec<OwnedFd>,
     has_esp: bool,
 ) -> Option<Box<dyn Port>> {
     if let FrameMatch::Tunnels(_, tunnels) = request.frame_match {
-        let queue = |files, port| {
+        let udp_queue = |files, port| {
             let local = SocketAddr::new(tunnels.address, port);
             Some(udp::port(request.port, udp::socket::Sockets::taken_over(local, files)?))
         };
         if !has_esp {
-            return queue(files, tunnels.port);
+            return udp_queue(files, tunnels.port);
         }
         let esp_files = files.split_off(files.len() / 2);
-        let pair = [queue(files, tunnels.port)?, queue(esp_files, UDP_PORT)?];
+        let pair = [udp_queue(files, tunnels.port)?, udp_queue(esp_files, UDP_PORT)?];
         return Some(Box::new(udp::both(pair)));
     }
     let [socket] = <[OwnedFd; 1]>::try_from(files).ok()?;
@@ -197,6 +203,6 @@ fn queue(
     if let Some(filter) = offload_filter(request) {
         sockopt::attach_program(&socket, filter).ok()?;
     }
-    let socket = Socket::taken_over(socket, packet_frames(request));
+    let socket = Socket::taken_over(socket, frames_to_receive(request));
     Some(Box::new(af_packet::Queue::new(request.port, socket)))
 }

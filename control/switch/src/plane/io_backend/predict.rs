@@ -1,5 +1,5 @@
-//! The decision of [`open`](super::open), as far as it is known without attaching a program or
-//! binding a socket, either of which can reset the link.
+//! Predicts which I/O backend [`open`](super::open) would choose. It neither attaches a program nor binds a socket, which can reset the
+//! link.
 
 use ::netdev::netlink::{Link, netdev};
 
@@ -22,16 +22,18 @@ pub(in crate::plane) fn predict(
     {
         return Err(missing.to_string());
     }
-    let advice = frame_match.advice().map(|advice| format!("; {advice}")).unwrap_or_default();
-    backend(link, links, frame_match).map_err(|error| format!("{error}{advice}"))
+    let advice =
+        frame_match.fallback_advice().map(|advice| format!("; {advice}")).unwrap_or_default();
+    describe_backend(link, links, frame_match).map_err(|error| format!("{error}{advice}"))
 }
 
-fn backend(
+fn describe_backend(
     link: &Link,
     links: &[Link],
     frame_match: &FrameMatch<'_>,
 ) -> Result<String, IoBackendError> {
-    let sockets = if matches!(frame_match, FrameMatch::Tunnels(..)) { "udp" } else { "af_packet" };
+    let socket_kind =
+        if matches!(frame_match, FrameMatch::Tunnels(..)) { "udp" } else { "af_packet" };
     let mut is_reported = true;
     let has_zero_copy = || {
         let zero_copy = netdev::zero_copy(link.index)?;
@@ -39,14 +41,14 @@ fn backend(
         Ok(zero_copy.unwrap_or(false))
     };
     let reason = match choose(frame_match, link, has_zero_copy)? {
-        _ if !is_reported => return Ok(format!("{sockets}, {ZERO_COPY_UNKNOWN}")),
-        (BackendKind::Sockets, _) if frame_match.publishes() => BackendReason::Published,
-        (BackendKind::Sockets, why) => return Ok(format!("{sockets}{why}")),
+        _ if !is_reported => return Ok(format!("{socket_kind}, {ZERO_COPY_UNKNOWN}")),
+        (BackendKind::Sockets, _) if frame_match.has_dsr_ports() => BackendReason::Published,
+        (BackendKind::Sockets, why) => return Ok(format!("{socket_kind}{why}")),
         (BackendKind::Xdp, why) => why,
     };
     match frame_match.xdp_rules(&link.name).and_then(|_| usable_stack(link, links, frame_match)) {
         Ok(_) => Ok(format!("af_xdp{reason}, if the driver accepts the program")),
         Err(error) if frame_match.requires_xdp() => Err(error),
-        Err(error) => Ok(format!("{sockets}{}", BackendReason::NoXdp(error.to_string()))),
+        Err(error) => Ok(format!("{socket_kind}{}", BackendReason::NoXdp(error.to_string()))),
     }
 }

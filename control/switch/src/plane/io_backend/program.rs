@@ -15,8 +15,8 @@ pub(super) struct AttachedProgram {
     pub(super) program: Box<Program>,
     pub(super) mode: xdp::Mode,
     /// Why the program is not in driver mode.
-    pub(super) refusal: Option<String>,
-    pub(super) off: Option<DisabledOffloads>,
+    pub(super) skb_reason: Option<String>,
+    pub(super) disabled_offloads: Option<DisabledOffloads>,
     /// Whether a previous process attached the program.
     is_adopted: bool,
 }
@@ -42,12 +42,12 @@ impl AttachedProgram {
                 activate(&mut program, inherited, rules)?;
             }
             // heddle's own veths can keep VLAN stripping: VLAN offload is off at the container's end, so tags are already in the frame.
-            let mut off = (!is_own_device)
+            let mut disabled = (!is_own_device)
                 .then(|| DisabledOffloads::disable_vlan_stripping(link, is_adopted))
                 .transpose()?;
-            let (mode, refusal) = attach(&mut program, link, allows_skb, off.as_mut())
-                .inspect_err(|_| off.iter().for_each(DisabledOffloads::restore))?;
-            Ok(Self { program, mode, refusal, off, is_adopted })
+            let (mode, skb_reason) = attach(&mut program, link, allows_skb, disabled.as_mut())
+                .inspect_err(|_| disabled.iter().for_each(DisabledOffloads::restore))?;
+            Ok(Self { program, mode, skb_reason, disabled_offloads: disabled, is_adopted })
         })?
     }
 
@@ -57,7 +57,7 @@ impl AttachedProgram {
         if !self.is_adopted {
             self.program.detach()?;
         }
-        self.off.iter().for_each(DisabledOffloads::restore);
+        self.disabled_offloads.iter().for_each(DisabledOffloads::restore);
         Ok(())
     }
 }

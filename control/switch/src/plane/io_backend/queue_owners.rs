@@ -21,11 +21,11 @@ pub(super) struct Sockets {
     pub(super) queues: Vec<AfXdp>,
     /// One packet socket per worker for transmitting, if the queues are on lower devices: the
     /// kernel then picks the bond member and adds the VLAN tag.
-    pub(super) senders: Vec<af_packet::Queue>,
-    /// Receives broadcast and multicast on a parent, which the XDP program leaves to the kernel.
-    pub(super) groups: Option<af_packet::Queue>,
-    /// One queue per worker, if the XDP program redirects only ESP, which workers must handle
-    /// anyway. Unencrypted VXLAN is then offloaded through the kernel's VXLAN device.
+    pub(super) tx_sockets: Vec<af_packet::Queue>,
+    /// A packet socket for broadcast and multicast frames on a parent device, which the XDP program passes to the kernel.
+    pub(super) multicast_socket: Option<af_packet::Queue>,
+    /// Each worker's queue for unencrypted VXLAN, if the XDP program redirects only ESP and leaves VXLAN to the kernel's VXLAN device,
+    /// where it can be offloaded.
     pub(super) vxlan_queues: Vec<Box<dyn Port>>,
 }
 
@@ -56,11 +56,14 @@ impl Sockets {
         mut devices: Vec<IoBackend>,
         why: BackendReason,
     ) -> OpenedBackend {
-        let Self { owners, queues, senders, mut groups, vxlan_queues } = self;
-        let backend =
-            if senders.is_empty() { devices.remove(0) } else { IoBackend::Lower { devices, why } };
+        let Self { owners, queues, tx_sockets, mut multicast_socket, vxlan_queues } = self;
+        let backend = if tx_sockets.is_empty() {
+            devices.remove(0)
+        } else {
+            IoBackend::Lower { devices, why }
+        };
         let mut members: Vec<Vec<Box<dyn Port>>> = (0..workers).map(|_| Vec::new()).collect();
-        for (sockets, sender) in members.iter_mut().zip(senders) {
+        for (sockets, sender) in members.iter_mut().zip(tx_sockets) {
             sockets.push(Box::new(sender));
         }
         for (number, queue) in queues.into_iter().enumerate() {
@@ -68,7 +71,7 @@ impl Sockets {
         }
         let mut vxlan_queues = vxlan_queues.into_iter();
         let placement = |(worker, mut sockets): (usize, Vec<Box<dyn Port>>)| {
-            let xdp_port = match (sockets.len(), groups.take()) {
+            let xdp_port = match (sockets.len(), multicast_socket.take()) {
                 (0, _) => {
                     return Placement::At(WorkerId(u8::try_from(worker % owners).unwrap_or(0)));
                 }

@@ -18,23 +18,23 @@ use crate::plane::frame_match::FrameMatch;
 /// A device that receives by AF_XDP.
 #[derive(Debug)]
 pub struct Receiver {
-    /// The port's device or a lower one, as it was when the sockets were bound.
+    /// The device that the sockets are bound to (the port's own or a lower device), with its attributes at the time of binding.
     pub(super) link: Link,
     /// The VLAN tag of the port's frames on this device.
     vlan: Option<Vid>,
     /// The queue counts when the sockets were bound.
-    pub(super) queues: Queues,
+    pub(super) queue_counts: Queues,
     multi_buffer: bool,
     /// Why a hardware device does not use native XDP with zero-copy.
-    pub(super) refusal: Option<String>,
+    pub(super) fallback_reason: Option<String>,
     /// Whether the XDP program passes unencrypted VXLAN to the kernel's VXLAN device.
     pub(super) passes_vxlan: bool,
 }
 
 impl Receiver {
     pub(super) fn new(link: Link, vlan: Option<Vid>, passes_vxlan: bool) -> Self {
-        let queues = Queues { receive: 0, send: 0 };
-        Self { link, vlan, queues, multi_buffer: false, refusal: None, passes_vxlan }
+        let queue_counts = Queues { receive: 0, send: 0 };
+        Self { link, vlan, queue_counts, multi_buffer: false, fallback_reason: None, passes_vxlan }
     }
 
     /// Builds the AF_XDP backend from one or more sockets. During a hot restart, the XDP program is adopted later.
@@ -46,8 +46,9 @@ impl Receiver {
         why: BackendReason,
     ) -> IoBackend {
         let Binding { mode, multi_buffer } = sockets[0].binding();
-        let (program, off) =
-            attached.map(|attached| ((attached.program, attached.mode), attached.off)).unzip();
+        let (program, off) = attached
+            .map(|attached| ((attached.program, attached.mode), attached.disabled_offloads))
+            .unzip();
         let meters = sockets.iter().map(|socket| Arc::clone(socket.meter())).collect();
         let (queues, off, receiver) =
             (sockets.len(), off.flatten(), Self { multi_buffer, ..self }.into());
@@ -55,7 +56,7 @@ impl Receiver {
     }
 
     /// The XDP match rules for this device; `None` redirects every frame.
-    pub(super) fn rules(
+    pub(super) fn xdp_rules(
         &self,
         frame_match: &FrameMatch<'_>,
     ) -> Result<Option<Vec<Rule>>, IoBackendError> {
@@ -68,7 +69,7 @@ impl Receiver {
     /// Whether the device's queue counts have changed. No netlink message reports that.
     pub(super) fn has_changed_queues(&self, netns: &Netns) -> bool {
         // A failed query counts as no change; the next call repeats it.
-        count_queues(netns, &self.link).is_ok_and(|current| current != self.queues)
+        count_queues(netns, &self.link).is_ok_and(|current| current != self.queue_counts)
     }
 
     /// Whether the sockets still suit the device's current state.
@@ -77,10 +78,10 @@ impl Receiver {
             && !self.is_outdated_by(link.mtu)
     }
 
-    /// Whether this MTU needs multi-buffer sockets, or may allow a faster mode.
+    /// Whether the sockets must be reopened for a new MTU, because it needs multi-buffer support or may allow a faster XDP mode.
     pub(super) fn is_outdated_by(&self, mtu: u32) -> bool {
         let needs_multi_buffer = !self.multi_buffer && mtu > Binding::SINGLE_BUFFER_MTU;
-        needs_multi_buffer || (self.refusal.is_some() && mtu < self.link.mtu)
+        needs_multi_buffer || (self.fallback_reason.is_some() && mtu < self.link.mtu)
     }
 }
 

@@ -1,19 +1,19 @@
-//! The devices on which an XDP program receives the frames of a given device.
+//! Finds the lower devices of a bond, bridge or VLAN device, to which its XDP programs and AF_XDP sockets must be attached.
 //!
-//! An AF_XDP socket accepts only frames of the device that it is bound to. On a bond a program runs
-//! in the members' drivers, and on a bridge or a VLAN device it runs after the lower device has
-//! merged frames. So sockets are bound to the lower devices, where that covers all traffic.
+//! An AF_XDP socket accepts only frames of the device that it is bound to. On a bond a program runs in the members' drivers, and on a
+//! bridge or a VLAN device it runs after the lower device has merged frames. So sockets are bound to the lower devices, where that covers
+//! all traffic.
 
 use dataplane::wire::vlan::Vid;
 use netdev::netlink::Link;
 use thiserror::Error;
 
-/// The devices on which a device's frames arrive.
+/// The lowest devices below a port's device, on which its frames first arrive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::plane) struct DeviceStack {
-    /// At least one, ordered by index.
+    /// The devices that get an XDP program, ordered by ifindex. Never empty.
     pub(super) devices: Vec<Link>,
-    /// The VLAN tag that the frames have on those devices.
+    /// The VLAN tag that the port's frames carry on the lower devices.
     pub(super) vlan: Option<Vid>,
     pub(super) uses_lower_devices: bool,
 }
@@ -21,19 +21,19 @@ pub(in crate::plane) struct DeviceStack {
 /// Why AF_XDP would lose frames of a device.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Unsupported {
-    /// For example `lo`, a TUN or WireGuard.
+    /// The device is not an Ethernet device, for example `lo`, a TUN or a WireGuard device.
     #[error("`{0}` is not an Ethernet device, which AF_XDP needs")]
     NotEthernet(String),
     /// A bond without members.
     #[error("`{0}` has no lower device in this namespace")]
     NoLower(String),
-    /// Frames may arrive on any bridge port, including one that spanning tree blocks.
+    /// The bridge has more than one port. Frames could arrive on any port, including one that spanning tree blocks.
     #[error("`{0}` is a bridge with {1} ports, and AF_XDP serves a bridge with one port only")]
     BridgePorts(String, usize),
-    /// With VLAN filtering, the bridge decides which tags a port's frames may have.
+    /// The bridge has VLAN filtering enabled, which AF_XDP on its port would bypass.
     #[error("`{0}` is a bridge with VLAN filtering, which AF_XDP would bypass")]
     VlanFiltering(String),
-    /// The XDP program can remove only a single IEEE 802.1Q tag.
+    /// The device has nested or 802.1ad VLAN tags, but the XDP program can remove only a single 802.1Q tag.
     #[error("`{0}` is an 802.1ad or a stacked VLAN, which AF_XDP does not serve")]
     StackedVlan(String),
     /// Any other virtual device.
@@ -43,7 +43,7 @@ pub enum Unsupported {
 
 impl DeviceStack {
     /// Resolves the lower devices of `link` among all `links` of its namespace.
-    pub(super) fn of(link: &Link, links: &[Link]) -> Result<Self, Unsupported> {
+    pub(super) fn resolve(link: &Link, links: &[Link]) -> Result<Self, Unsupported> {
         let (mut devices, mut vlan) = (Vec::new(), None);
         // This traversal terminates, because the kernel does not allow cycles among stacked devices.
         let mut pending_links = vec![link];
@@ -80,7 +80,7 @@ fn lower_devices<'l>(link: &Link, links: &'l [Link]) -> Result<Vec<&'l Link>, Un
         Some("bridge") => members,
         Some("vlan") if link.vlan.is_none() => return Err(Unsupported::StackedVlan(name)),
         Some("vlan") => links.iter().filter(|other| Some(other.index) == link.lower).collect(),
-        // A master without a kind is a virtio or Hyper-V failover device over a virtual function.
+        // A master device without a link kind is a virtio or Hyper-V failover device on top of an SR-IOV virtual function.
         kind => return Err(Unsupported::Kind(name, kind.unwrap_or("failover").to_owned())),
     };
     if lower_links.is_empty() { Err(Unsupported::NoLower(name)) } else { Ok(lower_links) }
@@ -100,7 +100,7 @@ mod tests {
     }
 
     fn of_first(links: &[Link]) -> Result<DeviceStack, Unsupported> {
-        DeviceStack::of(&links[0], links)
+        DeviceStack::resolve(&links[0], links)
     }
 
     #[test]
@@ -110,10 +110,10 @@ mod tests {
         let links = [&other_links[..], &members].concat();
         let lower =
             |vlan| Ok(DeviceStack { devices: members.to_vec(), vlan, uses_lower_devices: true });
-        assert_eq!(DeviceStack::of(&links[0], &links), lower(Vid::new(10)));
-        assert_eq!(DeviceStack::of(&links[1], &links), lower(None));
+        assert_eq!(DeviceStack::resolve(&links[0], &links), lower(Vid::new(10)));
+        assert_eq!(DeviceStack::resolve(&links[1], &links), lower(None));
         assert_eq!(
-            DeviceStack::of(&links[2], &links),
+            DeviceStack::resolve(&links[2], &links),
             Ok(DeviceStack {
                 devices: vec![links[2].clone()],
                 vlan: None,

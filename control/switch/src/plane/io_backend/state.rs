@@ -64,13 +64,13 @@ pub enum IoBackend {
 /// Why a device has its I/O backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackendReason {
-    /// The configuration requires it.
+    /// The configuration selects this backend explicitly.
     Configured,
-    /// Only packet sockets receive GSO packets from a veth unsegmented.
+    /// The device is a veth, from which only packet sockets receive GSO packets unsegmented.
     Veth,
     /// The hardware supports zero-copy AF_XDP.
     Hardware,
-    /// On other virtual devices, AF_XDP copies frames and GSO packets are segmented.
+    /// The device is virtual but not a veth. AF_XDP would copy frames and segment GSO packets.
     Virtual,
     /// The driver supports only copy mode, which is slower than sockets with GRO and GSO.
     CopyMode,
@@ -78,9 +78,9 @@ pub enum BackendReason {
     NoXdp(String),
     /// Direct server return for published ports requires AF_XDP.
     Published,
-    /// The XDP program needs a list of MAC addresses, and the networks allow any.
+    /// The networks accept any MAC address, but the XDP program needs a fixed list of addresses to redirect.
     AnyMac,
-    /// The tc program of a parent would not see the frames that AF_XDP takes.
+    /// The parent device has flow offload, whose tc program would not see the frames that AF_XDP redirects.
     Offload,
 }
 
@@ -96,7 +96,7 @@ impl IoBackend {
         matches!(self, Self::Udp { .. }) || self.receivers().any(|receiver| receiver.passes_vxlan)
     }
 
-    pub(in crate::plane) fn why(&self) -> &BackendReason {
+    pub(in crate::plane) fn reason(&self) -> &BackendReason {
         let (Self::Packet(why)
         | Self::Udp { why, .. }
         | Self::Xdp { why, .. }
@@ -106,17 +106,17 @@ impl IoBackend {
 
     /// For each device's [backend](Self::device_backends), why the hardware does not use a faster XDP mode.
     pub(in crate::plane) fn fallback_reasons(&self) -> Vec<Option<String>> {
-        let fallback_reason = |part: &Self| match (part, part.why()) {
-            (Self::Xdp { receiver, .. }, _) => receiver.refusal.clone(),
+        let fallback_reason = |part: &Self| match (part, part.reason()) {
+            (Self::Xdp { receiver, .. }, _) => receiver.fallback_reason.clone(),
             (_, BackendReason::CopyMode) => Some(COPY_MODE_REASON.to_owned()),
             (_, BackendReason::NoXdp(reason)) => Some(reason.clone()),
             _ => None,
         };
-        self.parts().iter().map(fallback_reason).collect()
+        self.device_backends().iter().map(fallback_reason).collect()
     }
 
     /// The backends of the lower devices, or else just this one.
-    pub(in crate::plane) fn parts(&self) -> &[Self] {
+    pub(in crate::plane) fn device_backends(&self) -> &[Self] {
         match self {
             Self::Lower { devices, .. } => devices,
             _ => std::slice::from_ref(self),
@@ -131,14 +131,14 @@ impl IoBackend {
     }
 
     fn receivers(&self) -> impl Iterator<Item = &Receiver> {
-        self.parts().iter().filter_map(|part| match part {
+        self.device_backends().iter().filter_map(|part| match part {
             Self::Xdp { receiver, .. } => Some(&**receiver),
             _ => None,
         })
     }
 
-    pub(in crate::plane) fn meters(&self) -> impl Iterator<Item = &Arc<Meter>> {
-        self.parts().iter().flat_map(|part| match part {
+    pub(in crate::plane) fn socket_stats(&self) -> impl Iterator<Item = &Arc<Meter>> {
+        self.device_backends().iter().flat_map(|part| match part {
             Self::Xdp { meters, .. } => &meters[..],
             _ => &[],
         })
@@ -170,7 +170,9 @@ impl IoBackend {
     ) -> Result<(), IoBackendError> {
         for part in self.device_backends_mut() {
             if let Self::Xdp { program: Some((program, _)), receiver, .. } = part {
-                receiver.rules(frame_match)?.map_or(Ok(()), |rules| program.set_rules(rules))?;
+                receiver
+                    .xdp_rules(frame_match)?
+                    .map_or(Ok(()), |rules| program.set_rules(rules))?;
             }
         }
         Ok(())
@@ -198,10 +200,10 @@ impl IoBackend {
             Self::Xdp { receiver, .. } => receiver.is_outdated_by(now.mtu).then_some(MTU_REASON),
             Self::Lower { .. } => {
                 let links = netns.run(|| Netlink::open()?.links()).ok()?.ok()?;
-                let is_current = DeviceStack::of(now, &links).is_ok_and(
+                let is_current = DeviceStack::resolve(now, &links).is_ok_and(
                     |DeviceStack { devices, uses_lower_devices, .. }| {
                         uses_lower_devices
-                            && devices.len() == self.parts().len()
+                            && devices.len() == self.device_backends().len()
                             && self
                                 .receivers()
                                 .zip(&devices)
@@ -210,8 +212,9 @@ impl IoBackend {
                 );
                 (!is_current).then_some("its lower devices have changed")
             }
-            // Native XDP and zero-copy may be available at the smaller MTU.
-            sockets => (matches!(sockets.why(), BackendReason::NoXdp(_)) && now.mtu < before.mtu)
+            // If AF_XDP failed earlier and the MTU has shrunk, reopen the port: native XDP and zero-copy may now be available.
+            sockets => (matches!(sockets.reason(), BackendReason::NoXdp(_))
+                && now.mtu < before.mtu)
                 .then_some(MTU_REASON),
         }
     }
@@ -220,7 +223,7 @@ impl IoBackend {
         let Self::Xdp { program, mode, receiver, .. } = self else { return Ok(()) };
         program.iter().try_for_each(|(_, attach_mode)| write!(f, "{attach_mode} mode, "))?;
         write!(f, "{mode}")?;
-        receiver.refusal.iter().try_for_each(|refusal| write!(f, " ({refusal})"))
+        receiver.fallback_reason.iter().try_for_each(|refusal| write!(f, " ({refusal})"))
     }
 }
 

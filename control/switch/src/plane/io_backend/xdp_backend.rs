@@ -30,14 +30,14 @@ pub(in crate::plane) fn open_xdp(
     // Open the kernel sockets first, since a failure here needs no cleanup.
     let mut sockets = Sockets { owners: workers, ..Sockets::default() };
     if uses_lower_devices {
-        sockets.senders = packet_queues(request, Frames::Nothing, workers)?;
+        sockets.tx_sockets = packet_queues(request, Frames::Nothing, workers)?;
     }
     match request.frame_match {
         FrameMatch::Macs { .. } => {
-            sockets.groups = packet_queues(request, Frames::Groups, 1)?.pop()
+            sockets.multicast_socket = packet_queues(request, Frames::Groups, 1)?.pop()
         }
-        // Open the kernel VXLAN device, so that the XDP program can pass VXLAN packets to it. Not with direct server return, where AF_XDP
-        // must also send other UDP.
+        // Open the kernel VXLAN device, so that the XDP program can pass VXLAN packets to it. Skip this with direct server return, because
+        // AF_XDP must then also transmit other UDP packets.
         FrameMatch::Tunnels(_, tunnels)
             if why == BackendReason::Hardware && !tunnels.direct_return =>
         {
@@ -67,7 +67,7 @@ pub(super) fn remove_previous_program(request: &OpenRequest<'_>) -> Result<(), I
     let remove =
         || InheritedPins::hold(pins, request.link.index)?.map_or(Ok(()), InheritedPins::remove);
     match request.netns.run(remove)? {
-        // Another port uses the program.
+        // Another port uses the program, so it must stay.
         Err(xdp::Error::InUse { .. }) => Ok(()),
         result => Ok(result?),
     }
@@ -80,26 +80,26 @@ pub(in crate::plane) fn receiving_stack(
 ) -> Result<DeviceStack, IoBackendError> {
     // A veth that heddle created has no lower devices and no fixed offloads.
     if request.is_own_device {
-        return Ok(DeviceStack::of(request.link, &[])?);
+        return Ok(DeviceStack::resolve(request.link, &[])?);
     }
     let (link, frame_match) = (request.link, request.frame_match);
     let stack =
         request.netns.run(|| usable_stack(link, &Netlink::open()?.links()?, &frame_match))??;
-    let (netns, bindings) = (request.netns.identity()?, &request.resources.bindings);
+    let (netns, bindings) = (request.netns.identity()?, &request.resources.xsk_bindings);
     match stack.devices.iter().find(|device| bindings.is_in_use(netns, device.index)) {
         Some(device) => Err(IoBackendError::Shared(device.name.clone())),
         None => Ok(stack),
     }
 }
 
-/// The stack of a device among the `links` of the calling thread's namespace, if it suits AF_XDP.
+/// Resolves the lower devices of `link` among `links`, and checks that AF_XDP can be used on them.
 pub(super) fn usable_stack(
     link: &Link,
     links: &[Link],
     frame_match: &FrameMatch<'_>,
 ) -> Result<DeviceStack, IoBackendError> {
-    let stack = DeviceStack::of(link, links)?;
-    // Matching all frames on a lower device would also redirect LACP and the frames of other VLANs.
+    let stack = DeviceStack::resolve(link, links)?;
+    // Refuse to match all frames on lower devices, because that would also redirect LACP and the frames of other VLANs.
     if stack.uses_lower_devices && matches!(frame_match, FrameMatch::All(_)) {
         return Err(IoBackendError::Stacked(link.name.clone()));
     }
@@ -109,11 +109,11 @@ pub(super) fn usable_stack(
 /// Checks that the offloads of a device in the calling thread's namespace can be turned off.
 fn check_offloads(link: &Link) -> Result<(), IoBackendError> {
     let device = link.name.clone();
-    if offloads::fixed_on(link, &TAG_STRIPPING)?.is_some() {
+    if offloads::find_fixed_on(link, &TAG_STRIPPING)?.is_some() {
         return Err(IoBackendError::Tags(device));
     }
     // Reject fixed LRO or hardware GRO even if only tunnels are redirected: attaching in skb mode would cause a kernel warning.
-    let fixed_feature = offloads::fixed_on(link, &MERGING)?;
+    let fixed_feature = offloads::find_fixed_on(link, &MERGING)?;
     fixed_feature.map_or(Ok(()), |feature| Err(IoBackendError::Merges { device, feature }))
 }
 
@@ -124,7 +124,7 @@ fn serving_worker_count(
 ) -> Result<usize, IoBackendError> {
     let is_hardware = link.kind.is_none();
     let tx_queues = is_hardware.then(|| request.netns.run(|| sysfs::transmit_queues(&link.name)));
-    // Without sysfs, the first queue is the only one that is certain to transmit.
+    // If sysfs does not give the number of TX queues, assume one: only the first queue is certain to exist.
     let send_count = tx_queues.transpose()?.map_or(queue_counts.send, |count| count.unwrap_or(1));
     Ok(duplex_worker_count(Queues { send: send_count, ..queue_counts }, request.workers.len()))
 }
@@ -136,7 +136,7 @@ fn open_device(
     why: &BackendReason,
     sockets: &mut Sockets,
 ) -> Result<IoBackend, IoBackendError> {
-    let (rules, link) = (receiver.rules(&request.frame_match)?, &receiver.link);
+    let (rules, link) = (receiver.xdp_rules(&request.frame_match)?, &receiver.link);
     let (is_auto, start) = (*why == BackendReason::Hardware, sockets.queues.len());
     // `auto` prefers kernel sockets to skb mode, which is slower. In skb mode a veth would also
     // deliver GSO packets, which AF_XDP loses.
@@ -149,16 +149,21 @@ fn open_device(
     let bindings: Vec<_> = Binding::ALL.into_iter().filter(is_allowed).collect();
     // Count queues after attaching, which makes virtio-net use more of them.
     let result = count_queues(request.netns, link).and_then(|queue_counts| {
-        if sockets.senders.is_empty() {
+        if sockets.tx_sockets.is_empty() {
             sockets.owners = serving_worker_count(request, link, queue_counts)?;
         }
-        let fill = request.resources.fill(queue_counts.receive)?;
-        let binder =
-            QueueBinder { request, link, queues: queue_counts.receive, depth: fill.depth() };
+        let fill = request.resources.reserve_fill(queue_counts.receive)?;
+        let binder = QueueBinder {
+            request,
+            link,
+            queue_count: queue_counts.receive,
+            fill_depth: fill.depth(),
+        };
         let refusal = binder.bind(&bindings, sockets)?;
         let new_sockets = sockets.queues[start..].iter().map(AfXdp::socket);
         activate(&mut program.program, new_sockets, rules.as_deref())?;
-        (receiver.queues, receiver.refusal) = (queue_counts, program.refusal.take().or(refusal));
+        (receiver.queue_counts, receiver.fallback_reason) =
+            (queue_counts, program.skb_reason.take().or(refusal));
         Ok(fill)
     });
     match result {

@@ -1,5 +1,5 @@
-//! The offload programs on parents. Parents belong to the host, so heddle records its changes next
-//! to the BPF pins, for whichever process has to undo them.
+//! Attaches flow offload's tc programs to parent devices. These devices belong to the host, so heddle records its changes in marker files
+//! next to the BPF pins, which lets a later process undo them.
 
 use std::fs;
 
@@ -11,12 +11,12 @@ use netdev::sockopt;
 use super::{AttachError, OffloadContext};
 use crate::plane::OffloadPrograms;
 
-/// Marks a parent on which heddle has set `IFF_PROMISC`. The sockets' own membership would end with
-/// the process, and the NIC would then drop the frames of offloaded flows.
+/// The marker file of a parent on which heddle has set `IFF_PROMISC`. A socket's promiscuous membership would end with the process, and the
+/// NIC would then drop the frames of offloaded flows.
 const PROMISCUOUS_MARKER: &str = "promiscuous";
-/// Marks a device that has the parent program attached.
+/// The marker file of a device to which the tc program for parents is attached.
 const PARENT_MARKER: &str = "parent";
-/// Marks an underlay device to which commit 713f164 has attached programs.
+/// The marker file of an underlay device to which release 713f164 has attached tc programs.
 const UNDERLAY_MARKER: &str = "underlay";
 
 /// Attaches the tc program to a parent, and the filter to its sockets.
@@ -30,9 +30,9 @@ pub(super) fn attach_parent(
     };
     let (programs, offload) = (context.programs, context.resources.offload());
     let mut netlink = Netlink::open()?;
-    let record = offload.device_records().join(link.index.to_string());
+    let record = offload.record_dir().join(link.index.to_string());
     fs::create_dir_all(record.join(PARENT_MARKER))?;
-    programs.attach_parent(&mut netlink, link.index, offload.handle())?;
+    programs.attach_parent(&mut netlink, link.index, offload.tc_handle())?;
     if !netlink.is_promiscuous(link.index)? {
         fs::create_dir_all(record.join(PROMISCUOUS_MARKER))?;
         netlink.set_promiscuous(link.index, true)?;
@@ -49,21 +49,21 @@ pub(super) fn attach_parent(
 /// Undoes heddle's changes to every recorded device that is not among `parents`. From the remaining devices,
 /// it removes only the tc programs with which release 713f164 bypassed the host's IP stack.
 pub(in crate::plane) fn release_others(offload: &OffloadPrograms, parents: &[u32]) {
-    let entries = fs::read_dir(offload.device_records()).into_iter().flatten().flatten();
+    let entries = fs::read_dir(offload.record_dir()).into_iter().flatten().flatten();
     let records =
         entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())));
     for (index, record) in records {
         let release = || {
             if parents.contains(&index) {
                 let Ok(()) = fs::remove_dir(record.join(UNDERLAY_MARKER)) else { return Ok(()) };
-                return Netlink::open()?.remove_last_classifiers(index, offload.handle());
+                return Netlink::open()?.remove_last_classifiers(index, offload.tc_handle());
             }
             if record.join(PROMISCUOUS_MARKER).exists() {
                 Netlink::open()?.set_promiscuous(index, false)?;
             }
-            Netlink::open()?.remove_classifiers(index, offload.handle())
+            Netlink::open()?.remove_classifiers(index, offload.tc_handle())
         };
-        // The device or its filter may be gone.
+        // Releasing can fail harmlessly, because the device or its tc filter may no longer exist.
         if let Err(error) = release() {
             tracing::debug!(%error, "cannot remove the offload program of a host device");
         }

@@ -18,9 +18,9 @@ use crate::plane::port_spec::PortSpec;
 
 #[derive(Debug, Default)]
 pub(in crate::plane) struct PortOffload {
-    /// The number of times that the port had been [opened](Port::served) when the tc program was attached, and the
-    /// program's device. The device is `None` if the kernel refused, or if an underlay has no VXLAN device.
-    attached: Option<(u32, Option<DeviceId>)>,
+    /// The port's [open count](Port::served) when the tc program was attached, and the device that has the program. The device is `None` if
+    /// attaching failed, or if an underlay has no VXLAN device.
+    attachment: Option<(u32, Option<DeviceId>)>,
     /// Counts offloaded packets. It is also in [`Port::counters`].
     counters: Option<Arc<PortCounters>>,
 }
@@ -28,15 +28,15 @@ pub(in crate::plane) struct PortOffload {
 impl PortOffload {
     /// Makes the next update attach the program again.
     pub(in crate::plane) fn reset(&mut self) {
-        self.attached = None;
+        self.attachment = None;
     }
 
     pub(in crate::plane) fn is_attached(&self) -> bool {
-        matches!(self.attached, Some((_, Some(_))))
+        matches!(self.attachment, Some((_, Some(_))))
     }
 }
 
-pub(super) fn hook(port: &Port) -> Option<Hook> {
+pub(super) fn tc_hook(port: &Port) -> Option<Hook> {
     let has_packet_sockets = matches!(port.backend(), Some(IoBackend::Packet(_)));
     let is_host_link = || port.name() == OUTSIDE || Outside::is_host_port(port.name());
     match &port.spec {
@@ -48,28 +48,28 @@ pub(super) fn hook(port: &Port) -> Option<Hook> {
     }
 }
 
-/// Whether the port is an underlay on UDP sockets, or on AF_XDP that `auto` chose for tunnels only.
+/// Whether the port is an underlay that can use a kernel VXLAN device: it uses UDP sockets, or `auto` chose AF_XDP for tunnels only.
 pub(super) fn can_have_vxlan_device(port: &Port) -> bool {
     port.spec.tunnels().zip(port.backend()).is_some_and(|(tunnels, backend)| {
         backend.has_kernel_vxlan()
-            || *backend.why() == BackendReason::Hardware && !tunnels.direct_return
+            || *backend.reason() == BackendReason::Hardware && !tunnels.direct_return
     })
 }
 
-/// Attaches the program once each time the port is opened, and returns the device if it has one.
+/// Attaches the tc program, unless that was done since the port was last opened. Returns the device if the program is attached.
 pub(super) fn attach(
     context: &OffloadContext<'_>,
     port: &mut Port,
     hook: Hook,
 ) -> Option<offload::Device> {
     let open_count = port.served()?;
-    if port.offload.attached.is_none_or(|(count, _)| count != open_count) {
+    if port.offload.attachment.is_none_or(|(count, _)| count != open_count) {
         let result = attach_program(context, port, hook).inspect_err(|error| {
             tracing::warn!(port = port.name(), %error, "workers forward all its flows");
         });
-        port.offload.attached = Some((open_count, result.ok().flatten()));
+        port.offload.attachment = Some((open_count, result.ok().flatten()));
     }
-    let (id, device) = (port.id(), port.offload.attached?.1?);
+    let (id, device) = (port.id(), port.offload.attachment?.1?);
     let counters =
         port.offload.counters.get_or_insert_with(|| port.counters.push_mut(Arc::default()).clone());
     let (counters, generation) = (Arc::clone(counters), context.tables.port(id).generation);
@@ -77,7 +77,7 @@ pub(super) fn attach(
     Some(offload::Device { port: id, generation, id: device, is_open, counters })
 }
 
-/// Whether the port is rate-limited or mirrored, or a parent whose driver would get packets above its MTU.
+/// Whether the port's flows must not be offloaded: it is rate-limited or mirrored, or it is a parent whose MTU is too small.
 fn needs_workers(port: &Port) -> bool {
     port.mirror.is_some()
         || match &port.owner {

@@ -23,10 +23,10 @@ fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<(),
         outer_link.map(|link| host.delete(link.index)).transpose()?;
         inner_link.map(|link| private.delete(link.index)).transpose()?;
         host.add_veth(&name, &name, 1, Some(netns))?;
-        // The host needs no address on this device. A kernel without IPv6 lacks the file.
+        // Disable IPv6, since the host needs no address on this device. The sysctl is missing in a kernel without IPv6.
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
     }
-    let start_end = |netlink: &mut Netlink, hook| {
+    let set_up_end = |netlink: &mut Netlink, hook| {
         let Link { index, up, .. } = netlink.link(&name)?.ok_or(DEVICE_GONE)?;
         programs.attach_transit(netlink, index, hook)?;
         if !up {
@@ -34,7 +34,7 @@ fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<(),
         }
         Ok::<_, AttachError>(index)
     };
-    let inner = netns.within(|| start_end(&mut private, Hook::TransitInner))??;
-    programs.table().set_transit([inner, start_end(&mut host, Hook::TransitOuter)?]);
+    let inner = netns.within(|| set_up_end(&mut private, Hook::TransitInner))??;
+    programs.table().set_transit([inner, set_up_end(&mut host, Hook::TransitOuter)?]);
     Ok(())
 }

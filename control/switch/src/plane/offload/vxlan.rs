@@ -1,8 +1,8 @@
-//! The kernel VXLAN device through which offloaded flows reach peers. It is in heddle's namespace,
-//! with its socket in the host's, and stays if heddle dies.
+//! The kernel VXLAN device through which offloaded flows reach peers. It is in heddle's namespace, its UDP socket is in the host's, and it
+//! stays if heddle dies.
 //!
-//! The kernel merges VXLAN packets (GRO) only for a port that such a device has. So the device
-//! takes the port from the underlay's sockets, and its program passes misses to a TAP.
+//! The kernel applies GRO to VXLAN packets only on a UDP port that such a device owns. So the device replaces the underlay's sockets on
+//! that port, and its tc program passes packets without an offloaded flow to a TAP.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -22,11 +22,11 @@ use crate::plane::derive_spec::can_offload;
 use crate::plane::device::delete_links;
 
 const MISS_TAP_NAME: &str = "vxlan-misses";
-/// About as many packets as an underlay's UDP socket buffers.
+/// The length of the slow-path TAP's queues, in packets. It roughly matches what an underlay's UDP socket can buffer.
 const QUEUE_LENGTH: u32 = 8192;
 
-/// Whether an endpoint could have flows to peers offloaded. With direct server return, the underlay
-/// switches to AF_XDP and back, which the device would make lossy.
+/// Whether the VXLAN device is needed, because an endpoint's flows to peers could be offloaded. False with direct server return, where the
+/// device would cause packet loss whenever the underlay switches to or from AF_XDP.
 pub(super) fn is_needed(model: &Model) -> bool {
     let can_use_device = |endpoint: &Endpoint| {
         let network = model.networks.get(&endpoint.spec.network);
@@ -40,13 +40,13 @@ pub(super) fn is_needed(model: &Model) -> bool {
 /// Whether the heddle instance with this `host.netns` has a VXLAN device on a UDP port, whether or
 /// not it is running.
 pub fn has_vxlan_device(netns: &str, port: u16) -> bool {
-    let find =
-        || Netns::open(netns).ok()?.within(|| Netlink::open()?.link(&name(port))).ok()?.ok()?;
+    let find = || {
+        Netns::open(netns).ok()?.within(|| Netlink::open()?.link(&device_name(port))).ok()?.ok()?
+    };
     find().is_some()
 }
 
-/// Creates the device or adopts it, and returns the TAP's queues. After `None`, the UDP port is
-/// free for sockets.
+/// Creates or adopts the VXLAN device, and returns the queues of its slow-path TAP. If it returns `None`, sockets can bind the UDP port.
 pub(in crate::plane) fn open(
     resources: &PortResources,
     local: SocketAddr,
@@ -69,7 +69,7 @@ pub(super) fn attach(
     local: SocketAddr,
 ) -> Result<Option<DeviceId>, AttachError> {
     let mut netlink = resources.netns()?.within(Netlink::open)??;
-    let links = netlink.link(&name(local.port()))?.zip(netlink.link(MISS_TAP_NAME)?);
+    let links = netlink.link(&device_name(local.port()))?.zip(netlink.link(MISS_TAP_NAME)?);
     let Some((device, miss_tap)) = links else { return Ok(None) };
     programs.table().set_underlay(local, miss_tap.index);
     programs.attach(&mut netlink, device.index, Hook::Tunnel)?;
@@ -94,16 +94,16 @@ impl SlowPathDrops {
         Ok(Self { last_total: netlink.transmit_drops(MISS_TAP_NAME)?, netlink, counters })
     }
 
-    pub(super) fn count(&mut self) {
+    pub(super) fn poll(&mut self) {
         if let Ok(total) = self.netlink.transmit_drops(MISS_TAP_NAME) {
             let new_drops = total.saturating_sub(std::mem::replace(&mut self.last_total, total));
-            self.counters.count_lost(drops::QUEUE_FULL, new_drops);
+            self.counters.count_rx_drops(drops::QUEUE_FULL, new_drops);
         }
     }
 }
 
 pub(in crate::plane) fn remove(resources: &PortResources) {
-    if let Ok(netns) = Netns::open(resources.offload().owner())
+    if let Ok(netns) = Netns::open(resources.offload().netns_name())
         && let Err(error) = remove_unless(&netns, |_| false)
     {
         tracing::warn!(%error, "cannot remove the VXLAN device");
@@ -116,7 +116,7 @@ fn try_open(
     local: SocketAddr,
     queues: usize,
 ) -> Result<Vec<OwnedFd>, AttachError> {
-    let (netns, name) = (resources.netns()?, name(local.port()));
+    let (netns, name) = (resources.netns()?, device_name(local.port()));
     remove_unless(netns, |link| link.name == name)?;
     let mut netlink = netns.run(Netlink::open)??;
     if netlink.link(&name)?.is_none() {
@@ -140,6 +140,6 @@ fn remove_unless(netns: &Netns, keep: impl Fn(&Link) -> bool) -> Result<(), Atta
     Ok(delete_links(&mut netns.run(Netlink::open)??, is_stale)?)
 }
 
-fn name(port: u16) -> String {
+fn device_name(port: u16) -> String {
     format!("vxlan-{port}")
 }

@@ -20,7 +20,7 @@ pub(super) struct DeviceCheck<'a> {
 }
 
 impl DeviceCheck<'_> {
-    /// Why the port must be closed, if it must. Refreshes the link attributes stored in `device`.
+    /// The reason to close the port; `None` if its device is still usable. Also refreshes the link attributes stored in `device`.
     pub(super) fn close_reason(
         &self,
         device: &mut Device,
@@ -61,11 +61,11 @@ impl DeviceCheck<'_> {
 
     fn has_lost_vxlan_device(&self) -> bool {
         let tunnels = self.spec.tunnels().filter(|_| !self.events.private_netns.is_empty());
-        let netns = self.plane.resources.offload().owner();
+        let netns = self.plane.resources.offload().netns_name();
         tunnels.is_some_and(|tunnels| !vxlan::has_vxlan_device(netns, tunnels.port))
     }
 
-    /// The underlay's address may be on another device, so any link event of the host triggers this check.
+    /// Checks that the underlay's address still exists. It may be on any device, so every link event of the host triggers this check.
     fn address_problem(&self) -> Option<String> {
         let tunnels = self.spec.tunnels().filter(|_| !self.events.host_netns.is_empty())?;
         tunnels.missing_address().map(|missing| missing.to_string())

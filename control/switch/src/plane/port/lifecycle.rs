@@ -57,7 +57,7 @@ impl Port {
         self.open(plane)?;
         match self.reason() {
             None => {
-                carrier::raise(&plane.resources, &[self]);
+                carrier::raise_all(&plane.resources, &[self]);
                 tracing::info!(port = self.name(), "device is available");
             }
             Some(reason) if old_reason.as_deref() != Some(reason) => {
@@ -88,7 +88,7 @@ impl Port {
             && old.config == new.config
             && self.served().is_some()
         {
-            // Only the namespace has changed, and open queues work in any namespace.
+            // A container engine has only moved the device to another namespace. Open queues keep working, so there is nothing to do.
             return Ok(());
         }
         if old_spec.needs_reopening(&self.spec) || must_leave_af_xdp(self, &old_spec) {
@@ -219,7 +219,8 @@ impl Port {
 
     pub(super) fn stop_backend(&mut self, plane: &Plane, backend: IoBackend) {
         if backend.is_xdp() {
-            self.closed_stats = Some(self.closed_stats.unwrap_or_default().with(backend.meters()));
+            self.closed_stats =
+                Some(self.closed_stats.unwrap_or_default().plus_sockets(backend.socket_stats()));
         }
         // Keep the kernel VXLAN device if the port's new backend also uses it.
         if backend.has_kernel_vxlan() && !self.has_kernel_vxlan() {
@@ -230,7 +231,7 @@ impl Port {
         log_detach_error(self.name(), backend.stop(netns.as_ref()));
     }
 
-    /// Releases a port that has lost its device. Its queues would keep the namespace alive.
+    /// Closes a port that has lost its device. Open queues would keep the device's network namespace alive.
     fn close(&mut self, plane: &Plane, reason: &str) -> Result<(), WorkerError> {
         self.release_queues(plane, reason)?;
         plane.mac_table.schedule_flush(self.id());
@@ -288,7 +289,7 @@ fn must_leave_af_xdp(port: &Port, old_spec: &PortSpec) -> bool {
         matches!(spec, PortSpec::Host(HostDevice::Parent { has_veths: true, .. }))
     };
     let is_auto_xdp =
-        |backend: &&IoBackend| backend.is_xdp() && *backend.why() == BackendReason::Hardware;
+        |backend: &&IoBackend| backend.is_xdp() && *backend.reason() == BackendReason::Hardware;
     let has_direct_return = port.spec.tunnels().is_some_and(|tunnels| tunnels.direct_return);
     port.backend().filter(is_auto_xdp).is_some_and(|backend| {
         has_veths(&port.spec) && !has_veths(old_spec)

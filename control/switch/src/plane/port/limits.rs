@@ -12,7 +12,7 @@ use crate::plane::Plane;
 
 type BoxedQueue = Box<dyn dataplane::port::Port>;
 
-/// The token buckets that a port's queues share, once its endpoint has had a limit.
+/// The token buckets that a port's queues share; `None` until the endpoint first gets a rate limit.
 pub(super) struct RateLimits(Option<Arc<limited::Limits>>);
 
 impl RateLimits {
@@ -32,7 +32,7 @@ impl RateLimits {
             self.0 = Some(Arc::default());
         }
         if let Some(limits) = &self.0 {
-            // The endpoint's egress is what heddle receives from its device.
+            // Directions are reversed here: the endpoint's egress limit applies to what heddle receives from its device.
             limits.received.set(egress.in_bytes());
             limits.transmitted.set(ingress.in_bytes());
         }

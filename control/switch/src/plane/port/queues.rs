@@ -60,8 +60,8 @@ impl<'a> PortQueues<'a> {
         OpenRequest::new(self.plane, self.port.id(), &self.port.spec, netns, link, frame_match)
     }
 
-    /// Attaches the port to each worker: with a queue, or with the worker to hand its packets to, and with the port's rate limits and
-    /// mirror. After an error, the remaining queues are closed.
+    /// Attaches the port to every worker, with its rate limits and mirror. Each placement gives the worker a queue, or names another worker
+    /// to hand packets to. After an error, the remaining queues are closed.
     pub(in crate::plane) fn attach(self, placements: Vec<Placement>) -> Result<(), WorkerError> {
         let Self { plane, port } = self;
         let mut placements = placements.into_iter().zip(plane.workers()).zip(&port.counters);
@@ -111,7 +111,7 @@ impl<'a> PortQueues<'a> {
             .map_err(|error| {
                 let hold_pins = || hold_previous_program(self.resources(), netns, link);
                 let previous_pins = if frame_match.excludes_xdp() { None } else { hold_pins() };
-                let advice = frame_match.advice().filter(|_| !error.is_transient());
+                let advice = frame_match.fallback_advice().filter(|_| !error.is_transient());
                 PortError::BackendUnavailable { error: error.into(), advice, left: previous_pins }
             })?;
         match self.attach(placements) {

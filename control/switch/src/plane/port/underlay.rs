@@ -35,7 +35,7 @@ pub enum EspSockets {
     },
 }
 
-/// The suffix of the I/O column in `show ports`.
+/// Formats the ESP socket state as a suffix for the I/O column of `heddle show ports`.
 impl fmt::Display for EspSockets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self::Failed { reason, .. } = self else { return Ok(()) };
@@ -52,7 +52,7 @@ pub struct XdpUnavailable {
     backoff: Duration,
 }
 
-/// The suffix of the I/O column in `show ports`.
+/// Formats the failure as a suffix for the I/O column of `heddle show ports`.
 impl fmt::Display for XdpUnavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, ", direct return unavailable: {}", self.reason)
@@ -72,7 +72,7 @@ impl<'a> UnderlayPort<'a> {
         Some(Self { port, plane })
     }
 
-    /// Records a peer whose route AF_XDP cannot follow, with the reason, or that there is none.
+    /// Sets the description of a peer that AF_XDP cannot reach; `None` if AF_XDP reaches all peers.
     pub(in crate::plane) fn set_xdp_unreachable_peer(&mut self, peer: Option<String>) {
         if self.port.xdp_unreachable_peer != peer
             && let Some(failure) = self.xdp_failure()
@@ -84,7 +84,7 @@ impl<'a> UnderlayPort<'a> {
 
     /// Switches to the backend that published ports need, and opens ESP sockets if they are needed.
     pub(in crate::plane) fn update_sockets(&mut self) -> Result<(), WorkerError> {
-        // During a hot restart, the old process still has the queues.
+        // Do not switch backends during a hot restart, because the old process still holds the queues.
         if !self.plane.is_heir() {
             self.switch_backend()?;
         }
@@ -133,13 +133,15 @@ impl<'a> UnderlayPort<'a> {
         self.port.close_on_error(self.plane, extend_result)
     }
 
-    /// Checks in advance whether the device can use AF_XDP, and records a failure. Otherwise the tables would first switch to resolved next
-    /// hops, which such a device may not have, and the overlay would lose packets.
+    /// Checks whether the device can use AF_XDP before switching to it, and records a failure. Without this check, the tables would switch
+    /// to resolved next hops first, and the overlay would lose packets if the device has none.
     pub(super) fn check_xdp_support(&mut self) {
         let port = &*self.port;
         let Device::Driven { link, drive, .. } = &port.device else { return };
         let IoBackend::Udp { refused: None, .. } = drive else { return };
-        let Some(frames) = port.spec.frame_match().filter(FrameMatch::publishes) else { return };
+        let Some(frames) = port.spec.frame_match().filter(FrameMatch::has_dsr_ports) else {
+            return;
+        };
         let Ok(netns) = port.spec.socket_netns(&self.plane.resources) else { return };
         let request = PortQueues::new(self.plane, port).open_request(&netns, link, frames);
         if let Err(error) = io_backend::receiving_stack(&request) {
@@ -189,7 +191,7 @@ impl<'a> UnderlayPort<'a> {
         };
         let Device::Driven { drive: active_backend, .. } = &mut port.device else { return Ok(()) };
         let old_backend = std::mem::replace(active_backend, backend);
-        // After this, the old queues receive nothing.
+        // Stop the old backend first, so that its queues receive no more packets while they are drained.
         port.stop_backend(plane, old_backend);
         let attach_result = PortQueues::new(plane, port).attach(placements);
         port.close_on_error(plane, attach_result)
@@ -221,15 +223,15 @@ pub(super) fn needs_switch(port: &Port) -> bool {
         Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {
             has_dsr_ports(port) && refused.is_none()
         }
-        // Ignore the peer's route while the link is down, as it is after attaching XDP: any route may then use another device.
+        // Ignore an unreachable peer while the link is down, as it is just after attaching XDP: routes may then use other devices.
         Device::Driven { link, .. } if port.xdp_unreachable_peer.is_some() => link.running,
         Device::Driven { drive, .. } => {
-            *drive.why() == BackendReason::Published && !has_dsr_ports(port)
+            *drive.reason() == BackendReason::Published && !has_dsr_ports(port)
         }
         _ => false,
     }
 }
 
 fn has_dsr_ports(port: &Port) -> bool {
-    port.spec.frame_match().is_some_and(|frame_match| frame_match.publishes())
+    port.spec.frame_match().is_some_and(|frame_match| frame_match.has_dsr_ports())
 }

@@ -12,13 +12,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// The length of the lookup queue. Further clients wait.
 const QUEUE_LEN: usize = 64;
 
-/// The DNAT targets of one socket.
+/// The backend addresses to which the proxy relays the clients of one socket.
 #[derive(Debug, Clone)]
 pub(super) struct Backends {
     pub protocol: u8,
     /// The targets for the socket's own port, in order of preference.
     pub targets: watch::Receiver<Vec<SocketAddr>>,
-    /// The ports that are redirected to the socket.
+    /// The port range that nftables redirects to this socket, with the handle for looking up a client's original destination port.
     pub port_range: Option<(RangeInclusive<u16>, OriginalPorts)>,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct OriginalPorts(mpsc::Sender<Query>);
 type Query = (u8, [SocketAddr; 2], oneshot::Sender<Option<u16>>);
 
 impl Backends {
-    /// The targets for a client, offset by its original destination port.
+    /// The backend addresses for a client. In a redirected range, their ports are shifted by the client's offset within the range.
     pub(super) async fn of(&self, local: SocketAddr, remote: SocketAddr) -> Vec<SocketAddr> {
         let mut targets = self.targets.borrow().clone();
         if let Some((ports, original)) = &self.port_range

@@ -38,7 +38,7 @@ pub struct ListedChain {
 /// A rule of the ruleset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedRule {
-    /// Its chain.
+    /// The chain that contains the rule.
     pub chain: ChainId,
     /// The number that `nft --handle` shows.
     pub handle: u64,
@@ -49,7 +49,7 @@ pub struct ListedRule {
 /// One expression of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Expression {
-    /// Its type, such as `cmp` or `masq`.
+    /// The expression's type, such as `cmp` or `masq`.
     pub name: String,
     /// The expression's parameters, as encoded netlink [`Attributes`].
     pub data: Vec<u8>,
@@ -82,14 +82,14 @@ impl Nftables {
     /// The rules of one `inet` table, or of all tables; in order within each chain.
     pub fn rules(&mut self, table: Option<&str>) -> Result<Vec<ListedRule>, Error> {
         let (family, filter) = table.map_or((ANY_FAMILY, vec![]), |name| (INET, text(1, name)));
-        let expressions = |rule: Attributes<'_>| -> Vec<Expression> {
-            rule.nested(4).filter_map(|(_, bytes)| read_expression(bytes)).collect()
+        let expressions_of = |rule: Attributes<'_>| -> Vec<Expression> {
+            rule.nested(4).filter_map(|(_, bytes)| parse_expression(bytes)).collect()
         };
         self.dump_objects(&Message::new(GET_RULE, family, filter), |family, rule| {
             Some(ListedRule {
                 chain: ChainId { family, table: rule.text(1)?, name: rule.text(2)? },
                 handle: u64::from_be_bytes(rule.bytes(3)?.try_into().ok()?),
-                expressions: expressions(rule),
+                expressions: expressions_of(rule),
             })
         })
     }
@@ -103,9 +103,10 @@ impl Nftables {
         limit: usize,
     ) -> Result<Option<Vec<Vec<u8>>>, Error> {
         let filter = [text(1, &chain.table), text(2, set)].concat();
-        let dump = self.0.encode([(Message::new(GET_ELEMENTS, chain.family, filter), NLM_F_DUMP)]);
+        let dump_request =
+            self.0.encode([(Message::new(GET_ELEMENTS, chain.family, filter), NLM_F_DUMP)]);
         let mut elements = Vec::new();
-        self.0.exchange(RULESET_CONTEXT, &dump, &mut |part: Message| {
+        self.0.send_and_receive(RULESET_CONTEXT, &dump_request, &mut |part: Message| {
             let element_list = Attributes(&part.attributes).nested(3);
             elements.extend(element_list.map(|(_, element)| element.to_vec()));
             elements.len() <= limit
@@ -124,7 +125,7 @@ impl Nftables {
     }
 }
 
-fn read_expression(bytes: &[u8]) -> Option<Expression> {
+fn parse_expression(bytes: &[u8]) -> Option<Expression> {
     let expression = Attributes(bytes);
     Some(Expression { name: expression.text(1)?, data: expression.nested(2).0.to_vec() })
 }

@@ -25,8 +25,8 @@ const NEW_TABLE: u16 = NFT_SUBSYS << 8;
 const DELETE_TABLE: u16 = NFT_SUBSYS << 8 | 2;
 const NLM_F_APPEND: u16 = 0x800;
 
-/// A connection to nftables of the namespace in which it was opened. Keep it open between changes:
-/// closing it waits for an RCU grace period if anything was deleted.
+/// A netlink connection to nftables, in the namespace where it was opened. Keep it open between changes: closing it waits for an RCU grace
+/// period if anything was deleted.
 #[derive(Debug)]
 pub struct Nftables(Netlink);
 
@@ -48,7 +48,7 @@ impl Nftables {
     pub fn replace_with(&mut self, table: &Table, sets: &[(String, Set)]) -> Result<(), Error> {
         let mut messages = delete_table_messages(&table.name);
         messages.push(Message::new(NEW_TABLE, INET, text(1, &table.name)));
-        messages.extend(table.messages(sets));
+        messages.extend(table.create_messages(sets));
         self.commit(Context { operation: "create nftables table", device: &table.name }, messages)
     }
 
@@ -67,21 +67,21 @@ impl Nftables {
             |kind| (Message { kind, header: [ANY_FAMILY, 0, high, low], attributes: vec![] }, 0);
         let count = messages.len();
         let changes = (1..).zip(messages).map(|(number, message)| {
-            let create = if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | NLM_F_APPEND };
-            (message, create | if number == count { NLM_F_ACK } else { 0 })
+            let create_flags =
+                if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | NLM_F_APPEND };
+            (message, create_flags | if number == count { NLM_F_ACK } else { 0 })
         });
-        // All messages share one sequence number, so an error for any of them is the batch's
-        // response.
+        // All messages share one sequence number, so an error for any of them is reported as the result of the whole transaction.
         let batch = self.0.encode(
             [batch_marker(BATCH_BEGIN)].into_iter().chain(changes).chain([batch_marker(BATCH_END)]),
         );
         // The send buffer must hold the whole transaction, which is one datagram. If enlarging it fails, the send reports the error.
         let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);
-        self.0.exchange::<Message>(context, &batch, &mut |_| true).map(drop)
+        self.0.send_and_receive::<Message>(context, &batch, &mut |_| true).map(drop)
     }
 }
 
-/// The messages that delete a table. They create it first, since deleting an absent one fails.
+/// Builds the messages that delete a table. They create the table first, because deleting a missing table would fail.
 fn delete_table_messages(table: &str) -> Vec<Message> {
     [NEW_TABLE, DELETE_TABLE].map(|kind| Message::new(kind, INET, text(1, table))).into()
 }

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use super::super::address::Prefix;
-use super::super::netfilter::{INET, attribute, family, nested, number, octets, text};
+use super::super::netfilter::{INET, attribute, nested, nfproto, octets, text, u32_attr};
 
 /// The bits of [`Match::State`].
 pub mod state {
-    /// The packet belongs to no connection, and starts none.
+    /// Conntrack found the packet invalid: it neither belongs to a connection nor starts one.
     pub const INVALID: u32 = 1;
     /// The packet's connection has seen traffic in both directions.
     pub const ESTABLISHED: u32 = 2;
@@ -46,9 +46,9 @@ pub enum Match {
     Source(Prefix),
     /// The destination address. Packets of the other IP version never match.
     Destination(Prefix),
-    /// The source port. It needs a [`Match::Protocol`] before it.
+    /// The source port is in this range. A [`Match::Protocol`] must come first in the rule.
     SourcePorts(RangeInclusive<u16>),
-    /// The destination port. It needs a [`Match::Protocol`] before it.
+    /// The destination port is in this range. A [`Match::Protocol`] must come first in the rule.
     DestinationPorts(RangeInclusive<u16>),
     /// The destination port is in a named set. It needs a [`Match::Protocol`] before it.
     DestinationPortIn(String),
@@ -85,7 +85,7 @@ pub enum Action {
     DestinationPort(u16),
 }
 
-/// What a rule looks up in a [`Set`](super::Set).
+/// The packet field that a rule looks up in a [`Set`](super::Set).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Key {
@@ -99,11 +99,11 @@ pub enum Key {
     Source(bool),
     /// The destination address: IPv4 if the flag is true, otherwise IPv6.
     Destination(bool),
-    /// The destination port before DNAT. It needs a [`Match::Protocol`].
+    /// The destination port before DNAT. The rule must also have a [`Match::Protocol`].
     OriginalPort,
 }
 
-/// Conditions, each possibly negated, and an action.
+/// An nftables rule: match conditions, each possibly negated, and an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     /// The rule's match conditions, as encoded nftables expressions.
@@ -111,7 +111,7 @@ pub struct Rule {
     action: Vec<Vec<u8>>,
 }
 
-/// `NFT_REG_1` and `NFT_REG_2`.
+/// The nftables data registers `NFT_REG_1` and `NFT_REG_2`.
 const REG_1: u32 = 1;
 const REG_2: u32 = 2;
 /// The headers that a payload expression's offset can be relative to (`enum nft_payload_bases`).
@@ -137,10 +137,13 @@ impl Rule {
         is_v4: bool,
     ) -> Self {
         // The map lookup stores the port after the address: in `NFT_REG32_01` for IPv4, and in the next 16-byte register for IPv6.
-        let port = if is_v4 { 9 } else { REG_2 };
-        let nat =
-            numeric_expression("nat", &[(1, 1), (2, family(is_v4).into()), (3, REG_1), (5, port)]);
-        let action = vec![payload(TRANSPORT_HEADER, 2, 2), lookup(map, number(3, REG_1)), nat];
+        let port_register = if is_v4 { 9 } else { REG_2 };
+        let nat = numeric_expression(
+            "nat",
+            &[(1, 1), (2, nfproto(is_v4).into()), (3, REG_1), (5, port_register)],
+        );
+        let action =
+            vec![load_payload(TRANSPORT_HEADER, 2, 2), set_lookup(map, u32_attr(3, REG_1)), nat];
         Self { action, ..Self::new(conditions, Action::Accept) }
     }
 
@@ -160,24 +163,24 @@ impl Rule {
     /// rule adds the pair (input, input) to a [dynamic set](super::Set::DynamicDevicePairs), and then looks up (input, output).
     #[must_use]
     pub fn if_same_device(mut self, set: &str) -> Self {
-        let add = expression("dynset", &[text(1, set), number(3, 0), number(4, REG_1)]);
-        self.conditions.extend([meta(REG_1, 6), meta(REG_2, 6), add]);
+        let insert_pair = expression("dynset", &[text(1, set), u32_attr(3, 0), u32_attr(4, REG_1)]);
+        self.conditions.extend([load_meta(REG_1, 6), load_meta(REG_2, 6), insert_pair]);
         self.if_in(Key::InputAndOutput, set)
     }
 
     fn with_lookup(mut self, key: Key, set: &str, must_match: bool) -> Self {
         self.conditions.extend(match key {
-            Key::Input => vec![meta(REG_1, 6)],
-            Key::Output => vec![meta(REG_1, 7)],
-            Key::InputAndOutput => vec![meta(REG_1, 6), meta(REG_2, 7)],
+            Key::Input => vec![load_meta(REG_1, 6)],
+            Key::Output => vec![load_meta(REG_1, 7)],
+            Key::InputAndOutput => vec![load_meta(REG_1, 6), load_meta(REG_2, 7)],
             Key::Source(is_v4) => load_address(is_v4, SOURCE_OFFSETS),
             Key::Destination(is_v4) => load_address(is_v4, DESTINATION_OFFSETS),
             // Loads the destination port (`NFT_CT_PROTO_DST`) of conntrack's original tuple.
             Key::OriginalPort => {
-                vec![expression("ct", &[number(1, REG_1), number(2, 12), attribute(3, &[0])])]
+                vec![expression("ct", &[u32_attr(1, REG_1), u32_attr(2, 12), attribute(3, &[0])])]
             }
         });
-        self.conditions.push(lookup(set, number(5, u32::from(!must_match))));
+        self.conditions.push(set_lookup(set, u32_attr(5, u32::from(!must_match))));
         self
     }
 
@@ -196,37 +199,42 @@ impl Rule {
 
 impl Match {
     fn encode(&self, must_match: bool) -> Vec<Vec<u8>> {
-        let meta = |key, value: &[u8]| vec![meta(REG_1, key), compare(value, must_match)];
-        let conntrack = |key| numeric_expression("ct", &[(1, REG_1), (2, key)]);
-        let bits = |key, bits: u32| {
+        let match_meta =
+            |key, value: &[u8]| vec![load_meta(REG_1, key), cmp_expr(value, must_match)];
+        let load_ct = |key| numeric_expression("ct", &[(1, REG_1), (2, key)]);
+        let match_ct_bits = |key, bits: u32| {
             vec![
-                conntrack(key),
+                load_ct(key),
                 bitwise_mask_expression(&bits.to_ne_bytes()),
-                compare(&[0; 4], !must_match),
+                cmp_expr(&[0; 4], !must_match),
             ]
         };
-        let address_type = |flag, kind: u32| {
+        let match_fib_type = |flag, kind: u32| {
             let load = numeric_expression("fib", &[(1, REG_1), (2, 3), (3, flag)]);
-            vec![load, compare(&kind.to_ne_bytes(), must_match)]
+            vec![load, cmp_expr(&kind.to_ne_bytes(), must_match)]
         };
-        let port = |offset, test| vec![payload(TRANSPORT_HEADER, offset, 2), test];
+        let match_port = |offset, test| vec![load_payload(TRANSPORT_HEADER, offset, 2), test];
         match self {
-            Self::Input(name) => meta(6, &padded_name(name)),
-            Self::Output(name) => meta(7, &padded_name(name)),
-            Self::InputKind(kind) => meta(26, &padded_name(kind)),
-            Self::IsIpv4(is_v4) => meta(15, &[family(*is_v4)]),
-            Self::Protocol(protocol) => meta(16, &[*protocol]),
-            Self::Source(prefix) => address(*prefix, SOURCE_OFFSETS, must_match),
-            Self::Destination(prefix) => address(*prefix, DESTINATION_OFFSETS, must_match),
-            Self::SourcePorts(range) => port(0, port_range_expression(range, must_match)),
-            Self::DestinationPorts(range) => port(2, port_range_expression(range, must_match)),
-            Self::DestinationPortIn(set) => port(2, lookup(set, number(5, u32::from(!must_match)))),
-            Self::State(states) => bits(0, *states),
-            Self::Status(status) => bits(2, *status),
-            Self::IsReply => vec![conntrack(1), compare(&[1], must_match)],
-            Self::FromLocal => address_type(1, RTN_LOCAL),
-            Self::ToLocal => address_type(2, RTN_LOCAL),
-            Self::ToUnicast => address_type(2, RTN_UNICAST),
+            Self::Input(name) => match_meta(6, &padded_name(name)),
+            Self::Output(name) => match_meta(7, &padded_name(name)),
+            Self::InputKind(kind) => match_meta(26, &padded_name(kind)),
+            Self::IsIpv4(is_v4) => match_meta(15, &[nfproto(*is_v4)]),
+            Self::Protocol(protocol) => match_meta(16, &[*protocol]),
+            Self::Source(prefix) => match_prefix(*prefix, SOURCE_OFFSETS, must_match),
+            Self::Destination(prefix) => match_prefix(*prefix, DESTINATION_OFFSETS, must_match),
+            Self::SourcePorts(range) => match_port(0, port_range_expression(range, must_match)),
+            Self::DestinationPorts(range) => {
+                match_port(2, port_range_expression(range, must_match))
+            }
+            Self::DestinationPortIn(set) => {
+                match_port(2, set_lookup(set, u32_attr(5, u32::from(!must_match))))
+            }
+            Self::State(states) => match_ct_bits(0, *states),
+            Self::Status(status) => match_ct_bits(2, *status),
+            Self::IsReply => vec![load_ct(1), cmp_expr(&[1], must_match)],
+            Self::FromLocal => match_fib_type(1, RTN_LOCAL),
+            Self::ToLocal => match_fib_type(2, RTN_LOCAL),
+            Self::ToUnicast => match_fib_type(2, RTN_UNICAST),
         }
     }
 }
@@ -234,89 +242,89 @@ impl Match {
 impl Action {
     fn encode(&self) -> Vec<Vec<u8>> {
         const NAT_RANGE_PROTO_SPECIFIED: u32 = 2;
-        let immediate = |register, value: &[u8]| {
-            expression("immediate", &[number(1, register), data_attribute(2, value)])
+        let load_immediate = |register, value: &[u8]| {
+            expression("immediate", &[u32_attr(1, register), data_attribute(2, value)])
         };
-        let verdict = |code| {
-            let verdict = nested(2, &[nested(2, &[number(1, code)])]);
-            expression("immediate", &[number(1, 0), verdict])
+        let verdict_expr = |code| {
+            let verdict = nested(2, &[nested(2, &[u32_attr(1, code)])]);
+            expression("immediate", &[u32_attr(1, 0), verdict])
         };
-        let nat = |kind, to: &IpAddr| {
+        let address_nat = |kind, to: &IpAddr| {
             let nat = numeric_expression(
                 "nat",
-                &[(1, kind), (2, family(to.is_ipv4()).into()), (3, REG_1)],
+                &[(1, kind), (2, nfproto(to.is_ipv4()).into()), (3, REG_1)],
             );
-            vec![immediate(REG_1, &octets(*to)), nat]
+            vec![load_immediate(REG_1, &octets(*to)), nat]
         };
-        let with_ports = |ports: &RangeInclusive<u16>, nat| {
+        let with_port_range = |ports: &RangeInclusive<u16>, nat| {
             let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
-            vec![immediate(REG_1, &first), immediate(REG_2, &last), nat]
+            vec![load_immediate(REG_1, &first), load_immediate(REG_2, &last), nat]
         };
         // The NAT family is `inet`, because with `ip` or `ip6`, `nft list ruleset` prints a rule that `nft` cannot parse.
         let port_nat = |kind| {
             numeric_expression("nat", &[(1, kind), (2, INET.into()), (5, REG_1), (6, REG_2)])
         };
         match self {
-            Self::Accept => vec![verdict(1)],
-            Self::Drop => vec![expression("counter", &[]), verdict(0)],
+            Self::Accept => vec![verdict_expr(1)],
+            Self::Drop => vec![expression("counter", &[]), verdict_expr(0)],
             Self::Masquerade(None) => vec![expression("masq", &[])],
-            Self::Masquerade(Some(ports)) => with_ports(
+            Self::Masquerade(Some(ports)) => with_port_range(
                 ports,
                 numeric_expression(
                     "masq",
                     &[(1, NAT_RANGE_PROTO_SPECIFIED), (2, REG_1), (3, REG_2)],
                 ),
             ),
-            Self::SourcePorts(ports) => with_ports(ports, port_nat(0)),
-            Self::DestinationPort(port) => with_ports(&(*port..=*port), port_nat(1)),
-            Self::Snat(to) => nat(0, to),
-            Self::Dnat(to) => nat(1, to),
+            Self::SourcePorts(ports) => with_port_range(ports, port_nat(0)),
+            Self::DestinationPort(port) => with_port_range(&(*port..=*port), port_nat(1)),
+            Self::Snat(to) => address_nat(0, to),
+            Self::Dnat(to) => address_nat(1, to),
         }
     }
 }
 
 /// The expressions that match an IP address against a prefix. `offsets` locates the address in the IPv4 and the IPv6 header.
-fn address((address, length): Prefix, offsets: [u32; 2], must_match: bool) -> Vec<Vec<u8>> {
+fn match_prefix((address, length): Prefix, offsets: [u32; 2], must_match: bool) -> Vec<Vec<u8>> {
     let octets = octets(address);
     let netmask =
         u128::MAX.checked_shl(128 - u32::from(length.min(128))).unwrap_or(0).to_be_bytes();
-    let bits = &netmask[..octets.len()];
-    let network: Vec<u8> = octets.iter().zip(bits).map(|(octet, bits)| octet & bits).collect();
+    let mask = &netmask[..octets.len()];
+    let network: Vec<u8> = octets.iter().zip(mask).map(|(octet, bits)| octet & bits).collect();
     let mut expressions = load_address(address.is_ipv4(), offsets);
     expressions
-        .extend((usize::from(length) < bits.len() * 8).then(|| bitwise_mask_expression(bits)));
-    expressions.push(compare(&network, must_match));
+        .extend((usize::from(length) < mask.len() * 8).then(|| bitwise_mask_expression(mask)));
+    expressions.push(cmp_expr(&network, must_match));
     expressions
 }
 
 fn load_address(is_v4: bool, [v4, v6]: [u32; 2]) -> Vec<Vec<u8>> {
     let (offset, size) = if is_v4 { (v4, 4) } else { (v6, 16) };
-    [Match::IsIpv4(is_v4).encode(true), vec![payload(NETWORK_HEADER, offset, size)]].concat()
+    [Match::IsIpv4(is_v4).encode(true), vec![load_payload(NETWORK_HEADER, offset, size)]].concat()
 }
 
-fn payload(base: u32, offset: u32, length: u32) -> Vec<u8> {
+fn load_payload(base: u32, offset: u32, length: u32) -> Vec<u8> {
     numeric_expression("payload", &[(1, REG_1), (2, base), (3, offset), (4, length)])
 }
 
-fn meta(register: u32, key: u32) -> Vec<u8> {
+fn load_meta(register: u32, key: u32) -> Vec<u8> {
     numeric_expression("meta", &[(1, register), (2, key)])
 }
 
-/// A `lookup` expression that searches a set for the value in register 1. `extra` names a register for a map's result,
-/// or negates the test.
-fn lookup(set: &str, extra: Vec<u8>) -> Vec<u8> {
-    expression("lookup", &[text(1, set), number(2, REG_1), extra])
+/// Encodes a `lookup` expression that searches a set for the value in register 1. `extra` is one more attribute: the register that receives
+/// a map's result, or the flag that negates the match.
+fn set_lookup(set: &str, extra: Vec<u8>) -> Vec<u8> {
+    expression("lookup", &[text(1, set), u32_attr(2, REG_1), extra])
 }
 
 /// An nftables expression whose attributes are all 32-bit numbers, given as `(type, value)`.
 fn numeric_expression(name: &str, attributes: &[(u16, u32)]) -> Vec<u8> {
-    expression(name, &Vec::from_iter(attributes.iter().map(|&(kind, value)| number(kind, value))))
+    expression(name, &Vec::from_iter(attributes.iter().map(|&(kind, value)| u32_attr(kind, value))))
 }
 
-fn compare(value: &[u8], is_equal: bool) -> Vec<u8> {
+fn cmp_expr(value: &[u8], is_equal: bool) -> Vec<u8> {
     expression(
         "cmp",
-        &[number(1, REG_1), number(2, u32::from(!is_equal)), data_attribute(3, value)],
+        &[u32_attr(1, REG_1), u32_attr(2, u32::from(!is_equal)), data_attribute(3, value)],
     )
 }
 
@@ -325,13 +333,13 @@ fn port_range_expression(range: &RangeInclusive<u16>, is_inside: bool) -> Vec<u8
         data_attribute(3, &range.start().to_be_bytes()),
         data_attribute(4, &range.end().to_be_bytes()),
     );
-    expression("range", &[number(1, REG_1), number(2, u32::from(!is_inside)), first, last])
+    expression("range", &[u32_attr(1, REG_1), u32_attr(2, u32::from(!is_inside)), first, last])
 }
 
 fn bitwise_mask_expression(bits: &[u8]) -> Vec<u8> {
-    let length = number(3, u32::try_from(bits.len()).unwrap_or_default());
+    let length = u32_attr(3, u32::try_from(bits.len()).unwrap_or_default());
     let (and, xor) = (data_attribute(4, bits), data_attribute(5, &vec![0; bits.len()]));
-    expression("bitwise", &[number(1, REG_1), number(2, REG_1), length, and, xor])
+    expression("bitwise", &[u32_attr(1, REG_1), u32_attr(2, REG_1), length, and, xor])
 }
 
 fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {

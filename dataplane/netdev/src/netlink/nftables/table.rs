@@ -2,14 +2,14 @@
 
 use std::ops::RangeInclusive;
 
-use super::super::netfilter::{INET, Message, nested, number, text};
+use super::super::netfilter::{INET, Message, nested, text, u32_attr};
 use super::{NFT_SUBSYS, Rule, Set};
 
 const NEW_CHAIN: u16 = NFT_SUBSYS << 8 | 3;
 const NEW_RULE: u16 = NFT_SUBSYS << 8 | 6;
 const NEW_SET: u16 = NFT_SUBSYS << 8 | 9;
 const NEW_ELEMENTS: u16 = NFT_SUBSYS << 8 | 12;
-/// Elements per message, whose attributes are limited to 64 KiB.
+/// The maximum number of set elements per netlink message, since an attribute is limited to 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 
 /// A table of the `inet` family, which sees IPv4 and IPv6.
@@ -32,7 +32,7 @@ pub struct Chain {
     pub kind: ChainKind,
     /// The netfilter hook.
     pub hook: Hook,
-    /// Chains of one hook run in ascending order.
+    /// The chain's priority. Chains on the same hook run in ascending order of priority.
     pub priority: i32,
     /// Its rules, in order.
     pub rules: Vec<Rule>,
@@ -68,7 +68,7 @@ impl Table {
         self.chains.iter().map(|chain| chain.rules.len()).sum()
     }
 
-    pub(super) fn messages(&self, sets: &[(String, Set)]) -> Vec<Message> {
+    pub(super) fn create_messages(&self, sets: &[(String, Set)]) -> Vec<Message> {
         let message = |kind, attributes: &[Vec<u8>]| {
             Message::new(kind, INET, [text(1, &self.name), attributes.concat()].concat())
         };
@@ -77,17 +77,19 @@ impl Table {
             self.port_sets.iter().map(|(name, ranges)| (name.clone(), Set::Ports(ranges.clone())));
         let ports: Vec<_> = ports.collect();
         for (id, (name, set)) in (1..).zip(ports.iter().chain(sets)) {
-            messages.push(message(NEW_SET, &[text(2, name), set.header(), number(10, id)]));
-            for elements in set.elements().chunks(ELEMENTS_PER_MESSAGE) {
+            messages
+                .push(message(NEW_SET, &[text(2, name), set.type_attributes(), u32_attr(10, id)]));
+            for elements in set.encode_elements().chunks(ELEMENTS_PER_MESSAGE) {
                 messages.push(message(NEW_ELEMENTS, &[text(2, name), nested(3, elements)]));
             }
         }
         for Chain { name, kind, hook, priority, rules } in &self.chains {
-            let hook = nested(4, &[number(1, *hook as u32), number(2, priority.cast_unsigned())]);
+            let hook =
+                nested(4, &[u32_attr(1, *hook as u32), u32_attr(2, priority.cast_unsigned())]);
             let kind = text(7, if *kind == ChainKind::Nat { "nat" } else { "filter" });
             messages.push(message(NEW_CHAIN, &[text(3, name), hook, kind]));
-            let rule = |rule: &Rule| message(NEW_RULE, &[text(2, name), rule.encode()]);
-            messages.extend(rules.iter().map(rule));
+            let rule_message = |rule: &Rule| message(NEW_RULE, &[text(2, name), rule.encode()]);
+            messages.extend(rules.iter().map(rule_message));
         }
         messages
     }

@@ -10,7 +10,7 @@ use super::Fixture;
 use crate::netlink::Netlink;
 use crate::testing::wait_until;
 
-const ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 1]));
+const MAC_RULE: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 1]));
 const OTHER_ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 2]));
 
 fn with_fixture(test: impl FnOnce(&Fixture, Pins) + Send) {
@@ -18,7 +18,7 @@ fn with_fixture(test: impl FnOnce(&Fixture, Pins) + Send) {
     fixture.run(|| test(&fixture, fixture.pins()));
 }
 
-fn attached(pins: &Pins, index: u32) -> (Program, Attached) {
+fn load_and_attach(pins: &Pins, index: u32) -> (Program, Attached) {
     let mut program = Program::load(pins, index).unwrap();
     let attached = program.attach(None).unwrap();
     (program, attached)
@@ -33,7 +33,7 @@ fn trigger_traffic() {
 }
 
 #[track_caller]
-fn wait_for(program: &Program, is_done: impl Fn(Counters) -> bool) {
+fn wait_for_counters(program: &Program, is_done: impl Fn(Counters) -> bool) {
     wait_until("the frames are counted", || is_done(program.counters().unwrap()));
 }
 
@@ -58,8 +58,8 @@ fn detach_removes_the_program_and_its_pins() {
 fn removal_from_another_namespace_detaches_and_unpins_the_program() {
     let fixture = Fixture::new();
     let pins = fixture.pins();
-    let (program, _) = fixture.run(|| attached(&pins, fixture.index));
-    // This thread is outside the device's namespace, so use `abandon`: `detach` could not check its result here.
+    let (program, _) = fixture.run(|| load_and_attach(&pins, fixture.index));
+    // Use `abandon`, because this thread is outside the device's namespace, where `detach` could not verify that the program is gone.
     program.abandon().unwrap();
     assert!(fixture.pin_names().is_empty());
     wait_until("the program is detached", || fixture.attached_program().is_none());
@@ -75,22 +75,22 @@ fn dropping_an_unattached_program_removes_its_pins() {
 }
 
 #[test]
-fn frames_are_redirected_to_a_socket_or_dropped() {
+fn frames_are_redirected_to_the_af_xdp_socket_or_dropped_without_one() {
     with_fixture(|fixture, pins| {
-        let (mut program, _) = attached(&pins, fixture.index);
+        let (mut program, _) = load_and_attach(&pins, fixture.index);
         trigger_traffic();
-        wait_for(&program, |counters| counters.unserved > 0);
+        wait_for_counters(&program, |counters| counters.unserved > 0);
         let xsk = socket(AddressFamily::XDP, SocketType::RAW, None).unwrap();
         // Linux 7 rejects a socket without an RX ring.
         set_xdp_rx_ring_size(&xsk, 64).unwrap();
         program.insert_socket(0, &xsk).unwrap();
         trigger_traffic();
-        wait_for(&program, |counters| counters.taken > 0);
+        wait_for_counters(&program, |counters| counters.taken > 0);
         program.remove_socket(0).unwrap();
         program.remove_socket(0).unwrap();
-        let unserved = program.counters().unwrap().unserved;
+        let no_socket_drops = program.counters().unwrap().unserved;
         trigger_traffic();
-        wait_for(&program, |counters| counters.unserved > unserved);
+        wait_for_counters(&program, |counters| counters.unserved > no_socket_drops);
         assert_eq!(program.counters().unwrap().passed, 0);
         let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let error = program.insert_socket(0, &udp).unwrap_err().to_string();
@@ -101,21 +101,21 @@ fn frames_are_redirected_to_a_socket_or_dropped() {
 }
 
 #[test]
-fn program_drops_frames_after_exit_and_is_adopted_at_restart() {
+fn pinned_program_drops_frames_after_exit_and_is_reused_at_restart() {
     with_fixture(|fixture, pins| {
-        let (old_program, _) = attached(&pins, fixture.index);
+        let (old_program, _) = load_and_attach(&pins, fixture.index);
         trigger_traffic();
-        wait_for(&old_program, |counters| counters.unserved > 0);
+        wait_for_counters(&old_program, |counters| counters.unserved > 0);
         let old_counters = old_program.counters().unwrap();
-        let installed = fixture.attached_program().unwrap();
+        let attachment = fixture.attached_program().unwrap();
         // Closes the descriptors, as a process exit does.
         drop(old_program);
         trigger_traffic();
-        assert_eq!(fixture.attached_program(), Some(installed));
-        let (new_program, attached) = attached(&pins, fixture.index);
+        assert_eq!(fixture.attached_program(), Some(attachment));
+        let (new_program, attached) = load_and_attach(&pins, fixture.index);
         assert_eq!(attached, Attached { mode: Mode::Driver, adoption: Adoption::Kept });
-        assert_eq!(fixture.attached_program(), Some(installed));
-        wait_for(&new_program, |counters| counters.unserved > old_counters.unserved);
+        assert_eq!(fixture.attached_program(), Some(attachment));
+        wait_for_counters(&new_program, |counters| counters.unserved > old_counters.unserved);
         assert_eq!(new_program.counters().unwrap().passed, 0, "the host saw none");
         new_program.detach().unwrap();
         assert_eq!(fixture.attached_program(), None);
@@ -123,11 +123,11 @@ fn program_drops_frames_after_exit_and_is_adopted_at_restart() {
 }
 
 #[test]
-fn another_version_replaces_the_program_and_keeps_the_maps() {
+fn attaching_a_different_program_replaces_the_old_one_and_keeps_the_maps() {
     with_fixture(|fixture, pins| {
-        let (old_program, _) = attached(&pins, fixture.index);
+        let (old_program, _) = load_and_attach(&pins, fixture.index);
         trigger_traffic();
-        wait_for(&old_program, |counters| counters.unserved > 0);
+        wait_for_counters(&old_program, |counters| counters.unserved > 0);
         let old_count = old_program.counters().unwrap().unserved;
         let old_attachment = fixture.attached_program().unwrap();
         drop(old_program);
@@ -138,7 +138,7 @@ fn another_version_replaces_the_program_and_keeps_the_maps() {
         assert_eq!(fixture.pin_names().len(), 9);
         drop(new_program);
         // Replacing the rule-matching program with the redirect-all one unpins the rule maps.
-        let (last_program, attached) = attached(&pins, fixture.index);
+        let (last_program, attached) = load_and_attach(&pins, fixture.index);
         assert_eq!(attached.adoption, Adoption::Replaced);
         assert_eq!(fixture.pin_names(), ["counters", "link", "sockets"]);
         last_program.detach().unwrap();
@@ -149,15 +149,15 @@ fn another_version_replaces_the_program_and_keeps_the_maps() {
 fn pinned_map_with_another_layout_is_recreated() {
     with_fixture(|fixture, pins| {
         let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
-        old_program.set_rules([ENDPOINT_MAC]).unwrap();
+        old_program.set_rules([MAC_RULE]).unwrap();
         old_program.attach(None).unwrap();
         let file = old_program.pins.pin_path("stations");
         drop(old_program);
         std::fs::remove_file(&file).unwrap();
         HashMap::<MapData, u32, u32>::create(3, 0).unwrap().pin(&file).unwrap();
         let mut new_program = Program::load_with_rules(&pins, fixture.index).unwrap();
-        new_program.set_rules([ENDPOINT_MAC]).unwrap();
-        // The instructions are the same, but the maps differ.
+        new_program.set_rules([MAC_RULE]).unwrap();
+        // The program is replaced although its instructions are the same, because its maps differ.
         assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Replaced);
         assert_eq!(MapInfo::from_pin(&file).unwrap().max_entries(), 8192);
         new_program.detach().unwrap();
@@ -165,28 +165,28 @@ fn pinned_map_with_another_layout_is_recreated() {
 }
 
 #[test]
-fn previous_process_rules_apply_until_the_first_change() {
+fn rules_of_the_previous_process_apply_until_rules_are_changed() {
     with_fixture(|fixture, pins| {
         let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
-        old_program.set_rules([ENDPOINT_MAC]).unwrap();
+        old_program.set_rules([MAC_RULE]).unwrap();
         old_program.add_rule(OTHER_ENDPOINT_MAC).unwrap();
         old_program.attach(None).unwrap();
         drop(old_program);
         let mut new_program = Program::load_with_rules(&pins, fixture.index).unwrap();
         assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Kept);
-        let macs = |program: &Program| {
+        let macs_in_map = |program: &Program| {
             let map = MapData::from_pin(program.pins.pin_path("stations")).unwrap();
             let map = HashMap::<_, [u8; 8], u32>::try_from(aya::maps::Map::HashMap(map)).unwrap();
             map.keys().count()
         };
-        assert_eq!((macs(&new_program), new_program.rules().len()), (2, 0));
-        new_program.set_rules([ENDPOINT_MAC, OTHER_ENDPOINT_MAC]).unwrap();
-        new_program.remove_rule(&ENDPOINT_MAC).unwrap();
-        assert_eq!((macs(&new_program), new_program.rules().len()), (1, 1));
+        assert_eq!((macs_in_map(&new_program), new_program.rules().len()), (2, 0));
+        new_program.set_rules([MAC_RULE, OTHER_ENDPOINT_MAC]).unwrap();
+        new_program.remove_rule(&MAC_RULE).unwrap();
+        assert_eq!((macs_in_map(&new_program), new_program.rules().len()), (1, 1));
         let error =
             new_program.add_rule(Rule::Station(MacAddr::BROADCAST)).unwrap_err().to_string();
         assert!(error.starts_with("cannot set the XDP rules of a0: ff:ff:ff"), "{error}");
-        assert_eq!(macs(&new_program), 1);
+        assert_eq!(macs_in_map(&new_program), 1);
         new_program.detach().unwrap();
     });
 }
@@ -195,12 +195,12 @@ fn previous_process_rules_apply_until_the_first_change() {
 fn maps_have_room_for_two_full_rule_sets_during_an_update() {
     with_fixture(|fixture, pins| {
         let mut program = Program::load_with_rules(&pins, fixture.index).unwrap();
-        let macs = |from: u64| {
+        let mac_rules = |from: u64| {
             let macs = (from..).take(MAX_MACS).map(MacAddr::from_u64);
             macs.map(Rule::Station).collect::<Vec<_>>()
         };
-        program.set_rules(macs(0)).unwrap();
-        program.set_rules(macs(1 << 20)).unwrap();
+        program.set_rules(mac_rules(0)).unwrap();
+        program.set_rules(mac_rules(1 << 20)).unwrap();
         let capacity = MapInfo::from_pin(program.pins.pin_path("stations")).unwrap().max_entries();
         assert_eq!(usize::try_from(capacity).unwrap(), 2 * MAX_MACS);
     });
@@ -209,17 +209,20 @@ fn maps_have_room_for_two_full_rule_sets_during_an_update() {
 #[test]
 fn attach_errors_identify_another_heddle_or_a_foreign_xdp_program() {
     with_fixture(|fixture, pins| {
-        let (old_program, _) = attached(&pins, fixture.index);
-        let in_use = Program::load(&pins, fixture.index).unwrap_err();
-        assert!(in_use.to_string().starts_with("another heddle runs on a0"), "{in_use}");
+        let (old_program, _) = load_and_attach(&pins, fixture.index);
+        let in_use_error = Program::load(&pins, fixture.index).unwrap_err();
+        assert!(
+            in_use_error.to_string().starts_with("another heddle runs on a0"),
+            "{in_use_error}"
+        );
         assert!(old_program.counters().is_ok() && fixture.attached_program().is_some());
-        // An instance with another pin directory sees a foreign program.
+        // To a heddle instance with another pin directory, the attached program is a foreign one.
         let other_fixture = Fixture::new();
         let mut other_instance = Program::load(&other_fixture.pins(), fixture.index).unwrap();
-        let installed = fixture.attached_program().unwrap().program;
+        let program_id = fixture.attached_program().unwrap().program;
         let error = other_instance.attach(None).unwrap_err();
         let expected =
-            format!("a0 has an XDP program already: number {installed}, called `heddle_all`");
+            format!("a0 has an XDP program already: number {program_id}, called `heddle_all`");
         assert!(error.to_string().starts_with(&expected), "{error}");
         old_program.detach().unwrap();
         other_instance.attach(None).unwrap();
@@ -230,10 +233,10 @@ fn attach_errors_identify_another_heddle_or_a_foreign_xdp_program() {
 #[test]
 fn cleanup_removes_only_unlocked_bpf_pins() {
     with_fixture(|fixture, pins| {
-        let (orphan, _) = attached(&pins, fixture.index);
+        let (orphan, _) = load_and_attach(&pins, fixture.index);
         Netlink::open().unwrap().delete(fixture.index).unwrap();
         let index = Netlink::open().unwrap().add_running_pair();
-        let (live_program, _) = attached(&pins, index);
+        let (live_program, _) = load_and_attach(&pins, index);
         assert!(pins.sweep().unwrap().is_empty(), "both are held");
         drop(orphan);
         let removed_dirs = pins.sweep().unwrap();
@@ -248,15 +251,15 @@ fn cleanup_removes_only_unlocked_bpf_pins() {
 fn locked_bpf_pins_of_a_previous_process_survive_cleanup() {
     with_fixture(|fixture, pins| {
         assert!(InheritedPins::hold(&pins, fixture.index).unwrap().is_none());
-        drop(attached(&pins, fixture.index));
-        let installed = fixture.attached_program();
-        let inherited = InheritedPins::hold(&pins, fixture.index).unwrap().unwrap();
+        drop(load_and_attach(&pins, fixture.index));
+        let attachment = fixture.attached_program();
+        let pin_lock = InheritedPins::hold(&pins, fixture.index).unwrap().unwrap();
         assert!(pins.sweep().unwrap().is_empty());
-        assert_eq!(fixture.attached_program(), installed);
+        assert_eq!(fixture.attached_program(), attachment);
         let error = Program::load(&pins, fixture.index).unwrap_err();
         assert!(matches!(error, Error::InUse { .. }), "{error}");
-        drop(inherited);
-        let (program, attached) = attached(&pins, fixture.index);
+        drop(pin_lock);
+        let (program, attached) = load_and_attach(&pins, fixture.index);
         assert_eq!(attached.adoption, Adoption::Kept);
         drop(program);
         InheritedPins::hold(&pins, fixture.index).unwrap().unwrap().remove().unwrap();
@@ -267,7 +270,7 @@ fn locked_bpf_pins_of_a_previous_process_survive_cleanup() {
 #[test]
 fn detach_succeeds_after_the_device_is_deleted() {
     with_fixture(|fixture, pins| {
-        let (program, _) = attached(&pins, fixture.index);
+        let (program, _) = load_and_attach(&pins, fixture.index);
         Netlink::open().unwrap().delete(fixture.index).unwrap();
         program.detach().unwrap();
         assert!(fixture.pin_names().is_empty());
@@ -277,11 +280,11 @@ fn detach_succeeds_after_the_device_is_deleted() {
 }
 
 #[test]
-fn loopback_uses_skb_mode_and_redirect_all_rejects_rules() {
+fn loopback_falls_back_to_skb_mode_and_the_catch_all_program_rejects_rules() {
     with_fixture(|_, pins| {
-        let (mut program, attached) = attached(&pins, 1);
+        let (mut program, attached) = load_and_attach(&pins, 1);
         assert_eq!(attached, Attached { mode: Mode::Skb, adoption: Adoption::New });
-        let error = program.set_rules([ENDPOINT_MAC]).unwrap_err();
+        let error = program.set_rules([MAC_RULE]).unwrap_err();
         assert!(matches!(error, Error::TakesEverything { device } if device == "lo"));
         program.detach().unwrap();
         let mut program = Program::load(&pins, 1).unwrap();

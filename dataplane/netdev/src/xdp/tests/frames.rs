@@ -60,7 +60,7 @@ pub(super) enum Transport {
     Esp {
         spi: u32,
     },
-    /// An ICMP error that quotes a packet from a port of `source`.
+    /// An ICMP error that quotes a packet which was sent from `source`.
     Error {
         is_v4: bool,
         kind: u8,
@@ -225,7 +225,7 @@ fn address(base: IpAddr, last: u8) -> Vec<u8> {
     octets
 }
 
-/// Mostly frames that a rule can match, some of them corrupted, and some random bytes.
+/// Generates mostly frames that a rule can match, some of them corrupted, and occasionally random bytes.
 pub(super) fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         15 => any_spec().prop_map(|spec| spec.bytes()),
@@ -279,10 +279,11 @@ fn any_transport() -> impl Strategy<Value = Transport> {
     let tcp = port().prop_map(|port| Transport::Tcp { port });
     let esp = any_spi().prop_map(|spi| Transport::Esp { spi });
     let error = (any::<bool>(), select(vec![1, 2, 3, 5, 8, 11, 12, 128, 133]), 1..3_u8, 0..2_u8);
-    let quoted = (select(vec![protocol::TCP, protocol::UDP, protocol::ICMP]), port());
-    let error = (error, quoted).prop_map(|((is_v4, kind, source, fragment), (protocol, port))| {
-        Transport::Error { is_v4, kind, source, fragment, protocol, port }
-    });
+    let quoted_header = (select(vec![protocol::TCP, protocol::UDP, protocol::ICMP]), port());
+    let error =
+        (error, quoted_header).prop_map(|((is_v4, kind, source, fragment), (protocol, port))| {
+            Transport::Error { is_v4, kind, source, fragment, protocol, port }
+        });
     let other_protocol = select(vec![1, 51, 58, 59]).prop_map(Transport::Other);
     prop_oneof![6 => udp, 2 => tcp, 2 => esp, 4 => error, 1 => other_protocol]
 }

@@ -34,10 +34,11 @@ impl Fixture {
     }
 
     fn pin_names(&self) -> Vec<String> {
-        let names = |path: PathBuf| -> Vec<PathBuf> {
+        let list_dir = |path: PathBuf| -> Vec<PathBuf> {
             fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()).collect()
         };
-        let files = names(self.bpffs.path().join(OURS).join("67")).into_iter().flat_map(names);
+        let files =
+            list_dir(self.bpffs.path().join(OURS).join("67")).into_iter().flat_map(list_dir);
         let mut files: Vec<_> =
             files.map(|file| file.file_name().unwrap().to_str().unwrap().to_owned()).collect();
         files.sort();

@@ -40,11 +40,12 @@ struct IpHeader {
 
 impl Oracle {
     pub(super) fn classify(&mut self, frame: &[u8]) -> Outcome {
-        self.frame(frame).unwrap_or(Malformed)
+        self.classify_frame(frame).unwrap_or(Malformed)
     }
 
-    fn frame(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
-        let [destination, _source] = [take::<6>(&mut rest)?, take::<6>(&mut rest)?].map(MacAddr);
+    fn classify_frame(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
+        let [destination, _source] =
+            [take_bytes::<6>(&mut rest)?, take_bytes::<6>(&mut rest)?].map(MacAddr);
         let mut ethertype = take_u16(&mut rest)?;
         if destination.is_group() {
             return Ok(Passed);
@@ -92,11 +93,11 @@ impl Oracle {
     }
 
     fn classify_ipv6(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
-        let version_word = take::<4>(&mut rest)?;
+        let version_word = take_bytes::<4>(&mut rest)?;
         let length = usize::from(take_u16(&mut rest)?);
-        let [next, _hops] = take::<2>(&mut rest)?;
-        let source = IpAddr::from(take::<16>(&mut rest)?);
-        let destination = IpAddr::from(take::<16>(&mut rest)?);
+        let [next, _hops] = take_bytes::<2>(&mut rest)?;
+        let source = IpAddr::from(take_bytes::<16>(&mut rest)?);
+        let destination = IpAddr::from(take_bytes::<16>(&mut rest)?);
         if version_word[0] / 16 != 6 {
             return Err(Truncated);
         }
@@ -116,8 +117,8 @@ impl Oracle {
             return Ok(Passed);
         }
         if ip.protocol == protocol::FRAGMENT {
-            let [next, _, high, low] = take::<4>(&mut rest)?;
-            ip.packet.2 = u32::from_le_bytes(take(&mut rest)?);
+            let [next, _, high, low] = take_bytes::<4>(&mut rest)?;
+            ip.packet.2 = u32::from_le_bytes(take_bytes(&mut rest)?);
             ip.protocol = next;
             ip.is_first = high == 0 && low & 0xf8 == 0;
             ip.more_fragments = low & 1 != 0;
@@ -157,27 +158,27 @@ impl Oracle {
         let verdict = |matches| if matches { Redirected } else { Passed };
         let transport = match ip.protocol {
             protocol::ESP => {
-                let spi = u32::from_be_bytes(take(&mut rest)?);
-                take::<4>(&mut rest)?;
+                let spi = u32::from_be_bytes(take_bytes(&mut rest)?);
+                take_bytes::<4>(&mut rest)?;
                 return Ok(verdict(self.is_our_spi(destination, spi)));
             }
             protocol::ICMP | protocol::ICMPV6 => {
                 let is_v4 = ip.protocol == protocol::ICMP;
                 let is_our_port = |(source, protocol, port): (IpAddr, u8, u16)| {
                     source == destination
-                        && transport(protocol)
-                            .is_some_and(|transport| self.has_port(source, transport, port))
+                        && transport_of(protocol)
+                            .is_some_and(|transport| self.has_port_rule(source, transport, port))
                 };
                 let quotes_our_port = quoted_source(rest, is_v4).is_some_and(is_our_port);
                 return Ok(verdict(quotes_our_port && !ip.more_fragments));
             }
-            protocol => match transport(protocol) {
+            protocol => match transport_of(protocol) {
                 Some(transport) => transport,
                 None => return Ok(Passed),
             },
         };
         let (_source, port) = (take_u16(&mut rest)?, take_u16(&mut rest)?);
-        let has_port = self.has_port(destination, transport, port);
+        let has_port = self.has_port_rule(destination, transport, port);
         if has_port || transport == Transport::Tcp {
             return Ok(verdict(has_port));
         }
@@ -202,14 +203,14 @@ impl Oracle {
         if ip_len < 8 || !self.rules.iter().any(is_tunnel_rule) {
             return Ok(Passed);
         }
-        let word0 = u32::from_be_bytes(take(&mut rest)?);
-        let word1 = u32::from_be_bytes(take(&mut rest)?);
-        let is_esp = port == 4500 && word0 != 0 && self.is_our_spi(destination, word0);
+        let first_word = u32::from_be_bytes(take_bytes(&mut rest)?);
+        let second_word = u32::from_be_bytes(take_bytes(&mut rest)?);
+        let is_esp = port == 4500 && first_word != 0 && self.is_our_spi(destination, first_word);
         let matches_vni = |rule: &Rule| {
-            Vni::new(word1 / 256)
+            Vni::new(second_word / 256)
                 .is_some_and(|vni| *rule == Rule::Vxlan { address: destination, port, vni })
         };
-        let is_vxlan = word0 & 0x0800_0000 != 0 && self.rules.iter().any(matches_vni);
+        let is_vxlan = first_word & 0x0800_0000 != 0 && self.rules.iter().any(matches_vni);
         Ok(match (is_esp, is_vxlan) {
             (false, true) if ip.more_fragments => Fragmented,
             (false, false) => Passed,
@@ -217,7 +218,7 @@ impl Oracle {
         })
     }
 
-    fn has_port(&self, destination: IpAddr, protocol: Transport, port: u16) -> bool {
+    fn has_port_rule(&self, destination: IpAddr, protocol: Transport, port: u16) -> bool {
         self.rules.iter().any(|rule| match *rule {
             Rule::Ports { address, transport, ports } => {
                 (address, transport) == (destination, protocol) && ports.ports().contains(&port)
@@ -254,7 +255,7 @@ fn skip_headers(
         {
             break;
         }
-        let [next, length, _, segments, ..] = take::<8>(rest)?;
+        let [next, length, _, segments, ..] = take_bytes::<8>(rest)?;
         if is_routing && segments != 0 {
             return Ok(false);
         }
@@ -266,7 +267,7 @@ fn skip_headers(
     Ok(true)
 }
 
-fn transport(protocol: u8) -> Option<Transport> {
+fn transport_of(protocol: u8) -> Option<Transport> {
     match protocol {
         protocol::TCP => Some(Transport::Tcp),
         protocol::UDP => Some(Transport::Udp),
@@ -301,12 +302,12 @@ fn address_of(rule: &Rule) -> Option<IpAddr> {
     }
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Truncated> {
+fn take_bytes<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Truncated> {
     let (bytes, tail) = rest.split_first_chunk().ok_or(Truncated)?;
     *rest = tail;
     Ok(*bytes)
 }
 
 fn take_u16(rest: &mut &[u8]) -> Result<u16, Truncated> {
-    take(rest).map(u16::from_be_bytes)
+    take_bytes(rest).map(u16::from_be_bytes)
 }

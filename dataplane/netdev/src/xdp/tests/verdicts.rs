@@ -63,7 +63,7 @@ impl Classifier {
         }
     }
 
-    /// Backdates the recorded first fragments.
+    /// Moves the timestamps of the recorded first fragments `seconds` into the past.
     fn age_fragments(&mut self, seconds: i64) {
         let map = MapData::from_pin(self.program.pins.pin_path("fragments")).unwrap();
         let mut map = HashMap::<_, [u8; 40], u64>::try_from(Map::LruHashMap(map)).unwrap();
@@ -84,7 +84,7 @@ fn port_rule(family: usize, transport: Transport, first: u16, last: u16) -> Rule
     Rule::Ports { address: LOCAL_ADDRESSES[family], transport, ports }
 }
 
-fn vxlan(family: usize, port: u16, vni: u32) -> Rule {
+fn vxlan_rule(family: usize, port: u16, vni: u32) -> Rule {
     Rule::Vxlan { address: LOCAL_ADDRESSES[family], port, vni: Vni::new(vni).unwrap() }
 }
 
@@ -98,28 +98,32 @@ fn vxlan_frame(family: usize, vni: u32) -> FrameSpec {
 
 #[test]
 fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
-    let mut xdp = Classifier::with_rules(&[vxlan(0, 4789, 7), Rule::Vlan(Vid::new(257).unwrap())]);
-    let tagged = |frame: &[u8], tag: [u8; 4]| [&frame[..12], &tag, &frame[12..]].concat();
+    let mut xdp =
+        Classifier::with_rules(&[vxlan_rule(0, 4789, 7), Rule::Vlan(Vid::new(257).unwrap())]);
+    let insert_tag = |frame: &[u8], tag: [u8; 4]| [&frame[..12], &tag, &frame[12..]].concat();
     let (right_vni, wrong_vni) = (vxlan_frame(0, 7).bytes(), vxlan_frame(0, 8).bytes());
-    let mut run = |frame: &[u8]| {
-        let mut out = vec![0; 2048];
-        let (data_in, data_out) = (Some(frame), Some(&mut out[..]));
+    let mut run_program = |frame: &[u8]| {
+        let mut output = vec![0; 2048];
+        let (data_in, data_out) = (Some(frame), Some(&mut output[..]));
         let options = TestRunOptions { data_in, data_out, ..TestRunOptions::default() };
         let result = xdp.program.loaded_xdp().unwrap().test_run(options).unwrap();
-        out.truncate(result.data_size_out.try_into().unwrap());
-        (result.return_value, out)
+        output.truncate(result.data_size_out.try_into().unwrap());
+        (result.return_value, output)
     };
     // This VLAN tag has the rule's VLAN ID and priority 5.
-    assert_eq!(run(&tagged(&right_vni, [0x81, 0, 0xa1, 1])), (XDP_DROP, right_vni.clone()));
+    assert_eq!(
+        run_program(&insert_tag(&right_vni, [0x81, 0, 0xa1, 1])),
+        (XDP_DROP, right_vni.clone())
+    );
     let (customer, service) = (|low| [0x81, 0, 1, low], [0x88, 0xa8, 1, 1]);
-    let wrong_tags = [customer(2), service].map(|tag| tagged(&right_vni, tag));
-    for frame in wrong_tags.into_iter().chain([tagged(&wrong_vni, customer(1)), right_vni]) {
-        assert_eq!(run(&frame), (XDP_PASS, frame.clone()));
+    let wrong_tags = [customer(2), service].map(|tag| insert_tag(&right_vni, tag));
+    for frame in wrong_tags.into_iter().chain([insert_tag(&wrong_vni, customer(1)), right_vni]) {
+        assert_eq!(run_program(&frame), (XDP_PASS, frame.clone()));
     }
 }
 
 #[test]
-fn program_and_oracle_agree_on_any_frame_under_any_rules() {
+fn xdp_program_matches_the_reference_model_for_random_frames_and_rules() {
     let rule_pool = vec![
         Rule::Station(ENDPOINT_MAC),
         Rule::Station(MacAddr([2, 0, 0, 0, 0, 7])),
@@ -127,10 +131,10 @@ fn program_and_oracle_agree_on_any_frame_under_any_rules() {
         port_rule(0, Transport::Tcp, 2040, 2060),
         port_rule(1, Transport::Tcp, 2040, 2060),
         port_rule(1, Transport::Udp, 1, 65535),
-        vxlan(0, 4789, 7),
-        vxlan(0, 4789, 8),
-        vxlan(0, 4500, 7),
-        vxlan(1, 4789, 7),
+        vxlan_rule(0, 4789, 7),
+        vxlan_rule(0, 4789, 8),
+        vxlan_rule(0, 4500, 7),
+        vxlan_rule(1, 4789, 7),
         esp_rule(0),
         esp_rule(1),
     ];
@@ -152,7 +156,7 @@ fn program_and_oracle_agree_on_any_frame_under_any_rules() {
     });
     outcome.unwrap();
     let outcome_counts = outcome_counts.into_inner();
-    // Fragmented tunnel packets are rare here, and have their own test.
+    // Fragmented tunnel packets need no minimum count: the generator rarely makes them, and they have their own test.
     assert!(
         outcome_counts[..3].iter().all(|count| *count > 500),
         "passed, redirected and malformed: {outcome_counts:?}"
@@ -181,8 +185,8 @@ fn port_range_is_inclusive() {
     let mut xdp = Classifier::with_rules(&rules);
     for family in [0, 1] {
         for port in 2040..2060 {
-            let tcp = xdp.redirects(&FrameSpec::of(family, Upper::Tcp { port }));
-            assert_eq!(tcp, (2047..=2049).contains(&port), "{port}");
+            let is_redirected = xdp.redirects(&FrameSpec::of(family, Upper::Tcp { port }));
+            assert_eq!(is_redirected, (2047..=2049).contains(&port), "{port}");
             assert!(!xdp.redirects(&FrameSpec::udp(family, port, Payload::Bytes(vec![]))));
         }
         let transport = Upper::Tcp { port: 2048 };
@@ -194,7 +198,7 @@ fn port_range_is_inclusive() {
 
 #[test]
 fn vxlan_rule_matches_only_its_port_and_vni() {
-    let mut xdp = Classifier::with_rules(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
+    let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7), vxlan_rule(1, 4789, 7)]);
     for family in [0, 1] {
         assert!(xdp.redirects(&vxlan_frame(family, 7)));
         assert!(!xdp.redirects(&vxlan_frame(family, 8)), "a foreign VNI");
@@ -228,7 +232,7 @@ fn ike_and_foreign_spis_pass_to_the_kernel() {
 
 #[test]
 fn ip_options_and_extension_headers_are_skipped() {
-    let mut xdp = Classifier::with_rules(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
+    let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7), vxlan_rule(1, 4789, 7)]);
     for option_words in 0..=10 {
         let mut spec = vxlan_frame(0, 7);
         let Network::Ipv4 { option_words: words, .. } = &mut spec.network else { unreachable!() };
@@ -254,13 +258,15 @@ fn ip_options_and_extension_headers_are_skipped() {
 
 #[test]
 fn later_fragments_get_the_verdict_of_the_first() {
-    let udp = |family| port_rule(family, Transport::Udp, 67, 67);
-    let mut xdp = Classifier::with_rules(&[udp(0), udp(1)]);
-    let to_port = |family, port| FrameSpec::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
+    let udp_rule = |family| port_rule(family, Transport::Udp, 67, 67);
+    let mut xdp = Classifier::with_rules(&[udp_rule(0), udp_rule(1)]);
+    let datagram_to =
+        |family, port| FrameSpec::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
     for family in [0, 1] {
-        let [bound_port, other_port] = [67, 68].map(|port| fragment(to_port(family, port), true));
+        let [bound_port, other_port] =
+            [67, 68].map(|port| as_fragment(datagram_to(family, port), true));
         // A later fragment's payload must not be read as a header.
-        let later = [67, 68].map(|port| fragment(to_port(family, port), false));
+        let later = [67, 68].map(|port| as_fragment(datagram_to(family, port), false));
         assert!(!later.iter().any(|later| xdp.redirects(later)), "the first fragment is unknown");
         assert!(xdp.redirects(&bound_port));
         assert!(later.iter().all(|later| xdp.redirects(later)));
@@ -273,17 +279,17 @@ fn later_fragments_get_the_verdict_of_the_first() {
 }
 
 #[test]
-fn fragmented_vxlan_is_passed_and_counted() {
-    let mut xdp = Classifier::with_rules(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
+fn fragmented_vxlan_passes_to_the_kernel_and_is_counted() {
+    let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7), vxlan_rule(1, 4789, 7)]);
     for family in [0, 1] {
-        let first_fragment = |vni| fragment(vxlan_frame(family, vni), true).bytes();
+        let first_fragment = |vni| as_fragment(vxlan_frame(family, vni), true).bytes();
         assert_eq!(xdp.classify(&first_fragment(7)), Outcome::Fragmented);
         assert_eq!(xdp.classify(&first_fragment(8)), Outcome::Passed);
-        assert!(!xdp.redirects(&fragment(vxlan_frame(family, 7), false)));
+        assert!(!xdp.redirects(&as_fragment(vxlan_frame(family, 7), false)));
     }
 }
 
-fn fragment(mut spec: FrameSpec, is_first: bool) -> FrameSpec {
+fn as_fragment(mut spec: FrameSpec, is_first: bool) -> FrameSpec {
     match &mut spec.network {
         Network::Ipv4 { fragment, .. } => *fragment = if is_first { 0x2000 } else { 0x0010 },
         Network::Ipv6 { extensions, .. } => {
@@ -297,7 +303,7 @@ fn fragment(mut spec: FrameSpec, is_first: bool) -> FrameSpec {
 
 #[test]
 fn multi_buffer_frame_is_classified_by_its_first_buffer() {
-    let mut xdp = Classifier::with_rules(&[vxlan(0, 4789, 7)]);
+    let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7)]);
     for (vni, expected) in [(7, Outcome::Redirected), (8, Outcome::Passed)] {
         let mut frame = vxlan_frame(0, vni).bytes();
         frame.resize(9014, 0);

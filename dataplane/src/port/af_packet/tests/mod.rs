@@ -25,8 +25,8 @@ const UNICAST_MAC: MacAddr = MacAddr([0x02, 0x42, 0x0a, 0, 9, 0x41]);
 struct Veth {
     switch: Namespace,
     container: Namespace,
-    near: u32,
-    far: u32,
+    near_index: u32,
+    far_index: u32,
     queues: Vec<Queue>,
     far_queue: Queue,
     receiver: Receiver,
@@ -34,45 +34,47 @@ struct Veth {
 
 impl Veth {
     fn new() -> Self {
-        Self::with(Options::default())
+        Self::with_options(Options::default())
     }
 
     /// Creates the veth pair, with `options` for the switch's sockets. IPv6 is disabled, so that the kernel sends no frames itself.
-    fn with(options: Options) -> Self {
+    fn with_options(options: Options) -> Self {
         let (switch, container) = (Namespace::new(), Namespace::new());
-        let [near, far] = switch.add_veth("near", &container);
-        for (namespace, name, index) in [(&switch, "near", near), (&container, "eth0", far)] {
+        let [near_index, far_index] = switch.add_veth("near", &container);
+        for (namespace, name, index) in
+            [(&switch, "near", near_index), (&container, "eth0", far_index)]
+        {
             let path = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
             namespace.run(|| std::fs::write(path, "1")).unwrap();
             namespace.netlink().set_up(index).unwrap();
         }
-        let queues = open_queues(&switch, near, options);
-        let far_queue = open_queues(&container, far, Options::default()).remove(0);
+        let queues = open_queues(&switch, near_index, options);
+        let far_queue = open_queues(&container, far_index, Options::default()).remove(0);
         let receiver =
             Receiver { pool: pool(4096, 67), counters: PortCounters::default(), batch: Vec::new() };
-        let veth = Self { switch, container, near, far, queues, far_queue, receiver };
+        let veth = Self { switch, container, near_index, far_index, queues, far_queue, receiver };
         veth.wait_until_running();
         veth
     }
 
     fn wait_until_running(&self) {
-        self.switch.wait_until_running(self.near);
-        self.container.wait_until_running(self.far);
+        self.switch.wait_until_running(self.near_index);
+        self.container.wait_until_running(self.far_index);
     }
 
-    /// Sends a frame from the far end.
+    /// Sends a frame from the container's end of the veth.
     fn send(&self, frame: &[u8], offload: Offload) {
         send(&self.far_queue, frame, offload);
     }
 
-    /// Transmits a frame by the near end's first queue.
+    /// Transmits a frame on the first queue of the switch's end of the veth.
     fn transmit(&mut self, frame: &[u8], offload: Offload) -> Refused {
         let mut packet = Packet::holding(&mut self.receiver.pool, PortId(3), frame).unwrap();
         packet.offload = offload;
         self.queues[0].transmit(&mut self.receiver.pool, &mut vec![packet])
     }
 
-    /// Receives the frames of all queues of the near end.
+    /// Receives all pending frames from all queues of the switch's end of the veth.
     fn drain(&mut self) -> Vec<(Vec<u8>, Offload)> {
         self.queues.iter_mut().flat_map(|queue| self.receiver.drain(queue)).collect()
     }
@@ -107,7 +109,7 @@ impl Drop for Receiver {
     }
 }
 
-/// Writes to a queue's socket, without the port's transmit path.
+/// Writes a frame directly to a queue's socket, bypassing the port's transmit path.
 fn send(queue: &Queue, frame: &[u8], offload: Offload) {
     let bytes = [Header::from_offload(offload, frame).as_bytes(), frame].concat();
     assert_eq!(rustix::io::write(&queue.socket, &bytes), Ok(bytes.len()));
@@ -118,7 +120,7 @@ fn open_queues(namespace: &Namespace, index: u32, options: Options) -> Vec<Queue
     sockets.into_iter().map(|socket| Queue::new(PortId(3), socket)).collect()
 }
 
-/// A frame of 60 bytes that carries `mark`, with the ethertype for local experiments (IEEE 802, 9.2.4).
+/// Builds a 60-byte frame whose payload is `mark`, with the local experimental ethertype (IEEE 802, 9.2.4).
 fn frame(destination: MacAddr, mark: u8) -> Vec<u8> {
     [&destination.0[..], &[2; 6], &[0x88, 0xb5], &[mark; 46]].concat()
 }

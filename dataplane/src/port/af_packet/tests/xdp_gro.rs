@@ -11,8 +11,8 @@ const SEGMENTS: usize = 31;
 /// The length of the Ethernet, IPv4 and TCP headers.
 const HEADERS_LEN: usize = 14 + 20 + 20;
 
-/// GSO packets would be too long for AF_XDP. In skb mode the device still reports `rx-gro`, but
-/// the kernel does not coalesce.
+/// This matters because coalesced packets would be too long for AF_XDP. In skb mode the device still reports `rx-gro`, but the kernel does
+/// not coalesce.
 #[test]
 fn xdp_program_in_skb_mode_disables_gro() {
     let (mut veth, bpffs) = (Veth::new(), Bpffs::new());
@@ -21,7 +21,8 @@ fn xdp_program_in_skb_mode_disables_gro() {
     veth.switch.run(|| ethtool::set_features("near", &[("rx-gro", true)])).unwrap();
     assert!(frames_received(&mut veth) < SEGMENTS, "coalesced without a program");
 
-    let mut program = veth.switch.run(|| Program::load_with_rules(&bpffs.pins, veth.near)).unwrap();
+    let mut program =
+        veth.switch.run(|| Program::load_with_rules(&bpffs.pins, veth.near_index)).unwrap();
     veth.switch.run(|| program.attach(Some(Mode::Skb))).unwrap();
     assert_eq!(frames_received(&mut veth), SEGMENTS);
     assert_eq!(veth.switch.run(|| ethtool::active("near", &["rx-gro"])).unwrap(), ["rx-gro"]);

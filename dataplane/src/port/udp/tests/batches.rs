@@ -23,14 +23,14 @@ impl Host {
         while queue.receive_batches(&mut self.pool, &mut packets, BUDGET, Nanos(0), &self.counters)
             == ReceiveStatus::More
         {}
-        let split = |packet: Packet| {
+        let split_datagrams = |packet: Packet| {
             let size = Batch::received(&packet).map_or(packet.len(), |batch| batch.payload_len);
             let payloads = packet.data()[Batch::headers_len(&packet)..].chunks(size);
             let payloads = payloads.map(<[u8]>::to_vec).collect();
             self.pool.give(packet.into_frame());
             payloads
         };
-        packets.into_iter().map(split).collect()
+        packets.into_iter().map(split_datagrams).collect()
     }
 }
 
@@ -57,14 +57,14 @@ proptest! {
         let options = Options::on(LOOPBACK[usize::from(v6)], esp::UDP_PORT);
         let mut host = Host::in_namespace(&Namespace::new(), &options);
         for (shapes, takes_batches) in rounds {
-            let group = |(size, count, quarters): (usize, usize, usize)| {
+            let make_batch = |(size, count, quarters): (usize, usize, usize)| {
                 let size = [68, 508, 512, 1472, 2756, 8972][size];
                 payloads(count.min(68_000 / size), size, size * quarters / 4)
             };
-            let groups: Vec<_> = shapes.into_iter().map(group).collect();
+            let groups: Vec<_> = shapes.into_iter().map(make_batch).collect();
             let refused = host.transmit_batches(&Vec::from_iter(groups.iter().map(Vec::as_slice)));
             prop_assert_eq!(refused, Refused::default());
-            let received = if takes_batches { host.receive_batches().concat() } else { host.payloads() };
+            let received = if takes_batches { host.receive_batches().concat() } else { host.receive_payloads() };
             prop_assert!(received == groups.concat());
         }
     }
@@ -72,7 +72,7 @@ proptest! {
 
 #[test]
 fn gro_batches_stay_unsplit_only_on_the_esp_port() {
-    let mut host = Host::on(LOOPBACK[0]);
+    let mut host = Host::on_loopback(LOOPBACK[0]);
     let sent = payloads(7, 1400, 1400);
     host.transmit_batches(&[&sent]);
     assert!(host.receive_batches().into_iter().eq(sent.chunks(1)));
@@ -84,5 +84,5 @@ fn each_datagram_of_a_failed_gso_batch_counts_as_a_drop() {
     let sent = payloads(7, 1476, 67);
     let refused = host.transmit_batches(&[&sent]);
     assert_eq!(refused, Refused { failed: 6, bytes: 6 * (1476 + 42), ..Refused::default() });
-    assert!(host.payloads() == sent[6..]);
+    assert!(host.receive_payloads() == sent[6..]);
 }

@@ -44,11 +44,11 @@ impl Host {
     }
 
     /// A host on a loopback address of a new namespace.
-    fn on(address: IpAddr) -> Self {
+    fn on_loopback(address: IpAddr) -> Self {
         Self::in_namespace(&Namespace::new(), &Options::on(address, PORT))
     }
 
-    /// Like [`Host::on`], with an MTU of 1,500.
+    /// Like [`Host::on_loopback`], but the loopback device has an MTU of 1,500.
     fn with_ethernet_mtu(address: IpAddr) -> Self {
         let namespace = Namespace::new();
         namespace.netlink().set_mtu(1, 1500).unwrap();
@@ -104,7 +104,7 @@ impl Host {
     }
 
     /// Receives all queued frames, and returns their payloads.
-    fn payloads(&mut self) -> Vec<Vec<u8>> {
+    fn receive_payloads(&mut self) -> Vec<Vec<u8>> {
         let frames = self.drain();
         let headers_len = if self.local.is_ipv4() { 42 } else { 62 };
         frames.iter().map(|frame| frame[headers_len..].to_vec()).collect()
@@ -127,8 +127,8 @@ fn open(namespace: &Namespace, options: &Options) -> Result<Vec<Sockets>, socket
     namespace.run(|| socket::open(options))
 }
 
-/// A frame as the pipeline emits it, without a UDP checksum. Both addresses are that of `to`, and the source
-/// port identifies the flow.
+/// Builds a frame as the pipeline emits it, without a UDP checksum. Source and destination address are both `to`'s, and `flow` is the
+/// source port.
 fn frame(to: SocketAddr, flow: u16, class: u8, payload: &[u8]) -> Vec<u8> {
     let ethernet = PacketBuilder::ethernet2([0; 6], [0; 6]);
     let ip = match to.ip() {
@@ -157,12 +157,12 @@ fn source_port(frame: &[u8]) -> u16 {
     udp.source_port()
 }
 
-/// `count` payloads of `size` bytes, of which the last has `last_len`.
+/// Builds `count` payloads of `size` bytes, except for the last one, which has `last_len` bytes.
 fn payloads(count: usize, size: usize, last_len: usize) -> Vec<Vec<u8>> {
     (1..=count).map(|n| payload(1, n, if n == count { last_len } else { size })).collect()
 }
 
-/// A distinctive payload for a flow and a sequence number.
+/// Builds a payload whose contents are unique to a flow and a sequence number.
 fn payload(flow: u8, number: usize, len: usize) -> Vec<u8> {
     let bytes = (0..len).map(|index| u8::try_from((index * 7 + number * 31) % 251).unwrap());
     let mut payload: Vec<u8> = bytes.collect();

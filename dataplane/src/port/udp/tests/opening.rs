@@ -15,9 +15,8 @@ fn ip(namespace: &Namespace, arguments: &str) {
     assert!(status.unwrap().success(), "ip {arguments}");
 }
 
-/// Opens a port that was just closed. A forked child of another test may hold the socket until it
-/// calls exec.
-fn open_again(namespace: &Namespace, options: &Options) -> Vec<Sockets> {
+/// Reopens a UDP port that was just closed, with retries: a forked child of another test may hold the socket until it calls exec.
+fn reopen(namespace: &Namespace, options: &Options) -> Vec<Sockets> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match open(namespace, options) {
@@ -39,7 +38,7 @@ fn open_fails_if_a_kernel_vxlan_device_has_the_port() {
         let text = format!("UDP port 4789 of {address} is taken: by a VXLAN device of the kernel");
         assert!(error.to_string().starts_with(&text));
         ip(&namespace, "link delete vx");
-        open_again(&namespace, &options);
+        reopen(&namespace, &options);
     }
 }
 
@@ -48,21 +47,21 @@ fn open_fails_if_the_port_is_bound_even_with_reuseport() {
     let namespace = Namespace::new();
     let options = Options { workers: 3, ..Options::on(LOOPBACK[0], PORT) };
     let expected = Error::Taken(SocketAddr::new(LOOPBACK[0], PORT));
-    let blocker = namespace.run(|| UdpSocket::bind(("0.0.0.0", PORT))).unwrap();
+    let other_socket = namespace.run(|| UdpSocket::bind(("0.0.0.0", PORT))).unwrap();
     assert_eq!(open(&namespace, &options).unwrap_err(), expected);
-    drop(blocker);
-    let sockets = open_again(&namespace, &options);
+    drop(other_socket);
+    let sockets = reopen(&namespace, &options);
     assert_eq!((sockets.len(), sockets[0].send_fds.len()), (3, 8));
     assert_eq!(open(&namespace, &options).unwrap_err(), expected);
-    // The same port is free on another address, and in the other family.
+    // The same port can still be opened on another address, and for the other IP version.
     open(&namespace, &Options::on("127.0.0.2".parse().unwrap(), PORT)).unwrap();
     open(&namespace, &Options::on(LOOPBACK[1], PORT)).unwrap();
     drop(sockets);
-    open_again(&namespace, &options);
+    reopen(&namespace, &options);
 }
 
 #[test]
-fn open_rejects_a_foreign_address_and_zero_sockets() {
+fn open_rejects_a_non_local_address_or_a_socket_count_of_zero() {
     let namespace = Namespace::new();
     for address in ["192.0.2.1", "2001:db8::1"] {
         let address: IpAddr = address.parse().unwrap();

@@ -5,13 +5,14 @@ use std::net::UdpSocket;
 use super::*;
 use crate::drops;
 
-/// Datagram sizes: typical ones for small and large MTUs, and those around the slot limits.
-const SIZES: [usize; 12] = [1, 67, 257, 511, 512, 1400, 1472, 2751, 2752, 2753, 8972, 20_000];
+/// Datagram sizes: typical ones for small and large MTUs, and ones around the limits of the receive buffers.
+const DATAGRAM_SIZES: [usize; 12] =
+    [1, 67, 257, 511, 512, 1400, 1472, 2751, 2752, 2753, 8972, 20_000];
 
 #[test]
-fn received_datagram_gets_its_outer_headers() {
+fn outer_headers_are_reconstructed_for_a_received_datagram() {
     for address in LOOPBACK {
-        let mut host = Host::on(address);
+        let mut host = Host::on_loopback(address);
         let (to, sent) = (host.local, payload(3, 1, 257));
         for class in [0, 1, 2, 0xb9, 0xff] {
             assert_eq!(host.transmit(&[frame(to, 50_000, class, &sent)]), Refused::default());
@@ -26,14 +27,14 @@ fn received_datagram_gets_its_outer_headers() {
 #[test]
 fn gro_batches_arrive_intact_for_any_sequence_of_sizes() {
     for address in LOOPBACK {
-        let mut host = Host::on(address);
+        let mut host = Host::on_loopback(address);
         // Each round uses another order of the sizes.
         for (round, count) in [1, 2, 67, 257, 3].into_iter().enumerate() {
-            let sizes = SIZES.iter().cycle().skip(round * 5).step_by(round * 2 + 1);
-            for &size in sizes.take(SIZES.len()).filter(|&size| size * count < 3 << 20) {
+            let sizes = DATAGRAM_SIZES.iter().cycle().skip(round * 5).step_by(round * 2 + 1);
+            for &size in sizes.take(DATAGRAM_SIZES.len()).filter(|&size| size * count < 3 << 20) {
                 let sent = payloads(count, size, size.div_ceil(2));
                 assert_eq!(host.send(host.local, &sent), Refused::default(), "{count} of {size}");
-                assert!(host.payloads() == sent, "{count} of {size} to {address}");
+                assert!(host.receive_payloads() == sent, "{count} of {size} to {address}");
             }
         }
         assert_eq!(host.counters.drops.total(), 0);
@@ -43,7 +44,8 @@ fn gro_batches_arrive_intact_for_any_sequence_of_sizes() {
 #[test]
 fn gro_batch_of_the_predicted_size_is_not_copied() {
     for size in [1472, 8972] {
-        let (mut host, sent) = (Host::on(LOOPBACK[0]), payloads(64_000 / size, size, size));
+        let (mut host, sent) =
+            (Host::on_loopback(LOOPBACK[0]), payloads(64_000 / size, size, size));
         host.send(host.local, &sent);
         assert_eq!(host.drain().len(), sent.len(), "a wrong guess");
         host.send(host.local, &sent);
@@ -64,7 +66,7 @@ fn empty_and_maximum_size_datagrams_arrive() {
         for size in [0, 1, 65_000, max_len, 0] {
             let sent = payload(2, 5, size);
             assert_eq!(peer.send_to(&sent, host.local).unwrap(), size);
-            assert!(host.payloads() == [sent], "{size} bytes");
+            assert!(host.receive_payloads() == [sent], "{size} bytes");
         }
     }
 }
@@ -75,7 +77,7 @@ fn without_memory_datagrams_are_dropped_and_counted() {
     let sockets = open(&namespace, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
     let mut sender = Host::in_namespace(&namespace, &Options::on([127, 0, 0, 2].into(), PORT));
     let (mut host, mut lost) = (Host::new(sockets, Geometry { owners: 1, small: 8, runs: 2 }), 0);
-    // GRO batches that each need more slots than the pool has, and single datagrams.
+    // Send single datagrams, and GRO batches that need more buffers than the pool has.
     for count in [44, 1, 67, 44, 2, 257, 1, 1] {
         let sent = payloads(count, 1400, 1400);
         assert_eq!(sender.send(host.local, &sent), Refused::default());

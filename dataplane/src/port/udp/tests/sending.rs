@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 
 use super::*;
 
-/// The payloads of each flow, which its first byte names.
-fn by_flow(payloads: Vec<Vec<u8>>) -> HashMap<Option<u8>, Vec<Vec<u8>>> {
+/// Groups payloads by flow, which their first byte identifies.
+fn group_by_flow(payloads: Vec<Vec<u8>>) -> HashMap<Option<u8>, Vec<Vec<u8>>> {
     let mut flows: HashMap<_, Vec<_>> = HashMap::new();
     payloads.into_iter().for_each(|p| flows.entry(p.first().copied()).or_default().push(p));
     flows
@@ -20,10 +20,10 @@ proptest! {
     /// For any mix of flows, sizes and traffic classes, every packet arrives, in order within its
     /// flow.
     #[test]
-    fn flows_keep_their_order(
+    fn packets_of_each_flow_arrive_in_order(
         packets in prop::collection::vec((0u8..5, 0usize..4, 0u8..2), 1..600), v6 in any::<bool>()
     ) {
-        let mut host = Host::on(LOOPBACK[usize::from(v6)]);
+        let mut host = Host::on_loopback(LOOPBACK[usize::from(v6)]);
         let to = host.local;
         let sizes = [1400, 2000, 67, 1];
         let sent: Vec<_> = packets.iter().enumerate()
@@ -41,13 +41,13 @@ proptest! {
         let sent: Vec<_> =
             sent.iter().zip(&packets).map(|(p, packet)| [&p[..], &[packet.2]].concat()).collect();
         prop_assert_eq!(received.len(), sent.len());
-        prop_assert!(by_flow(received) == by_flow(sent));
+        prop_assert!(group_by_flow(received) == group_by_flow(sent));
     }
 }
 
 #[test]
 fn flows_get_distinct_and_stable_source_ports() {
-    let mut host = Host::on(LOOPBACK[0]);
+    let mut host = Host::on_loopback(LOOPBACK[0]);
     let to = host.local;
     let mut ports = HashSet::new();
     for flow in 0..8 {
@@ -83,20 +83,19 @@ fn datagrams_above_the_mtu_fail_and_others_are_sent() {
         let mut host = Host::with_ethernet_mtu(address);
         let headers_len = if address.is_ipv4() { 42 } else { 62 };
         let max_len = 1500 - headers_len + 14;
-        // A GSO batch of which only the last datagram fits, one that fits, and a single datagram
-        // that does not.
+        // The sizes form a GSO batch in which only the last datagram fits the MTU, a batch that fits, and one oversized datagram.
         let sizes = [max_len + 1, max_len + 1, max_len, max_len - 1, max_len - 1, max_len + 67];
         let sent: Vec<_> = (0..).zip(sizes).map(|(n, size)| payload(1, n, size)).collect();
         let refused = host.send(host.local, &sent);
         let bytes = 2 * (max_len + 1) + max_len + 67 + 3 * headers_len;
         assert_eq!(refused, Refused { failed: 3, bytes: bytes as u64, ..Refused::default() });
-        assert!(host.payloads() == sent[2..5]);
+        assert!(host.receive_payloads() == sent[2..5]);
     }
 }
 
 #[test]
 fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
-    let mut host = Host::on(LOOPBACK[0]);
+    let mut host = Host::on_loopback(LOOPBACK[0]);
     let (to, bytes) = (host.local, payload(1, 1, 100));
     let valid_frame = frame(to, 50_000, 0, &bytes);
     let unreachable = frame("203.0.113.1:4789".parse().unwrap(), 50_000, 0, &bytes);
@@ -106,7 +105,7 @@ fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
         frame[offset] = value;
         frame
     };
-    // Another ethertype, IPv4 with options, another protocol, and truncation in every header.
+    // Malformed frames: a wrong ethertype, IPv4 options, a wrong IP protocol, and a truncation in each header.
     let mut bad_frames =
         vec![unreachable, other_family, with_byte(13, 6), with_byte(14, 0x46), with_byte(23, 6)];
     bad_frames.extend([41, 33, 13, 1, 0].map(|len| valid_frame[..len].to_vec()));
@@ -115,11 +114,11 @@ fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
         bad_frames.into_iter().flat_map(|bad_frame| [valid_frame.clone(), bad_frame]).collect();
     let refused = host.transmit(&frames);
     assert_eq!((refused.full, refused.failed), (0, failed));
-    assert!(host.payloads() == vec![bytes; frames.len() / 2]);
+    assert!(host.receive_payloads() == vec![bytes; frames.len() / 2]);
 }
 
 #[test]
-fn full_send_buffer_is_counted_as_port_full() {
+fn full_send_buffer_counts_as_a_queue_full_drop() {
     let (namespace, peer) = (Namespace::new(), Namespace::new());
     namespace.configure(namespace.add_veth("near", &peer)[0], 1);
     let options = Options { send_bytes: 64 << 10, ..Options::on(addresses(1)[0], PORT) };

@@ -9,7 +9,7 @@ use crate::tables::conntrack::snat::SnatLookup;
 const SNAT_HOST: u8 = 200;
 const NOW: Tick = Tick(9);
 
-/// The key of an endpoint's connection. All go to the same remote socket.
+/// The SNAT key of a connection from an endpoint to one fixed external address and port.
 fn flow(host: u8, port: u16) -> SnatLookup {
     let (own, remote) = (socket(host, port), socket(9, 443));
     SnatLookup { segment: SegmentId(1), protocol: protocol::TCP, own, remote }
@@ -73,7 +73,7 @@ fn snat_fits_thousands_of_connections_to_one_destination() {
 fn snat_port_of_an_evicted_connection_is_reused() {
     for address in [Shared, Own] {
         // With two buckets, all connections compete for the same slots.
-        let table = Table::new(SharedLines::heap(2 * LINES), SEED);
+        let table = Table::new(SharedLines::heap(2 * BUCKET_LINES), SEED);
         for port in 1..500 {
             open(&table, &flow(5, port), address, &[]).expect("half-open connections are evicted");
         }
@@ -91,7 +91,7 @@ fn snat_avoids_ports_of_recently_closed_connections() {
 
 #[test]
 fn snat_ports_stay_taken_until_closed_connections_expire() {
-    let table = Table::new(SharedLines::heap(2 * LINES), SEED);
+    let table = Table::new(SharedLines::heap(2 * BUCKET_LINES), SEED);
     let has_port = |port, now| table.has_port(&flow(5, port), Shared, now);
     for port in 0..16 {
         assert!(has_port(port, NOW));
@@ -107,10 +107,10 @@ proptest! {
         steps in prop::collection::vec((1u16..4, 1u8..4, 1u16..67, 0u8..4, 0u32..40), 0..500),
         address in prop::sample::select(&[Shared, Own][..]),
     ) {
-        let (table, mut now) = (Table::new(SharedLines::heap(3 * LINES), SEED), NOW);
+        let (table, mut now) = (Table::new(SharedLines::heap(3 * BUCKET_LINES), SEED), NOW);
         for (segment, host, port, operation, pause) in steps {
             now = now.after(pause / 8);
-            // Few low port bits, each with several high parts.
+            // Ports that share their low bits, so that they collide in the shared SNAT range.
             let port = (port % 8) | ((port / 8) << 12);
             let flow = SnatLookup { segment: SegmentId(segment), ..flow(host, port) };
             match operation {

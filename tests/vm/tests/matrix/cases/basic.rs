@@ -3,20 +3,20 @@
 use crate::rig::{Guest, Heddle, Lan, Session};
 
 cases! { |guest|
-    overlay: run_overlay(&Lan::new(guest).up()),
-    parent: run_parent(&Lan::new(guest).up()),
+    overlay: run_overlay(&Lan::new(guest).bring_up()),
+    parent: run_parent(&Lan::new(guest).bring_up()),
 }
 
-/// A published port does not select AF_XDP. The kernel serves it, also if the NIC has zero-copy.
+/// Publishing a port must not switch the underlay to AF_XDP. The kernel serves the port, even if the NIC supports zero-copy.
 pub(crate) fn published(guest: &Guest) {
-    let lan = Lan::new(guest).up();
+    let lan = Lan::new(guest).bring_up();
     if guest.machine.has_zero_copy() { run_published(&lan) } else { run_without_af_xdp(&lan) }
 }
 
 /// The host's own TCP session survives every start and stop, and heddle resumes in the same mode.
 pub(crate) fn restarts(guest: &Guest) {
-    let lan = Lan::new(guest).with_af_xdp().up();
-    let configuration = lan.overlay() + &lan.service();
+    let lan = Lan::new(guest).with_af_xdp().bring_up();
+    let configuration = lan.overlay_toml() + &lan.service_toml();
     let session = Session::open(lan.host_address());
 
     let heddle = Heddle::start(guest, &configuration);
@@ -41,14 +41,14 @@ pub(crate) fn restarts(guest: &Guest) {
 }
 
 pub(super) fn run_overlay(lan: &Lan) {
-    let heddle = Heddle::start(lan.guest, &lan.overlay());
+    let heddle = Heddle::start(lan.guest, &lan.overlay_toml());
     lan.check_overlay();
     lan.check_mode(&heddle);
     heddle.stop();
 }
 
 pub(super) fn run_published(lan: &Lan) {
-    let heddle = Heddle::start(lan.guest, &(lan.overlay() + &lan.service()));
+    let heddle = Heddle::start(lan.guest, &(lan.overlay_toml() + &lan.service_toml()));
     lan.check_published_and_overlay(&heddle);
     lan.check_mode(&heddle);
     heddle.stop();

@@ -27,8 +27,8 @@ struct Esp {
 
 #[derive(Clone, Copy)]
 struct Cipher {
-    heddle: &'static str,
-    kernel: &'static str,
+    heddle_name: &'static str,
+    kernel_name: &'static str,
     key_bytes: u8,
 }
 
@@ -43,8 +43,8 @@ struct Sa {
 
 fn run(guest: &Guest, esp: Esp) {
     let lan = Lan::with_peer_in_guest(guest);
-    let lan = Lan { family: esp.family, io: esp.io_mode, encrypted: true, ..lan }.up();
-    let configuration = lan.overlay() + &add_sas(&lan, esp);
+    let lan = Lan { family: esp.family, io: esp.io_mode, encrypted: true, ..lan }.bring_up();
+    let configuration = lan.overlay_toml() + &add_sas(&lan, esp);
     let heddle = Heddle::start(guest, &configuration);
     lan.check_overlay();
     if esp.esn {
@@ -59,7 +59,7 @@ pub(super) fn add_esp_in_udp(lan: &Lan) -> String {
     add_sas(lan, ESP_IN_UDP)
 }
 
-/// Gives the peer its SAs, and returns heddle's tables for them.
+/// Installs the SAs in the peer's kernel, and returns the matching `[[sa]]` tables for heddle.
 fn add_sas(lan: &Lan, esp: Esp) -> String {
     let (host, peer) = (lan.host_address(), lan.peer_address());
     let mut configuration = String::new();
@@ -97,7 +97,7 @@ impl Esp {
             esn = {esn}
             udp_encap = {udp_encap}
             "#,
-            self.cipher.heddle
+            self.cipher.heddle_name
         )
     }
 
@@ -105,8 +105,8 @@ impl Esp {
     fn xfrm_commands(&self, sa: &Sa, vxlan_port: u16) -> String {
         let src_and_dst = format!("src {} dst {}", sa.source, sa.destination);
         let template = format!("{src_and_dst} proto esp reqid 1 mode {}", self.mode);
-        // The low 32 bits of the peer's sequence number wrap after 1,280 packets. A start within
-        // heddle's window of 1,024 below 2^32 would look like a replay (RFC 4303, A2.2).
+        // Starts the peer's sequence number 1,280 below 2^32, so that its low 32 bits wrap during the test. A start within 1,024 (heddle's
+        // replay window) of 2^32 would look like a replay (RFC 4303, A2.2).
         let esn = if self.esn { "flag esn replay-window 1024 replay-oseq 0xfffffb00" } else { "" };
         let encap = if self.udp_encap { "encap espinudp 4500 4500 0.0.0.0" } else { "" };
         format!(
@@ -115,7 +115,7 @@ impl Esp {
              ip xfrm policy add {src_and_dst} proto 17 dport {vxlan_port} dir {} tmpl {template}",
             sa.spi,
             self.mode,
-            self.cipher.kernel,
+            self.cipher.kernel_name,
             self.key(sa),
             if sa.direction == "in" { "out" } else { "in" },
         )
@@ -123,10 +123,13 @@ impl Esp {
 }
 
 const AES_128_GCM: Cipher =
-    Cipher { heddle: "aes-128-gcm", kernel: "rfc4106(gcm(aes))", key_bytes: 16 };
-const AES_256_GCM: Cipher = Cipher { heddle: "aes-256-gcm", key_bytes: 32, ..AES_128_GCM };
-const CHACHA20_POLY1305: Cipher =
-    Cipher { heddle: "chacha20-poly1305", kernel: "rfc7539esp(chacha20,poly1305)", key_bytes: 32 };
+    Cipher { heddle_name: "aes-128-gcm", kernel_name: "rfc4106(gcm(aes))", key_bytes: 16 };
+const AES_256_GCM: Cipher = Cipher { heddle_name: "aes-256-gcm", key_bytes: 32, ..AES_128_GCM };
+const CHACHA20_POLY1305: Cipher = Cipher {
+    heddle_name: "chacha20-poly1305",
+    kernel_name: "rfc7539esp(chacha20,poly1305)",
+    key_bytes: 32,
+};
 
 /// ESP directly in IP, which heddle supports by AF_XDP only.
 const NATIVE_ESP: Esp = Esp {

@@ -22,7 +22,7 @@ const CONFIGURATION: &str = r#"
     backends = [{ endpoint = "server" }]"#;
 
 pub(crate) fn offload(guest: &Guest) {
-    let (lan, client) = (Lan::new(guest).up(), guest.namespace("client"));
+    let (lan, client) = (Lan::new(guest).bring_up(), guest.namespace("client"));
     guest.host().run("ip netns add client");
     let heddle = Heddle::start(guest, CONFIGURATION);
     let [server, vip, vip_v6, gateway] = ["10.0.9.2", "10.0.9.200", "fd00:9::200", "10.0.9.1"]
@@ -37,9 +37,9 @@ pub(crate) fn offload(guest: &Guest) {
     heddle.stop();
 }
 
-/// The verifier accepts the programs that track connections, and they open connections without a worker.
+/// The BPF verifier must accept the conntrack programs, and new connections to a service must then bypass the workers.
 pub(crate) fn service_flows(guest: &Guest) {
-    let (_lan, client) = (Lan::new(guest).up(), guest.namespace("client"));
+    let (_lan, client) = (Lan::new(guest).bring_up(), guest.namespace("client"));
     guest.host().run("ip netns add client");
     let heddle = Heddle::start(guest, CONFIGURATION);
     client.wait_for_ping("fd00:9::2".parse().unwrap(), 1500);
@@ -53,7 +53,7 @@ pub(crate) fn service_flows(guest: &Guest) {
 }
 
 pub(crate) fn parent_offload(guest: &Guest) {
-    let lan = Lan::with_peer_in_guest(guest).up();
+    let lan = Lan::with_peer_in_guest(guest).bring_up();
     let configuration = tagged_parent(&lan).replace(r#""tap""#, r#""veth""#);
     let heddle = Heddle::start(guest, &configuration);
     heddle.wait_for_offload(100, || lan.check_parent());
@@ -61,7 +61,7 @@ pub(crate) fn parent_offload(guest: &Guest) {
 }
 
 pub(crate) fn ipvlan(guest: &Guest) {
-    let lan = Lan::with_peer_in_guest(guest).up();
+    let lan = Lan::with_peer_in_guest(guest).bring_up();
     let configuration = tagged_parent(&lan).replace("vlan = 100", "vlan = 100, ipvlan = true");
     let heddle = Heddle::start(guest, &configuration);
     lan.check_parent();
@@ -73,15 +73,15 @@ pub(crate) fn ipvlan(guest: &Guest) {
 }
 
 cases! { |guest|
-    overlay_offload: run_overlay(&Lan::new(guest).up()),
-    ipv6_overlay_offload: run_overlay(&Lan { family: Family::V6, ..Lan::new(guest) }.up()),
+    overlay_offload: run_overlay(&Lan::new(guest).bring_up()),
+    ipv6_overlay_offload: run_overlay(&Lan { family: Family::V6, ..Lan::new(guest) }.bring_up()),
 }
 
 fn run_overlay(lan: &Lan) {
-    // With an ACL, flows to a peer are offloaded only if the programs validate partial checksums.
+    // Tests with and without an ACL. With one, flows to a peer are offloaded only if the tc programs can validate partial checksums.
     for (port, handshakes) in [(r#""veth""#, 0), (r#""veth", acl = ["allow any"]"#, 2 * HANDSHAKES)]
     {
-        let heddle = Heddle::start(lan.guest, &lan.overlay().replace(r#""tap""#, port));
+        let heddle = Heddle::start(lan.guest, &lan.overlay_toml().replace(r#""tap""#, port));
         lan.check_offloaded_overlay(&heddle, handshakes);
         heddle.stop();
     }

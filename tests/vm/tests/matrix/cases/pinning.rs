@@ -6,7 +6,7 @@ use crate::rig::{Guest, Heddle, Lan};
 
 cases! { |guest|
     pinned: run_pinned(guest, "", &[0, 1, 2, 3]),
-    /// The affinity mask has no core of the NIC's node.
+    /// heddle's CPU affinity mask excludes all cores of the NIC's NUMA node.
     pinned_in_affinity: run_pinned(guest, "taskset 0x0f", &[0, 1, 2, 3]),
 }
 
@@ -15,7 +15,7 @@ pub(crate) fn pinned_on_node(guest: &Guest) {
     run_pinned(guest, "", &[4, 5, 6, 7]);
 }
 
-/// The cpuset has two cores of each node.
+/// heddle runs in a cpuset with two cores of each NUMA node.
 pub(crate) fn pinned_in_cpuset(guest: &Guest) {
     guest.host().run(
         "cd /sys/fs/cgroup; echo +cpuset >cgroup.subtree_control
@@ -27,8 +27,9 @@ pub(crate) fn pinned_in_cpuset(guest: &Guest) {
 }
 
 fn run_pinned(guest: &Guest, command: &str, allowed_cores: &[usize]) {
-    let lan = Lan::new(guest).with_af_xdp().up();
-    let heddle = Heddle::start_with_wrapper(guest, &(lan.overlay() + &lan.service()), command);
+    let lan = Lan::new(guest).with_af_xdp().bring_up();
+    let heddle =
+        Heddle::start_with_wrapper(guest, &(lan.overlay_toml() + &lan.service_toml()), command);
     let workers = heddle.workers();
     assert!(workers.len() >= 2, "{workers:?}");
     let mut cores = BTreeSet::new();
@@ -36,7 +37,7 @@ fn run_pinned(guest: &Guest, command: &str, allowed_cores: &[usize]) {
         let core = worker.core.unwrap_or_else(|| panic!("a worker is not pinned: {workers:?}"));
         assert!(allowed_cores.contains(&core), "cores outside of {allowed_cores:?}: {workers:?}");
         assert!(cores.insert(core), "workers share a core: {workers:?}");
-        assert_eq!(heddle.affinity(&format!("worker-{}", worker.worker)), core.to_string());
+        assert_eq!(heddle.cpu_affinity(&format!("worker-{}", worker.worker)), core.to_string());
     }
     lan.check_published_and_overlay(&heddle);
     lan.check_mode(&heddle);

@@ -12,8 +12,8 @@ cases! { |guest|
 /// The kernel refuses to remove a queue that has an AF_XDP socket, and virtio-net refuses any change
 /// while it has an XDP program. Traffic must pass after a refusal too.
 pub(crate) fn queue_count_changes(guest: &Guest) {
-    let lan = Lan::new(guest).with_af_xdp().up();
-    let heddle = Heddle::start(guest, &(lan.overlay() + &lan.service()));
+    let lan = Lan::new(guest).with_af_xdp().bring_up();
+    let heddle = Heddle::start(guest, &(lan.overlay_toml() + &lan.service_toml()));
     lan.check_published(&heddle);
     for count in [4, 1] {
         let result = guest.host().try_run(&format!("ethtool -L eth0 combined {count}"));
@@ -26,8 +26,9 @@ pub(crate) fn queue_count_changes(guest: &Guest) {
 
 fn run_two_workers(guest: &Guest, queues: usize) {
     guest.host().run(&format!("ethtool -L eth0 combined {queues}"));
-    let lan = Lan::new(guest).with_af_xdp().up();
-    let configuration = format!("host.workers = [0, 1]\n{}{}", lan.overlay(), lan.service());
+    let lan = Lan::new(guest).with_af_xdp().bring_up();
+    let configuration =
+        format!("host.workers = [0, 1]\n{}{}", lan.overlay_toml(), lan.service_toml());
     let heddle = Heddle::start(guest, &configuration);
     check_all_queues(&lan, &heddle);
     lan.check_mode(&heddle);

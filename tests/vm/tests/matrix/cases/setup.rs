@@ -30,8 +30,8 @@ pub(crate) fn after_setup(guest: &Guest) {
         // QEMU's igb ignores the checksum offset, so with TX offload the inner checksum of kernel VXLAN packets would stay incomplete.
         guest.host().run("ethtool -K eth0 tx off");
     }
-    let lan = Lan { vxlan_port: VXLAN_PORT, ..Lan::new(guest) }.up();
-    let tables = lan.overlay().replace(r#""tap""#, r#""veth""#) + &lan.service();
+    let lan = Lan { vxlan_port: VXLAN_PORT, ..Lan::new(guest) }.bring_up();
+    let tables = lan.overlay_toml().replace(r#""tap""#, r#""veth""#) + &lan.service_toml();
     let heddle = start_after_setup(&lan, &[&tables]);
     lan.check_offloaded_overlay(&heddle, 2 * HANDSHAKES);
     lan.check_mode(&heddle);
@@ -49,11 +49,11 @@ pub(crate) fn after_setup(guest: &Guest) {
 
 /// An encrypted overlay uses zero-copy AF_XDP on the same NIC on which unencrypted VXLAN is offloaded to the kernel.
 pub(crate) fn encrypted_after_setup(guest: &Guest) {
-    let lan =
-        Lan { vxlan_port: VXLAN_PORT, encrypted: true, ..Lan::with_peer_in_guest(guest) }.up();
+    let lan = Lan { vxlan_port: VXLAN_PORT, encrypted: true, ..Lan::with_peer_in_guest(guest) }
+        .bring_up();
     guest.host().run("ip netns add other");
     let heddle =
-        start_after_setup(&lan, &[&(lan.overlay() + &add_esp_in_udp(&lan)), CLEAR_OVERLAY]);
+        start_after_setup(&lan, &[&(lan.overlay_toml() + &add_esp_in_udp(&lan)), CLEAR_OVERLAY]);
     let check = || {
         lan.check_overlay();
         lan.expect_mode(&heddle, |mode| mode.contains("zero-copy for ESP, udp for VXLAN"));
@@ -64,7 +64,7 @@ pub(crate) fn encrypted_after_setup(guest: &Guest) {
     heddle.stop();
 }
 
-/// Adds the objects of these configurations to the file of `heddle setup`, whose settings stay as they are.
+/// Runs `heddle setup`, adds the objects of `configurations` to the file that it wrote, and starts heddle with the result.
 fn start_after_setup<'a>(lan: &Lan<'a>, configurations: &[&str]) -> Heddle<'a> {
     let setup_file = lan.guest.host().run(&format!(
         "ip route add default via {}; heddle setup >/dev/null; cat /etc/heddle/heddle.toml; rm -r /etc/heddle",

@@ -32,7 +32,7 @@ pub(crate) fn bond_active_backup(guest: &Guest) {
 pub(crate) fn bond_balance_xor(guest: &Guest) {
     let lan = bond(guest, "mode balance-xor xmit_hash_policy layer3+4").with_af_xdp();
     let heddle = start_af_xdp(&lan);
-    // A switch may deliver a flow to either slave, whichever the host sends on.
+    // A physical switch may deliver a flow to either slave of the bond, regardless of which one the host sends on, so both are tested.
     for tap in ["tap0", "tap1"] {
         guest.wire().run(&format!("bridge fdb replace {UPPER_MAC} dev {tap} master static sticky"));
         lan.check_published_and_overlay(&heddle);
@@ -61,7 +61,7 @@ pub(crate) fn ipip_device(guest: &Guest) {
              ip link add upper type ipip local 198.51.100.{local} remote 198.51.100.{remote}"
         ));
     }
-    run_without_af_xdp(&Lan { device: "upper", peer_device: "upper", mtu: 1480, ..lan }.up());
+    run_without_af_xdp(&Lan { device: "upper", peer_device: "upper", mtu: 1480, ..lan }.bring_up());
 }
 
 fn bond<'a>(guest: &'a Guest, options: &str) -> Lan<'a> {
@@ -69,7 +69,7 @@ fn bond<'a>(guest: &'a Guest, options: &str) -> Lan<'a> {
         "ip link add upper address {UPPER_MAC} type bond miimon 100 {options}
          for slave in eth0 eth1; do ip link set $slave master upper; done"
     ));
-    let lan = Lan { device: "upper", ..Lan::new(guest) }.up();
+    let lan = Lan { device: "upper", ..Lan::new(guest) }.bring_up();
     wait_for_slaves(guest);
     lan
 }
@@ -84,14 +84,14 @@ fn vlan(guest: &Guest) -> Lan<'_> {
     let lan = Lan { device: "upper", peer_device: "upper", ..Lan::with_peer_in_guest(guest) };
     guest.host().run("ip link set eth0 up; ip link add link eth0 name upper type vlan id 100");
     lan.peer.run("ip link add link eth2 name upper type vlan id 100");
-    lan.up()
+    lan.bring_up()
 }
 
 fn bridge(guest: &Guest) -> Lan<'_> {
     guest.host().run(&format!(
         "ip link add upper address {UPPER_MAC} type bridge; ip link set eth0 master upper up"
     ));
-    Lan { device: "upper", ..Lan::new(guest) }.up()
+    Lan { device: "upper", ..Lan::new(guest) }.bring_up()
 }
 
 fn run_with_af_xdp(lan: Lan) {

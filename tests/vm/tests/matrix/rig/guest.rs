@@ -37,8 +37,8 @@ pub(crate) struct Guest {
 }
 
 impl Guest {
-    /// Boots a guest, with retries because a boot on an overloaded machine can hang. heddle does
-    /// not run yet at that point, so a retry hides none of its defects.
+    /// Boots a guest, with retries because a boot can hang on an overloaded machine. heddle is not running yet, so a retry cannot hide a
+    /// heddle bug.
     pub(super) fn boot(machine: Machine) -> Self {
         fs::create_dir_all(LOG_DIRECTORY).unwrap();
         let directory = tempfile::tempdir_in(LOG_DIRECTORY).unwrap();
@@ -81,7 +81,7 @@ impl Guest {
             "uname -r; dmesg -c >/dev/null; modprobe --all {driver} virtio_net; ip netns add container"
         ));
         if self.machine.nic == Nic::Igb {
-            // QEMU's igb turns a `UDP_SEGMENT` batch into IP fragments of one large datagram.
+            // Works around QEMU's igb model, which turns a `UDP_SEGMENT` batch into IP fragments of one large datagram.
             self.host()
                 .run("for nic in eth0 eth1; do ethtool -K $nic tx-udp-segmentation off; done");
         }
@@ -101,7 +101,7 @@ impl Guest {
         assert!(!log.contains("Call Trace:"), "the kernel logged a bug:\n{log}");
     }
 
-    /// Prints what helps to find the cause of a failure.
+    /// Prints diagnostic state after a test failure.
     pub(super) fn print_state(&self) {
         let links_script = "ip -s link show up; ip -br address; ip neighbour; grep -E '^(Tcp|Udp):' /proc/net/snmp";
         for (shell, script) in [
@@ -137,7 +137,7 @@ impl Guest {
 
     pub(super) fn execute(&self, script: &str) -> Outcome {
         let request = serde_json::to_string(script).unwrap() + "\n";
-        // If the guest has ended, `receive` reports it.
+        // A write error is ignored: if the guest has exited, `receive` reports it.
         self.agent.borrow().get_ref().write_all(request.as_bytes()).ok();
         let reply = self.receive(2 * script::TIMEOUT).unwrap_or_else(|error| panic!("{error}"));
         serde_json::from_str(&reply).unwrap()
@@ -174,13 +174,13 @@ fn pack_image(machine: Machine, directory: &Path) {
     let default = || Path::new(WORKSPACE).join("target/release/heddle");
     let heddle = std::env::var_os("HEDDLE").map_or_else(default, PathBuf::from);
     let status = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/pack"))
-        .args([&tools().join(machine.kernel.suite()), directory, &heddle, Path::new(AGENT)])
+        .args([&tools().join(machine.kernel.debian_suite()), directory, &heddle, Path::new(AGENT)])
         .status();
     assert!(status.unwrap().success(), "packing failed: run the tests by tests/vm/run");
 }
 
-/// QEMU with the agent's socket as standard input and the monitor's as standard output. It comes
-/// from another Debian suite, so it runs with that suite's loader and libraries.
+/// The QEMU command, with the agent's socket as standard input and the monitor's as standard output. The binary comes from another Debian
+/// suite, so it is run with that suite's dynamic loader and libraries.
 fn qemu(machine: Machine) -> Command {
     let usr = tools().join("qemu/usr");
     let libraries = usr.join("lib/x86_64-linux-gnu");
@@ -193,7 +193,7 @@ fn qemu(machine: Machine) -> Command {
     let mut command = Command::new(libraries.join("ld-linux-x86-64.so.2"));
     command.arg("--library-path").arg(libraries).arg(usr.join("bin/qemu-system-x86_64"));
     command.arg("-L").arg(usr.join("share/qemu")).arg("-L").arg(usr.join("share/seabios"));
-    command.args(arguments.split_whitespace()).args(machine.arguments().split_whitespace());
+    command.args(arguments.split_whitespace()).args(machine.qemu_args().split_whitespace());
     command.args(["-append", KERNEL_ARGUMENTS]);
     command
 }

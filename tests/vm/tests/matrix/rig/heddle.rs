@@ -108,7 +108,7 @@ impl<'a> Heddle<'a> {
     }
 
     /// The kernel's list of the CPUs on which the thread of that name may run.
-    pub(crate) fn affinity(&self, thread: &str) -> String {
+    pub(crate) fn cpu_affinity(&self, thread: &str) -> String {
         self.0.run(&format!(
             "comm=$(grep -lx {thread} /proc/$(cat /tmp/heddle/pid)/task/*/comm)
              awk '/^Cpus_allowed_list/ {{ print $2 }}' ${{comm%comm}}status"

@@ -9,7 +9,7 @@ use vm::echo;
 use super::shell::Shell;
 use super::{Guest, Heddle, eventually};
 
-/// The last octets of the addresses, on the LAN or in the overlay.
+/// The last octet of the peer's addresses, on the LAN and in the overlay.
 const PEER_LAST_OCTET: u8 = 130;
 const HOST_LAST_OCTET: u8 = 12;
 const CONTAINER_LAST_OCTET: u8 = 66;
@@ -59,7 +59,7 @@ impl<'a> Lan<'a> {
         }
     }
 
-    /// Like [`Lan::new`], with a peer inside the guest, which has the features of the guest's kernel.
+    /// Like [`Lan::new`], with the peer in a namespace of the guest, so that it can use the guest kernel's VLAN, IPIP and ESP support.
     pub(crate) fn with_peer_in_guest(guest: &'a Guest) -> Self {
         guest.host().run("ip netns add peer; ip link set eth2 netns peer up");
         let peer = guest.namespace("peer");
@@ -75,7 +75,7 @@ impl<'a> Lan<'a> {
     /// Assigns the addresses, creates the peer's VXLAN device with its default offloads, and waits
     /// until the host is reachable.
     #[track_caller]
-    pub(crate) fn up(self) -> Self {
+    pub(crate) fn bring_up(self) -> Self {
         let (host, peer) = (self.host_address(), self.peer_address());
         self.guest.host().run(&self.link_script(self.device, self.mtu, host));
         self.peer.run(&self.link_script(self.peer_device, self.mtu, peer));
@@ -106,7 +106,7 @@ impl<'a> Lan<'a> {
     }
 
     /// The configuration of an overlay with the container and the peer.
-    pub(crate) fn overlay(&self) -> String {
+    pub(crate) fn overlay_toml(&self) -> String {
         format!(
             r#"underlay = {{ device = "{}", direct_return = {}{} }}
             peer = [{{ name = "peer", address = "{}" }}]
@@ -124,8 +124,8 @@ impl<'a> Lan<'a> {
         )
     }
 
-    /// The addition to [`Self::overlay`] that publishes the container's echo server.
-    pub(crate) fn service(&self) -> String {
+    /// The addition to [`Self::overlay_toml`] that publishes the container's echo server.
+    pub(crate) fn service_toml(&self) -> String {
         format!(
             r#"
             [[service]]
@@ -155,9 +155,9 @@ impl<'a> Lan<'a> {
     /// Starts heddle with the overlay alone, checks that, and adds the service by a reload.
     #[track_caller]
     pub(crate) fn start_overlay_then_publish(&self) -> Heddle<'a> {
-        let heddle = Heddle::start(self.guest, &self.overlay());
+        let heddle = Heddle::start(self.guest, &self.overlay_toml());
         self.check_overlay();
-        heddle.reload_with(&self.service());
+        heddle.reload_with(&self.service_toml());
         heddle
     }
 
@@ -168,13 +168,13 @@ impl<'a> Lan<'a> {
         self.check_traffic(container, peer, self.overlay_mtu());
     }
 
-    /// Checks the overlay, and that workers see few of its packets besides `handshakes` handshake packets.
+    /// Checks overlay traffic, and that it is offloaded: the workers handle few packets beyond the `handshakes` SYNs and SYN-ACKs.
     #[track_caller]
     pub(crate) fn check_offloaded_overlay(&self, heddle: &Heddle, handshakes: u64) {
         heddle.wait_for_offload(100 + handshakes, || self.check_overlay());
     }
 
-    /// Checks the container, and that the host still gets its own traffic.
+    /// Checks that the container on the parent device is reachable, and that the host still receives its own traffic.
     #[track_caller]
     pub(crate) fn check_parent(&self) {
         self.check_traffic(self.container_address(), self.peer_address(), self.mtu);
@@ -196,8 +196,7 @@ impl<'a> Lan<'a> {
         self.check_overlay();
     }
 
-    /// Checks that heddle uses zero-copy where the driver has it, and otherwise the requested mode
-    /// or one for which it gives a reason.
+    /// Checks heddle's I/O mode: zero-copy if the driver supports it, and otherwise the requested mode or a fallback with a stated reason.
     #[track_caller]
     pub(crate) fn check_mode(&self, heddle: &Heddle) {
         let has_zero_copy = self.guest.machine.has_zero_copy()
@@ -214,7 +213,7 @@ impl<'a> Lan<'a> {
     #[track_caller]
     pub(crate) fn expect_mode(&self, heddle: &Heddle, is_expected: impl Fn(&str) -> bool) {
         let mode = eventually(|| require_mode(heddle.io_mode()?, &is_expected));
-        // Unlike `print!`, this is not captured by the test harness.
+        // Writes to stdout directly, because the test harness would capture `print!`.
         io::stdout().write_all(format!("[{mode}] ").as_bytes()).unwrap();
     }
 

@@ -20,13 +20,13 @@ pub(crate) enum Nic {
     Igb,
     /// virtio-net with two queues.
     Virtio,
-    /// With `iommu_platform=on` the driver uses the DMA API, which zero-copy needs.
+    /// virtio-net with `iommu_platform=on`, so that the driver uses the DMA API, which zero-copy AF_XDP needs.
     VirtioIommu,
-    /// With `ctrl_guest_offloads=off` the guest can't turn receive offloads off.
+    /// virtio-net with `ctrl_guest_offloads=off`, so that the guest cannot disable receive offloads.
     VirtioFixedOffloads,
     /// Like `VirtioFixedOffloads`, without TSO. Only partial checksums cannot be turned off, so XDP runs in skb mode.
     VirtioFixedChecksums,
-    /// Four queues. The driver enables one per CPU, and the others when XDP is attached.
+    /// virtio-net with four queues. The driver enables one per CPU, and the others when XDP is attached.
     VirtioSpareQueues,
     E1000e,
     Vmxnet3,
@@ -47,8 +47,8 @@ impl Machine {
     }
 
     /// QEMU's arguments for the CPUs, the memory and the three NICs.
-    pub(super) fn arguments(self) -> String {
-        let mut arguments = format!("-machine q35 -cpu max -m 2G {}", self.cpus.arguments());
+    pub(super) fn qemu_args(self) -> String {
+        let mut arguments = format!("-machine q35 -cpu max -m 2G {}", self.cpus.qemu_args());
         for (n, nic) in [self.nic, self.nic, Nic::Virtio].into_iter().enumerate() {
             let (device, queues) = nic.qemu_device();
             // Offloads are on only for virtio-net, because a physical link carries only complete frames. Given an incomplete inner
@@ -67,7 +67,7 @@ impl Machine {
 
 impl Kernel {
     /// The Debian suite that has this kernel.
-    pub(super) fn suite(self) -> &'static str {
+    pub(super) fn debian_suite(self) -> &'static str {
         match self {
             Self::Linux6_1 => "bookworm",
             Self::Linux6_12 => "trixie",
@@ -104,7 +104,7 @@ impl Nic {
 }
 
 impl Cpus {
-    fn arguments(self) -> &'static str {
+    fn qemu_args(self) -> &'static str {
         match self {
             Self::Two => "-smp 2",
             Self::Four => "-smp 4",

@@ -8,7 +8,7 @@ use vm::script;
 use super::guest::AGENT;
 use super::{Guest, eventually};
 
-/// With this many flows, the chance that one of four queues gets none is below 1e-7.
+/// The number of short connections per check. The probability that one of four queues gets none is below 1e-7.
 const FLOWS: usize = 67;
 
 /// Where a script runs; see the constructors in [`Guest`].

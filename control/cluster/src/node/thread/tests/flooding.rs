@@ -13,7 +13,7 @@ use super::*;
 use crate::node::rate_limit::{EMISSION_INTERVAL, MAX_BURST};
 use crate::node::rpc_server::MAX_UNAUTHENTICATED;
 use crate::pki::verifiers::AcceptAnyClient;
-use crate::rpc::PROTOCOL;
+use crate::rpc::ALPN_PROTOCOL;
 
 /// Connects to `to` from a loopback address whose last octet is `from`.
 fn connect(from: u8, to: SocketAddr) -> TcpStream {
@@ -29,27 +29,28 @@ fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
     first.init(17);
     let to = first.node_info(17).address;
     let identity = Identity::open(second.directory.path()).unwrap();
-    let tls = TlsEndpoint::new(identity.certified.as_ref().clone(), PROTOCOL);
+    let tls = TlsEndpoint::new(identity.certified.as_ref().clone(), ALPN_PROTOCOL);
     let config = tls.client(Arc::new(AcceptAnyClient)).unwrap();
     let mut client = ClientConnection::new(config, to.ip().into()).unwrap();
     let mut hello = Vec::new();
     client.write_tls(&mut hello).unwrap();
-    let is_answered = || {
+    let try_handshake = || {
         let (mut stream, mut kind) = (connect(1, to), [0]);
-        // The TLS content type of handshake records (RFC 8446, 5.1).
+        // The server has answered if its first byte is 22, the TLS content type of a handshake record (RFC 8446, 5.1).
         stream.write_all(&hello).is_ok() && stream.read_exact(&mut kind).is_ok() && kind == [22]
     };
     let (started, has_joined) = (Instant::now(), AtomicBool::new(false));
-    let count = |tries: &mut dyn Iterator<Item = u32>| {
-        u32::try_from(tries.filter(|_| is_answered()).count()).unwrap()
+    let count_answered = |tries: &mut dyn Iterator<Item = u32>| {
+        u32::try_from(tries.filter(|_| try_handshake()).count()).unwrap()
     };
-    let burst_count = count(&mut (0..2_000));
+    let burst_count = count_answered(&mut (0..2_000));
     let answered_under_flood = std::thread::scope(|scope| {
-        let flood = scope
-            .spawn(|| count(&mut (0..10_000).take_while(|_| !has_joined.load(Ordering::Relaxed))));
+        let flooder = scope.spawn(|| {
+            count_answered(&mut (0..10_000).take_while(|_| !has_joined.load(Ordering::Relaxed)))
+        });
         second.join(17, first.token(Role::Worker), &first).unwrap();
         has_joined.store(true, Ordering::Relaxed);
-        flood.join().unwrap()
+        flooder.join().unwrap()
     });
     let (answered, elapsed) = (burst_count + answered_under_flood, started.elapsed());
     assert!(
@@ -77,7 +78,7 @@ fn unauthenticated_connections_are_bounded_and_do_not_block_joins() {
     };
     let streams: Vec<_> = (0..4 * MAX_UNAUTHENTICATED + 1).map(start_client).collect();
     second.join(16, first.token(Role::Worker), &first).unwrap();
-    // The manager has accepted all flooding connections before that of the joining host, so the excess ones are closed by now.
+    // The manager accepted the flood's connections before the joining host's, so it has already closed those beyond the limit.
     let is_still_open = |mut stream: &TcpStream| {
         let result = stream.read_to_end(&mut Vec::new());
         result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)

@@ -27,7 +27,7 @@ fn has_address(host: u64, address: SocketAddr) -> impl Fn(&View) -> bool {
 }
 
 #[test]
-fn host_joins_by_a_managers_dns_name() {
+fn host_can_join_the_cluster_by_the_dns_name_of_a_manager() {
     let [first, mut second] = [1, 2].map(Host::start);
     let [port] = free_ports();
     first.execute(AdminCommand::Found(localhost_info(&first, port))).unwrap();

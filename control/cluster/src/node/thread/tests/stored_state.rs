@@ -28,7 +28,7 @@ fn wait_for_snapshot(manager: &mut Host) -> State {
 }
 
 #[test]
-fn a_manager_resumes_its_committed_state_but_not_its_leadership() {
+fn restarted_manager_keeps_its_committed_state_but_must_be_reelected_as_leader() {
     let [mut manager] = form_cluster(31);
     wait_for_snapshot(&mut manager);
     manager.allocate(create("web")).unwrap();
@@ -54,12 +54,12 @@ fn certificate_is_renewed_after_half_its_lifetime() {
     let [mut manager, worker] = form_cluster(21);
     let directory = worker.stop();
     let issuer = wait_for_snapshot(&mut manager).roster.authority().unwrap().clone();
-    let mut old = load_credentials(&directory);
-    let claims = HostClaims { host: old.admission.host, role: Role::Worker };
+    let mut stored = load_credentials(&directory);
+    let claims = HostClaims { host: stored.admission.host, role: Role::Worker };
     let (presented, issued_at) =
-        (der(&old.admission.certificate).unwrap(), since_epoch() - LIFETIME * 2 / 3);
-    old.admission.certificate = issuer.issue(&presented, claims, issued_at).unwrap();
-    NodeCredentials::new(old.admission, old.listen, old.join_address)
+        (der(&stored.admission.certificate).unwrap(), since_epoch() - LIFETIME * 2 / 3);
+    stored.admission.certificate = issuer.issue(&presented, claims, issued_at).unwrap();
+    NodeCredentials::new(stored.admission, stored.listen, stored.join_address)
         .store(directory.path())
         .unwrap();
     let is_renewed = |host: &Host| {
@@ -76,7 +76,7 @@ fn managers_reject_oversized_allocation_requests() {
     let [mut manager, worker] = form_cluster(22);
     let directory = worker.stop();
     let address = manager.node_info(22).address;
-    let send = |asks| {
+    let send_batch = |asks| {
         let session = Session { generation: 67, start: 0 };
         let request =
             Request { host: load_credentials(&directory).admission.host, session, serial: 1, asks };
@@ -88,10 +88,10 @@ fn managers_reject_oversized_allocation_requests() {
         vec![AllocRequest::Review; 2],
         vec![lease(); 67],
     ] {
-        let Err(RpcError::Refused(reason)) = send(asks) else { panic!("it was not refused") };
+        let Err(RpcError::Refused(reason)) = send_batch(asks) else { panic!("it was not refused") };
         assert!(reason.contains("cluster's limits"), "{reason}");
     }
-    send(vec![publish(None, "web", "web")]).unwrap();
+    send_batch(vec![publish(None, "web", "web")]).unwrap();
     manager.wait_for_view("only the valid request", |view| view.publishing.iter().eq(["web"]));
     let result = manager.allocate(publish(None, "web", &"x".repeat(67)));
     assert!(matches!(result, Err(GrantError::Refused(AllocError::TooMuch))), "{result:?}");
