@@ -123,6 +123,15 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })?
     }
 
+    /// Keeps a new worker from receiving, or lets it receive again. Packets wait in the ports' queues meanwhile.
+    pub fn set_held(&self, is_held: bool) -> Result<(), WorkerError> {
+        self.ask(move |worker| match (worker.pause_state, is_held) {
+            (PauseState::Running, true) => worker.pause_state = PauseState::Held,
+            (PauseState::Held, false) => worker.pause_state = PauseState::Running,
+            _ => {}
+        })
+    }
+
     /// Pauses the worker: it stops receiving, but still processes buffered packets, packets from other workers, and commands. Returns true
     /// if it processed any packets since the last call; some may then have been handed to other workers.
     pub fn rest(&self) -> Result<bool, WorkerError> {

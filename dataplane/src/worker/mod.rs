@@ -137,10 +137,12 @@ pub struct Worker<P> {
     pause_state: PauseState,
 }
 
-/// A worker's state during a hot restart.
+/// Whether a worker receives packets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PauseState {
     Running,
+    /// The worker waits for its first tables.
+    Held,
     /// The worker receives no new frames, but still processes packets from other workers. The flag is set if it has processed any since the
     /// control thread last asked.
     Finishing(bool),
@@ -278,11 +280,13 @@ impl<P: Pipeline> Worker<P> {
     /// Waits for the next command while the worker is paused, and polls for packets from other workers until the new process takes over.
     /// The ports are not watched, because frames meant for the new process would keep waking this worker.
     fn wait_for_command(&mut self) {
+        let started = self.now();
         let Self { engine, commands, pause_state, .. } = self;
         let received = engine.pipeline().offline(|| match pause_state {
             PauseState::Finishing(_) => commands.recv_timeout(DRAIN_POLL_INTERVAL),
             _ => commands.recv().map_err(|_| RecvTimeoutError::Disconnected),
         });
+        self.counters.asleep_ns.add(self.now().since(started).0);
         match received {
             Ok(command) => command(self),
             Err(RecvTimeoutError::Timeout) => self.drain_pending(),

@@ -12,7 +12,7 @@ use model::Change;
 use pipelines::nat::abort::{self, Probe};
 use pipelines::offload::Scope;
 use pipelines::tables::Tables;
-use pipelines::tables::conntrack::{Connection, Phase};
+use pipelines::tables::conntrack::{self, Connection, Phase};
 use protocols::host_stack::Host;
 use protocols::snooping::Outgoing;
 
@@ -48,7 +48,7 @@ enum Tracking {
     Inherited,
     Off,
     /// Conntrack in the tc programs has been enabled, or enabling it has failed. It is not attempted again.
-    Decided,
+    Attempted,
 }
 
 pub(crate) struct Connections {
@@ -160,17 +160,16 @@ impl Connections {
             programs.stop_tracking()?;
         }
         let is_needed = sweeper.borrow().missed_connections() >= CONNECTIONS_BEFORE_TRACKING;
-        if self.tc_tracking == Tracking::Decided || !is_needed {
+        if self.tc_tracking == Tracking::Attempted || !is_needed {
             return Ok(());
         }
-        self.tc_tracking = Tracking::Decided;
+        self.tc_tracking = Tracking::Attempted;
         if !self.tables.nat().is_shareable() {
             let previous = self.tables.move_nat_to_array()?;
-            let tables = self.tables.current();
-            sweeper.borrow_mut().set_conntrack(tables.clone());
-            datapath.workers.replace_conntrack(&tables, || {
-                tables[0].copy_slots(&previous, datapath.now());
+            datapath.replace_conntrack(|| {
+                self.tables.nat().copy_slots(&previous, datapath.now());
                 self.tables.pin();
+                self.tables.current()
             })?;
         }
         let array = self.tables.nat().file().ok_or("the NAT table has no file")?;
@@ -229,11 +228,7 @@ impl Connections {
         if !datapath.is_taking_over {
             self.tables.pin();
         }
-        datapath.workers.replace_conntrack(&self.tables.current(), || ())?;
-        if let Some(offload) = datapath.offload {
-            offload.sweeper.borrow_mut().set_conntrack(self.tables.current());
-        }
-        Ok(())
+        datapath.replace_conntrack(|| self.tables.current())
     }
 
     /// Aborts the conntrack entries whose service or backend is missing from `next`. Until
@@ -317,6 +312,18 @@ impl Plane {
 impl Datapath<'_> {
     fn now(&self) -> Tick {
         self.workers.now().tick()
+    }
+
+    /// Like [`Workers::replace_conntrack`], and also gives the tables to the sweeper of offloaded flows.
+    fn replace_conntrack(
+        &self,
+        prepare: impl FnOnce() -> [Arc<conntrack::Table>; 2],
+    ) -> Result<(), PlaneError> {
+        Ok(self.workers.replace_conntrack(|| {
+            let tables = prepare();
+            self.offload.inspect(|flows| flows.sweeper.borrow_mut().set_conntrack(tables.clone()));
+            tables
+        })?)
     }
 
     fn replay_flows(&self, scope: &Scope) {

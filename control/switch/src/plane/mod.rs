@@ -200,6 +200,12 @@ impl Plane {
         self.started_at.elapsed()
     }
 
+    /// Leaves packets in the ports' queues until the first publication, because the empty tables would drop them. That matters after a restart: the
+    /// kernel has gone on forwarding offloaded flows, and the packets of those that the start revokes must not be lost.
+    pub(crate) fn hold_packets(&mut self) -> Result<(), PlaneError> {
+        Ok(self.workers.set_held(true)?)
+    }
+
     /// Publishes tables, and waits until every worker has switched to them. Afterwards nothing
     /// refers to removed objects, including connections and offloaded flows. Fails with
     /// [`PlaneError::Stuck`] if a worker does not switch in time.
@@ -209,6 +215,7 @@ impl Plane {
         connections.before_publish(&datapath, &tables, &scope)?;
         let old_tables = datapath.tables;
         let generation = self.tables.publish(Arc::new(tables));
+        self.workers.set_held(false)?;
         workers::quiesce(&self.tables, generation)?;
         let (connections, datapath) = self.conntrack_parts();
         connections.after_publish(&datapath, &old_tables, &scope);

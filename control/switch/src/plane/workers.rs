@@ -35,12 +35,13 @@ pub(super) struct Workers {
     pub duplicate_logs: Vec<Arc<DuplicateLog>>,
     /// The zero of the workers' clock, which may be inherited from a previous process.
     pub origin: Instant,
+    are_held: bool,
 }
 
 impl Workers {
     pub(super) fn new(origin: Instant) -> Self {
         let (handles, learn_counters, balance_counters, duplicate_logs) = Default::default();
-        Self { handles, learn_counters, balance_counters, duplicate_logs, origin }
+        Self { handles, learn_counters, balance_counters, duplicate_logs, origin, are_held: false }
     }
 
     /// Starts one more worker thread, and confines it with seccomp.
@@ -61,6 +62,13 @@ impl Workers {
         worker.ask(|_| confine(SandboxProfile::Packets))?;
         self.handles.push(worker);
         Ok(())
+    }
+
+    pub(super) fn set_held(&mut self, are_held: bool) -> Result<(), WorkerError> {
+        if std::mem::replace(&mut self.are_held, are_held) == are_held {
+            return Ok(());
+        }
+        self.handles.iter().try_for_each(|worker| worker.set_held(are_held))
     }
 
     pub(super) fn now(&self) -> Nanos {
@@ -96,22 +104,19 @@ impl Workers {
         Ok(())
     }
 
-    /// Pauses all workers between two batches, runs `copy`, and resumes them with the new conntrack tables. Packets queue up meanwhile.
+    /// Pauses all workers between two batches, and resumes them with the conntrack tables that `prepare` returns. Packets queue up meanwhile.
     pub(super) fn replace_conntrack(
         &self,
-        tables: &[Arc<conntrack::Table>; 2],
-        copy: impl FnOnce(),
+        prepare: impl FnOnce() -> [Arc<conntrack::Table>; 2],
     ) -> Result<(), WorkerError> {
         std::thread::scope(|scope| {
-            // These channels act as barriers. Nothing is sent on them: `recv` returns once all senders are dropped.
+            // This channel is a barrier. Nothing is sent on it: `recv` returns once all senders are dropped.
             let (running, all_stopped) = channel::<()>();
             let stop = |worker| {
-                let ((resume, resumed), running, tables) =
-                    (channel::<()>(), running.clone(), tables.clone());
+                let ((resume, resumed), running) = (channel(), running.clone());
                 let command = move |worker: &mut Worker<Switch>| {
                     drop(running);
-                    let _ = resumed.recv();
-                    worker.engine().pipeline().set_conntrack(tables)
+                    resumed.recv().map(|tables| worker.engine().pipeline().set_conntrack(tables))
                 };
                 // The previous tables are unmapped on this thread, not on the worker.
                 (resume, scope.spawn(move || Handle::ask(worker, command).map(drop)))
@@ -119,8 +124,8 @@ impl Workers {
             let (resume, threads): (Vec<_>, Vec<_>) = self.handles.iter().map(stop).unzip();
             drop(running);
             let _ = all_stopped.recv();
-            copy();
-            drop(resume);
+            let tables = prepare();
+            resume.into_iter().for_each(|resume| _ = resume.send(tables.clone()));
             threads.into_iter().try_for_each(|thread| thread.join().unwrap_or(Ok(())))
         })
     }

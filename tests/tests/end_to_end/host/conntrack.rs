@@ -1,5 +1,7 @@
 //! The conntrack tables across restarts, and under many short connections.
 
+use std::sync::mpsc::{self, TryRecvError};
+
 use netdev::xdp::{BPFFS_TABLES_DIR, TABLES};
 
 use super::*;
@@ -144,9 +146,29 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
     assert_same_backend(&mut without_daemon);
     open_connections.push(without_daemon);
     assert_eq!(BTreeSet::from_iter(open_connections.iter().map(|(name, _)| *name)), [1, 2].into());
-    // Adding backend `a` changes the Maglev table, which would move a third of the connections if conntrack had lost them.
-    setup.bed.launch_with(plan("", &["a", "b", "c"], ID_SHIFTING_CONFIG));
+    let lost_before = unreceived_segments(&setup);
+    thread::scope(|scope| {
+        let ((_starting, started), connections) = (mpsc::channel::<()>(), &mut open_connections);
+        scope.spawn(move || {
+            while started.try_recv() == Err(TryRecvError::Empty) {
+                connections.iter_mut().for_each(assert_same_backend);
+            }
+        });
+        // Adding backend `a` changes the Maglev table, which would move a third of the connections if conntrack had lost them.
+        setup.bed.launch_with(plan("", &["a", "b", "c"], ID_SHIFTING_CONFIG));
+    });
     open_connections.iter_mut().for_each(assert_same_backend);
+    wait_until("all segments arrive", || unreceived_segments(&setup) == lost_before);
+}
+
+/// The number of TCP segments that the containers have sent and not received, read while none is sent.
+fn unreceived_segments(setup: &HostSetup) -> u64 {
+    let total = |name| ["a", "b", "c"].map(|port| setup.netns(port).snmp_counter("Tcp:", name));
+    let read = || ["OutSegs", "RetransSegs", "InSegs"].map(|name| total(name).iter().sum::<u64>());
+    let mut counters = read();
+    wait_until("TCP is idle", || std::mem::replace(&mut counters, read()) == counters);
+    let [sent, retransmitted, received] = counters;
+    (sent + retransmitted).wrapping_sub(received)
 }
 
 #[test]
