@@ -31,10 +31,10 @@ use crate::tables::services::{Balance, Listener, Service, Services};
 pub(super) struct ServiceFlows {
     /// `None` until the tc programs can use the NAT table.
     pub(super) service_table: Option<ServiceTable>,
-    /// The number of TCP connections to services and backends that a worker has handled, instead of a service flow.
+    /// The number of connections of a kind that service flows support, which workers have handled while `service_table` was `None`.
     pub(super) missed_connections: u64,
-    /// One sample connection for each service flow that the next sweep should install.
-    samples: HashMap<Decision, Fields>,
+    /// For each service flow that new connections since the last sweep would need: one of those connections, and their number.
+    samples: HashMap<Decision, (Fields, u64)>,
     /// The service and the port of each Maglev table in the kernel.
     maglev_users: [Option<(Arc<Service>, u16)>; ServiceTable::MAGLEV_TABLES],
 }
@@ -67,10 +67,9 @@ impl ServiceFlows {
         if network_of(tables, devices, &matched).is_some_and(|(_, services)| {
             services.find(listener).is_some() || services.has_backend(listener)
         }) {
-            self.missed_connections += 1;
-            if self.service_table.is_some() {
-                self.samples.insert(without_client_port(decision, 0), matched);
-            }
+            let flow = without_client_port(decision, 0);
+            let (latest, count) = self.samples.entry(flow).or_insert((matched, 0));
+            (*latest, *count) = (matched, *count + 1);
         }
     }
 
@@ -82,13 +81,15 @@ impl ServiceFlows {
         }
         let generation = context.state.connections.tracking_generation();
         let mut excluded_segments = HashSet::new();
-        for fields in samples.into_values() {
+        for (fields, count) in samples.into_values() {
             let Some(sample) = context.build_sample(fields) else { continue };
+            let Some(service_table) = &self.service_table else {
+                self.missed_connections += count;
+                continue;
+            };
             if excluded_segments.insert(sample.segment) {
                 let ports = (0..=u16::MAX).filter(|port| context.is_backend_port(&sample, *port));
-                ports.for_each(|port| {
-                    self.service_table.iter().for_each(|table| table.exclude_port(port))
-                });
+                ports.for_each(|port| service_table.exclude_port(port));
             }
             self.install_sample(&context, &sample);
         }
@@ -150,16 +151,14 @@ impl ServiceFlows {
         Some(())
     }
 
-    /// How the tc programs choose among a service's backends. `None` if the choice depends on earlier connections, or if there is no
-    /// room for its Maglev table.
+    /// How the tc programs choose among a service's backends. `None` if there is no room for its Maglev table.
     fn backend_choice(
         &mut self,
         table: &Table,
         service: &Arc<Service>,
         sample: &Connection,
     ) -> Option<Backends> {
-        let (settings, port) = (service.settings(), sample.service.port);
-        (settings.affinity.is_none() && settings.balance == Balance::Maglev).then_some(())?;
+        let port = sample.service.port;
         let Some(ring) = service.maglev() else {
             return Some(Backends::One(sample.backend.into()));
         };
@@ -169,7 +168,6 @@ impl ServiceFlows {
         if let Some(number) = self.maglev_users.iter().position(is_same_service) {
             return Some(Backends::Ring(number));
         }
-        (service.backends().len() <= ServiceTable::MAX_BACKENDS).then_some(())?;
         let used_rings: HashSet<_> = table.entries().filter_map(|entry| entry.ring()).collect();
         let number =
             (0..ServiceTable::MAGLEV_TABLES).find(|number| !used_rings.contains(number))?;
@@ -200,7 +198,14 @@ impl<'a> Context<'a> {
         let is_bridged = !request.decrements_ttl
             && !reply.decrements_ttl
             && request.result.stations().iter().all(|mac| ![gateway, RELAY_MAC].contains(mac));
+        let service = services.find(Listener { protocol: TCP, socket: fields.sockets()[1].into() });
+        let can_kernel_balance = service.is_none_or(|service| {
+            service.settings().affinity.is_none()
+                && service.settings().balance == Balance::Maglev
+                && service.backends().len() <= ServiceTable::MAX_BACKENDS
+        });
         let is_eligible = is_bridged
+            && can_kernel_balance
             && request.matched.has_ports()
             && reply.result.reversed() == request.matched.without_dscp()
             && !stateful::prevents_service_flows(self.state, tables, &pair)

@@ -100,7 +100,7 @@ impl Sweeper {
         [self.state.connections, self.state.flows] = tables;
     }
 
-    /// The number of TCP connections to services and backends that a worker has handled, instead of a service flow.
+    /// The number of TCP connections of a kind that service flows support, which workers have handled for lack of a [service table](Self::set_service_table).
     pub const fn missed_connections(&self) -> u64 {
         self.services.missed_connections
     }

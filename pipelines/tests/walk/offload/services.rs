@@ -146,6 +146,22 @@ fn changes_that_affect_new_connections_revoke_service_flows() {
 
 #[test]
 fn service_flows_are_not_installed_with_affinity_least_connections_or_acls() {
+    for bench in unsupported_services() {
+        let offloaded = with_service_flows(bench);
+        assert!(offloaded.flows() > 0);
+        assert!(!offloaded.programs.table().entries().any(|entry| entry.is_service_flow()));
+    }
+}
+
+#[test]
+fn only_connections_that_service_flows_support_count_as_missed() {
+    let missed = |bench| open_connections(Offloaded::new(bench)).sweeper.missed_connections();
+    assert_eq!(missed(with_backends(&[(1, 1)])), 16);
+    assert_eq!(unsupported_services().map(missed), [0; 3]);
+}
+
+/// Services with affinity, with least connections, and behind an ACL.
+fn unsupported_services() -> [Bench; 3] {
     let with_settings = |settings| {
         let (listener, plain) = service(VIPS[0], TCP, &BACKENDS);
         let service = Arc::new(Service::new(plain.backends().to_vec(), settings));
@@ -153,15 +169,11 @@ fn service_flows_are_not_installed_with_affinity_least_connections_or_acls() {
     };
     let mut with_acl = with_backends(&BACKENDS);
     with_acl.change(|tables| set_acl(tables, 0, &[ANY]));
-    for bench in [
+    [
         with_settings(Settings { affinity: Some(IdleTimeout::TCP), ..Settings::of(TCP) }),
         with_settings(Settings { balance: Balance::LeastConnections, ..Settings::of(TCP) }),
         with_acl,
-    ] {
-        let offloaded = with_service_flows(bench);
-        assert!(offloaded.flows() > 0);
-        assert!(!offloaded.programs.table().entries().any(|entry| entry.is_service_flow()));
-    }
+    ]
 }
 
 #[test]
@@ -199,7 +211,10 @@ fn replies_to_a_remote_client_are_offloaded_unless_its_port_is_a_backend_port() 
 
 /// A switch with service flows installed, by connecting the client to each backend once.
 fn with_service_flows(bench: Bench) -> Offloaded {
-    let mut offloaded = Offloaded::with_services(bench, 1 << 14);
+    open_connections(Offloaded::with_services(bench, 1 << 14))
+}
+
+fn open_connections(mut offloaded: Offloaded) -> Offloaded {
     for port in (40_000..40_016).flat_map(|port| [port; 2]) {
         offloaded.send(0, &request(port, SYN));
     }
