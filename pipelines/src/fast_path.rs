@@ -202,7 +202,8 @@ fn inner_frame(address: IpAddr, port: u16, mark: outer::Mark, packet: &Packet) -
     packet.data().get(outer.len.into()..).filter(|inner| inner.len() == usize::from(outer.inner))
 }
 
-/// Prefetches the FDB buckets of all frames, so that their cache misses overlap.
+/// Prefetches the FDB buckets of all frames, so that their cache misses overlap. Skipping this for 1,000 learned addresses gains nothing
+/// with warm caches, and costs 47 % with cold ones.
 fn prefetch(state: &WorkerState, tables: &Tables, from: &Origin<'_>, frames: &[Frame]) {
     if from.port.learns {
         let fdb = state.fdb.view();
@@ -239,6 +240,8 @@ fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[
     frames.len()
 }
 
+/// The leading frames whose sender passes `accepts`. An inner loop over equal senders saves 6 instructions per frame of one sender, and costs
+/// 10 if senders alternate.
 #[inline(never)]
 fn take_while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[Frame] {
     let mut previous = &Sender::NONE;
@@ -249,6 +252,7 @@ fn take_while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[F
 }
 
 /// Appends a verdict for each leading frame whose destination is known, reachable and within the MTU. Returns their number.
+/// A separate test for addresses that are missing from the static FDB would save 9 instructions per learned address, at most 6 % of the time.
 #[inline(never)]
 fn push_verdicts(
     state: &WorkerState,

@@ -4,6 +4,9 @@
 //! to run continuously: each group of sixteen blocks is hashed while key stream is generated (when encrypting, that of
 //! the next group). Short packets have no next group; there out-of-order execution overlaps consecutive packets.
 //!
+//! There is no AVX-512 version, because not every test machine could run it. For 1,452 bytes on Zen 4, 512-bit vectors take 1.03 of this
+//! code's time on an otherwise idle core, and 0.72 when the host is busy. AVX-512's registers with 256-bit vectors take 0.90 to 0.96, and AWS-LC 1.3 to 1.8.
+//!
 //! The code is constant-time: no branch and no address depends on a secret, only on lengths.
 #![allow(unsafe_code)]
 
