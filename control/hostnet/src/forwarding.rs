@@ -73,8 +73,6 @@ pub(crate) fn foreign_nat_table(
     own_names: &[String],
     is_v4: bool,
 ) -> Option<String> {
-    /// `NFPROTO_INET`, `NFPROTO_IPV4` and `NFPROTO_IPV6`.
-    const NFPROTO_FAMILIES: [u8; 3] = [1, 2, 10];
     let is_nat = |expression: &Expression| match &*expression.name {
         "masq" | "nat" => true,
         "target" => Attributes(&expression.data)
@@ -82,7 +80,8 @@ pub(crate) fn foreign_nat_table(
             .is_some_and(|target| ["MASQUERADE", "SNAT", "DNAT"].contains(&&*target)),
         _ => false,
     };
-    let families = [NFPROTO_FAMILIES[0], NFPROTO_FAMILIES[if is_v4 { 1 } else { 2 }]];
+    // `NFPROTO_INET`, and `NFPROTO_IPV4` or `NFPROTO_IPV6`.
+    let families = [1, if is_v4 { 2 } else { 10 }];
     let rules = nftables.rules(None).unwrap_or_default().into_iter();
     let mut rules = rules.filter(|rule| {
         !own_names.contains(&rule.chain.table) && families.contains(&rule.chain.family)
@@ -90,9 +89,8 @@ pub(crate) fn foreign_nat_table(
     if let Some(rule) = rules.find(|rule| rule.expressions.iter().any(is_nat)) {
         return Some(rule.chain.table);
     }
-    let read_table_list =
-        |list| fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
-    let legacy_tables = read_table_list(if is_v4 { "ip_tables_names" } else { "ip6_tables_names" });
+    let list = if is_v4 { "ip_tables_names" } else { "ip6_tables_names" };
+    let legacy_tables = fs::read_to_string(format!("/proc/thread-self/net/{list}")).ok()?;
     legacy_tables.lines().any(|table| table == "nat").then(|| "nat (iptables-legacy)".to_owned())
 }
 

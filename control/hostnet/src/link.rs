@@ -65,9 +65,8 @@ fn desired_state(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Pref
     let Some(transit) = setup.transit(is_v4) else { return Default::default() };
     let subnets = || setup.subnets.iter().filter(|subnet| subnet.gateway.is_ipv4() == is_v4);
     let gateways = subnets().map(|subnet| to_prefix(subnet.gateway.into()));
-    let targets = setup.publications.iter().flat_map(|publication| &publication.targets);
-    let targets = targets.filter(|target| target.is_ipv4() == is_v4);
-    let targets = targets.map(|target| (to_prefix((*target).into()), transit.host.addr()));
+    let targets = setup.placeholders().into_iter().filter(|target| target.is_ipv4() == is_v4);
+    let targets = targets.map(|target| (to_prefix(target.into()), transit.host.addr()));
     let routes = subnets().flat_map(|subnet| {
         let destinations = match setup.bridged.iter().find(|other| other.prefix == subnet.prefix) {
             Some(bridged) => bridged.endpoints.iter().copied().map(IpNet::from).collect(),
@@ -75,6 +74,5 @@ fn desired_state(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Pref
         };
         destinations.into_iter().map(move |to| (to_prefix(to), subnet.gateway))
     });
-    let routes = routes.chain(targets);
-    (gateways.chain([to_prefix(transit.host)]).collect(), routes.collect())
+    (gateways.chain([to_prefix(transit.host)]).collect(), routes.chain(targets).collect())
 }

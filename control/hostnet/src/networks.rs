@@ -69,7 +69,6 @@ impl NetworkDevice {
         }
     }
 
-    /// The subnets of one IP version.
     pub(crate) fn subnets(&self, is_v4: bool) -> impl Iterator<Item = IpNet> {
         let subnets = self.addresses.iter().map(IpNet::trunc);
         subnets.filter(move |subnet| subnet.addr().is_ipv4() == is_v4)

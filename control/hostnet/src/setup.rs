@@ -108,32 +108,21 @@ impl Setup {
 
     /// The placeholder address to which a new connection to the local address `to` is DNATed.
     pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
-        let publications = self.publications_at(&self.publications, protocol, to);
+        let publications = self.publications.iter().filter(|ports| ports.contains(protocol, to));
         let mut targets = publications.flat_map(Publication::dnat_targets);
-        targets.find(|target| target.is_ipv4() == to.is_ipv4())
+        targets.find(|target| target.is_ipv4() == to.is_ipv4() && !self.is_exempt(protocol, to))
     }
 
     /// The proxy port to which a new connection to the local address `to` is redirected, if DNAT cannot serve it.
     pub(crate) fn redirect_port(&self, protocol: u8, to: SocketAddr) -> Option<u16> {
-        let first = *self.publications_at(&self.redirected, protocol, to).next()?.ports.start();
-        (first != to.port()).then_some(first)
+        let range = self.redirected.iter().find(|range| range.contains(protocol, to))?;
+        let first = *range.ports.start();
+        (first != to.port() && !self.is_exempt(protocol, to)).then_some(first)
     }
 
     /// The proxy's listening ports for redirected port ranges: the first port of each range.
     pub(crate) fn proxy_ports(&self) -> BTreeSet<u16> {
         self.redirected.iter().map(|publication| *publication.ports.start()).collect()
-    }
-
-    fn publications_at<'a>(
-        &self,
-        publications: &'a [Publication],
-        protocol: u8,
-        to: SocketAddr,
-    ) -> impl Iterator<Item = &'a Publication> {
-        let is_exempt = self.is_exempt(protocol, to);
-        publications
-            .iter()
-            .filter(move |publication| !is_exempt && publication.contains(protocol, to))
     }
 
     /// Whether a local program listens at `to`, which exempts it from DNAT.
@@ -145,7 +134,6 @@ impl Setup {
 }
 
 impl Publication {
-    /// Whether the publication includes this local address and port.
     pub(crate) fn contains(&self, protocol: u8, to: SocketAddr) -> bool {
         let has_address =
             |ip: IpAddr| ip == to.ip() || ip.is_unspecified() && ip.is_ipv4() == to.is_ipv4();

@@ -30,7 +30,6 @@ impl Access {
         Self { device, ..Self::default() }
     }
 
-    /// The allow rules for one IP version.
     pub(super) fn allow_rules(&self, networks: &Networks, version: Version) -> Vec<Allow> {
         let is_v4 = version == Version::V4;
         let is_used = self.subnets.iter().any(|subnet| subnet.addr().is_ipv4() == is_v4);

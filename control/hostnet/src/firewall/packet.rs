@@ -49,9 +49,7 @@ pub enum Original {
 
 /// The source address that the host would use to reach `remote`. No packet is sent.
 pub(super) fn source_address_for(remote: IpAddr) -> Option<IpAddr> {
-    let wildcard: IpAddr =
-        Version::of(remote).select(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
-    let socket = UdpSocket::bind((wildcard, 0)).ok()?;
+    let socket = UdpSocket::bind((config::service::unspecified(remote.is_ipv4()), 0)).ok()?;
     socket.connect((remote, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }

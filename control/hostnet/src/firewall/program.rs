@@ -26,7 +26,6 @@ pub enum ProgramError {
 }
 
 impl ProgramError {
-    /// The program's exit code, if it exited.
     pub(super) fn exit_code(&self) -> Option<i32> {
         if let Self::Failed { status, .. } = self { status.code() } else { None }
     }

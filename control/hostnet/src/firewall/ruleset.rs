@@ -119,26 +119,23 @@ impl Ruleset {
 
     /// The sorted names of Docker's bridges, taken from the output devices in Docker's forwarding chains.
     pub(super) fn docker_bridges(&self) -> Vec<String> {
-        let chains = self.tables.iter().flat_map(|table| {
+        let mut rules: Vec<&Rule> = Vec::new();
+        for table in &self.tables {
             let is_docker_chain = |name: &str| match table.backend {
                 Some(_) => {
                     table.name == "filter" && name.starts_with("DOCKER") && name != "DOCKER-USER"
                 }
                 None => table.name == "docker-bridges",
             };
-            table
-                .chains
-                .iter()
-                .filter(move |(name, _)| is_docker_chain(name))
-                .map(|(_, chain)| chain)
-        });
-        let conditions = chains.flat_map(|chain| &chain.rules).flat_map(|rule| &rule.conditions);
+            let chains = table.chains.iter().filter(|(name, _)| is_docker_chain(name));
+            rules.extend(chains.flat_map(|(_, chain)| &chain.rules));
+        }
+        let conditions = rules.into_iter().flat_map(|rule| &rule.conditions);
         let outputs = conditions.filter(|condition| condition.tests_field(Field::OutputName));
         let parse_name =
             |bytes| Some(String::from_utf8_lossy(bytes).split_once('\0')?.0.to_owned());
-        BTreeSet::from_iter(outputs.flat_map(device_names).filter_map(parse_name))
-            .into_iter()
-            .collect()
+        let names: BTreeSet<_> = outputs.flat_map(device_names).filter_map(parse_name).collect();
+        names.into_iter().collect()
     }
 }
 

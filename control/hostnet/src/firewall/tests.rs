@@ -2,13 +2,12 @@
 
 use std::net::UdpSocket;
 use std::path::Path;
-use std::process::{self, Command};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use dataplane::wire::protocol;
 use netdev::netlink::nftables::Nftables;
-use netdev::netns::Netns;
+use netdev::netns;
 
 use super::watcher::Reconciler;
 use super::*;
@@ -24,14 +23,6 @@ const ALLOW_RULES: [&str; 2] = [
 
 /// Runs a test in a new network namespace that has the devices `out` (heddle's TAP) and `uplink`.
 fn in_test_netns(test: impl FnOnce(&Path) + Send) {
-    static NETNS_COUNT: AtomicU32 = AtomicU32::new(0);
-    let name = format!(
-        "heddle-firewall-{}-{}",
-        process::id(),
-        NETNS_COUNT.fetch_add(1, Ordering::Relaxed)
-    );
-    let netns = Netns::create(&name).unwrap();
-    Netns::remove(&name).unwrap();
     let state = tempfile::tempdir().unwrap();
     let setup_and_test = || {
         sh("ip link add out up type veth peer name uplink; ip link set uplink up; ip link set lo up
@@ -39,7 +30,7 @@ fn in_test_netns(test: impl FnOnce(&Path) + Send) {
             ip route add default dev uplink; ip -6 route add default dev uplink");
         test(state.path());
     };
-    netns.run(setup_and_test).unwrap();
+    netns::isolated(setup_and_test).unwrap();
 }
 
 fn sh(script: &str) -> String {
@@ -57,7 +48,6 @@ fn report() -> Report {
     inspect("out", &access(&SUBNETS, true).subnets).unwrap()
 }
 
-/// `p` for passes, `b` for blocked, `?` for unknown.
 fn outcome_code(outcome: &Outcome) -> char {
     match outcome {
         Outcome::Passes => 'p',

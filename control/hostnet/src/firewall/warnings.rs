@@ -33,9 +33,8 @@ impl Warnings {
                     tracing::warn!("firewall: {rule} {message}");
                 }
             }
-            for rule in
-                self.logged_messages.keys().filter(|rule| !messages_by_rule.contains_key(*rule))
-            {
+            let logged_rules = self.logged_messages.keys();
+            for rule in logged_rules.filter(|rule| !messages_by_rule.contains_key(*rule)) {
                 tracing::info!("firewall: {rule} no longer blocks or misses heddle's traffic");
             }
             self.logged_messages.clone_from(&messages_by_rule);

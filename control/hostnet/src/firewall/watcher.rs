@@ -46,7 +46,6 @@ impl Watcher {
         self.set_desired(access.map(|access| (access, Networks::default())));
     }
 
-    /// Sets the traffic to allow, and the networks' devices.
     pub(crate) fn set_access(&mut self, access: Access, networks: &Networks) {
         let (prefix, devices) = (networks.prefix.clone(), networks.devices.clone());
         self.set_desired(Some((access, Networks { prefix, devices, forwards: Vec::new() })));

@@ -166,10 +166,9 @@ impl Host {
         // Open the netlink monitor before listing routes, so that no later change is missed.
         self.monitor = self.monitor.take().or_else(|| Monitor::open().ok());
         let is_own_device = |name: &str| name == device || self.own_devices.contains(name);
-        let foreign_routes = if candidates.is_empty() {
-            Ok(Vec::new())
-        } else {
-            routes::foreign_prefixes(is_own_device, Some(candidates))
+        let foreign_routes = match candidates {
+            [] => Ok(Vec::new()),
+            _ => routes::foreign_prefixes(is_own_device, Some(candidates)),
         };
         let foreign_routes =
             self.log_result("list the host's routes", foreign_routes).unwrap_or_default();
@@ -371,8 +370,8 @@ impl Host {
         let mut routes =
             changes.routes.iter().filter_map(|&(ip, length)| IpNet::new(ip, length).ok());
         // When a device loses its carrier or address, the kernel deletes its IPv4 routes without sending a route event.
-        let mut conflicts = self.route_choice.conflicts.values();
-        let has_route_conflict = conflicts.any(|cause| matches!(cause, Conflict::Route(_)));
+        let has_route_conflict =
+            conflicts.values().any(|cause| matches!(cause, Conflict::Route(_)));
         let may_be_resolved = !changes.links.is_empty() && has_route_conflict;
         let routes_changed = changes.any_route || may_be_resolved || routes.any(is_relevant);
         let link_changed = self.link_ifindex.is_some_and(|index| changes.links.contains(&index));

@@ -57,10 +57,10 @@ impl Host {
             let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
             self.tables.extend(names.map(|name| (name, TableWithSets::default())));
         }
-        let must_enable =
-            IP_VERSIONS.map(|is_v4| self.needs_forwarding(is_v4) && forwarding::is_disabled(is_v4));
-        for (is_v4, must_enable) in IP_VERSIONS.into_iter().zip(must_enable) {
-            if must_enable {
+        let mut versions_to_enable = Vec::new();
+        for is_v4 in IP_VERSIONS {
+            if self.needs_forwarding(is_v4) && forwarding::is_disabled(is_v4) {
+                versions_to_enable.push(is_v4);
                 self.record.previous.extend(forwarding::save_sysctls(is_v4)?);
             } else if self.has_enabled_forwarding(is_v4) && !self.needs_forwarding(is_v4) {
                 self.disable_forwarding(is_v4)?;
@@ -88,9 +88,7 @@ impl Host {
             first.add_network_filter(setup, &self.networks);
         }
         self.install_tables(tables)?;
-        for (is_v4, _) in
-            IP_VERSIONS.into_iter().zip(must_enable).filter(|(_, must_enable)| *must_enable)
-        {
+        for is_v4 in versions_to_enable {
             forwarding::enable(is_v4, &self.record.previous)?;
         }
         Ok(())

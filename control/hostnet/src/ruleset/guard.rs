@@ -42,9 +42,8 @@ pub(crate) fn guard_table(
         let by_device = by_device.map(|(key, set)| Rule::new([], Action::Accept).if_in(key, set));
         conditions.into_iter().map(accept).chain(by_device)
     };
-    let version_match = |is_v4: &bool| Match::IsIpv4(*is_v4);
-    let drop_rule = |is_v4, condition| {
-        Rule::new([version_match(is_v4), condition, Match::ToUnicast], Action::Drop)
+    let drop_rule = |is_v4: &bool, condition| {
+        Rule::new([Match::IsIpv4(*is_v4), condition, Match::ToUnicast], Action::Drop)
     };
     let drops_without_snat = versions.iter().flat_map(|is_v4| {
         let drop_confirmed = drop_rule(is_v4, Match::Status(status::CONFIRMED));
@@ -58,7 +57,7 @@ pub(crate) fn guard_table(
         .chain([accept(Match::InputKind("bridge")).if_same_device("bridged")])
         .chain(drops_without_snat)
         .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept))
-        .chain(versions.iter().map(|is_v4| Rule::new([version_match(is_v4)], Action::Drop)));
+        .chain(versions.iter().map(|is_v4| Rule::new([Match::IsIpv4(*is_v4)], Action::Drop)));
     // Exempt local sources: some of the host's own packets, such as those of tunnels, have an input device in this hook.
     let exemptions = vec![ESTABLISHED, Match::Status(status::DNAT), Match::FromLocal];
     let drop_rules = VIRTUAL_KINDS.into_iter().flat_map(|kind| {

@@ -93,7 +93,6 @@ impl Sets {
     }
 }
 
-/// The table with the NAT rules.
 pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
     let mut sets =
         Sets(vec![(DEVICE_SET.to_owned(), Set::Devices(device_names(networks, |_| true)))]);
@@ -134,13 +133,11 @@ impl TableWithSets {
         if !sets.0.iter().any(|(name, _)| name == DEVICE_SET) {
             sets.0.push((DEVICE_SET.to_owned(), Set::Devices(device_names(networks, |_| true))));
         }
-        let (chains, mut rules) =
-            (&mut self.table.chains, forward_rules(setup, networks, &mut sets));
-        rules.extend(
-            chains
-                .extract_if(.., |chain| chain.hook == Hook::Forward)
-                .flat_map(|chain| chain.rules),
-        );
+        let mut rules = forward_rules(setup, networks, &mut sets);
+        let chains = &mut self.table.chains;
+        for chain in chains.extract_if(.., |chain| chain.hook == Hook::Forward) {
+            rules.extend(chain.rules);
+        }
         let (kind, hook) = (ChainKind::Filter, Hook::Forward);
         chains.insert(0, Chain { name: "forward", kind, hook, priority: FILTER_PRIO, rules });
         self.sets = sets.0;

@@ -123,10 +123,11 @@ fn group_ports(forwards: &[Forward]) -> BTreeMap<GroupKey, Group> {
             let key = GroupKey { protocol: publication.protocol, address, is_v4, target };
             let group = groups.entry(key).or_default();
             group.ports.push(publication.ports.clone());
-            let sockets = (socket.port()..=u16::MAX).map(|port| SocketAddr::new(socket.ip(), port));
-            group
-                .sockets
-                .extend(publication.ports.clone().zip(sockets).take_while(|_| !keeps_ports));
+            if !keeps_ports {
+                for (port, target_port) in publication.ports.clone().zip(socket.port()..=u16::MAX) {
+                    group.sockets.insert(port, SocketAddr::new(socket.ip(), target_port));
+                }
+            }
         }
     }
     groups

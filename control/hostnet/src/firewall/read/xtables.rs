@@ -17,7 +17,6 @@ pub(super) fn add_match(rule: &mut Rule, attrs: Attributes<'_>) {
     rule.conditions.extend(conditions.unwrap_or_else(|| vec![Condition::Unknown]));
 }
 
-/// The action of a target extension.
 pub(super) fn target_action(name: &str) -> Action {
     match name {
         "REJECT" | "TARPIT" => Action::Drop,
