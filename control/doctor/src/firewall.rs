@@ -1,7 +1,6 @@
 //! Checks for other programs' firewall rules that block forwarded traffic or connections to the host.
 
 use std::fs;
-use std::net::IpAddr;
 
 use config::Outside;
 use hostnet::firewall::{
@@ -57,13 +56,9 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         checks.push(check_forwarding(&used_entries, will_add_rules));
     }
     for &subnet in setup.routed_networks().flat_map(|network| &network.subnets) {
-        let outcome = report.to_gateway(
-            &host_device_for(setup, daemon, &outside, subnet),
-            subnet,
-            will_add_rules,
-        );
+        let device = host_device_for(setup, daemon, &outside, subnet);
         // Not a failure: a host's firewall is expected to block containers from the host's ports, as it does with a Linux bridge.
-        if let Outcome::Blocked(rule) = outcome {
+        if let Outcome::Blocked(rule) = report.to_gateway(&device, subnet, will_add_rules) {
             let detail = format!(
                 "{rule} closes the host's ports to endpoints, except those with a rule of their own"
             );
@@ -175,8 +170,7 @@ fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
     }
     let version = Version::of(port.address?);
     let peers = setup.peers.iter().map(|peer| Some(peer.address)).take(MAX_EVALUATED_PEERS);
-    let sources: Vec<Option<IpAddr>> =
-        if setup.peers.is_empty() { vec![None] } else { peers.collect() };
+    let sources = if setup.peers.is_empty() { vec![None] } else { peers.collect() };
     let evaluate = |from| (report.inbound(version, from, port.protocol(), Some(port.first)), from);
     let (outcome, from) =
         sources.into_iter().map(evaluate).max_by_key(|(outcome, _)| severity(outcome))?;

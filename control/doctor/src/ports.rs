@@ -6,12 +6,12 @@ use std::{fmt, fs};
 
 use base::host_listeners::{Listener, listeners};
 use config::Config;
-use config::service::{Backend, BackendTarget};
 use dataplane::wire::{esp, protocol};
 use ipnet::IpNet;
 use model::Model;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use switch::host_network::may_have_backends;
 use switch::plane::has_vxlan_device;
 
 use crate::report::Check;
@@ -119,7 +119,7 @@ pub(crate) fn required_ports(
             model.networks.get(&service.spec.network).map(|network| &network.spec.subnets);
         let prefixes = subnets.into_iter().flatten().map(|subnet| subnet.prefix);
         let backend_subnets: Vec<_> =
-            prefixes.filter(|net| may_have_backends_in(&service.spec, net)).collect();
+            prefixes.filter(|net| may_have_backends(&service.spec, net.addr().is_ipv4())).collect();
         ports.extend(service.ports.iter().filter_map(|listener| {
             let is_published_here = |published: &config::service::Published| {
                 !published.is_local || service.has_backend_here(model)
@@ -135,15 +135,6 @@ pub(crate) fn required_ports(
         }));
     }
     ports
-}
-
-/// Whether a service's backends can have the IP version of `subnet`.
-fn may_have_backends_in(service: &config::Service, subnet: &IpNet) -> bool {
-    let may_have_ip_version = |backend: &Backend| match backend.place {
-        BackendTarget::Endpoint(_) => true,
-        BackendTarget::Address(address, _) => address.is_ipv4() == subnet.addr().is_ipv4(),
-    };
-    service.backends.is_empty() || service.backends.iter().any(may_have_ip_version)
 }
 
 /// Returns one check for each port, except that all published ports without a conflict are summarized in a single check.
@@ -169,18 +160,16 @@ pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
 impl Port {
     /// Creates a TCP port range that is required now, belongs to no service and has no known conflict.
     fn new(purpose: Purpose, address: Option<IpAddr>, first: u16, last: u16) -> Self {
-        let (service, taken_by, backend_subnets) = Default::default();
-        let (is_tcp, is_required) = (true, true);
         Self {
             purpose,
-            service,
-            is_tcp,
+            service: None,
+            is_tcp: true,
             address,
             first,
             last,
-            is_required,
-            taken_by,
-            backend_subnets,
+            is_required: true,
+            taken_by: None,
+            backend_subnets: Vec::new(),
         }
     }
 

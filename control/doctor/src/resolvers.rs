@@ -1,7 +1,7 @@
 //! Parses `/etc/resolv.conf`, and queries each upstream DNS server.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use protocols::dns::ResolvConf;
 use tokio::net::UdpSocket;
@@ -80,9 +80,7 @@ fn check_response(server: SocketAddr, response: &io::Result<u8>, is_fallback: bo
 
 /// The RCODE of the server's response.
 async fn query(server: SocketAddr) -> io::Result<u8> {
-    let wildcard_ip: IpAddr =
-        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((wildcard_ip, 0)).await?;
+    let socket = UdpSocket::bind((config::service::unspecified(server.is_ipv4()), 0)).await?;
     socket.connect(server).await?;
     for _ in 0..QUERY_ATTEMPTS {
         socket.send(&ROOT_NS_QUERY).await?;

@@ -278,10 +278,8 @@ impl Network {
 
 /// A phrase such as "VXLAN, ESP bypass", which lists the traffic that AF_XDP on the underlay receives before the kernel's firewall.
 fn describe_bypass(underlay: &Underlay, vxlan_on_xdp: bool) -> String {
-    let kinds =
-        [("VXLAN", vxlan_on_xdp), ("ESP", true), ("published ports", underlay.spec.direct_return)];
-    let kinds: Vec<_> =
-        kinds.into_iter().filter_map(|(kind, is_set)| is_set.then_some(kind)).collect();
+    let mut kinds = if vxlan_on_xdp { vec!["VXLAN", "ESP"] } else { vec!["ESP"] };
+    kinds.extend(underlay.spec.direct_return.then_some("published ports"));
     format!("{} {}", kinds.join(", "), if kinds.len() == 1 { "bypasses" } else { "bypass" })
 }
 

@@ -113,13 +113,16 @@ impl BackendHealth {
             let targets = service.map_or(Vec::new(), |service| targets(model, service));
             let backends = targets.iter().map(|(target, _)| target.backend.clone());
             checked_backends.insert(name, backends.collect());
-            let old_port = self.check_ports.get(name).copied();
-            if let Some(old_port) = old_port.filter(|old_port| Some(*old_port) != port) {
-                plane.watch(old_port, self.health_watch(name, Vec::new()));
-                self.check_ports.remove(name);
+            let watch = |targets| HealthWatch {
+                service: name.clone(),
+                targets,
+                findings: self.results.clone(),
+            };
+            if let Some(old_port) = self.check_ports.remove(name).filter(|old| Some(*old) != port) {
+                plane.watch(old_port, watch(Vec::new()));
             }
             if let Some(port) = port {
-                plane.watch(port, self.health_watch(name, targets));
+                plane.watch(port, watch(targets));
                 self.check_ports.insert(name.clone(), port);
             }
         }
@@ -176,10 +179,6 @@ impl BackendHealth {
         let host = checked_service.and_then(|service| model.host(service.segment, backend));
         let failing = host.and_then(|host| self.remote_failures.get(host));
         failing.is_some_and(|failing| failing.contains(&(service.to_owned(), backend.clone())))
-    }
-
-    fn health_watch(&self, service: &str, targets: Vec<(Target, bool)>) -> HealthWatch {
-        HealthWatch { service: service.to_owned(), targets, findings: self.results.clone() }
     }
 }
 

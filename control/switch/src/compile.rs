@@ -46,8 +46,7 @@ pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
         put_uplink(&mut tables, uplink);
     }
     for network in model.networks.values() {
-        put_network(&mut tables, network);
-        policy::put_network_acl(&mut tables, model, network);
+        put_network(&mut tables, model, network);
     }
     for endpoint in model.endpoints.values() {
         add_endpoint(&mut tables, model, endpoint);
@@ -75,10 +74,7 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
             Change::UplinkRemoved(uplink) => remove_uplink(&mut tables, uplink),
             Change::UplinkAdded(uplink) => put_uplink(&mut tables, uplink),
             Change::UplinkChanged { old, new } => change_uplink(&mut tables, old, new),
-            Change::NetworkAdded(network) => {
-                put_network(&mut tables, network);
-                policy::put_network_acl(&mut tables, model, network);
-            }
+            Change::NetworkAdded(network) => put_network(&mut tables, model, network),
             Change::NetworkChanged { old, new } => {
                 change_network(&mut tables, model, paths, old, new)
             }
@@ -182,8 +178,9 @@ fn remove_uplink(tables: &mut Tables, uplink: &Uplink) {
     }
 }
 
-/// Writes a network's segment row and the row of its host stack port. A trunk network has neither, since its parent owns the segments.
-fn put_network(tables: &mut Tables, network: &Network) {
+/// Writes a network's ACL, segment row and host stack port. A trunk network has only the ACL, since its parent owns the segments.
+fn put_network(tables: &mut Tables, model: &Model, network: &Network) {
+    policy::put_network_acl(tables, model, network);
     if network.trunk.is_some() {
         return;
     }
@@ -205,7 +202,12 @@ fn put_network(tables: &mut Tables, network: &Network) {
         row.guarded = network.spec.anti_spoof;
         tables.vnis.insert(network.vni, network.id);
     }
-    *tables.ports.row_mut(network.host.index()) = host_stack_row(network);
+    *tables.ports.row_mut(network.host.index()) = Port {
+        role: Role::Host(network.id),
+        generation: network.host_generation,
+        mtu: network.spec.mtu,
+        ..Port::default()
+    };
 }
 
 /// Removes a network's table rows. A VLAN segment is kept, since its parent device and other networks still use it.
@@ -230,7 +232,6 @@ fn clear_port(tables: &mut Tables, port: PortId) {
     *tables.ports.row_mut(port.index()) = Port::default();
 }
 
-/// The gateway of a network, if the network has a gateway address.
 fn compile_gateway(network: &Network) -> Option<(Arc<Identity>, HostStack)> {
     let mut addresses = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway).peekable();
     addresses.peek()?;
@@ -263,15 +264,6 @@ fn uplink_row(uplink: &Uplink) -> Port {
         mtu: uplink.mtu,
         learns: true,
         mac_limit: u32::MAX,
-        ..Port::default()
-    }
-}
-
-fn host_stack_row(network: &Network) -> Port {
-    Port {
-        role: Role::Host(network.id),
-        generation: network.host_generation,
-        mtu: network.spec.mtu,
         ..Port::default()
     }
 }
@@ -349,8 +341,7 @@ fn change_network(
     if old.vni != network.vni {
         overlay::remove_vni(tables, old);
     }
-    put_network(tables, network);
-    policy::put_network_acl(tables, model, network);
+    put_network(tables, model, network);
     if (old.vni, old.spec.is_encrypted()) != (network.vni, network.spec.is_encrypted()) {
         for peer in model.peers.values().filter(|peer| peer.segments.contains(&network.id)) {
             overlay::put_peer(tables, model, paths, peer);

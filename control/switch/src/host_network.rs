@@ -23,6 +23,7 @@ use crate::adjacency::PeerPaths;
 use crate::host_routes::HostRoutes;
 use crate::plane::{Device, Plane, Port, Ports, PublishedPort};
 use crate::{Switch, SwitchError, compile};
+pub use networks::may_have_backends;
 
 /// How often to check whether published ports that still have kernel connections can be redirected to AF_XDP.
 const XDP_PORT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,7 +38,6 @@ pub struct HostNetwork {
     devices: HostDevices,
     /// Whether this process has decided which networks keep using the shared link instead of their own devices.
     is_migration_decided: bool,
-    /// When to check again for published ports that AF_XDP can redirect.
     next_xdp_port_check: Option<Instant>,
 }
 
@@ -88,7 +88,7 @@ impl HostNetwork {
 
     /// Applies the setup that the model needs, or suspends it if heddle's devices are missing.
     pub fn follow(&mut self, model: &Model, has_devices: bool) {
-        self.apply(self.desired_setup(model, |_| true), has_devices);
+        self.apply(desired_setup(model, &self.settings, self.routes(), |_| true), has_devices);
     }
 
     /// Applies the current setup again.
@@ -119,38 +119,27 @@ impl HostNetwork {
 
     /// Tells the conntrack cleanup which addresses endpoints have released, and then which addresses they are about to use.
     fn record_addresses(&mut self, changes: &[Change]) {
-        let endpoint_pairs = || {
-            changes.iter().filter_map(|change| match change {
-                Change::EndpointAdded(new) => Some((None, Some(new))),
-                Change::EndpointRemoved(old) => Some((Some(old), None)),
-                Change::EndpointChanged { old, new } => Some((Some(old), Some(new))),
-                _ => None,
-            })
-        };
-        for (old, new) in endpoint_pairs().filter_map(|(old, new)| Some((old?, new))) {
-            let old_addresses = old.addresses.iter().map(IpNet::addr);
-            let is_still_assigned = |address: &IpAddr| {
-                new.is_some_and(|new| new.addresses.iter().any(|other| other.addr() == *address))
+        for change in changes {
+            let (old, kept) = match change {
+                Change::EndpointRemoved(old) => (old, &[][..]),
+                Change::EndpointChanged { old, new } => (old, &new.addresses[..]),
+                _ => continue,
             };
-            old_addresses
-                .filter(|address| !is_still_assigned(address))
-                .for_each(|address| self.host.release_address(&old.spec.network, address));
+            for address in old.addresses.iter().map(IpNet::addr) {
+                if kept.iter().all(|other| other.addr() != address) {
+                    self.host.release_address(&old.spec.network, address);
+                }
+            }
         }
-        let new_addresses =
-            endpoint_pairs().filter_map(|(_, new)| new).flat_map(|new| &new.addresses);
-        new_addresses.for_each(|net| self.host.reuse_address(net.addr()));
+        for change in changes {
+            if let Change::EndpointAdded(new) | Change::EndpointChanged { new, .. } = change {
+                new.addresses.iter().for_each(|net| self.host.reuse_address(net.addr()));
+            }
+        }
     }
 
     fn routes(&self) -> HostRoutes<'_> {
         HostRoutes { routed: &self.host.choice().routed, shared: self.host.shared_networks() }
-    }
-
-    fn desired_setup(
-        &self,
-        model: &Model,
-        is_served: impl Fn(&Endpoint) -> bool,
-    ) -> Option<(Setup, Networks)> {
-        desired_setup(model, &self.settings, self.routes(), is_served)
     }
 
     fn apply(&mut self, desired: Option<(Setup, Networks)>, has_devices: bool) {
@@ -249,7 +238,8 @@ impl HostUpdater<'_> {
     pub(crate) fn apply(&mut self) {
         let model = self.model;
         let devices @ HostDevices { has_link: has_devices, uses_xdp, .. } = self.host_devices();
-        let desired = self.host_network.desired_setup(model, |port| self.has_device(port));
+        let (settings, routes) = (&self.host_network.settings, self.host_network.routes());
+        let desired = desired_setup(model, settings, routes, |port| self.has_device(port));
         let setup = desired.map(|(mut setup, networks)| {
             setup.exempt = self.ports.reservations.conflicting_sockets();
             setup.redirected = self.ports.reservations.redirected_ranges();

@@ -120,13 +120,8 @@ impl Switch {
             big_tcp: config.host.big_tcp,
         };
         let tables = compile::compile_all(&Model::default(), &PeerPaths::default(), random_u64()?);
-        let mut plane = Plane::start_instance(
-            &alias_prefix,
-            &settings,
-            tables,
-            [random_u64()?, random_u64()?],
-            handoff,
-        )?;
+        let seed = [random_u64()?, random_u64()?];
+        let mut plane = Plane::start_instance(&alias_prefix, &settings, tables, seed, handoff)?;
         plane.hold_packets()?;
         Ok(Self {
             inventory: Inventory::default(),

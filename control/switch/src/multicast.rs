@@ -40,7 +40,6 @@ impl Switch {
         Ok(message_count == POLL_BUDGET)
     }
 
-    /// Gives the snooper the networks and ports of `model`.
     pub(crate) fn update_snooped_networks(&mut self, model: &Model) {
         self.snooper.follow(&snooped_networks(model), self.plane.now().into());
     }

@@ -167,7 +167,6 @@ fn leave_to_sockets(paths: &mut PeerPaths) -> Rerouted {
     if paths.leave_to_sockets() { Rerouted::All } else { Rerouted::Peers(BTreeSet::new()) }
 }
 
-/// The configuration of the peer with this port.
 pub(crate) fn peer_by_port(model: &Model, port: PortId) -> Option<&config::Peer> {
     Some(&model.peers.values().find(|peer| peer.id == port)?.spec)
 }

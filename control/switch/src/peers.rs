@@ -127,7 +127,7 @@ impl PeerTracker {
     ) -> Result<(), SwitchError> {
         let Some(underlay) = &model.underlay else { return Ok(()) };
         let peer = self.next_hops.xdp_unreachable_peer(model);
-        ports.set_xdp_unreachable_peer(plane, underlay.id, peer);
+        ports.set_xdp_unreachable_peer(underlay.id, peer);
         if ports.take_in_published(plane, underlay.id)? {
             self.update_next_hops(plane, ports, model)?;
         }

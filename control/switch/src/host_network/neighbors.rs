@@ -14,15 +14,12 @@ impl HostNetwork {
     /// Removes the entries of addresses that change owner, and adds permanent entries for the
     /// addresses whose flows can be offloaded.
     pub(super) fn update_neighbors(&mut self, changes: &[Change], [old, next]: [&Model; 2]) {
-        let mut set_entry =
-            |model: &Model, network: &str, address: IpAddr, mac: Option<MacAddr>| {
-                let network =
-                    model.networks.get(network).filter(|_| model.host_port(network).is_some());
-                if let Some(network) = network {
-                    let device = networks::device_name(&self.settings, &network.spec);
-                    self.host.set_neighbor(&device, address, mac);
-                }
-            };
+        let mut set_entry = |model: &Model, (name, address, mac): Entry<'_>| {
+            if let (Some(network), Some(_)) = (model.networks.get(name), model.host_port(name)) {
+                let device = networks::device_name(&self.settings, &network.spec);
+                self.host.set_neighbor(&device, address, mac);
+            }
+        };
         let (mut removals, mut additions) = (Vec::new(), Vec::new());
         for change in changes {
             let (old_entries, new_entries) = match change {
@@ -55,11 +52,11 @@ impl HostNetwork {
                 additions.extend(network_entries(next, network));
             }
         }
-        removals
-            .into_iter()
-            .for_each(|(network, address, _)| set_entry(old, network, address, None));
-        let static_entries = additions.into_iter().filter(|(.., mac)| mac.is_some());
-        static_entries.for_each(|(network, address, mac)| set_entry(next, network, address, mac));
+        for (network, address, _) in removals {
+            set_entry(old, (network, address, None));
+        }
+        additions.retain(|(.., mac)| mac.is_some());
+        additions.into_iter().for_each(|entry| set_entry(next, entry));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Derives the networks' devices and the targets of published ports from the model.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use config::service::Listener;
 use config::{GatewayMode, Outside};
@@ -46,8 +46,10 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
     let mut forwards = Vec::new();
     for service in model.services.values().filter(|service| service.spec.is_published()) {
         let Some(network) = model.networks.get(&service.spec.network) else { continue };
-        let versions =
-            [true, false].into_iter().filter(|is_v4| has_version(network, service, *is_v4));
+        let versions = [true, false].into_iter().filter(|&is_v4| {
+            network.spec.subnets.iter().any(|subnet| subnet.is_v4() == is_v4)
+                && may_have_backends(&service.spec, is_v4)
+        });
         for listener in &service.ports {
             let Some((published, ports)) = listener.published.zip(listener.published_ports())
             else {
@@ -84,8 +86,7 @@ fn exclude_routed(forward: &mut Forward) {
     let address = &mut forward.publication.address;
     for is_v4 in forward.routed.iter().map(SocketAddr::is_ipv4) {
         match address {
-            None if is_v4 => *address = Some(Ipv6Addr::UNSPECIFIED.into()),
-            None => *address = Some(Ipv4Addr::UNSPECIFIED.into()),
+            None => *address = Some(config::service::unspecified(!is_v4)),
             Some(bound) if bound.is_ipv4() == is_v4 => forward.sockets.clear(),
             Some(_) => {}
         }
@@ -123,12 +124,10 @@ pub(super) fn mapped_ports(model: &Model) -> Vec<MappedPort> {
 }
 
 /// Whether a service's backends can have an address of this IP version.
-fn has_version(network: &Network, service: &Service, is_v4: bool) -> bool {
+pub fn may_have_backends(service: &config::Service, is_v4: bool) -> bool {
     let may_have_version = |backend: &config::service::Backend| match backend.place {
         config::service::BackendTarget::Endpoint(_) => true,
         config::service::BackendTarget::Address(address, _) => address.is_ipv4() == is_v4,
     };
-    let backends = &service.spec.backends;
-    network.spec.subnets.iter().any(|subnet| subnet.is_v4() == is_v4)
-        && (backends.is_empty() || backends.iter().any(may_have_version))
+    service.backends.is_empty() || service.backends.iter().any(may_have_version)
 }

@@ -70,19 +70,19 @@ fn bridged_subnet(model: &Model, prefix: IpNet, network: &str) -> Option<Bridged
 
 /// The subnets of the networks that the host is a member of.
 pub(super) fn candidates(model: &Model) -> Vec<Candidate> {
-    let host_networks = model.networks.values().map(|network| &network.spec);
-    let host_networks =
-        host_networks.filter(|network| model.includes_host() && Outside::includes_host(network));
-    let subnets = host_networks
-        .flat_map(|network| network.subnets.iter().map(move |subnet| (network, subnet)));
-    subnets
-        .filter(|(network, subnet)| {
-            model.routing(&network.name).mode(subnet.is_v4()) != GatewayMode::Isolated
+    let mut candidates = Vec::new();
+    let networks = model.networks.values().map(|network| &network.spec);
+    for network in networks.filter(|spec| model.includes_host() && Outside::includes_host(spec)) {
+        for subnet in &network.subnets {
+            if model.routing(&network.name).mode(subnet.is_v4()) != GatewayMode::Isolated
                 && subnet.gateway.is_some()
                 && dnat_target(model, 0, subnet.is_v4()).is_some()
-        })
-        .map(|(network, subnet)| Candidate { network: network.name.clone(), prefix: subnet.prefix })
-        .collect()
+            {
+                candidates.push(Candidate { network: network.name.clone(), prefix: subnet.prefix });
+            }
+        }
+    }
+    candidates
 }
 
 /// The protocols and numbers of the ports with `mode = "swarm"`.

@@ -21,7 +21,6 @@ pub(super) struct Macvlans {
 /// The endpoints and macvlan devices that share one parent.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct MacvlanParent {
-    /// The parent device's ifindex.
     ifindex: u32,
     /// Whether the parent uses AF_XDP, whose transmitted frames bypass tc.
     uses_xdp: bool,

@@ -18,6 +18,7 @@ use super::engine_device::EngineDevice;
 use super::frame_match::{MacSet, Tunnels};
 use super::host_device::{HostDevice, RequiredMtu};
 use super::port_spec::PortSpec;
+use super::reserved::PublishedPort;
 use super::tap::TapDevice;
 use super::veth::VethDevice;
 
@@ -73,7 +74,12 @@ pub(crate) fn can_offload(endpoint: &Endpoint) -> bool {
     matches!(endpoint.spec.device, Veth { io, .. } | Handover { io: Some(io), .. } if io != Io::AfXdp)
 }
 
-pub(super) fn underlay_spec(underlay: &Underlay, model: &Model) -> PortSpec {
+/// `xdp_ports` are the published ports that XDP redirects for direct server return.
+pub(super) fn underlay_spec(
+    underlay: &Underlay,
+    model: &Model,
+    xdp_ports: &BTreeSet<PublishedPort>,
+) -> PortSpec {
     let overlays = || model.networks.values().filter(|network| network.vni.is_some());
     let vnis = overlays().filter_map(|network| network.vni).collect();
     let (address, other_address, port) =
@@ -88,8 +94,8 @@ pub(super) fn underlay_spec(underlay: &Underlay, model: &Model) -> PortSpec {
         let networks = names_with_mtu(mtu).collect::<Vec<_>>().join(" ");
         Some(RequiredMtu { mtu: outer_mtu, networks })
     });
-    // `Ports::with_bypassed_ports` fills in `published`.
-    let (published, direct_return) = (BTreeSet::new(), underlay.spec.direct_return);
+    let published = xdp_ports.iter().map(|&(protocol, port)| (transport(protocol), port)).collect();
+    let direct_return = underlay.spec.direct_return;
     PortSpec::Host(HostDevice::Underlay {
         name: underlay.spec.device.clone(),
         io: underlay.spec.io,
@@ -98,7 +104,7 @@ pub(super) fn underlay_spec(underlay: &Underlay, model: &Model) -> PortSpec {
     })
 }
 
-pub(super) fn transport(protocol: u8) -> xdp::Transport {
+fn transport(protocol: u8) -> xdp::Transport {
     if protocol == protocol::TCP { xdp::Transport::Tcp } else { xdp::Transport::Udp }
 }
 

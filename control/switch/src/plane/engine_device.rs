@@ -129,9 +129,9 @@ impl EngineDevice {
                 None => veth::open_pair(queues, &netns, &mut open_netlink(&netns)?, &self.config)?,
             };
         if is_adopted {
-            self.in_container(queues.port_name(), &veth::restrict_features);
+            self.in_container(queues.port.name(), &veth::restrict_features);
         } else if io == Io::AfXdp {
-            veth::disable_vlan_insertion(&netns, &self.config)?;
+            veth::disable_vlan_insertion(&netns, &self.config.name)?;
         }
         let drive = queues.open_backend(private, &near, FrameMatch::All(io))?;
         Ok(Device::Driven { link: near, netns: netns_id, drive, adopted: is_adopted })

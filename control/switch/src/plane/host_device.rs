@@ -76,13 +76,8 @@ impl HostDevice {
                 Self::Parent { io: old, macs: before, .. },
                 Self::Parent { io: new, macs: after, .. },
             ) => old != new || before.is_some() != after.is_some(),
-            (
-                Self::Underlay { name, io, tunnels: before, .. },
-                Self::Underlay { name: new_name, io: new_io, tunnels: after, .. },
-            ) => {
-                (name, io, before.address, before.port)
-                    != (new_name, new_io, after.address, after.port)
-            }
+            // The queue key has the device's name, the I/O mode, the address and the UDP port.
+            (Self::Underlay { .. }, Self::Underlay { .. }) => self.queue_key() != other.queue_key(),
             _ => false,
         }
     }

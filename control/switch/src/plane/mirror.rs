@@ -47,18 +47,15 @@ fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget
 pub(super) fn install(plane: &Plane, port: &Port) -> Result<(), WorkerError> {
     let id = port.id();
     plane.workers().iter().try_for_each(|worker| {
-        let mirror = port.mirror.as_ref().map(MirrorTarget::to_mirror);
+        let mirror = port.mirror.as_ref().map(|MirrorTarget { egress, spec }| {
+            let (filter, snaplen) = (spec.filter, spec.snaplen);
+            let snaplen = snaplen.and_then(|bytes| usize::try_from(bytes).ok());
+            engine::Mirror {
+                to: *egress,
+                snaplen: snaplen.unwrap_or(usize::MAX),
+                pick: Box::new(move |packet| filter.pick(packet.data())),
+            }
+        });
         worker.ask(move |worker| worker.engine().mirror(id, mirror))
     })
-}
-
-impl MirrorTarget {
-    fn to_mirror(&self) -> engine::Mirror {
-        let (filter, snaplen) = (self.spec.filter, self.spec.snaplen);
-        engine::Mirror {
-            to: self.egress,
-            snaplen: snaplen.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX),
-            pick: Box::new(move |packet| filter.pick(packet.data())),
-        }
-    }
 }

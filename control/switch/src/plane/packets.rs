@@ -20,7 +20,6 @@ pub(super) struct PacketMemory {
     pub(super) pools: Vec<Pool>,
     /// Tracks which frames the kernel holds.
     pub(super) ledger: Arc<Ledger>,
-    /// The AF_XDP registration, if there is one.
     pub(super) umem: Option<Umem>,
 }
 

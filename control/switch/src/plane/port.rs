@@ -132,8 +132,10 @@ impl Device {
 
 impl Port {
     pub(super) fn new(plane: &Plane, owner: Owner, spec: PortSpec) -> Self {
+        let mut limits = RateLimits::default();
+        limits.update(&owner);
         Self {
-            limits: RateLimits::of(&owner),
+            limits,
             mirror: None,
             owner,
             counters: plane.workers.new_counters(),
@@ -243,6 +245,16 @@ impl Port {
     /// Whether the route to a peer keeps an underlay from using AF_XDP.
     pub(crate) fn has_xdp_unreachable_peer(&self) -> bool {
         self.xdp_unreachable_peer.is_some()
+    }
+
+    /// Records the peer that AF_XDP cannot reach, if any. After a change, a failed switch to AF_XDP is retried at once.
+    pub(super) fn set_xdp_unreachable_peer(&mut self, peer: Option<String>) {
+        if self.xdp_unreachable_peer != peer
+            && let Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } = &mut self.device
+        {
+            *refused = None;
+        }
+        self.xdp_unreachable_peer = peer;
     }
 
     /// Whether the port must be reconciled more than once a second: it is closed, uses AF_XDP, or is a parent or an existing device.

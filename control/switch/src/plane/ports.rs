@@ -9,8 +9,7 @@ use dataplane::worker::WorkerError;
 use model::device_location::DeviceLocation;
 use model::{Endpoint, Model, Network, Underlay, Uplink};
 
-use super::derive_spec::{endpoint_spec, parent_spec, transport, underlay_spec};
-use super::host_device::HostDevice;
+use super::derive_spec::{endpoint_spec, parent_spec, underlay_spec};
 use super::io_backend::IoBackend;
 use super::port::{Owner, Port, UnderlayPort};
 use super::port_spec::PortSpec;
@@ -76,7 +75,7 @@ impl Ports {
         underlay: &Arc<Underlay>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        let spec = self.with_bypassed_ports(underlay_spec(underlay, model));
+        let spec = underlay_spec(underlay, model, &self.xdp_ports);
         self.add(plane, Owner::Underlay(Arc::clone(underlay)), spec)
     }
 
@@ -88,17 +87,8 @@ impl Ports {
         underlay: &Arc<Underlay>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        let spec = self.with_bypassed_ports(underlay_spec(underlay, model));
+        let spec = underlay_spec(underlay, model, &self.xdp_ports);
         self.update(plane, Owner::Underlay(Arc::clone(underlay)), spec)
-    }
-
-    /// Returns the underlay's `spec` with the published ports that XDP must redirect filled in.
-    fn with_bypassed_ports(&self, mut spec: PortSpec) -> PortSpec {
-        if let PortSpec::Host(HostDevice::Underlay { tunnels, .. }) = &mut spec {
-            let port = |&(protocol, port): &PublishedPort| (transport(protocol), port);
-            tunnels.published = self.xdp_ports.iter().map(port).collect();
-        }
-        spec
     }
 
     /// Lets the proxy accept clients on new published ports. The tables and DNAT rules must be in
@@ -203,14 +193,8 @@ impl Ports {
     }
 
     /// Tells the underlay's port about a peer that AF_XDP cannot reach; `None` if AF_XDP reaches all peers.
-    pub(crate) fn set_xdp_unreachable_peer(
-        &mut self,
-        plane: &Plane,
-        underlay: PortId,
-        peer: Option<String>,
-    ) {
-        let port = self.ports.get_mut(&underlay);
-        if let Some(mut port) = port.and_then(|port| UnderlayPort::of(port, plane)) {
+    pub(crate) fn set_xdp_unreachable_peer(&mut self, underlay: PortId, peer: Option<String>) {
+        if let Some(port) = self.ports.get_mut(&underlay) {
             port.set_xdp_unreachable_peer(peer);
         }
     }

@@ -1,9 +1,9 @@
 //! Predicts the I/O backends of the host's own devices, without changing them.
 
-use model::{Model, Underlay};
+use model::Model;
 use netdev::netlink::Netlink;
 
-use super::derive_spec::{endpoint_spec, parent_spec, transport, underlay_spec};
+use super::derive_spec::{endpoint_spec, parent_spec, underlay_spec};
 use super::host_device::HostDevice;
 use super::io_backend;
 use super::port_spec::PortSpec;
@@ -23,8 +23,11 @@ pub struct Prediction {
 
 /// Predicts the I/O backends of the underlay, the parent devices and the ports of kind `device` in the calling thread's namespace.
 pub fn predict(model: &Model) -> Vec<Prediction> {
+    // The underlay's backend can depend on the published ports.
+    let listeners = model.services.values().flat_map(|service| &service.ports);
+    let ports = listeners.filter_map(|port| Some((port.protocol, port.published?.port?))).collect();
     let underlay =
-        model.underlay.iter().map(|underlay| ("underlay", spec_with_ports(underlay, model)));
+        model.underlay.iter().map(|underlay| ("underlay", underlay_spec(underlay, model, &ports)));
     let parents = model.uplinks.values().map(|uplink| ("uplink", parent_spec(uplink, model)));
     let devices = model.endpoints.values().filter_map(|endpoint| {
         let spec = endpoint_spec("", endpoint, model.networks.get(&endpoint.spec.network)?);
@@ -46,16 +49,4 @@ pub fn predict(model: &Model) -> Vec<Prediction> {
         Some(Prediction { device: device.to_owned(), kind, io, mtu_mismatch })
     };
     underlay.chain(parents).chain(devices).filter_map(predict).collect()
-}
-
-/// The underlay's port spec with the published ports, on which its backend can depend.
-fn spec_with_ports(underlay: &Underlay, model: &Model) -> PortSpec {
-    let mut spec = underlay_spec(underlay, model);
-    if let PortSpec::Host(HostDevice::Underlay { tunnels, .. }) = &mut spec {
-        let listeners = model.services.values().flat_map(|service| &service.ports);
-        let published_ports = listeners
-            .filter_map(|listener| Some((transport(listener.protocol), listener.published?.port?)));
-        tunnels.published.extend(published_ports);
-    }
-    spec
 }

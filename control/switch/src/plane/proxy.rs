@@ -7,7 +7,7 @@ mod datagram;
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, mpsc as blocking};
@@ -210,9 +210,7 @@ async fn relay_udp_client(
     target: SocketAddr,
     mut datagrams: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
-    let unspecified =
-        if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let upstream = UdpSocket::bind(SocketAddr::new(unspecified, 0)).await?;
+    let upstream = UdpSocket::bind((config::service::unspecified(target.is_ipv4()), 0)).await?;
     upstream.connect(target).await?;
     loop {
         tokio::select! {

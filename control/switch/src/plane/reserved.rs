@@ -65,7 +65,7 @@ pub(super) struct Reservation {
 /// The proxy's configuration for one socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ProxyConfig {
-    /// The DNAT targets of the socket's port.
+    /// The DNAT targets of the socket's port, with those of the socket's IP version first.
     targets: Vec<SocketAddr>,
     /// The long port range that starts at the socket's port.
     range: Option<RangeInclusive<u16>>,
@@ -74,7 +74,8 @@ struct ProxyConfig {
 /// A socket that reserves a published port until it is dropped.
 #[derive(Debug)]
 struct ReservedSocket {
-    config: ProxyConfig,
+    /// The long port range that starts at the socket's port.
+    range: Option<RangeInclusive<u16>>,
     /// Whether the socket still has its initial drop-all BPF filter, and so accepts no clients.
     is_filtered: bool,
     socket: Arc<OwnedFd>,
@@ -98,18 +99,14 @@ impl PortReservations {
             return;
         }
         self.unbound = forwards.iter().flat_map(sockets_of).collect();
-        self.bound.retain(|reservation, _| self.unbound.contains_key(reservation));
-        for (reservation, held) in &mut self.bound {
-            // Keep the socket and its connections, and change only the targets.
-            if let Some(config) =
-                self.unbound.get(reservation).filter(|new| new.range == held.config.range)
-            {
-                held.proxied_socket.set_targets(ordered_targets(*reservation, config));
-                held.config = config.clone();
+        // Keep a socket and its connections if only its targets have changed.
+        self.bound
+            .retain(|key, held| self.unbound.get(key).is_some_and(|new| new.range == held.range));
+        for (reservation, held) in &self.bound {
+            if let Some(config) = self.unbound.remove(reservation) {
+                held.proxied_socket.set_targets(config.targets);
             }
         }
-        self.bound.retain(|reservation, held| self.unbound.get(reservation) == Some(&held.config));
-        self.unbound.retain(|reservation, _| !self.bound.contains_key(reservation));
         let old_list = std::mem::replace(&mut self.forwards, forwards);
         self.bind_missing();
         // Find the added entries cheaply: both lists are sorted, so they differ only between their common prefix and suffix.
@@ -168,9 +165,9 @@ impl PortReservations {
 
     /// The published ports that heddle has bound on the wildcard address.
     pub(crate) fn wildcard_ports(&self) -> impl Iterator<Item = PublishedPort> {
-        let held = self.bound.iter().map(|(reservation, held)| (reservation, &held.config));
-        held.filter(|(reservation, config)| reservation.is_dual_stack && config.range.is_none())
-            .map(|(reservation, _)| (reservation.protocol, reservation.address.port()))
+        let sockets =
+            self.bound.iter().filter(|(key, held)| key.is_dual_stack && held.range.is_none());
+        sockets.map(|(reservation, _)| (reservation.protocol, reservation.address.port()))
     }
 
     /// The long published port ranges whose clients nftables redirects to the proxy's socket at the first port.
@@ -254,11 +251,11 @@ impl PortReservations {
         let old_socket = index.map(|index| self.inherited_sockets.swap_remove(index).1);
         let is_filtered = old_socket.is_none();
         let socket = Arc::new(old_socket.map_or_else(|| reservation.bind(), Ok)?);
-        let (protocol, targets) = (reservation.protocol, ordered_targets(reservation, config));
         let proxy = self.proxy.take().map_or_else(Proxy::start, Ok)?;
-        let (proxy, range) = (self.proxy.insert(proxy), config.range.clone());
-        let proxied_socket = proxy.serve(protocol, Arc::clone(&socket), targets, range)?;
-        Ok(ReservedSocket { config: config.clone(), is_filtered, socket, proxied_socket })
+        let (proxy, ProxyConfig { targets, range }) = (self.proxy.insert(proxy), config.clone());
+        let proxied_socket =
+            proxy.serve(reservation.protocol, Arc::clone(&socket), targets, range.clone())?;
+        Ok(ReservedSocket { range, is_filtered, socket, proxied_socket })
     }
 }
 
@@ -307,17 +304,12 @@ fn sockets_of(forward: &Forward) -> impl Iterator<Item = (Reservation, ProxyConf
     let ports = publication.ports.clone().take(count).filter(|_| !sockets.is_empty());
     ports.zip(0..).map(move |(port, offset)| {
         let target = |to: &SocketAddr| SocketAddr::new(to.ip(), to.port().saturating_add(offset));
-        let targets = sockets.iter().map(target).collect();
+        let reservation = Reservation::of(publication, port);
+        let mut targets: Vec<_> = sockets.iter().map(target).collect();
+        targets.sort_by_key(|to| to.is_ipv4() != reservation.address.is_ipv4());
         let range = is_long_range(publication).then(|| publication.ports.clone());
-        (Reservation::of(publication, port), ProxyConfig { targets, range })
+        (reservation, ProxyConfig { targets, range })
     })
-}
-
-/// The proxy's targets, with those of the socket's IP version first.
-fn ordered_targets(reservation: Reservation, config: &ProxyConfig) -> Vec<SocketAddr> {
-    let mut targets = config.targets.clone();
-    targets.sort_by_key(|to| to.is_ipv4() != reservation.address.is_ipv4());
-    targets
 }
 
 fn is_long_range(publication: &Publication) -> bool {

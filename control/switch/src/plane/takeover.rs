@@ -34,10 +34,8 @@ pub(super) struct InheritedState {
     changed_ports: RefCell<BTreeSet<PortId>>,
     /// The AF_XDP ring state of each port whose queues were not adopted, for reclaiming its frames.
     unadopted_rings: RefCell<BTreeMap<PortId, Vec<Vec<u64>>>>,
-    /// One warning for each table that could not be taken over.
-    table_warnings: Vec<String>,
-    /// One warning for each port whose queues could not be adopted.
-    port_warnings: RefCell<Vec<String>>,
+    /// One warning for each table or port that could not be taken over.
+    warnings: RefCell<Vec<String>>,
 }
 
 #[derive(Debug)]
@@ -92,13 +90,14 @@ impl InheritedState {
         fdb: &mut Arc<fdb::Table>,
         conntrack: &mut ConntrackTables,
     ) -> Self {
-        let mut state = Self { table_warnings: handoff.warnings, ..Self::default() };
+        let mut warnings = handoff.warnings;
         match take_fdb(handoff.mac_table, files) {
             Ok(table) => *fdb = Arc::new(table),
-            Err(error) => state.table_warnings.push(format!("the MAC table is reset: {error}")),
+            Err(error) => warnings.push(format!("the MAC table is reset: {error}")),
         }
         let tables = [handoff.connections, handoff.flows].map(|file| files.take(file));
-        state.table_warnings.extend(conntrack.take_over(tables, handoff.origin));
+        warnings.extend(conntrack.take_over(tables, handoff.origin));
+        let mut state = Self { warnings: RefCell::new(warnings), ..Self::default() };
         for (port, mut port_handoff) in handoff.ports {
             port_handoff.queues.append(&mut port_handoff.xdp_queues);
             let take = |queue: &Queue<FdIndex>| {
@@ -106,15 +105,13 @@ impl InheritedState {
                 let parameters = queue.parameters.clone();
                 Some(Queue { files: queue_files.collect::<Option<_>>()?, parameters })
             };
-            // A port with a missing descriptor gets no queues.
             let unadopted_rings = port_handoff.queues.iter().map(|queue| queue.parameters.clone());
             state.unadopted_rings.get_mut().insert(PortId(port), unadopted_rings.collect());
-            let queues =
-                port_handoff.queues.iter().map(take).collect::<Option<_>>().unwrap_or_default();
-            state
-                .ports
-                .get_mut()
-                .insert(PortId(port), InheritedPort { handoff: port_handoff, queues });
+            // A port with a missing descriptor gets no queues.
+            let queues = port_handoff.queues.iter().map(take).collect::<Option<_>>();
+            let inherited =
+                InheritedPort { handoff: port_handoff, queues: queues.unwrap_or_default() };
+            state.ports.get_mut().insert(PortId(port), inherited);
         }
         state
     }
@@ -127,7 +124,7 @@ impl InheritedState {
         spec: &PortSpec,
         queues: PortQueues<'_>,
     ) -> Result<Device, PortError> {
-        let port = queues.port_id();
+        let port = queues.port.id();
         let is_usable = |old: &InheritedPort| {
             !old.queues.is_empty() && spec.queue_key().as_ref() == Some(&old.handoff.queue_key)
         };
@@ -138,7 +135,7 @@ impl InheritedState {
         }
         let warning = inherited.reopen_warning();
         let result = inherited.attach(spec, queues);
-        let device = result.inspect_err(|_| self.port_warnings.borrow_mut().push(warning))?;
+        let device = result.inspect_err(|_| self.warnings.borrow_mut().push(warning))?;
         self.unadopted_rings.borrow_mut().remove(&port);
         Ok(device)
     }
@@ -173,10 +170,9 @@ impl InheritedState {
 
     /// One warning for each table or port that is not taken over.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let ports = self.ports.borrow();
-        let port_warnings = self.port_warnings.borrow();
-        let ports = ports.values().map(InheritedPort::reopen_warning);
-        self.table_warnings.iter().chain(&*port_warnings).cloned().chain(ports).collect()
+        let mut warnings = self.warnings.borrow().clone();
+        warnings.extend(self.ports.borrow().values().map(InheritedPort::reopen_warning));
+        warnings
     }
 }
 

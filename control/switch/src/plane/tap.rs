@@ -66,9 +66,9 @@ impl Opened {
         queues: PortQueues<'_>,
         netns: Identity,
     ) -> Result<Device, PortError> {
-        let vanished_error = || DeviceError::Vanished(queues.port_name().to_owned());
+        let vanished_error = || DeviceError::Vanished(queues.port.name().to_owned());
         let carrier = self.queues.first().ok_or_else(vanished_error)?.try_clone()?;
-        let placement = |queue| Placement::Here(Box::new(Tap::new(queues.port_id(), queue)));
+        let placement = |queue| Placement::Here(Box::new(Tap::new(queues.port.id(), queue)));
         queues.attach(self.queues.into_iter().map(placement).collect())?;
         Ok(Device::Tap { netns, carrier, adopted: self.is_adopted })
     }

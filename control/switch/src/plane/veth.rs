@@ -44,7 +44,7 @@ impl DeviceKind for VethDevice {
         let mut netlink = open_netlink(&netns)?;
         let Opened { near, is_adopted } = open_pair(queues, &netns, &mut netlink, &self.config)?;
         if self.io == Io::AfXdp {
-            disable_vlan_insertion(&netns, &self.config)?;
+            disable_vlan_insertion(&netns, &self.config.name)?;
         }
         let drive = queues.open_backend(private, &near, FrameMatch::All(self.io))?;
         let result = private_netlink(queues.resources())
@@ -172,7 +172,7 @@ pub(super) fn open_pair(
     let queue_count = u32::try_from(queues.worker_count()).unwrap_or(1);
     let mut private_socket = private_netlink(queues.resources())?;
     let pair = open(netns, container, &mut private_socket, config, queue_count)?;
-    if queues.has_big_tcp() && !pair.is_adopted {
+    if queues.plane.has_big_tcp && !pair.is_adopted {
         enable_big_tcp(container, config);
     }
     Ok(pair)
@@ -218,11 +218,8 @@ fn set_up(
 
 /// Makes the container's kernel write VLAN tags into the frame. An XDP program at heddle's end of
 /// the veth does not see tags in the skb's metadata, so the frame would end up in the wrong VLAN.
-pub(super) fn disable_vlan_insertion(
-    netns: &Netns,
-    config: &DeviceConfig,
-) -> Result<(), DeviceError> {
-    Ok(netns.run(|| ethtool::switch(&config.name, &ethtool::TAG_INSERTION, false))??)
+pub(super) fn disable_vlan_insertion(netns: &Netns, name: &str) -> Result<(), DeviceError> {
+    Ok(netns.run(|| ethtool::switch(name, &ethtool::TAG_INSERTION, false))??)
 }
 
 /// Disables the transmit offloads of the container's end of the veth that are not [allowed](ALLOWED_FEATURES).

@@ -101,7 +101,6 @@ fn to_secret(sa: &StaticSa, last: u64) -> Secret<'_> {
     Secret { spi, cipher, bytes: sa.secret(), extended, last }
 }
 
-/// Reuses the SA with the same configuration, or else creates one.
 fn reuse_or_create<T>(
     previous: &[(StaticSa, Arc<T>)],
     sa: &StaticSa,
@@ -118,10 +117,9 @@ fn inbound_sa(sa: &StaticSa, peer: PortId) -> Option<Inbound> {
 
 /// The first IV for a key installed at `now` (time since the epoch): that time in nanoseconds. Workers encrypt less than one packet per
 /// nanosecond, so a key reused after a restart never repeats an IV, unless the clock was set back.
+#[expect(clippy::cast_possible_truncation, reason = "enough until the year 2554")]
 pub fn vector_at(now: Duration) -> u64 {
-    #[expect(clippy::cast_possible_truncation, reason = "enough until the year 2554")]
-    let iv = now.as_nanos() as u64;
-    iv
+    now.as_nanos() as u64
 }
 
 fn outbound_sa(sa: &StaticSa, first_iv: u64) -> Option<Outbound> {

@@ -26,8 +26,7 @@ pub struct NegotiatedSas {
 impl NegotiatedSas {
     /// Creates an empty set.
     pub fn new(peer: PeerId) -> Self {
-        let (inbound, outbound, sealing) = Default::default();
-        Self { peer, inbound, outbound, sealing }
+        Self { peer, inbound: Vec::new(), outbound: BTreeMap::new(), sealing: None }
     }
 
     /// A set with one outbound SA, for dry runs.

@@ -36,7 +36,6 @@ pub(super) fn duplex_worker_count(queues: Queues, workers: usize) -> usize {
 }
 
 impl Sockets {
-    /// The worker that serves the next queue.
     pub(super) fn next_worker(&self) -> usize {
         self.queues.len() % self.owners
     }

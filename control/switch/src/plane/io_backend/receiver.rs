@@ -72,7 +72,6 @@ impl Receiver {
         count_queues(netns, &self.link).is_ok_and(|current| current != self.queue_counts)
     }
 
-    /// Whether the sockets still suit the device's current state.
     pub(super) fn is_valid_for(&self, link: &Link) -> bool {
         (self.link.index, &self.link.name) == (link.index, &link.name)
             && !self.is_outdated_by(link.mtu)

@@ -99,6 +99,10 @@ mod tests {
         Link { lower: Some(lower), vlan: Vid::new(10), ..link(index, Some("vlan"), None) }
     }
 
+    fn stack(devices: &[Link], vlan: Option<Vid>, uses_lower_devices: bool) -> DeviceStack {
+        DeviceStack { devices: devices.to_vec(), vlan, uses_lower_devices }
+    }
+
     fn of_first(links: &[Link]) -> Result<DeviceStack, Unsupported> {
         DeviceStack::resolve(&links[0], links)
     }
@@ -108,29 +112,19 @@ mod tests {
         let members = [link(3, None, Some(2)), link(4, None, Some(2))];
         let other_links = [vlan(1, 2), link(2, Some("bond"), None), link(5, None, None)];
         let links = [&other_links[..], &members].concat();
-        let lower =
-            |vlan| Ok(DeviceStack { devices: members.to_vec(), vlan, uses_lower_devices: true });
-        assert_eq!(DeviceStack::resolve(&links[0], &links), lower(Vid::new(10)));
-        assert_eq!(DeviceStack::resolve(&links[1], &links), lower(None));
         assert_eq!(
-            DeviceStack::resolve(&links[2], &links),
-            Ok(DeviceStack {
-                devices: vec![links[2].clone()],
-                vlan: None,
-                uses_lower_devices: false
-            })
+            DeviceStack::resolve(&links[0], &links),
+            Ok(stack(&members, Vid::new(10), true))
         );
+        assert_eq!(DeviceStack::resolve(&links[1], &links), Ok(stack(&members, None, true)));
+        assert_eq!(DeviceStack::resolve(&links[2], &links), Ok(stack(&members[..1], None, false)));
     }
 
     #[test]
     fn bridge_is_supported_only_with_one_port_and_no_vlan_filtering() {
         let links = [link(1, Some("bridge"), None), link(2, None, Some(1)), link(3, None, Some(1))];
-        let devices = vec![links[1].clone()];
         assert_eq!(of_first(&links[..1]), Err(Unsupported::NoLower("d1".to_owned())));
-        assert_eq!(
-            of_first(&links[..2]),
-            Ok(DeviceStack { devices, vlan: None, uses_lower_devices: true })
-        );
+        assert_eq!(of_first(&links[..2]), Ok(stack(&links[1..2], None, true)));
         assert_eq!(of_first(&links), Err(Unsupported::BridgePorts("d1".to_owned(), 2)));
         let vlan_bridge = [Link { filters_vlans: true, ..links[0].clone() }, links[1].clone()];
         assert_eq!(of_first(&vlan_bridge), Err(Unsupported::VlanFiltering("d1".to_owned())));

@@ -200,16 +200,12 @@ impl IoBackend {
             Self::Xdp { receiver, .. } => receiver.is_outdated_by(now.mtu).then_some(MTU_REASON),
             Self::Lower { .. } => {
                 let links = netns.run(|| Netlink::open()?.links()).ok()?.ok()?;
-                let is_current = DeviceStack::resolve(now, &links).is_ok_and(
-                    |DeviceStack { devices, uses_lower_devices, .. }| {
-                        uses_lower_devices
-                            && devices.len() == self.device_backends().len()
-                            && self
-                                .receivers()
-                                .zip(&devices)
-                                .all(|(old, new)| old.is_valid_for(new))
-                    },
-                );
+                let is_current = DeviceStack::resolve(now, &links).is_ok_and(|stack| {
+                    let mut pairs = self.receivers().zip(&stack.devices);
+                    stack.uses_lower_devices
+                        && stack.devices.len() == self.device_backends().len()
+                        && pairs.all(|(old, new)| old.is_valid_for(new))
+                });
                 (!is_current).then_some("its lower devices have changed")
             }
             // If AF_XDP failed earlier and the MTU has shrunk, reopen the port: native XDP and zero-copy may now be available.

@@ -13,15 +13,10 @@ use crate::plane::Plane;
 type BoxedQueue = Box<dyn dataplane::port::Port>;
 
 /// The token buckets that a port's queues share; `None` until the endpoint first gets a rate limit.
+#[derive(Default)]
 pub(super) struct RateLimits(Option<Arc<limited::Limits>>);
 
 impl RateLimits {
-    pub(super) fn of(owner: &Owner) -> Self {
-        let mut limits = Self(None);
-        limits.update(owner);
-        limits
-    }
-
     /// Applies the endpoint's current rate limits. Returns true if it had none before, in which case open queues need a
     /// [limiter](Self::limiter).
     pub(super) fn update(&mut self, owner: &Owner) -> bool {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use dataplane::engine::Placement;
-use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
 use netdev::netlink::Link;
 use netdev::netns::Netns;
@@ -18,8 +17,8 @@ use crate::plane::{Plane, PortResources, mirror};
 /// The handle through which a device that is being opened attaches its queues to the workers.
 #[derive(Clone, Copy)]
 pub(in crate::plane) struct PortQueues<'a> {
-    plane: &'a Plane,
-    port: &'a Port,
+    pub plane: &'a Plane,
+    pub port: &'a Port,
 }
 
 impl<'a> PortQueues<'a> {
@@ -27,20 +26,8 @@ impl<'a> PortQueues<'a> {
         Self { plane, port }
     }
 
-    pub(in crate::plane) fn port_id(self) -> PortId {
-        self.port.id()
-    }
-
-    pub(in crate::plane) fn port_name(self) -> &'a str {
-        self.port.name()
-    }
-
     pub(in crate::plane) fn worker_count(self) -> usize {
         self.plane.workers().len()
-    }
-
-    pub(in crate::plane) fn has_big_tcp(self) -> bool {
-        self.plane.has_big_tcp
     }
 
     pub(in crate::plane) fn resources(self) -> &'a PortResources {

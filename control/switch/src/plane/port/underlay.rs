@@ -72,16 +72,6 @@ impl<'a> UnderlayPort<'a> {
         Some(Self { port, plane })
     }
 
-    /// Sets the description of a peer that AF_XDP cannot reach; `None` if AF_XDP reaches all peers.
-    pub(in crate::plane) fn set_xdp_unreachable_peer(&mut self, peer: Option<String>) {
-        if self.port.xdp_unreachable_peer != peer
-            && let Some(failure) = self.xdp_failure()
-        {
-            *failure = None;
-        }
-        self.port.xdp_unreachable_peer = peer;
-    }
-
     /// Switches to the backend that published ports need, and opens ESP sockets if they are needed.
     pub(in crate::plane) fn update_sockets(&mut self) -> Result<(), WorkerError> {
         // Do not switch backends during a hot restart, because the old process still holds the queues.

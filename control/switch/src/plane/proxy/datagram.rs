@@ -2,10 +2,10 @@
 //! request was sent to (`IP_PKTINFO`, `IPV6_PKTINFO`).
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 
-use nix::libc::{in_pktinfo, in6_pktinfo};
+use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
 use nix::sys::socket::sockopt::{Ipv4PacketInfo, Ipv6RecvPacketInfo};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
@@ -15,24 +15,13 @@ use nix::sys::socket::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Client {
     remote: SocketAddr,
-    local: Option<Local>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Local {
-    V4(u32),
-    V6([u8; 16]),
+    local: Option<IpAddr>,
 }
 
 impl Client {
     /// The local and the remote address, for a socket bound to `bound`.
     pub(super) fn socket_pair(self, bound: SocketAddr) -> (SocketAddr, SocketAddr) {
-        let local = match self.local {
-            Some(Local::V4(address)) => address.to_ne_bytes().into(),
-            Some(Local::V6(address)) => address.into(),
-            None => bound.ip(),
-        };
-        (SocketAddr::new(local, bound.port()), self.remote)
+        (SocketAddr::new(self.local.unwrap_or(bound.ip()), bound.port()), self.remote)
     }
 }
 
@@ -47,8 +36,10 @@ pub(super) fn receive(socket: &OwnedFd, bytes: &mut [u8]) -> io::Result<(usize, 
     let (fd, flags) = (socket.as_raw_fd(), MsgFlags::empty());
     let message = recvmsg::<SockaddrStorage>(fd, &mut iovecs, Some(&mut control), flags)?;
     let local = message.cmsgs()?.find_map(|control| match control {
-        ControlMessageOwned::Ipv4PacketInfo(info) => Some(Local::V4(info.ipi_spec_dst.s_addr)),
-        ControlMessageOwned::Ipv6PacketInfo(info) => Some(Local::V6(info.ipi6_addr.s6_addr)),
+        ControlMessageOwned::Ipv4PacketInfo(info) => {
+            Some(info.ipi_spec_dst.s_addr.to_ne_bytes().into())
+        }
+        ControlMessageOwned::Ipv6PacketInfo(info) => Some(info.ipi6_addr.s6_addr.into()),
         _ => None,
     });
     let remote = message.address.and_then(|address| {
@@ -61,13 +52,13 @@ pub(super) fn receive(socket: &OwnedFd, bytes: &mut [u8]) -> io::Result<(usize, 
 pub(super) fn send(socket: &OwnedFd, bytes: &[u8], client: Client) -> io::Result<usize> {
     let (v4, v6);
     let control = match client.local {
-        Some(Local::V4(s_addr)) => {
-            let address = nix::libc::in_addr { s_addr };
+        Some(IpAddr::V4(local)) => {
+            let address = in_addr { s_addr: u32::from_ne_bytes(local.octets()) };
             v4 = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: address, ipi_addr: address };
             Some(ControlMessage::Ipv4PacketInfo(&v4))
         }
-        Some(Local::V6(s6_addr)) => {
-            v6 = in6_pktinfo { ipi6_addr: nix::libc::in6_addr { s6_addr }, ipi6_ifindex: 0 };
+        Some(IpAddr::V6(local)) => {
+            v6 = in6_pktinfo { ipi6_addr: in6_addr { s6_addr: local.octets() }, ipi6_ifindex: 0 };
             Some(ControlMessage::Ipv6PacketInfo(&v6))
         }
         None => None,
