@@ -14,7 +14,7 @@ use config::FilterError;
 use dataplane::drops::{OVERSIZED, PORT_FAILED, PORT_FULL, Reason};
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
-use model::{Model, Network};
+use model::Model;
 use pipelines::observe::capture::{CaptureSpec, Recording};
 use pipelines::tables::fdb::PortGeneration;
 use pipelines::tables::{Segment, Tables};
@@ -77,6 +77,7 @@ pub struct Capture {
     frame_buffer: Vec<u8>,
 }
 
+#[derive(PartialEq)]
 struct SelectedPort {
     name: String,
     id: PortId,
@@ -102,7 +103,10 @@ impl Capture {
     pub fn start(switch: &Switch, request: &Request) -> Result<Self, Error> {
         let model = switch.inventory.model();
         let filter = parse_filter(&[&request.filter], model)?;
-        let selected_port = SelectedPort::from_name(switch, &request.port)?;
+        let selected_port = match request.port.as_str() {
+            ALL_PORTS => None,
+            name => Some(find_port(switch, name).ok_or(FilterError::NoPort(name.to_owned()))?),
+        };
         if !BUFFER_RANGE.contains(&request.buffer) {
             return Err(Error::Buffer { found: request.buffer });
         }
@@ -133,8 +137,7 @@ impl Capture {
 
     /// Drains the workers' rings, and returns up to about `max_bytes` of pcapng blocks.
     pub fn look(&mut self, switch: &Switch, max_bytes: usize) -> Vec<u8> {
-        let is_removed =
-            |port: &SelectedPort| find_port(switch, &port.name) != Some((port.id, port.generation));
+        let is_removed = |port: &SelectedPort| find_port(switch, &port.name).as_ref() != Some(port);
         if self.selected_port.as_ref().is_some_and(is_removed) {
             // The captured port was removed. Frames that are still on the rings may belong to a new port with the same number.
             self.remaining_frames = Some(0);
@@ -190,12 +193,8 @@ impl Capture {
         // A network without a gateway needs an interface too if it has multicast snooping, since heddle sends IGMP and MLD queries.
         let has_host_port = |row: &Segment| row.host.is_some() || row.snooping.is_some();
         let needs_interface =
-            |network: &Network| tables.segment(network.id).is_some_and(has_host_port);
-        let networks = model
-            .networks
-            .values()
-            .filter(|network| selected.is_none() && needs_interface(network));
-        for network in networks {
+            |id| selected.is_none() && tables.segment(id).is_some_and(has_host_port);
+        for network in model.networks.values().filter(|network| needs_interface(network.id)) {
             let name = format!("gateway of {}", network.spec.name);
             self.describe_port(switch, network.host, &name, "heddle's own host stack");
         }
@@ -235,21 +234,10 @@ impl Capture {
     }
 }
 
-impl SelectedPort {
-    /// Looks up the port `name`. Returns `None` if the name is `all`, which selects every port.
-    fn from_name(switch: &Switch, name: &str) -> Result<Option<Self>, FilterError> {
-        if name == ALL_PORTS {
-            return Ok(None);
-        }
-        let (id, generation) =
-            find_port(switch, name).ok_or_else(|| FilterError::NoPort(name.to_owned()))?;
-        Ok(Some(Self { name: name.to_owned(), id, generation }))
-    }
-}
-
-fn find_port(switch: &Switch, name: &str) -> Option<(PortId, PortGeneration)> {
-    let port = switch.inventory.model().port(name)?;
-    Some((port, switch.plane.tables().port(port).generation))
+fn find_port(switch: &Switch, name: &str) -> Option<SelectedPort> {
+    let id = switch.inventory.model().port(name)?;
+    let generation = switch.plane.tables().port(id).generation;
+    Some(SelectedPort { name: name.to_owned(), id, generation })
 }
 
 fn named_ports(model: &Model) -> impl Iterator<Item = (PortId, &str, String)> {

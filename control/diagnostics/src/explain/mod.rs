@@ -34,7 +34,7 @@ use pipelines::packet::address::Socket;
 use pipelines::tables::conntrack::Connection;
 use pipelines::tables::{Tables, conntrack, fdb};
 use switch::adjacency::PeerPaths;
-use switch::plane::{Device, PlaneError};
+use switch::plane::PlaneError;
 use switch::{Switch, compile, host_network};
 use thiserror::Error as ThisError;
 
@@ -99,9 +99,7 @@ impl Simulator {
     /// A snapshot of the running switch.
     pub fn of(switch: &Switch) -> Self {
         let (plane, model) = (&switch.plane, switch.inventory.model());
-        let active_ports = switch.ports.iter();
-        let active_ports =
-            active_ports.filter(|(_, port)| !matches!(port.device, Device::Waiting { .. }));
+        let active_ports = switch.ports.iter().filter(|(_, port)| port.served().is_some());
         let has_nat_entries = plane.entries_created()[0] > 0;
         let has_acls = model.networks.values().any(|network| network.spec.acl.is_some())
             || model.endpoints.values().any(|endpoint| endpoint.spec.acl.is_some());
@@ -171,8 +169,8 @@ impl Simulator {
         let kernel =
             host_devices.iter().find(|(port, _)| ports.contains(port) && **port != input.port);
         let shared_link = self.host_setup.as_ref().map_or("", |(setup, _)| &setup.device);
-        let kernel = kernel.and_then(|(port, device)| {
-            captures.get(port)?.step([shared_link, device], self.host_mac(*port)?, live.is_some())
+        let kernel = kernel.and_then(|(port, &(device, mac))| {
+            captures.get(port)?.step([shared_link, device], mac, live.is_some())
         });
         let names = Names::of(&self.model);
         let offload =
@@ -197,18 +195,15 @@ impl Simulator {
         Ok((build_ingress_frame(&self.model, request, is_syn)?, None))
     }
 
-    /// The switch ports that connect to the host's network stack, each with the name of its device on the host.
-    fn host_devices(&self) -> BTreeMap<PortId, &str> {
+    /// The switch ports that connect to the host's network stack, each with the name and MAC address of its device on the host.
+    fn host_devices(&self) -> BTreeMap<PortId, (&str, MacAddr)> {
         let ports = self.model.endpoints.values();
         let ports = ports.filter(|port| port.is_host_port() || port.spec.name == OUTSIDE);
         ports
-            .filter_map(|port| Some((port.id, from_host::host_device_name(&self.model, port)?)))
+            .filter_map(|port| {
+                Some((port.id, (from_host::host_device_name(&self.model, port)?, port.mac)))
+            })
             .collect()
-    }
-
-    /// The kernel's MAC address on a port that leads to the host.
-    fn host_mac(&self, port: PortId) -> Option<MacAddr> {
-        Some(self.model.endpoints.values().find(|endpoint| endpoint.id == port)?.mac)
     }
 
     /// Builds an offline engine with private copies of the FDB and conntrack entries that the simulated packet can match.

@@ -29,11 +29,10 @@ pub(super) fn frame(
 /// A TCP segment is a SYN if `is_syn`, and otherwise an ACK.
 pub(super) fn ip_packet(
     protocol: Protocol,
-    ends: Ends<SocketAddr>,
+    [source, destination]: Ends<SocketAddr>,
     payload: u16,
     is_syn: bool,
 ) -> Option<(u16, Vec<u8>)> {
-    let [source, destination] = ends;
     let (ethertype, ip) = ip_builder(source.ip(), destination.ip(), 64)?;
     let (from, to) = (source.port(), destination.port());
     let (payload, mut packet) = (vec![0; payload.into()], Vec::new());
@@ -84,12 +83,11 @@ pub(super) fn neighbor_request(
 
 pub(super) fn vxlan_frame(
     macs: Ends<MacAddr>,
-    hosts: Ends<IpAddr>,
+    [source, destination]: Ends<IpAddr>,
     vni: Vni,
     port: u16,
     inner: &[u8],
 ) -> Option<Vec<u8>> {
-    let [source, destination] = hosts;
     let (ethertype, ip) = ip_builder(source, destination, 64)?;
     let payload = [vxlan::Header::new(vni).as_bytes(), inner].concat();
     let mut packet = Vec::new();

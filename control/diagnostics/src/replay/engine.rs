@@ -39,18 +39,6 @@ pub(crate) struct FrameTrace {
     pub(crate) reply_events: Vec<TraceEvent>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct FrameOutcome {
-    /// The pipeline's verdict on the frame, or a drop if no copy of the frame was transmitted.
-    pub(super) verdict: Verdict,
-    /// The first drop reason recorded for the frame or for one of its flooded copies.
-    pub(super) reason: Option<Reason>,
-    /// The ports on which the frame or its flooded copies were transmitted, in order.
-    pub(super) egress_ports: Vec<PortId>,
-    /// The egress ports of the host stack's replies.
-    pub(super) reply_ports: Vec<PortId>,
-}
-
 /// A forwarding engine without threads or devices. It also does the periodic work of the control thread, such as FDB ageing.
 pub(crate) struct OfflineEngine {
     engine: Engine<Switch>,
@@ -134,13 +122,13 @@ impl OfflineEngine {
 
     /// Processes one frame, and transmits the results. Like the daemon, it recounts each load-balancer backend's
     /// connections once per second.
-    pub(super) fn process_frame(&mut self, model: &Model, frame: &Frame) -> FrameOutcome {
+    pub(super) fn process_frame(&mut self, model: &Model, frame: &Frame) -> FrameTrace {
         let tick = frame.time.tick();
         if self.last_sweep.is_some_and(|last_sweep| last_sweep != tick) {
             let connections = &self.engine.pipeline().state().connections;
             switch::recount_backends(model, &self.tables.current(), connections, tick);
         }
-        FrameOutcome::from_trace(&self.trace_frame(frame.time, frame.port, &frame.bytes))
+        self.trace_frame(frame.time, frame.port, &frame.bytes)
     }
 
     /// Releases the IP fragments that wait for their first fragment, if their deadline is at most `limit`. Calls `set_time` before
@@ -245,16 +233,13 @@ impl FrameTrace {
             _ => None,
         })
     }
-}
 
-impl FrameOutcome {
-    fn from_trace(trace @ FrameTrace { events, reason, reply_events }: &FrameTrace) -> Self {
-        let to = egress_ports(events);
-        let verdict = match reason {
-            Some(reason) if to.is_empty() => Verdict::Drop(*reason),
-            _ => trace.verdict().unwrap_or(Verdict::Drop(drops::NO_NETWORK)),
-        };
-        Self { verdict, reason: *reason, egress_ports: to, reply_ports: egress_ports(reply_events) }
+    /// The pipeline's verdict on the frame, or a drop if no copy of the frame was transmitted.
+    pub(super) fn outcome(&self) -> Verdict {
+        match self.reason {
+            Some(reason) if egress_ports(&self.events).is_empty() => Verdict::Drop(reason),
+            _ => self.verdict().unwrap_or(Verdict::Drop(drops::NO_NETWORK)),
+        }
     }
 }
 

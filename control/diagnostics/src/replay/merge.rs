@@ -42,7 +42,8 @@ struct InputCapture {
 }
 
 impl Merge {
-    pub(super) fn add(&mut self, port: PortId, path: &Path, file: File) -> Result<(), Error> {
+    pub(super) fn add(&mut self, port: PortId, path: &Path) -> Result<(), Error> {
+        let file = File::open(path).map_err(|source| Error::File { file: path.into(), source })?;
         let reader =
             Reader::new(file).map_err(|source| Error::Capture { file: path.into(), source })?;
         let (latest_time, bytes) = Default::default();

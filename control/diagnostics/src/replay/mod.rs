@@ -35,7 +35,7 @@ use thiserror::Error as ThisError;
 
 use engine::OfflineEngine;
 use merge::Merge;
-use report::JsonLine;
+use report::{port_name, write_json_line};
 
 pub use report::Summary;
 
@@ -127,19 +127,19 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
         while let Some((ports, drops)) =
             engine.release_held_fragments(limit, |time| clock.set(time))
         {
-            summary.count_egress_and_drops(&ports, drops);
+            summary.count_egress_and_drops(&ports, &drops);
         }
     };
     while let Some(mut frame) = merged_inputs.next_frame()? {
         release_held_fragments(&mut engine, &mut summary, frame.time);
         crate::addresses::fill_missing_macs(&model, Some(frame.port), &mut frame.bytes);
         clock.set(frame.time);
-        let outcome = engine.process_frame(&model, &frame);
+        let trace = engine.process_frame(&model, &frame);
         check_write_errors(options, &names, &clock)?;
         if options.json {
-            JsonLine::new(&names, &frame, &outcome).write_to(lines).map_err(Error::Lines)?;
+            write_json_line(lines, &names, &frame, &trace).map_err(Error::Lines)?;
         }
-        summary.count_frame(&frame, &outcome);
+        summary.count_frame(&frame, &trace);
     }
     release_held_fragments(&mut engine, &mut summary, Nanos(u64::MAX));
     engine.close();
@@ -169,9 +169,7 @@ fn open_inputs(options: &Options, model: &Model) -> Result<Merge, Error> {
         {
             return Err(Error::Overwritten(file.clone()));
         }
-        let input = File::open(file);
-        let input = input.map_err(|source| Error::File { file: file.clone(), source })?;
-        merge.add(id, file, input)?;
+        merge.add(id, file)?;
     }
     Ok(merge)
 }
@@ -186,8 +184,7 @@ fn is_same_file(path: &Path, other: &Path) -> bool {
 
 fn check_write_errors(options: &Options, names: &Names, clock: &ReplayClock) -> Result<(), Error> {
     let Some((port, source)) = clock.failure() else { return Ok(()) };
-    let name = names.get(&port).map_or("", String::as_str);
-    Err(Error::File { file: output_path(options, name), source })
+    Err(Error::File { file: output_path(options, port_name(names, port)), source })
 }
 
 fn list_ports(ports: &[String]) -> String {

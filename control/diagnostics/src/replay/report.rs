@@ -13,12 +13,12 @@ use dataplane::time::Nanos;
 use serde::Serialize;
 
 use super::Names;
-use super::engine::FrameOutcome;
+use super::engine::{FrameTrace, egress_ports};
 use super::merge::Frame;
 use crate::trace::{describe_drop, drop_text, verdict_name};
 
 #[derive(Debug, Serialize)]
-pub(super) struct JsonLine<'a> {
+struct JsonLine<'a> {
     /// Nanoseconds since 1970.
     time: u64,
     port: &'a str,
@@ -31,22 +31,22 @@ pub(super) struct JsonLine<'a> {
     to: Vec<&'a str>,
 }
 
-impl<'a> JsonLine<'a> {
-    pub(super) fn new(names: &'a Names, frame: &Frame, outcome: &FrameOutcome) -> Self {
-        Self {
-            time: frame.time.0,
-            port: port_name(names, frame.port),
-            index: frame.index,
-            verdict: verdict_name(outcome.verdict),
-            reason: outcome.reason.map(|reason| describe_drop(reason).0),
-            to: outcome.egress_ports.iter().map(|&port| port_name(names, port)).collect(),
-        }
-    }
-
-    pub(super) fn write_to(&self, lines: &mut dyn Write) -> io::Result<()> {
-        serde_json::to_writer(&mut *lines, self)?;
-        lines.write_all(b"\n")
-    }
+pub(super) fn write_json_line(
+    lines: &mut dyn Write,
+    names: &Names,
+    frame: &Frame,
+    trace: &FrameTrace,
+) -> io::Result<()> {
+    let line = JsonLine {
+        time: frame.time.0,
+        port: port_name(names, frame.port),
+        index: frame.index,
+        verdict: verdict_name(trace.outcome()),
+        reason: trace.reason.map(|reason| describe_drop(reason).0),
+        to: egress_ports(&trace.events).into_iter().map(|port| port_name(names, port)).collect(),
+    };
+    serde_json::to_writer(&mut *lines, &line)?;
+    lines.write_all(b"\n")
 }
 
 /// The totals of a replay. `Display` formats them as a table.
@@ -82,26 +82,20 @@ impl Summary {
         Self { span: None, ports, punted: 0, dropped: BTreeMap::new() }
     }
 
-    pub(super) fn count_frame(&mut self, frame: &Frame, outcome: &FrameOutcome) {
+    pub(super) fn count_frame(&mut self, frame: &Frame, trace: &FrameTrace) {
         let first_time = self.span.map_or(frame.time, |(first, _)| first);
         self.span = Some((first_time, frame.time));
         self.ports.entry(frame.port).and_modify(|port| port.frames_in += 1);
-        self.punted += u64::from(matches!(outcome.verdict, Verdict::Punt(_)));
-        self.count_egress_and_drops(
-            outcome.egress_ports.iter().chain(&outcome.reply_ports),
-            outcome.reason,
-        );
+        self.punted += u64::from(matches!(trace.outcome(), Verdict::Punt(_)));
+        let ports = [egress_ports(&trace.events), egress_ports(&trace.reply_events)].concat();
+        self.count_egress_and_drops(&ports, trace.reason.as_slice());
     }
 
-    pub(super) fn count_egress_and_drops<'p>(
-        &mut self,
-        egress_ports: impl IntoIterator<Item = &'p PortId>,
-        dropped: impl IntoIterator<Item = Reason>,
-    ) {
-        for port in egress_ports {
+    pub(super) fn count_egress_and_drops(&mut self, ports: &[PortId], dropped: &[Reason]) {
+        for port in ports {
             self.ports.entry(*port).and_modify(|port| port.frames_out += 1);
         }
-        for reason in dropped {
+        for &reason in dropped {
             *self.dropped.entry(reason).or_default() += 1;
         }
     }
@@ -131,6 +125,6 @@ impl fmt::Display for Summary {
     }
 }
 
-fn port_name(names: &Names, port: PortId) -> &str {
+pub(super) fn port_name(names: &Names, port: PortId) -> &str {
     names.get(&port).map_or("", String::as_str)
 }

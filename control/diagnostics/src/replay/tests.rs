@@ -50,7 +50,6 @@ const UNKNOWN_MAC: [u8; 6] = [2, 0, 0, 0, 7, 7];
 const W1_IPV6: [u8; 16] = Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 0x11).octets();
 const GATEWAY_IPV6: [u8; 16] = Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 1).octets();
 
-/// The start time of all captures, in seconds.
 const START_SECONDS: u64 = 1_700_000_000;
 
 /// One frame of the corpus: port, nanoseconds since the start, bytes.
