@@ -62,9 +62,9 @@ pub(super) fn check(request: &Request) -> Result<()> {
     // Only destinations are compared: other plug-ins may have changed the next hops.
     let routes = sandbox.with_device(|netlink, _| netlink.destinations())?.unwrap_or_default();
     let has_route = |dst: &IpNet| routes.contains(&(dst.network(), dst.prefix_len()));
-    if let Some(lost) = route_destinations(prev_result).find(|dst| !has_route(dst)) {
-        let message = format!("the container has lost its route to {lost}");
-        return Err(Code::Heddle.error(message));
+    let expected_routes = parse_entries::<Route>(prev_result, "routes").into_iter().flatten();
+    if let Some(lost) = expected_routes.map(|route| route.dst).find(|dst| !has_route(dst)) {
+        return Err(Code::Heddle.error(format!("the container has lost its route to {lost}")));
     }
     ipam::run_plugin(request, "CHECK").map(drop)
 }
@@ -89,12 +89,8 @@ pub(super) fn garbage_collect(request: &Request) -> Result<()> {
     }
     let results = stale_names.iter().map(|name| client.detach(name));
     let results = results.chain([ipam::run_plugin(request, "GC").map(drop)]);
-    let errors: Vec<_> = results.filter_map(Result::err).collect();
-    if errors.is_empty() {
-        return Ok(());
-    }
-    let messages: Vec<_> = errors.iter().map(CniError::to_string).collect();
-    Err(Code::Heddle.error(messages.join("; ")))
+    let errors: Vec<_> = results.filter_map(|result| Some(result.err()?.to_string())).collect();
+    if errors.is_empty() { Ok(()) } else { Err(Code::Heddle.error(errors.join("; "))) }
 }
 
 /// STATUS: fails if ADD cannot currently succeed.
@@ -173,10 +169,6 @@ fn attach(
         request,
         Interface { name, sandbox: netns, mac: None, mtu: mtu.map(u64::from) },
     ))
-}
-
-fn route_destinations(result: &Keys) -> impl Iterator<Item = IpNet> {
-    parse_entries::<Route>(result, "routes").into_iter().flatten().map(|route| route.dst)
 }
 
 /// The settings for creating the network. Subnets and gateways default to those of the IPAM result.

@@ -252,10 +252,7 @@ pub(super) fn check_variables(command: &str) -> Result<()> {
         (!is_valid).then(|| format!("{name} is `{value}`"))
     });
     let errors: Vec<_> = errors.collect();
-    if errors.is_empty() {
-        return Ok(());
-    }
-    Err(Code::InvalidEnvironment.error(errors.join(", ")))
+    if errors.is_empty() { Ok(()) } else { Err(Code::InvalidEnvironment.error(errors.join(", "))) }
 }
 
 fn is_identifier(text: &str) -> bool {

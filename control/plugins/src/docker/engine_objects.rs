@@ -85,7 +85,7 @@ pub(super) struct Node {
     #[serde(default)]
     pub(super) description: NodeDescription,
     #[serde(default)]
-    pub(super) status: NodeStatus,
+    pub(super) status: Status,
     /// `None` unless the node is in the swarm's Raft group, reachable or not.
     pub(super) manager_status: Option<Manager>,
 }
@@ -96,9 +96,10 @@ pub(super) struct NodeDescription {
     pub(super) hostname: String,
 }
 
+/// The status of a node or a task. Only a node has an address.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct NodeStatus {
+pub(super) struct Status {
     pub(super) state: String,
     pub(super) addr: String,
 }
@@ -225,14 +226,8 @@ pub(super) struct Task {
     #[serde(rename = "ServiceID")]
     pub(super) service: String,
     pub(super) desired_state: String,
-    pub(super) status: TaskStatus,
+    pub(super) status: Status,
     pub(super) networks_attachments: Option<Vec<Attachment>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct TaskStatus {
-    pub(super) state: String,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -204,12 +204,8 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
 
 /// Whether the network's containers get veth pairs instead of TAP devices; `default` if the option `port` is not given.
 pub(super) fn has_veths(request: &CreateNetwork, default: bool) -> Result<bool, OptionError> {
-    match request
-        .options
-        .get(GENERIC_OPTIONS_KEY)
-        .and_then(|options| options.get(PORT_OPTION))
-        .map(Value::as_str)
-    {
+    let options = request.options.get(GENERIC_OPTIONS_KEY);
+    match options.and_then(|options| options.get(PORT_OPTION)).map(Value::as_str) {
         None => Ok(default),
         Some(Some("tap")) => Ok(false),
         Some(Some("veth")) => Ok(true),
