@@ -16,7 +16,7 @@ use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
 use crate::headers::udp_frame;
 use crate::lab::Error;
-use crate::lab::host::Container;
+use crate::lab::host::{Container, Lab};
 use crate::lab::network::{self, DEVICE, Kind};
 use crate::lab::peers::{Heddle, NETWORK, Testbed};
 use crate::lab::traffic::inject::Injector;
@@ -53,7 +53,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         let port = network::port(&NETWORK, Kind::Tap, FLOODER_INDEX, &attacker) + limits;
         let instance = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed, &port)?;
         context.lab.wait_until_running(DEVICE, [&attacker])?;
-        for (flood, frames) in flood_frames(context, &testbed, &attacker)? {
+        for (flood, frames) in flood_frames(&testbed, &attacker)? {
             let workload = format!("{flood}, {label}");
             context.show_progress(&workload);
             let sample = || throughput_loss(context, &testbed, &attacker, &frames);
@@ -115,14 +115,13 @@ fn throughput_loss(
 }
 
 fn flood_frames(
-    context: &Comparison<'_>,
     testbed: &Testbed<'_>,
     attacker: &Container,
 ) -> Result<[(&'static str, Frames); 5], Error> {
     let flooder =
-        resolve_mac(context, &testbed.containers[0], testbed.address(FLOODER_INDEX, false))?;
-    let victim = resolve_mac(context, attacker, testbed.address(1, false))?;
-    let gateway = resolve_mac(context, attacker, NETWORK.gateways()[0])?;
+        resolve_mac(testbed.lab, &testbed.containers[0], testbed.address(FLOODER_INDEX, false))?;
+    let victim = resolve_mac(testbed.lab, attacker, testbed.address(1, false))?;
+    let gateway = resolve_mac(testbed.lab, attacker, NETWORK.gateways()[0])?;
     let broadcast = (MacAddr::BROADCAST, Ipv4Addr::BROADCAST);
     let dns_query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
     let build_udp = |from: MacAndIp, to: MacAndIp, port, payload: &[u8]| {
@@ -139,13 +138,9 @@ fn flood_frames(
 }
 
 /// Resolves an IPv4 address by ARP from a container.
-fn resolve_mac(
-    context: &Comparison<'_>,
-    container: &Container,
-    address: IpAddr,
-) -> Result<MacAndIp, Error> {
+fn resolve_mac(lab: &Lab, container: &Container, address: IpAddr) -> Result<MacAndIp, Error> {
     let timeout = netlink::TIMEOUT;
-    container.time_to_reply(address, timeout, context.cancel)?;
+    container.time_to_reply(address, timeout, lab.cancel())?;
     let mac = container.arp_entry(address)?.and_then(|mac| mac.parse().ok());
     let host = container.name().to_owned();
     match (mac, address) {

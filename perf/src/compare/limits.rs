@@ -1,6 +1,6 @@
 //! Rate limit benchmark: the TCP throughput that an endpoint reaches under its `limits`.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::Comparison;
@@ -30,6 +30,7 @@ const DURATION: Duration = Duration::from_secs(3);
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.add_note("Payload of two TCP streams while both send. Limits also count headers.");
+    let time = if context.options.quick { context.budget.time } else { DURATION };
     for (kind, limits) in LIMIT_CASES {
         let testbed = context.new_testbed("limits")?;
         // These keys are appended to the configuration, whose last table is the server's `[[port]]`, so they limit that port.
@@ -46,7 +47,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             let workload = format!("{}, {name} {label}", kind.io_mode());
             context.show_progress(&workload);
             for _ in 0..context.budget.repeats {
-                let rate = steady_rate(context, &testbed, direction)?;
+                let rate = steady_rate(&testbed, direction, time)?;
                 let reading = Reading::new(THROUGHPUT, "Mbit/s", Better::Higher, rate);
                 table.add(&workload, HEDDLE, reading);
             }
@@ -60,12 +61,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 
 /// The rate of two streams while both send, in Mbit/s. The tail is excluded, because the stream that ends last does not
 /// speed up to use the whole limit.
-fn steady_rate(
-    context: &Comparison<'_>,
-    testbed: &Testbed<'_>,
-    direction: Direction,
-) -> Result<f64, Error> {
-    let time = if context.options.quick { context.budget.time } else { DURATION };
+fn steady_rate(testbed: &Testbed<'_>, direction: Direction, time: Duration) -> Result<f64, Error> {
     let plan = Bulk { streams: 2, amount: Amount::Time(time), direction, verify: Some(67) };
     let (started, received) = (Instant::now(), [0, 0].map(AtomicU64::new));
     let record_bytes = |stream: usize, bytes| {
@@ -73,8 +69,8 @@ fn steady_rate(
             received[stream].store(bytes, Ordering::Relaxed);
         }
     };
-    let never_stop = AtomicBool::new(false);
-    tcp::watched_bulk(&testbed.pair(false), &plan, context.cancel, &never_stop, &record_bytes)?;
+    let watch = tcp::Watch { received: &record_bytes, ..tcp::Watch::none() };
+    tcp::bulk_with(&testbed.pair(false), &plan, testbed.lab.cancel(), watch)?;
     let bytes: u64 = received.map(AtomicU64::into_inner).iter().sum();
     Ok(bytes as f64 * 8e-6 / time.as_secs_f64())
 }

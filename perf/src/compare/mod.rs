@@ -30,6 +30,9 @@ use crate::search::{Goal, Search};
 use crate::threads::join;
 use table::{Reading, Table};
 
+pub use apps::app_rows;
+pub use deadlines::deadline_groups;
+
 /// The options of a comparison run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
@@ -91,11 +94,6 @@ pub fn tables() -> impl Iterator<Item = &'static str> {
         .chain([PIPELINE_TABLE])
 }
 
-/// The names of the rows of the application benchmark `apps`, which [`Selection::rows`] can select.
-pub fn app_rows() -> impl Iterator<Item = String> {
-    apps::row_names()
-}
-
 /// Measures the tables that the options name, and adds them to `document`.
 ///
 /// # Errors
@@ -149,11 +147,6 @@ pub fn limits(
     limits::measure(&context, &mut Table::new("TCP under a rate limit", document))?;
     flood::measure(&context, &mut Table::new("TCP during a flood", document))?;
     Ok(document.figures.iter().filter_map(missed_target).collect())
-}
-
-/// The names of the groups that [`deadlines()`] measures.
-pub fn deadline_groups() -> impl Iterator<Item = &'static str> {
-    deadlines::groups()
 }
 
 /// `heddle perf deadlines`: measures the times of restarts, changes and failure detection, for the groups in

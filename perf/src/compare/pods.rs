@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::Comparison;
 use super::table::{Reading, Table};
-use super::tcp::{SocketWorkload, THROUGHPUT};
+use super::tcp::{ONE_STREAM, SocketWorkload, THROUGHPUT};
 use crate::document::{Better, HEDDLE};
 use crate::lab::cluster::Cluster;
 use crate::lab::flannel::{self, POD_RANGE};
@@ -26,7 +26,6 @@ const KERNEL_BASELINE: &str = "bridge plug-in, kernel VXLAN";
 /// Where Debian and Kubernetes install the reference plug-ins.
 const CNI_PATH: [&str; 2] = ["/usr/lib/cni", "/opt/cni/bin"];
 
-const ONE_STREAM: SocketWorkload = SocketWorkload::Bulk { streams: 1, v6: false };
 const WORKLOADS: [SocketWorkload; 2] = [ONE_STREAM, SocketWorkload::Connections];
 /// The traffic paths to measure: (name, node of the server, whether the client uses a ClusterIP). Direct paths come first, because heddle
 /// tracks all connections of a pod once it has used a ClusterIP.

@@ -225,7 +225,8 @@ impl SocketWorkload {
         Ok(match self {
             Self::Bulk { streams, .. } => {
                 let (plan, meter) = (Bulk::throughput(streams, time), Meter::start(None));
-                let transfer = tcp::replicated_bulk(pair, replicas, &plan, cancel)?;
+                let transfer =
+                    tcp::replicated_bulk(pair, replicas, &plan, cancel, tcp::Watch::none())?;
                 let seconds = cpu::per_gigabit(meter.read().busy_seconds, transfer.bytes);
                 let cpu = Some(Cost { seconds, per: "Gbit".to_owned() });
                 let value = transfer.bits_per_second() / 1e9;

@@ -35,7 +35,11 @@ impl<'a> BarChart<'a> {
             figure.bars {
                 figcaption {
                     (self.first_figure.caption())
-                    @if let Some(better) = self.first_figure.better { small { (better_label(better)) } }
+                    @match self.first_figure.better {
+                        Some(Better::Lower) => small { "lower is better" },
+                        Some(Better::Higher) => small { "higher is better" },
+                        None => {},
+                    }
                 }
                 @for figures in &self.workloads {
                     h4 { (figures[0].key.workload) }
@@ -96,11 +100,4 @@ fn draw_bar(
 fn target_value(figure: &Figure) -> Option<f64> {
     let target = figure.target?;
     if figure.key.subject == HEDDLE { Some(target) } else { Some(target * figure.spread()?.median) }
-}
-
-fn better_label(better: Better) -> &'static str {
-    match better {
-        Better::Lower => "lower is better",
-        Better::Higher => "higher is better",
-    }
 }

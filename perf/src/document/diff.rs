@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use super::number::format_spread;
 use super::{Better, Document, Figure, HEDDLE, Key, Pair};
-use crate::spread::Spread;
+use crate::spread::{Repeats, Spread};
 
 /// The result of comparing two benchmark reports.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -84,13 +84,6 @@ const SIGNIFICANCE_LEVEL: f64 = 0.05;
 /// Units of deterministic counts, for which one repeat is enough.
 const EXACT_COUNT_UNITS: [&str; 3] = ["instructions", "allocations", "bytes"];
 
-/// The spread and the number of a figure's repeats.
-#[derive(Clone, Copy)]
-struct Sample {
-    spread: Spread,
-    repeats: usize,
-}
-
 impl Diff {
     /// Compares each of heddle's figures that is in both reports.
     pub fn between(old: &Document, new: &Document) -> Self {
@@ -147,8 +140,7 @@ fn compare_figure(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Compa
     if !ratio_changes.is_empty() {
         return ratio_changes;
     }
-    let sample_of =
-        |figure: &Figure| Some(Sample { spread: figure.spread()?, repeats: figure.values.len() });
+    let sample_of = |figure: &Figure| Repeats::of(figure.values.iter().copied());
     match (sample_of(old), sample_of(new)) {
         (Some(old_sample), Some(new_sample)) => {
             vec![detect_change(new, None, [old_sample, new_sample])]
@@ -157,17 +149,16 @@ fn compare_figure(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Compa
     }
 }
 
-fn ratio_sample(heddle: &Figure, peer: &Figure) -> Option<Sample> {
-    let spread = Pair { heddle: Some(heddle), peer: Some(peer) }.ratio()?;
-    Some(Sample { spread, repeats: heddle.values.len() })
+fn ratio_sample(heddle: &Figure, peer: &Figure) -> Option<Repeats> {
+    Repeats::of(Pair { heddle: Some(heddle), peer: Some(peer) }.ratios()?)
 }
 
 /// Decides whether a figure differs significantly between the old and the new report.
-fn detect_change(figure: &Figure, peer: Option<&str>, [old, new]: [Sample; 2]) -> Comparison {
-    let is_exact =
-        old.repeats == 1 && new.repeats == 1 && EXACT_COUNT_UNITS.contains(&&*figure.unit);
-    if !is_exact && p_value(old.repeats, new.repeats) > SIGNIFICANCE_LEVEL {
-        return Err(format!("too few repeats: {} and {}", old.repeats, new.repeats));
+fn detect_change(figure: &Figure, peer: Option<&str>, [old, new]: [Repeats; 2]) -> Comparison {
+    let (old_count, new_count) = (old.values.len(), new.values.len());
+    let is_exact = old_count == 1 && new_count == 1 && EXACT_COUNT_UNITS.contains(&&*figure.unit);
+    if !is_exact && p_value(old_count, new_count) > SIGNIFICANCE_LEVEL {
+        return Err(format!("too few repeats: {old_count} and {new_count}"));
     }
     let (old, new) = (old.spread, new.spread);
     let direction = match (new.low > old.high, new.high < old.low) {

@@ -128,19 +128,13 @@ impl Grid<'_> {
         let rows = self.rows();
         let y = |index: usize| (index as f64 + 2.5) * ROW_HEIGHT;
         let (top, bottom) = (2.0 * ROW_HEIGHT, y(rows.len()) - ROW_HEIGHT / 2.0);
-        let interval_bounds = self.points.iter().flat_map(|mark| [mark.ratio.low, mark.ratio.high]);
-        let interval_bounds: Vec<f64> = interval_bounds.chain(MIN_AXIS_RANGE).collect();
-        let scale = Scale::new(
-            interval_bounds.iter().map(|end| end.ln()),
-            [0.0, PANEL_WIDTH - VALUE_WIDTH],
-        );
+        let ratios = || self.points.iter().map(|point| point.ratio);
+        let low = ratios().map(|ratio| ratio.low).fold(MIN_AXIS_RANGE[0], f64::min);
+        let high = ratios().map(|ratio| ratio.high).fold(MIN_AXIS_RANGE[1], f64::max);
+        let scale = Scale::new([low.ln(), high.ln()].into_iter(), [0.0, PANEL_WIDTH - VALUE_WIDTH]);
         let x = |ratio: f64| round_to_tenth(scale.to_svg(ratio.ln()));
-        let ticks = Spread::of(interval_bounds.iter().copied()).map_or(
-            Vec::new(),
-            |Spread { low, high, .. }| {
-                ticks(low, high).into_iter().filter(|tick| (low..=high).contains(tick)).collect()
-            },
-        );
+        let mut ticks = axis_ticks(low, high);
+        ticks.retain(|tick| (low..=high).contains(tick));
         html! {
             text.title x=(MARGIN) y="12" { (self.title) }
             @for (index, row) in rows.iter().enumerate() {

@@ -24,14 +24,10 @@ pub enum BenchError {
 
 /// A packet generator and sink, together with the ports through which it sends and receives.
 pub struct Bench {
+    /// Declared first, so that it is dropped before the devices or the worker that it uses.
     tester: Tester,
-    /// Must be declared after `tester`, so that the ports outlive it on drop.
-    ports: BenchPorts,
-}
-
-enum BenchPorts {
-    Devices(Box<OpenDevices>),
-    Memory { _worker: MemoryWorker },
+    devices: Option<OpenDevices>,
+    _worker: Option<MemoryWorker>,
 }
 
 impl Bench {
@@ -43,14 +39,13 @@ impl Bench {
         source: Source,
     ) -> Result<Self, BenchError> {
         let (devices, io) = devices::open(pins, sender, receiver)?;
-        Ok(Self { tester: Tester::new(io, source), ports: BenchPorts::Devices(Box::new(devices)) })
+        Ok(Self { tester: Tester::new(io, source), devices: Some(devices), _worker: None })
     }
 
     /// Sends through heddle's pipeline on in-memory ports, with a worker on `core`.
     pub fn in_memory(core: usize, source: Source) -> Result<Self, BenchError> {
         let (worker, io) = memory::open(core, source.destinations())?;
-        let ports = BenchPorts::Memory { _worker: worker };
-        Ok(Self { tester: Tester::new(io, source), ports })
+        Ok(Self { tester: Tester::new(io, source), devices: None, _worker: Some(worker) })
     }
 
     /// Sets how long a run waits for missing frames after the last arrival. The default is 50 ms.
@@ -66,19 +61,13 @@ impl Bench {
     }
 
     fn missed_frames(&self) -> u64 {
-        match &self.ports {
-            BenchPorts::Devices(devices) => devices.missed(),
-            BenchPorts::Memory { .. } => 0,
-        }
+        self.devices.as_ref().map_or(0, OpenDevices::missed)
     }
 
     /// Releases the devices.
     pub fn close(self) -> Result<(), BenchError> {
         drop(self.tester.close());
-        match self.ports {
-            BenchPorts::Devices(devices) => Ok(devices.close()?),
-            BenchPorts::Memory { .. } => Ok(()),
-        }
+        Ok(self.devices.map_or(Ok(()), OpenDevices::close)?)
     }
 }
 

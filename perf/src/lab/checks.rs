@@ -99,7 +99,9 @@ impl Checks {
         };
         match (run_pings(heddle), peer.map(run_pings).transpose()) {
             (Ok(trips), Ok(baseline)) => {
-                let row = Row::plain(check, trips.lost() == 0, describe_loss(&trips));
+                let (lost, sent) = (trips.lost(), trips.sent);
+                let note = if lost == 0 { String::new() } else { format!("{lost} of {sent} lost") };
+                let row = Row::plain(check, lost == 0, note);
                 let baseline_figure = baseline.as_ref().and_then(latency_figure);
                 Ok(Row { heddle: latency_figure(&trips), peer: baseline_figure, ..row })
             }
@@ -266,13 +268,6 @@ fn latency_figure(trips: &RoundTrips) -> Option<Figure> {
     let value = Spread::of((trips.received > 0).then_some(trips.p50_us))?;
     let unit = Unit::Microseconds;
     Some(Figure { unit, value, cpu_seconds_per_gigabit: None, retransmissions: None })
-}
-
-fn describe_loss(trips: &RoundTrips) -> String {
-    match trips.lost() {
-        0 => String::new(),
-        lost => format!("{lost} of {} lost", trips.sent),
-    }
 }
 
 pub(super) fn streams_label(streams: usize) -> String {

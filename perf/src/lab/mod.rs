@@ -123,6 +123,9 @@ pub enum Error {
     Cancelled,
 }
 
+/// A condition that is polled until it holds.
+pub(crate) type Condition<'a> = dyn FnMut() -> Result<bool> + 'a;
+
 impl Cancel {
     /// Checks the cancellation flag between two steps.
     ///
@@ -139,7 +142,7 @@ impl Cancel {
         event: &str,
         interval: Duration,
         timeout: Duration,
-        condition: &mut dyn FnMut() -> Result<bool, Error>,
+        condition: &mut Condition<'_>,
     ) -> Result<Duration, Error> {
         let started = Instant::now();
         while !condition()? {

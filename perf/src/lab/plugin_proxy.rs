@@ -95,16 +95,14 @@ impl Drop for PluginProxy {
 }
 
 impl State {
-    /// Counts a call. Returns the process and the kill point if the kill is due in this call.
-    fn take_due_kill(&mut self, method: &str) -> Option<(Pid, KillPoint)> {
+    /// Counts a call. Returns the scheduled kill if it is due in this call.
+    fn take_due_kill(&mut self, method: &str) -> Option<PendingKill> {
         let pending_kill = self.pending_kill.as_mut().filter(|_| method != READ_ONLY_METHOD)?;
         if let Some(remaining) = pending_kill.calls_left.checked_sub(1) {
             pending_kill.calls_left = remaining;
             return None;
         }
-        self.pending_kill
-            .take()
-            .map(|pending_kill| (pending_kill.engine_pid, pending_kill.kill_point))
+        self.pending_kill.take()
     }
 }
 
@@ -119,30 +117,27 @@ fn relay(mut engine: UnixStream, mut plugin: UnixStream, state: &Mutex<State>) -
         let head = String::from_utf8_lossy(&request);
         let method = head.split([' ', '/']).nth(2).unwrap_or_default().to_owned();
         let due_kill = lock(state).take_due_kill(&method);
-        let is_due = |moment| due_kill.filter(|(_, point)| *point == moment);
-        if let Some((engine, _)) = is_due(KillPoint::Before) {
-            return kill(engine);
-        }
+        let kill_if_due = |point| match &due_kill {
+            Some(due) if due.kill_point == point => kill(due.engine_pid),
+            _ => Ok(()),
+        };
+        kill_if_due(KillPoint::Before)?;
         let started = Instant::now();
         plugin.write_all(&request)?;
-        if let Some((engine, _)) = is_due(KillPoint::During) {
-            return kill(engine);
-        }
+        kill_if_due(KillPoint::During)?;
         let response = read_message(&mut plugin)?;
-        if let Some((engine, _)) = is_due(KillPoint::After) {
-            return kill(engine);
-        }
+        kill_if_due(KillPoint::After)?;
         let duration = started.elapsed();
         engine.write_all(&response)?;
         lock(state).completed_calls.push(Call { duration, method });
     }
 }
 
-/// Kills a child process and waits for its exit, but leaves it for its owner to reap.
+/// Kills a child process and waits for its exit, without reaping it. Always returns an error, which ends the relay.
 fn kill(process: Pid) -> io::Result<()> {
     kill_process(process, Signal::KILL)?;
     waitid(WaitId::Pid(process), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
-    Ok(())
+    Err(ErrorKind::ConnectionAborted.into())
 }
 
 /// Reads one HTTP/1.1 message that has a `Content-Length`.

@@ -24,29 +24,28 @@ pub(crate) fn show_json(heddle: &Path, api: &Path, topic: &str) -> Result<Value,
 /// Sends a request to the API, and returns the HTTP status code and the body of the response.
 ///
 /// # Errors
-/// [`Error::File`] if the socket fails or times out, [`Error::Shown`] if the response is malformed.
+/// [`Error::File`] if the socket fails or is silent for 30 s, [`Error::Shown`] if the response is malformed.
 pub(crate) fn request(
     api: &Path,
     method: &str,
     path: &str,
     body: &str,
-    timeout: Duration,
 ) -> Result<(u16, String), Error> {
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: heddle\r\nconnection: close\r\n\
          content-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let response = exchange(api, &request, timeout).map_err(|e| Error::file("query", api, e))?;
+    let response = exchange(api, &request).map_err(|e| Error::file("query", api, e))?;
     let parsed = response
         .split_once("\r\n\r\n")
         .and_then(|(head, body)| Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned())));
     parsed.ok_or(Error::Shown(response))
 }
 
-fn exchange(api: &Path, request: &str, timeout: Duration) -> io::Result<String> {
+fn exchange(api: &Path, request: &str) -> io::Result<String> {
     let mut socket = UnixStream::connect(api)?;
-    socket.set_read_timeout(Some(timeout))?;
+    socket.set_read_timeout(Some(Duration::from_secs(30)))?;
     socket.write_all(request.as_bytes())?;
     io::read_to_string(socket)
 }

@@ -24,15 +24,12 @@ const MTU: u32 = 1500;
 const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::VethByPacketSockets; 2] };
 const DB: Network = Network { name: "db", number: 2, kinds: [Kind::VethByPacketSockets; 2] };
 
-/// Builds the scenario and runs its checks.
-///
-/// # Errors
-/// If it cannot be built, heddle exits, or the lab is cancelled. A failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
     let checks = Checks::new(lab);
     let host = lab.container("host")?;
-    let [web, db, on_bridge] = ["web", "db", "bridged"].map(|name| lab.two_containers(name));
-    let (web, db, baseline_pair) = (web?, db?, on_bridge?);
+    let (web, db) = (lab.two_containers("web")?, lab.two_containers("db")?);
+    let baseline_pair = lab.two_containers("bridged")?;
     let configuration = network::host_toml(lab, &host, &[]) + &WEB.to_toml(&web) + &DB.to_toml(&db);
     let switch = Switch::start(lab, &host, heddle, &configuration)?;
     lab.wait_until_running(DEVICE, web.iter().chain(&db))?;

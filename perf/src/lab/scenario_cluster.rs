@@ -38,10 +38,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Builds the scenario and runs its checks.
-///
-/// # Errors
-/// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let checks = Checks::new(lab);
     checks.show_progress("building five hosts");
@@ -284,8 +281,7 @@ impl Scenario<'_> {
             // Check only the HTTP status: the error message varies, because it names the last manager that was tried.
             let (api, network) =
                 (scenario.cluster.api(manager), r#"{"name": "third", "driver": "overlay"}"#);
-            let (status, body) =
-                query::request(&api, "POST", "/v1/networks", network, STEP_TIMEOUT)?;
+            let (status, body) = query::request(&api, "POST", "/v1/networks", network)?;
             let body: Value = serde_json::from_str(&body).map_err(|_| Error::Shown(body))?;
             let message = body["error"].as_str().unwrap_or_default();
             Ok((status == SERVICE_UNAVAILABLE, format!("status {status}: {message}")))

@@ -31,10 +31,7 @@ const ECHO_HEADER_LEN: [u32; 2] = [20 + 8, 40 + 8];
 
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Builds the scenario and runs its checks.
-///
-/// # Errors
-/// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let (mut checks, mut running) = (Checks::new(lab), RunningScenario::new([], Vec::new()));
     let start_hosts = |checks: &Checks, family: Family, role: &str, hosts: [HostKind; 2]| {

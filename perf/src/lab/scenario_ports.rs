@@ -36,10 +36,7 @@ const BRIDGE_DEVICE: &str = "eth1";
 /// The network that provides the containers' addresses on the baseline Linux bridge.
 const BRIDGE_NETWORK: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
 
-/// Builds the scenario and runs its checks.
-///
-/// # Errors
-/// If it cannot be built, heddle exits, or the lab is cancelled. A failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
     let mut checks = Checks::new(lab);
     let small_packet_run = small_packets::compare(lab, heddle, &mut checks)?;

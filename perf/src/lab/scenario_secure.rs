@@ -32,10 +32,7 @@ const CHECKSUM_OFFSET: usize = 14 + 20 + 6;
 const VNI_OFFSET: usize = 14 + 20 + 8 + 4;
 const SEQUENCE_OFFSET: usize = 14 + 20 + 8 + 4;
 
-/// Builds the scenario and runs its checks.
-///
-/// # Errors
-/// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let checks = Checks::new(lab);
     checks.show_progress("building two hosts");

@@ -44,10 +44,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 const REPEATS: usize = 5;
 const RATE_TEST_TIME: Duration = Duration::from_millis(250);
 
-/// Builds the scenario and runs its checks.
-///
-/// # Errors
-/// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let checks = Checks::new(lab);
     checks.show_progress("building three hosts");

@@ -136,6 +136,49 @@ impl Underlay {
         container.netns().run(set_offloads)??;
         container.with_device(device, |netlink, index| netlink.add_queue(index))
     }
+
+    /// Creates and configures a veth pair between two namespaces.
+    fn add_link(&self, lab: &Lab, ends: [(&Container, &str, IpNet); 2]) -> Result<(), Error> {
+        let [(left, name, _), (right, peer, _)] = ends;
+        left.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(right.netns())))?;
+        for (container, device, address) in ends {
+            Member { container, device, addresses: &[address] }.configure(self.mtu)?;
+            self.emulate_hardware(container, device)?;
+        }
+        ends.iter()
+            .try_for_each(|&(container, device, _)| lab.wait_until_running(device, [container]))
+    }
+
+    /// Attaches containers to a new bridge, and returns its namespace.
+    fn add_bridge(
+        &self,
+        lab: &Lab,
+        name: &str,
+        containers: &[&Container],
+        device: &str,
+        address: impl Fn(usize) -> IpNet,
+    ) -> Result<Container, Error> {
+        let addresses: Vec<_> = (0..containers.len()).map(|number| [address(number)]).collect();
+        let members = Member::list(containers.iter().copied(), device, &addresses);
+        let bridge = bridge::connect(lab, &format!("{name}wire"), self.mtu, &members)?;
+        containers.iter().try_for_each(|container| self.emulate_hardware(container, device))?;
+        Ok(bridge)
+    }
+
+    fn add_routes(&self, hosts: &[&Container], routers: &[Container]) -> Result<(), Error> {
+        for (number, (host, router)) in hosts.iter().zip(routers).enumerate() {
+            host.add_default_route(DEVICE, self.edge_address(number).addr())?;
+            router.set_sysctl("ipv4/ip_forward", "1")?;
+            router.set_sysctl("ipv6/conf/all/forwarding", "1")?;
+            for peer in (0..hosts.len()).filter(|&peer| peer != number) {
+                let (link, via) = (self.edge_address(peer).trunc(), self.core_address(peer).addr());
+                router.with_device(CORE_DEVICE, |netlink, index| {
+                    netlink.add_route((link.addr(), link.prefix_len()), Some(via), index)
+                })?;
+            }
+        }
+        Ok(())
+    }
 }
 
 fn documentation_address(link: u16, number: u8) -> IpAddr {
@@ -217,50 +260,5 @@ impl Fabric {
     /// The router of a host, if the underlay has routers.
     pub fn router(&self, host: usize) -> Option<&Container> {
         self.routers.get(host)
-    }
-}
-
-impl Underlay {
-    /// Creates and configures a veth pair between two namespaces.
-    fn add_link(&self, lab: &Lab, ends: [(&Container, &str, IpNet); 2]) -> Result<(), Error> {
-        let [(left, name, _), (right, peer, _)] = ends;
-        left.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(right.netns())))?;
-        for (container, device, address) in ends {
-            Member { container, device, addresses: &[address] }.configure(self.mtu)?;
-            self.emulate_hardware(container, device)?;
-        }
-        ends.iter()
-            .try_for_each(|&(container, device, _)| lab.wait_until_running(device, [container]))
-    }
-
-    /// Attaches containers to a new bridge, and returns its namespace.
-    fn add_bridge(
-        &self,
-        lab: &Lab,
-        name: &str,
-        containers: &[&Container],
-        device: &str,
-        address: impl Fn(usize) -> IpNet,
-    ) -> Result<Container, Error> {
-        let addresses: Vec<_> = (0..containers.len()).map(|number| [address(number)]).collect();
-        let members = Member::list(containers.iter().copied(), device, &addresses);
-        let bridge = bridge::connect(lab, &format!("{name}wire"), self.mtu, &members)?;
-        containers.iter().try_for_each(|container| self.emulate_hardware(container, device))?;
-        Ok(bridge)
-    }
-
-    fn add_routes(&self, hosts: &[&Container], routers: &[Container]) -> Result<(), Error> {
-        for (number, (host, router)) in hosts.iter().zip(routers).enumerate() {
-            host.add_default_route(DEVICE, self.edge_address(number).addr())?;
-            router.set_sysctl("ipv4/ip_forward", "1")?;
-            router.set_sysctl("ipv6/conf/all/forwarding", "1")?;
-            for peer in (0..hosts.len()).filter(|&peer| peer != number) {
-                let (link, via) = (self.edge_address(peer).trunc(), self.core_address(peer).addr());
-                router.with_device(CORE_DEVICE, |netlink, index| {
-                    netlink.add_route((link.addr(), link.prefix_len()), Some(via), index)
-                })?;
-            }
-        }
-        Ok(())
     }
 }

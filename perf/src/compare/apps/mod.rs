@@ -80,7 +80,8 @@ fn rows() -> impl Iterator<Item = Row> {
     rows.filter(|row| row.layout != HostLayout::OneHost || !row.workload.has_underlay_offloads)
 }
 
-pub(super) fn row_names() -> impl Iterator<Item = String> {
+/// The names of the rows of the application benchmark `apps`, which [`Selection::rows`](super::Selection::rows) can select.
+pub fn app_rows() -> impl Iterator<Item = String> {
     rows().map(|row| row.name)
 }
 

@@ -1,7 +1,6 @@
 //! Measures how long control plane operations take with a large configuration.
 
-use std::io::{self, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -9,6 +8,7 @@ use super::host::{Host, Port};
 use super::overlay;
 use super::rig::{Rig, TIMEOUT, max_time, percentile, with_sockets};
 use crate::lab::network::{self, Kind};
+use crate::lab::traffic::http;
 use crate::lab::{Error, query};
 
 const PEER_COUNT: u32 = 67;
@@ -61,10 +61,7 @@ pub(super) fn metrics_scrape_time(rig: &Rig<'_>) -> Result<Duration, Error> {
         Host::start(rig, Port::Created(Kind::Tap), &large_network_toml("bridge", PORT_COUNT - 2))?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9477));
     let metrics_text = with_sockets(host.host.netns(), address, &|| {
-        let mut stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: heddle\r\n\r\n")?;
-        io::read_to_string(stream)
+        http::exchange(address, "GET /metrics HTTP/1.1\r\nhost: heddle\r\n\r\n", TIMEOUT)
     })?;
     let name = "heddle_metrics_reading_seconds";
     let seconds =
@@ -95,7 +92,7 @@ pub(super) fn port_publishing_time(rig: &Rig<'_>) -> Result<Duration, Error> {
 /// Measures the latency of one API request. Fails unless the status is 2xx.
 fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Duration, Error> {
     let started = Instant::now();
-    match query::request(api, method, path, body, TIMEOUT)? {
+    match query::request(api, method, path, body)? {
         (200..300, _) => Ok(started.elapsed()),
         (_, error) => Err(Error::Shown(error)),
     }

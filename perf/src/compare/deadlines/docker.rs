@@ -10,7 +10,7 @@ use super::rig::{Rig, percentile};
 use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::lab::machine::Machine;
-use crate::lab::plugin_proxy::{Call, PluginProxy};
+use crate::lab::plugin_proxy::PluginProxy;
 use crate::lab::process::require;
 
 /// The median extra time that `docker run --rm` takes on a heddle network compared with Docker's bridge; zero if it is faster.
@@ -44,19 +44,13 @@ pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) ->
         ))?;
         machine.run(&format!("{xargs_prefix} rm --force cN"))?;
         let calls = proxy.take_completed();
-        let p99_of =
-            |calls: Vec<&Call>| percentile(99, calls.len(), &mut |index| Ok(calls[index].duration));
-        let deletions = calls.iter().filter(|call| call.method.ends_with("DeleteEndpoint"));
-        figures.add_time(
-            &format!("driver calls, p99, {workload}"),
-            p99_of(calls.iter().collect())?,
-            Some(50.0),
-        );
-        figures.add_time(
-            &format!("DeleteEndpoint, p99, {workload}"),
-            p99_of(deletions.collect())?,
-            None,
-        );
+        for (name, suffix, target_ms) in
+            [("driver calls", "", Some(50.0)), ("DeleteEndpoint", "DeleteEndpoint", None)]
+        {
+            let calls: Vec<_> = calls.iter().filter(|call| call.method.ends_with(suffix)).collect();
+            let p99 = percentile(99, calls.len(), &mut |index| Ok(calls[index].duration))?;
+            figures.add_time(&format!("{name}, p99, {workload}"), p99, target_ms);
+        }
     }
     Ok(())
 }

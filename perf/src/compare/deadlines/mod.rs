@@ -119,7 +119,8 @@ impl Results<'_, '_> {
     }
 }
 
-pub(super) fn groups() -> impl Iterator<Item = &'static str> {
+/// The names of the groups that [`deadlines()`](super::deadlines()) measures.
+pub fn deadline_groups() -> impl Iterator<Item = &'static str> {
     let groups = MEASUREMENTS.chunk_by(|row, next| row.0 == next.0).map(|rows| rows[0].0);
     let has_no_rows = |group: &&str| MEASUREMENTS.iter().all(|row| row.0 != *group);
     groups.chain(SCENARIOS.map(|row| row.0).into_iter().filter(has_no_rows))

@@ -48,7 +48,7 @@ pub(super) fn host_traffic_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
     for shutdown in STOP_METHODS {
         hosts.take(1).map_or(Ok(()), shutdown)?;
         hosts.launch(&rig.lab, rig.heddle, 1)?;
-        time_to_reach(rig, &hosts, [0, 1])?;
+        time_to_reach(rig, &hosts, 0, 1)?;
     }
     probe.longest_gap(rig, started)
 }
@@ -80,7 +80,7 @@ pub(super) fn container_move_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     let mut hosts = start(rig, two_host_plan("udp").host(HostKind::Heddle, 2))?;
     max_time([1, 0], |host| {
         hosts.relocate(&rig.lab, 3, host)?;
-        (0..3).map(|client| time_to_reach(rig, &hosts, [client, 3])).sum()
+        (0..3).map(|client| time_to_reach(rig, &hosts, client, 3)).sum()
     })
 }
 
@@ -94,7 +94,7 @@ pub(super) fn address_change_time(rig: &Rig<'_>, io: &str) -> Result<Duration, E
     plan.renumbered.insert(1, address);
     hosts.replan(plan)?;
     let reload_time = rig.wait_until_shown(hosts.api(0), "peers", &address.to_string())?;
-    Ok(reload_time + time_to_reach(rig, &hosts, [0, 1])?)
+    Ok(reload_time + time_to_reach(rig, &hosts, 0, 1)?)
 }
 
 /// The time from restoring the underlay's IP address to the first packet, whether or not heddle had noticed its removal.
@@ -170,7 +170,7 @@ pub(super) fn start(rig: &Rig<'_>, plan: Plan) -> Result<Topology, Error> {
             rig.wait_until_shown(hosts.api(host), "sas", "\"out\"")?;
         }
     }
-    time_to_reach(rig, &hosts, [0, 1])?;
+    time_to_reach(rig, &hosts, 0, 1)?;
     Ok(hosts)
 }
 
@@ -178,9 +178,10 @@ pub(super) fn start(rig: &Rig<'_>, plan: Plan) -> Result<Topology, Error> {
 fn time_to_reach(
     rig: &Rig<'_>,
     hosts: &Topology,
-    [client, server]: [usize; 2],
+    from: usize,
+    to: usize,
 ) -> Result<Duration, Error> {
-    Family::BOTH.into_iter().map(|family| rig.reach(&hosts.pair(client, server, family))).sum()
+    Family::BOTH.into_iter().map(|family| rig.reach(&hosts.pair(from, to, family))).sum()
 }
 
 /// Starts UDP flows to the second container over IPv4 and IPv6, and one flow in the reverse direction.

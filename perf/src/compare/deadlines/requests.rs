@@ -1,7 +1,6 @@
 //! HTTP requests to several servers at a fixed rate. A request that hangs does not delay the next.
 
-use std::io::{self, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, SystemTime};
@@ -9,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use netdev::netns::Netns;
 
 use crate::lab::Error;
+use crate::lab::traffic::http;
 
 /// The time between two requests to one server.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
@@ -50,7 +50,10 @@ fn send_requests(servers: &[SocketAddr], log: &Weak<Log>) {
     for &server in servers.iter().cycle().take_while(|_| log.strong_count() > 0) {
         let log = log.clone();
         thread::spawn(move || {
-            let (start, response) = (SystemTime::now(), fetch(server).ok());
+            let start = SystemTime::now();
+            let text =
+                http::exchange(server, "GET / HTTP/1.0\r\n\r\n", TIMEOUT).unwrap_or_default();
+            let response = text.lines().last().map(str::to_owned);
             let request = Request { server, start, end: SystemTime::now(), response };
             if let Some(log) = log.upgrade() {
                 log.lock().unwrap_or_else(PoisonError::into_inner).push(request);
@@ -58,11 +61,4 @@ fn send_requests(servers: &[SocketAddr], log: &Weak<Log>) {
         });
         thread::sleep(REQUEST_INTERVAL.div_f64(servers.len() as f64));
     }
-}
-
-fn fetch(server: SocketAddr) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-    Ok(io::read_to_string(stream)?.lines().last().ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
 }

@@ -12,7 +12,7 @@ use crate::lab::host::Lab;
 use crate::lab::switch::Switch;
 use crate::lab::traffic::ping::until_answered;
 use crate::lab::traffic::{self, Pair};
-use crate::lab::{Error, query};
+use crate::lab::{Condition, Error, query};
 
 /// The timeout for waiting on any condition. It is far above all measurement targets.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +41,7 @@ impl Rig<'_> {
     pub(super) fn wait(
         &self,
         event: &str,
-        condition: &mut dyn FnMut() -> Result<bool, Error>,
+        condition: &mut Condition<'_>,
     ) -> Result<Duration, Error> {
         self.lab.cancel().poll(event, Duration::from_millis(2), TIMEOUT, condition)
     }
@@ -50,7 +50,7 @@ impl Rig<'_> {
     pub(super) fn wait_long(
         &self,
         event: &str,
-        condition: &mut dyn FnMut() -> Result<bool, Error>,
+        condition: &mut Condition<'_>,
     ) -> Result<Duration, Error> {
         self.lab.cancel().poll(event, Duration::from_millis(250), 4 * TIMEOUT, condition)
     }

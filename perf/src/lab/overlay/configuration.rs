@@ -63,10 +63,7 @@ impl Topology {
     }
 }
 
-/// The `[[network]]` table of an overlay.
 fn overlay_toml(network: &Network, vni: Vni) -> String {
-    let (name, subnets) = (network.name, network.subnets_toml());
-    format!(
-        "\n[[network]]\nname = \"{name}\"\ndriver = \"overlay\"\nvni = {vni}\nsubnets = {subnets}\n"
-    )
+    network::network_toml(network.name, "overlay", &network.subnets_toml())
+        + &format!("vni = {vni}\n")
 }

@@ -47,15 +47,11 @@ impl Subject for BareForwarder {
 struct ForwarderConnection {
     /// The network namespace of the forwarder's devices, and their pinned XDP programs.
     devices: Option<(Container, Pins)>,
-    active_thread: Option<ForwarderThread>,
+    /// The running thread and its stop flag.
+    active_thread: Option<(JoinHandle<Forwarder>, Arc<AtomicBool>)>,
     /// The forwarder; `None` while the forwarding thread owns it.
     forwarder: Option<Forwarder>,
     core: usize,
-}
-
-struct ForwarderThread {
-    stop: Arc<AtomicBool>,
-    thread: JoinHandle<Forwarder>,
 }
 
 impl Connection for ForwarderConnection {
@@ -80,14 +76,14 @@ impl Connection for ForwarderConnection {
             forwarder
         };
         let thread = thread::Builder::new().name(THREAD_NAME.to_owned()).spawn(forward);
-        self.active_thread = Some(ForwarderThread { stop, thread: thread.map_err(Error::Thread)? });
+        self.active_thread = Some((thread.map_err(Error::Thread)?, stop));
         Ok(())
     }
 }
 
 impl ForwarderConnection {
     fn stop(&mut self) {
-        let Some(ForwarderThread { stop, thread }) = self.active_thread.take() else { return };
+        let Some((thread, stop)) = self.active_thread.take() else { return };
         stop.store(true, Ordering::Relaxed);
         self.forwarder = thread.join().ok();
     }

@@ -47,22 +47,19 @@ impl Subject for OpenVSwitch {
             testbed.configure_device(member)?;
         }
         testbed.wait()?;
-        Ok(Box::new(OvsConnection { ovs, interface: self.0 }))
+        let thread_name = if self.0 == Interface::AfXdp { "pmd-c" } else { "ovs-vswitchd" };
+        Ok(Box::new(OvsConnection { ovs, thread_name }))
     }
 }
 
 struct OvsConnection {
     ovs: Ovs,
-    interface: Interface,
+    thread_name: &'static str,
 }
 
 impl Connection for OvsConnection {
     fn worker(&self) -> Option<Worker> {
-        let thread = match self.interface {
-            Interface::System => "ovs-vswitchd",
-            Interface::AfXdp => "pmd-c",
-        };
-        Some(Worker { pid: self.ovs.pid(), thread })
+        Some(Worker { pid: self.ovs.pid(), thread: self.thread_name })
     }
 
     fn rest(&mut self, is_paused: bool) -> Result<(), Error> {

@@ -177,10 +177,17 @@ impl Drop for Clients {
 
 /// Sends one request, and returns the server's name and the source address that it saw.
 fn fetch(server: SocketAddr) -> io::Result<(String, IpAddr)> {
-    let mut stream = TcpStream::connect_timeout(&server, HTTP_TIMEOUT)?;
-    stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
-    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {server}\r\n\r\n").as_bytes())?;
-    parse_response(&io::read_to_string(stream)?).ok_or_else(|| ErrorKind::InvalidData.into())
+    let request = format!("GET / HTTP/1.1\r\nHost: {server}\r\n\r\n");
+    let response = exchange(server, &request, HTTP_TIMEOUT)?;
+    parse_response(&response).ok_or_else(|| ErrorKind::InvalidData.into())
+}
+
+/// Sends `request` on a new connection, and reads the response until the server closes it.
+pub(crate) fn exchange(server: SocketAddr, request: &str, timeout: Duration) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&server, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.write_all(request.as_bytes())?;
+    io::read_to_string(stream)
 }
 
 fn parse_response(response: &str) -> Option<(String, IpAddr)> {

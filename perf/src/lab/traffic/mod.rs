@@ -36,7 +36,7 @@ pub const STALL: Duration = Duration::from_secs(3);
 /// How long a connection may take to be established.
 pub const CONNECT: Duration = Duration::from_secs(3);
 
-/// Why traffic failed.
+/// An error of a traffic test. Streams are numbered from zero.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
@@ -48,27 +48,11 @@ pub enum Error {
     Listen(io::Error),
     /// A TCP stream made no progress for its stall timeout, by default [`STALL`].
     #[error("stream {stream} to {address} stalled after {bytes} bytes")]
-    Stalled {
-        /// The stream's number, from zero.
-        stream: usize,
-        address: SocketAddr,
-        bytes: u64,
-    },
+    Stalled { stream: usize, address: SocketAddr, bytes: u64 },
     #[error("stream {stream} to {address} is corrupt at byte {offset}")]
-    Damaged {
-        /// The stream's number, from zero.
-        stream: usize,
-        address: SocketAddr,
-        offset: u64,
-    },
+    Damaged { stream: usize, address: SocketAddr, offset: u64 },
     #[error("stream {stream} to {address} delivered {received} of {sent} bytes")]
-    Short {
-        /// The stream's number, from zero.
-        stream: usize,
-        address: SocketAddr,
-        sent: u64,
-        received: u64,
-    },
+    Short { stream: usize, address: SocketAddr, sent: u64, received: u64 },
     #[error("cancelled")]
     Cancelled,
 }
@@ -186,6 +170,11 @@ fn set_poll_timeouts<Fd: AsFd>(socket: &Fd) -> io::Result<()> {
     set_socket_timeout(socket, Timeout::Recv, Some(CANCEL_POLL_INTERVAL))?;
     set_socket_timeout(socket, Timeout::Send, Some(CANCEL_POLL_INTERVAL))?;
     Ok(())
+}
+
+/// The result of a socket call; `None` if it timed out or was interrupted.
+fn unless_timeout<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| if is_timeout(&error) { Ok(None) } else { Err(error) })
 }
 
 /// Whether an error is only a socket timeout or an interrupted call.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use netdev::netns::Netns;
 
-use super::{Error, any_address, is_timeout, socket_error};
+use super::{Error, any_address, socket_error, unless_timeout};
 #[doc(hidden)]
 pub use crate::released::lab::traffic::multicast::*;
 
@@ -54,10 +54,8 @@ fn wait_for_join(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> 
     let deadline = Instant::now() + RECEIVE_TIMEOUT;
     while Instant::now() < deadline {
         send()?;
-        match listener.peek(&mut [0; 2]) {
-            Ok(_) => break,
-            Err(error) if is_timeout(&error) => {}
-            Err(error) => return Err(error),
+        if unless_timeout(listener.peek(&mut [0; 2]))?.is_some() {
+            break;
         }
     }
     listener.set_read_timeout(Some(RECEIVE_TIMEOUT))
@@ -75,13 +73,10 @@ fn join_group(to: GroupMember<'_>) -> io::Result<UdpSocket> {
 fn count_arrivals(listener: &UdpSocket, from: IpAddr, count: u16) -> io::Result<u16> {
     let mut received_count = 0;
     let mut datagram = [0; 2];
-    while received_count < count {
-        match listener.recv_from(&mut datagram) {
-            Ok((2, source)) if source.ip() == from => received_count += 1,
-            Ok(_) => {}
-            Err(error) if is_timeout(&error) => break,
-            Err(error) => return Err(error),
-        }
+    while received_count < count
+        && let Some((length, source)) = unless_timeout(listener.recv_from(&mut datagram))?
+    {
+        received_count += u16::from(length == 2 && source.ip() == from);
     }
     Ok(received_count)
 }

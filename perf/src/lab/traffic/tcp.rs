@@ -14,8 +14,8 @@ use serde::Serialize;
 use super::counters::Counters;
 use super::pattern::Pattern;
 use super::{
-    CONNECT, Error, Pair, STALL, any_address, bind_servers, check_cancelled, is_timeout,
-    set_poll_timeouts, socket_error, with_servers,
+    CONNECT, Error, Pair, STALL, any_address, bind_servers, check_cancelled, set_poll_timeouts,
+    socket_error, unless_timeout, with_servers,
 };
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
@@ -94,18 +94,7 @@ impl Transfer {
 
 /// Runs a bulk transfer, which fails unless all sent data arrives.
 pub fn bulk(pair: &Pair<'_>, plan: &Bulk, cancel: &Cancel) -> Result<Transfer, Error> {
-    replicated_bulk(pair, &[], plan, cancel)
-}
-
-/// Like [`bulk`], with additional servers behind the same virtual IP. The kernel counters of those servers are not read.
-pub(crate) fn replicated_bulk(
-    pair: &Pair<'_>,
-    replicas: &[Container],
-    plan: &Bulk,
-    cancel: &Cancel,
-) -> Result<Transfer, Error> {
-    let watch = Watch { is_enough: &AtomicBool::new(false), received: &|_, _| {}, stall: STALL };
-    transfer(pair, replicas, plan, cancel, watch)
+    replicated_bulk(pair, &[], plan, cancel, Watch::none())
 }
 
 /// As [`bulk`], and calls `received` after every read with the stream's number and its received bytes. Sending
@@ -132,6 +121,14 @@ pub struct Watch<'a> {
     pub stall: Duration,
 }
 
+impl Watch<'_> {
+    /// No callback, no early stop, and the default stall timeout.
+    pub(crate) fn none() -> Self {
+        static NEVER: AtomicBool = AtomicBool::new(false);
+        Self { is_enough: &NEVER, received: &|_, _| {}, stall: STALL }
+    }
+}
+
 impl fmt::Debug for Watch<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Watch").field("stall", &self.stall).finish_non_exhaustive()
@@ -145,10 +142,11 @@ pub fn bulk_with(
     cancel: &Cancel,
     watch: Watch<'_>,
 ) -> Result<Transfer, Error> {
-    transfer(pair, &[], plan, cancel, watch)
+    replicated_bulk(pair, &[], plan, cancel, watch)
 }
 
-fn transfer(
+/// Like [`bulk_with`], with additional servers behind the same virtual IP. The kernel counters of those servers are not read.
+pub(crate) fn replicated_bulk(
     pair: &Pair<'_>,
     replicas: &[Container],
     plan: &Bulk,
@@ -298,21 +296,15 @@ impl Stream<'_> {
         result: io::Result<usize>,
     ) -> Result<usize, Error> {
         check_cancelled(self.cancel)?;
-        match result {
-            Ok(length) => {
-                *progress = Progress {
-                    bytes: progress.bytes + length as u64,
-                    last_transfer: Instant::now(),
-                };
-                Ok(length)
-            }
-            Err(error) if !is_timeout(&error) => Err(socket_error(operation, self.address)(error)),
-            Err(_) if progress.last_transfer.elapsed() < self.watch.stall => Ok(0),
-            Err(_) => Err(Error::Stalled {
-                stream: self.number,
-                address: self.address,
-                bytes: progress.bytes,
-            }),
+        let Self { number: stream, address, .. } = *self;
+        if let Some(length) = unless_timeout(result).map_err(socket_error(operation, address))? {
+            progress.bytes += length as u64;
+            progress.last_transfer = Instant::now();
+            Ok(length)
+        } else if progress.last_transfer.elapsed() < self.watch.stall {
+            Ok(0)
+        } else {
+            Err(Error::Stalled { stream, address, bytes: progress.bytes })
         }
     }
 
@@ -362,10 +354,8 @@ fn accept_any(listeners: &[TcpListener]) -> io::Result<TcpStream> {
 
 fn serve_connections(listener: &TcpListener, stop: &AtomicBool) -> io::Result<()> {
     while !stop.load(Ordering::Relaxed) {
-        match listener.accept() {
-            Ok((mut socket, _)) => socket.write_all(b"!")?,
-            Err(error) if is_timeout(&error) => {}
-            Err(error) => return Err(error),
+        if let Some((mut socket, _)) = unless_timeout(listener.accept())? {
+            socket.write_all(b"!")?;
         }
     }
     Ok(())

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{
     Error, Pair, RoundTrips, any_address, bind_servers, check_cancelled, is_timeout, socket_error,
-    with_servers,
+    unless_timeout, with_servers,
 };
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
@@ -144,10 +144,8 @@ fn is_icmp_error(error: &io::Error) -> bool {
 fn serve_echo(server: &UdpSocket, stop: &AtomicBool) -> io::Result<()> {
     let mut buffer = [0; BUFFER_LEN];
     while !stop.load(Ordering::Relaxed) {
-        match server.recv_from(&mut buffer) {
-            Ok((length, from)) => drop(server.send_to(&buffer[..length], from)),
-            Err(error) if is_timeout(&error) => {}
-            Err(error) => return Err(error),
+        if let Some((length, from)) = unless_timeout(server.recv_from(&mut buffer))? {
+            _ = server.send_to(&buffer[..length], from);
         }
     }
     Ok(())
@@ -179,20 +177,15 @@ fn count_arrivals(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals>
     let mut is_received = Vec::new();
     let (started, mut last_arrival) = (Instant::now(), None);
     loop {
-        match server.recv(&mut buffer) {
-            Ok(length) => {
-                let Some(sequence) = buffer[..length].first_chunk() else { continue };
-                let now = Instant::now();
-                let gap = now - last_arrival.replace(now).unwrap_or(now);
-                arrivals.record(u64::from_be_bytes(*sequence), gap, &mut is_received);
-            }
-            Err(error) if is_timeout(&error) => {
-                let idle_time = last_arrival.unwrap_or(started).elapsed();
-                if stop.load(Ordering::Relaxed) && idle_time > REPLY_TIMEOUT {
-                    return Ok(arrivals);
-                }
-            }
-            Err(error) => return Err(error),
+        if let Some(length) = unless_timeout(server.recv(&mut buffer))? {
+            let Some(sequence) = buffer[..length].first_chunk() else { continue };
+            let now = Instant::now();
+            let gap = now - last_arrival.replace(now).unwrap_or(now);
+            arrivals.record(u64::from_be_bytes(*sequence), gap, &mut is_received);
+        } else if last_arrival.unwrap_or(started).elapsed() > REPLY_TIMEOUT
+            && stop.load(Ordering::Relaxed)
+        {
+            return Ok(arrivals);
         }
     }
 }
