@@ -12,7 +12,7 @@ use crate::lab::network::{self, Kind};
 use crate::lab::peers::{Heddle, NETWORK};
 use crate::lab::switch::Switch;
 use crate::lab::traffic::ping;
-use crate::lab::{Error, process};
+use crate::lab::{Error, Result, process};
 use crate::pipeline::measure::on_core;
 use crate::threads::join;
 
@@ -29,7 +29,7 @@ const SERVICE_COUNT: u16 = 10_000;
 const SERVICES_TARGET_MIB: f64 = 100.0;
 const MEMORY_QUANTITY: &str = "own memory";
 
-pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(format!(
         "Blocked: frames lost while {ENDPOINTS_PER_CHANGE} endpoints are added or removed every {} ms, \
          divided by the rate of {FRAME_RATE} frames per second. Start: time from process start to the \
@@ -44,7 +44,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     Ok(())
 }
 
-fn measure_reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+fn measure_reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     let [tester_core, _] = context.cores;
     let testbed = context.new_testbed("changes")?;
     let heddle = Heddle { kind: Kind::VethByAfXdp, pinned: true };
@@ -74,7 +74,7 @@ fn measure_reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Resu
 }
 
 /// Restarts heddle with existing devices, and measures the time to the first echo reply.
-fn measure_restart(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+fn measure_restart(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     let testbed = context.new_testbed("starts")?;
     let heddle = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed, "")?;
     heddle.switch.stop()?;
@@ -93,7 +93,7 @@ fn measure_restart(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()
 }
 
 /// Starts heddle with many services. Each has a different port, so no two share a Maglev table.
-fn measure_large_start(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+fn measure_large_start(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     let host = context.lab.container(&context.unique_name("services"))?;
     let mut config = network::host_toml(context.lab, &host, &[]);
     config += &network::network_toml("large", "bridge", "[\"10.1.0.0/16\"]");

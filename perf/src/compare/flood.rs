@@ -15,12 +15,12 @@ use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
 use crate::headers::udp_frame;
-use crate::lab::Error;
 use crate::lab::host::{Container, Lab};
 use crate::lab::network::{self, DEVICE, Kind};
 use crate::lab::peers::{Heddle, NETWORK, Testbed};
 use crate::lab::traffic::inject::Injector;
 use crate::lab::traffic::tcp::{self, Bulk};
+use crate::lab::{Error, Result};
 use crate::pipeline::traffic::Random;
 use crate::spread::Spread;
 use crate::threads::join;
@@ -42,7 +42,7 @@ const FLOODER_INDEX: u8 = 2;
 type Frames = Vec<Vec<u8>>;
 type MacAndIp = (MacAddr, Ipv4Addr);
 
-pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(
         "One TCP stream between two containers while a third floods heddle, relative to the same frames sent to its \
          loopback device. Nothing is pinned.",
@@ -75,7 +75,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 }
 
 /// Samples the throughput loss until its median is below [`MAX_LOSS_PERCENT`] by more than the uncertainty, for at most [`MAX_ROUNDS`].
-fn sample_until_significant(sample: impl Fn() -> Result<f64, Error>) -> Result<Vec<f64>, Error> {
+fn sample_until_significant(sample: impl Fn() -> Result<f64>) -> Result<Vec<f64>> {
     let mut losses = Vec::new();
     for round in 1..=MAX_ROUNDS {
         for _ in 0..SAMPLES_PER_ROUND {
@@ -96,7 +96,7 @@ fn throughput_loss(
     testbed: &Testbed<'_>,
     attacker: &Container,
     frames: &Frames,
-) -> Result<f64, Error> {
+) -> Result<f64> {
     let time = if context.options.quick { context.budget.time } else { SAMPLE_TIME };
     let (pair, plan, cancel) = (testbed.pair(false), Bulk::throughput(1, time), context.cancel);
     let measure_with = |device| {
@@ -117,7 +117,7 @@ fn throughput_loss(
 fn flood_frames(
     testbed: &Testbed<'_>,
     attacker: &Container,
-) -> Result<[(&'static str, Frames); 5], Error> {
+) -> Result<[(&'static str, Frames); 5]> {
     let flooder =
         resolve_mac(testbed.lab, &testbed.containers[0], testbed.address(FLOODER_INDEX, false))?;
     let victim = resolve_mac(testbed.lab, attacker, testbed.address(1, false))?;
@@ -138,7 +138,7 @@ fn flood_frames(
 }
 
 /// Resolves an IPv4 address by ARP from a container.
-fn resolve_mac(lab: &Lab, container: &Container, address: IpAddr) -> Result<MacAndIp, Error> {
+fn resolve_mac(lab: &Lab, container: &Container, address: IpAddr) -> Result<MacAndIp> {
     let timeout = netlink::TIMEOUT;
     container.time_to_reply(address, timeout, lab.cancel())?;
     let mac = container.arp_entry(address)?.and_then(|mac| mac.parse().ok());

@@ -12,7 +12,7 @@ use crate::lab::peers::bridge::add_docker_rules;
 use crate::lab::peers::{Subject, Variant};
 use crate::lab::underlay::Underlay;
 use crate::lab::wireguard::{self, Tunnel};
-use crate::lab::{Error, vxlan};
+use crate::lab::{Result, vxlan};
 
 const KERNEL: &str = "kernel VXLAN";
 
@@ -23,7 +23,7 @@ const KERNEL_ESP: &str = "kernel VXLAN in ESP";
 
 const HEDDLE_ENCRYPTED: &str = "heddle, encrypted";
 
-pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(
         "Two hosts as namespaces, joined by a veth with segmentation and checksum offloads \
          disabled. CPU seconds cover both hosts.",
@@ -67,7 +67,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     Ok(())
 }
 
-fn idle_cpu(context: &Comparison<'_>, heddle: &mut Topology) -> Result<Reading, Error> {
+fn idle_cpu(context: &Comparison<'_>, heddle: &mut Topology) -> Result<Reading> {
     context.idle_cpu(&Vec::from_iter(heddle.switches().map(|switch| switch.pid())))
 }
 
@@ -76,7 +76,7 @@ fn start(
     underlay: Underlay,
     (host_kind, variant): (HostKind, Variant),
     encryption: Option<Encryption>,
-) -> Result<Topology, Error> {
+) -> Result<Topology> {
     context.show_progress("building two hosts");
     let mut plan = Plan::pair(&(context.unique_name("hosts") + "-"), underlay, [host_kind; 2]);
     plan.kind = if encryption.is_some() { Kind::plugin_default(true) } else { variant.kind() };
@@ -85,17 +85,14 @@ fn start(
     Topology::start(context.lab, &context.options.heddle, plan)
 }
 
-pub(super) fn measure_esp(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_esp(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(
         "The veth between the hosts has no offloads, so software segmentation slows all subjects.",
     );
     measure_encrypted(context, table, Underlay::default(), [0.9, 2.0])
 }
 
-pub(super) fn measure_esp_tso(
-    context: &Comparison<'_>,
-    table: &mut Table<'_>,
-) -> Result<(), Error> {
+pub(super) fn measure_esp_tso(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(
         "The veth between the hosts segments and checksums for free, as a server's card does.",
     );
@@ -108,7 +105,7 @@ fn measure_encrypted(
     table: &mut Table<'_>,
     underlay: Underlay,
     targets: [f64; 2],
-) -> Result<(), Error> {
+) -> Result<()> {
     table.add_note(
         "Two hosts as namespaces. heddle's endpoints are those that containers get. Kernel VXLAN \
          is not encrypted. wireguard-go's traffic starts and ends in the hosts' own namespaces.",

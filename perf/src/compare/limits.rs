@@ -7,7 +7,7 @@ use super::Comparison;
 use super::table::{Reading, Table};
 use super::tcp::THROUGHPUT;
 use crate::document::{Better, HEDDLE};
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::network::Kind;
 use crate::lab::peers::{Heddle, Testbed};
 use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
@@ -28,7 +28,7 @@ const MIN_UNLIMITED_MBPS: f64 = 400.0;
 
 const DURATION: Duration = Duration::from_secs(3);
 
-pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note("Payload of two TCP streams while both send. Limits also count headers.");
     let time = if context.options.quick { context.budget.time } else { DURATION };
     for (kind, limits) in LIMIT_CASES {
@@ -61,7 +61,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 
 /// The rate of two streams while both send, in Mbit/s. The tail is excluded, because the stream that ends last does not
 /// speed up to use the whole limit.
-fn steady_rate(testbed: &Testbed<'_>, direction: Direction, time: Duration) -> Result<f64, Error> {
+fn steady_rate(testbed: &Testbed<'_>, direction: Direction, time: Duration) -> Result<f64> {
     let plan = Bulk { streams: 2, amount: Amount::Time(time), direction, verify: Some(67) };
     let (started, received) = (Instant::now(), [0, 0].map(AtomicU64::new));
     let record_bytes = |stream: usize, bytes| {

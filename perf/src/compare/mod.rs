@@ -24,7 +24,7 @@ use indicatif::ProgressBar;
 use crate::document::{Better, Document, Figure, HEDDLE, Key};
 use crate::lab::host::Lab;
 use crate::lab::peers::{Connection, Subject, Testbed};
-use crate::lab::{Cancel, Error, cpu};
+use crate::lab::{Cancel, Error, Result, cpu};
 use crate::pipeline::{self, measure};
 use crate::search::{Goal, Search};
 use crate::threads::join;
@@ -67,7 +67,7 @@ impl Selection {
     }
 }
 
-type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
+type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<()>;
 
 /// All tables: the name on the command line (consecutive tables may share one), the heading, and the measuring function.
 const BENCHMARKS: [(&str, &str, Measure); 13] = [
@@ -99,7 +99,7 @@ pub fn tables() -> impl Iterator<Item = &'static str> {
 /// # Errors
 /// If the lab cannot be built, heddle fails, or `cancel` was set. An unavailable baseline is only noted in the
 /// document.
-pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Result<(), Error> {
+pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Result<()> {
     run_selection(options, Selection::default(), cancel, document)
 }
 
@@ -109,7 +109,7 @@ pub fn run_selection(
     selection: Selection,
     cancel: &Cancel,
     document: &mut Document,
-) -> Result<(), Error> {
+) -> Result<()> {
     let lab = Lab::new(cancel.clone())?;
     let context = Comparison { selection, ..Comparison::new(&lab, options)? };
     for (name, heading, measure) in
@@ -137,11 +137,7 @@ pub fn run_selection(
 ///
 /// # Errors
 /// If the lab can't be made, heddle fails, or `cancel` was set.
-pub fn limits(
-    options: &Options,
-    cancel: &Cancel,
-    document: &mut Document,
-) -> Result<Vec<String>, Error> {
+pub fn limits(options: &Options, cancel: &Cancel, document: &mut Document) -> Result<Vec<String>> {
     let lab = Lab::new(cancel.clone())?;
     let context = Comparison::new(&lab, options)?;
     limits::measure(&context, &mut Table::new("TCP under a rate limit", document))?;
@@ -159,7 +155,7 @@ pub fn deadlines(
     options: &Options,
     cancel: &Cancel,
     document: &mut Document,
-) -> Result<Vec<String>, Error> {
+) -> Result<Vec<String>> {
     let lab = Lab::new(cancel.clone())?;
     let mut table = Table::new("deadlines", document);
     let mut failures = deadlines::measure(&Comparison::new(&lab, options)?, &mut table)?;
@@ -265,7 +261,7 @@ struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    fn new(lab: &'a Lab, options: &'a Options) -> Result<Self, Error> {
+    fn new(lab: &'a Lab, options: &'a Options) -> Result<Self> {
         Ok(Self {
             lab,
             options,
@@ -299,7 +295,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// The highest CPU use of these heddle processes without traffic. It is reported because a switch can lower its latency by polling.
-    fn idle_cpu(&self, pids: &[u32]) -> Result<Reading, Error> {
+    fn idle_cpu(&self, pids: &[u32]) -> Result<Reading> {
         let window = if self.options.quick { self.budget.time } else { IDLE_WINDOW };
         let max_percent =
             cpu::percent_of_core(pids, window, self.cancel)?.into_iter().fold(0.0, f64::max);
@@ -314,7 +310,7 @@ impl<'a> Comparison<'a> {
         self.progress.set_message(activity.to_owned());
     }
 
-    fn new_testbed(&self, kind: &str) -> Result<Testbed<'_>, Error> {
+    fn new_testbed(&self, kind: &str) -> Result<Testbed<'_>> {
         Testbed::new(self.lab, &self.options.heddle, &self.unique_name(kind), self.cores[1])
     }
 
@@ -323,7 +319,7 @@ impl<'a> Comparison<'a> {
         &self,
         subject: &dyn Subject,
         kind: &str,
-    ) -> Result<(Testbed<'_>, Box<dyn Connection>), Error> {
+    ) -> Result<(Testbed<'_>, Box<dyn Connection>)> {
         self.show_progress(&format!("building {}", subject.name()));
         if let Some(reason) = subject.lacks() {
             return Err(Error::Unavailable(reason));

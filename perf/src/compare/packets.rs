@@ -4,12 +4,12 @@ use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, PERCENTILE, Point};
 use crate::generator::{PERCENTILES, Run, SendBackend, Trials};
-use crate::lab::Error;
 use crate::lab::network::Kind;
 use crate::lab::peers::{
     AttachedTester, BareForwarder, Connection, Heddle, Interface, LinuxBridge, OpenVSwitch,
     Subject, Testbed,
 };
+use crate::lab::{Error, Result};
 use crate::pipeline::measure::on_core;
 
 /// Workload names and frame sizes, in bytes without FCS.
@@ -29,7 +29,7 @@ const SYSTEMS: [&dyn Subject; 5] = [
     &OpenVSwitch(Interface::AfXdp),
 ];
 
-pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     let [tester, worker] = context.cores;
     table.add_note(format!(
         "One thread on core {tester} sends and verifies frames in bursts of {BURST_FRAMES}, with AF_XDP \
@@ -71,7 +71,7 @@ struct SystemUnderTest<'a> {
 }
 
 impl<'a> SystemUnderTest<'a> {
-    fn new(context: &'a Comparison<'a>, system: &dyn Subject, size: u16) -> Result<Self, Error> {
+    fn new(context: &'a Comparison<'a>, system: &dyn Subject, size: u16) -> Result<Self> {
         let (testbed, mut connection) = context.connect(system, "packets")?;
         let tester = testbed.wire(size, SendBackend::PacketSocket)?;
         connection.rest(true)?;
@@ -83,7 +83,7 @@ impl<'a> SystemUnderTest<'a> {
         &mut self,
         context: &Comparison<'_>,
         workload: &str,
-    ) -> Result<Readings, Error> {
+    ) -> Result<Readings> {
         let mut readings = Vec::new();
         for _ in 0..context.budget.max_attempts {
             self.connection.rest(false)?;
@@ -96,7 +96,7 @@ impl<'a> SystemUnderTest<'a> {
         Ok(readings)
     }
 
-    fn measure(&mut self, context: &Comparison<'_>, workload: &str) -> Result<Readings, Error> {
+    fn measure(&mut self, context: &Comparison<'_>, workload: &str) -> Result<Readings> {
         let mut readings = Vec::new();
         let mut add = |workload: &str, reading| readings.push((workload.to_owned(), reading));
         let mut trials = self.tester.trials(self.connection.worker(), BURST_FRAMES, context.cancel);
@@ -123,7 +123,7 @@ impl<'a> SystemUnderTest<'a> {
 type Readings = Vec<(String, Reading)>;
 
 /// The zero-loss and 0.5 %-loss rates in frames per second; zero if even the minimum load loses more.
-fn search_rates(context: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2], Error> {
+fn search_rates(context: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2]> {
     let results = context.budget.rate_search().run(trials);
     context.cancel.check()?;
     let results = results.map_err(|error| Error::Search(error.to_string()))?;

@@ -20,7 +20,7 @@ use crate::lab::flannel::{self, POD_RANGE};
 use crate::lab::host::Container;
 use crate::lab::traffic::Pair;
 use crate::lab::underlay::{DEVICE, Fabric, Underlay};
-use crate::lab::{self, Error, process};
+use crate::lab::{self, Error, Result, process};
 
 const KERNEL_BASELINE: &str = "bridge plug-in, kernel VXLAN";
 /// Where Debian and Kubernetes install the reference plug-ins.
@@ -37,7 +37,7 @@ const TRAFFIC_PATHS: [(&str, usize, bool); 4] = [
 ];
 const TARGET_RATIO: f64 = 0.95;
 
-pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(
         "Two nodes as namespaces, joined by a veth with its offloads, with the nftables rules of \
          kube-proxy. A new pod is ready when a pod of the other node has answered its ping.",
@@ -98,7 +98,7 @@ struct Pod {
 }
 
 impl<'a> PodNetwork<'a> {
-    fn with_heddle(context: &'a Comparison<'a>, cluster: &'a Cluster<'_>) -> Result<Self, Error> {
+    fn with_heddle(context: &'a Comparison<'a>, cluster: &'a Cluster<'_>) -> Result<Self> {
         cluster.form(Underlay::default().address(0), 1, 1)?;
         let configs = [0, 1].map(|node| {
             let api = cluster.api(node);
@@ -111,7 +111,7 @@ impl<'a> PodNetwork<'a> {
         Ok(Self { context, nodes: &cluster.hosts, plugin, configs })
     }
 
-    fn with_kernel(context: &'a Comparison<'a>, nodes: &'a [Container]) -> Result<Self, Error> {
+    fn with_kernel(context: &'a Comparison<'a>, nodes: &'a [Container]) -> Result<Self> {
         let paths = CNI_PATH.map(|directory| Path::new(directory).join("bridge"));
         let plugin = paths.into_iter().find(|path| path.exists());
         let plugin = plugin
@@ -128,7 +128,7 @@ impl<'a> PodNetwork<'a> {
         Ok(Self { context, nodes, plugin, configs })
     }
 
-    fn add_pod(&self, node: usize) -> Result<Pod, Error> {
+    fn add_pod(&self, node: usize) -> Result<Pod> {
         let container = self.context.lab.container(&self.context.unique_name("pod"))?;
         let text = self.run_plugin("ADD", node, &container)?;
         let result: Value = serde_json::from_str(&text).unwrap_or_default();
@@ -137,7 +137,7 @@ impl<'a> PodNetwork<'a> {
     }
 
     /// Runs a node's plug-in as a container runtime does, and returns its output.
-    fn run_plugin(&self, command: &str, node: usize, pod: &Container) -> Result<String, Error> {
+    fn run_plugin(&self, command: &str, node: usize, pod: &Container) -> Result<String> {
         let mut config = self.configs[node].clone();
         (config["cniVersion"], config["name"]) = ("1.0.0".into(), "pods".into());
         let path = self.context.lab.directory().join("cni.json");
@@ -150,7 +150,7 @@ impl<'a> PodNetwork<'a> {
     }
 }
 
-fn create_nodes(context: &Comparison<'_>) -> Result<Vec<Container>, Error> {
+fn create_nodes(context: &Comparison<'_>) -> Result<Vec<Container>> {
     let (name, underlay) =
         (context.unique_name("node"), Underlay { plain: true, ..Underlay::default() });
     let nodes = context.lab.containers(&name, 2)?;

@@ -1,7 +1,7 @@
 //! Collects the interleaved repeats of one benchmark into the figures of a report table.
 
 use crate::document::{Better, Conditions, Cost, Document, Figure, Key, Note, Point, Unavailable};
-use crate::lab::Error;
+use crate::lab::{Error, Result};
 
 /// One measured value of a benchmark, from a single repeat.
 #[derive(Clone, PartialEq, Debug)]
@@ -87,8 +87,8 @@ impl<'a> Table<'a> {
     pub(super) fn or_unavailable<T>(
         &mut self,
         subject: &str,
-        result: Result<T, Error>,
-    ) -> Result<Option<T>, Error> {
+        result: Result<T>,
+    ) -> Result<Option<T>> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(Error::Cancelled) => Err(Error::Cancelled),

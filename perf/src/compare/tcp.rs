@@ -4,7 +4,7 @@
 use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, Cost, HEDDLE, PERCENTILE, Point};
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::cpu::{self, Meter};
 use crate::lab::host::Container;
 use crate::lab::peers::host_nat::{
@@ -29,7 +29,7 @@ pub(super) const IPV4_WORKLOADS: [SocketWorkload; 4] =
     [ONE_STREAM, EIGHT_STREAMS, SocketWorkload::Connections, SocketWorkload::RoundTrips];
 
 /// Measures TCP and UDP between two containers' own addresses.
-pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(
         "Kernel sockets in both containers, with separate threads for each end. Nothing is \
          pinned, as in a default installation. CPU seconds cover the whole machine.",
@@ -51,7 +51,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 }
 
 /// Measures traffic to a virtual IP.
-pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     const AFFINITY_TOML: &str = "affinity = \"client_ip\"\n";
     table.add_note("The virtual IP has three backends.");
     let systems: [&dyn Subject; 5] = [
@@ -67,7 +67,7 @@ pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Re
 }
 
 /// Measures traffic to a published port.
-pub(super) fn measure_dnat(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_dnat(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     const CNI_DRIVER: Driver = Driver::Heddle(Variant::Default);
     let systems: [&dyn Subject; 4] = [
         &Setup(HEDDLE, |bed| host_nat::connect(bed, Driver::Handover, Published)),
@@ -79,7 +79,7 @@ pub(super) fn measure_dnat(context: &Comparison<'_>, table: &mut Table<'_>) -> R
 }
 
 /// Measures traffic from a container to a server outside its host.
-pub(super) fn measure_egress(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_egress(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     let systems: [&dyn Subject; 3] = [
         &Setup(HEDDLE, |bed| host_nat::connect(bed, Driver::Heddle(Variant::Default), Egress)),
         &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, HEDDLE_WITH_TAPS, Egress)),
@@ -89,7 +89,7 @@ pub(super) fn measure_egress(context: &Comparison<'_>, table: &mut Table<'_>) ->
 }
 
 /// Measures traffic from a container on a network with a parent to a machine on the LAN.
-pub(super) fn measure_lan(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_lan(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note("The parent is a veth with its default offloads. The container sends.");
     let systems: [&dyn Subject; 4] = [
         &Setup(HEDDLE, |bed| parent::connect_heddle(bed, Variant::Default, "af_packet")),
@@ -104,7 +104,7 @@ fn run_host_nat(
     context: &Comparison<'_>,
     table: &mut Table<'_>,
     systems: &[&dyn Subject],
-) -> Result<(), Error> {
+) -> Result<()> {
     table.add_note(
         "The outside is a namespace behind a veth with its default offloads. The client sends. \
          CPU seconds cover the whole machine.",
@@ -134,7 +134,7 @@ fn run_interleaved(
     systems: &[&dyn Subject],
     baseline: &str,
     workloads: &[SocketWorkload],
-) -> Result<(), Error> {
+) -> Result<()> {
     let mut testbeds = Vec::new();
     for system in systems.iter().filter(|system| context.measures(system.name(), baseline)) {
         let setup = table.or_unavailable(system.name(), context.connect(*system, "kernel"))?;
@@ -208,7 +208,7 @@ impl SocketWorkload {
         subject: &str,
         table: &mut Table<'_>,
         context: &Comparison<'_>,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         context.show_progress(&format!("{}: {subject}", self.name()));
         let readings = self.run(pair, replicas, context)?;
         readings.into_iter().for_each(|reading| table.add(self.name(), subject, reading));
@@ -220,7 +220,7 @@ impl SocketWorkload {
         pair: &Pair<'_>,
         replicas: &[Container],
         context: &Comparison<'_>,
-    ) -> Result<Vec<Reading>, Error> {
+    ) -> Result<Vec<Reading>> {
         let (time, cancel) = (context.tcp_duration(), context.cancel);
         Ok(match self {
             Self::Bulk { streams, .. } => {

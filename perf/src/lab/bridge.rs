@@ -6,7 +6,7 @@ use std::path::Path;
 use ipnet::IpNet;
 use netdev::netlink::{self, Netlink};
 
-use super::Error;
+use super::Result;
 use super::host::{Container, Lab};
 
 pub(super) const BRIDGE: &str = "br0";
@@ -38,7 +38,7 @@ impl<'a> Member<'a> {
     }
 
     /// Gives the device its MTU and addresses, and sets it up.
-    pub(crate) fn configure(&self, mtu: u32) -> Result<(), Error> {
+    pub(crate) fn configure(&self, mtu: u32) -> Result<()> {
         self.container.with_device(self.device, |netlink, index| {
             netlink.set_mtu(index, mtu)?;
             netlink.set_up(index)?;
@@ -51,12 +51,7 @@ impl<'a> Member<'a> {
 
 /// Attaches containers to a new bridge by veths, and waits until the links are up. Returns the bridge's
 /// namespace, which is removed with the lab.
-pub fn connect(
-    lab: &Lab,
-    name: &str,
-    mtu: u32,
-    members: &[Member<'_>],
-) -> Result<Container, Error> {
+pub fn connect(lab: &Lab, name: &str, mtu: u32, members: &[Member<'_>]) -> Result<Container> {
     let host = lab.container(name)?;
     set_netfilter(&host, false)?;
     attach(lab, &host, mtu, members)?;
@@ -69,7 +64,7 @@ pub(super) fn has_netfilter() -> bool {
 }
 
 /// Sets whether a host's bridges pass IP packets to netfilter, which is the module's default.
-pub(super) fn set_netfilter(host: &Container, is_on: bool) -> Result<(), Error> {
+pub(super) fn set_netfilter(host: &Container, is_on: bool) -> Result<()> {
     for tool in ["iptables", "ip6tables"].into_iter().filter(|_| has_netfilter()) {
         host.set_sysctl(&format!("bridge/bridge-nf-call-{tool}"), if is_on { "1" } else { "0" })?;
     }
@@ -77,12 +72,7 @@ pub(super) fn set_netfilter(host: &Container, is_on: bool) -> Result<(), Error> 
 }
 
 /// As [`connect`], with the bridge [`BRIDGE`] in an existing namespace.
-pub(super) fn attach(
-    lab: &Lab,
-    host: &Container,
-    mtu: u32,
-    members: &[Member<'_>],
-) -> Result<(), Error> {
+pub(super) fn attach(lab: &Lab, host: &Container, mtu: u32, members: &[Member<'_>]) -> Result<()> {
     host.netlink(|netlink| {
         netlink.add_bridge(BRIDGE)?;
         let bridge = index_of(netlink, BRIDGE)?;

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 
-use super::Error;
 use super::cpu::{self, Meter};
 use super::host::Lab;
 use super::report::{Figure, Machine, Report, Row, Unit};
 use super::switch::Switch;
 use super::traffic::tcp::{self, Amount, Bulk, Direction};
 use super::traffic::{Pair, RoundTrips, ping, udp};
+use super::{Error, Result};
 use crate::cancel::Cancel;
 use crate::spread::Spread;
 
@@ -77,7 +77,7 @@ impl Checks {
         &mut self,
         rows: impl IntoIterator<Item = Row>,
         switches: impl IntoIterator<Item = &'a mut Switch>,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         self.cancel.check()?;
         switches.into_iter().try_for_each(Switch::check)?;
         self.rows.extend(rows);
@@ -92,7 +92,7 @@ impl Checks {
         bytes: usize,
         heddle: &Pair<'_>,
         peer: Option<&Pair<'_>>,
-    ) -> Result<Row, Error> {
+    ) -> Result<Row> {
         self.show_progress(&check);
         let run_pings = |pair: &Pair<'_>| {
             ping::ping(pair.client, pair.address, PING_COUNT, bytes, &self.cancel)
@@ -115,7 +115,7 @@ impl Checks {
         check: String,
         streams: usize,
         pair: &Pair<'_>,
-    ) -> Result<Row, Error> {
+    ) -> Result<Row> {
         self.show_progress(&check);
         let bytes = INTEGRITY_CHECK_BYTES / if self.is_quick { QUICK_DIVISOR.into() } else { 1 };
         let results = [Direction::ClientSends, Direction::ServerSends].map(|direction| {
@@ -123,7 +123,7 @@ impl Checks {
             let plan = Bulk { streams, amount, direction, verify: Some(7) };
             Ok(tcp::bulk(pair, &plan, &self.cancel)?.checksum_errors())
         });
-        match results.into_iter().sum::<Result<u64, Error>>() {
+        match results.into_iter().sum::<Result<u64>>() {
             Ok(0) => Ok(Row::plain(check, true, "")),
             Ok(errors) => Ok(Row::plain(check, false, format!("{errors} checksum errors"))),
             Err(error) => failed_row(check, error),
@@ -137,7 +137,7 @@ impl Checks {
         repeats: usize,
         time: Duration,
         mut sides: [Pair<'_>; 2],
-    ) -> Result<[Row; 2], Error> {
+    ) -> Result<[Row; 2]> {
         let time = if self.is_quick { time / QUICK_DIVISOR } else { time };
         let mut compare = |streams| {
             let check = format!("{label}, {}", streams_label(streams));
@@ -158,7 +158,7 @@ impl Checks {
         repeats: usize,
         time: Duration,
         mut sides: [Pair<'_>; 2],
-    ) -> Result<Row, Error> {
+    ) -> Result<Row> {
         self.compare(check, repeats, Unit::Microseconds, &mut sides, |pair| {
             Ok(Sample::from_value(udp::round_trips(pair, 64, time, &self.cancel)?.p50_us))
         })
@@ -172,7 +172,7 @@ impl Checks {
         timeout: Duration,
         mut previous: u64,
         count: impl Fn() -> u64,
-    ) -> Result<Duration, Error> {
+    ) -> Result<Duration> {
         let mut last_event = started;
         while last_event.elapsed() < STABLE_PERIOD && started.elapsed() < timeout {
             self.cancel.check()?;
@@ -192,8 +192,8 @@ impl Checks {
         repeats: usize,
         unit: Unit,
         sides: &mut [Side; 2],
-        measure: impl FnMut(&mut Side) -> Result<Sample, Error>,
-    ) -> Result<Row, Error> {
+        measure: impl FnMut(&mut Side) -> Result<Sample>,
+    ) -> Result<Row> {
         self.show_progress(check);
         match measure_interleaved(if self.is_quick { 1 } else { repeats }, sides, measure) {
             Ok([heddle, baseline]) => Ok(heddle.comparison_row(&baseline, unit, check)),
@@ -205,8 +205,8 @@ impl Checks {
 fn measure_interleaved<Side>(
     repeats: usize,
     sides: &mut [Side; 2],
-    mut measure: impl FnMut(&mut Side) -> Result<Sample, Error>,
-) -> Result<[Series; 2], Error> {
+    mut measure: impl FnMut(&mut Side) -> Result<Sample>,
+) -> Result<[Series; 2]> {
     let mut measurements_by_system = [Series::default(), Series::default()];
     for _ in 0..repeats {
         for (series, side) in measurements_by_system.iter_mut().zip(sides.iter_mut()) {
@@ -257,7 +257,7 @@ impl Series {
 }
 
 /// Converts an error into a failed row of the report. A cancellation is returned as an error instead.
-pub(super) fn failed_row(check: String, error: impl Into<Error>) -> Result<Row, Error> {
+pub(super) fn failed_row(check: String, error: impl Into<Error>) -> Result<Row> {
     match error.into() {
         Error::Cancelled => Err(Error::Cancelled),
         error => Ok(Row::plain(check, false, error.to_string())),

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::host::{Container, Lab};
 use super::switch::Switch;
-use super::{Error, network, query};
+use super::{Error, Result, network, query};
 use crate::threads::concurrently;
 
 pub(crate) struct Cluster<'a> {
@@ -26,14 +26,14 @@ impl<'a> Cluster<'a> {
         heddle: &'a Path,
         hosts: Vec<Container>,
         device: &'static str,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let switches = hosts.iter().map(|_| None).collect();
         let mut cluster = Self { lab, heddle, device, hosts, switches };
         (0..cluster.hosts.len()).try_for_each(|host| cluster.start_heddle(host))?;
         Ok(cluster)
     }
 
-    pub(crate) fn start_heddle(&mut self, host: usize) -> Result<(), Error> {
+    pub(crate) fn start_heddle(&mut self, host: usize) -> Result<()> {
         let host_table = network::host_toml(self.lab, &self.hosts[host], &[]);
         let text = format!("{host_table}\n[underlay]\ndevice = \"{}\"\n", self.device);
         self.switches[host] = Some(Switch::start(self.lab, &self.hosts[host], self.heddle, &text)?);
@@ -41,7 +41,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Initialises the cluster on host 0, which has `address`. The others join `batch` at a time; the first `managers` hosts are managers.
-    pub(crate) fn form(&self, address: IpAddr, managers: usize, batch: usize) -> Result<(), Error> {
+    pub(crate) fn form(&self, address: IpAddr, managers: usize, batch: usize) -> Result<()> {
         self.run(0, "cluster init")?;
         let hosts = Vec::from_iter(0..self.hosts.len());
         for (role, hosts) in [("manager", &hosts[1..managers]), ("worker", &hosts[managers..])] {
@@ -59,11 +59,11 @@ impl<'a> Cluster<'a> {
     }
 
     /// Runs a heddle command against a host's daemon, and returns its output.
-    pub(crate) fn run(&self, host: usize, arguments: &str) -> Result<String, Error> {
+    pub(crate) fn run(&self, host: usize, arguments: &str) -> Result<String> {
         query::run(self.heddle, &self.api(host), arguments)
     }
 
-    pub(crate) fn show(&self, host: usize, topic: &str) -> Result<Value, Error> {
+    pub(crate) fn show(&self, host: usize, topic: &str) -> Result<Value> {
         query::show_json(self.heddle, &self.api(host), topic)
     }
 
@@ -73,18 +73,13 @@ impl<'a> Cluster<'a> {
         host: usize,
         [topic, list]: [&str; 2],
         is_match: impl Fn(&Value) -> bool,
-    ) -> Result<usize, Error> {
+    ) -> Result<usize> {
         let report = self.show(host, topic)?;
         Ok(report[list].as_array().into_iter().flatten().filter(|item| is_match(item)).count())
     }
 
     /// Runs a heddle command that prints a JSON object, and returns the first IP address in its field `key`.
-    pub(crate) fn query_address(
-        &self,
-        host: usize,
-        arguments: &str,
-        key: &str,
-    ) -> Result<IpAddr, Error> {
+    pub(crate) fn query_address(&self, host: usize, arguments: &str, key: &str) -> Result<IpAddr> {
         let text = self.run(host, arguments)?;
         let object: Value = serde_json::from_str(&text).unwrap_or_default();
         let address = object[key][0].as_str().and_then(|net| net.split('/').next()?.parse().ok());
@@ -97,7 +92,7 @@ impl<'a> Cluster<'a> {
         host: usize,
         container: &Container,
         network: &str,
-    ) -> Result<IpAddr, Error> {
+    ) -> Result<IpAddr> {
         let (name, netns) = (container.name(), container.netns_name());
         let create_command = format!("endpoint create {name} --network {network} --netns {netns}");
         self.query_address(host, &create_command, "address")

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use dataplane::procfs;
 use serde::Serialize;
 
-use super::{Cancel, Error};
+use super::{Cancel, Error, Result};
 use crate::cancel::CANCEL_POLL_INTERVAL;
 #[doc(hidden)]
 pub use crate::released::lab::cpu::*;
@@ -56,11 +56,7 @@ pub fn per_gigabit(cpu_seconds: f64, bytes: u64) -> f64 {
 }
 
 /// Waits for `window`, and returns the percentage of a core that each process has used in that time.
-pub(crate) fn percent_of_core(
-    pids: &[u32],
-    window: Duration,
-    cancel: &Cancel,
-) -> Result<Vec<f64>, Error> {
+pub(crate) fn percent_of_core(pids: &[u32], window: Duration, cancel: &Cancel) -> Result<Vec<f64>> {
     let times = || pids.iter().copied().map(threads_cpu_time).collect::<Result<Vec<_>, _>>();
     let (started, before) = (Instant::now(), times()?);
     let mut is_over = || Ok(started.elapsed() >= window);
@@ -72,7 +68,7 @@ pub(crate) fn percent_of_core(
 }
 
 /// The CPU time of a process's current threads, from `schedstat`, which is more precise than clock ticks.
-fn threads_cpu_time(pid: u32) -> Result<Duration, Error> {
+fn threads_cpu_time(pid: u32) -> Result<Duration> {
     let path = format!("/proc/{pid}/task");
     let threads = fs::read_dir(&path).map_err(|e| Error::file("list", Path::new(&path), e))?;
     let schedstats =

@@ -9,9 +9,9 @@ use std::{fs, io, thread};
 use netdev::netns::Netns;
 use rustix::process::Signal;
 
-use super::Error;
 use super::host::Lab;
 use super::process::{self, Identity};
+use super::{Error, Result};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -24,7 +24,7 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    pub(crate) fn spawn(lab: &Lab, netns: &Netns, mut command: Command) -> Result<Self, Error> {
+    pub(crate) fn spawn(lab: &Lab, netns: &Netns, mut command: Command) -> Result<Self> {
         let program = command.get_program().to_string_lossy().into_owned();
         let log = (0..).map(|number| lab.directory().join(format!("daemon-{number}.log")));
         let log = { log }.find(|path| !path.exists()).unwrap_or_default();
@@ -58,14 +58,14 @@ impl Daemon {
     }
 
     /// Fails if the program has exited. The error contains the last line of its output.
-    pub(crate) fn check_running(&mut self) -> Result<(), Error> {
+    pub(crate) fn check_running(&mut self) -> Result<()> {
         let Ok(Some(status)) = self.child.try_wait() else { return Ok(()) };
         let message = format!("{status}: {}", self.output().lines().last().unwrap_or_default());
         Err(Error::Command { command: self.program.clone(), said: message })
     }
 
     /// Waits until the program has created the file `path`. If it exits first, the error contains the last line of its output.
-    pub(crate) fn wait_for_file(&mut self, path: &Path) -> Result<(), Error> {
+    pub(crate) fn wait_for_file(&mut self, path: &Path) -> Result<()> {
         let started = Instant::now();
         while !path.exists() {
             self.check_running()?;

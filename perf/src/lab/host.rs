@@ -18,10 +18,10 @@ use netdev::netns::{self, Netns};
 use netdev::xdp;
 use rustix::process::Signal;
 
-use super::Error;
 use super::network::DEVICE;
 use super::process::{self, Identity};
 use super::traffic::ping::until_answered;
+use super::{Error, Result};
 use crate::cancel::Cancel;
 
 const LAB_PREFIX: &str = "hdl";
@@ -42,7 +42,7 @@ impl Lab {
     ///
     /// # Errors
     /// [`Error::File`] if its directory can't be made; [`Error::NeedsRoot`].
-    pub fn new(cancel: Cancel) -> Result<Self, Error> {
+    pub fn new(cancel: Cancel) -> Result<Self> {
         static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
         if !rustix::process::geteuid().is_root() {
             return Err(Error::NeedsRoot);
@@ -60,23 +60,23 @@ impl Lab {
     ///
     /// # Errors
     /// [`Error::Netns`], for example if the lab has a container of this name.
-    pub fn container(&self, name: &str) -> Result<Container, Error> {
+    pub fn container(&self, name: &str) -> Result<Container> {
         self.container_in_netns(name, name)
     }
 
     /// Creates the container `name` in a new network namespace that is named after `netns`.
-    pub(crate) fn container_in_netns(&self, name: &str, netns: &str) -> Result<Container, Error> {
+    pub(crate) fn container_in_netns(&self, name: &str, netns: &str) -> Result<Container> {
         let netns_name = format!("{}-{netns}", self.prefix);
         Ok(Container { name: name.to_owned(), netns: Netns::create(&netns_name)?, netns_name })
     }
 
     /// Creates the containers `NAME-1`, `NAME-2` and so on.
-    pub(crate) fn containers(&self, name: &str, count: usize) -> Result<Vec<Container>, Error> {
+    pub(crate) fn containers(&self, name: &str, count: usize) -> Result<Vec<Container>> {
         (1..=count).map(|number| self.container(&format!("{name}-{number}"))).collect()
     }
 
     /// Creates the containers `NAME-1` and `NAME-2`.
-    pub(crate) fn two_containers(&self, name: &str) -> Result<[Container; 2], Error> {
+    pub(crate) fn two_containers(&self, name: &str) -> Result<[Container; 2]> {
         Ok([self.container(&format!("{name}-1"))?, self.container(&format!("{name}-2"))?])
     }
 
@@ -85,7 +85,7 @@ impl Lab {
         &self,
         device: &str,
         containers: impl IntoIterator<Item = &'a Container>,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         containers.into_iter().try_for_each(|container| {
             container.wait_until_running(device, netlink::TIMEOUT, &self.cancel).map(drop)
         })
@@ -102,7 +102,7 @@ impl Lab {
     }
 
     /// Records a process, so that it is killed with the lab, or after a crash by the next lab.
-    pub fn record(&self, process: Identity) -> Result<(), Error> {
+    pub fn record(&self, process: Identity) -> Result<()> {
         let path = self.directory.join(format!("{}.pid", process.pid));
         super::write_file(&path, &process.start.to_string())
     }
@@ -147,7 +147,7 @@ impl Container {
     pub fn netlink<R: Send>(
         &self,
         work: impl FnOnce(&mut Netlink) -> Result<R, netlink::Error> + Send,
-    ) -> Result<R, Error> {
+    ) -> Result<R> {
         Ok(self.netns.run(|| work(&mut Netlink::open()?))??)
     }
 
@@ -157,7 +157,7 @@ impl Container {
         &self,
         device: &str,
         work: impl FnOnce(&mut Netlink, u32) -> Result<(), netlink::Error> + Send,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         self.netlink(|netlink| {
             let index = netlink.link(device)?.map_or(0, |link| link.index);
             work(netlink, index)
@@ -165,22 +165,22 @@ impl Container {
     }
 
     /// A device's attributes, which are all zero for a missing device.
-    pub(crate) fn link(&self, device: &str) -> Result<Link, Error> {
+    pub(crate) fn link(&self, device: &str) -> Result<Link> {
         Ok(self.netlink(|netlink| netlink.link(device))?.unwrap_or_default())
     }
 
     /// Creates a veth pair between `device` in this container and [`DEVICE`] in `peer`, and sets `device` up.
-    pub(crate) fn add_veth(&self, device: &str, peer: &Self) -> Result<(), Error> {
+    pub(crate) fn add_veth(&self, device: &str, peer: &Self) -> Result<()> {
         self.netlink(|netlink| netlink.add_veth(device, DEVICE, 1, Some(peer.netns())))?;
         self.with_device(device, Netlink::set_up)
     }
 
-    pub(crate) fn add_default_route(&self, device: &str, gateway: IpAddr) -> Result<(), Error> {
+    pub(crate) fn add_default_route(&self, device: &str, gateway: IpAddr) -> Result<()> {
         self.with_device(device, |netlink, index| netlink.add_default_route(gateway, index))
     }
 
     /// Runs `program` in the container once for each argument list in `lines`. Lists are separated by "; ", and arguments by spaces.
-    pub(crate) fn run(&self, program: &str, lines: &str) -> Result<(), Error> {
+    pub(crate) fn run(&self, program: &str, lines: &str) -> Result<()> {
         let run_line = |line: &str| process::run(Command::new(program).args(line.split(' ')));
         self.netns.run(|| lines.split("; ").try_for_each(run_line))?
     }
@@ -194,7 +194,7 @@ impl Container {
         device: &str,
         within: Duration,
         cancel: &Cancel,
-    ) -> Result<Link, Error> {
+    ) -> Result<Link> {
         let deadline = Instant::now() + within;
         loop {
             cancel.check()?;
@@ -212,17 +212,17 @@ impl Container {
     }
 
     /// Writes a sysctl of the container's namespace. `key` is a path below `/proc/sys/net`.
-    pub(crate) fn set_sysctl(&self, key: &str, value: &str) -> Result<(), Error> {
+    pub(crate) fn set_sysctl(&self, key: &str, value: &str) -> Result<()> {
         self.netns.run(|| super::write_file(&Path::new("/proc/sys/net").join(key), value))?
     }
 
-    pub(crate) fn load_nft_rules(&self, rules: &str) -> Result<(), Error> {
+    pub(crate) fn load_nft_rules(&self, rules: &str) -> Result<()> {
         process::require("nft")?;
         self.netns.run(|| process::run(Command::new("nft").arg(rules)))?
     }
 
     /// Disables IPv6 on devices that are created later, so that they send no packets of their own.
-    pub(crate) fn disable_ipv6(&self) -> Result<(), Error> {
+    pub(crate) fn disable_ipv6(&self) -> Result<()> {
         self.set_sysctl("ipv6/conf/default/disable_ipv6", "1")
     }
 
@@ -232,13 +232,13 @@ impl Container {
         address: IpAddr,
         within: Duration,
         cancel: &Cancel,
-    ) -> Result<Duration, Error> {
+    ) -> Result<Duration> {
         let time = until_answered(&self.netns, address, within, cancel)?;
         time.ok_or_else(|| Error::Unreachable { host: self.name.clone(), address, within })
     }
 
     /// The MAC address of `address` in the container's ARP table, as the kernel prints it.
-    pub(crate) fn arp_entry(&self, address: IpAddr) -> Result<Option<String>, Error> {
+    pub(crate) fn arp_entry(&self, address: IpAddr) -> Result<Option<String>> {
         let read = || std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
         let (table, address) = (self.netns().run(read)?, address.to_string());
         let entry = table.lines().find(|line| line.split(' ').next() == Some(&address));

@@ -5,8 +5,8 @@ use std::io::{self, Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use super::Error;
 use super::host::Lab;
+use super::{Error, Result};
 
 /// The CPU cores of a host's worker threads. Each worker has its own outbound SA.
 pub(super) const WORKER_CORES: [usize; 2] = [0, 1];
@@ -20,7 +20,7 @@ pub struct Keys {
 
 impl Keys {
     /// Generates random keys for all pairs of `hosts` hosts.
-    pub(super) fn generate(lab: &Lab, name: &str, hosts: usize) -> Result<Self, Error> {
+    pub(super) fn generate(lab: &Lab, name: &str, hosts: usize) -> Result<Self> {
         let keys = Self { directory: lab.directory().to_owned(), file_prefix: name.to_owned() };
         let pairs = (0..hosts).flat_map(|from| (0..hosts).map(move |to| [from, to]));
         for (_, path) in pairs.flat_map(|ends| keys.of(ends)) {

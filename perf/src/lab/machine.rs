@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::host::Container;
-use super::{Error, process};
+use super::{Error, Result, process};
 
 /// The time allowed for a command, and for a daemon to start or stop.
 pub const TIMEOUT: Duration = Duration::from_secs(150);
@@ -78,7 +78,7 @@ impl Machine {
         disk: &Path,
         heddle: &Path,
         search_path: &str,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         fs::create_dir_all(disk).map_err(|e| Error::file("create", disk, e))?;
         let mut command = Command::new("unshare");
         command.args(["--mount", "--uts", "--pid", "--fork", "--mount-proc", "bash", "-c", BOOT]);
@@ -113,25 +113,25 @@ impl Machine {
     }
 
     /// Runs a command line and returns its output.
-    pub fn run(&self, line: &str) -> Result<String, Error> {
+    pub fn run(&self, line: &str) -> Result<String> {
         process::output(&mut self.command(line))
     }
 
     /// Starts a program in the background, with the log `/var/log/NAME` and the file `/run/NAME.pid`.
-    pub fn spawn(&self, name: &str, program: &str) -> Result<(), Error> {
+    pub fn spawn(&self, name: &str, program: &str) -> Result<()> {
         let script = format!("echo $$ > /run/{name}.pid; exec {program}");
         self.run(&format!("setsid --fork sh -c '{script}' < /dev/null >> /var/log/{name} 2>&1"))
             .map(drop)
     }
 
     /// Starts Docker Engine with its default firewall, and does not wait.
-    pub fn spawn_docker(&self) -> Result<(), Error> {
+    pub fn spawn_docker(&self) -> Result<()> {
         // Name the advertised interface: by default a swarm prefers physical NICs to virtual devices, but `eth0` is a veth here.
         self.spawn("dockerd", "dockerd --storage-driver=vfs --swarm-default-advertise-addr=eth0")
     }
 
     /// Imports the test image `web` into Docker Engine, unless it is already present.
-    pub fn import_image(&self) -> Result<(), Error> {
+    pub fn import_image(&self) -> Result<()> {
         self.run(&format!("docker image inspect web || {{ {IMAGE_SCRIPT} }}")).map(drop)
     }
 

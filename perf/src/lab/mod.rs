@@ -58,6 +58,8 @@ use crate::pipeline;
 pub use crate::released::lab::*;
 pub use report::Report;
 
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
 /// An error that aborts a lab. A failed check is not an error, but a row of the [`Report`].
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
@@ -131,7 +133,7 @@ impl Cancel {
     ///
     /// # Errors
     /// [`Error::Cancelled`] once the flag is set.
-    pub fn check(&self) -> Result<(), Error> {
+    pub fn check(&self) -> Result<()> {
         if self.is_cancelled() { Err(Error::Cancelled) } else { Ok(()) }
     }
 
@@ -143,7 +145,7 @@ impl Cancel {
         interval: Duration,
         timeout: Duration,
         condition: &mut Condition<'_>,
-    ) -> Result<Duration, Error> {
+    ) -> Result<Duration> {
         let started = Instant::now();
         while !condition()? {
             self.check()?;
@@ -166,7 +168,7 @@ impl Error {
     }
 }
 
-pub(crate) fn write_file(path: &Path, text: &str) -> Result<(), Error> {
+pub(crate) fn write_file(path: &Path, text: &str) -> Result<()> {
     std::fs::write(path, text).map_err(|error| Error::file("write", path, error))
 }
 
@@ -205,7 +207,7 @@ impl Scenario {
 impl FromStr for Scenario {
     type Err = Error;
 
-    fn from_str(name: &str) -> Result<Self, Error> {
+    fn from_str(name: &str) -> Result<Self> {
         match name {
             "bridge" => Ok(Self::Bridge),
             "ports" => Ok(Self::Ports),
@@ -237,7 +239,7 @@ pub struct Options {
 /// # Errors
 /// If the lab could not be built, heddle exited, or `cancel` was set before the report was complete. The lab is
 /// removed in every case.
-pub fn run(options: &Options, cancel: &Cancel, show: impl FnMut(&Report)) -> Result<Report, Error> {
+pub fn run(options: &Options, cancel: &Cancel, show: impl FnMut(&Report)) -> Result<Report> {
     run_with(options, false, cancel, show)
 }
 
@@ -248,7 +250,7 @@ pub fn run_with(
     is_quick: bool,
     cancel: &Cancel,
     mut show: impl FnMut(&Report),
-) -> Result<Report, Error> {
+) -> Result<Report> {
     let mut lab = host::Lab::new(cancel.clone())?;
     lab.is_quick = is_quick;
     let (mut report, running) = match options.scenario {
@@ -296,7 +298,7 @@ impl RunningScenario {
         self
     }
 
-    fn stop(self) -> Result<(), Error> {
+    fn stop(self) -> Result<()> {
         self.switches.into_iter().try_for_each(switch::Switch::stop)
     }
 }

@@ -21,7 +21,7 @@ use super::network::{self, Network};
 use super::switch::Switch;
 use super::traffic::Pair;
 use super::underlay::Fabric;
-use super::{Error, RunningScenario, query, vxlan};
+use super::{Error, Result, RunningScenario, query, vxlan};
 
 pub use super::network::{DEVICE, Kind};
 pub use super::underlay::Family;
@@ -70,10 +70,10 @@ struct TopologyHost {
 
 impl Topology {
     /// Builds the topology, starts `heddle` on its hosts, and waits until every container's device is running.
-    pub fn start(lab: &Lab, heddle: &Path, plan: Plan) -> Result<Self, Error> {
+    pub fn start(lab: &Lab, heddle: &Path, plan: Plan) -> Result<Self> {
         let hosts = 0..plan.hosts.len();
         let nodes = hosts.map(|number| TopologyHost::new(lab, &plan, number));
-        let nodes = nodes.collect::<Result<Vec<_>, Error>>()?;
+        let nodes = nodes.collect::<Result<Vec<_>>>()?;
         let hosts = Vec::from_iter(nodes.iter().map(|node| &node.host));
         let fabric = Fabric::join(lab, &plan.name, plan.underlay, &hosts)?;
         let create_members = |network: &Network| {
@@ -101,7 +101,7 @@ impl Topology {
     }
 
     /// Adds the peers' fingerprints to every host's configuration, and enables encryption.
-    fn exchange_fingerprints(&mut self, heddle: &Path) -> Result<(), Error> {
+    fn exchange_fingerprints(&mut self, heddle: &Path) -> Result<()> {
         let fingerprint_of = |node: &TopologyHost| {
             let report = query::show_json(heddle, &node.api, "keys")?;
             let fingerprint = report["fingerprint"].as_str().map(ToOwned::to_owned);
@@ -113,7 +113,7 @@ impl Topology {
 
     /// Waits until the hosts with containers have keys and SAs for each other. The reload that enables encryption is asynchronous: traffic before it
     /// is sent in clear, and traffic between it and the key exchange is dropped.
-    fn wait_for_keys(&self, lab: &Lab, heddle: &Path) -> Result<(), Error> {
+    fn wait_for_keys(&self, lab: &Lab, heddle: &Path) -> Result<()> {
         let used_hosts = BTreeSet::from_iter(&self.plan.places);
         let peer_count = used_hosts.len().saturating_sub(1);
         used_hosts.into_iter().map(|host| &self.nodes[*host]).try_for_each(|node| {
@@ -178,7 +178,7 @@ impl Topology {
     }
 
     /// Starts the heddle daemon on a host, or restarts it after [`Topology::take`].
-    pub fn launch(&mut self, lab: &Lab, heddle: &Path, host: usize) -> Result<(), Error> {
+    pub fn launch(&mut self, lab: &Lab, heddle: &Path, host: usize) -> Result<()> {
         let configuration = self.configuration(host);
         let node = &mut self.nodes[host];
         node.switch = Some(Switch::start(lab, &node.host, heddle, &configuration)?);
@@ -197,7 +197,7 @@ impl Topology {
 
     /// Applies a new plan by rewriting and reloading every heddle's configuration. The plan must have the same
     /// hosts and no more containers, but containers may move.
-    pub fn replan(&mut self, plan: Plan) -> Result<(), Error> {
+    pub fn replan(&mut self, plan: Plan) -> Result<()> {
         self.plan = plan;
         for host in 0..self.nodes.len() {
             let configuration = self.configuration(host);
@@ -213,7 +213,7 @@ impl Topology {
     ///
     /// # Errors
     /// [`Error::Netns`], [`Error::Netlink`]; as [`Topology::replan`].
-    pub fn relocate(&mut self, lab: &Lab, member: usize, host: usize) -> Result<(), Error> {
+    pub fn relocate(&mut self, lab: &Lab, member: usize, host: usize) -> Result<()> {
         let old_container = &self.containers[member];
         let name = old_container.name().to_owned();
         // Set the device down: the old namespace exists as long as heddle holds its device, and would still answer packets.
@@ -252,7 +252,7 @@ fn pair<'a>(
 }
 
 impl TopologyHost {
-    fn new(lab: &Lab, plan: &Plan, number: usize) -> Result<Self, Error> {
+    fn new(lab: &Lab, plan: &Plan, number: usize) -> Result<Self> {
         let host = lab.container(&plan.host_name(number))?;
         let has_static_keys = plan.encryption == Some(Encryption::Given);
         let cores: &[usize] = if has_static_keys { &keys::WORKER_CORES } else { &[] };

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use netdev::netlink::Netlink;
 
-use super::Error;
 use super::daemon::Daemon;
 use super::host::{Container, Lab};
 use super::network::DEVICE;
+use super::{Error, Result};
 
 /// The database schema that the Debian package `openvswitch-switch` installs.
 pub const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
@@ -27,7 +27,7 @@ impl Ovs {
     ///
     /// # Errors
     /// [`Error::Command`] if one of its programs is missing or fails, [`Error::File`], [`Error::NotReady`].
-    pub fn start(lab: &Lab, container: &Container, columns: &[&str]) -> Result<Self, Error> {
+    pub fn start(lab: &Lab, container: &Container, columns: &[&str]) -> Result<Self> {
         let directory = lab.directory().join(format!("{}.ovs", container.name()));
         std::fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
         let mut ovs = Self { directory, daemons: Vec::new() };
@@ -53,7 +53,7 @@ impl Ovs {
     }
 
     /// Adds a device to the bridge as a port. `columns` are settings of the OVSDB table `Port`, such as `tag=10`.
-    pub fn plug(&self, device: &str, columns: &[&str]) -> Result<(), Error> {
+    pub fn plug(&self, device: &str, columns: &[&str]) -> Result<()> {
         self.vsctl(&[&["add-port", "br0", device], columns].concat())
     }
 
@@ -65,7 +65,7 @@ impl Ovs {
         container: &Container,
         name: &str,
         columns: &[&str],
-    ) -> Result<Container, Error> {
+    ) -> Result<Container> {
         let endpoint = lab.container(name)?;
         self.connect(container, &endpoint, name, columns)?;
         Ok(endpoint)
@@ -78,18 +78,18 @@ impl Ovs {
         endpoint: &Container,
         port: &str,
         columns: &[&str],
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         container.add_veth(port, endpoint)?;
         endpoint.with_device(DEVICE, Netlink::set_up)?;
         self.plug(port, columns)
     }
 
-    fn vsctl(&self, arguments: &[&str]) -> Result<(), Error> {
+    fn vsctl(&self, arguments: &[&str]) -> Result<()> {
         let database = format!("--db={}", self.db_address());
         self.run("ovs-vsctl", &[&["--timeout=10", &database], arguments].concat())
     }
 
-    fn run(&self, program: &str, arguments: &[&str]) -> Result<(), Error> {
+    fn run(&self, program: &str, arguments: &[&str]) -> Result<()> {
         super::process::run(&mut self.command(program, arguments))
     }
 

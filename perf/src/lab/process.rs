@@ -7,7 +7,7 @@ use dataplane::procfs;
 pub use dataplane::procfs::{cpu_time, own_memory};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::Error;
+use super::{Error, Result};
 #[doc(hidden)]
 pub use crate::released::lab::process::*;
 
@@ -47,7 +47,7 @@ pub(crate) fn set_paused(pid: u32, is_paused: bool) {
 }
 
 /// Fails with [`Error::Unavailable`] unless a program of this name is in `PATH`.
-pub(crate) fn require(program: &str) -> Result<(), Error> {
+pub(crate) fn require(program: &str) -> Result<()> {
     let path = env::var_os("PATH").unwrap_or_default();
     if env::split_paths(&path).any(|directory| directory.join(program).is_file()) {
         return Ok(());
@@ -56,12 +56,12 @@ pub(crate) fn require(program: &str) -> Result<(), Error> {
 }
 
 /// Runs a program and waits for it to exit.
-pub fn run(command: &mut Command) -> Result<(), Error> {
+pub fn run(command: &mut Command) -> Result<()> {
     output(command).map(drop)
 }
 
 /// As [`run`], and returns the standard output without surrounding white space.
-pub(crate) fn output(command: &mut Command) -> Result<String, Error> {
+pub(crate) fn output(command: &mut Command) -> Result<String> {
     let stderr = match command.output() {
         Ok(output) if output.status.success() => {
             return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());

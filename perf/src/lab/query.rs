@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{Error, process};
+use super::{Error, Result, process};
 
 /// Runs a heddle command, whose arguments have no spaces, and returns its output.
-pub(crate) fn run(heddle: &Path, api: &Path, arguments: &str) -> Result<String, Error> {
+pub(crate) fn run(heddle: &Path, api: &Path, arguments: &str) -> Result<String> {
     process::output(Command::new(heddle).arg("--api").arg(api).args(arguments.split(' ')))
 }
 
 /// Runs `heddle show TOPIC --json` and parses its output.
-pub(crate) fn show_json(heddle: &Path, api: &Path, topic: &str) -> Result<Value, Error> {
+pub(crate) fn show_json(heddle: &Path, api: &Path, topic: &str) -> Result<Value> {
     let text = run(heddle, api, &format!("show {topic} --json"))?;
     serde_json::from_str(&text).map_err(|_| Error::Shown(text))
 }
@@ -25,12 +25,7 @@ pub(crate) fn show_json(heddle: &Path, api: &Path, topic: &str) -> Result<Value,
 ///
 /// # Errors
 /// [`Error::File`] if the socket fails or is silent for 30 s, [`Error::Shown`] if the response is malformed.
-pub(crate) fn request(
-    api: &Path,
-    method: &str,
-    path: &str,
-    body: &str,
-) -> Result<(u16, String), Error> {
+pub(crate) fn request(api: &Path, method: &str, path: &str, body: &str) -> Result<(u16, String)> {
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: heddle\r\nconnection: close\r\n\
          content-length: {}\r\n\r\n{body}",

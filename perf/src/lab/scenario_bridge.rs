@@ -11,7 +11,7 @@ use super::network::{self, DEVICE, Kind, Network};
 use super::report::{BRIDGE, Report, Row, Unit};
 use super::switch::Switch;
 use super::traffic::{self, Pair, ping, tcp};
-use super::{Error, RunningScenario};
+use super::{Result, RunningScenario};
 
 /// Repeats of each measurement, for heddle and for the bridge.
 const REPEATS: usize = 3;
@@ -25,7 +25,7 @@ const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::VethByPacke
 const DB: Network = Network { name: "db", number: 2, kinds: [Kind::VethByPacketSockets; 2] };
 
 /// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
-pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
+pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario)> {
     let checks = Checks::new(lab);
     let host = lab.container("host")?;
     let (web, db) = (lab.two_containers("web")?, lab.two_containers("db")?);
@@ -63,7 +63,7 @@ struct BridgeScenario {
 
 impl BridgeScenario {
     /// Pings a neighbour in each network and the gateway, which also exercises ARP and ND.
-    fn check_pings(&self) -> Result<Vec<Row>, Error> {
+    fn check_pings(&self) -> Result<Vec<Row>> {
         let mut rows = Vec::new();
         for (family, name) in FAMILY_NAMES.iter().enumerate() {
             let [web, on_bridge] = self.sides(family);
@@ -83,7 +83,7 @@ impl BridgeScenario {
     }
 
     /// Checks that ARP resolved the neighbour's address to its device's MAC address.
-    fn check_arp(&self) -> Result<Row, Error> {
+    fn check_arp(&self) -> Result<Row> {
         let [client, server] = &self.web;
         let device = server.netlink(|netlink| netlink.link(DEVICE))?;
         let device_mac = device.map_or(String::new(), |link| link.mac.to_string());
@@ -93,7 +93,7 @@ impl BridgeScenario {
         Ok(Row::plain("ARP resolves the neighbour", resolved_mac == device_mac, note))
     }
 
-    fn check_tcp_data(&self) -> Result<Vec<Row>, Error> {
+    fn check_tcp_data(&self) -> Result<Vec<Row>> {
         let check = |(family, name)| {
             let check = format!("TCP {name} data intact, both directions");
             self.checks.check_tcp_data(check, 3, &pair(&self.web, family))
@@ -102,7 +102,7 @@ impl BridgeScenario {
     }
 
     /// Compares latency, connection rate and throughput with the bridge.
-    fn compare_speed(&self) -> Result<Vec<Row>, Error> {
+    fn compare_speed(&self) -> Result<Vec<Row>> {
         let (checks, mut sides) = (&self.checks, self.sides(0));
         let connection_rate = |pair: &mut Pair<'_>| {
             Ok(Sample::from_value(
@@ -127,7 +127,7 @@ impl BridgeScenario {
     }
 
     /// Checks that no traffic passes between the two networks.
-    fn check_isolation(&self) -> Result<Vec<Row>, Error> {
+    fn check_isolation(&self) -> Result<Vec<Row>> {
         let can_connect = |client: &Container, server: &Container, address| {
             let pair = Pair { client: client.netns(), server: server.netns(), address };
             let replies = ping::ping(pair.client, address, 1, 56, &self.checks.cancel)?.received;

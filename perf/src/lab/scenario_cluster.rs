@@ -15,7 +15,7 @@ use super::report::{Report, Row};
 use super::switch::Switch;
 use super::traffic::http::{Clients, Server};
 use super::underlay::{self, Fabric, Underlay};
-use super::{Error, Options, RunningScenario, query};
+use super::{Error, Options, Result, RunningScenario, query};
 
 /// This scenario has no baseline.
 const BASELINE: &str = "none";
@@ -39,7 +39,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
-pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
+pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     let checks = Checks::new(lab);
     checks.show_progress("building five hosts");
     let hosts = lab.containers("host", HOST_COUNT)?;
@@ -75,11 +75,7 @@ struct Scenario<'a> {
 
 impl Scenario<'_> {
     /// Polls until `condition` holds, and returns the elapsed milliseconds. Fails after [`STEP_TIMEOUT`].
-    fn wait(
-        &self,
-        event: &str,
-        mut condition: impl FnMut() -> Result<bool, Error>,
-    ) -> Result<u128, Error> {
+    fn wait(&self, event: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<u128> {
         Ok(self.lab.cancel().poll(event, POLL_INTERVAL, STEP_TIMEOUT, &mut condition)?.as_millis())
     }
 
@@ -87,8 +83,8 @@ impl Scenario<'_> {
     fn run_check(
         &mut self,
         check: &str,
-        work: impl FnOnce(&mut Self) -> Result<(bool, String), Error>,
-    ) -> Result<(), Error> {
+        work: impl FnOnce(&mut Self) -> Result<(bool, String)>,
+    ) -> Result<()> {
         self.checks.show_progress(check);
         let row = match work(self) {
             Ok((passed, note)) => Row::plain(check, passed, note),
@@ -97,7 +93,7 @@ impl Scenario<'_> {
         self.checks.record([row], self.cluster.switches.iter_mut().flatten())
     }
 
-    fn form_cluster(&mut self) -> Result<(), Error> {
+    fn form_cluster(&mut self) -> Result<()> {
         self.run_check("five hosts join with a token, three as managers", |scenario| {
             scenario.cluster.form(Underlay::default().address(0), MANAGER_COUNT, 1)?;
             let mut elapsed_ms = 0;
@@ -112,12 +108,12 @@ impl Scenario<'_> {
         })
     }
 
-    fn count_members(&self, host: usize, is_match: fn(&Value) -> bool) -> Result<usize, Error> {
+    fn count_members(&self, host: usize, is_match: fn(&Value) -> bool) -> Result<usize> {
         self.cluster.count_matching(host, ["cluster", "members"], is_match)
     }
 
     /// Creates a container with an endpoint on a host, and returns its index.
-    fn add_container(&mut self, host: usize) -> Result<usize, Error> {
+    fn add_container(&mut self, host: usize) -> Result<usize> {
         let index = self.containers.len();
         let container =
             self.containers.push_mut(self.lab.container(&format!("{NETWORK}-{}", index + 1))?);
@@ -126,12 +122,12 @@ impl Scenario<'_> {
     }
 
     /// Pings from the container `from` to the container `to`, and returns the milliseconds until the first reply.
-    fn ms_to_reach(&self, from: usize, to: usize) -> Result<u128, Error> {
+    fn ms_to_reach(&self, from: usize, to: usize) -> Result<u128> {
         let (container, cancel) = (&self.containers[from], self.lab.cancel());
         Ok(container.time_to_reply(self.addresses[to], STEP_TIMEOUT, cancel)?.as_millis())
     }
 
-    fn check_networks(&mut self) -> Result<(), Error> {
+    fn check_networks(&mut self) -> Result<()> {
         self.run_check("a network created on one host is usable on all", |scenario| {
             let create = format!("network create {NETWORK} --driver overlay --encrypted");
             scenario.cluster.run(0, &create)?;
@@ -171,7 +167,7 @@ impl Scenario<'_> {
     }
 
     /// Starts a client of the service on each of `hosts`.
-    fn start_clients(&self, hosts: &[usize]) -> Result<Vec<Clients>, Error> {
+    fn start_clients(&self, hosts: &[usize]) -> Result<Vec<Clients>> {
         let vip =
             self.cluster.query_address(hosts[0], &format!("service inspect {SERVICE}"), "vip")?;
         let start_client = |&host: &usize| {
@@ -181,7 +177,7 @@ impl Scenario<'_> {
         hosts.iter().map(start_client).collect()
     }
 
-    fn check_service(&mut self) -> Result<(), Error> {
+    fn check_service(&mut self) -> Result<()> {
         self.run_check("a service created on one host is reachable on all", |scenario| {
             let mut create = format!(
                 "service create {SERVICE} --network {NETWORK} --port {SERVICE_PORT} \
@@ -208,8 +204,8 @@ impl Scenario<'_> {
     /// failures.
     fn measure_fault(
         &mut self,
-        work: impl FnOnce(&mut Self) -> Result<(), Error>,
-    ) -> Result<(bool, String), Error> {
+        work: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<(bool, String)> {
         let [sent_before, failed_before] = self.request_counts();
         thread::sleep(STABLE_PERIOD);
         let started = Instant::now();
@@ -232,11 +228,11 @@ impl Scenario<'_> {
             .fold([0, 0], |[sent, failed], counts| [sent + counts.sent(), failed + counts.failed])
     }
 
-    fn kill_host(&mut self, host: usize) -> Result<(), Error> {
+    fn kill_host(&mut self, host: usize) -> Result<()> {
         self.cluster.switches[host].take().map_or(Ok(()), Switch::kill)
     }
 
-    fn check_host_failures(&mut self) -> Result<(), Error> {
+    fn check_host_failures(&mut self) -> Result<()> {
         self.run_check("the first manager is killed", |scenario| {
             scenario.measure_fault(|scenario| scenario.kill_host(0))
         })?;
@@ -252,14 +248,14 @@ impl Scenario<'_> {
         self.restart_host(4)
     }
 
-    fn restart_host(&mut self, host: usize) -> Result<(), Error> {
+    fn restart_host(&mut self, host: usize) -> Result<()> {
         self.run_check("the host restarts, and its containers are reachable", |scenario| {
             scenario.cluster.start_heddle(host)?;
             Ok((true, format!("after {} ms", scenario.ms_to_reach(SURVIVING_HOSTS[0], host)?)))
         })
     }
 
-    fn check_partition(&mut self) -> Result<(), Error> {
+    fn check_partition(&mut self) -> Result<()> {
         let [manager, worker] = ISOLATED_HOSTS;
         self.run_check("network partition: a manager and a worker are isolated", |scenario| {
             let outcome =

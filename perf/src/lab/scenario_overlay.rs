@@ -14,7 +14,7 @@ use super::traffic::multicast::{self, GroupMember};
 use super::traffic::{Pair, ping};
 use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
-use super::{Error, Options, RunningScenario, query};
+use super::{Options, Result, RunningScenario, query};
 
 const BASELINE: &str = "two hosts with the kernel's bridge and VXLAN device";
 
@@ -32,7 +32,7 @@ const ECHO_HEADER_LEN: [u32; 2] = [20 + 8, 40 + 8];
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
-pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
+pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     let (mut checks, mut running) = (Checks::new(lab), RunningScenario::new([], Vec::new()));
     let start_hosts = |checks: &Checks, family: Family, role: &str, hosts: [HostKind; 2]| {
         let name = format!("{}-{role}", family_name(family));
@@ -71,7 +71,7 @@ struct OverlayScenario<'a> {
 
 impl OverlayScenario<'_> {
     /// Checks two heddle hosts, and compares them with two kernel VXLAN hosts.
-    fn compare(&mut self, options: &Options, kernel: &Topology) -> Result<(), Error> {
+    fn compare(&mut self, options: &Options, kernel: &Topology) -> Result<()> {
         self.record([self.check_io_mode(options)?, self.check_mtu()?])?;
         self.record([self.check_arp_suppression()?])?;
         for family in Family::BOTH {
@@ -96,7 +96,7 @@ impl OverlayScenario<'_> {
     }
 
     /// Checks interoperation between a heddle host and a kernel VXLAN host.
-    fn check_interop(&mut self) -> Result<(), Error> {
+    fn check_interop(&mut self) -> Result<()> {
         // Wait for connectivity first: the kernel activates IPv6 addresses asynchronously, and retries a lost solicitation only after 1 s.
         for family in Family::BOTH {
             let Pair { client, address, .. } = self.topology.pair(0, 1, family);
@@ -106,7 +106,7 @@ impl OverlayScenario<'_> {
         self.check_tcp_data(&[3])
     }
 
-    fn check_io_mode(&self, options: &Options) -> Result<Row, Error> {
+    fn check_io_mode(&self, options: &Options) -> Result<Row> {
         let mode_of = |host| {
             let ports = query::show_json(&options.heddle, self.topology.api(host), "ports");
             ports.map(|ports| query::port_mode(&ports, "kind", "underlay"))
@@ -120,7 +120,7 @@ impl OverlayScenario<'_> {
     }
 
     /// Checks that the containers' MTU is the underlay's minus the encapsulation overhead.
-    fn check_mtu(&self) -> Result<Row, Error> {
+    fn check_mtu(&self) -> Result<Row> {
         let expected = self.topology.plan().underlay.inner_mtu();
         let link = |member| self.topology.container(member).link(DEVICE);
         let mtus = [link(0)?.mtu, link(1)?.mtu];
@@ -130,7 +130,7 @@ impl OverlayScenario<'_> {
     }
 
     /// Checks ARP and ND suppression: no request for a known address crosses the underlay.
-    fn check_arp_suppression(&self) -> Result<Row, Error> {
+    fn check_arp_suppression(&self) -> Result<Row> {
         let check = format!("{}: ARP and ND are answered locally", self.label);
         let listener = Listener::open(self.topology.host(1).netns())?;
         for family in Family::BOTH {
@@ -150,7 +150,7 @@ impl OverlayScenario<'_> {
     }
 
     /// Pings with packets of exactly the MTU, in both directions.
-    fn full_size_pings(&mut self, kernel: Option<&Topology>) -> Result<(), Error> {
+    fn full_size_pings(&mut self, kernel: Option<&Topology>) -> Result<()> {
         let mtu = self.topology.plan().underlay.inner_mtu();
         for (family, headers) in Family::BOTH.into_iter().zip(ECHO_HEADER_LEN) {
             let (name, bytes) = (family_name(family), usize::try_from(mtu - headers).unwrap_or(0));
@@ -164,7 +164,7 @@ impl OverlayScenario<'_> {
         Ok(())
     }
 
-    fn check_tcp_data(&mut self, stream_counts: &[usize]) -> Result<(), Error> {
+    fn check_tcp_data(&mut self, stream_counts: &[usize]) -> Result<()> {
         for family in Family::BOTH {
             for &streams in stream_counts {
                 let workload = format!("TCP {}, {}", family_name(family), streams_label(streams));
@@ -177,7 +177,7 @@ impl OverlayScenario<'_> {
     }
 
     /// Checks that multicast reaches the other host.
-    fn check_multicast(&self, family: Family) -> Result<Row, Error> {
+    fn check_multicast(&self, family: Family) -> Result<Row> {
         let check = format!("{}: multicast {}", self.label, family_name(family));
         self.checks.show_progress(&check);
         let group_member = |member| {
@@ -200,7 +200,7 @@ impl OverlayScenario<'_> {
         [&self.topology, kernel].map(|topology| topology.pair(0, 1, family))
     }
 
-    fn record(&mut self, rows: impl IntoIterator<Item = Row>) -> Result<(), Error> {
+    fn record(&mut self, rows: impl IntoIterator<Item = Row>) -> Result<()> {
         self.checks.record(rows, self.topology.switches())
     }
 }

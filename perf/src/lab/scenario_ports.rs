@@ -14,7 +14,7 @@ use super::network::{self, DEVICE, Network};
 use super::report::{self, Report, Row};
 use super::switch::Switch;
 use super::traffic::Pair;
-use super::{Error, RunningScenario, query, small_packets};
+use super::{Result, RunningScenario, query, small_packets};
 
 const REPEATS: usize = 3;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(400);
@@ -37,7 +37,7 @@ const BRIDGE_DEVICE: &str = "eth1";
 const BRIDGE_NETWORK: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
 
 /// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
-pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
+pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario)> {
     let mut checks = Checks::new(lab);
     let small_packet_run = small_packets::compare(lab, heddle, &mut checks)?;
     let host = lab.container("host")?;
@@ -76,7 +76,7 @@ fn check_tcp(
     network: &Network,
     containers: &[Container; 2],
     index: u8,
-) -> Result<Vec<Row>, Error> {
+) -> Result<Vec<Row>> {
     let [client, server] = containers.each_ref().map(Container::netns);
     let both_pairs = |family: usize| {
         let addresses = [network.member_ips(1), BRIDGE_NETWORK.member_ips(2 * index + 1)];

@@ -16,7 +16,7 @@ use super::traffic::inject::Injector;
 use super::traffic::listen::Listener;
 use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
-use super::{Error, Options, RunningScenario, query};
+use super::{Error, Options, Result, RunningScenario, query};
 
 const BASELINE: &str = "an unencrypted network between the same hosts";
 
@@ -33,7 +33,7 @@ const VNI_OFFSET: usize = 14 + 20 + 8 + 4;
 const SEQUENCE_OFFSET: usize = 14 + 20 + 8 + 4;
 
 /// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
-pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
+pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     let checks = Checks::new(lab);
     checks.show_progress("building two hosts");
     let underlay = Underlay { tapped: true, plain: options.plain_underlay, ..Underlay::default() };
@@ -56,16 +56,16 @@ struct SecureScenario<'a> {
 }
 
 impl SecureScenario<'_> {
-    fn record(&mut self, rows: impl IntoIterator<Item = Row>) -> Result<(), Error> {
+    fn record(&mut self, rows: impl IntoIterator<Item = Row>) -> Result<()> {
         self.checks.record(rows, self.topology.switches())
     }
 
-    fn show(&self, host: usize, topic: &str) -> Result<Value, Error> {
+    fn show(&self, host: usize, topic: &str) -> Result<Value> {
         query::show_json(&self.options.heddle, self.topology.api(host), topic)
     }
 
     /// Checks that the hosts negotiate keys automatically.
-    fn check_keys(&mut self) -> Result<(), Error> {
+    fn check_keys(&mut self) -> Result<()> {
         let started = Instant::now();
         let cipher = loop {
             // Require keys on both hosts, because one host may have its outbound SA before the other can reply.
@@ -80,14 +80,14 @@ impl SecureScenario<'_> {
     }
 
     /// The cipher of a host's outbound key, once the SAs of both directions are installed.
-    fn cipher_in_use(&self, host: usize) -> Result<Option<String>, Error> {
+    fn cipher_in_use(&self, host: usize) -> Result<Option<String>> {
         let cipher = self.show(host, "keys")?["peers"][0]["cipher"].as_str().map(str::to_owned);
         let sa_count = self.show(host, "sas")?["sas"].as_array().map_or(0, Vec::len);
         Ok(cipher.filter(|_| sa_count >= 2))
     }
 
     /// Checks that ping and TCP work through the encrypted network.
-    fn check_traffic(&mut self) -> Result<(), Error> {
+    fn check_traffic(&mut self) -> Result<()> {
         for (family, name) in Family::BOTH.into_iter().zip(FAMILY_NAMES) {
             let [encrypted, clear] = self.both_pairs(family);
             let ping = self.checks.ping(format!("ping {name}"), 56, &encrypted, Some(&clear))?;
@@ -102,7 +102,7 @@ impl SecureScenario<'_> {
     }
 
     /// Checks that an on-path attacker can neither read, replay nor forge traffic.
-    fn check_attacks(&mut self) -> Result<(), Error> {
+    fn check_attacks(&mut self) -> Result<()> {
         let no_bridge =
             || Error::Unavailable("the underlay has no bridge to capture on".to_owned());
         let bridge = self.topology.wire().middle().ok_or_else(no_bridge)?;
@@ -155,7 +155,7 @@ impl SecureScenario<'_> {
     }
 
     /// Captures the underlay frames to the second host during pings in one network.
-    fn capture(&self, bridge: &Container, network: usize) -> Result<Vec<Vec<u8>>, Error> {
+    fn capture(&self, bridge: &Container, network: usize) -> Result<Vec<Vec<u8>>> {
         let listener = Listener::open(bridge.netns())?;
         let pair = &self.both_pairs(Family::V4)[network];
         let row = self.checks.ping(String::new(), 56, pair, None)?;
@@ -172,7 +172,7 @@ impl SecureScenario<'_> {
         reason: &str,
         frames: &[Vec<u8>],
         injector: &Injector,
-    ) -> Result<(bool, String), Error> {
+    ) -> Result<(bool, String)> {
         let drop_count = || {
             let drops = self.show(1, "drops")?;
             let entries = drops["drops"].as_array().into_iter().flatten();

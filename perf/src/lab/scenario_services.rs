@@ -13,7 +13,7 @@ use super::report::{Report, Row, Unit};
 use super::switch::Switch;
 use super::traffic::http::{Clients, Outcome, Server};
 use super::underlay::Underlay;
-use super::{Error, Options, RunningScenario};
+use super::{Options, Result, RunningScenario};
 
 const BASELINE: &str = "direct requests to one backend";
 
@@ -45,7 +45,7 @@ const REPEATS: usize = 5;
 const RATE_TEST_TIME: Duration = Duration::from_millis(250);
 
 /// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
-pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
+pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     let checks = Checks::new(lab);
     checks.show_progress("building three hosts");
     let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
@@ -99,19 +99,19 @@ struct ServicesScenario {
 }
 
 impl ServicesScenario {
-    fn record(&mut self, row: Row) -> Result<(), Error> {
+    fn record(&mut self, row: Row) -> Result<()> {
         self.checks.record([row], self.topology.switches())
     }
 
     /// Starts clients of `server` in the client container.
-    fn internal_clients(&self, family: usize, server: SocketAddr) -> Result<Clients, Error> {
+    fn internal_clients(&self, family: usize, server: SocketAddr) -> Result<Clients> {
         let source = self.topology.plan().addresses(CLIENT_INDEX)[family];
         let netns = self.topology.container(CLIENT_INDEX).netns();
         Ok(Clients::start(netns, source, server, CONCURRENT_CLIENTS)?)
     }
 
     /// Starts external clients of a host's published port.
-    fn external_clients(&self, host: usize) -> Result<Clients, Error> {
+    fn external_clients(&self, host: usize) -> Result<Clients> {
         let plan = self.topology.plan();
         let (source, host_ip) = (plan.host_address(EXTERNAL_HOST), plan.host_address(host));
         let netns = self.topology.host(EXTERNAL_HOST).netns();
@@ -119,7 +119,7 @@ impl ServicesScenario {
     }
 
     /// Checks that all backends serve the clients and see their source address.
-    fn check_backends(&mut self, check: String, clients: &Clients) -> Result<(), Error> {
+    fn check_backends(&mut self, check: String, clients: &Clients) -> Result<()> {
         let check = check + ", source address preserved";
         self.checks.show_progress(&check);
         let started = Instant::now();
@@ -138,7 +138,7 @@ impl ServicesScenario {
         self.record(Row::plain(check, passed, describe_outcome(&outcome)))
     }
 
-    fn check_reachability(&mut self) -> Result<(), Error> {
+    fn check_reachability(&mut self) -> Result<()> {
         for (family, name) in FAMILY_NAMES.iter().enumerate() {
             let clients = self.internal_clients(family, vip(family))?;
             self.check_backends(format!("a container reaches all backends over {name}"), &clients)?;
@@ -152,7 +152,7 @@ impl ServicesScenario {
     }
 
     /// Requests the published port with curl, if that is installed.
-    fn check_curl(&mut self) -> Result<(), Error> {
+    fn check_curl(&mut self) -> Result<()> {
         let plan = self.topology.plan();
         let url = format!("http://{}:{PUBLISHED_PORT}/", plan.host_address(HOSTS[0]));
         let source = plan.host_address(EXTERNAL_HOST).to_string();
@@ -167,7 +167,7 @@ impl ServicesScenario {
     }
 
     /// Compares the request rate through the VIP with that to one backend.
-    fn compare_request_rate(&mut self) -> Result<(), Error> {
+    fn compare_request_rate(&mut self) -> Result<()> {
         let backend_ip = self.topology.plan().addresses(BACKENDS[1])[0];
         let mut targets = [vip(0), SocketAddr::new(backend_ip, SERVICE_PORT)];
         let check = "request rate of 2 clients, one connection per request";
@@ -183,7 +183,7 @@ impl ServicesScenario {
     }
 
     /// Sets a backend's state on all hosts.
-    fn set_state(&mut self, backend: usize, state: &'static str) -> Result<(), Error> {
+    fn set_state(&mut self, backend: usize, state: &'static str) -> Result<()> {
         self.states[backend] = state;
         let mut plan = self.topology.plan().clone();
         plan.settings.more = service_toml(&plan, |backend| self.states[backend]);
@@ -191,7 +191,7 @@ impl ServicesScenario {
     }
 
     /// Starts the clients that run during a change: one in the network, and external ones through two hosts.
-    fn start_load(&self) -> Result<[Clients; 3], Error> {
+    fn start_load(&self) -> Result<[Clients; 3]> {
         Ok([
             self.internal_clients(0, vip(0))?,
             self.external_clients(0)?,
@@ -200,7 +200,7 @@ impl ServicesScenario {
     }
 
     /// Waits until no request has failed or reached `backend` for [`STABLE_PERIOD`]. Returns the time until the last such request.
-    fn wait_until_stable(&self, clients: &[Clients], backend: usize) -> Result<Duration, Error> {
+    fn wait_until_stable(&self, clients: &[Clients], backend: usize) -> Result<Duration> {
         let name = container_name(BACKENDS[backend]);
         let event_count = || {
             let totals = total_outcome(clients);
@@ -215,8 +215,8 @@ impl ServicesScenario {
         check: &str,
         backend: usize,
         max_failed: u64,
-        change: impl FnOnce(&mut Self) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+        change: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
         self.checks.show_progress(check);
         let clients = match self.start_load() {
             Ok(clients) => clients,
@@ -233,7 +233,7 @@ impl ServicesScenario {
         self.record(Row::plain(check, passed, note))
     }
 
-    fn check_draining(&mut self) -> Result<(), Error> {
+    fn check_draining(&mut self) -> Result<()> {
         self.check_change("a backend is drained", 0, 0, |services| {
             services.set_state(0, "draining")
         })?;
@@ -245,7 +245,7 @@ impl ServicesScenario {
         self.set_state(1, "active")
     }
 
-    fn kill_backend_and_host(&mut self) -> Result<(), Error> {
+    fn kill_backend_and_host(&mut self) -> Result<()> {
         let check = "a backend is killed, and marked down after 100 ms";
         self.check_change(check, 2, u64::MAX, |services| {
             services.servers[2] = None;

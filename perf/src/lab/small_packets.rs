@@ -7,7 +7,7 @@ use super::checks::{Checks, Sample};
 use super::host::Lab;
 use super::network::Kind::VethByAfXdp;
 use super::report::{Row, Unit};
-use super::{Error, RunningScenario};
+use super::{Result, RunningScenario};
 use crate::generator::{Run, SendBackend};
 use crate::lab::peers::{AttachedTester, BareForwarder, Connection, Heddle, Subject, Testbed};
 use crate::pipeline::measure;
@@ -20,11 +20,7 @@ const BURST_FRAMES: u64 = 64;
 
 /// Compares heddle's packet rate with a bare forwarder's, from AF_XDP to AF_XDP on identically configured veths.
 /// Returns heddle and its containers, still running.
-pub(super) fn compare(
-    lab: &Lab,
-    heddle: &Path,
-    checks: &mut Checks,
-) -> Result<RunningScenario, Error> {
+pub(super) fn compare(lab: &Lab, heddle: &Path, checks: &mut Checks) -> Result<RunningScenario> {
     const CHECK_NAME: &str = "64 B packets, af_xdp to af_xdp, vs. a bare forwarder";
     checks.show_progress(CHECK_NAME);
     let [tester, core] = measure::default_cores()?;
@@ -55,13 +51,13 @@ struct ForwarderUnderTest<'a> {
 }
 
 impl<'a> ForwarderUnderTest<'a> {
-    fn new(testbed: &Testbed<'_>, connection: &'a mut dyn Connection) -> Result<Self, Error> {
+    fn new(testbed: &Testbed<'_>, connection: &'a mut dyn Connection) -> Result<Self> {
         let tester = testbed.wire(FRAME_SIZE, SendBackend::PacketSocket)?;
         Ok(Self { tester, connection, runs: Vec::new() })
     }
 
     /// Sends at the maximum rate.
-    fn run(&mut self, lab: &Lab) -> Result<Sample, Error> {
+    fn run(&mut self, lab: &Lab) -> Result<Sample> {
         self.connection.rest(false)?;
         let mut trials = self.tester.trials(self.connection.worker(), BURST_FRAMES, lab.cancel());
         let run = self.runs.push_mut(trials.run(None, SMALL_PACKET_TIME));

@@ -12,9 +12,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open};
 
-use super::Error;
 use super::host::{Container, Lab};
 use super::process::{self, Identity};
+use super::{Error, Result};
 use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 
 /// The startup timeout, which allows for hundreds of ports.
@@ -43,12 +43,7 @@ impl Switch {
     /// # Errors
     /// [`Error::File`] if it can't be started, [`Error::Ended`] or [`Error::NotReady`] with
     /// the end of its log, [`Error::Cancelled`]. It is not left running.
-    pub fn start(
-        lab: &Lab,
-        host: &Container,
-        heddle: &Path,
-        configuration: &str,
-    ) -> Result<Self, Error> {
+    pub fn start(lab: &Lab, host: &Container, heddle: &Path, configuration: &str) -> Result<Self> {
         let file_path = |kind: &str| lab.directory().join(format!("{}.{kind}", host.name()));
         let (config, log, socket) = (file_path("toml"), file_path("log"), file_path("notify"));
         super::write_file(&config, configuration)?;
@@ -79,7 +74,7 @@ impl Switch {
     /// # Errors
     /// [`Error::File`], [`Error::Ended`] if the new process has exited, [`Error::NotReady`] if the old one does
     /// not exit.
-    pub fn follow(&mut self, lab: &Lab, pid: u32) -> Result<(), Error> {
+    pub fn follow(&mut self, lab: &Lab, pid: u32) -> Result<()> {
         let process = Identity::of(pid).ok_or_else(|| self.exit_error(ExitStatus::default()))?;
         lab.record(process)?;
         if !self.wait_for_exit(STOP_TIMEOUT).map_err(|e| self.wait_error(e))? {
@@ -90,7 +85,7 @@ impl Switch {
     }
 
     /// Checks that heddle is still running.
-    pub fn check(&mut self) -> Result<(), Error> {
+    pub fn check(&mut self) -> Result<()> {
         let exit_status = match self.upgraded_process {
             Some(_) => self.wait_for_exit(Duration::ZERO).unwrap_or(true).then(ExitStatus::default),
             None => self.child.try_wait().ok().flatten(),
@@ -99,14 +94,14 @@ impl Switch {
     }
 
     /// Sends SIGHUP, so that heddle reloads the configuration that [`Switch::configure`] wrote.
-    pub fn reload(&mut self) -> Result<(), Error> {
+    pub fn reload(&mut self) -> Result<()> {
         self.check()?;
         self.signal(Signal::HUP);
         Ok(())
     }
 
     /// Like [`Switch::reload`], and waits until the log has the result.
-    pub fn reload_and_wait(&mut self) -> Result<(), Error> {
+    pub fn reload_and_wait(&mut self) -> Result<()> {
         let count_reloads = |log: &Path| {
             let text = String::from_utf8_lossy(&fs::read(log).unwrap_or_default()).into_owned();
             text.matches(": reloaded ").count() + text.matches("reload failed").count()
@@ -119,12 +114,12 @@ impl Switch {
     }
 
     /// Writes another configuration for [`Switch::reload`].
-    pub fn configure(&self, configuration: &str) -> Result<(), Error> {
+    pub fn configure(&self, configuration: &str) -> Result<()> {
         super::write_file(&self.log.with_extension("toml"), configuration)
     }
 
     /// Kills heddle with SIGKILL, like a crash.
-    pub fn kill(mut self) -> Result<(), Error> {
+    pub fn kill(mut self) -> Result<()> {
         self.kill_and_wait().map(drop).map_err(|e| self.wait_error(e))
     }
 
@@ -132,7 +127,7 @@ impl Switch {
     ///
     /// # Errors
     /// [`Error::Ended`] if it had already exited, did not stop in time, or exited with an error.
-    pub fn stop(mut self) -> Result<(), Error> {
+    pub fn stop(mut self) -> Result<()> {
         self.check()?;
         self.signal(Signal::TERM);
         let has_exited = self.wait_for_exit(STOP_TIMEOUT).map_err(|e| self.wait_error(e))?;
@@ -149,7 +144,7 @@ impl Switch {
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
 
-    fn wait_until_ready(&mut self, lab: &Lab, notify: &UnixDatagram) -> Result<(), Error> {
+    fn wait_until_ready(&mut self, lab: &Lab, notify: &UnixDatagram) -> Result<()> {
         let deadline = Instant::now() + READY_TIMEOUT;
         let mut message = [0; 4096];
         while Instant::now() < deadline {

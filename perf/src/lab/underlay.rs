@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use ipnet::IpNet;
 use netdev::{ethtool, netlink};
 
-use super::Error;
+use super::Result;
 use super::bridge::{self, Member};
 use super::host::{Container, Lab};
 #[doc(hidden)]
@@ -125,7 +125,7 @@ impl Underlay {
 
     /// Makes a veth resemble hardware without offloads, unless the underlay is plain: no segmentation or
     /// checksum offload, GRO, and a qdisc. Without a qdisc, a busy veth drops packets without backpressure.
-    fn emulate_hardware(&self, container: &Container, device: &str) -> Result<(), Error> {
+    fn emulate_hardware(&self, container: &Container, device: &str) -> Result<()> {
         if self.plain {
             return Ok(());
         }
@@ -138,7 +138,7 @@ impl Underlay {
     }
 
     /// Creates and configures a veth pair between two namespaces.
-    fn add_link(&self, lab: &Lab, ends: [(&Container, &str, IpNet); 2]) -> Result<(), Error> {
+    fn add_link(&self, lab: &Lab, ends: [(&Container, &str, IpNet); 2]) -> Result<()> {
         let [(left, name, _), (right, peer, _)] = ends;
         left.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(right.netns())))?;
         for (container, device, address) in ends {
@@ -157,7 +157,7 @@ impl Underlay {
         containers: &[&Container],
         device: &str,
         address: impl Fn(usize) -> IpNet,
-    ) -> Result<Container, Error> {
+    ) -> Result<Container> {
         let addresses: Vec<_> = (0..containers.len()).map(|number| [address(number)]).collect();
         let members = Member::list(containers.iter().copied(), device, &addresses);
         let bridge = bridge::connect(lab, &format!("{name}wire"), self.mtu, &members)?;
@@ -165,7 +165,7 @@ impl Underlay {
         Ok(bridge)
     }
 
-    fn add_routes(&self, hosts: &[&Container], routers: &[Container]) -> Result<(), Error> {
+    fn add_routes(&self, hosts: &[&Container], routers: &[Container]) -> Result<()> {
         for (number, (host, router)) in hosts.iter().zip(routers).enumerate() {
             host.add_default_route(DEVICE, self.edge_address(number).addr())?;
             router.set_sysctl("ipv4/ip_forward", "1")?;
@@ -198,12 +198,7 @@ impl Fabric {
     ///
     /// # Panics
     /// With more than [`MAX_ROUTED_HOSTS`] hosts behind routers.
-    pub fn join(
-        lab: &Lab,
-        name: &str,
-        underlay: Underlay,
-        hosts: &[&Container],
-    ) -> Result<Self, Error> {
+    pub fn join(lab: &Lab, name: &str, underlay: Underlay, hosts: &[&Container]) -> Result<Self> {
         assert!(!underlay.routed || hosts.len() <= MAX_ROUTED_HOSTS, "{} hosts", hosts.len());
         let host_address = |number| underlay.link_address(number, 11);
         let mut routers = Vec::new();
@@ -239,7 +234,7 @@ impl Fabric {
     ///
     /// # Panics
     /// If the underlay has no routers.
-    pub fn set_path_mtu(&self, host: usize, mtu: u32) -> Result<(), Error> {
+    pub fn set_path_mtu(&self, host: usize, mtu: u32) -> Result<()> {
         self.routers[host].with_device(CORE_DEVICE, |netlink, index| netlink.set_mtu(index, mtu))
     }
 
@@ -247,7 +242,7 @@ impl Fabric {
     ///
     /// # Panics
     /// If no bridge joins the hosts.
-    pub fn part(&self, hosts: &[usize]) -> Result<(), Error> {
+    pub fn part(&self, hosts: &[usize]) -> Result<()> {
         let namespace = self.middle().expect("a bridge between the hosts");
         namespace.netlink(|netlink| bridge::partition(netlink, hosts))
     }

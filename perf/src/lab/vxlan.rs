@@ -2,11 +2,11 @@
 //! entries. It is the baseline for comparisons and the other end in interoperability tests. For
 //! encryption, the baseline adds kernel ESP (RFC 4303, with AES-GCM per RFC 4106).
 
-use super::Error;
 use super::bridge::{self, BRIDGE, Member, index_of};
 use super::host::Lab;
 use super::network;
 use super::overlay::{Topology, VNI, WEB, member_number};
+use super::{Error, Result};
 
 /// The VXLAN device.
 pub const DEVICE: &str = "vxlan0";
@@ -18,7 +18,7 @@ const ESP_KEY: &str = "0x000102030405060708090a0b0c0d0e0f10111213";
 const ESP_MTU: u32 = 1408;
 
 /// Creates the bridge and the VXLAN device of a topology's host, and attaches its containers.
-pub(super) fn set_up(lab: &Lab, topology: &Topology, host: usize) -> Result<(), Error> {
+pub(super) fn set_up(lab: &Lab, topology: &Topology, host: usize) -> Result<()> {
     let (plan, namespace) = (topology.plan(), topology.host(host));
     let mtu = plan.underlay.inner_mtu();
     let addresses =
@@ -53,7 +53,7 @@ pub(super) fn set_up(lab: &Lab, topology: &Topology, host: usize) -> Result<(), 
 ///
 /// # Errors
 /// [`Error::Command`] if the kernel has no ESP; [`Error::Netlink`].
-pub(crate) fn enable_esp(topology: &Topology) -> Result<(), Error> {
+pub(crate) fn enable_esp(topology: &Topology) -> Result<()> {
     let (plan, port) = (topology.plan(), topology.plan().port);
     for (host, from) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
         let addresses =

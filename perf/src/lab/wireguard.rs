@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::{fs, io};
 
-use super::Error;
 use super::bridge::Member;
 use super::daemon::Daemon;
 use super::host::{Container, Lab};
@@ -17,6 +16,7 @@ use super::peers::NETWORK;
 use super::process;
 use super::traffic::Pair;
 use super::underlay::{Fabric, Underlay};
+use super::{Error, Result};
 
 pub(crate) const PROGRAM: &str = "wireguard-go";
 
@@ -44,7 +44,7 @@ pub(crate) struct Tunnel {
 }
 
 impl Tunnel {
-    pub(crate) fn start(lab: &Lab, name: &str, underlay: Underlay) -> Result<Self, Error> {
+    pub(crate) fn start(lab: &Lab, name: &str, underlay: Underlay) -> Result<Self> {
         process::require(PROGRAM)?;
         let hosts = lab.two_containers(name)?;
         Fabric::join(lab, name, underlay, &hosts.each_ref())?;
@@ -58,7 +58,7 @@ impl Tunnel {
         Pair { client, server, address: NETWORK.member_ips(1)[0] }
     }
 
-    fn start_daemon(&mut self, lab: &Lab, underlay: Underlay, number: u8) -> Result<(), Error> {
+    fn start_daemon(&mut self, lab: &Lab, underlay: Underlay, number: u8) -> Result<()> {
         let (local, remote) = (usize::from(number), usize::from(1 - number));
         // The socket's directory is fixed and shared by all namespaces, so the name has to be unique.
         let device = format!("hdl{}-{number}", std::process::id());

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::programs::{SERVER_PORTS, Service};
 use crate::compare::Comparison;
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Kind};
@@ -52,7 +52,7 @@ impl Deployment {
         kind: HostKind,
         hosts: HostLayout,
         has_underlay_offloads: bool,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let name = context.unique_name("apps");
         let deployment = if hosts == HostLayout::OneHost {
             Self::on_one_host(context, &name, kind)?
@@ -74,7 +74,7 @@ impl Deployment {
         Ok(deployment)
     }
 
-    fn on_one_host(context: &Comparison<'_>, name: &str, kind: HostKind) -> Result<Self, Error> {
+    fn on_one_host(context: &Comparison<'_>, name: &str, kind: HostKind) -> Result<Self> {
         let lab = context.lab;
         let containers = lab.containers(name, CONTAINER_INDICES.len())?;
         if kind == HostKind::Kernel {

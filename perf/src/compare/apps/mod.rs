@@ -10,9 +10,9 @@ use std::time::Duration;
 use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, Cost, HEDDLE};
-use crate::lab::Error;
 use crate::lab::overlay::HostKind;
 use crate::lab::traffic::StopOnDrop;
+use crate::lab::{Error, Result};
 use deployment::{Deployment, HostLayout};
 use programs::{Program, RunningPrograms};
 
@@ -85,7 +85,7 @@ pub fn app_rows() -> impl Iterator<Item = String> {
     rows().map(|row| row.name)
 }
 
-pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(
         "A client reaches three replicas through a virtual IP; on an overlay they are on another \
          host. The kernel has a bridge, VXLAN between hosts, and DNAT in the client's namespace, \
@@ -124,7 +124,7 @@ fn measure_row(
     table: &mut Table<'_>,
     row: &Row,
     [heddle, kernel]: &[Deployment; 2],
-) -> Result<(), Error> {
+) -> Result<()> {
     context.show_progress(&row.name);
     let Workload { program, has_cpu_load, .. } = *row.workload;
     let start_programs =

@@ -15,7 +15,7 @@ use crate::lab::cpu::Meter;
 use crate::lab::daemon::Daemon;
 use crate::lab::host::{Container, Lab};
 use crate::lab::process::{require, set_paused};
-use crate::lab::{Cancel, Error, write_file};
+use crate::lab::{Cancel, Error, Result, write_file};
 
 /// The ports of nginx and of Redis.
 pub(super) const SERVER_PORTS: [u16; 2] = [80, 6379];
@@ -69,7 +69,7 @@ pub(super) struct Sample {
 
 impl Program {
     /// Fails with [`Error::Unavailable`] if the server, the client or the I/O accounting is missing.
-    pub(super) fn check_installed(self) -> Result<(), Error> {
+    pub(super) fn check_installed(self) -> Result<()> {
         if fs::metadata("/proc/self/io").is_err() {
             return Err(Error::Unavailable("the kernel has no /proc/PID/io".to_owned()));
         }
@@ -82,7 +82,7 @@ impl Program {
         SERVER_PORTS[usize::from(self == Self::Redis)]
     }
 
-    fn server(self, lab: &Lab, replica: &Container) -> Result<Command, Error> {
+    fn server(self, lab: &Lab, replica: &Container) -> Result<Command> {
         let (directory, port) = (lab.directory(), self.port());
         if self == Self::Redis {
             let mut redis = Command::new(redis_server());
@@ -135,7 +135,7 @@ fn redis_server() -> &'static str {
 
 impl RunningPrograms {
     /// Starts the servers and the client, and suspends the client once its first requests have been served.
-    pub(super) fn start(lab: &Lab, program: Program, service: &Service<'_>) -> Result<Self, Error> {
+    pub(super) fn start(lab: &Lab, program: Program, service: &Service<'_>) -> Result<Self> {
         let Service { client, address, replicas } = service;
         let mut servers = Vec::new();
         for (replica, _) in replicas {
@@ -164,7 +164,7 @@ impl RunningPrograms {
     }
 
     /// Resumes the client for a warm-up and a measurement of length `time`, and then suspends it.
-    pub(super) fn run_slice(&self, time: Duration, cancel: &Cancel) -> Result<Sample, Error> {
+    pub(super) fn run_slice(&self, time: Duration, cancel: &Cancel) -> Result<Sample> {
         set_paused(self.client.pid(), false);
         thread::sleep(WARM_UP_TIME);
         let meter = Meter::start(None);
@@ -199,7 +199,7 @@ impl RunningPrograms {
     }
 
     /// Suspends the client, and waits for the responses in flight, which would otherwise slow the next measurement.
-    fn pause(&self, cancel: &Cancel) -> Result<(), Error> {
+    fn pause(&self, cancel: &Cancel) -> Result<()> {
         set_paused(self.client.pid(), true);
         let (path, mut previous) = (format!("/proc/{}/net/dev", self.client.pid()), None);
         cancel.poll("the end of the traffic", POLL_INTERVAL, START_TIMEOUT, &mut || {

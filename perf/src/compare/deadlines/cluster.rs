@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use super::overlay;
 use super::rig::Rig;
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::overlay::{Family, HostKind, Topology};
 use crate::lab::switch::Switch;
 use crate::lab::traffic::http::Server;
 
 /// The time from the manager's crash until another host reports it dead.
-pub(super) fn failure_detection_time(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn failure_detection_time(rig: &Rig<'_>) -> Result<Duration> {
     kill_manager(rig, &mut start_cluster(rig)?)
 }
 
 /// The time from the restarted manager's first packet until another host reports it alive.
-pub(super) fn recovery_detection_time(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn recovery_detection_time(rig: &Rig<'_>) -> Result<Duration> {
     let mut hosts = start_cluster(rig)?;
     kill_manager(rig, &mut hosts)?;
     let _switch =
@@ -25,7 +25,7 @@ pub(super) fn recovery_detection_time(rig: &Rig<'_>) -> Result<Duration, Error> 
 }
 
 /// The time from a failed health check on the backend's host until another host reports it.
-pub(super) fn health_propagation_time(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn health_propagation_time(rig: &Rig<'_>) -> Result<Duration> {
     let hosts = start_cluster(rig)?;
     let server = Server::start(hosts.container(1).netns(), 80, "backend")?;
     let create_command = "service create front --network web --vip 10.200.1.200 --port 80 --backend web-2 \
@@ -43,7 +43,7 @@ pub(super) fn health_propagation_time(rig: &Rig<'_>) -> Result<Duration, Error> 
 }
 
 /// Starts a cluster of three hosts, with the first as its manager.
-fn start_cluster(rig: &Rig<'_>) -> Result<Topology, Error> {
+fn start_cluster(rig: &Rig<'_>) -> Result<Topology> {
     let mut hosts = overlay::start(rig, overlay::two_host_plan("udp").host(HostKind::Heddle, 1))?;
     let configs = [0, 1, 2].map(|host| config_without_peers(&hosts, host));
     for (switch, config) in hosts.switches().zip(configs) {
@@ -66,11 +66,11 @@ fn config_without_peers(hosts: &Topology, host: usize) -> String {
     hosts.configuration(host).split("[[peer]]").take(1).collect()
 }
 
-fn kill_manager(rig: &Rig<'_>, hosts: &mut Topology) -> Result<Duration, Error> {
+fn kill_manager(rig: &Rig<'_>, hosts: &mut Topology) -> Result<Duration> {
     hosts.take(0).map_or(Ok(()), Switch::kill)?;
     wait_for_manager(rig, hosts, "dead")
 }
 
-fn wait_for_manager(rig: &Rig<'_>, hosts: &Topology, state: &str) -> Result<Duration, Error> {
+fn wait_for_manager(rig: &Rig<'_>, hosts: &Topology, state: &str) -> Result<Duration> {
     rig.wait(state, &mut || Ok(rig.show(hosts.api(1), "cluster")?["members"][0]["state"] == state))
 }

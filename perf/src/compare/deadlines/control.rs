@@ -9,7 +9,7 @@ use super::overlay;
 use super::rig::{Rig, TIMEOUT, max_time, percentile, with_sockets};
 use crate::lab::network::{self, Kind};
 use crate::lab::traffic::http;
-use crate::lab::{Error, query};
+use crate::lab::{Error, Result, query};
 
 const PEER_COUNT: u32 = 67;
 const REMOTE_COUNT: u32 = 5003;
@@ -31,7 +31,7 @@ const API_REQUESTS: [(&str, &str, &str); 9] = [
 ];
 
 /// The given percentile of API request latency with many peers and remote endpoints, for the slowest kind of configuration change.
-pub(super) fn config_change_time(rig: &Rig<'_>, percent: usize) -> Result<Duration, Error> {
+pub(super) fn config_change_time(rig: &Rig<'_>, percent: usize) -> Result<Duration> {
     let mut plan = overlay::two_host_plan("udp");
     plan.settings.more = large_network_toml("overlay", 2) + &peers_and_remotes();
     let hosts = overlay::start(rig, plan)?;
@@ -43,8 +43,8 @@ pub(super) fn slowest_request_time(
     api: &Path,
     changes: &[(&str, &str, &str)],
     percent: usize,
-    prepare: &mut dyn FnMut() -> Result<(), Error>,
-) -> Result<Duration, Error> {
+    prepare: &mut dyn FnMut() -> Result<()>,
+) -> Result<Duration> {
     max_time(changes, |(method, path, body)| {
         prepare()?;
         percentile(percent, 31, &mut |number| {
@@ -56,7 +56,7 @@ pub(super) fn slowest_request_time(
 }
 
 /// How long a Prometheus scrape blocks heddle's control thread with about 1,000 ports, according to heddle's own metric.
-pub(super) fn metrics_scrape_time(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn metrics_scrape_time(rig: &Rig<'_>) -> Result<Duration> {
     let host =
         Host::start(rig, Port::Created(Kind::Tap), &large_network_toml("bridge", PORT_COUNT - 2))?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9477));
@@ -70,7 +70,7 @@ pub(super) fn metrics_scrape_time(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The time from process start to the first forwarded packet, on a host that is a member of many networks.
-pub(super) fn start_time_with_many_networks(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn start_time_with_many_networks(rig: &Rig<'_>) -> Result<Duration> {
     let network_toml = |number: u32| {
         let subnets = format!("[\"10.{}.{}.0/24\"]", 1 + number / 256, number % 256);
         network::network_toml(&format!("n{number}"), "bridge", &subnets)
@@ -82,7 +82,7 @@ pub(super) fn start_time_with_many_networks(rig: &Rig<'_>) -> Result<Duration, E
 }
 
 /// The time of the API request that publishes 10,000 ports of a container on a different port range.
-pub(super) fn port_publishing_time(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn port_publishing_time(rig: &Rig<'_>) -> Result<Duration> {
     const SERVICE_JSON: &str = r#"{"name": "range", "network": "site", "mode": "dnsrr",
         "ports": ["20000-29999:10000-19999"], "backends": [{"endpoint": "p0"}]}"#;
     let host = Host::start(rig, Port::Existing("af_packet"), "")?;
@@ -90,7 +90,7 @@ pub(super) fn port_publishing_time(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// Measures the latency of one API request. Fails unless the status is 2xx.
-fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Duration, Error> {
+fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Duration> {
     let started = Instant::now();
     match query::request(api, method, path, body)? {
         (200..300, _) => Ok(started.elapsed()),

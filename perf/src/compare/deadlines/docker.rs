@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use super::Results;
 use super::lan::{self, Lan};
 use super::rig::{Rig, percentile};
-use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::lab::machine::Machine;
 use crate::lab::plugin_proxy::PluginProxy;
 use crate::lab::process::require;
+use crate::lab::{Error, Result};
 
 /// The median extra time that `docker run --rm` takes on a heddle network compared with Docker's bridge; zero if it is faster.
-pub(super) fn container_run_overhead(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn container_run_overhead(rig: &Rig<'_>) -> Result<Duration> {
     let machine = start_machine(rig, &Lan::build(rig, 2)?.hosts[0], lan::host_address(1))?;
     machine
         .run("docker network create --driver heddle heddle && docker network create baseline")?;
@@ -28,7 +28,7 @@ pub(super) fn container_run_overhead(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The response times of the driver, while containers with a published port start and are removed.
-pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<(), Error> {
+pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()> {
     let lan = Lan::build(rig, 2)?;
     let machine = start_machine(rig, &lan.hosts[0], lan::host_address(1))?;
     let [timed, plugin] = ["timed", "heddle"]
@@ -56,11 +56,7 @@ pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) ->
 }
 
 /// Boots a host with heddle, Docker Engine and the image `web`.
-pub(super) fn start_machine(
-    rig: &Rig<'_>,
-    host: &Container,
-    router: IpAddr,
-) -> Result<Machine, Error> {
+pub(super) fn start_machine(rig: &Rig<'_>, host: &Container, router: IpAddr) -> Result<Machine> {
     ["dockerd", "docker", "busybox", "tar"].into_iter().try_for_each(require)?;
     host.run("ip", &format!("route add default via {router}"))?;
     let (disk, path) =
@@ -75,7 +71,7 @@ pub(super) fn start_machine(
 }
 
 /// Repeats a command line until it succeeds, and returns its output.
-pub(super) fn retry_command(rig: &Rig<'_>, machine: &Machine, line: &str) -> Result<String, Error> {
+pub(super) fn retry_command(rig: &Rig<'_>, machine: &Machine, line: &str) -> Result<String> {
     let mut output = None;
     rig.wait_long(line, &mut || {
         output = machine.run(line).ok();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::control::slowest_request_time;
 use super::host::{Host, Port};
 use super::rig::{Rig, with_sockets};
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::network::{self, Kind};
 use crate::lab::peers::NETWORK;
 
@@ -30,7 +30,7 @@ const API_REQUESTS: [(&str, &str, &str); 4] = [
 ];
 
 /// The median latency of the slowest kind of API change, while the flow table holds 40,000 offloaded flows of other endpoints.
-pub(super) fn config_change_time(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn config_change_time(rig: &Rig<'_>) -> Result<Duration> {
     let (mut containers, mut tables) = (Vec::new(), IDLE_SERVICE_TOML.to_owned());
     for member in SENDER_INDICES {
         let container = containers.push_mut(rig.lab.container(&format!("sender{member}"))?);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::lab::Error;
+use crate::lab::{Error, Result};
 
 /// A process's memory use, in MiB.
 #[derive(Clone, Copy, Default, Debug, PartialEq)]
@@ -14,7 +14,7 @@ pub(super) struct Memory {
     pub(super) anonymous_mib: f64,
 }
 
-pub(super) fn process_memory(pid: u32) -> Result<Memory, Error> {
+pub(super) fn process_memory(pid: u32) -> Result<Memory> {
     let path = format!("/proc/{pid}/smaps");
     Ok(parse_smaps(
         &fs::read_to_string(&path).map_err(|e| Error::file("read", Path::new(&path), e))?,

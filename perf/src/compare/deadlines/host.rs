@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::probe::Probe;
 use super::rig::{Rig, STOP_METHODS, Shutdown, TIMEOUT, max_time, percentile, with_sockets};
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Kind, Network};
 use crate::lab::peers::{LinuxBridge, NETWORK, Subject, Testbed};
@@ -26,7 +26,7 @@ pub(super) enum Port {
 }
 
 /// The time from process start to the first packet: the best of five starts, after a crash or a stop.
-pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
+pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration> {
     let mut host = Host::start(rig, port, "")?;
     let probes = host.start_probes(NETWORK.member_ips(1))?;
     max_time(STOP_METHODS, |shutdown| {
@@ -45,19 +45,19 @@ pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration, Error>
 }
 
 /// The longest forwarding pause in three hot restarts.
-pub(super) fn upgrade_pause(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
+pub(super) fn upgrade_pause(rig: &Rig<'_>, port: Port) -> Result<Duration> {
     let mut host = Host::start(rig, port, "")?;
     let _traffic = host.start_probes(NETWORK.member_ips(1))?;
     max_time(&mut host.switch, |switch| max_time(0..3, |_| rig.upgrade(&host.api, switch)))
 }
 
 /// Measures the time from heddle's readiness after a crash until a multicast stream is forwarded again.
-pub(super) fn multicast_resume_time(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn multicast_resume_time(rig: &Rig<'_>) -> Result<Duration> {
     Ok(crash_during_multicast(rig)?.2)
 }
 
 /// The longest gap in a multicast stream after a crash, until heddle has relearned the group's members.
-pub(super) fn multicast_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn multicast_gap(rig: &Rig<'_>) -> Result<Duration> {
     let (host, probes, _) = crash_during_multicast(rig)?;
     let resumed_at = Instant::now();
     rig.wait("the groups' members", &mut || {
@@ -66,7 +66,7 @@ pub(super) fn multicast_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
     max_time(&probes, |probe| probe.longest_gap(rig, resumed_at))
 }
 
-fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2], Duration), Error> {
+fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2], Duration)> {
     let mut host = Host::start(rig, Port::Created(Kind::VethByPacketSockets), "")?;
     let probes =
         host.start_probes([[239, 67, 67, 67].into(), [0xff05, 0, 0, 0, 0, 0, 0, 0x67].into()])?;
@@ -78,7 +78,7 @@ fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2],
 }
 
 /// The longest gap in the host's own traffic on a NIC that it shares with heddle, while heddle starts, reloads, crashes and stops.
-pub(super) fn host_traffic_gap(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+pub(super) fn host_traffic_gap(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut host = Host::new(rig)?;
     host.add_veth(1)?;
     let [host_address, _] = NETWORK.addresses(9);
@@ -102,7 +102,7 @@ pub(super) fn host_traffic_gap(rig: &Rig<'_>, io: &str) -> Result<Duration, Erro
 }
 
 /// The extra one-way latency over a Linux bridge, for a packet after 50 ms without traffic.
-pub(super) fn wake_up_latency(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn wake_up_latency(rig: &Rig<'_>) -> Result<Duration> {
     let host = Host::start(rig, Port::Created(Kind::Tap), "")?;
     let baseline = Testbed::new(&rig.lab, rig.heddle, "bridge", rig.cores[1])?;
     let _bridge = LinuxBridge.connect(&baseline)?;
@@ -118,7 +118,7 @@ pub(super) fn wake_up_latency(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// Measures how long a gateway takes to reset a TCP connection to a closed port, right after a UDP flood at another network's gateway.
-pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Duration, Error> {
+pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Duration> {
     let other_network = Network { name: "other", number: 8, ..NETWORK };
     let flooder = [rig.lab.container("flooder")?];
     let host =
@@ -143,7 +143,7 @@ pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Durati
 }
 
 /// Measures the time from the reappearance of a port's missing device until a ping through it is answered.
-pub(super) fn device_recovery_time(rig: &Rig<'_>, io: &'static str) -> Result<Duration, Error> {
+pub(super) fn device_recovery_time(rig: &Rig<'_>, io: &'static str) -> Result<Duration> {
     let host = Host::start(rig, Port::Existing(io), "")?;
     host.host.run("ip", "link set near1 name renamed")?;
     rig.wait_until_shown(&host.api, "ports", "there is no device")?;
@@ -163,7 +163,7 @@ pub(super) struct Host<'a> {
 
 impl<'a> Host<'a> {
     /// Starts heddle with `extra_config` at the end of its configuration, and waits until it forwards.
-    pub(super) fn start(rig: &'a Rig<'a>, port: Port, extra_config: &str) -> Result<Self, Error> {
+    pub(super) fn start(rig: &'a Rig<'a>, port: Port, extra_config: &str) -> Result<Self> {
         let mut host = Self::new(rig)?;
         let ports = [host.prepare_port(port, 0)?, host.prepare_port(port, 1)?].concat();
         host.config += &(NETWORK.to_toml(&[]) + &ports + extra_config);
@@ -172,7 +172,7 @@ impl<'a> Host<'a> {
         Ok(host)
     }
 
-    fn new(rig: &'a Rig<'a>) -> Result<Self, Error> {
+    fn new(rig: &'a Rig<'a>) -> Result<Self> {
         let testbed = Testbed::new(&rig.lab, rig.heddle, "site", rig.cores[1])?;
         let host = rig.lab.container("host")?;
         let config = network::host_toml(&rig.lab, &host, &[]) + "memory = \"128MiB\"\n";
@@ -180,7 +180,7 @@ impl<'a> Host<'a> {
     }
 
     /// Prepares a container's device, and returns its `[[port]]` table for the configuration file.
-    fn prepare_port(&self, port: Port, member: u8) -> Result<String, Error> {
+    fn prepare_port(&self, port: Port, member: u8) -> Result<String> {
         let container = &self.testbed.containers[usize::from(member)];
         let io = match port {
             Port::Created(kind) => return Ok(network::port(&NETWORK, kind, member, container)),
@@ -194,7 +194,7 @@ impl<'a> Host<'a> {
     }
 
     /// Connects a container to the host's device `nearN`, and returns the container's MAC address.
-    fn add_veth(&self, member: u8) -> Result<String, Error> {
+    fn add_veth(&self, member: u8) -> Result<String> {
         let container = &self.testbed.containers[usize::from(member)];
         let (mac, netns) = (format!("02:67:00:00:00:{member:02x}"), container.netns_name());
         let peer = format!("peer name {DEVICE} address {mac} netns {netns}");
@@ -205,17 +205,17 @@ impl<'a> Host<'a> {
         Ok(mac)
     }
 
-    fn start_heddle(&mut self) -> Result<(), Error> {
+    fn start_heddle(&mut self) -> Result<()> {
         self.switch =
             Some(Switch::start(&self.rig.lab, &self.host, self.rig.heddle, &self.config)?);
         Ok(())
     }
 
-    fn stop_heddle(&mut self, shutdown: Shutdown) -> Result<(), Error> {
+    fn stop_heddle(&mut self, shutdown: Shutdown) -> Result<()> {
         self.switch.take().map_or(Ok(()), shutdown)
     }
 
-    fn start_probes(&self, [ipv4, ipv6]: [IpAddr; 2]) -> Result<[Probe; 2], Error> {
+    fn start_probes(&self, [ipv4, ipv6]: [IpAddr; 2]) -> Result<[Probe; 2]> {
         let start = |address| Probe::start(self.rig, &Pair { address, ..self.testbed.pair(false) });
         Ok([start(ipv4)?, start(ipv6)?])
     }

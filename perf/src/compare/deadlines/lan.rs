@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use super::rig::Rig;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
-use crate::lab::{Error, write_file};
+use crate::lab::{Result, write_file};
 
 pub(super) const DEVICE: &str = "eth0";
 
@@ -18,7 +18,7 @@ pub(super) struct Lan {
 
 impl Lan {
     /// Creates a LAN of `count` hosts. Neighbour entries are permanent, because the kernel's limit on dynamic ones spans all namespaces.
-    pub(super) fn build(rig: &Rig<'_>, count: usize) -> Result<Self, Error> {
+    pub(super) fn build(rig: &Rig<'_>, count: usize) -> Result<Self> {
         let hosts = (0..count).map(|host| rig.lab.container(&host_name(host)));
         let hosts = hosts.collect::<Result<Vec<_>, _>>()?;
         let prefixes: Vec<_> =
@@ -40,7 +40,7 @@ impl Lan {
     }
 
     /// Partitions the LAN between `hosts` and all other hosts, without a loss of carrier.
-    pub(super) fn isolate(&self, hosts: &[usize]) -> Result<(), Error> {
+    pub(super) fn isolate(&self, hosts: &[usize]) -> Result<()> {
         self.bridge.netlink(|netlink| bridge::partition(netlink, hosts))
     }
 }

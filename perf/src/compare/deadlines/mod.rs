@@ -22,15 +22,15 @@ use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
 use crate::generator::SendBackend::{AfXdp, PacketSocket};
-use crate::lab::Error;
 use crate::lab::host::Lab;
 use crate::lab::network::Kind::{Tap, VethByAfXdp, VethByPacketSockets};
 use crate::lab::overlay::Encryption::Agreed;
+use crate::lab::{Error, Result};
 use host::Port::{Created, Existing};
 use rig::Rig;
 
 /// One measurement: its group (as named on the command line), its workload name, its target in milliseconds, and its function.
-type Measurement = (&'static str, &'static str, u32, fn(&Rig<'_>) -> Result<Duration, Error>);
+type Measurement = (&'static str, &'static str, u32, fn(&Rig<'_>) -> Result<Duration>);
 
 #[rustfmt::skip]
 const MEASUREMENTS: &[Measurement] = &[
@@ -84,7 +84,7 @@ const MEASUREMENTS: &[Measurement] = &[
 ];
 
 /// A scenario whose measurements share a slow set-up: (group name, maximum number of repeats, measuring function).
-type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<(), Error>);
+type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<()>);
 
 const SCENARIOS: [Scenario; 3] = [
     ("docker", 3, docker::time_driver_calls),
@@ -128,10 +128,7 @@ pub fn deadline_groups() -> impl Iterator<Item = &'static str> {
 
 /// Measures the selected rows, each repeat in a new lab. Returns a line for each row that failed.
 /// A row that needs a missing program is listed as unavailable instead.
-pub(super) fn measure(
-    context: &Comparison<'_>,
-    table: &mut Table<'_>,
-) -> Result<Vec<String>, Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<Vec<String>> {
     let mut failures = Vec::new();
     let mut run_repeats = |group, name: &str, repeats: usize, measure: &Measure<'_>| {
         context.show_progress(name);
@@ -162,4 +159,4 @@ pub(super) fn measure(
 }
 
 /// A function that performs one repeat of a measurement and records its results.
-type Measure<'a> = dyn Fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<(), Error> + 'a;
+type Measure<'a> = dyn Fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<()> + 'a;

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use super::probe::Probe;
 use super::rig::{Rig, STOP_METHODS, Shutdown, max_time, with_sockets};
-use crate::lab::Error;
 use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
 use crate::lab::switch::Switch;
 use crate::lab::traffic::Pair;
 use crate::lab::underlay::{DEVICE, Underlay};
+use crate::lab::{Error, Result};
 
 /// Measures the time from heddle's readiness until the overlay forwards again. Returns the worst of three restarts: after a crash, after a
 /// clean stop, and after a crash with a changed underlay MAC address.
-pub(super) fn restart_time(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+pub(super) fn restart_time(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut hosts = start(rig, two_host_plan(io))?;
     let probes = start_probes(rig, &hosts)?;
     let cases: [(Shutdown, bool); 3] =
@@ -30,7 +30,7 @@ pub(super) fn restart_time(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
 }
 
 /// Measures the time from process start until encrypted traffic flows again: the worse of a restart after SIGKILL and after SIGTERM.
-pub(super) fn esp_restart_time(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn esp_restart_time(rig: &Rig<'_>) -> Result<Duration> {
     let mut hosts =
         start(rig, Plan { encryption: Some(Encryption::Agreed), ..two_host_plan("udp") })?;
     max_time(STOP_METHODS.into_iter().enumerate(), |(host, shutdown)| {
@@ -42,7 +42,7 @@ pub(super) fn esp_restart_time(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The longest gap in the host's own traffic on an AF_XDP underlay, while heddle crashes, stops and starts.
-pub(super) fn host_traffic_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn host_traffic_gap(rig: &Rig<'_>) -> Result<Duration> {
     let mut hosts = start(rig, two_host_plan("af_xdp"))?;
     let (probe, started) = (Probe::start(rig, &host_pair(&hosts))?, Instant::now());
     for shutdown in STOP_METHODS {
@@ -54,7 +54,7 @@ pub(super) fn host_traffic_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The longest pause in upgrades of both hosts, with encryption and 100,000 conntrack entries.
-pub(super) fn upgrade_pause(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+pub(super) fn upgrade_pause(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut plan = Plan { encryption: Some(Encryption::Agreed), ..two_host_plan(io) };
     let ports = "{ target = 80, protocol = \"udp\" }, { target = 81, protocol = \"udp\" }";
     plan.settings.more = service_toml(&plan, ports) + "idle = { udp = \"5m\" }\n";
@@ -76,7 +76,7 @@ pub(super) fn upgrade_pause(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> 
 }
 
 /// The time from the reload that moves a container to another host until containers on all hosts reach it.
-pub(super) fn container_move_time(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn container_move_time(rig: &Rig<'_>) -> Result<Duration> {
     let mut hosts = start(rig, two_host_plan("udp").host(HostKind::Heddle, 2))?;
     max_time([1, 0], |host| {
         hosts.relocate(&rig.lab, 3, host)?;
@@ -85,7 +85,7 @@ pub(super) fn container_move_time(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The time from the reload that changes a host's address until the containers reach each other again.
-pub(super) fn address_change_time(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+pub(super) fn address_change_time(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut plan = two_host_plan(io);
     let mut hosts = start(rig, plan.clone())?;
     let address = plan.underlay.address(6);
@@ -98,7 +98,7 @@ pub(super) fn address_change_time(rig: &Rig<'_>, io: &str) -> Result<Duration, E
 }
 
 /// The time from restoring the underlay's IP address to the first packet, whether or not heddle had noticed its removal.
-pub(super) fn address_recovery_time(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+pub(super) fn address_recovery_time(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut plan = two_host_plan(io);
     plan.settings.finds_address = true;
     let (address, hosts) = (plan.host_address(0), start(rig, plan)?);
@@ -117,7 +117,7 @@ pub(super) fn address_recovery_time(rig: &Rig<'_>, io: &str) -> Result<Duration,
 pub(super) fn port_publishing_gap(
     rig: &Rig<'_>,
     encryption: Option<Encryption>,
-) -> Result<Duration, Error> {
+) -> Result<Duration> {
     let mut plan = Plan { encryption, ..two_host_plan("auto") };
     plan.settings.underlay += "direct_return = true\n";
     let mut hosts = start(rig, plan.clone())?;
@@ -134,7 +134,7 @@ pub(super) fn port_publishing_gap(
 }
 
 /// The mean time between new outbound SAs, with a rotation time of one second.
-pub(super) fn mean_rekey_interval(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn mean_rekey_interval(rig: &Rig<'_>) -> Result<Duration> {
     const REKEY_COUNT: u32 = 5;
     let mut plan = Plan { encryption: Some(Encryption::Agreed), ..two_host_plan("udp") };
     plan.settings.more = "[encryption]\nrotate = { time = \"1s\" }\n".to_owned();
@@ -163,7 +163,7 @@ pub(super) fn two_host_plan(io: &str) -> Plan {
 }
 
 /// Starts the hosts, and waits until the first two containers reach each other.
-pub(super) fn start(rig: &Rig<'_>, plan: Plan) -> Result<Topology, Error> {
+pub(super) fn start(rig: &Rig<'_>, plan: Plan) -> Result<Topology> {
     let hosts = Topology::start(&rig.lab, rig.heddle, plan)?;
     if hosts.plan().encryption.is_some() {
         for host in [0, 1] {
@@ -175,17 +175,12 @@ pub(super) fn start(rig: &Rig<'_>, plan: Plan) -> Result<Topology, Error> {
 }
 
 /// The time until one container reaches another over IPv4 and IPv6.
-fn time_to_reach(
-    rig: &Rig<'_>,
-    hosts: &Topology,
-    from: usize,
-    to: usize,
-) -> Result<Duration, Error> {
+fn time_to_reach(rig: &Rig<'_>, hosts: &Topology, from: usize, to: usize) -> Result<Duration> {
     Family::BOTH.into_iter().map(|family| rig.reach(&hosts.pair(from, to, family))).sum()
 }
 
 /// Starts UDP flows to the second container over IPv4 and IPv6, and one flow in the reverse direction.
-fn start_probes(rig: &Rig<'_>, hosts: &Topology) -> Result<[Probe; 3], Error> {
+fn start_probes(rig: &Rig<'_>, hosts: &Topology) -> Result<[Probe; 3]> {
     let start = |from: usize, family| Probe::start(rig, &hosts.pair(from, 1 - from, family));
     Ok([start(0, Family::V4)?, start(0, Family::V6)?, start(1, Family::V4)?])
 }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::rig::{Rig, with_sockets};
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::traffic::Pair;
 
 /// The time between datagrams, and so the resolution of the arrival times.
@@ -17,7 +17,7 @@ pub(super) struct Probe(Arc<Mutex<Vec<Instant>>>);
 
 impl Probe {
     /// Starts a flow to the pair's address, which may be a multicast group, and waits for its first arrival.
-    pub(super) fn start(rig: &Rig<'_>, pair: &Pair<'_>) -> Result<Self, Error> {
+    pub(super) fn start(rig: &Rig<'_>, pair: &Pair<'_>) -> Result<Self> {
         let (client, server, address) = open_sockets(pair)?;
         let probe = Self(Arc::default());
         let arrivals = Arc::downgrade(&probe.0);
@@ -36,14 +36,14 @@ impl Probe {
     }
 
     /// Waits for the first datagram that arrives after `moment`, and returns the time from `moment` to its arrival.
-    pub(super) fn next_arrival(&self, rig: &Rig<'_>, moment: Instant) -> Result<Duration, Error> {
+    pub(super) fn next_arrival(&self, rig: &Rig<'_>, moment: Instant) -> Result<Duration> {
         rig.wait("a datagram", &mut || Ok(self.arrivals().last() > Some(&moment)))?;
         let arrivals = self.arrivals();
         Ok(arrivals[arrivals.partition_point(|time| *time <= moment)] - moment)
     }
 
     /// The longest gap between two received datagrams since the time `since`. Waits for one more datagram, so that an ongoing gap counts.
-    pub(super) fn longest_gap(&self, rig: &Rig<'_>, since: Instant) -> Result<Duration, Error> {
+    pub(super) fn longest_gap(&self, rig: &Rig<'_>, since: Instant) -> Result<Duration> {
         self.next_arrival(rig, Instant::now())?;
         let arrivals = self.arrivals();
         let gaps = arrivals.windows(2).filter(|pair| pair[1] > since).map(|pair| pair[1] - pair[0]);
@@ -56,7 +56,7 @@ impl Probe {
 }
 
 /// Opens non-blocking UDP sockets. Returns the client's, the server's, and the address to send to.
-fn open_sockets(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
+fn open_sockets(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr)> {
     let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
     let bind = || -> std::io::Result<UdpSocket> {
         let socket = UdpSocket::bind(wildcard)?;

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use netdev::netns::Netns;
 
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::traffic::http;
 
 /// The time between two requests to one server.
@@ -31,7 +31,7 @@ type Log = Mutex<Vec<Request>>;
 pub(super) struct Requests(Arc<Log>);
 
 impl Requests {
-    pub(super) fn start(client: &Netns, servers: Vec<SocketAddr>) -> Result<Self, Error> {
+    pub(super) fn start(client: &Netns, servers: Vec<SocketAddr>) -> Result<Self> {
         let log = Arc::default();
         let weak_log = Arc::downgrade(&log);
         // Spawn the thread inside the client's network namespace, which it inherits.

@@ -12,14 +12,14 @@ use crate::lab::host::Lab;
 use crate::lab::switch::Switch;
 use crate::lab::traffic::ping::until_answered;
 use crate::lab::traffic::{self, Pair};
-use crate::lab::{Condition, Error, query};
+use crate::lab::{Condition, Error, Result, query};
 
 /// The timeout for waiting on any condition. It is far above all measurement targets.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The two ways to terminate the heddle process: SIGKILL and SIGTERM.
 pub(super) const STOP_METHODS: [Shutdown; 2] = [Switch::kill, Switch::stop];
-pub(super) type Shutdown = fn(Switch) -> Result<(), Error>;
+pub(super) type Shutdown = fn(Switch) -> Result<()>;
 
 pub(super) struct Rig<'a> {
     pub(super) lab: Lab,
@@ -29,50 +29,37 @@ pub(super) struct Rig<'a> {
 }
 
 impl Rig<'_> {
-    pub(super) fn run_cli(&self, api: &Path, arguments: &str) -> Result<String, Error> {
+    pub(super) fn run_cli(&self, api: &Path, arguments: &str) -> Result<String> {
         query::run(self.heddle, api, arguments)
     }
 
-    pub(super) fn show(&self, api: &Path, topic: &str) -> Result<Value, Error> {
+    pub(super) fn show(&self, api: &Path, topic: &str) -> Result<Value> {
         query::show_json(self.heddle, api, topic)
     }
 
     /// Polls until `condition` returns true, and returns the elapsed time.
-    pub(super) fn wait(
-        &self,
-        event: &str,
-        condition: &mut Condition<'_>,
-    ) -> Result<Duration, Error> {
+    pub(super) fn wait(&self, event: &str, condition: &mut Condition<'_>) -> Result<Duration> {
         self.lab.cancel().poll(event, Duration::from_millis(2), TIMEOUT, condition)
     }
 
     /// As [`Self::wait`], with a longer interval and timeout, for a slow step or a costly condition.
-    pub(super) fn wait_long(
-        &self,
-        event: &str,
-        condition: &mut Condition<'_>,
-    ) -> Result<Duration, Error> {
+    pub(super) fn wait_long(&self, event: &str, condition: &mut Condition<'_>) -> Result<Duration> {
         self.lab.cancel().poll(event, Duration::from_millis(250), 4 * TIMEOUT, condition)
     }
 
     /// The time until the text of `heddle show TOPIC --json` contains `text`.
-    pub(super) fn wait_until_shown(
-        &self,
-        api: &Path,
-        topic: &str,
-        text: &str,
-    ) -> Result<Duration, Error> {
+    pub(super) fn wait_until_shown(&self, api: &Path, topic: &str, text: &str) -> Result<Duration> {
         self.wait(text, &mut || Ok(self.show(api, topic)?.to_string().contains(text)))
     }
 
     /// The time until an echo request is answered.
-    pub(super) fn reach(&self, pair: &Pair<'_>) -> Result<Duration, Error> {
+    pub(super) fn reach(&self, pair: &Pair<'_>) -> Result<Duration> {
         let time = until_answered(pair.client, pair.address, TIMEOUT, self.lab.cancel())?;
         time.ok_or_else(|| Error::timed_out("an echo reply", TIMEOUT))
     }
 
     /// Runs `heddle upgrade`, and returns the pause in forwarding that it reports.
-    pub(super) fn upgrade(&self, api: &Path, switch: &mut Switch) -> Result<Duration, Error> {
+    pub(super) fn upgrade(&self, api: &Path, switch: &mut Switch) -> Result<Duration> {
         #[derive(serde::Deserialize)]
         struct Report {
             pid: u32,
@@ -90,7 +77,7 @@ pub(super) fn with_sockets<T: Send>(
     netns: &Netns,
     address: SocketAddr,
     work: &(dyn Fn() -> io::Result<T> + Sync),
-) -> Result<T, Error> {
+) -> Result<T> {
     let to_error =
         |source| traffic::Error::Socket { operation: "use a socket for", address, source };
     Ok(netns.run(work)?.map_err(to_error)?)
@@ -99,8 +86,8 @@ pub(super) fn with_sockets<T: Send>(
 /// Calls `measure` for each case, and returns the longest time.
 pub(super) fn max_time<T>(
     cases: impl IntoIterator<Item = T>,
-    mut measure: impl FnMut(T) -> Result<Duration, Error>,
-) -> Result<Duration, Error> {
+    mut measure: impl FnMut(T) -> Result<Duration>,
+) -> Result<Duration> {
     cases.into_iter().try_fold(Duration::ZERO, |longest, case| Ok(longest.max(measure(case)?)))
 }
 
@@ -108,8 +95,8 @@ pub(super) fn max_time<T>(
 pub(super) fn percentile(
     percent: usize,
     count: usize,
-    measure: &mut dyn FnMut(usize) -> Result<Duration, Error>,
-) -> Result<Duration, Error> {
+    measure: &mut dyn FnMut(usize) -> Result<Duration>,
+) -> Result<Duration> {
     let mut times = (0..count).map(measure).collect::<Result<Vec<_>, _>>()?;
     times.sort_unstable();
     Ok(times[(count - 1) * percent / 100])

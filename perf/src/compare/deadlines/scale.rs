@@ -13,7 +13,7 @@ use super::lan::{self, Lan};
 use super::rig::{Rig, max_time, with_sockets};
 use crate::lab::cluster::Cluster;
 use crate::lab::switch::Switch;
-use crate::lab::{Error, cpu};
+use crate::lab::{Error, Result, cpu};
 use crate::threads::concurrently;
 
 const HOST_COUNT: usize = 100;
@@ -38,7 +38,7 @@ struct LargeCluster<'a> {
 /// A container's UDP socket, and the address at which other containers reach that socket.
 type Endpoint = (UdpSocket, SocketAddr);
 
-pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<(), Error> {
+pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()> {
     let host_count = if figures.is_quick { QUICK_HOST_COUNT } else { HOST_COUNT };
     let cluster =
         Cluster::start(&rig.lab, rig.heddle, Lan::build(rig, host_count)?.hosts, lan::DEVICE)?;
@@ -70,7 +70,7 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()
 
 impl LargeCluster<'_> {
     /// Gives each host a container, and waits until all pairs of hosts have negotiated ESP keys.
-    fn attach_all(&self) -> Result<Vec<Endpoint>, Error> {
+    fn attach_all(&self) -> Result<Vec<Endpoint>> {
         self.cluster
             .run(0, "network create web --driver overlay --encrypted --subnet 10.0.0.0/16")?;
         let (hosts, mut endpoints): (Vec<_>, _) = ((0..self.host_count).collect(), Vec::new());
@@ -88,7 +88,7 @@ impl LargeCluster<'_> {
         Ok(endpoints)
     }
 
-    fn create_service(&self) -> Result<(), Error> {
+    fn create_service(&self) -> Result<()> {
         let backends: Vec<_> =
             (0..self.host_count).map(|host| format!("--backend web-{host}")).collect();
         let create =
@@ -98,7 +98,7 @@ impl LargeCluster<'_> {
             .try_for_each(|host| self.wait_for_count(host, ["services", "services"], 1, |_| true))
     }
 
-    fn measure_idle(&self, figures: &mut Results<'_, '_>) -> Result<(), Error> {
+    fn measure_idle(&self, figures: &mut Results<'_, '_>) -> Result<()> {
         let pids: Vec<_> = self.cluster.switches.iter().flatten().map(Switch::pid).collect();
         let mut cpu_percentages = cpu::percent_of_core(&pids, IDLE_TIME, self.rig.lab.cancel())?;
         let (managers, workers) = cpu_percentages.split_at_mut(MANAGER_COUNT);
@@ -118,7 +118,7 @@ impl LargeCluster<'_> {
     }
 
     /// Creates one more container, and measures the time until it has received a UDP reply from every other container.
-    fn time_attach(&self, number: usize, peers: &[Endpoint]) -> Result<Duration, Error> {
+    fn time_attach(&self, number: usize, peers: &[Endpoint]) -> Result<Duration> {
         let (started, host) = (Instant::now(), number * (peers.len() - 1) / (NEW_CONTAINERS - 1));
         let (socket, _) = self.add_container(host, &format!("new-{number}"))?;
         let mut pending_peers: Vec<_> = peers.iter().collect();
@@ -139,7 +139,7 @@ impl LargeCluster<'_> {
         Ok(started.elapsed())
     }
 
-    fn add_container(&self, host: usize, name: &str) -> Result<Endpoint, Error> {
+    fn add_container(&self, host: usize, name: &str) -> Result<Endpoint> {
         let container = self.rig.lab.container(name)?;
         // Disable IPv6, as Docker does on an IPv4-only network. Otherwise router solicitations would be flooded to all hosts.
         container.disable_ipv6()?;
@@ -159,14 +159,14 @@ impl LargeCluster<'_> {
         [topic, list]: [&str; 2],
         count: usize,
         is_match: impl Fn(&Value) -> bool,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let event = format!("{count} {list} on {}", lan::host_name(host));
         let mut is_complete =
             || Ok(self.cluster.count_matching(host, [topic, list], &is_match)? >= count);
         self.rig.wait_long(&event, &mut is_complete).map(drop)
     }
 
-    fn count_logged(&self, message: &str) -> Result<usize, Error> {
+    fn count_logged(&self, message: &str) -> Result<usize> {
         let count_on = |host| {
             let log = self.rig.lab.directory().join(lan::host_name(host)).with_extension("log");
             let text = fs::read_to_string(&log).map_err(|e| Error::file("read", &log, e))?;

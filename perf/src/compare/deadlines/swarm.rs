@@ -13,8 +13,8 @@ use super::docker::{retry_command, start_machine};
 use super::lan::{self, Lan};
 use super::requests::{self, Request, Requests};
 use super::rig::{Rig, max_time};
-use crate::lab::Error;
 use crate::lab::machine::Machine;
+use crate::lab::{Error, Result};
 use crate::threads::concurrently;
 
 const NODE_COUNT: usize = 4;
@@ -35,7 +35,7 @@ struct Swarm<'a> {
     lan: Lan,
 }
 
-pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<(), Error> {
+pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()> {
     let swarm = Swarm::start(rig)?;
     let requests = Requests::start(
         swarm.lan.hosts[NODE_COUNT].netns(),
@@ -57,7 +57,7 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()
 }
 
 impl<'a> Swarm<'a> {
-    fn start(rig: &'a Rig<'a>) -> Result<Self, Error> {
+    fn start(rig: &'a Rig<'a>) -> Result<Self> {
         let lan = Lan::build(rig, NODE_COUNT + 1)?;
         let machines = concurrently(&lan.hosts[..NODE_COUNT], |host| {
             start_machine(rig, host, lan::host_address(NODE_COUNT))
@@ -78,7 +78,7 @@ impl<'a> Swarm<'a> {
 
     /// Isolates the node `victim`, and replaces the tasks on the other nodes. Returns the time until the last failed request started, and
     /// the longest time from a task's readiness to its first response through a node.
-    fn fail_node(&self, victim: usize, requests: &Requests) -> Result<[Duration; 2], Error> {
+    fn fail_node(&self, victim: usize, requests: &Requests) -> Result<[Duration; 2]> {
         let survivors: Vec<_> = (0..NODE_COUNT).filter(|node| *node != victim).collect();
         let failed_at = SystemTime::now();
         self.lan.isolate(&[victim])?;
@@ -113,11 +113,7 @@ impl<'a> Swarm<'a> {
     }
 
     /// Waits until a task on `node` becomes healthy after `since`. Returns the task's ID and the time at which it became healthy.
-    fn next_ready_task(
-        &self,
-        node: usize,
-        since: SystemTime,
-    ) -> Result<(String, SystemTime), Error> {
+    fn next_ready_task(&self, node: usize, since: SystemTime) -> Result<(String, SystemTime)> {
         let since = since.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         // `head` returns after the first event. `docker event_query` then exits at its next write, or when its engine stops.
         let event_query = format!(
@@ -132,7 +128,7 @@ impl<'a> Swarm<'a> {
     }
 
     /// The node indices of the Raft leaders of heddle's cluster and of the swarm. Initially both are node 0.
-    fn leaders(&self) -> Result<[usize; 2], Error> {
+    fn leaders(&self) -> Result<[usize; 2]> {
         let leader = self.members(0)?.into_iter().find(|member| member["leads"] == true);
         let leader_name =
             leader.unwrap_or_default()["name"].as_str().unwrap_or_default().to_owned();
@@ -148,13 +144,13 @@ impl<'a> Swarm<'a> {
         ])
     }
 
-    fn members(&self, node: usize) -> Result<Vec<Value>, Error> {
+    fn members(&self, node: usize) -> Result<Vec<Value>> {
         let text = self.machines[node].run("heddle show cluster --json")?;
         let report: Value = serde_json::from_str(&text).map_err(|_| Error::Shown(text))?;
         Ok(report["members"].as_array().cloned().unwrap_or_default())
     }
 
-    fn wait_for_members(&self) -> Result<(), Error> {
+    fn wait_for_members(&self) -> Result<()> {
         (0..NODE_COUNT).try_for_each(|node| {
             let mut is_complete = || {
                 let members = self.members(node)?;
@@ -167,7 +163,7 @@ impl<'a> Swarm<'a> {
     }
 
     /// Waits until each node runs exactly one current task, and every task answers requests through every node's published port.
-    fn wait_until_healthy(&self, requests: &Requests) -> Result<(), Error> {
+    fn wait_until_healthy(&self, requests: &Requests) -> Result<()> {
         self.wait_for_members()?;
         let task_query = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
                     --format '{{.ID}} {{.CurrentState}}' front | sed -n 's/ Running.*//p'";

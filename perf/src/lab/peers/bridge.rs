@@ -1,10 +1,10 @@
 //! Baselines: the Linux bridge, plain, with BIG TCP and with Docker's netfilter rules, and a bare veth.
 
 use super::{ConnectResult, Connection, MTU, NETWORK, Subject, Testbed};
-use crate::lab::Error;
 use crate::lab::bridge::{self, BRIDGE, Member};
 use crate::lab::host::Container;
 use crate::lab::network::DEVICE;
+use crate::lab::{Error, Result};
 
 /// A Linux bridge with a veth to each container.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +49,7 @@ pub(crate) fn with_docker_rules(testbed: &Testbed<'_>) -> ConnectResult {
 }
 
 /// Turns on `br_netfilter`, and adds the forward filter and the masquerading that Docker has for a bridge.
-pub(crate) fn add_docker_rules(host: &Container) -> Result<(), Error> {
+pub(crate) fn add_docker_rules(host: &Container) -> Result<()> {
     if !bridge::has_netfilter() {
         return Err(Error::Unavailable("the module `br_netfilter` is not loaded".to_owned()));
     }
@@ -72,7 +72,7 @@ pub(crate) fn add_docker_rules(host: &Container) -> Result<(), Error> {
 }
 
 /// Attaches both containers to a new bridge, and returns the bridge's namespace.
-fn create_bridge(testbed: &Testbed<'_>) -> Result<Container, Error> {
+fn create_bridge(testbed: &Testbed<'_>) -> Result<Container> {
     let addresses = [0, 1].map(|member| NETWORK.addresses(member));
     let members = Member::list(&testbed.containers, DEVICE, &addresses);
     bridge::connect(testbed.lab, &testbed.name, MTU, &members)

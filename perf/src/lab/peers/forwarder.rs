@@ -9,8 +9,8 @@ use dataplane::forwarder::Forwarder;
 use netdev::xdp::{MOUNT_POINT, Pins};
 
 use super::{Connection, Subject, Testbed, Worker};
-use crate::lab::Error;
 use crate::lab::host::Container;
+use crate::lab::{Error, Result};
 use crate::pipeline::measure;
 
 /// A minimal AF_XDP forwarder between two veths that are configured like heddle's.
@@ -27,7 +27,7 @@ impl Subject for BareForwarder {
         "bare forwarder"
     }
 
-    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>> {
         let host = testbed.create_host()?;
         host.disable_ipv6()?;
         for (member, (veth, container)) in (0..).zip(HOST_VETHS.iter().zip(&testbed.containers)) {
@@ -59,7 +59,7 @@ impl Connection for ForwarderConnection {
         Some(Worker { pid: std::process::id(), thread: THREAD_NAME })
     }
 
-    fn rest(&mut self, is_paused: bool) -> Result<(), Error> {
+    fn rest(&mut self, is_paused: bool) -> Result<()> {
         if is_paused {
             self.stop();
             return Ok(());

@@ -2,7 +2,7 @@
 
 use super::{Connection, NETWORK, Subject, Testbed, Worker};
 use crate::document::HEDDLE;
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::host::Container;
 use crate::lab::network::{self, Kind, Network};
 use crate::lab::switch::Switch;
@@ -21,7 +21,7 @@ impl Subject for Heddle {
         HEDDLE
     }
 
-    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>> {
         Ok(Box::new(self.start(testbed, "")?))
     }
 }
@@ -60,14 +60,14 @@ impl Variant {
         testbed: &Testbed<'_>,
         host: Container,
         tables: &str,
-    ) -> Result<Instance, Error> {
+    ) -> Result<Instance> {
         let instance =
             Instance::spawn(testbed, host, &[], &(self.host_setting().to_owned() + tables))?;
         testbed.wait().map(|()| instance)
     }
 
     /// Connects both containers of a testbed, with `extra` appended to the configuration.
-    pub(super) fn start_pair(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance, Error> {
+    pub(super) fn start_pair(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance> {
         self.start(testbed, testbed.create_host()?, &(bridge_toml(testbed, self.kind()) + extra))
     }
 }
@@ -82,7 +82,7 @@ impl Subject for Variant {
         }
     }
 
-    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>> {
         Ok(Box::new(self.start_pair(testbed, "")?))
     }
 }
@@ -96,7 +96,7 @@ pub(crate) struct Instance {
 
 impl Heddle {
     /// Starts heddle for both containers of a testbed, with `extra` appended to the configuration, and waits for their devices.
-    pub(crate) fn start(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance, Error> {
+    pub(crate) fn start(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance> {
         let cores = if self.pinned { &[testbed.core][..] } else { &[] };
         let tables = bridge_toml(testbed, self.kind) + extra;
         let instance = Instance::spawn(testbed, testbed.create_host()?, cores, &tables)?;
@@ -116,7 +116,7 @@ impl Instance {
         host: Container,
         cores: &[usize],
         text: &str,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let configuration = network::host_toml(testbed.lab, &host, cores) + text;
         let switch = Switch::start(testbed.lab, &host, testbed.heddle, &configuration)?;
         Ok(Self { host, configuration, switch })

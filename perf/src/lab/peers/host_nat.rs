@@ -7,7 +7,7 @@ use super::heddle::{Instance, Variant};
 use super::nat::{BACKEND_PORTS, NatConnection, connect_routed, restrict_ports};
 use super::{ConnectResult, MTU, NETWORK, Testbed};
 use crate::cancel::CANCEL_POLL_INTERVAL;
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::bridge::{self, BRIDGE, Member};
 use crate::lab::host::Container;
 use crate::lab::network::{DEVICE, Kind, Network};
@@ -88,7 +88,7 @@ fn start_with_handover(
     host: Container,
     container: &Container,
     direction: Direction,
-) -> Result<Instance, Error> {
+) -> Result<Instance> {
     let tables = heddle_config(container, Kind::VethByPacketSockets, direction);
     let tables = tables.replace("kind = \"veth\"", "kind = \"handover\"");
     let heddle = Instance::spawn(testbed, host, &[], &tables)?;
@@ -98,11 +98,7 @@ fn start_with_handover(
     Ok(heddle)
 }
 
-fn start_bridge(
-    testbed: &Testbed<'_>,
-    host: &Container,
-    container: &Container,
-) -> Result<(), Error> {
+fn start_bridge(testbed: &Testbed<'_>, host: &Container, container: &Container) -> Result<()> {
     let ([gateway, _], addresses) = (NETWORK.gateways(), NETWORK.addresses(0));
     let member = Member { container, device: DEVICE, addresses: &addresses };
     bridge::attach(testbed.lab, host, MTU, &[member])?;

@@ -15,7 +15,7 @@ mod tester;
 use std::net::IpAddr;
 use std::path::Path;
 
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::bridge::Member;
 use crate::lab::host::{Container, Lab};
 use crate::lab::network::{DEVICE, Kind, Network};
@@ -41,13 +41,13 @@ pub trait Subject {
     }
 
     /// Connects both containers of a testbed, each by its [`DEVICE`] and with the testbed's addresses.
-    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error>;
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>>;
 }
 
 /// A system under test that is defined by a name and a connect function. The function fails if a prerequisite is missing.
 pub(crate) struct Setup(pub(crate) &'static str, pub(crate) fn(&Testbed<'_>) -> ConnectResult);
 
-pub(crate) type ConnectResult = Result<Box<dyn Connection>, Error>;
+pub(crate) type ConnectResult = Result<Box<dyn Connection>>;
 
 impl Subject for Setup {
     fn name(&self) -> &'static str {
@@ -77,7 +77,7 @@ pub trait Connection: Send {
     }
 
     /// Pauses or resumes the system, so that a busy-polling one takes no CPU time from the others.
-    fn rest(&mut self, _is_paused: bool) -> Result<(), Error> {
+    fn rest(&mut self, _is_paused: bool) -> Result<()> {
         Ok(())
     }
 }
@@ -103,7 +103,7 @@ const MTU: u32 = 1500;
 
 impl<'a> Testbed<'a> {
     /// Creates two unconnected containers.
-    pub fn new(lab: &'a Lab, heddle: &'a Path, name: &str, core: usize) -> Result<Self, Error> {
+    pub fn new(lab: &'a Lab, heddle: &'a Path, name: &str, core: usize) -> Result<Self> {
         Ok(Self { lab, heddle, name: name.to_owned(), containers: lab.two_containers(name)?, core })
     }
 
@@ -119,17 +119,17 @@ impl<'a> Testbed<'a> {
     }
 
     /// Waits until both containers' devices are running.
-    pub fn wait(&self) -> Result<(), Error> {
+    pub fn wait(&self) -> Result<()> {
         self.lab.wait_until_running(DEVICE, &self.containers)
     }
 
     /// Gives a container's device its addresses, and sets it up.
-    fn configure_device(&self, member: u8) -> Result<(), Error> {
+    fn configure_device(&self, member: u8) -> Result<()> {
         let container = &self.containers[usize::from(member)];
         Member { container, device: DEVICE, addresses: &NETWORK.addresses(member) }.configure(MTU)
     }
 
-    fn create_host(&self) -> Result<Container, Error> {
+    fn create_host(&self) -> Result<Container> {
         self.lab.container(&self.name)
     }
 }

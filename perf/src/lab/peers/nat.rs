@@ -10,7 +10,7 @@ use crate::document::HEDDLE;
 use crate::lab::bridge::Member;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Network};
-use crate::lab::{Error, process};
+use crate::lab::{Result, process};
 
 /// An implementation of a virtual IP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,7 +77,7 @@ impl Subject for VirtualIp {
     }
 }
 
-fn create_replicas(testbed: &Testbed<'_>) -> Result<Vec<Container>, Error> {
+fn create_replicas(testbed: &Testbed<'_>) -> Result<Vec<Container>> {
     (3..=4).map(|number| testbed.lab.container(&format!("{}-{number}", testbed.name))).collect()
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn dnat_rules(hook: &str, vip: IpAddr, backends: &[IpAddr]) -> String
     )
 }
 
-fn start_ipvs(host: &Container, backends: &[IpAddr]) -> Result<(), Error> {
+fn start_ipvs(host: &Container, backends: &[IpAddr]) -> Result<()> {
     host.load_nft_rules(&format!(
         "table ip marks {{
             chain before {{
@@ -115,7 +115,7 @@ fn start_ipvs(host: &Container, backends: &[IpAddr]) -> Result<(), Error> {
 }
 
 /// Makes a server choose its listening port from [`BACKEND_PORTS`].
-pub(super) fn restrict_ports(server: &Container) -> Result<(), Error> {
+pub(super) fn restrict_ports(server: &Container) -> Result<()> {
     let (first, last) = BACKEND_PORTS.into_inner();
     server.set_sysctl("ipv4/ip_local_port_range", &format!("{first} {last}"))
 }
@@ -181,7 +181,7 @@ pub(super) fn connect_routed(
     container: &Container,
     network: &Network,
     member: u8,
-) -> Result<(), Error> {
+) -> Result<()> {
     let host_veth = format!("near-{member}");
     let [gateway, _] = network.gateways();
     let addresses = network.addresses(member);

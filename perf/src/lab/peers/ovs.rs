@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::{Connection, Subject, Testbed, Worker};
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::ovs::{Ovs, SCHEMA};
 use crate::lab::process::set_paused;
 
@@ -33,7 +33,7 @@ impl Subject for OpenVSwitch {
         (!is_installed).then(|| "the Debian package openvswitch-switch is not installed".to_owned())
     }
 
-    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>> {
         let host = testbed.create_host()?;
         let cores = format!("other_config:pmd-cpu-mask={:#x}", 1_u64 << testbed.core);
         let ovs = Ovs::start(testbed.lab, &host, &[&cores])?;
@@ -62,7 +62,7 @@ impl Connection for OvsConnection {
         Some(Worker { pid: self.ovs.pid(), thread: self.thread_name })
     }
 
-    fn rest(&mut self, is_paused: bool) -> Result<(), Error> {
+    fn rest(&mut self, is_paused: bool) -> Result<()> {
         set_paused(self.ovs.pid(), is_paused);
         Ok(())
     }

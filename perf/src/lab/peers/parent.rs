@@ -3,7 +3,7 @@
 use super::bridge::KernelConnection;
 use super::heddle::Variant;
 use super::{ConnectResult, NETWORK, Testbed};
-use crate::lab::Error;
+use crate::lab::Result;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE};
 
@@ -29,7 +29,7 @@ pub(crate) fn connect_macvlan(testbed: &Testbed<'_>) -> ConnectResult {
 }
 
 /// Creates the client's host, with the server behind its device [`PARENT_DEVICE`].
-fn host_on_lan(testbed: &Testbed<'_>) -> Result<Container, Error> {
+fn host_on_lan(testbed: &Testbed<'_>) -> Result<Container> {
     let host = testbed.create_host()?;
     host.add_veth(PARENT_DEVICE, &testbed.containers[1])?;
     testbed.configure_device(1)?;

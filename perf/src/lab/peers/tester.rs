@@ -7,7 +7,7 @@ use crate::generator::{
     AddressRange, Bench, DeviceRef, SendBackend, Source, Stream, StreamSpec, Trials,
 };
 use crate::lab::network::DEVICE;
-use crate::lab::{Cancel, Error};
+use crate::lab::{Cancel, Error, Result};
 
 /// The number of UDP flows between the two containers. They differ only in their source ports.
 const FLOW_COUNT: u32 = 64;
@@ -21,7 +21,7 @@ pub struct AttachedTester {
 
 impl Testbed<'_> {
     /// Attaches a tester to the connected containers' devices, for frames of `size` bytes without FCS.
-    pub fn wire(&self, size: u16, backend: SendBackend) -> Result<AttachedTester, Error> {
+    pub fn wire(&self, size: u16, backend: SendBackend) -> Result<AttachedTester> {
         let [sender, receiver] = self.containers.each_ref();
         let pins = Pins::open(MOUNT_POINT, sender.netns_name())?;
         let [from, to] = [sender, receiver]
@@ -34,7 +34,7 @@ impl Testbed<'_> {
     }
 
     /// A UDP stream with the addresses of the first and the second container.
-    pub(crate) fn udp_stream(&self, size: u16) -> Result<Stream, Error> {
+    pub(crate) fn udp_stream(&self, size: u16) -> Result<Stream> {
         let range_of = |member: u8| {
             let mac = self.containers[usize::from(member)].link(DEVICE)?.mac;
             Ok::<_, Error>(AddressRange::one(mac, self.address(member, false)))
@@ -55,7 +55,7 @@ impl AttachedTester {
     }
 
     /// Releases the devices.
-    pub fn close(self) -> Result<(), Error> {
+    pub fn close(self) -> Result<()> {
         self.bench.close()?;
         Ok(self.pins.close()?)
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use netdev::netns::Netns;
 
-use super::{Error, set_poll_timeouts, socket_error};
+use super::{Error, Result, set_poll_timeouts, socket_error};
 #[doc(hidden)]
 pub use crate::released::lab::traffic::http::*;
 
@@ -30,7 +30,7 @@ pub struct Server {
 
 impl Server {
     /// Starts a server on `port`, over IPv4 and IPv6, that identifies itself as `name`.
-    pub fn start(netns: &Netns, port: u16, name: &str) -> Result<Self, Error> {
+    pub fn start(netns: &Netns, port: u16, name: &str) -> Result<Self> {
         let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let listener = netns.run(|| TcpListener::bind(address))?;
         let listener =
@@ -117,12 +117,7 @@ pub struct Clients {
 
 impl Clients {
     /// Starts `count` clients of `server` in a container whose address is `client`.
-    pub fn start(
-        netns: &Netns,
-        client: IpAddr,
-        server: SocketAddr,
-        count: usize,
-    ) -> Result<Self, Error> {
+    pub fn start(netns: &Netns, client: IpAddr, server: SocketAddr, count: usize) -> Result<Self> {
         Self::paced(netns, client, server, (count, Duration::ZERO))
     }
 
@@ -133,7 +128,7 @@ impl Clients {
         client: IpAddr,
         server: SocketAddr,
         (count, interval): (usize, Duration),
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let (stop, outcome) = <(Arc<AtomicBool>, Arc<Mutex<Outcome>>)>::default();
         let start_client = |_| {
             let (should_stop, outcome) = (Arc::clone(&stop), Arc::clone(&outcome));

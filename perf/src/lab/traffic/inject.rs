@@ -9,8 +9,8 @@ use netdev::netlink::Netlink;
 use netdev::netns::Netns;
 use zerocopy::IntoBytes;
 
-use crate::lab::Error;
 use crate::lab::bridge::index_of;
+use crate::lab::{Error, Result};
 
 /// Sends raw Ethernet frames on a device.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct Injector {
 
 impl Injector {
     /// Opens a device of a namespace.
-    pub fn open(netns: &Netns, device: &str) -> Result<Self, Error> {
+    pub fn open(netns: &Netns, device: &str) -> Result<Self> {
         let open = || {
             let index = index_of(&mut Netlink::open()?, device)?;
             Ok::<_, Error>(socket::open(index, &Options::default())?)

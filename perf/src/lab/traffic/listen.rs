@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, eth, recv, socket_with};
 
-use super::Error;
+use super::{Error, Result};
 
 /// The receive buffer's size. It fits any frame, including GSO packets.
 const MAX_FRAME_LEN: usize = 128 << 10;
@@ -20,7 +20,7 @@ pub struct Listener {
 
 impl Listener {
     /// Starts capturing. Frames are lost if the socket buffer fills before they are read.
-    pub fn open(netns: &Netns) -> Result<Self, Error> {
+    pub fn open(netns: &Netns) -> Result<Self> {
         let flags = SocketFlags::CLOEXEC;
         let open = || socket_with(AddressFamily::PACKET, SocketType::RAW, flags, Some(eth::ALL));
         let socket = netns.run(open)?.map_err(listen_error)?;
@@ -28,12 +28,12 @@ impl Listener {
     }
 
     /// Sets how many bytes of frames may wait for [`Listener::frames`].
-    pub fn set_buffer_size(&self, bytes: usize) -> Result<(), Error> {
+    pub fn set_buffer_size(&self, bytes: usize) -> Result<()> {
         set_socket_recv_buffer_size_force(&self.socket, bytes).map_err(listen_error)
     }
 
     /// Returns the frames captured since the last call.
-    pub fn frames(&self) -> Result<Vec<Vec<u8>>, Error> {
+    pub fn frames(&self) -> Result<Vec<Vec<u8>>> {
         let mut buffer = vec![0; MAX_FRAME_LEN];
         let mut frames = Vec::new();
         loop {

@@ -36,6 +36,8 @@ pub const STALL: Duration = Duration::from_secs(3);
 /// How long a connection may take to be established.
 pub const CONNECT: Duration = Duration::from_secs(3);
 
+type Result<T, E = Error> = std::result::Result<T, E>;
+
 /// An error of a traffic test. Streams are numbered from zero.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
@@ -107,7 +109,7 @@ fn socket_error(
     move |source| Error::Socket { operation, address, source }
 }
 
-fn check_cancelled(cancel: &Cancel) -> Result<(), Error> {
+fn check_cancelled(cancel: &Cancel) -> Result<()> {
     if cancel.is_cancelled() { Err(Error::Cancelled) } else { Ok(()) }
 }
 
@@ -117,7 +119,7 @@ fn bind_servers<Socket: AsFd + Send>(
     pair: &Pair<'_>,
     replicas: &[Container],
     bind: fn(SocketAddr) -> io::Result<Socket>,
-) -> Result<(Vec<Socket>, SocketAddr), Error> {
+) -> Result<(Vec<Socket>, SocketAddr)> {
     let (mut sockets, mut address) = (Vec::new(), SocketAddr::new(pair.address, 0));
     for server in [pair.server].into_iter().chain(replicas.iter().map(Container::netns)) {
         let open = || {
@@ -145,8 +147,8 @@ impl Drop for StopOnDrop<'_> {
 fn with_servers<Socket: Sync, C, S: Send>(
     (sockets, address): (&[Socket], SocketAddr),
     serve: impl Fn(&Socket, &AtomicBool) -> io::Result<S> + Sync,
-    client: impl FnOnce() -> Result<C, Error>,
-) -> Result<(C, Vec<S>), Error> {
+    client: impl FnOnce() -> Result<C>,
+) -> Result<(C, Vec<S>)> {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let threads: Vec<_> =

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use netdev::netns::Netns;
 
-use super::{Error, any_address, socket_error, unless_timeout};
+use super::{Result, any_address, socket_error, unless_timeout};
 #[doc(hidden)]
 pub use crate::released::lab::traffic::multicast::*;
 
@@ -30,7 +30,7 @@ pub struct GroupMember<'a> {
 
 /// Sends `count` datagrams from `from` to a group that `to` has joined, and returns how many arrived.
 /// Loss is not an error.
-pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u16, Error> {
+pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u16> {
     let local = SocketAddr::new(to.address, 0);
     let listener =
         to.netns.run(|| join_group(to))?.map_err(socket_error("join a group at", local))?;

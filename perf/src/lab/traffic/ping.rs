@@ -15,7 +15,7 @@ use rustix::net::{
 };
 
 use super::pattern::Pattern;
-use super::{Error, RoundTrips, check_cancelled, set_poll_timeouts, socket_error};
+use super::{Error, Result, RoundTrips, check_cancelled, set_poll_timeouts, socket_error};
 use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 
 /// How long to wait for a reply. The first request also waits for ARP or ND.
@@ -33,7 +33,7 @@ pub fn ping(
     count: u16,
     payload: usize,
     cancel: &Cancel,
-) -> Result<RoundTrips, Error> {
+) -> Result<RoundTrips> {
     let destination = SocketAddr::new(address, 0);
     let to_error =
         |operation| move |errno: Errno| socket_error(operation, destination)(errno.into());
@@ -58,7 +58,7 @@ pub fn until_answered(
     address: IpAddr,
     timeout: Duration,
     cancel: &Cancel,
-) -> Result<Option<Duration>, Error> {
+) -> Result<Option<Duration>> {
     let to_error = |errno: Errno| socket_error("ping", SocketAddr::new(address, 0))(errno.into());
     let started = Instant::now();
     let mut sequence = 0;

@@ -14,8 +14,8 @@ use serde::Serialize;
 use super::counters::Counters;
 use super::pattern::Pattern;
 use super::{
-    CONNECT, Error, Pair, STALL, any_address, bind_servers, check_cancelled, set_poll_timeouts,
-    socket_error, unless_timeout, with_servers,
+    CONNECT, Error, Pair, Result, STALL, any_address, bind_servers, check_cancelled,
+    set_poll_timeouts, socket_error, unless_timeout, with_servers,
 };
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
@@ -93,7 +93,7 @@ impl Transfer {
 }
 
 /// Runs a bulk transfer, which fails unless all sent data arrives.
-pub fn bulk(pair: &Pair<'_>, plan: &Bulk, cancel: &Cancel) -> Result<Transfer, Error> {
+pub fn bulk(pair: &Pair<'_>, plan: &Bulk, cancel: &Cancel) -> Result<Transfer> {
     replicated_bulk(pair, &[], plan, cancel, Watch::none())
 }
 
@@ -105,7 +105,7 @@ pub fn watched_bulk(
     cancel: &Cancel,
     is_enough: &AtomicBool,
     received: &(dyn Fn(usize, u64) + Sync),
-) -> Result<Transfer, Error> {
+) -> Result<Transfer> {
     bulk_with(pair, plan, cancel, Watch { is_enough, received, stall: STALL })
 }
 
@@ -141,7 +141,7 @@ pub fn bulk_with(
     plan: &Bulk,
     cancel: &Cancel,
     watch: Watch<'_>,
-) -> Result<Transfer, Error> {
+) -> Result<Transfer> {
     replicated_bulk(pair, &[], plan, cancel, watch)
 }
 
@@ -152,7 +152,7 @@ pub(crate) fn replicated_bulk(
     plan: &Bulk,
     cancel: &Cancel,
     watch: Watch<'_>,
-) -> Result<Transfer, Error> {
+) -> Result<Transfer> {
     let (listeners, address) = bind_servers(pair, replicas, listen)?;
     let connect_all = || (0..plan.streams).map(|_| connect(&listeners, address)).collect();
     let connections = pair.client.run::<Result<Vec<_>, _>>(connect_all)??;
@@ -172,7 +172,7 @@ pub(crate) fn replicated_bulk(
         }
         let finish =
             |(stream, sender, receiver)| Stream::finish(stream, join(sender), join(receiver));
-        threads.into_iter().map(finish).sum::<Result<u64, Error>>()
+        threads.into_iter().map(finish).sum::<Result<u64>>()
     })?;
     let seconds = started.elapsed().as_secs_f64();
     let counters_after = read_counters()?;
@@ -201,7 +201,7 @@ impl Connections {
 ///
 /// # Errors
 /// [`Error::Socket`] if one of them fails, [`Error::Cancelled`].
-pub fn connections(pair: &Pair<'_>, time: Duration, cancel: &Cancel) -> Result<Connections, Error> {
+pub fn connections(pair: &Pair<'_>, time: Duration, cancel: &Cancel) -> Result<Connections> {
     replicated_connections(pair, &[], time, cancel)
 }
 
@@ -211,7 +211,7 @@ pub(crate) fn replicated_connections(
     replicas: &[Container],
     time: Duration,
     cancel: &Cancel,
-) -> Result<Connections, Error> {
+) -> Result<Connections> {
     let (listeners, address) = bind_servers(pair, replicas, listen)?;
     let client = || pair.client.run(|| connect_repeatedly(address, time, cancel))?;
     Ok(with_servers((&listeners, address), serve_connections, client)?.0)
@@ -222,7 +222,7 @@ pub(crate) fn replicated_connections(
 ///
 /// # Errors
 /// [`Error::Socket`] if the server can't listen; [`Error::Netns`].
-pub fn reaches(pair: &Pair<'_>, time: Duration) -> Result<bool, Error> {
+pub fn reaches(pair: &Pair<'_>, time: Duration) -> Result<bool> {
     let (_listeners, address) = bind_servers(pair, &[], listen)?;
     Ok(pair.client.run(|| TcpStream::connect_timeout(&address, time).is_ok())?)
 }
@@ -240,7 +240,7 @@ struct Stream<'a> {
 
 impl Stream<'_> {
     /// Sends the data and shuts down the write side. Returns the number of bytes sent.
-    fn send(&self, mut socket: &TcpStream) -> Result<u64, Error> {
+    fn send(&self, mut socket: &TcpStream) -> Result<u64> {
         let mut chunk = vec![0x5a; CHUNK_LEN];
         let started = Instant::now();
         let mut progress = Progress { bytes: 0, last_transfer: started };
@@ -256,7 +256,7 @@ impl Stream<'_> {
     }
 
     /// Receives and verifies data until end of stream. Returns the number of bytes received.
-    fn receive(&self, mut socket: &TcpStream) -> Result<u64, Error> {
+    fn receive(&self, mut socket: &TcpStream) -> Result<u64> {
         let mut chunk = vec![0; CHUNK_LEN];
         let mut scratch = Vec::new();
         let mut progress = Progress { bytes: 0, last_transfer: Instant::now() };
@@ -294,7 +294,7 @@ impl Stream<'_> {
         progress: &mut Progress,
         operation: &'static str,
         result: io::Result<usize>,
-    ) -> Result<usize, Error> {
+    ) -> Result<usize> {
         check_cancelled(self.cancel)?;
         let Self { number: stream, address, .. } = *self;
         if let Some(length) = unless_timeout(result).map_err(socket_error(operation, address))? {
@@ -310,7 +310,7 @@ impl Stream<'_> {
 
     /// Compares the byte counts of both ends. The receiver's error takes precedence, because it causes the
     /// sender's broken pipe.
-    fn finish(self, sent: Result<u64, Error>, received: Result<u64, Error>) -> Result<u64, Error> {
+    fn finish(self, sent: Result<u64>, received: Result<u64>) -> Result<u64> {
         let (stream, address, received, sent) = (self.number, self.address, received?, sent?);
         if sent == received {
             Ok(received)
@@ -331,10 +331,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Opens one connection, and returns the client's and the server's socket. The kernel completes the handshake
 /// before `accept`, so one thread can do both ends.
-fn connect(
-    listeners: &[TcpListener],
-    address: SocketAddr,
-) -> Result<(TcpStream, TcpStream), Error> {
+fn connect(listeners: &[TcpListener], address: SocketAddr) -> Result<(TcpStream, TcpStream)> {
     let client = TcpStream::connect_timeout(&address, CONNECT)
         .map_err(socket_error("connect to", address))?;
     let server = accept_any(listeners).map_err(socket_error("accept at", address))?;
@@ -361,11 +358,7 @@ fn serve_connections(listener: &TcpListener, stop: &AtomicBool) -> io::Result<()
     Ok(())
 }
 
-fn connect_repeatedly(
-    address: SocketAddr,
-    time: Duration,
-    cancel: &Cancel,
-) -> Result<Connections, Error> {
+fn connect_repeatedly(address: SocketAddr, time: Duration, cancel: &Cancel) -> Result<Connections> {
     let connect_once = || {
         let mut socket = TcpStream::connect_timeout(&address, CONNECT)?;
         socket.set_read_timeout(Some(CONNECT))?;

@@ -8,7 +8,7 @@ use std::{io, thread};
 use serde::Serialize;
 
 use super::{
-    Error, Pair, RoundTrips, any_address, bind_servers, check_cancelled, is_timeout, socket_error,
+    Pair, Result, RoundTrips, any_address, bind_servers, check_cancelled, is_timeout, socket_error,
     unless_timeout, with_servers,
 };
 use crate::cancel::Cancel;
@@ -31,7 +31,7 @@ pub fn round_trips(
     payload: usize,
     time: Duration,
     cancel: &Cancel,
-) -> Result<RoundTrips, Error> {
+) -> Result<RoundTrips> {
     replicated_round_trips(pair, &[], payload, time, cancel)
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn replicated_round_trips(
     payload: usize,
     time: Duration,
     cancel: &Cancel,
-) -> Result<RoundTrips, Error> {
+) -> Result<RoundTrips> {
     let (servers, client, address) = open_sockets(pair, replicas)?;
     let send_requests = || {
         let started = Instant::now();
@@ -87,7 +87,7 @@ pub struct Arrivals {
 
 /// Sends a paced flow from client to server.
 /// Loss is not an error.
-pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals, Error> {
+pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals> {
     let (servers, client, address) = open_sockets(pair, &[])?;
     let send = || send_paced(&client, flow, cancel).map_err(socket_error("send to", address));
     let (sent, arrivals) = with_servers((&servers, address), count_arrivals, send)?;
@@ -99,7 +99,7 @@ pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals, E
 fn open_sockets(
     pair: &Pair<'_>,
     replicas: &[Container],
-) -> Result<(Vec<UdpSocket>, UdpSocket, SocketAddr), Error> {
+) -> Result<(Vec<UdpSocket>, UdpSocket, SocketAddr)> {
     // Fall back to the wildcard address, because a server does not own a virtual IP.
     let (servers, address) = bind_servers(pair, replicas, |address| {
         UdpSocket::bind(&[address, any_address(address.ip(), address.port())][..])
