@@ -61,12 +61,6 @@ pub struct Selection {
     pub rows: Vec<String>,
 }
 
-impl Selection {
-    fn selects_row(&self, name: &str) -> bool {
-        self.rows.is_empty() || self.rows.iter().any(|part| name.contains(part))
-    }
-}
-
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<()>;
 
 /// All tables: the name on the command line (consecutive tables may share one), the heading, and the measuring function.

@@ -33,7 +33,14 @@ impl Document {
                     p { (origin) "; took " (format!("{seconds:.0}")) " s." }
                     p { (LEGEND) " " (BARS_LEGEND) }
                     @for table in self.tables() { (self.render_section(table, &systems)) }
-                    (self.unavailable_list())
+                    @if !self.unavailable.is_empty() {
+                        h2 { "not available" }
+                        ul {
+                            @for entry in &self.unavailable {
+                                li { b { (entry.subject) } " (" (entry.table) "): " (entry.reason) }
+                            }
+                        }
+                    }
                 }
             }
         };
@@ -60,19 +67,6 @@ impl Document {
         group_by(figures, |Figure { key, unit, .. }| {
             (&key.workload, &key.quantity, unit, key.at.as_ref().map(|at| &at.axis))
         })
-    }
-
-    fn unavailable_list(&self) -> Markup {
-        html! {
-            @if !self.unavailable.is_empty() {
-                h2 { "not available" }
-                ul {
-                    @for entry in &self.unavailable {
-                        li { b { (entry.subject) } " (" (entry.table) "): " (entry.reason) }
-                    }
-                }
-            }
-        }
     }
 }
 

@@ -54,13 +54,9 @@ impl<'a> Pair<'a> {
         ratios.map(|ratio| ratio.is_finite().then_some(ratio)).collect()
     }
 
-    pub(super) fn heddle_or_baseline(self) -> Option<&'a Figure> {
-        self.heddle.or(self.peer)
-    }
-
     /// The pair's table row, in the order of [`HEADINGS`].
     pub(super) fn cells(self) -> [String; HEADINGS.len()] {
-        let Some(figure) = self.heddle_or_baseline() else { return Default::default() };
+        let Some(figure) = self.heddle.or(self.peer) else { return Default::default() };
         let format_value = |figure: Option<&Figure>| Some(figure?.format_with(format_spread));
         let interval = self.ratios().and_then(median_interval);
         let reference =

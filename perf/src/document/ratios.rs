@@ -133,7 +133,7 @@ impl Grid<'_> {
         let high = ratios().map(|ratio| ratio.high).fold(MIN_AXIS_RANGE[1], f64::max);
         let scale = Scale::new([low.ln(), high.ln()].into_iter(), [0.0, PANEL_WIDTH - VALUE_WIDTH]);
         let x = |ratio: f64| round_to_tenth(scale.to_svg(ratio.ln()));
-        let mut ticks = axis_ticks(low, high);
+        let mut ticks = ticks(low, high);
         ticks.retain(|tick| (low..=high).contains(tick));
         html! {
             text.title x=(MARGIN) y="12" { (self.title) }

@@ -29,7 +29,7 @@ impl fmt::Display for Document {
 
 /// The terminal shows only the median and p99 of a latency distribution. The HTML page has the whole curve.
 pub(super) fn is_shown(pair: &Pair<'_>) -> bool {
-    let percentile = pair.heddle_or_baseline().and_then(|figure| figure.key.at.as_ref());
+    let percentile = pair.heddle.or(pair.peer).and_then(|figure| figure.key.at.as_ref());
     percentile.is_none_or(|at| at.axis != PERCENTILE || SHOWN_PERCENTILES.contains(&at.value))
 }
 

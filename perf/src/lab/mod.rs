@@ -268,7 +268,7 @@ pub fn run_with(
     while options.keep && !cancel.is_cancelled() {
         thread::sleep(crate::cancel::CANCEL_POLL_INTERVAL);
     }
-    running.stop()?;
+    running.switches.into_iter().try_for_each(switch::Switch::stop)?;
     Ok(report)
 }
 
@@ -296,10 +296,6 @@ impl RunningScenario {
         self.containers.extend(other.containers);
         self.switches.extend(other.switches);
         self
-    }
-
-    fn stop(self) -> Result<()> {
-        self.switches.into_iter().try_for_each(switch::Switch::stop)
     }
 }
 

@@ -31,11 +31,11 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario)> {
     let (web, db) = (lab.two_containers("web")?, lab.two_containers("db")?);
     let baseline_pair = lab.two_containers("bridged")?;
     let configuration = network::host_toml(lab, &host, &[]) + &WEB.to_toml(&web) + &DB.to_toml(&db);
-    let switch = Switch::start(lab, &host, heddle, &configuration)?;
+    let mut switch = Switch::start(lab, &host, heddle, &configuration)?;
     lab.wait_until_running(DEVICE, web.iter().chain(&db))?;
     let addresses = [0, 1].map(|member| WEB.addresses(member));
     bridge::connect(lab, "bridge", MTU, &Member::list(&baseline_pair, DEVICE, &addresses))?;
-    let mut scenario = BridgeScenario { checks, switch, web, db, baseline_pair };
+    let mut scenario = BridgeScenario { checks, web, db, baseline_pair };
     let steps = [
         BridgeScenario::check_pings,
         BridgeScenario::check_tcp_data,
@@ -45,17 +45,16 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario)> {
     for step in steps {
         let rows = step(&scenario);
         // Check first whether heddle has exited, since that would be the root cause of any error in the step.
-        scenario.switch.check()?;
-        scenario.checks.record(rows?, [&mut scenario.switch])?;
+        switch.check()?;
+        scenario.checks.record(rows?, [&mut switch])?;
     }
-    let BridgeScenario { checks, switch, web, db, baseline_pair } = scenario;
+    let BridgeScenario { checks, web, db, baseline_pair } = scenario;
     let running = RunningScenario::new(web.iter().chain(&db).chain(&baseline_pair), vec![switch]);
     Ok((checks.finish("bridge", BRIDGE), running))
 }
 
 struct BridgeScenario {
     checks: Checks,
-    switch: Switch,
     web: [Container; 2],
     db: [Container; 2],
     baseline_pair: [Container; 2],

@@ -56,8 +56,8 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     plan.settings.more = service_toml(&plan, |_| "active");
     let topology = Topology::start(lab, &options.heddle, plan)?;
     let start_server = |member: &usize| {
-        Server::start(topology.container(*member).netns(), SERVICE_PORT, &container_name(*member))
-            .map(Some)
+        let container = topology.container(*member);
+        Server::start(container.netns(), SERVICE_PORT, container.name()).map(Some)
     };
     let servers = BACKENDS.iter().map(start_server).collect::<Result<_, _>>()?;
     let mut services = ServicesScenario { topology, checks, servers, states: ["active"; 4] };
@@ -67,10 +67,6 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     services.check_draining()?;
     services.kill_backend_and_host()?;
     Ok((services.checks.finish("services", BASELINE), services.topology.standing()))
-}
-
-fn container_name(member: usize) -> String {
-    format!("web-{}", member + 1)
 }
 
 /// The `[[service]]` table, which is the same on every host.
@@ -201,10 +197,10 @@ impl ServicesScenario {
 
     /// Waits until no request has failed or reached `backend` for [`STABLE_PERIOD`]. Returns the time until the last such request.
     fn wait_until_stable(&self, clients: &[Clients], backend: usize) -> Result<Duration> {
-        let name = container_name(BACKENDS[backend]);
+        let name = self.topology.container(BACKENDS[backend]).name();
         let event_count = || {
             let totals = total_outcome(clients);
-            totals.failed + totals.served.get(&name).unwrap_or(&0)
+            totals.failed + totals.served.get(name).unwrap_or(&0)
         };
         self.checks.wait_until_stable(Instant::now(), RECOVERY_TIMEOUT, event_count(), event_count)
     }

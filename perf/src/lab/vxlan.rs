@@ -2,11 +2,11 @@
 //! entries. It is the baseline for comparisons and the other end in interoperability tests. For
 //! encryption, the baseline adds kernel ESP (RFC 4303, with AES-GCM per RFC 4106).
 
+use super::Result;
 use super::bridge::{self, BRIDGE, Member, index_of};
 use super::host::Lab;
 use super::network;
 use super::overlay::{Topology, VNI, WEB, member_number};
-use super::{Error, Result};
 
 /// The VXLAN device.
 pub const DEVICE: &str = "vxlan0";
@@ -52,7 +52,7 @@ pub(super) fn set_up(lab: &Lab, topology: &Topology, host: usize) -> Result<()> 
 /// Encrypts the VXLAN traffic between the first two hosts of a topology.
 ///
 /// # Errors
-/// [`Error::Command`] if the kernel has no ESP; [`Error::Netlink`].
+/// [`Command`](super::Error::Command) if the kernel has no ESP; [`Netlink`](super::Error::Netlink).
 pub(crate) fn enable_esp(topology: &Topology) -> Result<()> {
     let (plan, port) = (topology.plan(), topology.plan().port);
     for (host, from) in [(0, 0), (0, 1), (1, 0), (1, 1)] {

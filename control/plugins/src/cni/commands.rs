@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::arguments::StaticAddresses;
 use super::attachments::{self, Attachments};
 use super::dhcp;
-use super::error::{CniError, Code, Result};
+use super::error::{Code, Result};
 use super::ipam::{self, IpamResult, Route};
 use super::request::{Bandwidth, NAME_PREFIX, Request, VALID_ATTACHMENTS};
 use super::result::{ContainerSettings, Interface, IpConfig, parse_entries};

@@ -93,7 +93,10 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
          Busy: a thread spins on every core. A row with a failed request has no value.",
     );
     let mut selected_rows = Vec::new();
-    for row in rows().filter(|row| context.selection.selects_row(&row.name)) {
+    let patterns = &context.selection.rows;
+    let is_selected =
+        |row: &Row| patterns.is_empty() || patterns.iter().any(|p| row.name.contains(p));
+    for row in rows().filter(is_selected) {
         selected_rows.extend(
             table.or_unavailable(&row.name, row.workload.program.check_installed())?.map(|()| row),
         );

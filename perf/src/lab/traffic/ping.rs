@@ -15,7 +15,7 @@ use rustix::net::{
 };
 
 use super::pattern::Pattern;
-use super::{Error, Result, RoundTrips, check_cancelled, set_poll_timeouts, socket_error};
+use super::{Result, RoundTrips, check_cancelled, set_poll_timeouts, socket_error};
 use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 
 /// How long to wait for a reply. The first request also waits for ARP or ND.
@@ -25,8 +25,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// a reply with the right payload counts.
 ///
 /// # Errors
-/// [`Error::Socket`], [`Error::Netns`], [`Error::Cancelled`]. Loss, an unreachable network and an oversized
-/// packet are not errors.
+/// If the socket or its namespace fails, or `cancel` is set. Loss, an unreachable network and an oversized packet are not errors.
 pub fn ping(
     client: &Netns,
     address: IpAddr,
