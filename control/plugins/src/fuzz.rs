@@ -73,7 +73,6 @@ mod tests {
 
     use super::*;
 
-    /// The fuzz targets: Docker's plug-in methods, CNI and netavark.
     const FUZZ_TARGETS: [&str; 17] = [
         "IpamDriver.RequestPool",
         "IpamDriver.ReleasePool",
@@ -136,7 +135,6 @@ mod tests {
         })
     }
 
-    /// Replaces the value at `path` with `replacement`.
     fn replace_at(value: &mut Value, path: &[prop::sample::Index], replacement: Value) {
         let mut children: Vec<&mut Value> = match value {
             Value::Object(members) => members.values_mut().collect(),

@@ -84,7 +84,6 @@ pub(crate) fn warn_if_ignored(network: Option<Network>, endpoint: &str) -> bool 
     }).is_some()
 }
 
-/// Removes the services of an endpoint's published ports.
 pub(crate) async fn remove(api: &AsyncClient, endpoint: &str) -> Result<(), client::Error> {
     let prefix = format!("{endpoint}-");
     for service in api.service_names().await?.iter().filter(|name| name.starts_with(&prefix)) {

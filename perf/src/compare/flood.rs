@@ -137,7 +137,6 @@ fn flood_frames(
     ])
 }
 
-/// Resolves an IPv4 address by ARP from a container.
 fn resolve_mac(lab: &Lab, container: &Container, address: IpAddr) -> Result<MacAndIp> {
     let timeout = netlink::TIMEOUT;
     container.time_to_reply(address, timeout, lab.cancel())?;

@@ -189,7 +189,6 @@ struct MeasurementBudget {
     max_attempts: usize,
     /// The duration of one measurement.
     time: Duration,
-    /// How many frame sizes the packet rate benchmark uses.
     size_count: usize,
     /// For the throughput search: the initial trial duration, the final trial duration, and the total trial time per load.
     trials: [Duration; 3],
@@ -250,7 +249,6 @@ struct Comparison<'a> {
     /// The cores of the packet generator and of the system under test; the same on a single-core machine.
     cores: [usize; 2],
     progress: ProgressBar,
-    /// The number of testbeds created so far.
     testbed_count: AtomicU32,
 }
 
@@ -308,7 +306,6 @@ impl<'a> Comparison<'a> {
         Testbed::new(self.lab, &self.options.heddle, &self.unique_name(kind), self.cores[1])
     }
 
-    /// Creates two containers and connects them through a system under test.
     fn connect(
         &self,
         subject: &dyn Subject,

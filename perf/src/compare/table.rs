@@ -13,7 +13,6 @@ pub(super) struct Reading {
     pub(super) value: f64,
     pub(super) cpu: Option<Cost>,
     pub(super) conditions: Option<Conditions>,
-    /// The reason why the value is unreliable, if it is.
     pub(super) disturbed: Option<String>,
 }
 
@@ -76,7 +75,6 @@ impl<'a> Table<'a> {
         self.document.figures.iter_mut().find(|figure| figure.key == key)
     }
 
-    /// Records a system under test that cannot be measured on this machine.
     pub(super) fn add_unavailable(&mut self, subject: &str, reason: impl Into<String>) {
         let (table, subject, reason) = (self.name.to_owned(), subject.to_owned(), reason.into());
         self.document.unavailable.push(Unavailable { table, subject, reason });

@@ -50,7 +50,6 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     Ok(())
 }
 
-/// Measures traffic to a virtual IP.
 pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     const AFFINITY_TOML: &str = "affinity = \"client_ip\"\n";
     table.add_note("The virtual IP has three backends.");
@@ -114,7 +113,6 @@ fn run_host_nat(
     Ok(())
 }
 
-/// Sets heddle's target ratio to `baseline` for some TCP workloads.
 pub(super) fn set_targets(
     table: &mut Table<'_>,
     baseline: &str,

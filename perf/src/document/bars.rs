@@ -68,7 +68,6 @@ fn needs_chart(figures: &[&Figure]) -> bool {
     figures.len() > 1 || figures[0].better == Some(Better::Higher) || figures.iter().any(has_marker)
 }
 
-/// The values of a figure that the chart's axis must cover.
 fn scale_values(figure: &Figure) -> impl Iterator<Item = f64> {
     let max_value =
         figure.spread().filter(|_| figure.disturbed.is_none()).map(|spread| spread.high);

@@ -61,7 +61,6 @@ impl Document {
         }
     }
 
-    /// The figures of a table that are points of a plotted curve, grouped by curve.
     fn curves(&self, table: &str) -> Vec<Vec<&Figure>> {
         let figures = self.figures_of(table).filter(|figure| figure.key.at.is_some());
         group_by(figures, |Figure { key, unit, .. }| {

@@ -7,7 +7,6 @@ pub(super) fn number(value: f64) -> String {
     format!("{value:.*}", decimal_places(value))
 }
 
-/// Formats a spread with the precision of its median.
 pub(super) fn format_spread(spread: &Spread) -> String {
     format!("{spread:.*}", decimal_places(spread.median))
 }

@@ -20,7 +20,6 @@ impl Origin {
         }
     }
 
-    /// Whether both runs had the same processor, kernel and core count.
     pub(super) fn is_same_machine(&self, other: &Self) -> bool {
         let (left, right) = (&self.machine, &other.machine);
         self.processor == other.processor
@@ -64,7 +63,6 @@ pub(crate) fn disturbance_text(share: f64) -> String {
     format!("the measured thread had {share:.3} of its core")
 }
 
-/// The model name in `/proc/cpuinfo`.
 fn processor_name() -> String {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let line = text.lines().find(|line| line.starts_with("model name"));

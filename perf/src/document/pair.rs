@@ -86,7 +86,6 @@ impl<'a> Pair<'a> {
         targets.collect::<Vec<_>>().join(", ")
     }
 
-    /// The table cell with the CPU cost of heddle and of the baseline.
     fn cpu_cell(self) -> String {
         let cost_of = |figure: Option<&'a Figure>| figure.and_then(|figure| figure.cpu.as_ref());
         let (heddle, peer) = (cost_of(self.heddle), cost_of(self.peer));
@@ -98,7 +97,6 @@ impl<'a> Pair<'a> {
         format!("{seconds} per {}", first_cost.per)
     }
 
-    /// The CPU share and the longest stall of the measured threads.
     fn conditions_cell(self) -> String {
         let describe = |figure: Option<&Figure>| {
             let conditions = figure.and_then(|figure| figure.conditions);
@@ -122,7 +120,6 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// The column headings of a table of pairs.
 pub(super) const HEADINGS: [&str; 13] = [
     "workload",
     "quantity",

@@ -30,7 +30,6 @@ const PLOT_LEFT: f64 = 46.0;
 const PLOT_RIGHT: f64 = 346.0;
 const PLOT_TOP: f64 = 12.0;
 const PLOT_BOTTOM: f64 = 180.0;
-/// The width of a label on the horizontal axis.
 const LABEL_WIDTH: f64 = 30.0;
 
 impl<'a> Line<'a> {

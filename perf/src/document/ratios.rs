@@ -30,7 +30,6 @@ const MIN_WIDTH: f64 = 800.0;
 /// The range that the axis always covers, so that a difference of a few percent looks small.
 const MIN_AXIS_RANGE: [f64; 2] = [0.5, 2.0];
 
-/// One plotted ratio of heddle to a baseline.
 struct RatioPoint {
     panel: String,
     row: String,
@@ -119,7 +118,6 @@ impl Grid<'_> {
         self.left_margin() + self.panels().len() as f64 * PANEL_WIDTH
     }
 
-    /// The height of the title, the panels' headings, the rows and the axis.
     fn height(&self) -> f64 {
         (self.rows().len() as f64 + 3.5) * ROW_HEIGHT
     }

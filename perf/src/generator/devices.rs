@@ -66,7 +66,6 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct OpenDevices {
     receiver: Option<(Netns, Claim)>,
-    /// The UMEM, which all AF_XDP sockets share.
     _umem: Umem,
 }
 

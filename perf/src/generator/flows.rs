@@ -69,10 +69,8 @@ pub struct Flows {
 /// The lowest source port, and the number of source ports.
 const SOURCE_PORTS: (u16, u32) = (1024, 64_512);
 
-/// The addresses and source port of one packet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FlowAddresses {
-    /// The source and destination MAC addresses.
     pub(super) macs: [MacAddr; 2],
     /// The offsets of the source and destination from the first address of their ranges.
     pub(super) host_offsets: [u32; 2],

@@ -127,7 +127,6 @@ impl Template {
         header.checksum = sum.combine(Sum::word(header.length.get())).fold();
     }
 
-    /// Writes the MAC and IP addresses, and the IPv4 header checksum.
     #[inline(always)]
     pub(super) fn write_addresses(&self, frame: &mut [u8], flows: &Flows, flow: &FlowAddresses) {
         let l2: &mut ethernet::Header = header_at(frame, self.l2);

@@ -62,7 +62,6 @@ impl Pacer {
     }
 }
 
-/// A duration in cycles of the time-stamp counter.
 pub(super) fn to_cycles(time: Duration) -> u64 {
     to_count(time.as_secs_f64() * cpu::tsc_frequency() as f64)
 }
@@ -74,7 +73,6 @@ pub(super) fn to_count(value: f64) -> u64 {
     value as u64
 }
 
-/// Converts cycles of the time-stamp counter to a duration.
 pub(super) fn to_duration(cycles: u64) -> Duration {
     Duration::from_secs_f64(cycles as f64 / cpu::tsc_frequency() as f64)
 }

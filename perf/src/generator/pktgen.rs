@@ -134,7 +134,6 @@ fn range_commands(side: &str, hosts: &AddressRange) -> Vec<String> {
     }
 }
 
-/// The number after `name` in the device's status text.
 fn field(status: &str, name: &str) -> u64 {
     let rest = status.split_once(name).map_or("", |(_, rest)| rest);
     rest.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(0)

@@ -94,7 +94,6 @@ impl Replay {
     }
 }
 
-/// A pcap file with these frames, each with its timestamp.
 pub(crate) fn pcap(
     frames: impl Iterator<Item = (Duration, impl AsRef<[u8]>)>,
 ) -> io::Result<Vec<u8>> {

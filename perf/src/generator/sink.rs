@@ -49,7 +49,6 @@ struct ReplayWindow {
     bitmap: u64,
 }
 
-/// A frame's order relative to the earlier frames of its flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Arrival {
     InOrder,

@@ -268,7 +268,6 @@ impl Stream {
         }
     }
 
-    /// The TCP flags of the packet with this index in its connection.
     #[inline(always)]
     fn tcp_flags(&self, index: u32) -> u8 {
         match index {

@@ -21,7 +21,6 @@ use crate::pipeline::measure::CpuShareMeter;
 #[doc(hidden)]
 pub use crate::released::generator::tester::*;
 
-/// Frames per send or receive call.
 const BATCH_SIZE: usize = 64;
 
 /// A placeholder for the ingress port of generated frames.
@@ -172,7 +171,6 @@ impl Plan {
 }
 
 impl Amount {
-    /// The number of frames that remain after `elapsed` time and `sent` frames.
     #[inline(always)]
     fn frames_left(self, elapsed: Duration, sent: u64) -> u64 {
         match self {
@@ -245,7 +243,6 @@ impl Tester {
         Run { intended, sent, seconds, missed: 0, arrivals, latencies, conditions }
     }
 
-    /// The maximum number of frames in one GSO packet.
     fn max_gso_segments(&self) -> u64 {
         match (&self.source, self.ports.first()) {
             (Source::Stream(stream), Some(port)) if port.capabilities().udp_gso => {

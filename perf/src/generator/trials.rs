@@ -83,7 +83,6 @@ impl Device for Trials<'_> {
     }
 }
 
-/// Whether a loss may be due to the tester or the worker being descheduled.
 fn loss_may_be_noise(run: &Run, load: f64) -> bool {
     let backlog = run.conditions.longest_gap_us / 1e6 * load;
     !run.conditions.undisturbed() || backlog > MAX_BACKLOG_FRAMES

@@ -12,7 +12,6 @@ use super::host::{Container, Lab};
 pub(super) const BRIDGE: &str = "br0";
 /// The second bridge, which holds the isolated members during a partition.
 const PARTITION_BRIDGE: &str = "br1";
-/// The sysctl directory of the kernel module `br_netfilter`.
 const NETFILTER_SYSCTLS: &str = "/proc/sys/net/bridge";
 
 /// A container to attach to the bridge.
@@ -37,7 +36,6 @@ impl<'a> Member<'a> {
         containers.into_iter().zip(addresses.iter().map(AsRef::as_ref)).map(member).collect()
     }
 
-    /// Gives the device its MTU and addresses, and sets it up.
     pub(crate) fn configure(&self, mtu: u32) -> Result<()> {
         self.container.with_device(self.device, |netlink, index| {
             netlink.set_mtu(index, mtu)?;
@@ -58,7 +56,6 @@ pub fn connect(lab: &Lab, name: &str, mtu: u32, members: &[Member<'_>]) -> Resul
     Ok(host)
 }
 
-/// Whether `br_netfilter` is loaded.
 pub(super) fn has_netfilter() -> bool {
     Path::new(NETFILTER_SYSCTLS).exists()
 }

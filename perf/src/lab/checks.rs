@@ -38,7 +38,6 @@ pub(super) struct Checks {
     progress: ProgressBar,
 }
 
-/// The result of one run of a repeated measurement.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Sample {
     value: f64,
@@ -60,14 +59,12 @@ impl Checks {
         Self { cancel, rows: Vec::new(), is_quick, machine, started, progress }
     }
 
-    /// Builds the scenario's report from the recorded rows.
     pub(super) fn finish(self, scenario: &'static str, baseline: &'static str) -> Report {
         let Self { machine, rows, started, .. } = self;
         let seconds = started.elapsed().as_secs_f64();
         Report { scenario, peer: baseline, machine, rows, seconds, kept: Vec::new() }
     }
 
-    /// Shows the name of the running check in the progress spinner.
     pub(super) fn show_progress(&self, check: &str) {
         self.progress.set_message(check.to_owned());
     }

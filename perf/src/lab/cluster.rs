@@ -13,7 +13,6 @@ use crate::threads::concurrently;
 pub(crate) struct Cluster<'a> {
     lab: &'a Lab,
     heddle: &'a Path,
-    /// The name of every host's underlay device.
     device: &'static str,
     pub(crate) hosts: Vec<Container>,
     /// The heddle process of each host; `None` while it is down.
@@ -58,7 +57,6 @@ impl<'a> Cluster<'a> {
         network::api(self.lab, &self.hosts[host])
     }
 
-    /// Runs a heddle command against a host's daemon, and returns its output.
     pub(crate) fn run(&self, host: usize, arguments: &str) -> Result<String> {
         query::run(self.heddle, &self.api(host), arguments)
     }

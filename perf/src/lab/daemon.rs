@@ -52,7 +52,6 @@ impl Daemon {
         }
     }
 
-    /// The program's standard output and error so far.
     pub(crate) fn output(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }

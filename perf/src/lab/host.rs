@@ -75,12 +75,10 @@ impl Lab {
         (1..=count).map(|number| self.container(&format!("{name}-{number}"))).collect()
     }
 
-    /// Creates the containers `NAME-1` and `NAME-2`.
     pub(crate) fn two_containers(&self, name: &str) -> Result<[Container; 2]> {
         Ok([self.container(&format!("{name}-1"))?, self.container(&format!("{name}-2"))?])
     }
 
-    /// Waits until this device is running in each container.
     pub(crate) fn wait_until_running<'a>(
         &self,
         device: &str,
@@ -226,7 +224,6 @@ impl Container {
         self.set_sysctl("ipv6/conf/default/disable_ipv6", "1")
     }
 
-    /// The time until an echo request to `address` is answered.
     pub(crate) fn time_to_reply(
         &self,
         address: IpAddr,

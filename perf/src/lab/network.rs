@@ -40,14 +40,12 @@ impl Network {
         self.host_ips(member.saturating_add(2))
     }
 
-    /// A container's addresses with their prefix lengths.
     pub(crate) fn addresses(&self, member: u8) -> [IpNet; 2] {
         let [ipv4, ipv6] = self.member_ips(member);
         // The prefix lengths 24 and 64 are valid, so `new_assert` cannot panic.
         [(ipv4, 24), (ipv6, 64)].map(|(address, length)| IpNet::new_assert(address, length))
     }
 
-    /// The subnets as a TOML array.
     pub(crate) fn subnets_toml(&self) -> String {
         let number = self.number;
         format!("[\"10.200.{number}.0/24\", \"fd00:200:{number}::/64\"]")
@@ -117,12 +115,10 @@ pub(crate) fn network_toml(name: &str, driver: &str, subnets: &str) -> String {
     format!("\n[[network]]\nname = \"{name}\"\ndriver = \"{driver}\"\nsubnets = {subnets}\n")
 }
 
-/// The `[[port]]` table of an in-memory port.
 pub(crate) fn memory_port_toml(network: &str, name: &str) -> String {
     format!("\n[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n")
 }
 
-/// The `[[port]]` table of a container.
 pub(crate) fn port(network: &Network, kind: Kind, member: u8, container: &Container) -> String {
     let [ipv4, ipv6] = network.addresses(member);
     format!(

@@ -56,7 +56,6 @@ pub struct Topology {
     /// The hosts' certificate fingerprints, with [`Encryption::Agreed`].
     fingerprints: Vec<String>,
     containers: Vec<Container>,
-    /// The containers of the second, unencrypted network.
     cleartext: Vec<Container>,
 }
 

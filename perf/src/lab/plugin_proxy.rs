@@ -110,7 +110,6 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Relays requests and responses until either side disconnects.
 fn relay(mut engine: UnixStream, mut plugin: UnixStream, state: &Mutex<State>) -> io::Result<()> {
     loop {
         let request = read_message(&mut engine)?;

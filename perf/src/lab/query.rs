@@ -15,7 +15,6 @@ pub(crate) fn run(heddle: &Path, api: &Path, arguments: &str) -> Result<String> 
     process::output(Command::new(heddle).arg("--api").arg(api).args(arguments.split(' ')))
 }
 
-/// Runs `heddle show TOPIC --json` and parses its output.
 pub(crate) fn show_json(heddle: &Path, api: &Path, topic: &str) -> Result<Value> {
     let text = run(heddle, api, &format!("show {topic} --json"))?;
     serde_json::from_str(&text).map_err(|_| Error::Shown(text))
@@ -53,7 +52,6 @@ pub(super) fn port_mode(report: &Value, key: &str, value: &str) -> String {
     mode.unwrap_or_default().to_owned()
 }
 
-/// Formats the I/O modes of two ports as one note for the report.
 pub(super) fn describe_modes([first, second]: &[String; 2]) -> String {
     if first == second { first.clone() } else { format!("{first}; {second}") }
 }

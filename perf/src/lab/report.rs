@@ -8,7 +8,6 @@ use serde::Serialize;
 pub use crate::machine::Machine;
 use crate::spread::Spread;
 
-/// The baseline of the single-host scenarios.
 pub(super) const BRIDGE: &str = "a Linux bridge";
 
 /// The outcome of a scenario.

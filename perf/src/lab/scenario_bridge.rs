@@ -13,7 +13,6 @@ use super::switch::Switch;
 use super::traffic::{self, Pair, ping, tcp};
 use super::{Result, RunningScenario};
 
-/// Repeats of each measurement, for heddle and for the bridge.
 const REPEATS: usize = 3;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(600);
 const ROUND_TRIP_TIME: Duration = Duration::from_millis(200);
@@ -100,7 +99,6 @@ impl BridgeScenario {
         FAMILY_NAMES.iter().enumerate().map(check).collect()
     }
 
-    /// Compares latency, connection rate and throughput with the bridge.
     fn compare_speed(&self) -> Result<Vec<Row>> {
         let (checks, mut sides) = (&self.checks, self.sides(0));
         let connection_rate = |pair: &mut Pair<'_>| {
@@ -125,7 +123,6 @@ impl BridgeScenario {
         Ok(rows)
     }
 
-    /// Checks that no traffic passes between the two networks.
     fn check_isolation(&self) -> Result<Vec<Row>> {
         let can_connect = |client: &Container, server: &Container, address| {
             let pair = Pair { client: client.netns(), server: server.netns(), address };

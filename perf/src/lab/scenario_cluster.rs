@@ -17,7 +17,6 @@ use super::traffic::http::{Clients, Server};
 use super::underlay::{self, Fabric, Underlay};
 use super::{Error, Options, Result, RunningScenario, query};
 
-/// This scenario has no baseline.
 const BASELINE: &str = "none";
 
 const HOST_COUNT: usize = 5;
@@ -33,7 +32,6 @@ const SERVICE_PORT: u16 = 80;
 const SERVICE_UNAVAILABLE: u16 = 503;
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
-/// Time allowed until requests stop failing.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -166,7 +164,6 @@ impl Scenario<'_> {
         })
     }
 
-    /// Starts a client of the service on each of `hosts`.
     fn start_clients(&self, hosts: &[usize]) -> Result<Vec<Clients>> {
         let vip =
             self.cluster.query_address(hosts[0], &format!("service inspect {SERVICE}"), "vip")?;

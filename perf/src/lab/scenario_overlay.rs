@@ -18,12 +18,10 @@ use super::{Options, Result, RunningScenario, query};
 
 const BASELINE: &str = "two hosts with the kernel's bridge and VXLAN device";
 
-/// Repeats of each measurement, for heddle and for the kernel.
 const REPEATS: usize = 5;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(250);
 const ROUND_TRIP_TIME: Duration = Duration::from_millis(100);
 
-/// Datagrams in the multicast check.
 const MULTICAST_COUNT: u16 = 67;
 
 /// The length of the IP and ICMP headers of an echo request, for IPv4 and IPv6.
@@ -176,7 +174,6 @@ impl OverlayScenario<'_> {
         Ok(())
     }
 
-    /// Checks that multicast reaches the other host.
     fn check_multicast(&self, family: Family) -> Result<Row> {
         let check = format!("{}: multicast {}", self.label, family_name(family));
         self.checks.show_progress(&check);

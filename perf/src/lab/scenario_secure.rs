@@ -24,7 +24,6 @@ const REPEATS: usize = 5;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(250);
 /// Time allowed for the key exchange, and for injected frames to be counted.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of injected frames of each kind.
 const MAX_INJECTED: usize = 67;
 
 /// Offsets in an IPv4 underlay frame: the UDP checksum, the VXLAN VNI, and the sequence number of ESP in UDP.
@@ -64,7 +63,6 @@ impl SecureScenario<'_> {
         query::show_json(&self.options.heddle, self.topology.api(host), topic)
     }
 
-    /// Checks that the hosts negotiate keys automatically.
     fn check_keys(&mut self) -> Result<()> {
         let started = Instant::now();
         let cipher = loop {
@@ -86,7 +84,6 @@ impl SecureScenario<'_> {
         Ok(cipher.filter(|_| sa_count >= 2))
     }
 
-    /// Checks that ping and TCP work through the encrypted network.
     fn check_traffic(&mut self) -> Result<()> {
         for (family, name) in Family::BOTH.into_iter().zip(FAMILY_NAMES) {
             let [encrypted, clear] = self.both_pairs(family);

@@ -30,7 +30,6 @@ const VIPS: (Ipv4Addr, Ipv6Addr) =
 const SERVICE_PORT: u16 = 80;
 const PUBLISHED_PORT: u16 = 8080;
 
-/// Concurrent clients at each location.
 const CONCURRENT_CLIENTS: usize = 2;
 /// The minimum number of requests in a reachability check.
 const MIN_REQUESTS: u64 = 257;
@@ -38,7 +37,6 @@ const MIN_REQUESTS: u64 = 257;
 const REACH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before each change, and between a backend's failure and marking it as down.
 const CHANGE_DELAY: Duration = Duration::from_millis(100);
-/// Time allowed until requests stop failing.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const REPEATS: usize = 5;
@@ -90,7 +88,6 @@ struct ServicesScenario {
     checks: Checks,
     /// The server of each backend; `None` once it is killed.
     servers: Vec<Option<Server>>,
-    /// The configured `state` of each backend.
     states: [&'static str; 4],
 }
 
@@ -178,7 +175,6 @@ impl ServicesScenario {
         self.record(row)
     }
 
-    /// Sets a backend's state on all hosts.
     fn set_state(&mut self, backend: usize, state: &'static str) -> Result<()> {
         self.states[backend] = state;
         let mut plan = self.topology.plan().clone();

@@ -56,7 +56,6 @@ impl<'a> ForwarderUnderTest<'a> {
         Ok(Self { tester, connection, runs: Vec::new() })
     }
 
-    /// Sends at the maximum rate.
     fn run(&mut self, lab: &Lab) -> Result<Sample> {
         self.connection.rest(false)?;
         let mut trials = self.tester.trials(self.connection.worker(), BURST_FRAMES, lab.cancel());

@@ -20,10 +20,8 @@ use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 /// The startup timeout, which allows for hundreds of ports.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long heddle may take to stop after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The number of log lines that an error includes.
 const LOG_TAIL_LINES: usize = 20;
 
 /// A running heddle. Dropping it kills it at once.

@@ -56,7 +56,6 @@ impl<'a> Tunnelled<'a> {
 mod tests {
     use super::*;
 
-    /// A frame with an outer IPv4 header around `inner`.
     fn encapsulate(inner: &[u8]) -> Vec<u8> {
         let mut frame = vec![0; ETHERNET_LEN + 20 + UDP_VXLAN_LEN];
         frame[12..14].copy_from_slice(&IPV4);

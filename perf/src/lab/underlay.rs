@@ -137,7 +137,6 @@ impl Underlay {
         container.with_device(device, |netlink, index| netlink.add_queue(index))
     }
 
-    /// Creates and configures a veth pair between two namespaces.
     fn add_link(&self, lab: &Lab, ends: [(&Container, &str, IpNet); 2]) -> Result<()> {
         let [(left, name, _), (right, peer, _)] = ends;
         left.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(right.netns())))?;

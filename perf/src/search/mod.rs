@@ -173,7 +173,6 @@ impl<D: Device> Run<'_, D> {
         Ok((max_load * (1.0 - loss_ratio)).clamp(*min_load, *max_load))
     }
 
-    /// Runs trials until no goal needs another.
     fn run_stage(&mut self, goals: &[Goal], initial_loads: &[f64]) -> Result<(), Error<D::Error>> {
         while let Some((load, duration)) = self.next_trial(goals, initial_loads) {
             self.run_trial(load, duration)?;

@@ -9,7 +9,6 @@ pub(super) struct TrialResult {
     /// The offered load, in packets per second.
     pub load: f64,
     pub duration: Duration,
-    /// The fraction of the packets that was lost.
     pub loss_ratio: f64,
 }
 

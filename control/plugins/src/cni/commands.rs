@@ -15,7 +15,6 @@ use super::result::{ContainerSettings, Interface, IpConfig, parse_entries};
 use super::sandbox::Sandbox;
 use crate::network::security_keys;
 
-/// ADD: attaches a container to a network.
 pub(super) fn add(request: &Request) -> Result<Value> {
     request.reject_unknown_keys()?;
     let sandbox = sandbox_of(request)?;

@@ -37,7 +37,6 @@ pub(super) struct Route {
     pub(super) gw: Option<IpAddr>,
 }
 
-/// The error object that a failed IPAM plug-in prints.
 #[derive(Debug, Default, Deserialize)]
 struct Failure {
     code: Option<u64>,

@@ -140,7 +140,6 @@ struct Attachment {
 const IGNORED_KEYS: [&str; 4] = ["type", "args", "capabilities", "ipMasq"];
 /// The keys of the CNI `dns` object that configure heddle's network. All other keys are returned to the runtime.
 pub(super) const NETWORK_DNS_KEYS: [&str; 2] = ["loopback", "upstreams"];
-/// The prefix of keys that runtimes add to the configuration.
 const RUNTIME_KEY_PREFIX: &str = "cni.dev/";
 pub(super) const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
 
@@ -167,7 +166,6 @@ impl Request {
         Ok(Self { api, config_text: text.to_owned(), config, env_vars: variables.collect() })
     }
 
-    /// The value of an environment variable; an error if it is not set.
     pub(super) fn env_var(&self, name: &str) -> Result<String> {
         self.env_vars.get(name).cloned().ok_or_else(|| missing_variable_error(name))
     }

@@ -11,7 +11,6 @@ use serde_json::{Map, Value, json};
 use super::ipam::{Ip, IpamResult, Route};
 use super::request::{NETWORK_DNS_KEYS, Request, Resolver};
 
-/// An entry of a result's `interfaces`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Interface {
@@ -22,7 +21,6 @@ pub(super) struct Interface {
     pub(super) mtu: Option<u64>,
 }
 
-/// An entry of a result's `ips`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct IpConfig {
     pub(super) address: IpNet,
@@ -55,7 +53,6 @@ pub(super) struct ContainerSettings {
 }
 
 impl ContainerSettings {
-    /// Builds a container's interface settings from its endpoint, its network and the IPAM plug-in's result.
     pub(super) fn new(endpoint: &Endpoint, network: &Network, ipam: &IpamResult) -> Self {
         let next_hops = network.next_hops();
         let next_hop_for = |dst: IpNet| {

@@ -41,7 +41,6 @@ impl SwarmInfo {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeState {
-    /// The node is not part of a swarm.
     Inactive,
     Worker,
     Manager,
@@ -195,7 +194,6 @@ pub(super) struct NetworkDetails {
 }
 
 impl NetworkDetails {
-    /// Whether every subnet of the network was given an `--ip-range`.
     pub(super) fn has_ip_ranges(&self) -> bool {
         let pools = self.ipam.pools.as_deref().unwrap_or_default();
         !pools.is_empty() && pools.iter().all(|pool| !pool.range.is_empty())

@@ -123,7 +123,6 @@ impl Credentials {
         self.call(manager, &Request::Invite(node.to_owned())).await
     }
 
-    /// Requests the certificate fingerprint of the heddle daemon on the swarm manager at `manager`.
     pub(super) async fn fetch_fingerprint(&self, manager: IpAddr) -> Result<Fingerprint> {
         self.call(manager, &Request::Identify {}).await
     }

@@ -25,7 +25,6 @@ pub(super) struct HostServices {
     state: StateFile,
     /// The specifications of the owned services, as last applied.
     applied: BTreeMap<String, ServiceSpec>,
-    /// The services that have been applied since the last full resync.
     applied_since_resync: BTreeSet<String>,
     last_resync: Instant,
 }
@@ -41,7 +40,6 @@ impl HostServices {
         self.state.network_names().is_empty()
     }
 
-    /// Creates, updates and deletes services to match `desired`.
     pub(super) async fn reconcile(&mut self, desired: &Services) -> Failures {
         if self.last_resync.elapsed() > RESYNC_INTERVAL {
             // Apply all services again periodically, because a user may have changed or removed one.

@@ -123,7 +123,6 @@ fn label_keys(service: &Service) -> Result<Keys, SpecError> {
     }
 }
 
-/// Parses the IP address from CIDR notation (`ADDRESS/LENGTH`).
 fn parse_address(text: &str) -> Option<IpAddr> {
     Some(text.parse::<IpNet>().ok()?.addr())
 }

@@ -16,7 +16,6 @@ const SOCKET_NAME: &str = "heddle.sock";
 const PROGRAM_NAME: &str = "heddle";
 /// The host directories that are mounted into the plug-in, to provide the executable's shared libraries.
 const LIBRARY_DIRS: [&str; 3] = ["/usr", "/lib", "/lib64"];
-/// The paths inside the plug-in at which the host's API and state directories are mounted.
 const API_MOUNT_POINT: &str = "/host/api";
 const STATE_MOUNT_POINT: &str = "/host/state";
 

@@ -53,7 +53,6 @@ pub struct NodeSetup {
     engine: Engine,
     client: AsyncClient,
     api_socket: PathBuf,
-    /// The plug-in's state directory.
     state_dir: PathBuf,
     has_plugin: bool,
     /// Whether the daemon has been told the swarm address that the running Docker Engine advertises.
@@ -69,7 +68,6 @@ struct EnrolmentServer {
     engine: Engine,
     client: AsyncClient,
     docker_root: PathBuf,
-    /// This host's fingerprint in the cluster.
     fingerprint: Fingerprint,
 }
 

@@ -59,13 +59,10 @@ const IPAM_OPTIONS: [(&str, &str); 5] = [
 ];
 /// The option that selects the containers' device type. It is not a key of `[[network]]`.
 const PORT_OPTION: &str = "port";
-/// Docker's name for the option `mtu`.
 const MTU_KEY: &str = "com.docker.network.driver.mtu";
-/// The only driver option that a container can have.
 pub(super) const ALIASES_OPTION: &str = "aliases";
 const DOCKER_PREFIX: &str = "com.docker.";
 
-/// The syntax of an option's value.
 #[derive(Clone, Copy)]
 enum ValueType {
     Text,

@@ -12,7 +12,6 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
-    /// The duration of the last poll.
     last_duration: Duration,
     /// The durations of the last two polls; zero for one that failed.
     last_two_polls: [Duration; 2],

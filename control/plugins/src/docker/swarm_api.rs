@@ -50,7 +50,6 @@ impl Status {
 }
 
 impl Member {
-    /// The member's swarm node ID, if it is a node of `swarm`.
     pub(super) fn node_in(&self, swarm: &str) -> Option<&str> {
         self.node.as_ref().filter(|node| node.swarm == swarm).map(|node| &*node.id)
     }
@@ -59,7 +58,6 @@ impl Member {
 /// A swarm service in one network.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct SwarmService {
-    /// The service's ID in the swarm.
     pub(super) id: String,
     pub(super) spec: ServiceSpec,
 }
@@ -120,12 +118,10 @@ pub(super) async fn node_token(
     Ok(serde_json::from_value(reply["token"].take())?)
 }
 
-/// Sends `POST /v1/cluster/{action}` to the daemon.
 pub(super) async fn post_cluster(client: &AsyncClient, action: &str, body: &Value) -> Result<()> {
     client.call(Method::POST, &format!("/v1/cluster/{action}"), Some(body)).await.map(drop)
 }
 
-/// Sends `PUT /v1/swarm/{part}` to the daemon.
 pub(super) async fn put_swarm(client: &AsyncClient, part: &str, body: &Value) -> Result<()> {
     client.call(Method::PUT, &format!("/v1/swarm/{part}"), Some(body)).await.map(drop)
 }

@@ -45,9 +45,7 @@ pub(super) enum Program {
 /// The client container, the virtual IP and the server replicas of a benchmarked service.
 pub(super) struct Service<'a> {
     pub(super) client: &'a Container,
-    /// The address that the client connects to.
     pub(super) address: IpAddr,
-    /// The replicas, each with its own address.
     pub(super) replicas: Vec<(&'a Container, IpAddr)>,
 }
 

@@ -98,7 +98,6 @@ fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Dura
     }
 }
 
-/// The TOML tables of the network `large` and its in-memory ports.
 fn large_network_toml(driver: &str, ports: u32) -> String {
     let ports = (0..ports).map(|port| network::memory_port_toml("large", &format!("m{port}")));
     network::network_toml("large", driver, "[\"10.1.0.0/16\"]") + &ports.collect::<String>()

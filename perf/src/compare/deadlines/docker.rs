@@ -70,7 +70,6 @@ pub(super) fn start_machine(rig: &Rig<'_>, host: &Container, router: IpAddr) -> 
     machine.import_image().map(|()| machine)
 }
 
-/// Repeats a command line until it succeeds, and returns its output.
 pub(super) fn retry_command(rig: &Rig<'_>, machine: &Machine, line: &str) -> Result<String> {
     let mut output = None;
     rig.wait_long(line, &mut || {

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use crate::lab::{Error, Result};
 
-/// A process's memory use, in MiB.
 #[derive(Clone, Copy, Default, Debug, PartialEq)]
 pub(super) struct Memory {
     /// Resident pages, and the whole of mapped BPF arrays. The pages of the executable and its libraries count in full.

@@ -151,7 +151,6 @@ pub(super) fn device_recovery_time(rig: &Rig<'_>, io: &'static str) -> Result<Du
     rig.reach(&host.testbed.pair(false))
 }
 
-/// A host with two containers on a bridge network.
 pub(super) struct Host<'a> {
     rig: &'a Rig<'a>,
     switch: Option<Switch>,

@@ -158,5 +158,4 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     Ok(failures)
 }
 
-/// A function that performs one repeat of a measurement and records its results.
 type Measure<'a> = dyn Fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<()> + 'a;

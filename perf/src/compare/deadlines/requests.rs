@@ -39,7 +39,6 @@ impl Requests {
         Ok(Self(log))
     }
 
-    /// The requests that completed at or after `moment`.
     pub(super) fn completed_since(&self, moment: SystemTime) -> Vec<Request> {
         let log = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         log.iter().filter(|request| request.end >= moment).cloned().collect()

@@ -17,7 +17,6 @@ use crate::lab::{Condition, Error, Result, query};
 /// The timeout for waiting on any condition. It is far above all measurement targets.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The two ways to terminate the heddle process: SIGKILL and SIGTERM.
 pub(super) const STOP_METHODS: [Shutdown; 2] = [Switch::kill, Switch::stop];
 pub(super) type Shutdown = fn(Switch) -> Result<()>;
 
@@ -52,7 +51,6 @@ impl Rig<'_> {
         self.wait(text, &mut || Ok(self.show(api, topic)?.to_string().contains(text)))
     }
 
-    /// The time until an echo request is answered.
     pub(super) fn reach(&self, pair: &Pair<'_>) -> Result<Duration> {
         let time = until_answered(pair.client, pair.address, TIMEOUT, self.lab.cancel())?;
         time.ok_or_else(|| Error::timed_out("an echo reply", TIMEOUT))
@@ -83,7 +81,6 @@ pub(super) fn with_sockets<T: Send>(
     Ok(netns.run(work)?.map_err(to_error)?)
 }
 
-/// Calls `measure` for each case, and returns the longest time.
 pub(super) fn max_time<T>(
     cases: impl IntoIterator<Item = T>,
     mut measure: impl FnMut(T) -> Result<Duration>,

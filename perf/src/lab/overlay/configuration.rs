@@ -56,7 +56,6 @@ impl Topology {
         }
     }
 
-    /// The topology's networks, with their containers.
     fn networks(&self) -> impl Iterator<Item = (&'static Network, &[Container])> {
         let cleartext = self.plan.has_open.then_some((&CLEARTEXT, &*self.cleartext));
         [(&WEB, &*self.containers)].into_iter().chain(cleartext)

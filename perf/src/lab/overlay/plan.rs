@@ -8,7 +8,6 @@ use dataplane::ids::MacAddr;
 use super::{Kind, WEB, member_number};
 use crate::lab::underlay::Underlay;
 
-/// The UDP port that IANA has assigned to VXLAN.
 const VXLAN_PORT: u16 = 4789;
 
 /// The specification of an overlay test topology: its hosts, containers and settings.

@@ -17,7 +17,6 @@ use crate::pipeline::measure;
 #[derive(Clone, Copy, Debug)]
 pub struct BareForwarder;
 
-/// The names of the veth ends in the forwarder's namespace.
 const HOST_VETHS: [&str; 2] = ["near-1", "near-2"];
 
 const THREAD_NAME: &str = "forwarder";

@@ -87,7 +87,6 @@ impl Subject for Variant {
     }
 }
 
-/// A running heddle that connects a testbed.
 pub(crate) struct Instance {
     pub(crate) host: Container,
     pub(crate) configuration: String,
@@ -104,7 +103,6 @@ impl Heddle {
     }
 }
 
-/// The TOML tables of a bridge network that contains both containers of a testbed.
 fn bridge_toml(testbed: &Testbed<'_>, kind: Kind) -> String {
     Network { kinds: [kind; 2], ..NETWORK }.to_toml(&testbed.containers)
 }

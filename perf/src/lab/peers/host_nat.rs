@@ -29,7 +29,6 @@ pub(crate) enum Driver {
     Handover,
     /// heddle creates and configures the container's device, as with CNI. With published ports, it also adds a source route.
     Heddle(Variant),
-    /// A Linux bridge with nftables.
     Bridge,
 }
 

@@ -123,7 +123,6 @@ impl<'a> Testbed<'a> {
         self.lab.wait_until_running(DEVICE, &self.containers)
     }
 
-    /// Gives a container's device its addresses, and sets it up.
     fn configure_device(&self, member: u8) -> Result<()> {
         let container = &self.containers[usize::from(member)];
         Member { container, device: DEVICE, addresses: &NETWORK.addresses(member) }.configure(MTU)

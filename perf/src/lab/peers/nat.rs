@@ -149,7 +149,6 @@ pub(super) struct NatConnection {
 }
 
 impl NatConnection {
-    /// Waits until the devices of all containers are running.
     pub(super) fn wait(
         testbed: &Testbed<'_>,
         address: IpAddr,

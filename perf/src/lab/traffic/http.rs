@@ -17,7 +17,6 @@ pub use crate::released::lab::traffic::http::*;
 
 /// The client's timeout for connecting, and again for the response.
 pub const HTTP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The size limit of a request, in bytes.
 const MAX_REQUEST_LEN: usize = 1024;
 const STATUS_LINE: &str = "HTTP/1.1 200 OK";
 

@@ -162,7 +162,6 @@ fn with_servers<Socket: Sync, C, S: Send>(
     })
 }
 
-/// The wildcard address of `address`'s family, with this port.
 fn any_address(address: IpAddr, port: u16) -> SocketAddr {
     SocketAddr::new(if address.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, port)
 }

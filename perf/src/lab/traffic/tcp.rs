@@ -227,7 +227,6 @@ pub fn reaches(pair: &Pair<'_>, time: Duration) -> Result<bool> {
     Ok(pair.client.run(|| TcpStream::connect_timeout(&address, time).is_ok())?)
 }
 
-/// One stream of a bulk transfer.
 #[derive(Clone, Copy)]
 struct Stream<'a> {
     number: usize,

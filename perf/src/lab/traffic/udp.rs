@@ -135,7 +135,6 @@ fn round_trip(client: &UdpSocket, request: &[u8]) -> io::Result<Option<Duration>
     Ok(None)
 }
 
-/// Whether an error is an ICMP error about an earlier datagram.
 fn is_icmp_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};
     matches!(error.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable)

@@ -9,7 +9,6 @@ use super::super::attachments::Attachments;
 use super::super::error::Result;
 use crate::publish;
 
-/// The path of an endpoint's network namespace, as the API reports it.
 pub(super) fn netns_of(client: &Attachments, endpoint: &str) -> Result<Option<String>> {
     let ports = client.call(AsyncClient::ports)?;
     Ok(ports.into_iter().find(|port| port.name == endpoint).and_then(|port| port.netns))
