@@ -10,13 +10,12 @@ cases! { |guest|
     esp_esn: run(guest, Esp { cipher: AES_256_GCM, esn: true, ..NATIVE_ESP }),
     esp_tunnel: run(guest, Esp { mode: "tunnel", ..NATIVE_ESP }),
     esp_ipv6: run(guest, Esp { family: Family::V6, ..NATIVE_ESP }),
-    /// The test case with heddle's default settings for a manually keyed SA.
     esp_in_udp: run(guest, ESP_IN_UDP),
     esp_udp_sockets: run(guest, Esp { udp_encap: true, io_mode: Some("udp"), ..NATIVE_ESP }),
 }
 
 #[derive(Clone, Copy)]
-struct Esp {
+pub(super) struct Esp {
     cipher: Cipher,
     mode: &'static str,
     esn: bool,
@@ -32,7 +31,6 @@ struct Cipher {
     key_bytes: u8,
 }
 
-/// One direction's SA.
 struct Sa {
     /// The direction from the view of heddle: `in` or `out`.
     direction: &'static str,
@@ -54,13 +52,8 @@ fn run(guest: &Guest, esp: Esp) {
     heddle.stop();
 }
 
-/// Calls [`add_sas`] with heddle's default settings for a manually keyed SA: ESP in UDP, with ESN.
-pub(super) fn add_esp_in_udp(lan: &Lan) -> String {
-    add_sas(lan, ESP_IN_UDP)
-}
-
 /// Installs the SAs in the peer's kernel, and returns the matching `[[sa]]` tables for heddle.
-fn add_sas(lan: &Lan, esp: Esp) -> String {
+pub(super) fn add_sas(lan: &Lan, esp: Esp) -> String {
     let (host, peer) = (lan.host_address(), lan.peer_address());
     let mut configuration = String::new();
     let sa = |direction, spi, source, destination| Sa { direction, spi, source, destination };
@@ -141,4 +134,5 @@ const NATIVE_ESP: Esp = Esp {
     io_mode: Some("af_xdp"),
 };
 
-const ESP_IN_UDP: Esp = Esp { udp_encap: true, esn: true, io_mode: None, ..NATIVE_ESP };
+/// heddle's default settings for a manually keyed SA.
+pub(super) const ESP_IN_UDP: Esp = Esp { udp_encap: true, esn: true, io_mode: None, ..NATIVE_ESP };

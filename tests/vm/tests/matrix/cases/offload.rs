@@ -79,8 +79,8 @@ cases! { |guest|
 
 fn run_overlay(lan: &Lan) {
     // Tests with and without an ACL. With one, flows to a peer are offloaded only if the tc programs can validate partial checksums.
-    for (port, handshakes) in [(r#""veth""#, 0), (r#""veth", acl = ["allow any"]"#, 2 * HANDSHAKES)]
-    {
+    let cases = [(r#""veth""#, 0), (r#""veth", acl = ["allow any"]"#, 2 * HANDSHAKES)];
+    for (port, handshakes) in cases {
         let heddle = Heddle::start(lan.guest, &lan.overlay_toml().replace(r#""tap""#, port));
         lan.check_offloaded_overlay(&heddle, handshakes);
         heddle.stop();

@@ -2,7 +2,7 @@
 
 use toml::{Table, Value};
 
-use super::esp::add_esp_in_udp;
+use super::esp::{ESP_IN_UDP, add_sas};
 use crate::rig::{Guest, HANDSHAKES, Heddle, Lan, Nic};
 
 /// The VXLAN port that `heddle setup` configures.
@@ -52,8 +52,8 @@ pub(crate) fn encrypted_after_setup(guest: &Guest) {
     let lan = Lan { vxlan_port: VXLAN_PORT, encrypted: true, ..Lan::with_peer_in_guest(guest) }
         .bring_up();
     guest.host().run("ip netns add other");
-    let heddle =
-        start_after_setup(&lan, &[&(lan.overlay_toml() + &add_esp_in_udp(&lan)), CLEAR_OVERLAY]);
+    let encrypted_overlay = lan.overlay_toml() + &add_sas(&lan, ESP_IN_UDP);
+    let heddle = start_after_setup(&lan, &[&encrypted_overlay, CLEAR_OVERLAY]);
     let check = || {
         lan.check_overlay();
         lan.expect_mode(&heddle, |mode| mode.contains("zero-copy for ESP, udp for VXLAN"));

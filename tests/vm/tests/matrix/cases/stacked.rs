@@ -101,7 +101,7 @@ fn run_with_af_xdp(lan: Lan) {
     heddle.stop();
 }
 
-fn start_af_xdp<'a>(lan: &Lan<'a>) -> Heddle<'a> {
+pub(super) fn start_af_xdp<'a>(lan: &Lan<'a>) -> Heddle<'a> {
     let heddle = lan.start_overlay_then_publish();
     lan.expect_mode(&heddle, |mode| mode.starts_with("af_xdp"));
     heddle

@@ -31,8 +31,7 @@ cases! { |guest|
 /// the overlay.
 pub(crate) fn service_added(guest: &Guest) {
     let lan = Lan { direct_return: true, ..Lan::new(guest) }.bring_up();
-    let heddle = lan.start_overlay_then_publish();
-    lan.expect_mode(&heddle, |mode| mode.starts_with("af_xdp"));
+    let heddle = super::stacked::start_af_xdp(&lan);
     lan.check_published_and_overlay(&heddle);
     lan.check_mode(&heddle);
     heddle.stop();

@@ -101,7 +101,6 @@ impl Guest {
         assert!(!log.contains("Call Trace:"), "the kernel logged a bug:\n{log}");
     }
 
-    /// Prints diagnostic state after a test failure.
     pub(super) fn print_state(&self) {
         let links_script = "ip -s link show up; ip -br address; ip neighbour; grep -E '^(Tcp|Udp):' /proc/net/snmp";
         for (shell, script) in [

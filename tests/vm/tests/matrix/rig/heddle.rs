@@ -6,7 +6,6 @@ use serde::de::DeserializeOwned;
 use super::shell::Shell;
 use super::{Guest, eventually};
 
-/// Prints heddle's state after a failure.
 pub(super) const PRINT_STATE_SCRIPT: &str = "cd /tmp/heddle; cat heddle.toml; tail -n 60 log
     for view in ports services drops counters; do timeout 10 heddle show $view; done";
 
@@ -62,7 +61,6 @@ impl<'a> Heddle<'a> {
         self.0.run("pidof heddle >/tmp/heddle/pid");
     }
 
-    /// Sends a signal and waits for the process to exit.
     #[track_caller]
     pub(crate) fn kill(self, signal: &str) {
         self.0.run(&format!("cat /tmp/heddle/log; kill -{signal} $(cat /tmp/heddle/pid)"));

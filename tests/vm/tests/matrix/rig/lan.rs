@@ -37,7 +37,6 @@ pub(crate) struct Lan<'a> {
     pub(crate) io: Option<&'static str>,
     /// Whether the underlay has `direct_return`, with which a published port selects AF_XDP.
     pub(crate) direct_return: bool,
-    /// Whether the overlay is encrypted.
     pub(crate) encrypted: bool,
     pub(crate) vxlan_port: u16,
 }
@@ -163,9 +162,8 @@ impl<'a> Lan<'a> {
 
     #[track_caller]
     pub(crate) fn check_overlay(&self) {
-        let (container, peer) =
-            (self.overlay_address(CONTAINER_LAST_OCTET), self.overlay_address(PEER_LAST_OCTET));
-        self.check_traffic(container, peer, self.overlay_mtu());
+        let container = self.overlay_address(CONTAINER_LAST_OCTET);
+        self.check_traffic(container, self.overlay_address(PEER_LAST_OCTET), self.overlay_mtu());
     }
 
     /// Checks overlay traffic, and that it is offloaded: the workers handle few packets beyond the `handshakes` SYNs and SYN-ACKs.
@@ -234,8 +232,8 @@ impl<'a> Lan<'a> {
     }
 
     fn link_script(&self, device: &str, mtu: usize, address: IpAddr) -> String {
-        let (address, flags) =
-            (self.with_prefix(address), if address.is_ipv6() { "nodad" } else { "" });
+        let flags = if address.is_ipv6() { "nodad" } else { "" };
+        let address = self.with_prefix(address);
         format!("ip link set {device} mtu {mtu} up; ip address add {address} dev {device} {flags}")
     }
 

@@ -1,6 +1,5 @@
 //! The kernels and the emulated hardware.
 
-/// A guest's kernel and hardware.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Machine {
     pub(crate) kernel: Kernel,
@@ -66,7 +65,6 @@ impl Machine {
 }
 
 impl Kernel {
-    /// The Debian suite that has this kernel.
     pub(super) fn debian_suite(self) -> &'static str {
         match self {
             Self::Linux6_1 => "bookworm",

@@ -26,9 +26,7 @@ impl Session {
     #[track_caller]
     pub(crate) fn check(&self, after: &str) {
         let results: Vec<_> = self.0.try_iter().collect();
-        if let Some(error) = results.into_iter().chain(self.0.iter().take(2)).find_map(Result::err)
-        {
-            panic!("the host's TCP session failed after {after}: {error}");
-        }
+        let error = results.into_iter().chain(self.0.iter().take(2)).find_map(Result::err);
+        assert!(error.is_none(), "the host's TCP session failed after {after}: {error:?}");
     }
 }
