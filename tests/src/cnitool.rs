@@ -67,9 +67,8 @@ impl<'r> Cnitool<'r> {
             if let Some(valid) = &valid {
                 request["cni.dev/valid-attachments"] = valid.clone();
             }
-            self.runtime
-                .call(&Runtime::cni_variables(command, "", "", ""), &request)
-                .map(assert_no_output)
+            let variables = Runtime::cni_variables(command, "", "", "");
+            self.runtime.call(&variables, &request).map(assert_no_output)
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::thread;
 
 use crate::{Namespace, TIMEOUT, eventually, serve_tcp, serve_udp, short_or_full};
@@ -44,17 +44,24 @@ pub fn open(client: &impl Namespace, server: (impl Display, u16)) -> TcpStream {
 }
 
 /// Opens a TCP connection, and returns the server's number and the client address that the server sees.
-pub fn tcp_greeting(client: &impl Namespace, server: (impl Display, u16)) -> Greeting {
-    read_greeting(&mut connect(client, server).unwrap())
+#[track_caller]
+pub fn tcp_greeting(client: &impl Namespace, (ip, port): (impl Display, u16)) -> Greeting {
+    let server = format!("{ip}, port {port}");
+    read_greeting(&mut connect(client, (&ip, port)).expect(&server))
 }
 
 /// Sends one datagram, and returns the server's number and the client address that it sees. The reply must come from the request's
 /// destination.
 pub fn udp_greeting(client: &impl Namespace, server: impl Into<SocketAddr>) -> Greeting {
-    let (socket, mut reply) = (client.connect_udp(server.into(), TIMEOUT), [0; 67]);
-    socket.send(b"?").unwrap();
-    let length = socket.recv(&mut reply).unwrap();
-    parse_greeting(&reply[..length])
+    request_greeting(&client.connect_udp(server.into(), TIMEOUT)).unwrap()
+}
+
+/// Like [`udp_greeting`], on a socket that is already connected to the server.
+pub fn request_greeting(socket: &UdpSocket) -> io::Result<Greeting> {
+    let mut reply = [0; 67];
+    socket.send(b"?")?;
+    let length = socket.recv(&mut reply)?;
+    Ok(parse_greeting(&reply[..length]))
 }
 
 /// Sends 4 MiB (1 MiB in the short form) on each of four new connections, and verifies the echo.

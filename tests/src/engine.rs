@@ -100,7 +100,6 @@ impl Engine {
         }
     }
 
-    /// The path at which the engine discovers the plugin.
     fn discovery_socket(&self) -> PathBuf {
         PathBuf::from("/run/docker/plugins").join(self.driver()).with_extension("sock")
     }

@@ -52,7 +52,7 @@ pub use namespace::Namespace;
 pub use paced::{Arrivals, Paced};
 pub use perf::lab::plugin_proxy::{Call, KillPoint, PluginProxy};
 pub use perf::lab::underlay::Family;
-pub use plan::{Kind, Plan, container_mac, host_veth_name, service_toml};
+pub use plan::{Kind, Plan, container_mac, host_veth_name, service_toml, tcp_and_udp};
 pub use process::{KillOnDrop, output_with_input, result_of, send_signal, stdout_of, write_script};
 pub use resources::{BpfObjects, Memory, Resources};
 pub use runtime::Runtime;
@@ -70,6 +70,18 @@ pub const DEVICE: &str = "eth0";
 
 /// The default timeout of the tests, which is long enough for a heavily loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The time for a leader election, or for a change to reach all hosts of a cluster or a swarm.
+pub const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The IPv4 and IPv6 virtual IPs of a test's service, in the subnets of its first network.
+pub const VIPS: [&str; 2] = [VIP, "fd00:200:1::200"];
+/// The virtual IP of a test's IPv4-only service.
+pub const VIP: &str = "10.200.1.200";
+/// The host port at which a test publishes its service.
+pub const PUBLISHED_PORT: u16 = 8080;
+/// The port of a test's echo server.
+pub const ECHO_PORT: u16 = 7001;
 
 /// The path of the binary under test.
 pub fn heddle() -> PathBuf {
@@ -164,9 +176,8 @@ pub fn wait_for_eq<T: PartialEq + Debug>(what: &str, expected: &T, mut sample: i
 
 /// Sleeps between polls, with backoff: a poll often starts a process, which takes CPU time from the operation being awaited.
 fn pause_polling(started: Instant) {
-    thread::sleep(
-        (started.elapsed() / 4).clamp(Duration::from_millis(2), Duration::from_millis(250)),
-    );
+    let (shortest, longest) = (Duration::from_millis(2), Duration::from_millis(250));
+    thread::sleep((started.elapsed() / 4).clamp(shortest, longest));
 }
 
 /// A file lock that serialises tests that share a temporary directory and therefore also `/run`. Under nextest, `tests/isolate` gives each

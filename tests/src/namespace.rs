@@ -142,6 +142,13 @@ pub trait Namespace {
         self.with_netlink(|netlink| netlink.link(device))
     }
 
+    /// The addresses of a device with their prefix lengths, except IPv6 link-local addresses.
+    fn global_addresses(&self, device: &str) -> Vec<(IpAddr, u8)> {
+        let mut addresses = self.change_link(device, |netlink, index| netlink.addresses(index));
+        addresses.retain(|(ip, _)| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+        addresses
+    }
+
     /// Sets a device's MTU, and sets the device up.
     fn set_up_with_mtu(&self, device: &str, mtu: u32) {
         self.change_link(device, |netlink, index| netlink.set_mtu(index, mtu));

@@ -152,9 +152,7 @@ fn send(client: &UdpSocket, interval: Duration, window: u64, progress: &Progress
             thread::sleep(Duration::from_millis(1));
         }
         let now = started.elapsed();
-        if let Some(delay) = next_send.checked_sub(now) {
-            thread::sleep(delay);
-        }
+        thread::sleep(next_send.saturating_sub(now));
         next_send = next_send.max(now.saturating_sub(interval * MAX_BURST));
         let _ = client.send(&progress.sent.fetch_add(1, SeqCst).to_be_bytes());
         next_send += interval;

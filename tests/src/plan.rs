@@ -6,12 +6,14 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use dataplane::ids::MacAddr;
-use serde_json::Value;
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::{DEVICE, Family};
 
 /// The configuration of a test host: its networks and their ports. All `settings` arguments are lines of TOML.
 #[derive(Clone, Default, Debug)]
+#[must_use]
 pub struct Plan {
     host_settings: String,
     networks: Vec<Network>,
@@ -136,31 +138,26 @@ impl Plan {
     }
 
     /// Sets the lines of the `[host]` table.
-    #[must_use]
     pub fn host(self, settings: &str) -> Self {
         Self { host_settings: settings.to_owned(), ..self }
     }
 
     /// Sets extra TOML tables, which are appended after the `[[port]]` tables.
-    #[must_use]
     pub fn tables(self, tables: &str) -> Self {
         Self { extra_tables: tables.to_owned(), ..self }
     }
 
     /// Adds a bridge network. Its settings may name a parent.
-    #[must_use]
     pub fn network(self, name: &str, settings: &str) -> Self {
         self.add_network(name, Driver::Bridge, settings)
     }
 
     /// Adds a network that is a VLAN of a parent.
-    #[must_use]
     pub fn vlan(self, name: &str, settings: &str) -> Self {
         self.add_network(name, Driver::Vlan, settings)
     }
 
     /// Adds a trunk network of several VLANs of a parent. heddle gives its ports no addresses.
-    #[must_use]
     pub fn trunk(self, name: &str, settings: &str) -> Self {
         self.add_network(name, Driver::Trunk, settings)
     }
@@ -172,13 +169,11 @@ impl Plan {
     }
 
     /// Adds ports with default settings to the network that was added last.
-    #[must_use]
     pub fn with_ports(self, names: &[impl AsRef<str>]) -> Self {
         names.iter().fold(self, |plan, name| plan.port(name.as_ref(), ""))
     }
 
     /// Adds a port to the network that was added last.
-    #[must_use]
     pub fn port(mut self, name: &str, settings: &str) -> Self {
         let network = self.networks.last_mut().expect("a network before its ports");
         let (name, settings) = (name.to_owned(), settings.to_owned());
@@ -188,14 +183,12 @@ impl Plan {
     }
 
     /// Lets heddle's IPAM assign the address of the port that was added last.
-    #[must_use]
     pub fn with_ipam_address(mut self) -> Self {
         self.last_port().uses_ipam = true;
         self
     }
 
     /// Sets the kind of the port that was added last.
-    #[must_use]
     pub fn of(mut self, kind: Kind) -> Self {
         self.last_port().kind = kind;
         self
@@ -206,7 +199,6 @@ impl Plan {
     }
 
     /// Sets the kind of all ports that were added so far.
-    #[must_use]
     pub fn with_all_ports_as(mut self, kind: Kind) -> Self {
         let ports = self.networks.iter_mut().flat_map(|network| &mut network.ports);
         ports.for_each(|port| port.kind = kind);
@@ -266,18 +258,14 @@ impl Plan {
         for (number, Network { name, driver, settings, ports }) in (1_u8..).zip(&self.networks) {
             let keys = driver.config_lines(number);
             let _ = write!(text, "\n[[network]]\nname = \"{name}\"\n{keys}\n{settings}\n");
-            for port in ports {
-                let Port { name: port, settings, kind, uses_ipam } = port;
+            for Port { name: port, settings, kind, uses_ipam } in ports {
                 let has_address = !uses_ipam && *driver != Driver::Trunk;
                 let [ipv4, ipv6] = Family::BOTH.map(|family| self.address(port, family));
                 let address = format!("address = [\"{ipv4}/24\", \"{ipv6}/64\"]");
                 let address = if has_address { &*address } else { "" };
                 let kind = kind.config_lines(port, &netns(port));
-                let _ = write!(
-                    text,
-                    "\n[[port]]\nnetwork = \"{name}\"\nname = \"{port}\"\n{kind}\n\
-                     {address}\n{settings}\n"
-                );
+                let _ = write!(text, "\n[[port]]\nnetwork = \"{name}\"\nname = \"{port}\"\n");
+                let _ = write!(text, "{kind}\n{address}\n{settings}\n");
             }
         }
         text + &self.extra_tables
@@ -313,4 +301,10 @@ pub fn container_mac(port: &str) -> MacAddr {
     let sum = port.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
     let [a, b, c, d] = sum.to_be_bytes();
     MacAddr([0x02, 0x67, a, b, c, d])
+}
+
+/// The `ports` of a service that publishes the same port, or range of ports, for TCP and UDP.
+pub fn tcp_and_udp(target: impl Serialize, published: impl Serialize) -> [Value; 2] {
+    let port = |protocol| json!({ "target": target, "protocol": protocol, "published": published });
+    ["tcp", "udp"].map(port)
 }

@@ -30,6 +30,7 @@ pub use perf::lab::traffic::Pair;
 pub use perf::lab::traffic::listen::Listener;
 pub use perf::lab::traffic::tcp::Direction;
 pub use perf::lab::tunnelled::Tunnelled;
+pub use perf::lab::underlay::Family::{V4, V6};
 pub use perf::lab::underlay::{self, Underlay};
 pub use rustix::process::Signal;
 pub use serde_json::{Value, json};

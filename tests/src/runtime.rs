@@ -21,7 +21,7 @@ pub(crate) const DEBIAN_PLUGINS: &str = "/usr/lib/cni";
 
 impl Runtime {
     /// Creates the plug-in directory. Its symlink points to `heddle-cni` if that was built, and otherwise to the heddle binary under test.
-    pub fn new() -> Self {
+    pub fn create() -> Self {
         let plugin_dir = tempfile::tempdir().unwrap();
         let plugin = Some(heddle().with_file_name("heddle-cni")).filter(|path| path.exists());
         symlink(plugin.unwrap_or_else(heddle), plugin_dir.path().join("heddle")).unwrap();
@@ -58,17 +58,15 @@ impl Runtime {
 
     /// Runs heddle as a netavark plug-in, which takes arguments in place of environment variables.
     pub fn run_netavark(&self, arguments: &[&str], input: &Value) -> Result<Value, Value> {
-        let mut process = Command::new(heddle());
-        run_plugin(process.args(arguments), input)
+        run_plugin(Command::new(heddle()).args(arguments), input)
     }
 
     /// As [`Runtime::run_netavark`], but returns the result and the text of standard error.
     pub fn run_with_warnings(&self, arguments: &[&str], input: &Value) -> (Value, String) {
         let log = tempfile::NamedTempFile::new().unwrap();
         let mut process = Command::new(heddle());
-        let result =
-            run_plugin(process.args(arguments).stderr(log.reopen().unwrap()), input).unwrap();
-        (result, std::fs::read_to_string(log).unwrap())
+        process.args(arguments).stderr(log.reopen().unwrap());
+        (run_plugin(&mut process, input).unwrap(), std::fs::read_to_string(log).unwrap())
     }
 }
 
@@ -80,10 +78,4 @@ fn run_plugin(program: &mut Command, input: &Value) -> Result<Value, Value> {
         reply => serde_json::from_slice(reply).unwrap(),
     };
     if output.status.success() { Ok(reply) } else { Err(reply) }
-}
-
-impl Default for Runtime {
-    fn default() -> Self {
-        Self::new()
-    }
 }

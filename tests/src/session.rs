@@ -9,7 +9,6 @@ use netdev::netns::Netns;
 
 use crate::{Namespace, Repeater, TIMEOUT, serve_tcp, wait_until};
 
-/// The minimum number of request-reply exchanges on the connection.
 const MIN_EXCHANGES: usize = 101;
 
 /// A connection between two hosts that continuously exchanges small messages, like an SSH session.

@@ -52,7 +52,6 @@ pub fn tcp_load(bed: &Testbed, client: &str, server: &str) -> Repeater<u64> {
 /// Three verified TCP streams that run in the background until [`Streams::stop`].
 #[derive(Debug)]
 pub struct Streams {
-    /// The bytes that each stream has received.
     received_bytes: Arc<[AtomicU64; 3]>,
     is_stopping: Arc<AtomicBool>,
     thread: JoinHandle<Transfer>,

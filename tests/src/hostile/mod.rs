@@ -67,7 +67,7 @@ impl InputFrame {
 
 /// The fuzz target `frame`: injects the frames of a script into a switch, and checks that no buffer leaks and every frame is counted.
 pub fn run_frames(script: &[u8]) {
-    let mut switch = TestSwitch::new();
+    let mut switch = TestSwitch::create();
     switch.inject(&InputFrame::parse_script(script));
     assert_eq!(switch.check_accounting(), Ok(()));
 }
@@ -144,10 +144,9 @@ mod tests {
     #[test]
     fn frames_round_trip_through_a_script() {
         let mut generator = Generator::new(67);
-        let inputs: Vec<_> = std::iter::from_fn(|| Some(generator.next_frame()))
-            .filter(|input| input.frame.len() <= usize::from(u16::MAX))
-            .take(257)
-            .collect();
+        let fits = |input: &InputFrame| input.frame.len() <= usize::from(u16::MAX);
+        let inputs = std::iter::repeat_with(|| generator.next_frame()).filter(fits);
+        let inputs: Vec<_> = inputs.take(257).collect();
         let mut script = Vec::new();
         inputs.iter().for_each(|input| input.write_to(&mut script));
         assert_eq!(InputFrame::parse_script(&script), inputs);

@@ -41,7 +41,6 @@ use super::{InputFrame, templates};
 /// The number of ingress ports.
 pub const PORTS: u16 = 11;
 
-/// The number of ingress ports that are endpoints.
 const ENDPOINT_COUNT: u16 = 7;
 
 pub(super) const UNDERLAY: PortId = PortId(10);
@@ -117,7 +116,7 @@ struct FrameCounts {
 
 impl TestSwitch {
     /// Builds the switch and its tables.
-    pub fn new() -> Self {
+    pub fn create() -> Self {
         let pool = Arena::create(POOL_GEOMETRY).expect("packet memory").remove(0);
         let fdb_memory =
             SharedLines::create("hostile-fdb", fdb::LAYOUT, 16).expect("learned table");
@@ -302,12 +301,6 @@ impl TestSwitch {
     }
 }
 
-impl Default for TestSwitch {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 fn free_packets(pool: &mut Pool, packets: Vec<Packet>) {
     packets.into_iter().for_each(|packet| pool.give(packet.into_frame()));
 }
@@ -333,10 +326,8 @@ fn check_output(packet: &Packet, capabilities: Capabilities, mtu: Mtu) {
     assert!(packet.offload.is_super() || packet.len() <= max_len, "{} bytes", packet.len());
     let Offload { checksum, csum_start, csum_offset, .. } = packet.offload;
     let field_end = usize::from(csum_start) + usize::from(csum_offset) + 2;
-    assert!(
-        checksum != Checksum::Partial || field_end <= packet.len(),
-        "the checksum field is outside the packet"
-    );
+    let is_inside = checksum != Checksum::Partial || field_end <= packet.len();
+    assert!(is_inside, "the checksum field is outside the packet");
 }
 
 /// Runs GRO over consecutive packets, as a TAP port does when it transmits.
@@ -390,22 +381,16 @@ fn tables() -> Tables {
     }
     let gateway = Identity::new(GATEWAY_MAC, ["10.0.9.1", "fd00:9::1"].map(|a| a.parse().unwrap()));
     let gateway = Some(Arc::new(gateway));
-    for (segment, members) in
-        [(1, vec![0, 1, 2, 4, 8, 9, 20, 21, 40]), (2, vec![3, 4, 8, 9]), (3, vec![5, 6])]
-    {
-        let members = members.into_iter().map(PortId).collect();
+    let member_ports = [vec![0, 1, 2, 4, 8, 9, 20, 21, 40], vec![3, 4, 8, 9], vec![5, 6]];
+    for (segment, members) in (1..).zip(member_ports) {
+        let members = Arc::new(members.into_iter().map(PortId).collect());
         let gateway = gateway.clone().filter(|_| segment != 3);
         let [rest, questions, refusals] = [67; 3].map(RateLimiter::new);
         let limits =
             Arc::new(tables::Limits { questions, rest, senders: Box::default(), refusals });
-        let host = tables::HostStack { port: PortId(PORTS), limits };
-        *tables.segments.row_mut(segment) = Segment {
-            gateway,
-            ageing: 10,
-            host: Some(host),
-            members: Arc::new(members),
-            ..Segment::default()
-        };
+        let host = Some(tables::HostStack { port: PortId(PORTS), limits });
+        *tables.segments.row_mut(segment) =
+            Segment { gateway, ageing: 10, host, members, ..Segment::default() };
     }
     add_overlay(&mut tables);
     add_egress(&mut tables);

@@ -19,7 +19,6 @@ use super::switch::{
 };
 use crate::raw::{arp_frame, build};
 
-/// A frame and its offload metadata.
 pub(super) type Template = (Vec<u8>, Offload);
 
 pub(super) const CLIENT_V4: [u8; 4] = [10, 0, 9, 10];

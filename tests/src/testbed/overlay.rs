@@ -99,7 +99,7 @@ impl OverlayPlan for Plan {
 pub fn published_service(backend: IpAddr, target: u16, published: u16) -> String {
     let ports = [json!({ "target": target, "published": published })];
     let backends = [json!({ "address": backend })];
-    service_toml("front", json!({ "vip": "10.200.1.200", "ports": ports, "backends": backends }))
+    service_toml("front", json!({ "vip": crate::VIP, "ports": ports, "backends": backends }))
 }
 
 /// Builds the overlay with veths instead of the plan's default TAPs, because container engines give containers veths.
@@ -230,6 +230,13 @@ impl Testbed<Overlay> {
                 eventually("the SAs are installed", || client.row("sas", "direction", direction));
             }
         }
+    }
+
+    /// Like [`Self::wait_for_keys`], and then asserts that the first two containers can ping each other.
+    #[track_caller]
+    pub fn wait_for_encryption(&self) {
+        self.wait_for_keys();
+        self.assert_pings_both_ways();
     }
 
     /// How many of three echo requests from one container to another get no reply.

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::path::Path;
 
 use netdev::ethtool;
-use netdev::netlink::{self, Link, Netlink};
+use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 use perf::lab::host::Container;
 use perf::lab::switch::Switch;
@@ -281,15 +281,6 @@ impl Testbed {
     /// The device in a port's container.
     pub fn link(&self, port: &str) -> Option<Link> {
         self.container(port).link(DEVICE)
-    }
-
-    /// Calls `work` with an rtnetlink socket in a port's container.
-    pub fn netlink<R: Send>(
-        &self,
-        port: &str,
-        work: impl FnOnce(&mut Netlink) -> Result<R, netlink::Error> + Send,
-    ) -> R {
-        self.container(port).netlink(work).unwrap()
     }
 
     /// Enables or disables checksum and segmentation offload in a port's container.

@@ -45,10 +45,10 @@ fn a_spoofed_source_address_is_reported_once_with_a_hint_to_disable_anti_spoofin
         send_from_second_address(&bed, "free", (2, 67), family);
     }
 
-    send_from_second_address(&bed, "a", (1, 67), Family::V4);
+    send_from_second_address(&bed, "a", (1, 67), V4);
     bed.wait_for_log("endpoint a in network");
-    send_from_second_address(&bed, "a", (1, 67), Family::V6);
-    send_from_second_address(&bed, "b", (1, 68), Family::V6);
+    send_from_second_address(&bed, "a", (1, 67), V6);
+    send_from_second_address(&bed, "b", (1, 68), V6);
     bed.wait_for_log("endpoint b in network");
     let log = bed.switch().log_tail();
     assert_eq!(log.matches(SUGGESTED_OPTION).count(), 2, "{log}");

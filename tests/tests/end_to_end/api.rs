@@ -19,7 +19,7 @@ fn objects_created_at_run_time_carry_traffic_and_survive_a_crash() {
     bed.run("endpoint rm late");
     assert_eq!(container.link(DEVICE), None);
     bed.run("network rm more");
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
 }
 
 /// Without `promote_secondaries`, the kernel deletes a subnet's secondary addresses with its primary one.
@@ -34,7 +34,7 @@ fn an_endpoint_stays_reachable_and_keeps_its_default_route_after_an_address_chan
         bed.run(&["endpoint", "update", "late", "--address", address]);
 
         assert!(bed.netns("a").can_ping(ip(address)));
-        let gateway = bed.plan().gateway(1, Family::V4);
+        let gateway = bed.plan().gateway(1, V4);
         let lookup = |netlink: &mut Netlink| netlink.route([192, 0, 2, 67].into(), None);
         assert_eq!(container.netlink(lookup).unwrap().unwrap().hops[0].gateway, Some(gateway));
     }
@@ -45,7 +45,7 @@ fn an_endpoint_from_the_config_file_cannot_be_removed() {
     let bed = Testbed::start(Plan::pair(""));
     let error = bed.error_of("endpoint rm a");
     assert!(error.contains('a') && error.contains("file"), "{error}");
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn stopping_with_detach_removes_the_devices() {
     let bed = Testbed::start(Plan::pair(""));
     bed.run("stop --detach");
     for port in ["a", "b"] {
-        let links = bed.netlink(port, Netlink::links);
+        let links = bed.netns(port).with_netlink(Netlink::links);
         assert_eq!(links.len(), 1, "only lo is left in {port}: {links:?}");
     }
     let host_device_count = || bed.host().with_netlink(Netlink::links).len();
@@ -63,7 +63,7 @@ fn stopping_with_detach_removes_the_devices() {
 #[test]
 fn show_ports_reports_packet_and_byte_counters() {
     let bed = Testbed::start(Plan::pair(""));
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     for port in bed.ports() {
         assert_eq!(port.state, State::Serving);
         if port.name != "_outside" && port.name != "_host.web" {

@@ -6,7 +6,7 @@ use perf::lab::traffic::inject::Injector;
 use tests::hostile::Generator;
 use tests::prelude::*;
 
-use super::bridge::cached_mac;
+use super::bridge::resolve_mac;
 
 /// The rate limit of the flooding container. It is low enough for a busy machine to exceed it.
 const LIMIT_PPS: f64 = 500.0;
@@ -21,23 +21,18 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
     let injector = Injector::open(bed.netns("x"), DEVICE).unwrap();
     for (name, frames) in flood_frames(&bed) {
         let started = Instant::now();
-        let (admitted_frames, dropped_before) = (bed.port("x").rx_packets, bed.drops("over_limit"));
+        let (old_packets, old_drops) = (bed.port("x").rx_packets, bed.drops("over_limit"));
         let flood = || frames.iter().for_each(|frame| injector.send(frame));
         run_during(flood, || {
-            wait_until("the limit drops frames", || {
-                bed.drops("over_limit") > dropped_before + 1000
-            });
-            transfer(&bed.pair("a", "b", Family::V4), 1, 4 << 20, Direction::ClientSends);
-            assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0, "{name}");
+            wait_until("the limit drops frames", || bed.drops("over_limit") > old_drops + 1000);
+            transfer(&bed.pair("a", "b", V4), 1, 4 << 20, Direction::ClientSends);
+            assert_eq!(bed.ping("a", "b", V4).lost(), 0, "{name}");
         });
-        let admitted_frames = (bed.port("x").rx_packets - admitted_frames) as f64;
+        let admitted = (bed.port("x").rx_packets - old_packets) as f64;
         // The bound has slack, because the previous flood may have left a burst and 50 ms of frames in the queue.
         let max_admitted =
             LIMIT_PPS * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST_PACKETS;
-        assert!(
-            admitted_frames <= max_admitted,
-            "{name}: {admitted_frames} admitted, {max_admitted:.0} allowed"
-        );
+        assert!(admitted <= max_admitted, "{name}: {admitted} admitted, {max_admitted:.0} allowed");
     }
 }
 
@@ -51,8 +46,8 @@ fn invalid_api_requests_block_neither_clients_nor_traffic() {
     let invalid_body = json!({ "network": [67], "name": "\u{0}" });
     let send_invalid = || _ = bed.create("endpoints", &invalid_body).unwrap_err();
     run_during(send_invalid, || {
-        transfer(&bed.pair("a", "b", Family::V4), 1, 16 << 20, Direction::ClientSends);
-        assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+        transfer(&bed.pair("a", "b", V4), 1, 16 << 20, Direction::ClientSends);
+        assert_eq!(bed.ping("a", "b", V4).lost(), 0);
         assert!(bed.run("show ports").contains('b'));
     });
 }
@@ -70,16 +65,11 @@ fn run_during<T: Send>(background: impl Fn(), work: impl FnOnce() -> T + Send) -
 
 /// The sets of frames that container `x` floods, each with a label for failure messages.
 fn flood_frames(bed: &Testbed) -> Vec<(&'static str, Vec<Vec<u8>>)> {
-    let address = |port| bed.address(port, Family::V4);
-    let gateway = bed.plan().gateway(1, Family::V4);
-    let resolve_mac = |ip| {
-        // A ping fills the ARP cache.
-        assert!(bed.netns("x").can_ping(ip));
-        cached_mac(bed, "x", ip)
-    };
-    assert_eq!(bed.ping("a", "x", Family::V4).lost(), 0);
-    let sender = (cached_mac(bed, "a", address("x")), address("x"));
-    let [neighbour, router] = [address("b"), gateway].map(|ip| (resolve_mac(ip), ip));
+    let address = |port| bed.address(port, V4);
+    let gateway = bed.plan().gateway(1, V4);
+    assert_eq!(bed.ping("a", "x", V4).lost(), 0);
+    let sender = bed.mac_and_ip("x", V4);
+    let [neighbour, router] = [address("b"), gateway].map(|ip| (resolve_mac(bed, "x", ip), ip));
     let datagram =
         |from, to, port: u16, payload: &[u8]| vec![udp_frame(from, to, [4000, port], payload)];
     let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";

@@ -4,7 +4,6 @@ use perf::lab::traffic::tcp;
 use tests::prelude::*;
 use tests::raw::ip_builder;
 
-/// How long to wait for a packet that must not arrive.
 const NO_REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 67, 67, 67);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0x67, 0x67);
@@ -24,10 +23,10 @@ fn neighbours_and_gateway_reply_to_ping() {
         assert_eq!(bed.ping("d", "e", family).lost(), 0);
     }
     let neighbour_mac = bed.link("b").unwrap().mac;
-    assert_eq!(cached_mac(&bed, "a", bed.address("b", Family::V4)), neighbour_mac);
-    let gateway = cached_mac(&bed, "a", bed.plan().gateway(1, Family::V4));
+    assert_eq!(cached_mac(&bed, "a", bed.address("b", V4)), neighbour_mac);
+    let gateway = cached_mac(&bed, "a", bed.plan().gateway(1, V4));
     assert_ne!(gateway, neighbour_mac);
-    assert_ne!(gateway, gateway_mac(&bed, "d", 2), "each gateway has its own MAC");
+    assert_ne!(gateway, resolve_mac(&bed, "d", bed.plan().gateway(2, V4)), "the gateways' MACs");
 }
 
 #[test]
@@ -36,7 +35,7 @@ fn udp_passes_between_link_local_addresses() {
     let link_local = |port: &str| {
         eventually("a link-local address", || {
             let index = bed.link(port).unwrap().index;
-            let addresses = bed.netlink(port, |netlink| netlink.addresses(index));
+            let addresses = bed.netns(port).with_netlink(|netlink| netlink.addresses(index));
             addresses.iter().find_map(|(address, _)| match address {
                 IpAddr::V6(ipv6) if ipv6.is_unicast_link_local() => Some((*ipv6, index)),
                 _ => None,
@@ -136,7 +135,7 @@ fn a_spoofed_source_mac_is_dropped() {
 #[test]
 fn a_partial_checksum_that_points_at_the_l4_port_is_dropped() {
     let bed = Testbed::start(Plan::pair(""));
-    let [from, to] = ["a", "b"].map(|port| bed.mac_and_ip(port, Family::V4));
+    let [from, to] = ["a", "b"].map(|port| bed.mac_and_ip(port, V4));
     let frame = raw::build(|frame| ip_builder(from, to).tcp(67, 80, 1, 2).syn().write(frame, &[]));
     let [sender, mut receiver] = ["a", "b"].map(|port| Raw::open(bed.netns(port), DEVICE));
     let [forged, valid] = [2, 16].map(|csum_offset| raw::partial_checksum(34, csum_offset));
@@ -195,7 +194,7 @@ fn broadcast_storms_are_rate_limited() {
     assert!((1..=maximum).contains(&delivered), "{delivered} of 2000 in {:?}", started.elapsed());
     assert!(bed.drops("storm") >= 2000 - delivered);
     // Unicast is not subject to the storm limit.
-    let pair = bed.pair("a", "b", Family::V4);
+    let pair = bed.pair("a", "b", V4);
     let duration = Duration::from_millis(300);
     wait_until("unicast passes", || {
         let trips =
@@ -219,7 +218,7 @@ fn add_static_neighbour(bed: &Testbed, port: &str, family: Family) {
 
 /// An IPv4 and an IPv6 socket that receive broadcast and multicast.
 fn open_receivers(bed: &Testbed, port: &str) -> [UdpSocket; 2] {
-    let IpAddr::V4(local_ip) = bed.address(port, Family::V4) else { unreachable!() };
+    let IpAddr::V4(local_ip) = bed.address(port, V4) else { unreachable!() };
     let [ipv4, ipv6] =
         [("0.0.0.0", PORT_V4), ("::", PORT_V6)].map(|at| bed.netns(port).bind_udp(at));
     ipv4.join_multicast_v4(&GROUP_V4, &local_ip).unwrap();
@@ -246,7 +245,7 @@ fn set_mac(bed: &Testbed, mac: MacAddr) {
     bed.netns("a").change_link(DEVICE, |netlink, index| netlink.set_mac(index, mac));
 }
 
-pub(super) fn cached_mac(bed: &Testbed, port: &str, address: IpAddr) -> MacAddr {
+fn cached_mac(bed: &Testbed, port: &str, address: IpAddr) -> MacAddr {
     let table = bed.netns(port).proc_net("arp");
     let address = address.to_string();
     let line = table.lines().find(|line| line.split_whitespace().next() == Some(&address));
@@ -254,13 +253,12 @@ pub(super) fn cached_mac(bed: &Testbed, port: &str, address: IpAddr) -> MacAddr 
     line.split_whitespace().nth(3).unwrap().parse().unwrap()
 }
 
-fn gateway_mac(bed: &Testbed, port: &str, network: u8) -> MacAddr {
-    let gateway = bed.plan().gateway(network, Family::V4);
-    assert!(bed.netns(port).can_ping(gateway));
-    cached_mac(bed, port, gateway)
+/// Pings `address` from a port's container, and returns the MAC address that it has resolved.
+pub(super) fn resolve_mac(bed: &Testbed, port: &str, address: IpAddr) -> MacAddr {
+    assert!(bed.netns(port).can_ping(address));
+    cached_mac(bed, port, address)
 }
 
-/// The number of IPv4 and IPv6 default routes through a container's device.
 fn default_route_count(bed: &Testbed, port: &str) -> usize {
     let script = format!("for ip in -4 -6; do ip $ip route show default dev {DEVICE}; done");
     bed.netns(port).sh(&script).lines().count()

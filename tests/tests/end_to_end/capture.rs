@@ -4,8 +4,6 @@ use std::time::UNIX_EPOCH;
 
 use tests::prelude::*;
 
-const ALL_PORTS: &[&str] = &["all"];
-
 struct Capture {
     child: KillOnDrop,
     file: PathBuf,
@@ -26,12 +24,11 @@ struct Frame {
 }
 
 impl Capture {
-    fn start(bed: &Testbed, arguments: &[&str]) -> Self {
-        let file = bed.directory().join("capture.pcapng");
-        let mut command = bed.command("capture");
-        command.args(arguments).arg("-w").arg(&file).stderr(Stdio::piped());
-        let child = KillOnDrop(command.spawn().unwrap());
-        bed.wait_for_workers("capturing", true);
+    fn start(client: &Client, arguments: &str) -> Self {
+        let file = client.socket().with_file_name("capture.pcapng");
+        let mut command = client.command(&format!("capture {arguments} -w"));
+        let child = KillOnDrop(command.arg(&file).stderr(Stdio::piped()).spawn().unwrap());
+        client.wait_for_workers("capturing", true);
         Self { child, file }
     }
 
@@ -86,39 +83,32 @@ fn parse_frame(line: &str) -> Frame {
     }
 }
 
-/// The frames that were captured at a port in one direction.
 fn frames_at<'a>(frames: &'a [Frame], port: &str, is_tx: bool) -> impl Iterator<Item = &'a Frame> {
     frames.iter().filter(move |frame| frame.port == port && frame.is_outbound == is_tx)
 }
 
-fn unix_seconds() -> f64 {
-    UNIX_EPOCH.elapsed().unwrap().as_secs_f64()
-}
-
 fn send_tcp(bed: &Testbed, bytes: u64) {
-    transfer(&bed.pair("a", "b", Family::V4), 1, bytes, Direction::ClientSends);
+    transfer(&bed.pair("a", "b", V4), 1, bytes, Direction::ClientSends);
 }
 
 #[test]
 fn traffic_is_captured_in_both_directions_at_both_ports() {
     const TCP_BYTES: u64 = (1 << 20) + 67;
     let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let start = unix_seconds();
-    let capture = Capture::start(&bed, ALL_PORTS);
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    let start = UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+    let capture = Capture::start(&bed, "all");
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     send_tcp(&bed, TCP_BYTES);
     let (stderr, frames) = capture.finish();
     assert_eq!(stderr.trim(), format!("{} frames", frames.len()), "no frame is missed");
-    for (port, is_outbound, kind) in
-        [("a", false, "8"), ("b", true, "8"), ("b", false, "0"), ("a", true, "0")]
-    {
+    let echo_types = [("a", false, "8"), ("b", true, "8"), ("b", false, "0"), ("a", true, "0")];
+    for (port, is_outbound, kind) in echo_types {
         let echoes = frames_at(&frames, port, is_outbound).filter(|frame| frame.icmp_type == kind);
         assert_eq!(echoes.count(), 3, "{port} {is_outbound} {kind}");
     }
-    let tcp_bytes = |port, is_outbound| {
-        frames_at(&frames, port, is_outbound).map(|f| f.tcp_payload_len).sum::<u64>()
-    };
+    let tcp_bytes =
+        |port, is_tx| frames_at(&frames, port, is_tx).map(|f| f.tcp_payload_len).sum::<u64>();
     assert!(tcp_bytes("a", false) >= TCP_BYTES);
     assert_eq!(tcp_bytes("a", false), tcp_bytes("b", true));
     let gso_frames: Vec<_> = frames.iter().filter(|frame| frame.length > 1514).collect();
@@ -126,7 +116,7 @@ fn traffic_is_captured_in_both_directions_at_both_ports() {
     for frame in gso_frames {
         assert!(frame.comment.starts_with("GSO packet with "), "{frame:?}");
     }
-    let now = unix_seconds();
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
     for frame in &frames {
         assert_eq!(frame.captured_length, frame.length);
         assert!(frame.time > start - 1.0 && frame.time < now + 1.0, "{start} {now} {frame:?}");
@@ -138,13 +128,13 @@ fn a_spoofed_frame_is_captured_with_its_drop_reason() {
     const PORT: u16 = 6767;
     let bed = Testbed::start(Plan::pair(""));
     // Resolves the neighbour first, so that no ARP request from the spoofed address precedes the datagram.
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     let spoofed_ip = IpAddr::from([10, 200, 1, 67]);
     bed.netns("a").exec(&format!("ip address add {spoofed_ip}/32 dev {DEVICE}"));
-    let capture = Capture::start(&bed, &["all", "udp", "and", "l4", "port", "6767"]);
-    let destination = (bed.address("b", Family::V4), PORT);
+    let capture = Capture::start(&bed, "all udp and l4 port 6767");
+    let destination = (bed.address("b", V4), PORT);
     let old_drops = bed.drops("spoofed_ip");
-    for source in [spoofed_ip, bed.address("a", Family::V4)] {
+    for source in [spoofed_ip, bed.address("a", V4)] {
         bed.netns("a").bind_udp((source, 0)).send_to(&[7; 67], destination).unwrap();
     }
     wait_until("the drop is counted", || bed.drops("spoofed_ip") == old_drops + 1);
@@ -162,7 +152,7 @@ fn a_spoofed_frame_is_captured_with_its_drop_reason() {
 fn overlay_packets_are_captured_before_and_after_encapsulation() {
     const VXLAN_OVERHEAD: u64 = 50;
     let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
+    assert_eq!(bed.pings_lost([0, 1], V4, 56), 0);
     let (device, peer) = (underlay::DEVICE, bed.plan().host_name(1));
     for (port, port_count) in [(device, 1), (&*peer, 1), ("all", 3)] {
         let frames = capture_ping(&bed, port, 6 * port_count);
@@ -178,24 +168,21 @@ fn overlay_packets_are_captured_before_and_after_encapsulation() {
 
 /// Captures `frames` frames at a port of the first host, during three pings to the other host.
 fn capture_ping(bed: &Testbed<Overlay>, port: &str, frames: usize) -> Vec<Frame> {
-    let file = bed.api(0).with_file_name("capture.pcapng");
-    let mut command = bed.on(0).command(&["capture", port, "icmp", "--count", &frames.to_string()]);
-    let mut child = command.arg("-w").arg(&file).spawn().unwrap();
-    bed.on(0).wait_for_workers("capturing", true);
-    assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
-    let status = eventually("all frames are captured", || child.try_wait().unwrap());
+    let mut capture = Capture::start(&bed.on(0), &format!("{port} icmp --count {frames}"));
+    assert_eq!(bed.pings_lost([0, 1], V4, 56), 0);
+    let status = eventually("all frames are captured", || capture.child.0.try_wait().unwrap());
     assert!(status.success());
-    read_with_tshark(&file)
+    read_with_tshark(&capture.file)
 }
 
 #[test]
 fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
     const TCP_BYTES: u64 = (16 << 20) + 67;
     let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let capture = Capture::start(&bed, &["all", "--buffer", "128KiB"]);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    let capture = Capture::start(&bed, "all --buffer 128KiB");
     capture.signal(Signal::STOP);
-    let flow = Paced::start(&bed.pair("b", "a", Family::V4), Duration::from_millis(1));
+    let flow = Paced::start(&bed.pair("b", "a", V4), Duration::from_millis(1));
     send_tcp(&bed, TCP_BYTES);
     flow.stop().assert_no_loss();
     capture.signal(Signal::CONT);
@@ -210,15 +197,15 @@ fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
 #[test]
 fn a_capture_stops_when_its_client_is_killed() {
     let bed = Testbed::start(Plan::pair(""));
-    let capture = Capture::start(&bed, ALL_PORTS);
+    let capture = Capture::start(&bed, "all");
     assert_contains(&bed.error_of("capture a"), "a capture is already running");
     capture.signal(Signal::KILL);
     bed.wait_for_workers("capturing", false);
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     drop(capture);
     // The killed capture does not block or corrupt the next one.
-    let second_capture = Capture::start(&bed, &["a", "icmp"]);
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    let second_capture = Capture::start(&bed, "a icmp");
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     let (_, frames) = second_capture.finish();
     assert_eq!(frames.len(), 6, "{frames:#?}");
     assert!(frames.iter().all(|frame| frame.port == "a"));
@@ -227,8 +214,8 @@ fn a_capture_stops_when_its_client_is_killed() {
 #[test]
 fn a_capture_file_is_complete_after_heddle_stops() {
     let mut bed = Testbed::start(Plan::pair(""));
-    let mut capture = Capture::start(&bed, &["a", "icmp"]);
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    let mut capture = Capture::start(&bed, "a icmp");
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     bed.stop(Exit::Stopped);
     assert_eq!(capture.wait_for_exit().trim(), "6 frames");
     assert_eq!(read_with_tshark(&capture.file).len(), 6);
@@ -238,10 +225,10 @@ fn a_capture_file_is_complete_after_heddle_stops() {
 fn capture_prints_a_line_per_frame_or_pcapng_to_stdout() {
     // A single worker keeps the order of captured frames deterministic.
     let bed = Testbed::start(Plan::pair("").host("workers = [0]"));
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     let run = |arguments| super::trace::output_during_ping(&bed, arguments, "capturing");
     let lines = String::from_utf8(run("capture all icmp --count 4")).unwrap();
-    let [(mac_a, a), (mac_b, b)] = ["a", "b"].map(|port| bed.mac_and_ip(port, Family::V4));
+    let [(mac_a, a), (mac_b, b)] = ["a", "b"].map(|port| bed.mac_and_ip(port, V4));
     let request = format!("98 bytes: {mac_a} > {mac_b} ip {a} > {b} icmp type 8 code 0");
     let reply = format!("98 bytes: {mac_b} > {mac_a} ip {b} > {a} icmp type 0 code 0");
     let expected = [("a in", &request), ("b out", &request), ("b in", &reply), ("a out", &reply)];

@@ -1,9 +1,6 @@
 //! Gives container runtimes a cgroup v2 subtree without controllers. The subtree is the same on machines with cgroup v1 and v2, and also
 //! when the tests run in a container, where their own processes would keep a runtime from enabling controllers.
 
-use std::fs;
-use std::process::Command;
-
 use tests::prelude::*;
 
 /// Replaces a machine's `/sys/fs/cgroup` by a new cgroup below `$name`. The first mount is made from a cgroup
@@ -38,8 +35,7 @@ impl Cgroup {
 impl Drop for Cgroup {
     fn drop(&mut self) {
         let script = "mount -t cgroup2 cgroup2 /mnt && find /mnt/$0 -depth -type d -delete";
-        _ = Command::new("unshare")
-            .args(["--cgroup", "--mount", "sh", "-c", script, &self.0])
-            .status();
+        let arguments = ["--cgroup", "--mount", "sh", "-c", script, &self.0];
+        _ = Command::new("unshare").args(arguments).status();
     }
 }

@@ -33,7 +33,7 @@ impl Cluster {
         let mut create = "service create web --network app --port 8080:80".to_owned();
         for host in 0..hosts {
             wait_for_network(&self.bed, host, "app");
-            add_endpoint(&self.bed, host, host, "app");
+            add_endpoint(&self.bed, host, "app");
             serve(self.bed.container(host), 80, host);
             create = format!("{create} --backend app-{host}");
         }
@@ -203,7 +203,7 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
         cluster.wait_for_backends(host, &[0, 1, 2]);
     }
     for stream in &mut streams {
-        stream.set_read_timeout(Some(ELECTION_TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(CONVERGENCE_TIMEOUT)).unwrap();
         stream.read_exact(&mut [0]).unwrap();
         round_trip(stream);
     }
@@ -226,7 +226,7 @@ fn a_host_without_endpoints_avoids_backends_behind_a_tunnel_that_never_worked() 
     cluster.wait_for_backends(2, &[0, 1]);
 
     // Tunnel liveness probes and their replies must not trigger further probes.
-    wait_within("the tunnels are idle", ELECTION_TIMEOUT, || {
+    wait_within("the tunnels are idle", CONVERGENCE_TIMEOUT, || {
         let old_peers = cluster.run(2, "show peers");
         thread::sleep(Duration::from_secs(3));
         cluster.run(2, "show peers") == old_peers
@@ -275,7 +275,7 @@ fn a_dns_round_robin_service_without_ports_resolves_on_every_host() {
     let wait_for_names = |expected: &[String]| {
         for host in 0..3 {
             wait_until("the name resolves to the backends", || {
-                let records = resolve(&cluster.bed, host, "127.0.0.11", "names");
+                let records = resolve(cluster.bed.container(host), "127.0.0.11", "names");
                 records == expected.iter().cloned().collect()
             });
         }

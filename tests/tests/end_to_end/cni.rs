@@ -1,7 +1,6 @@
 //! heddle as a CNI and netavark plug-in.
 
 use std::fmt::Debug;
-use std::fs;
 
 use tests::prelude::*;
 
@@ -9,7 +8,6 @@ use super::limits::assert_limited;
 
 const MISSING_NETNS: &str = "/run/netns/nowhere";
 
-/// A CNI network configuration, with additional keys.
 fn config(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
     let config = json!({
         "cniVersion": "1.1.0",
@@ -27,8 +25,14 @@ pub(super) fn merged(mut object: Value, extra_keys: Value) -> Value {
     object
 }
 
+/// A configuration list in which the `tuning` plug-in follows `plugin`, and sets `somaxconn` to 67.
+fn chain_with_tuning(plugin: &Value) -> Value {
+    let tuning = json!({ "type": "tuning", "sysctl": { "net.core.somaxconn": "67" } });
+    json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin, tuning] })
+}
+
 fn start() -> (Testbed<Overlay>, Runtime) {
-    (Testbed::start(overlay_hosts(&[1, 1])), Runtime::new())
+    (Testbed::start(overlay_hosts(&[1, 1])), Runtime::create())
 }
 
 /// An address of an ADD result, without its prefix length.
@@ -70,9 +74,7 @@ fn add_check_and_del_manage_the_endpoints_of_containers() {
     assert_error(runtime.run("ADD", &pod_b, &config), 4, &["CNI_IFNAME is `eth0`"]);
     assert_eq!(check(&pod_b), Ok(Value::Null), "the failed ADD has changed nothing");
     let lost_address = result["ips"][0]["address"].as_str().unwrap();
-    pod_b.change_link(DEVICE, |netlink, index| {
-        netlink.remove_address(index, (result_address(result, 0).parse().unwrap(), 24))
-    });
+    pod_b.exec(&format!("ip address del {lost_address} dev {DEVICE}"));
     assert_error(check(&pod_b), 100, &[&format!("`eth0` has lost {lost_address}")]);
 
     assert_eq!(runtime.run("DEL", &pod_b, &config), Ok(Value::Null));
@@ -189,16 +191,13 @@ fn ipam_and_chained_plugins_work_with_heddle() {
     });
     let mut plugin = config(&bed, json!({ "cniVersion": "1.0.0", "ipam": ipam }));
     plugin.as_object_mut().unwrap().remove("subnets");
-    let tuning = json!({ "type": "tuning", "sysctl": { "net.core.somaxconn": "67" } });
-    let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin, tuning] });
-    let mut cnitool = Cnitool::new(&runtime, list);
+    let mut cnitool = Cnitool::new(&runtime, chain_with_tuning(&plugin));
     let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
     let result = cnitool.add(&pod_a, json!({})).unwrap();
     assert_eq!(result_address(&result, 0), "10.68.0.67");
     assert_eq!(result["ips"][0]["gateway"], json!("10.68.0.254"));
     let routes = pod_a.exec("ip route");
-    assert_contains(&routes, "default via 10.68.0.254");
-    assert_contains(&routes, "10.99.0.0/16 via 10.68.0.9");
+    assert_contains_all(&routes, &["default via 10.68.0.254", "10.99.0.0/16 via 10.68.0.9"]);
     assert_eq!(pod_a.exec("cat /proc/sys/net/core/somaxconn"), "67\n");
     serve(pod_a.netns(), 80, 0);
     cnitool.add(&pod_b, json!({})).unwrap();
@@ -268,9 +267,8 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     });
     let ports = json!({ "port_mappings": runtime_config["port_mappings"] });
     let [server, client] = ["server", "client"].map(|name| bed.add_namespace(name));
-    let status = runtime
-        .run_netavark(&["setup", server.path()], &setup_request("server", runtime_config))
-        .unwrap();
+    let server_request = setup_request("server", runtime_config);
+    let status = runtime.run_netavark(&["setup", server.path()], &server_request).unwrap();
     let eth0 = json!({
         "mac_address": "aa:bb:cc:dd:aa:00",
         "subnets": [{ "ipnet": "10.69.0.50/24", "gateway": "10.69.0.254" }],
@@ -321,7 +319,7 @@ fn podman_container(bed: &Testbed<Overlay>, network: &Value) -> (Container, Stri
         "network": network,
         "network_options": { "interface_name": "eth0" },
     });
-    let (_, warnings) = Runtime::new().run_with_warnings(&["setup", container.path()], &request);
+    let (_, warnings) = Runtime::create().run_with_warnings(&["setup", container.path()], &request);
     (container, warnings)
 }
 
@@ -359,7 +357,7 @@ fn podmans_unsupported_routes_cause_warnings() {
         { "destination": "203.0.113.0/25", "gateway": "192.0.2.1" },
         { "destination": "203.0.113.128/25" },
     ]);
-    let created = Runtime::new().run_netavark(&["create"], &network).unwrap();
+    let created = Runtime::create().run_netavark(&["create"], &network).unwrap();
     let (container, warnings) = podman_container(&bed, &created);
     assert_eq!(warnings.matches("the route to").count(), 5, "{warnings}");
     assert!(container.exec("ip route get 198.51.100.1").contains("via 10.69.0.9"));
@@ -371,9 +369,7 @@ fn containerd_attaches_containers_through_cni() {
     let bed = Testbed::start(overlay_hosts(&[1, 1]));
     let mut plugin = config(&bed, json!({}));
     plugin.as_object_mut().unwrap().remove("cniVersion");
-    let tuning = json!({ "type": "tuning", "sysctl": { "net.core.somaxconn": "67" } });
-    let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin, tuning] });
-    let containerd = Containerd::start(&bed, &list);
+    let containerd = Containerd::start(&bed, &chain_with_tuning(&plugin));
     containerd.run(&["--detach"], "server", "httpd -f -p 80 -h /bin");
     let mut ports = bed.on(0).ports().into_iter();
     let server = ports.find(|port| port.network == "pods" && port.name != "_host.pods").unwrap();

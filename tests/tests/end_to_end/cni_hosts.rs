@@ -2,7 +2,6 @@
 
 use tests::prelude::*;
 
-/// The command line that runs the plug-in.
 fn cni_command(command: &str, container: &str, keys: &str) -> String {
     format!(
         "echo '{{\"cniVersion\": \"1.0.0\", \"name\": \"pods\", \"type\": \"heddle\", {keys}}}' | \

@@ -1,7 +1,5 @@
 //! Conformance with the CNI specification 1.1.0, with requests as `cnitool` sends them.
 
-use std::net::IpAddr;
-
 use tests::prelude::*;
 
 use super::cni::{assert_error, merged};
@@ -50,7 +48,7 @@ fn assert_valid_result(result: &Value, version: &str, container: &Container) {
 
 #[test]
 fn results_conform_to_every_supported_cni_version() {
-    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
+    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
     let request = json!({ "cniVersion": "67.0.0", "type": "heddle" });
     let versions = ["0.4.0", "1.0.0", "1.1.0"];
     let reply = json!({ "cniVersion": "67.0.0", "supportedVersions": versions });
@@ -70,7 +68,7 @@ fn results_conform_to_every_supported_cni_version() {
 
 #[test]
 fn only_declared_capabilities_are_applied() {
-    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
+    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
     let tuning = json!({ "type": "tuning", "capabilities": { "mac": false }, "sysctl": { "net.core.somaxconn": "67" } });
     let mut tool = Cnitool::new(&runtime, conflist("1.0.0", &[heddle_plugin(&bed), tuning]));
     let container = bed.add_namespace("one");
@@ -94,7 +92,7 @@ fn only_declared_capabilities_are_applied() {
 
 #[test]
 fn gc_removes_attachments_that_are_not_listed_as_valid() {
-    let (mut bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
+    let (mut bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
     let mut tool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&bed)]));
     tool.run_for_network("STATUS", None).unwrap();
     let [kept_pod, stale_pod] = ["one", "other"].map(|name| bed.add_namespace(name));
@@ -118,7 +116,7 @@ fn gc_removes_attachments_that_are_not_listed_as_valid() {
 
 #[test]
 fn errors_have_the_codes_of_the_specification() {
-    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
+    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
     let container = bed.add_namespace("one");
     let valid_tool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&bed)]));
     let netns = container.path();

@@ -9,9 +9,8 @@ fn pods_and_containers_are_shown_and_found_by_name() {
     host.start_heddle();
     let config = r#"{"cniVersion": "1.0.0", "name": "pods", "subnets": ["10.66.0.0/24"]}"#;
     let long_name = format!("db-{}-x2x9z", "7".repeat(54));
-    for (id, namespace, name) in
-        [("a", "shop", "web"), ("b", "blog", "web"), ("c", "shop", &long_name)]
-    {
+    let containers = [("a", "shop", "web"), ("b", "blog", "web"), ("c", "shop", &long_name)];
+    for (id, namespace, name) in containers {
         host.run(&format!(
             "ip netns add {id} && echo '{config}' | CNI_COMMAND=ADD CNI_CONTAINERID={id} \
              CNI_NETNS=/run/netns/{id} CNI_IFNAME=eth0 \

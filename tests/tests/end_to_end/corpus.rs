@@ -3,13 +3,9 @@
 use std::ops::Range;
 use std::panic::{RefUnwindSafe, catch_unwind};
 
-use tests::hostile::{
-    Random, run_cluster_requests, run_config, run_dns, run_frames, run_gossip, run_key_exchange,
-    run_plugin_requests,
-};
+use tests::hostile::*;
 use tests::prelude::*;
 
-/// Values at the limits of common fields.
 const BOUNDARY_VALUES: [&str; 9] =
     ["", "0", "-1", "255", "65535", "65536", "4294967295", "18446744073709551615", "null"];
 
@@ -47,20 +43,16 @@ fn mutate(input: &mut Vec<u8>, other_input: &[u8], random: &mut Random) {
     let is_line_byte: fn(&u8) -> bool = |&byte| byte != b'\n';
     let offset = random.below(input.len() + 1);
     let other_offset = random.below(other_input.len() + 1);
+    let other_part =
+        |matches| other_input[matching_range(other_input, other_offset, matches)].to_vec();
     let byte = offset..input.len().min(offset + 1);
     let (range, bytes) = match random.below(8) {
         0 => (offset..input.len(), Vec::new()),
         1 => (byte, vec![random.byte()]),
         2 => (byte, vec![input.get(offset).unwrap_or(&0) ^ (1 << random.below(8))]),
         3 | 4 => (matching_range(input, offset, is_word), random.choose(&BOUNDARY_VALUES).into()),
-        5 => (
-            matching_range(input, offset, is_word),
-            other_input[matching_range(other_input, other_offset, is_word)].to_vec(),
-        ),
-        _ => (
-            matching_range(input, offset, is_line_byte),
-            other_input[matching_range(other_input, other_offset, is_line_byte)].to_vec(),
-        ),
+        5 => (matching_range(input, offset, is_word), other_part(is_word)),
+        _ => (matching_range(input, offset, is_line_byte), other_part(is_line_byte)),
     };
     input.splice(range, bytes);
 }

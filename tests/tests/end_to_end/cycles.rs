@@ -15,23 +15,19 @@ const MAX_GROWTH_BYTES: u64 = 2 << 20;
 fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     let cycles = env_number("HEDDLE_CYCLES", 10);
     let mut bed = Testbed::start(background_plan());
-    let flow = Paced::start(&bed.pair("a", "b", Family::V4), Duration::from_millis(1));
+    let flow = Paced::start(&bed.pair("a", "b", V4), Duration::from_millis(1));
     let background_tcp = tcp_load(&bed, "c", "d");
     let kinds = Kind::ALL.into_iter().zip(101..);
-    let transient_ports =
-        Vec::from_iter(kinds.map(|(kind, host)| TransientPort::new(&bed, kind, host)));
-    add_and_remove(&bed, &transient_ports, WARM_UP_CYCLES, || {});
-    let containers: Vec<&str> = transient_ports
-        .iter()
-        .map(|transient_port| transient_port.container.netns_name())
-        .collect();
+    let ports = Vec::from_iter(kinds.map(|(kind, host)| TransientPort::new(&bed, kind, host)));
+    add_and_remove(&bed, &ports, WARM_UP_CYCLES, || {});
+    let containers: Vec<&str> = ports.iter().map(|port| port.container.netns_name()).collect();
     let pid = bed.switch().pid();
     let baseline = stable_resources(|| Resources::of(&mut bed, &containers));
     let mut bpf = BpfObjects::default();
     bpf.record(pid);
     let (programs, maps) = bpf.loaded_counts();
     let memory = Memory::of(pid);
-    add_and_remove(&bed, &transient_ports, cycles, || bpf.record(pid));
+    add_and_remove(&bed, &ports, cycles, || bpf.record(pid));
     assert!(bpf.programs.len() > programs && bpf.maps.len() > maps, "{bpf:?}");
     let growth = Memory::of(pid).anon_bytes.saturating_sub(memory.anon_bytes);
     println!("figure: heddle's own memory grew by {} KiB of {memory:?}", growth >> 10);
@@ -55,7 +51,6 @@ fn background_plan() -> Plan {
     Plan::pair("").with_all_ports_as(Kind::Tap).host("workers = [0, 1]").port("c", "").port("d", "")
 }
 
-/// A port that is added and removed in each cycle.
 struct TransientPort {
     kind: Kind,
     name: String,
@@ -98,16 +93,12 @@ fn add_and_remove(
     mut inspect: impl FnMut(),
 ) {
     for cycle in 0..cycles {
-        for transient_port in ports {
-            bed.create("endpoints", &transient_port.endpoint_json()).unwrap();
-            transient_port.container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
-            assert!(
-                bed.netns("a").can_ping(transient_port.address),
-                "{:?}, {cycle}",
-                transient_port.kind
-            );
+        for port in ports {
+            bed.create("endpoints", &port.endpoint_json()).unwrap();
+            port.container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
+            assert!(bed.netns("a").can_ping(port.address), "{:?}, {cycle}", port.kind);
             inspect();
-            bed.remove("endpoints", &transient_port.name).unwrap();
+            bed.remove("endpoints", &port.name).unwrap();
         }
     }
 }

@@ -44,9 +44,7 @@ fn a_device_mtu_below_the_network_mtu_is_reported() {
         // An MTU that is too small at the start is reported too.
         bed.set_mtu("b", 1279);
         bed.restart(Exit::Stopped);
-        wait_until("the port reports its MTU", || {
-            port_problem(&bed).starts_with("its MTU is 1279")
-        });
+        wait_until("the MTU is reported", || port_problem(&bed).starts_with("its MTU is 1279"));
     }
 }
 
@@ -64,7 +62,7 @@ fn a_renamed_device_is_released_until_it_is_renamed_back() {
         assert!(bed.log().contains("its device was renamed"));
         let program = netns.with_netlink(|netlink| netlink.xdp(switch_end.index));
         assert_eq!(program, None, "the device is returned to the host");
-        assert!(!bed.can_ping("a", "b", Family::V4));
+        assert!(!bed.can_ping("a", "b", V4));
         rename(&switch_end.name);
         wait_until("the port is serving", || bed.port("b").state == State::Serving);
         wait_for_traffic(&bed);
@@ -93,7 +91,7 @@ fn frames_do_not_leak_to_the_host_while_another_socket_holds_the_af_xdp_queue() 
     let mut bed = Testbed::start(plan(kind));
     let (netns, switch_end) = heddle_end(&bed, kind);
     // The host would reply at this address if frames reached its stack.
-    let host_ip = Plan::address_of(1, 201, Family::V4);
+    let host_ip = Plan::address_of(1, 201, V4);
     netns.with_netlink(|netlink| netlink.add_address(switch_end.index, (host_ip, 24)));
     for is_released in [true, false] {
         let pings = ping_continuously(&bed, host_ip);
@@ -124,8 +122,7 @@ fn frames_do_not_leak_to_the_host_while_another_socket_holds_the_af_xdp_queue() 
 fn a_device_renamed_in_its_container_is_removed_with_its_endpoint() {
     for kind in [Kind::Tap, Kind::VethPacket, Kind::VethXdp] {
         let mut bed = Testbed::start(plan(kind));
-        let index = bed.link("b").expect("heddle's device").index;
-        bed.netlink("b", |netlink| netlink.rename(index, "renamed"));
+        bed.netns("b").change_link(DEVICE, |netlink, index| netlink.rename(index, "renamed"));
         wait_for_traffic(&bed);
         bed.reload(Plan::new().host("workers = [0, 1]").network("web", "").port("a", ""));
         wait_until("the device is removed", || bed.netns("b").link("renamed").is_none());
@@ -186,12 +183,12 @@ fn traffic_is_received_on_device_queues_that_are_enabled_at_run_time() {
             // Both ends briefly lose their carrier, which can drop an ARP request.
             wait_for_traffic(&bed);
             // Uses 17 flows, so that some of them hash to the last queue.
-            let lost_pings = [(); 17].map(|()| bed.ping("b", "a", Family::V4).lost());
+            let lost_pings = [(); 17].map(|()| bed.ping("b", "a", V4).lost());
             assert_eq!(lost_pings, [0; 17], "{kind:?}, {queues}");
         }
         assert_idle(&mut bed, kind, reopen_count);
         assert_eq!(bed.upgrade(&[]).unwrap()["anew"], json!([]), "{kind:?}");
-        assert_eq!([(); 17].map(|()| bed.ping("b", "a", Family::V4).lost()), [0; 17], "{kind:?}");
+        assert_eq!([(); 17].map(|()| bed.ping("b", "a", V4).lost()), [0; 17], "{kind:?}");
     }
 }
 
@@ -255,13 +252,13 @@ fn port_problem(bed: &Testbed) -> String {
 
 fn flap_link(bed: &Testbed, netns: &Netns, name: &str) {
     netns.change_link(name, Netlink::set_down);
-    assert!(!bed.can_ping("a", "b", Family::V4));
+    assert!(!bed.can_ping("a", "b", V4));
     netns.change_link(name, Netlink::set_up);
     wait_for_traffic(bed);
 }
 
 fn wait_for_traffic(bed: &Testbed) {
-    bed.netns("a").wait_for_ping(bed.address("b", Family::V4));
+    bed.netns("a").wait_for_ping(bed.address("b", V4));
 }
 
 fn wait_for_new_device(bed: &mut Testbed) {
@@ -292,17 +289,15 @@ fn a_partly_configured_veth_is_recreated_after_a_crash() {
         bed.stop(Exit::Killed);
         // Simulates a crash after heddle created the veth, and before it set the aliases of its ends.
         let container_end = bed.link("b").expect("heddle's device");
-        let private_netns = Netns::open(bed.host().own_netns()).unwrap();
-        let links = private_netns.with_netlink(Netlink::links);
-        let switch_end = links.iter().find(|link| link.alias == container_end.alias).unwrap();
+        let (private_netns, switch_end) = heddle_end(&bed, kind);
         private_netns.with_netlink(|netlink| netlink.set_alias(switch_end.index, ""));
-        bed.netlink("b", |netlink| netlink.set_alias(container_end.index, ""));
+        bed.netns("b").with_netlink(|netlink| netlink.set_alias(container_end.index, ""));
         bed.launch();
         bed.wait_until_running();
         let new_link = bed.link("b").expect("a device");
         assert_eq!(new_link.mac, container_end.mac, "{kind:?}");
         assert_eq!(new_link.alias, container_end.alias, "{kind:?}");
-        assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0, "{kind:?}");
+        assert_eq!(bed.ping("a", "b", V4).lost(), 0, "{kind:?}");
     }
 }
 

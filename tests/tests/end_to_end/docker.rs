@@ -14,6 +14,12 @@ fn check_download(engine: &Engine, client: &str, server: &str) {
     assert_eq!(sum.split(' ').next(), expected_sum.split(' ').next(), "{client} from {server}");
 }
 
+fn start_with_engine() -> (Testbed<Overlay>, Engine) {
+    let bed = Testbed::start(overlay_hosts(&[1]));
+    let engine = Engine::start(&bed, 0);
+    (bed, engine)
+}
+
 const FILE_SERVER: [&str; 7] = ["nc", "-ll", "-p", "80", "-e", "cat", "/bin/busybox"];
 const SLEEP: [&str; 2] = ["sleep", "3600"];
 
@@ -24,8 +30,7 @@ test_cases! {
 
 /// Tests a network with this device kind, from its creation through restarts to its removal.
 fn check_lifecycle(port: &str) {
-    let mut bed = Testbed::start(overlay_hosts(&[1]));
-    let mut engine = Engine::start(&bed, 0);
+    let (mut bed, mut engine) = start_with_engine();
     let options = "--subnet 10.66.0.0/24 --gateway 10.66.0.254 --opt mtu=1400";
     engine.create_network(&format!("{options} --opt port={port} web"));
     let error =
@@ -122,8 +127,7 @@ networks:
 
 #[test]
 fn compose_files_work_unmodified() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let engine = Engine::start(&bed, 0);
+    let (bed, engine) = start_with_engine();
     let file = bed.directory().join("compose.yaml");
     fs::write(&file, COMPOSE_FILE.replace("DRIVER", &engine.driver())).unwrap();
     let compose =
@@ -152,9 +156,7 @@ fn a_published_port_forwards_to_its_container() {
 
     let download = |port: u16| {
         let url = format!("http://{}:{port}/busybox", bed.host_address(0));
-        let mut curl = Command::new("curl");
-        let output =
-            outside.output(curl.args(["--silent", "--show-error", "--max-time", "10", &url]));
+        let output = outside.output(Command::new("curl").args(["-sS", "--max-time", "10", &url]));
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         assert_eq!(output.stdout, fs::read("/bin/busybox").unwrap());
     };
@@ -194,11 +196,7 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
         (name.clone(), engines[host].address_of(&name))
     });
     assert_ne!(servers[0].1, servers[1].1);
-    let offloaded_ports = bed.on(0).show("flows")["ports"].clone();
-    assert!(
-        offloaded_ports.as_array().is_some_and(|ports| !ports.is_empty()),
-        "containers get veths"
-    );
+    assert!(bed.on(0).show("flows")["ports"].get(0).is_some(), "containers get veths");
     check_downloads(&engines, &servers);
     assert_ne!(bed.on(0).show("sas")["sas"], json!([]), "the hosts have SAs");
     // A container with a static address can restart at once.
@@ -225,8 +223,7 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
 
 #[test]
 fn docker_adopts_an_existing_network_only_with_matching_options() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let engine = Engine::start(&bed, 0);
+    let (bed, engine) = start_with_engine();
     bed.on(0)
         .run("network create both --driver overlay --subnet 10.66.0.0/24 --subnet fd00:66::/64");
     let driver = engine.driver();
@@ -237,12 +234,8 @@ fn docker_adopts_an_existing_network_only_with_matching_options() {
 
     // Without `--ipv6`, containers get no IPv6 address and no AAAA record.
     engine.run(&format!("{create} --ipam-opt driver=overlay --subnet 10.66.0.0/24"));
-    engine.run_container(
-        "server",
-        "name=web,driver-opt=aliases=db",
-        &["--ip", "10.66.0.67"],
-        &SLEEP,
-    );
+    let aliased_network = "name=web,driver-opt=aliases=db";
+    engine.run_container("server", aliased_network, &["--ip", "10.66.0.67"], &SLEEP);
     let records = ["A", "AAAA"]
         .map(|kind| engine.netns("server").exec(&format!("dig +short @10.66.0.1 db {kind}")));
     assert_eq!(records, ["10.66.0.67\n", ""]);
@@ -251,8 +244,7 @@ fn docker_adopts_an_existing_network_only_with_matching_options() {
 /// Docker's address flags have the same effect with Docker's IPAM and with heddle's.
 #[test]
 fn subnet_ip_range_and_gateway_flags_work_with_both_ipam_drivers() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let engine = Engine::start(&bed, 0);
+    let (_bed, engine) = start_with_engine();
     let driver = engine.driver();
     let flags = "--ipv6 --subnet 10.66.0.0/24 --subnet 10.67.0.0/24 --subnet fd00:66::/64 \
                  --ip-range 10.66.0.64/26 --gateway 10.66.0.65 --aux-address printer=10.66.0.66";
@@ -261,9 +253,9 @@ fn subnet_ip_range_and_gateway_flags_work_with_both_ipam_drivers() {
     let ipam_options = "--ipam-opt subnets=10.66.0.0/24,10.67.0.0/24,fd00:66::/64 --ipam-opt ip_range=10.66.0.64/26 \
                 --ipam-opt gateway=10.66.0.65 --ipam-opt reserved=printer=10.66.0.66";
     let create = |extra: &str| format!("network create --driver {driver} {flags} {extra} web");
-    for (key, value, new_value) in
-        [("ip_range", ".64/26", ".0/25"), ("gateway", ".65", ".1"), ("reserved", ".0.66", ".0.9")]
-    {
+    let changes =
+        [("ip_range", ".64/26", ".0/25"), ("gateway", ".65", ".1"), ("reserved", ".0.66", ".0.9")];
+    for (key, value, new_value) in changes {
         let ipam_options = ipam_options.replace(value, new_value);
         let error = engine.error_of(&create(&format!("{heddle_ipam} {ipam_options}")));
         assert!(error.contains(&format!("--ipam-opt {key}=")), "{error}");
@@ -282,11 +274,8 @@ fn subnet_ip_range_and_gateway_flags_work_with_both_ipam_drivers() {
         engine.run_container("any", "web", &[], &SLEEP);
         let assigned_ip = engine.address_of("any");
         // The engine may allocate from either subnet first.
-        let is_allocatable = matches!(
-            assigned_ip.parse::<Ipv4Addr>().unwrap().octets(),
-            [10, 66, 0, 64 | 68..128] | [10, 67, 0, _]
-        );
-        assert!(is_allocatable, "{assigned_ip}");
+        let octets = assigned_ip.parse::<Ipv4Addr>().unwrap().octets();
+        assert!(matches!(octets, [10, 66, 0, 64 | 68..128] | [10, 67, 0, _]), "{assigned_ip}");
         engine.run("rm --force server client any");
         engine.run("network rm web");
     }
@@ -398,8 +387,7 @@ fn fifty_containers_are_started_and_removed_concurrently() {
 
 #[test]
 fn short_lived_containers_get_default_routes_on_coexisting_heddle_and_bridge_networks() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let engine = Engine::start(&bed, 0);
+    let (_bed, engine) = start_with_engine();
     engine.create_network("ours");
     engine.run("network create --driver bridge theirs");
     for network in ["ours", "theirs"].repeat(3) {

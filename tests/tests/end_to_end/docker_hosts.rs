@@ -113,9 +113,8 @@ fn check_docker_port(host: &Machine) {
     host.run("docker network create -d heddle web && docker network create ports");
     host.run("docker run -d --name plain --network web -p 80 web");
     assert_eq!(host.run("docker port plain"), "");
-    host.run(
-        "docker run -d --name both --network web --network name=ports,gw-priority=1 -p 80 web",
-    );
+    let networks = "--network web --network name=ports,gw-priority=1";
+    host.run(&format!("docker run -d --name both {networks} -p 80 web"));
     host.retry("busybox wget -qO- 127.0.0.1:$(docker port both 80 | sed -n '1s/.*://p')");
     host.run("docker exec both wget -qO- plain");
     host.remove_containers();

@@ -37,8 +37,8 @@ fn check_device_names(engine: &Engine) {
 
 fn check_ignored_default_gateway(engine: &Engine) {
     let driver = engine.driver();
-    engine.run(&format!(
-        "network create --driver {driver} --ipam-driver {driver} --subnet 192.168.57.0/24 \
+    engine.create_network(&format!(
+        "--ipam-driver {driver} --subnet 192.168.57.0/24 \
          --ipam-opt name=own --ipam-opt driver=bridge --ipam-opt reserved=other=192.168.57.9 \
          --aux-address DefaultGatewayIPv4=192.168.57.9 own"
     ));

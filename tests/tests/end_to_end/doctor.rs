@@ -23,11 +23,6 @@ backends = []
 "#;
 
 #[derive(Debug, Deserialize)]
-struct Report {
-    checks: Vec<Check>,
-}
-
-#[derive(Debug, Deserialize)]
 struct Check {
     check: String,
     subject: String,
@@ -81,7 +76,7 @@ impl DoctorSetup {
         self.bed.host(0).output(&mut command)
     }
 
-    fn doctor(&self) -> Report {
+    fn doctor(&self) -> Vec<Check> {
         let (prefix, program) = (self.wrapper, self.program.display());
         let api = self.bed.api(0).display();
         let config_flag = if self.uses_config { "--config heddle.toml" } else { "" };
@@ -91,32 +86,27 @@ impl DoctorSetup {
              exec {prefix} {program} --api {api} doctor --json {config_flag}"
         ));
         let errors = String::from_utf8_lossy(&output.stderr);
-        let report: Report = serde_json::from_slice(&output.stdout).expect(&errors);
-        let mut failures = report.checks.iter().filter(|check| check.status == Failed).peekable();
+        let report: Value = serde_json::from_slice(&output.stdout).expect(&errors);
+        let checks = Vec::<Check>::deserialize(&report["checks"]).unwrap();
+        let mut failures = checks.iter().filter(|check| check.status == Failed).peekable();
         assert_eq!(output.status.code(), Some(failures.peek().is_some().into()), "{errors}");
         assert!(failures.all(|check| check.fix.is_some()));
         println!("{}", String::from_utf8_lossy(&output.stdout));
-        report
+        checks
     }
 
     /// Repeats `heddle doctor` until the `expected` checks have their statuses and no other check fails. On a busy machine a probe can time
     /// out.
     fn wait_for(&self, expected: &[(&str, Status)]) {
         wait_within(&format!("{expected:?}"), 4 * TIMEOUT, || {
-            let checks = self.doctor().checks;
-            let names =
-                Vec::from_iter(checks.iter().map(|row| format!("{} {}", row.check, row.subject)));
-            let statuses = names.iter().zip(&checks).map(|(name, row)| (&**name, row.status));
-            let statuses: Vec<_> = statuses.collect();
-            let is_complete = expected.iter().all(|line| statuses.contains(line));
-            let mut failures = statuses.iter().filter(|(_, status)| *status == Failed);
-            is_complete && failures.all(|line| expected.contains(line))
+            let checks = self.doctor();
+            let is_line = |row: &Check, (name, status): &(&str, Status)| {
+                format!("{} {}", row.check, row.subject) == *name && row.status == *status
+            };
+            let mut failures = checks.iter().filter(|row| row.status == Failed);
+            expected.iter().all(|line| checks.iter().any(|row| is_line(row, line)))
+                && failures.all(|row| expected.iter().any(|line| is_line(row, line)))
         });
-    }
-
-    /// Stops the first host's heddle and removes its VXLAN device, so that the probes of `heddle doctor` can bind the VXLAN port.
-    fn detach(&self) {
-        self.bed.on(0).run("stop --detach");
     }
 }
 
@@ -180,7 +170,8 @@ fn blocked_vxlan_in_either_direction_is_reported() {
     setup.wait_for(&[("vxlan host-2", Failed), ("firewall udp/4789", Failed)]);
     setup.bed.host(0).stop_dropping();
     setup.bed.host(1).drop_packets("input", "udp dport 4789");
-    setup.detach();
+    // Detaching removes the VXLAN device, whose port the probes of `heddle doctor` need.
+    setup.bed.on(0).run("stop --detach");
     setup.wait_for(&[("vxlan host-2", Failed), ("mtu host-2", Passed)]);
 }
 
@@ -211,7 +202,7 @@ fn a_path_mtu_black_hole_is_reported() {
     setup.bed.wire().router(1).unwrap().drop_packets("forward", "meta length > 1499");
     let expected = [("mtu host-2", Failed), ("vxlan host-2", Passed)];
     setup.wait_for(&expected);
-    setup.detach();
+    setup.bed.on(0).run("stop --detach");
     setup.wait_for(&expected);
 }
 
@@ -226,7 +217,7 @@ fn doctor_reports_drop_rules_for_a_subnet_and_for_the_egress_device() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_tables(OWN_FIREWALL_AND_SERVICE));
     setup.bed.host(0).exec("iptables -A FORWARD -m conntrack --ctstate NEW -j DROP");
     setup.bed.host(0).exec("iptables -A FORWARD -o heddle-out -p tcp --dport 22 -j DROP");
-    let checks = setup.doctor().checks;
+    let checks = setup.doctor();
     let [subnet_check, link_check] = ["10.200.1.0/24", "heddle-out"].map(|subject| {
         checks.iter().find(|check| check.check == "firewall" && check.subject == subject).unwrap()
     });
@@ -248,7 +239,7 @@ fn harmless_firewall_rules_of_a_kubelet_and_an_administrator_cause_no_warning() 
     ] {
         setup.bed.host(0).exec(&format!("iptables -A {rule} -j DROP"));
     }
-    let checks = setup.doctor().checks;
+    let checks = setup.doctor();
     let firewall: Vec<_> = checks.iter().filter(|check| check.check == "firewall").collect();
     let passed_without_advice = |check: &&Check| check.status == Passed && check.fix.is_none();
     assert!(firewall.len() > 2 && firewall.iter().all(passed_without_advice), "{firewall:#?}");
@@ -262,10 +253,8 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     let _listener = setup.bed.host(0).listen("127.0.0.1:8080");
     setup.bed.host(0).exec("ip address add 10.200.1.193/32 dev underlay");
     setup.bed.host(0).exec("iptables -P FORWARD DROP");
-    setup.write(
-        "resolv.conf",
-        &format!("nameserver nonsense\nnameserver 127.0.0.54\n{RESOLV_CONF}"),
-    );
+    let bad_servers = "nameserver nonsense\nnameserver 127.0.0.54\n";
+    setup.write("resolv.conf", &format!("{bad_servers}{RESOLV_CONF}"));
     let expected = [
         ("port tcp/8080", Failed),
         ("subnets web", Failed),

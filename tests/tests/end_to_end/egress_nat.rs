@@ -122,7 +122,7 @@ fn a_second_network_does_not_replace_the_default_route() {
         route.unwrap().hops[0].gateway
     };
     let old_next_hop = next_hop();
-    assert_eq!(old_next_hop, Some(bed.plan().gateway(1, Family::V4)));
+    assert_eq!(old_next_hop, Some(bed.plan().gateway(1, V4)));
     let body = json!({
         "network": "second", "name": "other", "kind": "tap", "netns": container.netns_name(),
         "device": "eth1", "address": ["10.201.1.67"],

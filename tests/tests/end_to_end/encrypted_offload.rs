@@ -3,7 +3,6 @@
 use perf::lab::overlay::{Kind, Plan};
 use tests::prelude::*;
 
-const PORT: u16 = 7001;
 const SECRET: &[u8] = b"this must not be on the wire";
 const ROUND_TRIPS: u64 = 67;
 
@@ -16,10 +15,10 @@ fn start() -> Testbed<Overlay> {
 #[test]
 fn local_traffic_and_egress_of_an_encrypted_network_are_offloaded() {
     let bed = start();
-    echo::serve(bed.container(1), PORT, 0);
-    echo::serve(bed.host(1), PORT, 0);
+    echo::serve(bed.container(1), ECHO_PORT, 0);
+    echo::serve(bed.host(1), ECHO_PORT, 0);
     for address in bed.plan().addresses(1).into_iter().chain([bed.host_address(1)]) {
-        let mut stream = echo::open(bed.container(0), (address, PORT));
+        let mut stream = echo::open(bed.container(0), (address, ECHO_PORT));
         wait_until_offloaded(&bed, || echo::round_trip(&mut stream));
     }
 }
@@ -97,12 +96,12 @@ fn wait_until_offloaded(bed: &Testbed<Overlay>, mut exchange: impl FnMut()) {
 /// A socket of container 0 that sends to another container.
 fn sender(bed: &Testbed<Overlay>, to: usize) -> UdpSocket {
     let socket = bed.container(0).bind_udp("0.0.0.0:0");
-    socket.connect((bed.plan().addresses(to)[0], PORT)).unwrap();
+    socket.connect((bed.plan().addresses(to)[0], ECHO_PORT)).unwrap();
     socket
 }
 
 fn receiver(bed: &Testbed<Overlay>, container: usize) -> UdpSocket {
-    bed.container(container).udp_receiver(("0.0.0.0", PORT), Duration::from_millis(50))
+    bed.container(container).udp_receiver(("0.0.0.0", ECHO_PORT), Duration::from_millis(50))
 }
 
 fn is_delivered(sender: &UdpSocket, receiver: &UdpSocket) -> bool {

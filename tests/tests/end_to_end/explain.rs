@@ -6,9 +6,9 @@ use tests::prelude::*;
 fn explain_matches_real_forwarding_and_has_no_side_effects() {
     let plan = Plan::pair("anti_spoof = false").network("alone", "isolated = true");
     let bed = Testbed::start(plan.port("c", "").port("d", ""));
-    let [b, d] = ["b", "d"].map(|port| bed.address(port, Family::V4));
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    assert!(!bed.can_ping("c", "d", Family::V4));
+    let [b, d] = ["b", "d"].map(|port| bed.address(port, V4));
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    assert!(!bed.can_ping("c", "d", V4));
     let old_state = (bed.drops("isolated"), bed.rows("fdb").len());
 
     let text = bed.run(&["explain", "tcp", "a", &format!("{b}:80")]);

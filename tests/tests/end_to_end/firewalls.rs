@@ -286,10 +286,8 @@ fn check_beside_docker(docker_is_first: bool) {
     }
     echo::serve(host, PORT, 0);
     assert!(echo::connect(neighbour.netns(), (HOST_IP, PORT)).is_ok());
-    assert!(
-        !can_connect(neighbour.netns(), OUTSIDE_IPS[0], PORT),
-        "the host routes for its neighbour"
-    );
+    let is_routed = can_connect(neighbour.netns(), OUTSIDE_IPS[0], PORT);
+    assert!(!is_routed, "the host routes for its neighbour");
 
     // A routed Docker network has no NAT, so heddle's forwarding filter cannot recognise it by its NAT state. Engines before 27 ignore the
     // option.

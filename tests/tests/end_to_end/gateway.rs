@@ -9,7 +9,7 @@ fn two_networks() -> Plan {
 #[test]
 fn a_fragmented_echo_is_answered() {
     let bed = Testbed::start(two_networks());
-    let gateway = bed.plan().gateway(1, Family::V4);
+    let gateway = bed.plan().gateway(1, V4);
     bed.netns("a").assert_pings(gateway, 8000);
     bed.netns("a").assert_pings(gateway, 65_507);
 }
@@ -41,17 +41,17 @@ fn flooding_one_gateway_does_not_affect_other_networks() {
 
 /// Floods the gateway of one network, and asserts that the other's still answers every SYN.
 fn flood_gateway(bed: &Testbed) {
-    let target = SocketAddr::new(bed.plan().gateway(1, Family::V4), 67);
+    let target = SocketAddr::new(bed.plan().gateway(1, V4), 67);
     let socket = bed.netns("a").bind_udp("0.0.0.0:0");
     let sent = (0..5000).filter(|_| socket.send_to(b"question", target).is_ok()).count();
     assert!(sent > 2500, "{sent} datagrams sent");
-    assert_every_syn_is_reset(bed, "d", bed.plan().gateway(2, Family::V4));
+    assert_every_syn_is_reset(bed, "d", bed.plan().gateway(2, V4));
 }
 
 #[test]
 fn a_gateway_is_removed_and_recreated_with_its_network() {
     let mut bed = Testbed::start(two_networks());
-    let gateways = [1, 2].map(|number| bed.plan().gateway(number, Family::V4));
+    let gateways = [1, 2].map(|number| bed.plan().gateway(number, V4));
     for _ in 0..2 {
         assert_refused(&bed, "d", gateways[1]);
         bed.reload(Plan::new().network("web", "").port("a", ""));

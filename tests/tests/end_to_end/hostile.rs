@@ -12,7 +12,7 @@ const FRAMES_PER_CHECK: usize = 4_099;
 
 #[test]
 fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
-    let (mut generator, mut switch) = (Generator::new(67), TestSwitch::new());
+    let (mut generator, mut switch) = (Generator::new(67), TestSwitch::create());
     // The default is several million frames, because one million would not fill the conntrack table.
     let total_frames = env_number("HOSTILE_FRAMES", short_or_full(3_000_000, 10_000_000));
     let (mut inputs, mut frame_count) = (Vec::new(), 0);
@@ -50,12 +50,10 @@ fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
         drops::SEQUENCE_EXHAUSTED,
         drops::CONNECTION_ENDED,
     ];
-    let unused_reasons: Vec<_> = drops::explanations()
-        .filter(|entry| {
-            !unreachable_reasons.contains(&entry.reason) && switch.drop_count(entry.reason) == 0
-        })
-        .map(|entry| entry.symbol)
-        .collect();
+    let is_unused =
+        |reason| !unreachable_reasons.contains(&reason) && switch.drop_count(reason) == 0;
+    let unused_entries = drops::explanations().filter(|entry| is_unused(entry.reason));
+    let unused_reasons: Vec<_> = unused_entries.map(|entry| entry.symbol).collect();
     assert!(total < 100_000 || unused_reasons.is_empty(), "no drop for {unused_reasons:?}");
     let report_count = switch.membership_reports();
     assert!(total < 100_000 || report_count > 1_000, "{report_count} times");

@@ -29,7 +29,7 @@ fn a_sleeping_worker_wakes_for_every_packet() {
     const ROUNDS: usize = 67;
     const IDLE_TIME: Duration = Duration::from_millis(50);
     let bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
-    let pair = bed.pair("a", "b", Family::V4);
+    let pair = bed.pair("a", "b", V4);
     let server = pair.server.bind_udp((pair.address, 0));
     let client = pair.client.connect_udp(server.local_addr().unwrap(), TIMEOUT);
     serve_udp(server, |request, _| Some(request.to_vec()));

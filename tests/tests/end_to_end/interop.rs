@@ -93,9 +93,9 @@ impl Case {
         fs::create_dir(&self.directory).unwrap();
         fs::write(self.directory.join("heddle.toml"), self.configuration()).unwrap();
         for direction in ["in", "out"] {
-            fs::write(self.key_file(direction), self.key(direction)).unwrap();
-            fs::set_permissions(self.key_file(direction), PermissionsExt::from_mode(0o600))
-                .unwrap();
+            let file = self.key_file(direction);
+            fs::write(&file, self.key(direction)).unwrap();
+            fs::set_permissions(file, PermissionsExt::from_mode(0o600)).unwrap();
         }
     }
 
@@ -129,8 +129,8 @@ fn frames([from, to]: [u8; 2]) -> Vec<Vec<u8>> {
     [18, 19, 20, 21, 257, 1_300].map(frame).to_vec()
 }
 
-fn hex(frame: &[u8]) -> String {
-    frame.iter().map(|octet| format!("{octet:02x}")).collect()
+fn to_hex(frames: &[Vec<u8>]) -> Vec<String> {
+    frames.iter().map(|frame| frame.iter().map(|octet| format!("{octet:02x}")).collect()).collect()
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn esp_interoperates_with_scapy_in_both_directions() {
     cases.iter().for_each(Case::write_files);
 
     let inbound = frames([2, 1]);
-    let hex_frames: Vec<_> = inbound.iter().map(|frame| hex(frame)).collect();
+    let hex_frames = to_hex(&inbound);
     let inputs = cases.iter().map(|case| case.to_json("in", "sealed.pcap", &hex_frames));
     run_scapy("seal", &inputs.collect::<Vec<_>>());
     for case in &cases {
@@ -150,12 +150,11 @@ fn esp_interoperates_with_scapy_in_both_directions() {
     }
 
     let outbound = frames([1, 2]);
-    let hex_frames: Vec<_> = outbound.iter().map(|frame| hex(frame)).collect();
     for case in &cases {
         pcap::write(&case.directory.join("clear.pcap"), &outbound);
         case.replay("w1", "clear.pcap", "closed");
     }
     let outputs = cases.iter().map(|case| case.to_json("out", "closed/eth0.pcap", &[]));
     let decrypted = run_scapy("open", &outputs.collect::<Vec<_>>());
-    assert_eq!(decrypted, vec![hex_frames; cases.len()]);
+    assert_eq!(decrypted, vec![to_hex(&outbound); cases.len()]);
 }

@@ -37,7 +37,7 @@ fn check_all_pairs(mtu: u32, offloads: bool) {
     for ((a, kind_a), (b, kind_b)) in pairs {
         let case = format!("{kind_a:?} and {kind_b:?}");
         println!("{case}");
-        assert_eq!(bed.ping(a, b, Family::V6).lost(), 0, "{case}");
+        assert_eq!(bed.ping(a, b, V6).lost(), 0, "{case}");
         let before = bed.port(a);
         transfer_matrix(&bed, [a, b], short_or_full(1 << 20, 4 << 20), |_, _, _| ());
         if *kind_a == Kind::DevicePacket && *kind_b == Kind::DevicePacket {

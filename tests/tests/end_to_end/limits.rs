@@ -34,7 +34,7 @@ fn tcp_stays_within_its_rate_limit_before_and_after_the_limit_changes() {
         println!("{kind:?}");
         let mut bed = Testbed::start(plan(kind, [100, 50]));
         let check = |bed: &Testbed, [egress, ingress]: [u32; 2]| {
-            let pair = bed.pair("a", "b", Family::V4);
+            let pair = bed.pair("a", "b", V4);
             assert_limited(&pair, Direction::ClientSends, egress);
             assert_limited(&pair, Direction::ServerSends, ingress);
         };
@@ -55,7 +55,7 @@ fn a_limit_that_is_raised_or_removed_no_longer_applies() {
         bed.reload(fast_plan);
         for direction in [Direction::ClientSends, Direction::ServerSends] {
             // At the old limit of 1 Mbit/s, this transfer would take a minute.
-            let elapsed = timed_transfer(&bed.pair("a", "b", Family::V4), direction, 60);
+            let elapsed = timed_transfer(&bed.pair("a", "b", V4), direction, 60);
             assert!(elapsed < Duration::from_secs(30), "{direction:?}: {elapsed:?}");
         }
     }

@@ -72,7 +72,7 @@ fn attach_guest(bed: &Testbed, port: &str, guest: &Container) {
 }
 
 fn reaches_b(bed: &Testbed, guest: &Container) -> bool {
-    let target = bed.address("b", Family::V4);
+    let target = bed.address("b", V4);
     ping(guest.netns(), target, 3, 56, bed.cancel()).is_ok_and(|trips| trips.lost() == 0)
 }
 

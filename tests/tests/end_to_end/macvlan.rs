@@ -3,7 +3,6 @@
 use tests::prelude::*;
 
 const HOST_MACVLAN: &str = "shim";
-/// The last octet of the addresses of the host's macvlan device.
 const HOST_LAST_OCTET: u8 = 201;
 const LAN_HOST_LAST_OCTET: u8 = 202;
 const PORT: u16 = 6767;

@@ -16,7 +16,7 @@ print(json.dumps([[f.name, f.type, f.documentation, [[s.name, s.labels, s.value]
 #[test]
 fn scraped_metrics_agree_with_show_ports() {
     let bed = Testbed::start(Plan::pair(""));
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     let families = parse(&scrape(bed.host().netns()).expect("metrics"));
     for family in families.as_array().unwrap() {
         assert!(["counter", "gauge"].contains(&family[1].as_str().unwrap()), "{family}");
@@ -39,7 +39,7 @@ fn the_metrics_server_retries_while_its_address_is_in_use() {
     let mut bed = Testbed::prepare(Plan::pair(""));
     let listener = bed.host().listen(METRICS_ADDRESS);
     bed.launch_and_wait();
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     bed.wait_for_log("set `metrics` in [host] to another address");
     drop(listener);
     eventually("metrics", || scrape(bed.host().netns()));
@@ -63,7 +63,6 @@ fn a_thousand_ports_are_scraped() {
     switch.stop().unwrap();
 }
 
-/// Fetches the metrics page, or returns `None` if the connection fails.
 fn scrape(host: &Netns) -> Option<String> {
     let mut stream = connect(host, METRICS_ADDRESS).ok()?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: heddle\r\n\r\n").unwrap();

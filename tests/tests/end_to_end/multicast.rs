@@ -32,7 +32,6 @@ impl<'a> Member<'a> {
         if self.address.is_ipv4() { GROUP_V4.into() } else { GROUP_V6.into() }
     }
 
-    /// A socket that has joined the group.
     fn join(&self) -> UdpSocket {
         let wildcard = if self.address.is_ipv4() { "0.0.0.0" } else { "::" };
         let socket = self.netns.udp_receiver((wildcard, udp_port(self.address)), ARRIVAL_TIMEOUT);
@@ -81,7 +80,6 @@ fn udp_port(address: IpAddr) -> u16 {
     if address.is_ipv4() { 6767 } else { 6768 }
 }
 
-/// Counts the datagrams of one burst that arrive at a socket.
 fn count_arrivals(listener: &UdpSocket) -> u16 {
     (0..DATAGRAMS).find(|_| listener.recv(&mut [0; 8]).is_err()).unwrap_or(DATAGRAMS)
 }

@@ -131,7 +131,7 @@ fn half_closed_connections_are_answered() {
     let bed = start();
     start_upstream(&bed);
     let request = framed(&query("slow.example."));
-    for server in ["127.0.0.11".to_owned(), bed.plan().gateway(1, Family::V4).to_string()] {
+    for server in ["127.0.0.11".to_owned(), bed.plan().gateway(1, V4).to_string()] {
         let mut stream = echo::connect(bed.netns("a"), (&server, 53)).unwrap();
         stream.write_all(&request).unwrap();
         stream.shutdown(Shutdown::Write).unwrap();

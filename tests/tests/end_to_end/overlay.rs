@@ -1,11 +1,12 @@
 //! Overlay networks: interoperability with kernel VXLAN, MTU limits, forged packets, path MTU changes and peer
 //! restarts.
 
-use etherparse::icmpv4::DestUnreachableHeader;
-use etherparse::{Icmpv4Type, Icmpv6Type, NetSlice, SlicedPacket, TransportSlice};
+use etherparse::Icmpv4Type::DestinationUnreachable;
+use etherparse::icmpv4::DestUnreachableHeader::FragmentationNeeded;
+use etherparse::{Icmpv6Type, NetSlice, SlicedPacket, TransportSlice};
 use perf::lab::overlay::VNI;
 use perf::lab::traffic::multicast::{self, GroupMember};
-use perf::lab::{underlay, vxlan};
+use perf::lab::vxlan;
 use tests::prelude::*;
 use tests::raw::{self, MacAndIp};
 
@@ -13,9 +14,9 @@ use tests::raw::{self, MacAndIp};
 const DATAGRAMS: u16 = 67;
 
 test_cases! {
-    vxlan_interoperates_with_the_kernel_over_ipv4: check_interoperability(Family::V4, 1500),
-    vxlan_interoperates_with_the_kernel_over_ipv6: check_interoperability(Family::V6, 1500),
-    vxlan_interoperates_with_the_kernel_with_jumbo_frames: check_interoperability(Family::V4, 9000),
+    vxlan_interoperates_with_the_kernel_over_ipv4: check_interoperability(V4, 1500),
+    vxlan_interoperates_with_the_kernel_over_ipv6: check_interoperability(V6, 1500),
+    vxlan_interoperates_with_the_kernel_with_jumbo_frames: check_interoperability(V4, 9000),
 }
 
 fn check_interoperability(outer: Family, mtu: u32) {
@@ -69,7 +70,6 @@ fn assert_no_arp_or_nd_on_underlay(bed: &Testbed<Overlay>) {
     }
 }
 
-/// Pings with packets of exactly the MTU, in both directions.
 fn full_mtu_pings_lost(bed: &Testbed<Overlay>, family: Family) -> u64 {
     let payload = echo_payload(bed.plan().underlay.inner_mtu(), family);
     bed.pings_lost([0, 1], family, payload) + bed.pings_lost([1, 0], family, payload)
@@ -77,17 +77,15 @@ fn full_mtu_pings_lost(bed: &Testbed<Overlay>, family: Family) -> u64 {
 
 /// The payload size of an echo request whose IP packet has `bytes` bytes.
 fn echo_payload(bytes: u32, family: Family) -> usize {
-    let header_len = if family == Family::V4 { 20 + 8 } else { 40 + 8 };
+    let header_len = if family == V4 { 20 + 8 } else { 40 + 8 };
     usize::try_from(bytes - header_len).unwrap()
 }
 
 test_cases! {
-    oversized_packets_get_icmp_errors_over_ipv4: check_mtu_limit(Family::V4, "udp", 1450),
-    oversized_packets_get_icmp_errors_over_ipv6: check_mtu_limit(Family::V6, "udp", 1430),
-    oversized_packets_get_icmp_errors_over_ipv4_with_af_xdp:
-        check_mtu_limit(Family::V4, "af_xdp", 1450),
-    oversized_packets_get_icmp_errors_over_ipv6_with_af_xdp:
-        check_mtu_limit(Family::V6, "af_xdp", 1430),
+    oversized_packets_get_icmp_errors_over_ipv4: check_mtu_limit(V4, "udp", 1450),
+    oversized_packets_get_icmp_errors_over_ipv6: check_mtu_limit(V6, "udp", 1430),
+    oversized_packets_get_icmp_errors_over_ipv4_with_af_xdp: check_mtu_limit(V4, "af_xdp", 1450),
+    oversized_packets_get_icmp_errors_over_ipv6_with_af_xdp: check_mtu_limit(V6, "af_xdp", 1430),
 }
 
 /// A container whose MTU exceeds the network's gets an ICMP error from heddle. It then sends fragments, which pass.
@@ -103,7 +101,7 @@ fn check_mtu_limit(outer: Family, io: &str, mtu: u16) {
         let echo = |bytes| pair.client.ping(pair.address, 1, echo_payload(bytes, family));
         assert_eq!(echo(u32::from(mtu)).lost(), 0);
         assert_eq!(echo(u32::from(mtu) + 1).lost(), 1, "{family:?}: one byte too many passes");
-        let source = bed.plan().addresses(0)[usize::from(family == Family::V6)];
+        let source = bed.plan().addresses(0)[family as usize];
         let frames = listener.frames().unwrap();
         let icmp_errors: Vec<_> =
             frames.iter().filter_map(|frame| parse_too_big(frame, source)).collect();
@@ -161,9 +159,9 @@ fn parse_too_big(frame: &[u8], source: IpAddr) -> Option<(u16, IpAddr)> {
     };
     let (mtu, payload) = match packet.transport? {
         TransportSlice::Icmpv4(icmp) => match icmp.icmp_type() {
-            Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::FragmentationNeeded {
-                next_hop_mtu,
-            }) => (next_hop_mtu, icmp.payload()),
+            DestinationUnreachable(FragmentationNeeded { next_hop_mtu: mtu }) => {
+                (mtu, icmp.payload())
+            }
             _ => return None,
         },
         TransportSlice::Icmpv6(icmp) => match icmp.icmp_type() {
@@ -176,8 +174,8 @@ fn parse_too_big(frame: &[u8], source: IpAddr) -> Option<(u16, IpAddr)> {
 }
 
 test_cases! {
-    forged_vxlan_packets_are_dropped_over_ipv4: check_forged_packets(Family::V4, "192.0.2.99"),
-    forged_vxlan_packets_are_dropped_over_ipv6: check_forged_packets(Family::V6, "2001:db8::99"),
+    forged_vxlan_packets_are_dropped_over_ipv4: check_forged_packets(V4, "192.0.2.99"),
+    forged_vxlan_packets_are_dropped_over_ipv6: check_forged_packets(V6, "2001:db8::99"),
 }
 
 /// The payload that identifies forged packets.
@@ -236,7 +234,6 @@ fn sized_datagram(from: MacAndIp, to: MacAndIp, bytes: u16) -> Vec<u8> {
     raw::udp_frame(from, to, [67, 257], &vec![67; usize::from(bytes) - header_len])
 }
 
-/// A frame with a UDP datagram that carries [`MARKER`].
 fn datagram(from: MacAndIp, to: MacAndIp) -> Vec<u8> {
     raw::udp_frame(from, to, [67, 257], MARKER)
 }
@@ -262,13 +259,11 @@ fn tcp_continues_when_the_path_mtu_drops() {
         wait_until("the path MTU is known", || peer_row(host)["path"]["state"] == "complete");
         assert_eq!(peer_row(host)["path"]["mtu"], 1500);
     }
-    let streams = Streams::start(&bed.pair(0, 1, Family::V4));
+    let streams = Streams::start(&bed.pair(0, 1, V4));
     let tx_bytes = || peer_row(0)["tx_bytes"].as_u64().unwrap();
     wait_until("TCP is under way", || tx_bytes() > 1 << 20);
     (0..2).for_each(|host| bed.wire().set_path_mtu(host, 1400).unwrap());
-    wait_for_eq("the path MTUs", &[true; 2], || {
-        [0, 1].map(|host| peer_row(host)["path"]["mtu"] == 1400)
-    });
+    wait_until("the path MTUs drop", || (0..2).all(|host| peer_row(host)["path"]["mtu"] == 1400));
     let old_tx_bytes = tx_bytes();
     wait_until("TCP continues", || tx_bytes() > old_tx_bytes + (1 << 20));
     assert_eq!(peer_row(0)["mtu"], 1350);
@@ -282,9 +277,9 @@ test_cases! {
 
 /// Traffic resumes after a peer restarts, even if its NIC then has another MAC address.
 fn check_host_restart(io: &str) {
-    for (exit, has_new_mac) in [(Exit::Killed, false), (Exit::Stopped, false), (Exit::Killed, true)]
-    {
-        let mut bed = Testbed::start(overlay_pair(Family::V4, io));
+    let cases = [(Exit::Killed, false), (Exit::Stopped, false), (Exit::Killed, true)];
+    for (exit, has_new_mac) in cases {
+        let mut bed = Testbed::start(overlay_pair(V4, io));
         let flows = Family::BOTH
             .map(|family| Paced::start(&bed.pair(0, 1, family), Duration::from_millis(1)));
         bed.stop(1, exit);

@@ -25,10 +25,8 @@ fn a_container_stays_reachable_when_it_moves_between_hosts() {
             check_tcp(&bed, [0, moved_container]);
             check_tcp(&bed, [moved_container, 4]);
             for observer in 0..3 {
-                assert_eq!(
-                    remote_host_of(&bed, observer, moved_container),
-                    (observer != host).then_some(host)
-                );
+                let expected = (observer != host).then_some(host);
+                assert_eq!(remote_host_of(&bed, observer, moved_container), expected);
             }
         }
     }
@@ -37,13 +35,13 @@ fn a_container_stays_reachable_when_it_moves_between_hosts() {
 #[test]
 fn traffic_follows_a_change_of_a_peers_underlay_address() {
     for (io, outer) in underlay_modes() {
-        let address = ip(if outer == Family::V4 { "192.0.2.67" } else { "2001:db8::67" });
+        let address = ip(if outer == V4 { "192.0.2.67" } else { "2001:db8::67" });
         let mut plan = overlay_pair(outer, io).host(HostKind::Heddle, 1);
         let mut bed = Testbed::start(plan.clone());
         add_addresses(bed.host(1), underlay::DEVICE, &[address]);
         // Waits for the new address to be resolved, because the kernel repeats a neighbour solicitation only once a second.
         [0, 2].into_iter().for_each(|neighbour| bed.host(neighbour).wait_for_ping(address));
-        let other_flow = start_flow(&bed, [0, 2], Family::V4);
+        let other_flow = start_flow(&bed, [0, 2], V4);
         plan.renumbered.insert(1, address);
         bed.reload(plan);
         let pairs = [[0, 1], [2, 1], [1, 0]];
@@ -71,7 +69,6 @@ fn overlay_traffic_is_forwarded_with_several_worker_threads() {
     }
 }
 
-/// Starts a flow of one datagram per millisecond.
 fn start_flow(bed: &Testbed<Overlay>, [from, to]: [usize; 2], family: Family) -> Paced {
     Paced::start(&bed.pair(from, to, family), Duration::from_millis(1))
 }

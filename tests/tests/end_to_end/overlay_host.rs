@@ -4,7 +4,6 @@ use perf::lab::underlay::DEVICE;
 use tests::prelude::*;
 
 const PORT: u16 = 7000;
-const VIP: &str = "10.200.1.200";
 const GATEWAYS: [&str; 2] = ["10.200.1.1", "fd00:200:1::1"];
 
 /// Two hosts with a container each. The service's only backend is on the second.
@@ -72,8 +71,7 @@ fn two_hosts_reach_a_container_from_the_same_source_port() {
     let mut streams = Vec::new();
     for (port, hosts) in [(5000, [0, 1]), (5001, [1, 0])] {
         for host in hosts.map(|number| bed.host(number)) {
-            let range = format!("sysctl -w net.ipv4.ip_local_port_range='{port} {port}'");
-            host.sh(&range);
+            host.set_sysctl("ipv4/ip_local_port_range", &format!("{port} {port}"));
             streams.push(assert_reaches(host.netns(), &server, GATEWAYS[0]));
         }
     }
@@ -103,9 +101,8 @@ fn dnat_to_a_container_on_another_host_keeps_the_clients_address() {
     for encryption in [None, Some(Encryption::Agreed)] {
         let bed = start(encryption, "");
         let [client, backend] = [0, 1].map(|member| bed.plan().addresses(member));
-        for (version, (program, service)) in
-            [("iptables", "10.96.0.10"), ("ip6tables", "fd00:96::10")].into_iter().enumerate()
-        {
+        let services = [("iptables", "10.96.0.10"), ("ip6tables", "fd00:96::10")];
+        for (version, (program, service)) in services.into_iter().enumerate() {
             let (source, to) = (client[version].to_string(), backend[version].to_string());
             let rule = format!("-A PREROUTING -d {service} -j DNAT --to-destination {to}");
             bed.host(0).exec(&format!("{program} -w -t nat {rule}"));
@@ -114,8 +111,7 @@ fn dnat_to_a_container_on_another_host_keeps_the_clients_address() {
             bulk_echo(netns, (service, PORT));
             streams.iter_mut().for_each(round_trip);
             if encryption.is_none() && bed.on(0).show("flows")["ports"] != json!([]) {
-                let is_offloaded = || bed.on(0).worker_packets(&mut streams[0], 200) < 50;
-                wait_until("the translated connection is offloaded", is_offloaded);
+                bed.on(0).wait_until_offloaded(streams[0].try_clone().unwrap());
             }
         }
     }

@@ -3,7 +3,6 @@
 use perf::lab::overlay::{Kind, Plan};
 use tests::prelude::*;
 
-const ECHO_PORT: u16 = 7001;
 const EXCHANGES: u64 = 200;
 
 fn plan(family: Family, peer: HostKind) -> Plan {
@@ -18,8 +17,7 @@ fn start(plan: Plan) -> Testbed<Overlay> {
 }
 
 fn connect(bed: &Testbed<Overlay>, family: Family) -> TcpStream {
-    let pair = bed.pair(0, 1, family);
-    echo::open(pair.client, (&pair.address.to_string(), ECHO_PORT))
+    echo::open(bed.container(0), (bed.plan().addresses(1)[family as usize], ECHO_PORT))
 }
 
 /// Opens a connection, and waits until the first host has offloaded both directions.
@@ -51,8 +49,7 @@ fn offloaded_overlay_traffic_appears_in_peer_counters() {
 
 #[test]
 fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
-    const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
-    let pair = plan(Family::V4, HostKind::Heddle);
+    let pair = plan(V4, HostKind::Heddle);
     let mut plan = Plan { places: vec![0, 1, 1], ..pair };
     let backends = [1, 2].map(|member| plan.addresses(member)).concat();
     let backends = Vec::from_iter(backends.iter().map(|address| json!({ "address": address })));
@@ -69,8 +66,8 @@ fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
     for vip in VIPS {
         let server = SocketAddr::new(vip.parse().unwrap(), 80);
         let backend = |_| {
-            let (mut stream, mut member) =
-                (TcpStream::connect_timeout(&server, TIMEOUT).unwrap(), [0]);
+            let mut stream = TcpStream::connect_timeout(&server, TIMEOUT).unwrap();
+            let mut member = [0];
             stream.set_read_timeout(Some(TIMEOUT)).unwrap();
             stream.read_exact(&mut member).map(|()| member[0]).unwrap()
         };
@@ -88,11 +85,9 @@ fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
 
 #[test]
 fn big_tcp_reaches_peers_with_and_without_encryption() {
-    for (peer, encryption) in
-        [(HostKind::Kernel, None), (HostKind::Heddle, Some(Encryption::Given))]
-    {
-        let bed =
-            start(Plan { encryption, ..plan(Family::V4, peer) }.with_host("big_tcp = true\n"));
+    let cases = [(HostKind::Kernel, None), (HostKind::Heddle, Some(Encryption::Given))];
+    for (peer, encryption) in cases {
+        let bed = start(Plan { encryption, ..plan(V4, peer) }.with_host("big_tcp = true\n"));
         assert!(bed.container(0).sh("ip -details link show").contains("gso_max_size 196608"));
         Family::BOTH.into_iter().for_each(|family| bed.check_tcp(family));
         bed.on(0).assert_no_drops(&["oversized", "bad_offload"]);
@@ -145,7 +140,7 @@ fn start_with_firewall(plan: Plan) -> (Testbed<Overlay>, UdpPair) {
 
 #[test]
 fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
-    let (bed, datagrams) = start_with_firewall(plan(Family::V4, HostKind::Heddle));
+    let (bed, datagrams) = start_with_firewall(plan(V4, HostKind::Heddle));
     let peer = bed.plan().host_address(1);
     let block = |hook| {
         let chain =
@@ -174,9 +169,9 @@ fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
 #[test]
 fn offload_misses_dropped_at_a_full_worker_queue_are_counted() {
     const DATAGRAMS: u64 = 20_000;
-    let mut bed = start(plan(Family::V4, HostKind::Kernel));
+    let mut bed = start(plan(V4, HostKind::Kernel));
     // A TCP connection resolves the neighbours without creating an offloaded UDP flow.
-    drop(connect(&bed, Family::V4));
+    drop(connect(&bed, V4));
     let pid = bed.switch(0).pid();
     let target = (bed.plan().addresses(0)[0], ECHO_PORT);
     let socket = bed.container(1).bind_udp("0.0.0.0:0");
@@ -210,8 +205,8 @@ fn a_port_without_offload_receives_through_the_kernel_vxlan_device() {
 
 #[test]
 fn an_offloaded_flow_between_hosts_loses_no_packet_during_restarts() {
-    let mut bed = start(plan(Family::V4, HostKind::Heddle));
-    let mut stream = open_offloaded(&bed, Family::V4);
+    let mut bed = start(plan(V4, HostKind::Heddle));
+    let mut stream = open_offloaded(&bed, V4);
     let flows = bed.paced_both_ways(Duration::from_millis(1));
     wait_until("the datagrams are offloaded", || {
         let is_used = |flow: &&Value| flow["protocol"] == "udp" && flow["packets"] != 0;
@@ -224,22 +219,22 @@ fn an_offloaded_flow_between_hosts_loses_no_packet_during_restarts() {
     }
     assert_eq!(bed.upgrade(0)["anew"], json!([]));
     flows.into_iter().for_each(|flow| assert_eq!(flow.stop().lost(), [0; 0]));
-    open_offloaded(&bed, Family::V6);
+    open_offloaded(&bed, V6);
 }
 
 #[test]
 fn vxlan_switches_between_udp_sockets_and_the_kernel_device_as_offload_is_toggled() {
-    let veth_plan = plan(Family::V4, HostKind::Kernel);
+    let veth_plan = plan(V4, HostKind::Kernel);
     let mut bed = start(Plan { kind: Kind::VethByAfXdp, ..veth_plan.clone() });
-    assert!(bed.on(0).worker_packets(&mut connect(&bed, Family::V4), EXCHANGES) >= 2 * EXCHANGES);
+    assert!(bed.on(0).worker_packets(&mut connect(&bed, V4), EXCHANGES) >= 2 * EXCHANGES);
     bed.reload(veth_plan.clone());
     let offloaded_ports = || bed.on(0).show("flows")["ports"].as_array().unwrap().len();
     wait_until("the port is offloaded", || offloaded_ports() >= 2);
-    let mut stream = open_offloaded(&bed, Family::V4);
+    let mut stream = open_offloaded(&bed, V4);
     assert_contains(&stdout_on_host(&bed, &["doctor"]), "no conflict for VXLAN");
     bed.host(0).exec(&format!("ip -netns {} link delete vxlan-4789", bed.host(0).own_netns()));
     echo::round_trip(&mut stream);
-    open_offloaded(&bed, Family::V6);
+    open_offloaded(&bed, V6);
     bed.stop(0, Exit::Killed);
     bed.reload(veth_plan.with_host("offload = \"off\"\n"));
     bed.launch(0);
@@ -249,16 +244,16 @@ fn vxlan_switches_between_udp_sockets_and_the_kernel_device_as_offload_is_toggle
 #[test]
 fn an_encrypted_network_is_not_offloaded_while_a_cleartext_one_is() {
     let encryption = Some(Encryption::Given);
-    let bed = start(Plan { encryption, has_open: true, ..plan(Family::V4, HostKind::Heddle) });
+    let bed = start(Plan { encryption, has_open: true, ..plan(V4, HostKind::Heddle) });
     let listener = Listener::open(bed.host(1).netns()).unwrap();
-    assert!(bed.on(0).worker_packets(&mut connect(&bed, Family::V4), EXCHANGES) >= 2 * EXCHANGES);
+    assert!(bed.on(0).worker_packets(&mut connect(&bed, V4), EXCHANGES) >= 2 * EXCHANGES);
     let encrypted_mac = bed.plan().mac(0).0;
     let is_leak = |frame: &&Vec<u8>| {
         Tunnelled::parse(frame).is_some() && frame.windows(6).any(|bytes| bytes == encrypted_mac)
     };
     let frames = listener.frames().unwrap();
     assert!(frames.len() > 10 && frames.iter().find(is_leak).is_none());
-    let flow = Paced::start(&bed.open_pair(0, 1, Family::V4), Duration::from_millis(1));
+    let flow = Paced::start(&bed.open_pair(0, 1, V4), Duration::from_millis(1));
     wait_until("the clear network is offloaded", || bed.on(0).column_sum("flows", "packets") > 0);
     flow.stop();
     let [source, target] = [0, 1].map(|member| bed.plan().addresses(member)[0]);

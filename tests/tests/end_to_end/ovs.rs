@@ -12,7 +12,6 @@ type Vlan = (u16, &'static str, &'static str);
 pub(super) const VLANS: [Vlan; 3] =
     [(1, "native", "peer1"), (10, "ten", "peer10"), (20, "twenty", "peer20")];
 
-/// The last address byte of the containers behind Open vSwitch.
 const PEER_LAST_OCTET: u8 = 202;
 
 #[test]

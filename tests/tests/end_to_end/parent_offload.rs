@@ -1,19 +1,16 @@
 //! Flow offload between containers and the LAN behind a parent.
 
-use etherparse::PacketBuilder;
 use tests::prelude::*;
 use tests::raw::{C_TAG, S_TAG, Tag, tagged};
 
-const ECHO_PORT: u16 = 7001;
 const ROUND_TRIPS: u64 = 200;
 
 /// The container `a` on the untagged LAN, and `b` in VLAN 10.
 fn plan() -> Plan {
     let parent = format!("parent = \"{NIC}\"");
     let plan = Plan::new().network("house", &parent).port("a", "");
-    plan.vlan("lan10", &format!("{parent}\nvlan = 10"))
-        .port("b", "")
-        .with_all_ports_as(Kind::VethPacket)
+    let plan = plan.vlan("lan10", &format!("{parent}\nvlan = 10")).port("b", "");
+    plan.with_all_ports_as(Kind::VethPacket)
 }
 
 fn start() -> (Testbed, Container) {
@@ -38,7 +35,7 @@ fn lan_flows_are_offloaded_and_removing_the_network_restores_the_parent_device()
         let old_packets = bed.column_sum("ports", "rx_packets");
         bed.worker_packets(&mut stream, ROUND_TRIPS);
         assert!(bed.column_sum("ports", "rx_packets") - old_packets >= 2 * ROUND_TRIPS);
-        echo::bulk_echo(bed.netns("a"), (&Plan::address_of(1, 100, family).to_string(), ECHO_PORT));
+        echo::bulk_echo(bed.netns("a"), (Plan::address_of(1, 100, family), ECHO_PORT));
     }
     let nic_state = |bed: &Testbed| {
         let text = bed.host().sh(&format!("ip link show {NIC}; tc qdisc show dev {NIC}"));
@@ -53,7 +50,7 @@ fn lan_flows_are_offloaded_and_removing_the_network_restores_the_parent_device()
 #[test]
 fn workers_take_over_when_the_tc_program_of_the_parent_is_removed() {
     let (bed, _outside) = start();
-    let mut stream = open_offloaded(&bed, Family::V4);
+    let mut stream = open_offloaded(&bed, V4);
     bed.host().sh(&format!("tc qdisc delete dev {NIC} clsact"));
     assert!(bed.worker_packets(&mut stream, ROUND_TRIPS) >= ROUND_TRIPS);
 }
@@ -61,36 +58,34 @@ fn workers_take_over_when_the_tc_program_of_the_parent_is_removed() {
 #[test]
 fn offloaded_lan_flows_survive_a_crash_and_an_upgrade() {
     let (mut bed, outside) = start();
-    let mut stream = open_offloaded(&bed, Family::V4);
+    let mut stream = open_offloaded(&bed, V4);
     bed.stop(Exit::Killed);
     echo::round_trip(&mut stream);
     bed.launch();
-    let address = bed.address("a", Family::V4);
+    let address = bed.address("a", V4);
     let pair = Pair { client: outside.netns(), server: bed.netns("a"), address };
-    open_offloaded(&bed, Family::V4);
+    open_offloaded(&bed, V4);
     let flow = Paced::start(&pair, Duration::from_millis(2));
     wait_until("the flow is offloaded", || bed.show("flows").to_string().contains("udp"));
     bed.upgrade(&[]).unwrap();
     flow.stop().assert_no_loss();
-    open_offloaded(&bed, Family::V6);
+    open_offloaded(&bed, V6);
 }
 
 #[test]
 fn offloaded_flows_pop_and_push_vlan_tags() {
     let (bed, outside) = start();
-    let (endpoint_mac, lan_mac) = (bed.link("b").unwrap().mac.0, [2, 0, 0, 0, 0, 0x67]);
-    let IpAddr::V4(address) = bed.address("b", Family::V4) else { panic!() };
+    let endpoint = bed.mac_and_ip("b", V4);
+    let lan_host = (MacAddr([2, 0, 0, 0, 0, 0x67]), ip("192.0.2.67"));
     let frame = |is_inbound: bool, tags: &[Tag]| {
-        let mut ends = [(endpoint_mac, address.octets()), (lan_mac, [192, 0, 2, 67])];
-        ends.rotate_left(is_inbound.into());
-        let ip = PacketBuilder::ethernet2(ends[0].0, ends[1].0).ipv4(ends[0].1, ends[1].1, 64);
-        let mut frame = raw::build(|frame| ip.udp(40_000, 40_001).write(frame, b"padded"));
+        let (from, to) = if is_inbound { (lan_host, endpoint) } else { (endpoint, lan_host) };
+        let mut frame = udp_frame(from, to, [40_000, 40_001], b"padded");
         frame.resize(if is_inbound { 56 } else { frame.len() }, 0);
         tagged(&frame[..12], tags, &frame[12..])
     };
     let mut ends = [Raw::open(bed.netns("b"), DEVICE), Raw::open(outside.netns(), NIC_PEER)];
     let mut check = |is_inbound: bool, sent: &[Tag], received: &[Tag]| {
-        let (from, source) = if is_inbound { (1, lan_mac) } else { (0, endpoint_mac) };
+        let (from, source) = if is_inbound { (1, lan_host.0.0) } else { (0, endpoint.0.0) };
         let (expected, before) = (frame(is_inbound, received), bed.column_sum("flows", "packets"));
         wait_until("the flow is offloaded", || {
             ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
@@ -115,7 +110,7 @@ fn macs_learned_on_a_parent_are_flushed_when_it_is_deleted() {
     let (bed, outside) = start();
     let lan_mac = outside.link(NIC_PEER).unwrap().mac.to_string();
     let is_learned = || bed.show("fdb").to_string().contains(&lan_mac);
-    drop(open_offloaded(&bed, Family::V4));
+    drop(open_offloaded(&bed, V4));
     assert!(is_learned());
     bed.host().sh(&format!("ip link delete {NIC}"));
     wait_until("the MAC is flushed", || !is_learned());

@@ -3,7 +3,6 @@
 use tests::prelude::*;
 use tests::raw::Frame;
 
-/// How long to wait for a connection that must be denied.
 const DENY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The ACL of the port `probe`, the mirror destination. Mirrored copies reach that port regardless of its ACL.
@@ -41,7 +40,7 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     assert_eq!(rule_hits(&bed, "allow tcp from b port 80"), 2);
 
     // An ACL change re-evaluates open connections. This connection from `a` must survive, because the new ACL still allows it.
-    let mut outbound = echo::open(bed.netns("a"), (bed.address("b", Family::V4), 80));
+    let mut outbound = echo::open(bed.netns("a"), (bed.address("b", V4), 80));
     bed.reload(plan("acl = \"allow tcp to b port 80\""));
     let is_echoed = |stream: &mut TcpStream| {
         stream.set_read_timeout(Some(DENY_TIMEOUT)).unwrap();
@@ -50,8 +49,8 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     round_trip(&mut outbound);
     bed.reload(plan("acl = []"));
     wait_until("the rules are in force", || !is_echoed(&mut outbound));
-    assert!(!bed.can_ping("a", "b", Family::V4));
-    assert!(bed.can_ping("probe", "b", Family::V4));
+    assert!(!bed.can_ping("a", "b", V4));
+    assert!(bed.can_ping("probe", "b", V4));
     bed.reload(plan(""));
     // The connection resumes, because the kernel retransmits the segments that the ACL dropped.
     wait_until("the connection resumes", || is_echoed(&mut outbound));
@@ -61,7 +60,7 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
 fn mistyped_rules_are_refused_or_reported() {
     let mut bed = Testbed::start(plan("acl = [\"deny tcp to ANY port 81\", \"allow any\"]"));
     serve(bed.netns("b"), 81, 81);
-    assert!(is_denied(&bed, "a", (bed.address("b", Family::V4), 81)));
+    assert!(is_denied(&bed, "a", (bed.address("b", V4), 81)));
 
     let create = ["network", "create", "more", "--subnet", "10.201.0.0/24", "--acl"];
     let error = bed.error_of(&[&create[..], &["deny tcp to 10.0.9.066"]].concat());
@@ -80,8 +79,8 @@ fn an_acl_change_under_load_takes_effect_atomically() {
     const ROUNDS: usize = 7;
     let [allow_acl, deny_acl] = ["acl = \"allow any\"", "acl = [\"deny udp\", \"allow any\"]"];
     let mut bed = Testbed::start(plan(allow_acl));
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let flow = Paced::start(&bed.pair("a", "b", Family::V4), Duration::from_micros(100));
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    let flow = Paced::start(&bed.pair("a", "b", V4), Duration::from_micros(100));
     for _ in 0..ROUNDS {
         flow.wait_for_arrival();
         let old_drops = bed.drops("denied");
@@ -121,8 +120,8 @@ fn a_mirror_port_receives_truncated_copies_with_dscp_marks() {
     // Removing the mirror stops the copies.
     bed.reload(plan(""));
     wait_until("mirroring stops", || {
-        assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-        assert_eq!(bed.ping("b", "probe", Family::V4).lost(), 0);
+        assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+        assert_eq!(bed.ping("b", "probe", V4).lost(), 0);
         let received = probe.receive_until(&b, |frames| !frames.is_empty());
         received.iter().all(|(frame, _)| frame[..6] != a)
     });

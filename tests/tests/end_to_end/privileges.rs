@@ -38,7 +38,7 @@ fn capabilities(status: &str, key: &str) -> u64 {
 #[test]
 fn threads_have_minimal_capabilities_and_seccomp_filters() {
     let mut bed = Testbed::start(Plan::pair(""));
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     let threads = threads(bed.switch().pid());
     let mut confined_threads = Vec::new();
     for (name, status) in &threads {
@@ -94,8 +94,8 @@ fn viewers_have_read_only_api_access() {
         call(NOBODY, &format!("show {topic}")).unwrap();
     }
     let changes = ["network create x", "endpoint rm a", "reload", "stop"];
-    for arguments in changes.into_iter().chain(["trace --count 1", "capture all", "cluster token"])
-    {
+    let sensitive_reads = ["trace --count 1", "capture all", "cluster token"];
+    for arguments in changes.into_iter().chain(sensitive_reads) {
         let error = call(NOBODY, arguments).unwrap_err();
         assert!(error.contains("requires root or the group heddle"), "{arguments}: {error}");
     }
@@ -110,5 +110,5 @@ fn viewers_have_read_only_api_access() {
     let (_connections, started) = (thread::spawn(open_connections).join().unwrap(), Instant::now());
     bed.run("show ports");
     assert!(started.elapsed() < TIMEOUT);
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
 }

@@ -9,7 +9,6 @@ use tests::prelude::*;
 use crate::egress_nat::{HTTP_PORT, exhaust_source_ports};
 
 const PORT: u16 = 8080;
-/// The backends' port.
 const TARGET_PORT: u16 = 8000;
 /// A port that only the second host publishes, with one backend.
 const HOST_MODE_PORT: u16 = 9090;
@@ -24,10 +23,10 @@ const INTERVAL: Duration = Duration::from_micros(200);
 
 /// Plans two hosts with a backend each, an external client, and the services `frontend` and `host-mode`.
 fn plan() -> Plan {
-    let backends = [0, 1].map(|member| backend(member, Family::V4));
+    let backends = [0, 1].map(|member| backend(member, V4));
     let host_mode = json!({ "target": TARGET_PORT, "published": HOST_MODE_PORT, "mode": "host" });
-    let plan = hosts_plan().with_tables(&service("frontend", &tcp_and_udp(PORT), &backends));
-    plan.with_tables(&service("host-mode", &[host_mode], &backends[1..]))
+    let frontend = service("frontend", &tcp_and_udp(TARGET_PORT, PORT), &backends);
+    hosts_plan().with_tables(&(frontend + &service("host-mode", &[host_mode], &backends[1..])))
 }
 
 /// The hosts of [`plan`], without services.
@@ -40,21 +39,15 @@ fn service(name: &str, ports: &[Value], backends: &[Value]) -> String {
     service_toml(name, json!({ "vip": vip, "ports": ports, "backends": backends }))
 }
 
-fn tcp_and_udp(published: u16) -> [Value; 2] {
-    ["tcp", "udp"].map(
-        |protocol| json!({ "target": TARGET_PORT, "protocol": protocol, "published": published }),
-    )
-}
-
 /// The JSON of a service backend: a container's address of the given IP version.
 fn backend(member: usize, family: Family) -> Value {
-    json!({ "address": hosts_plan().addresses(member)[usize::from(family == Family::V6)] })
+    json!({ "address": hosts_plan().addresses(member)[family as usize] })
 }
 
 /// The service `frontend`, with a TCP port and the first container as its backend.
 fn single_backend_service(target: u16, published: u16) -> String {
     let ports = [json!({ "target": target, "published": published })];
-    service("frontend", &ports, &[backend(0, Family::V4)])
+    service("frontend", &ports, &[backend(0, V4)])
 }
 
 /// Starts the hosts, and a server in both containers. Also returns the external client.
@@ -153,21 +146,21 @@ fn published_ports_work_through_the_kernel_while_another_xdp_program_blocks_dire
     host.inside(|| other_program.attach(None));
     bed.reconfigure(0, |text| text + &single_backend_service(TARGET_PORT, PORT));
     assert_contains(&bed.on(0).show("ports").to_string(), "direct return unavailable: ");
-    assert_eq!(bed.pings_lost([1, 0], Family::V4, 56), 0);
+    assert_eq!(bed.pings_lost([1, 0], V4, 56), 0);
     let seen_source = || tcp_greeting(&client, (bed.host_address(0), PORT)).1;
     assert_eq!(seen_source(), bed.host_address(OUTSIDE_HOST), "through the kernel");
     host.inside(|| other_program.detach());
     bed.on(0).wait_for_text("ports", "required for direct return");
     assert_eq!(seen_source(), bed.host_address(OUTSIDE_HOST));
-    assert_eq!(bed.pings_lost([1, 0], Family::V4, 56), 0);
+    assert_eq!(bed.pings_lost([1, 0], V4, 56), 0);
     pins.close().unwrap();
 }
 
 /// Two hosts and a client, with one service whose backend is on the second host, and one without backends.
 fn remote_backend_plan(family: Family) -> Plan {
-    let plan =
-        hosts_plan().with_tables(&service("frontend", &tcp_and_udp(PORT), &[backend(1, family)]));
-    plan.with_tables(&service("nobody", &tcp_and_udp(HOST_MODE_PORT), &[])).with_family(family)
+    let frontend = service("frontend", &tcp_and_udp(TARGET_PORT, PORT), &[backend(1, family)]);
+    let nobody = service("nobody", &tcp_and_udp(TARGET_PORT, HOST_MODE_PORT), &[]);
+    hosts_plan().with_tables(&frontend).with_tables(&nobody).with_family(family)
 }
 
 /// The address of each hop that `traceroute` finds with these options.
@@ -183,10 +176,8 @@ fn traceroute_hops(client: &Netns, options: &[&str], ingress: IpAddr) -> Vec<Str
 #[test]
 fn traceroute_ends_at_the_service() {
     let routers = [["192.0.2.129", "198.51.100.1"], ["2001:db8:0:2::1", "2001:db8:0:ffff::1"]];
-    let cases = Family::BOTH
-        .into_iter()
-        .zip(routers)
-        .flat_map(|case| INGRESS_SETTINGS.map(|path| (case, path)));
+    let families = Family::BOTH.into_iter().zip(routers);
+    let cases = families.flat_map(|case| INGRESS_SETTINGS.map(|path| (case, path)));
     for ((family, routers), path) in cases {
         let (bed, client) = start(remote_backend_plan(family).routed().with_underlay(path));
         let (ingress, text) = (bed.host_address(0), bed.host_address(0).to_string());
@@ -225,7 +216,7 @@ fn a_published_port_without_backends_refuses_connections() {
             assert_eq!(connect_errors, both_refused, "by {ingress}");
         }
         // Removes the backend on the second host only. The first host still lists it, and it serves connections until it has drained.
-        let table = |backends| service("frontend", &tcp_and_udp(PORT), backends);
+        let table = |backends| service("frontend", &tcp_and_udp(TARGET_PORT, PORT), backends);
         let backends = [backend(1, family)];
         bed.reconfigure(1, |text| {
             text.replace(&table(&backends), &(table(&[]) + "drain = \"1s\"\n"))
@@ -262,7 +253,7 @@ fn host_programs_reach_the_hosts_published_ports() {
 
 #[test]
 fn a_published_port_answers_over_both_ip_versions() {
-    let backends = [0, 1].map(|member| backend(member, Family::V6));
+    let backends = [0, 1].map(|member| backend(member, V6));
     let ports = [json!({ "target": TARGET_PORT, "published": EXTRA_PORT })];
     let plan = plan().with_tables(&service("both", &ports, &backends));
     let (mut bed, client) = start(plan.clone());
@@ -281,9 +272,8 @@ fn a_published_port_answers_over_both_ip_versions() {
     bed.reconfigure_all(|text| (0..2).fold(text.to_owned(), add_ipv6));
     for host in [0, 1] {
         let ingress = (ipv6_of(host), EXTRA_PORT);
-        for (netns, source) in
-            [(&client, ipv6_of(OUTSIDE_HOST)), (bed.host(host).netns(), ingress.0)]
-        {
+        let clients = [(&client, ipv6_of(OUTSIDE_HOST)), (bed.host(host).netns(), ingress.0)];
+        for (netns, source) in clients {
             wait_for_both_backends(netns, ingress, source);
             bulk_echo(netns, ingress);
         }
@@ -295,8 +285,7 @@ fn a_published_port_answers_over_both_ip_versions() {
 #[test]
 fn an_ipv6_client_reaches_a_remote_backend_over_an_ipv4_underlay() {
     let ports = [json!({ "target": TARGET_PORT, "published": EXTRA_PORT })];
-    let (bed, client) =
-        start(plan().with_tables(&service("six", &ports, &[backend(1, Family::V6)])));
+    let (bed, client) = start(plan().with_tables(&service("six", &ports, &[backend(1, V6)])));
     let [ingress, client_address] = ["2001:db8:67::1", "2001:db8:67::3"];
     for (host, address) in [(0, ingress), (OUTSIDE_HOST, client_address)] {
         bed.host(host).exec(&format!("ip address add {address}/64 dev underlay nodad"));
@@ -326,7 +315,7 @@ fn backends_without_a_default_route_answer_clients_outside() {
 
 #[test]
 fn an_automatically_assigned_port_survives_a_restart() {
-    let backends = [0, 1].map(|member| backend(member, Family::V4));
+    let backends = [0, 1].map(|member| backend(member, V4));
     let port = json!({ "target": TARGET_PORT, "published": "auto", "mode": "host" });
     let (mut bed, client) = start(plan().with_tables(&service("chosen", &[port], &backends)));
     let ingress = bed.host_address(0);
@@ -344,7 +333,6 @@ fn an_automatically_assigned_port_survives_a_restart() {
     assert_eq!(read_greeting(&mut connect_to_port()).0, 0);
 }
 
-/// The bytes that a host has received from its peer through the tunnel.
 fn tunnel_rx_bytes(bed: &Testbed<Overlay>, host: usize) -> u64 {
     let counters = bed.on(host).show("counters");
     let peer = format!("host-{}", 2 - host);
@@ -354,8 +342,7 @@ fn tunnel_rx_bytes(bed: &Testbed<Overlay>, host: usize) -> u64 {
 /// With direct server return, the backend's host sends replies straight to the client.
 #[test]
 fn direct_return_replies_bypass_the_ingress_host() {
-    let (bed, client) =
-        start(remote_backend_plan(Family::V4).routed().with_underlay(DIRECT_RETURN));
+    let (bed, client) = start(remote_backend_plan(V4).routed().with_underlay(DIRECT_RETURN));
     let [ingress, client_address] = [0, OUTSIDE_HOST].map(|host| bed.host_address(host));
     eventually("replies bypass the ingress host", || {
         let greeting = read_greeting(&mut connect(&client, (ingress, PORT)).ok()?);

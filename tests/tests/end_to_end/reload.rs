@@ -11,7 +11,7 @@ fn reloads_lose_no_packet_on_unchanged_ports() {
     for round in 0..short_or_full(9, 25) {
         bed.reload(background_plan().network("more", "").port("x", "").port("y", ""));
         if round % 8 == 0 {
-            assert_eq!(bed.ping("x", "y", Family::V4).lost(), 0, "round {round}");
+            assert_eq!(bed.ping("x", "y", V4).lost(), 0, "round {round}");
         }
         bed.reload(background_plan());
     }
@@ -33,7 +33,7 @@ fn an_invalid_config_file_is_reported_and_not_applied() {
     bed.switch().reload().unwrap();
     bed.wait_for_log("nmae");
     assert_contains_all(&bed.error_of("reload"), &["nmae", "name"]);
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     bed.switch().check().unwrap();
 }
 

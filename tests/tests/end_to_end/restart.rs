@@ -20,10 +20,9 @@ fn restarts_leak_no_devices_or_files() {
         assert_eq!(devices_and_files(&bed), old_state, "{exit:?}");
     }
     bed.stop(Exit::Killed);
-    let names =
-        Vec::from_iter(bed.host().with_netlink(Netlink::links).into_iter().map(|link| link.name));
-    let host_devices = ["lo", "br-hd-web", "heddle-out"];
-    assert_eq!(names, host_devices, "the host's devices stay, as the containers' do");
+    let links = bed.host().with_netlink(Netlink::links);
+    let names = Vec::from_iter(links.iter().map(|link| &link.name));
+    assert_eq!(names, ["lo", "br-hd-web", "heddle-out"], "the host's devices stay");
 }
 
 #[test]
@@ -55,20 +54,20 @@ fn a_container_created_after_the_start_is_connected() {
     assert_contains(&bed.switch().log_tail(), "waiting for its device");
     bed.create_containers();
     bed.wait_until_running();
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
 }
 
 #[test]
 fn a_device_deleted_in_its_container_is_recreated() {
     let bed = Testbed::start(Plan::pair(""));
     let old_link = bed.link("b").expect("heddle's device");
-    bed.netlink("b", |netlink| netlink.delete(old_link.index));
+    bed.netns("b").change_link(DEVICE, Netlink::delete);
     eventually("a new device", || bed.link("b").filter(|link| link.index != old_link.index));
     bed.wait_until_running();
     let new_link = bed.link("b").expect("heddle's device");
     assert_eq!((new_link.mac, new_link.mtu), (old_link.mac, old_link.mtu));
     assert_eq!(new_link.alias, old_link.alias);
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
 }
 
 #[test]
@@ -128,8 +127,7 @@ fn traffic_resumes(exit: Exit, kind: Kind) {
 /// The state that a restart must not change: the device, its addresses and all routes.
 fn network_configuration(bed: &Testbed, port: &str) -> impl PartialEq + std::fmt::Debug + use<> {
     let link = bed.link(port).unwrap();
-    let mut addresses = bed.netlink(port, |netlink| netlink.addresses(link.index));
-    addresses.retain(|(address, _)| !address.to_string().starts_with("fe80"));
+    let mut addresses = bed.netns(port).global_addresses(DEVICE);
     addresses.sort();
 
     // Compares only the stable part of the IPv6 routes: metrics and reference counts change with use, and the link-local route appears only

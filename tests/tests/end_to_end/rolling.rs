@@ -22,14 +22,14 @@ struct Backend {
 
 impl Backend {
     /// Creates a container with its endpoint and servers, and waits until it accepts connections.
-    fn start(bed: &Testbed, client: &Netns, number: usize) -> Self {
+    fn start(bed: &Testbed, number: usize) -> Self {
         let name = format!("backend-{number}");
         let addresses = Plan::addresses_of(1, u8::try_from(100 + number).unwrap());
-        let container =
-            bed.add_endpoint("web", &name, json!({ "kind": "veth", "address": addresses }));
+        let keys = json!({ "kind": "veth", "address": addresses });
+        let container = bed.add_endpoint("web", &name, keys);
         let server = Server::start(container.netns(), PORTS[0], &name).unwrap();
         echo::serve(container.netns(), PORTS[1], number);
-        addresses.iter().for_each(|address| _ = wait_for_server(client, (address, PORTS[0])));
+        addresses.iter().for_each(|ip| _ = wait_for_server(bed.netns("client"), (ip, PORTS[0])));
         Self { name, container, _server: server }
     }
 
@@ -53,10 +53,7 @@ fn start_flow(client: &Netns, service: SocketAddr, backend: usize) -> Repeater<O
 }
 
 fn replying_backend(socket: &UdpSocket) -> Option<usize> {
-    let mut reply = [0; 67];
-    socket.send(b"?").ok()?;
-    let length = socket.recv(&mut reply).ok()?;
-    Some(echo::parse_greeting(&reply[..length]).0)
+    request_greeting(socket).ok().map(|(backend, _)| backend)
 }
 
 /// Stops a flow once it has sent 20 more datagrams and at least 68 in total. Returns the backend that replied to each.
@@ -70,8 +67,8 @@ fn stop_flow(flow: Repeater<Option<usize>>) -> Vec<Option<usize>> {
 fn a_rolling_update_loses_no_connection() {
     let bed = Testbed::start(Plan::new().network("web", "").port("client", ""));
     let client = bed.netns("client");
-    let mut backends: Vec<_> =
-        (0..BACKEND_COUNT).map(|number| Backend::start(&bed, client, number)).collect();
+    let mut backends =
+        Vec::from_iter((0..BACKEND_COUNT).map(|number| Backend::start(&bed, number)));
     let backend_flags = backends.iter().map(|backend| format!(" --backend {}", backend.name));
     let backend_flags: String = backend_flags.collect();
     let [tcp, udp] = PORTS;
@@ -106,13 +103,12 @@ fn a_rolling_update_loses_no_connection() {
         });
         run_service(&bed, &format!("update front --backend-rm {}", old_backend.name));
         old_backend.remove(&bed);
-        let new_backend = Backend::start(&bed, client, number + BACKEND_COUNT);
+        let new_backend = Backend::start(&bed, number + BACKEND_COUNT);
         run_service(&bed, &format!("update front --backend-add {}", new_backend.name));
         backends.push(new_backend);
         for clients in &client_groups {
-            wait_until("the new backend serves connections", || {
-                clients.outcome().served.contains_key(&backends[last].name)
-            });
+            let is_serving = || clients.outcome().served.contains_key(&backends[last].name);
+            wait_until("the new backend serves connections", is_serving);
         }
     }
     let seconds = started.elapsed().as_secs_f64();

@@ -47,7 +47,6 @@ fn changes_with_thousands_of_remotes_lose_no_packet() {
     arrivals.assert_no_loss();
 }
 
-/// Makes each kind of change `count` times, and prints the durations.
 fn time_changes(api: &Client, peers: usize, count: usize) {
     let peer = |number: usize| format!("host-{}", number % peers);
     let remote_body = |n: usize| {

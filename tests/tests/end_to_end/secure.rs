@@ -9,13 +9,8 @@ const ENCRYPTED: &str = "encrypted = true\n";
 fn start_rotating(family: Family, io: &str, time: &str) -> Testbed<Overlay> {
     let rotation = format!("\n[encryption]\nrotate = {{ time = \"{time}\" }}\n");
     let bed = Testbed::start(overlay_pair(family, io).encrypted().with_tables(&rotation));
-    wait_for_keys(&bed);
+    bed.wait_for_encryption();
     bed
-}
-
-fn wait_for_keys(bed: &Testbed<Overlay>) {
-    bed.wait_for_keys();
-    bed.assert_pings_both_ways();
 }
 
 #[test]
@@ -35,7 +30,7 @@ fn peers_with_fingerprints_negotiate_keys() {
 fn rekeying_loses_and_reorders_no_packet() {
     for (io, seconds, interval) in [("udp", 60, 100), ("af_xdp", 10, 500)] {
         let seconds = short_or_full(4, seconds);
-        let bed = start_rotating(Family::V4, io, "1s");
+        let bed = start_rotating(V4, io, "1s");
         let flows = bed.paced_both_ways(Duration::from_micros(interval));
         let mut epochs = BTreeSet::new();
         let deadline = Instant::now() + TIMEOUT + Duration::from_secs(4 * seconds as u64);
@@ -51,17 +46,16 @@ fn rekeying_loses_and_reorders_no_packet() {
 /// The routers drop ESP, as some cloud networks do.
 #[test]
 fn filtered_esp_falls_back_to_udp_encapsulation() {
-    let mut bed = Testbed::start(overlay_pair(Family::V4, "af_xdp").routed().encrypted());
-    wait_for_keys(&bed);
+    let mut bed = Testbed::start(overlay_pair(V4, "af_xdp").routed().encrypted());
+    bed.wait_for_encryption();
     let has_udp_encap =
         |bed: &Testbed<Overlay>| bed.on(0).row("sas", "direction", "out")?["udp_encap"].as_bool();
     assert_eq!(has_udp_encap(&bed), Some(false));
     bed.wire().router(0).unwrap().drop_packets("forward", "meta l4proto esp");
     // Restarts both hosts, because a host does not probe a peer again once it has received ESP from it.
-    for host in [0, 1] {
-        bed.restart(host, Exit::Stopped);
-    }
-    let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(5));
+    bed.restart(0, Exit::Stopped);
+    bed.restart(1, Exit::Stopped);
+    let flow = Paced::start(&bed.pair(0, 1, V4), Duration::from_millis(5));
     wait_until("traffic passes", || has_udp_encap(&bed) == Some(true));
     bed.wait_for_ping([0, 1]);
     flow.stop();
@@ -72,7 +66,7 @@ fn filtered_esp_falls_back_to_udp_encapsulation() {
 fn adding_the_first_encrypted_network_loses_no_packet() {
     const PORT_IN_HEX: &str = ":1194 ";
     let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
-    assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
+    assert_eq!(bed.pings_lost([0, 1], V4, 56), 0);
     let fingerprints = [0, 1].map(|host| bed.on(host).show("keys")["fingerprint"].clone());
     let flows = bed.paced_both_ways(Duration::from_micros(100));
     for host in [0, 1] {
@@ -99,7 +93,7 @@ fn adding_the_first_encrypted_network_loses_no_packet() {
 #[test]
 fn peers_behind_nat_are_identified_by_their_keys() {
     const NAT_ADDRESS: [u8; 4] = [198, 51, 100, 7];
-    let mut bed = Testbed::start(overlay_pair(Family::V4, "udp").routed().encrypted());
+    let mut bed = Testbed::start(overlay_pair(V4, "udp").routed().encrypted());
     let (private_ip, public_ip) = (bed.host_address(0), IpAddr::from(NAT_ADDRESS));
     let rules = format!(
         "add table ip nat; add chain ip nat p {{ type nat hook postrouting priority 100; }}; \
@@ -108,9 +102,9 @@ fn peers_behind_nat_are_identified_by_their_keys() {
     bed.wire().router(0).unwrap().nft(&rules);
     // Restarts the host to get new flows, because a NAT rule applies only to new conntrack entries.
     bed.restart(0, Exit::Stopped);
-    wait_for_keys(&bed);
+    bed.wait_for_encryption();
     let listener = Listener::open(bed.host(1).netns()).unwrap();
-    bed.check_tcp(Family::V4);
+    bed.check_tcp(V4);
     let is_translated =
         |frame: &Vec<u8>| frame.get(26..30) == Some(&NAT_ADDRESS) && frame[36..38] == [0x11, 0x94];
     let count = listener.frames().unwrap().into_iter().filter(is_translated).count();
@@ -121,9 +115,9 @@ fn peers_behind_nat_are_identified_by_their_keys() {
 /// the time.
 #[test]
 fn encrypted_traffic_resumes_with_new_keys_after_a_peer_restarts() {
-    let mut bed = start_rotating(Family::V4, "udp", "12h");
+    let mut bed = start_rotating(V4, "udp", "12h");
     for (host, exit) in [(0, Exit::Killed), (1, Exit::Stopped)] {
-        let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(1));
+        let flow = Paced::start(&bed.pair(0, 1, V4), Duration::from_millis(1));
         let old_spis = [0, 1].map(|host| outbound_spis(&bed, host));
         bed.restart(host, exit);
         // The other host keeps its old keys until the exchange is complete.
@@ -143,7 +137,7 @@ fn outbound_spis(bed: &Testbed<Overlay>, host: usize) -> BTreeSet<String> {
 
 #[test]
 fn sas_are_removed_with_the_peers_last_endpoint() {
-    let mut bed = start_rotating(Family::V4, "udp", "12h");
+    let mut bed = start_rotating(V4, "udp", "12h");
     assert!(!bed.on(0).rows("sas").is_empty());
     bed.reload(Plan { places: vec![0, 0], ..bed.plan().clone() });
     let has_no_keys =
@@ -158,9 +152,9 @@ fn start(family: Family, io: &str) -> Testbed<Overlay> {
 
 test_cases! {
     captured_esp_is_readable_only_with_the_keys_over_ipv4:
-        check_decryption_needs_keys(&start_rotating(Family::V4, "udp", "12h")),
+        check_decryption_needs_keys(&start_rotating(V4, "udp", "12h")),
     captured_esp_is_readable_only_with_the_keys_over_ipv6:
-        check_decryption_needs_keys(&start(Family::V6, "udp")),
+        check_decryption_needs_keys(&start(V6, "udp")),
 }
 
 /// Plain ESP has no UDP header, and may arrive on either worker's queue.
@@ -186,7 +180,7 @@ fn check_decryption_needs_keys(bed: &Testbed<Overlay>) {
     let capture_args = ["capture", "all", "--count", "1", "--keys", keys.to_str().unwrap()];
     let mut capture = bed.on(0).command(&capture_args).stderr(Stdio::null()).spawn().unwrap();
     eventually("a frame is captured", || {
-        bed.pings_lost([0, 1], Family::V4, 56);
+        bed.pings_lost([0, 1], V4, 56);
         capture.try_wait().unwrap()
     });
     assert_eq!(fs::metadata(&keys).unwrap().permissions().mode() & 0o777, 0o600);
@@ -230,10 +224,10 @@ fn decrypted_echoes(bed: &Testbed<Overlay>, file: &Path, configuration: &Path) -
 
 #[test]
 fn cleartext_for_an_encrypted_network_is_dropped() {
-    let mut bed = start(Family::V4, "udp");
-    assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
+    let mut bed = start(V4, "udp");
+    assert_eq!(bed.pings_lost([0, 1], V4, 56), 0);
     bed.reconfigure(1, |text| text.replace(ENCRYPTED, ""));
-    wait_until("nothing arrives", || bed.pings_lost([1, 0], Family::V4, 56) == 3);
+    wait_until("nothing arrives", || bed.pings_lost([1, 0], V4, 56) == 3);
     assert!(bed.on(0).drops("cleartext") >= 3);
     bed.reconfigure(1, |text| text);
     bed.wait_for_ping([1, 0]);
@@ -251,7 +245,7 @@ fn the_crypto_setting_selects_aws_lc() {
 
 #[test]
 fn static_sas_use_udp_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
-    let mut bed = start(Family::V4, "udp");
+    let mut bed = start(V4, "udp");
     for host in [0, 1] {
         let to_tunnel_mode = |text: String| text.replace("[[sa]]\n", "[[sa]]\nmode = \"tunnel\"\n");
         bed.configure(host, to_tunnel_mode);
@@ -259,7 +253,7 @@ fn static_sas_use_udp_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
         assert_eq!(bed.on(host).row("networks", "name", "web").unwrap()["mtu"], 1_388);
     }
     let listener = Listener::open(bed.host(1).netns()).unwrap();
-    assert_eq!(bed.pings_lost([0, 1], Family::V4, 1_360), 0);
+    assert_eq!(bed.pings_lost([0, 1], V4, 1_360), 0);
     let frames = listener.frames().unwrap();
     let is_esp = |frame: &&Vec<u8>| frame.get(36..38) == Some(&[0x11, 0x94]) && frame[23] == 17;
     let sources: Vec<_> = frames.iter().filter(is_esp).map(|frame| &frame[34..36]).collect();

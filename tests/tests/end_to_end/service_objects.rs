@@ -18,7 +18,7 @@ pub(super) fn run_service(bed: &Testbed, arguments: &str) -> Value {
 
 /// Creates the service with both backends, and returns its VIPs.
 fn create_service(bed: &Testbed, options: &str) -> Vec<IpAddr> {
-    let b = SocketAddr::new(bed.address("b", Family::V4), BACKENDS[1].1);
+    let b = SocketAddr::new(bed.address("b", V4), BACKENDS[1].1);
     let arguments =
         format!("create frontend --network web --port 80 --backend a --backend {b}{options}");
     serde_json::from_value(run_service(bed, &arguments)["vip"].take()).unwrap()
@@ -136,9 +136,9 @@ fn draining_under_load_loses_no_request() {
     });
     if started.elapsed() < DRAIN_TIME / 2 {
         assert!(is_alive(), "the draining backend still has its connection");
-        let backend_status = backend_status(&bed, 0);
-        assert_eq!(backend_status["state"], json!("draining"));
-        assert_eq!(backend_status["connections"], json!(1));
+        let status = backend_status(&bed, 0);
+        assert_eq!(status["state"], "draining");
+        assert_eq!(status["connections"], 1);
     }
     wait_until("the connection ends after the drain time", || !is_alive());
     assert!(started.elapsed() >= DRAIN_TIME, "only {:?}", started.elapsed());
@@ -208,6 +208,5 @@ fn a_service_is_restored_after_a_crash() {
     }
     run_service(&bed, "rm frontend");
     let error = connect(bed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap_err();
-    let is_refused = error.kind() == ErrorKind::ConnectionRefused;
-    assert!(!is_refused, "the VIP is gone, so nothing sends a reset");
+    assert_ne!(error.kind(), ErrorKind::ConnectionRefused, "the removed VIP sends no reset");
 }

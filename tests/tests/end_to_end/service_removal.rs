@@ -4,7 +4,6 @@ use tests::prelude::*;
 
 use super::cluster::{add_endpoint, start_cluster, wait_for_network, without_objects};
 
-const VIP: &str = "10.200.1.200";
 /// How often a test tries to make an API request during a removal. An attempt fails if the test's thread is descheduled until the removal
 /// is over.
 const ATTEMPTS: usize = 5;
@@ -39,7 +38,7 @@ fn the_api_responds_while_a_cluster_service_is_being_removed() {
     let mut bed = start_cluster(overlay_hosts(&[2, 1]), without_objects);
     bed.on(0).run("network create app --driver overlay --subnet 10.200.1.0/24");
     wait_for_network(&bed, 0, "app");
-    [0, 1].into_iter().for_each(|container| _ = add_endpoint(&bed, 0, container, "app"));
+    [0, 1].into_iter().for_each(|container| _ = add_endpoint(&bed, container, "app"));
     check_removals_by_commands(&mut bed, "--network app --backend app-1");
 }
 
@@ -47,10 +46,8 @@ fn check_removals_by_commands(bed: &mut Testbed<Overlay>, flags: &str) {
     let create = format!("service create front --vip {VIP} --port 80 --port 81 {flags}");
     check_removal(bed, |bed| _ = bed.on(0).run(&create), "service rm front");
     bed.on(0).run(&create);
-    let restore = |bed: &mut Testbed<Overlay>| {
-        bed.on(0).run("service update front --port 80 --port 81");
-    };
-    check_removal(bed, restore, "service update front --port 81");
+    let restore = "service update front --port 80 --port 81";
+    check_removal(bed, |bed| _ = bed.on(0).run(restore), "service update front --port 81");
 }
 
 /// Checks that connections are reset and the API responds during a removal. `create` defines a service with ports 80 and 81, backed by

@@ -3,8 +3,6 @@
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle};
 use tests::prelude::*;
 
-const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
-const PUBLISHED_PORT: u16 = 8080;
 /// The host without heddle.
 const OUTSIDE_HOST: usize = 2;
 
@@ -12,7 +10,6 @@ const OUTSIDE_HOST: usize = 2;
 struct ServiceSetup {
     bed: Testbed<Overlay>,
     backend: usize,
-    /// The `[[service]]` table in the configuration.
     service_toml: String,
     listener: TcpListener,
 }
@@ -45,7 +42,6 @@ impl ServiceSetup {
         inside.into_iter().chain(outside_paths).enumerate().map(open).collect()
     }
 
-    /// Replaces the service's table by `text` in the configuration of both hosts.
     fn replace_service(&mut self, text: &str) {
         self.bed.reconfigure_all(|config| config.replace(&self.service_toml, text));
     }

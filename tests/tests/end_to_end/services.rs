@@ -3,7 +3,6 @@
 use perf::lab::overlay::Plan;
 use tests::prelude::*;
 
-const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
 /// The service's port and the backends' port.
 const PORTS: [u16; 2] = [80, 8000];
 
@@ -27,9 +26,8 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
     let table = service(&[(1, 1), (2, 1)]);
     let mut bed = Testbed::start(plan().with_tables(&table));
     let client = bed.container(0).reopen();
-    for member in [1, 2] {
-        serve(bed.container(member), PORTS[1], member);
-    }
+    serve(bed.container(1), PORTS[1], 1);
+    serve(bed.container(2), PORTS[1], 2);
     for (vip, client_ip) in VIPS.into_iter().zip(plan().addresses(0)) {
         let mut served = BTreeMap::new();
         for _ in 0..40 {
@@ -47,8 +45,7 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
     assert_eq!(bed.on(0).rows("services").len(), 4);
 
     // With weight 0, the first backend gets no new connections and keeps its open ones.
-    let mut streams: Vec<_> =
-        (0..10).map(|_| connect(&client, (VIPS[0], PORTS[0])).unwrap()).collect();
+    let mut streams = [(VIP, PORTS[0]); 10].map(|server| connect(&client, server).unwrap());
     let backend_ids: Vec<_> = streams.iter_mut().map(|stream| read_greeting(stream).0).collect();
     assert!(backend_ids.contains(&1), "{backend_ids:?}");
     bed.reconfigure_all(|config| config.replace(&table, &service(&[(1, 0), (2, 1)])));

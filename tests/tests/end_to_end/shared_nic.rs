@@ -3,7 +3,6 @@
 
 use tests::prelude::*;
 
-/// The last octet of the host's addresses on the LAN.
 const HOST_LAST_OCTET: u8 = 201;
 const OUTSIDE_LAST_OCTET: u8 = 202;
 /// The last octets of extra addresses whose neighbour entries the test flushes. A flush can lose a packet, so the long-lived TCP session uses
@@ -38,11 +37,11 @@ fn xdp_counts_redirected_and_passed_frames() {
         let new_counts = xdp_counters(&bed);
         [new_counts[0] - old_counts[0], new_counts[1] - old_counts[1]]
     };
-    let container_ip = bed.address("a", Family::V4);
+    let container_ip = bed.address("a", V4);
     wait_until("a first reply", || outside.ping(container_ip, PING_COUNT, 56).lost() == 0);
     // ARP adds a few frames to the counts.
     let trips = u64::from(PING_COUNT);
-    let [taken, passed] = count(address(Family::V4, HOST_LAST_OCTET));
+    let [taken, passed] = count(address(V4, HOST_LAST_OCTET));
     assert!(passed >= trips && taken < trips / 2, "the host's: {taken} taken, {passed} passed");
     let [taken, passed] = count(container_ip);
     assert!(taken >= trips && passed < trips / 2, "heddle's: {taken} taken, {passed} passed");
@@ -67,11 +66,8 @@ fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
     };
     let mut bed = Testbed::prepare(lan_plan(&["a", "b"]));
     let outside = connect_lan(&bed);
-    let session = Session::start(
-        bed.host().netns(),
-        outside.netns(),
-        address(Family::V4, OUTSIDE_LAST_OCTET),
-    );
+    let outside_ip = address(V4, OUTSIDE_LAST_OCTET);
+    let session = Session::start(bed.host().netns(), outside.netns(), outside_ip);
     let mut launch = || {
         bed.launch();
         eventually("the parent uses the expected I/O mode", || {
@@ -94,8 +90,7 @@ fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
 
     bed.stop(Exit::Killed);
     check_host(&bed, &outside);
-    bed.launch();
-    bed.wait_until_running();
+    bed.launch_and_wait();
     check_containers(&bed, &outside);
     check_host(&bed, &outside);
 
@@ -143,11 +138,11 @@ fn check_host(bed: &Testbed, outside: &Container) {
         }
     }
     let client = bed.host().udp_receiver(("0.0.0.0", 68), TIMEOUT);
-    let server = outside.bind_udp((address(Family::V4, OUTSIDE_LAST_OCTET), 67));
+    let server = outside.bind_udp((address(V4, OUTSIDE_LAST_OCTET), 67));
     server.set_broadcast(true).unwrap();
     server.send_to(b"DHCPOFFER", ("255.255.255.255", 68)).unwrap();
     let mut offer = [0; 67];
     let (length, from) = client.recv_from(&mut offer).expect("the host receives broadcasts");
     assert_eq!(&offer[..length], b"DHCPOFFER");
-    assert_eq!(from.ip(), address(Family::V4, OUTSIDE_LAST_OCTET));
+    assert_eq!(from.ip(), address(V4, OUTSIDE_LAST_OCTET));
 }

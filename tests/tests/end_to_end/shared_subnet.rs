@@ -57,7 +57,6 @@ fn plan(io: &str, number: u8) -> Plan {
     plan.port("veth", "").of(Kind::VethXdp).with_ipam_address()
 }
 
-/// Creates a namespace with a veth to the LAN.
 fn add_lan_host(bed: &Testbed, lan: &Container, name: &str) -> Container {
     let container = bed.add_namespace(name);
     lan.with_netlink(|netlink| netlink.add_veth(name, DEVICE, 1, Some(container.netns())));
@@ -69,10 +68,8 @@ fn add_lan_host(bed: &Testbed, lan: &Container, name: &str) -> Container {
 /// Gives the router its LAN addresses, and puts [`ROUTED_IPS`] on its loopback device.
 fn configure_router(router: &Container) {
     add_addresses(router, DEVICE, &Plan::addresses_of(1, 1));
-    let [ipv4, ipv6] = ROUTED_IPS;
-    router.sh(&format!(
-        "ip link set lo up; ip address add {ipv4} dev lo; ip address add {ipv6} dev lo"
-    ));
+    router.exec("ip link set lo up");
+    ROUTED_IPS.iter().for_each(|ip| _ = router.exec(&format!("ip address add {ip} dev lo")));
 }
 
 fn host_ip(number: u8, family: Family) -> IpAddr {
@@ -90,23 +87,15 @@ fn endpoints(beds: &[Testbed]) -> Vec<Endpoint> {
     let mut endpoints = Vec::new();
     for (bed, number) in beds.iter().zip(0..) {
         for port in ["tap", "veth"] {
-            let index = bed.link(port).unwrap().index;
-            let link_addresses = bed.netlink(port, |netlink| netlink.addresses(index));
-            let ips =
-                link_addresses.iter().map(|(address, _)| *address).filter(|ip| is_global(*ip));
-            let global_ip = |v6| ips.clone().find(|ip| ip.is_ipv6() == v6);
-            let addresses = [false, true].map(|v6| global_ip(v6).expect("an address"));
+            let prefixes = bed.netns(port).global_addresses(DEVICE);
+            let find = |v6| prefixes.iter().map(|(ip, _)| *ip).find(|ip| ip.is_ipv6() == v6);
+            let addresses = [false, true].map(|v6| find(v6).expect("an address"));
             endpoints.push(Endpoint { bed_index: number, port, addresses });
         }
     }
-    let distinct_ips: BTreeSet<_> =
-        endpoints.iter().flat_map(|endpoint| endpoint.addresses).collect();
+    let distinct_ips = BTreeSet::from_iter(endpoints.iter().flat_map(|entry| entry.addresses));
     assert_eq!(distinct_ips.len(), 2 * endpoints.len(), "{distinct_ips:?}");
     endpoints
-}
-
-fn is_global(address: IpAddr) -> bool {
-    !matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
 /// Every container reaches all others, the router, the addresses behind it and the other hosts. Every host reaches the
@@ -132,7 +121,7 @@ fn check_reachability(beds: &[Testbed], router: &Container, endpoints: &[Endpoin
         }
     }
     // A container cannot reach its own host: frames that heddle sends on the NIC do not return to the host's stack.
-    let (endpoint, to) = (&endpoints[0], host_ip(0, Family::V4));
+    let (endpoint, to) = (&endpoints[0], host_ip(0, V4));
     let container = beds[endpoint.bed_index].container(endpoint.port);
     assert_eq!(container.ping(to, 1, 67).lost(), 1);
 }
@@ -167,7 +156,7 @@ fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[
         expected.insert((ipv4_octets(endpoint.addresses[0]), mac(container, DEVICE)));
     }
     for (number, bed) in (0..).zip(beds) {
-        expected.insert((ipv4_octets(host_ip(number, Family::V4)), mac(bed.host(), NIC)));
+        expected.insert((ipv4_octets(host_ip(number, V4)), mac(bed.host(), NIC)));
     }
     let gateway_mac = [2, 0x42, 10, 200, 1, GATEWAY_LAST_OCTET];
     expected.insert(([10, 200, 1, GATEWAY_LAST_OCTET], gateway_mac));

@@ -14,7 +14,6 @@ const MAX_GROWTH_BYTES: u64 = 2 << 20;
 /// The number of rounds between two reloads, and between two captures.
 const RELOAD_ROUNDS: usize = 8;
 
-const VIP: &str = "10.200.1.200";
 const PORT: u16 = 80;
 const TRANSIENT_ENDPOINT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 101));
 const TRANSIENT_ENDPOINT_MAC: MacAddr = MacAddr([0x02, 0x42, 10, 200, 1, 101]);
@@ -23,18 +22,17 @@ const TRANSIENT_ENDPOINT_MAC: MacAddr = MacAddr([0x02, 0x42, 10, 200, 1, 101]);
 fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     let duration = Duration::from_secs(env_number("HEDDLE_SOAK", short_or_full(10, 20)));
     let mut bed = Testbed::start(plan(duration));
-    for member in [1, 2] {
-        serve(bed.container(member), PORT, member);
-    }
+    serve(bed.container(1), PORT, 1);
+    serve(bed.container(2), PORT, 2);
     bed.wait_for_keys();
     // Until the ESP keys were negotiated, the containers' multicast to the peer was dropped. Those drops are excluded.
     let initial_drops = [0, 1].map(|host| bed.on(host).drop_counts());
     let pairs = [[0, 2], [2, 0], [1, 0]];
     for [from, to] in pairs {
-        assert_eq!(bed.pings_lost([from, to], Family::V4, 56), 0);
+        assert_eq!(bed.pings_lost([from, to], V4, 56), 0);
     }
     let old_counts: Vec<_> = (0..3).map(|member| FrameCounts::of(&bed, member)).collect();
-    let flows = pairs.map(|[from, to]| Paced::start(&bed.pair(from, to, Family::V4), INTERVAL));
+    let flows = pairs.map(|[from, to]| Paced::start(&bed.pair(from, to, V4), INTERVAL));
     let client = bed.container(0).reopen();
     let service_client = Repeater::start(move || {
         echo::open(&client, (VIP, PORT));
@@ -140,7 +138,6 @@ fn run_round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
     api.remove("endpoints", "guest").unwrap();
 }
 
-/// Captures packets on one host, and traces them on the other.
 fn capture_and_trace(bed: &Testbed<Overlay>) {
     bed.on(0).run("capture all --count 100 -w /dev/null");
     bed.on(1).run("trace --count 10 --json");
@@ -150,8 +147,7 @@ fn capture_and_trace(bed: &Testbed<Overlay>) {
 fn memory_growth(memory: &[[u64; 2]], host: usize) -> u64 {
     let quarter = memory.len() / 4;
     let median = |from: usize| {
-        let mut values: Vec<u64> =
-            memory[from..from + quarter].iter().map(|sample| sample[host]).collect();
+        let mut values = Vec::from_iter(memory[from..][..quarter].iter().map(|row| row[host]));
         values.sort_unstable();
         values[quarter / 2]
     };

@@ -10,8 +10,6 @@ const DRIVER: &str = "heddle";
 const TAGGED_DRIVER: &str = "heddle:latest";
 /// A non-default VXLAN port, because Docker's swarm mode occupies heddle's default VXLAN and cluster ports.
 const VXLAN_PORT: u16 = 4790;
-/// How long the swarm may take to reach a service's desired state.
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const CLUSTER_PORT: u16 = 7950;
 const CREATE_SERVICE: &str = "service create --detach --no-resolve-image --name app --network web \
                               --mode global --stop-grace-period 1s";
@@ -44,7 +42,6 @@ fn local_task(engine: &Engine, service: &str) -> Option<(String, String)> {
     Some((task.to_owned(), engine.address_of(task)))
 }
 
-/// Waits until each engine has a task of the service `app`.
 fn wait_for_tasks(engines: &[Engine; 2]) -> [(String, String); 2] {
     let both_tasks = || Some([local_task(&engines[0], "app")?, local_task(&engines[1], "app")?]);
     within("each host has a task", CONVERGENCE_TIMEOUT, both_tasks)

@@ -5,7 +5,6 @@ use tests::prelude::*;
 use super::tutorial::{run_section, section};
 
 const HOSTS: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const TUTORIAL_HEADING: &str = "With Docker";
 /// Docker health check flags, with which a task counts as running only once its server listens.
 const HEALTH_FLAGS: &str = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s";
@@ -40,8 +39,8 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
     worker.retry(&format!("task=$(docker ps -q | sed -n 1p); {requests} | {expect_3_tasks}"));
 
     // heddle's local network driver also works while its managed Docker plugin is installed.
-    manager
-        .run("docker network create -d heddle local && docker run --rm --network local web true");
+    manager.run("docker network create -d heddle local");
+    manager.run("docker run --rm --network local web true");
 
     // Docker removes a node's network with its last task, and then starts the replacement task twice. Engine 28 can mistake the end of the
     // first attempt for the end of the second. So this test never stops all tasks of a node before their replacements start.

@@ -24,7 +24,7 @@ fn check_transfers(mtu: u32, offloads: [bool; 2]) {
     tolerate_delays(&bed, "a", "b");
     tolerate_delays(&bed, "b", "a");
     // After the first reply the devices are up, so no further packet may be lost.
-    assert_eq!(bed.ping("a", "b", Family::V6).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V6).lost(), 0);
     let old_counts = ["a", "b"].map(|port| bed.device_counters(port));
     transfer_matrix(&bed, ["a", "b"], 16 << 20, |case, streams, count| {
         assert!(count <= streams, "{case}: {count} retransmissions")

@@ -31,7 +31,7 @@ impl Terminal {
     /// Sends traffic until `is_shown` accepts the screen.
     fn wait_for(&self, bed: &Testbed, what: &str, is_shown: impl Fn(&str) -> bool) -> String {
         eventually(what, || {
-            bed.can_ping("a", "b", Family::V4);
+            bed.can_ping("a", "b", V4);
             Some(self.screen()).filter(|screen| is_shown(screen))
         })
     }
@@ -53,8 +53,8 @@ impl Drop for Terminal {
 
 /// The columns of the screen line whose first word is `name`.
 fn row_cells<'s>(screen: &'s str, name: &str) -> Vec<&'s str> {
-    let lines = screen.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    lines.into_iter().find(|cells| cells.first() == Some(&name)).unwrap_or_default()
+    let mut lines = screen.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    lines.find(|cells| cells.first() == Some(&name)).unwrap_or_default()
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn show_watch_prints_rates() {
     let mut child = watch("show ports --watch=200ms");
     let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     let rates = eventually("a rate", || {
-        bed.can_ping("a", "b", Family::V4);
+        bed.can_ping("a", "b", V4);
         let row = lines.find_map(|line| line.ok().filter(|line| line.starts_with("a ")))?;
         // Skips the nine words before the counters: name, network, origin, device in netns, MAC and two addresses.
         let cells: Vec<&str> = row.split_whitespace().skip(9).collect();

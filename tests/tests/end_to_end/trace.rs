@@ -5,12 +5,11 @@ use tests::prelude::*;
 #[test]
 fn trace_lists_the_pipeline_steps_of_a_frame() {
     let bed = Testbed::start(Plan::pair(""));
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     let trace =
         |arguments| String::from_utf8(output_during_ping(&bed, arguments, "tracing")).unwrap();
     let text = trace("trace icmp --json --count 2");
-    let packets: Vec<Value> =
-        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let packets: Vec<Value> = text.lines().map(|line| line.parse().unwrap()).collect();
     assert_eq!(packets.len(), 2, "{packets:#?}");
     for (packet, from, to) in [(&packets[0], "a", "b"), (&packets[1], "b", "a")] {
         let steps = packet["steps"].as_array().unwrap();
@@ -36,7 +35,7 @@ fn a_trace_stops_when_its_client_is_killed() {
     drop(child);
     // Keeps sending traffic, because a worker stops tracing only when it processes its next batch.
     while bed.show("workers")["workers"][0]["tracing"] == true {
-        assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+        assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     }
 }
 
@@ -44,7 +43,7 @@ fn a_trace_stops_when_its_client_is_killed() {
 pub(super) fn output_during_ping(bed: &Testbed, arguments: &str, flag: &str) -> Vec<u8> {
     let child = bed.command(arguments).stdout(Stdio::piped()).spawn().unwrap();
     bed.wait_for_workers(flag, true);
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success());
     output.stdout

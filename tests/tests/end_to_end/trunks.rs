@@ -87,11 +87,10 @@ fn trunks_carry_only_their_vlans_on_every_port_kind() {
     for (container, device) in containers.into_iter().chain([(&outside, NIC_PEER)]) {
         put_behind_bridge(container, device, &bed);
     }
-    let mut bridged_sockets =
-        sockets(&bed, ENDPOINTS.len(), BRIDGED_DEVICE, (&outside, BRIDGED_DEVICE));
-    check_tags(&bed, &mut bridged_sockets);
-    check_gso_packets(&mut bridged_sockets);
-    check_full_frames(&mut bridged_sockets);
+    let mut bridged = sockets(&bed, ENDPOINTS.len(), BRIDGED_DEVICE, (&outside, BRIDGED_DEVICE));
+    check_tags(&bed, &mut bridged);
+    check_gso_packets(&mut bridged);
+    check_full_frames(&mut bridged);
 }
 
 #[test]
@@ -153,7 +152,6 @@ fn check_tcp(bed: &Testbed, kind: Kind, pair: &Pair<'_>) {
     }
 }
 
-/// Whether the parent has receive VLAN offload enabled.
 fn strips_vlan_tags(bed: &Testbed) -> bool {
     bed.host().has_feature(NIC, "rx-vlan-hw-parse")
 }
@@ -179,8 +177,7 @@ fn put_behind_bridge(container: &Container, device: &str, bed: &Testbed) {
 
 /// Sends every case from every socket, and checks what the others receive.
 fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
-    let reasons = ["native_tag", "unknown_vlan"];
-    let old_drops = reasons.map(|reason| bed.drops(reason));
+    let (old_native_tag, old_unknown_vlan) = (bed.drops("native_tag"), bed.drops("unknown_vlan"));
     for sender in 0..sockets.len() {
         for (case, (tags, _)) in TRUNK_CASES.iter().enumerate() {
             sockets[sender].send(&frame(sender, case, tags), Offload::PLAIN);
@@ -196,10 +193,8 @@ fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
     }
     // An unknown VLAN is dropped once, on ingress. A forbidden inner tag is dropped on each egress port.
     let copies = u64::try_from(sockets.len() - 1).unwrap();
-    let [native_tag_drops, unknown_vlan_drops] =
-        [0, 1].map(|index| bed.drops(reasons[index]) - old_drops[index]);
-    assert_eq!(native_tag_drops, 2 * copies * (copies + 1));
-    assert_eq!(unknown_vlan_drops, 2 * (copies + 1));
+    assert_eq!(bed.drops("native_tag") - old_native_tag, 2 * copies * (copies + 1));
+    assert_eq!(bed.drops("unknown_vlan") - old_unknown_vlan, 2 * (copies + 1));
 }
 
 /// Test cases for frames from the LAN: the ingress tags, and the receiving endpoint with the tags that it sees, or `None` for a drop.
@@ -228,9 +223,8 @@ fn check_inbound(bed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
         let cases = INBOUND_CASES.iter().enumerate();
         let expected =
             cases.filter_map(|(case, (_, to))| Some((case, to.filter(|to| to.0 == index)?.1)));
-        let mut expected: Vec<_> = expected
-            .map(|(case, tags)| test_frame([to, mac(OUTSIDE_INDEX, case)], case, tags))
-            .collect();
+        let frame = |(case, tags)| test_frame([to, mac(OUTSIDE_INDEX, case)], case, tags);
+        let mut expected: Vec<_> = expected.map(frame).collect();
         expected.sort();
         let received = sockets[index].receive(&mac(OUTSIDE_INDEX, 0)[..5], expected.len());
         assert!(received == expected, "to {index}: {:02x?}", headers(&received));
@@ -254,8 +248,7 @@ const OUTBOUND_CASES: [(usize, Tags, Result<Tags, &str>); 10] = [
 
 /// Frames from endpoints reach the wire with the expected tags, or are dropped.
 fn check_outbound(bed: &Testbed, sockets: &mut [Raw]) {
-    let reasons = ["own_vlan", "native_tag"];
-    let old_drops = reasons.map(|reason| bed.drops(reason));
+    let expected_drops = [bed.drops("own_vlan") + 2, bed.drops("native_tag") + 1];
     for index in [TAP_INDEX, AF_XDP_INDEX, AF_PACKET_INDEX] {
         let mac = endpoint_mac(bed, index);
         let cases = OUTBOUND_CASES.iter().enumerate().filter(|(_, (from, ..))| *from == index);
@@ -269,8 +262,8 @@ fn check_outbound(bed: &Testbed, sockets: &mut [Raw]) {
         expected.sort();
         assert!(received == expected, "from {index}: {:02x?}", headers(&received));
     }
-    let drops = || [0, 1].map(|index| bed.drops(reasons[index]) - old_drops[index]);
-    wait_until("the invalid frames are dropped", || drops() == [2, 1]);
+    let drops = || [bed.drops("own_vlan"), bed.drops("native_tag")];
+    wait_for_eq("the invalid frames are dropped", &expected_drops, drops);
 }
 
 fn endpoint_mac(bed: &Testbed, index: usize) -> [u8; 6] {

@@ -7,9 +7,6 @@ const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
 
 const HOST_LETTERS: &str = "abcde";
 
-/// The time for a change to reach the other host.
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// A script that installs a stand-in for `systemctl`, so that `heddle setup` can start the daemon.
 pub(super) const FAKE_SYSTEMD: &str = r#"
     mkdir -p /run/systemd/system

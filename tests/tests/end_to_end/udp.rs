@@ -13,7 +13,7 @@ fn datagrams_around_the_mtu_arrive_intact() {
     for offloads in [true, false] {
         set_offloads(&bed, offloads);
         for family in Family::BOTH {
-            let ip_header_len = if family == Family::V4 { 20 } else { 40 };
+            let ip_header_len = if family == V4 { 20 } else { 40 };
             let max_payload = MTU - ip_header_len - UDP_HEADER_LEN;
             // Payloads above `max_payload` are fragmented.
             for payload in [67, max_payload - 1, max_payload, max_payload + 1, 8000, 65_000] {
@@ -28,7 +28,7 @@ fn datagrams_around_the_mtu_arrive_intact() {
 fn udp_gso_segments_arrive_intact() {
     let bed = Testbed::start(Plan::pair(""));
     // After the first reply the devices are up, so no further packet may be lost.
-    assert_eq!(bed.ping("a", "b", Family::V6).lost(), 0);
+    assert_eq!(bed.ping("a", "b", V6).lost(), 0);
     let old_counts = bed.device_counters("a");
     for offloads in [true, false] {
         set_offloads(&bed, offloads);

@@ -5,7 +5,6 @@
 use perf::lab::underlay::DEVICE;
 use tests::prelude::*;
 
-const PUBLISHED_PORT: u16 = 8080;
 const TARGET_PORT: u16 = 8000;
 
 #[test]
@@ -81,7 +80,7 @@ fn service() -> String {
 
 fn check_overlay(bed: &Testbed<Overlay>) {
     bed.wait_for_ping([0, 1]);
-    bed.check_tcp(Family::V4);
+    bed.check_tcp(V4);
 }
 
 fn check_published(bed: &Testbed<Overlay>) {

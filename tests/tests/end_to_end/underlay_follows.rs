@@ -5,9 +5,9 @@ use perf::lab::underlay::DEVICE;
 use tests::prelude::*;
 
 test_cases! {
-    the_underlay_waits_for_its_device_with_udp_sockets: check_late_device("udp", Family::V4),
-    the_underlay_waits_for_its_device_with_af_xdp: check_late_device("af_xdp", Family::V4),
-    the_underlay_waits_for_its_device_over_ipv6: check_late_device("udp", Family::V6),
+    the_underlay_waits_for_its_device_with_udp_sockets: check_late_device("udp", V4),
+    the_underlay_waits_for_its_device_with_af_xdp: check_late_device("af_xdp", V4),
+    the_underlay_waits_for_its_device_over_ipv6: check_late_device("udp", V6),
 }
 
 fn check_late_device(io: &str, family: Family) {
@@ -32,22 +32,21 @@ fn check_late_device(io: &str, family: Family) {
 
 test_cases! {
     traffic_resumes_after_an_address_renewal_with_udp_sockets:
-        check_address_renewal("udp", Family::V4, true),
-    traffic_resumes_after_an_address_renewal_with_af_xdp:
-        check_address_renewal("af_xdp", Family::V4, true),
+        check_address_renewal("udp", V4, true),
+    traffic_resumes_after_an_address_renewal_with_af_xdp: check_address_renewal("af_xdp", V4, true),
 }
 
 #[test]
 fn traffic_resumes_after_renewal_of_a_configured_address() {
-    check_address_renewal("udp", Family::V4, false);
-    check_address_renewal("af_xdp", Family::V6, false);
+    check_address_renewal("udp", V4, false);
+    check_address_renewal("af_xdp", V6, false);
 }
 
 /// Removes and restores the address, as a DHCP renewal can: first at once, and then after heddle has detected the loss.
 fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
     let bed = start(io, family, finds_address);
     for waits_for_loss in [false, true] {
-        let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(1));
+        let flow = Paced::start(&bed.pair(0, 1, V4), Duration::from_millis(1));
         run_ip(&bed, &format!("address flush dev {DEVICE}"));
         if waits_for_loss {
             let message = format!("no address {}", bed.plan().underlay.address(0));
@@ -63,7 +62,7 @@ fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
 #[test]
 fn the_underlay_adopts_a_new_device_address() {
     for io in ["udp", "af_xdp"] {
-        let mut bed = start(io, Family::V4, true);
+        let mut bed = start(io, V4, true);
         run_ip(&bed, &format!("address flush dev {DEVICE}"));
         add_address(&bed, 6);
         let [old, new] = [0, 6].map(|host| bed.host_address(host).to_string());
@@ -81,7 +80,7 @@ test_cases! {
 
 /// Checks that the MTU towards peers follows the underlay device's MTU down and up again, while containers keep their MTU.
 fn check_mtu_change(io: &str) {
-    let bed = start(io, Family::V4, true);
+    let bed = start(io, V4, true);
     let peer_field =
         |key: &str| bed.on(0).show("peers")["peers"][0][key].as_u64().unwrap_or_default();
     wait_until("the path MTU is known", || peer_field("mtu") == 1450);
@@ -91,7 +90,7 @@ fn check_mtu_change(io: &str) {
         let container_mtu = bed.container(0).link(tests::DEVICE).unwrap().mtu;
         assert_eq!(container_mtu, 1450, "containers keep their MTU");
         let payload = usize::try_from(peer_mtu - 28).unwrap();
-        wait_until("full packets pass", || bed.pings_lost([0, 1], Family::V4, payload) == 0);
+        wait_until("full packets pass", || bed.pings_lost([0, 1], V4, payload) == 0);
         wait_until("a too small MTU is reported", || {
             let text = reason(&bed, "ports");
             let has_warning = text.contains("its MTU is 1400") && text.contains("need 1500");
@@ -125,7 +124,6 @@ fn reason(bed: &Testbed<Overlay>, topic: &str) -> String {
     }
 }
 
-/// Runs `ip` on the first host.
 fn run_ip(bed: &Testbed<Overlay>, arguments: &str) {
     bed.host(0).exec(&format!("ip {arguments}"));
 }

@@ -42,14 +42,13 @@ fn check_containers(bed: &Testbed<Overlay>) {
 fn add_kernel_vxlan(bed: &Testbed<Overlay>) {
     for (host, peer) in [(0, 1), (1, 0)] {
         let (local, remote) = (bed.host_address(host), bed.host_address(peer));
-        let add = |netlink: &mut Netlink| {
+        bed.host(host).with_netlink(|netlink| {
             netlink.add_vxlan("beside", KERNEL_VNI, local, bed.plan().port)?;
             let index = netlink.link("beside")?.expect("the new device").index;
             netlink.add_remote_station(index, None, remote)?;
             netlink.set_up(index)?;
             netlink.add_address(index, (kernel_vxlan_address(host), 24))
-        };
-        bed.host(host).netlink(add).unwrap();
+        });
     }
 }
 
@@ -81,10 +80,10 @@ fn kernel_vxlan_address(host: usize) -> IpAddr {
 const AF_XDP_MODE: &str = "af_xdp, driver mode, copy";
 
 test_cases! {
-    an_af_xdp_underlay_reaches_a_heddle_peer_over_ipv4: check_overlay(Family::V4, HostKind::Heddle),
-    an_af_xdp_underlay_reaches_a_heddle_peer_over_ipv6: check_overlay(Family::V6, HostKind::Heddle),
-    an_af_xdp_underlay_reaches_a_kernel_peer_over_ipv4: check_overlay(Family::V4, HostKind::Kernel),
-    an_af_xdp_underlay_reaches_a_kernel_peer_over_ipv6: check_overlay(Family::V6, HostKind::Kernel),
+    an_af_xdp_underlay_reaches_a_heddle_peer_over_ipv4: check_overlay(V4, HostKind::Heddle),
+    an_af_xdp_underlay_reaches_a_heddle_peer_over_ipv6: check_overlay(V6, HostKind::Heddle),
+    an_af_xdp_underlay_reaches_a_kernel_peer_over_ipv4: check_overlay(V4, HostKind::Kernel),
+    an_af_xdp_underlay_reaches_a_kernel_peer_over_ipv6: check_overlay(V6, HostKind::Kernel),
 }
 
 fn check_overlay(family: Family, peer_kind: HostKind) {
@@ -100,7 +99,7 @@ fn check_overlay(family: Family, peer_kind: HostKind) {
 
 #[test]
 fn auto_selects_udp_sockets_for_a_veth_underlay() {
-    let bed = start(Family::V4, "auto", HostKind::Heddle);
+    let bed = start(V4, "auto", HostKind::Heddle);
     let mode = "udp (auto: only sockets receive GSO packets from a veth unsegmented)";
     assert_eq!(io_mode(&bed), mode);
     check_containers(&bed);
@@ -108,7 +107,7 @@ fn auto_selects_udp_sockets_for_a_veth_underlay() {
 
 #[test]
 fn xdp_passes_host_traffic_and_foreign_vnis_to_the_kernel() {
-    let mut bed = start(Family::V4, "af_xdp", HostKind::Kernel);
+    let mut bed = start(V4, "af_xdp", HostKind::Kernel);
     let [client, server] = [0, 1].map(|host| bed.host(host).netns());
     let session = Session::start(client, server, bed.host_address(1));
     add_kernel_vxlan(&bed);
@@ -161,10 +160,10 @@ fn outer_fragments_are_left_to_the_host_and_counted() {
 /// The peer has no next hop while the link has no carrier.
 #[test]
 fn traffic_resumes_when_a_peers_next_hop_returns() {
-    let bed = start(Family::V4, "af_xdp", HostKind::Kernel);
+    let bed = start(V4, "af_xdp", HostKind::Kernel);
     check_containers(&bed);
     bed.host(1).change_link(underlay::DEVICE, Netlink::set_down);
-    let pair = bed.pair(0, 1, Family::V4);
+    let pair = bed.pair(0, 1, V4);
     wait_until("there is no next hop", || {
         pair.client.can_ping(pair.address);
         bed.on(0).drops("no_next_hop") > 0

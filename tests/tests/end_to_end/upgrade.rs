@@ -8,7 +8,6 @@ use tests::prelude::*;
 /// The interval between the datagrams of a flow. Two flows run at a time, one per direction or per IP version.
 const INTERVAL: Duration = Duration::from_micros(100);
 
-const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
 const MIN_CONNECTIONS: u64 = 100_000;
 /// Configuration that the new process rejects only after it has received all state.
 const MISSING_KEY_CONFIG: &str = "\n[[peer]]\nname = \"x\"\naddress = \"192.0.2.67\"\n\
@@ -19,7 +18,7 @@ fn upgrades_lose_no_packet_between_containers() {
     for kind in Kind::ALL {
         let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
         serve(bed.netns("b"), 80, 1);
-        let mut stream = echo::open(bed.netns("a"), (bed.address("b", Family::V4), 80));
+        let mut stream = echo::open(bed.netns("a"), (bed.address("b", V4), 80));
         let received_before = bed.port("b").tx_packets;
         let flows = Family::BOTH.map(|family| start_flow(&bed, ["a", "b"], family));
         for _ in 0..3 {
@@ -33,7 +32,7 @@ fn upgrades_lose_no_packet_between_containers() {
         assert!(received_after >= received_before + sent, "counters continue across upgrades");
         // The new process handles API requests, traffic, reloads and SIGTERM.
         bed.create("networks", &json!({ "name": "more", "driver": "bridge" })).unwrap();
-        assert_eq!(bed.ping("b", "a", Family::V6).lost(), 0);
+        assert_eq!(bed.ping("b", "a", V6).lost(), 0);
         bed.switch().reload().unwrap();
         bed.stop(Exit::Stopped);
     }
@@ -54,7 +53,7 @@ fn an_upgrade_is_refused_when_heddle_is_pid_1() {
 #[test]
 fn a_failed_upgrade_leaves_the_old_process_running() {
     let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
-    let flow = start_flow(&bed, ["a", "b"], Family::V4);
+    let flow = start_flow(&bed, ["a", "b"], V4);
     let directory = bed.directory().to_owned();
     let fake_binary =
         |name: &str, text: &str| write_script(&directory.join(name), text).display().to_string();
@@ -70,12 +69,10 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
     // Two invalid configurations: one fails at once, and the other after the state has been handed over.
     let path = directory.join("host.toml");
     let valid_config = fs::read_to_string(&path).unwrap();
-    let missing_key = format!(
-        "{valid_config}\n[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.1\"{MISSING_KEY_CONFIG}"
-    );
-    for (config, message) in
-        [(valid_config.replace("driver", "drivre"), "drivre"), (missing_key, "/nowhere")]
-    {
+    let underlay = "\n[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.1\"";
+    let missing_key = format!("{valid_config}{underlay}{MISSING_KEY_CONFIG}");
+    let misspelt_key = valid_config.replace("driver", "drivre");
+    for (config, message) in [(misspelt_key, "drivre"), (missing_key, "/nowhere")] {
         fs::write(&path, config).unwrap();
         assert_contains(&bed.upgrade(&[]).unwrap_err(), message);
     }
@@ -86,14 +83,13 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
     stop_without_loss(flow);
 }
 
-/// When the new process crashes, the old process must resume forwarding.
 #[test]
 fn an_upgrade_rolls_back_if_the_new_process_crashes_at_once() {
     let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
     let crashing_binary = crashing_binary(bed.directory());
     assert_contains(&bed.upgrade(&["--binary", &crashing_binary]).unwrap_err(), "signal: 9");
     bed.assert_pings("a", "b");
-    let flow = start_flow(&bed, ["a", "b"], Family::V4);
+    let flow = start_flow(&bed, ["a", "b"], V4);
     bed.upgrade(&[]).unwrap();
     stop_without_loss(flow);
 }
@@ -126,7 +122,7 @@ fn a_failed_upgrade_reuses_no_esp_nonce() {
     let flows = bed.paced_both_ways(INTERVAL * 5);
     let message = bed.on(0).error_of(&["upgrade", "--binary", &crashing_binary(bed.directory())]);
     assert_contains(&message, "signal: 9");
-    bed.check_tcp(Family::V4);
+    bed.check_tcp(V4);
     flows.into_iter().for_each(|flow| _ = flow.stop());
     assert_unique_nonces(capture);
 }
@@ -177,12 +173,8 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
     serve(bed.container(1), 80, 1);
     let mut streams = open_streams(bed.container(0).netns());
     wait_within("the connection table is filled", TIMEOUT * 8, || {
-        let sources = bed.plan().addresses(0);
-        for (service, source) in
-            [81, 82].into_iter().flat_map(|port| vip_addresses(port).zip(sources))
-        {
-            let open = || open_udp_flows(source, service, MIN_CONNECTIONS);
-            bed.container(0).netns().run(open).unwrap();
+        for port in [81, 82] {
+            open_udp_flows(bed.container(0), bed.plan().addresses(0), port, MIN_CONNECTIONS);
         }
         connection_count(&bed.on(0)) >= MIN_CONNECTIONS
     });
@@ -205,17 +197,16 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
 /// Two hosts with a container each, in an encrypted network whose keys are negotiated.
 fn start_encrypted(io: &str, tables: &str) -> Testbed<Overlay> {
     // Puts a bridge between the hosts to capture on, because frames that AF_XDP receives are invisible to a capture on the host.
-    let plan = overlay_pair(Family::V4, io).with(|plan| plan.underlay.tapped = true);
+    let plan = overlay_pair(V4, io).with(|plan| plan.underlay.tapped = true);
     let bed = Testbed::start(plan.encrypted().with_tables(tables));
-    bed.wait_for_keys();
-    bed.assert_pings_both_ways();
+    bed.wait_for_encryption();
     bed
 }
 
 type StartFlow = fn(&Pair<'_>, Duration) -> Paced;
 
 fn duplex_flows(bed: &Testbed<Overlay>, start: StartFlow, interval: Duration) -> [Paced; 2] {
-    [[0, 1], [1, 0]].map(|[from, to]| start(&bed.pair(from, to, Family::V4), interval))
+    [[0, 1], [1, 0]].map(|[from, to]| start(&bed.pair(from, to, V4), interval))
 }
 
 fn upgrade_keeping_keys(bed: &mut Testbed<Overlay>, host: usize) {
@@ -226,7 +217,6 @@ fn upgrade_keeping_keys(bed: &mut Testbed<Overlay>, host: usize) {
     assert_eq!(spis(bed, host), old_spis, "the same keys");
 }
 
-/// Captures the frames on the link between the hosts.
 fn capture_underlay(bed: &Testbed<Overlay>) -> Repeater<Vec<Vec<u8>>> {
     let listener = Listener::open(bed.wire().middle().unwrap().netns()).unwrap();
     listener.set_buffer_size(64 << 20).unwrap();
@@ -264,45 +254,40 @@ fn connections_to_a_service_survive_an_upgrade() {
     let min_connections = short_or_full(10_000, MIN_CONNECTIONS);
     wait_within("the connection table is filled", TIMEOUT * 8, || {
         for client in ["x", "y"] {
-            for (service, family) in vip_addresses(81).zip(Family::BOTH) {
-                let source = bed.address(client, family);
-                bed.netns(client).run(|| open_udp_flows(source, service, min_connections)).unwrap();
-            }
+            let sources = Family::BOTH.map(|family| bed.address(client, family));
+            open_udp_flows(bed.container(client), sources, 81, min_connections);
         }
         connection_count(&bed) >= min_connections
     });
     // A ping queues behind the earlier datagrams, so its reply shows that they have all been processed.
     for client in ["x", "y"] {
-        wait_until("the queues drain", || bed.can_ping(client, "server", Family::V4));
-        assert_eq!(bed.ping(client, "server", Family::V4).lost(), 0);
+        wait_until("the queues drain", || bed.can_ping(client, "server", V4));
+        assert_eq!(bed.ping(client, "server", V4).lost(), 0);
     }
     let old_count = connection_count(&bed);
 
-    let flow = start_flow(&bed, ["x", "server"], Family::V4);
+    let flow = start_flow(&bed, ["x", "server"], V4);
     print_pause(format!("{old_count} connections"), &bed.upgrade(&[]).unwrap());
     assert_eq!(connection_count(&bed), old_count);
     streams.iter_mut().for_each(round_trip);
     stop_without_loss(flow);
 }
 
-/// A port that cannot be handed over is reopened, and listed in the report.
 #[test]
 fn an_upgrade_reports_the_ports_that_it_reopens() {
     let mut bed =
         Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap).port("x", "").of(Kind::VethXdp));
-    let [flow, reopened_flow] = ["b", "x"].map(|to| start_flow(&bed, ["a", to], Family::V4));
+    let [flow, reopened_flow] = ["b", "x"].map(|to| start_flow(&bed, ["a", to], V4));
     // Changes the port's I/O mode in the configuration, so that the new process cannot reuse its sockets.
     let path = bed.directory().join("host.toml");
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.replace("af_xdp", "af_packet")).unwrap();
     let report = bed.upgrade(&[]).unwrap();
     let reopened_ports = report["anew"].as_array().unwrap();
-    assert!(
-        reopened_ports.len() == 1 && reopened_ports[0].as_str().unwrap().contains("`x`"),
-        "{reopened_ports:?}"
-    );
+    assert_eq!(reopened_ports.len(), 1, "{reopened_ports:?}");
+    assert_contains(reopened_ports[0].as_str().unwrap(), "`x`");
     stop_without_loss(flow);
-    wait_until("the reopened port is reachable", || bed.can_ping("a", "x", Family::V4));
+    wait_until("the reopened port is reachable", || bed.can_ping("a", "x", V4));
     reopened_flow.wait_for_arrival();
 }
 
@@ -318,11 +303,6 @@ fn open_streams(client: &Netns) -> Vec<TcpStream> {
     let mut streams: Vec<_> = VIPS.iter().cycle().take(67).map(open).collect();
     streams.iter_mut().for_each(|stream| assert_eq!(read_greeting(stream).0, 1));
     streams
-}
-
-/// The service's IPv4 and IPv6 socket addresses for this port.
-fn vip_addresses(port: u16) -> impl Iterator<Item = SocketAddr> {
-    VIPS.into_iter().map(move |vip| SocketAddr::new(vip.parse().unwrap(), port))
 }
 
 fn connection_count(client: &Client) -> u64 {
@@ -357,13 +337,17 @@ fn nonce(frame: &[u8]) -> Option<([u8; 4], [u8; 8])> {
     Some((esp[..4].try_into().ok()?, esp[8..].try_into().ok()?))
 }
 
-/// Opens `total / 3` UDP flows to a service, so that four calls exceed `total`. Sending is paced so that no queue overflows.
-fn open_udp_flows(source: IpAddr, service: SocketAddr, total: u64) {
-    for port in (1 << 14..).take(usize::try_from(total / 3).unwrap()) {
-        let Ok(socket) = UdpSocket::bind((source, port)) else { continue };
-        socket.send_to(b"hello", service).unwrap();
-        if port % 256 == 0 {
-            thread::sleep(Duration::from_millis(1));
+/// Opens `total / 3` UDP flows to each VIP, so that two calls exceed `total`. Sending is paced so that no queue overflows.
+fn open_udp_flows(client: &Container, sources: [IpAddr; 2], service_port: u16, total: u64) {
+    let open = |(source, vip)| {
+        let service = SocketAddr::new(ip(vip), service_port);
+        for port in (1 << 14..).take(usize::try_from(total / 3).unwrap()) {
+            let Ok(socket) = UdpSocket::bind((source, port)) else { continue };
+            socket.send_to(b"hello", service).unwrap();
+            if port % 256 == 0 {
+                thread::sleep(Duration::from_millis(1));
+            }
         }
-    }
+    };
+    client.netns().run(|| sources.into_iter().zip(VIPS).for_each(open)).unwrap();
 }

@@ -21,12 +21,10 @@ fn tcp_is_intact_over_two_queues() {
     }
 }
 
-/// A flow's datagrams are not reordered, whichever queues they use.
 #[test]
 fn flows_keep_their_order_over_two_queues() {
-    let (interval, time) =
-        (Duration::from_micros(20), Duration::from_millis(short_or_full(75, 300)));
-    let flow = udp::Flow { interval, payload: 67, time };
+    let time = Duration::from_millis(short_or_full(75, 300));
+    let flow = udp::Flow { interval: Duration::from_micros(20), payload: 67, time };
     for kind in Kind::ALL {
         let bed = Testbed::start(plan(kind, "[0, 1]"));
         for (from, to) in [("a", "b"), ("b", "a"), ("a", "b"), ("b", "a")] {
@@ -47,9 +45,8 @@ fn flows_keep_their_order_over_two_queues() {
 fn a_device_is_kept_when_the_number_of_workers_changes() {
     let mut bed = Testbed::start(plan(Kind::Tap, "[0]"));
     let old_link = bed.link("a").unwrap();
-    for (workers, exit) in
-        [("[0, 1]", Exit::Stopped), ("[1]", Exit::Killed), ("[0, 1]", Exit::Killed)]
-    {
+    let restarts = [("[0, 1]", Exit::Stopped), ("[1]", Exit::Killed), ("[0, 1]", Exit::Killed)];
+    for (workers, exit) in restarts {
         bed.stop(exit);
         bed.launch_with(plan(Kind::Tap, workers));
         bed.wait_until_running();
@@ -79,8 +76,8 @@ fn flows_stick_to_a_queue_in_both_directions() {
                 remote_tap.send(2000, 1000 + flow);
             }
         }
-        let (forward, backward) =
-            (local_tap.flow_queues(usize::from(FLOWS)), remote_tap.flow_queues(usize::from(FLOWS)));
+        let [forward, backward] =
+            [&local_tap, &remote_tap].map(|tap| tap.flow_queues(FLOWS.into()));
         for flow in 0..FLOWS {
             let (port, reverse) = ((1000 + flow, 2000), (2000, 1000 + flow));
             assert_eq!(forward[&port].len(), 1, "v{version}, flow {flow}");

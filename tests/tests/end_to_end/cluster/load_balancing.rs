@@ -2,7 +2,10 @@
 
 use super::*;
 
-const GATEWAY: &str = "10.200.1.1";
+/// The records that the gateway's DNS server returns to a container.
+fn lookup(bed: &Testbed<Overlay>, container: usize, query: &str) -> BTreeSet<String> {
+    resolve(bed.container(container), "10.200.1.1", query)
+}
 
 #[test]
 fn a_service_created_on_one_host_works_on_all_hosts() {
@@ -27,16 +30,16 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
         "service create frontend --network web --port 8080:80 --backend {first} --backend {second} \
          --health tcp,interval=1s,timeout=1s,rise=1,fall=2"
     ));
-    let vip = eventually("the service's name resolves on the other host", || {
-        resolve(&bed, 2, GATEWAY, "frontend").pop_first()
+    let vip = eventually("the name resolves on the other host", || {
+        lookup(&bed, 2, "frontend").pop_first()
     });
-    assert_eq!(resolve(&bed, 0, GATEWAY, "frontend"), BTreeSet::from([vip.clone()]));
+    assert_eq!(lookup(&bed, 0, "frontend"), BTreeSet::from([vip.clone()]));
     let backend_ips = replicas.map(|member| plan.addresses(member)[0].to_string()).into();
     for client in clients {
-        wait_until("the name resolves to both backends", || {
-            resolve(&bed, client, GATEWAY, "tasks.frontend") == backend_ips
+        wait_until("both backends resolve", || {
+            lookup(&bed, client, "tasks.frontend") == backend_ips
         });
-        assert_eq!(resolve(&bed, client, GATEWAY, "_80._tcp.frontend SRV").len(), 1);
+        assert_eq!(lookup(&bed, client, "_80._tcp.frontend SRV").len(), 1);
         assert_eq!(backends_reached(bed.container(client), (ip(&vip), 80)), replicas.into());
         bulk_echo(bed.container(client), (&vip, 80));
     }
@@ -70,7 +73,7 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
     bed.on(0).run("service rm frontend");
     wait_until("the service is removed on both hosts", || {
         let is_gone = |host| bed.on(host).rows("services").is_empty();
-        let resolves_name = |client| !resolve(&bed, client, GATEWAY, "frontend").is_empty();
+        let resolves_name = |client| !lookup(&bed, client, "frontend").is_empty();
         is_gone(0) && is_gone(1) && !clients.into_iter().any(resolves_name)
     });
 }
@@ -82,7 +85,7 @@ fn a_published_service_is_reachable_through_every_host() {
     bed.on(0).run("network create app --driver overlay");
     for host in [0, 1] {
         wait_for_network(&bed, host, "app");
-        add_endpoint(&bed, host, host, "app");
+        add_endpoint(&bed, host, "app");
         serve(bed.container(host), 80, host);
     }
     let backends = "--backend app-0 --backend app-1";

@@ -50,11 +50,11 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     }
     disk.free_space();
     for driver in ["bridge", "overlay"] {
-        within("requests succeed again", ELECTION_TIMEOUT, || create(&bed, driver, driver).ok());
+        within("requests succeed again", CONVERGENCE_TIMEOUT, || create(&bed, driver, driver).ok());
         networks.push(driver.to_owned());
     }
     bed.restart(0, Exit::Killed);
-    wait_within("all acknowledged networks are listed", ELECTION_TIMEOUT, || {
+    wait_within("all acknowledged networks are listed", CONVERGENCE_TIMEOUT, || {
         let listing = bed.on(0).run("network ls --json");
         networks.iter().all(|name| listing.contains(&format!("\"{name}\"")))
     });
@@ -66,7 +66,6 @@ pub(super) fn three_managers() -> Testbed<Overlay> {
     bed
 }
 
-/// The index of the Raft leader according to `host`.
 fn leader_index(bed: &Testbed<Overlay>, host: usize) -> Option<usize> {
     status(bed, host).members.iter().position(|member| member.leads)
 }

@@ -11,7 +11,7 @@ fn hosts_that_join_a_cluster_encrypt_overlay_traffic_without_configured_peers() 
         let overlay = "driver = \"overlay\"\n";
         let encrypted_overlay = format!("{overlay}encrypted = true\n");
         bed.reconfigure_all(|text| without_peers(text).replacen(overlay, &encrypted_overlay, 1));
-        wait_until("the hosts have no peers", || bed.pings_lost([0, 1], Family::V4, 56) == 3);
+        wait_until("the hosts have no peers", || bed.pings_lost([0, 1], V4, 56) == 3);
         form_cluster(&bed);
         // The hosts learn each other's endpoints and keys from the cluster.
         bed.wait_for_ping([0, 1]);
@@ -21,7 +21,7 @@ fn hosts_that_join_a_cluster_encrypt_overlay_traffic_without_configured_peers() 
         bed.on(1).run("cluster leave");
         wait_until("the host has left the cluster", || {
             let has_left = member_count(&bed, 0) == 1 && member_count(&bed, 1) == 0;
-            has_left && bed.pings_lost([0, 1], Family::V4, 56) == 3
+            has_left && bed.pings_lost([0, 1], V4, 56) == 3
         });
     }
 }
@@ -33,7 +33,7 @@ fn a_host_regains_connectivity_after_a_restart_while_the_manager_is_down() {
     wait_until("the server responds", || member_state(&bed, 1, 0) == "alive");
     bed.stop(0, Exit::Killed);
     wait_until("the manager is marked dead", || member_state(&bed, 1, 0) == "dead");
-    assert_eq!(bed.pings_lost([1, 2], Family::V4, 56), 0, "forwarding needs no manager");
+    assert_eq!(bed.pings_lost([1, 2], V4, 56), 0, "forwarding needs no manager");
     bed.stop(2, Exit::Killed);
     for host in [2, 0] {
         // The restart restores the original configuration file, so its static peers have to be removed again.
@@ -87,7 +87,7 @@ fn a_host_without_endpoints_can_ping_into_an_overlay_defined_in_its_config_file(
     let network = "[[network]]\nname = 'app'\ndriver = 'overlay'\nencrypted = true\nsubnets = ['10.50.0.0/24']";
     bed.reconfigure_all(|text| without_objects(text) + "\n" + network);
     form_cluster(&bed);
-    bed.host(0).wait_for_pings(add_endpoint(&bed, 1, 1, "app"));
+    bed.host(0).wait_for_pings(add_endpoint(&bed, 1, "app"));
 }
 
 #[test]
@@ -95,11 +95,11 @@ fn a_host_without_endpoints_can_ping_into_an_overlay_after_creating_a_service_th
     let bed = start_cluster(overlay_hosts(&[0, 2]), without_objects);
     for (container, (name, port)) in [("private", "80"), ("public", "8080:80")].iter().enumerate() {
         bed.on(1).run(&format!("network create {name} --driver overlay --encrypted"));
-        let server = add_endpoint(&bed, 1, container, name);
+        let server = add_endpoint(&bed, container, name);
         wait_for_network(&bed, 0, name);
         let options = format!("--network {name} --port {port} --backend app-{container}");
         bed.on(0).run(&format!("service create {name}-service {options}"));
-        wait_until("the first host gets replies", || bed.host(0).ping(server, 3, 56).lost() == 0);
+        bed.host(0).wait_for_pings(server);
     }
 }
 

@@ -10,9 +10,6 @@ use api::show::cluster::View;
 use perf::lab::overlay::Plan;
 use tests::prelude::*;
 
-/// The time for the managers to elect a leader and apply a request.
-pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// A host's configuration without its peers and remote endpoints.
 pub(super) fn without_peers(text: &str) -> String {
     without_tables(text, &["[[peer]]", "[[remote]]"])
@@ -48,10 +45,9 @@ pub(super) fn form_cluster(bed: &Testbed<Overlay>) {
 
 /// Makes the second and the third host managers too.
 pub(super) fn promote_all(bed: &Testbed<Overlay>) {
-    for name in ["host-2", "host-3"] {
-        bed.on(0).run(&["cluster", "promote", name]);
-    }
-    wait_within("all three are voters", ELECTION_TIMEOUT, || {
+    bed.on(0).run("cluster promote host-2");
+    bed.on(0).run("cluster promote host-3");
+    wait_within("all three are voters", CONVERGENCE_TIMEOUT, || {
         status(bed, 0).members.iter().all(|member| member.decides)
     });
 }
@@ -75,15 +71,11 @@ pub(super) fn member_state(bed: &Testbed<Overlay>, host: usize, member: usize) -
 }
 
 /// Creates the endpoint `app-N` for container N, with the alias `all`. Returns its address.
-pub(super) fn add_endpoint(
-    bed: &Testbed<Overlay>,
-    host: usize,
-    container: usize,
-    network: &str,
-) -> IpAddr {
+pub(super) fn add_endpoint(bed: &Testbed<Overlay>, container: usize, network: &str) -> IpAddr {
     let netns = bed.container(container).netns_name();
     let options = format!("--network {network} --netns {netns} --alias all");
-    let created = bed.on(host).json(&format!("endpoint create app-{container} {options}"));
+    let client = bed.on(bed.plan().places[container]);
+    let created = client.json(&format!("endpoint create app-{container} {options}"));
     ip(created["address"][0].as_str().unwrap())
 }
 
@@ -98,12 +90,7 @@ pub(super) fn wait_for_network(bed: &Testbed<Overlay>, host: usize, name: &str) 
 }
 
 /// The records that a DNS server returns to a container. They are empty if the query fails.
-pub(super) fn resolve(
-    bed: &Testbed<Overlay>,
-    container: usize,
-    server: &str,
-    query: &str,
-) -> BTreeSet<String> {
+pub(super) fn resolve(client: &Container, server: &str, query: &str) -> BTreeSet<String> {
     let script = format!("dig @{server} +short +tries=1 +time=5 {query} || true");
-    bed.container(container).sh(&script).lines().map(str::to_owned).collect()
+    client.sh(&script).lines().map(str::to_owned).collect()
 }

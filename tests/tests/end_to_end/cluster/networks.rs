@@ -7,13 +7,13 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
     let mut bed = start_cluster(overlay_hosts(&[2, 2, 2]), without_objects);
     assert_contains(&bed.on(1).run("network create app --driver overlay"), "\"10.0.0.0/24\"");
     (0..3).for_each(|host| wait_for_network(&bed, host, "app"));
-    let addresses: Vec<_> = (0..3).map(|host| add_endpoint(&bed, host, 2 * host, "app")).collect();
+    let addresses: Vec<_> = (0..3).map(|host| add_endpoint(&bed, 2 * host, "app")).collect();
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
         bed.container(2 * from).wait_for_pings(addresses[to]);
     }
     let expected_ips: BTreeSet<_> = addresses.iter().map(ToString::to_string).collect();
     wait_until("the shared alias resolves to all endpoints", || {
-        resolve(&bed, 0, "127.0.0.11", "all") == expected_ips
+        resolve(bed.container(0), "127.0.0.11", "all") == expected_ips
     });
     let netns = bed.container(3).netns_name();
     let create_command =
@@ -24,7 +24,7 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
     bed.on(0).run("endpoint rm app-0");
     assert_contains(&bed.on(0).error_of("network rm app"), "`host-2`, `host-3`");
     bed.stop(0, Exit::Killed);
-    let new_ip = add_endpoint(&bed, 2, 5, "app");
+    let new_ip = add_endpoint(&bed, 5, "app");
     assert_eq!(bed.container(4).ping(new_ip, 3, 56).lost(), 0, "a new endpoint needs no manager");
     bed.container(2).wait_for_pings(new_ip);
     bed.launch(0);
@@ -42,7 +42,7 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
     for options in ["", "--encrypted"] {
         let bed = start_cluster(overlay_hosts(&[1, 4]).routed(), without_objects);
         bed.on(0).run(&format!("network create app --driver overlay {options}"));
-        add_endpoint(&bed, 0, 0, "app");
+        add_endpoint(&bed, 0, "app");
         wait_for_network(&bed, 1, "app");
         let statistic =
             |host, key: &str| bed.on(host).show("cluster")["convergence"][key].as_u64().unwrap();
@@ -54,7 +54,7 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
         for member in 1..=3 {
             let (started, is_blocked) = (Instant::now(), member == 3);
             is_blocked.then(block_tunnels);
-            let address = add_endpoint(&bed, 1, member, "app");
+            let address = add_endpoint(&bed, member, "app");
             if is_blocked {
                 thread::sleep(BLOCK_TIME);
                 assert_eq!(statistic(0, "changes"), 2, "the blocked endpoint has not converged");
@@ -72,14 +72,12 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
             assert!(!is_blocked || (BLOCK_TIME..elapsed).contains(&slowest));
         }
         assert_eq!(statistic(1, "changes"), 0, "the first container was there before this host");
-        assert_eq!(
-            [0, 1].map(|host| (statistic(host, "unreached"), bed.on(host).drops("spoofed_remote"))),
-            [(0, 0); 2]
-        );
+        assert_eq!([0, 1].map(|host| statistic(host, "unreached")), [0, 0]);
+        (0..2).for_each(|host| bed.on(host).assert_no_drops(&["spoofed_remote"]));
         if options.is_empty() {
             block_tunnels();
-            add_endpoint(&bed, 1, 4, "app");
-            wait_within("a blocked endpoint is counted as unreached", ELECTION_TIMEOUT, || {
+            add_endpoint(&bed, 4, "app");
+            wait_within("a blocked endpoint is counted as unreached", CONVERGENCE_TIMEOUT, || {
                 statistic(0, "unreached") == 1
             });
         }

@@ -13,7 +13,7 @@ fn hosts_are_upgraded_one_by_one() {
             // The two upgraded hosts elect a leader, which must reject a request that the third host's older version cannot parse.
             let error_text = "`host-3` runs an older heddle";
             let is_rejected = || bed.on(0).error_of("cluster rotate-keys").contains(error_text);
-            wait_within("the old host blocks the request", ELECTION_TIMEOUT, is_rejected);
+            wait_within("the old host blocks the request", CONVERGENCE_TIMEOUT, is_rejected);
             bed.launch(host);
             bed.reconfigure(host, |text| without_peers(&text));
             bed.wait_for_ping([2, 0]);
@@ -22,7 +22,7 @@ fn hosts_are_upgraded_one_by_one() {
         bed.launch_program(host, &next_version_heddle());
         bed.reconfigure(host, |text| without_peers(&text));
         for observer in 0..3 {
-            wait_within("the host has the new protocol versions", ELECTION_TIMEOUT, || {
+            wait_within("the host has the new protocol versions", CONVERGENCE_TIMEOUT, || {
                 protocol_versions(&bed, observer) == expected
             });
         }
@@ -34,7 +34,7 @@ fn hosts_are_upgraded_one_by_one() {
         }
     }
     bed.on(1).run("cluster rotate-keys");
-    bed.check_tcp(Family::V4);
+    bed.check_tcp(V4);
 }
 
 /// After the restart, the new process learns the cluster's networks one at a time; none may lose packets meanwhile.
@@ -42,7 +42,7 @@ fn hosts_are_upgraded_one_by_one() {
 fn a_hot_restart_loses_no_packet_in_any_cluster_network() {
     let plan = Plan { has_open: true, ..overlay_hosts(&[1, 1]) };
     let mut bed = start_cluster(plan.clone(), without_peers);
-    let pairs = [Overlay::pair, Overlay::open_pair].map(|pair| pair(&bed, 0, 1, Family::V4));
+    let pairs = [Overlay::pair, Overlay::open_pair].map(|pair| pair(&bed, 0, 1, V4));
     pairs.iter().for_each(|pair| pair.client.wait_for_pings(pair.address));
     let flows = pairs.map(|pair| Paced::start(&pair, Duration::from_millis(1)));
     for host in [0, 1, 0] {
@@ -55,7 +55,6 @@ fn a_hot_restart_loses_no_packet_in_any_cluster_network() {
     assert_eq!(flows.map(|flow| flow.stop().lost().len()), [0, 0]);
 }
 
-/// The protocol version of each member, as `host` knows it.
 fn protocol_versions(bed: &Testbed<Overlay>, host: usize) -> Vec<u64> {
     status(bed, host).members.iter().map(|member| member.version.into()).collect()
 }

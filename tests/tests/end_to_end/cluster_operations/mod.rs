@@ -10,8 +10,6 @@ mod rotation;
 use api::show::cluster::View;
 use tests::prelude::*;
 
-/// The time for an election, or for a change to reach all hosts.
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const STATE_DIRECTORY: &str = "/var/lib/heddle";
 
 /// Starts heddle on `N` hosts, without forming a cluster.

@@ -9,7 +9,7 @@ fn assert_others_are_served(count: usize, server: impl Fn(&Testbed) -> SocketAdd
     let bed = Testbed::start(Plan::new().network("web", "").port("a", "").with_ports(&names));
     wait_until_served(&bed, count + 1);
     let server = server(&bed);
-    let expected = Some(bed.address("a", Family::V4).to_string());
+    let expected = Some(bed.address("a", V4).to_string());
     let open_idle_stream = |name: &String| {
         let mut stream = connect(bed.netns(name), server);
         assert_eq!(resolve_tcp(&mut stream, "a.").unwrap(), expected);
@@ -29,7 +29,7 @@ fn assert_others_are_served(count: usize, server: impl Fn(&Testbed) -> SocketAdd
 
 test_cases! {
     held_tcp_connections_do_not_block_dns_at_the_gateway:
-        assert_others_are_served(1, |bed| SocketAddr::new(bed.plan().gateway(1, Family::V4), 53)),
+        assert_others_are_served(1, |bed| SocketAddr::new(bed.plan().gateway(1, V4), 53)),
     /// The connections of 17 containers together exceed the global limit on DNS connections.
     held_tcp_connections_do_not_block_dns_at_127_0_0_11: assert_others_are_served(17, |_| EMBEDDED_DNS),
 }

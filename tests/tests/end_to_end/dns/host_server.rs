@@ -3,7 +3,6 @@
 use super::resolv_conf::Host;
 use super::*;
 
-const QUERY_NAME: &str = "git.corp.test.";
 const HOST_ANSWER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
 const SYSTEM_ANSWER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
 const NETWORK_ANSWER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 9);
@@ -23,7 +22,7 @@ fn start_server(socket: UdpSocket, result: Result<Ipv4Addr, ResponseCode>) -> Re
 /// `a` is in the first network.
 fn start(plan: Plan) -> (Host, Repeater<()>) {
     let plan = plan.network("resolvers", "").port("resolver", "");
-    let address = plan.address("resolver", Family::V4);
+    let address = plan.address("resolver", V4);
     let host = Host::start_with(plan, &format!("nameserver {address}\n"));
     let system_server =
         start_server(host.bed.netns("resolver").bind_udp((address, 53)), Ok(SYSTEM_ANSWER));
@@ -32,7 +31,7 @@ fn start(plan: Plan) -> (Host, Repeater<()>) {
 }
 
 fn gateway(network: u8) -> SocketAddr {
-    SocketAddr::new(Plan::address_of(network, 1, Family::V4), 53)
+    SocketAddr::new(Plan::address_of(network, 1, V4), 53)
 }
 
 /// The answer to a client, which must be the same over UDP and TCP.
@@ -94,7 +93,7 @@ fn a_host_dns_server_on_the_wildcard_address_is_used_unless_the_network_has_upst
 fn a_published_port_53_is_not_used_as_upstream() {
     let (host, _system_server) = start(Plan::pair("").network("other", "").port("c", ""));
     let bed = &host.bed;
-    let backend = bed.address("b", Family::V4);
+    let backend = bed.address("b", V4);
     let _backend = start_server(bed.netns("b").bind_udp((backend, 53)), Ok(NETWORK_ANSWER));
     let ports = json!([{ "target": 53, "protocol": "udp", "published": "10.200.2.1:53" }]);
     let backends = json!([{ "address": backend }]);

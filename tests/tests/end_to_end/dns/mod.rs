@@ -11,6 +11,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use protocols::dns::framed;
 use tests::prelude::*;
 
+const QUERY_NAME: &str = "git.corp.test.";
 const EMBEDDED_DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
 /// Longer than heddle's timeout for upstreams.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,7 +43,6 @@ fn response(query: &[u8], result: DnsResult) -> Vec<u8> {
     response.to_vec().unwrap()
 }
 
-/// The first address in a response.
 fn first_address(response: &[u8]) -> Option<String> {
     Message::from_vec(response).unwrap().answers.first().map(|record| record.data.to_string())
 }

@@ -1,7 +1,8 @@
 //! heddle's embedded DNS at 127.0.0.11:53 coexists with a container's own server on port 53.
 
 use netdev::sk_lookup::Redirect;
-use rustix::net::{self, AddressFamily, SocketType, sockopt};
+use rustix::net::sockopt::{self, Timeout};
+use rustix::net::{self, AddressFamily, SocketType};
 
 use super::*;
 
@@ -16,8 +17,7 @@ impl Server {
             let flags = net::SocketFlags::CLOEXEC;
             let socket = bed.netns("a").inside(|| net::socket_with(family, kind, flags, None));
             sockopt::set_socket_reuseaddr(&socket, reuse).unwrap();
-            sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(QUERY_TIMEOUT))
-                .unwrap();
+            sockopt::set_socket_timeout(&socket, Timeout::Recv, Some(QUERY_TIMEOUT)).unwrap();
             // Retries because, without `SO_REUSEADDR`, `bind` fails until heddle has closed its end of the last query's connection.
             eventually("the port is free", || net::bind(&socket, &address).ok());
             socket
@@ -45,13 +45,13 @@ impl Server {
     fn assert_coexists(&self, bed: &Testbed) {
         assert_resolves(bed);
         self.assert_reached(bed, "a", Ipv4Addr::LOCALHOST.into());
-        self.assert_reached(bed, "b", bed.address("a", Family::V4));
+        self.assert_reached(bed, "b", bed.address("a", V4));
     }
 }
 
 fn assert_resolves(bed: &Testbed) {
     wait_until_served(bed, 2);
-    let expected = Some(bed.address("b", Family::V4).to_string());
+    let expected = Some(bed.address("b", V4).to_string());
     assert_eq!(resolve_udp(bed.netns("a"), EMBEDDED_DNS, "b.").unwrap(), expected);
     assert_eq!(resolve_tcp(&mut connect(bed.netns("a"), EMBEDDED_DNS), "b.").unwrap(), expected);
 }
@@ -64,10 +64,9 @@ fn a_container_can_bind_port_53_on_all_addresses() {
     let mut stream = connect(bed.netns("a"), EMBEDDED_DNS);
     stream.write_all(&[0, 1, 0]).unwrap();
     assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
-    for (address, reuse) in
-        [("0.0.0.0:53", false), ("[::]:53", false), ("0.0.0.0:53", true), ("[::]:53", true)]
-    {
-        Server::bind(&bed, address, reuse).assert_coexists(&bed);
+    for reuse in [false, true] {
+        Server::bind(&bed, "0.0.0.0:53", reuse).assert_coexists(&bed);
+        Server::bind(&bed, "[::]:53", reuse).assert_coexists(&bed);
     }
 }
 

@@ -2,7 +2,6 @@
 
 use super::*;
 
-const QUERY_NAME: &str = "git.corp.test.";
 const PRIVATE_IP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
 const PUBLIC_IP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
 
@@ -89,9 +88,8 @@ fn the_first_nameserver_is_preferred_over_a_faster_one() {
 fn unreachable_and_failing_servers_are_skipped() {
     // The first nameserver is unreachable: in one case it has no route, and in the other its port is closed.
     for dead_server in ["192.0.2.53", "127.0.0.2"] {
-        let host = Host::start(&format!(
-            "nameserver {dead_server}\nnameserver 127.0.0.3\nnameserver 127.4\n"
-        ));
+        let text = format!("nameserver {dead_server}\nnameserver 127.0.0.3\nnameserver 127.4\n");
+        let host = Host::start(&text);
         host.serve("127.0.0.3:53", Duration::ZERO, Err(ResponseCode::ServFail));
         host.serve("127.0.0.4:53", Duration::ZERO, Ok(PUBLIC_IP));
         host.assert_same_answer_as_glibc(Some(PUBLIC_IP));

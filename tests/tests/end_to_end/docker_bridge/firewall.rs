@@ -1,5 +1,7 @@
 //! Randomly generated firewall rule sets must allow the same connections with heddle's driver as with Docker's bridge driver.
 
+use std::mem::discriminant;
+
 use tests::prelude::*;
 
 use super::hosts::Client::{Container, Host, Outside};
@@ -103,9 +105,7 @@ impl Rule {
         let mut conditions: Vec<(bool, Condition)> = Vec::new();
         for _ in 0..=random.below(2) {
             let condition = Condition::generate(random);
-            let is_repeated = |(_, existing): &(bool, Condition)| {
-                std::mem::discriminant(existing) == std::mem::discriminant(&condition)
-            };
+            let is_repeated = |(_, old): &(_, _)| discriminant(old) == discriminant(&condition);
             let is_inapplicable = matches!(
                 (hook, condition),
                 (Hook::Input, Condition::Output(_)) | (Hook::Output, Condition::Input(_))

@@ -101,7 +101,6 @@ impl DriverComparison {
         outcomes.iter().map(|results| results[0]).collect()
     }
 
-    /// Waits until flows pass on all hosts.
     #[track_caller]
     pub(super) fn wait_for_flows(&self, flows: &[Flow]) {
         for (host, name) in self.hosts.iter().zip(DRIVER_NAMES) {
@@ -111,7 +110,6 @@ impl DriverComparison {
         }
     }
 
-    /// The number of flows that a host's heddle has offloaded to the kernel.
     pub(super) fn offloaded_flow_count(&self, host: usize) -> usize {
         self.bed.on(host).show("flows")["flows"].as_array().map_or(0, Vec::len)
     }
@@ -122,9 +120,8 @@ impl Host {
         let netns = bed.host(number).reopen();
         let outside = bed.add_namespace(&format!("outside-{number}"));
         let peer = outside.netns_name();
-        netns.sh(
-            "for scope in default lo; do echo 0 >/proc/sys/net/ipv6/conf/$scope/disable_ipv6; done",
-        );
+        netns.set_sysctl("ipv6/conf/default/disable_ipv6", "0");
+        netns.set_sysctl("ipv6/conf/lo/disable_ipv6", "0");
         netns.sh(&format!("ip link set lo up; ip link add wan type veth peer wan netns {peer}"));
         for (netns, addresses, router) in [
             (&netns, &[HOST_IPS, SECOND_HOST_ADDRESSES][..], OUTSIDE_IPS),
@@ -132,12 +129,9 @@ impl Host {
         ] {
             netns.sh("echo 0 >/proc/sys/net/ipv6/conf/wan/accept_dad; ip link set wan up");
             for [ipv4, ipv6] in addresses {
-                let lifetime =
-                    if [*ipv4, *ipv6] == SECOND_HOST_ADDRESSES { "0" } else { "forever" };
+                let flags = if *ipv6 == SECOND_HOST_ADDRESSES[1] { "preferred_lft 0" } else { "" };
                 netns.sh(&format!("ip address add {ipv4}/24 dev wan"));
-                netns.sh(&format!(
-                    "ip address add {ipv6}/64 dev wan nodad preferred_lft {lifetime}"
-                ));
+                netns.sh(&format!("ip address add {ipv6}/64 dev wan nodad {flags}"));
             }
             for router in router {
                 netns.sh(&format!("ip route replace default via {router}"));
@@ -182,7 +176,6 @@ impl Host {
         serve(&self.netns, GATEWAY);
     }
 
-    /// The device that has the gateway's address.
     pub(super) fn gateway_device(&self) -> String {
         let line = self.sh(&format!("ip -brief address show to {}", GATEWAY[0]));
         line.split(' ').next().unwrap().to_owned()
@@ -216,8 +209,8 @@ impl Flow {
                 stream.read_exact(&mut reply)?;
             }
         } else {
-            let socket = netns
-                .udp_receiver((if self.server.is_ipv4() { "0.0.0.0" } else { "::" }, 0), timeout);
+            let wildcard = if self.server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+            let socket = netns.udp_receiver(wildcard, timeout);
             socket.connect(self.server)?;
             for _ in 0..ROUND_TRIPS {
                 socket.send(b"?")?;

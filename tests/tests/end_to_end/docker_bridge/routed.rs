@@ -1,10 +1,7 @@
 //! Compares Docker's network options that determine which containers are reachable, and with which source address.
 
 use super::hosts::Client::{Container, Host, Outside};
-use super::hosts::{
-    CONTAINER_IPS, DriverComparison, HOST_IPS, OUTSIDE_IPS, PORTS, PUBLISHED_PORTS,
-    SECOND_HOST_ADDRESSES, flows,
-};
+use super::hosts::*;
 
 #[test]
 fn gateway_mode_masquerade_and_icc_options_behave_as_with_the_bridge_driver() {

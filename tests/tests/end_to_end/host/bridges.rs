@@ -8,12 +8,10 @@ use super::*;
 pub(super) fn set_up_bridges(setup: &HostSetup) {
     setup.set_forwarding("host", true);
     // Disables `br_netfilter`, if it is loaded, so that bridged frames do not pass the IP netfilter hooks.
-    setup.run(
-        "host",
-        "for file in /proc/sys/net/bridge/bridge-nf-call-ip*; do
-             if [ -e $file ]; then echo 0 >$file; fi
-         done",
-    );
+    let script = "for file in /proc/sys/net/bridge/bridge-nf-call-ip*; do
+        if [ -e $file ]; then echo 0 >$file; fi
+    done";
+    setup.run("host", script);
     setup.nft(include_str!("bridges.nft"));
     for (network, containers) in [(1, &["a", "b"][..]), (2, &["c"]), (3, &["d"])] {
         let bridge = format!("net{network}");
@@ -39,7 +37,7 @@ pub(super) fn create_bridge(setup: &HostSetup, bridge: &str, network: u8, contai
 pub(super) fn add_dnat(setup: &HostSetup, published_ports: &PublishedPorts) {
     let PublishedPorts { backend, address, ports, target } = published_ports;
     let mut rules = String::new();
-    for (family, ip, version) in [(Family::V4, "ip", "ipv4"), (Family::V6, "ip6", "ipv6")] {
+    for (family, ip, version) in [(V4, "ip", "ipv4"), (V6, "ip6", "ipv6")] {
         let backend = setup.bed.address(backend, family);
         let destination = match address {
             Some(address) if address.is_ipv4() != backend.is_ipv4() => continue,

@@ -6,10 +6,6 @@ use netdev::xdp::{BPFFS_TABLES_DIR, TABLES};
 
 use super::*;
 
-const VIP: &str = "10.200.1.200";
-const ECHO_PORT: u16 = 7001;
-const PUBLISHED_PORT: u16 = 8080;
-
 /// Extra objects whose names sort before the other networks and before `b`, so that those get new internal IDs at the next start.
 const ID_SHIFTING_CONFIG: &str = r#"
 [[network]]
@@ -46,8 +42,11 @@ fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
 fn the_conntrack_table_falls_back_to_a_bpf_pin_in_a_private_mount_namespace() {
     assert!(Command::new("umount").args(["--lazy", TABLES]).status().unwrap().success());
     let _setup = restart_with_idle_connections();
-    let entry_count = |path| fs::read_dir(path).unwrap().count();
     assert_eq!([entry_count(TABLES), entry_count(BPFFS_TABLES_DIR)], [0, 1]);
+}
+
+fn entry_count(directory: &str) -> usize {
+    fs::read_dir(directory).unwrap().count()
 }
 
 fn restart_with_idle_connections() -> HostSetup {
@@ -118,10 +117,8 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
         let open = |count, keep: bool| {
             let keep =
                 |mut connection| keep.then(|| (assert_same_backend(&mut connection), connection).1);
-            setup
-                .netns("a")
-                .run(|| Vec::from_iter((0..count).filter_map(|_| keep(connect()))))
-                .unwrap()
+            let open_all = || Vec::from_iter((0..count).filter_map(|_| keep(connect())));
+            setup.netns("a").run(open_all).unwrap()
         };
         open_connections.extend(open(8, true));
         open(4096, false);
@@ -134,8 +131,7 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
         open_connections.iter_mut().for_each(assert_same_backend);
     };
     open_until_offloaded(&setup);
-    let entries = |path| fs::read_dir(path).unwrap().count();
-    assert_eq!(entries(BPFFS_TABLES_DIR), 1);
+    assert_eq!(entry_count(BPFFS_TABLES_DIR), 1);
     setup.bed.upgrade(&[]).unwrap();
     open_until_offloaded(&setup);
     setup.bed.stop(Exit::Killed);

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn an_administrators_snat_rule_takes_precedence_over_masquerading() {
-    let mut setup = HostSetup::start(plan());
+    let mut setup = HostSetup::start(plan(""));
     let snat_ips @ [ipv4, ipv6] = link_ips(1, 11);
     let script = format!(
         "ip address add {ipv4}/24 dev wan; ip address add {ipv6}/64 dev wan nodad preferred_lft 0
@@ -20,9 +20,8 @@ fn an_administrators_snat_rule_takes_precedence_over_masquerading() {
 fn a_flow_masqueraded_to_a_health_check_source_port_gets_its_replies() {
     for kind in [Kind::Tap, Kind::VethPacket] {
         let mut setup = HostSetup::start(Plan::pair("").with_all_ports_as(kind));
-        setup.bed.run(&format!(
-            "service create checked --network web --port {PORT} --backend a --health tcp"
-        ));
+        let options = format!("--network web --port {PORT} --backend a --health tcp");
+        setup.bed.run(&format!("service create checked {options}"));
         let [ipv4, ipv6] = address(1, 2);
         setup.nft(&format!(
             "table inet foreign {{

@@ -75,10 +75,9 @@ fn packets_without_nat_are_bridged_within_a_foreign_bridge_but_not_routed_to_ano
         receiver.recv(&mut [0; 64]).is_ok()
     };
     wait_until("the bridge forwards", || reaches(reply, &neighbor, address(8, 3)));
-    let no_nat_probe = probe("sender", OUTSIDE, PORT).expect_blocked();
     setup.check(&[
         probe("stranger", gateway(9), PORT).reaches("host", Address(address(9, 2))),
-        no_nat_probe,
+        probe("sender", OUTSIDE, PORT).expect_blocked(),
     ]);
     assert!(!reaches(reply, &stranger, address(9, 2)));
     // With `br_netfilter`, the bridged echo request creates a conntrack entry, which the routed request then matches.
@@ -114,7 +113,7 @@ fn ipv6_forwarding_is_enabled_only_for_a_network_with_ipv6() {
     let mut setup = HostSetup::start(Plan::new());
     setup.add_network("web", "a", &address(1, 2)[..1]);
     setup.publish("a", None, 8080);
-    setup.check(&[egress("a").with_family(Family::V4)]);
+    setup.check(&[egress("a").with_family(V4)]);
     assert_eq!(setup.forwarding_flags(), [true, false]);
 
     setup.add_network("both", "b", &address(2, 2));
@@ -140,12 +139,8 @@ fn prepare_router(plan: Plan) -> HostSetup {
 /// The host routes between its links without NAT, but not into heddle's networks.
 fn check_router(setup: &mut HostSetup) {
     let [inward, outward] = transit_probes();
-    setup.check(&[
-        egress("a"),
-        inward,
-        outward,
-        probe("outside", address(1, 2), PORT).expect_blocked(),
-    ]);
+    let direct_probe = probe("outside", address(1, 2), PORT).expect_blocked();
+    setup.check(&[egress("a"), inward, outward, direct_probe]);
     assert_eq!(has_tables(setup, [NAT_TABLE, GUARD_TABLE]), [true, false]);
 }
 

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn the_host_reaches_a_floating_ip_after_it_moves_and_routes_through_a_container() {
-    compare_plan_with_bridges(&|| plan_with("anti_spoof = false"), |setup| {
+    compare_plan_with_bridges(&plan("anti_spoof = false"), |setup| {
         let (floating @ [ipv4, ipv6], routed_ips) = (address(1, 100), link_ips(7, 1));
         for owner in ["a", "b"] {
             let script = format!(

@@ -67,7 +67,7 @@ fn the_host_is_a_member_of_each_network_and_networks_are_isolated() {
 /// This test does not compare with a Linux bridge, whose containers can reach every address of the host.
 #[test]
 fn an_internal_network_reaches_the_host_only_at_its_gateway() {
-    let mut setup = HostSetup::start(plan());
+    let mut setup = HostSetup::start(plan(""));
     setup.add_default_routes("d", gateway(3));
     setup.check(&[
         probe("d", gateway(3), PORT).reaches("host", Address(address(3, 2))),
@@ -79,15 +79,11 @@ fn an_internal_network_reaches_the_host_only_at_its_gateway() {
 
 #[test]
 fn ipv6_clients_reach_an_ipv4_backend_by_proxy_except_from_internal_networks() {
-    let mut setup = HostSetup::start(plan());
-    let ports = ["tcp", "udp"]
-        .map(|protocol| json!({ "target": PORT, "protocol": protocol, "published": 8080 }));
-    let backends = json!([{ "address": address(1, 2)[0] }]);
-    let service = json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
-    setup.bed.create("services", &service).unwrap();
+    let mut setup = HostSetup::start(plan(""));
+    setup.publish_ipv4_backend(json!(PORT), json!(8080));
     setup.check(&[
-        probe("outside", HOST, 8080).with_family(Family::V4).reaches("a", Address(OUTSIDE)),
-        probe("outside", HOST, 8080).with_family(Family::V6).reaches("a", Host),
+        probe("outside", HOST, 8080).with_family(V4).reaches("a", Address(OUTSIDE)),
+        probe("outside", HOST, 8080).with_family(V6).reaches("a", Host),
         probe("c", gateway(2), 8080).reaches("a", Host),
         probe("d", gateway(3), 8080).expect_blocked(),
     ]);
@@ -152,12 +148,12 @@ fn a_host_without_ipv6_runs_ipv4_networks() {
     let disable_script = "for scope in all default; do
         echo 1 >/proc/sys/net/ipv6/conf/$scope/disable_ipv6
     done";
-    check_single_stack(Family::V4, disable_script);
+    check_single_stack(V4, disable_script);
 }
 
 #[test]
 fn a_host_without_ipv4_addresses_runs_ipv6_networks() {
-    check_single_stack(Family::V6, "ip -4 address flush dev wan; ip -4 address flush dev lo");
+    check_single_stack(V6, "ip -4 address flush dev wan; ip -4 address flush dev lo");
 }
 
 fn check_single_stack(family: Family, remove_other_family: &str) {

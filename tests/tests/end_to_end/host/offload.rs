@@ -4,10 +4,6 @@ use tests::raw::{ip_builder, partial_checksum};
 
 use super::*;
 
-const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
-const ECHO_PORT: u16 = 7001;
-const PUBLISHED_PORT: u16 = 8080;
-
 /// Plans containers `a` and `b` on veths, and a service whose backend is `b`.
 fn plan(b_settings: &str) -> Plan {
     let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
@@ -113,7 +109,7 @@ fn offloaded_connections_continue_while_heddle_is_down_and_after_it_starts() {
 #[test]
 fn an_offloaded_flow_is_neither_lost_nor_reordered_by_restarts() {
     let mut setup = start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
-    let flow = Paced::start(&setup.bed.pair("a", "b", Family::V4), Duration::from_micros(500));
+    let flow = Paced::start(&setup.bed.pair("a", "b", V4), Duration::from_micros(500));
     wait_until("the flow is offloaded", || setup.bed.column_sum("flows", "packets") > 0);
     setup.bed.restart(Exit::Killed);
     setup.bed.upgrade(&[]).unwrap();
@@ -158,7 +154,7 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
         // No endpoint has the destination address, so nothing replies.
         let ip =
             ip_builder((a, Plan::address_of(1, 2, family)), (b, Plan::address_of(1, 99, family)));
-        let l4_offset = if family == Family::V4 { 34 } else { 54 };
+        let l4_offset = if family == V4 { 34 } else { 54 };
         let csum_field = if is_tcp {
             ip.tcp(67, 80, 1, 2).ack(1).write(&mut frame, &[7; 67]).map(|()| 16).unwrap()
         } else {
@@ -182,8 +178,8 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
 #[test]
 fn a_rate_limited_or_mirrored_port_is_not_offloaded() {
     let mut setup = start(plan(""));
-    for settings in ["limits = { egress = { rate = \"100Mbps\" } }", "mirror_to = { port = \"a\" }"]
-    {
+    let rate_limit = "limits = { egress = { rate = \"100Mbps\" } }";
+    for settings in [rate_limit, "mirror_to = { port = \"a\" }"] {
         let mut streams = offloaded_streams(&setup);
         setup.bed.reload(plan(settings));
         streams.iter_mut().for_each(echo::round_trip);

@@ -68,13 +68,9 @@ pub(super) fn published_probe(port: u16) -> Probe {
 /// when the network is known to work.
 pub(super) fn run(setup: &HostSetup, probes: &[Probe]) -> Vec<Report> {
     let flows = probes.iter().flat_map(Probe::flows);
-    let (allowed_flows, blocked_flows): (Vec<_>, Vec<_>) =
-        flows.partition(|flow| flow.probe.expected.is_some());
-
-    [allowed_flows, blocked_flows]
-        .into_iter()
-        .flat_map(|flows| concurrently(flows, |f| f.run(setup)))
-        .collect()
+    let (allowed, blocked) = flows.partition(|flow| flow.probe.expected.is_some());
+    let run_all = |flows: Vec<Flow>| concurrently(flows, |flow| flow.run(setup));
+    [allowed, blocked].into_iter().flat_map(run_all).collect()
 }
 
 impl Probe {
@@ -130,18 +126,13 @@ impl Flow {
     }
 
     fn expected_outcome(&self) -> String {
+        let version = self.family as usize;
         match self.probe.expected {
             None => BLOCKED_OUTCOME.to_owned(),
             Some((server, Source::Host)) => format!("{server} sees the host"),
-            Some((server, Source::Address(ips))) => {
-                format!("{server} sees {}", self.address_of_family(ips))
-            }
+            Some((server, Source::Address(ips))) => format!("{server} sees {}", ips[version]),
             Some((server, Source::AddressAndPort(ips))) => {
-                format!(
-                    "{server} sees {} port {}",
-                    self.address_of_family(ips),
-                    self.probe.source_port
-                )
+                format!("{server} sees {} port {}", ips[version], self.probe.source_port)
             }
         }
     }
@@ -200,7 +191,7 @@ impl Flow {
             socket.connect(self.destination())?;
         }
         socket.send_to(request.as_bytes(), self.destination())?;
-        Ok(server::receive(&socket, is_raw && self.family == Family::V4)?.0)
+        Ok(server::receive(&socket, is_raw && self.family == V4)?.0)
     }
 
     /// A bound socket with timeouts. The send timeout also limits `connect`.
@@ -212,11 +203,10 @@ impl Flow {
         }
         if self.probe.source_port != 0 {
             sockopt::set_socket_reuseaddr(&socket, true).unwrap();
-            if self.family == Family::V6 {
+            if self.family == V6 {
                 sockopt::set_ipv6_v6only(&socket, true).unwrap();
             }
-            let wildcard = self
-                .address_of_family([Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]);
+            let wildcard = ip(if self.family == V4 { "0.0.0.0" } else { "::" });
             rustix::net::bind(&socket, &SocketAddr::new(wildcard, self.probe.source_port)).unwrap();
         }
         socket
@@ -227,21 +217,16 @@ impl Flow {
     }
 
     fn destination(&self) -> SocketAddr {
-        SocketAddr::new(self.address_of_family(self.probe.destination), self.probe.port)
+        SocketAddr::new(self.probe.destination[self.family as usize], self.probe.port)
     }
 
     fn address_family(&self) -> AddressFamily {
-        if self.family == Family::V4 { AddressFamily::INET } else { AddressFamily::INET6 }
-    }
-
-    fn address_of_family(&self, addresses: Addresses) -> IpAddr {
-        addresses[usize::from(self.family == Family::V6)]
+        if self.family == V4 { AddressFamily::INET } else { AddressFamily::INET6 }
     }
 }
 
 const BLOCKED_OUTCOME: &str = "blocked";
 
-/// How long one attempt waits for a reply that is expected.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a probe waits to confirm that no reply comes. It can be short, because a slow machine cannot cause a false failure.
 const BLOCKED_TIMEOUT: Duration = Duration::from_millis(400);

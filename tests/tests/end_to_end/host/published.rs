@@ -2,8 +2,6 @@
 
 use std::os::unix::net::UnixDatagram;
 
-use tests::Family::{V4, V6};
-
 use super::*;
 
 #[test]
@@ -123,15 +121,10 @@ fn a_published_port_is_reachable_at_the_ipv6_loopback_address() {
 #[test]
 fn the_userspace_proxy_serves_a_large_published_port_range() {
     let mut setup = HostSetup::start(Plan::pair(""));
-    let ports = ["tcp", "udp"].map(|protocol| {
-        json!({ "target": "10000-19999", "protocol": protocol, "published": "20000-29999" })
-    });
-    let backends = json!([{ "address": address(1, 2)[0] }]);
-    let service = json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
     // This flow gets a conntrack entry before the DNAT rules of the published ports exist.
     let early_probe = probe("outside", HOST, 29_999).over(Udp).with_family(V6).source_port(5060);
     setup.check(&[early_probe]);
-    setup.bed.create("services", &service).unwrap();
+    setup.publish_ipv4_backend(json!("10000-19999"), json!("20000-29999"));
     let range = PublishedPorts { backend: "b", address: None, ports: 1000..=1999, target: 1000 };
     setup.publish_ports(&range);
     setup.servers.start(setup.netns("b"), 1067, "b");
@@ -255,12 +248,10 @@ fn add_devices(setup: &HostSetup) -> [KillOnDrop; 2] {
     for (device, link) in [("second", 2), ("member", 3), ("lower", 4)] {
         setup.add_veth(device, "outside", &format!("link{link}"));
     }
-    setup.run(
-        "host",
-        "ip link add lan type bridge mcast_snooping 0; ip link set member master lan up
+    let script = "ip link add lan type bridge mcast_snooping 0; ip link set member master lan up
          ip link add virtual link lower type macvlan
-         echo 1 >/proc/sys/net/ipv4/conf/lower/arp_ignore; ip link set lower up",
-    );
+         echo 1 >/proc/sys/net/ipv4/conf/lower/arp_ignore; ip link set lower up";
+    setup.run("host", script);
     let relay = start_relay(setup, "tunnel", "link5");
     for (device, link) in [("second", 2), ("lan", 3), ("virtual", 4), ("tunnel", 5)] {
         setup.add_addresses("host", device, link_ips(link, 1));

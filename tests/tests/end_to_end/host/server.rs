@@ -1,7 +1,7 @@
 //! Servers that reply with their name and the client's address, and record what they receive.
 
 use std::num::NonZeroU32;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
 use tests::prelude::*;
@@ -63,10 +63,7 @@ pub(super) fn raw_socket(family: AddressFamily) -> UdpSocket {
 }
 
 /// A datagram's text and source. A raw IPv4 socket also returns the IP header, which is removed.
-pub(super) fn receive(
-    socket: &UdpSocket,
-    has_header: bool,
-) -> std::io::Result<(String, SocketAddr)> {
+pub(super) fn receive(socket: &UdpSocket, has_header: bool) -> io::Result<(String, SocketAddr)> {
     let mut bytes = [0; 257];
     let (length, source) = socket.recv_from(&mut bytes)?;
     let payload_offset = if has_header { usize::from(bytes[0] & 0xf) * 4 } else { 0 };

@@ -46,17 +46,17 @@ pub(super) struct PublishedPorts {
     pub(super) target: u16,
 }
 
-/// Runs a scenario on Linux bridges, on heddle's workers and with flow offload, and compares the outcomes of its
-/// probes.
+/// Runs a scenario on Linux bridges, on heddle's workers and with flow offload, and compares the outcomes of its probes.
 pub(super) fn compare_with_bridges(scenario: fn(&mut HostSetup)) {
-    compare_plan_with_bridges(&plan, scenario);
+    compare_plan_with_bridges(&plan(""), scenario);
 }
 
-pub(super) fn compare_plan_with_bridges(plan: &dyn Fn() -> Plan, scenario: fn(&mut HostSetup)) {
+pub(super) fn compare_plan_with_bridges(plan: &Plan, scenario: fn(&mut HostSetup)) {
     use Driver::{Bridges, Heddle};
     let runs = [(Bridges, Kind::Tap), (Heddle, Kind::Tap), (Heddle, Kind::VethPacket)];
     let [kernel, workers, offloaded] = runs.map(|(driver, kind)| {
-        let mut setup = HostSetup { driver, ..HostSetup::prepare(plan().with_all_ports_as(kind)) };
+        let mut setup =
+            HostSetup { driver, ..HostSetup::prepare(plan.clone().with_all_ports_as(kind)) };
         setup.launch();
         scenario(&mut setup);
         setup.outcomes
@@ -67,11 +67,7 @@ pub(super) fn compare_plan_with_bridges(plan: &dyn Fn() -> Plan, scenario: fn(&m
 }
 
 /// The networks and ports of the diagram in this module's documentation.
-pub(super) fn plan() -> Plan {
-    plan_with("")
-}
-
-pub(super) fn plan_with(web: &str) -> Plan {
+pub(super) fn plan(web: &str) -> Plan {
     let plan = Plan::new().network("web", web).port("a", "").port("b", "");
     plan.network("other", "").port("c", "").network("db", "internal = true").port("d", "")
 }
@@ -156,6 +152,15 @@ impl HostSetup {
         self.publish_ports(&PublishedPorts { backend, address, ports: port..=port, target: PORT });
     }
 
+    /// Publishes TCP and UDP ports with a backend that has only the IPv4 address of container `a`.
+    pub(super) fn publish_ipv4_backend(&self, target: Value, published: Value) {
+        let ports = tcp_and_udp(target, published);
+        let backends = [json!({ "address": address(1, 2)[0] })];
+        let keys =
+            json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
+        self.bed.create("services", &keys).unwrap();
+    }
+
     pub(super) fn publish_ports(&mut self, published_ports: &PublishedPorts) {
         match self.driver {
             Driver::Bridges => bridges::add_dnat(self, published_ports),
@@ -224,7 +229,6 @@ impl HostSetup {
         self.run(namespace, &script);
     }
 
-    /// The name of the host's device that has a network's gateway address.
     pub(super) fn gateway_device(&self, network: u8) -> String {
         let line = self.run("host", &format!("ip -brief address show to {}", gateway(network)[0]));
         line.split(' ').next().unwrap().to_owned()
@@ -289,14 +293,10 @@ impl PublishedPorts {
                 json!(SocketAddr::new(address, first))
             }
         };
-        let ports = ["tcp", "udp"].map(|protocol| {
-            let mut port =
-                json!({ "target": target, "published": published, "protocol": protocol });
-            if self.address.is_some() {
-                port["mode"] = json!("host");
-            }
-            port
-        });
+        let mut ports = tcp_and_udp(target, published);
+        if self.address.is_some() {
+            ports.iter_mut().for_each(|port| port["mode"] = json!("host"));
+        }
         let backends = [json!({ "endpoint": self.backend })];
         json!({ "name": name, "network": "web", "ports": ports, "backends": backends })
     }
@@ -308,7 +308,6 @@ fn with_prefix(address: IpAddr) -> IpNet {
 
 /// The port of every namespace's server.
 pub(super) const PORT: u16 = 7000;
-const ECHO_PORT: u16 = 7001;
 
 /// The host's addresses on the link `wan`.
 pub(super) const HOST: Addresses = link_ips(1, 1);

@@ -1,14 +1,11 @@
 //! The port backends under test, and the kernel's counters for their devices.
 
-use std::cell::Cell;
-
 use dataplane::memory::Ledger;
 use dataplane::port::Port;
 use dataplane::port::af_packet::{self, socket};
 use dataplane::port::af_xdp::{AfXdp, Meter, Peer, Queue, Settings, Umem};
 use dataplane::port::tap::{self, device};
 use netdev::xdp::{Pins, Program};
-use rustix::net::SendFlags;
 use tests::hostile::TestSwitch;
 use tests::prelude::*;
 
@@ -31,13 +28,13 @@ pub(crate) struct KernelCounters {
 /// A device type with an I/O mode.
 pub(crate) trait Backend: Sized {
     const NAME: &str;
-    /// The device that frames are written into.
     const INJECTION_DEVICE: &str = KERNEL_DEVICE;
-    /// The maximum number of frames that are written at once.
     const MAX_BURST: usize;
 
     /// Whether the kernel segments GSO packets from heddle that the device does not support.
     const SEGMENTS_GSO: bool = false;
+    /// Whether the port reads the kernel's drop counter only once per several received frames.
+    const SAMPLES_DROPS: bool = false;
 
     /// Creates the device, and a port on it.
     fn open(switch: &mut TestSwitch) -> (Self, Box<dyn Port>);
@@ -55,26 +52,15 @@ pub(crate) trait Backend: Sized {
         0
     }
 
-    /// Whether the kernel drops this frame without counting it anywhere.
     fn is_dropped_uncounted(_frame: &[u8]) -> bool {
         false
-    }
-
-    /// Makes the port read the kernel's drop counter, which it does only periodically.
-    fn trigger_counter_read(&self, _socket: &OwnedFd) {}
-
-    /// The number of extra frames that `trigger_counter_read` has sent.
-    fn trigger_frames(&self) -> u64 {
-        0
     }
 }
 
 /// A TAP, whose other end is the kernel itself.
 pub(crate) struct Tap;
 
-pub(crate) struct VethPacket {
-    trigger_frames: Cell<u64>,
-}
+pub(crate) struct VethPacket;
 
 pub(crate) struct VethXdp {
     xsk_counters: Arc<Meter>,
@@ -107,12 +93,13 @@ impl Backend for VethPacket {
     const NAME: &str = "veth by packet sockets";
     const MAX_BURST: usize = 257;
     const SEGMENTS_GSO: bool = true;
+    const SAMPLES_DROPS: bool = true;
 
     fn open(_: &mut TestSwitch) -> (Self, Box<dyn Port>) {
         let index = create_veth();
         let options = socket::Options { receive_bytes: 64 << 10, ..Default::default() };
         let socket = socket::open(index, &options).unwrap().remove(0);
-        (Self { trigger_frames: Cell::new(0) }, Box::new(af_packet::Queue::new(PORT, socket)))
+        (Self, Box::new(af_packet::Queue::new(PORT, socket)))
     }
 
     /// The kernel removes the VLAN tag before delivery, and silently drops a frame that is too short for that
@@ -120,18 +107,6 @@ impl Backend for VethPacket {
     fn is_dropped_uncounted(frame: &[u8]) -> bool {
         let is_tagged = matches!(frame.get(12..14), Some([0x81, 0x00] | [0x88, 0xa8]));
         is_tagged && frame.len() < 20
-    }
-
-    /// Sends one extra frame, because the port reads the kernel's drop counter only once per several received frames.
-    fn trigger_counter_read(&self, socket: &OwnedFd) {
-        // An empty virtio-net header, and a frame of zeros.
-        let frame = [0; 10 + 60];
-        rustix::net::send(socket, &frame, SendFlags::DONTWAIT).unwrap();
-        self.trigger_frames.set(self.trigger_frames.get() + 1);
-    }
-
-    fn trigger_frames(&self) -> u64 {
-        self.trigger_frames.get()
     }
 }
 

@@ -17,7 +17,6 @@ use super::wire_end::packet_socket;
 /// The switch port under test. Most generated frames have its endpoint's addresses as their source.
 pub(crate) const PORT: PortId = PortId(0);
 
-/// How long the kernel may take to deliver the injected frames.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outcome of writing frames at the kernel's end.
@@ -27,26 +26,27 @@ pub(crate) struct WriteCounts {
     pub(crate) sent: u64,
     /// Frames for which `send` failed.
     pub(crate) refused: u64,
-    /// Sent frames that the kernel dropped without counting them.
     pub(crate) uncounted_drops: u64,
 }
 
 /// A device, the switch at one end of it, and a frame generator at the other.
 pub(crate) struct Harness<E> {
     socket: OwnedFd,
-    backend: E,
+    pub(crate) backend: E,
     switch: TestSwitch,
     generator: Generator,
     uncounted_drops: u64,
+    /// The frames that were sent only to make the port read the kernel's drop counter.
+    extra_frames: u64,
 }
 
 impl<E: Backend> Harness<E> {
     pub(crate) fn new() -> Self {
-        let (mut switch, generator) = (TestSwitch::new(), Generator::new(257));
+        let (mut switch, generator) = (TestSwitch::create(), Generator::new(257));
         let (backend, port) = E::open(&mut switch);
         let socket = packet_socket(E::INJECTION_DEVICE).unwrap();
         switch.attach_device(PORT, port);
-        Self { socket, backend, switch, generator, uncounted_drops: 0 }
+        Self { socket, backend, switch, generator, uncounted_drops: 0, extra_frames: 0 }
     }
 
     /// Writes `frames` frames at the kernel's end of the device, in bursts of varying length. For the opposite direction, injects the same
@@ -86,7 +86,11 @@ impl<E: Backend> Harness<E> {
             != self.frames_read() + self.backend.dropped_after_queue() + self.uncounted_drops
         {
             assert!(Instant::now() < deadline, "{:?}, {} read", self.kernel(), self.frames_read());
-            self.backend.trigger_counter_read(&self.socket);
+            if E::SAMPLES_DROPS {
+                // An empty virtio-net header, and a frame of zeros.
+                rustix::net::send(&self.socket, &[0; 10 + 60], SendFlags::DONTWAIT).unwrap();
+                self.extra_frames += 1;
+            }
             self.switch.poll();
         }
     }
@@ -94,7 +98,7 @@ impl<E: Backend> Harness<E> {
     /// Asserts that the kernel has counted each of `written` non-GSO frames as queued or dropped.
     pub(crate) fn assert_all_counted(&self, written: u64) {
         let kernel = self.kernel();
-        let sent_frames = written + self.backend.trigger_frames();
+        let sent_frames = written + self.extra_frames;
         assert_eq!(kernel.queued + kernel.dropped_before_queue, sent_frames, "{kernel:?}");
     }
 
@@ -113,14 +117,8 @@ impl<E: Backend> Harness<E> {
         kernel
     }
 
-    /// The number of frames from the device that were dropped for `reason`.
     pub(crate) fn drop_count(&self, reason: Reason) -> u64 {
         self.switch.counters(PORT).drops.of(reason).read()
-    }
-
-    /// Frames that the kernel dropped after it had counted them as queued.
-    pub(crate) fn dropped_after_queue(&self) -> u64 {
-        self.backend.dropped_after_queue()
     }
 
     fn kernel(&self) -> KernelCounters {

@@ -27,7 +27,7 @@ test_cases! {
         assert!(harness.drop_count(drops::BAD_OFFLOAD) > 0, "some offload requests are invalid");
     }),
     malformed_frames_on_af_xdp_are_all_accounted_for: check_backend::<VethXdp>(|harness| {
-        assert!(harness.dropped_after_queue() > 0, "bursts are longer than the ring");
+        assert!(harness.backend.dropped_after_queue() > 0, "bursts are longer than the ring");
     }),
 }
 
@@ -41,7 +41,7 @@ fn check_backend<E: Backend>(check_coverage: impl FnOnce(&Harness<E>) + Send + '
         harness.assert_all_counted(without_gso.sent);
         let with_gso = harness.write(frames, |_| ());
         let kernel = harness.check_accounting(without_gso.sent + with_gso.sent);
-        let late_drops = harness.dropped_after_queue();
+        let late_drops = harness.backend.dropped_after_queue();
         assert!(kernel.queued - late_drops > 10_000, "{kernel:?}, {late_drops} dropped late");
         println!(
             "figure: hostile frames over a {}: {without_gso:?} without GSO, {with_gso:?} with GSO; \

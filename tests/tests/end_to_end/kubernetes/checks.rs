@@ -1,17 +1,10 @@
 //! What Kubernetes expects of a pod network. The kernel's bridge with VXLAN passes the same checks.
 
-use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::net::IpAddr;
-use std::time::Duration;
-
 use tests::prelude::*;
 
 use super::nodes::{lan_address, poll_until};
 use super::workload::Pod::{Client, Far, HostNetwork, Leaving, Near, Probed};
-use super::workload::{
-    EXTERNAL_IPS, HOST_PORT, NODE_PORTS, PORTS, Pod, SECOND_PORT_ID_OFFSET, Workload,
-};
+use super::workload::*;
 
 /// The number of connections per load-balancing check. The probability that all go to the same one of two backends is 2^-31.
 const SAMPLES: usize = 32;
@@ -24,7 +17,7 @@ pub(super) fn check_paths(workload: &Workload) {
         check_backend_selection(workload, family);
         check_external_clients(workload, family);
     }
-    let api = workload.cluster_ip("kubernetes", Family::V4);
+    let api = workload.cluster_ip("kubernetes", V4);
     for client in [workload.pod(Client), workload.pod(Far), workload.pod(HostNetwork)] {
         assert_eq!(http_status(client, &format!("https://{api}/version")), "200");
     }
@@ -76,10 +69,8 @@ fn check_backend_selection(workload: &Workload, family: Family) {
     let (client, remote_client) = (workload.pod(Client), workload.pod(Probed));
     let service_addr = |service| (workload.cluster_ip(service, family), 80);
     assert_eq!(backends_reached(client, service_addr("both")), pod_ids([Near, Far]));
-    assert_eq!(
-        backends_reached(client, service_addr("named")),
-        [Near as usize, Far as usize + SECOND_PORT_ID_OFFSET].into()
-    );
+    let named_port_ids = [Near as usize, Far as usize + SECOND_PORT_ID_OFFSET];
+    assert_eq!(backends_reached(client, service_addr("named")), named_port_ids.into());
     assert_eq!(backends_reached(client, (service_addr("named").0, 81)), pod_ids([Near, Far]));
     assert_eq!(backends_reached(client, service_addr("ready")), pod_ids([Near]));
     for (client, local_backend) in [(client, Near), (remote_client, Far)] {
@@ -98,15 +89,11 @@ fn check_external_clients(workload: &Workload, family: Family) {
         assert_eq!(tcp_greeting(outside, server), (Far as usize, lan_address(1, family)));
     }
     assert!(!outside.can_connect((first, local), Duration::from_millis(300)), "it has no backend");
-    let health_of = |node| {
-        http_status(outside, &format!("http://{}/healthz", std::net::SocketAddr::new(node, health)))
-    };
-    assert_eq!([first, second].map(health_of), ["503", "200"]);
+    let urls = [first, second].map(|ip| format!("http://{}/healthz", SocketAddr::new(ip, health)));
+    assert_eq!(urls.map(|url| http_status(outside, &url)), ["503", "200"]);
     for client in [outside, workload.pod(HostNetwork), workload.pod(Client), workload.pod(Probed)] {
-        assert_eq!(
-            tcp_greeting(client, (second, HOST_PORT)).0,
-            Far as usize + SECOND_PORT_ID_OFFSET
-        );
+        let (server, _) = tcp_greeting(client, (second, HOST_PORT));
+        assert_eq!(server, Far as usize + SECOND_PORT_ID_OFFSET);
     }
 }
 
@@ -127,9 +114,7 @@ pub(super) fn check_changes(workload: &mut Workload) {
         for (stream, socket) in &mut connections {
             // The flow moves only after a delay, because kube-proxy deletes conntrack entries after it has changed its rules.
             poll_until(&format!("the UDP flow reaches {backend:?}"), || {
-                let mut reply = [0; 67];
-                let length = socket.send(b"?").and_then(|_| socket.recv(&mut reply)).ok()?;
-                (parse_greeting(&reply[..length]).0 == backend as usize).then_some(())
+                request_greeting(socket).ok().filter(|(server, _)| *server == backend as usize)
             });
             round_trip(stream);
         }
@@ -166,7 +151,7 @@ pub(super) fn check_upgrades(workload: &Workload) {
             Repeater::start(move || {
                 round_trip(&mut stream);
                 round_trip(&mut echo::open(&client, server));
-                std::thread::sleep(Duration::from_millis(10));
+                thread::sleep(Duration::from_millis(10));
             })
         }));
     }
@@ -178,15 +163,6 @@ pub(super) fn check_upgrades(workload: &Workload) {
     }
     flows.into_iter().for_each(|flow| flow.stop().assert_no_loss());
     loads.into_iter().for_each(|load| assert!(!load.stop().is_empty()));
-}
-
-/// Connects by TCP, and returns the server's number and the client address that it sees. A failure names the server and the check.
-#[track_caller]
-fn tcp_greeting(client: &impl Namespace, server: (IpAddr, u16)) -> Greeting {
-    match connect(client, server) {
-        Ok(mut stream) => read_greeting(&mut stream),
-        Err(error) => panic!("{server:?}: {error}"),
-    }
 }
 
 /// The server's number and the client address that it sees, which must be the same over TCP and UDP.

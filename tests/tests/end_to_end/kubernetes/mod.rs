@@ -5,8 +5,7 @@ mod nodes;
 mod setup;
 mod workload;
 
-use serde_json::Value;
-use tests::Family;
+use tests::prelude::*;
 
 use nodes::PodNetwork::{Cleartext, Encrypted, Kernel};
 use nodes::{Nodes, PodNetwork, Settings, poll_until};
@@ -16,11 +15,6 @@ fn start(network: PodNetwork, proxy_mode: &'static str, families: &'static [Fami
     let workload = Workload::start(Nodes::start(Settings { network, proxy_mode, families }));
     checks::check_paths(&workload);
     workload
-}
-
-#[test]
-fn pods_and_services_are_reachable_after_the_documented_setup() {
-    start(Encrypted, "iptables", &Family::BOTH);
 }
 
 fn check_all(network: PodNetwork, proxy_mode: &'static str, families: &'static [Family]) {
@@ -39,10 +33,12 @@ fn check_all(network: PodNetwork, proxy_mode: &'static str, families: &'static [
 }
 
 test_cases! {
+    pods_and_services_are_reachable_after_the_documented_setup:
+        start(Encrypted, "iptables", &Family::BOTH),
     #[ignore = "slow: use tests/run kubernetes"]
     kernel_network_is_the_expected_value: check_all(Kernel, "nftables", &Family::BOTH),
     #[ignore = "slow: use tests/run kubernetes"]
-    cleartext_with_iptables_and_only_ipv4: check_all(Cleartext, "iptables", &[Family::V4]),
+    cleartext_with_iptables_and_only_ipv4: check_all(Cleartext, "iptables", &[V4]),
     #[ignore = "slow: use tests/run kubernetes"]
     cleartext_with_nftables: check_all(Cleartext, "nftables", &Family::BOTH),
     #[ignore = "slow: use tests/run kubernetes"]

@@ -1,13 +1,10 @@
 //! Two Kubernetes nodes on a LAN: the API server, etcd and the EndpointSlice controller on the first, and containerd,
 //! a kubelet and kube-proxy on each. Pods name their nodes, so there is no scheduler.
 
-use std::net::IpAddr;
-use std::process::Command;
-use std::time::Duration;
-use std::{env, fs, thread};
+use std::env;
 
 use perf::lab::flannel::{self, POD_RANGE};
-use serde::de::DeserializeOwned;
+use serde::de::{Deserialize, DeserializeOwned};
 use tests::prelude::*;
 
 use crate::cgroup::Cgroup;
@@ -53,7 +50,7 @@ pub(super) struct Nodes {
 
 /// An address on the LAN: the router has number 1, and the nodes 11 and 12.
 pub(super) fn lan_address(number: usize, family: Family) -> IpAddr {
-    let prefix = if family == Family::V4 { "192.0.2." } else { "2001:db8::" };
+    let prefix = if family == V4 { "192.0.2." } else { "2001:db8::" };
     format!("{prefix}{number}").parse().unwrap()
 }
 
@@ -119,10 +116,9 @@ impl Nodes {
     /// kubectl.
     pub(super) fn list<T: DeserializeOwned>(&self, path: &str) -> Vec<T> {
         let request = format!("curl -sfk --oauth2-bearer test https://192.0.2.11:6443{path}");
-        let list = serde_json::from_slice(&self.machines[0].try_run(&request).stdout);
-        list.map_or(Vec::new(), |mut list: Value| {
-            serde_json::from_value(list["items"].take()).unwrap()
-        })
+        let response = self.machines[0].try_run(&request).stdout;
+        let Ok(list) = serde_json::from_slice::<Value>(&response) else { return Vec::new() };
+        Vec::deserialize(&list["items"]).unwrap()
     }
 
     fn boot(&mut self, node: usize) {

@@ -62,9 +62,7 @@ fn setup_adds_the_pod_network_to_an_existing_config_unless_the_ranges_overlap() 
     host.run("cmp /etc/heddle/heddle.toml /tmp/before && test ! -e /opt/cni");
     for _ in 0..2 {
         host.run("heddle setup --pod-range 10.244.0.0/16");
-        assert_eq!(
-            host.run("heddle check > /dev/null && grep -c '^name' /etc/heddle/heddle.toml"),
-            "2"
-        );
+        host.run("heddle check");
+        assert_eq!(host.run("grep -c '^name' /etc/heddle/heddle.toml"), "2");
     }
 }

@@ -1,10 +1,5 @@
 //! The pods and services of the tests. The test process runs an echo server in each pod's network namespace.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::net::IpAddr;
-use std::time::Duration;
-
 use serde::Deserialize;
 use tests::prelude::*;
 
@@ -150,7 +145,6 @@ pub(super) struct Endpoint {
 pub(super) struct Workload {
     pub(super) nodes: Nodes,
     namespaces: BTreeMap<Pod, Netns>,
-    /// The addresses of the pods and of the services, by name.
     pod_addresses: BTreeMap<String, Vec<IpAddr>>,
     cluster_ips: BTreeMap<String, Vec<IpAddr>>,
 }
@@ -195,15 +189,12 @@ impl Workload {
     pub(super) fn set_selector(&mut self, name: &str, pod: Pod) {
         self.nodes.apply(&[service(name, pod.services()[0], json!({}))]);
         let families = self.nodes.settings.families;
+        let expected = Vec::from_iter(families.iter().map(|family| self.address(pod, *family)));
         poll_until("the service has its new backend", || {
-            let backend_addresses =
-                self.endpoints(name).into_iter().flat_map(|endpoint| endpoint.addresses);
-            let mut backend_addresses: Vec<_> = backend_addresses.collect();
-            backend_addresses.sort();
-            backend_addresses
-                .into_iter()
-                .eq(families.iter().map(|family| self.address(pod, *family)))
-                .then_some(())
+            let endpoints = self.endpoints(name).into_iter();
+            let mut addresses: Vec<_> = endpoints.flat_map(|endpoint| endpoint.addresses).collect();
+            addresses.sort();
+            (addresses == expected).then_some(())
         });
         self.wait_for_proxies();
     }
@@ -223,15 +214,12 @@ impl Workload {
             let by_name = services.iter().map(|service| (name_of(service), addresses(service)));
             Some(by_name.collect::<BTreeMap<_, _>>()).filter(|all| all.contains_key(&name))
         });
-        for (node, ip) in self
-            .nodes
-            .namespaces
-            .iter()
-            .flat_map(|node| self.cluster_ips[&name].iter().map(move |ip| (node, *ip)))
-        {
-            poll_until(&format!("{} reaches {ip}", node.name()), || {
-                node.can_connect((ip, 80), Duration::from_millis(500)).then_some(())
-            });
+        for node in &self.nodes.namespaces {
+            for &ip in &self.cluster_ips[&name] {
+                poll_until(&format!("{} reaches {ip}", node.name()), || {
+                    node.can_connect((ip, 80), Duration::from_millis(500)).then_some(())
+                });
+            }
         }
     }
 
@@ -263,19 +251,14 @@ impl Workload {
         });
         poll_until("the services have their endpoints", || {
             let endpoints = self.endpoints_by_service();
-            let is_listed = |pod: Pod, service: &str, ip: &IpAddr| {
-                endpoints.get(service).into_iter().flatten().any(|endpoint| {
-                    endpoint.addresses == [*ip]
-                        && endpoint.conditions["ready"] == (pod != Pod::Unready)
-                })
+            let is_listed = |pod: Pod, service: &str| {
+                let mut listed = endpoints.get(service).into_iter().flatten().collect::<Vec<_>>();
+                listed.retain(|endpoint| endpoint.conditions["ready"] == (pod != Pod::Unready));
+                let has_address = |ip| listed.iter().any(|endpoint| endpoint.addresses == [ip]);
+                self.pod_addresses[&pod.name()].iter().copied().all(has_address)
             };
-            let is_complete = Pod::ALL.into_iter().all(|pod| {
-                let addresses = &self.pod_addresses[&pod.name()];
-                pod.services()
-                    .iter()
-                    .all(|name| addresses.iter().all(|ip| is_listed(pod, name, ip)))
-            });
-            is_complete.then_some(())
+            let is_complete = |pod: Pod| pod.services().iter().all(|name| is_listed(pod, name));
+            Pod::ALL.into_iter().all(is_complete).then_some(())
         });
         self.wait_for_proxies();
     }
@@ -284,10 +267,8 @@ impl Workload {
         let mut by_service = BTreeMap::<_, Vec<_>>::new();
         for slice in self.nodes.list::<EndpointSlice>("/apis/discovery.k8s.io/v1/endpointslices") {
             let name = slice.metadata["labels"]["kubernetes.io/service-name"].as_str().unwrap();
-            by_service
-                .entry(name.to_owned())
-                .or_default()
-                .extend(slice.endpoints.into_iter().flatten());
+            let endpoints = slice.endpoints.into_iter().flatten();
+            by_service.entry(name.to_owned()).or_default().extend(endpoints);
         }
         by_service
     }

@@ -127,11 +127,10 @@ impl LocalHost {
     }
 
     fn address(&self, container: &str) -> IpAddr {
-        self.bed.address(container, Family::V4)
+        self.bed.address(container, V4)
     }
 }
 
-/// The protocols and ports of all programs.
 fn listeners() -> impl Iterator<Item = (&'static str, u16)> {
     let ranges = Program::ALL.into_iter().map(Program::listeners);
     ranges.flat_map(|(protocol, ports)| ports.map(move |port| (protocol, port)))

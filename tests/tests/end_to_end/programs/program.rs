@@ -57,7 +57,6 @@ impl Program {
         }
     }
 
-    /// The protocol and the ports at which its server listens.
     pub(super) fn listeners(self) -> (&'static str, RangeInclusive<u16>) {
         let port = self.spec().port;
         if self == Self::Dnsmasq { ("udp", DNS_PORTS) } else { ("tcp", port..=port) }

@@ -150,7 +150,6 @@ fn query_many_servers(client: Client<'_>) -> Vec<Exchange> {
     })
 }
 
-/// The client's address as the server sees it.
 fn observed_source(reply: Reply) -> String {
     match reply.client.map(|client| client.ip()) {
         Some(address) if HOST_SOURCE_ADDRESSES.contains(&address) => "the host".to_owned(),

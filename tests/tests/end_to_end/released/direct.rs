@@ -9,7 +9,6 @@ use tests::prelude::*;
 use super::release::Release;
 
 const PORT: u16 = 6767;
-const PUBLISHED_PORT: u16 = 8080;
 
 test_each_release! {
     #[ignore = "it needs the released binary: tests/run released"]
@@ -18,9 +17,8 @@ test_each_release! {
 
 fn connections_by_af_xdp_survive_the_upgrade(release: &Release) {
     for family in Family::BOTH {
-        for is_routed in [true, false] {
-            upgrade(&release.binary(), family, is_routed);
-        }
+        upgrade(&release.binary(), family, true);
+        upgrade(&release.binary(), family, false);
     }
 }
 
@@ -30,7 +28,7 @@ fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
     let [host, server] = [0, 1].map(|host| bed.host_address(host));
     if !is_routed {
         // A more specific host route overrides the route to the subnet, so heddle has to use its own SNAT.
-        let subnet = if family == Family::V4 { "10.200.1.252/30" } else { "fd00:200:1::ff00/120" };
+        let subnet = if family == V4 { "10.200.1.252/30" } else { "fd00:200:1::ff00/120" };
         bed.host(0).exec(&format!("ip route add {subnet} dev {DEVICE}"));
     }
     let listen = |netns: &Netns| netns.listen(("::", PORT));
@@ -70,7 +68,7 @@ fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
 /// A host with one endpoint, which has a published port, and a host outside.
 fn plan(family: Family) -> Plan {
     let plan = overlay_hosts(&[1]).with_kernel_host(0).with_family(family);
-    let backend = plan.addresses(0)[usize::from(family == Family::V6)];
+    let backend = plan.addresses(0)[family as usize];
     let service = published_service(backend, PORT, PUBLISHED_PORT);
     plan.with_underlay("io = \"af_xdp\"\nmasquerade = true\n").with_tables(&service)
 }

@@ -147,11 +147,10 @@ impl HostPair {
     pub(crate) fn connect_through_hosts(&self) -> [TcpStream; 3] {
         let [first, second] = self.hosts.each_ref().map(Container::netns);
         [
-            (second, (FIRST_ADDRESS, 8080)),
-            (first, (SECOND_ADDRESS, 8080)),
-            (&self.web, (SECOND_ADDRESS, 7000)),
+            open_stream(second, (FIRST_ADDRESS, 8080)),
+            open_stream(first, (SECOND_ADDRESS, 8080)),
+            open_stream(&self.web, (SECOND_ADDRESS, 7000)),
         ]
-        .map(|(client, server)| open_stream(client, server))
     }
 
     /// Joins a second host with a token and sends traffic, so that the first host has a sample of every metric. Returns the first host's
@@ -197,14 +196,6 @@ pub(crate) struct Host<'s> {
     state: PathBuf,
     /// The binary used for CLI commands. It stays at the version that the host was started with, even after an upgrade.
     cli_binary: PathBuf,
-}
-
-/// The output of `heddle upgrade --json`.
-#[derive(Deserialize)]
-struct UpgradeReport {
-    pid: u32,
-    #[serde(rename = "anew")]
-    reopened: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -278,12 +269,10 @@ impl Host<'_> {
         self.run_until_accepted(&format!("cluster join {token} {manager}"));
     }
 
-    /// Waits until the cluster has two members, both of which meet a condition.
     pub(crate) fn wait_for_members(&self, condition: impl Fn(&Member) -> bool) {
         retry("the members", || {
-            let mut status: Value =
-                serde_json::from_str(&self.run("cluster status --json")).unwrap();
-            let members: Vec<Member> = serde_json::from_value(status["members"].take()).unwrap();
+            let status: Value = self.run("cluster status --json").parse().unwrap();
+            let members = Vec::<Member>::deserialize(&status["members"]).unwrap();
             let is_satisfied = members.len() == 2 && members.iter().all(&condition);
             if is_satisfied { Ok(()) } else { Err(format!("{members:?}")) }
         });
@@ -292,9 +281,9 @@ impl Host<'_> {
     /// Runs `heddle upgrade`. Returns the report's messages about ports that were reopened instead of handed over.
     pub(crate) fn upgrade(&mut self, binary: &Path) -> Vec<String> {
         let report = self.run(&format!("upgrade --json --binary {}", binary.display()));
-        let UpgradeReport { pid, reopened } = serde_json::from_str(&report).unwrap();
-        self.switch.follow(self.pair.bed.lab(), pid).unwrap();
-        reopened
+        let report: Value = serde_json::from_str(&report).unwrap();
+        self.switch.follow(self.pair.bed.lab(), u32::deserialize(&report["pid"]).unwrap()).unwrap();
+        Vec::deserialize(&report["anew"]).unwrap()
     }
 
     pub(crate) fn stop(self) {

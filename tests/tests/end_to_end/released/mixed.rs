@@ -43,10 +43,8 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
         let bridges = release.objects.iter().filter_map(|object| object.body["bridge"].as_str());
         let reopen_message =
             |name| format!("port `{name}` (af_packet) is reopened: packets are lost meanwhile");
-        assert_eq!(
-            reopened_ports,
-            Vec::from_iter(bridges.filter(|_| upgraded_host == 0).map(reopen_message))
-        );
+        let expected = Vec::from_iter(bridges.filter(|_| upgraded_host == 0).map(reopen_message));
+        assert_eq!(reopened_ports, expected);
         round_trip(&mut stream);
         round_trip(&mut pair.connect());
         host_streams.iter_mut().chain(&mut pair.connect_through_hosts()).for_each(round_trip);

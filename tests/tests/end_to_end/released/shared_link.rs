@@ -7,7 +7,6 @@ use super::release::Release;
 
 const PORT: u16 = 6767;
 const BLOCKED_PORT: u16 = 6768;
-const PUBLISHED_PORT: u16 = 8080;
 const GATEWAY: &str = "10.200.1.1";
 
 test_each_release! {

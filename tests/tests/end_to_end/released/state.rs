@@ -32,10 +32,8 @@ fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
     new_contents.assert_nothing_renamed(&old_contents);
     for (table, rows) in &old_contents.tables {
         assert!(*rows > 0, "the fixture has no row in {table}");
-        assert!(
-            new_contents.tables[table] == 0 || NEVER_EMPTY_TABLES.contains(&&**table),
-            "{table} keeps rows"
-        );
+        let may_keep_rows = NEVER_EMPTY_TABLES.contains(&table.as_str());
+        assert!(may_keep_rows || new_contents.tables[table] == 0, "{table} keeps rows");
     }
 }
 
@@ -78,7 +76,6 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
     assert_names(&released, &current);
 }
 
-/// Removes the Raft snapshot from the manager's database and returns it.
 fn remove_snapshot(pair: &HostPair) -> Option<Value> {
     let database = Database::open(pair.state().join("managers.redb")).unwrap();
     let transaction = database.begin_write().unwrap();
@@ -106,7 +103,6 @@ fn start<'s>(release: &Release, name: &str, pair: &'s HostPair) -> Host<'s> {
     host
 }
 
-/// The files, tables and keys of a state directory.
 #[derive(Default)]
 struct Contents {
     files: Names,
