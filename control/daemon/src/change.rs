@@ -1,18 +1,16 @@
 //! The API's create, inspect, update and remove operations on networks, endpoints, peers, remotes and services. Each checks who owns the
-//! object, and then lets [`LocalState`] make the change.
+//! object, and then lets `LocalState` make the change.
 
 use std::sync::Arc;
 
 use cluster::AddressBlock;
-use config::Problem;
-use model::{Model, Origin, Remote};
+use model::{Model, Origin, Remote, Stored};
 use serde_json::Value;
 use switch::plane::Port;
 
 use crate::error::MAX_LISTED_USERS;
 use crate::merge_patch::merge;
 use crate::port_conflicts::check_ports;
-use crate::reconcile::LocalState;
 use crate::{Daemon, Error, Kind, backends, kind};
 
 impl Daemon {
@@ -64,9 +62,14 @@ impl Daemon {
         let object = kind.to_stored(body);
         let name = object.name().to_owned();
         shared.check_not_remote(self.local.model(), kind, &name)?;
-        let in_cluster = kind == Kind::Network && shared.network_definition(&name).is_some();
-        let existing_origin =
-            origin_of(&self.local, kind, &name).or(in_cluster.then_some(Origin::Cluster));
+        let existing_origin = match kind {
+            // The names of the configuration file's remotes are scoped to their hosts, and do not conflict with those created at run time.
+            Kind::Remote => self.local.object(kind, &name).map(|_| Origin::Api),
+            Kind::Network if shared.network_definition(&name).is_some() => {
+                kind.origin(self.local.model(), &name).or(Some(Origin::Cluster))
+            }
+            _ => kind.origin(self.local.model(), &name),
+        };
         if let Some(origin) = existing_origin {
             return Err(Error::Exists { kind, name, origin });
         }
@@ -137,16 +140,13 @@ impl Daemon {
             return Err(Error::OwnedByCluster(name.to_owned()));
         }
         self.cluster.shared().check_not_remote(self.local.model(), kind, name)?;
-        if origin_of(&self.local, kind, name) == Some(Origin::File) {
+        let object = self.local.object(kind, name);
+        let is_file_remote =
+            kind == Kind::Remote && object.is_none() && self.inspect(kind, name).is_ok();
+        if is_file_remote || kind.origin(self.local.model(), name) == Some(Origin::File) {
             return Err(Error::OwnedByFile { kind, name: name.to_owned() });
         }
-        match self.local.object(kind, name) {
-            Some(object) => Ok(object.body()),
-            None if kind == Kind::Remote && self.inspect(kind, name).is_ok() => {
-                Err(Error::OwnedByFile { kind, name: name.to_owned() })
-            }
-            None => Err(Error::NotFound { kind, name: name.to_owned() }),
-        }
+        object.map(Stored::body).ok_or_else(|| Error::NotFound { kind, name: name.to_owned() })
     }
 }
 
@@ -175,7 +175,7 @@ impl Kind {
             let problems = config::malformed_addresses(acl.as_deref());
             if problems.is_empty() { Ok(()) } else { Err(problems) }
         };
-        let parsed: Result<(), Vec<Problem>> = match self {
+        let parsed = match self {
             Self::Peer => config::Peer::from_json(body).map(drop),
             Self::Network => config::Network::from_json(body).and_then(|spec| check_acl(spec.acl)),
             Self::Endpoint => config::Port::from_json(body).and_then(|spec| check_acl(spec.acl)),
@@ -190,15 +190,6 @@ impl Kind {
             keys.retain(|key, _| schema.has(key));
         }
         Ok(())
-    }
-}
-
-/// The origin (file, API or cluster) of the object with this name. Remote endpoints in the configuration file
-/// are ignored: their names are scoped to their hosts, and do not conflict with those created at run time.
-fn origin_of(local: &LocalState, kind: Kind, name: &str) -> Option<Origin> {
-    match kind {
-        Kind::Remote => local.object(kind, name).map(|_| Origin::Api),
-        _ => kind.origin(local.model(), name),
     }
 }
 

@@ -39,9 +39,7 @@ use cluster::records::{Item, Records, RemoteRecords};
 use cluster::state::members::Member;
 use cluster::{ClusterEvent, HostId, Liveness, Thread};
 use config::{Config, Host};
-use dataplane::ids::MacAddr;
 use keys::Identity;
-use protocols::host_stack::ProbeEvent;
 use serde_json::Value;
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -120,14 +118,6 @@ impl ClusterSync {
         self.services.reset_deadlines.values().min().copied()
     }
 
-    pub(crate) fn poll_probes(
-        &mut self,
-        local: &mut LocalState,
-        now: Instant,
-    ) -> Vec<(ProbeEvent, MacAddr)> {
-        self.state.poll_probes(local, &self.topology.rejected_endpoints, now)
-    }
-
     pub(crate) fn apply_events(
         &mut self,
         local: &mut LocalState,
@@ -136,7 +126,7 @@ impl ClusterSync {
         let (mut flow_guards, mut has_new_view) = (Vec::new(), false);
         for event in events {
             if matches!(event, ClusterEvent::Cluster(_) | ClusterEvent::Said(..)) {
-                self.record_cache.invalidate();
+                self.record_cache.is_outdated = true;
             }
             match event {
                 ClusterEvent::Cluster(view) => {
@@ -173,14 +163,14 @@ impl ClusterSync {
 
     pub(crate) fn tick(&mut self, local: &mut LocalState) {
         let (now, state) = (Instant::now(), &mut self.state);
-        state.tunnels.tick(local.switch(), &state.shared.view, &state.hosts, now);
+        state.tunnels.tick(&local.switch, &state.shared.view, &state.hosts, now);
         self.expire_grace(local, now);
         self.reconcile_allocations(local);
         self.apply_records(local);
         if self.state.published.as_ref().is_some_and(PublishedRecords::has_pending_withdrawals) {
             self.state.publish_records(local);
         }
-        self.record_cache.write_if_due(local, &mut self.state, &self.services, now);
+        self.update_record_cache(local, now);
     }
 
     /// Reapplies the view and all remote records, after a start or a reload.

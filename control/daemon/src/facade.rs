@@ -22,6 +22,7 @@ use tokio::sync::watch;
 
 use crate::hot_restart::{self, HandoffState, StateTransfer};
 use crate::path_probes::PathProbes;
+use crate::reconcile::ClusterHooks;
 use crate::{
     Daemon, Error, Kind, ShutdownSignal, SwarmChanges, SwarmServices, SwarmStatus, SwarmTask,
     cluster,
@@ -105,7 +106,7 @@ impl Daemon {
     /// Sends the path probes that are due, and returns the results at the end of the run. Call it
     /// every [`TICK`](protocols::path_probe::TICK).
     pub fn tick_path_probes(&mut self) -> Option<Vec<PathResult>> {
-        self.path_probes.tick(self.local.switch())
+        self.path_probes.tick(&self.local.switch)
     }
 }
 
@@ -163,7 +164,7 @@ impl Daemon {
     /// Handles received reachability probes and replies, and sends the probes for new remote endpoints that are due.
     pub fn greet(&mut self, now: Instant) {
         for (reply, mac) in self.cluster.poll_probes(&mut self.local, now) {
-            self.path_probes.on_reply(self.local.switch(), &reply, mac);
+            self.path_probes.on_reply(&self.local.switch, &reply, mac);
         }
     }
 
@@ -225,7 +226,10 @@ impl Daemon {
     /// Applies the local health check results, and publishes them to other hosts.
     /// It fails when a worker is gone or stuck.
     pub fn examine(&mut self) -> Result<(), SwitchError> {
-        self.cluster.state.apply_local_health(&mut self.local)
+        if self.local.switch.examine()? {
+            self.cluster.state.publish_records(&self.local);
+        }
+        Ok(())
     }
 
     /// The port for `published = "auto"`. It is `chosen`, the managers' choice, unless a published port range covers that; then it is the

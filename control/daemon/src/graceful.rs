@@ -52,7 +52,7 @@ fn service_with_fewer_ports(daemon: &Daemon, name: &str, patch: &Value) -> Optio
     Kind::Service.apply_patch(&mut body, patch.clone()).ok()?;
     cluster.shared().allocate_vip(local, &mut body).ok()?;
     let new_spec = config::Service::from_json(body.clone()).ok();
-    let new_spec = new_spec.filter(|next| local.switch().loses_ports(next))?;
+    let new_spec = new_spec.filter(|next| local.switch.loses_ports(next))?;
     let object = Stored::Service(body);
     check_ports(local.model(), &object).ok()?;
     local.check_plan(&cluster.state, Kind::Service, name, object).ok().map(|()| new_spec)
@@ -65,7 +65,7 @@ fn services_closed_by_file(daemon: &Daemon) -> Option<NextServices> {
     let (config, routings) = Config::load_with_routing(path).ok()?;
     let names: BTreeSet<_> = config.services.iter().map(|service| &service.name).collect();
     let removes = local.config().services.iter().any(|service| !names.contains(&service.name));
-    if !removes && !config.services.iter().any(|service| local.switch().loses_ports(service)) {
+    if !removes && !config.services.iter().any(|service| local.switch.loses_ports(service)) {
         return None;
     }
     let objects = cluster.objects_to_keep(local, &config);

@@ -40,7 +40,7 @@ impl Daemon {
         if value.len() > MAX_VALUE_BYTES {
             return Err(DataError::TooLong);
         }
-        let records = self.local.plugin_data().records();
+        let records = &self.local.plugin_data().records;
         let count = || records.keys().filter(|id| id.table != TASK_TABLE).count();
         if records.len() >= MAX_RECORDS && !records.contains_key(&id) && count() >= MAX_RECORDS {
             return Err(DataError::Full);
@@ -53,7 +53,7 @@ impl Daemon {
 
     /// Deletes one of this host's records.
     pub fn delete_record(&mut self, id: &DataKey) -> Result<(), DataError> {
-        if id.table == TASK_TABLE || !self.local.plugin_data().records().contains_key(id) {
+        if id.table == TASK_TABLE || !self.local.plugin_data().records.contains_key(id) {
             return Err(DataError::NoRecord(id.key.clone()));
         }
         self.set_record(id.clone(), None)

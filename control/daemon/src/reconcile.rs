@@ -82,10 +82,6 @@ pub(crate) struct LocalState {
 }
 
 impl LocalState {
-    pub(crate) fn switch(&self) -> &Switch {
-        &self.switch
-    }
-
     pub(crate) fn model(&self) -> &Model {
         self.switch.inventory.model()
     }

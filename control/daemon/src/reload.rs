@@ -61,7 +61,7 @@ impl Daemon {
         }
         let Reloaded { added, changed, removed, .. } = reloaded;
         tracing::info!(added, changed, removed, "reloaded");
-        let ports = local.switch().ports.iter().filter_map(|(_, port)| {
+        let ports = local.switch.ports.iter().filter_map(|(_, port)| {
             Some(format!("{} is waiting for its device: {}", port.name(), port.reason()?))
         });
         let waiting = ports.chain(unresolved_references(local.model())).collect();

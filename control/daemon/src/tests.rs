@@ -236,7 +236,7 @@ fn reload_rejects_invalid_file_and_reports_keys_that_need_restart() {
     assert!(report.to_string().contains("did you mean `name`?"), "{report}");
     assert_eq!(node.objects(), objects);
 
-    node.configure(&format!("{WEB_TOML}{}{}", port("a"), port("b")).replace("64MiB", "65MiB"));
+    node.configure(&format!("{WEB_TOML}{}{}", port("a"), port("b")));
     let reloaded = node.daemon.reload().unwrap();
     assert_eq!((reloaded.added, reloaded.changed, reloaded.removed), (1, 0, 0));
     assert_eq!(reloaded.needs_restart, [""; 0]);

@@ -115,7 +115,7 @@ impl ClusterState {
             Kind::Peer | Kind::Remote => return None,
         };
         let definition = self.shared.cluster_network(local.model(), &network)?;
-        let (ipam, blocks) = (local.switch().inventory.ipam(), self.address_blocks());
+        let (ipam, blocks) = (local.switch.inventory.ipam(), self.address_blocks());
         let request = (&*static_addresses, needs_allocation);
         local_pool::missing(ipam, (definition, &blocks), request, since_epoch())
     }
@@ -246,7 +246,7 @@ impl AllocationRequests {
 impl ClusterState {
     /// The allocation requests for the overlays and addresses that this host uses. Also returns its unused address blocks.
     fn network_requests(&mut self, local: &LocalState) -> (Vec<AllocRequest>, Vec<AddressBlock>) {
-        let (model, ipam) = (local.model(), local.switch().inventory.ipam());
+        let (model, ipam) = (local.model(), local.switch.inventory.ipam());
         let (mut requests, mut idle) = (Vec::new(), Vec::new());
         let mut blocks: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
         for block in self.address_blocks() {

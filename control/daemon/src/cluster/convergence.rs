@@ -17,16 +17,19 @@ use config::Remote;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::pipeline::Egress;
 use dataplane::wire::greeting::Greeting;
-use model::{Change, Network, Stored};
+use model::{Change, Network};
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use protocols::host_stack::ProbeEvent;
 use protocols::snooping::Outgoing;
 use switch::Switch;
 
-use super::endpoints::EndpointKey;
-use super::state::WarnOnce;
+use super::ClusterSync;
+use super::endpoints::Topology;
+use super::local_records::host_mac;
+use super::state::{ClusterState, WarnOnce};
 use crate::kind::network_with_vni;
 use crate::path_probes::check_tunnel;
+use crate::reconcile::LocalState;
 
 const MAX_SAMPLES: usize = 256;
 /// A probe is repeated after a quarter of the time elapsed so far, but no sooner than this.
@@ -58,11 +61,48 @@ struct PendingProbe {
     next_send: Instant,
 }
 
-/// The switch and cluster state that is needed to send and answer reachability probes.
-pub(super) struct ProbeContext<'a> {
-    pub(super) switch: &'a Switch,
-    pub(super) view: &'a View,
-    pub(super) rejected_endpoints: &'a BTreeMap<EndpointKey, Option<Stored>>,
+/// The switch and cluster state that is needed to send reachability probes and match their replies.
+struct ProbeContext<'a> {
+    switch: &'a Switch,
+    view: &'a View,
+    topology: &'a Topology,
+}
+
+impl ClusterSync {
+    /// Handles received reachability probes and replies, and sends the probes that are due. Returns
+    /// the replies that match neither a convergence measurement nor a tunnel check.
+    pub(crate) fn poll_probes(
+        &mut self,
+        local: &mut LocalState,
+        now: Instant,
+    ) -> Vec<(ProbeEvent, MacAddr)> {
+        let received = local.switch.plane.greeted();
+        let ClusterState { shared, probes, tunnels, warnings, .. } = &mut self.state;
+        let (switch, topology) = (&local.switch, &self.topology);
+        let context = ProbeContext { switch, view: &shared.view, topology };
+        let (mut frames, mut unmatched, mut has_answers) = (Vec::new(), Vec::new(), false);
+        for event in received {
+            match event.greeting {
+                Greeting::Hello { to } => {
+                    let is_for_host = to == host_mac(local.fingerprint());
+                    frames.extend(probes.build_reply(switch, &event, to, is_for_host));
+                }
+                Greeting::Answer { of, age } => {
+                    let is_convergence = probes.on_reply(&context, &event, of, age).is_some();
+                    if !tunnels.on_answer(switch, &event, now) && !is_convergence {
+                        unmatched.push((event, of));
+                    }
+                    has_answers = true;
+                }
+            }
+        }
+        probes.send_due(&context, warnings, now, &mut frames);
+        tunnels.send(switch, frames);
+        if has_answers {
+            self.state.avoid_unreachable(local, now);
+        }
+        unmatched
+    }
 }
 
 impl ConvergenceProbes {
@@ -97,7 +137,7 @@ impl ConvergenceProbes {
     }
 
     /// Sends the due probes whose tunnels are ready. Drops the probes that have timed out or whose endpoint is gone.
-    pub(super) fn send_due(
+    fn send_due(
         &mut self,
         context: &ProbeContext<'_>,
         warnings: &mut WarnOnce,
@@ -116,10 +156,9 @@ impl ConvergenceProbes {
             let Some(network) = network else { return false };
             let remote = model.remotes.get(&(network.id, probe.mac));
             let remote = remote.filter(|remote| context.is_peer_port(host, remote.peer));
-            // The endpoint was removed, or its host died.
-            let is_rejected =
-                || context.rejected_endpoints.contains_key(&(host, probe.endpoint_name.clone()));
-            if remote.is_none() && !is_rejected() {
+            let key = (host, probe.endpoint_name.clone());
+            if remote.is_none() && !context.topology.rejected_endpoints.contains_key(&key) {
+                // The endpoint was removed, or its host died.
                 return false;
             }
             let elapsed = now.saturating_duration_since(probe.learned_at);
@@ -146,26 +185,26 @@ impl ConvergenceProbes {
     }
 
     /// Builds the reply to a reachability probe, if `mac` belongs to a local endpoint or, with `is_host`, to this host itself.
-    pub(super) fn build_reply(
+    fn build_reply(
         &self,
-        context: &ProbeContext<'_>,
+        switch: &Switch,
         probe: &ProbeEvent,
         mac: MacAddr,
         is_host: bool,
     ) -> Option<Outgoing> {
-        let segment = context.switch.plane.tables().port(probe.host).role.segment();
-        let endpoint = context.switch.inventory.model().residents.get(&(segment, mac));
+        let segment = switch.plane.tables().port(probe.host).role.segment();
+        let endpoint = switch.inventory.model().residents.get(&(segment, mac));
         (is_host || endpoint.is_some()).then_some(())?;
         let created_at = endpoint.and_then(|endpoint| self.created_at.get(&endpoint.spec.name));
         let age = created_at.map(|created_at| probe.came.saturating_duration_since(*created_at));
         let frame = Greeting::Answer { of: mac, age }.frame(SNOOPING_MAC).into();
         let egress = Egress { port: probe.from, segment };
         let reply = Outgoing { host: probe.host, to: Some(egress), frame };
-        check_tunnel(context.switch, egress).is_ok().then_some(reply)
+        check_tunnel(switch, egress).is_ok().then_some(reply)
     }
 
     /// Handles the reply to a reachability probe. Returns `None` if it matches no pending probe.
-    pub(super) fn on_reply(
+    fn on_reply(
         &mut self,
         context: &ProbeContext<'_>,
         reply: &ProbeEvent,

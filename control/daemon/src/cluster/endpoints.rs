@@ -136,20 +136,6 @@ impl Topology {
         (key_prefix(*host) + name, build_body().map(Stored::Remote))
     }
 
-    /// The keys of a host's endpoints: those in its records, and those that are still applied locally.
-    pub(super) fn endpoint_keys(
-        local: &LocalState,
-        state: &ClusterState,
-        host: HostId,
-    ) -> BTreeSet<EndpointKey> {
-        let advertised = state.hosts.records.get(&host).into_iter().flat_map(Records::endpoints);
-        let prefix = key_prefix(host);
-        let applied_names =
-            remotes_of(local, host).into_keys().map(|key| key[prefix.len()..].to_owned());
-        let names = advertised.map(|record| record.name.clone()).chain(applied_names);
-        names.map(|name| (host, name)).collect()
-    }
-
     /// Queues all endpoints of these hosts to be applied again.
     pub(super) fn requeue_endpoints(
         &mut self,
@@ -157,10 +143,24 @@ impl Topology {
         state: &ClusterState,
         hosts: impl IntoIterator<Item = HostId>,
     ) {
-        for host in hosts {
-            self.pending_endpoints.extend(Self::endpoint_keys(local, state, host));
-        }
+        self.pending_endpoints.extend(endpoint_keys(local, state, hosts));
     }
+}
+
+/// The keys of these hosts' endpoints: those in their records, and those that are still applied locally.
+pub(super) fn endpoint_keys(
+    local: &LocalState,
+    state: &ClusterState,
+    hosts: impl IntoIterator<Item = HostId>,
+) -> BTreeSet<EndpointKey> {
+    let mut keys = BTreeSet::new();
+    for host in hosts {
+        let advertised = state.hosts.records.get(&host).into_iter().flat_map(Records::endpoints);
+        keys.extend(advertised.map(|record| (host, record.name.clone())));
+        let prefix_len = key_prefix(host).len();
+        keys.extend(remotes_of(local, host).keys().map(|key| (host, key[prefix_len..].to_owned())));
+    }
+    keys
 }
 
 fn is_applied(local: &LocalState, (key, object): &RemoteUpdate) -> bool {

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use base::cow_map::Map;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use cluster::records::{self, DataRecord, EndpointRecord, FailingBackend, Item, LocalRecords};
+use cluster::records::{
+    self, DataRecord, EndpointRecord, FailingBackend, Item, LocalRecords, Records,
+};
 use config::Fingerprint;
 use config::container::is_label;
 use config::service::BackendTarget;
@@ -82,13 +84,12 @@ impl PublishedRecords {
         let old_host_items =
             std::mem::replace(&mut self.host_items, host_records(model, host).collect());
         if old_host_items != self.host_items {
-            old_host_items.iter().for_each(|old| records.remove(old));
-            self.host_items.iter().for_each(|new| records.put(new.clone()));
+            replace(records, old_host_items, self.host_items.clone());
         }
         let mut affected_services = BTreeSet::new();
         for (_, old, new) in model.endpoints.changes(&self.endpoints) {
-            old.and_then(|old| endpoint(model, old)).inspect(|old| records.remove(old));
-            new.and_then(|new| endpoint(model, new)).into_iter().for_each(|new| records.put(new));
+            let [old_record, new_record] = [old, new].map(|local| endpoint(model, local?));
+            replace(records, old_record, new_record);
             let backend_services =
                 old.into_iter().chain(new).flat_map(|endpoint| model.backed_here(endpoint));
             affected_services.extend(backend_services.map(|service| &service.spec.name));
@@ -103,32 +104,23 @@ impl PublishedRecords {
             is_kept
         });
         for (name, old, new) in model.services.changes(&self.services) {
-            match old.and_then(|old| service_record(model, old)) {
-                Some(old) if is_cluster_service(name) => {
-                    self.moved_services.insert(name.clone(), (old, Instant::now()));
-                }
-                Some(old) => records.remove(&old),
-                None => {}
+            let [mut old_record, new_record] = [old, new].map(|item| service_record(model, item?));
+            if let Some(moved) = old_record.take_if(|_| is_cluster_service(name)) {
+                self.moved_services.insert(name.clone(), (moved, Instant::now()));
             }
-            new.and_then(|new| service_record(model, new))
-                .into_iter()
-                .for_each(|new| records.put(new));
+            replace(records, old_record, new_record);
             affected_services.insert(name);
             let backends = old.into_iter().chain(new).flat_map(|service| labelled(model, service));
             backends.filter_map(|local| endpoint(model, local)).for_each(|new| records.put(new));
         }
         for name in affected_services {
-            let old_failures: Vec<_> =
-                records.failing_of(name).cloned().map(Item::Failing).collect();
-            old_failures.iter().for_each(|old| records.remove(old));
-            if let Some(service) = model.services.get(name) {
-                failing_records(model, service).for_each(|new| records.put(new));
-            }
+            let old: Vec<_> = records.failing_of(name).cloned().map(Item::Failing).collect();
+            let service = model.services.get(name).into_iter();
+            replace(records, old, service.flat_map(|service| failing_records(model, service)));
         }
         for (id, old, new) in data.changes(&self.plugin_data) {
-            old.and_then(|old| data_record(model, id, old)).inspect(|old| records.remove(old));
-            let new = new.and_then(|new| data_record(model, id, new));
-            new.into_iter().for_each(|new| records.put(new));
+            let [old, new] = [old, new].map(|value| data_record(model, id, value?));
+            replace(records, old, new);
         }
         self.plugin_data = data.clone();
         let Model { networks, endpoints, services, .. } = model.clone();
@@ -136,6 +128,15 @@ impl PublishedRecords {
         self.snapshot.networks != old_snapshot.networks
             || self.snapshot.records.changes(&old_snapshot.records).next().is_some()
     }
+}
+
+fn replace(
+    records: &mut Records,
+    old: impl IntoIterator<Item = Item>,
+    new: impl IntoIterator<Item = Item>,
+) {
+    old.into_iter().for_each(|item| records.remove(&item));
+    new.into_iter().for_each(|item| records.put(item));
 }
 
 fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {

@@ -9,7 +9,7 @@ use config::Fingerprint;
 use model::{Origin, Stored};
 use serde_json::Value;
 
-use super::endpoints::Topology;
+use super::endpoints::{Topology, endpoint_keys};
 use super::state::ClusterState;
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
@@ -34,8 +34,7 @@ impl Topology {
             renamed.iter().filter_map(|host| state.hosts.records.remove_entry(host)).collect();
         // Remotes must be removed before their peer.
         let stale_hosts = departed.into_iter().chain(renamed_records.iter().map(|(host, _)| *host));
-        let stale_endpoints =
-            stale_hosts.flat_map(|host| Self::endpoint_keys(local, state, host)).collect();
+        let stale_endpoints = endpoint_keys(local, state, stale_hosts);
         self.apply_endpoints(local, state, stale_endpoints);
         self.remove_peers(local, state, &peers);
         state.hosts.records.extend(renamed_records);
@@ -115,8 +114,7 @@ impl Topology {
     ) {
         if self.applied_peers.contains_key(name) {
             let hosts = state.shared.view.members.iter().filter(|(_, member)| member.name == name);
-            let stale_endpoints =
-                hosts.flat_map(|(host, _)| Self::endpoint_keys(local, state, *host)).collect();
+            let stale_endpoints = endpoint_keys(local, state, hosts.map(|(host, _)| *host));
             self.apply_endpoints(local, state, stale_endpoints);
             if local.set_object(state, Kind::Peer, name, None).is_ok() {
                 self.applied_peers.remove(name);

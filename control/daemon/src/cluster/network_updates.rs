@@ -24,14 +24,10 @@ impl ClusterState {
         let mut new = old.clone();
         merge(&mut new, patch.clone());
         kind.validate(&mut new)?;
-        let [old_spec, new_spec] =
-            [&old, &new].map(|body| config::Network::from_json(body.clone()).ok());
-        if !self.shared.has_catalog()
-            || old_spec.map(immutable_settings) != new_spec.map(immutable_settings)
-        {
+        if !shared.has_catalog() || immutable_settings(old) != immutable_settings(new.clone()) {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
-        let (settings, expected) = (new.to_string(), self.shared.catalog_revision(kind, name));
+        let (settings, expected) = (new.to_string(), shared.catalog_revision(kind, name));
         local.check_plan(self, kind, name, Stored::Network(new))?;
         Ok(Some(CatalogChange::UpdateNetwork { name: name.to_owned(), settings, expected }))
     }
@@ -58,7 +54,8 @@ impl ClusterState {
 
 /// The network settings that cannot be updated: the managers' allocations depend on them, or all
 /// hosts would have to change them at the same moment.
-fn immutable_settings(network: config::Network) -> impl PartialEq {
+fn immutable_settings(body: Value) -> Option<impl PartialEq> {
+    let network = config::Network::from_json(body).ok()?;
     let overlay = network.overlay.map(|overlay| (overlay.vni, overlay.encrypted));
-    (network.name, network.driver, network.subnets, network.reserved, overlay)
+    Some((network.name, network.driver, network.subnets, network.reserved, overlay))
 }

@@ -144,16 +144,14 @@ impl ClusterSync {
         if self.state.shared.view.members.is_empty() && !has_left_swarm {
             return;
         }
-        let joined_networks = &local.model().networks;
-        let was_deleted = |old: &&NetworkDefinition| {
-            joined_networks
-                .get(&old.name)
-                .is_some_and(|joined| matches_definition(&joined.spec, old))
+        for old in &old_view.networks {
+            let joined = local.model().networks.get(&old.name);
+            if joined.is_some_and(|joined| matches_definition(&joined.spec, old))
                 && self.state.shared.network_definition(&old.name).is_none()
-        };
-        let deleted_names =
-            old_view.networks.iter().filter(was_deleted).map(|old| old.name.clone());
-        deleted_names.collect::<Vec<_>>().iter().for_each(|name| self.leave_network(local, name));
+            {
+                self.leave_network(local, &old.name);
+            }
+        }
     }
 
     /// Joins every network that has a service with ingress ports, because all hosts must forward those ports.

@@ -42,7 +42,7 @@ impl SharedState {
             return Err(Unready::Pending);
         }
         let lacks_route =
-            |subnet: &&Subnet| !local.switch().host_network.has_route(name, subnet.prefix);
+            |subnet: &&Subnet| !local.switch.host_network.has_route(name, subnet.prefix);
         let unrouted_subnet = network.spec.subnets.iter().find(lacks_route);
         unrouted_subnet.map_or(Ok(()), |subnet| Err(Unready::NoRoute(subnet.prefix)))
     }

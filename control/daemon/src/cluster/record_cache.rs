@@ -12,8 +12,6 @@ use serde_json::Value;
 use super::ClusterSync;
 use super::endpoints::remotes_of;
 use super::hosts::GraceReason;
-use super::services::RemoteServices;
-use super::state::ClusterState;
 use crate::handoff::HandoffRecords;
 use crate::reconcile::LocalState;
 use crate::reconcile::records::TASK_TABLE;
@@ -21,35 +19,8 @@ use crate::reconcile::records::TASK_TABLE;
 /// Tracks when the cache file must next be written.
 #[derive(Debug, Default)]
 pub(super) struct RecordCache {
-    is_outdated: bool,
+    pub(super) is_outdated: bool,
     earliest_write: Option<Instant>,
-}
-
-impl RecordCache {
-    pub(super) fn invalidate(&mut self) {
-        self.is_outdated = true;
-    }
-
-    /// Writes the file if it is outdated, and was not written recently.
-    pub(super) fn write_if_due(
-        &mut self,
-        local: &LocalState,
-        state: &mut ClusterState,
-        services: &RemoteServices,
-        now: Instant,
-    ) {
-        if !self.is_outdated || self.earliest_write.is_some_and(|earliest| now < earliest) {
-            return;
-        }
-        let started = Instant::now();
-        let result = write(local, state, services);
-        let earliest_write =
-            Some(now + MIN_WRITE_INTERVAL.max(started.elapsed() * WRITE_TIME_FACTOR));
-        *self = Self { is_outdated: result.is_err(), earliest_write };
-        if let Err(error) = result {
-            state.warnings.warn(format!("cannot write {FILE_NAME}: {error}"));
-        }
-    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -79,25 +50,41 @@ impl ClusterSync {
             Err(error) => tracing::warn!(%error, "ignoring {FILE_NAME}, which cannot be read"),
         }
     }
-}
 
-fn write(local: &LocalState, state: &ClusterState, services: &RemoteServices) -> io::Result<()> {
-    if state.hosts.records.is_empty() && state.shared.catalog.services.is_empty() {
-        return match fs::remove_file(local.host().state.join(FILE_NAME)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        };
+    /// Writes the cache file if it is outdated, and was not written recently.
+    pub(super) fn update_record_cache(&mut self, local: &LocalState, now: Instant) {
+        let RecordCache { is_outdated, earliest_write } = self.record_cache;
+        if !is_outdated || earliest_write.is_some_and(|earliest| now < earliest) {
+            return;
+        }
+        let started = Instant::now();
+        let result = self.write_record_cache(local);
+        let pause = MIN_WRITE_INTERVAL.max(started.elapsed() * WRITE_TIME_FACTOR);
+        self.record_cache =
+            RecordCache { is_outdated: result.is_err(), earliest_write: Some(now + pause) };
+        if let Err(error) = result {
+            self.state.warnings.warn(format!("cannot write {FILE_NAME}: {error}"));
+        }
     }
-    // Plugin data other than swarm tasks is not cached, because it is valid only while the host that published it is alive.
-    let is_cached =
-        |item: &&Item| !matches!(item, Item::Data(record) if record.table != TASK_TABLE);
-    let hosts = state.hosts.records.iter().map(|(&host, records)| {
-        let items = records.iter().filter(is_cached);
-        HandoffRecords::new(host, items, remotes_of(local, host), false)
-    });
-    let services = services.applied_bodies();
-    let text = serde_json::to_string(&CacheFile { hosts: hosts.collect(), services })?;
-    write_private(&local.host().state, FILE_NAME, &text)
+
+    fn write_record_cache(&self, local: &LocalState) -> io::Result<()> {
+        if self.state.hosts.records.is_empty() && self.shared().catalog.services.is_empty() {
+            return match fs::remove_file(local.host().state.join(FILE_NAME)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                removed => removed,
+            };
+        }
+        // Plugin data other than swarm tasks is not cached: it is valid only while the host that published it is alive.
+        let is_cached =
+            |item: &&Item| !matches!(item, Item::Data(record) if record.table != TASK_TABLE);
+        let hosts = self.state.hosts.records.iter().map(|(&host, records)| {
+            let items = records.iter().filter(is_cached);
+            HandoffRecords::new(host, items, remotes_of(local, host), false)
+        });
+        let services = self.services.applied_bodies();
+        let text = serde_json::to_string(&CacheFile { hosts: hosts.collect(), services })?;
+        write_private(&local.host().state, FILE_NAME, &text)
+    }
 }
 
 const FILE_NAME: &str = "cluster-records.json";

@@ -192,7 +192,7 @@ impl SharedState {
     /// all hosts of the cluster use the same address.
     pub(crate) fn allocate_vip(&self, local: &LocalState, body: &mut Value) -> Result<(), Error> {
         let Ok(service) = config::Service::from_json(body.clone()) else { return Ok(()) };
-        let inventory = &local.switch().inventory;
+        let inventory = &local.switch.inventory;
         let is_overlay = vni_of(local.model(), &service.network).is_some();
         if is_overlay && service.is_allocated() && !self.view.members.is_empty() {
             let vips = inventory.free_for(&service, since_epoch());
@@ -217,9 +217,8 @@ impl RemoteServices {
             self.reset_deadlines.values().any(|due| *due <= now || !pending.is_empty());
         let is_incremental = pending.len() <= MAX_INCREMENTAL_CHANGES
             && !std::mem::take(&mut self.needs_full_resolution);
-        let mut apply_service =
-            |(host, name): &(_, String)| self.apply_service(local, state, *host, name);
-        if !is_incremental || pending.iter().try_for_each(&mut apply_service).is_none() {
+        let apply_service = |key| self.apply_service(local, state, key);
+        if !is_incremental || pending.iter().try_for_each(apply_service).is_none() {
             self.apply_all_services(local, state);
         }
         if std::mem::take(&mut self.health_changed) {
@@ -232,11 +231,10 @@ impl RemoteServices {
         &mut self,
         local: &mut LocalState,
         state: &mut ClusterState,
-        host: HostId,
-        name: &str,
+        (host, name): &(HostId, String),
     ) -> Option<()> {
         let RemoteServices { advertised, exclusions, duplicate_names, .. } = &*self;
-        let (advertised, member) = (advertised.get(&host)?, state.shared.view.members.get(&host)?);
+        let (advertised, member) = (advertised.get(host)?, state.shared.view.members.get(host)?);
         let applied_service = local.model().services.get(name);
         let is_same_owner =
             applied_service.is_none_or(|applied| applied.spec.host.as_ref() == Some(&member.name));
@@ -258,7 +256,7 @@ impl RemoteServices {
             }
             [((_, vni), Ok(service))] => {
                 let service = to_local_spec(local.model(), service, &member.name, *vni);
-                let service = service.filter(|service| !local.switch().loses_ports(service))?;
+                let service = service.filter(|service| !local.switch.loses_ports(service))?;
                 self.put_service(local, state, service).ok()
             }
             _ => None,
@@ -273,7 +271,7 @@ impl RemoteServices {
             self.resolve_conflicts(local, state, local_services);
         let withdrawn = self.applied.keys().filter_map(|name| {
             let new_spec = accepted_specs.get(name);
-            let is_closed = new_spec.is_none_or(|next| local.switch().loses_ports(next));
+            let is_closed = new_spec.is_none_or(|next| local.switch.loses_ports(next));
             is_closed.then(|| (name.clone(), new_spec.cloned()))
         });
         let withdrawn: NextServices = withdrawn.collect();
@@ -413,9 +411,8 @@ impl RemoteServices {
             for ((name, vni), service) in advertised.iter().take(MAX_SERVICES_PER_HOST) {
                 let to_local = |service| to_local_spec(local.model(), service, host, *vni);
                 let service = service.as_ref().map(to_local).map_err(String::clone).transpose();
-                service
-                    .into_iter()
-                    .for_each(|service| resolution.add_candidate(name, host, service));
+                let Some(service) = service else { continue };
+                resolution.add_candidate(name, host, service);
             }
         }
         resolution
@@ -469,7 +466,7 @@ impl RemoteServices {
     }
 }
 
-/// Parses another host's service record, and fills in the owner and the local network name; `None` if this host has not joined the network.
+/// Another host's service, with its owner and the local name of its network filled in; `None` if this host has not joined the network.
 fn to_local_spec(
     model: &Model,
     spec: &config::Service,

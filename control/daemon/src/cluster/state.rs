@@ -9,16 +9,12 @@ use cluster::ipam_client::local_pool::PendingReleases;
 use cluster::raft::view::View;
 use cluster::{NodeInfo, Thread};
 use config::Host;
-use dataplane::ids::{MacAddr, Vni};
-use dataplane::wire::greeting::Greeting;
+use dataplane::ids::Vni;
 use ipnet::IpNet;
-use model::{Change, Inventory, Model, Stored};
-use protocols::host_stack::ProbeEvent;
-use switch::SwitchError;
+use model::{Change, Inventory, Model};
 
 use super::catalog::Catalog;
-use super::convergence::{ConvergenceProbes, ProbeContext};
-use super::endpoints::EndpointKey;
+use super::convergence::ConvergenceProbes;
 use super::hosts::RemoteHosts;
 use super::local_records::{PublishedRecords, host_mac};
 use super::swarm_node::SwarmNode;
@@ -114,49 +110,6 @@ impl ClusterState {
         values
     }
 
-    pub(crate) fn apply_local_health(&mut self, local: &mut LocalState) -> Result<(), SwitchError> {
-        if local.switch.examine()? {
-            self.publish_records(local);
-        }
-        Ok(())
-    }
-
-    /// Handles received reachability probes and replies, and sends the probes that are due. Returns
-    /// the replies that match neither a convergence measurement nor a tunnel check.
-    pub(super) fn poll_probes(
-        &mut self,
-        local: &mut LocalState,
-        rejected_endpoints: &BTreeMap<EndpointKey, Option<Stored>>,
-        now: Instant,
-    ) -> Vec<(ProbeEvent, MacAddr)> {
-        let received = local.switch.plane.greeted();
-        let switch = local.switch();
-        let probe_context = ProbeContext { switch, view: &self.shared.view, rejected_endpoints };
-        let (mut frames, mut unmatched, mut has_answers) = (Vec::new(), Vec::new(), false);
-        for event in received {
-            match event.greeting {
-                Greeting::Hello { to } => {
-                    let is_for_host = to == host_mac(local.fingerprint());
-                    frames.extend(self.probes.build_reply(&probe_context, &event, to, is_for_host));
-                }
-                Greeting::Answer { of, age } => {
-                    let is_convergence =
-                        self.probes.on_reply(&probe_context, &event, of, age).is_some();
-                    if !self.tunnels.on_answer(switch, &event, now) && !is_convergence {
-                        unmatched.push((event, of));
-                    }
-                    has_answers = true;
-                }
-            }
-        }
-        self.probes.send_due(&probe_context, &mut self.warnings, now, &mut frames);
-        self.tunnels.send(switch, frames);
-        if has_answers {
-            self.avoid_unreachable(local, now);
-        }
-        unmatched
-    }
-
     pub(super) fn avoid_unreachable(&mut self, local: &mut LocalState, now: Instant) {
         let members = &self.shared.view.members;
         let hosts = self.hosts.hosts_to_avoid(now);
@@ -222,7 +175,7 @@ impl ClusterHooks for ClusterState {
         let is_first = self.published.is_none();
         let published = self.published.get_or_insert_default();
         let mac = host_mac(local.fingerprint());
-        if published.update(model, local.plugin_data().records(), mac) || is_first {
+        if published.update(model, &local.plugin_data().records, mac) || is_first {
             self.thread.tell(published.snapshot.clone());
             self.probes.set_joined_vnis(&published.snapshot.networks);
         }

@@ -69,7 +69,7 @@ impl ClusterSync {
         local: &mut LocalState,
         tasks: Vec<SwarmTask>,
     ) -> Result<(), Error> {
-        let (endpoints, records) = (&local.model().endpoints, local.plugin_data().records());
+        let (endpoints, records) = (&local.model().endpoints, &local.plugin_data().records);
         let max_revision = self.state.shared.catalog.latest_revision();
         let to_record = |SwarmTask { endpoint: key, service, state }| {
             let endpoint = endpoints.get(&key).filter(|_| service.len() <= MAX_ID_BYTES)?;
@@ -102,7 +102,7 @@ impl ClusterSync {
 impl RemoteHosts {
     pub(super) fn announced_tasks(&self, local: &LocalState) -> AnnouncedTasks {
         let mut tasks = AnnouncedTasks::default();
-        // If a task's address was reused, the most recent announcement must win.
+        // If a task's address was reused, the last announcement read wins, so the hosts in their grace period come first.
         let mut hosts: Vec<_> = self.records.iter().collect();
         hosts.retain(|(host, _)| !self.is_dead(**host) || self.is_in_grace(**host));
         hosts.sort_by_key(|(host, _)| !self.is_in_grace(**host));
@@ -117,7 +117,7 @@ impl RemoteHosts {
                     .for_each(|record| tasks.add_endpoint(record.vni, &record.addresses));
             }
         }
-        let (model, records) = (local.model(), local.plugin_data().records());
+        let (model, records) = (local.model(), &local.plugin_data().records);
         let local_tasks = || records.iter().filter(|(id, _)| id.table == TASK_TABLE);
         for (id, value) in local_tasks() {
             let Some(vni) = vni_of(model, &id.network) else { continue };

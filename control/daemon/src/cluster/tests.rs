@@ -121,8 +121,7 @@ fn node_info_has_listen_and_advertised_addresses() {
 
 #[test]
 fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
-    node.set_records(2, records(5000, &[("web", 20)]));
+    let mut node = with_remote_endpoint(&[1, 2, 3]);
     node.set_records(3, records(5000, &[("web", 20), ("db", 21)]));
     assert_eq!(remotes(&node)[1], "`web` on `host-2` 10.9.0.20/24");
     node.set_records(2, records(5000, &[]));
@@ -205,8 +204,7 @@ fn configured_network_without_vni_takes_the_cluster_assigned_vni() {
 
 #[test]
 fn endpoints_of_a_dead_host_are_removed_until_it_returns() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
-    node.set_records(2, records(5000, &[("web", 20)]));
+    let mut node = with_remote_endpoint(&[1, 2, 3]);
     node.set_records(3, records(5000, &[("db", 21), ("web", 20)]));
     let initial = ["`db` on `host-3` 10.9.0.21/24", "`web` on `host-2` 10.9.0.20/24"];
     let mut set_liveness = |liveness| {
@@ -353,20 +351,18 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
 #[test]
 fn existing_remote_endpoints_keep_their_addresses_in_a_bulk_update() {
     let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
-    let names: Vec<String> = (0..30).map(|number| format!("web-{number}")).collect();
-    let endpoints = |count| -> Vec<(&str, u8)> {
-        names.iter().zip(20..).take(count).map(|(name, last_octet)| (&**name, last_octet)).collect()
+    let endpoints =
+        |count| (0..count).map(|n| endpoint(5000, &format!("web-{n}"), [0, 20 + n], 24));
+    let remote_counts = |node: &TestDaemon| {
+        ["host-2", "host-3"].map(|host| remotes(node).iter().filter(|r| r.contains(host)).count())
     };
-    let count_remotes = |node: &TestDaemon, host: &str| {
-        remotes(node).iter().filter(|remote| remote.contains(host)).count()
-    };
-    node.set_records(2, records(5000, &endpoints(20)));
+    node.set_records(2, endpoints(20));
     node.set_liveness(2, Liveness::Dead);
-    node.set_records(3, records(5000, &endpoints(20)));
+    node.set_records(3, endpoints(20));
     node.set_liveness(2, Liveness::Alive);
-    assert_eq!((count_remotes(&node, "host-2"), count_remotes(&node, "host-3")), (0, 20));
-    node.set_records(3, records(5000, &endpoints(21)));
-    assert_eq!((count_remotes(&node, "host-2"), count_remotes(&node, "host-3")), (0, 21));
+    assert_eq!(remote_counts(&node), [0, 20]);
+    node.set_records(3, endpoints(21));
+    assert_eq!(remote_counts(&node), [0, 21]);
 }
 
 #[test]

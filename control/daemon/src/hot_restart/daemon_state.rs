@@ -39,7 +39,7 @@ impl StateTransfer<'_> {
         cluster.state.thread.end();
         local.close_store();
         local.switch.host_network.flush_conntrack();
-        let switch = local.switch();
+        let switch = &local.switch;
         let associations = switch.ways().ends().map(|(peer, is_static, sa, end)| {
             let first_iv = if let SaEnd::Outbound(end) = &end { end.first_iv() } else { 0 };
             (HandoffSa::of(peer, is_static, first_iv, end.direction(), sa), end)
@@ -75,14 +75,14 @@ impl StateTransfer<'_> {
     /// Installs the old process's SAs. Returns one entry per element of `sas`: the installed SA, or `None` if none has the same key.
     pub(crate) fn import_sas(self, sas: &[HandoffSa]) -> Result<Vec<Option<SaEnd>>, Error> {
         // Only peers that still share an encrypted network keep their negotiated SAs.
-        let peers = keying_spec(self.local.config(), self.local.switch()).peers;
+        let peers = keying_spec(self.local.config(), &self.local.switch).peers;
         let batches = peers.into_iter().map(|peer| {
             let negotiated_sas = sas.iter().filter(|sa| sa.peer == peer.id.port.0 && !sa.is_given);
             Batch::inherited(peer.id, negotiated_sas.filter_map(install_command).collect())
         });
         self.local.switch.agree(batches.collect()).map_err(Error::Switch)?;
 
-        let installed_sas = self.local.switch().ways().ends().map(|(peer, is_static, sa, end)| {
+        let installed_sas = self.local.switch.ways().ends().map(|(peer, is_static, sa, end)| {
             ((peer.0, is_static, end.direction(), sa.spi), (sa, end))
         });
         let installed_sas: HashMap<_, _> = installed_sas.collect();

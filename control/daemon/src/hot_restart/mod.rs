@@ -34,7 +34,7 @@
 //! | shared-memory tables | a layout number in each header | reinitializes the table, and reports it |
 //!
 //! No SA sequence number is ever used twice. The process that hands over a counter can no longer
-//! use it ([`End::give_away`](switch::sa::end::SaEnd::give_away)), and a rollback skips the numbers that
+//! use it ([`SaEnd::give_away`](switch::sa::end::SaEnd::give_away)), and a rollback skips the numbers that
 //! the new process may have used.
 
 mod channel;

@@ -42,7 +42,7 @@ pub fn hand_over(
     let started = Instant::now();
     let mut new_process = NewProcess::start(binary)?;
     let version = new_process.receive_hello()?;
-    let pid = new_process.pid();
+    let pid = new_process.child.id();
     tracing::info!(version, pid, "hot restart: handing over to the new process");
     let result = transfer_state(daemon, sa_batches, sockets, &mut new_process);
     let (reinitialized, pause) = match result {
@@ -57,7 +57,7 @@ pub fn hand_over(
         }
     };
     daemon.has_handed_over = true;
-    let pid = new_process.commit();
+    new_process.commit();
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let (pause_us, took_ms) = (micros(pause), micros(started.elapsed()) / 1000);
     tracing::info!(version, pid, pause_us, took_ms, "hot restart: the new process has taken over");
@@ -148,21 +148,15 @@ impl NewProcess {
         Ok(Self { child, channel: HandoffChannel(channel), adopts_flows: false })
     }
 
-    fn pid(&self) -> u32 {
-        self.child.id()
-    }
-
     /// Waits for the first message, and returns the new process's version.
     fn receive_hello(&mut self) -> Result<String, Error> {
-        match self.receive_message(HELLO_TIMEOUT)? {
-            // The sender must be this process's direct child, because a rollback can kill no other process.
-            HandoffMessage::Hello { pid, .. } if pid != self.pid() => Err(Error::Indirect(pid)),
-            HandoffMessage::Hello { version, adopts_flows, .. } => {
-                self.adopts_flows = adopts_flows;
-                Ok(version)
-            }
-            _ => Err(Error::Confused),
-        }
+        let hello = self.receive_message(HELLO_TIMEOUT)?;
+        let HandoffMessage::Hello { version, pid, adopts_flows } = hello else {
+            return Err(Error::Confused);
+        };
+        self.adopts_flows = adopts_flows;
+        // The sender must be this process's direct child, because a rollback can kill no other process.
+        if pid == self.child.id() { Ok(version) } else { Err(Error::Indirect(pid)) }
     }
 
     fn receive_message(&mut self, timeout: Duration) -> Result<HandoffMessage, Error> {
@@ -212,7 +206,7 @@ impl NewProcess {
 
     /// Commits the upgrade, and waits until the new process has revalidated the offloaded flows; until then, a newly encrypted network
     /// could still send cleartext. The socket stays open, because the new process detects this process's exit by its closing.
-    fn commit(mut self) -> u32 {
+    fn commit(mut self) {
         if self.adopts_flows {
             // A send error is ignored here, because receiving the reply then fails too.
             let _ = self.channel.send_bytes(&[]);
@@ -220,9 +214,7 @@ impl NewProcess {
                 tracing::warn!(%error, "hot restart: the new process has not confirmed its flows");
             }
         }
-        let pid = self.pid();
         std::mem::forget(self);
-        pid
     }
 }
 

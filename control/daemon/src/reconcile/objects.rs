@@ -20,10 +20,10 @@ impl LocalState {
         key: &str,
         new: Option<Stored>,
     ) -> Result<(), Error> {
+        // An incremental update takes constant time. Objects that others depend on always need a full plan.
         if let Some(step) = kind.incremental_step(self.object(kind, key), new.as_ref())
             && self.skipped_objects.iter().all(Skipped::is_for_good)
         {
-            // An incremental update takes constant time. Objects that others depend on always need a full plan.
             self.validator.step(&step).map_err(|problems| conflict_error(kind, key, problems))?;
             let edits = store_edits(kind, key, new.as_ref());
             let plan = self.switch.step(&step).map_err(Error::Plan);

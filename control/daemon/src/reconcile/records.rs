@@ -18,16 +18,12 @@ pub type Table = BTreeMap<(String, String), String>;
 
 #[derive(Debug, Default)]
 pub(crate) struct PluginData {
-    pub(super) records: Map<DataKey, String>,
+    pub(crate) records: Map<DataKey, String>,
     /// Signalled when any table may have changed.
     pub(crate) change_signal: watch::Sender<()>,
 }
 
 impl PluginData {
-    pub(crate) fn records(&self) -> &Map<DataKey, String> {
-        &self.records
-    }
-
     pub(crate) fn in_network<'a>(
         &'a self,
         network: &'a str,

@@ -255,19 +255,15 @@ fn configured_service_keeps_backends_of_a_dead_host_for_the_grace_period() {
 #[test]
 fn backends_on_a_persistently_suspect_host_are_avoided_while_others_exist() {
     let [mut first, _] = hosts_with_configured_service();
-    let backends_after_delay = |node: &mut TestDaemon| {
+    let backends_after_suspicion = |node: &mut TestDaemon| {
+        node.set_liveness(2, Liveness::Suspect);
         node.avoid_unreachable(SUSPICION_DELAY);
         backends(node)
     };
-    first.set_liveness(2, Liveness::Suspect);
-    assert_eq!(
-        backends_after_delay(&mut first),
-        ["1 10.9.0.10", "1 10.9.0.20"],
-        "the host was never alive"
-    );
+    let never_alive = backends_after_suspicion(&mut first);
+    assert_eq!(never_alive, ["1 10.9.0.10", "1 10.9.0.20"], "the host was never alive");
     first.set_liveness(2, Liveness::Alive);
-    first.set_liveness(2, Liveness::Suspect);
-    assert_eq!(backends_after_delay(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
+    assert_eq!(backends_after_suspicion(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
 
     let mut third = start_host(3);
     replicate(&mut third, 2, &start_host(2));
@@ -275,8 +271,7 @@ fn backends_on_a_persistently_suspect_host_are_avoided_while_others_exist() {
     service["backends"] = json!([{ "endpoint": "web-2" }, { "endpoint": "missing" }]);
     advertise(&mut third, 4, &[service]);
     third.set_liveness(2, Liveness::Alive);
-    third.set_liveness(2, Liveness::Suspect);
-    assert_eq!(backends_after_delay(&mut third), ["1 10.9.0.20"]);
+    assert_eq!(backends_after_suspicion(&mut third), ["1 10.9.0.20"]);
 }
 
 /// The underlay device does not exist in this test, so every tunnel probe is lost.
@@ -304,11 +299,9 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
             advertise(&mut node, number, &[frontend(vip), body("db", 99, 9000 + u16::from(vip))]);
         }
         assert_eq!(services(&node), ["db host-2 10.9.0.99", "frontend host-2 10.9.0.202"]);
-        let excluded: Vec<_> = node.daemon.cluster.services.exclusions.iter().collect();
-        let [(db, _), (service, cause)] = &excluded[..] else { panic!("{excluded:?}") };
-        assert_eq!(*db, "service `db` of host `host-3`");
-        assert_eq!(*service, "service `frontend` of host `host-3`");
-        assert_eq!(*cause, "its name is already used by service `frontend` of host `host-2`");
+        assert_eq!(node.daemon.cluster.services.exclusions.len(), 2);
+        let [_, cause] = ["db", "frontend"].map(|service| exclusion_reason(&node, service, 3));
+        assert_eq!(cause, "its name is already used by service `frontend` of host `host-2`");
         // Once host 2 withdraws its service, the conflicting service that was excluded is applied.
         advertise(&mut node, 2, &[]);
         assert_eq!(services(&node), ["db host-3 10.9.0.99", "frontend host-3 10.9.0.203"]);
@@ -328,8 +321,7 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     assert!(reason_for("c").contains("port `web-1`"), "{}", reason_for("c"));
 
     // A service in the configuration file overrides the remote one, which is applied again once the file drops it.
-    let file = std::fs::read_to_string(node.directory.path().join("heddle.toml")).unwrap();
-    let (_, objects) = file.split_once("masquerade = false\n").unwrap();
+    let objects = host_config(1);
     let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.210\"\nports = [{ target = 81 }]\n";
     node.configure(&format!("{objects}{file_service}"));
     assert_eq!(node.daemon.reload().unwrap().left_out, [""; 0]);
@@ -337,7 +329,7 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     node.daemon.fit_in();
     let cause = exclusion_reason(&node, "frontend", 2);
     assert_eq!(cause, "its name is already used by service `frontend` of host `host-1`");
-    node.configure(objects);
+    node.configure(&objects);
     node.daemon.reload().unwrap();
     assert_eq!(services(&node)[1], "frontend host-2 10.9.0.200");
     // Remote services are removed with their hosts.
