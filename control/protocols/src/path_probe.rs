@@ -191,9 +191,8 @@ impl Probes {
         let (round, slot) = (self.tick_count / TICKS_PER_ROUND, self.tick_count % TICKS_PER_ROUND);
         self.tick_count += 1;
         let paths = self.paths.values_mut().skip(slot).step_by(TICKS_PER_ROUND);
-        for progress in
-            paths.filter(|progress| progress.outcome.is_none() && round < 2 * ROUNDS_PER_SIZE)
-        {
+        let is_sending = round < 2 * ROUNDS_PER_SIZE;
+        for progress in paths.filter(|progress| is_sending && progress.outcome.is_none()) {
             let mut frames = progress.probe_frames(round).into_iter();
             progress.outcome = frames.try_for_each(|frame| send(&progress.path, frame)).err();
         }
@@ -241,15 +240,14 @@ impl Progress {
     fn probe_frames(&mut self, round: usize) -> Vec<Vec<u8>> {
         let path = &self.path;
         let remote = &path.remotes[round % path.remotes.len()];
-        let mut probe_frame = Greeting::Hello { to: remote.mac }.frame(SNOOPING_MAC);
+        let mut frame = Greeting::Hello { to: remote.mac }.frame(SNOOPING_MAC);
         if round < ROUNDS_PER_SIZE || self.answer_count > 0 {
-            probe_frame
-                .resize(ethernet::HEADER_LEN + usize::from(path.network.spec.mtu.bytes()), 0);
-            return vec![probe_frame];
+            frame.resize(ethernet::HEADER_LEN + usize::from(path.network.spec.mtu.bytes()), 0);
+            return vec![frame];
         }
         self.sent_short_probe = true;
         let arp = path.arp_probe(remote).filter(|_| !path.is_peer_known_to_run_heddle());
-        [probe_frame].into_iter().chain(arp).collect()
+        [frame].into_iter().chain(arp).collect()
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use dataplane::ids::SegmentId;
 use dataplane::wire::protocol;
 use hickory_proto::op::{Query, ResponseCode};
-use hickory_proto::rr::rdata::{A, AAAA, PTR, SOA, SRV};
+use hickory_proto::rr::rdata::{PTR, SOA, SRV};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use super::message::Response;
@@ -99,11 +99,7 @@ fn records_response(question: &Query, mut answers: Vec<Record>) -> Response {
 }
 
 fn address_record(name: Name, address: IpAddr) -> Record {
-    let rdata = match address {
-        IpAddr::V4(address) => RData::A(A(address)),
-        IpAddr::V6(address) => RData::AAAA(AAAA(address)),
-    };
-    Record::from_rdata(name, TTL, rdata)
+    Record::from_rdata(name, TTL, address.into())
 }
 
 /// The SOA record, whose MINIMUM field sets the negative caching TTL (RFC 2308, 4).

@@ -106,17 +106,15 @@ pub enum QueryTimer<W> {
 impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
     /// Creates a forwarder with a limit on in-flight queries.
     pub fn new(max_in_flight: usize) -> Self {
-        let (in_flight, by_key, timers, clients, waiter_count, cache, last_query_id) =
-            Default::default();
         Self {
-            in_flight,
-            by_key,
-            timers,
-            clients,
-            waiter_count,
+            in_flight: HashMap::new(),
+            by_key: HashMap::new(),
+            timers: Deadlines::default(),
+            clients: HashMap::new(),
+            waiter_count: 0,
             max_in_flight,
-            cache,
-            last_query_id,
+            cache: Cache::default(),
+            last_query_id: 0,
         }
     }
 

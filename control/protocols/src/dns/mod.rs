@@ -62,6 +62,7 @@ use model::{Change, Model};
 
 use gateway_channel::DnsClientEnd;
 
+pub(crate) const DNS_PORT: u16 = 53;
 const WAKER: Token = Token(0);
 
 /// DNS counters, written by the DNS thread.

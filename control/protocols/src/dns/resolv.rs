@@ -12,6 +12,8 @@ use std::time::Duration;
 use base::privileges::PrivilegedHelper;
 use rustix::io::Errno;
 
+use super::DNS_PORT;
+
 /// The name servers of a `resolv.conf`. Other directives, including `options`, are ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvConf {
@@ -199,7 +201,6 @@ fn is_permanent(error: &io::Error) -> bool {
 }
 
 const NAMESERVER_KEYWORD: &str = "nameserver";
-const DNS_PORT: u16 = 53;
 /// `MAXNS` in glibc's `resolv.h`.
 const MAX_NAMESERVERS: usize = 3;
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);

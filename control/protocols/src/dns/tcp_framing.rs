@@ -62,8 +62,9 @@ impl DnsConnection {
         Self { stream, decoder: FrameDecoder::default(), unsent: Vec::new(), has_eof: false }
     }
 
-    /// Reads from the stream. Returns the complete messages, and whether more input may be pending.
+    /// Sends queued output, and reads from the stream. Returns the complete messages, and whether more input may be pending.
     pub(super) fn read(&mut self) -> io::Result<(Vec<Vec<u8>>, bool)> {
+        self.flush()?;
         let (mut chunk, mut messages) = ([0; READ_CHUNK_BYTES], Vec::new());
         for _ in 0..MAX_READS_PER_POLL {
             match self.stream.read(&mut chunk) {
@@ -99,7 +100,7 @@ impl DnsConnection {
         self.flush()
     }
 
-    pub(super) fn flush(&mut self) -> io::Result<()> {
+    fn flush(&mut self) -> io::Result<()> {
         while !self.unsent.is_empty() {
             match self.stream.write(&self.unsent) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),

@@ -78,15 +78,14 @@ impl Sockets {
         let (key, socket) = self.sockets_by_id.get_mut(&number)?;
         let result = match socket {
             Socket::Datagrams(socket) => {
-                receive_datagrams(socket).map(|messages| (messages, false))
+                receive_datagrams(socket).map(|received| (received, false))
             }
-            Socket::Stream(connection) => {
-                let read_result = connection.flush().and_then(|()| connection.read());
-                read_result.and_then(|(messages, _)| match &messages[..] {
-                    [] if connection.has_eof => Err(ErrorKind::UnexpectedEof.into()),
-                    _ => Ok((messages, true)),
-                })
-            }
+            Socket::Stream(connection) => match connection.read() {
+                Ok((messages, _)) if messages.is_empty() && connection.has_eof => {
+                    Err(ErrorKind::UnexpectedEof.into())
+                }
+                result => result.map(|(messages, _)| (messages, true)),
+            },
         };
         Some((*key, result))
     }

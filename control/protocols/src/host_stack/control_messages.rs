@@ -89,6 +89,11 @@ pub(super) fn is_control_message(packet: &Packet) -> bool {
         || Greeting::of(packet.data()).is_some()
 }
 
+pub(super) fn complete_checksum(packet: &mut Packet) -> Result<(), Reason> {
+    let mut offload = packet.offload;
+    checksum::complete(packet.data_mut(), &mut offload).map_err(|_| BAD_OFFLOAD)
+}
+
 impl ControlEventSenders {
     /// Parses a message and queues it. Fails if it is malformed or the ring is full.
     pub(super) fn receive(&mut self, Punted { from, packet }: &mut Punted) -> Result<(), Reason> {
@@ -96,8 +101,7 @@ impl ControlEventSenders {
         if let Some(greeting) = Greeting::of(packet.data()) {
             return self.probes.send(ProbeEvent { host, from, greeting, came: Instant::now() });
         }
-        let mut offload = packet.offload;
-        checksum::complete(packet.data_mut(), &mut offload).map_err(|_| BAD_OFFLOAD)?;
+        complete_checksum(packet)?;
         let received = membership::parse(packet.data()).ok_or(drops::BAD_MEMBERSHIP)?;
         self.memberships.send(MembershipEvent { host, from, heard: received })
     }
@@ -108,12 +112,12 @@ impl ControlEventSenders {
 pub(super) struct Outbox(VecDeque<Outgoing>);
 
 impl Outbox {
-    /// Queues frames. If the queue overflows, the error is the number of frames dropped.
-    pub(super) fn push(&mut self, frames: Vec<Outgoing>) -> Result<(), usize> {
+    /// Queues frames. Returns the number of frames that were dropped for lack of room.
+    pub(super) fn push(&mut self, frames: Vec<Outgoing>) -> usize {
         let free_slots = OUTBOX_CAPACITY - self.0.len().min(OUTBOX_CAPACITY);
         let dropped_count = frames.len().saturating_sub(free_slots);
         self.0.extend(frames.into_iter().take(free_slots));
-        if dropped_count == 0 { Ok(()) } else { Err(dropped_count) }
+        dropped_count
     }
 
     pub(super) fn is_empty(&self) -> bool {

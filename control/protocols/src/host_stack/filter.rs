@@ -10,8 +10,8 @@ use smoltcp::wire::{
 };
 
 use super::GatewayConfig;
-use super::network::DNS_PORT;
 use super::quota::Class;
+use crate::dns::DNS_PORT;
 
 /// A frame's sender, traffic class and IP packet.
 #[derive(Debug, Clone, Copy)]

@@ -65,6 +65,7 @@ use model::Network;
 use crate::dns::gateway_channel::DnsClientEnd;
 use crate::snooping::Outgoing;
 use control_messages::{ControlEventSenders, EventReceiver, event_channel};
+use phy::StackOutput;
 use stack::{Command, Stack};
 
 const PUNT_RING_CAPACITY: usize = 1024;
@@ -147,7 +148,7 @@ impl SteppedHost {
     pub fn new(pool: Pool, ring: Producer<WorkerMessage>) -> (Self, RingSender<Punted>) {
         let (sender, punted) = RingBuffer::new(PUNT_RING_CAPACITY);
         let (_, no_commands) = channel();
-        let stack = Stack::new(pool, vec![punted], ring, no_commands, None);
+        let stack = Stack::new(StackOutput::new(pool, ring), vec![punted], no_commands);
         (Self(stack), RingSender::new(sender, None))
     }
 
@@ -188,12 +189,12 @@ impl Host {
     ) -> io::Result<Self> {
         let Wiring { poll, waker: host_bell, punt_rings } = wiring;
         let (commands, receiver) = channel();
-        let ((membership_sender, memberships), (probe_sender, probes)) =
-            (event_channel(), event_channel());
-        let event_senders =
-            ControlEventSenders { memberships: membership_sender, probes: probe_sender };
-        let mut stack = Stack::new(pool, punt_rings, ring, receiver, Some(event_senders));
-        stack.output.dns_channel = dns_channel;
+        let mut output = StackOutput::new(pool, ring);
+        let (membership_sender, memberships) = event_channel();
+        let (probe_sender, probes) = event_channel();
+        let senders = ControlEventSenders { memberships: membership_sender, probes: probe_sender };
+        (output.dns_channel, output.event_senders) = (dns_channel, Some(senders));
+        let mut stack = Stack::new(output, punt_rings, receiver);
         let doorbell = Arc::clone(&host_bell);
         let thread = std::thread::Builder::new().name("host".to_owned()).spawn(move || {
             confine(SandboxProfile::Packets);

@@ -9,14 +9,14 @@ use dataplane::ids::PortId;
 use dataplane::memory::Packet;
 use dataplane::time::Nanos;
 use dataplane::wire::gso::{Finish, Segmentation};
-use dataplane::wire::{checksum, ipv6};
+use dataplane::wire::ipv6;
 use ipnet::{IpNet, Ipv6Net};
 use pipelines::drops;
 use smoltcp::iface::{Config, Interface, SocketSet};
 use smoltcp::time::{Duration, Instant};
 use smoltcp::wire::{EthernetAddress, IpCidr};
 
-use super::control_messages::ControlEventSenders;
+use super::control_messages::{complete_checksum, is_control_message};
 use super::filter::{self, FrameInfo};
 use super::neighbor_hint::neighbor_hint;
 use super::phy::{Phy, StackOutput};
@@ -31,7 +31,6 @@ use dns_streams::Streams;
 pub use probes::HealthWatch;
 use probes::Probes;
 
-pub(super) const DNS_PORT: u16 = 53;
 /// Fragment reassembly timeout. It is short because senders are on-link and only a few datagrams
 /// can be pending.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,7 +48,7 @@ pub(super) struct Network {
     /// The smoltcp stack, created on the first packet because it takes 70 KiB (330 KiB with full reassembly buffers) and most networks
     /// never need it.
     ip_stack: Option<Box<IpStack>>,
-    probes: Probes,
+    pub(super) probes: Probes,
     streams: Streams,
 }
 
@@ -73,29 +72,16 @@ impl Network {
         Self { port, unique_id, config, counters, quotas, ip_stack: None, probes, streams }
     }
 
-    pub(super) fn receive(&mut self, packet: &mut Packet, output: &mut StackOutput, now: Nanos) {
+    /// Passes a control message to the control thread, if there is one, and any other packet to the TCP/IP stack.
+    pub(super) fn receive(&mut self, punted: &mut Punted, output: &mut StackOutput, now: Nanos) {
         self.counters.received.add(1);
-        let result = if packet.offload.is_super() {
-            self.receive_gso(packet, output, now)
-        } else {
-            let mut offload = packet.offload;
-            checksum::complete(packet.data_mut(), &mut offload)
-                .map_err(|_| BAD_OFFLOAD)
-                .and_then(|()| self.accept(packet.data(), output, now))
+        let packet = &mut punted.packet;
+        let result = match &mut output.event_senders {
+            Some(event_senders) if is_control_message(packet) => event_senders.receive(punted),
+            _ if packet.offload.is_super() => self.receive_gso(packet, output, now),
+            _ => complete_checksum(packet).and_then(|()| self.accept(packet.data(), output, now)),
         };
         if let Err(reason) = result {
-            self.counters.drops.of(reason).add(1);
-        }
-    }
-
-    /// Passes an IGMP or MLD message, or a peer's reachability (convergence) probe, to the control thread.
-    pub(super) fn receive_control(
-        &self,
-        punted: &mut Punted,
-        event_senders: &mut ControlEventSenders,
-    ) {
-        self.counters.received.add(1);
-        if let Err(reason) = event_senders.receive(punted) {
             self.counters.drops.of(reason).add(1);
         }
     }
@@ -190,7 +176,7 @@ impl Network {
 impl IpStack {
     fn new(gateway: &GatewayConfig, phy: &mut Phy<'_>, now: Instant) -> Box<Self> {
         let mut config = Config::new(EthernetAddress(gateway.mac.0).into());
-        // Without sockets, smoltcp uses the seed only for IP fragment IDs, so it may be predictable.
+        // smoltcp derives IP fragment IDs and initial TCP sequence numbers from the seed, so both are predictable.
         config.random_seed = gateway.mac.to_u64();
         let mut interface = Interface::new(config, phy, now);
         interface.set_reassembly_timeout(REASSEMBLY_TIMEOUT);
@@ -208,8 +194,7 @@ impl IpStack {
 
     fn deliver<'a>(&mut self, frame: &'a [u8], phy: &mut Phy<'a>, now: Instant) {
         phy.frame = Some(frame);
-        let Self { interface, sockets, .. } = self;
-        interface.poll_ingress_single(now, phy, sockets);
+        self.interface.poll_ingress_single(now, phy, &mut self.sockets);
     }
 
     /// Sends pending fragments and socket output.

@@ -10,10 +10,11 @@ use rtrb::{Producer, PushError};
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
 use smoltcp::time::Instant;
 
+use super::control_messages::ControlEventSenders;
 use super::{Counters, GatewayConfig};
 use crate::dns::gateway_channel::{DnsClientEnd, GatewayMessage};
 
-/// The host stack's output, shared by all networks: buffer pool, ring to worker 0 and DNS channel.
+/// The host stack's output, shared by all networks: buffer pool, ring to worker 0, and channels to the DNS and control threads.
 pub(super) struct StackOutput {
     pub(super) pool: Pool,
     ring: Producer<WorkerMessage>,
@@ -22,13 +23,14 @@ pub(super) struct StackOutput {
     /// A buffer for GSO segments, and for frames that are dropped for lack of packet memory.
     pub(super) scratch: Vec<u8>,
     pub(super) dns_channel: Option<DnsClientEnd>,
+    pub(super) event_senders: Option<ControlEventSenders>,
     last_unique_id: u64,
 }
 
 impl StackOutput {
     pub(super) fn new(pool: Pool, ring: Producer<WorkerMessage>) -> Self {
-        let scratch = vec![0; SCRATCH_LEN];
-        Self { pool, ring, has_sent: false, scratch, dns_channel: None, last_unique_id: 0 }
+        let (scratch, dns_channel, event_senders) = (vec![0; SCRATCH_LEN], None, None);
+        Self { pool, ring, has_sent: false, scratch, dns_channel, event_senders, last_unique_id: 0 }
     }
 
     /// The smoltcp device for the network with this host stack port.

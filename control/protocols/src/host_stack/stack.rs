@@ -7,15 +7,15 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
 use dataplane::cpu::Scheduling;
-use dataplane::engine::{BATCH, Punted, WorkerMessage};
+use dataplane::engine::{BATCH, Punted};
 use dataplane::ids::PortId;
-use dataplane::memory::{Ledger, Pool, Reclaim};
+use dataplane::memory::{Ledger, Reclaim};
 use dataplane::sleep::Bell;
 use dataplane::time::Nanos;
 use mio::{Events, Poll};
-use rtrb::{Consumer, Producer};
+use rtrb::Consumer;
 
-use super::control_messages::{ControlEventSenders, Outbox, is_control_message};
+use super::control_messages::Outbox;
 use super::network::{HealthWatch, Network};
 use super::phy::StackOutput;
 use super::{Counters, GatewayConfig};
@@ -47,8 +47,6 @@ pub(super) struct Stack {
     pub(super) output: StackOutput,
     punt_rings: Vec<Consumer<Punted>>,
     commands: Receiver<Command>,
-    /// Passes control messages to the control thread, if there is one.
-    event_senders: Option<ControlEventSenders>,
     outbox: Outbox,
     /// The reply channels of the [`Command::Flush`] commands that have not completed.
     flushes: Vec<Sender<()>>,
@@ -59,24 +57,12 @@ pub(super) struct Stack {
 
 impl Stack {
     pub(super) fn new(
-        pool: Pool,
+        output: StackOutput,
         punt_rings: Vec<Consumer<Punted>>,
-        ring: Producer<WorkerMessage>,
         commands: Receiver<Command>,
-        event_senders: Option<ControlEventSenders>,
     ) -> Self {
-        let (output, networks) = (StackOutput::new(pool, ring), BTreeMap::new());
-        let (outbox, flushes) = Default::default();
-        Self {
-            output,
-            punt_rings,
-            commands,
-            event_senders,
-            outbox,
-            flushes,
-            networks,
-            is_running: true,
-        }
+        let (outbox, flushes, networks) = Default::default();
+        Self { output, punt_rings, commands, outbox, flushes, networks, is_running: true }
     }
 
     pub(super) fn join(&mut self, port: PortId, config: GatewayConfig, counters: Arc<Counters>) {
@@ -117,18 +103,19 @@ impl Stack {
         }
         for index in 0..self.punt_rings.len() {
             let queued_count = self.punt_rings[index].slots().min(BATCH);
-            // Run pending commands first, so that a newly added network exists before its first packet is processed.
-            has_work |= queued_count > 0 && self.run_commands(now);
-            has_work |= self.drain_punt_ring(index, queued_count, now);
+            if queued_count > 0 {
+                // Run pending commands first, so that a newly added network exists before its first packet is processed.
+                self.run_commands(now);
+                self.drain_punt_ring(index, queued_count, now);
+                has_work = true;
+            }
         }
         for network in self.networks.values_mut() {
             has_work |= network.run_timers(&mut self.output, now);
         }
         while let Some(response) = self.output.next_response() {
             has_work = true;
-            let network = self.networks.get_mut(&response.visitor.host);
-            if let Some(network) = network.filter(|network| network.is_origin_of(&response.visitor))
-            {
+            if let Some(network) = self.networks.get_mut(&response.visitor.host) {
                 network.send_response(response, &mut self.output, now);
             }
         }
@@ -155,23 +142,14 @@ impl Stack {
         timeout.into_iter().chain((!is_idle).then_some(FULL_RING_POLL_INTERVAL)).min()
     }
 
-    fn drain_punt_ring(&mut self, index: usize, limit: usize, now: Nanos) -> bool {
-        let Self { output, punt_rings, networks, event_senders, .. } = self;
-        let mut has_work = false;
+    fn drain_punt_ring(&mut self, index: usize, limit: usize, now: Nanos) {
         for _ in 0..limit {
-            let Ok(mut punted) = punt_rings[index].pop() else { break };
-            has_work = true;
-            if let Some(network) = networks.get_mut(&punted.packet.in_port) {
-                match event_senders {
-                    Some(event_senders) if is_control_message(&punted.packet) => {
-                        network.receive_control(&mut punted, event_senders)
-                    }
-                    _ => network.receive(&mut punted.packet, output, now),
-                }
+            let Ok(mut punted) = self.punt_rings[index].pop() else { break };
+            if let Some(network) = self.networks.get_mut(&punted.packet.in_port) {
+                network.receive(&mut punted, &mut self.output, now);
             }
-            output.pool.give(punted.packet.into_frame());
+            self.output.pool.give(punted.packet.into_frame());
         }
-        has_work
     }
 
     fn take_all_punted(&mut self, now: Nanos) {
@@ -195,19 +173,17 @@ impl Stack {
                 }
                 Command::Send(frames) => {
                     let network = frames.first().and_then(|frame| self.networks.get(&frame.host));
-                    if let (Err(drop_count), Some(network)) = (self.outbox.push(frames), network) {
+                    if let (drop_count @ 1.., Some(network)) = (self.outbox.push(frames), network) {
                         network.count_outbox_drops(drop_count);
                     }
                 }
                 Command::Flush(reply_sender) => self.flushes.push(reply_sender),
                 Command::Watch(port, watch) => {
                     if let Some(network) = self.networks.get_mut(&port) {
-                        network.set_checks(watch, now);
+                        network.probes.set_checks(watch, now.into());
                     }
                 }
-                Command::Schedule(policy, policy_sender) => {
-                    let _ = policy_sender.send(policy.begin());
-                }
+                Command::Schedule(policy, policy_sender) => _ = policy_sender.send(policy.begin()),
                 Command::Pause(ledger, paused_sender, resume_receiver) => {
                     self.take_all_punted(now);
                     self.outbox.send(&mut self.output);

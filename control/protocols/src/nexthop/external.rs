@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use netdev::netlink::address::Prefix;
 use netdev::netlink::neighbor::{Maintainer, Neighbor, Resolution};
@@ -16,6 +17,8 @@ use thiserror::Error as ThisError;
 const MAX_ROUTES: usize = 4096;
 /// The maximum number of on-link hosts that are mirrored, not counting gateways. The kernel must refresh each one periodically.
 const MAX_NEIGHBORS: usize = 512;
+/// Minimum interval between refreshes: each dumps all routes.
+const MIN_DUMP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The next hops of external hosts through the device, or the reason why routing falls back to the kernel.
 pub type ExternalRoutes = Result<Arc<NextHops>, FallbackReason>;
@@ -35,6 +38,7 @@ pub enum FallbackReason {
 #[derive(Debug, Default)]
 pub(super) struct FibMirror {
     last_result: Option<ExternalRoutes>,
+    last_dump: Option<Instant>,
     /// Whether routes or neighbours have changed since the last refresh.
     is_stale: bool,
     /// The neighbour entries that this mirror has marked as managed (`NTF_EXT_MANAGED`) and must release, with their device index.
@@ -57,16 +61,12 @@ impl FibMirror {
             RouteEvents::OfAny => true,
             RouteEvents::Of(changes) => {
                 let is_on_device = |(index, _): &(u32, IpAddr)| Some(*index) == device;
-                let affects_routes = changes.any_route || !changes.routes.is_empty();
-                affects_routes
+                changes.any_route
+                    || !changes.routes.is_empty()
                     || !changes.links.is_empty()
                     || changes.neighbors.iter().any(is_on_device)
             }
         };
-    }
-
-    pub(super) fn is_stale(&self) -> bool {
-        self.is_stale || self.last_result.is_none()
     }
 
     /// Returns the next hops through `device` for packets from `local` addresses, if they have
@@ -77,16 +77,20 @@ impl FibMirror {
         device: u32,
         local: &[IpAddr],
     ) -> Result<Option<ExternalRoutes>, Error> {
+        let is_current = !self.is_stale && self.last_result.is_some();
+        if is_current || self.last_dump.is_some_and(|time| time.elapsed() < MIN_DUMP_INTERVAL) {
+            return Ok(None);
+        }
+        self.last_dump = Some(Instant::now());
         let result = match netlink.routes()? {
             None => Err(FallbackReason::Rules),
             Some(entries) if entries.len() > MAX_ROUTES => {
                 Err(FallbackReason::Routes(entries.len()))
             }
-            Some(entries) => Ok(Arc::new(self.resolve(
-                netlink,
-                device,
-                &best_routes(&entries, device, local),
-            )?)),
+            Some(entries) => {
+                let routes = best_routes(&entries, device, local);
+                Ok(Arc::new(self.resolve(netlink, device, &routes)?))
+            }
         };
         if result.is_err() {
             self.release_neighbors(netlink, device, &BTreeSet::new())?;
@@ -101,6 +105,7 @@ impl FibMirror {
 
     pub(super) fn clear(&mut self, netlink: &mut Netlink) -> Result<(), Error> {
         self.last_result = None;
+        self.last_dump = None;
         self.release_neighbors(netlink, 0, &BTreeSet::new())
     }
 

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::time::{Duration, Instant};
 
 use dataplane::ids::PortId;
 use netdev::netlink::paths::Monitor;
@@ -10,9 +9,6 @@ use netdev::netlink::{Error, Netlink};
 
 use super::external::FibMirror;
 use super::{ExternalRoutes, NextHopResolver, PeerRoute};
-
-/// Minimum interval between refreshes of external routes: each dumps all routes.
-const MIN_DUMP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks peers' next hops through a device of the namespace in which it was opened, from any
 /// thread.
@@ -26,7 +22,6 @@ pub struct FibMonitor {
     monitor: Monitor,
     resolver: NextHopResolver,
     fib_mirror: FibMirror,
-    last_dump: Option<Instant>,
 }
 
 impl FibMonitor {
@@ -35,9 +30,8 @@ impl FibMonitor {
     pub fn open(device: String, sources: Vec<IpAddr>) -> Result<Self, Error> {
         // Subscribe before the first query, so that no event is missed.
         let monitor = Monitor::open()?;
-        let (netlink, resolver, fib_mirror) =
-            (Netlink::open()?, NextHopResolver::new(device, sources), FibMirror::default());
-        Ok(Self { netlink, monitor, resolver, fib_mirror, last_dump: None })
+        let resolver = NextHopResolver::new(device, sources);
+        Ok(Self { netlink: Netlink::open()?, monitor, resolver, fib_mirror: FibMirror::default() })
     }
 
     /// Adds a peer or changes its address, as [`NextHopResolver::set`] does.
@@ -67,18 +61,11 @@ impl FibMonitor {
     /// Call it after [`FibMonitor::tend`].
     pub fn look_beyond(&mut self, local: &[IpAddr]) -> Result<Option<ExternalRoutes>, Error> {
         let Some(device) = self.resolver.ifindex() else { return Ok(None) };
-        if !self.fib_mirror.is_stale()
-            || self.last_dump.is_some_and(|last_dump| last_dump.elapsed() < MIN_DUMP_INTERVAL)
-        {
-            return Ok(None);
-        }
-        self.last_dump = Some(Instant::now());
         self.fib_mirror.refresh(&mut self.netlink, device, local)
     }
 
     /// Stops mirroring the routes to external hosts.
     pub fn look_away(&mut self) -> Result<(), Error> {
-        self.last_dump = None;
         self.fib_mirror.clear(&mut self.netlink)
     }
 

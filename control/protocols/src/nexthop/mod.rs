@@ -116,12 +116,9 @@ impl NextHopResolver {
 
     /// Schedules the route and neighbour lookups that these netlink events require.
     pub fn hear(&mut self, events: &RouteEvents) {
-        let changes = match events {
-            RouteEvents::Of(changes) => changes,
-            RouteEvents::OfAny => {
-                self.pending.needs_reload = true;
-                return;
-            }
+        let RouteEvents::Of(changes) = events else {
+            self.pending.needs_reload = true;
+            return;
         };
         self.pending.links.extend(&changes.links);
         if changes.any_route {
@@ -216,17 +213,17 @@ impl NextHopResolver {
 
     /// Sets the device's index and MAC address. A new index discards all routes and neighbours.
     fn set_link(&mut self, link: Option<(u32, MacAddr)>) {
+        let old_index = self.ifindex();
         let old_link = std::mem::replace(&mut self.link, link);
         if old_link == link && !self.pending.needs_reload {
             return;
         }
         self.dirty.extend(self.peers.keys());
-        let index = |link: Option<(u32, MacAddr)>| link.map(|(index, _)| index);
-        if index(old_link) == index(link) {
+        if old_index == self.ifindex() {
             return;
         }
         for (address, _) in std::mem::take(&mut self.gateways) {
-            self.pending.releases.extend(index(old_link).map(|old_link| (old_link, address)));
+            self.pending.releases.extend(old_index.map(|index| (index, address)));
         }
         for peer in self.peers.values_mut() {
             peer.route = Ok(Vec::new());

@@ -1,5 +1,6 @@
 //! The result of next-hop resolution for a peer: its next hops, or why it is unreachable.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use dataplane::ids::MacAddr;
@@ -75,11 +76,9 @@ impl NextHopResolver {
         let is_running = self.links.get(&index).is_some_and(|device| device.is_running);
         let usable_hops =
             device_hops().filter(|hop| is_running && hop.standing == NextHopState::Usable);
-        let mut gateways: Vec<_> = usable_hops.map(|hop| hop.gateway.unwrap_or(address)).collect();
-        gateways.sort_unstable();
-        gateways.dedup();
+        let gateways: BTreeSet<_> = usable_hops.map(|hop| hop.gateway.unwrap_or(address)).collect();
         if !gateways.is_empty() {
-            return Ok(gateways);
+            return Ok(Vec::from_iter(gateways));
         }
         let has_state = |state| device_hops().any(|hop| hop.standing == state);
         Err(if has_state(NextHopState::Down) || has_state(NextHopState::Usable) {
@@ -121,10 +120,8 @@ impl NextHopResolver {
             Some(device) => device.name.clone(),
             None => format!("ifindex {}", hop.device),
         };
-        let mut device_names: Vec<_> = hops.iter().map(name).collect();
-        device_names.sort_unstable();
-        device_names.dedup();
-        device_names.join(" and ")
+        let names: BTreeSet<_> = hops.iter().map(name).collect();
+        Vec::from_iter(names).join(" and ")
     }
 }
 

@@ -76,11 +76,8 @@ impl PathScheduler {
         let start = self.next_first_probe.max(now);
         self.next_first_probe = start + FIRST_PROBE_GAP;
         let base_mtu = if self.options.address.is_ipv4() { 1200 } else { 1280 };
-        let search = Search::new(
-            Limits { base: base_mtu, most: self.options.mtu },
-            self.options.timing,
-            start,
-        );
+        let limits = Limits { base: base_mtu, most: self.options.mtu };
+        let search = Search::new(limits, self.options.timing, start);
         let last_report = PathChange { peer, mtu: search.mtu(), state: search.state() };
         self.deadlines.set(peer, Some(search.due()));
         self.paths

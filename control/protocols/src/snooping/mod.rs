@@ -174,15 +174,13 @@ impl Snooper {
 
     /// Sets the networks and their ports.
     pub fn follow(&mut self, networks: &BTreeMap<SegmentId, SnoopedNetwork>, now: Duration) {
-        let still_exists = |segment, network: &Network| {
-            networks.get(segment).is_some_and(|config| config.host == network.gateway_port)
+        let is_stale = |segment: &SegmentId, network: &mut Network| {
+            networks.get(segment).is_none_or(|config| config.host != network.gateway_port)
         };
-        let stale_ids =
-            self.networks.iter().filter(|(segment, network)| !still_exists(*segment, network));
-        let stale_ids: Vec<SegmentId> = stale_ids.map(|(segment, _)| *segment).collect();
-        for segment in stale_ids {
-            self.with_network(segment, now, Network::clear);
-            self.networks.remove(&segment);
+        self.cx.now = now;
+        for (segment, mut network) in self.networks.extract_if(.., is_stale) {
+            network.clear(&mut self.cx);
+            network.take_updates(&mut self.updates);
             // No update is needed, because the network is removed from the forwarding tables anyway.
             self.updates.open.remove(&segment);
         }

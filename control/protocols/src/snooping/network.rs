@@ -159,23 +159,24 @@ impl Network {
         if member.expiry <= cx.now {
             return self.remove_member(id, group, cx);
         }
-        if let Some((due, remaining)) = member.next_group_query
-            && due <= cx.now
-        {
-            member.next_group_query =
-                (remaining > 1).then_some((cx.now + LAST_MEMBER_INTERVAL, remaining - 1));
-            if self.ports.get(&id).is_some_and(|port| port.try_admit_query(cx.now)) {
-                self.send(id, [frames::group_query(group, LAST_MEMBER_INTERVAL)], cx);
-            }
+        let due_query = member.next_group_query.take_if(|(due, _)| *due <= cx.now);
+        if let Some((_, remaining @ 2..)) = due_query {
+            member.next_group_query = Some((cx.now + LAST_MEMBER_INTERVAL, remaining - 1));
         }
-        self.set_member_timer(id, group, cx);
+        let due = member.next_group_query.map_or(member.expiry, |(due, _)| due.min(member.expiry));
+        cx.timers.set((Timer::Member(id, group), self.segment), Some(due));
+        if due_query.is_some()
+            && self.ports.get(&id).is_some_and(|port| port.try_admit_query(cx.now))
+        {
+            self.send(id, [frames::group_query(group, LAST_MEMBER_INTERVAL)], cx);
+        }
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         let segment = self.segment;
         let flood_rows = self.ports.iter().filter_map(move |(&port, state)| {
-            let (reason, until) = state.flood_reason()?;
-            Some(Row { segment, group: None, port, until, why: reason })
+            let (why, until) = state.flood_reason()?;
+            Some(Row { segment, group: None, port, until, why })
         });
         let members = self.groups.iter().flat_map(move |(&group, members)| {
             members.iter().map(move |(&port, member)| {
@@ -239,10 +240,10 @@ impl Network {
         }
         port.groups.insert(group);
         cx.group_count += usize::from(is_first_member);
-        let expires_at = cx.now + MEMBERSHIP_INTERVAL;
-        let member = Member { expiry: expires_at, is_leaving: false, next_group_query: None };
+        let expiry = cx.now + MEMBERSHIP_INTERVAL;
+        let member = Member { expiry, is_leaving: false, next_group_query: None };
         self.groups.entry(group).or_default().insert(from, member);
-        self.set_member_timer(from, group, cx);
+        cx.timers.set((Timer::Member(from, group), self.segment), Some(expiry));
         if is_new {
             self.on_members_changed(group, cx);
         }
@@ -363,14 +364,6 @@ impl Network {
     fn set_port_timer(&self, id: PortId, cx: &mut Context) {
         let due = self.ports.get(&id).and_then(Port::next_deadline);
         cx.timers.set((Timer::Port(id), self.segment), due);
-    }
-
-    fn set_member_timer(&self, id: PortId, group: IpAddr, cx: &mut Context) {
-        let member = self.groups.get(&group).and_then(|members| members.get(&id));
-        let due = member.map(|member| {
-            member.next_group_query.map_or(member.expiry, |(due, _)| due.min(member.expiry))
-        });
-        cx.timers.set((Timer::Member(id, group), self.segment), due);
     }
 
     fn send(&self, port: PortId, frames: impl IntoIterator<Item = Arc<[u8]>>, cx: &mut Context) {

@@ -95,24 +95,22 @@ impl Port {
     }
 
     pub(super) fn on_timer(&mut self, now: Duration) -> TimerActions {
-        let is_due = |due: &Duration| *due <= now;
-        self.router_expiry.take_if(|due| is_due(due));
-        self.overflow_expiry.take_if(|due| is_due(due));
-        let send_report = self.report_due.take_if(|due| is_due(due)).is_some();
-        let send_query = match self.startup_phase {
-            Phase::Querying(query_count, due) if is_due(&due) => {
-                let is_last = query_count + 1 == ROBUSTNESS;
-                let delay = LAST_MEMBER_INTERVAL
-                    + if is_last { REPORT_GRACE_PERIOD } else { Duration::ZERO };
-                self.startup_phase = if query_count < ROBUSTNESS {
-                    Phase::Querying(query_count + 1, now + delay)
-                } else {
-                    Phase::Queried
-                };
-                query_count < ROBUSTNESS
-            }
-            _ => false,
-        };
+        let is_due = |due: &mut Duration| *due <= now;
+        self.router_expiry.take_if(is_due);
+        self.overflow_expiry.take_if(is_due);
+        let send_report = self.report_due.take_if(is_due).is_some();
+        let mut send_query = false;
+        if let Phase::Querying(sent_count, due) = self.startup_phase
+            && due <= now
+        {
+            let next_step = now + LAST_MEMBER_INTERVAL;
+            self.startup_phase = match sent_count + 1 {
+                count @ ..ROBUSTNESS => Phase::Querying(count, next_step),
+                ROBUSTNESS => Phase::Querying(ROBUSTNESS, next_step + REPORT_GRACE_PERIOD),
+                _ => Phase::Queried,
+            };
+            send_query = sent_count < ROBUSTNESS;
+        }
         TimerActions { send_query, send_report }
     }
 }

@@ -44,13 +44,13 @@ impl Drop for ClientConnection {
 
 impl Server {
     /// Accepts a container's pending TCP connections. Returns whether more may be pending.
-    pub(super) fn accept(&mut self, number: usize, now: Duration) -> bool {
+    pub(super) fn accept(&mut self, container: usize, now: Duration) -> bool {
         for _ in 0..POLL_BUDGET {
-            let Some(container) = self.listeners.find(number) else { return false };
-            let Ok((mut stream, _)) = container.sockets.listener.accept() else { return false };
+            let Some(netns) = self.listeners.find(container) else { return false };
+            let Ok((mut stream, _)) = netns.sockets.listener.accept() else { return false };
             let usages =
                 self.connections.iter().map(|(connection, client)| (*connection, client.usage()));
-            if let Some(victim) = CONNECTION_LIMIT.select_eviction(number, usages) {
+            if let Some(victim) = CONNECTION_LIMIT.select_eviction(container, usages) {
                 self.connections.remove(&victim);
             }
             self.last_conn_id += 1;
@@ -58,12 +58,8 @@ impl Server {
             let token = SocketKind::Connection.token(self.last_conn_id);
             if self.poll.registry().register(&mut stream, token, interest).is_ok() {
                 let connection = DnsConnection::new(stream);
-                let client = ClientConnection {
-                    container: number,
-                    connection,
-                    in_flight: 0,
-                    active_at: now,
-                };
+                let client =
+                    ClientConnection { container, connection, in_flight: 0, active_at: now };
                 self.connections.insert(self.last_conn_id, client);
             }
         }
@@ -73,7 +69,7 @@ impl Server {
     /// Reads and answers the queries on a TCP connection. Returns whether more input may be pending.
     pub(super) fn read_connection(&mut self, number: usize, now: Duration) -> bool {
         let Some(client) = self.connections.get_mut(&number) else { return false };
-        let result = client.connection.flush().and_then(|()| client.connection.read());
+        let result = client.connection.read();
         let (Ok((messages, has_more)), Some(container)) =
             (result, self.listeners.find(client.container))
         else {

@@ -21,12 +21,11 @@ impl Server {
         client: ClientKey,
         now: Duration,
     ) -> Arc<[SocketAddr]> {
-        let system_upstreams = self.system_resolvers.upstreams(&self.helper, now);
-        let ClientKey::Address(segment, client) = client else { return system_upstreams };
-        let server = self.zones.network(segment).and_then(|network| {
-            self.host_servers.find(&network.spec, client, self.zones.model(), &self.helper, now)
-        });
-        server.map(|server| server.upstreams(&system_upstreams)).unwrap_or(system_upstreams)
+        let system = self.system_resolvers.upstreams(&self.helper, now);
+        let ClientKey::Address(segment, client) = client else { return system };
+        let Some(network) = self.zones.network(segment) else { return system };
+        let (origin, model) = ((&network.spec, client), self.zones.model());
+        self.host_servers.upstreams(origin, &system, model, &self.helper, now).unwrap_or(system)
     }
 
     /// Answers a query from the cache, or sends it upstream.
@@ -97,19 +96,13 @@ impl Server {
         }
     }
 
-    pub(super) fn read_upstream(&mut self, socket: usize, now: Duration) -> bool {
-        let Some((key @ (query_id, upstream), messages)) = self.sockets.read(socket) else {
-            return false;
-        };
-        let Ok((messages, is_stream)) = messages else {
-            self.fail_upstream(key);
-            return false;
-        };
+    pub(super) fn read_upstream(&mut self, socket: usize, now: Duration) {
+        let Some((key @ (query_id, upstream), result)) = self.sockets.read(socket) else { return };
+        let Ok((messages, is_stream)) = result else { return self.fail_upstream(key) };
         for message in messages {
             let outcome = self.forwarder.hear(query_id, upstream, (&message, is_stream), now);
             self.handle_outcome(key, outcome);
         }
-        false
     }
 
     fn handle_outcome(&mut self, key: UpstreamKey, outcome: UpstreamOutcome<PendingRequest>) {

@@ -12,7 +12,8 @@ use zerocopy::IntoBytes;
 
 use super::super::filter::FrameInfo;
 use super::super::phy::StackOutput;
-use super::{DNS_PORT, IpStack, Network, to_smoltcp_time};
+use super::{Network, to_smoltcp_time};
+use crate::dns::DNS_PORT;
 use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 use crate::udp;
 
@@ -54,11 +55,6 @@ impl Network {
         Some(())
     }
 
-    /// Whether the client's query arrived in this network, and not in a removed network that had the same port ID.
-    pub(in crate::host_stack) fn is_origin_of(&self, client: &GatewayClient) -> bool {
-        self.unique_id == client.network
-    }
-
     pub(in crate::host_stack) fn send_response(
         &mut self,
         response: GatewayMessage,
@@ -67,6 +63,8 @@ impl Network {
     ) {
         let GatewayMessage { visitor, message } = response;
         match visitor.route {
+            // The query arrived in a removed network that had the same port ID.
+            _ if visitor.network != self.unique_id => {}
             ReturnPath::Datagram { mac, own: gateway, .. } => {
                 let mut phy = output.phy(self.port, &self.config, &self.counters);
                 let (from, to) = ((self.config.mac, gateway), (mac, visitor.client));
@@ -82,12 +80,10 @@ impl Network {
 
     /// Polls the TCP connections: reads queries, sends responses and closes idle connections.
     pub(super) fn poll_streams(&mut self, output: &mut StackOutput, now: Nanos) {
-        let time = to_smoltcp_time(now);
+        let Some(ip_stack) = &mut self.ip_stack else { return };
         let mut phy = output.phy(self.port, &self.config, &self.counters);
-        let ip_stack =
-            self.ip_stack.get_or_insert_with(|| IpStack::new(&self.config, &mut phy, time));
         self.streams.poll(self.unique_id, &mut ip_stack.sockets, &mut phy, now.into());
-        ip_stack.send(&mut phy, time);
+        ip_stack.send(&mut phy, to_smoltcp_time(now));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Runs TCP, UDP and HTTP health checks ([`crate::health`]) against service backends, through the
 //! network's TCP/IP stack on the host thread.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use super::super::Counters;
 use super::super::neighbor_hint::neighbor_hint;
 use super::super::phy::StackOutput;
 use super::{IpStack, Network, to_smoltcp_time};
+use crate::deadlines::Deadlines;
 use crate::health::{CheckFailure, CheckResult, CheckResults, RiseFall, Target};
 use crate::host_stack::quota::HOST_STACK_LIMIT;
 
@@ -43,10 +44,10 @@ pub struct HealthWatch {
 
 /// The health checks of one network: the backends to check, and the probes in progress.
 #[derive(Default)]
-pub(super) struct Probes {
+pub(in crate::host_stack) struct Probes {
     backends: BTreeMap<u32, CheckedBackend>,
     /// The time of each backend's next check.
-    timers: BTreeSet<(Duration, u32)>,
+    timers: Deadlines<u32>,
     open_probes: Vec<Probe>,
     /// Whether packets have arrived since the probes were last polled.
     pub(super) has_input: bool,
@@ -85,10 +86,6 @@ struct PuntLoad {
 }
 
 impl Network {
-    pub(in crate::host_stack) fn set_checks(&mut self, watch: HealthWatch, now: Nanos) {
-        self.probes.set_checks(watch, now.into());
-    }
-
     /// Takes over the health checks from the `previous` instance of this network, when it is reconfigured.
     pub(in crate::host_stack) fn inherit_from(&mut self, previous: Self) {
         self.unique_id = previous.unique_id;
@@ -127,15 +124,16 @@ impl Network {
 }
 
 impl Probes {
-    fn set_checks(&mut self, watch: HealthWatch, now: Duration) {
+    pub(in crate::host_stack) fn set_checks(&mut self, watch: HealthWatch, now: Duration) {
         let HealthWatch { service, targets, findings: results } = watch;
         self.results = results;
-        let is_still_listed = |backend: &CheckedBackend| {
-            backend.service != service
-                || targets.iter().any(|(target, _)| *target == backend.target)
+        let is_unlisted = |_: &u32, backend: &mut CheckedBackend| {
+            backend.service == service
+                && targets.iter().all(|(target, _)| *target != backend.target)
         };
-        self.backends.retain(|_, backend| is_still_listed(backend));
-        self.timers.retain(|(_, number)| self.backends.contains_key(number));
+        for (id, _) in self.backends.extract_if(.., is_unlisted) {
+            self.timers.set(id, None);
+        }
         let backends = self.backends.values().filter(|backend| backend.service == service);
         let old_targets: Vec<Target> = backends.map(|backend| backend.target.clone()).collect();
         for (target, is_up) in
@@ -146,7 +144,7 @@ impl Probes {
             // 6.4).
             let seed = self.last_backend_id.wrapping_mul(0x9e37_79b9);
             let state = RiseFall::new(&target.rule, is_up, seed, now);
-            self.timers.insert((state.due(), self.last_backend_id));
+            self.timers.set(self.last_backend_id, Some(state.due()));
             let backend =
                 CheckedBackend { service: service.clone(), target, state, last_report: None };
             self.backends.insert(self.last_backend_id, backend);
@@ -154,7 +152,7 @@ impl Probes {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        let next_check = self.timers.first().filter(|_| self.free_slots() > 0).map(|(due, _)| *due);
+        let next_check = self.timers.earliest().filter(|_| self.free_slots() > 0);
         self.open_probes.iter().map(|probe| probe.deadline).chain(next_check).min()
     }
 
@@ -172,13 +170,11 @@ impl Probes {
     fn take_due_backends(&mut self, now: Duration, local: &[IpNet]) -> Vec<(u32, IpAddr)> {
         let (mut due_backends, free_slots) = (Vec::new(), self.free_slots());
         while due_backends.len() < free_slots
-            && let Some(&(due, number)) = self.timers.first()
-            && due <= now
+            && let Some(number) = self.timers.pop_expired(now)
         {
-            self.timers.pop_first();
             let Some(backend) = self.backends.get_mut(&number) else { continue };
             backend.state.ask(now);
-            self.timers.insert((backend.state.due(), number));
+            self.timers.set(number, Some(backend.state.due()));
             let address = backend.target.at.ip();
             let gateway_ip = local.iter().find(|net| net.contains(&address)).map(IpNet::addr);
             due_backends.extend(gateway_ip.map(|local| (number, local)));
@@ -194,7 +190,9 @@ impl Probes {
         load_at_start: PuntLoad,
     ) {
         let ((number, local), IpStack { interface, sockets, .. }) = (backend, stack);
-        let port = self.next_port();
+        // Source ports are used round-robin. By the time a port is reused, its previous probe has ended.
+        self.source_port_offset = (self.source_port_offset + 1) % SOURCE_PORT_COUNT;
+        let port = SNAT_PORTS.start() + self.source_port_offset;
         let Some(CheckedBackend { target, .. }) = self.backends.get(&number) else { return };
         let to = (IpAddress::from(target.at.ip()), target.at.port());
         let from = IpListenEndpoint { addr: Some(local.into()), port };
@@ -220,12 +218,6 @@ impl Probes {
             has_result: false,
             load_at_start,
         });
-    }
-
-    /// Allocates the next source port, round-robin. By the time a port is reused, its previous probe has ended.
-    fn next_port(&mut self) -> u16 {
-        self.source_port_offset = (self.source_port_offset + 1) % SOURCE_PORT_COUNT;
-        SNAT_PORTS.start() + self.source_port_offset
     }
 
     /// Collects the results of open probes, and removes finished ones.
@@ -343,10 +335,10 @@ impl Probe {
 
 impl PuntLoad {
     fn from_counters(counters: &Counters) -> Self {
-        let dropped_count = counters.drops.of(PUNT_LIMIT).read();
+        let dropped = counters.drops.of(PUNT_LIMIT).read();
         // Leave out DNS queries, which have a separate rate limit.
         let received = counters.received.read().saturating_sub(counters.questions.read());
-        Self { received, dropped: dropped_count }
+        Self { received, dropped }
     }
 
     /// Whether enough packets were punted since `earlier_load` that the rate limits may have dropped a probe's reply.

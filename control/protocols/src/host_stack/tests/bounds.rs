@@ -42,10 +42,8 @@ fn igmp_reports_reach_the_control_thread_unless_corrupt_or_the_queue_is_full() {
         rig.stack.poll_once(rig.now);
     }
     let events = std::iter::from_fn(|| rig.memberships.pop().ok());
-    assert_eq!(
-        events.filter(|event| (event.host, event.from) == (GATEWAY, INGRESS_PORT)).count(),
-        1024
-    );
+    let ports: Vec<_> = events.map(|event| (event.host, event.from)).collect();
+    assert_eq!(ports, [(GATEWAY, INGRESS_PORT); 1024]);
     assert_eq!(rig.drop_count(dataplane::drops::NO_HOST_STACK), 7);
     frame[40] ^= 1;
     rig.punt(GATEWAY, &frame, Offload::PLAIN);

@@ -37,12 +37,8 @@ impl Connection {
 
     fn segment(&self) -> PacketBuilderStep<TcpHeader> {
         let ethernet = PacketBuilder::ethernet2([2, 0x42, 10, 0, 9, self.host], GATEWAY_MAC);
-        ethernet.ipv4([10, 0, 9, self.host], GATEWAY_IP, 64).tcp(
-            self.port,
-            53,
-            self.sequence,
-            65_535,
-        )
+        let ip = ethernet.ipv4([10, 0, 9, self.host], GATEWAY_IP, 64);
+        ip.tcp(self.port, 53, self.sequence, 65_535)
     }
 }
 

@@ -21,7 +21,7 @@ use rtrb::{Consumer, Producer, RingBuffer};
 
 use super::control_messages::{ControlEventSenders, MembershipEvent, event_channel};
 use super::stack::{Command, Stack};
-use super::{Counters, GatewayConfig, Host, Wiring};
+use super::{Counters, GatewayConfig, Host, StackOutput, Wiring};
 use crate::dns::gateway_channel::{self, DnsServerEnd};
 
 const GATEWAY: PortId = PortId(7);
@@ -57,11 +57,11 @@ impl Rig {
         let (ring, to_worker) = RingBuffer::new(BATCH);
         let (commands, receiver) = channel();
         let (sender, events) = event_channel();
-        let event_senders = ControlEventSenders { memberships: sender, probes: event_channel().0 };
-        let mut stack = Stack::new(host, vec![punted], ring, receiver, Some(event_senders));
+        let senders = ControlEventSenders { memberships: sender, probes: event_channel().0 };
+        let mut stack = Stack::new(StackOutput::new(host, ring), vec![punted], receiver);
         let bell = Wiring::new().unwrap().bell();
         let (client_end, dns) = gateway_channel::open(Arc::clone(&bell), bell);
-        stack.output.dns_channel = Some(client_end);
+        (stack.output.dns_channel, stack.output.event_senders) = (Some(client_end), Some(senders));
         let (memberships, counters, now) = (events.ring, Arc::default(), Nanos::SECOND);
         let mut rig =
             Self { stack, commands, counters, pool, punt_ring, memberships, to_worker, dns, now };

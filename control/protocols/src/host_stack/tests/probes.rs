@@ -48,21 +48,11 @@ fn backend_reply(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
         }
         Backend::Accepts(_) => return None,
     };
-    let mut frame = Vec::new();
-    reply.write(&mut frame, text.as_bytes()).unwrap();
-    Some(frame)
+    Some(frames::build_frame(|frame| reply.write(frame, text.as_bytes())))
 }
 
 /// Runs health checks against a scripted backend. Returns each SYN's time and the last byte of its destination address.
-fn run_checks(
-    rig: &mut Rig,
-    watch: Option<HealthWatch>,
-    backend: Backend,
-    milliseconds: u64,
-) -> Vec<(u64, u8)> {
-    if let Some(watch) = watch {
-        rig.commands.send(Command::Watch(GATEWAY, watch)).unwrap();
-    }
+fn run_checks(rig: &mut Rig, backend: Backend, milliseconds: u64) -> Vec<(u64, u8)> {
     let mut checks = Vec::new();
     for now in 0..milliseconds {
         rig.now = Nanos(rig.now.0 + 1_000_000);
@@ -80,9 +70,10 @@ fn run_checks(
     checks
 }
 
-fn watch(targets: Vec<Target>, results: &CheckResults) -> HealthWatch {
+fn watch(rig: &Rig, targets: Vec<Target>, results: &CheckResults) {
     let targets = targets.into_iter().map(|target| (target, true)).collect();
-    HealthWatch { service: "s".to_owned(), targets, findings: results.clone() }
+    let watch = HealthWatch { service: "s".to_owned(), targets, findings: results.clone() };
+    rig.commands.send(Command::Watch(GATEWAY, watch)).unwrap();
 }
 
 #[test]
@@ -102,20 +93,20 @@ fn tcp_and_http_checks_report_each_kind_of_failure() {
     for (health, backend, ailment) in cases {
         let (mut rig, results) = (Rig::new(), CheckResults::default());
         let target = target(CLIENT_IP[3], health);
-        let initial_watch = watch(vec![target.clone()], &results);
-        let checks = run_checks(&mut rig, Some(initial_watch), backend, 10_000);
+        watch(&rig, vec![target.clone()], &results);
+        let checks = run_checks(&mut rig, backend, 10_000);
         assert!((4..=5).contains(&checks.len()), "{backend:?}: {checks:?}");
         let key = ("s".to_owned(), target.backend.clone());
         let first_result = results.take().remove(&key);
         let is_up = ailment.is_none();
         assert_eq!(first_result, Some(CheckResult { is_up, ailment }), "{backend:?}");
         // A recovered backend is reported, and a removed one is no longer checked.
-        run_checks(&mut rig, None, Backend::Accepts("HTTP/1.1 200 Fine\r\n"), 6000);
+        run_checks(&mut rig, Backend::Accepts("HTTP/1.1 200 Fine\r\n"), 6000);
         let second_result = results.take().remove(&key);
         assert_eq!(second_result.is_some(), !is_up, "{backend:?}");
         assert!(second_result.is_none_or(|result| result.is_up), "{backend:?}");
-        let empty_watch = watch(Vec::new(), &results);
-        assert_eq!(run_checks(&mut rig, Some(empty_watch), backend, 6000), []);
+        watch(&rig, Vec::new(), &results);
+        assert_eq!(run_checks(&mut rig, backend, 6000), []);
     }
 }
 
@@ -123,8 +114,8 @@ fn tcp_and_http_checks_report_each_kind_of_failure() {
 fn checks_are_spread_evenly_over_the_interval() {
     let (mut rig, results) = (Rig::new(), CheckResults::default());
     let health = serde_json::json!({ "check": "tcp", "interval": "1s" });
-    let targets: Vec<_> = (2..=250).map(|host| target(host, health.clone())).collect();
-    let checks = run_checks(&mut rig, Some(watch(targets, &results)), Backend::Accepts(""), 1000);
+    watch(&rig, (2..=250).map(|host| target(host, health.clone())).collect(), &results);
+    let checks = run_checks(&mut rig, Backend::Accepts(""), 1000);
     assert_eq!(checks.len(), 249, "one check per backend");
     for tenth in 0..10 {
         let check_count = checks.iter().filter(|(now, _)| now / 100 == tenth).count();
@@ -136,8 +127,7 @@ fn checks_are_spread_evenly_over_the_interval() {
 fn health_check_timeouts_are_ignored_while_the_gateway_is_flooded() {
     let (mut rig, results) = (Rig::new(), CheckResults::default());
     let health = serde_json::json!({ "check": "tcp", "interval": "100ms", "fall": 1 });
-    let initial_watch = watch(vec![target(CLIENT_IP[3], health)], &results);
-    rig.commands.send(Command::Watch(GATEWAY, initial_watch)).unwrap();
+    watch(&rig, vec![target(CLIENT_IP[3], health)], &results);
     for _ in 0..1000 {
         rig.now = Nanos(rig.now.0 + 1_000_000);
         for _ in 0..5 {
@@ -146,6 +136,6 @@ fn health_check_timeouts_are_ignored_while_the_gateway_is_flooded() {
         rig.take_sent();
     }
     assert!(results.take().is_empty());
-    run_checks(&mut rig, None, Backend::Silent, 1000);
+    run_checks(&mut rig, Backend::Silent, 1000);
     assert_eq!(results.take().len(), 1);
 }

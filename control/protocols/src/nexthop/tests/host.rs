@@ -103,14 +103,9 @@ impl Lan {
 
     /// Waits until each host resolves to the next hop whose MAC address ends in the given byte. `None` expects a fallback to the kernel.
     fn expect_next_hops(&mut self, hosts: &[(&str, Option<u8>)]) {
-        let has_expected_next_hop =
-            |external: &ExternalRoutes, (host, last_byte): &(&str, Option<u8>)| {
-                let next_hop =
-                    external.as_ref().ok().and_then(|hops| hops.find(ip(host).into()).flatten());
-                next_hop == last_byte.map(mac)
-            };
         self.expect_external(|external| {
-            hosts.iter().all(|host| has_expected_next_hop(external, host))
+            let next_hop = |host| external.as_ref().ok()?.find(ip(host).into()).flatten();
+            hosts.iter().all(|&(host, last_byte)| next_hop(host) == last_byte.map(mac))
         });
     }
 
@@ -209,7 +204,7 @@ fn failed_or_changed_neighbours_are_detected_without_traffic() {
     lan.expect_via(1, &[0x43, 0x44]);
     // The neighbour table is flushed.
     lan.host.ip("neigh flush dev eth0");
-    lan.wait_for_route(1, |route| *route == via(&[0x43, 0x44]));
+    lan.expect_via(1, &[0x43, 0x44]);
     lan.set_peer(3, "192.0.2.3");
     lan.expect_via(3, &[0x44]);
     assert_eq!(lan.managed(), ["192.0.2.2", "192.0.2.3"].map(ip).into());

@@ -9,12 +9,6 @@ use rand::{RngCore as _, SeedableRng as _};
 use super::*;
 use crate::pmtu::in_flight::MAX_IN_FLIGHT;
 
-const TIMING: Timing = Timing {
-    confirm: Duration::from_millis(1500),
-    raise: Duration::from_secs(600),
-    least: Duration::from_millis(250),
-    most: Duration::from_secs(1),
-};
 const ROUND_TRIP: Duration = Duration::from_millis(1);
 const LIMITS: Limits = Limits { base: 1200, most: 9216 };
 
@@ -40,7 +34,7 @@ impl Simulation {
     fn new(path_mtu: u16, limits: Limits) -> Self {
         let now = Instant::now();
         Self {
-            search: Search::new(limits, TIMING, now),
+            search: Search::new(limits, Timing::default(), now),
             now,
             path_mtu,
             sends_too_big: false,
@@ -221,10 +215,10 @@ fn mtu_of_an_unresponsive_peer_comes_from_the_device_or_icmp_errors() {
     let sent_count = sim.run_for(Duration::from_secs(100));
     assert!(sent_count <= 100, "{sent_count} small probes, or fewer than one in a second");
     // An unconfirmed MTU expires.
-    sim.run_for(TIMING.raise);
+    sim.run_for(Timing::default().raise);
     assert_eq!(sim.mtu_and_state(), (9216, State::Unanswered));
     (sim.answers_probes, sim.path_mtu) = (true, 1450);
-    sim.run_for(MAX_OVERESTIMATE + TIMING.most);
+    sim.run_for(MAX_OVERESTIMATE + Timing::default().most);
     assert!(sim.search.mtu() <= 1450);
     sim.run_to_completion();
     assert_eq!(sim.mtu_and_state(), (1450, State::Complete));
@@ -256,7 +250,7 @@ fn state_is_error_while_the_path_mtu_is_below_the_base_mtu() {
 fn larger_mtu_is_found_after_the_raise_timer() {
     let mut sim = Simulation::converged(1450);
     sim.path_mtu = 1500;
-    sim.run_for(TIMING.raise - Duration::from_secs(2));
+    sim.run_for(Timing::default().raise - Duration::from_secs(2));
     assert_eq!(sim.search.mtu(), 1450);
     sim.run_for(Duration::from_secs(4));
     assert_eq!(sim.mtu_and_state(), (1500, State::Complete));
@@ -265,7 +259,7 @@ fn larger_mtu_is_found_after_the_raise_timer() {
     sim.run_for(Duration::from_secs(20));
     assert_eq!(sim.mtu_and_state(), (1450, State::Complete));
     let lost_before = sim.search.counts().lost;
-    sim.run_for(2 * TIMING.raise);
+    sim.run_for(2 * Timing::default().raise);
     let lost_count = sim.search.counts().lost - lost_before;
     assert!((3..=6).contains(&lost_count), "{lost_count}");
 }
@@ -334,7 +328,7 @@ fn check(sim: &mut Simulation, path_changes: &[(u16, bool, u64)]) -> Result<(), 
     }
     // Lost probes can make a search end below the real MTU, so allow later searches to correct it.
     for _ in 0..20 {
-        sim.run_for(TIMING.raise + Duration::from_secs(10));
+        sim.run_for(Timing::default().raise + Duration::from_secs(10));
         if sim.search.mtu() == sim.path_mtu {
             return Ok(());
         }
