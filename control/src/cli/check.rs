@@ -1,16 +1,12 @@
-//! `heddle check`: prints a configuration's summary, or the errors in it and in its key files.
+//! `heddle check`: returns a configuration's summary, or the errors in it and in its key files.
 
 use std::path::Path;
 
 use switch::sa::static_keys::StaticSa;
 
-use super::{Failure, print};
+use super::Failure;
 
-pub(super) fn run(path: &Path) -> Result<(), Failure> {
-    print(check(path)?)
-}
-
-fn check(path: &Path) -> Result<model::check::Summary, Failure> {
+pub(super) fn check(path: &Path) -> Result<model::check::Summary, Failure> {
     let summary = model::check::check(path)?;
     let mut errors = summary.config.mistakes();
     let keys = StaticSa::load(&summary.config, switch::worker_count(&summary.config));

@@ -101,7 +101,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             Ok(crate::run::run(&config, take_over)?)
         }
         Command::Setup(pods) => setup::run(&pods),
-        Command::Check { config } => check::run(&config),
+        Command::Check { config } => print(check::check(&config)?),
         Command::Doctor(options) => doctor::run(&arguments.api, &options),
         Command::Lab(options) => lab::run(options),
         Command::Replay(options) => replay::run(options),

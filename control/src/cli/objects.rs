@@ -106,11 +106,10 @@ pub(super) fn run<K: Keys>(client: &Client, command: Object<K>) -> Result<(), Fa
             let delete = |name: &String| client.call(Method::DELETE, &object_path::<K>(name), None);
             Ok(names.iter().try_for_each(|name| delete(name).map(drop))?)
         }
-        Object::Ls { json } => print_topic(
-            K::LIST_TOPIC,
-            client.fetch(&format!("/v1/{}", K::LIST_TOPIC.name()))?,
-            json,
-        ),
+        Object::Ls { json } => {
+            let topic = K::LIST_TOPIC;
+            print_topic(topic, client.fetch(&format!("/v1/{}", topic.name()))?, json)
+        }
         Object::Inspect { name } => print_json(&client.fetch(&object_path::<K>(&name))?),
     }
 }
@@ -210,15 +209,11 @@ mod tests {
     #[test]
     fn network_and_endpoint_flags_map_to_api_request_fields() {
         let line = "network create db --subnet 10.1.0.0/24 --internal --anti-spoof=false";
-        assert_keys(
-            line,
-            json!({ "subnets": ["10.1.0.0/24"], "internal": true, "anti_spoof": false }),
-        );
+        let expected = json!({ "subnets": ["10.1.0.0/24"], "internal": true, "anti_spoof": false });
+        assert_keys(line, expected);
         let line = "network create all --parent eth1 --trunk 10 --trunk 20 --reserved a=::1";
-        assert_keys(
-            line,
-            json!({ "parent": "eth1", "trunk": [10, 20], "reserved": { "a": "::1" } }),
-        );
+        let expected = json!({ "parent": "eth1", "trunk": [10, 20], "reserved": { "a": "::1" } });
+        assert_keys(line, expected);
         let line = "network create far --driver overlay --vni 5000 --unknown-neighbor drop";
         assert_keys(line, json!({ "driver": "overlay", "vni": 5000, "unknown_neighbor": "drop" }));
         let line = "endpoint create a --alias b --rate 1Gbps --dscp 46";

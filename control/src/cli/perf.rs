@@ -206,9 +206,20 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
     if let Some(workload) = &arguments.under_callgrind {
         return Ok(pipeline::under_callgrind(workload)?);
     }
-    let (output, options) = arguments.into_options();
-    let report = pipeline::run(&options)?;
-    output.print_report(&report.document(std::env::args().skip(1)), &report)?;
+    let (defaults, bless) = (Options::default(), arguments.bless);
+    let report = pipeline::run(&Options {
+        workloads: arguments.workloads,
+        batches: if arguments.batch.is_empty() { defaults.batches } else { arguments.batch },
+        repeats: arguments.repeats.unwrap_or(defaults.repeats),
+        packets: arguments.packets.unwrap_or(defaults.packets),
+        sweeps: arguments.sweeps.unwrap_or(defaults.sweeps),
+        core: arguments.core.unwrap_or(defaults.core),
+        clocks: !arguments.no_clocks,
+        instructions: arguments.instructions.map(|baseline| Instructions { baseline, bless }),
+        curves: arguments.curves,
+        scaling: arguments.scaling,
+    })?;
+    arguments.output.print_report(&report.document(std::env::args().skip(1)), &report)?;
     if report.passed() { Ok(()) } else { Err(Failure::failed(report.failures().join("\n"))) }
 }
 
@@ -228,12 +239,8 @@ pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
 pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
     let Limits { quick, output } = arguments;
     let options = compare::Options { heddle: executable_path()?, tables: Vec::new(), quick };
-    let missed_targets = run_benchmark(compare::limits, &options, &output)?;
-    if quick || missed_targets.is_empty() {
-        Ok(())
-    } else {
-        Err(Failure::failed(missed_targets.join("\n")))
-    }
+    let missed = run_benchmark(compare::limits, &options, &output)?;
+    if quick || missed.is_empty() { Ok(()) } else { Err(Failure::failed(missed.join("\n"))) }
 }
 
 pub(super) fn deadlines(arguments: Deadlines) -> Result<(), Failure> {
@@ -299,26 +306,6 @@ impl Output {
             document.write(directory)?;
         }
         if self.json { print(document.json()) } else { print(text) }
-    }
-}
-
-impl Pipeline {
-    fn into_options(self) -> (Output, Options) {
-        let defaults = Options::default();
-        let Self { bless, instructions, output, .. } = self;
-        let options = Options {
-            workloads: self.workloads,
-            batches: if self.batch.is_empty() { defaults.batches } else { self.batch },
-            repeats: self.repeats.unwrap_or(defaults.repeats),
-            packets: self.packets.unwrap_or(defaults.packets),
-            sweeps: self.sweeps.unwrap_or(defaults.sweeps),
-            core: self.core.unwrap_or(defaults.core),
-            clocks: !self.no_clocks,
-            instructions: instructions.map(|baseline| Instructions { baseline, bless }),
-            curves: self.curves,
-            scaling: self.scaling,
-        };
-        (output, options)
     }
 }
 

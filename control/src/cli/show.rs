@@ -148,11 +148,8 @@ mod tests {
         let text = "one two\nthree\nfour\nfive\n";
         let lines = |(width, height)| {
             let page = page("title", text, width, height).replace(ERASE.0, "").replace(ERASE.1, "");
-            page.strip_prefix(ANSI_CURSOR_HOME)
-                .unwrap()
-                .lines()
-                .map(str::to_owned)
-                .collect::<Vec<_>>()
+            let page = page.strip_prefix(ANSI_CURSOR_HOME).unwrap();
+            page.lines().map(str::to_owned).collect::<Vec<_>>()
         };
         assert_eq!(lines((80, 24)), ["title", "one two", "three", "four", "five"]);
         assert_eq!(lines((80, 6)), ["title", "one two", "three", "four", "five"]);

@@ -30,6 +30,7 @@ impl DockerTasks {
         host: &Host,
         inherited: Option<(PathBuf, OwnedFd)>,
     ) -> Result<Self, RunError> {
+        let docker_error = |error: plugins::Error| RunError::Docker(error.into());
         let mut docker = Self::default();
         docker.tasks.spawn_local(netavark::watch_removals(host.api.clone()));
         let old_socket =
@@ -37,20 +38,17 @@ impl DockerTasks {
         if let Some(path) = &host.docker {
             let socket = old_socket.filter(|socket| socket.is_at(path));
             let socket = socket.map_or_else(|| Socket::open(path), Ok)?;
-            let duplicate_fd = socket.copy();
-            let duplicate_fd =
-                duplicate_fd.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
-            let driver_socket = Socket::taken_over(Path::new(""), duplicate_fd)?;
+            let copy_error = |error| RunError::System("duplicating the Docker socket", error);
+            let driver_socket =
+                Socket::taken_over(Path::new(""), socket.copy().map_err(copy_error)?)?;
             let plugin = Plugin::open(&host.api, driver_socket, &host.state, Scope::Local);
-            let plugin = plugin.map_err(|error| RunError::Docker(error.into()))?;
-            docker.tasks.spawn_local(plugin.in_daemon().with_engine(host.swarm.as_deref()).serve());
+            let plugin = plugin.map_err(docker_error)?.in_daemon();
+            docker.tasks.spawn_local(plugin.with_engine(host.swarm.as_deref()).serve());
             docker.plugin_socket = Some(socket);
         }
         if let Some(engine) = &host.swarm {
             let watcher = Watcher::open(engine, &host.api, &host.state.join(SWARM_SERVICES_DIR));
-            docker
-                .tasks
-                .spawn_local(watcher.map_err(|error| RunError::Docker(error.into()))?.watch());
+            docker.tasks.spawn_local(watcher.map_err(docker_error)?.watch());
             if host.swarm_setup {
                 let state_dir = host.state.join(SWARM_PLUGIN_DIR);
                 docker.tasks.spawn_local(NodeSetup::new(engine, &host.api, &state_dir).run());

@@ -114,7 +114,7 @@ impl EventLoop {
                 _ = self.signals.terminate.recv() => return Ok(ShutdownMode::Leave),
                 _ = self.signals.interrupt.recv() => return Ok(ShutdownMode::Leave),
                 _ = self.signals.hangup.recv() => drop(spawn_local(log_failure(graceful::reload(&daemon)))),
-                () = pacing.changed() => pacing.postpone_idle(),
+                () = pacing.change_signal.notified() => pacing.postpone_idle(),
                 _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().look_after()?,
                 _ = housekeeping.tick() => {
                     do_housekeeping(&mut daemon.borrow_mut(), is_idle)?;

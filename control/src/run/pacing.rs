@@ -19,7 +19,8 @@ pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 const IDLE_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct Pacing {
-    change_signal: Arc<Notify>,
+    /// Notified when the model, or the host's devices, addresses or routes change.
+    pub(super) change_signal: Arc<Notify>,
     /// When the switch will count as idle. `None` if there is no netlink monitor, in which case host changes must always be polled for.
     idle_at: Option<Instant>,
 }
@@ -36,11 +37,6 @@ impl Pacing {
 
     pub(super) fn is_idle(&self, switch: &Switch) -> bool {
         self.idle_at.is_some_and(|at| at <= Instant::now()) && !switch.needs_polling()
-    }
-
-    /// Waits for a change of the model, or of the host's devices, addresses or routes.
-    pub(super) async fn changed(&self) {
-        self.change_signal.notified().await;
     }
 
     pub(super) fn postpone_idle(&mut self) {

@@ -93,25 +93,20 @@ impl State {
     }
 
     fn edit_prompt(&mut self, prompt: Prompt, mut text: String, key: KeyCode) -> KeyAction {
-        match key {
-            KeyCode::Esc => return KeyAction::Nothing,
-            KeyCode::Enter => return self.submit_prompt(prompt, text),
-            KeyCode::Backspace => _ = text.pop(),
-            KeyCode::Char(letter) => text.push(letter),
-            _ => {}
-        }
-        self.prompt = Some((prompt, text));
-        KeyAction::Nothing
-    }
-
-    fn submit_prompt(&mut self, prompt: Prompt, text: String) -> KeyAction {
-        match prompt {
-            Prompt::Filter => self.filter = text,
-            Prompt::Sort => self.sort_by(&text),
-            Prompt::Trace => {
+        match (key, prompt) {
+            (KeyCode::Esc, _) => {}
+            (KeyCode::Enter, Prompt::Filter) => self.filter = text,
+            (KeyCode::Enter, Prompt::Sort) => self.sort_by(&text),
+            (KeyCode::Enter, Prompt::Trace) => {
                 self.trace = Some((text.clone(), VecDeque::new()));
                 return KeyAction::Trace(text);
             }
+            (KeyCode::Backspace, _) => {
+                text.pop();
+                self.prompt = Some((prompt, text));
+            }
+            (KeyCode::Char(letter), _) => self.prompt = Some((prompt, format!("{text}{letter}"))),
+            _ => self.prompt = Some((prompt, text)),
         }
         KeyAction::Nothing
     }
@@ -179,10 +174,8 @@ mod tests {
     fn sample_state() -> State {
         let mut state = State::new(View::Drops);
         let drop_row = |reason, count| json!({ "reason": reason, "count": count, "ports": [], "sentence": "" });
-        state.add_sample(
-            json!({ "drops": [drop_row("runt", 1), drop_row("storm", 9), drop_row("hairpin", 5)] }),
-            0.0,
-        );
+        let drops = [drop_row("runt", 1), drop_row("storm", 9), drop_row("hairpin", 5)];
+        state.add_sample(json!({ "drops": drops }), 0.0);
         state
     }
 

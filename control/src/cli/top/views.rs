@@ -239,18 +239,15 @@ fn peers_table(samples: &Samples<peers::View>) -> ViewTable {
 }
 
 fn sas_table(samples: &Samples<sas::View>) -> ViewTable {
-    let rows = samples
-        .pair_objects(|view| &*view.sas, |sa| (&sa.peer, &sa.direction, &sa.spi))
-        .map(|pair| {
-            let sa = pair.latest;
-            let mut cells =
-                Vec::from([&sa.peer, &sa.direction, &sa.spi, &sa.cipher].map(Cell::text));
-            cells.extend(
-                [pair.rate(|sa| sa.packets), pair.rate(|sa| sa.bytes) * 8.0].map(Cell::abbreviated),
-            );
-            let (packets, number) = (sa.packets, sa.sequence_number);
-            Row { cells, detail: format!("{packets} packets so far, sequence number {number}") }
-        });
+    let pairs = samples.pair_objects(|view| &*view.sas, |sa| (&sa.peer, &sa.direction, &sa.spi));
+    let rows = pairs.map(|pair| {
+        let sa = pair.latest;
+        let mut cells = Vec::from([&sa.peer, &sa.direction, &sa.spi, &sa.cipher].map(Cell::text));
+        cells.push(Cell::abbreviated(pair.rate(|sa| sa.packets)));
+        cells.push(Cell::abbreviated(pair.rate(|sa| sa.bytes) * 8.0));
+        let (packets, number) = (sa.packets, sa.sequence_number);
+        Row { cells, detail: format!("{packets} packets so far, sequence number {number}") }
+    });
     let headings = &["peer", "direction", "spi", "cipher", "pps", "bps"];
     ViewTable { headings, rows: rows.collect() }
 }
