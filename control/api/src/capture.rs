@@ -17,7 +17,6 @@ use tokio::time::timeout;
 use super::response::{ApiResponse, Reply};
 use super::{Api, CLIENT_TIMEOUT, query};
 
-/// The state of the API's single capture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum CaptureState {
     /// No capture is running.
@@ -40,7 +39,6 @@ impl CaptureState {
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum bytes of pcapng that are read from the rings and sent to the client at a time.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Capacity of the queue of pcapng chunks to the client.
 const QUEUE_LEN: usize = 8;
 
 /// A running capture. Dropping it stops the capture.
@@ -52,7 +50,6 @@ struct ActiveCapture {
 }
 
 impl Api {
-    /// Starts a packet capture with the parameters in the URL's query string.
     pub(crate) fn capture(&self, query_string: Option<&str>) -> Reply {
         let request = parse_request(query_string)?;
         if self.capture_state.get() != CaptureState::Off {

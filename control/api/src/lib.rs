@@ -95,7 +95,6 @@ pub struct Api {
     health_check_lock: Mutex<()>,
     /// Lets only one request probe the tunnels to the peers at a time.
     probe_lock: Mutex<()>,
-    /// Passes upgrade requests to the event loop.
     upgrade_sender: Option<UnboundedSender<UpgradeRequest>>,
 }
 

@@ -23,7 +23,6 @@ use super::{Api, CLIENT_TIMEOUT, body, query};
 pub(crate) const MAX_WATCHERS: usize = 32;
 /// Changes within this interval are sent to a watching client in one batch, to limit its load on the control thread.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// Capacity of the queue of JSON lines to a watching client.
 const QUEUE_LEN: usize = 64;
 
 /// The target of a request for plugin data: a table, or one key in that table.

@@ -22,7 +22,6 @@ pub(crate) const NDJSON_TYPE: &str = "application/x-ndjson";
 /// The result of a request handler. Both variants are HTTP responses, so that handlers can use `?`.
 pub(crate) type Reply = Result<ApiResponse, ApiResponse>;
 
-/// The response to an API request.
 pub(crate) struct ApiResponse {
     status: StatusCode,
     contents: Contents,
@@ -38,7 +37,6 @@ enum Contents {
 pub(crate) struct Stream(pub(crate) Receiver<Bytes>);
 
 impl ApiResponse {
-    /// Status 200 with a JSON body.
     pub(crate) fn ok(body: impl Serialize) -> Self {
         Self::with_json(StatusCode::OK, body)
     }
@@ -55,12 +53,10 @@ impl ApiResponse {
         }
     }
 
-    /// Status 200 with a streamed body.
     pub(crate) fn stream(content_type: &'static str, chunks: Receiver<Bytes>) -> Self {
         Self { status: StatusCode::OK, contents: Contents::Stream(Stream(chunks), content_type) }
     }
 
-    /// An error status with its message.
     pub(crate) fn error(status: StatusCode, error: impl Display) -> Self {
         Self::with_problems(status, error.to_string(), &[])
     }
@@ -77,13 +73,11 @@ impl ApiResponse {
         Self::error(StatusCode::INTERNAL_SERVER_ERROR, error)
     }
 
-    /// Status 405.
     pub(crate) fn method_not_allowed(method: &Method) -> Self {
         let error = format!("method {method} is not allowed for this path");
         Self::error(StatusCode::METHOD_NOT_ALLOWED, error)
     }
 
-    /// Status 403, naming the role that the request requires.
     pub(crate) fn forbidden(required_role: Role) -> Self {
         let error = match required_role {
             Role::Root => "permission denied: this request requires root",

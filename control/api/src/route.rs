@@ -62,7 +62,6 @@ pub(crate) struct Stop {
 }
 
 impl Api {
-    /// Authorizes and handles a request.
     pub(crate) async fn handle<B>(&self, request: Request<B>, role: Role) -> ApiResponse
     where
         B: Body,

@@ -44,11 +44,9 @@ pub(crate) fn with_server<F: Future<Output = ()>>(
     });
 }
 
-/// A client of the API socket at this path.
 pub(crate) struct Client(PathBuf);
 
 impl Client {
-    /// Sends raw bytes on a new connection.
     async fn connect(&self, bytes: &[u8]) -> UnixStream {
         let mut stream = UnixStream::connect(&self.0).await.unwrap();
         stream.write_all(bytes).await.unwrap();

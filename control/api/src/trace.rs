@@ -26,14 +26,10 @@ use super::{Api, CLIENT_TIMEOUT, query};
 
 /// Capacity of each worker's ring, in records.
 const RING_CAPACITY: usize = 8192;
-/// Polling interval of the rings.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Capacity of the queue of JSON lines to the client.
 const QUEUE_LEN: usize = 64;
-/// How long port and network names are cached.
 const NAME_CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// The consumer of one worker's trace ring.
 struct RingReader {
     worker: u8,
     ring: Consumer<TraceEvent>,
@@ -41,7 +37,6 @@ struct RingReader {
     current_packet: Vec<TraceEvent>,
 }
 
-/// A running trace.
 struct Trace {
     daemon: Rc<RefCell<Daemon>>,
     readers: Vec<RingReader>,
@@ -148,7 +143,6 @@ impl RingReader {
     }
 }
 
-/// One packet's trace, as structured steps and as text.
 fn to_json(worker: u8, packet: &[TraceEvent], names: &Names, labels: &Labels) -> Value {
     let lines = || packet.iter().map(|event| TraceLine { told: event, names });
     let text: Vec<String> = lines().map(|line| line.to_string()).collect();

@@ -281,7 +281,6 @@ fn name_of(node: &Node) -> &str {
     node.get("name").and_then(Node::as_str).unwrap_or_default()
 }
 
-/// The tables under `[[key]]`.
 fn table_list<'n>(root: &'n Node, key: &str, problems: &mut Vec<Problem>) -> &'n [Node] {
     let Some(node) = root.get(key) else { return &[] };
     let Value::List(items) = &node.value else {

@@ -88,7 +88,6 @@ pub fn parse_filter<S: AsRef<str>>(
     Ok(filter)
 }
 
-/// The word that follows the keyword `word`.
 fn next_argument<'a>(
     words: &mut impl Iterator<Item = &'a str>,
     word: &str,

@@ -124,7 +124,6 @@ fn write_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
     Ok(())
 }
 
-/// Prints what egress NAT sets up on the host.
 fn write_egress(f: &mut fmt::Formatter<'_>, outside: &Outside, has_egress: bool) -> fmt::Result {
     let Outside { device, subnets, .. } = outside;
     let purpose = if has_egress { "egress NAT" } else { "link to the host" };
@@ -139,7 +138,6 @@ fn write_egress(f: &mut fmt::Formatter<'_>, outside: &Outside, has_egress: bool)
     }
 }
 
-/// Prints the underlay, the peers and the static SAs.
 fn write_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt::Result {
     let Some(underlay) = &model.underlay else { return Ok(()) };
     let spec = &underlay.spec;
@@ -175,7 +173,6 @@ fn write_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt:
     Ok(())
 }
 
-/// Prints a parent's VLANs, and the network of each.
 fn write_parent(
     f: &mut fmt::Formatter<'_>,
     uplink: &Uplink,
@@ -242,7 +239,6 @@ fn write_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::R
     writeln!(f, "  learns   up to {limit} MAC addresses per port, ageing time {ageing}")
 }
 
-/// Describes a network's driver, parent and VLANs.
 fn describe_attachment(network: &Network) -> String {
     let Some(Parent { device, io, lan, kind, .. }) = &network.parent else {
         return network.driver.to_string();

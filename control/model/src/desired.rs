@@ -45,35 +45,22 @@ impl Stored {
 
 /// A stored object that is left out of the desired state, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Skipped {
-    /// The file defines a network of this name.
     #[error("the network `{0}` created at run time is overridden by the configuration file")]
     NetworkOwnedByFile(String),
-    /// The file defines a port of this name.
     #[error("the endpoint `{0}` created at run time is overridden by the configuration file")]
     EndpointOwnedByFile(String),
-    /// The file defines a peer of this name.
     #[error("the peer `{0}` created at run time is overridden by the configuration file")]
     PeerOwnedByFile(String),
-    /// The file defines a service of this name.
     #[error("the service `{0}` created at run time is overridden by the configuration file")]
     ServiceOwnedByFile(String),
-    /// The object conflicts with another one.
+    /// The object conflicts with another one; `problem` is the first conflict.
     #[error("`{name}`, created at run time, is skipped: {problem}")]
-    Clash {
-        /// The object's name; empty if it has none.
-        name: String,
-        /// The first conflict.
-        problem: Box<Problem>,
-    },
+    Clash { name: String, problem: Box<Problem> },
     /// The object's address or ID can't be allocated.
     #[error("`{}`, created at run time, is skipped: {reason}", object.name())]
-    Unplaced {
-        /// The stored object.
-        object: Stored,
-        /// The allocation error.
-        reason: String,
-    },
+    Unplaced { object: Stored, reason: String },
 }
 
 impl Skipped {

@@ -8,6 +8,7 @@ use super::{Endpoint, Model, Network, Peer, Remote, Service, Underlay, Uplink};
 
 /// One difference between two models.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(missing_docs, reason = "`old` and `new` are the object before and after the change")]
 pub enum Change {
     /// An endpoint is removed, and its port ID is retired.
     EndpointRemoved(Arc<Endpoint>),
@@ -18,73 +19,38 @@ pub enum Change {
     /// A network starts to use a device as its parent, so an uplink is added.
     UplinkAdded(Arc<Uplink>),
     /// An uplink changes, and keeps its port ID.
-    UplinkChanged {
-        /// The object before the change.
-        old: Arc<Uplink>,
-        /// The object after the change.
-        new: Arc<Uplink>,
-    },
+    UplinkChanged { old: Arc<Uplink>, new: Arc<Uplink> },
     /// A network is added.
     NetworkAdded(Arc<Network>),
     /// A network changes, and keeps its segment ID.
-    NetworkChanged {
-        /// The object before the change.
-        old: Arc<Network>,
-        /// The object after the change.
-        new: Arc<Network>,
-    },
+    NetworkChanged { old: Arc<Network>, new: Arc<Network> },
     /// An endpoint is added, with its device.
     EndpointAdded(Arc<Endpoint>),
     /// An endpoint changes, and keeps its port ID, device and segment.
-    EndpointChanged {
-        /// The object before the change.
-        old: Arc<Endpoint>,
-        /// The object after the change.
-        new: Arc<Endpoint>,
-    },
+    EndpointChanged { old: Arc<Endpoint>, new: Arc<Endpoint> },
     /// The underlay is removed or moves to another device, and its port ID is retired. Peers that remain get no change of their own.
     UnderlayRemoved(Arc<Underlay>),
     /// The underlay is added or has moved to a new device. Existing peers get no change of their own.
     UnderlayAdded(Arc<Underlay>),
     /// The underlay changes, and keeps its port ID and device. Objects that depend on its address or MTU may not be listed as changed.
-    UnderlayChanged {
-        /// The object before the change.
-        old: Arc<Underlay>,
-        /// The object after the change.
-        new: Arc<Underlay>,
-    },
+    UnderlayChanged { old: Arc<Underlay>, new: Arc<Underlay> },
     /// A peer is removed, and its port ID is retired.
     PeerRemoved(Arc<Peer>),
     /// A peer is added.
     PeerAdded(Arc<Peer>),
     /// A peer changes, and keeps its port ID and name.
-    PeerChanged {
-        /// The object before the change.
-        old: Arc<Peer>,
-        /// The object after the change.
-        new: Arc<Peer>,
-    },
+    PeerChanged { old: Arc<Peer>, new: Arc<Peer> },
     /// A remote is added.
     RemoteAdded(Arc<Remote>),
     /// A remote changes, and keeps its network and MAC address. It may have moved to another peer.
-    RemoteChanged {
-        /// The object before the change.
-        old: Arc<Remote>,
-        /// The object after the change.
-        new: Arc<Remote>,
-    },
+    RemoteChanged { old: Arc<Remote>, new: Arc<Remote> },
     /// A remote endpoint is removed. This comes after all additions, so another endpoint may already have its MAC and IP addresses, and
     /// that endpoint's table entries must be kept. The remote's network and peer may already be gone.
     RemoteRemoved(Arc<Remote>),
     /// A service is added.
     ServiceAdded(Arc<Service>),
     /// A service changes, and keeps its name.
-    ServiceChanged {
-        /// The object before the change.
-        old: Arc<Service>,
-        /// The object after the change.
-        new: Arc<Service>,
-    },
+    ServiceChanged { old: Arc<Service>, new: Arc<Service> },
     /// A service is removed. Its network may already be removed.
     ServiceRemoved(Arc<Service>),
 }

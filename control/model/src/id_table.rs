@@ -15,11 +15,9 @@ pub(crate) type Owners = BTreeMap<String, u16>;
 pub struct IdTable {
     pub(crate) segments: IdPoolState,
     pub(crate) ports: IdPoolState,
-    /// The generation of each port ID.
     pub(crate) generations: BTreeMap<u16, u16>,
 }
 
-/// The allocator state for one kind of ID.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct IdPoolState {
     /// The lowest ID that has never been allocated; `None` if all have been.

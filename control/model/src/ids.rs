@@ -224,7 +224,6 @@ mod tests {
     }
 
     proptest! {
-        /// No ID is allocated while it is in use or retired.
         #[test]
         fn allocated_ids_are_never_in_use_or_retired(operations in prop::collection::vec((0_u8..3, 0_usize..8), 1..257)) {
             let mut pool = IdPool::new("test", 3..=8);

@@ -182,7 +182,6 @@ pub(crate) fn service_drains<'d>(
     entries.map(|((_, target), since)| (target, *since))
 }
 
-/// Whether a drain that started at `since` has timed out.
 pub(crate) fn has_timed_out(
     spec: &config::Service,
     since: Option<Duration>,

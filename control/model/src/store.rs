@@ -32,7 +32,6 @@ const RESERVE_FILE_NAME: &str = "reserve";
 
 // Files of earlier versions have only `META`, `LEASES`, `NETWORKS`, `ENDPOINTS` and `DEVICES`.
 
-/// Metadata of the file, such as its format.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 /// Maps a network and address to the lease's owner and the end of its quarantine, if any, in nanoseconds since the Unix epoch.
 const LEASES: TableDefinition<'_, (&str, &str), (&str, Option<u64>)> =
@@ -46,7 +45,6 @@ const SERVICES: TableDefinition<'_, &str, &str> = TableDefinition::new("services
 /// Maps the namespace and name of each device that heddle has created, or is about to create, to its interface alias.
 const DEVICES: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("devices");
 
-/// Maps overlay network names to VNIs.
 const VNIS: TableDefinition<'_, &str, u32> = TableDefinition::new("vnis");
 
 /// Maps a service and backend to the start of the backend's drain, in nanoseconds since the Unix epoch.

@@ -6,11 +6,9 @@ use config::Config;
 
 use crate::{Desired, Inventory, Link, Plan, PlanError, Stored};
 
-/// The TOML of a bridge network named `web`.
 pub(crate) const WEB_NETWORK: &str =
     "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
-/// The TOML of an in-memory port, with additional `keys`.
 pub(crate) fn port(network: &str, name: &str, keys: &str) -> String {
     format!("[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n{keys}\n")
 }

@@ -333,7 +333,6 @@ fn config_text() -> impl Strategy<Value = String> {
     })
 }
 
-/// The port IDs of all endpoints, uplinks and gateways.
 fn port_ids(model: &Model) -> HashSet<PortId> {
     let gateway_ports = model.networks.values().map(|network| network.host);
     model.ports().map(|(id, _)| id).chain(gateway_ports).collect()

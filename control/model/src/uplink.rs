@@ -67,7 +67,6 @@ impl Uplink {
     }
 }
 
-/// The segment that has this tagging on `trunk`, if any.
 pub(crate) fn existing_segment(trunk: &Trunk, tagging: Tagging) -> Option<SegmentId> {
     let segment_of = |vid| Some(trunk.segment(vid)).filter(|segment| *segment != SegmentId::NONE);
     match tagging {
@@ -97,7 +96,6 @@ enum Ageing {
     Access(Interval),
 }
 
-/// The requirements for each parent, by device name.
 pub(crate) fn uplink_specs(desired: &Desired) -> BTreeMap<&str, UplinkSpec<'_>> {
     let mut specs = BTreeMap::new();
     for network in desired.networks().filter(|network| network.is_on_lan()) {

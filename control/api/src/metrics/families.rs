@@ -28,7 +28,6 @@ const DNS_COUNTERS: [DnsCounter; 9] = [
     ("dns_strange_answers_total", "Upstream responses that matched no query.", |q| q.strange),
 ];
 
-/// Formats a metrics snapshot in the Prometheus text format.
 pub(super) fn render_page(snapshot: &MetricsSnapshot) -> String {
     let mut page = Page::default();
     write_process(&mut page, snapshot);
@@ -97,7 +96,6 @@ fn write_port_counters<'r, L: AsRef<[Label<'r>]>>(
     page.family(&format!("{prefix}_dropped_packets_total"), DROPS_HELP, drops);
 }
 
-/// One sample per drop reason, labelled with `labels` and `reason`.
 fn drop_samples<'r>(
     labels: impl AsRef<[Label<'r>]>,
     drops: &'r BTreeMap<String, u64>,

@@ -49,7 +49,6 @@ impl Page {
     }
 }
 
-/// Appends a character of a label value, escaped.
 fn push_escaped(text: &mut String, c: char) {
     match c {
         '\n' => text.push_str("\\n"),

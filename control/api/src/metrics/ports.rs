@@ -12,7 +12,6 @@ use super::snapshot::MAX_OBJECTS_PER_KIND;
 use crate::show::counters::{Counts, counts, port_counts_of};
 use crate::show::ports::network_names;
 
-/// The counters of a port, or the sum over a network's ports.
 #[derive(Debug, Default)]
 pub(super) struct Row {
     /// The port's name; empty if the row is a network's total.

@@ -24,7 +24,6 @@ use super::{ScrapeRequest, families};
 const METRICS_PATH: &str = "/metrics";
 const PAGE_CONTENT_TYPE: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-/// How long a rendered metrics response is cached.
 const PAGE_TTL: Duration = Duration::from_secs(1);
 /// Timeout for a client to send its request and read the page.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -23,7 +23,6 @@ use crate::show::{cluster, keys, networks, peers, sas, services, workers};
 /// Maximum number of objects of one kind that get their own series.
 pub(super) const MAX_OBJECTS_PER_KIND: usize = 2000;
 
-/// The values of all metrics at one instant.
 #[derive(Debug, Default)]
 pub(super) struct MetricsSnapshot {
     /// When heddle started, since the Unix epoch.
@@ -56,18 +55,14 @@ pub(super) struct MetricsSnapshot {
     pub(super) pool_usage: Vec<Usage>,
 }
 
-/// The metrics of one network, including those of heddle's own IP stack at its gateway address.
+/// The metrics of one network. The packet and drop counts are those of heddle's own IP stack at its gateway address.
 #[derive(Debug, Default)]
 pub(super) struct Network {
     pub(super) name: String,
     pub(super) endpoints: usize,
-    /// The number of free addresses in each range.
     pub(super) free_addresses: Vec<(String, u128)>,
-    /// Packets that the host stack received.
     pub(super) received_packets: u64,
-    /// Packets that the host stack sent.
     pub(super) sent_packets: u64,
-    /// The host stack's drops, by reason.
     pub(super) drops: BTreeMap<String, u64>,
 }
 
@@ -78,7 +73,6 @@ pub(super) struct DeferredReads {
     pool_usage: Option<oneshot::Receiver<Result<AdminReply, Error>>>,
 }
 
-/// Timeout for the managers' report of pool usage.
 const POOL_USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Takes metrics snapshots, and keeps the start time and per-network totals between scrapes.

@@ -118,7 +118,6 @@ fn prometheus_output_is_well_formed_and_has_the_expected_samples() {
     }
 }
 
-/// Collects all query expressions of a dashboard.
 fn collect_queries(json: &Value) -> Vec<&str> {
     match json {
         Value::Object(members) => {

@@ -265,7 +265,6 @@ impl From<XskStats> for AfXdp {
     }
 }
 
-/// Sums the workers' load-balancing counters.
 pub(crate) fn sum_balancing(workers: &[Arc<Balancing>]) -> Balanced {
     let total =
         |counter: fn(&Balancing) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
@@ -278,7 +277,6 @@ pub(crate) fn sum_balancing(workers: &[Arc<Balancing>]) -> Balanced {
     }
 }
 
-/// Sums the workers' MAC learning counters.
 pub(crate) fn sum_learning(workers: &[Arc<Learning>]) -> Learned {
     let total =
         |counter: fn(&Learning) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();

@@ -67,7 +67,6 @@ macro_rules! topics {
                 }
             }
 
-            /// The JSON schema of the topic's API response.
             pub(crate) fn schema(self, generator: SchemaGenerator) -> Schema {
                 match self {
                     $(Self::$topic => generator.into_root_schema_for::<$module::View>(),)+

@@ -156,7 +156,6 @@ impl Network {
     }
 }
 
-/// A function that returns the number of endpoints in a network.
 pub(crate) fn endpoint_counts(model: &Model) -> impl Fn(&str) -> usize {
     let mut counts: HashMap<&str, usize> = HashMap::new();
     model.members().for_each(|endpoint| *counts.entry(&endpoint.spec.network).or_default() += 1);

@@ -92,7 +92,6 @@ impl View {
 }
 
 impl Peer {
-    /// The text of the table's state column, which describes the path to the peer.
     fn state_cell(&self) -> String {
         let path_text = match self.path.map(|path| path.state) {
             None => "-",

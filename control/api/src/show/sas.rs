@@ -57,7 +57,6 @@ impl View {
     }
 }
 
-/// All SAs, by peer.
 pub(crate) fn rows(switch: &Switch) -> impl Iterator<Item = Sa> {
     let (peers, paths) = (switch.inventory.model().peers.values(), switch.ways());
     peers.flat_map(|peer| {

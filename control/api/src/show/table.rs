@@ -22,7 +22,6 @@ pub enum Align {
 pub struct Table {
     columns: Vec<(&'static str, Align)>,
     rows: Vec<Vec<String>>,
-    /// The text that replaces a table without rows.
     empty_text: &'static str,
 }
 

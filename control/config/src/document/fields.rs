@@ -110,7 +110,6 @@ impl<'a> Fields<'a> {
         values
     }
 
-    /// Calls `read` on a nested table, if it is present.
     pub(crate) fn table<K, T>(
         &mut self,
         key: Key<K>,
@@ -187,7 +186,6 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Reports that the value of `key` conflicts with another key.
     pub(crate) fn conflict(&mut self, key: &str, found: impl ToString, expected: &str) {
         self.conflict_at(self.path(key), found, expected);
     }

@@ -17,7 +17,6 @@ use toml::de::{DeTable, DeValue};
 /// The byte range of a key or value in the source; empty for JSON input.
 pub(crate) type Span = Range<usize>;
 
-/// A value and its source position.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
     pub(crate) span: Span,
@@ -122,7 +121,6 @@ impl Node {
         }
     }
 
-    /// The value under `key`, if this is a table that has it.
     pub(crate) fn get(&self, key: &str) -> Option<&Self> {
         self.child(&Segment::Key(key.to_owned())).map(|(node, _)| node)
     }

@@ -111,7 +111,6 @@ impl ValueError {
         Self { kind: Kind::BadValue, expected: expected.into(), advice: advice.into() }
     }
 
-    /// Converts the error to a [`Problem`] about the invalid value `node` at `path`.
     pub(crate) fn into_problem(self, path: Path, node: &Node) -> Problem {
         let found = match self.kind {
             Kind::WrongType => format!("{} ({})", node.excerpt(), node.type_name()),
@@ -121,7 +120,6 @@ impl ValueError {
     }
 }
 
-/// The maximum length of an object name.
 pub(crate) const MAX_NAME_LEN: usize = 63;
 
 /// Whether `text` is a valid object name: at most 63 letters, digits, `_`, `.` and `-`, starting

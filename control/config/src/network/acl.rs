@@ -46,29 +46,22 @@ pub enum RuleTarget {
 
 /// A syntax error in an access rule.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum BadRule {
-    /// The first word is not `allow` or `deny`.
     #[error("a rule must begin with `allow` or `deny`, not `{0}`")]
     Verdict(String),
-    /// An unknown word.
     #[error("`{0}` is neither a protocol nor `from`, `to` or `port`")]
     Word(String),
-    /// A keyword is repeated.
     #[error("`{0}` appears twice")]
     Twice(&'static str),
-    /// A keyword has no value.
     #[error("`{0}` needs a value")]
     Missing(&'static str),
-    /// An invalid source or destination.
     #[error("`{0}` is neither an address, a prefix nor a name")]
     Who(String),
-    /// A prefix with host bits.
     #[error("{0} has host bits set; did you mean {1}?")]
     Prefix(IpNet, IpNet),
-    /// An invalid port or port range.
     #[error("`{0}` is neither a port from 1 to 65535 nor a range such as 8000-8099")]
     Port(String),
-    /// `port` is used with a protocol that has no ports.
     #[error("`{0}` has no ports: `port` applies only to tcp, udp and sctp")]
     NoPorts(String),
 }

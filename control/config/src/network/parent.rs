@@ -68,7 +68,6 @@ pub struct Trunk {
 }
 
 impl Parent {
-    /// Reads the keys that attach a network to a device.
     pub(super) fn read(fields: &mut Fields<'_>, driver: Driver) -> Option<Self> {
         let (device, lan) = match driver {
             Driver::Overlay => {

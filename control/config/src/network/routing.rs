@@ -50,7 +50,6 @@ impl Routing {
     pub const DEFAULT: Self =
         Self { gateway_modes: [GatewayMode::Nat; 2], masquerade: true, snat: Vec::new() };
 
-    /// Checks the routing keys against the network's other keys.
     pub(super) fn validate(fields: &mut Fields<'_>, network: &Network) {
         let routing = Self::read(fields);
         for (key, mode) in MODE_KEYS.into_iter().zip(routing.gateway_modes) {

@@ -77,12 +77,10 @@ impl Family {
     }
 }
 
-/// Whether the prefixes share an address.
 pub(crate) fn prefixes_overlap(a: &IpNet, b: &IpNet) -> bool {
     a.contains(b) || b.contains(a)
 }
 
-/// The special-purpose address block that `prefix` overlaps, if any.
 fn special_purpose_block(prefix: &IpNet) -> Option<String> {
     let special_blocks = [
         ("0.0.0.0/8", "this network, RFC 1122"),

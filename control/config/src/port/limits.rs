@@ -39,7 +39,6 @@ pub struct Rates {
 const BURSTS_PER_SECOND: u64 = 100;
 /// Lower bound of the default burst in bytes: two GSO packets.
 const MIN_BURST_BYTES: u64 = 2 << 16;
-/// Lower bound of the burst in packets.
 const MIN_BURST_PACKETS: u64 = 64;
 
 /// The minimum rate limit in bits per second. At a lower rate, one packet would take seconds to pass.
@@ -140,7 +139,6 @@ impl Rates {
         rates
     }
 
-    /// Fills the unset fields from `fallback`.
     fn with_fallback(self, fallback: Self) -> Self {
         Self {
             bits: self.bits.or(fallback.bits),

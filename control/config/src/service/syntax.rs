@@ -30,25 +30,20 @@ pub struct HostPorts {
 
 /// A syntax error in a port range or a host address.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum PortSyntaxError {
-    /// Not a number, or out of range.
     #[error("`{0}` is not a port from 1 to 65535")]
     Port(String),
-    /// The last port is below the first.
     #[error("the range {0}-{1} is reversed; write {1}-{0}")]
     Reversed(u16, u16),
-    /// Not an IP address.
     #[error("`{0}` is not an IP address")]
     Address(String),
-    /// An IPv6 address before a port lacks its brackets.
     #[error("an IPv6 address needs brackets, as in [::1]:8080")]
     Brackets,
-    /// An address with a zone, or one that needs a zone.
     #[error(
         "cannot publish a port on `{0}`: zoned and IPv6 link-local addresses are not supported"
     )]
     Zoned(String),
-    /// A multicast or broadcast address.
     #[error("cannot publish a port on {0}: it is a multicast or broadcast address")]
     NotUnicast(IpAddr),
 }

@@ -62,7 +62,6 @@ fn only_problem(text: &str) -> (String, Kind, String) {
     (problem.key.to_string(), problem.kind, problem.expected.clone())
 }
 
-/// Asserts that the report of the configuration's errors contains `expected`.
 #[track_caller]
 fn assert_reported(text: &str, expected: &str) {
     let report = parse(text).expect_err("must be refused").to_string();

@@ -19,7 +19,6 @@ fn overlay(underlay: &str, network: &str, remote: &str) -> String {
 
 const REMOTE: &str = "address = \"10.0.9.70\"";
 
-/// A valid configuration followed by `tables`.
 fn with_tables(tables: &str) -> String {
     overlay("", "", &format!("{REMOTE}\n{tables}"))
 }

@@ -5,7 +5,6 @@ use dataplane::wire::vlan::Vid;
 use super::rejected::memory_port;
 use super::*;
 
-/// A network with the parent `eth1` and extra `lines`.
 fn parent_toml(name: &str, driver: &str, lines: &str) -> String {
     format!("[[network]]\nname = \"{name}\"\ndriver = \"{driver}\"\nparent = \"eth1\"\n{lines}\n")
 }

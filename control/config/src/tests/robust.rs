@@ -4,7 +4,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// One random edit of a configuration text.
 #[derive(Debug, Clone)]
 enum Mutation {
     /// Inserts a fragment at a character offset.

@@ -139,7 +139,6 @@ fn parser_errors(document: &Value) -> Vec<(String, Kind, String)> {
     problems.into_iter().map(|p| (p.key.to_string(), p.kind, p.expected)).collect()
 }
 
-/// Collects all known keys that `document` has.
 fn collect_keys(keys: &'static [KeySpec], document: &Value, pointer: &str) -> Vec<KeyLocation> {
     let mut locations = Vec::new();
     for key in keys {

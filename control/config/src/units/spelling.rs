@@ -1,6 +1,5 @@
 //! The spellings of units in heddle, Docker, tc and Kubernetes.
 
-/// The result of looking up a unit suffix: its scale factor, or why it is ambiguous.
 pub(super) enum UnitScale {
     /// The unit's size in base units (nanoseconds, bytes, bits or packets).
     Factor(u64),

@@ -39,12 +39,10 @@ pub struct ObjectValidator {
     networks: BTreeMap<String, Option<Network>>,
     ports: HashSet<String>,
     services: HashSet<String>,
-    /// The service that owns each published port.
     published_ports: PortClaims,
     parents: ParentIndex,
     pub(crate) tunnels: TunnelIndex,
     remote_count: usize,
-    /// The name of the port that uses each device.
     device_owners: HashMap<DeviceKey, String>,
     ip_owners: AddressOwners,
 }

@@ -13,7 +13,6 @@ const AF_XDP_ADVICE: &str = "AF_XDP receives only frames for known MAC addresses
                              leaves the rest to the host; af_packet has no such limit";
 const _: () = assert!(MAX_MACS == 4096);
 
-/// The usage of each parent, by device name.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ParentIndex(BTreeMap<String, ParentUsage>);
 
@@ -28,7 +27,6 @@ struct ParentUsage {
     mac_count: usize,
     /// The name of a network on this parent that has anti-spoofing off, so that frames for any MAC address must be received.
     spoofable_network: Option<String>,
-    /// The network that owns the untagged frames.
     untagged_owner: Option<String>,
     /// The native VLAN, and the name of the trunk network that sets it.
     native_vlan: Option<(Vid, String)>,
@@ -114,7 +112,6 @@ impl ParentIndex {
 }
 
 impl ParentUsage {
-    /// The network that selects AF_XDP for the device, if any.
     fn af_xdp_network(&self) -> Option<&str> {
         let (_, network) = self.explicit_io.as_ref().filter(|(io, _)| *io == Io::AfXdp)?;
         Some(network)

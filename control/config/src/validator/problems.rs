@@ -5,19 +5,16 @@ use crate::{Kind, Path, Problem, schema};
 /// Maximum number of networks, of ports, of services and of peers.
 pub const MAX_OBJECTS: usize = 65_000;
 
-/// Maximum number of known names searched for a "did you mean" suggestion.
 const MAX_SUGGESTION_CANDIDATES: usize = 256;
 
 pub(super) fn problems_to_result(problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 
-/// Builds the error for a value of `key` that conflicts with another object.
 pub(super) fn conflict(key: &str, found: impl ToString, expected: impl Into<String>) -> Problem {
     Problem::new(Kind::Conflict, Path::default().key(key), found.to_string(), expected, "")
 }
 
-/// Builds the error for a name under `key` that conflicts with another object.
 pub(super) fn name_conflict(key: &str, name: &str, expected: impl Into<String>) -> Problem {
     conflict(key, format!("`{name}`"), expected)
 }

@@ -60,7 +60,6 @@ impl Service {
         problems
     }
 
-    /// A listener whose ports overlap those of another.
     fn overlapping_listener(&self) -> Option<Listener> {
         let mut listeners = self.ports.clone();
         listeners.sort_by_key(|listener| (listener.protocol, listener.port));

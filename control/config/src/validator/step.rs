@@ -7,35 +7,16 @@ use crate::{Peer, Port, Remote, Service};
 /// The creation, removal or replacement of one run-time object. At least one of `old` and `new` is
 /// set.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(missing_docs, reason = "`old` and `new` are the object before and after the change")]
 pub enum Step {
     /// A peer.
-    Peer {
-        /// The object before the change.
-        old: Option<Peer>,
-        /// The object after the change.
-        new: Option<Peer>,
-    },
+    Peer { old: Option<Peer>, new: Option<Peer> },
     /// An endpoint of this host.
-    Endpoint {
-        /// The object before the change.
-        old: Option<Arc<Port>>,
-        /// The object after the change.
-        new: Option<Arc<Port>>,
-    },
+    Endpoint { old: Option<Arc<Port>>, new: Option<Arc<Port>> },
     /// An endpoint of another host.
-    Remote {
-        /// The object before the change.
-        old: Option<Arc<Remote>>,
-        /// The object after the change.
-        new: Option<Arc<Remote>>,
-    },
+    Remote { old: Option<Arc<Remote>>, new: Option<Arc<Remote>> },
     /// A service.
-    Service {
-        /// The object before the change.
-        old: Option<Arc<Service>>,
-        /// The object after the change.
-        new: Option<Arc<Service>>,
-    },
+    Service { old: Option<Arc<Service>>, new: Option<Arc<Service>> },
 }
 
 impl Step {

@@ -11,7 +11,6 @@ use crate::{Direction, FIRST_FOREIGN_SPI, Fingerprint, Network, Peer, Problem, S
 
 const UNDERLAY_ADVICE: &str = "add [underlay] with the `device` that reaches the peers";
 
-/// The underlay, peers, static SAs and explicit VNIs.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TunnelIndex {
     /// The underlay: `None` if there is none, and `Some(None)` if it failed validation, in which case checks against it are skipped.
@@ -20,11 +19,8 @@ pub(crate) struct TunnelIndex {
     peers: BTreeMap<String, Option<Peer>>,
     /// The direction, peer and SPI of each static SA.
     sas: BTreeSet<(Direction, String, Spi)>,
-    /// The name of the peer that has each underlay address.
     address_owners: HashMap<IpAddr, String>,
-    /// The name of the peer that has each certificate fingerprint.
     fingerprint_owners: HashMap<Fingerprint, String>,
-    /// The network of each explicit VNI.
     vni_owners: HashMap<Vni, String>,
 }
 
@@ -46,7 +42,6 @@ impl TunnelIndex {
         self.peers.contains_key(name)
     }
 
-    /// Returns an unknown-reference error if no peer has this name.
     pub(crate) fn check_peer_exists(&self, name: &str) -> Option<Problem> {
         let peer_names = self.peers.keys().map(String::as_str);
         (!self.is_peer(name)).then(|| unknown_reference(name, "peer", peer_names))
@@ -97,7 +92,6 @@ impl TunnelIndex {
         })
     }
 
-    /// Validates a static SA against the underlay and the other SAs.
     pub(crate) fn sa_conflicts(&self, sa: &Sa) -> Vec<Problem> {
         let mut problems = Vec::new();
         // The receiver looks up an SA by SPI, so inbound SPIs must be unique on this host, and outbound SPIs per peer.

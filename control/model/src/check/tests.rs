@@ -3,7 +3,6 @@
 use super::*;
 use crate::testing::{WEB_NETWORK, port};
 
-/// An example configuration that sets most keys.
 const FULL_CONFIG: &str = include_str!("../../../config/src/tests/full.toml");
 
 fn check_text(text: &str) -> Result<Summary, Report> {

@@ -18,7 +18,6 @@ pub(super) struct InUse<'a> {
     pub(super) remote_ips: &'a Map<IpAddr, ()>,
 }
 
-/// The allocation state of one subnet.
 #[derive(Debug, Clone)]
 pub(super) struct Pool {
     pub(super) subnet: Subnet,

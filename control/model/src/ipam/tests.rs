@@ -198,7 +198,6 @@ impl Reference {
         Self::usable_addresses().into_iter().filter(is_free).collect()
     }
 
-    /// Whether `owner` may claim `address`.
     fn may_claim(&self, address: IpAddr, owner: &str, now: u64) -> bool {
         let was_owner = self.released.get(&address).is_some_and(|(last, _)| last == owner);
         match self.owners.get(&address) {

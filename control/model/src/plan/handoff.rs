@@ -26,7 +26,6 @@ impl Inventory {
     }
 }
 
-/// Every segment ID in use, with its owner.
 pub(super) fn segment_owners(model: &Model) -> impl Iterator<Item = (Owner<'_>, SegmentId)> {
     let without_uplink = model.networks.values().filter(|network| !network.spec.is_on_lan());
     let uplink_segments = model.uplinks.values().flat_map(|uplink| {
@@ -37,7 +36,6 @@ pub(super) fn segment_owners(model: &Model) -> impl Iterator<Item = (Owner<'_>, 
         .chain(uplink_segments)
 }
 
-/// Every port ID in use, with its owner.
 pub(super) fn port_owners(model: &Model) -> impl Iterator<Item = (Owner<'_>, PortId)> {
     let networks = model.networks.iter().map(|(name, n)| (Owner::Gateway(name), n.host));
     let endpoints = model.endpoints.iter().map(|(name, e)| (Owner::Endpoint(name), e.id));

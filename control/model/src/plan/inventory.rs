@@ -19,11 +19,8 @@ pub struct Inventory {
     pub(crate) model: Model,
     pub(crate) ids: Ids,
     pub(crate) ipam: Ipam,
-    /// The VNI of each overlay network, by name.
     pub(crate) vnis: BTreeMap<String, Vni>,
-    /// The start times of backend drains.
     pub(crate) drains: Drains,
-    /// The automatically allocated published ports.
     pub(crate) published_ports: AllocatedPorts,
     /// The number of remotes per peer and segment, without zero entries.
     pub(crate) remote_counts: Map<(PortId, SegmentId), usize>,

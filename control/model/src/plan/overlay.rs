@@ -182,7 +182,6 @@ impl Planner<'_> {
         }
     }
 
-    /// Plans the peers and their remotes.
     pub(crate) fn plan_peers(&mut self, desired: &Desired) {
         let mut ids = HashMap::with_capacity(desired.peers.len());
         for (_, peer) in &desired.peers {

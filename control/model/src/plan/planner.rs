@@ -15,7 +15,6 @@ use super::inventory::{Inventory, Plan, Retired};
 use crate::id_table::Owner;
 use crate::{Desired, Endpoint, IdError, Model, Network, Origin, PlanError, Uplink, uplink};
 
-/// The state of a plan while it is computed.
 pub(crate) struct Planner<'a> {
     pub(crate) old: &'a Model,
     pub(crate) next: Inventory,
@@ -39,7 +38,6 @@ impl<'a> Planner<'a> {
         Self { old, next, plan, now, leased_ips, released_addresses, is_underlay_mtu_known, errors }
     }
 
-    /// The plan, or all errors.
     pub(super) fn finish(self) -> Result<Plan, Vec<PlanError>> {
         let Self { next, plan, errors, .. } = self;
         if errors.is_empty() { Ok(Plan { next, ..plan }) } else { Err(errors) }

@@ -175,7 +175,6 @@ pub(crate) fn lease_owner(name: &str) -> String {
     format!("{OWNER_PREFIX}{name}")
 }
 
-/// The name of the service that owns a lease, if the owner is a service.
 pub(crate) fn service_of_owner(owner: &str) -> Option<&str> {
     owner.strip_prefix(OWNER_PREFIX)
 }

@@ -178,7 +178,6 @@ impl Planner<'_> {
         Some(remote)
     }
 
-    /// Updates the remote counts, and the segments of the affected peers.
     fn update_remote_counts(&mut self, removed: Option<&Arc<Remote>>, added: Option<&Arc<Remote>>) {
         let count_key = |remote: &Arc<Remote>| (remote.peer, remote.segment);
         let remote_counts = &mut self.next.remote_counts;

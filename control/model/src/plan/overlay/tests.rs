@@ -40,12 +40,10 @@ peer = "b"
 address = "10.0.9.2"
 "#;
 
-/// [`BASE`] without its remote.
 fn without_remote() -> &'static str {
     BASE.split_once("[[remote]]").unwrap().0
 }
 
-/// Plans the configuration `text` with `link` as the state of the underlay's device.
 fn plan_with_link(old: &Inventory, text: &str, link: &Link) -> Result<Inventory, Vec<PlanError>> {
     old.plan_over(&desired(text, &[]), link, Duration::ZERO).map(|plan| plan.next)
 }
