@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::document::key::keywords;
+use crate::document::keywords;
 
 /// The device through which a port sends and receives frames.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

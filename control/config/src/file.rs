@@ -8,10 +8,8 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::DeTable;
 
-use crate::document::fields::Fields;
-use crate::document::key::{Key, Table, keys, table, tables};
 use crate::document::report::{Kind, MAX_PROBLEMS, Problem, Report};
-use crate::document::{Node, Path, Value};
+use crate::document::{Fields, Key, Node, Path, Table, Value, keys, table, tables};
 use crate::host::cluster::{CLUSTER, Cluster};
 use crate::host::outside::{OUTSIDE_TABLE, Outside};
 use crate::host::{HOST, Host};
@@ -134,7 +132,8 @@ impl Config {
             let routings = routings.filter(|(_, routing)| *routing != Routing::DEFAULT);
             return Ok((config, routings.collect()));
         }
-        Err(Report::new(file_name, text, &root, problems))
+        let locate = |problem: Problem| (root.locate(&problem.key, problem.at_key), problem);
+        Err(Report::at(file_name, text, problems.into_iter().map(locate).collect()))
     }
 }
 

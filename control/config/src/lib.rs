@@ -66,7 +66,7 @@ pub use network::overlay::{Overlay, UnknownNeighbor, overlay_mtu};
 pub use network::parent::{Lan, Parent, ParentKind, Trunk};
 pub use network::routing::{GatewayMode, Routing, Routings};
 pub use network::subnet::{Family, Subnet};
-pub use network::{Driver, Network, Reserved};
+pub use network::{Driver, MIN_IPV6_MTU, Network, Reserved};
 pub use port::dscp::Dscp;
 pub use port::keys::PORT;
 pub use port::limits::{Limits, Rates};

@@ -94,10 +94,8 @@ impl<'a> Fields<'a> {
         let Some(node) = self.lookup_key(&key) else { return Vec::new() };
         let path = self.path(key.spec.name);
         let Value::Table(entries) = &node.value else {
-            self.report(
-                ValueError::wrong_type(format!("a table such as {example}"))
-                    .into_problem(path, node),
-            );
+            let expected = format!("a table such as {example}");
+            self.report(ValueError::wrong_type(expected).into_problem(path, node));
             return Vec::new();
         };
         let mut values = Vec::new();
@@ -242,9 +240,7 @@ impl<'a> Fields<'a> {
 
     fn parse<T>(&mut self, key: &Key<T>) -> Option<T> {
         let node = self.lookup_key(key)?;
-        let report = |mismatch: ValueError| {
-            self.report(mismatch.into_problem(self.path(key.spec.name), node))
-        };
+        let report = |e: ValueError| self.report(e.into_problem(self.path(key.spec.name), node));
         (key.parse)(node).map_err(report).ok()
     }
 }
@@ -255,14 +251,8 @@ pub(crate) fn unknown_key(schema: &'static Schema, path: Path, key: &str) -> Pro
     if schema.reserved_keys.contains(&key) {
         let advice = format!("remove `{key_excerpt}`, or use a version of heddle that supports it");
         let expected = format!("only keys that this version supports in {title}");
-        return Problem::new(
-            Kind::NotSupported,
-            path,
-            format!("`{key_excerpt}`"),
-            expected,
-            advice,
-        )
-        .pointing_at_key();
+        let found = format!("`{key_excerpt}`");
+        return Problem::new(Kind::NotSupported, path, found, expected, advice).pointing_at_key();
     }
     let advice = match schema.nearest(key) {
         Some(nearest) => format!("did you mean `{nearest}`?"),

@@ -14,6 +14,11 @@ use std::ops::Range;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+pub(crate) use self::fields::Fields;
+pub(crate) use self::key::{
+    Format, Key, Table, choice, integer, keys, keywords, list, map, serialize_with, table, tables,
+};
+
 /// The byte range of a key or value in the source; empty for JSON input.
 pub(crate) type Span = Range<usize>;
 
@@ -56,16 +61,12 @@ pub struct Path(Vec<Segment>);
 impl Path {
     /// The path of this table's entry `key`.
     pub fn key(&self, key: &str) -> Self {
-        self.join(Segment::Key(key.to_owned()))
+        Self(vec![Segment::Key(key.to_owned())]).under(self)
     }
 
     /// The path of this list's element `index`.
     pub fn index(&self, index: usize) -> Self {
-        self.join(Segment::Index(index))
-    }
-
-    fn join(&self, segment: Segment) -> Self {
-        Self([&self.0[..], &[segment]].concat())
+        Self(vec![Segment::Index(index)]).under(self)
     }
 
     /// Prefixes this path with `root`.
@@ -102,6 +103,7 @@ impl Node {
 
     pub(crate) fn from_json(json: serde_json::Value) -> Self {
         use serde_json::Value as Json;
+        let to_entry = |(key, value)| Entry { key, key_span: 0..0, node: Self::from_json(value) };
         let value = match json {
             Json::Null => Value::Other("null", "null".to_owned()),
             Json::Bool(value) => Value::Boolean(value),
@@ -109,7 +111,7 @@ impl Node {
             Json::Number(number) => Value::Integer(number.as_i64(), number.to_string()),
             Json::String(text) => Value::Text(text),
             Json::Array(items) => Value::List(items.into_iter().map(Self::from_json).collect()),
-            Json::Object(members) => Value::Table(members.into_iter().map(json_entry).collect()),
+            Json::Object(members) => Value::Table(members.into_iter().map(to_entry).collect()),
         };
         Self { span: 0..0, value }
     }
@@ -200,8 +202,4 @@ fn toml_node(value: Spanned<DeValue<'_>>) -> Node {
         DeValue::Table(members) => toml_table(members),
     };
     Node { span, value }
-}
-
-fn json_entry((key, value): (String, serde_json::Value)) -> Entry {
-    Entry { key, key_span: 0..0, node: Node::from_json(value) }
 }

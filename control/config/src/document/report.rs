@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Serialize;
 use thiserror::Error;
 
-use super::{Node, Path, Span};
+use super::{Path, Span};
 
 /// The maximum number of errors that a report prints; further ones are only counted.
 const MAX_SHOWN_PROBLEMS: usize = 50;
@@ -137,13 +137,6 @@ pub struct Report {
 }
 
 impl Report {
-    /// Builds a report, and looks up the errors' positions in `root`, the tree of `text`.
-    pub(crate) fn new(file: &str, text: &str, root: &Node, problems: Vec<Problem>) -> Self {
-        let span_of = |problem: &Problem| root.locate(&problem.key, problem.at_key);
-        let spans = problems.into_iter().map(|problem| (span_of(&problem), problem)).collect();
-        Self::at(file, text, spans)
-    }
-
     /// Builds a report of errors whose byte ranges in `text` are known.
     pub fn at(file: &str, text: &str, mut problems: Vec<(Span, Problem)>) -> Self {
         problems.sort_by_key(|(span, _)| span.start);
@@ -200,8 +193,8 @@ fn write_diagnostic(f: &mut fmt::Formatter<'_>, file: &str, problem: &Problem) -
 
 impl Place {
     fn new(text: &str, span: Span) -> Self {
-        let start = next_char_boundary(text, span.start);
-        let end = next_char_boundary(text, span.end.max(start));
+        let start = text.ceil_char_boundary(span.start);
+        let end = text.ceil_char_boundary(span.end.max(start));
         let line_start = text[..start].rfind('\n').map_or(0, |newline| newline + 1);
         let line_end = text[start..].find('\n').map_or(text.len(), |newline| start + newline);
         let line = text[..line_start].matches('\n').count() + 1;
@@ -218,11 +211,6 @@ impl Place {
         let width = width.min(EXCERPT_WIDTH - offset).max(1);
         Self { line, column: chars_before + 1, excerpt, offset, width }
     }
-}
-
-/// The first character boundary at or after `byte`, clamped to the text's length.
-fn next_char_boundary(text: &str, byte: usize) -> usize {
-    (byte..text.len()).find(|&offset| text.is_char_boundary(offset)).unwrap_or(text.len())
 }
 
 /// Replaces tabs and control characters, which would misalign the carets or control the terminal.

@@ -3,9 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::seed::{CLUSTER_PORT, Seed};
-use crate::document::fields::Fields;
-use crate::document::key::{Format, keys, list};
 use crate::document::values::{self, PORT_NUMBER, SOCKET_ADDRESS, ValueError};
+use crate::document::{Fields, Format, keys, list};
 use crate::schema::shape::Shape;
 
 /// The `[cluster]` settings: addresses for cluster traffic. Membership is kept in the state directory, not in the configuration.

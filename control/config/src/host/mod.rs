@@ -7,10 +7,8 @@ pub(crate) mod seed;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::document::fields::Fields;
-use crate::document::key::{Format, choice, keys, list};
 use crate::document::values::{self, AUTO, BOOLEAN, NAME, PATH, SIZE, SOCKET_ADDRESS, ValueError};
-use crate::document::{Node, Value};
+use crate::document::{Fields, Format, Node, Value, choice, keys, list};
 use crate::schema::shape::Shape;
 use crate::units::Size;
 

@@ -9,9 +9,8 @@ use base::hash::fnv1a;
 use dataplane::ids::Mtu;
 use ipnet::IpNet;
 
-use crate::document::fields::Fields;
-use crate::document::key::{choice, keys, list};
 use crate::document::values::{BOOLEAN, DEVICE};
+use crate::document::{Fields, choice, keys, list};
 use crate::network::subnet::{SUBNET, Subnet};
 use crate::units::Interval;
 use crate::{Device, Dns, Driver, Limits, Netns, Network, Port};

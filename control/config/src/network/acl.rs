@@ -10,10 +10,8 @@ use dataplane::wire::protocol;
 use ipnet::IpNet;
 use thiserror::Error;
 
-use crate::document::fields::Fields;
-use crate::document::key::{Format, Key};
 use crate::document::report::{Kind, Problem};
-use crate::document::values;
+use crate::document::{Fields, Format, Key, values};
 use crate::schema::shape::Shape;
 
 const MAX_RULES: usize = 10_000;

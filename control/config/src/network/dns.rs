@@ -5,10 +5,8 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::document::Node;
-use crate::document::fields::Fields;
-use crate::document::key::{Format, keys};
 use crate::document::values::{BOOLEAN, SOCKET_ADDRESS, ValueError};
+use crate::document::{Fields, Format, Node, keys};
 use crate::schema::shape::Shape;
 
 const MAX_UPSTREAMS: usize = 8;

@@ -16,10 +16,10 @@ use super::routing::GatewayMode;
 use super::subnet::SUBNET;
 use super::{Driver, Network};
 use crate::device::Io;
-use crate::document::key::{Format, Table, integer, keys, list, map, table};
 use crate::document::values::{
     self, ADDRESS, BOOLEAN, DEVICE, DURATION, MTU_OR_AUTO, NAME, PREFIX,
 };
+use crate::document::{Format, Table, integer, keys, list, map, table};
 use crate::text;
 use crate::units::Interval;
 

@@ -21,14 +21,12 @@ use self::keys::NetworkKeys as Keys;
 use self::overlay::Overlay;
 use self::parent::{Parent, ParentKind};
 use self::subnet::{Subnet, prefixes_overlap};
-use crate::document::fields::Fields;
-use crate::document::key::{Key, keywords};
 use crate::document::report::{Kind, Problem};
-use crate::document::values;
+use crate::document::{Fields, Key, keywords, values};
 use crate::units::Interval;
 
 /// The minimum link MTU of IPv6 (RFC 8200, 5).
-const MIN_IPV6_MTU: u16 = 1280;
+pub const MIN_IPV6_MTU: u16 = 1280;
 const MAX_SUBNETS: usize = 16;
 
 /// A network with all its defaults filled in.

@@ -4,8 +4,7 @@ use dataplane::ids::{Mtu, Vni};
 
 use super::Driver;
 use super::keys::NetworkKeys as Keys;
-use crate::document::fields::Fields;
-use crate::document::key::keywords;
+use crate::document::{Fields, keywords};
 
 /// The keys of a network that only an overlay has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use dataplane::wire::vlan::Vid;
 use super::Driver;
 use super::keys::NetworkKeys as Keys;
 use crate::device::Io;
-use crate::document::fields::Fields;
+use crate::document::Fields;
 use crate::document::report::{Kind, Problem};
 
 const PARENT_KEYS: [&str; 8] =

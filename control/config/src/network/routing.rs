@@ -5,9 +5,7 @@ use std::net::IpAddr;
 
 use super::Network;
 use super::keys::{NETWORK, NetworkKeys as Keys};
-use crate::document::fields::Fields;
-use crate::document::key::keywords;
-use crate::document::{Node, Path};
+use crate::document::{Fields, Node, Path, keywords};
 
 /// The NAT and gateway mode settings of each network, by name. Networks with the default settings are left out.
 pub type Routings = BTreeMap<String, Routing>;
@@ -145,10 +143,8 @@ mod tests {
         let routing = Routing::from_json(body(keys));
         routing.add_to_json(&mut json);
         assert_eq!(Routing::from_json(json), routing);
-        assert_eq!(
-            [true, false].map(|is_v4| routing.mode(is_v4)),
-            [GatewayMode::Nat, GatewayMode::Routed]
-        );
+        let modes = [true, false].map(|is_v4| routing.mode(is_v4));
+        assert_eq!(modes, [GatewayMode::Nat, GatewayMode::Routed]);
     }
 
     #[test]

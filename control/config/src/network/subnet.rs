@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::document::key::Format;
+use crate::document::Format;
 use crate::document::values::{PREFIX, ValueError};
 
 /// One subnet of a network.

@@ -2,9 +2,8 @@
 
 use super::keys::PortKeys as Keys;
 use crate::device::{Device, Netns};
-use crate::document::fields::Fields;
-use crate::document::key::{Format, keywords};
 use crate::document::values::{self, PATH};
+use crate::document::{Fields, Format, keywords};
 use crate::schema::shape::Shape;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,9 +4,8 @@ use std::fmt;
 
 use pipelines::packet::class::Codepoint;
 
-use crate::document::key::Format;
 use crate::document::values::ValueError;
-use crate::document::{Node, Value};
+use crate::document::{Format, Node, Value};
 use crate::schema::shape::Shape;
 
 /// The named codepoints other than AF and CS (RFC 3246, RFC 5865, RFC 8622).

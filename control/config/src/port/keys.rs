@@ -8,8 +8,8 @@ use super::limits::LIMITS;
 use super::mirror::{MIRROR_TO, Mirror};
 use super::{Address, PORT_ADDRESS, Port};
 use crate::device::{Io, Netns};
-use crate::document::key::{Table, keys, list, table};
 use crate::document::values::{BOOLEAN, DEVICE, NAME, UNICAST_MAC};
+use crate::document::{Table, keys, list, table};
 use crate::network::acl::{RULE, Rule};
 use crate::text;
 

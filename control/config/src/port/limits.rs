@@ -5,10 +5,8 @@ use std::fmt;
 use dataplane::port::limited;
 use serde_json::Value;
 
-use crate::document::Node;
-use crate::document::fields::Fields;
-use crate::document::key::{Format, Key, Table, keys, list, table};
 use crate::document::values::{self, SIZE, ValueError};
+use crate::document::{Fields, Format, Key, Node, Table, keys, list, table};
 use crate::schema::shape::Shape;
 use crate::text;
 use crate::units::{BitRate, PacketRate, Size};

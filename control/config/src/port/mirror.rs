@@ -4,10 +4,8 @@ use pipelines::observe::filter::Filter;
 use serde_json::Value;
 
 use super::keys::PortKeys;
-use crate::document;
-use crate::document::fields::Fields;
-use crate::document::key::{Format, keys};
 use crate::document::values::{self, NAME, SIZE, ValueError};
+use crate::document::{self, Fields, Format, keys};
 use crate::filter::parse_filter;
 use crate::schema::shape::Shape;
 use crate::text;

@@ -6,9 +6,8 @@ use dataplane::ids::MacAddr;
 use serde_json::Value;
 
 use super::{Address, PORT_ADDRESS};
-use crate::document::fields::Fields;
-use crate::document::key::{keys, list, serialize_with};
 use crate::document::values::{NAME, UNICAST_MAC};
+use crate::document::{Fields, keys, list, serialize_with};
 use crate::network::Network;
 use crate::network::mac::default_mac;
 use crate::text;

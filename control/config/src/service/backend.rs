@@ -7,9 +7,8 @@ use std::str::FromStr;
 use serde::{Serialize, Serializer};
 use thiserror::Error;
 
-use crate::document::fields::Fields;
-use crate::document::key::{Format, integer, keys, keywords, serialize_with};
 use crate::document::values::{self, NAME, SOCKET_ADDRESS};
+use crate::document::{Fields, Format, integer, keys, keywords, serialize_with};
 
 /// A backend of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]

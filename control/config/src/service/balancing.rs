@@ -9,9 +9,8 @@ use serde::Serialize;
 use thiserror::Error;
 
 use super::keys::ServiceKeys;
-use crate::document::fields::Fields;
-use crate::document::key::{Format, keys, keywords, serialize_with};
 use crate::document::values::{self, DURATION};
+use crate::document::{Fields, Format, keys, keywords, serialize_with};
 use crate::schema::shape::Shape;
 use crate::text;
 use crate::units::Interval;

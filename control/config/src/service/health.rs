@@ -3,9 +3,8 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::document::fields::Fields;
-use crate::document::key::{Format, integer, keys, keywords, serialize_with};
 use crate::document::values::{self, DURATION, PORT_NUMBER};
+use crate::document::{Fields, Format, integer, keys, keywords, serialize_with};
 use crate::schema::shape::Shape;
 use crate::units::Interval;
 

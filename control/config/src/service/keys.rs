@@ -7,8 +7,8 @@ use super::balancing::{AFFINITY, Affinity, Balance, IDLE, Idle};
 use super::health::HEALTH;
 use super::listener::LISTENER;
 use super::{Mode, Service};
-use crate::document::key::{Format, Table, keys, list, table, tables};
 use crate::document::values::{self, ADDRESS, BOOLEAN, DURATION, NAME};
+use crate::document::{Format, Table, keys, list, table, tables};
 use crate::text;
 use crate::units::Interval;
 

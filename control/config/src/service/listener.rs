@@ -8,10 +8,8 @@ use dataplane::wire::protocol;
 use serde_json::Value;
 
 use super::syntax::{HostPorts, PortRange, short_port};
-use crate::document::fields::Fields;
-use crate::document::key::{Format, keys, keywords};
 use crate::document::values::{self, AUTO, PORT_NUMBER, ValueError};
-use crate::document::{self, Node};
+use crate::document::{self, Fields, Format, Node, keys, keywords};
 use crate::network::acl;
 use crate::schema::shape::Shape;
 

@@ -16,8 +16,7 @@ use serde_json::Value;
 use self::balancing::BalancingPolicy;
 use self::health::Health;
 use self::keys::ServiceKeys as Keys;
-use crate::document::fields::Fields;
-use crate::document::key::{keywords, serialize_with};
+use crate::document::{Fields, keywords, serialize_with};
 use crate::units::Interval;
 
 pub use self::backend::{Backend, BackendTarget, BadBackendTarget, State};
@@ -25,7 +24,8 @@ pub use self::claims::{PortClaims, addresses_overlap, unspecified};
 pub use self::listener::{Listener, Published, protocol_name};
 pub use self::syntax::{HostPorts, PortRange, PortSyntaxError, host_address, short_port};
 
-const MAX_BACKENDS: usize = 1000;
+/// The maximum number of backends per service.
+pub const MAX_BACKENDS: usize = 1000;
 
 /// A load-balanced service, reached at virtual IP addresses or by DNS round robin.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -174,16 +174,15 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
     let port = |name: &str, lines: &str| {
         format!("[[port]]\nnetwork = \"lan\"\nname = \"{name}\"\nkind = \"device\"\n{lines}\n")
     };
-    let message =
-        conflict_message(&(lan.clone() + &port("p", "device = \"eth1\"")), "port[0].device");
+    let conflict = |ports: &str, key| conflict_message(&format!("{lan}{ports}"), key);
+    let message = conflict(&port("p", "device = \"eth1\""), "port[0].device");
     assert_eq!(message, "a device that is not the parent of network `lan`");
-    let message =
-        conflict_message(&(lan.clone() + &port("eth1", "device = \"eth9\"")), "port[0].name");
+    let message = conflict(&port("eth1", "device = \"eth9\""), "port[0].name");
     assert_eq!(message, "a name not used by the parent of network `lan`");
     // A device of the same name in another namespace does not conflict with the parent.
     parse(&(lan.clone() + &port("p", "device = \"eth1\"\nnetns = \"n\""))).unwrap();
     let same_device = port("p", "device = \"a\"") + &port("q", "device = \"a\"");
-    let message = conflict_message(&(lan.clone() + &same_device), "port[1].device");
+    let message = conflict(&same_device, "port[1].device");
     assert_eq!(message, "a device not used by port `p` in heddle's namespace");
     let device_and_veth = port("p", "device = \"a\"\nnetns = \"n\"")
         + &port("q", "device = \"a\"\nnetns = \"n\"").replace("\"device\"", "\"veth\"");
@@ -215,17 +214,13 @@ fn af_xdp_parent_device_rejects_trunks_and_networks_without_anti_spoofing() {
     let needs_af_packet = "`af_packet` or `auto`, since any MAC address may appear on";
     let cases = [(trunk, "trunk", "trunk"), (no_anti_spoof, "anti_spoof", "open")];
     for (network, key, name) in cases {
-        assert_eq!(
-            conflict_message(&format!("{xdp_network}{network}"), &format!("network[1].{key}")),
-            needs_known_macs
-        );
+        let text = format!("{xdp_network}{network}");
+        assert_eq!(conflict_message(&text, &format!("network[1].{key}")), needs_known_macs);
         let message = conflict_message(&format!("{network}{xdp_network}"), "network[1].io");
         assert_eq!(message, format!("{needs_af_packet} network `{name}`"));
         let text = network + "io = \"af_xdp\"\n";
-        assert_eq!(
-            conflict_message(&text, "network[0].io"),
-            format!("{needs_af_packet} this network")
-        );
+        let message = conflict_message(&text, "network[0].io");
+        assert_eq!(message, format!("{needs_af_packet} this network"));
         let advice = &parse(&text).unwrap_err().problems[0].advice;
         let suffix = "(at most 4096) and leaves the rest to the host; af_packet has no such limit";
         assert!(advice.ends_with(suffix), "{advice}");

@@ -23,10 +23,8 @@ fn parses_vip_ports_backends_and_drain() {
     let [service] = &config.services[..] else { panic!("one service") };
     assert_eq!(service.vips, ["10.0.9.2".parse::<std::net::IpAddr>().unwrap()]);
     let listeners = [(80, protocol::TCP), (53, protocol::UDP)];
-    assert_eq!(
-        service.ports,
-        listeners.map(|(port, protocol)| Listener { port, protocol, published: None, count: 1 })
-    );
+    let listener = |(port, protocol)| Listener { port, protocol, published: None, count: 1 };
+    assert_eq!(service.ports, listeners.map(listener));
     let by_address = |address: &str, port| BackendTarget::Address(address.parse().unwrap(), port);
     let backends = [
         (BackendTarget::Endpoint("web-1".to_owned()), 2, State::Active),

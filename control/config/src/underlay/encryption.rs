@@ -5,9 +5,8 @@ use std::time::Duration;
 use dataplane::aead::Cipher;
 
 use super::{Transport, Underlay};
-use crate::document::fields::Fields;
-use crate::document::key::{Format, Table, choice, integer, keys, table};
 use crate::document::values::{self, AUTO, CIPHER, DURATION, PORT_NUMBER, SIZE};
+use crate::document::{Fields, Format, Table, choice, integer, keys, table};
 use crate::schema::shape::Shape;
 use crate::units::{Interval, Size};
 

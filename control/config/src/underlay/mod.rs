@@ -8,9 +8,8 @@ use std::net::IpAddr;
 
 use dataplane::ids::Mtu;
 
-use crate::document::fields::Fields;
-use crate::document::key::{Key, keys, keywords, list};
 use crate::document::values::{BOOLEAN, DEVICE, MTU_OR_AUTO, PORT_NUMBER, UNDERLAY_ADDRESS};
+use crate::document::{Fields, Key, keys, keywords, list};
 
 /// The device and IP network that carry overlay traffic between hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,9 +10,8 @@ use serde_json::{Value, json};
 use thiserror::Error;
 
 use super::read_dual_stack_addresses;
-use crate::document::fields::Fields;
-use crate::document::key::{Format, keys, list};
 use crate::document::values::{self, NAME, UNDERLAY_ADDRESS};
+use crate::document::{Fields, Format, keys, list};
 use crate::schema::shape::Shape;
 
 /// Another host that shares overlay networks with this one.

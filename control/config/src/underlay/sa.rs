@@ -7,10 +7,8 @@ use dataplane::ids::Spi;
 use pipelines::tables::sa::{DEFAULT_SIZE, SIZES};
 
 use super::{Transport, Underlay};
-use crate::document::Value;
-use crate::document::fields::Fields;
-use crate::document::key::{Format, choice, integer, keys, keywords};
 use crate::document::values::{BOOLEAN, CIPHER, NAME, PATH, ValueError};
+use crate::document::{Fields, Format, Value, choice, integer, keys, keywords};
 use crate::schema::shape::Shape;
 
 /// The first SPI that is left to the host kernel's IPsec: heddle's XDP program passes packets with this or a higher SPI to the kernel.

@@ -170,9 +170,7 @@ impl ParentUsage {
 
     /// If a trunk can't have this native VLAN, describes a valid one for the error message.
     fn native_conflict(&self, vid: Vid, device: &str) -> Option<String> {
-        if let Some((native, trunk)) =
-            self.native_vlan.as_ref().filter(|(native, _)| *native != vid)
-        {
+        if let Some((native, trunk)) = self.native_vlan.as_ref().filter(|(old, _)| *old != vid) {
             return Some(format!("{native}, the native VLAN of {device} set by network `{trunk}`"));
         }
         let (untagged, tagged) = (self.untagged_owner.as_ref()?, self.vlan_owners.get(&vid)?);
