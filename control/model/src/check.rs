@@ -195,30 +195,22 @@ fn write_parent(
 fn write_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Result {
     let vni = network.vni;
     let network = &network.spec;
-    let mut properties = vec![format!("mtu {}", network.mtu)];
+    let overlay = network.overlay.zip(vni);
+    write!(f, "network {} ({}), ", network.name, describe_attachment(network))?;
+    if let Some((overlay, vni)) = overlay {
+        write!(f, "vni {vni}{}; ", if overlay.vni.is_none() { " (allocated)" } else { "" })?;
+    }
+    write!(f, "mtu {}", network.mtu)?;
+    let drops_unknown = overlay.is_some_and(|(o, _)| o.unknown_neighbor == UnknownNeighbor::Drop);
     let flags = [
         (network.internal, "internal: no external access"),
         (network.isolated, "isolated: endpoints reach only the gateway"),
         (!network.anti_spoof, "endpoints may send from any address"),
+        (overlay.is_some_and(|(overlay, _)| overlay.encrypted), "encrypted between hosts"),
+        (drops_unknown, "ARP/ND requests for unknown neighbours are dropped"),
     ];
-    properties
-        .extend(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, text)| (*text).to_owned()));
-    if let Some((overlay, vni)) = network.overlay.zip(vni) {
-        let suffix = if overlay.vni.is_none() { " (allocated)" } else { "" };
-        properties.insert(0, format!("vni {vni}{suffix}"));
-        properties.extend(overlay.encrypted.then(|| "encrypted between hosts".to_owned()));
-        let drops_unknown = overlay.unknown_neighbor == UnknownNeighbor::Drop;
-        properties.extend(
-            drops_unknown.then(|| "ARP/ND requests for unknown neighbours are dropped".to_owned()),
-        );
-    }
-    writeln!(
-        f,
-        "network {} ({}), {}",
-        network.name,
-        describe_attachment(network),
-        properties.join("; ")
-    )?;
+    flags.iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, text)| write!(f, "; {text}"))?;
+    writeln!(f)?;
     if network.subnets.is_empty() {
         writeln!(f, "  no subnets: a segment without addresses")?;
     }

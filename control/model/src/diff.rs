@@ -134,22 +134,14 @@ impl Model {
             changes.extend(change_between(old, new, Change::UnderlayAdded, to_change));
         }
         for new in new.uplinks.values() {
+            let old = old.uplinks.get(&new.device);
             let to_change = |old, new| Change::UplinkChanged { old, new };
-            changes.extend(change_between(
-                old.uplinks.get(&new.device),
-                new,
-                Change::UplinkAdded,
-                to_change,
-            ));
+            changes.extend(change_between(old, new, Change::UplinkAdded, to_change));
         }
         for new in new.peers.values() {
+            let old = old.peers.get(&new.spec.name);
             let to_change = |old, new| Change::PeerChanged { old, new };
-            changes.extend(change_between(
-                old.peers.get(&new.spec.name),
-                new,
-                Change::PeerAdded,
-                to_change,
-            ));
+            changes.extend(change_between(old, new, Change::PeerAdded, to_change));
         }
         changes.extend(new.networks.values().filter_map(|n| diff_network(old, new, n)));
         for new in new.endpoints.values() {

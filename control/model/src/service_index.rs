@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use config::service::{Backend, BackendTarget};
+use config::service::{Backend, BackendTarget, MAX_BACKENDS};
 use dataplane::ids::SegmentId;
 use ipnet::IpNet;
 
@@ -13,36 +13,23 @@ use crate::{Change, Endpoint, Model, Remote};
 /// The key of the backend index: a segment, and a backend's name or address without its port.
 type BackendKey = (SegmentId, BackendTarget);
 
-/// The maximum number of backends per service, the same as in the configuration.
-const MAX_BACKENDS: usize = 1000;
-
 impl Model {
     /// The services of a segment, by name.
     pub fn services_of(&self, segment: SegmentId) -> impl Iterator<Item = &Arc<Service>> {
         let entries = self.listening.from(&(segment, String::new()));
-        entries
-            .take_while(move |((entry_segment, _), _)| *entry_segment == segment)
-            .map(|(_, service)| service)
+        entries.take_while(move |((id, _), _)| *id == segment).map(|(_, service)| service)
     }
 
     /// The services that have, or had, the changed endpoint or remote as a backend. May contain
     /// duplicates.
     pub fn backed_by(&self, change: &Change) -> Vec<&Arc<Service>> {
-        let endpoint_targets =
-            |object: &Endpoint| targets(object.segment, Some(&object.spec.name), &object.addresses);
-        let remote_targets =
-            |object: &Remote| targets(object.segment, object.spec.name.as_ref(), &object.addresses);
+        let local = |e: &Endpoint| targets(e.segment, Some(&e.spec.name), &e.addresses);
+        let remote = |r: &Remote| targets(r.segment, r.spec.name.as_ref(), &r.addresses);
         let targets = match change {
-            Change::EndpointAdded(object) | Change::EndpointRemoved(object) => {
-                endpoint_targets(object)
-            }
-            Change::EndpointChanged { old, new } => {
-                [endpoint_targets(old), endpoint_targets(new)].concat()
-            }
-            Change::RemoteAdded(object) | Change::RemoteRemoved(object) => remote_targets(object),
-            Change::RemoteChanged { old, new } => {
-                [remote_targets(old), remote_targets(new)].concat()
-            }
+            Change::EndpointAdded(object) | Change::EndpointRemoved(object) => local(object),
+            Change::EndpointChanged { old, new } => [local(old), local(new)].concat(),
+            Change::RemoteAdded(object) | Change::RemoteRemoved(object) => remote(object),
+            Change::RemoteChanged { old, new } => [remote(old), remote(new)].concat(),
             _ => Vec::new(),
         };
         targets.into_iter().flat_map(|target| self.services_with_backend(target)).collect()
@@ -82,10 +69,9 @@ impl Model {
         if alias_matches.is_empty() {
             return Arc::clone(spec);
         }
-        let added_backends =
+        let added =
             alias_matches.into_iter().map(|(place, (_, alias))| Backend { place, ..*alias });
-        let backends =
-            spec.backends.iter().cloned().chain(added_backends).take(MAX_BACKENDS).collect();
+        let backends = spec.backends.iter().cloned().chain(added).take(MAX_BACKENDS).collect();
         Arc::new(config::Service { backends, ..(**spec).clone() })
     }
 

@@ -402,22 +402,17 @@ fn apply_edit(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> 
         Edit::RemovePeer(name) => put_or_remove(write, PEERS, name.as_str(), None),
         Edit::RemoveRemote(name) => put_or_remove(write, REMOTES, name.as_str(), None),
         Edit::RemoveService(name) => put_or_remove(write, SERVICES, name.as_str(), None),
-        Edit::Occupy(DeviceLocation { netns, name, alias }) => put_or_remove(
-            write,
-            DEVICES,
-            (&*netns.to_string_lossy(), name.as_str()),
-            Some(alias.as_str()),
-        ),
+        Edit::Occupy(DeviceLocation { netns, name, alias }) => {
+            put_or_remove(write, DEVICES, (&*netns.to_string_lossy(), &**name), Some(&**alias))
+        }
         Edit::Vacate(device) => remove_device(write, device),
         Edit::Number(VniRecord { network, vni }) => {
             put_or_remove(write, VNIS, network.as_str(), vni.map(Vni::to_u32))
         }
-        Edit::Drain(DrainRecord { service, backend, since }) => put_or_remove(
-            write,
-            DRAINS,
-            (service.as_str(), &*backend.to_string()),
-            since.map(nanoseconds),
-        ),
+        Edit::Drain(DrainRecord { service, backend, since }) => {
+            let key = (service.as_str(), &*backend.to_string());
+            put_or_remove(write, DRAINS, key, since.map(nanoseconds))
+        }
         Edit::Publish(PublishedRecord { listening: (service, protocol, target), port }) => {
             put_or_remove(write, PUBLISHED_PORTS, (service.as_str(), *protocol, *target), *port)
         }

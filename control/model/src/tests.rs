@@ -142,9 +142,8 @@ fn address_exhaustion_is_reported_per_endpoint() {
 fn configuration_file_objects_override_stored_objects_of_the_same_name() {
     let config = Config::parse(BASE, "test").unwrap();
     let port = |name: &str, address: &str| {
-        Stored::Endpoint(
-            json!({ "network": "lan", "name": name, "kind": "memory", "address": address }),
-        )
+        let body = json!({ "network": "lan", "name": name, "kind": "memory", "address": address });
+        Stored::Endpoint(body)
     };
     let network = Stored::Network(json!({ "name": "lan", "driver": "bridge" }));
     let stored = [port("a", "10.0.9.7"), port("c", "10.0.9.7"), port("d", "10.0.9.2"), network];
@@ -212,10 +211,7 @@ fn networks_on_one_parent_device_share_a_segment_per_vlan() {
     assert_ne!(uplink.trunk.segment(20), SegmentId::NONE);
     assert_eq!(trunk_network.trunk.as_deref(), Some(&*uplink.trunk));
     assert_eq!((untagged.vlan, lan10.vlan), (Vid::new(1), Vid::new(10)));
-    assert_eq!(
-        (trunk_network.id, model.endpoints["vm"].segment),
-        (SegmentId::NONE, SegmentId::NONE)
-    );
+    assert_eq!([trunk_network.id, model.endpoints["vm"].segment], [SegmentId::NONE; 2]);
     assert_eq!(model.endpoints["b"].segment, lan10.id);
     // `a` gets the first address of the range that is not reserved for the router. Endpoints of a trunk get no address.
     assert_eq!(addresses(&next, "a"), ["192.168.57.65/24"]);

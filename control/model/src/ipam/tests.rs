@@ -181,12 +181,9 @@ struct Reference {
 }
 
 impl Reference {
+    /// The addresses of the test subnet, except those of the gateway (1) and the router (9).
     fn usable_addresses() -> HashSet<IpAddr> {
-        let excluded = ["10.0.9.1", "10.0.9.9"].map(ip);
-        (1..31)
-            .map(|host| ip(&format!("10.0.9.{host}")))
-            .filter(|a| !excluded.contains(a))
-            .collect()
+        (2..31).filter(|host| *host != 9).map(address).collect()
     }
 
     fn is_quarantined(&self, address: IpAddr, now: u64) -> bool {
@@ -200,13 +197,9 @@ impl Reference {
 
     fn may_claim(&self, address: IpAddr, owner: &str, now: u64) -> bool {
         let was_owner = self.released.get(&address).is_some_and(|(last, _)| last == owner);
-        match self.owners.get(&address) {
-            Some(current_owner) => current_owner == owner,
-            None => {
-                Self::usable_addresses().contains(&address)
-                    && (was_owner || !self.is_quarantined(address, now))
-            }
-        }
+        let is_available = Self::usable_addresses().contains(&address)
+            && (was_owner || !self.is_quarantined(address, now));
+        self.owners.get(&address).map_or(is_available, |current| current == owner)
     }
 
     fn add_lease(&mut self, address: IpAddr, owner: &str) {
@@ -216,6 +209,7 @@ impl Reference {
 }
 
 /// The allocator and the reference model, with the records that the allocator has returned.
+#[derive(Default)]
 struct Harness {
     ipam: Ipam,
     reference: Reference,
@@ -300,8 +294,7 @@ proptest! {
     fn allocator_matches_the_reference_model(operations in prop::collection::vec(operation(), 1..257)) {
         let subnet = json!({ "subnets": ["10.0.9.0/27"], "reserved": { "router": "10.0.9.9" } });
         let lan = network(subnet.clone());
-        let (reference, stored_records) = (Reference::default(), BTreeMap::new());
-        let mut harness = Harness { ipam: ipam_with(subnet), reference, now: 0, stored_records };
+        let mut harness = Harness { ipam: ipam_with(subnet), ..Harness::default() };
         for operation in operations {
             harness.apply(operation, &lan)?;
             let stored = harness.stored_records.values().filter(|record| record.lease.is_some()).cloned();

@@ -102,10 +102,8 @@ impl Planner<'_> {
     pub(super) fn allocate_vips(&mut self, spec: &config::Service) {
         let Some(network) = self.next.model.networks.get(&spec.network) else { return };
         let owner = service::lease_owner(&spec.name);
-        let kept_addresses = self.leased_ips.get(&owner).map_or(&[][..], Vec::as_slice);
-        for result in
-            service::allocate(&mut self.next.ipam, spec, &network.spec, kept_addresses, self.now)
-        {
+        let kept = self.leased_ips.get(&owner).map_or(&[][..], Vec::as_slice);
+        for result in service::allocate(&mut self.next.ipam, spec, &network.spec, kept, self.now) {
             self.record_lease(&owner, None, result);
         }
     }

@@ -1,23 +1,20 @@
 //! Planning for overlay networks: the underlay, peers, remote endpoints, VNI allocation and MTUs.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use config::{Family, overlay_mtu};
+use config::{Family, MIN_IPV6_MTU, overlay_mtu};
 use dataplane::ids::{Mtu, PortId, SegmentId, Vni};
 
 use super::inventory::Inventory;
-use super::planner::Planner;
+use super::planner::{Planner, map_changes};
 use crate::id_table::Owner;
 use crate::overlay::{Link, Peer, Remote, Underlay, VniRecord};
 use crate::{AddressIndex, Desired, Origin, PlanError};
 
 /// The first automatic VNI. Lower ones are left for explicit configuration.
 const FIRST_VNI: u32 = 4096;
-
-/// The minimum link MTU of IPv6 (RFC 8200, 5).
-const MIN_IPV6_MTU: u16 = 1280;
 
 impl Inventory {
     /// The segments in which a peer has remotes.
@@ -81,27 +78,18 @@ impl Planner<'_> {
     /// Assigns VNIs. An overlay gets its explicit VNI, or keeps its previous one if no other network requests that, or gets the lowest free
     /// one.
     pub(crate) fn assign_vnis(&mut self, desired: &Desired) {
-        let overlays = desired.networks().filter_map(|spec| Some((&spec.name, spec.overlay?.vni)));
-        let (explicit, automatic): (Vec<_>, Vec<_>) = overlays.partition(|(_, vni)| vni.is_some());
-        let mut used_vnis: HashSet<Vni> = explicit.iter().filter_map(|(_, vni)| *vni).collect();
-        let (kept_vnis, automatic): (Vec<_>, Vec<_>) = automatic
-            .into_iter()
-            .map(|(name, _)| (name, self.next.vnis.get(name).copied()))
-            .partition(|(_, old_vni)| old_vni.is_some_and(|vni| used_vnis.insert(vni)));
-        let mut free_vnis = (FIRST_VNI..1 << 24).filter_map(Vni::new);
-        let new_vnis = automatic
-            .into_iter()
-            .map(|(name, _)| (name, free_vnis.find(|vni| used_vnis.insert(*vni))));
-        let assignments = explicit.into_iter().chain(kept_vnis).chain(new_vnis);
-        let vnis: BTreeMap<String, Vni> =
-            assignments.filter_map(|(name, vni)| Some((name.clone(), vni?))).collect();
-        let old_vnis = std::mem::replace(&mut self.next.vnis, vnis);
-        let vnis = &self.next.vnis;
-        let record = |network: &String, vni| VniRecord { network: network.clone(), vni };
-        let released_vnis = old_vnis.keys().filter(|network| !vnis.contains_key(*network));
-        self.plan.vnis.extend(released_vnis.map(|network| record(network, None)));
-        let changed_vnis = vnis.iter().filter(|(network, vni)| old_vnis.get(*network) != Some(vni));
-        self.plan.vnis.extend(changed_vnis.map(|(network, vni)| record(network, Some(*vni))));
+        let overlays = || desired.networks().filter_map(|net| Some((&net.name, net.overlay?.vni)));
+        let old_vnis = std::mem::take(&mut self.next.vnis);
+        let mut used: HashSet<Vni> = overlays().filter_map(|(_, explicit)| explicit).collect();
+        let mut keep = |name| old_vnis.get(name).copied().filter(|vni| used.insert(*vni));
+        let kept: Vec<_> =
+            overlays().map(|(name, vni)| (name, vni.or_else(|| keep(name)))).collect();
+        let mut free = (FIRST_VNI..1 << 24).filter_map(Vni::new).filter(|vni| !used.contains(vni));
+        for (name, vni) in kept {
+            self.next.vnis.extend(vni.or_else(|| free.next()).map(|vni| (name.clone(), vni)));
+        }
+        let changes = map_changes(&old_vnis, &self.next.vnis).into_iter();
+        self.plan.vnis.extend(changes.map(|(network, vni)| VniRecord { network, vni }));
     }
 
     /// The network's MTU: the explicit one, or the maximum that the underlay allows. `None` if the
@@ -145,21 +133,17 @@ impl Planner<'_> {
 
     /// Excludes the addresses of other hosts' endpoints and services from local allocation.
     pub(crate) fn exclude_remote_addresses(&mut self, desired: &Desired) {
-        let overlays = desired.networks().filter(|network| network.overlay.is_some());
-        let mut remote_addresses: HashMap<&str, Vec<IpAddr>> =
-            overlays.map(|network| (&*network.name, Vec::new())).collect();
+        let mut by_network: HashMap<&str, Vec<IpAddr>> = HashMap::new();
         for (_, remote) in &desired.remotes {
-            if let Some(addresses) = remote_addresses.get_mut(&*remote.network) {
-                addresses.extend(remote.addresses.iter().map(|address| address.ip));
-            }
+            let addresses = remote.addresses.iter().map(|address| address.ip);
+            by_network.entry(&remote.network).or_default().extend(addresses);
         }
         for service in desired.services().filter(|service| service.host.is_some()) {
-            if let Some(addresses) = remote_addresses.get_mut(&*service.network) {
-                addresses.extend(&service.vips);
-            }
+            by_network.entry(&service.network).or_default().extend(&service.vips);
         }
-        for (network, addresses) in remote_addresses {
-            self.next.ipam.set_elsewhere(network, addresses);
+        for network in desired.networks().filter(|network| network.overlay.is_some()) {
+            let addresses = by_network.remove(&*network.name).unwrap_or_default();
+            self.next.ipam.set_elsewhere(&network.name, addresses);
         }
     }
 

@@ -263,3 +263,13 @@ fn used_ids(model: &Model) -> (BTreeSet<SegmentId>, BTreeSet<PortId>) {
     let segments = segment_owners(model).map(|(_, id)| id).collect();
     (segments, port_owners(model).map(|(_, id)| id).collect())
 }
+
+/// The changes from `old` to `new`: first the removed keys with `None`, then the keys that have a new value.
+pub(super) fn map_changes<K: Ord + Clone, V: PartialEq + Copy>(
+    old: &BTreeMap<K, V>,
+    new: &BTreeMap<K, V>,
+) -> Vec<(K, Option<V>)> {
+    let removed = old.keys().filter(|key| !new.contains_key(key));
+    let changed = new.keys().filter(|key| old.get(key) != new.get(key));
+    removed.chain(changed).map(|key| (key.clone(), new.get(key).copied())).collect()
+}

@@ -8,7 +8,7 @@ use base::cow_map::Map;
 use base::hash::fnv1a;
 use config::service::{Listener, PortClaims, Published};
 
-use super::planner::Planner;
+use super::planner::{Planner, map_changes};
 use crate::{Desired, PlanError};
 
 /// The range of automatically allocated published ports, which lies below the kernel's ephemeral ports.
@@ -103,16 +103,10 @@ impl Planner<'_> {
             used_ports.insert((protocol, port));
             allocations.insert(key, port);
         }
-        let record =
-            |listening: &ListenerKey, port| PublishedRecord { listening: listening.clone(), port };
-        let released = old_allocations
-            .keys()
-            .filter(|key| !allocations.contains_key(*key))
-            .map(|key| record(key, None));
-        let changed =
-            allocations.iter().filter(|(key, port)| old_allocations.get(*key) != Some(port));
-        self.plan.published =
-            released.chain(changed.map(|(key, port)| record(key, Some(*port)))).collect();
+        let to_map = |ports: &AllocatedPorts| ports.iter().map(|(k, p)| (k.clone(), *p)).collect();
+        let changes = map_changes(&to_map(&old_allocations), &to_map(&allocations)).into_iter();
+        let record = |(listening, port)| PublishedRecord { listening, port };
+        self.plan.published = changes.map(record).collect();
         self.next.published_ports = allocations;
     }
 }
@@ -153,25 +147,21 @@ mod tests {
 
     #[test]
     fn allocated_published_port_is_stable_and_released_with_its_service() {
-        let first_plan = plan(&Inventory::default(), &dns_services(&[("a", "auto")]));
-        let ports = published_ports(&first_plan.next, "a");
+        let first = plan(&Inventory::default(), &dns_services(&[("a", "auto")]));
+        let ports = published_ports(&first.next, "a");
         assert!(ports[0] == ports[1] && ALLOCATION_RANGE.contains(&ports[0]), "{ports:?}");
 
         // After a restart, the stored port is used even if a new allocation would choose another.
         let stored_port = ports[0] ^ 1;
-        let records =
-            first_plan.published.into_iter().map(|record| (record.listening, stored_port));
+        let records = first.published.into_iter().map(|record| (record.listening, stored_port));
         let restored = Inventory::default().publishing(records);
-        let second_plan = plan(&restored, &dns_services(&[("a", "auto"), ("b", "auto")]));
-        assert_eq!(published_ports(&second_plan.next, "a"), [stored_port; 2]);
-        assert!(
-            second_plan.published.iter().all(|entry| entry.listening.0 == "b"),
-            "a's is stored"
-        );
+        let second = plan(&restored, &dns_services(&[("a", "auto"), ("b", "auto")]));
+        assert_eq!(published_ports(&second.next, "a"), [stored_port; 2]);
+        assert!(second.published.iter().all(|entry| entry.listening.0 == "b"), "a's is stored");
         let conflicting = dns_services(&[("a", "auto"), ("c", &stored_port.to_string())]);
-        let message = try_plan(&second_plan.next, &conflicting, 0).unwrap_err()[0].to_string();
+        let message = try_plan(&second.next, &conflicting, 0).unwrap_err()[0].to_string();
         assert!(message.contains("service `c`") && message.contains("service `a`"), "{message}");
-        let removal_plan = plan(&second_plan.next, &dns_services(&[("b", "auto")]));
+        let removal_plan = plan(&second.next, &dns_services(&[("b", "auto")]));
         let record =
             |protocol| PublishedRecord { listening: ("a".to_owned(), protocol, 53), port: None };
         assert_eq!(removal_plan.published, [protocol::TCP, protocol::UDP].map(record));

@@ -4,7 +4,7 @@
 //! service. Another host's service gets its addresses from that host, as remotes do. The start time
 //! of a drain is stored until the drain ends.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use config::service::BackendTarget;
 use ipnet::IpNet;
 
 use super::leases::assignable_address;
-use super::planner::Planner;
+use super::planner::{Planner, map_changes};
 use super::published;
 use crate::ipam::{self, Ipam};
 use crate::service::{DrainRecord, Drains, Service, has_timed_out, service_drains};
@@ -26,31 +26,23 @@ pub(crate) fn update_drains(
     name: &str,
     service: Option<&Service>,
 ) -> Vec<DrainRecord> {
-    let old_drains: BTreeMap<BackendTarget, Duration> =
-        service_drains(drains, name).map(|(target, since)| (target.clone(), since)).collect();
+    let old_drains = service_drains(drains, name).map(|(target, since)| (target.clone(), since));
     let new_drains = service.into_iter().flat_map(|service| {
         let statuses = service.spec.backends.iter().zip(&service.standings);
         statuses
-            .filter_map(|(backend, status)| Some((&backend.place, status.drains_since?)))
-            .chain(service.removed.iter().map(|(target, since)| (target, *since)))
+            .filter_map(|(backend, status)| Some((backend.place.clone(), status.drains_since?)))
+            .chain(service.removed.clone())
     });
-    let new_drains: BTreeMap<&BackendTarget, Duration> = new_drains.collect();
-    let ended_drains = old_drains
-        .keys()
-        .filter(|target| !new_drains.contains_key(target))
-        .map(|target| (target, None));
-    let started_drains =
-        new_drains.iter().filter(|(target, since)| old_drains.get(**target) != Some(since));
-    let changes = ended_drains.chain(started_drains.map(|(target, since)| (*target, Some(*since))));
-    let record = |(backend, since): (&BackendTarget, Option<Duration>)| {
+    let changes = map_changes(&old_drains.collect(), &new_drains.collect());
+    let record = |(backend, since): (BackendTarget, Option<Duration>)| {
         let key = (name.to_owned(), backend.clone());
         match since {
             Some(since) => drains.insert(key, since),
             None => drains.remove(&key),
         };
-        DrainRecord { service: name.to_owned(), backend: backend.clone(), since }
+        DrainRecord { service: name.to_owned(), backend, since }
     };
-    changes.map(record).collect()
+    changes.into_iter().map(record).collect()
 }
 
 impl Inventory {
@@ -152,10 +144,14 @@ impl Planner<'_> {
     ) -> Option<Arc<Service>> {
         let network = self.next.model.networks.get(&spec.network)?;
         let spec = &self.next.model.with_selected_backends(network.id, spec);
-        let nets = self.leased_ips.remove(&lease_owner(&spec.name)).unwrap_or_default();
+        let mut nets = self.leased_ips.remove(&lease_owner(&spec.name)).unwrap_or_default();
+        // VIPs are in the configured order, or else in the order of the subnets.
+        let position = |net: &IpNet| spec.vips.iter().position(|vip| *vip == net.addr());
+        let subnet = |net: &IpNet| network.spec.subnets.iter().position(|s| s.prefix.contains(net));
+        nets.sort_by_key(|net| (position(net), subnet(net)));
         let vips = match spec.host {
             Some(_) => spec.vips.clone(),
-            None => sort_addresses(spec, &network.spec, nets),
+            None => nets.iter().map(IpNet::addr).collect(),
         };
         let (old, drains) = (old.map(|old| &**old), &self.next.drains);
         let drain_start =
@@ -214,18 +210,6 @@ pub(crate) fn allocate(
         network.subnets.iter().filter(|net| service.is_allocated() && needs_vip(net, kept));
     let owner = lease_owner(&service.name);
     subnets.map(|subnet| ipam.allocate_in(&network.name, subnet.prefix, &owner, now)).collect()
-}
-
-/// Sorts VIPs in the configured order, or else in the order of the subnets.
-fn sort_addresses(
-    service: &config::Service,
-    network: &config::Network,
-    mut nets: Vec<IpNet>,
-) -> Vec<IpAddr> {
-    let subnet = |net: &IpNet| network.subnets.iter().position(|s| s.prefix.contains(net));
-    let position = |net: &IpNet| service.vips.iter().position(|vip| *vip == net.addr());
-    nets.sort_by_key(|net| (position(net), subnet(net)));
-    nets.iter().map(IpNet::addr).collect()
 }
 
 #[cfg(test)]

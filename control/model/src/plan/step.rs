@@ -40,15 +40,14 @@ impl Inventory {
 
     /// Whether the changed endpoint has an alias that a service lists as a backend.
     fn affects_selected_backends(&self, step: &Step) -> bool {
+        let is_backend = |network, aliases| self.model.has_alias_backend(network, aliases);
         match step {
-            Step::Endpoint { old, new } => old
-                .iter()
-                .chain(new)
-                .any(|spec| self.model.has_alias_backend(&spec.network, &spec.aliases)),
-            Step::Remote { old, new } => old
-                .iter()
-                .chain(new)
-                .any(|spec| self.model.has_alias_backend(&spec.network, &spec.aliases)),
+            Step::Endpoint { old, new } => {
+                old.iter().chain(new).any(|spec| is_backend(&spec.network, &spec.aliases))
+            }
+            Step::Remote { old, new } => {
+                old.iter().chain(new).any(|spec| is_backend(&spec.network, &spec.aliases))
+            }
             _ => false,
         }
     }
@@ -93,14 +92,13 @@ impl Planner<'_> {
         match (old, new) {
             (None, Some(new)) => self.add_peer(new),
             (Some(old), Some(new)) => {
-                let old_peer = Arc::clone(model.peers.get(&old.name)?);
+                let old_peer = model.peers.get(&old.name)?;
                 // If the peer loses its fingerprint, its remotes in encrypted networks may become invalid.
                 let loses_fingerprint = old.fingerprint.is_some() && new.fingerprint.is_none();
                 if loses_fingerprint && !old_peer.segments.is_empty() {
                     return None;
                 }
-                let new_peer = Peer { spec: new.clone(), ..(*old_peer).clone() };
-                self.change_peer(old_peer, new_peer);
+                self.change_peer(old_peer, Peer { spec: new.clone(), ..(**old_peer).clone() });
                 Some(())
             }
             (Some(old), None) => self.remove_peer(old),
@@ -119,8 +117,8 @@ impl Planner<'_> {
         Some(())
     }
 
-    fn change_peer(&mut self, old: Arc<Peer>, new: Peer) {
-        let new = Arc::new(new);
+    fn change_peer(&mut self, old: &Arc<Peer>, new: Peer) {
+        let (old, new) = (Arc::clone(old), Arc::new(new));
         if old != new {
             self.next.model.peers.insert(new.spec.name.clone(), Arc::clone(&new));
             self.plan.changes.push(Change::PeerChanged { old, new });
@@ -192,10 +190,9 @@ impl Planner<'_> {
         }
         let peer_names = removed.into_iter().chain(added).map(|remote| &remote.spec.peer);
         for name in BTreeSet::from_iter(peer_names) {
-            let Some(peer) = self.old.peers.get(name).cloned() else { continue };
+            let Some(peer) = self.old.peers.get(name) else { continue };
             let segments = self.next.peer_segments(peer.id);
-            let new_peer = Peer { segments, ..(*peer).clone() };
-            self.change_peer(peer, new_peer);
+            self.change_peer(peer, Peer { segments, ..(**peer).clone() });
         }
     }
 

@@ -39,10 +39,8 @@ fn leases_and_objects_survive_reopening() {
     Store::open(&path).unwrap().write(&leases, &edits).unwrap();
     let mut store = Store::open(&path).unwrap();
     let objects = vec![network, endpoint.clone()];
-    assert_eq!(
-        store.load().unwrap(),
-        State { leases: leases.clone(), objects, ..State::default() }
-    );
+    let expected = State { leases: leases.clone(), objects, ..State::default() };
+    assert_eq!(store.load().unwrap(), expected);
 
     let deletion = Record { lease: None, ..leases[1].clone() };
     store.write(&[deletion], &[Edit::RemoveNetwork("web".into())]).unwrap();
@@ -215,8 +213,6 @@ fn write_until_killed(directory: &Path) {
 #[test]
 fn older_redb_file_format_is_not_reported_as_corruption() {
     let error = open_error(Path::new("state.redb"), DatabaseError::UpgradeRequired(2)).to_string();
-    assert!(
-        error.contains("format 2") && error.contains("keep the file") && !error.contains("damaged"),
-        "{error}"
-    );
+    assert!(error.contains("format 2") && error.contains("keep the file"), "{error}");
+    assert!(!error.contains("damaged"), "{error}");
 }

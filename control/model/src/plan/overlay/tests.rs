@@ -1,5 +1,6 @@
 //! Tests of plans with an underlay, peers and remotes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use config::Config;
@@ -154,10 +155,8 @@ fn peer_keeps_its_port_id_when_its_address_changes() {
 fn changing_the_underlay_device_replaces_its_port() {
     let inventory = inventory_of(BASE);
     let new_vxlan_port = BASE.replace("\"eth0\"", "\"eth0\"\nvxlan_port = 8472");
-    assert!(matches!(
-        &plan(&inventory, &new_vxlan_port).changes[..],
-        [Change::UnderlayChanged { old, new }] if old.id == new.id
-    ));
+    let changes = plan(&inventory, &new_vxlan_port).changes;
+    assert!(matches!(&changes[..], [Change::UnderlayChanged { old, new }] if old.id == new.id));
     let Plan { changes, retired, .. } = plan(&inventory, &BASE.replace("eth0", "eth1"));
     let [Change::UnderlayRemoved(old), Change::UnderlayAdded(new)] = &changes[..] else {
         panic!("{changes:?}")
@@ -293,11 +292,8 @@ fn allocated_vni_is_stable_while_the_network_exists() {
     let Plan { next, vnis, .. } =
         plan(&restored, &overlay_config(&[("w", None), ("z", None), ("y", None)]));
     assert_eq!(["w", "y", "z"].map(|n| vni(&next, n)), [4096, 4097, 4098]);
-    let record = |network: &str, vni: Option<u32>| VniRecord {
-        network: network.to_owned(),
-        vni: vni.and_then(Vni::new),
-    };
-    assert_eq!(vnis, [record("x", None), record("w", Some(4096))]);
+    let record = |network: &str, vni| VniRecord { network: network.to_owned(), vni };
+    assert_eq!(vnis, [record("x", None), record("w", Vni::new(4096))]);
     // An allocated VNI is replaced if another network requests it explicitly.
     let Plan { next, changes, .. } =
         plan(&next, &overlay_config(&[("w", None), ("z", None), ("v", Some(4098))]));
@@ -438,9 +434,7 @@ proptest! {
             prop_assert_eq!(&replayed.peers, &model.peers);
             prop_assert_eq!(&replayed.remotes, &model.remotes);
             prop_assert_eq!(&replayed.underlay, &model.underlay);
-            for VniRecord { network, vni } in plan.vnis {
-                stored_vnis.insert(network, vni);
-            }
+            stored_vnis.extend(plan.vnis.into_iter().map(|record| (record.network, record.vni)));
             let vni = model.networks["web"].vni;
             prop_assert_eq!(stored_vnis.get("web"), Some(&vni));
             inventory = plan.next;

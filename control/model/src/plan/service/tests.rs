@@ -1,5 +1,7 @@
 //! Tests of backend draining against a reference model.
 
+use std::collections::BTreeMap;
+
 use config::service::State;
 use proptest::prelude::*;
 use serde_json::json;
