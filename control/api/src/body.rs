@@ -17,9 +17,8 @@ where
     B: Body,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let read_result =
-        tokio::time::timeout(CLIENT_TIMEOUT, Limited::new(body, limit_bytes).collect()).await;
-    let bytes = match read_result {
+    let collect = Limited::new(body, limit_bytes).collect();
+    let bytes = match tokio::time::timeout(CLIENT_TIMEOUT, collect).await {
         Err(_) => {
             let message = format!("request body not received within {CLIENT_TIMEOUT:?}");
             return Err(ApiResponse::error(StatusCode::REQUEST_TIMEOUT, message));

@@ -7,11 +7,13 @@ use cluster::Role::Manager;
 use cluster::ipam::allocator::Pool;
 use cluster::pki::token::BadToken;
 use cluster::state::catalog::SwarmObject;
-use cluster::{AdminCommand, AdminReply, Error, NodeInfo};
+use cluster::{AdminCommand, AdminReply, Backup, Error, MaintenanceError, NodeInfo};
 use config::Seed;
+use daemon::Daemon;
 use hyper::{Method, StatusCode};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 
 use super::response::{ApiResponse, Reply};
 use super::{Api, body, wait_while};
@@ -20,6 +22,8 @@ use super::{Api, body, wait_while};
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a host to join as a manager. It is below the 30 s after which API clients time out.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(27);
+/// Maximum size of a `/v1/cluster/recover` request. It holds a backup, which is at most as large as a cluster RPC response.
+pub(crate) const MAX_RECOVER_BYTES: usize = 64 << 20;
 
 /// The body of `join`.
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -71,6 +75,14 @@ pub(crate) struct HostRemoval {
     host: String,
 }
 
+/// The body of `recover`.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Recover {
+    /// A response of `/v1/cluster/backup`. Default: the state in this manager's Raft log.
+    backup: Option<Backup>,
+}
+
 impl Api {
     /// Handles `/v1/cluster/ACTION`.
     pub(crate) async fn handle_cluster(
@@ -83,15 +95,43 @@ impl Api {
         let mut swarm_node = None;
         let command = match (method, action) {
             (&Method::GET, "health") => return self.cluster_health().await,
-            (&Method::POST, "backup") => return self.back_up_cluster().await,
-            (&Method::POST, "rotate-ca") => return self.rotate_ca().await,
+            (&Method::POST, "backup") => {
+                return self.maintain(|daemon| daemon.cluster().backup()).await;
+            }
+            (&Method::POST, "rotate-ca") => {
+                return self.maintain(|daemon| daemon.cluster().rotate_ca()).await;
+            }
             (&Method::POST, "recover") => return self.recover_cluster(body).await,
             (&Method::POST, "token") => {
                 let request: Token = body::parse(body)?;
                 swarm_node = request.node;
                 AdminCommand::Token(request.role, request.rotate)
             }
-            _ => self.parse_command(method, action, body)?,
+            (&Method::POST, "init") => AdminCommand::Found(self.node_info()?),
+            (&Method::POST, "join") => {
+                let Join { token, manager } = body::parse(body)?;
+                let token = token.parse().map_err(ApiResponse::bad_request);
+                let cluster_config = self.daemon.borrow().config().cluster.clone();
+                let seeds = manager
+                    .map_or(cluster_config.join.clone(), |seed| cluster_config.seeds_for(seed));
+                if seeds.is_empty() {
+                    let message = "no manager given: name one, or set `join` in [cluster]";
+                    return Err(ApiResponse::bad_request(message));
+                }
+                AdminCommand::Join(self.node_info()?, token?, seeds)
+            }
+            (&Method::POST, "leave") => AdminCommand::Leave(body::parse::<Leave>(body)?.force),
+            (&Method::POST, "appoint") => {
+                let RoleChange { host, role } = body::parse(body)?;
+                AdminCommand::Appoint(host, role)
+            }
+            (&Method::POST, "dismiss") => {
+                AdminCommand::Dismiss(body::parse::<HostRemoval>(body)?.host)
+            }
+            (&Method::POST, "rotate-keys") => AdminCommand::RotateKeys,
+            (&Method::GET, "pools") => AdminCommand::Usage,
+            (&Method::POST, "pools") => AdminCommand::Configure(body::parse::<Pools>(body)?.pools),
+            _ => return Err(ApiResponse::method_not_allowed(method)),
         };
         // Adding a manager requires root, because a manager holds all of the cluster's secrets.
         let makes_manager =
@@ -136,8 +176,33 @@ impl Api {
         Ok(ApiResponse::ok(doctor::Node::new(self.daemon.borrow().host(), Some(health))))
     }
 
+    async fn recover_cluster(&self, body: Value) -> Reply {
+        let Recover { backup } = body::parse(body)?;
+        let (node_info, seeds) = (self.node_info()?, self.daemon.borrow().seeds().to_vec());
+        let response = self.maintain(|d| d.cluster().recover(node_info, seeds, backup)).await?;
+        self.wait_for_membership(true).await;
+        Ok(response)
+    }
+
+    /// Starts a maintenance operation and responds with its outcome.
+    async fn maintain<T: Serialize>(
+        &self,
+        start: impl FnOnce(&Daemon) -> oneshot::Receiver<Result<T, MaintenanceError>>,
+    ) -> Reply {
+        let outcome = start(&self.daemon.borrow());
+        outcome.await.unwrap_or(Err(Error::Ended.into())).map(ApiResponse::ok).map_err(|error| {
+            let status = match error {
+                MaintenanceError::Damaged(_) => StatusCode::BAD_REQUEST,
+                MaintenanceError::Cluster(Error::System(..) | Error::Ended)
+                | MaintenanceError::Log(_) => StatusCode::INTERNAL_SERVER_ERROR,
+                _ => StatusCode::CONFLICT,
+            };
+            ApiResponse::error(status, error)
+        })
+    }
+
     /// Waits until the daemon sees that this host has joined or left. The change is already committed, so a timeout is not an error.
-    pub(crate) async fn wait_for_membership(&self, is_member: bool) {
+    async fn wait_for_membership(&self, is_member: bool) {
         let is_pending = || self.daemon.borrow().known_of_cluster().members.is_empty() == is_member;
         wait_while(MEMBERSHIP_TIMEOUT, is_pending).await;
     }
@@ -160,45 +225,10 @@ impl Api {
         is_voter.then_some(()).ok_or_else(|| ApiResponse::conflict(message))
     }
 
-    pub(crate) fn node_info(&self) -> Result<NodeInfo, ApiResponse> {
+    fn node_info(&self) -> Result<NodeInfo, ApiResponse> {
         let message = "a cluster needs an [underlay] with an address that other hosts can reach";
         let node_info = self.daemon.borrow().introduction();
         node_info.ok_or_else(|| ApiResponse::conflict(message))
-    }
-
-    fn parse_command(
-        &self,
-        method: &Method,
-        action: &str,
-        body: Value,
-    ) -> Result<AdminCommand, ApiResponse> {
-        Ok(match (method, action) {
-            (&Method::POST, "init") => AdminCommand::Found(self.node_info()?),
-            (&Method::POST, "join") => {
-                let Join { token, manager } = body::parse(body)?;
-                let token = token.parse().map_err(ApiResponse::bad_request);
-                let cluster_config = self.daemon.borrow().config().cluster.clone();
-                let seeds = manager
-                    .map_or(cluster_config.join.clone(), |seed| cluster_config.seeds_for(seed));
-                if seeds.is_empty() {
-                    let message = "no manager given: name one, or set `join` in [cluster]";
-                    return Err(ApiResponse::bad_request(message));
-                }
-                AdminCommand::Join(self.node_info()?, token?, seeds)
-            }
-            (&Method::POST, "leave") => AdminCommand::Leave(body::parse::<Leave>(body)?.force),
-            (&Method::POST, "appoint") => {
-                let RoleChange { host, role } = body::parse(body)?;
-                AdminCommand::Appoint(host, role)
-            }
-            (&Method::POST, "dismiss") => {
-                AdminCommand::Dismiss(body::parse::<HostRemoval>(body)?.host)
-            }
-            (&Method::POST, "rotate-keys") => AdminCommand::RotateKeys,
-            (&Method::GET, "pools") => AdminCommand::Usage,
-            (&Method::POST, "pools") => AdminCommand::Configure(body::parse::<Pools>(body)?.pools),
-            _ => return Err(ApiResponse::method_not_allowed(method)),
-        })
     }
 }
 

@@ -27,7 +27,6 @@ mod allocation;
 mod body;
 mod capture;
 mod cluster;
-mod cluster_maintenance;
 mod doctor;
 mod explain;
 pub mod metrics;
@@ -47,6 +46,7 @@ mod upgrade;
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -157,41 +157,36 @@ impl Api {
     }
 
     /// Serves one connection, which carries one request.
-    async fn serve_connection(self: Rc<Self>, stream: UnixStream) {
+    async fn serve_connection(&self, stream: UnixStream) {
         let role = role(&stream, &self.daemon.borrow().host().viewers);
         let permit = (role < Role::Admin).then(|| self.viewer_slots.try_acquire());
         if let Some(Err(_)) = permit {
             return;
         }
-        let is_streaming = Rc::new(Cell::new(false));
-        let service = service_fn(|request: Request<Incoming>| {
-            let (api, is_streaming) = (Rc::clone(&self), Rc::clone(&is_streaming));
-            async move {
-                let response = api.handle(request, role).await;
-                is_streaming.set(response.is_stream());
-                Ok::<_, Infallible>(response.into_response())
-            }
+        let is_streaming = Cell::new(false);
+        let service = service_fn(|request: Request<Incoming>| async {
+            let response = self.handle(request, role).await;
+            is_streaming.set(response.is_stream());
+            Ok::<_, Infallible>(response.into_response())
         });
-        let mut http = http1::Builder::new();
-        http.timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).keep_alive(false);
-        let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
-        loop {
-            tokio::select! {
-                result = connection.as_mut() => {
-                    if let Err(error) = result {
-                        tracing::debug!(%error, "API client disconnected");
-                    }
-                    return;
-                }
-                () = tokio::time::sleep(CLIENT_TIMEOUT) => {
-                    // Streamed responses are exempt from this timeout: they have their own for a client that stops reading.
-                    if !is_streaming.get() {
-                        return;
-                    }
-                }
-            }
+        let mut connection = pin!(http_server().serve_connection(TokioIo::new(stream), service));
+        let result = match tokio::time::timeout(CLIENT_TIMEOUT, &mut connection).await {
+            Ok(result) => result,
+            // Streamed responses are exempt from this timeout: they have their own for a client that stops reading.
+            Err(_) if is_streaming.get() => connection.await,
+            Err(_) => return,
+        };
+        if let Err(error) = result {
+            tracing::debug!(%error, "API client disconnected");
         }
     }
+}
+
+/// The HTTP settings of the API and of the exporter: one request per connection.
+fn http_server() -> http1::Builder {
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).keep_alive(false);
+    http
 }
 
 /// Waits while `is_pending`, for at most `limit`. Returns false on a timeout.

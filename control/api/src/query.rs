@@ -28,10 +28,8 @@ pub(crate) fn value(query: Option<&str>, key: &str) -> Option<String> {
 
 /// Parses the value of `key` as a number; `None` if the key is absent. A value that is not a number gives status 400.
 pub(crate) fn number<T: FromStr>(query: Option<&str>, key: &str) -> Result<Option<T>, ApiResponse> {
-    let Some(text) = value(query, key) else { return Ok(None) };
-    text.parse()
-        .map(Some)
-        .map_err(|_| ApiResponse::bad_request(format!("{key}={text:?}: expected a number")))
+    let error = |text| ApiResponse::bad_request(format!("{key}={text:?}: expected a number"));
+    value(query, key).map(|text| text.parse().map_err(|_| error(text))).transpose()
 }
 
 #[cfg(test)]

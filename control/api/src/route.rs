@@ -10,7 +10,7 @@ use hyper::{Method, Request, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::cluster_maintenance::MAX_RECOVER_BYTES;
+use super::cluster::MAX_RECOVER_BYTES;
 use super::records::RecordPath;
 use super::response::{ApiResponse, Reply};
 use super::secrets::Secrets;
@@ -74,8 +74,7 @@ impl Api {
             return ApiResponse::forbidden(Role::Viewer);
         }
         let Some(target) = Target::parse(path) else {
-            let status = StatusCode::NOT_FOUND;
-            return ApiResponse::error(status, format!("unknown API path `{path}`"));
+            return ApiResponse::error(StatusCode::NOT_FOUND, format!("unknown API path `{path}`"));
         };
         let required_role = target.min_role(&head.method);
         if role < required_role {
@@ -199,7 +198,7 @@ fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
 }
 
 fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
-    let switch = daemon.switch();
+    let (switch, model) = (daemon.switch(), daemon.switch().inventory.model());
     let limit = || query::number(query, "limit").map(|limit| limit.unwrap_or(show::fdb::LIMIT));
     switch.plane.sweep_flows();
     Ok(match topic {
@@ -207,9 +206,7 @@ fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
         Topic::Ports => ApiResponse::ok(show::ports::View::of(switch)),
         Topic::Networks => ApiResponse::ok(show::networks::View::of(daemon)),
         Topic::Fdb => ApiResponse::ok(show::fdb::View::of(switch, limit()?)),
-        Topic::Neighbors => {
-            ApiResponse::ok(show::neighbors::View::of(switch.inventory.model(), limit()?))
-        }
+        Topic::Neighbors => ApiResponse::ok(show::neighbors::View::of(model, limit()?)),
         Topic::Groups => ApiResponse::ok(show::groups::View::of(switch, limit()?)),
         Topic::Rules => ApiResponse::ok(show::rules::View::of(switch, limit()?)),
         Topic::Peers => ApiResponse::ok(show::peers::View::of(switch)),

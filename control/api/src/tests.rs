@@ -212,9 +212,7 @@ fn only_one_capture_runs_at_a_time_and_it_stops_on_disconnect() {
         let mut bytes = Vec::new();
         stream.read_to_end(&mut bytes).await.unwrap();
         let contains = |text: &str| bytes.windows(text.len()).any(|bytes| bytes == text.as_bytes());
-        assert!(
-            contains("application/x-pcapng") && contains("web-1") && contains("gateway of web")
-        );
+        assert!(["application/x-pcapng", "web-1", "gateway of web"].into_iter().all(contains));
         assert!(bytes.ends_with(b"0\r\n\r\n"), "the chunked body is not terminated");
         assert!(!client.is_capturing().await);
     });
@@ -309,9 +307,8 @@ fn each_route_requires_its_minimum_role() {
         (Method::POST, "cluster/rotate-ca", Role::Root),
     ] {
         for role in [Role::Stranger, Role::Viewer, Role::Admin, Role::Root] {
-            let is_forbidden =
-                status_of(&method, path, String::new(), role) == StatusCode::FORBIDDEN;
-            assert_eq!(is_forbidden, role < minimum_role, "{method} {path}: {role:?}");
+            let status = status_of(&method, path, String::new(), role);
+            assert_eq!(status == 403, role < minimum_role, "{method} {path}: {role:?}");
         }
     }
 }

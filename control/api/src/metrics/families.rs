@@ -8,25 +8,9 @@ use super::snapshot::MetricsSnapshot;
 use crate::show::cluster::View;
 use crate::show::counters::{Counts, PORT_COUNTERS};
 use crate::show::descriptions;
-use crate::show::dns::Questions;
 use crate::show::workers::Worker;
 
 const DROPS_HELP: &str = "Dropped frames by reason; `heddle show drops` explains each reason.";
-
-/// A DNS counter: the family name, its HELP text and an accessor.
-type DnsCounter = (&'static str, &'static str, fn(&Questions) -> u64);
-
-const DNS_COUNTERS: [DnsCounter; 9] = [
-    ("dns_questions_total", "DNS queries received.", |q| q.received),
-    ("dns_own_answers_total", "Queries answered from heddle's own records.", |q| q.own),
-    ("dns_cached_answers_total", "Queries answered from the cache.", |q| q.cached),
-    ("dns_forwarded_total", "Queries forwarded to upstream resolvers.", |q| q.forwarded),
-    ("dns_failed_total", "Queries that no upstream resolver answered.", |q| q.failed),
-    ("dns_refused_total", "Malformed or unsupported queries.", |q| q.refused),
-    ("dns_crowded_total", "Queries rejected because too many were in flight.", |q| q.crowded),
-    ("dns_lost_answers_total", "Responses that could not be sent.", |q| q.lost),
-    ("dns_strange_answers_total", "Upstream responses that matched no query.", |q| q.strange),
-];
 
 pub(super) fn render_page(snapshot: &MetricsSnapshot) -> String {
     let mut page = Page::default();
@@ -209,8 +193,19 @@ fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
 }
 
 fn write_dns(page: &mut Page, snapshot: &MetricsSnapshot) {
-    for (name, help, count) in DNS_COUNTERS {
-        page.add_value(name, help, count(&snapshot.dns_queries));
+    let queries = &snapshot.dns_queries;
+    for (name, help, count) in [
+        ("dns_questions_total", "DNS queries received.", queries.received),
+        ("dns_own_answers_total", "Queries answered from heddle's own records.", queries.own),
+        ("dns_cached_answers_total", "Queries answered from the cache.", queries.cached),
+        ("dns_forwarded_total", "Queries forwarded to upstream resolvers.", queries.forwarded),
+        ("dns_failed_total", "Queries that no upstream resolver answered.", queries.failed),
+        ("dns_refused_total", "Malformed or unsupported queries.", queries.refused),
+        ("dns_crowded_total", "Queries rejected because too many were in flight.", queries.crowded),
+        ("dns_lost_answers_total", "Responses that could not be sent.", queries.lost),
+        ("dns_strange_answers_total", "Upstream responses that matched no query.", queries.strange),
+    ] {
+        page.add_value(name, help, count);
     }
     let [cached, in_flight, containers] = snapshot.dns_gauges;
     page.add_value("dns_cache_entries", "Upstream responses in the DNS cache.", cached);

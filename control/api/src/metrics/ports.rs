@@ -94,16 +94,13 @@ impl NetworkTotals {
             }
         }
         self.0.retain(|_, sum| !sum.ports.is_empty());
-        self.0.iter().map(|(network, sum)| sum.total_row(network)).collect()
-    }
-}
-
-impl NetworkTotal {
-    fn total_row(&self, network: &str) -> Row {
-        let parts =
-            self.ports.iter().flatten().chain([&self.removed_counts]).cloned().collect::<Vec<_>>();
-        let (port, network) = (String::new(), network.to_owned());
-        Row { port, network, serving_ports: self.serving_ports, counts: counts(&parts) }
+        let total_row = |(network, sum): (&String, &NetworkTotal)| {
+            let parts = sum.ports.iter().flatten().chain([&sum.removed_counts]);
+            let counts = counts(&parts.cloned().collect::<Vec<_>>());
+            let (port, network) = (String::new(), network.clone());
+            Row { port, network, serving_ports: sum.serving_ports, counts }
+        };
+        self.0.iter().map(total_row).collect()
     }
 }
 

@@ -10,23 +10,20 @@ use std::time::Duration;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
-use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ScrapeRequest, families};
+use crate::{CLIENT_TIMEOUT, http_server};
 
-const METRICS_PATH: &str = "/metrics";
 const PAGE_CONTENT_TYPE: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 const PAGE_TTL: Duration = Duration::from_secs(1);
-/// Timeout for a client to send its request and read the page.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent clients; others wait.
 const MAX_CLIENTS: usize = 16;
 /// Retry interval after a failed bind or accept.
@@ -71,24 +68,22 @@ async fn bind_with_retry(
     address: SocketAddr,
     first_attempt: io::Result<std::net::TcpListener>,
 ) -> TcpListener {
-    let mut has_warned = false;
-    let mut bind_result = first_attempt.and_then(TcpListener::from_std);
-    loop {
-        let error = match bind_result {
-            Ok(listener) => return listener,
-            Err(error) => error,
-        };
-        if !std::mem::replace(&mut has_warned, true) {
-            let advice = match error.kind() {
-                ErrorKind::AddrInUse => {
-                    "the port is in use: set `metrics` in [host] to another address, or to \"off\""
-                }
-                _ => "retrying: check `metrics` in [host], or set it to \"off\"",
-            };
-            tracing::warn!(%address, %error, advice, "cannot bind the metrics listener");
+    let error = match first_attempt.and_then(TcpListener::from_std) {
+        Ok(listener) => return listener,
+        Err(error) => error,
+    };
+    let advice = match error.kind() {
+        ErrorKind::AddrInUse => {
+            "the port is in use: set `metrics` in [host] to another address, or to \"off\""
         }
+        _ => "retrying: check `metrics` in [host], or set it to \"off\"",
+    };
+    tracing::warn!(%address, %error, advice, "cannot bind the metrics listener");
+    loop {
         sleep(RETRY_INTERVAL).await;
-        bind_result = TcpListener::bind(address).await;
+        if let Ok(listener) = TcpListener::bind(address).await {
+            return listener;
+        }
     }
 }
 
@@ -96,17 +91,15 @@ async fn serve_client(pages: &PageCache, stream: TcpStream) {
     let service = service_fn(|request: Request<Incoming>| async move {
         Ok::<_, Infallible>(pages.respond(request.method(), request.uri().path()).await)
     });
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).keep_alive(false);
-    let connection = timeout(CLIENT_TIMEOUT, http.serve_connection(TokioIo::new(stream), service));
-    if let Ok(Err(error)) = connection.await {
+    let connection = http_server().serve_connection(TokioIo::new(stream), service);
+    if let Ok(Err(error)) = timeout(CLIENT_TIMEOUT, connection).await {
         tracing::debug!(%error, "metrics client disconnected");
     }
 }
 
 impl PageCache {
     async fn respond(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
-        if path != METRICS_PATH {
+        if path != "/metrics" {
             return error_response(StatusCode::NOT_FOUND, "the metrics are at /metrics\n");
         }
         if ![Method::GET, Method::HEAD].contains(method) {
@@ -114,14 +107,12 @@ impl PageCache {
             response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return response;
         }
-        match self.current_page().await {
-            Some(page) => {
-                let mut response = Response::new(Full::new(page));
-                response.headers_mut().insert(CONTENT_TYPE, PAGE_CONTENT_TYPE);
-                response
-            }
-            None => error_response(StatusCode::SERVICE_UNAVAILABLE, "heddle is shutting down\n"),
-        }
+        let Some(page) = self.current_page().await else {
+            return error_response(StatusCode::SERVICE_UNAVAILABLE, "heddle is shutting down\n");
+        };
+        let mut response = Response::new(Full::new(page));
+        response.headers_mut().insert(CONTENT_TYPE, PAGE_CONTENT_TYPE);
+        response
     }
 
     /// The cached page, or a new one if it has expired; `None` if the control thread has exited.

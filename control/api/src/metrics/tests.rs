@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ::cluster::ipam::allocator::Usage;
+use cluster::ipam::allocator::Usage;
 use daemon::Kind;
 use daemon::testing::TestDaemon;
 use serde_json::{Value, json};
@@ -12,12 +12,11 @@ use super::snapshot::{Collector, MetricsSnapshot, Network};
 use super::{families, ports};
 use crate::show::counters::{AfXdp, Counts, Xdp};
 use crate::show::peers::Peer;
-use crate::show::{cluster, keys, sas, services, workers};
 
 /// A snapshot with one object of each kind.
 fn full_snapshot() -> MetricsSnapshot {
     let drops = BTreeMap::from([("runt".to_owned(), 67)]);
-    let counts = || Counts {
+    let counts = Counts {
         rx_packets: 257,
         drops: drops.clone(),
         xdp: Some(Xdp::default()),
@@ -28,9 +27,10 @@ fn full_snapshot() -> MetricsSnapshot {
         "mtu": 1500, "state": "complete", "confirmed_ms": 1, "round_trip_us": 1500, "sent": 1,
         "answered": 1, "lost": 0, "too_big": 0, "unbelieved": 0, "unreachable": 0,
     });
-    let path = serde_json::from_value(path).unwrap();
-    let peer = Peer { name: "host-b".to_owned(), path: Some(path), ..Peer::default() };
+    let peer = Peer { name: "host-b".to_owned(), path: from_json(path), ..Peer::default() };
     let (port, network) = ("web-1".to_owned(), "web".to_owned());
+    let port =
+        ports::Row { port, network: network.clone(), serving_ports: 1, counts: counts.clone() };
     let usage = Usage { of: "subnets /24 of 10.0.0.0/8".to_owned(), taken: 1, all: 65_536 };
     let listeners = [80, 81].map(|port| {
         json!({
@@ -42,28 +42,25 @@ fn full_snapshot() -> MetricsSnapshot {
     let free_addresses = vec![("10.0.9.0/24".to_owned(), 251)];
     MetricsSnapshot {
         read_duration: Duration::from_micros(257),
-        ports: vec![ports::Row { port, network: network.clone(), serving_ports: 1, counts: counts() }],
-        peers: vec![(peer, counts())],
-        networks: vec![Network { name: network, free_addresses, drops: drops.clone(), ..Network::default() }],
-        workers: from_json::<workers::View>(json!({ "workers": [{
+        ports: vec![port],
+        peers: vec![(peer, counts)],
+        networks: vec![Network { name: network, free_addresses, drops, ..Network::default() }],
+        workers: from_json(json!([{
             "worker": 0, "core": null, "batches": 1, "packets": 67, "packets_per_batch": 67.0,
             "sleeps": 1, "asleep_share": 0.5, "asleep_seconds": 1.5, "tracing": false,
             "capturing": false,
-        }]}))
-        .workers,
-        sas: from_json::<sas::View>(json!({ "sas": [{
+        }])),
+        sas: from_json(json!([{
             "peer": "host-b", "direction": "in", "spi": "0x1", "cipher": "aes-128-gcm",
             "udp_encap": null, "packets": 1, "bytes": 67, "sequence_number": 1,
-        }]}))
-        .sas,
-        keys: from_json::<keys::View>(json!({ "fingerprint": "", "peers": [{
+        }])),
+        keys: from_json(json!([{
             "name": "host-b", "cipher": null, "age": 67, "renewal": null, "left": 257, "failure": null,
-        }]}))
-        .peers,
-        services: from_json::<services::View>(json!({ "services": listeners })),
+        }])),
+        services: from_json(json!({ "services": listeners })),
         omitted_counts: BTreeMap::from([("peers", 0)]),
         connections: BTreeMap::from([(("tcp", "open"), 67)]),
-        cluster: from_json::<cluster::View>(json!({ "host": 1, "refused": 0, "members": [{
+        cluster: from_json(json!({ "host": 1, "refused": 0, "members": [{
             "host": 1, "name": "host-a", "role": "manager", "decides": true, "leads": true,
             "state": "alive", "state_for": null, "address": "192.0.2.1:7946", "underlay": [],
             "fingerprint": format!("sha256:{}", "0f".repeat(32)), "version": 1,

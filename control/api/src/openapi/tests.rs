@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::super::tests::{Client, with_server};
+use super::super::tests::{CONFIG, Client, with_server};
 use super::document;
 use crate::show::Topic;
 
-const CONFIG: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
-                    [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n\
-                    [underlay]\ndevice = \"lo\"\naddress = \"127.0.0.67\"\nio = \"udp\"\nvxlan_port = 46767\n\
+/// An overlay and a cluster port, in addition to `CONFIG`.
+const OVERLAY: &str = "[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.67\"\nio = \"udp\"\nvxlan_port = 46767\n\
                     [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/24\"]\n\
                     [cluster]\nlisten = \"127.0.0.67:46768\"\n";
 
@@ -87,20 +86,17 @@ const FAILING_CALLS: &[(&str, u16)] = &[
 fn every_route_matches_the_openapi_document() {
     let document = document();
     let mut tested_routes = BTreeSet::new();
-    with_server(CONFIG, async |client, _| {
+    with_server(&[CONFIG, OVERLAY].concat(), async |client, _| {
         let topics =
             Topic::ALL.map(|topic| format!("get {}?limit=1&names=containers", topic.name()));
-        for line in [SETUP_CALLS, &topics.each_ref().map(String::as_str), SUCCESSFUL_CALLS].concat()
-        {
+        let topics = topics.each_ref().map(String::as_str);
+        for line in [SETUP_CALLS, &topics, SUCCESSFUL_CALLS].concat() {
             let status = validated_call(&document, &client, line, &mut tested_routes).await;
             assert!((200..300).contains(&status), "{line}: {status}");
         }
         for &(line, expected) in FAILING_CALLS {
-            assert_eq!(
-                validated_call(&document, &client, line, &mut tested_routes).await,
-                expected,
-                "{line}"
-            );
+            let status = validated_call(&document, &client, line, &mut tested_routes).await;
+            assert_eq!(status, expected, "{line}");
         }
         let routes = document["paths"].as_object().unwrap().iter();
         let routes = routes.flat_map(|(path, item)| {
@@ -141,17 +137,16 @@ async fn validated_call(
         assert_valid(document, schema, &serde_json::from_str(body).unwrap(), path);
     }
     let target = format!("/v1/{}", target.replace(['{', '}'], ""));
-    let (status, response_body) =
-        client.call(&format!("{} {target}", method.to_uppercase()), body).await;
+    let (status, output) = client.call(&format!("{} {target}", method.to_uppercase()), body).await;
     let response = &operation["responses"][status.to_string()];
-    assert!(response.is_object(), "{method} {path}: {status} {response_body}");
+    assert!(response.is_object(), "{method} {path}: {status} {output}");
     let schema = match response.get("$ref") {
         Some(_) => &document["components"]["schemas"]["Refusal"],
         None => &response["content"]["application/json"]["schema"],
     };
     // Streamed responses have no JSON schema.
     if !schema.is_null() {
-        assert_valid(document, schema, &response_body, path);
+        assert_valid(document, schema, &output, path);
     }
     status
 }

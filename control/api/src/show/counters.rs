@@ -322,16 +322,11 @@ mod tests {
 
     #[test]
     fn every_counter_has_a_description() {
-        let learning_names =
-            Learned::default().named_values().map(|(name, _)| format!("learning.{name}"));
-        let balancing_names =
-            Balanced::default().named_values().map(|(name, _)| format!("balancing.{name}"));
-        let names = PORT_COUNTERS
-            .map(|(_, name, _)| name.to_owned())
-            .into_iter()
-            .chain(learning_names)
-            .chain(balancing_names);
-        for name in names.chain(["stations".to_owned()]) {
+        let mut names = PORT_COUNTERS.map(|(_, name, _)| name.to_owned()).to_vec();
+        names.extend(Learned::default().named_values().map(|(n, _)| format!("learning.{n}")));
+        names.extend(Balanced::default().named_values().map(|(n, _)| format!("balancing.{n}")));
+        names.push("stations".to_owned());
+        for name in names {
             assert!(descriptions::by_counter()[&name].ends_with('.'), "{name}");
         }
     }

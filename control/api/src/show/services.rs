@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use base::clock::since_epoch;
 use config::service::{self, Mode, Published, protocol_name, unspecified};
 use dataplane::ids::SegmentId;
-use model::{BackendEligibility, BackendStatus, Model, Service};
+use model::{BackendEligibility, BackendStatus, Service};
 use pipelines::tables::conntrack::{Connection, Phase};
 use serde::{Deserialize, Serialize};
 use switch::{Health, Switch};
@@ -97,8 +96,7 @@ impl View {
         switch: &Switch,
         services: impl Iterator<Item = &'s Arc<Service>>,
     ) -> Self {
-        let builder = ViewBuilder { switch, model: switch.inventory.model(), now: since_epoch() };
-        Self { services: services.flat_map(|service| builder.listeners(service)).collect() }
+        Self { services: services.flat_map(|service| listeners(switch, service)).collect() }
     }
 
     /// Adds the open connections among conntrack's `entries` to the backends' connection counts.
@@ -205,132 +203,117 @@ impl Backend {
     }
 
     fn state_cell(&self) -> String {
-        let drain_suffix =
-            self.draining_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
-        format!("{}{drain_suffix}", self.state)
+        let suffix = self.draining_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
+        format!("{}{suffix}", self.state)
     }
 }
 
-/// The switch state from which the rows of `show services` are built.
-struct ViewBuilder<'s> {
-    switch: &'s Switch,
-    model: &'s Model,
-    /// The current time since the Unix epoch.
-    now: Duration,
+/// One row for each address and port of a service. A service without VIPs has a row for each IP
+/// version of its network.
+fn listeners(switch: &Switch, service: &Service) -> Vec<Listener> {
+    let (model, spec) = (switch.inventory.model(), &service.spec);
+    let network = model.networks.get(&spec.network);
+    let subnets = network.map_or(&[][..], |network| &network.spec.subnets);
+    let has_family = |v4: &bool| subnets.iter().any(|subnet| subnet.is_v4() == *v4);
+    let families = || [true, false].into_iter().filter(has_family);
+    let vips: Vec<_> = match spec.mode {
+        Mode::Vip => service.vips.iter().map(|vip| (vip.is_ipv4(), Some(*vip))).collect(),
+        Mode::Dnsrr => families().map(|v4| (v4, None)).collect(),
+    };
+    let host_addresses = model.underlay.iter().flat_map(|underlay| underlay.addresses());
+    let mut host_addresses: Vec<_> =
+        host_addresses.filter(|ip| has_family(&ip.is_ipv4())).collect();
+    if host_addresses.is_empty() {
+        host_addresses.extend(families().map(unspecified));
+    }
+    let to_row = |port: &service::Listener, v4, address, published: Option<Published>| Listener {
+        network: spec.network.clone(),
+        conntrack_key: (service.segment, port.protocol),
+        service: spec.name.clone(),
+        origin: origin(service.origin),
+        host: spec.host.clone().filter(|host| host != daemon::CLUSTER_OWNER),
+        address,
+        port_count: Some(port.count).filter(|count| *count > 1),
+        published: published.map(|published| published.mode().to_owned()),
+        taken_by: published.and_then(|_| conflicting_program(switch, port)),
+        protocol: if *port == NO_PORT { "any" } else { protocol_name(port.protocol) }.to_owned(),
+        backends: backends(switch, service, port, v4, published),
+    };
+    let ports = if service.ports.is_empty() { &[NO_PORT] } else { &service.ports[..] };
+    let mut rows = Vec::new();
+    for port in ports {
+        for &(v4, vip) in &vips {
+            rows.push(to_row(port, v4, vip.map(|vip| SocketAddr::new(vip, port.port)), None));
+        }
+        let Some(published) = port.published else { continue };
+        let bind_address = published.address.as_ref().map(std::slice::from_ref);
+        for &ip in bind_address.unwrap_or(&host_addresses) {
+            // If the network lacks this address's IP version, the userland proxy relays to backends of the other version.
+            let is_v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
+            let address = published.port.map(|port| SocketAddr::new(ip, port));
+            rows.push(to_row(port, is_v4, address, Some(published)));
+        }
+    }
+    rows
 }
 
-impl ViewBuilder<'_> {
-    /// One row for each address and port of a service. A service without VIPs has a row for each IP
-    /// version of its network.
-    fn listeners(&self, service: &Service) -> Vec<Listener> {
-        let spec = &service.spec;
-        let network = self.model.networks.get(&spec.network);
-        let subnets = network.map_or(&[][..], |network| &network.spec.subnets);
-        let has_family = |v4: &bool| subnets.iter().any(|subnet| subnet.is_v4() == *v4);
-        let families = || [true, false].into_iter().filter(has_family);
-        let vips: Vec<_> = match spec.mode {
-            Mode::Vip => service.vips.iter().map(|vip| (vip.is_ipv4(), Some(*vip))).collect(),
-            Mode::Dnsrr => families().map(|v4| (v4, None)).collect(),
-        };
-        let host_addresses = self.model.underlay.iter().flat_map(|underlay| underlay.addresses());
-        let mut host_addresses: Vec<_> =
-            host_addresses.filter(|ip| has_family(&ip.is_ipv4())).collect();
-        if host_addresses.is_empty() {
-            host_addresses.extend(families().map(unspecified));
-        }
-        let to_row =
-            |port: &service::Listener, v4, address, published: Option<Published>| Listener {
-                network: spec.network.clone(),
-                conntrack_key: (service.segment, port.protocol),
-                service: spec.name.clone(),
-                origin: origin(service.origin),
-                host: spec.host.clone().filter(|host| host != daemon::CLUSTER_OWNER),
-                address,
-                port_count: Some(port.count).filter(|count| *count > 1),
-                published: published.map(|published| published.mode().to_owned()),
-                taken_by: published.and_then(|_| self.conflicting_program(port)),
-                protocol: if *port == NO_PORT { "any" } else { protocol_name(port.protocol) }
-                    .to_owned(),
-                backends: self.backends(service, port, v4, published),
-            };
-        let ports = if service.ports.is_empty() { &[NO_PORT] } else { &service.ports[..] };
-        let mut rows = Vec::new();
-        for port in ports {
-            for &(v4, vip) in &vips {
-                rows.push(to_row(port, v4, vip.map(|vip| SocketAddr::new(vip, port.port)), None));
-            }
-            let Some(published) = port.published else { continue };
-            let bind_address = published.address.as_ref().map(std::slice::from_ref);
-            for &ip in bind_address.unwrap_or(&host_addresses) {
-                // If the network lacks this address's IP version, the userland proxy relays to backends of the other version.
-                let is_v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
-                let address = published.port.map(|port| SocketAddr::new(ip, port));
-                rows.push(to_row(port, is_v4, address, Some(published)));
-            }
-        }
-        rows
-    }
+/// The name of a local program that already listens on one of the listener's published ports.
+fn conflicting_program(switch: &Switch, listener: &service::Listener) -> Option<String> {
+    let mut ports = listener.published_ports()?.take(MAX_CHECKED_PORTS);
+    let program = ports.find_map(|port| switch.ports.program_at(listener.protocol, port));
+    program.map(ToOwned::to_owned)
+}
 
-    /// The name of a local program that already listens on one of the listener's published ports.
-    fn conflicting_program(&self, listener: &service::Listener) -> Option<String> {
-        let mut ports = listener.published_ports()?.take(MAX_CHECKED_PORTS);
-        let program = ports.find_map(|port| self.switch.ports.program_at(listener.protocol, port));
-        program.map(ToOwned::to_owned)
-    }
-
-    fn backends(
-        &self,
-        service: &Service,
-        port: &service::Listener,
-        v4: bool,
-        published: Option<Published>,
-    ) -> Vec<Backend> {
-        let segment = service.segment;
-        let weighted_backends = self.model.weighted_backends(service).zip(&service.standings);
-        let row = |(backend, eligibility, weight): (&service::Backend, _, _),
-                   status: BackendStatus| {
-            let resident = self.model.backend(segment, &backend.place, (v4, port.port));
-            let target = resident.map(|(address, _)| address);
-            let is_remote = resident.is_some_and(|(_, resident)| resident.endpoint.is_none());
-            if is_remote && published.is_some_and(|published| published.is_local) {
-                return None;
-            }
-            // Skip a backend that exists but has no address of this row's IP version.
-            if target.is_none() && self.model.resident(segment, &backend.place).is_some() {
-                return None;
-            }
-            // A backend given by a DNS alias gets no row: the endpoints with that alias have their own.
-            if target.is_none() && !self.model.with_alias(segment, &backend.place).is_empty() {
-                return None;
-            }
-            let drain_secs =
-                status.drains_since.map(|since| self.now.saturating_sub(since).as_secs());
-            let state = match backend.state {
-                _ if eligibility == BackendEligibility::Rest => "drained",
-                service::State::Active if target.is_none() => "missing",
-                state => state.name(),
-            };
-            Some(Backend {
-                backend: backend.place.to_string(),
-                address: target,
-                weight,
-                state: state.to_owned(),
-                draining_for: drain_secs,
-                health: self.switch.backend_health(service, &backend.place, status),
-                connections: 0,
-            })
+fn backends(
+    switch: &Switch,
+    service: &Service,
+    port: &service::Listener,
+    v4: bool,
+    published: Option<Published>,
+) -> Vec<Backend> {
+    let (model, segment) = (switch.inventory.model(), service.segment);
+    let weighted_backends = model.weighted_backends(service).zip(&service.standings);
+    let row = |(backend, eligibility, weight): (&service::Backend, _, _), status: BackendStatus| {
+        let resident = model.backend(segment, &backend.place, (v4, port.port));
+        let target = resident.map(|(address, _)| address);
+        let is_remote = resident.is_some_and(|(_, resident)| resident.endpoint.is_none());
+        if is_remote && published.is_some_and(|published| published.is_local) {
+            return None;
+        }
+        // Skip a backend that exists but has no address of this row's IP version.
+        if target.is_none() && model.resident(segment, &backend.place).is_some() {
+            return None;
+        }
+        // A backend given by a DNS alias gets no row: the endpoints with that alias have their own.
+        if target.is_none() && !model.with_alias(segment, &backend.place).is_empty() {
+            return None;
+        }
+        let drain_time = status.drains_since.map(|since| since_epoch().saturating_sub(since));
+        let state = match backend.state {
+            _ if eligibility == BackendEligibility::Rest => "drained",
+            service::State::Active if target.is_none() => "missing",
+            state => state.name(),
         };
-        let removed_rows = service.removed.iter().filter_map(|(place, since)| {
-            let state = service::State::Draining;
-            let spec = service::Backend { place: place.clone(), weight: 0, state };
-            let status = BackendStatus { drains_since: Some(*since), ..BackendStatus::default() };
-            row((&spec, BackendEligibility::Old, 0), status).filter(|row| row.address.is_some())
-        });
-        weighted_backends
-            .filter_map(|(backend, status)| row(backend, *status))
-            .chain(removed_rows)
-            .collect()
-    }
+        Some(Backend {
+            backend: backend.place.to_string(),
+            address: target,
+            weight,
+            state: state.to_owned(),
+            draining_for: drain_time.map(|time| time.as_secs()),
+            health: switch.backend_health(service, &backend.place, status),
+            connections: 0,
+        })
+    };
+    let removed_rows = service.removed.iter().filter_map(|(place, since)| {
+        let state = service::State::Draining;
+        let spec = service::Backend { place: place.clone(), weight: 0, state };
+        let status = BackendStatus { drains_since: Some(*since), ..BackendStatus::default() };
+        row((&spec, BackendEligibility::Old, 0), status).filter(|row| row.address.is_some())
+    });
+    weighted_backends
+        .filter_map(|(backend, status)| row(backend, *status))
+        .chain(removed_rows)
+        .collect()
 }
 
 #[cfg(test)]
