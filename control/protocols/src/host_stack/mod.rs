@@ -190,6 +190,7 @@ impl Host {
         let Wiring { poll, waker: host_bell, punt_rings } = wiring;
         let (commands, receiver) = channel();
         let mut output = StackOutput::new(pool, ring);
+        output.has_random_seeds = true;
         let (membership_sender, memberships) = event_channel();
         let (probe_sender, probes) = event_channel();
         let senders = ControlEventSenders { memberships: membership_sender, probes: probe_sender };

@@ -1,6 +1,7 @@
 //! The host stack's state for one network: filters and rate-limits punted frames, then feeds them
 //! to a smoltcp interface. Runs on the host thread.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use dataplane::drops::{BAD_OFFLOAD, HANDOFF_FULL, Reason};
@@ -176,8 +177,9 @@ impl Network {
 impl IpStack {
     fn new(gateway: &GatewayConfig, phy: &mut Phy<'_>, now: Instant) -> Box<Self> {
         let mut config = Config::new(EthernetAddress(gateway.mac.0).into());
-        // smoltcp derives IP fragment IDs and initial TCP sequence numbers from the seed, so both are predictable.
-        config.random_seed = gateway.mac.to_u64();
+        // smoltcp derives IP fragment IDs and initial TCP sequence numbers from the seed.
+        let random_bits = phy.output.has_random_seeds.then(|| RandomState::new().hash_one(0));
+        config.random_seed = random_bits.unwrap_or(gateway.mac.to_u64());
         let mut interface = Interface::new(config, phy, now);
         interface.set_reassembly_timeout(REASSEMBLY_TIMEOUT);
         // Accept any destination address: every punted packet is meant for heddle, including those to a service's VIP.

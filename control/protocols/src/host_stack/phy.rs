@@ -25,12 +25,24 @@ pub(super) struct StackOutput {
     pub(super) dns_channel: Option<DnsClientEnd>,
     pub(super) event_senders: Option<ControlEventSenders>,
     last_unique_id: u64,
+    /// Set except in a replay, whose output must be reproducible.
+    pub(super) has_random_seeds: bool,
 }
 
 impl StackOutput {
     pub(super) fn new(pool: Pool, ring: Producer<WorkerMessage>) -> Self {
         let (scratch, dns_channel, event_senders) = (vec![0; SCRATCH_LEN], None, None);
-        Self { pool, ring, has_sent: false, scratch, dns_channel, event_senders, last_unique_id: 0 }
+        let (has_sent, last_unique_id, has_random_seeds) = (false, 0, false);
+        Self {
+            pool,
+            ring,
+            has_sent,
+            scratch,
+            dns_channel,
+            event_senders,
+            last_unique_id,
+            has_random_seeds,
+        }
     }
 
     /// The smoltcp device for the network with this host stack port.
