@@ -55,8 +55,10 @@ pub fn load_average() -> Option<f64> {
 /// `None` if it does not exist (`/proc/PID/task/TID/schedstat`, the kernel's sched-stats.rst).
 pub fn waited(pid: u32, thread: &str) -> Option<Duration> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+    // Open vSwitch appends a core and an ID to the names of its polling threads, as in `pmd-c01/id:9`.
+    let is_match = |name: &str| name == thread || name.contains("/id:") && name.starts_with(thread);
     let has_name = |path: &PathBuf| {
-        fs::read_to_string(path.join("comm")).is_ok_and(|name| name.trim_end() == thread)
+        fs::read_to_string(path.join("comm")).is_ok_and(|name| is_match(name.trim_end()))
     };
     let path = threads.map(|entry| entry.path()).find(has_name)?;
     let text = fs::read_to_string(path.join("schedstat")).ok()?;

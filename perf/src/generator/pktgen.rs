@@ -110,7 +110,8 @@ fn device_commands(
         format!("udp_dst_min {}", flows.port),
         format!("udp_dst_max {}", flows.port),
         "udp_src_min 1024".to_owned(),
-        format!("udp_src_max {}", 1024 + flows.count.min(64_512)),
+        // The bound is exclusive, and pktgen stores it in 16 bits.
+        format!("udp_src_max {}", 1024 + flows.count.min(64_511)),
     ];
     commands.extend(range_commands("src", &flows.sources));
     commands.extend(range_commands("dst", &flows.destinations));

@@ -255,9 +255,9 @@ impl Tester {
     /// Builds the frames that are due, up to `limit` and one batch, and returns their number.
     fn build_batch(&mut self, pacer: &mut Pacer, now: Instant, limit: u64) -> u64 {
         let Self { pool, source, batch, gso_segments, .. } = self;
-        let (limit, mut frame_count) = (limit.min(BATCH_SIZE as u64), 0);
-        while frame_count < limit {
-            let segments = limit.min(*gso_segments);
+        let mut frame_count = 0;
+        while frame_count < limit.min(BATCH_SIZE as u64) {
+            let segments = (limit - frame_count).min(*gso_segments);
             let Some(packet) = source.next_packet(pool, pacer, now, segments) else { break };
             batch.push(packet);
             frame_count += segments;
