@@ -44,7 +44,7 @@ fn an_endpoint_stays_reachable_and_keeps_its_default_route_after_an_address_chan
 fn an_endpoint_from_the_config_file_cannot_be_removed() {
     let bed = Testbed::start(Plan::pair(""));
     let error = bed.error_of("endpoint rm a");
-    assert!(error.contains('a') && error.contains("file"), "{error}");
+    assert!(error.contains("`a`") && error.contains("file"), "{error}");
     assert_eq!(bed.ping("a", "b", V4).lost(), 0);
 }
 

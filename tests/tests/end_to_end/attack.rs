@@ -48,7 +48,7 @@ fn invalid_api_requests_block_neither_clients_nor_traffic() {
     run_during(send_invalid, || {
         transfer(&bed.pair("a", "b", V4), 1, 16 << 20, Direction::ClientSends);
         assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-        assert!(bed.run("show ports").contains('b'));
+        assert_eq!(bed.port("b").name, "b");
     });
 }
 
