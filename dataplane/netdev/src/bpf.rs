@@ -10,7 +10,8 @@ use std::path::Path;
 
 use aya_obj::ProgramSection;
 use aya_obj::generated::bpf_attach_type::{BPF_SK_LOOKUP, BPF_TCX_INGRESS, BPF_XDP};
-use aya_obj::generated::{BPF_F_REPLACE, BPF_F_XDP_HAS_FRAGS, bpf_attr, bpf_cmd, bpf_prog_type};
+use aya_obj::generated::bpf_prog_type::*;
+use aya_obj::generated::{BPF_F_REPLACE, BPF_F_XDP_HAS_FRAGS, bpf_attr, bpf_cmd};
 use rustix::io::Errno;
 use rustix::path::Arg;
 use zerocopy::{Immutable, IntoBytes};
@@ -67,8 +68,8 @@ impl Object {
             for (key, value) in entries {
                 let mut attributes = ZEROED_ATTRS;
                 attributes.__bindgen_anon_2.map_fd = raw_fd(map.as_fd());
-                attributes.__bindgen_anon_2.key = pointer_to_u64(key);
-                attributes.__bindgen_anon_2.__bindgen_anon_1.value = pointer_to_u64(value);
+                attributes.__bindgen_anon_2.key = address_of(key);
+                attributes.__bindgen_anon_2.__bindgen_anon_1.value = address_of(value);
                 // SAFETY: the key and the value have the map's sizes and outlive the call.
                 unsafe { bpf_syscall(bpf_cmd::BPF_MAP_UPDATE_ELEM, &mut attributes) }?;
             }
@@ -115,19 +116,16 @@ impl Object {
         let program = self.elf.programs.get(name).ok_or_else(not_found)?;
         let mut code = self.elf.functions[&program.function_key()].instructions.clone();
         for instruction in code.iter_mut().filter(|instruction| instruction.code == BPF_MOV64_IMM) {
-            instruction.imm = replacements
-                .iter()
-                .find(|(old, _)| *old == instruction.imm)
-                .map_or(instruction.imm, |pair| pair.1);
+            if let Some((_, new)) = replacements.iter().find(|(old, _)| *old == instruction.imm) {
+                instruction.imm = *new;
+            }
         }
         let (kind, attach_type, flags) = match program.section {
-            ProgramSection::SocketFilter => (bpf_prog_type::BPF_PROG_TYPE_SOCKET_FILTER, 0, 0),
-            ProgramSection::SchedClassifier => (bpf_prog_type::BPF_PROG_TYPE_SCHED_CLS, 0, 0),
-            ProgramSection::SkLookup => {
-                (bpf_prog_type::BPF_PROG_TYPE_SK_LOOKUP, BPF_SK_LOOKUP as u32, 0)
-            }
+            ProgramSection::SocketFilter => (BPF_PROG_TYPE_SOCKET_FILTER, 0, 0),
+            ProgramSection::SchedClassifier => (BPF_PROG_TYPE_SCHED_CLS, 0, 0),
+            ProgramSection::SkLookup => (BPF_PROG_TYPE_SK_LOOKUP, BPF_SK_LOOKUP as u32, 0),
             ProgramSection::Xdp { frags: true, .. } => {
-                (bpf_prog_type::BPF_PROG_TYPE_XDP, BPF_XDP as u32, BPF_F_XDP_HAS_FRAGS)
+                (BPF_PROG_TYPE_XDP, BPF_XDP as u32, BPF_F_XDP_HAS_FRAGS)
             }
             _ => return Err(not_found()),
         };
@@ -136,15 +134,15 @@ impl Object {
         let load_attrs = unsafe { &mut attributes.__bindgen_anon_3 };
         (load_attrs.prog_type, load_attrs.prog_flags) = (kind as u32, flags);
         (load_attrs.expected_attach_type, load_attrs.prog_name) = (attach_type, object_name(name));
-        (load_attrs.insns, load_attrs.insn_cnt) =
-            (pointer_to_u64(code.as_ptr()), code.len().try_into().unwrap_or(0));
-        load_attrs.license = pointer_to_u64(c"Dual MIT/GPL".as_ptr());
+        load_attrs.insns = address_of(code.as_ptr());
+        load_attrs.insn_cnt = code.len().try_into().unwrap_or(0);
+        load_attrs.license = address_of(c"Dual MIT/GPL".as_ptr());
         // SAFETY: the instructions and the licence outlive the call, which returns a new descriptor.
         unsafe { bpf_new_fd(bpf_cmd::BPF_PROG_LOAD, &mut attributes) }.map_err(|source| {
             // The log is requested only on a retry, since a log overflow makes the kernel reject a
             // valid program.
             let mut log = [0_u8; 4096];
-            attributes.__bindgen_anon_3.log_buf = pointer_to_u64(log.as_mut_ptr());
+            attributes.__bindgen_anon_3.log_buf = address_of(log.as_mut_ptr());
             attributes.__bindgen_anon_3.log_size = 4096;
             attributes.__bindgen_anon_3.log_level = BPF_LOG_STATS;
             // SAFETY: as above, and the log has that size.
@@ -171,7 +169,7 @@ pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
     // `info` receives the first six words of `struct bpf_map_info`.
     let (mut attributes, mut info) = (ZEROED_ATTRS, [0_u32; 6]);
     attributes.info.bpf_fd = raw_fd(map);
-    (attributes.info.info, attributes.info.info_len) = (pointer_to_u64(info.as_mut_ptr()), 24);
+    (attributes.info.info, attributes.info.info_len) = (address_of(info.as_mut_ptr()), 24);
     // SAFETY: the kernel writes at most that many bytes of `info`.
     unsafe { bpf_syscall(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, &mut attributes) }?;
     let [kind, _id, key, value, entries, flags] = info;
@@ -186,9 +184,9 @@ pub fn set_program(
 ) -> Result<(), Errno> {
     let (mut attributes, value) = (ZEROED_ATTRS, program.map(raw_fd));
     attributes.__bindgen_anon_2.map_fd = raw_fd(array);
-    attributes.__bindgen_anon_2.key = pointer_to_u64(&raw const index);
+    attributes.__bindgen_anon_2.key = address_of(&raw const index);
     attributes.__bindgen_anon_2.__bindgen_anon_1.value =
-        value.as_ref().map_or(0, |fd| pointer_to_u64(fd));
+        value.as_ref().map_or(0, |fd| address_of(fd));
     let command = value.map_or(bpf_cmd::BPF_MAP_DELETE_ELEM, |_| bpf_cmd::BPF_MAP_UPDATE_ELEM);
     // SAFETY: the key and the value have the sizes of a program array's, and outlive the call.
     match unsafe { bpf_syscall(command, &mut attributes) } {
@@ -200,7 +198,7 @@ pub fn set_program(
 /// Pins a map or a program on a BPF file system.
 pub fn pin(object: BorrowedFd<'_>, path: &Path) -> Result<(), Errno> {
     let (mut attributes, path) = (ZEROED_ATTRS, path.into_c_str()?);
-    attributes.__bindgen_anon_4.pathname = pointer_to_u64(path.as_ptr());
+    attributes.__bindgen_anon_4.pathname = address_of(path.as_ptr());
     attributes.__bindgen_anon_4.bpf_fd = raw_fd(object);
     // SAFETY: the path outlives the call.
     unsafe { bpf_syscall(bpf_cmd::BPF_OBJ_PIN, &mut attributes) }.map(drop)
@@ -209,7 +207,7 @@ pub fn pin(object: BorrowedFd<'_>, path: &Path) -> Result<(), Errno> {
 /// Opens a pinned map.
 pub fn open_pinned(path: &Path) -> Result<OwnedFd, Errno> {
     let (mut attributes, path) = (ZEROED_ATTRS, path.into_c_str()?);
-    attributes.__bindgen_anon_4.pathname = pointer_to_u64(path.as_ptr());
+    attributes.__bindgen_anon_4.pathname = address_of(path.as_ptr());
     // SAFETY: the path outlives the call, which returns a new descriptor.
     unsafe { bpf_new_fd(bpf_cmd::BPF_OBJ_GET, &mut attributes) }
 }
@@ -237,7 +235,7 @@ pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno>
     attributes.query.__bindgen_anon_1.target_ifindex = index;
     attributes.query.attach_type = BPF_TCX_INGRESS as u32;
     (attributes.query.prog_ids, attributes.query.__bindgen_anon_2.count) =
-        (pointer_to_u64(&raw mut id), 1);
+        (address_of(&raw mut id), 1);
     // SAFETY: the kernel writes at most one ID.
     unsafe { bpf_syscall(bpf_cmd::BPF_PROG_QUERY, &mut attributes) }?;
     attributes = ZEROED_ATTRS;
@@ -247,13 +245,11 @@ pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno>
     let old_program = (id != 0).then(open_old).transpose()?;
     attributes = ZEROED_ATTRS;
     // SAFETY: all zeroes are valid for every member of the union.
-    let attach_attrs = unsafe { &mut attributes.__bindgen_anon_5 };
-    attach_attrs.__bindgen_anon_1.target_ifindex = index;
-    (attach_attrs.attach_bpf_fd, attach_attrs.attach_type) =
-        (raw_fd(program), BPF_TCX_INGRESS as u32);
+    let attach = unsafe { &mut attributes.__bindgen_anon_5 };
+    attach.__bindgen_anon_1.target_ifindex = index;
+    (attach.attach_bpf_fd, attach.attach_type) = (raw_fd(program), BPF_TCX_INGRESS as u32);
     if let Some(old) = &old_program {
-        (attach_attrs.attach_flags, attach_attrs.replace_bpf_fd) =
-            (BPF_F_REPLACE, raw_fd(old.as_fd()));
+        (attach.attach_flags, attach.replace_bpf_fd) = (BPF_F_REPLACE, raw_fd(old.as_fd()));
     }
     // SAFETY: the attributes hold no address.
     unsafe { bpf_syscall(bpf_cmd::BPF_PROG_ATTACH, &mut attributes) }.map(drop)
@@ -268,13 +264,12 @@ pub fn test_run(
     let (mut attributes, mut output) = (ZEROED_ATTRS, vec![0; frame.len()]);
     // The program's context: the fields of `struct __sk_buff` up to and including `ifindex`.
     let sk_buff = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, index];
-    (attributes.test.ctx_in, attributes.test.ctx_size_in) = (pointer_to_u64(sk_buff.as_ptr()), 44);
+    (attributes.test.ctx_in, attributes.test.ctx_size_in) = (address_of(sk_buff.as_ptr()), 44);
     let length = u32::try_from(frame.len()).map_err(|_| Errno::INVAL)?;
     attributes.test.prog_fd = raw_fd(program);
-    (attributes.test.data_in, attributes.test.data_size_in) =
-        (pointer_to_u64(frame.as_ptr()), length);
+    (attributes.test.data_in, attributes.test.data_size_in) = (address_of(frame.as_ptr()), length);
     (attributes.test.data_out, attributes.test.data_size_out) =
-        (pointer_to_u64(output.as_mut_ptr()), length);
+        (address_of(output.as_mut_ptr()), length);
     // SAFETY: the kernel uses at most `length` bytes of each buffer, reads the context, and writes the result.
     unsafe {
         bpf_syscall(bpf_cmd::BPF_PROG_TEST_RUN, &mut attributes)
@@ -311,6 +306,6 @@ fn raw_fd(descriptor: BorrowedFd<'_>) -> u32 {
     descriptor.as_raw_fd().cast_unsigned()
 }
 
-fn pointer_to_u64<T>(pointer: *const T) -> u64 {
+fn address_of<T>(pointer: *const T) -> u64 {
     pointer.expose_provenance() as u64
 }

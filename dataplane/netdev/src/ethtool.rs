@@ -144,10 +144,8 @@ pub fn set_offloads(device: &str, on: bool) -> Result<(), Error> {
 
 /// Enables or disables the named features, skipping any that the driver does not allow to change.
 pub fn switch(device: &str, names: &[&str], on: bool) -> Result<(), Error> {
-    let settings = filter_features(device, names, |feature| feature.changeable)?
-        .into_iter()
-        .map(|name| (name, on));
-    set_features(device, &Vec::from_iter(settings))
+    let changeable = filter_features(device, names, |feature| feature.changeable)?;
+    set_features(device, &Vec::from_iter(changeable.into_iter().map(|name| (name, on))))
 }
 
 /// The enabled features among `names`.
@@ -210,7 +208,6 @@ struct InterfaceRequest {
 
 const _: () = assert!(size_of::<InterfaceRequest>() == size_of::<libc::ifreq>());
 
-/// A socket for the ioctl, and the device's name.
 struct Request<'a> {
     socket: OwnedFd,
     device: &'a str,
@@ -253,7 +250,7 @@ impl<'a> Request<'a> {
         // the call. What the kernel writes behind it is bounded by the number of blocks in the
         // second word (features), is one word (string sets), is a structure of a fixed size
         // (channels), or is `feature_count` names, a number that never changes while a kernel runs
-        // and for which `names` made room.
+        // and for which `feature_names` made room.
         let result = unsafe {
             let command = Setter::<SIOCETHTOOL, InterfaceRequest>::new(request);
             ioctl(&self.socket, command)
@@ -280,15 +277,14 @@ mod tests {
     fn offloads_can_be_disabled_and_enabled() {
         TempNetns::new().with_netlink(|netlink| {
             netlink.add_veth_pair();
-            let feature_names =
-                ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
-            assert_eq!(active("a0", &feature_names).unwrap(), feature_names);
+            let names = ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
+            assert_eq!(active("a0", &names).unwrap(), names);
             set_offloads("a0", false).unwrap();
             assert!(active("a0", &OFFLOADS).unwrap().is_empty());
             set_offloads("a0", true).unwrap();
-            assert_eq!(active("a0", &feature_names).unwrap(), feature_names);
+            assert_eq!(active("a0", &names).unwrap(), names);
             set_features("a0", &[("tx-tcp-segmentation", false)]).unwrap();
-            assert_eq!(active("a0", &feature_names[..2]).unwrap(), [feature_names[1]]);
+            assert_eq!(active("a0", &names[..2]).unwrap(), [names[1]]);
         });
     }
 

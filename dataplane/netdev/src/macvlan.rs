@@ -33,14 +33,11 @@ pub fn attach(
     macs: &[MacAddr],
     devices: &[(u32, MacAddr)],
 ) -> Result<(), Error> {
-    let mac_entries = macs.iter().map(|mac| (HEDDLE_MAC_MARK, *mac)).chain(devices.iter().copied());
-    let mac_entries =
-        mac_entries.map(|(owner, mac)| (Key { mac: mac.0, device_list_position: 0 }, owner));
-    let device_entries = (1..=MAX_DEVICES).zip(devices);
-    let device_entries = device_entries.map(|(device_list_position, (index, _))| {
-        (Key { mac: [0; 6], device_list_position }, *index)
-    });
-    let entries: Vec<_> = mac_entries.chain(device_entries).collect();
+    let mac_key = |mac: &MacAddr| Key { mac: mac.0, device_list_position: 0 };
+    let list_key = |device_list_position| Key { mac: [0; 6], device_list_position };
+    let mut entries: Vec<_> = macs.iter().map(|mac| (mac_key(mac), HEDDLE_MAC_MARK)).collect();
+    entries.extend(devices.iter().map(|(index, mac)| (mac_key(mac), *index)));
+    entries.extend((1..=MAX_DEVICES).map(list_key).zip(devices.iter().map(|(index, _)| *index)));
     let object = Object::with_entries(BPF_OBJECT, &entries)?;
     super::tc::attach(netlink, parent, handle, &object, ["heddle_macvlan", "heddle_no_echo"])
 }

@@ -12,11 +12,6 @@ use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 // SAFETY: all zeroes are valid for this plain C struct.
 pub const EMPTY_MMSGHDR: libc::mmsghdr = unsafe { std::mem::zeroed() };
 
-/// A filter that drops every packet.
-pub const DROP_ALL: [sock_filter; 1] =
-    // The single instruction `ret #0` (`BPF_RET | BPF_K`, `linux/bpf_common.h`), which accepts no bytes.
-    [sock_filter { code: 0x06, jt: 0, jf: 0, k: 0 }];
-
 /// Attaches a classic BPF filter, replacing the previous filter.
 pub fn attach_filter(socket: impl AsFd, program: &[sock_filter]) -> Result<(), Errno> {
     let len = u16::try_from(program.len()).map_err(|_| Errno::INVAL)?;
@@ -36,7 +31,8 @@ pub fn attach_program(socket: impl AsFd, program: impl AsFd) -> Result<(), Errno
 
 /// Makes a socket drop all packets until [`hear`] is called. TCP clients retransmit their SYN.
 pub fn deafen(socket: impl AsFd) -> Result<(), Errno> {
-    attach_filter(socket, &DROP_ALL)
+    // The single instruction `ret #0` (`BPF_RET | BPF_K`, `linux/bpf_common.h`), which accepts no bytes.
+    attach_filter(socket, &[sock_filter { code: 0x06, jt: 0, jf: 0, k: 0 }])
 }
 
 /// Removes a socket's filter.

@@ -22,7 +22,6 @@ impl TempNetns {
         Self { netns: Netns::create(&name).unwrap(), name }
     }
 
-    /// Runs `work` in the namespace, with a new rtnetlink socket.
     pub(crate) fn with_netlink<R: Send>(&self, work: impl FnOnce(&mut Netlink) -> R + Send) -> R {
         self.netns.run(|| work(&mut Netlink::open().unwrap())).unwrap()
     }

@@ -13,7 +13,6 @@ const LOCAL_IP: [u8; 4] = [192, 0, 2, 11];
 const PEER_IP: [u8; 4] = [192, 0, 2, 12];
 const ROUTER_IP: [u8; 4] = [192, 0, 2, 254];
 
-/// Waits up to 10 s for a message.
 fn next_message(socket: &Socket) -> Result<Message, Ignored> {
     let mut message = None;
     wait_until("an ICMP message arrives", || {
@@ -23,7 +22,6 @@ fn next_message(socket: &Socket) -> Result<Message, Ignored> {
     message.unwrap()
 }
 
-/// Sockets on a namespace's loopback device, with an MTU of 1,500.
 fn loopback_sockets(namespace: &TempNetns) -> [Socket; 2] {
     namespace.with_netlink(|netlink| {
         netlink.set_mtu(1, 1500).unwrap();
@@ -90,8 +88,8 @@ fn too_big_v4(mtu: u16) -> Vec<u8> {
     let quoted = PacketBuilder::ipv4(LOCAL_IP, PEER_IP, 60).udp(50_000, 4789);
     quoted.write(&mut datagram, &[0; 1472]).unwrap();
     let header = icmpv4::DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: mtu };
-    let (ip, kind) =
-        (PacketBuilder::ipv4(ROUTER_IP, LOCAL_IP, 64), Icmpv4Type::DestinationUnreachable(header));
+    let kind = Icmpv4Type::DestinationUnreachable(header);
+    let ip = PacketBuilder::ipv4(ROUTER_IP, LOCAL_IP, 64);
     ip.icmpv4(kind).write(&mut packet, &datagram[..28]).unwrap();
     packet
 }
@@ -114,8 +112,7 @@ fn packet_too_big_is_parsed_with_its_quoted_packet() {
     let quote = Quote { source: [0xfd; 16].into(), destination: [0xfe; 16].into(), ..quote };
     let from = IpAddr::from([0xfc; 16]);
     for mtu in [1280, 70_000] {
-        let parsed = Message::of_v6(from, &too_big_v6(mtu));
-        assert_eq!(parsed, Ok(Message::TooBig { mtu, quote }));
+        assert_eq!(Message::of_v6(from, &too_big_v6(mtu)), Ok(Message::TooBig { mtu, quote }));
     }
 }
 

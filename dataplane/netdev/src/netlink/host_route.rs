@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::RouteNetlinkMessage::{DelRoute, NewRoute};
 use netlink_packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType,
 };
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
 use super::address::{Prefix, route_message};
@@ -52,8 +53,7 @@ impl Netlink {
     ) -> Result<(), Error> {
         let mut route = route_message(destination, Some(via), index);
         route.attributes.push(RouteAttribute::PrefSource(source.into()));
-        let request = RouteNetlinkMessage::NewRoute(route);
-        self.modify_device("add a route through", index, request, NLM_F_CREATE | NLM_F_EXCL)
+        self.modify_device("add a route through", index, NewRoute(route), NLM_F_CREATE | NLM_F_EXCL)
     }
 
     /// Adds two on-link routes for an IPv4 subnet: one with global scope in the main table, and one with link scope in
@@ -66,7 +66,7 @@ impl Netlink {
     ) -> Result<(), Error> {
         subnet_routes(subnet, index).into_iter().try_for_each(|mut route| {
             route.attributes.push(RouteAttribute::PrefSource(source.into()));
-            let request = RouteNetlinkMessage::NewRoute(route);
+            let request = NewRoute(route);
             let result = self.modify_device("add a route through", index, request, NLM_F_CREATE);
             ignore_errnos(&[Errno::EXIST], result)
         })
@@ -75,8 +75,7 @@ impl Netlink {
     /// Removes the routes of [`Netlink::add_subnet_routes`], if they exist.
     pub fn remove_subnet_routes(&mut self, subnet: Prefix, index: u32) -> Result<(), Error> {
         subnet_routes(subnet, index).into_iter().try_for_each(|route| {
-            let request = RouteNetlinkMessage::DelRoute(route);
-            self.remove_if_present("remove a route through", index, request, &[Errno::SRCH])
+            self.remove_if_present("remove a route through", index, DelRoute(route), &[Errno::SRCH])
         })
     }
 
@@ -85,8 +84,7 @@ impl Netlink {
         let mut route = route_message(destination, None, index);
         // In a delete request, the scope `NoWhere` matches a route of any scope.
         route.header.scope = RouteScope::NoWhere;
-        let request = RouteNetlinkMessage::DelRoute(route);
-        self.remove_if_present("remove a route through", index, request, &[Errno::SRCH])
+        self.remove_if_present("remove a route through", index, DelRoute(route), &[Errno::SRCH])
     }
 }
 

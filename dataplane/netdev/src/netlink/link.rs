@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, AsRawFd};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::RouteNetlinkMessage::{DelLink, GetLink, NewLink, SetLink};
 use netlink_packet_route::link::{
     InfoBridge, InfoData, InfoKind, InfoMacVlan, InfoVeth, InfoVlan, LinkAttribute, LinkFlags,
     LinkInfo, LinkLayerType, LinkMessage, MacVlanMode, VlanProtocol,
@@ -67,16 +67,12 @@ impl Netlink {
 
     /// The device's count of dropped outgoing packets (`tx_dropped`).
     pub fn transmit_drops(&mut self, name: &str) -> Result<u64, Error> {
-        let to_tx_drops = |attribute| match attribute {
+        let attributes = self.query_link_message(0, Some(name))?.attributes;
+        let drops = attributes.iter().find_map(|attribute| match attribute {
             LinkAttribute::Stats64(counters) => Some(counters.tx_dropped),
             _ => None,
-        };
-        Ok(self
-            .query_link_message(0, Some(name))?
-            .attributes
-            .into_iter()
-            .find_map(to_tx_drops)
-            .unwrap_or(0))
+        });
+        Ok(drops.unwrap_or(0))
     }
 
     /// All devices of the namespace.
@@ -118,10 +114,8 @@ impl Netlink {
     /// `EINVAL` before Linux 5.19. Before 6.3 it applies to IPv6 only.
     pub fn enable_big_tcp(&mut self, index: u32) -> Result<(), Error> {
         let bytes = u32::try_from(big_tcp::MAX_LEN).unwrap_or(u32::MAX);
-        let gso_limits =
-            vec![LinkAttribute::GsoMaxSize(bytes), LinkAttribute::GsoIpv4MaxSize(bytes)];
-        let request = RouteNetlinkMessage::SetLink(link_message(index, gso_limits));
-        self.modify_device("enable BIG TCP on", index, request, 0)
+        let limits = vec![LinkAttribute::GsoMaxSize(bytes), LinkAttribute::GsoIpv4MaxSize(bytes)];
+        self.modify_device("enable BIG TCP on", index, SetLink(link_message(index, limits)), 0)
     }
 
     /// Renames a device.
@@ -189,8 +183,7 @@ impl Netlink {
     /// # Errors
     /// `EOPNOTSUPP` for hardware.
     pub fn delete(&mut self, index: u32) -> Result<(), Error> {
-        let request = RouteNetlinkMessage::DelLink(link_message(index, vec![]));
-        self.modify_device("delete", index, request, 0)
+        self.modify_device("delete", index, DelLink(link_message(index, vec![])), 0)
     }
 
     /// Creates a veth pair: `name` here, and `peer` here or in `peer_netns`, each with `queues`
@@ -236,9 +229,8 @@ impl Netlink {
         let device = name.map_or_else(|| format!("device {index}"), str::to_owned);
         let context = Context { operation: "look up", device: &device };
         let name = name.map(|name| LinkAttribute::IfName(name.to_owned()));
-        let request = RouteNetlinkMessage::GetLink(link_message(index, Vec::from_iter(name)));
-        match self.query(context, request)? {
-            Some(RouteNetlinkMessage::NewLink(link)) => Ok(link),
+        match self.query(context, GetLink(link_message(index, Vec::from_iter(name))))? {
+            Some(NewLink(link)) => Ok(link),
             _ => Err(context.decode_error("the reply contains no device")),
         }
     }
@@ -248,10 +240,10 @@ impl Netlink {
         device: &str,
         filter: Vec<LinkAttribute>,
     ) -> Result<impl Iterator<Item = LinkMessage> + use<>, Error> {
-        let request = RouteNetlinkMessage::GetLink(link_message(0, filter));
+        let request = GetLink(link_message(0, filter));
         let messages = self.dump(Context { operation: "list", device }, &request)?;
         Ok(messages.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewLink(link) => Some(link),
+            NewLink(link) => Some(link),
             _ => None,
         }))
     }
@@ -267,7 +259,7 @@ impl Netlink {
         let info = [LinkInfo::Kind(kind)].into_iter().chain(data.map(LinkInfo::Data)).collect();
         attributes
             .extend([LinkAttribute::IfName(device.to_owned()), LinkAttribute::LinkInfo(info)]);
-        let request = RouteNetlinkMessage::NewLink(link_message(0, attributes));
+        let request = NewLink(link_message(0, attributes));
         self.modify(Context { operation, device }, request, NLM_F_CREATE | NLM_F_EXCL)
     }
 
@@ -277,8 +269,7 @@ impl Netlink {
         index: u32,
         attribute: LinkAttribute,
     ) -> Result<(), Error> {
-        let request = RouteNetlinkMessage::SetLink(link_message(index, vec![attribute]));
-        self.modify_device(operation, index, request, 0)
+        self.modify_device(operation, index, SetLink(link_message(index, vec![attribute])), 0)
     }
 
     fn set_flag(
@@ -291,7 +282,7 @@ impl Netlink {
         let mut request = link_message(index, vec![]);
         request.header.change_mask = flag;
         request.header.flags.set(flag, is_on);
-        self.modify_device(operation, index, RouteNetlinkMessage::SetLink(request), 0)
+        self.modify_device(operation, index, SetLink(request), 0)
     }
 }
 

@@ -205,7 +205,6 @@ impl Netlink {
         ignore_errnos(absent, self.modify_device(operation, index, request, 0))
     }
 
-    /// Requests one object, and returns it.
     fn query<M: Message>(&mut self, context: Context<'_>, message: M) -> Result<Option<M>, Error> {
         let mut response = None;
         self.request(context, message, NLM_F_ACK, &mut |object| response = Some(object))?;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
-use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::RouteNetlinkMessage::{self, DelNeighbour, GetNeighbour, NewNeighbour};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourMessage,
     NeighbourState,
@@ -58,11 +58,9 @@ pub enum Maintainer {
 impl Netlink {
     /// The entry for a neighbour on a device, if there is one.
     pub fn neighbor(&mut self, index: u32, address: IpAddr) -> Result<Option<Neighbor>, Error> {
-        let name = format!("{address} on device {index}");
-        let context = Context { operation: "look up neighbour", device: &name };
-        let request = RouteNetlinkMessage::GetNeighbour(neighbor_message(index, address));
-        match self.query(context, request) {
-            Ok(Some(RouteNetlinkMessage::NewNeighbour(entry))) => Ok(Some(parse(&entry))),
+        let context = Context { operation: "look up neighbour", device: &label(index, address) };
+        match self.query(context, GetNeighbour(neighbor_message(index, address))) {
+            Ok(Some(NewNeighbour(entry))) => Ok(Some(parse(&entry))),
             Err(error) if error.has_errno(Errno::NOENT) => Ok(None),
             other => other.map(|_| None),
         }
@@ -75,8 +73,7 @@ impl Netlink {
     /// # Errors
     /// `ENODEV` if there is no such device.
     pub fn keep_neighbor(&mut self, index: u32, address: IpAddr) -> Result<Neighbor, Error> {
-        let name = format!("{address} on device {index}");
-        let context = Context { operation: "keep neighbour", device: &name };
+        let context = Context { operation: "keep neighbour", device: &label(index, address) };
         for _ in 0..MAX_ATTEMPTS {
             let flags = match self.neighbor(index, address)? {
                 Some(Neighbor { keeper: Maintainer::Nobody, .. }) => 0,
@@ -95,14 +92,13 @@ impl Netlink {
     /// Undoes [`Netlink::keep_neighbor`]: a resolved entry becomes an ordinary one, and an
     /// unresolved one is deleted. Another program's entry is left unchanged.
     pub fn release_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
-        let name = format!("{address} on device {index}");
-        let context = Context { operation: "release neighbour", device: &name };
+        let context = Context { operation: "release neighbour", device: &label(index, address) };
         let request = match self.neighbor(index, address)? {
             Some(Neighbor { keeper: Maintainer::Ours, answer: Resolution::At(_) }) => {
                 ntf_use_request(index, address, RouteProtocol::Kernel, None)
             }
             Some(Neighbor { keeper: Maintainer::Ours, .. }) => {
-                RouteNetlinkMessage::DelNeighbour(neighbor_message(index, address))
+                DelNeighbour(neighbor_message(index, address))
             }
             _ => return Ok(()),
         };
@@ -131,7 +127,7 @@ impl Netlink {
             matches!(entry.header.state, NeighbourState::Incomplete | NeighbourState::Failed)
         });
         for entry in &entries {
-            let request = RouteNetlinkMessage::DelNeighbour(entry.clone());
+            let request = DelNeighbour(entry.clone());
             // The entry may have expired meanwhile.
             self.remove_if_present("delete a neighbour of", index, request, &[Errno::NOENT])?;
         }
@@ -140,34 +136,35 @@ impl Netlink {
 
     /// Adds a permanent entry, which the kernel keeps while the device has no carrier.
     pub fn set_neighbor(&mut self, index: u32, address: IpAddr, mac: MacAddr) -> Result<(), Error> {
-        let name = format!("{address} on device {index}");
-        let context = Context { operation: "set neighbour", device: &name };
+        let context = Context { operation: "set neighbour", device: &label(index, address) };
         let mut entry = neighbor_message(index, address);
         entry.header.state = NeighbourState::Permanent;
         entry.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
-        self.modify(context, RouteNetlinkMessage::NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
+        self.modify(context, NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Removes an entry, if there is one.
     pub fn remove_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
-        let name = format!("{address} on device {index}");
-        let context = Context { operation: "remove neighbour", device: &name };
-        let request = RouteNetlinkMessage::DelNeighbour(neighbor_message(index, address));
+        let context = Context { operation: "remove neighbour", device: &label(index, address) };
+        let request = DelNeighbour(neighbor_message(index, address));
         ignore_errnos(&[Errno::NOENT], self.modify(context, request, 0))
     }
 
     fn dump_neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {
         let device = format!("device {index}");
         let context = Context { operation: "list the neighbours of", device: &device };
-        let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+        let request = GetNeighbour(NeighbourMessage::default());
         let entry_on_device = |message| match message {
-            RouteNetlinkMessage::NewNeighbour(entry) if entry.header.ifindex == index => {
-                Some(entry)
-            }
+            NewNeighbour(entry) if entry.header.ifindex == index => Some(entry),
             _ => None,
         };
         Ok(self.dump(context, &request)?.into_iter().filter_map(entry_on_device).collect())
     }
+}
+
+/// Names a neighbour in error messages.
+fn label(index: u32, address: IpAddr) -> String {
+    format!("{address} on device {index}")
 }
 
 fn neighbor_message(index: u32, address: IpAddr) -> NeighbourMessage {
@@ -189,7 +186,7 @@ fn ntf_use_request(
     message.header.flags = NeighbourFlags::Use;
     message.attributes.push(NeighbourAttribute::Protocol(protocol));
     message.attributes.extend(flags);
-    RouteNetlinkMessage::NewNeighbour(message)
+    NewNeighbour(message)
 }
 
 fn parse(message: &NeighbourMessage) -> Neighbor {
@@ -224,10 +221,8 @@ fn parse(message: &NeighbourMessage) -> Neighbor {
 
 pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
     message.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some((*address).into()),
-        NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
-            Some((*address).into())
-        }
+        NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some((*ip).into()),
+        NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some((*ip).into()),
         _ => None,
     })
 }
@@ -235,7 +230,7 @@ pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::net::UdpSocket;
+    use std::net::{Ipv4Addr, UdpSocket};
 
     use super::*;
     use crate::testing::{TempNetns, host_with_veth, parse_ip, wait_until};
@@ -292,12 +287,12 @@ mod tests {
         (near, peer_netns, index)
     }
 
+    const PEER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
     const PEER_MAC: Resolution = Resolution::At(MacAddr([2, 0, 0, 0, 0, 2]));
 
-    /// The kernel's neighbour (NUD) state for the peer `192.0.2.2`.
     fn nud_state(nl: &mut Netlink, index: u32) -> NeighbourState {
         let entries = nl.dump_neighbors(index).unwrap();
-        let entry = entries.iter().find(|entry| destination(entry) == Some(parse_ip("192.0.2.2")));
+        let entry = entries.iter().find(|entry| destination(entry) == Some(PEER_IP));
         entry.unwrap().header.state
     }
 
@@ -305,22 +300,20 @@ mod tests {
     fn managed_neighbour_is_probed_periodically_without_traffic() {
         let (near, _far, index) = linked_hosts();
         near.with_netlink(|nl| {
-            let to = parse_ip("192.0.2.2");
-            assert_eq!(nl.neighbor(index, to).unwrap(), None);
-            let entry = nl.keep_neighbor(index, to).unwrap();
+            assert_eq!(nl.neighbor(index, PEER_IP).unwrap(), None);
+            let entry = nl.keep_neighbor(index, PEER_IP).unwrap();
             assert_eq!(entry.keeper, Maintainer::Ours);
-            assert_eq!(nl.kept_neighbors(index).unwrap(), [to]);
+            assert_eq!(nl.kept_neighbors(index).unwrap(), [PEER_IP]);
             for _ in 0..3 {
                 let is_reachable = |nl: &mut _| nud_state(nl, index) == NeighbourState::Reachable;
                 wait_until("the neighbour is reachable", || is_reachable(nl));
                 wait_until("reachability expires", || !is_reachable(nl));
-                assert_eq!(nl.keep_neighbor(index, to).unwrap().answer, PEER_MAC);
+                assert_eq!(nl.keep_neighbor(index, PEER_IP).unwrap().answer, PEER_MAC);
             }
-            nl.release_neighbor(index, to).unwrap();
-            nl.release_neighbor(index, to).unwrap();
-            let keeper = Maintainer::Nobody;
-            let released_entry = nl.neighbor(index, to).unwrap();
-            assert_eq!(released_entry, Some(Neighbor { answer: PEER_MAC, keeper }));
+            nl.release_neighbor(index, PEER_IP).unwrap();
+            nl.release_neighbor(index, PEER_IP).unwrap();
+            let released = Neighbor { answer: PEER_MAC, keeper: Maintainer::Nobody };
+            assert_eq!(nl.neighbor(index, PEER_IP).unwrap(), Some(released));
             wait_until("the released entry is stale", || {
                 nud_state(nl, index) == NeighbourState::Stale
             });
@@ -334,19 +327,18 @@ mod tests {
         near.with_netlink(|nl| {
             // Traffic makes the kernel resolve this neighbour.
             UdpSocket::bind("192.0.2.1:0").unwrap().send_to(b"67", "192.0.2.2:9").unwrap();
-            let to = parse_ip("192.0.2.2");
             let resolution_of =
-                |nl: &mut Netlink| nl.neighbor(index, to).unwrap().map(|n| n.answer);
+                |nl: &mut Netlink| nl.neighbor(index, PEER_IP).unwrap().map(|n| n.answer);
             wait_until("the neighbour is resolved", || resolution_of(nl) == Some(PEER_MAC));
-            let keeper = Maintainer::Ours;
-            assert_eq!(nl.keep_neighbor(index, to).unwrap(), Neighbor { answer: PEER_MAC, keeper });
+            let kept = Neighbor { answer: PEER_MAC, keeper: Maintainer::Ours };
+            assert_eq!(nl.keep_neighbor(index, PEER_IP).unwrap(), kept);
             let absent_host = parse_ip("192.0.2.3");
             assert_eq!(nl.keep_neighbor(index, absent_host).unwrap().answer, Resolution::Pending);
             let resolve = |nl: &mut Netlink| nl.keep_neighbor(index, absent_host).unwrap().answer;
             wait_until("resolution fails", || resolve(nl) == Resolution::Silent);
             nl.release_neighbor(index, absent_host).unwrap();
             assert_eq!(nl.neighbor(index, absent_host).unwrap(), None);
-            let error = nl.keep_neighbor(67, to).unwrap_err();
+            let error = nl.keep_neighbor(67, PEER_IP).unwrap_err();
             assert_eq!(error.errno(), Some(Errno::NODEV.raw_os_error()));
         });
     }

@@ -19,7 +19,6 @@ const FAMILY_NAME: &CStr = c"netdev";
 const NETDEV_CMD_DEV_GET: u8 = 1;
 const NETDEV_A_DEV_IFINDEX: u16 = 1;
 const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
-/// The bit in `NETDEV_A_DEV_XDP_FEATURES` that indicates zero-copy AF_XDP support.
 const NETDEV_XDP_ACT_XSK_ZEROCOPY: u64 = 8;
 
 /// Whether the driver of a device in the calling thread's namespace supports zero-copy AF_XDP.
@@ -37,19 +36,16 @@ pub fn has_zero_copy(index: u32) -> Result<bool, Error> {
 /// [`enum@Error`], for example if the device is gone.
 pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
     let mut netlink = Netlink::connect(Some(netlink::GENERIC))?;
-    let name = index.to_string();
-    let context = Context { operation: "query the XDP features of device", device: &name };
-    let mut query_attribute = |family, command, attributes, kind| {
+    let device = &index.to_string();
+    let context = Context { operation: "query the XDP features of device", device };
+    let mut query = |family, command, attributes, kind| -> Result<_, Error> {
         // The header is `struct genlmsghdr`: command, version, two reserved bytes.
         let request = RawMessage { kind: family, header: [command, 1, 0, 0], attributes };
         let response = netlink.query(context, request)?;
-        Ok::<_, Error>(
-            response.and_then(|response| Attributes(&response.attributes).host_order_number(kind)),
-        )
+        Ok(response.and_then(|response| Attributes(&response.attributes).host_order_number(kind)))
     };
     let name = attribute(CTRL_ATTR_FAMILY_NAME, FAMILY_NAME.to_bytes_with_nul());
-    let family = match query_attribute(GENL_ID_CTRL, CTRL_CMD_GETFAMILY, name, CTRL_ATTR_FAMILY_ID)
-    {
+    let family = match query(GENL_ID_CTRL, CTRL_CMD_GETFAMILY, name, CTRL_ATTR_FAMILY_ID) {
         Err(error) if error.has_errno(Errno::NOENT) => return Ok(None),
         response => response?,
     };
@@ -57,8 +53,7 @@ pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
         return Err(context.decode_error("the generic netlink family has no id"));
     };
     let ifindex_attr = attribute(NETDEV_A_DEV_IFINDEX, &index.to_ne_bytes());
-    let features =
-        query_attribute(family, NETDEV_CMD_DEV_GET, ifindex_attr, NETDEV_A_DEV_XDP_FEATURES)?;
+    let features = query(family, NETDEV_CMD_DEV_GET, ifindex_attr, NETDEV_A_DEV_XDP_FEATURES)?;
     Ok(features.map(|features| features & NETDEV_XDP_ACT_XSK_ZEROCOPY != 0))
 }
 
@@ -71,25 +66,20 @@ mod tests {
 
     #[test]
     fn loopback_and_veth_have_no_zero_copy() {
-        let (loopback, veth, missing) = TempNetns::new().with_netlink(|netlink| {
+        TempNetns::new().with_netlink(|netlink| {
             let index = netlink.add_veth_pair();
-            (has_zero_copy(1), has_zero_copy(index), has_zero_copy(index + 67))
+            assert!(!has_zero_copy(1).unwrap());
+            assert!(!has_zero_copy(index).unwrap());
+            assert!(has_zero_copy(index + 67).unwrap_err().errno().is_some());
         });
-        assert!(!loopback.unwrap());
-        assert!(!veth.unwrap());
-        assert!(missing.unwrap_err().errno().is_some());
     }
 
     /// 64-bit attributes are covered because the kernel reports XDP features in one.
     #[test]
     fn attributes_of_16_32_and_64_bits_are_decoded() {
-        let attributes = [
-            (1, vec![67, 1]),
-            (2, vec![67, 0, 0, 1]),
-            (3, vec![8, 0, 0, 0, 0, 0, 0, 1]),
-            (4, vec![0; 3]),
-        ];
-        let attributes = attributes.map(|(kind, value)| attribute(kind, &value)).concat();
+        let values: [&[u8]; 4] = [&[67, 1], &[67, 0, 0, 1], &[8, 0, 0, 0, 0, 0, 0, 1], &[0; 3]];
+        let attributes =
+            (1..).zip(values).flat_map(|(kind, value)| attribute(kind, value)).collect();
         let message = RawMessage { kind: 257, header: [67, 1, 0, 0], attributes };
         let mut bytes = vec![0xff; message.buffer_len()];
         message.serialize(&mut bytes);

@@ -40,12 +40,10 @@ impl Netlink {
     }
 
     fn query_next_hop(&mut self, id: u32) -> Result<Option<NextHopMessage>, Error> {
-        let name = id.to_string();
-        let context = Context { operation: "look up next hop", device: &name };
+        let context = Context { operation: "look up next hop", device: &id.to_string() };
         let attributes = attribute(NHA_ID, &id.to_ne_bytes());
-        match self
-            .query(context, NextHopMessage { kind: RTM_GETNEXTHOP, header: [0; 8], attributes })
-        {
+        let request = NextHopMessage { kind: RTM_GETNEXTHOP, header: [0; 8], attributes };
+        match self.query(context, request) {
             Err(error) if error.has_errno(Errno::NOENT) => Ok(None),
             result => result,
         }
@@ -73,30 +71,25 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::host_with_veth;
+    use crate::testing::{host_with_veth, parse_ip};
 
     #[test]
     fn route_lookup_resolves_next_hop_objects_and_groups() {
         let (namespace, index) = host_with_veth();
-        for arguments in [
-            "id 1 via 192.0.2.2 dev a0",
-            "id 2 via 2001:db8::2 dev a0",
-            "id 3 group 1/2,67",
-            "id 4 blackhole",
-        ] {
-            namespace.ip(&format!("nexthop add {arguments}"));
-        }
+        namespace.ip("nexthop add id 1 via 192.0.2.2 dev a0");
+        namespace.ip("nexthop add id 2 via 2001:db8::2 dev a0");
+        namespace.ip("nexthop add id 3 group 1/2,67");
+        namespace.ip("nexthop add id 4 blackhole");
         namespace.ip("route add 198.51.100.0/24 nhid 3");
         namespace.ip("route add 198.51.101.0/24 nhid 1");
         let next_hop = |gateway: &str, weight| {
-            let gateway = Some(gateway.parse().unwrap());
+            let gateway = Some(parse_ip(gateway));
             NextHop { device: index, gateway, weight, standing: NextHopState::Usable }
         };
         namespace.with_netlink(|nl| {
             for compatible in ["1", "0"] {
                 fs::write("/proc/sys/net/ipv4/nexthop_compat_mode", compatible).unwrap();
-                let mut hops =
-                    |to: &str| nl.route(to.parse().unwrap(), None).unwrap().unwrap().hops;
+                let mut hops = |to| nl.route(parse_ip(to), None).unwrap().unwrap().hops;
                 let expected = [next_hop("192.0.2.2", 1), next_hop("2001:db8::2", 67)];
                 assert_eq!(hops("198.51.100.1"), expected, "{compatible}");
                 assert_eq!(hops("198.51.101.1"), expected[..1], "{compatible}");

@@ -92,24 +92,21 @@ impl Changes {
     }
 
     fn record_event(&mut self, payload: NetlinkPayload<RouteNetlinkMessage>) {
+        use RouteNetlinkMessage::*;
         let NetlinkPayload::InnerMessage(message) = payload else { return };
         match message {
-            RouteNetlinkMessage::NewLink(link) | RouteNetlinkMessage::DelLink(link) => {
+            NewLink(link) | DelLink(link) => {
                 self.links.insert(link.header.index);
             }
-            RouteNetlinkMessage::NewNeighbour(entry) | RouteNetlinkMessage::DelNeighbour(entry) => {
+            NewNeighbour(entry) | DelNeighbour(entry) => {
                 let neighbor = neighbor::destination(&entry);
                 self.neighbors.extend(neighbor.map(|address| (entry.header.ifindex, address)));
             }
-            RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => {
-                match prefix(&route) {
-                    Some(prefix) => drop(self.routes.insert(prefix)),
-                    None => self.any_route = true,
-                }
-            }
-            RouteNetlinkMessage::NewRule(_)
-            | RouteNetlinkMessage::DelRule(_)
-            | RouteNetlinkMessage::DelAddress(_) => self.any_route = true,
+            NewRoute(route) | DelRoute(route) => match prefix(&route) {
+                Some(prefix) => drop(self.routes.insert(prefix)),
+                None => self.any_route = true,
+            },
+            NewRule(_) | DelRule(_) | DelAddress(_) => self.any_route = true,
             _ => {}
         }
     }

@@ -3,7 +3,7 @@
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
-use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::RouteNetlinkMessage::{self, NewQueueDiscipline, NewTrafficFilter};
 use netlink_packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
 };
@@ -17,24 +17,25 @@ pub const NO_QUEUE: &str = "noqueue";
 /// The name of the FIFO qdisc, whose limit is the device's queue length.
 pub const FIFO: &str = "pfifo";
 
-const FIRST_PRIORITY: u32 = 1;
-
 /// A tc filter priority that runs after `tc`'s default priority, so that the user's filters see every packet first.
 const LAST_PRIORITY: u32 = 0xc100;
 
-/// Identifies a list of tc filters: the device, the `clsact` hook (ingress or egress) and the priority.
+const FIRST_INGRESS: FilterList = FilterList { hook: TcHandle::MIN_INGRESS, priority: 1 };
+const LAST_INGRESS: FilterList = FilterList { priority: LAST_PRIORITY, ..FIRST_INGRESS };
+const LAST_EGRESS: FilterList = FilterList { hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
+
+/// Identifies a list of a device's tc filters: the `clsact` hook (ingress or egress) and the priority.
 #[derive(Clone, Copy)]
-struct FilterLocation {
-    index: u32,
+struct FilterList {
     hook: u16,
     priority: u32,
 }
 
-impl FilterLocation {
-    fn message(self, handle: u32, attributes: Vec<TcAttribute>) -> TcMessage {
+impl FilterList {
+    fn message(self, index: u32, handle: u32, attributes: Vec<TcAttribute>) -> TcMessage {
         const ETH_P_ALL: u16 = 3;
         let mut message = TcMessage::default();
-        message.header.index = self.index.cast_signed();
+        message.header.index = index.cast_signed();
         message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor: self.hook };
         message.header.handle = handle.into();
         message.header.info = self.priority << 16 | u32::from(ETH_P_ALL.to_be());
@@ -64,16 +65,14 @@ impl Netlink {
     /// length: 24 MB of kernel memory at a length of 4,096. They stay empty, since the TAP driver
     /// queues or drops packets and never pushes back.
     pub fn remove_queue(&mut self, index: u32) -> Result<(), Error> {
-        let request =
-            RouteNetlinkMessage::NewQueueDiscipline(qdisc_message(index, TcHandle::ROOT, NO_QUEUE));
+        let request = NewQueueDiscipline(qdisc_message(index, TcHandle::ROOT, NO_QUEUE));
         self.modify_device("remove the qdisc of", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Sets a FIFO root qdisc, which holds packets while the driver is busy, as on hardware. A veth
     /// has none by default, and drops them.
     pub fn add_queue(&mut self, index: u32) -> Result<(), Error> {
-        let request =
-            RouteNetlinkMessage::NewQueueDiscipline(qdisc_message(index, TcHandle::ROOT, FIFO));
+        let request = NewQueueDiscipline(qdisc_message(index, TcHandle::ROOT, FIFO));
         self.modify_device("set a FIFO qdisc on", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
@@ -89,13 +88,8 @@ impl Netlink {
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), Error> {
-        let hook = if is_ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
-        self.set_filter(
-            FilterLocation { index, hook, priority: LAST_PRIORITY },
-            handle,
-            program,
-            name,
-        )
+        let list = if is_ingress { LAST_INGRESS } else { LAST_EGRESS };
+        self.set_filter(index, list, handle, program, name)
     }
 
     /// Like [`Netlink::set_last_classifier`], ahead of all other ingress filters.
@@ -109,42 +103,35 @@ impl Netlink {
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), Error> {
-        let location =
-            FilterLocation { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
-        self.set_filter(location, handle, program, name)
+        self.set_filter(index, FIRST_INGRESS, handle, program, name)
     }
 
     /// Removes the classifiers with this handle, and the `clsact` qdisc if it has no other filter.
     pub fn remove_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
-        self.remove_filters(index, handle, &[FIRST_PRIORITY, LAST_PRIORITY])
+        self.remove_from(index, handle, &[FIRST_INGRESS, LAST_INGRESS, LAST_EGRESS])
     }
 
     /// Removes only the classifier of [`Netlink::set_first_classifier`].
     pub fn remove_first_classifier(&mut self, index: u32, handle: u32) -> Result<(), Error> {
-        self.remove_filters(index, handle, &[FIRST_PRIORITY])
+        self.remove_from(index, handle, &[FIRST_INGRESS])
     }
 
     /// Removes only the classifiers of [`Netlink::set_last_classifier`].
     pub fn remove_last_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
-        self.remove_filters(index, handle, &[LAST_PRIORITY])
+        self.remove_from(index, handle, &[LAST_INGRESS, LAST_EGRESS])
     }
 
-    fn remove_filters(&mut self, index: u32, handle: u32, priorities: &[u32]) -> Result<(), Error> {
+    fn remove_from(&mut self, index: u32, handle: u32, lists: &[FilterList]) -> Result<(), Error> {
         let device_name = format!("device {index}");
         let context = Context { operation: "remove a tc program from", device: &device_name };
-        let ingress =
-            FilterLocation { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
-        let egress = FilterLocation { index, hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
-        let hooks =
-            [ingress, FilterLocation { priority: LAST_PRIORITY, ..ingress }, egress].into_iter();
-        for filters in hooks.filter(|filters| priorities.contains(&filters.priority)) {
-            let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
+        for list in lists {
+            let filter = list.message(index, handle, vec![TcAttribute::Kind("bpf".to_owned())]);
             let result = self.modify(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
             // `EINVAL` means that the hook has no filter, or has a filter of another kind at this priority.
             ignore_errnos(&[Errno::INVAL, Errno::NOENT], result)?;
         }
-        for hook in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
-            let mut request = FilterLocation { hook, ..ingress }.message(0, Vec::new());
+        for list in [LAST_INGRESS, LAST_EGRESS] {
+            let mut request = list.message(index, 0, Vec::new());
             request.header.info = 0;
             if !self.dump(context, &RouteNetlinkMessage::GetTrafficFilter(request))?.is_empty() {
                 return Ok(());
@@ -157,22 +144,22 @@ impl Netlink {
 
     fn set_filter(
         &mut self,
-        filters: FilterLocation,
+        index: u32,
+        list: FilterList,
         handle: u32,
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), Error> {
-        let (operation, index) = ("attach a tc program to", filters.index);
-        let qdisc = RouteNetlinkMessage::NewQueueDiscipline(clsact_message(index));
-        self.add_if_missing(operation, index, qdisc)?;
+        let operation = "attach a tc program to";
+        self.add_if_missing(operation, index, NewQueueDiscipline(clsact_message(index)))?;
         let options = [
             TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
             TcFilterBpfOption::ProgName(name.to_owned()),
             TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
         ];
         let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
-        let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned()), options]);
-        let request = RouteNetlinkMessage::NewTrafficFilter(filter);
+        let attributes = vec![TcAttribute::Kind("bpf".to_owned()), options];
+        let request = NewTrafficFilter(list.message(index, handle, attributes));
         self.modify_device(operation, index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 }

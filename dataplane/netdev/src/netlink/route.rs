@@ -135,8 +135,7 @@ impl Netlink {
         to: IpAddr,
         from: Option<IpAddr>,
     ) -> Result<Result<Route, NoRoute>, Error> {
-        let name = to.to_string();
-        let context = Context { operation: "look up the route to", device: &name };
+        let context = Context { operation: "look up the route to", device: &to.to_string() };
         match self.query(context, lookup_request(to, from)) {
             Ok(Some(RouteNetlinkMessage::NewRoute(message))) => self.resolve_route(message),
             Ok(_) => Err(context.decode_error("the reply contains no route")),
@@ -165,15 +164,14 @@ impl Netlink {
             RouteAttribute::NhId(id) => Some(*id),
             _ => None,
         });
-        let mut parsed_route = parse_route(message);
-        if let (Some(id), Ok(route)) = (next_hop_id, &mut parsed_route)
-            && route.hops.is_empty()
-        {
+        let mut route = match parse_route(message) {
+            Ok(route) => route,
+            unusable => return Ok(unusable),
+        };
+        if let Some(id) = next_hop_id.filter(|_| route.hops.is_empty()) {
             route.hops = self.next_hops(id)?;
         }
-        Ok(parsed_route.and_then(|route| {
-            if route.hops.is_empty() { Err(NoRoute::NoRoute) } else { Ok(route) }
-        }))
+        Ok(if route.hops.is_empty() { Err(NoRoute::NoRoute) } else { Ok(route) })
     }
 }
 

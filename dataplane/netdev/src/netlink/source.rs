@@ -4,11 +4,12 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::RouteNetlinkMessage::{DelRoute, DelRule, GetRule, NewRoute, NewRule};
 use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
 use super::address::{address_family, default_prefix, route_message};
@@ -32,8 +33,7 @@ impl Netlink {
         let copied_routes = self.copy_local_routes(index)?;
         let result = self.add_source_routes(index, routes);
         for copy in copied_routes {
-            let request = RouteNetlinkMessage::DelRoute(copy);
-            self.remove_if_present("remove a route for", index, request, &[Errno::SRCH])?;
+            self.remove_if_present("remove a route for", index, DelRoute(copy), &[Errno::SRCH])?;
         }
         result
     }
@@ -44,11 +44,10 @@ impl Netlink {
             let mut route = route_message(default_prefix(gateway.is_ipv6()), Some(gateway), index);
             route.header.table = RouteHeader::RT_TABLE_UNSPEC;
             route.attributes.push(RouteAttribute::Table(table));
-            let request = RouteNetlinkMessage::NewRoute(route);
             let flags = NLM_F_CREATE | NLM_F_REPLACE;
-            self.modify_device("add a source route through", index, request, flags)?;
+            self.modify_device("add a source route through", index, NewRoute(route), flags)?;
             for rule in source_rules(source, table) {
-                self.add_if_missing("add a rule for", index, RouteNetlinkMessage::NewRule(rule))?;
+                self.add_if_missing("add a rule for", index, NewRule(rule))?;
             }
         }
         Ok(())
@@ -66,11 +65,10 @@ impl Netlink {
             if (copy.header.table, copy.header.kind) != (RT_TABLE_LOCAL, RouteType::Local) {
                 continue;
             }
-            (copy.header.table, copy.header.flags) =
-                (RouteHeader::RT_TABLE_MAIN, RouteFlags::empty());
+            copy.header.table = RouteHeader::RT_TABLE_MAIN;
+            copy.header.flags = RouteFlags::empty();
             copy.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Table(_)));
-            let request = RouteNetlinkMessage::NewRoute(copy.clone());
-            let flags = NLM_F_CREATE | NLM_F_EXCL;
+            let (request, flags) = (NewRoute(copy.clone()), NLM_F_CREATE | NLM_F_EXCL);
             // Adding the copy can fail harmlessly: its device may be down, or the main table may already have the route.
             if self.modify_device("copy a route for", index, request, flags).is_ok() {
                 copied_routes.push(copy);
@@ -91,11 +89,10 @@ impl Netlink {
         should_remove: impl Fn(IpAddr) -> bool,
     ) -> Result<(), Error> {
         let table = TABLE_ID_BASE + index;
-        let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
         let name = format!("device {index}");
         let context = Context { operation: "list the rules for", device: &name };
-        for entry in self.dump(context, &request)? {
-            let RouteNetlinkMessage::NewRule(entry) = entry else { continue };
+        for entry in self.dump(context, &GetRule(RuleMessage::default()))? {
+            let NewRule(entry) = entry else { continue };
             if !entry.attributes.contains(&RuleAttribute::Table(table)) {
                 continue;
             }
@@ -105,8 +102,7 @@ impl Netlink {
             });
             let Some(source) = source.filter(|source| should_remove(*source)) else { continue };
             for rule in source_rules(source, table) {
-                let request = RouteNetlinkMessage::DelRule(rule);
-                self.remove_if_present("remove a rule for", index, request, &[Errno::NOENT])?;
+                self.remove_if_present("remove a rule for", index, DelRule(rule), &[Errno::NOENT])?;
             }
         }
         Ok(())

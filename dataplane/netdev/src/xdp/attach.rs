@@ -9,7 +9,6 @@ use rustix::io::Errno;
 use super::device::program_info;
 use super::pins::LINK_PIN;
 use super::{Cause, Error, Mode, Program};
-use crate::netlink::xdp::AttachedProgram;
 
 /// What attaching an XDP program did with the program that an earlier heddle process left on the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,7 +42,9 @@ impl Program {
         let attached = match (self.device.attached_program()?, self.pinned_link()?) {
             (Some(current), Some((program, link))) if current.program == program => {
                 if mode.is_none_or(|mode| mode == current.mode) {
-                    Attached { mode: current.mode, adoption: self.adopt_link(current, link)? }
+                    let to_error = self.device.refused("replace the XDP program");
+                    let adoption = self.adopt_link(program, link).map_err(to_error)?;
+                    Attached { mode: current.mode, adoption }
                 } else {
                     drop(link);
                     self.detach_link(program)?;
@@ -96,23 +97,18 @@ impl Program {
         open_link().map_err(self.device.refused("open the XDP link"))
     }
 
-    fn adopt_link(&mut self, running: AttachedProgram, link: FdLink) -> Result<Adoption, Error> {
-        let to_error = self.device.refused("replace the XDP program");
-        let replace_program = || -> Result<Adoption, Cause> {
-            if self.has_same_code_and_maps(running.program)? {
-                return Ok(Adoption::Kept);
-            }
-            self.loaded_xdp()?.attach_to_link(XdpLink::try_from(link)?)?;
-            Ok(Adoption::Replaced)
-        };
-        replace_program().map_err(to_error)
-    }
-
-    /// Whether a running program has the same instructions and maps as the loaded one.
-    fn has_same_code_and_maps(&mut self, program: u32) -> Result<bool, Cause> {
-        let new_info = self.loaded_xdp()?.info()?;
-        let Some(old_info) = program_info(program) else { return Ok(false) };
-        Ok(new_info.tag() == old_info.tag() && new_info.map_ids()? == old_info.map_ids()?)
+    /// Replaces the running program, unless it has the same instructions and maps as the loaded one.
+    fn adopt_link(&mut self, running: u32, link: FdLink) -> Result<Adoption, Cause> {
+        let (program, running) = (self.loaded_xdp()?, program_info(running));
+        let loaded = program.info()?;
+        if let Some(running) = running
+            && running.tag() == loaded.tag()
+            && running.map_ids()? == loaded.map_ids()?
+        {
+            return Ok(Adoption::Kept);
+        }
+        program.attach_to_link(XdpLink::try_from(link)?)?;
+        Ok(Adoption::Replaced)
     }
 
     fn attach_new(&mut self, requested: Option<Mode>) -> Result<Attached, Error> {

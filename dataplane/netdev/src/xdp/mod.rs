@@ -109,8 +109,8 @@ impl Program {
 
     fn load_object((bytes, name): EmbeddedProgram, pins: &Pins, index: u32) -> Result<Self, Error> {
         let device = Device::look_up(index)?;
-        let (pins, refused) =
-            (pins.lock_device_dir(&device)?, device.refused("load the XDP program"));
+        let pins = pins.lock_device_dir(&device)?;
+        let refused = device.refused("load the XDP program");
         let load = || -> Result<_, Cause> {
             let mut object = Object::open(bytes, Some(&pins.path))?;
             // Pin the program, because `aya` can take over a program that it has not loaded itself only from a bpffs pin.
@@ -208,15 +208,9 @@ impl Program {
     pub fn counters(&self) -> Result<Counters, Error> {
         let counts = self.counters.get(&0, 0);
         let counts = counts.map_err(self.device.refused("read the XDP counters"))?;
-        let sum_over_cpus = |index: usize| counts.iter().map(|per_cpu| per_cpu[index]).sum();
-        Ok(Counters {
-            taken: sum_over_cpus(0),
-            passed: sum_over_cpus(1),
-            unserved: sum_over_cpus(2),
-            malformed: sum_over_cpus(3),
-            fragments: sum_over_cpus(4),
-            unknown_vni: sum_over_cpus(5),
-        })
+        let [taken, passed, unserved, malformed, fragments, unknown_vni] =
+            std::array::from_fn(|index| counts.iter().map(|per_cpu| per_cpu[index]).sum());
+        Ok(Counters { taken, passed, unserved, malformed, fragments, unknown_vni })
     }
 
     fn loaded_xdp(&mut self) -> Result<&mut Xdp, Cause> {

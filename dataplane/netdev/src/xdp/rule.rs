@@ -192,7 +192,7 @@ const PORTS_PER_BLOCK: u16 = 2048;
 impl CompiledRules {
     pub(super) fn new<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Self, BadRules> {
         let mut compiled = Self::default();
-        let mut local_addresses = BTreeMap::<_, LocalAddress>::new();
+        let mut locals = BTreeMap::<_, LocalAddress>::new();
         for rule in rules {
             match *rule {
                 Rule::Station(mac) if mac.is_group() => return Err(BadRules::GroupStation(mac)),
@@ -200,22 +200,21 @@ impl CompiledRules {
                     compiled.macs.insert([a, b, c, d, e, f, 0, 0], SET_MEMBER);
                 }
                 Rule::Ports { address, transport, ports } => {
-                    local_addresses.entry(mapped(address)).or_default().rule_flags |= HAS_PORT_RULE;
+                    locals.entry(mapped(address)).or_default().rule_flags |= HAS_PORT_RULE;
                     compiled.add_ports(address, transport, ports);
                 }
                 Rule::Vxlan { address, port, vni } => {
-                    local_addresses.entry(mapped(address)).or_default().rule_flags |=
-                        HAS_VXLAN_RULE;
+                    locals.entry(mapped(address)).or_default().rule_flags |= HAS_VXLAN_RULE;
                     compiled.add_tunnel(address, port, vni);
                 }
                 Rule::Esp { address, spis } => {
-                    local_addresses.entry(mapped(address)).or_default().add_esp(address, spis)?
+                    locals.entry(mapped(address)).or_default().add_esp(address, spis)?
                 }
                 Rule::Vlan(vid) => compiled.rule_kinds = u32::from(vid.number()) << VLAN_SHIFT,
             }
         }
         compiled.addresses =
-            local_addresses.into_iter().map(|(key, local)| (key, transmute!(local))).collect();
+            locals.into_iter().map(|(key, local)| (key, transmute!(local))).collect();
         compiled.finish()
     }
 
@@ -234,23 +233,18 @@ impl CompiledRules {
     fn add_tunnel(&mut self, address: IpAddr, port: u16, vni: Vni) {
         for vni in [vni.to_u32() << 8, ANY_VNI] {
             let (address, vni, port) = (mapped(address), U32::new(vni), U16::new(port));
-            self.tunnels
-                .insert(transmute!(Tunnel { address, vni, port, padding: [0; 2] }), SET_MEMBER);
+            let key = Tunnel { address, vni, port, padding: [0; 2] };
+            self.tunnels.insert(transmute!(key), SET_MEMBER);
         }
     }
 
     fn add_ports(&mut self, address: IpAddr, transport: Transport, ports: PortRange) {
         let PortRange { first, last } = ports;
+        let protocol = if transport == Transport::Tcp { protocol::TCP } else { protocol::UDP };
         for number in first / PORTS_PER_BLOCK..=last / PORTS_PER_BLOCK {
-            let key = PortBlock {
-                address: mapped(address),
-                protocol: match transport {
-                    Transport::Tcp => protocol::TCP,
-                    Transport::Udp => protocol::UDP,
-                },
-                block_index: number.to_le_bytes()[0],
-                padding: [0; 2],
-            };
+            let block_index = number.to_le_bytes()[0];
+            let key =
+                PortBlock { address: mapped(address), protocol, block_index, padding: [0; 2] };
             let port_bitmap = self.ports.entry(transmute!(key)).or_insert([0; 256]);
             let base_port = number * PORTS_PER_BLOCK;
             for port in first.max(base_port)..=last.min(base_port + (PORTS_PER_BLOCK - 1)) {

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 
-use netdev::sockopt::{DROP_ALL, attach_filter, never_fragment};
+use netdev::sockopt::{deafen, never_fragment};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use thiserror::Error;
@@ -90,10 +90,8 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
     let result = sockopt::set_socket_reuseport(&first_socket, true);
     result.map_err(os_error(options, "SO_REUSEPORT"))?;
     let siblings = (1..workers).map(|_| open_receiver(options, true));
-    std::iter::once(Ok(first_socket))
-        .chain(siblings)
-        .map(|socket| with_senders(options, socket?))
-        .collect()
+    let receivers = std::iter::once(Ok(first_socket)).chain(siblings);
+    receivers.map(|socket| with_senders(options, socket?)).collect()
 }
 
 /// Opens the transmit sockets of a worker. `receive_fd` is its receive socket, or a queue of the TAP that a kernel VXLAN device feeds.
@@ -122,7 +120,7 @@ fn open_receiver(options: &Options, reuse_port: bool) -> Result<OwnedFd, Error> 
 fn open_sender(options: &Options) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
     let to_error = |step| os_error(options, step);
-    attach_filter(&socket, &DROP_ALL).map_err(to_error("SO_ATTACH_FILTER"))?;
+    deafen(&socket).map_err(to_error("SO_ATTACH_FILTER"))?;
     bind(&socket, SocketAddr::new(options.address, 0))?;
     Ok(socket)
 }

@@ -6,7 +6,7 @@ mod rule;
 mod set;
 mod table;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
 pub use super::netfilter::Attributes;
@@ -23,7 +23,6 @@ const BATCH_END: u16 = 17;
 const NFT_SUBSYS: u16 = 10;
 const NEW_TABLE: u16 = NFT_SUBSYS << 8;
 const DELETE_TABLE: u16 = NFT_SUBSYS << 8 | 2;
-const NLM_F_APPEND: u16 = 0x800;
 
 /// A netlink connection to nftables, in the namespace where it was opened. Keep it open between changes: closing it waits for an RCU grace
 /// period if anything was deleted.
@@ -54,27 +53,23 @@ impl Nftables {
 
     /// Removes a table of the `inet` family, if it exists.
     pub fn remove(&mut self, table: &str) -> Result<(), Error> {
-        self.commit(
-            Context { operation: "remove nftables table", device: table },
-            delete_table_messages(table),
-        )
+        let context = Context { operation: "remove nftables table", device: table };
+        self.commit(context, delete_table_messages(table))
     }
 
     /// Sends the messages as one transaction, and waits for its commit.
     fn commit(&mut self, context: Context<'_>, messages: Vec<Message>) -> Result<(), Error> {
         let [high, low] = NFT_SUBSYS.to_be_bytes();
-        let batch_marker =
-            |kind| (Message { kind, header: [ANY_FAMILY, 0, high, low], attributes: vec![] }, 0);
+        let header = [ANY_FAMILY, 0, high, low];
+        let marker = |kind| (Message { kind, header, attributes: vec![] }, 0);
         let count = messages.len();
         let changes = (1..).zip(messages).map(|(number, message)| {
-            let create_flags =
-                if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | NLM_F_APPEND };
-            (message, create_flags | if number == count { NLM_F_ACK } else { 0 })
+            let flags = if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | NLM_F_APPEND };
+            (message, flags | if number == count { NLM_F_ACK } else { 0 })
         });
         // All messages share one sequence number, so an error for any of them is reported as the result of the whole transaction.
-        let batch = self.0.encode(
-            [batch_marker(BATCH_BEGIN)].into_iter().chain(changes).chain([batch_marker(BATCH_END)]),
-        );
+        let messages = [marker(BATCH_BEGIN)].into_iter().chain(changes).chain([marker(BATCH_END)]);
+        let batch = self.0.encode(messages);
         // The send buffer must hold the whole transaction, which is one datagram. If enlarging it fails, the send reports the error.
         let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);
         self.0.send_and_receive::<Message>(context, &batch, &mut |_| true).map(drop)

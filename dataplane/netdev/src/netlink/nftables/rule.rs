@@ -138,12 +138,9 @@ impl Rule {
     ) -> Self {
         // The map lookup stores the port after the address: in `NFT_REG32_01` for IPv4, and in the next 16-byte register for IPv6.
         let port_register = if is_v4 { 9 } else { REG_2 };
-        let nat = numeric_expression(
-            "nat",
-            &[(1, 1), (2, nfproto(is_v4).into()), (3, REG_1), (5, port_register)],
-        );
-        let action =
-            vec![load_payload(TRANSPORT_HEADER, 2, 2), set_lookup(map, u32_attr(3, REG_1)), nat];
+        let nat = [(1, 1), (2, nfproto(is_v4).into()), (3, REG_1), (5, port_register)];
+        let lookup = set_lookup(map, u32_attr(3, REG_1));
+        let action = vec![load_payload(TRANSPORT_HEADER, 2, 2), lookup, numeric_expr("nat", &nat)];
         Self { action, ..Self::new(conditions, Action::Accept) }
     }
 
@@ -201,16 +198,12 @@ impl Match {
     fn encode(&self, must_match: bool) -> Vec<Vec<u8>> {
         let match_meta =
             |key, value: &[u8]| vec![load_meta(REG_1, key), cmp_expr(value, must_match)];
-        let load_ct = |key| numeric_expression("ct", &[(1, REG_1), (2, key)]);
+        let load_ct = |key| numeric_expr("ct", &[(1, REG_1), (2, key)]);
         let match_ct_bits = |key, bits: u32| {
-            vec![
-                load_ct(key),
-                bitwise_mask_expression(&bits.to_ne_bytes()),
-                cmp_expr(&[0; 4], !must_match),
-            ]
+            vec![load_ct(key), mask_expr(&bits.to_ne_bytes()), cmp_expr(&[0; 4], !must_match)]
         };
         let match_fib_type = |flag, kind: u32| {
-            let load = numeric_expression("fib", &[(1, REG_1), (2, 3), (3, flag)]);
+            let load = numeric_expr("fib", &[(1, REG_1), (2, 3), (3, flag)]);
             vec![load, cmp_expr(&kind.to_ne_bytes(), must_match)]
         };
         let match_port = |offset, test| vec![load_payload(TRANSPORT_HEADER, offset, 2), test];
@@ -222,10 +215,8 @@ impl Match {
             Self::Protocol(protocol) => match_meta(16, &[*protocol]),
             Self::Source(prefix) => match_prefix(*prefix, SOURCE_OFFSETS, must_match),
             Self::Destination(prefix) => match_prefix(*prefix, DESTINATION_OFFSETS, must_match),
-            Self::SourcePorts(range) => match_port(0, port_range_expression(range, must_match)),
-            Self::DestinationPorts(range) => {
-                match_port(2, port_range_expression(range, must_match))
-            }
+            Self::SourcePorts(range) => match_port(0, range_expr(range, must_match)),
+            Self::DestinationPorts(range) => match_port(2, range_expr(range, must_match)),
             Self::DestinationPortIn(set) => {
                 match_port(2, set_lookup(set, u32_attr(5, u32::from(!must_match))))
             }
@@ -250,31 +241,24 @@ impl Action {
             expression("immediate", &[u32_attr(1, 0), verdict])
         };
         let address_nat = |kind, to: &IpAddr| {
-            let nat = numeric_expression(
-                "nat",
-                &[(1, kind), (2, nfproto(to.is_ipv4()).into()), (3, REG_1)],
-            );
-            vec![load_immediate(REG_1, &octets(*to)), nat]
+            let nat = [(1, kind), (2, nfproto(to.is_ipv4()).into()), (3, REG_1)];
+            vec![load_immediate(REG_1, &octets(*to)), numeric_expr("nat", &nat)]
         };
         let with_port_range = |ports: &RangeInclusive<u16>, nat| {
             let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
             vec![load_immediate(REG_1, &first), load_immediate(REG_2, &last), nat]
         };
         // The NAT family is `inet`, because with `ip` or `ip6`, `nft list ruleset` prints a rule that `nft` cannot parse.
-        let port_nat = |kind| {
-            numeric_expression("nat", &[(1, kind), (2, INET.into()), (5, REG_1), (6, REG_2)])
-        };
+        let port_nat =
+            |kind| numeric_expr("nat", &[(1, kind), (2, INET.into()), (5, REG_1), (6, REG_2)]);
         match self {
             Self::Accept => vec![verdict_expr(1)],
             Self::Drop => vec![expression("counter", &[]), verdict_expr(0)],
             Self::Masquerade(None) => vec![expression("masq", &[])],
-            Self::Masquerade(Some(ports)) => with_port_range(
-                ports,
-                numeric_expression(
-                    "masq",
-                    &[(1, NAT_RANGE_PROTO_SPECIFIED), (2, REG_1), (3, REG_2)],
-                ),
-            ),
+            Self::Masquerade(Some(ports)) => {
+                let masquerade = [(1, NAT_RANGE_PROTO_SPECIFIED), (2, REG_1), (3, REG_2)];
+                with_port_range(ports, numeric_expr("masq", &masquerade))
+            }
             Self::SourcePorts(ports) => with_port_range(ports, port_nat(0)),
             Self::DestinationPort(port) => with_port_range(&(*port..=*port), port_nat(1)),
             Self::Snat(to) => address_nat(0, to),
@@ -291,8 +275,7 @@ fn match_prefix((address, length): Prefix, offsets: [u32; 2], must_match: bool) 
     let mask = &netmask[..octets.len()];
     let network: Vec<u8> = octets.iter().zip(mask).map(|(octet, bits)| octet & bits).collect();
     let mut expressions = load_address(address.is_ipv4(), offsets);
-    expressions
-        .extend((usize::from(length) < mask.len() * 8).then(|| bitwise_mask_expression(mask)));
+    expressions.extend((usize::from(length) < mask.len() * 8).then(|| mask_expr(mask)));
     expressions.push(cmp_expr(&network, must_match));
     expressions
 }
@@ -303,11 +286,11 @@ fn load_address(is_v4: bool, [v4, v6]: [u32; 2]) -> Vec<Vec<u8>> {
 }
 
 fn load_payload(base: u32, offset: u32, length: u32) -> Vec<u8> {
-    numeric_expression("payload", &[(1, REG_1), (2, base), (3, offset), (4, length)])
+    numeric_expr("payload", &[(1, REG_1), (2, base), (3, offset), (4, length)])
 }
 
 fn load_meta(register: u32, key: u32) -> Vec<u8> {
-    numeric_expression("meta", &[(1, register), (2, key)])
+    numeric_expr("meta", &[(1, register), (2, key)])
 }
 
 /// Encodes a `lookup` expression that searches a set for the value in register 1. `extra` is one more attribute: the register that receives
@@ -317,26 +300,22 @@ fn set_lookup(set: &str, extra: Vec<u8>) -> Vec<u8> {
 }
 
 /// An nftables expression whose attributes are all 32-bit numbers, given as `(type, value)`.
-fn numeric_expression(name: &str, attributes: &[(u16, u32)]) -> Vec<u8> {
+fn numeric_expr(name: &str, attributes: &[(u16, u32)]) -> Vec<u8> {
     expression(name, &Vec::from_iter(attributes.iter().map(|&(kind, value)| u32_attr(kind, value))))
 }
 
 fn cmp_expr(value: &[u8], is_equal: bool) -> Vec<u8> {
-    expression(
-        "cmp",
-        &[u32_attr(1, REG_1), u32_attr(2, u32::from(!is_equal)), data_attribute(3, value)],
-    )
+    let operator = u32_attr(2, u32::from(!is_equal));
+    expression("cmp", &[u32_attr(1, REG_1), operator, data_attribute(3, value)])
 }
 
-fn port_range_expression(range: &RangeInclusive<u16>, is_inside: bool) -> Vec<u8> {
-    let (first, last) = (
-        data_attribute(3, &range.start().to_be_bytes()),
-        data_attribute(4, &range.end().to_be_bytes()),
-    );
+fn range_expr(range: &RangeInclusive<u16>, is_inside: bool) -> Vec<u8> {
+    let first = data_attribute(3, &range.start().to_be_bytes());
+    let last = data_attribute(4, &range.end().to_be_bytes());
     expression("range", &[u32_attr(1, REG_1), u32_attr(2, u32::from(!is_inside)), first, last])
 }
 
-fn bitwise_mask_expression(bits: &[u8]) -> Vec<u8> {
+fn mask_expr(bits: &[u8]) -> Vec<u8> {
     let length = u32_attr(3, u32::try_from(bits.len()).unwrap_or_default());
     let (and, xor) = (data_attribute(4, bits), data_attribute(5, &vec![0; bits.len()]));
     expression("bitwise", &[u32_attr(1, REG_1), u32_attr(2, REG_1), length, and, xor])

@@ -6,7 +6,6 @@ use super::*;
 use crate::testing::host_with_veth;
 
 fn sample_table() -> Table {
-    let device_name = || "out".to_owned();
     let prefix = |address: &str, length| (address.parse().unwrap(), length);
     let dnat_matches =
         [Match::Protocol(6), Match::DestinationPortIn("ports".into()), Match::ToLocal];
@@ -20,7 +19,7 @@ fn sample_table() -> Table {
         Rule::new([Match::InputKind("bridge")], Action::Drop).unless(Match::Status(status::DNAT)),
     ];
     let high_ports =
-        [Match::Input(device_name()), Match::Protocol(17), Match::SourcePorts(1024..=2047)];
+        [Match::Input("out".into()), Match::Protocol(17), Match::SourcePorts(1024..=2047)];
     let postrouting_rules = vec![Rule::new(high_ports, Action::Masquerade(Some(1024..=2047)))];
     let chain = |name, kind, hook, rules| Chain { name, kind, hook, priority: -7, rules };
     // 1,500 port ranges, so that the set needs several netlink messages.
@@ -51,6 +50,7 @@ fn nftables_table_can_be_replaced_listed_and_removed() {
         assert_ne!(nftables.generation().unwrap(), generation);
         let listing = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
         let listing = String::from_utf8(listing.stdout).unwrap();
+        let normalised = listing.split_whitespace().collect::<Vec<_>>().join(" ");
         for line in [
             "elements = { 80-90, 65000-65535 }",
             "2997, 2999 }",
@@ -60,7 +60,6 @@ fn nftables_table_can_be_replaced_listed_and_removed() {
             "meta iifkind \"bridge\" ct status ! dnat counter packets 0 bytes 0 drop",
             "iifname \"out\" udp sport 1024-2047 masquerade to :1024-2047",
         ] {
-            let normalised = listing.split_whitespace().collect::<Vec<_>>().join(" ");
             assert!(normalised.contains(line), "{line}\n{listing}");
         }
         let hooks: Vec<_> = nftables.chains().unwrap().iter().map(|chain| chain.hook).collect();

@@ -11,7 +11,7 @@ use crate::netlink::Netlink;
 use crate::testing::wait_until;
 
 const MAC_RULE: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 1]));
-const OTHER_ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 2]));
+const OTHER_MAC_RULE: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 2]));
 
 fn with_fixture(test: impl FnOnce(&Fixture, Pins) + Send) {
     let fixture = Fixture::new();
@@ -169,7 +169,7 @@ fn rules_of_the_previous_process_apply_until_rules_are_changed() {
     with_fixture(|fixture, pins| {
         let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
         old_program.set_rules([MAC_RULE]).unwrap();
-        old_program.add_rule(OTHER_ENDPOINT_MAC).unwrap();
+        old_program.add_rule(OTHER_MAC_RULE).unwrap();
         old_program.attach(None).unwrap();
         drop(old_program);
         let mut new_program = Program::load_with_rules(&pins, fixture.index).unwrap();
@@ -180,7 +180,7 @@ fn rules_of_the_previous_process_apply_until_rules_are_changed() {
             map.keys().count()
         };
         assert_eq!((macs_in_map(&new_program), new_program.rules().len()), (2, 0));
-        new_program.set_rules([MAC_RULE, OTHER_ENDPOINT_MAC]).unwrap();
+        new_program.set_rules([MAC_RULE, OTHER_MAC_RULE]).unwrap();
         new_program.remove_rule(&MAC_RULE).unwrap();
         assert_eq!((macs_in_map(&new_program), new_program.rules().len()), (1, 1));
         let error =
@@ -195,10 +195,7 @@ fn rules_of_the_previous_process_apply_until_rules_are_changed() {
 fn maps_have_room_for_two_full_rule_sets_during_an_update() {
     with_fixture(|fixture, pins| {
         let mut program = Program::load_with_rules(&pins, fixture.index).unwrap();
-        let mac_rules = |from: u64| {
-            let macs = (from..).take(MAX_MACS).map(MacAddr::from_u64);
-            macs.map(Rule::Station).collect::<Vec<_>>()
-        };
+        let mac_rules = |from| (from..).take(MAX_MACS).map(MacAddr::from_u64).map(Rule::Station);
         program.set_rules(mac_rules(0)).unwrap();
         program.set_rules(mac_rules(1 << 20)).unwrap();
         let capacity = MapInfo::from_pin(program.pins.pin_path("stations")).unwrap().max_entries();
@@ -210,11 +207,8 @@ fn maps_have_room_for_two_full_rule_sets_during_an_update() {
 fn attach_errors_identify_another_heddle_or_a_foreign_xdp_program() {
     with_fixture(|fixture, pins| {
         let (old_program, _) = load_and_attach(&pins, fixture.index);
-        let in_use_error = Program::load(&pins, fixture.index).unwrap_err();
-        assert!(
-            in_use_error.to_string().starts_with("another heddle runs on a0"),
-            "{in_use_error}"
-        );
+        let error = Program::load(&pins, fixture.index).unwrap_err();
+        assert!(error.to_string().starts_with("another heddle runs on a0"), "{error}");
         assert!(old_program.counters().is_ok() && fixture.attached_program().is_some());
         // To a heddle instance with another pin directory, the attached program is a foreign one.
         let other_fixture = Fixture::new();

@@ -49,26 +49,10 @@ pub(super) enum Extension {
 
 #[derive(Clone, Debug)]
 pub(super) enum Transport {
-    Udp {
-        port: u16,
-        wrong_length: Option<u16>,
-        payload: Payload,
-    },
-    Tcp {
-        port: u16,
-    },
-    Esp {
-        spi: u32,
-    },
-    /// An ICMP error that quotes a packet which was sent from `source`.
-    Error {
-        is_v4: bool,
-        kind: u8,
-        source: u8,
-        fragment: u8,
-        protocol: u8,
-        port: u16,
-    },
+    Udp { port: u16, wrong_length: Option<u16>, payload: Payload },
+    Tcp { port: u16 },
+    Esp { spi: u32 },
+    IcmpError { is_v4: bool, kind: u8, quoted_source: u8, fragment: u8, protocol: u8, port: u16 },
     Other(u8),
 }
 
@@ -124,8 +108,7 @@ impl Network {
                 frame.extend(u16::try_from(header_len + body.len()).unwrap().to_be_bytes());
                 frame.extend([id.to_be_bytes(), fragment.to_be_bytes()].concat());
                 frame.extend([64, next, 0, 0]);
-                frame.extend(address(LOCAL_ADDRESSES[0], PEER_LAST_OCTET));
-                frame.extend(address(LOCAL_ADDRESSES[0], *destination));
+                frame.extend(addresses(0, [PEER_LAST_OCTET, *destination]));
                 frame.extend(std::iter::repeat_n(1, header_len - 20));
                 frame.extend(body);
             }
@@ -140,8 +123,7 @@ impl Network {
                 frame.extend([0x60, 0, 0, 0]);
                 frame.extend(u16::try_from(body.len()).unwrap().to_be_bytes());
                 frame.extend([next, 64]);
-                frame.extend(address(LOCAL_ADDRESSES[1], PEER_LAST_OCTET));
-                frame.extend(address(LOCAL_ADDRESSES[1], *destination));
+                frame.extend(addresses(1, [PEER_LAST_OCTET, *destination]));
                 frame.extend(body);
             }
         }
@@ -181,20 +163,15 @@ impl Transport {
                 (header.map(u16::to_be_bytes).concat(), protocol::TCP)
             }
             Self::Esp { spi } => (Payload::Spi(*spi).bytes(), protocol::ESP),
-            Self::Error { is_v4, kind, source, fragment, protocol, port } => {
+            Self::IcmpError { is_v4, kind, quoted_source, fragment, protocol, port } => {
                 let mut message = vec![*kind, 0, 0, 0, 0, 0, 0, 0];
-                let local = LOCAL_ADDRESSES[usize::from(!is_v4)];
+                let addresses = addresses(usize::from(!is_v4), [*quoted_source, PEER_LAST_OCTET]);
                 if *is_v4 {
                     message.extend([0x46, 0, 0, 28, 0, 0, 0, *fragment, 64, *protocol, 0, 0]);
-                    message.extend(
-                        [address(local, *source), address(local, PEER_LAST_OCTET), vec![1; 4]]
-                            .concat(),
-                    );
+                    message.extend([addresses, vec![1; 4]].concat());
                 } else {
                     message.extend([0x60, 0, 0, 0, 0, 8, *protocol, 64]);
-                    message.extend(
-                        [address(local, *source), address(local, PEER_LAST_OCTET)].concat(),
-                    );
+                    message.extend(addresses);
                 }
                 message.extend([port.to_be_bytes(), [0x9c, 0x40]].concat());
                 (message, if *is_v4 { protocol::ICMP } else { protocol::ICMPV6 })
@@ -216,13 +193,13 @@ impl Payload {
     }
 }
 
-fn address(base: IpAddr, last: u8) -> Vec<u8> {
-    let mut octets = match base {
-        IpAddr::V4(v4) => v4.octets().to_vec(),
-        IpAddr::V6(v6) => v6.octets().to_vec(),
+/// The source and the destination address in the subnet of a local address, given their last bytes.
+fn addresses(family: usize, last_octets: [u8; 2]) -> Vec<u8> {
+    let prefix = match LOCAL_ADDRESSES[family] {
+        IpAddr::V4(v4) => v4.octets()[..3].to_vec(),
+        IpAddr::V6(v6) => v6.octets()[..15].to_vec(),
     };
-    *octets.last_mut().unwrap() = last;
-    octets
+    last_octets.map(|last| [&prefix[..], &[last]].concat()).concat()
 }
 
 /// Generates mostly frames that a rule can match, some of them corrupted, and occasionally random bytes.
@@ -278,12 +255,12 @@ fn any_transport() -> impl Strategy<Value = Transport> {
         .prop_map(|(port, wrong_length, payload)| Transport::Udp { port, wrong_length, payload });
     let tcp = port().prop_map(|port| Transport::Tcp { port });
     let esp = any_spi().prop_map(|spi| Transport::Esp { spi });
-    let error = (any::<bool>(), select(vec![1, 2, 3, 5, 8, 11, 12, 128, 133]), 1..3_u8, 0..2_u8);
-    let quoted_header = (select(vec![protocol::TCP, protocol::UDP, protocol::ICMP]), port());
-    let error =
-        (error, quoted_header).prop_map(|((is_v4, kind, source, fragment), (protocol, port))| {
-            Transport::Error { is_v4, kind, source, fragment, protocol, port }
-        });
+    let kind = select(vec![1, 2, 3, 5, 8, 11, 12, 128, 133]);
+    let protocol = select(vec![protocol::TCP, protocol::UDP, protocol::ICMP]);
+    let error = (any::<bool>(), kind, 1..3_u8, 0..2_u8, protocol, port()).prop_map(|parts| {
+        let (is_v4, kind, quoted_source, fragment, protocol, port) = parts;
+        Transport::IcmpError { is_v4, kind, quoted_source, fragment, protocol, port }
+    });
     let other_protocol = select(vec![1, 51, 58, 59]).prop_map(Transport::Other);
     prop_oneof![6 => udp, 2 => tcp, 2 => esp, 4 => error, 1 => other_protocol]
 }

@@ -34,15 +34,12 @@ impl Fixture {
     }
 
     fn pin_names(&self) -> Vec<String> {
-        let list_dir = |path: PathBuf| -> Vec<PathBuf> {
-            fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()).collect()
-        };
-        let files =
-            list_dir(self.bpffs.path().join(OURS).join("67")).into_iter().flat_map(list_dir);
-        let mut files: Vec<_> =
-            files.map(|file| file.file_name().unwrap().to_str().unwrap().to_owned()).collect();
-        files.sort();
-        files
+        let list_dir = |path: PathBuf| fs::read_dir(path).unwrap().map(Result::unwrap);
+        let devices = list_dir(self.bpffs.path().join(OURS).join("67"));
+        let pins = devices.flat_map(|device| list_dir(device.path()));
+        let mut names: Vec<_> = pins.map(|pin| pin.file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
     }
 
     fn run<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {

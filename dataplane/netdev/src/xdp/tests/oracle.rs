@@ -4,8 +4,9 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
+use wire::ethernet;
 use wire::ids::{MacAddr, Vni};
-use wire::{ethernet, protocol};
+use wire::protocol::{self, DESTINATION_OPTIONS, HOP_BY_HOP, ROUTING};
 
 use super::super::{Rule, Transport};
 
@@ -21,6 +22,8 @@ use Outcome::{Fragmented, Malformed, Passed, Redirected};
 
 struct Truncated;
 
+type Verdict = Result<Outcome, Truncated>;
+
 /// A packet's addresses, identification and (in IPv4) protocol.
 type FragmentKey = (IpAddr, IpAddr, u32, u8);
 
@@ -32,7 +35,7 @@ pub(super) struct Oracle {
 }
 
 struct IpHeader {
-    packet: FragmentKey,
+    key: FragmentKey,
     protocol: u8,
     is_first: bool,
     more_fragments: bool,
@@ -43,9 +46,9 @@ impl Oracle {
         self.classify_frame(frame).unwrap_or(Malformed)
     }
 
-    fn classify_frame(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
-        let [destination, _source] =
-            [take_bytes::<6>(&mut rest)?, take_bytes::<6>(&mut rest)?].map(MacAddr);
+    fn classify_frame(&mut self, mut rest: &[u8]) -> Verdict {
+        let destination = MacAddr(take_bytes(&mut rest)?);
+        let _source = MacAddr(take_bytes(&mut rest)?);
         let mut ethertype = take_u16(&mut rest)?;
         if destination.is_group() {
             return Ok(Passed);
@@ -72,7 +75,7 @@ impl Oracle {
         }
     }
 
-    fn classify_ipv4(&mut self, packet: &[u8]) -> Result<Outcome, Truncated> {
+    fn classify_ipv4(&mut self, packet: &[u8]) -> Verdict {
         let header: [u8; 20] = *packet.first_chunk().ok_or(Truncated)?;
         let [version_length, _, total_high, total_low, id_high, id_low, high, low, ..] = header;
         let total_len = usize::from(u16::from_be_bytes([total_high, total_low]));
@@ -83,16 +86,16 @@ impl Oracle {
         let address = |offset: usize| IpAddr::from(*header[offset..].first_chunk::<4>().unwrap());
         let identification = u32::from(u16::from_be_bytes([id_high, id_low]));
         let ip = IpHeader {
-            packet: (address(12), address(16), identification, header[9]),
+            key: (address(12), address(16), identification, header[9]),
             protocol: header[9],
             is_first: high & 0x1f == 0 && low == 0,
             more_fragments: high & 0x20 != 0,
         };
-        let bytes = &packet[..total_len.min(packet.len())];
-        self.packet(&ip, bytes.get(header_len..).unwrap_or_default(), total_len - header_len)
+        let payload = packet.get(header_len..total_len.min(packet.len())).unwrap_or_default();
+        Ok(self.classify_ip(&ip, payload, total_len - header_len))
     }
 
-    fn classify_ipv6(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
+    fn classify_ipv6(&mut self, mut rest: &[u8]) -> Verdict {
         let version_word = take_bytes::<4>(&mut rest)?;
         let length = usize::from(take_u16(&mut rest)?);
         let [next, _hops] = take_bytes::<2>(&mut rest)?;
@@ -104,12 +107,8 @@ impl Oracle {
         if !self.is_local(destination) {
             return Ok(Passed);
         }
-        let mut ip = IpHeader {
-            packet: (source, destination, 0, 0),
-            protocol: next,
-            is_first: true,
-            more_fragments: false,
-        };
+        let key = (source, destination, 0, 0);
+        let mut ip = IpHeader { key, protocol: next, is_first: true, more_fragments: false };
         rest = &rest[..length.min(rest.len())];
         // The remaining length according to the IP header.
         let mut ip_len = length;
@@ -118,7 +117,7 @@ impl Oracle {
         }
         if ip.protocol == protocol::FRAGMENT {
             let [next, _, high, low] = take_bytes::<4>(&mut rest)?;
-            ip.packet.2 = u32::from_le_bytes(take_bytes(&mut rest)?);
+            ip.key.2 = u32::from_le_bytes(take_bytes(&mut rest)?);
             ip.protocol = next;
             ip.is_first = high == 0 && low & 0xf8 == 0;
             ip.more_fragments = low & 1 != 0;
@@ -127,40 +126,34 @@ impl Oracle {
                 return Ok(Passed);
             }
         }
-        self.packet(&ip, rest, ip_len)
+        Ok(self.classify_ip(&ip, rest, ip_len))
     }
 
     /// `ip_len` is the length of `rest` according to the IP header.
-    fn packet(&mut self, ip: &IpHeader, rest: &[u8], ip_len: usize) -> Result<Outcome, Truncated> {
-        let destination = ip.packet.1;
-        if !self.is_local(destination) {
-            return Ok(Passed);
+    fn classify_ip(&mut self, ip: &IpHeader, rest: &[u8], ip_len: usize) -> Outcome {
+        if !self.is_local(ip.key.1) {
+            return Passed;
         }
         if !ip.is_first {
-            return Ok(if self.first_fragments.contains(&ip.packet) { Redirected } else { Passed });
+            return if self.first_fragments.contains(&ip.key) { Redirected } else { Passed };
         }
-        let outcome = self.classify_l4(ip, destination, rest, ip_len).unwrap_or(Malformed);
+        let outcome = self.classify_l4(ip, rest, ip_len).unwrap_or(Malformed);
         if ip.more_fragments && outcome == Redirected {
-            self.first_fragments.insert(ip.packet);
+            self.first_fragments.insert(ip.key);
         } else if ip.more_fragments {
-            self.first_fragments.remove(&ip.packet);
+            self.first_fragments.remove(&ip.key);
         }
-        Ok(outcome)
+        outcome
     }
 
-    fn classify_l4(
-        &self,
-        ip: &IpHeader,
-        destination: IpAddr,
-        mut rest: &[u8],
-        ip_len: usize,
-    ) -> Result<Outcome, Truncated> {
-        let verdict = |matches| if matches { Redirected } else { Passed };
+    fn classify_l4(&self, ip: &IpHeader, mut rest: &[u8], ip_len: usize) -> Verdict {
+        let destination = ip.key.1;
+        let redirect_if = |matches| if matches { Redirected } else { Passed };
         let transport = match ip.protocol {
             protocol::ESP => {
                 let spi = u32::from_be_bytes(take_bytes(&mut rest)?);
                 take_bytes::<4>(&mut rest)?;
-                return Ok(verdict(self.is_our_spi(destination, spi)));
+                return Ok(redirect_if(self.is_our_spi(destination, spi)));
             }
             protocol::ICMP | protocol::ICMPV6 => {
                 let is_v4 = ip.protocol == protocol::ICMP;
@@ -170,7 +163,7 @@ impl Oracle {
                             .is_some_and(|transport| self.has_port_rule(source, transport, port))
                 };
                 let quotes_our_port = quoted_source(rest, is_v4).is_some_and(is_our_port);
-                return Ok(verdict(quotes_our_port && !ip.more_fragments));
+                return Ok(redirect_if(quotes_our_port && !ip.more_fragments));
             }
             protocol => match transport_of(protocol) {
                 Some(transport) => transport,
@@ -180,7 +173,7 @@ impl Oracle {
         let (_source, port) = (take_u16(&mut rest)?, take_u16(&mut rest)?);
         let has_port = self.has_port_rule(destination, transport, port);
         if has_port || transport == Transport::Tcp {
-            return Ok(verdict(has_port));
+            return Ok(redirect_if(has_port));
         }
         let length = usize::from(take_u16(&mut rest)?);
         take_u16(&mut rest)?;
@@ -191,14 +184,8 @@ impl Oracle {
         self.classify_udp(ip, port, &rest[..ip_len.min(rest.len())], ip_len)
     }
 
-    fn classify_udp(
-        &self,
-        ip: &IpHeader,
-        port: u16,
-        mut rest: &[u8],
-        ip_len: usize,
-    ) -> Result<Outcome, Truncated> {
-        let destination = ip.packet.1;
+    fn classify_udp(&self, ip: &IpHeader, port: u16, mut rest: &[u8], ip_len: usize) -> Verdict {
+        let destination = ip.key.1;
         let is_tunnel_rule = |rule: &Rule| matches!(*rule, Rule::Vxlan { address, .. } | Rule::Esp { address, .. } if address == destination);
         if ip_len < 8 || !self.rules.iter().any(is_tunnel_rule) {
             return Ok(Passed);
@@ -249,14 +236,11 @@ fn skip_headers(
     ip_len: &mut usize,
 ) -> Result<bool, Truncated> {
     for _ in 0..4 {
-        let is_routing = ip.protocol == protocol::ROUTING;
-        if !is_routing
-            && ![protocol::HOP_BY_HOP, protocol::DESTINATION_OPTIONS].contains(&ip.protocol)
-        {
+        if ![HOP_BY_HOP, ROUTING, DESTINATION_OPTIONS].contains(&ip.protocol) {
             break;
         }
         let [next, length, _, segments, ..] = take_bytes::<8>(rest)?;
-        if is_routing && segments != 0 {
+        if ip.protocol == ROUTING && segments != 0 {
             return Ok(false);
         }
         ip.protocol = next;

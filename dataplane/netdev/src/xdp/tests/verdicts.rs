@@ -43,16 +43,16 @@ impl Classifier {
 
     /// Runs the program, and checks that its counters agree with its action.
     fn classify(&mut self, frame: &[u8]) -> Outcome {
-        let old_counters = self.program.counters().unwrap();
+        let old = self.program.counters().unwrap();
         let options = TestRunOptions { data_in: Some(frame), ..TestRunOptions::default() };
         let result = self.program.loaded_xdp().unwrap().test_run(options).unwrap().return_value;
-        let new_counters = self.program.counters().unwrap();
+        let new = self.program.counters().unwrap();
         let deltas = [
-            new_counters.taken - old_counters.taken,
-            new_counters.passed - old_counters.passed,
-            new_counters.unserved - old_counters.unserved,
-            new_counters.malformed - old_counters.malformed,
-            new_counters.fragments - old_counters.fragments,
+            new.taken - old.taken,
+            new.passed - old.passed,
+            new.unserved - old.unserved,
+            new.malformed - old.malformed,
+            new.fragments - old.fragments,
         ];
         match (result, deltas) {
             (XDP_DROP, [0, 0, 1, 0, 0]) => Outcome::Redirected,
@@ -98,8 +98,8 @@ fn vxlan_frame(family: usize, vni: u32) -> FrameSpec {
 
 #[test]
 fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
-    let mut xdp =
-        Classifier::with_rules(&[vxlan_rule(0, 4789, 7), Rule::Vlan(Vid::new(257).unwrap())]);
+    let vlan_rule = Rule::Vlan(Vid::new(257).unwrap());
+    let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7), vlan_rule]);
     let insert_tag = |frame: &[u8], tag: [u8; 4]| [&frame[..12], &tag, &frame[12..]].concat();
     let (right_vni, wrong_vni) = (vxlan_frame(0, 7).bytes(), vxlan_frame(0, 8).bytes());
     let mut run_program = |frame: &[u8]| {
@@ -111,10 +111,8 @@ fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
         (result.return_value, output)
     };
     // This VLAN tag has the rule's VLAN ID and priority 5.
-    assert_eq!(
-        run_program(&insert_tag(&right_vni, [0x81, 0, 0xa1, 1])),
-        (XDP_DROP, right_vni.clone())
-    );
+    let tagged = insert_tag(&right_vni, [0x81, 0, 0xa1, 1]);
+    assert_eq!(run_program(&tagged), (XDP_DROP, right_vni.clone()));
     let (customer, service) = (|low| [0x81, 0, 1, low], [0x88, 0xa8, 1, 1]);
     let wrong_tags = [customer(2), service].map(|tag| insert_tag(&right_vni, tag));
     for frame in wrong_tags.into_iter().chain([insert_tag(&wrong_vni, customer(1)), right_vni]) {
@@ -155,12 +153,9 @@ fn xdp_program_matches_the_reference_model_for_random_frames_and_rules() {
         Ok(())
     });
     outcome.unwrap();
-    let outcome_counts = outcome_counts.into_inner();
     // Fragmented tunnel packets need no minimum count: the generator rarely makes them, and they have their own test.
-    assert!(
-        outcome_counts[..3].iter().all(|count| *count > 500),
-        "passed, redirected and malformed: {outcome_counts:?}"
-    );
+    let [counts @ .., _fragmented] = outcome_counts.into_inner();
+    assert!(counts.iter().all(|count| *count > 500), "passed, redirected, malformed: {counts:?}");
 }
 
 #[test]
@@ -171,12 +166,8 @@ fn mac_rule_matches_in_any_vlan_but_not_broadcast() {
         assert!(xdp.redirects(&to(ENDPOINT_MAC)));
         assert!(!xdp.redirects(&to(HOST_MAC)) && !xdp.redirects(&to(MacAddr::BROADCAST)));
     }
-    let arp = FrameSpec {
-        destination: ENDPOINT_MAC,
-        network: Network::Other(ethernet::ARP),
-        ..vxlan_frame(0, 7)
-    };
-    assert!(xdp.redirects(&arp));
+    let network = Network::Other(ethernet::ARP);
+    assert!(xdp.redirects(&FrameSpec { destination: ENDPOINT_MAC, network, ..vxlan_frame(0, 7) }));
 }
 
 #[test]
@@ -221,10 +212,8 @@ fn ike_and_foreign_spis_pass_to_the_kernel() {
             assert_eq!(xdp.redirects(&FrameSpec::udp(family, 4500, Payload::Spi(spi))), is_ours);
             assert!(!xdp.redirects(&FrameSpec::udp(family, 4501, Payload::Spi(spi))));
         }
-        assert!(
-            !xdp.redirects(&FrameSpec::udp(family, 4500, Payload::Spi(0))),
-            "the non-ESP marker"
-        );
+        let ike = FrameSpec::udp(family, 4500, Payload::Spi(0));
+        assert!(!xdp.redirects(&ike), "the non-ESP marker");
         let keepalive = FrameSpec::udp(family, 4500, Payload::Bytes(vec![0xff]));
         assert!(!xdp.redirects(&FrameSpec { padding: 18, ..keepalive }), "padding is not an SPI");
     }
@@ -250,23 +239,20 @@ fn ip_options_and_extension_headers_are_skipped() {
     assert!(!matches(vec![Extension::Routing { segments_left: 1 }]), "not the final destination");
     assert!(matches(vec![Extension::Fragment { offset_more: 0, id: 1 }]), "an atomic fragment");
     assert!(matches((0..4).map(options).collect()) && !matches((0..5).map(options).collect()));
-    let mut chain: Vec<_> = (0..4).map(options).collect();
-    chain.push(Extension::Fragment { offset_more: 0, id: 1 });
-    chain.extend((0..4).map(options));
-    assert!(matches(chain));
+    let atomic_fragment = Extension::Fragment { offset_more: 0, id: 1 };
+    let chain = (0..4).map(options).chain([atomic_fragment]).chain((0..4).map(options));
+    assert!(matches(chain.collect()));
 }
 
 #[test]
 fn later_fragments_get_the_verdict_of_the_first() {
     let udp_rule = |family| port_rule(family, Transport::Udp, 67, 67);
     let mut xdp = Classifier::with_rules(&[udp_rule(0), udp_rule(1)]);
-    let datagram_to =
-        |family, port| FrameSpec::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
     for family in [0, 1] {
-        let [bound_port, other_port] =
-            [67, 68].map(|port| as_fragment(datagram_to(family, port), true));
+        let datagram_to = |port| FrameSpec::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
+        let [bound_port, other_port] = [67, 68].map(|port| as_fragment(datagram_to(port), true));
         // A later fragment's payload must not be read as a header.
-        let later = [67, 68].map(|port| as_fragment(datagram_to(family, port), false));
+        let later = [67, 68].map(|port| as_fragment(datagram_to(port), false));
         assert!(!later.iter().any(|later| xdp.redirects(later)), "the first fragment is unknown");
         assert!(xdp.redirects(&bound_port));
         assert!(later.iter().all(|later| xdp.redirects(later)));
