@@ -90,9 +90,7 @@ mod tests {
                 assert_eq!(Greeting::of(&corrupt), None);
             }
         }
-        assert_eq!(
-            replies[1].frame(source)[12..],
-            [0x88, 0xb5, 2, 0, 0, 0, 0, 0, 0, 0, 0x12, 0x34]
-        );
+        let expected = [0x88, 0xb5, 2, 0, 0, 0, 0, 0, 0, 0, 0x12, 0x34];
+        assert_eq!(replies[1].frame(source)[12..], expected);
     }
 }

@@ -1,6 +1,6 @@
 //! The message types and the report format that IGMP and MLD share.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use zerocopy::byteorder::network_endian::U16;
@@ -44,9 +44,7 @@ pub enum Interest {
 
 /// The fields after the header of an IGMPv3 or MLDv2 query, without its sources (RFC 3376, 4.1; RFC
 /// 3810, 5.1).
-#[derive(
-    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
-)]
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct QueryTail {
     pub(super) flags: u8,
@@ -55,9 +53,7 @@ pub(super) struct QueryTail {
 }
 
 /// The header of an IGMPv3 or MLDv2 report (RFC 3376, 4.2; RFC 3810, 5.2).
-#[derive(
-    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
-)]
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Report {
     kind: u8,
@@ -68,9 +64,7 @@ struct Report {
 }
 
 /// The header of a group record. Source addresses and auxiliary data follow.
-#[derive(
-    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
-)]
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct GroupRecord<const OCTETS: usize> {
     kind: u8,
@@ -89,18 +83,18 @@ pub(super) fn decode(code: u8) -> u32 {
     }
 }
 
-/// Parses an IGMPv3 or MLDv2 report. `group` converts the group addresses.
-pub(super) fn parse_report<const OCTETS: usize>(
-    message: &[u8],
-    group: impl Fn([u8; OCTETS]) -> Option<IpAddr>,
-) -> Option<Vec<Record>> {
+/// Parses an IGMPv3 or MLDv2 report, whose addresses have `OCTETS` bytes.
+pub(super) fn parse_report<const OCTETS: usize>(message: &[u8]) -> Option<Vec<Record>>
+where
+    [u8; OCTETS]: Into<IpAddr>,
+{
     let (report, mut rest) = Report::ref_from_prefix(message).ok()?;
     let mut records = Vec::new();
     for _ in 0..report.record_count.get() {
-        let (record, tail) = GroupRecord::ref_from_prefix(rest).ok()?;
+        let (record, tail) = GroupRecord::<OCTETS>::ref_from_prefix(rest).ok()?;
         let sources = record.source_count.get();
         rest = tail.get(OCTETS * usize::from(sources) + 4 * usize::from(record.aux_words)..)?;
-        let group = group(record.group)?;
+        let group = group_address(record.group)?;
         records.extend(interest_of(record.kind, sources).map(|wish| Record { group, wish }));
     }
     Some(records)
@@ -152,16 +146,14 @@ const CHANGE_TO_EXCLUDE: u8 = 4;
 const ALLOW_NEW_SOURCES: u8 = 5;
 const BLOCK_OLD_SOURCES: u8 = 6;
 
-/// Converts octets to an IPv4 group address; `None` if it is not multicast.
-pub(super) fn group_v4(octets: [u8; 4]) -> Option<IpAddr> {
-    let group = Ipv4Addr::from(octets);
-    group.is_multicast().then_some(group.into())
+/// Converts octets to a group address; `None` if it is not multicast.
+pub(super) fn group_address(octets: impl Into<IpAddr>) -> Option<IpAddr> {
+    Some(octets.into()).filter(IpAddr::is_multicast)
 }
 
-/// Converts octets to an IPv6 group address; `None` if it is not multicast.
-pub(super) fn group_v6(octets: [u8; 16]) -> Option<IpAddr> {
-    let group = Ipv6Addr::from(octets);
-    group.is_multicast().then_some(group.into())
+/// Makes the message for a report or leave of the older protocol versions, which name a single group.
+pub(super) fn single_report(group: impl Into<IpAddr>, wish: Interest) -> Option<Message> {
+    Some(Message::Report(vec![Record { group: group_address(group)?, wish }]))
 }
 
 #[cfg(test)]

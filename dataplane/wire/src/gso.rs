@@ -76,7 +76,6 @@ pub struct Segmentation {
     segment_count: usize,
 }
 
-/// The per-segment fields of the IP header.
 #[derive(Clone, Copy, Debug)]
 enum IpFields {
     V4 {

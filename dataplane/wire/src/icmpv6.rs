@@ -178,9 +178,7 @@ mod tests {
     #[test]
     fn link_layer_option_is_found_after_other_options() {
         let source = LinkLayerAddress::new(SOURCE_LINK_LAYER_ADDRESS, MAC);
-        let mut options = vec![14, 2];
-        options.extend_from_slice(&[7; 14]);
-        options.extend_from_slice(source.as_bytes());
+        let options = [&[14, 2][..], &[7; 14], source.as_bytes()].concat();
         assert_eq!(link_layer_address(&options, SOURCE_LINK_LAYER_ADDRESS), Some(MAC));
         assert_eq!(link_layer_address(&options, TARGET_LINK_LAYER_ADDRESS), None);
     }
@@ -189,9 +187,8 @@ mod tests {
     fn malformed_options_stop_parsing() {
         let option = LinkLayerAddress::new(TARGET_LINK_LAYER_ADDRESS, MAC);
         let after_option = |bad: &[u8]| [bad, option.as_bytes()].concat();
-        for options in
-            [after_option(&[14, 0]), after_option(&[14, 9]), option.as_bytes()[..7].to_vec()]
-        {
+        let truncated = option.as_bytes()[..7].to_vec();
+        for options in [after_option(&[14, 0]), after_option(&[14, 9]), truncated] {
             assert_eq!(link_layer_address(&options, TARGET_LINK_LAYER_ADDRESS), None);
         }
     }

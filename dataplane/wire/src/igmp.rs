@@ -8,7 +8,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::checksum::Sum;
 use super::group_records::{
-    Interest, Message, Query, QueryTail, Record, build_report, decode, group_v4, parse_report,
+    Interest, Message, Query, QueryTail, Record, build_report, decode, group_address, parse_report,
+    single_report,
 };
 #[doc(hidden)]
 pub use crate::released::igmp::*;
@@ -59,15 +60,11 @@ pub const fn is_of_membership(kind: u8) -> bool {
 /// Parses a message whose checksum was verified; `None` if it is truncated or inconsistent.
 pub fn parse(message: &[u8]) -> Option<Message> {
     let (header, rest) = Header::ref_from_prefix(message).ok()?;
-    let report = |interest| {
-        let group = group_v4(header.group)?;
-        Some(Message::Report(vec![Record { group, wish: interest }]))
-    };
     match header.kind {
         QUERY => parse_query(header, rest).map(Message::Query),
-        REPORT_V1 | REPORT_V2 => report(Interest::Wanted),
-        LEAVE => report(Interest::Left),
-        REPORT_V3 => parse_report(message, group_v4).map(Message::Report),
+        REPORT_V1 | REPORT_V2 => single_report(header.group, Interest::Wanted),
+        LEAVE => single_report(header.group, Interest::Left),
+        REPORT_V3 => parse_report::<4>(message).map(Message::Report),
         _ => None,
     }
 }
@@ -82,7 +79,7 @@ fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
     };
     let group = match header.group {
         [0, 0, 0, 0] => None,
-        group => Some(group_v4(group)?),
+        group => Some(group_address(group)?),
     };
     Some(Query { group, patience: Duration::from_millis(u64::from(tenths) * 100) })
 }
@@ -133,8 +130,7 @@ mod tests {
             let group = GROUP.octets();
             Header { kind, max_resp, checksum: U16::ZERO, group }.as_bytes().to_vec()
         };
-        let report =
-            |interest| Some(Message::Report(vec![Record { group: GROUP.into(), wish: interest }]));
+        let report = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
         assert_eq!(parse(&message(REPORT_V1, 0)), report(Interest::Wanted));
         assert_eq!(parse(&message(REPORT_V2, 0)), report(Interest::Wanted));
         assert_eq!(parse(&message(LEAVE, 0)), report(Interest::Left));

@@ -231,8 +231,7 @@ mod tests {
 
     /// Builds an IPv6 packet with the extension headers `chain`, followed by `protocol`.
     fn packet(chain: &[(u8, &[u8])], protocol: u8) -> Vec<u8> {
-        let mut types: Vec<u8> = chain.iter().map(|(kind, _)| *kind).collect();
-        types.push(protocol);
+        let types: Vec<u8> = chain.iter().map(|(kind, _)| *kind).chain([protocol]).collect();
         let mut bytes = vec![0; HEADER_LEN];
         (bytes[0], bytes[6]) = (0x60, types[0]);
         for ((_, body), next) in chain.iter().zip(&types[1..]) {
@@ -250,16 +249,15 @@ mod tests {
 
     #[test]
     fn upper_layer_is_found_after_extension_headers() {
-        let expected = |protocol, offset, fragment| Some(UpperLayer { protocol, offset, fragment });
-        let parse_chain = |chain: &[(u8, &[u8])]| upper_layer(&packet(chain, protocol::TCP));
-        assert_eq!(parse_chain(&[]), expected(protocol::TCP, 40, false));
-        assert_eq!(parse_chain(&[OPTIONS, LONG_OPTIONS]), expected(protocol::TCP, 64, false));
-        assert_eq!(parse_chain(&[FIRST_FRAGMENT, OPTIONS]), expected(protocol::TCP, 56, true));
-        assert_eq!(parse_chain(&[ATOMIC_FRAGMENT]), expected(protocol::TCP, 48, false));
-        assert_eq!(
-            parse_chain(&[LATER_FRAGMENT, OPTIONS]),
-            expected(protocol::HOP_BY_HOP, 48, true)
-        );
+        let check = |chain: &[(u8, &[u8])], protocol, offset, fragment| {
+            let upper = upper_layer(&packet(chain, protocol::TCP));
+            assert_eq!(upper, Some(UpperLayer { protocol, offset, fragment }), "{chain:?}");
+        };
+        check(&[], protocol::TCP, 40, false);
+        check(&[OPTIONS, LONG_OPTIONS], protocol::TCP, 64, false);
+        check(&[FIRST_FRAGMENT, OPTIONS], protocol::TCP, 56, true);
+        check(&[ATOMIC_FRAGMENT], protocol::TCP, 48, false);
+        check(&[LATER_FRAGMENT, OPTIONS], protocol::HOP_BY_HOP, 48, true);
     }
 
     #[test]
@@ -272,10 +270,8 @@ mod tests {
         assert_eq!(fragment_of(&[OPTIONS, ATOMIC_FRAGMENT]), None);
         assert_eq!(fragment_of(&[FIRST_FRAGMENT]), Some((protocol::TCP, 9, 40)));
         assert_eq!(fragment_of(&[FIRST_FRAGMENT, OPTIONS]), Some((protocol::HOP_BY_HOP, 9, 40)));
-        assert_eq!(
-            fragment_of(&[LONG_OPTIONS, ATOMIC_FRAGMENT, LATER_FRAGMENT]),
-            Some((protocol::TCP, 9, 64))
-        );
+        let behind_atomic = [LONG_OPTIONS, ATOMIC_FRAGMENT, LATER_FRAGMENT];
+        assert_eq!(fragment_of(&behind_atomic), Some((protocol::TCP, 9, 64)));
     }
 
     #[test]

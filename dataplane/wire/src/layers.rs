@@ -108,14 +108,8 @@ mod tests {
         for count in 0..=3 {
             let frame = [&untagged[..12], &tags[..count].concat(), &untagged[12..]].concat();
             let l3 = 14 + 4 * count;
-            let expected = Layers {
-                version: Version::V6,
-                l3,
-                l4: l3 + 40,
-                end: l3 + 51,
-                protocol: protocol::UDP,
-                fragment: false,
-            };
+            let (l4, end, protocol) = (l3 + 40, l3 + 51, protocol::UDP);
+            let expected = Layers { version: Version::V6, l3, l4, end, protocol, fragment: false };
             assert_eq!(Layers::of(&frame), (count <= MAX_TAGS).then_some(expected));
         }
     }

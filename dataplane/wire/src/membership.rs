@@ -83,7 +83,6 @@ mod tests {
 
     use super::*;
 
-    /// Builds an IPv4 frame with an IGMP report for `groups` groups.
     fn frame(groups: u8) -> Vec<u8> {
         let record =
             |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: Interest::Wanted };

@@ -7,7 +7,8 @@ use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::group_records::{
-    Interest, Message, Query, QueryTail, Record, build_report, group_v6, parse_report,
+    Interest, Message, Query, QueryTail, Record, build_report, group_address, parse_report,
+    single_report,
 };
 #[doc(hidden)]
 pub use crate::released::mld::*;
@@ -60,17 +61,13 @@ pub const fn is_of_membership(kind: u8) -> bool {
 /// Parses a message whose checksum was verified; `None` if it is truncated or inconsistent.
 pub fn parse(message: &[u8]) -> Option<Message> {
     if *message.first()? == REPORT_V2 {
-        return parse_report(message, group_v6).map(Message::Report);
+        return parse_report::<16>(message).map(Message::Report);
     }
     let (header, rest) = Header::ref_from_prefix(message).ok()?;
-    let report = |interest| {
-        let group = group_v6(header.group)?;
-        Some(Message::Report(vec![Record { group, wish: interest }]))
-    };
     match header.kind {
         QUERY => parse_query(header, rest).map(Message::Query),
-        REPORT_V1 => report(Interest::Wanted),
-        DONE => report(Interest::Left),
+        REPORT_V1 => single_report(header.group, Interest::Wanted),
+        DONE => single_report(header.group, Interest::Left),
         _ => None,
     }
 }
@@ -86,7 +83,7 @@ fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
     };
     let group = match header.group {
         group if group == [0; 16] => None,
-        group => Some(group_v6(group)?),
+        group => Some(group_address(group)?),
     };
     Some(Query { group, patience: Duration::from_millis(millis) })
 }
@@ -139,8 +136,7 @@ mod tests {
             let header = Header { kind, code: 0, checksum, max_resp, reserved, group };
             header.as_bytes().to_vec()
         };
-        let report =
-            |interest| Some(Message::Report(vec![Record { group: GROUP.into(), wish: interest }]));
+        let report = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
         assert_eq!(parse(&message(REPORT_V1, 0)), report(Interest::Wanted));
         assert_eq!(parse(&message(DONE, 0)), report(Interest::Left));
         let patience = Duration::from_millis(1000);

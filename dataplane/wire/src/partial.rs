@@ -179,23 +179,18 @@ mod tests {
     }
 
     /// Builds a frame whose two payload bytes make its complete checksum equal the pseudo-header's sum, so that it looks partial.
-    fn ambiguous_frame(spec: &FrameSpec) -> Vec<u8> {
-        let mut spec = spec.clone();
-        (0..=u16::MAX)
-            .find_map(|word| {
-                spec.payload = word.to_be_bytes().to_vec();
-                let (complete, (partial, _)) = (spec.complete_frame(), spec.partial_frame());
-                (complete == partial).then_some(complete)
-            })
-            .unwrap()
+    fn ambiguous_frame(v6: bool, tcp: bool) -> Vec<u8> {
+        let spec =
+            |word: u16| FrameSpec { v6, tcp, tagged: false, payload: word.to_be_bytes().into() };
+        let is_ambiguous = |spec: &FrameSpec| spec.complete_frame() == spec.partial_frame().0;
+        (0..=u16::MAX).map(spec).find(is_ambiguous).unwrap().complete_frame()
     }
 
     #[test]
     fn complete_checksum_that_looks_partial_is_reported_as_verified() {
         for (v6, tcp) in [(false, true), (true, true), (false, false), (true, false)] {
-            let frame = ambiguous_frame(&FrameSpec { v6, tcp, tagged: false, payload: Vec::new() });
             let verified = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
-            assert_eq!(recognise(&frame), verified, "v6 {v6}, tcp {tcp}");
+            assert_eq!(recognise(&ambiguous_frame(v6, tcp)), verified, "v6 {v6}, tcp {tcp}");
         }
     }
 

@@ -19,7 +19,6 @@ pub(crate) fn frame(v6: bool, protocol: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The frame with an 802.1Q tag.
 pub(crate) fn with_vlan_tag(frame: &[u8]) -> Vec<u8> {
     [&frame[..12], &[0x81, 0, 0, 0], &frame[12..]].concat()
 }

@@ -110,10 +110,7 @@ mod tests {
     #[test]
     fn vlan_id_excludes_0_and_4095() {
         assert_eq!([0, 4095, 4096, u16::MAX].map(Vid::new), [None; 4]);
-        assert_eq!(
-            [1, 4094].map(|number| Vid::new(number).map(Vid::number)),
-            [Some(1), Some(4094)]
-        );
+        assert_eq!([1, 4094].map(|number| Vid::new(number).unwrap().number()), [1, 4094]);
         assert_eq!(format!("{0} {0:?}", Vid::new(67).unwrap()), "67 Vid(67)");
     }
 

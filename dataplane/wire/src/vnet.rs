@@ -16,33 +16,19 @@ const NEEDS_CSUM: u8 = 1;
 /// In [`Header::flags`]: the checksum was verified.
 const DATA_VALID: u8 = 2;
 
-/// In [`Header::gso_type`]: not a GSO packet.
+/// The values of [`Header::gso_type`].
 const GSO_NONE: u8 = 0;
-/// In [`Header::gso_type`]: TCP over IPv4.
 const GSO_TCPV4: u8 = 1;
-/// In [`Header::gso_type`]: TCP over IPv6.
 const GSO_TCPV6: u8 = 4;
-/// In [`Header::gso_type`]: UDP datagrams.
 const GSO_UDP_L4: u8 = 5;
 /// A flag in [`Header::gso_type`] for TCP: CWR is set, and only the first segment keeps it.
 const GSO_ECN: u8 = 0x80;
 
 /// The header before a packet. Fields are in the machine's byte order, which is what TAP and
 /// AF_PACKET use unless told otherwise (`TUNSETVNETLE`, `TUNSETVNETBE`).
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Debug,
-    Default,
-    FromBytes,
-    IntoBytes,
-    KnownLayout,
-    Immutable,
-    Unaligned,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(C)]
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 pub struct Header {
     /// The checksum flags.
     pub flags: u8,
@@ -195,20 +181,16 @@ mod tests {
     fn header_layout_matches_the_kernel() {
         let frame = [0x80; 100];
         let encoded = Header::from_offload(TCP_GSO, &frame);
-        let mut expected = vec![1, 0x81];
-        for field in [34u16 + 32, 1448, 34, 16] {
-            expected.extend_from_slice(&field.to_ne_bytes());
-        }
-        assert_eq!(encoded.as_bytes(), expected);
+        let fields = [34u16 + 32, 1448, 34, 16];
+        assert_eq!(encoded.as_bytes(), [&[1, 0x81], fields.as_bytes()].concat());
     }
 
     #[test]
     fn offload_states_round_trip() {
-        let plain = |checksum| Offload { checksum, ..Offload::PLAIN };
+        let verified = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
         let udp = Offload { gso: Gso::Udp, csum_offset: 6, ..TCP_GSO };
         let tcp6 = Offload { gso: Gso::Tcp6, ..TCP_GSO };
-        for offload in [TCP_GSO, udp, tcp6, plain(Checksum::Unverified), plain(Checksum::Verified)]
-        {
+        for offload in [TCP_GSO, udp, tcp6, Offload::PLAIN, verified] {
             let encoded = Header::from_offload(offload, &[0; 100]);
             assert_eq!(encoded.to_offload(100), Ok(offload));
         }
