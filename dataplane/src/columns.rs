@@ -86,10 +86,8 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        assert_eq!(
-            escape_controls("a\n\x1b[2J\u{9b}\u{202e}é", LAYOUT),
-            "a\n\\u001b[2J\\u009b\\u202eé"
-        );
+        let escaped = escape_controls("a\n\x1b[2J\u{9b}\u{202e}é", LAYOUT);
+        assert_eq!(escaped, "a\n\\u001b[2J\\u009b\\u202eé");
         let table =
             fmt::from_fn(|f| write_compact(f, ["a", "b"], [["1\n2".to_owned(), "3".to_owned()]]));
         assert_eq!(table.to_string(), "a         b\n1\\u000a2  3\n");

@@ -99,20 +99,16 @@ struct Snapshots<T> {
 impl<T> Publication<T> {
     /// Publishes a first snapshot to `workers` workers, none of which has subscribed yet.
     pub fn new(first: Arc<T>, workers: usize) -> Self {
-        let offline_slot = || CachePadded::new(AtomicU64::new(OFFLINE));
         let snapshots = Snapshots {
             generation: Generation::FIRST.0,
             current: first,
             retired: Vec::new(),
             is_subscribed: vec![false; workers].into(),
         };
-        Self {
-            shared: Arc::new(Shared {
-                generation: CachePadded::new(AtomicU64::new(Generation::FIRST.0)),
-                generations: (0..workers).map(|_| offline_slot()).collect(),
-                snapshots: Mutex::new(snapshots),
-            }),
-        }
+        let generation = CachePadded::new(AtomicU64::new(Generation::FIRST.0));
+        let generations = (0..workers).map(|_| CachePadded::new(AtomicU64::new(OFFLINE))).collect();
+        let shared = Shared { generation, generations, snapshots: Mutex::new(snapshots) };
+        Self { shared: Arc::new(shared) }
     }
 
     /// Makes `snapshot` the current one, frees retired ones that no worker uses any more, and

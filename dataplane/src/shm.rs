@@ -102,7 +102,7 @@ impl Deref for SharedLines {
 
     #[inline(always)]
     fn deref(&self) -> &[Line] {
-        // SAFETY: `lines` and `count` describe initialised memory (zero is a valid word) that
+        // SAFETY: `lines` and `line_count` describe initialised memory (zero is a valid word) that
         // the backing keeps mapped at this address for as long as `self`, and all access is by
         // shared reference to atomics.
         unsafe { std::slice::from_raw_parts(self.lines.as_ptr(), self.line_count) }
@@ -121,7 +121,6 @@ mod mapped;
 #[cfg(all(test, not(loom)))]
 mod tests {
     use std::os::fd::OwnedFd;
-
     use std::sync::atomic::Ordering;
 
     use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd_create};
@@ -141,9 +140,8 @@ mod tests {
         assert_eq!(lines.as_ptr().addr() % HUGE_PAGE_BYTES, 4096);
         lines.iter().zip(0..).for_each(|(line, word)| line.0[3].store(word, Ordering::Relaxed));
         lines.collapse(usize::MAX);
-        assert!(
-            mapping.iter().zip(0..).all(|(line, word)| line.0[3].load(Ordering::Relaxed) == word)
-        );
+        let words = mapping.iter().map(|line| line.0[3].load(Ordering::Relaxed));
+        assert!(words.eq(0..100_000));
         lines[67].0[0].store(257, Ordering::Relaxed);
         assert_eq!(mapping[67].0[0].load(Ordering::Relaxed), 257);
     }

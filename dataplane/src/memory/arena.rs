@@ -91,7 +91,10 @@ impl Arena {
         if geometry.small == 0 || geometry.runs == 0 {
             return Err(ArenaError::Empty(geometry));
         }
-        let arena = Arc::new(Self::map(geometry)?);
+        let (bytes, huge_flags) = (geometry.bytes(), MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB);
+        let arena = Self::map_pages(geometry, bytes.next_multiple_of(HUGE_PAGE_BYTES), huge_flags)
+            .or_else(|_| Self::map_pages(geometry, bytes, MemfdFlags::empty()));
+        let arena = Arc::new(arena?);
         let owners = (0..=u8::MAX).map(WorkerId).take(geometry.owners.into());
         let frames = owners.map(|owner| arena.create_frames(owner)).collect();
         Ok(Pool::for_all_owners(&arena, frames))
@@ -186,7 +189,7 @@ impl Arena {
     /// Creates the owning [`Frame`] of a buffer in the pool of `owner`.
     ///
     /// # Safety
-    /// `slot` is one of [`Arena::slot_ranges`] that owner, and no `Frame` for it exists in this process.
+    /// `slot` is in the [`Arena::slot_ranges`] of that owner, and no `Frame` for it exists in this process.
     pub(super) unsafe fn frame_for_slot(&self, slot: usize, owner: WorkerId) -> Frame {
         let size = if slot < self.small_slot_count() { Size::Small } else { Size::Run };
         // SAFETY: a slot starts inside the mapping, on a chunk boundary; the caller guarantees the
@@ -202,13 +205,6 @@ impl Arena {
     /// Records the free buffers of a pool that is being dropped, so that the arena can tell whether it is safe to unmap.
     pub(super) fn count_dropped_pool(&self, slots: usize) {
         self.slots_of_dropped_pools.fetch_add(slots, Ordering::AcqRel);
-    }
-
-    fn map(geometry: Geometry) -> Result<Self, ArenaError> {
-        let bytes = geometry.bytes();
-        let huge_flags = MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB;
-        Self::map_pages(geometry, bytes.next_multiple_of(HUGE_PAGE_BYTES), huge_flags)
-            .or_else(|_| Self::map_pages(geometry, bytes, MemfdFlags::empty()))
     }
 
     /// Creates and maps the memfd with the page size that `kind` selects. With huge pages, it fails unless the whole size can be reserved.
@@ -231,13 +227,8 @@ impl Arena {
         // does nothing, and nothing depends on it.
         let _ = unsafe { rustix::mm::madvise(base, bytes, Advice::LinuxHugepage) };
         let base = NonNull::new(base.cast()).ok_or(ArenaError::Empty(geometry))?;
-        Ok(Self {
-            base,
-            mapped_bytes: bytes,
-            geometry,
-            memfd,
-            slots_of_dropped_pools: AtomicUsize::new(0),
-        })
+        let slots_of_dropped_pools = AtomicUsize::new(0);
+        Ok(Self { base, mapped_bytes: bytes, geometry, memfd, slots_of_dropped_pools })
     }
 
     /// Creates the one owning [`Frame`] of each small and each large buffer in the pool of `owner`.

@@ -108,8 +108,8 @@ impl Ledger {
     /// [`SharedError`] if the file is not a ledger.
     #[cfg(not(loom))]
     pub fn take_over(arena: Arc<Arena>, file: OwnedFd) -> Result<Self, SharedError> {
-        let mut ledger =
-            Self { arena, lines: SharedLines::map(file, LEDGER_LAYOUT)?, this_process_entry: 0 };
+        let lines = SharedLines::map(file, LEDGER_LAYOUT)?;
+        let mut ledger = Self { arena, lines, this_process_entry: 0 };
         ledger.this_process_entry = ledger.next_id() << ID_SHIFT;
         Ok(ledger)
     }
@@ -329,9 +329,8 @@ mod tests {
             let (start, tag) = (frame.bytes().as_ptr(), frame.tag());
             let offset = ledger.lend(frame, &mut socket, Purpose::Fill, 1).unwrap();
             let address = offset + size.bytes() - 1;
-            let Return::Frame(frame) = ledger.reclaim(&mut socket, Purpose::Fill, address) else {
-                panic!("{size:?} did not come back");
-            };
+            let result = ledger.reclaim(&mut socket, Purpose::Fill, address);
+            let Return::Frame(frame) = result else { panic!("{size:?} did not come back") };
             assert_eq!((frame.bytes().as_ptr(), frame.tag(), frame.bytes()[256]), (start, tag, 67));
             let second_reclaim = ledger.reclaim(&mut socket, Purpose::Fill, address);
             assert!(matches!(second_reclaim, Return::Foreign));
@@ -346,9 +345,8 @@ mod tests {
         let (mut owner, mut socket2) = (ledger.borrower(), ledger.borrower());
         let frame = pools[1].take(Size::Small).unwrap();
         let offset = ledger.lend(frame, &mut owner, Purpose::Fill, 1).unwrap();
-        let bytes = GEOMETRY.bytes();
-        for address in [offset + SMALL_BYTES, offset.wrapping_sub(1), bytes, bytes + 67, usize::MAX]
-        {
+        let end = GEOMETRY.bytes();
+        for address in [offset + SMALL_BYTES, offset.wrapping_sub(1), end, end + 67, usize::MAX] {
             assert!(matches!(ledger.reclaim(&mut owner, Purpose::Fill, address), Return::Foreign));
         }
         assert!(matches!(ledger.reclaim(&mut socket2, Purpose::Fill, offset), Return::Foreign));
@@ -391,8 +389,7 @@ mod tests {
         let mut old_pools = Arena::create(GEOMETRY).unwrap();
         let ledger = Ledger::create(Arc::clone(old_pools[0].arena())).unwrap();
         let mut socket = ledger.borrower();
-        let [fill_frame, tx_frame] =
-            [0, 2].map(|owner| old_pools[owner].take(Size::Small).unwrap());
+        let [fill_frame, tx_frame] = [0, 2].map(|n| old_pools[n].take(Size::Small).unwrap());
         let offset = ledger.lend(fill_frame, &mut socket, Purpose::Fill, 1).unwrap();
         ledger.lend(tx_frame, &mut socket, Purpose::Transmit, 1).unwrap();
         let mut frame_in_use = old_pools[1].take(Size::Run).unwrap();
@@ -404,28 +401,26 @@ mod tests {
         assert!(matches!(oversized_result, Err(crate::memory::ArenaError::Short { .. })));
         let mut pools = map_arena(GEOMETRY).unwrap();
         let (arena, file) = (Arc::clone(pools[0].arena()), dup_fd(ledger.file().unwrap()));
-        let new_process_ledger = Ledger::take_over(arena, file).unwrap();
-        pools.iter_mut().for_each(|pool| pool.take_over(&new_process_ledger, Reclaim::Free));
+        let successor = Ledger::take_over(arena, file).unwrap();
+        pools.iter_mut().for_each(|pool| pool.take_over(&successor, Reclaim::Free));
         assert_eq!(free_slots(&mut pools), 0, "nothing is free yet");
         old_pools.iter_mut().for_each(|pool| pool.leave(&ledger));
         assert_eq!(free_slots(&mut old_pools), 0);
         for _ in 0..2 {
-            pools.iter_mut().for_each(|pool| pool.take_over(&new_process_ledger, Reclaim::Free));
+            pools.iter_mut().for_each(|pool| pool.take_over(&successor, Reclaim::Free));
             assert_eq!(free_slots(&mut pools), SLOTS - 3, "all except lent and held frames");
         }
 
-        let mut socket = new_process_ledger.borrower_again(socket.number());
-        assert_eq!(new_process_ledger.lent_by_all().of(&socket), [1, 1]);
-        assert_ne!(new_process_ledger.borrower().number(), socket.number());
-        let Return::Frame(frame) = new_process_ledger.reclaim(&mut socket, Purpose::Fill, offset)
-        else {
-            panic!()
-        };
+        let mut socket = successor.borrower_again(socket.number());
+        assert_eq!(successor.lent_by_all().of(&socket), [1, 1]);
+        assert_ne!(successor.borrower().number(), socket.number());
+        let result = successor.reclaim(&mut socket, Purpose::Fill, offset);
+        let Return::Frame(frame) = result else { panic!("{result:?}") };
         assert_eq!((frame.home(), frame.size()), (WorkerId(0), Size::Small));
         pools[0].give(frame);
         // Simulate the old process's exit, with this frame still in use.
         let _ = frame_in_use;
-        pools.iter_mut().for_each(|pool| pool.take_over(&new_process_ledger, Reclaim::All));
+        pools.iter_mut().for_each(|pool| pool.take_over(&successor, Reclaim::All));
         assert_eq!(free_slots(&mut pools), SLOTS - 1);
         let mut large_frames = std::iter::from_fn(|| pools[1].take(Size::Run));
         assert!(large_frames.any(|frame| frame.bytes()[0] == 67), "the same memory");

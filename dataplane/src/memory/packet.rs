@@ -278,7 +278,8 @@ impl Packet {
 const CACHE_LINE: usize = 64;
 const CACHE_COLOURS: usize = 16;
 
-// Checks that `start` fits a `u16`. A large buffer is longer than that, but `pull_front` only ever advances `start` past headers.
+// A small buffer holds a 2 KiB frame with any headroom. `start` is a `u16` although a large buffer is longer, because `pull_front` only
+// ever advances it past headers.
 const _: () = assert!(HEADROOM + CACHE_COLOURS * CACHE_LINE + TAILROOM + 2048 < SMALL_BYTES);
 
 #[cfg(test)]

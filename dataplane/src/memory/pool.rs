@@ -106,10 +106,8 @@ impl Pool {
     /// Marks all free frames in the [`Ledger`] as available to the new process of a hot restart.
     pub fn leave(&mut self, ledger: &Ledger) {
         self.collect();
-        self.free_small
-            .drain(..)
-            .chain(self.free_large.drain(..))
-            .for_each(|frame| ledger.set_free(frame));
+        let frames = self.free_small.drain(..).chain(self.free_large.drain(..));
+        frames.for_each(|frame| ledger.set_free(frame));
     }
 
     /// Takes over this pool's frames from the old process of a hot restart.

@@ -91,7 +91,6 @@ mod tests {
     use crate::offload::Gso;
     use crate::test_packets::{partial_offload, pool};
 
-    /// Runs `test` on a packet with these bytes.
     fn with_packet<R>(frame: &[u8], test: impl FnOnce(&mut Packet) -> R) -> R {
         let mut pool = pool(1, 1);
         let mut packet = Packet::holding(&mut pool, PortId(3), frame).unwrap();
@@ -138,10 +137,9 @@ mod tests {
                 assert_eq!((packet.data(), packet.offload), (frame, offload));
             });
         };
-        assert_fails(&udp_frame()[..13], Offload::PLAIN, |packet, tag| push(packet, tag).is_some());
-        assert_fails(&udp_frame(), partial_offload(u16::MAX - 3, 6), |packet, tag| {
-            push(packet, tag).is_some()
-        });
+        let try_push = |packet: &mut Packet, tag| push(packet, tag).is_some();
+        assert_fails(&udp_frame()[..13], Offload::PLAIN, try_push);
+        assert_fails(&udp_frame(), partial_offload(u16::MAX - 3, 6), try_push);
         for (frame, offload) in [
             (udp_frame(), Offload::PLAIN),
             (truncated, Offload::PLAIN),
@@ -185,14 +183,10 @@ mod tests {
         let checksum =
             prop::sample::select(vec![Checksum::Unverified, Checksum::Verified, Checksum::Partial]);
         let gso = prop::sample::select(vec![Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp]);
-        (checksum, gso, any::<u16>(), 14..u16::MAX - 4, any::<u16>()).prop_map(
-            |(checksum, gso, gso_size, start, offset)| Offload {
-                checksum,
-                gso,
-                gso_size,
-                ..partial_offload(start, offset)
-            },
-        )
+        (checksum, gso, any::<u16>(), 14..u16::MAX - 4, any::<u16>()).prop_map(|parts| {
+            let (checksum, gso, gso_size, csum_start, csum_offset) = parts;
+            Offload { checksum, gso, gso_size, csum_start, csum_offset }
+        })
     }
 
     proptest! {

@@ -23,7 +23,6 @@ pub(super) enum Layer {
     Network,
 }
 
-/// Loads the program for packet data that starts at `layer`.
 pub(super) fn load(layer: Layer) -> Result<OwnedFd, Errno> {
     let name = if layer == Layer::Ethernet { "heddle_steer" } else { "heddle_fanout" };
     Object::open(BPF_OBJECT, None)?.load(name, &[]).map_err(|error| error.source)

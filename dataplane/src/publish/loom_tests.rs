@@ -4,65 +4,45 @@ use loom::{cell::UnsafeCell, thread};
 
 use super::*;
 
-/// State that workers read only under the old snapshot, and that the control thread then
-/// overwrites. loom reports any read that races with the write.
-struct RetiredState(UnsafeCell<()>);
-
-impl RetiredState {
-    fn read(&self) {
-        self.0.with(|_| ());
-    }
-
-    fn write(&self) {
-        self.0.with_mut(|_| ());
-    }
+/// Models a worker that calls `quiesce` between two uses of its snapshot. It reads some state only under the old snapshot, and the control
+/// thread overwrites that state after the grace period. loom reports any read that races with the write.
+fn check_grace_period(quiesce: fn(&mut Subscriber<bool>)) {
+    loom::model(move || {
+        let publication = Publication::new(Arc::new(true), 1);
+        let retired_state = Arc::new(RetiredState(UnsafeCell::new(())));
+        let mut worker = publication.subscribe(WorkerId(0)).unwrap();
+        let shared = retired_state.clone();
+        let thread = thread::spawn(move || {
+            use_by_snapshot(&worker, &shared);
+            quiesce(&mut worker);
+            use_by_snapshot(&worker, &shared);
+        });
+        let generation = publication.publish(Arc::new(false));
+        if publication.quiesced(generation) {
+            retired_state.0.with_mut(|_| ());
+        }
+        thread.join().unwrap();
+    });
 }
+
+struct RetiredState(UnsafeCell<()>);
 
 fn use_by_snapshot(worker: &Subscriber<bool>, retired_state: &RetiredState) {
     if **worker.current() {
-        retired_state.read();
-    }
-}
-
-fn withdraw_and_reuse(publication: &Publication<bool>, retired_state: &RetiredState) {
-    let generation = publication.publish(Arc::new(false));
-    if publication.quiesced(generation) {
-        retired_state.write();
+        retired_state.0.with(|_| ());
     }
 }
 
 #[test]
 fn loom_retired_state_is_not_read_after_the_grace_period() {
-    loom::model(|| {
-        let publication = Publication::new(Arc::new(true), 1);
-        let retired_state = Arc::new(RetiredState(UnsafeCell::new(())));
-        let mut worker = publication.subscribe(WorkerId(0)).unwrap();
-        let shared = retired_state.clone();
-        let thread = thread::spawn(move || {
-            use_by_snapshot(&worker, &shared);
-            worker.refresh();
-            use_by_snapshot(&worker, &shared);
-        });
-        withdraw_and_reuse(&publication, &retired_state);
-        thread.join().unwrap();
+    check_grace_period(|worker| {
+        worker.refresh();
     });
 }
 
 #[test]
 fn loom_worker_sees_the_new_snapshot_after_being_offline() {
-    loom::model(|| {
-        let publication = Publication::new(Arc::new(true), 1);
-        let retired_state = Arc::new(RetiredState(UnsafeCell::new(())));
-        let mut worker = publication.subscribe(WorkerId(0)).unwrap();
-        let shared = retired_state.clone();
-        let thread = thread::spawn(move || {
-            use_by_snapshot(&worker, &shared);
-            worker.offline(thread::yield_now);
-            use_by_snapshot(&worker, &shared);
-        });
-        withdraw_and_reuse(&publication, &retired_state);
-        thread.join().unwrap();
-    });
+    check_grace_period(|worker| worker.offline(thread::yield_now));
 }
 
 /// Panics if it is dropped on another thread than the control thread.

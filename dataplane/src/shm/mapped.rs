@@ -69,7 +69,6 @@ pub(super) struct Mapping {
     collapsed_bytes: AtomicUsize,
 }
 
-/// The layout of the header at the start of the shared file.
 #[repr(C)]
 struct Header {
     /// Magic, header version, layout name, layout version, number of lines.
@@ -94,7 +93,7 @@ impl SharedLines {
         let file = memfd_create(name, flags).map_err(os_error("memfd_create"))?;
         ftruncate(&file, bytes as u64).map_err(os_error("ftruncate"))?;
         fcntl_add_seals(&file, SEALS).map_err(os_error("fcntl(F_ADD_SEALS)"))?;
-        Self::initialize(file, bytes, layout, count)
+        Ok(Self::initialize(Mapping::new(file, bytes)?, layout, count))
     }
 
     /// `count` zeroed lines in a new file, which outlives the process. Its tmpfs must have no size limit, because
@@ -108,7 +107,7 @@ impl SharedLines {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = open(path, flags, Mode::RUSR | Mode::WUSR).map_err(os_error("open"))?;
         ftruncate(&file, bytes as u64).map_err(os_error("ftruncate"))?;
-        Self::initialize(file, bytes, layout, count)
+        Ok(Self::initialize(Mapping::new(file, bytes)?, layout, count))
     }
 
     /// Creates `count` zeroed cache lines in a new BPF array, which is pinned at `path`, if any. The whole array is resident, without huge pages.
@@ -123,12 +122,11 @@ impl SharedLines {
         let bytes = file_size(count).ok_or(SharedError::TooLarge(count))?;
         let os_error = |call| move |source| system_error(call, bytes, source);
         let entries = u32::try_from(bytes / 64).map_err(|_| SharedError::TooLarge(count))?;
-        let array =
-            bpf::create_map("heddle_lines", [BPF_MAP_TYPE_ARRAY, 4, 64, entries, BPF_F_MMAPABLE])
-                .map_err(os_error("BPF_MAP_CREATE"))?;
+        let shape = [BPF_MAP_TYPE_ARRAY, 4, 64, entries, BPF_F_MMAPABLE];
+        let array = bpf::create_map("heddle_lines", shape).map_err(os_error("BPF_MAP_CREATE"))?;
         path.map_or(Ok(()), |path| bpf::pin(array.as_fd(), path))
             .map_err(os_error("BPF_OBJ_PIN"))?;
-        Self::initialize(array, bytes, layout, count)
+        Ok(Self::initialize(Mapping::new(array, bytes)?, layout, count))
     }
 
     /// Maps the lines that [`SharedLines::create_file`] or [`SharedLines::create_array`] has created at a path.
@@ -194,15 +192,9 @@ impl SharedLines {
         }
     }
 
-    fn initialize(
-        file: OwnedFd,
-        bytes: usize,
-        layout: Layout,
-        count: usize,
-    ) -> Result<Self, SharedError> {
-        let mapping = Mapping::new(file, bytes)?;
+    fn initialize(mapping: Mapping, layout: Layout, count: usize) -> Self {
         mapping.header().write(layout, count as u64);
-        Ok(Self::from_mapping(mapping, count))
+        Self::from_mapping(mapping, count)
     }
 
     fn from_mapping(mapping: Mapping, line_count: usize) -> Self {
@@ -271,8 +263,8 @@ fn stable_file_size(file: &OwnedFd) -> Result<u64, SharedError> {
 /// Finds a free, huge-page-aligned address as an mmap(2) hint, or returns null. The kernel aligns shared mappings itself only if
 /// `shmem_enabled` allows huge pages.
 fn aligned_mmap_hint(bytes: usize) -> *mut c_void {
-    let (length, flags) =
-        (bytes.saturating_add(HUGE_PAGE_BYTES), MapFlags::PRIVATE | MapFlags::NORESERVE);
+    let length = bytes.saturating_add(HUGE_PAGE_BYTES);
+    let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
     // SAFETY: the range is new, and is unmapped again before anything refers to it.
     unsafe {
         let Ok(start) = mmap_anonymous(ptr::null_mut(), length, ProtFlags::empty(), flags) else {

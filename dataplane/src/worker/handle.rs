@@ -28,7 +28,6 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         clock_origin: Instant,
     ) -> Result<Self, WorkerError> {
         let worker = pool.owner();
-        let to_error = |error| WorkerError::Start(worker, error);
         let WorkerSlot { poll, doorbell } = worker_slot;
         let counters = Arc::new(WorkerCounters::default());
         let (commands, receiver) = channel();
@@ -49,10 +48,9 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             is_running: true,
             pause_state: PauseState::Running,
         };
-        let thread = std::thread::Builder::new()
-            .name(format!("worker-{worker}"))
-            .spawn(move || state.run())
-            .map_err(to_error)?;
+        let builder = std::thread::Builder::new().name(format!("worker-{worker}"));
+        let thread =
+            builder.spawn(move || state.run()).map_err(|e| WorkerError::Start(worker, e))?;
         Ok(Self { worker, doorbell, commands, counters, thread: Some(thread) })
     }
 

@@ -151,7 +151,6 @@ enum PauseState {
 }
 
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
-/// The maximum number of packets that are read when a port is drained.
 const MAX_DRAIN_PACKETS: usize = 1 << 16;
 
 impl<P: Pipeline> Worker<P> {

@@ -1,5 +1,7 @@
 //! Kernel TCP across two packet sockets on veths.
 
+use std::mem::take;
+
 use dataplane::drops;
 use dataplane::port::af_packet::Queue;
 use dataplane::port::af_packet::socket::{self, Options};
@@ -16,36 +18,27 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
         for side in &sides {
             side.container.run(|| ethtool::set_offloads("eth0", offloads)).unwrap();
             side.set_up(&switch, mtu);
-            let mut sockets =
-                switch.run(|| socket::open(side.switch_ifindex, &Options::default())).unwrap();
-            side.attach(&worker, Queue::new(side.port, sockets.remove(0)));
+            let sockets = switch.run(|| socket::open(side.switch_ifindex, &Options::default()));
+            side.attach(&worker, Queue::new(side.port, sockets.unwrap().remove(0)));
         }
         // Drops at a full socket are excluded, since a busy machine can cause them.
         let worker_drops = |Endpoint { counters, .. }: &Endpoint| {
-            let counters = std::sync::Arc::clone(counters);
-            let count_drops =
-                move || counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read();
-            worker.ask(move |_| count_drops()).unwrap()
+            let port = std::sync::Arc::clone(counters);
+            let count = move || port.drops.total() - port.drops.of(drops::QUEUE_FULL).read();
+            worker.ask(move |_| count()).unwrap()
         };
         // Record the initial drop counts, which include frames that a container sent before the other port was attached.
         let drops_at_start = sides.each_ref().map(worker_drops);
         for to in addresses(2) {
             check_echo(&sides, to);
-            let max_len = worker
-                .ask(|worker| std::mem::take(&mut worker.engine().pipeline().max_len))
-                .unwrap();
+            let max_len =
+                worker.ask(|worker| take(&mut worker.engine().pipeline().max_len)).unwrap();
             assert_eq!(max_len > mtu as usize + 14, offloads, "{max_len} bytes to {to}, MTU {mtu}");
         }
-        assert_eq!(
-            sides.each_ref().map(worker_drops),
-            drops_at_start,
-            "MTU {mtu}, offloads {offloads}"
-        );
-        assert_eq!(
-            sides.each_ref().map(|side| side.container.run(tcp_rx_errors)),
-            [0, 0],
-            "MTU {mtu}"
-        );
+        let drops_at_end = sides.each_ref().map(worker_drops);
+        assert_eq!(drops_at_end, drops_at_start, "MTU {mtu}, offloads {offloads}");
+        let errors = sides.each_ref().map(|side| side.container.run(tcp_rx_errors));
+        assert_eq!(errors, [0, 0], "MTU {mtu}");
     }
 }
 

@@ -3,7 +3,6 @@
 use std::net::UdpSocket;
 use std::sync::Arc;
 
-use dataplane::counters::PortCounters;
 use dataplane::drops;
 use dataplane::memory::Ledger;
 use dataplane::port::ReceiveStatus;
@@ -87,11 +86,10 @@ impl Fixture {
 
     /// Checks that the worker's port counters balance: frames received = frames transmitted + drops.
     fn assert_frames_conserved(&self) {
-        let sum_counter = |count: fn(&PortCounters) -> u64| {
-            count(&self.endpoints[0].counters) + count(&self.endpoints[1].counters)
-        };
-        let received = sum_counter(|port| port.rx_packets.read());
-        assert_eq!(received, sum_counter(|port| port.tx_packets.read() + port.drops.total()));
+        let ports = self.endpoints.each_ref().map(|side| &side.counters);
+        let received: u64 = ports.iter().map(|port| port.rx_packets.read()).sum();
+        let gone: u64 = ports.iter().map(|port| port.tx_packets.read() + port.drops.total()).sum();
+        assert_eq!(received, gone);
         assert!(received > 0);
     }
 }
@@ -190,9 +188,7 @@ fn binding_a_busy_or_missing_queue_fails() {
     settings.queue.number = 4711;
     let error = fixture.switch.run(|| AfXdp::open(&fixture.umem, settings)).unwrap_err();
     let (device, errno) = (settings.queue.device, error.source);
-    assert_eq!(
-        error.to_string(),
-        format!("AF_XDP on queue 4711 of device {device}: bind: {errno}")
-    );
+    let expected = format!("AF_XDP on queue 4711 of device {device}: bind: {errno}");
+    assert_eq!(error.to_string(), expected);
     fixture.close();
 }

@@ -17,7 +17,7 @@ use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 use zerocopy::IntoBytes;
 
-use crate::packets::{GsoSpec, OffloadedFrame, SOURCE_MAC, any_spec, coalesce, segment_all};
+use crate::packets::{GsoSpec, OffloadedFrame, SOURCE_MAC, any_spec, coalesce};
 use crate::test_netns::wait_until;
 use crate::wire_end::{in_a_namespace, packet_socket};
 
@@ -34,9 +34,7 @@ fn software_gso_matches_the_kernel() {
     in_a_namespace(|| {
         let mut tap = SegmentingTap::new();
         for spec in kernel_specs() {
-            let (frame, offload) = spec.build();
-            let segments = segment_all(&frame, offload, Finish::Complete);
-            tap.assert_segments(&frame, offload, &segments, &spec);
+            tap.assert_segments(&spec.build(), &spec.segments(Finish::Complete), &spec);
         }
     });
 }
@@ -46,14 +44,13 @@ fn kernel_segments_a_coalesced_packet_into_the_originals() {
     in_a_namespace(|| {
         let (mut tap, mut coalesced) = (SegmentingTap::new(), 0);
         for spec in kernel_specs() {
-            let (frame, offload) = spec.build();
-            let mut segments = segment_all(&frame, offload, Finish::Complete);
+            let mut segments = spec.segments(Finish::Complete);
             segments.iter_mut().for_each(|(_, offload)| *offload = Offload::PLAIN);
-            let (packet, offload) = coalesce(&segments).remove(0);
+            let packet @ (frame, offload) = &coalesce(&segments)[0];
             if offload.is_super() {
                 coalesced += 1;
-                let count = Segmentation::plan(&packet, offload).unwrap().count();
-                tap.assert_segments(&packet, offload, &segments[..count], &spec);
+                let count = Segmentation::plan(frame, *offload).unwrap().count();
+                tap.assert_segments(packet, &segments[..count], &spec);
             }
         }
         assert!(coalesced > CASES / 3, "{coalesced} cases had a run");
@@ -94,12 +91,11 @@ impl SegmentingTap {
     /// Sends a GSO packet, and checks that the kernel makes exactly these segments of it.
     fn assert_segments(
         &mut self,
-        frame: &[u8],
-        offload: Offload,
+        (frame, offload): &OffloadedFrame,
         expected: &[OffloadedFrame],
         spec: &GsoSpec,
     ) {
-        let bytes = [vnet::Header::from_offload(offload, frame).as_bytes(), frame].concat();
+        let bytes = [vnet::Header::from_offload(*offload, frame).as_bytes(), frame].concat();
         assert_eq!(rustix::io::write(&self.socket, &bytes), Ok(bytes.len()));
         let mut segments = Vec::new();
         wait_until(|| {

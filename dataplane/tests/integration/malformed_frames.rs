@@ -34,9 +34,8 @@ proptest! {
 
     #[test]
     fn random_bytes_never_panic_the_parsers(
-        frame in prop::collection::vec(any::<u8>(), 0..257), ethertype in 0usize..4,
+        mut frame in prop::collection::vec(any::<u8>(), 0..257), ethertype in 0usize..4,
     ) {
-        let mut frame = frame;
         if frame.len() > 14 {
             let header_prefixes = [[0x08, 0, 0x45], [0x86, 0xdd, 0x60], [0x81, 0, 0], [0x88, 0xa8, 0]];
             frame[12..15].copy_from_slice(&header_prefixes[ethertype]);

@@ -9,7 +9,6 @@ use proptest::prelude::*;
 
 pub(crate) const SOURCE_MAC: [u8; 6] = [0x02, 0x68, 0x65, 0x64, 0x64, 0x01];
 
-/// A frame's bytes with its offload metadata.
 pub(crate) type OffloadedFrame = (Vec<u8>, Offload);
 
 #[derive(Clone, Debug)]
@@ -75,6 +74,11 @@ impl GsoSpec {
         (frame, Offload { checksum: Checksum::Partial, gso, gso_size, csum_start, csum_offset })
     }
 
+    pub(crate) fn segments(&self, finish: Finish) -> Vec<OffloadedFrame> {
+        let (frame, offload) = self.build();
+        segment_all(&frame, offload, finish)
+    }
+
     fn link_header(&self) -> Vec<u8> {
         let mut frame = [[0x02, 0x68, 0x65, 0x64, 0x64, 0x02], SOURCE_MAC].concat();
         let ethertype = if self.v6 { ethernet::IPV6 } else { ethernet::IPV4 };
@@ -115,7 +119,6 @@ impl GsoSpec {
     }
 }
 
-/// All segments of a GSO packet, with their offload states.
 pub(crate) fn segment_all(frame: &[u8], offload: Offload, finish: Finish) -> Vec<OffloadedFrame> {
     let plan = Segmentation::plan(frame, offload).unwrap();
     let mut buffer = vec![0xee; plan.segment_len()];

@@ -11,7 +11,6 @@ use proptest::prelude::*;
 
 use crate::packets::{GsoSpec, OffloadedFrame, any_spec, coalesce, naive_sum, segment_all};
 
-/// The maximum number of datagrams that are coalesced.
 const MAX_UDP_SEGMENTS: usize = 64;
 
 /// Parses a segment with etherparse, and returns its IP ID, sequence number, TCP flags and payload. Panics if a checksum or a length is
@@ -68,8 +67,7 @@ fn bulk_spec(udp: bool, v6: bool, segments: usize) -> GsoSpec {
 }
 
 fn bulk_segments(udp: bool, v6: bool) -> Vec<OffloadedFrame> {
-    let (frame, offload) = bulk_spec(udp, v6, 3).build();
-    segment_all(&frame, offload, Finish::Complete)
+    bulk_spec(udp, v6, 3).segments(Finish::Complete)
 }
 
 proptest! {
@@ -99,9 +97,8 @@ proptest! {
 
     #[test]
     fn partial_segment_checksums_complete_to_the_same_bytes_as_full_ones(spec in any_spec()) {
-        let (frame, offload) = spec.build();
-        let complete = segment_all(&frame, offload, Finish::Complete);
-        let partial = segment_all(&frame, offload, Finish::Partial);
+        let complete = spec.segments(Finish::Complete);
+        let partial = spec.segments(Finish::Partial);
         for ((complete, offload_state), (mut partial, mut pending)) in complete.into_iter().zip(partial) {
             prop_assert_eq!(pending.checksum, Checksum::Partial);
             checksum::complete(&mut partial, &mut pending).unwrap();
@@ -113,9 +110,8 @@ proptest! {
     #[test]
     fn gro_restores_the_segmented_packet(spec in any_spec(), checksum_mode in 0u8..3) {
         let spec = GsoSpec { flags: spec.flags & !tcp::CWR, ..spec };
-        let (frame, offload) = spec.build();
         let finish = if checksum_mode == 0 { Finish::Partial } else { Finish::Complete };
-        let mut segments = segment_all(&frame, offload, finish);
+        let mut segments = spec.segments(finish);
         if checksum_mode == 2 {
             segments.iter_mut().for_each(|(_, offload)| *offload = Offload::PLAIN);
         }
@@ -128,7 +124,7 @@ proptest! {
         let max_segments = if spec.udp { MAX_UDP_SEGMENTS } else { usize::MAX };
         prop_assert_eq!(packets.len(), segments.len().div_ceil(max_segments));
         if (2..=max_segments).contains(&segments.len()) {
-            prop_assert_eq!(&packets[0], &(frame, offload));
+            prop_assert_eq!(&packets[0], &spec.build());
         }
     }
 
@@ -175,10 +171,8 @@ fn inconsistent_gso_state_is_rejected() {
     let checksum_error = SegmentationError::Checksum { start: 34, offset: 6, l4: 34 };
     assert_eq!(plan_error(Offload { csum_offset: 6, ..offload }), checksum_error);
     let truncated = &frame[..frame.len() - 1];
-    assert_eq!(
-        Segmentation::plan(truncated, offload).unwrap_err(),
-        SegmentationError::NotIp(truncated.len())
-    );
+    let error = Segmentation::plan(truncated, offload).unwrap_err();
+    assert_eq!(error, SegmentationError::NotIp(truncated.len()));
 }
 
 #[test]
@@ -239,10 +233,8 @@ fn gro_coalesces_only_segments_with_matching_headers() {
     let ethernet_offsets = [0, 6, 12];
     let ipv4_offsets = [14 + 1, 14 + 4, 14 + 8, 14 + 12, 14 + 16];
     let ipv6_offsets = [14, 14 + 3, 14 + 7, 14 + 8, 14 + 24];
-    let tcp_offsets = [0, 2, 4, 8, 14, 18, 20];
-    for byte in
-        ethernet_offsets.into_iter().chain(ipv4_offsets).chain(tcp_offsets.map(|byte| 34 + byte))
-    {
+    let tcp_offsets = [0, 2, 4, 8, 14, 18, 20].map(|byte| 34 + byte);
+    for byte in ethernet_offsets.into_iter().chain(ipv4_offsets).chain(tcp_offsets) {
         assert!(!joins_after_flip(false, false, byte, 1), "IPv4, TCP, byte {byte}");
     }
     for byte in ethernet_offsets.into_iter().chain(ipv6_offsets).chain([54, 56]) {
@@ -303,10 +295,8 @@ fn gso_packet_is_coalesced_only_with_an_increasing_ip_id() {
     let next_segment = |identification| {
         GsoSpec { payload_len: 670, gso_size: 67, identification, sequence_number, ..spec }.build()
     };
-    assert!(
-        can_coalesce(&head, &next_segment(0xffff)) && !can_coalesce(&head, &next_segment(0xfffe)),
-        "the head's is 0xfffe"
-    );
+    assert!(can_coalesce(&head, &next_segment(0xffff)));
+    assert!(!can_coalesce(&head, &next_segment(0xfffe)), "the same ID as the head");
 }
 
 #[test]
@@ -363,23 +353,19 @@ fn psh_flag_and_short_segments_end_coalescing() {
     assert_eq!(coalesce(&segments).len(), 3, "identifications out of order");
     let mut segments = bulk_segments(true, true);
     segments.swap(2, 3);
-    assert_eq!(
-        lengths(&coalesce(&segments)),
-        [62 + 2 * 1448 + 67, 62 + 1448],
-        "short in the middle"
-    );
+    let packets = coalesce(&segments);
+    assert_eq!(lengths(&packets), [62 + 2 * 1448 + 67, 62 + 1448], "short in the middle");
 }
 
 #[test]
 fn coalesced_packet_never_exceeds_65535_bytes() {
-    let (frame, offload) = GsoSpec { payload_len: 60_000, ..bulk_spec(false, false, 0) }.build();
-    let segments = segment_all(&frame, offload, Finish::Complete);
+    let spec = GsoSpec { payload_len: 60_000, ..bulk_spec(false, false, 0) };
+    let segments = spec.segments(Finish::Complete);
     let mut run = Run::start(&segments[0].0, segments[0].1).unwrap();
-    let sequence = u32::from_be_bytes(segments[0].0[38..42].try_into().unwrap());
     let (mut next, offload) = segments[1].clone();
     let is_accepted = |index: &u16| {
-        next[38..42]
-            .copy_from_slice(&sequence.wrapping_add(1448 * u32::from(*index)).to_be_bytes());
+        let sequence = spec.sequence_number.wrapping_add(1448 * u32::from(*index));
+        next[38..42].copy_from_slice(&sequence.to_be_bytes());
         set_ip_id(&mut next, index.wrapping_add(0xfffe));
         run.accept(&next, offload).is_some()
     };
@@ -398,11 +384,9 @@ fn gso_packet_with_a_short_last_segment_is_not_extended_by_gro() {
 
 #[test]
 fn gro_omits_the_ethernet_padding_of_a_short_segment() {
-    let spec =
-        GsoSpec { payload_len: 48, gso_size: 40, option_words: 0, ..bulk_spec(true, false, 0) };
-    let (frame, offload) = spec.build();
-    let mut segments = segment_all(&frame, offload, Finish::Complete);
+    let spec = GsoSpec { payload_len: 48, gso_size: 40, ..bulk_spec(true, false, 0) };
+    let mut segments = spec.segments(Finish::Complete);
     segments[1].0.resize(60, 0xaa);
-    assert_eq!(coalesce(&segments), [(frame, offload)]);
+    assert_eq!(coalesce(&segments), [spec.build()]);
     assert!(Run::start(&segments[1].0, segments[1].1).is_none());
 }

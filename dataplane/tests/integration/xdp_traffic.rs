@@ -23,7 +23,6 @@ const PUBLISHED_PORT: u16 = 7001;
 
 const DATAGRAM_COUNT: u64 = 67;
 
-/// The host's device and sockets, and a packet socket on the veth's peer.
 struct Host {
     index: u32,
     mac: MacAddr,
@@ -82,10 +81,8 @@ fn frames_for_a_redirected_mac_do_not_reach_the_host() {
         host.send(MacAddr::BROADCAST, HOST_PORT);
         assert_eq!(count_arrivals(&host.host_socket, 1), 1, "the group frame, which was sent last");
         let counters = program.counters().unwrap();
-        assert!(
-            counters.unserved >= DATAGRAM_COUNT && counters.passed > passed_count,
-            "{counters:?}"
-        );
+        assert!(counters.unserved >= DATAGRAM_COUNT, "{counters:?}");
+        assert!(counters.passed > passed_count, "{counters:?}");
         program.detach().unwrap();
     });
 }

@@ -7,21 +7,20 @@ use super::socket::Frames;
 /// Builds a socket filter that accepts `frames` and rejects all outgoing frames. Sockets also set `PACKET_IGNORE_OUTGOING`, but fanout
 /// groups on older kernels ignore that option.
 pub(super) const fn frame_filter(frames: Frames) -> [sock_filter; 7] {
-    // Whether unicast frames are rejected.
-    let skips_unicast = matches!(frames, Frames::Groups) as u8;
+    let rejects_unicast = matches!(frames, Frames::Groups) as u8;
     let rejected_type = match frames {
         Frames::ForOthers => libc::PACKET_HOST,
         Frames::All | Frames::Groups | Frames::Nothing => libc::PACKET_OUTGOING,
     };
     let snap_len = if matches!(frames, Frames::Nothing) { SNAP_NONE } else { SNAP_ALL };
     [
-        instruction(LOAD_WORD, 0, PKTTYPE_OFFSET),
+        instruction(LOAD_WORD, PKTTYPE_OFFSET),
         sock_filter { code: JUMP_IF_EQUAL, jt: 4, jf: 0, k: libc::PACKET_OUTGOING as u32 },
         sock_filter { code: JUMP_IF_EQUAL, jt: 3, jf: 0, k: rejected_type as u32 },
-        instruction(LOAD_BYTE, 0, 0),
-        sock_filter { code: JUMP_IF_SET, jt: 0, jf: skips_unicast, k: MULTICAST_BIT },
-        instruction(BPF_RET_K, 0, snap_len),
-        instruction(BPF_RET_K, 0, SNAP_NONE),
+        instruction(LOAD_BYTE, 0),
+        sock_filter { code: JUMP_IF_SET, jt: 0, jf: rejects_unicast, k: MULTICAST_BIT },
+        instruction(BPF_RET_K, snap_len),
+        instruction(BPF_RET_K, SNAP_NONE),
     ]
 }
 
@@ -41,6 +40,6 @@ const PKTTYPE_OFFSET: u32 = (-0x1000i32 + 4).cast_unsigned();
 const SNAP_NONE: u32 = 0;
 const SNAP_ALL: u32 = u32::MAX;
 
-const fn instruction(code: u16, jump: u8, operand: u32) -> sock_filter {
-    sock_filter { code, jt: jump, jf: jump, k: operand }
+const fn instruction(code: u16, operand: u32) -> sock_filter {
+    sock_filter { code, jt: 0, jf: 0, k: operand }
 }

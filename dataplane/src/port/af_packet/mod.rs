@@ -57,14 +57,13 @@ enum LinkState {
 impl Queue {
     /// Creates a port from a socket that [`socket::open`] returned.
     pub fn new(port: PortId, socket: Socket) -> Self {
-        let (buffers, capabilities) = (ReceiveBuffers::new(), uso::capabilities());
         Self {
             port,
             socket,
-            buffers,
+            buffers: ReceiveBuffers::new(),
             received_since_drop_check: 0,
             link_state: LinkState::Up,
-            capabilities,
+            capabilities: uso::capabilities(),
         }
     }
 

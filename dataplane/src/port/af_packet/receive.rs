@@ -36,7 +36,6 @@ pub(super) struct ReceiveBuffers {
     excess_packets: VecDeque<Packet>,
 }
 
-/// The result of one receive call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ReadCounts {
     /// The number of frames read, where a split BIG TCP packet counts once per part.
@@ -134,7 +133,6 @@ impl ReceiveBuffers {
     }
 }
 
-/// Splits a BIG TCP packet, and passes the parts to `add`.
 #[cold]
 fn split_big_tcp(
     frame: &[u8],

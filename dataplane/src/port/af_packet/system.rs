@@ -40,7 +40,6 @@ pub(super) fn receive(
     })
 }
 
-/// Sends frames: see [`mmsg::send`].
 #[inline]
 pub(super) fn send(socket: BorrowedFd<'_>, messages: &[&[IoSlice<'_>]]) -> Result<usize, Errno> {
     let messages = messages.iter();

@@ -20,7 +20,7 @@ impl AfXdp {
     pub fn open(umem: &Umem, settings: Settings) -> Result<Self, Error> {
         let umem_binding = UmemBinding::Shared(umem.anchor());
         let socket = Socket::bind(settings.queue, RingSizes::for_settings(settings), umem_binding)?;
-        Ok(Self::from_socket(socket, umem.layout(), Arc::clone(umem.ledger()), settings))
+        Ok(Self::new(socket, umem.layout(), umem.ledger(), settings))
     }
 
     /// Opens ports on a device's queues with their own UMEM registration: in zero-copy mode if the
@@ -54,7 +54,7 @@ impl AfXdp {
         let layout = Layout { multi_buffer: binding.multi_buffer, ..Layout::ZERO_COPY };
         let umem_binding = UmemBinding::Own(layout.registration(ledger), binding.flags());
         let socket = Socket::bind(settings.queue, RingSizes::for_settings(settings), umem_binding)?;
-        Ok(Self::from_socket(socket, layout, Arc::clone(ledger), settings))
+        Ok(Self::new(socket, layout, ledger, settings))
     }
 
     /// Opens a port on another queue of the same device, sharing this port's UMEM registration and bind flags. Call it in the device's
@@ -62,7 +62,7 @@ impl AfXdp {
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
         let umem_binding = UmemBinding::Shared(self.socket());
         let socket = Socket::bind(settings.queue, RingSizes::for_settings(settings), umem_binding)?;
-        Ok(Self::from_socket(socket, self.layout, Arc::clone(&self.frame_owners), settings))
+        Ok(Self::new(socket, self.layout, &self.frame_owners, settings))
     }
 
     /// Tests whether the driver accepts a zero-copy socket on a queue, for kernels before 6.3, which do not report that.
@@ -91,10 +91,10 @@ impl AfXdp {
         let to_u32 = |word| u32::try_from(word).map_err(|_| to_error(Errno::INVAL));
         let settings = Settings { frames: to_u32(frames)?, ..settings };
         let ring_sizes = RingSizes { receive: to_u32(rx_size)?, transmit: to_u32(tx_size)? };
-        let socket =
-            Socket::take_over(SocketPair { receive, send }, ring_sizes).map_err(to_error)?;
+        let sockets = SocketPair { receive, send };
+        let socket = Socket::take_over(sockets, ring_sizes).map_err(to_error)?;
         let kernel_drops = meter::receive_statistics(&socket.sockets).lost();
-        let port = Self::from_socket(socket, Layout::from(layout), Arc::clone(ledger), settings);
+        let port = Self::new(socket, Layout::from(layout), ledger, settings);
         let owner_id = ledger.borrower_again(borrower);
         Ok(Self { owner_id, ring_sizes, kernel_drops, is_handed_off: true, ..port })
     }
@@ -120,19 +120,14 @@ impl AfXdp {
         ledger.reclaim_all(&mut borrower, Purpose::Transmit, &mut give);
     }
 
-    fn from_socket(
-        socket: Socket,
-        layout: Layout,
-        frame_owners: Arc<Ledger>,
-        settings: Settings,
-    ) -> Self {
+    fn new(socket: Socket, layout: Layout, ledger: &Arc<Ledger>, settings: Settings) -> Self {
         let stats_handle = Arc::new(Meter::new(Arc::clone(&socket.sockets)));
         Self {
             port: settings.port,
             socket,
             layout,
-            owner_id: frame_owners.borrower(),
-            frame_owners,
+            owner_id: ledger.borrower(),
+            frame_owners: Arc::clone(ledger),
             link_kind: settings.peer,
             ring_sizes: RingSizes::for_settings(settings),
             fill_target: settings.frames.clamp(1, MAX_FILL_FRAMES),

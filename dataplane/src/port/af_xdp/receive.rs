@@ -19,7 +19,6 @@ pub(super) const XDP_PKT_CONTD: u32 = 1;
 /// The position of the offset within an unaligned address (`XSK_UNALIGNED_BUF_OFFSET_SHIFT`).
 const OFFSET_SHIFT: u32 = 48;
 
-/// The reassembly state of a multi-buffer frame.
 #[derive(Debug)]
 pub(super) enum Reassembly {
     /// The buffers received so far, copied into one packet.
@@ -141,7 +140,6 @@ impl AfXdp {
         }
     }
 
-    /// Detects a partial checksum, and sets the packet's offload state.
     #[inline(always)]
     fn detect_checksum(&self, mut packet: Packet) -> Packet {
         if self.socket.zero_copy {

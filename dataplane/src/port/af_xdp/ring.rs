@@ -231,8 +231,7 @@ mod heap {
     impl HeapRing {
         pub(super) fn new(size: usize) -> Self {
             let slots = (0..size).map(|_| AtomicU64::new(0)).collect();
-            let zero_word = || AtomicU32::new(0);
-            Self(Arc::new((zero_word(), zero_word(), zero_word(), slots)))
+            Self(Arc::new((AtomicU32::new(0), AtomicU32::new(0), AtomicU32::new(0), slots)))
         }
 
         pub(super) fn starting_at(size: usize, index: u32) -> (Producer<Self>, Consumer<Self>) {
@@ -363,26 +362,20 @@ mod loom_tests {
         loom::model(|| {
             let (mut producer, mut consumer) = HeapRing::starting_at(2, u32::MAX);
             let producer_thread = loom::thread::spawn(move || {
-                let mut value = 1;
-                while value <= 3 {
-                    if producer.free_slots(1) == 0 {
+                for value in 1..=3 {
+                    while producer.free_slots(1) == 0 {
                         loom::thread::yield_now();
-                        continue;
                     }
                     producer.push(|slot| slot.store(value, Ordering::Relaxed));
                     producer.publish();
-                    value += 1;
                 }
             });
-            let mut expected = 1;
-            while expected <= 3 {
-                if consumer.ready_slots(1) == 0 {
+            for expected in 1..=3 {
+                while consumer.ready_slots(1) == 0 {
                     loom::thread::yield_now();
-                    continue;
                 }
                 assert_eq!(consumer.pop(|slot| slot.load(Ordering::Relaxed)), expected);
                 consumer.release();
-                expected += 1;
             }
             producer_thread.join().unwrap();
         });

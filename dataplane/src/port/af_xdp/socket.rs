@@ -36,7 +36,6 @@ pub(super) struct RingSizes {
     pub(super) transmit: u32,
 }
 
-/// The UMEM registration that a socket uses.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum UmemBinding<'a> {
     /// A new UMEM registration, with these bind flags.
@@ -91,7 +90,13 @@ impl Socket {
         bind(receive.as_fd(), queue, memory).map_err(to_error("bind"))?;
         let umem_binding = UmemBinding::Shared(receive.as_fd());
         bind(send.as_fd(), queue, umem_binding).map_err(to_error("bind to send"))?;
-        socket.set_options().map_err(to_error("XDP_OPTIONS"))
+        // Older kernels lack the option, and use 32.
+        //
+        // SAFETY: the value holds no address.
+        let _ = unsafe { set(send, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
+        // Without `CAP_NET_ADMIN` the send buffer keeps its default size, so large batches need more send calls.
+        let _ = sockopt::set_socket_send_buffer_size_force(send, SEND_BUFFER_BYTES);
+        socket.detect_zero_copy().map_err(to_error("XDP_OPTIONS"))
     }
 
     /// Adopts another process's sockets with these ring sizes. Call [`Socket::resync`] before
@@ -121,18 +126,6 @@ impl Socket {
             zero_copy: false,
             sockets: Arc::new(sockets),
         })
-    }
-
-    /// Sets the optional socket options, and reads the copy mode.
-    fn set_options(self) -> Result<Self, Errno> {
-        // Older kernels lack the option, and use 32.
-        //
-        // SAFETY: the value holds no address.
-        let _ =
-            unsafe { set(&self.sockets.send, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
-        // Without `CAP_NET_ADMIN` the send buffer keeps its default size, so large batches need more send calls.
-        let _ = sockopt::set_socket_send_buffer_size_force(&self.sockets.send, SEND_BUFFER_BYTES);
-        self.detect_zero_copy()
     }
 
     fn detect_zero_copy(mut self) -> Result<Self, Errno> {
@@ -223,7 +216,6 @@ impl Offsets {
     }
 }
 
-/// Maps a ring of `slots` elements of type `T`.
 fn map_ring<T>(
     fd: &OwnedFd,
     page: u64,
@@ -266,7 +258,7 @@ impl<T> RingMemory for Mapping<T> {
 
 impl<T> Drop for Mapping<T> {
     fn drop(&mut self) {
-        // SAFETY: mapped by `map`, and no reference outlives `self`. An error would leave the range
+        // SAFETY: mapped by `map_ring`, and no reference outlives `self`. An error would leave the range
         // mapped, which only keeps the queue busy.
         let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped_len) };
     }

@@ -51,13 +51,7 @@ impl Umem {
     /// Registers the packet memory as a UMEM, through a socket on `lo` in the calling thread's namespace. A namespace
     /// can have only one such socket at a time.
     pub fn register(ledger: Arc<Ledger>) -> Result<Self, Error> {
-        let all_features = Layout {
-            chunk_size: SMALL_BYTES,
-            unaligned: true,
-            tx_metadata: true,
-            multi_buffer: true,
-        };
-        let no_metadata = Layout { tx_metadata: false, ..all_features };
+        let no_metadata = Layout { tx_metadata: false, ..Layout::COPY };
         let register = |layout: Layout| {
             let flags = Binding { mode: Mode::Copy, multi_buffer: layout.multi_buffer }.flags();
             let umem_socket =
@@ -65,7 +59,7 @@ impl Umem {
             Ok(Self { umem_socket, frame_owners: Arc::clone(&ledger), layout })
         };
         // Fall back to fewer features on EINVAL: kernels before 6.8 lack transmit metadata, and those before 6.6 lack multi-buffer frames.
-        for layout in [all_features, no_metadata] {
+        for layout in [Layout::COPY, no_metadata] {
             match register(layout) {
                 Err(Error { source: Errno::INVAL, .. }) => {}
                 result => return result,
@@ -74,7 +68,7 @@ impl Umem {
         register(Layout { multi_buffer: false, ..no_metadata })
     }
 
-    /// Adopts another process's registration of the same memory, from its [`open_umem_socket`](Self::anchor)
+    /// Adopts another process's registration of the same memory, from its [socket](Self::anchor)
     /// and [`layout`](Self::layout).
     pub fn take_over(umem_socket: OwnedFd, frame_owners: Arc<Ledger>, layout: Layout) -> Self {
         Self { umem_socket, frame_owners, layout }
@@ -119,6 +113,10 @@ impl From<u64> for Layout {
 }
 
 impl Layout {
+    /// The layout for copy mode, with all features.
+    const COPY: Self =
+        Self { chunk_size: SMALL_BYTES, unaligned: true, tx_metadata: true, multi_buffer: true };
+
     /// The layout for zero-copy drivers. They need aligned chunks, and transmit metadata is off because support for it cannot be queried.
     pub(super) const ZERO_COPY: Self =
         Self { chunk_size: SMALL_BYTES, unaligned: false, tx_metadata: false, multi_buffer: true };
@@ -179,9 +177,6 @@ mod tests {
     use super::*;
     use crate::memory::RUN_BYTES;
 
-    const COPY_LAYOUT: Layout =
-        Layout { chunk_size: SMALL_BYTES, unaligned: true, tx_metadata: true, multi_buffer: true };
-
     proptest! {
         /// The buffers are contiguous, cover the frame, and pass the kernel's checks
         /// (`xp_aligned_validate_desc`, `xp_unaligned_validate_desc`).
@@ -190,7 +185,7 @@ mod tests {
             start in METADATA_LEN..SMALL_BYTES, length in 1usize..65_600, native in any::<bool>(),
         ) {
             let length = length.min(RUN_BYTES - start);
-            let layout = if native { Layout::ZERO_COPY } else { COPY_LAYOUT };
+            let layout = if native { Layout::ZERO_COPY } else { Layout::COPY };
             let mut next_offset = start;
             for (offset, bytes) in layout.tx_buffers(start, length) {
                 prop_assert_eq!(offset, next_offset);

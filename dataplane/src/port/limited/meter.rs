@@ -32,7 +32,6 @@ pub struct Meter {
 
 /// The smallest limit on queueing delay, in nanoseconds. At rates so low that a few GSO packets take longer to send, the limit is raised.
 const MIN_DELAY_LIMIT: u64 = 50_000_000;
-/// The size of two maximum GSO packets, in bytes.
 const TWO_GSO_PACKETS: u64 = 2 << 16;
 
 impl Meter {
@@ -135,26 +134,19 @@ mod tests {
         let delay_ms = || meter.reserve((1_000, 1), now).map(|at| at.since(now).0 / 1_000_000);
         let delays: Vec<_> = (0..6).map(|_| delay_ms()).collect();
         assert_eq!(delays, [0, 0, 0, 0, 1, 2].map(Some), "one more than the burst goes at once");
-        let delayed_count = std::iter::from_fn(delay_ms).count();
-        assert!(
-            (255..=262).contains(&delayed_count),
-            "{delayed_count} of 262 ms, the time of four GSO packets"
-        );
+        let delayed = std::iter::from_fn(delay_ms).count();
+        assert!((255..=262).contains(&delayed), "{delayed} of 262 ms: four GSO packets");
     }
 
     #[test]
     fn rate_change_resets_the_shaper_state() {
-        let slow_rates =
-            Rates { bytes: Rate { per_second: 1_000, burst: 1_000 }, ..Rates::default() };
-        let fast_rates =
-            Rates { bytes: Rate { per_second: 1_000_000, ..slow_rates.bytes }, ..slow_rates };
-        let (meter, now) = (Meter::default(), Nanos(67_000_000_000));
-        meter.set(slow_rates);
+        let bytes = |per_second| Rate { per_second, burst: 1_000 };
+        let (meter, now) = (meter(bytes(1_000), Rate::default()), Nanos(67_000_000_000));
         while meter.reserve((65_000, 1), now).is_some() {}
         let version = meter.edition();
-        meter.set(slow_rates);
+        meter.set(Rates { bytes: bytes(1_000), ..Rates::default() });
         assert_eq!((meter.reserve((1, 1), now), meter.edition()), (None, version));
-        meter.set(fast_rates);
+        meter.set(Rates { bytes: bytes(1_000_000), ..Rates::default() });
         assert_eq!(meter.reserve((1, 1), now), Some(now));
         assert_ne!(meter.edition(), version);
     }
@@ -164,11 +156,7 @@ mod tests {
         let meter = meter(Rate::default(), Rate { per_second: 1_000, burst: 10 });
         let now = Nanos(67_000_000_000);
         let delay_ms = |packets| meter.reserve((0, packets), now).unwrap().since(now).0 / 1_000_000;
-        assert_eq!(
-            [delay_ms(11), delay_ms(5), delay_ms(1)],
-            [0, 1, 6],
-            "a GSO packet counts as its segments"
-        );
+        assert_eq!([11, 5, 1].map(delay_ms), [0, 1, 6], "a GSO packet counts as its segments");
     }
 
     proptest! {

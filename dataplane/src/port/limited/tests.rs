@@ -35,7 +35,6 @@ impl Fixture {
         Packet::holding(&mut self.pool, PortId(3), &bytes).unwrap()
     }
 
-    /// Queues numbered packets for the port to receive.
     fn inject(&mut self, numbers: std::ops::Range<u16>) {
         for number in numbers {
             let packet = self.packet(number);

@@ -49,10 +49,8 @@ impl<R: BufRead> Reader<R> {
                     return Err(invalid_field("too many interfaces"));
                 }
                 INTERFACE_BLOCK => {
-                    let interface = self
-                        .parse_interface(&body)
-                        .ok_or(invalid_field("interface description"))?;
-                    self.interfaces.push(interface);
+                    let interface = self.parse_interface(&body);
+                    self.interfaces.push(interface.ok_or(invalid_field("interface description"))?);
                 }
                 ENHANCED_PACKET => return self.parse_packet(&body).map(Some),
                 OBSOLETE_PACKET | SIMPLE_PACKET => return Err(Fault::Timeless),
@@ -77,11 +75,9 @@ impl<R: BufRead> Reader<R> {
                 _ => return Err(invalid_field("byte-order magic")),
             };
         }
-        let is_valid = |length: &u32| (12..=MAX_BLOCK_LEN).contains(length);
-        let (kind, length) = self
-            .u32_at(&block, 0)
-            .zip(self.u32_at(&block, 4).filter(is_valid))
-            .ok_or(invalid_field("block length"))?;
+        let length = self.u32_at(&block, 4).filter(|length| (12..=MAX_BLOCK_LEN).contains(length));
+        let (kind, length) =
+            self.u32_at(&block, 0).zip(length).ok_or(invalid_field("block length"))?;
         self.read_more(&mut block, length - 12)?;
         if self.u32_at(&block, block.len() - 4) != Some(length) {
             return Err(invalid_field("trailing block length"));
@@ -129,10 +125,8 @@ impl<R: BufRead> Reader<R> {
             [0, 4, 8, 12, 16].map(|offset| self.u32_at(head, offset).unwrap_or(0));
         let interface = self.interfaces.get(id as usize).ok_or(Fault::Interface(id))?;
         let data = data.get(..captured as usize).ok_or(invalid_field("captured length"))?;
-        Ok((
-            interface.timestamp(u128::from(high) << 32 | u128::from(low)),
-            interface.link.decode_frame(data, original)?,
-        ))
+        let time = interface.timestamp(u128::from(high) << 32 | u128::from(low));
+        Ok((time, interface.link.decode_frame(data, original)?))
     }
 
     fn u32_at(&self, bytes: &[u8], offset: usize) -> Option<u32> {

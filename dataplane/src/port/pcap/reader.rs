@@ -114,11 +114,10 @@ impl<R: Read> Reader<R> {
 
 impl<R: Read> Format<R> {
     fn open(source: R) -> Result<Self, Fault> {
-        let source = match peek_magic(source)? {
-            (magic, source) if magic.starts_with(&[0x1f, 0x8b]) => {
-                Source::Gzip(Box::new(MultiGzDecoder::new(source)))
-            }
-            (_, source) => Source::Plain(source),
+        let (magic, source) = peek_magic(source)?;
+        let source = match magic[..] {
+            [0x1f, 0x8b, ..] => Source::Gzip(Box::new(MultiGzDecoder::new(source))),
+            _ => Source::Plain(source),
         };
         let (magic, source) = peek_magic(source)?;
         match magic[..] {
@@ -252,18 +251,14 @@ mod tests {
         let file = pcap(header, &[(second, 1514, 96), (second, 1 << 20, 96)]);
         let mut reader = Reader::new(&file[..]).unwrap();
         assert_eq!(reader.record().unwrap().unwrap().bytes, [vec![7; 96], vec![0; 1418]].concat());
-        let error = reader.record().unwrap_err().to_string();
-        assert_eq!(
-            error,
-            "record 2: it holds 96 of 1048576 bytes, which is more than any frame has"
-        );
+        let expected = "record 2: it holds 96 of 1048576 bytes, which is more than any frame has";
+        assert_eq!(reader.record().unwrap_err().to_string(), expected);
     }
 
     #[test]
     fn gzip_compressed_captures_are_read() {
-        for file in
-            [pcap(PcapHeader::default(), &[(Duration::ZERO, 67, 67)]), pcapng_file(vec![], 1)]
-        {
+        let pcap_file = pcap(PcapHeader::default(), &[(Duration::ZERO, 67, 67)]);
+        for file in [pcap_file, pcapng_file(vec![], 1)] {
             let mut compressed = Vec::new();
             let mut encoder = flate2::read::GzEncoder::new(&file[..], flate2::Compression::fast());
             encoder.read_to_end(&mut compressed).unwrap();
@@ -284,10 +279,8 @@ mod tests {
         let packet = block(6, &[0, 0, 67, 8, 8, 0x0102_0304, 0x0506_0708]);
         let file: Vec<u8> =
             [section, interface, packet].concat().into_iter().flat_map(u32::to_be_bytes).collect();
-        assert_eq!(
-            first_record(&file).unwrap(),
-            Some(Record { time: Nanos(67_000), bytes: vec![1, 2, 3, 4] })
-        );
+        let expected = Record { time: Nanos(67_000), bytes: vec![1, 2, 3, 4] };
+        assert_eq!(first_record(&file).unwrap(), Some(expected));
     }
 
     #[test]

@@ -326,10 +326,10 @@ mod tests {
     use super::*;
     use crate::test_packets::pool;
 
-    /// Messages from `(length, segment_size)` pairs.
-    fn messages(sizes: &[(usize, usize)]) -> Vec<Received> {
+    /// The prediction that follows `layout` after messages with these `(length, segment_size)` pairs.
+    fn predict(layout: PredictedLayout, sizes: &[(usize, usize)]) -> PredictedLayout {
         let message = |&(len, segment_size)| Received { len, segment_size, ..Received::default() };
-        sizes.iter().map(message).collect()
+        layout.predict_next(&Vec::from_iter(sizes.iter().map(message)))
     }
 
     #[test]
@@ -346,30 +346,17 @@ mod tests {
     #[test]
     fn buffer_size_prediction_adapts_to_gro_batches_and_ignores_short_datagrams() {
         let initial = PredictedLayout::ONE_SLOT;
-        let batch_layout =
-            initial.predict_next(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
-        assert_eq!(batch_layout, PredictedLayout { size: 1472, count: 45 });
-        assert_eq!(
-            batch_layout.predict_next(&messages(&[(100, 0), (1000, 100)])),
-            PredictedLayout { count: 44, ..batch_layout }
-        );
-        assert_eq!(batch_layout.predict_next(&[]), batch_layout);
-        let small_layout = batch_layout.predict_next(&messages(&[(60 * 257, 257)]));
-        assert_eq!(small_layout.size, 1472, "below `MIN_SCATTER_LEN`");
-        assert_eq!(
-            batch_layout.predict_next(&messages(&[(8972, 0)])),
-            PredictedLayout { size: 8972, count: 8 }
-        );
-        assert_eq!(
-            batch_layout.predict_next(&messages(&[(65_507, 0)])),
-            PredictedLayout { size: 65_507, count: 2 }
-        );
+        let batch = predict(initial, &[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]);
+        assert_eq!(batch, PredictedLayout { size: 1472, count: 45 });
+        let after_short = predict(batch, &[(100, 0), (1000, 100)]);
+        assert_eq!(after_short, PredictedLayout { count: 44, ..batch });
+        assert_eq!(predict(batch, &[]), batch);
+        assert_eq!(predict(batch, &[(60 * 257, 257)]).size, 1472, "below `MIN_SCATTER_LEN`");
+        assert_eq!(predict(batch, &[(8972, 0)]), PredictedLayout { size: 8972, count: 8 });
+        assert_eq!(predict(batch, &[(65_507, 0)]), PredictedLayout { size: 65_507, count: 2 });
         for size in MIN_SCATTER_LEN..=MAX_MESSAGE_LEN {
-            let prediction = initial.predict_next(&messages(&[(MAX_MESSAGE_LEN, size)]));
-            assert!(
-                prediction.request_limit() * (prediction.count + 1) <= MAX_VECTORS,
-                "{prediction:?}"
-            );
+            let layout = predict(initial, &[(MAX_MESSAGE_LEN, size)]);
+            assert!(layout.request_limit() * (layout.count + 1) <= MAX_VECTORS, "{layout:?}");
         }
     }
 

@@ -287,18 +287,12 @@ mod tests {
     #[test]
     fn failed_gso_send_falls_back_to_single_datagrams() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let local = socket.local_addr().unwrap();
+        let destination = &SockAddr::from(socket.local_addr().unwrap());
         let mut sender = Sender::new(vec![socket.try_clone().unwrap().into()]);
         // More segments than any kernel accepts, which gives EINVAL.
-        let payloads = [IoSlice::new(&[7; 1660]), IoSlice::new(&[7; 10])];
-        let to = SockAddr::from(local);
-        let message = Message {
-            destination: &to,
-            payloads: &payloads,
-            segment_size: 10,
-            headers_len: 42,
-            traffic_class: 0,
-        };
+        let payloads = &[IoSlice::new(&[7; 1660]), IoSlice::new(&[7; 10])];
+        let message =
+            Message { destination, payloads, segment_size: 10, headers_len: 42, traffic_class: 0 };
         let mut refused = Refused::default();
         sender.send(0, &[message], &mut refused);
         assert_eq!(refused, Refused::default());

@@ -8,26 +8,26 @@ use super::*;
 
 #[derive(Clone, Copy, Debug)]
 struct Endpoint {
-    host_number: u8,
+    host: u8,
     port: u16,
 }
 
 fn endpoints(flow: u8) -> [Endpoint; 2] {
     let port = 40_000 + 257 * u16::from(flow);
-    [Endpoint { host_number: 1, port }, Endpoint { host_number: 2 + flow % 3, port: 443 }]
+    [Endpoint { host: 1, port }, Endpoint { host: 2 + flow % 3, port: 443 }]
 }
 
 impl Endpoint {
     fn mac(self) -> [u8; 6] {
-        [2, 0, 0, 0, 0, self.host_number]
+        [2, 0, 0, 0, 0, self.host]
     }
 
     fn v4(self) -> [u8; 4] {
-        [10, 0, 9, self.host_number]
+        [10, 0, 9, self.host]
     }
 
     fn v6(self) -> [u8; 16] {
-        [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, self.host_number]
+        [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, self.host]
     }
 }
 
@@ -92,10 +92,9 @@ fn all_fragments_of_a_packet_reach_one_socket() {
     let (mut socket_for, mut used_sockets) = (fanout_group(), HashSet::new());
     for host in 0..67 {
         let [client, mut server] = endpoints(host);
-        server.host_number = 2 + host;
-        let [first, later] =
-            [0, 9].map(|offset| fragments(client, server, offset).map(|frame| socket_for(&frame)));
-        assert_eq!(first, later);
+        server.host = 2 + host;
+        let first = fragments(client, server, 0).map(|frame| socket_for(&frame));
+        assert_eq!(first, fragments(client, server, 9).map(|frame| socket_for(&frame)));
         used_sockets.extend(first);
     }
     assert_eq!(used_sockets.len(), 2);

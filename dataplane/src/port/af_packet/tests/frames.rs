@@ -30,10 +30,8 @@ fn vlan_tagged_frames_are_sent_and_received_unchanged() {
             veth.send(&frame, offload);
             assert!(veth.drain() == expected, "received with {tags:x?}, {offload:?}");
             assert_eq!(veth.transmit(&frame, offload), Refused::default());
-            assert!(
-                veth.receiver.drain(&mut veth.far_queue) == expected,
-                "sent with {tags:x?}, {offload:?}"
-            );
+            let sent = veth.receiver.drain(&mut veth.far_queue);
+            assert!(sent == expected, "sent with {tags:x?}, {offload:?}");
         }
     }
 }
@@ -54,8 +52,8 @@ fn outgoing_frames_are_not_received() {
 fn multicast_socket_receives_only_multicast_and_never_transmits() {
     let (frames, membership) = (Frames::Groups, Membership::AllMulticast);
     for sockets in [1, 2] {
-        let mut veth =
-            Veth::with_options(Options { sockets, frames, membership, ..Options::default() });
+        let options = Options { sockets, frames, membership, ..Options::default() };
+        let mut veth = Veth::with_options(options);
         let multicast = MacAddr([0x01, 0x00, 0x5e, 0, 0, 0xfb]);
         let sent = [(UNICAST_MAC, 1), (multicast, 2), (UNICAST_MAC, 3), (MacAddr::BROADCAST, 4)];
         sent.iter().for_each(|(to, mark)| veth.send(&frame(*to, *mark), Offload::PLAIN));

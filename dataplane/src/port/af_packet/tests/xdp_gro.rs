@@ -8,7 +8,6 @@ use crate::test_netns::{Bpffs, wait_until};
 
 const SEGMENT_LEN: u16 = 1000;
 const SEGMENTS: usize = 31;
-/// The length of the Ethernet, IPv4 and TCP headers.
 const HEADERS_LEN: usize = 14 + 20 + 20;
 
 /// This matters because coalesced packets would be too long for AF_XDP. In skb mode the device still reports `rx-gro`, but the kernel does

@@ -32,7 +32,6 @@ struct Host {
     local: SocketAddr,
     pool: Pool,
     counters: PortCounters,
-    geometry: Geometry,
 }
 
 impl Host {
@@ -40,10 +39,9 @@ impl Host {
         let local = sockets.local;
         let pool = Arena::create(geometry).unwrap().remove(0);
         let queue = Some(Box::new(Queue::new(PortId(3), sockets)));
-        Self { queue, local, pool, counters: PortCounters::default(), geometry }
+        Self { queue, local, pool, counters: PortCounters::default() }
     }
 
-    /// A host on a loopback address of a new namespace.
     fn on_loopback(address: IpAddr) -> Self {
         Self::in_namespace(&Namespace::new(), &Options::on(address, PORT))
     }
@@ -64,9 +62,8 @@ impl Host {
     }
 
     fn transmit(&mut self, frames: &[Vec<u8>]) -> Refused {
-        let to_packet =
-            |frame: &Vec<u8>| Packet::holding(&mut self.pool, PortId(3), frame).unwrap();
-        let mut packets: Vec<Packet> = frames.iter().map(to_packet).collect();
+        let packets = frames.iter().map(|frame| Packet::holding(&mut self.pool, PortId(3), frame));
+        let mut packets: Vec<Packet> = packets.map(Result::unwrap).collect();
         let refused = self.queue.as_mut().unwrap().transmit(&mut self.pool, &mut packets);
         assert!(packets.is_empty());
         refused
@@ -103,7 +100,6 @@ impl Host {
         }
     }
 
-    /// Receives all queued frames, and returns their payloads.
     fn receive_payloads(&mut self) -> Vec<Vec<u8>> {
         let frames = self.drain();
         let headers_len = if self.local.is_ipv4() { 42 } else { 62 };
@@ -116,7 +112,7 @@ impl Drop for Host {
         let mut frames = Vec::new();
         self.queue.take().unwrap().close(&mut frames);
         frames.into_iter().for_each(|frame| self.pool.give(frame));
-        let Geometry { small, runs, .. } = self.geometry;
+        let Geometry { small, runs, .. } = self.pool.arena().geometry();
         if !std::thread::panicking() {
             assert_eq!(self.pool.free(), (small, runs), "slots are lost");
         }
@@ -130,22 +126,21 @@ fn open(namespace: &Namespace, options: &Options) -> Result<Vec<Sockets>, socket
 /// Builds a frame as the pipeline emits it, without a UDP checksum. Source and destination address are both `to`'s, and `flow` is the
 /// source port.
 fn frame(to: SocketAddr, flow: u16, class: u8, payload: &[u8]) -> Vec<u8> {
-    let ethernet = PacketBuilder::ethernet2([0; 6], [0; 6]);
     let ip = match to.ip() {
         IpAddr::V4(ip) => {
             let mut ip = Ipv4Header::new(0, 64, 17.into(), ip.octets(), ip.octets()).unwrap();
             (ip.dscp, ip.ecn) = ((class >> 2).try_into().unwrap(), (class & 3).try_into().unwrap());
-            ethernet.ip(IpHeaders::Ipv4(ip, Default::default()))
+            IpHeaders::Ipv4(ip, Default::default())
         }
         IpAddr::V6(ip) => {
-            let mut header =
-                Ipv6Header { traffic_class: class, hop_limit: 64, ..Default::default() };
-            (header.source, header.destination) = (ip.octets(), ip.octets());
-            ethernet.ip(IpHeaders::Ipv6(header, Default::default()))
+            let (source, destination) = (ip.octets(), ip.octets());
+            let header = Ipv6Header { source, destination, hop_limit: 64, ..Default::default() };
+            IpHeaders::Ipv6(Ipv6Header { traffic_class: class, ..header }, Default::default())
         }
     };
     let mut frame = Vec::new();
-    ip.udp(flow, to.port()).write(&mut frame, payload).unwrap();
+    let packet = PacketBuilder::ethernet2([0; 6], [0; 6]).ip(ip).udp(flow, to.port());
+    packet.write(&mut frame, payload).unwrap();
     let checksum_offset = frame.len() - payload.len() - 2;
     frame[checksum_offset..][..2].fill(0);
     frame
@@ -164,10 +159,6 @@ fn payloads(count: usize, size: usize, last_len: usize) -> Vec<Vec<u8>> {
 
 /// Builds a payload whose contents are unique to a flow and a sequence number.
 fn payload(flow: u8, number: usize, len: usize) -> Vec<u8> {
-    let bytes = (0..len).map(|index| u8::try_from((index * 7 + number * 31) % 251).unwrap());
-    let mut payload: Vec<u8> = bytes.collect();
-    if let Some(first) = payload.first_mut() {
-        *first = flow;
-    }
-    payload
+    let rest = (1..).map(|index| u8::try_from((index * 7 + number * 31) % 251).unwrap());
+    std::iter::once(flow).chain(rest).take(len).collect()
 }

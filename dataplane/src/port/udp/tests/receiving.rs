@@ -44,8 +44,8 @@ fn gro_batches_arrive_intact_for_any_sequence_of_sizes() {
 #[test]
 fn gro_batch_of_the_predicted_size_is_not_copied() {
     for size in [1472, 8972] {
-        let (mut host, sent) =
-            (Host::on_loopback(LOOPBACK[0]), payloads(64_000 / size, size, size));
+        let mut host = Host::on_loopback(LOOPBACK[0]);
+        let sent = payloads(64_000 / size, size, size);
         host.send(host.local, &sent);
         assert_eq!(host.drain().len(), sent.len(), "a wrong guess");
         host.send(host.local, &sent);

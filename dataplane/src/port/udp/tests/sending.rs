@@ -48,12 +48,10 @@ proptest! {
 #[test]
 fn flows_get_distinct_and_stable_source_ports() {
     let mut host = Host::on_loopback(LOOPBACK[0]);
-    let to = host.local;
     let mut ports = HashSet::new();
-    for flow in 0..8 {
-        let frames: Vec<_> =
-            (0..67).map(|n| frame(to, 60_000 + flow, 0, &payload(1, n, 100 + n % 3))).collect();
-        host.transmit(&frames);
+    for flow in 60_000..60_008 {
+        let frames = (0..67).map(|n| frame(host.local, flow, 0, &payload(1, n, 100 + n % 3)));
+        host.transmit(&Vec::from_iter(frames));
         let seen_ports = source_ports(&mut host);
         assert_eq!(seen_ports.len(), 1);
         ports.extend(seen_ports);
