@@ -58,7 +58,7 @@ impl<K, V> Map<K, V> {
     where
         K: Borrow<Q>,
     {
-        let chunk = self.chunks.get(self.chunk_index(key))?;
+        let chunk = self.chunks.get(chunk_index(&self.chunks, key))?;
         let position = search(chunk, key).ok()?;
         Some(&chunk[position].1)
     }
@@ -79,7 +79,7 @@ impl<K, V> Map<K, V> {
     where
         K: Borrow<Q>,
     {
-        let start = self.chunk_index(key);
+        let start = chunk_index(&self.chunks, key);
         let chunks = self.chunks.get(start..).unwrap_or_default();
         let skip_count =
             chunks.first().map_or(0, |chunk| chunk.partition_point(|(k, _)| k.borrow() < key));
@@ -92,19 +92,10 @@ impl<K, V> Map<K, V> {
     where
         K: Borrow<Q>,
     {
-        let chunk_count = self.chunks.partition_point(|chunk| first_key(chunk).borrow() <= key);
-        let chunk = self.chunks.get(chunk_count.checked_sub(1)?)?;
+        let chunk = self.chunks.get(chunk_index(&self.chunks, key))?;
         let position = chunk.partition_point(|(k, _)| k.borrow() <= key);
         let (key, value) = chunk.get(position.checked_sub(1)?)?;
         Some((key, value))
-    }
-
-    /// The index of the chunk that contains `key`, or that it would be inserted into.
-    fn chunk_index<Q: Ord + ?Sized>(&self, key: &Q) -> usize
-    where
-        K: Borrow<Q>,
-    {
-        self.chunks.partition_point(|chunk| first_key(chunk).borrow() <= key).saturating_sub(1)
     }
 }
 
@@ -115,7 +106,8 @@ impl<K: Ord, V: PartialEq> Map<K, V> {
         &'a self,
         before: &'a Self,
     ) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
-        let (mut old, mut new) = (Cursor::new(before), Cursor::new(self));
+        let [mut old, mut new] =
+            [before, self].map(|map| Cursor { chunks: &map.chunks, offset: 0 });
         let aligned_entries = std::iter::from_fn(move || {
             old.skip_shared(&mut new);
             let order = match (old.peek(), new.peek()) {
@@ -139,10 +131,6 @@ struct Cursor<'a, K, V> {
 }
 
 impl<'a, K, V> Cursor<'a, K, V> {
-    fn new(map: &'a Map<K, V>) -> Self {
-        Self { chunks: &map.chunks, offset: 0 }
-    }
-
     fn peek(&self) -> Option<&'a (K, V)> {
         self.chunks.first()?.get(self.offset)
     }
@@ -170,7 +158,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
 impl<K: Ord + Clone, V: Clone> Map<K, V> {
     /// Inserts an entry, and returns the key's previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let index = self.chunk_index(&key);
+        let index = chunk_index(&self.chunks, &key);
         let chunks = Arc::make_mut(&mut self.chunks);
         let Some(chunk) = chunks.get_mut(index) else {
             chunks.push(Arc::new(vec![(key, value)]));
@@ -195,7 +183,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
     where
         K: Borrow<Q>,
     {
-        let index = self.chunk_index(key);
+        let index = chunk_index(&self.chunks, key);
         let position = search(self.chunks.get(index)?, key).ok()?;
         let chunks = Arc::make_mut(&mut self.chunks);
         let (_, value) = Arc::make_mut(&mut chunks[index]).remove(position);
@@ -216,14 +204,10 @@ impl<K: Ord + Clone, V: Clone> FromIterator<(K, V)> for Map<K, V> {
     /// If a key occurs more than once, its last value is kept.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<(K, V)> = entries.into_iter().collect();
+        // The sort is stable and `dedup_by` keeps the first of equal keys, so reversing makes the last value win.
+        entries.reverse();
         entries.sort_by(|(a, _), (b, _)| a.cmp(b));
-        entries.dedup_by(|later, earlier| {
-            let is_duplicate = later.0 == earlier.0;
-            if is_duplicate {
-                std::mem::swap(later, earlier);
-            }
-            is_duplicate
-        });
+        entries.dedup_by(|(a, _), (b, _)| a == b);
         let len = entries.len();
         let chunks = entries.chunks(MAX_CHUNK_LEN / 4 * 3).map(|chunk| Arc::new(chunk.to_vec()));
         Self { chunks: Arc::new(chunks.collect()), len }
@@ -260,8 +244,9 @@ fn merge_with_next<K: Clone, V: Clone>(chunks: &mut Vec<Chunk<K, V>>, index: usi
     }
 }
 
-fn first_key<K, V>(chunk: &[(K, V)]) -> &K {
-    &chunk[0].0
+/// The index of the chunk that contains `key`, or that it would be inserted into.
+fn chunk_index<K: Borrow<Q>, V, Q: Ord + ?Sized>(chunks: &[Chunk<K, V>], key: &Q) -> usize {
+    chunks.partition_point(|chunk| chunk[0].0.borrow() <= key).saturating_sub(1)
 }
 
 fn search<K: Borrow<Q>, V, Q: Ord + ?Sized>(chunk: &[(K, V)], key: &Q) -> Result<usize, usize> {

@@ -36,7 +36,18 @@ impl Listener {
     /// The process that owns the socket, as in `nginx (pid 67)`; `None` if it is not visible. This
     /// reads the descriptors of every process, so call it only to report a conflict.
     pub fn owner(&self) -> Option<String> {
-        owner_of_inode(self.inode)
+        let socket_link = format!("socket:[{}]", self.inode);
+        let is_process = |entry: &fs::DirEntry| {
+            entry.file_name().to_str().is_some_and(|id| id.parse::<u32>().is_ok())
+        };
+        let mut processes = fs::read_dir("/proc").ok()?.flatten().filter(is_process);
+        let process = processes.find(|process| {
+            let fds = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
+            let mut fd_targets = fds.filter_map(|file| fs::read_link(file.path()).ok());
+            fd_targets.any(|target| target.as_os_str() == &*socket_link)
+        })?;
+        let name = fs::read_to_string(process.path().join("comm")).ok()?;
+        Some(format!("{} (pid {})", name.trim(), process.file_name().to_string_lossy()))
     }
 }
 
@@ -67,22 +78,7 @@ pub fn owner(protocol: u8, port: u16) -> Option<String> {
         (socket.protocol, socket.address.port()) == (protocol, port)
             && (protocol != protocol::TCP || *is_listening)
     };
-    owner_of_inode(socket_rows().find(is_port_listener)?.0.inode)
-}
-
-fn owner_of_inode(inode: u64) -> Option<String> {
-    let socket_link = format!("socket:[{inode}]");
-    let is_process = |entry: &fs::DirEntry| {
-        entry.file_name().to_str().is_some_and(|id| id.parse::<u32>().is_ok())
-    };
-    let mut processes = fs::read_dir("/proc").ok()?.flatten().filter(is_process);
-    let process = processes.find(|process| {
-        let fds = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        let mut fd_targets = fds.filter_map(|file| fs::read_link(file.path()).ok());
-        fd_targets.any(|target| target.as_os_str() == &*socket_link)
-    })?;
-    let name = fs::read_to_string(process.path().join("comm")).ok()?;
-    Some(format!("{} (pid {})", name.trim(), process.file_name().to_string_lossy()))
+    socket_rows().find(is_port_listener)?.0.owner()
 }
 
 /// The reason why heddle cannot reserve `ports`, if any: a process uses one of them, or they overlap the ephemeral port range.
@@ -127,10 +123,8 @@ fn parse_address(hex: &str) -> Option<IpAddr> {
     if hex.len() == 8 {
         return parse_word(0).map(IpAddr::from);
     }
-    let octets: [u8; 16] = [parse_word(0)?, parse_word(1)?, parse_word(2)?, parse_word(3)?]
-        .concat()
-        .try_into()
-        .ok()?;
+    let words = [parse_word(0)?, parse_word(1)?, parse_word(2)?, parse_word(3)?];
+    let octets: [u8; 16] = words.as_flattened().try_into().ok()?;
     Some(IpAddr::from(octets).to_canonical())
 }
 

@@ -21,11 +21,7 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, 
 /// The policy that decides which peer certificates to trust.
 pub trait Trust: Debug + Send + Sync + 'static {
     /// Verifies a peer's certificate and its issuer chain.
-    fn verify(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        issuers: &[CertificateDer<'_>],
-    ) -> Result<(), Error>;
+    fn verify(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Result<(), Error>;
 }
 
 /// This host's TLS configuration for one application protocol (ALPN, RFC 7301).

@@ -6,7 +6,7 @@ use std::time::Duration;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::UnixStream;
@@ -139,7 +139,10 @@ impl AsyncClient {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, Error> {
-        let round_trip = async { self.read_response(self.send(method, path, body).await?).await };
+        let round_trip = async {
+            let response = self.send(method, path, body).await?;
+            self.read_json(self.check_status(response).await?).await
+        };
         let result = tokio::time::timeout(RESPONSE_TIMEOUT, round_trip).await;
         result.map_err(|_| Error::Timeout(RESPONSE_TIMEOUT))?
     }
@@ -149,13 +152,8 @@ impl AsyncClient {
         Ok(Lines { client: self, body: self.open_stream(path).await?, buffer: Vec::new() })
     }
 
-    /// Sends a GET request and returns the body as a stream.
     async fn open_stream(&self, path: &str) -> Result<Incoming, Error> {
-        let response = self.send(Method::GET, path, None).await?;
-        if response.status().is_success() {
-            return Ok(response.into_body());
-        }
-        Err(error_from_response(response.status(), &self.json_body(response).await?))
+        self.check_status(self.send(Method::GET, path, None).await?).await
     }
 
     async fn next_chunk(&self, body: &mut Incoming) -> Result<Option<Bytes>, Error> {
@@ -182,16 +180,20 @@ impl AsyncClient {
         sender.send_request(request).await.map_err(|e| self.disconnect_error(e))
     }
 
-    async fn read_response(&self, response: Response<Incoming>) -> Result<Value, Error> {
-        let status = response.status();
-        let body = self.json_body(response).await?;
-        if status.is_success() { Ok(body) } else { Err(error_from_response(status, &body)) }
+    /// The body of a successful response, or the error that an unsuccessful one reports.
+    async fn check_status(&self, response: Response<Incoming>) -> Result<Incoming, Error> {
+        let (status, body) = (response.status(), response.into_body());
+        if status.is_success() {
+            return Ok(body);
+        }
+        let reported = self.read_json(body).await?["error"].as_str().map(str::to_owned);
+        let message = reported.unwrap_or_else(|| format!("heddle returned HTTP {status}"));
+        Err(Error::Rejected { status, message })
     }
 
     /// The whole body of a response; null if it is not JSON.
-    async fn json_body(&self, response: Response<Incoming>) -> Result<Value, Error> {
-        let body =
-            response.into_body().collect().await.map_err(|error| self.disconnect_error(error))?;
+    async fn read_json(&self, body: Incoming) -> Result<Value, Error> {
+        let body = body.collect().await.map_err(|error| self.disconnect_error(error))?;
         Ok(serde_json::from_slice(&body.to_bytes()).unwrap_or(Value::Null))
     }
 
@@ -245,10 +247,4 @@ impl Signals {
             _ = self.terminate.recv() => {}
         }
     }
-}
-
-fn error_from_response(status: StatusCode, body: &Value) -> Error {
-    let message = body.get("error").and_then(Value::as_str);
-    let message = message.map_or_else(|| format!("heddle returned HTTP {status}"), str::to_owned);
-    Error::Rejected { status, message }
 }

@@ -100,9 +100,8 @@ struct Subnet {
 impl NetworkSummary {
     /// Whether one of its subnets overlaps `other`.
     pub fn overlaps(&self, other: &IpNet) -> bool {
-        self.subnets
-            .iter()
-            .any(|subnet| subnet.prefix.contains(other) || other.contains(&subnet.prefix))
+        let mut prefixes = self.subnets.iter().map(|subnet| &subnet.prefix);
+        prefixes.any(|prefix| prefix.contains(other) || other.contains(prefix))
     }
 }
 

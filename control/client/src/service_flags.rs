@@ -82,11 +82,8 @@ impl ServiceKeys {
     /// The API's `backends` value: a map of the changes from `--backend-add` and `--backend-rm`, or else the full list from `--backend`.
     fn backends(&self) -> Option<Value> {
         let removals = self.backend_rm.iter().map(|name| (backend_name(name), Value::Null));
-        let additions = self
-            .backend_add
-            .iter()
-            .map(|backend| (backend_name(&backend.name), json!(backend.keys)));
-        let changes: Map<String, Value> = removals.chain(additions).collect();
+        let addition = |Backend { name, keys }: &Backend| (backend_name(name), json!(keys));
+        let changes: Map<_, _> = removals.chain(self.backend_add.iter().map(addition)).collect();
         if !changes.is_empty() {
             return Some(changes.into());
         }

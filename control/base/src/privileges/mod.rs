@@ -130,24 +130,21 @@ fn lock_memory() -> io::Result<()> {
 
 /// Drops all capabilities except `allowed`, for the calling thread and the threads that it starts.
 fn retain_capabilities(allowed: CapabilitySet) -> io::Result<()> {
+    let current = capabilities(None)?;
     for (_, capability) in allowed.complement().iter_names() {
         // Querying a capability that an older kernel does not have fails, and that capability is skipped.
         if capability_is_in_bounding_set(capability).unwrap_or(false) {
             match remove_capability_from_bounding_set(capability) {
                 // Without `CAP_SETPCAP` the bounding set cannot be changed. That is harmless, because the thread cannot regain
                 // capabilities.
-                Err(Errno::PERM) if !has_capability(CapabilitySet::SETPCAP)? => {}
+                Err(Errno::PERM) if !current.effective.contains(CapabilitySet::SETPCAP) => {}
                 result => result?,
             }
         }
     }
-    let permitted = capabilities(None)?.permitted.intersection(allowed);
+    let permitted = current.permitted.intersection(allowed);
     let inheritable = CapabilitySet::empty();
     Ok(set_capabilities(None, CapabilitySets { effective: permitted, permitted, inheritable })?)
-}
-
-fn has_capability(capability: CapabilitySet) -> io::Result<bool> {
-    Ok(capabilities(None)?.effective.contains(capability))
 }
 
 /// Tests on a short-lived thread whether seccomp filters can be installed.
@@ -163,11 +160,6 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
-
-    /// A field of the calling thread's `/proc` status.
-    fn thread_status_field(key: &str) -> String {
-        status_field(&fs::read_to_string("/proc/thread-self/status").unwrap(), key)
-    }
 
     fn status_field(status: &str, key: &str) -> String {
         let value = status.lines().find_map(|line| line.strip_prefix(key)).unwrap();
@@ -188,16 +180,16 @@ mod tests {
             let error = File::open("/etc/passwd").unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
         });
-        let [permitted, seccomp, privileges] = run_on_thread(|| {
+        let status = run_on_thread(|| {
             confine(SandboxProfile::Record);
             TcpListener::bind("127.0.0.1:0").unwrap();
-            ["CapPrm", "Seccomp", "NoNewPrivs"].map(thread_status_field)
+            fs::read_to_string("/proc/thread-self/status").unwrap()
         });
         // The test checks for a subset, because a process without root has no capabilities at all.
         let expected_caps = CapabilitySet::NET_BIND_SERVICE | CapabilitySet::IPC_LOCK;
-        let permitted = u64::from_str_radix(&permitted, 16).unwrap();
+        let permitted = u64::from_str_radix(&status_field(&status, "CapPrm"), 16).unwrap();
         assert_eq!(permitted & !expected_caps.bits(), 0);
-        assert_eq!([&*seccomp, &*privileges], ["2", "1"]);
+        assert_eq!(["Seccomp", "NoNewPrivs"].map(|key| status_field(&status, key)), ["2", "1"]);
     }
 
     #[test]

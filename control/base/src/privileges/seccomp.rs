@@ -98,21 +98,14 @@ const SOCKET_SYSCALLS: &[c_long] = &[
     libc::SYS_ioctl,
 ];
 
-/// The system calls for opening files and starting threads. DNS lookups need them too: the system resolver runs on other threads.
+/// The system calls for changing files and starting threads. DNS lookups need them too: the system resolver runs on other threads.
 const FILE_AND_THREAD_SYSCALLS: &[c_long] = &[
     libc::SYS_socket,
     libc::SYS_socketpair,
     libc::SYS_mmap,
     libc::SYS_mprotect,
-    libc::SYS_openat,
-    libc::SYS_newfstatat,
-    libc::SYS_statx,
     libc::SYS_statfs,
     libc::SYS_fstatfs,
-    libc::SYS_faccessat,
-    libc::SYS_faccessat2,
-    libc::SYS_readlinkat,
-    libc::SYS_getcwd,
     libc::SYS_getdents64,
     libc::SYS_mkdirat,
     libc::SYS_unlinkat,
@@ -140,15 +133,7 @@ const FILE_AND_THREAD_SYSCALLS: &[c_long] = &[
     libc::SYS_capset,
     libc::SYS_seccomp,
     #[cfg(target_arch = "x86_64")]
-    libc::SYS_open,
-    #[cfg(target_arch = "x86_64")]
-    libc::SYS_stat,
-    #[cfg(target_arch = "x86_64")]
     libc::SYS_lstat,
-    #[cfg(target_arch = "x86_64")]
-    libc::SYS_access,
-    #[cfg(target_arch = "x86_64")]
-    libc::SYS_readlink,
     #[cfg(target_arch = "x86_64")]
     libc::SYS_mkdir,
     #[cfg(target_arch = "x86_64")]
@@ -175,8 +160,9 @@ const PRCTL_OPERATIONS: &[i32] = &[
     libc::PR_SET_NO_NEW_PRIVS,
 ];
 
-/// System calls that fail with `EACCES` instead of killing the process. Libraries try them, as for a backtrace, and tolerate failure.
-const EACCES_SYSCALLS: &[c_long] = &[
+/// The system calls that open or look up a path. In profiles without file access they fail with `EACCES` instead of killing the
+/// process, because libraries try them, as for a backtrace, and tolerate failure.
+const PATH_SYSCALLS: &[c_long] = &[
     libc::SYS_openat,
     libc::SYS_newfstatat,
     libc::SYS_statx,
@@ -200,7 +186,7 @@ pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
     sigsys::install_handler()?;
     // The first clock read opens a file to locate the vDSO, which the filter would forbid.
     let _ = clock_gettime(ClockId::Monotonic);
-    let mut rules = rules_for_calls(&[BASIC_SYSCALLS, IO_SYSCALLS]);
+    let mut rules = rules_for_calls(&[BASIC_SYSCALLS, IO_SYSCALLS, PATH_SYSCALLS]);
     // The third argument of `mmap` and `mprotect` holds the protection flags.
     let exec_flag = SeccompCmpOp::MaskedEq(libc::PROT_EXEC.unsigned_abs().into());
     let no_exec_rules = vec![argument_rule(2, exec_flag, 0)?];
@@ -213,13 +199,8 @@ pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
     if profile == SandboxProfile::Record {
         rules.extend(rules_for_calls(&[FILE_AND_THREAD_SYSCALLS]));
     } else {
-        rules.extend(rules_for_calls(&[EACCES_SYSCALLS]));
         // The kernel evaluates both of the installed filters, and applies the stricter action.
-        load_filter(
-            rules_for_calls(&[EACCES_SYSCALLS]),
-            Errno(libc::EACCES.unsigned_abs()),
-            Allow,
-        )?;
+        load_filter(rules_for_calls(&[PATH_SYSCALLS]), Errno(libc::EACCES.unsigned_abs()), Allow)?;
     }
     load_filter(rules, Allow, Trap)
 }

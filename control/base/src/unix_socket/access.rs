@@ -33,11 +33,8 @@ pub enum Role {
 /// The users and groups that may connect, besides root.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AllowedClients {
-    /// The GID of the administrators' group.
     pub(crate) admin_gid: Option<u32>,
-    /// The UIDs with read-only access.
     pub(crate) viewer_uids: Vec<u32>,
-    /// The GIDs with read-only access.
     pub(crate) viewer_gids: Vec<u32>,
 }
 

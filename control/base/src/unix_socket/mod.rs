@@ -50,7 +50,6 @@ pub enum SocketError {
 
 /// Connecting needs write permission, which the owner and the group get.
 const SOCKET_MODE: u32 = 0o660;
-/// The mode of a newly created parent directory.
 const DIRECTORY_MODE: u32 = 0o755;
 
 impl Socket {
@@ -136,10 +135,8 @@ fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> S
 }
 
 /// Grants the read-only clients access. A failure affects only them, so it is just logged.
-fn grant_read_only_access(
-    AllowedClients { viewer_uids, viewer_gids, .. }: &AllowedClients,
-    path: &Path,
-) {
+fn grant_read_only_access(clients: &AllowedClients, path: &Path) {
+    let AllowedClients { viewer_uids, viewer_gids, .. } = clients;
     if viewer_uids.is_empty() && viewer_gids.is_empty() {
         return;
     }
