@@ -19,11 +19,8 @@ const RECONNECT_PREFIX: char = '+';
 /// # Panics
 /// If the peer exceeds its limit of SAs, or state remains after its removal.
 pub fn listen(text: &str) {
-    let mut counter = 255;
-    let random = Box::new(move || {
-        counter += 1;
-        counter
-    });
+    let mut spis = 256..;
+    let random = Box::new(move || spis.next().unwrap_or_default());
     let mut keyring = Keyring::new(Host { fingerprint: Fingerprint([7; 32]), workers: 2 }, random);
     let id = PeerId { port: PortId(1), generation: PortGeneration::FIRST };
     let peer = Peer { id, address: [192, 0, 2, 12].into(), fingerprint: Fingerprint([1; 32]) };
@@ -55,7 +52,7 @@ pub fn listen(text: &str) {
 fn execute_actions(keyring: &mut Keyring, conn: &mut Option<ConnectionId>, now: Duration) {
     while let Some(action) = keyring.next_action() {
         match action {
-            Action::Connect { conn: outgoing, .. } => {
+            Action::Connect(outgoing, _) => {
                 *conn = Some(outgoing);
                 let secret = Secret(Zeroizing::new([9; 32]));
                 keyring.handle_event(outgoing, Event::Connected(secret), now);

@@ -51,14 +51,8 @@ pub(crate) enum Event {
 #[derive(Debug)]
 pub(crate) enum Action {
     /// Connect to a peer, and report [success](Event::Connected) or [failure](Event::Closed).
-    Connect {
-        conn: ConnectionId,
-        peer: Peer,
-    },
-    Send {
-        conn: ConnectionId,
-        message: Message,
-    },
+    Connect(ConnectionId, Peer),
+    Send(ConnectionId, Message),
     /// Flush and close a connection, and ignore further messages on it.
     Close(ConnectionId),
     /// Pass SA commands to the data plane. If `conn` is set, report [`Event::Applied`] for it once they are in effect.
@@ -109,7 +103,6 @@ struct Context {
     spis: HashSet<Spi>,
     /// The SPIs of other inbound SAs, such as static ones.
     reserved_spis: HashSet<Spi>,
-    /// Whether this host has an underlay address.
     has_address: bool,
     last_conn_id: u64,
     connections: HashMap<ConnectionId, PeerId>,
@@ -165,9 +158,9 @@ impl Keyring {
             let peer = desired_peers.get(&state.peer.id);
             peer.is_some_and(|peer| peer.fingerprint == state.peer.fingerprint)
         };
-        self.matching_peers(|state| !is_retained(state))
-            .into_iter()
-            .for_each(|id| self.remove_peer(id, now));
+        for id in self.matching_peers(|state| !is_retained(state)) {
+            self.remove_peer(id, now);
+        }
         let needs_reschedule = old_policy != policy || had_address != self.cx.has_address;
         for (id, peer) in desired_peers {
             let Some(state) = self.peers.get(&id) else {
@@ -295,7 +288,7 @@ impl Context {
     fn connect(&mut self, peer: Peer) -> ConnectionId {
         let conn = self.next_connection_id();
         self.connections.insert(conn, peer.id);
-        self.actions.push_back(Action::Connect { conn, peer });
+        self.actions.push_back(Action::Connect(conn, peer));
         conn
     }
 

@@ -52,12 +52,10 @@ impl Message {
 
     /// Parses a line without its newline. `None` if it is not a valid message.
     pub(crate) fn decode(line: &str) -> Option<Self> {
-        let message: Self = serde_json::from_str(line).ok()?;
-        let is_valid = match &message {
-            Self::Propose(params) | Self::Accept { params, .. } => params.workers > 0,
-            Self::Installed { .. } | Self::Sending(_) => true,
-        };
-        is_valid.then_some(message)
+        match serde_json::from_str(line).ok()? {
+            Self::Propose(params) | Self::Accept { params, .. } if params.workers == 0 => None,
+            message => Some(message),
+        }
     }
 }
 

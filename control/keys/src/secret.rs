@@ -36,29 +36,18 @@ pub(crate) enum Role {
 pub struct KeyMaterial(Zeroizing<Vec<u8>>);
 
 impl Secret {
+    /// Derives the SA for one of `sender`'s workers and one of the receiver's SPIs.
     pub(crate) fn sa(&self, sender: Role, worker: WorkerId, spi: Spi, params: SaParameters) -> Sa {
         let SaParameters { cipher, udp_encap: in_udp, .. } = params;
-        Sa { worker, spi, cipher, material: self.derive_key(sender, worker, spi, cipher), in_udp }
-    }
-
-    /// Derives the key and salt for one of `sender`'s workers and one of the receiver's SPIs.
-    pub(crate) fn derive_key(
-        &self,
-        sender: Role,
-        worker: WorkerId,
-        spi: Spi,
-        cipher: Cipher,
-    ) -> KeyMaterial {
         let label = cipher.to_string();
         let direction = [u8::from(sender == Role::Responder), worker.0];
         let info = [HKDF_LABEL, &direction, &spi.to_u32().to_be_bytes(), label.as_bytes()];
-        let mut material = Zeroizing::new(vec![0; cipher.key_length() + SALT_BYTES]);
-        let secret = Prk::new_less_safe(HKDF_SHA256, &*self.0);
-        let expanded = secret.expand(&info, OutputLength(material.len()));
-        expanded
+        let mut material = Zeroizing::new(vec![0; KeyMaterial::length(cipher)]);
+        Prk::new_less_safe(HKDF_SHA256, &*self.0)
+            .expand(&info, OutputLength(material.len()))
             .and_then(|expanded| expanded.fill(&mut material))
             .expect("HKDF gives up to 8,160 bytes, and as many as it is asked for");
-        KeyMaterial(material)
+        Sa { worker, spi, cipher, material: KeyMaterial(material), in_udp }
     }
 }
 
@@ -115,6 +104,7 @@ mod tests {
     use std::collections::HashSet;
 
     use super::*;
+    use crate::testing::{HOUR, spi};
 
     #[test]
     fn every_sa_gets_a_distinct_key() {
@@ -123,9 +113,10 @@ mod tests {
             let secret = Secret(Zeroizing::new([secret; 32]));
             for sender in [Role::Initiator, Role::Responder] {
                 for worker in [WorkerId(0), WorkerId(67)] {
-                    for spi in [256, 257, 1 << 31].map(|n| Spi::new(n).unwrap()) {
+                    for spi in [256, 257, 1 << 31].map(spi) {
                         for cipher in Cipher::ALL {
-                            let material = secret.derive_key(sender, worker, spi, cipher);
+                            let params = SaParameters::new(cipher, 1, HOUR);
+                            let material = secret.sa(sender, worker, spi, params).material;
                             assert_eq!(material.key().len(), cipher.key_length());
                             assert!(seen.insert(material.key()[..16].to_vec()));
                         }
@@ -140,8 +131,8 @@ mod tests {
     #[test]
     fn derived_key_matches_the_test_vector_and_is_never_printed() {
         let secret = Secret(Zeroizing::new([7; 32]));
-        let spi = Spi::new(0x1234_5678).unwrap();
-        let material = secret.derive_key(Role::Responder, WorkerId(3), spi, Cipher::Aes128Gcm);
+        let params = SaParameters::new(Cipher::Aes128Gcm, 1, HOUR);
+        let material = secret.sa(Role::Responder, WorkerId(3), spi(0x1234_5678), params).material;
         let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
         assert_eq!(hex(material.key()), "c4923cdc4cf0fcb8471fb19408979c87");
         assert_eq!(hex(&material.salt()), "55d0d35c");

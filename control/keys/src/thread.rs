@@ -184,7 +184,8 @@ impl KeyExchangeIo {
             self.listen();
             let until_timeout =
                 self.keyring.next_timeout().map_or(MAX_SLEEP, |due| due.saturating_sub(now()));
-            let max_sleep = if self.needs_listener() { RETRY_INTERVAL } else { MAX_SLEEP };
+            let needs_listener = self.address.is_some() && self.listener.is_none();
+            let max_sleep = if needs_listener { RETRY_INTERVAL } else { MAX_SLEEP };
             tokio::select! {
                 request = requests.recv() => match request {
                     Some(request) => self.handle_request(request),
@@ -239,8 +240,8 @@ impl KeyExchangeIo {
 
     fn execute(&mut self, action: Action) {
         match action {
-            Action::Connect { conn, peer } => self.connect(conn, peer),
-            Action::Send { conn, message } => {
+            Action::Connect(conn, peer) => self.connect(conn, peer),
+            Action::Send(conn, message) => {
                 // A send error is ignored: if the connection has just closed, the keyring gets a `Closed` event next.
                 let _ = self.connections.get(&conn).map(|outbox| outbox.send(message));
             }
@@ -273,10 +274,6 @@ impl KeyExchangeIo {
         }
     }
 
-    fn needs_listener(&self) -> bool {
-        self.address.is_some() && self.listener.is_none()
-    }
-
     /// Binds the key exchange port if it is not bound yet. A failure does not affect outgoing exchanges.
     fn listen(&mut self) {
         let Some(address) = self.address.filter(|_| self.listener.is_none()) else { return };
@@ -302,14 +299,11 @@ impl KeyExchangeIo {
         let to = SocketAddr::new(peer.address, self.port);
         let (from, client) = (self.address, self.tls.client(peer.fingerprint));
         self.spawn_connection(conn, async move {
-            let connector =
-                TlsConnector::from(client.map_err(|error| tls::classify_failure(&error))?);
-            let stream = connect_from(from, to)
-                .await
-                .map_err(|e| KeyExchangeError::Unreachable(e.kind()))?;
+            let connector = TlsConnector::from(client.map_err(tls_failure)?);
+            let stream = connect_from(from, to).await;
+            let stream = stream.map_err(|error| KeyExchangeError::Unreachable(error.kind()))?;
             let stream = connector.connect(to.ip().into(), stream).await.map_err(classify_error)?;
-            let secret = tls::export_secret(stream.get_ref().1)
-                .map_err(|error| tls::classify_failure(&error))?;
+            let secret = tls::export_secret(stream.get_ref().1).map_err(tls_failure)?;
             Ok((stream.into(), Event::Connected(secret)))
         });
     }
@@ -337,10 +331,8 @@ impl KeyExchangeIo {
             let stream =
                 handshake.await.map_err(|_| KeyExchangeError::Silent)?.map_err(classify_error)?;
             let connection = stream.get_ref().1;
-            let secret =
-                tls::export_secret(connection).map_err(|error| tls::classify_failure(&error))?;
-            let client_fingerprint =
-                tls::peer_fingerprint(connection).map_err(|error| tls::classify_failure(&error))?;
+            let secret = tls::export_secret(connection).map_err(tls_failure)?;
+            let client_fingerprint = tls::peer_fingerprint(connection).map_err(tls_failure)?;
             Ok((stream.into(), Event::Accepted(client_fingerprint, secret)))
         });
     }
@@ -432,6 +424,10 @@ async fn connect_from(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStr
 
 fn new_socket(address: IpAddr) -> io::Result<TcpSocket> {
     if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
+}
+
+fn tls_failure(error: rustls::Error) -> KeyExchangeError {
+    tls::classify_failure(&error)
 }
 
 /// Classifies an I/O error of a connection, by its TLS error if it has one.

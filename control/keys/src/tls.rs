@@ -40,12 +40,8 @@ pub(crate) struct Tls {
 }
 
 impl Trust for PinnedFingerprints {
-    fn verify(
-        &self,
-        certificate: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-    ) -> Result<(), Error> {
-        let fingerprint = fingerprint(certificate);
+    fn verify(&self, leaf: &CertificateDer<'_>, _: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let fingerprint = fingerprint(leaf);
         if self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&fingerprint) {
             return Ok(());
         }

@@ -22,7 +22,7 @@ const MAX_INBOUND_EPOCHS: usize = 16;
 pub(super) struct SaEpochs {
     /// The inbound SAs of each key exchange, oldest first.
     inbound: Vec<InboundEpoch>,
-    outbound: Option<OutboundEpoch>,
+    pub(super) outbound: Option<OutboundEpoch>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -38,13 +38,13 @@ struct InboundEpoch {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct OutboundEpoch {
+pub(super) struct OutboundEpoch {
     /// The SPI of each SA, indexed by this host's sending worker thread.
-    spis: Vec<Spi>,
+    pub(super) spis: Vec<Spi>,
     cipher: Cipher,
-    in_udp: bool,
+    pub(super) in_udp: bool,
     #[serde(rename = "since")]
-    installed_at: Duration,
+    pub(super) installed_at: Duration,
     #[serde(rename = "until")]
     expires_at: Duration,
 }
@@ -87,10 +87,6 @@ impl SaEpochs {
         commands
     }
 
-    pub(super) fn sends_plain_esp(&self) -> bool {
-        self.outbound.as_ref().is_some_and(|outbound| !outbound.in_udp)
-    }
-
     /// The SPI of the first worker's outbound SA.
     pub(super) fn outbound_spi(&self) -> Option<Spi> {
         self.outbound.as_ref().and_then(|outbound| outbound.spis.first().copied())
@@ -100,11 +96,6 @@ impl SaEpochs {
         self.outbound.as_ref().map(|outbound| outbound.installed_at)
     }
 
-    pub(super) fn has_outbound_spi(&self, spi: Spi) -> bool {
-        self.outbound.as_ref().is_some_and(|outbound| outbound.spis.contains(&spi))
-    }
-
-    /// The inbound SPIs that a connection has negotiated.
     pub(super) fn inbound_spis(&self, conn: ConnectionId) -> Vec<Spi> {
         let epoch = self.inbound.iter().find(|epoch| epoch.conn == conn);
         epoch.map_or(Vec::new(), |epoch| epoch.spis.clone())
@@ -116,12 +107,7 @@ impl SaEpochs {
 
     /// Starts the grace period of old inbound SAs. Those negotiated on `conn` are kept, and so are those of the key exchange that created
     /// `sending`, the SPI that the peer reports using.
-    pub(super) fn retire_old_inbound(
-        &mut self,
-        conn: ConnectionId,
-        sending: Option<Spi>,
-        now: Duration,
-    ) {
+    pub(super) fn retire_old(&mut self, conn: ConnectionId, sending: Option<Spi>, now: Duration) {
         for epoch in &mut self.inbound {
             let is_in_use = sending.is_some_and(|spi| epoch.spis.contains(&spi));
             if !is_in_use && epoch.conn != conn {
@@ -131,11 +117,7 @@ impl SaEpochs {
     }
 
     /// Removes the inbound SAs of an exchange that was aborted before their SPIs were sent to the peer.
-    pub(super) fn remove_unannounced(
-        &mut self,
-        conn: ConnectionId,
-        cx: &mut Context,
-    ) -> Vec<Command> {
+    pub(super) fn discard_inbound(&mut self, conn: ConnectionId, cx: &mut Context) -> Vec<Command> {
         let epochs = self.inbound.iter_mut().filter(|epoch| epoch.conn == conn);
         epochs.for_each(|epoch| epoch.expires_at = cx.now);
         self.expire(cx.now, cx)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::epochs::SaEpochs;
+use super::epochs::{OutboundEpoch, SaEpochs};
 use super::{Action, ConnectionId, Context, EXCHANGE_TIMEOUT, Event};
 use crate::message::{Message, SaParameters};
 use crate::secret::{Role, Secret};
@@ -154,8 +154,9 @@ impl PeerState {
     /// Handles an event of a running key exchange, which then either moves to its next phase or ends.
     fn advance_exchange(&mut self, exchange: Exchange, event: Event, cx: &mut Context) {
         use Event::{Applied, Connected, Received};
+        use KeyExchangeError::Confused;
         let Exchange { conn, phase, mut local, expires_at } = exchange;
-        let mut send = |message| cx.actions.push_back(Action::Send { conn, message });
+        let mut send = |message| cx.actions.push_back(Action::Send(conn, message));
         let sending = self.epochs.outbound_spi();
         let installed = Message::Installed { spis: self.epochs.inbound_spis(conn), sending };
         let phase = match (phase, event) {
@@ -169,7 +170,7 @@ impl PeerState {
                 Phase::Accepted(secret, remote)
             }
             (Phase::Proposed(secret), Received(Message::Accept { params, sending })) => {
-                self.epochs.retire_old_inbound(conn, sending, cx.now);
+                self.epochs.retire_old(conn, sending, cx.now);
                 local.udp_encap |= params.udp_encap;
                 let sas = self.epochs.install_inbound(conn, &secret, Role::Responder, params, cx);
                 self.queue_commands(sas, Some(conn), cx);
@@ -182,7 +183,7 @@ impl PeerState {
             (Phase::Accepted(secret, remote), Received(Message::Installed { spis, sending }))
                 if local.has_spi_per_worker(&spis) =>
             {
-                self.epochs.retire_old_inbound(conn, sending, cx.now);
+                self.epochs.retire_old(conn, sending, cx.now);
                 let mut sas =
                     self.epochs.install_inbound(conn, &secret, Role::Initiator, remote, cx);
                 sas.extend(self.epochs.install_outbound(spis, secret, Role::Responder, local, cx));
@@ -196,7 +197,7 @@ impl PeerState {
             (Phase::Offered(secret), Received(Message::Installed { spis, sending }))
                 if local.has_spi_per_worker(&spis) =>
             {
-                self.epochs.retire_old_inbound(conn, sending, cx.now);
+                self.epochs.retire_old(conn, sending, cx.now);
                 let sas = self.epochs.install_outbound(spis, secret, Role::Initiator, local, cx);
                 self.complete_exchange(sas, conn, cx);
                 Phase::Switching
@@ -209,14 +210,12 @@ impl PeerState {
                 return cx.close(conn);
             }
             (Phase::Completed, Received(Message::Sending(spi))) => {
-                self.epochs.retire_old_inbound(conn, Some(spi), cx.now);
+                self.epochs.retire_old(conn, Some(spi), cx.now);
                 return cx.close(conn);
             }
             (phase, event) => {
                 self.exchange = Some(Exchange { conn, phase, local, expires_at });
-                let Event::Closed(failure) = event else {
-                    return self.abort_exchange(KeyExchangeError::Confused, cx);
-                };
+                let failure = if let Event::Closed(failure) = event { failure } else { Confused };
                 return self.abort_exchange(failure, cx);
             }
         };
@@ -230,15 +229,12 @@ impl PeerState {
     }
 
     pub(super) fn report_usage(&mut self, usage: Usage, cx: &mut Context) {
-        if !self.epochs.has_outbound_spi(usage.spi) {
-            return;
-        }
+        let outbound = self.epochs.outbound.as_ref().filter(|sas| sas.spis.contains(&usage.spi));
+        let Some(&OutboundEpoch { installed_at, in_udp, .. }) = outbound else { return };
         let policy = cx.policy;
-        let installed_at = self.epochs.installed_at().unwrap_or_default();
         // Some networks drop plain ESP silently, so a lack of replies triggers the fallback to ESP in UDP.
         let has_no_replies = usage.packets >= UDP_FALLBACK_PACKETS && usage.received == 0;
-        let may_fall_back =
-            policy.udp_encap.is_none() && !self.needs_udp && self.epochs.sends_plain_esp();
+        let may_fall_back = policy.udp_encap.is_none() && !self.needs_udp && !in_udp;
         if has_no_replies && may_fall_back && installed_at + UDP_FALLBACK_DELAY <= cx.now {
             self.needs_udp = true;
             cx.actions.push_back(Action::LogUdpFallback(self.peer));
@@ -337,7 +333,7 @@ impl PeerState {
         let Exchange { conn, phase, .. } = self.exchange.take()?;
         cx.close(conn);
         if matches!(phase, Phase::Preparing(_) | Phase::Completing) {
-            let removals = self.epochs.remove_unannounced(conn, cx);
+            let removals = self.epochs.discard_inbound(conn, cx);
             self.queue_commands(removals, None, cx);
         }
         Some(phase)

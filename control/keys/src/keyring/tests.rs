@@ -76,7 +76,7 @@ impl Fixture {
 
     fn next_connection(&mut self) -> ConnectionId {
         loop {
-            if let Some(Action::Connect { conn, .. }) = self.actions().pop() {
+            if let Some(Action::Connect(conn, _)) = self.actions().pop() {
                 return conn;
             }
             self.now = self.keyring.next_timeout().unwrap();
@@ -154,9 +154,9 @@ fn describe(actions: &[Action]) -> Vec<String> {
         }
     };
     let lines = actions.iter().map(|action| match action {
-        Action::Connect { .. } => "connect".to_owned(),
+        Action::Connect(..) => "connect".to_owned(),
         Action::Close(_) => "close".to_owned(),
-        Action::Send { message, .. } => String::from_utf8(message.encode()).unwrap(),
+        Action::Send(_, message) => String::from_utf8(message.encode()).unwrap(),
         Action::Apply { commands, .. } => commands.iter().map(|c| command_line(c) + "\n").collect(),
         Action::LogFailure(..) => "warn".to_owned(),
         Action::LogExpiry(_) => "alarm".to_owned(),
@@ -206,7 +206,8 @@ fn both_hosts_derive_the_same_keys() {
             Command::InstallOutbound(sa) => (sa, Role::Initiator),
             Command::Remove { .. } => panic!("{command:?}"),
         };
-        let expected = secret(1).derive_key(sender, sa.worker, sa.spi, sa.cipher);
+        let params = SaParameters::new(sa.cipher, 1, HOUR);
+        let expected = secret(1).sa(sender, sa.worker, sa.spi, params).material;
         assert_eq!((sa.material.key(), sa.material.salt()), (expected.key(), expected.salt()));
     }
 }

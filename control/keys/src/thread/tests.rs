@@ -85,7 +85,6 @@ impl HostPair {
         host_b.set_peer(host_a.peer(), time);
     }
 
-    /// Applies both hosts' commands until `is_done` holds.
     async fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) {
         let work = async {
             while !is_done(self) {
@@ -234,10 +233,9 @@ async fn idle_unauthenticated_connections_are_limited_and_time_out() {
     }
     // Of the connections from a peer's address, only a few stay open, and only until the handshake timeout.
     let started = Instant::now();
-    let mut streams = Vec::new();
+    let (peer_address, mut streams) = (Some(pair.hosts[1].address), Vec::new());
     for _ in 0..67 {
-        streams
-            .push(connect_from(Some(pair.hosts[1].address), to).await.expect("the port is open"));
+        streams.push(connect_from(peer_address, to).await.expect("the port is open"));
     }
     let mut open_count = 0;
     for stream in streams {

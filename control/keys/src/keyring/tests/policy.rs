@@ -12,7 +12,7 @@ fn soft_packet_or_byte_limit_triggers_rekeying_and_the_hard_limit_removes_the_sa
         test.now += Duration::from_secs(4);
         assert!(test.report(usage(packets.saturating_sub(1), bytes.saturating_sub(1))).is_empty());
         assert!(test.report(Usage { spi: spi(2002), ..hard_limit }).is_empty(), "an old SA");
-        let [Action::Connect { conn, .. }] = test.report(soft_limit)[..] else { panic!("idle") };
+        let [Action::Connect(conn, _)] = test.report(soft_limit)[..] else { panic!("idle") };
         test.keyring.handle_event(conn, Event::Closed(KeyExchangeError::Broken), test.now);
         assert_eq!(describe(&test.report(soft_limit)), ["close"], "the retry has a backoff");
         let near_limit = usage(hard_limit.packets / 4 * 3, hard_limit.bytes / 4 * 3);
@@ -69,7 +69,7 @@ fn unanswered_plain_esp_falls_back_to_udp() {
         let actions = test.report(usage);
         let expected: &[&str] = if falls_back { &["udp fallback", "connect"] } else { &[] };
         assert_eq!(describe(&actions), expected);
-        if let Some(Action::Connect { conn, .. }) = actions.last() {
+        if let Some(Action::Connect(conn, _)) = actions.last() {
             let proposal = describe(&test.handle(*conn, Event::Connected(secret(2))));
             assert!(proposal[0].ends_with(r#""udp_encap":true}}"#));
         }

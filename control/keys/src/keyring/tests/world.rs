@@ -198,10 +198,8 @@ impl World {
     fn execute_actions(&mut self, host: usize) {
         while let Some(action) = self.hosts[host].keyring.next_action() {
             match action {
-                Action::Connect { conn, .. } => self.connect(host, conn),
-                Action::Send { conn, message } => {
-                    self.transmit(host, conn, Event::Received(message))
-                }
+                Action::Connect(conn, _) => self.connect(host, conn),
+                Action::Send(conn, message) => self.transmit(host, conn, Event::Received(message)),
                 Action::Close(conn) => {
                     self.transmit(host, conn, CONNECTION_RESET);
                     let ends = self.connections.iter_mut().map(|tcp| &mut tcp.ends[host]);
@@ -265,7 +263,6 @@ impl World {
         self.hosts[host].resume_at + Duration::from_secs(1) <= self.now
     }
 
-    /// Sends a packet from each worker.
     fn send_packets(&mut self, host: usize) {
         let (arrival, to, is_awake) = (self.now + PACKET_LATENCY, 1 - host, self.is_awake(host));
         let sas = self.hosts[host].sas.outbound.values().filter(|_| is_awake).cloned();
