@@ -24,7 +24,7 @@ use super::state::{Command, RaftOperation, Reply, Request, Session, State};
 use crate::Role;
 use crate::ipam::allocator::{AllocRequest, Usage};
 use crate::node::rpc_handler::{Admission, JoinRequest, validate_member};
-use crate::pki::certificate::{Authority, Error, HostClaims, der};
+use crate::pki::certificate::{Authority, HostClaims, der};
 use crate::raft::transport::SnapshotMessage;
 use crate::raft::types::RaftTypes;
 use crate::raft::view::{Revision, View};
@@ -138,24 +138,20 @@ fn parse<T: Serialize + DeserializeOwned>(line: &str) -> Option<T> {
 
 /// Creates the record store of a host that is in 100 networks and has no records yet.
 fn new_store() -> ReplicaStore {
-    let authority = Authority::new().expect("keys can be made");
-    let replica = new_replica(&authority, HostId(1), 1).expect("the certificate is issued");
+    let replica = new_replica(&Authority::new().expect("keys can be made"), HostId(1), 1);
     replica.publish(LocalRecords { networks: (0..100).collect(), ..LocalRecords::default() });
     replica
 }
 
 /// An empty record store for a host whose certificate is issued by `ca`.
-pub(crate) fn new_replica(
-    ca: &Authority,
-    host: HostId,
-    boot_epoch: u64,
-) -> Result<ReplicaStore, Error> {
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    let self_signed = CertificateParams::default().self_signed(&key)?;
+pub(crate) fn new_replica(ca: &Authority, host: HostId, boot_epoch: u64) -> ReplicaStore {
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("keys can be made");
+    let identity = CertificateParams::default().self_signed(&key).expect("the key can sign");
     let claims = HostClaims { host, role: Role::Worker };
-    let certificate = ca.issue(self_signed.der(), claims, since_epoch())?;
+    let certificate = ca.issue(identity.der(), claims, since_epoch()).expect("it is of P-256");
     let key = PrivateKeyDer::try_from(key.serialize_der()).expect("it was just written");
     let key = any_supported_type(&key).expect("it is of P-256");
     let signer = RecordSigner::new(certificate, &*key).expect("it is of P-256");
-    Ok(ReplicaStore::new(host, der(&ca.certificate)?.into(), signer, boot_epoch))
+    let trust = der(&ca.certificate).expect("it was just written").into();
+    ReplicaStore::new(host, trust, signer, boot_epoch)
 }

@@ -224,7 +224,6 @@ impl Records {
         }
     }
 
-    /// The records whose keys are at least `key`, in key order.
     fn iter_from(&self, key: String) -> impl Iterator<Item = &Item> {
         self.0.from(&(key, 0)).map(|(_, item)| &**item)
     }

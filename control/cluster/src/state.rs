@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{HostId, Role};
 use crate::ipam::allocator::{
-    AllocError, AllocRequest, Allocations, Grant, NetworkDefinition, Settings,
+    AllocError, AllocRequest, AllocResult, Allocations, Grant, NetworkDefinition,
 };
 pub use crate::ipam::catalog;
 use catalog::{Catalog, CatalogChange, SwarmObject};
@@ -143,12 +143,8 @@ impl Request {
     /// The request by which the leader associates a newly joined host with the Docker swarm node named in its join token.
     pub(crate) fn bind_swarm_node(host: HostId, node: SwarmObject) -> Self {
         let asks = vec![CatalogChange::BindNode { host, node }.to_request()];
-        Self {
-            host: LEADER_PSEUDO_ID,
-            session: Session { generation: 0, start: 0 },
-            serial: 0,
-            asks,
-        }
+        let session = Session { generation: 0, start: 0 };
+        Self { host: LEADER_PSEUDO_ID, session, serial: 0, asks }
     }
 
     /// How many operations from the start of `ops` fit into one request. A request may hold only one [large](AllocRequest::is_long)
@@ -175,8 +171,8 @@ impl State {
         let now = self.clock.advance(time);
         self.roster.record_version(version::required_version(&operation));
         match operation {
-            RaftOperation::Serve(request) => self.apply_request(request, now),
-            RaftOperation::Change(change) => Reply::Changed(self.apply_change(change, now)),
+            RaftOperation::Serve(request) => self.apply_request(request),
+            RaftOperation::Change(change) => Reply::Changed(self.apply_change(change)),
             #[cfg(feature = "next")]
             RaftOperation::Renew(secret) => {
                 self.apply(Command { time, wish: RaftOperation::Turn { secret, is_wished: true } })
@@ -206,9 +202,8 @@ impl State {
 
     /// The members that are bound to a swarm node, with their addresses.
     pub(crate) fn members_on_node(&self, node: &SwarmObject) -> Vec<(HostId, SocketAddr)> {
-        let members = self.roster.members().iter();
-        let bound_members = members.filter(|(host, _)| self.catalog.is_on_swarm_node(**host, node));
-        bound_members.map(|(host, member)| (*host, member.address)).collect()
+        let members = members::addresses(self.roster.members());
+        members.filter(|(host, _)| self.catalog.nodes.get(host) == Some(node)).collect()
     }
 
     /// The gossip keys.
@@ -222,40 +217,35 @@ impl State {
         self.keyring.is_rotation_due(clock.advance(time))
     }
 
-    fn apply_change(&mut self, change: Change, now: Duration) -> Result<HostId, MembershipError> {
-        let is_removal = matches!(change, Change::Dismiss(_));
-        let pools = if let Change::Configure(pools) = &change { Some(pools.clone()) } else { None };
-        let host = self.roster.apply(change)?;
-        if is_removal {
-            self.release_host(host, now);
-        }
-        if let Some(pools) = pools {
-            let settings = self.allocations.settings().clone();
-            self.allocations.configure(Settings { pools, ..settings });
+    fn apply_change(&mut self, change: Change) -> Result<HostId, MembershipError> {
+        let host = self.roster.apply(change.clone())?;
+        match change {
+            Change::Dismiss(_) => self.release_host(host),
+            Change::Configure(pools) => self.allocations.settings.pools = pools,
+            _ => {}
         }
         self.revision += 1;
         Ok(host)
     }
 
-    fn release_host(&mut self, host: HostId, now: Duration) {
-        self.allocations.forget(host, now);
+    fn release_host(&mut self, host: HostId) {
+        self.allocations.forget(host, self.clock.now);
         self.presence.forget(host);
-        self.catalog.forget_host(host);
+        self.catalog.nodes.remove(&host);
         self.last_replies.remove(&host);
         // The gossip keys are rotated, because the removed host knows them.
         self.keyring.request_rotation();
     }
 
     /// Applies a request, unless it is a duplicate or stale.
-    fn apply_request(&mut self, request: Request, now: Duration) -> Reply {
+    fn apply_request(&mut self, request: Request) -> Reply {
         let Request { host, session, serial, asks } = request;
         if host == LEADER_PSEUDO_ID
             && let Some(binding @ CatalogChange::BindNode { .. }) =
                 asks.first().and_then(CatalogChange::from_request)
         {
             self.revision += 1;
-            let answer = self.change_catalog(host, binding, now).map(|()| Grant::Done);
-            return Reply::Done { serial, answers: vec![answer] };
+            return Reply::Done { serial, answers: vec![self.change_catalog(host, binding)] };
         }
         if let Some(last) = self.last_replies.get(&host) {
             let generation = last.session.generation;
@@ -277,21 +267,15 @@ impl State {
         }
         self.revision += u64::from(asks.iter().any(changes_view));
         let underlay: Vec<_> = self.roster.underlay().collect();
-        let apply_op = |op| self.apply_operation(host, op, &underlay, now);
+        let apply_op = |op| self.allocate(host, op, &underlay);
         let answers: Vec<_> = asks.into_iter().map(apply_op).collect();
         self.last_replies.insert(host, LastReply { session, serial, answers: answers.clone() });
         Reply::Done { serial, answers }
     }
 
-    fn apply_operation(
-        &mut self,
-        host: HostId,
-        op: AllocRequest,
-        underlay: &[IpAddr],
-        now: Duration,
-    ) -> Result<Grant, AllocError> {
+    fn allocate(&mut self, host: HostId, op: AllocRequest, underlay: &[IpAddr]) -> AllocResult {
         if let Some(change) = CatalogChange::from_request(&op) {
-            return self.change_catalog(host, change, now).map(|()| Grant::Done);
+            return self.change_catalog(host, change);
         }
         match &op {
             AllocRequest::Attend { networks } => {
@@ -302,19 +286,14 @@ impl State {
                 Err(AllocError::InUse { network: name.clone(), hosts: vec![HostId::default()] })
             }
             AllocRequest::RemoveNetwork { name } => {
-                let result = self.allocations.apply(host, op.clone(), underlay, now);
-                result.inspect(|_| self.catalog.forget_network(name))
+                let result = self.allocations.apply(host, op.clone(), underlay, self.clock.now);
+                result.inspect(|_| _ = self.catalog.networks.remove(name))
             }
-            _ => self.allocations.apply(host, op, underlay, now),
+            _ => self.allocations.apply(host, op, underlay, self.clock.now),
         }
     }
 
-    fn change_catalog(
-        &mut self,
-        caller: HostId,
-        change: CatalogChange,
-        now: Duration,
-    ) -> Result<(), AllocError> {
+    fn change_catalog(&mut self, caller: HostId, change: CatalogChange) -> AllocResult {
         let role = |host| self.roster.members().get(&host).map(|member| member.role);
         // Only managers may associate a member with a Docker swarm node, because that node's role determines the member's role.
         if let CatalogChange::BindNode { host, .. } = change
@@ -323,7 +302,8 @@ impl State {
         {
             return Err(AllocError::NotHeld);
         }
-        self.catalog.apply(change, self.revision, &mut self.allocations, now)
+        self.catalog.apply(change, self.revision, &mut self.allocations, self.clock.now)?;
+        Ok(Grant::Done)
     }
 }
 
@@ -358,10 +338,9 @@ mod tests {
     fn removed_member_gets_no_new_allocations() {
         let mut state = State::default();
         for number in [1, 2] {
-            let admit = Change::Admit(member(number, Role::Manager));
-            state.apply_change(admit, Duration::ZERO).unwrap();
+            state.apply_change(Change::Admit(member(number, Role::Manager))).unwrap();
         }
-        state.apply_change(Change::Dismiss(HostId(1)), Duration::ZERO).unwrap();
+        state.apply_change(Change::Dismiss(HostId(1))).unwrap();
         let reply = state.apply(request((1, 1), 1));
         assert_eq!(reply, Reply::Done { serial: 1, answers: vec![Err(AllocError::NotHeld)] });
         assert!(state.allocations.publishing().is_empty());
@@ -408,10 +387,10 @@ mod tests {
         };
         assert_eq!([1, 2, 700].map(|minutes| rotate(&mut state, minutes)), [true, false, false]);
         for member in [member(1, Role::Manager), member(2, Role::Worker)] {
-            state.apply_change(Change::Admit(member), Duration::ZERO).unwrap();
+            state.apply_change(Change::Admit(member)).unwrap();
         }
         assert!(!rotate(&mut state, 701));
-        state.apply_change(Change::Dismiss(HostId(2)), Duration::ZERO).unwrap();
+        state.apply_change(Change::Dismiss(HostId(2))).unwrap();
         assert!(rotate(&mut state, 702), "the removed host knows the keys");
     }
 }

@@ -24,6 +24,7 @@ use super::HostId;
 use super::fuzz::new_replica;
 use super::node::lifecycle::NodeEvent;
 use super::node::record_sync::SyncTasks;
+use super::node::spawn_owned;
 use super::raft::types::Random;
 use super::records::relays::{RELAY_THRESHOLD, sync_sources};
 use super::records::replica::{ReplicaStore, SyncRequest, SyncResponse, SyncTransport};
@@ -114,7 +115,6 @@ struct Host {
     networks: BTreeSet<u32>,
     /// When the host last changed its networks. Records from before then are left out of the propagation delay.
     networks_changed_at: Option<Instant>,
-    /// The records that this host has received from each other host.
     remote_records: BTreeMap<HostId, Records>,
     /// The owner, name and MAC address of each endpoint whose removal this host has seen in its current networks.
     seen_removed: BTreeSet<(HostId, String, String)>,
@@ -131,7 +131,6 @@ impl Host {
         (record(endpoint.vni, &endpoint.name, *number) == *endpoint).then_some(*time)
     }
 
-    /// Adds an endpoint in a random one of the host's networks.
     fn add_endpoint(&mut self, id: u32) {
         let vni = *self.networks.iter().choose(&mut Random).unwrap();
         self.endpoints.insert((vni, format!("web-{id}")), (0, Instant::now()));
@@ -214,12 +213,8 @@ impl World {
     fn new(scenario: Scenario) -> Self {
         let host = || RefCell::new(Host { networks: random_networks(scenario), ..Host::default() });
         let hosts = (1..=scenario.hosts).map(|id| (HostId(id), host())).collect();
-        Self {
-            hosts,
-            faults_per_thousand: Cell::new(FAULTS_PER_THOUSAND),
-            scenario,
-            ..Self::default()
-        }
+        let faults_per_thousand = Cell::new(FAULTS_PER_THOUSAND);
+        Self { hosts, faults_per_thousand, scenario, ..Self::default() }
     }
 
     fn restart_host(self: &Rc<Self>, host: HostId) {
@@ -228,14 +223,14 @@ impl World {
         }
         self.hosts[&host].borrow_mut().remote_records.clear();
         self.last_boot_epoch.update(|epoch| epoch + 1);
-        let replica = Rc::new(new_replica(&AUTHORITY, host, self.last_boot_epoch.get()).unwrap());
+        let replica = Rc::new(new_replica(&AUTHORITY, host, self.last_boot_epoch.get()));
         // A real host stores its membership epochs on disk, so they are restored after a restart.
         replica.set_peers(None, self.network_members.borrow().stays(host));
         let local_records = Rc::default();
         let (sender, mut events) = unbounded_channel();
         let sync_tasks = SyncTasks::new(Rc::clone(&local_records), Rc::clone(&replica), sender);
-        let (mut consumer, world) = (JoinSet::new(), Rc::clone(self));
-        consumer.spawn_local(async move {
+        let world = Rc::clone(self);
+        let consumer = spawn_owned(async move {
             while let Some(event) = events.recv().await {
                 if let NodeEvent::Records(other, remote) = event {
                     world.apply_records(host, other, remote.records);
@@ -296,7 +291,7 @@ impl World {
         let measure_since = host.networks_changed_at.max(origin.networks_changed_at);
         let removal_key =
             |record: &EndpointRecord| (owner, record.name.clone(), record.mac.clone());
-        for record in added_endpoints(&records, &old_records) {
+        for record in added_in(&records, &old_records) {
             let is_forged = self.owners.borrow().get(&record.name) != Some(&owner);
             if is_forged || host.seen_removed.contains(&removal_key(record)) {
                 self.violations.borrow_mut().push((local, record.clone()));
@@ -304,7 +299,7 @@ impl World {
             let changed_at = origin.changed_at(record).filter(|time| Some(*time) >= measure_since);
             self.delays.borrow_mut().extend(changed_at.map(|time| time.elapsed()));
         }
-        for record in added_endpoints(&old_records, &records) {
+        for record in added_in(&old_records, &records) {
             if origin.changed_at(record).is_none() && host.networks.contains(&record.vni) {
                 host.seen_removed.insert(removal_key(record));
             }
@@ -372,21 +367,16 @@ impl World {
     }
 }
 
-fn added_endpoints<'r>(
-    records: &'r Records,
-    others: &'r Records,
-) -> impl Iterator<Item = &'r EndpointRecord> {
-    records.changes(others).filter_map(|change| match change {
+/// The endpoints that `new` adds to `old` or changes.
+fn added_in<'r>(new: &'r Records, old: &'r Records) -> impl Iterator<Item = &'r EndpointRecord> {
+    new.changes(old).filter_map(|change| match change {
         (Item::Endpoint(record), true) => Some(record),
         _ => None,
     })
 }
 
-fn random_networks(scenario: Scenario) -> BTreeSet<u32> {
-    (0..scenario.networks)
-        .choose_multiple(&mut Random, scenario.networks_per_host)
-        .into_iter()
-        .collect()
+fn random_networks(Scenario { networks, networks_per_host, .. }: Scenario) -> BTreeSet<u32> {
+    (0..networks).choose_multiple(&mut Random, networks_per_host).into_iter().collect()
 }
 
 /// Runs one simulation. Returns the 99th percentile of the propagation delay, and the bytes per second
@@ -456,20 +446,16 @@ fn removed_endpoints_never_reappear_under_faults() {
 
 #[test]
 fn sync_traffic_per_host_is_independent_of_cluster_size() {
-    let Scenario { hosts, networks, endpoints, changes_per_second, .. } = SMALL_SCENARIO;
-    let (hosts, networks, endpoints, changes_per_second) =
-        (4 * hosts, 4 * networks, 4 * endpoints, 4 * changes_per_second);
-    // The larger cluster has four times the hosts, networks and changes, so the load per network is the same.
-    let larger = Scenario {
-        hosts,
-        networks,
-        endpoints,
-        changes_per_second,
-        time: SMALL_SCENARIO.time / 2,
-        ..SMALL_SCENARIO
+    let small = Scenario { time: SMALL_SCENARIO.time / 2, ..SMALL_SCENARIO };
+    // The large cluster has four times the hosts, networks and changes, so the load per network is the same.
+    let large = Scenario {
+        hosts: 4 * small.hosts,
+        networks: 4 * small.networks,
+        endpoints: 4 * small.endpoints,
+        changes_per_second: 4 * small.changes_per_second,
+        ..small
     };
-    let [small, large] = [Scenario { time: larger.time, ..SMALL_SCENARIO }, larger]
-        .map(|scenario| simulate(67, scenario).1);
+    let [small, large] = [small, large].map(|scenario| simulate(67, scenario).1);
     println!("figure: a host sends {small} B/s, and {large} in four times the cluster");
     assert!(large < small * 2, "{large} of {small}");
 }

@@ -28,9 +28,8 @@ struct PathCheck {
 
 impl PathChecks {
     pub(super) fn start(&mut self, host: HostId, now: Duration) {
-        self.0
-            .entry(host)
-            .or_insert(PathCheck { probes_sent: 0, next_probe_at: now + PATH_PROBE_INTERVAL });
+        let next_probe_at = now + PATH_PROBE_INTERVAL;
+        self.0.entry(host).or_insert(PathCheck { probes_sent: 0, next_probe_at });
     }
 
     /// Stops checking the path to `host`. Returns whether the path was considered broken.

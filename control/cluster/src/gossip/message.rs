@@ -74,9 +74,7 @@ pub(super) struct MessageHeader {
 const _: () = assert!(size_of::<MessageHeader>() == 63 && size_of::<Update>() == 19);
 
 /// A host's SWIM state and incarnation number.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
-)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct MemberState {
     state: u8,
@@ -107,15 +105,12 @@ const STATE_ALIVE: u8 = 0;
 const STATE_SUSPECT: u8 = 1;
 const STATE_DOWN: u8 = 2;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub(super) enum CodecError {
-    #[error("invalid message length: {0} bytes")]
-    Length(usize),
-    #[error("unknown member state {0}")]
-    State(u8),
-    #[error("unknown message type {0}")]
-    Kind(u8),
-}
+/// A message has an invalid length, type or member state, or does not fit its buffer.
+#[derive(Debug, Error)]
+#[error("malformed gossip message")]
+pub(super) struct Malformed;
+
+type CodecResult<T = ()> = Result<T, Malformed>;
 
 impl MemberState {
     pub(super) fn new(state: State, incarnation: u16) -> Self {
@@ -133,12 +128,12 @@ impl MemberState {
         self.state == STATE_DOWN || self.incarnation.get() >= incarnation
     }
 
-    pub(super) fn to_member(self, id: GossipId) -> Result<Member<GossipId>, CodecError> {
+    pub(super) fn to_member(self, id: GossipId) -> CodecResult<Member<GossipId>> {
         let state = match self.state {
             STATE_ALIVE => State::Alive,
             STATE_SUSPECT => State::Suspect,
             STATE_DOWN => State::Down,
-            other => return Err(CodecError::State(other)),
+            _ => return Err(Malformed),
         };
         Ok(Member::new(id, self.incarnation.get(), state))
     }
@@ -171,16 +166,15 @@ impl MessageHeader {
     }
 }
 
-pub(super) fn parse(message: &[u8]) -> Result<(&MessageHeader, &[Update]), CodecError> {
-    let length_error = || CodecError::Length(message.len());
-    let (header, rest) = MessageHeader::ref_from_prefix(message).map_err(|_| length_error())?;
+pub(super) fn parse(message: &[u8]) -> CodecResult<(&MessageHeader, &[Update])> {
+    let (header, rest) = MessageHeader::ref_from_prefix(message).map_err(|_| Malformed)?;
     if rest.is_empty() {
         return Ok((header, &[]));
     }
-    let (count, updates) = U16::ref_from_prefix(rest).map_err(|_| length_error())?;
-    let updates = <[Update]>::ref_from_bytes(updates).map_err(|_| length_error())?;
+    let (count, updates) = U16::ref_from_prefix(rest).map_err(|_| Malformed)?;
+    let updates = <[Update]>::ref_from_bytes(updates).map_err(|_| Malformed)?;
     let is_valid = updates.len() == usize::from(count.get()) && header.kind != HELLO;
-    is_valid.then_some((header, updates)).ok_or_else(length_error)
+    is_valid.then_some((header, updates)).ok_or(Malformed)
 }
 
 /// Rebuilds a message with only the updates that pass the filter.
@@ -203,13 +197,9 @@ pub(super) fn filter_updates(
 pub(super) struct GossipCodec;
 
 impl Codec<GossipId> for GossipCodec {
-    type Error = CodecError;
+    type Error = Malformed;
 
-    fn encode_header(
-        &mut self,
-        header: &Header<GossipId>,
-        buffer: impl BufMut,
-    ) -> Result<(), CodecError> {
+    fn encode_header(&mut self, header: &Header<GossipId>, buffer: impl BufMut) -> CodecResult {
         let Header { src, src_incarnation, dst, ref message } = *header;
         let (kind, probe, indirect_peer) = match *message {
             Message::Ping(probe) => (PING, probe, dst),
@@ -226,50 +216,43 @@ impl Codec<GossipId> for GossipCodec {
         encode(&MessageHeader { kind, probe, indirect_peer, ..hello }, buffer)
     }
 
-    fn decode_header(&mut self, buffer: impl Buf) -> Result<Header<GossipId>, CodecError> {
-        let MessageHeader {
-            from, incarnation, to, kind, probe: probe_number, indirect_peer, ..
-        } = decode(buffer)?;
+    fn decode_header(&mut self, buffer: impl Buf) -> CodecResult<Header<GossipId>> {
+        let MessageHeader { from, incarnation, to, kind, probe, indirect_peer: peer, .. } =
+            decode(buffer)?;
         let message = match kind {
-            PING => Message::Ping(probe_number),
-            ACK => Message::Ack(probe_number),
-            PING_REQ => Message::PingReq { target: indirect_peer, probe_number },
-            INDIRECT_PING => Message::IndirectPing { origin: indirect_peer, probe_number },
-            INDIRECT_ACK => Message::IndirectAck { target: indirect_peer, probe_number },
-            FORWARDED_ACK => Message::ForwardedAck { origin: indirect_peer, probe_number },
+            PING => Message::Ping(probe),
+            ACK => Message::Ack(probe),
+            PING_REQ => Message::PingReq { target: peer, probe_number: probe },
+            INDIRECT_PING => Message::IndirectPing { origin: peer, probe_number: probe },
+            INDIRECT_ACK => Message::IndirectAck { target: peer, probe_number: probe },
+            FORWARDED_ACK => Message::ForwardedAck { origin: peer, probe_number: probe },
             GOSSIP => Message::Gossip,
             HELLO => Message::Broadcast,
-            other => return Err(CodecError::Kind(other)),
+            _ => return Err(Malformed),
         };
         Ok(Header { src: from, src_incarnation: incarnation.get(), dst: to, message })
     }
 
-    fn encode_member(
-        &mut self,
-        member: &Member<GossipId>,
-        buffer: impl BufMut,
-    ) -> Result<(), CodecError> {
+    fn encode_member(&mut self, member: &Member<GossipId>, buffer: impl BufMut) -> CodecResult {
         let state = MemberState::new(member.state(), member.incarnation());
         encode(&Update { id: *member.id(), state }, buffer)
     }
 
-    fn decode_member(&mut self, buffer: impl Buf) -> Result<Member<GossipId>, CodecError> {
+    fn decode_member(&mut self, buffer: impl Buf) -> CodecResult<Member<GossipId>> {
         let Update { id, state } = decode(buffer)?;
         state.to_member(id)
     }
 }
 
-fn encode(part: &(impl IntoBytes + Immutable), mut buffer: impl BufMut) -> Result<(), CodecError> {
-    let (bytes, room) = (part.as_bytes(), buffer.remaining_mut());
-    if room < bytes.len() {
-        return Err(CodecError::Length(room));
+fn encode(part: &(impl IntoBytes + Immutable), mut buffer: impl BufMut) -> CodecResult {
+    if buffer.remaining_mut() < part.as_bytes().len() {
+        return Err(Malformed);
     }
-    buffer.put_slice(bytes);
+    buffer.put_slice(part.as_bytes());
     Ok(())
 }
 
-fn decode<T: FromBytes + IntoBytes>(mut buffer: impl Buf) -> Result<T, CodecError> {
-    let (mut part, length) = (T::new_zeroed(), buffer.remaining());
-    let result = buffer.try_copy_to_slice(part.as_mut_bytes());
-    result.map(|()| part).map_err(|_| CodecError::Length(length))
+fn decode<T: FromBytes + IntoBytes>(mut buffer: impl Buf) -> CodecResult<T> {
+    let mut part = T::new_zeroed();
+    buffer.try_copy_to_slice(part.as_mut_bytes()).map(|()| part).map_err(|_| Malformed)
 }

@@ -158,10 +158,9 @@ impl Runtime<GossipId> for SwimRuntime {
     fn send_to(&mut self, to: GossipId, message: &[u8]) {
         if let Ok((header, _)) = MessageHeader::ref_from_prefix(message) {
             self.incarnation = header.incarnation.get();
-            header
-                .indirect_target()
-                .into_iter()
-                .for_each(|host| self.path_checks.start(host, self.now));
+            if let Some(target) = header.indirect_target() {
+                self.path_checks.start(target, self.now);
+            }
         }
         self.outgoing.push((to.host(), message.to_vec()));
     }
@@ -177,14 +176,10 @@ impl Runtime<GossipId> for SwimRuntime {
 impl Detector {
     /// Creates a failure detector without members. If `boot_epoch` is not higher than at the previous start, peers make the host raise it.
     pub(crate) fn new(host: HostId, boot_epoch: u64, now: Duration) -> Self {
+        // Boot epoch zero is reserved to mean "unknown".
+        let id = GossipId::new(host, boot_epoch.max(1));
         Self {
-            // Boot epoch zero is reserved to mean "unknown".
-            foca: Foca::new(
-                GossipId::new(host, boot_epoch.max(1)),
-                swim_config(),
-                Random,
-                GossipCodec,
-            ),
+            foca: Foca::new(id, swim_config(), Random, GossipCodec),
             runtime: SwimRuntime { now, ..SwimRuntime::default() },
             hosts: BTreeMap::new(),
             changes: Vec::new(),

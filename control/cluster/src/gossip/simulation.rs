@@ -24,7 +24,6 @@ struct World {
     events: BTreeMap<(Duration, u64), Event>,
     /// A counter that breaks ties between events scheduled for the same time.
     event_sequence: u64,
-    /// The message loss, per thousand.
     loss_per_mille: u32,
     isolated_hosts: BTreeSet<HostId>,
     /// A sender and a receiver between which all messages are lost, in that direction only.
@@ -161,9 +160,8 @@ impl World {
 
     /// Whether no host was declared dead or had to take a new boot epoch.
     fn has_no_false_deaths(&self) -> bool {
-        let is_false_death =
-            |change: &LivenessChange| change.liveness == Liveness::Dead || change.has_returned;
-        !self.observations.iter().any(|(_, _, change)| is_false_death(change))
+        let has_returns = self.observations.iter().any(|(.., change)| change.has_returned);
+        self.count_changes(Liveness::Dead) == 0 && !has_returns
     }
 
     fn count_changes(&self, liveness: Liveness) -> usize {
@@ -185,23 +183,15 @@ fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) ->
         let stop_times: Vec<_> = stop_times.collect();
         world.advance(10 * SECOND);
         for (id, died_at) in stop_times {
-            let mut detection_delays = world.detection_delays(id, Liveness::Dead, died_at);
-            detection_delays.sort();
+            let mut delays = world.detection_delays(id, Liveness::Dead, died_at);
+            delays.sort();
             let survivors = usize::try_from(host_count - dead_count).unwrap();
-            assert!(
-                detection_delays.len() >= survivors,
-                "seed {run}: only {} know it",
-                detection_delays.len()
-            );
-            times.push(detection_delays[survivors - 1]);
+            assert!(delays.len() >= survivors, "seed {run}: only {} know it", delays.len());
+            times.push(delays[survivors - 1]);
         }
-        let is_about_survivor =
-            |(_, _, change): &&(_, _, LivenessChange)| change.host.0 > dead_count;
-        let false_reports = world.observations.iter().filter(is_about_survivor);
-        assert_eq!(
-            false_reports.filter(|(_, _, change)| change.liveness == Liveness::Dead).count(),
-            0
-        );
+        for (.., LivenessChange { host, liveness, .. }) in &world.observations {
+            assert!(host.0 <= dead_count || *liveness != Liveness::Dead, "seed {run}: {host}");
+        }
     }
     times
 }
@@ -222,9 +212,8 @@ fn all_hosts_detect_a_dead_host_within_five_seconds() {
     let large_host_count = std::env::var("HEDDLE_HOSTS").map_or(257, |text| text.parse().unwrap());
     let small_clusters = [(2, 1, 300), (3, 1, 300), (12, 2, 200), (19, 2, 100), (67, 5, 8)];
     let small_clusters = small_clusters.map(|(hosts, dead, runs)| (hosts, dead, seeds(runs)));
-    for (hosts, dead, seeds) in
-        small_clusters.into_iter().chain([(large_host_count, large_host_count / 20, 0..1)])
-    {
+    let large_cluster = (large_host_count, large_host_count / 20, 0..1);
+    for (hosts, dead, seeds) in small_clusters.into_iter().chain([large_cluster]) {
         let times = death_detection_times(hosts, dead, seeds);
         assert_p99_below(5 * SECOND, &format!("a dead host of {hosts} is known to all"), times);
     }
@@ -248,7 +237,7 @@ fn idle_failure_detector_wakes_only_for_swim_probes() {
 
 #[test]
 fn host_that_stalls_for_two_seconds_is_not_declared_dead() {
-    let mut suspicion_count = 0;
+    let mut suspected = 0;
     for (hosts, runs) in [(2, 100), (3, 100), (12, 90), (19, 10)] {
         for run in 0..runs {
             let mut world = World::new(run, hosts, 10);
@@ -256,13 +245,11 @@ fn host_that_stalls_for_two_seconds_is_not_declared_dead() {
             world.stall_host(HostId(1), 2 * SECOND);
             world.advance(8 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
-            suspicion_count += usize::from(world.count_changes(Liveness::Suspect) > 0);
+            suspected += usize::from(world.count_changes(Liveness::Suspect) > 0);
         }
     }
-    println!(
-        "figure: 300 hosts that stopped for 2 s: {suspicion_count} suspected, none declared dead"
-    );
-    assert!(suspicion_count > 290, "the stalls go undetected");
+    println!("figure: 300 hosts that stopped for 2 s: {suspected} suspected, none declared dead");
+    assert!(suspected > 290, "the stalls go undetected");
 }
 
 #[test]
@@ -277,11 +264,8 @@ fn host_partitioned_for_two_seconds_is_not_declared_dead() {
             world.advance(6 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
             // The message count is bounded: a refuted suspicion must not trigger a storm of further gossip.
-            assert!(
-                world.messages_sent < hosts * 9 * 100,
-                "{hosts} hosts: {} messages",
-                world.messages_sent
-            );
+            let sent = world.messages_sent;
+            assert!(sent < hosts * 9 * 100, "{hosts} hosts: {sent} messages");
         }
     }
 }

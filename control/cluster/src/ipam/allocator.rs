@@ -36,12 +36,12 @@ const FREE_SPACE_DIVISOR: u128 = 16;
 /// The pseudo host ID that is recorded as the owner of gateways, reserved addresses and the ports of cluster-wide services.
 const RESERVED_OWNER: HostId = HostId(0);
 
-pub(crate) type AllocResult = Result<Grant, AllocError>;
+pub(crate) type AllocResult<T = Grant> = Result<T, AllocError>;
 
 /// All cluster-wide allocations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocations {
-    settings: Settings,
+    pub(crate) settings: Settings,
     networks: BTreeMap<String, Network>,
     vnis: RangeAllocator<String>,
     next_vni: u128,
@@ -138,7 +138,7 @@ impl Allocations {
             // `Attend` only reports which networks a host is in, so there is nothing to allocate.
             AllocRequest::Attend { .. } => Ok(Grant::Done),
             AllocRequest::CreateNetwork { name, subnets, vni, settings } => {
-                let subnets = self.new_subnets(&name, subnets, underlay, now)?;
+                let subnets = self.new_subnets(&name, subnets, underlay)?;
                 let vni = self.allocate_vni(&name, vni, now)?;
                 let network = Network { vni, subnets, settings };
                 let definition = network.definition(&name);
@@ -219,6 +219,10 @@ impl Allocations {
         subnet.ok_or_else(|| outside_subnets_error(network, address))
     }
 
+    fn pools(&self, v6: bool) -> impl Iterator<Item = &Pool> {
+        self.settings.pools.iter().filter(move |pool| pool.base.addr().is_ipv6() == v6)
+    }
+
     fn subnets(&self) -> impl Iterator<Item = &Subnet> {
         self.networks.values().flat_map(|network| &network.subnets)
     }
@@ -236,12 +240,7 @@ impl Allocations {
         Ok(Grant::Done)
     }
 
-    fn allocate_vni(
-        &mut self,
-        name: &str,
-        vni: Option<u32>,
-        now: Duration,
-    ) -> Result<u32, AllocError> {
+    fn allocate_vni(&mut self, name: &str, vni: Option<u32>, now: Duration) -> AllocResult<u32> {
         let holder = name.to_owned();
         let Some(vni) = vni else {
             let range = (FIRST_VNI, LAST_VNI);
@@ -263,22 +262,19 @@ impl Allocations {
         name: &str,
         requests: Option<Vec<SubnetRequest>>,
         underlay: &[IpAddr],
-        now: Duration,
-    ) -> Result<Vec<Subnet>, AllocError> {
+    ) -> AllocResult<Vec<Subnet>> {
         if self.networks.contains_key(name) {
             return Err(AllocError::Exists(name.to_owned()));
         }
-        let default_subnets = || {
-            let has_pool =
-                |v6| self.settings.pools.iter().any(|pool| pool.base.addr().is_ipv6() == v6);
-            let v4 = has_pool(false).then_some(SubnetRequest::V4);
-            v4.into_iter().chain(has_pool(true).then_some(SubnetRequest::V6)).collect()
-        };
+        let if_pooled = |(v6, request)| self.pools(v6).next().map(|_| request);
+        let versions = [(false, SubnetRequest::V4), (true, SubnetRequest::V6)];
+        let default_subnets = || versions.into_iter().filter_map(if_pooled).collect();
         let mut subnets: Vec<Subnet> = Vec::new();
         for request in requests.unwrap_or_else(default_subnets) {
+            let free_prefix = |v6| self.free_prefix(v6, underlay, &subnets);
             let subnet = match request {
-                SubnetRequest::V4 => self.choose_subnet(false, underlay, &subnets)?,
-                SubnetRequest::V6 => self.choose_subnet(true, underlay, &subnets)?,
+                SubnetRequest::V4 => Subnet::new(free_prefix(false)?, None, &[]),
+                SubnetRequest::V6 => Subnet::new(free_prefix(true)?, None, &[]),
                 SubnetRequest::Given { prefix, range, kept } => {
                     if let Some(address) = kept.iter().find(|address| !prefix.contains(*address)) {
                         return Err(outside_subnets_error(name, address));
@@ -286,7 +282,7 @@ impl Allocations {
                     if let Some(range) = range.filter(|range| !prefix.contains(range)) {
                         return Err(outside_subnets_error(name, range));
                     }
-                    Subnet::new(prefix, range, &kept, now)
+                    Subnet::new(prefix, range, &kept)
                 }
             };
             subnets.push(subnet);
@@ -295,26 +291,16 @@ impl Allocations {
     }
 
     /// Chooses a subnet from the pools that overlaps no other.
-    fn choose_subnet(
-        &self,
-        v6: bool,
-        underlay: &[IpAddr],
-        chosen: &[Subnet],
-    ) -> Result<Subnet, AllocError> {
+    fn free_prefix(&self, v6: bool, underlay: &[IpAddr], chosen: &[Subnet]) -> AllocResult<IpNet> {
         let used_ranges = self.subnets().chain(chosen).map(|subnet| prefix_range(&subnet.prefix));
         let host_ranges = underlay.iter().map(|address| (to_number(*address), to_number(*address)));
         let mut used_ranges: Vec<Range> = used_ranges.chain(host_ranges).collect();
         used_ranges.sort_unstable();
-        let matching_pools =
-            || self.settings.pools.iter().filter(|pool| pool.base.addr().is_ipv6() == v6);
-        let free_prefix = matching_pools().find_map(|pool| pool.first_free_subnet(&used_ranges));
-        if let Some(prefix) = free_prefix {
-            return Ok(Subnet::new(prefix, None, &[], Duration::ZERO));
+        if let Some(prefix) = self.pools(v6).find_map(|pool| pool.first_free_subnet(&used_ranges)) {
+            return Ok(prefix);
         }
-        let pool_list = matching_pools()
-            .map(|pool| pool.base.to_string())
-            .reduce(|list, pool| list + ", " + &pool);
-        Err(AllocError::NoSubnet(pool_list.unwrap_or_else(|| format!("{}: none", ip_version(v6)))))
+        let pools = self.pools(v6).map(|pool| pool.base.to_string()).reduce(|a, b| a + ", " + &b);
+        Err(AllocError::NoSubnet(pools.unwrap_or_else(|| format!("{}: none", ip_version(v6)))))
     }
 
     fn publish_port(
@@ -394,7 +380,7 @@ impl Pool {
 
 impl Subnet {
     /// Creates a subnet and reserves its first address and, in IPv4, its broadcast address (RFC 1122, 3.2.1.3; RFC 4291, 2.6.1).
-    fn new(prefix: IpNet, auto_range: Option<IpNet>, reserved: &[IpAddr], now: Duration) -> Self {
+    fn new(prefix: IpNet, auto_range: Option<IpNet>, reserved: &[IpAddr]) -> Self {
         let prefix = prefix.trunc();
         let (first, last) = prefix_range(&prefix);
         let mut blocks = RangeAllocator::default();
@@ -402,11 +388,8 @@ impl Subnet {
         let reserved_ends = [Some(first), prefix.addr().is_ipv4().then_some(last)];
         let reserved_ends = reserved_ends.into_iter().flatten().filter(|_| has_reserved_ends);
         let gateway = reserved.is_empty().then_some(first + u128::from(has_reserved_ends));
-        for key in
-            reserved_ends.chain(gateway).chain(reserved.iter().map(|address| to_number(*address)))
-        {
-            // The error is ignored, because the same address may be listed as reserved twice.
-            let _ = blocks.claim((key, key), RESERVED_OWNER, now);
+        for key in reserved.iter().copied().map(to_number).chain(reserved_ends).chain(gateway) {
+            blocks.reassign((key, key), RESERVED_OWNER);
         }
         let range = auto_range.as_ref().map_or((first, last), prefix_range);
         Self { prefix, range, blocks, next: 0 }

@@ -104,8 +104,9 @@ pub enum CatalogEntry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Catalog {
     services: BTreeMap<String, ServiceDefinition>,
-    nodes: BTreeMap<HostId, SwarmObject>,
-    networks: BTreeMap<String, u64>,
+    pub(crate) nodes: BTreeMap<HostId, SwarmObject>,
+    /// The revision of each network that has been updated.
+    pub(crate) networks: BTreeMap<String, u64>,
 }
 
 impl SwarmObject {
@@ -239,20 +240,8 @@ impl Catalog {
         services.chain(nodes).chain(networks).map(|entry| entry.to_envelope())
     }
 
-    pub(crate) fn is_on_swarm_node(&self, host: HostId, node: &SwarmObject) -> bool {
-        self.nodes.get(&host) == Some(node)
-    }
-
     pub(crate) fn has_services_in(&self, network: &str) -> bool {
         self.services.values().any(|service| service.network == network)
-    }
-
-    pub(crate) fn forget_host(&mut self, host: HostId) {
-        self.nodes.remove(&host);
-    }
-
-    pub(crate) fn forget_network(&mut self, name: &str) {
-        self.networks.remove(name);
     }
 
     fn check_size_limit(&self, new: &ServiceDefinition) -> Result<(), AllocError> {

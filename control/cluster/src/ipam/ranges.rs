@@ -45,10 +45,8 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         now: Duration,
     ) -> Option<Range> {
         self.expire(now);
-        let search_range = (from.max(within.0), within.1);
-        let first = self
-            .find_free_block(search_range, size)
-            .or_else(|| self.find_free_block(within, size))?;
+        let passes = [(from.max(within.0), within.1), within];
+        let first = passes.into_iter().find_map(|range| self.find_free_block(range, size))?;
         let range = (first, first + (size - 1));
         self.blocks.insert(first, Block { last: range.1, holder, quarantined_until: None });
         Some(range)
@@ -146,7 +144,6 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         }
     }
 
-    /// The last block that overlaps a range.
     fn last_overlapping(&self, (first, last): Range) -> Option<(u128, &Block<Holder>)> {
         let (start, block) = self.blocks.range(..=last).next_back()?;
         (block.last >= first).then_some((*start, block))
@@ -173,7 +170,6 @@ mod tests {
         block_starts.map(|(first, entry)| ((*first, block_end(*first).unwrap()), entry.1)).collect()
     }
 
-    /// The start of the first aligned run of `size` free numbers.
     fn first_free(model: &Model, (first, last): Range, size: u128) -> Option<u128> {
         (first..=last).find(|start| {
             start % size == 0

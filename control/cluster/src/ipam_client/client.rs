@@ -56,7 +56,6 @@ impl AllocTransport for ManagerClient {
     }
 }
 
-/// An allocation request, and the channel for its result.
 pub(crate) type Operation = (AllocRequest, GrantSender);
 
 /// The operations that have not been sent to the managers yet.
@@ -91,7 +90,7 @@ impl Queue {
                 }
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                     let Some((_, (_, reply_to))) = self.backlog.pop_front() else { continue };
-                    send_result(reply_to, Err(no_quorum_error(reason)));
+                    _ = reply_to.send(Err(no_quorum_error(reason)));
                 }
                 else => pending().await,
             }
@@ -153,11 +152,12 @@ impl<T: AllocTransport> AllocClient<T> {
     fn enqueue(&self, sequencer: &mut RequestSequencer<GrantSender>, (op, reply_to): Operation) {
         // An oversized operation fails here, because the managers would refuse the whole batch for it.
         if !op.is_bounded() {
-            return send_result(reply_to, Err(AllocError::TooMuch.into()));
+            _ = reply_to.send(Err(AllocError::TooMuch.into()));
+            return;
         }
         match self.grants.update(|held| held.apply_release(&op)) {
             Ok(()) => sequencer.ask(reply_to, op),
-            Err(error) => send_result(reply_to, Err(store_error(&error))),
+            Err(error) => _ = reply_to.send(Err(store_error(&error))),
         }
     }
 
@@ -174,12 +174,12 @@ impl<T: AllocTransport> AllocClient<T> {
                 Ok(reply) => {
                     for (reply_to, result) in sequencer.reply(reply) {
                         let grant = result.map_err(GrantError::from);
-                        send_result(reply_to, grant.and_then(|grant| self.store_grant(grant)));
+                        _ = reply_to.send(grant.and_then(|grant| self.store_grant(grant)));
                     }
                 }
                 Err(RpcError::Refused(reason)) => {
                     for reply_to in sequencer.withdraw(must_be_delivered) {
-                        send_result(reply_to, Err(GrantError::Unanswered(reason.clone())));
+                        _ = reply_to.send(Err(GrantError::Unanswered(reason.clone())));
                     }
                     sleep(FAILOVER_DELAY).await;
                 }
@@ -187,10 +187,8 @@ impl<T: AllocTransport> AllocClient<T> {
                     last_error = format!(": {failure}");
                     let reason = format!("{last_error}; {MAY_STILL_APPLY}");
                     for sender in sequencer.waiting() {
-                        send_result(
-                            replace(sender, discarding_sender()),
-                            Err(no_quorum_error(&reason)),
-                        );
+                        let reply_to = replace(sender, discarding_sender());
+                        _ = reply_to.send(Err(no_quorum_error(&reason)));
                     }
                     sleep(FAILOVER_DELAY).await;
                 }
@@ -227,11 +225,6 @@ fn no_quorum_error(reason: &str) -> GrantError {
 fn store_error(error: &io::Error) -> GrantError {
     tracing::error!(%error, "cannot store this host's cluster allocations");
     GrantError::Unanswered(format!("{FILE_NAME}: {error}"))
-}
-
-/// Delivers an operation's result, unless the caller has stopped waiting for it.
-fn send_result(reply_to: GrantSender, result: Result<Grant, GrantError>) {
-    let _ = reply_to.send(result);
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use crate::epoch::Epoch;
 use crate::ipam_client::grants::read_json;
 use crate::pki::certificate::der;
 use crate::pki::trust::ClusterTrust;
+use crate::raft::manager::Manager;
 use crate::raft::view::View;
 use crate::rpc::ALPN_PROTOCOL;
 use crate::state::members::Member;
@@ -98,9 +99,15 @@ impl NodeCredentials {
     pub(crate) fn store(&self, directory: &Path) -> io::Result<()> {
         write_private(directory, FILE_NAME, &serde_json::to_string(self)?)
     }
+}
 
-    pub(crate) fn remove(directory: &Path) -> io::Result<()> {
-        fs::remove_file(directory.join(FILE_NAME))
+/// Deletes the credentials and the Raft log in a state directory.
+pub(crate) fn delete_state(directory: &Path) {
+    Manager::delete_log(directory);
+    if let Err(error) = fs::remove_file(directory.join(FILE_NAME)) {
+        tracing::error!(%error,
+            "cannot delete the cluster credentials; after a restart this host will act as a member \
+             again");
     }
 }
 
@@ -112,7 +119,6 @@ pub(crate) fn boot_epoch_after(previous: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{HostId, Role};
 
     #[test]
     fn restart_counter_increases_even_if_the_clock_was_set_back() {

@@ -86,6 +86,7 @@ fn run_gossip_loop(
     events: &UnboundedSender<NodeEvent>,
 ) {
     let waker = Waker::from(Arc::clone(wakeup));
+    let (mut reported, mut reported_at) = (0, transport.started);
     loop {
         match configs.poll_recv(&mut Context::from_waker(&waker)) {
             Poll::Ready(Some(config)) => transport.configure(config),
@@ -103,8 +104,9 @@ fn run_gossip_loop(
         for change in transport.detector.take_changes() {
             let _ = events.send(NodeEvent::Liveness(change));
         }
-        if let Some(rejected) = transport.rejections_to_report() {
-            let _ = events.send(NodeEvent::GossipRejected(rejected));
+        if transport.rejected_count > reported && reported_at.elapsed() >= REJECT_REPORT_INTERVAL {
+            (reported, reported_at) = (transport.rejected_count, Instant::now());
+            let _ = events.send(NodeEvent::GossipRejected(reported));
         }
         if is_batch_full {
             sleep(BATCH_PAUSE);
@@ -121,9 +123,7 @@ struct GossipTransport {
     other_family_socket: Option<UdpSocket>,
     hosts: BTreeMap<HostId, SocketAddr>,
     cipher: GossipCipher,
-    /// The number of rejected datagrams so far. `last_report` has the count and the time of the last report to the daemon.
     rejected_count: u64,
-    last_report: (u64, Instant),
 }
 
 impl GossipTransport {
@@ -132,10 +132,9 @@ impl GossipTransport {
         let other_family_ip =
             if is_v4 { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { Ipv4Addr::UNSPECIFIED.into() };
         let boot_epoch = u64::try_from(since_epoch().as_millis()).unwrap_or_default();
-        let started = Instant::now();
         let other_socket = UdpSocket::bind((other_family_ip, 0)).ok();
         Ok(Self {
-            started,
+            started: Instant::now(),
             detector: Detector::new(local_host, boot_epoch, Duration::ZERO),
             socket,
             is_v4,
@@ -143,7 +142,6 @@ impl GossipTransport {
             hosts: BTreeMap::new(),
             cipher: GossipCipher::default(),
             rejected_count: 0,
-            last_report: (0, started),
         })
     }
 
@@ -178,16 +176,5 @@ impl GossipTransport {
                 if is_same_family { Some(&self.socket) } else { self.other_family_socket.as_ref() };
             _ = socket.map(|socket| socket.send_to(&datagram, to));
         }
-    }
-
-    /// The number of rejected datagrams, if it has risen and a report is due.
-    fn rejections_to_report(&mut self) -> Option<u64> {
-        let (reported, reported_at) = self.last_report;
-        let is_due =
-            self.rejected_count > reported && reported_at.elapsed() >= REJECT_REPORT_INTERVAL;
-        is_due.then(|| {
-            self.last_report = (self.rejected_count, Instant::now());
-            self.rejected_count
-        })
     }
 }

@@ -7,7 +7,7 @@ mod renewal;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -23,19 +23,20 @@ use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, new_join_secrets};
 use super::credentials::NodeCredentials;
-use super::duplicate::DuplicateCheck;
+use super::duplicate::{PROBE_TIMEOUT, has_duplicate_at};
 use super::gossip_transport::{self, GossipConfig};
 use super::health::Health;
 use super::record_sync::{SyncTasks, send_records};
 use super::rpc_handler::{Admission, JoinRequest, RpcHandler};
 use super::rpc_server::serve;
-use super::session::{ManagerSession, NodeInfoReporter};
+use super::session::{ManagerSession, report_node_info};
+use super::spawn_owned;
 use super::status::{LocalStatus, MemberRpc};
 use super::thread::{Error, NodeInfo};
 use crate::epoch::Epoch;
 use crate::gossip::{self, Liveness};
 use crate::ipam::allocator::AllocRequest;
-use crate::ipam_client::client::{AllocClient, GrantSender, Operation};
+use crate::ipam_client::client::{AllocClient, Operation};
 use crate::ipam_client::grants::GrantStore;
 use crate::pki::certificate::{Authority, HostClaims};
 use crate::pki::token::Token;
@@ -47,7 +48,7 @@ use crate::records::replica::{ReplicaStore, SYNC_KEEPALIVE};
 use crate::records::{self, LocalRecordsWatch};
 use crate::rpc::paths::JOIN_PATH;
 use crate::rpc::{ALPN_PROTOCOL, FAILOVER_DELAY, ManagerClient, RpcClient};
-use crate::state::members::{Change, addresses};
+use crate::state::members::{Change, Member, addresses};
 use crate::state::network_members::NetworkPeers;
 use crate::state::version::VERSION;
 use crate::{HostId, Role};
@@ -86,17 +87,16 @@ pub(crate) struct NodeResources {
 /// This host as a cluster member. Dropping it stops its tasks.
 pub(crate) struct LocalNode {
     pub(super) credentials: NodeCredentials,
-    /// Whether the credentials have changed since they were stored.
     needs_saving: bool,
     resources: NodeResources,
     member_rpc: MemberRpc,
     event_sender: UnboundedSender<NodeEvent>,
-    event_receiver: UnboundedReceiver<NodeEvent>,
+    pub(super) event_receiver: UnboundedReceiver<NodeEvent>,
     /// This host's current name and addresses, once the daemon has reported them.
     node_info: Option<NodeInfo>,
-    info_reporter: NodeInfoReporter,
     session: ManagerSession,
-    alloc_requests: UnboundedSender<Operation>,
+    /// The queue of the allocation client, which runs for as long as this host is a member.
+    pub(super) alloc_requests: UnboundedSender<Operation>,
     sync_tasks: SyncTasks,
     liveness: BTreeMap<HostId, Liveness>,
     replica: Rc<ReplicaStore>,
@@ -118,6 +118,8 @@ struct Tasks {
     gossip: Option<ServiceThread<GossipConfig>>,
     raft: JoinSet<()>,
     renewal: JoinSet<()>,
+    /// The member entry that is being reported to the managers, and the task that reports it.
+    info_report: Option<(Member, JoinSet<()>)>,
 }
 
 impl LocalNode {
@@ -136,11 +138,8 @@ impl LocalNode {
         let replica = Rc::new(ReplicaStore::new(host, trust, signer, credentials.boot_epoch));
         let status = LocalStatus::new(identity.fingerprint(), credentials.boot_epoch, grants);
         let handler = Rc::new(RpcHandler::new(member_rpc.clone(), Rc::clone(&replica), status));
-        let duplicates = DuplicateCheck::new(member_rpc.clone(), &credentials, &identity);
         let (event_sender, event_receiver) = unbounded_channel();
         let sync_tasks = SyncTasks::new(local_records, Rc::clone(&replica), event_sender.clone());
-        let info_reporter =
-            NodeInfoReporter { duplicates, events: event_sender.clone(), running: None };
         let view = credentials.view.clone();
         let mut node = Self {
             credentials,
@@ -150,7 +149,6 @@ impl LocalNode {
             event_sender,
             event_receiver,
             node_info: None,
-            info_reporter,
             session,
             alloc_requests: unbounded_channel().0,
             sync_tasks,
@@ -212,16 +210,11 @@ impl LocalNode {
         Ok(node)
     }
 
-    pub(crate) async fn next_event(&mut self) -> NodeEvent {
-        self.event_receiver.recv().await.expect("`self` holds a sender")
-    }
-
     pub(crate) fn apply_view(&mut self, view: View) -> Result<(), Error> {
-        self.handler.set_members(addresses(&view.members).collect());
+        self.handler.set_view(view.clone());
         let changed_hosts = self.replica.set_peers(view.present.clone(), view.stays.clone());
         send_records(&self.replica, changed_hosts, &self.event_sender);
         self.member_rpc.trust.set_members(view.identities());
-        self.handler.local_status.view.replace(view.clone());
         let first_index = self.member_rpc.trust.epoch().first_log_index();
         self.announced_manager.take_if(|_| view.revision >= first_index);
         self.credentials.view = view;
@@ -295,7 +288,7 @@ impl LocalNode {
         let is_member = |host: &&HostId| peers.contains_key(host);
         let peers_of_vni = |vni| match view.present.as_ref().and_then(|present| present.get(vni)) {
             Some(hosts) => hosts.iter().filter(is_member).copied().collect(),
-            None => peers.keys().filter(is_member).copied().filter(|h| view.is_near(*h)).collect(),
+            None => peers.keys().copied().filter(|h| view.is_near(*h)).collect(),
         };
         let records = self.resources.local_records.subscribe().borrow().clone().unwrap_or_default();
         records.networks.iter().map(|vni| (*vni, peers_of_vni(vni))).collect()
@@ -306,8 +299,7 @@ impl LocalNode {
         self.reconcile_epoch().await;
         let reconciliation = async {
             self.start_server().await?;
-            let member = self.credentials.view.members.get(&self.host_id());
-            self.info_reporter.reconcile(&self.session, self.node_info.as_ref(), member);
+            self.reconcile_node_info();
             self.reconcile_role().await?;
             self.renew_if_due()
         };
@@ -321,6 +313,36 @@ impl LocalNode {
                 |error: &Error| tracing::error!(%error, "cannot store the cluster state");
             self.needs_saving = self.store_credentials().inspect_err(log_error).is_err();
         }
+    }
+
+    /// Reports this host's address and protocol version to the managers while their member entry for it is out of date.
+    fn reconcile_node_info(&mut self) {
+        let entry = self.credentials.view.members.get(&self.host_id());
+        let update = self.node_info.as_ref().zip(entry).map(|(info, entry)| {
+            let (address, underlay) = (info.address, info.underlay.clone());
+            Member { address, underlay, version: VERSION, ..entry.clone() }
+        });
+        let update = update.filter(|update| Some(update) != entry);
+        if update.as_ref() != self.tasks.info_report.as_ref().map(|(reported, _)| reported) {
+            let task = update.clone().zip(entry).map(|(new, old)| self.spawn_report(new, old));
+            self.tasks.info_report = update.zip(task);
+        }
+    }
+
+    /// Starts a task that reports `member` to the managers, unless a clone of this host answers at the address in `entry`.
+    fn spawn_report(&self, member: Member, entry: &Member) -> JoinSet<()> {
+        let registered = entry.address;
+        let rpc = MemberRpc { timeout: PROBE_TIMEOUT, ..self.member_rpc.clone() };
+        let (credentials, identity) = (self.credentials.clone(), self.resources.identity.clone());
+        let (session, events) = (self.session.clone(), self.event_sender.clone());
+        spawn_owned(async move {
+            let has_moved = registered != member.address;
+            if has_moved && has_duplicate_at(registered, &rpc, &credentials, &identity).await {
+                let _ = events.send(NodeEvent::Duplicate(registered));
+            } else {
+                report_node_info(session, member).await;
+            }
+        })
     }
 
     /// Asks the managers to remove this host. If it is the cluster's only member, no request is sent.
@@ -343,19 +365,16 @@ impl LocalNode {
     }
 
     pub(crate) fn health(&self) -> impl Future<Output = Health> + use<> {
-        Health::query_members(
-            self.credentials.clone(),
-            self.member_rpc.clone(),
-            self.reconcile_error.clone(),
-        )
+        let problem = self.reconcile_error.clone();
+        Health::query_members(self.credentials.clone(), self.member_rpc.clone(), problem)
     }
 
     fn start_alloc_client(&mut self) {
         let NodeResources { grants, local_records: records, .. } = self.resources.clone();
-        let (alloc_requests, requests) = unbounded_channel();
+        let (sender, requests) = unbounded_channel();
         let client = AllocClient::new(self.session.managers.clone(), grants, records, requests);
-        (self.alloc_requests, self.tasks.alloc_client) = (alloc_requests, JoinSet::new());
-        self.tasks.alloc_client.spawn_local(client.run(self.host_id()));
+        self.alloc_requests = sender;
+        self.tasks.alloc_client = spawn_owned(client.run(self.host_id()));
     }
 
     /// Fetches this host's grants again and reports its networks, because a cluster recovery may have lost both.
@@ -410,9 +429,8 @@ impl LocalNode {
     }
 
     fn restart_view_polling(&mut self) {
-        self.tasks.view_polling = JoinSet::new();
         let (view, events) = (self.credentials.view.clone(), self.event_sender.clone());
-        self.tasks.view_polling.spawn_local(self.session.clone().poll_views(view, events));
+        self.tasks.view_polling = spawn_owned(self.session.clone().poll_views(view, events));
     }
 
     async fn start_server(&mut self) -> Result<(), Error> {
@@ -431,21 +449,6 @@ impl LocalNode {
     pub(crate) fn admin_client(&self) -> AdminClient {
         let (credentials, member_rpc) = (self.credentials.clone(), self.member_rpc.clone());
         AdminClient { credentials, member_rpc, managers: self.session.managers.clone() }
-    }
-
-    pub(crate) fn allocate(&self, request: AllocRequest, reply_to: GrantSender) {
-        // The send cannot fail, because the allocation client runs for as long as this host is a member.
-        let _ = self.alloc_requests.send((request, reply_to));
-    }
-}
-
-/// Deletes the credentials and the Raft log in a state directory.
-pub(crate) fn delete_state(directory: &Path) {
-    Manager::delete_log(directory);
-    if let Err(error) = NodeCredentials::remove(directory) {
-        tracing::error!(%error,
-            "cannot delete the cluster credentials; after a restart this host will act as a member \
-             again");
     }
 }
 

@@ -16,3 +16,12 @@ mod rpc_server;
 pub(crate) mod session;
 pub(crate) mod status;
 pub(crate) mod thread;
+
+use tokio::task::JoinSet;
+
+/// Spawns a task on this thread. Dropping the returned set aborts it.
+pub(crate) fn spawn_owned(task: impl Future<Output = ()> + 'static) -> JoinSet<()> {
+    let mut set = JoinSet::new();
+    set.spawn_local(task);
+    set
+}

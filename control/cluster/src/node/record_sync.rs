@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::lifecycle::NodeEvent;
+use super::spawn_owned;
 use crate::HostId;
 use crate::records::LocalRecordsWatch;
 use crate::records::relays::Subscriptions;
@@ -35,13 +36,8 @@ impl SyncTasks {
         replica: Rc<ReplicaStore>,
         events: UnboundedSender<NodeEvent>,
     ) -> Self {
-        let mut publisher = JoinSet::new();
-        publisher.spawn_local(publish_local_records(
-            local_records,
-            Rc::clone(&replica),
-            events.clone(),
-        ));
-        Self { replica, events, tasks: BTreeMap::new(), _publisher: publisher }
+        let publisher = publish_local_records(local_records, Rc::clone(&replica), events.clone());
+        Self { replica, events, tasks: BTreeMap::new(), _publisher: spawn_owned(publisher) }
     }
 
     /// Starts and stops sync tasks so that there is one for each host in `sources`. `connect` creates the transport for a new task.
@@ -63,8 +59,7 @@ impl SyncTasks {
             let transport = connect(host, address)?;
             let (replica, events) = (Rc::clone(&self.replica), self.events.clone());
             let (subscriptions, updates) = watch::channel(subscriptions);
-            let mut task = JoinSet::new();
-            task.spawn_local(async move {
+            let task = spawn_owned(async move {
                 let on_records = |host, records| _ = events.send(NodeEvent::Records(host, records));
                 sync_from(host, transport, &replica, updates, on_records).await;
             });

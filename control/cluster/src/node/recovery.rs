@@ -22,7 +22,6 @@ use crate::pki::certificate::HostClaims;
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::FILE_NAME;
 use crate::raft::restart;
-use crate::raft::view::View;
 use crate::rpc::paths::{KNOWN_VIEW_PATH, MEMBER_ALLOCATIONS_PATH, STATUS_PATH};
 use crate::state::State;
 use crate::state::members::{Member, addresses};
@@ -133,7 +132,11 @@ impl MemberSurvey {
         if let Some((&host, status)) =
             freshest.filter(|(_, status)| status.revision > state.view_revision)
         {
-            state.catch_up_with(&self.fetch_view(host, status).await?);
+            if status.authority != self.member_rpc.trust.ca_fingerprint() {
+                return Err(MaintenanceError::OtherAuthority);
+            }
+            let view = self.member_rpc.call(host, self.hosts[&host].address, KNOWN_VIEW_PATH, &());
+            state.catch_up_with(&view.await.map_err(Error::from)?);
         }
         if let Some(LocalNode { credentials, .. }) = previous {
             state.catch_up_with(&credentials.view);
@@ -143,19 +146,9 @@ impl MemberSurvey {
         let peers =
             addresses(state.roster.members()).filter(|(host, _)| !unresponsive.contains(host));
         let mut allocations = self.member_rpc.call_all(peers, MEMBER_ALLOCATIONS_PATH, ()).await;
-        allocations.extend(
-            previous.map(|node| (node.host_id(), node.handler.local_status.member_allocations())),
-        );
+        let own = previous.map(|node| (node.host_id(), node.handler.status.member_allocations()));
+        allocations.extend(own);
         Ok(allocations)
-    }
-
-    async fn fetch_view(&self, host: HostId, status: &Status) -> Result<View, MaintenanceError> {
-        if status.authority != self.member_rpc.trust.ca_fingerprint() {
-            return Err(MaintenanceError::OtherAuthority);
-        }
-        let view =
-            self.member_rpc.call(host, self.hosts[&host].address, KNOWN_VIEW_PATH, &()).await;
-        Ok(view.map_err(Error::from)?)
     }
 }
 

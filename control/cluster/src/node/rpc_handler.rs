@@ -29,15 +29,11 @@ use crate::pki::token::swarm_node_of;
 use crate::pki::trust::Authenticated;
 use crate::raft::manager::Manager;
 use crate::raft::transport::HostAddresses;
-use crate::raft::view::Revision;
+use crate::raft::view::{Revision, View};
 use crate::records::replica::ReplicaStore;
-use crate::rpc::RpcError;
-use crate::rpc::paths::{
-    ALLOCATE_PATH, BACKUP_PATH, CHANGE_PATH, JOIN_PATH, KNOWN_VIEW_PATH, MEMBER_ALLOCATIONS_PATH,
-    NODE_INFO_PATH, RECORDS_PATH, RENEW_PATH, ROTATE_CA_PATH, ROTATE_KEYS_PATH, SECRET_PATH,
-    STATUS_PATH, USAGE_PATH, VIEW_PATH,
-};
-use crate::state::members::{Change, Member, default_version};
+use crate::rpc::paths::*;
+use crate::rpc::{Response, RpcError};
+use crate::state::members::{Change, Member, addresses, default_version};
 use crate::state::{RaftOperation, Reply, Request};
 use crate::{HostId, Role};
 
@@ -49,8 +45,6 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 const BAD_TOKEN_MESSAGE: &str =
     "invalid join token: run `heddle cluster token` on a manager to get the current one";
-
-type Response = Result<Vec<u8>, RpcError>;
 
 /// What a joining host sends: the token's secret, and its name, addresses and version.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -101,11 +95,9 @@ pub(crate) struct RpcHandler {
     pub(super) member_rpc: MemberRpc,
     /// When notified, all member connections are closed, so that the members have to authenticate again.
     pub(super) disconnect_all: Notify,
-    pub(crate) local_status: LocalStatus,
+    pub(crate) status: LocalStatus,
     pub(crate) rollback: RollbackDetector,
     replica: Rc<ReplicaStore>,
-    /// The members that may sync records, with their addresses from the view.
-    members: RefCell<BTreeMap<HostId, SocketAddr>>,
     pub(super) addresses: HostAddresses,
     pub(super) manager: RefCell<Option<Manager>>,
     /// The recovery epoch of the running manager's Raft log.
@@ -116,29 +108,18 @@ impl RpcHandler {
     pub(crate) fn new(
         member_rpc: MemberRpc,
         replica: Rc<ReplicaStore>,
-        local_status: LocalStatus,
+        status: LocalStatus,
     ) -> Self {
-        let (disconnect_all, rollback, members, addresses, manager, epoch) = Default::default();
-        Self {
-            member_rpc,
-            disconnect_all,
-            local_status,
-            rollback,
-            replica,
-            members,
-            addresses,
-            manager,
-            epoch,
-        }
+        let (disconnect_all, rollback, addresses, manager, epoch) = Default::default();
+        Self { member_rpc, disconnect_all, status, rollback, replica, addresses, manager, epoch }
     }
 
-    /// Sets the members that may sync records, and updates the addresses that have changed.
-    pub(crate) fn set_members(&self, members: BTreeMap<HostId, SocketAddr>) {
-        let previous = self.members.replace(members);
-        let members = self.members.borrow();
-        let moved_members =
-            members.iter().filter(|(host, address)| previous.get(host) != Some(address));
-        self.addresses.borrow_mut().extend(moved_members.map(|(host, address)| (*host, *address)));
+    /// Sets the view, whose members may sync records, and updates the addresses that have changed in it.
+    pub(crate) fn set_view(&self, view: View) {
+        let previous: BTreeMap<_, _> = addresses(&self.status.view.replace(view).members).collect();
+        let view = self.status.view.borrow();
+        let moved = addresses(&view.members).filter(|(host, to)| previous.get(host) != Some(to));
+        self.addresses.borrow_mut().extend(moved);
     }
 
     pub(crate) fn set_manager(&self, manager: Manager, epoch: Epoch) {
@@ -158,13 +139,14 @@ impl RpcHandler {
     }
 
     pub(super) fn is_member_address(&self, from: IpAddr) -> bool {
-        self.members.borrow().values().any(|address| address.ip() == from.to_canonical())
+        addresses(&self.status.view.borrow().members).any(|(_, to)| to.ip() == from.to_canonical())
     }
 
     pub(super) async fn handle(&self, caller: &Caller, path: &str, body: &[u8]) -> Response {
         let is_manager = caller.claims().is_some_and(|claims| claims.role == Role::Manager);
+        let is_member = |host| self.status.view.borrow().members.contains_key(&host);
         match (path, &caller.peer) {
-            (RECORDS_PATH, Ok(peer)) if self.members.borrow().contains_key(&peer.claims.host) => {
+            (RECORDS_PATH, Ok(peer)) if is_member(peer.claims.host) => {
                 let request = serde_json::from_slice(body)?;
                 encode_response(&self.replica.long_poll(peer.claims.host, &request).await)
             }
@@ -172,17 +154,15 @@ impl RpcHandler {
             (STATUS_PATH, Ok(peer)) => {
                 let StatusRequest { manager, confirms_quorum } = serde_json::from_slice(body)?;
                 if manager.is_some() && is_manager && peer.epoch == self.member_rpc.trust.epoch() {
-                    self.local_status.announced_manager.set(manager);
+                    self.status.announced_manager.set(manager);
                 }
                 let has_quorum = confirms_quorum && self.has_quorum().await;
                 let authority = self.member_rpc.trust.ca_fingerprint();
-                encode_response(&self.local_status.status(authority, caller.address, has_quorum))
+                encode_response(&self.status.get(authority, caller.address, has_quorum))
             }
-            (KNOWN_VIEW_PATH, _) if is_manager => {
-                encode_response(&*self.local_status.view.borrow())
-            }
+            (KNOWN_VIEW_PATH, _) if is_manager => encode_response(&*self.status.view.borrow()),
             (MEMBER_ALLOCATIONS_PATH, _) if is_manager => {
-                encode_response(&self.local_status.member_allocations())
+                encode_response(&self.status.member_allocations())
             }
             (NODE_INFO_PATH, Ok(peer)) => {
                 // The new address is used before Raft commits it, because managers that have moved could otherwise never reach each other
@@ -447,7 +427,7 @@ mod tests {
     use crate::records::relays::{RELAY_THRESHOLD, RecordScope, Subscriptions};
     use crate::records::replica::sync_from;
     use crate::rpc::{ALPN_PROTOCOL, RpcClient};
-    use crate::testing::{AUTHORITY, record, run_local};
+    use crate::testing::{AUTHORITY, member, record, run_local};
 
     const HOST_COUNT: usize = RELAY_THRESHOLD;
     const IDLE_TIME: Duration = Duration::from_secs(60);
@@ -494,7 +474,7 @@ mod tests {
                     TlsEndpoint::new(certified_key(&admission, &identity).unwrap(), ALPN_PROTOCOL);
                 MemberRpc { tls, trust: trust.clone(), timeout: IDLE_TIME }
             };
-            let new_replica = |host| Rc::new(new_replica(&AUTHORITY, host, 1).unwrap());
+            let new_replica = |host| Rc::new(new_replica(&AUTHORITY, host, 1));
             let host = HostId(1);
             let server = new_replica(host);
             server.publish(local_records(100));
@@ -504,7 +484,9 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let peers: Vec<_> = (2..).map(HostId).take(HOST_COUNT).collect();
-            handler.set_members(peers.iter().chain([&host]).map(|host| (*host, address)).collect());
+            let entry = Member { address, ..member(1, Role::Worker) };
+            let members = peers.iter().chain([&host]).map(|host| (*host, entry.clone())).collect();
+            handler.set_view(View { members, ..View::default() });
             let config = handler.member_rpc.tls.server(Arc::new(AcceptAnyClient)).unwrap();
             spawn_local(serve(listener, config, handler));
             let (baseline, started) = (resident_bytes(), Instant::now());

@@ -18,16 +18,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::duplicate::DuplicateCheck;
 use super::lifecycle::NodeEvent;
 use super::rpc_handler::VIEW_POLL_PERIOD;
-use super::thread::NodeInfo;
 use crate::HostId;
 use crate::raft::view::{Update, View};
 use crate::rpc::paths::{NODE_INFO_PATH, VIEW_PATH};
 use crate::rpc::{FAILOVER_DELAY, KEEPALIVE, MANAGER_TIMEOUT, ManagerClient, RpcClient, RpcError};
 use crate::state::members::Member;
-use crate::state::version::VERSION;
 
 /// The initial and the maximum retry interval for reporting this host's address and version until the managers apply them.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -154,46 +151,8 @@ impl ManagerSession {
     }
 }
 
-/// Reports this host's address and protocol version to the managers while their member entry for it is out of date.
-pub(crate) struct NodeInfoReporter {
-    pub(super) duplicates: DuplicateCheck,
-    pub(super) events: UnboundedSender<NodeEvent>,
-    pub(super) running: Option<(Member, JoinSet<()>)>,
-}
-
-impl NodeInfoReporter {
-    /// Starts or stops reporting, depending on whether `info` differs from the managers' entry.
-    pub(crate) fn reconcile(
-        &mut self,
-        session: &ManagerSession,
-        info: Option<&NodeInfo>,
-        entry: Option<&Member>,
-    ) {
-        let update = info.zip(entry).map(|(NodeInfo { address, underlay, .. }, entry)| {
-            let (address, underlay) = (*address, underlay.clone());
-            Member { address, underlay, version: VERSION, ..entry.clone() }
-        });
-        let update = update.filter(|update| Some(update) != entry);
-        if update.as_ref() == self.running.as_ref().map(|(reported, _)| reported) {
-            return;
-        }
-        self.running = update.zip(entry).map(|(update, &Member { address: registered, .. })| {
-            let (duplicates, events) = (self.duplicates.clone(), self.events.clone());
-            let (session, member, mut task) = (session.clone(), update.clone(), JoinSet::new());
-            task.spawn_local(async move {
-                if registered != member.address && duplicates.has_duplicate_at(registered).await {
-                    let _ = events.send(NodeEvent::Duplicate(registered));
-                } else {
-                    report_node_info(session, member).await;
-                }
-            });
-            (update, task)
-        });
-    }
-}
-
 /// Reports this host's member entry to the managers, with backoff. The caller drops the task once the cluster view has the entry.
-async fn report_node_info(session: ManagerSession, member: Member) {
+pub(crate) async fn report_node_info(session: ManagerSession, member: Member) {
     let (mut pause, mut last_refusal) = (MIN_REPORT_INTERVAL, String::new());
     loop {
         // Reports to all managers, because there may be no leader while they cannot reach each other.

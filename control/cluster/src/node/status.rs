@@ -70,12 +70,7 @@ impl LocalStatus {
         Self { identity, boot_epoch, grants, view, announced_manager }
     }
 
-    pub(crate) fn status(
-        &self,
-        authority: Fingerprint,
-        seen_as: IpAddr,
-        has_quorum: bool,
-    ) -> Status {
+    pub(crate) fn get(&self, authority: Fingerprint, seen_as: IpAddr, has_quorum: bool) -> Status {
         let Self { identity, boot_epoch, .. } = *self;
         let (revision, time) = (self.view.borrow().revision, since_epoch());
         Status { identity, boot_epoch, revision, authority, time, seen_as, has_quorum }
@@ -126,9 +121,8 @@ impl MemberRpc {
         loop {
             for (id, address) in hosts.by_ref().take(MAX_CONCURRENT_REQUESTS - calls.len()) {
                 let member_rpc = self.clone();
-                calls.spawn_local(
-                    async move { (id, member_rpc.call(id, address, path, &body).await) },
-                );
+                let call = async move { (id, member_rpc.call(id, address, path, &body).await) };
+                calls.spawn_local(call);
             }
             match calls.join_next().await {
                 Some(Ok((host, Ok(response)))) => _ = responses.insert(host, response),

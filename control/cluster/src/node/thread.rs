@@ -28,9 +28,9 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep_until};
 
 use super::admin_client::AdminClient;
-use super::credentials::{NodeCredentials, boot_epoch_after};
-use super::duplicate::{self, find_original};
-use super::lifecycle::{self, LocalNode, NodeEvent, NodeResources};
+use super::credentials::{NodeCredentials, boot_epoch_after, delete_state};
+use super::duplicate::{clone_error_message, find_original};
+use super::lifecycle::{LocalNode, NodeEvent, NodeResources};
 use crate::gossip::Liveness;
 use crate::ipam::allocator::{AllocRequest, Grant, Pool, Usage};
 use crate::ipam_client::client::GrantError;
@@ -256,7 +256,7 @@ impl Thread {
     /// delivered.
     pub fn ask(&self, request: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
         self.queue_job(async |event_loop, reply_to| match &event_loop.local_node {
-            Some(member) => member.allocate(request, reply_to),
+            Some(member) => _ = member.alloc_requests.send((request, reply_to)),
             None => _ = reply_to.send(Err(GrantError::Unanswered(Error::Alone.to_string()))),
         })
     }
@@ -314,7 +314,7 @@ impl EventLoop {
         if let Some(credentials) = credentials {
             match find_original(&credentials, &self.resources.identity).await {
                 Some(original) => {
-                    lifecycle::delete_state(&self.resources.directory);
+                    delete_state(&self.resources.directory);
                     self.leave_as_duplicate(original).await;
                 }
                 // No view event is sent here, because the control thread received the stored view when it started this thread.
@@ -340,10 +340,7 @@ impl EventLoop {
 
     /// Leaves the cluster after finding that the state directory is a copy. The managers are not told, since the original stays a member.
     async fn leave_as_duplicate(&mut self, original: SocketAddr) {
-        tracing::error!(
-            "this host has left its cluster: {}",
-            duplicate::clone_error_message(original)
-        );
+        tracing::error!("this host has left its cluster: {}", clone_error_message(original));
         self.clone_source = Some(original);
         self.end_membership().await;
     }
@@ -450,7 +447,6 @@ impl EventLoop {
         }
     }
 
-    /// Ends the membership and deletes its stored state.
     async fn end_membership(&mut self) {
         // The grants are cleared, because the managers may give them to other hosts before this host joins again.
         if let Err(error) = self.resources.grants.update(|held| *held = HeldGrants::default()) {
@@ -458,7 +454,7 @@ impl EventLoop {
         }
         if let Some(member) = self.local_node.take() {
             member.stop().await;
-            lifecycle::delete_state(&self.resources.directory);
+            delete_state(&self.resources.directory);
         }
         self.emit(ClusterEvent::Cluster(View::default()));
     }
@@ -471,7 +467,7 @@ impl EventLoop {
 /// Waits for the local node's next event, or forever if this host is in no cluster.
 async fn next_event(member: Option<&mut LocalNode>) -> NodeEvent {
     match member {
-        Some(member) => member.next_event().await,
+        Some(member) => member.event_receiver.recv().await.expect("the node holds a sender"),
         None => std::future::pending().await,
     }
 }

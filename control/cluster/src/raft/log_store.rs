@@ -247,14 +247,13 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     ) -> Result<(), StorageError> {
         let entries: Vec<_> = entries.into_iter().collect();
         let encoded: Result<Vec<_>, _> = entries.iter().map(serde_json::to_vec).collect();
-        let result = encoded.map_err(Error::from).and_then(|encoded| {
-            self.0.write(|write| {
-                let mut log = write.open_table(LOG_TABLE)?;
-                for (entry, text) in entries.iter().zip(&encoded) {
-                    log.insert(entry.log_id.index, &**text)?;
-                }
-                Ok(())
-            })
+        let encoded = encoded.map_err(|error| StorageIOError::write_logs(&Error::from(error)))?;
+        let result = self.0.write(|write| {
+            let mut log = write.open_table(LOG_TABLE)?;
+            for (entry, text) in entries.iter().zip(&encoded) {
+                log.insert(entry.log_id.index, &**text)?;
+            }
+            Ok(())
         });
         result.map_err(|error| StorageIOError::write_logs(&error))?;
         let entries = entries.into_iter().map(|entry| (entry.log_id.index, entry));

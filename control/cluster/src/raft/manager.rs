@@ -25,14 +25,13 @@ use super::transport::{
 };
 use super::types::{RaftTypes, config};
 use crate::HostId;
-use crate::rpc::RpcError;
+use crate::rpc::{Response, RpcError};
 use crate::state::members::{Change, Member};
 use crate::state::version::required_version;
 use crate::state::{Command, RaftOperation, Reply};
 
 pub(crate) const FILE_NAME: &str = "managers.redb";
 pub(crate) const SNAPSHOT_INTERVAL: u64 = 8_192;
-/// How long to wait for a quorum to commit a log entry.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many entries a learner may lag behind when it is promoted to voter.
@@ -71,15 +70,6 @@ pub(crate) struct Manager {
 }
 
 impl Manager {
-    /// Opens the Raft log in the state directory. A missing log is an error for a voter, because the quorum relies on its entries.
-    pub(crate) fn open_log(directory: &Path, is_voter: bool) -> Result<LogStore, Error> {
-        let path = directory.join(FILE_NAME);
-        if is_voter && !path.exists() {
-            return Err(Error::Lost(path));
-        }
-        Ok(LogStore::open(&path)?)
-    }
-
     /// Starts Raft on a log, with a snapshot every `interval` entries.
     pub(crate) async fn start<L: RaftLink>(
         host_id: HostId,
@@ -281,11 +271,7 @@ impl Manager {
     }
 
     /// Handles a Raft RPC from another manager. `None` if the path is not one of Raft's.
-    pub(crate) async fn handle_rpc(
-        &self,
-        path: &str,
-        body: &[u8],
-    ) -> Option<Result<Vec<u8>, RpcError>> {
+    pub(crate) async fn handle_rpc(&self, path: &str, body: &[u8]) -> Option<Response> {
         let raft = &self.raft;
         Some(match path {
             APPEND_PATH => dispatch(body, async |entries| raft.append_entries(entries).await).await,
@@ -309,7 +295,7 @@ impl Manager {
 async fn dispatch<A: DeserializeOwned, T: Serialize, E: std::error::Error>(
     body: &[u8],
     work: impl AsyncFnOnce(A) -> Result<T, E>,
-) -> Result<Vec<u8>, RpcError> {
+) -> Response {
     let response = work(serde_json::from_slice(body)?).await;
     Ok(serde_json::to_vec(&response.map_err(RpcError::refused)?)?)
 }

@@ -90,7 +90,6 @@ struct StoreState {
     /// The local records as of the last signing, against which new changes are computed.
     signed_records: Records,
     scope: SyncScope,
-    /// The sets that were rejected for exceeding the size limit.
     oversized_sets: BTreeSet<RecordSetId>,
 }
 
@@ -231,11 +230,8 @@ impl ReplicaStore {
         requester: HostId,
         request: &SyncRequest,
     ) -> Option<SyncResponse> {
-        let notifier = if request.wants_relayed_sets() {
-            &self.any_set_changed
-        } else {
-            &self.own_set_changed
-        };
+        let is_relay = request.wants_relayed_sets();
+        let notifier = if is_relay { &self.any_set_changed } else { &self.own_set_changed };
         let wait_for_response = async {
             loop {
                 // The `Notified` future is created before the store is checked, so that no notification is missed.
@@ -256,18 +252,74 @@ impl ReplicaStore {
         networks.map(BTreeSet::len).max().unwrap_or_default()
     }
 
-    /// The response to a sync request; `None` if the requester is already up to date.
+    /// The record set updates that a requester lacks, up to the size limit of one response; `None` if it is up to date.
     pub(crate) fn respond(&self, requester: HostId, request: &SyncRequest) -> Option<SyncResponse> {
-        self.state.borrow().build_response(requester, request)
+        let state = self.state.borrow();
+        let local_host = state.scope.host;
+        let known = request.known.filter(|known| known.boot_epoch == state.version.boot_epoch);
+        let may_receive = |vni: &u32| state.scope.may_receive(requester, *vni);
+        let version = request.networks.keys().all(may_receive).then_some(state.version);
+        let (mut response, mut bytes) = (SyncResponse { version, sets: Vec::new() }, 0);
+        let is_relay = request.wants_relayed_sets();
+        let candidates = if is_relay { state.sets.range(..) } else { state.sets_of(local_host) };
+        for (source, stored) in candidates {
+            let Some(query) = request.networks.get(&source.vni) else { continue };
+            let is_relayed = query.scope == RecordScope::All
+                && source.host != requester
+                && stored.is_active
+                && !state.scope.dead_hosts.contains(&source.host);
+            let is_requested = is_relayed || source.host == local_host;
+            let known_version = match known {
+                Some(known) => stored.version_at(known.number),
+                None => query.sets.get(&source.host).copied(),
+            };
+            let is_newer = known_version < Some(stored.set.version);
+            if !(is_requested && is_newer && may_receive(&source.vni)) {
+                continue;
+            }
+            if bytes > SYNC_PAGE_BYTES {
+                response.version = None;
+                break;
+            }
+            let delta = stored.set.delta_since(*source, known_version);
+            bytes += delta.wire_bytes();
+            response.sets.push(delta);
+        }
+        (!response.sets.is_empty()).then_some(response)
     }
 
-    /// Applies an update of a set. Returns whether the set has changed.
+    /// Verifies and applies an update of a set. Returns whether the set has changed.
     pub(crate) fn apply_delta(&self, delta: SetDelta) -> Result<bool, SetError> {
-        let is_new = self.state.borrow_mut().apply_delta(&self.trust, delta)?;
-        if is_new {
-            self.any_set_changed.notify_waiters();
+        let mut state = self.state.borrow_mut();
+        let (source, empty_set) = (delta.source, RecordSet::default());
+        let old_set = state.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
+        let is_subscribed = state.scope.local_records.networks.contains(&source.vni);
+        if source.host == state.scope.host || !is_subscribed || old_set.version >= delta.version {
+            return Ok(false);
         }
-        Ok(is_new)
+        let set = old_set.apply_delta(delta, &self.trust, since_epoch())?;
+        let is_active = state.scope.is_valid_set(source, set.epoch());
+        if !is_active {
+            state.sets.retain(|_, stored| stored.is_retained());
+        }
+        let other_set_bytes = |(key, stored): (&RecordSetId, &StoredSet)| {
+            if *key == source { 0 } else { stored.size_bytes }
+        };
+        let other_bytes: usize = if is_active {
+            state.sets_of(source.host).map(other_set_bytes).sum()
+        } else {
+            // All inactive sets, whose hosts are not known to be in their networks, together count against one per-host size limit.
+            state.sets.iter().filter(|(_, stored)| !stored.is_active).map(other_set_bytes).sum()
+        };
+        if other_bytes + set.size_bytes() > MAX_BYTES_PER_HOST {
+            state.oversized_sets.extend(is_active.then_some(source));
+            return Err(SetError::TooLarge);
+        }
+        state.oversized_sets.remove(&source);
+        state.version.number += 1;
+        state.insert_set(source, set);
+        self.any_set_changed.notify_waiters();
+        Ok(true)
     }
 
     fn sign_local_sets(&self) {
@@ -404,76 +456,6 @@ impl StoreState {
         history.push_front((self.version.number, set.version));
         self.sets
             .insert(source, StoredSet { set, size_bytes, epoch, history, is_active, updated_at });
-    }
-
-    /// The record set updates that a requester lacks, up to the size limit of one response.
-    fn build_response(&self, requester: HostId, request: &SyncRequest) -> Option<SyncResponse> {
-        let local_host = self.scope.host;
-        let known = request.known.filter(|known| known.boot_epoch == self.version.boot_epoch);
-        let may_receive = |vni: &u32| self.scope.may_receive(requester, *vni);
-        let version = request.networks.keys().all(may_receive).then_some(self.version);
-        let (mut response, mut bytes) = (SyncResponse { version, sets: Vec::new() }, 0);
-        let candidates = if request.wants_relayed_sets() {
-            self.sets.range(..)
-        } else {
-            self.sets_of(local_host)
-        };
-        for (source, stored) in candidates {
-            let Some(query) = request.networks.get(&source.vni) else { continue };
-            let is_relayed = query.scope == RecordScope::All
-                && source.host != requester
-                && stored.is_active
-                && !self.scope.dead_hosts.contains(&source.host);
-            let is_requested = is_relayed || source.host == local_host;
-            let known_version = match known {
-                Some(known) => stored.version_at(known.number),
-                None => query.sets.get(&source.host).copied(),
-            };
-            let is_newer = known_version < Some(stored.set.version);
-            if !(is_requested && is_newer && may_receive(&source.vni)) {
-                continue;
-            }
-            if bytes > SYNC_PAGE_BYTES {
-                response.version = None;
-                break;
-            }
-            let delta = stored.set.delta_since(*source, known_version);
-            bytes += delta.wire_bytes();
-            response.sets.push(delta);
-        }
-        (!response.sets.is_empty()).then_some(response)
-    }
-
-    /// Verifies and applies an update of a set. Returns whether the set has changed.
-    fn apply_delta(&mut self, trust: &ClusterTrust, delta: SetDelta) -> Result<bool, SetError> {
-        let (source, empty_set) = (delta.source, RecordSet::default());
-        let old_set = self.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
-        let is_subscribed = self.scope.local_records.networks.contains(&source.vni);
-        if source.host == self.scope.host || !is_subscribed || old_set.version >= delta.version {
-            return Ok(false);
-        }
-        let set = old_set.apply_delta(delta, trust, since_epoch())?;
-        let is_active = self.scope.is_valid_set(source, set.epoch());
-        if !is_active {
-            self.sets.retain(|_, stored| stored.is_retained());
-        }
-        let other_set_bytes = |(key, stored): (&RecordSetId, &StoredSet)| {
-            if *key == source { 0 } else { stored.size_bytes }
-        };
-        let other_bytes: usize = if is_active {
-            self.sets_of(source.host).map(other_set_bytes).sum()
-        } else {
-            // All inactive sets, whose hosts are not known to be in their networks, together count against one per-host size limit.
-            self.sets.iter().filter(|(_, stored)| !stored.is_active).map(other_set_bytes).sum()
-        };
-        if other_bytes + set.size_bytes() > MAX_BYTES_PER_HOST {
-            self.oversized_sets.extend(is_active.then_some(source));
-            return Err(SetError::TooLarge);
-        }
-        self.oversized_sets.remove(&source);
-        self.version.number += 1;
-        self.insert_set(source, set);
-        Ok(true)
     }
 }
 

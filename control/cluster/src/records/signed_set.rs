@@ -229,7 +229,6 @@ impl RecordSet {
         self.leaves.values().map(|leaf| leaf.size).sum()
     }
 
-    /// The JSON of the record under a key.
     fn json_of(&self, key: &str) -> Option<&str> {
         self.leaves.get(&leaf_index(key))?.entries.get(key)?.json()
     }

@@ -34,6 +34,9 @@ pub(crate) const MAX_RESPONSE_BYTES: usize = MAX_BYTES_PER_HOST + 2 * SYNC_PAGE_
 /// The suffix of error messages for requests whose outcome is unknown, because the managers may still commit them.
 pub(crate) const MAY_STILL_APPLY: &str = "the request may still be applied";
 
+/// The JSON body of the response to an RPC, or the error to report instead.
+pub(crate) type Response = Result<Vec<u8>, RpcError>;
+
 /// Why a request to another cluster host failed.
 #[derive(Debug, Error)]
 pub enum RpcError {

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::world::World;
 use super::{FAULT_PERIOD, MANAGER_COUNT, NETWORKS, REPLY_TIMEOUT, member};
-use crate::ipam::allocator::{AllocRequest, Grant, NetworkDefinition, SubnetRequest};
+use crate::ipam::allocator::{AllocRequest, Grant, NetworkDefinition};
 use crate::ipam_client::client::{AllocClient, AllocTransport, GrantError, Operation};
 use crate::ipam_client::grants::GrantStore;
 use crate::ipam_client::local_pool::{self, PendingReleases};
@@ -30,10 +30,9 @@ use crate::raft::view::View;
 use crate::rpc::RpcError;
 use crate::rpc::failover::try_each_manager;
 use crate::state::{RaftOperation, Reply, Request};
-use crate::testing::{publish, subnet};
+use crate::testing::{create_network, create_network_in, publish};
 use crate::{AddressBlock, HeldGrants, HostId};
 
-/// The interval between refills of the local pool.
 const POOL_REFILL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_UPTIME_MS: u64 = 12_000;
 const MAX_DOWNTIME_MS: u64 = 2_000;
@@ -60,8 +59,7 @@ impl Host {
         loop {
             let daemon = spawn_local(self.clone().run());
             let uptime = Duration::from_millis(Random.gen_range(0..MAX_UPTIME_MS));
-            let remaining = FAULT_PERIOD.checked_sub(self.world.elapsed() + uptime);
-            if remaining.is_none() {
+            if self.world.elapsed() + uptime > FAULT_PERIOD {
                 return daemon.await.unwrap();
             }
             sleep(uptime).await;
@@ -161,12 +159,8 @@ impl Daemon {
         let name = NETWORKS.choose(&mut Random)?.to_string();
         let (protocol, service) = (6, "web".to_owned());
         match Random.gen_range(0..20) {
-            0 => {
-                let request = if name == "db" { subnet("10.0.9.0/26") } else { SubnetRequest::V4 };
-                let subnets = Some(vec![request]);
-                let (vni, settings) = (None, String::new());
-                return Some(AllocRequest::CreateNetwork { name, subnets, vni, settings });
-            }
+            0 if name == "db" => return Some(create_network_in("db", "10.0.9.0/26", "".into())),
+            0 => return Some(create_network(&name)),
             1 => self.remove_network(name).await,
             2 => self.start_container("db", Some([10, 0, 9, Random.gen_range(0..64)].into())).await,
             3..=9 => self.start_container(&name, None).await,
@@ -264,21 +258,15 @@ impl Daemon {
     }
 
     async fn start_container(&self, network: &str, requested: Option<IpAddr>) {
-        let static_addresses: Vec<_> = requested.into_iter().collect();
         for _ in 0..MAX_REQUESTS_PER_CONTAINER {
             self.update_assignable_blocks();
             let definition = self.host.view_cache.borrow().networks.get(network).cloned();
             let Some(definition) = definition else { return };
             let blocks = self.releases.borrow().left_of(self.grants.borrow().slices.clone());
             let now = self.host.world.elapsed();
-            let address_request = (&static_addresses[..], requested.is_none());
-            let missing = local_pool::missing(
-                &self.ipam.borrow(),
-                (&definition, &blocks),
-                address_request,
-                now,
-            );
-            let Some(op) = missing else {
+            let request = (requested.as_slice(), requested.is_none());
+            let op = local_pool::missing(&self.ipam.borrow(), (&definition, &blocks), request, now);
+            let Some(op) = op else {
                 let owner = format!("{network}-{}", Random.r#gen::<u32>());
                 let mut ipam = self.ipam.borrow().clone();
                 let result = match requested {
@@ -322,7 +310,7 @@ impl Daemon {
     /// Writes an address lease or release to disk and, if that succeeds, makes `ipam` the current state.
     fn commit(&self, ipam: Ipam, record: Record) {
         let Host { id, world, view_cache } = &self.host;
-        world.checker.borrow_mut().begin_write(*id, &record);
+        world.checker.borrow_mut().pending_writes.insert(*id, record.clone());
         if self.store_records(std::slice::from_ref(&record)) {
             self.ipam.replace(ipam);
             let vni = view_cache.borrow().networks[&record.network].vni;
@@ -363,9 +351,8 @@ pub(super) fn sorted(mut held: HeldGrants) -> HeldGrants {
     held
 }
 
-fn network_config(
-    NetworkDefinition { name, vni, subnets, .. }: &NetworkDefinition,
-) -> config::Network {
+fn network_config(network: &NetworkDefinition) -> config::Network {
+    let NetworkDefinition { name, vni, subnets, .. } = network;
     let body = json!({ "name": name, "driver": "overlay", "vni": vni, "subnets": subnets });
     config::Network::from_json(body).unwrap()
 }

@@ -21,14 +21,13 @@ pub(super) struct History {
 #[derive(Default)]
 pub(super) struct InvariantChecker {
     /// Each host's own list of its grants. For a killed host, this is its last list.
-    grants: BTreeMap<HostId, watch::Receiver<HeldGrants>>,
+    pub(super) grants: BTreeMap<HostId, watch::Receiver<HeldGrants>>,
     /// The host and name of the container at each address.
     containers: BTreeMap<(String, IpAddr), (HostId, String)>,
     /// The lease record that each host is currently writing to disk. It may or may not survive a crash.
-    pending_writes: BTreeMap<HostId, Record>,
+    pub(super) pending_writes: BTreeMap<HostId, Record>,
     /// When a host released an address, by host, VNI and address.
     released_at: BTreeMap<(HostId, u32, IpAddr), Duration>,
-    /// The highest log index in any reply.
     pub(super) newest_index: u64,
     pub(super) history: History,
 }
@@ -52,10 +51,6 @@ impl InvariantChecker {
         expected.retain(|key, _| Some(key) != in_flight.as_ref());
         assert!(expected.is_empty(), "{expected:?} are gone");
         self.assert_no_conflicts();
-    }
-
-    pub(super) fn begin_write(&mut self, id: HostId, record: &Record) {
-        self.pending_writes.insert(id, record.clone());
     }
 
     /// Notes that a host has finished writing its pending lease record. `vni` is that of the record's network.
@@ -95,9 +90,5 @@ impl InvariantChecker {
             };
             assert!(blocks.iter().any(has_address), "{address} of {owner} on {id}");
         }
-    }
-
-    pub(super) fn grants_of(&self, id: HostId) -> HeldGrants {
-        self.grants[&id].borrow().clone()
     }
 }

@@ -83,7 +83,6 @@ impl Calls {
         }
     }
 
-    /// Panics unless the calls are linearizable.
     pub(super) fn assert_linearizable(&self) {
         if let Err(next) = linearize(&self.calls) {
             panic!("no order of calls explains all replies; in the best one, {next:#?} comes next");
@@ -165,7 +164,7 @@ impl Call {
                 let mut results = self.ops.iter().zip(answers);
                 results.all(|(op, answer)| match answer {
                     Ok(grant) => model.apply_grant(self, op, grant),
-                    Err(refusal) => model.is_valid_error(self, op, refusal),
+                    Err(refusal) => model.allows_error(self, op, refusal),
                 })
             }
             Outcome::Review(later) => {
@@ -225,13 +224,8 @@ mod tests {
         let unanswered_call = |time, op, held| call(1, time, op, Outcome::Review(held));
         let competing_call = |time, outcome| call(2, time, publish(), outcome);
         let held = vec![super::super::port_grant(80)];
-        assert!(
-            linearize(&[
-                unanswered_call((0, 5), publish(), held),
-                competing_call((1, 2), port_taken_by(1))
-            ])
-            .is_ok()
-        );
+        let applied_call = unanswered_call((0, 5), publish(), held);
+        assert!(linearize(&[applied_call, competing_call((1, 2), port_taken_by(1))]).is_ok());
         let lost_call = unanswered_call((0, 5), publish(), Vec::new());
         assert!(linearize(&[lost_call, competing_call((1, 2), port_granted())]).is_ok());
         assert!(linearize(&[competing_call((1, 2), port_taken_by(1))]).is_err());

@@ -84,11 +84,8 @@ async fn inject_faults(world: &Rc<World>) {
                 let change =
                     RaftOperation::Change(Change::Appoint { host: random_manager(), role });
                 // The request goes to a random manager, which may not be the leader.
-                let _ = timeout(
-                    REPLY_TIMEOUT,
-                    world.submit((random_manager(), random_manager()), change),
-                )
-                .await;
+                let link = (random_manager(), random_manager());
+                let _ = timeout(REPLY_TIMEOUT, world.submit(link, change)).await;
             }
         }
     }
@@ -102,8 +99,8 @@ fn member(number: u64) -> Member {
     testing::member(u16::try_from(number).unwrap(), Role::Manager)
 }
 
-async fn init_cluster(world: &Rc<World>) {
-    let leader = HostId(1);
+async fn init_cluster() -> Rc<World> {
+    let (world, leader) = (Rc::new(World::default()), HostId(1));
     world.start_manager(leader).await;
     let (authority, secrets) = (Authority::new().unwrap(), BTreeMap::new());
     let init = Change::Found { authority, member: member(1), secrets };
@@ -113,12 +110,12 @@ async fn init_cluster(world: &Rc<World>) {
         let admit = RaftOperation::Change(Change::Admit(member(number)));
         world.submit((leader, leader), admit).await.unwrap().unwrap();
     }
+    world
 }
 
 fn simulate(seed: u64) -> History {
     run_seeded(seed, async {
-        let world = Rc::new(World::default());
-        init_cluster(&world).await;
+        let world = init_cluster().await;
         let reconcile_role = |id| {
             let world = Rc::clone(&world);
             spawn_local(async move {
@@ -139,8 +136,8 @@ fn simulate(seed: u64) -> History {
             for host in hosts {
                 host.await.unwrap();
             }
-            let has_converged =
-                |id| world.grants_of(id) == Some(sorted(world.checker.borrow().grants_of(id)));
+            let held_by = |id| sorted(world.checker.borrow().grants[&id].borrow().clone());
+            let has_converged = |id| world.grants_of(id) == Some(held_by(id));
             while !worker_ids().all(has_converged) {
                 sleep(Duration::from_millis(100)).await;
             }
@@ -197,8 +194,7 @@ fn address_and_port_allocations_stay_unique_and_linearizable_under_faults() {
 /// Runs a scenario in a cluster where all managers are Raft voters and the first manager is the leader.
 fn run_raft_scenario(seed: u64, scenario: impl AsyncFnOnce(&World)) {
     run_seeded(seed, async {
-        let world = Rc::new(World::default());
-        init_cluster(&world).await;
+        let world = init_cluster().await;
         for id in (2..=MANAGER_COUNT).map(HostId) {
             world.start_manager(id).await;
         }

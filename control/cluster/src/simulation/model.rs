@@ -91,15 +91,9 @@ impl Model {
         }
     }
 
-    /// Whether this error is a valid result of the operation.
-    pub(super) fn is_valid_error(
-        &self,
-        call: &Call,
-        op: &AllocRequest,
-        refusal: &AllocError,
-    ) -> bool {
+    pub(super) fn allows_error(&self, call: &Call, op: &AllocRequest, error: &AllocError) -> bool {
         let find_network = |name: &String| self.networks.get(name);
-        match (op, refusal) {
+        match (op, error) {
             (CreateNetwork { name, .. }, AllocError::Exists(_)) => find_network(name).is_some(),
             (
                 RemoveNetwork { name } | Lease { network: name, .. } | Claim { network: name, .. },
@@ -150,11 +144,9 @@ impl Model {
                 let claim = |address| Claim { network: network.clone(), address };
                 leased.min_by_key(|(_, first)| call.ops.contains(&claim(*first))).map(|(grant, _)| grant)
             }
-            Claim { network, address } => new_grants.find(|grant| match grant {
-                Grant::Addresses { network: name, first, last } => {
-                    name == network && (first..=last).contains(&address)
-                }
-                _ => false,
+            Claim { network, address } => new_grants.find(|grant| {
+                matches!(grant, Grant::Addresses { network: name, first, last }
+                    if name == network && (first..=last).contains(&address))
             }),
             Publish { port: requested, .. } => new_grants.find(|grant| {
                 matches!(grant, Grant::Port { port, .. } if requested.is_none_or(|number| number == *port))
@@ -171,11 +163,8 @@ impl Model {
         let blocks = self.networks.iter().flat_map(|(name, network)| {
             let held =
                 network.blocks.iter().filter(|(_, block)| block.host == host && block.is_held());
-            held.map(|(&first, &Block { last, .. })| Grant::Addresses {
-                network: name.clone(),
-                first,
-                last,
-            })
+            let grant = |first, last| Grant::Addresses { network: name.clone(), first, last };
+            held.map(move |(first, block)| grant(*first, block.last))
         });
         let ports = self.ports.iter().filter(|(_, (holder, _))| *holder == host);
         blocks.chain(ports.map(|(port, _)| port_grant(*port))).collect()

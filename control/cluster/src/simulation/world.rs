@@ -36,17 +36,14 @@ pub(super) struct World {
     started: OnceCell<Instant>,
     disks: RefCell<BTreeMap<HostId, Disk>>,
     managers: RefCell<BTreeMap<HostId, RunningManager>>,
-    /// The hosts without power.
     powered_off: RefCell<BTreeSet<HostId>>,
     /// The cached cluster view of each host that can become a manager.
     views: RefCell<BTreeMap<HostId, View>>,
     /// The blocked paths, as sender and receiver.
     blocked_paths: RefCell<BTreeSet<(HostId, HostId)>>,
-    /// The message loss, per thousand.
     pub(super) loss_per_mille: Cell<u32>,
     /// How many of a thousand Raft messages are delivered a second time, up to three seconds later.
     pub(super) duplicates_per_mille: Cell<u32>,
-    /// The clock offset of each manager.
     pub(super) clock_offsets: RefCell<BTreeMap<HostId, Duration>>,
     pub(super) checker: RefCell<InvariantChecker>,
     pub(super) calls: RefCell<Calls>,
@@ -203,9 +200,8 @@ impl World {
     /// A host's grants, if the managers have converged.
     pub(super) fn grants_of(&self, id: HostId) -> Option<HeldGrants> {
         let mut held = HeldGrants::default();
-        held.apply_grant(&Grant::All(
-            self.converged_manager()?.machine.state().allocations.held_by(id),
-        ));
+        let grants = self.converged_manager()?.machine.state().allocations.held_by(id);
+        held.apply_grant(&Grant::All(grants));
         Some(sorted(held))
     }
 
@@ -217,11 +213,8 @@ impl World {
     async fn deliver(&self, from: HostId, to: HostId) -> Result<(), MessageLost> {
         sleep(Duration::from_micros(Random.gen_range(100..20_000))).await;
         let is_dropped = Random.gen_range(0..1_000) < self.loss_per_mille.get();
-        if is_dropped || self.blocked_paths.borrow().contains(&(from, to)) {
-            Err(MessageLost)
-        } else {
-            Ok(())
-        }
+        let is_blocked = self.blocked_paths.borrow().contains(&(from, to));
+        if is_dropped || is_blocked { Err(MessageLost) } else { Ok(()) }
     }
 
     async fn call<T>(

@@ -31,7 +31,7 @@ impl State {
         (self.keyring, self.view_revision) = (view.ring.clone(), view.revision);
         let hosts = self.roster.members().keys().copied();
         for host in hosts.filter(|host| !view.members.contains_key(host)).collect::<Vec<_>>() {
-            self.release_host(host, self.clock.now);
+            self.release_host(host);
         }
         self.roster.restore(view.members.clone());
         let (pseudo_networks, networks): (Vec<_>, Vec<_>) =
@@ -64,7 +64,7 @@ impl State {
         };
         let mut members = self.roster.members().clone();
         for (host, _) in members.extract_if(.., |host, other| is_replaced(host, other)) {
-            self.release_host(host, self.clock.now);
+            self.release_host(host);
         }
         members.values_mut().for_each(|member| member.role = Role::Worker);
         self.roster.restore(members);

@@ -107,11 +107,8 @@ mod tests {
     }
 
     /// Repeats an operation until it exceeds a limit, and returns how many succeeded.
-    fn repeat_until_refused(
-        allocations: &mut Allocations,
-        op: impl Fn(u32) -> AllocRequest,
-    ) -> usize {
-        let try_operation = |number| Some((number, apply(allocations, op(number), 0).err()?));
+    fn repeat_until_refused(ipam: &mut Allocations, op: impl Fn(u32) -> AllocRequest) -> usize {
+        let try_operation = |number| Some((number, apply(ipam, op(number), 0).err()?));
         let (granted_count, first_error) =
             (0..1 << 20).find_map(try_operation).expect("a limit is reached");
         assert_eq!(first_error, AllocError::TooMuch);
@@ -146,11 +143,8 @@ mod tests {
         let nth_ip = |number| to_address((0xfd << 120) + 2 + u128::from(number));
         let claim =
             |number| AllocRequest::Claim { network: "web".to_owned(), address: nth_ip(number) };
-        assert_eq!(
-            repeat_until_refused(&mut allocations, claim),
-            MAX_BLOCKS - 2,
-            "two are reserved"
-        );
+        let block_count = repeat_until_refused(&mut allocations, claim);
+        assert_eq!(block_count, MAX_BLOCKS - 2, "two are reserved");
         let release = AllocRequest::Return { network: "web".to_owned(), first: nth_ip(67) };
         apply(&mut allocations, release, 0).unwrap();
         assert_eq!(apply(&mut allocations, claim(u32::MAX), 59), Err(AllocError::TooMuch));

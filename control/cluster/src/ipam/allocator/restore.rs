@@ -19,13 +19,10 @@ impl Allocations {
             let is_same_network = |old: &Network| {
                 old.vni == *vni && old.subnets.iter().map(|subnet| &subnet.prefix).eq(subnets)
             };
-            let subnets = match old_networks.remove(name).filter(is_same_network) {
-                Some(old) => old.subnets,
-                None => subnets
-                    .iter()
-                    .map(|prefix| subnet_from_settings(*prefix, settings, now))
-                    .collect(),
-            };
+            let new_subnet = |prefix: &IpNet| subnet_from_settings(*prefix, settings);
+            let old = old_networks.remove(name).filter(is_same_network);
+            let subnets =
+                old.map_or_else(|| subnets.iter().map(new_subnet).collect(), |old| old.subnets);
             self.vnis.reassign(((*vni).into(), (*vni).into()), name.clone());
             let network = Network { vni: *vni, subnets, settings: settings.clone() };
             self.networks.insert(name.clone(), network);
@@ -51,14 +48,14 @@ impl Allocations {
 }
 
 /// Builds a subnet with the allocation range, gateway and reserved addresses from its network's JSON `settings`.
-fn subnet_from_settings(prefix: IpNet, settings: &str, now: Duration) -> Subnet {
+fn subnet_from_settings(prefix: IpNet, settings: &str) -> Subnet {
     let spec = serde_json::from_str(settings).ok();
     let spec = spec.and_then(|spec| config::Network::from_json(spec).ok());
     let configured_subnet = spec.as_ref().and_then(|spec| {
         let subnet = spec.subnets.iter().find(|subnet| subnet.prefix == prefix)?;
         let reserved = spec.reserved.iter().map(|reserved| reserved.address);
         let excluded = reserved.filter(|address| prefix.contains(address)).chain(subnet.gateway);
-        Some(Subnet::new(prefix, Some(subnet.range), &excluded.collect::<Vec<_>>(), now))
+        Some(Subnet::new(prefix, Some(subnet.range), &excluded.collect::<Vec<_>>()))
     });
-    configured_subnet.unwrap_or_else(|| Subnet::new(prefix, None, &[], now))
+    configured_subnet.unwrap_or_else(|| Subnet::new(prefix, None, &[]))
 }

@@ -74,10 +74,8 @@ fn subnets_are_allocated_from_the_pools_until_all_are_exhausted() {
     assert_eq!(v4_subnets, ["10.0.3.0/24", "192.0.2.64/27", "192.0.2.96/27"]);
     let describe_usage = |usage: &Usage| format!("{}: {} of {}", usage.of, usage.taken, usage.all);
     let usage: Vec<_> = ipam.usage().iter().map(describe_usage).collect();
-    assert_eq!(
-        usage[..2],
-        ["subnets /24 of 10.0.0.0/22: 3 of 4", "subnets /64 of fd00::/63: 2 of 2"]
-    );
+    assert_eq!(usage[0], "subnets /24 of 10.0.0.0/22: 3 of 4");
+    assert_eq!(usage[1], "subnets /64 of fd00::/63: 2 of 2");
     assert_eq!(usage[3], "VXLAN identifiers: 5 of 16773120");
     assert_eq!(usage[7], "addresses of `a` in 10.0.0.0/24: 3 of 256");
     let error = apply(&mut ipam, 1, create("f", Vec::new(), None)).unwrap_err();
@@ -104,10 +102,8 @@ fn address_blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
     let quarantine = ipam.settings().rest;
     assert!(lease(&mut ipam, 4, NOW + quarantine - Duration::from_secs(1)).is_err());
     // The new block has a single address, because the block size shrinks when few addresses are free.
-    assert_eq!(
-        block_range(lease(&mut ipam, 4, NOW + quarantine).unwrap()),
-        (released.0, released.0)
-    );
+    let reused = lease(&mut ipam, 4, NOW + quarantine).unwrap();
+    assert_eq!(block_range(reused), (released.0, released.0));
     let remove_web = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
     let error = apply(&mut ipam, 1, remove_web()).unwrap_err().to_string();
     let message = "`web` still has endpoints or services on these hosts: 1, 2, 3, 4, 5, 6, 7";

@@ -128,10 +128,8 @@ fn only_a_manager_may_associate_a_cluster_member_with_a_docker_swarm_node() {
 
 #[test]
 fn cluster_wide_services_require_protocol_version_2() {
-    assert_eq!(
-        required_version(&testing::alloc_command(WORKER, 1, put_service("a", &[], None))),
-        2
-    );
+    let command = testing::alloc_command(WORKER, 1, put_service("a", &[], None));
+    assert_eq!(required_version(&command), 2);
 }
 
 #[test]

@@ -74,7 +74,7 @@ impl LocalNode {
             self.restart_view_polling();
             self.resync_grants();
         }
-        if let Some(manager) = self.handler.local_status.announced_manager.take()
+        if let Some(manager) = self.handler.status.announced_manager.take()
             && self.credentials.view.revision < epoch.first_log_index()
         {
             self.announced_manager = Some(manager);
@@ -112,11 +112,8 @@ impl LocalNode {
         self.tasks.raft.spawn_local(manager.clone().reconcile_voters());
         self.tasks.raft.spawn_local(manager.clone().rotate_gossip_keys_when_due());
         if self.credentials.epoch > Epoch::default() {
-            self.tasks.raft.spawn_local(announce_epoch(
-                manager.clone(),
-                self.member_rpc.clone(),
-                host,
-            ));
+            let announcer = announce_epoch(manager.clone(), self.member_rpc.clone(), host);
+            self.tasks.raft.spawn_local(announcer);
         }
         Ok(manager)
     }
@@ -134,7 +131,12 @@ impl LocalNode {
             self.delete_raft_log().await;
             is_voter = false;
         }
-        let log = Manager::open_log(&self.resources.directory, is_voter)?;
+        let path = self.resources.directory.join(FILE_NAME);
+        // A voter must not start with an empty log, because the quorum relies on its entries.
+        if is_voter && !path.exists() {
+            return Err(manager::Error::Lost(path).into());
+        }
+        let log = LogStore::open(&path).map_err(manager::Error::from)?;
         if log.is_sole_voter(host) {
             let revision = newest_revision(&self.member_rpc, self.peer_addresses()).await;
             let revision = revision.max(self.credentials.view.revision);

@@ -18,7 +18,7 @@ use crate::HostId;
 use crate::ipam::allocator::AllocError;
 use crate::ipam::catalog::{CatalogEntry, SwarmObject};
 use crate::node::status::MemberRpc;
-use crate::records::{EndpointRecord, Item};
+use crate::records::{EndpointRecord, Item, Records};
 use crate::testing::{create_network as create, publish, run_local};
 
 /// The timeout of each test step, long enough for a Raft election.
@@ -30,8 +30,7 @@ struct Host {
     thread: Thread,
     events: UnboundedReceiver<ClusterEvent>,
     view: View,
-    records: BTreeMap<HostId, Vec<EndpointRecord>>,
-    services: BTreeMap<HostId, Vec<Item>>,
+    records: BTreeMap<HostId, Records>,
     liveness: BTreeMap<HostId, Liveness>,
     rejected: u64,
 }
@@ -45,8 +44,8 @@ impl Host {
         let identity = Identity::open(directory.path()).unwrap();
         let (thread, events, view) = Thread::start(identity, directory.path().to_owned()).unwrap();
         let view = view.unwrap_or_default();
-        let (records, services, liveness, rejected) = Default::default();
-        Self { number, directory, thread, events, view, records, services, liveness, rejected }
+        let (records, liveness, rejected) = Default::default();
+        Self { number, directory, thread, events, view, records, liveness, rejected }
     }
 
     fn restart(self) -> Self {
@@ -90,7 +89,6 @@ impl Host {
         self.execute(AdminCommand::Join(self.node_info(cluster), token, vec![manager]))
     }
 
-    /// Stops the cluster thread, and returns the state directory.
     fn stop(self) -> TempDir {
         self.directory
     }
@@ -101,9 +99,9 @@ impl Host {
 
     /// Waits until this host's copy of the endpoint records of host `of` equals `expected`.
     fn wait_for_records(&mut self, of: u64, expected: &[EndpointRecord]) {
-        let has_records =
-            |host: &Self| host.records.get(&HostId(of)).is_some_and(|all| all == expected);
-        self.wait_until(&format!("{} records of host {of}", expected.len()), has_records);
+        self.wait_until(&format!("{} records of host {of}", expected.len()), |host| {
+            host.records.get(&HostId(of)).is_some_and(|records| records.endpoints().eq(expected))
+        });
     }
 
     fn wait_for_liveness(&mut self, of: u64, expected: Liveness) {
@@ -122,10 +120,7 @@ impl Host {
             match self.events.try_recv() {
                 Ok(ClusterEvent::Cluster(view)) => self.view = view,
                 Ok(ClusterEvent::Said(host, remote)) => {
-                    self.records.insert(host, remote.records.endpoints().cloned().collect());
-                    let items =
-                        remote.records.iter().filter(|item| !matches!(item, Item::Endpoint(_)));
-                    self.services.insert(host, items.cloned().collect());
+                    _ = self.records.insert(host, remote.records)
                 }
                 Ok(ClusterEvent::Liveness(host, state)) => _ = self.liveness.insert(host, state),
                 Ok(ClusterEvent::Refused(count)) => self.rejected = count,
@@ -287,15 +282,13 @@ fn records(vni: u32, count: u32) -> Vec<EndpointRecord> {
 
 /// Builds a service record and a failing-backend record for each network.
 fn service_records(networks: &[u32]) -> Vec<Item> {
-    let services = networks.iter().map(|&vni| {
-        let body = serde_json::json!({ "name": format!("in-{vni}") });
-        records::Service { vni, body }
-    });
-    let failing_backends = networks.iter().map(|&vni| {
+    let records_in = |&vni: &u32| {
         let (service, backend) = (format!("in-{vni}"), "web".to_owned());
-        records::FailingBackend { vni, service, backend }
-    });
-    failing_backends.map(Item::Failing).chain(services.map(Item::Service)).collect()
+        let body = serde_json::json!({ "name": service });
+        let failing = records::FailingBackend { vni, service, backend };
+        [Item::Failing(failing), Item::Service(records::Service { vni, body })]
+    };
+    networks.iter().flat_map(records_in).collect()
 }
 
 #[test]
@@ -311,11 +304,10 @@ fn hosts_receive_records_only_for_their_own_networks() {
         host.join(5, token.clone(), &first).unwrap();
     }
     second.wait_for_records(1, &records(5000, 67));
-    second.wait_until("services there", |host| {
-        host.services.get(&HostId(1)) == Some(&service_records(&[5000]))
-    });
+    let items = second.records[&HostId(1)].iter();
+    assert!(items.filter(|item| !matches!(item, Item::Endpoint(_))).eq(&service_records(&[5000])));
     third.wait_for_members(3);
-    assert!(third.records.is_empty() && third.services.is_empty(), "they share no network");
+    assert!(third.records.is_empty(), "they share no network");
     first.publish(&[5000, 6000], records(6000, 1));
     second.wait_for_records(1, &[]);
     third.publish(&[7000, 6000], records(6000, 1));
@@ -336,9 +328,8 @@ fn subnet_pool_usage_is_reported_and_the_exhaustion_error_names_the_pool() {
     let pool = Pool { base: "172.30.0.0/23".parse().unwrap(), length: 24 };
     first.execute(AdminCommand::Configure(vec![pool])).unwrap();
     let used_counts = || {
-        let Ok(AdminReply::Usage(usages)) = first.execute(AdminCommand::Usage) else {
-            panic!("no usage")
-        };
+        let reply = first.execute(AdminCommand::Usage).unwrap();
+        let AdminReply::Usage(usages) = reply else { panic!("{reply:?}") };
         usages.iter().take(4).map(|usage| (usage.taken, usage.all)).collect::<Vec<_>>()
     };
     let Ok(Grant::Network(created)) = first.allocate(create("web")) else { panic!("no network") };

@@ -21,7 +21,6 @@ use crate::records::signed_set::{RecordSetId, SetDelta, SetError, SetVersion};
 use crate::rpc::paths::RECORDS_PATH;
 use crate::rpc::{FAILOVER_DELAY, MANAGER_TIMEOUT, RpcClient};
 
-/// The estimated time to parse one byte of a response.
 const PARSE_TIME_PER_BYTE: Duration = Duration::from_nanos(10);
 /// The shortest delay between a response and the next request.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -22,7 +22,7 @@ const VNI: u32 = 5000;
 
 /// The store of a host in networks 0, 2 and `VNI`.
 fn new_store(host: HostId) -> ReplicaStore {
-    let store = new_replica(&AUTHORITY, host, 1).unwrap();
+    let store = new_replica(&AUTHORITY, host, 1);
     store.publish(local_records([]));
     store
 }
@@ -45,7 +45,6 @@ fn set_peers(store: &ReplicaStore, hosts: &[HostId]) -> BTreeSet<HostId> {
     store.set_peers(Some(peers.into()), MembershipEpochs::default())
 }
 
-/// A sync session between two stores.
 struct Link<'a> {
     requester: &'a ReplicaStore,
     responder: &'a ReplicaStore,
@@ -79,14 +78,10 @@ impl<'a> Link<'a> {
     }
 }
 
-struct LocalTransport {
-    host: HostId,
-    responder: Rc<ReplicaStore>,
-}
-
-impl SyncTransport for LocalTransport {
+/// Answers sync requests as if they came from `RECEIVER`.
+impl SyncTransport for Rc<ReplicaStore> {
     async fn sync_request(&mut self, request: &SyncRequest) -> Option<Option<SyncResponse>> {
-        Some(self.responder.long_poll(self.host, request).await)
+        Some(self.long_poll(RECEIVER, request).await)
     }
 }
 
@@ -345,9 +340,8 @@ async fn records_of_a_newly_subscribed_network_are_requested_immediately() {
     publish(&first, [record(0, "a", 1), record(VNI, "b", 2)]);
     let (subscribe, subscriptions) = watch::channel(Subscriptions::from([(0, Own)]));
     let (events, mut received) = unbounded_channel();
-    let transport = LocalTransport { host: RECEIVER, responder: first };
     let on_records = |_, remote| _ = events.send(remote);
-    let sync_task = sync_from(ORIGIN, transport, &replica, subscriptions, on_records);
+    let sync_task = sync_from(ORIGIN, first, &replica, subscriptions, on_records);
     let receiver = async {
         let first: RemoteRecords = received.recv().await.unwrap();
         // The consumer has not finished applying the first response yet.

@@ -53,10 +53,8 @@ fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
         flooder.join().unwrap()
     });
     let (answered, elapsed) = (burst_count + answered_under_flood, started.elapsed());
-    assert!(
-        answered >= MAX_BURST && (answered - MAX_BURST) * EMISSION_INTERVAL <= elapsed,
-        "{answered} in {elapsed:?}"
-    );
+    assert!(answered >= MAX_BURST, "{answered} were answered");
+    assert!((answered - MAX_BURST) * EMISSION_INTERVAL <= elapsed, "{answered} in {elapsed:?}");
 }
 
 #[test]

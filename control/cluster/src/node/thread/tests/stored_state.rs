@@ -56,12 +56,11 @@ fn certificate_is_renewed_after_half_its_lifetime() {
     let issuer = wait_for_snapshot(&mut manager).roster.authority().unwrap().clone();
     let mut stored = load_credentials(&directory);
     let claims = HostClaims { host: stored.admission.host, role: Role::Worker };
-    let (presented, issued_at) =
-        (der(&stored.admission.certificate).unwrap(), since_epoch() - LIFETIME * 2 / 3);
+    let presented = der(&stored.admission.certificate).unwrap();
+    let issued_at = since_epoch() - LIFETIME * 2 / 3;
     stored.admission.certificate = issuer.issue(&presented, claims, issued_at).unwrap();
-    NodeCredentials::new(stored.admission, stored.listen, stored.join_address)
-        .store(directory.path())
-        .unwrap();
+    let aged = NodeCredentials::new(stored.admission, stored.listen, stored.join_address);
+    aged.store(directory.path()).unwrap();
     let is_renewed = |host: &Host| {
         let admission = load_credentials(&host.directory).admission;
         let [presented, authority] =
