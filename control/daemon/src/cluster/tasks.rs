@@ -171,7 +171,7 @@ impl AnnouncedTasks {
                 backend.state = State::Draining;
             }
         }
-        backends.into_values().take(MAX_BACKENDS).collect()
+        backends.into_values().take(config::service::MAX_BACKENDS).collect()
     }
 
     fn add_endpoint(&mut self, vni: u32, addresses: &[ipnet::IpNet]) {
@@ -187,5 +187,3 @@ impl AnnouncedTasks {
 }
 
 const MAX_ID_BYTES: usize = 64;
-/// The maximum number of backends that a `[[service]]` may have.
-const MAX_BACKENDS: usize = 1000;
