@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use hyper::Method;
 use ipnet::IpNet;
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, Error as _};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::objects::{
@@ -19,7 +19,11 @@ use crate::{AsyncClient, Error};
 impl AsyncClient {
     /// Lists the networks.
     pub async fn networks(&self) -> Result<Vec<NetworkSummary>, Error> {
-        self.list("networks").await
+        #[derive(Deserialize)]
+        struct List {
+            networks: Vec<NetworkSummary>,
+        }
+        Ok(self.request::<List>(Method::GET, "/v1/networks", None).await?.networks)
     }
 
     /// Looks up a network.
@@ -88,7 +92,11 @@ impl AsyncClient {
 
     /// Lists the run-time state of all endpoints.
     pub async fn ports(&self) -> Result<Vec<Port>, Error> {
-        self.list("ports").await
+        #[derive(Deserialize)]
+        struct List {
+            ports: Vec<Port>,
+        }
+        Ok(self.request::<List>(Method::GET, "/v1/ports", None).await?.ports)
     }
 
     /// Looks up an endpoint.
@@ -140,11 +148,15 @@ impl AsyncClient {
     /// Lists the names of the services.
     pub async fn service_names(&self) -> Result<BTreeSet<String>, Error> {
         #[derive(Deserialize)]
+        struct List {
+            services: Vec<Listener>,
+        }
+        #[derive(Deserialize)]
         struct Listener {
             service: String,
         }
-        let listeners: Vec<Listener> = self.list("services").await?;
-        Ok(listeners.into_iter().map(|listener| listener.service).collect())
+        let list: List = self.request(Method::GET, "/v1/services", None).await?;
+        Ok(list.services.into_iter().map(|listener| listener.service).collect())
     }
 
     /// Looks up a service.
@@ -199,12 +211,6 @@ impl AsyncClient {
     pub async fn join_cluster(&self, token: &str, manager: SocketAddr) -> Result<(), Error> {
         let body = json!({ "token": token, "manager": manager });
         self.call(Method::POST, "/v1/cluster/join", Some(&body)).await.map(drop)
-    }
-
-    /// Lists the objects at `/v1/{kind}`, which the response has in its field `kind`.
-    async fn list<T: DeserializeOwned>(&self, kind: &'static str) -> Result<Vec<T>, Error> {
-        let body = self.call(Method::GET, &format!("/v1/{kind}"), None).await?;
-        Ok(Vec::deserialize(body.get(kind).ok_or_else(|| serde_json::Error::missing_field(kind))?)?)
     }
 
     async fn get_optional<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Error> {

@@ -118,6 +118,7 @@ impl Grid<'_> {
         self.left_margin() + self.panels().len() as f64 * PANEL_WIDTH
     }
 
+    /// The height of the title, the panels' headings, the rows and the axis.
     fn height(&self) -> f64 {
         (self.rows().len() as f64 + 3.5) * ROW_HEIGHT
     }

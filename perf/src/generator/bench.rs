@@ -24,10 +24,14 @@ pub enum BenchError {
 
 /// A packet generator and sink, together with the ports through which it sends and receives.
 pub struct Bench {
-    /// Declared first, so that it is dropped before the devices or the worker that it uses.
     tester: Tester,
-    devices: Option<OpenDevices>,
-    _worker: Option<MemoryWorker>,
+    /// Must be declared after `tester`, so that the ports outlive it on drop.
+    ports: BenchPorts,
+}
+
+enum BenchPorts {
+    Devices(Box<OpenDevices>),
+    Memory { _worker: MemoryWorker },
 }
 
 impl Bench {
@@ -39,13 +43,14 @@ impl Bench {
         source: Source,
     ) -> Result<Self, BenchError> {
         let (devices, io) = devices::open(pins, sender, receiver)?;
-        Ok(Self { tester: Tester::new(io, source), devices: Some(devices), _worker: None })
+        Ok(Self { tester: Tester::new(io, source), ports: BenchPorts::Devices(Box::new(devices)) })
     }
 
     /// Sends through heddle's pipeline on in-memory ports, with a worker on `core`.
     pub fn in_memory(core: usize, source: Source) -> Result<Self, BenchError> {
         let (worker, io) = memory::open(core, source.destinations())?;
-        Ok(Self { tester: Tester::new(io, source), devices: None, _worker: Some(worker) })
+        let ports = BenchPorts::Memory { _worker: worker };
+        Ok(Self { tester: Tester::new(io, source), ports })
     }
 
     /// Sets how long a run waits for missing frames after the last arrival. The default is 50 ms.
@@ -61,13 +66,19 @@ impl Bench {
     }
 
     fn missed_frames(&self) -> u64 {
-        self.devices.as_ref().map_or(0, OpenDevices::missed)
+        match &self.ports {
+            BenchPorts::Devices(devices) => devices.missed(),
+            BenchPorts::Memory { .. } => 0,
+        }
     }
 
     /// Releases the devices.
     pub fn close(self) -> Result<(), BenchError> {
         drop(self.tester.close());
-        Ok(self.devices.map_or(Ok(()), OpenDevices::close)?)
+        match self.ports {
+            BenchPorts::Devices(devices) => Ok(devices.close()?),
+            BenchPorts::Memory { .. } => Ok(()),
+        }
     }
 }
 

@@ -95,14 +95,16 @@ impl Drop for PluginProxy {
 }
 
 impl State {
-    /// Counts a call. Returns the scheduled kill if it is due in this call.
-    fn take_due_kill(&mut self, method: &str) -> Option<PendingKill> {
+    /// Counts a call. Returns the process and the kill point if the kill is due in this call.
+    fn take_due_kill(&mut self, method: &str) -> Option<(Pid, KillPoint)> {
         let pending_kill = self.pending_kill.as_mut().filter(|_| method != READ_ONLY_METHOD)?;
         if let Some(remaining) = pending_kill.calls_left.checked_sub(1) {
             pending_kill.calls_left = remaining;
             return None;
         }
-        self.pending_kill.take()
+        self.pending_kill
+            .take()
+            .map(|pending_kill| (pending_kill.engine_pid, pending_kill.kill_point))
     }
 }
 
@@ -110,33 +112,37 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Relays requests and responses until either side disconnects.
 fn relay(mut engine: UnixStream, mut plugin: UnixStream, state: &Mutex<State>) -> io::Result<()> {
     loop {
         let request = read_message(&mut engine)?;
         let head = String::from_utf8_lossy(&request);
         let method = head.split([' ', '/']).nth(2).unwrap_or_default().to_owned();
         let due_kill = lock(state).take_due_kill(&method);
-        let kill_if_due = |point| match &due_kill {
-            Some(due) if due.kill_point == point => kill(due.engine_pid),
-            _ => Ok(()),
-        };
-        kill_if_due(KillPoint::Before)?;
+        let is_due = |moment| due_kill.filter(|(_, point)| *point == moment);
+        if let Some((engine, _)) = is_due(KillPoint::Before) {
+            return kill(engine);
+        }
         let started = Instant::now();
         plugin.write_all(&request)?;
-        kill_if_due(KillPoint::During)?;
+        if let Some((engine, _)) = is_due(KillPoint::During) {
+            return kill(engine);
+        }
         let response = read_message(&mut plugin)?;
-        kill_if_due(KillPoint::After)?;
+        if let Some((engine, _)) = is_due(KillPoint::After) {
+            return kill(engine);
+        }
         let duration = started.elapsed();
         engine.write_all(&response)?;
         lock(state).completed_calls.push(Call { duration, method });
     }
 }
 
-/// Kills a child process and waits for its exit, without reaping it. Always returns an error, which ends the relay.
+/// Kills a child process and waits for its exit, but leaves it for its owner to reap.
 fn kill(process: Pid) -> io::Result<()> {
     kill_process(process, Signal::KILL)?;
     waitid(WaitId::Pid(process), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
-    Err(ErrorKind::ConnectionAborted.into())
+    Ok(())
 }
 
 /// Reads one HTTP/1.1 message that has a `Content-Length`.

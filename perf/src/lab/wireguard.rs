@@ -39,6 +39,7 @@ const KEY_PAIRS: [[&str; 2]; 2] = [
 /// Both hosts and their tunnel.
 pub(crate) struct Tunnel {
     hosts: [Container; 2],
+    /// Each host's daemon and control socket.
     daemons: Vec<(Daemon, PathBuf)>,
 }
 

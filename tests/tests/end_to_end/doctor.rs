@@ -22,6 +22,11 @@ ports = [{ target = 80, published = 8080 }]
 backends = []
 "#;
 
+#[derive(Deserialize)]
+struct Report {
+    checks: Vec<Check>,
+}
+
 #[derive(Debug, Deserialize)]
 struct Check {
     check: String,
@@ -86,8 +91,7 @@ impl DoctorSetup {
              exec {prefix} {program} --api {api} doctor --json {config_flag}"
         ));
         let errors = String::from_utf8_lossy(&output.stderr);
-        let report: Value = serde_json::from_slice(&output.stdout).expect(&errors);
-        let checks = Vec::<Check>::deserialize(&report["checks"]).unwrap();
+        let Report { checks } = serde_json::from_slice(&output.stdout).expect(&errors);
         let mut failures = checks.iter().filter(|check| check.status == Failed).peekable();
         assert_eq!(output.status.code(), Some(failures.peek().is_some().into()), "{errors}");
         assert!(failures.all(|check| check.fix.is_some()));

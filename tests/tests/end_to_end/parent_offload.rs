@@ -75,8 +75,8 @@ fn offloaded_lan_flows_survive_a_crash_and_an_upgrade() {
 #[test]
 fn offloaded_flows_pop_and_push_vlan_tags() {
     let (bed, outside) = start();
-    let endpoint = bed.mac_and_ip("b", V4);
-    let lan_host = (MacAddr([2, 0, 0, 0, 0, 0x67]), ip("192.0.2.67"));
+    let endpoint @ (endpoint_mac, _) = bed.mac_and_ip("b", V4);
+    let lan_host @ (lan_mac, _) = (MacAddr([2, 0, 0, 0, 0, 0x67]), ip("192.0.2.67"));
     let frame = |is_inbound: bool, tags: &[Tag]| {
         let (from, to) = if is_inbound { (lan_host, endpoint) } else { (endpoint, lan_host) };
         let mut frame = udp_frame(from, to, [40_000, 40_001], b"padded");
@@ -85,7 +85,7 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
     };
     let mut ends = [Raw::open(bed.netns("b"), DEVICE), Raw::open(outside.netns(), NIC_PEER)];
     let mut check = |is_inbound: bool, sent: &[Tag], received: &[Tag]| {
-        let (from, source) = if is_inbound { (1, lan_host.0.0) } else { (0, endpoint.0.0) };
+        let (from, source) = if is_inbound { (1, lan_mac.0) } else { (0, endpoint_mac.0) };
         let (expected, before) = (frame(is_inbound, received), bed.column_sum("flows", "packets"));
         wait_until("the flow is offloaded", || {
             ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);

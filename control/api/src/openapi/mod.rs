@@ -8,15 +8,16 @@ mod schemas;
 #[cfg(test)]
 mod tests;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-use self::operation::{JSON_TYPE, Operation};
+use self::operation::JSON_TYPE;
 
 /// Generates the OpenAPI 3.1 document.
 pub fn document() -> Value {
-    let mut paths = json!({});
-    for Operation { method, path, json } in routes::all_operations() {
-        paths[path][method] = json;
+    let mut paths = Map::new();
+    for operation in routes::all_operations() {
+        paths.entry(&*operation.path).or_insert_with(|| json!({}))[operation.method] =
+            operation.to_json();
     }
     json!({
         "openapi": "3.1.0",

@@ -7,7 +7,7 @@ use daemon::{Kind, Reloaded, SwarmServices, SwarmStatus};
 use diagnostics::explain::{Explanation, Question};
 use serde_json::json;
 
-use super::operation::{JSON_TYPE, Operation};
+use super::operation::Operation;
 use super::schemas::{object_with, patch_schema, request, response, schema_ref, uint_schema};
 use crate::cluster::{HostRemoval, Join, Leave, Pools, Recover, RoleChange, Token};
 use crate::doctor::{DoctorInput, ProbedPaths};
@@ -22,13 +22,16 @@ use crate::upgrade::Upgrade;
 pub(super) fn all_operations() -> impl Iterator<Item = Operation> {
     let topics =
         Topic::ALL.into_iter().map(|topic| show_route(topic, &format!("/v1/{}", topic.name())));
+    let route_groups = [
+        records_routes(),
+        cluster_routes(),
+        swarm_routes(),
+        process_routes(),
+        diagnostics_routes(),
+    ];
     topics
         .chain(KINDS.into_iter().flat_map(object_routes))
-        .chain(records_routes())
-        .chain(cluster_routes())
-        .chain(swarm_routes())
-        .chain(process_routes())
-        .chain(diagnostics_routes())
+        .chain(route_groups.into_iter().flatten())
 }
 
 fn show_route(topic: Topic, path: &str) -> Operation {
@@ -64,7 +67,8 @@ fn object_routes(kind: Kind) -> Vec<Operation> {
     let mut operations = vec![
         Operation::new("post", &list_path, &format!("Create a persistent {kind}."))
             .body(create_schema)
-            .responds("201", JSON_TYPE, object_schema())
+            .with_status(201)
+            .returns(object_schema())
             .errors(&[409, 422, 500, 503]),
         Operation::new("get", &item_path, &format!("Get one {kind}, with defaults."))
             .returns(object_schema())
@@ -152,17 +156,15 @@ fn process_routes() -> Vec<Operation> {
     let stop_summary = "Stop the daemon; with `detach`, also remove its devices.";
     let upgrade_summary =
         "Replace the daemon with a new process without packet loss. Requires root.";
-    let stop_schema = object_with("detach", json!({ "type": "boolean" }));
     let secrets_summary = "Get the keys of all security associations. Requires root.";
     vec![
         Operation::new("post", "/v1/reload", "Reload the configuration file.")
             .returns(response::<Reloaded>())
             .errors(&[409, 422, 500]),
-        Operation::new("post", "/v1/stop", stop_summary).body(request::<Stop>()).responds(
-            "202",
-            JSON_TYPE,
-            stop_schema,
-        ),
+        Operation::new("post", "/v1/stop", stop_summary)
+            .body(request::<Stop>())
+            .with_status(202)
+            .returns(object_with("detach", json!({ "type": "boolean" }))),
         Operation::new("post", "/v1/upgrade", upgrade_summary)
             .body(request::<Upgrade>())
             .returns(response::<Report>())
@@ -201,11 +203,11 @@ fn diagnostics_routes() -> Vec<Operation> {
             .returns(response::<Explanation>())
             .errors(&[422, 500]),
         with_filter(Operation::new("get", "/v1/trace", "Trace packets. One client at a time."))
-            .responds("200", NDJSON_TYPE, trace_schema),
+            .streams(NDJSON_TYPE, trace_schema),
         with_filter(capture.query("port", "A port's name, or `all`.", text()))
             .query("snaplen", "Maximum bytes per frame.", uint_schema())
             .query("buffer", "Capture buffer size per worker, in bytes.", uint_schema())
-            .responds("200", "application/x-pcapng", json!({})),
+            .streams("application/x-pcapng", json!({})),
         Operation::new("delete", "/v1/capture", "End the running capture cleanly.").errors(&[404]),
     ]
 }

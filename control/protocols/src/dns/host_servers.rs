@@ -16,6 +16,14 @@ use model::Model;
 
 use super::DNS_PORT;
 
+/// Another program's DNS server on this host, which listens at a gateway address.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HostServer {
+    address: SocketAddr,
+    /// Whether the server is bound to `0.0.0.0` or `::` instead of the gateway's address.
+    is_wildcard: bool,
+}
+
 /// The name servers that run on this host, cached for up to [`REFRESH_INTERVAL`].
 #[derive(Debug, Default)]
 pub(super) struct HostServers {
@@ -26,31 +34,36 @@ pub(super) struct HostServers {
     next_refresh: Duration,
 }
 
+impl HostServer {
+    /// The upstreams for queries to this server's gateway address. The server comes first. If it is bound to a wildcard address, it may not
+    /// serve this network or IP version, so the `system` resolvers follow.
+    pub(super) fn upstreams(self, system: &[SocketAddr]) -> Arc<[SocketAddr]> {
+        let fallbacks = system.iter().filter(|ip| self.is_wildcard && **ip != self.address);
+        std::iter::once(self.address).chain(fallbacks.copied()).collect()
+    }
+}
+
 impl HostServers {
-    /// The upstreams for a client's query to a gateway, if another program's DNS server listens at one of the network's gateway addresses.
-    /// An exact bind is preferred to a wildcard bind, and then the gateway in the client's subnet to other gateways. A server with a
-    /// wildcard bind may not serve this network or IP version, so the `system` resolvers follow it.
-    pub(super) fn upstreams(
+    /// Finds another program's DNS server at one of the network's gateway addresses. An exact bind is preferred to a wildcard bind, and
+    /// then the gateway in the client's subnet to other gateways.
+    pub(super) fn find(
         &mut self,
-        (network, client): (&Network, IpAddr),
-        system: &[SocketAddr],
+        network: &Network,
+        client: IpAddr,
         model: &Model,
         helper: &PrivilegedHelper,
         now: Duration,
-    ) -> Option<Arc<[SocketAddr]>> {
+    ) -> Option<HostServer> {
         if now >= self.next_refresh {
             self.next_refresh = now.saturating_add(REFRESH_INTERVAL);
             self.refresh(model, helper);
         }
         let servers = network.subnets.iter().filter_map(|subnet| {
-            let address = SocketAddr::new(subnet.gateway?, DNS_PORT);
-            let is_wildcard = !self.bound_addresses.contains(&address.ip());
-            let rank = (is_wildcard, !subnet.prefix.contains(&client));
-            self.has_server(address, helper).then_some((rank, address))
+            Some((self.server_at(subnet.gateway?, helper)?, subnet.prefix.contains(&client)))
         });
-        let ((is_wildcard, _), server) = servers.min_by_key(|(rank, _)| *rank)?;
-        let fallbacks = system.iter().filter(|fallback| is_wildcard && **fallback != server);
-        Some(std::iter::once(server).chain(fallbacks.copied()).collect())
+        let best_server = servers
+            .min_by_key(|(server, is_client_subnet)| (server.is_wildcard, !is_client_subnet));
+        best_server.map(|(server, _)| server)
     }
 
     fn refresh(&mut self, model: &Model, helper: &PrivilegedHelper) {
@@ -63,12 +76,17 @@ impl HostServers {
         self.local_gateways.clear();
     }
 
-    fn has_server(&mut self, address: SocketAddr, helper: &PrivilegedHelper) -> bool {
-        let gateway = address.ip();
-        let is_wildcard = |ip: &IpAddr| ip.is_unspecified() && (ip.is_ipv6() || gateway.is_ipv4());
+    fn server_at(&mut self, gateway: IpAddr, helper: &PrivilegedHelper) -> Option<HostServer> {
+        let is_wildcard_for_gateway =
+            |ip: &IpAddr| ip.is_unspecified() && (ip.is_ipv6() || gateway.is_ipv4());
+        let is_wildcard = !self.bound_addresses.contains(&gateway);
+        if is_wildcard && !self.bound_addresses.iter().any(is_wildcard_for_gateway) {
+            return None;
+        }
+        let address = SocketAddr::new(gateway, DNS_PORT);
         let check_local = || helper.ask(move || is_local(address)).unwrap_or(false);
-        self.bound_addresses.iter().any(|ip| *ip == gateway || is_wildcard(ip))
-            && *self.local_gateways.entry(gateway).or_insert_with(check_local)
+        let is_local = *self.local_gateways.entry(gateway).or_insert_with(check_local);
+        is_local.then_some(HostServer { address, is_wildcard })
     }
 }
 

@@ -193,8 +193,10 @@ impl Server {
     }
 
     fn handle_event(&mut self, token: Token, now: Duration) {
+        if token == WAKER {
+            return;
+        }
         let has_more = match SocketKind::from_token(token) {
-            _ if token == WAKER => false,
             (SocketKind::Datagrams, container) => self.read_datagrams(container, now),
             (SocketKind::Listener, container) => self.accept(container, now),
             (SocketKind::Connection, connection) => self.read_connection(connection, now),

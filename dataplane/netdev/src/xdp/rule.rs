@@ -240,7 +240,10 @@ impl CompiledRules {
 
     fn add_ports(&mut self, address: IpAddr, transport: Transport, ports: PortRange) {
         let PortRange { first, last } = ports;
-        let protocol = if transport == Transport::Tcp { protocol::TCP } else { protocol::UDP };
+        let protocol = match transport {
+            Transport::Tcp => protocol::TCP,
+            Transport::Udp => protocol::UDP,
+        };
         for number in first / PORTS_PER_BLOCK..=last / PORTS_PER_BLOCK {
             let block_index = number.to_le_bytes()[0];
             let key =

@@ -32,6 +32,7 @@ pub struct Meter {
 
 /// The smallest limit on queueing delay, in nanoseconds. At rates so low that a few GSO packets take longer to send, the limit is raised.
 const MIN_DELAY_LIMIT: u64 = 50_000_000;
+/// The size of two maximum GSO packets, in bytes.
 const TWO_GSO_PACKETS: u64 = 2 << 16;
 
 impl Meter {

@@ -198,6 +198,14 @@ pub(crate) struct Host<'s> {
     cli_binary: PathBuf,
 }
 
+/// The output of `heddle upgrade --json`.
+#[derive(Deserialize)]
+struct UpgradeReport {
+    pid: u32,
+    #[serde(rename = "anew")]
+    reopened: Vec<String>,
+}
+
 #[derive(Debug, Deserialize)]
 pub(crate) struct Member {
     pub(crate) state: String,
@@ -281,9 +289,9 @@ impl Host<'_> {
     /// Runs `heddle upgrade`. Returns the report's messages about ports that were reopened instead of handed over.
     pub(crate) fn upgrade(&mut self, binary: &Path) -> Vec<String> {
         let report = self.run(&format!("upgrade --json --binary {}", binary.display()));
-        let report: Value = serde_json::from_str(&report).unwrap();
-        self.switch.follow(self.pair.bed.lab(), u32::deserialize(&report["pid"]).unwrap()).unwrap();
-        Vec::deserialize(&report["anew"]).unwrap()
+        let UpgradeReport { pid, reopened } = serde_json::from_str(&report).unwrap();
+        self.switch.follow(self.pair.bed.lab(), pid).unwrap();
+        reopened
     }
 
     pub(crate) fn stop(self) {

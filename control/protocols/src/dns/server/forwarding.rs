@@ -23,9 +23,10 @@ impl Server {
     ) -> Arc<[SocketAddr]> {
         let system = self.system_resolvers.upstreams(&self.helper, now);
         let ClientKey::Address(segment, client) = client else { return system };
-        let Some(network) = self.zones.network(segment) else { return system };
-        let (origin, model) = ((&network.spec, client), self.zones.model());
-        self.host_servers.upstreams(origin, &system, model, &self.helper, now).unwrap_or(system)
+        let server = self.zones.network(segment).and_then(|network| {
+            self.host_servers.find(&network.spec, client, self.zones.model(), &self.helper, now)
+        });
+        server.map(|server| server.upstreams(&system)).unwrap_or(system)
     }
 
     /// Answers a query from the cache, or sends it upstream.

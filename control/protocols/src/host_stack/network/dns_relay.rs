@@ -62,9 +62,11 @@ impl Network {
         now: Nanos,
     ) {
         let GatewayMessage { visitor, message } = response;
-        match visitor.route {
+        if visitor.network != self.unique_id {
             // The query arrived in a removed network that had the same port ID.
-            _ if visitor.network != self.unique_id => {}
+            return;
+        }
+        match visitor.route {
             ReturnPath::Datagram { mac, own: gateway, .. } => {
                 let mut phy = output.phy(self.port, &self.config, &self.counters);
                 let (from, to) = ((self.config.mac, gateway), (mac, visitor.client));

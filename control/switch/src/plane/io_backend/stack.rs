@@ -117,7 +117,7 @@ mod tests {
             Ok(stack(&members, Vid::new(10), true))
         );
         assert_eq!(DeviceStack::resolve(&links[1], &links), Ok(stack(&members, None, true)));
-        assert_eq!(DeviceStack::resolve(&links[2], &links), Ok(stack(&members[..1], None, false)));
+        assert_eq!(DeviceStack::resolve(&links[2], &links), Ok(stack(&links[2..3], None, false)));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use vm::{echo, script};
 pub(super) struct Wire(File);
 
 impl Wire {
+    /// Creates the namespace with an echo server in it, and enters it.
     pub(super) fn create() -> Self {
         let name = format!("heddle-vm-{}", process::id());
         let ip_netns = |verb| {
