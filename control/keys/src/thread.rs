@@ -129,21 +129,21 @@ impl Thread {
 
     /// Stops the thread and returns its state, for a new thread or a hot restart. All its SA commands have been sent by then.
     pub fn save(&mut self) -> Saved {
-        let saved = self.query(Request::Save);
+        let saved = self.query(Request::Save).recv().unwrap_or_default();
         self.0.end();
         saved
     }
 
-    /// The status of each peer. It has no secrets.
+    /// The status of each peer. It has no secrets, and is empty if the thread does not answer in time.
     pub fn status(&self) -> Vec<Status> {
-        self.query(Request::Status)
+        self.query(Request::Status).recv_timeout(RETRY_INTERVAL).unwrap_or_default()
     }
 
-    /// Sends a request to the key exchange thread and waits for the reply. Returns the default value on a timeout.
-    fn query<T: Default>(&self, request: fn(SyncSender<T>) -> Request) -> T {
+    /// Sends a request to the key exchange thread, and returns the channel of its reply.
+    fn query<T>(&self, request: fn(SyncSender<T>) -> Request) -> std::sync::mpsc::Receiver<T> {
         let (reply_to, reply) = sync_channel(1);
         self.0.ask(request(reply_to));
-        reply.recv_timeout(RETRY_INTERVAL).unwrap_or_default()
+        reply
     }
 }
 
