@@ -9,8 +9,8 @@ use dataplane::publish::Publication;
 use pipelines::context::state::{Balancing, Learning, WorkerState};
 use pipelines::drops;
 use pipelines::switch::Switch;
-use pipelines::tables::duplicates::DuplicateLog;
 use pipelines::tables::fdb::{self, Key};
+use pipelines::tables::tunnels::Tunnel;
 use pipelines::tables::{self, Segment, maps};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
@@ -28,7 +28,6 @@ pub(crate) const ISOLATED: SegmentId = SegmentId(3);
 pub(crate) const PORT_SEGMENTS: [SegmentId; 9] =
     [SECURED, SECURED, SECURED, LEARNING, LEARNING, LEARNING, ISOLATED, ISOLATED, SegmentId::NONE];
 
-/// The MAC ageing time, in seconds.
 pub(crate) const AGEING_SECONDS: u64 = 10;
 pub(crate) const MAC_LIMIT: u32 = 3;
 
@@ -44,6 +43,10 @@ pub(crate) const fn v4(port: u8) -> [u8; 4] {
 
 pub(crate) const fn v6(port: u8) -> [u8; 16] {
     [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 10 + port]
+}
+
+pub(crate) fn neighbor(address: IpAddr) -> maps::Neighbor {
+    maps::Neighbor { segment: SECURED, address: address.into() }
 }
 
 pub(crate) const V4_GATEWAY: [u8; 4] = [10, 0, 9, 1];
@@ -69,6 +72,12 @@ impl Outcome {
         assert_eq!((&self.ports()[..], &self.dropped[..]), (ports, dropped));
     }
 
+    /// Asserts that one packet went to the host stack, and that nothing was transmitted.
+    #[track_caller]
+    pub(crate) fn assert_punted(&self) {
+        assert_eq!((self.ports(), self.punted), (vec![], 1));
+    }
+
     pub(crate) fn frames(self) -> Vec<(u16, Vec<u8>)> {
         self.out.into_iter().map(|(port, frame, _)| (port, frame)).collect()
     }
@@ -85,6 +94,7 @@ impl Outcome {
 }
 
 pub(crate) trait Configure {
+    fn port_mut(&mut self, port: u16) -> &mut Port;
     fn set_mtu(&mut self, port: u16, bytes: u16);
     fn set_identity(&mut self, port: u8, mac: MacAddr, addresses: &[IpAddr]);
     fn add_mac(&mut self, segment: SegmentId, mac: MacAddr, port: PortId);
@@ -93,8 +103,12 @@ pub(crate) trait Configure {
 }
 
 impl Configure for Tables {
+    fn port_mut(&mut self, port: u16) -> &mut Port {
+        self.ports.row_mut(port.into())
+    }
+
     fn set_mtu(&mut self, port: u16, bytes: u16) {
-        self.ports.row_mut(port.into()).mtu = Mtu::new(bytes).unwrap();
+        self.port_mut(port).mtu = Mtu::new(bytes).unwrap();
     }
 
     fn set_identity(&mut self, port: u8, mac: MacAddr, addresses: &[IpAddr]) {
@@ -123,6 +137,17 @@ pub(crate) fn samples<S: Strategy>(strategy: S) -> impl Iterator<Item = S::Value
     std::iter::repeat_with(move || strategy.new_tree(&mut runner).unwrap().current())
 }
 
+/// A limit of 20 frames per second, whose burst is two frames.
+pub(crate) fn rate_limit() -> Option<Arc<RateLimiter>> {
+    Some(Arc::new(RateLimiter::new(20)))
+}
+
+/// An empty NAT and an empty ACL conntrack table, each for this many connections.
+pub(crate) fn conntrack_tables(capacity: usize) -> [Arc<conntrack::Table>; 2] {
+    let lines = || SharedLines::create("walk", conntrack::LAYOUT, conntrack::lines_for(capacity));
+    [67, 257].map(|seed| Arc::new(conntrack::Table::new(lines().unwrap(), seed)))
+}
+
 type Trace = Vec<TraceEvent>;
 type TestPort = (FarEnd, Arc<PortCounters>);
 
@@ -135,9 +160,8 @@ pub(crate) struct Bench {
     now: Nanos,
     /// The drop counts at the last call of [`Bench::new_drops`]: the total, and by reason.
     last_drops: (u64, HashMap<&'static str, u64>),
-    pub(crate) learning_counters: Arc<Learning>,
+    pub(crate) learning: Arc<Learning>,
     pub(crate) balancing: Arc<Balancing>,
-    pub(crate) duplicates: Arc<DuplicateLog>,
 }
 
 pub(crate) const HOST_STACK: PortId = PortId(9);
@@ -164,14 +188,12 @@ impl Bench {
         change(&mut initial_tables);
         let tables = Publication::new(Arc::new(initial_tables), 1);
         let state = WorkerState::new(fdb);
-        let learning_counters = Arc::clone(&state.learning);
-        let balancing = Arc::clone(&state.balancing);
-        let duplicates = Arc::clone(&state.duplicates);
+        let (learning, balancing) = (Arc::clone(&state.learning), Arc::clone(&state.balancing));
         let switch = Switch::new(state, tables.subscribe(pool.owner()).unwrap());
         let (host_ring, punt_ring) = RingBuffer::new(1);
         // With a single worker there are no handoffs, so only the ring to the host stack is needed.
-        let to_host = Some(RingSender::new(host_ring, None));
-        let rings = Rings { to: vec![None], host: to_host, ..Rings::default() };
+        let host = Some(RingSender::new(host_ring, None));
+        let rings = Rings { to: vec![None], host, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
         let offloads = |port| {
             if port == 1 || port == 4 { Capabilities::VNET } else { Capabilities::default() }
@@ -183,18 +205,13 @@ impl Bench {
             counters
         });
         let (now, last_drops) = (Nanos::SECOND, Default::default());
-        Self {
-            engine,
-            tables,
-            ports,
-            tunnels,
-            punt_ring,
-            now,
-            last_drops,
-            learning_counters,
-            balancing,
-            duplicates,
-        }
+        Self { engine, tables, ports, tunnels, punt_ring, now, last_drops, learning, balancing }
+    }
+
+    /// The same switch after another change to its tables.
+    pub(crate) fn and(mut self, change: impl FnOnce(&mut Tables)) -> Self {
+        self.change(change);
+        self
     }
 
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut Tables)) {
@@ -203,12 +220,34 @@ impl Bench {
         self.tables.publish(Arc::new(new_tables));
     }
 
+    pub(crate) fn change_first_tunnel(&mut self, change: impl FnOnce(&mut Tunnel)) {
+        self.change(|tables| change_tunnel(tables, TUNNELS[0], change));
+    }
+
     pub(crate) fn tables(&self) -> Arc<Tables> {
         self.tables.current()
     }
 
     pub(crate) fn switch(&mut self) -> &mut Switch {
         self.engine.pipeline()
+    }
+
+    /// Aborts the NAT connections that `keep` rejects, and returns how many of them were established.
+    pub(crate) fn abort(&mut self, keep: impl Fn(&Connection) -> bool) -> usize {
+        self.engine.pipeline().state().connections.abort(self.now.tick(), keep).len()
+    }
+
+    /// Removes all NAT and ACL connections.
+    pub(crate) fn flush_conntrack(&mut self) {
+        let WorkerState { connections, flows, .. } = self.engine.pipeline().state();
+        connections.retain(self.now.tick(), |_| false);
+        flows.retain(self.now.tick(), |_| false);
+    }
+
+    /// The phase of each NAT connection.
+    pub(crate) fn phases(&mut self) -> Vec<Phase> {
+        let connections = &self.engine.pipeline().state().connections;
+        connections.iter(self.now.tick()).map(|(_, phase)| phase).collect()
     }
 
     pub(crate) const fn now(&self) -> Nanos {
@@ -234,8 +273,7 @@ impl Bench {
         self.new_drops();
         let mut packets = Vec::with_capacity(BATCH);
         for (frame, offload) in frames {
-            let packet = Packet::holding(self.engine.pool(), UNDERLAY, frame).unwrap();
-            packets.push_mut(packet).offload = *offload;
+            packets.push(self.packet(UNDERLAY.0, frame, *offload));
         }
         let old_allocations = allocations();
         self.engine.process_batches(UNDERLAY, &mut packets, self.now);
@@ -249,6 +287,12 @@ impl Bench {
 
     pub(crate) fn trace(&mut self, port: u16, frame: &[u8]) -> Trace {
         self.trace_filtered(Filter::ANY, port, frame)
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_traced(&mut self, port: u16, frame: &[u8], event: TraceEvent) {
+        let trace = self.trace(port, frame);
+        assert!(trace.contains(&event), "{trace:?}");
     }
 
     pub(crate) fn trace_filtered(&mut self, filter: Filter, port: u16, frame: &[u8]) -> Trace {
@@ -265,6 +309,16 @@ impl Bench {
 
     pub(crate) fn receive(&mut self, underlay_frame: &[u8]) -> Outcome {
         self.send(UNDERLAY.0, underlay_frame)
+    }
+
+    /// Receives a frame in a VXLAN packet from the first peer.
+    pub(crate) fn receive_from_peer(&mut self, inner: &[u8]) -> Outcome {
+        self.receive(&vxlan_from(PEERS[0], inner))
+    }
+
+    /// Sends a frame that is too long, checks the ICMP error that returns, and returns the MTU in it.
+    pub(crate) fn reported_mtu(&mut self, port: u16, frame: &[u8]) -> u16 {
+        crate::too_big::reported_mtu(&self.send(port, frame).only(port), frame)
     }
 
     /// Sends a frame from the underlay, and returns the only frame that leaves by the underlay.
@@ -298,7 +352,7 @@ impl Bench {
             let traffic = [&port.rx_packets, &port.rx_bytes, &port.tx_packets, &port.tx_bytes];
             (traffic.map(|counter| counter.read()), port.drops.total())
         };
-        (self.all_counters().map(read_port).collect(), self.learning_counters.learned.read())
+        (self.all_counters().map(read_port).collect(), self.learning.learned.read())
     }
 
     pub(crate) fn is_traced(&mut self) -> bool {
@@ -364,22 +418,14 @@ impl Bench {
         self.engine.pipeline().record(None).is_some()
     }
 
-    pub(crate) fn batch_of(&mut self, port: u16, frame: &[u8], count: usize) -> Vec<Packet> {
-        (0..count).map(|_| self.packet(port, frame, Offload::PLAIN)).collect()
-    }
-
-    pub(crate) fn run_pipeline(&mut self, batch: &mut Vec<Packet>) {
-        let Some(port) = batch.first().map(|packet| packet.in_port) else { return };
-        self.engine.process(port, batch, self.now);
+    /// Sends `count` copies of a frame in one batch, and asserts that the switch allocates nothing.
+    pub(crate) fn assert_no_allocation(&mut self, port: u16, frame: &[u8], count: usize) {
+        let mut batch = (0..count).map(|_| self.packet(port, frame, Offload::PLAIN)).collect();
+        let old_allocations = allocations();
+        self.engine.process(PortId(port), &mut batch, self.now);
         self.engine.flush();
-    }
-
-    pub(crate) fn discard_output(&mut self) {
-        for (far_end, _) in &mut self.ports {
-            while let Ok(packet) = far_end.rx.pop() {
-                self.engine.pool().give(packet.into_frame());
-            }
-        }
+        assert_eq!(allocations(), old_allocations);
+        self.collect_outcome();
     }
 
     fn all_counters(&self) -> impl Iterator<Item = &Arc<PortCounters>> {
@@ -418,7 +464,7 @@ fn default_tables() -> Tables {
     for (number, segment) in (0..).zip(PORT_SEGMENTS) {
         let port = PortId(u16::from(number));
         let identity = Identity::new(mac(number), [v4(number).into(), v6(number).into()]);
-        *tables.ports.row_mut(port.index()) = Port {
+        *tables.port_mut(port.0) = Port {
             role: Role::Endpoint(segment),
             mtu: Mtu::ETHERNET,
             identity: (segment != LEARNING).then(|| Arc::new(identity)),
@@ -428,19 +474,16 @@ fn default_tables() -> Tables {
             ..Port::default()
         };
         if segment == SegmentId::NONE {
-            *tables.ports.row_mut(port.index()) = Port::default();
+            *tables.port_mut(port.0) = Port::default();
         } else if segment != LEARNING {
             tables.add_mac(segment, mac(number), port);
         }
-        let row = tables.segments.row_mut(segment.index());
+        let row = tables.segment_mut(segment);
         let [rest, questions, refusals] = [PUNTS_PER_SECOND; 3].map(RateLimiter::new);
-        let limits =
-            Arc::new(tables::Limits { questions, rest, senders: Box::default(), refusals });
-        let host = Some(tables::HostStack { port: HOST_STACK, limits });
-        let (gateway, members) = (gateway.clone(), row.members.clone());
-        *row = Segment { gateway, ageing: 10, host, members, ..Segment::default() };
+        let limits = tables::Limits { questions, rest, senders: Box::default(), refusals };
+        row.host = Some(tables::HostStack { port: HOST_STACK, limits: Arc::new(limits) });
+        (row.gateway, row.ageing) = (gateway.clone(), AGEING_SECONDS.try_into().unwrap());
         Arc::make_mut(&mut row.members).push(port);
     }
-    assert_eq!(u64::from(tables.segment(LEARNING).unwrap().ageing), AGEING_SECONDS);
     tables
 }

@@ -26,8 +26,7 @@ pub(crate) fn cache_hits(bench: &mut Bench) -> u64 {
 /// Conntrack's entries with their phases, and its counters.
 pub(crate) fn conntrack_state(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 2], u64, u64) {
     let (now, state) = (bench.now().tick(), bench.switch().state());
-    let tables =
-        [&state.connections, &state.flows].map(|table| table.iter(now).collect::<Vec<_>>());
+    let tables = [&state.connections, &state.flows].map(|table| table.iter(now).collect());
     (tables, state.balancing.begun.read(), state.balancing.allowed.read())
 }
 
@@ -63,19 +62,15 @@ impl Step {
             Self::Batches(frames) => {
                 let send = |port: u8| {
                     let port_frames = frames.iter().filter(|(from, ..)| *from == port.into());
-                    let batch = port_frames
-                        .flat_map(|(_, frame, offload)| vec![(frame.clone(), *offload); 2]);
-                    let batch: Vec<_> = batch.collect();
+                    let batch: Vec<_> = port_frames
+                        .flat_map(|(_, frame, offload)| vec![(frame.clone(), *offload); 2])
+                        .collect();
                     (!batch.is_empty()).then(|| bench.send_batch(port, &batch))
                 };
                 return (0..3).filter_map(send).collect();
             }
             Self::Change(change) => bench.change(|tables| change.apply(tables, baseline)),
-            Self::FlushConntrack => {
-                let (now, state) = (bench.now().tick(), bench.switch().state());
-                state.connections.retain(now, |_| false);
-                state.flows.retain(now, |_| false);
-            }
+            Self::FlushConntrack => bench.flush_conntrack(),
             Self::Wait(milliseconds) => bench.advance_clock(Duration::from_millis(*milliseconds)),
         }
         Vec::new()
@@ -85,10 +80,8 @@ impl Step {
 #[test]
 fn port_scan_temporarily_disables_the_flow_cache() {
     let mut bench = Bench::with(|tables| set_acl(tables, 0, &[ANY]));
-    let datagram_to = |port| {
-        let ends = [(address(0, false), 40_000), (address(1, false), port)];
-        segment([mac(0), mac(1)], ends, None, 0)
-    };
+    let datagram_to =
+        |port| segment([mac(0), mac(1)], [v4_end(0, 40_000), v4_end(1, port)], None, 0);
     let cache_hits_for_ten_packets = |bench: &mut Bench| {
         let hits_before = cache_hits(bench);
         (0..10).for_each(|_| _ = bench.send(0, &datagram_to(1)).only(1));

@@ -1,19 +1,18 @@
 //! Packet capture: frames as received, as transmitted, and with their drop reason.
 
-use dataplane::alloc::{allocations, is_counting};
 use dataplane::drops::{NO_RECEIVER, Reason};
 use pipelines::drops::{SPOOFED_IP, STALE_EGRESS, TOO_BIG};
 
 use crate::prelude::*;
 use crate::vlan::{self, UPLINK, VM, tagged};
 
-const ALL_FRAMES: CaptureSpec =
+pub(crate) const ALL_FRAMES: CaptureSpec =
     CaptureSpec { port: None, filter: Filter::ANY, snaplen: usize::MAX };
 
 /// A record's port, event, frame length and captured bytes.
 type Record = (u16, Event, usize, Vec<u8>);
 
-fn take_records(recording: &mut Recording) -> Vec<Record> {
+pub(crate) fn take_records(recording: &mut Recording) -> Vec<Record> {
     let mut frame = Vec::new();
     let next_record = || {
         let record = recording.take(&mut frame)?;
@@ -22,7 +21,7 @@ fn take_records(recording: &mut Recording) -> Vec<Record> {
     std::iter::from_fn(next_record).collect()
 }
 
-fn record_of(port: u16, event: Event, frame: &[u8]) -> Record {
+pub(crate) fn record_of(port: u16, event: Event, frame: &[u8]) -> Record {
     (port, event, frame.len(), frame.to_vec())
 }
 
@@ -57,18 +56,16 @@ fn arp_reply_built_in_place_does_not_change_the_captured_request() {
 #[test]
 fn every_copy_of_a_flood_is_captured() {
     let (mut bench, mut recording) = start_capture();
-    let frame = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
+    let frame = broadcast(3);
     bench.send(3, &frame);
     let rx_record = record_of(3, Event::Received, &frame);
-    let expected =
-        [rx_record.clone(), record_of(4, Event::Sent, &frame), record_of(5, Event::Sent, &frame)];
-    assert_eq!(take_records(&mut recording), expected);
+    let [sent_4, sent_5] = [4, 5].map(|port| record_of(port, Event::Sent, &frame));
+    assert_eq!(take_records(&mut recording), [rx_record.clone(), sent_4, sent_5.clone()]);
     // One copy is dropped on egress.
-    bench.change(|tables| *tables.ports.row_mut(4) = Default::default());
+    bench.change(|tables| *tables.port_mut(4) = Default::default());
     bench.send(3, &frame);
     let lost_record = record_of(3, Event::Lost(STALE_EGRESS), &frame);
-    let sent_record = record_of(5, Event::Sent, &frame);
-    assert_eq!(take_records(&mut recording), [rx_record, lost_record, sent_record]);
+    assert_eq!(take_records(&mut recording), [rx_record, lost_record, sent_5]);
 }
 
 #[test]
@@ -84,9 +81,8 @@ fn drop_is_captured_with_its_reason() {
     assert_eq!(bench.send(0, &oversized).dropped, ["too_big"]);
     assert_eq!(take_records(&mut recording), drop_records(0, TOO_BIG, &oversized));
     bench.change(|tables| tables.segment_mut(LEARNING).members = vec![PortId(3)].into());
-    let broadcast = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
-    assert_eq!(bench.send(3, &broadcast).dropped, ["no_receiver"]);
-    assert_eq!(take_records(&mut recording), drop_records(3, NO_RECEIVER, &broadcast));
+    assert_eq!(bench.send(3, &broadcast(3)).dropped, ["no_receiver"]);
+    assert_eq!(take_records(&mut recording), drop_records(3, NO_RECEIVER, &broadcast(3)));
 }
 
 #[test]
@@ -106,9 +102,8 @@ fn gso_packet_is_captured_whole_and_then_as_segments() {
     assert_eq!(take_records(&mut recording), sent);
     // A GSO packet that is not segmented is captured whole on egress too.
     bench.send_with(0, &tcp(0, 1, 60_000), offload);
-    let lengths: Vec<usize> =
-        take_records(&mut recording).iter().map(|(_, _, len, _)| *len).collect();
-    assert_eq!(lengths, [54 + 60_000; 2]);
+    let lengths = take_records(&mut recording).into_iter().map(|(_, _, len, _)| len);
+    assert_eq!(Vec::from_iter(lengths), [54 + 60_000; 2]);
 }
 
 #[test]
@@ -117,8 +112,7 @@ fn capture_shows_the_vlan_tags_that_each_port_has_on_the_wire() {
     let mut recording = bench.capture(ALL_FRAMES);
     let frame = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
     bench.send(UPLINK, &tagged(&frame, 67));
-    let rx_record = record_of(UPLINK, Event::Received, &tagged(&frame, 67));
-    let mut expected = vec![rx_record];
+    let mut expected = vec![record_of(UPLINK, Event::Received, &tagged(&frame, 67))];
     expected.extend([3, VM, 5].map(|port| record_of(port, Event::Sent, &frame)));
     assert_eq!(take_records(&mut recording), expected);
     bench.send(3, &frame);
@@ -144,15 +138,10 @@ fn capture_records_only_frames_matching_its_port_and_filter() {
 
 #[test]
 fn capture_does_not_allocate_and_can_be_stopped() {
-    assert!(is_counting());
+    assert!(dataplane::alloc::is_counting());
     let (mut bench, mut recording) = start_capture();
-    let frame = udp_between(0, 1);
     let mut run_batch = |bench: &mut Bench| {
-        let mut batch = bench.batch_of(0, &frame, 67);
-        let old_allocations = allocations();
-        bench.run_pipeline(&mut batch);
-        assert_eq!(allocations() - old_allocations, 0);
-        bench.discard_output();
+        bench.assert_no_allocation(0, &udp_between(0, 1), 67);
         take_records(&mut recording).len()
     };
     // Run two batches, to check that neither the first nor a later one allocates.

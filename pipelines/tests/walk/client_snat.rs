@@ -3,11 +3,10 @@
 use pipelines::tables::conntrack::snat::SNAT_PORTS;
 
 use crate::prelude::*;
-use crate::published::{conntrack_entry, quoted};
+use crate::published::{client_reply, conntrack_entry, ingress_host, router_error};
 
 /// An external client with the same address as port 2's endpoint.
-const OVERLAPPING_CLIENT: (IpAddr, u16) =
-    (IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 9, 12)), 50_000);
+const OVERLAPPING_CLIENT: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(10, 0, 9, 12)), 50_000);
 
 const RESERVED_PORT_CLIENT: (IpAddr, u16) = (CLIENT.0, 61_440);
 
@@ -17,10 +16,7 @@ const SNAT_CASES: [((IpAddr, u16), bool); 3] =
 
 /// A switch that publishes a service with one backend, and has client SNAT enabled.
 fn snat_host(backend: u8, masquerade: bool) -> Bench {
-    Bench::with(|tables| {
-        publish(tables, LOCAL, PEERS, &[(backend, 1)]);
-        enable_client_snat(tables, masquerade);
-    })
+    ingress_host(&[(backend, 1)]).and(|tables| enable_client_snat(tables, masquerade))
 }
 
 /// Gives the gateway a subnet, and sets `masquerade` on the services.
@@ -33,14 +29,13 @@ fn enable_client_snat(tables: &mut Tables, masquerade: bool) {
     let published = [TCP, UDP].map(|protocol| {
         let frontend = Frontend { protocol, is_v4: true, slot: 0, port: PUBLISHED_PORT };
         let service = services.published(frontend).unwrap();
-        let settings = Settings { masquerade, ..service.settings() };
-        (frontend, Arc::new(Service::new(service.backends().to_vec(), settings)))
+        (frontend, with_settings(service, Settings { masquerade, ..service.settings() }))
     });
     row.services = Some(Arc::new(Services::new([], published)));
 }
 
 fn client_request(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
-    packet([ROUTER, UNDERLAY_MAC], [client, (ip(LOCAL), PUBLISHED_PORT)], protocol, b"question")
+    packet(FROM_ROUTER, [client, PUBLISHED], protocol, b"question")
 }
 
 /// Checks a request as the backend `endpoint` receives it, and returns its source address and port after SNAT.
@@ -61,18 +56,14 @@ fn client_snat_uses_the_gateway_address_and_is_reversed_for_replies() {
             let rx_frame = bench.receive(&client_request(client, protocol)).only(1);
             let snat_source = snat_source(&rx_frame, client, protocol, 1);
             assert_eq!(bench.receive(&client_request(client, protocol)).only(1), rx_frame);
-            let (backend, frontend) = (backend_socket(1), (ip(LOCAL), PUBLISHED_PORT));
-            let (reply, expected) =
-                (backend_reply(1, snat_source, protocol), client_reply(client, protocol));
-            assert_eq!(bench.send(1, &reply).only(UNDERLAY.0), expected);
+            let (backend, reply) = (backend_socket(1), backend_reply(1, snat_source, protocol));
+            assert_eq!(bench.send(1, &reply).only(UNDERLAY.0), client_reply(client, protocol));
             // ICMP errors in both directions must quote the packet with the addresses that their receiver used.
-            let error =
-                icmp_error([ROUTER, UNDERLAY_MAC], [ip("203.0.113.1"), frontend.0], &expected);
-            let rx_error = bench.receive(&error).only(1);
+            let rx_error = bench.receive(&router_error(client, protocol)).only(1);
             assert_eq!(quoted(&rx_error), [backend, snat_source]);
             let error = icmp_error([mac(1), GATEWAY], [backend.0, snat_source.0], &rx_frame);
             let rx_error = bench.send(1, &error).only(UNDERLAY.0);
-            assert_eq!((&rx_error[..6], quoted(&rx_error)), (&ROUTER.0[..], [client, frontend]));
+            assert_eq!((&rx_error[..6], quoted(&rx_error)), (&ROUTER.0[..], [client, PUBLISHED]));
             assert_eq!(bench.balancing.masqueraded.read(), 1);
         }
     }
@@ -84,10 +75,9 @@ fn client_snat_uses_the_gateway_address_and_is_reversed_for_replies() {
 fn client_snat_is_done_on_the_backend_host() {
     for (client, masquerade) in SNAT_CASES {
         let mut entry = snat_host(70, masquerade);
-        let mut remote = backend_host(&[(70, 1)]);
-        remote.change(|tables| enable_client_snat(tables, masquerade));
-        let vxlan = entry.relay(&client_request(client, TCP));
-        let rx_frame = remote.receive(&vxlan).only(1);
+        let mut remote =
+            backend_host(&[(70, 1)]).and(|tables| enable_client_snat(tables, masquerade));
+        let rx_frame = remote.receive(&entry.relay(&client_request(client, TCP))).only(1);
         let snat_source = snat_source(&rx_frame, client, TCP, 70);
         let vxlan = remote.send(1, &backend_reply(70, snat_source, TCP)).only(UNDERLAY.0);
         assert_eq!(entry.relay(&vxlan), client_reply(client, TCP));
@@ -96,9 +86,7 @@ fn client_snat_is_done_on_the_backend_host() {
 
 #[test]
 fn client_snat_entry_ends_when_the_network_has_no_services() {
-    let mut tables = Tables::new(67);
-    publish(&mut tables, LOCAL, PEERS, &[(1, 1)]);
-    enable_client_snat(&mut tables, false);
+    let mut tables = Tables::clone(&snat_host(1, false).tables());
     let ends = [backend_socket(1), (V4_GATEWAY.into(), OVERLAPPING_CLIENT.1), OVERLAPPING_CLIENT];
     let connection = conntrack_entry(TCP, ends, MacAddr::default());
     assert!(tables.serves(&connection) && tables.is_turned(&connection));

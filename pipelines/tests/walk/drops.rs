@@ -3,7 +3,6 @@
 use pipelines::drops::OF_THE_WALK;
 
 use crate::prelude::*;
-use crate::{esp, overlay, policy, published, service_fragments, services};
 
 type Case = (&'static str, u16, Vec<u8>);
 
@@ -38,7 +37,7 @@ fn spoofing_cases() -> Vec<Case> {
         ("spoofed_arp", 0, arp(ArpOperation::REPLY, mac(0), (sender.0, V4_GATEWAY), v4(1))),
         ("spoofed_nd", 0, Neighbor { option: Some((1, mac(1))), ..nd_message(135) }.frame()),
         ("spoofed_nd", 0, Neighbor { from: [0; 16], ..nd_message(135) }.frame()),
-        ("spoofed_nd", 0, Neighbor { target: V6_GATEWAY, ..nd_message(136) }.frame()),
+        ("spoofed_nd", 0, advertisement.clone()),
         ("spoofed_nd", 0, with_dest_options(&advertisement, 3)),
         ("spoofed_nd", 0, Neighbor { option: Some((2, mac(1))), ..nd_message(136) }.frame()),
         ("rogue_router", 0, nd_message(134).frame()),
@@ -58,10 +57,9 @@ fn other_cases() -> Vec<Case> {
         frame[offset] ^= 1;
         frame
     };
-    let to_gateway = echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67);
     vec![
-        ("bad_checksum", 0, flip_bit(to_gateway.clone(), 24)),
-        ("bad_checksum", 0, flip_bit(to_gateway, 67)),
+        ("bad_checksum", 0, flip_bit(ping_gateway(0, 67), 24)),
+        ("bad_checksum", 0, flip_bit(ping_gateway(0, 67), 67)),
         ("bad_checksum", 0, flip_bit(echo(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67), 24)),
         ("bad_checksum", 0, flip_bit(echo6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), 67), 67)),
         ("no_network", 8, udp_between(8, 0)),
@@ -81,27 +79,29 @@ fn other_cases() -> Vec<Case> {
         ("reserved_group", 0, control_frame(0x0e)),
         ("no_route", 0, echo(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67)),
         ("no_route", 0, [&GATEWAY.0[..], &mac(0).0, &[0x88, 0xb5, 7]].concat()),
-        ("too_big", 0, too_big::non_ip_frame(0, 1, 1_501)),
-        ("too_big", 0, tagged(&too_big::non_ip_frame(0, 1, 1_501), &[0x8100])),
+        ("too_big", 0, non_ip_frame(0, 1, 1_501)),
+        ("too_big", 0, tagged(&non_ip_frame(0, 1, 1_501), &[0x8100])),
     ]
 }
 
 #[test]
 fn every_drop_reason_is_covered_by_a_test() {
     let mut bench = Bench::new();
-    // These drop reasons are tested separately: below, and in `duplicates`, `vlan`, `overlay` and `esp`.
-    let mut tested: BTreeSet<&str> = ["storm", "stale_egress", "punt_limit"].into();
-    tested.extend(["damped", "misplaced", "unknown_vlan", "untagged", "own_vlan", "native_tag"]);
-    tested.extend(
-        [
-            &overlay::DROP_REASONS[..],
-            &esp::DROP_REASONS,
-            &policy::DROP_REASONS,
-            &services::DROP_REASONS,
-        ]
-        .concat(),
-    );
-    tested.extend([&service_fragments::DROP_REASONS[..], &published::DROP_REASONS].concat());
+    // These drop reasons are tested below, and in `duplicates`, `policy` and `published`:
+    let mut tested = BTreeSet::from(["storm", "stale_egress", "punt_limit"]);
+    tested.extend(["damped", "misplaced", "denied", "no_backend"]);
+    // In `vlan`:
+    tested.extend(["unknown_vlan", "untagged", "own_vlan", "native_tag"]);
+    // In `overlay`:
+    tested.extend(["not_tunneled", "outer_fragment", "outer_checksum", "unknown_peer"]);
+    tested.extend(["unknown_vni", "spoofed_remote", "split_horizon", "no_next_hop"]);
+    tested.extend(["congested", "unknown_neighbor"]);
+    // In `esp` and `esp_batches`:
+    tested.extend(["unknown_spi", "replayed", "too_old", "bad_icv", "malformed_esp"]);
+    tested.extend(["cleartext", "no_sa", "sequence_exhausted"]);
+    // In `services` and `service_fragments`:
+    tested.extend(["tuple_clash", "connections_full", "client_limit", "connection_ended"]);
+    tested.extend(["early_fragment", "overlapping_fragment"]);
     for (reason, port, frame) in spoofing_cases().into_iter().chain(other_cases()) {
         let outcome = bench.send(port, &frame);
         assert_eq!(outcome.dropped, [reason], "{frame:02x?}");
@@ -115,8 +115,7 @@ fn every_drop_reason_is_covered_by_a_test() {
 #[test]
 fn punts_are_rate_limited_per_network() {
     let mut bench = Bench::new();
-    let fragment_from =
-        |port| as_first_fragment(echo(mac(port), GATEWAY, (v4(port), V4_GATEWAY), 67));
+    let fragment_from = |port| as_first_fragment(ping_gateway(port, 67));
     for _ in 0..PUNTS_PER_SECOND / 10 {
         assert_eq!(bench.send(0, &fragment_from(0)).punted, 1);
     }
@@ -152,11 +151,8 @@ fn valid_frames_pass_anti_spoofing() {
 
 #[test]
 fn storm_control_drops_excess_floods_and_recovers() {
-    let mut bench = Bench::with(|tables| {
-        tables.ports.row_mut(3).storm = Some(Arc::new(RateLimiter::new(20)));
-    });
-    let broadcast = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
-    let unknown_unicast = udp_between(3, 77);
+    let mut bench = Bench::with(|tables| tables.port_mut(3).storm = rate_limit());
+    let (broadcast, unknown_unicast) = (broadcast(3), udp_between(3, 77));
     // The burst is a tenth of a second's frames, for broadcast and unknown unicast together.
     assert_eq!(bench.send(3, &broadcast).ports(), [4, 5]);
     assert_eq!(bench.send(3, &unknown_unicast).ports(), [4, 5]);

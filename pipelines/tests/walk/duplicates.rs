@@ -7,8 +7,8 @@ use pipelines::tables::fdb::HOLD;
 use crate::prelude::*;
 
 /// The recorded events: MAC address, ingress port, owning port, action and count.
-fn duplicate_records(bench: &Bench) -> Vec<(MacAddr, u16, Option<u16>, Outcome, u64)> {
-    let records = bench.duplicates.iter().map(|(_, record)| {
+fn duplicate_records(bench: &mut Bench) -> Vec<(MacAddr, u16, Option<u16>, Outcome, u64)> {
+    let records = bench.switch().state().duplicates.iter().map(|(_, record)| {
         let event = record.sighting;
         let owner = event.belongs.map(|port| port.0);
         (event.key.mac(), event.seen_at.0, owner, event.outcome, record.count)
@@ -31,14 +31,14 @@ fn mac_flapping_in_a_loop_stays_reachable_at_its_original_port() {
     assert_eq!(bench.send(3, &between(70, 71)).ports(), [5], "the original port can still send");
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [3], "the address has not moved");
     assert_eq!(bench.send(4, &between(70, 71)).dropped, ["damped"]);
-    assert_eq!(bench.learning_counters.moved.read(), 4);
+    assert_eq!(bench.learning.moved.read(), 4);
     let damped = Outcome::Damped(Tick(1 + HOLD));
     let expected = [
         (mac(70), 3, Some(5), Outcome::Moved, 1),
         (mac(70), 4, Some(3), damped, 68),
         (mac(70), 5, Some(3), damped, 67),
     ];
-    assert_eq!(duplicate_records(&bench), expected);
+    assert_eq!(duplicate_records(&mut bench), expected);
 
     // The damping hold ends after `HOLD` seconds without intervention.
     bench.advance_clock(Duration::from_secs(u64::from(HOLD) - 1));
@@ -49,7 +49,6 @@ fn mac_flapping_in_a_loop_stays_reachable_at_its_original_port() {
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [4]);
 }
 
-/// The address is configured on port 5 of the learning network.
 #[test]
 fn frame_from_a_static_mac_is_dropped_on_other_ports() {
     let mut bench = Bench::with(|tables| tables.add_mac(LEARNING, mac(77), PortId(5)));
@@ -58,12 +57,11 @@ fn frame_from_a_static_mac_is_dropped_on_other_ports() {
         assert_eq!(outcome.dropped, ["misplaced"], "{source}");
     }
     assert_eq!(bench.send(5, &between(77, 98)).dropped, [] as [&str; 0]);
-    let mut expected = [
+    let expected = [
         (mac(77), 3, Some(5), Outcome::Misplaced, 1),
         (GATEWAY, 3, Some(HOST_STACK.0), Outcome::Misplaced, 1),
     ];
-    expected.sort_by_key(|&(mac, ..)| mac.to_u64());
-    assert_eq!(duplicate_records(&bench), expected);
+    assert_eq!(duplicate_records(&mut bench), expected);
 }
 
 /// Spoofing another endpoint's address is recorded; an unknown address is not.
@@ -73,5 +71,5 @@ fn spoofing_another_endpoints_mac_is_recorded() {
     for source in [mac(1), mac(99), mac(3)] {
         assert_eq!(bench.send(0, &udp(source, mac(2), v4(0), 67)).dropped, ["spoofed_mac"]);
     }
-    assert_eq!(duplicate_records(&bench), [(mac(1), 0, Some(1), Outcome::Misplaced, 1)]);
+    assert_eq!(duplicate_records(&mut bench), [(mac(1), 0, Some(1), Outcome::Misplaced, 1)]);
 }

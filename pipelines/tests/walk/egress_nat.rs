@@ -1,7 +1,5 @@
 //! Egress NAT: endpoints of several networks share one address, and each gets its own replies.
 
-use std::collections::HashSet;
-
 use pipelines::tables::conntrack::snat::SnatAddress;
 
 use crate::prelude::*;
@@ -11,7 +9,10 @@ use crate::service_errors::error;
 use crate::service_fragments::{assert_same_frames, on_port};
 
 /// The port of the TAP to the host's kernel that all networks share.
-pub(crate) const HOST: u8 = 3;
+pub(crate) const HOST: u16 = 3;
+/// The source and destination MAC addresses of frames from and to the host's kernel.
+pub(crate) const FROM_HOST: [MacAddr; 2] = [mac(3), GATEWAY];
+pub(crate) const TO_HOST: [MacAddr; 2] = [GATEWAY, mac(3)];
 pub(crate) const SNAT_ADDRESSES: [&str; 2] = ["169.254.104.1", "fd68::1"];
 pub(crate) const HOST_ADDRESSES: [&str; 2] = ["169.254.104.2", "fd68::2"];
 pub(crate) const EXTERNAL: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
@@ -19,10 +20,9 @@ pub(crate) const EXTERNAL: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 /// Two networks with the same addresses, at ports 0 to 2 and at port 6, both with egress NAT.
 pub(crate) fn add_egress_nat(tables: &mut Tables) {
     add_routing(tables);
-    let routes = tables.segment(SECURED).unwrap().routes.clone();
-    let gateway = tables.segment(SECURED).unwrap().gateway.clone();
+    let secured = tables.segment(SECURED).unwrap().clone();
     let isolated = tables.segment_mut(ISOLATED);
-    (isolated.routes, isolated.gateway) = (routes, gateway);
+    (isolated.routes, isolated.gateway) = (secured.routes, secured.gateway);
     let addresses = [address(0, false), address(0, true)];
     tables.set_identity(6, mac(6), &addresses);
     tables.add_neighbors(ISOLATED, mac(6), &addresses);
@@ -31,24 +31,20 @@ pub(crate) fn add_egress_nat(tables: &mut Tables) {
 
 pub(crate) fn add_shared_link(tables: &mut Tables) {
     let addresses = SNAT_ADDRESSES.map(ip);
-    let gateway = Identity::new(GATEWAY, addresses);
-    tables.segment_mut(LEARNING).gateway = Some(Arc::new(gateway));
+    tables.segment_mut(LEARNING).gateway = Some(Arc::new(Identity::new(GATEWAY, addresses)));
     tables.exit = Some(Arc::new(KernelEgress {
         segment: LEARNING,
-        port: PortId(HOST.into()),
-        next_hop: mac(HOST),
+        port: PortId(HOST),
+        next_hop: FROM_HOST[0],
         station: GATEWAY,
         addresses: addresses.into(),
         host: HOST_ADDRESSES.map(ip).into(),
     }));
 }
 
-/// A packet's source port, or an echo's identifier.
-pub(crate) fn source_port(frame: &[u8]) -> u16 {
-    let l4 = if frame[12] == 8 { 34 } else { 54 };
-    let is_echo = [1, 58].contains(&frame[if l4 == 34 { 23 } else { 20 }]);
-    let offset = if is_echo { l4 + 4 } else { l4 };
-    u16::from_be_bytes([frame[offset], frame[offset + 1]])
+/// The sockets of endpoint 0's IPv4 connection to the external host.
+fn outbound_ends() -> Sockets {
+    [v4_end(0, 1_000), (ip(EXTERNAL[0]), 443)]
 }
 
 /// The SNAT address, the external host and the endpoint of an IP version.
@@ -61,11 +57,10 @@ fn addresses(is_v6: bool) -> [IpAddr; 3] {
 fn send_outbound(bench: &mut Bench, from: u8, port: u16, protocol: u8, is_v6: bool) -> u16 {
     let [snat_address, remote, endpoint] = addresses(is_v6);
     let request = packet([mac(from), GATEWAY], [(endpoint, port), (remote, 443)], protocol, b"");
-    let rx_frame = bench.send(from.into(), &request).only(HOST.into());
+    let rx_frame = bench.send(from.into(), &request).only(HOST);
     let snat_port = source_port(&rx_frame);
     assert!(SnatAddress::Own.has(snat_port), "{snat_port}");
-    let expected =
-        packet([GATEWAY, mac(HOST)], [(snat_address, snat_port), (remote, 443)], protocol, b"");
+    let expected = packet(TO_HOST, [(snat_address, snat_port), (remote, 443)], protocol, b"");
     assert_eq!(rx_frame, with_ttl(expected, 63));
     snat_port
 }
@@ -73,9 +68,8 @@ fn send_outbound(bench: &mut Bench, from: u8, port: u16, protocol: u8, is_v6: bo
 /// Sends the external host's reply, and checks what the endpoint receives.
 fn send_reply(bench: &mut Bench, to: u8, port: u16, snat_port: u16, protocol: u8, is_v6: bool) {
     let [snat_address, remote, endpoint] = addresses(is_v6);
-    let ends = [(remote, 443), (snat_address, snat_port)];
-    let reply = packet([mac(HOST), GATEWAY], ends, protocol, b"answer");
-    let rx_frame = bench.send(HOST.into(), &reply).only(to.into());
+    let reply = packet(FROM_HOST, [(remote, 443), (snat_address, snat_port)], protocol, b"answer");
+    let rx_frame = bench.send(HOST, &reply).only(to.into());
     let expected =
         packet([GATEWAY, mac(to)], [(remote, 443), (endpoint, port)], protocol, b"answer");
     assert_eq!(rx_frame, with_ttl(expected, 63));
@@ -84,17 +78,13 @@ fn send_reply(bench: &mut Bench, to: u8, port: u16, snat_port: u16, protocol: u8
 #[test]
 fn endpoints_with_the_same_address_and_port_get_their_own_replies() {
     for (is_v6, protocol) in [(false, 6), (false, 17), (true, 6), (true, 17)] {
-        let (mut bench, mut ports) = (Bench::with(add_egress_nat), HashSet::new());
+        let (mut bench, mut ports) = (Bench::with(add_egress_nat), BTreeSet::new());
         for port in 50_000..50_007 {
             let first = send_outbound(&mut bench, 0, port, protocol, is_v6);
             let second = send_outbound(&mut bench, 6, port, protocol, is_v6);
             assert!(ports.insert(first) && ports.insert(second), "{first} or {second} again");
             assert!(first == port && second != port, "only the first keeps its source port");
-            assert_eq!(
-                send_outbound(&mut bench, 0, port, protocol, is_v6),
-                first,
-                "for all packets"
-            );
+            assert_eq!(send_outbound(&mut bench, 0, port, protocol, is_v6), first, "again");
             send_reply(&mut bench, 0, port, first, protocol, is_v6);
             send_reply(&mut bench, 6, port, second, protocol, is_v6);
         }
@@ -104,25 +94,21 @@ fn endpoints_with_the_same_address_and_port_get_their_own_replies() {
 #[test]
 fn snat_reply_to_an_unknown_mac_is_flooded_only_if_the_network_learns() {
     let (mut bench, aged_mac) = (Bench::with(add_egress_nat), mac(67));
-    bench.change(|tables| {
-        let port = tables.ports.row_mut(0);
-        (port.identity, port.learns) = (None, true);
-    });
+    bench.change(|tables| (tables.port_mut(0).identity, tables.port_mut(0).learns) = (None, true));
     let (endpoint, remote) = ((ip("10.0.9.67"), 50_000), (ip(EXTERNAL[0]), 443));
     let tx_frame = packet([aged_mac, GATEWAY], [endpoint, remote], TCP, b"");
-    let snat_socket =
-        (ip(SNAT_ADDRESSES[0]), source_port(&bench.send(0, &tx_frame).only(HOST.into())));
-    let reply = packet([mac(HOST), GATEWAY], [remote, snat_socket], TCP, b"answer");
-    let expected = bench.send(HOST.into(), &reply).only(0);
+    let snat_socket = (ip(SNAT_ADDRESSES[0]), source_port(&bench.send(0, &tx_frame).only(HOST)));
+    let reply = packet(FROM_HOST, [remote, snat_socket], TCP, b"answer");
+    let expected = bench.send(HOST, &reply).only(0);
     bench.advance_clock(Duration::from_secs(2 * AGEING_SECONDS));
-    let flood_outcome = bench.send(HOST.into(), &reply);
+    let flood_outcome = bench.send(HOST, &reply);
     assert_eq!((flood_outcome.ports(), &flood_outcome.out[0].1), (vec![0, 1, 2], &expected));
-    let segment = packet([mac(HOST), GATEWAY], [remote, snat_socket], TCP, &[7; 4_001]);
+    let segment = packet(FROM_HOST, [remote, snat_socket], TCP, &[7; 4_001]);
     for fragment in fragment_packet(&segment, 7) {
-        assert_eq!(bench.send(HOST.into(), &fragment).ports(), [0, 1, 2]);
+        assert_eq!(bench.send(HOST, &fragment).ports(), [0, 1, 2]);
     }
-    bench.change(|tables| tables.ports.row_mut(0).learns = false);
-    assert_eq!(bench.send(HOST.into(), &reply).dropped, ["no_route"]);
+    bench.change(|tables| tables.port_mut(0).learns = false);
+    assert_eq!(bench.send(HOST, &reply).dropped, ["no_route"]);
 }
 
 #[test]
@@ -140,16 +126,16 @@ fn icmp_echo_identifiers_are_translated() {
     for [snat_address, remote, endpoint] in [false, true].map(addresses) {
         let ids = [0, 6].map(|from| {
             let tx_frame = echo([mac(from), GATEWAY], [endpoint, remote], 67, false);
-            let rx_frame = bench.send(from.into(), &tx_frame).only(HOST.into());
+            let rx_frame = bench.send(from.into(), &tx_frame).only(HOST);
             let id = source_port(&rx_frame);
-            let expected = echo([GATEWAY, mac(HOST)], [snat_address, remote], id, false);
+            let expected = echo(TO_HOST, [snat_address, remote], id, false);
             assert_eq!(rx_frame, with_ttl(expected, 63));
             (from, id)
         });
         assert_ne!(ids[0].1, ids[1].1);
         for (to, id) in ids {
-            let reply = echo([mac(HOST), GATEWAY], [remote, snat_address], id, true);
-            let rx_frame = bench.send(HOST.into(), &reply).only(to.into());
+            let reply = echo(FROM_HOST, [remote, snat_address], id, true);
+            let rx_frame = bench.send(HOST, &reply).only(to.into());
             let expected = echo([GATEWAY, mac(to)], [remote, endpoint], 67, true);
             assert_eq!(rx_frame, with_ttl(expected, 63));
         }
@@ -163,24 +149,21 @@ fn icmp_errors_are_translated_in_both_directions() {
         let [snat_address, remote, endpoint] = addresses(is_v6);
         let router = ip(if is_v6 { "2001:db8:7::7" } else { "198.51.100.7" });
         let snat_port = send_outbound(&mut bench, 0, 1_000, protocol, is_v6);
-        let macs = [GATEWAY, mac(HOST)];
-        let translated =
-            packet(macs, [(snat_address, snat_port), (remote, 443)], protocol, b"question");
-        let original = packet(macs, [(endpoint, 1_000), (remote, 443)], protocol, b"question");
+        let [inside, outside] = [(endpoint, 1_000), (snat_address, snat_port)];
+        let [original, translated] = [inside, outside]
+            .map(|from| packet(TO_HOST, [from, (remote, 443)], protocol, b"question"));
         for length in [500, 48] {
-            let icmp_error =
-                error([mac(HOST), GATEWAY], [router, snat_address], &translated, length);
-            let rx_error = bench.send(HOST.into(), &icmp_error).only(0);
+            let icmp_error = error(FROM_HOST, [router, snat_address], &translated, length);
+            let rx_error = bench.send(HOST, &icmp_error).only(0);
             let expected = error([GATEWAY, mac(0)], [router, endpoint], &original, length);
             assert_eq!(rx_error, with_ttl(expected, 63), "{protocol}, {length} bytes quoted");
         }
         // The endpoint sends an ICMP error about an inbound packet.
-        let rx_frame = packet(macs, [(remote, 443), (endpoint, 1_000)], protocol, b"answer");
-        let tx_frame =
-            packet(macs, [(remote, 443), (snat_address, snat_port)], protocol, b"answer");
+        let rx_frame = packet(TO_HOST, [(remote, 443), inside], protocol, b"answer");
+        let tx_frame = packet(TO_HOST, [(remote, 443), outside], protocol, b"answer");
         let rx_error = bench.send(0, &error([mac(0), GATEWAY], [endpoint, remote], &rx_frame, 500));
-        let expected = error([GATEWAY, mac(HOST)], [snat_address, remote], &tx_frame, 500);
-        assert_eq!(rx_error.only(HOST.into()), with_ttl(expected, 63));
+        let expected = error(TO_HOST, [snat_address, remote], &tx_frame, 500);
+        assert_eq!(rx_error.only(HOST), with_ttl(expected, 63));
     }
 }
 
@@ -195,55 +178,40 @@ fn later_fragments_get_the_first_fragments_translation() {
             let fragments = fragment_packet(&packet(macs, ends, UDP, &payload), 7);
             fragments.into_iter().map(|fragment| with_ttl(fragment, hops)).collect()
         };
-        let mut check_translation =
-            |from: u8, to: u8, sent: Vec<Vec<u8>>, expected: Vec<Vec<u8>>| {
-                let mut sent = on_port(from, sent);
-                sent.swap(0, 1);
-                assert_same_frames(bench.send_all(&sent), on_port(to, expected));
-            };
-        let [translated, original] = [(snat_address, snat_port), (endpoint, 1_000)];
-        let remote = (remote, 443);
-        let tx_frame = fragments([mac(0), GATEWAY], [original, remote], 64);
-        check_translation(
-            0,
-            HOST,
-            tx_frame,
-            fragments([GATEWAY, mac(HOST)], [translated, remote], 63),
-        );
-        let tx_frame = fragments([mac(HOST), GATEWAY], [remote, translated], 64);
-        check_translation(HOST, 0, tx_frame, fragments([GATEWAY, mac(0)], [remote, original], 63));
+        let (inside, outside, remote) =
+            ((endpoint, 1_000), (snat_address, snat_port), (remote, 443));
+        let mut sent = on_port(0, fragments([mac(0), GATEWAY], [inside, remote], 64));
+        sent.swap(0, 1);
+        let expected = fragments(TO_HOST, [outside, remote], 63);
+        assert_same_frames(bench.send_all(&sent), on_port(HOST, expected));
+        let mut sent = on_port(HOST, fragments(FROM_HOST, [remote, outside], 64));
+        sent.swap(0, 1);
+        let expected = fragments([GATEWAY, mac(0)], [remote, inside], 63);
+        assert_same_frames(bench.send_all(&sent), on_port(0, expected));
     }
 }
 
 #[test]
 fn too_big_error_quotes_the_untranslated_packet() {
-    let mut bench = Bench::with(|tables| {
-        add_egress_nat(tables);
-        tables.set_mtu(HOST.into(), 1_400);
-    });
-    let ends = [(address(0, false), 67), (ip(EXTERNAL[0]), 257)];
-    let segment = packet([mac(0), GATEWAY], ends, UDP, &[7; 1_373]);
-    assert_eq!(too_big::reported_mtu(&bench.send(0, &segment).only(0), &segment), 1_400);
+    let mut bench = Bench::with(add_egress_nat).and(|tables| tables.set_mtu(HOST, 1_400));
+    let segment = packet([mac(0), GATEWAY], outbound_ends(), UDP, &[7; 1_373]);
+    assert_eq!(bench.reported_mtu(0, &segment), 1_400);
 }
 
 #[test]
 fn partial_checksum_is_valid_after_snat() {
     let mut bench = Bench::with(add_egress_nat);
-    let ends = [(address(0, false), 1_000), (ip(EXTERNAL[0]), 443)];
+    let ends = outbound_ends();
     let (frame, offload) = with_partial_checksum(packet([mac(0), GATEWAY], ends, TCP, b"odd"), 16);
     let (_, rx_frame, _) = bench.send_with(0, &frame, offload).out.remove(0);
     let ends = [(ip(SNAT_ADDRESSES[0]), source_port(&rx_frame)), ends[1]];
-    assert_eq!(rx_frame, with_ttl(packet([GATEWAY, mac(HOST)], ends, TCP, b"odd"), 63));
+    assert_eq!(rx_frame, with_ttl(packet(TO_HOST, ends, TCP, b"odd"), 63));
 }
 
 #[test]
 fn unsolicited_inbound_packets_reach_no_endpoint() {
     let mut bench = Bench::with(add_egress_nat);
     let snat_port = send_outbound(&mut bench, 0, 1_000, TCP, false);
-    let unsolicited_packet = |from, port| {
-        let ends = [from, (ip(SNAT_ADDRESSES[0]), port)];
-        packet([mac(HOST), GATEWAY], ends, TCP, b"let me in")
-    };
     let remote = ip(EXTERNAL[0]);
     for (from, port) in [
         ((ip("192.0.2.2"), 443), snat_port),
@@ -251,37 +219,32 @@ fn unsolicited_inbound_packets_reach_no_endpoint() {
         ((remote, 443), snat_port ^ 1),
         ((remote, 443), 1_000),
     ] {
-        let outcome = bench.send(HOST.into(), &unsolicited_packet(from, port));
-        assert_eq!((outcome.out.len(), outcome.punted), (0, 1), "it is punted to the host stack");
+        let frame = packet(FROM_HOST, [from, (ip(SNAT_ADDRESSES[0]), port)], TCP, b"let me in");
+        bench.send(HOST, &frame).assert_punted();
     }
     // External hosts cannot reach an endpoint at its private address.
-    let ends = [(remote, 443), (address(0, false), 1_000)];
-    let frame = packet([mac(HOST), GATEWAY], ends, TCP, b"let me in");
-    assert!(!bench.send(HOST.into(), &frame).ports().contains(&0));
+    let frame = packet(FROM_HOST, [(remote, 443), v4_end(0, 1_000)], TCP, b"let me in");
+    assert!(!bench.send(HOST, &frame).ports().contains(&0));
 }
 
 #[test]
 fn snat_is_not_applied_to_sctp_or_to_networks_without_egress() {
     let mut bench = Bench::with(add_egress_nat);
-    let ends = [(address(0, false), 1_000), (ip(EXTERNAL[0]), 443)];
-    let frame = packet([mac(0), GATEWAY], ends, protocol::SCTP, b"");
+    let frame = packet([mac(0), GATEWAY], outbound_ends(), protocol::SCTP, b"");
     assert_eq!(bench.send(0, &frame).dropped, ["no_route"]);
     bench.change(|tables| tables.exit = None);
-    let frame = packet([mac(0), GATEWAY], ends, TCP, b"");
+    let frame = packet([mac(0), GATEWAY], outbound_ends(), TCP, b"");
     assert_eq!(bench.send(0, &frame).ports(), [0], "the sender gets an ICMP error");
 }
 
 #[test]
 fn snat_entry_ends_when_its_network_loses_egress() {
     let mut tables = Tables::new(67);
-    tables.segment_mut(SECURED).gateway = None;
     add_egress_nat(&mut tables);
-    let ends =
-        [(ip(EXTERNAL[0]), 443), (ip(SNAT_ADDRESSES[0]), 50_000), (address(0, false), 1_000)];
+    let ends = [(ip(EXTERNAL[0]), 443), (ip(SNAT_ADDRESSES[0]), 50_000), v4_end(0, 1_000)];
     let connection = conntrack_entry(TCP, ends, mac(0));
     assert!(tables.serves(&connection));
-    let other_network = Connection { segment: SegmentId(67), ..connection };
-    assert!(!tables.serves(&other_network));
+    assert!(!tables.serves(&Connection { segment: SegmentId(67), ..connection }));
     tables.exit = None;
     assert!(!tables.serves(&connection));
 }
@@ -289,8 +252,7 @@ fn snat_entry_ends_when_its_network_loses_egress() {
 #[test]
 fn trace_shows_the_snat_address() {
     let mut bench = Bench::with(add_egress_nat);
-    let ends = [(address(0, false), 1_000), (ip(EXTERNAL[0]), 443)];
-    let trace = bench.trace(0, &packet([mac(0), GATEWAY], ends, TCP, b""));
+    let trace = bench.trace(0, &packet([mac(0), GATEWAY], outbound_ends(), TCP, b""));
     let snat_source = trace.iter().find_map(|event| match event {
         TraceEvent::Masqueraded { new, .. } => Some(IpAddr::from(new.source.address)),
         _ => None,
@@ -301,11 +263,9 @@ fn trace_shows_the_snat_address() {
 /// Backends' replies are looked up in the same conntrack table as SNAT entries.
 #[test]
 fn snat_entries_are_not_mistaken_for_service_connections() {
-    let mut bench = Bench::with(|tables| {
-        add_egress_nat(tables);
-        let service = service("10.0.9.200", TCP, &[(0, 1), (1, 1)]);
-        tables.segment_mut(SECURED).services = Some(Arc::new(Services::new([service], [])));
-    });
+    let services = Some(Arc::new(Services::new([service(VIPS[0], TCP, &[(0, 1), (1, 1)])], [])));
+    let mut bench = Bench::with(add_egress_nat);
+    bench.change(|tables| tables.segment_mut(SECURED).services = services);
     for port in 1_000..3_000 {
         let snat_port = send_outbound(&mut bench, 0, port, TCP, false);
         assert_eq!(send_outbound(&mut bench, 0, port, TCP, false), snat_port);
@@ -315,11 +275,8 @@ fn snat_entries_are_not_mistaken_for_service_connections() {
 /// The kernel masquerades to the host's address, so a peer would take an endpoint's VXLAN packet for one of this host.
 #[test]
 fn endpoint_cannot_forge_vxlan_through_snat() {
-    let mut bench = Bench::with(|tables| {
-        add_overlay(tables, LOCAL, PEERS, false);
-        add_egress_nat(tables);
-    });
-    let ends = [(address(0, false), 1_000), (ip(PEERS[0]), 4_789)];
+    let mut bench = Bench::with(overlay_over_v4).and(add_egress_nat);
+    let ends = [v4_end(0, 1_000), (ip(PEERS[0]), 4_789)];
     let forged_vxlan = packet([mac(0), GATEWAY], ends, UDP, &[8, 0, 0, 0, 0, 0, 7, 0]);
     assert_eq!(bench.send(0, &forged_vxlan).dropped, ["no_route"]);
 }

@@ -2,24 +2,12 @@
 
 use dataplane::aead::{Cipher, Key};
 use dataplane::ids::Spi;
-
 use pipelines::tables::sa::{DEFAULT_SIZE, Inbound, Outbound, OutboundSet, UdpEncap};
 use pipelines::tables::tunnels::Network;
 
-use crate::overlay::{change_tunnel, remote_datagram, take_captured, vxlan};
+use crate::capture::{ALL_FRAMES, record_of, take_records};
+use crate::overlay::{remote_datagram, vxlan};
 use crate::prelude::*;
-
-/// The drop reasons that this file covers. The last one needs 2^32 packets, so the unit tests of `ipsec` trigger it.
-pub(crate) const DROP_REASONS: [&str; 8] = [
-    "unknown_spi",
-    "replayed",
-    "too_old",
-    "bad_icv",
-    "malformed_esp",
-    "cleartext",
-    "no_sa",
-    "sequence_exhausted",
-];
 
 /// The VNI of the learning network, when it is a cleartext overlay.
 const CLEAR_VNI: u32 = 257;
@@ -63,17 +51,16 @@ fn set_encrypted(tables: &mut Tables, is_encrypted: bool) {
 pub(crate) fn add_encryption(tables: &mut Tables, in_udp: bool) {
     set_encrypted(tables, true);
     for (port, peer) in TUNNELS.into_iter().zip(0..) {
-        change_tunnel(tables, port, |tunnel| {
-            tunnel.sealing = SaDirection::Out(peer).outbound(in_udp)
-        });
+        let sa = SaDirection::Out(peer).outbound(in_udp);
+        change_tunnel(tables, port, |tunnel| tunnel.sealing = sa);
         tables.inbound.insert(SaDirection::In(peer).inbound(port));
     }
 }
 
 /// A peer's VXLAN packet in ESP, built by hand (RFC 4303, 2; RFC 4106). Its IP header has no options.
 pub(crate) fn build_esp(peer: u32, number: u32, clear: &[u8], is_v6: bool) -> Vec<u8> {
-    let (direction, (headers, datagram)) =
-        (SaDirection::In(peer), clear.split_at(if is_v6 { 54 } else { 34 }));
+    let direction = SaDirection::In(peer);
+    let (headers, datagram) = clear.split_at(if is_v6 { 54 } else { 34 });
     let padding = u8::try_from((datagram.len() + 2).wrapping_neg() % 4).unwrap();
     let mut plaintext: Vec<u8> =
         datagram.iter().copied().chain(1..=padding).chain([padding, 17]).collect();
@@ -88,11 +75,13 @@ pub(crate) fn build_esp(peer: u32, number: u32, clear: &[u8], is_v6: bool) -> Ve
 }
 
 /// The local host, with an encrypted overlay.
+pub(crate) fn encrypted_bench(ends: (&str, [&str; 2]), checksum: bool, in_udp: bool) -> Bench {
+    Bench::with(|tables| add_overlay(tables, ends.0, ends.1, checksum))
+        .and(|tables| add_encryption(tables, in_udp))
+}
+
 fn local_bench() -> Bench {
-    Bench::with(|tables| {
-        overlay_over_v4(tables);
-        add_encryption(tables, false);
-    })
+    encrypted_bench((LOCAL, PEERS), false, false)
 }
 
 /// A peer's switch: endpoint 70 or 71 is local to it, at port 0, and endpoints 0 and 1 are remote.
@@ -129,18 +118,12 @@ fn esp_from_peer(bench: &mut Bench, number: u8, len: usize) -> Vec<u8> {
 fn frames_cross_the_underlay_encrypted() {
     for ends in [(LOCAL, PEERS), (LOCAL6, PEERS6)] {
         for in_udp in [false, true] {
-            let mut local = Bench::with(|tables| {
-                add_overlay(tables, ends.0, ends.1, ends.0.contains(':'));
-                add_encryption(tables, in_udp);
-            });
+            let mut local = encrypted_bench(ends, ends.0.contains(':'), in_udp);
             let mut remote = peer_bench(0, ends, in_udp);
             for len in (0..67).chain([257, 1_350]) {
                 let request = udp(mac(0), mac(70), v4(0), len);
                 let esp_packet = local.send(0, &request).only(UNDERLAY.0);
-                assert!(
-                    !esp_packet.windows(7).any(|bytes| bytes == [7; 7]),
-                    "{len} bytes in clear"
-                );
+                assert!(esp_packet.windows(7).all(|bytes| bytes != [7; 7]), "{len} bytes in clear");
                 assert_eq!(remote.receive(&esp_packet).only(0), request);
                 let reply = udp6(mac(70), mac(0), v6(70));
                 let esp_packet = remote.send(0, &reply).only(UNDERLAY.0);
@@ -156,30 +139,22 @@ fn frames_cross_the_underlay_encrypted() {
 #[test]
 fn encrypted_network_neither_sends_nor_accepts_cleartext() {
     let mut bench = local_bench();
-    let cleartext = vxlan_from(PEERS[0], &remote_datagram());
-    assert_eq!(bench.receive(&cleartext).dropped, ["cleartext"]);
+    assert_eq!(bench.receive_from_peer(&remote_datagram()).dropped, ["cleartext"]);
     // Cleartext is also dropped without any SA.
-    let mut bench = Bench::with(|tables| {
-        overlay_over_v4(tables);
-        set_encrypted(tables, true);
-    });
-    assert_eq!(bench.receive(&cleartext).dropped, ["cleartext"]);
+    let mut bench = Bench::with(overlay_over_v4).and(|tables| set_encrypted(tables, true));
+    assert_eq!(bench.receive_from_peer(&remote_datagram()).dropped, ["cleartext"]);
     bench.send(0, &udp_between(0, 70)).assert_dropped("no_sa");
     bench.send(0, &arp_request(0, v4(99))).assert_ports(&[1, 2], &["no_sa"]);
     // If a worker has no SA, it drops the packet instead of sending cleartext.
-    bench.change(|tables| {
-        let sa_set = Arc::new(OutboundSet::new(None::<Outbound>));
-        change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sa_set));
-    });
+    let no_sas = Arc::new(OutboundSet::new(None::<Outbound>));
+    bench.change_first_tunnel(|tunnel| tunnel.sealing = Some(no_sas));
     assert_eq!(bench.send(0, &udp_between(0, 70)).dropped, ["no_sa"]);
 }
 
 #[test]
 fn sa_authorizes_only_the_endpoints_of_its_peer() {
-    let mut bench = local_bench();
-    let mut peer_b = ipv4_peer(1);
-    let valid_packet = esp_from_peer(&mut peer_b, 1, 67);
-    assert_eq!(bench.receive(&valid_packet).ports(), [0]);
+    let (mut bench, mut peer_b) = (local_bench(), ipv4_peer(1));
+    assert_eq!(bench.receive(&esp_from_peer(&mut peer_b, 1, 67)).ports(), [0]);
     // The second peer spoofs the addresses of the first peer's endpoint.
     peer_b.change(|tables| tables.set_identity(0, mac(70), &[v4(70).into()]));
     let mut forged_packet = esp_from_peer(&mut peer_b, 0, 67);
@@ -226,15 +201,13 @@ fn add_cleartext_network(tables: &mut Tables) {
     let vni = Vni::new(CLEAR_VNI).unwrap();
     tables.vnis.insert(Some(vni), LEARNING);
     tables.add_mac(LEARNING, mac(80), TUNNELS[0]);
-    change_tunnel(tables, TUNNELS[0], |tunnel| {
-        tunnel.networks.push(Network { segment: LEARNING, vni, sealed: false })
-    });
+    let network = Network { segment: LEARNING, vni, sealed: false };
+    change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks.push(network));
 }
 
 #[test]
 fn one_peer_carries_both_encrypted_and_cleartext_networks() {
-    let mut bench = local_bench();
-    bench.change(add_cleartext_network);
+    let mut bench = local_bench().and(add_cleartext_network);
     let (peer_a, mut peer_b) = (&mut ipv4_peer(0), ipv4_peer(1));
     let inner_frame = udp_between(80, 3);
     bench.send(3, &udp_between(3, 80));
@@ -274,7 +247,7 @@ fn one_peer_carries_both_encrypted_and_cleartext_networks() {
 #[test]
 fn decrypted_packet_with_an_unknown_vni_is_dropped() {
     let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
-    bench.change(|tables| change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks.clear()));
+    bench.change_first_tunnel(|tunnel| tunnel.networks.clear());
     assert_eq!(bench.receive(&esp_from_peer(&mut peer_a, 0, 67)).dropped, ["unknown_vni"]);
 }
 
@@ -324,12 +297,9 @@ fn gso_segments_are_encrypted_even_if_the_transmit_queue_is_flushed_midway() {
 
 #[test]
 fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
-    let mut bench = local_bench();
-    bench.change(|tables| {
-        add_cleartext_network(tables);
-        tables.set_mtu(TUNNELS[0].0, 1_410);
-        change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.clear_mtu = Mtu::new(1_450));
-    });
+    let mut bench = local_bench().and(add_cleartext_network);
+    bench.change(|tables| tables.set_mtu(TUNNELS[0].0, 1_410));
+    bench.change_first_tunnel(|tunnel| tunnel.clear_mtu = Mtu::new(1_450));
     for (port, endpoint_number, max) in [(0, 70, 1_410), (3, 80, 1_450)] {
         let datagram_of = |len| udp(mac(port), mac(endpoint_number), v4(port), len - 28);
         let outcome = bench.send(port.into(), &datagram_of(max));
@@ -337,7 +307,7 @@ fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
         assert!(outcome.out[0].1.len() <= 1_514, "{} bytes", outcome.out[0].1.len());
         let error = bench.send(port.into(), &datagram_of(max + 1)).only(port.into());
         assert_eq!(error[40..42], u16::try_from(max).unwrap().to_be_bytes(), "the reported MTU");
-        let non_ip = too_big::non_ip_frame(port, endpoint_number, max + 1);
+        let non_ip = non_ip_frame(port, endpoint_number, max + 1);
         assert_eq!(bench.send(port.into(), &non_ip).dropped, ["too_big"]);
     }
 }
@@ -348,8 +318,8 @@ fn sequence_numbers_survive_table_updates() {
     for _ in 0..67 {
         let esp_packet = bench.send(0, &udp_between(0, 70)).only(UNDERLAY.0);
         assert_eq!(peer_a.receive(&esp_packet).ports(), [0]);
-        bench.change(|tables| tables.segments.row_mut(SegmentId(7).index()).ageing += 1);
-        peer_a.change(|tables| tables.segments.row_mut(SegmentId(7).index()).ageing += 1);
+        bench.change(|tables| tables.segment_mut(SegmentId(7)).ageing += 1);
+        peer_a.change(|tables| tables.segment_mut(SegmentId(7)).ageing += 1);
         assert_eq!(peer_a.receive(&esp_packet).dropped, ["replayed"]);
     }
 }
@@ -364,19 +334,18 @@ fn rekeying_loses_no_packet() {
     for epoch in 1..=60 {
         let direction = SaDirection::Out(67 * epoch);
         peer_a.change(|tables| tables.inbound.insert(direction.inbound(TUNNELS[0])));
-        bench.change(|tables| {
-            change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = direction.outbound(false));
-        });
+        bench.change_first_tunnel(|tunnel| tunnel.sealing = direction.outbound(false));
         for round in 0..ROUNDS {
             let lengths = (0..127).map(|number| (number + 127 * round) % 1_009);
             let frames: Vec<_> = lengths.map(|len| udp(mac(0), mac(70), v4(0), len)).collect();
-            let batch: Vec<_> = frames.iter().map(|frame| (0, frame.clone())).collect();
+            let batch = crate::service_fragments::on_port(0, frames.clone());
             let previous_batch = std::mem::replace(&mut in_flight, bench.send_all(&batch).frames());
             if !previous_batch.is_empty() {
-                let received_frames = peer_a.send_all(&previous_batch).out;
-                let received_frames: Vec<_> =
-                    received_frames.into_iter().map(|(_, frame, _)| frame).collect();
-                assert!(received_frames == sent, "epoch {epoch}, round {round}");
+                let received = peer_a.send_all(&previous_batch).frames();
+                assert!(
+                    received.iter().map(|(_, frame)| frame).eq(&sent),
+                    "epoch {epoch}, round {round}"
+                );
             }
             sent = frames;
         }
@@ -394,32 +363,25 @@ fn esp_does_not_allocate() {
     bench.receive(&esp_packets[0]);
     bench.send(0, &request);
     for esp_packet in &esp_packets[1..] {
-        for (port, frame) in [(UNDERLAY.0, esp_packet), (0, &request)] {
-            let mut batch = bench.batch_of(port, frame, 1);
-            let old_allocations = allocations();
-            bench.run_pipeline(&mut batch);
-            assert_eq!(allocations(), old_allocations);
-            bench.discard_output();
-        }
+        bench.assert_no_allocation(UNDERLAY.0, esp_packet, 1);
+        bench.assert_no_allocation(0, &request, 1);
     }
 }
 
 #[test]
 fn trace_shows_encryption_and_decryption() {
     let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
-    let trace = bench.trace(0, &udp_between(0, 70));
     let spi = SaDirection::Out(0).spi();
-    assert!(trace.contains(&TraceEvent::Sealed { spi, number: 1 }), "{trace:?}");
+    bench.assert_traced(0, &udp_between(0, 70), TraceEvent::Sealed { spi, number: 1 });
     let packet = esp_from_peer(&mut peer_a, 0, 67);
     let trace = bench.trace(UNDERLAY.0, &packet);
     let ingress_of = |event: &TraceEvent| match event {
         TraceEvent::Entered { port, len, .. } => Some((*port, *len as usize)),
         _ => None,
     };
-    let (len, inner) = (packet.len(), 42 + 67);
-    assert_eq!(ingress_of(&trace[0]), Some((UNDERLAY, len)));
+    assert_eq!(ingress_of(&trace[0]), Some((UNDERLAY, packet.len())));
     assert_eq!(trace[1], TraceEvent::Opened(TUNNELS[0]));
-    assert_eq!(ingress_of(&trace[2]), Some((TUNNELS[0], inner)));
+    assert_eq!(ingress_of(&trace[2]), Some((TUNNELS[0], 42 + 67)));
     let vni = Vni::new(VNI).unwrap();
     assert_eq!(trace[3], TraceEvent::Decapsulated { tunnel: TUNNELS[0], vni, segment: SECURED });
 }
@@ -427,8 +389,7 @@ fn trace_shows_encryption_and_decryption() {
 #[test]
 fn capture_shows_esp_packets_and_inner_frames() {
     let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
-    let mut recording =
-        bench.capture(CaptureSpec { port: None, filter: Filter::ANY, snaplen: 2_048 });
+    let mut recording = bench.capture(ALL_FRAMES);
     let inner_frame = udp_between(70, 0);
     let packet = esp_from_peer(&mut peer_a, 0, 67);
     assert_eq!(bench.receive(&packet).only(0), inner_frame);
@@ -436,15 +397,15 @@ fn capture_shows_esp_packets_and_inner_frames() {
     let frame = udp_between(0, 70);
     let tx_frame = bench.send(0, &frame).only(UNDERLAY.0);
     let expected = [
-        (UNDERLAY, Event::Received, packet.clone()),
-        (TUNNELS[0], Event::Received, inner_frame.clone()),
-        (PortId(0), Event::Sent, inner_frame),
-        (UNDERLAY, Event::Dropped(pipelines::drops::REPLAYED), packet),
-        (PortId(0), Event::Received, frame.clone()),
-        (TUNNELS[0], Event::Sent, frame),
-        (UNDERLAY, Event::Sent, tx_frame),
+        record_of(UNDERLAY.0, Event::Received, &packet),
+        record_of(TUNNELS[0].0, Event::Received, &inner_frame),
+        record_of(0, Event::Sent, &inner_frame),
+        record_of(UNDERLAY.0, Event::Dropped(pipelines::drops::REPLAYED), &packet),
+        record_of(0, Event::Received, &frame),
+        record_of(TUNNELS[0].0, Event::Sent, &frame),
+        record_of(UNDERLAY.0, Event::Sent, &tx_frame),
     ];
-    assert_eq!(take_captured(&mut recording), expected);
+    assert_eq!(take_records(&mut recording), expected);
     assert!(bench.stop_capturing());
 }
 

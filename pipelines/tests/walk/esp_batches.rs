@@ -3,14 +3,13 @@
 use dataplane::ids::WorkerId;
 use dataplane::port::udp::Batch;
 use dataplane::wire::gso::{Finish, Segmentation};
-use pipelines::tables::tunnels::Tunnel;
 
-use crate::esp::{add_encryption, peer_bench};
+use crate::esp::{encrypted_bench, peer_bench};
 use crate::prelude::*;
 
 const MSS: u16 = 1_300;
 
-/// The port of an endpoint that accepts GSO packets. The next constant is a port that does not.
+/// The port of an endpoint that accepts GSO packets.
 const GSO_PORT: u8 = 1;
 const NON_GSO_PORT: u8 = 0;
 
@@ -25,14 +24,8 @@ struct Link {
 impl Link {
     fn new(is_v6: bool) -> Self {
         let ends = if is_v6 { (LOCAL6, PEERS6) } else { (LOCAL, PEERS) };
-        let local = Bench::with(|tables| {
-            add_overlay(tables, ends.0, ends.1, false);
-            add_encryption(tables, true);
-        });
-        let mut peer = peer_bench(0, ends, true);
-        let no_checksum =
-            |tunnel: &mut Tunnel| Arc::make_mut(&mut tunnel.underlay).checksum = false;
-        peer.change(|tables| change_tunnel(tables, TUNNELS[0], no_checksum));
+        let (local, mut peer) = (encrypted_bench(ends, false, true), peer_bench(0, ends, true));
+        peer.change_first_tunnel(|tunnel| Arc::make_mut(&mut tunnel.underlay).checksum = false);
         Self { peer, local, headers_len: if is_v6 { 62 } else { 42 } }
     }
 
@@ -54,9 +47,8 @@ impl Link {
 
 fn gso_packet(to: u8, len: usize) -> (Vec<u8>, Offload) {
     let tcp = ethernet(mac(70), mac(to)).ipv4(v4(70), v4(to), 64).tcp(67, 257, 1, 2).ack(3).psh();
-    let (frame, _) =
-        with_partial_checksum(build(|frame| tcp.write(frame, &counting_bytes(len))), 16);
-    (frame, tcp4_gso(MSS, 34))
+    let frame = build(|frame| tcp.write(frame, &counting_bytes(len)));
+    (with_partial_checksum(frame, 16).0, tcp4_gso(MSS, 34))
 }
 
 /// The frames into which a GSO packet is segmented on the wire.
@@ -128,15 +120,14 @@ fn received_segments_are_merged_across_batches() {
     for is_v6 in [false, true] {
         let mut link = Link::new(is_v6);
         let (frame, offload) = gso_packet(GSO_PORT, 65_000);
-        let esp_datagrams = link.encrypt(&segments(&(frame.clone(), offload)));
-        let outcome = link.receive(&[&esp_datagrams[..44], &esp_datagrams[44..]]);
+        let datagrams = link.encrypt(&segments(&(frame.clone(), offload)));
+        let outcome = link.receive(&[&datagrams[..44], &datagrams[44..]]);
         assert!(outcome.out == [(GSO_PORT.into(), frame, offload)]);
         assert_eq!(link.local.tunnels[0].rx_packets.read(), 1);
 
         let frames = bulk_segments(NON_GSO_PORT);
-        let esp_datagrams = link.encrypt(&frames);
-        let outcome =
-            link.receive(&[&esp_datagrams[..3], &esp_datagrams[3..4], &esp_datagrams[4..]]);
+        let datagrams = link.encrypt(&frames);
+        let outcome = link.receive(&[&datagrams[..3], &datagrams[3..4], &datagrams[4..]]);
         assert!(outcome.out.iter().map(|(_, frame, _)| frame).eq(&frames));
     }
 }
@@ -145,8 +136,8 @@ fn received_segments_are_merged_across_batches() {
 fn merged_tcp_segments_do_not_exceed_the_maximum_outer_ip_length() {
     let mut link = Link::new(false);
     let frames = segments(&gso_packet(GSO_PORT, 65_480));
-    let esp_datagrams = link.encrypt(&frames);
-    let outcome = link.receive(&[&esp_datagrams[..44], &esp_datagrams[44..]]);
+    let datagrams = link.encrypt(&frames);
+    let outcome = link.receive(&[&datagrams[..44], &datagrams[44..]]);
     assert_eq!(outcome.out.len(), 2);
     assert!(delivered_frames(outcome) == frames);
 }
@@ -157,10 +148,10 @@ fn merging_does_not_repair_a_segment_with_a_bad_checksum() {
     for (index, offset) in [0, 4, 9].into_iter().flat_map(|index| [(index, 24), (index, 100)]) {
         let (mut link, mut frames) = (Link::new(false), bulk_segments(GSO_PORT));
         frames[index][offset] ^= 1;
-        let (esp_datagrams, mut unbatched) = (link.encrypt(&frames), Link::new(false).local);
+        let (datagrams, mut unbatched) = (link.encrypt(&frames), Link::new(false).local);
         let expected: Vec<_> =
-            esp_datagrams.iter().flat_map(|datagram| unbatched.receive(datagram).out).collect();
-        let outcome = link.receive(&[&esp_datagrams]);
+            datagrams.iter().flat_map(|datagram| unbatched.receive(datagram).out).collect();
+        let outcome = link.receive(&[&datagrams]);
         let corrupt_output = (GSO_PORT.into(), frames[index].clone(), Offload::PLAIN);
         assert_eq!(outcome.out.contains(&corrupt_output), expected.contains(&corrupt_output));
         assert!(delivered_frames(outcome).iter().eq(expected.iter().map(|(_, frame, _)| frame)));
@@ -171,16 +162,16 @@ fn merging_does_not_repair_a_segment_with_a_bad_checksum() {
 fn invalid_datagram_is_dropped_from_its_batch() {
     type Damage = fn(&mut [Vec<u8>]);
     let cases: [(&str, Damage); 4] = [
-        ("bad_icv", |esp_datagrams| esp_datagrams[4][257] ^= 1),
-        ("unknown_spi", |esp_datagrams| esp_datagrams[4][42] ^= 1),
-        ("not_tunneled", |esp_datagrams| esp_datagrams[4][42..46].fill(0)),
-        ("replayed", |esp_datagrams| esp_datagrams[4] = esp_datagrams[3].clone()),
+        ("bad_icv", |datagrams| datagrams[4][257] ^= 1),
+        ("unknown_spi", |datagrams| datagrams[4][42] ^= 1),
+        ("not_tunneled", |datagrams| datagrams[4][42..46].fill(0)),
+        ("replayed", |datagrams| datagrams[4] = datagrams[3].clone()),
     ];
     for (reason, damage) in cases {
         let (mut link, mut frames) = (Link::new(false), bulk_segments(GSO_PORT));
-        let mut esp_datagrams = link.encrypt(&frames);
-        damage(&mut esp_datagrams);
-        let outcome = link.receive(&[&esp_datagrams]);
+        let mut datagrams = link.encrypt(&frames);
+        damage(&mut datagrams);
+        let outcome = link.receive(&[&datagrams]);
         frames.remove(4);
         assert_eq!(outcome.dropped, [reason]);
         assert!(delivered_frames(outcome) == frames, "{reason}");
@@ -190,9 +181,9 @@ fn invalid_datagram_is_dropped_from_its_batch() {
 #[test]
 fn outer_ecn_mark_reaches_only_the_segments_of_its_own_batch() {
     let (mut link, frames) = (Link::new(false), bulk_segments(GSO_PORT));
-    let mut esp_datagrams = link.encrypt(&frames);
-    esp_datagrams[5][15] |= 0b11;
-    let outcome = link.receive(&[&esp_datagrams[..5], &esp_datagrams[5..]]);
+    let mut datagrams = link.encrypt(&frames);
+    datagrams[5][15] |= 0b11;
+    let outcome = link.receive(&[&datagrams[..5], &datagrams[5..]]);
     assert_eq!(outcome.dropped, ["congested"], "the segments are not ECN-capable");
     assert!(delivered_frames(outcome) == frames[..5]);
 }
@@ -203,8 +194,8 @@ fn udp_datagrams_and_other_flows_are_not_merged() {
     let datagram = udp(mac(70), mac(GSO_PORT), v4(70), usize::from(MSS) + 12);
     let (first, second) = (bulk_segments(GSO_PORT), bulk_segments(NON_GSO_PORT));
     let frames = [&first[0], &second[1], &first[1], &datagram, &datagram].map(Vec::clone);
-    let esp_datagrams = link.encrypt(&frames);
-    let outcome = link.receive(&[&esp_datagrams]);
+    let datagrams = link.encrypt(&frames);
+    let outcome = link.receive(&[&datagrams]);
     let by_port = [1, 0, 2, 3, 4].map(|index| &frames[index]);
     assert!(outcome.out.iter().map(|(_, frame, _)| frame).eq(by_port));
 }

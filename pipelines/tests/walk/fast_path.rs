@@ -20,7 +20,7 @@ enum Step {
     /// Sends one batch from a port. Each frame is repeated the given number of times.
     Send(u8, Vec<(Frame, usize)>),
     Change(Change),
-    Wait(u64),
+    Wait(Duration),
 }
 
 #[derive(Debug, Clone)]
@@ -84,11 +84,7 @@ fn compare_paths(hosts: Hosts, is_encrypted: bool) {
                     bench.change(|tables| change.apply(tables, initial_tables));
                 }
             }
-            Step::Wait(seconds) => {
-                benches
-                    .iter_mut()
-                    .for_each(|bench| bench.advance_clock(Duration::from_secs(*seconds)));
-            }
+            Step::Wait(time) => benches.iter_mut().for_each(|bench| bench.advance_clock(*time)),
         }
         let [fast, slow, missed] =
             benches.each_mut().map(|bench| (bench.counters(), conntrack_state(bench)));
@@ -148,7 +144,7 @@ fn steps() -> impl Strategy<Value = Step> {
         60 => (port, runs).prop_map(|(port, runs)| Step::Send(port, runs)),
         2 => Just(Step::Change(Change::Reset)),
         3 => changes().prop_map(Step::Change),
-        1 => (0..12_u64).prop_map(Step::Wait),
+        1 => (0..12_u64).prop_map(Duration::from_secs).prop_map(Step::Wait),
     ]
 }
 

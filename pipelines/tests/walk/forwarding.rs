@@ -1,6 +1,7 @@
 //! Learning, ageing, moves, floods, MTU and GSO packets.
 
 use crate::prelude::*;
+use crate::too_big;
 
 #[test]
 fn frame_for_a_learned_mac_goes_only_to_its_port() {
@@ -8,7 +9,7 @@ fn frame_for_a_learned_mac_goes_only_to_its_port() {
     assert_eq!(bench.send(3, &between(70, 71)).ports(), [4, 5], "71 is unknown");
     assert_eq!(bench.send(4, &between(71, 70)).ports(), [3]);
     assert_eq!(bench.send(3, &between(70, 71)).ports(), [4]);
-    assert_eq!(bench.learning_counters.learned.read(), 2);
+    assert_eq!(bench.learning.learned.read(), 2);
     // The address is unknown in other networks.
     assert_eq!(bench.send(0, &udp_between(0, 70)).ports(), [1, 2]);
 }
@@ -20,7 +21,7 @@ fn frame_for_a_moved_mac_goes_to_its_new_port() {
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [3]);
     bench.send(4, &between(70, 71));
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [4]);
-    assert_eq!(bench.learning_counters.moved.read(), 1);
+    assert_eq!(bench.learning.moved.read(), 1);
     // A frame for the moved address that arrives on its new port is dropped as a hairpin.
     assert_eq!(bench.send(4, &between(71, 70)).dropped, ["hairpin"]);
 }
@@ -42,9 +43,9 @@ fn port_learns_no_more_than_its_mac_limit() {
     let mut bench = Bench::new();
     let limit = u8::try_from(MAC_LIMIT).unwrap();
     (70..70 + limit).for_each(|host| drop(bench.send(3, &between(host, 99))));
-    assert_eq!(bench.learning_counters.refused.read(), 0);
+    assert_eq!(bench.learning.refused.read(), 0);
     bench.send(3, &between(99, 98));
-    assert_eq!(bench.learning_counters.refused.read(), 1);
+    assert_eq!(bench.learning.refused.read(), 1);
     assert_eq!(bench.send(4, &between(71, 99)).ports(), [3, 5], "99 was not learned");
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [3], "70 was");
 }
@@ -53,30 +54,26 @@ fn port_learns_no_more_than_its_mac_limit() {
 fn learned_mac_is_ignored_after_its_port_number_is_reused() {
     let mut bench = Bench::new();
     bench.send(3, &between(70, 71));
-    bench.change(|tables| {
-        let row = tables.ports.row_mut(3);
-        row.generation = row.generation.next();
-    });
+    bench.change(|tables| tables.port_mut(3).generation = tables.port(PortId(3)).generation.next());
     assert_eq!(bench.send(4, &between(71, 70)).ports(), [3, 5], "the stale entry is ignored");
     bench.send(3, &between(70, 71));
-    bench.change(|tables| tables.ports.row_mut(3).role = Role::Endpoint(ISOLATED));
+    bench.change(|tables| tables.port_mut(3).role = Role::Endpoint(ISOLATED));
     bench.send(4, &between(71, 70)).assert_ports(&[5], &["stale_egress"]);
 }
 
 #[test]
 fn broadcast_reaches_every_other_port() {
     let mut bench = Bench::new();
-    let frame = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
+    let frame = broadcast(3);
     for (port, others) in [(3, [4, 5]), (4, [3, 5]), (5, [3, 4])] {
         let outcome = bench.send(port, &frame);
         outcome.assert_ports(&others, &[]);
         assert!(outcome.out.iter().all(|(_, copy, _)| *copy == frame));
     }
     // In an isolated network, a flood has no receiver.
-    let frame = udp(mac(6), MacAddr::BROADCAST, v4(6), 67);
-    assert_eq!(bench.send(6, &frame).dropped, ["no_receiver"]);
-    bench
-        .change(|tables| tables.segment_mut(LEARNING).members = vec![PortId(3), PortId(77)].into());
+    assert_eq!(bench.send(6, &broadcast(6)).dropped, ["no_receiver"]);
+    let members = Arc::new(vec![PortId(3), PortId(77)]);
+    bench.change(|tables| tables.segment_mut(LEARNING).members = members);
     bench.send(3, &broadcast(3)).assert_dropped("no_queue");
 }
 
@@ -92,48 +89,40 @@ fn egress_port_mtu_is_enforced() {
             let max_frame = tagged(&udp(mac(from), mac(to), v4(from), mtu - 28), tags);
             assert_eq!(bench.send(from.into(), &max_frame).only(to.into()), max_frame);
             let too_long = tagged(&udp(mac(from), mac(to), v4(from), mtu - 27), tags);
-            let error = bench.send(from.into(), &too_long).only(from.into());
-            assert_eq!(usize::from(too_big::reported_mtu(&error, &too_long)), mtu);
+            assert_eq!(usize::from(bench.reported_mtu(from.into(), &too_long)), mtu);
         }
     }
-}
-
-fn gso_packet(from: u8, to: u8, len: usize, gso_size: u16) -> (Vec<u8>, Offload) {
-    (tcp(from, to, len), tcp4_gso(gso_size, 34))
 }
 
 #[test]
 fn gso_packet_stays_whole_for_a_port_with_offload() {
     let mut bench = Bench::new();
-    let (frame, offload) = gso_packet(0, 1, 60_000, 1_448);
-    assert_eq!(bench.send_with(0, &frame, offload).out, [(1, frame, offload)]);
-    let (frame, offload) = gso_packet(0, 1, 60_000, 1_461);
-    let error = bench.send_with(0, &frame, offload).only(0);
+    let (frame, offload) = (tcp(0, 1, 60_000), tcp4_gso(1_448, 34));
+    assert_eq!(bench.send_with(0, &frame, offload).out, [(1, frame.clone(), offload)]);
+    let error = bench.send_with(0, &frame, tcp4_gso(1_461, 34)).only(0);
     assert_eq!(too_big::reported_mtu(&error, &frame), 1_500, "its segments are too long");
 }
 
 #[test]
 fn gso_packet_is_segmented_for_a_port_without_offload() {
     let mut bench = Bench::new();
-    let (frame, offload) = gso_packet(1, 2, 60_000, 1_448);
-    let outcome = bench.send_with(1, &frame, offload);
-    assert_eq!(outcome.out.len(), 60_000_usize.div_ceil(1_448));
-    assert!(outcome.out.iter().all(|(port, ..)| *port == 2));
+    let frame = tcp(1, 2, 60_000);
+    let outcome = bench.send_with(1, &frame, tcp4_gso(1_448, 34));
+    assert_eq!(outcome.ports(), vec![2; 60_000_usize.div_ceil(1_448)]);
     let mut payload = Vec::new();
     for (_, segment, offload) in &outcome.out {
         assert_ne!(offload.checksum, Checksum::Partial);
         payload.extend_from_slice(tcp_payload(segment));
     }
     assert_eq!(payload, frame[54..]);
-    let (frame, offload) = gso_packet(1, 2, 60_000, 1_461);
-    let error = bench.send_with(1, &frame, offload).only(1);
+    let error = bench.send_with(1, &frame, tcp4_gso(1_461, 34)).only(1);
     assert_eq!(too_big::reported_mtu(&error, &frame), 1_500);
 }
 
 #[test]
 fn offload_metadata_that_contradicts_the_headers_is_dropped() {
     let mut bench = Bench::new();
-    let (frame, offload) = gso_packet(1, 2, 3_000, 1_448);
+    let (frame, offload) = (tcp(1, 2, 3_000), tcp4_gso(1_448, 34));
     for invalid_offload in [
         Offload { gso: Gso::Tcp6, ..offload },
         Offload { gso: Gso::Udp, ..offload },
@@ -142,12 +131,8 @@ fn offload_metadata_that_contradicts_the_headers_is_dropped() {
     ] {
         bench.send_with(1, &frame, invalid_offload).assert_dropped("bad_offload");
     }
-    let (tiny_segments, offload) = gso_packet(1, 2, 60_000, 7);
-    assert_eq!(
-        bench.send_with(1, &tiny_segments, offload).dropped,
-        ["bad_offload"],
-        "8,572 segments"
-    );
+    // This packet would have 8,572 segments.
+    bench.send_with(1, &tcp(1, 2, 60_000), tcp4_gso(7, 34)).assert_dropped("bad_offload");
     let out_of_bounds = partial_checksum(60_000, 6);
     bench.send_with(1, &udp_between(1, 2), out_of_bounds).assert_dropped("bad_offload");
 }

@@ -31,6 +31,60 @@ pub(crate) fn ip_headers(macs: [MacAddr; 2], ips: [IpAddr; 2]) -> PacketBuilderS
 
 pub(crate) type Sockets = [(IpAddr, u16); 2];
 
+pub(crate) fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+pub(crate) fn ip_of(port: u8, is_v6: bool) -> IpAddr {
+    if is_v6 { v6(port).into() } else { v4(port).into() }
+}
+
+/// An endpoint's IPv4 address with a transport port.
+pub(crate) fn v4_end(endpoint: u8, port: u16) -> (IpAddr, u16) {
+    (v4(endpoint).into(), port)
+}
+
+pub(crate) fn socket((address, port): (IpAddr, u16)) -> Socket {
+    Socket { address: address.into(), port }
+}
+
+/// A packet between two sockets. A TCP segment without payload is a SYN.
+pub(crate) fn packet(macs: [MacAddr; 2], ends: Sockets, protocol: u8, payload: &[u8]) -> Vec<u8> {
+    let [(from, source), (to, destination)] = ends;
+    let ip = ip_headers(macs, [from, to]);
+    build(|frame| match protocol {
+        TCP if payload.is_empty() => ip.tcp(source, destination, 1, 2).syn().write(frame, payload),
+        TCP => ip.tcp(source, destination, 1, 2).ack(7).write(frame, payload),
+        protocol::SCTP => {
+            let ports = [source, destination].map(u16::to_be_bytes).concat();
+            ip.write(frame, protocol.into(), &[&ports[..], &[7; 8], payload].concat())
+        }
+        _ => ip.udp(source, destination).write(frame, payload),
+    })
+}
+
+/// A TCP segment with these flags, or else a UDP datagram, with `len` bytes of payload.
+pub(crate) fn segment(macs: [MacAddr; 2], ends: Sockets, flags: Option<u8>, len: usize) -> Vec<u8> {
+    let [(from, source), (to, destination)] = ends;
+    let ip = ip_headers(macs, [from, to]);
+    let payload = vec![7; len];
+    let Some(flags) = flags else {
+        return build(|frame| ip.udp(source, destination).write(frame, &payload));
+    };
+    let mut header = etherparse::TcpHeader::new(source, destination, 1, 2);
+    [header.syn, header.ack, header.fin, header.rst] =
+        [SYN, ACK, FIN, RST].map(|flag| flags & flag != 0);
+    build(|frame| ip.tcp_header(header).write(frame, &payload))
+}
+
+/// A packet's source port, or an echo's identifier.
+pub(crate) fn source_port(frame: &[u8]) -> u16 {
+    let l4 = if frame[12] == 8 { 34 } else { 54 };
+    let is_echo = [1, 58].contains(&frame[if l4 == 34 { 23 } else { 20 }]);
+    let offset = if is_echo { l4 + 4 } else { l4 };
+    u16::from_be_bytes([frame[offset], frame[offset + 1]])
+}
+
 pub(crate) fn partial_checksum(csum_start: u16, csum_offset: u16) -> Offload {
     Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
 }
@@ -130,12 +184,34 @@ pub(crate) fn echo(from: MacAddr, to: MacAddr, ip: ([u8; 4], [u8; 4]), len: usiz
     build(|frame| builder.write(frame, &counting_bytes(len)))
 }
 
-/// Turns an IPv4 packet into the first fragment of a longer datagram.
-pub(crate) fn as_first_fragment(mut frame: Vec<u8>) -> Vec<u8> {
-    let (mut header, _) = etherparse::Ipv4Header::from_slice(&frame[14..]).unwrap();
-    (header.dont_fragment, header.more_fragments) = (false, true);
-    header.write(&mut &mut frame[14..]).unwrap();
+/// An echo request from an endpoint to the gateway.
+pub(crate) fn ping_gateway(from: u8, len: usize) -> Vec<u8> {
+    echo(mac(from), GATEWAY, (v4(from), V4_GATEWAY), len)
+}
+
+/// Overwrites bytes of an IPv4 packet's frame, and updates the header checksum.
+pub(crate) fn patch_ipv4(mut frame: Vec<u8>, offset: usize, bytes: &[u8]) -> Vec<u8> {
+    frame[offset..][..bytes.len()].copy_from_slice(bytes);
+    fill_checksum(&mut frame[14..34]);
     frame
+}
+
+pub(crate) fn with_class(frame: Vec<u8>, class: u8) -> Vec<u8> {
+    patch_ipv4(frame, 15, &[class])
+}
+
+pub(crate) fn with_dont_fragment(frame: Vec<u8>) -> Vec<u8> {
+    patch_ipv4(frame, 20, &[0x40])
+}
+
+/// A frame with an experimental ethertype and `len` bytes of payload.
+pub(crate) fn non_ip_frame(from: u8, to: u8, len: usize) -> Vec<u8> {
+    [&mac(to).0[..], &mac(from).0, &[0x88, 0xb5], &counting_bytes(len)].concat()
+}
+
+/// Turns an IPv4 packet into the first fragment of a longer datagram.
+pub(crate) fn as_first_fragment(frame: Vec<u8>) -> Vec<u8> {
+    patch_ipv4(frame, 20, &[0x20])
 }
 
 pub(crate) fn echo6(from: MacAddr, to: MacAddr, ip: ([u8; 16], [u8; 16]), len: usize) -> Vec<u8> {
@@ -172,7 +248,6 @@ pub(crate) struct Icmp<'f> {
     pub(crate) macs: [MacAddr; 2],
     pub(crate) addresses: [IpAddr; 2],
     pub(crate) hop_limit: u8,
-    /// The type and the code.
     pub(crate) type_and_code: (u8, u8),
     /// Bytes 4 to 7 of the ICMP header, such as the MTU or the echo identifier and sequence number.
     pub(crate) rest_of_header: u32,
@@ -227,11 +302,8 @@ impl Neighbor {
     }
 
     pub(crate) fn frame(&self) -> Vec<u8> {
-        let mut body = self.target.to_vec();
-        if let Some((kind, mac)) = self.option {
-            body.extend([kind, 1]);
-            body.extend(mac.0);
-        }
+        let option = self.option.map(|(kind, mac)| [&[kind, 1][..], &mac.0].concat());
+        let body = [self.target.to_vec(), option.unwrap_or_default()].concat();
         let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, self.target[15]];
         let kind = Icmpv6Type::Unknown { type_u8: self.icmp_type, code_u8: 0, bytes5to8: [0; 4] };
         let dst_mac = MacAddr([0x33, 0x33, 0xff, 0, 0, self.target[15]]);

@@ -2,7 +2,7 @@
 
 use pipelines::tables::Limits;
 
-use crate::egress_nat::{EXTERNAL, HOST, SNAT_ADDRESSES, add_egress_nat, source_port};
+use crate::egress_nat::add_egress_nat;
 use crate::prelude::*;
 
 const GATEWAYS: [&str; 2] = ["10.0.9.1", "fd00:9::1"];
@@ -15,15 +15,12 @@ pub(crate) fn add_routes(tables: &mut Tables) {
 }
 
 fn bench() -> Bench {
-    Bench::with(|tables| {
-        add_egress_nat(tables);
-        add_routes(tables);
-    })
+    Bench::with(add_egress_nat).and(add_routes)
 }
 
 /// A UDP datagram from endpoint 0 with this source port, sent to the gateway's MAC address.
 fn outbound_udp(source: u16, (to, port): (&str, u16), payload: &[u8]) -> Vec<u8> {
-    packet([mac(0), GATEWAY], [(address(0, false), source), (ip(to), port)], UDP, payload)
+    packet([mac(0), GATEWAY], [v4_end(0, source), (ip(to), port)], UDP, payload)
 }
 
 fn source_ip(frame: &[u8]) -> IpAddr {
@@ -37,11 +34,11 @@ fn packets_via_the_host_keep_their_addresses_and_ttl() {
         let (endpoint, remote) = ((address(0, to.is_ipv6()), 700), (to, 2049));
         for protocol in [TCP, UDP] {
             let frame = packet([mac(0), GATEWAY], [endpoint, remote], protocol, b"odd");
-            let expected = packet([GATEWAY, mac(HOST)], [endpoint, remote], protocol, b"odd");
-            assert_eq!(bench.send(0, &frame).only(HOST.into()), expected);
-            let reply = packet([mac(HOST), GATEWAY], [remote, endpoint], protocol, b"reply");
+            let expected = packet(TO_HOST, [endpoint, remote], protocol, b"odd");
+            assert_eq!(bench.send(0, &frame).only(HOST), expected);
+            let reply = packet(FROM_HOST, [remote, endpoint], protocol, b"reply");
             let expected = packet([GATEWAY, mac(0)], [remote, endpoint], protocol, b"reply");
-            assert_eq!(bench.send(HOST.into(), &reply).only(0), expected);
+            assert_eq!(bench.send(HOST, &reply).only(0), expected);
         }
     }
 }
@@ -49,25 +46,22 @@ fn packets_via_the_host_keep_their_addresses_and_ttl() {
 #[test]
 fn gre_and_out_of_order_fragments_are_routed_to_the_kernel() {
     let mut bench = bench();
-    let mut gre = outbound_udp(67, (EXTERNAL[0], 257), b"odd");
-    gre[23] = 47;
-    fill_checksum(&mut gre[14..34]);
+    let gre = patch_ipv4(outbound_udp(67, (EXTERNAL[0], 257), b"odd"), 23, &[47]);
     let fragments = fragment_packet(&outbound_udp(67, (EXTERNAL[0], 257), &[7; 4001]), 7);
     for frame in fragments.iter().rev().chain([&gre]) {
-        assert_eq!(bench.send(0, frame).only(HOST.into())[12..], frame[12..]);
+        assert_eq!(bench.send(0, frame).only(HOST)[12..], frame[12..]);
     }
 }
 
 #[test]
 fn network_with_a_duplicate_subnet_uses_snat() {
     let mut bench = bench();
-    let (endpoint, remote) = ((address(0, false), 50_000), (ip(EXTERNAL[0]), 443));
-    let frame =
-        bench.send(6, &packet([mac(6), GATEWAY], [endpoint, remote], UDP, b"?")).only(HOST.into());
+    let (endpoint, remote) = (v4_end(0, 50_000), (ip(EXTERNAL[0]), 443));
+    let frame = bench.send(6, &packet([mac(6), GATEWAY], [endpoint, remote], UDP, b"?")).only(HOST);
     assert_eq!(source_ip(&frame), ip(SNAT_ADDRESSES[0]));
     let snat_socket = (ip(SNAT_ADDRESSES[0]), source_port(&frame));
-    let reply = packet([mac(HOST), GATEWAY], [remote, snat_socket], UDP, b"!");
-    assert_eq!(bench.send(HOST.into(), &reply).ports(), [6]);
+    let reply = packet(FROM_HOST, [remote, snat_socket], UDP, b"!");
+    assert_eq!(bench.send(HOST, &reply).ports(), [6]);
     // This network cannot reach the host, because the host's route to the same subnet leads to the other network.
     let to_host = packet([mac(6), GATEWAY], [endpoint, (ip(GATEWAYS[0]), 80)], TCP, b"");
     assert_eq!(bench.send(6, &to_host).ports(), [0_u16; 0]);
@@ -77,46 +71,35 @@ fn network_with_a_duplicate_subnet_uses_snat() {
 fn existing_connection_keeps_snat_after_the_host_gets_a_route() {
     let mut bench = Bench::with(add_egress_nat);
     let datagram_from = |port| outbound_udp(port, (EXTERNAL[0], 443), b"?");
-    let translated = bench.send(0, &datagram_from(50_000)).only(HOST.into());
+    let translated = bench.send(0, &datagram_from(50_000)).only(HOST);
     bench.change(add_routes);
-    assert_eq!(bench.send(0, &datagram_from(50_000)).only(HOST.into()), translated);
-    assert_eq!(
-        source_ip(&bench.send(0, &datagram_from(50_002)).only(HOST.into())),
-        address(0, false)
-    );
+    assert_eq!(bench.send(0, &datagram_from(50_000)).only(HOST), translated);
+    assert_eq!(source_ip(&bench.send(0, &datagram_from(50_002)).only(HOST)), ip_of(0, false));
 }
 
 #[test]
 fn dns_queries_are_punted_and_internal_networks_have_no_egress() {
     let mut bench = bench();
     let datagram_to = |to, port| outbound_udp(67, (to, port), b"?");
-    let query = bench.send(0, &datagram_to(GATEWAYS[0], 53));
-    assert_eq!((query.ports(), query.punted), (vec![], 1));
+    bench.send(0, &datagram_to(GATEWAYS[0], 53)).assert_punted();
     bench.change(|tables| {
-        let routes = &mut tables.segment_mut(SECURED).routes;
-        *routes = routes.as_deref().map(|old| Arc::new(Routes { lead_out: false, ..old.clone() }));
+        Arc::make_mut(tables.segment_mut(SECURED).routes.as_mut().unwrap()).lead_out = false
     });
-    assert_eq!(bench.send(0, &datagram_to(GATEWAYS[0], 80)).ports(), [HOST.into()]);
+    assert_eq!(bench.send(0, &datagram_to(GATEWAYS[0], 80)).ports(), [HOST]);
     assert_eq!(bench.send(0, &datagram_to(EXTERNAL[0], 80)).ports(), [0], "an ICMP error");
 }
 
 #[test]
 fn host_cannot_reach_remote_endpoints_and_endpoints_cannot_forge_vxlan() {
-    let mut bench = Bench::with(|tables| {
-        overlay_over_v4(tables);
-        add_egress_nat(tables);
-        add_routes(tables);
-    });
+    let mut bench = Bench::with(overlay_over_v4).and(add_egress_nat).and(add_routes);
     for destination in ["10.0.9.80", "10.0.9.99"] {
-        let frame =
-            packet([mac(HOST), GATEWAY], [(ip(GATEWAYS[0]), 67), (ip(destination), 80)], TCP, b"");
-        let error = bench.send(HOST.into(), &frame).only(HOST.into());
+        let frame = packet(FROM_HOST, [(ip(GATEWAYS[0]), 67), (ip(destination), 80)], TCP, b"");
+        let error = bench.send(HOST, &frame).only(HOST);
         assert_eq!((error[23], error[34], error[35]), (1, 3, 1), "host unreachable");
     }
-    let to_peer = |port| outbound_udp(67, (PEERS[0], port), &[7; 4001]);
-    for (port, expected) in [(4790, vec![u16::from(HOST)]), (4789, vec![])] {
-        let ports =
-            bench.send(0, &fragment_packet(&to_peer(port), port.to_le_bytes()[0])[0]).ports();
+    for (port, expected) in [(4790, vec![HOST]), (4789, vec![])] {
+        let to_peer = outbound_udp(67, (PEERS[0], port), &[7; 4001]);
+        let ports = bench.send(0, &fragment_packet(&to_peer, port.to_le_bytes()[0])[0]).ports();
         assert!(ports == expected && !ports.contains(&UNDERLAY.0), "{port}: {ports:?}");
     }
 }
@@ -125,22 +108,20 @@ fn host_cannot_reach_remote_endpoints_and_endpoints_cannot_forge_vxlan() {
 fn packet_routed_between_networks_by_the_kernel_is_dropped() {
     let mut bench = bench();
     for source in [address(1, false), ip(SNAT_ADDRESSES[0])] {
-        let frame = packet([mac(HOST), GATEWAY], [(source, 67), (address(0, false), 80)], TCP, b"");
-        assert_eq!(bench.send(HOST.into(), &frame).ports(), [0_u16; 0], "{source}");
+        let frame = packet(FROM_HOST, [(source, 67), v4_end(0, 80)], TCP, b"");
+        assert_eq!(bench.send(HOST, &frame).ports(), [0_u16; 0], "{source}");
     }
 }
 
 #[test]
 fn each_endpoint_has_its_own_punt_limit_for_dns_over_tcp() {
+    let [questions, rest, refusals] = [100; 3].map(RateLimiter::new);
+    let senders = [50, 50].map(RateLimiter::new).into();
+    let limits = Arc::new(Limits { questions, rest, senders, refusals });
     let mut bench = bench();
-    bench.change(|tables| {
-        let [questions, rest, refusals, first, second] =
-            [100, 100, 100, 50, 50].map(RateLimiter::new);
-        let limits = Limits { questions, rest, senders: [first, second].into(), refusals };
-        tables.segment_mut(SECURED).host.as_mut().unwrap().limits = Arc::new(limits);
-    });
+    bench.change(|tables| tables.segment_mut(SECURED).host.as_mut().unwrap().limits = limits);
     let mut count_punts = |port: u8| -> usize {
-        let ends = [(address(port, false), 67), (ip(GATEWAYS[0]), 53)];
+        let ends = [v4_end(port, 67), (ip(GATEWAYS[0]), 53)];
         let segment = packet([mac(port), GATEWAY], ends, TCP, b"");
         (0..20).map(|_| bench.send(port.into(), &segment).punted).sum()
     };

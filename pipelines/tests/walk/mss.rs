@@ -1,6 +1,7 @@
 //! TCP MSS clamping through a tunnel, checked by etherparse.
 
-use etherparse::{TcpHeader, TcpOptionElement};
+use etherparse::TcpHeader;
+use etherparse::TcpOptionElement::{MaximumSegmentSize, Noop, SelectiveAcknowledgementPermitted};
 use proptest::prelude::*;
 
 use crate::prelude::*;
@@ -14,7 +15,6 @@ fn syn(from: u8, to: u8, is_v6: bool, change: impl FnOnce(&mut TcpHeader)) -> Ve
 }
 
 fn with_mss(mss: u16) -> impl FnOnce(&mut TcpHeader) {
-    use TcpOptionElement::{MaximumSegmentSize, Noop, SelectiveAcknowledgementPermitted};
     let options = [Noop, MaximumSegmentSize(mss), SelectiveAcknowledgementPermitted];
     move |header| header.set_options(&options).unwrap()
 }
@@ -26,7 +26,7 @@ fn tcp_header(frame: &[u8]) -> TcpHeader {
 
 fn mss_of(frame: &[u8]) -> Option<u16> {
     tcp_header(frame).options_iterator().find_map(|option| match option {
-        Ok(TcpOptionElement::MaximumSegmentSize(mss)) => Some(mss),
+        Ok(MaximumSegmentSize(mss)) => Some(mss),
         _ => None,
     })
 }
@@ -39,15 +39,13 @@ fn inner_tx_frame(bench: &mut Bench, frame: &[u8]) -> Vec<u8> {
 fn mss_is_clamped_to_the_tunnel_mtu() {
     let mut bench = Bench::with(overlay_over_v4);
     for (is_v6, limit) in [(false, 1_410), (true, 1_390)] {
-        for (mss, expected) in
-            [(1_460, limit), (limit + 1, limit), (limit, limit), (536, 536), (0, 0)]
-        {
+        for mss in [1_460, limit + 1, limit, 536, 0] {
             for ack in [false, true] {
                 let frame = syn(0, 70, is_v6, |header| {
                     with_mss(mss)(header);
                     header.ack = ack;
                 });
-                assert_eq!(mss_of(&inner_tx_frame(&mut bench, &frame)), Some(expected));
+                assert_eq!(mss_of(&inner_tx_frame(&mut bench, &frame)), Some(mss.min(limit)));
             }
         }
     }
@@ -56,12 +54,9 @@ fn mss_is_clamped_to_the_tunnel_mtu() {
 #[test]
 fn mss_from_a_peer_is_clamped_to_the_smaller_mtu_of_both_ports() {
     for (mtu, limit) in [(1_500, 1_410), (1_400, 1_360)] {
-        let mut bench = Bench::with(|tables| {
-            overlay_over_v4(tables);
-            tables.set_mtu(1, mtu);
-        });
-        let packet = vxlan_from(PEERS[0], &syn(70, 1, false, with_mss(8_960)));
-        assert_eq!(mss_of(&bench.receive(&packet).only(1)), Some(limit));
+        let mut bench = Bench::with(overlay_over_v4).and(|tables| tables.set_mtu(1, mtu));
+        let frame = syn(70, 1, false, with_mss(8_960));
+        assert_eq!(mss_of(&bench.receive_from_peer(&frame).only(1)), Some(limit));
     }
 }
 
@@ -90,8 +85,8 @@ fn clamping_keeps_a_partial_checksum_valid() {
 
 #[test]
 fn trace_shows_the_clamped_mss() {
-    let trace = Bench::with(overlay_over_v4).trace(0, &syn(0, 70, false, with_mss(1_460)));
-    assert!(trace.contains(&TraceEvent::Clamped(1_410)), "{trace:?}");
+    let frame = syn(0, 70, false, with_mss(1_460));
+    Bench::with(overlay_over_v4).assert_traced(0, &frame, TraceEvent::Clamped(1_410));
 }
 
 proptest! {
@@ -105,10 +100,8 @@ proptest! {
         mtu in 68u16..2_000,
         corruption in 0usize..8,
     ) {
-        let mut bench = Bench::with(|tables: &mut Tables| {
-            overlay_over_v4(tables);
-            TUNNELS.into_iter().for_each(|port| tables.set_mtu(port.0, mtu.max(150)));
-        });
+        let mut bench = Bench::with(overlay_over_v4);
+        bench.change(|tables| TUNNELS.into_iter().for_each(|port| tables.set_mtu(port.0, mtu.max(150))));
         let options: Vec<u8> = words.concat();
         let mut frame = syn(0, 70, false, |header| header.set_options_raw(&options).unwrap());
         // In some cases, set a TCP data offset that points beyond the packet.
@@ -130,7 +123,6 @@ proptest! {
         let is_valid = before.iter().all(Result::is_ok);
         prop_assert_eq!(before.len(), after.len());
         for (before, after) in before.into_iter().zip(after) {
-            use TcpOptionElement::MaximumSegmentSize;
             match (before, after) {
                 (Ok(MaximumSegmentSize(old)), Ok(MaximumSegmentSize(new))) => {
                     // The MSS may stay unchanged if etherparse finds the options malformed.

@@ -7,7 +7,6 @@ use dataplane::wire::{igmp, mld};
 use etherparse::IpNumber;
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use pipelines::tables::groups::Snooping;
-use pipelines::tables::maps::Neighbor;
 
 use crate::prelude::*;
 
@@ -18,13 +17,11 @@ const LINK_LOCAL_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 /// Ports 1 and 2 and the second peer are members of the group. Port 2 also receives every group.
 fn enable_snooping(tables: &mut Tables) {
     overlay_over_v4(tables);
-    let router_ports = vec![PortId(2)];
-    tables.segment_mut(SECURED).snooping =
-        Some(Arc::new(Snooping { host: PortId(9), open: router_ports }));
-    let group = Neighbor { segment: SECURED, address: IpAddr::from(GROUP).into() };
-    assert!(tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[1]]));
+    let snooping = Snooping { host: HOST_STACK, open: vec![PortId(2)] };
+    tables.segment_mut(SECURED).snooping = Some(Arc::new(snooping));
+    assert!(tables.groups.set(neighbor(GROUP.into()), &[PortId(1), PortId(2), TUNNELS[1]]));
     for port in [PortId(0), PortId(1), PortId(2), TUNNELS[0], TUNNELS[1]] {
-        tables.ports.row_mut(port.index()).messages = Some(Arc::new(RateLimiter::new(20)));
+        tables.port_mut(port.0).messages = rate_limit();
     }
 }
 
@@ -55,15 +52,13 @@ fn link_local_multicast_and_broadcast_are_flooded() {
     let mut bench = Bench::with(enable_snooping);
     let all_ports = [1, 2, UNDERLAY.0, UNDERLAY.0];
     assert_eq!(bench.send(0, &datagram(0, LINK_LOCAL_GROUP)).ports(), all_ports);
-    let broadcast = udp(mac(0), MacAddr::BROADCAST, v4(0), 67);
-    assert_eq!(bench.send(0, &broadcast).ports(), all_ports);
+    assert_eq!(bench.send(0, &broadcast(0)).ports(), all_ports);
 }
 
 #[test]
 fn multicast_from_a_peer_reaches_no_other_peer() {
     let mut bench = Bench::with(enable_snooping);
-    let inner = packet((mac(70), v4(70)), GROUP, IpNumber::UDP, &[0; 67]);
-    assert_eq!(bench.receive(&vxlan_from(PEERS[0], &inner)).ports(), [1, 2]);
+    assert_eq!(bench.receive_from_peer(&datagram(70, GROUP)).ports(), [1, 2]);
 }
 
 #[test]
@@ -101,28 +96,24 @@ fn mld_reports_are_accepted_from_any_link_local_address() {
 #[test]
 fn peers_may_send_proxy_reports_and_queries() {
     let mut bench = Bench::with(enable_snooping);
-    let mut send_from_peer = |inner: &[u8]| bench.receive(&vxlan_from(PEERS[0], inner));
-    assert_eq!(send_from_peer(&report((SNOOPING_MAC, [0; 4]))).punted, 1);
-    assert_eq!(send_from_peer(&report((mac(0), [0; 4]))).dropped, ["spoofed_remote"]);
-    let query = igmp::query(None, std::time::Duration::from_secs(1), 125);
-    let querier = (mac(99), [0; 4]);
-    let query = packet(querier, igmp::ALL_SYSTEMS, IpNumber::IGMP, &query);
-    assert_eq!(send_from_peer(&query).punted, 1, "a bridge may send queries");
+    assert_eq!(bench.receive_from_peer(&report((SNOOPING_MAC, [0; 4]))).punted, 1);
+    assert_eq!(bench.receive_from_peer(&report((mac(0), [0; 4]))).dropped, ["spoofed_remote"]);
+    let query = igmp::query(None, Duration::from_secs(1), 125);
+    let query = packet((mac(99), [0; 4]), igmp::ALL_SYSTEMS, IpNumber::IGMP, &query);
+    assert_eq!(bench.receive_from_peer(&query).punted, 1, "a bridge may send queries");
     let datagram = packet((SNOOPING_MAC, [0; 4]), GROUP, IpNumber::UDP, &[0; 67]);
-    assert_eq!(send_from_peer(&datagram).dropped, ["spoofed_remote"]);
+    assert_eq!(bench.receive_from_peer(&datagram).dropped, ["spoofed_remote"]);
     bench.change(|tables| tables.segment_mut(SECURED).snooping = None);
-    let outcome = bench.receive(&vxlan_from(PEERS[0], &query));
-    assert_eq!(outcome.dropped, ["spoofed_remote"], "snooping is off");
+    assert_eq!(bench.receive_from_peer(&query).dropped, ["spoofed_remote"], "snooping is off");
 }
 
 #[test]
 fn reachability_probes_from_peers_are_punted_and_rate_limited() {
     let mut bench = Bench::with(enable_snooping);
     let probe = Greeting::Hello { to: mac(0) };
-    let mut send_from_peer = |inner: &[u8]| bench.receive(&vxlan_from(PEERS[0], inner));
-    assert_eq!(send_from_peer(&probe.frame(mac(99))).dropped, ["spoofed_remote"]);
-    assert_eq!(send_from_peer(&probe.frame(SNOOPING_MAC)[..20]).dropped, ["spoofed_remote"]);
-    let results: Vec<_> = (0..9).map(|_| send_from_peer(&probe.frame(SNOOPING_MAC))).collect();
+    assert_eq!(bench.receive_from_peer(&probe.frame(mac(99))).dropped, ["spoofed_remote"]);
+    bench.receive_from_peer(&probe.frame(SNOOPING_MAC)[..20]).assert_dropped("spoofed_remote");
+    let results = [(); 9].map(|()| bench.receive_from_peer(&probe.frame(SNOOPING_MAC)));
     assert_eq!(results[0].punted, 1);
     assert!(results.iter().all(|result| result.punted + result.dropped.len() == 1));
     assert_eq!(results[8].dropped, ["punt_limit"]);

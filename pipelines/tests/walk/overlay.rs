@@ -4,7 +4,7 @@ use pipelines::packet::outer::{Ends, Template};
 use pipelines::tables::Unknown;
 use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
 
-use crate::frames::Neighbor as Discovery;
+use crate::capture::{record_of, take_records};
 use crate::prelude::*;
 
 pub(crate) const VNI: u32 = 4097;
@@ -14,38 +14,21 @@ pub(crate) const LOCAL6: &str = "2001:db8::11";
 pub(crate) const PEERS6: [&str; 2] = ["2001:db8::12", "2001:db8::13"];
 const OUTER_MACS: (MacAddr, MacAddr) = (MacAddr([2, 0, 0, 0, 2, 11]), MacAddr([2, 0, 0, 0, 2, 12]));
 
-/// The drop reasons that are tested here.
-pub(crate) const DROP_REASONS: [&str; 10] = [
-    "not_tunneled",
-    "outer_fragment",
-    "outer_checksum",
-    "unknown_peer",
-    "unknown_vni",
-    "spoofed_remote",
-    "split_horizon",
-    "no_next_hop",
-    "congested",
-    "unknown_neighbor",
-];
-
 /// Adds two peers, with endpoints 70 and 71 of the secured network.
 pub(crate) fn add_overlay(tables: &mut Tables, local: &str, peers: [&str; 2], checksum: bool) {
-    let underlay = Underlay { id: UNDERLAY, address: ip(local), port: 4789, checksum };
-    let underlay = Arc::new(underlay);
+    let underlay = Arc::new(Underlay { id: UNDERLAY, address: ip(local), port: 4789, checksum });
     let vni = Vni::new(VNI).unwrap();
-    *tables.ports.row_mut(UNDERLAY.index()) =
+    *tables.port_mut(UNDERLAY.0) =
         Port { role: Role::Underlay(Arc::clone(&underlay)), ..Port::default() };
     tables.vnis.insert(Some(vni), SECURED);
     for ((port, peer), endpoint) in TUNNELS.into_iter().zip(peers).zip([70, 71]) {
-        let source = underlay.address;
-        let ends = Ends { macs: OUTER_MACS, source, destination: ip(peer), port: 4789 };
+        let ends = Ends { macs: OUTER_MACS, source: ip(local), destination: ip(peer), port: 4789 };
         let hops = vec![Template::new(&ends).unwrap()];
         let networks = vec![Network { segment: SECURED, vni, sealed: false }];
         let underlay = Arc::clone(&underlay);
         let tunnel = Arc::new(Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None });
         let (role, mtu) = (Role::Tunnel(tunnel), Mtu::new(1450).unwrap());
-        *tables.ports.row_mut(port.index()) =
-            Port { role, mtu, bars: Bars::PEER, ..Port::default() };
+        *tables.port_mut(port.0) = Port { role, mtu, bars: Bars::PEER, ..Port::default() };
         tables.peers.insert(ip(peer).into(), port);
         tables.add_mac(SECURED, mac(endpoint), port);
         tables.add_neighbors(SECURED, mac(endpoint), &[v4(endpoint).into(), v6(endpoint).into()]);
@@ -61,16 +44,8 @@ pub(crate) fn overlay_over_v4(tables: &mut Tables) {
 }
 
 pub(crate) fn change_tunnel(tables: &mut Tables, port: PortId, change: impl FnOnce(&mut Tunnel)) {
-    let Role::Tunnel(tunnel) = &mut tables.ports.row_mut(port.index()).role else { panic!() };
+    let Role::Tunnel(tunnel) = &mut tables.port_mut(port.0).role else { panic!() };
     change(Arc::make_mut(tunnel));
-}
-
-/// Takes the port, event and bytes of every captured frame.
-pub(crate) fn take_captured(recording: &mut Recording) -> Vec<(PortId, Event, Vec<u8>)> {
-    let mut bytes = Vec::new();
-    let next_record =
-        || recording.take(&mut bytes).map(|record| (record.port, record.event, bytes.clone()));
-    std::iter::from_fn(next_record).collect()
 }
 
 pub(crate) fn vxlan(from: &str, to: &str, vni: u32, inner: &[u8]) -> Vec<u8> {
@@ -214,27 +189,22 @@ fn flood_reaches_peers_with_split_horizon() {
     for (number, peer) in [(2, PEERS[0]), (3, PEERS[1])] {
         assert_eq!(inner_frame_of(&outcome.out[number].1, LOCAL, peer), request);
     }
-    let request = vxlan_from(PEERS[0], &arp_request(70, v4(99)));
-    assert_eq!(bench.receive(&request).ports(), [0, 1, 2]);
+    assert_eq!(bench.receive_from_peer(&arp_request(70, v4(99))).ports(), [0, 1, 2]);
 }
 
 #[test]
 fn storm_control_is_per_peer() {
     let mut bench = Bench::with(overlay_over_v4);
-    bench.change(|tables| {
-        tables.ports.row_mut(TUNNELS[0].index()).storm = Some(Arc::new(RateLimiter::new(20)));
-    });
-    let unknown_unicast = udp_between(70, 99);
-    for flooded_frame in [broadcast(70), unknown_unicast.clone()] {
-        let outcome = bench.receive(&vxlan_from(PEERS[0], &flooded_frame));
-        assert_eq!(outcome.ports(), [0, 1, 2]);
+    bench.change(|tables| tables.port_mut(TUNNELS[0].0).storm = rate_limit());
+    let flooded_frames = [broadcast(70), udp_between(70, 99)];
+    for frame in &flooded_frames {
+        assert_eq!(bench.receive_from_peer(frame).ports(), [0, 1, 2]);
     }
-    for flooded_frame in [broadcast(70), unknown_unicast] {
-        bench.receive(&vxlan_from(PEERS[0], &flooded_frame)).assert_dropped("storm");
+    for frame in &flooded_frames {
+        bench.receive_from_peer(frame).assert_dropped("storm");
     }
-    assert_eq!(bench.receive(&vxlan_from(PEERS[0], &remote_datagram())).ports(), [1]);
-    let other_peer_flood = vxlan_from(PEERS[1], &broadcast(71));
-    assert_eq!(bench.receive(&other_peer_flood).ports(), [0, 1, 2]);
+    assert_eq!(bench.receive_from_peer(&remote_datagram()).ports(), [1]);
+    assert_eq!(bench.receive(&vxlan_from(PEERS[1], &broadcast(71))).ports(), [0, 1, 2]);
 }
 
 #[test]
@@ -242,14 +212,12 @@ fn arp_and_nd_for_known_addresses_are_answered_locally() {
     let mut bench = Bench::with(overlay_over_v4);
     let reply = bench.send(0, &arp_request(0, v4(70))).only(0);
     assert_eq!(arp_reply(&reply).0, [mac(70), mac(0)]);
-    let solicitation = Discovery::solicitation(0, v6(71));
-    let reply = bench.send(0, &solicitation.frame()).only(0);
+    let reply = bench.send(0, &Neighbor::solicitation(0, v6(71)).frame()).only(0);
     assert_eq!(reply[54], 136, "an advertisement");
     assert_eq!(reply[6..12], mac(71).0);
     assert_eq!(reply[58] & 0x80, 0, "the router flag is clear");
     // A peer's ARP request is flooded and not answered, since the peer has already failed to resolve it.
-    let request = vxlan_from(PEERS[0], &arp_request(70, v4(71)));
-    assert_eq!(bench.receive(&request).ports(), [0, 1, 2]);
+    assert_eq!(bench.receive_from_peer(&arp_request(70, v4(71))).ports(), [0, 1, 2]);
     // A request for the sender's own address is an announcement.
     bench.change(|tables| tables.add_neighbors(SECURED, mac(0), &[v4(0).into()]));
     assert_eq!(bench.send(0, &arp_request(0, v4(0))).ports().len(), 4);
@@ -263,15 +231,12 @@ fn gso_packet_is_segmented_with_complete_checksums() {
     let (frame, _) = with_partial_checksum(tcp(1, 70, 4 * 1_396 + 67), 16);
     let outcome = bench.send_with(1, &frame, tcp4_gso(1_396, 34));
     assert_eq!(outcome.ports(), [UNDERLAY.0; 5]);
-    let mut ports = Vec::new();
     for (number, (_, outer, offload)) in outcome.out.iter().enumerate() {
         assert!(!offload.is_super());
         let segment = inner_frame_of(outer, LOCAL, PEERS[0]);
         assert_eq!(tcp_payload(&segment).len(), if number == 4 { 67 } else { 1_396 });
-        ports.push(outer[34..36].to_vec());
+        assert_eq!(source_port(outer), source_port(&outcome.out[0].1), "a flow has one port");
     }
-    ports.dedup();
-    assert_eq!(ports.len(), 1, "a flow has one source port");
 }
 
 #[test]
@@ -280,24 +245,18 @@ fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
     // The expected ECN value, indexed by outer and then inner ECN. An outer CE on an inner Not-ECT packet is dropped instead.
     let ecn_table = [[0, 1, 2, 3], [0, 1, 1, 3], [0, 1, 2, 3], [0, 3, 3, 3]];
     for (outer, inner_ecn) in (0..4_u8).flat_map(|outer| (0..4_u8).map(move |ecn| (outer, ecn))) {
-        let ecn = ecn_table[usize::from(outer)][usize::from(inner_ecn)];
-        let expected = ((outer, inner_ecn) != (3, 0)).then_some(ecn);
-        let mut inner_frame = remote_datagram();
-        set_class(&mut inner_frame, 0xb8 | inner_ecn);
-        let mut packet = vxlan_from(PEERS[0], &inner_frame);
-        set_class(&mut packet, 0x28 | outer);
-        let outcome = bench.receive(&packet);
-        match expected {
-            Some(ecn) => {
-                let output = outcome.only(1);
-                assert_eq!(output[15], 0xb8 | ecn, "{outer} outside, {inner_ecn} inside");
-                assert!(Sum::of(&output[14..34]).is_right());
-            }
-            None => assert_eq!(outcome.dropped, ["congested"]),
+        let packet = vxlan_from(PEERS[0], &with_class(remote_datagram(), 0xb8 | inner_ecn));
+        let outcome = bench.receive(&with_class(packet, 0x28 | outer));
+        if (outer, inner_ecn) == (3, 0) {
+            assert_eq!(outcome.dropped, ["congested"]);
+            continue;
         }
+        let (output, ecn) =
+            (outcome.only(1), ecn_table[usize::from(outer)][usize::from(inner_ecn)]);
+        assert_eq!(output[15], 0xb8 | ecn, "{outer} outside, {inner_ecn} inside");
+        assert!(Sum::of(&output[14..34]).is_right());
     }
-    let mut frame = udp_between(0, 70);
-    set_class(&mut frame, 0xb8 | 2);
+    let frame = with_class(udp_between(0, 70), 0xb8 | 2);
     assert_eq!(bench.send(0, &frame).only(UNDERLAY.0)[15], 0xb8 | 2);
     let mut frame = udp6(mac(0), mac(70), v6(0));
     (frame[14], frame[15]) = (0x6b, 0xb0);
@@ -305,20 +264,12 @@ fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
     assert_eq!(bench.send(0, &frame).only(UNDERLAY.0)[15], 0xba);
 }
 
-pub(crate) fn set_class(frame: &mut [u8], class: u8) {
-    frame[15] = class;
-    fill_checksum(&mut frame[14..34]);
-}
-
 #[test]
 fn flows_spread_over_source_ports_and_next_hops() {
-    let mut bench = Bench::with(|tables| {
-        overlay_over_v4(tables);
-        let second_hop_macs = (OUTER_MACS.0, MacAddr([2, 0, 0, 0, 2, 99]));
-        let (source, destination) = (ip(LOCAL), ip(PEERS[0]));
-        let ends = Ends { macs: second_hop_macs, source, destination, port: 4789 };
-        change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.hops.push(Template::new(&ends).unwrap()));
-    });
+    let macs = (OUTER_MACS.0, MacAddr([2, 0, 0, 0, 2, 99]));
+    let second_hop = Ends { macs, source: ip(LOCAL), destination: ip(PEERS[0]), port: 4789 };
+    let mut bench = Bench::with(overlay_over_v4);
+    bench.change_first_tunnel(|tunnel| tunnel.hops.push(Template::new(&second_hop).unwrap()));
     let mut hop_counts = std::collections::HashMap::new();
     for port in 0..67u16 {
         let mut frame = udp_between(0, 70);
@@ -327,7 +278,7 @@ fn flows_spread_over_source_ports_and_next_hops() {
         let second_output = bench.send(0, &frame).only(UNDERLAY.0);
         assert_eq!(output, second_output, "a flow keeps its next hop and source port");
         *hop_counts.entry(output[..6].to_vec()).or_insert(0) += 1;
-        assert!(u16::from_be_bytes([output[34], output[35]]) >= 49_152);
+        assert!(source_port(&output) >= 49_152);
     }
     assert_eq!(hop_counts.len(), 2);
     assert!(hop_counts.values().all(|&flows| flows > 67 / 4), "{hop_counts:?}");
@@ -337,13 +288,11 @@ fn flows_spread_over_source_ports_and_next_hops() {
 fn nothing_is_sent_to_a_peer_without_a_next_hop_or_outside_the_network() {
     let mut bench = Bench::with(overlay_over_v4);
     let frame = udp_between(0, 70);
-    bench.change(|tables| change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.hops.clear()));
+    bench.change_first_tunnel(|tunnel| tunnel.hops.clear());
     assert_eq!(bench.send(0, &frame).dropped, ["no_next_hop"]);
-    bench.change(|tables| {
-        change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks[0].segment = LEARNING)
-    });
+    bench.change_first_tunnel(|tunnel| tunnel.networks[0].segment = LEARNING);
     assert_eq!(bench.send(0, &frame).dropped, ["stale_egress"]);
-    assert_eq!(bench.receive(&vxlan_from(PEERS[0], &remote_datagram())).dropped, ["unknown_vni"]);
+    assert_eq!(bench.receive_from_peer(&remote_datagram()).dropped, ["unknown_vni"]);
 }
 
 #[test]
@@ -373,9 +322,9 @@ fn trace_shows_decapsulation_and_encapsulation() {
     assert_eq!((*port, *len as usize), (UNDERLAY, remote_datagram().len()));
     let (tunnel, vni, segment) = (TUNNELS[0], Vni::new(VNI).unwrap(), SECURED);
     assert!(trace.contains(&TraceEvent::Decapsulated { tunnel, vni, segment }), "{trace:?}");
-    let trace = bench.trace(0, &udp_between(0, 70));
-    let is_encapsulated = |event: &TraceEvent| matches!(event, TraceEvent::Encapsulated { vni: found, .. } if *found == vni);
-    assert!(trace.iter().any(is_encapsulated), "{trace:?}");
+    let frame = udp_between(0, 70);
+    let source_port = source_port(&bench.send(0, &frame).only(UNDERLAY.0));
+    bench.assert_traced(0, &frame, TraceEvent::Encapsulated { vni, source_port });
 }
 
 #[test]
@@ -393,28 +342,25 @@ fn trace_filter_matches_the_peer_port_and_the_underlay_port() {
 #[test]
 fn capture_shows_inner_frames_at_the_peer_and_outer_ones_at_the_underlay() {
     let mut bench = Bench::with(overlay_over_v4);
-    let host = Some(IpAddr::from(v4(70)));
-    let filter = Filter { host, ..Filter::ANY };
+    let filter = Filter { host: Some(v4(70).into()), ..Filter::ANY };
     let mut recording = bench.capture(CaptureSpec { port: None, filter, snaplen: 2_048 });
     let packet = vxlan_from(PEERS[0], &remote_datagram());
     bench.receive(&packet);
     let expected = [
-        (UNDERLAY, Event::Received, packet),
-        (TUNNELS[0], Event::Received, remote_datagram()),
-        (PortId(1), Event::Sent, remote_datagram()),
+        record_of(UNDERLAY.0, Event::Received, &packet),
+        record_of(TUNNELS[0].0, Event::Received, &remote_datagram()),
+        record_of(1, Event::Sent, &remote_datagram()),
     ];
-    assert_eq!(take_captured(&mut recording), expected);
-    let mut frame = udp_between(0, 70);
-    frame[30..34].copy_from_slice(&v4(70));
+    assert_eq!(take_records(&mut recording), expected);
+    let mut frame = patch_ipv4(udp_between(0, 70), 30, &v4(70));
     frame[40..42].fill(0);
-    fill_checksum(&mut frame[14..34]);
     let output = bench.send(0, &frame).only(UNDERLAY.0);
     let expected = [
-        (PortId(0), Event::Received, frame.clone()),
-        (TUNNELS[0], Event::Sent, frame),
-        (UNDERLAY, Event::Sent, output),
+        record_of(0, Event::Received, &frame),
+        record_of(TUNNELS[0].0, Event::Sent, &frame),
+        record_of(UNDERLAY.0, Event::Sent, &output),
     ];
-    assert_eq!(take_captured(&mut recording), expected);
+    assert_eq!(take_records(&mut recording), expected);
     assert!(bench.stop_capturing());
 }
 
@@ -425,9 +371,8 @@ fn inner_checksum_is_completed_even_if_the_underlay_has_offload() {
     let mut bench = Bench::with(overlay_over_v4);
     let original = tcp(1, 70, 67);
     let (partial, offload) = with_partial_checksum(original.clone(), 16);
-    for capabilities in
-        [Capabilities { checksum: true, ..Capabilities::default() }, Capabilities::VNET]
-    {
+    let checksum_only = Capabilities { checksum: true, ..Capabilities::default() };
+    for capabilities in [checksum_only, Capabilities::VNET] {
         bench.replace_port(UNDERLAY, capabilities);
         let outcome = bench.send_with(1, &partial, offload);
         assert_eq!(outcome.ports(), [UNDERLAY.0]);
@@ -439,14 +384,13 @@ fn inner_checksum_is_completed_even_if_the_underlay_has_offload() {
 
 #[test]
 fn outer_checksum_is_verified_unless_the_device_has_done_so() {
-    const UDP_START: u16 = 34;
     let (mut bench, inner) = (Bench::with(overlay_over_v4), remote_datagram());
     let mut packet = vxlan_from(PEERS[0], &inner);
     assert_eq!(bench.receive(&packet).only(1), inner);
     packet[40..42].copy_from_slice(&[0x12, 0x34]);
     assert_eq!(bench.receive(&packet).dropped, ["outer_checksum"]);
     for checksum in [Checksum::Partial, Checksum::Verified] {
-        let offload = Offload { checksum, csum_start: UDP_START, csum_offset: 6, ..Offload::PLAIN };
+        let offload = Offload { checksum, ..partial_checksum(34, 6) };
         assert_eq!(bench.send_with(UNDERLAY.0, &packet, offload).only(1), inner);
     }
 }

@@ -4,15 +4,12 @@ use std::collections::HashSet;
 
 use pipelines::packet::class::Codepoint;
 use pipelines::packet::rewrite::Ends;
-use pipelines::tables::policy::{Flow, Policy, Ranges, Rules};
+use pipelines::tables::policy::{Flow, Ranges};
 use proptest::prelude::*;
 
 use crate::prelude::*;
-use crate::services::{request, service};
-use crate::{frames, service_errors, vlan};
-
-/// The drop reason that is tested here.
-pub(crate) const DROP_REASONS: [&str; 1] = ["denied"];
+use crate::services::request;
+use crate::{service_errors, vlan};
 
 pub(crate) const ANY: Rule =
     Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
@@ -26,7 +23,12 @@ fn host_range(address: impl Into<IpAddr>) -> Option<Ranges> {
 /// Sets an endpoint's ACL. An empty one denies everything.
 pub(crate) fn set_acl(tables: &mut Tables, port: u8, rules: &[Rule]) {
     let rules = Some(Arc::new(Rules::new(rules.to_vec())));
-    tables.ports.row_mut(port.into()).policy = Some(Arc::new(Policy { rules, marking: None }));
+    tables.port_mut(port.into()).policy = Some(Arc::new(Policy { rules, marking: None }));
+}
+
+pub(crate) fn set_dscp(tables: &mut Tables, port: u8, dscp: u8) {
+    let policy = Policy { rules: None, marking: Codepoint::new(dscp) };
+    tables.port_mut(port.into()).policy = Some(Arc::new(policy));
 }
 
 fn datagram(from: u8, source: u16, to: u8, destination: u16, is_v6: bool) -> Vec<u8> {
@@ -36,10 +38,9 @@ fn datagram(from: u8, source: u16, to: u8, destination: u16, is_v6: bool) -> Vec
 
 #[test]
 fn outbound_only_acl_admits_only_replies_of_allowed_flows() {
-    let outbound_dns = Rule { protocol: Some(UDP), ports: Some(53..=53), ..OUTBOUND_ONLY };
+    let outbound_dns = [Rule { protocol: Some(UDP), ports: Some(53..=53), ..OUTBOUND_ONLY }];
     for is_v6 in [false, true] {
-        let mut bench =
-            Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_dns)));
+        let mut bench = Bench::with(|tables| set_acl(tables, 0, &outbound_dns));
         let request = datagram(0, 67, 1, 53, is_v6);
         let reply = datagram(1, 53, 0, 67, is_v6);
         assert_eq!(bench.send(1, &reply).dropped, ["denied"], "there was no request");
@@ -55,8 +56,7 @@ fn outbound_only_acl_admits_only_replies_of_allowed_flows() {
         ] {
             bench.send(port, &frame).assert_dropped("denied");
         }
-        let trace = bench.trace(0, &request);
-        assert!(trace.contains(&TraceEvent::Followed), "{trace:?}");
+        bench.assert_traced(0, &request, TraceEvent::Followed);
         let unrelated = datagram(1, 1, 2, 2, is_v6);
         assert_eq!(bench.send(1, &unrelated).ports(), [2], "other endpoints have no ACL");
     }
@@ -66,17 +66,12 @@ fn outbound_only_acl_admits_only_replies_of_allowed_flows() {
 fn endpoint_rules_take_precedence_over_network_rules() {
     let deny = Rule { allows: false, to: host_range(v4(1)), ..ANY };
     let mut bench = Bench::with(|tables| {
-        for port in 0..3 {
-            tables.ports.row_mut(port).policy = Some(Arc::default());
-        }
+        (0..3).for_each(|port| tables.port_mut(port).policy = Some(Arc::default()));
         *tables.rules.row_mut(SECURED.index()) = Some(Arc::new(Rules::new(vec![deny, ANY])));
     });
     assert_eq!(bench.send(0, &datagram(0, 1, 1, 2, false)).dropped, ["denied"]);
     assert_eq!(bench.send(0, &datagram(0, 1, 2, 2, false)).ports(), [2]);
-    bench.change(|tables| {
-        set_acl(tables, 0, &[ANY]);
-        set_acl(tables, 1, &[ANY]);
-    });
+    bench.change(|tables| (0..2).for_each(|port| set_acl(tables, port, &[ANY])));
     assert_eq!(bench.send(0, &datagram(0, 1, 1, 2, false)).ports(), [1]);
     assert_eq!(bench.send(2, &datagram(2, 1, 1, 2, false)).dropped, ["denied"]);
 }
@@ -86,13 +81,10 @@ fn acl_never_blocks_arp_or_packets_for_the_gateway() {
     let mut bench = Bench::with(|tables| set_acl(tables, 0, &[]));
     assert_eq!(bench.send(0, &arp_request(0, v4(1))).ports(), [1, 2]);
     assert_eq!(bench.send(1, &arp_request(1, v4(0))).ports(), [0, 2]);
-    let echo = frames::echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67);
-    assert_eq!(bench.send(0, &echo).ports(), [0], "the gateway answers");
-    let echo = frames::echo(mac(0), mac(1), (v4(0), v4(1)), 67);
+    assert_eq!(bench.send(0, &ping_gateway(0, 67)).ports(), [0], "the gateway answers");
+    let echo = echo(mac(0), mac(1), (v4(0), v4(1)), 67);
     assert_eq!(bench.send(0, &echo).dropped, ["denied"]);
-    // A non-IP ethertype.
-    let mut non_ip = echo;
-    non_ip[12..14].copy_from_slice(&[0x88, 0xb5]);
+    let non_ip = non_ip_frame(0, 1, 67);
     assert_eq!(bench.send(0, &non_ip).dropped, ["denied"]);
     bench.change(|tables| set_acl(tables, 0, &[ANY]));
     assert_eq!(bench.send(0, &non_ip).ports(), [1]);
@@ -116,8 +108,7 @@ fn icmp_errors_about_allowed_flows_pass() {
     assert_eq!(bench.send(0, &gre_packet).ports(), [1]);
     assert_eq!(bench.send(1, &error_about(&gre_packet)).ports(), [0]);
     // Errors pass as long as the current rules allow the flow.
-    let outbound_udp = Rule { protocol: Some(UDP), ..OUTBOUND_ONLY };
-    bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_udp)));
+    bench.change(|tables| set_acl(tables, 0, &[Rule { protocol: Some(UDP), ..OUTBOUND_ONLY }]));
     assert_eq!(bench.send(1, &error_about(&request)).ports(), [0]);
     assert_eq!(bench.send(1, &error_about(&gre_packet)).dropped, ["denied"]);
 }
@@ -138,21 +129,18 @@ fn rule_changes_apply_to_the_next_packet() {
 
 /// A segment between a client at port 0 and an SSH server at port 1.
 fn ssh_segment(to_server: bool, payload: &[u8]) -> Vec<u8> {
-    let ends = [(ip_of(0, false), 40_000), (ip_of(1, false), 22)];
-    let (macs, ends) =
-        if to_server { ([mac(0), mac(1)], ends) } else { ([mac(1), mac(0)], [ends[1], ends[0]]) };
-    packet(macs, ends, TCP, payload)
+    let (client, server) = (v4_end(0, 40_000), v4_end(1, 22));
+    match to_server {
+        true => packet([mac(0), mac(1)], [client, server], TCP, payload),
+        false => packet([mac(1), mac(0)], [server, client], TCP, payload),
+    }
 }
 
 #[test]
 fn new_acl_evaluates_an_existing_connection_in_its_original_direction() {
     let no_ssh = Rule { allows: false, protocol: Some(TCP), ports: Some(22..=22), ..ANY };
-    let outbound_ssh = Rule { protocol: Some(TCP), ports: Some(22..=22), ..OUTBOUND_ONLY };
-    for before in [vec![ANY], vec![]] {
-        let mut bench = Bench::new();
-        if !before.is_empty() {
-            bench.change(|tables| set_acl(tables, 0, &before));
-        }
+    let outbound_ssh = [Rule { protocol: Some(TCP), ports: Some(22..=22), ..OUTBOUND_ONLY }];
+    for mut bench in [Bench::with(|tables| set_acl(tables, 0, &[ANY])), Bench::new()] {
         assert_eq!(bench.send(0, &ssh_segment(true, b"")).ports(), [1]);
         assert_eq!(bench.send(1, &ssh_segment(false, b"hello")).ports(), [0]);
         // Both directions are denied, whichever sends first.
@@ -162,12 +150,12 @@ fn new_acl_evaluates_an_existing_connection_in_its_original_direction() {
             assert_eq!(bench.send(0, &ssh_segment(true, b"hello")).dropped, ["denied"]);
         }
         // Once the rules allow the outbound connection, its mid-stream replies pass, although conntrack has no entry for it.
-        bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_ssh)));
+        bench.change(|tables| set_acl(tables, 0, &outbound_ssh));
         assert_eq!(bench.send(1, &ssh_segment(false, b"hello")).ports(), [0]);
         assert_eq!(bench.send(0, &ssh_segment(true, b"hello")).ports(), [1]);
     }
     // A SYN from the server's port is not taken for a reply.
-    let mut bench = Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_ssh)));
+    let mut bench = Bench::with(|tables| set_acl(tables, 0, &outbound_ssh));
     assert_eq!(bench.send(1, &ssh_segment(false, b"")).dropped, ["denied"]);
 }
 
@@ -192,8 +180,8 @@ fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
 /// A host behind an uplink can spoof the endpoint's own address as the source.
 #[test]
 fn spoofed_reply_does_not_admit_a_later_syn() {
-    let mut bench = vlan::bench_with(|tables| set_acl(tables, 4, &[OUTBOUND_ONLY]));
-    let [attacker, victim] = [(ip_of(88, false), 40_000), (ip_of(4, false), 22)];
+    let mut bench = vlan::bench().and(|tables| set_acl(tables, 4, &[OUTBOUND_ONLY]));
+    let [attacker, victim] = [v4_end(88, 40_000), v4_end(4, 22)];
     let mut is_delivered = |ends, payload: &[u8]| {
         let frame = packet([mac(88), mac(67)], ends, TCP, payload);
         bench.send(vlan::UPLINK, &vlan::tagged(&frame, 257)).ports().contains(&vlan::VM)
@@ -233,7 +221,7 @@ fn ipv6_extension_headers_cannot_hide_ports_from_an_acl() {
 
 #[test]
 fn acl_applies_to_a_trunk_endpoint() {
-    let mut bench = vlan::bench_with(|tables| set_acl(tables, 4, &[]));
+    let mut bench = vlan::bench().and(|tables| set_acl(tables, 4, &[]));
     let mut to_vm = datagram(0, 1, 1, 2, false);
     to_vm[..6].copy_from_slice(&mac(67).0);
     // The destination is unknown, so the frame is flooded, but the VM's ACL denies its copy.
@@ -248,29 +236,22 @@ fn backend_with_an_acl_reaches_itself_through_its_vip() {
     for protocol in [TCP, UDP] {
         let (to, ports) = (host_range(ip(VIPS[0])), Some(80..=80));
         let allow_vip = Rule { protocol: Some(protocol), to, ports, ..OUTBOUND_ONLY };
-        let mut bench = Bench::with(|tables| {
-            set_services(tables, [service(VIPS[0], protocol, &[(0, 1)])]);
-            set_acl(tables, 0, &[allow_vip]);
-        });
-        let (endpoint, vip) = (ip_of(0, false), ip(VIPS[0]));
+        let mut bench = Bench::with(|tables| set_acl(tables, 0, &[allow_vip]));
+        bench.change(|tables| set_services(tables, [service(VIPS[0], protocol, &[(0, 1)])]));
+        let backend = v4_end(0, 8080);
         for payload in [&b""[..], b"odd"] {
             assert_eq!(bench.send(0, &request(1_000, VIPS[0], protocol, payload)).ports(), [0]);
-            let reply =
-                packet([mac(0), GATEWAY], [(endpoint, 8080), (vip, 1_000)], protocol, b"answer");
+            let reply = packet([mac(0), GATEWAY], [backend, (VIP.0, 1_000)], protocol, b"answer");
             assert_eq!(bench.send(0, &reply).ports(), [0]);
         }
-        let other_flow =
-            packet([mac(0), mac(1)], [(endpoint, 8080), (ip_of(1, false), 1)], protocol, b"");
+        let other_flow = packet([mac(0), mac(1)], [backend, v4_end(1, 1)], protocol, b"");
         assert_eq!(bench.send(0, &other_flow).dropped, ["denied"]);
     }
 }
 
 #[test]
 fn dscp_is_set_on_the_endpoints_packets() {
-    let marking = Codepoint::new(46);
-    let mut bench = Bench::with(|tables| {
-        tables.ports.row_mut(0).policy = Some(Arc::new(Policy { rules: None, marking }));
-    });
+    let mut bench = Bench::with(|tables| set_dscp(tables, 0, 46));
     let v4 = bench.send(0, &datagram(0, 1, 1, 2, false)).only(1);
     assert_eq!(v4[15], 46 << 2);
     let v6 = bench.send(0, &datagram(0, 1, 1, 2, true)).only(1);
@@ -279,7 +260,6 @@ fn dscp_is_set_on_the_endpoints_packets() {
     assert_eq!(reply[15], 0);
 }
 
-/// A step of the test: an endpoint gets new rules, or a packet is sent.
 #[derive(Debug, Clone)]
 enum Event {
     Rules(u8, Vec<Rule>),
@@ -377,8 +357,8 @@ proptest! {
                 }
                 Event::Packet(from, to, _) if from.0 == to.0 => {}
                 Event::Packet(from, to, kind) => {
-                    let sockets = [from, to].map(|(port, number)| (ip_of(port, false), number));
-                    let ends = sockets.map(|(address, port)| Socket { address: address.into(), port });
+                    let sockets = [from, to].map(|(port, number)| v4_end(port, number));
+                    let ends = sockets.map(socket);
                     let passes = endpoints[usize::from(from.0)].check_packet(Direction::Sent, kind, ends)
                         && endpoints[usize::from(to.0)].check_packet(Direction::Received, kind, ends);
                     let payload = if kind == PacketKind::Syn { &b""[..] } else { b"odd" };
@@ -393,8 +373,7 @@ proptest! {
 
 #[test]
 fn icmp_rule_matches_icmpv6_but_not_tcp() {
-    let socket = |host, port| Socket { address: ip_of(host, false).into(), port };
-    let ends = Ends { source: socket(0, 1), destination: socket(1, 80) };
+    let ends = Ends { source: socket(v4_end(0, 1)), destination: socket(v4_end(1, 80)) };
     let rules = Rules::new(vec![Rule { protocol: Some(protocol::ICMP), ..ANY }]);
     assert_eq!(rules.judge(&Flow::new(Direction::Sent, protocol::ICMPV6, &ends)), Some((0, true)));
     assert_eq!(rules.judge(&Flow::new(Direction::Sent, TCP, &ends)), None);

@@ -24,30 +24,29 @@ pub(crate) use pipelines::observe::capture::{CaptureSpec, Event, Recording};
 pub(crate) use pipelines::observe::filter::Filter;
 pub(crate) use pipelines::observe::trace::{TraceEvent, Tracer};
 pub(crate) use pipelines::packet::address::Socket;
-pub(crate) use pipelines::tables::conntrack::{Connection, IdleTimeout, Phase};
-pub(crate) use pipelines::tables::policy::{Direction, Rule};
-pub(crate) use pipelines::tables::published::Frontend;
+pub(crate) use pipelines::tables::conntrack::{self, Connection, IdleTimeout, Phase};
+pub(crate) use pipelines::tables::policy::{Direction, Policy, Rule, Rules};
+pub(crate) use pipelines::tables::published::{Frontend, Published};
 pub(crate) use pipelines::tables::rate_limit::RateLimiter;
 pub(crate) use pipelines::tables::routes::{Routes, Subnet};
-pub(crate) use pipelines::tables::services::{Backend, Service, Services, Settings};
+pub(crate) use pipelines::tables::services::{Backend, Balance, Service, Services, Settings};
 pub(crate) use pipelines::tables::snat::KernelEgress;
 pub(crate) use pipelines::tables::{Bars, Identity, Port, Role, Tables};
 pub(crate) use rtrb::RingBuffer;
 
 pub(crate) use crate::bench::*;
-pub(crate) use crate::egress_nat::source_port;
+pub(crate) use crate::egress_nat::{EXTERNAL, FROM_HOST, HOST, SNAT_ADDRESSES, TO_HOST};
 pub(crate) use crate::frames::*;
-pub(crate) use crate::offload::segment;
 pub(crate) use crate::overlay::{
-    LOCAL, LOCAL6, PEERS, PEERS6, VNI, add_overlay, change_tunnel, overlay_over_v4, set_class,
-    vxlan_from,
+    LOCAL, LOCAL6, PEERS, PEERS6, VNI, add_overlay, change_tunnel, overlay_over_v4, vxlan_from,
 };
 pub(crate) use crate::policy::{ANY, OUTBOUND_ONLY, set_acl};
 pub(crate) use crate::published::{
-    CLIENT, PUBLISHED_PORT, ROUTER, UNDERLAY_MAC, backend_host, backend_reply, backend_socket,
-    client_reply, icmp_error, publish,
+    CLIENT, FROM_ROUTER, PUBLISHED, PUBLISHED_PORT, ROUTER, TO_ROUTER, backend_host, backend_reply,
+    backend_socket, icmp_error, publish, quoted,
 };
-pub(crate) use crate::routing::{add_routing, address, ip};
+pub(crate) use crate::routing::{add_routing, address};
 pub(crate) use crate::service_fragments::fragment_packet;
-pub(crate) use crate::services::{VIPS, ip_of, packet, service, set_services};
-pub(crate) use crate::too_big;
+pub(crate) use crate::services::{
+    VIP, VIPS, service, set_backends, set_services, with_backends, with_settings,
+};

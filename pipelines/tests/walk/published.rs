@@ -1,27 +1,28 @@
-//! Published ports: an external client, the host that it connects to (the entry host), and a local or remote backend.
+//! Published ports: an external client, the host that it connects to (the ingress host), and a local or remote backend.
 
 use etherparse::Icmpv4Type;
 use etherparse::icmpv4::DestUnreachableHeader;
 use pipelines::tables::prefixes::NextHops;
-use pipelines::tables::published::Published;
 use pipelines::tables::snat::DirectEgress;
 
 use crate::prelude::*;
 
-/// The drop reason that is tested here.
-pub(crate) const DROP_REASONS: [&str; 1] = ["no_backend"];
-
 pub(crate) const ROUTER: MacAddr = MacAddr([2, 0, 0, 0, 2, 1]);
-pub(crate) const UNDERLAY_MAC: MacAddr = MacAddr([2, 0, 0, 0, 2, 11]);
+const UNDERLAY_MAC: MacAddr = MacAddr([2, 0, 0, 0, 2, 11]);
+/// The source and destination MAC addresses of frames from and to external clients.
+pub(crate) const FROM_ROUTER: [MacAddr; 2] = [ROUTER, UNDERLAY_MAC];
+pub(crate) const TO_ROUTER: [MacAddr; 2] = [UNDERLAY_MAC, ROUTER];
 pub(crate) const CLIENT: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7)), 50_000);
 pub(crate) const PUBLISHED_PORT: u16 = 8080;
-pub(crate) const BACKEND_PORT: u16 = 80;
+/// The published port at the address `LOCAL`.
+pub(crate) const PUBLISHED: (IpAddr, u16) =
+    (IpAddr::V4(Ipv4Addr::new(192, 0, 2, 11)), PUBLISHED_PORT);
 
 /// Configures a host at underlay address `local` that publishes a service with these backends.
 pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backends: &[(u8, u16)]) {
     add_overlay(tables, local, peers, false);
     let backend = |&(endpoint, weight): &(u8, u16)| Backend {
-        socket: Socket { address: IpAddr::from(v4(endpoint)).into(), port: BACKEND_PORT },
+        socket: socket(backend_socket(endpoint)),
         station: mac(endpoint),
         weight,
     };
@@ -44,9 +45,8 @@ pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backen
 
 /// Builds a conntrack entry from the addresses and ports of its client, service and backend.
 pub(crate) fn conntrack_entry(protocol: u8, ends: [(IpAddr, u16); 3], mac: MacAddr) -> Connection {
-    let [client, service, backend] = ends.map(|(ip, port)| Socket { address: ip.into(), port });
-    let idle = if protocol == TCP { IdleTimeout::TCP } else { IdleTimeout::UDP };
-    let (segment, source) = (SECURED, client.port);
+    let [client, service, backend] = ends.map(socket);
+    let (segment, source, idle) = (SECURED, client.port, IdleTimeout::of(protocol));
     Connection { segment, protocol, client, source, service, backend, station: mac, idle }
 }
 
@@ -64,13 +64,17 @@ pub(crate) fn backend_host(backends: &[(u8, u16)]) -> Bench {
     })
 }
 
+/// The ingress host and the host of its only backend, endpoint 70.
+fn two_hosts() -> (Bench, Bench) {
+    (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]))
+}
+
 pub(crate) fn request(local: &str, protocol: u8, payload: &[u8]) -> Vec<u8> {
-    let entry = (local.parse().unwrap(), PUBLISHED_PORT);
-    packet([ROUTER, UNDERLAY_MAC], [CLIENT, entry], protocol, payload)
+    packet(FROM_ROUTER, [CLIENT, (ip(local), PUBLISHED_PORT)], protocol, payload)
 }
 
 pub(crate) fn backend_socket(endpoint: u8) -> (IpAddr, u16) {
-    (v4(endpoint).into(), BACKEND_PORT)
+    v4_end(endpoint, 80)
 }
 
 pub(crate) fn backend_request(endpoint: u8, protocol: u8, payload: &[u8]) -> Vec<u8> {
@@ -83,7 +87,7 @@ pub(crate) fn backend_reply(endpoint: u8, client: (IpAddr, u16), protocol: u8) -
 
 /// A backend's reply as it leaves the host at `LOCAL` for the client.
 pub(crate) fn client_reply(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
-    packet([UNDERLAY_MAC, ROUTER], [(ip(LOCAL), PUBLISHED_PORT), client], protocol, b"answer")
+    packet(TO_ROUTER, [PUBLISHED, client], protocol, b"answer")
 }
 
 #[test]
@@ -99,11 +103,10 @@ fn external_client_reaches_a_local_backend() {
     }
 }
 
-/// The test carries the tunnel packets between the two switches.
 #[test]
 fn remote_backend_sees_the_external_clients_source_address() {
     for protocol in [TCP, UDP] {
-        let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
+        let (mut entry, mut remote) = two_hosts();
         for payload in [&b""[..], b"odd"] {
             let vxlan = entry.relay(&request(LOCAL, protocol, payload));
             assert_eq!(remote.receive(&vxlan).only(1), backend_request(70, protocol, payload));
@@ -116,28 +119,24 @@ fn remote_backend_sees_the_external_clients_source_address() {
 /// The backend's host sends its reset probe (a SYN-ACK) first. A Linux client ignores a second probe for half a second.
 #[test]
 fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
-    let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
-    let (frontend, backend) = ((ip(LOCAL), PUBLISHED_PORT), backend_socket(70));
-    let request = |flags| segment([ROUTER, UNDERLAY_MAC], [CLIENT, frontend], Some(flags), 0);
-    let reply = |flags| segment([mac(70), GATEWAY], [backend, CLIENT], Some(flags), 0);
+    let (mut entry, mut remote) = two_hosts();
+    let request = |flags| segment(FROM_ROUTER, [CLIENT, PUBLISHED], Some(flags), 0);
+    let reply = |flags| segment([mac(70), GATEWAY], [backend_socket(70), CLIENT], Some(flags), 0);
     for flags in [SYN, ACK] {
         remote.receive(&entry.relay(&request(flags))).only(1);
         // The second SYN-ACK is the one that heddle sends to provoke the reset.
         entry.relay(&remote.send(1, &reply(SYN | ACK)).only(UNDERLAY.0));
     }
     let [data, reset] = [ACK, RST].map(|flags| remote.send(1, &reply(flags)).only(UNDERLAY.0));
-    let now = entry.now().tick();
-    assert_eq!(entry.switch().state().connections.abort(now, |_| false).len(), 1);
+    assert_eq!(entry.abort(|_| false), 1);
     assert_eq!(entry.receive(&data).dropped, ["no_backend"]);
-    let expected = segment([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], Some(RST), 0);
-    assert_eq!(entry.relay(&reset), expected);
+    assert_eq!(entry.relay(&reset), segment(TO_ROUTER, [PUBLISHED, CLIENT], Some(RST), 0));
 }
 
 /// The ingress host does not know yet that the backend is draining.
 #[test]
 fn draining_backend_accepts_connections_that_another_host_selected() {
-    let mut entry = ingress_host(&[(70, 1)]);
-    let vxlan = entry.relay(&request(LOCAL, TCP, b""));
+    let vxlan = ingress_host(&[(70, 1)]).relay(&request(LOCAL, TCP, b""));
     assert_eq!(backend_host(&[(70, 0)]).receive(&vxlan).ports(), [1]);
     let direct_outcome = backend_host(&[(70, 0)]).receive(&request(PEERS[0], TCP, b""));
     assert_eq!(direct_outcome.ports(), [UNDERLAY.0], "a new client at this host is rejected");
@@ -148,35 +147,31 @@ fn relayed_connection_ends_when_its_backend_mac_changes() {
     let connection = |entry, dst_mac| {
         conntrack_entry(UDP, [CLIENT, (ip(entry), PUBLISHED_PORT), backend_socket(70)], dst_mac)
     };
-    backend_host(&[(70, 1)]).change(|tables| {
-        assert!(tables.serves(&connection(LOCAL, mac(70))));
-        assert!(!tables.serves(&connection(LOCAL, mac(71))));
-        assert!(tables.serves(&connection(PEERS[0], ROUTER)), "the client entered at this host");
-    });
+    let tables = backend_host(&[(70, 1)]).tables();
+    assert!(tables.serves(&connection(LOCAL, mac(70))));
+    assert!(!tables.serves(&connection(LOCAL, mac(71))));
+    assert!(tables.serves(&connection(PEERS[0], ROUTER)), "the client entered at this host");
 }
 
-/// A client uses one source port to reach one backend through two entry hosts.
+/// A client uses one source port to reach one backend through two ingress hosts.
 #[test]
 fn same_client_port_via_two_hosts_makes_two_connections() {
-    let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
-    let vxlan = entry.relay(&request(LOCAL, TCP, b""));
-    let relayed_request = remote.receive(&vxlan).only(1);
+    let (mut entry, mut remote) = two_hosts();
+    let relayed_request = remote.receive(&entry.relay(&request(LOCAL, TCP, b""))).only(1);
     let direct_request = remote.receive(&request(PEERS[0], TCP, b"")).only(1);
     assert_eq!(source_port(&relayed_request), 50_000);
     assert_eq!(source_port(&direct_request), 50_000 ^ 1 << 14);
     let reply = |port| backend_reply(70, (CLIENT.0, port), TCP);
     let vxlan = remote.send(1, &reply(source_port(&relayed_request))).only(UNDERLAY.0);
     assert_eq!(entry.receive(&vxlan).ports(), [UNDERLAY.0]);
-    let frontend = (ip(PEERS[0]), PUBLISHED_PORT);
-    let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], TCP, b"answer");
+    let expected = packet(TO_ROUTER, [(ip(PEERS[0]), PUBLISHED_PORT), CLIENT], TCP, b"answer");
     assert_eq!(remote.send(1, &reply(source_port(&direct_request))).only(UNDERLAY.0), expected);
 }
 
 #[test]
 fn unpublished_ports_and_addresses_are_dropped() {
     let mut bench = ingress_host(&[]);
-    let entry = (ip(LOCAL), PUBLISHED_PORT + 1);
-    let frame = packet([ROUTER, UNDERLAY_MAC], [CLIENT, entry], TCP, b"");
+    let frame = packet(FROM_ROUTER, [CLIENT, (ip(LOCAL), PUBLISHED_PORT + 1)], TCP, b"");
     assert_eq!(bench.receive(&frame).dropped, ["not_tunneled"]);
     assert_eq!(bench.receive(&request("192.0.2.99", TCP, b"")).dropped, ["not_tunneled"]);
 }
@@ -186,6 +181,11 @@ pub(crate) fn icmp_error(macs: [MacAddr; 2], ends: [IpAddr; 2], quoted: &[u8]) -
     let too_big = DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1_400 };
     let error = ip_headers(macs, ends).icmpv4(Icmpv4Type::DestinationUnreachable(too_big));
     build(|frame| error.write(frame, &quoted[14..42]))
+}
+
+/// A router's ICMP error about the reply to a client.
+pub(crate) fn router_error(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
+    icmp_error(FROM_ROUTER, [ip("203.0.113.1"), PUBLISHED.0], &client_reply(client, protocol))
 }
 
 /// The source and destination of the packet that an ICMP error quotes.
@@ -198,52 +198,39 @@ pub(crate) fn quoted(error: &[u8]) -> [(IpAddr, u16); 2] {
 
 #[test]
 fn icmp_errors_are_relayed_between_client_and_remote_backend() {
-    let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
-    let vxlan = entry.relay(&request(LOCAL, UDP, b"?"));
-    let rx_frame = remote.receive(&vxlan).only(1);
-    let (backend, frontend) = (backend_socket(70), (ip(LOCAL), PUBLISHED_PORT));
-    // A router on the way to the client reports an error about the reply.
-    let router_error = |client| {
-        icmp_error(
-            [ROUTER, UNDERLAY_MAC],
-            [ip("203.0.113.1"), frontend.0],
-            &client_reply(client, UDP),
-        )
-    };
-    let error = router_error(CLIENT);
-    let rx_packet = remote.receive(&entry.relay(&error)).only(1);
+    let (mut entry, mut remote) = two_hosts();
+    let rx_frame = remote.receive(&entry.relay(&request(LOCAL, UDP, b"?"))).only(1);
+    let backend = backend_socket(70);
+    let rx_packet = remote.receive(&entry.relay(&router_error(CLIENT, UDP))).only(1);
     assert_eq!((&rx_packet[..6], quoted(&rx_packet)), (&mac(70).0[..], [backend, CLIENT]));
     // The backend reports an error about the request.
     let error = icmp_error([mac(70), GATEWAY], [backend.0, CLIENT.0], &rx_frame);
     let rx_packet = entry.relay(&remote.send(1, &error).only(UNDERLAY.0));
-    assert_eq!((&rx_packet[..6], quoted(&rx_packet)), (&ROUTER.0[..], [CLIENT, frontend]));
+    assert_eq!((&rx_packet[..6], quoted(&rx_packet)), (&ROUTER.0[..], [CLIENT, PUBLISHED]));
     // An error about an unknown connection.
-    assert_eq!(entry.receive(&router_error((CLIENT.0, 7))).dropped, ["no_backend"]);
+    assert_eq!(entry.receive(&router_error((CLIENT.0, 7), UDP)).dropped, ["no_backend"]);
 }
 
 #[test]
 fn icmp_error_reaches_a_backend_on_the_ingress_host() {
     let mut bench = ingress_host(&[(1, 1)]);
     bench.receive(&request(LOCAL, TCP, b"")).only(1);
-    let error =
-        icmp_error([ROUTER, UNDERLAY_MAC], [CLIENT.0, ip(LOCAL)], &client_reply(CLIENT, TCP));
+    let error = icmp_error(FROM_ROUTER, [CLIENT.0, ip(LOCAL)], &client_reply(CLIENT, TCP));
     assert_eq!(quoted(&bench.receive(&error).only(1)), [backend_socket(1), CLIENT]);
 }
 
 #[test]
 fn fragments_are_translated_to_and_from_a_remote_backend() {
     let payload = counting_bytes(4_001);
-    let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
-    let (backend, frontend) = (backend_socket(70), (ip(LOCAL), PUBLISHED_PORT));
+    let (mut entry, mut remote) = two_hosts();
     let datagram = backend_request(70, UDP, &payload);
     let fragments = fragment_packet(&request(LOCAL, UDP, &payload), 7);
     for (fragment, expected) in fragments.iter().zip(fragment_packet(&datagram, 7)) {
         assert_eq!(remote.receive(&entry.relay(fragment)).only(1), expected);
     }
-    let reply = packet([mac(70), GATEWAY], [backend, CLIENT], UDP, &payload);
-    let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], UDP, &payload);
-    for (fragment, expected) in fragment_packet(&reply, 9).iter().zip(fragment_packet(&expected, 9))
-    {
+    let reply = packet([mac(70), GATEWAY], [backend_socket(70), CLIENT], UDP, &payload);
+    let expected = fragment_packet(&packet(TO_ROUTER, [PUBLISHED, CLIENT], UDP, &payload), 9);
+    for (fragment, expected) in fragment_packet(&reply, 9).iter().zip(expected) {
         assert_eq!(entry.relay(&remote.send(1, fragment).only(UNDERLAY.0)), expected);
     }
 }
@@ -253,19 +240,14 @@ fn replies_use_the_clients_latest_next_hop() {
     let mut bench = ingress_host(&[(1, 1)]);
     bench.receive(&request(LOCAL, UDP, b"")).only(1);
     let new_router = MacAddr([2, 0, 0, 0, 2, 2]);
-    let entry = (ip(LOCAL), PUBLISHED_PORT);
-    let datagram = packet([new_router, UNDERLAY_MAC], [CLIENT, entry], UDP, b"again");
-    bench.receive(&datagram).only(1);
+    bench.receive(&packet([new_router, UNDERLAY_MAC], [CLIENT, PUBLISHED], UDP, b"again")).only(1);
     assert_eq!(bench.send(1, &backend_reply(1, CLIENT, UDP)).only(UNDERLAY.0)[..6], new_router.0);
 }
 
 #[test]
 fn ingress_host_sends_icmp_too_big_for_packets_above_the_tunnel_mtu() {
-    let mut entry = ingress_host(&[(70, 1)]);
-    let mut too_long = request(LOCAL, UDP, &[7; 1_472]);
-    too_long[20] |= 0x40;
-    fill_checksum(&mut too_long[14..34]);
-    let icmp_reply = entry.relay(&too_long);
+    let too_long = with_dont_fragment(request(LOCAL, UDP, &[7; 1_472]));
+    let icmp_reply = ingress_host(&[(70, 1)]).relay(&too_long);
     assert_eq!((&icmp_reply[..6], quoted(&icmp_reply)[0]), (&ROUTER.0[..], CLIENT));
     assert_eq!(icmp_reply[30..34], too_long[26..30], "it is for the client");
 }
@@ -279,17 +261,16 @@ fn set_direct_return(tables: &mut Tables, hop: Option<MacAddr>) {
     tables.direct = Some(Arc::new(direct));
 }
 
-/// With direct server return, the reply bypasses the entry host.
 #[test]
 fn direct_server_return_replies_from_the_ingress_hosts_address() {
     for protocol in [TCP, UDP] {
-        let (mut entry, mut remote) = (ingress_host(&[(70, 1)]), backend_host(&[(70, 1)]));
+        let (mut entry, mut remote) = two_hosts();
         remote.change(|tables| set_direct_return(tables, Some(ROUTER)));
         remote.receive(&entry.relay(&request(LOCAL, protocol, b""))).only(1);
         let (reply, expected) =
             (backend_reply(70, CLIENT, protocol), client_reply(CLIENT, protocol));
         assert_eq!(remote.send(1, &reply).only(UNDERLAY.0), expected);
-        // Without a known next hop, the reply returns through the entry host.
+        // Without a known next hop, the reply returns through the ingress host.
         remote.change(|tables| set_direct_return(tables, None));
         assert_eq!(entry.relay(&remote.send(1, &reply).only(UNDERLAY.0)), expected);
     }

@@ -3,11 +3,9 @@
 use pipelines::packet::address::Address;
 use pipelines::tables::host::{Entry, alias};
 
-use crate::egress_nat::{
-    EXTERNAL, HOST, HOST_ADDRESSES, SNAT_ADDRESSES, add_egress_nat, add_shared_link,
-};
+use crate::egress_nat::{HOST_ADDRESSES, add_egress_nat, add_shared_link};
 use crate::prelude::*;
-use crate::published::{backend_request, quoted};
+use crate::published::{backend_request, ingress_host};
 
 fn dnat_target(slot: u32) -> IpAddr {
     Frontend::target(slot, true, ip(SNAT_ADDRESSES[0]).into()).into()
@@ -21,48 +19,44 @@ fn set_entry_address(tables: &mut Tables, address: Address) {
 }
 
 fn bench(backend: u8) -> Bench {
-    Bench::with(|tables| {
-        publish(tables, LOCAL, PEERS, &[(backend, 1)]);
-        set_entry_address(tables, ip(LOCAL).into());
-    })
+    ingress_host(&[(backend, 1)]).and(|tables| set_entry_address(tables, ip(LOCAL).into()))
 }
 
 /// A client's request after the kernel's DNAT.
 fn request(protocol: u8, payload: &[u8]) -> Vec<u8> {
-    packet([mac(HOST), GATEWAY], [CLIENT, (dnat_target(0), PUBLISHED_PORT)], protocol, payload)
+    packet(FROM_HOST, [CLIENT, (dnat_target(0), PUBLISHED_PORT)], protocol, payload)
 }
 
 fn reply(protocol: u8, payload: &[u8]) -> Vec<u8> {
-    packet([GATEWAY, mac(HOST)], [(dnat_target(0), PUBLISHED_PORT), CLIENT], protocol, payload)
+    packet(TO_HOST, [(dnat_target(0), PUBLISHED_PORT), CLIENT], protocol, payload)
 }
 
 #[test]
 fn client_via_the_kernel_reaches_a_local_backend() {
     for protocol in [TCP, UDP] {
         let mut bench = bench(1);
-        let rx_frame = bench.send(HOST.into(), &request(protocol, b"odd")).only(1);
+        let rx_frame = bench.send(HOST, &request(protocol, b"odd")).only(1);
         assert_eq!(rx_frame, backend_request(1, protocol, b"odd"));
         let tx_frame = backend_reply(1, CLIENT, protocol);
-        assert_eq!(bench.send(1, &tx_frame).only(HOST.into()), reply(protocol, b"answer"));
+        assert_eq!(bench.send(1, &tx_frame).only(HOST), reply(protocol, b"answer"));
     }
 }
 
 #[test]
 fn fragmented_datagram_via_the_kernel_reaches_a_remote_backend() {
-    let backend = backend_socket(70);
     let payload = counting_bytes(4_001);
     let (mut entry, mut remote) = (bench(70), backend_host(&[(70, 1)]));
     let expected = backend_request(70, UDP, &payload);
     let fragments = fragment_packet(&request(UDP, &payload), 7);
     for (fragment, expected) in fragments.iter().zip(fragment_packet(&expected, 7)) {
-        let vxlan = entry.send(HOST.into(), fragment).only(UNDERLAY.0);
+        let vxlan = entry.send(HOST, fragment).only(UNDERLAY.0);
         assert_eq!(remote.receive(&vxlan).only(1), expected);
     }
-    let tx_frame = packet([mac(70), GATEWAY], [backend, CLIENT], UDP, &payload);
+    let tx_frame = packet([mac(70), GATEWAY], [backend_socket(70), CLIENT], UDP, &payload);
     let expected = fragment_packet(&reply(UDP, &payload), 9);
     for (fragment, expected) in fragment_packet(&tx_frame, 9).iter().zip(expected) {
         let vxlan = remote.send(1, fragment).only(UNDERLAY.0);
-        assert_eq!(entry.receive(&vxlan).only(HOST.into()), expected);
+        assert_eq!(entry.receive(&vxlan).only(HOST), expected);
     }
 }
 
@@ -71,65 +65,60 @@ fn packet_quoted_in_an_icmp_error_is_translated() {
     let backend = backend_socket(1);
     let entry_socket = (dnat_target(0), PUBLISHED_PORT);
     let mut bench = bench(1);
-    let rx_frame = bench.send(HOST.into(), &request(UDP, b"?")).only(1);
+    let rx_frame = bench.send(HOST, &request(UDP, b"?")).only(1);
     // The backend sends an ICMP error about the request.
     let rejection = icmp_error([mac(1), GATEWAY], [backend.0, CLIENT.0], &rx_frame);
-    let rx_error = bench.send(1, &rejection).only(HOST.into());
+    let rx_error = bench.send(1, &rejection).only(HOST);
     assert_eq!(Icmp::parse(&rx_error).addresses[0], entry_socket.0);
     assert_eq!(quoted(&rx_error), [CLIENT, entry_socket]);
     // The client sends an ICMP error about the reply.
-    let kernel_frame = bench.send(1, &backend_reply(1, CLIENT, UDP)).only(HOST.into());
-    let rejection = icmp_error([mac(HOST), GATEWAY], [CLIENT.0, entry_socket.0], &kernel_frame);
-    let rx_error = bench.send(HOST.into(), &rejection).only(1);
+    let kernel_frame = bench.send(1, &backend_reply(1, CLIENT, UDP)).only(HOST);
+    let rejection = icmp_error(FROM_HOST, [CLIENT.0, entry_socket.0], &kernel_frame);
+    let rx_error = bench.send(HOST, &rejection).only(1);
     assert_eq!(quoted(&rx_error), [backend, CLIENT]);
     // A request exceeds the MTU of the tunnel to the backend.
-    let mut request = request(UDP, &[7; 1_472]);
-    request[20] |= 0x40;
-    fill_checksum(&mut request[14..34]);
-    let icmp_reply = self::bench(70).send(HOST.into(), &request).only(HOST.into());
-    assert_eq!((&icmp_reply[..6], quoted(&icmp_reply)), (&mac(HOST).0[..], [CLIENT, entry_socket]));
+    let request = with_dont_fragment(request(UDP, &[7; 1_472]));
+    let icmp_reply = self::bench(70).send(HOST, &request).only(HOST);
+    assert_eq!(
+        (&icmp_reply[..6], quoted(&icmp_reply)),
+        (&TO_HOST[1].0[..], [CLIENT, entry_socket])
+    );
 }
 
 /// The host's kernel sends ICMP errors from its own address, for example when an outbound packet exceeds the MTU.
 #[test]
 fn icmp_error_from_the_host_reaches_the_endpoint() {
-    let mut bench = Bench::with(|tables| {
-        add_egress_nat(tables);
-        publish(tables, LOCAL, PEERS, &[(1, 1)]);
-    });
-    let ends = [(address(0, false), 50_000), (ip(EXTERNAL[0]), 443)];
+    let mut bench =
+        Bench::with(add_egress_nat).and(|tables| publish(tables, LOCAL, PEERS, &[(1, 1)]));
+    let ends = [v4_end(0, 50_000), (ip(EXTERNAL[0]), 443)];
     let tx_frame = packet([mac(0), GATEWAY], ends, UDP, b"question");
-    let kernel_frame = bench.send(0, &tx_frame).only(HOST.into());
+    let kernel_frame = bench.send(0, &tx_frame).only(HOST);
     let addresses = [ip(HOST_ADDRESSES[0]), ip(SNAT_ADDRESSES[0])];
-    let error = icmp_error([mac(HOST), GATEWAY], addresses, &kernel_frame);
-    assert_eq!(quoted(&bench.send(HOST.into(), &error).only(0)), ends);
+    let error = icmp_error(FROM_HOST, addresses, &kernel_frame);
+    assert_eq!(quoted(&bench.send(HOST, &error).only(0)), ends);
 }
 
 #[test]
 fn kernel_packets_reach_a_backend_only_at_a_published_ports_dnat_address() {
-    let syn_to = |address, port| packet([mac(HOST), GATEWAY], [CLIENT, (address, port)], TCP, b"");
+    let syn_to = |address, port| packet(FROM_HOST, [CLIENT, (address, port)], TCP, b"");
     for frame in [syn_to(dnat_target(0), 81), syn_to(dnat_target(67), PUBLISHED_PORT)] {
-        let outcome = bench(1).send(HOST.into(), &frame);
+        let outcome = bench(1).send(HOST, &frame);
         assert_eq!((outcome.ports(), outcome.punted), (vec![], 0));
     }
     // The SNAT address is not a DNAT target, even at the published port's number.
-    let outcome = bench(1).send(HOST.into(), &syn_to(ip(SNAT_ADDRESSES[0]), PUBLISHED_PORT));
-    assert_eq!((outcome.ports(), outcome.punted), (vec![], 1));
+    bench(1).send(HOST, &syn_to(ip(SNAT_ADDRESSES[0]), PUBLISHED_PORT)).assert_punted();
 }
 
 #[test]
 fn reply_returns_to_an_ingress_host_identified_by_a_synthetic_address() {
-    let (backend, entry_socket) = (backend_socket(70), alias(ip(LOCAL).into(), true));
-    let (mut entry, mut remote) = (bench(70), backend_host(&[(70, 1)]));
-    entry.change(|tables| set_entry_address(tables, entry_socket));
-    remote.change(|tables| {
-        tables.aliases.insert(entry_socket, tables.peers.find(ip(LOCAL).into()).unwrap())
-    });
-    let vxlan = entry.send(HOST.into(), &request(TCP, b"?")).only(UNDERLAY.0);
+    let alias = alias(ip(LOCAL).into(), true);
+    let mut entry = bench(70).and(|tables| set_entry_address(tables, alias));
+    let mut remote =
+        backend_host(&[(70, 1)]).and(|tables| tables.aliases.insert(alias, TUNNELS[0]));
+    let vxlan = entry.send(HOST, &request(TCP, b"?")).only(UNDERLAY.0);
     assert_eq!(remote.receive(&vxlan).only(1), backend_request(70, TCP, b"?"));
-    let tx_frame = packet([mac(70), GATEWAY], [backend, CLIENT], TCP, b"!");
-    let vxlan = remote.send(1, &tx_frame).only(UNDERLAY.0);
-    assert_eq!(entry.receive(&vxlan).only(HOST.into()), reply(TCP, b"!"));
+    let vxlan = remote.send(1, &backend_reply(70, CLIENT, TCP)).only(UNDERLAY.0);
+    assert_eq!(entry.receive(&vxlan).only(HOST), reply(TCP, b"answer"));
 }
 
 /// The same port range is published on two host addresses, each with its own backend.
@@ -138,10 +127,9 @@ fn port_ranges_published_on_different_host_addresses_reach_their_own_backends() 
     let slots = ["127.0.0.1", "127.0.0.2"].map(|address| Frontend::slot_for(ip(address).into()));
     let ports = 65_000..=u16::MAX;
     let frontend = |slot, port| Frontend { protocol: UDP, is_v4: true, slot, port };
-    let mut bench = bench(1);
-    bench.change(|tables| {
+    let mut bench = bench(1).and(|tables| {
         let services = [(slots[0], 1), (slots[1], 2)].map(|(slot, endpoint)| {
-            let socket = Socket { address: IpAddr::from(v4(endpoint)).into(), port: 100 };
+            let socket = socket(v4_end(endpoint, 100));
             let backends = vec![Backend { socket, station: mac(endpoint), weight: 1 }];
             let service = Service::new(backends, Settings::of(UDP)).for_ports(&ports);
             (frontend(slot, *ports.start()), Arc::new(service))
@@ -154,15 +142,14 @@ fn port_ranges_published_on_different_host_addresses_reach_their_own_backends() 
     });
     for (slot, endpoint) in [(slots[0], 1), (slots[1], 2)] {
         for (port, backend_port) in [(65_000, 100), (65_067, 167), (u16::MAX, 635)] {
-            let (service, backend) =
-                ((dnat_target(slot), port), (IpAddr::from(v4(endpoint)), backend_port));
+            let (service, backend) = ((dnat_target(slot), port), v4_end(endpoint, backend_port));
             let frame = |macs, ends| packet(macs, ends, UDP, b"odd");
-            let rx_frame = bench.send(HOST.into(), &frame([mac(HOST), GATEWAY], [CLIENT, service]));
+            let rx_frame = bench.send(HOST, &frame(FROM_HOST, [CLIENT, service]));
             let expected = frame([GATEWAY, mac(endpoint)], [CLIENT, backend]);
             assert_eq!(rx_frame.only(endpoint.into()), expected);
-            let outcome =
-                bench.send(endpoint.into(), &frame([mac(endpoint), GATEWAY], [backend, CLIENT]));
-            assert_eq!(outcome.only(HOST.into()), frame([GATEWAY, mac(HOST)], [service, CLIENT]));
+            let reply = frame([mac(endpoint), GATEWAY], [backend, CLIENT]);
+            let expected = frame(TO_HOST, [service, CLIENT]);
+            assert_eq!(bench.send(endpoint.into(), &reply).only(HOST), expected);
         }
     }
 }

@@ -22,21 +22,19 @@ fn gateway_answers_arp_requests() {
 #[test]
 fn arp_reply_is_flooded_if_broadcast_and_punted_if_for_the_gateway() {
     let mut bench = Bench::new();
-    let reply = arp(ArpOperation::REPLY, mac(0), (mac(0), v4(0)), V4_GATEWAY);
+    let mut reply = arp(ArpOperation::REPLY, mac(0), (mac(0), v4(0)), V4_GATEWAY);
     assert_eq!(bench.send(0, &reply).ports(), [1, 2]);
-    let mut to_the_gateway = reply;
-    to_the_gateway[..6].copy_from_slice(&GATEWAY.0);
-    assert_eq!(bench.send(0, &to_the_gateway).punted, 1);
+    reply[..6].copy_from_slice(&GATEWAY.0);
+    assert_eq!(bench.send(0, &reply).punted, 1);
 }
 
 /// Checks the gateway's neighbour advertisement, and returns its destination MAC and IP address and its flags.
 fn parse_advertisement(frame: &[u8]) -> (MacAddr, IpAddr, u8) {
-    let Icmp { macs, addresses, hop_limit, type_and_code, rest_of_header, body } =
-        Icmp::parse(frame);
-    assert_eq!((macs[0], addresses[0]), (GATEWAY, V6_GATEWAY.into()));
-    assert_eq!((hop_limit, type_and_code), (255, (136, 0)));
-    assert_eq!(body, [&V6_GATEWAY[..], &[2, 1], &GATEWAY.0].concat());
-    (macs[1], addresses[1], rest_of_header.to_be_bytes()[0])
+    let icmp = Icmp::parse(frame);
+    assert_eq!((icmp.macs[0], icmp.addresses[0]), (GATEWAY, V6_GATEWAY.into()));
+    assert_eq!((icmp.hop_limit, icmp.type_and_code), (255, (136, 0)));
+    assert_eq!(icmp.body, [&V6_GATEWAY[..], &[2, 1], &GATEWAY.0].concat());
+    (icmp.macs[1], icmp.addresses[1], icmp.rest_of_header.to_be_bytes()[0])
 }
 
 #[test]
@@ -51,10 +49,8 @@ fn gateway_answers_neighbor_solicitations() {
     // A duplicate address probe is answered to all nodes (RFC 4861, 7.2.4).
     let probe = Neighbor { from: [0; 16], ..solicitation(None) };
     let reply = bench.send(0, &probe.frame()).only(0);
-    assert_eq!(
-        parse_advertisement(&reply),
-        (MacAddr([0x33, 0x33, 0, 0, 0, 1]), ip("ff02::1"), 0xa0)
-    );
+    let all_nodes = MacAddr([0x33, 0x33, 0, 0, 0, 1]);
+    assert_eq!(parse_advertisement(&reply), (all_nodes, ip("ff02::1"), 0xa0));
     // A hop limit below 255 means that the packet was routed, so it gets no answer.
     let routed_solicitation = Neighbor { hop_limit: 254, ..solicitation(None) };
     assert_eq!(bench.send(0, &routed_solicitation.frame()).ports(), [1, 2]);
@@ -72,8 +68,7 @@ fn assert_echo_reply(frame: &[u8], addresses: [IpAddr; 2], kind: u8, len: usize)
 fn gateway_answers_ipv4_echo_requests() {
     let mut bench = Bench::new();
     for len in PAYLOAD_LENS {
-        let request = echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), len);
-        let partial = partial_checksum(34, 2);
+        let (request, partial) = (ping_gateway(0, len), partial_checksum(34, 2));
         let mut partial_request = request.clone();
         partial_request[36..38].fill(0);
         for (frame, offload) in [(&request, Offload::PLAIN), (&partial_request, partial)] {
@@ -95,13 +90,11 @@ fn gateway_answers_ipv6_echo_requests() {
 #[test]
 fn gateway_punts_packets_that_it_cannot_answer_in_place() {
     let mut bench = Bench::new();
-    let fragment = as_first_fragment(echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67));
-    let to_gateway = || ethernet(mac(0), GATEWAY);
-    let reply =
-        build(|to| to_gateway().ipv4(v4(0), V4_GATEWAY, 64).icmpv4_echo_reply(1, 1).write(to, &[]));
-    let reply6 =
-        build(|to| to_gateway().ipv6(v6(0), V6_GATEWAY, 64).icmpv6_echo_reply(1, 1).write(to, &[]));
-    for frame in [fragment, reply, reply6] {
+    let ipv4 = ip_headers([mac(0), GATEWAY], [v4(0).into(), V4_GATEWAY.into()]);
+    let ipv6 = ip_headers([mac(0), GATEWAY], [v6(0).into(), V6_GATEWAY.into()]);
+    let reply = build(|frame| ipv4.icmpv4_echo_reply(1, 1).write(frame, &[]));
+    let reply6 = build(|frame| ipv6.icmpv6_echo_reply(1, 1).write(frame, &[]));
+    for frame in [as_first_fragment(ping_gateway(0, 67)), reply, reply6] {
         let outcome = bench.send(0, &frame);
         assert_eq!((outcome.punted, outcome.out.len(), outcome.dropped.len()), (1, 0, 0));
     }

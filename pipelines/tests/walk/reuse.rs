@@ -24,10 +24,6 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn host_mac(number: u8) -> MacAddr {
-    MacAddr([2, 0, 0, 0, 67, number])
-}
-
 fn move_port(tables: &mut Tables, port: u16, segment: SegmentId) {
     let port = PortId(port);
     for network in [LEARNING, SECOND_LEARNING] {
@@ -36,38 +32,29 @@ fn move_port(tables: &mut Tables, port: u16, segment: SegmentId) {
         members.extend((network == segment).then_some(port));
         members.sort();
     }
-    let row = tables.ports.row_mut(port.index());
+    let row = tables.port_mut(port.0);
     row.role = Role::Endpoint(segment);
     row.generation = row.generation.next();
 }
 
-/// Checks that no frame leaves by a port that has left the frame's network.
-fn check_no_leak(steps: &[Step]) -> Result<(), TestCaseError> {
-    let mut bench = Bench::with(|tables| tables.segment_mut(SECOND_LEARNING).ageing = 10);
-    let mut segments = [LEARNING; 3];
-    for step in steps {
-        match *step {
-            Step::Reuse { port, segment } => {
-                bench.change(|tables| move_port(tables, port, segment));
-                segments[usize::from(port - 3)] = segment;
-            }
-            Step::Send { port, from, to } => {
-                let frame = udp(host_mac(from), host_mac(to), [10, 0, 9, 67], 67);
-                let ports = bench.send(port, &frame).ports();
-                let network = segments[usize::from(port - 3)];
-                let is_leak = |to: &u16| segments[usize::from(to - 3)] != network || *to == port;
-                prop_assert!(!ports.iter().any(is_leak), "{step:?}: {ports:?} of {segments:?}");
-            }
-        }
-    }
-    Ok(())
-}
-
 proptest! {
     #[test]
-    fn reused_port_number_gets_no_frame_of_its_old_network(
-        steps in prop::collection::vec(step(), 1..67)
-    ) {
-        check_no_leak(&steps)?;
+    fn reused_port_number_gets_no_frame_of_its_old_network(steps in prop::collection::vec(step(), 1..67)) {
+        let mut bench = Bench::with(|tables| tables.segment_mut(SECOND_LEARNING).ageing = 10);
+        let mut segments = [LEARNING; 3];
+        for step in &steps {
+            match *step {
+                Step::Reuse { port, segment } => {
+                    bench.change(|tables| move_port(tables, port, segment));
+                    segments[usize::from(port - 3)] = segment;
+                }
+                Step::Send { port, from, to } => {
+                    let ports = bench.send(port, &between(70 + from, 70 + to)).ports();
+                    let network = segments[usize::from(port - 3)];
+                    let is_leak = |to: &u16| segments[usize::from(to - 3)] != network || *to == port;
+                    prop_assert!(!ports.iter().any(is_leak), "{step:?}: {ports:?} of {segments:?}");
+                }
+            }
+        }
     }
 }

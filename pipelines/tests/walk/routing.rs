@@ -9,11 +9,6 @@ use crate::prelude::*;
 const OTHER_GATEWAYS: [&str; 2] = ["10.0.10.1", "fd00:10::1"];
 /// Unassigned addresses in the second subnets.
 const UNASSIGNED_IPS: [&str; 2] = ["10.0.10.99", "fd00:10::99"];
-const EXTERNAL_IPS: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
-
-pub(crate) fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
 
 /// The endpoints of ports 0 and 1 are in the first subnet of each family, that of port 2 in the second.
 pub(crate) fn address(port: u8, is_v6: bool) -> IpAddr {
@@ -51,13 +46,10 @@ fn datagram(to: IpAddr) -> Vec<u8> {
 }
 
 pub(crate) fn with_ttl(mut frame: Vec<u8>, ttl: u8) -> Vec<u8> {
-    match frame[12..14] {
-        [0x08, 0] => {
-            frame[22] = ttl;
-            fill_checksum(&mut frame[14..34]);
-        }
-        _ => frame[21] = ttl,
+    if frame[12..14] == [0x08, 0] {
+        return patch_ipv4(frame, 22, &[ttl]);
     }
+    frame[21] = ttl;
     frame
 }
 
@@ -76,17 +68,13 @@ fn gateway_routes_between_subnets() {
         let frame = datagram(address(2, is_v6));
         let routed_frame = bench.send(0, &frame).only(2);
         assert_eq!((&routed_frame[..6], &routed_frame[6..12]), (&mac(2).0[..], &GATEWAY.0[..]));
-        assert_eq!(
-            routed_frame[14..],
-            with_ttl(frame, 63)[14..],
-            "only the TTL and checksum change"
-        );
+        let expected = with_ttl(frame, 63);
+        assert_eq!(routed_frame[14..], expected[14..], "only the TTL and checksum change");
         let ends = [(address(2, is_v6), 257), (address(0, is_v6), 67)];
         let reply = packet([mac(2), GATEWAY], ends, UDP, b"and back");
         assert_eq!(bench.send(2, &reply).ports(), [0]);
     }
-    let trace = bench.trace(0, &datagram(address(2, false)));
-    assert!(trace.contains(&TraceEvent::Routed(mac(2))), "{trace:?}");
+    bench.assert_traced(0, &datagram(address(2, false)), TraceEvent::Routed(mac(2)));
 }
 
 #[test]
@@ -95,41 +83,34 @@ fn unroutable_packets_get_icmp_errors() {
     for (is_v6, version) in [(false, 0), (true, 1)] {
         let gateway_address = if is_v6 { ip("fd00:9::1") } else { V4_GATEWAY.into() };
         let mut error_for = |frame: &[u8]| icmp_error_of(&bench.send(0, frame).only(0), frame);
-        let (unreachable, time_exceeded) = if is_v6 {
-            (icmpv6::TYPE_DST_UNREACH, icmpv6::TYPE_TIME_EXCEEDED)
-        } else {
-            (icmpv4::TYPE_DEST_UNREACH, icmpv4::TYPE_TIME_EXCEEDED)
-        };
+        let unreachable = if is_v6 { icmpv6::TYPE_DST_UNREACH } else { icmpv4::TYPE_DEST_UNREACH };
+        let time_exceeded = [icmpv4::TYPE_TIME_EXCEEDED, icmpv6::TYPE_TIME_EXCEEDED][version];
         for ttl in [0, 1] {
             let frame = with_ttl(datagram(address(2, is_v6)), ttl);
             assert_eq!(error_for(&frame), (gateway_address, (time_exceeded, 0)));
         }
         let code = if is_v6 { 3 } else { 1 };
-        for (to, code) in [(UNASSIGNED_IPS[version], code), (EXTERNAL_IPS[version], 0)] {
+        for (to, code) in [(UNASSIGNED_IPS[version], code), (EXTERNAL[version], 0)] {
             assert_eq!(error_for(&datagram(ip(to))), (gateway_address, (unreachable, code)));
         }
         // The error comes from the gateway's address in the sender's subnet.
-        let ends = [(address(2, is_v6), 67), (ip(EXTERNAL_IPS[version]), 257)];
+        let ends = [(address(2, is_v6), 67), (ip(EXTERNAL[version]), 257)];
         let frame = packet([mac(2), GATEWAY], ends, UDP, b"out");
         let (from, _) = icmp_error_of(&bench.send(2, &frame).only(2), &frame);
         assert_eq!(from, ip(OTHER_GATEWAYS[version]));
     }
-    let trace = bench.trace(0, &datagram(ip(EXTERNAL_IPS[0])));
-    assert!(trace.contains(&TraceEvent::Returned(IcmpCause::NoRoute)), "{trace:?}");
+    bench.assert_traced(0, &datagram(ip(EXTERNAL[0])), TraceEvent::Returned(IcmpCause::NoRoute));
 }
 
 #[test]
 fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
-    let mut bench = Bench::with(|tables| {
-        add_routing(tables);
-        tables.set_mtu(2, 1_400);
-    });
-    let ends = [(address(0, false), 67), (address(2, false), 257)];
+    let mut bench = Bench::with(add_routing).and(|tables| tables.set_mtu(2, 1_400));
+    let ends = [v4_end(0, 67), (address(2, false), 257)];
     let oversized = packet([mac(0), GATEWAY], ends, UDP, &[7; 1_373]);
-    assert_eq!(too_big::reported_mtu(&bench.send(0, &oversized).only(0), &oversized), 1_400);
-    let spoofed_frame = packet([mac(0), GATEWAY], [(address(1, false), 67), ends[1]], UDP, b"I");
+    assert_eq!(bench.reported_mtu(0, &oversized), 1_400);
+    let spoofed_frame = packet([mac(0), GATEWAY], [v4_end(1, 67), ends[1]], UDP, b"I");
     assert_eq!(bench.send(0, &spoofed_frame).dropped, ["spoofed_ip"]);
-    bench.change(|tables| (0..3).for_each(|port| tables.ports.row_mut(port).bars = Bars::ISOLATED));
+    bench.change(|tables| (0..3).for_each(|port| tables.port_mut(port).bars = Bars::ISOLATED));
     assert_eq!(bench.send(0, &datagram(address(2, false))).dropped, ["isolated"]);
 }
 
@@ -141,24 +122,16 @@ fn link_local_multicast_and_tagged_packets_are_not_routed() {
         bench.send(0, &datagram(ip(to))).assert_dropped("no_route");
     }
     bench.send(0, &tagged(&datagram(address(2, false)), &[0x8100])).assert_dropped("no_route");
-    let to_itself = datagram(address(0, false));
-    assert_eq!(bench.send(0, &to_itself).dropped, ["hairpin"]);
+    assert_eq!(bench.send(0, &datagram(address(0, false))).dropped, ["hairpin"]);
 }
 
 #[test]
 fn service_reply_is_routed_to_a_client_in_another_subnet() {
-    const VIP: &str = "10.0.9.200";
-    let mut bench = Bench::with(|tables| {
-        set_services(tables, [service(VIP, TCP, &[(1, 1)])]);
-        let gateway = tables.segment(SECURED).unwrap().gateway.clone().unwrap();
-        add_routing(tables);
-        tables.segment_mut(SECURED).gateway = Some(gateway);
-    });
+    let mut bench = Bench::with(add_routing).and(|tables| set_backends(tables, &[(1, 1)]));
     let client = (address(2, false), 40_067);
-    let syn = packet([mac(2), GATEWAY], [client, (ip(VIP), 80)], TCP, b"");
+    let syn = packet([mac(2), GATEWAY], [client, VIP], TCP, b"");
     assert_eq!(bench.send(2, &syn).ports(), [1]);
-    let ends = [(address(1, false), 8080), client];
-    let reply = packet([mac(1), GATEWAY], ends, TCP, b"here");
+    let reply = packet([mac(1), GATEWAY], [v4_end(1, 8080), client], TCP, b"here");
     let reply = bench.send(1, &reply).only(2);
     assert_eq!((&reply[..6], &reply[26..30]), (&mac(2).0[..], &[10, 0, 9, 200][..]));
 }

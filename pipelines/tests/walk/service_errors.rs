@@ -1,7 +1,7 @@
 //! NAT of ICMP errors: the receiver recognises the quoted packet.
 
 use crate::prelude::*;
-use crate::services::{VIP_PROTOCOLS, bench, request};
+use crate::services::{VIP_PROTOCOLS, bench, reply, request};
 
 /// An ICMP port unreachable error that quotes `len` bytes of a packet.
 pub(crate) fn error(macs: [MacAddr; 2], ends: [IpAddr; 2], packet: &[u8], len: usize) -> Vec<u8> {
@@ -15,8 +15,7 @@ pub(crate) fn error(macs: [MacAddr; 2], ends: [IpAddr; 2], packet: &[u8], len: u
 /// Sends a request to a VIP. Returns it as sent and as received, and the backend's port.
 fn send_request(bench: &mut Bench, vip: &str, protocol: u8) -> (Vec<u8>, Vec<u8>, u8) {
     let tx_request = request(1_000, vip, protocol, b"question");
-    let mut outcome = bench.send(0, &tx_request);
-    let (backend, rx_request, _) = outcome.out.remove(0);
+    let (backend, rx_request, _) = bench.send(0, &tx_request).out.remove(0);
     (tx_request, rx_request, u8::try_from(backend).unwrap())
 }
 
@@ -33,12 +32,8 @@ fn icmp_error_from_a_backend_quotes_the_request_as_the_client_sent_it() {
             let ends = [ip_of(backend, is_v6), ip_of(0, is_v6)];
             let rejection = error([mac(backend), mac(0)], ends, &rx_request, quote_len);
             let rx_frame = bench.send(backend.into(), &rejection).only(0);
-            let ends = [vip.parse().unwrap(), ip_of(0, is_v6)];
-            assert_eq!(
-                rx_frame,
-                error([GATEWAY, mac(0)], ends, &tx_request, quote_len),
-                "{vip} {protocol}"
-            );
+            let expected = error([GATEWAY, mac(0)], [ip(vip), ends[1]], &tx_request, quote_len);
+            assert_eq!(rx_frame, expected, "{vip} {protocol}");
         }
     }
 }
@@ -59,11 +54,10 @@ fn icmp_error_from_a_client_quotes_the_reply_as_the_backend_sent_it() {
         for length in QUOTE_LENS {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
             let (_, _, backend) = send_request(&mut bench, vip, protocol);
-            let ends = [(ip_of(backend, is_v6), 8080), (ip_of(0, is_v6), 1_000)];
-            let reply = packet([mac(backend), mac(0)], ends, protocol, b"answer");
+            let reply = reply(backend.into(), 1_000, is_v6, protocol);
             let rx_frame = bench.send(backend.into(), &reply).only(0);
             let quote_len = length + if is_v6 { 40 } else { 20 };
-            let ends = [ip_of(0, is_v6), vip.parse().unwrap()];
+            let ends = [ip_of(0, is_v6), ip(vip)];
             let rejection = bench.send(0, &error([mac(0), GATEWAY], ends, &rx_frame, quote_len));
             let ends = [ip_of(0, is_v6), ip_of(backend, is_v6)];
             let expected = error([mac(0), mac(backend)], ends, &reply, quote_len);
@@ -75,8 +69,7 @@ fn icmp_error_from_a_client_quotes_the_reply_as_the_backend_sent_it() {
 #[test]
 fn errors_about_untranslated_packets_pass_unchanged() {
     let mut bench = bench();
-    let original =
-        packet([mac(0), mac(1)], [(ip_of(0, false), 7), (ip_of(1, false), 9)], 17, b"hello");
+    let original = packet([mac(0), mac(1)], [v4_end(0, 7), v4_end(1, 9)], 17, b"hello");
     let rejection = error([mac(1), mac(0)], [ip_of(1, false), ip_of(0, false)], &original, 28);
     assert_eq!(bench.send(1, &rejection).only(0), rejection);
     // An error that quotes another host's packet is not translated.

@@ -3,9 +3,6 @@
 use crate::prelude::*;
 use crate::services::{bench, request};
 
-/// The drop reasons that are tested here.
-pub(crate) const DROP_REASONS: [&str; 2] = ["early_fragment", "overlapping_fragment"];
-
 /// The payload length of each fragment but the last.
 const FRAGMENT_LEN: usize = 1_400;
 
@@ -38,8 +35,8 @@ pub(crate) fn fragment_packet(datagram: &[u8], identification: u8) -> Vec<Vec<u8
     fragments.collect()
 }
 
-pub(crate) fn on_port(port: u8, frames: Vec<Vec<u8>>) -> Vec<(u16, Vec<u8>)> {
-    frames.into_iter().map(|frame| (port.into(), frame)).collect()
+pub(crate) fn on_port(port: u16, frames: Vec<Vec<u8>>) -> Vec<(u16, Vec<u8>)> {
+    frames.into_iter().map(|frame| (port, frame)).collect()
 }
 
 /// Asserts the transmitted frames and their ports, in any order.
@@ -64,10 +61,11 @@ fn all_fragments_reach_the_same_backend_as_the_first_fragment() {
             let (client, backend) = ((ip_of(0, is_v6), 1_000), (ip_of(server, is_v6), 8080));
             let datagram = |macs, ends, id| fragment_packet(&packet(macs, ends, UDP, &payload), id);
             let expected = datagram([mac(0), mac(server)], [client, backend], 7);
-            assert_same_frames(outcome, on_port(server, expected));
+            assert_same_frames(outcome, on_port(server.into(), expected));
 
-            let reply = on_port(server, datagram([mac(server), mac(0)], [backend, client], 9));
-            let expected = datagram([GATEWAY, mac(0)], [(vip.parse().unwrap(), 80), client], 9);
+            let reply =
+                on_port(server.into(), datagram([mac(server), mac(0)], [backend, client], 9));
+            let expected = datagram([GATEWAY, mac(0)], [(ip(vip), 80), client], 9);
             assert_eq!(bench.send_all(&reply).frames(), on_port(0, expected));
         }
     }
@@ -79,9 +77,7 @@ fn orphaned_and_overlapping_fragments_are_dropped() {
     let fragments = fragment_packet(&request(1_000, VIPS[0], UDP, &[7; 4_001]), 7);
     assert_eq!(bench.send(0, &fragments[1]).dropped, ["early_fragment"]);
     assert_eq!(bench.send(0, &fragments[0]).out.len(), 1);
-    let mut overlapping = fragments[1].clone();
-    overlapping[20..22].copy_from_slice(&(0x2000_u16 | 1).to_be_bytes());
-    fill_checksum(&mut overlapping[14..34]);
+    let overlapping = patch_ipv4(fragments[1].clone(), 20, &[0x20, 1]);
     assert_eq!(bench.send(0, &overlapping).dropped, ["overlapping_fragment"]);
     assert_eq!(bench.send(0, &fragments[1]).out.len(), 1);
 }
@@ -90,9 +86,8 @@ fn orphaned_and_overlapping_fragments_are_dropped() {
 #[test]
 fn fragments_for_a_vip_port_without_a_service_are_punted_to_the_gateway() {
     let mut bench = bench();
-    let ends = [(ip_of(0, false), 1_000), (ip(VIPS[0]), 81)];
-    let fragments = fragment_packet(&packet([mac(0), GATEWAY], ends, UDP, &[7; 4_001]), 7);
-    for fragment in fragments {
+    let ends = [v4_end(0, 1_000), (ip(VIPS[0]), 81)];
+    for fragment in fragment_packet(&packet([mac(0), GATEWAY], ends, UDP, &[7; 4_001]), 7) {
         assert_eq!(bench.send(0, &fragment).punted, 1);
     }
 }
@@ -106,7 +101,7 @@ fn out_of_order_fragments_wait_for_the_first_fragment_in_both_directions() {
     let outcome = bench.send_spaced(0, &reversed_fragments(&datagram), pause);
     assert_eq!((outcome.out.len(), &outcome.dropped), (3, &vec![]));
     let server = u8::try_from(outcome.out[0].0).unwrap();
-    let ends = [(ip_of(server, false), 8080), (ip_of(0, false), 1_000)];
+    let ends = [v4_end(server, 8080), v4_end(0, 1_000)];
     let reply = packet([mac(server), mac(0)], ends, UDP, &[7; 4_001]);
     let outcome = bench.send_spaced(server.into(), &reversed_fragments(&reply), pause);
     let sources: Vec<_> = outcome.out.iter().map(|(_, frame, _)| &frame[26..30]).collect();
@@ -117,13 +112,10 @@ fn out_of_order_fragments_wait_for_the_first_fragment_in_both_directions() {
 fn one_port_cannot_fill_the_queue_for_early_fragments() {
     let mut bench = bench();
     let datagram = request(1_000, VIPS[0], UDP, &[7; 4_001]);
-    let orphan_fragments =
-        (0..200).map(|identification| (0, fragment_packet(&datagram, identification).remove(1)));
-    let ends = [(ip_of(1, false), 1_000), (ip(VIPS[0]), 80)];
-    let fragments = fragment_packet(&packet([mac(1), GATEWAY], ends, UDP, &[7; 4_001]), 7);
-    let frames: Vec<_> =
-        orphan_fragments.chain(fragments.into_iter().rev().map(|fragment| (1, fragment))).collect();
-    let outcome = bench.send_all(&frames);
+    let orphans = (0..200).map(|id| fragment_packet(&datagram, id).remove(1)).collect();
+    let other_datagram = packet([mac(1), GATEWAY], [v4_end(1, 1_000), VIP], UDP, &[7; 4_001]);
+    let reversed = fragment_packet(&other_datagram, 7).into_iter().rev().collect();
+    let outcome = bench.send_all(&[on_port(0, orphans), on_port(1, reversed)].concat());
     assert_eq!((outcome.out.len(), outcome.dropped), (3, vec!["early_fragment"]));
 }
 
@@ -135,8 +127,7 @@ fn a_fragmented_ipv6_echo_request_is_answered() {
         let echo = ethernet(GATEWAY, mac(0)).ipv6(address, v6(0), 64).icmpv6_echo_reply(67, 257);
         let reply = build(|frame| echo.write(frame, &counting_bytes(3_000)));
         let mut bench = bench();
-        let replies: Vec<_> =
-            request.iter().map(|fragment| bench.send(0, fragment).only(0)).collect();
-        assert_eq!(replies, fragment_packet(&reply, 7));
+        let replies = request.iter().map(|fragment| bench.send(0, fragment).only(0));
+        assert_eq!(Vec::from_iter(replies), fragment_packet(&reply, 7));
     }
 }

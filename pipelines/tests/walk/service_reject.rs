@@ -3,15 +3,8 @@
 use crate::prelude::*;
 use crate::published::{ingress_host, request};
 
-const CLIENT6: &str = "2001:db8:7::7";
-
-/// For each IP version: the entry host, its peers and a client.
-fn ip_versions() -> [(&'static str, [&'static str; 2], IpAddr); 2] {
-    [(LOCAL, PEERS, CLIENT.0), (LOCAL6, PEERS6, CLIENT6.parse().unwrap())]
-}
-
 fn expected_rst(entry: &str, client: IpAddr, sequence: u32, acknowledged: Option<u32>) -> Vec<u8> {
-    let ip = ip_headers([UNDERLAY_MAC, ROUTER], [entry.parse().unwrap(), client]);
+    let ip = ip_headers(TO_ROUTER, [ip(entry), client]);
     let tcp = ip.tcp(PUBLISHED_PORT, CLIENT.1, sequence, 0).rst();
     let tcp = if let Some(number) = acknowledged { tcp.ack(number) } else { tcp };
     build(|frame| tcp.write(frame, &[]))
@@ -20,34 +13,31 @@ fn expected_rst(entry: &str, client: IpAddr, sequence: u32, acknowledged: Option
 #[track_caller]
 fn assert_port_unreachable(frame: &[u8], entry: &str, client: IpAddr, original: &[u8]) {
     let error = Icmp::parse(frame);
-    assert_eq!((error.macs, error.addresses), ([UNDERLAY_MAC, ROUTER], [ip(entry), client]));
+    assert_eq!((error.macs, error.addresses), (TO_ROUTER, [ip(entry), client]));
     let kind = if client.is_ipv4() { (3, 3) } else { (1, 4) };
     assert_eq!((error.type_and_code, error.body), (kind, &original[14..]));
 }
 
 #[test]
 fn published_port_without_a_backend_rejects_clients() {
-    for (local, peers, client) in ip_versions() {
+    for (local, peers, client) in [(LOCAL, PEERS, CLIENT.0), (LOCAL6, PEERS6, ip("2001:db8:7::7"))]
+    {
         let mut bench = Bench::with(|tables| publish(tables, local, peers, &[]));
-        let ends = [(client, CLIENT.1), (local.parse().unwrap(), PUBLISHED_PORT)];
-        let client_packet =
-            |protocol, payload: &[u8]| packet([ROUTER, UNDERLAY_MAC], ends, protocol, payload);
+        let ends = [(client, CLIENT.1), (ip(local), PUBLISHED_PORT)];
+        let client_packet = |protocol, payload: &[u8]| packet(FROM_ROUTER, ends, protocol, payload);
         // The RST for a SYN acknowledges one byte. The RST for an ACK uses the acknowledged number as its sequence number.
-        let outcome = bench.receive(&client_packet(TCP, b""));
-        assert_eq!(outcome.only(UNDERLAY.0), expected_rst(local, client, 0, Some(2)));
-        let outcome = bench.receive(&client_packet(TCP, b"odd"));
-        assert_eq!(outcome.only(UNDERLAY.0), expected_rst(local, client, 7, None));
+        assert_eq!(bench.relay(&client_packet(TCP, b"")), expected_rst(local, client, 0, Some(2)));
+        assert_eq!(bench.relay(&client_packet(TCP, b"odd")), expected_rst(local, client, 7, None));
         let probe = client_packet(UDP, b"odd");
         assert_port_unreachable(&bench.relay(&probe), local, client, &probe);
-        let trace = bench.trace(UNDERLAY.0, &client_packet(TCP, b""));
-        assert!(trace.contains(&TraceEvent::Reset));
+        bench.assert_traced(UNDERLAY.0, &client_packet(TCP, b""), TraceEvent::Reset);
     }
 }
 
 #[test]
 fn rst_acknowledgment_number_does_not_count_ethernet_padding() {
     let mut bench = ingress_host(&[]);
-    let ip = ip_headers([ROUTER, UNDERLAY_MAC], [CLIENT.0, LOCAL.parse().unwrap()]);
+    let ip = ip_headers(FROM_ROUTER, [CLIENT.0, ip(LOCAL)]);
     let options = [etherparse::TcpOptionElement::MaximumSegmentSize(1_400)];
     let tcp = ip.tcp(CLIENT.1, PUBLISHED_PORT, u32::MAX, 2).syn().fin().options(&options).unwrap();
     let mut frame = build(|frame| tcp.write(frame, b"odd"));
@@ -60,9 +50,9 @@ fn rst_is_not_answered_and_rejections_are_rate_limited() {
     let mut bench = ingress_host(&[]);
     for acknowledged in [None, Some(1)] {
         let mut rst = expected_rst(LOCAL, CLIENT.0, 7, acknowledged);
-        let (from, to) = (rst[26..30].to_vec(), rst[30..34].to_vec());
-        rst[26..34].copy_from_slice(&[to, from].concat());
-        rst[34..38].copy_from_slice(&[CLIENT.1, PUBLISHED_PORT].map(u16::to_be_bytes).concat());
+        // Swap the addresses and the ports.
+        rst[26..34].rotate_left(4);
+        rst[34..38].rotate_left(2);
         assert_eq!(bench.receive(&rst).dropped, ["no_backend"]);
     }
     let probe = request(LOCAL, TCP, b"");
@@ -74,7 +64,7 @@ fn rst_is_not_answered_and_rejections_are_rate_limited() {
     assert_eq!(bench.receive(&probe).ports(), [UNDERLAY.0]);
 }
 
-/// The entry host does not know yet that the backend is gone, and relays the rejection to the client.
+/// The ingress host does not know yet that the backend is gone, and relays the rejection to the client.
 #[test]
 fn rejection_by_the_backend_host_returns_through_the_ingress_host() {
     for protocol in [TCP, UDP] {
@@ -90,7 +80,6 @@ fn rejection_by_the_backend_host_returns_through_the_ingress_host() {
     }
 }
 
-/// The backend has no known MAC address or port.
 #[test]
 fn client_is_rejected_if_its_backend_has_no_known_switch_port() {
     let rejection = ingress_host(&[(99, 1)]).relay(&request(LOCAL, TCP, b""));

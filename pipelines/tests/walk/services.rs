@@ -1,76 +1,72 @@
 //! Load balancing: packets to a VIP reach a backend, and replies come from the VIP.
 
-use pipelines::tables::maps::Neighbor;
-use pipelines::tables::services::{Balance, Listener};
+use pipelines::tables::services::Listener;
 
 use crate::prelude::*;
 
-/// The drop reasons that are tested here.
-pub(crate) const DROP_REASONS: [&str; 4] =
-    ["tuple_clash", "connections_full", "client_limit", "connection_ended"];
-
 pub(crate) const VIPS: [&str; 3] = ["10.0.9.200", "fd00:9::200", "10.0.9.201"];
+/// The first VIP with the port of its services.
+pub(crate) const VIP: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(10, 0, 9, 200)), 80);
 /// TCP and UDP at one VIP of each IP version.
 pub(crate) const VIP_PROTOCOLS: [(&str, u8); 4] =
     [(VIPS[0], 6), (VIPS[0], 17), (VIPS[1], 6), (VIPS[1], 17)];
 
 type VipService = (Listener, Arc<Service>);
 
-fn socket(address: &str, port: u16) -> Socket {
-    Socket { address: ip(address).into(), port }
-}
-
-pub(crate) fn ip_of(port: u8, is_v6: bool) -> IpAddr {
-    if is_v6 { v6(port).into() } else { v4(port).into() }
-}
-
 /// A service at a VIP. Each backend is a port number and a weight, and listens at port 8080.
 pub(crate) fn service(vip: &str, protocol: u8, backends: &[(u8, u16)]) -> VipService {
     let backends = backends.iter().map(|&(port, weight)| {
-        let address = ip_of(port, vip.contains(':')).into();
-        Backend { socket: Socket { address, port: 8080 }, station: mac(port), weight }
+        let socket = socket((ip_of(port, vip.contains(':')), 8080));
+        Backend { socket, station: mac(port), weight }
     });
-    let listener = Listener { protocol, socket: socket(vip, 80) };
+    let listener = Listener { protocol, socket: socket((ip(vip), 80)) };
     (listener, Arc::new(Service::new(backends.collect(), Settings::of(protocol))))
 }
 
 pub(crate) fn set_services(tables: &mut Tables, services: impl IntoIterator<Item = VipService>) {
     let row = tables.segment_mut(SECURED);
     row.services = Some(Arc::new(Services::new(services, [])));
-    let addresses = VIPS.map(|vip| vip.parse().unwrap());
-    let gateway = [IpAddr::from(V4_GATEWAY), V6_GATEWAY.into()].into_iter().chain(addresses);
+    let gateway = [IpAddr::from(V4_GATEWAY), V6_GATEWAY.into()].into_iter().chain(VIPS.map(ip));
     row.gateway = Some(Arc::new(Identity::new(GATEWAY, gateway)));
 }
 
-/// Services at every VIP, for TCP and UDP, with endpoints 1 and 2 as backends.
-pub(crate) fn bench() -> Bench {
-    let services = VIPS.into_iter().flat_map(|vip| [(vip, TCP), (vip, UDP)]);
-    let services = services.map(|(vip, protocol)| service(vip, protocol, &[(1, 1), (2, 1)]));
-    Bench::with(|tables| set_services(tables, services))
+/// A service with the same backends and other settings.
+pub(crate) fn with_settings(service: &Service, settings: Settings) -> Arc<Service> {
+    Arc::new(Service::new(service.backends().to_vec(), settings))
 }
 
-/// A packet between two sockets. A TCP segment without payload is a SYN.
-pub(crate) fn packet(macs: [MacAddr; 2], ends: Sockets, protocol: u8, payload: &[u8]) -> Vec<u8> {
-    let [(from, source), (to, destination)] = ends;
-    let ip = ip_headers(macs, [from, to]);
-    build(|frame| match protocol {
-        TCP if payload.is_empty() => ip.tcp(source, destination, 1, 2).syn().write(frame, payload),
-        TCP => ip.tcp(source, destination, 1, 2).ack(7).write(frame, payload),
-        protocol::SCTP => {
-            let ports = [source, destination].map(u16::to_be_bytes).concat();
-            ip.write(frame, protocol.into(), &[&ports[..], &[7; 8], payload].concat())
-        }
-        _ => ip.udp(source, destination).write(frame, payload),
-    })
+/// Moves the backends of a service to another transport port.
+pub(crate) fn with_backend_port((listener, service): VipService, port: u16) -> VipService {
+    let moved = |old: &Backend| Backend { socket: Socket { port, ..old.socket }, ..*old };
+    let backends = service.backends().iter().map(moved).collect();
+    (listener, Arc::new(Service::new(backends, service.settings())))
+}
+
+/// Services at every VIP, for TCP and UDP.
+pub(crate) fn all_services(backends: &[(u8, u16)]) -> impl Iterator<Item = VipService> {
+    VIPS.into_iter().flat_map(|vip| [TCP, UDP].map(|protocol| service(vip, protocol, backends)))
+}
+
+/// Replaces all services with one TCP service at the first VIP, with these backends and weights.
+pub(crate) fn set_backends(tables: &mut Tables, backends: &[(u8, u16)]) {
+    set_services(tables, [service(VIPS[0], TCP, backends)]);
+}
+
+pub(crate) fn with_backends(backends: &[(u8, u16)]) -> Bench {
+    Bench::with(|tables| set_backends(tables, backends))
+}
+
+pub(crate) fn bench() -> Bench {
+    Bench::with(|tables| set_services(tables, all_services(&[(1, 1), (2, 1)])))
 }
 
 pub(crate) fn request(port: u16, vip: &str, protocol: u8, payload: &[u8]) -> Vec<u8> {
-    let ends = [(ip_of(0, vip.contains(':')), port), (vip.parse().unwrap(), 80)];
+    let ends = [(ip_of(0, vip.contains(':')), port), (ip(vip), 80)];
     packet([mac(0), GATEWAY], ends, protocol, payload)
 }
 
 /// A backend's reply to port `client` of endpoint 0.
-fn reply(backend: u16, client: u16, is_v6: bool, protocol: u8) -> Vec<u8> {
+pub(crate) fn reply(backend: u16, client: u16, is_v6: bool, protocol: u8) -> Vec<u8> {
     let backend = u8::try_from(backend).unwrap();
     let ends = [(ip_of(backend, is_v6), 8080), (ip_of(0, is_v6), client)];
     packet([mac(backend), mac(0)], ends, protocol, b"answer")
@@ -83,9 +79,10 @@ fn backend_of(bench: &mut Bench, port: u16, payload: &[u8]) -> u16 {
     backend
 }
 
-/// Replaces all services with one TCP service at the first VIP, with these backends and weights.
-fn set_backends(bench: &mut Bench, backends: &[(u8, u16)]) {
-    bench.change(|tables| set_services(tables, [service(VIPS[0], TCP, backends)]));
+/// Gives backend 1 or 2 the weight zero.
+fn drain(bench: &mut Bench, backend: u16) {
+    let backend = u8::try_from(backend).unwrap();
+    bench.change(|tables| set_backends(tables, &[(backend, 0), (3 - backend, 1)]));
 }
 
 #[test]
@@ -104,7 +101,7 @@ fn requests_reach_a_backend_and_replies_come_from_the_vip() {
                 assert_eq!(outcome.only(server.into()), expected);
 
                 let reply = packet([mac(server), mac(0)], [backend, client], protocol, b"answer");
-                let ends = [(vip.parse().unwrap(), 80), client];
+                let ends = [(ip(vip), 80), client];
                 let expected = packet([GATEWAY, mac(0)], ends, protocol, b"answer");
                 assert_eq!(bench.send(server.into(), &reply).only(0), expected);
             }
@@ -131,21 +128,18 @@ fn partial_checksums_stay_valid_after_dnat() {
 #[test]
 fn connections_keep_their_backend_when_it_drains() {
     let mut bench = bench();
-    let old_backends: Vec<_> =
-        (1_000..1_050).map(|port| backend_of(&mut bench, port, b"")).collect();
-    set_backends(&mut bench, &[(1, 0), (2, 1)]);
-    let new_backends: Vec<_> =
-        (1_000..1_050).map(|port| backend_of(&mut bench, port, b"more")).collect();
-    assert_eq!(old_backends, new_backends);
+    let backends = Vec::from_iter((1_000..1_050).map(|port| backend_of(&mut bench, port, b"")));
+    drain(&mut bench, 1);
+    for (port, backend) in (1_000..).zip(backends) {
+        assert_eq!(backend_of(&mut bench, port, b"more"), backend);
+    }
     assert!((2_000..2_050).all(|port| backend_of(&mut bench, port, b"") == 2), "new connections");
 }
 
 #[test]
 fn vip_port_without_a_service_is_punted() {
-    let mut bench = bench();
-    let ends = [(ip_of(0, false), 1_000), (ip(VIPS[0]), 81)];
-    let outcome = bench.send(0, &packet([mac(0), GATEWAY], ends, TCP, b""));
-    assert_eq!((outcome.out.len(), outcome.punted), (0, 1), "the host stack rejects it");
+    let syn = packet([mac(0), GATEWAY], [v4_end(0, 1_000), (VIP.0, 81)], TCP, b"");
+    bench().send(0, &syn).assert_punted();
 }
 
 #[test]
@@ -153,8 +147,7 @@ fn packet_for_a_service_without_backends_is_punted_to_the_host_stack() {
     let services = [service(VIPS[0], TCP, &[]), service(VIPS[2], TCP, &[(1, 0)])];
     let mut bench = Bench::with(|tables| set_services(tables, services));
     for vip in [VIPS[0], VIPS[2]] {
-        let outcome = bench.send(0, &request(1_000, vip, TCP, b""));
-        assert_eq!((outcome.out.len(), outcome.punted), (0, 1), "the host stack rejects it");
+        bench.send(0, &request(1_000, vip, TCP, b"")).assert_punted();
     }
     assert_eq!(bench.balancing.without_backend.read(), 2);
 }
@@ -164,12 +157,11 @@ fn packet_for_a_service_without_backends_is_punted_to_the_host_stack() {
 fn endpoint_reaches_itself_through_a_vip() {
     for (vip, protocol) in VIP_PROTOCOLS {
         // Add a service at the client's source port, so that the hairpin reply looks like a request to it.
-        let listener = Listener { protocol, socket: socket(vip, 1_000) };
+        let listener = Listener { protocol, socket: socket((ip(vip), 1_000)) };
         let other_service = (listener, service(vip, protocol, &[(1, 1)]).1);
-        let mut bench = Bench::with(|tables| {
-            set_services(tables, [service(vip, protocol, &[(0, 1)]), other_service])
-        });
-        let (endpoint, vip_address) = (ip_of(0, vip.contains(':')), vip.parse().unwrap());
+        let services = [service(vip, protocol, &[(0, 1)]), other_service];
+        let mut bench = Bench::with(|tables| set_services(tables, services));
+        let (endpoint, vip_address) = (ip_of(0, vip.contains(':')), ip(vip));
         for payload in [&b""[..], b"odd"] {
             let frame = bench.send(0, &request(1_000, vip, protocol, payload)).only(0);
             let ends = [(vip_address, 1_000), (endpoint, 8080)];
@@ -186,24 +178,20 @@ fn endpoint_reaches_itself_through_a_vip() {
 #[test]
 fn clashing_connections_to_one_backend_get_distinct_source_ports() {
     for protocol in [TCP, UDP] {
-        let mut bench = Bench::with(|tables| {
-            set_services(tables, [0, 2].map(|vip| service(VIPS[vip], protocol, &[(1, 1)])));
-        });
-        let (client, backend) = ((ip_of(0, false), 1_000), (ip_of(1, false), 8080));
-        let [first, second] = [VIPS[0], VIPS[2]].map(|vip| (GATEWAY, (vip.parse().unwrap(), 80)));
-        let targets = [first, (mac(1), backend), second];
+        let services = [0, 2].map(|vip| service(VIPS[vip], protocol, &[(1, 1)]));
+        let mut bench = Bench::with(|tables| set_services(tables, services));
+        let (client, backend) = (v4_end(0, 1_000), v4_end(1, 8080));
+        let targets = [(GATEWAY, VIP), (mac(1), backend), (GATEWAY, (ip(VIPS[2]), 80))];
         // Send several packets, since the first creates the conntrack entry and the later ones look it up.
         for payload in [&b""[..], b"odd", b"more"] {
             let mut sources = Vec::new();
             for (dst_mac, service) in targets {
                 let frame = packet([mac(0), dst_mac], [client, service], protocol, payload);
                 let frame = bench.send(0, &frame).only(1);
-                let source = u16::from_be_bytes([frame[34], frame[35]]);
-                let ends = [(client.0, source), backend];
-                assert_eq!(frame, packet([mac(0), mac(1)], ends, protocol, payload));
-                sources.push(source);
-                let ends = [backend, (client.0, source)];
-                let reply = packet([mac(1), mac(0)], ends, protocol, b"answer");
+                let source = (client.0, source_port(&frame));
+                assert_eq!(frame, packet([mac(0), mac(1)], [source, backend], protocol, payload));
+                sources.push(source.1);
+                let reply = packet([mac(1), mac(0)], [backend, source], protocol, b"answer");
                 let expected = packet([dst_mac, mac(0)], [service, client], protocol, b"answer");
                 assert_eq!(bench.send(1, &reply).only(0), expected);
             }
@@ -216,16 +204,8 @@ fn clashing_connections_to_one_backend_get_distinct_source_ports() {
 /// SCTP's checksum covers its ports, but no addresses.
 #[test]
 fn sctp_ports_are_not_translated() {
-    let mut bench = Bench::with(|tables| {
-        let services = [0, 1, 2].map(|vip| {
-            let (listener, _) = service(VIPS[vip], protocol::SCTP, &[]);
-            let address = ip_of(1, VIPS[vip].contains(':')).into();
-            let socket = Socket { address, port: 80 };
-            let backends = vec![Backend { socket, station: mac(1), weight: 1 }];
-            (listener, Arc::new(Service::new(backends, Settings::of(protocol::SCTP))))
-        });
-        set_services(tables, services);
-    });
+    let services = VIPS.map(|vip| with_backend_port(service(vip, protocol::SCTP, &[(1, 1)]), 80));
+    let mut bench = Bench::with(|tables| set_services(tables, services));
     for vip in [VIPS[0], VIPS[1]] {
         let is_v6 = vip.contains(':');
         let frame = bench.send(0, &request(1_000, vip, protocol::SCTP, b"init")).only(1);
@@ -241,8 +221,7 @@ fn session_affinity_keeps_a_client_on_its_backend() {
     let with_weights = |weights: [u16; 2]| {
         let (listener, service) = service(VIPS[0], TCP, &[(1, weights[0]), (2, weights[1])]);
         let affinity = Some(IdleTimeout::at_least(600));
-        let settings = Settings { affinity, ..service.settings() };
-        (listener, Arc::new(Service::new(service.backends().to_vec(), settings)))
+        (listener, with_settings(&service, Settings { affinity, ..service.settings() }))
     };
     let mut bench = Bench::with(|tables| set_services(tables, [with_weights([1, 1])]));
     let first_backend = backend_of(&mut bench, 1_000, b"");
@@ -258,7 +237,7 @@ fn session_affinity_keeps_a_client_on_its_backend() {
 fn least_connections_balances_by_connection_count_and_weight() {
     let (listener, maglev) = service(VIPS[0], TCP, &[(1, 1), (2, 2)]);
     let settings = Settings { balance: Balance::LeastConnections, ..maglev.settings() };
-    let service = Arc::new(Service::new(maglev.backends().to_vec(), settings));
+    let service = with_settings(&maglev, settings);
     let mut bench = Bench::with(|tables| set_services(tables, [(listener, Arc::clone(&service))]));
     let mut connect_all = |ports: std::ops::Range<u16>| {
         let mut counts = [0; 3];
@@ -272,7 +251,7 @@ fn least_connections_balances_by_connection_count_and_weight() {
 
 #[test]
 fn full_conntrack_table_drops_new_connections() {
-    let mut bench = Bench::with(|tables| set_services(tables, [service(VIPS[0], TCP, &[(1, 1)])]));
+    let mut bench = with_backends(&[(1, 1)]);
     // Half-open connections are evicted, and established ones are not.
     let is_refused = |port: &u16| {
         let outcome = bench.send(0, &request(*port, VIPS[0], TCP, b""));
@@ -288,8 +267,7 @@ fn client_at_its_limit_keeps_connections_and_gets_no_new_ones() {
     let mut bench = bench();
     let send = |bench: &mut Bench, port| bench.send(0, &request(port, VIPS[0], TCP, b"")).dropped;
     assert_eq!(send(&mut bench, 1_000), [""; 0]);
-    let client = Neighbor { segment: SECURED, address: ip_of(0, false).into() };
-    bench.change(|tables| tables.crowding = Arc::new(vec![client]));
+    bench.change(|tables| tables.crowding = Arc::new(vec![neighbor(v4(0).into())]));
     assert_eq!(send(&mut bench, 1_000), [""; 0]);
     assert_eq!(send(&mut bench, 1_001), ["client_limit"]);
 }
@@ -302,7 +280,7 @@ fn tcp_connection_survives_three_idle_hours() {
         let reply = reply(backend, 1_000, is_v6, TCP);
         for _ in 0..2 {
             let reply = bench.send(backend, &reply).only(0);
-            let ends = [(vip.parse().unwrap(), 80), (ip_of(0, is_v6), 1_000)];
+            let ends = [(ip(vip), 80), (ip_of(0, is_v6), 1_000)];
             assert_eq!(reply, packet([GATEWAY, mac(0)], ends, TCP, b"answer"));
             bench.advance_clock(Duration::from_secs(3 * 3600));
             assert_eq!(bench.send(0, &request(1_000, vip, TCP, b"more")).ports(), [backend]);
@@ -316,8 +294,7 @@ fn new_syn_from_the_same_source_port_avoids_a_draining_backend() {
     let first_backend = backend_of(&mut bench, 1_000, b"");
     bench.send(first_backend, &reply(first_backend, 1_000, false, TCP));
     assert_eq!(backend_of(&mut bench, 1_000, b"more"), first_backend);
-    let draining_backend = u8::try_from(first_backend).unwrap();
-    set_backends(&mut bench, &[(draining_backend, 0), (3 - draining_backend, 1)]);
+    drain(&mut bench, first_backend);
     assert_eq!(backend_of(&mut bench, 1_000, b"more"), first_backend);
     assert_eq!(backend_of(&mut bench, 1_000, b""), 3 - first_backend, "from the same port");
 }
@@ -327,20 +304,17 @@ fn retransmitted_syn_goes_to_another_backend_once_the_unresponsive_one_has_weigh
     let mut bench = bench();
     let first_backend = backend_of(&mut bench, 1_000, b"");
     assert_eq!(backend_of(&mut bench, 1_000, b""), first_backend);
-    let avoided_backend = u8::try_from(first_backend).unwrap();
-    set_backends(&mut bench, &[(avoided_backend, 0), (3 - avoided_backend, 1)]);
+    drain(&mut bench, first_backend);
     assert_eq!(backend_of(&mut bench, 1_000, b""), 3 - first_backend);
 }
 
 #[test]
 fn too_big_error_quotes_the_packet_before_dnat() {
-    let mut bench = bench();
-    bench.change(|tables| [1, 2].into_iter().for_each(|port| tables.set_mtu(port, 1_280)));
+    let mut bench = bench().and(|tables| (1..=2).for_each(|port| tables.set_mtu(port, 1_280)));
     for vip in [VIPS[0], VIPS[1]] {
         let frame = request(1_000, vip, TCP, &[7; 1_300]);
-        let too_big_error = bench.send(0, &frame).only(0);
-        let quote_offset = if vip.contains(':') { 14 + 48 } else { 14 + 28 };
-        let quote = &too_big_error[quote_offset..];
+        let error = bench.send(0, &frame).only(0);
+        let quote = Icmp::parse(&error).body;
         assert!(quote == &frame[14..14 + quote.len()], "{vip}");
     }
 }
@@ -352,13 +326,12 @@ fn trace_shows_the_selected_backend() {
         TraceEvent::Balanced { service, backend } => Some((*service, backend.port)),
         _ => None,
     });
-    assert_eq!(traced_backend, Some((socket(VIPS[0], 80), 8080)));
+    assert_eq!(traced_backend, Some((socket(VIP), 8080)));
 }
 
 #[test]
 fn host_stack_can_connect_to_backends() {
-    let mut bench = bench();
-    bench.change(|tables| tables.ports.row_mut(UNDERLAY.index()).role = Role::Host(SECURED));
+    let mut bench = bench().and(|tables| tables.port_mut(UNDERLAY.0).role = Role::Host(SECURED));
     for (is_v6, gateway) in [(false, IpAddr::from(V4_GATEWAY)), (true, V6_GATEWAY.into())] {
         let ends = [(gateway, 50_000), (ip_of(1, is_v6), 8080)];
         let syn = packet([GATEWAY, mac(1)], ends, TCP, b"");
@@ -407,12 +380,11 @@ fn backend_datagram_is_dropped_after_its_conntrack_entry_expires() {
 fn direct_connection_can_reuse_the_ports_of_an_aborted_one() {
     let mut bench = bench();
     let (server, reply) = open_connection(&mut bench, TCP);
-    set_backends(&mut bench, &[]);
-    let now = bench.now().tick();
-    assert_eq!(bench.switch().state().connections.abort(now, |_| false).len(), 1);
+    bench.change(|tables| set_backends(tables, &[]));
+    assert_eq!(bench.abort(|_| false), 1);
     bench.send(server, &reply).only(server);
     let backend = u8::try_from(server).unwrap();
-    let ends = [(ip_of(0, false), 1_000), (ip_of(backend, false), 8080)];
+    let ends = [v4_end(0, 1_000), v4_end(backend, 8080)];
     bench.send(0, &packet([mac(0), mac(backend)], ends, TCP, b"")).only(server);
     assert_eq!(bench.send(server, &reply).only(0), reply);
 }

@@ -3,15 +3,15 @@
 
 use dataplane::flows::{self, DeviceId};
 use pipelines::offload::{Device, Devices, Installer, Prober};
-use pipelines::tables::conntrack::{self, Table};
 use proptest::prelude::*;
 
 use crate::cache::{cache_hits, conntrack_state};
 use crate::prelude::*;
+use crate::services::{all_services, with_backend_port};
 
 const STEPS: usize = 12_000;
 /// The port that leads to the host's kernel. Endpoint 0 is the client, and endpoint 1 is the server.
-const HOST_PORT: u8 = 2;
+pub(crate) const HOST_PORT: u8 = 2;
 /// The server's ports. One of the first two is a service's backend port.
 const SERVER_PORTS: [u16; 3] = [8080, 5432, 443];
 
@@ -108,18 +108,15 @@ fn only_packets_for_a_service_or_backend_take_the_slow_path() {
 }
 
 fn bench() -> Bench {
-    let mut bench = Bench::with(|tables| {
-        add_routing(tables);
-        let row = tables.ports.row_mut(HOST_PORT.into());
-        (row.identity, row.bars) = (None, Bars::HOST_PORT);
-        tables.add_mac(SECURED, GATEWAY, PortId(HOST_PORT.into()));
-    });
-    let table = |seed| {
-        let lines = SharedLines::create("stateful", conntrack::LAYOUT, conntrack::lines_for(512));
-        Arc::new(Table::new(lines.unwrap(), seed))
-    };
-    bench.switch().set_conntrack([table(67), table(257)]);
+    let mut bench = Bench::with(add_routing).and(add_host_port);
+    bench.switch().set_conntrack(conntrack_tables(512));
     bench
+}
+
+pub(crate) fn add_host_port(tables: &mut Tables) {
+    let row = tables.port_mut(HOST_PORT.into());
+    (row.identity, row.bars) = (None, Bars::HOST_PORT);
+    tables.add_mac(SECURED, GATEWAY, PortId(HOST_PORT.into()));
 }
 
 /// Gives ports 0, 1 and 8 offload devices on which every packet misses. `is_open` tells whether port 1 may have flows.
@@ -144,20 +141,21 @@ fn apply_change(bench: &mut Bench, step: &Step) {
     match *step {
         Step::Requests(_) | Step::Translated(..) | Step::Replies(_) => {}
         Step::SetBackendPort(port, has_ended) => {
-            bench.change(|tables| set_backend_port(tables, port));
+            let services = all_services(&[(1, 1)]).map(|service| with_backend_port(service, port));
+            bench.change(|tables| set_services(tables, services));
             let tables = bench.tables();
-            let connections = &bench.switch().state().connections;
-            connections.abort(now, |entry| !has_ended || tables.serves(entry));
+            bench.abort(|entry| !has_ended || tables.serves(entry));
         }
         Step::Rule(port) => bench.change(|tables| set_acl(tables, port, &[ANY])),
         Step::RemoveAcls(has_services) => bench.change(|tables| {
-            (0..2).for_each(|port| tables.ports.row_mut(port).policy = None);
+            (0..2).for_each(|port| tables.port_mut(port).policy = None);
             tables.segment_mut(SECURED).services.take_if(|_| !has_services);
         }),
         Step::HotRestart(has_read_all) => {
             let state = bench.switch().state();
             let file = state.connections.file().unwrap().try_clone_to_owned().unwrap();
-            let table = Table::taken_over(SharedLines::map(file, conntrack::LAYOUT).unwrap());
+            let lines = SharedLines::map(file, conntrack::LAYOUT).unwrap();
+            let table = conntrack::Table::taken_over(lines);
             table.rebuild_abort_filter();
             if has_read_all {
                 table.rebuild_nat_filters(now);
@@ -167,18 +165,6 @@ fn apply_change(bench: &mut Bench, step: &Step) {
         }
         Step::Wait(seconds) => bench.advance_clock(Duration::from_secs(seconds)),
     }
-}
-
-/// Sets the services, with the server as their backend at this port.
-fn set_backend_port(tables: &mut Tables, port: u16) {
-    let listeners = VIPS.into_iter().flat_map(|vip| [TCP, UDP].map(|protocol| (vip, protocol)));
-    let services = listeners.map(|(vip, protocol)| {
-        let (listener, default) = service(vip, protocol, &[(1, 1)]);
-        let template = default.backends()[0];
-        let backend = Backend { socket: Socket { port, ..template.socket }, ..template };
-        (listener, Arc::new(Service::new(vec![backend], default.settings())))
-    });
-    set_services(tables, services);
 }
 
 /// A flow as the server received it: the client's and the server's address and port, and whether it is TCP.
@@ -212,9 +198,7 @@ fn build_batch(step: &Step, server_flows: &[ServerFlow]) -> Option<Batch> {
         Some(frames([mac(1), mac(0)], [server, client], is_tcp, packet))
     };
     let (port, frames): (_, Vec<_>) = match step {
-        Step::Requests(items) => {
-            (0, items.iter().flat_map(|item| request(mac(0), *item)).collect())
-        }
+        Step::Requests(list) => (0, list.iter().flat_map(|item| request(mac(0), *item)).collect()),
         Step::Translated(item, packet) => (HOST_PORT, request(GATEWAY, (*item, *packet))),
         Step::Replies(items) => (1, items.iter().filter_map(reply).flatten().collect()),
         _ => return None,

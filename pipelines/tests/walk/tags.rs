@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use crate::prelude::*;
-use crate::vlan::{UPLINK, VM, bench, bench_with, tagged, transmitted, with_tags};
+use crate::vlan::{UPLINK, VM, bench, tagged, transmitted, with_tags};
 
 #[test]
 fn vlan_priority_is_kept_on_tagged_egress_and_lost_on_untagged() {
@@ -73,18 +73,15 @@ fn frames_truncated_in_their_tags_are_dropped() {
 
 #[test]
 fn vlan_tag_does_not_count_against_the_mtu() {
-    let mut bench = bench_with(|tables| tables.set_mtu(UPLINK, 257));
+    let mut bench = bench().and(|tables| tables.set_mtu(UPLINK, 257));
     bench.send(UPLINK, &tagged(&between(70, 71), 67));
     for inner in [&[][..], &[(0x8100, 20)], &[(0x88a8, 20), (0x8100, 21)]] {
         let max_frame = with_tags(&udp(mac(72), mac(70), v4(3), 257 - 28), inner);
         assert_eq!(bench.send(3, &max_frame).only(UPLINK), tagged(&max_frame, 67));
         let too_long = with_tags(&udp(mac(72), mac(70), v4(3), 258 - 28), inner);
-        let error = bench.send(3, &too_long).only(3);
-        assert_eq!(too_big::reported_mtu(&error, &too_long), 257);
+        assert_eq!(bench.reported_mtu(3, &too_long), 257);
         // A non-IP frame is measured by its frame length.
-        let mut non_ip = [&mac(70).0[..], &mac(72).0, &[0x88, 0xb5]].concat();
-        non_ip.resize(14 + 257, 7);
-        let non_ip = with_tags(&non_ip, inner);
+        let non_ip = with_tags(&non_ip_frame(72, 70, 257), inner);
         assert_eq!(bench.send(3, &non_ip).only(UPLINK), tagged(&non_ip, 67));
         assert_eq!(bench.send(3, &[&non_ip[..], &[7]].concat()).dropped, ["too_big"]);
     }
@@ -95,8 +92,7 @@ fn vlan_tag_is_added_to_and_removed_from_a_gso_packet_without_segmenting_it() {
     let mut bench = bench();
     // The VM and endpoint 1 both accept GSO packets.
     bench.send(VM, &tagged(&between(70, 71), 100));
-    let mut frame = tcp(1, 2, 60_000);
-    frame[..6].copy_from_slice(&mac(70).0);
+    let frame = tcp(1, 70, 60_000);
     let outcome = bench.send_with(1, &frame, tcp4_gso(1_448, 34));
     assert_eq!(outcome.out, [(VM, tagged(&frame, 100), tcp4_gso(1_448, 38))]);
     let frame = tcp(70, 1, 60_000);
@@ -130,11 +126,8 @@ fn frame_whose_checksum_offset_points_into_a_vlan_tag_is_dropped() {
     }
     // A checksum offset near `u16::MAX` overflows when a tag is added. The egress port must be tagged and have offloads.
     bench.send(VM, &tagged(&between(70, 71), 100));
-    let mut frame = tcp(1, 2, 60_000);
-    frame[..6].copy_from_slice(&mac(70).0);
-    let outcome =
-        bench.send_with(1, &frame, Offload { csum_start: u16::MAX, ..tcp4_gso(1_448, 34) });
-    outcome.assert_dropped("bad_offload");
+    let frame = tcp(1, 70, 60_000);
+    bench.send_with(1, &frame, tcp4_gso(1_448, u16::MAX)).assert_dropped("bad_offload");
 }
 
 /// Arbitrary tagged frames from host 70 to an unknown destination.
@@ -143,13 +136,8 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
         .prop_map(|payload| [&mac(71).0[..], &mac(70).0, &[0x88, 0xb5], &payload].concat());
     let ip = (0usize..1_472).prop_map(|len| udp(mac(70), mac(71), v4(3), len));
     let frame = prop_oneof![raw_frames, ip];
-    let inner_tags = prop::collection::vec((prop::bool::ANY, any::<u16>()), 0..3);
-    (frame, inner_tags).prop_map(|(frame, inner)| {
-        let tag_type = |service| if service { 0x88a8 } else { 0x8100 };
-        let inner_tags: Vec<_> =
-            inner.into_iter().map(|(s, control)| (tag_type(s), control)).collect();
-        with_tags(&frame, &inner_tags)
-    })
+    let tag = (prop_oneof![Just(0x8100), Just(0x88a8)], any::<u16>());
+    (frame, prop::collection::vec(tag, 0..3)).prop_map(|(frame, tags)| with_tags(&frame, &tags))
 }
 
 proptest! {
@@ -158,16 +146,14 @@ proptest! {
     /// A frame that passes from a trunk to an endpoint and on to another trunk changes only its VLAN ID.
     #[test]
     fn frame_crosses_an_access_port_unchanged(mut frame in any_frame(), inner in 1u16..4095) {
-        let mut first_switch = bench();
         if frame[12] == 0x81 || frame[12] == 0x88 && frame[13] == 0xa8 {
             frame[14..16].copy_from_slice(&inner.to_be_bytes());
         }
-        let outcome = first_switch.send(UPLINK, &tagged(&frame, 257));
+        let outcome = bench().send(UPLINK, &tagged(&frame, 257));
         prop_assert!(outcome.dropped.is_empty(), "{outcome:?}");
         let untagged = outcome.out.iter().find(|(port, ..)| *port == 0).unwrap();
         prop_assert_eq!(&untagged.1, &frame);
-        let mut second_switch = bench();
-        let outcome = second_switch.send(3, &untagged.1);
+        let outcome = bench().send(3, &untagged.1);
         let uplink_copy = outcome.out.iter().find(|(port, ..)| *port == UPLINK).unwrap();
         prop_assert_eq!(&uplink_copy.1, &tagged(&frame, 67));
     }

@@ -4,31 +4,24 @@ use etherparse::{IpFragOffset, IpNumber, Ipv4Header, Ipv6FragmentHeader};
 
 use crate::prelude::*;
 
-/// A frame with an experimental ethertype and `len` bytes of payload.
-pub(crate) fn non_ip_frame(from: u8, to: u8, len: usize) -> Vec<u8> {
-    [&mac(to).0[..], &mac(from).0, &[0x88, 0xb5], &counting_bytes(len)].concat()
-}
-
 /// Checks the ICMP error about `original`, and returns its MTU. Its source must be the gateway or, without one, the
 /// original destination.
 pub(crate) fn reported_mtu(error: &[u8], original: &[u8]) -> u16 {
     assert_eq!((&error[..6], &error[6..12]), (&original[6..12], &original[..6]));
     let l3 = 14 + 4 * SlicedPacket::from_ethernet(error).unwrap().vlan_ids().len();
     assert_eq!(error[12..l3], original[12..l3], "tags stay");
-    let Icmp {
-        addresses: [from, to], hop_limit, type_and_code, rest_of_header, body: quoted, ..
-    } = Icmp::parse(error);
+    let error = Icmp::parse(error);
+    let ([from, to], kind, quoted) = (error.addresses, error.type_and_code, error.body);
     assert_eq!(quoted, &original[l3..l3 + quoted.len()]);
     if from.is_ipv4() {
-        let [sender, destination] =
-            [12, 16].map(|at| IpAddr::from(bytes_at::<4>(original, l3 + at)));
-        assert_eq!((type_and_code, to, hop_limit), ((3, 4), sender, 64));
-        assert!([V4_GATEWAY.into(), destination].contains(&from));
+        let address_at = |offset| IpAddr::from(bytes_at::<4>(original, l3 + offset));
+        assert_eq!((kind, to, error.hop_limit), ((3, 4), address_at(12), 64));
+        assert!([V4_GATEWAY.into(), address_at(16)].contains(&from));
         assert!(quoted.len() >= usize::from(original[l3] & 0xf) * 4 + 8);
     } else {
-        assert_eq!((type_and_code, to), ((2, 0), bytes_at::<16>(original, l3 + 8).into()));
+        assert_eq!((kind, to), ((2, 0), bytes_at::<16>(original, l3 + 8).into()));
     }
-    u16::try_from(rest_of_header).unwrap()
+    u16::try_from(error.rest_of_header).unwrap()
 }
 
 fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> [u8; N] {
@@ -39,6 +32,11 @@ fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> [u8; N] {
 fn ipv6_datagram(from: u8, to: u8, source: [u8; 16], len: usize) -> Vec<u8> {
     let builder = ethernet(mac(from), mac(to)).ipv6(source, v6(to), 64).udp(67, 257);
     build(|frame| builder.write(frame, &counting_bytes(len - 48)))
+}
+
+/// An IPv4 and an IPv6 datagram of `len` bytes from endpoint 0, including their headers.
+fn datagrams(to: u8, len: usize) -> [Vec<u8>; 2] {
+    [udp(mac(0), mac(to), v4(0), len - 28), ipv6_datagram(0, to, v6(0), len)]
 }
 
 fn bench() -> Bench {
@@ -77,8 +75,7 @@ fn ipv6_sender_gets_packet_too_big() {
 
 #[test]
 fn too_big_error_uses_the_destination_as_source_if_there_is_no_gateway() {
-    let mut bench = bench();
-    bench.change(|tables| tables.segment_mut(SECURED).gateway = None);
+    let mut bench = bench().and(|tables| tables.segment_mut(SECURED).gateway = None);
     let frame = udp(mac(0), mac(2), v4(0), 1_450);
     let error = bench.send(0, &frame).only(0);
     assert_eq!((reported_mtu(&error, &frame), &error[26..30]), (1_450, &frame[30..34]));
@@ -91,13 +88,9 @@ fn too_big_error_uses_the_destination_as_source_if_there_is_no_gateway() {
 fn error_keeps_the_senders_vlan_tags() {
     let mut bench = bench();
     for tags in [&[0x8100][..], &[0x88a8, 0x8100]] {
-        for (max_frame, too_long) in [
-            (udp(mac(0), mac(2), v4(0), 1_422), udp(mac(0), mac(2), v4(0), 1_423)),
-            (ipv6_datagram(0, 2, v6(0), 1_450), ipv6_datagram(0, 2, v6(0), 1_451)),
-        ] {
+        for (max_frame, too_long) in datagrams(2, 1_450).into_iter().zip(datagrams(2, 1_451)) {
             assert_eq!(bench.send(0, &tagged(&max_frame, tags)).ports(), [2]);
-            let too_long = tagged(&too_long, tags);
-            assert_eq!(reported_mtu(&bench.send(0, &too_long).only(0), &too_long), 1_450);
+            assert_eq!(bench.reported_mtu(0, &tagged(&too_long, tags)), 1_450);
         }
     }
 }
@@ -116,8 +109,7 @@ fn icmp_error_quotes_a_gso_packet_without_segmenting_it() {
 
 #[test]
 fn too_big_error_is_truncated_to_the_ingress_mtu() {
-    let mut bench = bench();
-    bench.change(|tables| tables.set_mtu(0, 257));
+    let mut bench = bench().and(|tables| tables.set_mtu(0, 257));
     for frame in [udp(mac(0), mac(2), v4(0), 1_450), ipv6_datagram(0, 2, v6(0), 1_451)] {
         let error = bench.send(0, &frame).only(0);
         assert_eq!((reported_mtu(&error, &frame), error.len()), (1_450, 14 + 257));
@@ -127,12 +119,9 @@ fn too_big_error_is_truncated_to_the_ingress_mtu() {
 #[test]
 fn packet_above_the_tunnel_mtu_gets_an_icmp_error_from_the_local_switch() {
     let mut bench = Bench::with(overlay_over_v4);
-    for (max_frame, too_long) in [
-        (udp(mac(0), mac(70), v4(0), 1_422), udp(mac(0), mac(70), v4(0), 1_423)),
-        (ipv6_datagram(0, 70, v6(0), 1_450), ipv6_datagram(0, 70, v6(0), 1_451)),
-    ] {
+    for (max_frame, too_long) in datagrams(70, 1_450).into_iter().zip(datagrams(70, 1_451)) {
         assert_eq!(bench.send(0, &max_frame).only(UNDERLAY.0).len(), 14 + 1_450 + 50);
-        assert_eq!(reported_mtu(&bench.send(0, &too_long).only(0), &too_long), 1_450);
+        assert_eq!(bench.reported_mtu(0, &too_long), 1_450);
     }
 }
 
@@ -144,11 +133,7 @@ fn vlan_tags_count_against_the_tunnel_mtu() {
         let frame = |bytes: usize| tagged(&udp(mac(0), mac(70), v4(0), bytes - 28), tags);
         assert_eq!(bench.send(0, &frame(max)).only(UNDERLAY.0).len(), 14 + 1_450 + 50);
         for bytes in [max + 1, 1_450, 1_451] {
-            let too_long = frame(bytes);
-            let error = bench.send(0, &too_long).only(0);
-            assert_eq!(error[12..12 + 4 * tags.len()], too_long[12..12 + 4 * tags.len()]);
-            let untagged = |frame: &[u8]| [&frame[..12], &frame[12 + 4 * tags.len()..]].concat();
-            assert_eq!(usize::from(reported_mtu(&untagged(&error), &untagged(&too_long))), max);
+            assert_eq!(usize::from(bench.reported_mtu(0, &frame(bytes))), max);
         }
     }
     // A GSO packet is measured by its segments.
@@ -160,13 +145,9 @@ fn vlan_tags_count_against_the_tunnel_mtu() {
 
 #[test]
 fn too_big_error_for_a_remote_sender_uses_the_destination_as_source() {
-    let mut bench = Bench::with(|tables| {
-        overlay_over_v4(tables);
-        tables.set_mtu(1, 1_400);
-    });
+    let mut bench = Bench::with(overlay_over_v4).and(|tables| tables.set_mtu(1, 1_400));
     let frame = udp(mac(70), mac(1), v4(70), 1_400);
-    let tx_frame = bench.relay(&vxlan_from(PEERS[0], &frame));
-    let error = &tx_frame[50..];
+    let error = &bench.relay(&vxlan_from(PEERS[0], &frame))[50..];
     assert_eq!((reported_mtu(error, &frame), &error[26..30]), (1_400, &v4(1)[..]));
 }
 
@@ -204,38 +185,37 @@ fn oversized_packets_are_dropped_silently_where_rfcs_forbid_an_icmp_error() {
     let mut bench = learning_bench();
     let icmp = |kind: u8| ipv4(|ip| ip.protocol = IpNumber::ICMP, &[kind, 0, 0, 0]);
     let icmp6 = |kind: u8| ipv6(v6(3), v6(4), 58, &[kind, 0, 0, 0]);
-    let fragmented_icmp6 =
-        |kind: u8| [&fragment(0, IpNumber::IPV6_ICMP)[..], &[kind, 0, 0, 0]].concat();
+    let in_fragment = |kind| [fragment(0, IpNumber::IPV6_ICMP), vec![kind, 0, 0, 0]].concat();
     let from_ip = |source: [u8; 4]| ipv4(|ip| ip.source = source, &[]);
     let to_ip = |destination: [u8; 4]| ipv4(|ip| ip.destination = destination, &[]);
-    let mut silent_drops: Vec<_> = [3, 4, 5, 11, 12].map(icmp).into();
-    silent_drops.extend([1, 2, 3, 4, 100, 127, 137].map(icmp6));
-    silent_drops
+    let mut unanswered: Vec<_> = [3, 4, 5, 11, 12].map(icmp).into();
+    unanswered.extend([1, 2, 3, 4, 100, 127, 137].map(icmp6));
+    unanswered
         .extend([[0; 4], [127, 0, 0, 1], [224, 0, 0, 9], [240, 0, 0, 1], [255; 4]].map(from_ip));
-    silent_drops.extend([[224, 0, 0, 9], [255; 4]].map(to_ip));
-    silent_drops.push(ipv4(|ip| ip.fragment_offset = IpFragOffset::try_new(185).unwrap(), &[]));
+    unanswered.extend([[224, 0, 0, 9], [255; 4]].map(to_ip));
+    unanswered.push(ipv4(|ip| ip.fragment_offset = IpFragOffset::try_new(185).unwrap(), &[]));
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9];
     let loopback = std::net::Ipv6Addr::LOCALHOST.octets();
-    silent_drops.extend([[0; 16], group, loopback].map(|source| ipv6(source, v6(4), 17, &[])));
-    silent_drops.push(ipv6(v6(3), group, 17, &[]));
-    silent_drops.push(ipv6(v6(3), v6(4), 44, &fragment(181, IpNumber::UDP)));
-    silent_drops.push(ipv6(v6(3), v6(4), 44, &fragmented_icmp6(1)));
-    silent_drops.push(non_ip_frame(3, 4, 1_451));
+    unanswered.extend([[0; 16], group, loopback].map(|source| ipv6(source, v6(4), 17, &[])));
+    unanswered.push(ipv6(v6(3), group, 17, &[]));
+    unanswered.push(ipv6(v6(3), v6(4), 44, &fragment(181, IpNumber::UDP)));
+    unanswered.push(ipv6(v6(3), v6(4), 44, &in_fragment(1)));
+    unanswered.push(non_ip_frame(3, 4, 1_451));
     // A small IP packet with so much Ethernet padding that the frame exceeds the MTU.
-    silent_drops.push([udp_between(3, 4), vec![0; 1_500]].concat());
-    for frame in silent_drops {
+    unanswered.push([udp_between(3, 4), vec![0; 1_500]].concat());
+    for frame in unanswered {
         let Outcome { out, dropped, .. } = bench.send(3, &frame);
         assert!(out.is_empty() && dropped == ["too_big"], "{frame:02x?}: {dropped:?}");
     }
-    let mut frames_with_error: Vec<_> = [0, 8, 13, 14].map(icmp).into();
-    frames_with_error.extend([128, 129, 135].map(icmp6));
-    frames_with_error.push(ipv4(|ip| ip.more_fragments = true, &[]));
-    frames_with_error.push(ipv6(v6(3), v6(4), 44, &fragment(0, IpNumber::UDP)));
-    frames_with_error.push(ipv6(v6(3), v6(4), 44, &fragmented_icmp6(128)));
-    frames_with_error.push(ipv6(v6(3), v6(4), 59, &[]));
-    frames_with_error.push(echo(mac(3), mac(4), (v4(3), v4(4)), 1_432));
-    for frame in frames_with_error {
-        assert_eq!(reported_mtu(&bench.send(3, &frame).only(3), &frame), 1_450);
+    let mut answered: Vec<_> = [0, 8, 13, 14].map(icmp).into();
+    answered.extend([128, 129, 135].map(icmp6));
+    answered.push(ipv4(|ip| ip.more_fragments = true, &[]));
+    answered.push(ipv6(v6(3), v6(4), 44, &fragment(0, IpNumber::UDP)));
+    answered.push(ipv6(v6(3), v6(4), 44, &in_fragment(128)));
+    answered.push(ipv6(v6(3), v6(4), 59, &[]));
+    answered.push(echo(mac(3), mac(4), (v4(3), v4(4)), 1_432));
+    for frame in answered {
+        assert_eq!(bench.reported_mtu(3, &frame), 1_450);
     }
 }
 
@@ -249,7 +229,6 @@ fn oversized_flood_copies_are_dropped_without_an_error() {
 
 #[test]
 fn trace_shows_the_exceeded_mtu() {
-    let trace = bench().trace(0, &udp(mac(0), mac(2), v4(0), 1_450));
-    let (port, mtu) = (PortId(2), Mtu::new(1_450).unwrap());
-    assert!(trace.contains(&TraceEvent::TooBig { port, mtu }), "{trace:?}");
+    let event = TraceEvent::TooBig { port: PortId(2), mtu: Mtu::new(1_450).unwrap() };
+    bench().assert_traced(0, &udp(mac(0), mac(2), v4(0), 1_450), event);
 }

@@ -25,29 +25,22 @@ pub(crate) fn trunk<const N: usize>(segments: [(SegmentId, Tagging); N]) -> Role
 }
 
 pub(crate) fn add_trunk_port(tables: &mut Tables, port: u16, role: Role) {
-    let segments = [SECURED, LEARNING, ISOLATED].into_iter();
-    for segment in segments.filter(|&segment| role.carries(segment)) {
+    for segment in [SECURED, LEARNING, ISOLATED].into_iter().filter(|&id| role.carries(id)) {
         let members = Arc::make_mut(&mut tables.segment_mut(segment).members);
         members.push(PortId(port));
         members.sort();
         members.dedup();
     }
-    let row = tables.ports.row_mut(port.into());
-    *row = Port { role, learns: true, mac_limit: MAC_LIMIT, ..Port::default() };
+    *tables.port_mut(port) = Port { role, learns: true, mac_limit: MAC_LIMIT, ..Port::default() };
 }
 
-pub(crate) fn bench_with(change: impl FnOnce(&mut Tables)) -> Bench {
+pub(crate) fn bench() -> Bench {
     Bench::with(|tables| {
         let native = (LEARNING, Tagging::Native(Some(vid(5))));
         add_trunk_port(tables, VM, trunk([native, (SECURED, Tagging::Tagged(vid(100)))]));
         let vlans = [(LEARNING, Tagging::Tagged(vid(67))), (SECURED, Tagging::Tagged(vid(257)))];
         add_trunk_port(tables, UPLINK, trunk(vlans));
-        change(tables);
     })
-}
-
-pub(crate) fn bench() -> Bench {
-    bench_with(|_| ())
 }
 
 /// Inserts VLAN tags, outermost first, each as its ethertype and TCI.
@@ -98,7 +91,7 @@ fn tags_are_removed_and_added_byte_exactly() {
 #[test]
 fn network_is_untagged_on_endpoints_and_tagged_on_trunks() {
     let mut bench = bench();
-    let frame = udp(mac(0), MacAddr::BROADCAST, v4(0), 67);
+    let frame = broadcast(0);
     let expected = [(1, frame.clone()), (2, frame.clone())];
     let tagged_copies = [(VM, tagged(&frame, 100)), (UPLINK, tagged(&frame, 257))];
     assert_eq!(transmitted(bench.send(0, &frame)), [&expected[..], &tagged_copies].concat());
@@ -107,7 +100,7 @@ fn network_is_untagged_on_endpoints_and_tagged_on_trunks() {
     assert_eq!(bench.send(UPLINK, &tagged(&frame, 257)).only(1), frame);
     assert_eq!(bench.send(VM, &tagged(&frame, 100)).only(1), frame);
     // Frames tagged with the native VLAN's ID are accepted too.
-    let expected = [(3, &frame), (5, &frame)].map(|(port, frame)| (port, frame.clone()));
+    let expected = [3, 5].map(|port| (port, frame.clone()));
     for frame in [frame.clone(), tagged(&frame, 5)] {
         assert_eq!(transmitted(bench.send(VM, &frame))[..2], expected);
     }
@@ -119,14 +112,14 @@ fn macs_are_learned_per_vlan() {
     // One host behind the uplink uses the same MAC address in both VLANs.
     bench.send(UPLINK, &tagged(&between(70, 71), 67));
     bench.send(UPLINK, &tagged(&between(70, 71), 257));
-    assert_eq!(bench.learning_counters.learned.read(), 2);
+    assert_eq!(bench.learning.learned.read(), 2);
     let learning_frame = between(72, 70);
     assert_eq!(bench.send(3, &learning_frame).only(UPLINK), tagged(&learning_frame, 67));
     let secured_frame = udp_between(0, 70);
     assert_eq!(bench.send(0, &secured_frame).only(UPLINK), tagged(&secured_frame, 257));
     // The host moves to the other trunk in one VLAN only.
     bench.send(VM, &tagged(&between(70, 71), 100));
-    assert_eq!(bench.learning_counters.moved.read(), 1);
+    assert_eq!(bench.learning.moved.read(), 1);
     assert_eq!(bench.send(0, &secured_frame).only(VM), tagged(&secured_frame, 100));
     assert_eq!(bench.send(3, &learning_frame).only(UPLINK), tagged(&learning_frame, 67));
     let outcome = bench.send(UPLINK, &tagged(&between(73, 70), 257));
@@ -166,12 +159,12 @@ fn vlans_that_a_trunk_does_not_carry_are_dropped() {
         let Outcome { out, dropped, .. } = bench.send(port, &frame);
         assert!(out.is_empty() && dropped == [reason], "{frame:02x?}: {dropped:?}");
     }
-    assert_eq!(bench.learning_counters.learned.read(), 0);
+    assert_eq!(bench.learning.learned.read(), 0);
 }
 
 #[test]
 fn endpoint_frame_tagged_with_its_own_vlan_is_dropped() {
-    let mut bench = bench_with(|tables| tables.ports.row_mut(3).vlan = Some(vid(67)));
+    let mut bench = bench().and(|tables| tables.port_mut(3).vlan = Some(vid(67)));
     let frame = between(70, 71);
     assert_eq!(bench.send(3, &tagged(&frame, 67)).dropped, ["own_vlan"]);
     assert_eq!(bench.send(3, &tagged(&frame, 0xe043)).dropped, ["own_vlan"]);
@@ -224,8 +217,7 @@ fn double_tagging_cannot_hop_vlans() {
         let double_tagged = with_tags(&between(72, 70), &[(protocol, 100)]);
         assert_eq!(bench.send(3, &double_tagged).dropped, ["native_tag"]);
         // The same double-tagged frame behind a priority tag, which is removed.
-        let behind_priority_tag = tagged(&double_tagged, 0xe000);
-        assert_eq!(bench.send(3, &behind_priority_tag).dropped, ["native_tag"]);
+        assert_eq!(bench.send(3, &tagged(&double_tagged, 0xe000)).dropped, ["native_tag"]);
         assert_eq!(bench.send(UPLINK, &tagged(&double_tagged, 67)).dropped, ["native_tag"]);
     }
 }
@@ -235,7 +227,7 @@ fn gateway_replies_in_the_requests_vlan() {
     let mut bench = bench();
     let request = arp(ArpOperation::REQUEST, mac(70), (mac(70), [0; 4]), V4_GATEWAY);
     let solicitation = Neighbor::solicitation(70, V6_GATEWAY);
-    let ping = echo(mac(70), GATEWAY, (v4(70), V4_GATEWAY), 67);
+    let ping = ping_gateway(70, 67);
     for (port, vlan) in [(UPLINK, 0xa043), (UPLINK, 0x0101), (VM, 0xf064)] {
         let reply = bench.send(port, &tagged(&request, vlan)).only(port);
         assert_eq!(reply[12..16], tagged(&request, vlan)[12..16]);
@@ -249,8 +241,7 @@ fn gateway_replies_in_the_requests_vlan() {
     // In the native VLAN, the reply is untagged.
     let reply = bench.send(VM, &request).only(VM);
     assert_eq!((reply.len(), &reply[12..14]), (request.len(), &[8, 6][..]));
-    let fragment = as_first_fragment(ping);
-    let outcome = bench.send(UPLINK, &tagged(&fragment, 67));
+    let outcome = bench.send(UPLINK, &tagged(&as_first_fragment(ping), 67));
     assert_eq!(outcome.punted, 1, "the host stack gets the rest");
 }
 
@@ -261,11 +252,9 @@ fn trunk_drops_frames_of_a_removed_segment() {
     let unicast = udp_between(0, 70);
     assert_eq!(bench.send(0, &unicast).ports(), [UPLINK]);
     // The flood list is stale, as if the port number had been reused.
-    bench.change(|tables| {
-        let role = trunk([(LEARNING, Tagging::Tagged(vid(67)))]);
-        tables.ports.row_mut(UPLINK.into()).role = role;
-    });
-    for frame in [unicast, udp(mac(0), MacAddr::BROADCAST, v4(0), 67)] {
+    let role = trunk([(LEARNING, Tagging::Tagged(vid(67)))]);
+    bench.change(|tables| tables.port_mut(UPLINK).role = role);
+    for frame in [unicast, broadcast(0)] {
         bench.send(0, &frame).assert_ports(&[1, 2, VM], &["stale_egress"]);
     }
     assert_eq!(bench.send(UPLINK, &tagged(&between(70, 71), 257)).dropped, ["unknown_vlan"]);
@@ -273,9 +262,7 @@ fn trunk_drops_frames_of_a_removed_segment() {
 
 #[test]
 fn storm_and_mac_limits_apply_to_an_uplink() {
-    let mut bench = bench_with(|tables| {
-        tables.ports.row_mut(UPLINK.into()).storm = Some(Arc::new(RateLimiter::new(20)));
-    });
+    let mut bench = bench().and(|tables| tables.port_mut(UPLINK).storm = rate_limit());
     let broadcast = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).ports(), [3, VM, 5]);
     assert_eq!(bench.send(UPLINK, &tagged(&between(70, 71), 257)).ports(), [0, 1, 2, VM]);
@@ -285,15 +272,14 @@ fn storm_and_mac_limits_apply_to_an_uplink() {
     for host in 0..u8::try_from(MAC_LIMIT).unwrap() {
         bench.send(UPLINK, &tagged(&between(100 + host, 1), 257));
     }
-    assert_eq!(bench.learning_counters.refused.read(), 2, "70 is known in both VLANs");
+    assert_eq!(bench.learning.refused.read(), 2, "70 is known in both VLANs");
 }
 
 #[test]
 fn isolated_network_reaches_its_uplink() {
-    let mut bench = bench_with(|tables| {
-        add_trunk_port(tables, UPLINK, trunk([(ISOLATED, Tagging::Tagged(vid(67)))]));
-    });
-    let frame = udp(mac(6), MacAddr::BROADCAST, v4(6), 67);
+    let role = trunk([(ISOLATED, Tagging::Tagged(vid(67)))]);
+    let mut bench = bench().and(|tables| add_trunk_port(tables, UPLINK, role));
+    let frame = broadcast(6);
     assert_eq!(bench.send(6, &frame).only(UPLINK), tagged(&frame, 67));
     let reply = udp_between(70, 6);
     assert_eq!(bench.send(UPLINK, &tagged(&reply, 67)).only(6), reply);
@@ -301,7 +287,7 @@ fn isolated_network_reaches_its_uplink() {
 
 #[test]
 fn untagged_uplink_neither_accepts_nor_sends_tagged_frames() {
-    let mut bench = bench_with(|tables| {
+    let mut bench = bench().and(|tables| {
         add_trunk_port(tables, UPLINK, trunk([(LEARNING, Tagging::Native(None))]));
         Arc::make_mut(&mut tables.segment_mut(SECURED).members).pop();
     });
@@ -323,18 +309,16 @@ fn trace_shows_vlan_tag_removal_and_insertion() {
     let trace = bench.trace(UPLINK, &tagged(&between(72, 70), 257));
     let TraceEvent::Entered { layers, head, .. } = trace[0] else { panic!("{trace:?}") };
     assert_eq!((layers.kind, layers.l3, &head[12..16]), (Kind::Ipv4, 18, &[0x81, 0, 1, 1][..]));
-    assert_eq!(
-        trace[1..],
-        [
-            TraceEvent::Vlan { vid: 257, segment: SECURED },
-            TraceEvent::Admitted,
-            TraceEvent::Learned(Learned::New),
-            TraceEvent::Heard(PortId(VM)),
-            TraceEvent::Decided(Verdict::Forward(egress)),
-            TraceEvent::Tagged(Tagging::Tagged(vid(100))),
-            TraceEvent::Emitted(egress),
-        ]
-    );
+    let expected = [
+        TraceEvent::Vlan { vid: 257, segment: SECURED },
+        TraceEvent::Admitted,
+        TraceEvent::Learned(Learned::New),
+        TraceEvent::Heard(PortId(VM)),
+        TraceEvent::Decided(Verdict::Forward(egress)),
+        TraceEvent::Tagged(Tagging::Tagged(vid(100))),
+        TraceEvent::Emitted(egress),
+    ];
+    assert_eq!(trace[1..], expected);
     let trace = bench.trace(VM, &tagged(&between(70, 71), 67));
     assert_eq!(trace[1..], [TraceEvent::Decided(Verdict::Drop(drops::UNKNOWN_VLAN))]);
     let trace = bench.trace(3, &tagged(&between(73, 74), 0xe000));

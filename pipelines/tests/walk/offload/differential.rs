@@ -1,12 +1,12 @@
 //! Random tables, changes and packets: whatever the kernel forwards, the pipeline must forward with
 //! the same bytes to the same port, and the counters must agree.
 
-use pipelines::packet::class::Codepoint;
-use pipelines::tables::policy::Policy;
 use proptest::prelude::*;
 
 use super::harness::Offloaded;
+use crate::policy::set_dscp;
 use crate::prelude::*;
+use crate::services::all_services;
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -37,9 +37,7 @@ fn offload_forwards_as_the_pipeline_does() {
 
 #[test]
 fn differential_test_detects_stale_flows_if_revocation_is_disabled() {
-    assert!(
-        compare_offload(|offloaded, change| offloaded.change_without_revocation(change)).is_err()
-    );
+    assert!(compare_offload(|offloaded, change| _ = offloaded.publish(change)).is_err());
 }
 
 type Publish = fn(&mut Offloaded, &dyn Fn(&mut Tables));
@@ -83,31 +81,23 @@ impl Change {
     pub(crate) fn apply(self, tables: &mut Tables, baseline: &Tables) {
         match self {
             Self::Reset => *tables = baseline.clone(),
-            Self::Services { backend } => set_backends(tables, &[(backend, 1)]),
-            Self::Replicas { weights } => set_backends(tables, &[(1, weights[0]), (2, weights[1])]),
+            Self::Services { backend } => set_services(tables, all_services(&[(backend, 1)])),
+            Self::Replicas { weights: [a, b] } => {
+                set_services(tables, all_services(&[(1, a), (2, b)]))
+            }
             Self::Deny { port, protocol } => {
                 let (protocol, ports) = (Some(protocol), Some(80..=8080));
                 set_acl(tables, port, &[Rule { allows: false, protocol, ports, ..ANY }, ANY]);
             }
             Self::OnlyOutbound { port } => set_acl(tables, port, &[OUTBOUND_ONLY]),
-            Self::Mark { port, dscp } => {
-                let policy = Policy { rules: None, marking: Codepoint::new(dscp) };
-                tables.ports.row_mut(port.into()).policy = Some(Arc::new(policy));
-            }
+            Self::Mark { port, dscp } => set_dscp(tables, port, dscp),
             Self::Mtu { port, bytes } => tables.set_mtu(port.into(), bytes),
-            Self::Isolate => {
-                (0..2).for_each(|port| tables.ports.row_mut(port).bars = Bars::ISOLATED)
-            }
+            Self::Isolate => (0..2).for_each(|port| tables.port_mut(port).bars = Bars::ISOLATED),
             Self::NewAddress { port } => {
                 tables.set_identity(port, mac(port), &[address(port, true)])
             }
         }
     }
-}
-
-fn set_backends(tables: &mut Tables, backends: &[(u8, u16)]) {
-    let listeners = VIPS.into_iter().flat_map(|vip| [(vip, TCP), (vip, UDP)]);
-    set_services(tables, listeners.map(|(vip, protocol)| service(vip, protocol, backends)));
 }
 
 pub(crate) fn changes() -> impl Strategy<Value = Change> {

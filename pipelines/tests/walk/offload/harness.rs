@@ -1,11 +1,10 @@
 //! The test bench with the real tc programs in front of it (`BPF_PROG_TEST_RUN`).
 
-use dataplane::flows::{DeviceId, Entry, Hook, Programs};
+use dataplane::flows::{Decision, DeviceId, Entry, Hook, Programs};
 use netdev::netlink::Netlink;
 use netdev::netns::{self, Netns};
 use pipelines::context::state::{Balancing, WorkerState};
 use pipelines::offload::{Device, Devices, Installer, Prober, Scope, Sweeper};
-use pipelines::tables::conntrack;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::prelude::*;
@@ -23,8 +22,7 @@ pub(super) struct Offloaded {
     pub(super) bench: Bench,
     pub(super) programs: Programs,
     sweeper: Sweeper,
-    /// The sweeper's counters.
-    nat_counters: Arc<Balancing>,
+    sweeper_counters: Arc<Balancing>,
     hooks: [Hook; 2],
 }
 
@@ -47,25 +45,23 @@ impl Offloaded {
         let vxlan = (!tables.peers.is_empty()).then_some((UNDERLAY, DeviceId::private(68)));
         let devices = Devices::new((0..).map(PortId).zip(ids).chain(vxlan).map(device).collect());
         let devices = Arc::new(devices.with_checksum_validation(programs.validates_checksums()));
-        let nat_counters = Arc::default();
-        let sweeper = start_offload(&mut bench, &programs, devices, &nat_counters);
-        let mut offloaded = Self { bench, programs, sweeper, nat_counters, hooks };
+        let sweeper_counters = Arc::default();
+        let sweeper = start_offload(&mut bench, &programs, devices, &sweeper_counters);
+        let mut offloaded = Self { bench, programs, sweeper, sweeper_counters, hooks };
         offloaded.revalidate();
         offloaded
     }
 
     /// Runs the port's tc program on a frame. Returns the forwarded frame, or `None` if no flow matched.
     pub(super) fn run_tc(&self, port: u16, frame: &[u8]) -> Option<Vec<u8>> {
-        if let Some(services) = self.sweeper.service_table() {
-            // Set the tc programs' clock to the middle of the current second, since the kernel's coarse clock lags by some milliseconds.
-            let now = u64::from(self.bench.now().tick().0) * Nanos::SECOND.0 + Nanos::SECOND.0 / 20;
-            let clock = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap();
-            services.set_time(Nanos(now), clock.into());
-        }
-        match self.sweeper.service_table() {
-            Some(_) => self.programs.test_run_on(Hook::Veth, u32::from(port) + 1, frame).unwrap(),
-            None => self.programs.test_run(self.hooks[usize::from(port)], frame).unwrap(),
-        }
+        let Some(services) = self.sweeper.service_table() else {
+            return self.programs.test_run(self.hooks[usize::from(port)], frame).unwrap();
+        };
+        // Set the tc programs' clock 50 ms into the current second, since the kernel's coarse clock lags by some milliseconds.
+        let now = u64::from(self.bench.now().tick().0) * Nanos::SECOND.0 + Nanos::SECOND.0 / 20;
+        let clock = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap();
+        services.set_time(Nanos(now), clock.into());
+        self.programs.test_run_on(Hook::Veth, u32::from(port) + 1, frame).unwrap()
     }
 
     /// Gives a frame to the kernel, and on a miss to the pipeline. Returns whether it was a hit.
@@ -83,17 +79,14 @@ impl Offloaded {
         self.revalidate_in(&scope);
     }
 
-    pub(super) fn change_without_revocation(&mut self, change: impl FnOnce(&mut Tables)) {
-        self.publish(change);
-    }
-
-    fn publish(&mut self, change: impl FnOnce(&mut Tables)) -> Scope {
+    /// Publishes changed tables without revoking flows, and returns the flows that the change can affect.
+    pub(super) fn publish(&mut self, change: impl FnOnce(&mut Tables)) -> Scope {
         let previous = self.bench.tables();
         self.bench.change(change);
         let scope = Scope::between(&previous, &self.bench.tables());
         self.sweeper.replay(&scope, &previous, self.bench.now());
-        let (tables, now) = (self.bench.tables(), self.bench.now().tick());
-        self.bench.switch().state().connections.abort(now, |connection| tables.serves(connection));
+        let tables = self.bench.tables();
+        self.bench.abort(|connection| tables.serves(connection));
         scope
     }
 
@@ -102,22 +95,20 @@ impl Offloaded {
         let now = self.bench.now().tick();
         let WorkerState { connections, flows, .. } = self.bench.switch().state();
         let copies = [connections, flows].map(|old| {
-            let seed = old.seed();
             let lines = SharedLines::create("restarted", conntrack::LAYOUT, old.lines()).unwrap();
-            let new = conntrack::Table::new(lines, seed);
+            let new = conntrack::Table::new(lines, old.seed());
             assert_eq!(new.import(old, &Some, now), 0);
             Arc::new(new)
         });
         self.bench.switch().set_conntrack(copies);
         let devices = Arc::clone(self.sweeper.devices());
-        self.sweeper = start_offload(&mut self.bench, &self.programs, devices, &self.nat_counters);
+        self.sweeper =
+            start_offload(&mut self.bench, &self.programs, devices, &self.sweeper_counters);
         self.revalidate();
     }
 
-    /// Replaces the empty conntrack tables with ones for this many connections.
-    pub(super) fn grow_conntrack(&mut self, capacity: usize) {
-        let lines = || SharedLines::heap(conntrack::lines_for(capacity));
-        let tables = [67, 257].map(|seed| Arc::new(conntrack::Table::new(lines(), seed)));
+    /// Replaces the empty conntrack tables of the worker and the sweeper.
+    pub(super) fn set_conntrack(&mut self, tables: [Arc<conntrack::Table>; 2]) {
         self.bench.switch().set_conntrack(tables.clone());
         self.sweeper.set_conntrack(tables);
     }
@@ -130,8 +121,7 @@ impl Offloaded {
         let mut offloaded = Self::new(bench);
         let tables = [67, 257].map(|seed| shareable_table(capacity, seed));
         let services = offloaded.programs.start_tracking(tables[0].file().unwrap()).unwrap();
-        offloaded.bench.switch().set_conntrack(tables.clone());
-        offloaded.sweeper.set_conntrack(tables);
+        offloaded.set_conntrack(tables);
         offloaded.sweeper.set_service_table(services);
         offloaded.change_device(|device| device.id = DeviceId::private(2));
         offloaded
@@ -143,7 +133,7 @@ impl Offloaded {
 
     /// The NAT entries that the worker and the tc programs have created, as of the last sweep.
     pub(super) fn created_entries(&mut self) -> u64 {
-        self.bench.switch().state().balancing.begun.read() + self.nat_counters.begun.read()
+        self.bench.switch().state().balancing.begun.read() + self.sweeper_counters.begun.read()
     }
 
     /// Simulates a kernel whose tc programs cannot validate partial checksums.
@@ -161,9 +151,8 @@ impl Offloaded {
         self.sweeper.replay(&Scope::ALL, &self.bench.tables(), self.bench.now());
         let mut rows = self.sweeper.devices().rows().to_vec();
         change(&mut rows[1]);
-        let devices =
-            Devices::new(rows).with_checksum_validation(self.programs.validates_checksums());
-        let devices = Arc::new(devices);
+        let validates_checksums = self.programs.validates_checksums();
+        let devices = Arc::new(Devices::new(rows).with_checksum_validation(validates_checksums));
         self.bench.switch().installer().as_mut().unwrap().set_devices(Arc::clone(&devices));
         let scope = Scope::between_devices(self.sweeper.devices(), &devices);
         self.sweeper.set_devices(devices);
@@ -185,13 +174,17 @@ impl Offloaded {
         self.sweeper.devices().rows().iter().map(counts).collect()
     }
 
-    pub(super) fn flows(&self) -> usize {
-        self.programs.table().entries().filter(Entry::is_live).count()
+    /// All entries of the flow table, including retired ones.
+    pub(super) fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
+        self.programs.table().entries()
     }
 
-    pub(super) fn phases(&mut self) -> Vec<Phase> {
-        let now = self.bench.now().tick();
-        self.bench.switch().state().connections.iter(now).map(|(_, phase)| phase).collect()
+    pub(super) fn live_flows(&self) -> Vec<Decision> {
+        self.entries().filter(Entry::is_live).map(|entry| entry.decision()).collect()
+    }
+
+    pub(super) fn flows(&self) -> usize {
+        self.entries().filter(Entry::is_live).count()
     }
 
     pub(super) fn revalidate(&mut self) {

@@ -3,7 +3,7 @@
 use dataplane::flows::SLOTS;
 
 use super::harness::Offloaded;
-use super::{SWEEP_INTERVAL, reply, request, segment, with_backends, with_connection};
+use super::{SWEEP_INTERVAL, reply, request, with_connection};
 use crate::prelude::*;
 
 #[test]
@@ -16,12 +16,12 @@ fn an_idle_connection_stays_offloaded_until_shortly_before_its_entry_expires() {
     offloaded.sweep_after(Duration::from_secs(seconds.into()));
     while offloaded.flows() > 0 {
         offloaded.sweep_after(Duration::from_secs(3));
-        assert_eq!(offloaded.phases(), [Phase::Open], "after {seconds} s");
+        assert_eq!(offloaded.bench.phases(), [Phase::Open], "after {seconds} s");
         seconds += 3;
     }
     assert!(seconds >= IdleTimeout::TCP.seconds() - 60, "{seconds}");
     stay_idle(&mut offloaded, 60);
-    assert_eq!((offloaded.phases().len(), offloaded.programs.table().entries().count()), (0, 0));
+    assert_eq!((offloaded.bench.phases().len(), offloaded.entries().count()), (0, 0));
 }
 
 #[test]
@@ -31,23 +31,21 @@ fn half_open_connection_stops_being_offloaded_after_three_idle_seconds() {
     stay_idle(&mut offloaded, 3);
     assert_eq!(offloaded.flows(), 2);
     stay_idle(&mut offloaded, 1);
-    assert_eq!((offloaded.flows(), offloaded.phases()), (0, vec![Phase::Answered]));
+    assert_eq!((offloaded.flows(), offloaded.bench.phases()), (0, vec![Phase::Answered]));
 }
 
 #[test]
 fn idle_offloaded_flows_are_evicted_to_make_room_for_new_ones() {
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 1, &[ANY])));
-    offloaded.grow_conntrack(4 * SLOTS);
-    let request_and_reply = |port| {
-        let ends = [(ip_of(0, false), port), (ip_of(1, false), 443)];
-        let request = segment([mac(0), mac(1)], ends, Some(ACK), 0);
-        [(0, request), (1, segment([mac(1), mac(0)], [ends[1], ends[0]], Some(ACK), 0))]
-    };
+    offloaded.set_conntrack(conntrack_tables(4 * SLOTS));
     // Returns whether the connection is offloaded.
     let connect = |offloaded: &mut Offloaded, port| {
-        let hits = request_and_reply(port)
-            .map(|(from, frame)| [(); 3].map(|()| offloaded.send(from, &frame)));
-        offloaded.send(0, &request_and_reply(port)[0].1) && hits[1][2]
+        let (client, server) = (v4_end(0, port), v4_end(1, 443));
+        let request = segment([mac(0), mac(1)], [client, server], Some(ACK), 0);
+        let reply = segment([mac(1), mac(0)], [server, client], Some(ACK), 0);
+        (0..3).for_each(|_| _ = offloaded.send(0, &request));
+        let [.., is_reply_offloaded] = [(); 3].map(|()| offloaded.send(1, &reply));
+        offloaded.send(0, &request) && is_reply_offloaded
     };
     (1000..20_000).for_each(|port| _ = connect(&mut offloaded, port));
     assert!(!connect(&mut offloaded, 20_000), "both ports have used their shares");

@@ -32,21 +32,21 @@ fn one_offloaded_flow_covers_all_connections_between_endpoints_without_nat_or_ac
 #[test]
 fn conntrack_state_is_updated_by_offloaded_packets() {
     let mut offloaded = with_connection();
-    assert_eq!(offloaded.phases(), [Phase::Opening]);
+    assert_eq!(offloaded.bench.phases(), [Phase::Opening]);
     offloaded.sweep_after(SWEEP_INTERVAL);
-    assert_eq!(offloaded.phases(), [Phase::Open]);
+    assert_eq!(offloaded.bench.phases(), [Phase::Open]);
     assert!(offloaded.send(0, &request(FIN | ACK)) && offloaded.send(1, &reply(FIN | ACK)));
     assert!(offloaded.send(0, &request(ACK)));
     offloaded.sweep_after(SWEEP_INTERVAL);
-    assert_eq!(offloaded.phases(), [Phase::Closing]);
+    assert_eq!(offloaded.bench.phases(), [Phase::Closing]);
     (0..3).for_each(|_| offloaded.sweep_after(SWEEP_INTERVAL));
-    assert_eq!(offloaded.programs.table().entries().count(), 0);
+    assert_eq!(offloaded.entries().count(), 0);
 }
 
 #[test]
 fn offload_does_not_route_a_packet_with_a_bad_ipv4_checksum() {
     let mut offloaded = Offloaded::new(Bench::with(add_routing));
-    let ends = [(address(0, false), 40_000), (address(2, false), 80)];
+    let ends = [v4_end(0, 40_000), (address(2, false), 80)];
     let mut frame = segment([mac(0), GATEWAY], ends, Some(ACK), 0);
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
     frame[24] ^= 1;
@@ -58,9 +58,7 @@ fn offload_does_not_route_a_packet_with_a_bad_ipv4_checksum() {
 fn reply_of_a_newly_added_backend_is_translated_before_flows_are_revalidated() {
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
     assert!(!offloaded.send(1, &direct_segment(1, 40_000, ACK)));
-    offloaded.change_without_revocation(|tables| {
-        set_services(tables, [service(VIPS[0], TCP, &[(1, 1)])])
-    });
+    offloaded.publish(|tables| set_backends(tables, &[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)));
     let replies = [reply(SYN | ACK), reply(ACK)];
     let kernel_frames = replies.each_ref().map(|frame| offloaded.run_tc(1, frame).unwrap());
@@ -73,7 +71,7 @@ fn offloaded_packets_do_not_reopen_a_reset_connection() {
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(offloaded.send(0, &request(ACK)) && !offloaded.send(0, &request(RST)));
     offloaded.sweep_after(SWEEP_INTERVAL);
-    assert_eq!(offloaded.phases(), [Phase::ClientGone]);
+    assert_eq!(offloaded.bench.phases(), [Phase::ClientGone]);
 }
 
 #[test]
@@ -81,9 +79,9 @@ fn forged_rst_and_repeated_syn_ack_have_the_same_effect_with_offload() {
     let mut offloaded = with_connection();
     assert!(!offloaded.send(0, &request(RST)) && !offloaded.send(0, &request(ACK)));
     offloaded.sweep_after(SWEEP_INTERVAL);
-    assert_eq!(offloaded.phases(), [Phase::Open]);
+    assert_eq!(offloaded.bench.phases(), [Phase::Open]);
     assert!(!offloaded.send(1, &reply(SYN | ACK)));
-    assert_eq!(offloaded.phases(), [Phase::Doubted]);
+    assert_eq!(offloaded.bench.phases(), [Phase::Doubted]);
 }
 
 #[test]
@@ -94,10 +92,9 @@ fn handshake_packets_in_any_order_give_the_same_conntrack_state_as_without_offlo
     let mut without_offload = with_backends(&[(1, 1)]);
     // Tries every sequence of three packets: each base-6 digit of `number` selects one.
     for number in 0..packets.len().pow(3) {
-        let now = without_offload.now().tick();
-        without_offload.switch().state().connections.retain(now, |_| false);
-        offloaded.bench.switch().state().connections.retain(now, |_| false);
-        offloaded.programs.table().entries().for_each(|entry| entry.retire());
+        without_offload.flush_conntrack();
+        offloaded.bench.flush_conntrack();
+        offloaded.entries().for_each(|entry| entry.retire());
         (0..2).for_each(|_| offloaded.sweep_after(SWEEP_INTERVAL));
         without_offload.advance_clock(2 * SWEEP_INTERVAL);
         let sequence = [0, number % 6, number / 6 % 6, number / 36].map(|digit| &packets[digit]);
@@ -106,14 +103,7 @@ fn handshake_packets_in_any_order_give_the_same_conntrack_state_as_without_offlo
             without_offload.send(*port, frame);
         }
         offloaded.revalidate();
-        let expected: Vec<_> = without_offload
-            .switch()
-            .state()
-            .connections
-            .iter(now)
-            .map(|(_, phase)| phase)
-            .collect();
-        assert_eq!(offloaded.phases(), expected, "sequence {number}");
+        assert_eq!(offloaded.bench.phases(), without_offload.phases(), "sequence {number}");
     }
 }
 
@@ -122,33 +112,32 @@ fn table_change_does_not_establish_a_half_open_connection() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
     offloaded.revalidate();
-    assert_eq!(offloaded.phases(), [Phase::Answered]);
+    assert_eq!(offloaded.bench.phases(), [Phase::Answered]);
 }
 
 #[test]
 fn offloaded_packets_refresh_the_idle_timeout() {
     let mut offloaded = Offloaded::new(crate::services::bench());
-    let datagram =
-        segment([mac(0), GATEWAY], [(ip_of(0, false), 40_000), (ip(VIPS[0]), 80)], None, 7);
+    let datagram = segment([mac(0), GATEWAY], [v4_end(0, 40_000), VIP], None, 7);
     assert!(!offloaded.send(0, &datagram));
     for _ in 0..67 {
         assert!(offloaded.send(0, &datagram));
         offloaded.sweep_after(Duration::from_secs(2));
-        assert_eq!(offloaded.phases().len(), 1);
+        assert_eq!(offloaded.bench.phases().len(), 1);
     }
     offloaded.sweep_after(Duration::from_secs(40));
-    assert_eq!((offloaded.flows(), offloaded.phases().len()), (0, 0));
+    assert_eq!((offloaded.flows(), offloaded.bench.phases().len()), (0, 0));
 }
 
 #[test]
 fn offloaded_connection_keeps_its_backend_after_an_upgrade() {
     let old_process = with_connection();
-    old_process.programs.table().entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
+    old_process.entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
     let translated = old_process.run_tc(0, &request(ACK)).unwrap();
     // New connections now go to the other backend.
     let mut new_process =
         Offloaded::with_programs(with_backends(&[(1, 0), (2, 1)]), old_process.programs);
-    assert_eq!(new_process.phases(), [Phase::Open]);
+    assert_eq!(new_process.bench.phases(), [Phase::Open]);
     assert_eq!(new_process.run_tc(0, &request(ACK)).as_ref(), Some(&translated));
     assert_eq!(new_process.bench.send(0, &request(ACK)).only(1), translated);
 }
@@ -227,8 +216,7 @@ fn flows_that_do_not_match_a_trace_filter_stay_offloaded() {
 #[test]
 fn reply_with_a_changed_dscp_is_still_un_natted() {
     let mut offloaded = with_connection();
-    let mut marked_reply = reply(ACK);
-    set_class(&mut marked_reply, 0x10);
+    let marked_reply = with_class(reply(ACK), 0x10);
     assert_eq!(offloaded.run_tc(1, &marked_reply), None);
     let translated = offloaded.bench.send(1, &marked_reply).only(0);
     assert_eq!(translated[26..30], VIPS[0].parse::<Ipv4Addr>().unwrap().octets());
@@ -237,7 +225,7 @@ fn reply_with_a_changed_dscp_is_still_un_natted() {
 #[test]
 fn a_new_acl_blocks_existing_offloaded_flows_to_a_udp_server() {
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 0, &[ANY])));
-    let ends = [(ip_of(0, false), 40_000), (ip_of(1, false), 53)];
+    let ends = [v4_end(0, 40_000), v4_end(1, 53)];
     let query = segment([mac(0), mac(1)], ends, None, 7);
     let response = segment([mac(1), mac(0)], [ends[1], ends[0]], None, 7);
     for _ in 0..3 {
@@ -267,34 +255,16 @@ fn with_connection() -> Offloaded {
     offloaded
 }
 
-fn with_backends(backends: &[(u8, u16)]) -> Bench {
-    Bench::with(|tables| set_services(tables, [service(VIPS[0], TCP, backends)]))
-}
-
 fn request(flags: u8) -> Vec<u8> {
-    segment([mac(0), GATEWAY], [(ip_of(0, false), 40_000), (ip(VIPS[0]), 80)], Some(flags), 0)
+    segment([mac(0), GATEWAY], [v4_end(0, 40_000), VIP], Some(flags), 0)
 }
 
 fn reply(flags: u8) -> Vec<u8> {
-    segment([mac(1), mac(0)], [(ip_of(1, false), 8080), (ip_of(0, false), 40_000)], Some(flags), 0)
+    segment([mac(1), mac(0)], [v4_end(1, 8080), v4_end(0, 40_000)], Some(flags), 0)
 }
 
 /// A segment between ports 0 and 1.
 fn direct_segment(from: u8, port: u16, flags: u8) -> Vec<u8> {
-    let ends = [(ip_of(from, false), port), (ip_of(1 - from, false), 443)];
+    let ends = [v4_end(from, port), v4_end(1 - from, 443)];
     segment([mac(from), mac(1 - from)], ends, Some(flags), 0)
-}
-
-/// A TCP segment with these flags, or else a UDP datagram, with `len` bytes of payload.
-pub(crate) fn segment(macs: [MacAddr; 2], ends: Sockets, flags: Option<u8>, len: usize) -> Vec<u8> {
-    let [(from, source), (to, destination)] = ends;
-    let ip = ip_headers(macs, [from, to]);
-    let payload = vec![7; len];
-    let Some(flags) = flags else {
-        return build(|frame| ip.udp(source, destination).write(frame, &payload));
-    };
-    let mut header = etherparse::TcpHeader::new(source, destination, 1, 2);
-    [header.syn, header.ack, header.fin, header.rst] =
-        [SYN, ACK, FIN, RST].map(|flag| flags & flag != 0);
-    build(|frame| ip.tcp_header(header).write(frame, &payload))
 }

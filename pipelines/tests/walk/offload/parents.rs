@@ -2,8 +2,8 @@
 
 use pipelines::tables::trunk::Tagging;
 
+use super::SWEEP_INTERVAL;
 use super::harness::Offloaded;
-use super::{SWEEP_INTERVAL, segment};
 use crate::prelude::*;
 use crate::vlan::{add_trunk_port, trunk};
 
@@ -11,12 +11,11 @@ const LEARNED_HOST: u8 = 67;
 
 /// Creates a switch with trunks on ports 1 and 4, and offloaded flows to and from a host learned on port 1. Returns a frame of each flow.
 fn with_parent_flow() -> (Offloaded, Vec<u8>, Vec<u8>) {
-    let trunk_role = || trunk([(SECURED, Tagging::Native(None))]);
-    let add_trunks =
-        |tables: &mut Tables| [1, 4].map(|port| add_trunk_port(tables, port, trunk_role()));
-    let mut offloaded = Offloaded::new(Bench::with(|tables| _ = add_trunks(tables)));
+    let role = trunk([(SECURED, Tagging::Native(None))]);
+    let bench = Bench::with(|tables| add_trunk_port(tables, 1, role.clone()));
+    let mut offloaded = Offloaded::new(bench.and(|tables| add_trunk_port(tables, 4, role)));
     let [inbound, outbound] = [[LEARNED_HOST, 0], [0, LEARNED_HOST]]
-        .map(|ends| segment(ends.map(mac), ends.map(|end| (ip_of(end, false), 443)), Some(ACK), 0));
+        .map(|ends| segment(ends.map(mac), ends.map(|end| v4_end(end, 443)), Some(ACK), 0));
     for (port, frame) in [(1, &inbound), (0, &outbound)] {
         assert!(!offloaded.send(port, frame));
         assert_eq!(offloaded.run_tc(port, frame).as_ref(), Some(frame));

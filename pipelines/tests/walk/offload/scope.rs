@@ -1,20 +1,16 @@
 //! Checks that revalidating only the flows that a table change can affect revokes the same flows as revalidating all of them.
 
-use dataplane::flows::Entry;
 use pipelines::tables::fdb::Key;
 use pipelines::tables::host::Entry as HostEntry;
-use pipelines::tables::maps::Neighbor;
-use pipelines::tables::policy::{Policy, Rules};
-use pipelines::tables::published::Published;
 use proptest::collection::vec;
 use proptest::sample::select;
 
+use super::direct_segment;
 use super::harness::Offloaded;
 use super::sequences::reply;
-use super::{direct_segment, segment, with_backends};
 use crate::prelude::*;
+use crate::stateful::{HOST_PORT, add_host_port};
 
-const HOST_PORT: u8 = 2;
 /// Two local endpoints, and one on each peer.
 const ENDPOINTS: [u8; 4] = [0, 1, 70, 71];
 
@@ -23,18 +19,14 @@ type Change = (&'static str, fn(&mut Tables, u8));
 
 const CHANGES: &[Change] = &[
     ("MTU", |tables, host| tables.set_mtu(port_of(host).0, 1300)),
-    ("isolation", |tables, host| tables.ports.row_mut((host % 2).into()).bars = Bars::ISOLATED),
-    ("port removed", |tables, host| {
-        *tables.ports.row_mut(port_of(host).index()) = Default::default()
-    }),
+    ("isolation", |tables, host| tables.port_mut((host % 2).into()).bars = Bars::ISOLATED),
+    ("port removed", |tables, host| *tables.port_mut(port_of(host).0) = Port::default()),
     ("ACL", |tables, host| set_acl(tables, host % 2, &[ANY])),
     ("network ACL", |tables, _| {
         let rules = Rules::new(vec![Rule { allows: false, ports: Some(443..=443), ..ANY }, ANY]);
         *tables.rules.row_mut(SECURED.index()) = Some(Arc::new(rules));
     }),
-    ("policy", |tables, host| {
-        tables.ports.row_mut((host % 2).into()).policy = Some(Arc::new(Policy::default()));
-    }),
+    ("policy", |tables, host| tables.port_mut((host % 2).into()).policy = Some(Arc::default())),
     ("MAC removed", |tables, host| _ = tables.stations.remove(fdb_key(mac(host)))),
     ("MAC moved", |tables, host| tables.stations.insert(fdb_key(mac(host)), TUNNELS[1])),
     ("host port removed", |tables, _| _ = tables.stations.remove(fdb_key(GATEWAY))),
@@ -47,10 +39,9 @@ const CHANGES: &[Change] = &[
     ("peer added", |tables, _| tables.peers.insert(CLIENT.0.into(), TUNNELS[0])),
     ("VNI removed", |tables, _| _ = tables.vnis.remove(Vni::new(VNI))),
     ("encryption", |tables, host| {
-        if tables.port(port_of(70 + host % 2)).bars == Bars::PEER {
-            change_tunnel(tables, port_of(70 + host % 2), |tunnel| {
-                tunnel.networks[0].sealed = true
-            });
+        let peer = port_of(70 + host % 2);
+        if tables.port(peer).bars == Bars::PEER {
+            change_tunnel(tables, peer, |tunnel| tunnel.networks[0].sealed = true);
         }
     }),
     ("backend", |tables, host| set_service(tables, &[(host, 1)], false, true)),
@@ -78,11 +69,10 @@ fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
         CHANGES.iter().flat_map(|change| ENDPOINTS.map(|host| (change, host))).collect();
     let random_changes = samples(vec(select(single_changes.clone()), 2..4)).take(67);
     let mut offloaded = Offloaded::new(Bench::with(add_all_features));
-    offloaded.grow_conntrack(1 << 12);
+    offloaded.set_conntrack(conntrack_tables(1 << 12));
     let (baseline, mut effective_changes) = (offloaded.bench.tables(), BTreeSet::new());
-    for (round, sequence) in
-        (0..).zip(single_changes.iter().map(|single| vec![*single]).chain(random_changes))
-    {
+    let sequences = single_changes.iter().map(|single| vec![*single]).chain(random_changes);
+    for (round, sequence) in (0..).zip(sequences) {
         let mut history = Vec::new();
         for ((name, change), host) in sequence {
             history.push((name, host));
@@ -126,18 +116,14 @@ fn check_revocation(
     change: impl FnOnce(&mut Tables),
     history: &[(&&str, u8)],
 ) -> bool {
-    let live_flows = |offloaded: &Offloaded| {
-        let live = offloaded.programs.table().entries().filter(Entry::is_live);
-        live.map(|entry| entry.decision()).collect::<Vec<_>>()
-    };
     open_connections(&mut offloaded.bench, 40_000 + round);
     offloaded.revalidate();
     let old_flow_count = offloaded.flows();
     offloaded.change(change);
-    let mut kept_flows = live_flows(offloaded);
+    let mut kept_flows = offloaded.live_flows();
     let has_revoked = kept_flows.len() < old_flow_count;
     offloaded.revalidate();
-    let valid_flows = live_flows(offloaded);
+    let valid_flows = offloaded.live_flows();
     kept_flows.retain(|decision| !valid_flows.contains(decision));
     assert!(kept_flows.is_empty(), "after {history:?}, these are outdated: {kept_flows:?}");
     has_revoked
@@ -145,22 +131,21 @@ fn check_revocation(
 
 /// Opens connections between endpoints, to a VIP, to and from the host, and to a published port.
 fn open_connections(bench: &mut Bench, client_port: u16) {
-    let (vip, socket) = ((ip(VIPS[0]), 80), |endpoint, port| (ip_of(endpoint, false), port));
     let mut requests = vec![
-        (0, [mac(0), GATEWAY], [socket(0, client_port), vip]),
-        (0, [mac(0), GATEWAY], [socket(0, client_port), (CLIENT.0, 443)]),
-        (1, [mac(1), GATEWAY], [socket(1, client_port), (V4_GATEWAY.into(), 443)]),
-        (HOST_PORT, [GATEWAY, GATEWAY], [(CLIENT.0, client_port), vip]),
-        (HOST_PORT, [GATEWAY, mac(1)], [(CLIENT.0, client_port), socket(1, 443)]),
-        (HOST_PORT, [GATEWAY, mac(0)], [socket(71, client_port), socket(0, 444)]),
+        (0, [mac(0), GATEWAY], [v4_end(0, client_port), VIP]),
+        (0, [mac(0), GATEWAY], [v4_end(0, client_port), (CLIENT.0, 443)]),
+        (1, [mac(1), GATEWAY], [v4_end(1, client_port), (V4_GATEWAY.into(), 443)]),
+        (HOST_PORT, [GATEWAY, GATEWAY], [(CLIENT.0, client_port), VIP]),
+        (HOST_PORT, [GATEWAY, mac(1)], [(CLIENT.0, client_port), v4_end(1, 443)]),
+        (HOST_PORT, [GATEWAY, mac(0)], [v4_end(71, client_port), v4_end(0, 444)]),
     ];
     // Open a connection with a return path only in every other round, since it prevents port-wildcard flows for endpoint 0.
     if client_port % 2 == 1 {
-        requests.push((HOST_PORT, [GATEWAY, mac(1)], [socket(0, client_port), socket(1, 444)]));
+        requests.push((HOST_PORT, [GATEWAY, mac(1)], [v4_end(0, client_port), v4_end(1, 444)]));
     }
     for (from, to) in [(0, 1), (1, 0), (0, 70), (71, 1)] {
         for (dst_mac, port) in [(mac(to), 443), (mac(to), 8080), (GATEWAY, 445)] {
-            let ends = [socket(from, client_port + 1000), socket(to, port)];
+            let ends = [v4_end(from, client_port + 1000), v4_end(to, port)];
             requests.push((from, [mac(from), dst_mac], ends));
         }
     }
@@ -184,10 +169,8 @@ fn open_connections(bench: &mut Bench, client_port: u16) {
 fn add_all_features(tables: &mut Tables) {
     add_routing(tables);
     overlay_over_v4(tables);
-    tables.ports.row_mut(1).policy = Some(Arc::default());
-    let row = tables.ports.row_mut(HOST_PORT.into());
-    (row.identity, row.bars) = (None, Bars::HOST_PORT);
-    tables.stations.insert(fdb_key(GATEWAY), PortId(HOST_PORT.into()));
+    tables.port_mut(1).policy = Some(Arc::default());
+    add_host_port(tables);
     let (segment, port, addresses) = (LEARNING, PortId(4), vec![ip("169.254.0.2")]);
     let exit =
         KernelEgress { segment, port, next_hop: mac(4), station: GATEWAY, addresses, host: vec![] };
@@ -208,9 +191,8 @@ const FRONTEND: Frontend = Frontend { protocol: TCP, is_v4: true, slot: 0, port:
 
 fn set_service(tables: &mut Tables, backends: &[(u8, u16)], masquerade: bool, is_published: bool) {
     let (listener, at_vip) = service(VIPS[0], TCP, backends);
-    let settings = Settings { masquerade, ..at_vip.settings() };
-    let published = (FRONTEND, Arc::new(Service::new(at_vip.backends().to_vec(), settings)));
-    let services = Services::new([(listener, at_vip)], [published])
+    let published = with_settings(&at_vip, Settings { masquerade, ..at_vip.settings() });
+    let services = Services::new([(listener, at_vip)], [(FRONTEND, published)])
         .with_frontends(is_published.then_some((listener, FRONTEND)));
     tables.segment_mut(SECURED).services = Some(Arc::new(services));
 }
@@ -221,8 +203,4 @@ fn port_of(endpoint: u8) -> PortId {
 
 fn fdb_key(mac: MacAddr) -> Key {
     Key::new(SECURED, mac).unwrap()
-}
-
-fn neighbor(address: IpAddr) -> Neighbor {
-    Neighbor { segment: SECURED, address: address.into() }
 }

@@ -3,12 +3,11 @@
 
 use dataplane::flows::DeviceId;
 use etherparse::LinkSlice;
-use pipelines::tables::conntrack::{Table, lines_for};
 use proptest::prelude::*;
 
+use super::SWEEP_INTERVAL;
 use super::differential::{Change, backend_weights, changes};
 use super::harness::Offloaded;
-use super::{SWEEP_INTERVAL, segment};
 use crate::cache::{cache_hits, conntrack_state};
 use crate::prelude::*;
 
@@ -47,9 +46,9 @@ struct SwitchPair {
 
 #[test]
 fn output_and_conntrack_are_identical_with_and_without_offload() {
-    let mut pair = run_both(Offloaded::new(bench(add_routing)), bench(add_routing), steps());
-    let counts =
-        [pair.offloaded.bench.switch().fast_path_packets(), cache_hits(&mut pair.offloaded.bench)];
+    let pair = run_both(Offloaded::new(bench(add_routing)), bench(add_routing), steps());
+    let mut bench = pair.offloaded.bench;
+    let counts = [bench.switch().fast_path_packets(), cache_hits(&mut bench)];
     assert!(counts.iter().all(|count| *count > 100), "fast path and cache: {counts:?}");
 }
 
@@ -66,7 +65,7 @@ fn output_and_conntrack_are_identical_with_and_without_service_flows() {
     // Omit the last two connections, so that the client's second source port has no direct connection to clash with.
     let steps =
         steps.prop_filter("a clash", |step| !matches!(step, Step::Packet { connection: 6.., .. }));
-    let service_bench = || bench(|tables| set_services(tables, [service(VIPS[0], TCP, &[(1, 1)])]));
+    let service_bench = || bench(|tables| set_backends(tables, &[(1, 1)]));
     let offloaded = Offloaded::with_services(service_bench(), 1 << 14);
     let SwitchPair { syn_hits, .. } = run_both(offloaded, service_bench(), steps);
     assert!(syn_hits > 30, "only {syn_hits} SYNs were offloaded");
@@ -74,14 +73,9 @@ fn output_and_conntrack_are_identical_with_and_without_service_flows() {
 
 fn run_both(offloaded: Offloaded, plain: Bench, steps: impl Strategy<Value = Step>) -> SwitchPair {
     let initial_tables = [offloaded.bench.tables(), plain.tables()];
-    let mut pair = SwitchPair {
-        offloaded,
-        plain,
-        initial_tables,
-        requests: Default::default(),
-        offload_hits: 0,
-        syn_hits: 0,
-    };
+    let (requests, offload_hits, syn_hits) = Default::default();
+    let mut pair =
+        SwitchPair { offloaded, plain, initial_tables, requests, offload_hits, syn_hits };
     let history: Vec<_> = samples(steps).take(STEPS).collect();
     for (number, step) in history.iter().enumerate() {
         if let Err(difference) = pair.apply_step(*step) {
@@ -95,9 +89,8 @@ fn run_both(offloaded: Offloaded, plain: Bench, steps: impl Strategy<Value = Ste
 
 /// A test switch with conntrack tables so large that no ended entry is overwritten, which would make the results depend on restarts.
 fn bench(change: fn(&mut Tables)) -> Bench {
-    let table = |seed| Arc::new(Table::new(SharedLines::heap(lines_for(1 << 14)), seed));
     let mut bench = Bench::with(change);
-    bench.switch().set_conntrack([table(67), table(257)]);
+    bench.switch().set_conntrack(conntrack_tables(1 << 14));
     bench
 }
 
@@ -110,8 +103,8 @@ impl SwitchPair {
                     (true, Some((server, request))) => (*server, reply(request, flags)),
                     (true, None) => return Ok(()),
                 };
-                let (earlier_hits, mut outcome) =
-                    (self.offload_hits, self.send(port, frame, class)?);
+                let earlier_hits = self.offload_hits;
+                let mut outcome = self.send(port, with_class(frame, class))?;
                 if (connection & 3, is_reply, flags) == (1, false, SYN) {
                     self.syn_hits += self.offload_hits - earlier_hits;
                 }
@@ -124,8 +117,8 @@ impl SwitchPair {
             Step::Change(change) => {
                 self.offloaded.change(|tables| change.apply(tables, &self.initial_tables[0]));
                 self.plain.change(|tables| change.apply(tables, &self.initial_tables[1]));
-                let (tables, now) = (self.plain.tables(), self.plain.now().tick());
-                self.plain.switch().state().connections.abort(now, |entry| tables.serves(entry));
+                let tables = self.plain.tables();
+                self.plain.abort(|entry| tables.serves(entry));
                 // Flows that the change does not affect report their TCP events to conntrack only at the next sweep.
                 self.offloaded.sweep_after(Duration::ZERO);
             }
@@ -146,13 +139,7 @@ impl SwitchPair {
             }
             Step::Evict(ports) => {
                 self.offloaded.sweep_after(Duration::ZERO);
-                for entry in self
-                    .offloaded
-                    .programs
-                    .table()
-                    .entries()
-                    .filter(|entry| !entry.is_service_flow())
-                {
+                for entry in self.offloaded.entries().filter(|entry| !entry.is_service_flow()) {
                     if ports[usize::from(entry.decision().matched.device != DeviceId::private(1))] {
                         entry.retire();
                     }
@@ -172,8 +159,7 @@ impl SwitchPair {
         }
     }
 
-    fn send(&mut self, port: u16, mut frame: Vec<u8>, class: u8) -> Result<Outcome, String> {
-        set_class(&mut frame, class);
+    fn send(&mut self, port: u16, frame: Vec<u8>) -> Result<Outcome, String> {
         let expected = self.plain.send(port, &frame);
         // Only ports 0 and 1 have a tc program.
         let kernel_frame = (port < 2).then(|| self.offloaded.run_tc(port, &frame)).flatten();
@@ -198,10 +184,7 @@ fn conntrack_entries(bench: &mut Bench) -> BTreeSet<String> {
 /// A packet from endpoint 0. The bits of `connection` select the protocol, the server and the source port.
 fn request(connection: usize, flags: u8) -> Vec<u8> {
     let [is_tcp, is_direct, is_second_port] = [1, 2, 4].map(|bit| connection & bit != 0);
-    let (dst_mac, server) = match is_direct {
-        true => (mac(1), (address(1, false), 8080)),
-        false => (GATEWAY, (ip(VIPS[0]), 80)),
-    };
+    let (dst_mac, server) = if is_direct { (mac(1), v4_end(1, 8080)) } else { (GATEWAY, VIP) };
     let client = (address(0, false), 40_000 + u16::from(is_second_port));
     segment([mac(0), dst_mac], [client, server], is_tcp.then_some(flags), 7)
 }

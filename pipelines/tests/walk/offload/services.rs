@@ -4,12 +4,10 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::flows::Entry;
 use pipelines::tables::conntrack::{Inserted, Lookup, Target};
-use pipelines::tables::maps::Neighbor;
-use pipelines::tables::services::Balance;
 
+use super::SWEEP_INTERVAL;
 use super::harness::{Offloaded, shareable_table};
 use super::sequences::reply;
-use super::{SWEEP_INTERVAL, with_backends};
 use crate::prelude::*;
 
 const BACKENDS: [(u8, u16); 2] = [(1, 1), (2, 3)];
@@ -79,7 +77,7 @@ fn service_flows_track_a_connection_from_syn_to_fin_in_the_kernel() {
     ];
     for (port, frame, expected) in steps {
         assert!(offloaded.send(port, &frame), "before {expected:?}");
-        assert_eq!(conntrack_entry_of(&mut offloaded, 50_000).unwrap().1, expected);
+        assert_eq!(find_entry(&mut offloaded, 50_000).unwrap().1, expected);
     }
     assert_eq!(offloaded.flows(), flows);
 }
@@ -87,16 +85,16 @@ fn service_flows_track_a_connection_from_syn_to_fin_in_the_kernel() {
 #[test]
 fn kernel_leaves_a_syn_to_the_worker_if_its_translated_tuple_is_in_use() {
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
-    let ends = [(ip_of(0, false), 50_000), (ip_of(1, false), 8080)];
+    let ends = [v4_end(0, 50_000), v4_end(1, 8080)];
     offloaded.send(0, &segment([mac(0), mac(1)], ends, Some(SYN), 0));
     assert!(!offloaded.send(0, &request(50_000, SYN)));
-    assert_ne!(conntrack_entry_of(&mut offloaded, 50_000).unwrap().0.source, 50_000);
+    assert_ne!(find_entry(&mut offloaded, 50_000).unwrap().0.source, 50_000);
 }
 
 #[test]
 fn concurrent_insertions_by_the_kernel_and_a_worker_create_each_entry_once() {
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
-    let (sample, _) = conntrack_entry_of(&mut offloaded, 40_000).unwrap();
+    let (sample, _) = find_entry(&mut offloaded, 40_000).unwrap();
     let (now, table) = (offloaded.bench.now().tick(), offloaded.connections());
     let (before, ports) = (table.iter(now).count(), 50_000..52_000);
     let current_port = std::sync::atomic::AtomicU16::new(ports.start);
@@ -112,8 +110,7 @@ fn concurrent_insertions_by_the_kernel_and_a_worker_create_each_entry_once() {
             let frame = request(port, SYN);
             current_port.store(port, Relaxed);
             // The tc program misses if the other thread holds the bucket's lock, so retry until the entry exists.
-            while !offloaded.send(0, &frame) && conntrack_entry_of(&mut offloaded, port).is_none() {
-            }
+            while !offloaded.send(0, &frame) && find_entry(&mut offloaded, port).is_none() {}
         }
         current_port.store(ports.end, Relaxed);
     });
@@ -123,14 +120,11 @@ fn concurrent_insertions_by_the_kernel_and_a_worker_create_each_entry_once() {
 #[test]
 fn changes_that_affect_new_connections_revoke_service_flows() {
     let changes: [fn(&mut Tables); 5] = [
-        |tables| set_services(tables, [service(VIPS[0], TCP, &[(1, 0), (2, 1)])]),
-        |tables| set_services(tables, [service(VIPS[0], TCP, &[(1, 1), (2, 1)])]),
+        |tables| set_backends(tables, &[(1, 0), (2, 1)]),
+        |tables| set_backends(tables, &[(1, 1), (2, 1)]),
         |tables| set_acl(tables, 1, &[ANY]),
         |tables| tables.set_mtu(1, 1280),
-        |tables| {
-            let client = Neighbor { segment: SECURED, address: ip_of(0, false).into() };
-            tables.crowding = Arc::new(vec![client]);
-        },
+        |tables| tables.crowding = Arc::new(vec![neighbor(v4(0).into())]),
     ];
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let initial_tables = offloaded.bench.tables();
@@ -149,7 +143,7 @@ fn service_flows_are_not_installed_with_affinity_least_connections_or_acls() {
     for bench in unsupported_services() {
         let offloaded = with_service_flows(bench);
         assert!(offloaded.flows() > 0);
-        assert!(!offloaded.programs.table().entries().any(|entry| entry.is_service_flow()));
+        assert!(!offloaded.entries().any(|entry| entry.is_service_flow()));
     }
 }
 
@@ -162,17 +156,14 @@ fn only_connections_that_service_flows_support_count_as_missed() {
 
 /// Services with affinity, with least connections, and behind an ACL.
 fn unsupported_services() -> [Bench; 3] {
-    let with_settings = |settings| {
-        let (listener, plain) = service(VIPS[0], TCP, &BACKENDS);
-        let service = Arc::new(Service::new(plain.backends().to_vec(), settings));
-        Bench::with(|tables| set_services(tables, [(listener, service)]))
+    let bench_with = |settings| {
+        let (listener, service) = service(VIPS[0], TCP, &BACKENDS);
+        Bench::with(|tables| set_services(tables, [(listener, with_settings(&service, settings))]))
     };
-    let mut with_acl = with_backends(&BACKENDS);
-    with_acl.change(|tables| set_acl(tables, 0, &[ANY]));
     [
-        with_settings(Settings { affinity: Some(IdleTimeout::TCP), ..Settings::of(TCP) }),
-        with_settings(Settings { balance: Balance::LeastConnections, ..Settings::of(TCP) }),
-        with_acl,
+        bench_with(Settings { affinity: Some(IdleTimeout::TCP), ..Settings::of(TCP) }),
+        bench_with(Settings { balance: Balance::LeastConnections, ..Settings::of(TCP) }),
+        with_backends(&BACKENDS).and(|tables| set_acl(tables, 0, &[ANY])),
     ]
 }
 
@@ -194,16 +185,13 @@ fn tracing_revokes_service_flows_so_that_it_sees_new_connections() {
 
 #[test]
 fn replies_to_a_remote_client_are_offloaded_unless_its_port_is_a_backend_port() {
-    let mut bench = Bench::with(overlay_over_v4);
-    bench.change(|tables| set_services(tables, [service(VIPS[0], TCP, &[(0, 1)])]));
+    let bench = Bench::with(overlay_over_v4).and(|tables| set_backends(tables, &[(0, 1)]));
     let mut offloaded = Offloaded::with_services(bench, 256);
-    let request = |port| {
-        let ends = [(ip_of(70, false), port), (ip_of(0, false), 8080)];
-        segment([mac(70), mac(0)], ends, Some(SYN), 0)
-    };
-    offloaded.bench.receive(&vxlan_from(PEERS[0], &request(40_000)));
+    let request =
+        |port| segment([mac(70), mac(0)], [v4_end(70, port), v4_end(0, 8080)], Some(SYN), 0);
+    offloaded.bench.receive_from_peer(&request(40_000));
     offloaded.sweep_after(SWEEP_INTERVAL);
-    assert_eq!(offloaded.programs.table().entries().filter(Entry::is_service_flow).count(), 2);
+    assert_eq!(offloaded.entries().filter(Entry::is_service_flow).count(), 2);
     let syn_ack = reply(&request(50_000), SYN);
     assert_eq!(offloaded.run_tc(0, &syn_ack), Some(syn_ack));
     assert_eq!(offloaded.run_tc(0, &reply(&request(8080), SYN)), None);
@@ -232,9 +220,8 @@ fn request_to(vip: &str, port: u16, flags: u8) -> Vec<u8> {
 }
 
 /// The entry of the client's connection from this port to the service.
-fn conntrack_entry_of(offloaded: &mut Offloaded, port: u16) -> Option<(Connection, Phase)> {
-    let client = Socket { address: ip_of(0, false).into(), port };
-    let way = Target::ToService(Socket { address: ip(VIPS[0]).into(), port: 80 });
+fn find_entry(offloaded: &mut Offloaded, port: u16) -> Option<(Connection, Phase)> {
+    let (client, way) = (socket(v4_end(0, port)), Target::ToService(socket(VIP)));
     let lookup = Lookup { segment: SECURED, protocol: TCP, client, way };
     let (table, now) = (offloaded.connections(), offloaded.bench.now().tick());
     table.find(&lookup, now).map(|found| (found.connection, found.phase()))

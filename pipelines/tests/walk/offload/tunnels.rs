@@ -1,18 +1,15 @@
 //! Offloaded flows to and from peers. `BPF_PROG_TEST_RUN` cannot supply tunnel metadata, so flows from peers are checked by reading the
 //! flow table.
 
-use dataplane::flows::Entry;
-
 use super::harness::Offloaded;
 use crate::prelude::*;
 
 #[test]
 fn offloaded_tunnel_flow_records_peer_and_vni_and_leaves_the_inner_frame_unchanged() {
     let offloaded = with_both_directions(|_| ());
-    let tunnel = Some((PEERS[0].parse().unwrap(), Vni::new(VNI).unwrap()));
-    let flows = offloaded.programs.table().entries().map(|entry| entry.decision());
-    let mut ends: Vec<_> =
-        flows.map(|decision| [decision.matched.tunnel(), decision.result.tunnel()]).collect();
+    let tunnel = Some((ip(PEERS[0]), Vni::new(VNI).unwrap()));
+    let flows = offloaded.entries().map(|entry| entry.decision());
+    let mut ends = Vec::from_iter(flows.map(|flow| [flow.matched.tunnel(), flow.result.tunnel()]));
     ends.sort_by_key(|[from, _]| from.is_some());
     assert_eq!(ends, [[None, tunnel], [tunnel, None]]);
     assert_eq!(offloaded.run_tc(0, &frame([0, 70], 1410)), Some(frame([0, 70], 1410)));
@@ -23,7 +20,7 @@ fn offloaded_tunnel_flow_records_peer_and_vni_and_leaves_the_inner_frame_unchang
 fn tunnel_flows_are_revoked_by_encryption_peer_removal_or_a_new_vni() {
     let changes: [fn(&mut Tables); 3] = [
         enable_encryption,
-        |tables| *tables.ports.row_mut(TUNNELS[0].index()) = Default::default(),
+        |tables| *tables.port_mut(TUNNELS[0].0) = Default::default(),
         |tables| {
             let (old, new) = (Vni::new(VNI), Vni::new(VNI + 1));
             let segment = tables.vnis.find(old).unwrap();
@@ -55,20 +52,16 @@ fn sender_with_an_acl_is_offloaded_only_if_the_kernel_validates_checksums() {
     let mut offloaded = with_both_directions(|tables| set_acl(tables, 0, &[ANY]));
     assert!(offloaded.send(0, &frame([0, 70], 0)));
     offloaded.disable_checksum_validation();
-    offloaded.bench.receive(&vxlan_from(PEERS[0], &frame([70, 0], 0)));
-    let flows = offloaded.programs.table().entries().filter(Entry::is_live);
-    let from_peer: Vec<_> =
-        flows.map(|entry| entry.decision().matched.tunnel().is_some()).collect();
-    assert_eq!(from_peer, [true]);
+    offloaded.bench.receive_from_peer(&frame([70, 0], 0));
+    let [flow] = offloaded.live_flows()[..] else { panic!("{:?}", offloaded.live_flows()) };
+    assert!(flow.matched.tunnel().is_some(), "only the flow from the peer remains");
 }
 
 /// Creates an overlay switch with offloaded flows from local endpoint 0 to remote endpoint 70 and back.
 fn with_both_directions(change: impl FnOnce(&mut Tables)) -> Offloaded {
-    let mut bench = Bench::with(overlay_over_v4);
-    bench.change(change);
-    let mut offloaded = Offloaded::new(bench);
+    let mut offloaded = Offloaded::new(Bench::with(overlay_over_v4).and(change));
     assert!(!offloaded.send(0, &frame([0, 70], 0)));
-    offloaded.bench.receive(&vxlan_from(PEERS[0], &frame([70, 0], 0)));
+    offloaded.bench.receive_from_peer(&frame([70, 0], 0));
     offloaded
 }
 
