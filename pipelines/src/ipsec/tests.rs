@@ -73,15 +73,10 @@ impl SaPair {
     fn new(params: Params) -> Self {
         let address: IpAddr =
             if params.is_v6 { "2001:db8::11" } else { "192.0.2.11" }.parse().unwrap();
-        let underlay = Underlay { id: UNDERLAY, address, port: 4789, checksum: params.is_v6 };
-        let underlay = Arc::new(underlay);
-        let tunnel = Tunnel {
-            underlay: Arc::clone(&underlay),
-            networks: Vec::new(),
-            hops: Vec::new(),
-            sealing: None,
-            clear_mtu: None,
-        };
+        let underlay =
+            Arc::new(Underlay { id: UNDERLAY, address, port: 4789, checksum: params.is_v6 });
+        let (networks, hops, sealing, clear_mtu) = Default::default();
+        let tunnel = Tunnel { underlay: Arc::clone(&underlay), networks, hops, sealing, clear_mtu };
         let mut tables = Tables::new(67);
         tables.ports.row_mut(UNDERLAY.index()).role = Role::Underlay(Arc::clone(&underlay));
         tables.ports.row_mut(PEER.index()).role = Role::Tunnel(Arc::new(tunnel));
@@ -98,8 +93,7 @@ impl SaPair {
             outbound = outbound.in_udp(ENCAP_PORTS);
         }
         tables.inbound.insert(Arc::new(inbound));
-        let geometry = Geometry { owners: 1, small: 8, runs: 1 };
-        let pool = Arena::create(geometry).unwrap().remove(0);
+        let pool = Arena::create(Geometry { owners: 1, small: 8, runs: 1 }).unwrap().remove(0);
         let lines = SharedLines::create("esp-fdb", fdb::LAYOUT, 16).unwrap();
         let state = WorkerState::new(Arc::new(fdb::Table::new(lines, 64, [67, 257]).unwrap()));
         Self { params, pool, state, tables, outbound, underlay }
@@ -154,12 +148,8 @@ impl SaPair {
     /// Asserts that a corrupted frame is either rejected or still decrypts to the payload of `clear`.
     fn assert_not_forged(&mut self, damaged: &[u8], clear: &[u8]) {
         if let Opened(bytes) = self.decrypt(damaged) {
-            assert_eq!(
-                bytes[self.ip_end()..],
-                clear[self.ip_end()..],
-                "{:?} {damaged:?}",
-                self.params
-            );
+            let start = self.ip_end();
+            assert_eq!(bytes[start..], clear[start..], "{:?} {damaged:?}", self.params);
         }
     }
 
@@ -237,14 +227,14 @@ fn esp_packet_has_the_layout_of_rfc_4303() {
         assert_eq!(header[8..], 68u64.to_be_bytes(), "the second IV, counting from 67");
         assert_eq!(rest.len() % 4, 0);
         let (text, icv) = rest.split_last_chunk().unwrap();
-        let mut ciphertext = text.to_vec();
+        let mut plaintext = text.to_vec();
         let esn_aad = [1, 0x23, 0x45, 0x67, 0, 0, 0, 0, 0, 0, 0, 2];
         let aad = if params.uses_esn { &esn_aad[..] } else { &header[..8] };
         let iv = header[8..].try_into().unwrap();
-        key(params.cipher).open(iv, aad, &mut ciphertext, icv).unwrap();
+        key(params.cipher).open(iv, aad, &mut plaintext, icv).unwrap();
         let ip_in_ip = if params.is_v6 { 41 } else { 4 };
         let (start, next_header) = if params.tunnel { (14, ip_in_ip) } else { (pair.ip_end(), 17) };
-        assert_eq!(ciphertext, [&clear[start..], &[1, 2, 3, 3, next_header]].concat());
+        assert_eq!(plaintext, [&clear[start..], &[1, 2, 3, 3, next_header]].concat());
     }
 }
 
@@ -255,8 +245,7 @@ fn truncated_packet_is_dropped() {
         for length in 0..sealed.len() {
             // A UDP payload that is shorter than an SPI is not recognised as ESP.
             let min_len = pair.esp_offset() + if params.in_udp { 4 } else { 0 };
-            let malformed = Dropped(drops::MALFORMED_ESP);
-            let expected = if length < min_len { Unchanged } else { malformed };
+            let expected = if length < min_len { Unchanged } else { Dropped(drops::MALFORMED_ESP) };
             assert_eq!(pair.decrypt(&sealed[..length]), expected, "{params:?}, {length} bytes");
         }
         // The frame may be padded after the IP packet.

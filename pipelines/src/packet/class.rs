@@ -74,8 +74,7 @@ mod tests {
 
     #[test]
     fn dscp_marking_keeps_ecn_and_a_valid_checksum() {
-        let geometry = Geometry { owners: 1, small: 8, runs: 1 };
-        let mut pool = Arena::create(geometry).unwrap().remove(0);
+        let mut pool = Arena::create(Geometry { owners: 1, small: 8, runs: 1 }).unwrap().remove(0);
         let (mut v4, mut v6) = (Vec::new(), Vec::new());
         let ethernet = || PacketBuilder::ethernet2([2; 6], [4; 6]);
         ethernet().ipv4([10; 4], [11; 4], 64).udp(1, 2).write(&mut v4, &[7; 67]).unwrap();

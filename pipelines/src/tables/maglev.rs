@@ -143,8 +143,12 @@ pub const fn mix(word: u64) -> u64 {
 mod tests {
     use super::*;
 
+    fn weighted(pairs: impl IntoIterator<Item = (u64, u16)>) -> Vec<Candidate> {
+        pairs.into_iter().map(|(identity, weight)| Candidate { identity, weight }).collect()
+    }
+
     fn candidates(count: u64) -> Vec<Candidate> {
-        (1..=count).map(|identity| Candidate { identity, weight: 1 }).collect()
+        weighted((1..=count).map(|identity| (identity, 1)))
     }
 
     fn owners(ring: &Ring) -> Vec<u16> {
@@ -190,22 +194,17 @@ mod tests {
             for (weights, seed) in weights.iter().zip(0..) {
                 let identities = (0..count).map(|identity| mix(case) ^ seed << 32 ^ identity);
                 let pairs = identities.zip(weights.iter().copied().cycle());
-                assert_matches_released_table(
-                    pairs.map(|(identity, weight)| Candidate { identity, weight }),
-                );
+                assert_matches_released_table(pairs);
             }
         }
         // Backends with the same identity, which the compact table cannot distinguish.
         for copies in [2, 3] {
-            assert_matches_released_table(std::iter::repeat_n(
-                Candidate { identity: 67, weight: 1 },
-                copies,
-            ));
+            assert_matches_released_table(vec![(67, 1); copies]);
         }
     }
 
-    fn assert_matches_released_table(candidates: impl Iterator<Item = Candidate>) {
-        let candidates: Vec<_> = candidates.collect();
+    fn assert_matches_released_table(pairs: impl IntoIterator<Item = (u64, u16)>) {
+        let candidates = weighted(pairs);
         let (ring, expected) = (Ring::new(&candidates).unwrap(), reference_table(&candidates));
         assert!(owners(&ring) == expected, "{candidates:?}");
         for flow in (0..257).map(mix).chain([u64::MAX]) {
@@ -219,7 +218,7 @@ mod tests {
         for weight in [1, 3] {
             let table_size = |identity| {
                 let pair = [(identity, 1), (identity + 1000, weight)];
-                match Ring::new(&pair.map(|(identity, weight)| Candidate { identity, weight })) {
+                match Ring::new(&weighted(pair)) {
                     Some(Ring(Storage::Compact(compact))) => compact.size_bytes(),
                     _ => 2 * RING_SIZE,
                 }
@@ -229,23 +228,24 @@ mod tests {
         }
     }
 
-    fn slot_counts(ring: &Ring, count: usize) -> Vec<usize> {
-        let mut shares = vec![0; count];
-        owners(ring).iter().for_each(|&number| shares[usize::from(number)] += 1);
+    fn slot_counts(candidates: &[Candidate]) -> Vec<usize> {
+        let mut shares = vec![0; candidates.len()];
+        Ring::new(candidates)
+            .unwrap()
+            .slot_owners()
+            .for_each(|owner| shares[usize::from(owner)] += 1);
         shares
     }
 
     #[test]
     fn equal_backends_get_equal_shares_within_one_percent() {
-        let shares = slot_counts(&Ring::new(&candidates(100)).unwrap(), 100);
+        let shares = slot_counts(&candidates(100));
         assert!(shares.iter().all(|share| (649..=661).contains(share)), "{shares:?}");
     }
 
     #[test]
     fn backend_shares_follow_their_weights() {
-        let weighted_candidates = [(1, 6), (2, 3), (3, 0), (4, 1)]
-            .map(|(identity, weight)| Candidate { identity, weight });
-        let shares = slot_counts(&Ring::new(&weighted_candidates).unwrap(), 4);
+        let shares = slot_counts(&weighted([(1, 6), (2, 3), (3, 0), (4, 1)]));
         assert_eq!(shares[2], 0);
         for (share, expected) in shares.iter().zip([0.6, 0.3, 0.0, 0.1]) {
             assert!((*share as f64 / RING_SIZE as f64 - expected).abs() < 0.001, "{shares:?}");

@@ -134,8 +134,7 @@ mod tests {
 
     #[test]
     fn trunk_maps_vlans_to_segments_and_back() {
-        let trunk = Trunk::default();
-        let trunk = trunk.with(SegmentId(3), Tagging::Tagged(vid(4094))).unwrap();
+        let trunk = Trunk::default().with(SegmentId(3), Tagging::Tagged(vid(4094))).unwrap();
         let trunk = trunk.with(SegmentId(9), Tagging::Native(Some(vid(67)))).unwrap();
         let trunk = trunk.with(SegmentId(1), Tagging::Tagged(vid(1))).unwrap();
         let segments = [0, 1, 67, 68, 4094, 4095].map(|vid| trunk.segment(vid).0);
@@ -182,17 +181,14 @@ mod tests {
             let (mut trunk, mut model) = (Trunk::default(), BTreeMap::new());
             for (segment, tagging) in steps {
                 let segment = SegmentId(segment);
-                match tagging {
-                    Some(tagging) => {
-                        if let Ok(extended_trunk) = trunk.clone().with(segment, tagging) {
-                            trunk = extended_trunk;
-                            model.insert(segment, tagging);
-                        }
+                if let Some(tagging) = tagging {
+                    if let Ok(extended_trunk) = trunk.clone().with(segment, tagging) {
+                        trunk = extended_trunk;
+                        model.insert(segment, tagging);
                     }
-                    None => {
-                        trunk = trunk.without(segment);
-                        model.remove(&segment);
-                    }
+                } else {
+                    trunk = trunk.without(segment);
+                    model.remove(&segment);
                 }
                 let rebuilt = model.iter().try_fold(Trunk::default(), |trunk, (&segment, &tagging)| {
                     trunk.with(segment, tagging)

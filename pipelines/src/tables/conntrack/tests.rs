@@ -9,6 +9,7 @@ use dataplane::wire::protocol;
 use proptest::prelude::*;
 
 use super::Event::*;
+use super::probe::Mode;
 use super::*;
 use crate::packet::address::Address;
 
@@ -105,8 +106,7 @@ fn clashing_source_ports_are_remapped() {
     let table = table(64);
     let mut sources = Vec::new();
     for service in 10..14 {
-        let requested = connection(socket(5, 1000), service, 2);
-        let inserted = insert_new(&table, requested, Tick(9));
+        let inserted = insert_new(&table, connection(socket(5, 1000), service, 2), Tick(9));
         assert_eq!(find(&table, &inserted, Tick(9)), Some(inserted));
         sources.push(inserted.source);
     }
@@ -127,9 +127,8 @@ fn clashing_source_ports_are_remapped() {
     let closed_entry = Connection { source: sources[2], ..connection(socket(5, 1000), 12, 2) };
     apply_events(&table, &closed_entry, &[ClientReset], Tick(9));
     let next_entry = insert_new(&table, connection(socket(5, 1000), 16, 2), Tick(9));
-    assert!(
-        !sources.contains(&next_entry.source) && find(&table, &closed_entry, Tick(9)).is_some()
-    );
+    assert!(!sources.contains(&next_entry.source));
+    assert!(find(&table, &closed_entry, Tick(9)).is_some());
 }
 
 #[test]
@@ -319,9 +318,7 @@ fn udp_timeouts_are_no_shorter_than_the_kernels() {
 fn offload_probe_neither_creates_nor_removes_conntrack_entries() {
     let (table, existing) = (table_with(example()), example());
     let find_existing = || table.find(&existing.request(), Tick(0)).unwrap();
-    for (mode, phase) in
-        [(probe::Mode::Inspect, Phase::Opening), (probe::Mode::Replay, Phase::Answered)]
-    {
+    for (mode, phase) in [(Mode::Inspect, Phase::Opening), (Mode::Replay, Phase::Answered)] {
         probe::with_mode(mode, || {
             assert_eq!(table.insert(&connection(socket(6, 1000), 1, 2), Tick(0)), Inserted::Full);
             assert!(!find_existing().end());
@@ -350,10 +347,8 @@ fn crash_during_an_insertion_leaves_no_held_lock_or_partial_entry() {
     for written_mask in 0..1_u32 << changed_words.len() {
         let (lines, mut image) = (SharedLines::heap(BUCKET_LINES), before.clone());
         image[0] = filling.0;
-        for (_, index) in
-            changed_words.iter().enumerate().filter(|(bit, _)| written_mask >> bit & 1 != 0)
-        {
-            image[*index] = final_words[*index];
+        for bit in (0..changed_words.len()).filter(|bit| written_mask >> bit & 1 != 0) {
+            image[changed_words[bit]] = final_words[changed_words[bit]];
         }
         for (word, value) in lines.iter().flat_map(|line| &line.0).zip(image) {
             word.store(value, Ordering::Relaxed);

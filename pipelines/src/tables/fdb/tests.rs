@@ -211,10 +211,8 @@ fn mac_flood_does_not_evict_the_entries_of_other_ports() {
 #[test]
 fn mac_flood_stops_at_the_port_limit() {
     let table = table(lines_for(1000), 2);
-    let refused_count = (0..10_000)
-        .filter(|&host| table.learn(key(host), at(1), Tick(1), 67) == Learned::Refused)
-        .count();
-    assert_eq!((table.len(), refused_count), (67, 10_000 - 67));
+    let is_refused = |&host: &u32| table.learn(key(host), at(1), Tick(1), 67) == Learned::Refused;
+    assert_eq!(((0..10_000).filter(is_refused).count(), table.len()), (10_000 - 67, 67));
 }
 
 #[test]
@@ -267,11 +265,6 @@ impl Model {
         // The clock starts just before the tick counter wraps, so that some runs cross the wraparound.
         let (now, generations) = (Tick(u32::MAX - 500), [PortGeneration::FIRST; 5]);
         Self { table: table(lines, 5), mac_limit, now, generations, learned: HashMap::new() }
-    }
-
-    fn is_current(&self, entry: Entry, seen: Tick) -> bool {
-        let generation = self.generations[entry.port.index()];
-        entry.generation == generation && seen.age(self.now) <= AGEING
     }
 
     fn apply(&mut self, operation: Operation) {
@@ -329,14 +322,16 @@ impl Model {
     }
 
     fn sweep(&mut self) {
-        sweep(&self.table.clone(), |row| self.is_current(row.entry, row.seen));
-        let (now, generations) = (self.now, self.generations);
-        self.learned.retain(|_, (entry, seen)| {
-            entry.generation == generations[entry.port.index()] && seen.age(now) <= AGEING
-        });
+        let is_current = |entry: Entry, seen: Tick| {
+            entry.generation == self.generations[entry.port.index()] && seen.age(self.now) <= AGEING
+        };
+        sweep(&self.table, |row| is_current(row.entry, row.seen));
+        self.learned.retain(|_, (entry, seen)| is_current(*entry, *seen));
     }
 
-    fn assert_agrees(&self) {
+    /// Applies the operations, and asserts that the table agrees with the model afterwards.
+    fn check(mut self, operations: Vec<Operation>) {
+        operations.into_iter().for_each(|operation| self.apply(operation));
         for host in 0..67 {
             let learned = self.learned.get(&host).filter(|(_, seen)| seen.age(self.now) <= AGEING);
             let entry = self.table.lookup(key(host), self.now, AGEING);
@@ -349,19 +344,11 @@ impl Model {
 proptest! {
     #[test]
     fn large_fdb_agrees_with_a_hash_map(operations in operations(), limit in 1..67u32) {
-        let mut model = Model::new(257, limit);
-        for operation in operations {
-            model.apply(operation);
-        }
-        model.assert_agrees();
+        Model::new(257, limit).check(operations);
     }
 
     #[test]
     fn overfull_fdb_agrees_with_a_hash_map(operations in operations(), lines in 1..8usize) {
-        let mut model = Model::new(lines, NO_LIMIT);
-        for operation in operations {
-            model.apply(operation);
-        }
-        model.assert_agrees();
+        Model::new(lines, NO_LIMIT).check(operations);
     }
 }

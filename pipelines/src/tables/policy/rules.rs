@@ -353,13 +353,11 @@ mod tests {
     fn rule() -> impl Strategy<Value = TestRule> {
         let direction = prop::option::of(direction());
         let ports = prop::option::of((0u16..6, 0u16..6).prop_map(|(a, b)| a.min(b)..=a.max(b)));
-        (any::<bool>(), direction, prop::option::of(0u8..3), ports, [ranges(), ranges()]).prop_map(
-            |(allows, direction, protocol, ports, [from, to])| {
-                let [sources, destinations] =
-                    [&from, &to].map(|prefixes| prefixes.clone().map(Ranges::new));
-                let rule =
-                    Rule { allows, direction, protocol, from: sources, to: destinations, ports };
-                (rule, [from, to])
+        let fields = (any::<bool>(), direction, prop::option::of(0u8..3), ports);
+        (fields, [ranges(), ranges()]).prop_map(
+            |((allows, direction, protocol, ports), prefixes)| {
+                let [from, to] = prefixes.clone().map(|prefixes| prefixes.map(Ranges::new));
+                (Rule { allows, direction, protocol, from, to, ports }, prefixes)
             },
         )
     }
@@ -370,11 +368,9 @@ mod tests {
 
     fn flow() -> impl Strategy<Value = Flow> {
         let ip = (direction(), 0u8..3, address(), address(), 0u16..6);
-        let ip = ip.prop_map(|(direction, protocol, source, destination, port)| Flow {
-            direction,
-            protocol: Some(protocol),
-            source: source.into(),
-            destination: Socket { address: destination.into(), port },
+        let ip = ip.prop_map(|(direction, protocol, source, address, port)| {
+            let destination = Socket { address: address.into(), port };
+            Flow { direction, protocol: Some(protocol), source: source.into(), destination }
         });
         prop_oneof![9 => ip, 1 => direction().prop_map(Flow::foreign)]
     }
@@ -431,12 +427,9 @@ mod tests {
         let flow = Flow::new(Direction::Sent, protocol::TCP, &ends);
         assert_eq!(rules.judge(&flow), Some((2_500, true)));
         assert_eq!(rules.iter().nth(2_500).unwrap().1, 1);
-        let tables = [&rules.protocols, &rules.sources, &rules.destinations, &rules.ports];
-        let rows: usize = tables
-            .iter()
-            .map(|table| 16 * table.range_starts.len() + 4 * table.chunk_indices.len())
-            .sum();
-        let bytes = rows + rules.chunks.len() * size_of::<Chunk>();
+        let dimensions = [&rules.protocols, &rules.sources, &rules.destinations, &rules.ports];
+        let sizes = dimensions.map(|dim| 16 * dim.range_starts.len() + 4 * dim.chunk_indices.len());
+        let bytes = sizes.iter().sum::<usize>() + rules.chunks.len() * size_of::<Chunk>();
         assert!(bytes < 4 << 20, "{bytes} bytes");
     }
 }
