@@ -72,8 +72,8 @@ mod tests {
         let old_count = allocations();
         // SAFETY: the layout is not empty, and the block is freed with the layout it has.
         unsafe {
-            let block = Counting.alloc(layout);
-            let block = Counting.realloc(block, layout, 257);
+            let allocation = Counting.alloc(layout);
+            let block = Counting.realloc(allocation, layout, 257);
             Counting.dealloc(block, Layout::from_size_align(257, 8).unwrap());
         }
         assert_eq!(allocations() - old_count, 2);

@@ -25,12 +25,12 @@ pub fn write(
     let headings: Vec<String> = columns.iter().map(|column| column.heading.clone()).collect();
     let escape = |cell: &String| escape_controls(cell, &[]);
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(escape).collect()).collect();
-    let lines = || std::iter::once(&headings).chain(&rows);
+    let all_rows = || std::iter::once(&headings).chain(&rows);
     let column_width =
-        |index: usize| lines().filter_map(|row| Some(row.get(index)?.chars().count())).max();
+        |index: usize| all_rows().filter_map(|row| Some(row.get(index)?.chars().count())).max();
     let widths: Vec<usize> =
         (0..columns.len()).map(|index| column_width(index).unwrap_or(0)).collect();
-    for row in lines() {
+    for row in all_rows() {
         let cells = row.iter().zip(&widths).zip(columns).map(|((cell, &width), column)| {
             if column.right_aligned { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
         });

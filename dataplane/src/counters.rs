@@ -70,8 +70,9 @@ impl PortCounters {
     fn all_counters(&self) -> impl Iterator<Item = &Counter> {
         let Self { rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted, drops } =
             self;
-        let totals = [rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted];
-        totals.into_iter().chain(&drops.0)
+        let traffic_counters =
+            [rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted];
+        traffic_counters.into_iter().chain(&drops.0)
     }
 }
 

@@ -81,8 +81,8 @@ pub fn tsc() -> u64 {
 /// The frequency of [`tsc`] in Hz: from CPUID if reported, otherwise measured once against the
 /// monotonic clock, which takes 10 ms.
 pub fn tsc_frequency() -> u64 {
-    static FREQUENCY: OnceLock<u64> = OnceLock::new();
-    *FREQUENCY.get_or_init(|| reported_frequency().unwrap_or_else(measured_frequency))
+    static TSC_HZ: OnceLock<u64> = OnceLock::new();
+    *TSC_HZ.get_or_init(|| reported_frequency().unwrap_or_else(measured_frequency))
 }
 
 /// CPUID leaf 0x15: the core crystal's frequency and its ratio to the counter's (Intel SDM,

@@ -15,8 +15,8 @@ pub fn cpu_time(pid: u32) -> Option<Duration> {
 /// A process's resident private memory in bytes (`RssAnon` in `/proc/PID/status`,
 /// proc_pid_status(5)), or `None` if it does not exist.
 pub fn own_memory(pid: u32) -> Option<u64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    let proc_status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let line = proc_status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
     let kibibytes: u64 = line.trim().trim_end_matches(" kB").parse().ok()?;
     Some(kibibytes * 1024)
 }
@@ -33,8 +33,8 @@ pub fn ticks(count: u64) -> Duration {
 
 /// Numeric fields of `/proc/PID/stat`, by their numbers in proc_pid_stat(5).
 fn stat_fields<const N: usize>(pid: u32, numbers: [usize; N]) -> Option<[Option<u64>; N]> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let proc_stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // Split at the last parenthesis, because the process name before it may contain any character. Field 3 comes next.
-    let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
+    let fields: Vec<&str> = proc_stat.rsplit_once(')')?.1.split_whitespace().collect();
     Some(numbers.map(|number| fields.get(number - 3)?.parse().ok()))
 }

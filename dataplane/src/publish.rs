@@ -155,11 +155,11 @@ impl<T> Publication<T> {
         // Workers clone only the current snapshot, so a retired snapshot's reference count cannot rise again from one.
         let unused_snapshots: Vec<_> =
             snapshots.retired.extract_if(.., |old| Arc::strong_count(old) == 1).collect();
-        let remaining = snapshots.retired.len();
+        let still_in_use = snapshots.retired.len();
         drop(snapshots);
         // Free the snapshots after unlocking the mutex, so that a worker that needs the mutex does not wait for that.
         drop(unused_snapshots);
-        remaining
+        still_in_use
     }
 
     /// Subscribes `worker`, online and with the current snapshot.
@@ -169,8 +169,8 @@ impl<T> Publication<T> {
     /// an earlier subscriber of the same worker lives.
     pub fn subscribe(&self, worker: WorkerId) -> Result<Subscriber<T>, SubscribeError> {
         let mut snapshots = self.shared.lock();
-        let workers = snapshots.is_subscribed.len();
-        let error = SubscribeError::Unknown { worker, workers };
+        let worker_count = snapshots.is_subscribed.len();
+        let error = SubscribeError::Unknown { worker, workers: worker_count };
         let is_subscribed = snapshots.is_subscribed.get_mut(worker.index()).ok_or(error)?;
         if std::mem::replace(is_subscribed, true) {
             return Err(SubscribeError::Taken(worker));

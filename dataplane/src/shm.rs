@@ -136,14 +136,14 @@ mod tests {
     #[test]
     fn huge_page_collapse_preserves_the_contents_of_both_mappings() {
         let lines = SharedLines::create("test", LAYOUT, 100_000).unwrap();
-        let mapping = SharedLines::map(dup_fd(&lines), LAYOUT).unwrap();
+        let second_mapping = SharedLines::map(dup_fd(&lines), LAYOUT).unwrap();
         assert_eq!(lines.as_ptr().addr() % HUGE_PAGE_BYTES, 4096);
         lines.iter().zip(0..).for_each(|(line, word)| line.0[3].store(word, Ordering::Relaxed));
         lines.collapse(usize::MAX);
-        let words = mapping.iter().map(|line| line.0[3].load(Ordering::Relaxed));
+        let words = second_mapping.iter().map(|line| line.0[3].load(Ordering::Relaxed));
         assert!(words.eq(0..100_000));
         lines[67].0[0].store(257, Ordering::Relaxed);
-        assert_eq!(mapping[67].0[0].load(Ordering::Relaxed), 257);
+        assert_eq!(second_mapping[67].0[0].load(Ordering::Relaxed), 257);
     }
 
     #[test]
@@ -151,11 +151,11 @@ mod tests {
         let original = SharedLines::create("heddle-test", LAYOUT, 257).unwrap();
         original[256].0[7].store(67, Ordering::Relaxed);
         original.notes().0[0].store(5, Ordering::Relaxed);
-        let mapping = SharedLines::map(dup_fd(&original), LAYOUT).unwrap();
-        assert_eq!(mapping.len(), 257);
-        assert_eq!(mapping[256].0[7].load(Ordering::Relaxed), 67);
-        assert_eq!(mapping.notes().0[0].load(Ordering::Relaxed), 5);
-        mapping[0].0[0].store(1, Ordering::Relaxed);
+        let second_mapping = SharedLines::map(dup_fd(&original), LAYOUT).unwrap();
+        assert_eq!(second_mapping.len(), 257);
+        assert_eq!(second_mapping[256].0[7].load(Ordering::Relaxed), 67);
+        assert_eq!(second_mapping.notes().0[0].load(Ordering::Relaxed), 5);
+        second_mapping[0].0[0].store(1, Ordering::Relaxed);
         assert_eq!(original[0].0[0].load(Ordering::Relaxed), 1);
     }
 

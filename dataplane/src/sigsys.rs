@@ -14,16 +14,16 @@ struct SigsysInfo {
     signal: c_int,
     errno: c_int,
     code: c_int,
-    address: *mut c_void,
+    call_addr: *mut c_void,
     syscall: c_int,
     arch: c_uint,
 }
 
 /// Installs the handler, which prints a line on standard error and exits with status 1.
 pub fn install_handler() -> io::Result<()> {
-    static ONCE: Once = Once::new();
+    static INSTALL_ONCE: Once = Once::new();
     let mut result = Ok(());
-    ONCE.call_once(|| {
+    INSTALL_ONCE.call_once(|| {
         // SAFETY: all zeroes are a valid action, without flags or mask.
         let mut action: libc::sigaction = unsafe { mem::zeroed() };
         action.sa_sigaction = on_sigsys as extern "C" fn(_, _, _) as usize;
@@ -41,21 +41,21 @@ extern "C" fn on_sigsys(_signal: c_int, info: *const siginfo_t, _context: *const
     // SAFETY: with SA_SIGINFO, `info` points to a `siginfo_t`, which is larger than the part that
     // is read.
     let syscall = unsafe { (*info.cast::<SigsysInfo>()).syscall };
-    let mut name = [0_u8; 16];
+    let mut thread_name = [0_u8; 16];
     // SAFETY: the kernel writes 16 bytes at most.
-    unsafe { libc::prctl(libc::PR_GET_NAME, name.as_mut_ptr()) };
-    let end = name.iter().position(|&byte| byte == 0).unwrap_or(name.len());
-    let name = str::from_utf8(&name[..end]).unwrap_or("?");
-    let mut line = [0_u8; 160];
-    let mut rest = &mut line[..];
+    unsafe { libc::prctl(libc::PR_GET_NAME, thread_name.as_mut_ptr()) };
+    let name_len = thread_name.iter().position(|&byte| byte == 0).unwrap_or(thread_name.len());
+    let name = str::from_utf8(&thread_name[..name_len]).unwrap_or("?");
+    let mut message = [0_u8; 160];
+    let mut rest = &mut message[..];
     let _ = writeln!(
         rest,
         "heddle is exiting: thread `{name}` made system call {syscall}, which its seccomp filter forbids. Please report this."
     );
-    let length = 160 - rest.len();
+    let message_len = 160 - rest.len();
     // SAFETY: the line outlives the calls.
     unsafe {
-        libc::write(libc::STDERR_FILENO, line.as_ptr().cast(), length);
+        libc::write(libc::STDERR_FILENO, message.as_ptr().cast(), message_len);
         libc::_exit(1)
     }
 }

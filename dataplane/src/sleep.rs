@@ -116,9 +116,9 @@ mod tests {
             wake_count.0.load(Ordering::Relaxed)
         };
         assert_eq!(ring_and_count(), 0, "awake");
-        let asleep = doorbell.prepare();
+        let sleep_guard = doorbell.prepare();
         assert_eq!((ring_and_count(), ring_and_count()), (1, 1));
-        drop(asleep);
+        drop(sleep_guard);
         assert_eq!(ring_and_count(), 1, "awake again");
         drop(doorbell.prepare());
         assert_eq!(ring_and_count(), 1, "found work before it slept");
@@ -129,11 +129,11 @@ mod tests {
         let mut poll = mio::Poll::new().unwrap();
         let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();
         let doorbell = Doorbell::new(waker);
-        let asleep = doorbell.prepare();
+        let sleep_guard = doorbell.prepare();
         doorbell.ring().unwrap();
         let (begin, timeout) = (Instant::now(), Duration::from_secs(10));
         poll.poll(&mut mio::Events::with_capacity(1), Some(timeout)).unwrap();
-        drop(asleep);
+        drop(sleep_guard);
         assert!(begin.elapsed() < timeout);
     }
 }
@@ -173,11 +173,11 @@ mod loom_tests {
     /// Consumes work items until `amount` have arrived, sleeping in between. A lost wake-up causes a deadlock, which loom reports.
     fn work_until(amount: u32, doorbell: &Doorbell<Event>, work: &AtomicU32) {
         while work.load(Ordering::Relaxed) < amount {
-            let asleep = doorbell.prepare();
+            let sleep_guard = doorbell.prepare();
             if work.load(Ordering::Relaxed) < amount {
                 doorbell.waker.wait();
             }
-            drop(asleep);
+            drop(sleep_guard);
         }
     }
 

@@ -18,8 +18,8 @@ pub fn listener(path: &Path) -> Option<OwnedFd> {
     if env_number("LISTEN_PID") != Some(process::id()) {
         return None;
     }
-    let count = RawFd::try_from(env_number("LISTEN_FDS")?).ok()?;
-    (FIRST_FD..FIRST_FD.checked_add(count)?).find_map(|number| {
+    let fd_count = RawFd::try_from(env_number("LISTEN_FDS")?).ok()?;
+    (FIRST_FD..FIRST_FD.checked_add(fd_count)?).find_map(|number| {
         // SAFETY: systemd passed it open, and this process closes only descriptors that it opened.
         let inherited = unsafe { BorrowedFd::borrow_raw(number) };
         fcntl_setfd(inherited, FdFlags::CLOEXEC).ok()?;

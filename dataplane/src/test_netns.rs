@@ -37,7 +37,7 @@ impl Namespace {
     }
 
     /// Brings a device up, and assigns it the test [`addresses`] of host number `host`.
-    pub(crate) fn configure(&self, index: u32, host: u8) {
+    pub(crate) fn bring_up(&self, index: u32, host: u8) {
         let mut netlink = self.netlink();
         netlink.set_up(index).unwrap();
         for prefix in addresses(host).into_iter().zip([24, 64]) {

@@ -19,9 +19,9 @@ pub(crate) fn partial_offload(csum_start: u16, csum_offset: u16) -> Offload {
 pub(crate) fn gso_packet(payload_len: usize, gso_size: u16) -> (Vec<u8>, Offload) {
     let (source, destination, mut frame) = ([192, 0, 2, 1], [192, 0, 2, 2], Vec::new());
     let payload: Vec<u8> = (0..=250).cycle().take(payload_len).collect();
-    let ip = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4(source, destination, 64);
-    ip.tcp(67, 257, 1, 1 << 14).write(&mut frame, &payload).unwrap();
-    let sum = pseudo_v4(source, destination, 6, (20 + payload_len).try_into().unwrap());
-    frame[50..52].copy_from_slice(&sum.fold().to_bytes());
+    let builder = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4(source, destination, 64);
+    builder.tcp(67, 257, 1, 1 << 14).write(&mut frame, &payload).unwrap();
+    let pseudo_sum = pseudo_v4(source, destination, 6, (20 + payload_len).try_into().unwrap());
+    frame[50..52].copy_from_slice(&pseudo_sum.fold().to_bytes());
     (frame, Offload { gso: Gso::Tcp4, gso_size, ..partial_offload(34, 16) })
 }

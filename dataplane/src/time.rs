@@ -48,8 +48,8 @@ impl Tick {
     /// Seconds from this tick to `now`; zero if this tick is later, since two workers may read the clock at different times.
     #[inline(always)]
     pub const fn age(self, now: Self) -> u32 {
-        let distance = now.0.wrapping_sub(self.0);
-        if distance > u32::MAX / 2 { 0 } else { distance }
+        let elapsed = now.0.wrapping_sub(self.0);
+        if elapsed > u32::MAX / 2 { 0 } else { elapsed }
     }
 
     /// The tick `seconds` later.

@@ -15,8 +15,8 @@ static ALLOCATOR: Counting = Counting;
 static BACKENDS: LazyLock<Vec<Backend>> = LazyLock::new(|| Backend::usable().collect());
 
 fn all_cases() -> Vec<(Backend, Cipher)> {
-    let with_ciphers = |&backend| Cipher::ALL.map(|cipher| (backend, cipher));
-    BACKENDS.iter().flat_map(with_ciphers).collect()
+    let cases_of = |&backend| Cipher::ALL.map(|cipher| (backend, cipher));
+    BACKENDS.iter().flat_map(cases_of).collect()
 }
 
 fn test_key((backend, cipher): (Backend, Cipher)) -> Key {

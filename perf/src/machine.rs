@@ -61,8 +61,8 @@ pub fn waited(pid: u32, thread: &str) -> Option<Duration> {
         fs::read_to_string(path.join("comm")).is_ok_and(|name| is_match(name.trim_end()))
     };
     let path = threads.map(|entry| entry.path()).find(has_name)?;
-    let text = fs::read_to_string(path.join("schedstat")).ok()?;
-    text.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
+    let schedstat = fs::read_to_string(path.join("schedstat")).ok()?;
+    schedstat.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
 }
 
 #[cfg(test)]
@@ -79,11 +79,11 @@ mod tests {
         assert_eq!(waited(pid, "no such thread"), None);
         let stop = Arc::new(AtomicBool::new(false));
         let should_stop = Arc::clone(&stop);
-        let work = move || {
+        let spin = move || {
             pin(0).unwrap();
             while !should_stop.load(Relaxed) {}
         };
-        let thread = std::thread::Builder::new().name("worker-67".to_owned()).spawn(work).unwrap();
+        let thread = std::thread::Builder::new().name("worker-67".to_owned()).spawn(spin).unwrap();
         pin(0).unwrap();
         while waited(pid, "worker-67").is_none_or(|waited| waited < Duration::from_millis(5)) {}
         stop.store(true, Relaxed);

@@ -8,7 +8,7 @@ pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
 }
 
 /// Runs `work` on one thread per item, and returns the results in the items' order.
-pub(crate) fn concurrently<T: Send, R: Send, E: Send>(
+pub(crate) fn parallel_map<T: Send, R: Send, E: Send>(
     items: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> Result<R, E> + Sync,
 ) -> Result<Vec<R>, E> {

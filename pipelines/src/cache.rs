@@ -40,7 +40,7 @@ use crate::{acl, egress, stateful};
 /// Whether the next packets from this ingress port should use the flow cache: they must be cacheable and pass NAT or an ACL, and the cache
 /// must not be paused.
 #[inline(always)]
-pub(crate) fn should_use(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
+pub(crate) fn should_use_cache(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
     stateful::has_cacheable_stage(state, from)
         && has_static_macs(from)
         && state.cache.as_mut().is_some_and(|cache| cache.should_use(packets))
@@ -59,8 +59,8 @@ pub(crate) fn forward_cached(
     packet: &mut Packet,
     accepts: impl FnOnce(Egress) -> bool,
 ) -> Option<Egress> {
-    let context = Context::new(from.id, from.segment, None);
-    state.cache.as_ref()?.replay(context, packet, |outcome| {
+    let cache_key = Context::new(from.id, from.segment, None);
+    state.cache.as_ref()?.replay(cache_key, packet, |outcome| {
         is_conntrack_unchanged(state, outcome) && accepts(outcome.egress)
     })
 }
@@ -76,7 +76,7 @@ pub(crate) fn decide_and_cache(
     walk: impl FnOnce(&mut WorkerState, &mut Packet) -> Step<Verdict>,
 ) -> Step<Verdict> {
     let old_headers = begin_miss(state, packet);
-    let allowed_misses = u32::from(is_from_non_backend(from, addresses, packet));
+    let allowed_ct_misses = u32::from(is_from_non_backend(from, addresses, packet));
     let decision = walk(state, packet);
     // Only bridged packets are cached. For all others, the slow path returns `Break`.
     if let Continue(Verdict::Forward(egress)) = decision
@@ -85,8 +85,8 @@ pub(crate) fn decide_and_cache(
         && !stateful::uncacheable_stage_reads(state, from, packet.data(), packet.layers)
         && configured_port(tables, egress.segment, packet) == Some(egress.port)
     {
-        let context = Context::new(from.id, from.segment, None);
-        cache_decision(state, tables, context, allowed_misses, old_headers, packet, egress);
+        let cache_key = Context::new(from.id, from.segment, None);
+        cache_decision(state, tables, cache_key, allowed_ct_misses, old_headers, packet, egress);
     }
     decision
 }
@@ -108,13 +108,17 @@ pub(crate) fn check_egress(
         return Emitted::of(packets, |packet| check_uncached(state, packet));
     }
     Emitted::of(packets, |packet| {
-        let context = Context::new(packet.in_port, egress.segment, Some(egress.port));
+        let cache_key = Context::new(packet.in_port, egress.segment, Some(egress.port));
         let is_valid = |outcome: &Outcome| is_conntrack_unchanged(state, outcome);
-        if state.cache.as_ref().and_then(|cache| cache.replay(context, packet, is_valid)).is_none()
+        if state
+            .cache
+            .as_ref()
+            .and_then(|cache| cache.replay(cache_key, packet, is_valid))
+            .is_none()
         {
             let old_headers = begin_miss(state, packet);
             check_uncached(state, packet)?;
-            cache_decision(state, tables, context, 0, old_headers, packet, egress);
+            cache_decision(state, tables, cache_key, 0, old_headers, packet, egress);
         }
         Continue(())
     })

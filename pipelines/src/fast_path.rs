@@ -22,7 +22,7 @@ use crate::overlay::decap;
 use crate::packet::address::Address;
 use crate::packet::headers::split_header;
 use crate::packet::outer::{self, Decap};
-use crate::packet::parse::{MacAddresses, plain_ipv4, plain_ipv6};
+use crate::packet::parse::{MacAddresses, parse_plain_ipv4, parse_plain_ipv6};
 use crate::stateful::{self, Ports, Selection};
 use crate::tables::fdb::{Entry, Key};
 use crate::tables::{Role, Tables};
@@ -53,13 +53,13 @@ impl Sender {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Progress {
     pub(crate) parsed_count: usize,
-    pub(crate) decided: usize,
+    pub(crate) decided_count: usize,
 }
 
 /// Appends the fast path's verdicts for the leading packets that share the ingress context `from`. `frames` is scratch space. `confirm` is
 /// the caller's final check: it gets the unchanged packets with their verdicts, and returns how many it accepts.
 #[inline(always)]
-pub(crate) fn decide(
+pub(crate) fn decide_batch(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -68,7 +68,7 @@ pub(crate) fn decide(
     verdicts: &mut Vec<Verdict>,
     confirm: impl FnOnce(&[Packet], &[Verdict]) -> usize,
 ) -> Progress {
-    let parsed_count = parse_run(state, tables, from, packets, frames);
+    let parsed_count = parse_leading(state, tables, from, packets, frames);
     if parsed_count == 0 {
         return Progress::default();
     }
@@ -76,24 +76,24 @@ pub(crate) fn decide(
     let (admitted_count, start) =
         (admit(state, tables, from, &frames[..parsed_count]), verdicts.len());
     let forwarded_count = push_verdicts(state, tables, from, &frames[..admitted_count], verdicts);
-    let decided = confirm(&packets[..forwarded_count], &verdicts[start..]);
-    verdicts.truncate(start + decided);
+    let decided_count = confirm(&packets[..forwarded_count], &verdicts[start..]);
+    verdicts.truncate(start + decided_count);
     if from.outer > 0 {
-        decapsulate(from, &mut packets[..decided]);
+        decapsulate(from, &mut packets[..decided_count]);
     }
-    Progress { parsed_count, decided }
+    Progress { parsed_count, decided_count }
 }
 
 /// Parses the leading packets that the fast path can take, and returns their number.
 #[inline(always)]
-fn parse_run(
+fn parse_leading(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     packets: &mut [Packet],
     frames: &mut [Frame],
 ) -> usize {
-    let filter = match stateful::selection(state, from) {
+    let filter = match stateful::prefilter(state, from) {
         _ if from.segment == SegmentId::NONE => return 0,
         Selection::All => return 0,
         Selection::Some(ports) => Some(ports),
@@ -178,12 +178,12 @@ fn parse_ip(frame: &[u8], ethertype: u16) -> Option<(Layers, Address, &[u8])> {
     if ethertype == ethernet::IPV4 {
         let (ip, transport) =
             split_header::<ipv4::Header>(packet).filter(|(ip, _)| !ip.is_fragment())?;
-        Some((plain_ipv4(frame, ethertype)?, Address::v4(ip.source_address), transport))
+        Some((parse_plain_ipv4(frame, ethertype)?, Address::v4(ip.source_address), transport))
     } else {
         let (ip, transport) = split_header::<ipv6::Header>(packet)?;
         // Rejects an IPv4-mapped IPv6 source, which anti-spoofing would mistake for the IPv4 address.
         let address = Some(Address::v6(ip.source_address)).filter(|address| !address.is_v4())?;
-        Some((plain_ipv6(frame, ethertype)?, address, transport))
+        Some((parse_plain_ipv6(frame, ethertype)?, address, transport))
     }
 }
 
@@ -235,7 +235,8 @@ fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[
     if from.port.learns {
         let (fdb, now) = (state.fdb.view(), state.tick);
         let entry = Entry { port: from.id, generation: from.port.generation };
-        frames = take_while_sender(frames, move |sender| fdb.knows(sender.mac_key, entry, now));
+        frames =
+            take_while_sender(frames, move |sender| fdb.is_up_to_date(sender.mac_key, entry, now));
     }
     frames.len()
 }
@@ -264,7 +265,7 @@ fn push_verdicts(
     let (fdb, now, ageing) = (state.fdb.view(), state.tick, from.ageing);
     let (mut destination, mut location) = (Key::NONE, Location::NONE);
     let (mut egress, mut max_len) = (Egress { port: from.id, segment: from.segment }, 0);
-    let mut decide = |frame: &Frame| {
+    let mut find_egress = |frame: &Frame| {
         if frame.destination != destination {
             destination = frame.destination;
             let new_location = Location::lookup(tables, fdb, now, ageing, destination)?;
@@ -283,11 +284,13 @@ fn push_verdicts(
     let start = verdicts.len();
     verdicts.resize(start + frames.len(), Verdict::Drop(drops::NO_NETWORK));
     let slots = verdicts[start..].iter_mut().zip(frames);
-    let count = slots
-        .map_while(|(slot, frame)| decide(frame).map(|egress| *slot = Verdict::Forward(egress)))
+    let forwarded = slots
+        .map_while(|(slot, frame)| {
+            find_egress(frame).map(|egress| *slot = Verdict::Forward(egress))
+        })
         .count();
-    verdicts.truncate(start + count);
-    count
+    verdicts.truncate(start + forwarded);
+    forwarded
 }
 
 fn decapsulate(from: &Origin<'_>, packets: &mut [Packet]) {

@@ -3,7 +3,7 @@
 //!
 //! | shortcut | takes | asks |
 //! |---|---|---|
-//! | fast path | a bridged packet that no stage reads | [`selection`] for a run, then [`inspects_packet`] |
+//! | fast path | a bridged packet that no stage reads | [`prefilter`] for a run, then [`inspects_packet`] |
 //! | flow cache | a bridged packet that only cacheable stages read | [`has_cacheable_stage`], [`uncacheable_stage_reads`] |
 //! | offload for any ports | two addresses whose packets no stage reads | [`inspects_pair`] |
 //! | service flow | two addresses whose packets only NAT reads | [`prevents_service_flows`] |
@@ -29,7 +29,7 @@ use crate::tables::{Role, Tables};
 /// Declares which packets a stateful pipeline stage inspects. Those must not bypass the stage by the fast path or offload.
 struct Stage {
     /// A coarse filter for the bridged packets of one ingress port and segment: the stage ignores all that it does not select.
-    selection: for<'a> fn(&'a WorkerState, &Origin<'a>) -> Selection<'a>,
+    prefilter: for<'a> fn(&'a WorkerState, &Origin<'a>) -> Selection<'a>,
     /// Whether the stage reads a particular packet that has passed `selection`.
     inspects_packet: fn(&WorkerState, &Origin<'_>, &Flow) -> bool,
     /// Whether the stage reads any packet between two addresses, bridged or routed.
@@ -45,7 +45,7 @@ const STAGES: [Stage; 4] = [HOST_STAGE, ACL_STAGE, NAT_STAGE, RETURN_PATH_STAGE]
 /// The packets that the [`gateway`](crate::gateway) stage inspects: frames from the host's kernel, packets for heddle's reserved ports at
 /// the gateway's and the peers' addresses, and packets that need SNAT towards the kernel.
 const HOST_STAGE: Stage = Stage {
-    selection: |_, from| Selection::all_if(from.port.bars.is_host_port()),
+    prefilter: |_, from| Selection::all_if(from.port.bars.is_host_port()),
     inspects_packet: |_, _, _| true,
     inspects_pair: |_, tables, &AddressPair { ports: [from, to], segment, addresses, .. }| {
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
@@ -68,7 +68,7 @@ const HOST_STAGE: Stage = Stage {
 
 /// The [`acl`](crate::acl) stage inspects every packet of an endpoint that has a policy.
 const ACL_STAGE: Stage = Stage {
-    selection: |_, from| Selection::all_if(from.is_ruled()),
+    prefilter: |_, from| Selection::all_if(from.is_ruled()),
     inspects_packet: |_, _, _| true,
     inspects_pair: |_, tables, pair| pair.has_policy(tables),
     prevents_service_flows: |_, tables, pair| pair.has_policy(tables),
@@ -78,21 +78,21 @@ const ACL_STAGE: Stage = Stage {
 /// The [`nat`](crate::nat) stage inspects packets to and from backends, ICMP errors, and fragments. Replies are recognised by the backend
 /// ports in conntrack, since a connection can outlive its backend's configuration.
 const NAT_STAGE: Stage = Stage {
-    selection: |state, from| match from.services {
+    prefilter: |state, from| match from.services {
         Some(services) => Selection::Some(Ports {
             sources: state.connections.backend_ports(),
             destinations: services.backend_ports(),
         }),
         None => Selection::None,
     },
-    inspects_packet: |state, from, &Flow { protocol, ends, has_readable_ports }| {
+    inspects_packet: |state, from, &Flow { protocol, tuple, has_readable_ports }| {
         let Some(services) = from.services else { return false };
         if !has_readable_ports {
             return has_ports(protocol) || matches!(protocol, protocol::ICMP | protocol::ICMPV6);
         }
-        let Ends { source, destination: client } = ends;
-        let target = Target::FromBackend(source);
-        let reply_lookup = Lookup { segment: from.segment, protocol, client, way: target };
+        let Ends { source, destination: client } = tuple;
+        let from_backend = Target::FromBackend(source);
+        let reply_lookup = Lookup { segment: from.segment, protocol, client, way: from_backend };
         [source, client]
             .into_iter()
             .any(|socket| services.has_backend(Listener { protocol, socket }))
@@ -115,12 +115,12 @@ const NAT_STAGE: Stage = Stage {
 /// The [`return_path`](crate::nat::return_path) stage inspects packets to and from the addresses in conntrack's filter of tracked
 /// addresses, which also holds SNATed endpoints and backends without a VIP.
 const RETURN_PATH_STAGE: Stage = Stage {
-    selection: |state, _| match state.connections.has_local_return_paths(state.tick) {
+    prefilter: |state, _| match state.connections.has_local_return_paths(state.tick) {
         true => Selection::Some(Ports::ALL),
         false => Selection::None,
     },
     inspects_packet: |state, _, flow| {
-        state.connections.has_return_path(flow.ends.destination.address, state.tick)
+        state.connections.has_return_path(flow.tuple.destination.address, state.tick)
     },
     inspects_pair: |state, tables, &AddressPair { ports: [from, _], addresses, .. }| {
         let (connections, from) = (&state.connections, tables.port(from));
@@ -164,15 +164,15 @@ pub(crate) struct AddressPair {
 
 struct Flow {
     protocol: u8,
-    ends: Ends,
+    tuple: Ends,
     has_readable_ports: bool,
 }
 
 #[inline(always)]
-pub(crate) fn selection<'a>(state: &'a WorkerState, from: &Origin<'a>) -> Selection<'a> {
+pub(crate) fn prefilter<'a>(state: &'a WorkerState, from: &Origin<'a>) -> Selection<'a> {
     STAGES
         .iter()
-        .fold(Selection::None, |combined, stage| combined.union((stage.selection)(state, from)))
+        .fold(Selection::None, |combined, stage| combined.union((stage.prefilter)(state, from)))
 }
 
 #[cold]
@@ -245,7 +245,7 @@ impl AddressPair {
 impl Stage {
     #[inline(always)]
     fn applies_to(&self, state: &WorkerState, from: &Origin<'_>) -> bool {
-        !matches!((self.selection)(state, from), Selection::None)
+        !matches!((self.prefilter)(state, from), Selection::None)
     }
 }
 
@@ -283,7 +283,7 @@ impl Flow {
             && split_header::<ipv4::Header>(frame.get(l3.into()..)?)?.0.is_fragment();
         let has_readable_ports = has_ports(protocol) && l4 != 0 && !is_fragment;
         let l4 = has_readable_ports.then_some(l4.into());
-        let ends = Ends::read(frame, &Headers { kind, l3: l3.into(), l4, protocol })?;
-        Some(Self { protocol, ends, has_readable_ports })
+        let tuple = Ends::read(frame, &Headers { kind, l3: l3.into(), l4, protocol })?;
+        Some(Self { protocol, tuple, has_readable_ports })
     }
 }

@@ -169,8 +169,8 @@ impl Switch {
                 later_packet.prefetch_ends();
             }
             let tables = self.tables.current();
-            let step = ipsec::open::<T>(&mut self.state, tables, &mut batch[index]);
-            if let ControlFlow::Break(verdict) = step {
+            let decrypted = ipsec::open::<T>(&mut self.state, tables, &mut batch[index]);
+            if let ControlFlow::Break(verdict) = decrypted {
                 let (run, rest) = batch.split_at_mut(index);
                 return (run, Some((verdict, &mut rest[1..])));
             }
@@ -200,29 +200,29 @@ impl Switch {
                 return run_slow_path::<T>(state, tables, origin, batch, verdicts);
             }
             let (length, miss_installer) = (batch.len(), installer.as_deref_mut());
-            let candidates = &mut batch[..max_run_len.min(length)];
-            let confirm = |packets: &[Packet], verdicts: &[Verdict]| {
+            let fast_path_run = &mut batch[..max_run_len.min(length)];
+            let count_accepted = |packets: &[Packet], verdicts: &[Verdict]| {
                 miss_installer.map_or(packets.len(), |installer| {
                     installer.accept_fast_path(tables, origin.id, packets, verdicts)
                 })
             };
-            let fast_path::Progress { parsed_count, decided } = fast_path::decide(
+            let fast_path::Progress { parsed_count, decided_count } = fast_path::decide_batch(
                 state,
                 tables,
                 &origin,
-                candidates,
+                fast_path_run,
                 &mut self.scratch,
                 verdicts,
-                confirm,
+                count_accepted,
             );
-            max_run_len = if parsed_count > decided {
-                2 * decided + 1
+            max_run_len = if parsed_count > decided_count {
+                2 * decided_count + 1
             } else {
-                BATCH.min(max_run_len + decided)
+                BATCH.min(max_run_len + decided_count)
             };
-            if decided > 0 {
-                self.fast_path_packets += decided as u64;
-                (batch, self.slow_path_run_len) = (&mut batch[decided..], 1);
+            if decided_count > 0 {
+                self.fast_path_packets += decided_count as u64;
+                (batch, self.slow_path_run_len) = (&mut batch[decided_count..], 1);
                 continue;
             }
             let (run, rest) = batch.split_at_mut(self.slow_path_run_len.min(length));
@@ -260,17 +260,19 @@ fn run_slow_path<'t, T: Trace>(
     let may_use_conntrack = |(packet, addresses): (&Packet, &MacAddresses)| {
         has_ports(packet.layers.protocol) && !addresses.is_to_group()
     };
-    let has_flows = batch.iter().zip(&addresses).any(may_use_conntrack);
-    let uses_cache = !T::ON && has_flows && cache::should_use(state, &origin, batch.len());
-    let has_hints = has_flows && !uses_cache && origin.services.is_some() && !origin.has_turned();
+    let needs_conntrack = batch.iter().zip(&addresses).any(may_use_conntrack);
+    let uses_cache =
+        !T::ON && needs_conntrack && cache::should_use_cache(state, &origin, batch.len());
+    let has_hints =
+        needs_conntrack && !uses_cache && origin.services.is_some() && !origin.has_turned();
     if has_hints {
         nat::prefetch(state, &origin, batch, &addresses);
     }
-    let packets = (batch, &*addresses, has_hints);
+    let parsed_batch = (batch, &*addresses, has_hints);
     if uses_cache {
-        decide_each::<T, true>(state, tables, &mut origin, packets, verdicts);
+        decide_each::<T, true>(state, tables, &mut origin, parsed_batch, verdicts);
     } else {
-        decide_each::<T, false>(state, tables, &mut origin, packets, verdicts);
+        decide_each::<T, false>(state, tables, &mut origin, parsed_batch, verdicts);
     }
     state.addresses = addresses;
 }
@@ -388,12 +390,12 @@ impl Pipeline for Switch {
         &mut self,
         egress: Egress,
         packet: &Packet,
-        plan: &Segmentation,
+        gso_plan: &Segmentation,
         first_index: usize,
         batch: &mut Packet,
     ) -> usize {
         let port = self.tables.current().port(egress.port);
-        let segments = ipsec::Segments { frame: packet.data(), plan, first_index };
+        let segments = ipsec::Segments { frame: packet.data(), gso_plan, first_index };
         overlay::encap::encrypt_gso(&self.state, port, egress, packet, segments, batch).unwrap_or(0)
     }
 

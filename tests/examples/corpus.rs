@@ -62,12 +62,12 @@ fn write_frame_seeds(directory: &Path) -> std::io::Result<()> {
     let mut generator = Generator::new(257);
     for number in 0..FRAME_SEEDS {
         let mut script = Vec::new();
-        let mut inputs = 0;
-        while inputs <= number % 7 {
+        let mut input_count = 0;
+        while input_count <= number % 7 {
             let input = generator.next_frame();
             if input.frame.len() <= MAX_FRAME_LEN {
                 input.write_to(&mut script);
-                inputs += 1;
+                input_count += 1;
             }
         }
         fs::write(directory.join(format!("generated-{number:02}")), script)?;
@@ -81,8 +81,8 @@ fn write_config_seeds(directory: &Path) -> std::io::Result<()> {
     for first in 0..CONFIG_PARTS.len() {
         for count in [1, 5] {
             let parts = CONFIG_PARTS.iter().cycle().skip(first).take(count);
-            let text = parts.copied().collect::<String>();
-            fs::write(directory.join(format!("generated-{first:02}-{count}")), text)?;
+            let toml = parts.copied().collect::<String>();
+            fs::write(directory.join(format!("generated-{first:02}-{count}")), toml)?;
         }
     }
     Ok(())

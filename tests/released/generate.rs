@@ -42,7 +42,7 @@ fn main() {
     std::env::set_current_dir(release.fixture(".")).unwrap();
     let faketime_script = faketime_wrapper(&binary);
 
-    write_names("commands.txt", &interface::commands(&binary));
+    write_names("commands.txt", &interface::cli_names(&binary));
     write_schemas(&release, &binary);
     write_standalone(&release, &faketime_script);
     write_manager(&release, &faketime_script);
@@ -53,8 +53,9 @@ fn main() {
     let pair = HostPair::new(&release);
     let host = start_from_archive("manager", &pair, &binary);
     let (token, deadline) = (host.token(), Instant::now() + 2 * SETTLE_TIME);
-    let wait = |_: &Names| if Instant::now() < deadline { Err(String::new()) } else { Ok(()) };
-    write_names("metrics.txt", &pair.metrics_in_use(&host, &token, wait));
+    let check_deadline =
+        |_: &Names| if Instant::now() < deadline { Err(String::new()) } else { Ok(()) };
+    write_names("metrics.txt", &pair.metrics_in_use(&host, &token, check_deadline));
     fs::write("manager-token.txt", token + "\n").unwrap();
 }
 
@@ -87,10 +88,11 @@ fn check_every_key(release: &Release, binary: &Path, schema: &Value) {
     release.check_configuration(binary);
     let files =
         fs::read_dir("..").unwrap().map(|entry| entry.unwrap().path().join("every-key.toml"));
-    let texts = files.filter_map(|file| fs::read_to_string(file).ok());
-    let used_keys: Names =
-        texts.flat_map(|text| interface::keys(&toml::from_str(&text).unwrap(), "")).collect();
-    let keys = interface::schema(schema).into_iter().filter(|name| !name.contains(' '));
+    let configs = files.filter_map(|file| fs::read_to_string(file).ok());
+    let used_keys: Names = configs
+        .flat_map(|text| interface::key_paths(&toml::from_str(&text).unwrap(), ""))
+        .collect();
+    let keys = interface::schema_names(schema).into_iter().filter(|name| !name.contains(' '));
     let missing_keys: Vec<_> =
         keys.filter(|key| !used_keys.contains(&key.replace("[]", ""))).collect();
     assert!(missing_keys.is_empty(), "every-key.toml lacks {missing_keys:?}");
@@ -102,7 +104,7 @@ fn write_standalone(release: &Release, binary: &Path) {
     host.create_objects();
     sleep(SETTLE_TIME);
     host.stop();
-    archive("standalone", &pair);
+    write_archive("standalone", &pair);
 }
 
 /// A host takes a Raft snapshot when it becomes a manager. `host-a` is promoted late, so that both its
@@ -124,33 +126,34 @@ fn write_manager(release: &Release, binary: &Path) {
     sleep(SETTLE_TIME);
     host.stop();
     founder.stop();
-    archive("manager", &pair);
+    write_archive("manager", &pair);
 }
 
-fn archive(name: &str, pair: &HostPair) {
-    let options = ["--sort=name", "--mtime=@0", "--use-compress-program=gzip -9 --no-name", "-cf"];
+fn write_archive(name: &str, pair: &HostPair) {
+    let tar_options =
+        ["--sort=name", "--mtime=@0", "--use-compress-program=gzip -9 --no-name", "-cf"];
     stdout_of(
         Command::new("tar")
-            .args(options)
+            .args(tar_options)
             .arg(format!("{name}.tar.gz"))
             .arg("-C")
-            .arg(pair.state())
+            .arg(pair.state_dir())
             .arg("."),
     );
 }
 
 /// Starts the released binary from an archived state directory, as the tests start the current binary, and records its objects.
 fn start_from_archive<'s>(name: &str, pair: &'s HostPair, binary: &Path) -> Host<'s> {
-    fs::create_dir(pair.state()).unwrap();
+    fs::create_dir(pair.state_dir()).unwrap();
     stdout_of(
-        Command::new("tar").args(["-xzf", &format!("{name}.tar.gz"), "-C"]).arg(pair.state()),
+        Command::new("tar").args(["-xzf", &format!("{name}.tar.gz"), "-C"]).arg(pair.state_dir()),
     );
     let host = pair.start_first(binary);
     sleep(SETTLE_TIME);
-    let objects = host.objects().unwrap();
-    let lines: Vec<_> =
+    let objects = host.fetch_objects().unwrap();
+    let json_members: Vec<_> =
         objects.iter().map(|(route, body)| format!("\"{route}\": {body}")).collect();
-    fs::write(format!("{name}.json"), format!("{{\n{}\n}}\n", lines.join(",\n"))).unwrap();
+    fs::write(format!("{name}.json"), format!("{{\n{}\n}}\n", json_members.join(",\n"))).unwrap();
     host
 }
 

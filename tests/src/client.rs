@@ -97,7 +97,7 @@ impl Client {
 
     /// Runs a command that must succeed, and parses the JSON that it prints.
     #[track_caller]
-    pub fn json(&self, arguments: &(impl Args + ?Sized)) -> Value {
+    pub fn run_json(&self, arguments: &(impl Args + ?Sized)) -> Value {
         serde_json::from_str(&self.run(arguments)).unwrap()
     }
 
@@ -107,7 +107,7 @@ impl Client {
     }
 
     /// The output of `heddle show TOPIC`, as the API's type for that topic.
-    pub fn view<V: DeserializeOwned>(&self, topic: &str) -> V {
+    pub fn show_as<V: DeserializeOwned>(&self, topic: &str) -> V {
         serde_json::from_value(self.show(topic)).unwrap()
     }
 
@@ -142,7 +142,7 @@ impl Client {
 
     /// The rows of `heddle show ports`.
     pub fn ports(&self) -> Vec<ports::Port> {
-        self.view::<ports::View>("ports").ports
+        self.show_as::<ports::View>("ports").ports
     }
 
     /// The row of `heddle show ports` with this name.
@@ -157,7 +157,7 @@ impl Client {
 
     /// The number of frames that were dropped, by reason.
     pub fn drop_counts(&self) -> BTreeMap<String, u64> {
-        let rows = self.view::<drops::View>("drops").drops.into_iter();
+        let rows = self.show_as::<drops::View>("drops").drops.into_iter();
         rows.map(|row| (row.reason, row.count)).collect()
     }
 

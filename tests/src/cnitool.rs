@@ -21,7 +21,7 @@ struct Attachment {
     /// The values of `CAP_ARGS`.
     capability_args: Value,
     /// The result of the last plug-in.
-    result: Value,
+    prev_result: Value,
 }
 
 impl<'r> Cnitool<'r> {
@@ -32,12 +32,12 @@ impl<'r> Cnitool<'r> {
 
     /// Runs ADD for a container. Like the other methods, returns the error of the first plug-in that fails.
     pub fn add(&mut self, container: &Container, capability_args: Value) -> Result<Value, Value> {
-        let mut attachment = Attachment { capability_args, result: Value::Null };
+        let mut attachment = Attachment { capability_args, prev_result: Value::Null };
         for plugin in self.plugins() {
             let request = self.plugin_input(plugin, &attachment);
-            attachment.result = self.runtime.run("ADD", container, &request)?;
+            attachment.prev_result = self.runtime.run("ADD", container, &request)?;
         }
-        let result = attachment.result.clone();
+        let result = attachment.prev_result.clone();
         self.attachments.insert(container.netns_name().to_owned(), attachment);
         Ok(result)
     }
@@ -45,17 +45,17 @@ impl<'r> Cnitool<'r> {
     /// Runs CHECK for a container.
     pub fn check(&self, container: &Container) -> Result<(), Value> {
         let attachment = &self.attachments[container.netns_name()];
-        let check =
+        let run_check =
             |plugin| self.runtime.run("CHECK", container, &self.plugin_input(plugin, attachment));
-        self.plugins().iter().try_for_each(|plugin| check(plugin).map(assert_no_output))
+        self.plugins().iter().try_for_each(|plugin| run_check(plugin).map(assert_no_output))
     }
 
     /// Runs DEL for a container, which need not be attached.
     pub fn del(&mut self, container: &Container) -> Result<(), Value> {
         let attachment = self.attachments.get(container.netns_name()).cloned().unwrap_or_default();
-        let delete =
+        let run_del =
             |plugin| self.runtime.run("DEL", container, &self.plugin_input(plugin, &attachment));
-        self.plugins().iter().rev().try_for_each(|plugin| delete(plugin).map(assert_no_output))?;
+        self.plugins().iter().rev().try_for_each(|plugin| run_del(plugin).map(assert_no_output))?;
         self.attachments.remove(container.netns_name());
         Ok(())
     }
@@ -67,8 +67,8 @@ impl<'r> Cnitool<'r> {
             if let Some(valid) = &valid {
                 request["cni.dev/valid-attachments"] = valid.clone();
             }
-            let variables = Runtime::cni_variables(command, "", "", "");
-            self.runtime.call(&variables, &request).map(assert_no_output)
+            let cni_env = Runtime::cni_variables(command, "", "", "");
+            self.runtime.call(&cni_env, &request).map(assert_no_output)
         })
     }
 
@@ -89,8 +89,8 @@ impl<'r> Cnitool<'r> {
         if !runtime_config.is_empty() {
             request.insert("runtimeConfig".to_owned(), runtime_config.into());
         }
-        if !attachment.result.is_null() {
-            request.insert("prevResult".to_owned(), attachment.result.clone());
+        if !attachment.prev_result.is_null() {
+            request.insert("prevResult".to_owned(), attachment.prev_result.clone());
         }
         request.into()
     }

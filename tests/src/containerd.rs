@@ -67,9 +67,9 @@ impl Containerd {
 
     /// Runs a script in a new container, and returns its standard output.
     pub fn run(&self, options: &[&str], name: &str, script: &str) -> String {
-        let image = self.directory.path().join("image").display().to_string();
+        let rootfs = self.directory.path().join("image").display().to_string();
         let run_args = ["run", "--cni", "--rootfs"];
-        let command = [&image, name, "/bin/sh", "-c", script];
+        let command = [&rootfs, name, "/bin/sh", "-c", script];
         stdout_of(&mut self.ctr_command(&[&run_args[..], options, &command].concat()))
     }
 }

@@ -13,16 +13,16 @@ pub type Greeting = (usize, IpAddr);
 /// Serves TCP and UDP over both IP versions until the test ends. A UDP reply has only the server's number and the client's address.
 pub fn serve(namespace: &impl Namespace, port: u16, number: usize) {
     let (listener, socket) = (namespace.listen(("::", port)), namespace.bind_udp(("::", port)));
-    let greeting = move |client: SocketAddr| format!("{number} {}\n", client.ip().to_canonical());
+    let banner_for = move |client: SocketAddr| format!("{number} {}\n", client.ip().to_canonical());
     serve_tcp(listener, move |mut stream, client| {
-        stream.write_all(greeting(client).as_bytes())?;
+        stream.write_all(banner_for(client).as_bytes())?;
         let mut bytes = [0; 65_536];
         while let length @ 1.. = stream.read(&mut bytes)? {
             stream.write_all(&bytes[..length])?;
         }
         Ok(())
     });
-    serve_udp(socket, move |_, client| Some(greeting(client).into()));
+    serve_udp(socket, move |_, client| Some(banner_for(client).into()));
 }
 
 /// Opens a TCP connection with a read timeout.
@@ -39,29 +39,29 @@ pub fn wait_for_server(client: &impl Namespace, (ip, port): (impl Display, u16))
 /// Opens a TCP connection and reads the server's first line.
 pub fn open(client: &impl Namespace, server: (impl Display, u16)) -> TcpStream {
     let mut stream = connect(client, server).unwrap();
-    read_greeting(&mut stream);
+    read_banner(&mut stream);
     stream
 }
 
 /// Opens a TCP connection, and returns the server's number and the client address that the server sees.
 #[track_caller]
-pub fn tcp_greeting(client: &impl Namespace, (ip, port): (impl Display, u16)) -> Greeting {
-    let server = format!("{ip}, port {port}");
-    read_greeting(&mut connect(client, (&ip, port)).expect(&server))
+pub fn tcp_banner(client: &impl Namespace, (ip, port): (impl Display, u16)) -> Greeting {
+    let context = format!("{ip}, port {port}");
+    read_banner(&mut connect(client, (&ip, port)).expect(&context))
 }
 
 /// Sends one datagram, and returns the server's number and the client address that it sees. The reply must come from the request's
 /// destination.
-pub fn udp_greeting(client: &impl Namespace, server: impl Into<SocketAddr>) -> Greeting {
-    request_greeting(&client.connect_udp(server.into(), TIMEOUT)).unwrap()
+pub fn udp_banner(client: &impl Namespace, server: impl Into<SocketAddr>) -> Greeting {
+    request_banner(&client.connect_udp(server.into(), TIMEOUT)).unwrap()
 }
 
-/// Like [`udp_greeting`], on a socket that is already connected to the server.
-pub fn request_greeting(socket: &UdpSocket) -> io::Result<Greeting> {
+/// Like [`udp_banner`], on a socket that is already connected to the server.
+pub fn request_banner(socket: &UdpSocket) -> io::Result<Greeting> {
     let mut reply = [0; 67];
     socket.send(b"?")?;
     let length = socket.recv(&mut reply)?;
-    Ok(parse_greeting(&reply[..length]))
+    Ok(parse_banner(&reply[..length]))
 }
 
 /// Sends 4 MiB (1 MiB in the short form) on each of four new connections, and verifies the echo.
@@ -94,18 +94,18 @@ pub fn round_trip(stream: &mut TcpStream) {
 }
 
 /// Reads the server's first line (its number and the client's address), and nothing after it.
-pub fn read_greeting(stream: &mut impl Read) -> Greeting {
-    let mut greeting = Vec::new();
-    while greeting.last() != Some(&b'\n') {
+pub fn read_banner(stream: &mut impl Read) -> Greeting {
+    let mut banner = Vec::new();
+    while banner.last() != Some(&b'\n') {
         let mut byte = [0];
         stream.read_exact(&mut byte).unwrap();
-        greeting.push(byte[0]);
+        banner.push(byte[0]);
     }
-    parse_greeting(&greeting)
+    parse_banner(&banner)
 }
 
 /// Parses the server's first line into its number and the client's address.
-pub fn parse_greeting(greeting: &[u8]) -> Greeting {
+pub fn parse_banner(greeting: &[u8]) -> Greeting {
     let text = std::str::from_utf8(greeting).unwrap().trim_end();
     let (number, address) = text.split_once(' ').unwrap();
     (number.parse().unwrap(), address.parse().unwrap())

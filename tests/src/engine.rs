@@ -21,7 +21,7 @@ use crate::{
 /// containers.
 #[derive(Debug)]
 pub struct Engine {
-    host: usize,
+    host_index: usize,
     directory: TempDir,
     dockerd: Option<Child>,
     plugin: Option<Child>,
@@ -33,7 +33,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The file name of the plugin's socket when a [`PluginProxy`] sits between the engine and the plugin.
 const PLUGIN_SOCKET: &str = "plugin.sock";
 const IMAGE: &str = "busybox";
-const APPLETS: [&str; 11] =
+const BUSYBOX_APPLETS: [&str; 11] =
     ["cat", "true", "sh", "ping", "ip", "sleep", "wget", "httpd", "nc", "nslookup", "sha256sum"];
 
 impl Engine {
@@ -62,15 +62,15 @@ impl Engine {
     /// Like [`Engine::start`], with a separate plugin process behind a [`PluginProxy`].
     pub fn start_with_proxy(bed: &Testbed<Overlay>, host: usize) -> Self {
         let mut engine = Self::new(host);
-        let plugin = engine.directory.path().join(PLUGIN_SOCKET);
-        engine.proxy = Some(PluginProxy::start(&engine.discovery_socket(), &plugin).unwrap());
+        let plugin_path = engine.directory.path().join(PLUGIN_SOCKET);
+        engine.proxy = Some(PluginProxy::start(&engine.discovery_socket(), &plugin_path).unwrap());
         engine.launch_plugin(bed);
         engine.launch_with_image(bed)
     }
 
-    fn new(host: usize) -> Self {
+    fn new(host_index: usize) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        Self { host, directory, dockerd: None, plugin: None, is_in_swarm: false, proxy: None }
+        Self { host_index, directory, dockerd: None, plugin: None, is_in_swarm: false, proxy: None }
     }
 
     /// The proxy of an engine from [`Engine::start_with_proxy`].
@@ -80,13 +80,13 @@ impl Engine {
 
     /// Arranges for the engine to be killed at `point` of a plugin call, after `after_calls` earlier calls have completed.
     pub fn schedule_kill(&self, after_calls: usize, point: KillPoint) {
-        let engine = Pid::from_child(self.dockerd.as_ref().unwrap());
-        self.proxy().schedule_kill(engine, after_calls, point);
+        let dockerd_pid = Pid::from_child(self.dockerd.as_ref().unwrap());
+        self.proxy().schedule_kill(dockerd_pid, after_calls, point);
     }
 
     /// The name of heddle's driver on this host.
-    pub fn driver(&self) -> String {
-        format!("heddle-test-{}", self.host)
+    pub fn driver_name(&self) -> String {
+        format!("heddle-test-{}", self.host_index)
     }
 
     fn plugin_listens(&self) -> bool {
@@ -101,12 +101,12 @@ impl Engine {
     }
 
     fn discovery_socket(&self) -> PathBuf {
-        PathBuf::from("/run/docker/plugins").join(self.driver()).with_extension("sock")
+        PathBuf::from("/run/docker/plugins").join(self.driver_name()).with_extension("sock")
     }
 
     /// Starts the plugin.
     pub fn launch_plugin(&mut self, bed: &Testbed<Overlay>) {
-        let mut command = bed.on(self.host).command("docker-plugin");
+        let mut command = bed.on(self.host_index).command("docker-plugin");
         command.arg("--socket").arg(self.plugin_socket());
         command.arg("--state").arg(self.directory.path()).env("DOCKER_HOST", self.socket_url());
         self.plugin = Some(command.spawn().unwrap());
@@ -114,7 +114,7 @@ impl Engine {
     }
 
     /// Starts the engine, and first kills the previous one if it still runs.
-    pub fn launch(&mut self, bed: &Testbed<Overlay>) {
+    pub fn launch_dockerd(&mut self, bed: &Testbed<Overlay>) {
         terminate(self.dockerd.take(), Signal::KILL);
         let path = |name: &str| self.directory.path().join(name);
         // Removes stale PID files: the new engine would wait for the listed processes if they are zombies, or if their PIDs were reused.
@@ -130,11 +130,11 @@ impl Engine {
         if !self.is_in_swarm {
             command.arg("--live-restore");
         }
-        self.dockerd = Some(bed.host(self.host).spawn_logged(&mut command, &path("log")));
+        self.dockerd = Some(bed.host(self.host_index).spawn_logged(&mut command, &path("log")));
         let deadline = Instant::now() + ENGINE_TIMEOUT;
         while !self.command("version").output().unwrap().status.success() {
-            let log = || fs::read_to_string(path("log")).unwrap();
-            assert!(Instant::now() < deadline, "the engine does not respond: {}", log());
+            let read_log = || fs::read_to_string(path("log")).unwrap();
+            assert!(Instant::now() < deadline, "the engine does not respond: {}", read_log());
         }
     }
 
@@ -167,7 +167,7 @@ impl Engine {
     }
 
     /// Docker Compose for this engine.
-    pub fn compose(&self) -> Command {
+    pub fn compose_command(&self) -> Command {
         let mut command = docker_program("docker-compose");
         command.env("DOCKER_HOST", self.socket_url());
         command
@@ -190,7 +190,7 @@ impl Engine {
 
     /// Creates a network with heddle's driver. `arguments` are the further options and its name.
     pub fn create_network(&self, arguments: &str) {
-        self.run(&format!("network create --driver {} {arguments}", self.driver()));
+        self.run(&format!("network create --driver {} {arguments}", self.driver_name()));
     }
 
     /// A container's IPv4 address in the network `web`.
@@ -224,11 +224,11 @@ impl Engine {
 
     /// Starts the engine, and imports an image that contains this machine's BusyBox.
     fn launch_with_image(mut self, bed: &Testbed<Overlay>) -> Self {
-        self.launch(bed);
+        self.launch_dockerd(bed);
         let root = self.directory.path().join("image");
         fs::create_dir_all(root.join("bin")).unwrap();
         fs::copy("/bin/busybox", root.join("bin/busybox")).unwrap();
-        for tool in APPLETS {
+        for tool in BUSYBOX_APPLETS {
             std::os::unix::fs::symlink("busybox", root.join("bin").join(tool)).unwrap();
         }
         let tar = Command::new("tar").arg("-C").arg(&root).args(["-c", "."]).output().unwrap();

@@ -159,7 +159,7 @@ pub fn within<T>(what: &str, timeout: Duration, mut attempt: impl FnMut() -> Opt
             return value;
         }
         assert!(started.elapsed() < timeout, "{what}: not within {timeout:?}");
-        pause_polling(started);
+        poll_backoff(started);
     }
 }
 
@@ -168,14 +168,14 @@ pub fn within<T>(what: &str, timeout: Duration, mut attempt: impl FnMut() -> Opt
 pub fn wait_for_eq<T: PartialEq + Debug>(what: &str, expected: &T, mut sample: impl FnMut() -> T) {
     let (started, mut actual) = (Instant::now(), sample());
     while actual != *expected && started.elapsed() < TIMEOUT {
-        pause_polling(started);
+        poll_backoff(started);
         actual = sample();
     }
     assert_eq!(actual, *expected, "{what}");
 }
 
 /// Sleeps between polls, with backoff: a poll often starts a process, which takes CPU time from the operation being awaited.
-fn pause_polling(started: Instant) {
+fn poll_backoff(started: Instant) {
     let (shortest, longest) = (Duration::from_millis(2), Duration::from_millis(250));
     thread::sleep((started.elapsed() / 4).clamp(shortest, longest));
 }

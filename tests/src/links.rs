@@ -97,14 +97,14 @@ pub fn add_port_veth(host: &Container, port: &str, container: &Container, addres
     const ALLOCATED_QUEUES: u32 = 3;
     const ACTIVE_QUEUES: ethtool::Queues = ethtool::Queues { receive: 1, send: 1 };
     let name = host_veth_name(port);
-    let create = |netlink: &mut Netlink| {
+    let create_veth = |netlink: &mut Netlink| {
         // A veth of this name may remain from a deleted namespace, because the kernel removes it only after a delay.
         if let Some(previous) = netlink.link(&name)? {
             netlink.delete(previous.index)?;
         }
         netlink.add_veth(&name, DEVICE, ALLOCATED_QUEUES, Some(container.netns()))
     };
-    host.netlink(create).unwrap();
+    host.netlink(create_veth).unwrap();
     host.set_sysctl(&format!("ipv6/conf/{name}/disable_ipv6"), "1");
     container.change_link(DEVICE, |netlink, index| netlink.set_mac(index, container_mac(port)));
     for (namespace, device) in [(host, &*name), (container, DEVICE)] {

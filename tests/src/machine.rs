@@ -50,9 +50,9 @@ impl Machine {
     }
 
     /// Sends a signal to a program from [`Machine::spawn`], and waits until it has exited.
-    pub fn signal(&self, name: &str, signal: &str) {
-        let wait = "while kill -0 $pid 2> /dev/null; do sleep 0.05; done";
-        self.run(&format!("pid=$(cat /run/{name}.pid) && kill -{signal} $pid && {wait}"));
+    pub fn kill_and_wait(&self, name: &str, signal: &str) {
+        let wait_script = "while kill -0 $pid 2> /dev/null; do sleep 0.05; done";
+        self.run(&format!("pid=$(cat /run/{name}.pid) && kill -{signal} $pid && {wait_script}"));
     }
 
     /// Starts `heddle run`, and waits until its API responds.

@@ -231,8 +231,8 @@ pub trait Namespace {
     /// Waits until three consecutive ICMP echo requests get replies.
     #[track_caller]
     fn wait_for_pings(&self, address: IpAddr) {
-        let what = format!("{} reaches {address}", self.path());
-        wait_until(&what, || self.ping(address, 3, 56).lost() == 0);
+        let description = format!("{} reaches {address}", self.path());
+        wait_until(&description, || self.ping(address, 3, 56).lost() == 0);
     }
 
     /// Whether a single ICMP echo request gets a reply.

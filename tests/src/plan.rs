@@ -17,7 +17,7 @@ use crate::{DEVICE, Family};
 pub struct Plan {
     host_settings: String,
     networks: Vec<Network>,
-    extra_tables: String,
+    extra_toml: String,
 }
 
 #[derive(Clone, Debug)]
@@ -95,14 +95,14 @@ impl Kind {
 
     /// The configuration keys for a port's device. `netns` is the namespace of its container.
     fn config_lines(self, port: &str, netns: &str) -> String {
-        let mut text = format!("kind = \"{}\"\n", self.config_name());
-        text.extend(self.io_mode().map(|io| format!("io = \"{io}\"\n")));
+        let mut toml = format!("kind = \"{}\"\n", self.config_name());
+        toml.extend(self.io_mode().map(|io| format!("io = \"{io}\"\n")));
         let _ = if self.is_precreated() {
-            write!(text, "device = \"{}\"\nmac = \"{}\"", host_veth_name(port), container_mac(port))
+            write!(toml, "device = \"{}\"\nmac = \"{}\"", host_veth_name(port), container_mac(port))
         } else {
-            write!(text, "netns = \"{netns}\"\ndevice = \"{DEVICE}\"")
+            write!(toml, "netns = \"{netns}\"\ndevice = \"{DEVICE}\"")
         };
-        text
+        toml
     }
 }
 
@@ -143,8 +143,8 @@ impl Plan {
     }
 
     /// Sets extra TOML tables, which are appended after the `[[port]]` tables.
-    pub fn tables(self, tables: &str) -> Self {
-        Self { extra_tables: tables.to_owned(), ..self }
+    pub fn extra_toml(self, tables: &str) -> Self {
+        Self { extra_toml: tables.to_owned(), ..self }
     }
 
     /// Adds a bridge network. Its settings may name a parent.
@@ -222,8 +222,8 @@ impl Plan {
         let position =
             |network: &Network| network.ports.iter().position(|entry| entry.name == port);
         let mut networks = (1..).zip(&self.networks);
-        let location = networks.find_map(|(number, network)| Some((number, position(network)?)));
-        let (number, position) = location.unwrap_or_else(|| panic!("no port is called {port}"));
+        let indices = networks.find_map(|(number, network)| Some((number, position(network)?)));
+        let (number, position) = indices.unwrap_or_else(|| panic!("no port is called {port}"));
         Self::address_of(number, u8::try_from(position + 2).expect("fewer than 254 ports"), family)
     }
 
@@ -253,22 +253,22 @@ impl Plan {
         own_netns: &str,
         netns: impl Fn(&str) -> String,
     ) -> String {
-        let mut text = host_section(directory, own_netns, "128MiB");
-        text.extend([&offload_line(&self.host_settings), &*self.host_settings, "\n"]);
+        let mut toml = host_section(directory, own_netns, "128MiB");
+        toml.extend([&offload_line(&self.host_settings), &*self.host_settings, "\n"]);
         for (number, Network { name, driver, settings, ports }) in (1_u8..).zip(&self.networks) {
-            let keys = driver.config_lines(number);
-            let _ = write!(text, "\n[[network]]\nname = \"{name}\"\n{keys}\n{settings}\n");
+            let driver_toml = driver.config_lines(number);
+            let _ = write!(toml, "\n[[network]]\nname = \"{name}\"\n{driver_toml}\n{settings}\n");
             for Port { name: port, settings, kind, uses_ipam } in ports {
                 let has_address = !uses_ipam && *driver != Driver::Trunk;
                 let [ipv4, ipv6] = Family::BOTH.map(|family| self.address(port, family));
                 let address = format!("address = [\"{ipv4}/24\", \"{ipv6}/64\"]");
                 let address = if has_address { &*address } else { "" };
                 let kind = kind.config_lines(port, &netns(port));
-                let _ = write!(text, "\n[[port]]\nnetwork = \"{name}\"\nname = \"{port}\"\n");
-                let _ = write!(text, "{kind}\n{address}\n{settings}\n");
+                let _ = write!(toml, "\n[[port]]\nnetwork = \"{name}\"\nname = \"{port}\"\n");
+                let _ = write!(toml, "{kind}\n{address}\n{settings}\n");
             }
         }
-        text + &self.extra_tables
+        toml + &self.extra_toml
     }
 }
 
@@ -298,13 +298,15 @@ pub fn host_veth_name(port: &str) -> String {
 
 /// The MAC address of the container's end of the veth that a test creates for a port with `kind = "device"`.
 pub fn container_mac(port: &str) -> MacAddr {
-    let sum = port.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
-    let [a, b, c, d] = sum.to_be_bytes();
+    let name_hash =
+        port.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
+    let [a, b, c, d] = name_hash.to_be_bytes();
     MacAddr([0x02, 0x67, a, b, c, d])
 }
 
 /// The `ports` of a service that publishes the same port, or range of ports, for TCP and UDP.
 pub fn tcp_and_udp(target: impl Serialize, published: impl Serialize) -> [Value; 2] {
-    let port = |protocol| json!({ "target": target, "protocol": protocol, "published": published });
-    ["tcp", "udp"].map(port)
+    let port_json =
+        |protocol| json!({ "target": target, "protocol": protocol, "published": published });
+    ["tcp", "udp"].map(port_json)
 }

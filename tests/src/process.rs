@@ -36,8 +36,8 @@ pub fn stdout_of(command: &mut Command) -> String {
 /// Runs a command. Returns its standard output, or its standard error if it fails.
 pub fn result_of(command: &mut Command) -> Result<String, String> {
     let Output { status, stdout, stderr } = command.output().unwrap();
-    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-    if status.success() { Ok(text(&stdout)) } else { Err(text(&stderr)) }
+    let to_text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    if status.success() { Ok(to_text(&stdout)) } else { Err(to_text(&stderr)) }
 }
 
 /// Runs a command with this standard input, and captures its standard output.

@@ -118,9 +118,9 @@ impl Raw {
 
 /// Builds an odd-length frame with the given destination and source MACs and VLAN tags. Every payload byte is the test case number `case`.
 pub fn test_frame(addresses: [[u8; 6]; 2], case: usize, tags: &[Tag]) -> Vec<u8> {
-    let contents = [case.to_le_bytes()[0]; PAYLOAD_LEN];
-    let rest = [EXPERIMENTAL_ETHERTYPE.to_be_bytes().as_slice(), &contents].concat();
-    tagged(addresses.as_flattened(), tags, &rest)
+    let payload = [case.to_le_bytes()[0]; PAYLOAD_LEN];
+    let after_tags = [EXPERIMENTAL_ETHERTYPE.to_be_bytes().as_slice(), &payload].concat();
+    tagged(addresses.as_flattened(), tags, &after_tags)
 }
 
 fn has_test_ethertype(frame: &[u8]) -> bool {

@@ -49,15 +49,15 @@ impl Resources {
         let pid = bed.switch().pid();
         let private_netns = bed.host().own_netns();
         let ports = bed.plan().ports().map(|port| bed.container(port).netns_name().to_owned());
-        let mut names: Vec<String> = ports.collect();
-        names.push(bed.host().netns_name().to_owned());
-        names.extend(other_namespaces.iter().map(|&name| name.to_owned()));
+        let mut netns_names: Vec<String> = ports.collect();
+        netns_names.push(bed.host().netns_name().to_owned());
+        netns_names.extend(other_namespaces.iter().map(|&name| name.to_owned()));
         // heddle's private namespace may not exist, because heddle creates it on demand.
-        names.extend(Netns::open(&private_netns).is_ok().then(|| private_netns.clone()));
+        netns_names.extend(Netns::open(&private_netns).is_ok().then(|| private_netns.clone()));
         Self {
             descriptors: count_descriptors(pid),
             threads: entry_names(format!("/proc/{pid}/task")).len(),
-            devices: names.iter().flat_map(|name| devices(name)).collect(),
+            devices: netns_names.iter().flat_map(|name| devices(name)).collect(),
             bpf_pins: entry_names(Path::new(xdp::MOUNT_POINT).join(xdp::OURS).join(private_netns)),
         }
     }
@@ -68,12 +68,12 @@ impl BpfObjects {
     pub fn record(&mut self, pid: u32) {
         for file in fs::read_dir(format!("/proc/{pid}/fdinfo")).expect("the process").flatten() {
             // The descriptor may have been closed meanwhile.
-            let info = fs::read_to_string(file.path()).unwrap_or_default();
-            let id = |key: &str| -> Option<u32> {
-                info.lines().find_map(|line| line.strip_prefix(key)?.trim().parse().ok())
+            let fdinfo = fs::read_to_string(file.path()).unwrap_or_default();
+            let parse_id = |key: &str| -> Option<u32> {
+                fdinfo.lines().find_map(|line| line.strip_prefix(key)?.trim().parse().ok())
             };
-            self.programs.extend(id("prog_id:"));
-            self.maps.extend(id("map_id:"));
+            self.programs.extend(parse_id("prog_id:"));
+            self.maps.extend(parse_id("map_id:"));
         }
         let programs =
             loaded_programs().flatten().filter(|program| self.programs.contains(&program.id()));

@@ -40,8 +40,8 @@ impl Runtime {
         netns: &'a str,
         device: &'a str,
     ) -> Vec<(&'a str, &'a str)> {
-        let names = ["CNI_COMMAND", "CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"];
-        names.into_iter().zip([command, container, netns, device]).collect()
+        let env_names = ["CNI_COMMAND", "CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"];
+        env_names.into_iter().zip([command, container, netns, device]).collect()
     }
 
     /// Like [`Runtime::run`], with only these environment variables and `CNI_PATH`.

@@ -25,7 +25,7 @@ struct Connection {
     /// Locked during each exchange.
     stream: Mutex<TcpStream>,
     /// Held during a pause. Mutexes are not fair, so without this one the client thread would keep re-locking `stream`.
-    pause: Mutex<()>,
+    pause_lock: Mutex<()>,
 }
 
 impl Session {
@@ -43,7 +43,8 @@ impl Session {
         });
         let stream = client.connect_tcp(server_address, TIMEOUT).unwrap();
         stream.set_nodelay(true).unwrap();
-        let connection = Arc::new(Connection { stream: stream.into(), pause: Mutex::default() });
+        let connection =
+            Arc::new(Connection { stream: stream.into(), pause_lock: Mutex::default() });
         let (shared, mut count) = (Arc::clone(&connection), 0);
         let client = Repeater::start(move || {
             shared.exchange(count);
@@ -54,13 +55,13 @@ impl Session {
 
     /// Runs `work` with the session's traffic paused, for operations that are expected to drop packets.
     pub fn while_paused<R>(&self, work: impl FnOnce() -> R) -> R {
-        let _pause = self.connection.pause.lock().unwrap();
+        let _pause = self.connection.pause_lock.lock().unwrap();
         let _stream = self.connection.stream.lock().expect("the session is intact");
         work()
     }
 
     /// Stops the session. Panics if it broke, or if a data segment was lost in either direction.
-    pub fn check(self) {
+    pub fn stop_and_check(self) {
         (self.client.stop().len()..MIN_EXCHANGES)
             .for_each(|number| self.connection.exchange(number));
         let stream = self.connection.stream.lock().unwrap();
@@ -78,16 +79,17 @@ impl Session {
 /// The data segments that the socket with these ports has sent and received, with retransmissions.
 fn data_segments(netns: &Netns, local: u16, remote: u16) -> [u64; 2] {
     let filter = format!("sport = :{local} and dport = :{remote}");
-    let text = netns.stdout(Command::new("ss").args(["-tin", &filter]));
+    let ss_output = netns.stdout(Command::new("ss").args(["-tin", &filter]));
     ["data_segs_out:", "data_segs_in:"].map(|key| {
-        let count = text.split_whitespace().find_map(|word| word.strip_prefix(key)?.parse().ok());
-        count.unwrap_or_else(|| panic!("no {key} in {text}"))
+        let count =
+            ss_output.split_whitespace().find_map(|word| word.strip_prefix(key)?.parse().ok());
+        count.unwrap_or_else(|| panic!("no {key} in {ss_output}"))
     })
 }
 
 impl Connection {
     fn exchange(&self, number: usize) {
-        drop(self.pause.lock());
+        drop(self.pause_lock.lock());
         let (sent, mut response) = ([number.to_le_bytes()[0]; 67], [0; 67]);
         let mut stream = self.stream.lock().unwrap();
         stream.write_all(&sent).unwrap();

@@ -15,11 +15,11 @@ use crate::{Family, Namespace, Repeater, TIMEOUT, Testbed, wait_until};
 /// Sends `bytes` on each of `streams` connections. All must arrive, without a checksum error.
 #[track_caller]
 pub fn transfer(pair: &Pair<'_>, streams: u64, bytes: u64, direction: Direction) -> Transfer {
-    let case = format!("{streams} streams to {}, {direction:?}", pair.address);
+    let context = format!("{streams} streams to {}, {direction:?}", pair.address);
     let (amount, verify) = (Amount::BytesPerStream(bytes), Some(streams));
     let plan = Bulk { streams: streams.try_into().unwrap(), amount, direction, verify };
-    let result = tcp::bulk(pair, &plan, &Cancel::new()).expect(&case);
-    assert_eq!((result.bytes, result.checksum_errors()), (streams * bytes, 0), "{case}");
+    let result = tcp::bulk(pair, &plan, &Cancel::new()).expect(&context);
+    assert_eq!((result.bytes, result.checksum_errors()), (streams * bytes, 0), "{context}");
     result
 }
 

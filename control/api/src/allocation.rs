@@ -14,7 +14,7 @@ use super::Api;
 use super::response::ApiResponse;
 
 /// Maximum number of consecutive retries of the same request.
-const MAX_RETRIES: usize = 8;
+const MAX_ALLOC_RETRIES: usize = 8;
 /// Maximum number of allocation requests per object: one for each address, and for each
 /// published port, including those of ingress-mode ranges.
 const MAX_ALLOC_REQUESTS: usize = 128;
@@ -32,8 +32,9 @@ impl Api {
         for _ in 0..MAX_ALLOC_REQUESTS {
             let Some(request) = self.daemon.borrow().needs(kind, body) else { break };
             repeats = if last_request.as_ref() == Some(&request) { repeats + 1 } else { 0 };
-            // A concurrent API call may use up a granted allocation, so the request is repeated, at most `MAX_RETRIES` times in a row.
-            if repeats == MAX_RETRIES {
+            // A concurrent API call may use up a granted allocation, so the request is repeated, at most `MAX_ALLOC_RETRIES` times in a
+            // row.
+            if repeats == MAX_ALLOC_RETRIES {
                 break;
             }
             last_request = Some(request.clone());
@@ -79,8 +80,8 @@ impl Api {
     pub(crate) async fn request_grant(&self, request: AllocRequest) -> Result<Grant, GrantError> {
         let pending_grant = self.daemon.borrow().wait();
         let reply = self.daemon.borrow().cluster().ask(request);
-        let exit_error = || GrantError::Unanswered("the cluster thread has exited".to_owned());
-        let grant = reply.await.unwrap_or_else(|_| Err(exit_error()))?;
+        let thread_exited = || GrantError::Unanswered("the cluster thread has exited".to_owned());
+        let grant = reply.await.unwrap_or_else(|_| Err(thread_exited()))?;
         self.daemon.borrow_mut().take(grant.clone(), &pending_grant);
         Ok(grant)
     }

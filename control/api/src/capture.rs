@@ -36,10 +36,10 @@ impl CaptureState {
 }
 
 /// Polling interval of the workers' rings while they are empty.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const RING_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum bytes of pcapng that are read from the rings and sent to the client at a time.
 const CHUNK_BYTES: usize = 256 << 10;
-const QUEUE_LEN: usize = 8;
+const CHUNK_QUEUE_LEN: usize = 8;
 
 /// A running capture. Dropping it stops the capture.
 struct ActiveCapture {
@@ -59,7 +59,7 @@ impl Api {
         let capture = Capture::start(self.daemon.borrow().switch(), &request)?;
         self.capture_state.set(CaptureState::On);
         let (daemon, state) = (Rc::clone(&self.daemon), Rc::clone(&self.capture_state));
-        let (chunk_sender, client) = channel(QUEUE_LEN);
+        let (chunk_sender, client) = channel(CHUNK_QUEUE_LEN);
         let capture_task = ActiveCapture { daemon, state, capture: Some(capture), chunk_sender };
         tokio::task::spawn_local(capture_task.run());
         Ok(ApiResponse::stream("application/x-pcapng", client))
@@ -87,13 +87,13 @@ impl ActiveCapture {
                 tokio::task::yield_now().await;
             } else if is_ending || is_over {
                 break;
-            } else if timeout(POLL_INTERVAL, self.chunk_sender.closed()).await.is_ok() {
+            } else if timeout(RING_POLL_INTERVAL, self.chunk_sender.closed()).await.is_ok() {
                 return;
             }
         }
         let capture = self.stop();
-        let last_blocks = capture.map(|capture| capture.finish(self.daemon.borrow().switch()));
-        self.send_chunk(last_blocks.unwrap_or_default()).await;
+        let pcapng_tail = capture.map(|capture| capture.finish(self.daemon.borrow().switch()));
+        self.send_chunk(pcapng_tail.unwrap_or_default()).await;
     }
 
     /// Returns the next pcapng blocks, and whether the capture is over.
@@ -132,11 +132,11 @@ impl Drop for ActiveCapture {
 
 fn parse_request(query_string: Option<&str>) -> Result<Request, ApiResponse> {
     Ok(Request {
-        port: query::value(query_string, "port").unwrap_or_default(),
-        filter: query::value(query_string, "filter").unwrap_or_default(),
-        snaplen: query::number(query_string, "snaplen")?.unwrap_or(FULL_SNAPLEN),
-        buffer: query::number(query_string, "buffer")?.unwrap_or(DEFAULT_BUFFER_BYTES),
-        count: query::number(query_string, "count")?,
+        port: query::param(query_string, "port").unwrap_or_default(),
+        filter: query::param(query_string, "filter").unwrap_or_default(),
+        snaplen: query::parse_number(query_string, "snaplen")?.unwrap_or(FULL_SNAPLEN),
+        buffer: query::parse_number(query_string, "buffer")?.unwrap_or(DEFAULT_BUFFER_BYTES),
+        count: query::parse_number(query_string, "count")?,
     })
 }
 

@@ -96,10 +96,10 @@ impl Api {
         let command = match (method, action) {
             (&Method::GET, "health") => return self.cluster_health().await,
             (&Method::POST, "backup") => {
-                return self.maintain(|daemon| daemon.cluster().backup()).await;
+                return self.run_maintenance(|daemon| daemon.cluster().backup()).await;
             }
             (&Method::POST, "rotate-ca") => {
-                return self.maintain(|daemon| daemon.cluster().rotate_ca()).await;
+                return self.run_maintenance(|daemon| daemon.cluster().rotate_ca()).await;
             }
             (&Method::POST, "recover") => return self.recover_cluster(body).await,
             (&Method::POST, "token") => {
@@ -134,9 +134,9 @@ impl Api {
             _ => return Err(ApiResponse::method_not_allowed(method)),
         };
         // Adding a manager requires root, because a manager holds all of the cluster's secrets.
-        let makes_manager =
+        let adds_manager =
             matches!(command, AdminCommand::Token(Manager, _) | AdminCommand::Appoint(_, Manager));
-        if makes_manager && role < Role::Root {
+        if adds_manager && role < Role::Root {
             let message = "permission denied: adding a manager requires root";
             return Err(ApiResponse::error(StatusCode::FORBIDDEN, message));
         }
@@ -179,26 +179,29 @@ impl Api {
     async fn recover_cluster(&self, body: Value) -> Reply {
         let Recover { backup } = body::parse(body)?;
         let (node_info, seeds) = (self.node_info()?, self.daemon.borrow().seeds().to_vec());
-        let response = self.maintain(|d| d.cluster().recover(node_info, seeds, backup)).await?;
+        let response =
+            self.run_maintenance(|d| d.cluster().recover(node_info, seeds, backup)).await?;
         self.wait_for_membership(true).await;
         Ok(response)
     }
 
     /// Starts a maintenance operation and responds with its outcome.
-    async fn maintain<T: Serialize>(
+    async fn run_maintenance<T: Serialize>(
         &self,
         start: impl FnOnce(&Daemon) -> oneshot::Receiver<Result<T, MaintenanceError>>,
     ) -> Reply {
-        let outcome = start(&self.daemon.borrow());
-        outcome.await.unwrap_or(Err(Error::Ended.into())).map(ApiResponse::ok).map_err(|error| {
-            let status = match error {
-                MaintenanceError::Damaged(_) => StatusCode::BAD_REQUEST,
-                MaintenanceError::Cluster(Error::System(..) | Error::Ended)
-                | MaintenanceError::Log(_) => StatusCode::INTERNAL_SERVER_ERROR,
-                _ => StatusCode::CONFLICT,
-            };
-            ApiResponse::error(status, error)
-        })
+        let pending_result = start(&self.daemon.borrow());
+        pending_result.await.unwrap_or(Err(Error::Ended.into())).map(ApiResponse::ok).map_err(
+            |error| {
+                let status = match error {
+                    MaintenanceError::Damaged(_) => StatusCode::BAD_REQUEST,
+                    MaintenanceError::Cluster(Error::System(..) | Error::Ended)
+                    | MaintenanceError::Log(_) => StatusCode::INTERNAL_SERVER_ERROR,
+                    _ => StatusCode::CONFLICT,
+                };
+                ApiResponse::error(status, error)
+            },
+        )
     }
 
     /// Waits until the daemon sees that this host has joined or left. The change is already committed, so a timeout is not an error.

@@ -41,11 +41,11 @@ impl Api {
         let netns = self.daemon.borrow().host().netns.clone();
         // Finding the process that has bound a port scans all of /proc, so only one request does it at a time.
         let _guard = self.health_check_lock.lock().await;
-        let conflict_search = tokio::task::spawn_blocking(move || {
+        let port_conflict_scan = tokio::task::spawn_blocking(move || {
             doctor::find_conflicts(&mut setup.ports, &netns);
             DoctorInput { setup, spoofing }
         });
-        conflict_search.await.map(ApiResponse::ok).map_err(ApiResponse::internal)
+        port_conflict_scan.await.map(ApiResponse::ok).map_err(ApiResponse::internal)
     }
 
     /// Probes the paths to all peers, which takes up to three seconds.
@@ -85,13 +85,14 @@ fn daemon_setup(daemon: &Daemon) -> Setup {
         key_states.map(|peer| (peer.name, peer.failure)).collect();
     // `setup.peers` was built from the model's peers, so both iterate in the same order.
     for (peer, model_peer) in setup.peers.iter_mut().zip(switch.inventory.model().peers.values()) {
-        let row = show::peers::peer_status(switch, model_peer);
+        let status = show::peers::peer_status(switch, model_peer);
         let member = members.get(&peer.name);
         peer.cluster = member.map(|member| member.address);
         peer.is_alive = member.map(|member| member.state == Liveness::Alive);
         peer.key_failure = key_failures.remove(&peer.name).flatten();
-        peer.path_mtu = row.path.filter(|path| path.state == State::Complete).map(|path| path.mtu);
-        peer.unreachable = row.reason;
+        peer.path_mtu =
+            status.path.filter(|path| path.state == State::Complete).map(|path| path.mtu);
+        peer.unreachable = status.reason;
     }
     setup
 }

@@ -79,7 +79,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often a request handler checks whether a cluster change has reached this host.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The API server.
 pub struct Api {
@@ -193,7 +193,7 @@ fn http_server() -> http1::Builder {
 async fn wait_while(limit: Duration, is_pending: impl Fn() -> bool) -> bool {
     let poll_loop = async {
         while is_pending() {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(CHANGE_POLL_INTERVAL).await;
         }
     };
     tokio::time::timeout(limit, poll_loop).await.is_ok()

@@ -14,7 +14,7 @@ use super::response::{ApiResponse, Reply};
 use super::{Api, wait_while};
 
 /// Maximum attempts to update a cluster object that other hosts are changing concurrently.
-const MAX_ATTEMPTS: usize = 8;
+const MAX_UPDATE_ATTEMPTS: usize = 8;
 /// Timeout for a change that the managers have committed to take effect on this host.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -34,8 +34,8 @@ impl Api {
         } else {
             self.allocate_for_object(kind, &mut body).await?;
         }
-        let is_removing = self.daemon.borrow().next_service_removal().is_some();
-        let retry_body = is_removing.then(|| body.clone());
+        let removal_pending = self.daemon.borrow().next_service_removal().is_some();
+        let retry_body = removal_pending.then(|| body.clone());
         let result = self.daemon.borrow_mut().create(kind, body);
         let name = match (result, retry_body) {
             // A service that is still draining after its removal keeps its name, addresses and ports, so wait until it is gone and retry.
@@ -123,7 +123,7 @@ impl Api {
         name: &str,
         compute: impl AsyncFn(Option<u64>) -> Result<Option<CatalogChange>, ApiResponse>,
     ) -> Result<bool, ApiResponse> {
-        for _ in 0..MAX_ATTEMPTS {
+        for _ in 0..MAX_UPDATE_ATTEMPTS {
             let revision = self.daemon.borrow().catalog_revision(kind, name);
             let Some(change) = compute(revision).await? else { return Ok(false) };
             if self.commit(&change, kind, name, revision).await.map_err(|e| self.grant_error(&e))? {

@@ -15,7 +15,7 @@ pub fn encode(text: &str) -> String {
 }
 
 /// The decoded value of `key`, with `+` as a space; `None` if it is absent, malformed or not UTF-8.
-pub(crate) fn value(query: Option<&str>, key: &str) -> Option<String> {
+pub(crate) fn param(query: Option<&str>, key: &str) -> Option<String> {
     let mut pairs = query?.split('&').filter_map(|pair| pair.split_once('='));
     let text = pairs.find(|(name, _)| *name == key)?.1.replace('+', " ");
     // Reject malformed percent escapes here, because the decoder would pass them through unchanged.
@@ -27,9 +27,12 @@ pub(crate) fn value(query: Option<&str>, key: &str) -> Option<String> {
 }
 
 /// Parses the value of `key` as a number; `None` if the key is absent. A value that is not a number gives status 400.
-pub(crate) fn number<T: FromStr>(query: Option<&str>, key: &str) -> Result<Option<T>, ApiResponse> {
-    let error = |text| ApiResponse::bad_request(format!("{key}={text:?}: expected a number"));
-    value(query, key).map(|text| text.parse().map_err(|_| error(text))).transpose()
+pub(crate) fn parse_number<T: FromStr>(
+    query: Option<&str>,
+    key: &str,
+) -> Result<Option<T>, ApiResponse> {
+    let parse_error = |text| ApiResponse::bad_request(format!("{key}={text:?}: expected a number"));
+    param(query, key).map(|text| text.parse().map_err(|_| parse_error(text))).transpose()
 }
 
 #[cfg(test)]
@@ -41,22 +44,22 @@ mod tests {
     #[test]
     fn query_values_are_decoded_and_malformed_escapes_rejected() {
         let query = Some("filter=port%20a+and%2bb&count=7&bad=%G0&cut=%4");
-        assert_eq!(value(query, "filter").as_deref(), Some("port a and+b"));
-        assert_eq!(value(query, "count").as_deref(), Some("7"));
-        assert_eq!((value(query, "bad"), value(query, "cut")), (None, None));
-        assert_eq!((value(query, "ount"), value(None, "count")), (None, None));
+        assert_eq!(param(query, "filter").as_deref(), Some("port a and+b"));
+        assert_eq!(param(query, "count").as_deref(), Some("7"));
+        assert_eq!((param(query, "bad"), param(query, "cut")), (None, None));
+        assert_eq!((param(query, "ount"), param(None, "count")), (None, None));
     }
 
     proptest! {
         #[test]
         fn encoding_round_trips(text in ".*") {
             let query = format!("a=1&text={}&z=2", encode(&text));
-            prop_assert_eq!(value(Some(&query), "text"), Some(text));
+            prop_assert_eq!(param(Some(&query), "text"), Some(text));
         }
 
         #[test]
         fn decoding_arbitrary_queries_does_not_panic(query in ".*", key in ".*") {
-            let _ = value(Some(&query), &key);
+            let _ = param(Some(&query), &key);
         }
     }
 }

@@ -23,7 +23,7 @@ use super::{Api, CLIENT_TIMEOUT, body, query};
 pub(crate) const MAX_WATCHERS: usize = 32;
 /// Changes within this interval are sent to a watching client in one batch, to limit its load on the control thread.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
-const QUEUE_LEN: usize = 64;
+const EVENT_QUEUE_LEN: usize = 64;
 
 /// The target of a request for plugin data: a table, or one key in that table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl Api {
     ) -> Reply {
         let data_key =
             |key: &str| DataKey { network: network.into(), table: table.into(), key: key.into() };
-        match (method, key, query::value(query_string, "watch").as_deref()) {
+        match (method, key, query::param(query_string, "watch").as_deref()) {
             (&Method::GET, None, None | Some("false")) => {
                 let records = self.daemon.borrow().table(network, table)?;
                 let records = records.iter().map(Record::from_entry).collect();
@@ -119,7 +119,7 @@ impl Api {
         let permit = Arc::clone(&self.watcher_slots).try_acquire_owned().map_err(|_| {
             ApiResponse::conflict(format!("at most {MAX_WATCHERS} clients can watch records"))
         })?;
-        let (line_sender, client) = channel(QUEUE_LEN);
+        let (line_sender, client) = channel(EVENT_QUEUE_LEN);
         let (daemon, network, table) = (Rc::downgrade(&self.daemon), network.into(), table.into());
         tokio::task::spawn_local(async move {
             Watch { daemon, network, table, line_sender }.run().await;

@@ -99,15 +99,15 @@ impl ApiResponse {
     /// Applies `change` to every string in a JSON body, including object keys.
     pub(crate) fn map_strings(mut self, change: impl Fn(&str) -> String) -> Self {
         let Contents::Json(body) = &mut self.contents else { return self };
-        let mut values = vec![body];
-        while let Some(value) = values.pop() {
+        let mut to_visit = vec![body];
+        while let Some(value) = to_visit.pop() {
             match value {
                 Value::String(text) => *text = change(text),
-                Value::Array(items) => values.extend(items),
+                Value::Array(items) => to_visit.extend(items),
                 Value::Object(fields) => {
                     let old_fields = std::mem::take(fields).into_iter();
                     fields.extend(old_fields.map(|(key, value)| (change(&key), value)));
-                    values.extend(fields.values_mut());
+                    to_visit.extend(fields.values_mut());
                 }
                 _ => {}
             }

@@ -120,7 +120,7 @@ impl Api {
                 Ok(ApiResponse::ok(Secrets::from_paths(self.daemon.borrow().switch().ways())))
             }
             (&Method::POST, Target::Reload) => self.reload().await,
-            (&Method::POST, Target::Stop) => stop(&self.daemon.borrow(), body),
+            (&Method::POST, Target::Stop) => stop_daemon(&self.daemon.borrow(), body),
             (&Method::POST, Target::Upgrade) => self.upgrade(body).await,
             _ => Err(ApiResponse::method_not_allowed(method)),
         }
@@ -187,7 +187,7 @@ impl<'a> Target<'a> {
 fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     let (response, model) =
         (topic_response(daemon, topic, query)?, daemon.switch().inventory.model());
-    let labels = match (query::value(query, "names").as_deref(), topic) {
+    let labels = match (query::param(query, "names").as_deref(), topic) {
         // DNS serves both the endpoint's and the container's name, so its records are shown unchanged.
         (Some("containers"), Topic::Dns) => return Ok(response),
         (Some("containers"), Topic::Services) => Labels::with_remotes(model),
@@ -199,7 +199,8 @@ fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
 
 fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     let (switch, model) = (daemon.switch(), daemon.switch().inventory.model());
-    let limit = || query::number(query, "limit").map(|limit| limit.unwrap_or(show::fdb::LIMIT));
+    let limit =
+        || query::parse_number(query, "limit").map(|limit| limit.unwrap_or(show::fdb::LIMIT));
     switch.plane.sweep_flows();
     Ok(match topic {
         Topic::Flows => ApiResponse::ok(show::flows::View::of(switch, limit()?)),
@@ -225,7 +226,7 @@ fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     })
 }
 
-fn stop(daemon: &Daemon, body: Value) -> Reply {
+fn stop_daemon(daemon: &Daemon, body: Value) -> Reply {
     let Stop { detach } = body::parse(body)?;
     daemon.ending().wish(if detach { ShutdownMode::Detach } else { ShutdownMode::Leave });
     Ok(ApiResponse::with_json(StatusCode::ACCEPTED, json!({ "detach": detach })))

@@ -47,7 +47,7 @@ pub(crate) fn with_server<F: Future<Output = ()>>(
 pub(crate) struct Client(PathBuf);
 
 impl Client {
-    async fn connect(&self, bytes: &[u8]) -> UnixStream {
+    async fn connect_and_send(&self, bytes: &[u8]) -> UnixStream {
         let mut stream = UnixStream::connect(&self.0).await.unwrap();
         stream.write_all(bytes).await.unwrap();
         stream
@@ -56,7 +56,7 @@ impl Client {
     /// Sends raw bytes, and returns the response's status and body.
     async fn send(&self, bytes: &[u8]) -> (u16, Value) {
         let mut response = Vec::new();
-        self.connect(bytes).await.read_to_end(&mut response).await.unwrap();
+        self.connect_and_send(bytes).await.read_to_end(&mut response).await.unwrap();
         // A capture's body is not UTF-8.
         let response = String::from_utf8_lossy(&response);
         let status = response.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
@@ -73,7 +73,7 @@ impl Client {
     /// Starts a trace or a capture, and returns the connection and the status.
     async fn open_stream(&self, path: &str) -> (UnixStream, u16) {
         let request = format!("GET {path} HTTP/1.1\r\nhost: heddle\r\n\r\n");
-        let (mut stream, mut status) = (self.connect(request.as_bytes()).await, [0; 12]);
+        let (mut stream, mut status) = (self.connect_and_send(request.as_bytes()).await, [0; 12]);
         stream.read_exact(&mut status).await.unwrap();
         (stream, String::from_utf8_lossy(&status[9..]).parse().unwrap())
     }
@@ -141,7 +141,7 @@ fn slow_clients_do_not_block_other_requests() {
         let head = b"POST /v1/networks HTTP/1.1\r\nhost: heddle\r\ncontent-length: 99\r\n\r\n{";
         let mut slow_clients = Vec::new();
         for _ in 0..67 {
-            slow_clients.push(client.connect(head).await);
+            slow_clients.push(client.connect_and_send(head).await);
         }
         assert_eq!(client.call("GET /v1/ports", "").await.0, 200);
     });
@@ -235,7 +235,7 @@ fn removing_a_port_ends_its_capture() {
 }
 
 /// Arbitrary JSON, with both known and unknown keys.
-fn value() -> impl Strategy<Value = Value> {
+fn arb_json() -> impl Strategy<Value = Value> {
     let values = ["web", "web-1", "x", "memory", "tap", "bridge", "10.0.9.0/24", "10.0.9.7", "5s"];
     let keys = ["name", "network", "kind", "driver", "subnets", "address", "mtu", "limits", "mac"];
     let leaf = prop_oneof![
@@ -275,7 +275,7 @@ fn arbitrary_request_bodies_cause_no_server_error() {
     let methods = [Method::GET, Method::POST, Method::PATCH, Method::DELETE, Method::PUT];
     let paths = ["networks", "endpoints", "networks/x", "endpoints/x", "networks/web", "stop"];
     let requests =
-        (prop::sample::select(methods.to_vec()), prop::sample::select(paths.to_vec()), value());
+        (prop::sample::select(methods.to_vec()), prop::sample::select(paths.to_vec()), arb_json());
     let mut runner = TestRunner::new(Config::with_cases(257));
     let result = runner.run(&requests, |(method, path, body)| {
         let status = status_of(&method, path, body.to_string(), Role::Root);

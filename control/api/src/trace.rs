@@ -26,8 +26,8 @@ use super::{Api, CLIENT_TIMEOUT, query};
 
 /// Capacity of each worker's ring, in records.
 const RING_CAPACITY: usize = 8192;
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
-const QUEUE_LEN: usize = 64;
+const RING_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const LINE_QUEUE_LEN: usize = 64;
 const NAME_CACHE_TTL: Duration = Duration::from_secs(1);
 
 struct RingReader {
@@ -49,8 +49,8 @@ struct Trace {
 impl Api {
     /// Traces the packets that match `?filter`, at most `?count` of them.
     pub(crate) fn trace(&self, query_string: Option<&str>) -> Reply {
-        let filter_text = query::value(query_string, "filter").unwrap_or_default();
-        let count = query::value(query_string, "count").map(|count| count.parse()).transpose();
+        let filter_text = query::param(query_string, "filter").unwrap_or_default();
+        let count = query::param(query_string, "count").map(|count| count.parse()).transpose();
         let remaining_packets =
             count.map_err(|_| ApiResponse::bad_request("count: expected a number"))?;
         let filter = parse_filter(&[filter_text], self.daemon.borrow().switch().inventory.model());
@@ -59,7 +59,7 @@ impl Api {
             ApiResponse::conflict("a trace is already running; only one can run at a time")
         })?;
         let readers = install_tracers(&self.daemon.borrow(), filter)?;
-        let (line_sender, client) = channel(QUEUE_LEN);
+        let (line_sender, client) = channel(LINE_QUEUE_LEN);
         let daemon = Rc::clone(&self.daemon);
         let trace = Trace { daemon, readers, remaining_packets, line_sender, _permit: permit };
         tokio::task::spawn_local(trace.run());
@@ -86,7 +86,7 @@ impl Trace {
         let (mut names, mut labels) = Default::default();
         let mut names_read_at: Option<Instant> = None;
         while self.remaining_packets != Some(0) {
-            if timeout(POLL_INTERVAL, self.line_sender.closed()).await.is_ok() {
+            if timeout(RING_POLL_INTERVAL, self.line_sender.closed()).await.is_ok() {
                 return;
             }
             if names_read_at.is_none_or(|time| time.elapsed() > NAME_CACHE_TTL) {

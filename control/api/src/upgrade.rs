@@ -24,8 +24,8 @@ impl Api {
         let Upgrade { binary } = body::parse(body)?;
         let (answer, outcome) = oneshot::channel();
         // Without a receiver, the request is dropped together with its reply channel, so the await below fails.
-        let upgrades = self.upgrade_sender.as_ref();
-        let _ = upgrades.map(|upgrades| upgrades.send(UpgradeRequest { binary, answer }));
+        let sender = self.upgrade_sender.as_ref();
+        let _ = sender.map(|upgrades| upgrades.send(UpgradeRequest { binary, answer }));
         let result = outcome.await.map_err(|_| ApiResponse::conflict("heddle is shutting down"))?;
         result.map(ApiResponse::ok).map_err(ApiResponse::conflict)
     }

@@ -239,8 +239,8 @@ impl<K: Eq, V: Eq> Eq for Map<K, V> {}
 fn merge_with_next<K: Clone, V: Clone>(chunks: &mut Vec<Chunk<K, V>>, index: usize) {
     let Some([chunk, next]) = chunks.get(index..index + 2) else { return };
     if chunk.len() + next.len() <= MAX_CHUNK_LEN / 2 {
-        let next = chunks.remove(index + 1);
-        Arc::make_mut(&mut chunks[index]).extend(next.iter().cloned());
+        let next_chunk = chunks.remove(index + 1);
+        Arc::make_mut(&mut chunks[index]).extend(next_chunk.iter().cloned());
     }
 }
 

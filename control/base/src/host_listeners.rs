@@ -61,8 +61,8 @@ pub fn listeners() -> Vec<Listener> {
 
 /// Like [`listeners`], but only for UDP. It skips the TCP tables, so its cost does not grow with the number of TCP connections.
 pub fn udp_listeners() -> Vec<Listener> {
-    let tables = SOCKET_TABLES.into_iter().filter(|(_, protocol)| *protocol == protocol::UDP);
-    let rows = tables.flat_map(read_table);
+    let udp_tables = SOCKET_TABLES.into_iter().filter(|(_, protocol)| *protocol == protocol::UDP);
+    let rows = udp_tables.flat_map(read_table);
     rows.filter_map(|(socket, is_listening)| is_listening.then_some(socket)).collect()
 }
 
@@ -140,9 +140,9 @@ mod tests {
         let udp = UdpSocket::bind("[::1]:0").unwrap();
         let connected_udp = UdpSocket::bind("[::1]:0").unwrap();
         connected_udp.connect(udp.local_addr().unwrap()).unwrap();
-        let snapshot = listeners();
+        let all_listeners = listeners();
         let find_listener =
-            |key| snapshot.iter().find(|entry| (entry.protocol, entry.address) == key);
+            |key| all_listeners.iter().find(|entry| (entry.protocol, entry.address) == key);
         let owner =
             find_listener((protocol::TCP, tcp.local_addr().unwrap())).unwrap().owner().unwrap();
         assert!(owner.ends_with(&format!("(pid {})", std::process::id())), "{owner}");

@@ -52,27 +52,27 @@ impl TlsEndpoint {
 
     /// The configuration for inbound connections.
     pub fn server(&self, trust: Arc<dyn Trust>) -> Result<Arc<ServerConfig>, Error> {
-        let mut server = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
+        let mut config = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(self.verifier(trust))
             .with_cert_resolver(Arc::clone(&self.resolver) as _);
-        server.alpn_protocols = vec![self.alpn_protocol.to_vec()];
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
-        Ok(Arc::new(server))
+        config.alpn_protocols = vec![self.alpn_protocol.to_vec()];
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(Arc::new(config))
     }
 
     /// The configuration for outbound connections.
     pub fn client(&self, trust: Arc<dyn Trust>) -> Result<Arc<ClientConfig>, Error> {
-        let mut client = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
+        let mut config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(self.verifier(trust))
             .with_client_cert_resolver(Arc::clone(&self.resolver) as _);
-        client.alpn_protocols = vec![self.alpn_protocol.to_vec()];
-        client.resumption = Resumption::disabled();
-        client.enable_sni = false;
-        Ok(Arc::new(client))
+        config.alpn_protocols = vec![self.alpn_protocol.to_vec()];
+        config.resumption = Resumption::disabled();
+        config.enable_sni = false;
+        Ok(Arc::new(config))
     }
 
     fn verifier(&self, trust: Arc<dyn Trust>) -> Arc<Verifier> {

@@ -18,7 +18,7 @@ use crate::Error;
 /// Asynchronous client for the local daemon's API socket.
 #[derive(Debug, Clone)]
 pub struct AsyncClient {
-    socket: PathBuf,
+    socket_path: PathBuf,
 }
 
 /// Blocking API client for commands.
@@ -124,12 +124,12 @@ impl Client {
 impl AsyncClient {
     /// Creates a client for the API at `socket`.
     pub fn at(socket: &Path) -> Self {
-        Self { socket: socket.to_owned() }
+        Self { socket_path: socket.to_owned() }
     }
 
     /// Whether the socket accepts connections.
     pub async fn is_listening(&self) -> bool {
-        UnixStream::connect(&self.socket).await.is_ok()
+        UnixStream::connect(&self.socket_path).await.is_ok()
     }
 
     /// Sends a request and returns the response body.
@@ -168,9 +168,9 @@ impl AsyncClient {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Response<Incoming>, Error> {
-        let stream = UnixStream::connect(&self.socket)
+        let stream = UnixStream::connect(&self.socket_path)
             .await
-            .map_err(|source| Error::Unreachable { socket: self.socket.clone(), source })?;
+            .map_err(|source| Error::Unreachable { socket: self.socket_path.clone(), source })?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|e| self.disconnect_error(e))?;
         tokio::spawn(connection);
@@ -186,8 +186,8 @@ impl AsyncClient {
         if status.is_success() {
             return Ok(body);
         }
-        let reported = self.read_json(body).await?["error"].as_str().map(str::to_owned);
-        let message = reported.unwrap_or_else(|| format!("heddle returned HTTP {status}"));
+        let api_error = self.read_json(body).await?["error"].as_str().map(str::to_owned);
+        let message = api_error.unwrap_or_else(|| format!("heddle returned HTTP {status}"));
         Err(Error::Rejected { status, message })
     }
 
@@ -198,7 +198,7 @@ impl AsyncClient {
     }
 
     fn disconnect_error(&self, source: hyper::Error) -> Error {
-        Error::Disconnected { socket: self.socket.clone(), source }
+        Error::Disconnected { socket: self.socket_path.clone(), source }
     }
 }
 

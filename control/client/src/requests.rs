@@ -28,8 +28,8 @@ impl AsyncClient {
 
     /// Looks up a network.
     pub async fn network(&self, name: &str) -> Result<Option<Network>, Error> {
-        let keys = self.get_optional(&format!("/v1/networks/{name}")).await?;
-        Ok(keys.map(Network::from_keys).transpose()?)
+        let json = self.get_optional(&format!("/v1/networks/{name}")).await?;
+        Ok(json.map(Network::from_keys).transpose()?)
     }
 
     /// Creates a network from the settings of a `[[network]]` configuration table.
@@ -64,9 +64,9 @@ impl AsyncClient {
             key: String,
             value: String,
         }
-        let list =
+        let response =
             self.get_optional::<List>(&format!("/v1/networks/{network}/records/{table}")).await?;
-        let mut records = list.into_iter().flat_map(|list| list.records);
+        let mut records = response.into_iter().flat_map(|list| list.records);
         Ok(records.find(|record| record.key == key).map(|record| record.value))
     }
 
@@ -155,8 +155,8 @@ impl AsyncClient {
         struct Listener {
             service: String,
         }
-        let list: List = self.request(Method::GET, "/v1/services", None).await?;
-        Ok(list.services.into_iter().map(|listener| listener.service).collect())
+        let response: List = self.request(Method::GET, "/v1/services", None).await?;
+        Ok(response.services.into_iter().map(|listener| listener.service).collect())
     }
 
     /// Looks up a service.

@@ -33,7 +33,7 @@ pub struct ServiceKeys {
     #[arg(long, value_name = "AFFINITY")]
     pub affinity: Option<String>,
     /// Idle timeouts of tracked connections, as in tcp=12h,udp=1m.
-    #[arg(long, value_name = "PROTOCOL=DURATION[,...]", value_parser = parse_idle)]
+    #[arg(long, value_name = "PROTOCOL=DURATION[,...]", value_parser = parse_idle_timeouts)]
     pub idle: Option<Value>,
     /// Translate external clients' addresses to the gateway's (SNAT): true or false (default).
     #[arg(long, value_name = "WHETHER")]
@@ -75,19 +75,19 @@ impl ServiceKeys {
             ("idle", self.idle.clone()),
             ("masquerade", self.masquerade.map(Value::from)),
             ("ports", some_list(&self.port)),
-            ("backends", self.backends()),
+            ("backends", self.backends_json()),
         ])
     }
 
     /// The API's `backends` value: a map of the changes from `--backend-add` and `--backend-rm`, or else the full list from `--backend`.
-    fn backends(&self) -> Option<Value> {
+    fn backends_json(&self) -> Option<Value> {
         let removals = self.backend_rm.iter().map(|name| (backend_name(name), Value::Null));
-        let addition = |Backend { name, keys }: &Backend| (backend_name(name), json!(keys));
-        let changes: Map<_, _> = removals.chain(self.backend_add.iter().map(addition)).collect();
+        let to_entry = |Backend { name, keys }: &Backend| (backend_name(name), json!(keys));
+        let changes: Map<_, _> = removals.chain(self.backend_add.iter().map(to_entry)).collect();
         if !changes.is_empty() {
             return Some(changes.into());
         }
-        some_list(&self.backend.iter().map(Backend::json).collect::<Vec<_>>())
+        some_list(&self.backend.iter().map(Backend::to_json).collect::<Vec<_>>())
     }
 }
 
@@ -101,7 +101,7 @@ pub struct Backend {
 }
 
 impl Backend {
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         let key = match BackendTarget::named(&self.name) {
             BackendTarget::Endpoint(_) => "endpoint",
             BackendTarget::Address(..) => "address",
@@ -147,7 +147,7 @@ fn parse_port(text: &str) -> Result<Value, String> {
 }
 
 /// Parses `tcp=12h,udp=1m` into the API's `idle` table.
-fn parse_idle(text: &str) -> Result<Value, String> {
+fn parse_idle_timeouts(text: &str) -> Result<Value, String> {
     let pairs =
         text.split(',').map(|part| part.split_once('=').ok_or("expected PROTOCOL=DURATION"));
     let pairs = pairs.map(|pair| pair.map(|(key, time)| (key.to_owned(), Value::from(time))));

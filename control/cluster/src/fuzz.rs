@@ -100,19 +100,20 @@ pub fn serve(script: &str) {
             let response = replica.respond(HostId(2), &request);
             assert!(response.is_none_or(|response| !response.sets.is_empty()));
         }
-        parse(line).map(|request: JoinRequest| state.roster.role_for(&request.secret));
-        parse::<Admission>(line).as_ref().map(Admission::issued_at);
-        parse(line).map(|update| View::default().take(update));
-        parse(line).as_ref().map(validate_member);
-        parse::<Revision>(line);
-        parse::<Reply>(line);
-        parse::<ErrorResponse>(line);
-        parse::<Vec<Usage>>(line);
-        parse::<AppendEntriesResponse<HostId>>(line);
-        parse::<VoteResponse<HostId>>(line);
-        parse::<SnapshotResponse<HostId>>(line);
+        round_trip(line).map(|request: JoinRequest| state.roster.role_for(&request.secret));
+        round_trip::<Admission>(line).as_ref().map(Admission::issued_at);
+        round_trip(line).map(|update| View::default().take(update));
+        round_trip(line).as_ref().map(validate_member);
+        round_trip::<Revision>(line);
+        round_trip::<Reply>(line);
+        round_trip::<ErrorResponse>(line);
+        round_trip::<Vec<Usage>>(line);
+        round_trip::<AppendEntriesResponse<HostId>>(line);
+        round_trip::<VoteResponse<HostId>>(line);
+        round_trip::<SnapshotResponse<HostId>>(line);
         // Any member can sign arbitrary records of its own, so the record decoder must handle any input.
-        if let Some((item, text)) = parse::<Item>(line).zip(parse::<Box<RawValue>>(line)) {
+        if let Some((item, text)) = round_trip::<Item>(line).zip(round_trip::<Box<RawValue>>(line))
+        {
             let mut records = Records::default();
             records.apply_encoded(&item.key(), item.vni(), Some(&text));
             assert_eq!(records.changes(&Records::default()).count(), 1);
@@ -120,9 +121,9 @@ pub fn serve(script: &str) {
                 let _ = config::Service::from_other(service.body);
             }
         }
-        parse::<AppendEntriesRequest<RaftTypes>>(line);
-        parse::<VoteRequest<HostId>>(line);
-        parse::<SnapshotMessage>(line);
+        round_trip::<AppendEntriesRequest<RaftTypes>>(line);
+        round_trip::<VoteRequest<HostId>>(line);
+        round_trip::<SnapshotMessage>(line);
     }
     let text = serde_json::to_string(&state).expect("it is written to the disk");
     let parsed: State = serde_json::from_str(&text).expect("it is read from there");
@@ -130,7 +131,7 @@ pub fn serve(script: &str) {
 }
 
 /// Parses a line as a message, and checks that the message can be encoded and parsed again.
-fn parse<T: Serialize + DeserializeOwned>(line: &str) -> Option<T> {
+fn round_trip<T: Serialize + DeserializeOwned>(line: &str) -> Option<T> {
     let message: T = serde_json::from_str(line).ok()?;
     let text = serde_json::to_string(&message).expect("it can be written");
     Some(serde_json::from_str(&text).expect("it is read again"))

@@ -270,8 +270,8 @@ impl LocalRecordsWatch {
         let is_changed = |local: &Option<Rc<LocalRecords>>| {
             local.as_ref().is_some_and(|local| Some(&local.networks) != known)
         };
-        let local = updates.wait_for(is_changed).await.expect("`self` holds the sender");
-        local.as_ref().map(|local| local.networks.clone()).unwrap_or_default()
+        let records = updates.wait_for(is_changed).await.expect("`self` holds the sender");
+        records.as_ref().map(|local| local.networks.clone()).unwrap_or_default()
     }
 }
 

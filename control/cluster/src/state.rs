@@ -150,10 +150,10 @@ impl Request {
     /// How many operations from the start of `ops` fit into one request. A request may hold only one [large](AllocRequest::is_long)
     /// operation.
     pub(crate) fn batch_length<'a>(ops: impl Iterator<Item = &'a AllocRequest>) -> usize {
-        let mut long_count = 0;
+        let mut large_ops = 0;
         let fits_batch = |op: &&AllocRequest| {
-            long_count += usize::from(op.is_long());
-            long_count <= 1
+            large_ops += usize::from(op.is_long());
+            large_ops <= 1
         };
         ops.take(MAX_OPERATIONS_PER_REQUEST).take_while(fits_batch).count()
     }
@@ -294,11 +294,11 @@ impl State {
     }
 
     fn change_catalog(&mut self, caller: HostId, change: CatalogChange) -> AllocResult {
-        let role = |host| self.roster.members().get(&host).map(|member| member.role);
+        let role_of = |host| self.roster.members().get(&host).map(|member| member.role);
         // Only managers may associate a member with a Docker swarm node, because that node's role determines the member's role.
         if let CatalogChange::BindNode { host, .. } = change
-            && (caller != LEADER_PSEUDO_ID && role(caller) != Some(Role::Manager)
-                || role(host).is_none())
+            && (caller != LEADER_PSEUDO_ID && role_of(caller) != Some(Role::Manager)
+                || role_of(host).is_none())
         {
             return Err(AllocError::NotHeld);
         }
@@ -352,8 +352,8 @@ mod tests {
         let (session, rival_session, next_session) = ((1, 67), (1, 257), (2, 257));
         let reply = state.apply(request(session, 1));
         assert_eq!(state.apply(request(session, 1)), reply);
-        let second = state.apply(request(session, 2));
-        assert_ne!(second, reply);
+        let second_reply = state.apply(request(session, 2));
+        assert_ne!(second_reply, reply);
         for late in [request(session, 1), request(rival_session, 2), request(rival_session, 3)] {
             assert_eq!(state.apply(late), Reply::Late { generation: 1 });
         }
@@ -373,9 +373,9 @@ mod tests {
     #[test]
     fn gossip_keys_rotate_on_schedule_and_after_a_removal() {
         // Simulates a state that was stored by a version without gossip keys.
-        let mut stored = serde_json::to_value(State::default()).unwrap();
-        stored.as_object_mut().unwrap().remove("ring").unwrap();
-        let mut state: State = serde_json::from_value(stored).unwrap();
+        let mut json = serde_json::to_value(State::default()).unwrap();
+        json.as_object_mut().unwrap().remove("ring").unwrap();
+        let mut state: State = serde_json::from_value(json).unwrap();
         let rotate = |state: &mut State, minutes: u64| {
             let time = Duration::from_secs(60 * minutes);
             let (old_revision, is_due) = (state.revision(), state.is_key_rotation_due(time));

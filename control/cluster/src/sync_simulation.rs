@@ -171,24 +171,24 @@ impl SyncTransport for SimulatedTransport {
         };
         self.world.bytes_sent.update(|bytes| bytes + encoded_len(request) + encoded_len(&response));
         latency().await;
-        (self.is_connected() && !self.roll_fault())
+        (self.is_connected() && !self.should_inject_fault())
             .then(|| response.map(|response| self.corrupt(response)))
     }
 }
 
 impl SimulatedTransport {
-    fn roll_fault(&self) -> bool {
+    fn should_inject_fault(&self) -> bool {
         Random.gen_range(0..1_000) < self.world.faults_per_thousand.get()
     }
 
     /// Occasionally replaces the response with the previous one, or adds a record set with a forged origin.
     fn corrupt(&mut self, mut response: SyncResponse) -> SyncResponse {
-        if self.roll_fault()
+        if self.should_inject_fault()
             && let Some(last) = self.last.take()
         {
             return last;
         }
-        if self.roll_fault()
+        if self.should_inject_fault()
             && let Some(mut forged) = response.sets.last().cloned()
         {
             forged.source.host.0 += 1;
@@ -211,8 +211,9 @@ fn encoded_len(message: &impl Serialize) -> usize {
 
 impl World {
     fn new(scenario: Scenario) -> Self {
-        let host = || RefCell::new(Host { networks: random_networks(scenario), ..Host::default() });
-        let hosts = (1..=scenario.hosts).map(|id| (HostId(id), host())).collect();
+        let new_host =
+            || RefCell::new(Host { networks: random_networks(scenario), ..Host::default() });
+        let hosts = (1..=scenario.hosts).map(|id| (HostId(id), new_host())).collect();
         let faults_per_thousand = Cell::new(FAULTS_PER_THOUSAND);
         Self { hosts, faults_per_thousand, scenario, ..Self::default() }
     }
@@ -230,7 +231,7 @@ impl World {
         let (sender, mut events) = unbounded_channel();
         let sync_tasks = SyncTasks::new(Rc::clone(&local_records), Rc::clone(&replica), sender);
         let world = Rc::clone(self);
-        let consumer = spawn_owned(async move {
+        let event_task = spawn_owned(async move {
             while let Some(event) = events.recv().await {
                 if let NodeEvent::Records(other, remote) = event {
                     world.apply_records(host, other, remote.records);
@@ -238,7 +239,8 @@ impl World {
             }
         });
         let shutdown = Rc::default();
-        let daemon = Daemon { replica, local_records, sync_tasks, _event_task: consumer, shutdown };
+        let daemon =
+            Daemon { replica, local_records, sync_tasks, _event_task: event_task, shutdown };
         self.daemons.borrow_mut().insert(host, daemon);
         self.publish(host);
         self.report_networks(host);
@@ -255,10 +257,10 @@ impl World {
     /// Reports a host's networks to the managers, which notify its peers after random delays.
     fn report_networks(self: &Rc<Self>, host: HostId) {
         let mut members = self.network_members.borrow_mut();
-        let mut notified: BTreeSet<_> = members.around(host).into_values().flatten().collect();
+        let mut to_notify: BTreeSet<_> = members.around(host).into_values().flatten().collect();
         members.attend(host, self.hosts[&host].borrow().networks.clone());
-        notified.extend(members.around(host).into_values().flatten().chain([host]));
-        for host in notified {
+        to_notify.extend(members.around(host).into_values().flatten().chain([host]));
+        for host in to_notify {
             let world = Rc::clone(self);
             spawn_local(async move {
                 sleep(Duration::from_millis(Random.gen_range(1..300))).await;

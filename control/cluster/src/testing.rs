@@ -52,7 +52,7 @@ pub(crate) fn apply(state: &mut State, operation: RaftOperation) -> Reply {
 }
 
 /// A self-signed certificate for a new P-256 key.
-pub(crate) fn identity() -> CertificateDer<'static> {
+pub(crate) fn identity_cert() -> CertificateDer<'static> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     CertificateParams::default().self_signed(&key).unwrap().der().clone()
 }

@@ -48,10 +48,10 @@ pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
 
 /// The container name that a plug-in has stored in an endpoint's aliases, or `NAMESPACE/NAME` for a pod. `None` for other endpoints.
 pub fn name(endpoint: &str, aliases: &[String]) -> Option<String> {
-    let id = endpoint.rsplit('-').next()?;
+    let container_id = endpoint.rsplit('-').next()?;
     let is_generated = PLUGIN_PREFIXES.iter().any(|prefix| endpoint.starts_with(prefix))
-        && id.len() >= MIN_HEX_ID_LEN
-        && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        && container_id.len() >= MIN_HEX_ID_LEN
+        && container_id.bytes().all(|byte| byte.is_ascii_hexdigit());
     let alias = aliases.first().filter(|alias| is_generated && !is_label(alias))?;
     let pod = alias.strip_suffix(POD_SUFFIX).and_then(|pod| pod.rsplit_once('.'));
     Some(pod.map_or_else(|| alias.clone(), |(name, namespace)| format!("{namespace}/{name}")))

@@ -58,7 +58,7 @@ pub struct Config {
 }
 
 keys! {
-    pub(crate) const ROOT: "the top level", reserving: &["dns"];
+    pub(crate) const ROOT: "the top level", with_reserved: &["dns"];
     struct RootKeys for config: Config;
 
     /// Settings of the heddle process.
@@ -160,8 +160,8 @@ pub(crate) fn read_text(path: &FilePath, settle_time: Duration) -> std::io::Resu
         return Err(Error::new(ErrorKind::FileTooLarge, "the file is larger than 16 MiB"));
     }
     if bytes.is_empty() {
-        let text = "an empty file (a failed write?); for an empty configuration, add a comment";
-        return Err(Error::new(ErrorKind::UnexpectedEof, text));
+        let message = "an empty file (a failed write?); for an empty configuration, add a comment";
+        return Err(Error::new(ErrorKind::UnexpectedEof, message));
     }
     String::from_utf8(bytes).map_err(|error| {
         let offset = error.utf8_error().valid_up_to();
@@ -253,7 +253,7 @@ impl<'a> ObjectReader<'a> {
         validate: fn(&mut ObjectValidator, &T) -> Result<(), Vec<Problem>>,
     ) -> Vec<Stored> {
         let mut objects = Vec::new();
-        let Some(schema) = key.spec.shape.table() else { return objects };
+        let Some(schema) = key.spec.shape.table_schema() else { return objects };
         for (index, node) in table_list(self.root, key.spec.name, self.problems).iter().enumerate()
         {
             if self.problems.len() >= MAX_PROBLEMS {

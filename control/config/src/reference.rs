@@ -35,7 +35,7 @@ pub fn manual_page() -> String {
         roman("`_`, `.` and `-`, and starts with a letter or digit."),
     ]);
     for key in ROOT.keys {
-        let Some(table) = key.shape.table() else { continue };
+        let Some(table) = key.shape.table_schema() else { continue };
         page.control("SH", [table.title]).text([roman(key.description())]);
         describe_keys(&mut page, table);
     }
@@ -46,8 +46,8 @@ pub fn manual_page() -> String {
 fn describe_keys(page: &mut Roff, table: &Schema) {
     for key in table.keys {
         page.control("TP", []).text([bold(key.name)]);
-        page.text([roman(paragraph(key))]);
-        if let Some(nested) = key.shape.table() {
+        page.text([roman(key_paragraph(key))]);
+        if let Some(nested) = key.shape.table_schema() {
             page.control("RS", []);
             describe_keys(page, nested);
             page.control("RE", []);
@@ -55,8 +55,8 @@ fn describe_keys(page: &mut Roff, table: &Schema) {
     }
 }
 
-fn paragraph(key: &KeySpec) -> String {
-    let required = if key.required.is_some() { " Required." } else { "" };
+fn key_paragraph(key: &KeySpec) -> String {
+    let required = if key.required_hint.is_some() { " Required." } else { "" };
     let default = key.default.map_or(String::new(), |default| format!(" Default: {}.", default()));
     let restart = if key.needs_restart { " A change needs a restart." } else { "" };
     format!("{} Value: {}.{required}{default}{restart}", key.description(), key.shape)

@@ -11,15 +11,15 @@ pub(crate) fn serialize<S: Serializer>(
     serializer.collect_str(value)
 }
 
-pub(crate) fn optional(value: Option<impl Display>) -> Option<String> {
+pub(crate) fn opt_string(value: Option<impl Display>) -> Option<String> {
     value.map(|value| value.to_string())
 }
 
-pub(crate) fn list(values: impl IntoIterator<Item: Display>) -> Vec<String> {
+pub(crate) fn strings(values: impl IntoIterator<Item: Display>) -> Vec<String> {
     values.into_iter().map(|value| value.to_string()).collect()
 }
 
-/// Like [`list`], but `None` for an empty list, which omits the key.
+/// Like [`strings`], but `None` for an empty list, which omits the key.
 pub(crate) fn non_empty_list(values: impl IntoIterator<Item: Display>) -> Option<Vec<String>> {
-    Some(list(values)).filter(|list| !list.is_empty())
+    Some(strings(values)).filter(|list| !list.is_empty())
 }

@@ -106,7 +106,7 @@ impl Daemon {
         self.editable_body(kind, name)?;
         let mut dependents = kind.dependents(self.local.model(), name);
         if kind == Kind::Network {
-            let cluster_objects = self.cluster.object_descriptions(&self.local);
+            let cluster_objects = self.cluster.object_labels(&self.local);
             dependents.retain(|user| !cluster_objects.contains(user));
         }
         if !dependents.is_empty() {
@@ -175,14 +175,14 @@ impl Kind {
             let problems = config::malformed_addresses(acl.as_deref());
             if problems.is_empty() { Ok(()) } else { Err(problems) }
         };
-        let parsed = match self {
+        let validation = match self {
             Self::Peer => config::Peer::from_json(body).map(drop),
             Self::Network => config::Network::from_json(body).and_then(|spec| check_acl(spec.acl)),
             Self::Endpoint => config::Port::from_json(body).and_then(|spec| check_acl(spec.acl)),
             Self::Remote => config::Remote::from_json(body).map(drop),
             Self::Service => config::Service::from_json(body).map(drop),
         };
-        parsed.map_err(|problems| Error::Invalid { kind: self, problems })?;
+        validation.map_err(|problems| Error::Invalid { kind: self, problems })?;
         for problem in schema.unknown_keys(request) {
             tracing::warn!(kind = %self, "a key is ignored: {problem}");
         }

@@ -97,11 +97,11 @@ impl ClusterSync {
     }
 
     /// The descriptions of the remote endpoints and services that come from the cluster, in the format of [`Error::InUse`].
-    pub(crate) fn object_descriptions(&self, local: &LocalState) -> HashSet<String> {
+    pub(crate) fn object_labels(&self, local: &LocalState) -> HashSet<String> {
         let describe = |(_, body): (_, &Value)| {
             Some(format!("`{}` on `{}`", body["name"].as_str()?, body["peer"].as_str()?))
         };
-        cluster_remotes(local).filter_map(describe).chain(self.services.descriptions()).collect()
+        cluster_remotes(local).filter_map(describe).chain(self.services.service_labels()).collect()
     }
 
     /// The run-time objects to keep when the configuration file is reloaded as `config`.
@@ -225,13 +225,13 @@ impl ClusterSync {
         self.topology.requeue_endpoints(local, &self.state, [host]);
         self.state.tunnels.invalidate();
         // A host's swarm tasks and health check results apply only while it is alive, so recompute all remote services.
-        self.services.invalidate();
+        self.services.force_resolve();
     }
 
     /// Ends the grace period in which an unreachable host's backends are kept, if the period began for `reason`.
     fn end_grace(&mut self, local: &LocalState, host: HostId, reason: GraceReason) {
         if self.state.hosts.end_grace(host, reason) {
-            self.services.invalidate();
+            self.services.force_resolve();
             self.topology.requeue_endpoints(local, &self.state, [host]);
         }
     }
@@ -268,7 +268,7 @@ impl ClusterSync {
                 }
                 Item::Service(service) => services.on_record(host, service, is_present),
                 Item::Failing(_) => health_changed = true,
-                Item::Data(record) if record.table == TASK_TABLE => services.invalidate(),
+                Item::Data(record) if record.table == TASK_TABLE => services.force_resolve(),
                 Item::Data(_) => {}
             }
         }
@@ -283,7 +283,7 @@ impl ClusterSync {
         state.avoid_unreachable(local, Instant::now());
         if std::mem::take(&mut state.networks_changed) {
             topology.requeue_endpoints(local, state, state.hosts.records.keys().copied());
-            services.invalidate();
+            services.force_resolve();
         }
         self.apply_pending(local);
         if std::mem::take(&mut self.state.should_retry_rejected) {
@@ -305,14 +305,14 @@ impl ClusterSync {
 
     /// Reconciles this host's cluster networks and allocations, if the local model or the cluster view may have changed.
     fn reconcile_allocations(&mut self, local: &mut LocalState) {
-        let is_changed = std::mem::take(&mut self.state.local_model_changed);
+        let model_changed = std::mem::take(&mut self.state.local_model_changed);
         self.state.assign_address_blocks(&mut local.switch.inventory);
         if self.state.shared.view.members.is_empty() {
             return;
         }
         self.leave_idle_networks(local);
         let has_replies = self.allocations.poll_replies(local, &mut self.state);
-        if is_changed || has_replies || self.allocations.is_retry_due() {
+        if model_changed || has_replies || self.allocations.is_retry_due() {
             self.state.apply_assigned_vnis(local);
             self.state.apply_network_updates(local);
             self.join_ingress_networks(local);

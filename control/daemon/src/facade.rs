@@ -58,7 +58,7 @@ impl Daemon {
     /// Releases addresses whose quarantine has ended, and deletes the records of removed devices.
     /// If the store fails, the addresses are quarantined again after a restart.
     pub fn expire(&mut self) -> Result<(), Error> {
-        self.local.expire()
+        self.local.expire_leases()
     }
 
     /// Reconciles the switch with the host's devices, including the underlay's address and MTU.
@@ -276,7 +276,7 @@ impl Daemon {
 
     /// Registers an allocation request that is about to be sent to the managers.
     pub fn wait(&self) -> PendingGrant {
-        self.cluster.state.register_waiter()
+        self.cluster.state.begin_grant_wait()
     }
 
     /// Applies a grant from the managers, so that the next change can use it.

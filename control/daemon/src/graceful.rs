@@ -60,12 +60,14 @@ fn service_with_fewer_ports(daemon: &Daemon, name: &str, patch: &Value) -> Optio
 
 /// The services that a reload would remove or take ports from; `None` if there are none or the configuration file is invalid.
 fn services_closed_by_file(daemon: &Daemon) -> Option<NextServices> {
-    let Daemon { path, local, cluster, .. } = daemon;
+    let Daemon { config_path, local, cluster, .. } = daemon;
     local.config().services.first()?;
-    let (config, routings) = Config::load_with_routing(path).ok()?;
+    let (config, routings) = Config::load_with_routing(config_path).ok()?;
     let names: BTreeSet<_> = config.services.iter().map(|service| &service.name).collect();
-    let removes = local.config().services.iter().any(|service| !names.contains(&service.name));
-    if !removes && !config.services.iter().any(|service| local.switch.loses_ports(service)) {
+    let removes_service =
+        local.config().services.iter().any(|service| !names.contains(&service.name));
+    if !removes_service && !config.services.iter().any(|service| local.switch.loses_ports(service))
+    {
         return None;
     }
     let objects = cluster.objects_to_keep(local, &config);

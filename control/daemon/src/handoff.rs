@@ -107,7 +107,7 @@ impl HandoffRecords {
         exported
     }
 
-    pub(crate) fn records(&self) -> Records {
+    pub(crate) fn to_records(&self) -> Records {
         let endpoints = self.records.iter().cloned().map(Item::Endpoint);
         let services = self.services.own.iter().cloned().map(Item::Service);
         let data = self.data.iter().cloned().map(Item::Data);
@@ -132,7 +132,7 @@ impl FixedSettings {
 
 impl HandoffState {
     /// The concatenated key material of all SAs.
-    pub(crate) fn secrets(&self) -> Zeroizing<Vec<u8>> {
+    pub(crate) fn key_material(&self) -> Zeroizing<Vec<u8>> {
         let key_materials = || self.associations.iter().filter_map(|sa| sa.material.as_ref());
         // Allocate once: a reallocation would leave an unwiped copy of the keys.
         let mut bytes =
@@ -141,8 +141,8 @@ impl HandoffState {
         Zeroizing::new(bytes)
     }
 
-    /// Distributes the output of [`secrets`](Self::secrets) to the SAs.
-    pub(crate) fn set_secrets(&mut self, mut secrets: &[u8]) {
+    /// Distributes the output of [`key_material`](Self::key_material) to the SAs.
+    pub(crate) fn set_key_material(&mut self, mut secrets: &[u8]) {
         for association in &mut self.associations {
             let length = KeyMaterial::length(association.cipher);
             let Some((material, rest)) = secrets.split_at_checked(length) else { return };

@@ -62,7 +62,7 @@ pub use shutdown::{ShutdownMode, ShutdownSignal};
 /// The state of the running heddle process.
 pub struct Daemon {
     /// The configuration file.
-    path: std::path::PathBuf,
+    config_path: std::path::PathBuf,
     local: reconcile::LocalState,
     cluster: cluster::ClusterSync,
     path_probes: path_probes::PathProbes,

@@ -68,10 +68,10 @@ pub(crate) fn check_tunnel(switch: &Switch, egress: Egress) -> Result<Egress, Ou
 }
 
 fn rx_packets(switch: &Switch, peer: PortId) -> u64 {
-    tunnel_total(switch, peer, |worker| worker.rx_packets.read())
+    tunnel_counter(switch, peer, |worker| worker.rx_packets.read())
 }
 
 /// Sums one counter of a peer's tunnel over all workers.
-pub(crate) fn tunnel_total(switch: &Switch, peer: PortId, read: fn(&PortCounters) -> u64) -> u64 {
+pub(crate) fn tunnel_counter(switch: &Switch, peer: PortId, read: fn(&PortCounters) -> u64) -> u64 {
     switch.plane.tunnel_counters(peer).map_or(0, |workers| sum(workers, read))
 }

@@ -42,9 +42,9 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
             .any(|port| is_published_at(port, socket))
     };
     let conflicts = host_listeners::listeners().into_iter().filter(|socket| {
-        let is_blocked =
+        let collides =
             |port: &&Listener| is_published_at(port, socket) || is_dual_stack(port, socket);
-        new_ports.iter().any(is_blocked) && !is_own_socket(socket)
+        new_ports.iter().any(collides) && !is_own_socket(socket)
     });
     let conflict = conflicts.take(MAX_OWNER_SEARCHES).find_map(|socket| {
         Some(Error::Occupied { program: socket.owner()?, port: socket.address.port() })
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn host_listener_conflicts_only_with_the_same_protocol_and_address() {
-        let check = |address: &str, port: u16, protocol: &str| {
+        let try_publish = |address: &str, port: u16, protocol: &str| {
             let published = format!("{address}{}-{port}", port - 1);
             let ports =
                 json!([{ "target": "80-81", "published": published, "protocol": protocol }]);
@@ -118,15 +118,15 @@ mod tests {
             check_ports(&Model::default(), &Stored::Service(body))
         };
         let is_occupied = |address: &str, port: u16| {
-            matches!(check(address, port, "tcp"), Err(Error::Occupied { .. }))
+            matches!(try_publish(address, port, "tcp"), Err(Error::Occupied { .. }))
         };
         let bound_listener = TcpListener::bind("127.0.0.67:0").unwrap();
         let port = bound_listener.local_addr().unwrap().port();
         for address in ["", "0.0.0.0:", "127.0.0.67:"] {
             assert!(is_occupied(address, port), "{address}");
         }
-        assert!(check("127.0.0.68:", port, "tcp").is_ok());
-        assert!(check("127.0.0.67:", port, "udp").is_ok());
+        assert!(try_publish("127.0.0.68:", port, "tcp").is_ok());
+        assert!(try_publish("127.0.0.67:", port, "udp").is_ok());
         let dual_stack = TcpListener::bind("[::]:0").unwrap();
         assert!(is_occupied("127.0.0.68:", dual_stack.local_addr().unwrap().port()));
     }

@@ -191,7 +191,7 @@ impl LocalState {
 
     /// Logs a warning for each setting that is valid but has no effect.
     pub(crate) fn log_config_warnings(&self) {
-        let obsolete_keys = model::check::obsolete_keys(self.model());
+        let obsolete_keys = model::check::obsolete_warnings(self.model());
         let unresolved_names = model::check::unresolved_references(self.model());
         for warning in [self.config.mistakes(), obsolete_keys, unresolved_names].concat() {
             tracing::warn!("{warning}");

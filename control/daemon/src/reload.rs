@@ -41,7 +41,7 @@ pub struct Reloaded {
 impl Daemon {
     /// Reloads the configuration file. An invalid file changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
-        let (config, routings) = Config::load_with_routing(&self.path)?;
+        let (config, routings) = Config::load_with_routing(&self.config_path)?;
         let Self { local, cluster, .. } = self;
         let objects = cluster.objects_to_keep(local, &config);
         let (changes, skipped) =
@@ -64,30 +64,30 @@ impl Daemon {
         let ports = local.switch.ports.iter().filter_map(|(_, port)| {
             Some(format!("{} is waiting for its device: {}", port.name(), port.reason()?))
         });
-        let waiting = ports.chain(unresolved_references(local.model())).collect();
-        Ok(Reloaded { waiting, ..reloaded })
+        let pending_notes = ports.chain(unresolved_references(local.model())).collect();
+        Ok(Reloaded { waiting: pending_notes, ..reloaded })
     }
 }
 
 fn count_changes(changes: &[Change]) -> Reloaded {
-    let mut reloaded = Reloaded::default();
+    let mut counts = Reloaded::default();
     for change in changes.iter().filter(|change| !change.affects_host_port()) {
         match change {
             Change::NetworkAdded(_)
             | Change::EndpointAdded(_)
             | Change::PeerAdded(_)
             | Change::RemoteAdded(_)
-            | Change::ServiceAdded(_) => reloaded.added += 1,
+            | Change::ServiceAdded(_) => counts.added += 1,
             Change::NetworkRemoved(_)
             | Change::EndpointRemoved(_)
             | Change::PeerRemoved(_)
             | Change::RemoteRemoved(_)
-            | Change::ServiceRemoved(_) => reloaded.removed += 1,
+            | Change::ServiceRemoved(_) => counts.removed += 1,
             Change::NetworkChanged { .. }
             | Change::EndpointChanged { .. }
             | Change::PeerChanged { .. }
             | Change::RemoteChanged { .. }
-            | Change::ServiceChanged { .. } => reloaded.changed += 1,
+            | Change::ServiceChanged { .. } => counts.changed += 1,
             Change::UnderlayAdded(_)
             | Change::UnderlayRemoved(_)
             | Change::UnderlayChanged { .. } => {}
@@ -95,5 +95,5 @@ fn count_changes(changes: &[Change]) -> Reloaded {
             Change::UplinkAdded(_) | Change::UplinkRemoved(_) | Change::UplinkChanged { .. } => {}
         }
     }
-    reloaded
+    counts
 }

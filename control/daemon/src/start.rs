@@ -83,7 +83,7 @@ impl Daemon {
         cluster.on_objects_replaced(&local);
         local.switch.forget_vectors();
         local.switch.keep_out(&inherited.failing).map_err(Error::Switch)?;
-        let (path, path_probes) = (path.to_owned(), Default::default());
-        Ok(Self { path, local, cluster, path_probes, has_handed_over: false })
+        let (config_path, path_probes) = (path.to_owned(), Default::default());
+        Ok(Self { config_path, local, cluster, path_probes, has_handed_over: false })
     }
 }

@@ -26,7 +26,7 @@ impl TestDaemon {
     }
 
     pub(crate) fn start(directory: TempDir, objects: &str) -> Result<Self, Error> {
-        configure(&directory, objects);
+        write_config(&directory, objects);
         let daemon = Daemon::start(&directory.path().join("heddle.toml"))?;
         Ok(Self { daemon, directory })
     }
@@ -34,11 +34,11 @@ impl TestDaemon {
 
 /// Writes the test configuration. Tests run in the host's network namespace, which must stay unchanged even if a port is published.
 /// Therefore `[outside]` names an existing device and has no subnets.
-pub(crate) fn configure(directory: &TempDir, objects: &str) {
+pub(crate) fn write_config(directory: &TempDir, objects: &str) {
     let path = directory.path().display();
-    let host = format!(
+    let host_toml = format!(
         "[host]\nstate = \"{path}/state\"\napi = \"{path}/heddle.sock\"\nmemory = \"64MiB\"\n\
          [outside]\ndevice = \"lo\"\nsubnets = []\nmasquerade = false\n"
     );
-    fs::write(directory.path().join("heddle.toml"), format!("{host}{objects}")).unwrap();
+    fs::write(directory.path().join("heddle.toml"), format!("{host_toml}{objects}")).unwrap();
 }

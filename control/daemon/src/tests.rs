@@ -15,14 +15,14 @@ use tempfile::TempDir;
 
 use super::hot_restart::HandoffState;
 use super::*;
-use crate::testing::{TestDaemon, configure};
+use crate::testing::{TestDaemon, write_config};
 
 const WEB_TOML: &str =
     "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
 impl TestDaemon {
     pub(crate) fn configure(&self, objects: &str) {
-        configure(&self.directory, objects);
+        write_config(&self.directory, objects);
     }
 
     /// Simulates a crash: starts a second daemon from a copy of this daemon's state directory.
@@ -33,7 +33,7 @@ impl TestDaemon {
     /// Starts a daemon that inherits this one's cluster records, as in a hot restart.
     pub(crate) fn after_hot_restart(&self, objects: &str) -> Self {
         let directory = self.copy_state();
-        configure(&directory, objects);
+        write_config(&directory, objects);
         let (remote_records, services) = self.daemon.cluster.export_records(&self.daemon.local);
         let state = HandoffState { remote_records, services, ..HandoffState::default() };
         let path = directory.path().join("heddle.toml");
@@ -61,7 +61,7 @@ impl TestDaemon {
     }
 
     /// The JSON of all objects in the model.
-    fn objects(&self) -> Vec<Value> {
+    fn objects_json(&self) -> Vec<Value> {
         let model = self.daemon.switch().inventory.model();
         let inspect = |kind, name: &String| self.daemon.inspect(kind, name).unwrap();
         let networks = model.networks.keys().map(|name| inspect(Kind::Network, name));
@@ -72,7 +72,7 @@ impl TestDaemon {
         networks.chain(endpoints).chain(peers).chain(remotes).chain(services).collect()
     }
 
-    fn endpoint(&self, name: &str) -> Value {
+    fn endpoint_json(&self, name: &str) -> Value {
         self.daemon.inspect(Kind::Endpoint, name).unwrap()
     }
 
@@ -112,7 +112,7 @@ pub(crate) fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, text:
     assert!(error.contains(text), "{error}");
 }
 
-fn port(name: &str) -> String {
+fn port_toml(name: &str) -> String {
     format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n")
 }
 
@@ -136,15 +136,15 @@ fn created_objects_and_address_quarantine_survive_a_crash() {
     node.add(Kind::Network, db_network());
     assert_eq!(node.daemon.create(Kind::Endpoint, memory_endpoint("db", "x")).unwrap(), "x");
     node.add(Kind::Endpoint, memory_endpoint("web", "gone"));
-    let released_address = node.endpoint("gone")["address"][0].clone();
+    let released_address = node.endpoint_json("gone")["address"][0].clone();
     node.daemon.remove(Kind::Endpoint, "gone").unwrap();
 
     let mut restarted = node.after_crash(WEB_TOML).unwrap();
-    assert_eq!(restarted.objects(), node.objects());
-    assert_eq!(restarted.endpoint("x")["origin"], "api");
-    assert_eq!(restarted.endpoint("x")["address"], json!(["10.1.0.2/24"]));
+    assert_eq!(restarted.objects_json(), node.objects_json());
+    assert_eq!(restarted.endpoint_json("x")["origin"], "api");
+    assert_eq!(restarted.endpoint_json("x")["address"], json!(["10.1.0.2/24"]));
     restarted.add(Kind::Endpoint, memory_endpoint("web", "new"));
-    assert_ne!(restarted.endpoint("new")["address"][0], released_address);
+    assert_ne!(restarted.endpoint_json("new")["address"][0], released_address);
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn vlan_networks_are_created_changed_and_removed_at_run_time() {
     let trunk = &node.daemon.local.model().uplinks[parent].trunk;
     let is_in_trunk = [0, 1, 10, 11, 20].map(|vid| trunk.segment(vid) != SegmentId::NONE);
     assert_eq!(is_in_trunk, [false, false, true, true, true]);
-    assert_eq!(node.after_crash(WEB_TOML).unwrap().objects(), node.objects());
+    assert_eq!(node.after_crash(WEB_TOML).unwrap().objects_json(), node.objects_json());
 
     node.daemon.remove(Kind::Endpoint, "vm").unwrap();
     node.daemon.remove(Kind::Network, "all").unwrap();
@@ -181,7 +181,7 @@ fn vlan_networks_are_created_changed_and_removed_at_run_time() {
 
 #[test]
 fn config_file_objects_are_read_only_and_override_api_objects() {
-    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}", port("a")));
+    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}", port_toml("a")));
     let daemon = &mut node.daemon;
     let patch = json!({ "mtu": 9000 });
     let error = daemon.update(Kind::Network, "web", patch).unwrap_err();
@@ -192,13 +192,13 @@ fn config_file_objects_are_read_only_and_override_api_objects() {
     assert!(matches!(error, Error::Exists { origin: Origin::File, .. }), "{error}");
 
     node.add(Kind::Endpoint, memory_endpoint("web", "b"));
-    node.configure(&format!("{WEB_TOML}{}{}", port("a"), port("b")));
+    node.configure(&format!("{WEB_TOML}{}{}", port_toml("a"), port_toml("b")));
     let reloaded = node.daemon.reload().unwrap();
     assert_eq!(reloaded.left_out.len(), 1, "{reloaded:?}");
-    assert_eq!(node.endpoint("b")["origin"], "file");
+    assert_eq!(node.endpoint_json("b")["origin"], "file");
     node.configure(WEB_TOML);
     assert_eq!(node.daemon.reload().unwrap().removed, 1);
-    assert_eq!(node.endpoint("b")["origin"], "api");
+    assert_eq!(node.endpoint_json("b")["origin"], "api");
     assert!(node.daemon.inspect(Kind::Endpoint, "a").is_err());
 }
 
@@ -207,7 +207,7 @@ fn refused_request_changes_neither_model_nor_store() {
     let mut node = TestDaemon::new(WEB_TOML);
     node.add(Kind::Network, db_network());
     node.add(Kind::Endpoint, endpoint_at("db", "x", "10.1.0.9"));
-    let objects = node.objects();
+    let objects = node.objects_json();
 
     let daemon = &mut node.daemon;
     let error = daemon.remove(Kind::Network, "db").unwrap_err();
@@ -223,26 +223,26 @@ fn refused_request_changes_neither_model_nor_store() {
     let error = daemon.update(Kind::Endpoint, "nobody", json!({})).unwrap_err();
     assert!(matches!(error, Error::NotFound { .. }), "{error}");
 
-    assert_eq!(node.objects(), objects);
-    assert_eq!(node.after_crash(WEB_TOML).unwrap().objects(), objects);
+    assert_eq!(node.objects_json(), objects);
+    assert_eq!(node.after_crash(WEB_TOML).unwrap().objects_json(), objects);
 }
 
 #[test]
 fn reload_rejects_invalid_file_and_reports_keys_that_need_restart() {
-    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}", port("a")));
-    let objects = node.objects();
+    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}", port_toml("a")));
+    let objects = node.objects_json();
     node.configure("[[network]]\nnane = \"web\"\n");
     let Err(Error::Config(report)) = node.daemon.reload() else { panic!("the file is invalid") };
     assert!(report.to_string().contains("did you mean `name`?"), "{report}");
-    assert_eq!(node.objects(), objects);
+    assert_eq!(node.objects_json(), objects);
 
-    node.configure(&format!("{WEB_TOML}{}{}", port("a"), port("b")));
+    node.configure(&format!("{WEB_TOML}{}{}", port_toml("a"), port_toml("b")));
     let reloaded = node.daemon.reload().unwrap();
     assert_eq!((reloaded.added, reloaded.changed, reloaded.removed), (1, 0, 0));
     assert_eq!(reloaded.needs_restart, [""; 0]);
     let path = node.directory.path().join("heddle.toml");
-    let text = fs::read_to_string(&path).unwrap().replace("64MiB", "65MiB");
-    fs::write(&path, text).unwrap();
+    let toml = fs::read_to_string(&path).unwrap().replace("64MiB", "65MiB");
+    fs::write(&path, toml).unwrap();
     assert_eq!(node.daemon.reload().unwrap().needs_restart, ["host.memory"]);
 }
 
@@ -252,7 +252,7 @@ fn reload_reports_missing_devices_and_unresolved_names() {
     let port_keys = "kind = \"device\"\ndevice = \"nobodys\"\nacl = [\"deny any to web-22\"]\n";
     node.configure(&format!("{WEB_TOML}[[port]]\nnetwork = \"web\"\nname = \"late\"\n{port_keys}"));
     let waiting = node.daemon.reload().unwrap().waiting;
-    assert!(node.endpoint("late")["waiting"].as_str().unwrap().contains("`nobodys`"));
+    assert!(node.endpoint_json("late")["waiting"].as_str().unwrap().contains("`nobodys`"));
     let [device, name] = &waiting[..] else { panic!("{waiting:?}") };
     assert!(device.contains("`nobodys`") && name.contains("`web-22`"), "{waiting:?}");
 }
@@ -261,25 +261,25 @@ fn reload_reports_missing_devices_and_unresolved_names() {
 fn static_address_in_file_wins_over_stored_leases() {
     let mut node = TestDaemon::new(WEB_TOML);
     node.add(Kind::Endpoint, memory_endpoint("web", "x"));
-    let address = node.endpoint("x")["address"][0].as_str().unwrap().to_owned();
+    let address = node.endpoint_json("x")["address"][0].as_str().unwrap().to_owned();
     // While heddle is down, the configuration file assigns the leased address to another port.
-    let conflicting_file = format!("{WEB_TOML}{}address = \"{address}\"\n", port("a"));
+    let conflicting_file = format!("{WEB_TOML}{}address = \"{address}\"\n", port_toml("a"));
     let restarted = node.after_crash(&conflicting_file).unwrap();
-    assert_eq!(restarted.endpoint("a")["address"], json!([address]));
-    assert_ne!(restarted.endpoint("x")["address"], json!([address]));
+    assert_eq!(restarted.endpoint_json("a")["address"], json!([address]));
+    assert_ne!(restarted.endpoint_json("x")["address"], json!([address]));
     // An address in quarantine can also be assigned statically by the configuration file.
     node.daemon.remove(Kind::Endpoint, "x").unwrap();
     let restarted = node.after_crash(&conflicting_file).unwrap();
-    assert_eq!(restarted.endpoint("a")["address"], json!([address]));
+    assert_eq!(restarted.endpoint_json("a")["address"], json!([address]));
 }
 
 #[test]
 fn endpoint_without_a_free_address_is_skipped_and_other_changes_still_apply() {
-    let web = |prefix: u8| WEB_TOML.replace("/24", &format!("/{prefix}"));
-    let mut node = TestDaemon::new(&web(30));
+    let web_toml = |prefix: u8| WEB_TOML.replace("/24", &format!("/{prefix}"));
+    let mut node = TestDaemon::new(&web_toml(30));
     node.add(Kind::Endpoint, memory_endpoint("web", "x"));
-    let file = format!("{}{}address = \"10.0.9.2\"\n", web(30), port("a"));
-    let mut restarted = node.after_crash(&file).unwrap();
+    let toml = format!("{}{}address = \"10.0.9.2\"\n", web_toml(30), port_toml("a"));
+    let mut restarted = node.after_crash(&toml).unwrap();
     assert!(restarted.daemon.inspect(Kind::Endpoint, "x").is_err(), "two have one address");
 
     restarted.add(Kind::Network, db_network());
@@ -289,25 +289,25 @@ fn endpoint_without_a_free_address_is_skipped_and_other_changes_still_apply() {
         restarted.daemon.update(Kind::Endpoint, "x", json!({ "aliases": ["y"] })).unwrap_err();
     assert!(matches!(error, Error::Plan(_)), "{error}");
 
-    restarted.configure(&format!("{}{}address = \"10.0.9.2\"\n", web(28), port("a")));
+    restarted.configure(&format!("{}{}address = \"10.0.9.2\"\n", web_toml(28), port_toml("a")));
     assert!(restarted.daemon.reload().unwrap().left_out.is_empty());
-    assert_eq!(restarted.endpoint("x")["origin"], "api");
+    assert_eq!(restarted.endpoint_json("x")["origin"], "api");
 }
 
 #[test]
 fn device_record_stays_in_the_store_until_the_device_is_removed() {
     let mut node = TestDaemon::new(WEB_TOML);
     let tap = json!({ "name": "t", "network": "web", "kind": "tap", "netns": "heddle-nowhere" });
-    let stored_devices = |node: &TestDaemon| node.stored_state().sites.len();
+    let device_count = |node: &TestDaemon| node.stored_state().sites.len();
     node.add(Kind::Endpoint, tap.clone());
-    assert_eq!(stored_devices(&node), 1);
+    assert_eq!(device_count(&node), 1);
     node.daemon.remove(Kind::Endpoint, "t").unwrap();
     node.add(Kind::Endpoint, tap);
     node.daemon.expire().unwrap();
-    assert_eq!(stored_devices(&node), 1, "the device was recreated before it expired");
+    assert_eq!(device_count(&node), 1, "the device was recreated before it expired");
     node.daemon.remove(Kind::Endpoint, "t").unwrap();
     node.daemon.expire().unwrap();
-    assert_eq!(stored_devices(&node), 0);
+    assert_eq!(device_count(&node), 0);
 }
 
 #[test]
@@ -332,9 +332,9 @@ fn peer_in_encrypted_network_cannot_lose_its_fingerprint() {
     }
     let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
     node.add(Kind::Remote, remote);
-    let patch = || json!({ "fingerprint": null });
-    assert!(matches!(node.daemon.update(Kind::Peer, "b", patch()), Err(Error::Clash { .. })));
-    node.patch(Kind::Peer, "c", patch());
+    let unset_patch = || json!({ "fingerprint": null });
+    assert!(matches!(node.daemon.update(Kind::Peer, "b", unset_patch()), Err(Error::Clash { .. })));
+    node.patch(Kind::Peer, "c", unset_patch());
     node.patch(Kind::Peer, "b", json!({ "address": "192.0.2.99" }));
 }
 
@@ -356,19 +356,19 @@ fn peers_and_remotes_are_created_updated_and_removed() {
     let inspected = node.daemon.inspect(Kind::Remote, "r").unwrap();
     assert_eq!((&inspected["peer"], &inspected["mac"]), (&json!("c"), &json!("02:42:0a:09:00:07")));
     assert_eq!(inspected["address"], json!(["10.9.0.7/24"]));
-    let peer = |node: &TestDaemon, name| node.daemon.inspect(Kind::Peer, name).unwrap();
-    assert_eq!(peer(&node, "b")["networks"], json!([]));
-    assert_eq!(peer(&node, "c")["networks"], json!(["far"]));
+    let inspect_peer = |node: &TestDaemon, name| node.daemon.inspect(Kind::Peer, name).unwrap();
+    assert_eq!(inspect_peer(&node, "b")["networks"], json!([]));
+    assert_eq!(inspect_peer(&node, "c")["networks"], json!(["far"]));
     let error = node.daemon.remove(Kind::Peer, "c").unwrap_err();
     assert!(matches!(&error, Error::InUse { users, .. } if *users == ["`r` on `c`"]), "{error}");
     node.patch(Kind::Peer, "c", json!({ "address": "192.0.2.99" }));
-    assert_eq!(peer(&node, "c")["address"], "192.0.2.99");
+    assert_eq!(inspect_peer(&node, "c")["address"], "192.0.2.99");
     let error =
         node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
     assert!(matches!(error, Error::Clash { .. }), "{error}");
 
     let mut restarted = node.after_crash(OVERLAY_CONFIG).unwrap();
-    assert_eq!(restarted.objects(), node.objects());
+    assert_eq!(restarted.objects_json(), node.objects_json());
     restarted.daemon.remove(Kind::Remote, "r").unwrap();
     restarted.daemon.remove(Kind::Peer, "c").unwrap();
     assert!(matches!(restarted.daemon.remove(Kind::Peer, "c"), Err(Error::NotFound { .. })));
@@ -404,19 +404,20 @@ fn api_request_cannot_set_the_owner_host_of_a_service() {
 
 #[test]
 fn service_keeps_its_vip_across_update_reload_and_crash() {
-    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}", port("a")));
+    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}", port_toml("a")));
     let ports = json!([{ "target": 80 }]);
     let service = json!({ "name": "s", "network": "web", "ports": ports });
     node.add(Kind::Service, service.clone());
-    let inspected = |node: &TestDaemon| node.daemon.inspect(Kind::Service, "s").unwrap();
-    let vip = inspected(&node)["vip"].clone();
+    let service_json = |node: &TestDaemon| node.daemon.inspect(Kind::Service, "s").unwrap();
+    let vip = service_json(&node)["vip"].clone();
     assert_eq!(vip, json!(["10.0.9.3"]), "the one after that of `a`");
-    let backends = json!({ "backends": [{ "endpoint": "a", "weight": 2, "state": "draining" }] });
-    node.patch(Kind::Service, "s", backends.clone());
+    let backends_patch =
+        json!({ "backends": [{ "endpoint": "a", "weight": 2, "state": "draining" }] });
+    node.patch(Kind::Service, "s", backends_patch.clone());
     node.daemon.reload().unwrap();
-    let mut restarted = node.after_crash(&format!("{WEB_TOML}{}", port("a"))).unwrap();
-    assert_eq!(inspected(&restarted)["vip"], vip);
-    assert_eq!(inspected(&restarted)["backends"], backends["backends"]);
+    let mut restarted = node.after_crash(&format!("{WEB_TOML}{}", port_toml("a"))).unwrap();
+    assert_eq!(service_json(&restarted)["vip"], vip);
+    assert_eq!(service_json(&restarted)["backends"], backends_patch["backends"]);
 
     let endpoint_at_vip = endpoint_at("web", "x", &vip[0]);
     let result = restarted.daemon.create(Kind::Endpoint, endpoint_at_vip.clone());
@@ -428,35 +429,35 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
 
     // The service in the configuration file overrides the stored service of the same name.
     restarted.add(Kind::Service, service);
-    let file = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 81 }]\n";
-    restarted.configure(&format!("{WEB_TOML}{file}"));
+    let service_toml = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 81 }]\n";
+    restarted.configure(&format!("{WEB_TOML}{service_toml}"));
     let left_out = restarted.daemon.reload().unwrap().left_out;
     assert!(matches!(&left_out[..], [line] if line.contains("the service `s`")), "{left_out:?}");
-    assert_eq!(inspected(&restarted)["origin"], "file");
+    assert_eq!(service_json(&restarted)["origin"], "file");
 }
 
 #[test]
 fn failing_backends_are_removed_from_the_tables() {
-    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}{}", port("a"), port("b")));
+    let mut node = TestDaemon::new(&format!("{WEB_TOML}{}{}", port_toml("a"), port_toml("b")));
     let service = json!({
         "name": "s", "network": "web", "ports": [{ "target": 80 }], "health": { "check": "tcp" },
         "backends": [{ "endpoint": "a" }, { "endpoint": "b", "weight": 2 }],
     });
     node.add(Kind::Service, service);
-    let weights = |node: &TestDaemon| {
+    let weights_of = |node: &TestDaemon| {
         Vec::from_iter(node.table_backends().iter().map(|backend| backend.weight))
     };
-    assert_eq!(weights(&node), [1, 2]);
+    assert_eq!(weights_of(&node), [1, 2]);
     node.report_health("s", "a", false);
-    assert_eq!(weights(&node), [2]);
+    assert_eq!(weights_of(&node), [2]);
     node.patch(Kind::Service, "s", json!({ "drain": "5s" }));
     node.add(Kind::Endpoint, memory_endpoint("web", "c"));
-    assert_eq!(weights(&node), [2], "it still fails");
+    assert_eq!(weights_of(&node), [2], "it still fails");
     node.report_health("s", "a", true);
-    assert_eq!(weights(&node), [1, 2]);
+    assert_eq!(weights_of(&node), [1, 2]);
     node.report_health("s", "a", false);
     node.patch(Kind::Service, "s", json!({ "health": null }));
-    assert_eq!(weights(&node), [1, 2], "the health check was removed");
+    assert_eq!(weights_of(&node), [1, 2], "the health check was removed");
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -477,13 +478,13 @@ fn any_step() -> impl Strategy<Value = Step> {
 
 /// Generates an object's name, its JSON body and a patch for it. `variant` selects the subnet, address or related object.
 fn request_parts(kind: Kind, number: u8, variant: u8) -> (String, Value, Value) {
-    let network = json!({ "network": format!("n{variant}") });
+    let network_patch = json!({ "network": format!("n{variant}") });
     let (keys, patch) = match kind {
         Kind::Network => {
             let subnets = [format!("10.{variant}.0.0/29"), format!("fd00:{variant}::/64")];
             (json!({ "driver": "bridge" }), json!({ "subnets": subnets }))
         }
-        Kind::Endpoint => (json!({ "kind": "memory" }), network),
+        Kind::Endpoint => (json!({ "kind": "memory" }), network_patch),
         Kind::Peer => (json!({}), json!({ "address": format!("192.0.2.{}", 12 + variant) })),
         Kind::Remote => {
             let address = format!("10.9.0.{}", 2 + number);
@@ -492,7 +493,7 @@ fn request_parts(kind: Kind, number: u8, variant: u8) -> (String, Value, Value) 
         }
         Kind::Service => {
             let backends = json!([{ "endpoint": format!("e{number}") }]);
-            (json!({ "ports": [{ "target": 80 }], "backends": backends }), network)
+            (json!({ "ports": [{ "target": 80 }], "backends": backends }), network_patch)
         }
     };
     (format!("{}{number}", &kind.to_string()[..1]), keys, patch)
@@ -520,6 +521,6 @@ proptest! {
             apply_step(&mut node.daemon, step);
         }
         let restarted = node.after_crash(OVERLAY_CONFIG).unwrap();
-        prop_assert_eq!(restarted.objects(), node.objects());
+        prop_assert_eq!(restarted.objects_json(), node.objects_json());
     }
 }

@@ -23,11 +23,13 @@ pub(crate) fn fill_missing_macs(model: &Model, port: Option<PortId>, frame: &mut
     if header.source.is_zero() {
         header.source = sender.mac;
     }
-    let neighbor = || model.resident(sender.segment, &BackendTarget::Address(destination, None));
-    let gateway = || Some(model.networks.get(&sender.spec.network)?.gateway_mac);
+    let find_neighbor =
+        || model.resident(sender.segment, &BackendTarget::Address(destination, None));
+    let gateway_mac = || Some(model.networks.get(&sender.spec.network)?.gateway_mac);
     let is_broadcast = sender.addresses.iter().any(|prefix| prefix.broadcast() == destination);
-    let mac =
-        group_mac(destination, is_broadcast).or_else(|| Some(neighbor()?.mac)).or_else(gateway);
+    let mac = group_mac(destination, is_broadcast)
+        .or_else(|| Some(find_neighbor()?.mac))
+        .or_else(gateway_mac);
     header.destination = mac.unwrap_or_default();
 }
 

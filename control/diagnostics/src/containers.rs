@@ -37,28 +37,29 @@ impl Labels {
     /// Replaces each endpoint name in `text` by its label, also within the service names of published ports (`ENDPOINT-INDEX`).
     pub fn replace(&self, text: &str) -> String {
         let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && letter != '-';
-        let mut result = String::with_capacity(text.len());
+        let mut relabelled = String::with_capacity(text.len());
         for piece in text.split_inclusive(is_separator) {
             let word = piece.trim_end_matches(is_separator);
             let candidates = [Some(word), word.rsplit_once('-').map(|(endpoint, _)| endpoint)];
             match candidates.iter().find_map(|name| self.by_endpoint.get_key_value((*name)?)) {
-                Some((endpoint, label)) => result.extend([label, &piece[endpoint.len()..]]),
-                None => result.push_str(piece),
+                Some((endpoint, label)) => relabelled.extend([label, &piece[endpoint.len()..]]),
+                None => relabelled.push_str(piece),
             }
         }
-        result
+        relabelled
     }
 
     fn assign_labels(model: &Model, attachments: Vec<ContainerEndpoint<'_>>) -> Self {
-        let mut counts = HashMap::<String, usize>::new();
+        let mut name_counts = HashMap::<String, usize>::new();
         for name in attachments.iter().flat_map(ContainerEndpoint::names) {
-            *counts.entry(name).or_default() += 1;
+            *name_counts.entry(name).or_default() += 1;
         }
-        let is_unique = |name: &String| counts[name] == 1 && !is_port_or_service_name(model, name);
-        let label = |attachment: &ContainerEndpoint<'_>| {
+        let is_unique =
+            |name: &String| name_counts[name] == 1 && !is_port_or_service_name(model, name);
+        let label_entry = |attachment: &ContainerEndpoint<'_>| {
             Some((attachment.endpoint.to_owned(), attachment.names().into_iter().find(is_unique)?))
         };
-        Self { by_endpoint: attachments.iter().filter_map(label).collect() }
+        Self { by_endpoint: attachments.iter().filter_map(label_entry).collect() }
     }
 }
 
@@ -81,8 +82,8 @@ pub(crate) fn find_endpoints<'m>(model: &'m Model, name: &str) -> Vec<ContainerE
     let alias =
         name.split_once('/').and_then(|(namespace, pod)| container::pod_alias(namespace, pod));
     let has_name = |attachment: &ContainerEndpoint<'_>| {
-        let pod = container::name(attachment.endpoint, alias.as_slice());
-        attachment.names().iter().any(|label| label == name || Some(label) == pod.as_ref())
+        let pod_name = container::name(attachment.endpoint, alias.as_slice());
+        attachment.names().iter().any(|label| label == name || Some(label) == pod_name.as_ref())
     };
     all_attachments(model).filter(has_name).collect()
 }

@@ -59,8 +59,9 @@ struct NodeStatus {
 pub(crate) async fn check(node: &Node, health: &Health) -> Vec<Check> {
     let mut checks: Vec<_> = node.docker.as_deref().map(check_local_driver).into_iter().collect();
     let Some(socket) = &node.swarm else { return checks };
-    let engine = AsyncClient::at(socket);
-    let (plugins, info) = tokio::join!(get_json(&engine, "/plugins"), get_json(&engine, "/info"));
+    let docker_api = AsyncClient::at(socket);
+    let (plugins, info) =
+        tokio::join!(get_json(&docker_api, "/plugins"), get_json(&docker_api, "/info"));
     let (plugins, Info { swarm }): (Vec<Plugin>, _) = match (plugins, info) {
         (Ok(plugins), Ok(info)) => (plugins, info),
         (Err(reason), _) | (_, Err(reason)) => {
@@ -72,7 +73,7 @@ pub(crate) async fn check(node: &Node, health: &Health) -> Vec<Check> {
     if swarm.local_node_state == "active" {
         checks.push(check_local_enrolment(node, health));
         if swarm.control_available && !health.members.is_empty() {
-            checks.push(match get_json::<Vec<SwarmNode>>(&engine, "/nodes").await {
+            checks.push(match get_json::<Vec<SwarmNode>>(&docker_api, "/nodes").await {
                 Ok(nodes) => check_swarm_enrolment(&nodes, health),
                 Err(reason) => Check::new("swarm", "nodes").skip(reason),
             });

@@ -32,27 +32,27 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let name_check = name_check
         .map(|cause| Check::new("firewall", "device").warn(cause, "change outside.device"));
     let link_checks = check_shared_host_device(setup, daemon, &outside);
-    let names: Vec<_> = report.firewalls.iter().map(ToString::to_string).collect();
-    let rules_check = match names.is_empty() {
+    let firewall_names: Vec<_> = report.firewalls.iter().map(ToString::to_string).collect();
+    let rules_check = match firewall_names.is_empty() {
         true => {
             rules_check.ok("no other firewall has IP filter chains for input or forwarded traffic")
         }
-        false => rules_check.ok(format!("read those of {}", names.join(", "))),
+        false => rules_check.ok(format!("read those of {}", firewall_names.join(", "))),
     };
     let mut checks: Vec<_> =
         [rules_check].into_iter().chain(name_check).chain(link_checks).collect();
-    if names.is_empty() {
+    if firewall_names.is_empty() {
         return checks;
     }
     let (egress, published) = (setup.egress_subnets(), setup.published_subnets());
     let will_add_rules = setup.adds_allow_rules && !daemon.is_running();
     for entries in report.forwarding.chunk_by(|entry, next| entry.subnet == next.subnet) {
         let subnet = entries[0].subnet;
-        let is_used = |entry: &&Forwarding| match entry.traffic {
+        let is_relevant = |entry: &&Forwarding| match entry.traffic {
             Traffic::Published => published.contains(&subnet),
             _ => egress.contains(&subnet),
         };
-        let used_entries: Vec<_> = entries.iter().filter(is_used).cloned().collect();
+        let used_entries: Vec<_> = entries.iter().filter(is_relevant).cloned().collect();
         checks.push(check_forwarding(&used_entries, will_add_rules));
     }
     for &subnet in setup.routed_networks().flat_map(|network| &network.subnets) {
@@ -95,7 +95,7 @@ fn check_shared_host_device(setup: &Setup, daemon: &Daemon, outside: &Outside) -
         let mut subnets = network.subnets.iter();
         subnets.any(|subnet| host_device_for(setup, daemon, outside, *subnet) == outside.device)
     };
-    let names: Vec<_> =
+    let network_names: Vec<_> =
         setup.routed_networks().filter(uses_shared_link).map(|network| &*network.name).collect();
     let rules = firewall::shared_link_rules(&outside.device, &outside.device_prefix(), &[]);
     let rules = rules.into_iter().flatten().filter(|_| setup.routed_networks().next().is_some());
@@ -106,11 +106,11 @@ fn check_shared_host_device(setup: &Setup, daemon: &Daemon, outside: &Outside) -
         new_check().warn(detail, rule.advice())
     };
     let mut checks: Vec<_> = rules.map(to_warning).collect();
-    if !names.is_empty() {
+    if !network_names.is_empty() {
         let detail = format!(
             "rules by container address or port do not match the published ports of {}, which an upgrade has left on \
              this device",
-            names.join(", ")
+            network_names.join(", ")
         );
         let fix = "adapt the rules that heddle's log names, then run `heddle reload`";
         checks.push(new_check().warn(detail, fix));
@@ -134,8 +134,8 @@ fn check_proxy(report: &Report, setup: &Setup, port: &Port, version: Version) ->
 }
 
 fn has_global_ipv6(outside: &Outside) -> bool {
-    let addresses = fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap_or_default();
-    addresses.lines().any(|line| {
+    let if_inet6 = fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap_or_default();
+    if_inet6.lines().any(|line| {
         let columns: Vec<_> = line.split_whitespace().collect();
         matches!(columns[..], [_, _, _, "00", _, device] if device != outside.device && !device.starts_with(&outside.device_prefix()))
     })
@@ -171,14 +171,15 @@ fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
     let version = Version::of(port.address?);
     let peers = setup.peers.iter().map(|peer| Some(peer.address)).take(MAX_EVALUATED_PEERS);
     let sources = if setup.peers.is_empty() { vec![None] } else { peers.collect() };
-    let evaluate = |from| (report.inbound(version, from, port.protocol(), Some(port.first)), from);
+    let outcome_from =
+        |from| (report.inbound(version, from, port.protocol(), Some(port.first)), from);
     let (outcome, from) =
-        sources.into_iter().map(evaluate).max_by_key(|(outcome, _)| severity(outcome))?;
-    let source = from.map_or_else(|| "other hosts".to_owned(), |address| address.to_string());
+        sources.into_iter().map(outcome_from).max_by_key(|(outcome, _)| severity(outcome))?;
+    let source_label = from.map_or_else(|| "other hosts".to_owned(), |address| address.to_string());
     let (check, traffic) = (Check::new("firewall", port), port.purpose.name());
     // Without a peer address to test with, a rule that allows only certain sources looks like a block, so it is only a warning.
     let ok_detail = format!("no IP filter chain blocks incoming {traffic}");
-    let traffic = format!("{traffic} from {source}");
+    let traffic = format!("{traffic} from {source_label}");
     Some(check_outcome(check, &outcome, traffic, from.is_some(), &ok_detail))
 }
 

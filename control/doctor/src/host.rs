@@ -23,8 +23,8 @@ pub(crate) fn check_devices(setup: &Setup) -> Vec<Check> {
             (_, Some(problem)) => check.problem(is_used, format!("{kind}: {problem}"), fix),
             (None, None) => check.skip("the kernel does not list the device"),
             (Some(link), None) => {
-                let io = io.as_deref().unwrap_or_default();
-                check.ok(format!("{kind}, MTU {}, I/O by {io}", link.mtu))
+                let io_backend = io.as_deref().unwrap_or_default();
+                check.ok(format!("{kind}, MTU {}, I/O by {io_backend}", link.mtu))
             }
         }
     };
@@ -33,7 +33,7 @@ pub(crate) fn check_devices(setup: &Setup) -> Vec<Check> {
 
 pub(crate) fn check_forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let (subnets, egress) = (setup.forwarded_subnets(), setup.egress_subnets());
-    let check_version = |(is_ipv4, version, setting): (bool, &str, &str)| {
+    let check_family = |(is_ipv4, version, setting): (bool, &str, &str)| {
         subnets.iter().find(|subnet| subnet.addr().is_ipv4() == is_ipv4)?;
         let check = Check::new("forwarding", version);
         let fix = format!("sysctl -w {setting}=1");
@@ -41,8 +41,8 @@ pub(crate) fn check_forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             true => "disabled, so endpoints cannot reach the outside",
             false => "disabled, so other hosts cannot reach published ports",
         };
-        let value = fs::read_to_string(format!("/proc/sys/{}", setting.replace('.', "/")));
-        Some(match (value, daemon) {
+        let sysctl_value = fs::read_to_string(format!("/proc/sys/{}", setting.replace('.', "/")));
+        Some(match (sysctl_value, daemon) {
             (Err(error), _) => check.skip(format!("cannot read {setting}: {error}")),
             (Ok(value), _) if value.trim() != "0" => {
                 match disabled_ipv4_forwarding(setup.host_device.as_deref()).filter(|_| is_ipv4) {
@@ -71,7 +71,7 @@ pub(crate) fn check_forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             "masquerade the networks' subnets and what comes from outside.device, or set firewall = \"auto\" in [outside]",
         )
     });
-    sysctls.into_iter().filter_map(check_version).chain(nat_check).collect()
+    sysctls.into_iter().filter_map(check_family).chain(nat_check).collect()
 }
 
 pub(crate) fn check_subnets(setup: &Setup) -> Vec<Check> {

@@ -43,8 +43,8 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         }
     };
     let features = features.into_iter().enumerate().map(check_feature);
-    let privileges = check_privileges(&missing_caps, daemon);
-    [privileges].into_iter().chain(features).chain(check_ipv6(setup)).collect()
+    let privilege_check = check_privileges(&missing_caps, daemon);
+    [privilege_check].into_iter().chain(features).chain(check_ipv6(setup)).collect()
 }
 
 fn missing_capabilities() -> String {
@@ -71,14 +71,15 @@ fn check_ipv6(setup: &Setup) -> Option<Check> {
     let has_ipv6 = |network: &&crate::Network| {
         network.includes_host && network.subnets.iter().any(|subnet| subnet.addr().is_ipv6())
     };
-    let network = &setup.networks.iter().find(has_ipv6)?.name;
+    let ipv6_network = &setup.networks.iter().find(has_ipv6)?.name;
     let mut devices = [setup.host_device.as_deref()?, "default"].into_iter();
     let sysctl_path =
         |device| Path::new("/proc/sys/net/ipv6/conf").join(device).join("disable_ipv6");
-    let sysctl = devices.find_map(|name| Some((name, fs::read_to_string(sysctl_path(name)).ok()?)));
+    let disable_ipv6 =
+        devices.find_map(|name| Some((name, fs::read_to_string(sysctl_path(name)).ok()?)));
     let check = Check::new("kernel", "ipv6");
-    let detail = format!("disabled, so network `{network}` has no IPv6 beyond its endpoints");
-    Some(match sysctl {
+    let detail = format!("disabled, so network `{ipv6_network}` has no IPv6 beyond its endpoints");
+    Some(match disable_ipv6 {
         Some((_, value)) if value.trim() == "0" => check.ok("enabled"),
         Some((device, _)) => {
             check.fail(detail, format!("sysctl -w net.ipv6.conf.{device}.disable_ipv6=0"))

@@ -29,9 +29,9 @@ pub(crate) fn check(health: &Health) -> Vec<Check> {
 fn check_quorum(members: &[MemberHealth]) -> Check {
     let check = Check::new("quorum", "voters");
     let voters = || members.iter().filter(|member| member.is_voter);
-    let failures =
+    let failed_voters =
         voters().filter_map(|member| Some(format!("{} ({})", member.name, member.error.as_ref()?)));
-    let failures: Vec<_> = failures.collect();
+    let failures: Vec<_> = failed_voters.collect();
     let (total, reachable) = (voters().count(), voters().count() - failures.len());
     let (summary, majority) =
         (format!("{reachable} of {total} voters are reachable"), total / 2 + 1);
@@ -59,7 +59,7 @@ fn contacts(members: &[MemberHealth]) -> impl Iterator<Item = (&MemberHealth, Co
 }
 
 fn check_nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check> {
-    let fix = |address: IpAddr| format!("set advertise = \"{address}\" in [underlay]");
+    let advertise_fix = |address: IpAddr| format!("set advertise = \"{address}\" in [underlay]");
     let advertised_ip = this_member.address.ip();
     let is_translated = |seen_as| seen_as != advertised_ip && !is_local_address(seen_as);
     let member_seeing_nat = contacts(members).find(|(_, contact)| is_translated(contact.seen_as));
@@ -70,15 +70,16 @@ fn check_nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check>
                 "behind NAT: {} sees it as {seen_as}, but it advertises {advertised_ip}",
                 member.name
             ),
-            fix(seen_as),
+            advertise_fix(seen_as),
         )),
         None => contacts(members).next().map(|_| check.ok(format!("advertises {advertised_ip}"))),
     };
-    let checks = contacts(members).filter(|(member, contact)| contact.reached_at != member.address);
-    let checks = checks.map(|(member, Contact { reached_at, .. })| {
+    let behind_nat =
+        contacts(members).filter(|(member, contact)| contact.reached_at != member.address);
+    let checks = behind_nat.map(|(member, Contact { reached_at, .. })| {
         Check::new("nat", &member.name).fail(
             format!("behind NAT: it answers at {reached_at}, but advertises {}", member.address),
-            format!("{} on that host", fix(reached_at.ip())),
+            format!("{} on that host", advertise_fix(reached_at.ip())),
         )
     });
     local_check.into_iter().chain(checks).collect()

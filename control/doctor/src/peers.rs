@@ -17,7 +17,7 @@ struct ProbeResults<'a> {
     echo_results: HashMap<IpAddr, bool>,
     tcp_results: HashMap<SocketAddr, io::Result<()>>,
     vxlan_port: u16,
-    is_running: bool,
+    daemon_runs: bool,
 }
 
 pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
@@ -32,14 +32,14 @@ pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let connect = |(source, to)| async move { (to, probes::connect(source, to).await) };
     let connections = join_all(cluster_addrs.map(|to| (None, to)).chain(key_addrs).map(connect));
     let (paths, echo_results) =
-        tokio::join!(probe_paths(setup, daemon), echo_results(setup, daemon));
+        tokio::join!(probe_paths(setup, daemon), ping_all_peers(setup, daemon));
     let paths = paths.as_deref().map_err(String::as_str);
     let results = ProbeResults {
         paths: paths.map(|paths| paths.iter().map(|path| (path.key(), path)).collect()),
         echo_results,
         tcp_results: connections.await.into_iter().collect(),
         vxlan_port: setup.vxlan_port,
-        is_running: daemon.is_running(),
+        daemon_runs: daemon.is_running(),
     };
     let mut checks: Vec<_> =
         seeds.map(|to| results.check_tcp(Check::new("cluster", to), to)).collect();
@@ -48,7 +48,7 @@ pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             checks.push(Check::new("cluster", name).skip("a manager is checked by address only"));
         }
     }
-    checks.extend(setup.peers.iter().flat_map(|peer| results.checks(peer)));
+    checks.extend(setup.peers.iter().flat_map(|peer| results.check_peer(peer)));
     checks
 }
 
@@ -81,10 +81,11 @@ async fn probe_paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, 
 
 /// Whether the underlay device, or a device below it, has an XDP program. A program left by a stopped heddle would drop probe replies.
 fn has_xdp_program(setup: &Setup) -> Option<bool> {
-    let name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
+    let underlay_name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
     let mut netlink = Netlink::open().ok()?;
     let links = netlink.links().ok()?;
-    let mut pending_links: Vec<_> = links.iter().filter(|link| link.name == *name).collect();
+    let mut pending_links: Vec<_> =
+        links.iter().filter(|link| link.name == *underlay_name).collect();
     while let Some(link) = pending_links.pop() {
         if netlink.xdp(link.index).ok()?.is_some() {
             return Some(true);
@@ -99,7 +100,7 @@ fn has_xdp_program(setup: &Setup) -> Option<bool> {
 
 /// Pings the peers, unless a daemon runs and does so itself. Returns, for each peer that replies, whether it
 /// also replies to full-MTU requests. The result is empty without `CAP_NET_RAW`.
-async fn echo_results(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
+async fn ping_all_peers(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
     let echo_params = setup.underlay.zip(setup.peers.first()).filter(|_| !daemon.is_running());
     let Some((source, first_peer)) = echo_params else { return HashMap::new() };
     let peers: Vec<_> = setup.peers.iter().map(|peer| peer.address).collect();
@@ -107,7 +108,7 @@ async fn echo_results(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
 }
 
 impl ProbeResults<'_> {
-    fn checks(&self, peer: &Peer) -> Vec<Check> {
+    fn check_peer(&self, peer: &Peer) -> Vec<Check> {
         let new_check = |check| Check::new(check, &peer.name);
         let gossip_check = |is_alive| match is_alive {
             true => new_check("gossip").ok("alive, as seen directly or through other members"),
@@ -141,7 +142,7 @@ impl ProbeResults<'_> {
             Err(error) if probes::is_local_resource_error(error) => check.skip(error),
             // A refused connection is expected during first setup, when the peer may not run heddle yet either.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => check.problem(
-                self.is_running,
+                self.daemon_runs,
                 format!("{to} refuses TCP connections"),
                 format!("start heddle there, or {advice}"),
             ),
@@ -157,7 +158,7 @@ impl ProbeResults<'_> {
         let Some(PathResult { network, outcome, .. }) = self.path_result(peer, encrypted) else {
             return check.skip(match self.paths {
                 Err(reason) => reason,
-                Ok(_) if self.is_running => NO_SHARED_NETWORK,
+                Ok(_) if self.daemon_runs => NO_SHARED_NETWORK,
                 Ok(_) if encrypted => "ESP probes need the keys of a running heddle",
                 Ok(_) => NO_CONFIGURED_NETWORK,
             });
@@ -214,8 +215,8 @@ impl ProbeResults<'_> {
             return check
                 .ok(format!("packets of {mtu} bytes in network `{network}` reach the peer"));
         }
-        let daemon_result = peer.path_mtu.map(|_| low_mtu.is_none());
-        match daemon_result.or_else(|| self.echo_results.get(&peer.address).copied()) {
+        let daemon_mtu_ok = peer.path_mtu.map(|_| low_mtu.is_none());
+        match daemon_mtu_ok.or_else(|| self.echo_results.get(&peer.address).copied()) {
             Some(true) => check.ok(format!("ICMP echo of {mtu} bytes passes")),
             Some(false) => check.fail(format!("ICMP echo of {mtu} bytes is lost"), fix),
             None => check.skip("there is no answer to a tunnel probe or to ICMP echo"),
@@ -233,7 +234,7 @@ mod tests {
     use crate::Status::{self, Failed, Skipped, Warning};
 
     /// Runs the checks of one peer, and returns the statuses of its `vxlan` and `mtu` checks.
-    fn check_statuses(outcome: Option<Outcome>, path_mtu: Option<u16>) -> Vec<Status> {
+    fn peer_statuses(outcome: Option<Outcome>, path_mtu: Option<u16>) -> Vec<Status> {
         let peer = Peer {
             name: "b".to_owned(),
             address: [192, 0, 2, 12].into(),
@@ -253,22 +254,22 @@ mod tests {
         let paths = Ok(path.iter().map(|path| (path.key(), path)).collect());
         let (echo_results, tcp_results) = Default::default();
         let results =
-            ProbeResults { paths, echo_results, tcp_results, vxlan_port: 4789, is_running: true };
-        results.checks(&peer).iter().map(|check| check.status).collect()
+            ProbeResults { paths, echo_results, tcp_results, vxlan_port: 4789, daemon_runs: true };
+        results.check_peer(&peer).iter().map(|check| check.status).collect()
     }
 
     #[test]
     fn tunnel_check_passes_only_if_a_probe_is_answered() {
-        assert_eq!(check_statuses(None, None), [Skipped, Skipped]);
-        assert_eq!(check_statuses(Some(Outcome::Lost), None), [Failed, Skipped]);
-        assert_eq!(check_statuses(Some(Outcome::Unconfirmed), None), [Warning, Skipped]);
-        assert_eq!(check_statuses(Some(Outcome::FullSize), None), [Status::Ok, Status::Ok]);
+        assert_eq!(peer_statuses(None, None), [Skipped, Skipped]);
+        assert_eq!(peer_statuses(Some(Outcome::Lost), None), [Failed, Skipped]);
+        assert_eq!(peer_statuses(Some(Outcome::Unconfirmed), None), [Warning, Skipped]);
+        assert_eq!(peer_statuses(Some(Outcome::FullSize), None), [Status::Ok, Status::Ok]);
     }
 
     #[test]
     fn mtu_check_prefers_tunnel_probes_to_icmp_echo() {
-        assert_eq!(check_statuses(None, Some(1500)), [Skipped, Status::Ok]);
-        assert_eq!(check_statuses(None, Some(1400)), [Skipped, Failed]);
-        assert_eq!(check_statuses(Some(Outcome::ShortOnly), Some(1500)), [Status::Ok, Failed]);
+        assert_eq!(peer_statuses(None, Some(1500)), [Skipped, Status::Ok]);
+        assert_eq!(peer_statuses(None, Some(1400)), [Skipped, Failed]);
+        assert_eq!(peer_statuses(Some(Outcome::ShortOnly), Some(1500)), [Status::Ok, Failed]);
     }
 }

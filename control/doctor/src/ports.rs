@@ -99,15 +99,20 @@ pub(crate) fn required_ports(
         ports.push(Port { is_tcp, is_required, ..port });
     };
     if let Some(underlay) = &model.underlay {
-        let socket = |port| SocketAddr::new(underlay.address, port);
+        let socket_at = |port| SocketAddr::new(underlay.address, port);
         let has_overlay = model.networks.values().any(|network| network.vni.is_some());
         let encrypts = model.networks.values().any(|network| network.spec.is_encrypted());
         if !uses_af_xdp {
-            add(Purpose::Vxlan, false, socket(underlay.spec.vxlan_port), has_overlay);
-            add(Purpose::Esp, false, socket(esp::UDP_PORT), encrypts);
+            add(Purpose::Vxlan, false, socket_at(underlay.spec.vxlan_port), has_overlay);
+            add(Purpose::Esp, false, socket_at(esp::UDP_PORT), encrypts);
         }
         let exchanges_keys = model.peers.values().any(|peer| peer.spec.fingerprint.is_some());
-        add(Purpose::KeyExchange, true, socket(config.encryption.port), encrypts && exchanges_keys);
+        add(
+            Purpose::KeyExchange,
+            true,
+            socket_at(config.encryption.port),
+            encrypts && exchanges_keys,
+        );
         let cluster = config.cluster.address(underlay.address);
         for is_tcp in [true, false] {
             add(Purpose::Cluster, is_tcp, cluster, is_member || !config.cluster.join.is_empty());
@@ -151,10 +156,10 @@ pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
         let fix = format!("stop that program, or {}", port.purpose.reconfiguration_advice());
         check.problem(port.is_required, format!("needed for {purpose}, but used by {owner}"), fix)
     };
-    let count: usize =
+    let free_count: usize =
         free_ports.iter().map(|port| usize::from(port.last.saturating_sub(port.first)) + 1).sum();
-    let summary = Check::new("port", "published").ok(format!("{count} without a conflict"));
-    listed_ports.into_iter().map(check_port).chain((count > 0).then_some(summary)).collect()
+    let summary = Check::new("port", "published").ok(format!("{free_count} without a conflict"));
+    listed_ports.into_iter().map(check_port).chain((free_count > 0).then_some(summary)).collect()
 }
 
 impl Port {
@@ -277,8 +282,8 @@ mod tests {
     #[test]
     fn own_sockets_are_not_reported_as_port_conflicts() {
         let listener = TcpListener::bind("127.0.0.67:0").unwrap();
-        let number = listener.local_addr().unwrap().port();
-        let mut ports = [tcp_range(Some("127.0.0.67"), number, number)];
+        let port = listener.local_addr().unwrap().port();
+        let mut ports = [tcp_range(Some("127.0.0.67"), port, port)];
         find_conflicts(&mut ports, "");
         assert_eq!(ports[0].taken_by, None);
     }

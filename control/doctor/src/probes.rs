@@ -42,7 +42,7 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
         senders.insert(path.peer.id, open_sender(local.ip())?);
         by_address.insert(path.peer.spec.address, (path.peer.id, path.network.id));
     }
-    let send = |path: &Path, frame: Vec<u8>| {
+    let send_probe = |path: &Path, frame: Vec<u8>| {
         let header = vxlan::Header::new(path.network.vni.ok_or(Outcome::NoRoute)?);
         // The socket is connected, so that an ICMP error is reported by the next send.
         let socket = &senders[&path.peer.id];
@@ -54,12 +54,12 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
     };
     let (mut probes, mut rx_counts) = (Probes::new(paths), HashMap::<PortId, u64>::new());
     let mut buffer = [0; 160];
-    while probes.tick(send) {
+    while probes.tick(send_probe) {
         sleep(TICK).await;
         for _ in 0..MAX_READS_PER_TICK {
             let Ok((length, from)) = receiver.socket.recv_from(&mut buffer) else { break };
             let Some(&(peer, segment)) = by_address.get(&from.ip()) else { continue };
-            let payload = receiver.payload(&buffer[..length]).unwrap_or_default();
+            let payload = receiver.udp_payload(&buffer[..length]).unwrap_or_default();
             let Ok((_, frame)) = vxlan::Header::ref_from_prefix(payload) else {
                 continue;
             };
@@ -97,7 +97,7 @@ impl Receiver {
     }
 
     /// Extracts the UDP payload; `None` for another port's datagram. Packets from a raw socket include the UDP and IPv4 headers.
-    fn payload<'p>(&self, packet: &'p [u8]) -> Option<&'p [u8]> {
+    fn udp_payload<'p>(&self, packet: &'p [u8]) -> Option<&'p [u8]> {
         if !self.is_raw {
             return Some(packet);
         }

@@ -23,9 +23,9 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
         let file_check = || Check::new("resolver", ResolvConf::PATH);
         match ResolvConf::read(ResolvConf::PATH) {
             Ok(conf) => {
-                let lines = conf.unusable.iter().take(MAX_REPORTED_LINES);
+                let bad_lines = conf.unusable.iter().take(MAX_REPORTED_LINES);
                 checks.extend(
-                    lines.map(|line| file_check().warn(line, "correct or remove the line")),
+                    bad_lines.map(|line| file_check().warn(line, "correct or remove the line")),
                 );
                 servers = conf.servers;
             }
@@ -40,7 +40,7 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
             servers.push(*server);
         }
     }
-    let responses = join_all(servers.iter().copied().map(query)).await;
+    let responses = join_all(servers.iter().copied().map(query_rcode)).await;
     let results = || servers.iter().copied().zip(&responses);
     let working_servers = results().filter(|(_, response)| matches!(response, Ok(0 | 3)));
     let working_servers: Vec<_> = working_servers.map(|(server, _)| server).collect();
@@ -79,7 +79,7 @@ fn check_response(server: SocketAddr, response: &io::Result<u8>, is_fallback: bo
 }
 
 /// The RCODE of the server's response.
-async fn query(server: SocketAddr) -> io::Result<u8> {
+async fn query_rcode(server: SocketAddr) -> io::Result<u8> {
     let socket = UdpSocket::bind((config::service::unspecified(server.is_ipv4()), 0)).await?;
     socket.connect(server).await?;
     for _ in 0..QUERY_ATTEMPTS {

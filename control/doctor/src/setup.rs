@@ -164,8 +164,8 @@ impl Setup {
         let xdp_io = xdp_io.filter(|io| io.starts_with("af_xdp")).zip(underlay);
         let vxlan_on_xdp = xdp_io.is_some() && !has_kernel_vxlan;
         if let Some((io, underlay)) = xdp_io {
-            let bypass = describe_bypass(underlay, vxlan_on_xdp);
-            *io += &format!("; {bypass} the host's firewall and IPsec policies");
+            let bypass_text = describe_bypass(underlay, vxlan_on_xdp);
+            *io += &format!("; {bypass_text} the host's firewall and IPsec policies");
         }
         Self {
             is_assumed: false,
@@ -213,10 +213,11 @@ impl Setup {
         let (link, prefix) = (config.outside.device_name(), config.outside.device_prefix());
         let is_bridge =
             |name: &str| config.networks.iter().any(|network| network.bridge() == Some(name));
-        let is_own = |name: &str| name == link || name.starts_with(&prefix) || is_bridge(name);
-        let foreign_routes = routes::foreign_prefixes(is_own, Some(&candidates))?;
-        let choice = routes::choose(&candidates, &BTreeMap::new(), &foreign_routes, &peers);
-        setup.note_unrouted(|candidate| choice.conflicts.get(candidate));
+        let is_own_device =
+            |name: &str| name == link || name.starts_with(&prefix) || is_bridge(name);
+        let foreign_routes = routes::foreign_prefixes(is_own_device, Some(&candidates))?;
+        let route_choice = routes::choose(&candidates, &BTreeMap::new(), &foreign_routes, &peers);
+        setup.note_unrouted(|candidate| route_choice.conflicts.get(candidate));
         if is_assumed {
             setup.host_device = Some(config.outside.device_name());
         }
@@ -278,9 +279,9 @@ impl Network {
 
 /// A phrase such as "VXLAN, ESP bypass", which lists the traffic that AF_XDP on the underlay receives before the kernel's firewall.
 fn describe_bypass(underlay: &Underlay, vxlan_on_xdp: bool) -> String {
-    let mut kinds = if vxlan_on_xdp { vec!["VXLAN", "ESP"] } else { vec!["ESP"] };
-    kinds.extend(underlay.spec.direct_return.then_some("published ports"));
-    format!("{} {}", kinds.join(", "), if kinds.len() == 1 { "bypasses" } else { "bypass" })
+    let mut traffic = if vxlan_on_xdp { vec!["VXLAN", "ESP"] } else { vec!["ESP"] };
+    traffic.extend(underlay.spec.direct_return.then_some("published ports"));
+    format!("{} {}", traffic.join(", "), if traffic.len() == 1 { "bypasses" } else { "bypass" })
 }
 
 /// The configuration assumed for a host without a configuration file: the defaults, with the default route's device as the underlay.
@@ -288,9 +289,9 @@ pub fn assumed_config() -> Config {
     let with_underlay = || {
         let mut netlink = Netlink::open().ok()?;
         let routes = netlink.host_routes().ok()?;
-        let index =
+        let ifindex =
             routes.iter().filter(|route| route.prefix.1 == 0).find_map(|route| route.device)?;
-        let device = netlink.link_at(index).ok()??.name;
+        let device = netlink.link_at(ifindex).ok()??.name;
         Config::parse(&format!("[underlay]\ndevice = {device:?}"), "defaults").ok()
     };
     with_underlay().unwrap_or_default()
@@ -347,8 +348,8 @@ mod tests {
             ("", "af_xdp, zero-copy", true, Some("ESP bypasses")),
             ("", "udp", true, None),
         ] {
-            let text = format!("[underlay]\ndevice = \"lo\"\naddress = \"192.0.2.11\"\n{key}\n");
-            let config = Config::parse(&text, "test").unwrap();
+            let toml = format!("[underlay]\ndevice = \"lo\"\naddress = \"192.0.2.11\"\n{key}\n");
+            let config = Config::parse(&toml, "test").unwrap();
             let (name, kind) = ("lo".to_owned(), "underlay".to_owned());
             let device = Device { name, kind, io: Some(io.to_owned()), problem: None };
             let model = plan(&config).unwrap();

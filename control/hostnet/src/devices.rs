@@ -55,13 +55,13 @@ impl Devices {
         let mut netlink = Netlink::open()?;
         let links: HashMap<_, _> =
             netlink.links()?.into_iter().map(|link| (link.name.clone(), link)).collect();
-        let mut addresses = HashMap::<u32, BTreeSet<IpNet>>::new();
+        let mut ips_by_link = HashMap::<u32, BTreeSet<IpNet>>::new();
         for (index, (address, length)) in netlink.all_addresses()? {
-            addresses.entry(index).or_default().extend(IpNet::new(address, length));
+            ips_by_link.entry(index).or_default().extend(IpNet::new(address, length));
         }
-        let mut routes = HashMap::<_, usize>::new();
+        let mut route_counts = HashMap::<_, usize>::new();
         for route in netlink.host_routes()? {
-            *routes.entry((route.device, route.prefix)).or_default() += 1;
+            *route_counts.entry((route.device, route.prefix)).or_default() += 1;
         }
         let (mut previous, mut result) = (std::mem::take(&mut self.applied), Ok(()));
         for (device, link) in
@@ -69,12 +69,13 @@ impl Devices {
         {
             let applied = previous.remove(&device.name).filter(|(index, _)| *index == link.index);
             let is_new = applied.is_none_or(|(_, state)| state.as_ref() != Some(device));
-            let existing = addresses.remove(&link.index).unwrap_or_default();
+            let current_ips = ips_by_link.remove(&link.index).unwrap_or_default();
             let outcome =
-                self.configure_device(&mut netlink, device, link, &existing, is_new, has_rules);
+                self.configure_device(&mut netlink, device, link, &current_ips, is_new, has_rules);
             let outcome = outcome.and_then(|()| {
-                let count =
-                    |address: &IpNet| routes.get(&(Some(link.index), to_prefix(address.trunc())));
+                let count = |address: &IpNet| {
+                    route_counts.get(&(Some(link.index), to_prefix(address.trunc())))
+                };
                 let addresses = device.addresses.iter().filter(|address| address.addr().is_ipv4());
                 addresses.filter(|address| count(address) < Some(&2)).try_for_each(|address| {
                     let subnet = to_prefix(address.trunc());
@@ -86,7 +87,7 @@ impl Devices {
             result = result.and(outcome);
         }
         for (index, _) in previous.into_values() {
-            let old_addresses = addresses.remove(&index).unwrap_or_default();
+            let old_addresses = ips_by_link.remove(&index).unwrap_or_default();
             result = result.and(self.remove_addresses(&mut netlink, index, old_addresses.iter()));
         }
         result
@@ -168,12 +169,12 @@ impl Devices {
         address: IpAddr,
         mac: Option<MacAddr>,
     ) -> Result<(), Error> {
-        let entries = self.neighbors.entry(device.to_owned()).or_default();
+        let neighbors = self.neighbors.entry(device.to_owned()).or_default();
         match mac {
-            Some(mac) => entries.insert(address, mac),
-            None => entries.remove(&address),
+            Some(mac) => neighbors.insert(address, mac),
+            None => neighbors.remove(&address),
         };
-        if entries.is_empty() {
+        if neighbors.is_empty() {
             self.neighbors.remove(device);
         }
         let Some((index, Some(state))) = self.applied.get(device) else { return Ok(()) };

@@ -89,8 +89,8 @@ pub(crate) fn foreign_nat_table(
     if let Some(rule) = rules.find(|rule| rule.expressions.iter().any(is_nat)) {
         return Some(rule.chain.table);
     }
-    let list = if is_v4 { "ip_tables_names" } else { "ip6_tables_names" };
-    let legacy_tables = fs::read_to_string(format!("/proc/thread-self/net/{list}")).ok()?;
+    let proc_file = if is_v4 { "ip_tables_names" } else { "ip6_tables_names" };
+    let legacy_tables = fs::read_to_string(format!("/proc/thread-self/net/{proc_file}")).ok()?;
     legacy_tables.lines().any(|table| table == "nat").then(|| "nat (iptables-legacy)".to_owned())
 }
 

@@ -12,7 +12,7 @@ use crate::Setup;
 use crate::ruleset::to_prefix;
 
 /// Restores the MAC address, which udev may replace, and sets the device up. Returns its index.
-pub(crate) fn restore(netlink: &mut Netlink, setup: &Setup) -> Result<Option<u32>, Error> {
+pub(crate) fn restore_link(netlink: &mut Netlink, setup: &Setup) -> Result<Option<u32>, Error> {
     let Some(link) = netlink.link(&setup.device)? else { return Ok(None) };
     if link.mac != setup.mac {
         netlink.set_mac(link.index, setup.mac)?;
@@ -25,7 +25,7 @@ pub(crate) fn restore(netlink: &mut Netlink, setup: &Setup) -> Result<Option<u32
 }
 
 /// Applies the addresses and routes of one IP version.
-pub(crate) fn configure(
+pub(crate) fn configure_ip(
     netlink: &mut Netlink,
     index: u32,
     setup: &Setup,
@@ -65,8 +65,9 @@ fn desired_state(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Pref
     let Some(transit) = setup.transit(is_v4) else { return Default::default() };
     let subnets = || setup.subnets.iter().filter(|subnet| subnet.gateway.is_ipv4() == is_v4);
     let gateways = subnets().map(|subnet| to_prefix(subnet.gateway.into()));
-    let targets = setup.placeholders().into_iter().filter(|target| target.is_ipv4() == is_v4);
-    let targets = targets.map(|target| (to_prefix(target.into()), transit.host.addr()));
+    let placeholder_ips =
+        setup.placeholders().into_iter().filter(|target| target.is_ipv4() == is_v4);
+    let targets = placeholder_ips.map(|target| (to_prefix(target.into()), transit.host.addr()));
     let routes = subnets().flat_map(|subnet| {
         let destinations = match setup.bridged.iter().find(|other| other.prefix == subnet.prefix) {
             Some(bridged) => bridged.endpoints.iter().copied().map(IpNet::from).collect(),

@@ -98,14 +98,14 @@ impl Networks {
 
     /// The DNAT target of a new connection to a local address.
     pub fn target(&self, setup: &Setup, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
-        self.forward(setup, protocol, to)?.target(to)
+        self.forward(setup, protocol, to)?.dnat_target(to)
     }
 
     /// The published port that matches a local address and port.
     pub(crate) fn forward(&self, setup: &Setup, protocol: u8, to: SocketAddr) -> Option<&Forward> {
         let forward =
             self.forwards.iter().find(|forward| forward.publication.contains(protocol, to));
-        forward.filter(|_| !setup.is_exempt(protocol, to))
+        forward.filter(|_| !setup.is_dnat_exempt(protocol, to))
     }
 }
 
@@ -130,9 +130,9 @@ impl Forward {
     }
 
     /// The DNAT target for a connection to `to`, whose port is one of the published ports.
-    pub(crate) fn target(&self, to: SocketAddr) -> Option<SocketAddr> {
+    pub(crate) fn dnat_target(&self, to: SocketAddr) -> Option<SocketAddr> {
         let target = self.dnat_sockets().find(|socket| socket.is_ipv4() == to.is_ipv4())?;
-        let offset = to.port().checked_sub(*self.publication.ports.start())?;
-        Some(SocketAddr::new(target.ip(), target.port().checked_add(offset)?))
+        let port_offset = to.port().checked_sub(*self.publication.ports.start())?;
+        Some(SocketAddr::new(target.ip(), target.port().checked_add(port_offset)?))
     }
 }

@@ -35,8 +35,8 @@ impl Record {
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let netns = fs::read_link("/proc/thread-self/ns/net").unwrap_or_default();
         let scope = format!("{} {}", boot_id.trim(), netns.display());
-        let record = fs::read(directory.join(FILE_NAME)).ok();
-        let record = record.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        let json = fs::read(directory.join(FILE_NAME)).ok();
+        let record = json.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
         let has_no_record = record.is_none();
         let record = record.unwrap_or(Self { shared: Some(BTreeSet::new()), ..Self::default() });
         let networks =

@@ -87,15 +87,15 @@ pub fn choose(
     let mut choice = Choice::default();
     for candidate in ranked {
         let prefix = candidate.prefix;
-        let route = foreign.iter().find(|route| overlaps(**route, prefix));
+        let foreign_route = foreign.iter().find(|route| overlaps(**route, prefix));
         let find_peer = || peers.iter().find(|peer| prefix.contains(*peer));
         let find_network = || {
             // Routed subnets are disjoint, so only the candidate's predecessor and successor in sort order can overlap it.
-            let neighbors =
+            let adjacent_routes =
                 [choice.routed.range(..prefix).next_back(), choice.routed.range(prefix..).next()];
-            neighbors.into_iter().flatten().find(|(other, _)| overlaps(**other, prefix))
+            adjacent_routes.into_iter().flatten().find(|(other, _)| overlaps(**other, prefix))
         };
-        let conflict = route
+        let conflict = foreign_route
             .map(|route| Conflict::Route(*route))
             .or_else(|| Some(Conflict::Peer(*find_peer()?)))
             .or_else(|| {

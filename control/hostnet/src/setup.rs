@@ -89,12 +89,12 @@ pub struct Publication {
 impl Setup {
     /// Whether packets of an IP version have to be forwarded.
     pub fn forwards(&self, is_v4: bool) -> bool {
-        let is_reachable = |publication: &Publication| {
+        let needs_forwarding = |publication: &Publication| {
             publication.dnat_targets().any(|target| target.is_ipv4() == is_v4)
                 && !publication.address.is_some_and(|address| address.is_loopback())
         };
         self.transit(is_v4).is_some_and(|transit| transit.has_egress)
-            || self.publications.iter().any(is_reachable)
+            || self.publications.iter().any(needs_forwarding)
     }
 
     /// The placeholder DNAT addresses of all published ports.
@@ -109,15 +109,16 @@ impl Setup {
     /// The placeholder address to which a new connection to the local address `to` is DNATed.
     pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
         let publications = self.publications.iter().filter(|ports| ports.contains(protocol, to));
-        let mut targets = publications.flat_map(Publication::dnat_targets);
-        targets.find(|target| target.is_ipv4() == to.is_ipv4() && !self.is_exempt(protocol, to))
+        let mut dnat_ips = publications.flat_map(Publication::dnat_targets);
+        dnat_ips
+            .find(|target| target.is_ipv4() == to.is_ipv4() && !self.is_dnat_exempt(protocol, to))
     }
 
     /// The proxy port to which a new connection to the local address `to` is redirected, if DNAT cannot serve it.
     pub(crate) fn redirect_port(&self, protocol: u8, to: SocketAddr) -> Option<u16> {
         let range = self.redirected.iter().find(|range| range.contains(protocol, to))?;
-        let first = *range.ports.start();
-        (first != to.port() && !self.is_exempt(protocol, to)).then_some(first)
+        let proxy_port = *range.ports.start();
+        (proxy_port != to.port() && !self.is_dnat_exempt(protocol, to)).then_some(proxy_port)
     }
 
     /// The proxy's listening ports for redirected port ranges: the first port of each range.
@@ -126,7 +127,7 @@ impl Setup {
     }
 
     /// Whether a local program listens at `to`, which exempts it from DNAT.
-    pub(crate) fn is_exempt(&self, protocol: u8, to: SocketAddr) -> bool {
+    pub(crate) fn is_dnat_exempt(&self, protocol: u8, to: SocketAddr) -> bool {
         self.exempt.iter().any(|&(number, socket)| {
             (number, socket.port()) == (protocol, to.port()) && bind_covers(socket.ip(), to.ip())
         })
@@ -135,11 +136,11 @@ impl Setup {
 
 impl Publication {
     pub(crate) fn contains(&self, protocol: u8, to: SocketAddr) -> bool {
-        let has_address =
+        let covers_ip =
             |ip: IpAddr| ip == to.ip() || ip.is_unspecified() && ip.is_ipv4() == to.is_ipv4();
         self.protocol == protocol
             && self.ports.contains(&to.port())
-            && self.address.is_none_or(has_address)
+            && self.address.is_none_or(covers_ip)
     }
 
     /// Whether a socket that is bound to `at` would receive some of the publication's traffic.
@@ -152,9 +153,9 @@ impl Publication {
 
     /// The DNAT addresses in the IP versions for which the ports are published. NAT cannot change a packet's IP version.
     pub(crate) fn dnat_targets(&self) -> impl Iterator<Item = IpAddr> {
-        let is_published =
+        let serves_family =
             |target: &IpAddr| self.address.is_none_or(|ip| ip.is_ipv4() == target.is_ipv4());
-        self.targets.iter().copied().filter(is_published)
+        self.targets.iter().copied().filter(serves_family)
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) struct Changes {
     /// The NAT rules were replaced.
     pub rules: bool,
     /// The placeholder addresses of the previous rules.
-    pub placeholders: BTreeSet<IpAddr>,
+    pub old_dnat_ips: BTreeSet<IpAddr>,
     /// The published ports that were removed or have a new target.
     pub old_forwards: Vec<Forward>,
     /// The proxy ports to which the previous rules redirected clients.
@@ -34,7 +34,7 @@ pub(crate) struct Changes {
 impl Changes {
     /// Records the DNAT targets and proxy ports of a setup.
     pub(crate) fn record_targets(&mut self, setup: &Setup) {
-        self.placeholders.extend(setup.placeholders());
+        self.old_dnat_ips.extend(setup.placeholders());
         self.proxy_ports.extend(setup.proxy_ports());
     }
 
@@ -75,9 +75,9 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
             let subnets = device.addresses.iter().map(IpNet::trunc);
             subnets.filter(|subnet| device.routing.translates(subnet.addr().is_ipv4()))
         });
-        let link = setup.transits.iter().map(|transit| transit.heddle.into());
+        let transit_ips = setup.transits.iter().map(|transit| transit.heddle.into());
         let mut snat_subnets: Vec<_> =
-            setup.subnets.iter().map(|net| net.prefix).chain(subnets).chain(link).collect();
+            setup.subnets.iter().map(|net| net.prefix).chain(subnets).chain(transit_ips).collect();
         snat_subnets.sort_unstable();
         let forward_cache = HashMap::new();
         Self { changes, setup, networks, snat_subnets, is_local, port_is_published, forward_cache }
@@ -122,7 +122,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
                 || !is_proxied
                     && self
                         .find_forward(entry)
-                        .is_some_and(|forward| forward.target(destination).is_some()))
+                        .is_some_and(|forward| forward.dnat_target(destination).is_some()))
             && (self.is_local)(destination.ip())
     }
 
@@ -131,18 +131,19 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     fn has_old_target(&mut self, entry: &Entry) -> bool {
         let (destination, responder) = (entry.original[1], entry.reply[0]);
         let forward = self.find_forward(entry);
-        if self.changes.placeholders.contains(&responder.ip()) {
+        if self.changes.old_dnat_ips.contains(&responder.ip()) {
             return !forward
                 .is_some_and(|forward| forward.publication.targets.contains(&responder.ip()));
         }
         let has_created_entry = |old: &Forward| {
             old.publication.contains(entry.protocol, destination)
-                && old.target(destination) == Some(responder)
+                && old.dnat_target(destination) == Some(responder)
         };
         self.changes.old_forwards.iter().any(has_created_entry)
             && (self.is_local)(destination.ip())
             && forward.is_none_or(|forward| {
-                entry.protocol == protocol::UDP && forward.target(destination) != Some(responder)
+                entry.protocol == protocol::UDP
+                    && forward.dnat_target(destination) != Some(responder)
             })
     }
 
@@ -154,9 +155,9 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     }
 
     fn is_masqueraded(&self, address: IpAddr) -> bool {
-        let lower_subnets = &self.snat_subnets
+        let preceding = &self.snat_subnets
             [..self.snat_subnets.partition_point(|subnet| subnet.addr() <= address)];
-        lower_subnets.last().is_some_and(|subnet| subnet.contains(&address))
+        preceding.last().is_some_and(|subnet| subnet.contains(&address))
     }
 
     /// Whether external hosts reach `address` without NAT. Conntrack may then have mistaken a reply for the first packet of a flow.
@@ -177,10 +178,10 @@ mod tests {
     use super::*;
     use crate::{Publication, RoutedSubnet};
 
-    const TARGET: [u8; 4] = [240, 0, 0, 0];
+    const DNAT_IP: [u8; 4] = [240, 0, 0, 0];
 
     fn publication(ports: std::ops::RangeInclusive<u16>) -> Publication {
-        Publication { protocol: protocol::UDP, ports, address: None, targets: vec![TARGET.into()] }
+        Publication { protocol: protocol::UDP, ports, address: None, targets: vec![DNAT_IP.into()] }
     }
 
     fn is_stale(changes: &Changes, protocol: u8, status: u32, sockets: [&str; 3]) -> bool {
@@ -201,7 +202,7 @@ mod tests {
     #[test]
     fn only_entries_that_new_rules_would_translate_differently_are_stale() {
         let changes =
-            Changes { rules: true, placeholders: [TARGET.into()].into(), ..Changes::default() };
+            Changes { rules: true, old_dnat_ips: [DNAT_IP.into()].into(), ..Changes::default() };
         for (status, sockets, expected) in [
             (0, ["192.0.2.7:9", "192.0.2.1:53", "192.0.2.1:53"], true),
             (0, ["192.0.2.1:9", "192.0.2.7:53", "192.0.2.7:53"], false),
@@ -235,9 +236,9 @@ mod tests {
     #[test]
     fn connections_of_a_removed_endpoint_are_stale() {
         let changes = Changes { released_ips: [[10, 0, 9, 5].into()].into(), ..Changes::default() };
-        let egress = |from| {
+        let is_snat_stale = |from| {
             is_stale(&changes, protocol::TCP, status::SNAT, [from, "192.0.2.7:80", "192.0.2.7:80"])
         };
-        assert!(egress("10.0.9.5:9") && !egress("10.0.9.6:9"));
+        assert!(is_snat_stale("10.0.9.5:9") && !is_snat_stale("10.0.9.6:9"));
     }
 }

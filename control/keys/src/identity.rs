@@ -59,7 +59,7 @@ impl Identity {
         let file_error = |source| Error::File { path: path.clone(), source };
         match fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                write_private(directory, FILE_NAME, &generate()?).map_err(file_error)?;
+                write_private(directory, FILE_NAME, &generate_pem()?).map_err(file_error)?;
             }
             metadata => {
                 let mode = metadata.map_err(file_error)?.permissions().mode() & 0o777;
@@ -68,8 +68,8 @@ impl Identity {
                 }
             }
         }
-        let text = Zeroizing::new(fs::read(&path).map_err(file_error)?);
-        Self::parse(&text).map_err(|detail| Error::Damaged { path, detail })
+        let pem = Zeroizing::new(fs::read(&path).map_err(file_error)?);
+        Self::from_pem(&pem).map_err(|detail| Error::Damaged { path, detail })
     }
 
     /// The fingerprint that peers pin for this host.
@@ -77,7 +77,7 @@ impl Identity {
         self.fingerprint
     }
 
-    fn parse(text: &[u8]) -> Result<Self, String> {
+    fn from_pem(text: &[u8]) -> Result<Self, String> {
         let certificate = CertificateDer::from_pem_slice(text).map_err(|e| e.to_string())?;
         let key = PrivateKeyDer::from_pem_slice(text).map_err(|e| e.to_string())?;
         let key = any_supported_type(&Zeroizing::new(key)).map_err(|e| e.to_string())?;
@@ -103,7 +103,7 @@ pub fn fingerprint(certificate: &[u8]) -> Fingerprint {
 
 /// Generates a certificate and its key. Subject and validity are informational: peers check only the
 /// fingerprint.
-fn generate() -> Result<Zeroizing<String>, rcgen::Error> {
+fn generate_pem() -> Result<Zeroizing<String>, rcgen::Error> {
     let key = Zeroizing::new(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?);
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "heddle");
@@ -136,8 +136,8 @@ mod tests {
     fn fingerprint_is_sha256_of_the_der_certificate() {
         let directory = tempfile::tempdir().unwrap();
         let identity = Identity::open(directory.path()).unwrap();
-        let text = fs::read(directory.path().join(FILE_NAME)).unwrap();
-        let der = CertificateDer::from_pem_slice(&text).unwrap();
+        let pem = fs::read(directory.path().join(FILE_NAME)).unwrap();
+        let der = CertificateDer::from_pem_slice(&pem).unwrap();
         assert_eq!(identity.fingerprint(), fingerprint(&der));
         let expected = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!(fingerprint(b"abc").to_string(), expected);
@@ -148,16 +148,17 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(FILE_NAME);
         Identity::open(directory.path()).unwrap();
-        let text = fs::read_to_string(&path).unwrap();
+        let pem = fs::read_to_string(&path).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         let result = Identity::open(directory.path());
         assert!(matches!(result, Err(Error::Exposed { mode: 0o640, .. })), "{result:?}");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        let other_pem = generate().unwrap();
-        let key_at = text.find("-----BEGIN PRIVATE").unwrap();
+        let other_pem = generate_pem().unwrap();
+        let key_start = pem.find("-----BEGIN PRIVATE").unwrap();
         let other_key = &other_pem[other_pem.find("-----BEGIN PRIVATE").unwrap()..];
-        let mismatched = [&text[..key_at], other_key].concat();
-        for damaged in ["", &text[..key_at], &text[key_at..], &text[..text.len() - 60], &mismatched]
+        let wrong_key_pem = [&pem[..key_start], other_key].concat();
+        for damaged in
+            ["", &pem[..key_start], &pem[key_start..], &pem[..pem.len() - 60], &wrong_key_pem]
         {
             fs::write(&path, damaged).unwrap();
             let result = Identity::open(directory.path());

@@ -100,7 +100,7 @@ struct Context {
     host: Host,
     policy: KeyPolicy,
     /// The SPIs of all negotiated inbound SAs.
-    spis: HashSet<Spi>,
+    inbound_spis: HashSet<Spi>,
     /// The SPIs of other inbound SAs, such as static ones.
     reserved_spis: HashSet<Spi>,
     has_address: bool,
@@ -116,7 +116,7 @@ impl Keyring {
             now: Duration::ZERO,
             host,
             policy: KeyPolicy::default(),
-            spis: HashSet::new(),
+            inbound_spis: HashSet::new(),
             reserved_spis: HashSet::new(),
             has_address: false,
             last_conn_id: 0,
@@ -230,15 +230,15 @@ impl Keyring {
     }
 
     fn reschedule(&mut self, id: PeerId, parameters_changed: bool, now: Duration) {
-        let start = self.reserve_handshake_time(now);
-        self.update_peer(id, now, |state, cx| state.reschedule(start, parameters_changed, cx));
+        let start_at = self.reserve_handshake_time(now);
+        self.update_peer(id, now, |state, cx| state.reschedule(start_at, parameters_changed, cx));
     }
 
     fn add_peer(&mut self, peer: Peer, now: Duration) {
-        let start = self.reserve_handshake_time(now);
+        let start_at = self.reserve_handshake_time(now);
         let state = match self.saved_peers.remove(&peer.fingerprint) {
             Some(saved) => PeerState::restored(peer, saved, &mut self.cx),
-            None => PeerState::new(peer, start),
+            None => PeerState::new(peer, start_at),
         };
         self.timers.insert((state.next_timeout(), peer.id));
         self.by_fingerprint.insert(peer.fingerprint, peer.id);
@@ -246,9 +246,9 @@ impl Keyring {
     }
 
     fn reserve_handshake_time(&mut self, now: Duration) -> Duration {
-        let start = self.next_handshake_time.max(now);
-        self.next_handshake_time = start + HANDSHAKE_SPACING;
-        start
+        let start_at = self.next_handshake_time.max(now);
+        self.next_handshake_time = start_at + HANDSHAKE_SPACING;
+        start_at
     }
 
     fn remove_peer(&mut self, id: PeerId, now: Duration) {
@@ -300,10 +300,12 @@ impl Context {
 
     /// Allocates a random unused inbound SPI below [`FIRST_FOREIGN_SPI`].
     fn allocate_spi(&mut self) -> Spi {
-        let Self { spis, reserved_spis, random, .. } = self;
+        let Self { inbound_spis, reserved_spis, random, .. } = self;
         loop {
             let spi = Spi::new(random() % FIRST_FOREIGN_SPI);
-            if let Some(spi) = spi.filter(|spi| !reserved_spis.contains(spi) && spis.insert(*spi)) {
+            if let Some(spi) =
+                spi.filter(|spi| !reserved_spis.contains(spi) && inbound_spis.insert(*spi))
+            {
                 return spi;
             }
         }

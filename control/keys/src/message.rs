@@ -99,27 +99,27 @@ mod tests {
             Message::Installed { spis, sending: None },
             Message::Sending(spi(256)),
         ];
-        let mut bytes = 0;
+        let mut total_len = 0;
         for message in messages {
             let line = message.encode();
-            bytes += line.len() as u64;
+            total_len += line.len() as u64;
             let (end, line) = line.split_last().unwrap();
             assert_eq!((*end, line.contains(&b'\n')), (b'\n', false));
             let line = str::from_utf8(line).unwrap();
             assert_eq!(Message::decode(line), Some(message), "{line}");
         }
-        assert!(bytes < MAX_BYTES_PER_CONNECTION, "{bytes}");
+        assert!(total_len < MAX_BYTES_PER_CONNECTION, "{total_len}");
     }
 
     #[test]
     fn out_of_range_values_are_rejected() {
-        let propose = r#"{"propose":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":1000,"udp_encap":true}}"#;
-        assert!(Message::decode(propose).is_some());
-        let message = Message::decode(&propose.replace("1000", "18446744073709551615"));
+        let propose_json = r#"{"propose":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":1000,"udp_encap":true}}"#;
+        assert!(Message::decode(propose_json).is_some());
+        let message = Message::decode(&propose_json.replace("1000", "18446744073709551615"));
         let Some(Message::Propose(params)) = message else { panic!("{message:?}") };
         assert_eq!(params.lifetime(), MAX_SA_LIFETIME);
         for (from, to) in [("2", "0"), ("2", "256"), ("128", "64"), ("propose", "accept")] {
-            let line = propose.replacen(from, to, 1);
+            let line = propose_json.replacen(from, to, 1);
             assert_eq!(Message::decode(&line), None, "{line}");
         }
         assert_eq!(Message::decode(r#"{"sending":255}"#), None, "a reserved SPI");

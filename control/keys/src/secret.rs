@@ -39,9 +39,9 @@ impl Secret {
     /// Derives the SA for one of `sender`'s workers and one of the receiver's SPIs.
     pub(crate) fn sa(&self, sender: Role, worker: WorkerId, spi: Spi, params: SaParameters) -> Sa {
         let SaParameters { cipher, udp_encap: in_udp, .. } = params;
-        let label = cipher.to_string();
-        let direction = [u8::from(sender == Role::Responder), worker.0];
-        let info = [HKDF_LABEL, &direction, &spi.to_u32().to_be_bytes(), label.as_bytes()];
+        let cipher_name = cipher.to_string();
+        let sender_id = [u8::from(sender == Role::Responder), worker.0];
+        let info = [HKDF_LABEL, &sender_id, &spi.to_u32().to_be_bytes(), cipher_name.as_bytes()];
         let mut material = Zeroizing::new(vec![0; KeyMaterial::length(cipher)]);
         Prk::new_less_safe(HKDF_SHA256, &*self.0)
             .expand(&info, OutputLength(material.len()))
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn every_sa_gets_a_distinct_key() {
-        let mut seen = HashSet::new();
+        let mut seen_keys = HashSet::new();
         for secret in [1, 2] {
             let secret = Secret(Zeroizing::new([secret; 32]));
             for sender in [Role::Initiator, Role::Responder] {
@@ -118,13 +118,13 @@ mod tests {
                             let params = SaParameters::new(cipher, 1, HOUR);
                             let material = secret.sa(sender, worker, spi, params).material;
                             assert_eq!(material.key().len(), cipher.key_length());
-                            assert!(seen.insert(material.key()[..16].to_vec()));
+                            assert!(seen_keys.insert(material.key()[..16].to_vec()));
                         }
                     }
                 }
             }
         }
-        assert_eq!(seen.len(), 2 * 2 * 2 * 3 * 3);
+        assert_eq!(seen_keys.len(), 2 * 2 * 2 * 3 * 3);
     }
 
     /// The values are from Python's `hmac`. If they change, hosts of two versions derive different keys.

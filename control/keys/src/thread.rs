@@ -65,7 +65,7 @@ pub struct Batch {
     pub peer: PeerId,
     /// The commands, in order.
     pub commands: Vec<Command>,
-    confirmation: Option<(ConnectionId, EventSender)>,
+    ack_to: Option<(ConnectionId, EventSender)>,
 }
 
 #[derive(Debug)]
@@ -150,12 +150,12 @@ impl Thread {
 impl Batch {
     /// A batch that reinstalls the SAs inherited from the previous process in a hot restart.
     pub fn inherited(peer: PeerId, commands: Vec<Command>) -> Self {
-        Self { peer, commands, confirmation: None }
+        Self { peer, commands, ack_to: None }
     }
 
     /// Confirms that all data plane workers have applied this batch. The key exchange continues only after this call.
     pub fn published(self) {
-        if let Some((conn, events)) = self.confirmation {
+        if let Some((conn, events)) = self.ack_to {
             let _ = events.send((conn, Event::Applied));
         }
     }
@@ -247,9 +247,9 @@ impl KeyExchangeIo {
             }
             Action::Close(conn) => _ = self.connections.remove(&conn),
             Action::Apply { peer, commands, conn } => {
-                let confirmation = conn.map(|conn| (conn, self.events.0.clone()));
+                let ack_to = conn.map(|conn| (conn, self.events.0.clone()));
                 // This fails only after the control thread has exited.
-                let _ = self.batch_sender.send(Batch { peer, commands, confirmation });
+                let _ = self.batch_sender.send(Batch { peer, commands, ack_to });
             }
             // A refusal is expected if the peer has no endpoint in the network, or has not learned of this host yet.
             Action::LogFailure(Peer { address, .. }, failure @ KeyExchangeError::Refused) => {
@@ -297,7 +297,7 @@ impl KeyExchangeIo {
 
     fn connect(&mut self, conn: ConnectionId, peer: Peer) {
         let to = SocketAddr::new(peer.address, self.port);
-        let (from, client) = (self.address, self.tls.client(peer.fingerprint));
+        let (from, client) = (self.address, self.tls.client_config(peer.fingerprint));
         self.spawn_connection(conn, async move {
             let connector = TlsConnector::from(client.map_err(tls_failure)?);
             let stream = connect_from(from, to).await;
@@ -346,15 +346,15 @@ impl KeyExchangeIo {
         let ((outbox, mut messages), events) = (unbounded_channel(), self.events.0.clone());
         self.connections.insert(conn, outbox);
         tokio::spawn(async move {
-            let report = |event| _ = events.send((conn, event));
+            let send_event = |event| _ = events.send((conn, event));
             let established = tokio::select! {
                 established = handshake => established,
                 // Nothing is sent on this channel before the handshake completes, so `recv` returns here only if the connection was
                 // cancelled.
                 _ = messages.recv() => return,
             };
-            if let Err(failure) = relay_messages(established, messages, report).await {
-                report(Event::Closed(failure));
+            if let Err(failure) = relay_messages(established, messages, send_event).await {
+                send_event(Event::Closed(failure));
             }
         });
     }

@@ -64,7 +64,7 @@ impl Tls {
     }
 
     /// A client configuration that accepts only the host with this fingerprint.
-    pub(crate) fn client(&self, peer: Fingerprint) -> Result<Arc<ClientConfig>, Error> {
+    pub(crate) fn client_config(&self, peer: Fingerprint) -> Result<Arc<ClientConfig>, Error> {
         self.endpoint.client(Arc::new(PinnedFingerprints(RwLock::new([peer].into()))))
     }
 }

@@ -66,9 +66,9 @@ impl AddressIndex {
 
     /// The endpoints and remotes that have a name or alias with the same hash as `name`. The caller must compare the names.
     fn hash_matches(&self, segment: SegmentId, name: &str) -> impl Iterator<Item = MacKey> {
-        let first = hashed_key(segment, name, MacAddr::default());
-        let keys = self.name_index.from(&first).map(|(key, ())| *key);
-        keys.take_while(move |key| (key.0, key.1) == (segment, first.1)).map(|key| (key.0, key.2))
+        let start = hashed_key(segment, name, MacAddr::default());
+        let keys = self.name_index.from(&start).map(|(key, ())| *key);
+        keys.take_while(move |key| (key.0, key.1) == (segment, start.1)).map(|key| (key.0, key.2))
     }
 
     fn insert_ips(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {

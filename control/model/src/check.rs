@@ -17,7 +17,7 @@ use ipnet::IpNet;
 use pipelines::tables::trunk::Tagging;
 
 use crate::{Desired, Endpoint, Inventory, Link, Model, PlanError, Uplink};
-pub use warnings::{obsolete_keys, rule_warnings, unknown_names, unresolved_references};
+pub use warnings::{obsolete_warnings, rule_warnings, unknown_names, unresolved_references};
 
 /// The result of planning a configuration on an empty host. `Display` prints the summary.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct Summary {
 ///
 /// All errors in the file, or else all planning errors, such as an exhausted subnet.
 pub fn check(path: &Path) -> Result<Summary, Report> {
-    let file = path.display().to_string();
+    let file_name = path.display().to_string();
     let (config, routings) = Config::load_with_routing(path)?;
     let (mut desired, mut skipped) = Desired::new(&config, &[]);
     desired.route(&routings);
@@ -59,9 +59,9 @@ pub fn check(path: &Path) -> Result<Summary, Report> {
             }
             _ => ("objects that can exist together", ""),
         };
-        Report::whole(&file, Kind::Conflict, lines.join("; "), expected, advice)
+        Report::whole(&file_name, Kind::Conflict, lines.join("; "), expected, advice)
     })?;
-    Ok(Summary { file, config, model: plan.next.model().clone() })
+    Ok(Summary { file: file_name, config, model: plan.next.model().clone() })
 }
 
 impl fmt::Display for Summary {
@@ -92,14 +92,14 @@ impl fmt::Display for Summary {
             let mut services = services.filter_map(|service| model.services.get(&service.name));
             services.try_for_each(|service| write_service(f, service))?;
         }
-        let warnings = [obsolete_keys(model), unresolved_references(model)].concat();
+        let warnings = [obsolete_warnings(model), unresolved_references(model)].concat();
         warnings.iter().try_for_each(|warning| writeln!(f, "\n{warning}"))
     }
 }
 
 fn pluralise(count: usize, noun: &str) -> String {
-    let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {noun}{plural}")
+    let suffix = if count == 1 { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
 }
 
 fn write_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
@@ -235,18 +235,18 @@ fn describe_attachment(network: &Network) -> String {
     let Some(Parent { device, io, lan, kind, .. }) = &network.parent else {
         return network.driver.to_string();
     };
-    let backend = match kind {
+    let mode_note = match kind {
         ParentKind::Bridge => return format!("bridge, with the Linux bridge {device}"),
         ParentKind::Ipvlan => " as ipvlan".to_owned(),
         ParentKind::Macvlan if *io == Io::Auto => String::new(),
         ParentKind::Macvlan => format!(" using {io}"),
     };
     match lan {
-        Lan::Untagged => format!("{}, untagged on {device}{backend}", network.driver),
-        Lan::Vlan(vid) => format!("vlan {vid} of {device}{backend}"),
+        Lan::Untagged => format!("{}, untagged on {device}{mode_note}", network.driver),
+        Lan::Vlan(vid) => format!("vlan {vid} of {device}{mode_note}"),
         Lan::Trunk(Trunk { tagged, native }) => {
             let native = native.map_or(String::new(), |vid| format!(", native {vid}"));
-            format!("trunk of {device}{backend}: vlans {}{native}", comma_separated(tagged))
+            format!("trunk of {device}{mode_note}: vlans {}{native}", comma_separated(tagged))
         }
     }
 }

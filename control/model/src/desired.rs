@@ -134,10 +134,10 @@ impl Desired {
         for port in ports.collect::<Vec<_>>() {
             record_conflict(skipped, &port.name.clone(), self.insert_port(Origin::File, port));
         }
-        let has_host = self.networks().any(Outside::includes_host);
+        let has_host_port = self.networks().any(Outside::includes_host);
         let is_published = self.services().any(config::Service::is_published);
         let has_bridge = self.networks().any(|network| network.bridge().is_some());
-        if outside.masquerade && has_host || is_published || has_bridge {
+        if outside.masquerade && has_host_port || is_published || has_bridge {
             let result = self.insert_network(Origin::File, outside.network());
             let result = result.and_then(|()| self.insert_port(Origin::File, outside.port()));
             record_conflict(skipped, OUTSIDE, result);

@@ -105,8 +105,8 @@ impl Ids {
         let IdTable { segments, ports, generations } = table;
         let mut ids = Self::default();
         (ids.segments.state, ids.ports.state) = (segments, ports);
-        let generation = |(port, number)| Some((PortId(port), PortGeneration::new(number)?));
-        ids.generations = generations.into_iter().filter_map(generation).collect();
+        let decode_entry = |(port, number)| Some((PortId(port), PortGeneration::new(number)?));
+        ids.generations = generations.into_iter().filter_map(decode_entry).collect();
         ids
     }
 
@@ -147,8 +147,9 @@ impl Ids {
     /// Allocates a port ID, if one is free, and advances its generation.
     pub fn allocate_port(&mut self) -> Result<PortId, Error> {
         let port = self.ports.allocate().map(PortId)?;
-        let next = self.generations.get(&port).map_or(PortGeneration::FIRST, |last| last.next());
-        self.generations.insert(port, next);
+        let generation =
+            self.generations.get(&port).map_or(PortGeneration::FIRST, |last| last.next());
+        self.generations.insert(port, generation);
         Ok(port)
     }
 

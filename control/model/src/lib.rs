@@ -192,8 +192,8 @@ impl Model {
             || self.uplinks.values().find(|uplink| uplink.name == name).map(|uplink| uplink.id);
         let peer = || self.peers.get(name).map(|peer| peer.id);
         let underlay = || self.underlay.as_ref().filter(|u| u.spec.device == name).map(|u| u.id);
-        let bridge = || self.bridge_port(name).map(|port| port.id);
-        endpoint.or_else(uplink).or_else(peer).or_else(underlay).or_else(bridge)
+        let bridge_port_id = || self.bridge_port(name).map(|port| port.id);
+        endpoint.or_else(uplink).or_else(peer).or_else(underlay).or_else(bridge_port_id)
     }
 
     /// The TAP port that connects the Linux bridge of this name to its network.

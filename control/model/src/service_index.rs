@@ -23,13 +23,13 @@ impl Model {
     /// The services that have, or had, the changed endpoint or remote as a backend. May contain
     /// duplicates.
     pub fn backed_by(&self, change: &Change) -> Vec<&Arc<Service>> {
-        let local = |e: &Endpoint| targets(e.segment, Some(&e.spec.name), &e.addresses);
-        let remote = |r: &Remote| targets(r.segment, r.spec.name.as_ref(), &r.addresses);
+        let local_keys = |e: &Endpoint| backend_keys(e.segment, Some(&e.spec.name), &e.addresses);
+        let remote_keys = |r: &Remote| backend_keys(r.segment, r.spec.name.as_ref(), &r.addresses);
         let targets = match change {
-            Change::EndpointAdded(object) | Change::EndpointRemoved(object) => local(object),
-            Change::EndpointChanged { old, new } => [local(old), local(new)].concat(),
-            Change::RemoteAdded(object) | Change::RemoteRemoved(object) => remote(object),
-            Change::RemoteChanged { old, new } => [remote(old), remote(new)].concat(),
+            Change::EndpointAdded(object) | Change::EndpointRemoved(object) => local_keys(object),
+            Change::EndpointChanged { old, new } => [local_keys(old), local_keys(new)].concat(),
+            Change::RemoteAdded(object) | Change::RemoteRemoved(object) => remote_keys(object),
+            Change::RemoteChanged { old, new } => [remote_keys(old), remote_keys(new)].concat(),
             _ => Vec::new(),
         };
         targets.into_iter().flat_map(|target| self.services_with_backend(target)).collect()
@@ -37,15 +37,16 @@ impl Model {
 
     /// The services that have this local endpoint as a backend.
     pub fn backed_here(&self, endpoint: &Endpoint) -> impl Iterator<Item = &Arc<Service>> {
-        let targets = targets(endpoint.segment, Some(&endpoint.spec.name), &endpoint.addresses);
+        let targets =
+            backend_keys(endpoint.segment, Some(&endpoint.spec.name), &endpoint.addresses);
         targets.into_iter().flat_map(|target| self.services_with_backend(target))
     }
 
     /// Whether a service of the network lists one of these aliases as a backend.
     pub(crate) fn has_alias_backend(&self, network: &str, aliases: &[String]) -> bool {
         let Some(network) = self.networks.get(network) else { return false };
-        let target = |alias: &String| (network.id, BackendTarget::Endpoint(alias.clone()));
-        aliases.iter().any(|alias| self.services_with_backend(target(alias)).next().is_some())
+        let alias_key = |alias: &String| (network.id, BackendTarget::Endpoint(alias.clone()));
+        aliases.iter().any(|alias| self.services_with_backend(alias_key(alias)).next().is_some())
     }
 
     /// Adds a backend for each local or remote endpoint that has an alias listed in `spec.backends`. The new backend copies the weight and
@@ -69,9 +70,10 @@ impl Model {
         if alias_matches.is_empty() {
             return Arc::clone(spec);
         }
-        let added =
+        let alias_backends =
             alias_matches.into_iter().map(|(place, (_, alias))| Backend { place, ..*alias });
-        let backends = spec.backends.iter().cloned().chain(added).take(MAX_BACKENDS).collect();
+        let backends =
+            spec.backends.iter().cloned().chain(alias_backends).take(MAX_BACKENDS).collect();
         Arc::new(config::Service { backends, ..(**spec).clone() })
     }
 
@@ -104,7 +106,7 @@ impl Model {
 }
 
 /// The backend index keys under which services can refer to an endpoint with this name and these addresses.
-fn targets(segment: SegmentId, name: Option<&String>, nets: &[IpNet]) -> Vec<BackendKey> {
+fn backend_keys(segment: SegmentId, name: Option<&String>, nets: &[IpNet]) -> Vec<BackendKey> {
     let addresses = nets.iter().map(|net| BackendTarget::Address(net.addr(), None));
     let targets = addresses.chain(name.cloned().map(BackendTarget::Endpoint));
     targets.map(|target| (segment, target)).collect()

@@ -333,8 +333,8 @@ fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
     read.open_table(LEASES)?;
     read.open_table(DEVICES)?;
     let leases = read_rows(read, LEASES, |(network, address), (owner, until)| {
-        let invalid_error = |_| format!("a lease has the invalid address {address:?}");
-        let address = address.parse().map_err(invalid_error)?;
+        let bad_address = |_| format!("a lease has the invalid address {address:?}");
+        let address = address.parse().map_err(bad_address)?;
         let lease = Lease { owner: owner.to_owned(), rests_until: until.map(Duration::from_nanos) };
         Ok(Record { network: network.to_owned(), address, lease: Some(lease) })
     })?;
@@ -342,8 +342,8 @@ fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
         Ok(DeviceLocation { netns: netns.into(), name: name.into(), alias: alias.into() })
     })?;
     let vnis = read_rows(read, VNIS, |name, vni| {
-        let invalid_error = || format!("the network {name:?} has the invalid VNI {vni}");
-        Ok((name.to_owned(), Vni::new(vni).ok_or_else(invalid_error)?))
+        let bad_vni = || format!("the network {name:?} has the invalid VNI {vni}");
+        Ok((name.to_owned(), Vni::new(vni).ok_or_else(bad_vni)?))
     })?;
     let drains = read_rows(read, DRAINS, |(service, backend), since| {
         Ok(((service.to_owned(), BackendTarget::named(backend)), Duration::from_nanos(since)))
@@ -360,8 +360,8 @@ fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
         (SERVICES, Stored::Service),
     ] {
         objects.extend(read_rows(read, table, |name, body| {
-            let invalid_error = |error| format!("the object {name:?}: {error}");
-            serde_json::from_str(body).map(variant).map_err(invalid_error)
+            let bad_object = |error| format!("the object {name:?}: {error}");
+            serde_json::from_str(body).map(variant).map_err(bad_object)
         })?);
     }
     Ok(State { leases, objects, sites: devices, vnis, drains, published })

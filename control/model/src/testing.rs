@@ -51,7 +51,7 @@ pub(crate) fn plan_error(old: &Inventory, text: &str) -> PlanError {
 
 /// The variant names of a plan's changes, separated by spaces.
 pub(crate) fn change_kinds(changes: &[crate::Change]) -> String {
-    let name =
+    let variant_name =
         |change| format!("{change:?}").chars().take_while(char::is_ascii_alphabetic).collect();
-    changes.iter().map(name).collect::<Vec<String>>().join(" ")
+    changes.iter().map(variant_name).collect::<Vec<String>>().join(" ")
 }

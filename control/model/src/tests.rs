@@ -234,14 +234,14 @@ fn explicit_io_backend_overrides_the_prefer_offload_setting() {
         (prefer_offload, "io = \"af_xdp\"", config::Io::AfXdp),
         ("io = \"af_xdp\"", prefer_offload, config::Io::AfXdp),
     ] {
-        let text = [(1, first_key), (2, second_key)].map(|(vlan, key)| {
+        let tomls = [(1, first_key), (2, second_key)].map(|(vlan, key)| {
             format!(
                 "[[network]]\nname = \"n{vlan}\"\ndriver = \"vlan\"\nparent = \"eth1\"\n\
                  vlan = {vlan}\n{key}\n"
             )
         });
-        let next = inventory_of(&text.concat());
-        assert_eq!(next.model().uplinks["eth1"].io, expected, "{text:?}");
+        let next = inventory_of(&tomls.concat());
+        assert_eq!(next.model().uplinks["eth1"].io, expected, "{tomls:?}");
     }
 }
 
@@ -299,11 +299,11 @@ fn merging_native_and_untagged_vlans_keeps_the_untagged_segment() {
 }
 
 /// A configuration with up to three networks, with or without a parent, and up to nine endpoints.
-fn config_text() -> impl Strategy<Value = String> {
+fn any_config() -> impl Strategy<Value = String> {
     let ports = prop::collection::vec((0_u8..9, 0_u8..3, prop::option::of(2_u8..14)), 0..9);
     let networks = prop::collection::btree_map(0_u8..3, any::<bool>(), 0..4);
     (ports, networks).prop_map(|(ports, networks)| {
-        let network = |(n, has_parent): (&u8, &bool)| {
+        let network_toml = |(n, has_parent): (&u8, &bool)| {
             let driver_keys = match (n, has_parent) {
                 (_, false) => "\"bridge\"".to_owned(),
                 (0, true) => "\"bridge\"\nparent = \"eth1\"".to_owned(),
@@ -320,12 +320,12 @@ fn config_text() -> impl Strategy<Value = String> {
                 && names.insert(*name)
                 && host.is_none_or(|host| used_addresses.insert((*network, host)))
         });
-        let port = |(name, network, host): (u8, u8, Option<u8>)| {
+        let port_toml = |(name, network, host): (u8, u8, Option<u8>)| {
             let address = host.map(|host| format!("address = \"10.0.{network}.{host}\""));
             port(&format!("n{network}"), &format!("p{name}"), &address.unwrap_or_default())
         };
-        let ports: String = ports.map(port).collect();
-        networks.iter().map(network).chain([ports]).collect()
+        let ports: String = ports.map(port_toml).collect();
+        networks.iter().map(network_toml).chain([ports]).collect()
     })
 }
 
@@ -342,7 +342,7 @@ proptest! {
     /// For any sequence of configurations: IDs and addresses are unique, none is reused too early,
     /// and the records suffice to restore the leases.
     #[test]
-    fn any_plan_sequence_keeps_ids_and_addresses_unique_and_leases_restorable(configs in prop::collection::vec((config_text(), 0_u64..40), 1..17)) {
+    fn any_plan_sequence_keeps_ids_and_addresses_unique_and_leases_restorable(configs in prop::collection::vec((any_config(), 0_u64..40), 1..17)) {
         let (mut inventory, mut now) = (Inventory::default(), 0);
         let mut stored_leases = std::collections::BTreeMap::new();
         let mut retired_ports: HashSet<PortId> = HashSet::new();
@@ -352,12 +352,12 @@ proptest! {
             // An explicit address that is in use or quarantined fails the whole plan.
             let Ok(plan) = try_plan(&inventory, &config_text, now) else { continue };
             let model = plan.next.model();
-            let ids = port_ids(model);
+            let live_ports = port_ids(model);
             let owner_count = model.endpoints.len() + model.networks.len() + model.uplinks.len();
-            prop_assert_eq!(ids.len(), owner_count);
+            prop_assert_eq!(live_ports.len(), owner_count);
             prop_assert_eq!(segments(model).len(), model.networks.len());
             prop_assert!(segments(model).is_disjoint(&retired_segments));
-            prop_assert!(ids.is_disjoint(&retired_ports));
+            prop_assert!(live_ports.is_disjoint(&retired_ports));
             let mut seen_addresses = HashSet::new();
             for endpoint in model.endpoints.values() {
                 prop_assert_eq!(endpoint.segment, model.networks[&endpoint.spec.network].id);
@@ -371,7 +371,7 @@ proptest! {
                     prop_assert_eq!(&lease.unwrap().owner, &endpoint.spec.name);
                 }
             }
-            let removed_ids = &port_ids(inventory.model()) - &ids;
+            let removed_ids = &port_ids(inventory.model()) - &live_ports;
             prop_assert_eq!(&removed_ids, &plan.retired.ports.iter().copied().collect());
             let removed_ids = &segments(inventory.model()) - &segments(model);
             prop_assert_eq!(&removed_ids, &plan.retired.segments.iter().copied().collect());

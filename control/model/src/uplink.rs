@@ -131,8 +131,8 @@ impl<'d> UplinkSpec<'d> {
     }
 
     fn add_vlan(&mut self, vid: Vid, ageing: Ageing) {
-        let current = self.vlans.entry(vid).or_insert(ageing);
-        *current = ageing.max(*current);
+        let max_ageing = self.vlans.entry(vid).or_insert(ageing);
+        *max_ageing = ageing.max(*max_ageing);
     }
 
     /// The tagging and ageing time of each segment that the parent carries.

@@ -179,12 +179,12 @@ mod tests {
         }
         let error = netavark::dry_run(&request.to_string()).unwrap_err().to_string();
         assert!(error.contains("is not a port from 1 to 65535"), "{error}");
-        let mapping = |port: u16| {
+        let mapping_json = |port: u16| {
             json!({
                 "container_port": 80, "host_port": port, "host_ip": "", "protocol": "tcp", "range": 1,
             })
         };
-        request["port_mappings"] = (1..=4_097).map(mapping).collect();
+        request["port_mappings"] = (1..=4_097).map(mapping_json).collect();
         let error = netavark::dry_run(&request.to_string()).unwrap_err().to_string();
         assert!(error.contains("at most 4096 ports"), "{error}");
     }

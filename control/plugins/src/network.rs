@@ -46,9 +46,9 @@ pub(crate) async fn prefer_offload(
     api: &AsyncClient,
     keys: &mut Keys,
 ) -> Result<(), client::Error> {
-    let has_mode =
+    let has_io_mode =
         keys.contains_key("io") || keys.get("ipvlan").is_some_and(|value| *value == true);
-    let parent = keys.get("parent").and_then(Value::as_str).filter(|_| !has_mode);
+    let parent = keys.get("parent").and_then(Value::as_str).filter(|_| !has_io_mode);
     let Some(parent) = parent else { return Ok(()) };
     for other in
         api.networks().await?.iter().filter(|network| network.parent.as_deref() == Some(parent))
@@ -122,26 +122,27 @@ mod tests {
 
     #[test]
     fn existing_network_is_rejected_if_a_requested_setting_differs() {
-        let web = json!({
+        let network_json = json!({
             "name": "web", "driver": "overlay", "subnets": ["10.67.0.0/24", "fd00:66::/64"],
             "reserved": { "router": "10.67.0.9", "printer": "10.67.0.8" },
         });
-        let mut existing = config::Network::from_json(web).unwrap().to_json();
+        let mut existing = config::Network::from_json(network_json).unwrap().to_json();
         (existing["origin"], existing["mtu"]) = ("api".into(), 1450.into());
         let existing = Network::from_keys(existing.as_object().unwrap().clone()).unwrap();
-        let compare = |requested: Value| check_matches(&existing, requested.as_object().unwrap());
+        let check_request =
+            |requested: Value| check_matches(&existing, requested.as_object().unwrap());
         let equivalent_keys = json!({
             "subnets": ["FD00:66:0::/64"], "gateway6": [], "mtu": "auto", "encrypted": false,
             "gateway": "10.67.0.1", "reserved": { "router": "10.67.0.9" },
         });
-        assert_eq!(compare(equivalent_keys), Ok(()));
+        assert_eq!(check_request(equivalent_keys), Ok(()));
         for (requested, reason) in [
             (json!({ "encrypted": true }), "`encrypted` is false, not true"),
             (json!({ "subnets": ["10.66.0.0/24"] }), "`subnets` is [\"10.67.0.0/24\","),
             (json!({ "reserved": { "router": "10.67.0.7" } }), "`reserved` is {"),
             (json!({ "colour": "red" }), "`colour` is not set"),
         ] {
-            let error = compare(requested).unwrap_err().to_string();
+            let error = check_request(requested).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         }
     }

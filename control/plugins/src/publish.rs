@@ -27,9 +27,12 @@ impl Mappings {
         (host, container): (u16, u16),
         count: u16,
     ) {
-        let group = (protocol.to_owned(), address, i32::from(host) - i32::from(container));
-        let first = u32::from(container);
-        self.groups.entry(group).or_default().push((first, first + u32::from(count.max(1)) - 1));
+        let merge_key = (protocol.to_owned(), address, i32::from(host) - i32::from(container));
+        let first_port = u32::from(container);
+        self.groups
+            .entry(merge_key)
+            .or_default()
+            .push((first_port, first_port + u32::from(count.max(1)) - 1));
     }
 
     /// Merges the mappings into the fewest port ranges. The result does not depend on the order in which they were added.
@@ -84,7 +87,7 @@ pub(crate) fn warn_if_ignored(network: Option<Network>, endpoint: &str) -> bool 
     }).is_some()
 }
 
-pub(crate) async fn remove(api: &AsyncClient, endpoint: &str) -> Result<(), client::Error> {
+pub(crate) async fn unpublish(api: &AsyncClient, endpoint: &str) -> Result<(), client::Error> {
     let prefix = format!("{endpoint}-");
     for service in api.service_names().await?.iter().filter(|name| name.starts_with(&prefix)) {
         api.delete_service(service).await?;
@@ -147,8 +150,8 @@ mod tests {
                 mappings.add("tcp", None, (host, container), count);
                 expected.extend((0..count).map(|step| (host + step, container + step)));
             }
-            let ports = |range: PortRange| range.first()..=range.last();
-            let port_pairs = |port: HostPort| ports(port.published.ports.unwrap()).zip(ports(port.target));
+            let expand_range = |range: PortRange| range.first()..=range.last();
+            let port_pairs = |port: HostPort| expand_range(port.published.ports.unwrap()).zip(expand_range(port.target));
             let mut actual: Vec<_> = mappings.coalesce().unwrap().into_iter().flat_map(port_pairs).collect();
             actual.sort_unstable();
             prop_assert_eq!(actual, Vec::from_iter(expected));

@@ -125,9 +125,9 @@ impl Path {
         }
         let mut remotes: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for remote in model.remotes.values() {
-            let targets = remotes.entry((remote.peer, remote.segment)).or_default();
-            if targets.len() < MAX_PROBED_REMOTES {
-                targets.push(Arc::clone(remote));
+            let probed_remotes = remotes.entry((remote.peer, remote.segment)).or_default();
+            if probed_remotes.len() < MAX_PROBED_REMOTES {
+                probed_remotes.push(Arc::clone(remote));
             }
         }
         let best_path = |peer: &Arc<Peer>, encrypted: bool| {
@@ -178,11 +178,11 @@ impl PathResult {
 impl Probes {
     /// Creates a probe run over these paths. Nothing is sent until the first tick.
     pub fn new(paths: impl IntoIterator<Item = Path>) -> Self {
-        let entry = |path: Path| {
+        let to_entry = |path: Path| {
             let key = (path.peer.id, path.network.id);
             (key, Progress { path, answer_count: 0, sent_short_probe: false, outcome: None })
         };
-        Self { paths: paths.into_iter().map(entry).collect(), tick_count: 0 }
+        Self { paths: paths.into_iter().map(to_entry).collect(), tick_count: 0 }
     }
 
     /// Calls `send` for each probe frame that is due; an error from `send` stops the probing of that path. Returns whether the run
@@ -217,7 +217,7 @@ impl Probes {
     pub fn results(&self, received: impl Fn(PortId) -> u64) -> Vec<PathResult> {
         let responders = self.paths.values().filter(|progress| progress.answer_count > 0);
         let responders: BTreeSet<_> = responders.map(|progress| progress.path.peer.id).collect();
-        let result = |Progress { path, answer_count, outcome, .. }: &Progress| {
+        let path_result = |Progress { path, answer_count, outcome, .. }: &Progress| {
             let peer_runs_heddle =
                 path.is_peer_known_to_run_heddle() || responders.contains(&path.peer.id);
             let outcome = match outcome {
@@ -232,7 +232,7 @@ impl Probes {
             let (encrypted, mtu) = (network.is_encrypted(), network.mtu.bytes());
             PathResult { peer, network: network.name.clone(), encrypted, mtu, outcome }
         };
-        self.paths.values().map(result).collect()
+        self.paths.values().map(path_result).collect()
     }
 }
 
@@ -260,17 +260,18 @@ mod tests {
     const LOCAL_PORT_TOML: &str = "[[port]]\nnetwork = \"far\"\nname = \"a\"\nkind = \"memory\"\n";
 
     fn paths(peers: u16, port_table: &str) -> Vec<Path> {
-        let mut text = format!(
+        let mut toml = format!(
             "[underlay]\ndevice = \"eth0\"\naddress = \"198.18.255.1\"\n[[network]]\n\
              name = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/16\"]\n{port_table}"
         );
         for number in 256..256 + peers {
             let [high, low] = number.to_be_bytes();
-            let peer = format!("name = \"p{number}\"\naddress = \"198.18.{high}.{low}\"");
-            let remote = format!("peer = \"p{number}\"\naddress = \"10.7.{high}.{low}\"");
-            writeln!(text, "[[peer]]\n{peer}\n[[remote]]\nnetwork = \"far\"\n{remote}").unwrap();
+            let peer_toml = format!("name = \"p{number}\"\naddress = \"198.18.{high}.{low}\"");
+            let remote_toml = format!("peer = \"p{number}\"\naddress = \"10.7.{high}.{low}\"");
+            writeln!(toml, "[[peer]]\n{peer_toml}\n[[remote]]\nnetwork = \"far\"\n{remote_toml}")
+                .unwrap();
         }
-        Path::all(&crate::testing::model_of(&text))
+        Path::all(&crate::testing::model_of(&toml))
     }
 
     /// Runs probes against peers that answer the probe frames for which `passes` is true.

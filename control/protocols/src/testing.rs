@@ -28,9 +28,9 @@ pub(crate) struct Namespace {
 
 impl Namespace {
     pub(crate) fn new() -> Self {
-        static COUNT: AtomicUsize = AtomicUsize::new(0);
+        static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
         let name =
-            format!("hdlproto-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+            format!("hdlproto-{}-{}", std::process::id(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
         Self { netns: Netns::create(&name).unwrap(), name }
     }
 

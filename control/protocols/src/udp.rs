@@ -22,7 +22,7 @@ pub(crate) fn write_packet(packet: &mut [u8], from: SocketAddr, to: SocketAddr, 
     let ip = IpRepr::new(source, destination, IpProtocol::Udp, length, HOP_LIMIT);
     ip.emit(&mut *packet, &checksums);
     let mut datagram = UdpPacket::new_unchecked(&mut packet[ip.header_len()..]);
-    let write = |bytes: &mut [u8]| bytes.copy_from_slice(payload);
+    let copy_payload = |bytes: &mut [u8]| bytes.copy_from_slice(payload);
     let udp = UdpRepr { src_port: from.port(), dst_port: to.port() };
-    udp.emit(&mut datagram, &source, &destination, payload.len(), write, &checksums);
+    udp.emit(&mut datagram, &source, &destination, payload.len(), copy_payload, &checksums);
 }

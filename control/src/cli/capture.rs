@@ -227,20 +227,20 @@ mod tests {
 
     #[test]
     fn pcapng_blocks_are_reassembled_from_chunks_of_any_size() {
-        let block = |kind: u32, words: usize| {
+        let new_block = |kind: u32, words: usize| {
             let length = u32::try_from(4 * words).unwrap();
             let mut block = [kind.to_le_bytes(), length.to_le_bytes()].concat();
             block.resize(4 * words, 7);
             block
         };
-        let expected = [block(1, 3), block(6, 67), block(5, 4), block(6, 257)];
+        let expected = [new_block(1, 3), new_block(6, 67), new_block(5, 4), new_block(6, 257)];
         let bytes = expected.concat();
         for size in [1, 3, 7, 67, 257, bytes.len()] {
-            let mut blocks = BlockSplitter::default();
+            let mut splitter = BlockSplitter::default();
             let mut actual = Vec::new();
             for chunk in bytes.chunks(size) {
-                blocks.push_chunk(chunk);
-                while let Some(block) = blocks.next_block() {
+                splitter.push_chunk(chunk);
+                while let Some(block) = splitter.next_block() {
                     actual.push(block.to_vec());
                 }
             }

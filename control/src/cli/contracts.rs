@@ -50,7 +50,7 @@ pub(super) fn run(contract: &Contract) -> Result<(), Failure> {
             print(String::from_utf8_lossy(&script))
         }
         Contract::Man { directory } => {
-            write_pages(directory).map_err(|error| Failure::of_file(directory, error))
+            write_man_pages(directory).map_err(|error| Failure::of_file(directory, error))
         }
     }
 }
@@ -65,7 +65,7 @@ impl Schema {
     }
 }
 
-fn write_pages(directory: &Path) -> std::io::Result<()> {
+fn write_man_pages(directory: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(directory)?;
     clap_mangen::generate_to(Arguments::command(), directory)?;
     std::fs::write(directory.join("heddle.toml.5"), config::manual_page())
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn man_pages_cover_commands_and_configuration_keys() {
         let directory = tempfile::tempdir().unwrap();
-        write_pages(directory.path()).unwrap();
+        write_man_pages(directory.path()).unwrap();
         for page in ["heddle.1", "heddle-run.1", "heddle-network-create.1", "heddle.toml.5"] {
             let text = std::fs::read_to_string(directory.path().join(page)).unwrap();
             assert!(text.contains(".SH NAME"), "{page}");

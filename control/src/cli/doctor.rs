@@ -17,7 +17,7 @@ use super::{Failure, print, print_json};
 
 pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
     let mut checks = Vec::new();
-    if let Some((setup, daemon)) = gather_input(api, options.config.as_deref(), &mut checks)? {
+    if let Some((setup, daemon)) = load_setup(api, options.config.as_deref(), &mut checks)? {
         let results = doctor::run(&setup, &daemon);
         checks.extend(results.map_err(|error| Failure::failed(format!("cannot check: {error}")))?);
     }
@@ -32,7 +32,7 @@ pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
 }
 
 /// Loads the setup to check from the daemon or a configuration file, and reports that source in `checks`. `None` if there is no setup.
-fn gather_input(
+fn load_setup(
     api: &Path,
     file: Option<&Path>,
     checks: &mut Vec<Check>,
@@ -71,12 +71,12 @@ fn gather_input(
     };
     checks.push(file_check);
     checks.extend(check_node(Ok(Node::new(&config.host, None))));
-    let daemon = match is_not_running(&error) {
+    let daemon_state = match is_not_running(&error) {
         true => Daemon::Stopped(path_probe::Path::all(&model)),
         false => Daemon::Inaccessible,
     };
     let setup = Setup::predicted(&config, &model, is_assumed);
-    Ok(Some((setup.map_err(Failure::from_error)?, daemon)))
+    Ok(Some((setup.map_err(Failure::from_error)?, daemon_state)))
 }
 
 /// Fetches the setup to check, and the results of path probes, from the running daemon at `api`.

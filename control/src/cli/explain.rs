@@ -48,14 +48,14 @@ fn build_request(arguments: Explain) -> Result<Question, Failure> {
 fn read_frame(path: &Path, number: u64) -> Result<String, Failure> {
     let file = File::open(path).map_err(|error| Failure::of_file(path, error))?;
     let mut reader = Reader::new(file).map_err(|error| Failure::of_file(path, error))?;
-    let mut count = 0;
+    let mut frame_count = 0;
     while let Some(record) = reader.record().map_err(|error| Failure::of_file(path, error))? {
-        count += 1;
-        if count == number {
+        frame_count += 1;
+        if frame_count == number {
             return Ok(record.bytes.iter().map(|byte| format!("{byte:02x}")).collect());
         }
     }
-    Err(Failure::of_file(path, format!("no frame {number}: the capture has {count} frames")))
+    Err(Failure::of_file(path, format!("no frame {number}: the capture has {frame_count} frames")))
 }
 
 impl From<Error> for Failure {

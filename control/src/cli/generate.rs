@@ -184,19 +184,19 @@ fn run_id() -> u16 {
 pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
     let cancel = cancel_on_signals()?;
     let Generate { devices, stream, rate, burst, output, .. } = arguments;
-    let amount = match (arguments.count, arguments.time) {
+    let run_length = match (arguments.count, arguments.time) {
         (Some(count), _) => Amount::Frames(count),
         (None, time) => Amount::Time(time.map_or(DEFAULT_DURATION, Interval::duration)),
     };
     if devices.engine == EngineName::Kernel {
-        return run_pktgen(arguments, amount);
+        return run_pktgen(arguments, run_length);
     }
     let source = match &arguments.replay {
         Some(path) => Source::Replay(open_replay(path, arguments.speed)?),
         None => Source::Stream(Box::new(stream.build_stream(devices)?)),
     };
     let rate = rate.and_then(|rate| rate.packets_per_second(source.mean_len()));
-    let plan = Plan { rate, burst: *burst, amount };
+    let plan = Plan { rate, burst: *burst, amount: run_length };
     let run_result = devices.with_bench(source, |bench| {
         if devices.from.is_some() || devices.engine == EngineName::Memory {
             bench.set_drain_timeout(DRAIN_TIMEOUT);
@@ -324,13 +324,13 @@ impl StreamArgs {
         else {
             return Ok(None);
         };
-        let to = self.outer_destination_mac.or(to);
-        let to = to.ok_or_else(|| {
+        let peer_mac = self.outer_destination_mac.or(to);
+        let peer_mac = peer_mac.ok_or_else(|| {
             Failure::wrong("outer destination MAC unknown: use --outer-destination-mac or --from")
         })?;
         Ok(Some(Tunnel {
             vni,
-            macs: [from.unwrap_or_default(), to],
+            macs: [from.unwrap_or_default(), peer_mac],
             addresses: [source, destination],
             port: self.outer_port,
             tags: vlan_tags(&self.outer_vlan),
@@ -356,8 +356,8 @@ fn parse_vni(text: &str) -> Result<Vni, &'static str> {
 fn parse_rate(text: &str) -> Result<Rate, &'static str> {
     let packet_rate =
         text.parse().map(|rate: PacketRate| Rate::Packets(rate.packets_per_second() as f64));
-    let bit_rate = |_| text.parse().map(|rate: BitRate| Rate::Bits(rate.bits_per_second() as f64));
-    packet_rate.or_else(bit_rate).map_err(|_| "expected a rate such as 100kpps or 1Gbps")
+    let parse_bps = |_| text.parse().map(|rate: BitRate| Rate::Bits(rate.bits_per_second() as f64));
+    packet_rate.or_else(parse_bps).map_err(|_| "expected a rate such as 100kpps or 1Gbps")
 }
 
 type Sizes = Vec<(u16, f64)>;

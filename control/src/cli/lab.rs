@@ -32,10 +32,12 @@ pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
 /// flow offload, so the lab would not measure what a real host runs.
 fn exec_with_sudo(heddle: &Path) -> Failure {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
-    let line = format!("{} {}", heddle.display(), arguments.join(" ".as_ref()).display());
-    eprintln!("The lab needs root for network namespaces, devices and BPF. Running: sudo {line}");
+    let command = format!("{} {}", heddle.display(), arguments.join(" ".as_ref()).display());
+    eprintln!(
+        "The lab needs root for network namespaces, devices and BPF. Running: sudo {command}"
+    );
     let error = Command::new("sudo").args(["-u", "root", "--"]).arg(heddle).args(arguments).exec();
-    Failure::failed(format!("cannot run sudo: {error}; run `{line}` as root"))
+    Failure::failed(format!("cannot run sudo: {error}; run `{command}` as root"))
 }
 
 pub(super) fn executable_path() -> Result<PathBuf, Failure> {

@@ -97,7 +97,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
     match arguments.command {
         Command::Run { config, take_over } => {
             log::start();
-            let config = config.map_or_else(setup::default_file, Ok)?;
+            let config = config.map_or_else(setup::default_config_path, Ok)?;
             Ok(crate::run::run(&config, take_over)?)
         }
         Command::Setup(pods) => setup::run(&pods),
@@ -132,13 +132,13 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             log::start();
             print_reply(cni::netavark::run(&arguments.api, &command))
         }
-        Command::Perf(Perf::Pipeline(options)) => perf::pipeline(options),
+        Command::Perf(Perf::Pipeline(options)) => perf::run_pipeline(options),
         Command::Perf(Perf::Search(options)) => search::run(&options),
-        Command::Perf(Perf::Compare(options)) => perf::compare(options),
-        Command::Perf(Perf::Limits(options)) => perf::limits(options),
-        Command::Perf(Perf::Deadlines(options)) => perf::deadlines(options),
-        Command::Perf(Perf::Chart { report }) => perf::chart(&report),
-        Command::Perf(Perf::Diff(options)) => perf::diff(&options),
+        Command::Perf(Perf::Compare(options)) => perf::run_compare(options),
+        Command::Perf(Perf::Limits(options)) => perf::run_limits(options),
+        Command::Perf(Perf::Deadlines(options)) => perf::run_deadlines(options),
+        Command::Perf(Perf::Chart { report }) => perf::print_chart(&report),
+        Command::Perf(Perf::Diff(options)) => perf::print_diff(&options),
         Command::Perf(Perf::Gen(options)) => generate::run(&options),
         Command::Contract(contract) => contracts::run(&contract),
     }

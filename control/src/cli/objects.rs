@@ -95,7 +95,7 @@ pub(super) fn run<K: Keys>(client: &Client, command: Object<K>) -> Result<(), Fa
             if let Some((key, default)) = K::DEFAULT_SETTING {
                 body.entry(key).or_insert_with(|| default.into());
             }
-            submit(client, Method::POST, &format!("/v1/{}", K::API_PATH), &name, body.into())
+            submit_object(client, Method::POST, &format!("/v1/{}", K::API_PATH), &name, body.into())
         }
         Object::Update { name, unset, keys } => {
             let mut body = keys.to_json();
@@ -144,11 +144,11 @@ fn object_path<K: Keys>(name: &str) -> String {
 }
 
 fn update<K: Keys>(client: &Client, name: &str, patch: Value) -> Result<(), Failure> {
-    submit(client, Method::PATCH, &object_path::<K>(name), name, patch)
+    submit_object(client, Method::PATCH, &object_path::<K>(name), name, patch)
 }
 
 /// Creates or updates an object and prints it. Warns about new access rules that can match nothing.
-fn submit(
+fn submit_object(
     client: &Client,
     method: Method,
     path: &str,

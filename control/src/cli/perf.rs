@@ -201,7 +201,7 @@ pub(super) struct Pipeline {
     under_callgrind: Option<String>,
 }
 
-pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
+pub(super) fn run_pipeline(arguments: Pipeline) -> Result<(), Failure> {
     pipeline::set_compiler(compile_tables);
     if let Some(workload) = &arguments.under_callgrind {
         return Ok(pipeline::under_callgrind(workload)?);
@@ -223,7 +223,7 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
     if report.passed() { Ok(()) } else { Err(Failure::failed(report.failures().join("\n"))) }
 }
 
-pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
+pub(super) fn run_compare(arguments: Compare) -> Result<(), Failure> {
     pipeline::set_compiler(compile_tables);
     let Compare { tables, binary, quick, pairs, rows, output } = arguments;
     let options =
@@ -236,14 +236,14 @@ pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
     run_benchmark(run, &options, &output)
 }
 
-pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
+pub(super) fn run_limits(arguments: Limits) -> Result<(), Failure> {
     let Limits { quick, output } = arguments;
     let options = compare::Options { heddle: executable_path()?, tables: Vec::new(), quick };
-    let missed = run_benchmark(compare::limits, &options, &output)?;
-    if quick || missed.is_empty() { Ok(()) } else { Err(Failure::failed(missed.join("\n"))) }
+    let failures = run_benchmark(compare::limits, &options, &output)?;
+    if quick || failures.is_empty() { Ok(()) } else { Err(Failure::failed(failures.join("\n"))) }
 }
 
-pub(super) fn deadlines(arguments: Deadlines) -> Result<(), Failure> {
+pub(super) fn run_deadlines(arguments: Deadlines) -> Result<(), Failure> {
     let Deadlines { groups, quick, output } = arguments;
     let options = compare::Options { heddle: executable_path()?, tables: groups, quick };
     let failures = run_benchmark(compare::deadlines, &options, &output)?;
@@ -282,13 +282,13 @@ fn read_report(path: &Path) -> Result<Document, Failure> {
     Document::read(path).map_err(|error| Failure::wrong(error.to_string()))
 }
 
-pub(super) fn chart(report: &Path) -> Result<(), Failure> {
+pub(super) fn print_chart(report: &Path) -> Result<(), Failure> {
     let no_ratio_error =
         || Failure::wrong(format!("{}: no figure has a ratio to a baseline", report.display()));
     print(read_report(report)?.ratio_chart().ok_or_else(no_ratio_error)?)
 }
 
-pub(super) fn diff(arguments: &DiffArgs) -> Result<(), Failure> {
+pub(super) fn print_diff(arguments: &DiffArgs) -> Result<(), Failure> {
     let diff = Diff::between(&read_report(&arguments.old)?, &read_report(&arguments.new)?);
     if arguments.json { print_json(&diff) } else { print(&diff) }?;
     if diff.is_worse() { Err(Failure::shown()) } else { Ok(()) }

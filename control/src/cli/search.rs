@@ -66,7 +66,7 @@ pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
         _ => Failure::from_error(error),
     })?;
     for (goal, throughput) in search.goals.iter().zip(result) {
-        let figures = figures(goal.loss_ratio, throughput);
+        let figures = throughput_figures(goal.loss_ratio, throughput);
         let with_conditions = |figure: Figure| match conditions {
             Some(conditions) => figure.under(conditions),
             None => figure,
@@ -77,18 +77,18 @@ pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
 }
 
 /// The reported figures for one target loss ratio. The lower bound is zero if even the lowest rate exceeds that ratio.
-fn figures(loss_ratio: f64, result: Option<Throughput>) -> Vec<Figure> {
+fn throughput_figures(loss_ratio: f64, result: Option<Throughput>) -> Vec<Figure> {
     let workload = format!("at most {} % lost", loss_ratio * 100.0);
-    let figure = |quantity, per_second: f64| {
+    let to_mpps = |quantity, per_second: f64| {
         let key = Key::new("throughput", &workload, quantity, HEDDLE);
         Figure::new(key, "Mpps", Better::Higher, [per_second / 1e6])
     };
     let Some(Throughput { lower_bound, upper_bound, conditional }) = result else {
-        return vec![figure("lower bound", 0.0)];
+        return vec![to_mpps("lower bound", 0.0)];
     };
-    let mut figures = vec![figure("lower bound", lower_bound)];
-    figures.extend(upper_bound.map(|load| figure("upper bound", load)));
-    figures.push(figure("forwarded at the lower bound", conditional));
+    let mut figures = vec![to_mpps("lower bound", lower_bound)];
+    figures.extend(upper_bound.map(|load| to_mpps("upper bound", load)));
+    figures.push(to_mpps("forwarded at the lower bound", conditional));
     figures
 }
 
@@ -96,7 +96,7 @@ impl SearchArgs {
     fn search_config(&self) -> Search {
         let defaults = Goal::no_drop();
         let final_trial = self.trial.map_or(defaults.final_trial, Interval::duration);
-        let goal = |loss_ratio: &f64| Goal {
+        let goal_for = |loss_ratio: &f64| Goal {
             loss_ratio: *loss_ratio,
             width: self.width,
             initial_trial: defaults.initial_trial.min(final_trial),
@@ -106,7 +106,7 @@ impl SearchArgs {
         };
         let loss_ratios = if self.loss.is_empty() { &[0.0, 0.005][..] } else { &self.loss };
         Search {
-            goals: loss_ratios.iter().map(goal).collect(),
+            goals: loss_ratios.iter().map(goal_for).collect(),
             min_load: self.from_rate.packets_per_second() as f64,
             max_load: self.to_rate.packets_per_second() as f64,
             budget: self.budget.map_or(Duration::from_secs(600), Interval::duration),

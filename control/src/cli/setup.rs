@@ -33,7 +33,7 @@ const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the configuration file for `heddle run` without `--config`. If the host has none, a default file is generated and kept, so that
 /// the default network's subnet stays the same. An `[underlay]` table is added later if the file lacks one.
-pub(super) fn default_file() -> Result<PathBuf, Failure> {
+pub(super) fn default_config_path() -> Result<PathBuf, Failure> {
     if fs::symlink_metadata(CONFIG_PATH).is_ok() {
         return Ok(CONFIG_PATH.into());
     }
@@ -76,14 +76,14 @@ pub(super) fn run(pods: &PodNetwork) -> Result<(), Failure> {
 /// Writes the default configuration if the file is missing or empty, and adds the pod network to a file that `heddle setup` wrote.
 fn write_config(pods: &PodNetwork) -> Result<Config, Failure> {
     let path = Path::new(CONFIG_PATH);
-    let existing = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
-    let text = if existing == Config::default() {
+    let old_config = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
+    let text = if old_config == Config::default() {
         let generated_file = fs::read_to_string(Host::default().state.join(GENERATED_CONFIG_FILE));
         generated_file.or_else(|_| generate_config(&pods.subnets))?
     } else {
-        let pod_network_toml = pods.toml_to_add(&existing)?;
+        let pod_network_toml = pods.toml_to_add(&old_config)?;
         let has_pod_network = pod_network_toml.is_empty() && !pods.subnets.is_empty();
-        if !existing.host.swarm_setup && !has_pod_network {
+        if !old_config.host.swarm_setup && !has_pod_network {
             let text =
                 if pod_network_toml.is_empty() { generate_config(&[])? } else { pod_network_toml };
             let message = format!(
@@ -91,7 +91,7 @@ fn write_config(pods: &PodNetwork) -> Result<Config, Failure> {
             );
             return Err(Failure::failed(message));
         } else if pod_network_toml.is_empty() {
-            return Ok(existing);
+            return Ok(old_config);
         }
         fs::read_to_string(path).map_err(file_error(path))?
     };
@@ -118,7 +118,7 @@ fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
 fn generate_config(reserved: &[IpNet]) -> Result<String, Failure> {
     let routes =
         hostnet::routes::foreign(&Outside::default().device).map_err(Failure::from_error)?;
-    let network = free_subnet(&[&routes, reserved].concat()).map_or_else(String::new, |subnet| {
+    let network_toml = free_subnet(&[&routes, reserved].concat()).map_or_else(String::new, |subnet| {
         format!(
             "\n[[network]]\nname    = \"default\"\ndriver  = \"bridge\"\nsubnets = [\"{subnet}\"]\n"
         )
@@ -131,7 +131,7 @@ fn generate_config(reserved: &[IpNet]) -> Result<String, Failure> {
          swarm_setup = true\n\n\
          [cluster]\n\
          port = 7950\n\
-         {network}{}",
+         {network_toml}{}",
         underlay_toml()?
     ))
 }

@@ -69,8 +69,8 @@ impl PodNetwork {
         }
         let plugin = Path::new(PLUGIN_PATH);
         link_binary(plugin).map_err(|error| Failure::of_file(plugin, error))?;
-        let source = cni::source_path(Path::new(CONFIG_PATH));
-        if !source.exists() {
+        let conflist_path = cni::source_conflist_path(Path::new(CONFIG_PATH));
+        if !conflist_path.exists() {
             // containerd 1.6 supports no CNI version after 1.0.0. Host ports use `portmap`, as with flannel:
             // its rules work with kube-proxy's.
             let conflist = json!({
@@ -81,8 +81,8 @@ impl PodNetwork {
                     { "type": "portmap", "capabilities": { "portMappings": true } },
                 ],
             });
-            let result = fs::write(&source, format!("{conflist:#}\n"));
-            result.map_err(|error| Failure::of_file(&source, error))?;
+            let result = fs::write(&conflist_path, format!("{conflist:#}\n"));
+            result.map_err(|error| Failure::of_file(&conflist_path, error))?;
         }
         print(format!(
             "installed {PLUGIN_PATH}; the node serves pods after `heddle cluster init` or `join`"

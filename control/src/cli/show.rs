@@ -64,7 +64,7 @@ fn topic_parser() -> impl TypedValueParser<Value = Topic> {
 
 const ANSI_CURSOR_HOME: &str = "\x1b[H";
 /// ANSI escapes that erase to the end of the line and to the end of the screen.
-const ERASE: (&str, &str) = ("\x1b[K", "\x1b[J");
+const ANSI_ERASE: (&str, &str) = ("\x1b[K", "\x1b[J");
 const MIN_WATCH_INTERVAL: Interval = Interval::from_millis(100);
 
 pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
@@ -127,8 +127,9 @@ fn page(title: &str, text: &str, width: usize, height: usize) -> String {
     let footer = is_truncated.then(|| format!("and {} more lines", line_count - shown_lines));
     let lines = [title].into_iter().chain(text.lines().take(shown_lines)).chain(footer.as_deref());
     let truncate = |line: &str| line.chars().take(width).collect::<String>();
-    let lines: Vec<String> = lines.map(|line| format!("{}{}", truncate(line), ERASE.0)).collect();
-    format!("{ANSI_CURSOR_HOME}{}{}", lines.join("\n"), ERASE.1)
+    let lines: Vec<String> =
+        lines.map(|line| format!("{}{}", truncate(line), ANSI_ERASE.0)).collect();
+    format!("{ANSI_CURSOR_HOME}{}{}", lines.join("\n"), ANSI_ERASE.1)
 }
 
 fn render(topic: Topic, body: Value) -> Result<Shown, Failure> {
@@ -146,14 +147,16 @@ mod tests {
     #[test]
     fn watch_output_is_cut_to_the_terminal_size() {
         let text = "one two\nthree\nfour\nfive\n";
-        let lines = |(width, height)| {
-            let page = page("title", text, width, height).replace(ERASE.0, "").replace(ERASE.1, "");
+        let lines_for = |(width, height)| {
+            let page = page("title", text, width, height)
+                .replace(ANSI_ERASE.0, "")
+                .replace(ANSI_ERASE.1, "");
             let page = page.strip_prefix(ANSI_CURSOR_HOME).unwrap();
             page.lines().map(str::to_owned).collect::<Vec<_>>()
         };
-        assert_eq!(lines((80, 24)), ["title", "one two", "three", "four", "five"]);
-        assert_eq!(lines((80, 6)), ["title", "one two", "three", "four", "five"]);
-        assert_eq!(lines((4, 5)), ["titl", "one ", "thre", "and "]);
-        assert_eq!(lines((80, 1)), ["title", "and 4 more lines"]);
+        assert_eq!(lines_for((80, 24)), ["title", "one two", "three", "four", "five"]);
+        assert_eq!(lines_for((80, 6)), ["title", "one two", "three", "four", "five"]);
+        assert_eq!(lines_for((4, 5)), ["titl", "one ", "thre", "and "]);
+        assert_eq!(lines_for((80, 1)), ["title", "and 4 more lines"]);
     }
 }

@@ -13,13 +13,13 @@ pub(crate) const CONFIG_DIRECTORY: &str = "/etc/cni/net.d";
 pub(crate) const CONFLIST_NAME: &str = "10-heddle.conflist";
 
 /// The path of the CNI configuration list (`.conflist`) next to heddle's configuration file `config`.
-pub(crate) fn source_path(config: &Path) -> PathBuf {
+pub(crate) fn source_conflist_path(config: &Path) -> PathBuf {
     config.with_extension("conflist")
 }
 
 /// A CNI configuration list that is installed for the container runtime once its network is ready for pods.
 pub(super) struct CniConfig {
-    text: String,
+    conflist: String,
     network: String,
     /// The network's readiness when it was last logged and acted on.
     last_readiness: Option<Result<(), Unready>>,
@@ -34,10 +34,10 @@ impl CniConfig {
             name: String,
         }
 
-        let path = Some(source_path(config)).filter(|path| path.exists())?;
-        let result = fs::read_to_string(&path).and_then(|text| {
-            let List { name } = serde_json::from_str(&text)?;
-            Ok(Self { text, network: name, last_readiness: None, last_update_failed: false })
+        let path = Some(source_conflist_path(config)).filter(|path| path.exists())?;
+        let result = fs::read_to_string(&path).and_then(|conflist| {
+            let List { name } = serde_json::from_str(&conflist)?;
+            Ok(Self { conflist, network: name, last_readiness: None, last_update_failed: false })
         });
         result.inspect_err(|error| tracing::error!(%error, "cannot use {}", path.display())).ok()
     }
@@ -71,7 +71,7 @@ impl CniConfig {
 
     fn install(&self) -> io::Result<()> {
         fs::create_dir_all(CONFIG_DIRECTORY)?;
-        write_private(CONFIG_DIRECTORY, CONFLIST_NAME, &self.text)
+        write_private(CONFIG_DIRECTORY, CONFLIST_NAME, &self.conflist)
     }
 }
 

@@ -113,7 +113,7 @@ impl EventLoop {
                 mode = shutdown.wished() => return Ok(mode),
                 _ = self.signals.terminate.recv() => return Ok(ShutdownMode::Leave),
                 _ = self.signals.interrupt.recv() => return Ok(ShutdownMode::Leave),
-                _ = self.signals.hangup.recv() => drop(spawn_local(log_failure(graceful::reload(&daemon)))),
+                _ = self.signals.hangup.recv() => drop(spawn_local(log_reload_error(graceful::reload(&daemon)))),
                 () = pacing.change_signal.notified() => pacing.postpone_idle(),
                 _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().look_after()?,
                 _ = housekeeping.tick() => {
@@ -178,7 +178,7 @@ fn with_queued<T>(first: T, channel: &mut UnboundedReceiver<T>) -> impl Iterator
     iter::once(first).chain(iter::from_fn(|| channel.try_recv().ok()))
 }
 
-async fn log_failure(reload: graceful::Pending<Reloaded>) {
+async fn log_reload_error(reload: graceful::Pending<Reloaded>) {
     if let Ok(Some(Err(error))) = reload.await {
         tracing::error!("reload failed, configuration unchanged: {error}");
     }

@@ -76,8 +76,8 @@ pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
     // Use a separate control thread: it enters containers' namespaces, which the main thread must not (see `Netns::within`). Its priority
     // is not raised: nice values have no effect across cgroups or sessions, and with a real-time policy a long plan could starve a worker.
     thread::scope(|scope| {
-        let control = thread::Builder::new().stack_size(CONTROL_STACK_BYTES);
-        let control = control.spawn_scoped(scope, || run_control_thread(path, take_over));
+        let builder = thread::Builder::new().stack_size(CONTROL_STACK_BYTES);
+        let control = builder.spawn_scoped(scope, || run_control_thread(path, take_over));
         let control = control.map_err(|e| RunError::System("starting the control thread", e))?;
         control.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
     })

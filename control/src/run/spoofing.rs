@@ -12,9 +12,9 @@ pub(super) fn log_spoofing(daemon: &mut Daemon) {
     if endpoints.is_empty() {
         return;
     }
-    let engine = daemon.host().swarm.clone();
+    let docker_socket = daemon.host().swarm.clone();
     tokio::task::spawn_local(async move {
-        let mut names = match engine {
+        let mut names = match docker_socket {
             Some(socket) => container_names(&socket).await,
             None => HashMap::new(),
         };

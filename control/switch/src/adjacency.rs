@@ -33,7 +33,7 @@ pub struct PeerPaths {
     /// The subnets that the host has routes to, with their networks' names.
     pub host_routes: Arc<BTreeMap<IpNet, String>>,
     /// The networks that the host routes through the shared link, although they have a TAP of their own.
-    pub(crate) shared_networks: Arc<BTreeSet<String>>,
+    pub(crate) shared_link_networks: Arc<BTreeSet<String>>,
     /// The discovered path MTU of each peer in bytes, including the outer IP header.
     mtus: BTreeMap<PortId, u16>,
     static_sas: BTreeMap<PortId, StaticSas>,
@@ -103,7 +103,7 @@ impl PeerPaths {
             external_hops: self.external_hops.clone(),
             masquerades: self.masquerades,
             host_routes: Arc::clone(&self.host_routes),
-            shared_networks: Arc::clone(&self.shared_networks),
+            shared_link_networks: Arc::clone(&self.shared_link_networks),
             mtus: self.mtus.clone(),
             negotiated_sas: negotiated_sas.collect(),
             ..Self::default()
@@ -111,7 +111,7 @@ impl PeerPaths {
     }
 
     pub(crate) fn host_route_view(&self) -> HostRoutes<'_> {
-        HostRoutes { routed: &self.host_routes, shared: &self.shared_networks }
+        HostRoutes { routed: &self.host_routes, shared: &self.shared_link_networks }
     }
 
     /// Whether tunnels use kernel sockets, so that the kernel resolves the next hops of outer packets.

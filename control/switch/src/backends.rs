@@ -113,16 +113,16 @@ impl BackendHealth {
             let targets = service.map_or(Vec::new(), |service| targets(model, service));
             let backends = targets.iter().map(|(target, _)| target.backend.clone());
             checked_backends.insert(name, backends.collect());
-            let watch = |targets| HealthWatch {
+            let new_watch = |targets| HealthWatch {
                 service: name.clone(),
                 targets,
                 findings: self.results.clone(),
             };
             if let Some(old_port) = self.check_ports.remove(name).filter(|old| Some(*old) != port) {
-                plane.watch(old_port, watch(Vec::new()));
+                plane.watch(old_port, new_watch(Vec::new()));
             }
             if let Some(port) = port {
-                plane.watch(port, watch(targets));
+                plane.watch(port, new_watch(targets));
                 self.check_ports.insert(name.clone(), port);
             }
         }

@@ -238,8 +238,8 @@ fn compile_gateway(network: &Network) -> Option<(Arc<Identity>, HostStack)> {
     let identity = Identity::new(network.gateway_mac, addresses);
     let limits = [DNS_QUERY_LIMIT, HOST_STACK_LIMIT, HOST_STACK_LIMIT].map(RateLimiter::new);
     let [questions, rest, refusals] = limits;
-    let senders = (0..SENDER_BUCKETS).map(|_| RateLimiter::new(SENDER_LIMIT)).collect();
-    let limits = Arc::new(Limits { questions, rest, senders, refusals });
+    let sender_limits = (0..SENDER_BUCKETS).map(|_| RateLimiter::new(SENDER_LIMIT)).collect();
+    let limits = Arc::new(Limits { questions, rest, senders: sender_limits, refusals });
     Some((Arc::new(identity), HostStack { port: network.host, limits }))
 }
 
@@ -271,8 +271,8 @@ fn uplink_row(uplink: &Uplink) -> Port {
 fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
     let spec = &network.spec;
     let identity = || Identity::new(endpoint.mac, endpoint.addresses.iter().map(|net| net.addr()));
-    let limit = endpoint.spec.limits.storm.map(|rate| rate.0);
-    let storm_limit = limit.or(spec.overlay.is_some().then_some(overlay::MAX_BUM_RATE));
+    let own_limit = endpoint.spec.limits.storm.map(|rate| rate.0);
+    let storm_limit = own_limit.or(spec.overlay.is_some().then_some(overlay::MAX_BUM_RATE));
     Port {
         role: match &network.trunk {
             Some(trunk) => Role::Trunk(Arc::clone(trunk)),

@@ -124,14 +124,15 @@ pub fn recount_backends(
         |service: &&Arc<Service>| service.spec.sharing.balance == Balance::LeastConnections;
     let segments =
         model.services.values().filter(counts_connections).map(|service| service.segment);
-    let rows = segments.filter_map(|id| Some((id, tables.segment(id)?.services.clone()?)));
-    let rows: HashMap<_, _> = rows.collect();
-    if rows.is_empty() {
+    let service_tables =
+        segments.filter_map(|id| Some((id, tables.segment(id)?.services.clone()?)));
+    let service_tables: HashMap<_, _> = service_tables.collect();
+    if service_tables.is_empty() {
         return None;
     }
     let counts =
         count_by_key(connections, now, |entry| (entry.segment, entry.protocol, entry.backend));
-    for (segment, services) in rows {
+    for (segment, services) in service_tables {
         for (protocol, service) in services.all() {
             let count_of = |socket| counts.get(&(segment, protocol, socket)).copied();
             let backends = service.backends().iter();

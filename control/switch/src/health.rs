@@ -37,8 +37,9 @@ impl Switch {
 
 impl From<&CheckResult> for Health {
     fn from(result: &CheckResult) -> Self {
-        let last = result.ailment.map_or("answered".to_owned(), |failure| failure.to_string());
-        Self { is_up: result.is_up, last }
+        let last_result =
+            result.ailment.map_or("answered".to_owned(), |failure| failure.to_string());
+        Self { is_up: result.is_up, last: last_result }
     }
 }
 

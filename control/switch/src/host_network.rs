@@ -44,7 +44,7 @@ pub struct HostNetwork {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct HostDevices {
     /// Whether the shared link between heddle and the host's kernel is open.
-    has_link: bool,
+    has_shared_link: bool,
     /// The number of per-network TAPs to the host that are open.
     open_taps: usize,
     uses_xdp: bool,
@@ -81,7 +81,7 @@ impl HostNetwork {
     }
 
     /// Records that the previous process routed the networks of `model` through the shared link.
-    pub fn inherit(&mut self, model: &Model) {
+    pub fn inherit_networks(&mut self, model: &Model) {
         let networks = setup::candidates(model).into_iter().map(|candidate| candidate.network);
         self.host.inherit_networks(networks.collect());
     }
@@ -237,7 +237,8 @@ impl HostUpdater<'_> {
     /// Applies the current model to the host's kernel.
     pub(crate) fn apply(&mut self) {
         let model = self.model;
-        let devices @ HostDevices { has_link: has_devices, uses_xdp, .. } = self.host_devices();
+        let devices @ HostDevices { has_shared_link: has_devices, uses_xdp, .. } =
+            self.host_devices();
         let (settings, routes) = (&self.host_network.settings, self.host_network.routes());
         let desired = desired_setup(model, settings, routes, |port| self.has_device(port));
         let setup = desired.map(|(mut setup, networks)| {
@@ -313,10 +314,13 @@ impl HostUpdater<'_> {
         host.set_bridges(
             all_networks.map(|network| networks::device_name(settings, &network.spec)).collect(),
         );
-        let has_changed =
-            host.choose_routes(&settings.device_name(), &setup::candidates(model), &peers(model));
+        let has_changed = host.choose_routes(
+            &settings.device_name(),
+            &setup::candidates(model),
+            &peer_ips(model),
+        );
         self.paths.host_routes = Arc::new(host.choice().routed.clone());
-        self.paths.shared_networks = Arc::new(host.shared_networks().clone());
+        self.paths.shared_link_networks = Arc::new(host.shared_networks().clone());
         has_changed
     }
 
@@ -343,7 +347,7 @@ impl HostUpdater<'_> {
         let underlay = model.underlay.as_ref().and_then(|underlay| self.ports.port(underlay.id));
         let host_ports = model.networks.keys().filter_map(|network| model.host_port(network));
         HostDevices {
-            has_link: model.endpoints.get(OUTSIDE).is_some_and(|port| self.has_device(port)),
+            has_shared_link: model.endpoints.get(OUTSIDE).is_some_and(|port| self.has_device(port)),
             open_taps: host_ports.filter(|port| self.has_device(port)).count(),
             uses_xdp: underlay.is_some_and(Port::is_raw),
         }
@@ -374,12 +378,12 @@ pub fn planned(model: &Model, paths: &mut PeerPaths) -> Option<Setup> {
 /// Like [`planned`], but also returns the configuration of the per-network devices.
 pub fn planned_with_networks(model: &Model, paths: &mut PeerPaths) -> Option<(Setup, Networks)> {
     let routed =
-        routes::choose(&setup::candidates(model), &BTreeMap::new(), &[], &peers(model)).routed;
+        routes::choose(&setup::candidates(model), &BTreeMap::new(), &[], &peer_ips(model)).routed;
     paths.host_routes = Arc::new(routed);
     desired_setup(model, &Outside::default(), paths.host_route_view(), |_| true)
 }
 
-fn peers(model: &Model) -> Vec<IpAddr> {
+fn peer_ips(model: &Model) -> Vec<IpAddr> {
     model.peers.values().flat_map(|peer| peer.spec.addresses()).collect()
 }
 

@@ -21,7 +21,7 @@ impl HostRoutes<'_> {
     }
 
     /// The gateway's address in each of a network's subnets that has a route.
-    pub(crate) fn addresses(self, network: &config::Network) -> impl Iterator<Item = IpNet> {
+    pub(crate) fn gateway_ips(self, network: &config::Network) -> impl Iterator<Item = IpNet> {
         let is_routed = move |prefix| self.routed.get(prefix) == Some(&network.name);
         let subnets = network.subnets.iter().filter(move |subnet| is_routed(&subnet.prefix));
         subnets.filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok())
@@ -29,6 +29,6 @@ impl HostRoutes<'_> {
 
     pub(crate) fn is_on_link(self, model: &Model, network: &config::Network, ip: IpAddr) -> bool {
         self.uses_host_port(model, &network.name)
-            && self.addresses(network).any(|gateway| gateway.contains(&ip))
+            && self.gateway_ips(network).any(|gateway| gateway.contains(&ip))
     }
 }

@@ -37,10 +37,10 @@ impl NextHopTracker {
         paths: &mut PeerPaths,
     ) -> Rerouted {
         // Also resolve next hops while the underlay switches between UDP sockets and AF_XDP: both accept complete outer headers.
-        let is_needed =
+        let needs_next_hops =
             |port: &&Port| port.is_raw() || port.is_behind() || port.has_xdp_unreachable_peer();
         let underlay = model.underlay.as_ref();
-        let port = underlay.and_then(|underlay| ports.port(underlay.id)).filter(is_needed);
+        let port = underlay.and_then(|underlay| ports.port(underlay.id)).filter(needs_next_hops);
         let Some((underlay, port)) = underlay.zip(port) else {
             self.close();
             return leave_to_sockets(paths);

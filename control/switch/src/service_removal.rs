@@ -66,9 +66,10 @@ impl Switch {
         self.carry_out_if_any(plan)?;
         let (tables, reopened) =
             (self.plane.tables(), names.iter().map(|name| (name.clone(), None)));
-        let next = compile::close_lost_ports(&tables, self.inventory.model(), &reopened.collect());
-        if next.served != tables.served {
-            self.plane.publish(next)?;
+        let next_tables =
+            compile::close_lost_ports(&tables, self.inventory.model(), &reopened.collect());
+        if next_tables.served != tables.served {
+            self.plane.publish(next_tables)?;
         }
         Ok(())
     }

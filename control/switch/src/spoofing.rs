@@ -52,7 +52,7 @@ struct Drops {
     /// The number of dropped ARP and neighbour discovery messages that claimed an address which is not the endpoint's.
     false_claims: u64,
     /// The number of dropped packets whose source IP or MAC address is not the endpoint's.
-    sources: u64,
+    spoofed_sources: u64,
 }
 
 impl Spoofing {
@@ -64,8 +64,9 @@ impl Spoofing {
     /// The spoofing endpoints that no earlier call has returned.
     pub fn take_unreported(&mut self) -> Vec<Finding> {
         let unreported = self.records.values_mut().filter(|record| !record.is_reported);
-        let take = |record: &mut Record| record.finding().inspect(|_| record.is_reported = true);
-        unreported.filter_map(take).collect()
+        let mark_reported =
+            |record: &mut Record| record.finding().inspect(|_| record.is_reported = true);
+        unreported.filter_map(mark_reported).collect()
     }
 
     /// Reads the counters. Call it about once per second.
@@ -103,8 +104,10 @@ impl Record {
 
     fn update(&mut self, drops: Drops, elapsed_secs: u32, now: Tick) {
         let old_drops = std::mem::replace(&mut self.drops, drops);
-        let added_secs =
-            drops.sources.saturating_sub(old_drops.sources).saturating_mul(SOLICITATION_SECS);
+        let added_secs = drops
+            .spoofed_sources
+            .saturating_sub(old_drops.spoofed_sources)
+            .saturating_mul(SOLICITATION_SECS);
         let level_secs =
             self.bucket_secs.saturating_add(added_secs).saturating_sub(elapsed_secs.into());
         self.bucket_secs = level_secs.min(BUCKET_SECS);
@@ -125,18 +128,18 @@ impl Record {
 
 impl Drops {
     fn of(port: &Port) -> Self {
-        let sum = |reasons: [Reason; 2]| -> u64 {
+        let sum_drops = |reasons: [Reason; 2]| -> u64 {
             let workers = port.counters.iter();
             workers.flat_map(|worker| reasons.map(|reason| worker.drops.of(reason).read())).sum()
         };
         Self {
-            false_claims: sum([SPOOFED_ARP, SPOOFED_ND]),
-            sources: sum([SPOOFED_IP, SPOOFED_MAC]),
+            false_claims: sum_drops([SPOOFED_ARP, SPOOFED_ND]),
+            spoofed_sources: sum_drops([SPOOFED_IP, SPOOFED_MAC]),
         }
     }
 
     fn total(self) -> u64 {
-        self.false_claims + self.sources
+        self.false_claims + self.spoofed_sources
     }
 }
 

@@ -9,7 +9,7 @@ use netdev::netlink::{self, Netlink};
 /// Queries the underlay's device. A missing device or a failed query gives [`Link::unseen`], and
 /// the port waits for the device.
 pub fn look_at(device: &str) -> Link {
-    let query = || -> Result<Option<Link>, netlink::Error> {
+    let query_link = || -> Result<Option<Link>, netlink::Error> {
         let mut netlink = Netlink::open()?;
         let Some(link) = netlink.link(device)? else { return Ok(None) };
         let addresses = netlink.addresses(link.index)?;
@@ -18,7 +18,7 @@ pub fn look_at(device: &str) -> Link {
         let addresses = addresses.chain(Link::unseen().addresses).collect();
         Ok(Some(Link { mtu: Mtu::new(mtu), addresses, mac: link.mac }))
     };
-    match query() {
+    match query_link() {
         Ok(link) => link.unwrap_or_else(Link::unseen),
         Err(error) => {
             tracing::warn!(device, %error, "cannot query the underlay device");

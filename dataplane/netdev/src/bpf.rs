@@ -245,11 +245,13 @@ pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno>
     let old_program = (id != 0).then(open_old).transpose()?;
     attributes = ZEROED_ATTRS;
     // SAFETY: all zeroes are valid for every member of the union.
-    let attach = unsafe { &mut attributes.__bindgen_anon_5 };
-    attach.__bindgen_anon_1.target_ifindex = index;
-    (attach.attach_bpf_fd, attach.attach_type) = (raw_fd(program), BPF_TCX_INGRESS as u32);
+    let attach_attrs = unsafe { &mut attributes.__bindgen_anon_5 };
+    attach_attrs.__bindgen_anon_1.target_ifindex = index;
+    (attach_attrs.attach_bpf_fd, attach_attrs.attach_type) =
+        (raw_fd(program), BPF_TCX_INGRESS as u32);
     if let Some(old) = &old_program {
-        (attach.attach_flags, attach.replace_bpf_fd) = (BPF_F_REPLACE, raw_fd(old.as_fd()));
+        (attach_attrs.attach_flags, attach_attrs.replace_bpf_fd) =
+            (BPF_F_REPLACE, raw_fd(old.as_fd()));
     }
     // SAFETY: the attributes hold no address.
     unsafe { bpf_syscall(bpf_cmd::BPF_PROG_ATTACH, &mut attributes) }.map(drop)

@@ -154,9 +154,9 @@ impl Netns {
     ///
     /// The main thread still delegates to a new thread, because `/proc/self/net` and `ip netns pids` treat its namespace as the process's.
     pub fn within<R: Send>(&self, work: impl FnOnce() -> R + Send) -> Result<R, Error> {
-        let original = (gettid() != getpid()).then(Self::current).and_then(Result::ok);
+        let own_netns = (gettid() != getpid()).then(Self::current).and_then(Result::ok);
         // Re-enter the current namespace first, to check that the thread will be permitted to switch back.
-        let Some(home) = original.filter(|home| home.enter().is_ok()) else {
+        let Some(home) = own_netns.filter(|home| home.enter().is_ok()) else {
             return self.run(work);
         };
         self.enter()?;

@@ -14,12 +14,13 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 /// # Errors
 /// The kernel's error: without `CAP_SYS_ADMIN`, or if there is no such device.
 pub fn transmit_queues(device: &str) -> io::Result<u32> {
-    let context = fsopen("sysfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_create(&context)?;
-    let root = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_RDONLY)?;
+    let fs_context = fsopen("sysfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&fs_context)?;
+    let sysfs =
+        fsmount(&fs_context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_RDONLY)?;
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let queues = openat(&root, format!("class/net/{device}/queues"), flags, Mode::empty())?;
-    Dir::new(queues)?.try_fold(0, |count, entry| {
+    let queues_dir = openat(&sysfs, format!("class/net/{device}/queues"), flags, Mode::empty())?;
+    Dir::new(queues_dir)?.try_fold(0, |count, entry| {
         Ok(count + u32::from(entry?.file_name().to_bytes().starts_with(b"tx-")))
     })
 }

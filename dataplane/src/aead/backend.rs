@@ -65,13 +65,13 @@ impl Backend {
     /// Whether this back-end produces the same ciphertext as AWS-LC, and decrypts it again. The test lengths cover every
     /// remainder of the 16-block main loop, and several iterations of that loop.
     fn matches_aws_lc(self, cipher: Cipher) -> bool {
-        const LONG_LEN: usize = 1420;
+        const LONG_TEXT_LEN: usize = 1420;
         let (key, reference) = (self.test_key(cipher), Self::AwsLc.test_key(cipher));
         if key.backend() == reference.backend() {
             return true;
         }
-        let (iv, aad, plaintext) = ([1; 8], [2; 8], [3; LONG_LEN]);
-        (0..=2 * 16 * 16 + 1).chain([992, 993, LONG_LEN]).all(|length| {
+        let (iv, aad, plaintext) = ([1; 8], [2; 8], [3; LONG_TEXT_LEN]);
+        (0..=2 * 16 * 16 + 1).chain([992, 993, LONG_TEXT_LEN]).all(|length| {
             let (mut text, mut expected) = (plaintext, plaintext);
             let icv = key.seal(iv, &aad, &mut text[..length]);
             icv == reference.seal(iv, &aad, &mut expected[..length])

@@ -119,7 +119,7 @@ impl From<Cipher> for String {
 pub struct Key {
     cipher: Cipher,
     salt: Zeroizing<[u8; 4]>,
-    expanded: ExpandedKey,
+    expanded_key: ExpandedKey,
 }
 
 impl Key {
@@ -134,8 +134,8 @@ impl Key {
     /// Like [`new`](Self::new), with a given back-end. Falls back to AWS-LC if that is unavailable.
     pub fn by(backend: Backend, cipher: Cipher, key: &[u8], salt: [u8; 4]) -> Result<Self, BadKey> {
         let error = BadKey { cipher, found: key.len() };
-        let expanded = ExpandedKey::new(backend, cipher, key).ok_or(error)?;
-        Ok(Self { cipher, salt: salt.into(), expanded })
+        let expanded_key = ExpandedKey::new(backend, cipher, key).ok_or(error)?;
+        Ok(Self { cipher, salt: salt.into(), expanded_key })
     }
 
     /// The key's algorithm.
@@ -145,12 +145,12 @@ impl Key {
 
     /// The back-end that encrypts and decrypts with this key.
     pub fn backend(&self) -> Backend {
-        self.expanded.backend()
+        self.expanded_key.backend()
     }
 
     /// Encrypts `text` in place, and returns the ICV over it and `aad`.
     pub fn seal(&self, iv: [u8; 8], aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH] {
-        self.expanded.operations().seal(self.nonce(iv), aad, text)
+        self.expanded_key.operations().seal(self.nonce(iv), aad, text)
     }
 
     /// Verifies `icv` over `text` and `aad`, and decrypts `text` in place.
@@ -164,7 +164,7 @@ impl Key {
         text: &mut [u8],
         icv: &[u8; ICV_LENGTH],
     ) -> Result<(), AuthError> {
-        if self.expanded.operations().open(self.nonce(iv), aad, text, icv) {
+        if self.expanded_key.operations().open(self.nonce(iv), aad, text, icv) {
             return Ok(());
         }
         text.fill(0);
@@ -176,10 +176,10 @@ impl Key {
     #[inline(always)]
     fn nonce(&self, iv: [u8; 8]) -> Nonce {
         let (salt, iv) = (u32::from_le_bytes(*self.salt), u64::from_le_bytes(iv));
-        let bytes = (u128::from(salt) | u128::from(iv) << 32).to_le_bytes();
+        let salt_and_iv = (u128::from(salt) | u128::from(iv) << 32).to_le_bytes();
         let mut nonce = [0; 12];
-        nonce[..8].copy_from_slice(&bytes[..8]);
-        nonce[8..].copy_from_slice(&bytes[8..12]);
+        nonce[..8].copy_from_slice(&salt_and_iv[..8]);
+        nonce[8..].copy_from_slice(&salt_and_iv[8..12]);
         nonce
     }
 }

@@ -47,7 +47,7 @@ pub(super) struct ExpandedKey(Box<KeySchedule>);
 #[repr(align(64))]
 struct KeySchedule {
     aes: RoundKeys,
-    powers: HashKeyPowers,
+    ghash: HashKeyPowers,
 }
 
 impl ExpandedKey {
@@ -58,7 +58,7 @@ impl ExpandedKey {
             return None;
         }
         let mut schedule =
-            Box::new(KeySchedule { aes: RoundKeys::ZEROED, powers: HashKeyPowers::ZEROED });
+            Box::new(KeySchedule { aes: RoundKeys::ZEROED, ghash: HashKeyPowers::ZEROED });
         // SAFETY: the processor has these instructions.
         unsafe { schedule.expand(key) };
         Some(Self(schedule))
@@ -81,7 +81,7 @@ impl KeySchedule {
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn expand(&mut self, key: &[u8]) {
         self.aes.expand(key);
-        self.powers.precompute(_mm_shuffle_epi8(self.aes.encrypt(ZERO), BYTE_SWAP));
+        self.ghash.precompute(_mm_shuffle_epi8(self.aes.encrypt(ZERO), BYTE_SWAP));
     }
 
     /// Encrypts or decrypts in place, and returns the computed ICV (NIST SP 800-38D, 7).
@@ -92,8 +92,8 @@ impl KeySchedule {
         aad: &[u8],
         text: &mut [u8],
     ) -> [u8; ICV_LENGTH] {
-        let words: [u32; 3] = transmute!(nonce);
-        let [a, b, c] = words.map(u64::from);
+        let nonce_words: [u32; 3] = transmute!(nonce);
+        let [a, b, c] = nonce_words.map(u64::from);
         let counter0 = make_block(a | b << 32, c | 1 << 32);
         let tag_mask = self.aes.encrypt(_mm_shuffle_epi8(counter0, COUNTER_BYTE_SWAP));
         let mut counter =
@@ -102,7 +102,7 @@ impl KeySchedule {
         // Load the last block before the text is overwritten in place.
         let last_bytes = last_block(text);
 
-        let mut hash = hash_aad(aad, self.powers.first());
+        let mut hash = hash_aad(aad, self.ghash.first());
         let (pairs, tail) = text.as_chunks_mut();
         let (groups, pairs): (&mut [BlockGroup], _) = pairs.as_chunks_mut();
         let block_count = 2 * pairs.len() + tail.len().div_ceil(BLOCK_LEN);
@@ -110,7 +110,7 @@ impl KeySchedule {
         // The AAD hash still needs one multiplication by the hash key, which is merged with the first one for the ciphertext.
         let mut hash_power_index = power_index - 1;
         if !groups.is_empty() {
-            (hash, hash_power_index) = (ghash::multiply(hash, self.powers.first()), power_index);
+            (hash, hash_power_index) = (ghash::multiply(hash, self.ghash.first()), power_index);
         }
         for index in 0..groups.len() {
             // Prefetch explicitly, since a packet is too short for the hardware prefetcher to start.
@@ -118,7 +118,7 @@ impl KeySchedule {
             // `black_box` keeps the compiler from copying the round keys and hash key powers to the stack for each packet.
             let schedule = black_box(self);
             let group_to_hash = if SEAL { index.checked_sub(1) } else { Some(index) };
-            let stream = match group_to_hash {
+            let keystream = match group_to_hash {
                 Some(hashed) => {
                     let (mut sum, group) = (Sum::ZERO, &groups[hashed]);
                     let hash_pair = |step| schedule.hash_pair(&mut sum, hash, group, step);
@@ -128,12 +128,12 @@ impl KeySchedule {
                 }
                 None => schedule.encrypt_pairs(&mut counter, |_| ()),
             };
-            for (pair, key) in groups[index].iter_mut().zip(stream) {
+            for (pair, key) in groups[index].iter_mut().zip(keystream) {
                 xor_key_stream::<SEAL>(pair, key);
             }
         }
         let pair_count = block_count.div_ceil(2);
-        let stream = match groups {
+        let keystream = match groups {
             [.., group] if SEAL => {
                 let mut sum = Sum::ZERO;
                 let hash_pair = |step| self.hash_pair(&mut sum, hash, group, step);
@@ -146,21 +146,22 @@ impl KeySchedule {
 
         let mut sum = Sum::ZERO;
         let hash_and_lengths = _mm256_set_m128i(length_block, hash);
-        sum.add(hash_and_lengths, &self.powers, [hash_power_index, HashKeyPowers::H1_INDEX]);
-        for (pair, key) in pairs.iter_mut().zip(&stream) {
+        sum.add(hash_and_lengths, &self.ghash, [hash_power_index, HashKeyPowers::H1_INDEX]);
+        for (pair, key) in pairs.iter_mut().zip(&keystream) {
             let ciphertext = xor_key_stream::<SEAL>(pair, *key);
             sum.add(
                 _mm256_shuffle_epi8(ciphertext, BYTE_SWAP_PAIR),
-                &self.powers,
+                &self.ghash,
                 [power_index, power_index + 1],
             );
             power_index += 2;
         }
         if !tail.is_empty() {
-            let ciphertext = xor_key_stream_tail::<SEAL>(tail, last_bytes, stream[pair_count - 1]);
+            let ciphertext =
+                xor_key_stream_tail::<SEAL>(tail, last_bytes, keystream[pair_count - 1]);
             sum.add(
                 _mm256_shuffle_epi8(ciphertext, BYTE_SWAP_PAIR),
-                &self.powers,
+                &self.ghash,
                 [power_index, power_index + 1],
             );
         }
@@ -178,7 +179,7 @@ impl KeySchedule {
             blocks = _mm256_xor_si256(blocks, _mm256_set_m128i(ZERO, hash));
         }
         let power_index = HashKeyPowers::H1_INDEX + 1 - 2 * (PAIRS_PER_GROUP - index);
-        sum.add(blocks, &self.powers, [power_index, power_index + 1]);
+        sum.add(blocks, &self.ghash, [power_index, power_index + 1]);
     }
 
     /// Generates at least `count` block pairs of AES-CTR key stream. Calls `interleaved` after each of the first eight
@@ -210,25 +211,25 @@ impl KeySchedule {
         counter: &mut __m256i,
         mut interleaved: impl FnMut(usize),
     ) -> [__m256i; N] {
-        let key = |round: usize| _mm256_broadcastsi128_si256(self.aes.keys[round]);
+        let round_key = |round: usize| _mm256_broadcastsi128_si256(self.aes.keys[round]);
         let mut pairs = [ZERO_PAIR; N];
-        let base = |counter| {
-            _mm256_xor_si256(_mm256_shuffle_epi8(counter, COUNTER_BYTE_SWAP_PAIR), key(0))
+        let first_round = |counter| {
+            _mm256_xor_si256(_mm256_shuffle_epi8(counter, COUNTER_BYTE_SWAP_PAIR), round_key(0))
         };
-        let current = base(*counter);
+        let base_pair = first_round(*counter);
         *counter = _mm256_add_epi32(*counter, GROUP_INCREMENT);
         for (index, pair) in pairs.iter_mut().enumerate() {
             *pair = if index + 1 < PAIRS_PER_GROUP {
-                _mm256_xor_si256(current, COUNTER_OFFSETS[index])
+                _mm256_xor_si256(base_pair, COUNTER_OFFSETS[index])
             } else {
-                base(*counter)
+                first_round(*counter)
             };
         }
         macro_rules! rounds {
             ($($index:literal)*) => {$(
                 for pair in &mut pairs {
-                    *pair = _mm256_aesenc_epi128(*pair, key($index + 1));
-                    barrier(pair);
+                    *pair = _mm256_aesenc_epi128(*pair, round_key($index + 1));
+                    compiler_barrier(pair);
                 }
                 interleaved($index);
             )*};
@@ -236,11 +237,11 @@ impl KeySchedule {
         rounds!(0 1 2 3 4 5 6 7);
         for round in PAIRS_PER_GROUP + 1..self.aes.rounds {
             for pair in &mut pairs {
-                *pair = _mm256_aesenc_epi128(*pair, key(round));
+                *pair = _mm256_aesenc_epi128(*pair, round_key(round));
             }
         }
         for pair in &mut pairs {
-            *pair = _mm256_aesenclast_epi128(*pair, key(self.aes.rounds));
+            *pair = _mm256_aesenclast_epi128(*pair, round_key(self.aes.rounds));
         }
         pairs
     }
@@ -283,7 +284,7 @@ fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
 /// instruction waits for the previous one.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
-fn barrier(pair: &mut __m256i) {
+fn compiler_barrier(pair: &mut __m256i) {
     // SAFETY: the assembly contains no instruction.
     unsafe { asm!("/* {} */", inout(ymm_reg) * pair, options(nomem, nostack, preserves_flags)) };
 }
@@ -328,9 +329,9 @@ fn xor_key_stream_tail<const SEAL: bool>(
 /// A shuffle that moves the last `length` bytes of a block to its start and zeroes the rest.
 #[inline(always)]
 fn tail_shuffle(length: usize) -> __m128i {
-    const INDICES: [[u8; BLOCK_LEN]; 2] =
+    const SHUFFLE_INDICES: [[u8; BLOCK_LEN]; 2] =
         [[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15], [0x80; BLOCK_LEN]];
-    straddling_block(&INDICES, length)
+    straddling_block(&SHUFFLE_INDICES, length)
 }
 
 /// A mask of the first `length` bytes.
@@ -363,9 +364,9 @@ fn write_tail(mut target: &mut [u8], mut bytes: u128) {
 fn last_block(text: &[u8]) -> __m128i {
     text.last_chunk().map_or_else(
         || {
-            let mut last = [0; BLOCK_LEN];
-            last[BLOCK_LEN - text.len()..].copy_from_slice(text);
-            transmute!(last)
+            let mut padded = [0; BLOCK_LEN];
+            padded[BLOCK_LEN - text.len()..].copy_from_slice(text);
+            transmute!(padded)
         },
         |last: &[u8; BLOCK_LEN]| transmute!(*last),
     )
@@ -378,9 +379,9 @@ fn load_left_aligned(bytes: &[u8]) -> u64 {
     if let Ok(bytes) = bytes.try_into() {
         return u64::from(u32::from_be_bytes(bytes)) << 32;
     }
-    let mut word = [0; 8];
-    word[..bytes.len()].copy_from_slice(bytes);
-    u64::from_be_bytes(word)
+    let mut padded = [0; 8];
+    padded[..bytes.len()].copy_from_slice(bytes);
+    u64::from_be_bytes(padded)
 }
 
 #[inline]

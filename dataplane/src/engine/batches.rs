@@ -51,9 +51,9 @@ impl<P: Pipeline> Engine<P> {
         // The pipeline takes one ingress port at a time, so group the packets by port. Decrypted packets have their tunnel port, and the
         // others the underlay port.
         while let Some(from) = split_packets.first().map(|first| first.in_port) {
-            let count =
+            let run_len =
                 split_packets.iter().take(BATCH).take_while(|next| next.in_port == from).count();
-            packets.extend(split_packets.drain(..count));
+            packets.extend(split_packets.drain(..run_len));
             self.run_untraced(packets, from != port);
         }
         self.split_packets = split_packets;
@@ -102,8 +102,9 @@ impl<P: Pipeline> Engine<P> {
             queue.push(batch, underlay, &mut self.dirty_ports);
             sent += count;
         }
-        let bytes = if sent == plan.count() { plan.total_len() } else { sent * plan.segment_len() };
-        self.count_tunnel_tx(egress.port, sent as u64, bytes as u64);
+        let sent_bytes =
+            if sent == plan.count() { plan.total_len() } else { sent * plan.segment_len() };
+        self.count_tunnel_tx(egress.port, sent as u64, sent_bytes as u64);
         sent
     }
 }

@@ -102,8 +102,8 @@ impl<P: Pipeline> Engine<P> {
     #[must_use]
     pub fn detach(&mut self, port: PortId) -> Option<Box<dyn Port>> {
         self.flush();
-        let packets = self.rings.held.extract_if(.., |packet| packet.in_port == port);
-        packets.for_each(|packet| self.pool.give(packet.into_frame()));
+        let deferred = self.rings.held.extract_if(.., |packet| packet.in_port == port);
+        deferred.for_each(|packet| self.pool.give(packet.into_frame()));
         match self.port_states.get_mut(port.index()).and_then(Option::take)?.tx_target {
             Target::Queue(queue) => Some(queue.port),
             Target::At(_) | Target::Host | Target::Through(_) => None,
@@ -302,23 +302,24 @@ impl<P: Pipeline> Engine<P> {
     fn dispatch_batch(&mut self, batch: &mut Vec<Packet>) {
         let mut verdicts = std::mem::take(&mut self.verdicts);
         let mut packets = Drain::new(batch);
-        let mut rest = verdicts.as_slice();
-        while let [verdict, later @ ..] = rest {
+        let mut pending = verdicts.as_slice();
+        while let [verdict, later @ ..] = pending {
             let mut unbatched_count = 1;
             if let Verdict::Forward(egress) = *verdict {
-                let count = 1 + later
+                let run_len = 1 + later
                     .iter()
                     .position(|next| *next != Verdict::Forward(egress))
                     .unwrap_or(later.len());
-                if count > 1 {
-                    unbatched_count = count - self.send_consecutive(egress, &mut packets, count);
-                    rest = &rest[count - 1..];
+                if run_len > 1 {
+                    unbatched_count =
+                        run_len - self.send_consecutive(egress, &mut packets, run_len);
+                    pending = &pending[run_len - 1..];
                 }
             }
             packets.consume_each(unbatched_count, |packet| {
                 self.dispatch::<Untraced>(*verdict, packet)
             });
-            rest = &rest[1..];
+            pending = &pending[1..];
         }
         verdicts.clear();
         self.verdicts = verdicts;
@@ -477,12 +478,12 @@ impl<P: Pipeline> Engine<P> {
         let Some(host) = &mut self.rings.host else {
             return self.drop_and_report::<T>(drops::NO_HOST_STACK, packet);
         };
-        let from = std::mem::replace(&mut packet.in_port, to);
-        if let Err(Punted { mut packet, .. }) = host.push(Punted { from, packet }) {
-            packet.in_port = from;
+        let in_port = std::mem::replace(&mut packet.in_port, to);
+        if let Err(Punted { mut packet, .. }) = host.push(Punted { from: in_port, packet }) {
+            packet.in_port = in_port;
             return self.drop_and_report::<T>(drops::NO_HOST_STACK, packet);
         }
-        if let Some(counters) = self.counters(from) {
+        if let Some(counters) = self.counters(in_port) {
             counters.punted.add(1);
         }
     }

@@ -104,23 +104,23 @@ impl OffloadSet {
         Self(1 << Checksum::Unverified as u32 | 1 << Checksum::Verified as u32);
 
     pub(super) fn new(capabilities: Capabilities) -> Self {
-        let mut bits = 0;
+        let mut bitmap = 0;
         for gso in [Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp] {
             for checksum in [Checksum::Unverified, Checksum::Verified, Checksum::Partial] {
                 let offload = Offload { gso, checksum, ..Offload::PLAIN };
-                bits |= u32::from(capabilities.takes(offload)) << Self::bit(offload);
+                bitmap |= u32::from(capabilities.takes(offload)) << Self::bit_index(offload);
             }
         }
-        Self(bits)
+        Self(bitmap)
     }
 
     #[inline(always)]
     pub(super) const fn contains(self, offload: Offload) -> bool {
-        self.0 >> Self::bit(offload) & 1 == 1
+        self.0 >> Self::bit_index(offload) & 1 == 1
     }
 
     #[inline(always)]
-    const fn bit(offload: Offload) -> u32 {
+    const fn bit_index(offload: Offload) -> u32 {
         offload.gso as u32 * 4 + offload.checksum as u32
     }
 }

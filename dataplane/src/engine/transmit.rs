@@ -46,11 +46,11 @@ impl<P: Pipeline> Engine<P> {
             counters.segments.add(count.saturating_sub(1) as u64);
         }
         let sent_count = if T::ON { 0 } else { self.send_batches(egress, &packet, &plan) };
-        let mut group = std::mem::take(&mut self.segments);
+        let mut segments = std::mem::take(&mut self.segments);
         for index in sent_count..count {
             let (small, runs) = self.pool.free();
-            if group.len() == SEGMENTS_PER_SEND || small.min(runs) == 0 {
-                self.send_all::<T>(egress, &mut group);
+            if segments.len() == SEGMENTS_PER_SEND || small.min(runs) == 0 {
+                self.send_all::<T>(egress, &mut segments);
             }
             let (in_port, len) = (packet.in_port, plan.segment_len());
             let result = self.allocate_with_retry(|pool| Packet::with_room(pool, in_port, len));
@@ -66,13 +66,13 @@ impl<P: Pipeline> Engine<P> {
             match plan.write(index, packet.data(), segment.room(), checksum_mode) {
                 Ok((len, offload)) if segment.set_len(len) => {
                     segment.offload = offload;
-                    group.push(segment);
+                    segments.push(segment);
                 }
                 _ => self.drop_and_report::<T>(drops::BAD_OFFLOAD, segment),
             }
         }
-        self.send_all::<T>(egress, &mut group);
-        self.segments = group;
+        self.send_all::<T>(egress, &mut segments);
+        self.segments = segments;
         self.pool.give(packet.into_frame());
     }
 

@@ -12,7 +12,7 @@ const KIND_UNION: u32 = 5;
 struct Header {
     magic: u16,
     _version_and_flags: u16,
-    len: u32,
+    header_len: u32,
     sections: [[u32; 2]; 2],
 }
 
@@ -26,14 +26,14 @@ struct Type<'b> {
     name_offset: u32,
     kind: u32,
     /// The bytes after `struct btf_type`.
-    data: &'b [u8],
+    trailer: &'b [u8],
 }
 
 impl<'b> Btf<'b> {
     /// Parses BTF data. Parsing stops at the first type of an unknown kind.
     pub(super) fn parse(bytes: &'b [u8]) -> Option<Self> {
         let (header, _) = Header::read_from_prefix(bytes).ok()?;
-        let body = bytes.get(header.len as usize..).filter(|_| header.magic == MAGIC)?;
+        let body = bytes.get(header.header_len as usize..).filter(|_| header.magic == MAGIC)?;
         let [types, strings] =
             header.sections.map(|[start, len]| body.get(start as usize..)?.get(..len as usize));
         let mut rest = types?;
@@ -45,15 +45,15 @@ impl<'b> Btf<'b> {
 
     /// The offset in bits of a structure's member, which may be in an anonymous structure or union.
     pub(super) fn bit_offset(&self, structure: &str, member: &str) -> Option<u32> {
-        let is_match = |candidate: &&Type<'_>| {
+        let is_named_struct = |candidate: &&Type<'_>| {
             candidate.kind == KIND_STRUCT && self.is_named(candidate.name_offset, structure)
         };
-        self.find_member(self.types.iter().find(is_match)?, member)
+        self.find_member(self.types.iter().find(is_named_struct)?, member)
     }
 
     fn find_member(&self, parent: &Type<'_>, member: &str) -> Option<u32> {
         matches!(parent.kind, KIND_STRUCT | KIND_UNION).then_some(())?;
-        parent.data.as_chunks::<12>().0.iter().find_map(|bytes| {
+        parent.trailer.as_chunks::<12>().0.iter().find_map(|bytes| {
             let [name, id, offset]: [u32; 3] = zerocopy::transmute!(*bytes);
             let inner_offset = match name {
                 0 => self.find_member(self.types.get(id.checked_sub(1)? as usize)?, member)?,
@@ -86,9 +86,9 @@ fn take_type<'b>(bytes: &mut &'b [u8]) -> Option<Type<'b>> {
         KIND_STRUCT | KIND_UNION | 15 | 19 => 3 * count,
         _ => return None,
     };
-    let data;
-    (data, *bytes) = rest.split_at_checked(4 * data_words as usize)?;
-    Some(Type { name_offset, kind, data })
+    let trailer;
+    (trailer, *bytes) = rest.split_at_checked(4 * data_words as usize)?;
+    Some(Type { name_offset, kind, trailer })
 }
 
 #[cfg(test)]

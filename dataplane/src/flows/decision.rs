@@ -186,8 +186,8 @@ impl Fields {
     }
 
     pub(super) fn ports_as_u64(self) -> u64 {
-        let word: u32 = zerocopy::transmute!(self.ports);
-        word.into()
+        let packed: u32 = zerocopy::transmute!(self.ports);
+        packed.into()
     }
 }
 
@@ -204,26 +204,26 @@ impl Segment {
         let ethertype = u16::from_be_bytes(*ethertype);
         let may_be_padded = device == DeviceId::NONE
             || device.is_parent() && ethernet::HEADER_LEN + ip.len() <= MIN_FRAME_LEN;
-        let payload = |start: usize, end: usize| {
+        let payload_at = |start: usize, end: usize| {
             ip.get(start..end).filter(|_| end == ip.len() || may_be_padded)
         };
         let mut addresses = [[0; 16]; 2];
         let is_v6 = ethertype == ethernet::IPV6;
         let (protocol, class, ttl, transport) = if is_v6 {
             let (header, _) = ipv6::Header::ref_from_prefix(ip).ok()?;
-            let end = ipv6::HEADER_LEN + usize::from(header.payload_length.get());
-            let rest = payload(ipv6::HEADER_LEN, end).filter(|_| header.is_version_6())?;
+            let ip_len = ipv6::HEADER_LEN + usize::from(header.payload_length.get());
+            let l4 = payload_at(ipv6::HEADER_LEN, ip_len).filter(|_| header.is_version_6())?;
             addresses = [header.source_address, header.destination_address];
-            (header.next_header, header.class(), header.hop_limit, rest)
+            (header.next_header, header.class(), header.hop_limit, l4)
         } else {
             let (header, _) = ipv4::Header::ref_from_prefix(ip).ok()?;
-            let rest = payload(ipv4::HEADER_LEN, header.total_length.get().into())?;
+            let l4 = payload_at(ipv4::HEADER_LEN, header.total_length.get().into())?;
             let is_plain_ipv4 = ethertype == ethernet::IPV4 && header.version_ihl == 0x45;
             let has_valid_checksum = Sum::of(header.as_bytes()).is_right();
             (is_plain_ipv4 && has_valid_checksum && !header.is_fragment()).then_some(())?;
             addresses[0][..4].copy_from_slice(&header.source_address);
             addresses[1][..4].copy_from_slice(&header.destination_address);
-            (header.protocol, header.type_of_service, header.time_to_live, rest)
+            (header.protocol, header.type_of_service, header.time_to_live, l4)
         };
         let tcp_flags = match protocol {
             protocol::TCP => {
@@ -252,10 +252,10 @@ impl Segment {
     /// Writes a frame with these headers, without payload or transport checksum, and returns it.
     pub fn write<'b>(&self, buffer: &'b mut [u8; Self::MAX_LEN]) -> &'b [u8] {
         let Self { fields: Fields { ports, macs, protocol, dscp, addresses, .. }, ttl, .. } = *self;
-        let mut length = 0;
+        let mut written = 0;
         let mut append = |bytes: &[u8]| {
-            buffer[length..length + bytes.len()].copy_from_slice(bytes);
-            length += bytes.len();
+            buffer[written..written + bytes.len()].copy_from_slice(bytes);
+            written += bytes.len();
         };
         let l4_len = if protocol == protocol::TCP { 20 } else { 8 };
         append(macs.as_flattened());
@@ -292,7 +292,7 @@ impl Segment {
         } else {
             append(&[0, l4_len, 0, 0]);
         }
-        &buffer[..length]
+        &buffer[..written]
     }
 }
 
@@ -366,7 +366,7 @@ impl Decision {
 /// The checksum delta for replacing `old` by `new`, in the CPU's byte order. It has at most 21
 /// bits.
 fn sum_delta(old: &[u8], new: &[u8]) -> u32 {
-    let word = |bytes: &[u8; 2]| u16::from_ne_bytes(*bytes);
+    let to_u16 = |bytes: &[u8; 2]| u16::from_ne_bytes(*bytes);
     let words = old.as_chunks().0.iter().zip(new.as_chunks().0);
-    words.map(|(old, new)| u32::from(!word(old)) + u32::from(word(new))).sum()
+    words.map(|(old, new)| u32::from(!to_u16(old)) + u32::from(to_u16(new))).sum()
 }

@@ -24,9 +24,8 @@ impl<T: Atomics> Mapping<T> {
         let (bytes, protection) = (size_of::<T>(), ProtFlags::READ | ProtFlags::WRITE);
         // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing. The kernel
         // refuses one that is longer than the array.
-        let start =
-            unsafe { mmap(ptr::null_mut(), bytes, protection, MapFlags::SHARED, array, 0) }?;
-        Ok(Self(NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?))
+        let base = unsafe { mmap(ptr::null_mut(), bytes, protection, MapFlags::SHARED, array, 0) }?;
+        Ok(Self(NonNull::new(base.cast()).ok_or(io::ErrorKind::OutOfMemory)?))
     }
 }
 

@@ -50,7 +50,7 @@ const TRACKING_PROGRAMS: [(&str, &str, u32); 3] = [
 pub struct Programs {
     object: Object,
     /// The lazily loaded programs, by name.
-    loaded: HashMap<String, OnceLock<Result<OwnedFd, Errno>>>,
+    program_fds: HashMap<String, OnceLock<Result<OwnedFd, Errno>>>,
     table: Arc<Table>,
     /// The bit offsets of [`SKB_MEMBERS`] in `struct sk_buff`; `None` if the kernel does not let programs read them.
     skb_layout: Option<[i32; 3]>,
@@ -102,15 +102,15 @@ impl Programs {
         let _ = directory.as_ref().map(|directory| fs::remove_file(directory.join("paths")));
         let object = Object::open(FLOWS_OBJECT, directory.as_deref()).map_err(io::Error::from)?;
         let mut programs = Self {
-            loaded: object.programs().map(|name| (name.clone(), OnceLock::new())).collect(),
-            table: Arc::new(Table::map(map_of(&object, TABLE_MAP)?, seed)?),
+            program_fds: object.programs().map(|name| (name.clone(), OnceLock::new())).collect(),
+            table: Arc::new(Table::mmap(map_of(&object, TABLE_MAP)?, seed)?),
             object,
             skb_layout: skb_layout(),
             _lock: lock,
         };
         // With `lockdown=confidentiality`, the kernel refuses programs that read its memory.
         if programs.socket_filter().is_err() && programs.skb_layout.take().is_some() {
-            programs.loaded.values_mut().for_each(|program| drop(program.take()));
+            programs.program_fds.values_mut().for_each(|program| drop(program.take()));
         }
         programs.socket_filter()?;
         Ok(programs)
@@ -136,8 +136,8 @@ impl Programs {
     /// then pass every packet.
     pub fn discard(pins: &Path) -> Result<(), Error> {
         if Self::are_pinned(pins) {
-            let array = bpf::open_pinned(&table_pin_path(pins)).map_err(io::Error::from)?;
-            Table::map(array.as_fd(), 0)?.lease(Nanos(0));
+            let table_fd = bpf::open_pinned(&table_pin_path(pins)).map_err(io::Error::from)?;
+            Table::mmap(table_fd.as_fd(), 0)?.lease(Nanos(0));
             fs::remove_dir_all(pins.join(PIN_DIRECTORY))?;
         }
         Ok(())
@@ -165,7 +165,7 @@ impl Programs {
                 .and_then(set_tail_call)
                 .map_err(|errno| Error::Program(name.to_owned(), errno))?;
         }
-        Ok(ServiceTable::map(map_of(&object, "services")?)?)
+        Ok(ServiceTable::mmap(map_of(&object, "services")?)?)
     }
 
     /// Unloads the programs that [`Programs::start_tracking`] loaded in this or an earlier process, which releases their conntrack table.
@@ -243,7 +243,7 @@ impl Programs {
     }
 
     fn program(&self, name: &str) -> Result<BorrowedFd<'_>, Error> {
-        let loaded = self.loaded.get(name).ok_or_else(|| Error::Object(name.to_owned()))?;
+        let loaded = self.program_fds.get(name).ok_or_else(|| Error::Object(name.to_owned()))?;
         let loaded = loaded.get_or_init(|| self.load_program(&self.object, name));
         loaded.as_ref().map(AsFd::as_fd).map_err(|errno| Error::Program(name.to_owned(), *errno))
     }
@@ -275,10 +275,10 @@ fn map_of<'o>(object: &'o Object, name: &str) -> Result<BorrowedFd<'o>, Error> {
 fn skb_layout() -> Option<[i32; 3]> {
     let bytes = fs::read(KERNEL_BTF).ok()?;
     let btf = Btf::parse(&bytes)?;
-    let offset = |name| i32::try_from(btf.bit_offset("sk_buff", name)?).ok();
-    let [start, frame, state] = SKB_MEMBERS.map(|(name, _)| offset(name));
+    let offset_of = |name| i32::try_from(btf.bit_offset("sk_buff", name)?).ok();
+    let [start, frame, state] = SKB_MEMBERS.map(|(name, _)| offset_of(name));
     // Require `csum_offset` to follow `csum_start` directly, because the program reads both in one load.
-    (offset("csum_offset")? == start? + 16).then_some([start?, frame?, state?])
+    (offset_of("csum_offset")? == start? + 16).then_some([start?, frame?, state?])
 }
 
 fn table_pin_path(pins: &Path) -> PathBuf {

@@ -79,7 +79,7 @@ impl ServiceTable {
     /// The size of `struct conntrack_parameters` in `conntrack.h`.
     pub const CONNTRACK_WORDS: usize = 44;
 
-    pub(super) fn map(array: BorrowedFd<'_>) -> io::Result<Self> {
+    pub(super) fn mmap(array: BorrowedFd<'_>) -> io::Result<Self> {
         Mapping::new(array).map(Self)
     }
 

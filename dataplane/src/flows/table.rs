@@ -138,7 +138,7 @@ pub struct Events {
 #[derive(Debug, Clone, Copy)]
 pub struct FlowHash {
     backlog_row: usize,
-    wildcard: u64,
+    any_ports: u64,
     exact_ports: u64,
 }
 
@@ -159,11 +159,11 @@ impl Table {
     pub fn without_programs(seed: u64) -> io::Result<Self> {
         let file = rustix::fs::memfd_create("heddle-flows", rustix::fs::MemfdFlags::CLOEXEC)?;
         rustix::fs::ftruncate(&file, size_of::<SharedLayout>() as u64)?;
-        Self::map(std::os::fd::AsFd::as_fd(&file), seed)
+        Self::mmap(std::os::fd::AsFd::as_fd(&file), seed)
     }
 
     /// Maps the BPF array that holds the table. A new table is initialised with the hash seed `seed`, which must be random.
-    pub(super) fn map(array: BorrowedFd<'_>, seed: u64) -> io::Result<Self> {
+    pub(super) fn mmap(array: BorrowedFd<'_>, seed: u64) -> io::Result<Self> {
         let table = Self { shared: Mapping::new(array)?, tracing_workers: AtomicUsize::new(0) };
         let _ = table.shared.seed.compare_exchange(0, seed | 1, Relaxed, Relaxed);
         Ok(table)
@@ -200,19 +200,19 @@ impl Table {
         let seed = self.shared.seed.load(Relaxed);
         let hash_of =
             |fields: Fields| fields.any_ports().to_words().into_iter().fold(seed, mix_hash);
-        let (wildcard, unmarked) = (hash_of(*fields), fields.without_dscp());
-        let hash_without_dscp = if unmarked == *fields { wildcard } else { hash_of(unmarked) };
+        let (any_ports, unmarked) = (hash_of(*fields), fields.without_dscp());
+        let hash_without_dscp = if unmarked == *fields { any_ports } else { hash_of(unmarked) };
         let backlog_row = fields.device.0 as usize % BACKLOG_ROWS;
         FlowHash {
             backlog_row,
-            wildcard,
+            any_ports,
             exact_ports: mix_hash(hash_without_dscp, fields.ports_as_u64()),
         }
     }
 
     /// The live flow that matches a packet.
     pub fn find(&self, fields: &Fields, hash: FlowHash) -> Option<Entry<'_>> {
-        self.find_exact(&fields.any_ports(), hash.wildcard)
+        self.find_exact(&fields.any_ports(), hash.any_ports)
             .or_else(|| self.find_exact(fields, hash.exact_ports))
     }
 
@@ -283,12 +283,12 @@ impl Table {
     }
 
     /// Records that a worker has started or stopped tracing or capturing packets.
-    pub fn count_observer(&self, has_started: bool) {
+    pub fn count_tracer(&self, has_started: bool) {
         self.tracing_workers.fetch_add(if has_started { 1 } else { usize::MAX }, Relaxed);
     }
 
     /// Whether any worker traces or captures packets.
-    pub fn is_observed(&self) -> bool {
+    pub fn is_traced(&self) -> bool {
         self.tracing_workers.load(Relaxed) != 0
     }
 
@@ -330,10 +330,10 @@ impl Table {
 
     /// Records that a worker has forwarded or dropped a packet that missed the flow table, so that the packet no longer
     /// delays its flow's activation.
-    pub fn settle(&self, FlowHash { backlog_row, wildcard, exact_ports }: FlowHash) {
-        for hash in [wildcard, exact_ports] {
-            let column = (hash >> 56) as usize;
-            self.shared.backlogs[backlog_row * BACKLOG_COLUMNS + column]
+    pub fn settle(&self, FlowHash { backlog_row, any_ports, exact_ports }: FlowHash) {
+        for hash in [any_ports, exact_ports] {
+            let backlog_column = (hash >> 56) as usize;
+            self.shared.backlogs[backlog_row * BACKLOG_COLUMNS + backlog_column]
                 .forwarded
                 .fetch_add(1, Release);
         }
@@ -372,8 +372,8 @@ impl Table {
     }
 
     fn bucket_hash(&self, fields: &Fields) -> u64 {
-        let FlowHash { wildcard, exact_ports, .. } = self.hash(fields);
-        if fields.ports_as_u64() == 0 { wildcard } else { exact_ports }
+        let FlowHash { any_ports, exact_ports, .. } = self.hash(fields);
+        if fields.ports_as_u64() == 0 { any_ports } else { exact_ports }
     }
 
     fn find_exact(&self, fields: &Fields, hash: u64) -> Option<Entry<'_>> {
@@ -381,9 +381,9 @@ impl Table {
     }
 
     fn entries_with_hash(&self, hash: u64) -> impl Iterator<Item = Entry<'_>> {
-        let has_tag =
+        let matches_hash =
             move |entry: &Entry<'_>| entry.tag_value >> 8 == hash << 8 >> 8 && entry.is_live();
-        bucket_slots(hash).map(|index| self.entry(index)).filter(has_tag)
+        bucket_slots(hash).map(|index| self.entry(index)).filter(matches_hash)
     }
 
     #[inline]
@@ -443,14 +443,14 @@ impl<'t> Entry<'t> {
     }
 
     /// Whether it is a [`ServiceFlow::Lookup`].
-    pub fn is_lookup(&self) -> bool {
+    pub fn is_service_lookup(&self) -> bool {
         self.slot.admission.load(Relaxed) == SERVICE_LOOKUP
     }
 
     /// The number of the flow's Maglev table, if it has one.
     pub fn ring(&self) -> Option<usize> {
-        let number = usize::try_from(self.slot.parameters[1].load(Relaxed)).ok();
-        number.filter(|number| self.is_lookup() && *number < ServiceTable::MAGLEV_TABLES)
+        let maglev_id = usize::try_from(self.slot.parameters[1].load(Relaxed)).ok();
+        maglev_id.filter(|number| self.is_service_lookup() && *number < ServiceTable::MAGLEV_TABLES)
     }
 
     /// Whether the flow is still waiting for its SYN-ACK.
@@ -462,14 +462,14 @@ impl<'t> Entry<'t> {
     /// delivered to only one. The SYN-ACK event is delivered to all until one has replayed it, because conntrack must see it first.
     #[inline]
     pub fn take_events<R>(&self, replay: impl FnOnce(Events) -> R) -> Option<R> {
-        let word = &self.slot.events;
-        (word.load(Acquire) & EVENT_MASK != 0).then_some(())?;
-        let events = word.fetch_and(!(EVENT_DATA | EVENT_FIN), Acquire);
+        let event_bits = &self.slot.events;
+        (event_bits.load(Acquire) & EVENT_MASK != 0).then_some(())?;
+        let events = event_bits.fetch_and(!(EVENT_DATA | EVENT_FIN), Acquire);
         let [has_data, has_fin, follows_syn_ack] =
             [EVENT_DATA, EVENT_FIN, EVENT_SYN_ACK].map(|bit| events & bit != 0);
         let result = replay(Events { has_data, has_fin, follows_syn_ack });
         if follows_syn_ack {
-            word.fetch_and(!EVENT_SYN_ACK, Release);
+            event_bits.fetch_and(!EVENT_SYN_ACK, Release);
         }
         Some(result)
     }
@@ -481,8 +481,8 @@ impl<'t> Entry<'t> {
 
     /// Revokes the flow: further packets go to the workers.
     pub fn retire(&self) {
-        let retired = self.tag_value | TAG_RETIRED;
-        let _ = self.tag.compare_exchange(self.tag_value, retired, Release, Relaxed);
+        let retired_tag = self.tag_value | TAG_RETIRED;
+        let _ = self.tag.compare_exchange(self.tag_value, retired_tag, Release, Relaxed);
     }
 
     /// Frees the slot of a retired flow.

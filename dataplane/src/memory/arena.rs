@@ -109,12 +109,12 @@ impl Arena {
         if geometry.owners == 0 || geometry.owners > 256 {
             return Err(ArenaError::Owners(geometry.owners));
         }
-        let wanted = geometry.bytes();
-        let to_error = |step| move |source| ArenaError::System { bytes: wanted, step, source };
-        let size = rustix::fs::fstat(&memfd).map_err(to_error("fstat"))?.st_size;
-        let bytes = u64::try_from(size).unwrap_or_default();
-        let mapped_bytes = usize::try_from(bytes).ok().filter(|&bytes| bytes >= wanted);
-        let mapped_bytes = mapped_bytes.ok_or(ArenaError::Short { bytes, wanted })?;
+        let needed = geometry.bytes();
+        let to_error = |step| move |source| ArenaError::System { bytes: needed, step, source };
+        let file_size = rustix::fs::fstat(&memfd).map_err(to_error("fstat"))?.st_size;
+        let bytes = u64::try_from(file_size).unwrap_or_default();
+        let mapped_bytes = usize::try_from(bytes).ok().filter(|&bytes| bytes >= needed);
+        let mapped_bytes = mapped_bytes.ok_or(ArenaError::Short { bytes, wanted: needed })?;
         let arena = Arc::new(Self::map_file(geometry, mapped_bytes, memfd)?);
         Ok(Pool::for_all_owners(&arena, (0..geometry.owners).map(|_| Default::default()).collect()))
     }

@@ -80,7 +80,7 @@ pub struct Lent(HashMap<u64, [u32; 2]>);
 pub struct Ledger {
     arena: Arc<Arena>,
     /// One ownership entry per packet buffer. The first word of the header holds the last allocated owner ID.
-    lines: SharedLines,
+    table: SharedLines,
     /// The ownership entry that marks a buffer as held by this process, rather than by the kernel.
     this_process_entry: u64,
 }
@@ -90,16 +90,16 @@ const ENTRIES_PER_LINE: usize = 8;
 impl Ledger {
     /// An empty ledger in private memory.
     pub fn new(arena: Arc<Arena>) -> Self {
-        let lines = SharedLines::heap(arena.slot_count().div_ceil(ENTRIES_PER_LINE));
-        Self { arena, lines, this_process_entry: 0 }
+        let table = SharedLines::heap(arena.slot_count().div_ceil(ENTRIES_PER_LINE));
+        Self { arena, table, this_process_entry: 0 }
     }
 
     /// An empty ledger in shared memory, which another process can take over.
     #[cfg(not(loom))]
     pub fn create(arena: Arc<Arena>) -> Result<Self, SharedError> {
-        let lines = arena.slot_count().div_ceil(ENTRIES_PER_LINE);
-        let lines = SharedLines::create("heddle-packet-ledger", LEDGER_LAYOUT, lines)?;
-        Ok(Self { arena, lines, this_process_entry: 0 })
+        let line_count = arena.slot_count().div_ceil(ENTRIES_PER_LINE);
+        let table = SharedLines::create("heddle-packet-ledger", LEDGER_LAYOUT, line_count)?;
+        Ok(Self { arena, table, this_process_entry: 0 })
     }
 
     /// Maps another process's ledger, for an arena that was [taken over](Arena::take_over) from that process.
@@ -108,8 +108,8 @@ impl Ledger {
     /// [`SharedError`] if the file is not a ledger.
     #[cfg(not(loom))]
     pub fn take_over(arena: Arc<Arena>, file: OwnedFd) -> Result<Self, SharedError> {
-        let lines = SharedLines::map(file, LEDGER_LAYOUT)?;
-        let mut ledger = Self { arena, lines, this_process_entry: 0 };
+        let table = SharedLines::map(file, LEDGER_LAYOUT)?;
+        let mut ledger = Self { arena, table, this_process_entry: 0 };
         ledger.this_process_entry = ledger.next_id() << ID_SHIFT;
         Ok(ledger)
     }
@@ -117,7 +117,7 @@ impl Ledger {
     /// The memfd that another process can map in a hot restart; `None` for a ledger in private memory.
     #[cfg(not(loom))]
     pub fn file(&self) -> Option<BorrowedFd<'_>> {
-        self.lines.fd()
+        self.table.fd()
     }
 
     /// The packet memory whose buffers the ledger tracks.
@@ -138,7 +138,7 @@ impl Ledger {
 
     /// Allocates an owner ID. Sockets and processes draw from the same ID space, in which zero is reserved for the first process.
     fn next_id(&self) -> u64 {
-        self.lines.notes().0[0].fetch_add(1, Ordering::Relaxed) + 1
+        self.table.notes().0[0].fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Records that a frame goes to the kernel as `parts` ring descriptors (at least one), which complete separately.
@@ -233,10 +233,10 @@ impl Ledger {
 
     /// The number of frames that the kernel holds on this socket's fill or transmit ring.
     pub fn lent(&self, from: &Borrower, purpose: Purpose) -> usize {
-        let is_lent = |entry: &&AtomicU64| {
+        let is_on_ring = |entry: &&AtomicU64| {
             entry.load(Ordering::Relaxed) & OWNER_MASK == from.owner_bits(purpose)
         };
-        self.entries().filter(is_lent).count()
+        self.entries().filter(is_on_ring).count()
     }
 
     #[inline(always)]
@@ -246,11 +246,11 @@ impl Ledger {
 
     #[inline(always)]
     fn slot_entry(&self, slot: usize) -> Option<&AtomicU64> {
-        Some(&self.lines.get(slot / ENTRIES_PER_LINE)?.0[slot % ENTRIES_PER_LINE])
+        Some(&self.table.get(slot / ENTRIES_PER_LINE)?.0[slot % ENTRIES_PER_LINE])
     }
 
     fn entries(&self) -> impl Iterator<Item = &AtomicU64> {
-        self.lines.iter().flat_map(|line| &line.0).take(self.arena.slot_count())
+        self.table.iter().flat_map(|line| &line.0).take(self.arena.slot_count())
     }
 
     /// Recreates the owning [`Frame`] of a buffer that the kernel has just returned.
@@ -329,8 +329,8 @@ mod tests {
             let (start, tag) = (frame.bytes().as_ptr(), frame.tag());
             let offset = ledger.lend(frame, &mut socket, Purpose::Fill, 1).unwrap();
             let address = offset + size.bytes() - 1;
-            let result = ledger.reclaim(&mut socket, Purpose::Fill, address);
-            let Return::Frame(frame) = result else { panic!("{size:?} did not come back") };
+            let reclaimed = ledger.reclaim(&mut socket, Purpose::Fill, address);
+            let Return::Frame(frame) = reclaimed else { panic!("{size:?} did not come back") };
             assert_eq!((frame.bytes().as_ptr(), frame.tag(), frame.bytes()[256]), (start, tag, 67));
             let second_reclaim = ledger.reclaim(&mut socket, Purpose::Fill, address);
             assert!(matches!(second_reclaim, Return::Foreign));
@@ -345,8 +345,10 @@ mod tests {
         let (mut owner, mut socket2) = (ledger.borrower(), ledger.borrower());
         let frame = pools[1].take(Size::Small).unwrap();
         let offset = ledger.lend(frame, &mut owner, Purpose::Fill, 1).unwrap();
-        let end = GEOMETRY.bytes();
-        for address in [offset + SMALL_BYTES, offset.wrapping_sub(1), end, end + 67, usize::MAX] {
+        let umem_end = GEOMETRY.bytes();
+        for address in
+            [offset + SMALL_BYTES, offset.wrapping_sub(1), umem_end, umem_end + 67, usize::MAX]
+        {
             assert!(matches!(ledger.reclaim(&mut owner, Purpose::Fill, address), Return::Foreign));
         }
         assert!(matches!(ledger.reclaim(&mut socket2, Purpose::Fill, offset), Return::Foreign));
@@ -401,26 +403,26 @@ mod tests {
         assert!(matches!(oversized_result, Err(crate::memory::ArenaError::Short { .. })));
         let mut pools = map_arena(GEOMETRY).unwrap();
         let (arena, file) = (Arc::clone(pools[0].arena()), dup_fd(ledger.file().unwrap()));
-        let successor = Ledger::take_over(arena, file).unwrap();
-        pools.iter_mut().for_each(|pool| pool.take_over(&successor, Reclaim::Free));
+        let new_process = Ledger::take_over(arena, file).unwrap();
+        pools.iter_mut().for_each(|pool| pool.take_over(&new_process, Reclaim::Free));
         assert_eq!(free_slots(&mut pools), 0, "nothing is free yet");
         old_pools.iter_mut().for_each(|pool| pool.leave(&ledger));
         assert_eq!(free_slots(&mut old_pools), 0);
         for _ in 0..2 {
-            pools.iter_mut().for_each(|pool| pool.take_over(&successor, Reclaim::Free));
+            pools.iter_mut().for_each(|pool| pool.take_over(&new_process, Reclaim::Free));
             assert_eq!(free_slots(&mut pools), SLOTS - 3, "all except lent and held frames");
         }
 
-        let mut socket = successor.borrower_again(socket.number());
-        assert_eq!(successor.lent_by_all().of(&socket), [1, 1]);
-        assert_ne!(successor.borrower().number(), socket.number());
-        let result = successor.reclaim(&mut socket, Purpose::Fill, offset);
+        let mut socket = new_process.borrower_again(socket.number());
+        assert_eq!(new_process.lent_by_all().of(&socket), [1, 1]);
+        assert_ne!(new_process.borrower().number(), socket.number());
+        let result = new_process.reclaim(&mut socket, Purpose::Fill, offset);
         let Return::Frame(frame) = result else { panic!("{result:?}") };
         assert_eq!((frame.home(), frame.size()), (WorkerId(0), Size::Small));
         pools[0].give(frame);
         // Simulate the old process's exit, with this frame still in use.
         let _ = frame_in_use;
-        pools.iter_mut().for_each(|pool| pool.take_over(&successor, Reclaim::All));
+        pools.iter_mut().for_each(|pool| pool.take_over(&new_process, Reclaim::All));
         assert_eq!(free_slots(&mut pools), SLOTS - 1);
         let mut large_frames = std::iter::from_fn(|| pools[1].take(Size::Run));
         assert!(large_frames.any(|frame| frame.bytes()[0] == 67), "the same memory");

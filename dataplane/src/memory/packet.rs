@@ -179,11 +179,11 @@ impl Packet {
     /// Prefetches the lines that a cipher reads first: the packet's start and its end.
     #[inline]
     pub fn prefetch_ends(&self) {
-        let bytes = self.data().as_ptr_range();
-        prefetch(bytes.start);
-        prefetch(bytes.end.wrapping_sub(TAILROOM / 2));
+        let data_range = self.data().as_ptr_range();
+        prefetch(data_range.start);
+        prefetch(data_range.end.wrapping_sub(TAILROOM / 2));
         if self.len() > 4 * CACHE_LINE {
-            prefetch_lines::<4>(bytes.start.wrapping_add(CACHE_LINE));
+            prefetch_lines::<4>(data_range.start.wrapping_add(CACHE_LINE));
         }
     }
 
@@ -286,7 +286,7 @@ const _: () = assert!(HEADROOM + CACHE_COLOURS * CACHE_LINE + TAILROOM + 2048 < 
 mod tests {
     use super::*;
 
-    fn packet(bytes: &[u8]) -> (Pool, Packet) {
+    fn pool_and_packet(bytes: &[u8]) -> (Pool, Packet) {
         let mut pool = crate::test_packets::pool(8, 1);
         let packet = Packet::holding(&mut pool, PortId(3), bytes).unwrap();
         (pool, packet)
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn packet_length_cannot_exceed_its_buffer() {
-        let (mut pool, mut packet) = packet(b"");
+        let (mut pool, mut packet) = pool_and_packet(b"");
         assert!(packet.set_len(packet.capacity()));
         assert!(!packet.set_len(packet.capacity() + 1));
         assert_eq!(packet.len(), packet.capacity());
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn bytes_can_be_prepended_to_and_removed_from_a_packet() {
-        let (mut pool, mut packet) = packet(b"body");
+        let (mut pool, mut packet) = pool_and_packet(b"body");
         packet.push_front(3).unwrap();
         packet.data_mut()[..3].copy_from_slice(b"the");
         assert_eq!(packet.data(), b"thebody");
@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn packet_copy_is_independent_of_the_original() {
-        let (mut pool, mut packet) = packet(b"hello");
+        let (mut pool, mut packet) = pool_and_packet(b"hello");
         packet.layers.l3 = 14;
         let copy = pool.duplicate(&packet).unwrap();
         packet.data_mut()[0] = b'j';

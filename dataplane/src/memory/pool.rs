@@ -92,11 +92,11 @@ impl Pool {
     #[inline]
     pub fn collect(&mut self) {
         for index in 0..self.return_receivers.len() {
-            let count = self.return_receivers[index].slots();
-            if count == 0 {
+            let returned = self.return_receivers[index].slots();
+            if returned == 0 {
                 continue;
             }
-            if let Ok(chunk) = self.return_receivers[index].read_chunk(count) {
+            if let Ok(chunk) = self.return_receivers[index].read_chunk(returned) {
                 let (small, runs) = (&mut self.free_small, &mut self.free_large);
                 chunk.into_iter().for_each(|frame| push_free(small, runs, frame));
             }
@@ -106,8 +106,8 @@ impl Pool {
     /// Marks all free frames in the [`Ledger`] as available to the new process of a hot restart.
     pub fn leave(&mut self, ledger: &Ledger) {
         self.collect();
-        let frames = self.free_small.drain(..).chain(self.free_large.drain(..));
-        frames.for_each(|frame| ledger.set_free(frame));
+        let free_frames = self.free_small.drain(..).chain(self.free_large.drain(..));
+        free_frames.for_each(|frame| ledger.set_free(frame));
     }
 
     /// Takes over this pool's frames from the old process of a hot restart.
@@ -196,10 +196,10 @@ mod tests {
             pools.iter_mut().for_each(Pool::collect);
             let free_count: usize = pools.iter().map(|p| p.free().0 + p.free().1).sum();
             prop_assert_eq!(free_count + taken_frames.len(), 3 * (67 + 5));
-            let mut starts: Vec<_> = taken_frames.iter().map(|f| f.bytes().as_ptr()).collect();
-            starts.sort_unstable();
-            starts.dedup();
-            prop_assert_eq!(starts.len(), taken_frames.len());
+            let mut addresses: Vec<_> = taken_frames.iter().map(|f| f.bytes().as_ptr()).collect();
+            addresses.sort_unstable();
+            addresses.dedup();
+            prop_assert_eq!(addresses.len(), taken_frames.len());
             taken_frames.into_iter().for_each(|frame| pools[1].give(frame));
         }
     }

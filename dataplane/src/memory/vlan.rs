@@ -158,13 +158,15 @@ mod tests {
     #[test]
     fn vlan_push_succeeds_until_the_headroom_runs_out() {
         with_packet(&udp_frame(), |packet| {
-            let mut count = 0;
-            while push(packet, Tag { protocol: 0x88a8, control: count }).is_some() {
-                count += 1;
+            let mut tag_count = 0;
+            while push(packet, Tag { protocol: 0x88a8, control: tag_count }).is_some() {
+                tag_count += 1;
             }
-            assert!(count >= 64 && packet.headroom() < 4, "{count} tags");
-            assert_eq!(packet.len(), udp_frame().len() + 4 * usize::from(count));
-            (0..count).rev().for_each(|control| assert_eq!(pull(packet).unwrap().control, control));
+            assert!(tag_count >= 64 && packet.headroom() < 4, "{tag_count} tags");
+            assert_eq!(packet.len(), udp_frame().len() + 4 * usize::from(tag_count));
+            (0..tag_count)
+                .rev()
+                .for_each(|control| assert_eq!(pull(packet).unwrap().control, control));
             assert_eq!(packet.data(), udp_frame());
         });
     }
@@ -204,8 +206,8 @@ mod tests {
                 push(packet, tag).unwrap();
                 prop_assert_eq!(packet.len(), frame.len() + 4);
                 prop_assert_eq!(packet.layers.l3, layers.l3 + 4);
-                let shift = u16::from(offload.checksum == Checksum::Partial) * 4;
-                prop_assert_eq!(packet.offload.csum_start, offload.csum_start + shift);
+                let csum_shift = u16::from(offload.checksum == Checksum::Partial) * 4;
+                prop_assert_eq!(packet.offload.csum_start, offload.csum_start + csum_shift);
                 prop_assert_eq!(Tag::outermost(packet.data()), Some(tag));
                 prop_assert_eq!(pull(packet), Some(tag));
                 prop_assert_eq!(packet.data(), &frame[..]);

@@ -188,8 +188,8 @@ mod tests {
         let counters = PortCounters::default();
         while bundle.receive(&mut pool, &mut batch, 2, Nanos(0), &counters) == ReceiveStatus::More {
         }
-        let order: Vec<_> = batch.iter().map(|packet| packet.data()[0]).collect();
-        assert_eq!(order, [0, 0, 1, 1, 2, 2, 0, 1, 2]);
+        let queue_order: Vec<_> = batch.iter().map(|packet| packet.data()[0]).collect();
+        assert_eq!(queue_order, [0, 0, 1, 1, 2, 2, 0, 1, 2]);
         assert_eq!(bundle.transmit(&mut pool, &mut batch), Refused::default());
         assert_eq!(ends.iter().map(|end| end.rx.slots()).collect::<Vec<_>>(), [9, 0, 0]);
         // After all queues were empty, polling starts at the last active one.

@@ -72,20 +72,20 @@ impl<'a> SendBatch<'a> {
     #[inline]
     fn add(&mut self, packets: &'a mut [Packet], refused: &mut Refused) -> &'a mut [Packet] {
         let Some((head, mut rest)) = packets.split_first_mut() else { return &mut [] };
-        let mut counts = Counts { packets: 1, bytes: head.len() as u64 };
+        let mut totals = Counts { packets: 1, bytes: head.len() as u64 };
         let head_index = self.slices.len();
         self.slices.push(IoSlice::new(&[]));
         if let Some(run) = start_coalescing(head, rest) {
-            rest = self.coalesce_next(run, head, rest, &mut counts);
+            rest = self.coalesce_next(run, head, rest, &mut totals);
         }
         match with_vnet_header(head) {
             Ok(bytes) => {
                 self.slices[head_index] = IoSlice::new(bytes);
-                self.messages.push((self.slices.len(), counts));
+                self.messages.push((self.slices.len(), totals));
             }
             Err(error) => {
                 self.slices.truncate(head_index);
-                count_failure(refused, counts, error);
+                count_failure(refused, totals, error);
             }
         }
         rest

@@ -92,9 +92,9 @@ impl DelayQueue {
 
     /// If the rate limit has changed, releases all queued packets at once, since their departure times are based on the old rate.
     fn apply_rate_change(&mut self, meter: &Meter) {
-        let version = meter.edition();
-        if self.1 != version {
-            self.1 = version;
+        let rate_version = meter.edition();
+        if self.1 != rate_version {
+            self.1 = rate_version;
             self.0.iter_mut().for_each(|(departure, _)| *departure = Nanos(0));
         }
     }
@@ -277,8 +277,8 @@ impl Port for Limited {
 
     fn close(self: Box<Self>, frames: &mut Vec<Frame>) {
         let Self { port, rx_queue, tx_queue, .. } = *self;
-        let queue = rx_queue.0.into_iter().chain(tx_queue.0);
-        frames.extend(queue.map(|(_, packet)| packet.into_frame()));
+        let delayed = rx_queue.0.into_iter().chain(tx_queue.0);
+        frames.extend(delayed.map(|(_, packet)| packet.into_frame()));
         port.close(frames);
     }
 }

@@ -45,7 +45,7 @@ impl Memory {
 
     /// Makes the port accept UDP GSO batches, as UDP sockets do. A dropped batch counts as one packet.
     #[must_use]
-    pub fn sending_batches(self) -> Self {
+    pub fn with_udp_gso(self) -> Self {
         Self { sends_batches: true, ..self }
     }
 }

@@ -40,11 +40,11 @@ pub(super) fn receive<'v, 'b: 'v, Name: FromBytes, T>(
     received: &mut [T; MAX_MESSAGES],
     describe: impl Fn(Incoming<'_, Name>) -> T,
 ) -> Result<usize, Errno> {
-    let mut metadata = ArrayVec::<_, MAX_MESSAGES>::new();
-    metadata
+    let mut names_and_cmsgs = ArrayVec::<_, MAX_MESSAGES>::new();
+    names_and_cmsgs
         .extend((0..vectors.len().min(MAX_MESSAGES)).map(|_| (Name::new_zeroed(), Control::EMPTY)));
     let (mut messages, mut vlen) = (ArrayVec::<_, MAX_MESSAGES>::new(), 0);
-    for ((name, control), vectors) in metadata.iter_mut().zip(vectors) {
+    for ((name, control), vectors) in names_and_cmsgs.iter_mut().zip(vectors) {
         let mut message = EMPTY_MMSGHDR;
         let header = &mut message.msg_hdr;
         (header.msg_iov, header.msg_iovlen) = (vectors.as_mut_ptr().cast(), vectors.len());
@@ -63,7 +63,7 @@ pub(super) fn receive<'v, 'b: 'v, Name: FromBytes, T>(
     let count =
         unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), vlen, flags, std::ptr::null_mut()) };
     let count = usize::try_from(count).map_err(|_| last_error())?;
-    let results = messages.iter().zip(&mut metadata).take(count);
+    let results = messages.iter().zip(&mut names_and_cmsgs).take(count);
     for (received, (message, (source, control))) in received.iter_mut().zip(results) {
         control.len = message.msg_hdr.msg_controllen;
         let is_truncated = message.msg_hdr.msg_flags & libc::MSG_TRUNC != 0;
@@ -144,9 +144,9 @@ impl Control {
     #[inline(always)]
     pub(super) fn push(&mut self, level: c_int, kind: c_int, value: &[u8]) {
         let header = ControlHeader { len: HEADER_LEN + value.len(), level, kind };
-        let target = &mut self.bytes[self.len..][..header.len];
-        target[..HEADER_LEN].copy_from_slice(header.as_bytes());
-        target[HEADER_LEN..].copy_from_slice(value);
+        let cmsg = &mut self.bytes[self.len..][..header.len];
+        cmsg[..HEADER_LEN].copy_from_slice(header.as_bytes());
+        cmsg[HEADER_LEN..].copy_from_slice(value);
         self.len += header.len.next_multiple_of(size_of::<usize>());
     }
 }

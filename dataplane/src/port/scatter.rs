@@ -20,8 +20,8 @@ pub(super) const BATCH_BYTES: usize = 256 << 10;
 /// which leaves room at its start so that the small buffer's bytes can be copied there.
 #[derive(Debug)]
 pub(super) struct ScatterBuffer {
-    small: Packet,
-    large: Packet,
+    small_buf: Packet,
+    large_buf: Packet,
 }
 
 impl ScatterBuffer {
@@ -34,24 +34,25 @@ impl ScatterBuffer {
             pool.give(small);
             return None;
         };
-        let mut buffer = Self { small: Packet::new(small, port), large: Packet::new(large, port) };
-        let fits = buffer.small.set_len(buffer.small_len());
+        let mut buffer =
+            Self { small_buf: Packet::new(small, port), large_buf: Packet::new(large, port) };
+        let fits = buffer.small_buf.set_len(buffer.small_len());
         debug_assert!(fits, "less than the capacity");
         Some(buffer)
     }
 
     #[inline]
     pub(super) fn free(self, pool: &mut Pool) {
-        pool.give(self.small.into_frame());
-        pool.give(self.large.into_frame());
+        pool.give(self.small_buf.into_frame());
+        pool.give(self.large_buf.into_frame());
     }
 
     /// The I/O vectors for the virtio-net header and the frame.
     #[inline]
     pub(super) fn io_vectors(&mut self) -> [IoSliceMut<'_>; 2] {
         let small_len = self.small_len();
-        let head = self.small.data_behind(HEADER_LEN).unwrap_or_default();
-        [IoSliceMut::new(head), IoSliceMut::new(&mut self.large.room()[small_len..])]
+        let head = self.small_buf.data_behind(HEADER_LEN).unwrap_or_default();
+        [IoSliceMut::new(head), IoSliceMut::new(&mut self.large_buf.room()[small_len..])]
     }
 
     /// Makes a packet from a read that returned `read_len` bytes, which may exceed the vectors, and
@@ -81,7 +82,7 @@ impl ScatterBuffer {
 
     /// How many bytes of a frame the [vectors](Self::io_vectors) hold.
     pub(super) fn capacity(&self) -> usize {
-        self.large.capacity()
+        self.large_buf.capacity()
     }
 
     /// If the read returned a BIG TCP packet, completes it in `big_buffer`, and returns the whole frame and its offload state. The read has
@@ -93,10 +94,11 @@ impl ScatterBuffer {
         big_buffer: &'w mut [u8],
     ) -> Option<(&'w [u8], Offload)> {
         let len = read_len.checked_sub(HEADER_LEN).filter(|len| *len > u16::MAX.into())?;
-        let (header, head) = Header::read_from_prefix(self.small.data_behind(HEADER_LEN)?).ok()?;
+        let (header, head) =
+            Header::read_from_prefix(self.small_buf.data_behind(HEADER_LEN)?).ok()?;
         let offload = header.to_offload(len).ok()?;
         big_tcp::is_big_tcp(head, len, offload.gso).then_some(())?;
-        let (small_len, large) = (head.len(), self.large.room());
+        let (small_len, large) = (head.len(), self.large_buf.room());
         big_buffer[..small_len].copy_from_slice(head);
         big_buffer[small_len..large.len()].copy_from_slice(&large[small_len..]);
         Some((big_buffer.get(..len)?, offload))
@@ -105,37 +107,37 @@ impl ScatterBuffer {
     /// The number of frame bytes that fit the small slot.
     #[inline(always)]
     fn small_len(&self) -> usize {
-        self.small.capacity() - TAILROOM
+        self.small_buf.capacity() - TAILROOM
     }
 
     /// Parses the virtio-net header into the offload state, and returns the frame's length.
     #[inline]
     fn parse_header(&mut self, read_len: usize) -> Result<usize, Reason> {
-        let max_len = self.large.capacity() - TAILROOM;
+        let max_len = self.large_buf.capacity() - TAILROOM;
         let len = read_len.checked_sub(HEADER_LEN).filter(|&len| len <= max_len);
         let len = len.ok_or(drops::OVERSIZED)?;
-        let bytes = self.small.data_behind(HEADER_LEN).unwrap_or_default();
+        let bytes = self.small_buf.data_behind(HEADER_LEN).unwrap_or_default();
         let header = Header::read_from_prefix(bytes).ok();
         let offload = header.and_then(|(header, _)| header.to_offload(len).ok());
-        self.small.offload = offload.ok_or(drops::BAD_OFFLOAD)?;
+        self.small_buf.offload = offload.ok_or(drops::BAD_OFFLOAD)?;
         Ok(len)
     }
 
     #[inline]
     fn select_buffer(self, len: usize, pool: &mut Pool) -> Packet {
         let small_len = self.small_len();
-        let Self { mut small, mut large } = self;
+        let Self { mut small_buf, mut large_buf } = self;
         if len <= small_len {
-            let fits = small.set_len(len);
+            let fits = small_buf.set_len(len);
             debug_assert!(fits, "shorter than before");
-            pool.give(large.into_frame());
-            return small;
+            pool.give(large_buf.into_frame());
+            return small_buf;
         }
-        large.room()[..small_len].copy_from_slice(small.data());
-        let fits = large.set_len(len);
+        large_buf.room()[..small_len].copy_from_slice(small_buf.data());
+        let fits = large_buf.set_len(len);
         debug_assert!(fits, "checked against the longest");
-        large.offload = small.offload;
-        pool.give(small.into_frame());
-        large
+        large_buf.offload = small_buf.offload;
+        pool.give(small_buf.into_frame());
+        large_buf
     }
 }

@@ -39,12 +39,12 @@ pub(super) fn record_support(supported: bool) {
 fn probe() -> Option<bool> {
     let (sender, receiver) = mpsc::channel();
     // Probe on a separate thread, so that the caller does not wait the 20 ms that closing the TAP takes.
-    let probe = move || {
+    let run_probe = move || {
         netns::isolated(move || {
             let queue = tap::device::open_queue("probe").ok()?;
             sender.send(tap::device::set_offloads(&queue).ok()?).ok()
         })
     };
-    thread::Builder::new().name("probe".to_owned()).spawn(probe).ok()?;
+    thread::Builder::new().name("probe".to_owned()).spawn(run_probe).ok()?;
     receiver.recv().ok()
 }

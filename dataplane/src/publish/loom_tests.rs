@@ -11,11 +11,11 @@ fn check_grace_period(quiesce: fn(&mut Subscriber<bool>)) {
         let publication = Publication::new(Arc::new(true), 1);
         let retired_state = Arc::new(RetiredState(UnsafeCell::new(())));
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();
-        let shared = retired_state.clone();
+        let worker_state = retired_state.clone();
         let thread = thread::spawn(move || {
-            use_by_snapshot(&worker, &shared);
+            use_by_snapshot(&worker, &worker_state);
             quiesce(&mut worker);
-            use_by_snapshot(&worker, &shared);
+            use_by_snapshot(&worker, &worker_state);
         });
         let generation = publication.publish(Arc::new(false));
         if publication.quiesced(generation) {

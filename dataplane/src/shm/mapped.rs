@@ -64,7 +64,7 @@ pub enum SharedError {
 pub(super) struct Mapping {
     file: OwnedFd,
     base: NonNull<u8>,
-    bytes: usize,
+    len: usize,
     /// The number of bytes from the mapping's start that [`SharedLines::collapse`] has already tried to turn into huge pages.
     collapsed_bytes: AtomicUsize,
 }
@@ -122,8 +122,9 @@ impl SharedLines {
         let bytes = file_size(count).ok_or(SharedError::TooLarge(count))?;
         let os_error = |call| move |source| system_error(call, bytes, source);
         let entries = u32::try_from(bytes / 64).map_err(|_| SharedError::TooLarge(count))?;
-        let shape = [BPF_MAP_TYPE_ARRAY, 4, 64, entries, BPF_F_MMAPABLE];
-        let array = bpf::create_map("heddle_lines", shape).map_err(os_error("BPF_MAP_CREATE"))?;
+        let map_spec = [BPF_MAP_TYPE_ARRAY, 4, 64, entries, BPF_F_MMAPABLE];
+        let array =
+            bpf::create_map("heddle_lines", map_spec).map_err(os_error("BPF_MAP_CREATE"))?;
         path.map_or(Ok(()), |path| bpf::pin(array.as_fd(), path))
             .map_err(os_error("BPF_OBJ_PIN"))?;
         Ok(Self::initialize(Mapping::new(array, bytes)?, layout, count))
@@ -141,8 +142,8 @@ impl SharedLines {
 
     /// Whether the table outlives the process: it is in a named file or a BPF array.
     pub fn is_persistent(&self) -> bool {
-        let is_named = |file| fstat(file).is_ok_and(|file| is_owner_only(file.st_mode));
-        self.is_bpf_array() || self.fd().is_some_and(is_named)
+        let is_named_file = |file| fstat(file).is_ok_and(|file| is_owner_only(file.st_mode));
+        self.is_bpf_array() || self.fd().is_some_and(is_named_file)
     }
 
     /// Whether the table is stored in a BPF array.
@@ -160,7 +161,7 @@ impl SharedLines {
         let bytes = usize::try_from(size).ok().filter(|&bytes| bytes >= HEADER_BYTES);
         let mapping = Mapping::new(file, bytes.ok_or(SharedError::Short(size))?)?;
         let lines = mapping.header().validate(layout)?;
-        let count = usize::try_from(lines).ok().filter(|&n| file_size(n) == Some(mapping.bytes));
+        let count = usize::try_from(lines).ok().filter(|&n| file_size(n) == Some(mapping.len));
         Ok(Self::from_mapping(mapping, count.ok_or(SharedError::Geometry { lines, bytes: size })?))
     }
 
@@ -175,12 +176,12 @@ impl SharedLines {
     /// Converts up to `huge_pages` more 2 MiB ranges to huge pages (`MADV_COLLAPSE`), unless `shmem_enabled` is `deny`. Each range becomes
     /// resident, and threads that access it block while it is copied.
     pub fn collapse(&self, huge_pages: usize) {
-        let Backing::Mapped(Mapping { base, bytes, collapsed_bytes, .. }) = &self.backing else {
+        let Backing::Mapped(Mapping { base, len, collapsed_bytes, .. }) = &self.backing else {
             return;
         };
         for _ in 0..huge_pages {
             let offset = collapsed_bytes.load(Ordering::Relaxed);
-            if bytes - offset < HUGE_PAGE_BYTES {
+            if len - offset < HUGE_PAGE_BYTES {
                 return;
             }
             collapsed_bytes.store(offset + HUGE_PAGE_BYTES, Ordering::Relaxed);
@@ -207,18 +208,18 @@ impl SharedLines {
 impl Mapping {
     /// Maps the whole file, to be populated lazily, with huge pages where shared memory has
     /// them (`/sys/kernel/mm/transparent_hugepage/shmem_enabled`).
-    fn new(file: OwnedFd, bytes: usize) -> Result<Self, SharedError> {
+    fn new(file: OwnedFd, len: usize) -> Result<Self, SharedError> {
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: without `MAP_FIXED`, a new mapping overlaps nothing.
-        let address = unsafe { mmap(aligned_mmap_hint(bytes), bytes, protection, flags, &file, 0) }
-            .map_err(|source| system_error("mmap", bytes, source))?;
+        let address = unsafe { mmap(aligned_mmap_hint(len), len, protection, flags, &file, 0) }
+            .map_err(|source| system_error("mmap", len, source))?;
         // SAFETY: the range was just mapped, and the advice changes no contents. A kernel without
         // huge pages refuses it, which is harmless.
-        let _ = unsafe { madvise(address, bytes, Advice::LinuxHugepage) };
+        let _ = unsafe { madvise(address, len, Advice::LinuxHugepage) };
         let base = NonNull::new(address.cast())
-            .ok_or_else(|| system_error("mmap", bytes, rustix::io::Errno::NOMEM))?;
-        Ok(Self { file, base, bytes, collapsed_bytes: AtomicUsize::new(0) })
+            .ok_or_else(|| system_error("mmap", len, rustix::io::Errno::NOMEM))?;
+        Ok(Self { file, base, len, collapsed_bytes: AtomicUsize::new(0) })
     }
 
     pub(super) fn parameters(&self) -> &Line {
@@ -253,11 +254,11 @@ const fn is_owner_only(mode: u32) -> bool {
 fn stable_file_size(file: &OwnedFd) -> Result<u64, SharedError> {
     let os_error = |call| move |source| system_error(call, 0, source);
     let seals = fcntl_get_seals(file).map_err(os_error("fcntl(F_GET_SEALS)"))?;
-    let status = fstat(file).map_err(os_error("fstat"))?;
-    if !seals.contains(SealFlags::SHRINK) && !is_owner_only(status.st_mode) {
+    let stat = fstat(file).map_err(os_error("fstat"))?;
+    if !seals.contains(SealFlags::SHRINK) && !is_owner_only(stat.st_mode) {
         return Err(SharedError::Unsealed { found: seals.bits() });
     }
-    Ok(u64::try_from(status.st_size).unwrap_or(0))
+    Ok(u64::try_from(stat.st_size).unwrap_or(0))
 }
 
 /// Finds a free, huge-page-aligned address as an mmap(2) hint, or returns null. The kernel aligns shared mappings itself only if
@@ -279,16 +280,16 @@ impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: the range was mapped by `new`, and references into it borrow from the owner of
         // this mapping. Failure would leave the range mapped, which is harmless.
-        let _ = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) };
+        let _ = unsafe { munmap(self.base.as_ptr().cast(), self.len) };
     }
 }
 
 impl Header {
     fn write(&self, layout: Layout, count: u64) {
         let name = u64::from_be_bytes(layout.name);
-        let words = [HEADER_VERSION, name, u64::from(layout.version), count];
+        let header_words = [HEADER_VERSION, name, u64::from(layout.version), count];
         let [magic, rest @ ..] = &self.format_id.0;
-        for (word, value) in rest.iter().zip(words) {
+        for (word, value) in rest.iter().zip(header_words) {
             word.store(value, Ordering::Relaxed);
         }
         magic.store(MAGIC, Ordering::Release);

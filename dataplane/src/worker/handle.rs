@@ -27,15 +27,15 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         policy: Policy,
         clock_origin: Instant,
     ) -> Result<Self, WorkerError> {
-        let worker = pool.owner();
+        let id = pool.owner();
         let WorkerSlot { poll, doorbell } = worker_slot;
         let counters = Arc::new(WorkerCounters::default());
         let (commands, receiver) = channel();
-        let state = Worker {
-            worker,
+        let worker_state = Worker {
+            id,
             engine: Engine::new(pipeline, pool, rings),
             policy,
-            polling: super::Polling::new(policy.linger),
+            busy_poll: super::Polling::new(policy.linger),
             idle_time: super::IdleTime::open(),
             poll,
             doorbell: Arc::clone(&doorbell),
@@ -48,15 +48,15 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             is_running: true,
             pause_state: PauseState::Running,
         };
-        let builder = std::thread::Builder::new().name(format!("worker-{worker}"));
+        let builder = std::thread::Builder::new().name(format!("worker-{id}"));
         let thread =
-            builder.spawn(move || state.run()).map_err(|e| WorkerError::Start(worker, e))?;
-        Ok(Self { worker, doorbell, commands, counters, thread: Some(thread) })
+            builder.spawn(move || worker_state.run()).map_err(|e| WorkerError::Start(id, e))?;
+        Ok(Self { id, doorbell, commands, counters, thread: Some(thread) })
     }
 
     /// The worker's number.
     pub fn id(&self) -> WorkerId {
-        self.worker
+        self.id
     }
 
     /// The worker's waker, to be called after pushing to one of its rings.
@@ -74,7 +74,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         &self,
         command: impl FnOnce(&mut Worker<P>) -> R + Send + 'static,
     ) -> Result<R, WorkerError> {
-        let exit_error = || WorkerError::Ended(self.worker);
+        let exit_error = || WorkerError::Ended(self.id);
         let (reply, result) = channel();
         let command: Command<P> = Box::new(move |worker| {
             let _ = reply.send(command(worker));
@@ -95,10 +95,10 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         placement: Placement,
         counters: Arc<PortCounters>,
     ) -> Result<(), WorkerError> {
-        let close = self.deferred_close();
+        let close_later = self.deferred_close();
         let (result, _previous) = self.ask(move |worker| {
             worker.drain_port(port);
-            let previous = worker.detach(port).map(close);
+            let previous = worker.detach(port).map(close_later);
             (worker.attach(port, placement, counters), previous)
         })?;
         result
@@ -122,7 +122,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     }
 
     /// Keeps a new worker from receiving, or lets it receive again. Packets wait in the ports' queues meanwhile.
-    pub fn set_held(&self, is_held: bool) -> Result<(), WorkerError> {
+    pub fn set_rx_paused(&self, is_held: bool) -> Result<(), WorkerError> {
         self.ask(move |worker| match (worker.pause_state, is_held) {
             (PauseState::Running, true) => worker.pause_state = PauseState::Held,
             (PauseState::Held, false) => worker.pause_state = PauseState::Running,
@@ -134,10 +134,11 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     /// if it processed any packets since the last call; some may then have been handed to other workers.
     pub fn rest(&self) -> Result<bool, WorkerError> {
         self.ask(|worker| {
-            let previous = worker.pause_state;
+            let old_state = worker.pause_state;
             worker.drain_pending();
-            let current = std::mem::replace(&mut worker.pause_state, PauseState::Finishing(false));
-            [previous, current].contains(&PauseState::Finishing(true))
+            let drained_state =
+                std::mem::replace(&mut worker.pause_state, PauseState::Finishing(false));
+            [old_state, drained_state].contains(&PauseState::Finishing(true))
         })
     }
 
@@ -167,8 +168,8 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     /// Detaches a port, and closes this worker's queue of it without blocking the worker. The
     /// queue's frames are freed before the worker's next command.
     pub fn detach(&self, port: PortId) -> Result<(), WorkerError> {
-        let close = self.deferred_close();
-        self.ask(move |worker| worker.detach(port).map(close)).map(drop)
+        let close_later = self.deferred_close();
+        self.ask(move |worker| worker.detach(port).map(close_later)).map(drop)
     }
 
     /// Closes a queue that was never attached but holds frames of this worker. The frames are freed as in [`detach`](Self::detach).

@@ -20,8 +20,8 @@ impl IdleTime {
     pub(super) fn read(&self) -> Option<Nanos> {
         let mut bytes = [0; 64];
         let len = self.0.as_ref()?.read_at(&mut bytes, 0).ok()?;
-        let seconds = str::from_utf8(&bytes[..len]).ok()?.split_ascii_whitespace().nth(1)?;
-        Duration::try_from_secs_f64(seconds.parse().ok()?).ok().map(Nanos::from)
+        let idle_seconds = str::from_utf8(&bytes[..len]).ok()?.split_ascii_whitespace().nth(1)?;
+        Duration::try_from_secs_f64(idle_seconds.parse().ok()?).ok().map(Nanos::from)
     }
 }
 

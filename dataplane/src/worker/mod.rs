@@ -95,7 +95,7 @@ impl WorkerSlot {
 
 /// The control thread's handle to a running worker. Dropping it stops and joins the worker.
 pub struct Handle<P> {
-    worker: WorkerId,
+    id: WorkerId,
     doorbell: Arc<Bell>,
     commands: Sender<Command<P>>,
     counters: Arc<WorkerCounters>,
@@ -118,10 +118,10 @@ pub enum WorkerError {
 
 /// The state of a worker thread.
 pub struct Worker<P> {
-    worker: WorkerId,
+    id: WorkerId,
     engine: Engine<P>,
     policy: Policy,
-    polling: Polling,
+    busy_poll: Polling,
     idle_time: IdleTime,
     poll: Poll,
     doorbell: Arc<Bell>,
@@ -172,7 +172,7 @@ impl<P: Pipeline> Worker<P> {
             }
             let now = self.now();
             if was_drained
-                && self.polling.expects_response()
+                && self.busy_poll.expects_response()
                 && let [port] = self.hot_ports[..]
             {
                 // In request/response traffic, poll this port for one packet first, before spending system calls on queues that are
@@ -181,8 +181,8 @@ impl<P: Pipeline> Worker<P> {
             }
             let was_busy = self.poll_once(now);
             was_drained = self.hot_ports.is_empty();
-            self.polling.extend_suspension(now, || self.idle_time.read());
-            if self.polling.should_sleep(was_busy, now) {
+            self.busy_poll.extend_suspension(now, || self.idle_time.read());
+            if self.busy_poll.should_sleep(was_busy, now) {
                 self.sleep(&mut events);
                 continue;
             }
@@ -198,9 +198,9 @@ impl<P: Pipeline> Worker<P> {
     /// Yields the CPU, since the process that receives the packets just sent may be waiting to run on this core.
     fn yield_core(&mut self) {
         let start = self.now();
-        if self.polling.should_yield(start) {
+        if self.busy_poll.should_yield(start) {
             std::thread::yield_now();
-            self.polling.record_yield(start, self.now(), || self.idle_time.read());
+            self.busy_poll.record_yield(start, self.now(), || self.idle_time.read());
         }
     }
 
@@ -228,7 +228,7 @@ impl<P: Pipeline> Worker<P> {
     fn poll_port(&mut self, port: PortId, budget: usize, now: Nanos) -> bool {
         let status = self.engine.receive_batches(port, &mut self.batch, budget, now);
         if !self.batch.is_empty() {
-            self.polling.record_batch(port, now);
+            self.busy_poll.record_batch(port, now);
             self.counters.batches.add(1);
             self.counters.packets.add(self.batch.len() as u64);
             self.engine.process_batches(port, &mut self.batch, now);
@@ -236,7 +236,7 @@ impl<P: Pipeline> Worker<P> {
             // If the reply was offloaded to the kernel, still count this as request/response traffic. Otherwise the worker would stop busy
             // polling, and each new connection would have to wake it.
             if self.engine.pipeline().take_bypassed_reply() {
-                self.polling.record_batch(PortId(u16::MAX), now);
+                self.busy_poll.record_batch(PortId(u16::MAX), now);
             }
         }
         status == ReceiveStatus::More
@@ -245,8 +245,8 @@ impl<P: Pipeline> Worker<P> {
     /// Sleeps until a port is readable or another thread wakes it, unless a last check finds work.
     fn sleep(&mut self, events: &mut Events) {
         let started = self.now();
-        let bell = Arc::clone(&self.doorbell);
-        let sleep_guard = bell.prepare();
+        let doorbell = Arc::clone(&self.doorbell);
+        let sleep_guard = doorbell.prepare();
         // This last poll finds work that arrived before the worker was marked asleep; later work triggers a wake-up.
         if !self.poll_once(started) {
             self.counters.sleeps.add(1);
@@ -281,12 +281,12 @@ impl<P: Pipeline> Worker<P> {
     fn wait_for_command(&mut self) {
         let started = self.now();
         let Self { engine, commands, pause_state, .. } = self;
-        let received = engine.pipeline().offline(|| match pause_state {
+        let next_command = engine.pipeline().offline(|| match pause_state {
             PauseState::Finishing(_) => commands.recv_timeout(DRAIN_POLL_INTERVAL),
             _ => commands.recv().map_err(|_| RecvTimeoutError::Disconnected),
         });
         self.counters.asleep_ns.add(self.now().since(started).0);
-        match received {
+        match next_command {
             Ok(command) => command(self),
             Err(RecvTimeoutError::Timeout) => self.drain_pending(),
             Err(RecvTimeoutError::Disconnected) => self.is_running = false,
@@ -318,15 +318,15 @@ impl<P: Pipeline> Worker<P> {
         placement: Placement,
         counters: Arc<PortCounters>,
     ) -> Result<(), WorkerError> {
-        let is_local = matches!(placement, Placement::Here(_));
+        let owns_queue = matches!(placement, Placement::Here(_));
         self.engine.attach(port, placement, counters);
-        if !is_local {
+        if !owns_queue {
             return Ok(());
         }
         let readiness_fds = self.engine.queue(port).map(Port::readiness).unwrap_or_default();
         for device in &readiness_fds {
             let result = register_fd(&self.poll, *device, port);
-            result.map_err(|error| WorkerError::Watch(self.worker, port, error))?;
+            result.map_err(|error| WorkerError::Watch(self.id, port, error))?;
         }
         if readiness_fds.is_empty() {
             self.always_polled_ports.push(port);

@@ -109,10 +109,10 @@ impl Polling {
         idle_time: impl FnOnce() -> Option<Nanos>,
     ) {
         if end.since(start).0 > LONG_YIELD_NS {
-            let factor =
+            let backoff_factor =
                 if start.since(self.suspended_until).0 < LONG_YIELD_RECURRENCE_NS { 4 } else { 0 };
             self.suspension_ns =
-                (factor * self.suspension_ns).clamp(MIN_SUSPENSION_NS, MAX_SUSPENSION_NS);
+                (backoff_factor * self.suspension_ns).clamp(MIN_SUSPENSION_NS, MAX_SUSPENSION_NS);
             self.suspended_until = Nanos(end.0 + self.suspension_ns);
             self.idle_sample = idle_time().map(|idle| (end, idle));
         }
@@ -137,10 +137,10 @@ impl Polling {
     /// Records an iteration of the worker's loop, and returns whether to sleep now.
     pub(super) fn should_sleep(&mut self, was_busy: bool, now: Nanos) -> bool {
         let idle_start = self.idle_since.unwrap_or(now);
-        let limit =
+        let max_poll_ns =
             self.poll_time_ns.saturating_mul(if self.is_extended { EXTENSION_FACTOR } else { 1 });
         let should_sleep =
-            !was_busy && (now.since(idle_start).0 >= limit || now < self.suspended_until);
+            !was_busy && (now.since(idle_start).0 >= max_poll_ns || now < self.suspended_until);
         self.idle_since = (!was_busy && !should_sleep).then_some(idle_start);
         self.has_slept |= should_sleep;
         should_sleep
@@ -158,7 +158,7 @@ mod tests {
     /// Simulates 4,000 batches that are `pause` microseconds apart, and returns how many microseconds the worker polled after each.
     fn polling_times(polling: &mut Polling, ports: [u16; 2], pause: u64) -> Vec<u64> {
         let mut time = polling.last_batch.1.0 / 1000;
-        let poll_time = |port: u16| {
+        let time_polling = |port: u16| {
             time += pause;
             polling.record_batch(PortId(port), micros(time));
             assert!(!polling.should_sleep(true, micros(time)));
@@ -166,7 +166,7 @@ mod tests {
                 .find(|waited| polling.should_sleep(false, micros(time + waited)))
                 .unwrap_or(pause)
         };
-        ports.into_iter().cycle().take(4000).map(poll_time).collect()
+        ports.into_iter().cycle().take(4000).map(time_polling).collect()
     }
 
     #[test]
@@ -198,12 +198,12 @@ mod tests {
         let mut suspension_ms = |pause, length| {
             now += pause + length;
             polling.record_yield(micros(now - length), micros(now), || None);
-            let millis =
+            let suspended_ms =
                 (0..1000).find(|ms| polling.should_yield(micros(now + ms * 1000))).unwrap();
             assert!(!polling.should_sleep(true, micros(now)));
-            assert_eq!(polling.should_sleep(false, micros(now)), millis > 0);
-            now += millis * 1000;
-            millis
+            assert_eq!(polling.should_sleep(false, micros(now)), suspended_ms > 0);
+            now += suspended_ms * 1000;
+            suspended_ms
         };
         assert_eq!(suspension_ms(0, 67), 0);
         assert_eq!([(); 4].map(|()| suspension_ms(67, 3000)), [16, 64, 256, 256]);

@@ -23,9 +23,11 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
         }
         // Drops at a full socket are excluded, since a busy machine can cause them.
         let worker_drops = |Endpoint { counters, .. }: &Endpoint| {
-            let port = std::sync::Arc::clone(counters);
-            let count = move || port.drops.total() - port.drops.of(drops::QUEUE_FULL).read();
-            worker.ask(move |_| count()).unwrap()
+            let port_counters = std::sync::Arc::clone(counters);
+            let count_drops = move || {
+                port_counters.drops.total() - port_counters.drops.of(drops::QUEUE_FULL).read()
+            };
+            worker.ask(move |_| count_drops()).unwrap()
         };
         // Record the initial drop counts, which include frames that a container sent before the other port was attached.
         let drops_at_start = sides.each_ref().map(worker_drops);
@@ -37,16 +39,16 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
         }
         let drops_at_end = sides.each_ref().map(worker_drops);
         assert_eq!(drops_at_end, drops_at_start, "MTU {mtu}, offloads {offloads}");
-        let errors = sides.each_ref().map(|side| side.container.run(tcp_rx_errors));
-        assert_eq!(errors, [0, 0], "MTU {mtu}");
+        let rx_errors = sides.each_ref().map(|side| side.container.run(tcp_rx_errors));
+        assert_eq!(rx_errors, [0, 0], "MTU {mtu}");
     }
 }
 
 /// TCP segments that the kernel rejected, for example for their checksum.
 fn tcp_rx_errors() -> u64 {
-    let table = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
-    let mut rows = table.lines().filter(|row| row.starts_with("Tcp:")).map(|row| row.split(' '));
-    let fields = rows.next().unwrap().zip(rows.next().unwrap());
-    let errors = fields.filter(|(name, _)| ["InErrs", "InCsumErrors"].contains(name));
-    errors.map(|(_, value)| value.parse::<u64>().unwrap()).sum()
+    let snmp = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
+    let mut tcp_rows = snmp.lines().filter(|row| row.starts_with("Tcp:")).map(|row| row.split(' '));
+    let fields = tcp_rows.next().unwrap().zip(tcp_rows.next().unwrap());
+    let error_counters = fields.filter(|(name, _)| ["InErrs", "InCsumErrors"].contains(name));
+    error_counters.map(|(_, value)| value.parse::<u64>().unwrap()).sum()
 }

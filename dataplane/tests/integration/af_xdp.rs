@@ -47,7 +47,7 @@ impl Fixture {
     }
 
     /// Opens an AF_XDP port on each veth, and attaches it to the worker.
-    fn open(&mut self, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
+    fn open_ports(&mut self, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
         self.stats_handles.clear();
         for (side, program) in self.endpoints.iter().zip(&mut self.programs) {
             let mut queue = None;
@@ -76,7 +76,7 @@ impl Fixture {
     }
 
     /// Closes the ports. Checks that the kernel reported no invalid descriptors, and that all frames are free.
-    fn close(&self) {
+    fn close_ports(&self) {
         self.endpoints.iter().for_each(|side| self.worker.detach(side.port).unwrap());
         for stats in self.stats_handles.iter().map(|meter| meter.read()) {
             assert_eq!((stats.tx_invalid, stats.foreign, stats.quarantined), (0, 0, 0));
@@ -87,10 +87,11 @@ impl Fixture {
     /// Checks that the worker's port counters balance: frames received = frames transmitted + drops.
     fn assert_frames_conserved(&self) {
         let ports = self.endpoints.each_ref().map(|side| &side.counters);
-        let received: u64 = ports.iter().map(|port| port.rx_packets.read()).sum();
-        let gone: u64 = ports.iter().map(|port| port.tx_packets.read() + port.drops.total()).sum();
-        assert_eq!(received, gone);
-        assert!(received > 0);
+        let rx_total: u64 = ports.iter().map(|port| port.rx_packets.read()).sum();
+        let sent_or_dropped: u64 =
+            ports.iter().map(|port| port.tx_packets.read() + port.drops.total()).sum();
+        assert_eq!(rx_total, sent_or_dropped);
+        assert!(rx_total > 0);
     }
 }
 
@@ -101,7 +102,7 @@ fn port_settings(side: &Endpoint) -> Settings {
 
 fn check_tcp(mtu: u32, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
     let mut fixture = Fixture::new(mtu);
-    fixture.open(open);
+    fixture.open_ports(open);
     addresses(2).into_iter().for_each(|to| check_echo(&fixture.endpoints, to));
     // Every redirected frame was received by a port, or dropped by the kernel.
     for (index, Endpoint { counters, .. }) in fixture.endpoints.iter().enumerate() {
@@ -112,7 +113,7 @@ fn check_tcp(mtu: u32, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
             fixture.programs[index].counters().unwrap().taken == counters.rx_packets.read() + lost
         });
     }
-    fixture.close();
+    fixture.close_ports();
     fixture.assert_frames_conserved();
 }
 
@@ -140,10 +141,10 @@ fn reopening_ports_under_traffic_leaks_no_frames() {
     socket.set_broadcast(true).unwrap();
     let reopen_ports = || {
         for _ in 0..7 {
-            fixture.open(AfXdp::open);
-            let old_count = fixture.endpoints[1].counters.tx_packets.read();
-            wait_until(|| fixture.endpoints[1].counters.tx_packets.read() > old_count + 257);
-            fixture.close();
+            fixture.open_ports(AfXdp::open);
+            let tx_before = fixture.endpoints[1].counters.tx_packets.read();
+            wait_until(|| fixture.endpoints[1].counters.tx_packets.read() > tx_before + 257);
+            fixture.close_ports();
         }
     };
     std::thread::scope(|scope| {
@@ -160,28 +161,28 @@ fn reopening_ports_under_traffic_leaks_no_frames() {
 #[test]
 fn port_recovers_after_its_device_was_down() {
     let mut fixture = Fixture::new(1500);
-    fixture.open(AfXdp::open);
+    fixture.open_ports(AfXdp::open);
     fixture.switch.netlink().set_down(fixture.endpoints[0].switch_ifindex).unwrap();
     assert_eq!(fixture.poll(), ReceiveStatus::Empty);
     fixture.switch.netlink().set_up(fixture.endpoints[0].switch_ifindex).unwrap();
     check_echo(&fixture.endpoints, addresses(2)[0]);
-    fixture.close();
+    fixture.close_ports();
 }
 
 #[test]
 fn deleted_device_is_reported_gone_and_its_frames_are_reclaimed() {
     let mut fixture = Fixture::new(1500);
-    fixture.open(AfXdp::open);
+    fixture.open_ports(AfXdp::open);
     check_echo(&fixture.endpoints, addresses(2)[1]);
     fixture.switch.netlink().delete(fixture.endpoints[0].switch_ifindex).unwrap();
     wait_until(|| fixture.poll() == ReceiveStatus::Gone);
-    fixture.close();
+    fixture.close_ports();
 }
 
 #[test]
 fn binding_a_busy_or_missing_queue_fails() {
     let mut fixture = Fixture::new(1500);
-    fixture.open(AfXdp::open);
+    fixture.open_ports(AfXdp::open);
     let mut settings = port_settings(&fixture.endpoints[0]);
     let error = fixture.switch.run(|| AfXdp::open(&fixture.umem, settings)).unwrap_err();
     assert_eq!((error.source, error.step), (Errno::BUSY, "bind"));
@@ -190,5 +191,5 @@ fn binding_a_busy_or_missing_queue_fails() {
     let (device, errno) = (settings.queue.device, error.source);
     let expected = format!("AF_XDP on queue 4711 of device {device}: bind: {errno}");
     assert_eq!(error.to_string(), expected);
-    fixture.close();
+    fixture.close_ports();
 }

@@ -24,7 +24,7 @@ pub(crate) const POOL_SIZES: (usize, usize) = (4099, 257);
 #[derive(Default)]
 pub(crate) struct CrossConnect {
     /// If set, all packets are passed to this worker instead of being forwarded.
-    pub(crate) handoff: Option<WorkerId>,
+    pub(crate) handoff_to: Option<WorkerId>,
     /// If tracing is on, the number of traced packets at egress.
     pub(crate) traced_packets: Option<usize>,
     /// The length of the longest packet at egress.
@@ -47,7 +47,7 @@ impl Pipeline for CrossConnect {
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         for packet in part {
             let egress = Egress { port: PortId(1 - packet.in_port.0), segment: SegmentId(1) };
-            verdicts.push(self.handoff.map_or(Verdict::Forward(egress), Verdict::Handoff));
+            verdicts.push(self.handoff_to.map_or(Verdict::Forward(egress), Verdict::Handoff));
         }
     }
 
@@ -108,7 +108,7 @@ impl Endpoint {
     pub(crate) fn set_up(&self, switch: &Namespace, mtu: u32) {
         switch.netlink().set_mtu(self.switch_ifindex, mtu).unwrap();
         self.container.netlink().set_mtu(self.container_ifindex, mtu).unwrap();
-        self.container.configure(self.container_ifindex, (self.port.0 + 1).try_into().unwrap());
+        self.container.bring_up(self.container_ifindex, (self.port.0 + 1).try_into().unwrap());
         switch.wait_until_running(self.switch_ifindex);
         self.container.wait_until_running(self.container_ifindex);
     }

@@ -30,13 +30,13 @@ pub(crate) struct GsoSpec {
 
 /// Generates GSO packets of at most 300 segments for TCP, and 128 (the kernel's limit) for UDP.
 pub(crate) fn any_spec() -> impl Strategy<Value = GsoSpec> {
-    let layers = (any::<bool>(), any::<bool>(), prop::option::of(1u16..4095));
+    let protocols = (any::<bool>(), any::<bool>(), prop::option::of(1u16..4095));
     let flags = prop::sample::subsequence(vec![tcp::PSH, tcp::FIN, tcp::CWR, tcp::ECE], 0..4);
-    let tcp = (0usize..=10, flags, any::<u32>());
-    let ip = (any::<u16>(), any::<bool>());
-    let lengths = prop_oneof![1usize..64, 1usize..3000, 1usize..65_000];
-    let sizes = prop_oneof![1u16..64, Just(1448), 500u16..9000];
-    (layers, tcp, ip, lengths, any::<u64>(), sizes).prop_map(|parts| {
+    let tcp_fields = (0usize..=10, flags, any::<u32>());
+    let ip_fields = (any::<u16>(), any::<bool>());
+    let payload_lens = prop_oneof![1usize..64, 1usize..3000, 1usize..65_000];
+    let gso_sizes = prop_oneof![1u16..64, Just(1448), 500u16..9000];
+    (protocols, tcp_fields, ip_fields, payload_lens, any::<u64>(), gso_sizes).prop_map(|parts| {
         let ((v6, udp, vlan), (option_words, flags, sequence_number), ip, payload_len, seed, size) =
             parts;
         let min_size = payload_len.div_ceil(if udp { 128 } else { 300 }).try_into().unwrap();

@@ -22,8 +22,8 @@ fn parse_segment(frame: &[u8]) -> (u16, u32, u8, Vec<u8>) {
         LaxNetSlice::Ipv4(ip) => {
             let header = ip.header().to_header();
             assert_eq!(header.header_checksum, header.calc_header_checksum());
-            let pseudo = [header.source, header.destination].concat();
-            (header.identification, pseudo, ip.payload().clone())
+            let addresses = [header.source, header.destination].concat();
+            (header.identification, addresses, ip.payload().clone())
         }
         LaxNetSlice::Ipv6(ip) => {
             let header = ip.header().to_header();
@@ -75,19 +75,19 @@ proptest! {
     fn segments_are_valid_according_to_etherparse(spec in any_spec()) {
         let (frame, offload) = spec.build();
         let segments = segment_all(&frame, offload, Finish::Complete);
-        let count = spec.payload_len.div_ceil(usize::from(spec.gso_size));
-        prop_assert_eq!(segments.len(), count);
+        let segment_count = spec.payload_len.div_ceil(usize::from(spec.gso_size));
+        prop_assert_eq!(segments.len(), segment_count);
         let mut payload = Vec::new();
         for (index, (segment, _)) in segments.iter().enumerate() {
             let (identification, sequence, flags, bytes) = parse_segment(segment);
             let segment_number = u16::try_from(index).unwrap();
-            let expected = if spec.v6 { 0 } else { spec.identification.wrapping_add(segment_number) };
-            prop_assert_eq!(identification, expected);
+            let expected_id = if spec.v6 { 0 } else { spec.identification.wrapping_add(segment_number) };
+            prop_assert_eq!(identification, expected_id);
             if !spec.udp {
-                let offset = u32::try_from(payload.len()).unwrap();
-                prop_assert_eq!(sequence, spec.sequence_number.wrapping_add(offset));
+                let seq_offset = u32::try_from(payload.len()).unwrap();
+                prop_assert_eq!(sequence, spec.sequence_number.wrapping_add(seq_offset));
                 let first_only_flags = if index == 0 { 0 } else { tcp::CWR };
-                let last_only_flags = if index + 1 == count { 0 } else { tcp::PSH | tcp::FIN };
+                let last_only_flags = if index + 1 == segment_count { 0 } else { tcp::PSH | tcp::FIN };
                 prop_assert_eq!(flags, spec.flags & !first_only_flags & !last_only_flags);
             }
             payload.extend_from_slice(&bytes);
@@ -110,14 +110,14 @@ proptest! {
     #[test]
     fn gro_restores_the_segmented_packet(spec in any_spec(), checksum_mode in 0u8..3) {
         let spec = GsoSpec { flags: spec.flags & !tcp::CWR, ..spec };
-        let finish = if checksum_mode == 0 { Finish::Partial } else { Finish::Complete };
-        let mut segments = spec.segments(finish);
+        let csum_mode = if checksum_mode == 0 { Finish::Partial } else { Finish::Complete };
+        let mut segments = spec.segments(csum_mode);
         if checksum_mode == 2 {
             segments.iter_mut().for_each(|(_, offload)| *offload = Offload::PLAIN);
         }
         let packets = coalesce(&segments);
         let resegmented = packets.iter().flat_map(|(packet, offload)| match offload.is_super() {
-            true => segment_all(packet, *offload, finish),
+            true => segment_all(packet, *offload, csum_mode),
             false => vec![(packet.clone(), *offload)],
         });
         prop_assert!(resegmented.map(|(frame, _)| frame).eq(segments.iter().map(|(frame, _)| frame.clone())));
@@ -130,12 +130,12 @@ proptest! {
 
     #[test]
     fn gro_coalesces_smaller_gso_packets(spec in any_spec(), pieces in 1usize..20) {
-        let size = usize::from(spec.gso_size) * pieces;
-        prop_assume!(size < 60_000 && spec.payload_len <= MAX_UDP_SEGMENTS * usize::from(spec.gso_size));
+        let part_len = usize::from(spec.gso_size) * pieces;
+        prop_assume!(part_len < 60_000 && spec.payload_len <= MAX_UDP_SEGMENTS * usize::from(spec.gso_size));
         let spec = GsoSpec { flags: spec.flags & !tcp::CWR, ..spec };
         let (frame, offload) = spec.build();
         // Split the packet into smaller GSO packets of `pieces` segments each.
-        let large_offload = Offload { gso_size: u16::try_from(size).unwrap(), ..offload };
+        let large_offload = Offload { gso_size: u16::try_from(part_len).unwrap(), ..offload };
         let mut parts = segment_all(&frame, large_offload, Finish::Partial);
         let headers_len = frame.len() - spec.payload_len;
         let l3 = usize::from(offload.csum_start) - 20;
@@ -144,8 +144,8 @@ proptest! {
                 *offload_state = offload;
             }
             if !spec.v6 {
-                let offset = u16::try_from(ordinal * pieces).unwrap();
-                let identification = spec.identification.wrapping_add(offset);
+                let id_offset = u16::try_from(ordinal * pieces).unwrap();
+                let identification = spec.identification.wrapping_add(id_offset);
                 part[l3 + 4..l3 + 6].copy_from_slice(&identification.to_be_bytes());
                 ipv4::fill_checksum(&mut part[l3..l3 + 20]);
             }
@@ -165,9 +165,10 @@ fn inconsistent_gso_state_is_rejected() {
     let plan_error = |offload| Segmentation::plan(&frame, offload).unwrap_err();
     assert_eq!(plan_error(Offload { gso: Gso::None, ..offload }), SegmentationError::NotSuper);
     assert_eq!(plan_error(Offload { gso_size: 0, ..offload }), SegmentationError::NoSize);
-    let mismatch = |gso| SegmentationError::Mismatch { gso, version: Version::V4, protocol: 6 };
-    assert_eq!(plan_error(Offload { gso: Gso::Tcp6, ..offload }), mismatch(Gso::Tcp6));
-    assert_eq!(plan_error(Offload { gso: Gso::Udp, ..offload }), mismatch(Gso::Udp));
+    let mismatch_error =
+        |gso| SegmentationError::Mismatch { gso, version: Version::V4, protocol: 6 };
+    assert_eq!(plan_error(Offload { gso: Gso::Tcp6, ..offload }), mismatch_error(Gso::Tcp6));
+    assert_eq!(plan_error(Offload { gso: Gso::Udp, ..offload }), mismatch_error(Gso::Udp));
     let checksum_error = SegmentationError::Checksum { start: 34, offset: 6, l4: 34 };
     assert_eq!(plan_error(Offload { csum_offset: 6, ..offload }), checksum_error);
     let truncated = &frame[..frame.len() - 1];
@@ -177,15 +178,15 @@ fn inconsistent_gso_state_is_rejected() {
 
 #[test]
 fn segmentation_rejects_malformed_headers() {
-    let error_with = |offset: usize, value: u8, udp| {
+    let error_with_byte = |offset: usize, value: u8, udp| {
         let (mut frame, offload) = bulk_spec(udp, false, 3).build();
         frame[offset] = value;
         Segmentation::plan(&frame, offload).unwrap_err()
     };
     let bad_header = |header_len: usize| SegmentationError::BadHeader(header_len + 1448 * 3 + 67);
-    assert_eq!(error_with(20, 0x20, false), SegmentationError::Fragment);
-    assert_eq!(error_with(46, 0x40, false), bad_header(32));
-    assert_eq!(error_with(39, 9, true), bad_header(8), "UDP's own length");
+    assert_eq!(error_with_byte(20, 0x20, false), SegmentationError::Fragment);
+    assert_eq!(error_with_byte(46, 0x40, false), bad_header(32));
+    assert_eq!(error_with_byte(39, 9, true), bad_header(8), "UDP's own length");
     let (frame, offload) = GsoSpec { payload_len: 0, ..bulk_spec(true, true, 0) }.build();
     assert_eq!(Segmentation::plan(&frame, offload).unwrap_err(), SegmentationError::Empty);
 }
@@ -267,11 +268,11 @@ fn gro_skips_control_flags_fragments_and_mismatched_offloads() {
         Offload { checksum: Checksum::Partial, csum_start: 34, csum_offset: 6, ..Offload::PLAIN };
     let gso_offload =
         |checksum| Offload { checksum, gso: Gso::Tcp4, gso_size: 724, ..Offload::PLAIN };
-    let starts_gro = |udp, state| starts_run_after(udp, |_, offload| *offload = state);
-    assert!(starts_gro(true, udp_partial));
-    assert!(!starts_gro(false, udp_partial), "a partial checksum of another layer");
-    assert!(starts_gro(false, gso_offload(Checksum::Verified)));
-    assert!(!starts_gro(false, gso_offload(Checksum::Unverified)), "an unverified GSO packet");
+    let can_start_gro = |udp, state| starts_run_after(udp, |_, offload| *offload = state);
+    assert!(can_start_gro(true, udp_partial));
+    assert!(!can_start_gro(false, udp_partial), "a partial checksum of another layer");
+    assert!(can_start_gro(false, gso_offload(Checksum::Verified)));
+    assert!(!can_start_gro(false, gso_offload(Checksum::Unverified)), "an unverified GSO packet");
 }
 
 #[test]
@@ -344,9 +345,9 @@ fn psh_flag_and_short_segments_end_coalescing() {
     let mut segments = bulk_segments(false, true);
     segments[1].0[54 + 13] |= tcp::PSH;
     let packets = coalesce(&segments);
-    let lengths =
+    let lengths_of =
         |packets: &[OffloadedFrame]| Vec::from_iter(packets.iter().map(|(frame, _)| frame.len()));
-    assert_eq!(lengths(&packets), [86 + 2 * 1448, 86 + 1448 + 67]);
+    assert_eq!(lengths_of(&packets), [86 + 2 * 1448, 86 + 1448 + 67]);
     assert_eq!(packets[0].0[54 + 13], tcp::ACK | tcp::PSH);
     let mut segments = bulk_segments(true, false);
     segments.swap(2, 3);
@@ -354,7 +355,7 @@ fn psh_flag_and_short_segments_end_coalescing() {
     let mut segments = bulk_segments(true, true);
     segments.swap(2, 3);
     let packets = coalesce(&segments);
-    assert_eq!(lengths(&packets), [62 + 2 * 1448 + 67, 62 + 1448], "short in the middle");
+    assert_eq!(lengths_of(&packets), [62 + 2 * 1448 + 67, 62 + 1448], "short in the middle");
 }
 
 #[test]
@@ -363,13 +364,13 @@ fn coalesced_packet_never_exceeds_65535_bytes() {
     let segments = spec.segments(Finish::Complete);
     let mut run = Run::start(&segments[0].0, segments[0].1).unwrap();
     let (mut next, offload) = segments[1].clone();
-    let is_accepted = |index: &u16| {
+    let try_coalesce = |index: &u16| {
         let sequence = spec.sequence_number.wrapping_add(1448 * u32::from(*index));
         next[38..42].copy_from_slice(&sequence.to_be_bytes());
         set_ip_id(&mut next, index.wrapping_add(0xfffe));
         run.accept(&next, offload).is_some()
     };
-    let count = 1 + (1..=67).take_while(is_accepted).count();
+    let count = 1 + (1..=67).take_while(try_coalesce).count();
     assert_eq!(count, (65_535 - 66) / 1448);
     assert_eq!(run.frame_len(), 66 + count * 1448);
 }

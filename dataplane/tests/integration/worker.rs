@@ -61,20 +61,20 @@ fn handing_off_a_packet_for_transmission_wakes_the_sleeping_worker() {
 
 #[test]
 fn handing_off_a_packet_for_processing_wakes_the_sleeping_worker() {
-    let first = CrossConnect { handoff: Some(WorkerId(1)), ..CrossConnect::default() };
-    check_handoff(first, CrossConnect::default());
+    let first_pipeline = CrossConnect { handoff_to: Some(WorkerId(1)), ..CrossConnect::default() };
+    check_handoff(first_pipeline, CrossConnect::default());
 }
 
 #[test]
 fn handed_off_packets_are_traced_at_egress() {
-    let second = CrossConnect { traced_packets: Some(0), ..CrossConnect::default() };
-    assert_eq!(check_handoff(CrossConnect::default(), second), Some(ROUNDS.into()));
+    let second_pipeline = CrossConnect { traced_packets: Some(0), ..CrossConnect::default() };
+    assert_eq!(check_handoff(CrossConnect::default(), second_pipeline), Some(ROUNDS.into()));
 }
 
 /// A port that holds frames, and whose `close` blocks until it is signalled.
 struct SlowClosingPort {
     frames: Vec<Frame>,
-    closing: Sender<()>,
+    close_started: Sender<()>,
     may_close: Receiver<()>,
 }
 
@@ -107,7 +107,7 @@ impl Port for SlowClosingPort {
     }
 
     fn close(self: Box<Self>, frames: &mut Vec<Frame>) {
-        self.closing.send(()).unwrap();
+        self.close_started.send(()).unwrap();
         self.may_close.recv_timeout(TIMEOUT).unwrap();
         frames.extend(self.frames);
     }
@@ -117,7 +117,7 @@ impl Port for SlowClosingPort {
 fn worker_keeps_running_while_a_queue_closes() {
     let worker = start_worker(pool());
     let ((closing, close_started), (allow_close, may_close)) = (channel(), channel());
-    let port = SlowClosingPort { frames: Vec::new(), closing, may_close };
+    let port = SlowClosingPort { frames: Vec::new(), close_started: closing, may_close };
     worker.attach(IN_PORT, Placement::Here(Box::new(port)), Arc::default()).unwrap();
     let free_while_open = (POOL_SIZES.0 - 67, POOL_SIZES.1 - 1);
     wait_until(|| free_frames(&worker) == free_while_open);

@@ -24,7 +24,7 @@ const PUBLISHED_PORT: u16 = 7001;
 const DATAGRAM_COUNT: u64 = 67;
 
 struct Host {
-    index: u32,
+    ifindex: u32,
     mac: MacAddr,
     peer_socket: OwnedFd,
     host_socket: UdpSocket,
@@ -39,7 +39,7 @@ fn host_traffic_passes_across_rule_changes_restart_and_detach() {
             host.expect_arrivals(&host.host_socket);
             host.expect_arrivals(&host.published_socket);
 
-            let mut old_program = Program::load_with_rules(&bpffs.pins, host.index).unwrap();
+            let mut old_program = Program::load_with_rules(&bpffs.pins, host.ifindex).unwrap();
             old_program.set_rules([port_rule(), vxlan_rule(7)]).unwrap();
             assert_eq!(old_program.attach(Some(mode)).unwrap().adoption, Adoption::New);
             host.expect_only_host_traffic();
@@ -51,7 +51,7 @@ fn host_traffic_passes_across_rule_changes_restart_and_detach() {
             host.expect_only_host_traffic();
             drop(old_program);
             host.expect_only_host_traffic();
-            let mut new_program = Program::load_with_rules(&bpffs.pins, host.index).unwrap();
+            let mut new_program = Program::load_with_rules(&bpffs.pins, host.ifindex).unwrap();
             assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Kept);
             new_program.set_rules([port_rule()]).unwrap();
             host.expect_only_host_traffic();
@@ -72,7 +72,7 @@ fn host_traffic_passes_across_rule_changes_restart_and_detach() {
 fn frames_for_a_redirected_mac_do_not_reach_the_host() {
     in_a_namespace(|| {
         let (host, bpffs) = (Host::new(), Bpffs::new());
-        let mut program = Program::load_with_rules(&bpffs.pins, host.index).unwrap();
+        let mut program = Program::load_with_rules(&bpffs.pins, host.ifindex).unwrap();
         // Redirect the host's own MAC address, since the host would ignore frames for any other address even without XDP.
         program.set_rules([Rule::Station(host.mac)]).unwrap();
         program.attach(None).unwrap();
@@ -110,7 +110,7 @@ impl Host {
         let [host_socket, published_socket] =
             [HOST_PORT, PUBLISHED_PORT].map(|port| UdpSocket::bind((HOST_IP, port)).unwrap());
         let peer_socket = packet_socket("b0").unwrap();
-        Self { index: near.index, mac: near.mac, peer_socket, host_socket, published_socket }
+        Self { ifindex: near.index, mac: near.mac, peer_socket, host_socket, published_socket }
     }
 
     /// Checks that only the host's datagrams arrive. The redirected ones are sent first, so any that leaked would have arrived by the
@@ -139,10 +139,10 @@ impl Host {
 
 /// Waits for `expected` datagrams, and also counts any further ones that are queued.
 fn count_arrivals(socket: &UdpSocket, expected: u64) -> u64 {
-    let receive = || socket.recv(&mut [0; 2048]).ok();
+    let try_recv = || socket.recv(&mut [0; 2048]).ok();
     socket.set_nonblocking(false).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let received_count = (0..expected).map_while(|_| receive()).count();
+    let received_count = (0..expected).map_while(|_| try_recv()).count();
     socket.set_nonblocking(true).unwrap();
-    (received_count + std::iter::from_fn(receive).count()) as u64
+    (received_count + std::iter::from_fn(try_recv).count()) as u64
 }

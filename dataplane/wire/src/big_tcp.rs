@@ -79,7 +79,7 @@ impl<'f> BigPacket<'f> {
         let parts = self.payload.chunks(part_len).enumerate();
         parts.map(move |(index, payload)| Part {
             big_packet: *self,
-            start: index * part_len,
+            payload_offset: index * part_len,
             payload,
         })
     }
@@ -88,7 +88,7 @@ impl<'f> BigPacket<'f> {
 /// One ordinary GSO packet of a [`BigPacket`].
 pub struct Part<'f> {
     big_packet: BigPacket<'f>,
-    start: usize,
+    payload_offset: usize,
     payload: &'f [u8],
 }
 
@@ -110,7 +110,8 @@ impl Part<'_> {
         let pseudo_sum = if offload.gso == Gso::Tcp4 {
             let total_len = l4_len.checked_add(ip.len().try_into().ok()?)?;
             let prior_segments =
-                u16::try_from(self.start / usize::from(offload.gso_size) % 0x1_0000).ok()?;
+                u16::try_from(self.payload_offset / usize::from(offload.gso_size) % 0x1_0000)
+                    .ok()?;
             let (header, _) = ipv4::Header::mut_from_prefix(ip).ok()?;
             header.total_length.set(total_len);
             header.identification.set(header.identification.get().wrapping_add(prior_segments));
@@ -130,13 +131,14 @@ impl Part<'_> {
             )
         };
         let (header, _) = tcp::Header::mut_from_prefix(l4).ok()?;
-        let sequence = header.sequence_number.get().wrapping_add(self.start.try_into().ok()?);
+        let sequence =
+            header.sequence_number.get().wrapping_add(self.payload_offset.try_into().ok()?);
         header.sequence_number.set(sequence);
         header.checksum = pseudo_sum.fold();
-        if self.start > 0 {
+        if self.payload_offset > 0 {
             header.flags &= !tcp::CWR;
         }
-        if self.start + self.payload.len() < self.big_packet.payload.len() {
+        if self.payload_offset + self.payload.len() < self.big_packet.payload.len() {
             header.flags &= !(tcp::FIN | tcp::PSH);
         }
         let is_one_segment = self.payload.len() <= offload.gso_size.into();

@@ -69,12 +69,12 @@ pub fn complete(frame: &mut [u8], offload: &mut Offload) -> Result<(), OutOfFram
     let length = frame.len();
     let summed_bytes = frame.get_mut(usize::from(start)..).unwrap_or_default();
     let sum = Sum::of(summed_bytes);
-    let field = summed_bytes
+    let csum_field = summed_bytes
         .get_mut(usize::from(offset)..)
         .and_then(|rest| rest.first_chunk_mut())
         .ok_or(OutOfFrame { start, offset, length })?;
     let checksum = if offset == udp::CHECKSUM_OFFSET { sum.udp_checksum() } else { sum.checksum() };
-    *field = checksum.to_bytes();
+    *csum_field = checksum.to_bytes();
     (offload.csum_start, offload.csum_offset) = (0, 0);
     offload.checksum = Checksum::Verified;
     Ok(())
@@ -119,7 +119,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::{frame, partial};
+    use crate::testing::{frame, partial_offload};
 
     /// The reference checksum: the sum of RFC 1071, 1, word by word.
     fn naive_sum(bytes: &[u8]) -> u16 {
@@ -159,11 +159,11 @@ mod tests {
         let mut frame = [7; 60];
         for (start, offset) in [(0, 59), (59, 0), (60, 0), (61, 0), (34, 25), (u16::MAX, u16::MAX)]
         {
-            let original = partial(start, offset);
-            let mut offload = original;
+            let initial_offload = partial_offload(start, offset);
+            let mut offload = initial_offload;
             let error = OutOfFrame { start, offset, length: 60 };
             assert_eq!(complete(&mut frame, &mut offload), Err(error));
-            assert_eq!((frame, offload), ([7; 60], original));
+            assert_eq!((frame, offload), ([7; 60], initial_offload));
         }
     }
 
@@ -171,11 +171,11 @@ mod tests {
     fn completed_udp_checksum_of_zero_is_written_as_all_ones() {
         // A UDP header whose words sum to 0xffff, so that its checksum computes to zero.
         let mut datagram = [0, 1, 0, 2, 0, 8, 0xff, 0xf4];
-        complete(&mut datagram, &mut partial(0, 6)).unwrap();
+        complete(&mut datagram, &mut partial_offload(0, 6)).unwrap();
         assert_eq!(datagram[6..], [0xff, 0xff]);
-        let mut message = [0xff, 0xf4, 0, 1, 0, 2, 0, 8];
-        complete(&mut message, &mut partial(0, 0)).unwrap();
-        assert_eq!(message[..2], [0, 0], "another protocol keeps its zero");
+        let mut non_udp = [0xff, 0xf4, 0, 1, 0, 2, 0, 8];
+        complete(&mut non_udp, &mut partial_offload(0, 0)).unwrap();
+        assert_eq!(non_udp[..2], [0, 0], "another protocol keeps its zero");
     }
 
     #[test]
@@ -258,7 +258,7 @@ mod tests {
             };
             let length = u16::try_from(layers.end - layers.l4).unwrap();
             let pseudo_header_sum = if layers.protocol == protocol::ICMP { Sum::ZERO } else { pseudo_sum(&frame, &layers, length) };
-            let (mut completed, mut offload) = (frame.clone(), partial(layers.l4.try_into().unwrap(), csum_offset));
+            let (mut completed, mut offload) = (frame.clone(), partial_offload(layers.l4.try_into().unwrap(), csum_offset));
             completed[layers.l4 + usize::from(csum_offset)..][..2].copy_from_slice(&pseudo_header_sum.fold().to_bytes());
             complete(&mut completed, &mut offload).unwrap();
             prop_assert_eq!(&completed, &frame);

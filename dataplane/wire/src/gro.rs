@@ -51,7 +51,7 @@ struct Segment {
     layers: Layers,
     gso: Gso,
     /// The offset of the payload in the frame. The payload extends to the end of the IP packet.
-    payload: usize,
+    payload_at: usize,
     /// The payload size of each segment. A frame that is already a GSO packet holds several segments.
     segment_size: usize,
     /// The TCP sequence number of the first byte; zero for UDP.
@@ -77,16 +77,16 @@ impl Run {
         let head = Segment::parse(frame, offload)?;
         // Do not coalesce after a padded frame, because its Ethernet padding would end up in the middle of the GSO packet.
         let is_unpadded = head.layers.end == frame.len();
-        let is_open =
+        let can_extend =
             head.flags & (tcp::PSH | tcp::FIN) == 0 && head.payload_len() % head.segment_size == 0;
-        if !is_unpadded || !is_open || !has_valid_checksums(frame, &head.layers, offload) {
+        if !is_unpadded || !can_extend || !has_valid_checksums(frame, &head.layers, offload) {
             return None;
         }
         if offload.checksum == Checksum::Unverified {
             offload.checksum = Checksum::Verified;
         }
         let mut headers = [0; MAX_HEADERS_LEN];
-        headers.get_mut(..head.payload)?.copy_from_slice(frame.get(..head.payload)?);
+        headers.get_mut(..head.payload_at)?.copy_from_slice(frame.get(..head.payload_at)?);
         Some(Self {
             headers,
             head,
@@ -112,7 +112,7 @@ impl Run {
         let free_space = merged.get_mut(self.frame_len()..).unwrap_or_default();
         let copy_and_verify = |next: &Segment| {
             let Layers { l4, end, protocol, .. } = next.layers;
-            let (header, payload) = (&frame[l4..next.payload], &frame[next.payload..end]);
+            let (header, payload) = (&frame[l4..next.payload_at], &frame[next.payload_at..end]);
             let sum = checksum::pseudo_sum(frame, &next.layers, to_u16(end - l4));
             protocol == protocol::TCP
                 && payload.len() <= free_space.len()
@@ -138,21 +138,21 @@ impl Run {
         }
         let next = Segment::parse(frame, offload)?;
         let merged_len = self.payload_len + next.payload_len();
-        let fits = next.layers.l4 == self.head.layers.l4
-            && next.payload == self.head.payload
+        let can_merge = next.layers.l4 == self.head.layers.l4
+            && next.payload_at == self.head.payload_at
             && self.is_next_segment(&next)
-            && self.head.payload + merged_len <= MAX_FRAME_LEN
+            && self.head.payload_at + merged_len <= MAX_FRAME_LEN
             && (next.gso != Gso::Udp || merged_len <= self.head.segment_size * MAX_DATAGRAMS)
             && self.same_flow(frame);
         let ip_ids = self.ip_ids.followed_by(frame, &next)?;
-        if !fits || !is_valid(&next) {
+        if !can_merge || !is_valid(&next) {
             return None;
         }
         self.ip_ids = ip_ids;
         self.payload_len = merged_len;
         self.final_flags = next.flags & (tcp::PSH | tcp::FIN);
         self.has_ended = self.final_flags != 0 || next.payload_len() % self.head.segment_size != 0;
-        Some(next.payload..next.layers.end)
+        Some(next.payload_at..next.layers.end)
     }
 
     /// Whether the coalesced segments are UDP datagrams.
@@ -170,7 +170,7 @@ impl Run {
     /// The length in bytes of the coalesced packet: the first frame and the payloads of all following segments.
     #[inline(always)]
     pub const fn frame_len(&self) -> usize {
-        self.head.payload + self.payload_len
+        self.head.payload_at + self.payload_len
     }
 
     /// Rewrites the headers of `head`, the first segment, to describe the whole coalesced packet, and returns that packet's offload state.
@@ -181,15 +181,15 @@ impl Run {
         if self.payload_len == self.head.payload_len() {
             return self.offload;
         }
-        let Segment { layers, gso, payload, segment_size, .. } = self.head;
-        let l4_len = to_u16(payload - layers.l4 + self.payload_len);
+        let Segment { layers, gso, payload_at, segment_size, .. } = self.head;
+        let l4_len = to_u16(payload_at - layers.l4 + self.payload_len);
         let pseudo_header_sum = checksum::pseudo_sum(head, &layers, l4_len).fold();
         set_ip_length(head, &layers, l4_len);
-        let transport = head.get_mut(layers.l4..).unwrap_or_default();
+        let l4_bytes = head.get_mut(layers.l4..).unwrap_or_default();
         let csum_offset = if gso == Gso::Udp {
-            finish_udp(transport, l4_len, pseudo_header_sum)
+            finish_udp(l4_bytes, l4_len, pseudo_header_sum)
         } else {
-            finish_tcp(transport, self.final_flags, pseudo_header_sum)
+            finish_tcp(l4_bytes, self.final_flags, pseudo_header_sum)
         };
         Offload {
             checksum: Checksum::Partial,
@@ -220,7 +220,7 @@ impl Run {
     fn same_flow(&self, frame: &[u8]) -> bool {
         let Layers { version, l3, l4, .. } = self.head.layers;
         let (Some(head_bytes), Some(next_bytes)) =
-            (self.headers.get(..self.head.payload), frame.get(..self.head.payload))
+            (self.headers.get(..self.head.payload_at), frame.get(..self.head.payload_at))
         else {
             return false;
         };
@@ -266,7 +266,7 @@ impl Segment {
         (has_plain_flags && payload_start < layers.end).then(|| Self {
             layers,
             gso,
-            payload: payload_start,
+            payload_at: payload_start,
             segment_size: layers.end - payload_start,
             sequence_number: header.sequence_number.get(),
             flags: header.flags,
@@ -282,7 +282,7 @@ impl Segment {
         (length_matches && payload_start < layers.end && header.checksum.get() != 0).then(|| Self {
             layers,
             gso: Gso::Udp,
-            payload: payload_start,
+            payload_at: payload_start,
             segment_size: layers.end - payload_start,
             sequence_number: 0,
             flags: 0,
@@ -313,7 +313,7 @@ impl Segment {
 
     #[inline(always)]
     const fn payload_len(&self) -> usize {
-        self.layers.end - self.payload
+        self.layers.end - self.payload_at
     }
 }
 
@@ -355,8 +355,8 @@ fn has_valid_checksums(frame: &[u8], layers: &Layers, offload: Offload) -> bool 
 #[inline(always)]
 fn has_valid_ip_header(frame: &[u8], layers: &Layers) -> bool {
     // A fixed-size header (IPv4 options are never coalesced) lets the compiler unroll the checksum loop.
-    let header = || frame.get(layers.l3..)?.first_chunk::<{ ipv4::HEADER_LEN }>();
-    layers.version == Version::V6 || header().is_some_and(|header| Sum::of(header).is_right())
+    let ipv4_bytes = || frame.get(layers.l3..)?.first_chunk::<{ ipv4::HEADER_LEN }>();
+    layers.version == Version::V6 || ipv4_bytes().is_some_and(|header| Sum::of(header).is_right())
 }
 
 /// Whether two headers, including options, are equal except for the fields that `blank` zeroes.

@@ -48,7 +48,7 @@ pub enum Interest {
 #[repr(C)]
 pub(super) struct QueryTail {
     pub(super) flags: u8,
-    pub(super) interval: u8,
+    pub(super) qqic: u8,
     pub(super) source_count: U16,
 }
 
@@ -75,7 +75,7 @@ struct GroupRecord<const OCTETS: usize> {
 }
 
 /// Decodes an 8-bit time code, which is floating-point from 128 on (RFC 3376, 4.1.1).
-pub(super) fn decode(code: u8) -> u32 {
+pub(super) fn decode_time(code: u8) -> u32 {
     let (exponent, mantissa) = (code >> 4 & 7, code & 0xf);
     match code {
         ..128 => code.into(),
@@ -92,10 +92,11 @@ where
     let mut records = Vec::new();
     for _ in 0..report.record_count.get() {
         let (record, tail) = GroupRecord::<OCTETS>::ref_from_prefix(rest).ok()?;
-        let sources = record.source_count.get();
-        rest = tail.get(OCTETS * usize::from(sources) + 4 * usize::from(record.aux_words)..)?;
+        let source_count = record.source_count.get();
+        rest =
+            tail.get(OCTETS * usize::from(source_count) + 4 * usize::from(record.aux_words)..)?;
         let group = group_address(record.group)?;
-        records.extend(interest_of(record.kind, sources).map(|wish| Record { group, wish }));
+        records.extend(interest_of(record.kind, source_count).map(|wish| Record { group, wish }));
     }
     Some(records)
 }
@@ -162,15 +163,15 @@ mod tests {
 
     #[test]
     fn group_record_types_map_to_join_leave_or_ignore() {
-        let interests =
+        let interests_of =
             |records: [(u8, u16); 4]| records.map(|(kind, sources)| interest_of(kind, sources));
-        assert_eq!(interests([(1, 0), (5, 0), (6, 0), (9, 1)]), [None; 4]);
-        assert_eq!(interests([(1, 1), (3, 1), (5, 1), (2, 0)]), [Some(Interest::Wanted); 4]);
+        assert_eq!(interests_of([(1, 0), (5, 0), (6, 0), (9, 1)]), [None; 4]);
+        assert_eq!(interests_of([(1, 1), (3, 1), (5, 1), (2, 0)]), [Some(Interest::Wanted); 4]);
         assert_eq!([interest_of(3, 0), interest_of(6, 1)], [Some(Interest::Left); 2]);
     }
 
     #[test]
     fn max_response_codes_from_128_decode_as_floating_point() {
-        assert_eq!([decode(100), decode(0x80), decode(0xff)], [100, 128, 31_744]);
+        assert_eq!([decode_time(100), decode_time(0x80), decode_time(0xff)], [100, 128, 31_744]);
     }
 }

@@ -160,9 +160,10 @@ impl Segmentation {
         buffer: &mut [u8],
         finish: Finish,
     ) -> Result<(usize, Offload), WriteError> {
-        let payload = self.payload_range(index)?;
-        let needed = self.payload_offset + payload.len();
-        let (Some(headers), Some(source)) = (frame.get(..self.payload_offset), frame.get(payload))
+        let payload_range = self.payload_range(index)?;
+        let needed = self.payload_offset + payload_range.len();
+        let (Some(headers), Some(source)) =
+            (frame.get(..self.payload_offset), frame.get(payload_range))
         else {
             return Err(WriteError::Shrank(frame.len()));
         };
@@ -269,12 +270,12 @@ impl TransportFields {
     /// Parses the TCP or UDP header, and returns its per-segment fields and its length in bytes.
     fn parse(frame: &[u8], layers: &Layers) -> Result<(Self, usize), SegmentationError> {
         let layer4 = frame.get(layers.l4..layers.end).unwrap_or_default();
-        let pseudo = checksum::pseudo_sum(frame, layers, 0);
-        let result = match layers.protocol {
-            protocol::TCP => Self::parse_tcp(layer4, pseudo),
-            _ => Self::parse_udp(layer4, pseudo),
+        let pseudo_sum = checksum::pseudo_sum(frame, layers, 0);
+        let parsed = match layers.protocol {
+            protocol::TCP => Self::parse_tcp(layer4, pseudo_sum),
+            _ => Self::parse_udp(layer4, pseudo_sum),
         };
-        result.ok_or(SegmentationError::BadHeader(layer4.len()))
+        parsed.ok_or(SegmentationError::BadHeader(layer4.len()))
     }
 
     fn parse_tcp(layer4: &[u8], pseudo: Sum) -> Option<(Self, usize)> {
@@ -372,13 +373,13 @@ const fn to_u16(value: usize) -> u16 {
 
 fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), SegmentationError> {
     let Layers { version, protocol, .. } = *layers;
-    let is_match = match gso {
+    let protocol_matches = match gso {
         Gso::Tcp4 => (version, protocol) == (Version::V4, protocol::TCP),
         Gso::Tcp6 => (version, protocol) == (Version::V6, protocol::TCP),
         Gso::Udp => protocol == protocol::UDP,
         Gso::None => false,
     };
-    match (is_match, layers.fragment) {
+    match (protocol_matches, layers.fragment) {
         (false, _) => Err(SegmentationError::Mismatch { gso, version, protocol }),
         (true, true) => Err(SegmentationError::Fragment),
         (true, false) => Ok(()),
@@ -388,8 +389,8 @@ fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), SegmentationError> {
 /// Rejects a partial checksum that is not that of the segmented TCP or UDP header, since it would stay wrong in every segment.
 fn check_checksum(offload: Offload, layers: &Layers) -> Result<(), SegmentationError> {
     let Offload { checksum, gso, csum_start: start, csum_offset: offset, .. } = offload;
-    let expected = if gso == Gso::Udp { udp::CHECKSUM_OFFSET } else { tcp::CHECKSUM_OFFSET };
-    let is_transport_checksum = usize::from(start) == layers.l4 && offset == expected;
+    let expected_offset = if gso == Gso::Udp { udp::CHECKSUM_OFFSET } else { tcp::CHECKSUM_OFFSET };
+    let is_transport_checksum = usize::from(start) == layers.l4 && offset == expected_offset;
     if checksum == Checksum::Partial && !is_transport_checksum {
         return Err(SegmentationError::Checksum { start, offset, l4: layers.l4 });
     }

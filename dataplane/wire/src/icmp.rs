@@ -90,8 +90,8 @@ mod tests {
 
     #[test]
     fn echo_header_matches_etherparse() {
-        let kind = Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 7, seq: 257 });
-        let bytes = Icmpv4Header::with_checksum(kind, b"odd").to_bytes();
+        let echo_request = Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 7, seq: 257 });
+        let bytes = Icmpv4Header::with_checksum(echo_request, b"odd").to_bytes();
         let (header, rest) = Header::ref_from_prefix(&bytes).unwrap();
         let echo = Echo::ref_from_bytes(rest).unwrap();
         assert_eq!(header.to_string(), "ICMP echo");

@@ -144,8 +144,8 @@ impl LinkLayerAddress {
 pub fn link_layer_address(mut options: &[u8], kind: u8) -> Option<MacAddr> {
     // Each iteration consumes at least 8 bytes, so the loop is bounded by the packet's length.
     while let [option, length @ 1..=u8::MAX, ..] = *options {
-        let bytes = 8 * usize::from(length);
-        let (body, rest) = options.split_at_checked(bytes)?;
+        let option_len = 8 * usize::from(length);
+        let (body, rest) = options.split_at_checked(option_len)?;
         if option == kind && length == 1 {
             return LinkLayerAddress::ref_from_bytes(body).ok().map(|parsed| parsed.address);
         }

@@ -80,8 +80,8 @@ impl FromStr for MacAddr {
             part.len() == width && part.bytes().all(|digit| digit.is_ascii_hexdigit())
         };
         let is_valid = parts.len() * width == 12 && parts.iter().all(is_hex);
-        let word = u64::from_str_radix(&parts.concat(), 16).ok().filter(|_| is_valid);
-        word.map(Self::from_u64).ok_or_else(|| BadMac(text.to_owned()))
+        let mac_bits = u64::from_str_radix(&parts.concat(), 16).ok().filter(|_| is_valid);
+        mac_bits.map(Self::from_u64).ok_or_else(|| BadMac(text.to_owned()))
     }
 }
 

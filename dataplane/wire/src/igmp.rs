@@ -8,8 +8,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::checksum::Sum;
 use super::group_records::{
-    Interest, Message, Query, QueryTail, Record, build_report, decode, group_address, parse_report,
-    single_report,
+    Interest, Message, Query, QueryTail, Record, build_report, decode_time, group_address,
+    parse_report, single_report,
 };
 #[doc(hidden)]
 pub use crate::released::igmp::*;
@@ -71,26 +71,26 @@ pub fn parse(message: &[u8]) -> Option<Message> {
 
 /// Parses a query. Its length distinguishes the versions (RFC 3376, 7.1).
 fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
-    let tenths = match (rest.len(), header.max_resp) {
+    let max_resp_tenths = match (rest.len(), header.max_resp) {
         (0, 0) => 100,
         (0, tenths) => tenths.into(),
-        (4.., code) => decode(code),
+        (4.., code) => decode_time(code),
         _ => return None,
     };
     let group = match header.group {
         [0, 0, 0, 0] => None,
         group => Some(group_address(group)?),
     };
-    Some(Query { group, patience: Duration::from_millis(u64::from(tenths) * 100) })
+    Some(Query { group, patience: Duration::from_millis(u64::from(max_resp_tenths) * 100) })
 }
 
 /// Builds a version 3 query for one group or all. `max_response` is capped at 12.7 s, and the query
 /// `interval` at 127 s. The robustness variable is 2.
 pub fn query(group: Option<Ipv4Addr>, max_response: Duration, interval: u8) -> Vec<u8> {
-    let tenths = u8::try_from(max_response.as_millis() / 100).unwrap_or(127).min(127);
+    let max_resp_tenths = u8::try_from(max_response.as_millis() / 100).unwrap_or(127).min(127);
     let group = group.unwrap_or(Ipv4Addr::UNSPECIFIED).octets();
-    let header = Header { kind: QUERY, max_resp: tenths, checksum: U16::ZERO, group };
-    let v3_fields = QueryTail { flags: 2, interval: interval.min(127), source_count: U16::ZERO };
+    let header = Header { kind: QUERY, max_resp: max_resp_tenths, checksum: U16::ZERO, group };
+    let v3_fields = QueryTail { flags: 2, qqic: interval.min(127), source_count: U16::ZERO };
     with_checksum([header.as_bytes(), v3_fields.as_bytes()].concat())
 }
 
@@ -118,29 +118,30 @@ mod tests {
 
     const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 
-    fn records(count: u8) -> Vec<Record> {
+    fn test_records(count: u8) -> Vec<Record> {
         let interest = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
-        let record = |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: interest(n) };
-        (0..count).map(record).collect()
+        let record_for =
+            |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: interest(n) };
+        (0..count).map(record_for).collect()
     }
 
     #[test]
     fn older_protocol_versions_are_parsed() {
-        let message = |kind, max_resp| {
+        let build_message = |kind, max_resp| {
             let group = GROUP.octets();
             Header { kind, max_resp, checksum: U16::ZERO, group }.as_bytes().to_vec()
         };
-        let report = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
-        assert_eq!(parse(&message(REPORT_V1, 0)), report(Interest::Wanted));
-        assert_eq!(parse(&message(REPORT_V2, 0)), report(Interest::Wanted));
-        assert_eq!(parse(&message(LEAVE, 0)), report(Interest::Left));
-        let query = |seconds| {
-            let patience = Duration::from_secs(seconds);
-            Some(Message::Query(Query { group: Some(GROUP.into()), patience }))
+        let report_of = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
+        assert_eq!(parse(&build_message(REPORT_V1, 0)), report_of(Interest::Wanted));
+        assert_eq!(parse(&build_message(REPORT_V2, 0)), report_of(Interest::Wanted));
+        assert_eq!(parse(&build_message(LEAVE, 0)), report_of(Interest::Left));
+        let query_with = |seconds| {
+            let max_response = Duration::from_secs(seconds);
+            Some(Message::Query(Query { group: Some(GROUP.into()), patience: max_response }))
         };
-        assert_eq!(parse(&message(QUERY, 0)), query(10), "of version 1");
-        assert_eq!(parse(&message(QUERY, 10)), query(1), "of version 2");
-        assert_eq!(parse(&message(0x13, 0)), None, "of another protocol");
+        assert_eq!(parse(&build_message(QUERY, 0)), query_with(10), "of version 1");
+        assert_eq!(parse(&build_message(QUERY, 10)), query_with(1), "of version 2");
+        assert_eq!(parse(&build_message(0x13, 0)), None, "of another protocol");
         let unicast = Header { kind: REPORT_V2, max_resp: 0, checksum: U16::ZERO, group: [10; 4] };
         assert_eq!(parse(unicast.as_bytes()), None);
     }
@@ -151,20 +152,20 @@ mod tests {
         assert!(Sum::of(&query).is_right());
         let expected = Query { group: Some(GROUP.into()), patience: Duration::from_secs(1) };
         assert_eq!(parse(&query), Some(Message::Query(expected)));
-        let report = report(&records(67), true);
+        let report = report(&test_records(67), true);
         assert!(Sum::of(&report).is_right());
-        assert_eq!(parse(&report), Some(Message::Report(records(67))));
+        assert_eq!(parse(&report), Some(Message::Report(test_records(67))));
     }
 
     #[test]
     fn sources_and_auxiliary_data_are_skipped() {
-        let mut message = report(&records(1), false);
+        let mut message = report(&test_records(1), false);
         // Adds one source and two words of auxiliary data, then another record.
         (message[9], message[11], message[7]) = (2, 1, 2);
         message.extend_from_slice(&[1; 12]);
         message.extend_from_slice(&[2, 0, 0, 0, 239, 0, 0, 9]);
         let group = Ipv4Addr::new(239, 0, 0, 9).into();
-        let expected = [records(1)[0], Record { group, wish: Interest::Wanted }];
+        let expected = [test_records(1)[0], Record { group, wish: Interest::Wanted }];
         assert_eq!(parse(&message), Some(Message::Report(expected.to_vec())));
         message.pop();
         assert_eq!(parse(&message), None, "truncated");
@@ -182,7 +183,7 @@ mod tests {
 
         #[test]
         fn truncated_report_is_rejected(count in 1u8..67, cut in 1usize..8) {
-            let report = report(&records(count), true);
+            let report = report(&test_records(count), true);
             prop_assert_eq!(parse(&report[..report.len() - cut]), None);
         }
     }

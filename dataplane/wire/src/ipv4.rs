@@ -63,8 +63,8 @@ impl Header {
     /// version 4 or the field claims less than the fixed part.
     #[inline(always)]
     pub fn length(&self) -> Option<usize> {
-        let bytes = usize::from(self.version_ihl & 0x0f) * 4;
-        (self.version_ihl >> 4 == 4 && bytes >= HEADER_LEN).then_some(bytes)
+        let header_len = usize::from(self.version_ihl & 0x0f) * 4;
+        (self.version_ihl >> 4 == 4 && header_len >= HEADER_LEN).then_some(header_len)
     }
 
     /// Whether the packet must not be fragmented.

@@ -163,10 +163,10 @@ fn skip_extension(upper: &mut UpperLayer, packet: &[u8]) -> Option<bool> {
     }
     // The header starts with the next header's type and its own length, in 8-byte units excluding the first (RFC 8200, 4.3, 4.4, 4.6).
     let [next_header, length, ..] = *rest else { return None };
-    let bytes = 8 * (usize::from(length) + 1);
+    let header_len = 8 * (usize::from(length) + 1);
     upper.protocol = next_header;
-    upper.offset += bytes;
-    (bytes <= rest.len()).then_some(false)
+    upper.offset += header_len;
+    (header_len <= rest.len()).then_some(false)
 }
 
 /// Whether this type is an extension header that [`upper_layer`] skips.
@@ -230,11 +230,11 @@ mod tests {
     use super::*;
 
     /// Builds an IPv6 packet with the extension headers `chain`, followed by `protocol`.
-    fn packet(chain: &[(u8, &[u8])], protocol: u8) -> Vec<u8> {
-        let types: Vec<u8> = chain.iter().map(|(kind, _)| *kind).chain([protocol]).collect();
+    fn build_packet(chain: &[(u8, &[u8])], protocol: u8) -> Vec<u8> {
+        let next_headers: Vec<u8> = chain.iter().map(|(kind, _)| *kind).chain([protocol]).collect();
         let mut bytes = vec![0; HEADER_LEN];
-        (bytes[0], bytes[6]) = (0x60, types[0]);
-        for ((_, body), next) in chain.iter().zip(&types[1..]) {
+        (bytes[0], bytes[6]) = (0x60, next_headers[0]);
+        for ((_, body), next) in chain.iter().zip(&next_headers[1..]) {
             bytes.push(*next);
             bytes.extend_from_slice(body);
         }
@@ -249,21 +249,21 @@ mod tests {
 
     #[test]
     fn upper_layer_is_found_after_extension_headers() {
-        let check = |chain: &[(u8, &[u8])], protocol, offset, fragment| {
-            let upper = upper_layer(&packet(chain, protocol::TCP));
+        let assert_upper = |chain: &[(u8, &[u8])], protocol, offset, fragment| {
+            let upper = upper_layer(&build_packet(chain, protocol::TCP));
             assert_eq!(upper, Some(UpperLayer { protocol, offset, fragment }), "{chain:?}");
         };
-        check(&[], protocol::TCP, 40, false);
-        check(&[OPTIONS, LONG_OPTIONS], protocol::TCP, 64, false);
-        check(&[FIRST_FRAGMENT, OPTIONS], protocol::TCP, 56, true);
-        check(&[ATOMIC_FRAGMENT], protocol::TCP, 48, false);
-        check(&[LATER_FRAGMENT, OPTIONS], protocol::HOP_BY_HOP, 48, true);
+        assert_upper(&[], protocol::TCP, 40, false);
+        assert_upper(&[OPTIONS, LONG_OPTIONS], protocol::TCP, 64, false);
+        assert_upper(&[FIRST_FRAGMENT, OPTIONS], protocol::TCP, 56, true);
+        assert_upper(&[ATOMIC_FRAGMENT], protocol::TCP, 48, false);
+        assert_upper(&[LATER_FRAGMENT, OPTIONS], protocol::HOP_BY_HOP, 48, true);
     }
 
     #[test]
     fn fragment_header_is_found_anywhere_in_the_extension_chain() {
         let fragment_of = |chain: &[(u8, &[u8])]| {
-            let header = fragment(&packet(chain, protocol::TCP))?;
+            let header = fragment(&build_packet(chain, protocol::TCP))?;
             Some((header.0.next_header, header.0.identification.get(), header.1))
         };
         assert_eq!(fragment_of(&[]), None);
@@ -276,9 +276,9 @@ mod tests {
 
     #[test]
     fn overlong_or_truncated_extension_chain_is_rejected() {
-        assert!(upper_layer(&packet(&[OPTIONS; MAX_EXTENSIONS], protocol::UDP)).is_some());
-        assert_eq!(upper_layer(&packet(&[OPTIONS; MAX_EXTENSIONS + 1], protocol::UDP)), None);
-        let bytes = packet(&[OPTIONS, LONG_OPTIONS], protocol::UDP);
+        assert!(upper_layer(&build_packet(&[OPTIONS; MAX_EXTENSIONS], protocol::UDP)).is_some());
+        assert_eq!(upper_layer(&build_packet(&[OPTIONS; MAX_EXTENSIONS + 1], protocol::UDP)), None);
+        let bytes = build_packet(&[OPTIONS, LONG_OPTIONS], protocol::UDP);
         for length in 0..bytes.len() {
             assert_eq!(upper_layer(&bytes[..length]), None, "of {length} bytes");
         }

@@ -103,8 +103,9 @@ mod tests {
     #[test]
     fn up_to_two_vlan_tags_are_skipped() {
         let untagged = frame(true, protocol::UDP, b"odd");
-        let tag = |ethertype: u16| [&ethertype.to_be_bytes()[..], &[0, 7]].concat();
-        let tags = [tag(ethernet::SERVICE_VLAN), tag(ethernet::VLAN), tag(ethernet::VLAN)];
+        let vlan_tag = |ethertype: u16| [&ethertype.to_be_bytes()[..], &[0, 7]].concat();
+        let tags =
+            [vlan_tag(ethernet::SERVICE_VLAN), vlan_tag(ethernet::VLAN), vlan_tag(ethernet::VLAN)];
         for count in 0..=3 {
             let frame = [&untagged[..12], &tags[..count].concat(), &untagged[12..]].concat();
             let l3 = 14 + 4 * count;

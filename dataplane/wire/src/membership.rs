@@ -83,10 +83,10 @@ mod tests {
 
     use super::*;
 
-    fn frame(groups: u8) -> Vec<u8> {
-        let record =
+    fn report_frame(groups: u8) -> Vec<u8> {
+        let record_for =
             |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: Interest::Wanted };
-        let message = igmp::report(&(0..groups).map(record).collect::<Vec<_>>(), true);
+        let message = igmp::report(&(0..groups).map(record_for).collect::<Vec<_>>(), true);
         let length = u16::try_from(message.len()).unwrap();
         let (ttl, to) = (igmp::TIME_TO_LIVE, igmp::V3_ROUTERS.octets());
         let mut ip = Ipv4Header::new(length, ttl, IpNumber::IGMP, [10, 0, 9, 67], to).unwrap();
@@ -98,7 +98,7 @@ mod tests {
         /// Any flipped bit after the MAC addresses is detected, and truncation never panics.
         #[test]
         fn valid_frames_parse_and_bit_flips_are_rejected(groups in 0u8..67, position in 0usize..4096, cut in 0usize..67) {
-            let valid_frame = frame(groups);
+            let valid_frame = report_frame(groups);
             let received = parse(&valid_frame).expect("the frame is valid");
             prop_assert_eq!(received.source, IpAddr::from([10, 0, 9, 67]));
             let Message::Report(records) = received.message else { panic!("it is a report") };

@@ -74,33 +74,33 @@ pub fn parse(message: &[u8]) -> Option<Message> {
 
 /// Parses a query. Its length distinguishes the versions (RFC 3810, 8.1).
 fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
-    let code = header.max_resp.get();
-    let millis = match (rest.len(), code) {
-        (0, _) | (4.., ..0x8000) => code.into(),
+    let max_resp_code = header.max_resp.get();
+    let max_resp_ms = match (rest.len(), max_resp_code) {
+        (0, _) | (4.., ..0x8000) => max_resp_code.into(),
         // A floating-point time code like IGMP's 8-bit one, with a 12-bit mantissa (RFC 3810, 5.1.3).
-        (4.., _) => u64::from(code & 0xfff | 0x1000) << ((code >> 12 & 7) + 3),
+        (4.., _) => u64::from(max_resp_code & 0xfff | 0x1000) << ((max_resp_code >> 12 & 7) + 3),
         _ => return None,
     };
     let group = match header.group {
         group if group == [0; 16] => None,
         group => Some(group_address(group)?),
     };
-    Some(Query { group, patience: Duration::from_millis(millis) })
+    Some(Query { group, patience: Duration::from_millis(max_resp_ms) })
 }
 
 /// Builds a version 2 query for one group or all, without its checksum. `max_response` is capped at
 /// 32.7 s, and the query `interval` at 127 s. The robustness variable is 2.
 pub fn query(group: Option<Ipv6Addr>, max_response: Duration, interval: u8) -> Vec<u8> {
-    let millis = u16::try_from(max_response.as_millis()).unwrap_or(u16::MAX).min(0x7fff);
+    let max_resp_ms = u16::try_from(max_response.as_millis()).unwrap_or(u16::MAX).min(0x7fff);
     let header = Header {
         kind: QUERY,
         code: 0,
         checksum: U16::ZERO,
-        max_resp: millis.into(),
+        max_resp: max_resp_ms.into(),
         reserved: U16::ZERO,
         group: group.unwrap_or(Ipv6Addr::UNSPECIFIED).octets(),
     };
-    let v2_fields = QueryTail { flags: 2, interval: interval.min(127), source_count: U16::ZERO };
+    let v2_fields = QueryTail { flags: 2, qqic: interval.min(127), source_count: U16::ZERO };
     [header.as_bytes(), v2_fields.as_bytes()].concat()
 }
 
@@ -122,28 +122,28 @@ mod tests {
 
     const GROUP: Ipv6Addr = Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, 0x67);
 
-    fn records(count: u16) -> Vec<Record> {
+    fn test_records(count: u16) -> Vec<Record> {
         let interest = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
-        let group = |n| Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, n).into();
-        (0..count).map(|n| Record { group: group(n), wish: interest(n) }).collect()
+        let group_for = |n| Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, n).into();
+        (0..count).map(|n| Record { group: group_for(n), wish: interest(n) }).collect()
     }
 
     #[test]
     fn older_protocol_versions_are_parsed() {
-        let message = |kind, millis: u16| {
+        let build_message = |kind, millis: u16| {
             let (checksum, reserved) = (U16::ZERO, U16::ZERO);
             let (group, max_resp) = (GROUP.octets(), millis.into());
             let header = Header { kind, code: 0, checksum, max_resp, reserved, group };
             header.as_bytes().to_vec()
         };
-        let report = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
-        assert_eq!(parse(&message(REPORT_V1, 0)), report(Interest::Wanted));
-        assert_eq!(parse(&message(DONE, 0)), report(Interest::Left));
-        let patience = Duration::from_millis(1000);
-        let query = Message::Query(Query { group: Some(GROUP.into()), patience });
-        assert_eq!(parse(&message(QUERY, 1000)), Some(query));
-        assert_eq!(parse(&message(128, 0)), None, "an echo");
-        assert_eq!(parse(&message(QUERY, 1000)[..23]), None, "truncated");
+        let report_of = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
+        assert_eq!(parse(&build_message(REPORT_V1, 0)), report_of(Interest::Wanted));
+        assert_eq!(parse(&build_message(DONE, 0)), report_of(Interest::Left));
+        let max_response = Duration::from_millis(1000);
+        let query = Message::Query(Query { group: Some(GROUP.into()), patience: max_response });
+        assert_eq!(parse(&build_message(QUERY, 1000)), Some(query));
+        assert_eq!(parse(&build_message(128, 0)), None, "an echo");
+        assert_eq!(parse(&build_message(QUERY, 1000)[..23]), None, "truncated");
     }
 
     #[test]
@@ -151,8 +151,8 @@ mod tests {
         let query = query(None, Duration::from_secs(10), 125);
         let expected = Query { group: None, patience: Duration::from_secs(10) };
         assert_eq!(parse(&query), Some(Message::Query(expected)));
-        let report = report(&records(33), true);
-        assert_eq!(parse(&report), Some(Message::Report(records(33))));
+        let report = report(&test_records(33), true);
+        assert_eq!(parse(&report), Some(Message::Report(test_records(33))));
     }
 
     proptest! {
@@ -168,7 +168,7 @@ mod tests {
 
         #[test]
         fn truncated_report_is_rejected(count in 1u16..33, cut in 1usize..20) {
-            let report = report(&records(count), true);
+            let report = report(&test_records(count), true);
             prop_assert_eq!(parse(&report[..report.len() - cut]), None);
         }
     }

@@ -53,12 +53,12 @@ pub fn complete_in_tunnel(frame: &mut [u8]) -> bool {
     let field_start = usize::from(partial.csum_start) + usize::from(partial.csum_offset);
     let old_field = [frame[field_start], frame[field_start + 1]];
     let has_no_checksum = frame[outer.l4 + usize::from(udp::CHECKSUM_OFFSET)..][..2] == [0, 0];
-    let completed = complete(&mut frame[..outer.end], &mut partial).is_ok()
+    let is_completed = complete(&mut frame[..outer.end], &mut partial).is_ok()
         && (has_no_checksum || verify(frame, &outer));
-    if !completed {
+    if !is_completed {
         frame[field_start..field_start + 2].copy_from_slice(&old_field);
     }
-    completed
+    is_completed
 }
 
 /// For a VXLAN packet with a partial inner checksum: the outer header offsets, and the offload state of the inner checksum.
@@ -113,13 +113,13 @@ pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
     let Some(start) = usize::from(offload.csum_start).checked_sub(tags_len + l4) else {
         return false;
     };
-    let position = (start, offload.csum_offset);
+    let csum_location = (start, offload.csum_offset);
     match protocol {
-        protocol::TCP => position == (0, tcp::CHECKSUM_OFFSET),
-        protocol::UDP => position == (0, udp::CHECKSUM_OFFSET) || start >= udp::HEADER_LEN,
+        protocol::TCP => csum_location == (0, tcp::CHECKSUM_OFFSET),
+        protocol::UDP => csum_location == (0, udp::CHECKSUM_OFFSET) || start >= udp::HEADER_LEN,
         // SCTP's checksum is at offset 8 of its header (RFC 9260, 3.1).
-        protocol::SCTP => position == (0, 8),
-        protocol::ICMP | protocol::ICMPV6 | protocol::IGMP => position == (0, 2),
+        protocol::SCTP => csum_location == (0, 8),
+        protocol::ICMP | protocol::ICMPV6 | protocol::IGMP => csum_location == (0, 2),
         _ => true,
     }
 }
@@ -168,7 +168,7 @@ mod tests {
             let sum = pseudo_sum(&frame, &layers, length).fold().to_bytes();
             let field_start = layers.l4 + usize::from(csum_offset);
             frame[field_start..field_start + 2].copy_from_slice(&sum);
-            (frame, testing::partial(layers.l4.try_into().unwrap(), csum_offset))
+            (frame, testing::partial_offload(layers.l4.try_into().unwrap(), csum_offset))
         }
     }
 
@@ -180,10 +180,10 @@ mod tests {
 
     /// Builds a frame whose two payload bytes make its complete checksum equal the pseudo-header's sum, so that it looks partial.
     fn ambiguous_frame(v6: bool, tcp: bool) -> Vec<u8> {
-        let spec =
+        let spec_with =
             |word: u16| FrameSpec { v6, tcp, tagged: false, payload: word.to_be_bytes().into() };
         let is_ambiguous = |spec: &FrameSpec| spec.complete_frame() == spec.partial_frame().0;
-        (0..=u16::MAX).map(spec).find(is_ambiguous).unwrap().complete_frame()
+        (0..=u16::MAX).map(spec_with).find(is_ambiguous).unwrap().complete_frame()
     }
 
     #[test]
@@ -237,9 +237,9 @@ mod tests {
             prop_assert_eq!(recognise_in_tunnel(&frame), None);
 
             // If the outer checksum is already valid, the payload only looks like a partial checksum, and must stay unchanged.
-            let mut data = encapsulate(&partial, Some(&partial), v6);
-            prop_assert!(!complete_in_tunnel(&mut data));
-            prop_assert_eq!(data, encapsulate(&partial, Some(&partial), v6));
+            let mut lookalike = encapsulate(&partial, Some(&partial), v6);
+            prop_assert!(!complete_in_tunnel(&mut lookalike));
+            prop_assert_eq!(lookalike, encapsulate(&partial, Some(&partial), v6));
         }
 
         #[test]
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn partial_checksum_offset_must_point_at_the_l4_checksum_field() {
         let accepts = |frame: &[u8], start: usize, offset| {
-            is_in_place(frame, testing::partial(start.try_into().unwrap(), offset))
+            is_in_place(frame, testing::partial_offload(start.try_into().unwrap(), offset))
         };
         for bits in 0..8 {
             let [v6, tcp, tagged] = [1, 2, 4].map(|bit| bits & bit != 0);

@@ -58,8 +58,8 @@ impl Header {
     /// less than the fixed part.
     #[inline(always)]
     pub fn length(&self) -> Option<usize> {
-        let bytes = usize::from(self.data_offset >> 4) * 4;
-        (bytes >= HEADER_LEN).then_some(bytes)
+        let header_len = usize::from(self.data_offset >> 4) * 4;
+        (header_len >= HEADER_LEN).then_some(header_len)
     }
 
     /// Whether any of these control bits is set.
@@ -72,8 +72,9 @@ impl Header {
 impl fmt::Display for Header {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "TCP {} > {} [", self.source_port, self.destination_port)?;
-        let letters = [SYN, FIN, RST, PSH, ACK, URG, ECE, CWR].into_iter().zip("SFRPAUEC".chars());
-        for (_, letter) in letters.filter(|(flag, _)| self.has(*flag)) {
+        let flag_letters =
+            [SYN, FIN, RST, PSH, ACK, URG, ECE, CWR].into_iter().zip("SFRPAUEC".chars());
+        for (_, letter) in flag_letters.filter(|(flag, _)| self.has(*flag)) {
             write!(f, "{letter}")?;
         }
         write!(f, "], seq {}, ack {}", self.sequence_number, self.acknowledgment_number)

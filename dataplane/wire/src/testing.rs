@@ -23,6 +23,6 @@ pub(crate) fn with_vlan_tag(frame: &[u8]) -> Vec<u8> {
     [&frame[..12], &[0x81, 0, 0, 0], &frame[12..]].concat()
 }
 
-pub(crate) const fn partial(csum_start: u16, csum_offset: u16) -> Offload {
+pub(crate) const fn partial_offload(csum_start: u16, csum_offset: u16) -> Offload {
     Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
 }

@@ -153,15 +153,15 @@ fn tcp_header_len(layer4: &[u8]) -> usize {
 
 #[inline(always)]
 fn gso_type(gso: Gso, layer4: &[u8]) -> u8 {
-    let kind = match gso {
+    let tcp_type = match gso {
         Gso::None => return GSO_NONE,
         Gso::Udp => return GSO_UDP_L4,
         Gso::Tcp4 => GSO_TCPV4,
         Gso::Tcp6 => GSO_TCPV6,
     };
     match tcp::Header::ref_from_prefix(layer4) {
-        Ok((header, _)) if header.has(tcp::CWR) => kind | GSO_ECN,
-        _ => kind,
+        Ok((header, _)) if header.has(tcp::CWR) => tcp_type | GSO_ECN,
+        _ => tcp_type,
     }
 }
 
@@ -169,20 +169,20 @@ fn gso_type(gso: Gso, layer4: &[u8]) -> u8 {
 mod tests {
     use super::*;
 
-    fn header(flags: u8, gso_type: u8, gso_size: u16, start: u16, offset: u16) -> Header {
+    fn vnet_header(flags: u8, gso_type: u8, gso_size: u16, start: u16, offset: u16) -> Header {
         let [gso_size, csum_start, csum_offset] = [gso_size, start, offset].map(U16::new);
         Header { flags, gso_type, hdr_len: U16::ZERO, gso_size, csum_start, csum_offset }
     }
 
     const TCP_GSO: Offload =
-        Offload { gso: Gso::Tcp4, gso_size: 1448, ..crate::testing::partial(34, 16) };
+        Offload { gso: Gso::Tcp4, gso_size: 1448, ..crate::testing::partial_offload(34, 16) };
 
     #[test]
     fn header_layout_matches_the_kernel() {
         let frame = [0x80; 100];
         let encoded = Header::from_offload(TCP_GSO, &frame);
-        let fields = [34u16 + 32, 1448, 34, 16];
-        assert_eq!(encoded.as_bytes(), [&[1, 0x81], fields.as_bytes()].concat());
+        let u16_fields = [34u16 + 32, 1448, 34, 16];
+        assert_eq!(encoded.as_bytes(), [&[1, 0x81], u16_fields.as_bytes()].concat());
     }
 
     #[test]
@@ -207,23 +207,23 @@ mod tests {
 
     #[test]
     fn checksum_offsets_outside_the_packet_are_rejected() {
-        assert!(header(1, 0, 0, 34, 16).to_offload(52).is_ok());
+        assert!(vnet_header(1, 0, 0, 34, 16).to_offload(52).is_ok());
         for (start, offset, length) in [(34, 16, 51), (u16::MAX, u16::MAX, 65_535), (0, 0, 1)] {
             let expected = VnetError::ChecksumOutside { start, offset, length };
-            assert_eq!(header(1, 0, 0, start, offset).to_offload(length), Err(expected));
+            assert_eq!(vnet_header(1, 0, 0, start, offset).to_offload(length), Err(expected));
         }
-        assert!(header(2, 0, 0, 34, 16).to_offload(20).is_ok(), "not looked at");
+        assert!(vnet_header(2, 0, 0, 34, 16).to_offload(20).is_ok(), "not looked at");
     }
 
     #[test]
     fn unknown_gso_types_and_zero_sizes_are_rejected() {
         for kind in [2, 3, 6, 0x20, 0x40, 0x80, 0x83, 0x85, 0xff] {
             let expected = Err(VnetError::UnknownGso(kind));
-            assert_eq!(header(1, kind, 1448, 34, 16).to_offload(100), expected);
+            assert_eq!(vnet_header(1, kind, 1448, 34, 16).to_offload(100), expected);
         }
         for kind in [1, 4, 5, 0x81, 0x84] {
             let expected = Err(VnetError::NoSize(kind));
-            assert_eq!(header(1, kind, 0, 34, 16).to_offload(100), expected);
+            assert_eq!(vnet_header(1, kind, 0, 34, 16).to_offload(100), expected);
         }
     }
 }

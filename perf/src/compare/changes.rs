@@ -50,24 +50,25 @@ fn measure_reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Resu
     let heddle = Heddle { kind: Kind::VethByAfXdp, pinned: true };
     let mut instance = heddle.start(&testbed, "")?;
     let mut tester = testbed.wire(64, SendBackend::AfXdp)?;
-    let plan =
+    let send_plan =
         Plan { rate: Some(FRAME_RATE), burst: 1, amount: Amount::Time(context.budget.time * 5) };
-    let extra_port = |number| network::memory_port_toml(NETWORK.name, &format!("more-{number}"));
-    let extra_ports: String = (0..ENDPOINTS_PER_CHANGE).map(extra_port).collect();
-    let configs = ["", &extra_ports].map(|ports| instance.configuration.clone() + ports);
-    let run = thread::scope(|scope| {
-        let run = scope.spawn(|| on_core(tester_core, || tester.bench.run(&plan, context.cancel)));
-        for text in configs.iter().cycle().take_while(|_| !run.is_finished()) {
+    let port_toml = |number| network::memory_port_toml(NETWORK.name, &format!("more-{number}"));
+    let ports_toml: String = (0..ENDPOINTS_PER_CHANGE).map(port_toml).collect();
+    let configs = ["", &ports_toml].map(|ports| instance.configuration.clone() + ports);
+    let traffic = thread::scope(|scope| {
+        let sender =
+            scope.spawn(|| on_core(tester_core, || tester.bench.run(&send_plan, context.cancel)));
+        for text in configs.iter().cycle().take_while(|_| !sender.is_finished()) {
             instance.switch.configure(text)?;
             instance.switch.reload()?;
             thread::sleep(RELOAD_INTERVAL);
         }
-        Ok::<_, Error>(join(run)?)
+        Ok::<_, Error>(join(sender)?)
     })?;
     let reading =
-        Reading::new("blocked", "µs", Better::Lower, run.lost() as f64 / FRAME_RATE * 1e6);
+        Reading::new("blocked", "µs", Better::Lower, traffic.lost() as f64 / FRAME_RATE * 1e6);
     // A run without loss is valid even if a thread was descheduled.
-    let conditions = (run.lost() > 0).then_some(run.conditions);
+    let conditions = (traffic.lost() > 0).then_some(traffic.conditions);
     table.add("tables change", HEDDLE, Reading { conditions, ..reading });
     tester.close()?;
     instance.switch.stop()
@@ -87,7 +88,7 @@ fn measure_restart(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()
     let milliseconds = started.elapsed().as_secs_f64() * 1e3;
     let disturbance = (!has_reply).then(|| "no ping reply".to_owned());
     let reading = Reading::new("time to first answer", "ms", Better::Lower, milliseconds);
-    table.add("start", HEDDLE, Reading { disturbed: disturbance, ..reading });
+    table.add("start", HEDDLE, Reading { disturbance, ..reading });
     table.add("2 endpoints", HEDDLE, memory_reading(&switch));
     switch.stop()
 }

@@ -56,11 +56,11 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         for (flood, frames) in flood_frames(&testbed, &attacker)? {
             let workload = format!("{flood}, {label}");
             context.show_progress(&workload);
-            let sample = || throughput_loss(context, &testbed, &attacker, &frames);
+            let measure_loss = || throughput_loss(context, &testbed, &attacker, &frames);
             let losses = if limits.is_empty() || context.options.quick {
-                (0..context.budget.repeats).map(|_| sample()).collect()
+                (0..context.budget.repeats).map(|_| measure_loss()).collect()
             } else {
-                sample_until_significant(sample)
+                sample_until_significant(measure_loss)
             };
             for loss in losses? {
                 table.add(&workload, HEDDLE, Reading::new(LOSS_QUANTITY, "%", Better::Lower, loss));
@@ -99,7 +99,7 @@ fn throughput_loss(
 ) -> Result<f64> {
     let time = if context.options.quick { context.budget.time } else { SAMPLE_TIME };
     let (pair, plan, cancel) = (testbed.pair(false), Bulk::throughput(1, time), context.cancel);
-    let measure_with = |device| {
+    let bps_flooding = |device| {
         let injector = Injector::open(attacker.netns(), device)?;
         let transfer = thread::scope(|scope| {
             let transfer = scope.spawn(|| tcp::bulk(&pair, &plan, cancel));
@@ -110,8 +110,8 @@ fn throughput_loss(
         });
         Ok::<_, Error>(transfer?.bits_per_second())
     };
-    let baseline = measure_with("lo")?;
-    Ok(100.0 * (1.0 - measure_with(DEVICE)? / baseline))
+    let baseline_bps = bps_flooding("lo")?;
+    Ok(100.0 * (1.0 - bps_flooding(DEVICE)? / baseline_bps))
 }
 
 fn flood_frames(
@@ -140,7 +140,7 @@ fn flood_frames(
 fn resolve_mac(lab: &Lab, container: &Container, address: IpAddr) -> Result<MacAndIp> {
     let timeout = netlink::TIMEOUT;
     container.time_to_reply(address, timeout, lab.cancel())?;
-    let mac = container.arp_entry(address)?.and_then(|mac| mac.parse().ok());
+    let mac = container.arp_lookup(address)?.and_then(|mac| mac.parse().ok());
     let host = container.name().to_owned();
     match (mac, address) {
         (Some(mac), IpAddr::V4(address)) if mac != MacAddr([0; 6]) => Ok((mac, address)),

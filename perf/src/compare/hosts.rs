@@ -4,7 +4,7 @@
 use super::Comparison;
 use super::table::{Reading, Table};
 use super::tcp::{
-    EIGHT_STREAMS, IPV4_WORKLOADS, NO_TRAFFIC, ONE_STREAM, SocketWorkload, set_targets,
+    EIGHT_STREAMS, IDLE_WORKLOAD, IPV4_WORKLOADS, ONE_STREAM, SocketWorkload, set_targets,
 };
 use crate::document::HEDDLE;
 use crate::lab::overlay::{Encryption, Family, HostKind, Kind, Plan, Topology};
@@ -14,7 +14,7 @@ use crate::lab::underlay::Underlay;
 use crate::lab::wireguard::{self, Tunnel};
 use crate::lab::{Result, vxlan};
 
-const KERNEL: &str = "kernel VXLAN";
+const KERNEL_VXLAN: &str = "kernel VXLAN";
 
 /// The baseline whose hosts also track connections and masquerade egress traffic, as hosts with heddle or Docker do.
 pub(super) const KERNEL_WITH_RULES: &str = "kernel VXLAN, Docker's rules";
@@ -33,12 +33,12 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         (HEDDLE, (heddle, veth), None),
         (no_offload.name(), (heddle, no_offload), None),
         (Variant::Taps.name(), (heddle, Variant::Taps), None),
-        (KERNEL, (HostKind::Kernel, veth), None),
+        (KERNEL_VXLAN, (HostKind::Kernel, veth), None),
         (HEDDLE_ENCRYPTED, (heddle, veth), Some(Encryption::Agreed)),
     ];
     let mut topologies = Vec::new();
     for (subject, kind, encryption) in systems {
-        if context.measures(subject, KERNEL) {
+        if context.should_measure(subject, KERNEL_VXLAN) {
             topologies.push((subject, start(context, Underlay::default(), kind, encryption)?));
         }
     }
@@ -47,7 +47,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         (KERNEL_ESP, vxlan::enable_esp),
     ];
     for (subject, add) in
-        kernel_variants.into_iter().filter(|(name, _)| context.measures(name, KERNEL))
+        kernel_variants.into_iter().filter(|(name, _)| context.should_measure(name, KERNEL_VXLAN))
     {
         let topology = start(context, Underlay::default(), (HostKind::Kernel, veth), None)?;
         match add(&topology) {
@@ -62,13 +62,13 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             workload.measure(&topology.pair(0, 1, family), &[], name, table, context)?;
         }
     }
-    table.add(NO_TRAFFIC, HEDDLE, idle_cpu(context, &mut topologies[0].1)?);
-    set_targets(table, KERNEL, &[ONE_STREAM, EIGHT_STREAMS], 1.1);
+    table.add(IDLE_WORKLOAD, HEDDLE, idle_cpu(context, &mut topologies[0].1)?);
+    set_targets(table, KERNEL_VXLAN, &[ONE_STREAM, EIGHT_STREAMS], 1.1);
     Ok(())
 }
 
 fn idle_cpu(context: &Comparison<'_>, heddle: &mut Topology) -> Result<Reading> {
-    context.idle_cpu(&Vec::from_iter(heddle.switches().map(|switch| switch.pid())))
+    context.measure_idle_cpu(&Vec::from_iter(heddle.switches().map(|switch| switch.pid())))
 }
 
 fn start(
@@ -114,18 +114,20 @@ fn measure_encrypted(
         start(context, underlay, (HostKind::Heddle, Variant::Default), Some(Encryption::Agreed))?;
     let kernel = start(context, underlay, (HostKind::Kernel, Variant::Default), None)?;
     let tunnel = Tunnel::start(context.lab, &context.unique_name("wireguard"), underlay);
-    let tunnel = table.or_unavailable(wireguard::PROGRAM, tunnel)?;
-    let mut systems =
-        vec![(HEDDLE, heddle.pair(0, 1, Family::V4)), (KERNEL, kernel.pair(0, 1, Family::V4))];
-    systems.extend(tunnel.as_ref().map(|tunnel| (wireguard::PROGRAM, tunnel.pair())));
+    let tunnel = table.or_unavailable(wireguard::WIREGUARD_GO, tunnel)?;
+    let mut systems = vec![
+        (HEDDLE, heddle.pair(0, 1, Family::V4)),
+        (KERNEL_VXLAN, kernel.pair(0, 1, Family::V4)),
+    ];
+    systems.extend(tunnel.as_ref().map(|tunnel| (wireguard::WIREGUARD_GO, tunnel.pair())));
     for workload in IPV4_WORKLOADS {
         for index in context.run_order(systems.len()) {
             let (name, pair) = &systems[index];
             workload.measure(pair, &[], name, table, context)?;
         }
     }
-    table.add(NO_TRAFFIC, HEDDLE, idle_cpu(context, &mut heddle)?);
-    for (baseline, target) in [KERNEL, wireguard::PROGRAM].into_iter().zip(targets) {
+    table.add(IDLE_WORKLOAD, HEDDLE, idle_cpu(context, &mut heddle)?);
+    for (baseline, target) in [KERNEL_VXLAN, wireguard::WIREGUARD_GO].into_iter().zip(targets) {
         set_targets(table, baseline, &[ONE_STREAM], target);
     }
     Ok(())

@@ -26,24 +26,25 @@ const MIN_GOODPUT_RATIO: f64 = 0.75;
 /// The rate that a port without limits has to reach, in Mbit/s: twice the highest limit.
 const MIN_UNLIMITED_MBPS: f64 = 400.0;
 
-const DURATION: Duration = Duration::from_secs(3);
+const TRANSFER_TIME: Duration = Duration::from_secs(3);
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note("Payload of two TCP streams while both send. Limits also count headers.");
-    let time = if context.options.quick { context.budget.time } else { DURATION };
+    let time = if context.options.quick { context.budget.time } else { TRANSFER_TIME };
     for (kind, limits) in LIMIT_CASES {
         let testbed = context.new_testbed("limits")?;
         // These keys are appended to the configuration, whose last table is the server's `[[port]]`, so they limit that port.
-        let limit_keys = limits.map_or(String::new(), |[egress, ingress]| {
+        let limits_toml = limits.map_or(String::new(), |[egress, ingress]| {
             format!(
                 "limits.egress.rate = \"{egress}Mbps\"\nlimits.ingress.rate = \"{ingress}Mbps\"\n"
             )
         });
-        let instance = Heddle { kind, pinned: false }.start(&testbed, &limit_keys)?;
+        let instance = Heddle { kind, pinned: false }.start(&testbed, &limits_toml)?;
         let directions = [("egress", Direction::ServerSends), ("ingress", Direction::ClientSends)];
         for (index, (name, direction)) in directions.into_iter().enumerate() {
-            let limit = limits.map(|limits| f64::from(limits[index]));
-            let label = limit.map_or("unlimited".to_owned(), |limit| format!("{limit} Mbit/s"));
+            let limit_mbps = limits.map(|limits| f64::from(limits[index]));
+            let label =
+                limit_mbps.map_or("unlimited".to_owned(), |limit| format!("{limit} Mbit/s"));
             let workload = format!("{}, {name} {label}", kind.io_mode());
             context.show_progress(&workload);
             for _ in 0..context.budget.repeats {
@@ -51,8 +52,8 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
                 let reading = Reading::new(THROUGHPUT, "Mbit/s", Better::Higher, rate);
                 table.add(&workload, HEDDLE, reading);
             }
-            let target = limit.map_or(MIN_UNLIMITED_MBPS, |limit| limit * MIN_GOODPUT_RATIO);
-            table.set_target(&workload, THROUGHPUT, HEDDLE, target);
+            let min_mbps = limit_mbps.map_or(MIN_UNLIMITED_MBPS, |limit| limit * MIN_GOODPUT_RATIO);
+            table.set_target(&workload, THROUGHPUT, HEDDLE, min_mbps);
         }
         instance.switch.stop()?;
     }

@@ -136,7 +136,7 @@ pub fn limits(options: &Options, cancel: &Cancel, document: &mut Document) -> Re
     let context = Comparison::new(&lab, options)?;
     limits::measure(&context, &mut Table::new("TCP under a rate limit", document))?;
     flood::measure(&context, &mut Table::new("TCP during a flood", document))?;
-    Ok(document.figures.iter().filter_map(missed_target).collect())
+    Ok(document.figures.iter().filter_map(target_miss_text).collect())
 }
 
 /// `heddle perf deadlines`: measures the times of restarts, changes and failure detection, for the groups in
@@ -154,13 +154,13 @@ pub fn deadlines(
     let mut table = Table::new("deadlines", document);
     let mut failures = deadlines::measure(&Comparison::new(&lab, options)?, &mut table)?;
     if !options.quick {
-        failures.extend(document.figures.iter().filter_map(missed_target));
+        failures.extend(document.figures.iter().filter_map(target_miss_text));
     }
     Ok(failures)
 }
 
 /// Returns a failure message if a measurement's median misses its target.
-fn missed_target(figure: &Figure) -> Option<String> {
+fn target_miss_text(figure: &Figure) -> Option<String> {
     let (median, target) = (figure.spread()?.median, figure.target?);
     let (is_met, relation) = match figure.better? {
         Better::Lower => (median < target, "below"),
@@ -267,7 +267,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Whether to measure the system named `subject`. With [`Selection::pairs`], only heddle, `baseline` and two related variants are.
-    fn measures(&self, subject: &str, baseline: &str) -> bool {
+    fn should_measure(&self, subject: &str, baseline: &str) -> bool {
         let paired_systems = [HEDDLE, baseline, tcp::HEDDLE_SOURCE_ROUTE, hosts::KERNEL_WITH_RULES];
         self.selection.pairs.is_none() || paired_systems.contains(&subject)
     }
@@ -287,7 +287,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// The highest CPU use of these heddle processes without traffic. It is reported because a switch can lower its latency by polling.
-    fn idle_cpu(&self, pids: &[u32]) -> Result<Reading> {
+    fn measure_idle_cpu(&self, pids: &[u32]) -> Result<Reading> {
         let window = if self.options.quick { self.budget.time } else { IDLE_WINDOW };
         let max_percent =
             cpu::percent_of_core(pids, window, self.cancel)?.into_iter().fold(0.0, f64::max);
@@ -329,7 +329,7 @@ mod tests {
     fn target_is_missed_if_the_median_is_on_the_wrong_side_of_it() {
         let miss_message = |better, target| {
             let key = Key::new("flood", "broadcast", "loss", "heddle");
-            missed_target(&Figure { target, ..Figure::new(key, "%", better, [67.0, 3.0, 25.0]) })
+            target_miss_text(&Figure { target, ..Figure::new(key, "%", better, [67.0, 3.0, 25.0]) })
         };
         let message = "broadcast: loss is 25.0 %, expected below 25 %";
         assert_eq!(miss_message(Better::Lower, Some(25.0)).as_deref(), Some(message));

@@ -54,13 +54,13 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             Ok::<_, Error>(())
         })??;
         systems.into_iter().try_for_each(|subject| subject.tester.close())?;
-        table.set_target(workload, ZERO_LOSS, BareForwarder.name(), 0.95);
+        table.set_target(workload, ZERO_LOSS_LABEL, BareForwarder.name(), 0.95);
     }
     Ok(())
 }
 
-const ZERO_LOSS: &str = "zero-loss rate";
-const PARTIAL_LOSS: &str = "0.5 %-loss rate";
+const ZERO_LOSS_LABEL: &str = "zero-loss rate";
+const PARTIAL_LOSS_LABEL: &str = "0.5 %-loss rate";
 
 /// A switch between two containers, with the packet generator attached to their devices.
 struct SystemUnderTest<'a> {
@@ -98,23 +98,27 @@ impl<'a> SystemUnderTest<'a> {
 
     fn measure(&mut self, context: &Comparison<'_>, workload: &str) -> Result<Readings> {
         let mut readings = Vec::new();
-        let mut add = |workload: &str, reading| readings.push((workload.to_owned(), reading));
+        let mut add_reading =
+            |workload: &str, reading| readings.push((workload.to_owned(), reading));
         let mut trials = self.tester.trials(self.connection.worker(), BURST_FRAMES, context.cancel);
-        let rates = search_rates(context, &mut trials)?;
-        for (quantity, load) in [ZERO_LOSS, PARTIAL_LOSS].into_iter().zip(rates) {
-            add(workload, Reading { conditions: trials.conditions, ..rate(quantity, load) });
+        let max_rates = search_rates(context, &mut trials)?;
+        for (quantity, load) in [ZERO_LOSS_LABEL, PARTIAL_LOSS_LABEL].into_iter().zip(max_rates) {
+            add_reading(
+                workload,
+                Reading { conditions: trials.conditions, ..mpps_reading(quantity, load) },
+            );
         }
         let time = context.budget.time;
         let full_load_run = trials.run(None, time);
-        let rx_reading = rate("received at full load", full_load_run.received_per_second());
-        add(workload, Reading { conditions: Some(full_load_run.conditions), ..rx_reading });
-        for (load, fraction) in LATENCY_LOADS.into_iter().filter(|_| rates[0] > 0.0) {
-            let run = trials.run(Some(rates[0] * fraction), time);
+        let rx_reading = mpps_reading("received at full load", full_load_run.received_per_second());
+        add_reading(workload, Reading { conditions: Some(full_load_run.conditions), ..rx_reading });
+        for (load, fraction) in LATENCY_LOADS.into_iter().filter(|_| max_rates[0] > 0.0) {
+            let run = trials.run(Some(max_rates[0] * fraction), time);
             let workload = format!("{workload} at {load}");
-            latency_readings(&run).for_each(|reading| add(&workload, reading));
+            latency_readings(&run).for_each(|reading| add_reading(&workload, reading));
         }
-        let burst = trials.longest_burst() as f64;
-        add(workload, Reading::new("longest burst", "frames", Better::Higher, burst));
+        let max_burst = trials.longest_burst() as f64;
+        add_reading(workload, Reading::new("longest burst", "frames", Better::Higher, max_burst));
         Ok(readings)
     }
 }
@@ -124,13 +128,13 @@ type Readings = Vec<(String, Reading)>;
 
 /// The zero-loss and 0.5 %-loss rates in frames per second; zero if even the minimum load loses more.
 fn search_rates(context: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2]> {
-    let results = context.budget.rate_search().run(trials);
+    let search_results = context.budget.rate_search().run(trials);
     context.cancel.check()?;
-    let results = results.map_err(|error| Error::Search(error.to_string()))?;
+    let results = search_results.map_err(|error| Error::Search(error.to_string()))?;
     Ok([0, 1].map(|goal| results[goal].map_or(0.0, |result| result.lower_bound)))
 }
 
-fn rate(quantity: &'static str, per_second: f64) -> Reading {
+fn mpps_reading(quantity: &'static str, per_second: f64) -> Reading {
     Reading::new(quantity, "Mpps", Better::Higher, per_second / 1e6)
 }
 

@@ -29,13 +29,13 @@ const CNI_PATH: [&str; 2] = ["/usr/lib/cni", "/opt/cni/bin"];
 const WORKLOADS: [SocketWorkload; 2] = [ONE_STREAM, SocketWorkload::Connections];
 /// The traffic paths to measure: (name, node of the server, whether the client uses a ClusterIP). Direct paths come first, because heddle
 /// tracks all connections of a pod once it has used a ClusterIP.
-const TRAFFIC_PATHS: [(&str, usize, bool); 4] = [
+const TRAFFIC_CASES: [(&str, usize, bool); 4] = [
     ("pod to pod, one node", 0, false),
     ("pod to pod, two nodes", 1, false),
     ("ClusterIP, one node", 0, true),
     ("ClusterIP, two nodes", 1, true),
 ];
-const TARGET_RATIO: f64 = 0.95;
+const MIN_SPEED_RATIO: f64 = 0.95;
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(
@@ -57,7 +57,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         pods[0].container.time_to_reply(pods[2].address, TIMEOUT, context.cancel)?;
         systems.push((name, network, pods));
     }
-    for (path, node, is_service) in TRAFFIC_PATHS {
+    for (path, node, is_service) in TRAFFIC_CASES {
         for workload in WORKLOADS {
             let row_name = format!("{path}: {}", workload.name());
             for index in context.run_order(systems.len()) {
@@ -67,7 +67,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
                 let readings = workload.run(&Pair { client, server, address }, &[], context)?;
                 readings.into_iter().for_each(|reading| table.add(&row_name, name, reading));
             }
-            table.set_target(&row_name, THROUGHPUT, KERNEL_BASELINE, TARGET_RATIO);
+            table.set_target(&row_name, THROUGHPUT, KERNEL_BASELINE, MIN_SPEED_RATIO);
         }
     }
     for index in context.run_order(systems.len()) {
@@ -76,8 +76,8 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         let started = Instant::now();
         network.run_plugin("ADD", 0, &container)?;
         container.time_to_reply(remote.address, TIMEOUT, context.cancel)?;
-        let time = started.elapsed().as_secs_f64() * 1e3;
-        table.add("a new pod", name, Reading::new("ready after", "ms", Better::Lower, time));
+        let ready_ms = started.elapsed().as_secs_f64() * 1e3;
+        table.add("a new pod", name, Reading::new("ready after", "ms", Better::Lower, ready_ms));
         network.run_plugin("DEL", 0, &container)?;
     }
     table.set_target("a new pod", "ready after", KERNEL_BASELINE, 1.0);
@@ -101,7 +101,7 @@ impl<'a> PodNetwork<'a> {
     fn with_heddle(context: &'a Comparison<'a>, cluster: &'a Cluster<'_>) -> Result<Self> {
         cluster.form(Underlay::default().address(0), 1, 1)?;
         let configs = [0, 1].map(|node| {
-            let api = cluster.api(node);
+            let api = cluster.api_socket(node);
             json!({ "type": "heddle", "api": api, "driver": "overlay", "subnets": [POD_RANGE[0]] })
         });
         // Prefer the stand-alone `heddle-cni` binary if it exists, as `heddle setup` does.
@@ -121,7 +121,7 @@ impl<'a> PodNetwork<'a> {
             node.netns().run(|| process::run(Command::new("sh").args(["-ec", &script])))??;
         }
         let configs = [0, 1].map(|node| {
-            let mut config = flannel::bridge_plugin(node, 1);
+            let mut config = flannel::bridge_cni_config(node, 1);
             config["ipam"]["dataDir"] = json!(context.lab.directory().join(nodes[node].name()));
             config
         });
@@ -130,10 +130,11 @@ impl<'a> PodNetwork<'a> {
 
     fn add_pod(&self, node: usize) -> Result<Pod> {
         let container = self.context.lab.container(&self.context.unique_name("pod"))?;
-        let text = self.run_plugin("ADD", node, &container)?;
-        let result: Value = serde_json::from_str(&text).unwrap_or_default();
-        let prefix = result["ips"][0]["address"].as_str().and_then(|net| net.parse::<IpNet>().ok());
-        Ok(Pod { container, address: prefix.ok_or(Error::Shown(text))?.addr() })
+        let stdout = self.run_plugin("ADD", node, &container)?;
+        let cni_result: Value = serde_json::from_str(&stdout).unwrap_or_default();
+        let prefix =
+            cni_result["ips"][0]["address"].as_str().and_then(|net| net.parse::<IpNet>().ok());
+        Ok(Pod { container, address: prefix.ok_or(Error::Shown(stdout))?.addr() })
     }
 
     /// Runs a node's plug-in as a container runtime does, and returns its output.
@@ -143,10 +144,10 @@ impl<'a> PodNetwork<'a> {
         let path = self.context.lab.directory().join("cni.json");
         lab::write_file(&path, &config.to_string())?;
         let mut plugin = Command::new(&self.plugin);
-        plugin.stdin(File::open(&path).map_err(|error| Error::file("open", &path, error))?);
+        plugin.stdin(File::open(&path).map_err(|error| Error::file_io("open", &path, error))?);
         plugin.env("CNI_COMMAND", command).env("CNI_PATH", CNI_PATH.join(":"));
         plugin.env("CNI_CONTAINERID", pod.name()).env("CNI_NETNS", pod.netns().path());
-        self.nodes[node].netns().run(|| process::output(plugin.env("CNI_IFNAME", "eth0")))?
+        self.nodes[node].netns().run(|| process::stdout_of(plugin.env("CNI_IFNAME", "eth0")))?
     }
 }
 

@@ -13,7 +13,7 @@ pub(super) struct Reading {
     pub(super) value: f64,
     pub(super) cpu: Option<Cost>,
     pub(super) conditions: Option<Conditions>,
-    pub(super) disturbed: Option<String>,
+    pub(super) disturbance: Option<String>,
 }
 
 impl Reading {
@@ -23,12 +23,12 @@ impl Reading {
         better: Better,
         value: f64,
     ) -> Self {
-        let (point, cpu, conditions, disturbed) = (None, None, None, None);
-        Self { quantity, point, unit, better, value, cpu, conditions, disturbed }
+        let (point, cpu, conditions, disturbance) = (None, None, None, None);
+        Self { quantity, point, unit, better, value, cpu, conditions, disturbance }
     }
 
     pub(super) fn is_disturbed(&self) -> bool {
-        self.disturbed.is_some() || self.conditions.is_some_and(|run| !run.undisturbed())
+        self.disturbance.is_some() || self.conditions.is_some_and(|run| !run.undisturbed())
     }
 }
 
@@ -43,7 +43,8 @@ impl<'a> Table<'a> {
     }
 
     pub(super) fn add(&mut self, workload: &str, subject: &str, reading: Reading) {
-        let Reading { quantity, point, unit, better, value, cpu, conditions, disturbed } = reading;
+        let Reading { quantity, point, unit, better, value, cpu, conditions, disturbance } =
+            reading;
         let key = Key { at: point, ..Key::new(self.name, workload, quantity, subject) };
         let figures = &mut self.document.figures;
         let figure = match figures.iter().rposition(|figure| figure.key == key) {
@@ -53,19 +54,19 @@ impl<'a> Table<'a> {
         figure.cpu = running_mean(figure.cpu.take(), figure.values.len(), cpu);
         figure.values.push(value);
         figure.conditions = Conditions::worse_of(figure.conditions, conditions);
-        let disturbed = disturbed.or_else(|| figure.conditions.and_then(Conditions::disturbance));
+        let disturbed = disturbance.or_else(|| figure.conditions.and_then(Conditions::disturbance));
         figure.disturbed = figure.disturbed.take().or(disturbed);
     }
 
     /// Sets a figure's target. For heddle's figure it is an absolute value; for a baseline's, the required ratio of heddle to that
     /// baseline.
     pub(super) fn set_target(&mut self, workload: &str, quantity: &str, subject: &str, ratio: f64) {
-        if let Some(figure) = self.figure(workload, quantity, subject) {
+        if let Some(figure) = self.figure_mut(workload, quantity, subject) {
             figure.target = Some(ratio);
         }
     }
 
-    pub(super) fn figure(
+    pub(super) fn figure_mut(
         &mut self,
         workload: &str,
         quantity: &str,

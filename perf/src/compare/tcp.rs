@@ -41,7 +41,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         &Variant::BigTcp,
         &LinuxBridge,
         &Setup("Linux bridge, BIG TCP", bridge::with_big_tcp),
-        &Setup("one veth, no switch", bridge::bare_veth),
+        &Setup("one veth, no switch", bridge::connect_veth),
         &Setup("Linux bridge, Docker's rules", bridge::with_docker_rules),
         &OpenVSwitch(Interface::System),
     ];
@@ -134,7 +134,7 @@ fn run_interleaved(
     workloads: &[SocketWorkload],
 ) -> Result<()> {
     let mut testbeds = Vec::new();
-    for system in systems.iter().filter(|system| context.measures(system.name(), baseline)) {
+    for system in systems.iter().filter(|system| context.should_measure(system.name(), baseline)) {
         let setup = table.or_unavailable(system.name(), context.connect(*system, "kernel"))?;
         if let Some((testbed, mut connection)) = setup {
             connection.rest(true)?;
@@ -155,13 +155,13 @@ fn run_interleaved(
     if let Some(worker) = heddle.and_then(|(.., connection)| connection.worker())
         && workloads.contains(&SocketWorkload::RoundTrips)
     {
-        table.add(NO_TRAFFIC, HEDDLE, context.idle_cpu(&[worker.pid])?);
+        table.add(IDLE_WORKLOAD, HEDDLE, context.measure_idle_cpu(&[worker.pid])?);
     }
     Ok(())
 }
 
 pub(super) const THROUGHPUT: &str = "throughput";
-pub(super) const NO_TRAFFIC: &str = "no traffic";
+pub(super) const IDLE_WORKLOAD: &str = "no traffic";
 const CONNECTIONS: &str = "connections";
 
 /// A kind of TCP or UDP traffic that is measured between two containers.
@@ -227,22 +227,21 @@ impl SocketWorkload {
                     tcp::replicated_bulk(pair, replicas, &plan, cancel, tcp::Watch::none())?;
                 let seconds = cpu::per_gigabit(meter.read().busy_seconds, transfer.bytes);
                 let cpu = Some(Cost { seconds, per: "Gbit".to_owned() });
-                let value = transfer.bits_per_second() / 1e9;
-                vec![Reading { cpu, ..Reading::new(THROUGHPUT, "Gbit/s", Better::Higher, value) }]
+                let gbps = transfer.bits_per_second() / 1e9;
+                vec![Reading { cpu, ..Reading::new(THROUGHPUT, "Gbit/s", Better::Higher, gbps) }]
             }
             Self::Connections => {
                 let connections = tcp::replicated_connections(pair, replicas, time, cancel)?;
                 vec![Reading::new(CONNECTIONS, "/s", Better::Higher, connections.per_second())]
             }
             Self::RoundTrips => {
-                let stats = udp::replicated_round_trips(pair, replicas, 64, time, cancel)?;
-                let reading = |(percentile, value)| Reading {
+                let rtts = udp::replicated_round_trips(pair, replicas, 64, time, cancel)?;
+                let rtt_reading = |(percentile, value)| Reading {
                     point: Some(Point { axis: PERCENTILE.to_owned(), value: percentile }),
                     ..Reading::new("round trip", "µs", Better::Lower, value)
                 };
-                let percentiles =
-                    [(50.0, stats.p50_us), (99.0, stats.p99_us), (99.9, stats.p999_us)];
-                percentiles.map(reading).into()
+                let percentiles = [(50.0, rtts.p50_us), (99.0, rtts.p99_us), (99.9, rtts.p999_us)];
+                percentiles.map(rtt_reading).into()
             }
         })
     }

@@ -9,7 +9,7 @@ use super::{Better, Document, Figure, HEDDLE, group_by};
 pub(super) struct BarChart<'a> {
     first_figure: &'a Figure,
     /// Figures by workload, in the document's order.
-    workloads: Vec<Vec<&'a Figure>>,
+    groups: Vec<Vec<&'a Figure>>,
 }
 
 impl<'a> BarChart<'a> {
@@ -17,17 +17,17 @@ impl<'a> BarChart<'a> {
     pub(super) fn for_table(document: &'a Document, table: &str) -> Vec<Self> {
         let figures = document.figures_of(table).filter(|figure| figure.key.at.is_none());
         let build_chart = |figures: Vec<&'a Figure>| {
-            let mut workloads = group_by(figures.iter().copied(), |figure| &figure.key.workload);
-            workloads.retain(|figures| needs_chart(figures));
-            (!workloads.is_empty()).then_some(Self { first_figure: figures[0], workloads })
+            let mut groups = group_by(figures.iter().copied(), |figure| &figure.key.workload);
+            groups.retain(|figures| needs_chart(figures));
+            (!groups.is_empty()).then_some(Self { first_figure: figures[0], groups })
         };
-        let quantities = group_by(figures, |figure| (&figure.key.quantity, &figure.unit));
-        quantities.into_iter().filter_map(build_chart).collect()
+        let by_quantity = group_by(figures, |figure| (&figure.key.quantity, &figure.unit));
+        by_quantity.into_iter().filter_map(build_chart).collect()
     }
 
     /// Renders the chart. `class` returns the CSS class for the colour of a system under test.
     pub(super) fn draw(&self, class: impl Fn(&str) -> String) -> Markup {
-        let values = self.workloads.iter().flatten().copied().flat_map(scale_values);
+        let values = self.groups.iter().flatten().copied().flat_map(plotted_values);
         let scale_max = values.fold(f64::MIN_POSITIVE, f64::max);
         let css_percent =
             |value: f64| format!("{:.2}%", (value / scale_max * 100.0).clamp(0.0, 100.0));
@@ -41,7 +41,7 @@ impl<'a> BarChart<'a> {
                         None => {},
                     }
                 }
-                @for figures in &self.workloads {
+                @for figures in &self.groups {
                     h4 { (figures[0].key.workload) }
                     @for figure in figures {
                         div class={ "bar " (class(&figure.key.subject)) } {
@@ -68,7 +68,7 @@ fn needs_chart(figures: &[&Figure]) -> bool {
     figures.len() > 1 || figures[0].better == Some(Better::Higher) || figures.iter().any(has_marker)
 }
 
-fn scale_values(figure: &Figure) -> impl Iterator<Item = f64> {
+fn plotted_values(figure: &Figure) -> impl Iterator<Item = f64> {
     let max_value =
         figure.spread().filter(|_| figure.disturbed.is_none()).map(|spread| spread.high);
     let reference = figure.reference.as_ref().map(|reference| reference.value);
@@ -81,15 +81,15 @@ fn draw_bar(
     workload_figures: &[&Figure],
     percent: &impl Fn(f64) -> String,
 ) -> Markup {
-    let values = figure.spread().filter(|_| figure.disturbed.is_none());
+    let spread = figure.spread().filter(|_| figure.disturbed.is_none());
     let is_heddle = figure.key.subject == HEDDLE;
-    let targets = workload_figures.iter().copied().filter(|_| is_heddle).filter_map(target_value);
+    let markers = workload_figures.iter().copied().filter(|_| is_heddle).filter_map(target_value);
     html! {
-        @if let Some(values) = values {
+        @if let Some(values) = spread {
             i.fill style=(format!("width:{}", percent(values.median))) {}
             i.spread style=(format!("left:{};width:{}", percent(values.low), percent(values.high - values.low))) {}
         }
-        @for target in targets {
+        @for target in markers {
             i.target style=(format!("left:{}", percent(target))) title=(format!("target: {}", number(target))) {}
         }
     }

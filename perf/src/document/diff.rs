@@ -101,7 +101,7 @@ impl Diff {
             }
         }
         changes.sort_by_key(|change| change.verdict);
-        let (only_old, only_new) = (missing_keys(old, new), missing_keys(new, old));
+        let (only_old, only_new) = (keys_only_in(old, new), keys_only_in(new, old));
         let other_machine = !old.origin.is_same_machine(&new.origin);
         Self { changes, unchanged, incomparable, only_old, only_new, other_machine }
     }
@@ -112,7 +112,7 @@ impl Diff {
     }
 }
 
-fn missing_keys(from: &Document, to: &Document) -> Vec<Key> {
+fn keys_only_in(from: &Document, to: &Document) -> Vec<Key> {
     let keys = from.figures.iter().map(|figure| &figure.key);
     keys.filter(|key| to.figure(key).is_none()).cloned().collect()
 }
@@ -129,8 +129,10 @@ fn compare_figure(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Compa
         return vec![Err(format!("disturbed: {reason}"))];
     }
     let compare_ratio = |baseline: &Figure| {
-        let samples =
-            [ratio_sample(old, baseline)?, ratio_sample(new, documents[1].figure(&baseline.key)?)?];
+        let samples = [
+            ratio_repeats(old, baseline)?,
+            ratio_repeats(new, documents[1].figure(&baseline.key)?)?,
+        ];
         Some(detect_change(new, Some(&baseline.key.subject), samples))
     };
     let is_baseline =
@@ -140,8 +142,8 @@ fn compare_figure(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Compa
     if !ratio_changes.is_empty() {
         return ratio_changes;
     }
-    let sample_of = |figure: &Figure| Repeats::of(figure.values.iter().copied());
-    match (sample_of(old), sample_of(new)) {
+    let repeats_of = |figure: &Figure| Repeats::of(figure.values.iter().copied());
+    match (repeats_of(old), repeats_of(new)) {
         (Some(old_sample), Some(new_sample)) => {
             vec![detect_change(new, None, [old_sample, new_sample])]
         }
@@ -149,7 +151,7 @@ fn compare_figure(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Compa
     }
 }
 
-fn ratio_sample(heddle: &Figure, peer: &Figure) -> Option<Repeats> {
+fn ratio_repeats(heddle: &Figure, peer: &Figure) -> Option<Repeats> {
     Repeats::of(Pair { heddle: Some(heddle), peer: Some(peer) }.ratios()?)
 }
 
@@ -220,7 +222,7 @@ impl Change {
             Verdict::Better => "better",
             Verdict::Other => "other",
         };
-        let change = (new.median / old.median - 1.0) * 100.0;
+        let percent = (new.median / old.median - 1.0) * 100.0;
         [
             verdict.to_owned(),
             key.table.clone(),
@@ -229,7 +231,7 @@ impl Change {
             format_spread(old),
             format_spread(new),
             peer.as_ref().map_or_else(|| unit.clone(), |peer| format!("× {peer}")),
-            if change.is_finite() { format!("{change:+.1} %") } else { String::new() },
+            if percent.is_finite() { format!("{percent:+.1} %") } else { String::new() },
         ]
     }
 }

@@ -71,14 +71,14 @@ impl Document {
 
 fn draw_plot(curve: &[&Figure], systems: &SystemNames<'_>) -> Markup {
     let [first, ..] = curve else { return html! {} };
-    let line_of = |subject: &&'_ str| {
+    let plot_line = |subject: &&'_ str| {
         let figures: Vec<&Figure> =
             curve.iter().filter(|figure| figure.key.subject == *subject).copied().collect();
         (!figures.is_empty()).then(|| {
             Line::of(figures[0].key.subject.as_str(), systems.css_class(subject), &figures)
         })
     };
-    let lines: Vec<Line<'_>> = systems.0.iter().filter_map(line_of).collect();
+    let lines: Vec<Line<'_>> = systems.0.iter().filter_map(plot_line).collect();
     let axis_name = first.key.at.as_ref().map_or("", |at| &at.axis);
     let plot = Plot { axis_name, unit: &first.unit, lines };
     html! {

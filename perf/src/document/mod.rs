@@ -207,8 +207,8 @@ impl Document {
 
     /// The headings of all tables, in the order in which they are shown.
     pub fn tables(&self) -> Vec<&str> {
-        let tables = group_by(&self.figures, |figure| &figure.key.table);
-        tables.iter().map(|table| &*table[0].key.table).collect()
+        let groups = group_by(&self.figures, |figure| &figure.key.table);
+        groups.iter().map(|table| &*table[0].key.table).collect()
     }
 
     /// Looks up a measurement by its key.
@@ -310,22 +310,22 @@ mod tests {
         let mut document = Document::new(["perf", "compare", "<script>"]);
         document.figures = vec![heddle, bridge, figure("<b>OVS</b>", &[0.4, 0.5, 0.4])];
         document.figures.push_mut(figure("bare forwarder", &[2.0])).key.workload = "64 B".into();
-        document.figures.extend(latencies(HEDDLE, 40.0));
+        document.figures.extend(latency_figures(HEDDLE, 40.0));
         let last = document.figures.pop().unwrap();
         document.figures.push(last.under(Conditions { share: 0.5, longest_gap_us: 257.0 }));
-        document.figures.extend(latencies("Linux bridge", 5.4));
+        document.figures.extend(latency_figures("Linux bridge", 5.4));
         let [table, subject, reason] = ["tcp", "IPVS", "no module ip_vs"].map(str::to_owned);
         document.unavailable.push(Unavailable { table: table.clone(), subject, reason });
         document.notes.push(Note { table, text: "Generator & sink share a core.".to_owned() });
         document
     }
 
-    fn latencies(subject: &str, microseconds: f64) -> impl Iterator<Item = Figure> {
+    fn latency_figures(subject: &str, microseconds: f64) -> impl Iterator<Item = Figure> {
         [50.0, 90.0, 99.0, 99.9].into_iter().zip(1_u8..).map(move |(value, nth)| {
             let at = Some(Point { axis: PERCENTILE.to_owned(), value });
             let key = Key { at, ..Key::new("latency", "UDP, half load", "round trip", subject) };
-            let value = microseconds * f64::from(nth * nth);
-            Figure::new(key, "µs", Better::Lower, [value, value * 1.25, value * 0.9])
+            let rtt_us = microseconds * f64::from(nth * nth);
+            Figure::new(key, "µs", Better::Lower, [rtt_us, rtt_us * 1.25, rtt_us * 0.9])
         })
     }
 

@@ -10,13 +10,13 @@ use crate::machine::Machine;
 impl Origin {
     /// Describes this machine and the current time.
     pub fn current() -> Self {
-        let started = SystemTime::now().duration_since(UNIX_EPOCH);
+        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH);
         Self {
             machine: Machine::current(),
             processor: processor_name(),
             clocks_per_second: dataplane::cpu::tsc_frequency(),
             commit: git_commit(),
-            started: started.map_or(0, |time| time.as_secs()),
+            started: unix_time.map_or(0, |time| time.as_secs()),
         }
     }
 

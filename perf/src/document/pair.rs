@@ -79,10 +79,10 @@ impl<'a> Pair<'a> {
     }
 
     fn target_cell(self) -> String {
-        let describe = |(figure, suffix): (Option<&Figure>, &str)| {
+        let format_target = |(figure, suffix): (Option<&Figure>, &str)| {
             Some(format!("{}{}{suffix}", bound_symbol(figure?.better), figure?.target?))
         };
-        let targets = [(self.heddle, ""), (self.peer, "×")].into_iter().filter_map(describe);
+        let targets = [(self.heddle, ""), (self.peer, "×")].into_iter().filter_map(format_target);
         targets.collect::<Vec<_>>().join(", ")
     }
 
@@ -90,15 +90,15 @@ impl<'a> Pair<'a> {
         let cost_of = |figure: Option<&'a Figure>| figure.and_then(|figure| figure.cpu.as_ref());
         let (heddle, peer) = (cost_of(self.heddle), cost_of(self.peer));
         let Some(first_cost) = heddle.or(peer) else { return String::new() };
-        let seconds =
+        let cost_texts =
             [heddle, peer].map(|cost| cost.map_or("-".to_owned(), |cost| number(cost.seconds)));
         let seconds =
-            if self.peer.is_some() { seconds.join(" / ") } else { number(first_cost.seconds) };
+            if self.peer.is_some() { cost_texts.join(" / ") } else { number(first_cost.seconds) };
         format!("{seconds} per {}", first_cost.per)
     }
 
     fn conditions_cell(self) -> String {
-        let describe = |figure: Option<&Figure>| {
+        let format_one = |figure: Option<&Figure>| {
             let conditions = figure.and_then(|figure| figure.conditions);
             conditions.map_or("-".to_owned(), |Conditions { share, longest_gap_us }| {
                 format!("{share:.3}, {:.1} ms", longest_gap_us / 1e3)
@@ -108,7 +108,7 @@ impl<'a> Pair<'a> {
         if figures.iter().flatten().all(|figure| figure.conditions.is_none()) {
             return String::new();
         }
-        figures.into_iter().filter(Option::is_some).map(describe).collect::<Vec<_>>().join(" / ")
+        figures.into_iter().filter(Option::is_some).map(format_one).collect::<Vec<_>>().join(" / ")
     }
 
     /// The table cell that explains why either measurement is unreliable, if one is.
@@ -188,14 +188,15 @@ mod tests {
     fn each_baseline_is_paired_with_heddle_once() {
         let document = document();
         let subjects_of = |pair: &Pair<'_>| {
-            let name = |figure: Option<&Figure>| figure.map(|figure| figure.key.subject.clone());
-            (name(pair.heddle), name(pair.peer))
+            let subject_of =
+                |figure: Option<&Figure>| figure.map(|figure| figure.key.subject.clone());
+            (subject_of(pair.heddle), subject_of(pair.peer))
         };
         let pairs: Vec<_> = document.pairs("tcp").iter().map(subjects_of).collect();
-        let subject = |name: &str| Some(name.to_owned());
-        assert_eq!(pairs[0], (subject(HEDDLE), subject("Linux bridge")));
-        assert_eq!(pairs[1], (subject(HEDDLE), subject("<b>OVS</b>")));
-        assert_eq!(pairs[2], (None, subject("bare forwarder")));
+        let some_name = |name: &str| Some(name.to_owned());
+        assert_eq!(pairs[0], (some_name(HEDDLE), some_name("Linux bridge")));
+        assert_eq!(pairs[1], (some_name(HEDDLE), some_name("<b>OVS</b>")));
+        assert_eq!(pairs[2], (None, some_name("bare forwarder")));
         assert_eq!(pairs.len(), 3);
     }
 

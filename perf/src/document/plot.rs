@@ -37,8 +37,8 @@ impl<'a> Line<'a> {
     pub(super) fn of(subject: &'a str, css_class: String, figures: &[&Figure]) -> Self {
         let point_of = |figure: &&Figure| {
             let position = figure.key.at.as_ref()?.value;
-            let values = figure.spread().filter(|_| figure.disturbed.is_none())?;
-            (values.low > 0.0 && values.high.is_finite()).then_some((position, values))
+            let spread = figure.spread().filter(|_| figure.disturbed.is_none())?;
+            (spread.low > 0.0 && spread.high.is_finite()).then_some((position, spread))
         };
         let mut points: Vec<(f64, Spread)> = figures.iter().filter_map(point_of).collect();
         points.sort_by(|(left, _), (right, _)| left.total_cmp(right));
@@ -54,26 +54,26 @@ impl Plot<'_> {
         let Some(values) = Spread::of(values) else {
             return html! { p.note { "No points: all were disturbed, or zero." } };
         };
-        let mut positions: Vec<f64> = points().map(|(position, _)| *position).collect();
-        positions.sort_by(f64::total_cmp);
-        positions.dedup();
+        let mut x_values: Vec<f64> = points().map(|(position, _)| *position).collect();
+        x_values.sort_by(f64::total_cmp);
+        x_values.dedup();
         let ticks = ticks(values.low, values.high);
-        let coordinates = positions.iter().map(|&position| self.axis_coordinate(position));
+        let coordinates = x_values.iter().map(|&position| self.axis_coordinate(position));
         let x_scale = Scale::new(coordinates, [PLOT_LEFT + 8.0, PLOT_RIGHT - 8.0]);
         let y_scale = Scale::new(ticks.iter().map(|tick| tick.log10()), [PLOT_BOTTOM, PLOT_TOP]);
-        let x = |position: f64| x_scale.to_svg(self.axis_coordinate(position));
-        let y = |value: f64| y_scale.to_svg(value.log10());
+        let to_x = |position: f64| x_scale.to_svg(self.axis_coordinate(position));
+        let to_y = |value: f64| y_scale.to_svg(value.log10());
         html! {
             svg viewBox=(format!("0 0 {SVG_WIDTH} {SVG_HEIGHT}")) role="img" {
                 @for tick in &ticks {
-                    line.grid x1=(PLOT_LEFT) x2=(PLOT_RIGHT) y1=(round_to_tenth(y(*tick))) y2=(round_to_tenth(y(*tick))) {}
-                    text.value x=(PLOT_LEFT - 6.0) y=(round_to_tenth(y(*tick) + 4.0)) { (axis_label(*tick)) }
+                    line.grid x1=(PLOT_LEFT) x2=(PLOT_RIGHT) y1=(round_to_tenth(to_y(*tick))) y2=(round_to_tenth(to_y(*tick))) {}
+                    text.value x=(PLOT_LEFT - 6.0) y=(round_to_tenth(to_y(*tick) + 4.0)) { (axis_label(*tick)) }
                 }
-                @for position in label_positions(&positions, x) {
-                    text.place x=(round_to_tenth(x(position))) y=(PLOT_BOTTOM + 16.0) { (axis_label(position)) }
+                @for position in label_positions(&x_values, to_x) {
+                    text.place x=(round_to_tenth(to_x(position))) y=(PLOT_BOTTOM + 16.0) { (axis_label(position)) }
                 }
                 text.place x=((PLOT_LEFT + PLOT_RIGHT) / 2.0) y=(PLOT_BOTTOM + 34.0) { (self.axis_name) }
-                @for line in &self.lines { (self.line(line, &x, &y)) }
+                @for line in &self.lines { (self.line(line, &to_x, &to_y)) }
             }
         }
     }
@@ -153,13 +153,13 @@ pub(super) fn ticks(low: f64, high: f64) -> Vec<f64> {
 
 /// Selects the positions whose labels do not overlap.
 fn label_positions(positions: &[f64], x: impl Fn(f64) -> f64) -> Vec<f64> {
-    let mut selected: Vec<f64> = Vec::new();
+    let mut labelled: Vec<f64> = Vec::new();
     for &position in positions {
-        if selected.last().is_none_or(|&last| x(position) - x(last) >= LABEL_WIDTH) {
-            selected.push(position);
+        if labelled.last().is_none_or(|&last| x(position) - x(last) >= LABEL_WIDTH) {
+            labelled.push(position);
         }
     }
-    selected
+    labelled
 }
 
 pub(super) fn round_to_tenth(coordinate: f64) -> f64 {
@@ -186,9 +186,9 @@ mod tests {
 
     #[test]
     fn p90_p99_and_p999_are_evenly_spaced_and_an_empty_plot_shows_a_note() {
-        let values = |median| Spread { median, low: median, high: median };
+        let flat_spread = |median| Spread { median, low: median, high: median };
         let points = [(90.0, 5.0), (99.0, 6.0), (99.9, 7.0), (100.0, 9.0)];
-        let points = points.map(|(percentile, median)| (percentile, values(median))).to_vec();
+        let points = points.map(|(percentile, median)| (percentile, flat_spread(median))).to_vec();
         let line = Line { subject: "heddle", css_class: "s0".to_owned(), points };
         let plot = Plot { axis_name: PERCENTILE, unit: "µs", lines: vec![line] };
         let distance = |left, right| plot.axis_coordinate(right) - plot.axis_coordinate(left);

@@ -31,8 +31,8 @@ const MIN_WIDTH: f64 = 800.0;
 const MIN_AXIS_RANGE: [f64; 2] = [0.5, 2.0];
 
 struct RatioPoint {
-    panel: String,
-    row: String,
+    panel_title: String,
+    row_label: String,
     /// The median ratio, and the bounds of its confidence interval.
     ratio: Spread,
 }
@@ -90,27 +90,27 @@ impl RatioPoint {
         let range = Spread::of(ratios.iter().copied())?;
         let (low, high) = median_interval(ratios).unwrap_or((range.low, range.high));
         let workload = heddle.key.workload_label();
-        let (panel, row) = match workload.split_once(": ") {
+        let (panel_title, row_label) = match workload.split_once(": ") {
             Some((panel, row)) => (panel.to_owned(), row.to_owned()),
             None => (baseline.key.subject.clone(), format!("{workload}: {}", heddle.key.quantity)),
         };
         let ratio = Spread { low, high, ..range };
-        (low > 0.0 && high.is_finite()).then_some(Self { panel, row, ratio })
+        (low > 0.0 && high.is_finite()).then_some(Self { panel_title, row_label, ratio })
     }
 }
 
 impl Grid<'_> {
     fn panels(&self) -> Vec<&str> {
-        merge_in_order(self.points.iter().map(|mark| &*mark.panel))
+        merge_in_order(self.points.iter().map(|mark| &*mark.panel_title))
     }
 
     fn rows(&self) -> Vec<&str> {
-        merge_in_order(self.points.iter().map(|mark| &*mark.row))
+        merge_in_order(self.points.iter().map(|mark| &*mark.row_label))
     }
 
     /// The x coordinate of the first panel, which leaves room for the longest row label.
     fn left_margin(&self) -> f64 {
-        let max_label_len = self.points.iter().map(|mark| mark.row.chars().count()).max();
+        let max_label_len = self.points.iter().map(|mark| mark.row_label.chars().count()).max();
         2.0 * MARGIN + max_label_len.unwrap_or_default() as f64 * CHARACTER_WIDTH
     }
 
@@ -125,38 +125,38 @@ impl Grid<'_> {
 
     fn draw(&self) -> Markup {
         let rows = self.rows();
-        let y = |index: usize| (index as f64 + 2.5) * ROW_HEIGHT;
-        let (top, bottom) = (2.0 * ROW_HEIGHT, y(rows.len()) - ROW_HEIGHT / 2.0);
+        let row_y = |index: usize| (index as f64 + 2.5) * ROW_HEIGHT;
+        let (top, bottom) = (2.0 * ROW_HEIGHT, row_y(rows.len()) - ROW_HEIGHT / 2.0);
         let ratios = || self.points.iter().map(|point| point.ratio);
         let low = ratios().map(|ratio| ratio.low).fold(MIN_AXIS_RANGE[0], f64::min);
         let high = ratios().map(|ratio| ratio.high).fold(MIN_AXIS_RANGE[1], f64::max);
         let scale = Scale::new([low.ln(), high.ln()].into_iter(), [0.0, PANEL_WIDTH - VALUE_WIDTH]);
-        let x = |ratio: f64| round_to_tenth(scale.to_svg(ratio.ln()));
+        let ratio_x = |ratio: f64| round_to_tenth(scale.to_svg(ratio.ln()));
         let mut ticks = ticks(low, high);
         ticks.retain(|tick| (low..=high).contains(tick));
         html! {
             text.title x=(MARGIN) y="12" { (self.title) }
             @for (index, row) in rows.iter().enumerate() {
                 @if index % 2 == 0 {
-                    rect.stripe x=(MARGIN / 2.0) y=(y(index) - ROW_HEIGHT / 2.0)
+                    rect.stripe x=(MARGIN / 2.0) y=(row_y(index) - ROW_HEIGHT / 2.0)
                         width=(self.width() - MARGIN) height=(ROW_HEIGHT) {}
                 }
-                text x=(MARGIN) y=(y(index) + 4.5) { (row) }
+                text x=(MARGIN) y=(row_y(index) + 4.5) { (row) }
             }
             @for (column, panel) in self.panels().into_iter().enumerate() {
                 g transform={ "translate(" (self.left_margin() + column as f64 * PANEL_WIDTH) ")" } {
-                    text.panel x=(x(1.0)) y=(top - 8.0) { (panel) }
+                    text.panel x=(ratio_x(1.0)) y=(top - 8.0) { (panel) }
                     @for &tick in &ticks {
-                        line.grid.parity[tick == 1.0] x1=(x(tick)) x2=(x(tick)) y1=(top) y2=(bottom) {}
-                        text.tick x=(x(tick)) y=(bottom + 15.0) { (axis_label(tick)) }
+                        line.grid.parity[tick == 1.0] x1=(ratio_x(tick)) x2=(ratio_x(tick)) y1=(top) y2=(bottom) {}
+                        text.tick x=(ratio_x(tick)) y=(bottom + 15.0) { (axis_label(tick)) }
                     }
-                    @for mark in self.points.iter().filter(|mark| mark.panel == panel) {
-                        @let y = y(rows.iter().take_while(|row| **row != mark.row).count());
+                    @for mark in self.points.iter().filter(|mark| mark.panel_title == panel) {
+                        @let y = row_y(rows.iter().take_while(|row| **row != mark.row_label).count());
                         @let Spread { median, low, high } = mark.ratio;
                         g.ratio.slower[high < 1.0] {
-                            line.bar x1=(x(1.0)) x2=(x(median)) y1=(y) y2=(y) {}
-                            line.interval x1=(x(low)) x2=(x(high)) y1=(y) y2=(y) {}
-                            circle cx=(x(median)) cy=(y) r="3" {}
+                            line.bar x1=(ratio_x(1.0)) x2=(ratio_x(median)) y1=(y) y2=(y) {}
+                            line.interval x1=(ratio_x(low)) x2=(ratio_x(high)) y1=(y) y2=(y) {}
+                            circle cx=(ratio_x(median)) cy=(y) r="3" {}
                             text x=(PANEL_WIDTH - VALUE_WIDTH + 8.0) y=(y + 4.5) { (format!("{median:.2}")) }
                         }
                     }

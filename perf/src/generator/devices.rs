@@ -65,7 +65,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Holds the receiving device and the UMEM while the tester runs.
 #[derive(Debug)]
 pub struct OpenDevices {
-    receiver: Option<(Netns, Claim)>,
+    rx_claim: Option<(Netns, Claim)>,
     _umem: Umem,
 }
 
@@ -83,8 +83,8 @@ pub fn open(
     let mut receiver_claim = None;
     if let Some(DeviceRef { netns, device }) = receiver {
         let port_and_buffers = (PortId(1), RX_BUFFERS);
-        let claim_device = || Ok(Claim::take(&umem, pins, device, port_and_buffers)?);
-        let (claim, queues) = netns.run(|| retry_while_busy(claim_device))??;
+        let attach_xdp = || Ok(Claim::take(&umem, pins, device, port_and_buffers)?);
+        let (claim, queues) = netns.run(|| retry_while_busy(attach_xdp))??;
         ports.extend(queues.into_iter().map(|port| Box::new(port) as Box<dyn Port>));
         receiver_claim = Some((Netns::open(netns.path())?, claim));
     }
@@ -94,10 +94,10 @@ pub fn open(
         Ok::<_, netns::Error>(is_same_netns && receiver.device == sender.device)
     };
     if !receiver.map(is_also_sender).transpose()?.unwrap_or(false) {
-        let open = || open_sender(&umem, sender.device, backend);
-        ports.insert(0, sender.netns.run(|| retry_while_busy(open))??);
+        let try_open = || open_sender(&umem, sender.device, backend);
+        ports.insert(0, sender.netns.run(|| retry_while_busy(try_open))??);
     }
-    Ok((OpenDevices { receiver: receiver_claim, _umem: umem }, TesterIo { pool, ports }))
+    Ok((OpenDevices { rx_claim: receiver_claim, _umem: umem }, TesterIo { pool, ports }))
 }
 
 /// Retries `open` while the device queue is busy. The kernel releases a closed AF_XDP socket's queue asynchronously (`xp_put_pool`), so the
@@ -137,12 +137,12 @@ impl OpenDevices {
     /// Frames that arrived but were dropped because the tester fell behind. The system under test did not lose
     /// them.
     pub fn missed(&self) -> u64 {
-        self.receiver.as_ref().map_or(0, |(_, claim)| claim.lost())
+        self.rx_claim.as_ref().map_or(0, |(_, claim)| claim.lost())
     }
 
     /// Releases the receiving device. Close the tester first.
     pub fn close(self) -> Result<(), DeviceError> {
-        let Some((netns, claim)) = self.receiver else { return Ok(()) };
+        let Some((netns, claim)) = self.rx_claim else { return Ok(()) };
         Ok(netns.run(|| claim.release())??)
     }
 }

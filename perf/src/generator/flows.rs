@@ -67,7 +67,7 @@ pub struct Flows {
 }
 
 /// The lowest source port, and the number of source ports.
-const SOURCE_PORTS: (u16, u32) = (1024, 64_512);
+const SOURCE_PORT_SPAN: (u16, u32) = (1024, 64_512);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FlowAddresses {
@@ -85,10 +85,10 @@ impl Flows {
         let (source, index_in_source) = (flow % self.sources.count, flow / self.sources.count);
         let destination = flow.wrapping_add(index_in_source) % self.destinations.count;
         let flows_per_source = self.count.div_ceil(self.sources.count);
-        let port = index_in_source.wrapping_add(connection.wrapping_mul(flows_per_source))
-            % SOURCE_PORTS.1;
+        let port_offset = index_in_source.wrapping_add(connection.wrapping_mul(flows_per_source))
+            % SOURCE_PORT_SPAN.1;
         #[expect(clippy::cast_possible_truncation, reason = "below 64,512")]
-        let source_port = SOURCE_PORTS.0 + port as u16;
+        let source_port = SOURCE_PORT_SPAN.0 + port_offset as u16;
         let macs = [self.sources.mac(source), self.destinations.mac(destination)];
         FlowAddresses { macs, host_offsets: [source, destination], source_port }
     }
@@ -144,12 +144,12 @@ fn weighted(weights: impl Iterator<Item = f64>, length: usize, random: &mut Rand
         total
     }));
     let last_index = cumulative_weights.len().saturating_sub(1);
-    let draw = |_| {
+    let draw_index = |_| {
         let threshold = f64::from(random.below(u32::MAX)) / f64::from(u32::MAX) * total;
         u32::try_from(cumulative_weights.partition_point(|sum| *sum <= threshold).min(last_index))
             .unwrap_or(u32::MAX)
     };
-    (0..length).map(draw).collect()
+    (0..length).map(draw_index).collect()
 }
 
 #[cfg(test)]
@@ -191,11 +191,11 @@ mod tests {
     #[test]
     fn new_connection_gets_an_unused_source_port() {
         let flows = flows(1009);
-        let ports = |connection| {
-            let port = |flow| flows.addresses_of(flow, connection).source_port;
-            (0..flows.count).step_by(67).map(port).collect::<HashSet<_>>()
+        let ports_of = |connection| {
+            let port_of = |flow| flows.addresses_of(flow, connection).source_port;
+            (0..flows.count).step_by(67).map(port_of).collect::<HashSet<_>>()
         };
-        assert!(ports(0).is_disjoint(&ports(1)));
+        assert!(ports_of(0).is_disjoint(&ports_of(1)));
     }
 
     #[test]

@@ -184,8 +184,8 @@ impl Transport {
                 [header.as_bytes(), payload].concat()
             }
             Self::Echo => {
-                let kind = if is_ipv4 { icmp::ECHO } else { icmpv6::ECHO_REQUEST };
-                let header = icmpv6::Header { kind, code: 0, checksum: 0.into() };
+                let icmp_type = if is_ipv4 { icmp::ECHO } else { icmpv6::ECHO_REQUEST };
+                let header = icmpv6::Header { kind: icmp_type, code: 0, checksum: 0.into() };
                 [header.as_bytes(), &[0; size_of::<icmpv6::Echo>()], payload].concat()
             }
         }
@@ -196,8 +196,8 @@ impl Tunnel {
     /// Builds the outer headers for an inner frame, without the per-packet fields.
     fn outer_headers(&self, frame: &[u8]) -> Vec<u8> {
         let udp_payload = [vxlan::Header::new(self.vni).as_bytes(), frame].concat();
-        let sockets = [(self.addresses[0], 0).into(), (self.addresses[1], self.port).into()];
-        let mut headers = udp_frame(self.macs, &self.tags, sockets, &udp_payload);
+        let addresses = [(self.addresses[0], 0).into(), (self.addresses[1], self.port).into()];
+        let mut headers = udp_frame(self.macs, &self.tags, addresses, &udp_payload);
         headers.truncate(headers.len() - frame.len());
         headers
     }

@@ -33,7 +33,7 @@ const QUEUE_DEPTH: usize = 1024;
 const POOL_GEOMETRY: Geometry = Geometry { owners: 2, small: 8 * QUEUE_DEPTH, runs: 64 };
 
 /// The size of the learned FDB, in cache lines.
-const FDB_LINES: usize = 1 << 16;
+const FDB_CACHE_LINES: usize = 1 << 16;
 
 /// A worker that bridges two in-memory ports with the production pipeline. It stops on drop.
 pub struct MemoryWorker {
@@ -49,10 +49,10 @@ pub const THREAD: &str = "worker-0";
 /// Starts the worker on `core`, and returns the I/O for a [`Tester`](super::tester::Tester). The MAC addresses
 /// in `destinations` are behind the second port. The first port accepts any source.
 pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, TesterIo), Error> {
-    let publication = Arc::new(Publication::new(Arc::new(tables(destinations)), 1));
+    let publication = Arc::new(Publication::new(Arc::new(forwarding_tables(destinations)), 1));
     let mut pools = Arena::create(POOL_GEOMETRY)?;
     let (tester_pool, worker) = (pools.remove(1), pools.remove(0));
-    let handle = start_worker(core, &publication, worker, FDB_LINES)?;
+    let handle = start_worker(core, &publication, worker, FDB_CACHE_LINES)?;
     let counters = <[Arc<PortCounters>; 2]>::default();
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
     for (number, counters) in [PortId(0), PortId(1)].into_iter().zip(&counters) {
@@ -64,7 +64,7 @@ pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, Te
     Ok((worker, TesterIo { pool: tester_pool, ports }))
 }
 
-fn tables(destinations: Vec<MacAddr>) -> Tables {
+fn forwarding_tables(destinations: Vec<MacAddr>) -> Tables {
     let mut tables = Network::Learned(0).tables();
     for key in destinations.into_iter().filter_map(|mac| Key::new(SEGMENT, mac)) {
         tables.stations.insert(key, PortId(1));
@@ -95,16 +95,16 @@ impl Port for TesterPort {
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
-        let mut refused = Refused::default();
+        let mut tx_drops = Refused::default();
         for packet in packets.drain(..) {
             if let Err(rtrb::PushError::Full(packet)) = self.far_end.tx.push(packet) {
-                refused.full(&packet);
+                tx_drops.full(&packet);
                 pool.give(packet.into_frame());
             }
         }
         // If the wake-up fails, the worker wakes at its next timeout.
         let _ = self.waker.ring();
-        refused
+        tx_drops
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -54,7 +54,7 @@ impl Pacer {
         };
         let first_of_burst = self.scheduled_frames - self.scheduled_frames % self.burst;
         // Round to the nearest cycle, because the product can be slightly below the exact integer.
-        let due = Instant(self.start.0 + to_count(first_of_burst as f64 * interval + 0.5));
+        let due = Instant(self.start.0 + truncate(first_of_burst as f64 * interval + 0.5));
         (due <= now).then(|| {
             self.scheduled_frames += count;
             due
@@ -63,13 +63,13 @@ impl Pacer {
 }
 
 pub(super) fn to_cycles(time: Duration) -> u64 {
-    to_count(time.as_secs_f64() * cpu::tsc_frequency() as f64)
+    truncate(time.as_secs_f64() * cpu::tsc_frequency() as f64)
 }
 
 /// Rounds a count of cycles or frames towards zero.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 #[inline(always)]
-pub(super) fn to_count(value: f64) -> u64 {
+pub(super) fn truncate(value: f64) -> u64 {
     value as u64
 }
 

@@ -163,10 +163,13 @@ mod tests {
         let read_file = |name| fs::read_to_string(root.path().join(name)).unwrap();
         assert_eq!(read_file("kpktgend_1"), "rem_device_all\nadd_device eth0\nrem_device_all\n");
         assert_eq!(read_file("pgctrl"), "start\n");
-        let device = read_file("eth0");
-        let lines =
+        let device_file = read_file("eth0");
+        let expected =
             ["count 257", "pkt_size 64", "src_max 10.0.9.3", "dst_min 10.0.9.101", "ratep 100000"];
-        assert!(lines.iter().all(|line| device.lines().any(|status| status == *line)), "{device}");
+        assert!(
+            expected.iter().all(|line| device_file.lines().any(|status| status == *line)),
+            "{device_file}"
+        );
     }
 
     #[test]

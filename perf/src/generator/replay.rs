@@ -56,7 +56,7 @@ impl Replay {
             }
             // A frame with an earlier timestamp than its predecessor is due at once.
             let offset_ns = record.time.0.saturating_sub(*first_time.get_or_insert(record.time.0));
-            let due_cycles = super::pace::to_count(offset_ns as f64 * cycles_per_ns);
+            let due_cycles = super::pace::truncate(offset_ns as f64 * cycles_per_ns);
             let start = bytes.len();
             bytes.extend_from_slice(&record.bytes);
             frames.push((due_cycles, start..bytes.len()));
@@ -94,7 +94,7 @@ impl Replay {
     }
 }
 
-pub(crate) fn pcap(
+pub(crate) fn encode_pcap(
     frames: impl Iterator<Item = (Duration, impl AsRef<[u8]>)>,
 ) -> io::Result<Vec<u8>> {
     let mut writer = PcapWriter::new(Vec::new()).map_err(io::Error::other)?;
@@ -111,16 +111,16 @@ mod tests {
     use super::*;
 
     /// A capture of 67-byte frames with these timestamps, in microseconds.
-    fn capture(times: &[u64]) -> Vec<u8> {
-        let frame = |(mark, &time)| (Duration::from_micros(time), [mark; 67]);
-        pcap((0..).zip(times).map(frame)).unwrap()
+    fn pcap_with_times(times: &[u64]) -> Vec<u8> {
+        let record_at = |(mark, &time)| (Duration::from_micros(time), [mark; 67]);
+        encode_pcap((0..).zip(times).map(record_at)).unwrap()
     }
 
     #[test]
     fn frames_are_replayed_at_their_timestamps_scaled_by_speed() {
         let to_cycles = |us: u64| us * cpu::tsc_frequency() / 1_000_000;
         for (speed, due_us) in [(1.0, 40), (4.0, 10)] {
-            let mut replay = Replay::read(&*capture(&[7, 7, 47]), speed).unwrap();
+            let mut replay = Replay::read(&*pcap_with_times(&[7, 7, 47]), speed).unwrap();
             let start = Instant(1 << 40);
             let mut due = |us| {
                 let now = Instant(start.0 + to_cycles(us));
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn empty_and_malformed_captures_are_rejected() {
-        assert!(matches!(Replay::read(&*capture(&[]), 1.0), Err(BadCapture::Empty)));
+        assert!(matches!(Replay::read(&*pcap_with_times(&[]), 1.0), Err(BadCapture::Empty)));
         assert!(matches!(Replay::read(&[1, 2, 3][..], 1.0), Err(BadCapture::Capture(_))));
     }
 }

@@ -141,9 +141,9 @@ fn has_valid_checksum(packet: &Packet) -> bool {
 impl ReplayWindow {
     #[inline(always)]
     fn record(&mut self, sequence: u32) -> Arrival {
-        let distance = sequence.wrapping_sub(self.next_sequence);
-        if distance < 1 << 31 {
-            self.bitmap = self.bitmap.checked_shl(distance.saturating_add(1)).unwrap_or(0) | 1;
+        let gap = sequence.wrapping_sub(self.next_sequence);
+        if gap < 1 << 31 {
+            self.bitmap = self.bitmap.checked_shl(gap.saturating_add(1)).unwrap_or(0) | 1;
             self.next_sequence = sequence.wrapping_add(1);
             return Arrival::InOrder;
         }
@@ -167,8 +167,9 @@ mod tests {
     #[test]
     fn sequence_numbers_are_classified_as_in_order_late_or_duplicate() {
         use Arrival::{Duplicate, InOrder, Late};
-        let mut flow = ReplayWindow::default();
-        let arrivals = [0, 1, 4, 3, 3, 4, 2, 70, 6, 7, 7, 1].map(|sequence| flow.record(sequence));
+        let mut window = ReplayWindow::default();
+        let arrivals =
+            [0, 1, 4, 3, 3, 4, 2, 70, 6, 7, 7, 1].map(|sequence| window.record(sequence));
         let expected = [
             InOrder, InOrder, InOrder, Late, Duplicate, Duplicate, Late, InOrder, Duplicate, Late,
             Duplicate, Duplicate,
@@ -182,8 +183,8 @@ mod tests {
     proptest! {
         #[test]
         fn each_sequence_number_is_counted_once(sequences in proptest::collection::vec(0u32..60, 0..257)) {
-            let mut flow = ReplayWindow::default();
-            let accepted_count = sequences.iter().filter(|sequence| flow.record(**sequence) != Arrival::Duplicate).count();
+            let mut window = ReplayWindow::default();
+            let accepted_count = sequences.iter().filter(|sequence| window.record(**sequence) != Arrival::Duplicate).count();
             let distinct_numbers: std::collections::HashSet<_> = sequences.iter().collect();
             prop_assert_eq!(accepted_count, distinct_numbers.len());
         }

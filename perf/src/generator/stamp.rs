@@ -49,20 +49,20 @@ impl Instant {
     /// The time-stamp counter's value in the 32-bit format of [`Stamp::time`].
     #[inline(always)]
     pub fn to_stamp(self) -> U32 {
-        U32::new(self.stamp_units())
+        U32::new(self.stamp_ticks())
     }
 
     /// The TSC cycles elapsed since the send time `stamp`, with a resolution of 32 cycles; valid for up to 50 seconds. Returns zero if
     /// `stamp` is slightly in the future, which clock skew between cores can cause.
     #[inline(always)]
     pub fn since(self, stamp: U32) -> u64 {
-        let units = self.stamp_units().wrapping_sub(stamp.get());
-        if units > u32::MAX / 8 * 7 { 0 } else { u64::from(units) << TIME_SHIFT }
+        let ticks = self.stamp_ticks().wrapping_sub(stamp.get());
+        if ticks > u32::MAX / 8 * 7 { 0 } else { u64::from(ticks) << TIME_SHIFT }
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "the lower bits are what is wanted")]
     #[inline(always)]
-    fn stamp_units(self) -> u32 {
+    fn stamp_ticks(self) -> u32 {
         (self.0 >> TIME_SHIFT) as u32
     }
 }
@@ -87,8 +87,8 @@ impl Stamp {
     /// Whether the payload's checksum verifies.
     #[inline(always)]
     pub fn is_intact(&self, frame: &[u8]) -> bool {
-        let start = frame.len().checked_sub(self.payload.get().into());
-        start.is_some_and(|start| Sum::of(&frame[start..]).is_right())
+        let payload_at = frame.len().checked_sub(self.payload.get().into());
+        payload_at.is_some_and(|start| Sum::of(&frame[start..]).is_right())
     }
 }
 

@@ -24,15 +24,15 @@ impl Run {
 
     /// The run's results as report figures.
     pub fn figures(&self) -> Vec<Figure> {
-        let key = |quantity| Key::new("generator", "one run", quantity, HEDDLE);
-        let figure = |quantity, unit, better, value| {
-            Figure::new(key(quantity), unit, better, [value]).under(self.conditions)
+        let key_for = |quantity| Key::new("generator", "one run", quantity, HEDDLE);
+        let new_figure = |quantity, unit, better, value| {
+            Figure::new(key_for(quantity), unit, better, [value]).under(self.conditions)
         };
         let count_figure =
-            |quantity, count: u64| figure(quantity, "frames", Better::Lower, count as f64);
-        let rate = self.received_per_second() / 1e6;
+            |quantity, count: u64| new_figure(quantity, "frames", Better::Lower, count as f64);
+        let mpps = self.received_per_second() / 1e6;
         let mut figures = vec![
-            figure("received", "Mpps", Better::Higher, rate),
+            new_figure("received", "Mpps", Better::Higher, mpps),
             count_figure("lost", self.lost()),
             count_figure("reordered", self.arrivals.reordered),
             count_figure("duplicates", self.arrivals.duplicates),
@@ -43,7 +43,7 @@ impl Run {
             figures.extend(PERCENTILES.map(|value| {
                 let at = Some(Point { axis: PERCENTILE.to_owned(), value });
                 let latency =
-                    figure("latency, one way", "µs", Better::Lower, self.latency_us(value));
+                    new_figure("latency, one way", "µs", Better::Lower, self.latency_us(value));
                 Figure { key: Key { at, ..latency.key }, ..latency }
             }));
         }
@@ -54,8 +54,8 @@ impl Run {
 impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { intended, sent, seconds, missed, arrivals, conditions, .. } = self;
-        let rate = *sent as f64 / seconds / 1e6;
-        writeln!(f, "sent {sent} of {intended} frames in {seconds:.3} s: {rate:.4} Mpps")?;
+        let mpps = *sent as f64 / seconds / 1e6;
+        writeln!(f, "sent {sent} of {intended} frames in {seconds:.3} s: {mpps:.4} Mpps")?;
         let lost = self.lost();
         let loss_percent = lost as f64 * 100.0 / (*intended).max(1) as f64;
         writeln!(f, "received {}, lost {lost} ({loss_percent:.4} %)", arrivals.received)?;

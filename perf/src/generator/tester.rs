@@ -10,7 +10,7 @@ use dataplane::port::Port;
 use dataplane::time::Nanos;
 use hdrhistogram::Histogram;
 
-use super::pace::{Pacer, to_count, to_cycles, to_duration};
+use super::pace::{Pacer, to_cycles, to_duration, truncate};
 use super::replay::Replay;
 use super::sink::{Arrivals, Sink};
 use super::stamp::Instant;
@@ -164,7 +164,7 @@ impl Plan {
     fn frame_count(&self) -> u64 {
         match (self.amount, self.rate) {
             (Amount::Frames(count), _) => count,
-            (Amount::Time(time), Some(rate)) => to_count(time.as_secs_f64() * rate),
+            (Amount::Time(time), Some(rate)) => truncate(time.as_secs_f64() * rate),
             (Amount::Time(_), None) => 0,
         }
     }
@@ -268,8 +268,8 @@ impl Tester {
     /// Transmits the batch of `frame_count` frames, and returns how many the device accepted.
     fn send(&mut self, frame_count: u64) -> u64 {
         let Some(port) = self.ports.first_mut().filter(|_| frame_count > 0) else { return 0 };
-        let refused = port.transmit(&mut self.pool, &mut self.batch);
-        frame_count.saturating_sub((refused.full + refused.failed) * self.gso_segments)
+        let drops = port.transmit(&mut self.pool, &mut self.batch);
+        frame_count.saturating_sub((drops.full + drops.failed) * self.gso_segments)
     }
 
     /// Receives and verifies one batch from each port, and returns the number of frames.

@@ -103,14 +103,14 @@ mod tests {
     #[test]
     fn overdue_frames_are_sent_after_the_deadline_only_if_they_fit_one_batch() {
         let mut bench = bench();
-        let mut run = |frames: f64| {
+        let mut send_overdue = |frames: f64| {
             let amount = Amount::Time(Duration::from_nanos(1));
             let run =
                 bench.run(&Plan { rate: Some(frames * 1e9), burst: 1, amount }, &Cancel::new());
             (run.intended, run.sent)
         };
-        assert_eq!(run(20.5), (20, 20));
-        assert_eq!(run(257.5), (257, 0));
+        assert_eq!(send_overdue(20.5), (20, 20));
+        assert_eq!(send_overdue(257.5), (257, 0));
     }
 
     /// The tester shares its core with the worker, so the test only checks that some load passes.
@@ -119,12 +119,12 @@ mod tests {
         let (mut bench, cancel) = (bench(), Cancel::new());
         let mut trials =
             Trials { bench: &mut bench, worker: None, burst: 1, cancel: &cancel, conditions: None };
-        let trial = Duration::from_millis(20);
+        let duration = Duration::from_millis(20);
         let goal = Goal {
             width: 0.5,
-            initial_trial: trial,
-            final_trial: trial,
-            duration_sum: trial,
+            initial_trial: duration,
+            final_trial: duration,
+            duration_sum: duration,
             ..Goal::partial_drop()
         };
         let budget = Duration::from_secs(10);

@@ -32,11 +32,11 @@ impl<'a> Member<'a> {
         device: &'a str,
         addresses: &'a [impl AsRef<[IpNet]>],
     ) -> Vec<Self> {
-        let member = |(container, addresses)| Self { container, device, addresses };
-        containers.into_iter().zip(addresses.iter().map(AsRef::as_ref)).map(member).collect()
+        let to_member = |(container, addresses)| Self { container, device, addresses };
+        containers.into_iter().zip(addresses.iter().map(AsRef::as_ref)).map(to_member).collect()
     }
 
-    pub(crate) fn configure(&self, mtu: u32) -> Result<()> {
+    pub(crate) fn configure_device(&self, mtu: u32) -> Result<()> {
         self.container.with_device(self.device, |netlink, index| {
             netlink.set_mtu(index, mtu)?;
             netlink.set_up(index)?;
@@ -83,7 +83,7 @@ pub(super) fn attach(lab: &Lab, host: &Container, mtu: u32, members: &[Member<'_
         }
         netlink.set_up(bridge)
     })?;
-    members.iter().try_for_each(|member| member.configure(mtu))?;
+    members.iter().try_for_each(|member| member.configure_device(mtu))?;
     // Wait for both ends of each veth, because the bridge forwards only to ports that are running.
     for (number, member) in members.iter().enumerate() {
         lab.wait_until_running(member.device, [member.container])?;
@@ -169,8 +169,8 @@ mod tests {
             let pair = bridged.pair(address);
             let pings = ping::ping(pair.client, pair.address, 3, 57, &bridged.cancel).unwrap();
             assert_eq!((pings.sent, pings.received), (3, 3));
-            let trips = udp::round_trips(&pair, 67, TEST_DURATION, &bridged.cancel).unwrap();
-            assert!(trips.received > 0 && trips.lost() == 0 && trips.p50_us <= trips.p99_us);
+            let rtts = udp::round_trips(&pair, 67, TEST_DURATION, &bridged.cancel).unwrap();
+            assert!(rtts.received > 0 && rtts.lost() == 0 && rtts.p50_us <= rtts.p99_us);
             let connections = tcp::connections(&pair, TEST_DURATION, &bridged.cancel).unwrap();
             assert!(connections.count > 0 && connections.per_second() > 0.0);
             assert!(tcp::reaches(&pair, TEST_DURATION).unwrap());

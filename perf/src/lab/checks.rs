@@ -23,7 +23,7 @@ const INTEGRITY_CHECK_BYTES: u64 = 48 << 20;
 /// Extra bytes, so that no stream ends on a page boundary.
 const UNALIGNED_BYTES: u64 = 67;
 /// The factor by which transfers are shortened in quick mode.
-const QUICK_DIVISOR: u32 = 4;
+const QUICK_MODE_DIVISOR: u32 = 4;
 const PING_COUNT: u16 = 5;
 /// How long requests must succeed without a failure before a change counts as settled. It exceeds the HTTP clients' timeout.
 pub(super) const STABLE_PERIOD: Duration = Duration::from_millis(1200);
@@ -114,7 +114,8 @@ impl Checks {
         pair: &Pair<'_>,
     ) -> Result<Row> {
         self.show_progress(&check);
-        let bytes = INTEGRITY_CHECK_BYTES / if self.is_quick { QUICK_DIVISOR.into() } else { 1 };
+        let bytes =
+            INTEGRITY_CHECK_BYTES / if self.is_quick { QUICK_MODE_DIVISOR.into() } else { 1 };
         let results = [Direction::ClientSends, Direction::ServerSends].map(|direction| {
             let amount = Amount::BytesPerStream(bytes / streams as u64 + UNALIGNED_BYTES);
             let plan = Bulk { streams, amount, direction, verify: Some(7) };
@@ -135,14 +136,14 @@ impl Checks {
         time: Duration,
         mut sides: [Pair<'_>; 2],
     ) -> Result<[Row; 2]> {
-        let time = if self.is_quick { time / QUICK_DIVISOR } else { time };
+        let time = if self.is_quick { time / QUICK_MODE_DIVISOR } else { time };
         let mut compare = |streams| {
             let check = format!("{label}, {}", streams_label(streams));
             self.compare(&check, repeats, Unit::GigabitsPerSecond, &mut sides, |pair| {
                 let transfer = tcp::bulk(pair, &Bulk::throughput(streams, time), &self.cancel)?;
                 let retransmissions = transfer.retransmissions();
-                let value = transfer.bits_per_second() / 1e9;
-                Ok(Sample { value, bytes: transfer.bytes, retransmissions })
+                let gbps = transfer.bits_per_second() / 1e9;
+                Ok(Sample { value: gbps, bytes: transfer.bytes, retransmissions })
             })
         };
         Ok([compare(1)?, compare(8)?])

@@ -8,11 +8,11 @@ use serde_json::Value;
 use super::host::{Container, Lab};
 use super::switch::Switch;
 use super::{Error, Result, network, query};
-use crate::threads::concurrently;
+use crate::threads::parallel_map;
 
 pub(crate) struct Cluster<'a> {
     lab: &'a Lab,
-    heddle: &'a Path,
+    binary: &'a Path,
     device: &'static str,
     pub(crate) hosts: Vec<Container>,
     /// The heddle process of each host; `None` while it is down.
@@ -22,20 +22,20 @@ pub(crate) struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     pub(crate) fn start(
         lab: &'a Lab,
-        heddle: &'a Path,
+        binary: &'a Path,
         hosts: Vec<Container>,
         device: &'static str,
     ) -> Result<Self> {
         let switches = hosts.iter().map(|_| None).collect();
-        let mut cluster = Self { lab, heddle, device, hosts, switches };
+        let mut cluster = Self { lab, binary, device, hosts, switches };
         (0..cluster.hosts.len()).try_for_each(|host| cluster.start_heddle(host))?;
         Ok(cluster)
     }
 
     pub(crate) fn start_heddle(&mut self, host: usize) -> Result<()> {
-        let host_table = network::host_toml(self.lab, &self.hosts[host], &[]);
-        let text = format!("{host_table}\n[underlay]\ndevice = \"{}\"\n", self.device);
-        self.switches[host] = Some(Switch::start(self.lab, &self.hosts[host], self.heddle, &text)?);
+        let host_toml = network::host_toml(self.lab, &self.hosts[host], &[]);
+        let toml = format!("{host_toml}\n[underlay]\ndevice = \"{}\"\n", self.device);
+        self.switches[host] = Some(Switch::start(self.lab, &self.hosts[host], self.binary, &toml)?);
         Ok(())
     }
 
@@ -47,22 +47,22 @@ impl<'a> Cluster<'a> {
             let token = self.run(0, &format!("cluster token {role}"))?;
             let join_command = format!("cluster join {token} {address}");
             for hosts in hosts.chunks(batch) {
-                concurrently(hosts, |&host| self.run(host, &join_command))?;
+                parallel_map(hosts, |&host| self.run(host, &join_command))?;
             }
         }
         Ok(())
     }
 
-    pub(crate) fn api(&self, host: usize) -> PathBuf {
+    pub(crate) fn api_socket(&self, host: usize) -> PathBuf {
         network::api(self.lab, &self.hosts[host])
     }
 
     pub(crate) fn run(&self, host: usize, arguments: &str) -> Result<String> {
-        query::run(self.heddle, &self.api(host), arguments)
+        query::run(self.binary, &self.api_socket(host), arguments)
     }
 
     pub(crate) fn show(&self, host: usize, topic: &str) -> Result<Value> {
-        query::show_json(self.heddle, &self.api(host), topic)
+        query::show_json(self.binary, &self.api_socket(host), topic)
     }
 
     /// How many items of a list in `heddle show TOPIC` satisfy `is_match`.

@@ -40,12 +40,12 @@ impl Meter {
     /// The usage since the start. `process_seconds` is `None` if the process has exited.
     pub fn read(&self) -> Usage {
         let now = Self::start(self.pid);
-        let process =
+        let process_cpu =
             now.process_time.zip(self.process_time).map(|(now, then)| now.saturating_sub(then));
         Usage {
             busy_seconds: now.machine.busy.saturating_sub(self.machine.busy).as_secs_f64(),
             stolen_seconds: now.machine.steal.saturating_sub(self.machine.steal).as_secs_f64(),
-            process_seconds: process.map(|spent| spent.as_secs_f64()),
+            process_seconds: process_cpu.map(|spent| spent.as_secs_f64()),
         }
     }
 }
@@ -57,24 +57,24 @@ pub fn per_gigabit(cpu_seconds: f64, bytes: u64) -> f64 {
 
 /// Waits for `window`, and returns the percentage of a core that each process has used in that time.
 pub(crate) fn percent_of_core(pids: &[u32], window: Duration, cancel: &Cancel) -> Result<Vec<f64>> {
-    let times = || pids.iter().copied().map(threads_cpu_time).collect::<Result<Vec<_>, _>>();
-    let (started, before) = (Instant::now(), times()?);
+    let read_times = || pids.iter().copied().map(threads_cpu_time).collect::<Result<Vec<_>, _>>();
+    let (started, before) = (Instant::now(), read_times()?);
     let mut is_over = || Ok(started.elapsed() >= window);
     let elapsed =
         cancel.poll("the end of the window", CANCEL_POLL_INTERVAL, Duration::MAX, &mut is_over)?;
     let cpu_times =
-        times()?.into_iter().zip(before).map(|(after, before)| after.saturating_sub(before));
+        read_times()?.into_iter().zip(before).map(|(after, before)| after.saturating_sub(before));
     Ok(cpu_times.map(|time| time.div_duration_f64(elapsed) * 100.0).collect())
 }
 
 /// The CPU time of a process's current threads, from `schedstat`, which is more precise than clock ticks.
 fn threads_cpu_time(pid: u32) -> Result<Duration> {
     let path = format!("/proc/{pid}/task");
-    let threads = fs::read_dir(&path).map_err(|e| Error::file("list", Path::new(&path), e))?;
+    let threads = fs::read_dir(&path).map_err(|e| Error::file_io("list", Path::new(&path), e))?;
     let schedstats =
         threads.flatten().flat_map(|task| fs::read_to_string(task.path().join("schedstat")));
-    let times = schedstats.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok());
-    match times.sum() {
+    let nanos = schedstats.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok());
+    match nanos.sum() {
         0 => Err(Error::Unavailable("the kernel has no /proc/PID/schedstat".to_owned())),
         ns => Ok(Duration::from_nanos(ns)),
     }
@@ -111,9 +111,9 @@ mod tests {
 
     #[test]
     fn proc_stat_is_parsed_into_busy_and_steal_time() {
-        let machine = CpuTimes::parse("cpu  100 20 30 4000 500 6 7 80 90 9\ncpu0 1 2 3\n");
-        assert_eq!(machine.busy, Duration::from_millis(1630));
-        assert_eq!(machine.steal, Duration::from_millis(800));
+        let times = CpuTimes::parse("cpu  100 20 30 4000 500 6 7 80 90 9\ncpu0 1 2 3\n");
+        assert_eq!(times.busy, Duration::from_millis(1630));
+        assert_eq!(times.steal, Duration::from_millis(800));
     }
 
     #[test]

@@ -29,10 +29,10 @@ impl Daemon {
         let log = (0..).map(|number| lab.directory().join(format!("daemon-{number}.log")));
         let log = { log }.find(|path| !path.exists()).unwrap_or_default();
         let open = || File::options().create(true).append(true).open(&log);
-        let open = || open().map_err(|e| Error::file("create", &log, e));
+        let open = || open().map_err(|e| Error::file_io("create", &log, e));
         command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
         let child = netns.run(|| command.spawn())?;
-        let child = child.map_err(|e| Error::file("start", program.as_ref(), e))?;
+        let child = child.map_err(|e| Error::file_io("start", program.as_ref(), e))?;
         let daemon = Self { child, program, log };
         Identity::of(daemon.pid()).map_or(Ok(()), |identity| lab.record(identity))?;
         Ok(daemon)
@@ -47,7 +47,7 @@ impl Daemon {
     pub(crate) fn stop(&mut self, signal: Signal) {
         let started = Instant::now();
         while self.check_running().is_ok() && started.elapsed() < START_TIMEOUT {
-            process::signal(self.pid(), signal);
+            process::send_signal(self.pid(), signal);
             thread::sleep(Duration::from_millis(5));
         }
     }
@@ -69,7 +69,7 @@ impl Daemon {
         while !path.exists() {
             self.check_running()?;
             if started.elapsed() > START_TIMEOUT {
-                return Err(Error::file("wait for", path, io::ErrorKind::TimedOut.into()));
+                return Err(Error::file_io("wait for", path, io::ErrorKind::TimedOut.into()));
             }
             thread::sleep(Duration::from_millis(5));
         }

@@ -52,7 +52,7 @@ impl Lab {
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("{LAB_PREFIX}-{}-{}-{number}", owner.pid, owner.start);
         let directory = std::env::temp_dir().join(&prefix);
-        fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
+        fs::create_dir(&directory).map_err(|e| Error::file_io("create", &directory, e))?;
         Ok(Self { prefix, directory, cancel, is_quick: false })
     }
 
@@ -215,7 +215,7 @@ impl Container {
     }
 
     pub(crate) fn load_nft_rules(&self, rules: &str) -> Result<()> {
-        process::require("nft")?;
+        process::require_program("nft")?;
         self.netns.run(|| process::run(Command::new("nft").arg(rules)))?
     }
 
@@ -230,14 +230,15 @@ impl Container {
         within: Duration,
         cancel: &Cancel,
     ) -> Result<Duration> {
-        let time = until_answered(&self.netns, address, within, cancel)?;
-        time.ok_or_else(|| Error::Unreachable { host: self.name.clone(), address, within })
+        let delay = until_answered(&self.netns, address, within, cancel)?;
+        delay.ok_or_else(|| Error::Unreachable { host: self.name.clone(), address, within })
     }
 
     /// The MAC address of `address` in the container's ARP table, as the kernel prints it.
-    pub(crate) fn arp_entry(&self, address: IpAddr) -> Result<Option<String>> {
-        let read = || std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
-        let (table, address) = (self.netns().run(read)?, address.to_string());
+    pub(crate) fn arp_lookup(&self, address: IpAddr) -> Result<Option<String>> {
+        let read_arp_table =
+            || std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
+        let (table, address) = (self.netns().run(read_arp_table)?, address.to_string());
         let entry = table.lines().find(|line| line.split(' ').next() == Some(&address));
         Ok(entry.and_then(|line| line.split_whitespace().nth(3)).map(str::to_owned))
     }
@@ -257,7 +258,7 @@ fn remove_lab(prefix: &str, directory: &Path) {
         file_names(directory).into_iter().filter_map(|name| read_pid_file(directory, &name));
     // Comparing the start time avoids killing another process that has reused the pid.
     for process in processes.filter(|process| process.is_alive()) {
-        process::signal(process.pid, Signal::KILL);
+        process::send_signal(process.pid, Signal::KILL);
     }
     let name_prefix = format!("{prefix}-");
     let lab_names_in =

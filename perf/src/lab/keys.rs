@@ -24,7 +24,7 @@ impl Keys {
         let keys = Self { directory: lab.directory().to_owned(), file_prefix: name.to_owned() };
         let pairs = (0..hosts).flat_map(|from| (0..hosts).map(move |to| [from, to]));
         for (_, path) in pairs.flat_map(|ends| keys.of(ends)) {
-            write_random_key(&path).map_err(|source| Error::file("write", &path, source))?;
+            write_random_key(&path).map_err(|source| Error::file_io("write", &path, source))?;
         }
         Ok(keys)
     }
@@ -38,18 +38,18 @@ impl Keys {
     }
 
     /// The `[[sa]]` tables of a host's configuration for one peer.
-    pub(super) fn sa_tables(&self, [host, peer]: [usize; 2], name: &str) -> String {
-        let mut text = String::new();
+    pub(super) fn sa_toml(&self, [host, peer]: [usize; 2], name: &str) -> String {
+        let mut toml = String::new();
         for (direction, ends) in [("out", [host, peer]), ("in", [peer, host])] {
             for (spi, file) in self.of(ends) {
-                text += &format!(
+                toml += &format!(
                     "\n[[sa]]\npeer = \"{name}\"\ndirection = \"{direction}\"\nspi = {spi}\n\
                      key_file = \"{}\"\n",
                     file.display()
                 );
             }
         }
-        text
+        toml
     }
 }
 

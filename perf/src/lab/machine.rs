@@ -79,13 +79,13 @@ impl Machine {
         heddle: &Path,
         search_path: &str,
     ) -> Result<Self> {
-        fs::create_dir_all(disk).map_err(|e| Error::file("create", disk, e))?;
+        fs::create_dir_all(disk).map_err(|e| Error::file_io("create", disk, e))?;
         let mut command = Command::new("unshare");
         command.args(["--mount", "--uts", "--pid", "--fork", "--mount-proc", "bash", "-c", BOOT]);
         command.args(["boot", container.name()]).arg(heddle).arg(disk);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let init = container.netns().run(|| command.spawn())?;
-        let init = init.map_err(|e| Error::file("start", "unshare".as_ref(), e))?;
+        let init = init.map_err(|e| Error::file_io("start", "unshare".as_ref(), e))?;
         let mut machine = Self { init, search_path: format!("/usr/local/bin:{search_path}") };
         let line =
             machine.init.stdout.as_mut().and_then(|output| BufReader::new(output).lines().next());
@@ -108,13 +108,13 @@ impl Machine {
     }
 
     /// Translates a path inside the simulated host into one that this process can open.
-    pub(crate) fn outside_path(&self, path: &str) -> PathBuf {
+    pub(crate) fn path_via_proc(&self, path: &str) -> PathBuf {
         format!("/proc/{}/root{path}", self.init.id()).into()
     }
 
     /// Runs a command line and returns its output.
     pub fn run(&self, line: &str) -> Result<String> {
-        process::output(&mut self.command(line))
+        process::stdout_of(&mut self.command(line))
     }
 
     /// Starts a program in the background, with the log `/var/log/NAME` and the file `/run/NAME.pid`.

@@ -163,13 +163,13 @@ impl Error {
         Self::Shown(format!("timed out after {timeout:?} waiting for {event}"))
     }
 
-    pub(crate) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
+    pub(crate) fn file_io(operation: &'static str, path: &Path, source: io::Error) -> Self {
         Self::File { operation, path: path.to_owned(), source }
     }
 }
 
 pub(crate) fn write_file(path: &Path, text: &str) -> Result<()> {
-    std::fs::write(path, text).map_err(|error| Error::file("write", path, error))
+    std::fs::write(path, text).map_err(|error| Error::file_io("write", path, error))
 }
 
 impl From<traffic::Error> for Error {

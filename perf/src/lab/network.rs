@@ -15,7 +15,7 @@ pub const DEVICE: &str = "eth0";
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Network {
     pub(crate) name: &'static str,
-    pub(crate) number: u8,
+    pub(crate) subnet_id: u8,
     pub(crate) kinds: [Kind; 2],
 }
 
@@ -47,7 +47,7 @@ impl Network {
     }
 
     pub(crate) fn subnets_toml(&self) -> String {
-        let number = self.number;
+        let number = self.subnet_id;
         format!("[\"10.200.{number}.0/24\", \"fd00:200:{number}::/64\"]")
     }
 
@@ -59,8 +59,8 @@ impl Network {
     }
 
     fn host_ips(&self, host: u8) -> [IpAddr; 2] {
-        let ipv6 = [0xfd00, 0x200, self.number.into(), 0, 0, 0, 0, u16::from(host)];
-        [IpAddr::from([10, 200, self.number, host]), IpAddr::from(ipv6)]
+        let ipv6 = [0xfd00, 0x200, self.subnet_id.into(), 0, 0, 0, 0, u16::from(host)];
+        [IpAddr::from([10, 200, self.subnet_id, host]), IpAddr::from(ipv6)]
     }
 }
 
@@ -100,14 +100,14 @@ pub(crate) fn api(lab: &Lab, host: &Container) -> PathBuf {
 pub(crate) fn host_toml(lab: &Lab, host: &Container, cores: &[usize]) -> String {
     let (name, directory, netns) = (host.name(), lab.directory().display(), host.own_netns());
     let api = api(lab, host).display().to_string();
-    let mut text = format!(
+    let mut toml = format!(
         "[host]\nname = \"{name}\"\nstate = \"{directory}/{name}.state\"\napi = \"{api}\"\n\
          netns = \"{netns}\"\n"
     );
     if !cores.is_empty() {
-        text += &format!("workers = {cores:?}\n");
+        toml += &format!("workers = {cores:?}\n");
     }
-    text
+    toml
 }
 
 /// A `[[network]]` table. `subnets` is a TOML array.

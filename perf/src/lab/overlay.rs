@@ -35,10 +35,10 @@ const KEY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The VNI of the overlay network.
 pub const VNI: Vni = Vni::new(4097).unwrap();
 
-pub(crate) const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::Tap; 2] };
+pub(crate) const WEB: Network = Network { name: "web", subnet_id: 1, kinds: [Kind::Tap; 2] };
 
 /// The optional second, unencrypted network, and its VNI.
-const CLEARTEXT: Network = Network { name: "open", number: 2, kinds: [Kind::Tap; 2] };
+const CLEARTEXT_NET: Network = Network { name: "open", subnet_id: 2, kinds: [Kind::Tap; 2] };
 const CLEARTEXT_VNI: Vni = Vni::new(4098).unwrap();
 
 pub(super) fn member_number(member: usize) -> u8 {
@@ -63,7 +63,7 @@ pub struct Topology {
 struct TopologyHost {
     host: Container,
     host_toml: String,
-    api: PathBuf,
+    api_socket: PathBuf,
     switch: Option<Switch>,
 }
 
@@ -79,7 +79,7 @@ impl Topology {
             lab.containers(&format!("{}{}", plan.name, network.name), plan.places.len())
         };
         let containers = create_members(&WEB)?;
-        let cleartext = if plan.has_open { create_members(&CLEARTEXT)? } else { Vec::new() };
+        let cleartext = if plan.has_open { create_members(&CLEARTEXT_NET)? } else { Vec::new() };
         let has_static_keys = plan.encryption == Some(Encryption::Given);
         let keys = has_static_keys.then(|| Keys::generate(lab, &plan.name, plan.hosts.len()));
         let (static_keys, fingerprints) = (keys.transpose()?, Vec::new());
@@ -87,7 +87,7 @@ impl Topology {
             Self { plan, fabric, nodes, static_keys, fingerprints, containers, cleartext };
         for host in 0..topology.nodes.len() {
             match topology.plan.hosts[host] {
-                HostKind::Kernel => vxlan::set_up(lab, &topology, host)?,
+                HostKind::Kernel => vxlan::set_up_host(lab, &topology, host)?,
                 HostKind::Heddle => topology.launch(lab, heddle, host)?,
             }
         }
@@ -102,7 +102,7 @@ impl Topology {
     /// Adds the peers' fingerprints to every host's configuration, and enables encryption.
     fn exchange_fingerprints(&mut self, heddle: &Path) -> Result<()> {
         let fingerprint_of = |node: &TopologyHost| {
-            let report = query::show_json(heddle, &node.api, "keys")?;
+            let report = query::show_json(heddle, &node.api_socket, "keys")?;
             let fingerprint = report["fingerprint"].as_str().map(ToOwned::to_owned);
             fingerprint.ok_or_else(|| Error::Shown(report.to_string()))
         };
@@ -117,7 +117,7 @@ impl Topology {
         let peer_count = used_hosts.len().saturating_sub(1);
         used_hosts.into_iter().map(|host| &self.nodes[*host]).try_for_each(|node| {
             let count_rows = |topic, table: &str, field: &str| {
-                let report = query::show_json(heddle, &node.api, topic)?;
+                let report = query::show_json(heddle, &node.api_socket, topic)?;
                 let rows = report[table].as_array().into_iter().flatten();
                 Ok::<_, Error>(rows.filter(|row| !row[field].is_null()).count())
             };
@@ -148,7 +148,7 @@ impl Topology {
 
     /// The API socket of a host's heddle.
     pub fn api(&self, host: usize) -> &Path {
-        &self.nodes[host].api
+        &self.nodes[host].api_socket
     }
 
     /// The container with this index.
@@ -158,12 +158,12 @@ impl Topology {
 
     /// A client and a server container of the overlay network.
     pub fn pair(&self, client: usize, server: usize, family: Family) -> Pair<'_> {
-        pair(&WEB, &self.containers, [client, server], family)
+        traffic_pair(&WEB, &self.containers, [client, server], family)
     }
 
     /// A client and a server container of the second, unencrypted network.
     pub fn open_pair(&self, client: usize, server: usize, family: Family) -> Pair<'_> {
-        pair(&CLEARTEXT, &self.cleartext, [client, server], family)
+        traffic_pair(&CLEARTEXT_NET, &self.cleartext, [client, server], family)
     }
 
     /// A host's heddle, if one runs there.
@@ -240,7 +240,7 @@ impl Topology {
     }
 }
 
-fn pair<'a>(
+fn traffic_pair<'a>(
     network: &Network,
     containers: &'a [Container],
     [client, server]: [usize; 2],
@@ -255,8 +255,9 @@ impl TopologyHost {
         let host = lab.container(&plan.host_name(number))?;
         let has_static_keys = plan.encryption == Some(Encryption::Given);
         let cores: &[usize] = if has_static_keys { &keys::WORKER_CORES } else { &[] };
-        let (host_toml, api) = (network::host_toml(lab, &host, cores), network::api(lab, &host));
-        Ok(Self { host, host_toml, api, switch: None })
+        let (host_toml, api_socket) =
+            (network::host_toml(lab, &host, cores), network::api(lab, &host));
+        Ok(Self { host, host_toml, api_socket, switch: None })
     }
 }
 

@@ -29,7 +29,7 @@ impl Ovs {
     /// [`Error::Command`] if one of its programs is missing or fails, [`Error::File`], [`Error::NotReady`].
     pub fn start(lab: &Lab, container: &Container, columns: &[&str]) -> Result<Self> {
         let directory = lab.directory().join(format!("{}.ovs", container.name()));
-        std::fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
+        std::fs::create_dir(&directory).map_err(|e| Error::file_io("create", &directory, e))?;
         let mut ovs = Self { directory, daemons: Vec::new() };
         ovs.run("ovsdb-tool", &["create", &ovs.file_path("conf.db"), SCHEMA])?;
         let (remote, file) = (format!("--remote=p{}", ovs.db_address()), ovs.file_path("conf.db"));
@@ -85,8 +85,8 @@ impl Ovs {
     }
 
     fn vsctl(&self, arguments: &[&str]) -> Result<()> {
-        let database = format!("--db={}", self.db_address());
-        self.run("ovs-vsctl", &[&["--timeout=10", &database], arguments].concat())
+        let db_option = format!("--db={}", self.db_address());
+        self.run("ovs-vsctl", &[&["--timeout=10", &db_option], arguments].concat())
     }
 
     fn run(&self, program: &str, arguments: &[&str]) -> Result<()> {

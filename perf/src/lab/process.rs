@@ -38,16 +38,16 @@ impl Identity {
 }
 
 /// Sends a signal. That fails only if the process has exited, which is no error.
-pub(crate) fn signal(pid: u32, signal: Signal) {
+pub(crate) fn send_signal(pid: u32, signal: Signal) {
     let _ = pid.try_into().ok().and_then(Pid::from_raw).map(|pid| kill_process(pid, signal));
 }
 
 pub(crate) fn set_paused(pid: u32, is_paused: bool) {
-    signal(pid, if is_paused { Signal::STOP } else { Signal::CONT });
+    send_signal(pid, if is_paused { Signal::STOP } else { Signal::CONT });
 }
 
 /// Fails with [`Error::Unavailable`] unless a program of this name is in `PATH`.
-pub(crate) fn require(program: &str) -> Result<()> {
+pub(crate) fn require_program(program: &str) -> Result<()> {
     let path = env::var_os("PATH").unwrap_or_default();
     if env::split_paths(&path).any(|directory| directory.join(program).is_file()) {
         return Ok(());
@@ -57,11 +57,11 @@ pub(crate) fn require(program: &str) -> Result<()> {
 
 /// Runs a program and waits for it to exit.
 pub fn run(command: &mut Command) -> Result<()> {
-    output(command).map(drop)
+    stdout_of(command).map(drop)
 }
 
 /// As [`run`], and returns the standard output without surrounding white space.
-pub(crate) fn output(command: &mut Command) -> Result<String> {
+pub(crate) fn stdout_of(command: &mut Command) -> Result<String> {
     let stderr = match command.output() {
         Ok(output) if output.status.success() => {
             return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
@@ -69,8 +69,8 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => error.to_string(),
     };
-    let words = [command.get_program()].into_iter().chain(command.get_args());
-    let words: Vec<_> = words.map(|word| word.to_string_lossy()).collect();
+    let argv = [command.get_program()].into_iter().chain(command.get_args());
+    let words: Vec<_> = argv.map(|word| word.to_string_lossy()).collect();
     Err(Error::Command { command: words.join(" "), said: stderr })
 }
 

@@ -12,7 +12,7 @@ use super::{Error, Result, process};
 
 /// Runs a heddle command, whose arguments have no spaces, and returns its output.
 pub(crate) fn run(heddle: &Path, api: &Path, arguments: &str) -> Result<String> {
-    process::output(Command::new(heddle).arg("--api").arg(api).args(arguments.split(' ')))
+    process::stdout_of(Command::new(heddle).arg("--api").arg(api).args(arguments.split(' ')))
 }
 
 pub(crate) fn show_json(heddle: &Path, api: &Path, topic: &str) -> Result<Value> {
@@ -30,7 +30,7 @@ pub(crate) fn request(api: &Path, method: &str, path: &str, body: &str) -> Resul
          content-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let response = exchange(api, &request).map_err(|e| Error::file("query", api, e))?;
+    let response = exchange(api, &request).map_err(|e| Error::file_io("query", api, e))?;
     let parsed = response
         .split_once("\r\n\r\n")
         .and_then(|(head, body)| Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned())));

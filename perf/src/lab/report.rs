@@ -107,10 +107,10 @@ impl Row {
             |figure: &Option<Figure>| figure.map_or(String::new(), |f| f.to_string());
         let unit = self.heddle.map_or("", |figure| figure.unit.symbol());
         let ratio = self.ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
-        let result = if self.passed { "ok" } else { "FAILED" };
+        let verdict = if self.passed { "ok" } else { "FAILED" };
         [
             self.check.clone(),
-            result.to_owned(),
+            verdict.to_owned(),
             format_figure(&self.heddle),
             format_figure(&self.peer),
             unit.to_owned(),
@@ -142,12 +142,12 @@ impl Unit {
 /// Prints the median and range, without the unit.
 impl fmt::Display for Figure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digits = match self.unit {
+        let decimals = match self.unit {
             Unit::GigabitsPerSecond => 2,
             Unit::MegapacketsPerSecond => 3,
             Unit::Microseconds | Unit::PerSecond => 0,
         };
-        write!(f, "{:.digits$}", self.value)
+        write!(f, "{:.decimals$}", self.value)
     }
 }
 

@@ -20,8 +20,8 @@ const ROUND_TRIP_TIME: Duration = Duration::from_millis(200);
 const ISOLATION_TIMEOUT: Duration = Duration::from_millis(300);
 const MTU: u32 = 1500;
 
-const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::VethByPacketSockets; 2] };
-const DB: Network = Network { name: "db", number: 2, kinds: [Kind::VethByPacketSockets; 2] };
+const WEB: Network = Network { name: "web", subnet_id: 1, kinds: [Kind::VethByPacketSockets; 2] };
+const DB: Network = Network { name: "db", subnet_id: 2, kinds: [Kind::VethByPacketSockets; 2] };
 
 /// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario)> {
@@ -64,7 +64,7 @@ impl BridgeScenario {
     fn check_pings(&self) -> Result<Vec<Row>> {
         let mut rows = Vec::new();
         for (family, name) in FAMILY_NAMES.iter().enumerate() {
-            let [web, on_bridge] = self.sides(family);
+            let [web, on_bridge] = self.both_pairs(family);
             let gateway = Pair { address: WEB.gateways()[family], ..web };
             let db = Pair { address: DB.member_ips(1)[family], ..pair(&self.db, family) };
             for (target, pair, baseline) in [
@@ -86,21 +86,21 @@ impl BridgeScenario {
         let device = server.netlink(|netlink| netlink.link(DEVICE))?;
         let device_mac = device.map_or(String::new(), |link| link.mac.to_string());
         let address = WEB.member_ips(1)[0];
-        let resolved_mac = client.arp_entry(address)?.unwrap_or_else(|| "nothing".to_owned());
+        let resolved_mac = client.arp_lookup(address)?.unwrap_or_else(|| "nothing".to_owned());
         let note = format!("{address} is at {resolved_mac}");
         Ok(Row::plain("ARP resolves the neighbour", resolved_mac == device_mac, note))
     }
 
     fn check_tcp_data(&self) -> Result<Vec<Row>> {
-        let check = |(family, name)| {
+        let check_family = |(family, name)| {
             let check = format!("TCP {name} data intact, both directions");
             self.checks.check_tcp_data(check, 3, &pair(&self.web, family))
         };
-        FAMILY_NAMES.iter().enumerate().map(check).collect()
+        FAMILY_NAMES.iter().enumerate().map(check_family).collect()
     }
 
     fn compare_speed(&self) -> Result<Vec<Row>> {
-        let (checks, mut sides) = (&self.checks, self.sides(0));
+        let (checks, mut sides) = (&self.checks, self.both_pairs(0));
         let connection_rate = |pair: &mut Pair<'_>| {
             Ok(Sample::from_value(
                 tcp::connections(pair, ROUND_TRIP_TIME, &checks.cancel)?.per_second(),
@@ -117,7 +117,7 @@ impl BridgeScenario {
                 &label,
                 REPEATS,
                 THROUGHPUT_TIME,
-                self.sides(family),
+                self.both_pairs(family),
             )?);
         }
         Ok(rows)
@@ -129,23 +129,23 @@ impl BridgeScenario {
             let replies = ping::ping(pair.client, address, 1, 56, &self.checks.cancel)?.received;
             Ok::<_, traffic::Error>(tcp::reaches(&pair, ISOLATION_TIMEOUT)? || replies > 0)
         };
-        let check = |(family, name): (usize, _)| {
+        let check_family = |(family, name): (usize, _)| {
             let check = format!("web and db are isolated, {name}");
             self.checks.show_progress(&check);
             let (web, db) = (&self.web[0], &self.db[0]);
-            let outbound = can_connect(web, db, DB.member_ips(0)[family]);
-            let inbound = || can_connect(db, web, WEB.member_ips(0)[family]);
-            match outbound.and_then(|leaks| Ok(leaks | inbound()?)) {
+            let web_to_db = can_connect(web, db, DB.member_ips(0)[family]);
+            let db_to_web = || can_connect(db, web, WEB.member_ips(0)[family]);
+            match web_to_db.and_then(|leaks| Ok(leaks | db_to_web()?)) {
                 Ok(false) => Ok(Row::plain(check, true, "no TCP connection, no ping reply")),
                 Ok(true) => Ok(Row::plain(check, false, "a packet got through")),
                 Err(error) => failed_row(check, error),
             }
         };
-        FAMILY_NAMES.iter().enumerate().map(check).collect()
+        FAMILY_NAMES.iter().enumerate().map(check_family).collect()
     }
 
     /// The client and server pairs through heddle and through the bridge.
-    fn sides(&self, family: usize) -> [Pair<'_>; 2] {
+    fn both_pairs(&self, family: usize) -> [Pair<'_>; 2] {
         [&self.web, &self.baseline_pair].map(|containers| pair(containers, family))
     }
 }

@@ -73,7 +73,7 @@ struct Scenario<'a> {
 
 impl Scenario<'_> {
     /// Polls until `condition` holds, and returns the elapsed milliseconds. Fails after [`STEP_TIMEOUT`].
-    fn wait(&self, event: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<u128> {
+    fn wait_ms(&self, event: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<u128> {
         Ok(self.lab.cancel().poll(event, POLL_INTERVAL, STEP_TIMEOUT, &mut condition)?.as_millis())
     }
 
@@ -96,7 +96,7 @@ impl Scenario<'_> {
             scenario.cluster.form(Underlay::default().address(0), MANAGER_COUNT, 1)?;
             let mut elapsed_ms = 0;
             for host in 0..HOST_COUNT {
-                elapsed_ms += scenario.wait("five members and three voters", || {
+                elapsed_ms += scenario.wait_ms("five members and three voters", || {
                     let voters = scenario.count_members(host, is_voter)?;
                     Ok((scenario.count_members(host, |_| true)?, voters)
                         == (HOST_COUNT, MANAGER_COUNT))
@@ -131,7 +131,7 @@ impl Scenario<'_> {
             scenario.cluster.run(0, &create)?;
             let mut slowest_ms = 0;
             for host in 0..HOST_COUNT {
-                scenario.wait("the network", || {
+                scenario.wait_ms("the network", || {
                     Ok(scenario.cluster.run(host, "network ls")?.contains(NETWORK))
                 })?;
                 let index = scenario.add_container(host)?;
@@ -149,18 +149,20 @@ impl Scenario<'_> {
             Ok((true, format!("first packet after {} ms", scenario.ms_to_reach(4, index)?)))
         })?;
         self.run_check("hosts report their convergence time", |scenario| {
-            let convergence = |key: &str| {
+            let convergence_stat = |key: &str| {
                 let report = scenario.cluster.show(0, "cluster")?;
                 report["convergence"][key].as_u64().ok_or_else(|| Error::Shown(report.to_string()))
             };
             // Host 0 reports one convergence measurement for each container on another host.
             let remote_count = scenario.containers.len() as u64 - 1;
-            scenario
-                .wait("probes of all containers", || Ok(convergence("changes")? == remote_count))?;
+            scenario.wait_ms("probes of all containers", || {
+                Ok(convergence_stat("changes")? == remote_count)
+            })?;
             let [median, slowest] =
-                [convergence("median_us")?, convergence("slowest_us")?].map(Duration::from_micros);
+                [convergence_stat("median_us")?, convergence_stat("slowest_us")?]
+                    .map(Duration::from_micros);
             let note = format!("creation to first packet: median {median:.1?}, max {slowest:.1?}");
-            Ok((convergence("unreached")? == 0, note))
+            Ok((convergence_stat("unreached")? == 0, note))
         })
     }
 
@@ -176,20 +178,20 @@ impl Scenario<'_> {
 
     fn check_service(&mut self) -> Result<()> {
         self.run_check("a service created on one host is reachable on all", |scenario| {
-            let mut create = format!(
+            let mut command = format!(
                 "service create {SERVICE} --network {NETWORK} --port {SERVICE_PORT} \
                  --health tcp,interval=200ms,timeout=200ms,fall=2"
             );
             for container in scenario.containers.iter().take(HOST_COUNT) {
                 let name = container.name();
-                create += &format!(" --backend {name}");
+                command += &format!(" --backend {name}");
                 scenario.servers.push(Server::start(container.netns(), SERVICE_PORT, name)?);
             }
-            scenario.cluster.run(1, &create)?;
+            scenario.cluster.run(1, &command)?;
             let inspect = format!("service inspect {SERVICE}");
-            scenario.wait("the service", || Ok(scenario.cluster.run(0, &inspect).is_ok()))?;
+            scenario.wait_ms("the service", || Ok(scenario.cluster.run(0, &inspect).is_ok()))?;
             let clients = scenario.start_clients(&[0, 1, 2, 3, 4])?;
-            let elapsed = scenario.wait("responses of all backends to every client", || {
+            let elapsed = scenario.wait_ms("responses of all backends to every client", || {
                 Ok(clients.iter().all(|client| client.outcome().served.len() == HOST_COUNT))
             })?;
             scenario.live_clients = scenario.start_clients(&SURVIVING_HOSTS)?;
@@ -207,9 +209,9 @@ impl Scenario<'_> {
         thread::sleep(STABLE_PERIOD);
         let started = Instant::now();
         work(self)?;
-        let failures = || self.request_counts()[1];
+        let count_failed = || self.request_counts()[1];
         let last_failure =
-            self.checks.wait_until_stable(started, STEP_TIMEOUT, failed_before, failures)?;
+            self.checks.wait_until_stable(started, STEP_TIMEOUT, failed_before, count_failed)?;
         let [sent, failed] = self.request_counts();
         let (sent, failed, elapsed) =
             (sent - sent_before, failed - failed_before, last_failure.as_millis());
@@ -268,12 +270,12 @@ impl Scenario<'_> {
         })?;
         self.run_check("the isolated manager rejects changes without a quorum", |scenario| {
             let is_dead_voter = |member: &Value| is_voter(member) && member["state"] == "dead";
-            scenario.wait("the loss of the quorum", || {
+            scenario.wait_ms("the loss of the quorum", || {
                 Ok(2 * scenario.count_members(manager, is_dead_voter)? >= MANAGER_COUNT)
             })?;
             // Check only the HTTP status: the error message varies, because it names the last manager that was tried.
             let (api, network) =
-                (scenario.cluster.api(manager), r#"{"name": "third", "driver": "overlay"}"#);
+                (scenario.cluster.api_socket(manager), r#"{"name": "third", "driver": "overlay"}"#);
             let (status, body) = query::request(&api, "POST", "/v1/networks", network)?;
             let body: Value = serde_json::from_str(&body).map_err(|_| Error::Shown(body))?;
             let message = body["error"].as_str().unwrap_or_default();
@@ -281,11 +283,11 @@ impl Scenario<'_> {
         })?;
         self.run_check("the partition heals", |scenario| {
             scenario.fabric.part(&[])?;
-            let slowest = scenario
+            let slowest_ms = scenario
                 .ms_to_reach(0, manager)?
                 .max(scenario.ms_to_reach(scenario.containers.len() - 1, 1)?);
             scenario.cluster.run(worker, "network create fourth --driver overlay")?;
-            Ok((true, format!("containers reach each other after {slowest} ms")))
+            Ok((true, format!("containers reach each other after {slowest_ms} ms")))
         })?;
         self.run_check("clients were served throughout", |scenario| {
             let (has_recovered, _) = scenario.measure_fault(|_| Ok(()))?;

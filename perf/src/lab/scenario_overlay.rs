@@ -106,14 +106,14 @@ impl OverlayScenario<'_> {
 
     fn check_io_mode(&self, options: &Options) -> Result<Row> {
         let mode_of = |host| {
-            let ports = query::show_json(&options.heddle, self.topology.api(host), "ports");
-            ports.map(|ports| query::port_mode(&ports, "kind", "underlay"))
+            let report = query::show_json(&options.heddle, self.topology.api(host), "ports");
+            report.map(|ports| query::port_mode(&ports, "kind", "underlay"))
         };
         let modes = [mode_of(0)?, mode_of(1)?];
         let passed = modes.iter().all(|mode| mode.starts_with("udp") || mode.starts_with("af_xdp"));
-        let offloads = if options.plain_underlay { "with" } else { "without" };
+        let with_or_without = if options.plain_underlay { "with" } else { "without" };
         let (modes, mtu) = (query::describe_modes(&modes), self.topology.plan().underlay.mtu);
-        let note = format!("{modes}; veth {offloads} offloads, mtu {mtu}");
+        let note = format!("{modes}; veth {with_or_without} offloads, mtu {mtu}");
         Ok(Row::plain(format!("{}: underlay I/O mode", self.label), passed, note))
     }
 

@@ -21,10 +21,10 @@ const THROUGHPUT_TIME: Duration = Duration::from_millis(400);
 const MTU: u32 = 1500;
 
 const NETWORKS: [Network; 4] = [
-    Network { name: "tap", number: 1, kinds: [Tap; 2] },
-    Network { name: "af-packet", number: 2, kinds: [VethByPacketSockets; 2] },
-    Network { name: "af-xdp", number: 3, kinds: [VethByAfXdp; 2] },
-    Network { name: "tap-to-veth", number: 4, kinds: [Tap, VethByPacketSockets] },
+    Network { name: "tap", subnet_id: 1, kinds: [Tap; 2] },
+    Network { name: "af-packet", subnet_id: 2, kinds: [VethByPacketSockets; 2] },
+    Network { name: "af-xdp", subnet_id: 3, kinds: [VethByAfXdp; 2] },
+    Network { name: "tap-to-veth", subnet_id: 4, kinds: [Tap, VethByPacketSockets] },
 ];
 
 /// The only network whose throughput is measured over both IPv4 and IPv6.
@@ -34,7 +34,7 @@ const DUAL_STACK_NETWORK: &str = "af-packet";
 const BRIDGE_DEVICE: &str = "eth1";
 
 /// The network that provides the containers' addresses on the baseline Linux bridge.
-const BRIDGE_NETWORK: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
+const BRIDGE_NETWORK: Network = Network { name: "bridge", subnet_id: 5, kinds: [Tap; 2] };
 
 /// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario)> {
@@ -44,17 +44,18 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario)> {
     let containers = NETWORKS.iter().map(|network| lab.two_containers(network.name));
     let containers = containers.collect::<Result<Vec<_>, _>>()?;
     let networks: Vec<_> = NETWORKS.into_iter().zip(&containers).collect();
-    let tables: String =
+    let toml: String =
         networks.iter().map(|(network, members)| network.to_toml(*members)).collect();
     let mut switch =
-        Switch::start(lab, &host, heddle, &(network::host_toml(lab, &host, &[]) + &tables))?;
+        Switch::start(lab, &host, heddle, &(network::host_toml(lab, &host, &[]) + &toml))?;
     lab.wait_until_running(DEVICE, containers.iter().flatten())?;
     let addresses: Vec<_> = (0..8).map(|member| BRIDGE_NETWORK.addresses(member)).collect();
     let members = Member::list(containers.iter().flatten(), BRIDGE_DEVICE, &addresses);
     bridge::connect(lab, "bridge", MTU, &members)?;
-    let ports = query::show_json(heddle, &network::api(lab, &host), "ports")?;
-    let modes = networks.iter().map(|(network, members)| check_modes(&ports, network, members));
-    checks.record(modes, [&mut switch])?;
+    let report = query::show_json(heddle, &network::api(lab, &host), "ports")?;
+    let mode_rows =
+        networks.iter().map(|(network, members)| check_modes(&report, network, members));
+    checks.record(mode_rows, [&mut switch])?;
     for ((network, containers), index) in networks.iter().zip(0..) {
         checks.record(check_tcp(&checks, network, containers, index)?, [&mut switch])?;
     }

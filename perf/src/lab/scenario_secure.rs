@@ -121,7 +121,7 @@ impl SecureScenario<'_> {
         self.record([Row::plain("underlay traffic is encrypted", passed, note)])?;
 
         // Change the ESP sequence number, so that the frame passes the replay check and fails ICV verification.
-        let corrupt = |mut frame: Vec<u8>| {
+        let corrupt_sequence = |mut frame: Vec<u8>| {
             frame[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 2].fill(0);
             frame[SEQUENCE_OFFSET] ^= 1;
             frame
@@ -137,7 +137,7 @@ impl SecureScenario<'_> {
             (
                 "modified packets are dropped",
                 "bad_icv",
-                encrypted.into_iter().map(corrupt).collect(),
+                encrypted.into_iter().map(corrupt_sequence).collect(),
             ),
             (
                 "cleartext packets are dropped",
@@ -170,21 +170,21 @@ impl SecureScenario<'_> {
         frames: &[Vec<u8>],
         injector: &Injector,
     ) -> Result<(bool, String)> {
-        let drop_count = || {
+        let read_drops = || {
             let drops = self.show(1, "drops")?;
             let entries = drops["drops"].as_array().into_iter().flatten();
             let entries = entries.filter(|drop| drop["reason"] == reason);
             Ok::<_, Error>(entries.filter_map(|drop| drop["count"].as_u64()).sum::<u64>())
         };
-        let (before, started) = (drop_count()?, Instant::now());
+        let (before, started) = (read_drops()?, Instant::now());
         frames.iter().for_each(|frame| injector.send(frame));
-        let mut count = 0;
-        while count < frames.len() as u64 && started.elapsed() < STEP_TIMEOUT {
+        let mut dropped = 0;
+        while dropped < frames.len() as u64 && started.elapsed() < STEP_TIMEOUT {
             thread::sleep(Duration::from_millis(5));
-            count = drop_count()? - before;
+            dropped = read_drops()? - before;
         }
-        let note = format!("{count} of {} frames: {reason}", frames.len());
-        Ok((!frames.is_empty() && count == frames.len() as u64, note))
+        let note = format!("{dropped} of {} frames: {reason}", frames.len());
+        Ok((!frames.is_empty() && dropped == frames.len() as u64, note))
     }
 }
 

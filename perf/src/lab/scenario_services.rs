@@ -47,9 +47,9 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     let checks = Checks::new(lab);
     checks.show_progress("building three hosts");
     let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
-    let hosts = [2, 2, 1].into_iter();
-    let plan =
-        hosts.fold(Plan::new("", underlay), |plan, count| plan.host(HostKind::Heddle, count));
+    let container_counts = [2, 2, 1].into_iter();
+    let plan = container_counts
+        .fold(Plan::new("", underlay), |plan, count| plan.host(HostKind::Heddle, count));
     let mut plan = plan.host(HostKind::Kernel, 0);
     plan.settings.more = service_toml(&plan, |_| "active");
     let topology = Topology::start(lab, &options.heddle, plan)?;
@@ -58,7 +58,8 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
         Server::start(container.netns(), SERVICE_PORT, container.name()).map(Some)
     };
     let servers = BACKENDS.iter().map(start_server).collect::<Result<_, _>>()?;
-    let mut services = ServicesScenario { topology, checks, servers, states: ["active"; 4] };
+    let mut services =
+        ServicesScenario { topology, checks, servers, backend_states: ["active"; 4] };
     services.check_reachability()?;
     services.check_curl()?;
     services.compare_request_rate()?;
@@ -88,7 +89,7 @@ struct ServicesScenario {
     checks: Checks,
     /// The server of each backend; `None` once it is killed.
     servers: Vec<Option<Server>>,
-    states: [&'static str; 4],
+    backend_states: [&'static str; 4],
 }
 
 impl ServicesScenario {
@@ -162,7 +163,7 @@ impl ServicesScenario {
     /// Compares the request rate through the VIP with that to one backend.
     fn compare_request_rate(&mut self) -> Result<()> {
         let backend_ip = self.topology.plan().addresses(BACKENDS[1])[0];
-        let mut targets = [vip(0), SocketAddr::new(backend_ip, SERVICE_PORT)];
+        let mut vip_and_backend = [vip(0), SocketAddr::new(backend_ip, SERVICE_PORT)];
         let check = "request rate of 2 clients, one connection per request";
         let measure = |server: &mut SocketAddr| {
             let clients = self.internal_clients(0, *server)?;
@@ -171,14 +172,15 @@ impl ServicesScenario {
             let served = clients.outcome().served.values().sum::<u64>();
             Ok(Sample::from_value(served as f64 / started.elapsed().as_secs_f64()))
         };
-        let row = self.checks.compare(check, REPEATS, Unit::PerSecond, &mut targets, measure)?;
+        let row =
+            self.checks.compare(check, REPEATS, Unit::PerSecond, &mut vip_and_backend, measure)?;
         self.record(row)
     }
 
     fn set_state(&mut self, backend: usize, state: &'static str) -> Result<()> {
-        self.states[backend] = state;
+        self.backend_states[backend] = state;
         let mut plan = self.topology.plan().clone();
-        plan.settings.more = service_toml(&plan, |backend| self.states[backend]);
+        plan.settings.more = service_toml(&plan, |backend| self.backend_states[backend]);
         self.topology.replan(plan)
     }
 

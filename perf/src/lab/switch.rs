@@ -45,9 +45,10 @@ impl Switch {
         let file_path = |kind: &str| lab.directory().join(format!("{}.{kind}", host.name()));
         let (config, log, socket) = (file_path("toml"), file_path("log"), file_path("notify"));
         super::write_file(&config, configuration)?;
-        let notify = bind_notify(&socket).map_err(|e| Error::file("listen at", &socket, e))?;
-        let output = File::options().create(true).append(true).open(&log);
-        let output = output.map_err(|e| Error::file("open", &log, e))?;
+        let notify_socket =
+            bind_notify(&socket).map_err(|e| Error::file_io("listen at", &socket, e))?;
+        let log_file = File::options().create(true).append(true).open(&log);
+        let output = log_file.map_err(|e| Error::file_io("open", &log, e))?;
         let mut command = Command::new(heddle);
         command.arg("run").arg("--config").arg(&config).env("NOTIFY_SOCKET", &socket);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(output);
@@ -55,10 +56,10 @@ impl Switch {
         command.process_group(0);
         // A child inherits the network namespace of the spawning thread.
         let child = host.netns().run(|| command.spawn())?;
-        let child = child.map_err(|e| Error::file("start", heddle, e))?;
+        let child = child.map_err(|e| Error::file_io("start", heddle, e))?;
         let mut switch = Self { child, upgraded_process: None, log };
         Identity::of(switch.pid()).map_or(Ok(()), |identity| lab.record(identity))?;
-        switch.wait_until_ready(lab, &notify)?;
+        switch.wait_until_ready(lab, &notify_socket)?;
         Ok(switch)
     }
 
@@ -170,7 +171,7 @@ impl Switch {
     /// Signals heddle. Call this only after [`Switch::check`]: a process that exits after that is not yet
     /// reaped, so its pid cannot be reused.
     fn signal(&self, signal: Signal) {
-        process::signal(self.pid(), signal);
+        process::send_signal(self.pid(), signal);
     }
 
     /// Waits for the exit without reaping the process. Returns false on timeout.
@@ -191,7 +192,7 @@ impl Switch {
     }
 
     fn wait_error(&self, error: io::Error) -> Error {
-        Error::file("wait for the writer of", &self.log, error)
+        Error::file_io("wait for the writer of", &self.log, error)
     }
 }
 

@@ -28,25 +28,25 @@ impl<'a> Tunnelled<'a> {
             IPV6 => (packet.get(6)?, 40),
             _ => return None,
         };
-        let port = packet.get(header_len + 2..header_len + 4)?;
-        let is_vxlan = *protocol == UDP && port == 4789_u16.to_be_bytes();
+        let udp_port = packet.get(header_len + 2..header_len + 4)?;
+        let is_vxlan = *protocol == UDP && udp_port == 4789_u16.to_be_bytes();
         packet.get(header_len + UDP_VXLAN_LEN..).filter(|_| is_vxlan).map(Self)
     }
 
     /// Whether the inner frame is an ARP request or a neighbour solicitation for `address`.
     pub fn asks_for(&self, address: IpAddr) -> bool {
-        let field = |from: usize, length: usize| self.0.get(from..from + length);
+        let bytes_at = |from: usize, length: usize| self.0.get(from..from + length);
         match address {
             IpAddr::V4(v4) => {
-                field(12, 2) == Some(&ARP)
-                    && field(ETHERNET_LEN + 6, 2) == Some(&[0, 1])
-                    && field(ETHERNET_LEN + 24, 4) == Some(&v4.octets())
+                bytes_at(12, 2) == Some(&ARP)
+                    && bytes_at(ETHERNET_LEN + 6, 2) == Some(&[0, 1])
+                    && bytes_at(ETHERNET_LEN + 24, 4) == Some(&v4.octets())
             }
             IpAddr::V6(v6) => {
-                field(12, 2) == Some(&IPV6)
-                    && field(ETHERNET_LEN + 6, 1) == Some(&[ICMPV6])
-                    && field(ETHERNET_LEN + 40, 1) == Some(&[NEIGHBOR_SOLICITATION])
-                    && field(ETHERNET_LEN + 48, 16) == Some(&v6.octets())
+                bytes_at(12, 2) == Some(&IPV6)
+                    && bytes_at(ETHERNET_LEN + 6, 1) == Some(&[ICMPV6])
+                    && bytes_at(ETHERNET_LEN + 40, 1) == Some(&[NEIGHBOR_SOLICITATION])
+                    && bytes_at(ETHERNET_LEN + 48, 16) == Some(&v6.octets())
             }
         }
     }

@@ -116,16 +116,16 @@ impl Underlay {
 
     /// The address of a host's router on the link between the routers.
     fn core_address(&self, host: usize) -> IpNet {
-        let number = u8::try_from(host + 1).unwrap_or(u8::MAX);
+        let host_id = u8::try_from(host + 1).unwrap_or(u8::MAX);
         match self.family {
-            Family::V4 => IpNet::new_assert([198, 51, 100, number].into(), 24),
-            Family::V6 => IpNet::new_assert(documentation_address(0xffff, number), 64),
+            Family::V4 => IpNet::new_assert([198, 51, 100, host_id].into(), 24),
+            Family::V6 => IpNet::new_assert(documentation_address(0xffff, host_id), 64),
         }
     }
 
     /// Makes a veth resemble hardware without offloads, unless the underlay is plain: no segmentation or
     /// checksum offload, GRO, and a qdisc. Without a qdisc, a busy veth drops packets without backpressure.
-    fn emulate_hardware(&self, container: &Container, device: &str) -> Result<()> {
+    fn emulate_basic_nic(&self, container: &Container, device: &str) -> Result<()> {
         if self.plain {
             return Ok(());
         }
@@ -141,8 +141,8 @@ impl Underlay {
         let [(left, name, _), (right, peer, _)] = ends;
         left.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(right.netns())))?;
         for (container, device, address) in ends {
-            Member { container, device, addresses: &[address] }.configure(self.mtu)?;
-            self.emulate_hardware(container, device)?;
+            Member { container, device, addresses: &[address] }.configure_device(self.mtu)?;
+            self.emulate_basic_nic(container, device)?;
         }
         ends.iter()
             .try_for_each(|&(container, device, _)| lab.wait_until_running(device, [container]))
@@ -160,7 +160,7 @@ impl Underlay {
         let addresses: Vec<_> = (0..containers.len()).map(|number| [address(number)]).collect();
         let members = Member::list(containers.iter().copied(), device, &addresses);
         let bridge = bridge::connect(lab, &format!("{name}wire"), self.mtu, &members)?;
-        containers.iter().try_for_each(|container| self.emulate_hardware(container, device))?;
+        containers.iter().try_for_each(|container| self.emulate_basic_nic(container, device))?;
         Ok(bridge)
     }
 
@@ -242,8 +242,8 @@ impl Fabric {
     /// # Panics
     /// If no bridge joins the hosts.
     pub fn part(&self, hosts: &[usize]) -> Result<()> {
-        let namespace = self.middle().expect("a bridge between the hosts");
-        namespace.netlink(|netlink| bridge::partition(netlink, hosts))
+        let bridge_host = self.middle().expect("a bridge between the hosts");
+        bridge_host.netlink(|netlink| bridge::partition(netlink, hosts))
     }
 
     /// The namespace of the bridge between the hosts, if there is one.

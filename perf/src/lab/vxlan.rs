@@ -18,7 +18,7 @@ const ESP_KEY: &str = "0x000102030405060708090a0b0c0d0e0f10111213";
 const ESP_MTU: u32 = 1408;
 
 /// Creates the bridge and the VXLAN device of a topology's host, and attaches its containers.
-pub(super) fn set_up(lab: &Lab, topology: &Topology, host: usize) -> Result<()> {
+pub(super) fn set_up_host(lab: &Lab, topology: &Topology, host: usize) -> Result<()> {
     let (plan, namespace) = (topology.plan(), topology.host(host));
     let mtu = plan.underlay.inner_mtu();
     let addresses =
@@ -56,12 +56,12 @@ pub(super) fn set_up(lab: &Lab, topology: &Topology, host: usize) -> Result<()> 
 pub(crate) fn enable_esp(topology: &Topology) -> Result<()> {
     let (plan, port) = (topology.plan(), topology.plan().port);
     for (host, from) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-        let addresses =
+        let src_dst_args =
             format!("src {} dst {}", plan.host_address(from), plan.host_address(1 - from));
         let (spi, direction) = (0x1001 + from, if host == from { "out" } else { "in" });
         let commands = format!(
-            "xfrm state add {addresses} proto esp spi {spi} reqid 1 mode transport aead rfc4106(gcm(aes)) {ESP_KEY} 128; \
-             xfrm policy add {addresses} proto udp dport {port} dir {direction} tmpl {addresses} proto esp reqid 1 mode transport"
+            "xfrm state add {src_dst_args} proto esp spi {spi} reqid 1 mode transport aead rfc4106(gcm(aes)) {ESP_KEY} 128; \
+             xfrm policy add {src_dst_args} proto udp dport {port} dir {direction} tmpl {src_dst_args} proto esp reqid 1 mode transport"
         );
         topology.host(host).run("ip", &commands)?;
     }

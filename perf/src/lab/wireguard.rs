@@ -18,7 +18,7 @@ use super::traffic::Pair;
 use super::underlay::{Fabric, Underlay};
 use super::{Error, Result};
 
-pub(crate) const PROGRAM: &str = "wireguard-go";
+pub(crate) const WIREGUARD_GO: &str = "wireguard-go";
 
 const PORT: u16 = 51_820;
 /// The MTU that wg-quick chooses for an underlay of 1,500 bytes.
@@ -45,7 +45,7 @@ pub(crate) struct Tunnel {
 
 impl Tunnel {
     pub(crate) fn start(lab: &Lab, name: &str, underlay: Underlay) -> Result<Self> {
-        process::require(PROGRAM)?;
+        process::require_program(WIREGUARD_GO)?;
         let hosts = lab.two_containers(name)?;
         Fabric::join(lab, name, underlay, &hosts.each_ref())?;
         let mut tunnel = Self { hosts, daemons: Vec::new() };
@@ -63,7 +63,7 @@ impl Tunnel {
         // The socket's directory is fixed and shared by all namespaces, so the name has to be unique.
         let device = format!("hdl{}-{number}", std::process::id());
         let socket = PathBuf::from(format!("/var/run/wireguard/{device}.sock"));
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(WIREGUARD_GO);
         command.args(["--foreground", &device]);
         let host = &self.hosts[local];
         let daemon = Daemon::spawn(lab, host.netns(), command)?;
@@ -75,11 +75,11 @@ impl Tunnel {
              allowed_ip=0.0.0.0/0\nallowed_ip=::/0\n\n",
             KEY_PAIRS[local][0], KEY_PAIRS[remote][1]
         );
-        let result =
+        let config_result =
             UnixStream::connect(&*socket).and_then(|stream| send_request(stream, &request));
-        result.map_err(|e| Error::file("configure", socket, e))?;
+        config_result.map_err(|e| Error::file_io("configure", socket, e))?;
         Member { container: host, device: &device, addresses: &NETWORK.addresses(number) }
-            .configure(MTU)
+            .configure_device(MTU)
     }
 }
 

@@ -36,12 +36,12 @@ fn to_socket((address, port): (Ipv4Addr, u16)) -> Socket {
     Socket { address: IpAddr::from(address).into(), port }
 }
 
-fn backend() -> Socket {
+fn backend_socket() -> Socket {
     to_socket((workload::ipv4(1), BACKEND_PORT))
 }
 
-pub(super) fn services() -> Arc<Services> {
-    let backend = Backend { socket: backend(), station: workload::mac(1), weight: 1 };
+pub(super) fn vip_services() -> Arc<Services> {
+    let backend = Backend { socket: backend_socket(), station: workload::mac(1), weight: 1 };
     let service = Service::new(vec![backend], Settings::of(protocol::TCP));
     let listener = Listener { protocol: protocol::TCP, socket: to_socket(VIP) };
     Arc::new(Services::new([(listener, Arc::new(service))], []))
@@ -50,9 +50,9 @@ pub(super) fn services() -> Arc<Services> {
 /// Creates a conntrack table sized for 1.5 times `count` connections, and inserts the first `established` of them.
 pub(super) fn table(segment: SegmentId, count: u32, established: u32) -> Result<Table, Error> {
     let capacity = usize::try_from(count).unwrap_or(usize::MAX) / 2 * 3;
-    let lines = conntrack::lines_for(capacity);
-    let lines = SharedLines::create("heddle-perf-connections", conntrack::LAYOUT, lines)?;
-    let table = Table::new(lines, workload::SEEDS[0]);
+    let line_count = conntrack::lines_for(capacity);
+    let memory = SharedLines::create("heddle-perf-connections", conntrack::LAYOUT, line_count)?;
+    let table = Table::new(memory, workload::SEEDS[0]);
     // Touch all pages now, so that page faults are not measured.
     let _ = table.iter(Tick(0)).count();
     table.collapse(usize::MAX);
@@ -63,7 +63,7 @@ pub(super) fn table(segment: SegmentId, count: u32, established: u32) -> Result<
             client,
             source: client.port,
             service: to_socket(VIP),
-            backend: backend(),
+            backend: backend_socket(),
             station: workload::mac(1),
             idle: Settings::of(protocol::TCP).idle,
         };

@@ -10,9 +10,9 @@ use crate::document::{
 };
 use crate::spread::Repeats;
 
-const PIPELINE_TABLE: &str = "pipeline";
-const INSTRUCTIONS_TABLE: &str = "instructions";
-const SCALING_TABLE: &str = "two workers";
+const PIPELINE_TITLE: &str = "pipeline";
+const INSTRUCTIONS_TITLE: &str = "instructions";
+const SCALING_TITLE: &str = "two workers";
 
 impl Report {
     /// Converts all results to a [`Document`]. `command` is the program's arguments.
@@ -35,17 +35,17 @@ impl Report {
     fn notes(&self) -> Vec<Note> {
         let mut notes = Vec::new();
         if !self.rows.is_empty() {
-            notes.push(note(PIPELINE_TABLE, format!("Cold: {}.", self.cold())));
-            notes.extend(self.steps().map(|steps| note(PIPELINE_TABLE, steps)));
+            notes.push(note(PIPELINE_TITLE, format!("Cold: {}.", self.cold())));
+            notes.extend(self.trace_lines().map(|steps| note(PIPELINE_TITLE, steps)));
         }
         if self.curves.is_some() {
-            notes.push(note(ports::TABLE_NAME, ports::DESCRIPTION));
-            notes.push(note(macs::TABLE_NAME, macs::DESCRIPTION));
-            notes.push(note(changes::TABLE_NAME, changes::DESCRIPTION));
-            notes.push(note(vteps::TABLE_NAME, vteps::DESCRIPTION));
+            notes.push(note(ports::TITLE, ports::DESCRIPTION));
+            notes.push(note(macs::TITLE, macs::DESCRIPTION));
+            notes.push(note(changes::TITLE, changes::DESCRIPTION));
+            notes.push(note(vteps::TITLE, vteps::DESCRIPTION));
         }
         if !self.scaling.is_empty() {
-            notes.push(note(SCALING_TABLE, "Generator and sink are on the workers' own cores."));
+            notes.push(note(SCALING_TITLE, "Generator and sink are on the workers' own cores."));
         }
         notes
     }
@@ -55,7 +55,7 @@ impl Row {
     fn figures(&self) -> Vec<Figure> {
         let Self { workload, cache, batch, .. } = self;
         let workload = format!("{workload}, {cache}, batch {batch}");
-        let key = |quantity| Key::new(PIPELINE_TABLE, &workload, quantity, HEDDLE);
+        let key = |quantity| Key::new(PIPELINE_TITLE, &workload, quantity, HEDDLE);
         let cycles_figure = |quantity, clocks: &Repeats| {
             cost_figure(key(quantity), "clocks", clocks).under(self.conditions)
         };
@@ -70,7 +70,7 @@ impl Row {
 
 impl Counted {
     fn figure(&self) -> Figure {
-        let key = Key::new(INSTRUCTIONS_TABLE, self.workload, "instructions per packet", HEDDLE);
+        let key = Key::new(INSTRUCTIONS_TITLE, self.workload, "instructions per packet", HEDDLE);
         let reference =
             self.committed.map(|value| Reference { subject: "committed".into(), value });
         Figure { reference, ..count_figure(key, "instructions", self.instructions) }
@@ -79,16 +79,16 @@ impl Counted {
 
 impl Scaling {
     fn figures(&self) -> [Figure; 3] {
-        let figure = |workers: &str, quantity, unit, repeats: &Repeats| {
+        let new_figure = |workers: &str, quantity, unit, repeats: &Repeats| {
             let workload = format!("{}, {workers}", self.workload);
-            let key = Key::new(SCALING_TABLE, &workload, quantity, HEDDLE);
+            let key = Key::new(SCALING_TITLE, &workload, quantity, HEDDLE);
             let figure = Figure::new(key, unit, Better::Higher, repeats.values.iter().copied());
             with_cpu_share(figure, &self.share)
         };
-        let ratio = figure("2 workers against 1", "speed-up", "times", &self.ratio);
+        let ratio = new_figure("2 workers against 1", "speed-up", "times", &self.ratio);
         [
-            figure("1 worker", "throughput", "Mpps", &self.one_mpps),
-            figure("2 workers", "throughput", "Mpps", &self.two_mpps),
+            new_figure("1 worker", "throughput", "Mpps", &self.one_mpps),
+            new_figure("2 workers", "throughput", "Mpps", &self.two_mpps),
             Figure { target: Some(1.9), ..ratio },
         ]
     }
@@ -98,26 +98,25 @@ impl Curves {
     fn figures(&self) -> Vec<Figure> {
         let mut figures = Vec::new();
         for point in &self.ports {
-            let key = curve_key(ports::TABLE_NAME, "one busy port", "ports", point.ports.into());
+            let key = curve_key(ports::TITLE, "one busy port", "ports", point.ports.into());
             let figure = cost_figure(key("clocks per packet"), "clocks", &point.clocks);
             figures.push(with_cpu_share(figure, &point.share));
         }
         for point in &self.macs {
             // Plot the nominal size, because the number of learned addresses may differ slightly.
-            let key = curve_key(macs::TABLE_NAME, "learned FDB", "MACs", point.size);
+            let key = curve_key(macs::TITLE, "learned FDB", "MACs", point.size);
             figures.push(count_figure(key("memory per MAC"), "bytes", point.bytes_each));
             figures.push(cost_figure(key("lookup"), "ns", &point.lookup_ns));
             figures.push(cost_figure(key("learning again"), "ns", &point.learn_ns));
             figures.push(cost_figure(key("sweep"), "ms", &point.sweep_ms));
         }
         for point in &self.changes {
-            let key =
-                curve_key(changes::TABLE_NAME, "one endpoint more", "endpoints", point.endpoints);
+            let key = curve_key(changes::TITLE, "one endpoint more", "endpoints", point.endpoints);
             figures.push(cost_figure(key("making the tables"), "µs", &point.change_us));
             figures.push(cost_figure(key("until in force"), "µs", &point.in_force_us));
         }
         for point in &self.vteps {
-            let key = curve_key(vteps::TABLE_NAME, "50 remotes each", "VTEPs", point.peers.into());
+            let key = curve_key(vteps::TITLE, "50 remotes each", "VTEPs", point.peers.into());
             figures.push(count_figure(key("memory"), "bytes", point.bytes as f64));
             figures.push(cost_figure(key("lookup"), "ns", &point.lookup_ns));
             figures.push(cost_figure(key("moving one remote"), "µs", &point.move_us));
@@ -180,21 +179,21 @@ mod tests {
         let (instructions, curves, scaling) = (Vec::new(), None, Vec::new());
         let report = Report { origin, sweep_bytes, seconds, rows, instructions, curves, scaling };
         let document = report.document(["perf", "pipeline"]);
-        let figure = |workload: &str, quantity: &str| {
+        let find_figure = |workload: &str, quantity: &str| {
             let workload = format!("bridge-learned-64, {workload}");
-            document.figure(&Key::new(PIPELINE_TABLE, &workload, quantity, HEDDLE)).unwrap()
+            document.figure(&Key::new(PIPELINE_TITLE, &workload, quantity, HEDDLE)).unwrap()
         };
-        let hot_figure = figure("hot, batch 256", "clocks per packet");
+        let hot_figure = find_figure("hot, batch 256", "clocks per packet");
         assert_eq!(hot_figure.values, [67.0, 65.5, 70.0]);
         assert!(hot_figure.reference.is_none());
-        let with_io = figure("hot, batch 256", "clocks per packet with ends");
+        let with_io = find_figure("hot, batch 256", "clocks per packet with ends");
         assert_eq!(with_io.values, [99.0, 98.0, 97.0]);
         assert!(with_io.reference.is_none());
-        let cold = figure("cold, batch 67", "clocks per packet");
+        let cold = find_figure("cold, batch 67", "clocks per packet");
         assert!(
             cold.reference.is_none() && cold.disturbed.is_some() && hot_figure.disturbed.is_none()
         );
-        assert_eq!(figure("cold, batch 67", "allocations per packet").values, [0.0]);
+        assert_eq!(find_figure("cold, batch 67", "allocations per packet").values, [0.0]);
         let notes: Vec<&str> = document.notes.iter().map(|note| &*note.text).collect();
         assert!(notes[0].starts_with("Cold: 64 MiB"));
         assert_eq!(notes[1..], ["bridge-learned-64: learn, forward"]);

@@ -146,11 +146,11 @@ impl SharedTables {
         let table = table.map_err(|source| Error::System { call: "memfd_create", source })?;
         let pool = Arena::create(Geometry { owners: 1, small: 1, runs: 1 })?.remove(0);
         let tables = self.publication.current();
-        let device = |(index, &port): (u32, &PortId)| {
+        let new_device = |(index, &port): (u32, &PortId)| {
             let (generation, id) = (tables.port(port).generation, DeviceId::private(index));
             Device { port, generation, id, is_open: index == 1, counters: Arc::default() }
         };
-        let devices = (1..=2).zip(&self.topology.ports).map(device).collect();
+        let devices = (1..=2).zip(&self.topology.ports).map(new_device).collect();
         let mut installer = Installer::new(Arc::new(table), Prober::new(pool));
         installer.set_devices(Arc::new(Devices::new(devices)));
         Ok(installer)
@@ -165,13 +165,13 @@ impl Harness {
 
     /// Generates a batch of `size` frames, and returns their ingress port.
     pub fn load(&mut self, size: usize) -> PortId {
-        let number = self.traffic.next_port();
-        let port = self.topology.ports[number.index()];
-        let tag = self.network.tag(if self.topology.has_one_vlan { PortId(0) } else { number });
+        let port_index = self.traffic.next_port();
+        let port = self.topology.ports[port_index.index()];
+        let tag = self.network.tag(if self.topology.has_one_vlan { PortId(0) } else { port_index });
         for _ in 0..size {
             let Some(frame) = self.take_free_buffer() else { break };
             let mut packet = Packet::new(frame, port);
-            let endpoint = self.traffic.write(number, packet.room());
+            let endpoint = self.traffic.write(port_index, packet.room());
             let has_room = packet.set_len(self.traffic.frame_len());
             debug_assert!(has_room, "the slot was chosen so");
             packet.offload = self.traffic.offload();
@@ -242,10 +242,10 @@ impl Harness {
         self.engine.pipeline().follow(Some(Tracer::new(Filter::default(), producer)));
         self.run_batch(1);
         self.engine.pipeline().follow(None);
-        let mut steps: Vec<String> =
+        let mut step_names: Vec<String> =
             std::iter::from_fn(|| events.pop().ok()).map(step_name).collect();
-        steps.dedup();
-        steps
+        step_names.dedup();
+        step_names
     }
 
     fn take_free_buffer(&mut self) -> Option<Frame> {
@@ -358,12 +358,12 @@ mod tests {
             let mut harness = Harness::new(workload).unwrap();
             [1, 67, 256].into_iter().for_each(|size| harness.run_batch(size));
             let totals = harness.totals();
-            let copies = match workload.frames {
+            let fan_out = match workload.frames {
                 Frames::Broadcast => 8,
                 Frames::Super => super::super::traffic::SEGMENTS as u64,
                 _ => 1,
             };
-            let sent = 324 * copies;
+            let sent = 324 * fan_out;
             let expected = Totals { received: 324, sent, made: sent - 324, dropped: 0 };
             assert_eq!(totals, expected, "{}", workload.name);
         }

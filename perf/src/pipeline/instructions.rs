@@ -85,12 +85,12 @@ impl Counted {
 
     pub(super) fn cells(&self) -> [String; 5] {
         let committed = self.committed.map_or("none".to_owned(), |count| format!("{count:.1}"));
-        let change = self.committed.map(|count| (self.instructions / count - 1.0) * 100.0);
+        let change_percent = self.committed.map(|count| (self.instructions / count - 1.0) * 100.0);
         [
             self.workload.to_owned(),
             format!("{:.1}", self.instructions),
             committed,
-            change.map_or(String::new(), |change| format!("{change:+.1} %")),
+            change_percent.map_or(String::new(), |change| format!("{change:+.1} %")),
             self.allocations.to_string(),
         ]
     }
@@ -114,13 +114,13 @@ pub fn count(
         let instructions = per_packet(workload, total);
         let allocations = per_packet(workload, count_allocations(workload)?);
         let name = workload.name;
-        let committed_in = |counts: &BTreeMap<String, f64>| counts.get(name).copied();
+        let baseline_in = |counts: &BTreeMap<String, f64>| counts.get(name).copied();
         counts.push(Counted {
             workload: name,
             instructions,
-            committed: committed_in(&baseline.instructions_per_packet),
+            committed: baseline_in(&baseline.instructions_per_packet),
             allocations,
-            committed_allocations: committed_in(&baseline.allocations_per_packet).unwrap_or(0.0),
+            committed_allocations: baseline_in(&baseline.allocations_per_packet).unwrap_or(0.0),
             blessed: *bless,
         });
         baseline.instructions_per_packet.insert(name.to_owned(), instructions);
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn instruction_increase_above_three_percent_fails_unless_the_baseline_is_updated() {
-        let count_of = |instructions, blessed| Counted {
+        let counted = |instructions, blessed| Counted {
             workload: "flood-8-ports",
             instructions,
             committed: Some(100.0),
@@ -285,11 +285,11 @@ mod tests {
             committed_allocations: 0.0,
             blessed,
         };
-        assert_eq!(count_of(102.9, false).regression(), None);
-        assert!(count_of(103.1, false).regression().unwrap().contains("flood-8-ports takes 103.1"));
-        assert_eq!(count_of(110.0, true).regression(), None);
-        assert_eq!(Counted { committed: None, ..count_of(110.0, false) }.regression(), None);
-        let with_allocation = Counted { allocations: 0.1, ..count_of(100.0, false) };
+        assert_eq!(counted(102.9, false).regression(), None);
+        assert!(counted(103.1, false).regression().unwrap().contains("flood-8-ports takes 103.1"));
+        assert_eq!(counted(110.0, true).regression(), None);
+        assert_eq!(Counted { committed: None, ..counted(110.0, false) }.regression(), None);
+        let with_allocation = Counted { allocations: 0.1, ..counted(100.0, false) };
         assert!(with_allocation.regression().unwrap().contains("allocates 0.1 times per packet"));
     }
 

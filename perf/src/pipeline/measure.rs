@@ -116,7 +116,7 @@ pub fn row(
 }
 
 /// Runs a measurement of `N` quantities `count` times, and returns the values of each quantity.
-pub(super) fn repeat_columns<const N: usize>(
+pub(super) fn measure_repeatedly<const N: usize>(
     count: usize,
     measure: impl FnMut() -> Result<[f64; N], Error>,
 ) -> Result<[Repeats; N], Error> {

@@ -39,7 +39,7 @@ pub fn role(port: PortId) -> Role {
     match port {
         UNDERLAY => Role::Underlay(underlay),
         PortId(peer) if port >= TUNNEL => {
-            let next_hops = Vec::from_iter(outer_headers(LOCAL_VTEP, address(peer), OUTER_MACS));
+            let next_hops = Vec::from_iter(outer_headers(LOCAL_VTEP, peer_ip(peer), OUTER_MACS));
             let networks = vec![Network { segment: SEGMENT, vni: VNI, sealed: false }];
             let tunnel =
                 Tunnel { underlay, networks, hops: next_hops, sealing: None, clear_mtu: None };
@@ -50,7 +50,7 @@ pub fn role(port: PortId) -> Role {
 }
 
 /// The address of the peer at a port.
-pub(crate) fn address(port: u16) -> IpAddr {
+pub(crate) fn peer_ip(port: u16) -> IpAddr {
     IpAddr::V4(Ipv4Addr::from(u32::from(PEER_BASE) + u32::from(port)))
 }
 
@@ -67,7 +67,7 @@ pub fn fill(tables: &mut Tables, remote: u32, peers: u16) {
         tables.neighbors.insert(Neighbor { segment: SEGMENT, address }, workload::mac(endpoint));
     }
     let tunnels = tunnels.take(peers.into());
-    tunnels.clone().for_each(|port| tables.peers.insert(address(port.0).into(), port));
+    tunnels.clone().for_each(|port| tables.peers.insert(peer_ip(port.0).into(), port));
     tables.vnis.insert(Some(VNI), SEGMENT);
     let row = tables.segments.row_mut(SEGMENT.index());
     row.members = Arc::new([PortId(0)].into_iter().chain(tunnels).collect());
@@ -127,7 +127,7 @@ pub struct PeerEncapsulator {
 impl PeerEncapsulator {
     /// Creates the encapsulator for one worker; `None` if the network's frames do not come from peers.
     pub fn new(network: WorkloadNetwork, worker: u8) -> Option<Self> {
-        let headers = outer_headers(address(TUNNEL.0), LOCAL_VTEP, [OUTER_MACS[1], OUTER_MACS[0]])?;
+        let headers = outer_headers(peer_ip(TUNNEL.0), LOCAL_VTEP, [OUTER_MACS[1], OUTER_MACS[0]])?;
         let ports = (0..network.ports()).map(PortId).filter(|port| *port >= TUNNEL);
         let sas = ports.filter_map(|port| outbound_sa(port, worker));
         let sas = if network.is_sealed() { sas.collect() } else { Vec::new() };
@@ -143,12 +143,12 @@ impl PeerEncapsulator {
     pub fn wrap(&self, endpoint: u32, packet: &mut Packet) -> Option<()> {
         // The source port is per flow, and all frames of an endpoint are one flow here.
         let source_port = 0xc000 | u16::try_from(endpoint & 0x3fff).ok()?;
-        let fields = PerPacket { vni: VNI, class: 0, source_port, checksum: false };
+        let outer_fields = PerPacket { vni: VNI, class: 0, source_port, checksum: false };
         if self.sas.is_empty() {
-            return self.headers.write(packet, fields, 0);
+            return self.headers.write(packet, outer_fields, 0);
         }
         let sa = self.sas.get(usize::try_from(endpoint).ok()?.checked_sub(1)?)?;
-        self.headers.write(packet, fields, sa.gap(&LOCAL_UNDERLAY))?;
+        self.headers.write(packet, outer_fields, sa.gap(&LOCAL_UNDERLAY))?;
         pipelines::ipsec::wrap(sa, &LOCAL_UNDERLAY, packet).ok()?;
         pipelines::ipsec::encrypt(sa, &LOCAL_UNDERLAY, packet);
         Some(())

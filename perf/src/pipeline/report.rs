@@ -151,12 +151,12 @@ impl Report {
             f,
             "Cycles per packet: median (min-max). \"with I/O\" includes the generator and the sink."
         )?;
-        self.steps().try_for_each(|steps| writeln!(f, "{steps}"))?;
+        self.trace_lines().try_for_each(|steps| writeln!(f, "{steps}"))?;
         writeln!(f)
     }
 
     /// A line for each workload: the steps of a packet.
-    pub(super) fn steps(&self) -> impl Iterator<Item = String> {
+    pub(super) fn trace_lines(&self) -> impl Iterator<Item = String> {
         let groups = self.rows.chunk_by(|row, next| row.workload == next.workload);
         let first_rows = groups.filter_map(<[Row]>::first).filter(|row| !row.steps.is_empty());
         first_rows.map(|row| format!("{}: {}", row.workload, row.steps.join(", ")))

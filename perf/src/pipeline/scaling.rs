@@ -12,7 +12,7 @@ use super::workload::Workload;
 use super::{Error, Options};
 use crate::document::{Conditions, MIN_CPU_SHARE};
 use crate::spread::Repeats;
-use crate::threads::concurrently;
+use crate::threads::parallel_map;
 
 /// The throughput gain from a second worker.
 #[derive(Clone, PartialEq, Debug)]
@@ -38,7 +38,7 @@ struct Run {
 const WORKLOADS: [&str; 3] = ["bridge-learned-1k", "esp-out-64", "esp-in-64"];
 const BATCH_SIZE: usize = 256;
 /// The multiplier for the packet count of a run. A longer run makes a slightly late start of one worker negligible.
-const PACKETS_FACTOR: usize = 16;
+const RUN_LENGTH_FACTOR: usize = 16;
 
 impl Scaling {
     /// Whether each worker had its core to itself.
@@ -53,10 +53,10 @@ pub fn measure(options: &Options, cores: [usize; 2]) -> Result<Vec<Scaling>, Err
 }
 
 fn compare(workload: &Workload, options: &Options, cores: [usize; 2]) -> Result<Scaling, Error> {
-    let packets = options.packets * PACKETS_FACTOR;
+    let packets = options.packets * RUN_LENGTH_FACTOR;
     let mut tables = SharedTables::new(workload, 2)?;
     let mut harnesses = vec![tables.rig(workload)?, tables.rig(workload)?];
-    let [one_mpps, two_mpps, ratio, share] = measure::repeat_columns(options.repeats, || {
+    let [one_mpps, two_mpps, ratio, share] = measure::measure_repeatedly(options.repeats, || {
         let single_run = run_concurrently(&mut harnesses[..1], cores, packets)?;
         let dual_run = run_concurrently(&mut harnesses, cores, packets)?;
         let total_rate = |runs: &[Run]| runs.iter().map(|run| run.packets_per_second).sum::<f64>();
@@ -75,7 +75,7 @@ fn run_concurrently(
     packets: usize,
 ) -> Result<Vec<Run>, Error> {
     let barrier = Barrier::new(harnesses.len());
-    concurrently(harnesses.iter_mut().zip(cores), |(harness, core)| {
+    parallel_map(harnesses.iter_mut().zip(cores), |(harness, core)| {
         let pin_result = measure::pin(core);
         barrier.wait();
         pin_result.map(|()| run_worker(harness, packets))

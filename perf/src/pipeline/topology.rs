@@ -13,13 +13,13 @@ use super::{Error, configuration, overlay};
 /// A function that compiles a configuration file's text and a hash seed into forwarding tables. It assumes an underlay with jumbo frames.
 pub type Compiler = fn(&str, u64) -> io::Result<Tables>;
 
-static COMPILER: OnceLock<Compiler> = OnceLock::new();
+static CONFIG_COMPILER: OnceLock<Compiler> = OnceLock::new();
 
 /// Sets the configuration compiler that builds the benchmarks' tables. The daemon passes its own, because this crate cannot depend on it;
 /// the default is [`Network::tables`]. Only the first call has an effect. It is global because the released entry points have no parameter
 /// for it.
 pub fn set_compiler(compiler: Compiler) {
-    COMPILER.get_or_init(|| compiler);
+    CONFIG_COMPILER.get_or_init(|| compiler);
 }
 
 #[derive(Clone)]
@@ -42,13 +42,13 @@ impl Topology {
     /// A workload's topology and tables.
     pub(super) fn build(workload: &Workload) -> Result<(Self, Tables), Error> {
         let network = workload.network;
-        let Some(compile) = COMPILER.get() else {
+        let Some(compile) = CONFIG_COMPILER.get() else {
             return Ok((Self::default_for(network), network.tables()));
         };
         let to_error =
             |source| Error::System { call: "compiling the workload's configuration", source };
         let mut tables =
-            compile(&configuration::config_text(workload), SEEDS[0]).map_err(to_error)?;
+            compile(&configuration::config_toml(workload), SEEDS[0]).map_err(to_error)?;
         let topology = Self::from_tables(network, &tables);
         let topology = topology.ok_or_else(|| to_error(io::Error::other("a port is missing")))?;
         if network.is_sealed() {
@@ -75,7 +75,7 @@ impl Topology {
         });
         let find_port = |port: PortId| match configuration::endpoint_at(network, port) {
             Some(endpoint) => tables.stations.find(Key::new(segment, mac(endpoint))?),
-            None if port >= overlay::TUNNEL => tables.peers.find(overlay::address(port.0).into()),
+            None if port >= overlay::TUNNEL => tables.peers.find(overlay::peer_ip(port.0).into()),
             None => uplinks.next(),
         };
         let ports = (0..network.ports()).map(PortId).map(find_port).collect::<Option<_>>()?;

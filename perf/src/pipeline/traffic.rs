@@ -20,7 +20,7 @@ const LONG_FRAME_LEN: usize = 1_434;
 
 /// The number of segments in a GSO packet, and the payload bytes of each.
 pub const SEGMENTS: usize = 45;
-const SEGMENT_BYTES: u16 = 1448;
+const GSO_SIZE: u16 = 1448;
 
 const L3_OFFSET: usize = ethernet::HEADER_LEN;
 const L4_OFFSET: usize = L3_OFFSET + ipv4::HEADER_LEN;
@@ -44,7 +44,7 @@ pub struct Traffic {
 impl Traffic {
     /// Creates the generator. `seed` determines the sequence of sources and destinations.
     pub fn new(workload: &Workload, seed: u64) -> Self {
-        let (mut template, variant) = (template(workload.frames), workload.variant());
+        let (mut template, variant) = (frame_template(workload.frames), workload.variant());
         if variant == Variant::Veths && workload.frames == Frames::Tcp {
             // Remove the padding, because a veth does not pad frames to the Ethernet minimum.
             template.truncate(L4_OFFSET + tcp::HEADER_LEN);
@@ -75,7 +75,7 @@ impl Traffic {
             Frames::Super => Offload {
                 checksum: Checksum::Partial,
                 gso: Gso::Tcp4,
-                gso_size: SEGMENT_BYTES,
+                gso_size: GSO_SIZE,
                 csum_start: CSUM_START,
                 csum_offset: tcp::CHECKSUM_OFFSET,
             },
@@ -189,17 +189,17 @@ fn set_addresses(frame: &mut [u8], source: Ipv4Addr, destination: Ipv4Addr) {
     ipv4::fill_checksum(&mut frame[L3_OFFSET..L4_OFFSET]);
 }
 
-fn template(frames: Frames) -> Vec<u8> {
-    let ipv4 = |protocol, payload: &[u8]| (ethernet::IPV4, ipv4_packet(protocol, payload));
+fn frame_template(frames: Frames) -> Vec<u8> {
+    let wrap_ipv4 = |protocol, payload: &[u8]| (ethernet::IPV4, ipv4_packet(protocol, payload));
     let (ethertype, body) = match frames {
-        Frames::Udp4 | Frames::Broadcast => ipv4(protocol::UDP, &udp_segment(30)),
-        Frames::Long => ipv4(protocol::UDP, &udp_segment(LONG_FRAME_LEN - L4_OFFSET)),
+        Frames::Udp4 | Frames::Broadcast => wrap_ipv4(protocol::UDP, &udp_segment(30)),
+        Frames::Long => wrap_ipv4(protocol::UDP, &udp_segment(LONG_FRAME_LEN - L4_OFFSET)),
         Frames::Udp6 => (ethernet::IPV6, ipv6_packet(protocol::UDP, &udp_segment(10))),
         Frames::Arp => (ethernet::ARP, vec![0; size_of::<arp::Packet>()]),
-        Frames::Echo => ipv4(protocol::ICMP, &echo_request()),
-        Frames::Tcp => ipv4(protocol::TCP, tcp_header(tcp::ACK, 0).as_bytes()),
-        Frames::Syn => ipv4(protocol::TCP, tcp_header(tcp::SYN, 0).as_bytes()),
-        Frames::Super => ipv4(protocol::TCP, &gso_segment()),
+        Frames::Echo => wrap_ipv4(protocol::ICMP, &echo_request()),
+        Frames::Tcp => wrap_ipv4(protocol::TCP, tcp_header(tcp::ACK, 0).as_bytes()),
+        Frames::Syn => wrap_ipv4(protocol::TCP, tcp_header(tcp::SYN, 0).as_bytes()),
+        Frames::Super => wrap_ipv4(protocol::TCP, &gso_segment()),
     };
     let mut frame = ethernet_frame([MacAddr::default(); 2], &[], ethertype, &body);
     frame.resize(frame.len().max(FRAME_LEN), 0);
@@ -222,7 +222,7 @@ fn echo_request() -> Vec<u8> {
 
 /// A TCP header with a partial checksum for the first two endpoints.
 fn tcp_header(flags: u8, payload: usize) -> tcp::Header {
-    let total = u16::try_from(tcp::HEADER_LEN + payload).unwrap_or(u16::MAX);
+    let tcp_len = u16::try_from(tcp::HEADER_LEN + payload).unwrap_or(u16::MAX);
     let (source, destination) = (workload::ipv4(0).octets(), workload::ipv4(1).octets());
     tcp::Header {
         source_port: 40_000.into(),
@@ -232,17 +232,17 @@ fn tcp_header(flags: u8, payload: usize) -> tcp::Header {
         data_offset: 5 << 4,
         flags,
         window: 512.into(),
-        checksum: checksum::pseudo_v4(source, destination, protocol::TCP, total).fold(),
+        checksum: checksum::pseudo_v4(source, destination, protocol::TCP, tcp_len).fold(),
         urgent_pointer: 0.into(),
     }
 }
 
 /// The TCP header and payload of a GSO packet.
 fn gso_segment() -> Vec<u8> {
-    let payload = SEGMENTS * usize::from(SEGMENT_BYTES);
-    let mut segment = tcp_header(tcp::ACK, payload).as_bytes().to_vec();
+    let payload_len = SEGMENTS * usize::from(GSO_SIZE);
+    let mut segment = tcp_header(tcp::ACK, payload_len).as_bytes().to_vec();
     let mut random = Random(1);
-    segment.resize_with(tcp::HEADER_LEN + payload, || random.below(256).to_le_bytes()[0]);
+    segment.resize_with(tcp::HEADER_LEN + payload_len, || random.below(256).to_le_bytes()[0]);
     segment
 }
 

@@ -150,7 +150,7 @@ pub(super) enum Variant {
     Mixed,
 }
 
-static VARIANTS: [(Workload, Variant); 10] = {
+static VARIANT_WORKLOADS: [(Workload, Variant); 10] = {
     use Frames::{Arp, Echo, Tcp, Udp4};
     use Network::{Clients, Decap, Encap, Endpoints, Learned, Seal};
     use Variant::{Mixed, NoServices, Veths};
@@ -189,11 +189,11 @@ impl Workload {
 
     /// The workloads of [`ALL`], followed by their variants.
     pub(super) fn all() -> impl Iterator<Item = &'static Self> {
-        ALL.iter().chain(VARIANTS.iter().map(|(workload, _)| workload))
+        ALL.iter().chain(VARIANT_WORKLOADS.iter().map(|(workload, _)| workload))
     }
 
     pub(super) fn variant(&self) -> Variant {
-        let entry = VARIANTS.iter().find(|(workload, _)| workload.name == self.name);
+        let entry = VARIANT_WORKLOADS.iter().find(|(workload, _)| workload.name == self.name);
         entry.map_or(Variant::Default, |(_, variant)| *variant)
     }
 }
@@ -218,7 +218,7 @@ impl Network {
         }
     }
 
-    fn peers(self) -> u16 {
+    fn peer_count(self) -> u16 {
         match self {
             Self::Encap(_) | Self::Decap(_) => 1,
             Self::Seal(peers) | Self::Open(peers) => peers,
@@ -240,13 +240,13 @@ impl Network {
     pub fn ports(self) -> u16 {
         match self {
             Self::Endpoints(count) => count,
-            _ => 2 + self.peers(),
+            _ => 2 + self.peer_count(),
         }
     }
 
     /// If `port` is a tunnel, returns the underlay port that carries its packets.
     pub fn through(self, port: PortId) -> Option<PortId> {
-        (self.peers() > 0 && port >= overlay::TUNNEL).then_some(overlay::UNDERLAY)
+        (self.peer_count() > 0 && port >= overlay::TUNNEL).then_some(overlay::UNDERLAY)
     }
 
     /// Builds the tables without a configuration. They have no idle services and no host port.
@@ -263,14 +263,14 @@ impl Network {
             ageing: AGEING_SECONDS,
             host: None,
             members: Arc::new((0..self.ports()).map(PortId).collect()),
-            services: matches!(self, Self::Clients(_)).then(clients::services),
+            services: matches!(self, Self::Clients(_)).then(clients::vip_services),
             ..Segment::default()
         };
         if let Some(remote) = self.remote() {
-            overlay::fill(&mut tables, remote, self.peers());
+            overlay::fill(&mut tables, remote, self.peer_count());
         }
         if self.is_sealed() {
-            overlay::seal(&mut tables, self.peers());
+            overlay::seal(&mut tables, self.peer_count());
         }
         tables
     }
@@ -351,9 +351,9 @@ fn acl_policy(count: u32) -> Arc<Policy> {
     let allow_all =
         Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
     let host = |number| Some(Ranges::new([(Ipv4Addr::from((192 << 24) + 2 * number).into(), 32)]));
-    let denials =
+    let deny_rules =
         (1..count).map(|number| Rule { allows: false, to: host(number), ..allow_all.clone() });
-    let rules = Rules::new(denials.chain([allow_all.clone()]).collect());
+    let rules = Rules::new(deny_rules.chain([allow_all.clone()]).collect());
     Arc::new(Policy { rules: Some(Arc::new(rules)), marking: None })
 }
 
@@ -431,7 +431,7 @@ mod tests {
     #[test]
     fn workload_names_are_unique() {
         let names: HashSet<_> = Workload::all().map(|workload| workload.name).collect();
-        assert_eq!(names.len(), ALL.len() + VARIANTS.len());
+        assert_eq!(names.len(), ALL.len() + VARIANT_WORKLOADS.len());
         assert!(matches!(Workload::named("none"), Err(Error::UnknownWorkload(_))));
     }
 

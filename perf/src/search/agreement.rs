@@ -42,8 +42,8 @@ fn assert_agreement(device: &SimulatedDevice) -> [f64; 2] {
     let expected = run_mlrsearch(&search, &mut reference);
     println!("{bounds:?} in {:?}, {expected:?} in {:?}", subject.total_time, reference.total_time);
     for ((goal, subject), reference) in goals.iter().zip(bounds).zip(&expected) {
-        let difference = (subject - reference).abs() / subject.max(*reference);
-        assert!(difference <= goal.width, "{subject} and {reference} for {goal:?}");
+        let relative_error = (subject - reference).abs() / subject.max(*reference);
+        assert!(relative_error <= goal.width, "{subject} and {reference} for {goal:?}");
     }
     assert_eq!(expected.len(), goals.len());
     bounds
@@ -63,13 +63,13 @@ fn run_mlrsearch(search: &Search, device: &mut SimulatedDevice) -> Vec<f64> {
     let mut bounds = vec![];
     for line in BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap) {
         let words: Vec<&str> = line.split(' ').collect();
-        let number = |index: usize| words[index].parse::<f64>().unwrap();
+        let parse_word = |index: usize| words[index].parse::<f64>().unwrap();
         if words[0] == "trial" {
-            let duration = Duration::from_secs_f64(number(2));
-            let trial = device.trial(number(1), duration).unwrap();
+            let duration = Duration::from_secs_f64(parse_word(2));
+            let trial = device.trial(parse_word(1), duration).unwrap();
             writeln!(stdin, "{} {}", trial.sent, trial.lost).unwrap();
         } else {
-            bounds.push(number(1));
+            bounds.push(parse_word(1));
         }
     }
     assert!(child.wait().unwrap().success());
@@ -77,9 +77,9 @@ fn run_mlrsearch(search: &Search, device: &mut SimulatedDevice) -> Vec<f64> {
 }
 
 fn python_path() -> PathBuf {
-    let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/mlrsearch");
-    let environment = std::env::var_os(VENV_VARIABLE).map_or_else(default, PathBuf::from);
-    let python = environment.join("bin/python3");
+    let default_venv = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/mlrsearch");
+    let venv = std::env::var_os(VENV_VARIABLE).map_or_else(default_venv, PathBuf::from);
+    let python = venv.join("bin/python3");
     assert!(
         python.exists(),
         "{} is missing: `tests/run` installs it, and so does `python3 -m venv target/tools/mlrsearch && \

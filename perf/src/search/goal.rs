@@ -25,7 +25,7 @@ pub struct Goal {
 
 impl Goal {
     /// The number of search stages. The earlier ones use relaxed versions of the goal, and the last one uses the goal itself.
-    pub(super) const STAGES: usize = 3;
+    pub(super) const SEARCH_STAGES: usize = 3;
 
     /// The no-drop rate (NDR): trials without any loss.
     ///

@@ -122,7 +122,7 @@ impl Search {
         let mut run =
             Run { search: self, device, trials: Trials::default(), trial_time: Duration::ZERO };
         let mut initial_loads = vec![run.max_forwarding_rate()?; self.goals.len()];
-        for stage in 0..Goal::STAGES {
+        for stage in 0..Goal::SEARCH_STAGES {
             let goals: Vec<Goal> = self.goals.iter().map(|goal| goal.for_stage(stage)).collect();
             run.run_stage(&goals, &initial_loads)?;
             let lower_bounds = goals.iter().map(|goal| run.trials.bounds(goal).lower);
@@ -146,18 +146,18 @@ impl Search {
     /// doubling steps, but never past the midpoint of the bounds, so a distant bound found for another goal costs no extra trials.
     /// Midpoints and steps are logarithmic.
     fn next_load(&self, goal: &Goal, start: f64, bounds: Bounds) -> Option<f64> {
-        let step = 1.0 - STEP_FACTOR * goal.width;
+        let step_ratio = 1.0 - STEP_FACTOR * goal.width;
         match (bounds.lower, bounds.upper) {
             (Some(lower), Some(upper)) if lower >= upper * (1.0 - goal.width) => None,
             (Some(lower), None) if lower >= self.max_load => None,
             (None, Some(upper)) if upper <= self.min_load => None,
             (Some(lower), upper) if lower >= start => {
                 let load_limit = upper.map_or(self.max_load, |upper| (lower * upper).sqrt());
-                Some(load_limit.min(lower * (lower / start).max(1.0 / step)))
+                Some(load_limit.min(lower * (lower / start).max(1.0 / step_ratio)))
             }
             (lower, Some(upper)) if upper <= start => {
                 let load_limit = lower.map_or(self.min_load, |lower| (lower * upper).sqrt());
-                Some(load_limit.max(upper * (upper / start).min(step)))
+                Some(load_limit.max(upper * (upper / start).min(step_ratio)))
             }
             _ => Some(start),
         }

@@ -12,11 +12,11 @@ fn search(goals: &[Goal]) -> Search {
 
 #[test]
 fn search_has_no_upper_bound_above_max_load_and_no_result_below_min_load() {
-    let run =
+    let search_device =
         |capacity| search(&[Goal::no_drop()]).run(&mut SimulatedDevice::with_hard_limit(capacity));
     let expected = Throughput { lower_bound: 3e7, upper_bound: None, conditional: 3e7 };
-    assert_eq!(run(4e7).unwrap(), [Some(expected)]);
-    assert_eq!(run(999.0).unwrap(), [None]);
+    assert_eq!(search_device(4e7).unwrap(), [Some(expected)]);
+    assert_eq!(search_device(999.0).unwrap(), [None]);
 }
 
 #[test]

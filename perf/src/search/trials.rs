@@ -60,8 +60,8 @@ impl Trials {
         let lower_bound = lower?;
         let bound_trials =
             self.0.iter().filter(|trial| trial.load == lower_bound).copied().collect();
-        let conditional = lower_bound * (1.0 - quantile_loss(bound_trials, goal));
-        Some(Throughput { lower_bound, upper_bound: upper, conditional })
+        let conditional_rate = lower_bound * (1.0 - quantile_loss(bound_trials, goal));
+        Some(Throughput { lower_bound, upper_bound: upper, conditional: conditional_rate })
     }
 }
 
@@ -72,22 +72,22 @@ impl Trials {
 /// a long one. Short trials with low loss only offset those with high loss, as far as the exceed ratio allows.
 fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
     let trial_time = |is_full: bool, high_loss: bool| -> Duration {
-        let matches = |trial: &&TrialResult| {
+        let is_selected = |trial: &&TrialResult| {
             (trial.duration >= goal.final_trial) == is_full
                 && (trial.loss_ratio > goal.loss_ratio) == high_loss
         };
-        trials.iter().filter(matches).map(|trial| trial.duration).sum()
+        trials.iter().filter(is_selected).map(|trial| trial.duration).sum()
     };
     let credited_time =
         trial_time(false, false).mul_f64(goal.exceed_ratio / (1.0 - goal.exceed_ratio));
     let high_loss_time =
         trial_time(true, true) + trial_time(false, true).saturating_sub(credited_time);
     let low_loss_time = trial_time(true, false);
-    let total = (high_loss_time + low_loss_time).max(goal.duration_sum);
-    let tolerated_time = total.mul_f64(goal.exceed_ratio);
+    let total_time = (high_loss_time + low_loss_time).max(goal.duration_sum);
+    let tolerated_time = total_time.mul_f64(goal.exceed_ratio);
     if high_loss_time > tolerated_time {
         Class::UpperBound
-    } else if total - low_loss_time <= tolerated_time {
+    } else if total_time - low_loss_time <= tolerated_time {
         Class::LowerBound
     } else {
         Class::Undecided

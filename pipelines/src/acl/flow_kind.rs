@@ -45,7 +45,7 @@ impl FlowKind {
             return Self::LinkControl;
         }
         if let Some(error) = IcmpError::of(packet) {
-            return Self::IcmpError(error.inner.protocol, error.quoted);
+            return Self::IcmpError(error.inner.protocol, error.inner_tuple);
         }
         let Some(headers) = header_offsets(packet) else { return Self::LaterFragment };
         if headers.kind == Kind::Ipv6 && ipv6::is_extension(headers.protocol) {

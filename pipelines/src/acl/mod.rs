@@ -77,8 +77,8 @@ fn is_for_gateway(from: &Origin<'_>, packet: &Packet) -> bool {
     let services = from.services.filter(|services| services.is_vip(address));
     let is_for_service = |services: &Services| {
         let headers = Headers::of(packet);
-        let sockets = headers.and_then(|headers| Ends::read(packet.data(), &headers));
-        headers.zip(sockets).is_none_or(|(Headers { protocol, .. }, ends)| {
+        let tuple = headers.and_then(|headers| Ends::read(packet.data(), &headers));
+        headers.zip(tuple).is_none_or(|(Headers { protocol, .. }, ends)| {
             services.find(Listener { protocol, socket: ends.destination }).is_some()
         })
     };
@@ -90,24 +90,28 @@ fn is_for_gateway(from: &Origin<'_>, packet: &Packet) -> bool {
 /// The ACLs that apply to an endpoint, in the order of evaluation.
 #[derive(Clone, Copy)]
 struct Acls<'t> {
-    endpoint: Option<&'t Rules>,
-    network: Option<&'t Rules>,
+    endpoint_acl: Option<&'t Rules>,
+    network_acl: Option<&'t Rules>,
     tables: &'t Tables,
 }
 
 impl<'t> Acls<'t> {
     /// Collects the endpoint's and the network's ACLs; `None` if there are none, so that everything is allowed.
     fn for_endpoint(tables: &'t Tables, policy: &'t Policy, segment: SegmentId) -> Option<Self> {
-        let network = tables.rules.row(segment.index()).and_then(Option::as_deref);
-        let endpoint = policy.rules.as_deref();
-        (endpoint.is_some() || network.is_some()).then_some(Self { endpoint, network, tables })
+        let network_acl = tables.rules.row(segment.index()).and_then(Option::as_deref);
+        let endpoint_acl = policy.rules.as_deref();
+        (endpoint_acl.is_some() || network_acl.is_some()).then_some(Self {
+            endpoint_acl,
+            network_acl,
+            tables,
+        })
     }
 
     /// Hashes both rule sets and the flow's initial direction, which cannot be inferred from addresses since those can be forged. The
     /// result is a `MacAddr` because the flow's conntrack entry stores it in its MAC address field.
     fn ruleset_hash(self, initial_direction: Direction) -> MacAddr {
         let hash_of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
-        let hash = hash_of(self.endpoint) ^ hash_of(self.network).rotate_left(24);
+        let hash = hash_of(self.endpoint_acl) ^ hash_of(self.network_acl).rotate_left(24);
         MacAddr::from_u64(
             (hash << 1 | u64::from(initial_direction == Direction::Sent)) & 0xffff_ffff_ffff,
         )
@@ -115,7 +119,7 @@ impl<'t> Acls<'t> {
 
     /// Whether the first matching rule allows a flow. The default is to deny.
     fn allows_flow<T: Trace>(self, state: &mut WorkerState, flow: &Flow) -> bool {
-        for (rules, of_network) in [(self.endpoint, false), (self.network, true)] {
+        for (rules, of_network) in [(self.endpoint_acl, false), (self.network_acl, true)] {
             if let Some((number, allows)) = rules.and_then(|rules| rules.judge(flow)) {
                 state.tell::<T>(|| TraceEvent::Ruled { number: Some(number), of_network, allows });
                 return allows;
@@ -185,22 +189,21 @@ fn track_flow<T: Trace>(
     ends: Ends,
     flags: u8,
 ) -> bool {
-    let ruleset_hash = |is_original| {
+    let hash_for = |is_original| {
         acls.ruleset_hash(initial_direction_and_ends(flow.direction, ends, is_original).0)
     };
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_original = match find_flow(state, port, protocol, &ends) {
         // A SYN never counts as a reply. Otherwise an attacker could open a connection by reversing an allowed flow's tuple.
         Some((entry, is_original))
-            if entry.connection.station == ruleset_hash(is_original)
-                && (is_original || !is_syn) =>
+            if entry.connection.station == hash_for(is_original) && (is_original || !is_syn) =>
         {
             entry.note(Event::of(flags, is_original), state.tick);
             state.tell::<T>(|| TraceEvent::Followed);
             return true;
         }
         // Flow offload's synthetic packets must not create a conntrack entry or increment a rule's hit counter.
-        entry if probe::is_inspecting() || probe::is_running() && entry.is_none() => return false,
+        entry if probe::is_inspecting() || probe::is_probing() && entry.is_none() => return false,
         // The rules have changed, so evaluate the flow again from its initiator's side. A denied flow stays tracked,
         // so that a reply is not taken for a new flow.
         Some((_, is_original)) if !is_syn => is_original,
@@ -215,7 +218,7 @@ fn track_flow<T: Trace>(
     }
     match find_flow(state, port, protocol, &ends) {
         Some((entry, was_original)) if was_original == is_original => {
-            entry.move_to(ruleset_hash(is_original));
+            entry.move_to(hash_for(is_original));
             entry.note(Event::of(flags, is_original), state.tick);
         }
         stale_entry => {
@@ -224,7 +227,7 @@ fn track_flow<T: Trace>(
             }
             if acls.tables.remembers_more_of(port) {
                 // If the table is full or busy, the flow's next packet is evaluated again.
-                let connection = flow_entry(port, protocol, &first_ends, ruleset_hash(is_original));
+                let connection = flow_entry(port, protocol, &first_ends, hash_for(is_original));
                 let inserted = state.flows.insert(&connection, state.tick);
                 state.balancing.allowed.add(u64::from(matches!(inserted, Inserted::New(_))));
             }

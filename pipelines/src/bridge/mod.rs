@@ -64,15 +64,15 @@ fn learn_slow<T: Trace>(
     if probe::is_forecasting() {
         return Continue(());
     }
-    let learned = state.fdb.learn(key, entry, state.tick, from.port.mac_limit);
-    count_learning(&state.learning, learned);
-    state.tell::<T>(|| TraceEvent::Learned(learned));
-    let event =
+    let learn_result = state.fdb.learn(key, entry, state.tick, from.port.mac_limit);
+    count_learning(&state.learning, learn_result);
+    state.tell::<T>(|| TraceEvent::Learned(learn_result));
+    let duplicate_event =
         |previous, outcome| DuplicateEvent { key, seen_at: from.id, belongs: previous, outcome };
-    match learned {
-        Learned::Moved { from } => state.note(event(Some(from), Outcome::Moved)),
+    match learn_result {
+        Learned::Moved { from } => state.note(duplicate_event(Some(from), Outcome::Moved)),
         Learned::Damped { at: held_port, until } => {
-            state.note(event(Some(held_port), Outcome::Damped(until)));
+            state.note(duplicate_event(Some(held_port), Outcome::Damped(until)));
             return Break(Verdict::Drop(drops::DAMPED));
         }
         _ => {}
@@ -196,10 +196,12 @@ impl Location {
     #[inline(always)]
     pub(crate) fn port(self, tables: &Tables, segment: SegmentId) -> Option<(PortId, &Port)> {
         let port = PortId((self.0 >> 16) as u16);
-        let row = tables.port(port);
-        let is_current =
-            || u32::from(row.generation.number()) == self.0 & 0xffff && row.role.carries(segment);
-        (!self.is_learned() || is_current()).then_some((port, row))
+        let port_row = tables.port(port);
+        let is_current = || {
+            u32::from(port_row.generation.number()) == self.0 & 0xffff
+                && port_row.role.carries(segment)
+        };
+        (!self.is_learned() || is_current()).then_some((port, port_row))
     }
 
     #[inline(always)]

@@ -16,8 +16,8 @@ use crate::tables::{Port, Role};
 /// Lowers the MSS option of a TCP SYN to fit both ports, if one of them is a tunnel. The option is never raised or
 /// added: without it the MSS is 536 bytes (RFC 9293, 3.7.1).
 pub fn clamp<T: Trace>(state: &mut WorkerState, from: &Port, to: &Port, packet: &mut Packet) {
-    let is_peer = |port: &Port| matches!(port.role, Role::Tunnel(_));
-    if packet.layers.protocol == protocol::TCP && (is_peer(from) || is_peer(to)) {
+    let is_tunnel = |port: &Port| matches!(port.role, Role::Tunnel(_));
+    if packet.layers.protocol == protocol::TCP && (is_tunnel(from) || is_tunnel(to)) {
         limit::<T>(state, from.mtu.min(to.mtu), packet);
     }
 }

@@ -6,7 +6,7 @@ use dataplane::wire::ethernet;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::packet::headers::split_header;
-use crate::packet::parse::{MALFORMED, MacAddresses, layers, plain_ipv4};
+use crate::packet::parse::{MALFORMED, MacAddresses, layers, parse_plain_ipv4};
 use crate::tables::fdb::Key;
 use crate::tables::{Role, Tables};
 
@@ -63,7 +63,7 @@ fn parse_and_prefetch(
     }
     let ethertype = header.ethertype.get();
     // Nearly every frame is plain IPv4, whose offsets are constants.
-    let layers = match plain_ipv4(frame, ethertype) {
+    let layers = match parse_plain_ipv4(frame, ethertype) {
         Some(layers) => layers,
         None => layers(frame, ethertype, || matches!(from.port.role, Role::Trunk(_))),
     };

@@ -46,7 +46,7 @@ pub struct Origin<'t> {
     /// tunnel.
     access_port: PortId,
     /// Whether the ingress port or segment has changed within the current run of packets.
-    has_changed: bool,
+    is_mixed_run: bool,
     /// Whether any ingress port in the current run of packets has ACLs or DSCP marking.
     has_policy: bool,
 }
@@ -123,7 +123,7 @@ impl<'t> Origin<'t> {
             receiving_port,
             origin_key,
             access_port,
-            has_changed: false,
+            is_mixed_run: false,
             has_policy: port.policy.is_some(),
         }
     }
@@ -142,7 +142,7 @@ impl<'t> Origin<'t> {
 
     /// Whether the packets passed to [`Origin::follow`] came from more than one ingress port or segment.
     pub fn has_turned(&self) -> bool {
-        self.has_changed
+        self.is_mixed_run
     }
 
     /// Whether any of the ports seen so far has a [policy](crate::acl).
@@ -175,7 +175,7 @@ impl<'t> Origin<'t> {
     #[inline(never)]
     fn look_up_again(&mut self, tables: &'t Tables, packet: &Packet) {
         let next = Self::of(tables, packet);
-        *self = Self { has_changed: true, has_policy: self.has_policy || next.has_policy, ..next };
+        *self = Self { is_mixed_run: true, has_policy: self.has_policy || next.has_policy, ..next };
     }
 }
 

@@ -99,9 +99,9 @@ fn forward<T: Trace>(
     macs: [MacAddr; 2],
     packet: &mut Packet,
 ) -> Step {
-    let to = tables.port(egress.port);
-    too_big::answer::<T>(state, from, (egress, to), packet)?;
-    mss::clamp_if_mtus_differ::<T>(state, from.port, to, packet);
+    let out_port = tables.port(egress.port);
+    too_big::answer::<T>(state, from, (egress, out_port), packet)?;
+    mss::clamp_if_mtus_differ::<T>(state, from.port, out_port, packet);
     state.tell::<T>(|| TraceEvent::Routed(macs[1]));
     set_macs(packet, macs);
     Break(Verdict::Forward(egress))
@@ -161,14 +161,14 @@ fn is_for_own_stack(from: &Origin<'_>, packet: &Packet) -> bool {
             && (port == DNS_PORT || SNAT_PORTS.contains(&port) && from.has_health_checks())
     };
     if let Some(headers) = Headers::of(packet) {
-        let ends = Ends::read(packet.data(), &headers);
-        return ends.is_some_and(|ends| is_stack_port(headers.protocol, ends.destination.port));
+        let tuple = Ends::read(packet.data(), &headers);
+        return tuple.is_some_and(|ends| is_stack_port(headers.protocol, ends.destination.port));
     }
     if Fragment::of_any_protocol(packet).is_some() {
         return false;
     }
     if let Some(error) = IcmpError::of(packet) {
-        return is_stack_port(error.inner.protocol, error.quoted.source.port);
+        return is_stack_port(error.inner.protocol, error.inner_tuple.source.port);
     }
     let icmp_type = layer4::<icmp::Header>(packet).map(|(header, _)| header.kind);
     match packet.layers.protocol {

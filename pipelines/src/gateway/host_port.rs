@@ -135,9 +135,10 @@ fn set_gateway_mac(
 
 /// The client's MAC address, if the kernel has DNATed a local endpoint's packet and is forwarding it to another endpoint.
 fn dnat_client_mac(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> Option<MacAddr> {
-    let ends = Ends::of_addresses(packet)?;
-    let find = |address| find_endpoint(tables, Neighbor { segment: from.segment, address });
-    let ((mac, port), _) = find(ends.source.address).zip(find(ends.destination.address))?;
+    let tuple = Ends::of_addresses(packet)?;
+    let endpoint_at = |address| find_endpoint(tables, Neighbor { segment: from.segment, address });
+    let ((mac, port), _) =
+        endpoint_at(tuple.source.address).zip(endpoint_at(tuple.destination.address))?;
     (!matches!(tables.port(port).role, Role::Tunnel(_))).then_some(mac)
 }
 
@@ -155,8 +156,8 @@ fn answer_for_vip<T: Trace>(
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Step {
-    let target = neighbor::target_address(packet);
-    if !target.zip(from.services).is_some_and(|(target, services)| services.is_vip(target)) {
+    let target_ip = neighbor::target_address(packet);
+    if !target_ip.zip(from.services).is_some_and(|(target, services)| services.is_vip(target)) {
         return Continue(());
     }
     let kind = packet.layers.kind;

@@ -40,8 +40,8 @@ pub fn pass<T: Trace>(
         return Break(Verdict::Drop(drops::NO_ROUTE));
     }
     let send_icmp_error = |state: &mut WorkerState, cause, packet: &mut Packet| {
-        let source = routes.subnet(sender).and_then(|subnet| subnet.gateway);
-        send_icmp_error::<T>(state, from, source, cause, packet)
+        let gateway_ip = routes.subnet(sender).and_then(|subnet| subnet.gateway);
+        send_icmp_error::<T>(state, from, gateway_ip, cause, packet)
     };
     if hop_limit(packet) <= 1 {
         return send_icmp_error(state, IcmpCause::Expired, packet);

@@ -51,9 +51,9 @@ fn error_v4(
     let quote_len = length.min(max_quote_len);
     let headers: &mut ErrorV4 = insert_headers(packet, quote_len)?;
     *headers = ErrorV4::new(source, sender, cause, quote_len);
-    let start = usize::from(packet.layers.l3);
-    ipv4::fill_checksum(packet.data_mut().get_mut(start..start + ipv4::HEADER_LEN)?);
-    let sum = Sum::of(packet.data().get(start + ipv4::HEADER_LEN..)?).checksum();
+    let l3 = usize::from(packet.layers.l3);
+    ipv4::fill_checksum(packet.data_mut().get_mut(l3..l3 + ipv4::HEADER_LEN)?);
+    let sum = Sum::of(packet.data().get(l3 + ipv4::HEADER_LEN..)?).checksum();
     header_mut::<ErrorV4>(packet, packet.layers.l3)?.icmp.checksum = sum;
     finish_reply(packet, ipv4::HEADER_LEN, protocol::ICMP)
 }
@@ -83,8 +83,8 @@ fn error_v6(
     let quote_len = packet_len.min(max_quote_len);
     let headers: &mut ErrorV6 = insert_headers(packet, quote_len)?;
     *headers = ErrorV6::new(source, sender, cause, quote_len);
-    let start = usize::from(packet.layers.l3) + ipv6::HEADER_LEN;
-    let message_sum = Sum::of(packet.data().get(start..)?);
+    let l4 = usize::from(packet.layers.l3) + ipv6::HEADER_LEN;
+    let message_sum = Sum::of(packet.data().get(l4..)?);
     let headers: &mut ErrorV6 = header_mut(packet, packet.layers.l3)?;
     let (ip, length) = (&headers.ip, u32::from(headers.ip.payload_length.get()));
     let pseudo_sum =

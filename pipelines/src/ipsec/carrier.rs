@@ -71,9 +71,9 @@ impl OuterHeaders for V4 {
     fn set_payload(&mut self, protocol: u8, payload_len: usize) -> Option<()> {
         let ip = &mut self.ip;
         let total_len = u16::try_from(ipv4::HEADER_LEN + payload_len).ok()?;
-        let words =
+        let sum_of =
             |length: u16, protocol: u8| Sum::word(length).combine(Sum::word(protocol.into()));
-        let (old, new) = (words(ip.total_length.get(), ip.protocol), words(total_len, protocol));
+        let (old, new) = (sum_of(ip.total_length.get(), ip.protocol), sum_of(total_len, protocol));
         ip.header_checksum = checksum::update(ip.header_checksum, old, new);
         ip.total_length = total_len.into();
         ip.protocol = protocol;

@@ -102,7 +102,7 @@ fn decrypt_packet(
     let malformed = Verdict::Drop(drops::MALFORMED_ESP);
     let esp_bytes = packet.data_mut().get_mut(offsets.esp.clone()).ok_or(malformed)?;
     let sa = find_sa(tables, esp_bytes).map_err(Verdict::Drop)?;
-    sa.claim(worker).map_err(Verdict::Handoff)?;
+    sa.claim_owner(worker).map_err(Verdict::Handoff)?;
     let udp_range = decrypt_as_owner(sa, esp_bytes).map_err(Verdict::Drop)?;
     strip_esp(packet, offsets, udp_range).ok_or(malformed)?;
     packet.in_port = sa.peer;
@@ -139,8 +139,8 @@ fn decrypt(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
     let sequence = sa.check_sequence(header.sequence_number.get())?;
     let aad = Aad::new(sa.spi, sequence, sa.extended);
     let iv = header.initialization_vector.to_bytes();
-    let result = sa.key().open(iv, aad.bytes(), text, icv);
-    result.map_err(|_| sa.icv_failure_reason(sequence))?;
+    let auth_result = sa.key().open(iv, aad.bytes(), text, icv);
+    auth_result.map_err(|_| sa.icv_failure_reason(sequence))?;
     sa.accept(sequence, text.len())?;
     let [payload @ .., pad_length, next_header] = text else { return Err(malformed) };
     let payload_len = payload.len().checked_sub((*pad_length).into()).ok_or(malformed)?;

@@ -80,7 +80,8 @@ fn decrypt_batch<C: OuterHeaders>(
     };
     for esp_bytes in payloads.chunks_mut(batch.payload_len) {
         let sa = find_sa(tables, esp_bytes).ok();
-        let result = match sa.filter(|sa| is_for_this_host && sa.claim(state.worker).is_ok()) {
+        let result = match sa.filter(|sa| is_for_this_host && sa.claim_owner(state.worker).is_ok())
+        {
             Some(sa) => decrypt_as_owner(sa, esp_bytes).and_then(|datagram| {
                 output.add_decrypted(sa.peer, outer, &esp_bytes[esp::HEADER_LEN..][datagram])
             }),
@@ -217,8 +218,8 @@ fn start_tcp_run(frame: &[u8]) -> Option<Run> {
 
 /// Writes the outer headers and the parts of a UDP datagram to an empty packet that has room for them.
 fn write_datagram<C: OuterHeaders>(packet: &mut Packet, mut outer: C, parts: &[&[u8]]) {
-    let is_valid = outer.set_payload(protocol::UDP, parts.iter().map(|part| part.len()).sum());
-    debug_assert!(is_valid.is_some(), "it was part of an IP packet");
+    let length_set = outer.set_payload(protocol::UDP, parts.iter().map(|part| part.len()).sum());
+    debug_assert!(length_set.is_some(), "it was part of an IP packet");
     for part in [outer.as_bytes()].iter().chain(parts) {
         let len = packet.len();
         packet.room()[len..][..part.len()].copy_from_slice(part);

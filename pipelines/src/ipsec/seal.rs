@@ -44,9 +44,9 @@ pub fn encrypt(sa: &Outbound, underlay: &Underlay, packet: &mut Packet) {
 
 const ETHERNET_LEN: u16 = 14;
 /// The bytes between the IP header and the ciphertext, without and with UDP encapsulation.
-const HEADER_LENS: [u16; 2] = [16, 24];
-const _: () = assert!(HEADER_LENS[0] as usize == esp::HEADER_LEN);
-const _: () = assert!(HEADER_LENS[1] as usize == udp::HEADER_LEN + esp::HEADER_LEN);
+const ESP_HEADER_LENS: [u16; 2] = [16, 24];
+const _: () = assert!(ESP_HEADER_LENS[0] as usize == esp::HEADER_LEN);
+const _: () = assert!(ESP_HEADER_LENS[1] as usize == udp::HEADER_LEN + esp::HEADER_LEN);
 
 impl Outbound {
     /// The number of free bytes that [`wrap`] needs after the outer IP header.
@@ -61,22 +61,22 @@ impl Outbound {
 
     #[inline(always)]
     fn header_len(&self) -> u16 {
-        HEADER_LENS[usize::from(self.in_udp.is_some())]
+        ESP_HEADER_LENS[usize::from(self.in_udp.is_some())]
     }
 }
 
 #[inline(always)]
 fn add_esp_framing<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Reason> {
-    let start = usize::from(C::LEN + sa.header_len());
-    let payload_len = packet.len().checked_sub(start).ok_or(BAD_OFFLOAD)?;
+    let payload_at = usize::from(C::LEN + sa.header_len());
+    let payload_len = packet.len().checked_sub(payload_at).ok_or(BAD_OFFLOAD)?;
     // There is always tailroom, so only an invalid length can make this fail.
-    packet.set_len(start + encrypted_len(payload_len)).then_some(()).ok_or(BAD_OFFLOAD)?;
+    packet.set_len(payload_at + encrypted_len(payload_len)).then_some(()).ok_or(BAD_OFFLOAD)?;
     let frame = packet.data_mut();
     if sa.tunnel {
-        copy_ip_header::<C>(frame, start).ok_or(BAD_OFFLOAD)?;
+        copy_ip_header::<C>(frame, payload_at).ok_or(BAD_OFFLOAD)?;
     }
     let next_header = if sa.tunnel { C::TUNNEL_PROTOCOL } else { protocol::UDP };
-    wrap_payload(sa, frame, start, payload_len, next_header)?;
+    wrap_payload(sa, frame, payload_at, payload_len, next_header)?;
     set_outer_headers::<C>(sa.in_udp, frame).ok_or(BAD_OFFLOAD)
 }
 

@@ -26,7 +26,7 @@ const VXLAN_HEADERS_LEN: usize = carrier::UDP_VXLAN_LEN as usize;
 #[derive(Clone, Copy)]
 pub(crate) struct Segments<'p> {
     pub(crate) frame: &'p [u8],
-    pub(crate) plan: &'p Segmentation,
+    pub(crate) gso_plan: &'p Segmentation,
     pub(crate) first_index: usize,
 }
 
@@ -44,10 +44,11 @@ pub(crate) fn seal_batch(
         return None;
     }
     let tunnel_headers = *batch.data().last_chunk()?;
-    let start = batch.len().checked_sub(esp::HEADER_LEN + VXLAN_HEADERS_LEN)?;
-    let stride = esp::HEADER_LEN + encrypted_len(VXLAN_HEADERS_LEN + segments.plan.segment_len());
+    let esp_offset = batch.len().checked_sub(esp::HEADER_LEN + VXLAN_HEADERS_LEN)?;
+    let stride =
+        esp::HEADER_LEN + encrypted_len(VXLAN_HEADERS_LEN + segments.gso_plan.segment_len());
     batch.offload = Batch::offload(u16::try_from(stride).ok()?);
-    let (headers, room) = batch.room().split_at_mut_checked(start)?;
+    let (headers, room) = batch.room().split_at_mut_checked(esp_offset)?;
     match underlay.address {
         IpAddr::V4(_) => set_outer_headers::<V4>(sa.in_udp, headers)?,
         IpAddr::V6(_) => set_outer_headers::<V6>(sa.in_udp, headers)?,
@@ -67,7 +68,7 @@ pub(crate) fn seal_batch(
             encrypt_payload(sa, datagram)?;
         }
         if len - group_start < CRYPTO_GROUP_LEN * stride {
-            return batch.set_len(start + len).then_some(count);
+            return batch.set_len(esp_offset + len).then_some(count);
         }
     }
 }
@@ -78,12 +79,13 @@ pub(crate) fn seal_batch(
 fn wrap_segment(
     sa: &Outbound,
     tunnel_headers: &[u8; VXLAN_HEADERS_LEN],
-    Segments { frame, plan, first_index }: Segments<'_>,
+    Segments { frame, gso_plan, first_index }: Segments<'_>,
     index: usize,
     room: &mut [u8],
 ) -> Option<usize> {
     let (headers, inner) = room.get_mut(esp::HEADER_LEN..)?.split_first_chunk_mut()?;
-    let (inner_len, _) = plan.write(first_index + index, frame, inner, Finish::Complete).ok()?;
+    let (inner_len, _) =
+        gso_plan.write(first_index + index, frame, inner, Finish::Complete).ok()?;
     let payload_len = VXLAN_HEADERS_LEN + inner_len;
     *headers = *tunnel_headers;
     udp::Header::mut_from_prefix(headers).ok()?.0.length = u16::try_from(payload_len).ok()?.into();

@@ -34,28 +34,28 @@ const ENCAP_PORTS: UdpEncap = UdpEncap { source_port: 50_001, destination_port: 
 struct Params {
     cipher: Cipher,
     is_v6: bool,
-    in_udp: bool,
+    udp_encap: bool,
     uses_esn: bool,
-    tunnel: bool,
+    tunnel_mode: bool,
 }
 
 const DEFAULT: Params = Params {
     cipher: Cipher::Aes128Gcm,
     is_v6: false,
-    in_udp: false,
+    udp_encap: false,
     uses_esn: true,
-    tunnel: false,
+    tunnel_mode: false,
 };
 
 const PARAMS_COUNT: usize = 48;
 
 /// The SA parameters with index `number` among all combinations of cipher, IP version, UDP encapsulation, ESN and tunnel mode.
 fn nth_params(number: usize) -> Params {
-    let [is_v6, in_udp, uses_esn, tunnel] = [1, 2, 4, 8].map(|bit| (number / 3) & bit != 0);
-    Params { cipher: Cipher::ALL[number % 3], is_v6, in_udp, uses_esn, tunnel }
+    let [is_v6, udp_encap, uses_esn, tunnel_mode] = [1, 2, 4, 8].map(|bit| (number / 3) & bit != 0);
+    Params { cipher: Cipher::ALL[number % 3], is_v6, udp_encap, uses_esn, tunnel_mode }
 }
 
-fn all_pairs() -> impl Iterator<Item = (Params, SaPair)> {
+fn all_sa_pairs() -> impl Iterator<Item = (Params, SaPair)> {
     (0..PARAMS_COUNT).map(nth_params).map(|params| (params, SaPair::new(params)))
 }
 
@@ -81,15 +81,15 @@ impl SaPair {
         tables.ports.row_mut(UNDERLAY.index()).role = Role::Underlay(Arc::clone(&underlay));
         tables.ports.row_mut(PEER.index()).role = Role::Tunnel(Arc::new(tunnel));
         let spi = Spi::new(SPI).unwrap();
-        let mut inbound = Inbound::new(spi, key(params.cipher), PEER);
-        let mut outbound = Outbound::new(spi, key(params.cipher), 67);
+        let mut inbound = Inbound::new(spi, test_key(params.cipher), PEER);
+        let mut outbound = Outbound::new(spi, test_key(params.cipher), 67);
         if !params.uses_esn {
             (inbound, outbound) = (inbound.short(), outbound.short());
         }
-        if params.tunnel {
+        if params.tunnel_mode {
             outbound = outbound.in_tunnel();
         }
-        if params.in_udp {
+        if params.udp_encap {
             outbound = outbound.in_udp(ENCAP_PORTS);
         }
         tables.inbound.insert(Arc::new(inbound));
@@ -103,11 +103,11 @@ impl SaPair {
     fn vxlan_packet(&mut self, inner: &[u8], gap: u16) -> Packet {
         let source = if self.params.is_v6 { "2001:db8::12" } else { "192.0.2.12" }.parse().unwrap();
         let macs = (MacAddr([2, 0, 0, 0, 0, 12]), MacAddr([2, 0, 0, 0, 0, 11]));
-        let ends = Ends { macs, source, destination: self.underlay.address, port: 4789 };
+        let outer = Ends { macs, source, destination: self.underlay.address, port: 4789 };
         let mut packet = Packet::holding(&mut self.pool, UNDERLAY, inner).unwrap();
         let (vni, checksum) = (Vni::new(4097).unwrap(), self.underlay.checksum);
         let fields = PerPacket { vni, class: 0xb8, source_port: 50_000, checksum };
-        Template::new(&ends).unwrap().write(&mut packet, fields, gap).unwrap();
+        Template::new(&outer).unwrap().write(&mut packet, fields, gap).unwrap();
         packet
     }
 
@@ -148,8 +148,8 @@ impl SaPair {
     /// Asserts that a corrupted frame is either rejected or still decrypts to the payload of `clear`.
     fn assert_not_forged(&mut self, damaged: &[u8], clear: &[u8]) {
         if let Opened(bytes) = self.decrypt(damaged) {
-            let start = self.ip_end();
-            assert_eq!(bytes[start..], clear[start..], "{:?} {damaged:?}", self.params);
+            let ip_end = self.ip_end();
+            assert_eq!(bytes[ip_end..], clear[ip_end..], "{:?} {damaged:?}", self.params);
         }
     }
 
@@ -158,7 +158,7 @@ impl SaPair {
     }
 
     fn esp_offset(&self) -> usize {
-        self.ip_end() + if self.params.in_udp { 8 } else { 0 }
+        self.ip_end() + if self.params.udp_encap { 8 } else { 0 }
     }
 
     fn inbound(&self) -> &Inbound {
@@ -174,7 +174,7 @@ enum Outcome {
     Dropped(Reason),
 }
 
-fn key(cipher: Cipher) -> Key {
+fn test_key(cipher: Cipher) -> Key {
     let bytes: Vec<u8> = (0..32).collect();
     Key::new(cipher, &bytes[..cipher.key_length()], [0xca, 0xfe, 0xba, 0xbe]).unwrap()
 }
@@ -185,7 +185,7 @@ fn counting_bytes(len: usize) -> Vec<u8> {
 
 #[test]
 fn encrypted_packet_decrypts_to_the_original() {
-    for (params, mut pair) in all_pairs() {
+    for (params, mut pair) in all_sa_pairs() {
         for len in (0..67).chain([257, 1_434, 1_435]) {
             let (clear, sealed) = pair.clear_and_esp(&counting_bytes(len));
             assert_eq!(pair.decrypt(&sealed), Opened(clear), "{params:?}, {len} bytes");
@@ -198,7 +198,7 @@ fn encrypted_packet_decrypts_to_the_original() {
 
 #[test]
 fn esp_packet_has_the_layout_of_rfc_4303() {
-    for (params, mut pair) in all_pairs() {
+    for (params, mut pair) in all_sa_pairs() {
         pair.clear_and_esp(&[]);
         let (clear, sealed) = pair.clear_and_esp(&counting_bytes(67));
         let packet = SlicedPacket::from_ethernet(&sealed).unwrap();
@@ -213,7 +213,7 @@ fn esp_packet_has_the_layout_of_rfc_4303() {
             }
             other => panic!("no IP: {other:?}"),
         };
-        assert_eq!((protocol, class), (if params.in_udp { 17 } else { 50 }, 0xb8 >> 2));
+        assert_eq!((protocol, class), (if params.udp_encap { 17 } else { 50 }, 0xb8 >> 2));
         if let Some(TransportSlice::Udp(udp)) = packet.transport {
             assert_eq!((udp.source_port(), udp.destination_port()), (50_001, 4500));
             assert_eq!(usize::from(udp.length()), udp.payload().len() + 8);
@@ -231,20 +231,21 @@ fn esp_packet_has_the_layout_of_rfc_4303() {
         let esn_aad = [1, 0x23, 0x45, 0x67, 0, 0, 0, 0, 0, 0, 0, 2];
         let aad = if params.uses_esn { &esn_aad[..] } else { &header[..8] };
         let iv = header[8..].try_into().unwrap();
-        key(params.cipher).open(iv, aad, &mut plaintext, icv).unwrap();
+        test_key(params.cipher).open(iv, aad, &mut plaintext, icv).unwrap();
         let ip_in_ip = if params.is_v6 { 41 } else { 4 };
-        let (start, next_header) = if params.tunnel { (14, ip_in_ip) } else { (pair.ip_end(), 17) };
+        let (start, next_header) =
+            if params.tunnel_mode { (14, ip_in_ip) } else { (pair.ip_end(), 17) };
         assert_eq!(plaintext, [&clear[start..], &[1, 2, 3, 3, next_header]].concat());
     }
 }
 
 #[test]
 fn truncated_packet_is_dropped() {
-    for (params, mut pair) in all_pairs() {
+    for (params, mut pair) in all_sa_pairs() {
         let (clear, sealed) = pair.clear_and_esp(&counting_bytes(67));
         for length in 0..sealed.len() {
             // A UDP payload that is shorter than an SPI is not recognised as ESP.
-            let min_len = pair.esp_offset() + if params.in_udp { 4 } else { 0 };
+            let min_len = pair.esp_offset() + if params.udp_encap { 4 } else { 0 };
             let expected = if length < min_len { Unchanged } else { Dropped(drops::MALFORMED_ESP) };
             assert_eq!(pair.decrypt(&sealed[..length]), expected, "{params:?}, {length} bytes");
         }
@@ -256,13 +257,13 @@ fn truncated_packet_is_dropped() {
 
 #[test]
 fn bit_flip_in_the_esp_packet_is_detected() {
-    for (params, mut pair) in all_pairs() {
+    for (params, mut pair) in all_sa_pairs() {
         let (clear, sealed) = pair.clear_and_esp(&counting_bytes(67));
-        let start = pair.esp_offset();
-        for offset in start..sealed.len() {
+        let esp_start = pair.esp_offset();
+        for offset in esp_start..sealed.len() {
             let mut corrupted = sealed.clone();
             corrupted[offset] ^= 1 << (offset % 8);
-            let reason = if offset < start + 4 { drops::UNKNOWN_SPI } else { drops::BAD_ICV };
+            let reason = if offset < esp_start + 4 { drops::UNKNOWN_SPI } else { drops::BAD_ICV };
             assert_eq!(pair.decrypt(&corrupted), Dropped(reason), "{params:?}, byte {offset}");
         }
         assert_eq!(pair.decrypt(&sealed), Opened(clear), "none of them moved the window");
@@ -271,7 +272,7 @@ fn bit_flip_in_the_esp_packet_is_detected() {
 
 #[test]
 fn corrupt_outer_header_never_changes_the_payload() {
-    for (_, mut pair) in all_pairs() {
+    for (_, mut pair) in all_sa_pairs() {
         for offset in 0..pair.esp_offset() {
             let (clear, mut damaged) = pair.clear_and_esp(&counting_bytes(67));
             damaged[offset] ^= 1 << (offset % 8);
@@ -310,7 +311,7 @@ fn sequence_numbers_continue_beyond_32_bits_only_with_esn() {
     const MAX_SEQUENCE: u64 = u32::MAX as u64;
     for uses_esn in [true, false] {
         let mut pair = SaPair::new(Params { uses_esn, ..DEFAULT });
-        pair.outbound.sealed.add(MAX_SEQUENCE - 3);
+        pair.outbound.last_seq.add(MAX_SEQUENCE - 3);
         for number in MAX_SEQUENCE - 2..=MAX_SEQUENCE {
             let (clear, sealed) = pair.clear_and_esp(&[]);
             assert_eq!(pair.decrypt(&sealed), Opened(clear), "number {number}");
@@ -329,7 +330,7 @@ fn sequence_numbers_continue_beyond_32_bits_only_with_esn() {
 fn esn_is_inferred_after_sequence_gaps_smaller_than_2_to_the_32() {
     let mut pair = SaPair::new(DEFAULT);
     for (ahead, opens) in [(1 << 31, true), ((1 << 32) - 2_000, true), (1 << 32, false)] {
-        pair.outbound.sealed.add(ahead);
+        pair.outbound.last_seq.add(ahead);
         let (clear, sealed) = pair.clear_and_esp(&[]);
         let expected = if opens { Opened(clear) } else { Dropped(drops::BAD_ICV) };
         assert_eq!(pair.decrypt(&sealed), expected, "{ahead} ahead");
@@ -352,13 +353,13 @@ fn packet_on_another_worker_is_handed_to_the_sa_owner() {
 fn dummy_packet_and_bad_padding_are_dropped() {
     let mut pair = SaPair::new(DEFAULT);
     let (_, valid_frame) = pair.clear_and_esp(&[]);
-    let start = pair.esp_offset();
+    let esp_start = pair.esp_offset();
     for (number, trailer) in [(2, [0, 59]), (3, [19, 17]), (4, [255, 17])] {
         // A dummy packet (RFC 4303, 2.6), and pad lengths that exceed the payload.
         let mut plaintext = [&[7; 18][..], &trailer].concat();
         let aad = [SPI.to_be_bytes(), [0; 4], u32::to_be_bytes(number)].concat();
-        let icv = key(DEFAULT.cipher).seal([9; 8], &aad, &mut plaintext);
-        let mut frame = valid_frame[..start].to_vec();
+        let icv = test_key(DEFAULT.cipher).seal([9; 8], &aad, &mut plaintext);
+        let mut frame = valid_frame[..esp_start].to_vec();
         frame.extend([SPI, number].map(u32::to_be_bytes).concat());
         frame.extend([&[9; 8][..], &plaintext, &icv].concat());
         frame[16..18].copy_from_slice(&u16::to_be_bytes(20 + 16 + 20 + 16));

@@ -65,7 +65,7 @@ fn masquerade(
     let Some(address) = tables.disguise(segment, backend.address) else {
         return Break(Verdict::Drop(drops::SPOOFED_IP));
     };
-    let snat_entry = lookup.entry(address, MacAddr::default(), idle);
+    let snat_entry = lookup.new_entry(address, MacAddr::default(), idle);
     let inserted = if tables.host.routes_to(segment, address) {
         state.connections.insert_below_ephemeral(&snat_entry, state.tick)
     } else {

@@ -77,9 +77,9 @@ fn create_connection(
     }
     let settings = service.settings();
     let last_backend = settings.affinity.and_then(|_| state.connections.last(lookup, state.tick));
-    let mut has_clashed = false;
+    let mut has_collision = false;
     for backend in
-        service.choices([client, listener], last_backend, next_hop.is_some(), backend_mac)
+        service.backend_order([client, listener], last_backend, next_hop.is_some(), backend_mac)
     {
         let Some(mac) = mac_of(backend) else { continue };
         let connection = Connection {
@@ -98,14 +98,14 @@ fn create_connection(
                 return Continue(Some(connection));
             }
             Inserted::Known(connection) => return Continue(Some(connection)),
-            Inserted::Clash => has_clashed = true,
+            Inserted::Clash => has_collision = true,
             // The packet is dropped, and the client will retransmit it.
             Inserted::Full | Inserted::Busy => {
                 return Break(Verdict::Drop(drops::CONNECTIONS_FULL));
             }
         }
     }
-    if has_clashed {
+    if has_collision {
         return Break(Verdict::Drop(drops::TUPLE_CLASH));
     }
     state.balancing.without_backend.add(1);

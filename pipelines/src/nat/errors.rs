@@ -49,7 +49,7 @@ pub(crate) fn translate<T: Trace>(
         {
             error.rewrite(packet, &ends, &quoted);
             let client = Neighbor { segment: from.segment, address: connection.client.address };
-            let keeps_destination = ends.destination == error.ends.destination;
+            let keeps_destination = ends.destination == error.addrs.destination;
             let Some(mac) = tables.neighbors.find(client).filter(|_| keeps_destination) else {
                 if is_via_host_port(from, &connection) {
                     return Break(host_port::send_to_kernel::<T>(state, tables, from, packet));
@@ -73,7 +73,7 @@ pub(crate) fn translate<T: Trace>(
     let Some(l2) = header_mut::<ethernet::Header>(packet, 0) else { return Continue(addresses) };
     if is_for_gateway {
         l2.destination = connection.station;
-    } else if ends != error.ends {
+    } else if ends != error.addrs {
         l2.source = MacAddr::from_u64(from.gateway_mac);
     }
     Continue(MacAddresses { destination: l2.destination.to_u64(), ..addresses })
@@ -89,7 +89,7 @@ pub(crate) fn forward_external<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     let Some(error) = IcmpError::of(packet) else { return Continue(()) };
-    let Ends { source: service, destination: client } = error.quoted;
+    let Ends { source: service, destination: client } = error.inner_tuple;
     let protocol = error.inner.protocol;
     let frontend = Frontend::at(protocol, service);
     let Some(segment) = published.find(frontend).filter(|_| tables.is_entry(service.address))
@@ -111,10 +111,10 @@ pub(crate) fn forward_external<T: Trace>(
     if matches!(tables.port(port).role, Role::Tunnel(_)) {
         published::set_macs(packet, [RELAY_MAC, mac]);
     } else {
-        let ends = Ends { destination: Socket { port: 0, ..backend }, ..error.ends };
+        let outer = Ends { destination: Socket { port: 0, ..backend }, ..error.addrs };
         let client = Socket { port: source, ..client };
         let destination = client_snat::masqueraded_source(state, &connection).unwrap_or(client);
-        error.rewrite(packet, &ends, &Ends { source: backend, destination });
+        error.rewrite(packet, &outer, &Ends { source: backend, destination });
         published::set_macs(packet, [gateway.mac, mac]);
     }
     Break(Verdict::Forward(Egress { port, segment }))
@@ -128,7 +128,7 @@ fn relay_to_client(
     error: &IcmpError,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    let Ends { source: client, destination: service } = error.quoted;
+    let Ends { source: client, destination: service } = error.inner_tuple;
     match find_connection(state, from, error, client, Target::ToService(service)) {
         Some(connection) => published::send_external(tables, from, connection.station, packet),
         None => Break(Verdict::Drop(drops::NO_BACKEND)),
@@ -141,13 +141,13 @@ fn map_client_error(
     from: &Origin<'_>,
     error: &IcmpError,
 ) -> Option<(Connection, Ends, Ends)> {
-    let Ends { source: service, destination: client } = error.quoted;
+    let Ends { source: service, destination: client } = error.inner_tuple;
     let connection = find_connection(state, from, error, client, Target::ToService(service))?;
     let Connection { source, backend, .. } = connection;
-    let ends = Ends { destination: Socket { port: 0, ..backend }, ..error.ends };
+    let outer = Ends { destination: Socket { port: 0, ..backend }, ..error.addrs };
     let client = Socket { port: source, ..client };
     let destination = client_snat::masqueraded_source(state, &connection).unwrap_or(client);
-    Some((connection, ends, Ends { source: backend, destination }))
+    Some((connection, outer, Ends { source: backend, destination }))
 }
 
 /// Translates an ICMP error about a DNATed request, so that it quotes the packet as the client sent it.
@@ -157,7 +157,7 @@ fn map_backend_error(
     from: &Origin<'_>,
     error: &IcmpError,
 ) -> Option<(Connection, Ends, Ends)> {
-    let Ends { source: translated, destination: backend } = error.quoted;
+    let Ends { source: translated, destination: backend } = error.inner_tuple;
 
     let client = client_snat::original_client(
         state,
@@ -169,14 +169,14 @@ fn map_backend_error(
     );
     let target = Target::FromBackend(backend);
     let connection = find_connection(state, from, error, client.unwrap_or(translated), target)?;
-    let destination = client.map_or(error.ends.destination, |socket| Socket { port: 0, ..socket });
+    let destination = client.map_or(error.addrs.destination, |socket| Socket { port: 0, ..socket });
     let Connection { client, service, .. } = connection;
-    let source = match error.ends.source {
+    let source = match error.addrs.source {
         socket if socket.address == backend.address => Socket { port: 0, ..service },
         other => other,
     };
-    let ends = Ends { source, destination };
-    Some((connection, ends, Ends { source: client, destination: service }))
+    let outer = Ends { source, destination };
+    Some((connection, outer, Ends { source: client, destination: service }))
 }
 
 fn find_connection(

@@ -86,7 +86,7 @@ pub(crate) fn load_balance<T: Trace>(
     let Some(flow) = flow else {
         return errors::forward_external::<T>(state, tables, published, packet);
     };
-    let Ends { source: client, destination } = flow.ends;
+    let Ends { source: client, destination } = flow.tuple;
     let frontend = Frontend::at(flow.protocol(), destination);
     let Some(segment) = published.find(frontend).filter(|_| tables.is_entry(destination.address))
     else {
@@ -98,7 +98,7 @@ pub(crate) fn load_balance<T: Trace>(
     }
     let services = segment_row.and_then(|row| row.services.as_deref());
     let find_service = || services.and_then(|services| services.published(frontend));
-    let lookup = flow.lookup(segment, client, Target::ToService(destination));
+    let lookup = flow.ct_key(segment, client, Target::ToService(destination));
     // Replies go to the next hop that the request came from.
     let next_hop = header_mut::<ethernet::Header>(packet, 0).map(|l2| l2.source);
     let event = Event::of(flow.tcp_flags, true);
@@ -115,7 +115,7 @@ pub(crate) fn load_balance<T: Trace>(
     state.connections.track_address(&connection, state.tick);
     let (egress, to) = (Egress { port, segment }, tables.port(port));
     too_big::answer::<T>(state, from, (egress, to), packet)?;
-    let mut ends = flow.ends;
+    let mut ends = flow.tuple;
     if matches!(to.role, Role::Tunnel(_)) {
         set_macs(packet, [RELAY_MAC, mac]);
         mss::clamp::<T>(state, from.port, to, packet);
@@ -129,9 +129,9 @@ pub(crate) fn load_balance<T: Trace>(
     if let Some(fragment) = fragment
         && let Some(l2) = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
-        let (ends, verdict) = (ends.without_ports(), Some(Verdict::Forward(egress)));
+        let (addrs, verdict) = (ends.without_ports(), Some(Verdict::Forward(egress)));
         let translation =
-            fragments::Translation { ends, l2, is_hairpin: false, first_payload_len: 0, verdict };
+            fragments::Translation { addrs, l2, is_hairpin: false, first_payload_len: 0, verdict };
         state.fragments.record_first(SegmentId::NONE, &fragment, translation, state.now);
     }
     Break(Verdict::Forward(egress))
@@ -153,7 +153,7 @@ fn translate_later_fragment(
         _ => return Continue(()),
     };
     let Some(verdict) = translation.verdict else { return Continue(()) };
-    rewrite(packet, &fragment.headers, &fragment.ends, &translation.ends);
+    rewrite(packet, &fragment.headers, &fragment.addrs, &translation.addrs);
     if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         *l2 = translation.l2;
     }
@@ -184,9 +184,9 @@ pub(crate) fn receive_relayed<T: Trace>(
     flow: Flow,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    let Ends { source, destination } = flow.ends;
+    let Ends { source, destination } = flow.tuple;
     if addresses.destination == RELAY_MAC.to_u64() {
-        let lookup = flow.lookup(from.segment, destination, Target::ToService(source));
+        let lookup = flow.ct_key(from.segment, destination, Target::ToService(source));
         let Some(entry) = state.connections.find(&lookup, state.tick) else {
             // The entry may just have been aborted here too. Still relay the RST, because the client may not answer this host's own reset
             // probe.
@@ -200,7 +200,7 @@ pub(crate) fn receive_relayed<T: Trace>(
         return send_external(tables, from, entry.connection.station, packet);
     }
     let frontend = Frontend::at(flow.protocol(), destination);
-    let lookup = flow.lookup(from.segment, source, Target::ToService(destination));
+    let lookup = flow.ct_key(from.segment, source, Target::ToService(destination));
     let (event, chosen_mac) =
         (Event::of(flow.tcp_flags, true), MacAddr::from_u64(addresses.destination));
     let request =
@@ -217,8 +217,8 @@ pub(crate) fn receive_relayed<T: Trace>(
     };
     state.connections.track_address(&connection, state.tick);
     let client = client_snat::source_for_backend(state, tables, &connection, event)?;
-    let ends = Ends { source: client, destination: connection.backend };
-    apply_translation::<T>(state, &connection, flow, ends, packet);
+    let tuple = Ends { source: client, destination: connection.backend };
+    apply_translation::<T>(state, &connection, flow, tuple, packet);
     set_macs(packet, [MacAddr::from_u64(from.gateway_mac), connection.station]);
     Continue(MacAddresses { destination: connection.station.to_u64(), ..addresses })
 }
@@ -232,13 +232,13 @@ pub(crate) fn translate_reply<T: Trace>(
     flow: Flow,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    let ends = Ends { source: connection.service, destination: connection.client };
+    let tuple = Ends { source: connection.service, destination: connection.client };
     state.connections.track_address(connection, state.tick);
     let path = reply_path(tables, from, connection);
     if let Some((egress, _)) = path {
         too_big::answer::<T>(state, from, (egress, tables.port(egress.port)), packet)?;
     }
-    apply_translation::<T>(state, connection, flow, ends, packet);
+    apply_translation::<T>(state, connection, flow, tuple, packet);
     if let Some(port) = tables.peer_at(connection.service.address) {
         mss::clamp::<T>(state, from.port, tables.port(port), packet);
     } else if let Some((egress, _)) = path {

@@ -38,7 +38,7 @@ pub(crate) fn reject_client<T: Trace>(
     let (reply, event) = match flow.protocol() {
         protocol::TCP => (reset::answer(packet, &flow.headers), TraceEvent::Reset),
         _ => {
-            let (destination, cause) = (flow.ends.destination.address.into(), IcmpCause::NoPort);
+            let (destination, cause) = (flow.tuple.destination.address.into(), IcmpCause::NoPort);
             (error::answer(from, Some(destination), cause, packet), TraceEvent::Returned(cause))
         }
     };

@@ -69,7 +69,7 @@ pub(crate) fn track_request<T: Trace>(
         translate_client_error(state, from, entry, packet);
         return Continue(());
     };
-    let Ends { source, destination: remote } = flow.ends;
+    let Ends { source, destination: remote } = flow.tuple;
     let (segment, protocol, client) =
         (from.segment, flow.headers.protocol, entry.client_key(from, source));
     let lookup = SnatLookup { segment, protocol, own: client, remote };
@@ -82,9 +82,9 @@ pub(crate) fn track_request<T: Trace>(
         None => insert_return_path(state, tables, &lookup, entry, source.address)?,
     };
     state.connections.track_address(&connection, state.tick);
-    let ends = Ends { source: connection.service, ..flow.ends };
-    state.tell::<T>(|| TraceEvent::Masqueraded { old: flow.ends, new: ends });
-    rewrite(packet, &flow.headers, &flow.ends, &ends);
+    let ends = Ends { source: connection.service, ..flow.tuple };
+    state.tell::<T>(|| TraceEvent::Masqueraded { old: flow.tuple, new: ends });
+    rewrite(packet, &flow.headers, &flow.tuple, &ends);
     Continue(())
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn source_port_may_clash(
 ) -> bool {
     // The packet may be an ICMP error that quotes a tracked connection, so it needs a conntrack lookup.
     let SnatPacketKind::Flow(flow, _) = SnatPacketKind::of(packet) else { return true };
-    let (Ends { source, destination: remote }, protocol) = (flow.ends, flow.headers.protocol);
+    let (Ends { source, destination: remote }, protocol) = (flow.tuple, flow.headers.protocol);
     let lookup = SnatLookup { segment: from.segment, protocol, own: source, remote };
     let may_connect = protocol != protocol::TCP || flow.tcp_flags & (SYN | ACK) == SYN;
     SNAT_PORTS.contains(&source.port) && from.has_health_checks()
@@ -118,7 +118,7 @@ fn insert_return_path(
     if !tables.admits(Neighbor { segment, address: client.address }) {
         return Break(Verdict::Drop(drops::CLIENT_LIMIT));
     }
-    let connection = lookup.entry(address, entry.to_mac(), IdleTimeout::of(protocol));
+    let connection = lookup.new_entry(address, entry.to_mac(), IdleTimeout::of(protocol));
     match state.count(state.connections.insert_below_ephemeral(&connection, state.tick)) {
         Inserted::New(connection) | Inserted::Known(connection) => Continue(connection),
         Inserted::Clash | Inserted::Full | Inserted::Busy => {
@@ -135,12 +135,13 @@ fn translate_client_error(
     packet: &mut Packet,
 ) -> Option<()> {
     let error = IcmpError::of(packet)?;
-    let (remote, client) = (error.quoted.source, entry.client_key(from, error.quoted.destination));
+    let (remote, client) =
+        (error.inner_tuple.source, entry.client_key(from, error.inner_tuple.destination));
     let lookup =
         SnatLookup { segment: from.segment, protocol: error.inner.protocol, own: client, remote };
     let mapped_source =
         state.connections.outward(&lookup, SnatAddress::Own, state.tick)?.connection.service;
-    error.rewrite(packet, &error.ends, &Ends { destination: mapped_source, ..error.quoted });
+    error.rewrite(packet, &error.addrs, &Ends { destination: mapped_source, ..error.inner_tuple });
     Some(())
 }
 
@@ -192,25 +193,25 @@ fn translate_reply<T: Trace>(
     };
     match packet_kind {
         SnatPacketKind::Flow(flow, fragment) => {
-            let Some((hit, client, entry)) = find_reply(flow.headers.protocol, flow.ends) else {
+            let Some((hit, client, entry)) = find_reply(flow.headers.protocol, flow.tuple) else {
                 return Continue(());
             };
             hit.note(Event::of(flow.tcp_flags, false), state.tick);
             state.connections.track_address(&hit.connection, state.tick);
             let adjacency = reply_path(tables, from, sender, entry)?;
             snat::enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
-            let ends = Ends { destination: client, ..flow.ends };
+            let ends = Ends { destination: client, ..flow.tuple };
             snat::apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
         }
         SnatPacketKind::LaterFragment(_) => Continue(()),
         SnatPacketKind::Other => {
             let Some(error) = IcmpError::of(packet) else { return Continue(()) };
             let Some((_, client, entry)) =
-                find_reply(error.inner.protocol, error.quoted.reversed())
+                find_reply(error.inner.protocol, error.inner_tuple.reversed())
             else {
                 return Continue(());
             };
-            error.rewrite(packet, &error.ends, &Ends { source: client, ..error.quoted });
+            error.rewrite(packet, &error.addrs, &Ends { source: client, ..error.inner_tuple });
             snat::forward_to(&reply_path(tables, from, sender, entry)?, packet)
         }
     }

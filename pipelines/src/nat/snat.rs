@@ -43,7 +43,7 @@ fn translatable_flow(packet: &Packet, headers: Headers) -> Option<Flow> {
     match headers.protocol {
         protocol::TCP | protocol::UDP => Flow::read(packet, headers),
         protocol::ICMP | protocol::ICMPV6 => {
-            Some(Flow { headers, ends: Ends::of_echo(packet.data(), &headers)?, tcp_flags: 0 })
+            Some(Flow { headers, tuple: Ends::of_echo(packet.data(), &headers)?, tcp_flags: 0 })
         }
         // SCTP's ports cannot be rewritten, since its checksum covers the whole packet.
         _ => None,
@@ -110,19 +110,19 @@ pub fn leave<T: Trace>(
             state.connections.track_address(&connection, state.tick);
             let adjacency = exit.adjacency();
             enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
-            let ends = Ends { source: connection.service, ..flow.ends };
+            let ends = Ends { source: connection.service, ..flow.tuple };
             apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
         }
         SnatPacketKind::LaterFragment(fragment) => {
             translate_later_fragment(state, from, &fragment, packet)
         }
         SnatPacketKind::Other => {
-            let Some((error, connection)) = outbound_error(state, from, packet) else {
+            let Some((error, connection)) = match_outbound_error(state, from, packet) else {
                 return Break(Verdict::Drop(drops::NO_ROUTE));
             };
             let snat_socket = connection.service;
-            let ends = Ends { source: Socket { port: 0, ..snat_socket }, ..error.ends };
-            error.rewrite(packet, &ends, &Ends { destination: snat_socket, ..error.quoted });
+            let outer = Ends { source: Socket { port: 0, ..snat_socket }, ..error.addrs };
+            error.rewrite(packet, &outer, &Ends { destination: snat_socket, ..error.inner_tuple });
             forward_to(&exit.adjacency(), packet)
         }
     }
@@ -138,8 +138,8 @@ pub(crate) fn snat_if_needed<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     let needs_snat = match SnatPacketKind::of(packet) {
-        SnatPacketKind::Flow(Flow { headers: Headers { protocol, .. }, ends, .. }, _) => {
-            let Ends { source: endpoint, destination: remote } = ends;
+        SnatPacketKind::Flow(Flow { headers: Headers { protocol, .. }, tuple, .. }, _) => {
+            let Ends { source: endpoint, destination: remote } = tuple;
             let lookup = SnatLookup { segment: from.segment, protocol, own: endpoint, remote };
             // Send packets that a peer would mistake for this host's VXLAN to the SNAT path too, because it drops them.
             mimics_tunnel_packet(tables, protocol, remote)
@@ -148,8 +148,8 @@ pub(crate) fn snat_if_needed<T: Trace>(
         SnatPacketKind::LaterFragment(fragment) => has_first_fragment(state, from, &fragment),
         // A first fragment may hide the VXLAN port behind extension headers.
         SnatPacketKind::Other => match Fragment::of_any_protocol(packet) {
-            Some(first) => tables.peers.find(first.ends.destination.address).is_some(),
-            None => outbound_error(state, from, packet).is_some(),
+            Some(first) => tables.peers.find(first.addrs.destination.address).is_some(),
+            None => match_outbound_error(state, from, packet).is_some(),
         },
     };
     if needs_snat { leave::<T>(state, tables, from, exit, packet) } else { Continue(()) }
@@ -164,7 +164,7 @@ fn find_or_create(
     flow: Flow,
     packet: &Packet,
 ) -> Step<Connection> {
-    let Ends { source: endpoint, destination: remote } = flow.ends;
+    let Ends { source: endpoint, destination: remote } = flow.tuple;
     let (segment, protocol) = (from.segment, flow.headers.protocol);
     let lookup = SnatLookup { segment, protocol, own: endpoint, remote };
     let mac = ethernet_header(packet).map_or(MacAddr([0; 6]), |l2| l2.source);
@@ -182,7 +182,7 @@ fn find_or_create(
     if !tables.admits(Neighbor { segment, address: endpoint.address }) {
         return Break(Verdict::Drop(drops::CLIENT_LIMIT));
     }
-    let connection = lookup.entry(service.address, mac, IdleTimeout::of(protocol));
+    let connection = lookup.new_entry(service.address, mac, IdleTimeout::of(protocol));
     match state.count(state.connections.insert_outward(&connection, SnatAddress::Own, state.tick)) {
         Inserted::New(connection) | Inserted::Known(connection) => Continue(connection),
         Inserted::Clash | Inserted::Full | Inserted::Busy => {
@@ -215,13 +215,13 @@ fn mimics_tunnel_packet(tables: &Tables, protocol: u8, remote: Socket) -> bool {
 }
 
 /// Parses an endpoint's ICMP error about an inbound packet, and finds that packet's connection.
-fn outbound_error(
+fn match_outbound_error(
     state: &WorkerState,
     from: &Origin<'_>,
     packet: &Packet,
 ) -> Option<(IcmpError, Connection)> {
     let error = IcmpError::of(packet)?;
-    let Ends { source: remote, destination: endpoint } = error.quoted;
+    let Ends { source: remote, destination: endpoint } = error.inner_tuple;
     let lookup =
         SnatLookup { segment: from.segment, protocol: error.inner.protocol, own: endpoint, remote };
     Some((error, find_outbound(state, &lookup)?.connection))
@@ -244,7 +244,7 @@ pub fn arrive<T: Trace>(
 ) -> Step {
     match SnatPacketKind::of(packet) {
         SnatPacketKind::Flow(flow, fragment) => {
-            let Ends { source: remote, destination: translated } = flow.ends;
+            let Ends { source: remote, destination: translated } = flow.tuple;
             let protocol = flow.headers.protocol;
             let entry =
                 state.connections.inward(protocol, remote, (translated, snat_address), state.tick);
@@ -252,7 +252,7 @@ pub fn arrive<T: Trace>(
             entry.note(Event::of(flow.tcp_flags, false), state.tick);
             let connection = entry.connection;
             let adjacency = endpoint_adjacency::<T>(state, tables, from, &connection, packet)?;
-            let ends = Ends { destination: connection.backend, ..flow.ends };
+            let ends = Ends { destination: connection.backend, ..flow.tuple };
             apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
         }
         SnatPacketKind::LaterFragment(fragment) => {
@@ -260,7 +260,7 @@ pub fn arrive<T: Trace>(
         }
         SnatPacketKind::Other => {
             let Some(error) = IcmpError::of(packet) else { return Continue(()) };
-            let Ends { source: translated, destination: remote } = error.quoted;
+            let Ends { source: translated, destination: remote } = error.inner_tuple;
             let protocol = error.inner.protocol;
             let entry =
                 state.connections.inward(protocol, remote, (translated, snat_address), state.tick);
@@ -269,8 +269,8 @@ pub fn arrive<T: Trace>(
             };
             let adjacency = endpoint_adjacency::<T>(state, tables, from, &connection, packet)?;
             let endpoint = connection.backend;
-            let ends = Ends { destination: Socket { port: 0, ..endpoint }, ..error.ends };
-            error.rewrite(packet, &ends, &Ends { source: endpoint, ..error.quoted });
+            let outer = Ends { destination: Socket { port: 0, ..endpoint }, ..error.addrs };
+            error.rewrite(packet, &outer, &Ends { source: endpoint, ..error.inner_tuple });
             forward_to(&adjacency, packet)
         }
     }
@@ -319,9 +319,9 @@ pub(super) fn enforce_mtu<T: Trace>(
     adjacency: &Adjacency,
     packet: &mut Packet,
 ) -> Step {
-    let to = tables.port(adjacency.egress.port);
-    too_big::answer::<T>(state, from, (adjacency.egress, to), packet)?;
-    mss::clamp_if_mtus_differ::<T>(state, from.port, to, packet);
+    let out_port = tables.port(adjacency.egress.port);
+    too_big::answer::<T>(state, from, (adjacency.egress, out_port), packet)?;
+    mss::clamp_if_mtus_differ::<T>(state, from.port, out_port, packet);
     Continue(())
 }
 
@@ -336,13 +336,13 @@ pub(super) fn apply_translation<T: Trace>(
     adjacency: &Adjacency,
     packet: &mut Packet,
 ) -> Step {
-    state.tell::<T>(|| TraceEvent::Masqueraded { old: flow.ends, new: ends });
-    rewrite(packet, &flow.headers, &flow.ends, &ends);
+    state.tell::<T>(|| TraceEvent::Masqueraded { old: flow.tuple, new: ends });
+    rewrite(packet, &flow.headers, &flow.tuple, &ends);
     let step = forward_to(adjacency, packet);
     if let (Some(fragment), Some(l2)) = (fragment, ethernet_header(packet)) {
-        let (ends, verdict) = (ends.without_ports(), Some(adjacency.verdict()));
+        let (addrs, verdict) = (ends.without_ports(), Some(adjacency.verdict()));
         let translation =
-            fragments::Translation { ends, l2, is_hairpin: false, first_payload_len: 0, verdict };
+            fragments::Translation { addrs, l2, is_hairpin: false, first_payload_len: 0, verdict };
         state.fragments.record_first(
             fragment_key_segment(from.segment),
             &fragment,
@@ -374,7 +374,7 @@ pub(super) fn translate_later_fragment(
         Some(FragmentState::Waiting) => return Break(Verdict::Handoff(state.worker)),
         _ => return Break(Verdict::Drop(drops::EARLY_FRAGMENT)),
     };
-    rewrite(packet, &fragment.headers, &fragment.ends, &translation.ends);
+    rewrite(packet, &fragment.headers, &fragment.addrs, &translation.addrs);
     decrement_ttl(packet);
     if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         *l2 = translation.l2;

@@ -117,10 +117,10 @@ fn translate_error_or_fragment<T: Trace>(
     };
     let is_for_gateway = addresses.destination == from.gateway_mac;
     let may_be_reply = services
-        .has_backend_at(fragment.headers.protocol, fragment.ends.source.address)
+        .has_backend_at(fragment.headers.protocol, fragment.addrs.source.address)
         && !is_remote(tables, from, addresses.destination);
     if fragment.headers.l4.is_none() {
-        let needs_nat = is_for_gateway && services.is_vip(fragment.ends.destination.address)
+        let needs_nat = is_for_gateway && services.is_vip(fragment.addrs.destination.address)
             || published::is_relayed(from, addresses);
         return translate_later_fragment(
             state,
@@ -141,10 +141,10 @@ fn translate_error_or_fragment<T: Trace>(
     if (is_for_gateway || may_be_reply || verdict.is_some() || state.translated.is_some())
         && let Some(l2) = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
-        let ends = Ends::read(packet.data(), &fragment.headers).unwrap_or(flow.ends);
+        let tuple = Ends::read(packet.data(), &fragment.headers).unwrap_or(flow.tuple);
         let is_hairpin = matches!(step, Break(Verdict::Reply(_)));
         let translation = fragments::Translation {
-            ends: ends.without_ports(),
+            addrs: tuple.without_ports(),
             l2,
             is_hairpin,
             first_payload_len: 0,
@@ -166,8 +166,8 @@ fn translate_later_fragment(
     may_be_reply: bool,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    let can_wait = matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_));
-    let quota_port = (can_wait && (needs_nat || may_be_reply)).then_some(from.id);
+    let can_queue = matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_));
+    let quota_port = (can_queue && (needs_nat || may_be_reply)).then_some(from.id);
     let translation = match state.fragments.find(from.segment, &fragment, quota_port, state.now) {
         Some(FragmentState::Translated(translation)) if translation.overlaps_first(&fragment) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
@@ -179,7 +179,7 @@ fn translate_later_fragment(
         }
         None | Some(FragmentState::Lost) => return Continue(addresses),
     };
-    rewrite(packet, &fragment.headers, &fragment.ends, &translation.ends);
+    rewrite(packet, &fragment.headers, &fragment.addrs, &translation.addrs);
     if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         *l2 = translation.l2;
     }
@@ -214,8 +214,8 @@ fn translate_request<T: Trace>(
     flow: Flow,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    let Ends { source: client, destination } = flow.ends;
-    let lookup = flow.lookup(from.segment, client, Target::ToService(destination));
+    let Ends { source: client, destination } = flow.tuple;
+    let lookup = flow.ct_key(from.segment, client, Target::ToService(destination));
     let listener = Listener { protocol: flow.protocol(), socket: destination };
     let event = Event::of(flow.tcp_flags, true);
     // A hairpin reply goes to the VIP at the client's source port. If a service covers that port, the reply could be mistaken for a
@@ -239,8 +239,8 @@ fn translate_request<T: Trace>(
     let Connection { source, service, backend, station: mac, .. } = connection;
     // A hairpinned packet needs SNAT, since a host discards packets from its own address.
     let source_ip = if is_source_mac(mac) { service.address } else { client.address };
-    let ends = Ends { source: Socket { address: source_ip, port: source }, destination: backend };
-    apply_translation::<T>(state, &connection, flow, ends, packet);
+    let tuple = Ends { source: Socket { address: source_ip, port: source }, destination: backend };
+    apply_translation::<T>(state, &connection, flow, tuple, packet);
     if is_source_mac(mac) {
         return hairpin_to_sender(from, packet);
     }
@@ -261,7 +261,7 @@ fn translate_reply<T: Trace>(
     flow: Flow,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    let Ends { source: backend, destination } = flow.ends;
+    let Ends { source: backend, destination } = flow.tuple;
     let event = Event::of(flow.tcp_flags, false);
 
     let client = client_snat::original_client(
@@ -273,7 +273,7 @@ fn translate_reply<T: Trace>(
         Some(event),
     );
     let lookup =
-        flow.lookup(from.segment, client.unwrap_or(destination), Target::FromBackend(backend));
+        flow.ct_key(from.segment, client.unwrap_or(destination), Target::FromBackend(backend));
     let entry = state.find(&lookup);
     let ended_entry = || abort::ended_connection(state, from, &lookup);
     if let Some(connection) = entry.map(|entry| entry.connection).or_else(ended_entry) {
@@ -293,8 +293,8 @@ fn translate_reply<T: Trace>(
         if mac.is_none() && !is_via_host_port(from, &connection) {
             return published::translate_reply::<T>(state, tables, from, &connection, flow, packet);
         }
-        let ends = Ends { source: connection.service, destination: connection.client };
-        apply_translation::<T>(state, &connection, flow, ends, packet);
+        let tuple = Ends { source: connection.service, destination: connection.client };
+        apply_translation::<T>(state, &connection, flow, tuple, packet);
         let Some(mac) = mac else {
             published::set_macs(packet, [RELAY_MAC, MacAddr::from_u64(from.gateway_mac)]);
             return Break(host_port::send_to_kernel::<T>(state, tables, from, packet));
@@ -305,8 +305,8 @@ fn translate_reply<T: Trace>(
     let Some(entry) = find_hairpin(state, from, &flow) else { return Continue(addresses) };
     entry.note(event, state.tick);
     let connection = entry.connection;
-    let ends = Ends { source: connection.service, destination: connection.client };
-    apply_translation::<T>(state, &connection, flow, ends, packet);
+    let tuple = Ends { source: connection.service, destination: connection.client };
+    apply_translation::<T>(state, &connection, flow, tuple, packet);
     hairpin_to_sender(from, packet)
 }
 
@@ -320,9 +320,9 @@ pub(super) fn is_via_host_port(from: &Origin<'_>, connection: &Connection) -> bo
 /// Finds the hairpin connection (from a backend to itself through a VIP) to which this packet is a reply.
 #[inline(never)]
 fn find_hairpin<'s>(state: &'s WorkerState, from: &Origin<'_>, flow: &Flow) -> Option<Found<'s>> {
-    let Ends { source: backend, destination } = flow.ends;
+    let Ends { source: backend, destination } = flow.tuple;
     let client = Socket { port: destination.port, ..backend };
-    let entry = state.find(&flow.lookup(from.segment, client, Target::FromBackend(backend)))?;
+    let entry = state.find(&flow.ct_key(from.segment, client, Target::FromBackend(backend)))?;
     (entry.connection.service.address == destination.address).then_some(entry)
 }
 
@@ -346,8 +346,8 @@ fn translate_bridged<T: Trace>(
     flow: Flow,
     packet: &mut Packet,
 ) -> Step {
-    let Ends { source, destination } = flow.ends;
-    let lookup = flow.lookup(from.segment, destination, Target::FromBackend(source));
+    let Ends { source, destination } = flow.tuple;
+    let lookup = flow.ct_key(from.segment, destination, Target::FromBackend(source));
     // If the client has moved to another host, that host translates the reply.
     let has_moved = || !tables.peers.is_empty() && is_remote(tables, from, addresses.destination);
     if let Some(entry) = state.find(&lookup) {
@@ -356,9 +356,9 @@ fn translate_bridged<T: Trace>(
         }
         entry.note(Event::of(flow.tcp_flags, false), state.tick);
         let connection = entry.connection;
-        let ends = Ends { source: connection.service, destination: connection.client };
-        if ends != flow.ends {
-            apply_translation::<T>(state, &connection, flow, ends, packet);
+        let tuple = Ends { source: connection.service, destination: connection.client };
+        if tuple != flow.tuple {
+            apply_translation::<T>(state, &connection, flow, tuple, packet);
         }
         if !connection.is_direct()
             && let Some(l2) = header_mut::<ethernet::Header>(packet, 0)
@@ -369,7 +369,7 @@ fn translate_bridged<T: Trace>(
     }
     if flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
         // A direct connection may reuse the addresses and ports of a load-balanced connection that has ended.
-        let reply_lookup = flow.lookup(from.segment, source, Target::FromBackend(destination));
+        let reply_lookup = flow.ct_key(from.segment, source, Target::FromBackend(destination));
         state.connections.forget_ended(&reply_lookup, state.tick);
     } else if abort::ended_connection(state, from, &lookup).is_some() && !has_moved() {
         return Break(abort::reset_or_drop::<T>(state, from, &flow, packet));
@@ -401,8 +401,8 @@ fn track_direct<T: Trace>(
     flow: Flow,
     packet: &mut Packet,
 ) -> Step {
-    let Ends { source: client, destination: backend } = flow.ends;
-    let lookup = flow.lookup(from.segment, client, Target::ToService(backend));
+    let Ends { source: client, destination: backend } = flow.tuple;
+    let lookup = flow.ct_key(from.segment, client, Target::ToService(backend));
     let connection = match state.find(&lookup) {
         Some(entry) => {
             entry.note(Event::of(flow.tcp_flags, true), state.tick);
@@ -431,8 +431,8 @@ fn track_direct<T: Trace>(
     };
     if connection.source != client.port {
         let source = Socket { port: connection.source, ..client };
-        let ends = Ends { source, destination: backend };
-        apply_translation::<T>(state, &connection, flow, ends, packet);
+        let tuple = Ends { source, destination: backend };
+        apply_translation::<T>(state, &connection, flow, tuple, packet);
     }
     Continue(())
 }
@@ -449,14 +449,14 @@ pub(crate) fn apply_translation<T: Trace>(
     let Connection { service, backend, .. } = *connection;
     state.tell::<T>(|| TraceEvent::Balanced { service, backend });
     let l2 = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2);
-    rewrite(packet, &flow.headers, &flow.ends, &ends);
-    state.translated = l2.map(|l2| Translated { headers: flow.headers, l2, old_ends: flow.ends });
+    rewrite(packet, &flow.headers, &flow.tuple, &ends);
+    state.translated = l2.map(|l2| Translated { headers: flow.headers, l2, old_tuple: flow.tuple });
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct Flow {
     pub(crate) headers: Headers,
-    pub(crate) ends: Ends,
+    pub(crate) tuple: Ends,
     /// The TCP flags; zero for other protocols.
     pub(crate) tcp_flags: u8,
 }
@@ -470,7 +470,7 @@ impl Flow {
 
     #[inline(always)]
     pub(crate) fn read(packet: &Packet, headers: Headers) -> Option<Self> {
-        let ends = Ends::read(packet.data(), &headers)?;
+        let tuple = Ends::read(packet.data(), &headers)?;
         let tcp_flags = match headers.protocol {
             protocol::TCP => {
                 let segment = packet.data().get(headers.l4?..)?;
@@ -478,7 +478,7 @@ impl Flow {
             }
             _ => 0,
         };
-        Some(Self { headers, ends, tcp_flags })
+        Some(Self { headers, tuple, tcp_flags })
     }
 
     #[inline(always)]
@@ -487,7 +487,7 @@ impl Flow {
     }
 
     #[inline(always)]
-    pub(crate) fn lookup(&self, segment: SegmentId, client: Socket, target: Target) -> Lookup {
+    pub(crate) fn ct_key(&self, segment: SegmentId, client: Socket, target: Target) -> Lookup {
         Lookup { segment, protocol: self.protocol(), client, way: target }
     }
 }

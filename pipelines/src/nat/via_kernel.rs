@@ -45,15 +45,15 @@ pub fn enter<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     let Some(parsed) = NatPacket::of(packet) else { return Continue(()) };
-    let target = parsed.ends().destination.address;
-    let (Some(slot), Some(exit)) = (Frontend::slot_of(target), &tables.exit) else {
+    let dest_ip = parsed.tuple().destination.address;
+    let (Some(slot), Some(exit)) = (Frontend::slot_of(dest_ip), &tables.exit) else {
         return Continue(());
     };
-    let Some((published, entry)) = tables.published.as_deref().zip(tables.host.entry_for(target))
+    let Some((published, entry)) = tables.published.as_deref().zip(tables.host.entry_for(dest_ip))
     else {
         return Break(Verdict::Drop(drops::NO_BACKEND));
     };
-    if slot == 0 && entry.address != target {
+    if slot == 0 && entry.address != dest_ip {
         parsed.set_destination(entry.address, packet);
     }
     match published::load_balance::<T>(state, tables, published, from, packet) {
@@ -95,9 +95,9 @@ pub(crate) fn balance_at_vip<T: Trace>(
         (fragment, Fragment::of(packet), verdict)
         && let Some(l2) = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
-        let (ends, verdict) = (translated.ends, Some(verdict));
+        let (addrs, verdict) = (translated.addrs, Some(verdict));
         let translation =
-            Translation { ends, l2, is_hairpin: false, first_payload_len: 0, verdict };
+            Translation { addrs, l2, is_hairpin: false, first_payload_len: 0, verdict };
         state.fragments.record_first(from.segment, &fragment, translation, state.now);
     }
     Break(verdict)
@@ -127,13 +127,13 @@ pub(crate) fn end_superseded_connection(
     from: &Origin<'_>,
     packet: &Packet,
 ) -> Option<bool> {
-    let (flow, services) = Flow::of(packet).zip(from.services).filter(|_| !probe::is_running())?;
-    let Ends { source: client, destination: socket } = flow.ends;
+    let (flow, services) = Flow::of(packet).zip(from.services).filter(|_| !probe::is_probing())?;
+    let Ends { source: client, destination: socket } = flow.tuple;
     let is_to_backend = services.has_backend(Listener { protocol: flow.protocol(), socket });
     if is_to_backend || !state.connections.is_translated(socket.address, state.tick) {
         return None;
     }
-    let reply_lookup = flow.lookup(from.segment, client, Target::FromBackend(socket));
+    let reply_lookup = flow.ct_key(from.segment, client, Target::FromBackend(socket));
     state.connections.forget_ended(&reply_lookup, state.tick);
     let entry = state.connections.find(&reply_lookup, state.tick)?;
     tables.is_entry(entry.connection.service.address).then(|| entry.end())
@@ -171,9 +171,9 @@ impl NatPacket {
         }
     }
 
-    fn ends(&self) -> Ends {
+    fn tuple(&self) -> Ends {
         match self {
-            Self::Packet(_, ends) | Self::Error(IcmpError { ends, .. }) => *ends,
+            Self::Packet(_, addrs) | Self::Error(IcmpError { addrs, .. }) => *addrs,
         }
     }
 
@@ -181,7 +181,7 @@ impl NatPacket {
     fn request_target(&self) -> (u8, Socket) {
         match self {
             Self::Packet(headers, ends) => (headers.protocol, ends.destination),
-            Self::Error(error) => (error.inner.protocol, error.quoted.source),
+            Self::Error(error) => (error.inner.protocol, error.inner_tuple.source),
         }
     }
 
@@ -189,14 +189,14 @@ impl NatPacket {
     fn reply_source(&self) -> (u8, Socket) {
         match self {
             Self::Packet(headers, ends) => (headers.protocol, ends.source),
-            Self::Error(error) => (error.inner.protocol, error.quoted.destination),
+            Self::Error(error) => (error.inner.protocol, error.inner_tuple.destination),
         }
     }
 
     fn set_destination(self, address: Address, packet: &mut Packet) {
-        let map_ends =
+        let map_tuple =
             |ends: Ends| Ends { destination: Socket { address, ..ends.destination }, ..ends };
-        self.change(map_ends, packet);
+        self.change(map_tuple, packet);
     }
 
     fn set_source(self, address: Address, packet: &mut Packet) {
@@ -209,8 +209,8 @@ impl NatPacket {
             Self::Packet(_, ends) if change(ends) == ends => {}
             Self::Packet(headers, ends) => rewrite(packet, &headers, &ends, &change(ends)),
             Self::Error(error) => {
-                let quoted = change(error.quoted.reversed()).reversed();
-                error.rewrite(packet, &change(error.ends), &quoted);
+                let quoted = change(error.inner_tuple.reversed()).reversed();
+                error.rewrite(packet, &change(error.addrs), &quoted);
             }
         }
     }

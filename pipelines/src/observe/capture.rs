@@ -68,7 +68,7 @@ pub struct Recorder {
     spec: CaptureSpec,
     records: Producer<Record>,
     bytes: Producer<u8>,
-    missed: Arc<[Counter]>,
+    missed_by_port: Arc<[Counter]>,
     /// The record of the frame being processed, until its verdict is known. Its bytes are already in the ring, since the pipeline may
     /// modify them.
     current: Option<Record>,
@@ -94,11 +94,17 @@ impl CaptureSpec {
     /// them.
     pub fn recorder(self, bytes: usize) -> (Recorder, Recording) {
         let (records, bytes) = (ring(bytes / BYTES_PER_RECORD, BLANK_RECORD), ring(bytes, 0));
-        let missed: Arc<[Counter]> = (0..PORT_COUNT).map(|_| Counter::default()).collect();
-        let recording =
-            Recording { records: records.1, bytes: bytes.1, missed_by_port: Arc::clone(&missed) };
+        let missed_by_port: Arc<[Counter]> = (0..PORT_COUNT).map(|_| Counter::default()).collect();
+        let recording = Recording {
+            records: records.1,
+            bytes: bytes.1,
+            missed_by_port: Arc::clone(&missed_by_port),
+        };
         let (records, bytes, current) = (records.0, bytes.0, None);
-        (Recorder { spec: self, records, bytes, missed, current, is_decrypted: false }, recording)
+        (
+            Recorder { spec: self, records, bytes, missed_by_port, current, is_decrypted: false },
+            recording,
+        )
     }
 }
 
@@ -164,7 +170,7 @@ impl Recorder {
         if self.records.is_full()
             || self.bytes.push_entire_slice(&packet.data()[..captured_len]).is_err()
         {
-            self.missed[port.index()].add(1);
+            self.missed_by_port[port.index()].add(1);
             return None;
         }
         let saturate_u32 = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);

@@ -173,17 +173,17 @@ impl Tracer {
     /// and decapsulation as a step.
     pub fn enter(&mut self, packet: &Packet, from: PortId, at: Nanos) {
         self.is_tracing = self.filter.matches(packet, from);
-        let mut head = [0; HEAD];
+        let mut header_bytes = [0; HEAD];
         let frame = packet.data().get(usize::from(packet.layers.outer)..).unwrap_or_default();
         let head_len = frame.len().min(HEAD);
-        head[..head_len].copy_from_slice(&frame[..head_len]);
+        header_bytes[..head_len].copy_from_slice(&frame[..head_len]);
         let len = u32::try_from(frame.len()).unwrap_or(u32::MAX);
         self.tell(TraceEvent::Entered {
             at,
             port: packet.in_port,
             len,
             layers: packet.layers,
-            head,
+            head: header_bytes,
         });
     }
 

@@ -102,10 +102,10 @@ impl Installer {
         verdicts: &mut Vec<Verdict>,
     ) {
         for packet in packets {
-            let mut missed = self.devices.arriving(tables, packet.in_port, packet.data());
+            let mut miss = self.devices.arriving(tables, packet.in_port, packet.data());
             let (Continue(verdict) | Break(verdict)) =
-                self.process_miss(state, tables, &mut missed, packet);
-            self.install_after_miss(state, tables, missed, verdict, packet);
+                self.process_miss(state, tables, &mut miss, packet);
+            self.install_after_miss(state, tables, miss, verdict, packet);
             verdicts.push(verdict);
         }
     }
@@ -122,7 +122,7 @@ impl Installer {
     ) -> Step<Verdict> {
         let (from, addresses) = classify_one(state, tables, packet);
         walk::find_network::<Untraced>(state, tables, &from, addresses, packet)?;
-        let is_cached = cache::should_use(state, &from, 1);
+        let is_cached = cache::should_use_cache(state, &from, 1);
         // Use a cached decision only if the flow cannot be offloaded. Otherwise the packet must take the slow path, which installs the
         // flow.
         let cannot_offload = |egress| self.devices.check_path(tables, from.id, egress).is_err();
@@ -152,9 +152,9 @@ impl Installer {
         tables: &Tables,
         packet: &Packet,
     ) -> Option<Segment> {
-        let missed = self.devices.arriving(tables, packet.in_port, packet.data())?;
-        self.sync_conntrack(state, tables, missed);
-        Some(missed)
+        let miss = self.devices.arriving(tables, packet.in_port, packet.data())?;
+        self.sync_conntrack(state, tables, miss);
+        Some(miss)
     }
 
     /// Syncs conntrack with the offloaded flows of a missed packet's connection, and revokes those flows if the packet makes them stale.
@@ -257,7 +257,7 @@ impl Installer {
     /// Keeps the sweeper from installing service flows while this worker traces or captures packets.
     pub(crate) fn set_observing(&mut self, is_observing: bool) {
         if std::mem::replace(&mut self.is_observing, is_observing) != is_observing {
-            self.table.count_observer(is_observing);
+            self.table.count_tracer(is_observing);
         }
     }
 
@@ -277,8 +277,8 @@ impl Installer {
 
     /// Revokes offloaded flows that match this packet's replies but would not reverse its NAT. They are left over from another connection.
     fn revoke_replies(&self, tables: &Tables, ingress: Fields, egress: Egress, packet: &Packet) {
-        let sent = self.devices.parse_egress(tables, egress, packet.data());
-        let Some(Segment { fields: sent, .. }) = sent else { return };
+        let egress_flow = self.devices.parse_egress(tables, egress, packet.data());
+        let Some(Segment { fields: sent, .. }) = egress_flow else { return };
         let conflicts = |entry: &Entry<'_>, ingress: Fields| {
             entry.decision().result.sockets() != ingress.reversed().sockets()
         };

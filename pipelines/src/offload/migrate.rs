@@ -27,7 +27,7 @@ pub(super) fn adopt(
     let templates = table.entries().filter(|entry| entry.decision().matched.is_template());
     templates.for_each(|entry| entry.retire());
     for entry in table.entries().filter(is_inherited).filter(|entry| entry.ending() == 0) {
-        if let Some(connection) = balanced_connection(tables, devices, &entry.decision()) {
+        if let Some(connection) = rebuild_lb_connection(tables, devices, &entry.decision()) {
             insert_established(connections, connection, now);
         }
         entry.notes().flags.fetch_or(TRACKED, Relaxed);
@@ -43,7 +43,7 @@ fn insert_established(connections: &conntrack::Table, connection: Connection, no
 }
 
 /// Reconstructs the conntrack entry of an offloaded client-to-backend flow.
-fn balanced_connection(
+fn rebuild_lb_connection(
     tables: &Tables,
     devices: &Devices,
     Decision { matched, result, .. }: &Decision,

@@ -38,7 +38,7 @@ pub use sweep::Sweeper;
 mod flags {
     /// The flow's recorded TCP events are stale and must be discarded, because conntrack has since seen a newer packet.
     pub(super) const STALE_EVENTS: u64 = 1;
-    pub(super) const SEEN_RETIRED: u64 = 4;
+    pub(super) const SWEPT_AS_RETIRED: u64 = 4;
     /// The flow's connection was already in conntrack when the flow was installed, so an upgrade need not rebuild it.
     pub(super) const TRACKED: u64 = 32;
 }

@@ -20,16 +20,16 @@ pub(super) fn is_selected(
     devices: &Devices,
     decision: &Decision,
 ) -> bool {
-    let ends = [&decision.matched, &decision.result];
+    let both_sides = [&decision.matched, &decision.result];
     let uses_port = |port| {
-        ends.iter().any(|end| {
+        both_sides.iter().any(|end| {
             devices.find(end.device).is_some_and(|found| found.port == port)
                 || devices.end(tables, end).is_some_and(|(found, _)| found == port)
         })
     };
     observers.packet_filters().any(|(port, filter)| {
         [port, filter.port].into_iter().flatten().all(uses_port)
-            && ends.iter().any(|end| {
+            && both_sides.iter().any(|end| {
                 may_match_frame(filter, end) || may_match_tunnel(filter, tables, devices, end)
             })
     })

@@ -57,10 +57,10 @@ impl Prober {
         // Advance only `state.tick`. Advancing `state.now` would leave a future time in the rate limiters.
         let (now, counters) = (state.tick, std::mem::take(&mut state.balancing));
         state.tick = now.after(seconds);
-        let forecast =
+        let predicted =
             self.walk(state, tables, devices, decision.matched, tcp::ACK, Mode::Forecast);
         (state.tick, state.balancing) = (now, counters);
-        forecast.as_ref() == Some(decision) && probe::saw_only_established()
+        predicted.as_ref() == Some(decision) && probe::saw_only_established()
     }
 
     /// Updates conntrack for the packets that the kernel has forwarded. Returns whether the pipeline would still make the flow's decision.
@@ -76,8 +76,8 @@ impl Prober {
             // Replay the SYN-ACK as a plain ACK: it has the same effect on an unanswered connection, and is safe to repeat.
             self.walk(state, tables, devices, decision.result.reversed(), tcp::ACK, Mode::Replay);
         }
-        let packets = [(events.has_data, tcp::ACK), (events.has_fin, tcp::FIN | tcp::ACK)];
-        packets.into_iter().filter(|(has_passed, _)| *has_passed).all(|(_, flags)| {
+        let replays = [(events.has_data, tcp::ACK), (events.has_fin, tcp::FIN | tcp::ACK)];
+        replays.into_iter().filter(|(has_passed, _)| *has_passed).all(|(_, flags)| {
             self.walk(state, tables, devices, decision.matched, flags, Mode::Replay).as_ref()
                 == Some(decision)
         })
@@ -103,9 +103,9 @@ impl Prober {
         devices: &Devices,
         fields: Fields,
     ) -> Option<Decision> {
-        let mut forecast = |flags| self.walk(state, tables, devices, fields, flags, Mode::Forecast);
-        let decision = forecast(tcp::SYN | tcp::ACK).filter(|_| probe::was_first_syn_ack())?;
-        (decision.matched.has_ports() && forecast(tcp::ACK) == Some(decision)).then_some(decision)
+        let mut predict = |flags| self.walk(state, tables, devices, fields, flags, Mode::Forecast);
+        let decision = predict(tcp::SYN | tcp::ACK).filter(|_| probe::was_first_syn_ack())?;
+        (decision.matched.has_ports() && predict(tcp::ACK) == Some(decision)).then_some(decision)
     }
 
     fn walk(
@@ -209,8 +209,8 @@ fn depends_on_ports(
     devices: &Devices,
     decision: &Decision,
 ) -> bool {
-    let ends = [&decision.matched, &decision.result].map(|end| devices.end(tables, end));
-    let [Some((from, segment)), Some((to, _))] = ends else { return true };
+    let locations = [&decision.matched, &decision.result].map(|end| devices.end(tables, end));
+    let [Some((from, segment)), Some((to, _))] = locations else { return true };
     let addresses = decision.matched.sockets().map(|socket| socket.ip().into());
     let pair =
         AddressPair { ports: [from, to], segment, protocol: decision.matched.protocol, addresses };

@@ -26,7 +26,7 @@ use crate::tables::{Identity, Port, Role, Segment, Tables};
 #[derive(Debug, Clone)]
 pub struct Scope {
     /// A bitmap indexed by the hash of each changed [`Key`]; `None` if the change affects all flows.
-    changed_keys: Option<Box<[u64; HASH_VALUES / 64]>>,
+    changed_keys: Option<Box<[u64; BITMAP_BITS / 64]>>,
 }
 
 /// The hashed keys of the table rows that a flow depends on, for its ingress and its egress.
@@ -42,7 +42,7 @@ enum Key {
     Mac(MacAddr),
 }
 
-const HASH_VALUES: usize = 1 << u16::BITS;
+const BITMAP_BITS: usize = 1 << u16::BITS;
 
 impl Scope {
     /// Every flow.
@@ -51,8 +51,8 @@ impl Scope {
     /// The flows that a change from `old` to `new` can affect. The cost is proportional to the number of table pages that differ.
     pub fn between(old: &Tables, new: &Tables) -> Self {
         let mut scope = Self::empty();
-        scope.add_tables(old, new);
-        scope.add_tables(new, old);
+        scope.add_changed_rows(old, new);
+        scope.add_changed_rows(new, old);
         scope
     }
 
@@ -73,8 +73,8 @@ impl Scope {
 
     pub(super) fn includes(&self, dependencies: &Dependencies) -> bool {
         self.changed_keys.as_ref().is_none_or(|keys| {
-            let bit = |hash: &u16| keys[usize::from(*hash) / 64] >> (hash % 64);
-            dependencies.as_flattened().iter().fold(0, |bits, hash| bits | bit(hash)) & 1 != 0
+            let bit_for = |hash: &u16| keys[usize::from(*hash) / 64] >> (hash % 64);
+            dependencies.as_flattened().iter().fold(0, |bits, hash| bits | bit_for(hash)) & 1 != 0
         })
     }
 
@@ -90,7 +90,7 @@ impl Scope {
     }
 
     /// Adds the keys of the rows that are in `tables` and are missing or different in `other`.
-    fn add_tables(&mut self, tables: &Tables, other: &Tables) {
+    fn add_changed_rows(&mut self, tables: &Tables, other: &Tables) {
         let Tables {
             ports,
             segments,
@@ -125,9 +125,9 @@ impl Scope {
         for (id, port) in ports.unshared(&other.ports).filter_map(with_id(PortId)) {
             self.add_port(id, port, other.port(id));
         }
-        let vacant = Segment::default();
+        let empty_segment = Segment::default();
         for (id, segment) in segments.unshared(&other.segments).filter_map(with_id(SegmentId)) {
-            self.add_segment(id, segment, other.segment(id).unwrap_or(&vacant));
+            self.add_segment(id, segment, other.segment(id).unwrap_or(&empty_segment));
         }
         for (id, acl) in rules.unshared(&other.rules).filter_map(with_id(SegmentId)) {
             if acl != other.rules.row_or(id.index(), &None) {
@@ -219,11 +219,11 @@ impl Scope {
             return self.add(Key::Segment(id));
         }
         if let Some((gateway, other)) = both_if_distinct(&segment.gateway, &other.gateway) {
-            let mut remaining: Vec<_> = addresses(other).collect();
-            remaining.sort_unstable();
-            let removed =
-                addresses(gateway).filter(|address| remaining.binary_search(address).is_err());
-            removed.for_each(|address| self.add(Key::Address(address)));
+            let mut other_ips: Vec<_> = addresses(other).collect();
+            other_ips.sort_unstable();
+            let removed_ips =
+                addresses(gateway).filter(|address| other_ips.binary_search(address).is_err());
+            removed_ips.for_each(|address| self.add(Key::Address(address)));
         }
         if let Some((services, other)) = both_if_distinct(&segment.services, &other.services) {
             if !services.is_same(other) {

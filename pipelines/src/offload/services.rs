@@ -36,7 +36,7 @@ pub(super) struct ServiceFlows {
     /// For each service flow that new connections since the last sweep would need: one of those connections, and their number.
     samples: HashMap<Decision, (Fields, u64)>,
     /// The service and the port of each Maglev table in the kernel.
-    maglev_users: [Option<(Arc<Service>, u16)>; ServiceTable::MAGLEV_TABLES],
+    maglev_services: [Option<(Arc<Service>, u16)>; ServiceTable::MAGLEV_TABLES],
 }
 
 /// The parts of the sweeper that deriving service flows needs.
@@ -76,7 +76,7 @@ impl ServiceFlows {
     /// Installs service flows for the samples collected since the last call.
     pub(super) fn install(&mut self, mut context: Context<'_>) {
         let samples = std::mem::take(&mut self.samples);
-        if samples.is_empty() || context.table.is_observed() {
+        if samples.is_empty() || context.table.is_traced() {
             return;
         }
         let generation = context.state.connections.tracking_generation();
@@ -131,11 +131,11 @@ impl ServiceFlows {
         let WorkerState { connections, tick, .. } = &*context.state;
         let target = Target::ToService(entry.service);
         let lookup = Lookup { segment, protocol: TCP, client: entry.client, way: target };
-        let is_typical = source == client
+        let matches_template = source == client
             && connections.find(&lookup, *tick)?.connection == entry
             && context.tables.admits(Neighbor { segment, address: entry.client.address })
             && vip_service.map_or(entry.is_direct(), |balanced| balanced.accepts_new(&entry));
-        is_typical.then_some(())?;
+        matches_template.then_some(())?;
         let backends = match vip_service {
             Some(balanced) => self.backend_choice(context.table, balanced, &entry)?,
             None => Backends::One(backend),
@@ -144,8 +144,7 @@ impl ServiceFlows {
         // Install the reply direction first, so that it is ready for the first SYN-ACK.
         let selectors = [(backend, backends), (service, Backends::One(backend))];
         for (flow, (selector, backends)) in flows.iter().zip(selectors).rev() {
-            context
-                .insert(flow, ServiceFlow::Tracked { selector, last_word: entry.last_word() })?;
+            context.insert(flow, ServiceFlow::Tracked { selector, last_word: entry.mac_word() })?;
             context.insert(flow, ServiceFlow::Lookup { segment, backends })?;
         }
         Some(())
@@ -165,19 +164,20 @@ impl ServiceFlows {
         let is_same_service = |user: &Option<(Arc<Service>, u16)>| {
             user.as_ref().is_some_and(|user| Arc::ptr_eq(&user.0, service) && user.1 == port)
         };
-        if let Some(number) = self.maglev_users.iter().position(is_same_service) {
+        if let Some(number) = self.maglev_services.iter().position(is_same_service) {
             return Some(Backends::Ring(number));
         }
-        let used_rings: HashSet<_> = table.entries().filter_map(|entry| entry.ring()).collect();
-        let number =
-            (0..ServiceTable::MAGLEV_TABLES).find(|number| !used_rings.contains(number))?;
+        let used_maglevs: HashSet<_> = table.entries().filter_map(|entry| entry.ring()).collect();
+        let free_maglev =
+            (0..ServiceTable::MAGLEV_TABLES).find(|number| !used_maglevs.contains(number))?;
         let sockets =
             service.backends().iter().map(|backend| service.backend_socket(backend, port));
-        let selectors = sockets.map(|socket: Socket| table.socket_hash(SocketAddr::from(socket)));
+        let backend_hashes =
+            sockets.map(|socket: Socket| table.socket_hash(SocketAddr::from(socket)));
         let owners = ring.slot_owners().map(|owner| owner.to_le_bytes()[0]);
-        self.service_table.as_ref()?.set_maglev_table(number, selectors, owners);
-        self.maglev_users[number] = Some((Arc::clone(service), port));
-        Some(Backends::Ring(number))
+        self.service_table.as_ref()?.set_maglev_table(free_maglev, backend_hashes, owners);
+        self.maglev_services[free_maglev] = Some((Arc::clone(service), port));
+        Some(Backends::Ring(free_maglev))
     }
 }
 
@@ -215,8 +215,9 @@ impl<'a> Context<'a> {
 
     /// Whether `port` may be a backend's port. A client port with that number needs the slow path.
     fn is_backend_port(&self, sample: &Sample<'_>, port: u16) -> bool {
-        let filters = [sample.services.backend_ports(), self.state.connections.backend_ports()];
-        filters.iter().any(|filter| filter.may_contain(port))
+        let port_filters =
+            [sample.services.backend_ports(), self.state.connections.backend_ports()];
+        port_filters.iter().any(|filter| filter.may_contain(port))
     }
 
     /// Installs a service flow unless it exists. `None` if there is no room.

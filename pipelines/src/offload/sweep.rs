@@ -13,14 +13,14 @@ use dataplane::time::Nanos;
 use dataplane::wire::ethernet::TAG_LEN;
 
 use super::devices::Devices;
-use super::flags::{SEEN_RETIRED, STALE_EVENTS};
+use super::flags::{STALE_EVENTS, SWEPT_AS_RETIRED};
 use super::index::Index;
 use super::migrate;
 use super::probe::Prober;
 use super::scope::Scope;
 use super::services::{Context, ServiceFlows};
 use crate::context::state::WorkerState;
-use crate::packet::outer::{V4_LEN, V6_LEN};
+use crate::packet::outer::{V4_ENCAP_LEN, V6_ENCAP_LEN};
 use crate::tables::fdb::Key;
 use crate::tables::{Tables, conntrack};
 
@@ -200,12 +200,14 @@ impl Sweeper {
         let excess = live_flows().count().saturating_sub(EVICTION_THRESHOLD);
         let with_idle_time =
             live_flows().filter(Entry::is_unused).map(|entry| (idle_ns(entry, clock), entry));
-        let mut idle: Vec<_> = with_idle_time.filter(|(ns, _)| *ns >= CONNECTION_IDLE_NS).collect();
-        if excess < idle.len() {
+        let mut idle_flows: Vec<_> =
+            with_idle_time.filter(|(ns, _)| *ns >= CONNECTION_IDLE_NS).collect();
+        if excess < idle_flows.len() {
             // Of equally old flows, those in the fullest buckets are evicted first.
-            idle.select_nth_unstable_by_key(excess, |(ns, entry)| Reverse((*ns, entry.way())));
+            idle_flows
+                .select_nth_unstable_by_key(excess, |(ns, entry)| Reverse((*ns, entry.way())));
         }
-        idle.iter().take(excess).for_each(|(_, entry)| entry.retire());
+        idle_flows.iter().take(excess).for_each(|(_, entry)| entry.retire());
     }
 
     fn finish_pass(&mut self, clock: Nanos) {
@@ -232,7 +234,7 @@ impl Sweeper {
             return self.index.set_deadline(entry, deadline_ns);
         }
         entry.retire();
-        if notes.flags.fetch_or(SEEN_RETIRED, Relaxed) & SEEN_RETIRED == 0 {
+        if notes.flags.fetch_or(SWEPT_AS_RETIRED, Relaxed) & SWEPT_AS_RETIRED == 0 {
             notes.changed_ns.store(pass.clock.0, Relaxed);
         } else if idle_ns >= LINGER_NS {
             self.index.free_slot(entry);
@@ -255,9 +257,9 @@ impl Sweeper {
         }
         if !decision.matched.has_ports() {
             // Revalidating a flow from a learning port also refreshes its source MAC address in the FDB.
-            let is_refreshed =
+            let refreshes_mac =
                 idle_ns == 0 && self.devices.learns_macs(pass.tables, &decision.matched);
-            return !(pass.tables_changed || is_refreshed)
+            return !(pass.tables_changed || refreshes_mac)
                 || self.probe_is_unchanged(pass, decision);
         }
         match take_events(entry, |events| self.replay_since_last_pass(pass, decision, events)) {
@@ -312,8 +314,8 @@ impl Sweeper {
             let learned_port = || Some(self.state.fdb.lookup(key, self.state.tick, ageing)?.port);
             Some(tables.stations.find(key).or_else(learned_port)? == port)
         };
-        let ends = [(matched, matched.stations()[0]), (result, result.stations()[1])];
-        ends.into_iter().all(|(end, mac)| {
+        let sides = [(matched, matched.stations()[0]), (result, result.stations()[1])];
+        sides.into_iter().all(|(end, mac)| {
             !self.devices.learns_macs(tables, end) || is_on_same_port(end, mac) == Some(true)
         })
     }
@@ -346,7 +348,7 @@ impl Sweeper {
     /// Adds a flow's new packets to the counters of its ports. Returns whether it had any.
     fn update_counters(&self, tables: &Tables, entry: Entry<'_>, decision: &Decision) -> bool {
         let (packets, bytes) = entry.take_counts();
-        if entry.is_lookup() {
+        if entry.is_service_lookup() {
             self.state.balancing.begun.add(bytes);
             return packets > 0;
         } else if packets == 0 {
@@ -370,8 +372,9 @@ impl Sweeper {
         end: &Fields,
     ) -> impl Iterator<Item = (&PortCounters, u64)> {
         let address = end.tunnel().map(|(address, _)| address);
-        let outer = address.map_or(0, |peer| if peer.is_ipv4() { V4_LEN } else { V6_LEN });
-        let overhead = u64::from(outer) + end.tag().map_or(0, |_| TAG_LEN as u64);
+        let outer_len =
+            address.map_or(0, |peer| if peer.is_ipv4() { V4_ENCAP_LEN } else { V6_ENCAP_LEN });
+        let overhead = u64::from(outer_len) + end.tag().map_or(0, |_| TAG_LEN as u64);
         let device = self.devices.find(end.device).map(|device| (&*device.counters, overhead));
         let peer = address.and_then(|peer| self.peers.get(&tables.peers.find(peer.into())?));
         device.into_iter().chain(peer.map(|counters| (&**counters, 0)))
@@ -393,6 +396,6 @@ fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
 
 /// Passes a flow's recorded TCP events to `replay`, unless conntrack has already seen a later packet.
 fn take_events(entry: Entry<'_>, replay: impl FnOnce(Events) -> bool) -> Option<bool> {
-    let is_needed = || entry.notes().flags.load(Relaxed) & STALE_EVENTS == 0;
-    entry.take_events(|events| is_needed().then(|| replay(events)))?
+    let is_fresh = || entry.notes().flags.load(Relaxed) & STALE_EVENTS == 0;
+    entry.take_events(|events| is_fresh().then(|| replay(events)))?
 }

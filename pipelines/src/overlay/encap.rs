@@ -78,11 +78,11 @@ pub(crate) fn encap_batch(
         }
         let packet = &mut packets[index];
         let len = packet.len() as u64;
-        let mut emit = || {
+        let mut try_encap = || {
             egress::fit(port, egress, packet)?;
             encap::<Untraced>(state, tunnel, network, egress, packet)
         };
-        if let Break(verdict) = emit() {
+        if let Break(verdict) = try_encap() {
             return Emitted { packets: index, bytes: sent_bytes, refused: Some(verdict) };
         }
         sent_bytes += len;
@@ -138,8 +138,8 @@ fn encap_and_encrypt<T: Trace>(
     let mut total = Emitted { packets: 0, bytes: 0, refused: None };
     packets.iter().take(CRYPTO_GROUP_LEN).for_each(Packet::prefetch_surroundings);
     while total.refused.is_none() && total.packets < packets.len() {
-        let rest = &mut packets[total.packets..];
-        let (group, next_group) = rest.split_at_mut(rest.len().min(CRYPTO_GROUP_LEN));
+        let remaining = &mut packets[total.packets..];
+        let (group, next_group) = remaining.split_at_mut(remaining.len().min(CRYPTO_GROUP_LEN));
         let Emitted { packets: count, bytes, refused } = Emitted::of(group, |packet| {
             check(packet)?;
             let (hop, fields) = select_headers(tunnel, network, packet)?;

@@ -70,7 +70,7 @@ impl Address {
     }
 
     #[inline(always)]
-    pub(crate) const fn mix(self, seed: u64) -> u64 {
+    pub(crate) const fn seeded_hash(self, seed: u64) -> u64 {
         (self.high.wrapping_mul(seed) ^ self.low).wrapping_mul(seed)
     }
 }

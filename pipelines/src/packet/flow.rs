@@ -15,18 +15,18 @@ pub fn hash(packet: &Packet) -> u32 {
 /// The flow hash and the traffic class, which is zero for non-IP frames.
 #[inline(always)]
 pub(crate) fn hash_and_class(packet: &Packet) -> (u32, u8) {
-    let result = match packet.layers.kind {
+    let hashed = match packet.layers.kind {
         Kind::Ipv4 => hash_ipv4(packet),
         _ => hash_non_ipv4(packet),
     };
-    result.unwrap_or_default()
+    hashed.unwrap_or_default()
 }
 
 #[inline(always)]
 fn hash_ipv4(packet: &Packet) -> Option<(u32, u8)> {
     let (ip, _) = layer3::<ipv4::Header>(packet)?;
     let (source, destination) = (u32::from(ip.source()), u32::from(ip.destination()));
-    let ports = if ip.is_fragment() { 0 } else { port_word(packet) };
+    let ports = if ip.is_fragment() { 0 } else { packed_ports(packet) };
     Some((mix_tuple(u64::from(source) << 32 | u64::from(destination), ports), ip.type_of_service))
 }
 
@@ -39,9 +39,9 @@ fn hash_non_ipv4(packet: &Packet) -> Option<(u32, u8)> {
     let [a, b] = split_u128(ip.source_address);
     let [c, d] = split_u128(ip.destination_address);
     // The parser gives IPv6 fragments no transport offset, not even the first one.
-    let addresses =
+    let address_hash =
         a.wrapping_mul(GOLDEN_RATIO) ^ b.rotate_left(13) ^ c.rotate_left(31) ^ d.rotate_left(47);
-    Some((mix_tuple(addresses, port_word(packet)), ip.class()))
+    Some((mix_tuple(address_hash, packed_ports(packet)), ip.class()))
 }
 
 #[inline(always)]
@@ -54,7 +54,7 @@ fn split_u128(octets: [u8; 16]) -> [u64; 2] {
 
 /// Both ports as one word; zero for protocols without ports.
 #[inline(always)]
-fn port_word(packet: &Packet) -> u32 {
+fn packed_ports(packet: &Packet) -> u32 {
     let l4 = usize::from(packet.layers.l4);
     match packet.layers.protocol {
         protocol::TCP | protocol::UDP | protocol::SCTP => {
@@ -69,16 +69,15 @@ fn hash_macs(packet: &Packet) -> Option<u32> {
     let macs: &[u8; 12] = packet.data().first_chunk()?;
     let [a, b, c, d, e, f, rest @ ..] = *macs;
     let [g, h, i, j, k, l] = rest;
-    let source = u64::from_be_bytes([0, 0, g, h, i, j, k, l]);
-    Some(mix_tuple(u64::from_be_bytes([a, b, c, d, e, f, 0, 0]) ^ source, 0))
+    let src_mac = u64::from_be_bytes([0, 0, g, h, i, j, k, l]);
+    Some(mix_tuple(u64::from_be_bytes([a, b, c, d, e, f, 0, 0]) ^ src_mac, 0))
 }
 
 /// Mixes addresses and ports so that every output bit depends on every input bit.
 #[inline(always)]
 fn mix_tuple(addresses: u64, ports: u32) -> u32 {
-    let mixed =
-        (addresses ^ u64::from(ports).wrapping_mul(GOLDEN_RATIO)).wrapping_mul(GOLDEN_RATIO);
-    let mixed = (mixed ^ mixed >> 32).wrapping_mul(GOLDEN_RATIO);
+    let hash = (addresses ^ u64::from(ports).wrapping_mul(GOLDEN_RATIO)).wrapping_mul(GOLDEN_RATIO);
+    let mixed = (hash ^ hash >> 32).wrapping_mul(GOLDEN_RATIO);
     (mixed >> 32) as u32
 }
 

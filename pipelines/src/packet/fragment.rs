@@ -12,7 +12,7 @@ pub(crate) struct Fragment {
     /// The header offsets. Only the first fragment has a layer 4 offset.
     pub(crate) headers: Headers,
     /// The IP addresses, with zero ports.
-    pub(crate) ends: Ends,
+    pub(crate) addrs: Ends,
     pub(crate) identification: u32,
     /// The fragment offset, in bytes.
     pub(crate) offset: u16,
@@ -33,25 +33,25 @@ impl Fragment {
             Kind::Ipv4 => {
                 let (ip, _) = layer3::<ipv4::Header>(packet).filter(|(ip, _)| ip.is_fragment())?;
                 let (identification, l4) = (ip.identification.get().into(), l3 + ip.length()?);
-                let end = l3 + usize::from(ip.total_length.get());
-                (ip.fragment_offset_bytes(), identification, ip.protocol, l4, end)
+                let ip_end = l3 + usize::from(ip.total_length.get());
+                (ip.fragment_offset_bytes(), identification, ip.protocol, l4, ip_end)
             }
             Kind::Ipv6 => {
                 let bytes = packet.data().get(l3..)?;
                 let (ip, _) = ipv6::Header::ref_from_prefix(bytes).ok()?;
                 let (fragment, header) = ipv6::fragment(bytes)?;
                 let l4 = l3 + header + size_of::<ipv6::Fragment>();
-                let end = l3 + ipv6::HEADER_LEN + usize::from(ip.payload_length.get());
+                let ip_end = l3 + ipv6::HEADER_LEN + usize::from(ip.payload_length.get());
                 let identification = fragment.identification.get();
                 // In a first fragment with further extension headers, `l4` is the offset of the first of those, not of the transport
                 // header.
-                (fragment.offset_bytes(), identification, fragment.next_header, l4, end)
+                (fragment.offset_bytes(), identification, fragment.next_header, l4, ip_end)
             }
             Kind::Arp | Kind::Other | Kind::Malformed => return None,
         };
         let headers = Headers { kind, l3, l4: (offset == 0).then_some(l4), protocol };
-        let ends = Ends::read(packet.data(), &Headers { l4: None, ..headers })?;
+        let addrs = Ends::read(packet.data(), &Headers { l4: None, ..headers })?;
         let length = u16::try_from(end.checked_sub(l4)?).ok()?;
-        packet.layers.are_plain().then_some(Self { headers, ends, identification, offset, length })
+        packet.layers.are_plain().then_some(Self { headers, addrs, identification, offset, length })
     }
 }

@@ -62,8 +62,9 @@ pub(crate) fn address_to_sender(mac: MacAddr, packet: &mut Packet) -> Option<()>
 #[inline]
 pub(crate) fn has_bad_ipv4_header(packet: &Packet) -> bool {
     let (l3, ip) = (usize::from(packet.layers.l3), layer3::<ipv4::Header>(packet));
-    let header = || packet.data().get(l3..l3 + ip?.0.length()?);
-    packet.layers.kind == Kind::Ipv4 && header().is_some_and(|header| !Sum::of(header).is_right())
+    let get_header = || packet.data().get(l3..l3 + ip?.0.length()?);
+    packet.layers.kind == Kind::Ipv4
+        && get_header().is_some_and(|header| !Sum::of(header).is_right())
 }
 
 /// The TTL or hop limit of packets that the gateway originates (RFC 1700).

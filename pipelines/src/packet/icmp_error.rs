@@ -55,7 +55,7 @@ impl IcmpCause {
     }
 }
 
-const QUOTE_OFFSET: usize = 8;
+const ICMP_QUOTE_OFFSET: usize = 8;
 
 /// A parsed ICMP error that quotes a TCP, UDP, SCTP or echo packet.
 pub(crate) struct IcmpError {
@@ -63,10 +63,10 @@ pub(crate) struct IcmpError {
     /// The offset of the ICMP header.
     icmp_offset: usize,
     /// The error's own IP addresses, with zero ports.
-    pub(crate) ends: Ends,
+    pub(crate) addrs: Ends,
     /// The headers of the quoted packet, which may be truncated.
     pub(crate) inner: Headers,
-    pub(crate) quoted: Ends,
+    pub(crate) inner_tuple: Ends,
 }
 
 impl IcmpError {
@@ -89,32 +89,32 @@ impl IcmpError {
             return None;
         }
         let outer = Headers { kind: layers.kind, l3, l4: None, protocol: layers.protocol };
-        let inner = quoted_headers(frame, layers.kind, icmp_offset + QUOTE_OFFSET)?;
-        let ends = Ends::read(frame, &outer)?;
-        let quoted = match inner.protocol {
+        let inner = quoted_headers(frame, layers.kind, icmp_offset + ICMP_QUOTE_OFFSET)?;
+        let addrs = Ends::read(frame, &outer)?;
+        let inner_tuple = match inner.protocol {
             protocol::ICMP | protocol::ICMPV6 => Ends::of_echo(frame, &inner)?,
             _ => Ends::read(frame, &inner)?,
         };
         // A valid error quotes a packet that its receiver sent.
-        let quotes_receiver = quoted.source.address == ends.destination.address;
-        quotes_receiver.then_some(Self { outer, icmp_offset, ends, inner, quoted })
+        let quotes_receiver = inner_tuple.source.address == addrs.destination.address;
+        quotes_receiver.then_some(Self { outer, icmp_offset, addrs, inner, inner_tuple })
     }
 
     /// Rewrites the error's addresses and the quoted addresses and ports, and updates the ICMP checksum.
     pub(crate) fn rewrite(&self, packet: &mut Packet, ends: &Ends, quoted: &Ends) {
         let frame = packet.data_mut();
         // The range that can change: the quoted headers, whose transport checksum may be cut off.
-        let end = self.inner.l4.unwrap_or(self.inner.l3) + tcp::HEADER_LEN;
-        let range = self.inner.l3..end.min(frame.len());
-        let quote_sum = |frame: &[u8]| Sum::of(frame.get(range.clone()).unwrap_or_default());
+        let quote_end = self.inner.l4.unwrap_or(self.inner.l3) + tcp::HEADER_LEN;
+        let quote_range = self.inner.l3..quote_end.min(frame.len());
+        let quote_sum = |frame: &[u8]| Sum::of(frame.get(quote_range.clone()).unwrap_or_default());
         let old_sum = quote_sum(frame);
-        replace(frame, &self.inner, (&self.quoted, quoted), false);
+        replace(frame, &self.inner, (&self.inner_tuple, quoted), false);
         let new_sum = quote_sum(frame);
-        replace(frame, &self.outer, (&self.ends, ends), false);
+        replace(frame, &self.outer, (&self.addrs, ends), false);
         let (old, new) = match self.outer.kind {
             Kind::Ipv4 => (old_sum, new_sum),
             // The ICMPv6 checksum covers a pseudo-header (RFC 4443, 2.3).
-            _ => (old_sum.combine(address_sum(&self.ends)), new_sum.combine(address_sum(ends))),
+            _ => (old_sum.combine(address_sum(&self.addrs)), new_sum.combine(address_sum(ends))),
         };
         if let Some(field) = frame.get_mut(self.icmp_offset + 2..)
             && let Ok((field, _)) = U16::mut_from_prefix(field)

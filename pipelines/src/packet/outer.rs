@@ -39,9 +39,10 @@ pub struct V6 {
 }
 
 const UDP_VXLAN_LEN: u16 = 16;
-pub(crate) const V4_LEN: u8 = 50;
-pub(crate) const V6_LEN: u8 = 70;
-const _: () = assert!(size_of::<V4>() == V4_LEN as usize && size_of::<V6>() == V6_LEN as usize);
+pub(crate) const V4_ENCAP_LEN: u8 = 50;
+pub(crate) const V6_ENCAP_LEN: u8 = 70;
+const _: () =
+    assert!(size_of::<V4>() == V4_ENCAP_LEN as usize && size_of::<V6>() == V6_ENCAP_LEN as usize);
 
 /// The unvalidated outer source address and VNI of a VXLAN packet. They serve as a cache key for the lookup of its peer and network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,13 +66,13 @@ impl Mark {
             && outer.ethernet.ethertype == ethernet::IPV4
         {
             let source = Address::v4(outer.ip.source_address);
-            return Self { source, vni: outer.vxlan.plain_vni(), len: V4_LEN };
+            return Self { source, vni: outer.vxlan.plain_vni(), len: V4_ENCAP_LEN };
         }
         match V6::ref_from_prefix(frame) {
             Ok((outer, _)) if outer.ethernet.ethertype == ethernet::IPV6 => Self {
                 source: Address::v6(outer.ip.source_address),
                 vni: outer.vxlan.plain_vni(),
-                len: V6_LEN,
+                len: V6_ENCAP_LEN,
             },
             _ => Self::NONE,
         }
@@ -155,7 +156,7 @@ impl Decap {
             source: Address::v4(ip.source_address),
             vni: outer.vxlan.plain_vni().ok_or(drops::NOT_TUNNELED)?,
             class: ip.type_of_service,
-            len: V4_LEN,
+            len: V4_ENCAP_LEN,
             inner: outer.udp.length.get() - UDP_VXLAN_LEN,
         })
     }
@@ -193,7 +194,7 @@ impl Decap {
             source: Address::v6(ip.source_address),
             vni: outer.vxlan.plain_vni().ok_or(drops::NOT_TUNNELED)?,
             class: ip.class(),
-            len: V6_LEN,
+            len: V6_ENCAP_LEN,
             inner: outer.udp.length.get() - UDP_VXLAN_LEN,
         })
     }
@@ -316,8 +317,8 @@ impl Template {
     #[inline(always)]
     pub const fn overhead(&self) -> u8 {
         match self {
-            Self::V4(_) => V4_LEN,
-            Self::V6(_) => V6_LEN,
+            Self::V4(_) => V4_ENCAP_LEN,
+            Self::V6(_) => V6_ENCAP_LEN,
         }
     }
 
@@ -397,12 +398,12 @@ fn write_udp_vxlan(
     // Written as two words, because field by field takes ten stores.
     let [source, destination, length] =
         [fields.source_port, template.destination_port.get(), length].map(u64::from);
-    let udp = source << 48 | destination << 32 | length << 16;
+    let udp_header = source << 48 | destination << 32 | length << 16;
     let vxlan = u64::from(vxlan::VNI_IS_VALID) << 56 | u64::from(fields.vni.to_u32()) << 8;
-    *datagram.first_chunk_mut()? = (u128::from(udp) << 64 | u128::from(vxlan)).to_be_bytes();
+    *datagram.first_chunk_mut()? = (u128::from(udp_header) << 64 | u128::from(vxlan)).to_be_bytes();
     if fields.checksum {
-        let sum = pseudo().combine(Sum::of(datagram)).udp_checksum();
-        udp::Header::mut_from_prefix(datagram).ok()?.0.checksum = sum;
+        let checksum = pseudo().combine(Sum::of(datagram)).udp_checksum();
+        udp::Header::mut_from_prefix(datagram).ok()?.0.checksum = checksum;
     }
     Some(())
 }

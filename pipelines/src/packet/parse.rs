@@ -12,7 +12,7 @@ use crate::drops;
 use crate::packet::headers::split_header;
 
 /// The maximum number of VLAN tags inside a segment: a service tag and a customer tag.
-const MAX_TAGS: usize = 2;
+const MAX_VLAN_TAGS: usize = 2;
 
 /// A frame's MAC addresses as integers ([`MacAddr::to_u64`](dataplane::ids::MacAddr::to_u64)), which saves about 30 instructions per use
 /// over `MacAddr`. Stages pass them on, because the FDB's acquire loads would make the compiler read the frame again.
@@ -74,7 +74,7 @@ pub(crate) fn layers(frame: &[u8], ethertype: u16, is_trunk: impl FnOnce() -> bo
 
 /// The layers of an untagged IPv4 packet without options that is not a later fragment.
 #[inline(always)]
-pub(crate) fn plain_ipv4(frame: &[u8], ethertype: u16) -> Option<Layers> {
+pub(crate) fn parse_plain_ipv4(frame: &[u8], ethertype: u16) -> Option<Layers> {
     const L3_OFFSET: usize = ethernet::HEADER_LEN;
     let (header, rest) = split_header::<ipv4::Header>(frame.get(L3_OFFSET..)?)?;
     let total_len = usize::from(header.total_length.get());
@@ -88,7 +88,7 @@ pub(crate) fn plain_ipv4(frame: &[u8], ethertype: u16) -> Option<Layers> {
 
 /// The layers of an untagged IPv6 packet with TCP or UDP directly behind its header.
 #[inline(always)]
-pub(crate) fn plain_ipv6(frame: &[u8], ethertype: u16) -> Option<Layers> {
+pub(crate) fn parse_plain_ipv6(frame: &[u8], ethertype: u16) -> Option<Layers> {
     const L3_OFFSET: usize = ethernet::HEADER_LEN;
     let (header, rest) = split_header::<ipv6::Header>(frame.get(L3_OFFSET..)?)?;
     let is_plain = ethertype == ethernet::IPV6
@@ -102,7 +102,7 @@ pub(crate) fn plain_ipv6(frame: &[u8], ethertype: u16) -> Option<Layers> {
 #[inline(never)]
 fn parse_tagged(frame: &[u8], is_trunk: impl FnOnce() -> bool) -> Layers {
     // A frame on a trunk may have one more VLAN tag: the one that selects its segment.
-    let max_tags = MAX_TAGS + usize::from(is_trunk());
+    let max_tags = MAX_VLAN_TAGS + usize::from(is_trunk());
     let mut offset = ethernet::HEADER_LEN;
     for _ in 0..max_tags {
         let Some((tag, _)) = frame.get(offset..).and_then(split_header::<ethernet::Tag>) else {
@@ -141,15 +141,15 @@ fn parse_ipv4(frame: &[u8], l3: usize) -> Layers {
 #[inline(always)]
 fn parse_ipv6(frame: &[u8], l3: usize) -> Layers {
     let Some((header, rest)) = split_header::<ipv6::Header>(&frame[l3..]) else { return MALFORMED };
-    let length = usize::from(header.payload_length.get());
-    if !header.is_version_6() || length > rest.len() {
+    let payload_len = usize::from(header.payload_length.get());
+    if !header.is_version_6() || payload_len > rest.len() {
         return MALFORMED;
     }
     match header.next_header {
         next @ (protocol::TCP | protocol::UDP | protocol::ICMPV6) => {
             layers_at(Kind::Ipv6, l3, l3 + ipv6::HEADER_LEN, next)
         }
-        _ => parse_ipv6_extensions(&frame[l3..l3 + ipv6::HEADER_LEN + length], l3),
+        _ => parse_ipv6_extensions(&frame[l3..l3 + ipv6::HEADER_LEN + payload_len], l3),
     }
 }
 
@@ -175,10 +175,10 @@ fn parse_arp(frame: &[u8], l3: usize) -> Layers {
 /// Builds the layer offsets. A packet with an offset above 255 is marked malformed, since its transport header could not be checked.
 #[inline(always)]
 fn layers_at(kind: Kind, l3: usize, l4: usize, protocol: u8) -> Layers {
-    let layers = |l3, l4, protocol| Layers { kind, l3, l4, protocol, ..Layers::UNKNOWN };
+    let make_layers = |l3, l4, protocol| Layers { kind, l3, l4, protocol, ..Layers::UNKNOWN };
     match (u8::try_from(l3), u8::try_from(l4)) {
-        (Ok(l3), Ok(l4)) if l4 > 0 => layers(l3, l4, protocol),
-        (Ok(l3), Ok(_)) => layers(l3, 0, 0),
+        (Ok(l3), Ok(l4)) if l4 > 0 => make_layers(l3, l4, protocol),
+        (Ok(l3), Ok(_)) => make_layers(l3, 0, 0),
         _ => MALFORMED,
     }
 }

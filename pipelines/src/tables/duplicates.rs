@@ -141,14 +141,17 @@ impl Slot {
             Outcome::Misplaced => (2, 0),
         };
         let owner = owner.unwrap_or(NO_PORT);
-        let ports = u64::from(seen_at.0) << 48 | u64::from(owner.0) << 32 | kind;
-        let times = u64::from(until) << 32 | u64::from(now.0);
+        let ports_word = u64::from(seen_at.0) << 48 | u64::from(owner.0) << 32 | kind;
+        let times_word = u64::from(until) << 32 | u64::from(now.0);
         let sequence = self.load_word(SEQUENCE_WORD);
         self.0[SEQUENCE_WORD].store(sequence.wrapping_add(1), Ordering::Relaxed);
         fence(Ordering::Release);
-        for (index, word) in
-            [(KEY_WORD, key.word()), (PORTS_WORD, ports), (COUNT_WORD, count), (TIMES_WORD, times)]
-        {
+        for (index, word) in [
+            (KEY_WORD, key.word()),
+            (PORTS_WORD, ports_word),
+            (COUNT_WORD, count),
+            (TIMES_WORD, times_word),
+        ] {
             self.0[index].store(word, Ordering::Relaxed);
         }
         self.0[SEQUENCE_WORD].store(sequence.wrapping_add(2), Ordering::Release);
@@ -247,9 +250,9 @@ mod tests {
         let damped = event(1, 3, Outcome::Damped(Tick(67)));
         log.note(damped, Tick(6));
         assert_eq!(records(&log), [DuplicateRecord { sighting: damped, count: 2, last: Tick(6) }]);
-        let unknown = DuplicateEvent { belongs: None, ..event(1, 4, Outcome::Misplaced) };
-        log.note(unknown, Tick(7));
-        let record = DuplicateRecord { sighting: unknown, count: 1, last: Tick(7) };
+        let ownerless = DuplicateEvent { belongs: None, ..event(1, 4, Outcome::Misplaced) };
+        log.note(ownerless, Tick(7));
+        let record = DuplicateRecord { sighting: ownerless, count: 1, last: Tick(7) };
         assert!(records(&log).contains(&record));
         assert_eq!((records(&log).len(), log.missed()), (2, 0));
     }

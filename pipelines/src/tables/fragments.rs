@@ -44,11 +44,11 @@ struct WaitingDatagram {
     deadline: Nanos,
 }
 
-/// The fields that identify the fragments of one packet. The ports in `ends` are zero.
+/// The fields that identify the fragments of one packet. The ports in `addrs` are zero.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Key {
     segment: SegmentId,
-    ends: Ends,
+    addrs: Ends,
     identification: u32,
     protocol: u8,
 }
@@ -56,7 +56,7 @@ struct Key {
 #[derive(Clone, Copy)]
 pub(crate) struct Translation {
     /// The translated IP addresses.
-    pub(crate) ends: Ends,
+    pub(crate) addrs: Ends,
     /// The rewritten Ethernet header.
     pub(crate) l2: ethernet::Header,
     /// Whether the fragment was sent back out of its ingress port.
@@ -160,16 +160,16 @@ impl Translation {
 
 impl Fragment {
     fn key(&self, segment: SegmentId) -> Key {
-        let (ends, identification) = (self.ends, self.identification);
-        Key { segment, ends, identification, protocol: self.headers.protocol }
+        let (addrs, identification) = (self.addrs, self.identification);
+        Key { segment, addrs, identification, protocol: self.headers.protocol }
     }
 }
 
 impl Key {
     fn table_index(&self) -> usize {
-        let words = [self.ends.source, self.ends.destination].map(|end| end.address.to_words());
-        let mixed =
+        let words = [self.addrs.source, self.addrs.destination].map(|end| end.address.to_words());
+        let key_hash =
             words.iter().flatten().fold(self.identification.into(), |hash, word| mix(hash ^ word));
-        usize::try_from(mixed % MAX_DATAGRAMS as u64).unwrap_or_default()
+        usize::try_from(key_hash % MAX_DATAGRAMS as u64).unwrap_or_default()
     }
 }

@@ -131,11 +131,11 @@ impl Tables {
     /// The egress port at `index` of a flood. Each port occurs at most once.
     #[inline(always)]
     pub fn way(&self, (segment, list): (SegmentId, List), index: usize) -> Option<PortId> {
-        let row = self.segment(segment)?;
+        let network = self.segment(segment)?;
         if list == List::ALL {
-            row.members.get(index).copied()
+            network.members.get(index).copied()
         } else {
-            self.member_port(row, list, index)
+            self.member_port(network, list, index)
         }
     }
 

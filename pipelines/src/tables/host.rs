@@ -71,11 +71,11 @@ const ALIAS_PREFIX_V6: u64 = 0x0100 << 48;
 /// IPv4 aliases have 24 bits: the low bits of an IPv4 host's address, or a hash of an IPv6 host's.
 pub fn alias(host: Address, is_v4: bool) -> Address {
     let [high, low] = host.to_words();
-    let bits = if host.is_v4() { low } else { mix(mix(high) ^ low) };
+    let host_bits = if host.is_v4() { low } else { mix(mix(high) ^ low) };
     Address::from_words(if is_v4 {
-        [0, ALIAS_PREFIX_V4 | bits & 0xff_ffff]
+        [0, ALIAS_PREFIX_V4 | host_bits & 0xff_ffff]
     } else {
-        [ALIAS_PREFIX_V6, bits]
+        [ALIAS_PREFIX_V6, host_bits]
     })
 }
 

@@ -92,8 +92,8 @@ impl Permutation {
 
     #[inline(always)]
     fn next_slot(&self, slot: u32) -> u32 {
-        let sum = slot + self.skip;
-        sum.min(sum.wrapping_sub(SLOT_COUNT))
+        let unwrapped_slot = slot + self.skip;
+        unwrapped_slot.min(unwrapped_slot.wrapping_sub(SLOT_COUNT))
     }
 }
 
@@ -143,15 +143,15 @@ pub const fn mix(word: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn weighted(pairs: impl IntoIterator<Item = (u64, u16)>) -> Vec<Candidate> {
+    fn candidates_of(pairs: impl IntoIterator<Item = (u64, u16)>) -> Vec<Candidate> {
         pairs.into_iter().map(|(identity, weight)| Candidate { identity, weight }).collect()
     }
 
     fn candidates(count: u64) -> Vec<Candidate> {
-        weighted((1..=count).map(|identity| (identity, 1)))
+        candidates_of((1..=count).map(|identity| (identity, 1)))
     }
 
-    fn owners(ring: &Ring) -> Vec<u16> {
+    fn slot_table(ring: &Ring) -> Vec<u16> {
         ring.slot_owners().collect()
     }
 
@@ -161,9 +161,9 @@ mod tests {
         let max_weight =
             candidates.iter().map(|candidate| u32::from(candidate.weight)).max().unwrap();
         let first_cursor = |(number, candidate): (u16, &Candidate)| {
-            let next = scale_hash(mix(candidate.identity), 65_537);
-            let step = 1 + scale_hash(mix(candidate.identity ^ u64::MAX), 65_536);
-            (number, *candidate, next, step, 0)
+            let offset = scale_hash(mix(candidate.identity), 65_537);
+            let skip = 1 + scale_hash(mix(candidate.identity ^ u64::MAX), 65_536);
+            (number, *candidate, offset, skip, 0)
         };
         let mut permutations: Vec<_> = (0..).zip(candidates).map(first_cursor).collect();
         permutations.sort_by_key(|(_, candidate, ..)| candidate.identity);
@@ -204,9 +204,9 @@ mod tests {
     }
 
     fn assert_matches_released_table(pairs: impl IntoIterator<Item = (u64, u16)>) {
-        let candidates = weighted(pairs);
+        let candidates = candidates_of(pairs);
         let (ring, expected) = (Ring::new(&candidates).unwrap(), reference_table(&candidates));
-        assert!(owners(&ring) == expected, "{candidates:?}");
+        assert!(slot_table(&ring) == expected, "{candidates:?}");
         for flow in (0..257).map(mix).chain([u64::MAX]) {
             let slot = usize::try_from(((flow >> 32) * 65_537) >> 32).unwrap();
             assert_eq!(ring.pick(flow), usize::from(expected[slot]), "{candidates:?}");
@@ -218,7 +218,7 @@ mod tests {
         for weight in [1, 3] {
             let table_size = |identity| {
                 let pair = [(identity, 1), (identity + 1000, weight)];
-                match Ring::new(&weighted(pair)) {
+                match Ring::new(&candidates_of(pair)) {
                     Some(Ring(Storage::Compact(compact))) => compact.size_bytes(),
                     _ => 2 * RING_SIZE,
                 }
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn backend_shares_follow_their_weights() {
-        let shares = slot_counts(&weighted([(1, 6), (2, 3), (3, 0), (4, 1)]));
+        let shares = slot_counts(&candidates_of([(1, 6), (2, 3), (3, 0), (4, 1)]));
         assert_eq!(shares[2], 0);
         for (share, expected) in shares.iter().zip([0.6, 0.3, 0.0, 0.1]) {
             assert!((*share as f64 / RING_SIZE as f64 - expected).abs() < 0.001, "{shares:?}");
@@ -257,14 +257,15 @@ mod tests {
         let backends = candidates(100);
         let (before, after) = (Ring::new(&backends).unwrap(), Ring::new(&backends[..99]).unwrap());
         let is_kept = |(before, after): &(&u16, &u16)| **before == 99 || before == after;
-        let moved = RING_SIZE - owners(&before).iter().zip(&owners(&after)).filter(is_kept).count();
-        assert!(moved * 50 < RING_SIZE, "{moved} slots");
+        let moved_slots =
+            RING_SIZE - slot_table(&before).iter().zip(&slot_table(&after)).filter(is_kept).count();
+        assert!(moved_slots * 50 < RING_SIZE, "{moved_slots} slots");
     }
 
     #[test]
     fn backend_order_does_not_affect_the_table() {
         let identities = |backends: Vec<Candidate>| -> Vec<u64> {
-            let owners = owners(&Ring::new(&backends).unwrap());
+            let owners = slot_table(&Ring::new(&backends).unwrap());
             owners.iter().map(|&owner| backends[usize::from(owner)].identity).collect()
         };
         let reversed = candidates(50).into_iter().rev().collect();

@@ -24,7 +24,7 @@ impl exact::Key for Address {
 
     #[inline(always)]
     fn mix(self, seed: u64) -> u64 {
-        Self::mix(self, seed)
+        Self::seeded_hash(self, seed)
     }
 }
 
@@ -49,7 +49,7 @@ impl exact::Key for Neighbor {
     fn mix(self, seed: u64) -> u64 {
         let segment = u64::from(self.segment.0) << 32;
         let [high, low] = self.address.to_words();
-        Address::from_words([high ^ segment, low]).mix(seed)
+        Address::from_words([high ^ segment, low]).seeded_hash(seed)
     }
 
     #[inline(always)]
@@ -129,13 +129,13 @@ mod tests {
         fn neighbor_table_and_static_fdb_agree_with_hash_maps(
             steps in prop::collection::vec((1u16..4, 0u32..257, any::<bool>(), prop::option::of(0u16..9)), 0..1000)
         ) {
-            let entries = |(segment, host, v6, value): (u16, u32, bool, Option<u16>)| {
+            let to_entries = |(segment, host, v6, value): (u16, u32, bool, Option<u16>)| {
                 let mac = value.map(|value| MacAddr::from_u64(value.into()));
                 ((neighbor(segment, host, v6), mac), (mac_key(segment, host), value.map(PortId)))
             };
             // Start by removing every possible key, so that keys which are never inserted are checked too.
             let all_keys = (1..4).flat_map(|segment| (0..257).map(move |host| (segment, host, false, None)));
-            let (neighbors, macs) = all_keys.chain(steps).map(entries).unzip();
+            let (neighbors, macs) = all_keys.chain(steps).map(to_entries).unzip();
             check_against_hash_map(Neighbors::new(0x1234_5678_9abc_def1), neighbors);
             check_against_hash_map(StaticFdb::new(0x1234_5678_9abc_def1), macs);
         }

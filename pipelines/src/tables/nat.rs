@@ -56,17 +56,17 @@ impl Tables {
             row.services.is_some()
                 || row.routes.as_ref().is_some_and(|routes| has_unrouted_subnet(id, routes))
         };
-        let nat = (0..=u16::MAX).map(SegmentId).zip(self.segments.iter()).any(needs_nat)
+        let uses_nat = (0..=u16::MAX).map(SegmentId).zip(self.segments.iter()).any(needs_nat)
             || self.ports.iter().any(|port| {
                 let segment = port.role.segment();
                 port.learns && self.exit.is_some() && self.host_port(segment).is_none()
             });
-        let acl = self.rules.iter().any(Option::is_some)
+        let uses_acl = self.rules.iter().any(Option::is_some)
             || self
                 .ports
                 .iter()
                 .any(|port| port.policy.as_ref().is_some_and(|policy| policy.rules.is_some()));
-        [nat, acl]
+        [uses_nat, uses_acl]
     }
 
     /// Whether `next` removes a service address or published port that these tables have.
@@ -74,8 +74,9 @@ impl Tables {
         let rows = (0..).map(SegmentId).zip(self.segments.iter());
         self.served != next.served
             && rows.filter_map(|(id, row)| Some((id, row.services.as_ref()?))).any(|(id, old)| {
-                let new = next.segment(id).and_then(|row| row.services.as_ref());
-                new.is_none_or(|new| !Arc::ptr_eq(old, new) && old.has_frontend_missing_from(new))
+                let new_services = next.segment(id).and_then(|row| row.services.as_ref());
+                new_services
+                    .is_none_or(|new| !Arc::ptr_eq(old, new) && old.has_frontend_missing_from(new))
             })
     }
 

@@ -27,13 +27,13 @@ impl RateLimiter {
 
     /// Whether one more frame may pass now; it is counted if so. Flow offload's synthetic packets always pass, and are not counted.
     pub fn admits(&self, now: Nanos) -> bool {
-        let next_due = |due: u64| {
+        let advance_due = |due: u64| {
             let conforms = due <= now.0.saturating_add(self.tolerance_ns);
             conforms.then(|| due.max(now.0).saturating_add(self.interval_ns))
         };
         // `fetch_update` retries if another worker's frame came first, so both are counted.
-        probe::is_running()
-            || self.due_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next_due).is_ok()
+        probe::is_probing()
+            || self.due_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance_due).is_ok()
     }
 }
 

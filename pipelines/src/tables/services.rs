@@ -57,7 +57,7 @@ pub struct Service {
     /// Whether the Maglev table is shared with another port of the service.
     shares_maglev_table: bool,
     /// The connections of each backend: the control plane's last count, plus those started since.
-    loads: Box<[AtomicU32]>,
+    conn_counts: Box<[AtomicU32]>,
 }
 
 /// A backend of a service.
@@ -218,9 +218,10 @@ impl Services {
     }
 
     pub(crate) fn has_backend_at(&self, protocol: u8, address: Address) -> bool {
-        let first = Listener { protocol, socket: Socket { address, port: 0 } };
-        let next = self.backends.get(self.backends.partition_point(|backend| *backend < first));
-        next.is_some_and(|backend| {
+        let lower_bound = Listener { protocol, socket: Socket { address, port: 0 } };
+        let candidate =
+            self.backends.get(self.backends.partition_point(|backend| *backend < lower_bound));
+        candidate.is_some_and(|backend| {
             (backend.protocol, backend.socket.address) == (protocol, address)
         })
     }
@@ -273,15 +274,23 @@ impl Service {
             identity: backend.socket.stable_hash(),
             weight: backend.weight,
         };
-        let table_source = Self::with_same_backends(others, &backends);
-        let maglev = match table_source {
+        let same_backends = Self::with_same_backends(others, &backends);
+        let maglev = match same_backends {
             Some(other) => other.maglev.clone(),
             None if backends.iter().filter(|backend| backend.weight > 0).count() < 2 => None,
             None => Ring::new(&backends.iter().map(to_candidate).collect::<Vec<_>>()),
         };
-        let loads = backends.iter().map(|_| AtomicU32::new(0)).collect();
-        let shares_maglev_table = table_source.is_some();
-        Self { backends, settings, first: 0, extra_ports: 0, maglev, shares_maglev_table, loads }
+        let conn_counts = backends.iter().map(|_| AtomicU32::new(0)).collect();
+        let shares_maglev_table = same_backends.is_some();
+        Self {
+            backends,
+            settings,
+            first: 0,
+            extra_ports: 0,
+            maglev,
+            shares_maglev_table,
+            conn_counts,
+        }
     }
 
     /// Whether this service's Maglev table is still the one that [`Service::beside`] would choose, given `others`.
@@ -352,13 +361,13 @@ impl Service {
 
     /// Sets the connection count of each backend, in the order of [`Service::backends`].
     pub fn load(&self, counts: impl IntoIterator<Item = u32>) {
-        let pairs = self.loads.iter().zip(counts);
-        pairs.for_each(|(load, count)| load.store(count, Ordering::Relaxed));
+        let updates = self.conn_counts.iter().zip(counts);
+        updates.for_each(|(load, count)| load.store(count, Ordering::Relaxed));
     }
 
     /// Copies the connection counts from another instance of the same service.
     pub fn load_like(&self, other: &Self) {
-        self.load(other.loads.iter().map(|load| load.load(Ordering::Relaxed)));
+        self.load(other.conn_counts.iter().map(|load| load.load(Ordering::Relaxed)));
     }
 
     /// Whether the connection's backend still accepts new connections.
@@ -375,7 +384,7 @@ impl Service {
     /// The backends to try for a new connection to `listener`, in order of preference. A draining backend is included if the ingress host
     /// has selected it (`remote_choice`), since that host may not know of the drain yet. With affinity, an external client gets the same
     /// backend on every host. The hash must match `dataplane/xdp/services.h`.
-    pub(crate) fn choices(
+    pub(crate) fn backend_order(
         &self,
         [client, listener]: [Socket; 2],
         last: Option<Socket>,
@@ -405,7 +414,7 @@ impl Service {
 
     /// The backend with the fewest connections relative to its weight.
     fn least_loaded(&self) -> Option<usize> {
-        let loads = self.loads.iter().map(|load| u64::from(load.load(Ordering::Relaxed)));
+        let loads = self.conn_counts.iter().map(|load| u64::from(load.load(Ordering::Relaxed)));
         let backend_loads = (0..).zip(self.backends.iter().zip(loads));
         let candidates = backend_loads.filter(|(_, (backend, _))| backend.weight > 0);
         // Fixed point with 16 fraction bits, so that weights matter from the first connection on.
@@ -419,7 +428,7 @@ impl Service {
         if self.settings.balance == Balance::LeastConnections
             && let Some(index) = self.backend_index(backend)
         {
-            self.loads[index].fetch_add(1, Ordering::Relaxed);
+            self.conn_counts[index].fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -473,7 +482,7 @@ mod tests {
             for client in 100..200 {
                 let pick = |service: &Service, entry, port| {
                     let ends = [socket(client, port), socket(entry, 8080)];
-                    service.choices(ends, None, true, None).next().copied()
+                    service.backend_order(ends, None, true, None).next().copied()
                 };
                 assert_eq!(pick(&host_a, 1, 1_000), pick(&host_b, 2, 2_000));
             }

@@ -55,7 +55,7 @@ pub(crate) const V6_GATEWAY: [u8; 16] = [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
     /// The transmitted frames, sorted by egress port.
-    pub(crate) out: Vec<(u16, Vec<u8>, Offload)>,
+    pub(crate) sent: Vec<(u16, Vec<u8>, Offload)>,
     pub(crate) dropped: Vec<&'static str>,
     pub(crate) punted: usize,
 }
@@ -79,17 +79,17 @@ impl Outcome {
     }
 
     pub(crate) fn frames(self) -> Vec<(u16, Vec<u8>)> {
-        self.out.into_iter().map(|(port, frame, _)| (port, frame)).collect()
+        self.sent.into_iter().map(|(port, frame, _)| (port, frame)).collect()
     }
 
     pub(crate) fn ports(&self) -> Vec<u16> {
-        self.out.iter().map(|(port, ..)| *port).collect()
+        self.sent.iter().map(|(port, ..)| *port).collect()
     }
 
     /// Asserts that exactly one frame left, by `port`, with no drop or punt, and returns it.
     pub(crate) fn only(mut self, port: u16) -> Vec<u8> {
         assert_eq!((self.ports(), &self.dropped[..], self.punted), (vec![port], &[][..], 0));
-        self.out.remove(0).1
+        self.sent.remove(0).1
     }
 }
 
@@ -192,13 +192,14 @@ impl Bench {
         let switch = Switch::new(state, tables.subscribe(pool.owner()).unwrap());
         let (host_ring, punt_ring) = RingBuffer::new(1);
         // With a single worker there are no handoffs, so only the ring to the host stack is needed.
-        let host = Some(RingSender::new(host_ring, None));
-        let rings = Rings { to: vec![None], host, ..Rings::default() };
+        let to_host = Some(RingSender::new(host_ring, None));
+        let rings = Rings { to: vec![None], host: to_host, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
-        let offloads = |port| {
+        let offloads_of = |port| {
             if port == 1 || port == 4 { Capabilities::VNET } else { Capabilities::default() }
         };
-        let ports = (0..9).map(|port| attach(&mut engine, PortId(port), offloads(port))).collect();
+        let ports =
+            (0..9).map(|port| attach(&mut engine, PortId(port), offloads_of(port))).collect();
         let tunnels = TUNNELS.map(|tunnel| {
             let counters = Arc::new(PortCounters::default());
             engine.attach(tunnel, Placement::Through(UNDERLAY), Arc::clone(&counters));
@@ -233,7 +234,7 @@ impl Bench {
     }
 
     /// Aborts the NAT connections that `keep` rejects, and returns how many of them were established.
-    pub(crate) fn abort(&mut self, keep: impl Fn(&Connection) -> bool) -> usize {
+    pub(crate) fn abort_nat(&mut self, keep: impl Fn(&Connection) -> bool) -> usize {
         self.engine.pipeline().state().connections.abort(self.now.tick(), keep).len()
     }
 
@@ -263,7 +264,7 @@ impl Bench {
         self.engine.close(port);
         let (memory, far_end) = Memory::pair(port, 128, Capabilities::default());
         let (end, counters) = &mut self.ports[port.index()];
-        let placement = Placement::Here(Box::new(memory.sending_batches()));
+        let placement = Placement::Here(Box::new(memory.with_udp_gso()));
         self.engine.attach(port, placement, Arc::clone(counters));
         *end = far_end;
     }
@@ -390,10 +391,10 @@ impl Bench {
             self.engine.run_errands(&mut Vec::new(), self.now);
         }
         self.engine.flush();
-        let mut outcome = Outcome { out: Vec::new(), dropped: Vec::new(), punted: 0 };
+        let mut outcome = Outcome { sent: Vec::new(), dropped: Vec::new(), punted: 0 };
         for (number, (far_end, _)) in (0..).zip(&mut self.ports) {
             while let Ok(packet) = far_end.rx.pop() {
-                outcome.out.push((number, packet.data().to_vec(), packet.offload));
+                outcome.sent.push((number, packet.data().to_vec(), packet.offload));
                 self.engine.pool().give(packet.into_frame());
             }
         }
@@ -434,19 +435,19 @@ impl Bench {
 
     /// The symbols of the drop reasons that were counted since the last call.
     fn new_drops(&mut self) -> Vec<&'static str> {
-        let mut symbols = Vec::new();
+        let mut reasons = Vec::new();
         // Return early if nothing was dropped, since the loop below is slow in debug builds.
         let total = self.all_counters().map(|counters| counters.drops.total()).sum();
         if std::mem::replace(&mut self.last_drops.0, total) == total {
-            return symbols;
+            return reasons;
         }
         for drop in drops::explanations() {
             let count = self.all_counters().map(|port| port.drops.of(drop.reason).read()).sum();
             if self.last_drops.1.insert(drop.symbol, count).unwrap_or(0) != count {
-                symbols.push(drop.symbol);
+                reasons.push(drop.symbol);
             }
         }
-        symbols
+        reasons
     }
 }
 

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use crate::offload::differential::{Change, changes};
+use crate::offload::differential::{Change, any_change};
 use crate::prelude::*;
 
 const STEPS: usize = 30_000;
@@ -33,7 +33,7 @@ pub(crate) fn conntrack_state(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 
 #[test]
 fn forwarding_is_identical_with_and_without_the_flow_cache() {
     // Start each round with new switches, because the misses of one round make a switch pause its flow cache.
-    let mut steps = samples(steps());
+    let mut steps = samples(any_step());
     let hits: u64 = (0..ROUNDS).map(|_| compare_cached(steps.by_ref().take(STEPS / ROUNDS))).sum();
     assert!(hits > STEPS as u64 / 10, "only {hits} hits");
 }
@@ -42,10 +42,10 @@ fn forwarding_is_identical_with_and_without_the_flow_cache() {
 fn compare_cached(steps: impl Iterator<Item = Step>) -> u64 {
     let mut benches = [(); 2].map(|()| Bench::with(add_routing));
     benches[1].switch().disable_cache();
-    let baseline = benches[0].tables();
+    let initial_tables = benches[0].tables();
     for (number, step) in steps.enumerate() {
         let run_step = |bench: &mut Bench| {
-            (step.run(bench, &baseline), conntrack_state(bench), bench.counters())
+            (step.run(bench, &initial_tables), conntrack_state(bench), bench.counters())
         };
         let [cached, uncached] = benches.each_mut().map(run_step);
         assert_eq!(cached, uncached, "step {number}: {step:02x?}");
@@ -81,7 +81,7 @@ impl Step {
 fn port_scan_temporarily_disables_the_flow_cache() {
     let mut bench = Bench::with(|tables| set_acl(tables, 0, &[ANY]));
     let datagram_to =
-        |port| segment([mac(0), mac(1)], [v4_end(0, 40_000), v4_end(1, port)], None, 0);
+        |port| segment([mac(0), mac(1)], [v4_sock(0, 40_000), v4_sock(1, port)], None, 0);
     let cache_hits_for_ten_packets = |bench: &mut Bench| {
         let hits_before = cache_hits(bench);
         (0..10).for_each(|_| _ = bench.send(0, &datagram_to(1)).only(1));
@@ -93,18 +93,18 @@ fn port_scan_temporarily_disables_the_flow_cache() {
     assert_eq!(cache_hits_for_ten_packets(&mut bench), 0);
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        200 => (frames(), 1..5_usize).prop_map(|((port, frame, offload), times)| Step::Send(port, frame, offload, times)),
-        10 => prop::collection::vec(frames(), 1..30).prop_map(Step::Batches),
-        2 => changes().prop_map(Step::Change),
+        200 => (any_frame(), 1..5_usize).prop_map(|((port, frame, offload), times)| Step::Send(port, frame, offload, times)),
+        10 => prop::collection::vec(any_frame(), 1..30).prop_map(Step::Batches),
+        2 => any_change().prop_map(Step::Change),
         1 => Just(Step::FlushConntrack),
         1 => prop_oneof![0..1500_u64, 0..90_000_u64].prop_map(Step::Wait),
     ]
 }
 
 /// Generates packets in both directions of a few bridged, routed and load-balanced flows. Some have a corrupted header byte.
-fn frames() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
+fn any_frame() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
     let control_flags = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
     let flags = prop_oneof![6 => Just(ACK), 1 => control_flags];
     let flow = (0..2_u8, 0..3_u8, any::<[bool; 4]>(), prop::bool::weighted(0.1));

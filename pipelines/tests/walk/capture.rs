@@ -91,7 +91,7 @@ fn gso_packet_is_captured_whole_and_then_as_segments() {
     let mut recording = bench.capture(CaptureSpec { snaplen: 67, ..ALL_FRAMES });
     let offload = tcp4_gso(1_448, 34);
     let frame = tcp(1, 2, 4_000);
-    let segments = bench.send_with(1, &frame, offload).out;
+    let segments = bench.send_with(1, &frame, offload).sent;
     let mut bytes = Vec::new();
     let record = recording.take(&mut bytes).unwrap();
     assert_eq!((record.event, record.offload), (Event::Received, offload));

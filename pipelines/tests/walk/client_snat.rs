@@ -43,8 +43,8 @@ fn snat_source(frame: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) 
     let snat_source = (V4_GATEWAY.into(), source_port(frame));
     assert_eq!(snat_source.1 == client.1, client != RESERVED_PORT_CLIENT, "{snat_source:?}");
     assert!(!SNAT_PORTS.contains(&snat_source.1), "these ports are reserved for the gateway");
-    let ends = [snat_source, backend_socket(endpoint)];
-    assert_eq!(frame, packet([GATEWAY, mac(endpoint)], ends, protocol, b"question"));
+    let sockets = [snat_source, backend_socket(endpoint)];
+    assert_eq!(frame, packet([GATEWAY, mac(endpoint)], sockets, protocol, b"question"));
     snat_source
 }
 
@@ -74,21 +74,22 @@ fn client_snat_uses_the_gateway_address_and_is_reversed_for_replies() {
 #[test]
 fn client_snat_is_done_on_the_backend_host() {
     for (client, masquerade) in SNAT_CASES {
-        let mut entry = snat_host(70, masquerade);
+        let mut ingress = snat_host(70, masquerade);
         let mut remote =
             backend_host(&[(70, 1)]).and(|tables| enable_client_snat(tables, masquerade));
-        let rx_frame = remote.receive(&entry.relay(&client_request(client, TCP))).only(1);
+        let rx_frame = remote.receive(&ingress.relay(&client_request(client, TCP))).only(1);
         let snat_source = snat_source(&rx_frame, client, TCP, 70);
         let vxlan = remote.send(1, &backend_reply(70, snat_source, TCP)).only(UNDERLAY.0);
-        assert_eq!(entry.relay(&vxlan), client_reply(client, TCP));
+        assert_eq!(ingress.relay(&vxlan), client_reply(client, TCP));
     }
 }
 
 #[test]
 fn client_snat_entry_ends_when_the_network_has_no_services() {
     let mut tables = Tables::clone(&snat_host(1, false).tables());
-    let ends = [backend_socket(1), (V4_GATEWAY.into(), OVERLAPPING_CLIENT.1), OVERLAPPING_CLIENT];
-    let connection = conntrack_entry(TCP, ends, MacAddr::default());
+    let sockets =
+        [backend_socket(1), (V4_GATEWAY.into(), OVERLAPPING_CLIENT.1), OVERLAPPING_CLIENT];
+    let connection = conntrack_entry(TCP, sockets, MacAddr::default());
     assert!(tables.serves(&connection) && tables.is_turned(&connection));
     tables.segment_mut(SECURED).services = None;
     assert!(!tables.serves(&connection));

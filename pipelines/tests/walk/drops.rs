@@ -8,9 +8,9 @@ type Case = (&'static str, u16, Vec<u8>);
 
 /// A valid neighbour discovery message from the endpoint of port 0.
 fn nd_message(icmp_type: u8) -> Neighbor {
-    let option = Some((if icmp_type == 136 { 2 } else { 1 }, mac(0)));
+    let lladdr_option = Some((if icmp_type == 136 { 2 } else { 1 }, mac(0)));
     let target = if icmp_type == 136 { v6(0) } else { v6(1) };
-    Neighbor { icmp_type, source: mac(0), from: v6(0), target, option, hop_limit: 255 }
+    Neighbor { icmp_type, src_mac: mac(0), src_ip: v6(0), target, lladdr_option, hop_limit: 255 }
 }
 
 fn udp_with_byte(offset: usize, value: u8) -> Vec<u8> {
@@ -35,17 +35,17 @@ fn spoofing_cases() -> Vec<Case> {
         ("spoofed_arp", 0, arp(request, mac(0), (sender.0, other_host.1), V4_GATEWAY)),
         ("spoofed_arp", 0, arp(request, mac(0), (other_host.0, sender.1), V4_GATEWAY)),
         ("spoofed_arp", 0, arp(ArpOperation::REPLY, mac(0), (sender.0, V4_GATEWAY), v4(1))),
-        ("spoofed_nd", 0, Neighbor { option: Some((1, mac(1))), ..nd_message(135) }.frame()),
-        ("spoofed_nd", 0, Neighbor { from: [0; 16], ..nd_message(135) }.frame()),
+        ("spoofed_nd", 0, Neighbor { lladdr_option: Some((1, mac(1))), ..nd_message(135) }.frame()),
+        ("spoofed_nd", 0, Neighbor { src_ip: [0; 16], ..nd_message(135) }.frame()),
         ("spoofed_nd", 0, advertisement.clone()),
         ("spoofed_nd", 0, with_dest_options(&advertisement, 3)),
-        ("spoofed_nd", 0, Neighbor { option: Some((2, mac(1))), ..nd_message(136) }.frame()),
+        ("spoofed_nd", 0, Neighbor { lladdr_option: Some((2, mac(1))), ..nd_message(136) }.frame()),
         ("rogue_router", 0, nd_message(134).frame()),
         ("rogue_router", 0, nd_message(137).frame()),
     ]
 }
 
-fn other_cases() -> Vec<Case> {
+fn non_spoofing_cases() -> Vec<Case> {
     let mut unsupported_arp = arp_request(0, V4_GATEWAY);
     unsupported_arp[18] = 8;
     let control_frame = |last: u8| {
@@ -60,8 +60,8 @@ fn other_cases() -> Vec<Case> {
     vec![
         ("bad_checksum", 0, flip_bit(ping_gateway(0, 67), 24)),
         ("bad_checksum", 0, flip_bit(ping_gateway(0, 67), 67)),
-        ("bad_checksum", 0, flip_bit(echo(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67), 24)),
-        ("bad_checksum", 0, flip_bit(echo6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), 67), 67)),
+        ("bad_checksum", 0, flip_bit(ping4(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67), 24)),
+        ("bad_checksum", 0, flip_bit(ping6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), 67), 67)),
         ("no_network", 8, udp_between(8, 0)),
         ("runt", 0, udp_between(0, 1)[..13].to_vec()),
         ("runt", 0, Vec::new()),
@@ -77,7 +77,7 @@ fn other_cases() -> Vec<Case> {
         ("isolated", 6, tcp(6, 7, 67)),
         ("reserved_group", 0, control_frame(0)),
         ("reserved_group", 0, control_frame(0x0e)),
-        ("no_route", 0, echo(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67)),
+        ("no_route", 0, ping4(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67)),
         ("no_route", 0, [&GATEWAY.0[..], &mac(0).0, &[0x88, 0xb5, 7]].concat()),
         ("too_big", 0, non_ip_frame(0, 1, 1_501)),
         ("too_big", 0, tagged(&non_ip_frame(0, 1, 1_501), &[0x8100])),
@@ -102,10 +102,10 @@ fn every_drop_reason_is_covered_by_a_test() {
     // In `services` and `service_fragments`:
     tested.extend(["tuple_clash", "connections_full", "client_limit", "connection_ended"]);
     tested.extend(["early_fragment", "overlapping_fragment"]);
-    for (reason, port, frame) in spoofing_cases().into_iter().chain(other_cases()) {
+    for (reason, port, frame) in spoofing_cases().into_iter().chain(non_spoofing_cases()) {
         let outcome = bench.send(port, &frame);
         assert_eq!(outcome.dropped, [reason], "{frame:02x?}");
-        assert!(outcome.out.is_empty() && outcome.punted == 0, "{reason}: {outcome:?}");
+        assert!(outcome.sent.is_empty() && outcome.punted == 0, "{reason}: {outcome:?}");
         tested.insert(reason);
     }
     let reasons: BTreeSet<&str> = OF_THE_WALK.iter().map(|drop| drop.symbol).collect();
@@ -141,11 +141,11 @@ fn valid_frames_pass_anti_spoofing() {
         (arp(ArpOperation::REQUEST, mac(0), (mac(0), [0; 4]), v4(0)), vec![1, 2]),
         (nd_message(135).frame(), vec![1, 2]),
         (nd_message(136).frame(), vec![1, 2]),
-        (Neighbor { from: [0; 16], option: None, ..nd_message(135) }.frame(), vec![1, 2]),
+        (Neighbor { src_ip: [0; 16], lladdr_option: None, ..nd_message(135) }.frame(), vec![1, 2]),
     ] {
         let outcome = bench.send(0, &frame);
         assert_eq!((outcome.ports(), &outcome.dropped[..]), (ports, &[][..]), "{frame:02x?}");
-        assert!(outcome.out.iter().all(|(_, out, _)| *out == frame), "changed: {outcome:?}");
+        assert!(outcome.sent.iter().all(|(_, out, _)| *out == frame), "changed: {outcome:?}");
     }
 }
 

@@ -22,15 +22,15 @@ fn duplicate_records(bench: &mut Bench) -> Vec<(MacAddr, u16, Option<u16>, Outco
 #[test]
 fn mac_flapping_in_a_loop_stays_reachable_at_its_original_port() {
     let mut bench = Bench::new();
-    bench.send(5, &between(71, 99));
+    bench.send(5, &udp_l2(71, 99));
     for _ in 0..67 {
-        bench.send(3, &between(70, 98));
-        bench.send(4, &between(70, 98));
-        bench.send(5, &between(70, 98));
+        bench.send(3, &udp_l2(70, 98));
+        bench.send(4, &udp_l2(70, 98));
+        bench.send(5, &udp_l2(70, 98));
     }
-    assert_eq!(bench.send(3, &between(70, 71)).ports(), [5], "the original port can still send");
-    assert_eq!(bench.send(5, &between(71, 70)).ports(), [3], "the address has not moved");
-    assert_eq!(bench.send(4, &between(70, 71)).dropped, ["damped"]);
+    assert_eq!(bench.send(3, &udp_l2(70, 71)).ports(), [5], "the original port can still send");
+    assert_eq!(bench.send(5, &udp_l2(71, 70)).ports(), [3], "the address has not moved");
+    assert_eq!(bench.send(4, &udp_l2(70, 71)).dropped, ["damped"]);
     assert_eq!(bench.learning.moved.read(), 4);
     let damped = Outcome::Damped(Tick(1 + HOLD));
     let expected = [
@@ -42,11 +42,11 @@ fn mac_flapping_in_a_loop_stays_reachable_at_its_original_port() {
 
     // The damping hold ends after `HOLD` seconds without intervention.
     bench.advance_clock(Duration::from_secs(u64::from(HOLD) - 1));
-    assert_eq!(bench.send(3, &between(70, 71)).dropped, [] as [&str; 0]);
-    assert_eq!(bench.send(4, &between(70, 71)).dropped, ["damped"]);
+    assert_eq!(bench.send(3, &udp_l2(70, 71)).dropped, [] as [&str; 0]);
+    assert_eq!(bench.send(4, &udp_l2(70, 71)).dropped, ["damped"]);
     bench.advance_clock(Duration::from_secs(1));
-    assert_eq!(bench.send(4, &between(70, 71)).dropped, [] as [&str; 0]);
-    assert_eq!(bench.send(5, &between(71, 70)).ports(), [4]);
+    assert_eq!(bench.send(4, &udp_l2(70, 71)).dropped, [] as [&str; 0]);
+    assert_eq!(bench.send(5, &udp_l2(71, 70)).ports(), [4]);
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn frame_from_a_static_mac_is_dropped_on_other_ports() {
         let outcome = bench.send(3, &udp(source, mac(98), v4(3), 67));
         assert_eq!(outcome.dropped, ["misplaced"], "{source}");
     }
-    assert_eq!(bench.send(5, &between(77, 98)).dropped, [] as [&str; 0]);
+    assert_eq!(bench.send(5, &udp_l2(77, 98)).dropped, [] as [&str; 0]);
     let expected = [
         (mac(77), 3, Some(5), Outcome::Misplaced, 1),
         (GATEWAY, 3, Some(HOST_STACK.0), Outcome::Misplaced, 1),

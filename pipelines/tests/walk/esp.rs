@@ -31,13 +31,13 @@ impl SaDirection {
     }
 
     /// An outbound SA set that has this SA for the test's only worker.
-    fn outbound(self, in_udp: bool) -> Option<Arc<OutboundSet>> {
+    fn outbound_sas(self, in_udp: bool) -> Option<Arc<OutboundSet>> {
         let sa = Outbound::new(self.spi(), self.key(), 67);
         let encapsulation = UdpEncap { source_port: 50_001, destination_port: 4500 };
         Some(Arc::new(OutboundSet::new([if in_udp { sa.in_udp(encapsulation) } else { sa }])))
     }
 
-    fn inbound(self, peer: PortId) -> Arc<Inbound> {
+    fn inbound_sa(self, peer: PortId) -> Arc<Inbound> {
         Arc::new(Inbound::new(self.spi(), self.key(), peer))
     }
 }
@@ -51,9 +51,9 @@ fn set_encrypted(tables: &mut Tables, is_encrypted: bool) {
 pub(crate) fn add_encryption(tables: &mut Tables, in_udp: bool) {
     set_encrypted(tables, true);
     for (port, peer) in TUNNELS.into_iter().zip(0..) {
-        let sa = SaDirection::Out(peer).outbound(in_udp);
+        let sa = SaDirection::Out(peer).outbound_sas(in_udp);
         change_tunnel(tables, port, |tunnel| tunnel.sealing = sa);
-        tables.inbound.insert(SaDirection::In(peer).inbound(port));
+        tables.inbound.insert(SaDirection::In(peer).inbound_sa(port));
     }
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn encrypted_bench(ends: (&str, [&str; 2]), checksum: bool, in_udp: b
 }
 
 fn local_bench() -> Bench {
-    encrypted_bench((LOCAL, PEERS), false, false)
+    encrypted_bench((VTEP, PEERS), false, false)
 }
 
 /// A peer's switch: endpoint 70 or 71 is local to it, at port 0, and endpoints 0 and 1 are remote.
@@ -91,9 +91,9 @@ pub(crate) fn peer_bench(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Ben
         let unused_peer = if local.contains(':') { "2001:db8::99" } else { "192.0.2.99" };
         add_overlay(tables, remote[usize::from(peer)], [local, unused_peer], local.contains(':'));
         set_encrypted(tables, true);
-        let sa = SaDirection::In(peer.into()).outbound(in_udp);
+        let sa = SaDirection::In(peer.into()).outbound_sas(in_udp);
         change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = sa);
-        tables.inbound.insert(SaDirection::Out(peer.into()).inbound(TUNNELS[0]));
+        tables.inbound.insert(SaDirection::Out(peer.into()).inbound_sa(TUNNELS[0]));
         let endpoint = 70 + peer;
         tables.set_identity(0, mac(endpoint), &[v4(endpoint).into(), v6(endpoint).into()]);
         for (number, port) in [(endpoint, PortId(0)), (0, TUNNELS[0]), (1, TUNNELS[0])] {
@@ -105,7 +105,7 @@ pub(crate) fn peer_bench(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Ben
 
 /// A peer over IPv4, without UDP encapsulation.
 fn ipv4_peer(number: u8) -> Bench {
-    peer_bench(number, (LOCAL, PEERS), false)
+    peer_bench(number, (VTEP, PEERS), false)
 }
 
 /// The ESP packet that a peer sends for a datagram from endpoint 70 or 71 to endpoint 0.
@@ -116,7 +116,7 @@ fn esp_from_peer(bench: &mut Bench, number: u8, len: usize) -> Vec<u8> {
 
 #[test]
 fn frames_cross_the_underlay_encrypted() {
-    for ends in [(LOCAL, PEERS), (LOCAL6, PEERS6)] {
+    for ends in [(VTEP, PEERS), (VTEP6, PEERS6)] {
         for in_udp in [false, true] {
             let mut local = encrypted_bench(ends, ends.0.contains(':'), in_udp);
             let mut remote = peer_bench(0, ends, in_udp);
@@ -211,7 +211,7 @@ fn one_peer_carries_both_encrypted_and_cleartext_networks() {
     let (peer_a, mut peer_b) = (&mut ipv4_peer(0), ipv4_peer(1));
     let inner_frame = udp_between(80, 3);
     bench.send(3, &udp_between(3, 80));
-    let cleartext = vxlan(PEERS[0], LOCAL, CLEAR_VNI, &inner_frame);
+    let cleartext = vxlan(PEERS[0], VTEP, CLEAR_VNI, &inner_frame);
     assert_eq!(bench.receive(&cleartext).only(3), inner_frame);
     let tx_frame = bench.send(3, &udp_between(3, 80)).only(UNDERLAY.0);
     assert_eq!((tx_frame[23], &tx_frame[50..]), (17, &udp_between(3, 80)[..]));
@@ -225,14 +225,14 @@ fn one_peer_carries_both_encrypted_and_cleartext_networks() {
             3 => replayed_packet.clone(),
             4 => vxlan_from(PEERS[0], &remote_datagram()),
             5 => esp_from_peer(&mut peer_b, 1, number),
-            _ => vxlan("192.0.2.99", LOCAL, VNI, &inner_frame),
+            _ => vxlan("192.0.2.99", VTEP, VNI, &inner_frame),
         })
         .map(|packet| (UNDERLAY.0, packet))
         .collect();
     let outcome = bench.send_all(&batch);
     let lengths_on = |port| {
-        let out = outcome.out.iter().filter(|(out, ..)| *out == port);
-        out.map(|(_, frame, _)| frame.len()).collect::<Vec<_>>()
+        let on_port = outcome.sent.iter().filter(|(out, ..)| *out == port);
+        on_port.map(|(_, frame, _)| frame.len()).collect::<Vec<_>>()
     };
     let expected: Vec<_> =
         (0..201).filter(|number| [1, 2, 5].contains(&(number % 7))).map(|len| 42 + len).collect();
@@ -263,7 +263,7 @@ fn esp_packet_is_dropped_as_unknown_spi_if_there_are_no_sas() {
 fn flooded_copies_are_encrypted_with_each_peers_own_sa() {
     let outcome = local_bench().send(0, &arp_request(0, v4(99)));
     assert_eq!(outcome.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
-    for (number, (_, esp_packet, _)) in (0..).zip(&outcome.out[2..]) {
+    for (number, (_, esp_packet, _)) in (0..).zip(&outcome.sent[2..]) {
         assert_eq!(ipv4_peer(number).receive(esp_packet).ports(), [0, 1, 2]);
         assert_eq!(ipv4_peer(1 - number).receive(esp_packet).dropped, ["not_tunneled"]);
     }
@@ -276,7 +276,7 @@ fn gso_packet_leaves_as_encrypted_segments() {
     let outcome = bench.send_with(1, &frame, tcp4_gso(1_300, 34));
     assert_eq!(outcome.ports(), [UNDERLAY.0; 5]);
     let mut payload = Vec::new();
-    for (_, esp_packet, _) in &outcome.out {
+    for (_, esp_packet, _) in &outcome.sent {
         payload.extend_from_slice(&peer_a.receive(esp_packet).only(0)[54..]);
     }
     assert_eq!(payload, frame[54..]);
@@ -289,8 +289,8 @@ fn gso_segments_are_encrypted_even_if_the_transmit_queue_is_flushed_midway() {
     let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     let outcome = bench.send_with(1, &tcp(1, 70, SEGMENTS * 200), tcp4_gso(200, 34));
     assert_eq!(outcome.dropped, ["port_full"], "the port's ring holds fewer frames");
-    assert!(outcome.out.len() >= 128, "{}", outcome.out.len());
-    for (_, esp_packet, _) in &outcome.out {
+    assert!(outcome.sent.len() >= 128, "{}", outcome.sent.len());
+    for (_, esp_packet, _) in &outcome.sent {
         assert_eq!(peer_a.receive(esp_packet).ports(), [0]);
     }
 }
@@ -304,7 +304,7 @@ fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
         let datagram_of = |len| udp(mac(port), mac(endpoint_number), v4(port), len - 28);
         let outcome = bench.send(port.into(), &datagram_of(max));
         assert_eq!(outcome.ports(), [UNDERLAY.0]);
-        assert!(outcome.out[0].1.len() <= 1_514, "{} bytes", outcome.out[0].1.len());
+        assert!(outcome.sent[0].1.len() <= 1_514, "{} bytes", outcome.sent[0].1.len());
         let error = bench.send(port.into(), &datagram_of(max + 1)).only(port.into());
         assert_eq!(error[40..42], u16::try_from(max).unwrap().to_be_bytes(), "the reported MTU");
         let non_ip = non_ip_frame(port, endpoint_number, max + 1);
@@ -333,8 +333,8 @@ fn rekeying_loses_no_packet() {
     let (mut in_flight, mut sent) = (Vec::new(), Vec::new());
     for epoch in 1..=60 {
         let direction = SaDirection::Out(67 * epoch);
-        peer_a.change(|tables| tables.inbound.insert(direction.inbound(TUNNELS[0])));
-        bench.change_first_tunnel(|tunnel| tunnel.sealing = direction.outbound(false));
+        peer_a.change(|tables| tables.inbound.insert(direction.inbound_sa(TUNNELS[0])));
+        bench.change_first_tunnel(|tunnel| tunnel.sealing = direction.outbound_sas(false));
         for round in 0..ROUNDS {
             let lengths = (0..127).map(|number| (number + 127 * round) % 1_009);
             let frames: Vec<_> = lengths.map(|len| udp(mac(0), mac(70), v4(0), len)).collect();

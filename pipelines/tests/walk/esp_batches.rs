@@ -23,8 +23,9 @@ struct Link {
 
 impl Link {
     fn new(is_v6: bool) -> Self {
-        let ends = if is_v6 { (LOCAL6, PEERS6) } else { (LOCAL, PEERS) };
-        let (local, mut peer) = (encrypted_bench(ends, false, true), peer_bench(0, ends, true));
+        let underlay_ips = if is_v6 { (VTEP6, PEERS6) } else { (VTEP, PEERS) };
+        let (local, mut peer) =
+            (encrypted_bench(underlay_ips, false, true), peer_bench(0, underlay_ips, true));
         peer.change_first_tunnel(|tunnel| Arc::make_mut(&mut tunnel.underlay).checksum = false);
         Self { peer, local, headers_len: if is_v6 { 62 } else { 42 } }
     }
@@ -63,7 +64,7 @@ fn segments((frame, offload): &(Vec<u8>, Offload)) -> Vec<Vec<u8>> {
 }
 
 fn delivered_frames(outcome: Outcome) -> Vec<Vec<u8>> {
-    outcome.out.into_iter().flat_map(|(_, frame, offload)| segments(&(frame, offload))).collect()
+    outcome.sent.into_iter().flat_map(|(_, frame, offload)| segments(&(frame, offload))).collect()
 }
 
 /// The TCP segments of a bulk transfer to endpoint `to`: nine of full size and a short one.
@@ -75,7 +76,7 @@ fn bulk_segments(to: u8) -> Vec<Vec<u8>> {
 fn datagrams(outcome: &Outcome, headers_len: usize) -> Vec<Vec<u8>> {
     let address_range = if headers_len == 42 { 26..38 } else { 22..58 };
     let mut datagrams = Vec::new();
-    for (_, frame, offload) in &outcome.out {
+    for (_, frame, offload) in &outcome.sent {
         let size = if offload.gso == Gso::Udp { offload.gso_size.into() } else { frame.len() };
         let payloads = frame[headers_len..].chunks(size);
         datagrams.extend(payloads.map(|payload| [&frame[address_range.clone()], payload].concat()));
@@ -93,7 +94,7 @@ fn batched_esp_transmit_gives_the_same_bytes_and_counters_as_unbatched() {
             let (frame, offload) = gso_packet(0, len);
             let expected = unbatched.peer.send_with(0, &frame, offload);
             let outcome = batched.peer.send_with(0, &frame, offload);
-            assert_eq!(outcome.out.len(), if len < 65_000 { 1 } else { 2 }, "{len} bytes");
+            assert_eq!(outcome.sent.len(), if len < 65_000 { 1 } else { 2 }, "{len} bytes");
             let headers_len = unbatched.headers_len;
             assert!(datagrams(&outcome, headers_len) == datagrams(&expected, headers_len), "{len}");
             assert_eq!(batched.peer.counters(), unbatched.peer.counters(), "{len} bytes");
@@ -122,13 +123,13 @@ fn received_segments_are_merged_across_batches() {
         let (frame, offload) = gso_packet(GSO_PORT, 65_000);
         let datagrams = link.encrypt(&segments(&(frame.clone(), offload)));
         let outcome = link.receive(&[&datagrams[..44], &datagrams[44..]]);
-        assert!(outcome.out == [(GSO_PORT.into(), frame, offload)]);
+        assert!(outcome.sent == [(GSO_PORT.into(), frame, offload)]);
         assert_eq!(link.local.tunnels[0].rx_packets.read(), 1);
 
         let frames = bulk_segments(NON_GSO_PORT);
         let datagrams = link.encrypt(&frames);
         let outcome = link.receive(&[&datagrams[..3], &datagrams[3..4], &datagrams[4..]]);
-        assert!(outcome.out.iter().map(|(_, frame, _)| frame).eq(&frames));
+        assert!(outcome.sent.iter().map(|(_, frame, _)| frame).eq(&frames));
     }
 }
 
@@ -138,7 +139,7 @@ fn merged_tcp_segments_do_not_exceed_the_maximum_outer_ip_length() {
     let frames = segments(&gso_packet(GSO_PORT, 65_480));
     let datagrams = link.encrypt(&frames);
     let outcome = link.receive(&[&datagrams[..44], &datagrams[44..]]);
-    assert_eq!(outcome.out.len(), 2);
+    assert_eq!(outcome.sent.len(), 2);
     assert!(delivered_frames(outcome) == frames);
 }
 
@@ -150,10 +151,10 @@ fn merging_does_not_repair_a_segment_with_a_bad_checksum() {
         frames[index][offset] ^= 1;
         let (datagrams, mut unbatched) = (link.encrypt(&frames), Link::new(false).local);
         let expected: Vec<_> =
-            datagrams.iter().flat_map(|datagram| unbatched.receive(datagram).out).collect();
+            datagrams.iter().flat_map(|datagram| unbatched.receive(datagram).sent).collect();
         let outcome = link.receive(&[&datagrams]);
         let corrupt_output = (GSO_PORT.into(), frames[index].clone(), Offload::PLAIN);
-        assert_eq!(outcome.out.contains(&corrupt_output), expected.contains(&corrupt_output));
+        assert_eq!(outcome.sent.contains(&corrupt_output), expected.contains(&corrupt_output));
         assert!(delivered_frames(outcome).iter().eq(expected.iter().map(|(_, frame, _)| frame)));
     }
 }
@@ -196,6 +197,6 @@ fn udp_datagrams_and_other_flows_are_not_merged() {
     let frames = [&first[0], &second[1], &first[1], &datagram, &datagram].map(Vec::clone);
     let datagrams = link.encrypt(&frames);
     let outcome = link.receive(&[&datagrams]);
-    let by_port = [1, 0, 2, 3, 4].map(|index| &frames[index]);
-    assert!(outcome.out.iter().map(|(_, frame, _)| frame).eq(by_port));
+    let expected = [1, 0, 2, 3, 4].map(|index| &frames[index]);
+    assert!(outcome.sent.iter().map(|(_, frame, _)| frame).eq(expected));
 }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use crate::cache::conntrack_state;
 use crate::esp::{add_encryption, build_esp};
-use crate::offload::differential::{Change, changes};
+use crate::offload::differential::{Change, any_change};
 use crate::overlay::vxlan;
 use crate::prelude::*;
 use crate::stateful::add_installer;
@@ -40,14 +40,14 @@ struct Frame {
 
 #[test]
 fn fast_path_matches_slow_path_for_vxlan() {
-    compare_paths((LOCAL, PEERS), false);
-    compare_paths((LOCAL6, PEERS6), false);
+    compare_paths((VTEP, PEERS), false);
+    compare_paths((VTEP6, PEERS6), false);
 }
 
 #[test]
 fn fast_path_matches_slow_path_for_esp() {
-    compare_paths((LOCAL, PEERS), true);
-    compare_paths((LOCAL6, PEERS6), true);
+    compare_paths((VTEP, PEERS), true);
+    compare_paths((VTEP6, PEERS6), true);
 }
 
 fn compare_paths(hosts: Hosts, is_encrypted: bool) {
@@ -63,7 +63,7 @@ fn compare_paths(hosts: Hosts, is_encrypted: bool) {
     let (events, _reader) = RingBuffer::new(1);
     benches[1].switch().follow(Some(Tracer::new(Filter::ANY, events)));
     let (mut sequence_number, mut forwarded_frames) = (0, 0);
-    for (number, step) in samples(steps()).take(STEPS).enumerate() {
+    for (number, step) in samples(any_step()).take(STEPS).enumerate() {
         match &step {
             Step::Send(port, runs) => {
                 let frames =
@@ -77,7 +77,7 @@ fn compare_paths(hosts: Hosts, is_encrypted: bool) {
                     benches.each_mut().map(|bench| bench.send_batch(*port, &batch));
                 assert!(fast == slow, "step {number}: {step:?}\n{fast:02x?}\n{slow:02x?}");
                 assert!(missed == slow, "step {number}: {step:?}\n{missed:02x?}\n{slow:02x?}");
-                forwarded_frames += fast.out.len();
+                forwarded_frames += fast.sent.len();
             }
             Step::Change(change) => {
                 for (bench, initial_tables) in benches.iter_mut().zip(&initial_tables) {
@@ -111,9 +111,9 @@ impl Frame {
         let from = sources[self.endpoints[0] % sources.len()];
         let to = network[self.endpoints[1] % network.len()];
         let dst_mac: MacAddr = if to == 99 && self.is_v6 { GATEWAY } else { mac(to) };
-        let ends =
+        let tuple =
             [(address(from, self.is_v6), self.ports[0]), (address(to, self.is_v6), self.ports[1])];
-        let mut frame = segment([mac(from), dst_mac], ends, self.flags, self.payload);
+        let mut frame = segment([mac(from), dst_mac], tuple, self.flags, self.payload);
         let mut csum_start = if self.is_v6 { 54 } else { 34 };
         if is_remote {
             let inner_len = frame.len();
@@ -136,21 +136,21 @@ impl Frame {
     }
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = Step> {
     let port = prop_oneof![3 => 0..3_u8, 2 => 3..6_u8, 1 => 6..8_u8, 4 => Just(8)];
-    let runs =
-        prop::collection::vec((frames(), prop_oneof![9 => 1..5_usize, 1 => 5..20_usize]), 1..7);
+    let bursts =
+        prop::collection::vec((any_frame(), prop_oneof![9 => 1..5_usize, 1 => 5..20_usize]), 1..7);
     prop_oneof![
-        60 => (port, runs).prop_map(|(port, runs)| Step::Send(port, runs)),
+        60 => (port, bursts).prop_map(|(port, runs)| Step::Send(port, runs)),
         2 => Just(Step::Change(Change::Reset)),
-        3 => changes().prop_map(Step::Change),
+        3 => any_change().prop_map(Step::Change),
         1 => (0..12_u64).prop_map(Duration::from_secs).prop_map(Step::Wait),
     ]
 }
 
-fn frames() -> impl Strategy<Value = Frame> {
-    let flags = prop_oneof![4 => Just(None), 4 => Just(Some(ACK)), 1 => Just(Some(SYN))];
-    let payload = prop_oneof![8 => 0..67_usize, 1 => 1200..1500_usize];
+fn any_frame() -> impl Strategy<Value = Frame> {
+    let tcp_flags = prop_oneof![4 => Just(None), 4 => Just(Some(ACK)), 1 => Just(Some(SYN))];
+    let payload_len = prop_oneof![8 => 0..67_usize, 1 => 1200..1500_usize];
     let checksum =
         prop::sample::select(&[Checksum::Unverified, Checksum::Verified, Checksum::Partial][..]);
     let byte = prop_oneof![any::<u8>(), 0..4_u8];
@@ -158,7 +158,7 @@ fn frames() -> impl Strategy<Value = Frame> {
     // Backends listen at 8080.
     let ports = prop::sample::select(&[[40_000, 8080], [8080, 40_000], [40_000, 443]][..]);
     let choices = (any::<bool>(), ports, prop::bool::weighted(0.1));
-    let fields = ([0..6_usize, 0..6], flags, payload, checksum, damage, choices);
+    let fields = ([0..6_usize, 0..6], tcp_flags, payload_len, checksum, damage, choices);
     fields.prop_map(|(endpoints, flags, payload, checksum, damage, (is_v6, ports, is_clear))| {
         Frame { endpoints, is_v6, ports, flags, payload, checksum, damage, is_clear }
     })

@@ -21,10 +21,10 @@ pub(crate) fn ethernet(from: MacAddr, to: MacAddr) -> PacketBuilderStep<Ethernet
 
 /// Ethernet and IP headers. Each array has the source first.
 pub(crate) fn ip_headers(macs: [MacAddr; 2], ips: [IpAddr; 2]) -> PacketBuilderStep<IpHeaders> {
-    let link = ethernet(macs[0], macs[1]);
+    let builder = ethernet(macs[0], macs[1]);
     match ips {
-        [IpAddr::V4(from), IpAddr::V4(to)] => link.ipv4(from.octets(), to.octets(), 64),
-        [IpAddr::V6(from), IpAddr::V6(to)] => link.ipv6(from.octets(), to.octets(), 64),
+        [IpAddr::V4(from), IpAddr::V4(to)] => builder.ipv4(from.octets(), to.octets(), 64),
+        [IpAddr::V6(from), IpAddr::V6(to)] => builder.ipv6(from.octets(), to.octets(), 64),
         mixed => panic!("different IP versions: {mixed:?}"),
     }
 }
@@ -40,7 +40,7 @@ pub(crate) fn ip_of(port: u8, is_v6: bool) -> IpAddr {
 }
 
 /// An endpoint's IPv4 address with a transport port.
-pub(crate) fn v4_end(endpoint: u8, port: u16) -> (IpAddr, u16) {
+pub(crate) fn v4_sock(endpoint: u8, port: u16) -> (IpAddr, u16) {
     (v4(endpoint).into(), port)
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn tcp4_gso(gso_size: u16, csum_start: u16) -> Offload {
 }
 
 /// A datagram between two hosts of the learning network.
-pub(crate) fn between(from: u8, to: u8) -> Vec<u8> {
+pub(crate) fn udp_l2(from: u8, to: u8) -> Vec<u8> {
     udp(mac(from), mac(to), v4(3), 67)
 }
 
@@ -179,14 +179,14 @@ pub(crate) fn arp_reply(frame: &[u8]) -> ([MacAddr; 2], [[u8; 4]; 2]) {
     (macs.map(|mac| MacAddr(mac.try_into().unwrap())), ips.map(|ip| ip.try_into().unwrap()))
 }
 
-pub(crate) fn echo(from: MacAddr, to: MacAddr, ip: ([u8; 4], [u8; 4]), len: usize) -> Vec<u8> {
+pub(crate) fn ping4(from: MacAddr, to: MacAddr, ip: ([u8; 4], [u8; 4]), len: usize) -> Vec<u8> {
     let builder = ethernet(from, to).ipv4(ip.0, ip.1, 17).icmpv4_echo_request(67, 257);
     build(|frame| builder.write(frame, &counting_bytes(len)))
 }
 
 /// An echo request from an endpoint to the gateway.
 pub(crate) fn ping_gateway(from: u8, len: usize) -> Vec<u8> {
-    echo(mac(from), GATEWAY, (v4(from), V4_GATEWAY), len)
+    ping4(mac(from), GATEWAY, (v4(from), V4_GATEWAY), len)
 }
 
 /// Overwrites bytes of an IPv4 packet's frame, and updates the header checksum.
@@ -196,7 +196,7 @@ pub(crate) fn patch_ipv4(mut frame: Vec<u8>, offset: usize, bytes: &[u8]) -> Vec
     frame
 }
 
-pub(crate) fn with_class(frame: Vec<u8>, class: u8) -> Vec<u8> {
+pub(crate) fn with_tos(frame: Vec<u8>, class: u8) -> Vec<u8> {
     patch_ipv4(frame, 15, &[class])
 }
 
@@ -214,7 +214,7 @@ pub(crate) fn as_first_fragment(frame: Vec<u8>) -> Vec<u8> {
     patch_ipv4(frame, 20, &[0x20])
 }
 
-pub(crate) fn echo6(from: MacAddr, to: MacAddr, ip: ([u8; 16], [u8; 16]), len: usize) -> Vec<u8> {
+pub(crate) fn ping6(from: MacAddr, to: MacAddr, ip: ([u8; 16], [u8; 16]), len: usize) -> Vec<u8> {
     let builder = ethernet(from, to).ipv6(ip.0, ip.1, 17).icmpv6_echo_request(67, 257);
     build(|frame| builder.write(frame, &counting_bytes(len)))
 }
@@ -288,27 +288,29 @@ pub(crate) fn counting_bytes(len: usize) -> Vec<u8> {
 /// A neighbour discovery message, with an optional link-layer address option.
 pub(crate) struct Neighbor {
     pub(crate) icmp_type: u8,
-    pub(crate) source: MacAddr,
-    pub(crate) from: [u8; 16],
+    pub(crate) src_mac: MacAddr,
+    pub(crate) src_ip: [u8; 16],
     pub(crate) target: [u8; 16],
-    pub(crate) option: Option<(u8, MacAddr)>,
+    pub(crate) lladdr_option: Option<(u8, MacAddr)>,
     pub(crate) hop_limit: u8,
 }
 
 impl Neighbor {
     pub(crate) fn solicitation(from: u8, target: [u8; 16]) -> Self {
-        let (source, option) = (mac(from), Some((1, mac(from))));
-        Self { icmp_type: 135, source, from: v6(from), target, option, hop_limit: 255 }
+        let (src_mac, lladdr_option) = (mac(from), Some((1, mac(from))));
+        Self { icmp_type: 135, src_mac, src_ip: v6(from), target, lladdr_option, hop_limit: 255 }
     }
 
     pub(crate) fn frame(&self) -> Vec<u8> {
-        let option = self.option.map(|(kind, mac)| [&[kind, 1][..], &mac.0].concat());
+        let option = self.lladdr_option.map(|(kind, mac)| [&[kind, 1][..], &mac.0].concat());
         let body = [self.target.to_vec(), option.unwrap_or_default()].concat();
-        let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, self.target[15]];
-        let kind = Icmpv6Type::Unknown { type_u8: self.icmp_type, code_u8: 0, bytes5to8: [0; 4] };
+        let solicited_node = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, self.target[15]];
+        let icmp_type =
+            Icmpv6Type::Unknown { type_u8: self.icmp_type, code_u8: 0, bytes5to8: [0; 4] };
         let dst_mac = MacAddr([0x33, 0x33, 0xff, 0, 0, self.target[15]]);
-        let builder = ethernet(self.source, dst_mac).ipv6(self.from, group, self.hop_limit);
-        build(|frame| builder.icmpv6(kind).write(frame, &body))
+        let builder =
+            ethernet(self.src_mac, dst_mac).ipv6(self.src_ip, solicited_node, self.hop_limit);
+        build(|frame| builder.icmpv6(icmp_type).write(frame, &body))
     }
 }
 

@@ -10,8 +10,8 @@ const GATEWAYS: [&str; 2] = ["10.0.9.1", "fd00:9::1"];
 /// Gives the host routes to the subnets of ports 0 and 1. Port 6 has port 0's addresses in another network.
 pub(crate) fn add_routes(tables: &mut Tables) {
     let subnets = [("10.0.9.0", 24, GATEWAYS[0]), ("fd00:9::", 64, GATEWAYS[1])];
-    let route = |(net, len, gateway)| (Subnet::new((ip(net), len), Some(ip(gateway))), SECURED);
-    Arc::make_mut(&mut tables.host).routes = Arc::new(subnets.map(route).into());
+    let to_route = |(net, len, gateway)| (Subnet::new((ip(net), len), Some(ip(gateway))), SECURED);
+    Arc::make_mut(&mut tables.host).routes = Arc::new(subnets.map(to_route).into());
 }
 
 fn bench() -> Bench {
@@ -20,7 +20,7 @@ fn bench() -> Bench {
 
 /// A UDP datagram from endpoint 0 with this source port, sent to the gateway's MAC address.
 fn outbound_udp(source: u16, (to, port): (&str, u16), payload: &[u8]) -> Vec<u8> {
-    packet([mac(0), GATEWAY], [v4_end(0, source), (ip(to), port)], UDP, payload)
+    packet([mac(0), GATEWAY], [v4_sock(0, source), (ip(to), port)], UDP, payload)
 }
 
 fn source_ip(frame: &[u8]) -> IpAddr {
@@ -30,7 +30,7 @@ fn source_ip(frame: &[u8]) -> IpAddr {
 #[test]
 fn packets_via_the_host_keep_their_addresses_and_ttl() {
     let mut bench = bench();
-    for to in [EXTERNAL, GATEWAYS].concat().into_iter().map(ip) {
+    for to in [REMOTE_IPS, GATEWAYS].concat().into_iter().map(ip) {
         let (endpoint, remote) = ((address(0, to.is_ipv6()), 700), (to, 2049));
         for protocol in [TCP, UDP] {
             let frame = packet([mac(0), GATEWAY], [endpoint, remote], protocol, b"odd");
@@ -46,8 +46,8 @@ fn packets_via_the_host_keep_their_addresses_and_ttl() {
 #[test]
 fn gre_and_out_of_order_fragments_are_routed_to_the_kernel() {
     let mut bench = bench();
-    let gre = patch_ipv4(outbound_udp(67, (EXTERNAL[0], 257), b"odd"), 23, &[47]);
-    let fragments = fragment_packet(&outbound_udp(67, (EXTERNAL[0], 257), &[7; 4001]), 7);
+    let gre = patch_ipv4(outbound_udp(67, (REMOTE_IPS[0], 257), b"odd"), 23, &[47]);
+    let fragments = fragment_packet(&outbound_udp(67, (REMOTE_IPS[0], 257), &[7; 4001]), 7);
     for frame in fragments.iter().rev().chain([&gre]) {
         assert_eq!(bench.send(0, frame).only(HOST)[12..], frame[12..]);
     }
@@ -56,7 +56,7 @@ fn gre_and_out_of_order_fragments_are_routed_to_the_kernel() {
 #[test]
 fn network_with_a_duplicate_subnet_uses_snat() {
     let mut bench = bench();
-    let (endpoint, remote) = (v4_end(0, 50_000), (ip(EXTERNAL[0]), 443));
+    let (endpoint, remote) = (v4_sock(0, 50_000), (ip(REMOTE_IPS[0]), 443));
     let frame = bench.send(6, &packet([mac(6), GATEWAY], [endpoint, remote], UDP, b"?")).only(HOST);
     assert_eq!(source_ip(&frame), ip(SNAT_ADDRESSES[0]));
     let snat_socket = (ip(SNAT_ADDRESSES[0]), source_port(&frame));
@@ -70,7 +70,7 @@ fn network_with_a_duplicate_subnet_uses_snat() {
 #[test]
 fn existing_connection_keeps_snat_after_the_host_gets_a_route() {
     let mut bench = Bench::with(add_egress_nat);
-    let datagram_from = |port| outbound_udp(port, (EXTERNAL[0], 443), b"?");
+    let datagram_from = |port| outbound_udp(port, (REMOTE_IPS[0], 443), b"?");
     let translated = bench.send(0, &datagram_from(50_000)).only(HOST);
     bench.change(add_routes);
     assert_eq!(bench.send(0, &datagram_from(50_000)).only(HOST), translated);
@@ -86,7 +86,7 @@ fn dns_queries_are_punted_and_internal_networks_have_no_egress() {
         Arc::make_mut(tables.segment_mut(SECURED).routes.as_mut().unwrap()).lead_out = false
     });
     assert_eq!(bench.send(0, &datagram_to(GATEWAYS[0], 80)).ports(), [HOST]);
-    assert_eq!(bench.send(0, &datagram_to(EXTERNAL[0], 80)).ports(), [0], "an ICMP error");
+    assert_eq!(bench.send(0, &datagram_to(REMOTE_IPS[0], 80)).ports(), [0], "an ICMP error");
 }
 
 #[test]
@@ -99,8 +99,8 @@ fn host_cannot_reach_remote_endpoints_and_endpoints_cannot_forge_vxlan() {
     }
     for (port, expected) in [(4790, vec![HOST]), (4789, vec![])] {
         let to_peer = outbound_udp(67, (PEERS[0], port), &[7; 4001]);
-        let ports = bench.send(0, &fragment_packet(&to_peer, port.to_le_bytes()[0])[0]).ports();
-        assert!(ports == expected && !ports.contains(&UNDERLAY.0), "{port}: {ports:?}");
+        let out_ports = bench.send(0, &fragment_packet(&to_peer, port.to_le_bytes()[0])[0]).ports();
+        assert!(out_ports == expected && !out_ports.contains(&UNDERLAY.0), "{port}: {out_ports:?}");
     }
 }
 
@@ -108,7 +108,7 @@ fn host_cannot_reach_remote_endpoints_and_endpoints_cannot_forge_vxlan() {
 fn packet_routed_between_networks_by_the_kernel_is_dropped() {
     let mut bench = bench();
     for source in [address(1, false), ip(SNAT_ADDRESSES[0])] {
-        let frame = packet(FROM_HOST, [(source, 67), v4_end(0, 80)], TCP, b"");
+        let frame = packet(FROM_HOST, [(source, 67), v4_sock(0, 80)], TCP, b"");
         assert_eq!(bench.send(HOST, &frame).ports(), [0_u16; 0], "{source}");
     }
 }
@@ -116,13 +116,13 @@ fn packet_routed_between_networks_by_the_kernel_is_dropped() {
 #[test]
 fn each_endpoint_has_its_own_punt_limit_for_dns_over_tcp() {
     let [questions, rest, refusals] = [100; 3].map(RateLimiter::new);
-    let senders = [50, 50].map(RateLimiter::new).into();
-    let limits = Arc::new(Limits { questions, rest, senders, refusals });
+    let sender_limits = [50, 50].map(RateLimiter::new).into();
+    let limits = Arc::new(Limits { questions, rest, senders: sender_limits, refusals });
     let mut bench = bench();
     bench.change(|tables| tables.segment_mut(SECURED).host.as_mut().unwrap().limits = limits);
     let mut count_punts = |port: u8| -> usize {
-        let ends = [v4_end(port, 67), (ip(GATEWAYS[0]), 53)];
-        let segment = packet([mac(port), GATEWAY], ends, TCP, b"");
+        let tuple = [v4_sock(port, 67), (ip(GATEWAYS[0]), 53)];
+        let segment = packet([mac(port), GATEWAY], tuple, TCP, b"");
         (0..20).map(|_| bench.send(port.into(), &segment).punted).sum()
     };
     assert_eq!([count_punts(0), count_punts(1)], [5, 5]);

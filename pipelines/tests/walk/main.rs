@@ -36,4 +36,4 @@ mod vlan;
 
 /// Lets tests count the pipeline's allocations.
 #[global_allocator]
-static COUNTING: dataplane::alloc::Counting = dataplane::alloc::Counting;
+static COUNTING_ALLOCATOR: dataplane::alloc::Counting = dataplane::alloc::Counting;

@@ -120,13 +120,13 @@ proptest! {
         let max_mss = mtu.clamp(150, 1_500) - 40;
         let options_of = |frame: &[u8]| -> Vec<_> { tcp_header(frame).options_iterator().collect() };
         let (before, after) = (options_of(&frame), options_of(&sent_inner));
-        let is_valid = before.iter().all(Result::is_ok);
+        let options_parse = before.iter().all(Result::is_ok);
         prop_assert_eq!(before.len(), after.len());
         for (before, after) in before.into_iter().zip(after) {
             match (before, after) {
                 (Ok(MaximumSegmentSize(old)), Ok(MaximumSegmentSize(new))) => {
                     // The MSS may stay unchanged if etherparse finds the options malformed.
-                    prop_assert!(new == old.min(max_mss) || !is_valid && new == old);
+                    prop_assert!(new == old.min(max_mss) || !options_parse && new == old);
                 }
                 (before, after) => prop_assert_eq!(before, after),
             }

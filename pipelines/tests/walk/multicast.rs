@@ -27,8 +27,8 @@ fn enable_snooping(tables: &mut Tables) {
 
 fn packet(source: (MacAddr, [u8; 4]), group: Ipv4Addr, number: IpNumber, bytes: &[u8]) -> Vec<u8> {
     let [_, a, b, c] = group.octets();
-    let link = PacketBuilder::ethernet2(source.0.0, [1, 0, 0x5e, a & 0x7f, b, c]);
-    build(|frame| link.ipv4(source.1, group.octets(), 1).write(frame, number, bytes))
+    let builder = PacketBuilder::ethernet2(source.0.0, [1, 0, 0x5e, a & 0x7f, b, c]);
+    build(|frame| builder.ipv4(source.1, group.octets(), 1).write(frame, number, bytes))
 }
 
 fn report(source: (MacAddr, [u8; 4])) -> Vec<u8> {
@@ -80,9 +80,9 @@ fn igmp_reports_are_punted_within_a_per_port_limit() {
 fn mld_reports_are_accepted_from_any_link_local_address() {
     let mut bench = Bench::with(enable_snooping);
     let mut send_mld = |source: [u16; 8], kind: u8| {
-        let all_routers = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
-        let link = PacketBuilder::ethernet2(mac(0).0, [0x33, 0x33, 0, 0, 0, 0x16]);
-        let ip = link.ipv6(Ipv6Addr::from(source).octets(), all_routers.octets(), 1);
+        let mld_routers = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
+        let builder = PacketBuilder::ethernet2(mac(0).0, [0x33, 0x33, 0, 0, 0, 0x16]);
+        let ip = builder.ipv6(Ipv6Addr::from(source).octets(), mld_routers.octets(), 1);
         let body = [kind, 0, 0, 0, 0, 0, 0, 0];
         bench.send(0, &build(|frame| ip.write(frame, IpNumber::IPV6_ICMP, &body)))
     };

@@ -8,9 +8,9 @@ use crate::capture::{record_of, take_records};
 use crate::prelude::*;
 
 pub(crate) const VNI: u32 = 4097;
-pub(crate) const LOCAL: &str = "192.0.2.11";
+pub(crate) const VTEP: &str = "192.0.2.11";
 pub(crate) const PEERS: [&str; 2] = ["192.0.2.12", "192.0.2.13"];
-pub(crate) const LOCAL6: &str = "2001:db8::11";
+pub(crate) const VTEP6: &str = "2001:db8::11";
 pub(crate) const PEERS6: [&str; 2] = ["2001:db8::12", "2001:db8::13"];
 const OUTER_MACS: (MacAddr, MacAddr) = (MacAddr([2, 0, 0, 0, 2, 11]), MacAddr([2, 0, 0, 0, 2, 12]));
 
@@ -22,8 +22,8 @@ pub(crate) fn add_overlay(tables: &mut Tables, local: &str, peers: [&str; 2], ch
         Port { role: Role::Underlay(Arc::clone(&underlay)), ..Port::default() };
     tables.vnis.insert(Some(vni), SECURED);
     for ((port, peer), endpoint) in TUNNELS.into_iter().zip(peers).zip([70, 71]) {
-        let ends = Ends { macs: OUTER_MACS, source: ip(local), destination: ip(peer), port: 4789 };
-        let hops = vec![Template::new(&ends).unwrap()];
+        let outer = Ends { macs: OUTER_MACS, source: ip(local), destination: ip(peer), port: 4789 };
+        let hops = vec![Template::new(&outer).unwrap()];
         let networks = vec![Network { segment: SECURED, vni, sealed: false }];
         let underlay = Arc::clone(&underlay);
         let tunnel = Arc::new(Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None });
@@ -40,7 +40,7 @@ pub(crate) fn add_overlay(tables: &mut Tables, local: &str, peers: [&str; 2], ch
 
 /// The overlay over IPv4, without outer checksums.
 pub(crate) fn overlay_over_v4(tables: &mut Tables) {
-    add_overlay(tables, LOCAL, PEERS, false);
+    add_overlay(tables, VTEP, PEERS, false);
 }
 
 pub(crate) fn change_tunnel(tables: &mut Tables, port: PortId, change: impl FnOnce(&mut Tunnel)) {
@@ -55,7 +55,7 @@ pub(crate) fn vxlan(from: &str, to: &str, vni: u32, inner: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn vxlan_from(peer: &str, inner: &[u8]) -> Vec<u8> {
-    vxlan(peer, LOCAL, VNI, inner)
+    vxlan(peer, VTEP, VNI, inner)
 }
 
 /// A datagram of remote endpoint 70 for local endpoint 1.
@@ -66,7 +66,7 @@ pub(crate) fn remote_datagram() -> Vec<u8> {
 /// Checks a VXLAN packet's outer headers, and returns its inner frame.
 fn inner_frame_of(frame: &[u8], from: &str, to: &str) -> Vec<u8> {
     let packet = SlicedPacket::from_ethernet(frame).unwrap();
-    let ends: [IpAddr; 2] = match packet.net {
+    let outer_ips: [IpAddr; 2] = match packet.net {
         Some(NetSlice::Ipv4(ip)) => {
             let header = ip.header().to_header();
             assert_eq!(header.header_checksum, header.calc_header_checksum());
@@ -76,7 +76,7 @@ fn inner_frame_of(frame: &[u8], from: &str, to: &str) -> Vec<u8> {
         Some(NetSlice::Ipv6(ip)) => [ip.header().source().into(), ip.header().destination().into()],
         other => panic!("no IP: {other:?}"),
     };
-    assert_eq!(ends, [from, to].map(ip));
+    assert_eq!(outer_ips, [from, to].map(ip));
     let Some(TransportSlice::Udp(udp)) = packet.transport else { panic!("no UDP") };
     assert_eq!(udp.destination_port(), 4789);
     assert!(udp.source_port() >= 49_152);
@@ -91,18 +91,18 @@ fn frame_for_a_remote_endpoint_is_encapsulated() {
     let frame = udp_between(0, 70);
     let output = bench.send(0, &frame).only(UNDERLAY.0);
     assert_eq!((&output[..6], &output[6..12]), (&OUTER_MACS.1.0[..], &OUTER_MACS.0.0[..]));
-    assert_eq!(inner_frame_of(&output, LOCAL, PEERS[0]), frame);
+    assert_eq!(inner_frame_of(&output, VTEP, PEERS[0]), frame);
     assert_eq!(output[40..42], [0, 0], "no checksum");
     assert_eq!(bench.tunnels[0].tx_packets.read(), 1);
     assert_eq!(bench.tunnels[0].tx_bytes.read(), frame.len() as u64);
     let second_frame = udp(mac(0), mac(71), v4(0), 257);
     let output = bench.send(0, &second_frame).only(UNDERLAY.0);
-    assert_eq!(inner_frame_of(&output, LOCAL, PEERS[1]), second_frame);
+    assert_eq!(inner_frame_of(&output, VTEP, PEERS[1]), second_frame);
 }
 
 #[test]
 fn outer_udp_checksums_are_valid() {
-    for (local, peer) in [(LOCAL, PEERS), (LOCAL6, PEERS6)] {
+    for (local, peer) in [(VTEP, PEERS), (VTEP6, PEERS6)] {
         let mut bench = Bench::with(|tables| add_overlay(tables, local, peer, true));
         for length in [0, 1, 66, 67, 257, 1_400] {
             let frame = udp(mac(0), mac(70), v4(0), length);
@@ -118,7 +118,7 @@ fn outer_udp_checksums_are_valid() {
 
 #[test]
 fn vxlan_packet_from_a_peer_reaches_the_endpoint() {
-    for (local, peer) in [(LOCAL, PEERS), (LOCAL6, PEERS6)] {
+    for (local, peer) in [(VTEP, PEERS), (VTEP6, PEERS6)] {
         let mut bench = Bench::with(|tables| add_overlay(tables, local, peer, false));
         let mut packet = vxlan(peer[0], local, VNI, &remote_datagram());
         assert_eq!(bench.receive(&packet).only(1), remote_datagram());
@@ -146,8 +146,8 @@ fn vxlan_packet_from_a_peer_reaches_the_endpoint() {
 fn forged_and_malformed_vxlan_packets_are_dropped() {
     let mut bench = Bench::with(overlay_over_v4);
     let mut assert_refused = |packet: &[u8], reason| bench.receive(packet).assert_dropped(reason);
-    assert_refused(&vxlan("192.0.2.99", LOCAL, VNI, &remote_datagram()), "unknown_peer");
-    assert_refused(&vxlan(PEERS[0], LOCAL, VNI + 1, &remote_datagram()), "unknown_vni");
+    assert_refused(&vxlan("192.0.2.99", VTEP, VNI, &remote_datagram()), "unknown_peer");
+    assert_refused(&vxlan(PEERS[0], VTEP, VNI + 1, &remote_datagram()), "unknown_vni");
     assert_refused(&vxlan_from(PEERS[1], &remote_datagram()), "spoofed_remote");
     assert_refused(&vxlan_from(PEERS[0], &udp_between(0, 1)), "spoofed_remote");
     assert_refused(&vxlan_from(PEERS[0], &udp(mac(70), mac(1), v4(0), 67)), "spoofed_remote");
@@ -187,7 +187,7 @@ fn flood_reaches_peers_with_split_horizon() {
     let outcome = bench.send(0, &request);
     assert_eq!(outcome.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
     for (number, peer) in [(2, PEERS[0]), (3, PEERS[1])] {
-        assert_eq!(inner_frame_of(&outcome.out[number].1, LOCAL, peer), request);
+        assert_eq!(inner_frame_of(&outcome.sent[number].1, VTEP, peer), request);
     }
     assert_eq!(bench.receive_from_peer(&arp_request(70, v4(99))).ports(), [0, 1, 2]);
 }
@@ -231,11 +231,11 @@ fn gso_packet_is_segmented_with_complete_checksums() {
     let (frame, _) = with_partial_checksum(tcp(1, 70, 4 * 1_396 + 67), 16);
     let outcome = bench.send_with(1, &frame, tcp4_gso(1_396, 34));
     assert_eq!(outcome.ports(), [UNDERLAY.0; 5]);
-    for (number, (_, outer, offload)) in outcome.out.iter().enumerate() {
+    for (number, (_, outer, offload)) in outcome.sent.iter().enumerate() {
         assert!(!offload.is_super());
-        let segment = inner_frame_of(outer, LOCAL, PEERS[0]);
+        let segment = inner_frame_of(outer, VTEP, PEERS[0]);
         assert_eq!(tcp_payload(&segment).len(), if number == 4 { 67 } else { 1_396 });
-        assert_eq!(source_port(outer), source_port(&outcome.out[0].1), "a flow has one port");
+        assert_eq!(source_port(outer), source_port(&outcome.sent[0].1), "a flow has one port");
     }
 }
 
@@ -245,8 +245,8 @@ fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
     // The expected ECN value, indexed by outer and then inner ECN. An outer CE on an inner Not-ECT packet is dropped instead.
     let ecn_table = [[0, 1, 2, 3], [0, 1, 1, 3], [0, 1, 2, 3], [0, 3, 3, 3]];
     for (outer, inner_ecn) in (0..4_u8).flat_map(|outer| (0..4_u8).map(move |ecn| (outer, ecn))) {
-        let packet = vxlan_from(PEERS[0], &with_class(remote_datagram(), 0xb8 | inner_ecn));
-        let outcome = bench.receive(&with_class(packet, 0x28 | outer));
+        let packet = vxlan_from(PEERS[0], &with_tos(remote_datagram(), 0xb8 | inner_ecn));
+        let outcome = bench.receive(&with_tos(packet, 0x28 | outer));
         if (outer, inner_ecn) == (3, 0) {
             assert_eq!(outcome.dropped, ["congested"]);
             continue;
@@ -256,7 +256,7 @@ fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
         assert_eq!(output[15], 0xb8 | ecn, "{outer} outside, {inner_ecn} inside");
         assert!(Sum::of(&output[14..34]).is_right());
     }
-    let frame = with_class(udp_between(0, 70), 0xb8 | 2);
+    let frame = with_tos(udp_between(0, 70), 0xb8 | 2);
     assert_eq!(bench.send(0, &frame).only(UNDERLAY.0)[15], 0xb8 | 2);
     let mut frame = udp6(mac(0), mac(70), v6(0));
     (frame[14], frame[15]) = (0x6b, 0xb0);
@@ -267,7 +267,7 @@ fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
 #[test]
 fn flows_spread_over_source_ports_and_next_hops() {
     let macs = (OUTER_MACS.0, MacAddr([2, 0, 0, 0, 2, 99]));
-    let second_hop = Ends { macs, source: ip(LOCAL), destination: ip(PEERS[0]), port: 4789 };
+    let second_hop = Ends { macs, source: ip(VTEP), destination: ip(PEERS[0]), port: 4789 };
     let mut bench = Bench::with(overlay_over_v4);
     bench.change_first_tunnel(|tunnel| tunnel.hops.push(Template::new(&second_hop).unwrap()));
     let mut hop_counts = std::collections::HashMap::new();
@@ -303,12 +303,12 @@ fn batch_with_packets_of_several_peers_is_demultiplexed() {
         .map(|number| match number % 3 {
             0 => vxlan_from(PEERS[0], &remote_datagram()),
             1 => vxlan_from(PEERS[1], &inner_frame),
-            _ => vxlan("192.0.2.99", LOCAL, VNI, &inner_frame),
+            _ => vxlan("192.0.2.99", VTEP, VNI, &inner_frame),
         })
         .map(|packet| (UNDERLAY.0, packet))
         .collect();
     let outcome = bench.send_all(&batch);
-    let count_to = |port| outcome.out.iter().filter(|(output, ..)| *output == port).count();
+    let count_to = |port| outcome.sent.iter().filter(|(output, ..)| *output == port).count();
     assert_eq!((count_to(1), count_to(2), outcome.dropped.len()), (23, 22, 1));
     assert_eq!(bench.tunnels[0].rx_packets.read(), 23);
     assert_eq!(bench.tunnels[1].rx_packets.read(), 22);
@@ -376,7 +376,7 @@ fn inner_checksum_is_completed_even_if_the_underlay_has_offload() {
         bench.replace_port(UNDERLAY, capabilities);
         let outcome = bench.send_with(1, &partial, offload);
         assert_eq!(outcome.ports(), [UNDERLAY.0]);
-        let (_, outer, pending) = &outcome.out[0];
+        let (_, outer, pending) = &outcome.sent[0];
         assert_eq!(outer[INNER_OFFSET..], original);
         assert_ne!(pending.checksum, Checksum::Partial, "no checksum is left to the device");
     }

@@ -32,8 +32,8 @@ pub(crate) fn set_dscp(tables: &mut Tables, port: u8, dscp: u8) {
 }
 
 fn datagram(from: u8, source: u16, to: u8, destination: u16, is_v6: bool) -> Vec<u8> {
-    let ends = [(ip_of(from, is_v6), source), (ip_of(to, is_v6), destination)];
-    packet([mac(from), mac(to)], ends, UDP, &[7; 67])
+    let tuple = [(ip_of(from, is_v6), source), (ip_of(to, is_v6), destination)];
+    packet([mac(from), mac(to)], tuple, UDP, &[7; 67])
 }
 
 #[test]
@@ -64,10 +64,10 @@ fn outbound_only_acl_admits_only_replies_of_allowed_flows() {
 
 #[test]
 fn endpoint_rules_take_precedence_over_network_rules() {
-    let deny = Rule { allows: false, to: host_range(v4(1)), ..ANY };
+    let deny_rule = Rule { allows: false, to: host_range(v4(1)), ..ANY };
     let mut bench = Bench::with(|tables| {
         (0..3).for_each(|port| tables.port_mut(port).policy = Some(Arc::default()));
-        *tables.rules.row_mut(SECURED.index()) = Some(Arc::new(Rules::new(vec![deny, ANY])));
+        *tables.rules.row_mut(SECURED.index()) = Some(Arc::new(Rules::new(vec![deny_rule, ANY])));
     });
     assert_eq!(bench.send(0, &datagram(0, 1, 1, 2, false)).dropped, ["denied"]);
     assert_eq!(bench.send(0, &datagram(0, 1, 2, 2, false)).ports(), [2]);
@@ -82,7 +82,7 @@ fn acl_never_blocks_arp_or_packets_for_the_gateway() {
     assert_eq!(bench.send(0, &arp_request(0, v4(1))).ports(), [1, 2]);
     assert_eq!(bench.send(1, &arp_request(1, v4(0))).ports(), [0, 2]);
     assert_eq!(bench.send(0, &ping_gateway(0, 67)).ports(), [0], "the gateway answers");
-    let echo = echo(mac(0), mac(1), (v4(0), v4(1)), 67);
+    let echo = ping4(mac(0), mac(1), (v4(0), v4(1)), 67);
     assert_eq!(bench.send(0, &echo).dropped, ["denied"]);
     let non_ip = non_ip_frame(0, 1, 67);
     assert_eq!(bench.send(0, &non_ip).dropped, ["denied"]);
@@ -94,8 +94,9 @@ fn acl_never_blocks_arp_or_packets_for_the_gateway() {
 fn icmp_errors_about_allowed_flows_pass() {
     let mut bench = Bench::with(|tables| set_acl(tables, 0, &[OUTBOUND_ONLY]));
     let request = datagram(0, 67, 1, 53, false);
-    let ends = [ip_of(1, false), ip_of(0, false)];
-    let error_about = |original: &[u8]| service_errors::error([mac(1), mac(0)], ends, original, 28);
+    let addrs = [ip_of(1, false), ip_of(0, false)];
+    let error_about =
+        |original: &[u8]| service_errors::error([mac(1), mac(0)], addrs, original, 28);
     assert_eq!(bench.send(1, &error_about(&request)).dropped, ["denied"]);
     assert_eq!(bench.send(0, &request).ports(), [1]);
     assert_eq!(bench.send(1, &error_about(&request)).ports(), [0]);
@@ -129,7 +130,7 @@ fn rule_changes_apply_to_the_next_packet() {
 
 /// A segment between a client at port 0 and an SSH server at port 1.
 fn ssh_segment(to_server: bool, payload: &[u8]) -> Vec<u8> {
-    let (client, server) = (v4_end(0, 40_000), v4_end(1, 22));
+    let (client, server) = (v4_sock(0, 40_000), v4_sock(1, 22));
     match to_server {
         true => packet([mac(0), mac(1)], [client, server], TCP, payload),
         false => packet([mac(1), mac(0)], [server, client], TCP, payload),
@@ -164,9 +165,9 @@ fn new_acl_evaluates_an_existing_connection_in_its_original_direction() {
 fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
     for is_v6 in [false, true] {
         let mut bench = Bench::with(|tables| set_acl(tables, 0, &[OUTBOUND_ONLY]));
-        let ends = [(ip_of(1, is_v6), 1), (ip_of(0, is_v6), 22)];
+        let tuple = [(ip_of(1, is_v6), 1), (ip_of(0, is_v6), 22)];
         let [syn, ack] =
-            [&b""[..], b"odd"].map(|payload| packet([mac(1), mac(0)], ends, TCP, payload));
+            [&b""[..], b"odd"].map(|payload| packet([mac(1), mac(0)], tuple, TCP, payload));
         assert_eq!(bench.send(1, &ack).ports(), [0]);
         // Two evasions: a SYN in a first fragment, and a first fragment that ends before the TCP flags but has an ACK flag in its padding.
         let evasive_frames = [first_fragment(&syn, 20), first_fragment(&ack, 8)];
@@ -181,7 +182,7 @@ fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
 #[test]
 fn spoofed_reply_does_not_admit_a_later_syn() {
     let mut bench = vlan::bench().and(|tables| set_acl(tables, 4, &[OUTBOUND_ONLY]));
-    let [attacker, victim] = [v4_end(88, 40_000), v4_end(4, 22)];
+    let [attacker, victim] = [v4_sock(88, 40_000), v4_sock(4, 22)];
     let mut is_delivered = |ends, payload: &[u8]| {
         let frame = packet([mac(88), mac(67)], ends, TCP, payload);
         bench.send(vlan::UPLINK, &vlan::tagged(&frame, 257)).ports().contains(&vlan::VM)
@@ -204,15 +205,16 @@ fn first_fragment(original: &[u8], bytes: u8) -> Vec<u8> {
 
 #[test]
 fn ipv6_extension_headers_cannot_hide_ports_from_an_acl() {
-    let deny = Rule { allows: false, ports: Some(2..=2), protocol: Some(UDP), ..ANY };
-    for rules in [vec![], vec![deny, ANY]] {
+    let deny_rule = Rule { allows: false, ports: Some(2..=2), protocol: Some(UDP), ..ANY };
+    for rules in [vec![], vec![deny_rule, ANY]] {
         let mut bench = Bench::with(|tables| set_acl(tables, 1, &rules));
         let original = datagram(0, 1, 1, 2, true);
         assert_eq!(bench.send(0, &original).dropped, ["denied"]);
         // The padding looks like the fragment header of a non-first fragment.
-        let fragment = [protocol::DESTINATION_OPTIONS, 0, 0, 1, 0, 0, 0, 67];
+        let fragment_header = [protocol::DESTINATION_OPTIONS, 0, 0, 1, 0, 0, 0, 67];
         let options = [UDP, 0, 1, 4, 0, 0, 0, 0];
-        let mut evasive_frame = [&original[..54], &fragment, &options, &original[54..]].concat();
+        let mut evasive_frame =
+            [&original[..54], &fragment_header, &options, &original[54..]].concat();
         evasive_frame[19] += 16;
         evasive_frame[20] = protocol::FRAGMENT;
         assert_eq!(bench.send(0, &evasive_frame).dropped, ["denied"]);
@@ -238,13 +240,13 @@ fn backend_with_an_acl_reaches_itself_through_its_vip() {
         let allow_vip = Rule { protocol: Some(protocol), to, ports, ..OUTBOUND_ONLY };
         let mut bench = Bench::with(|tables| set_acl(tables, 0, &[allow_vip]));
         bench.change(|tables| set_services(tables, [service(VIPS[0], protocol, &[(0, 1)])]));
-        let backend = v4_end(0, 8080);
+        let backend = v4_sock(0, 8080);
         for payload in [&b""[..], b"odd"] {
             assert_eq!(bench.send(0, &request(1_000, VIPS[0], protocol, payload)).ports(), [0]);
             let reply = packet([mac(0), GATEWAY], [backend, (VIP.0, 1_000)], protocol, b"answer");
             assert_eq!(bench.send(0, &reply).ports(), [0]);
         }
-        let other_flow = packet([mac(0), mac(1)], [backend, v4_end(1, 1)], protocol, b"");
+        let other_flow = packet([mac(0), mac(1)], [backend, v4_sock(1, 1)], protocol, b"");
         assert_eq!(bench.send(0, &other_flow).dropped, ["denied"]);
     }
 }
@@ -252,10 +254,10 @@ fn backend_with_an_acl_reaches_itself_through_its_vip() {
 #[test]
 fn dscp_is_set_on_the_endpoints_packets() {
     let mut bench = Bench::with(|tables| set_dscp(tables, 0, 46));
-    let v4 = bench.send(0, &datagram(0, 1, 1, 2, false)).only(1);
-    assert_eq!(v4[15], 46 << 2);
-    let v6 = bench.send(0, &datagram(0, 1, 1, 2, true)).only(1);
-    assert_eq!(u16::from_be_bytes([v6[14], v6[15]]) >> 4 & 0xff, 46 << 2);
+    let marked_v4 = bench.send(0, &datagram(0, 1, 1, 2, false)).only(1);
+    assert_eq!(marked_v4[15], 46 << 2);
+    let marked_v6 = bench.send(0, &datagram(0, 1, 1, 2, true)).only(1);
+    assert_eq!(u16::from_be_bytes([marked_v6[14], marked_v6[15]]) >> 4 & 0xff, 46 << 2);
     let reply = bench.send(1, &datagram(1, 2, 0, 1, false)).only(0);
     assert_eq!(reply[15], 0);
 }
@@ -279,14 +281,15 @@ impl PacketKind {
     }
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn any_event() -> impl Strategy<Value = Event> {
     let any_port = || 0u8..3;
     let any_host = || prop::option::of(any_port().prop_map(|port| host_range(v4(port)).unwrap()));
     let direction = prop_oneof![Just(Direction::Sent), Just(Direction::Received)];
     let ports = prop::option::of((1u16..3).prop_map(|port| port..=port));
-    let kind =
+    let any_kind =
         || prop::sample::select(&[PacketKind::Datagram, PacketKind::Syn, PacketKind::Ack][..]);
-    let rule = (any::<bool>(), prop::option::of(direction), any_host(), any_host(), ports, kind());
+    let rule =
+        (any::<bool>(), prop::option::of(direction), any_host(), any_host(), ports, any_kind());
     let rule = rule.prop_map(|(allows, direction, from, to, ports, kind)| {
         let protocol = ports.is_some().then_some(kind.protocol());
         Rule { allows, direction, protocol, from, to, ports }
@@ -295,7 +298,7 @@ fn event() -> impl Strategy<Value = Event> {
     let any_socket = || (any_port(), 1u16..3);
     prop_oneof![
         1 => rules.prop_map(|(port, rules)| Event::Rules(port, rules)),
-        8 => (any_socket(), any_socket(), kind()).prop_map(|(from, to, kind)| Event::Packet(from, to, kind)),
+        8 => (any_socket(), any_socket(), any_kind()).prop_map(|(from, to, kind)| Event::Packet(from, to, kind)),
     ]
 }
 
@@ -346,7 +349,7 @@ impl Model {
 proptest! {
     /// For any order of rule changes and packets, the result equals a linear scan of the rules for each packet.
     #[test]
-    fn acl_agrees_with_a_reference_model(events in prop::collection::vec(event(), 1..257)) {
+    fn acl_agrees_with_a_reference_model(events in prop::collection::vec(any_event(), 1..257)) {
         let mut endpoints: [Model; 3] = Default::default();
         let mut bench = Bench::with(|tables| (0..3).for_each(|port| set_acl(tables, port, &[])));
         for event in events {
@@ -357,10 +360,10 @@ proptest! {
                 }
                 Event::Packet(from, to, _) if from.0 == to.0 => {}
                 Event::Packet(from, to, kind) => {
-                    let sockets = [from, to].map(|(port, number)| v4_end(port, number));
-                    let ends = sockets.map(socket);
-                    let passes = endpoints[usize::from(from.0)].check_packet(Direction::Sent, kind, ends)
-                        && endpoints[usize::from(to.0)].check_packet(Direction::Received, kind, ends);
+                    let sockets = [from, to].map(|(port, number)| v4_sock(port, number));
+                    let tuple = sockets.map(socket);
+                    let passes = endpoints[usize::from(from.0)].check_packet(Direction::Sent, kind, tuple)
+                        && endpoints[usize::from(to.0)].check_packet(Direction::Received, kind, tuple);
                     let payload = if kind == PacketKind::Syn { &b""[..] } else { b"odd" };
                     let frame = packet([mac(from.0), mac(to.0)], sockets, kind.protocol(), payload);
                     let outcome = bench.send(from.0.into(), &frame);
@@ -373,8 +376,8 @@ proptest! {
 
 #[test]
 fn icmp_rule_matches_icmpv6_but_not_tcp() {
-    let ends = Ends { source: socket(v4_end(0, 1)), destination: socket(v4_end(1, 80)) };
+    let tuple = Ends { source: socket(v4_sock(0, 1)), destination: socket(v4_sock(1, 80)) };
     let rules = Rules::new(vec![Rule { protocol: Some(protocol::ICMP), ..ANY }]);
-    assert_eq!(rules.judge(&Flow::new(Direction::Sent, protocol::ICMPV6, &ends)), Some((0, true)));
-    assert_eq!(rules.judge(&Flow::new(Direction::Sent, TCP, &ends)), None);
+    assert_eq!(rules.judge(&Flow::new(Direction::Sent, protocol::ICMPV6, &tuple)), Some((0, true)));
+    assert_eq!(rules.judge(&Flow::new(Direction::Sent, TCP, &tuple)), None);
 }

@@ -35,10 +35,10 @@ pub(crate) use pipelines::tables::{Bars, Identity, Port, Role, Tables};
 pub(crate) use rtrb::RingBuffer;
 
 pub(crate) use crate::bench::*;
-pub(crate) use crate::egress_nat::{EXTERNAL, FROM_HOST, HOST, SNAT_ADDRESSES, TO_HOST};
+pub(crate) use crate::egress_nat::{FROM_HOST, HOST, REMOTE_IPS, SNAT_ADDRESSES, TO_HOST};
 pub(crate) use crate::frames::*;
 pub(crate) use crate::overlay::{
-    LOCAL, LOCAL6, PEERS, PEERS6, VNI, add_overlay, change_tunnel, overlay_over_v4, vxlan_from,
+    PEERS, PEERS6, VNI, VTEP, VTEP6, add_overlay, change_tunnel, overlay_over_v4, vxlan_from,
 };
 pub(crate) use crate::policy::{ANY, OUTBOUND_ONLY, set_acl};
 pub(crate) use crate::published::{

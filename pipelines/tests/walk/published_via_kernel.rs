@@ -19,7 +19,7 @@ fn set_entry_address(tables: &mut Tables, address: Address) {
 }
 
 fn bench(backend: u8) -> Bench {
-    ingress_host(&[(backend, 1)]).and(|tables| set_entry_address(tables, ip(LOCAL).into()))
+    ingress_host(&[(backend, 1)]).and(|tables| set_entry_address(tables, ip(VTEP).into()))
 }
 
 /// A client's request after the kernel's DNAT.
@@ -63,39 +63,36 @@ fn fragmented_datagram_via_the_kernel_reaches_a_remote_backend() {
 #[test]
 fn packet_quoted_in_an_icmp_error_is_translated() {
     let backend = backend_socket(1);
-    let entry_socket = (dnat_target(0), PUBLISHED_PORT);
+    let dnat_socket = (dnat_target(0), PUBLISHED_PORT);
     let mut bench = bench(1);
     let rx_frame = bench.send(HOST, &request(UDP, b"?")).only(1);
     // The backend sends an ICMP error about the request.
-    let rejection = icmp_error([mac(1), GATEWAY], [backend.0, CLIENT.0], &rx_frame);
-    let rx_error = bench.send(1, &rejection).only(HOST);
-    assert_eq!(Icmp::parse(&rx_error).addresses[0], entry_socket.0);
-    assert_eq!(quoted(&rx_error), [CLIENT, entry_socket]);
+    let icmp = icmp_error([mac(1), GATEWAY], [backend.0, CLIENT.0], &rx_frame);
+    let rx_error = bench.send(1, &icmp).only(HOST);
+    assert_eq!(Icmp::parse(&rx_error).addresses[0], dnat_socket.0);
+    assert_eq!(quoted(&rx_error), [CLIENT, dnat_socket]);
     // The client sends an ICMP error about the reply.
     let kernel_frame = bench.send(1, &backend_reply(1, CLIENT, UDP)).only(HOST);
-    let rejection = icmp_error(FROM_HOST, [CLIENT.0, entry_socket.0], &kernel_frame);
-    let rx_error = bench.send(HOST, &rejection).only(1);
+    let icmp = icmp_error(FROM_HOST, [CLIENT.0, dnat_socket.0], &kernel_frame);
+    let rx_error = bench.send(HOST, &icmp).only(1);
     assert_eq!(quoted(&rx_error), [backend, CLIENT]);
     // A request exceeds the MTU of the tunnel to the backend.
     let request = with_dont_fragment(request(UDP, &[7; 1_472]));
     let icmp_reply = self::bench(70).send(HOST, &request).only(HOST);
-    assert_eq!(
-        (&icmp_reply[..6], quoted(&icmp_reply)),
-        (&TO_HOST[1].0[..], [CLIENT, entry_socket])
-    );
+    assert_eq!((&icmp_reply[..6], quoted(&icmp_reply)), (&TO_HOST[1].0[..], [CLIENT, dnat_socket]));
 }
 
 /// The host's kernel sends ICMP errors from its own address, for example when an outbound packet exceeds the MTU.
 #[test]
 fn icmp_error_from_the_host_reaches_the_endpoint() {
     let mut bench =
-        Bench::with(add_egress_nat).and(|tables| publish(tables, LOCAL, PEERS, &[(1, 1)]));
-    let ends = [v4_end(0, 50_000), (ip(EXTERNAL[0]), 443)];
-    let tx_frame = packet([mac(0), GATEWAY], ends, UDP, b"question");
+        Bench::with(add_egress_nat).and(|tables| publish(tables, VTEP, PEERS, &[(1, 1)]));
+    let tuple = [v4_sock(0, 50_000), (ip(REMOTE_IPS[0]), 443)];
+    let tx_frame = packet([mac(0), GATEWAY], tuple, UDP, b"question");
     let kernel_frame = bench.send(0, &tx_frame).only(HOST);
     let addresses = [ip(HOST_ADDRESSES[0]), ip(SNAT_ADDRESSES[0])];
     let error = icmp_error(FROM_HOST, addresses, &kernel_frame);
-    assert_eq!(quoted(&bench.send(HOST, &error).only(0)), ends);
+    assert_eq!(quoted(&bench.send(HOST, &error).only(0)), tuple);
 }
 
 #[test]
@@ -111,14 +108,14 @@ fn kernel_packets_reach_a_backend_only_at_a_published_ports_dnat_address() {
 
 #[test]
 fn reply_returns_to_an_ingress_host_identified_by_a_synthetic_address() {
-    let alias = alias(ip(LOCAL).into(), true);
-    let mut entry = bench(70).and(|tables| set_entry_address(tables, alias));
+    let alias = alias(ip(VTEP).into(), true);
+    let mut ingress = bench(70).and(|tables| set_entry_address(tables, alias));
     let mut remote =
         backend_host(&[(70, 1)]).and(|tables| tables.aliases.insert(alias, TUNNELS[0]));
-    let vxlan = entry.send(HOST, &request(TCP, b"?")).only(UNDERLAY.0);
+    let vxlan = ingress.send(HOST, &request(TCP, b"?")).only(UNDERLAY.0);
     assert_eq!(remote.receive(&vxlan).only(1), backend_request(70, TCP, b"?"));
     let vxlan = remote.send(1, &backend_reply(70, CLIENT, TCP)).only(UNDERLAY.0);
-    assert_eq!(entry.receive(&vxlan).only(HOST), reply(TCP, b"answer"));
+    assert_eq!(ingress.receive(&vxlan).only(HOST), reply(TCP, b"answer"));
 }
 
 /// The same port range is published on two host addresses, each with its own backend.
@@ -126,29 +123,29 @@ fn reply_returns_to_an_ingress_host_identified_by_a_synthetic_address() {
 fn port_ranges_published_on_different_host_addresses_reach_their_own_backends() {
     let slots = ["127.0.0.1", "127.0.0.2"].map(|address| Frontend::slot_for(ip(address).into()));
     let ports = 65_000..=u16::MAX;
-    let frontend = |slot, port| Frontend { protocol: UDP, is_v4: true, slot, port };
+    let frontend_at = |slot, port| Frontend { protocol: UDP, is_v4: true, slot, port };
     let mut bench = bench(1).and(|tables| {
         let services = [(slots[0], 1), (slots[1], 2)].map(|(slot, endpoint)| {
-            let socket = socket(v4_end(endpoint, 100));
+            let socket = socket(v4_sock(endpoint, 100));
             let backends = vec![Backend { socket, station: mac(endpoint), weight: 1 }];
             let service = Service::new(backends, Settings::of(UDP)).for_ports(&ports);
-            (frontend(slot, *ports.start()), Arc::new(service))
+            (frontend_at(slot, *ports.start()), Arc::new(service))
         });
         tables.segment_mut(SECURED).services = Some(Arc::new(Services::new([], services)));
-        let frontends_of = |slot| ports.clone().map(move |port| (frontend(slot, port), SECURED));
+        let frontends_of = |slot| ports.clone().map(move |port| (frontend_at(slot, port), SECURED));
         let frontends = &mut Arc::make_mut(tables.published.as_mut().unwrap()).entrances;
         *frontends = slots.into_iter().flat_map(frontends_of).collect();
         frontends.sort_unstable();
     });
     for (slot, endpoint) in [(slots[0], 1), (slots[1], 2)] {
         for (port, backend_port) in [(65_000, 100), (65_067, 167), (u16::MAX, 635)] {
-            let (service, backend) = ((dnat_target(slot), port), v4_end(endpoint, backend_port));
-            let frame = |macs, ends| packet(macs, ends, UDP, b"odd");
-            let rx_frame = bench.send(HOST, &frame(FROM_HOST, [CLIENT, service]));
-            let expected = frame([GATEWAY, mac(endpoint)], [CLIENT, backend]);
+            let (service, backend) = ((dnat_target(slot), port), v4_sock(endpoint, backend_port));
+            let udp_frame = |macs, ends| packet(macs, ends, UDP, b"odd");
+            let rx_frame = bench.send(HOST, &udp_frame(FROM_HOST, [CLIENT, service]));
+            let expected = udp_frame([GATEWAY, mac(endpoint)], [CLIENT, backend]);
             assert_eq!(rx_frame.only(endpoint.into()), expected);
-            let reply = frame([mac(endpoint), GATEWAY], [backend, CLIENT]);
-            let expected = frame(TO_HOST, [service, CLIENT]);
+            let reply = udp_frame([mac(endpoint), GATEWAY], [backend, CLIENT]);
+            let expected = udp_frame(TO_HOST, [service, CLIENT]);
             assert_eq!(bench.send(endpoint.into(), &reply).only(HOST), expected);
         }
     }

@@ -40,14 +40,15 @@ fn parse_advertisement(frame: &[u8]) -> (MacAddr, IpAddr, u8) {
 #[test]
 fn gateway_answers_neighbor_solicitations() {
     let mut bench = Bench::new();
-    let solicitation = |option| Neighbor { option, ..Neighbor::solicitation(0, V6_GATEWAY) };
+    let solicitation =
+        |lladdr_option| Neighbor { lladdr_option, ..Neighbor::solicitation(0, V6_GATEWAY) };
     for option in [Some((1, mac(0))), None] {
         let reply = bench.send(0, &solicitation(option).frame()).only(0);
         // The expected flags are Router, Solicited and Override.
         assert_eq!(parse_advertisement(&reply), (mac(0), v6(0).into(), 0xe0));
     }
     // A duplicate address probe is answered to all nodes (RFC 4861, 7.2.4).
-    let probe = Neighbor { from: [0; 16], ..solicitation(None) };
+    let probe = Neighbor { src_ip: [0; 16], ..solicitation(None) };
     let reply = bench.send(0, &probe.frame()).only(0);
     let all_nodes = MacAddr([0x33, 0x33, 0, 0, 0, 1]);
     assert_eq!(parse_advertisement(&reply), (all_nodes, ip("ff02::1"), 0xa0));
@@ -82,7 +83,7 @@ fn gateway_answers_ipv4_echo_requests() {
 fn gateway_answers_ipv6_echo_requests() {
     let mut bench = Bench::new();
     for len in PAYLOAD_LENS.into_iter().filter(|&len| len <= 1_452) {
-        let reply = bench.send(0, &echo6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), len)).only(0);
+        let reply = bench.send(0, &ping6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), len)).only(0);
         assert_echo_reply(&reply, [V6_GATEWAY.into(), v6(0).into()], 129, len);
     }
 }
@@ -96,6 +97,6 @@ fn gateway_punts_packets_that_it_cannot_answer_in_place() {
     let reply6 = build(|frame| ipv6.icmpv6_echo_reply(1, 1).write(frame, &[]));
     for frame in [as_first_fragment(ping_gateway(0, 67)), reply, reply6] {
         let outcome = bench.send(0, &frame);
-        assert_eq!((outcome.punted, outcome.out.len(), outcome.dropped.len()), (1, 0, 0));
+        assert_eq!((outcome.punted, outcome.sent.len(), outcome.dropped.len()), (1, 0, 0));
     }
 }

@@ -49,7 +49,7 @@ proptest! {
                     segments[usize::from(port - 3)] = segment;
                 }
                 Step::Send { port, from, to } => {
-                    let ports = bench.send(port, &between(70 + from, 70 + to)).ports();
+                    let ports = bench.send(port, &udp_l2(70 + from, 70 + to)).ports();
                     let network = segments[usize::from(port - 3)];
                     let is_leak = |to: &u16| segments[usize::from(to - 3)] != network || *to == port;
                     prop_assert!(!ports.iter().any(is_leak), "{step:?}: {ports:?} of {segments:?}");

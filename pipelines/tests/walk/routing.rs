@@ -6,7 +6,7 @@ use pipelines::packet::icmp_error::IcmpCause;
 use crate::prelude::*;
 
 /// The gateway's addresses in the second subnets.
-const OTHER_GATEWAYS: [&str; 2] = ["10.0.10.1", "fd00:10::1"];
+const SUBNET2_GATEWAYS: [&str; 2] = ["10.0.10.1", "fd00:10::1"];
 /// Unassigned addresses in the second subnets.
 const UNASSIGNED_IPS: [&str; 2] = ["10.0.10.99", "fd00:10::99"];
 
@@ -29,8 +29,8 @@ pub(crate) fn add_routing(tables: &mut Tables) {
     let subnets = [
         ("10.0.9.0", 24, "10.0.9.1"),
         ("fd00:9::", 64, "fd00:9::1"),
-        ("10.0.10.0", 24, OTHER_GATEWAYS[0]),
-        ("fd00:10::", 64, OTHER_GATEWAYS[1]),
+        ("10.0.10.0", 24, SUBNET2_GATEWAYS[0]),
+        ("fd00:10::", 64, SUBNET2_GATEWAYS[1]),
     ];
     let gateways = subnets.map(|(.., gateway)| ip(gateway));
     let subnets =
@@ -70,8 +70,8 @@ fn gateway_routes_between_subnets() {
         assert_eq!((&routed_frame[..6], &routed_frame[6..12]), (&mac(2).0[..], &GATEWAY.0[..]));
         let expected = with_ttl(frame, 63);
         assert_eq!(routed_frame[14..], expected[14..], "only the TTL and checksum change");
-        let ends = [(address(2, is_v6), 257), (address(0, is_v6), 67)];
-        let reply = packet([mac(2), GATEWAY], ends, UDP, b"and back");
+        let tuple = [(address(2, is_v6), 257), (address(0, is_v6), 67)];
+        let reply = packet([mac(2), GATEWAY], tuple, UDP, b"and back");
         assert_eq!(bench.send(2, &reply).ports(), [0]);
     }
     bench.assert_traced(0, &datagram(address(2, false)), TraceEvent::Routed(mac(2)));
@@ -89,26 +89,26 @@ fn unroutable_packets_get_icmp_errors() {
             let frame = with_ttl(datagram(address(2, is_v6)), ttl);
             assert_eq!(error_for(&frame), (gateway_address, (time_exceeded, 0)));
         }
-        let code = if is_v6 { 3 } else { 1 };
-        for (to, code) in [(UNASSIGNED_IPS[version], code), (EXTERNAL[version], 0)] {
+        let icmp_code = if is_v6 { 3 } else { 1 };
+        for (to, code) in [(UNASSIGNED_IPS[version], icmp_code), (REMOTE_IPS[version], 0)] {
             assert_eq!(error_for(&datagram(ip(to))), (gateway_address, (unreachable, code)));
         }
         // The error comes from the gateway's address in the sender's subnet.
-        let ends = [(address(2, is_v6), 67), (ip(EXTERNAL[version]), 257)];
-        let frame = packet([mac(2), GATEWAY], ends, UDP, b"out");
+        let tuple = [(address(2, is_v6), 67), (ip(REMOTE_IPS[version]), 257)];
+        let frame = packet([mac(2), GATEWAY], tuple, UDP, b"out");
         let (from, _) = icmp_error_of(&bench.send(2, &frame).only(2), &frame);
-        assert_eq!(from, ip(OTHER_GATEWAYS[version]));
+        assert_eq!(from, ip(SUBNET2_GATEWAYS[version]));
     }
-    bench.assert_traced(0, &datagram(ip(EXTERNAL[0])), TraceEvent::Returned(IcmpCause::NoRoute));
+    bench.assert_traced(0, &datagram(ip(REMOTE_IPS[0])), TraceEvent::Returned(IcmpCause::NoRoute));
 }
 
 #[test]
 fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
     let mut bench = Bench::with(add_routing).and(|tables| tables.set_mtu(2, 1_400));
-    let ends = [v4_end(0, 67), (address(2, false), 257)];
-    let oversized = packet([mac(0), GATEWAY], ends, UDP, &[7; 1_373]);
+    let tuple = [v4_sock(0, 67), (address(2, false), 257)];
+    let oversized = packet([mac(0), GATEWAY], tuple, UDP, &[7; 1_373]);
     assert_eq!(bench.reported_mtu(0, &oversized), 1_400);
-    let spoofed_frame = packet([mac(0), GATEWAY], [v4_end(1, 67), ends[1]], UDP, b"I");
+    let spoofed_frame = packet([mac(0), GATEWAY], [v4_sock(1, 67), tuple[1]], UDP, b"I");
     assert_eq!(bench.send(0, &spoofed_frame).dropped, ["spoofed_ip"]);
     bench.change(|tables| (0..3).for_each(|port| tables.port_mut(port).bars = Bars::ISOLATED));
     assert_eq!(bench.send(0, &datagram(address(2, false))).dropped, ["isolated"]);
@@ -117,8 +117,8 @@ fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
 #[test]
 fn link_local_multicast_and_tagged_packets_are_not_routed() {
     let mut bench = Bench::with(add_routing);
-    let ipv4 = ["255.255.255.255", "224.0.0.67", "127.0.0.1", "0.0.0.0"];
-    for to in ipv4.into_iter().chain(["ff02::67", "fe80::67", "::1", "::"]) {
+    let unroutable_v4 = ["255.255.255.255", "224.0.0.67", "127.0.0.1", "0.0.0.0"];
+    for to in unroutable_v4.into_iter().chain(["ff02::67", "fe80::67", "::1", "::"]) {
         bench.send(0, &datagram(ip(to))).assert_dropped("no_route");
     }
     bench.send(0, &tagged(&datagram(address(2, false)), &[0x8100])).assert_dropped("no_route");
@@ -131,7 +131,7 @@ fn service_reply_is_routed_to_a_client_in_another_subnet() {
     let client = (address(2, false), 40_067);
     let syn = packet([mac(2), GATEWAY], [client, VIP], TCP, b"");
     assert_eq!(bench.send(2, &syn).ports(), [1]);
-    let reply = packet([mac(1), GATEWAY], [v4_end(1, 8080), client], TCP, b"here");
+    let reply = packet([mac(1), GATEWAY], [v4_sock(1, 8080), client], TCP, b"here");
     let reply = bench.send(1, &reply).only(2);
     assert_eq!((&reply[..6], &reply[26..30]), (&mac(2).0[..], &[10, 0, 9, 200][..]));
 }

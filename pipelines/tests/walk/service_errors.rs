@@ -15,7 +15,7 @@ pub(crate) fn error(macs: [MacAddr; 2], ends: [IpAddr; 2], packet: &[u8], len: u
 /// Sends a request to a VIP. Returns it as sent and as received, and the backend's port.
 fn send_request(bench: &mut Bench, vip: &str, protocol: u8) -> (Vec<u8>, Vec<u8>, u8) {
     let tx_request = request(1_000, vip, protocol, b"question");
-    let (backend, rx_request, _) = bench.send(0, &tx_request).out.remove(0);
+    let (backend, rx_request, _) = bench.send(0, &tx_request).sent.remove(0);
     (tx_request, rx_request, u8::try_from(backend).unwrap())
 }
 
@@ -29,10 +29,10 @@ fn icmp_error_from_a_backend_quotes_the_request_as_the_client_sent_it() {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
             let (tx_request, rx_request, backend) = send_request(&mut bench, vip, protocol);
             let quote_len = length + if is_v6 { 40 } else { 20 };
-            let ends = [ip_of(backend, is_v6), ip_of(0, is_v6)];
-            let rejection = error([mac(backend), mac(0)], ends, &rx_request, quote_len);
+            let addrs = [ip_of(backend, is_v6), ip_of(0, is_v6)];
+            let rejection = error([mac(backend), mac(0)], addrs, &rx_request, quote_len);
             let rx_frame = bench.send(backend.into(), &rejection).only(0);
-            let expected = error([GATEWAY, mac(0)], [ip(vip), ends[1]], &tx_request, quote_len);
+            let expected = error([GATEWAY, mac(0)], [ip(vip), addrs[1]], &tx_request, quote_len);
             assert_eq!(rx_frame, expected, "{vip} {protocol}");
         }
     }
@@ -57,10 +57,10 @@ fn icmp_error_from_a_client_quotes_the_reply_as_the_backend_sent_it() {
             let reply = reply(backend.into(), 1_000, is_v6, protocol);
             let rx_frame = bench.send(backend.into(), &reply).only(0);
             let quote_len = length + if is_v6 { 40 } else { 20 };
-            let ends = [ip_of(0, is_v6), ip(vip)];
-            let rejection = bench.send(0, &error([mac(0), GATEWAY], ends, &rx_frame, quote_len));
-            let ends = [ip_of(0, is_v6), ip_of(backend, is_v6)];
-            let expected = error([mac(0), mac(backend)], ends, &reply, quote_len);
+            let addrs = [ip_of(0, is_v6), ip(vip)];
+            let rejection = bench.send(0, &error([mac(0), GATEWAY], addrs, &rx_frame, quote_len));
+            let addrs = [ip_of(0, is_v6), ip_of(backend, is_v6)];
+            let expected = error([mac(0), mac(backend)], addrs, &reply, quote_len);
             assert_eq!(rejection.only(backend.into()), expected, "{vip} {protocol}");
         }
     }
@@ -69,12 +69,12 @@ fn icmp_error_from_a_client_quotes_the_reply_as_the_backend_sent_it() {
 #[test]
 fn errors_about_untranslated_packets_pass_unchanged() {
     let mut bench = bench();
-    let original = packet([mac(0), mac(1)], [v4_end(0, 7), v4_end(1, 9)], 17, b"hello");
+    let original = packet([mac(0), mac(1)], [v4_sock(0, 7), v4_sock(1, 9)], 17, b"hello");
     let rejection = error([mac(1), mac(0)], [ip_of(1, false), ip_of(0, false)], &original, 28);
     assert_eq!(bench.send(1, &rejection).only(0), rejection);
     // An error that quotes another host's packet is not translated.
     let (_, rx_request, backend) = send_request(&mut bench, VIPS[0], UDP);
-    let ends = [backend, 3 - backend];
-    let rejection = error(ends.map(mac), ends.map(|port| ip_of(port, false)), &rx_request, 28);
+    let ports = [backend, 3 - backend];
+    let rejection = error(ports.map(mac), ports.map(|port| ip_of(port, false)), &rx_request, 28);
     assert_eq!(bench.send(backend.into(), &rejection).only((3 - backend).into()), rejection);
 }

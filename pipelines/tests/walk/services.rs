@@ -26,8 +26,8 @@ pub(crate) fn service(vip: &str, protocol: u8, backends: &[(u8, u16)]) -> VipSer
 pub(crate) fn set_services(tables: &mut Tables, services: impl IntoIterator<Item = VipService>) {
     let row = tables.segment_mut(SECURED);
     row.services = Some(Arc::new(Services::new(services, [])));
-    let gateway = [IpAddr::from(V4_GATEWAY), V6_GATEWAY.into()].into_iter().chain(VIPS.map(ip));
-    row.gateway = Some(Arc::new(Identity::new(GATEWAY, gateway)));
+    let gateway_ips = [IpAddr::from(V4_GATEWAY), V6_GATEWAY.into()].into_iter().chain(VIPS.map(ip));
+    row.gateway = Some(Arc::new(Identity::new(GATEWAY, gateway_ips)));
 }
 
 /// A service with the same backends and other settings.
@@ -37,8 +37,8 @@ pub(crate) fn with_settings(service: &Service, settings: Settings) -> Arc<Servic
 
 /// Moves the backends of a service to another transport port.
 pub(crate) fn with_backend_port((listener, service): VipService, port: u16) -> VipService {
-    let moved = |old: &Backend| Backend { socket: Socket { port, ..old.socket }, ..*old };
-    let backends = service.backends().iter().map(moved).collect();
+    let with_port = |old: &Backend| Backend { socket: Socket { port, ..old.socket }, ..*old };
+    let backends = service.backends().iter().map(with_port).collect();
     (listener, Arc::new(Service::new(backends, service.settings())))
 }
 
@@ -61,15 +61,15 @@ pub(crate) fn bench() -> Bench {
 }
 
 pub(crate) fn request(port: u16, vip: &str, protocol: u8, payload: &[u8]) -> Vec<u8> {
-    let ends = [(ip_of(0, vip.contains(':')), port), (ip(vip), 80)];
-    packet([mac(0), GATEWAY], ends, protocol, payload)
+    let tuple = [(ip_of(0, vip.contains(':')), port), (ip(vip), 80)];
+    packet([mac(0), GATEWAY], tuple, protocol, payload)
 }
 
 /// A backend's reply to port `client` of endpoint 0.
 pub(crate) fn reply(backend: u16, client: u16, is_v6: bool, protocol: u8) -> Vec<u8> {
     let backend = u8::try_from(backend).unwrap();
-    let ends = [(ip_of(backend, is_v6), 8080), (ip_of(0, is_v6), client)];
-    packet([mac(backend), mac(0)], ends, protocol, b"answer")
+    let tuple = [(ip_of(backend, is_v6), 8080), (ip_of(0, is_v6), client)];
+    packet([mac(backend), mac(0)], tuple, protocol, b"answer")
 }
 
 /// Sends a TCP segment to the first VIP from `port`, and returns the only egress port.
@@ -89,24 +89,24 @@ fn drain(bench: &mut Bench, backend: u16) {
 fn requests_reach_a_backend_and_replies_come_from_the_vip() {
     for (vip, protocol) in VIP_PROTOCOLS {
         let (mut bench, is_v6) = (bench(), vip.contains(':'));
-        let mut counts = [0; 3];
+        let mut backend_hits = [0; 3];
         for port in 1_000..1_030 {
             for payload in [&b""[..], b"odd"] {
                 let outcome = bench.send(0, &request(port, vip, protocol, payload));
                 let server = outcome.ports()[0];
-                counts[usize::from(server)] += 1;
+                backend_hits[usize::from(server)] += 1;
                 let server = u8::try_from(server).unwrap();
                 let (client, backend) = ((ip_of(0, is_v6), port), (ip_of(server, is_v6), 8080));
                 let expected = packet([mac(0), mac(server)], [client, backend], protocol, payload);
                 assert_eq!(outcome.only(server.into()), expected);
 
                 let reply = packet([mac(server), mac(0)], [backend, client], protocol, b"answer");
-                let ends = [(ip(vip), 80), client];
-                let expected = packet([GATEWAY, mac(0)], ends, protocol, b"answer");
+                let tuple = [(ip(vip), 80), client];
+                let expected = packet([GATEWAY, mac(0)], tuple, protocol, b"answer");
                 assert_eq!(bench.send(server.into(), &reply).only(0), expected);
             }
         }
-        assert!(counts[1] > 10 && counts[2] > 10, "{counts:?}");
+        assert!(backend_hits[1] > 10 && backend_hits[2] > 10, "{backend_hits:?}");
     }
 }
 
@@ -115,7 +115,7 @@ fn partial_checksums_stay_valid_after_dnat() {
     for (vip, protocol, csum_offset) in [(VIPS[0], 6, 16), (VIPS[1], 6, 16), (VIPS[0], 17, 6)] {
         let (frame, offload) =
             with_partial_checksum(request(1_000, vip, protocol, b"odd"), csum_offset);
-        let (_, out, offload) = bench().send_with(0, &frame, offload).out.remove(0);
+        let (_, out, offload) = bench().send_with(0, &frame, offload).sent.remove(0);
         // Ports 1 and 4 accept partial checksums; for the others the switch completes them.
         if offload.checksum == Checksum::Partial {
             assert_eq!(out, with_partial_checksum(out.clone(), csum_offset).0);
@@ -138,7 +138,7 @@ fn connections_keep_their_backend_when_it_drains() {
 
 #[test]
 fn vip_port_without_a_service_is_punted() {
-    let syn = packet([mac(0), GATEWAY], [v4_end(0, 1_000), (VIP.0, 81)], TCP, b"");
+    let syn = packet([mac(0), GATEWAY], [v4_sock(0, 1_000), (VIP.0, 81)], TCP, b"");
     bench().send(0, &syn).assert_punted();
 }
 
@@ -164,11 +164,11 @@ fn endpoint_reaches_itself_through_a_vip() {
         let (endpoint, vip_address) = (ip_of(0, vip.contains(':')), ip(vip));
         for payload in [&b""[..], b"odd"] {
             let frame = bench.send(0, &request(1_000, vip, protocol, payload)).only(0);
-            let ends = [(vip_address, 1_000), (endpoint, 8080)];
-            assert_eq!(frame, packet([GATEWAY, mac(0)], ends, protocol, payload));
-            let reply = packet([mac(0), GATEWAY], [ends[1], ends[0]], protocol, b"answer");
-            let ends = [(vip_address, 80), (endpoint, 1_000)];
-            let expected = packet([GATEWAY, mac(0)], ends, protocol, b"answer");
+            let tuple = [(vip_address, 1_000), (endpoint, 8080)];
+            assert_eq!(frame, packet([GATEWAY, mac(0)], tuple, protocol, payload));
+            let reply = packet([mac(0), GATEWAY], [tuple[1], tuple[0]], protocol, b"answer");
+            let tuple = [(vip_address, 80), (endpoint, 1_000)];
+            let expected = packet([GATEWAY, mac(0)], tuple, protocol, b"answer");
             assert_eq!(bench.send(0, &reply).only(0), expected);
         }
     }
@@ -180,22 +180,22 @@ fn clashing_connections_to_one_backend_get_distinct_source_ports() {
     for protocol in [TCP, UDP] {
         let services = [0, 2].map(|vip| service(VIPS[vip], protocol, &[(1, 1)]));
         let mut bench = Bench::with(|tables| set_services(tables, services));
-        let (client, backend) = (v4_end(0, 1_000), v4_end(1, 8080));
-        let targets = [(GATEWAY, VIP), (mac(1), backend), (GATEWAY, (ip(VIPS[2]), 80))];
+        let (client, backend) = (v4_sock(0, 1_000), v4_sock(1, 8080));
+        let destinations = [(GATEWAY, VIP), (mac(1), backend), (GATEWAY, (ip(VIPS[2]), 80))];
         // Send several packets, since the first creates the conntrack entry and the later ones look it up.
         for payload in [&b""[..], b"odd", b"more"] {
-            let mut sources = Vec::new();
-            for (dst_mac, service) in targets {
+            let mut source_sockets = Vec::new();
+            for (dst_mac, service) in destinations {
                 let frame = packet([mac(0), dst_mac], [client, service], protocol, payload);
                 let frame = bench.send(0, &frame).only(1);
                 let source = (client.0, source_port(&frame));
                 assert_eq!(frame, packet([mac(0), mac(1)], [source, backend], protocol, payload));
-                sources.push(source.1);
+                source_sockets.push(source.1);
                 let reply = packet([mac(1), mac(0)], [backend, source], protocol, b"answer");
                 let expected = packet([dst_mac, mac(0)], [service, client], protocol, b"answer");
                 assert_eq!(bench.send(1, &reply).only(0), expected);
             }
-            assert_eq!(sources, [1_000, 1_000 | 1 << 14, 1_000 | 2 << 14]);
+            assert_eq!(source_sockets, [1_000, 1_000 | 1 << 14, 1_000 | 2 << 14]);
         }
         assert_eq!(bench.balancing.other_ports.read(), 1, "the direct connection is not counted");
     }
@@ -209,8 +209,8 @@ fn sctp_ports_are_not_translated() {
     for vip in [VIPS[0], VIPS[1]] {
         let is_v6 = vip.contains(':');
         let frame = bench.send(0, &request(1_000, vip, protocol::SCTP, b"init")).only(1);
-        let ends = [(ip_of(0, is_v6), 1_000), (ip_of(1, is_v6), 80)];
-        assert_eq!(frame, packet([mac(0), mac(1)], ends, protocol::SCTP, b"init"));
+        let tuple = [(ip_of(0, is_v6), 1_000), (ip_of(1, is_v6), 80)];
+        assert_eq!(frame, packet([mac(0), mac(1)], tuple, protocol::SCTP, b"init"));
     }
     let outcome = bench.send(0, &request(1_000, VIPS[2], protocol::SCTP, b"init"));
     assert_eq!(outcome.dropped, ["tuple_clash"], "the same port through another VIP");
@@ -240,9 +240,9 @@ fn least_connections_balances_by_connection_count_and_weight() {
     let service = with_settings(&maglev, settings);
     let mut bench = Bench::with(|tables| set_services(tables, [(listener, Arc::clone(&service))]));
     let mut connect_all = |ports: std::ops::Range<u16>| {
-        let mut counts = [0; 3];
-        ports.for_each(|port| counts[usize::from(backend_of(&mut bench, port, b""))] += 1);
-        counts
+        let mut backend_hits = [0; 3];
+        ports.for_each(|port| backend_hits[usize::from(backend_of(&mut bench, port, b""))] += 1);
+        backend_hits
     };
     assert_eq!(connect_all(1_000..1_030), [0, 10, 20]);
     service.load([0, 30]);
@@ -280,8 +280,8 @@ fn tcp_connection_survives_three_idle_hours() {
         let reply = reply(backend, 1_000, is_v6, TCP);
         for _ in 0..2 {
             let reply = bench.send(backend, &reply).only(0);
-            let ends = [(ip(vip), 80), (ip_of(0, is_v6), 1_000)];
-            assert_eq!(reply, packet([GATEWAY, mac(0)], ends, TCP, b"answer"));
+            let tuple = [(ip(vip), 80), (ip_of(0, is_v6), 1_000)];
+            assert_eq!(reply, packet([GATEWAY, mac(0)], tuple, TCP, b"answer"));
             bench.advance_clock(Duration::from_secs(3 * 3600));
             assert_eq!(bench.send(0, &request(1_000, vip, TCP, b"more")).ports(), [backend]);
         }
@@ -333,10 +333,10 @@ fn trace_shows_the_selected_backend() {
 fn host_stack_can_connect_to_backends() {
     let mut bench = bench().and(|tables| tables.port_mut(UNDERLAY.0).role = Role::Host(SECURED));
     for (is_v6, gateway) in [(false, IpAddr::from(V4_GATEWAY)), (true, V6_GATEWAY.into())] {
-        let ends = [(gateway, 50_000), (ip_of(1, is_v6), 8080)];
-        let syn = packet([GATEWAY, mac(1)], ends, TCP, b"");
+        let tuple = [(gateway, 50_000), (ip_of(1, is_v6), 8080)];
+        let syn = packet([GATEWAY, mac(1)], tuple, TCP, b"");
         assert_eq!(bench.receive(&syn).only(1), syn);
-        let reply = packet([mac(1), GATEWAY], [ends[1], ends[0]], TCP, b"answer");
+        let reply = packet([mac(1), GATEWAY], [tuple[1], tuple[0]], TCP, b"answer");
         let outcome = bench.send(1, &reply);
         assert_eq!((outcome.punted, outcome.dropped), (1, vec![]));
     }
@@ -381,10 +381,10 @@ fn direct_connection_can_reuse_the_ports_of_an_aborted_one() {
     let mut bench = bench();
     let (server, reply) = open_connection(&mut bench, TCP);
     bench.change(|tables| set_backends(tables, &[]));
-    assert_eq!(bench.abort(|_| false), 1);
+    assert_eq!(bench.abort_nat(|_| false), 1);
     bench.send(server, &reply).only(server);
     let backend = u8::try_from(server).unwrap();
-    let ends = [v4_end(0, 1_000), v4_end(backend, 8080)];
-    bench.send(0, &packet([mac(0), mac(backend)], ends, TCP, b"")).only(server);
+    let tuple = [v4_sock(0, 1_000), v4_sock(backend, 8080)];
+    bench.send(0, &packet([mac(0), mac(backend)], tuple, TCP, b"")).only(server);
     assert_eq!(bench.send(server, &reply).only(0), reply);
 }

@@ -36,7 +36,7 @@ enum Step {
 struct Request {
     is_v6: bool,
     is_tcp: bool,
-    source: u16,
+    src_port: u16,
     /// The server's port for a direct connection; `None` to connect through the VIP.
     server_port: Option<u16>,
 }
@@ -57,7 +57,7 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
     add_installer(&mut benches[2], true);
     add_installer(&mut benches[3], false);
     let (mut server_flows, mut host_port_frames) = (Vec::new(), 0);
-    for (number, step) in samples(steps()).take(STEPS).enumerate() {
+    for (number, step) in samples(any_step()).take(STEPS).enumerate() {
         let batch = build_batch(&step, &server_flows);
         let [reference, results @ ..] = benches.each_mut().map(|bench| {
             apply_change(bench, &step);
@@ -72,7 +72,7 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
         for (index, result) in results.iter().enumerate() {
             assert_eq!(*result, reference, "step {number}, bench {index}: {step:?}");
         }
-        for (port, frame, _) in reference.0.into_iter().flat_map(|outcome| outcome.out) {
+        for (port, frame, _) in reference.0.into_iter().flat_map(|outcome| outcome.sent) {
             host_port_frames += usize::from(port == HOST_PORT.into());
             server_flows.extend(ServerFlow::of(&frame).filter(|_| port == 1));
         }
@@ -91,7 +91,7 @@ fn only_packets_for_a_service_or_backend_take_the_slow_path() {
     let mut bench = bench();
     apply_change(&mut bench, &Step::SetBackendPort(8080, true));
     let request = |server_port| {
-        let request = Request { is_v6: false, is_tcp: true, source: 40_000, server_port };
+        let request = Request { is_v6: false, is_tcp: true, src_port: 40_000, server_port };
         (request, Packet::Whole(ACK))
     };
     let mut count_fast = |requests: Vec<_>| {
@@ -122,7 +122,7 @@ pub(crate) fn add_host_port(tables: &mut Tables) {
 /// Gives ports 0, 1 and 8 offload devices on which every packet misses. `is_open` tells whether port 1 may have flows.
 pub(crate) fn add_installer(bench: &mut Bench, is_open: bool) {
     let tables = bench.tables();
-    let device = |number: u16| Device {
+    let make_device = |number: u16| Device {
         port: PortId(number),
         generation: tables.port(PortId(number)).generation,
         id: DeviceId::private(u32::from(number) + 1),
@@ -132,7 +132,7 @@ pub(crate) fn add_installer(bench: &mut Bench, is_open: bool) {
     let pool = Arena::create(Geometry { owners: 1, small: 1, runs: 1 }).unwrap().remove(0);
     let table = Arc::new(flows::Table::without_programs(0x9e37_79b9_7f4a_7c15).unwrap());
     let mut installer = Installer::new(table, Prober::new(pool));
-    installer.set_devices(Arc::new(Devices::new([0, 1, 8].map(device).into())));
+    installer.set_devices(Arc::new(Devices::new([0, 1, 8].map(make_device).into())));
     *bench.switch().installer() = Some(Box::new(installer));
 }
 
@@ -144,7 +144,7 @@ fn apply_change(bench: &mut Bench, step: &Step) {
             let services = all_services(&[(1, 1)]).map(|service| with_backend_port(service, port));
             bench.change(|tables| set_services(tables, services));
             let tables = bench.tables();
-            bench.abort(|entry| !has_ended || tables.serves(entry));
+            bench.abort_nat(|entry| !has_ended || tables.serves(entry));
         }
         Step::Rule(port) => bench.change(|tables| set_acl(tables, port, &[ANY])),
         Step::RemoveAcls(has_services) => bench.change(|tables| {
@@ -187,45 +187,52 @@ impl ServerFlow {
 type Batch = (u8, Vec<(Vec<u8>, Offload)>);
 
 fn build_batch(step: &Step, server_flows: &[ServerFlow]) -> Option<Batch> {
-    let request = |sender, (Request { is_v6, is_tcp, source, server_port }, packet)| {
+    let build_request = |sender, (Request { is_v6, is_tcp, src_port, server_port }, packet)| {
         let vip = (ip(VIPS[usize::from(is_v6)]), 80);
         let (dst_mac, to) =
             server_port.map_or((GATEWAY, vip), |port| (mac(1), (ip_of(1, is_v6), port)));
-        frames([sender, dst_mac], [(ip_of(0, is_v6), source), to], is_tcp, packet)
+        build_frames([sender, dst_mac], [(ip_of(0, is_v6), src_port), to], is_tcp, packet)
     };
-    let reply = |&(age, packet): &(usize, Packet)| {
+    let build_reply = |&(age, packet): &(usize, Packet)| {
         let ServerFlow([client, server], is_tcp) = *server_flows.iter().rev().nth(age)?;
-        Some(frames([mac(1), mac(0)], [server, client], is_tcp, packet))
+        Some(build_frames([mac(1), mac(0)], [server, client], is_tcp, packet))
     };
     let (port, frames): (_, Vec<_>) = match step {
-        Step::Requests(list) => (0, list.iter().flat_map(|item| request(mac(0), *item)).collect()),
-        Step::Translated(item, packet) => (HOST_PORT, request(GATEWAY, (*item, *packet))),
-        Step::Replies(items) => (1, items.iter().filter_map(reply).flatten().collect()),
+        Step::Requests(list) => {
+            (0, list.iter().flat_map(|item| build_request(mac(0), *item)).collect())
+        }
+        Step::Translated(item, packet) => (HOST_PORT, build_request(GATEWAY, (*item, *packet))),
+        Step::Replies(items) => (1, items.iter().filter_map(build_reply).flatten().collect()),
         _ => return None,
     };
     let batch: Vec<_> = frames.into_iter().map(|frame| (frame, Offload::PLAIN)).collect();
     (!batch.is_empty()).then_some((port, batch))
 }
 
-fn frames(macs: [MacAddr; 2], ends: Sockets, is_tcp: bool, packet: Packet) -> Vec<Vec<u8>> {
-    let unfragmented = |ends, flags, payload| segment(macs, ends, is_tcp.then_some(flags), payload);
+fn build_frames(macs: [MacAddr; 2], ends: Sockets, is_tcp: bool, packet: Packet) -> Vec<Vec<u8>> {
+    let whole_frame = |ends, flags, payload| segment(macs, ends, is_tcp.then_some(flags), payload);
     match packet {
-        Packet::Whole(flags) => vec![unfragmented(ends, flags, 7); 3],
+        Packet::Whole(flags) => vec![whole_frame(ends, flags, 7); 3],
         Packet::Error if ends[0].0.is_ipv4() => {
-            vec![icmp_error(macs, ends.map(|end| end.0), &unfragmented([ends[1], ends[0]], ACK, 7))]
+            vec![icmp_error(macs, ends.map(|end| end.0), &whole_frame([ends[1], ends[0]], ACK, 7))]
         }
-        Packet::Fragments | Packet::Error => fragment_packet(&unfragmented(ends, ACK, 1500), 7),
+        Packet::Fragments | Packet::Error => fragment_packet(&whole_frame(ends, ACK, 1500), 7),
     }
 }
 
-fn steps() -> impl Strategy<Value = Step> {
-    let request = || {
-        let destination = prop::option::weighted(0.7, prop::sample::select(&SERVER_PORTS[..]));
-        (any::<[bool; 2]>(), 40_000..40_002_u16, destination).prop_map(
-            |([is_v6, is_tcp], source, server_port)| Request { is_v6, is_tcp, source, server_port },
+fn any_step() -> impl Strategy<Value = Step> {
+    let any_request = || {
+        let dst_port = prop::option::weighted(0.7, prop::sample::select(&SERVER_PORTS[..]));
+        (any::<[bool; 2]>(), 40_000..40_002_u16, dst_port).prop_map(
+            |([is_v6, is_tcp], src_port, server_port)| Request {
+                is_v6,
+                is_tcp,
+                src_port,
+                server_port,
+            },
         )
     };
-    let packet = || {
+    let any_packet = || {
         let control_flags = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
         prop_oneof![
             12 => Just(Packet::Whole(ACK)),
@@ -235,9 +242,9 @@ fn steps() -> impl Strategy<Value = Step> {
         ]
     };
     prop_oneof![
-        60 => prop::collection::vec((request(), packet()), 1..6).prop_map(Step::Requests),
-        60 => prop::collection::vec((0..24_usize, packet()), 1..6).prop_map(Step::Replies),
-        1 => (request(), packet()).prop_map(|(request, packet)| Step::Translated(request, packet)),
+        60 => prop::collection::vec((any_request(), any_packet()), 1..6).prop_map(Step::Requests),
+        60 => prop::collection::vec((0..24_usize, any_packet()), 1..6).prop_map(Step::Replies),
+        1 => (any_request(), any_packet()).prop_map(|(request, packet)| Step::Translated(request, packet)),
         6 => (0..2_usize, any::<bool>()).prop_map(|(port, has_ended)| Step::SetBackendPort(SERVER_PORTS[port], has_ended)),
         2 => (0..2_u8).prop_map(Step::Rule),
         4 => any::<bool>().prop_map(Step::RemoveAcls),

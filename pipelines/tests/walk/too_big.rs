@@ -47,14 +47,14 @@ fn bench() -> Bench {
 fn ipv4_sender_gets_an_error_with_or_without_df() {
     let mut bench = bench();
     for dont_fragment in [0, 0x40] {
-        let frame = |len: usize| {
+        let frame_of_len = |len: usize| {
             let mut frame = udp(mac(0), mac(2), v4(0), len - 28);
             frame[20] = dont_fragment;
             frame
         };
-        assert_eq!(bench.send(0, &frame(1_450)).only(2), frame(1_450));
-        let error = bench.send(0, &frame(1_451)).only(0);
-        assert_eq!(reported_mtu(&error, &frame(1_451)), 1_450);
+        assert_eq!(bench.send(0, &frame_of_len(1_450)).only(2), frame_of_len(1_450));
+        let error = bench.send(0, &frame_of_len(1_451)).only(0);
+        assert_eq!(reported_mtu(&error, &frame_of_len(1_451)), 1_450);
         assert_eq!((error.len(), &error[26..30]), (14 + 576, &V4_GATEWAY[..]));
     }
 }
@@ -99,9 +99,9 @@ fn error_keeps_the_senders_vlan_tags() {
 fn icmp_error_quotes_a_gso_packet_without_segmenting_it() {
     let mut bench = bench();
     let frame = tcp(1, 2, 60_000);
-    assert_eq!(bench.send_with(1, &frame, tcp4_gso(1_410, 34)).out.len(), 43);
+    assert_eq!(bench.send_with(1, &frame, tcp4_gso(1_410, 34)).sent.len(), 43);
     let outcome = bench.send_with(1, &frame, tcp4_gso(1_411, 34));
-    assert_eq!(outcome.out[0].2, Offload { checksum: Checksum::Verified, ..Offload::PLAIN });
+    assert_eq!(outcome.sent[0].2, Offload { checksum: Checksum::Verified, ..Offload::PLAIN });
     let error = outcome.only(1);
     assert_eq!(reported_mtu(&error, &frame), 1_450);
     assert_eq!(bytes_at(&error, 14 + 28 + 2), 60_040_u16.to_be_bytes(), "the GSO packet's length");
@@ -130,16 +130,16 @@ fn packet_above_the_tunnel_mtu_gets_an_icmp_error_from_the_local_switch() {
 fn vlan_tags_count_against_the_tunnel_mtu() {
     let mut bench = Bench::with(overlay_over_v4);
     for (tags, max) in [(&[0x8100][..], 1_446), (&[0x88a8, 0x8100], 1_442)] {
-        let frame = |bytes: usize| tagged(&udp(mac(0), mac(70), v4(0), bytes - 28), tags);
-        assert_eq!(bench.send(0, &frame(max)).only(UNDERLAY.0).len(), 14 + 1_450 + 50);
+        let frame_of_len = |bytes: usize| tagged(&udp(mac(0), mac(70), v4(0), bytes - 28), tags);
+        assert_eq!(bench.send(0, &frame_of_len(max)).only(UNDERLAY.0).len(), 14 + 1_450 + 50);
         for bytes in [max + 1, 1_450, 1_451] {
-            assert_eq!(usize::from(bench.reported_mtu(0, &frame(bytes))), max);
+            assert_eq!(usize::from(bench.reported_mtu(0, &frame_of_len(bytes))), max);
         }
     }
     // A GSO packet is measured by its segments.
     let frame = tagged(&tcp(0, 70, 4_000), &[0x8100]);
     let outcome = bench.send_with(0, &frame, tcp4_gso(1_406, 38));
-    assert_eq!((outcome.ports(), outcome.out[0].1.len()), (vec![UNDERLAY.0; 3], 14 + 1_450 + 50));
+    assert_eq!((outcome.ports(), outcome.sent[0].1.len()), (vec![UNDERLAY.0; 3], 14 + 1_450 + 50));
     assert_eq!(bench.send_with(0, &frame, tcp4_gso(1_407, 38)).ports(), [0]);
 }
 
@@ -152,7 +152,7 @@ fn too_big_error_for_a_remote_sender_uses_the_destination_as_source() {
 }
 
 /// An IPv4 packet of 1,460 bytes from endpoint 3, after `change` to its header.
-fn ipv4(change: impl FnOnce(&mut Ipv4Header), payload: &[u8]) -> Vec<u8> {
+fn big_ipv4(change: impl FnOnce(&mut Ipv4Header), payload: &[u8]) -> Vec<u8> {
     let mut header = Ipv4Header::new(1_440, 64, IpNumber::UDP, v4(3), v4(4)).unwrap();
     change(&mut header);
     header.header_checksum = header.calc_header_checksum();
@@ -162,14 +162,14 @@ fn ipv4(change: impl FnOnce(&mut Ipv4Header), payload: &[u8]) -> Vec<u8> {
 }
 
 /// An IPv6 packet of 1,460 bytes from endpoint 3.
-fn ipv6(source: [u8; 16], destination: [u8; 16], next: u8, payload: &[u8]) -> Vec<u8> {
+fn big_ipv6(source: [u8; 16], destination: [u8; 16], next: u8, payload: &[u8]) -> Vec<u8> {
     let header = [&[0x60, 0, 0, 0, 5, 0x8c, next, 64][..], &source, &destination].concat();
     let mut frame = [&mac(4).0[..], &mac(3).0, &[0x86, 0xdd], &header, payload].concat();
     frame.resize(14 + 1_460, 7);
     frame
 }
 
-fn fragment(offset: u16, next: IpNumber) -> Vec<u8> {
+fn fragment_header(offset: u16, next: IpNumber) -> Vec<u8> {
     let offset = IpFragOffset::try_new(offset).unwrap();
     Ipv6FragmentHeader::new(next, offset, true, 67).to_bytes().to_vec()
 }
@@ -183,38 +183,38 @@ fn learning_bench() -> Bench {
 #[test]
 fn oversized_packets_are_dropped_silently_where_rfcs_forbid_an_icmp_error() {
     let mut bench = learning_bench();
-    let icmp = |kind: u8| ipv4(|ip| ip.protocol = IpNumber::ICMP, &[kind, 0, 0, 0]);
-    let icmp6 = |kind: u8| ipv6(v6(3), v6(4), 58, &[kind, 0, 0, 0]);
-    let in_fragment = |kind| [fragment(0, IpNumber::IPV6_ICMP), vec![kind, 0, 0, 0]].concat();
-    let from_ip = |source: [u8; 4]| ipv4(|ip| ip.source = source, &[]);
-    let to_ip = |destination: [u8; 4]| ipv4(|ip| ip.destination = destination, &[]);
-    let mut unanswered: Vec<_> = [3, 4, 5, 11, 12].map(icmp).into();
-    unanswered.extend([1, 2, 3, 4, 100, 127, 137].map(icmp6));
-    unanswered
-        .extend([[0; 4], [127, 0, 0, 1], [224, 0, 0, 9], [240, 0, 0, 1], [255; 4]].map(from_ip));
-    unanswered.extend([[224, 0, 0, 9], [255; 4]].map(to_ip));
-    unanswered.push(ipv4(|ip| ip.fragment_offset = IpFragOffset::try_new(185).unwrap(), &[]));
+    let icmp = |kind: u8| big_ipv4(|ip| ip.protocol = IpNumber::ICMP, &[kind, 0, 0, 0]);
+    let icmp6 = |kind: u8| big_ipv6(v6(3), v6(4), 58, &[kind, 0, 0, 0]);
+    let in_fragment =
+        |kind| [fragment_header(0, IpNumber::IPV6_ICMP), vec![kind, 0, 0, 0]].concat();
+    let from_ip = |source: [u8; 4]| big_ipv4(|ip| ip.source = source, &[]);
+    let to_ip = |destination: [u8; 4]| big_ipv4(|ip| ip.destination = destination, &[]);
+    let mut no_icmp: Vec<_> = [3, 4, 5, 11, 12].map(icmp).into();
+    no_icmp.extend([1, 2, 3, 4, 100, 127, 137].map(icmp6));
+    no_icmp.extend([[0; 4], [127, 0, 0, 1], [224, 0, 0, 9], [240, 0, 0, 1], [255; 4]].map(from_ip));
+    no_icmp.extend([[224, 0, 0, 9], [255; 4]].map(to_ip));
+    no_icmp.push(big_ipv4(|ip| ip.fragment_offset = IpFragOffset::try_new(185).unwrap(), &[]));
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9];
     let loopback = std::net::Ipv6Addr::LOCALHOST.octets();
-    unanswered.extend([[0; 16], group, loopback].map(|source| ipv6(source, v6(4), 17, &[])));
-    unanswered.push(ipv6(v6(3), group, 17, &[]));
-    unanswered.push(ipv6(v6(3), v6(4), 44, &fragment(181, IpNumber::UDP)));
-    unanswered.push(ipv6(v6(3), v6(4), 44, &in_fragment(1)));
-    unanswered.push(non_ip_frame(3, 4, 1_451));
+    no_icmp.extend([[0; 16], group, loopback].map(|source| big_ipv6(source, v6(4), 17, &[])));
+    no_icmp.push(big_ipv6(v6(3), group, 17, &[]));
+    no_icmp.push(big_ipv6(v6(3), v6(4), 44, &fragment_header(181, IpNumber::UDP)));
+    no_icmp.push(big_ipv6(v6(3), v6(4), 44, &in_fragment(1)));
+    no_icmp.push(non_ip_frame(3, 4, 1_451));
     // A small IP packet with so much Ethernet padding that the frame exceeds the MTU.
-    unanswered.push([udp_between(3, 4), vec![0; 1_500]].concat());
-    for frame in unanswered {
-        let Outcome { out, dropped, .. } = bench.send(3, &frame);
-        assert!(out.is_empty() && dropped == ["too_big"], "{frame:02x?}: {dropped:?}");
+    no_icmp.push([udp_between(3, 4), vec![0; 1_500]].concat());
+    for frame in no_icmp {
+        let Outcome { sent, dropped, .. } = bench.send(3, &frame);
+        assert!(sent.is_empty() && dropped == ["too_big"], "{frame:02x?}: {dropped:?}");
     }
-    let mut answered: Vec<_> = [0, 8, 13, 14].map(icmp).into();
-    answered.extend([128, 129, 135].map(icmp6));
-    answered.push(ipv4(|ip| ip.more_fragments = true, &[]));
-    answered.push(ipv6(v6(3), v6(4), 44, &fragment(0, IpNumber::UDP)));
-    answered.push(ipv6(v6(3), v6(4), 44, &in_fragment(128)));
-    answered.push(ipv6(v6(3), v6(4), 59, &[]));
-    answered.push(echo(mac(3), mac(4), (v4(3), v4(4)), 1_432));
-    for frame in answered {
+    let mut gets_icmp: Vec<_> = [0, 8, 13, 14].map(icmp).into();
+    gets_icmp.extend([128, 129, 135].map(icmp6));
+    gets_icmp.push(big_ipv4(|ip| ip.more_fragments = true, &[]));
+    gets_icmp.push(big_ipv6(v6(3), v6(4), 44, &fragment_header(0, IpNumber::UDP)));
+    gets_icmp.push(big_ipv6(v6(3), v6(4), 44, &in_fragment(128)));
+    gets_icmp.push(big_ipv6(v6(3), v6(4), 59, &[]));
+    gets_icmp.push(ping4(mac(3), mac(4), (v4(3), v4(4)), 1_432));
+    for frame in gets_icmp {
         assert_eq!(bench.reported_mtu(3, &frame), 1_450);
     }
 }

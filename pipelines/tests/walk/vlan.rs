@@ -45,8 +45,8 @@ pub(crate) fn bench() -> Bench {
 
 /// Inserts VLAN tags, outermost first, each as its ethertype and TCI.
 pub(crate) fn with_tags(frame: &[u8], tags: &[(u16, u16)]) -> Vec<u8> {
-    let words = tags.iter().flat_map(|&(protocol, tci)| [protocol, tci]);
-    let words: Vec<u8> = words.flat_map(u16::to_be_bytes).collect();
+    let tag_words = tags.iter().flat_map(|&(protocol, tci)| [protocol, tci]);
+    let words: Vec<u8> = tag_words.flat_map(u16::to_be_bytes).collect();
     [&frame[..12], &words, &frame[12..]].concat()
 }
 
@@ -110,32 +110,32 @@ fn network_is_untagged_on_endpoints_and_tagged_on_trunks() {
 fn macs_are_learned_per_vlan() {
     let mut bench = bench();
     // One host behind the uplink uses the same MAC address in both VLANs.
-    bench.send(UPLINK, &tagged(&between(70, 71), 67));
-    bench.send(UPLINK, &tagged(&between(70, 71), 257));
+    bench.send(UPLINK, &tagged(&udp_l2(70, 71), 67));
+    bench.send(UPLINK, &tagged(&udp_l2(70, 71), 257));
     assert_eq!(bench.learning.learned.read(), 2);
-    let learning_frame = between(72, 70);
+    let learning_frame = udp_l2(72, 70);
     assert_eq!(bench.send(3, &learning_frame).only(UPLINK), tagged(&learning_frame, 67));
     let secured_frame = udp_between(0, 70);
     assert_eq!(bench.send(0, &secured_frame).only(UPLINK), tagged(&secured_frame, 257));
     // The host moves to the other trunk in one VLAN only.
-    bench.send(VM, &tagged(&between(70, 71), 100));
+    bench.send(VM, &tagged(&udp_l2(70, 71), 100));
     assert_eq!(bench.learning.moved.read(), 1);
     assert_eq!(bench.send(0, &secured_frame).only(VM), tagged(&secured_frame, 100));
     assert_eq!(bench.send(3, &learning_frame).only(UPLINK), tagged(&learning_frame, 67));
-    let outcome = bench.send(UPLINK, &tagged(&between(73, 70), 257));
-    assert_eq!(outcome.only(VM), tagged(&between(73, 70), 100));
+    let outcome = bench.send(UPLINK, &tagged(&udp_l2(73, 70), 257));
+    assert_eq!(outcome.only(VM), tagged(&udp_l2(73, 70), 100));
 }
 
 #[test]
 fn frame_never_returns_by_its_ingress_trunk() {
     let mut bench = bench();
-    bench.send(UPLINK, &tagged(&between(70, 71), 67));
-    bench.send(UPLINK, &tagged(&between(71, 70), 257));
+    bench.send(UPLINK, &tagged(&udp_l2(70, 71), 67));
+    bench.send(UPLINK, &tagged(&udp_l2(71, 70), 257));
     // The destination is behind the ingress trunk in the same VLAN, so the frame is dropped.
-    assert_eq!(bench.send(UPLINK, &tagged(&between(72, 70), 67)).dropped, ["hairpin"]);
+    assert_eq!(bench.send(UPLINK, &tagged(&udp_l2(72, 70), 67)).dropped, ["hairpin"]);
     // A destination in another VLAN is unknown, and the flood stays in its network.
-    bench.send(UPLINK, &tagged(&between(72, 71), 67)).assert_ports(&[3, VM, 5], &[]);
-    bench.send(UPLINK, &tagged(&between(72, 70), 257)).assert_ports(&[0, 1, 2, VM], &[]);
+    bench.send(UPLINK, &tagged(&udp_l2(72, 71), 67)).assert_ports(&[3, VM, 5], &[]);
+    bench.send(UPLINK, &tagged(&udp_l2(72, 70), 257)).assert_ports(&[0, 1, 2, VM], &[]);
     let broadcast = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).ports(), [3, VM, 5]);
 }
@@ -143,7 +143,7 @@ fn frame_never_returns_by_its_ingress_trunk() {
 #[test]
 fn vlans_that_a_trunk_does_not_carry_are_dropped() {
     let mut bench = bench();
-    let frame = between(70, 71);
+    let frame = udp_l2(70, 71);
     for (port, frame, reason) in [
         (UPLINK, tagged(&frame, 100), "unknown_vlan"),
         (UPLINK, tagged(&frame, 5), "unknown_vlan"),
@@ -156,8 +156,8 @@ fn vlans_that_a_trunk_does_not_carry_are_dropped() {
         (UPLINK, with_tags(&frame, &[(0x8100, 0), (0x8100, 67)]), "untagged"),
         (UPLINK, with_tags(&frame, &[(0x88a8, 68), (0x8100, 67)]), "unknown_vlan"),
     ] {
-        let Outcome { out, dropped, .. } = bench.send(port, &frame);
-        assert!(out.is_empty() && dropped == [reason], "{frame:02x?}: {dropped:?}");
+        let Outcome { sent, dropped, .. } = bench.send(port, &frame);
+        assert!(sent.is_empty() && dropped == [reason], "{frame:02x?}: {dropped:?}");
     }
     assert_eq!(bench.learning.learned.read(), 0);
 }
@@ -165,7 +165,7 @@ fn vlans_that_a_trunk_does_not_carry_are_dropped() {
 #[test]
 fn endpoint_frame_tagged_with_its_own_vlan_is_dropped() {
     let mut bench = bench().and(|tables| tables.port_mut(3).vlan = Some(vid(67)));
-    let frame = between(70, 71);
+    let frame = udp_l2(70, 71);
     assert_eq!(bench.send(3, &tagged(&frame, 67)).dropped, ["own_vlan"]);
     assert_eq!(bench.send(3, &tagged(&frame, 0xe043)).dropped, ["own_vlan"]);
     // Other VLANs pass transparently, as does the endpoint's own VLAN in an inner tag.
@@ -173,37 +173,37 @@ fn endpoint_frame_tagged_with_its_own_vlan_is_dropped() {
         let frame = with_tags(&frame, &inner);
         let outcome = bench.send(3, &frame);
         outcome.assert_ports(&[5, UPLINK], &["native_tag"]);
-        assert_eq!(outcome.out[0].1, frame);
-        assert_eq!(outcome.out[1].1, tagged(&frame, 67));
+        assert_eq!(outcome.sent[0].1, frame);
+        assert_eq!(outcome.sent[1].1, tagged(&frame, 67));
     }
 }
 
 #[test]
 fn batch_with_several_vlans_is_demultiplexed() {
     let mut bench = bench();
-    bench.send(3, &between(73, 99));
+    bench.send(3, &udp_l2(73, 99));
     for (port, vlan, host) in [(UPLINK, 67, 70), (UPLINK, 257, 71), (VM, 100, 72)] {
-        bench.send(port, &tagged(&between(host, 99), vlan));
+        bench.send(port, &tagged(&udp_l2(host, 99), vlan));
     }
     let outcome = bench.send_all(&[
-        (UPLINK, tagged(&between(71, 72), 257)),
-        (UPLINK, tagged(&between(70, 73), 67)),
-        (UPLINK, tagged(&between(70, 73), 68)),
-        (VM, tagged(&between(72, 71), 100)),
-        (VM, between(74, 73)),
-        (3, between(73, 74)),
-        (3, between(73, 70)),
-        (UPLINK, tagged(&between(71, 72), 257)),
+        (UPLINK, tagged(&udp_l2(71, 72), 257)),
+        (UPLINK, tagged(&udp_l2(70, 73), 67)),
+        (UPLINK, tagged(&udp_l2(70, 73), 68)),
+        (VM, tagged(&udp_l2(72, 71), 100)),
+        (VM, udp_l2(74, 73)),
+        (3, udp_l2(73, 74)),
+        (3, udp_l2(73, 70)),
+        (UPLINK, tagged(&udp_l2(71, 72), 257)),
     ]);
     assert_eq!(outcome.dropped, ["unknown_vlan"]);
     let expected = [
-        (3, between(70, 73)),
-        (3, between(74, 73)),
-        (VM, tagged(&between(71, 72), 100)),
-        (VM, between(73, 74)),
-        (VM, tagged(&between(71, 72), 100)),
-        (UPLINK, tagged(&between(72, 71), 257)),
-        (UPLINK, tagged(&between(73, 70), 67)),
+        (3, udp_l2(70, 73)),
+        (3, udp_l2(74, 73)),
+        (VM, tagged(&udp_l2(71, 72), 100)),
+        (VM, udp_l2(73, 74)),
+        (VM, tagged(&udp_l2(71, 72), 100)),
+        (UPLINK, tagged(&udp_l2(72, 71), 257)),
+        (UPLINK, tagged(&udp_l2(73, 70), 67)),
     ];
     assert_eq!(outcome.frames(), expected);
 }
@@ -212,9 +212,9 @@ fn batch_with_several_vlans_is_demultiplexed() {
 #[test]
 fn double_tagging_cannot_hop_vlans() {
     let mut bench = bench();
-    bench.send(VM, &between(70, 71));
+    bench.send(VM, &udp_l2(70, 71));
     for protocol in [0x8100, 0x88a8] {
-        let double_tagged = with_tags(&between(72, 70), &[(protocol, 100)]);
+        let double_tagged = with_tags(&udp_l2(72, 70), &[(protocol, 100)]);
         assert_eq!(bench.send(3, &double_tagged).dropped, ["native_tag"]);
         // The same double-tagged frame behind a priority tag, which is removed.
         assert_eq!(bench.send(3, &tagged(&double_tagged, 0xe000)).dropped, ["native_tag"]);
@@ -248,7 +248,7 @@ fn gateway_replies_in_the_requests_vlan() {
 #[test]
 fn trunk_drops_frames_of_a_removed_segment() {
     let mut bench = bench();
-    bench.send(UPLINK, &tagged(&between(70, 71), 257));
+    bench.send(UPLINK, &tagged(&udp_l2(70, 71), 257));
     let unicast = udp_between(0, 70);
     assert_eq!(bench.send(0, &unicast).ports(), [UPLINK]);
     // The flood list is stale, as if the port number had been reused.
@@ -257,7 +257,7 @@ fn trunk_drops_frames_of_a_removed_segment() {
     for frame in [unicast, broadcast(0)] {
         bench.send(0, &frame).assert_ports(&[1, 2, VM], &["stale_egress"]);
     }
-    assert_eq!(bench.send(UPLINK, &tagged(&between(70, 71), 257)).dropped, ["unknown_vlan"]);
+    assert_eq!(bench.send(UPLINK, &tagged(&udp_l2(70, 71), 257)).dropped, ["unknown_vlan"]);
 }
 
 #[test]
@@ -265,12 +265,12 @@ fn storm_and_mac_limits_apply_to_an_uplink() {
     let mut bench = bench().and(|tables| tables.port_mut(UPLINK).storm = rate_limit());
     let broadcast = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).ports(), [3, VM, 5]);
-    assert_eq!(bench.send(UPLINK, &tagged(&between(70, 71), 257)).ports(), [0, 1, 2, VM]);
+    assert_eq!(bench.send(UPLINK, &tagged(&udp_l2(70, 71), 257)).ports(), [0, 1, 2, VM]);
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).dropped, ["storm"], "of both VLANs");
     bench.advance_clock(Duration::from_millis(50));
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 257)).ports(), [0, 1, 2, VM]);
     for host in 0..u8::try_from(MAC_LIMIT).unwrap() {
-        bench.send(UPLINK, &tagged(&between(100 + host, 1), 257));
+        bench.send(UPLINK, &tagged(&udp_l2(100 + host, 1), 257));
     }
     assert_eq!(bench.learning.refused.read(), 2, "70 is known in both VLANs");
 }
@@ -291,12 +291,12 @@ fn untagged_uplink_neither_accepts_nor_sends_tagged_frames() {
         add_trunk_port(tables, UPLINK, trunk([(LEARNING, Tagging::Native(None))]));
         Arc::make_mut(&mut tables.segment_mut(SECURED).members).pop();
     });
-    let frame = between(70, 71);
+    let frame = udp_l2(70, 71);
     for frame in [&frame, &tagged(&frame, 0xe000)] {
         assert_eq!(bench.send(UPLINK, frame).ports(), [3, VM, 5]);
     }
     assert_eq!(bench.send(UPLINK, &tagged(&frame, 67)).dropped, ["unknown_vlan"]);
-    let frame = between(71, 70);
+    let frame = udp_l2(71, 70);
     assert_eq!(bench.send(3, &frame).only(UPLINK), frame);
     assert_eq!(bench.send(3, &tagged(&frame, 67)).dropped, ["native_tag"]);
 }
@@ -304,9 +304,9 @@ fn untagged_uplink_neither_accepts_nor_sends_tagged_frames() {
 #[test]
 fn trace_shows_vlan_tag_removal_and_insertion() {
     let mut bench = bench();
-    bench.send(VM, &tagged(&between(70, 71), 100));
+    bench.send(VM, &tagged(&udp_l2(70, 71), 100));
     let egress = Egress { port: PortId(VM), segment: SECURED };
-    let trace = bench.trace(UPLINK, &tagged(&between(72, 70), 257));
+    let trace = bench.trace(UPLINK, &tagged(&udp_l2(72, 70), 257));
     let TraceEvent::Entered { layers, head, .. } = trace[0] else { panic!("{trace:?}") };
     assert_eq!((layers.kind, layers.l3, &head[12..16]), (Kind::Ipv4, 18, &[0x81, 0, 1, 1][..]));
     let expected = [
@@ -319,12 +319,12 @@ fn trace_shows_vlan_tag_removal_and_insertion() {
         TraceEvent::Emitted(egress),
     ];
     assert_eq!(trace[1..], expected);
-    let trace = bench.trace(VM, &tagged(&between(70, 71), 67));
+    let trace = bench.trace(VM, &tagged(&udp_l2(70, 71), 67));
     assert_eq!(trace[1..], [TraceEvent::Decided(Verdict::Drop(drops::UNKNOWN_VLAN))]);
-    let trace = bench.trace(3, &tagged(&between(73, 74), 0xe000));
+    let trace = bench.trace(3, &tagged(&udp_l2(73, 74), 0xe000));
     assert_eq!(trace[1], TraceEvent::Vlan { vid: 0, segment: LEARNING });
     assert!(trace.contains(&TraceEvent::Tagged(Tagging::Native(Some(vid(5))))));
-    let trace = bench.trace(3, &tagged(&between(73, 74), 100));
-    let native = Egress { port: PortId(VM), segment: LEARNING };
-    assert!(trace.contains(&TraceEvent::Refused(native, Verdict::Drop(drops::NATIVE_TAG))));
+    let trace = bench.trace(3, &tagged(&udp_l2(73, 74), 100));
+    let native_egress = Egress { port: PortId(VM), segment: LEARNING };
+    assert!(trace.contains(&TraceEvent::Refused(native_egress, Verdict::Drop(drops::NATIVE_TAG))));
 }

@@ -21,11 +21,11 @@ use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::{LocalSet, spawn_local};
 
-const DIRECTORY: &str = "/run/door";
+const RUN_DIR: &str = "/run/door";
 const API_SOCKET: &str = "/run/door/heddle.sock";
 /// The daemon's configuration. It names an existing device as the egress device, which keeps the daemon from changing the host's network
 /// stack.
-const CONFIG: &str = "[host]\nstate = \"/run/door/state\"\napi = \"/run/door/heddle.sock\"\n\
+const DAEMON_TOML: &str = "[host]\nstate = \"/run/door/state\"\napi = \"/run/door/heddle.sock\"\n\
                       memory = \"64MiB\"\noffload = \"off\"\n\
                       [outside]\ndevice = \"lo\"\nsubnets = []\nmasquerade = false\n";
 const MAX_REQUESTS: usize = 16;
@@ -43,12 +43,12 @@ struct Objects {
 /// Panics if the daemon's state is inconsistent, contradicts a reply, or differs after a restart.
 pub fn run_plugin_requests(script: &str) -> Vec<Result<Effect, String>> {
     let lines: Vec<_> = script.lines().collect();
-    let run = || {
+    let run_requests = || {
         hide_host_files();
         let container = Netns::create("container").unwrap();
         let (results, final_objects) = with_daemon(|objects| {
             let front_ends =
-                FrontEnds::open(API_SOCKET.as_ref(), DIRECTORY.as_ref(), container.path());
+                FrontEnds::open(API_SOCKET.as_ref(), RUN_DIR.as_ref(), container.path());
             let call = |request: &[&str]| {
                 let old_objects = objects();
                 let result = front_ends.call(request[0], request.get(1).unwrap_or(&""));
@@ -60,7 +60,7 @@ pub fn run_plugin_requests(script: &str) -> Vec<Result<Effect, String>> {
         assert_eq!(with_daemon(|objects| objects()), final_objects, "after a restart");
         results
     };
-    netns::isolated(run).expect("it needs root")
+    netns::isolated(run_requests).expect("it needs root")
 }
 
 /// Mounts empty directories for state and BPF pins, visible only to this thread and the threads that it starts.
@@ -70,8 +70,8 @@ fn hide_host_files() {
     for directory in ["/run", "/sys/fs/bpf"].into_iter().filter(|path| Path::new(path).is_dir()) {
         mount("tmpfs", directory, "tmpfs", MountFlags::empty(), None).unwrap();
     }
-    fs::create_dir(DIRECTORY).unwrap();
-    fs::write(Path::new(DIRECTORY).join("heddle.toml"), CONFIG).unwrap();
+    fs::create_dir(RUN_DIR).unwrap();
+    fs::write(Path::new(RUN_DIR).join("heddle.toml"), DAEMON_TOML).unwrap();
 }
 
 /// Runs a daemon on another thread while `work` executes. `work` gets a function that returns the daemon's current objects.
@@ -79,13 +79,13 @@ fn with_daemon<T>(work: impl FnOnce(&dyn Fn() -> Objects) -> T) -> T {
     let ((request_tx, requests), (reply_tx, replies)) = (unbounded_channel(), mpsc::channel());
     thread::scope(move |scope| {
         scope.spawn(move || run_daemon(requests, &reply_tx));
-        let objects = || {
+        let fetch_objects = || {
             request_tx.send(()).unwrap();
             replies.recv().unwrap()
         };
         // Waits for the daemon to start: its API socket exists once it has answered this first query.
-        objects();
-        let result = work(&objects);
+        fetch_objects();
+        let result = work(&fetch_objects);
         drop(request_tx);
         result
     })
@@ -94,7 +94,7 @@ fn with_daemon<T>(work: impl FnOnce(&dyn Fn() -> Objects) -> T) -> T {
 fn run_daemon(mut requests: UnboundedReceiver<()>, reply_tx: &mpsc::Sender<Objects>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
-        let daemon = Daemon::start(&Path::new(DIRECTORY).join("heddle.toml")).unwrap();
+        let daemon = Daemon::start(&Path::new(RUN_DIR).join("heddle.toml")).unwrap();
         let daemon = Rc::new(RefCell::new(daemon));
         let socket = Socket::bind(Path::new(API_SOCKET), None).unwrap();
         spawn_local(Api::new(Rc::clone(&daemon)).serve(socket, Rc::default()));

@@ -7,7 +7,7 @@ use dataplane::wire::{ipv4, protocol, vnet};
 use zerocopy::FromBytes;
 
 use super::switch::{
-    ENCRYPTED_VNI, OVER_LIMIT_CLIENT, PEER_VTEPS, PORTS, UNDERLAY, VIDS, VIPS, mac,
+    ENCRYPTED_VNI, OVER_LIMIT_CLIENT, PEER_VTEPS, PORT_COUNT, UNDERLAY, VIDS, VIPS, mac,
 };
 use super::templates::{self, SegmentKind, Template, VNIS};
 use super::{InputFrame, Random};
@@ -78,7 +78,7 @@ impl Generator {
             _ => vnet::Header::from_offload(offload, &frame),
         };
         // Most frames enter by the port that owns their source addresses, and the rest by a random port.
-        let port = if random.below(3) == 0 { random.below(usize::from(PORTS)) } else { 0 };
+        let port = if random.below(3) == 0 { random.below(usize::from(PORT_COUNT)) } else { 0 };
         let delay_secs = if random.below(1_000) == 0 { random.byte() } else { 0 };
         InputFrame { port: PortId(u16::try_from(port).unwrap_or(0)), delay_secs, header, frame }
     }
@@ -112,8 +112,8 @@ impl Generator {
         self.service_frame_count = self.service_frame_count.wrapping_add(1);
         let mut frame =
             templates::service_segment(self.service_frame_count / 8, random.choose(&VIPS), kind);
-        let variant = random.below(8);
-        match variant {
+        let mutation = random.below(8);
+        match mutation {
             // A first fragment, an overlapping one, or a later one.
             2 => {
                 let fragment_field = random.choose(&[0x2000_u16, 0x2001, 0x2009]);
@@ -128,7 +128,7 @@ impl Generator {
             _ => {}
         }
         ipv4::fill_checksum(&mut frame[14..34]);
-        if variant < 2 {
+        if mutation < 2 {
             random.choose(MUTATIONS)(random, &mut frame);
         }
         let header = vnet::Header::from_offload(Offload::PLAIN, &frame);
@@ -173,10 +173,11 @@ fn flip_bits(random: &mut Random, frame: &mut Vec<u8>) {
 
 /// Writes a boundary value into a 16-bit header field, which may be a length, an offset or a type.
 fn write_boundary_value(random: &mut Random, frame: &mut Vec<u8>) {
-    let value = random.choose(&[0, 1, 7, 8, 19, 20, 0xff, 0x100, 0x4500, 0x7fff, 0x8000, 0xffff]);
+    let boundary =
+        random.choose(&[0, 1, 7, 8, 19, 20, 0xff, 0x100, 0x4500, 0x7fff, 0x8000, 0xffff]);
     let offset = 12 + 2 * random.below(25);
     if let Some(field) = frame.get_mut(offset..offset + 2) {
-        field.copy_from_slice(&u16::to_be_bytes(value));
+        field.copy_from_slice(&u16::to_be_bytes(boundary));
     }
 }
 
@@ -231,12 +232,12 @@ fn random_header(random: &mut Random) -> vnet::Header {
 
 /// A virtio-net header with mostly valid flags and GSO types, but offsets and sizes that may not fit the frame.
 fn random_offload_header(random: &mut Random) -> vnet::Header {
-    let size = random.choose(&[0, 1, 2, 7, 8, 67, 536, 1_448, 9_000, 0x7fff, 0xffff]);
-    let start = random.choose(&[0, 14, 34, 38, 54, 58, 66, 0xfff0, 0xffff]);
-    let offset = random.choose(&[0, 2, 6, 16, 17, 0xffff]);
+    let mss = random.choose(&[0, 1, 2, 7, 8, 67, 536, 1_448, 9_000, 0x7fff, 0xffff]);
+    let l4_start = random.choose(&[0, 14, 34, 38, 54, 58, 66, 0xfff0, 0xffff]);
+    let csum_field = random.choose(&[0, 2, 6, 16, 17, 0xffff]);
     let plain_header = vnet::Header::from_offload(Offload::PLAIN, &[]);
     let flags = random.choose(&[0, 1, 1, 1, 2, 3]);
     let gso_type = random.choose(&[0, 1, 1, 3, 4, 4, 5, 5, 0x81, 0x84]);
-    let [gso_size, csum_start, csum_offset] = [size, start, offset].map(u16::into);
+    let [gso_size, csum_start, csum_offset] = [mss, l4_start, csum_field].map(u16::into);
     vnet::Header { flags, gso_type, gso_size, csum_start, csum_offset, ..plain_header }
 }

@@ -16,7 +16,7 @@ use dataplane::wire::vnet;
 use model::{Desired, Inventory};
 use zerocopy::{FromBytes, IntoBytes};
 
-pub use self::switch::{PORTS, TestSwitch};
+pub use self::switch::{PORT_COUNT, TestSwitch};
 pub use front_ends::run_plugin_requests;
 pub use generator::Generator;
 
@@ -52,7 +52,7 @@ impl InputFrame {
         while let Some((record, rest)) = script.split_at_checked(RECORD_HEADER_LEN) {
             let length = usize::from(u16::from_be_bytes([record[2], record[3]])).min(rest.len());
             let header = vnet::Header::read_from_bytes(&record[4..]).unwrap_or_default();
-            let port = PortId(u16::from(record[0]) % PORTS);
+            let port = PortId(u16::from(record[0]) % PORT_COUNT);
             inputs.push(Self {
                 port,
                 delay_secs: record[1],
@@ -144,8 +144,8 @@ mod tests {
     #[test]
     fn frames_round_trip_through_a_script() {
         let mut generator = Generator::new(67);
-        let fits = |input: &InputFrame| input.frame.len() <= usize::from(u16::MAX);
-        let inputs = std::iter::repeat_with(|| generator.next_frame()).filter(fits);
+        let fits_u16_len = |input: &InputFrame| input.frame.len() <= usize::from(u16::MAX);
+        let inputs = std::iter::repeat_with(|| generator.next_frame()).filter(fits_u16_len);
         let inputs: Vec<_> = inputs.take(257).collect();
         let mut script = Vec::new();
         inputs.iter().for_each(|input| input.write_to(&mut script));

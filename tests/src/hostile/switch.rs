@@ -39,7 +39,7 @@ use super::templates::{CLIENT_V4, PEER_V4};
 use super::{InputFrame, templates};
 
 /// The number of ingress ports.
-pub const PORTS: u16 = 11;
+pub const PORT_COUNT: u16 = 11;
 
 const ENDPOINT_COUNT: u16 = 7;
 
@@ -53,7 +53,7 @@ pub(super) const PEER_VTEPS: [[u8; 4]; 2] = [[192, 0, 2, 12], [192, 0, 2, 13]];
 
 /// The VNI of the first network.
 pub(super) const VNI: u32 = 4097;
-pub(super) const REMOTE_OCTETS: [u8; 2] = [70, 71];
+pub(super) const REMOTE_HOST_IDS: [u8; 2] = [70, 71];
 
 pub(super) const ENCRYPTED_VNI: u32 = 4100;
 const ENCRYPTED_SEGMENT: SegmentId = SegmentId(2);
@@ -101,7 +101,7 @@ pub struct TestSwitch {
     batch: Vec<Packet>,
     /// The port that has a real device in place of an in-memory ring.
     device: Option<PortId>,
-    frames: FrameCounts,
+    counts: FrameCounts,
 }
 
 #[derive(Default)]
@@ -121,7 +121,7 @@ impl TestSwitch {
         let fdb_memory =
             SharedLines::create("hostile-fdb", fdb::LAYOUT, 16).expect("learned table");
         let fdb = Arc::new(fdb::Table::new(fdb_memory, 64, [67, 257]).expect("sixteen lines"));
-        let tables = Publication::new(Arc::new(tables()), 1);
+        let tables = Publication::new(Arc::new(build_tables()), 1);
         let subscriber = tables.subscribe(pool.owner()).expect("the first of one");
         let switch = Switch::new(WorkerState::new(Arc::clone(&fdb)), subscriber);
         let (host_ring, host) = RingBuffer::new(3);
@@ -130,7 +130,7 @@ impl TestSwitch {
         let host_sender = Some(RingSender::new(host_ring, None));
         let rings = Rings { to: vec![None], host: host_sender, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
-        let ports = (0..PORTS).map(|number| attach(&mut engine, PortId(number))).collect();
+        let ports = (0..PORT_COUNT).map(|number| attach(&mut engine, PortId(number))).collect();
         let tunnels = TUNNELS.map(|tunnel| {
             let counters = Arc::new(PortCounters::default());
             engine.attach(tunnel, Placement::Through(UNDERLAY), Arc::clone(&counters));
@@ -138,8 +138,8 @@ impl TestSwitch {
         });
         let sweeper = Sweeper::new(fdb);
         let (now, batch) = (Nanos(Nanos::SECOND.0), Vec::new());
-        let frames = FrameCounts::default();
-        Self { engine, tables, sweeper, ports, tunnels, host, now, batch, device: None, frames }
+        let counts = FrameCounts::default();
+        Self { engine, tables, sweeper, ports, tunnels, host, now, batch, device: None, counts }
     }
 
     /// Replaces a port's in-memory ring by a real device. At most one port can have one.
@@ -165,7 +165,7 @@ impl TestSwitch {
 
     /// The number of IGMP and MLD messages that were punted.
     pub fn membership_reports(&self) -> u64 {
-        self.frames.membership_reports
+        self.counts.membership_reports
     }
 
     /// A port's counters.
@@ -183,7 +183,7 @@ impl TestSwitch {
 
     /// Processes at most one batch from each port, and drains the output.
     pub fn poll(&mut self) {
-        for port in (0..PORTS).map(PortId) {
+        for port in (0..PORT_COUNT).map(PortId) {
             self.engine.receive(port, &mut self.batch, BATCH, self.now);
             self.engine.process(port, &mut self.batch, self.now);
             self.engine.flush();
@@ -194,7 +194,7 @@ impl TestSwitch {
             self.engine.run_errands(&mut self.batch, self.now);
             self.engine.flush();
         }
-        self.drain();
+        self.drain_tx();
     }
 
     /// Checks that no buffer has leaked, and that every frame was counted as sent, punted or dropped. The error
@@ -204,25 +204,25 @@ impl TestSwitch {
         if free_slots != (POOL_GEOMETRY.small, POOL_GEOMETRY.runs) {
             return Err(format!("free slots are {free_slots:?} of {POOL_GEOMETRY:?}"));
         }
-        let total =
+        let sum_counter =
             |counter: fn(&PortCounters) -> u64| self.all_counters().map(counter).sum::<u64>();
         let ports = || self.ports.iter().map(|(_, _, counters)| counters);
         let received: u64 = ports().map(|port| port.rx_packets.read()).sum();
         let sent: u64 = ports().map(|port| port.tx_packets.read()).sum();
         let device = self.device.map(|port| self.counters(port));
-        let injected = self.frames.injected + device.map_or(0, |port| port.rx_packets.read());
-        let delivered = self.frames.delivered + device.map_or(0, |port| port.tx_packets.read());
+        let injected = self.counts.injected + device.map_or(0, |port| port.rx_packets.read());
+        let delivered = self.counts.delivered + device.map_or(0, |port| port.tx_packets.read());
         // Decapsulated frames and their flooded copies are counted at the tunnel port.
-        let generated = total(|port| port.copies.read() + port.segments.read());
+        let generated = sum_counter(|port| port.copies.read() + port.segments.read());
         let (punted, dropped) =
-            (total(|port| port.punted.read()), total(|port| port.drops.total()));
-        let totals = [
+            (sum_counter(|port| port.punted.read()), sum_counter(|port| port.drops.total()));
+        let invariants = [
             ("fed", injected, received),
             ("delivered", delivered, sent),
-            ("punted", self.frames.punted, punted),
+            ("punted", self.counts.punted, punted),
             ("received and made", received + generated, sent + punted + dropped),
         ];
-        for (what, left, right) in totals {
+        for (what, left, right) in invariants {
             if left != right {
                 return Err(format!("frames {what}: {left} on one side, {right} on the other"));
             }
@@ -241,12 +241,12 @@ impl TestSwitch {
 
     /// The number of frames that were read from the in-memory ports.
     pub fn delivered(&self) -> u64 {
-        self.frames.delivered
+        self.counts.delivered
     }
 
     /// Queues a frame for reception at its port, as a device would.
     fn enqueue_rx(&mut self, input: &InputFrame) {
-        self.frames.injected += 1;
+        self.counts.injected += 1;
         self.advance_time(input.delay_secs);
         let (far_end, _, counters) = &mut self.ports[input.port.index()];
         let count_drop = |reason| {
@@ -267,10 +267,10 @@ impl TestSwitch {
     }
 
     /// Reads all transmitted frames, and validates them as a device would.
-    fn drain(&mut self) {
+    fn drain_tx(&mut self) {
         for (number, (far_end, capabilities, _)) in (0..).map(PortId).zip(&mut self.ports) {
             let mut sent: Vec<Packet> = std::iter::from_fn(|| far_end.rx.pop().ok()).collect();
-            self.frames.delivered += sent.len() as u64;
+            self.counts.delivered += sent.len() as u64;
             for packet in &sent {
                 check_output(packet, *capabilities, mtu(number));
             }
@@ -279,9 +279,9 @@ impl TestSwitch {
         }
         let punted: Vec<Packet> =
             std::iter::from_fn(|| self.host.pop().ok()).map(|p| p.packet).collect();
-        self.frames.punted += punted.len() as u64;
+        self.counts.punted += punted.len() as u64;
         let messages = punted.iter().filter_map(|packet| membership::parse(packet.data()));
-        self.frames.membership_reports += messages.count() as u64;
+        self.counts.membership_reports += messages.count() as u64;
         free_packets(self.engine.pool(), punted);
     }
 
@@ -326,8 +326,8 @@ fn check_output(packet: &Packet, capabilities: Capabilities, mtu: Mtu) {
     assert!(packet.offload.is_super() || packet.len() <= max_len, "{} bytes", packet.len());
     let Offload { checksum, csum_start, csum_offset, .. } = packet.offload;
     let field_end = usize::from(csum_start) + usize::from(csum_offset) + 2;
-    let is_inside = checksum != Checksum::Partial || field_end <= packet.len();
-    assert!(is_inside, "the checksum field is outside the packet");
+    let csum_in_bounds = checksum != Checksum::Partial || field_end <= packet.len();
+    assert!(csum_in_bounds, "the checksum field is outside the packet");
 }
 
 /// Runs GRO over consecutive packets, as a TAP port does when it transmits.
@@ -363,7 +363,7 @@ pub(super) const fn mac(port: u8) -> MacAddr {
 
 pub(super) const GATEWAY_MAC: MacAddr = MacAddr([2, 0x42, 10, 0, 9, 1]);
 
-fn tables() -> Tables {
+fn build_tables() -> Tables {
     let mut tables = Tables::new(67);
     for number in 0..ENDPOINT_COUNT {
         let port = PortId(number);
@@ -388,9 +388,9 @@ fn tables() -> Tables {
         let [rest, questions, refusals] = [67; 3].map(RateLimiter::new);
         let limits =
             Arc::new(tables::Limits { questions, rest, senders: Box::default(), refusals });
-        let host = Some(tables::HostStack { port: PortId(PORTS), limits });
+        let host_stack = Some(tables::HostStack { port: PortId(PORT_COUNT), limits });
         *tables.segments.row_mut(segment) =
-            Segment { gateway, ageing: 10, host, members, ..Segment::default() };
+            Segment { gateway, ageing: 10, host: host_stack, members, ..Segment::default() };
     }
     add_overlay(&mut tables);
     add_egress(&mut tables);
@@ -426,9 +426,9 @@ fn add_egress(tables: &mut Tables) {
     }));
     // The host has routes to half of the first network's IPv4 addresses, and to its IPv6 addresses.
     let subnets = [(v4(0).into(), 25, v4(1).into()), (v6(0).into(), 64, v6(1).into())];
-    let route =
+    let to_route =
         |(address, length, gateway)| (Subnet::new((address, length), Some(gateway)), SegmentId(1));
-    Arc::make_mut(&mut tables.host).routes = Arc::new(subnets.map(route).into());
+    Arc::make_mut(&mut tables.host).routes = Arc::new(subnets.map(to_route).into());
 }
 
 /// Makes the first network an overlay of this host and two others.
@@ -442,7 +442,7 @@ fn add_overlay(tables: &mut Tables) {
         Port { role: Role::Underlay(Arc::clone(&underlay)), ..Port::default() };
     tables.vnis.insert(Some(vni), segment);
     let macs = (mac(101), mac(102));
-    for ((port, vtep), remote) in TUNNELS.into_iter().zip(PEER_VTEPS).zip(REMOTE_OCTETS) {
+    for ((port, vtep), remote) in TUNNELS.into_iter().zip(PEER_VTEPS).zip(REMOTE_HOST_IDS) {
         let (source, destination) = (LOCAL_VTEP.into(), vtep.into());
         let template = Template::new(&Ends { macs, source, destination, port: 4789 });
         let hops = template.into_iter().filter(|_| port == TUNNELS[0]).collect();
@@ -469,7 +469,7 @@ fn add_overlay(tables: &mut Tables) {
     let row = tables.segments.row_mut(segment.index());
     (row.guarded, row.unknown_neighbor) = (true, Some(Unknown::Drop));
     let flood_ports = vec![PortId(2), TUNNELS[1]];
-    row.snooping = Some(Arc::new(Snooping { host: PortId(PORTS), open: flood_ports }));
+    row.snooping = Some(Arc::new(Snooping { host: PortId(PORT_COUNT), open: flood_ports }));
     row.services = Some(Arc::new(services()));
     let group = Neighbor { segment, address: IpAddr::from(MULTICAST_GROUP).into() };
     let has_room = tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[0]]);
@@ -480,14 +480,14 @@ fn add_overlay(tables: &mut Tables) {
 }
 
 fn services() -> Services {
-    let socket =
+    let socket_at =
         |address: [u8; 4]| Socket { address: IpAddr::from(address).into(), port: SERVICE_PORT };
     // The backend of the first VIP is the client itself (a hairpin). The other VIPs share one backend.
     let backends = std::iter::once((CLIENT_V4, 0)).chain(std::iter::repeat((PEER_V4, 1)));
     let services = VIPS.into_iter().zip(backends).flat_map(|(vip, (address, port))| {
-        let backend = Backend { socket: socket(address), station: mac(port), weight: 1 };
+        let backend = Backend { socket: socket_at(address), station: mac(port), weight: 1 };
         [protocol::TCP, protocol::SCTP].map(|protocol| {
-            let listener = Listener { protocol, socket: socket(vip) };
+            let listener = Listener { protocol, socket: socket_at(vip) };
             (listener, Arc::new(Service::new(vec![backend], Settings::of(protocol))))
         })
     });
@@ -511,11 +511,11 @@ fn trunk(segments: [(u16, Tagging); 2]) -> Role {
 }
 
 fn port_entry(port: PortId, segment: SegmentId) -> Port {
-    let host = u8::try_from(port.0 + 10).unwrap_or(0);
-    let addresses = [v4(host).into(), v6(host).into()];
-    let over_limit = (port.0 == 0).then_some(OVER_LIMIT_CLIENT.into());
+    let host_octet = u8::try_from(port.0 + 10).unwrap_or(0);
+    let addresses = [v4(host_octet).into(), v6(host_octet).into()];
+    let over_limit_ip = (port.0 == 0).then_some(OVER_LIMIT_CLIENT.into());
     let identity =
-        Identity::new(mac(port.0.to_be_bytes()[1]), addresses.into_iter().chain(over_limit));
+        Identity::new(mac(port.0.to_be_bytes()[1]), addresses.into_iter().chain(over_limit_ip));
     let has_identity = matches!(port.0, 0 | 1 | 5);
     Port {
         role: Role::Endpoint(segment),

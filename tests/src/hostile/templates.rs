@@ -15,7 +15,7 @@ use pipelines::bridge::multicast::SNOOPING_MAC;
 use pipelines::nat::published;
 
 use super::switch::{
-    GATEWAY_MAC, LOCAL_VTEP, MULTICAST_GROUP, REMOTE_OCTETS, SERVICE_PORT, SPI, VNI, mac, v6,
+    GATEWAY_MAC, LOCAL_VTEP, MULTICAST_GROUP, REMOTE_HOST_IDS, SERVICE_PORT, SPI, VNI, mac, v6,
 };
 use crate::raw::{arp_frame, build};
 
@@ -58,12 +58,12 @@ fn datagrams((port, host): (u8, u8), destination: [u8; 6], lengths: &[usize]) ->
 }
 
 fn echo_requests(destination: [u8; 6]) -> Vec<Vec<u8>> {
-    let frames = |payload: Vec<u8>| {
+    let both_families = |payload: Vec<u8>| {
         let v4 = ethernet(destination).ipv4(CLIENT_V4, GATEWAY_V4, 64).icmpv4_echo_request(1, 2);
         let v6 = ethernet(destination).ipv6(v6(10), v6(1), 64).icmpv6_echo_request(1, 2);
         [build(|frame| v4.write(frame, &payload)), build(|frame| v6.write(frame, &payload))]
     };
-    [0, 1, 56, 1_471].map(|len| frames(vec![7; len])).concat()
+    [0, 1, 56, 1_471].map(|len| both_families(vec![7; len])).concat()
 }
 
 fn arp_frames() -> Vec<Vec<u8>> {
@@ -75,7 +75,7 @@ fn arp_frames() -> Vec<Vec<u8>> {
 
 /// Neighbour solicitations and advertisements, router advertisements and redirects.
 fn neighbour_discovery() -> Vec<Vec<u8>> {
-    let frame = |(kind, source, option)| {
+    let nd_frame = |(kind, source, option)| {
         let body = [&v6(1)[..], &[option, 1], &mac(0).0].concat();
         let message = Icmpv6Type::Unknown { type_u8: kind, code_u8: 0, bytes5to8: [0; 4] };
         let ip = ethernet([0x33, 0x33, 0xff, 0, 0, 1]).ipv6(source, v6(1), 255);
@@ -83,13 +83,13 @@ fn neighbour_discovery() -> Vec<Vec<u8>> {
     };
     let own_ip = v6(10);
     [(135, own_ip, 1), (135, [0; 16], 14), (136, own_ip, 2), (134, own_ip, 1), (137, own_ip, 2)]
-        .map(frame)
+        .map(nd_frame)
         .into()
 }
 
 /// IPv6 with extension headers: hop by hop, destination options, routing, fragment.
 fn extension_headers() -> Vec<Vec<u8>> {
-    let frame = |kind| {
+    let with_ext_header = |kind| {
         let udp = ethernet(mac(1).0).ipv6(v6(10), v6(11), 64).udp(67, 257);
         let mut frame = build(|frame| udp.write(frame, &[7; 67]));
         let header = Ipv6RawExtHeader::new_raw(IpNumber::UDP, &[1, 4, 0, 0, 0, 0]).unwrap();
@@ -99,12 +99,12 @@ fn extension_headers() -> Vec<Vec<u8>> {
         frame.splice(54..54, build(|bytes| header.write(bytes)));
         frame
     };
-    [0, 60, 43, 44].map(frame).into()
+    [0, 60, 43, 44].map(with_ext_header).into()
 }
 
 /// TCP and UDP GSO packets with partial checksums, as the kernel sends them.
 fn gso_packets(destination: [u8; 6]) -> [Template; 4] {
-    let template = |(gso, len, gso_size)| {
+    let make_template = |(gso, len, gso_size)| {
         let (ip, csum_start) = match gso {
             Gso::Tcp6 => (ethernet(destination).ipv6(v6(10), v6(11), 64), 54),
             _ => (ethernet(destination).ipv4(CLIENT_V4, PEER_V4, 64), 34),
@@ -121,22 +121,22 @@ fn gso_packets(destination: [u8; 6]) -> [Template; 4] {
         (Gso::Tcp6, 8_000, 1_428),
         (Gso::Udp, 5_000, 1_400),
     ]
-    .map(template)
+    .map(make_template)
 }
 
 /// Frames that are neither IP nor ARP: STP, LLDP and unknown ethertypes.
 fn other_ethertypes() -> Vec<Vec<u8>> {
-    let frame = |destination: [u8; 6], ethertype: u16| {
+    let make_frame = |destination: [u8; 6], ethertype: u16| {
         let mut frame = [&destination[..], &mac(0).0, &ethertype.to_be_bytes()].concat();
         frame.resize(60, 7);
         frame
     };
     vec![
-        frame([1, 0x80, 0xc2, 0, 0, 0], 38),
-        frame([1, 0x80, 0xc2, 0, 0, 0x0e], 0x88cc),
-        frame(mac(1).0, 0x88b5),
-        frame(mac(0).0, 0x88b5),
-        frame([0xff; 6], 0),
+        make_frame([1, 0x80, 0xc2, 0, 0, 0], 38),
+        make_frame([1, 0x80, 0xc2, 0, 0, 0x0e], 0x88cc),
+        make_frame(mac(1).0, 0x88b5),
+        make_frame(mac(0).0, 0x88b5),
+        make_frame([0xff; 6], 0),
     ]
 }
 
@@ -167,7 +167,7 @@ fn multicast_frames() -> Vec<Vec<u8>> {
 
 /// Frames from the first peer's endpoint: to a local endpoint, to the other peer's, and broadcast.
 pub(super) fn remote_frames() -> Vec<Vec<u8>> {
-    let [sender, receiver] = REMOTE_OCTETS;
+    let [sender, receiver] = REMOTE_HOST_IDS;
     let datagrams_to = |destination| datagrams((sender, sender), destination, &[0, 67, 1_400]);
     let mut frames = [mac(1).0, mac(receiver).0, [0xff; 6]].map(datagrams_to).concat();
     frames.push(arp_frame(ArpOperation::REQUEST, (mac(sender).0, [10, 0, 9, sender]), PEER_V4));
@@ -185,17 +185,17 @@ pub(super) fn remote_frames() -> Vec<Vec<u8>> {
 
 /// Egress traffic: an echo request, two fragments of a datagram, and an ICMP error.
 fn egress_frames() -> Vec<Vec<u8>> {
-    let ip = || ethernet(GATEWAY_MAC.0).ipv4(CLIENT_V4, OUTSIDE_V4, 64);
-    let echo = build(|frame| ip().icmpv4_echo_request(67, 1).write(frame, &[7; 67]));
-    let fragment = |field: u16| {
-        let mut frame = build(|frame| ip().udp(67, 257).write(frame, &[7; 248]));
+    let ip_builder = || ethernet(GATEWAY_MAC.0).ipv4(CLIENT_V4, OUTSIDE_V4, 64);
+    let echo = build(|frame| ip_builder().icmpv4_echo_request(67, 1).write(frame, &[7; 67]));
+    let make_fragment = |field: u16| {
+        let mut frame = build(|frame| ip_builder().udp(67, 257).write(frame, &[7; 248]));
         frame[20..22].copy_from_slice(&field.to_be_bytes());
         frame
     };
     let response = PacketBuilder::ipv4(OUTSIDE_V4, CLIENT_V4, 64).udp(257, 67);
     let quoted = build(|packet| response.write(packet, &[7; 67]));
-    let error = build(|frame| ip().icmpv4_raw(3, 3, [0; 4]).write(frame, &quoted));
-    vec![echo, fragment(0x2000), fragment(0x0020), error]
+    let error = build(|frame| ip_builder().icmpv4_raw(3, 3, [0; 4]).write(frame, &quoted));
+    vec![echo, make_fragment(0x2000), make_fragment(0x0020), error]
 }
 
 /// A VXLAN packet to this host that encapsulates the frame `inner`.

@@ -64,8 +64,8 @@ impl Testbed<()> {
 
     /// Starts heddle on `host`. `tables` is its configuration after the `[host]` table.
     pub fn start_heddle(&self, host: &Container, memory: &str, tables: &str) -> Switch {
-        let text = host_section(self.directory(), &host.own_netns(), memory) + tables;
-        Switch::start(&self.lab, host, &heddle(), &text).unwrap()
+        let toml = host_section(self.directory(), &host.own_netns(), memory) + tables;
+        Switch::start(&self.lab, host, &heddle(), &toml).unwrap()
     }
 
     /// A client of the heddle from [`Self::start_heddle`].
@@ -115,7 +115,7 @@ impl<T> Testbed<T> {
 }
 
 impl Exit {
-    fn apply(self, switch: Option<Switch>) {
+    fn terminate(self, switch: Option<Switch>) {
         let switch = switch.expect("heddle is running");
         match self {
             Self::Killed => switch.kill().unwrap(),

@@ -83,7 +83,7 @@ pub trait OverlayPlan: Sized {
     }
 
     /// Appends TOML tables to each host's configuration file.
-    fn with_tables(self, tables: &str) -> Self {
+    fn with_toml(self, tables: &str) -> Self {
         self.with(|plan| plan.settings.more += tables)
     }
 }
@@ -136,7 +136,7 @@ impl Testbed<Overlay> {
 
     /// Ends a host's heddle.
     pub fn stop(&mut self, host: usize, exit: Exit) {
-        exit.apply(self.topology.take(host));
+        exit.terminate(self.topology.take(host));
     }
 
     /// Starts a host's heddle after [`Self::stop`].
@@ -200,14 +200,14 @@ impl Testbed<Overlay> {
     }
 
     /// Rewrites a host's configuration file with `edit` applied to the plan's configuration. It does not reload heddle.
-    pub fn configure(&mut self, host: usize, edit: impl FnOnce(String) -> String) {
-        let text = edit(self.configuration(host));
-        self.switch(host).configure(&text).unwrap();
+    pub fn edit_config(&mut self, host: usize, edit: impl FnOnce(String) -> String) {
+        let toml = edit(self.configuration(host));
+        self.switch(host).configure(&toml).unwrap();
     }
 
-    /// Like [`Self::configure`], followed by a reload.
+    /// Like [`Self::edit_config`], followed by a reload.
     pub fn reconfigure(&mut self, host: usize, edit: impl FnOnce(String) -> String) {
-        self.configure(host, edit);
+        self.edit_config(host, edit);
         self.switch(host).reload_and_wait().unwrap();
     }
 

@@ -112,8 +112,8 @@ impl Testbed {
     /// Waits until heddle's log contains a text. Returns the last line that does.
     #[track_caller]
     pub fn wait_for_log(&self, text: &str) -> String {
-        let find = || self.log().lines().rfind(|line| line.contains(text)).map(str::to_owned);
-        eventually(&format!("the log has `{text}`"), find)
+        let find_line = || self.log().lines().rfind(|line| line.contains(text)).map(str::to_owned);
+        eventually(&format!("the log has `{text}`"), find_line)
     }
 
     /// The client's and the server's namespace, and the server's address, for traffic between two ports.
@@ -181,7 +181,7 @@ impl Testbed {
 
     /// Ends heddle.
     pub fn stop(&mut self, exit: Exit) {
-        exit.apply(self.topology.switch.take());
+        exit.terminate(self.topology.switch.take());
     }
 
     /// Ends heddle and starts it again.
@@ -199,13 +199,13 @@ impl Testbed {
     /// Reloads heddle with another plan. Waits until the devices of new ports are up, and those of
     /// removed ports are gone.
     pub fn reload(&mut self, plan: Plan) {
-        let previous = std::mem::replace(&mut self.topology.plan, plan);
+        let old_plan = std::mem::replace(&mut self.topology.plan, plan);
         self.create_containers();
-        let text = self.configuration();
-        self.switch().configure(&text).unwrap();
+        let toml = self.configuration();
+        self.switch().configure(&toml).unwrap();
         self.switch().reload_and_wait().unwrap();
         self.wait_until_running();
-        for port in previous.ports().filter(|old| !self.plan().ports().any(|port| port == *old)) {
+        for port in old_plan.ports().filter(|old| !self.plan().ports().any(|port| port == *old)) {
             wait_until(&format!("the device of {port} is removed"), || self.link(port).is_none());
         }
     }
@@ -256,8 +256,9 @@ impl Testbed {
 
     /// Connects the host's [`NIC`] by a veth to `device` in another namespace, and waits until it is up.
     pub fn connect_nic(&self, other: &Container, device: &str, mtu: u32) {
-        let add = |netlink: &mut Netlink| netlink.add_veth(NIC, device, 1, Some(other.netns()));
-        self.host().netlink(add).unwrap();
+        let add_veth =
+            |netlink: &mut Netlink| netlink.add_veth(NIC, device, 1, Some(other.netns()));
+        self.host().netlink(add_veth).unwrap();
         self.host().set_up_with_mtu(NIC, mtu);
         other.set_up_with_mtu(device, mtu);
         other.wait_until_running(device, TIMEOUT, self.cancel()).unwrap();
@@ -298,8 +299,9 @@ impl Testbed {
 
     fn configuration(&self) -> String {
         // A port's container may not exist yet, so its namespace name is derived from the prefix in the name of the lab's directory.
-        let prefix = self.directory().file_name().unwrap().display();
+        let netns_prefix = self.directory().file_name().unwrap().display();
         let private_netns = self.host().own_netns();
-        self.plan().to_toml(self.directory(), &private_netns, |port| format!("{prefix}-{port}"))
+        self.plan()
+            .to_toml(self.directory(), &private_netns, |port| format!("{netns_prefix}-{port}"))
     }
 }

@@ -27,11 +27,11 @@ fn anti_spoof_checks(host: &Container, client: &Client) -> Vec<Value> {
 
 #[test]
 fn a_spoofed_source_address_is_reported_once_with_a_hint_to_disable_anti_spoofing() {
-    let plan = |settings| {
+    let make_plan = |settings| {
         let plan = Plan::pair(settings).port("quiet", "").port("private", "");
         plan.network("open", "anti_spoof = false").port("free", "")
     };
-    let mut bed = Testbed::start(plan(""));
+    let mut bed = Testbed::start(make_plan(""));
     // Makes the kernel send router solicitations from a link-local address that is not derived from the MAC.
     let sysctl_dir = format!("/proc/sys/net/ipv6/conf/{DEVICE}");
     let script = format!(
@@ -61,7 +61,7 @@ fn a_spoofed_source_address_is_reported_once_with_a_hint_to_disable_anti_spoofin
     assert!(checks[0]["detail"].as_str().unwrap().contains("10.200.1.2"), "{checks:?}");
     assert!(checks[0]["fix"].as_str().unwrap().contains(SUGGESTED_OPTION), "{checks:?}");
 
-    bed.reload(plan("anti_spoof = false"));
+    bed.reload(make_plan("anti_spoof = false"));
     wait_until("the warnings end", || run_doctor(&bed).is_empty());
 }
 
@@ -71,7 +71,7 @@ fn doctor_names_the_docker_container_that_spoofs_an_address() {
     bed.host(0).exec("ip link set lo up");
     let engine = Engine::start(&bed, 0);
     let swarm_setting = format!("[host]\nswarm = {:?}\n", engine.socket());
-    bed.configure(0, |text| text.replacen("[host]\n", &swarm_setting, 1));
+    bed.edit_config(0, |text| text.replacen("[host]\n", &swarm_setting, 1));
     // Upgrades to apply the change, because `[host]` settings are read only when a process starts.
     bed.upgrade(0);
 

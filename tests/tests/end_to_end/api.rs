@@ -8,7 +8,7 @@ fn objects_created_at_run_time_carry_traffic_and_survive_a_crash() {
     let container = bed.add_namespace("late");
     bed.run("network create more --subnet 10.201.0.0/24");
     let netns = container.netns_name();
-    let endpoint = bed.json(&format!("endpoint create late --network web --netns {netns}"));
+    let endpoint = bed.run_json(&format!("endpoint create late --network web --netns {netns}"));
     container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
     let address = ip(endpoint["address"][0].as_str().unwrap());
     assert!(bed.netns("a").can_ping(address));

@@ -22,8 +22,8 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
     for (name, frames) in flood_frames(&bed) {
         let started = Instant::now();
         let (old_packets, old_drops) = (bed.port("x").rx_packets, bed.drops("over_limit"));
-        let flood = || frames.iter().for_each(|frame| injector.send(frame));
-        run_during(flood, || {
+        let send_flood = || frames.iter().for_each(|frame| injector.send(frame));
+        run_during(send_flood, || {
             wait_until("the limit drops frames", || bed.drops("over_limit") > old_drops + 1000);
             transfer(&bed.pair("a", "b", V4), 1, 4 << 20, Direction::ClientSends);
             assert_eq!(bed.ping("a", "b", V4).lost(), 0, "{name}");
@@ -70,16 +70,16 @@ fn flood_frames(bed: &Testbed) -> Vec<(&'static str, Vec<Vec<u8>>)> {
     assert_eq!(bed.ping("a", "x", V4).lost(), 0);
     let sender = bed.mac_and_ip("x", V4);
     let [neighbour, router] = [address("b"), gateway].map(|ip| (resolve_mac(bed, "x", ip), ip));
-    let datagram =
+    let udp_frames =
         |from, to, port: u16, payload: &[u8]| vec![udp_frame(from, to, [4000, port], payload)];
-    let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
+    let dns_query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
     let mut generator = Generator::new(67);
     let broadcast = (MacAddr::BROADCAST, "255.255.255.255".parse().unwrap());
     vec![
-        ("small datagrams", datagram(sender, neighbour, 9, &[0; 18])),
-        ("spoofed source", datagram(neighbour, router, 9, &[0; 18])),
-        ("broadcast", datagram(sender, broadcast, 9, &[0; 18])),
+        ("small datagrams", udp_frames(sender, neighbour, 9, &[0; 18])),
+        ("spoofed source", udp_frames(neighbour, router, 9, &[0; 18])),
+        ("broadcast", udp_frames(sender, broadcast, 9, &[0; 18])),
         ("malformed frames", (0..1000).map(|_| generator.next_frame().frame).collect()),
-        ("DNS queries", datagram(sender, router, 53, query)),
+        ("DNS queries", udp_frames(sender, router, 53, dns_query)),
     ]
 }

@@ -105,13 +105,14 @@ fn isolated_endpoints_reach_only_the_gateway() {
 
 #[test]
 fn internal_networks_have_no_default_route() {
-    let plan = |web| Plan::new().network("web", web).port("a", "").network("db", "internal = true");
-    let mut bed = Testbed::start(plan("").port("d", "").port("e", ""));
+    let plan_with =
+        |web| Plan::new().network("web", web).port("a", "").network("db", "internal = true");
+    let mut bed = Testbed::start(plan_with("").port("d", "").port("e", ""));
     assert_eq!(default_route_count(&bed, "a"), 2);
     assert_eq!(default_route_count(&bed, "d"), 0);
     bed.assert_pings("d", "e");
     for (web, routes) in [("internal = true", 0), ("", 2)] {
-        bed.reload(plan(web).port("d", "").port("e", ""));
+        bed.reload(plan_with(web).port("d", "").port("e", ""));
         wait_until("the default routes follow the setting", || {
             default_route_count(&bed, "a") == routes
         });
@@ -190,16 +191,16 @@ fn broadcast_storms_are_rate_limited() {
     (0..2000).for_each(|_| drop(socket.send_to(b"storm", (Ipv4Addr::BROADCAST, PORT_V4))));
     let delivered = read_all(&receiver, 1).len() as u64;
     // The limiter allows a burst of 100 ms at the configured rate. ARP and ND may have used part of that burst.
-    let maximum = STORM_PPS / 10 + STORM_PPS * (started.elapsed().as_secs() + 1);
-    assert!((1..=maximum).contains(&delivered), "{delivered} of 2000 in {:?}", started.elapsed());
+    let allowed = STORM_PPS / 10 + STORM_PPS * (started.elapsed().as_secs() + 1);
+    assert!((1..=allowed).contains(&delivered), "{delivered} of 2000 in {:?}", started.elapsed());
     assert!(bed.drops("storm") >= 2000 - delivered);
     // Unicast is not subject to the storm limit.
     let pair = bed.pair("a", "b", V4);
     let duration = Duration::from_millis(300);
     wait_until("unicast passes", || {
-        let trips =
+        let udp_stats =
             perf::lab::traffic::udp::round_trips(&pair, 67, duration, bed.cancel()).unwrap();
-        trips.lost() == 0 && trips.received > STORM_PPS
+        udp_stats.lost() == 0 && udp_stats.received > STORM_PPS
     });
 }
 
@@ -246,10 +247,10 @@ fn set_mac(bed: &Testbed, mac: MacAddr) {
 }
 
 fn cached_mac(bed: &Testbed, port: &str, address: IpAddr) -> MacAddr {
-    let table = bed.netns(port).proc_net("arp");
+    let arp_table = bed.netns(port).proc_net("arp");
     let address = address.to_string();
-    let line = table.lines().find(|line| line.split_whitespace().next() == Some(&address));
-    let line = line.unwrap_or_else(|| panic!("{address} is not in\n{table}"));
+    let line = arp_table.lines().find(|line| line.split_whitespace().next() == Some(&address));
+    let line = line.unwrap_or_else(|| panic!("{address} is not in\n{arp_table}"));
     line.split_whitespace().nth(3).unwrap().parse().unwrap()
 }
 

@@ -45,20 +45,20 @@ impl Cluster {
     }
 
     fn inspect(&self, host: usize, kind: &str, name: &str) -> Value {
-        self.bed.on(host).json(&format!("{kind} inspect {name}"))
+        self.bed.on(host).run_json(&format!("{kind} inspect {name}"))
     }
 
     /// Connects to a host's published port. Returns the stream and the number of the backend that serves it.
     fn connect(&self, host: usize) -> Option<(TcpStream, usize)> {
         let mut stream = connect(self.bed.host(3), (self.bed.host_address(host), 8080)).ok()?;
-        let (backend, _) = read_greeting(&mut stream);
+        let (backend, _) = read_banner(&mut stream);
         Some((stream, backend))
     }
 
     /// Reconnects to a host's published port until `backend` serves the connection, and returns that connection.
     fn connect_to(&self, host: usize, backend: usize) -> TcpStream {
-        let attempt = || self.connect(host).filter(|(_, server)| *server == backend);
-        eventually(&format!("host {host} selects backend {backend}"), attempt).0
+        let try_connect = || self.connect(host).filter(|(_, server)| *server == backend);
+        eventually(&format!("host {host} selects backend {backend}"), try_connect).0
     }
 
     /// The backends of the next 30 connections, or `None` if one fails.
@@ -81,7 +81,7 @@ impl Cluster {
     }
 
     /// Drops the packets from one host to another that match an nftables expression.
-    fn block(&self, from: usize, to: usize, matching: &str) {
+    fn drop_between(&self, from: usize, to: usize, matching: &str) {
         let source = self.bed.host_address(from);
         self.bed.host(to).drop_packets("input", &format!("ip saddr {source} {matching}"));
     }
@@ -144,12 +144,12 @@ fn connections_of_a_file_defined_service_survive_a_short_partition() {
     let subnets = cluster.inspect(0, "network", "app")["subnets"].clone();
     let vip = subnets.to_string().replace(".0/24", ".250");
     cluster.run(0, "service rm web");
-    let tables = format!(
+    let objects_toml = format!(
         "[[network]]\nname = 'app'\ndriver = 'overlay'\nsubnets = {subnets}\n\
          [[service]]\nname = 'file'\nnetwork = 'app'\nvip = {vip}\nports = ['8080:80']\n\
          backends = [{{ endpoint = 'app-0' }}, {{ endpoint = 'app-1' }}, {{ endpoint = 'app-2' }}]"
     );
-    cluster.bed.reconfigure(0, |text| format!("{}\n{tables}", without_objects(&text)));
+    cluster.bed.reconfigure(0, |text| format!("{}\n{objects_toml}", without_objects(&text)));
     (0..3).for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
     assert_eq!(cluster.inspect(2, "service", "file")["host"], "host-1");
     assert_survives_short_partition(&cluster);
@@ -183,7 +183,7 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
     cluster.run(0, "service create only --network app --port 80 --backend app-2");
     let mut streams = [cluster.connect_to(1, 2), cluster.connect_to(2, 1)];
 
-    cluster.block(1, 2, matching);
+    cluster.drop_between(1, 2, matching);
     streams.iter_mut().for_each(|stream| stream.write_all(b"?").unwrap());
     let reason = format!("no answer over {protocol}: backends avoided");
     for (host, peer) in [(1, 2), (2, 1)] {
@@ -212,7 +212,7 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
 #[test]
 fn a_host_without_endpoints_avoids_backends_behind_a_tunnel_that_never_worked() {
     let cluster = Cluster::form_cluster();
-    cluster.block(1, 2, "udp dport 4789");
+    cluster.drop_between(1, 2, "udp dport 4789");
     cluster.deploy("", 2);
 
     // The blocked tunnel must be detected even though no client has used it.
@@ -282,9 +282,9 @@ fn a_dns_round_robin_service_without_ports_resolves_on_every_host() {
     };
     wait_for_names(&[address(0), address(1)]);
     assert_eq!(cluster.inspect(2, "service", "names")["host"], "*");
-    let table = cluster.run(2, "show services");
-    let rows: Vec<_> = table.lines().filter(|line| line.contains("names")).collect();
-    assert!(rows.len() == 2 && rows[0].contains(&format!(" {} ", address(0))), "{table}");
+    let listing = cluster.run(2, "show services");
+    let rows: Vec<_> = listing.lines().filter(|line| line.contains("names")).collect();
+    assert!(rows.len() == 2 && rows[0].contains(&format!(" {} ", address(0))), "{listing}");
 
     // Adds a health check on port 81, where no backend listens yet, so only the backend that starts to listen stays in DNS.
     cluster.run(2, "service update names --health tcp,port=81,interval=100ms");

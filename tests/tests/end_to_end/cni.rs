@@ -8,7 +8,7 @@ use super::limits::assert_limited;
 
 const MISSING_NETNS: &str = "/run/netns/nowhere";
 
-fn config(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
+fn cni_config(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
     let config = json!({
         "cniVersion": "1.1.0",
         "name": "pods",
@@ -16,11 +16,11 @@ fn config(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
         "api": bed.api(0),
         "subnets": ["10.66.0.0/24", "fd00:66::/64"],
     });
-    merged(config, extra_keys)
+    merge_json(config, extra_keys)
 }
 
 /// Merges `extra_keys` into a JSON object, overwriting existing keys.
-pub(super) fn merged(mut object: Value, extra_keys: Value) -> Value {
+pub(super) fn merge_json(mut object: Value, extra_keys: Value) -> Value {
     object.as_object_mut().unwrap().extend(extra_keys.as_object().unwrap().clone());
     object
 }
@@ -51,7 +51,7 @@ pub(super) fn assert_error<T: Debug>(result: Result<T, Value>, code: u64, words:
 #[test]
 fn add_check_and_del_manage_the_endpoints_of_containers() {
     let (mut bed, runtime) = start();
-    let config = config(&bed, json!({}));
+    let config = cni_config(&bed, json!({}));
     let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
 
     // Both ADDs run concurrently, so both find that the network does not exist yet.
@@ -68,7 +68,7 @@ fn add_check_and_del_manage_the_endpoints_of_containers() {
         bulk_echo(pod_a.netns(), (result_address(result, family), 80));
     }
 
-    let check_config = merged(config.clone(), json!({ "prevResult": result }));
+    let check_config = merge_json(config.clone(), json!({ "prevResult": result }));
     let check = |container: &Container| runtime.run("CHECK", container, &check_config);
     assert_eq!(check(&pod_b), Ok(Value::Null));
     assert_error(runtime.run("ADD", &pod_b, &config), 4, &["CNI_IFNAME is `eth0`"]);
@@ -104,7 +104,7 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
         "dns": { "servers": ["10.66.0.9"], "searches": ["example.org"] },
     });
     let with_runtime_config =
-        |runtime_config: &Value| config(&bed, json!({ "runtimeConfig": runtime_config }));
+        |runtime_config: &Value| cni_config(&bed, json!({ "runtimeConfig": runtime_config }));
     let [front, client] = ["front", "client"].map(|name| bed.add_namespace(name));
     let result = runtime.run("ADD", &front, &with_runtime_config(&runtime_config)).unwrap();
     assert_eq!(result_address(&result, 0), "10.66.0.77");
@@ -114,35 +114,35 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
 
     serve(front.netns(), 80, 67);
     for port in [8080, 8081] {
-        let greeting = tcp_greeting(bed.host(1), (bed.host_address(0), port));
+        let greeting = tcp_banner(bed.host(1), (bed.host_address(0), port));
         assert_eq!(greeting, (67, bed.host_address(1)));
     }
     runtime.run("ADD", &client, &with_runtime_config(&json!({}))).unwrap();
     assert_eq!(client.exec("dig +short @10.66.0.1 front"), "10.66.0.77\n");
 
     let late_pod = bed.add_namespace("late");
-    let add = |runtime_config: Value| {
+    let cni_add = |runtime_config: Value| {
         runtime.run("ADD", &late_pod, &with_runtime_config(&runtime_config))
     };
     let low_rate = json!({ "bandwidth": { "ingressRate": 67 } });
-    assert_error(add(low_rate.clone()), 100, &["67bps"]);
+    assert_error(cni_add(low_rate.clone()), 100, &["67bps"]);
     assert_eq!(runtime.run("DEL", &late_pod, &with_runtime_config(&low_rate)), Ok(Value::Null));
-    assert_error(add(json!({ "ips": ["10.67.0.1"] })), 100, &["10.67.0.1"]);
+    assert_error(cni_add(json!({ "ips": ["10.67.0.1"] })), 100, &["10.67.0.1"]);
     let mut mappings = runtime_config["portMappings"].clone();
-    assert_error(add(json!({ "portMappings": mappings })), 100, &["8080"]);
+    assert_error(cni_add(json!({ "portMappings": mappings })), 100, &["8080"]);
     mappings[0]["hostIP"] = "224.0.0.1".into();
-    assert_error(add(json!({ "portMappings": mappings })), 2, &["224.0.0.1"]);
+    assert_error(cni_add(json!({ "portMappings": mappings })), 2, &["224.0.0.1"]);
     // The first mapping creates a service and the second conflicts, so the failed ADD must remove the first service again.
     let clashing_ports = json!([
         { "hostPort": 8067, "containerPort": 80 },
         { "hostPort": 8080, "containerPort": 80, "hostIP": "127.0.0.1" },
     ]);
-    assert_error(add(json!({ "portMappings": clashing_ports })), 100, &["8080"]);
+    assert_error(cni_add(json!({ "portMappings": clashing_ports })), 100, &["8080"]);
     let listing = bed.on(0).run("show services");
     assert!(listing.contains(":8080") && !listing.contains(":8067"), "{listing}");
     // The failed ADDs have left nothing behind, and a released address can be reused at once.
     assert_eq!(runtime.run("DEL", &front, &with_runtime_config(&runtime_config)), Ok(Value::Null));
-    let result = add(runtime_config).unwrap();
+    let result = cni_add(runtime_config).unwrap();
     assert_eq!(result_address(&result, 0), "10.66.0.77");
 }
 
@@ -154,11 +154,11 @@ fn cni_args_set_static_addresses_and_the_dns_key_configures_the_network() {
     variables.push(("CNI_ARGS", "IgnoreUnknown=1;IP=10.66.0.77;MAC=02:00:00:00:00:67"));
     let extra_keys =
         json!({ "args": { "cni": { "ips": ["fd00:66::77"] } }, "dns": { "loopback": false } });
-    let result = runtime.call(&variables, &config(&bed, extra_keys)).unwrap();
+    let result = runtime.call(&variables, &cni_config(&bed, extra_keys)).unwrap();
     let addresses = container.exec("ip address show dev eth0");
     assert_contains_all(&addresses, &["10.66.0.77/24", "fd00:66::77/64", "02:00:00:00:00:67"]);
     assert_eq!(result["dns"], json!({ "nameservers": ["10.66.0.1", "fd00:66::1"] }));
-    assert_eq!(bed.on(0).json("network inspect pods")["dns"]["loopback"], false);
+    assert_eq!(bed.on(0).run_json("network inspect pods")["dns"]["loopback"], false);
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn ten_thousand_port_mappings_become_one_port_range_on_their_host_ip() {
     let mapping =
         |port: u16| json!({ "hostPort": port, "containerPort": port, "hostIP": "127.0.0.1" });
     let mappings: Vec<_> = (10_000..20_000).rev().map(mapping).collect();
-    let config = config(&bed, json!({ "runtimeConfig": { "portMappings": mappings } }));
+    let config = cni_config(&bed, json!({ "runtimeConfig": { "portMappings": mappings } }));
     let server = bed.add_namespace("server");
     runtime.run("ADD", &server, &config).unwrap();
     let listing = bed.on(0).run("show services");
@@ -175,7 +175,7 @@ fn ten_thousand_port_mappings_become_one_port_range_on_their_host_ip() {
     assert_contains(&listing, "127.0.0.1:10000-19999 host");
 
     serve(server.netns(), 19_999, 67);
-    assert_eq!(tcp_greeting(bed.host(0), ("127.0.0.1", 19_999)).0, 67);
+    assert_eq!(tcp_banner(bed.host(0), ("127.0.0.1", 19_999)).0, 67);
     assert!(connect(bed.host(1), (bed.host_address(0), 19_999)).is_err());
 }
 
@@ -189,7 +189,7 @@ fn ipam_and_chained_plugins_work_with_heddle() {
         "ranges": [[{ "subnet": "10.68.0.0/24", "rangeStart": "10.68.0.67", "gateway": "10.68.0.254" }]],
         "routes": [{ "dst": "0.0.0.0/0" }, { "dst": "10.99.0.0/16", "gw": "10.68.0.9" }],
     });
-    let mut plugin = config(&bed, json!({ "cniVersion": "1.0.0", "ipam": ipam }));
+    let mut plugin = cni_config(&bed, json!({ "cniVersion": "1.0.0", "ipam": ipam }));
     plugin.as_object_mut().unwrap().remove("subnets");
     let mut cnitool = Cnitool::new(&runtime, chain_with_tuning(&plugin));
     let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
@@ -214,7 +214,7 @@ fn ipam_and_chained_plugins_work_with_heddle() {
 
 /// The JSON by which netavark describes a network named `pods`, with `extra_keys` as additional options.
 fn podman_network(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
-    let options = merged(json!({ "api": bed.api(0), "mtu": "1400" }), extra_keys);
+    let options = merge_json(json!({ "api": bed.api(0), "mtu": "1400" }), extra_keys);
     json!({
         "name": "pods",
         "id": "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9",
@@ -253,7 +253,7 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
             "network": network,
             "network_options": { "interface_name": "eth0", "aliases": ["752947ff91f9"] },
         });
-        merged(container, extra_keys)
+        merge_json(container, extra_keys)
     };
     let runtime_config = json!({
         "port_mappings": [{
@@ -281,7 +281,7 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     assert_eq!(status, expected_status);
     assert_eq!(status["dns_search_domains"][0], "dns.podman");
     // `create` returns the subnets of a network that is in use.
-    let without_subnets = merged(network.clone(), json!({ "subnets": null }));
+    let without_subnets = merge_json(network.clone(), json!({ "subnets": null }));
     assert_eq!(runtime.run_netavark(&["create"], &without_subnets), Ok(expected));
     assert!(server.exec("ip route get 198.51.100.1").contains("via 10.69.0.9"));
     let client_request = setup_request("client", json!({}));
@@ -289,7 +289,7 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     serve(server.netns(), 81, 67);
     bulk_echo(client.netns(), ("10.69.0.50", 81));
     assert_eq!(client.exec("dig +short @10.69.0.254 server"), "10.69.0.50\n");
-    assert_eq!(tcp_greeting(bed.host(1), (bed.host_address(0), 8081)).0, 67);
+    assert_eq!(tcp_banner(bed.host(1), (bed.host_address(0), 8081)).0, 67);
 
     for _ in 0..2 {
         let outcome = runtime.run_netavark(&["teardown", client.path()], &client_request);
@@ -302,7 +302,7 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     assert_error(&["setup", client.path()], &setup_request("client", ports.clone()), "8080");
     Netns::remove(server.netns_name()).unwrap();
     runtime.run_netavark(&["setup", client.path()], &setup_request("client", ports)).unwrap();
-    let internal_network = merged(network.clone(), json!({ "internal": true }));
+    let internal_network = merge_json(network.clone(), json!({ "internal": true }));
     assert_error(&["create"], &internal_network, "`internal` is false, not true");
     let late_request = setup_request("late", json!({ "network": internal_network }));
     assert_error(&["setup", MISSING_NETNS], &late_request, "`internal` is false, not true");
@@ -367,7 +367,7 @@ fn podmans_unsupported_routes_cause_warnings() {
 #[test]
 fn containerd_attaches_containers_through_cni() {
     let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let mut plugin = config(&bed, json!({}));
+    let mut plugin = cni_config(&bed, json!({}));
     plugin.as_object_mut().unwrap().remove("cniVersion");
     let containerd = Containerd::start(&bed, &chain_with_tuning(&plugin));
     containerd.run(&["--detach"], "server", "httpd -f -p 80 -h /bin");
@@ -388,10 +388,10 @@ fn the_bandwidth_capability_sets_rate_limits() {
     // Runtimes give rates in bits per second, and bursts in bits.
     let bandwidth =
         json!({ "egressRate": 40_000_000, "egressBurst": 800_000, "ingressRate": 80_000_000 });
-    let config = config(&bed, json!({ "runtimeConfig": { "bandwidth": bandwidth } }));
+    let config = cni_config(&bed, json!({ "runtimeConfig": { "bandwidth": bandwidth } }));
     let [limited, peer] = ["limited", "other"].map(|name| bed.add_namespace(name));
     runtime.run("ADD", &limited, &config).unwrap();
-    let unlimited_config = self::config(&bed, json!({}));
+    let unlimited_config = self::cni_config(&bed, json!({}));
     let result = runtime.run("ADD", &peer, &unlimited_config).unwrap();
     let address = result_address(&result, 0).parse().unwrap();
     let pair = Pair { client: limited.netns(), server: peer.netns(), address };

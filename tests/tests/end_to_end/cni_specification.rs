@@ -2,7 +2,7 @@
 
 use tests::prelude::*;
 
-use super::cni::{assert_error, merged};
+use super::cni::{assert_error, merge_json};
 
 /// heddle's entry in a configuration list.
 fn heddle_plugin(bed: &Testbed<Overlay>) -> Value {
@@ -54,13 +54,13 @@ fn results_conform_to_every_supported_cni_version() {
     let reply = json!({ "cniVersion": "67.0.0", "supportedVersions": versions });
     assert_eq!(runtime.call(&[("CNI_COMMAND", "VERSION")], &request), Ok(reply));
     for (number, version) in versions.into_iter().enumerate() {
-        let mut tool = Cnitool::new(&runtime, conflist(version, &[heddle_plugin(&bed)]));
+        let mut cnitool = Cnitool::new(&runtime, conflist(version, &[heddle_plugin(&bed)]));
         let container = bed.add_namespace(&format!("speaks-{number}"));
-        let result = tool.add(&container, json!({})).unwrap();
+        let result = cnitool.add(&container, json!({})).unwrap();
         assert_valid_result(&result, version, &container);
-        tool.check(&container).unwrap();
+        cnitool.check(&container).unwrap();
         for _ in 0..2 {
-            tool.del(&container).unwrap();
+            cnitool.del(&container).unwrap();
         }
         assert_eq!(container.link(DEVICE), None);
     }
@@ -70,7 +70,7 @@ fn results_conform_to_every_supported_cni_version() {
 fn only_declared_capabilities_are_applied() {
     let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
     let tuning = json!({ "type": "tuning", "capabilities": { "mac": false }, "sysctl": { "net.core.somaxconn": "67" } });
-    let mut tool = Cnitool::new(&runtime, conflist("1.0.0", &[heddle_plugin(&bed), tuning]));
+    let mut cnitool = Cnitool::new(&runtime, conflist("1.0.0", &[heddle_plugin(&bed), tuning]));
     let container = bed.add_namespace("one");
     let runtime_config = json!({
         "ips": ["10.66.0.77/24"],
@@ -79,56 +79,59 @@ fn only_declared_capabilities_are_applied() {
         "portMappings": [{ "hostPort": 0, "containerPort": 80, "protocol": "tcp" }],
         "bandwidth": { "ingressRate": 67 },
     });
-    let result = tool.add(&container, runtime_config).unwrap();
+    let result = cnitool.add(&container, runtime_config).unwrap();
     assert_valid_result(&result, "1.0.0", &container);
     assert_eq!(result["ips"][0]["address"], "10.66.0.77/24");
     assert_eq!(result["interfaces"][0]["mac"], "02:00:00:00:00:67");
 
-    tool.check(&container).unwrap();
+    cnitool.check(&container).unwrap();
     container.change_link(DEVICE, |netlink, index| netlink.remove_default_route(false, index));
-    assert_error(tool.check(&container), 100, &["route to 0.0.0.0/0"]);
-    tool.del(&container).unwrap();
+    assert_error(cnitool.check(&container), 100, &["route to 0.0.0.0/0"]);
+    cnitool.del(&container).unwrap();
 }
 
 #[test]
 fn gc_removes_attachments_that_are_not_listed_as_valid() {
     let (mut bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
-    let mut tool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&bed)]));
-    tool.run_for_network("STATUS", None).unwrap();
+    let mut cnitool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&bed)]));
+    cnitool.run_for_network("STATUS", None).unwrap();
     let [kept_pod, stale_pod] = ["one", "other"].map(|name| bed.add_namespace(name));
     for container in [&kept_pod, &stale_pod] {
-        tool.add(container, json!({})).unwrap();
+        cnitool.add(container, json!({})).unwrap();
     }
     let valid_attachments = json!([{ "containerID": kept_pod.netns_name(), "ifname": DEVICE }]);
-    tool.run_for_network("GC", Some(valid_attachments)).unwrap();
-    tool.check(&kept_pod).unwrap();
-    assert_error(tool.check(&stale_pod), 100, &["heddle has no endpoint"]);
+    cnitool.run_for_network("GC", Some(valid_attachments)).unwrap();
+    cnitool.check(&kept_pod).unwrap();
+    assert_error(cnitool.check(&stale_pod), 100, &["heddle has no endpoint"]);
     // GC without a list of valid attachments, as `cnitool` sends it, fails while attachments exist.
-    assert_error(tool.run_for_network("GC", None), 7, &["cni.dev/valid-attachments"]);
-    tool.check(&kept_pod).unwrap();
+    assert_error(cnitool.run_for_network("GC", None), 7, &["cni.dev/valid-attachments"]);
+    cnitool.check(&kept_pod).unwrap();
     for container in [&kept_pod, &stale_pod] {
-        tool.del(container).unwrap();
+        cnitool.del(container).unwrap();
     }
-    tool.run_for_network("GC", None).unwrap();
+    cnitool.run_for_network("GC", None).unwrap();
     bed.stop(0, Exit::Stopped);
-    assert_error(tool.run_for_network("STATUS", None), 50, &["is it running?"]);
+    assert_error(cnitool.run_for_network("STATUS", None), 50, &["is it running?"]);
 }
 
 #[test]
 fn errors_have_the_codes_of_the_specification() {
     let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
     let container = bed.add_namespace("one");
-    let valid_tool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&bed)]));
+    let cnitool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&bed)]));
     let netns = container.path();
     let call = |command: &str, id: &str, netns: &str, device: &str, extra_keys: Value| {
-        let config = merged(heddle_plugin(&bed), json!({ "cniVersion": "1.1.0", "name": "pods" }));
-        runtime
-            .call(&Runtime::cni_variables(command, id, netns, device), &merged(config, extra_keys))
+        let config =
+            merge_json(heddle_plugin(&bed), json!({ "cniVersion": "1.1.0", "name": "pods" }));
+        runtime.call(
+            &Runtime::cni_variables(command, id, netns, device),
+            &merge_json(config, extra_keys),
+        )
     };
     let no_keys = || json!({});
     for command in ["ADD", "CHECK"] {
-        let names = ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"];
-        assert_error(call(command, "", "", "", no_keys()), 4, &names);
+        let env_vars = ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"];
+        assert_error(call(command, "", "", "", no_keys()), 4, &env_vars);
     }
     assert_error(call("DEL", "", "", "", no_keys()), 4, &["CNI_CONTAINERID", "CNI_IFNAME"]);
     assert_error(call("", "one", netns, DEVICE, no_keys()), 4, &["CNI_COMMAND"]);
@@ -139,25 +142,25 @@ fn errors_have_the_codes_of_the_specification() {
     for device in ["..", "eth/0", "eth 0", "eth:0", "sixteen-letters-"] {
         assert_error(call("ADD", "one", netns, device, no_keys()), 4, &["CNI_IFNAME", device]);
     }
-    let add = |extra_keys: Value| call("ADD", "one", netns, DEVICE, extra_keys);
+    let cni_add = |extra_keys: Value| call("ADD", "one", netns, DEVICE, extra_keys);
     assert_error(call("ADD", "one", "/none", DEVICE, no_keys()), 4, &["CNI_NETNS is `/none`"]);
     for version in ["0.2.0", "2.0.0"] {
-        assert_error(add(json!({ "cniVersion": version })), 1, &[&format!("`{version}`")]);
+        assert_error(cni_add(json!({ "cniVersion": version })), 1, &[&format!("`{version}`")]);
     }
-    assert_error(add(json!({ "name": 67 })), 6, &["expected a string"]);
-    assert_error(add(json!({ "colour": "red" })), 2, &["`colour`, which is \"red\""]);
+    assert_error(cni_add(json!({ "name": 67 })), 6, &["expected a string"]);
+    assert_error(cni_add(json!({ "colour": "red" })), 2, &["`colour`, which is \"red\""]);
     let guid_config = json!({ "runtimeConfig": { "infinibandGUID": "67" } });
-    assert_error(add(guid_config), 2, &["infinibandGUID", "67"]);
-    assert_error(add(json!({ "prevResult": "none" })), 6, &["none", "map"]);
-    assert_error(add(json!({ "name": "" })), 7, &["name"]);
-    assert_error(add(json!({ "name": "../pods" })), 7, &["name", "../pods"]);
-    assert_error(add(json!({ "subnets": ["10.66.0.0/33"] })), 7, &["10.66.0.0/33"]);
+    assert_error(cni_add(guid_config), 2, &["infinibandGUID", "67"]);
+    assert_error(cni_add(json!({ "prevResult": "none" })), 6, &["none", "map"]);
+    assert_error(cni_add(json!({ "name": "" })), 7, &["name"]);
+    assert_error(cni_add(json!({ "name": "../pods" })), 7, &["name", "../pods"]);
+    assert_error(cni_add(json!({ "subnets": ["10.66.0.0/33"] })), 7, &["10.66.0.0/33"]);
     assert_error(call("CHECK", "one", netns, DEVICE, no_keys()), 7, &["prevResult"]);
     assert_eq!(container.link(DEVICE), None);
-    valid_tool.run_for_network("STATUS", None).unwrap();
+    cnitool.run_for_network("STATUS", None).unwrap();
 
     // For an existing network, ADD rejects a differing security setting such as `isolated`, and accepts other differences.
     call("ADD", "first", netns, "eth1", no_keys()).unwrap();
-    assert_error(add(json!({ "isolated": true })), 7, &["`isolated` is false, not true"]);
-    add(json!({ "mtu": 1400 })).unwrap();
+    assert_error(cni_add(json!({ "isolated": true })), 7, &["`isolated` is false, not true"]);
+    cni_add(json!({ "mtu": 1400 })).unwrap();
 }

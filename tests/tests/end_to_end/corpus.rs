@@ -39,20 +39,22 @@ fn fuzz(target: &str, count: u64, run: impl Fn(&[u8]) + RefUnwindSafe) {
 
 /// Mutates a byte, a word or a line of `input`. Word and line mutations usually leave text well-formed.
 fn mutate(input: &mut Vec<u8>, other_input: &[u8], random: &mut Random) {
-    let is_word: fn(&u8) -> bool = u8::is_ascii_alphanumeric;
+    let is_word_byte: fn(&u8) -> bool = u8::is_ascii_alphanumeric;
     let is_line_byte: fn(&u8) -> bool = |&byte| byte != b'\n';
     let offset = random.below(input.len() + 1);
     let other_offset = random.below(other_input.len() + 1);
-    let other_part =
+    let take_other =
         |matches| other_input[matching_range(other_input, other_offset, matches)].to_vec();
-    let byte = offset..input.len().min(offset + 1);
+    let byte_range = offset..input.len().min(offset + 1);
     let (range, bytes) = match random.below(8) {
         0 => (offset..input.len(), Vec::new()),
-        1 => (byte, vec![random.byte()]),
-        2 => (byte, vec![input.get(offset).unwrap_or(&0) ^ (1 << random.below(8))]),
-        3 | 4 => (matching_range(input, offset, is_word), random.choose(&BOUNDARY_VALUES).into()),
-        5 => (matching_range(input, offset, is_word), other_part(is_word)),
-        _ => (matching_range(input, offset, is_line_byte), other_part(is_line_byte)),
+        1 => (byte_range, vec![random.byte()]),
+        2 => (byte_range, vec![input.get(offset).unwrap_or(&0) ^ (1 << random.below(8))]),
+        3 | 4 => {
+            (matching_range(input, offset, is_word_byte), random.choose(&BOUNDARY_VALUES).into())
+        }
+        5 => (matching_range(input, offset, is_word_byte), take_other(is_word_byte)),
+        _ => (matching_range(input, offset, is_line_byte), take_other(is_line_byte)),
     };
     input.splice(range, bytes);
 }

@@ -17,8 +17,9 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     let mut bed = Testbed::start(background_plan());
     let flow = Paced::start(&bed.pair("a", "b", V4), Duration::from_millis(1));
     let background_tcp = tcp_load(&bed, "c", "d");
-    let kinds = Kind::ALL.into_iter().zip(101..);
-    let ports = Vec::from_iter(kinds.map(|(kind, host)| TransientPort::new(&bed, kind, host)));
+    let kind_octets = Kind::ALL.into_iter().zip(101..);
+    let ports =
+        Vec::from_iter(kind_octets.map(|(kind, host)| TransientPort::new(&bed, kind, host)));
     add_and_remove(&bed, &ports, WARM_UP_CYCLES, || {});
     let containers: Vec<&str> = ports.iter().map(|port| port.container.netns_name()).collect();
     let pid = bed.switch().pid();
@@ -26,12 +27,12 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     let mut bpf = BpfObjects::default();
     bpf.record(pid);
     let (programs, maps) = bpf.loaded_counts();
-    let memory = Memory::of(pid);
+    let old_memory = Memory::of(pid);
     add_and_remove(&bed, &ports, cycles, || bpf.record(pid));
     assert!(bpf.programs.len() > programs && bpf.maps.len() > maps, "{bpf:?}");
-    let growth = Memory::of(pid).anon_bytes.saturating_sub(memory.anon_bytes);
-    println!("figure: heddle's own memory grew by {} KiB of {memory:?}", growth >> 10);
-    assert!(growth < MAX_GROWTH_BYTES, "{growth} bytes more than {memory:?}");
+    let heap_growth = Memory::of(pid).anon_bytes.saturating_sub(old_memory.anon_bytes);
+    println!("figure: heddle's own memory grew by {} KiB of {old_memory:?}", heap_growth >> 10);
+    assert!(heap_growth < MAX_GROWTH_BYTES, "{heap_growth} bytes more than {old_memory:?}");
     // The kernel frees sockets and programs only after a grace period. One matching sample is enough: a later one can include the temporary
     // socket of a periodic check.
     wait_for_eq("the resources are freed", &baseline, || Resources::of(&mut bed, &containers));
@@ -118,9 +119,9 @@ fn assert_store_is_clean(bed: &mut Testbed) {
     bed.stop(Exit::Stopped);
     let state = Store::open(&bed.directory().join("state")).unwrap().load().unwrap();
     assert!(state.objects.is_empty(), "{:?}", state.objects);
-    let mut devices: Vec<&str> = state.sites.iter().map(|site| &*site.alias).collect();
-    devices.sort_unstable();
-    let ports: Vec<&str> = devices.iter().filter_map(|alias| alias.rsplit(':').next()).collect();
+    let mut aliases: Vec<&str> = state.sites.iter().map(|site| &*site.alias).collect();
+    aliases.sort_unstable();
+    let ports: Vec<&str> = aliases.iter().filter_map(|alias| alias.rsplit(':').next()).collect();
     let expected = ["_host.web", "_outside"].into_iter().chain(bed.plan().ports());
     assert_eq!(ports, expected.collect::<Vec<_>>(), "with the host's ports");
     // Every port has one lease per IP version, except the network's host port, which uses the gateway's addresses.

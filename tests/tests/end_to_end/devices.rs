@@ -60,8 +60,8 @@ fn a_renamed_device_is_released_until_it_is_renamed_back() {
         wait_until("the port is waiting", || bed.port("b").state == State::Waiting);
         assert_eq!(port_problem(&bed), format!("there is no device `{}` here", switch_end.name));
         assert!(bed.log().contains("its device was renamed"));
-        let program = netns.with_netlink(|netlink| netlink.xdp(switch_end.index));
-        assert_eq!(program, None, "the device is returned to the host");
+        let xdp_program = netns.with_netlink(|netlink| netlink.xdp(switch_end.index));
+        assert_eq!(xdp_program, None, "the device is returned to the host");
         assert!(!bed.can_ping("a", "b", V4));
         rename(&switch_end.name);
         wait_until("the port is serving", || bed.port("b").state == State::Serving);
@@ -169,10 +169,11 @@ fn traffic_is_received_on_device_queues_that_are_enabled_at_run_time() {
         let queue_counts: &[u32] = if kind == Kind::DeviceXdp { &[2, 3] } else { &[2, 3, 2] };
         for &queues in queue_counts {
             // A veth with XDP needs at least as many receive queues as its peer has transmit queues.
-            let ends = [(&netns, &*switch_end.name), (bed.netns("b"), DEVICE)];
+            let veth_ends = [(&netns, &*switch_end.name), (bed.netns("b"), DEVICE)];
             let is_increase =
                 netns.inside(|| ethtool::queues(&switch_end.name)).unwrap().receive < queues;
-            for (netns, name) in if is_increase { ends } else { [ends[1], ends[0]] } {
+            for (netns, name) in if is_increase { veth_ends } else { [veth_ends[1], veth_ends[0]] }
+            {
                 let queues = Queues { receive: queues, send: queues };
                 netns.inside(|| ethtool::set_queues(name, queues));
             }

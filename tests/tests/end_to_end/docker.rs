@@ -34,7 +34,7 @@ fn check_lifecycle(port: &str) {
     let options = "--subnet 10.66.0.0/24 --gateway 10.66.0.254 --opt mtu=1400";
     engine.create_network(&format!("{options} --opt port={port} web"));
     let error =
-        engine.error_of(&format!("network create -d {} -o colour=red bad", engine.driver()));
+        engine.error_of(&format!("network create -d {} -o colour=red bad", engine.driver_name()));
     assert_contains(&error, "heddle has no option `colour`");
     engine.run_container("client", "web", &[], &SLEEP);
     engine.run_server("server", "web", &["--ip", "10.66.0.77"]);
@@ -73,18 +73,18 @@ fn check_lifecycle(port: &str) {
     engine.kill_plugin();
     engine.stop();
     engine.launch_plugin(&bed);
-    engine.launch(&bed);
+    engine.launch_dockerd(&bed);
     check_download(&engine, "client", "server");
     // Restarts heddle and the engine together, in both orders.
     engine.stop();
     engine.kill_plugin();
     bed.restart(0, Exit::Killed);
     engine.launch_plugin(&bed);
-    engine.launch(&bed);
+    engine.launch_dockerd(&bed);
     check_download(&engine, "client", "server");
     bed.stop(0, Exit::Stopped);
     engine.stop();
-    engine.launch(&bed);
+    engine.launch_dockerd(&bed);
     bed.launch(0);
     check_download(&engine, "client", "server");
     engine.run_container("late", "web", &[], &SLEEP);
@@ -129,9 +129,10 @@ networks:
 fn compose_files_work_unmodified() {
     let (bed, engine) = start_with_engine();
     let file = bed.directory().join("compose.yaml");
-    fs::write(&file, COMPOSE_FILE.replace("DRIVER", &engine.driver())).unwrap();
-    let compose =
-        |words: &str| stdout_of(engine.compose().arg("--file").arg(&file).args(words.to_args()));
+    fs::write(&file, COMPOSE_FILE.replace("DRIVER", &engine.driver_name())).unwrap();
+    let compose = |words: &str| {
+        stdout_of(engine.compose_command().arg("--file").arg(&file).args(words.to_args()))
+    };
     compose("--project-name demo up --detach");
     engine.wait_for_http("server");
     check_download(&engine, "client", "server");
@@ -154,36 +155,36 @@ fn a_published_port_forwards_to_its_container() {
     let outside = bed.host(1).netns();
     serve(&engine.netns("server"), 53, 67);
 
-    let download = |port: u16| {
+    let download_via = |port: u16| {
         let url = format!("http://{}:{port}/busybox", bed.host_address(0));
         let output = outside.output(Command::new("curl").args(["-sS", "--max-time", "10", &url]));
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         assert_eq!(output.stdout, fs::read("/bin/busybox").unwrap());
     };
-    [8080, 8081].into_iter().for_each(download);
-    assert_eq!(udp_greeting(outside, (bed.host_address(0), 8053)), (67, bed.host_address(1)));
+    [8080, 8081].into_iter().for_each(download_via);
+    assert_eq!(udp_banner(outside, (bed.host_address(0), 8053)), (67, bed.host_address(1)));
     let error = engine.error_of("run --detach --network web --publish 8080:80 busybox sleep 3600");
     assert_contains(&error, "8080");
     engine.stop();
-    engine.launch(&bed);
-    download(8080);
+    engine.launch_dockerd(&bed);
+    download_via(8080);
     engine.run("rm --force server");
     engine.run_server("next", "web", &ports);
-    [8080, 8081].into_iter().for_each(download);
+    [8080, 8081].into_iter().for_each(download_via);
 }
 
 /// Starts a cluster of two hosts with an engine each and a shared encrypted network. Also returns the network's subnet.
 fn cluster_with_engines(plan: Plan) -> (Testbed<Overlay>, [Engine; 2], String) {
     let bed = start_cluster(plan, without_objects);
     let engines = [0, 1].map(|host| Engine::start(&bed, host));
-    let create = |engine: &Engine, options: &str| {
-        let ipam = format!("--ipam-driver {} --ipam-opt name=web", engine.driver());
+    let create_web = |engine: &Engine, options: &str| {
+        let ipam = format!("--ipam-driver {} --ipam-opt name=web", engine.driver_name());
         engine.create_network(&format!("{ipam} {options} web"));
     };
-    create(&engines[0], "--ipam-opt encrypted=true");
-    let subnet = "{{(index .IPAM.Config 0).Subnet}}";
-    let subnet = engines[0].run(&["network", "inspect", "--format", subnet, "web"]);
-    create(&engines[1], &format!("--subnet {subnet}"));
+    create_web(&engines[0], "--ipam-opt encrypted=true");
+    let template = "{{(index .IPAM.Config 0).Subnet}}";
+    let subnet = engines[0].run(&["network", "inspect", "--format", template, "web"]);
+    create_web(&engines[1], &format!("--subnet {subnet}"));
     (bed, engines, subnet)
 }
 
@@ -205,7 +206,7 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
     engines[1].run("restart --time 0 fixed");
     let error = engines[0].error_of(&format!(
         "network create --driver {0} --ipam-driver {0} --ipam-opt name=web --opt encrypted other",
-        engines[0].driver()
+        engines[0].driver_name()
     ));
     assert_contains(&error, "--ipam-opt");
     engines[1].run("rm --force fixed");
@@ -226,7 +227,7 @@ fn docker_adopts_an_existing_network_only_with_matching_options() {
     let (bed, engine) = start_with_engine();
     bed.on(0)
         .run("network create both --driver overlay --subnet 10.66.0.0/24 --subnet fd00:66::/64");
-    let driver = engine.driver();
+    let driver = engine.driver_name();
     let create =
         format!("network create -d {driver} --ipam-driver {driver} --ipam-opt name=both web");
     let error = engine.error_of(&format!("{create} --ipam-opt encrypted=true"));
@@ -245,7 +246,7 @@ fn docker_adopts_an_existing_network_only_with_matching_options() {
 #[test]
 fn subnet_ip_range_and_gateway_flags_work_with_both_ipam_drivers() {
     let (_bed, engine) = start_with_engine();
-    let driver = engine.driver();
+    let driver = engine.driver_name();
     let flags = "--ipv6 --subnet 10.66.0.0/24 --subnet 10.67.0.0/24 --subnet fd00:66::/64 \
                  --ip-range 10.66.0.64/26 --gateway 10.66.0.65 --aux-address printer=10.66.0.66";
     let heddle_ipam =
@@ -253,9 +254,9 @@ fn subnet_ip_range_and_gateway_flags_work_with_both_ipam_drivers() {
     let ipam_options = "--ipam-opt subnets=10.66.0.0/24,10.67.0.0/24,fd00:66::/64 --ipam-opt ip_range=10.66.0.64/26 \
                 --ipam-opt gateway=10.66.0.65 --ipam-opt reserved=printer=10.66.0.66";
     let create = |extra: &str| format!("network create --driver {driver} {flags} {extra} web");
-    let changes =
+    let mismatches =
         [("ip_range", ".64/26", ".0/25"), ("gateway", ".65", ".1"), ("reserved", ".0.66", ".0.9")];
-    for (key, value, new_value) in changes {
+    for (key, value, new_value) in mismatches {
         let ipam_options = ipam_options.replace(value, new_value);
         let error = engine.error_of(&create(&format!("{heddle_ipam} {ipam_options}")));
         assert!(error.contains(&format!("--ipam-opt {key}=")), "{error}");
@@ -269,7 +270,7 @@ fn subnet_ip_range_and_gateway_flags_work_with_both_ipam_drivers() {
         assert_contains(&engine.run("exec client ip route"), "default via 10.66.0.65");
         serve(&engine.netns("server"), 81, 67);
         for address in ["10.67.0.77", "fd00:66::77"] {
-            assert_eq!(tcp_greeting(&engine.netns("client"), (address, 81)).0, 67);
+            assert_eq!(tcp_banner(&engine.netns("client"), (address, 81)).0, 67);
         }
         engine.run_container("any", "web", &[], &SLEEP);
         let assigned_ip = engine.address_of("any");
@@ -292,7 +293,7 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
     add_addresses(&lan, "wire", &[router.parse().unwrap()]);
     serve(lan.netns(), 80, 67);
     let engine = Engine::start(&bed, 0);
-    let driver = engine.driver();
+    let driver = engine.driver_name();
     let heddle_ipam = format!(
         "--ipam-driver {driver} --ipam-opt name=lan --ipam-opt driver=bridge --ipam-opt parent=lan0 \
          --ipam-opt reserved=router={router}"
@@ -301,7 +302,7 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
         engine.create_network(&format!("--subnet 10.66.0.0/24 --gateway {router} {options} lan"));
         engine.run_container("client", "lan", &[], &SLEEP);
         assert_contains(&engine.run("exec client ip route"), &format!("default via {router}"));
-        assert_eq!(tcp_greeting(&engine.netns("client"), (router, 80)).0, 67);
+        assert_eq!(tcp_banner(&engine.netns("client"), (router, 80)).0, 67);
         assert_contains(&bed.on(0).show("flows")["ports"].to_string(), "lan0");
         engine.create_network("-o driver=vlan -o parent=lan0 -o vlan=10 -o io=af_xdp other");
         engine.run("rm --force client");
@@ -320,14 +321,14 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
         engines[host].address_of(&name).parse::<IpAddr>().unwrap()
     });
     // The server's first line identifies the server, and the client address that it sees.
-    let greeting = |from: usize, server: &str| {
+    let get_greeting = |from: usize, server: &str| {
         let script = format!("nc -w 5 {server} 80 </dev/null");
         let arguments = ["exec", &format!("server-{from}"), "sh", "-c", &script];
         let reply = eventually("the server responds", || engines[from].try_run(&arguments).ok());
-        parse_greeting(reply.as_bytes())
+        parse_banner(reply.as_bytes())
     };
     for (from, to) in [(0, 1), (1, 0)] {
-        assert_eq!(greeting(from, &format!("server-{to}")), (to, addresses[from]));
+        assert_eq!(get_greeting(from, &format!("server-{to}")), (to, addresses[from]));
     }
 
     // The service is created on the first host and replicated to the second.
@@ -335,15 +336,15 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
     bed.on(0).run(&format!("service create front --network web --port 8080:80 {backends}"));
     let outside = bed.host(2).netns();
     for (host, own_ip) in addresses.iter().enumerate() {
-        let published = (bed.host_address(host), 8080);
-        wait_for_server(outside, published);
+        let ingress_addr = (bed.host_address(host), 8080);
+        wait_for_server(outside, ingress_addr);
         let all_backends = BTreeSet::from([0, 1]);
         let (mut by_name, mut from_outside) = (BTreeSet::new(), BTreeSet::new());
         wait_until("both backends serve", || {
-            let (server, client) = greeting(host, "front");
+            let (server, client) = get_greeting(host, "front");
             assert!(client == *own_ip || server == host, "{server} sees {client}");
             by_name.insert(server);
-            let (server, client) = tcp_greeting(outside, published);
+            let (server, client) = tcp_banner(outside, ingress_addr);
             assert_eq!(client, bed.host_address(2), "the server sees the client's address");
             from_outside.insert(server);
             by_name == all_backends && from_outside == all_backends
@@ -372,17 +373,17 @@ fn fifty_containers_are_started_and_removed_concurrently() {
         slowest_call.duration, slowest_call.method,
     );
     engine.run("rm --force late");
-    let endpoints = || {
+    let list_endpoints = || {
         let ports = bed.on(0).ports().into_iter();
         ports.filter(|port| port.network.starts_with("docker-") && !port.name.starts_with("_host."))
     };
-    let addresses: BTreeSet<String> = endpoints().flat_map(|port| port.addresses).collect();
+    let addresses: BTreeSet<String> = list_endpoints().flat_map(|port| port.addresses).collect();
     assert_eq!(addresses.len(), 2 * CONTAINERS, "one address per container and IP version");
     for version in ["-4", "-6"] {
         engine.run(&["exec", "app-0", "ping", version, "-c", "1", "-w", "10", "app-49"]);
     }
     concurrently(&names, |name| engine.run(&format!("rm --force {name}")));
-    assert_eq!(endpoints().count(), 0);
+    assert_eq!(list_endpoints().count(), 0);
 }
 
 #[test]

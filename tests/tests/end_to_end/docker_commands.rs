@@ -48,8 +48,10 @@ fn a_named_bridge_behaves_like_dockers_bridge() {
         host.run(&format!("docker run --rm --network brnet web wget -qO- {gateway}"));
         host.run("docker run --rm --network brnet web ping -c 1 192.0.2.1");
         host.run("docker network rm brnet && ! ip link show brnet");
-        let router = "--aux-address DefaultGatewayIPv4=192.168.57.1";
-        [router, ""].map(|router| observe_bridge_with_lan_host(host, driver, router)).join("\n")
+        let gateway_flag = "--aux-address DefaultGatewayIPv4=192.168.57.1";
+        [gateway_flag, ""]
+            .map(|router| observe_bridge_with_lan_host(host, driver, router))
+            .join("\n")
     });
     assert_contains(&expected, "lan 192.168.57.32: 192.168.57.1\n");
     assert_eq!(actual, expected);
@@ -65,7 +67,7 @@ fn observe_bridge_with_lan_host(host: &Machine, driver: &str, router: &str) -> S
     host.run("docker run -d --name web --network brnet -p 8080:80 web");
     host.retry(&format!("{ON_LAN_HOST} busybox ping -c 1 -W 1 192.168.57.32"));
     if driver == "heddle" {
-        host.signal("heddle", "KILL");
+        host.kill_and_wait("heddle", "KILL");
         host.start_heddle();
     }
     let requests = [

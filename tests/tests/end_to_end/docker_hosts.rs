@@ -12,11 +12,11 @@ const CREATE_NETWORK: &str = "docker network create -d heddle --opt encrypted";
 #[test]
 fn two_engines_share_networks_names_and_services() {
     let bed = Testbed::<Lan<2>>::lan();
-    let file = section(HEADING).split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next());
+    let yaml = section(HEADING).split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next());
     concurrently(&bed.hosts, |host| {
         host.start_docker();
         host.run(&format!("docker tag web busybox && {INSTALL_COMPOSE}"));
-        host.run(&format!("cat > /tmp/shop.yaml <<'END'\n{}END", file.unwrap()));
+        host.run(&format!("cat > /tmp/shop.yaml <<'END'\n{}END", yaml.unwrap()));
     });
     let command_count: usize = run_section(&bed.hosts, HEADING).iter().sum();
     assert!(command_count > 10, "{command_count}");
@@ -44,9 +44,9 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
 
     let network = first.run("heddle network ls | grep 10.72.0.0 | cut -d ' ' -f 1");
     assert!(network.starts_with("docker-net-") && !network.contains('\n'), "{network}");
-    let backends = "--backend blue --backend two";
+    let backend_flags = "--backend blue --backend two";
     first.run(&format!(
-        "heddle service create front --network {network} --vip 10.72.0.254 --port 80 {backends}"
+        "heddle service create front --network {network} --vip 10.72.0.254 --port 80 {backend_flags}"
     ));
     let list_servers =
         "for i in $(seq 20); do docker exec two wget -qO- front; done | cut -d ' ' -f 1";
@@ -92,8 +92,8 @@ fn check_names_in_diagnostics(host: &Machine) {
 /// Checks Docker networks that have different names on the two hosts, and networks without `--ip-range`.
 fn check_separate_networks(hosts: &[Machine; 2]) {
     for (number, host) in hosts.iter().enumerate() {
-        let range = format!("--ip-range 10.73.0.{}/25", number * 128);
-        host.run(&format!("{CREATE_NETWORK} --subnet 10.73.0.0/24 {range} net-{number}"));
+        let range_flag = format!("--ip-range 10.73.0.{}/25", number * 128);
+        host.run(&format!("{CREATE_NETWORK} --subnet 10.73.0.0/24 {range_flag} net-{number}"));
         host.run(&format!("{CREATE_NETWORK} --subnet 10.74.0.0/24 whole"));
     }
     for subnet in ["10.73.0.0/24", "10.74.0.0/24"] {
@@ -113,8 +113,8 @@ fn check_docker_port(host: &Machine) {
     host.run("docker network create -d heddle web && docker network create ports");
     host.run("docker run -d --name plain --network web -p 80 web");
     assert_eq!(host.run("docker port plain"), "");
-    let networks = "--network web --network name=ports,gw-priority=1";
-    host.run(&format!("docker run -d --name both {networks} -p 80 web"));
+    let network_flags = "--network web --network name=ports,gw-priority=1";
+    host.run(&format!("docker run -d --name both {network_flags} -p 80 web"));
     host.retry("busybox wget -qO- 127.0.0.1:$(docker port both 80 | sed -n '1s/.*://p')");
     host.run("docker exec both wget -qO- plain");
     host.remove_containers();

@@ -25,16 +25,16 @@ const KILL_POINTS: [KillPoint; 3] = [KillPoint::After, KillPoint::During, KillPo
 /// Runs a step's `docker` commands, and returns early if the engine has been killed.
 fn run_step(engine: &Engine, step: &Step) {
     for command in step {
-        let command = command.replace("DRIVER", &engine.driver());
+        let command = command.replace("DRIVER", &engine.driver_name());
         let Err(error) = engine.try_run(&command) else { continue };
         // The killed engine may already have completed the command.
-        let is_done =
+        let is_already_done =
             ["No such", "not found", "already exists"].iter().any(|text| error.contains(text));
         let is_engine_dead = ["Cannot connect", "EOF"].iter().any(|text| error.contains(text));
         if is_engine_dead {
             return;
         }
-        assert!(is_done, "{command}: {error}");
+        assert!(is_already_done, "{command}: {error}");
     }
 }
 
@@ -69,7 +69,7 @@ fn kill_during_each_call(
     let new_objects = docker_objects(bed);
     assert_ne!(old_objects, new_objects);
     run_step(engine, undo);
-    let mut kills = 0;
+    let mut kill_count = 0;
     // The short test variant uses one kill point per plugin call; the full variant uses all of them.
     for round in 0..short_or_full(1, KILL_POINTS.len()) {
         for calls in 0.. {
@@ -79,9 +79,9 @@ fn kill_during_each_call(
             let has_survived = engine.proxy().cancel_kill();
             let last_call = engine.proxy().take_completed().pop().map(|call| call.method);
             if !has_survived {
-                engine.launch(bed);
+                engine.launch_dockerd(bed);
                 run_step(engine, step);
-                kills += 1;
+                kill_count += 1;
             }
             let case = format!("{kill_point:?} what follows {last_call:?} of {step:?}");
             wait_for_eq(&case, &new_objects, || docker_objects(bed));
@@ -92,7 +92,7 @@ fn kill_during_each_call(
             }
         }
     }
-    kills
+    kill_count
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_network_is_removed_if_the_engine_was_killed_before_storing_it() {
         run_step(&engine, step);
         assert!(!engine.proxy().cancel_kill());
         assert_ne!(docker_objects(&bed), old_objects);
-        engine.launch(&bed);
+        engine.launch_dockerd(&bed);
         wait_for_eq("the network is removed", &old_objects, || docker_objects(&bed));
     }
 }
@@ -124,14 +124,14 @@ fn state_stays_consistent_if_docker_is_killed_during_any_plugin_call() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let mut engine = Engine::start_with_proxy(&bed, 0);
     let initial_objects = docker_objects(&bed);
-    let mut kills = kill_during_each_call(&bed, &mut engine, CREATE_NETWORKS, REMOVE_NETWORKS);
+    let mut kill_count = kill_during_each_call(&bed, &mut engine, CREATE_NETWORKS, REMOVE_NETWORKS);
     run_step(&engine, CREATE_NETWORKS);
-    kills += kill_during_each_call(&bed, &mut engine, RUN_CONTAINER, REMOVE_CONTAINER);
+    kill_count += kill_during_each_call(&bed, &mut engine, RUN_CONTAINER, REMOVE_CONTAINER);
     run_step(&engine, RUN_CONTAINER);
-    kills += kill_during_each_call(&bed, &mut engine, REMOVE_CONTAINER, RUN_CONTAINER);
+    kill_count += kill_during_each_call(&bed, &mut engine, REMOVE_CONTAINER, RUN_CONTAINER);
     run_step(&engine, REMOVE_CONTAINER);
-    kills += kill_during_each_call(&bed, &mut engine, REMOVE_NETWORKS, CREATE_NETWORKS);
+    kill_count += kill_during_each_call(&bed, &mut engine, REMOVE_NETWORKS, CREATE_NETWORKS);
     run_step(&engine, REMOVE_NETWORKS);
     assert_eq!(docker_objects(&bed), initial_objects);
-    println!("figure: {kills} engines were killed in the middle of a call");
+    println!("figure: {kill_count} engines were killed in the middle of a call");
 }

@@ -11,11 +11,13 @@ fn driver_options_behave_as_with_dockers_built_in_drivers() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     bed.host(0).exec("ip link set lo up");
     let engine = Engine::start(&bed, 0);
-    let heddle = engine.driver();
-    let [expected, actual] = ["bridge", &heddle].map(|name| observe_container(&bed, &engine, name));
+    let heddle_driver = engine.driver_name();
+    let [expected, actual] =
+        ["bridge", &heddle_driver].map(|name| observe_container(&bed, &engine, name));
     assert_contains(&expected, "default via 192.168.57.11 dev lan0");
     assert_eq!(actual, expected);
-    let [expected, actual] = ["bridge", &heddle].map(|name| routes_with_a_router(&engine, name));
+    let [expected, actual] =
+        ["bridge", &heddle_driver].map(|name| routes_with_a_router(&engine, name));
     assert_contains(&expected, "default via 192.168.57.1 dev eth0");
     assert_eq!(actual, expected);
     check_drivers_follow_from_options(&bed, &engine);
@@ -36,7 +38,7 @@ fn check_device_names(engine: &Engine) {
 }
 
 fn check_ignored_default_gateway(engine: &Engine) {
-    let driver = engine.driver();
+    let driver = engine.driver_name();
     engine.create_network(&format!(
         "--ipam-driver {driver} --subnet 192.168.57.0/24 \
          --ipam-opt name=own --ipam-opt driver=bridge --ipam-opt reserved=other=192.168.57.9 \
@@ -59,10 +61,10 @@ fn observe_container(bed: &Testbed<Overlay>, engine: &Engine, driver: &str) -> S
     eventually("the port is published", || connect(host, ("127.0.0.2", 8080)).ok());
     let listens_on_other_addresses = connect(host, ("127.0.0.1", 8080)).is_ok();
     let script = "ip route; cat /sys/class/net/lan0/mtu";
-    let settings = engine.run(&["exec", "server", "sh", "-c", script]);
+    let routes_and_mtu = engine.run(&["exec", "server", "sh", "-c", script]);
     engine.run("rm --force server");
     engine.run("network rm own");
-    format!("{settings}\npublished on other addresses: {listens_on_other_addresses}")
+    format!("{routes_and_mtu}\npublished on other addresses: {listens_on_other_addresses}")
 }
 
 fn routes_with_a_router(engine: &Engine, driver: &str) -> String {
@@ -75,8 +77,8 @@ fn routes_with_a_router(engine: &Engine, driver: &str) -> String {
 
 fn check_drivers_follow_from_options(bed: &Testbed<Overlay>, engine: &Engine) {
     bed.host(0).exec("ip link add lan0 type veth peer wire");
-    let create = |options: &str| {
-        format!("network create --driver {} {options} --opt name=own own", engine.driver())
+    let create_command = |options: &str| {
+        format!("network create --driver {} {options} --opt name=own own", engine.driver_name())
     };
     let no_icc = format!("{OPTION_PREFIX}.bridge.enable_icc=false");
     for (options, expected) in [
@@ -84,11 +86,11 @@ fn check_drivers_follow_from_options(bed: &Testbed<Overlay>, engine: &Engine) {
         ("--opt encrypted", [("driver", "\"overlay\""), ("encrypted", "true")]),
         (&no_icc, [("driver", "\"bridge\""), ("isolated", "true")]),
     ] {
-        engine.run(&create(options));
-        let network = bed.on(0).json("network inspect own");
+        engine.run(&create_command(options));
+        let network = bed.on(0).run_json("network inspect own");
         expected.iter().for_each(|(key, value)| assert_eq!(network[key].to_string(), *value));
         engine.run("network rm own");
     }
-    let error = engine.error_of(&create("--opt driver=bridge --opt encrypted"));
+    let error = engine.error_of(&create_command("--opt driver=bridge --opt encrypted"));
     assert!(error.contains("set driver = ") && !error.contains("remove"), "{error}");
 }

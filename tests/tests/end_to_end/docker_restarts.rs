@@ -31,8 +31,9 @@ fn check_restarts(cases: &[(Stop, bool)]) {
     host.retry(HEALTH_CHECK);
     for (number, &(stop, is_engine_first)) in cases.iter().enumerate() {
         let started = Instant::now();
-        let signal =
-            |names: [&str; 2], signal| names.iter().for_each(|name| host.signal(name, signal));
+        let signal = |names: [&str; 2], signal| {
+            names.iter().for_each(|name| host.kill_and_wait(name, signal))
+        };
         match stop {
             Stop::EngineFirst => signal(["dockerd", "heddle"], "TERM"),
             Stop::HeddleFirst => signal(["heddle", "dockerd"], "TERM"),
@@ -60,8 +61,8 @@ fn check_restarts(cases: &[(Stop, bool)]) {
 
 #[test]
 fn containers_restart_after_a_stop_a_crash_and_a_reboot() {
-    let stops = [Stop::EngineFirst, Stop::Killed, Stop::Reboot];
-    check_restarts(&stops.map(|stop| [(stop, false), (stop, true)]).concat());
+    let stop_modes = [Stop::EngineFirst, Stop::Killed, Stop::Reboot];
+    check_restarts(&stop_modes.map(|stop| [(stop, false), (stop, true)]).concat());
 }
 
 #[test]

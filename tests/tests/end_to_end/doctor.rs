@@ -104,12 +104,12 @@ impl DoctorSetup {
     fn wait_for(&self, expected: &[(&str, Status)]) {
         wait_within(&format!("{expected:?}"), 4 * TIMEOUT, || {
             let checks = self.doctor();
-            let is_line = |row: &Check, (name, status): &(&str, Status)| {
+            let is_match = |row: &Check, (name, status): &(&str, Status)| {
                 format!("{} {}", row.check, row.subject) == *name && row.status == *status
             };
             let mut failures = checks.iter().filter(|row| row.status == Failed);
-            expected.iter().all(|line| checks.iter().any(|row| is_line(row, line)))
-                && failures.all(|row| expected.iter().any(|line| is_line(row, line)))
+            expected.iter().all(|line| checks.iter().any(|row| is_match(row, line)))
+                && failures.all(|row| expected.iter().any(|line| is_match(row, line)))
         });
     }
 }
@@ -218,7 +218,7 @@ fn a_peer_that_is_not_heddle_is_reported_as_unconfirmed() {
 
 #[test]
 fn doctor_reports_drop_rules_for_a_subnet_and_for_the_egress_device() {
-    let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_tables(OWN_FIREWALL_AND_SERVICE));
+    let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_toml(OWN_FIREWALL_AND_SERVICE));
     setup.bed.host(0).exec("iptables -A FORWARD -m conntrack --ctstate NEW -j DROP");
     setup.bed.host(0).exec("iptables -A FORWARD -o heddle-out -p tcp --dport 22 -j DROP");
     let checks = setup.doctor();
@@ -233,8 +233,8 @@ fn doctor_reports_drop_rules_for_a_subnet_and_for_the_egress_device() {
 
 #[test]
 fn harmless_firewall_rules_of_a_kubelet_and_an_administrator_cause_no_warning() {
-    let tables = OWN_FIREWALL_AND_SERVICE.replace("own", "auto");
-    let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_tables(&tables));
+    let toml = OWN_FIREWALL_AND_SERVICE.replace("own", "auto");
+    let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_toml(&toml));
     for rule in [
         "INPUT ! -s 127.0.0.0/8 -d 127.0.0.0/8 -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT",
         "FORWARD -d 10.200.1.2 -p tcp --dport 5432",
@@ -244,15 +244,14 @@ fn harmless_firewall_rules_of_a_kubelet_and_an_administrator_cause_no_warning() 
         setup.bed.host(0).exec(&format!("iptables -A {rule} -j DROP"));
     }
     let checks = setup.doctor();
-    let firewall: Vec<_> = checks.iter().filter(|check| check.check == "firewall").collect();
+    let fw_checks: Vec<_> = checks.iter().filter(|check| check.check == "firewall").collect();
     let passed_without_advice = |check: &&Check| check.status == Passed && check.fix.is_none();
-    assert!(firewall.len() > 2 && firewall.iter().all(passed_without_advice), "{firewall:#?}");
+    assert!(fw_checks.len() > 2 && fw_checks.iter().all(passed_without_advice), "{fw_checks:#?}");
 }
 
 #[test]
 fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
-    let mut setup =
-        DoctorSetup::start(overlay_hosts(&[1, 1]).with_tables(OWN_FIREWALL_AND_SERVICE));
+    let mut setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_toml(OWN_FIREWALL_AND_SERVICE));
     setup.bed.stop(0, Exit::Stopped);
     let _listener = setup.bed.host(0).listen("127.0.0.1:8080");
     setup.bed.host(0).exec("ip address add 10.200.1.193/32 dev underlay");
@@ -279,16 +278,16 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     setup.bed.host(0).exec("ip address del 10.200.1.193/32 dev underlay");
     setup.bed.host(0).drop_packets("input", "tcp dport { 8080 , 49151 }");
     let config = setup.bed.configuration(0);
-    let configure =
+    let write_config =
         |settings| setup.write("heddle.toml", &config.replace("firewall = \"own\"", settings));
     let common_checks = [
         ("port tcp/8080", Failed),
         ("firewall 10.200.1.0/24", Failed),
         ("resolver 127.0.0.54:53", Warning),
     ];
-    configure("firewall = \"own\"\nmasquerade = false");
+    write_config("firewall = \"own\"\nmasquerade = false");
     setup.wait_for(&[&common_checks[..], &[("forwarding ipv4", Passed)]].concat());
-    configure("firewall = \"off\"");
+    write_config("firewall = \"off\"");
     let unmanaged_warnings =
         [("forwarding masquerading", Warning), ("firewall tcp/8080 ipv4", Warning)];
     setup.wait_for(&[&common_checks[..], &unmanaged_warnings].concat());

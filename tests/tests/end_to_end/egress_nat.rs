@@ -38,9 +38,9 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
             // Echo requests of this size are fragmented.
             container.assert_pings(ip(address), 4_000);
             let mut stream = connect(container, (address, PORT)).unwrap();
-            assert_eq!(read_greeting(&mut stream), (67, ip(host_ip)));
+            assert_eq!(read_banner(&mut stream), (67, ip(host_ip)));
             send_verified(&stream, &stream, 1 << 20);
-            assert_eq!(echo::udp_greeting(container, (ip(address), PORT)), (67, ip(host_ip)));
+            assert_eq!(echo::udp_banner(container, (ip(address), PORT)), (67, ip(host_ip)));
         }
         let pair = Pair { client: bed.netns("a"), server: remote.netns(), address: ip(address) };
         transfer(&pair, 2, 16 << 20, Direction::ClientSends);
@@ -100,14 +100,15 @@ fn subnets_of_one_network_reach_each_other() {
     let subnets = ["10.201.1.0/24", "10.201.2.0/24", "fd00:201:1::/64", "fd00:201:2::/64"];
     create_bridge(&bed, "wide", &subnets);
     let ips = [["10.201.1.67", "fd00:201:1::67"], ["10.201.2.67", "fd00:201:2::67"]];
-    let add = |name, ips| bed.add_endpoint("wide", name, json!({ "kind": "tap", "address": ips }));
-    let (client, server) = (add("one", ips[0]), add("two", ips[1]));
+    let add_tap =
+        |name, ips| bed.add_endpoint("wide", name, json!({ "kind": "tap", "address": ips }));
+    let (client, server) = (add_tap("one", ips[0]), add_tap("two", ips[1]));
     echo::serve(server.netns(), PORT, 2);
     for (source, address) in ips[0].into_iter().zip(ips[1]) {
         client.wait_for_ping(ip(address));
-        let greeting = tcp_greeting(&client, (address, PORT));
+        let greeting = tcp_banner(&client, (address, PORT));
         assert_eq!(greeting, (2, ip(source)), "the server sees the client's address");
-        assert_eq!(echo::udp_greeting(&client, (ip(address), PORT)), (2, ip(source)));
+        assert_eq!(echo::udp_banner(&client, (ip(address), PORT)), (2, ip(source)));
     }
 }
 
@@ -152,13 +153,13 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     assert_contains(&old_table, "snat ip to 169.254.104.2");
     let lab = Lab::new(Cancel::new()).unwrap();
     let (directory, netns) = (lab.directory().display(), lab.container("own").unwrap().own_netns());
-    let text = format!(
+    let config = format!(
         "[host]\nname = \"other\"\nmemory = \"64MiB\"\nstate = \"{directory}/state\"\n\
          api = \"{directory}/api.sock\"\nnetns = \"{netns}\"\n\
          [outside]\nsubnets = [\"169.254.105.0/30\"]\n\
          [[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.201.1.0/24\"]\n",
     );
-    let start_second = || Switch::start(&lab, bed.host(), &heddle(), &text).unwrap();
+    let start_second = || Switch::start(&lab, bed.host(), &heddle(), &config).unwrap();
     let api = Client::new(lab.directory().join("api.sock"));
     for _ in 0..2 {
         // After a restart, the second heddle must not mistake the first one's egress device for its own.

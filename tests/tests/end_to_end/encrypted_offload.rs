@@ -25,15 +25,15 @@ fn local_traffic_and_egress_of_an_encrypted_network_are_offloaded() {
 
 #[test]
 fn offloaded_cleartext_flows_are_revoked_when_encryption_is_enabled() {
-    let conversions: [fn(&mut Testbed<Overlay>); 3] = [
+    let apply_methods: [fn(&mut Testbed<Overlay>); 3] = [
         |bed| reload(bed, 0, |text| text),
         |bed| bed.restart(0, Exit::Killed),
         |bed| {
-            bed.configure(0, |text| text);
+            bed.edit_config(0, |text| text);
             bed.upgrade_by_api(0);
         },
     ];
-    for convert in conversions {
+    for convert in apply_methods {
         let mut bed = start();
         for host in [0, 1] {
             reload(&mut bed, host, |text| text.replace("encrypted = true\n", ""));
@@ -41,18 +41,18 @@ fn offloaded_cleartext_flows_are_revoked_when_encryption_is_enabled() {
         let (sender, receiver, wire) =
             (sender(&bed, 2), receiver(&bed, 2), capture_second_host(&bed));
         wait_until_offloaded(&bed, || _ = is_delivered(&sender, &receiver));
-        assert!(has_secret(&wire), "the capture shows cleartext");
+        assert!(leaks_secret(&wire), "the capture shows cleartext");
         convert(&mut bed);
         (0..ROUND_TRIPS).for_each(|_| _ = sender.send(SECRET));
         reload(&mut bed, 1, |text| text);
         wait_until("an encrypted datagram arrives", || is_delivered(&sender, &receiver));
-        assert!(!has_secret(&wire));
+        assert!(!leaks_secret(&wire));
     }
 }
 
 #[test]
 fn an_offloaded_local_flow_is_encrypted_after_its_receiver_moves() {
-    let moves: [fn(&mut Testbed<Overlay>, &UdpSocket); 3] = [
+    let move_methods: [fn(&mut Testbed<Overlay>, &UdpSocket); 3] = [
         |bed, _| bed.move_container(1, 1),
         |bed, _| {
             bed.upgrade(0);
@@ -65,30 +65,30 @@ fn an_offloaded_local_flow_is_encrypted_after_its_receiver_moves() {
             bed.launch(0);
         },
     ];
-    for relocate in moves {
+    for relocate in move_methods {
         let mut bed = start();
         let (sender, local, wire) = (sender(&bed, 1), receiver(&bed, 1), capture_second_host(&bed));
         wait_until_offloaded(&bed, || _ = is_delivered(&sender, &local));
         relocate(&mut bed, &sender);
-        let remote = receiver(&bed, 1);
-        wait_until("the moved container is reached", || is_delivered(&sender, &remote));
+        let remote_socket = receiver(&bed, 1);
+        wait_until("the moved container is reached", || is_delivered(&sender, &remote_socket));
         (0..ROUND_TRIPS).for_each(|_| _ = sender.send(SECRET));
-        assert!(!has_secret(&wire));
+        assert!(!leaks_secret(&wire));
     }
 }
 
 /// Reloads a host with an edited configuration, and returns once the host has acknowledged the change.
 fn reload(bed: &mut Testbed<Overlay>, host: usize, edit: impl FnOnce(String) -> String) {
-    bed.configure(host, edit);
+    bed.edit_config(host, edit);
     bed.on(host).run("reload");
 }
 
 fn wait_until_offloaded(bed: &Testbed<Overlay>, mut exchange: impl FnMut()) {
-    let packets = || ["workers", "flows"].map(|topic| bed.on(0).column_sum(topic, "packets"));
+    let read_packets = || ["workers", "flows"].map(|topic| bed.on(0).column_sum(topic, "packets"));
     wait_until("the flow is offloaded", || {
-        let [workers, flows] = packets();
+        let [workers, flows] = read_packets();
         (0..ROUND_TRIPS).for_each(|_| exchange());
-        let new_packets = packets();
+        let new_packets = read_packets();
         new_packets[0] < workers + ROUND_TRIPS / 2 && new_packets[1] >= flows + ROUND_TRIPS
     });
 }
@@ -116,7 +116,7 @@ fn capture_second_host(bed: &Testbed<Overlay>) -> Listener {
 }
 
 /// Whether a frame captured since the last call contains [`SECRET`] in clear.
-fn has_secret(wire: &Listener) -> bool {
+fn leaks_secret(wire: &Listener) -> bool {
     let frames = wire.frames().unwrap();
     assert!(!frames.is_empty());
     frames.iter().any(|frame| frame.windows(SECRET.len()).any(|bytes| bytes == SECRET))

@@ -16,7 +16,7 @@ fn explain_matches_real_forwarding_and_has_no_side_effects() {
     assert!(text.ends_with("result: forwarded to b\n"), "{text}");
     let text = bed.run(&["explain", "icmp", "c", &d.to_string()]);
     assert_contains(&text, "result: not delivered\n  to pass: Turn off `isolated` ");
-    let json = bed.json("explain --json tcp c d:80");
+    let json = bed.run_json("explain --json tcp c d:80");
     assert_eq!((&json["passes"], &json["drops"][0]["reason"]), (&false.into(), &"isolated".into()));
     assert_contains(&bed.error_of("explain tcp a nobody:80"), "no endpoint or service `nobody`");
 
@@ -27,18 +27,18 @@ fn explain_matches_real_forwarding_and_has_no_side_effects() {
 #[test]
 fn explain_uses_an_existing_conntrack_entry_and_creates_none() {
     let (ports, backends) = (json!([{ "target": 80 }]), json!([{ "endpoint": "b" }]));
-    let keys = json!({ "vip": "10.200.1.200", "ports": ports, "backends": backends });
-    let bed = Testbed::start(Plan::pair("").tables(&service_toml("front", keys)));
+    let spec = json!({ "vip": "10.200.1.200", "ports": ports, "backends": backends });
+    let bed = Testbed::start(Plan::pair("").extra_toml(&service_toml("front", spec)));
     echo::serve(bed.netns("b"), 80, 0);
     let mut client = echo::open(bed.netns("a"), ("10.200.1.200", 80));
     let client_address = client.local_addr().unwrap();
-    let explain = |source: SocketAddr| {
+    let explain_from = |source: SocketAddr| {
         let text = bed.run(&["explain", "tcp", &source.to_string(), "front:80"]);
         assert_contains(&text, "  service  10.200.1.200:80 to backend 10.200.1.3:80");
         bed.rows("connections").len()
     };
-    assert_eq!(explain(client_address), 1);
-    assert_eq!(explain(SocketAddr::new(client_address.ip(), 67)), 1);
+    assert_eq!(explain_from(client_address), 1);
+    assert_eq!(explain_from(SocketAddr::new(client_address.ip(), 67)), 1);
     // The connection still works.
     echo::round_trip(&mut client);
 }

@@ -14,11 +14,11 @@ fn connect_machine(host: &Netns, machine: &Container, device: &str, [v4, v6]: [&
     let peer = machine.netns_name();
     host.sh(&format!("ip link add {device} type veth peer name {device} netns {peer}"));
     for (netns, number) in [(host, 1), (machine.netns(), 2)] {
-        let addresses = format!(
+        let script = format!(
             "ip link set {device} up; ip address add {v4}{number}/24 dev {device}
              ip address add {v6}{number}/64 dev {device} nodad"
         );
-        netns.sh(&format!("echo 0 >/proc/sys/net/ipv6/conf/{device}/accept_dad; {addresses}"));
+        netns.sh(&format!("echo 0 >/proc/sys/net/ipv6/conf/{device}/accept_dad; {script}"));
     }
 }
 
@@ -34,9 +34,9 @@ fn connect_outside(host: &Netns, remote: &Container) {
 /// A container `a` with a published port.
 fn plan(firewall: &str) -> Plan {
     let ports = [json!({ "target": PORT, "published": PUBLISHED_PORT })];
-    let keys = json!({ "vip": "10.200.1.200", "ports": ports, "backends": [{ "endpoint": "a" }] });
-    let tables = service_toml("front", keys) + &format!("[outside]\nfirewall = \"{firewall}\"\n");
-    Plan::new().network("web", "").port("a", &tables)
+    let spec = json!({ "vip": "10.200.1.200", "ports": ports, "backends": [{ "endpoint": "a" }] });
+    let toml = service_toml("front", spec) + &format!("[outside]\nfirewall = \"{firewall}\"\n");
+    Plan::new().network("web", "").port("a", &toml)
 }
 
 /// Returns a host on which heddle has not started yet, and the outside host.
@@ -61,8 +61,9 @@ fn wait_for_traffic(bed: &Testbed, remote: &Container) {
 
 /// The numbers of heddle's allow rules for IPv4 and IPv6.
 fn count_allow_rules(bed: &Testbed, backend: &str) -> [usize; 2] {
-    let list = |program| bed.host().sh(&format!("{program}-{backend} -w -S FORWARD"));
-    ["iptables", "ip6tables"].map(|program| list(program).matches("heddle:heddle-out").count())
+    let list_rules = |program| bed.host().sh(&format!("{program}-{backend} -w -S FORWARD"));
+    ["iptables", "ip6tables"]
+        .map(|program| list_rules(program).matches("heddle:heddle-out").count())
 }
 
 fn wait_for_rules(bed: &Testbed, backend: &str, count: usize) {
@@ -76,7 +77,7 @@ fn log_lines(bed: &Testbed, text: &str) -> Vec<String> {
 /// Whether `heddle explain` reports that a connection to `address` is allowed, and the text of its explanation.
 fn explain(bed: &Testbed, address: &str) -> (bool, String) {
     let server = SocketAddr::new(address.parse().unwrap(), PORT).to_string();
-    let explanation = bed.json(&["explain", "--json", "tcp", "a", &server]);
+    let explanation = bed.run_json(&["explain", "--json", "tcp", "a", &server]);
     (explanation["passes"] == true, explanation["text"].as_str().unwrap().to_owned())
 }
 
@@ -230,7 +231,7 @@ fn devices_join_the_trusted_firewalld_zone_unless_they_have_a_zone() {
     bed.launch_program(&firewalld.heddle_wrapper());
     let wait_for_zone = |zone: Option<&str>| {
         wait_within(&format!("the zone is {zone:?}"), TIMEOUT * 2, || {
-            DEVICES.iter().all(|device| firewalld.zone(device).as_deref() == zone)
+            DEVICES.iter().all(|device| firewalld.zone_of(device).as_deref() == zone)
         });
     };
     wait_for_zone(Some("trusted"));
@@ -248,7 +249,7 @@ fn devices_join_the_trusted_firewalld_zone_unless_they_have_a_zone() {
     assert!(warning.contains("change that rule") && !warning.contains("trusted"), "{warning}");
     assert!(!can_connect(bed.netns("a"), OUTSIDE_IPS[0], PORT) && !explain(&bed, OUTSIDE_IPS[0]).0);
     bed.run("stop --detach");
-    assert_eq!(firewalld.zone("br-hd-+").as_deref(), Some("block"));
+    assert_eq!(firewalld.zone_of("br-hd-+").as_deref(), Some("block"));
 }
 
 test_cases! {
@@ -277,7 +278,7 @@ fn check_beside_docker(docker_is_first: bool) {
     let host = bed.host(0).netns();
     let policy = if docker_is_first { "-P FORWARD DROP" } else { "-P FORWARD ACCEPT" };
     assert!(host.sh("iptables -w -S FORWARD").starts_with(policy));
-    for (name, driver) in [("heddle", engine.driver().as_str()), ("docker", "bridge")] {
+    for (name, driver) in [("heddle", engine.driver_name().as_str()), ("docker", "bridge")] {
         let network = format!("of-{name}");
         engine.run(&["network", "create", "--driver", driver, &network]);
         engine.run_container(name, &network, &[], &["sleep", "3600"]);

@@ -64,8 +64,9 @@ fn a_gateway_is_removed_and_recreated_with_its_network() {
 #[track_caller]
 fn assert_every_syn_is_reset(bed: &Testbed, port: &str, gateway: IpAddr) {
     assert_refused(bed, port, gateway);
-    let count = |name| bed.netns(port).snmp_counter("Tcp:", name);
-    let every_segment_was_answered = || count("InSegs") == count("OutSegs") + count("RetransSegs");
+    let tcp_stat = |name| bed.netns(port).snmp_counter("Tcp:", name);
+    let every_segment_was_answered =
+        || tcp_stat("InSegs") == tcp_stat("OutSegs") + tcp_stat("RetransSegs");
     wait_until("there is a reset for every SYN", every_segment_was_answered);
 }
 

@@ -13,15 +13,15 @@ fn an_idle_switch_uses_almost_no_cpu() {
     // New containers send router solicitations and MLD reports for a few seconds.
     let rs_sysctl = format!("ipv6/conf/{DEVICE}/router_solicitations");
     ports.iter().for_each(|port| bed.netns(port).set_sysctl(&rs_sysctl, "0"));
-    let cpu = (0..5).find_map(|_| {
+    let idle_cpu = (0..5).find_map(|_| {
         let (frames_before, before) = (sent_frames(), cpu_time(pid).unwrap());
         thread::sleep(SAMPLE_PERIOD);
-        let cpu = cpu_time(pid).unwrap() - before;
-        (sent_frames() == frames_before).then_some(cpu)
+        let cpu_used = cpu_time(pid).unwrap() - before;
+        (sent_frames() == frames_before).then_some(cpu_used)
     });
-    let cpu = cpu.expect("a window without frames");
-    println!("figure: {cpu:?} of CPU in {SAMPLE_PERIOD:?} without frames");
-    assert!(cpu < SAMPLE_PERIOD / 100, "{cpu:?} in {SAMPLE_PERIOD:?}");
+    let idle_cpu = idle_cpu.expect("a window without frames");
+    println!("figure: {idle_cpu:?} of CPU in {SAMPLE_PERIOD:?} without frames");
+    assert!(idle_cpu < SAMPLE_PERIOD / 100, "{idle_cpu:?} in {SAMPLE_PERIOD:?}");
 }
 
 #[test]

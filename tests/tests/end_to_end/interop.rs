@@ -18,7 +18,7 @@ struct Case {
 }
 
 fn cases(directory: &Path) -> Vec<Case> {
-    let options = (0..16).flat_map(|bits| CIPHERS.map(|cipher| (bits, cipher)));
+    let variants = (0..16).flat_map(|bits| CIPHERS.map(|cipher| (bits, cipher)));
     let make_case =
         |(number, (bits, (cipher, length))): (usize, (u8, (&'static str, usize)))| Case {
             directory: directory.join(number.to_string()),
@@ -29,7 +29,7 @@ fn cases(directory: &Path) -> Vec<Case> {
             has_udp_encap: bits & 4 == 4,
             is_v6: bits & 8 == 8,
         };
-    options.enumerate().map(make_case).collect()
+    variants.enumerate().map(make_case).collect()
 }
 
 impl Case {
@@ -74,7 +74,7 @@ impl Case {
     }
 
     /// The parameters for scapy, which encrypts inbound packets and decrypts outbound ones.
-    fn to_json(&self, direction: &str, file: &str, inner: &[String]) -> Value {
+    fn scapy_params(&self, direction: &str, file: &str, inner: &[String]) -> Value {
         let [local, peer] = self.addresses();
         json!({
             "spi": 0x1001,
@@ -121,12 +121,12 @@ fn run_scapy(action: &str, cases: &[Value]) -> Vec<Vec<String>> {
 }
 
 /// Ethernet frames of IPv4 datagrams between the two containers, of several lengths.
-fn frames([from, to]: [u8; 2]) -> Vec<Vec<u8>> {
-    let frame = |length: usize| {
+fn udp_frames([from, to]: [u8; 2]) -> Vec<Vec<u8>> {
+    let make_frame = |length: usize| {
         let mac_and_ip = |host: u8| (MacAddr([2, 0, 0, 0, 9, host]), [10, 0, 9, 10 + host].into());
         udp_frame(mac_and_ip(from), mac_and_ip(to), [67, 257], &vec![0xa5; length])
     };
-    [18, 19, 20, 21, 257, 1_300].map(frame).to_vec()
+    [18, 19, 20, 21, 257, 1_300].map(make_frame).to_vec()
 }
 
 fn to_hex(frames: &[Vec<u8>]) -> Vec<String> {
@@ -139,9 +139,9 @@ fn esp_interoperates_with_scapy_in_both_directions() {
     let cases = cases(directory.path());
     cases.iter().for_each(Case::write_files);
 
-    let inbound = frames([2, 1]);
+    let inbound = udp_frames([2, 1]);
     let hex_frames = to_hex(&inbound);
-    let inputs = cases.iter().map(|case| case.to_json("in", "sealed.pcap", &hex_frames));
+    let inputs = cases.iter().map(|case| case.scapy_params("in", "sealed.pcap", &hex_frames));
     run_scapy("seal", &inputs.collect::<Vec<_>>());
     for case in &cases {
         case.replay("eth0", "sealed.pcap", "opened");
@@ -149,12 +149,12 @@ fn esp_interoperates_with_scapy_in_both_directions() {
         assert_eq!(decrypted, inbound, "{}", case.configuration());
     }
 
-    let outbound = frames([1, 2]);
+    let outbound = udp_frames([1, 2]);
     for case in &cases {
         pcap::write(&case.directory.join("clear.pcap"), &outbound);
         case.replay("w1", "clear.pcap", "closed");
     }
-    let outputs = cases.iter().map(|case| case.to_json("out", "closed/eth0.pcap", &[]));
+    let outputs = cases.iter().map(|case| case.scapy_params("out", "closed/eth0.pcap", &[]));
     let decrypted = run_scapy("open", &outputs.collect::<Vec<_>>());
     assert_eq!(decrypted, vec![to_hex(&outbound); cases.len()]);
 }

@@ -24,13 +24,14 @@ fn iperf3_loses_no_udp_datagram_at_20_mbps() {
         let text = fs::read_to_string(format!("/proc/sys/net/core/{name}"));
         text.unwrap().trim().parse().unwrap()
     };
-    let buffer = read_sysctl("rmem_max").min(read_sysctl("wmem_max")).min(2 << 20).to_string();
+    let bufsize = read_sysctl("rmem_max").min(read_sysctl("wmem_max")).min(2 << 20).to_string();
     for family in Family::BOTH {
         let report =
-            iperf3(&bed, family, &["-u", "-b", "20M", "-l", "1400", "-k", "1021", "-w", &buffer]);
-        let sum = &report["end"]["sum"];
-        let (packets, lost) = (sum["packets"].as_u64().unwrap(), sum["lost_packets"].as_u64());
-        assert!(packets > 1000 && lost == Some(0), "{family:?}: {sum}");
+            iperf3(&bed, family, &["-u", "-b", "20M", "-l", "1400", "-k", "1021", "-w", &bufsize]);
+        let totals = &report["end"]["sum"];
+        let (packets, lost) =
+            (totals["packets"].as_u64().unwrap(), totals["lost_packets"].as_u64());
+        assert!(packets > 1000 && lost == Some(0), "{family:?}: {totals}");
     }
 }
 

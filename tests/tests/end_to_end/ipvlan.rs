@@ -45,12 +45,12 @@ fn endpoints_and_the_host_share_one_mac_address() {
     };
     check();
     host.run("heddle show flows | grep '^eth0:parent  *veth'");
-    let forward_counter = "awk '$1 == \"Ip:\" && $7 ~ /^[0-9]/ { print $7 }' /proc/net/snmp";
-    assert_eq!(host.run(forward_counter), "0", "the host routes none of the endpoints' packets");
+    let read_forwarded = "awk '$1 == \"Ip:\" && $7 ~ /^[0-9]/ { print $7 }' /proc/net/snmp";
+    assert_eq!(host.run(read_forwarded), "0", "the host routes none of the endpoints' packets");
 
     set_allowed_mac("02:00:00:00:00:12");
     check();
-    host.signal("heddle", "KILL");
+    host.kill_and_wait("heddle", "KILL");
     host.start_heddle();
     check();
     host.run("heddle stop --detach");

@@ -16,8 +16,8 @@ fn check_all_pairs(mtu: u32, offloads: bool) {
     let ports =
         ["a", "b"].map(|side| Kind::ALL.map(|kind| (format!("{side}-{}", kind as u8), kind)));
     let plan = Plan::new().network("web", &format!("mtu = {mtu}"));
-    let add = |plan: Plan, (port, kind): &(String, Kind)| plan.port(port, "").of(*kind);
-    let bed = Testbed::start(ports.as_flattened().iter().fold(plan, add));
+    let add_port = |plan: Plan, (port, kind): &(String, Kind)| plan.port(port, "").of(*kind);
+    let bed = Testbed::start(ports.as_flattened().iter().fold(plan, add_port));
     for (port, kind) in ports.as_flattened() {
         if kind.is_precreated() {
             bed.set_mtu(port, mtu);
@@ -38,12 +38,17 @@ fn check_all_pairs(mtu: u32, offloads: bool) {
         let case = format!("{kind_a:?} and {kind_b:?}");
         println!("{case}");
         assert_eq!(bed.ping(a, b, V6).lost(), 0, "{case}");
-        let before = bed.port(a);
+        let old_stats = bed.port(a);
         transfer_matrix(&bed, [a, b], short_or_full(1 << 20, 4 << 20), |_, _, _| ());
         if *kind_a == Kind::DevicePacket && *kind_b == Kind::DevicePacket {
             let after = bed.port(a);
-            let size = (after.rx_bytes - before.rx_bytes) / (after.rx_packets - before.rx_packets);
-            assert_eq!(size > u64::from(mtu), offloads, "GSO packets of {size} bytes on average");
+            let mean_size =
+                (after.rx_bytes - old_stats.rx_bytes) / (after.rx_packets - old_stats.rx_packets);
+            assert_eq!(
+                mean_size > u64::from(mtu),
+                offloads,
+                "GSO packets of {mean_size} bytes on average"
+            );
         }
         assert_eq!(bed.drops("port_failed"), failed_at_start, "{case}");
         bed.assert_no_drops(&["no_memory", "bad_offload", "too_big"]);

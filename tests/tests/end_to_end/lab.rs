@@ -79,9 +79,10 @@ impl Lab {
     fn heddle_process(&self) -> Identity {
         eventually("the lab's heddle starts", || {
             let directory = entries_named(&std::env::temp_dir(), &self.prefix).pop()?;
-            let is_record = |path: &PathBuf| path.extension().is_some_and(|suffix| suffix == "pid");
-            let record = entries_named(&directory, "").into_iter().find(is_record)?;
-            Identity::of(record.file_stem()?.to_str()?.parse().ok()?)
+            let is_pidfile =
+                |path: &PathBuf| path.extension().is_some_and(|suffix| suffix == "pid");
+            let pidfile = entries_named(&directory, "").into_iter().find(is_pidfile)?;
+            Identity::of(pidfile.file_stem()?.to_str()?.parse().ok()?)
         })
     }
 }
@@ -120,15 +121,15 @@ fn unprivileged_lab_reruns_itself_with_sudo_or_prints_the_command() {
             [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
         (output.status.code(), stdout, stderr)
     };
-    let line = format!("{} lab ports --json", heddle.display());
+    let command_line = format!("{} lab ports --json", heddle.display());
 
     let (code, _, stderr) = run();
     assert_eq!(code, Some(1), "{stderr}");
-    assert!(stderr.contains(&format!("run `{line}` as root")), "{stderr}");
+    assert!(stderr.contains(&format!("run `{command_line}` as root")), "{stderr}");
 
     // A fake sudo that prints its arguments.
     symlink("/bin/echo", &sudo).unwrap();
     let (code, stdout, stderr) = run();
-    assert_eq!((code, stdout), (Some(0), format!("-u root -- {line}\n")));
+    assert_eq!((code, stdout), (Some(0), format!("-u root -- {command_line}\n")));
     assert!(stderr.contains("needs root"), "{stderr}");
 }

@@ -79,9 +79,9 @@ fn check_broadcasts(members: &[&Netns; 3]) {
     }
     for (member, socket) in sockets.iter().enumerate() {
         let receive = |timeout| {
-            let mut number = [0];
+            let mut sender_id = [0];
             socket.set_read_timeout(Some(timeout)).unwrap();
-            socket.recv(&mut number).ok().map(|_| number[0])
+            socket.recv(&mut sender_id).ok().map(|_| sender_id[0])
         };
         let mut received = [TIMEOUT; 3].map(receive);
         received.sort_unstable();

@@ -16,7 +16,7 @@ test_cases! {
 }
 
 fn check_many_ports(kind: Kind) {
-    let ports = env_number("HEDDLE_PORTS", PORT_COUNT);
+    let port_count = env_number("HEDDLE_PORTS", PORT_COUNT);
     let bed = Testbed::empty();
 
     let containers = ["host", "a", "b", "rest"].map(|name| namespace_without_ipv6(&bed, name));
@@ -24,10 +24,10 @@ fn check_many_ports(kind: Kind) {
     let container_of = |port: usize| [client, server].get(port).copied().unwrap_or(shared_netns);
     let old_memory = kernel_memory();
     let started = Instant::now();
-    let text = configuration(kind, (0..ports).map(container_of));
-    let switch = bed.start_heddle(host, "512MiB", &text);
+    let config = configuration(kind, (0..port_count).map(container_of));
+    let switch = bed.start_heddle(host, "512MiB", &config);
     let startup_time = started.elapsed();
-    for port in [0, 1, ports - 1] {
+    for port in [0, 1, port_count - 1] {
         let device = format!("eth{port}");
         container_of(port).wait_until_running(&device, TIMEOUT, bed.cancel()).unwrap();
     }
@@ -36,15 +36,15 @@ fn check_many_ports(kind: Kind) {
     let format_change = |((name, after), (_, before))| format!("{name} {:+} KiB", after - before);
     let kernel_changes =
         Vec::from_iter(kernel_memory().into_iter().zip(old_memory).map(format_change));
-    let cpu = idle_cpu_time(&switch);
+    let idle_cpu = idle_cpu_time(&switch);
     println!(
-        "figure: {ports} of {kind:?}: ready after {startup_time:.1?}; {} KiB of its own and {} of packet \
-         memory in use, {fd_count} open files; idle {cpu:?} of CPU in {SAMPLE_PERIOD:?}; the kernel has {}",
+        "figure: {port_count} of {kind:?}: ready after {startup_time:.1?}; {} KiB of its own and {} of packet \
+         memory in use, {fd_count} open files; idle {idle_cpu:?} of CPU in {SAMPLE_PERIOD:?}; the kernel has {}",
         memory.anon_bytes >> 10,
         memory.shared_bytes >> 10,
         kernel_changes.join(", ")
     );
-    assert!(cpu < SAMPLE_PERIOD / 20, "{cpu:?} in {SAMPLE_PERIOD:?}");
+    assert!(idle_cpu < SAMPLE_PERIOD / 20, "{idle_cpu:?} in {SAMPLE_PERIOD:?}");
     let round_trips = client.ping([10, 200, 0, 3].into(), 3, 56);
     assert_eq!(round_trips.lost(), 0, "{}", bed.client().run("show drops"));
 }
@@ -75,24 +75,24 @@ fn configuration<'a>(kind: Kind, containers: impl Iterator<Item = &'a Container>
 
 /// Waits until heddle is idle, and returns the CPU time that it uses in one [`SAMPLE_PERIOD`].
 fn idle_cpu_time(switch: &Switch) -> Duration {
-    let cpu = || cpu_time(switch.pid()).unwrap();
+    let read_cpu = || cpu_time(switch.pid()).unwrap();
     wait_until("heddle becomes idle", || {
-        let cpu_before = cpu();
+        let cpu_before = read_cpu();
         thread::sleep(SAMPLE_PERIOD / 10);
-        cpu() - cpu_before < SAMPLE_PERIOD / 100
+        read_cpu() - cpu_before < SAMPLE_PERIOD / 100
     });
-    let cpu_before = cpu();
+    let cpu_before = read_cpu();
     thread::sleep(SAMPLE_PERIOD);
-    cpu() - cpu_before
+    read_cpu() - cpu_before
 }
 
 /// Kernel memory of the whole machine in KiB, by its field in `/proc/meminfo`.
 fn kernel_memory() -> BTreeMap<&'static str, i64> {
     let text = fs::read_to_string("/proc/meminfo").unwrap();
-    let value = |name| {
+    let read_kib = |name| {
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
     };
     let names = ["MemAvailable", "Slab", "VmallocUsed", "Percpu", "Shmem"];
-    names.map(|name| (name, value(name))).into()
+    names.map(|name| (name, read_kib(name))).into()
 }

@@ -17,7 +17,7 @@ print(json.dumps([[f.name, f.type, f.documentation, [[s.name, s.labels, s.value]
 fn scraped_metrics_agree_with_show_ports() {
     let bed = Testbed::start(Plan::pair(""));
     assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    let families = parse(&scrape(bed.host().netns()).expect("metrics"));
+    let families = parse_metrics(&scrape(bed.host().netns()).expect("metrics"));
     for family in families.as_array().unwrap() {
         assert!(["counter", "gauge"].contains(&family[1].as_str().unwrap()), "{family}");
         assert!(!family[2].as_str().unwrap().is_empty() && family[3][0].is_array(), "{family}");
@@ -56,7 +56,7 @@ fn a_thousand_ports_are_scraped() {
         text += &format!("[[port]]\nnetwork = \"web\"\nname = \"p{port}\"\nkind = \"memory\"\n");
     }
     let switch = bed.start_heddle(&host, "128MiB", &text);
-    let families = parse(&eventually("metrics", || scrape(host.netns())));
+    let families = parse_metrics(&eventually("metrics", || scrape(host.netns())));
     assert!(sample_value(&families, "heddle_metrics_reading_seconds", &[]) > 0.0);
     let labels = [("port", "p1002"), ("network", "web")];
     assert_eq!(sample_value(&families, "heddle_port_served", &labels), 1.0);
@@ -74,7 +74,7 @@ fn scrape(host: &Netns) -> Option<String> {
 }
 
 /// Parses a page with Prometheus' client library for Python.
-fn parse(page: &str) -> Value {
+fn parse_metrics(page: &str) -> Value {
     let mut command = Command::new("/usr/bin/python3");
     let output = output_with_input(command.args(["-c", PARSER_SCRIPT]), page.as_bytes());
     assert!(output.status.success(), "python3-prometheus-client does not read\n{page}");

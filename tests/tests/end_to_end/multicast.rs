@@ -155,10 +155,10 @@ fn a_multicast_stream_resumes_after_a_crash() {
     wait_for_snooping(&bed);
     let members = Family::BOTH.map(|family| member_at(&bed, "b", family).join());
     let senders = Family::BOTH.map(|family| member_at(&bed, "a", family).sender());
-    let mut number = 0_u16;
+    let mut sequence = 0_u16;
     let _stream = Repeater::start(move || {
-        senders.iter().for_each(|send| send(number));
-        number = number.wrapping_add(1);
+        senders.iter().for_each(|send| send(sequence));
+        sequence = sequence.wrapping_add(1);
         thread::sleep(Duration::from_millis(5));
     });
     bed.restart(Exit::Killed);
@@ -223,10 +223,13 @@ fn hosts_without_group_members_receive_no_multicast() {
 
 /// Checks that the first host drops its container's multicast to a group without members, so that none reaches the second host.
 fn check_flood_without_members(bed: &Testbed<Overlay>, family: Family) {
-    let before = underlay_rx_bytes(bed, 1);
+    let old_bytes = underlay_rx_bytes(bed, 1);
     overlay_member(bed, 0, family).send_burst(None);
     wait_until("the run is dropped", || bed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS));
-    assert!(underlay_rx_bytes(bed, 1) - before < BACKGROUND_BYTES, "{family:?}: no member remains");
+    assert!(
+        underlay_rx_bytes(bed, 1) - old_bytes < BACKGROUND_BYTES,
+        "{family:?}: no member remains"
+    );
 }
 
 fn underlay_rx_bytes(bed: &Testbed<Overlay>, host: usize) -> u64 {

@@ -33,8 +33,8 @@ fn dig(bed: &Testbed, port: &str, arguments: &str) -> Vec<String> {
 /// The `dig` options for each server address and transport in the first network.
 fn resolver_options() -> Vec<String> {
     let [ipv4, ipv6] = Plan::addresses_of(1, 1);
-    let options = |server| ["+notcp", "+tcp"].map(|transport| format!("@{server} {transport}"));
-    [ipv4, ipv6, ip("127.0.0.11")].map(options).concat()
+    let options_for = |server| ["+notcp", "+tcp"].map(|transport| format!("@{server} {transport}"));
+    [ipv4, ipv6, ip("127.0.0.11")].map(options_for).concat()
 }
 
 /// Starts a name server on the host, and returns its count of UDP queries.
@@ -45,16 +45,16 @@ fn start_upstream(bed: &Testbed) -> Arc<AtomicUsize> {
     let query_count = Arc::clone(&queries);
     serve_udp(bed.host().bind_udp(UPSTREAM), move |query, _| {
         query_count.fetch_add(1, Ordering::Relaxed);
-        Some(response(query, false))
+        Some(upstream_reply(query, false))
     });
     serve_tcp(bed.host().listen(UPSTREAM), |mut stream, _| {
         let query = read_framed(&mut stream)?;
-        stream.write_all(&framed(&response(&query, true)))
+        stream.write_all(&framed(&upstream_reply(&query, true)))
     });
     queries
 }
 
-fn response(query_bytes: &[u8], is_stream: bool) -> Vec<u8> {
+fn upstream_reply(query_bytes: &[u8], is_stream: bool) -> Vec<u8> {
     let request = Message::from_vec(query_bytes).unwrap();
     let mut response = request.clone().into_response();
     response.edns = request.edns;
@@ -99,14 +99,14 @@ fn endpoint_names_resolve_only_within_their_network() {
         let response = dig(&bed, "a", &format!("{options} b MX")).concat();
         assert_contains_all(&response, &["status: NOERROR", "SOA"]);
     }
-    // Container `c` is in a separate, internal network, so it cannot resolve `db`, and its query is not forwarded upstream.
+    // Container `c` is in a separate, internal network, so it cannot resolve `db_record`, and its query is not forwarded upstream.
     assert_contains(&dig(&bed, "c", "@127.0.0.11 db").concat(), "status: NXDOMAIN");
     assert_eq!(dig(&bed, "c", "+short @127.0.0.11 c").len(), 1);
 
     let dns = bed.show("dns");
     assert!(dns["questions"]["own"].as_u64().unwrap() >= 26, "{dns:#}");
-    let db = json!({ "network": "web", "name": "db", "addresses": [ipv4, ipv6] });
-    assert!(dns["names"].as_array().unwrap().contains(&db), "{dns:#}");
+    let db_record = json!({ "network": "web", "name": "db", "addresses": [ipv4, ipv6] });
+    assert!(dns["names"].as_array().unwrap().contains(&db_record), "{dns:#}");
 }
 
 #[test]
@@ -156,9 +156,9 @@ impl Drop for EtcOverride {
 fn glibc_resolves_endpoint_names() {
     let bed = start();
     let netns = bed.container("a").netns_name();
-    let etc = EtcOverride(PathBuf::from("/etc/netns").join(netns));
-    fs::create_dir_all(&etc.0).unwrap();
-    fs::write(etc.0.join("resolv.conf"), "nameserver 127.0.0.11\noptions ndots:0\n").unwrap();
+    let etc_dir = EtcOverride(PathBuf::from("/etc/netns").join(netns));
+    fs::create_dir_all(&etc_dir.0).unwrap();
+    fs::write(etc_dir.0.join("resolv.conf"), "nameserver 127.0.0.11\noptions ndots:0\n").unwrap();
     let getent = |words: &str| bed.host().exec(&format!("ip netns exec {netns} getent {words}"));
     let [ipv4, ipv6] = Family::BOTH.map(|family| bed.address("b", family).to_string());
     assert!(getent("ahostsv4 db").starts_with(&ipv4));

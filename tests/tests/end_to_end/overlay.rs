@@ -98,15 +98,15 @@ fn check_mtu_limit(outer: Family, io: &str, mtu: u16) {
     for family in Family::BOTH {
         let listener = Listener::open(bed.container(0).netns()).unwrap();
         let pair = bed.pair(0, 1, family);
-        let echo = |bytes| pair.client.ping(pair.address, 1, echo_payload(bytes, family));
-        assert_eq!(echo(u32::from(mtu)).lost(), 0);
-        assert_eq!(echo(u32::from(mtu) + 1).lost(), 1, "{family:?}: one byte too many passes");
+        let ping = |bytes| pair.client.ping(pair.address, 1, echo_payload(bytes, family));
+        assert_eq!(ping(u32::from(mtu)).lost(), 0);
+        assert_eq!(ping(u32::from(mtu) + 1).lost(), 1, "{family:?}: one byte too many passes");
         let source = bed.plan().addresses(0)[family as usize];
         let frames = listener.frames().unwrap();
         let icmp_errors: Vec<_> =
             frames.iter().filter_map(|frame| parse_too_big(frame, source)).collect();
         assert_eq!(icmp_errors, [(mtu, pair.address)], "{family:?}");
-        assert_eq!(echo(u32::from(mtu) + 1).lost(), 0, "{family:?}: fragments pass");
+        assert_eq!(ping(u32::from(mtu) + 1).lost(), 0, "{family:?}: fragments pass");
     }
     assert_eq!(bed.on(1).drops("too_big"), 0);
 }
@@ -185,8 +185,8 @@ fn check_forged_packets(outer: Family, unknown_peer: &str) {
     let bed = Testbed::start(overlay_hosts(&[1]).with_kernel_host(1).with_family(outer));
     let (kernel_host, unknown_peer) = (bed.host(1), unknown_peer.parse().unwrap());
     add_addresses(kernel_host, underlay::DEVICE, &[unknown_peer]);
-    let socket = |address| kernel_host.wait_for_udp_socket((address, 0));
-    let [peer, unknown_peer] = [bed.host_address(1), unknown_peer].map(socket);
+    let bind_udp = |address| kernel_host.wait_for_udp_socket((address, 0));
+    let [peer, unknown_peer] = [bed.host_address(1), unknown_peer].map(bind_udp);
     let capture = Listener::open(bed.container(0).netns()).unwrap();
     let send = |socket: &UdpSocket, vni: u32, frame: &[u8]| {
         let header = [[8, 0, 0, 0], (vni << 8).to_be_bytes()].concat();

@@ -91,8 +91,8 @@ fn remote_host_of(bed: &Testbed<Overlay>, host: usize, member: usize) -> Option<
     let entries: Vec<_> = rows.iter().filter(|row| row["address"] == address).collect();
     assert_eq!(entries.len(), 1, "one entry per address: {rows:#?}");
     let peer = entries[0]["port"].as_str().unwrap();
-    let number = || peer.strip_prefix("host-").expect(peer).parse::<usize>().unwrap();
-    (entries[0]["remote"] == true).then(|| number() - 1)
+    let host_number = || peer.strip_prefix("host-").expect(peer).parse::<usize>().unwrap();
+    (entries[0]["remote"] == true).then(|| host_number() - 1)
 }
 
 /// Sends three verified TCP streams each way, over both IP versions.

@@ -12,7 +12,7 @@ fn start(encryption: Option<Encryption>, network: &str) -> Testbed<Overlay> {
     let ports = [format!("{PORT}/tcp"), format!("{PORT}/udp")];
     let backends = [json!({ "address": plan.addresses(1)[0] })];
     let service = service_toml("back", json!({ "vip": VIP, "ports": ports, "backends": backends }));
-    let bed = Testbed::start(plan.with_network(network).with_tables(&service));
+    let bed = Testbed::start(plan.with_network(network).with_toml(&service));
     if encryption.is_some() {
         bed.wait_for_keys();
     }
@@ -25,8 +25,8 @@ fn start(encryption: Option<Encryption>, network: &str) -> Testbed<Overlay> {
 fn assert_reaches(client: &Netns, server: &str, source: &str) -> TcpStream {
     let expected = (1, ip(source));
     let mut stream = wait_for_server(client, (server, PORT));
-    assert_eq!(read_greeting(&mut stream), expected, "{server}");
-    assert_eq!(udp_greeting(client, (ip(server), PORT)), expected, "{server}");
+    assert_eq!(read_banner(&mut stream), expected, "{server}");
+    assert_eq!(udp_banner(client, (ip(server), PORT)), expected, "{server}");
     stream
 }
 

@@ -49,8 +49,8 @@ fn offloaded_overlay_traffic_appears_in_peer_counters() {
 
 #[test]
 fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
-    let pair = plan(V4, HostKind::Heddle);
-    let mut plan = Plan { places: vec![0, 1, 1], ..pair };
+    let base_plan = plan(V4, HostKind::Heddle);
+    let mut plan = Plan { places: vec![0, 1, 1], ..base_plan };
     let backends = [1, 2].map(|member| plan.addresses(member)).concat();
     let backends = Vec::from_iter(backends.iter().map(|address| json!({ "address": address })));
     plan.settings.more =
@@ -62,7 +62,7 @@ fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
             listener.incoming().flatten().for_each(|mut client| _ = client.write_all(&[member]))
         });
     }
-    let packets = || [0, 1].map(|host| bed.on(host).column_sum("workers", "packets"));
+    let read_packets = || [0, 1].map(|host| bed.on(host).column_sum("workers", "packets"));
     for vip in VIPS {
         let server = SocketAddr::new(vip.parse().unwrap(), 80);
         let backend = |_| {
@@ -76,9 +76,9 @@ fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
         };
         connect(if server.is_ipv4() { 4096 } else { 0 });
         wait_until("new connections need no worker", || {
-            let before = packets();
+            let old_packets = read_packets();
             assert_eq!(connect(200), [1, 2].into());
-            packets().iter().zip(before).all(|(now, before)| now - before < 20)
+            read_packets().iter().zip(old_packets).all(|(now, before)| now - before < 20)
         });
     }
 }
@@ -128,11 +128,11 @@ impl UdpPair {
 fn start_with_firewall(plan: Plan) -> (Testbed<Overlay>, UdpPair) {
     let bed = Testbed::start(plan);
     for hook in ["output", "input"] {
-        let table = format!(
+        let nft_table = format!(
             "table ip own {{ counter {hook}_vxlan {{}}; chain {hook} {{ \
              type filter hook {hook} priority 0; udp dport 4789 counter name {hook}_vxlan; }}; }}"
         );
-        bed.host(0).sh(&format!("nft '{table}'"));
+        bed.host(0).sh(&format!("nft '{nft_table}'"));
     }
     let udp_pair = UdpPair::open(&bed);
     (bed, udp_pair)
@@ -142,16 +142,16 @@ fn start_with_firewall(plan: Plan) -> (Testbed<Overlay>, UdpPair) {
 fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
     let (bed, datagrams) = start_with_firewall(plan(V4, HostKind::Heddle));
     let peer = bed.plan().host_address(1);
-    let block = |hook| {
+    let block_cmd = |hook| {
         let chain =
             format!("chain c {{ type filter hook {hook} priority 1; udp dport 4789 drop; }}");
         format!("nft 'add table ip no {{ {chain}; }}'")
     };
-    let unblock = || "nft delete table ip no".to_owned();
+    let unblock_cmd = || "nft delete table ip no".to_owned();
     let route = |verb| format!("ip route {verb} blackhole {peer}");
     for (from, change, undo) in [
-        (0, block("output"), unblock()),
-        (1, block("input"), unblock()),
+        (0, block_cmd("output"), unblock_cmd()),
+        (1, block_cmd("input"), unblock_cmd()),
         (0, route("add"), route("delete")),
     ] {
         wait_until("the datagrams are offloaded", || {
@@ -193,8 +193,9 @@ fn offload_misses_dropped_at_a_full_worker_queue_are_counted() {
 fn a_port_without_offload_receives_through_the_kernel_vxlan_device() {
     for outer in Family::BOTH {
         let mut bed = start(plan(outer, HostKind::Kernel));
-        let limit = "device = \"eth0\"\nlimits = { egress = { rate = \"100Gbps\" } }\naddress = [";
-        bed.reconfigure(0, |text| text.replace("device = \"eth0\"\naddress = [", limit));
+        let limit_toml =
+            "device = \"eth0\"\nlimits = { egress = { rate = \"100Gbps\" } }\naddress = [";
+        bed.reconfigure(0, |text| text.replace("device = \"eth0\"\naddress = [", limit_toml));
         wait_until("the port is limited", || {
             bed.on(0).worker_packets(&mut connect(&bed, outer), EXCHANGES) >= 2 * EXCHANGES
         });

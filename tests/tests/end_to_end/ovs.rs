@@ -17,11 +17,11 @@ const PEER_LAST_OCTET: u8 = 202;
 #[test]
 fn vlans_interoperate_with_open_vswitch_over_af_packet() {
     let plan = plan("af_packet", false);
-    let keys = format!("parent = \"{NIC}\"\ntrunk = [10, 20]\nnative = 1");
-    let (bed, _ovs, peers) = start(plan.trunk("all", &keys).port("trunk", ""));
+    let settings = format!("parent = \"{NIC}\"\ntrunk = [10, 20]\nnative = 1");
+    let (bed, _ovs, peers) = start(plan.trunk("all", &settings).port("trunk", ""));
     // During the start, frames can be flooded to a port that is not up yet.
     let failed_at_start = bed.drops("port_failed");
-    let mut sockets = sockets(&bed, &peers);
+    let mut sockets = open_sockets(&bed, &peers);
     sockets.push((Raw::open(bed.netns("trunk"), DEVICE), None));
     check_floods(&mut sockets);
     check_traffic(&bed, &peers);
@@ -42,10 +42,10 @@ fn vlans_interoperate_with_open_vswitch_over_af_xdp() {
 
 fn plan(io: &str, anti_spoof: bool) -> Plan {
     // The flood test encodes the sender in forged source MACs, so it needs anti-spoofing off.
-    let keys = format!("parent = \"{NIC}\"\nio = \"{io}\"\nanti_spoof = {anti_spoof}");
-    let plan = Plan::new().network("house", &keys).port("native", "").of(Kind::VethXdp);
-    let plan = plan.vlan("lan10", &format!("{keys}\nvlan = 10")).port("ten", "");
-    let plan = plan.vlan("lan20", &format!("{keys}\nvlan = 20"));
+    let settings = format!("parent = \"{NIC}\"\nio = \"{io}\"\nanti_spoof = {anti_spoof}");
+    let plan = Plan::new().network("house", &settings).port("native", "").of(Kind::VethXdp);
+    let plan = plan.vlan("lan10", &format!("{settings}\nvlan = 10")).port("ten", "");
+    let plan = plan.vlan("lan20", &format!("{settings}\nvlan = 20"));
     plan.port("twenty", "").of(Kind::VethPacket)
 }
 
@@ -68,8 +68,8 @@ pub(super) fn start_ovs(
     vlans: &[Vlan],
 ) -> (Ovs, Vec<Container>) {
     let ovs = Ovs::start(bed.lab(), host, &[]).unwrap();
-    let tagged = Vec::from_iter(vlans[1..].iter().map(|(vid, ..)| vid.to_string())).join(",");
-    ovs.plug(device, &["vlan_mode=native-untagged", "tag=1", &format!("trunks={tagged}")]).unwrap();
+    let vids = Vec::from_iter(vlans[1..].iter().map(|(vid, ..)| vid.to_string())).join(",");
+    ovs.plug(device, &["vlan_mode=native-untagged", "tag=1", &format!("trunks={vids}")]).unwrap();
     let peers = Vec::from_iter((1..).zip(vlans).map(|(network, (vid, _, name))| {
         let peer = ovs.station(bed.lab(), host, name, &[&format!("tag={vid}")]).unwrap();
         add_addresses(&peer, DEVICE, &Plan::addresses_of(network, PEER_LAST_OCTET));
@@ -79,7 +79,7 @@ pub(super) fn start_ovs(
 }
 
 /// For each VLAN, heddle's port name and the client-server pairs from that port to the container behind Open vSwitch.
-pub(super) fn pairs<'a>(
+pub(super) fn vlan_pairs<'a>(
     bed: &'a Testbed,
     peers: &'a [Container],
 ) -> impl Iterator<Item = (&'static str, Pair<'a>)> {
@@ -90,7 +90,7 @@ pub(super) fn pairs<'a>(
     })
 }
 
-fn sockets(bed: &Testbed, peers: &[Container]) -> Vec<(Raw, Option<u16>)> {
+fn open_sockets(bed: &Testbed, peers: &[Container]) -> Vec<(Raw, Option<u16>)> {
     let sockets = VLANS.iter().zip(peers).flat_map(|((vid, port, _), peer)| {
         [bed.netns(port), peer.netns()].map(|netns| (Raw::open(netns, DEVICE), Some(*vid)))
     });
@@ -102,10 +102,10 @@ fn check_floods(sockets: &mut [(Raw, Option<u16>)]) {
     let mut expected = vec![Vec::new(); sockets.len()];
     for sender in 0..sockets.len() {
         for (vid, ..) in VLANS.iter().filter(|(vid, ..)| is_in_vlan(sockets[sender].1, *vid)) {
-            let frame = |to: usize| broadcast_frame(sender, *vid, sockets[to].1);
-            sockets[sender].0.send(&frame(sender), Offload::PLAIN);
+            let frame_for = |to: usize| broadcast_frame(sender, *vid, sockets[to].1);
+            sockets[sender].0.send(&frame_for(sender), Offload::PLAIN);
             let is_receiver = |to: &usize| *to != sender && is_in_vlan(sockets[*to].1, *vid);
-            (0..sockets.len()).filter(is_receiver).for_each(|to| expected[to].push(frame(to)));
+            (0..sockets.len()).filter(is_receiver).for_each(|to| expected[to].push(frame_for(to)));
         }
     }
     for (index, (expected, (socket, _))) in expected.iter_mut().zip(sockets).enumerate() {
@@ -131,7 +131,7 @@ fn broadcast_frame(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
 
 /// In each VLAN, checks ping and verified TCP in both directions between the containers of both switches.
 fn check_traffic(bed: &Testbed, peers: &[Container]) {
-    for (port, pair) in pairs(bed, peers) {
+    for (port, pair) in vlan_pairs(bed, peers) {
         wait_for_tcp(&pair);
         pair.client.assert_pings(pair.address, 1400);
         for direction in [Direction::ClientSends, Direction::ServerSends] {

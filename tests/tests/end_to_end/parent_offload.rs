@@ -7,9 +7,9 @@ const ROUND_TRIPS: u64 = 200;
 
 /// The container `a` on the untagged LAN, and `b` in VLAN 10.
 fn plan() -> Plan {
-    let parent = format!("parent = \"{NIC}\"");
-    let plan = Plan::new().network("house", &parent).port("a", "");
-    let plan = plan.vlan("lan10", &format!("{parent}\nvlan = 10")).port("b", "");
+    let parent_toml = format!("parent = \"{NIC}\"");
+    let plan = Plan::new().network("house", &parent_toml).port("a", "");
+    let plan = plan.vlan("lan10", &format!("{parent_toml}\nvlan = 10")).port("b", "");
     plan.with_all_ports_as(Kind::VethPacket)
 }
 
@@ -77,31 +77,33 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
     let (bed, outside) = start();
     let endpoint @ (endpoint_mac, _) = bed.mac_and_ip("b", V4);
     let lan_host @ (lan_mac, _) = (MacAddr([2, 0, 0, 0, 0, 0x67]), ip("192.0.2.67"));
-    let frame = |is_inbound: bool, tags: &[Tag]| {
+    let make_frame = |is_inbound: bool, tags: &[Tag]| {
         let (from, to) = if is_inbound { (lan_host, endpoint) } else { (endpoint, lan_host) };
         let mut frame = udp_frame(from, to, [40_000, 40_001], b"padded");
         frame.resize(if is_inbound { 56 } else { frame.len() }, 0);
         tagged(&frame[..12], tags, &frame[12..])
     };
-    let mut ends = [Raw::open(bed.netns("b"), DEVICE), Raw::open(outside.netns(), NIC_PEER)];
+    let mut sockets = [Raw::open(bed.netns("b"), DEVICE), Raw::open(outside.netns(), NIC_PEER)];
     let mut check = |is_inbound: bool, sent: &[Tag], received: &[Tag]| {
         let (from, source) = if is_inbound { (1, lan_mac.0) } else { (0, endpoint_mac.0) };
-        let (expected, before) = (frame(is_inbound, received), bed.column_sum("flows", "packets"));
+        let (expected, before) =
+            (make_frame(is_inbound, received), bed.column_sum("flows", "packets"));
         wait_until("the flow is offloaded", || {
-            ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
+            sockets[from].send(&make_frame(is_inbound, sent), Offload::PLAIN);
             bed.column_sum("flows", "packets") > before
         });
-        while !ends[1 - from].take_queued(&source).is_empty() {}
-        ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
+        while !sockets[1 - from].take_queued(&source).is_empty() {}
+        sockets[from].send(&make_frame(is_inbound, sent), Offload::PLAIN);
         let is_marked = |(frame, _): &(Vec<u8>, _)| frame.windows(6).any(|part| part == b"padded");
-        let frames = ends[1 - from].receive_until(&source, |queued| queued.iter().any(is_marked));
+        let frames =
+            sockets[1 - from].receive_until(&source, |queued| queued.iter().any(is_marked));
         assert_eq!(frames.into_iter().rfind(is_marked).map(|(frame, _)| frame), Some(expected));
     };
     check(true, &[(C_TAG, 10)], &[]);
     check(true, &[(S_TAG, 0xe00a)], &[]);
     check(false, &[], &[(C_TAG, 10)]);
     // The same flow in another VLAN must not match the offloaded one.
-    ends[1].send(&frame(true, &[(C_TAG, 30)]), Offload::PLAIN);
+    sockets[1].send(&make_frame(true, &[(C_TAG, 30)]), Offload::PLAIN);
     wait_until("the frame is dropped", || bed.drops("unknown_vlan") == 1);
 }
 

@@ -90,30 +90,31 @@ fn compare_writes_a_report_with_all_available_baselines() {
     let _lock = TestLock::acquire();
     let directory = tempfile::tempdir().unwrap();
     let report_dir = directory.path().to_str().unwrap();
-    let tables = "packets tcp services published egress parent hosts encrypted changes";
-    perf(&format!("compare --quick --report {report_dir} {tables}"));
+    let benchmarks = "packets tcp services published egress parent hosts encrypted changes";
+    perf(&format!("compare --quick --report {report_dir} {benchmarks}"));
     let report = Document::read(&directory.path().join("report.json")).unwrap();
     println!("figure: perf compare --quick without the pipeline takes {:.0} s", report.seconds);
-    let subjects = |table: &str| {
+    let subjects_in = |table: &str| {
         let figures = report.figures.iter().filter(|figure| figure.key.table.contains(table));
         Vec::from_iter(BTreeSet::from_iter(figures.map(|figure| &*figure.key.subject)))
     };
-    let packets =
+    let pps_subjects =
         ["Linux bridge", "Open vSwitch, afxdp", "Open vSwitch, system", "bare forwarder", HEDDLE];
-    assert_eq!(subjects("small packets"), packets, "{report}");
-    let heddles = [HEDDLE, "heddle, TAP ports", "heddle, encrypted", "heddle, offload off"];
-    let hosts = [&heddles[..], &["kernel VXLAN", "kernel VXLAN, Docker's rules"]].concat();
+    assert_eq!(subjects_in("small packets"), pps_subjects, "{report}");
+    let heddle_variants = [HEDDLE, "heddle, TAP ports", "heddle, encrypted", "heddle, offload off"];
+    let hosts = [&heddle_variants[..], &["kernel VXLAN", "kernel VXLAN, Docker's rules"]].concat();
     let has_netfilter = fs::exists("/proc/sys/net/bridge").unwrap();
-    assert_eq!(subjects("across hosts"), hosts[..5 + usize::from(has_netfilter)], "{report}");
+    assert_eq!(subjects_in("across hosts"), hosts[..5 + usize::from(has_netfilter)], "{report}");
     // wireguard-go is listed only if it is installed.
     for table in ["encrypted overlay", "encrypted, with the wire's offloads"] {
-        assert!(subjects(table).starts_with(&[HEDDLE, "kernel VXLAN"]), "{report}");
+        assert!(subjects_in(table).starts_with(&[HEDDLE, "kernel VXLAN"]), "{report}");
     }
-    assert!(subjects("to the LAN").contains(&HEDDLE), "{report}");
-    assert!(subjects("virtual IP").contains(&"nftables DNAT"), "{report}");
-    let published = ["Linux bridge, nftables", HEDDLE, "heddle, TAP ports", "heddle, source route"];
-    assert_eq!(subjects("published port"), published, "{report}");
-    assert_eq!(subjects("to the outside"), published[..3], "{report}");
+    assert!(subjects_in("to the LAN").contains(&HEDDLE), "{report}");
+    assert!(subjects_in("virtual IP").contains(&"nftables DNAT"), "{report}");
+    let dnat_subjects =
+        ["Linux bridge, nftables", HEDDLE, "heddle, TAP ports", "heddle, source route"];
+    assert_eq!(subjects_in("published port"), dnat_subjects, "{report}");
+    assert_eq!(subjects_in("to the outside"), dnat_subjects[..3], "{report}");
     assert!(report.figures.iter().all(|figure| !figure.values.is_empty()));
     let page = fs::read_to_string(directory.path().join("report.html")).unwrap();
     assert!(page.contains("bare forwarder") && page.contains("<svg"));
@@ -133,15 +134,15 @@ fn the_pairs_option_compares_heddle_only_with_the_main_baseline() {
 fn selected_application_benchmarks_are_compared_with_the_kernel_and_charted() {
     let _lock = TestLock::acquire();
     let directory = tempfile::tempdir().unwrap();
-    let rows =
+    let workloads =
         ["one host: HTTP, new", "overlay: busy, one Redis", "encrypted: 1 MB files, offloads on"];
     let mut arguments = vec!["compare", "apps", "--pairs", "6", "--json"];
     arguments.extend(["--report", directory.path().to_str().unwrap()]);
-    arguments.extend(rows.iter().flat_map(|row| ["--rows", row]));
+    arguments.extend(workloads.iter().flat_map(|row| ["--rows", row]));
     let report = perf_report(&arguments[..]);
     // Three measurements per row: heddle's, the kernel's, and the idle CPU use of that row's topology.
-    assert_eq!(report.figures.len(), 3 * rows.len(), "{report}");
-    for (figures, row) in report.figures.chunks(3).zip(rows) {
+    assert_eq!(report.figures.len(), 3 * workloads.len(), "{report}");
+    for (figures, row) in report.figures.chunks(3).zip(workloads) {
         for figure in &figures[..2] {
             assert!(figure.key.workload.starts_with(row) && figure.disturbed.is_none(), "{report}");
             assert!(figure.values.len() == 6 && figure.spread().unwrap().low > 0.0, "{report}");
@@ -149,20 +150,20 @@ fn selected_application_benchmarks_are_compared_with_the_kernel_and_charted() {
         assert_eq!(figures[2].key.quantity, "idle CPU", "{report}");
     }
     let chart = perf(&format!("chart {}/report.json", directory.path().display()));
-    assert_eq!(chart.matches("<circle").count(), rows.len(), "{chart}");
+    assert_eq!(chart.matches("<circle").count(), workloads.len(), "{chart}");
 }
 
 #[test]
 fn perf_limits_reports_measurements_with_their_targets() {
     let _lock = TestLock::acquire();
     let report = perf_report(&["limits", "--quick", "--json"]);
-    let target = |workload: &str| {
+    let target_of = |workload: &str| {
         let figure = report.figures.iter().find(|figure| figure.key.workload == workload);
         figure.unwrap_or_else(|| panic!("no {workload}: {report}")).target
     };
-    assert_eq!(target("af_xdp, ingress 50 Mbit/s"), Some(37.5));
-    assert_eq!(target("DNS queries, limited to 20 kpps"), Some(25.0));
-    assert_eq!(target("DNS queries, unlimited"), None);
+    assert_eq!(target_of("af_xdp, ingress 50 Mbit/s"), Some(37.5));
+    assert_eq!(target_of("DNS queries, limited to 20 kpps"), Some(25.0));
+    assert_eq!(target_of("DNS queries, unlimited"), None);
     assert!(report.figures.iter().flat_map(|figure| &figure.values).all(|value| value.is_finite()));
 }
 

@@ -5,7 +5,7 @@ use tests::prelude::*;
 const CURL: &str = "curl --silent --fail-with-body --unix-socket /run/heddle/heddle.sock";
 const TABLE_URL: &str = "http://heddle/v1/networks/web/records/routes";
 
-fn put(host: &Machine, url: &str, value: &str) -> Output {
+fn http_put(host: &Machine, url: &str, value: &str) -> Output {
     host.try_run(&format!("{CURL} -X PUT --data '{{\"value\": \"{value}\"}}' {url}"))
 }
 
@@ -27,7 +27,7 @@ fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
     a.run("for name in web db; do heddle network create $name --driver overlay || exit; done");
     b.retry("heddle network inspect web && heddle network inspect db");
 
-    assert!(put(a, &format!("{TABLE_URL}/k"), "from a").status.success());
+    assert!(http_put(a, &format!("{TABLE_URL}/k"), "from a").status.success());
     a.spawn("watch", &format!("{CURL} --no-buffer {TABLE_URL}?watch=true"));
     a.retry("grep synced /var/log/watch");
     for (url, value) in [
@@ -35,7 +35,7 @@ fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
         (format!("{TABLE_URL}2/k"), "another table"),
         (format!("{}/k", TABLE_URL.replace("web", "db")), "another network"),
     ] {
-        assert!(put(b, &url, value).status.success());
+        assert!(http_put(b, &url, value).status.success());
     }
     let (record_a, record_b) = (["k", "host-a", "from a"], ["k", "host-b", "from b"]);
     bed.hosts.iter().for_each(|host| wait_for_records(host, &[record_a, record_b]));
@@ -44,7 +44,7 @@ fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
     wait_for_events(3);
 
     // A host's records are withdrawn when it dies, and restored when it restarts.
-    b.signal("heddle", "KILL");
+    b.kill_and_wait("heddle", "KILL");
     wait_for_events(4);
     b.start_heddle();
     wait_for_events(5);
@@ -61,11 +61,11 @@ fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
         (format!("{TABLE_URL}/k%20"), String::new(), "letters"),
         (format!("{}/k", TABLE_URL.replace("web", "none")), String::new(), "not in a network"),
     ] {
-        let output = put(a, &url, &value);
+        let output = http_put(a, &url, &value);
         assert!(String::from_utf8_lossy(&output.stdout).contains(reason), "{output:?}");
     }
-    assert!(put(a, &format!("{TABLE_URL}/k"), "old").status.success());
+    assert!(http_put(a, &format!("{TABLE_URL}/k"), "old").status.success());
     a.run("heddle network rm web && heddle network create web --driver overlay");
-    assert!(put(a, &format!("{TABLE_URL}2/k"), "new").status.success());
+    assert!(http_put(a, &format!("{TABLE_URL}2/k"), "new").status.success());
     wait_for_records(a, &[]);
 }

@@ -78,8 +78,8 @@ impl Podman {
     /// Creates a network, and returns its subnets.
     fn create_network(&self, name: &str, flags: &str) -> String {
         self.run(&format!("podman network create -d {} {flags} {name}", self.driver));
-        let format = "{{range .Subnets}}{{.Subnet}} {{end}}";
-        self.run(&format!("podman network inspect -f '{format}' {name}"))
+        let template = "{{range .Subnets}}{{.Subnet}} {{end}}";
+        self.run(&format!("podman network inspect -f '{template}' {name}"))
     }
 
     fn run_container(&self, name: &str, flags: &str) {
@@ -135,11 +135,11 @@ fn check_two_networks(driver: &'static str) {
     assert_is_in_both();
     podman.assert_unresolved("proxy", "db");
 
-    let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{.MacAddress}} {{end}}";
-    let addresses = || podman.run(&format!("podman inspect -f '{format}' app"));
-    let old_addresses = addresses();
+    let template = "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{.MacAddress}} {{end}}";
+    let read_addresses = || podman.run(&format!("podman inspect -f '{template}' app"));
+    let old_addresses = read_addresses();
     podman.run("podman network reload app");
-    assert_eq!(addresses(), old_addresses);
+    assert_eq!(read_addresses(), old_addresses);
     assert_is_in_both();
 
     for (network, lost, kept) in [("front", "proxy", "db"), ("back", "db", "proxy")] {

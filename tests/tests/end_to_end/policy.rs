@@ -30,10 +30,10 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     }
     for family in Family::BOTH {
         let [a, b] = ["a", "b"].map(|port| bed.address(port, family));
-        assert_eq!(tcp_greeting(bed.netns("a"), (b, 80)), (80, a));
+        assert_eq!(tcp_banner(bed.netns("a"), (b, 80)), (80, a));
         assert!(is_denied(&bed, "a", (b, 81)));
         assert!(is_denied(&bed, "b", (a, 81)), "no rule allows the connection");
-        assert_eq!(tcp_greeting(bed.netns("b"), (a, 80)), (80, b));
+        assert_eq!(tcp_banner(bed.netns("b"), (a, 80)), (80, b));
         connect(bed.netns("probe"), (b, 81)).expect("the ACL does not affect other ports");
     }
     assert!(rule_hits(&bed, "deny tcp to b port 81") >= 2);
@@ -62,11 +62,11 @@ fn mistyped_rules_are_refused_or_reported() {
     serve(bed.netns("b"), 81, 81);
     assert!(is_denied(&bed, "a", (bed.address("b", V4), 81)));
 
-    let create = ["network", "create", "more", "--subnet", "10.201.0.0/24", "--acl"];
-    let error = bed.error_of(&[&create[..], &["deny tcp to 10.0.9.066"]].concat());
+    let create_args = ["network", "create", "more", "--subnet", "10.201.0.0/24", "--acl"];
+    let error = bed.error_of(&[&create_args[..], &["deny tcp to 10.0.9.066"]].concat());
     assert_contains_all(&error, &["10.0.9.066", "not an address"]);
 
-    let output = bed.command(&[&create[..], &["deny tcp to dbb"]].concat()).output().unwrap();
+    let output = bed.command(&[&create_args[..], &["deny tcp to dbb"]].concat()).output().unwrap();
     let warning = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && warning.contains("nothing is named `dbb`"), "{warning}");
     assert!(bed.run("show rules").contains("nothing is named `dbb`"));
@@ -102,14 +102,15 @@ fn a_mirror_port_receives_truncated_copies_with_dscp_marks() {
     bed.assert_pings("a", "b");
     let [a, b] = ["a", "b"].map(|port| bed.link(port).unwrap().mac.0);
     // The probe also receives flooded frames, which are filtered out here.
-    let echoes = |frames: &[Frame], from: [u8; 6]| -> Vec<Vec<u8>> {
+    let ipv4_from = |frames: &[Frame], from: [u8; 6]| -> Vec<Vec<u8>> {
         let bytes = frames.iter().map(|(frame, _)| frame);
         bytes.filter(|frame| frame[6..14] == [&from[..], &[8, 0]].concat()).cloned().collect()
     };
-    let copies = probe
-        .receive_until(&[2], |frames| [a, b].iter().all(|port| echoes(frames, *port).len() >= 3));
+    let copies = probe.receive_until(&[2], |frames| {
+        [a, b].iter().all(|port| ipv4_from(frames, *port).len() >= 3)
+    });
     for (from, class) in [(a, 0), (b, 46 << 2)] {
-        let copies = echoes(&copies, from);
+        let copies = ipv4_from(&copies, from);
         assert_eq!(copies.len(), 3, "{copies:?}");
         for frame in copies {
             assert_eq!((frame.len(), frame[23]), (60, 1), "a truncated ICMP packet: {frame:?}");

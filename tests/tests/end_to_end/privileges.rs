@@ -18,42 +18,43 @@ const NOBODY: u32 = 65_534;
 const UNNAMED_USER: u32 = 4_000_067;
 
 /// The name and the `/proc` status text of each thread.
-fn threads(pid: u32) -> Vec<(String, String)> {
+fn thread_statuses(pid: u32) -> Vec<(String, String)> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap();
-    let status = |path: PathBuf| {
+    let read_status = |path: PathBuf| {
         let text = fs::read_to_string(path.join("status")).ok()?;
-        Some((field(&text, "Name").to_owned(), text))
+        Some((status_field(&text, "Name").to_owned(), text))
     };
-    threads.filter_map(|thread| status(thread.ok()?.path())).collect()
+    threads.filter_map(|thread| read_status(thread.ok()?.path())).collect()
 }
 
-fn field<'t>(status: &'t str, key: &str) -> &'t str {
+fn status_field<'t>(status: &'t str, key: &str) -> &'t str {
     status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':')).expect(key).trim()
 }
 
 fn capabilities(status: &str, key: &str) -> u64 {
-    u64::from_str_radix(field(status, key), 16).unwrap()
+    u64::from_str_radix(status_field(status, key), 16).unwrap()
 }
 
 #[test]
 fn threads_have_minimal_capabilities_and_seccomp_filters() {
     let mut bed = Testbed::start(Plan::pair(""));
     assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    let threads = threads(bed.switch().pid());
+    let threads = thread_statuses(bed.switch().pid());
     let mut confined_threads = Vec::new();
     for (name, status) in &threads {
-        assert_eq!(field(status, "NoNewPrivs"), "1", "{name}");
+        assert_eq!(status_field(status, "NoNewPrivs"), "1", "{name}");
         assert_eq!(capabilities(status, "CapBnd") & UNUSED_CAPS, 0, "{name}");
-        let sets = ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
+        let cap_sets =
+            ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
         if name == "firewall" {
             // The firewall thread has no seccomp filter, because the iptables processes that it spawns would inherit one.
-            assert_eq!(sets.map(|set| set & !FIREWALL_CAPS), [0; 4], "{name}: {sets:x?}");
+            assert_eq!(cap_sets.map(|set| set & !FIREWALL_CAPS), [0; 4], "{name}: {cap_sets:x?}");
             continue;
         }
         let is_control = ["heddle", "porter", "netns"].contains(&&**name);
-        assert_eq!(field(status, "Seccomp"), if is_control { "0" } else { "2" }, "{name}");
+        assert_eq!(status_field(status, "Seccomp"), if is_control { "0" } else { "2" }, "{name}");
         if !is_control {
-            assert_eq!(sets.map(|set| set & !CONFINED_CAPS), [0; 4], "{name}: {sets:x?}");
+            assert_eq!(cap_sets.map(|set| set & !CONFINED_CAPS), [0; 4], "{name}: {cap_sets:x?}");
             confined_threads.push(&**name);
         }
     }
@@ -65,12 +66,12 @@ fn threads_have_minimal_capabilities_and_seccomp_filters() {
 /// heddle's memory must not reach swap or a core dump, because it holds the keys of peers and of the cluster.
 #[test]
 fn memory_is_locked_and_excluded_from_core_dumps() {
-    let limit = getrlimit(Resource::Core);
-    setrlimit(Resource::Core, Rlimit { current: limit.maximum, ..limit }).unwrap();
+    let rlimit = getrlimit(Resource::Core);
+    setrlimit(Resource::Core, Rlimit { current: rlimit.maximum, ..rlimit }).unwrap();
     let mut bed = Testbed::start(Plan::pair(""));
     let pid = bed.switch().pid();
-    let (_, status) = threads(pid).into_iter().next().unwrap();
-    assert_ne!(field(&status, "VmLck"), "0 kB", "no memory is locked");
+    let (_, status) = thread_statuses(pid).into_iter().next().unwrap();
+    assert_ne!(status_field(&status, "VmLck"), "0 kB", "no memory is locked");
     // As a control experiment, check that another program does dump core in this environment.
     let mut child = Command::new("sleep").arg("60").current_dir(bed.directory()).spawn();
     let child = child.as_mut().unwrap();
@@ -89,17 +90,18 @@ fn viewers_have_read_only_api_access() {
     let bed = Testbed::start(Plan::pair("").host("viewers = [\"nobody\"]"));
     let program = bed.directory().join("heddle");
     fs::copy(heddle(), &program).unwrap();
-    let call = |user, words: &str| result_of(bed.command_with(&program, words).uid(user).gid(user));
+    let run_as =
+        |user, words: &str| result_of(bed.command_with(&program, words).uid(user).gid(user));
     for topic in ["ports", "networks", "counters", "keys", "connections"] {
-        call(NOBODY, &format!("show {topic}")).unwrap();
+        run_as(NOBODY, &format!("show {topic}")).unwrap();
     }
-    let changes = ["network create x", "endpoint rm a", "reload", "stop"];
+    let write_commands = ["network create x", "endpoint rm a", "reload", "stop"];
     let sensitive_reads = ["trace --count 1", "capture all", "cluster token"];
-    for arguments in changes.into_iter().chain(sensitive_reads) {
-        let error = call(NOBODY, arguments).unwrap_err();
+    for arguments in write_commands.into_iter().chain(sensitive_reads) {
+        let error = run_as(NOBODY, arguments).unwrap_err();
         assert!(error.contains("requires root or the group heddle"), "{arguments}: {error}");
     }
-    let error = call(UNNAMED_USER, "show ports").unwrap_err();
+    let error = run_as(UNNAMED_USER, "show ports").unwrap_err();
     assert_contains_all(&error, &["Permission denied", "heddle-view"]);
     // Root must still be able to connect while a read-only user holds many API connections.
     let socket = bed.socket().to_owned();

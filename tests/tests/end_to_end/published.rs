@@ -23,10 +23,10 @@ const INTERVAL: Duration = Duration::from_micros(200);
 
 /// Plans two hosts with a backend each, an external client, and the services `frontend` and `host-mode`.
 fn plan() -> Plan {
-    let backends = [0, 1].map(|member| backend(member, V4));
+    let backends = [0, 1].map(|member| backend_json(member, V4));
     let host_mode = json!({ "target": TARGET_PORT, "published": HOST_MODE_PORT, "mode": "host" });
     let frontend = service("frontend", &tcp_and_udp(TARGET_PORT, PORT), &backends);
-    hosts_plan().with_tables(&(frontend + &service("host-mode", &[host_mode], &backends[1..])))
+    hosts_plan().with_toml(&(frontend + &service("host-mode", &[host_mode], &backends[1..])))
 }
 
 /// The hosts of [`plan`], without services.
@@ -40,14 +40,14 @@ fn service(name: &str, ports: &[Value], backends: &[Value]) -> String {
 }
 
 /// The JSON of a service backend: a container's address of the given IP version.
-fn backend(member: usize, family: Family) -> Value {
+fn backend_json(member: usize, family: Family) -> Value {
     json!({ "address": hosts_plan().addresses(member)[family as usize] })
 }
 
 /// The service `frontend`, with a TCP port and the first container as its backend.
 fn single_backend_service(target: u16, published: u16) -> String {
     let ports = [json!({ "target": target, "published": published })];
-    service("frontend", &ports, &[backend(0, V4)])
+    service("frontend", &ports, &[backend_json(0, V4)])
 }
 
 /// Starts the hosts, and a server in both containers. Also returns the external client.
@@ -76,14 +76,14 @@ fn check_every_host(underlay: &str) {
     for host in [0, 1] {
         let ingress = (bed.host_address(host), PORT);
         wait_for_server(&client, ingress);
-        let greetings: BTreeSet<_> = (0..20).map(|_| tcp_greeting(&client, ingress)).collect();
+        let greetings: BTreeSet<_> = (0..20).map(|_| tcp_banner(&client, ingress)).collect();
         assert_eq!(greetings, [(0, client_address), (1, client_address)].into(), "by host {host}");
-        assert_eq!(udp_greeting(&client, ingress).1, client_address);
+        assert_eq!(udp_banner(&client, ingress).1, client_address);
         bulk_echo(&client, ingress);
     }
     let error = connect(&client, (bed.host_address(0), HOST_MODE_PORT)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "the host's kernel sends the reset");
-    assert_eq!(tcp_greeting(&client, (bed.host_address(1), HOST_MODE_PORT)), (1, client_address));
+    assert_eq!(tcp_banner(&client, (bed.host_address(1), HOST_MODE_PORT)), (1, client_address));
     let bind = |port| bed.host(1).netns().run(|| TcpListener::bind(("::", port)));
     for port in [PORT, HOST_MODE_PORT] {
         assert_eq!(bind(port).unwrap().unwrap_err().kind(), ErrorKind::AddrInUse);
@@ -104,7 +104,7 @@ fn switching_the_underlay_to_af_xdp_and_back_for_direct_return_loses_no_packet()
 fn wait_for_both_backends(client: &Netns, server: (IpAddr, u16), source: IpAddr) {
     let mut backends = BTreeSet::new();
     eventually("both backends respond", || {
-        let (backend, client_ip) = read_greeting(&mut connect(client, server).ok()?);
+        let (backend, client_ip) = read_banner(&mut connect(client, server).ok()?);
         assert_eq!(client_ip, source);
         backends.insert(backend);
         (backends.len() == 2).then_some(())
@@ -147,7 +147,7 @@ fn published_ports_work_through_the_kernel_while_another_xdp_program_blocks_dire
     bed.reconfigure(0, |text| text + &single_backend_service(TARGET_PORT, PORT));
     assert_contains(&bed.on(0).show("ports").to_string(), "direct return unavailable: ");
     assert_eq!(bed.pings_lost([1, 0], V4, 56), 0);
-    let seen_source = || tcp_greeting(&client, (bed.host_address(0), PORT)).1;
+    let seen_source = || tcp_banner(&client, (bed.host_address(0), PORT)).1;
     assert_eq!(seen_source(), bed.host_address(OUTSIDE_HOST), "through the kernel");
     host.inside(|| other_program.detach());
     bed.on(0).wait_for_text("ports", "required for direct return");
@@ -158,9 +158,9 @@ fn published_ports_work_through_the_kernel_while_another_xdp_program_blocks_dire
 
 /// Two hosts and a client, with one service whose backend is on the second host, and one without backends.
 fn remote_backend_plan(family: Family) -> Plan {
-    let frontend = service("frontend", &tcp_and_udp(TARGET_PORT, PORT), &[backend(1, family)]);
-    let nobody = service("nobody", &tcp_and_udp(TARGET_PORT, HOST_MODE_PORT), &[]);
-    hosts_plan().with_tables(&frontend).with_tables(&nobody).with_family(family)
+    let frontend = service("frontend", &tcp_and_udp(TARGET_PORT, PORT), &[backend_json(1, family)]);
+    let empty_service = service("nobody", &tcp_and_udp(TARGET_PORT, HOST_MODE_PORT), &[]);
+    hosts_plan().with_toml(&frontend).with_toml(&empty_service).with_family(family)
 }
 
 /// The address of each hop that `traceroute` finds with these options.
@@ -168,8 +168,8 @@ fn traceroute_hops(client: &Netns, options: &[&str], ingress: IpAddr) -> Vec<Str
     let mut command = Command::new("traceroute");
     command.args(["-n", "-q", "1", "-w", "3", "-m", "7"]).args(options).arg(ingress.to_string());
     let output = client.stdout(&mut command);
-    let hop = |line: &str| line.split_whitespace().nth(1).map(str::to_owned);
-    output.lines().skip(1).filter_map(hop).collect()
+    let parse_hop = |line: &str| line.split_whitespace().nth(1).map(str::to_owned);
+    output.lines().skip(1).filter_map(parse_hop).collect()
 }
 
 /// The path to a backend on the other host crosses the client's router and the host's.
@@ -216,10 +216,10 @@ fn a_published_port_without_backends_refuses_connections() {
             assert_eq!(connect_errors, both_refused, "by {ingress}");
         }
         // Removes the backend on the second host only. The first host still lists it, and it serves connections until it has drained.
-        let table = |backends| service("frontend", &tcp_and_udp(TARGET_PORT, PORT), backends);
-        let backends = [backend(1, family)];
+        let toml_with = |backends| service("frontend", &tcp_and_udp(TARGET_PORT, PORT), backends);
+        let backends = [backend_json(1, family)];
         bed.reconfigure(1, |text| {
-            text.replace(&table(&backends), &(table(&[]) + "drain = \"1s\"\n"))
+            text.replace(&toml_with(&backends), &(toml_with(&[]) + "drain = \"1s\"\n"))
         });
         for ingress in [first, second] {
             wait_until("the backend's host refuses", || {
@@ -241,7 +241,7 @@ fn host_programs_reach_the_hosts_published_ports() {
         for ingress in [client_address, Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()] {
             wait_for_both_backends(host_netns, (ingress, PORT), GATEWAY);
             bulk_echo(host_netns, (ingress, PORT));
-            assert_eq!(udp_greeting(host_netns, (ingress, PORT)).1, GATEWAY);
+            assert_eq!(udp_banner(host_netns, (ingress, PORT)).1, GATEWAY);
         }
     }
     // Publishing a port that another program has bound fails, and the error names the process.
@@ -253,9 +253,9 @@ fn host_programs_reach_the_hosts_published_ports() {
 
 #[test]
 fn a_published_port_answers_over_both_ip_versions() {
-    let backends = [0, 1].map(|member| backend(member, V6));
+    let backends = [0, 1].map(|member| backend_json(member, V6));
     let ports = [json!({ "target": TARGET_PORT, "published": EXTRA_PORT })];
-    let plan = plan().with_tables(&service("both", &ports, &backends));
+    let plan = plan().with_toml(&service("both", &ports, &backends));
     let (mut bed, client) = start(plan.clone());
     let ipv6_of = |host: usize| ip(&format!("2001:db8:67::{}", host + 1));
     for host in 0..=OUTSIDE_HOST {
@@ -277,7 +277,7 @@ fn a_published_port_answers_over_both_ip_versions() {
             wait_for_both_backends(netns, ingress, source);
             bulk_echo(netns, ingress);
         }
-        tcp_greeting(&client, (bed.host_address(host), PORT));
+        tcp_banner(&client, (bed.host_address(host), PORT));
     }
 }
 
@@ -285,13 +285,13 @@ fn a_published_port_answers_over_both_ip_versions() {
 #[test]
 fn an_ipv6_client_reaches_a_remote_backend_over_an_ipv4_underlay() {
     let ports = [json!({ "target": TARGET_PORT, "published": EXTRA_PORT })];
-    let (bed, client) = start(plan().with_tables(&service("six", &ports, &[backend(1, V6)])));
+    let (bed, client) = start(plan().with_toml(&service("six", &ports, &[backend_json(1, V6)])));
     let [ingress, client_address] = ["2001:db8:67::1", "2001:db8:67::3"];
     for (host, address) in [(0, ingress), (OUTSIDE_HOST, client_address)] {
         bed.host(host).exec(&format!("ip address add {address}/64 dev underlay nodad"));
     }
     let mut stream = wait_for_server(&client, (ingress, EXTRA_PORT));
-    assert_eq!(read_greeting(&mut stream), (1, client_address.parse().unwrap()));
+    assert_eq!(read_banner(&mut stream), (1, client_address.parse().unwrap()));
     bulk_echo(&client, (ingress, EXTRA_PORT));
 }
 
@@ -315,22 +315,22 @@ fn backends_without_a_default_route_answer_clients_outside() {
 
 #[test]
 fn an_automatically_assigned_port_survives_a_restart() {
-    let backends = [0, 1].map(|member| backend(member, V4));
+    let backends = [0, 1].map(|member| backend_json(member, V4));
     let port = json!({ "target": TARGET_PORT, "published": "auto", "mode": "host" });
-    let (mut bed, client) = start(plan().with_tables(&service("chosen", &[port], &backends)));
+    let (mut bed, client) = start(plan().with_toml(&service("chosen", &[port], &backends)));
     let ingress = bed.host_address(0);
-    let address = |bed: &Testbed<Overlay>| {
+    let auto_address = |bed: &Testbed<Overlay>| {
         let is_auto_port = |row: &Value| row["service"] == "chosen" && row["published"] == "host";
         let row = bed.on(0).rows("services").into_iter().find(is_auto_port).unwrap();
         row["address"].as_str().unwrap().parse::<SocketAddr>().unwrap()
     };
-    let before = address(&bed);
+    let before = auto_address(&bed);
     assert!(before.ip() == ingress && (30_000..=32_767).contains(&before.port()), "{before}");
     let connect_to_port = || wait_for_server(&client, (ingress, before.port()));
-    assert_eq!(read_greeting(&mut connect_to_port()), (0, bed.host_address(OUTSIDE_HOST)));
+    assert_eq!(read_banner(&mut connect_to_port()), (0, bed.host_address(OUTSIDE_HOST)));
     bed.restart(0, Exit::Killed);
-    assert_eq!(address(&bed), before);
-    assert_eq!(read_greeting(&mut connect_to_port()).0, 0);
+    assert_eq!(auto_address(&bed), before);
+    assert_eq!(read_banner(&mut connect_to_port()).0, 0);
 }
 
 fn tunnel_rx_bytes(bed: &Testbed<Overlay>, host: usize) -> u64 {
@@ -345,7 +345,7 @@ fn direct_return_replies_bypass_the_ingress_host() {
     let (bed, client) = start(remote_backend_plan(V4).routed().with_underlay(DIRECT_RETURN));
     let [ingress, client_address] = [0, OUTSIDE_HOST].map(|host| bed.host_address(host));
     eventually("replies bypass the ingress host", || {
-        let greeting = read_greeting(&mut connect(&client, (ingress, PORT)).ok()?);
+        let greeting = read_banner(&mut connect(&client, (ingress, PORT)).ok()?);
         assert_eq!(greeting, (1, client_address));
         let old_bytes = tunnel_rx_bytes(&bed, 0);
         bulk_echo(&client, (ingress, PORT));
@@ -359,7 +359,7 @@ fn direct_return_replies_bypass_the_ingress_host() {
 #[test]
 fn a_masquerading_service_handles_thousands_of_connections() {
     let service = single_backend_service(HTTP_PORT, HTTP_PORT) + "masquerade = true\n";
-    let (bed, client) = start(hosts_plan().with_network(INTERNAL_LINE).with_tables(&service));
+    let (bed, client) = start(hosts_plan().with_network(INTERNAL_LINE).with_toml(&service));
     exhaust_source_ports(&client, bed.container(0).netns(), [GATEWAY, bed.host_address(0)]);
 }
 

@@ -7,7 +7,7 @@ fn reloads_lose_no_packet_on_unchanged_ports() {
     let mut bed = Testbed::start(background_plan());
     let flows = Family::BOTH
         .map(|family| Paced::start(&bed.pair("a", "b", family), Duration::from_millis(1)));
-    let load = tcp_load(&bed, "c", "d");
+    let background_tcp = tcp_load(&bed, "c", "d");
     for round in 0..short_or_full(9, 25) {
         bed.reload(background_plan().network("more", "").port("x", "").port("y", ""));
         if round % 8 == 0 {
@@ -15,7 +15,7 @@ fn reloads_lose_no_packet_on_unchanged_ports() {
         }
         bed.reload(background_plan());
     }
-    let tcp_bytes = load.stop().iter().sum::<u64>();
+    let tcp_bytes = background_tcp.stop().iter().sum::<u64>();
     for (flow, family) in flows.into_iter().zip(Family::BOTH) {
         let arrivals = flow.stop_after(1000);
         let (sent, megabytes) = (arrivals.sent, tcp_bytes >> 20);

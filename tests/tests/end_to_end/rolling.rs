@@ -25,8 +25,8 @@ impl Backend {
     fn start(bed: &Testbed, number: usize) -> Self {
         let name = format!("backend-{number}");
         let addresses = Plan::addresses_of(1, u8::try_from(100 + number).unwrap());
-        let keys = json!({ "kind": "veth", "address": addresses });
-        let container = bed.add_endpoint("web", &name, keys);
+        let spec = json!({ "kind": "veth", "address": addresses });
+        let container = bed.add_endpoint("web", &name, spec);
         let server = Server::start(container.netns(), PORTS[0], &name).unwrap();
         echo::serve(container.netns(), PORTS[1], number);
         addresses.iter().for_each(|ip| _ = wait_for_server(bed.netns("client"), (ip, PORTS[0])));
@@ -53,13 +53,13 @@ fn start_flow(client: &Netns, service: SocketAddr, backend: usize) -> Repeater<O
 }
 
 fn replying_backend(socket: &UdpSocket) -> Option<usize> {
-    request_greeting(socket).ok().map(|(backend, _)| backend)
+    request_banner(socket).ok().map(|(backend, _)| backend)
 }
 
 /// Stops a flow once it has sent 20 more datagrams and at least 68 in total. Returns the backend that replied to each.
 fn stop_flow(flow: Repeater<Option<usize>>) -> Vec<Option<usize>> {
-    let minimum = (flow.count(|_| true) + 20).max(67);
-    wait_until("the flow continues", || flow.count(|_| true) > minimum);
+    let min_sent = (flow.count(|_| true) + 20).max(67);
+    wait_until("the flow continues", || flow.count(|_| true) > min_sent);
     flow.stop()
 }
 
@@ -72,14 +72,14 @@ fn a_rolling_update_loses_no_connection() {
     let backend_flags = backends.iter().map(|backend| format!(" --backend {}", backend.name));
     let backend_flags: String = backend_flags.collect();
     let [tcp, udp] = PORTS;
-    let words = format!("create front --network web --port {tcp} --port {udp}/udp{backend_flags}");
+    let args = format!("create front --network web --port {tcp} --port {udp}/udp{backend_flags}");
     let vips: Vec<IpAddr> =
-        serde_json::from_value(run_service(&bed, &words)["vip"].clone()).unwrap();
+        serde_json::from_value(run_service(&bed, &args)["vip"].clone()).unwrap();
     assert_eq!(vips.len(), 2);
 
-    let last = BACKEND_COUNT - 1;
+    let last_index = BACKEND_COUNT - 1;
     let flows: Vec<_> =
-        vips.iter().map(|vip| start_flow(client, SocketAddr::new(*vip, udp), last)).collect();
+        vips.iter().map(|vip| start_flow(client, SocketAddr::new(*vip, udp), last_index)).collect();
     let start_clients =
         |(source, vip)| Clients::paced(client, source, (vip, tcp).into(), CLIENT_LOAD).unwrap();
     let sources = Family::BOTH.map(|family| bed.address("client", family));
@@ -89,10 +89,10 @@ fn a_rolling_update_loses_no_connection() {
         let old_backend = backends.remove(0);
         run_service(&bed, "update front --drain 1h");
         run_service(&bed, &format!("drain front {}", old_backend.name));
-        if number == last {
+        if number == last_index {
             // A UDP flow stays with its backend while that drains.
             for replies in flows.take().into_iter().flatten().map(stop_flow) {
-                let unexpected = replies.iter().filter(|reply| **reply != Some(last)).count();
+                let unexpected = replies.iter().filter(|reply| **reply != Some(last_index)).count();
                 assert!(replies.len() > 67 && unexpected == 0, "{unexpected} of {}", replies.len());
             }
         }
@@ -107,7 +107,7 @@ fn a_rolling_update_loses_no_connection() {
         run_service(&bed, &format!("update front --backend-add {}", new_backend.name));
         backends.push(new_backend);
         for clients in &client_groups {
-            let is_serving = || clients.outcome().served.contains_key(&backends[last].name);
+            let is_serving = || clients.outcome().served.contains_key(&backends[last_index].name);
             wait_until("the new backend serves connections", is_serving);
         }
     }

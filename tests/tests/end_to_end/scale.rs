@@ -48,14 +48,14 @@ fn changes_with_thousands_of_remotes_lose_no_packet() {
 }
 
 fn time_changes(api: &Client, peers: usize, count: usize) {
-    let peer = |number: usize| format!("host-{}", number % peers);
+    let peer_name = |number: usize| format!("host-{}", number % peers);
     let remote_body = |n: usize| {
-        json!({ "name": format!("r{n}"), "network": "web", "peer": peer(n),
-                "address": address(&[10, 254], n) })
+        json!({ "name": format!("r{n}"), "network": "web", "peer": peer_name(n),
+                "address": nth_address(&[10, 254], n) })
     };
     let peer_body =
-        |n: usize| json!({ "name": format!("new-{n}"), "address": address(&[172, 30], n) });
-    let endpoint =
+        |n: usize| json!({ "name": format!("new-{n}"), "address": nth_address(&[172, 30], n) });
+    let endpoint_body =
         |n: usize| json!({ "name": format!("e{n}"), "network": "web", "kind": "memory" });
     let create = |objects: &str, body: Value| drop(api.create(objects, &body).unwrap());
     let update =
@@ -64,12 +64,12 @@ fn time_changes(api: &Client, peers: usize, count: usize) {
     let move_remote = |n, peer: String| update("remotes", format!("r{n}"), json!({ "peer": peer }));
     time_change("peer added", count, |n| create("peers", peer_body(n)));
     time_change("peer address changed", count, |n| {
-        update("peers", format!("new-{n}"), json!({ "address": address(&[172, 29], n) }));
+        update("peers", format!("new-{n}"), json!({ "address": nth_address(&[172, 29], n) }));
     });
     time_change("remote added", count, |n| create("remotes", remote_body(n)));
-    time_change("remote moved", count, |n| move_remote(n, peer(n + 1)));
+    time_change("remote moved", count, |n| move_remote(n, peer_name(n + 1)));
     time_change("remote moved to a new peer", count, |n| move_remote(n, format!("new-{n}")));
-    time_change("endpoint added", count, |n| create("endpoints", endpoint(n)));
+    time_change("endpoint added", count, |n| create("endpoints", endpoint_body(n)));
     time_change("endpoint removed", count, |n| remove("endpoints", format!("e{n}")));
     time_change("remote removed", count, |n| remove("remotes", format!("r{n}")));
     time_change("peer removed", count, |n| remove("peers", format!("new-{n}")));
@@ -87,7 +87,7 @@ fn time_change(what: &str, count: usize, change: impl Fn(usize)) {
 }
 
 /// Returns the `number`th IPv4 address of the range that starts at `a.b.0.0`.
-fn address([a, b]: &[u8; 2], number: usize) -> String {
+fn nth_address([a, b]: &[u8; 2], number: usize) -> String {
     let number = number + 2;
     let (first, second) = (number / 250 % 250, 2 + number % 250);
     format!("{a}.{}.{first}.{second}", usize::from(*b) + number / 62_500)
@@ -115,11 +115,11 @@ fn configuration(containers: [&Container; 2], peers: usize, remotes: usize) -> S
         );
     }
     for number in 0..peers {
-        let address = address(&[172, 16], number);
+        let address = nth_address(&[172, 16], number);
         text += &format!("[[peer]]\nname = \"host-{number}\"\naddress = \"{address}\"\n");
     }
     for number in 0..remotes {
-        let (peer, address) = (number % peers, address(&[10, 1], number));
+        let (peer, address) = (number % peers, nth_address(&[10, 1], number));
         text += &format!(
             "[[remote]]\nnetwork = \"web\"\npeer = \"host-{peer}\"\naddress = \"{address}\"\n"
         );

@@ -8,7 +8,7 @@ const ENCRYPTED: &str = "encrypted = true\n";
 /// Two hosts with an encrypted network, whose negotiated keys rotate every `time`.
 fn start_rotating(family: Family, io: &str, time: &str) -> Testbed<Overlay> {
     let rotation = format!("\n[encryption]\nrotate = {{ time = \"{time}\" }}\n");
-    let bed = Testbed::start(overlay_pair(family, io).encrypted().with_tables(&rotation));
+    let bed = Testbed::start(overlay_pair(family, io).encrypted().with_toml(&rotation));
     bed.wait_for_encryption();
     bed
 }
@@ -70,15 +70,16 @@ fn adding_the_first_encrypted_network_loses_no_packet() {
     let fingerprints = [0, 1].map(|host| bed.on(host).show("keys")["fingerprint"].clone());
     let flows = bed.paced_both_ways(Duration::from_micros(100));
     for host in [0, 1] {
-        let tables = format!(
+        let toml = format!(
             "\n[[network]]\nname = \"secret\"\ndriver = \"overlay\"\nvni = 70000\n\
              subnets = [\"10.67.0.0/24\"]\n{ENCRYPTED}\n[[peer]]\nfingerprint = {}\n",
             fingerprints[1 - host]
         );
-        let is_open = |bed: &Testbed<Overlay>| bed.host(host).proc_net("udp").contains(PORT_IN_HEX);
-        assert!(!is_open(&bed));
-        bed.reconfigure(host, |text| text.replace("\n[[peer]]\n", &tables));
-        wait_until("UDP port 4500 is bound", || is_open(&bed));
+        let is_listening =
+            |bed: &Testbed<Overlay>| bed.host(host).proc_net("udp").contains(PORT_IN_HEX);
+        assert!(!is_listening(&bed));
+        bed.reconfigure(host, |text| text.replace("\n[[peer]]\n", &toml));
+        wait_until("UDP port 4500 is bound", || is_listening(&bed));
     }
     // Checks that heddle reads the new sockets, by sending a packet with an unknown SPI and waiting for the drop counter.
     let (socket, address) = (bed.host(1).bind_udp("0.0.0.0:0"), bed.host_address(0));
@@ -107,8 +108,8 @@ fn peers_behind_nat_are_identified_by_their_keys() {
     bed.check_tcp(V4);
     let is_translated =
         |frame: &Vec<u8>| frame.get(26..30) == Some(&NAT_ADDRESS) && frame[36..38] == [0x11, 0x94];
-    let count = listener.frames().unwrap().into_iter().filter(is_translated).count();
-    assert!(count > 5, "{count}");
+    let nat_frames = listener.frames().unwrap().into_iter().filter(is_translated).count();
+    assert!(nat_frames > 5, "{nat_frames}");
 }
 
 /// No rotation is due for hours, so the restart itself has to cause the key exchange. `heddle perf deadlines` bounds
@@ -176,14 +177,14 @@ fn check_decryption_needs_keys(bed: &Testbed<Overlay>) {
     let file = directory.path().join("wire.pcap");
     pcap::write(&file, &frames);
     assert_eq!(decrypted_echoes(bed, &file, directory.path()), 0);
-    let keys = directory.path().join("esp_sa");
-    let capture_args = ["capture", "all", "--count", "1", "--keys", keys.to_str().unwrap()];
+    let sa_file = directory.path().join("esp_sa");
+    let capture_args = ["capture", "all", "--count", "1", "--keys", sa_file.to_str().unwrap()];
     let mut capture = bed.on(0).command(&capture_args).stderr(Stdio::null()).spawn().unwrap();
     eventually("a frame is captured", || {
         bed.pings_lost([0, 1], V4, 56);
         capture.try_wait().unwrap()
     });
-    assert_eq!(fs::metadata(&keys).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(fs::metadata(&sa_file).unwrap().permissions().mode() & 0o777, 0o600);
     // Three echo requests and three replies for each IP version.
     assert_eq!(decrypted_echoes(bed, &file, directory.path()), 12);
     check_esp_traffic(bed, 0);
@@ -248,7 +249,7 @@ fn static_sas_use_udp_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
     let mut bed = start(V4, "udp");
     for host in [0, 1] {
         let to_tunnel_mode = |text: String| text.replace("[[sa]]\n", "[[sa]]\nmode = \"tunnel\"\n");
-        bed.configure(host, to_tunnel_mode);
+        bed.edit_config(host, to_tunnel_mode);
         bed.upgrade(host);
         assert_eq!(bed.on(host).row("networks", "name", "web").unwrap()["mtu"], 1_388);
     }

@@ -18,9 +18,9 @@ pub(super) fn run_service(bed: &Testbed, arguments: &str) -> Value {
 
 /// Creates the service with both backends, and returns its VIPs.
 fn create_service(bed: &Testbed, options: &str) -> Vec<IpAddr> {
-    let b = SocketAddr::new(bed.address("b", V4), BACKENDS[1].1);
+    let b_addr = SocketAddr::new(bed.address("b", V4), BACKENDS[1].1);
     let arguments =
-        format!("create frontend --network web --port 80 --backend a --backend {b}{options}");
+        format!("create frontend --network web --port 80 --backend a --backend {b_addr}{options}");
     serde_json::from_value(run_service(bed, &arguments)["vip"].take()).unwrap()
 }
 
@@ -156,8 +156,8 @@ fn health_checks_detect_backend_failure_and_recovery() {
     let [a, _b] = BACKENDS.map(|backend| start_server(&bed, backend));
     // The backends send a single letter, which is not a valid HTTP response, and do not listen on UDP. Only the TCP check can pass.
     for (check, expected) in [("tcp", "answered"), ("http", "no answer"), ("udp", "refused")] {
-        let health = format!(" --health {check},interval=100ms,timeout=100ms,rise=2,fall=2");
-        create_service(&bed, &health);
+        let health_flag = format!(" --health {check},interval=100ms,timeout=100ms,rise=2,fall=2");
+        create_service(&bed, &health_flag);
         wait_until(check, || {
             (0..2).all(|backend| backend_status(&bed, backend)["health"]["last"] == expected)
         });

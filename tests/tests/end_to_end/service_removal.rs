@@ -19,15 +19,15 @@ fn the_api_responds_while_a_local_service_is_being_removed() {
 fn the_api_responds_while_a_reload_removes_a_service() {
     let mut bed = Testbed::start(overlay_hosts(&[2, 1]));
     let backends = [json!({ "address": bed.plan().addresses(1)[0] })];
-    let service = |ports: &[u16]| {
+    let toml_for = |ports: &[u16]| {
         let ports = Vec::from_iter(ports.iter().map(|port| json!({ "target": port })));
         service_toml("front", json!({ "vip": [VIP], "ports": ports, "backends": backends }))
     };
-    for remainder in [String::new(), service(&[81])] {
+    for remainder in [String::new(), toml_for(&[81])] {
         let create = |bed: &mut Testbed<Overlay>| {
-            bed.configure(0, |text| text + &service(&[80, 81]));
+            bed.edit_config(0, |text| text + &toml_for(&[80, 81]));
             bed.on(0).run("reload");
-            bed.configure(0, |text| text + &remainder);
+            bed.edit_config(0, |text| text + &remainder);
         };
         check_removal(&mut bed, create, "reload");
     }
@@ -46,8 +46,8 @@ fn check_removals_by_commands(bed: &mut Testbed<Overlay>, flags: &str) {
     let create = format!("service create front --vip {VIP} --port 80 --port 81 {flags}");
     check_removal(bed, |bed| _ = bed.on(0).run(&create), "service rm front");
     bed.on(0).run(&create);
-    let restore = "service update front --port 80 --port 81";
-    check_removal(bed, |bed| _ = bed.on(0).run(restore), "service update front --port 81");
+    let restore_cmd = "service update front --port 80 --port 81";
+    check_removal(bed, |bed| _ = bed.on(0).run(restore_cmd), "service update front --port 81");
 }
 
 /// Checks that connections are reset and the API responds during a removal. `create` defines a service with ports 80 and 81, backed by

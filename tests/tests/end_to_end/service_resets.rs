@@ -18,7 +18,7 @@ impl ServiceSetup {
     fn start(backend: usize, underlay: &str, settings: &str) -> Self {
         let plan = overlay_hosts(&[2, 1]).with_kernel_host(0).with_underlay(underlay);
         let service_toml = service(&plan.addresses(backend), settings);
-        let bed = Testbed::start(plan.with_tables(&service_toml));
+        let bed = Testbed::start(plan.with_toml(&service_toml));
         let listener = bed.container(backend).listen(("::", 80));
         Self { bed, backend, service_toml, listener }
     }
@@ -26,20 +26,21 @@ impl ServiceSetup {
     /// Opens a connection on each path: to the VIPs, from the backend itself, and to each host's published port.
     /// Returns both ends.
     fn connect(&self) -> Vec<(String, [TcpStream; 2])> {
-        let inside = [(0, VIPS[0]), (0, VIPS[1]), (self.backend, VIPS[0])];
-        let inside = inside.map(|(member, vip)| (self.bed.container(member), vip.to_owned(), 80));
+        let vip_paths = [(0, VIPS[0]), (0, VIPS[1]), (self.backend, VIPS[0])];
+        let vip_paths =
+            vip_paths.map(|(member, vip)| (self.bed.container(member), vip.to_owned(), 80));
         let outside = self.bed.host(OUTSIDE_HOST);
         let outside_paths =
             [0, 1].map(|host| (outside, self.bed.host_address(host).to_string(), PUBLISHED_PORT));
         let open = |(number, (client, address, port)): (usize, (&Container, String, u16))| {
             let path = format!("path {number} to {address}, backend {}", self.backend);
             let client = eventually(&path, || connect(client.netns(), (&address, port)).ok());
-            let mut ends = [client, self.listener.accept().unwrap().0];
-            ends.iter().for_each(|end| end.set_read_timeout(Some(TIMEOUT)).unwrap());
-            exchange(&mut ends);
-            (path, ends)
+            let mut streams = [client, self.listener.accept().unwrap().0];
+            streams.iter().for_each(|end| end.set_read_timeout(Some(TIMEOUT)).unwrap());
+            exchange(&mut streams);
+            (path, streams)
         };
-        inside.into_iter().chain(outside_paths).enumerate().map(open).collect()
+        vip_paths.into_iter().chain(outside_paths).enumerate().map(open).collect()
     }
 
     fn replace_service(&mut self, text: &str) {
@@ -50,8 +51,8 @@ impl ServiceSetup {
 fn service(backends: &[IpAddr], settings: &str) -> String {
     let backends = Vec::from_iter(backends.iter().map(|address| json!({ "address": address })));
     let ports = [json!({ "target": 80, "published": PUBLISHED_PORT })];
-    let keys = json!({ "vip": VIPS, "ports": ports, "backends": backends });
-    service_toml("front", keys) + settings + "\n"
+    let spec = json!({ "vip": VIPS, "ports": ports, "backends": backends });
+    service_toml("front", spec) + settings + "\n"
 }
 
 fn exchange(ends: &mut [TcpStream; 2]) {
@@ -79,8 +80,9 @@ fn a_removed_backend_drains_and_then_both_ends_are_reset() {
         let mut connections = setup.connect();
         setup.replace_service(&service(&[], "drain = \"1h\""));
         for host in [0, 1] {
-            let state = || setup.bed.on(host).rows("services")[0]["backends"][0]["state"].take();
-            wait_until("the backend is draining", || state() == "draining");
+            let backend_state =
+                || setup.bed.on(host).rows("services")[0]["backends"][0]["state"].take();
+            wait_until("the backend is draining", || backend_state() == "draining");
         }
         connections.iter_mut().for_each(|(_, ends)| exchange(ends));
         let error = connect(setup.bed.container(0), (VIPS[0], 80)).unwrap_err();

@@ -14,8 +14,8 @@ fn plan() -> Plan {
 /// The TOML of the service. Each backend is given as (container index, weight).
 fn service(backends: &[(usize, u16)]) -> String {
     let backends = Vec::from_iter(backends.iter().flat_map(|&(member, weight)| {
-        let sockets = plan().addresses(member).map(|address| SocketAddr::new(address, PORTS[1]));
-        sockets.map(|socket| json!({ "address": socket, "weight": weight }))
+        let addrs = plan().addresses(member).map(|address| SocketAddr::new(address, PORTS[1]));
+        addrs.map(|socket| json!({ "address": socket, "weight": weight }))
     }));
     let ports = json!([{ "target": 80 }, { "target": 80, "protocol": "udp" }]);
     service_toml("frontend", json!({ "vip": VIPS, "ports": ports, "backends": backends }))
@@ -23,20 +23,20 @@ fn service(backends: &[(usize, u16)]) -> String {
 
 #[test]
 fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
-    let table = service(&[(1, 1), (2, 1)]);
-    let mut bed = Testbed::start(plan().with_tables(&table));
+    let old_toml = service(&[(1, 1), (2, 1)]);
+    let mut bed = Testbed::start(plan().with_toml(&old_toml));
     let client = bed.container(0).reopen();
     serve(bed.container(1), PORTS[1], 1);
     serve(bed.container(2), PORTS[1], 2);
     for (vip, client_ip) in VIPS.into_iter().zip(plan().addresses(0)) {
         let mut served = BTreeMap::new();
         for _ in 0..40 {
-            let (member, source) = tcp_greeting(&client, (vip, PORTS[0]));
+            let (member, source) = tcp_banner(&client, (vip, PORTS[0]));
             assert_eq!(source, client_ip, "the backend sees the client's address");
             *served.entry(member).or_insert(0) += 1;
         }
         assert!(served.len() == 2 && served.values().all(|&times| times > 5), "{served:?}");
-        assert_eq!(udp_greeting(&client, (ip(vip), PORTS[0])).1, client_ip);
+        assert_eq!(udp_banner(&client, (ip(vip), PORTS[0])).1, client_ip);
         // A port that the service lacks is refused at once, and the VIP replies to ping.
         assert_eq!(connect(&client, (vip, 81)).unwrap_err().kind(), ErrorKind::ConnectionRefused);
         client.assert_pings(vip.parse().unwrap(), 56);
@@ -46,19 +46,19 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
 
     // With weight 0, the first backend gets no new connections and keeps its open ones.
     let mut streams = [(VIP, PORTS[0]); 10].map(|server| connect(&client, server).unwrap());
-    let backend_ids: Vec<_> = streams.iter_mut().map(|stream| read_greeting(stream).0).collect();
+    let backend_ids: Vec<_> = streams.iter_mut().map(|stream| read_banner(stream).0).collect();
     assert!(backend_ids.contains(&1), "{backend_ids:?}");
-    bed.reconfigure_all(|config| config.replace(&table, &service(&[(1, 0), (2, 1)])));
+    bed.reconfigure_all(|config| config.replace(&old_toml, &service(&[(1, 0), (2, 1)])));
     wait_until("new connections go to the second backend", || {
-        (0..10).all(|_| tcp_greeting(&client, (VIPS[0], PORTS[0])).0 != 1)
+        (0..10).all(|_| tcp_banner(&client, (VIPS[0], PORTS[0])).0 != 1)
     });
     streams.iter_mut().for_each(echo::round_trip);
     let rows = bed.on(0).rows("connections");
     assert!(rows.iter().filter(|row| row["state"] == "open").count() >= 10, "{rows:?}");
 
     // The connections of a removed backend are reset once it has drained.
-    let new_table = service(&[(2, 1)]) + "drain = \"1s\"\n";
-    bed.reconfigure(0, |config| config.replace(&table, &new_table));
+    let new_toml = service(&[(2, 1)]) + "drain = \"1s\"\n";
+    bed.reconfigure(0, |config| config.replace(&old_toml, &new_toml));
     for (stream, member) in streams.iter_mut().zip(backend_ids) {
         let is_reset = eventually("the connection is reset or still served", || {
             let sent = stream.write_all(b"still there?");
@@ -71,7 +71,7 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
 
 #[test]
 fn a_vip_works_on_an_encrypted_network() {
-    let bed = Testbed::start(plan().encrypted().with_tables(&service(&[(1, 0), (2, 1)])));
+    let bed = Testbed::start(plan().encrypted().with_toml(&service(&[(1, 0), (2, 1)])));
     bed.wait_for_ping([0, 2]);
     serve(bed.container(2), PORTS[1], 2);
     VIPS.into_iter().for_each(|vip| bulk_echo(bed.container(0), (vip, PORTS[0])));

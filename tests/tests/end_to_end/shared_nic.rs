@@ -31,7 +31,7 @@ fn xdp_counts_redirected_and_passed_frames() {
     let outside = connect_lan(&bed);
     bed.launch_and_wait();
     check_host(&bed, &outside);
-    let count = |to| {
+    let ping_and_count = |to| {
         let old_counts = xdp_counters(&bed);
         assert_eq!(outside.ping(to, PING_COUNT, 56).lost(), 0, "{to}");
         let new_counts = xdp_counters(&bed);
@@ -40,11 +40,11 @@ fn xdp_counts_redirected_and_passed_frames() {
     let container_ip = bed.address("a", V4);
     wait_until("a first reply", || outside.ping(container_ip, PING_COUNT, 56).lost() == 0);
     // ARP adds a few frames to the counts.
-    let trips = u64::from(PING_COUNT);
-    let [taken, passed] = count(address(V4, HOST_LAST_OCTET));
-    assert!(passed >= trips && taken < trips / 2, "the host's: {taken} taken, {passed} passed");
-    let [taken, passed] = count(container_ip);
-    assert!(taken >= trips && passed < trips / 2, "heddle's: {taken} taken, {passed} passed");
+    let pings = u64::from(PING_COUNT);
+    let [taken, passed] = ping_and_count(address(V4, HOST_LAST_OCTET));
+    assert!(passed >= pings && taken < pings / 2, "the host's: {taken} taken, {passed} passed");
+    let [taken, passed] = ping_and_count(container_ip);
+    assert!(taken >= pings && passed < pings / 2, "heddle's: {taken} taken, {passed} passed");
     let [taken, passed] = ["taken", "passed"].map(|name| format!("port.{NIC}.xdp.{name} "));
     let description = "  Frames that the XDP program passed to the kernel";
     assert_contains_all(&bed.run("show counters"), &[&taken, &passed, description]);
@@ -55,8 +55,8 @@ fn xdp_counts_redirected_and_passed_frames() {
 
 fn xdp_counters(bed: &Testbed) -> [u64; 2] {
     let counters = bed.show("counters");
-    let program = &counters["ports"][NIC]["xdp"];
-    ["taken", "passed"].map(|name| program[name].as_u64().unwrap_or_else(|| panic!("{counters:#}")))
+    let xdp = &counters["ports"][NIC]["xdp"];
+    ["taken", "passed"].map(|name| xdp[name].as_u64().unwrap_or_else(|| panic!("{counters:#}")))
 }
 
 fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
@@ -96,7 +96,7 @@ fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
 
     bed.stop(Exit::Stopped);
     check_host(&bed, &outside);
-    session.check();
+    session.stop_and_check();
 }
 
 /// Connects the host to the outside namespace, and gives both ends addresses in the network's subnets.

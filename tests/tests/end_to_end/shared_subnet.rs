@@ -48,12 +48,12 @@ fn plan(io: &str, number: u8) -> Plan {
     let (range, ipv6) = (64 + 32 * number, number + 1);
     let gateway_key = format!("gateway = \"10.200.1.{GATEWAY_LAST_OCTET}\"\n");
     let gateway = if number == 2 { gateway_key.as_str() } else { "" };
-    let keys = format!(
+    let settings = format!(
         "parent = \"{NIC}\"\nio = \"{io}\"\nmtu = {MTU}\n{gateway}\
          ip_range = [\"10.200.1.{range}/27\", \"fd00:200:1::{ipv6}:0/112\"]\n\
          reserved = {{ router = \"10.200.1.1\", router6 = \"fd00:200:1::1\" }}"
     );
-    let plan = Plan::new().network("lan", &keys).port("tap", "").with_ipam_address();
+    let plan = Plan::new().network("lan", &settings).port("tap", "").with_ipam_address();
     plan.port("veth", "").of(Kind::VethXdp).with_ipam_address()
 }
 
@@ -102,19 +102,19 @@ fn endpoints(beds: &[Testbed]) -> Vec<Endpoint> {
 /// other hosts and the router.
 fn check_reachability(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
     for (version, family) in Family::BOTH.into_iter().enumerate() {
-        let outside = [Plan::address_of(1, 1, family), ROUTED_IPS[version].parse().unwrap()];
+        let router_ips = [Plan::address_of(1, 1, family), ROUTED_IPS[version].parse().unwrap()];
         for from in endpoints {
             let endpoint_ips = endpoints.iter().map(|endpoint| endpoint.addresses[version]);
             let hosts = (0..3).filter(|number| usize::from(*number) != from.bed_index);
             let hosts = hosts.map(|number| host_ip(number, family));
-            for to in endpoint_ips.chain(hosts).chain(outside) {
+            for to in endpoint_ips.chain(hosts).chain(router_ips) {
                 wait_for_reply(beds[from.bed_index].container(from.port), to);
             }
         }
         for (number, bed) in (0..).zip(beds) {
-            let hosts =
+            let host_ips =
                 (0..3).filter(|other| *other != number).map(|number| host_ip(number, family));
-            for to in hosts.chain([outside[0]]) {
+            for to in host_ips.chain([router_ips[0]]) {
                 wait_for_reply(bed.host(), to);
             }
             wait_for_reply(router, host_ip(number, family));
@@ -149,20 +149,20 @@ type ArpReply = ([u8; 4], [u8; 6]);
 /// only where that is configured.
 fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[Endpoint]) {
     let [router, arp_client] = lan_hosts;
-    let mac = |container: &Container, device| container.link(device).unwrap().mac.0;
-    let mut expected = BTreeSet::from([([10, 200, 1, 1], mac(router, DEVICE))]);
+    let mac_of = |container: &Container, device| container.link(device).unwrap().mac.0;
+    let mut expected = BTreeSet::from([([10, 200, 1, 1], mac_of(router, DEVICE))]);
     for endpoint in endpoints {
         let container = beds[endpoint.bed_index].container(endpoint.port);
-        expected.insert((ipv4_octets(endpoint.addresses[0]), mac(container, DEVICE)));
+        expected.insert((ipv4_octets(endpoint.addresses[0]), mac_of(container, DEVICE)));
     }
     for (number, bed) in (0..).zip(beds) {
-        expected.insert((ipv4_octets(host_ip(number, V4)), mac(bed.host(), NIC)));
+        expected.insert((ipv4_octets(host_ip(number, V4)), mac_of(bed.host(), NIC)));
     }
     let gateway_mac = [2, 0x42, 10, 200, 1, GATEWAY_LAST_OCTET];
     expected.insert(([10, 200, 1, GATEWAY_LAST_OCTET], gateway_mac));
     let mut raw = Raw::open(arp_client.netns(), DEVICE);
-    let own_mac = mac(arp_client, DEVICE);
-    let mut request = |unused: &[[u8; 4]]| {
+    let own_mac = mac_of(arp_client, DEVICE);
+    let mut send_arps = |unused: &[[u8; 4]]| {
         for &target in unused.iter().chain(expected.iter().map(|(address, _)| address)) {
             let sender = (own_mac, [10, 200, 1, 240]);
             raw.send(&arp_frame(ArpOperation::REQUEST, sender, target), Offload::PLAIN);
@@ -171,9 +171,9 @@ fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[
         arp_replies(&raw.receive_until(&[], is_complete), own_mac)
     };
     // The unused addresses are requested first, so the later replies show that they got none.
-    let mut replies = request(&[[10, 200, 1, 2], [10, 200, 1, UNUSED_LAST_OCTET]]);
+    let mut replies = send_arps(&[[10, 200, 1, 2], [10, 200, 1, UNUSED_LAST_OCTET]]);
     // A duplicate reply would have arrived by the end of this second round.
-    replies.extend(request(&[]));
+    replies.extend(send_arps(&[]));
     assert_eq!(replies.len(), 2 * expected.len(), "{replies:02x?}");
     assert_eq!(replies.into_iter().collect::<BTreeSet<_>>(), expected);
 }
@@ -181,8 +181,9 @@ fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[
 fn arp_replies(frames: &[Frame], mac: [u8; 6]) -> Vec<ArpReply> {
     let frames = frames.iter().map(|(frame, _)| frame).filter(|frame| frame.starts_with(&mac));
     let replies = frames.filter(|frame| frame[12..14] == [8, 6] && frame[20..22] == [0, 2]);
-    let sender = |arp: &Vec<u8>| (arp[28..32].try_into().unwrap(), arp[22..28].try_into().unwrap());
-    replies.map(sender).collect()
+    let parse_sender =
+        |arp: &Vec<u8>| (arp[28..32].try_into().unwrap(), arp[22..28].try_into().unwrap());
+    replies.map(parse_sender).collect()
 }
 
 fn ipv4_octets(address: IpAddr) -> [u8; 4] {

@@ -44,15 +44,15 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     bed.on(1).create("remotes", &remote).unwrap();
 
     let (started, mut rounds) = (Instant::now(), 0);
-    let mut memory: Vec<[u64; 2]> = Vec::new();
+    let mut mem_samples: Vec<[u64; 2]> = Vec::new();
     let mut spis_seen = BTreeMap::new();
-    let mut probes = ArpProbes::watch(&bed);
+    let mut probes = ArpProbes::listen(&bed);
     // The first two captures each allocate buffers, so they must run before the initial memory sample.
     (0..2).for_each(|_| capture_and_trace(&bed));
     while started.elapsed() < duration || rounds < 2 * RELOAD_ROUNDS {
         run_round(&mut bed, &guest, rounds);
         rounds += 1;
-        memory.push([0, 1].map(|host| Memory::of(bed.switch(host).pid()).anon_bytes));
+        mem_samples.push([0, 1].map(|host| Memory::of(bed.switch(host).pid()).anon_bytes));
         let spi = bed.on(0).show("sas")["sas"][0]["spi"].to_string();
         spis_seen.entry(spi).or_insert(rounds);
         probes.count();
@@ -62,18 +62,18 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     let arrivals = flows.map(Paced::stop);
     let sent: u64 = arrivals.iter().map(|flow| flow.sent).sum();
     let lost: usize = arrivals.iter().map(|flow| flow.lost().len()).sum();
-    let growth = [0, 1].map(|host| memory_growth(&memory, host));
+    let mem_growth = [0, 1].map(|host| memory_growth(&mem_samples, host));
     println!(
         "figure: {:?}, {rounds} rounds, keys {} times: {lost} of {sent} datagrams lost, {connections} connections to a service, \
-         memory grew by {growth:?} KiB to {:?}",
+         memory grew by {mem_growth:?} KiB to {:?}",
         started.elapsed(),
         spis_seen.len(),
-        memory.last().map(|sample| sample.map(|bytes| bytes >> 10)),
+        mem_samples.last().map(|sample| sample.map(|bytes| bytes >> 10)),
     );
     assert_eq!(lost, 0, "of {sent}");
     assert!(connections > rounds && rounds > 5, "{connections} connections, {rounds} rounds");
     assert!(spis_seen.len() > 2, "{spis_seen:?}");
-    assert!(growth.into_iter().all(|kib| kib < MAX_GROWTH_BYTES >> 10), "{memory:?}");
+    assert!(mem_growth.into_iter().all(|kib| kib < MAX_GROWTH_BYTES >> 10), "{mem_samples:?}");
     for (member, before) in old_counts.iter().enumerate() {
         // The containers' kernels keep sending packets of their own, so the comparison is retried.
         wait_until("heddle's counters agree with the kernel's", || {
@@ -97,10 +97,10 @@ fn plan(duration: Duration) -> Plan {
     let key_lifetime =
         (duration / 5).clamp(Duration::from_secs(2), Duration::from_secs(60)).as_secs();
     let backend = |member| json!({ "address": SocketAddr::new(plan.addresses(member)[0], PORT) });
-    let keys =
+    let spec =
         json!({ "vip": VIP, "ports": [{ "target": PORT }], "backends": ([1, 2].map(backend)) });
     let rotation = format!("\n[encryption]\nrotate = {{ time = \"{key_lifetime}s\" }}\n");
-    plan.with_tables(&rotation).with_tables(&service_toml("frontend", keys))
+    plan.with_toml(&rotation).with_toml(&service_toml("frontend", spec))
 }
 
 /// An ACL that differs for each number, and allows all traffic of the test.
@@ -146,12 +146,12 @@ fn capture_and_trace(bed: &Testbed<Overlay>) {
 /// A host's memory growth in KiB: the median of the last quarter of the samples minus that of the second quarter.
 fn memory_growth(memory: &[[u64; 2]], host: usize) -> u64 {
     let quarter = memory.len() / 4;
-    let median = |from: usize| {
+    let median_from = |from: usize| {
         let mut values = Vec::from_iter(memory[from..][..quarter].iter().map(|row| row[host]));
         values.sort_unstable();
         values[quarter / 2]
     };
-    median(memory.len() - quarter).saturating_sub(median(quarter)) >> 10
+    median_from(memory.len() - quarter).saturating_sub(median_from(quarter)) >> 10
 }
 
 /// The frames of a container's device, as counted by its kernel and by heddle.
@@ -191,7 +191,7 @@ struct ArpProbes {
 }
 
 impl ArpProbes {
-    fn watch(bed: &Testbed<Overlay>) -> Self {
+    fn listen(bed: &Testbed<Overlay>) -> Self {
         Self { neighbor: Raw::open(bed.container(1), DEVICE), count: 0 }
     }
 

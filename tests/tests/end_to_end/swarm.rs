@@ -20,8 +20,8 @@ fn start_swarm(mut plan: Plan) -> (Testbed<Overlay>, [Engine; 2]) {
     let mut bed = Testbed::start(plan.clone());
     let addresses = [0, 1].map(|host| plan.host_address(host).to_string());
     for (host, address) in addresses.iter().enumerate() {
-        let cluster = format!("\n[cluster]\nlisten = \"{address}:{CLUSTER_PORT}\"\n");
-        bed.reconfigure(host, |text| without_objects(&text) + &cluster);
+        let cluster_toml = format!("\n[cluster]\nlisten = \"{address}:{CLUSTER_PORT}\"\n");
+        bed.reconfigure(host, |text| without_objects(&text) + &cluster_toml);
     }
     bed.on(0).run("cluster init");
     let token = bed.on(0).run("cluster token");
@@ -29,8 +29,8 @@ fn start_swarm(mut plan: Plan) -> (Testbed<Overlay>, [Engine; 2]) {
     let engines = [0, 1].map(|host| Engine::start_for_swarm(&bed, host, DRIVER));
     engines[0].run(&["swarm", "init", "--advertise-addr", &addresses[0]]);
     let token = engines[0].run("swarm join-token --quiet worker");
-    let join = ["swarm", "join", "--advertise-addr", &addresses[1], "--token", &token];
-    engines[1].run(&[&join[..], &[&addresses[0]]].concat());
+    let join_args = ["swarm", "join", "--advertise-addr", &addresses[1], "--token", &token];
+    engines[1].run(&[&join_args[..], &[&addresses[0]]].concat());
     (bed, engines)
 }
 
@@ -72,8 +72,8 @@ fn resolve(engine: &Engine, container: &str, name: &str) -> BTreeSet<String> {
 fn tasks_on_two_hosts_find_and_reach_each_other() {
     let (bed, mut engines) = start_swarm(overlay_hosts(&[1, 1]));
     engines[0].run(&format!("network create -d {TAGGED_DRIVER} --opt encrypted --attachable web"));
-    let server = "busybox nc -ll -p 80 -e cat /bin/busybox";
-    engines[0].run(&format!("{CREATE_SERVICE} --endpoint-mode dnsrr {server}"));
+    let server_cmd = "busybox nc -ll -p 80 -e cat /bin/busybox";
+    engines[0].run(&format!("{CREATE_SERVICE} --endpoint-mode dnsrr {server_cmd}"));
     let tasks = wait_for_tasks(&engines);
     let addresses: BTreeSet<_> = tasks.iter().map(|(_, address)| address.clone()).collect();
     for (engine, (task, _)) in engines.iter().zip(&tasks) {
@@ -90,13 +90,13 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
     engines[1].run("rm --force other");
 
     // A restarted swarm leader allocates the network again, and must arrive at the same options.
-    let options = ["network", "inspect", "--format", "{{.Options}}", "web"];
-    let old_options = engines[0].run(&options);
+    let inspect_args = ["network", "inspect", "--format", "{{.Options}}", "web"];
+    let old_options = engines[0].run(&inspect_args);
     assert_contains(&old_options, "vni:");
     engines[0].stop();
-    engines[0].launch(&bed);
+    engines[0].launch_dockerd(&bed);
     check_downloads(&engines, &wait_for_tasks(&engines));
-    assert_eq!(engines[0].run(&options), old_options);
+    assert_eq!(engines[0].run(&inspect_args), old_options);
 
     engines[0].run("service rm app");
     within("the swarm allows removal of the network", CONVERGENCE_TIMEOUT, || {
@@ -125,20 +125,20 @@ fn a_labelled_swarm_service_is_reached_at_its_vip_and_published_port() {
     }
     let outside = bed.host(2).netns();
     for (host, (task, client)) in tasks.iter().enumerate() {
-        let vip = || resolve(&engines[host], task, "app").into_iter().next();
-        let vip = eventually("the service has an address", vip);
+        let resolve_vip = || resolve(&engines[host], task, "app").into_iter().next();
+        let vip = eventually("the service has an address", resolve_vip);
         let script = format!("nc -w 5 {vip} 80 </dev/null");
         let mut servers_by_path = [BTreeSet::new(), BTreeSet::new()];
         wait_within("both tasks serve", CONVERGENCE_TIMEOUT, || {
             let output =
                 engines[host].command(&["exec", task, "sh", "-c", &script]).output().unwrap();
             if !output.stdout.is_empty() {
-                let (server, source) = parse_greeting(&output.stdout);
+                let (server, source) = parse_banner(&output.stdout);
                 assert!(server == host || source.to_string() == *client, "{source}, not {client}");
                 servers_by_path[0].insert(server);
             }
             if let Ok(mut stream) = connect(outside, (plan.host_address(host), 8080)) {
-                let (server, source) = read_greeting(&mut stream);
+                let (server, source) = read_banner(&mut stream);
                 assert_eq!(source, plan.host_address(2), "the server sees the client's address");
                 servers_by_path[1].insert(server);
             }

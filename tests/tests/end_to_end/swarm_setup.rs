@@ -18,8 +18,8 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
         host.run("docker tag web nginx");
     }
     add_swarm_ingress_rules(worker);
-    let commands = run_section(&bed.hosts, TUTORIAL_HEADING)[0];
-    assert!(section(TUTORIAL_HEADING).contains(&format!("{commands} commands")), "{commands}");
+    let count = run_section(&bed.hosts, TUTORIAL_HEADING)[0];
+    assert!(section(TUTORIAL_HEADING).contains(&format!("{count} commands")), "{count}");
 
     let router = bed.router.netns();
     for host in HOSTS {
@@ -33,10 +33,10 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
     }
     assert!(worker.run("heddle show sas").contains("host-a"), "the network is encrypted");
     // Requests port 81 of the VIP, which the service does not publish; it must still be balanced across all tasks.
-    let requests =
+    let fetch_script =
         r#"timeout 30 docker exec $task sh -c "$(yes 'wget -qO- frontend:81' | head -n 40)""#;
     let expect_3_tasks = "cut -d ' ' -f 1 | sort -u | wc -l | grep -x 3";
-    worker.retry(&format!("task=$(docker ps -q | sed -n 1p); {requests} | {expect_3_tasks}"));
+    worker.retry(&format!("task=$(docker ps -q | sed -n 1p); {fetch_script} | {expect_3_tasks}"));
 
     // heddle's local network driver also works while its managed Docker plugin is installed.
     manager.run("docker network create -d heddle local");
@@ -44,8 +44,8 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
 
     // Docker removes a node's network with its last task, and then starts the replacement task twice. Engine 28 can mistake the end of the
     // first attempt for the end of the second. So this test never stops all tasks of a node before their replacements start.
-    let on_manager = "--network mynet --constraint node.role==manager";
-    manager.run(&format!("docker service create --detach --name other {on_manager} nginx"));
+    let placement = "--network mynet --constraint node.role==manager";
+    manager.run(&format!("docker service create --detach --name other {placement} nginx"));
     let parallel_update = "--update-parallelism 0 --update-order start-first";
     manager
         .run(&format!("docker service update --detach {HEALTH_FLAGS} {parallel_update} frontend"));
@@ -91,11 +91,11 @@ fn assert_updates_refuse_no_connection(manager: &Machine, router: &Netns) {
         })
     });
     // The worker loses its last task, and still publishes the port.
-    let update = "--force --update-parallelism 1 --update-order stop-first \
+    let update_flags = "--force --update-parallelism 1 --update-order stop-first \
                   --constraint-add node.role==manager";
-    for (change, count) in [("--replicas 8", 8), ("--replicas 2", 2), (update, 2)] {
+    for (change, count) in [("--replicas 8", 8), ("--replicas 2", 2), (update_flags, 2)] {
         manager.run(&format!("docker service update --detach {change} frontend"));
-        if change == update {
+        if change == update_flags {
             manager.retry("docker service inspect frontend | grep '\"updating\"'");
         }
         wait_for_tasks(manager, count);

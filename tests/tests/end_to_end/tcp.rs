@@ -21,8 +21,8 @@ fn check_transfers(mtu: u32, offloads: [bool; 2]) {
         bed.set_offloads(port, is_on);
         assert_eq!(bed.link(port).unwrap().mtu, mtu);
     }
-    tolerate_delays(&bed, "a", "b");
-    tolerate_delays(&bed, "b", "a");
+    tune_for_delays(&bed, "a", "b");
+    tune_for_delays(&bed, "b", "a");
     // After the first reply the devices are up, so no further packet may be lost.
     assert_eq!(bed.ping("a", "b", V6).lost(), 0);
     let old_counts = ["a", "b"].map(|port| bed.device_counters(port));
@@ -61,7 +61,7 @@ pub(super) fn transfer_matrix(
 }
 
 /// Keeps a sender from retransmitting or overflowing a queue while a worker or its peer waits for a CPU.
-fn tolerate_delays(bed: &Testbed, port: &str, peer: &str) {
+fn tune_for_delays(bed: &Testbed, port: &str, peer: &str) {
     let netns = bed.netns(port);
     // Tail loss probes count as retransmissions.
     netns.set_sysctl("ipv4/tcp_early_retrans", "0");

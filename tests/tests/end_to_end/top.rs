@@ -37,7 +37,7 @@ impl Terminal {
     }
 
     /// The terminal state that a program can change: tty settings, cursor, alternate screen and mouse mode.
-    fn settings(&self) -> (String, String) {
+    fn tty_state(&self) -> (String, String) {
         let tty = self.tmux(&["display", "-p", "#{pane_tty}"]);
         let flags = "#{cursor_flag} #{alternate_on} #{mouse_any_flag}";
         let stty = stdout_of(Command::new("stty").args(["-a", "-F", tty.trim()]));
@@ -62,14 +62,15 @@ fn top_shows_traffic_and_restores_the_terminal() {
     let bed = Testbed::start(Plan::pair(""));
     let terminal = Terminal::open(&bed);
     terminal.wait_for(&bed, "a shell", |screen| screen.contains("ready$"));
-    let old_settings = terminal.settings();
+    let old_settings = terminal.tty_state();
     let api = bed.socket();
-    let top = format!("{} --api {} top --interval 200ms", heddle().display(), api.display());
-    terminal.send_keys(&[&top, "Enter"]);
+    let top_command =
+        format!("{} --api {} top --interval 200ms", heddle().display(), api.display());
+    terminal.send_keys(&[&top_command, "Enter"]);
     let shows_traffic = |screen: &str| row_cells(screen, "a").get(3).is_some_and(|pps| *pps != "0");
     let screen = terminal.wait_for(&bed, "packets of port a", shows_traffic);
     assert_contains_all(&screen, &["1 ports", "q quit"]);
-    assert_ne!(terminal.settings(), old_settings);
+    assert_ne!(terminal.tty_state(), old_settings);
 
     // Sorts by port name, and then reverses the order.
     terminal.send_keys(&["s", "port", "Enter"]);
@@ -101,15 +102,15 @@ fn top_shows_traffic_and_restores_the_terminal() {
     let joined_lines: String = screen.split_whitespace().collect();
     assert!(joined_lines.contains("--interval200ms"), "{screen}");
     // tmux reports the new size to programs after a delay.
-    wait_until("the terminal is restored", || terminal.settings() == old_settings);
+    wait_until("the terminal is restored", || terminal.tty_state() == old_settings);
 }
 
 #[test]
 fn show_watch_prints_rates() {
     let bed = Testbed::start(Plan::pair(""));
-    let watch =
+    let spawn_cli =
         |arguments| KillOnDrop(bed.command(arguments).stdout(Stdio::piped()).spawn().unwrap());
-    let mut child = watch("show ports --watch=200ms");
+    let mut child = spawn_cli("show ports --watch=200ms");
     let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     let rates = eventually("a rate", || {
         bed.can_ping("a", "b", V4);
@@ -120,7 +121,7 @@ fn show_watch_prints_rates() {
     });
     assert!(rates.parse::<f64>().unwrap() > 0.0, "{rates}");
     drop(child);
-    let mut child = watch("show ports --json --watch=100ms");
+    let mut child = spawn_cli("show ports --json --watch=100ms");
     let lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     for line in lines.take(3) {
         let body: Value = serde_json::from_str(&line.unwrap()).unwrap();

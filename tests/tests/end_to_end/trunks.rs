@@ -10,7 +10,7 @@ use tests::prelude::*;
 use tests::raw::{C_TAG, Frame, S_TAG, Tag, tagged, test_frame};
 use zerocopy::IntoBytes;
 
-use super::ovs::{TRANSFER_BYTES, VLANS, pairs, start_ovs};
+use super::ovs::{TRANSFER_BYTES, VLANS, start_ovs, vlan_pairs};
 
 /// The device behind a Linux bridge, like that of a virtual machine.
 const BRIDGED_DEVICE: &str = "vm0";
@@ -70,9 +70,9 @@ const TCP_OFFSET: usize = 18 + 20;
 
 #[test]
 fn trunks_carry_only_their_vlans_on_every_port_kind() {
-    let keys = format!("parent = \"{NIC}\"\nio = \"af_packet\"");
-    let plan = Plan::new().network("house", &keys);
-    let plan = plan.trunk("all", &format!("{keys}\ntrunk = [20, 10]\nnative = 1"));
+    let settings = format!("parent = \"{NIC}\"\nio = \"af_packet\"");
+    let plan = Plan::new().network("house", &settings);
+    let plan = plan.trunk("all", &format!("{settings}\ntrunk = [20, 10]\nnative = 1"));
     let plan = ENDPOINTS.iter().fold(plan, |plan, (name, kind)| plan.port(name, "").of(*kind));
     let mut bed = Testbed::prepare(plan);
     let outside = bed.add_lan(TAGGED_MTU, &[]);
@@ -87,18 +87,19 @@ fn trunks_carry_only_their_vlans_on_every_port_kind() {
     for (container, device) in containers.into_iter().chain([(&outside, NIC_PEER)]) {
         put_behind_bridge(container, device, &bed);
     }
-    let mut bridged = sockets(&bed, ENDPOINTS.len(), BRIDGED_DEVICE, (&outside, BRIDGED_DEVICE));
-    check_tags(&bed, &mut bridged);
-    check_gso_packets(&mut bridged);
-    check_full_frames(&mut bridged);
+    let mut vm_sockets = sockets(&bed, ENDPOINTS.len(), BRIDGED_DEVICE, (&outside, BRIDGED_DEVICE));
+    check_tags(&bed, &mut vm_sockets);
+    check_gso_packets(&mut vm_sockets);
+    check_full_frames(&mut vm_sockets);
 }
 
 #[test]
 fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
-    let keys = format!("parent = \"{NIC}\"\nio = \"af_xdp\"");
-    let plan = Plan::new().network("house", &keys).port("packet", "").of(Kind::VethPacket);
-    let plan = plan.vlan("lan10", &format!("{keys}\nvlan = 10")).port("tap", "");
-    let plan = plan.vlan("lan20", &format!("{keys}\nvlan = 20")).port("xdp", "").of(Kind::VethXdp);
+    let settings = format!("parent = \"{NIC}\"\nio = \"af_xdp\"");
+    let plan = Plan::new().network("house", &settings).port("packet", "").of(Kind::VethPacket);
+    let plan = plan.vlan("lan10", &format!("{settings}\nvlan = 10")).port("tap", "");
+    let plan =
+        plan.vlan("lan20", &format!("{settings}\nvlan = 20")).port("xdp", "").of(Kind::VethXdp);
     let mut bed = Testbed::prepare(plan);
     let outside = bed.add_lan(1500, &[]);
     put_behind_bridge(&outside, NIC_PEER, &bed);
@@ -123,16 +124,16 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
 #[test]
 fn tcp_passes_through_trunk_ports_on_pre_existing_devices() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
-        let keys = format!("parent = \"{NIC}\"\nio = \"af_packet\"");
-        let plan = Plan::new().network("house", &keys).port("native", "");
-        let plan = plan.vlan("lan10", &format!("{keys}\nvlan = 10")).port("ten", "");
-        let plan = plan.trunk("all", &format!("{keys}\ntrunk = [10]\nnative = 1"));
+        let settings = format!("parent = \"{NIC}\"\nio = \"af_packet\"");
+        let plan = Plan::new().network("house", &settings).port("native", "");
+        let plan = plan.vlan("lan10", &format!("{settings}\nvlan = 10")).port("ten", "");
+        let plan = plan.trunk("all", &format!("{settings}\ntrunk = [10]\nnative = 1"));
         let mut bed = Testbed::prepare(plan.port("trunk", "").of(kind));
         bed.add_lan(1500, &[]);
         let (_ovs, peers) = start_ovs(&bed, (bed.container("trunk"), DEVICE), &VLANS[..2]);
         disable_tag_offload(bed.container("trunk"), DEVICE);
         bed.launch_and_wait();
-        pairs(&bed, &peers).for_each(|(_, pair)| check_tcp(&bed, kind, &pair));
+        vlan_pairs(&bed, &peers).for_each(|(_, pair)| check_tcp(&bed, kind, &pair));
     }
 }
 
@@ -180,11 +181,12 @@ fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
     let (old_native_tag, old_unknown_vlan) = (bed.drops("native_tag"), bed.drops("unknown_vlan"));
     for sender in 0..sockets.len() {
         for (case, (tags, _)) in TRUNK_CASES.iter().enumerate() {
-            sockets[sender].send(&frame(sender, case, tags), Offload::PLAIN);
+            sockets[sender].send(&case_frame(sender, case, tags), Offload::PLAIN);
         }
         let cases = TRUNK_CASES.iter().enumerate();
-        let mut expected: Vec<_> =
-            cases.filter_map(|(case, (_, tags))| Some(frame(sender, case, tags.ok()?))).collect();
+        let mut expected: Vec<_> = cases
+            .filter_map(|(case, (_, tags))| Some(case_frame(sender, case, tags.ok()?)))
+            .collect();
         expected.sort();
         for (index, receiver) in sockets.iter_mut().enumerate().filter(|(at, _)| *at != sender) {
             let received = receiver.receive(&mac(sender, 0)[..5], expected.len());
@@ -280,7 +282,7 @@ fn mac(sender: usize, case: usize) -> [u8; 6] {
 }
 
 /// A broadcast frame of an odd length.
-fn frame(sender: usize, case: usize, tags: &[Tag]) -> Vec<u8> {
+fn case_frame(sender: usize, case: usize, tags: &[Tag]) -> Vec<u8> {
     test_frame([[0xff; 6], mac(sender, case)], case, tags)
 }
 
@@ -345,8 +347,8 @@ fn gso_packet(sender: usize) -> Frame {
     let frame = raw::build(|frame| tcp.write(frame, &test_payload(GSO_BYTES)));
     let mut frame = tagged(&frame[..12], &[(C_TAG, 0x600a)], &frame[12..]);
     let length = u16::try_from(frame.len() - TCP_OFFSET).unwrap();
-    let sum = checksum::pseudo_v4([10, 0, 10, 1], [10, 0, 10, 2], 6, length).fold();
-    frame[TCP_OFFSET + 16..TCP_OFFSET + 18].copy_from_slice(sum.as_bytes());
+    let pseudo_csum = checksum::pseudo_v4([10, 0, 10, 1], [10, 0, 10, 2], 6, length).fold();
+    frame[TCP_OFFSET + 16..TCP_OFFSET + 18].copy_from_slice(pseudo_csum.as_bytes());
     let offload = raw::partial_checksum(TCP_OFFSET.try_into().unwrap(), 16);
     (frame, Offload { gso: Gso::Tcp4, gso_size: SEGMENT_LEN.try_into().unwrap(), ..offload })
 }

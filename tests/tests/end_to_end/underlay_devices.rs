@@ -28,7 +28,7 @@ fn af_xdp_attaches_to_the_only_port_of_a_bridge_underlay() {
     ));
     let use_bridge =
         |text: String| text.replace(&format!("device = \"{DEVICE}\""), "device = \"br0\"");
-    bed.reconfigure(0, |text| use_bridge(text) + &service());
+    bed.reconfigure(0, |text| use_bridge(text) + &published_toml());
     let expected_mode = format!("af_xdp on {DEVICE}, driver mode, copy; af_packet to transmit");
     bed.on(0).wait_for_text("ports", &expected_mode);
     check_published(&bed);
@@ -52,7 +52,7 @@ fn direct_return_avoids_af_xdp_while_a_peer_is_routed_through_another_device() {
     bed.host(0).exec(&format!("ip link add side link {DEVICE} up type macvlan"));
     bed.host(0).exec(&format!("ip route add {route}"));
     check_overlay(&bed);
-    bed.reconfigure(0, |text| text + &service());
+    bed.reconfigure(0, |text| text + &published_toml());
     bed.on(0).wait_for_text("ports", "the route uses another device, side");
     check_overlay(&bed);
 
@@ -74,7 +74,7 @@ fn start() -> Testbed<Overlay> {
     bed
 }
 
-fn service() -> String {
+fn published_toml() -> String {
     published_service(overlay_hosts(&[1]).addresses(0)[0], TARGET_PORT, PUBLISHED_PORT)
 }
 
@@ -87,6 +87,6 @@ fn check_published(bed: &Testbed<Overlay>) {
     check_overlay(bed);
     let server = (bed.host_address(0), PUBLISHED_PORT);
     let mut stream = wait_for_server(bed.host(1), server);
-    assert_eq!(read_greeting(&mut stream).1, bed.host_address(1), "the backend sees the client");
+    assert_eq!(read_banner(&mut stream).1, bed.host_address(1), "the backend sees the client");
     bulk_echo(bed.host(1), server);
 }

@@ -17,15 +17,17 @@ fn check_late_device(io: &str, family: Family) {
     run_ip(&bed, &format!("link set {DEVICE} name away"));
     run_ip(&bed, "address flush dev away");
     bed.launch(0);
-    assert_contains(&reason(&bed, "ports"), "there is no device");
-    assert_contains(&reason(&bed, "peers"), "there is no device");
+    assert_contains(&problem_text(&bed, "ports"), "there is no device");
+    assert_contains(&problem_text(&bed, "peers"), "there is no device");
     run_ip(&bed, &format!("link set away name {DEVICE}"));
     run_ip(&bed, &format!("link set {DEVICE} up"));
-    wait_until("the device is found", || reason(&bed, "ports").contains("has no address yet"));
-    assert!(reason(&bed, "peers").contains("underlay not ready: its device has no address"));
+    wait_until("the device is found", || {
+        problem_text(&bed, "ports").contains("has no address yet")
+    });
+    assert!(problem_text(&bed, "peers").contains("underlay not ready: its device has no address"));
     add_address(&bed, 0);
     bed.wait_for_ping([0, 1]);
-    let port = underlay(&bed);
+    let port = underlay_port(&bed);
     assert_eq!(port.state, State::Serving, "{port:?}");
     assert_eq!(port.addresses[0], bed.plan().underlay.address(0).to_string());
 }
@@ -50,7 +52,7 @@ fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
         run_ip(&bed, &format!("address flush dev {DEVICE}"));
         if waits_for_loss {
             let message = format!("no address {}", bed.plan().underlay.address(0));
-            wait_until("the loss is detected", || reason(&bed, "ports").contains(&message));
+            wait_until("the loss is detected", || problem_text(&bed, "ports").contains(&message));
         }
         add_address(&bed, 0);
         bed.wait_for_ping([0, 1]);
@@ -66,7 +68,7 @@ fn the_underlay_adopts_a_new_device_address() {
         run_ip(&bed, &format!("address flush dev {DEVICE}"));
         add_address(&bed, 6);
         let [old, new] = [0, 6].map(|host| bed.host_address(host).to_string());
-        wait_until("the underlay has the new address", || underlay(&bed).addresses[0] == new);
+        wait_until("the underlay has the new address", || underlay_port(&bed).addresses[0] == new);
         // The other host learns the new address from its configuration.
         bed.reconfigure(1, |text| text.replace(&format!("{old:?}"), &format!("{new:?}")));
         bed.wait_for_ping([0, 1]);
@@ -92,8 +94,8 @@ fn check_mtu_change(io: &str) {
         let payload = usize::try_from(peer_mtu - 28).unwrap();
         wait_until("full packets pass", || bed.pings_lost([0, 1], V4, payload) == 0);
         wait_until("a too small MTU is reported", || {
-            let text = reason(&bed, "ports");
-            let has_warning = text.contains("its MTU is 1400") && text.contains("need 1500");
+            let problem = problem_text(&bed, "ports");
+            let has_warning = problem.contains("its MTU is 1400") && problem.contains("need 1500");
             has_warning == (mtu == 1400)
         });
     }
@@ -112,14 +114,14 @@ fn add_address(bed: &Testbed<Overlay>, host: usize) {
     run_ip(bed, &format!("address add {address}/{prefix} dev {DEVICE}"));
 }
 
-fn underlay(bed: &Testbed<Overlay>) -> Port {
+fn underlay_port(bed: &Testbed<Overlay>) -> Port {
     bed.on(0).port_of_kind("underlay").unwrap()
 }
 
 /// The reason that `show ports` gives for the underlay, or `show peers` for the peer.
-fn reason(bed: &Testbed<Overlay>, topic: &str) -> String {
+fn problem_text(bed: &Testbed<Overlay>, topic: &str) -> String {
     match topic {
-        "ports" => underlay(bed).reason.unwrap_or_default(),
+        "ports" => underlay_port(bed).reason.unwrap_or_default(),
         _ => bed.on(0).rows(topic)[0]["reason"].as_str().unwrap_or_default().to_owned(),
     }
 }

@@ -58,8 +58,8 @@ fn check_host(bed: &Testbed<Overlay>, session: &Session) {
         let host = bed.host(from);
         assert_eq!(host.ping(kernel_vxlan_address(to), 3, 56).received, 3, "the kernel's VXLAN");
         // The session is paused for the flush, because deleting a neighbour entry drops the packets that are queued on it.
-        let flush = format!("ip neigh del {} dev {}", bed.host_address(to), underlay::DEVICE);
-        session.while_paused(|| host.exec(&flush));
+        let flush_cmd = format!("ip neigh del {} dev {}", bed.host_address(to), underlay::DEVICE);
+        session.while_paused(|| host.exec(&flush_cmd));
         host.assert_pings(bed.host_address(to), 56);
     }
 }
@@ -138,7 +138,7 @@ fn xdp_passes_host_traffic_and_foreign_vnis_to_the_kernel() {
 
     bed.stop(0, Exit::Stopped);
     check_host(&bed, &session);
-    session.check();
+    session.stop_and_check();
 }
 
 /// heddle does not reassemble. It passes fragments to the host, whose traffic they may be.

@@ -57,20 +57,20 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
     let directory = bed.directory().to_owned();
     let fake_binary =
         |name: &str, text: &str| write_script(&directory.join(name), text).display().to_string();
-    let failures = [
+    let bad_binaries = [
         ("/nonexistent".to_owned(), "cannot start /nonexistent"),
         (fake_binary("ends", "exit 3"), "exit status: 3"),
         (fake_binary("hangs", "exec sleep 60"), "did not respond"),
         (fake_binary("wraps", &format!("'{}' \"$@\"; exit $?", heddle().display())), "`exec` it"),
     ];
-    for (binary, message) in &failures {
+    for (binary, message) in &bad_binaries {
         assert_contains(&bed.upgrade(&["--binary", binary]).unwrap_err(), message);
     }
     // Two invalid configurations: one fails at once, and the other after the state has been handed over.
     let path = directory.join("host.toml");
     let valid_config = fs::read_to_string(&path).unwrap();
-    let underlay = "\n[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.1\"";
-    let missing_key = format!("{valid_config}{underlay}{MISSING_KEY_CONFIG}");
+    let underlay_toml = "\n[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.1\"";
+    let missing_key = format!("{valid_config}{underlay_toml}{MISSING_KEY_CONFIG}");
     let misspelt_key = valid_config.replace("driver", "drivre");
     for (config, message) in [(misspelt_key, "drivre"), (missing_key, "/nowhere")] {
         fs::write(&path, config).unwrap();
@@ -112,9 +112,9 @@ fn a_failed_upgrade_reuses_no_esp_nonce() {
     let mut bed = start_encrypted("udp", "");
     let capture = capture_underlay(&bed);
     let flows = bed.paced_both_ways(INTERVAL * 5);
-    bed.configure(0, |text| text + MISSING_KEY_CONFIG);
+    bed.edit_config(0, |text| text + MISSING_KEY_CONFIG);
     assert_contains(&bed.on(0).error_of("upgrade"), "/nowhere");
-    bed.configure(0, |text| text);
+    bed.edit_config(0, |text| text);
     (0..3).for_each(|_| upgrade_keeping_keys(&mut bed, 0));
     _ = flows.map(stop_without_loss);
 
@@ -165,11 +165,11 @@ fn loss_free_rate(bed: &Testbed<Overlay>) -> u32 {
 /// the rate that `rate` returns, in packets per second.
 fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> u32) {
     let backends = overlay_hosts(&[1, 1]).addresses(1).map(|address| json!({ "address": address }));
-    let udp = |port| json!({ "target": port, "protocol": "udp" });
-    let ports = [json!({ "target": 80 }), udp(81), udp(82)];
-    let keys =
+    let udp_port = |port| json!({ "target": port, "protocol": "udp" });
+    let ports = [json!({ "target": 80 }), udp_port(81), udp_port(82)];
+    let spec =
         json!({ "vip": VIPS, "idle": { "udp": "5m" }, "ports": ports, "backends": backends });
-    let mut bed = start_encrypted("udp", &service_toml("front", keys));
+    let mut bed = start_encrypted("udp", &service_toml("front", spec));
     serve(bed.container(1), 80, 1);
     let mut streams = open_streams(bed.container(0).netns());
     wait_within("the connection table is filled", TIMEOUT * 8, || {
@@ -198,7 +198,7 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
 fn start_encrypted(io: &str, tables: &str) -> Testbed<Overlay> {
     // Puts a bridge between the hosts to capture on, because frames that AF_XDP receives are invisible to a capture on the host.
     let plan = overlay_pair(V4, io).with(|plan| plan.underlay.tapped = true);
-    let bed = Testbed::start(plan.encrypted().with_tables(tables));
+    let bed = Testbed::start(plan.encrypted().with_toml(tables));
     bed.wait_for_encryption();
     bed
 }
@@ -301,7 +301,7 @@ fn start_flow(bed: &Testbed, [from, to]: [&str; 2], family: Family) -> Paced {
 fn open_streams(client: &Netns) -> Vec<TcpStream> {
     let open = |vip| connect(client, (vip, 80)).unwrap();
     let mut streams: Vec<_> = VIPS.iter().cycle().take(67).map(open).collect();
-    streams.iter_mut().for_each(|stream| assert_eq!(read_greeting(stream).0, 1));
+    streams.iter_mut().for_each(|stream| assert_eq!(read_banner(stream).0, 1));
     streams
 }
 

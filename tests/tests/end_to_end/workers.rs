@@ -126,17 +126,17 @@ impl<'a> TapSide<'a> {
     /// The queues on which each flow's frames arrived. A flow is identified by its UDP ports.
     fn flow_queues(&self, flows: usize) -> BTreeMap<(u16, u16), BTreeSet<usize>> {
         let mut queues_by_flow = BTreeMap::<_, BTreeSet<_>>::new();
-        let mut frames = 0;
+        let mut frame_count = 0;
         wait_until("all frames arrive", || {
             for (number, queue) in self.queues.iter().enumerate() {
                 let mut frame = [0; 2048];
                 while let Ok(length) = rustix::io::read(queue, &mut frame) {
                     let Some(ports) = self.udp_ports(&frame[..length]) else { continue };
-                    frames += 1;
+                    frame_count += 1;
                     queues_by_flow.entry(ports).or_default().insert(number);
                 }
             }
-            frames == 2 * flows
+            frame_count == 2 * flows
         });
         queues_by_flow
     }

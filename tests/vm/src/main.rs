@@ -24,20 +24,20 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Reads scripts from a serial port and writes their outcomes, each as a line of JSON.
 fn serve(device: &str) -> Result<(), Box<dyn Error>> {
-    let port = File::options().read(true).write(true).open(device)?;
+    let serial_port = File::options().read(true).write(true).open(device)?;
     // The first line tells the test that the guest has booted.
-    (&port).write_all(b"\n")?;
-    for line in BufReader::new(&port).lines() {
+    (&serial_port).write_all(b"\n")?;
+    for line in BufReader::new(&serial_port).lines() {
         let outcome = script::run(&serde_json::from_str::<String>(&line?)?)?;
-        (&port).write_all((serde_json::to_string(&outcome)? + "\n").as_bytes())?;
+        (&serial_port).write_all((serde_json::to_string(&outcome)? + "\n").as_bytes())?;
     }
     Ok(())
 }
 
 /// Runs `flows` connections at once, each of `bytes` in both directions.
 fn exchange(server: SocketAddr, flows: usize, bytes: usize) -> Result<(), Box<dyn Error>> {
-    let flow = move || echo::Client::connect(server)?.exchange(bytes);
-    let threads: Vec<_> = (0..flows).map(|_| thread::spawn(flow)).collect();
+    let run_flow = move || echo::Client::connect(server)?.exchange(bytes);
+    let threads: Vec<_> = (0..flows).map(|_| thread::spawn(run_flow)).collect();
     let errors: Vec<_> =
         threads.into_iter().filter_map(|flow| flow.join().unwrap().err()).collect();
     match errors.first() {

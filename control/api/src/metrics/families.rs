@@ -37,7 +37,7 @@ fn write_process(page: &mut Page, snapshot: &MetricsSnapshot) {
     let help = "Private memory of the process, excluding packet memory and shared tables.";
     page.add_value("memory_bytes", help, memory);
     let help = "Time that the control thread spent collecting these metrics.";
-    page.add_value("metrics_reading_seconds", help, snapshot.read_duration.as_secs_f64());
+    page.add_value("metrics_reading_seconds", help, snapshot.collect_time.as_secs_f64());
     let help = "Objects that have no series because their kind exceeds the series limit.";
     let omitted_samples =
         snapshot.omitted_counts.iter().map(|(kind, count)| ([("kind", *kind)], count));
@@ -62,7 +62,7 @@ fn write_ports(page: &mut Page, snapshot: &MetricsSnapshot) {
     let rows = snapshot.ports.iter();
     let rows = rows.map(|row| ([("port", &*row.port), ("network", &*row.network)], row));
     let help = "Whether the port forwards frames: 0 while its container or device is missing.";
-    page.family("port_served", help, rows.clone().map(|(labels, row)| (labels, row.serving_ports)));
+    page.family("port_served", help, rows.clone().map(|(labels, row)| (labels, row.ports_up)));
     write_port_counters(page, "port", rows.map(|(labels, row)| (labels, &row.counts)));
 }
 
@@ -74,7 +74,7 @@ fn write_port_counters<'r, L: AsRef<[Label<'r>]>>(
 ) {
     for (name, counter_name, count) in PORT_COUNTERS {
         let samples = rows.clone().filter_map(|(labels, counts)| Some((labels, count(counts)?)));
-        page.family(&format!("{prefix}_{name}"), descriptions::lookup(counter_name), samples);
+        page.family(&format!("{prefix}_{name}"), descriptions::describe(counter_name), samples);
     }
     let drops = rows.flat_map(|(labels, counts)| drop_samples(labels, &counts.drops));
     page.family(&format!("{prefix}_dropped_packets_total"), DROPS_HELP, drops);
@@ -109,7 +109,7 @@ fn write_networks(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.family("host_stack_transmitted_packets_total", help, tx_samples);
     let drops = with_labels().flat_map(|(labels, network)| drop_samples(labels, &network.drops));
     page.family("host_stack_dropped_packets_total", DROPS_HELP, drops);
-    page.add_value("learned_addresses", descriptions::lookup("stations"), snapshot.learned_macs);
+    page.add_value("learned_addresses", descriptions::describe("stations"), snapshot.learned_macs);
     let outcome_samples =
         snapshot.mac_learning.named_values().map(|(name, count)| ([("outcome", name)], count));
     let help = "MAC learning events by outcome.";
@@ -122,12 +122,13 @@ fn write_networks(page: &mut Page, snapshot: &MetricsSnapshot) {
 
 fn write_peers(page: &mut Page, snapshot: &MetricsSnapshot) {
     let with_labels = || snapshot.peers.iter().map(|(peer, _)| ([("peer", &*peer.name)], peer));
-    let samples = with_labels().map(|(labels, peer)| (labels, u8::from(peer.reason.is_none())));
-    page.family("peer_routed", "Whether there is a route to the peer.", samples);
+    let routed_samples =
+        with_labels().map(|(labels, peer)| (labels, u8::from(peer.reason.is_none())));
+    page.family("peer_routed", "Whether there is a route to the peer.", routed_samples);
     let mtus = with_labels().map(|(labels, peer)| (labels, peer.mtu));
     page.family("peer_mtu_bytes", "The largest inner packet sent to the peer.", mtus);
-    let round_trips = with_labels().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
-    let round_trips = round_trips.map(|(l, us)| (l, Duration::from_micros(us).as_secs_f64()));
+    let rtts = with_labels().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
+    let round_trips = rtts.map(|(l, us)| (l, Duration::from_micros(us).as_secs_f64()));
     let help = "The smoothed round-trip time to the peer.";
     page.family("peer_round_trip_seconds", help, round_trips);
     let rows = snapshot.peers.iter().map(|(peer, counts)| ([("peer", &*peer.name)], counts));
@@ -149,12 +150,12 @@ fn write_sas(page: &mut Page, snapshot: &MetricsSnapshot) {
 
 fn write_keys(page: &mut Page, snapshot: &MetricsSnapshot) {
     let with_labels = || snapshot.keys.iter().map(|peer| ([("peer", &*peer.name)], peer));
-    let ages = with_labels().filter_map(|(labels, peer)| Some((labels, peer.age?)));
+    let key_ages = with_labels().filter_map(|(labels, peer)| Some((labels, peer.age?)));
     let help = "Age of the keys shared with the peer.";
-    page.family("key_age_seconds", help, ages);
-    let lifetimes = with_labels().filter_map(|(labels, peer)| Some((labels, peer.left?)));
+    page.family("key_age_seconds", help, key_ages);
+    let key_ttls = with_labels().filter_map(|(labels, peer)| Some((labels, peer.left?)));
     let help = "Time until the keys shared with the peer expire unless they are renewed.";
-    page.family("key_remaining_seconds", help, lifetimes);
+    page.family("key_remaining_seconds", help, key_ttls);
     let failures = with_labels().map(|(labels, peer)| (labels, u8::from(peer.failure.is_some())));
     let help = "Whether the last key negotiation with the peer failed.";
     page.family("key_agreement_failing", help, failures);
@@ -162,21 +163,21 @@ fn write_keys(page: &mut Page, snapshot: &MetricsSnapshot) {
 
 fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
     // A backend that serves several ports of a service gets one series, with the connections of all those ports.
-    let mut backends: BTreeMap<[Label<'_>; 3], (u8, usize)> = BTreeMap::new();
+    let mut backend_stats: BTreeMap<[Label<'_>; 3], (u8, usize)> = BTreeMap::new();
     for listener in &snapshot.services.services {
         for backend in &listener.backends {
             let (network, service) = (&*listener.network, &*listener.service);
             let labels =
                 [("network", network), ("service", service), ("backend", &*backend.backend)];
-            let (is_serving, connections) = backends.entry(labels).or_default();
+            let (is_serving, connections) = backend_stats.entry(labels).or_default();
             *is_serving |= u8::from(backend.is_serving());
             *connections += backend.connections;
         }
     }
-    let is_serving = backends.iter().map(|(labels, (is_serving, _))| (labels, is_serving));
+    let is_serving = backend_stats.iter().map(|(labels, (is_serving, _))| (labels, is_serving));
     let help = "Whether the backend receives new connections.";
     page.family("service_backend_serves", help, is_serving);
-    let connections = backends.iter().map(|(labels, (_, connections))| (labels, connections));
+    let connections = backend_stats.iter().map(|(labels, (_, connections))| (labels, connections));
     let help = "Connections from this host's clients to the backend.";
     page.family("service_backend_connections", help, connections);
     let connections = snapshot.connections.iter();
@@ -187,7 +188,7 @@ fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
     let help = "Capacity of the connection table.";
     page.add_value("connections_limit", help, snapshot.connections_limit);
     for (name, count) in snapshot.balancing.named_values() {
-        let help = descriptions::lookup(&format!("balancing.{name}"));
+        let help = descriptions::describe(&format!("balancing.{name}"));
         page.add_value(&format!("connections_{name}_total"), help, count);
     }
 }

@@ -9,7 +9,7 @@ use model::Model;
 use switch::plane::{CountersByWorker, Device, Owner, Port};
 
 use super::snapshot::MAX_OBJECTS_PER_KIND;
-use crate::show::counters::{Counts, counts, port_counts_of};
+use crate::show::counters::{Counts, port_counts_of, sum_counters};
 use crate::show::ports::network_names;
 
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub(super) struct Row {
     /// The port's network, or all networks of an uplink.
     pub(super) network: String,
     /// The number of ports in this row that forward frames: 0 or 1, unless the row is a network's total.
-    pub(super) serving_ports: usize,
+    pub(super) ports_up: usize,
     pub(super) counts: Counts,
 }
 
@@ -30,10 +30,10 @@ pub(super) struct NetworkTotals(BTreeMap<String, NetworkTotal>);
 
 #[derive(Debug, Default)]
 struct NetworkTotal {
-    removed_counts: Arc<PortCounters>,
+    removed_ports: Arc<PortCounters>,
     /// The ports that existed at the last scrape.
     ports: Vec<CountersByWorker>,
-    serving_ports: usize,
+    ports_up: usize,
 }
 
 /// Reads the counters of all ports. Once there have been more than `MAX_OBJECTS_PER_KIND` ports, the counters are always summed by network,
@@ -47,7 +47,7 @@ pub(super) fn port_rows<'p>(
         let port_row = |port: &Port| Row {
             port: port.label(model),
             network: network_names(&port.owner, model),
-            serving_ports: is_forwarding(port).into(),
+            ports_up: is_forwarding(port).into(),
             counts: port_counts(port),
         };
         return ports.map(port_row).collect();
@@ -74,31 +74,31 @@ impl NetworkTotals {
         ports: impl Iterator<Item = (String, bool, CountersByWorker)>,
     ) -> Vec<Row> {
         let old_sums = self.0.values_mut().map(|sum| {
-            sum.serving_ports = 0;
-            (Arc::clone(&sum.removed_counts), mem::take(&mut sum.ports))
+            sum.ports_up = 0;
+            (Arc::clone(&sum.removed_ports), mem::take(&mut sum.ports))
         });
         let old_sums: Vec<_> = old_sums.collect();
         let mut live_counters = HashSet::new();
         for (network, is_served, counters) in ports {
             live_counters.extend(counters.first().map(Arc::as_ptr));
             let sum = self.0.entry(network).or_default();
-            sum.serving_ports += usize::from(is_served);
+            sum.ports_up += usize::from(is_served);
             sum.ports.push(counters);
         }
-        let is_present = |port: &CountersByWorker| {
+        let port_exists = |port: &CountersByWorker| {
             port.first().is_some_and(|first| live_counters.contains(&Arc::as_ptr(first)))
         };
         for (sum, ports) in old_sums {
-            for port in ports.iter().filter(|port| !is_present(port)) {
+            for port in ports.iter().filter(|port| !port_exists(port)) {
                 port.iter().for_each(|counters| sum.absorb(counters));
             }
         }
         self.0.retain(|_, sum| !sum.ports.is_empty());
         let total_row = |(network, sum): (&String, &NetworkTotal)| {
-            let parts = sum.ports.iter().flatten().chain([&sum.removed_counts]);
-            let counts = counts(&parts.cloned().collect::<Vec<_>>());
+            let all_counters = sum.ports.iter().flatten().chain([&sum.removed_ports]);
+            let counts = sum_counters(&all_counters.cloned().collect::<Vec<_>>());
             let (port, network) = (String::new(), network.clone());
-            Row { port, network, serving_ports: sum.serving_ports, counts }
+            Row { port, network, ports_up: sum.ports_up, counts }
         };
         self.0.iter().map(total_row).collect()
     }
@@ -121,18 +121,18 @@ mod tests {
         };
         let (port1, port2, port3) = (port_counters(67), port_counters(257), port_counters(1));
         let mut sums = NetworkTotals::default();
-        let mut update = |ports: &[(&str, &CountersByWorker)]| {
+        let mut scrape = |ports: &[(&str, &CountersByWorker)]| {
             let ports = ports.iter().map(|&(name, port)| (name.to_owned(), true, port.clone()));
             let rows = sums.update(ports);
-            let summarize = |row: Row| (row.network, row.serving_ports, row.counts.rx_packets);
+            let summarize = |row: Row| (row.network, row.ports_up, row.counts.rx_packets);
             rows.into_iter().map(summarize).collect::<Vec<_>>()
         };
         let row =
             |network: &str, serving_ports, packets| (network.to_owned(), serving_ports, packets);
-        assert_eq!(update(&[("a", &port1), ("b", &port2)]), [row("a", 1, 134), row("b", 1, 514)]);
+        assert_eq!(scrape(&[("a", &port1), ("b", &port2)]), [row("a", 1, 134), row("b", 1, 514)]);
         // Packets that a port receives between the last scrape and its removal still count towards the total.
         port1[1].rx_packets.add(3);
-        assert_eq!(update(&[("a", &port3), ("b", &port2)]), [row("a", 1, 139), row("b", 1, 514)]);
-        assert_eq!(update(&[("a", &port3)]), [row("a", 1, 139)]);
+        assert_eq!(scrape(&[("a", &port3), ("b", &port2)]), [row("a", 1, 139), row("b", 1, 514)]);
+        assert_eq!(scrape(&[("a", &port3)]), [row("a", 1, 139)]);
     }
 }

@@ -28,7 +28,7 @@ pub(super) struct MetricsSnapshot {
     /// When heddle started, since the Unix epoch.
     pub(super) start_time: Duration,
     /// How long the snapshot blocked the control thread.
-    pub(super) read_duration: Duration,
+    pub(super) collect_time: Duration,
     pub(super) ports: Vec<ports::Row>,
     pub(super) peers: Vec<(peers::Peer, Counts)>,
     pub(super) networks: Vec<Network>,
@@ -99,10 +99,10 @@ impl Collector {
         snapshot.read_dataplane(switch);
         snapshot.cluster = cluster::View::of(daemon);
         let pool_usage = snapshot.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
-        let has_entries = switch.plane.entries_created()[0] > 0;
+        let has_connections = switch.plane.entries_created()[0] > 0;
         let connections = || (Arc::clone(switch.plane.connections()), switch.plane.now().tick());
-        let deferred = DeferredReads { connections: has_entries.then(connections), pool_usage };
-        snapshot.read_duration = start.elapsed();
+        let deferred = DeferredReads { connections: has_connections.then(connections), pool_usage };
+        snapshot.collect_time = start.elapsed();
         (snapshot, deferred)
     }
 }
@@ -119,7 +119,7 @@ impl MetricsSnapshot {
         let peer_row =
             |peer: &Arc<_>| (peers::peer_status(switch, peer), counters::peer_counts(switch, peer));
         self.peers = self.limited_rows("peers", model.peers.values(), peer_row);
-        self.sas = self.limited_rows("sas", sas::rows(switch), |sa| sa);
+        self.sas = self.limited_rows("sas", sas::sa_rows(switch), |sa| sa);
         self.keys =
             self.limited_rows("keys", keys::View::of(daemon).peers.into_iter(), |peer| peer);
         // The series limit applies to backends instead of services, because each backend has its own series.

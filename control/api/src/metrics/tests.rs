@@ -29,8 +29,7 @@ fn full_snapshot() -> MetricsSnapshot {
     });
     let peer = Peer { name: "host-b".to_owned(), path: from_json(path), ..Peer::default() };
     let (port, network) = ("web-1".to_owned(), "web".to_owned());
-    let port =
-        ports::Row { port, network: network.clone(), serving_ports: 1, counts: counts.clone() };
+    let port = ports::Row { port, network: network.clone(), ports_up: 1, counts: counts.clone() };
     let usage = Usage { of: "subnets /24 of 10.0.0.0/8".to_owned(), taken: 1, all: 65_536 };
     let listeners = [80, 81].map(|port| {
         json!({
@@ -41,7 +40,7 @@ fn full_snapshot() -> MetricsSnapshot {
     });
     let free_addresses = vec![("10.0.9.0/24".to_owned(), 251)];
     MetricsSnapshot {
-        read_duration: Duration::from_micros(257),
+        collect_time: Duration::from_micros(257),
         ports: vec![port],
         peers: vec![(peer, counts)],
         networks: vec![Network { name: network, free_addresses, drops, ..Network::default() }],
@@ -150,15 +149,18 @@ fn metrics_follow_the_creation_of_an_endpoint() {
     let mut collector = Collector::new();
     let mut scrape =
         |fixture: &TestDaemon| families::render_page(&collector.collect(&fixture.daemon).0);
-    let before = scrape(&fixture);
-    checked_family_names(&before);
-    let free_line = "heddle_network_free_addresses{network=\"web\",range=\"10.0.9.0/29\"} 4";
-    assert!(before.contains(free_line), "{before}");
-    assert!(before.contains("heddle_port_served{port=\"web-1\",network=\"web\"} 1"), "{before}");
-    assert!(!before.contains("heddle_cluster"), "{before}");
+    let old_page = scrape(&fixture);
+    checked_family_names(&old_page);
+    let free_ips_line = "heddle_network_free_addresses{network=\"web\",range=\"10.0.9.0/29\"} 4";
+    assert!(old_page.contains(free_ips_line), "{old_page}");
+    assert!(
+        old_page.contains("heddle_port_served{port=\"web-1\",network=\"web\"} 1"),
+        "{old_page}"
+    );
+    assert!(!old_page.contains("heddle_cluster"), "{old_page}");
     let endpoint = json!({ "network": "web", "name": "x", "kind": "memory" });
     fixture.daemon.create(Kind::Endpoint, endpoint).unwrap();
-    let page_after = scrape(&fixture);
-    assert!(page_after.contains("heddle_network_endpoints{network=\"web\"} 2"), "{page_after}");
-    assert!(page_after.contains(&free_line.replace("} 4", "} 3")), "{page_after}");
+    let new_page = scrape(&fixture);
+    assert!(new_page.contains("heddle_network_endpoints{network=\"web\"} 2"), "{new_page}");
+    assert!(new_page.contains(&free_ips_line.replace("} 4", "} 3")), "{new_page}");
 }

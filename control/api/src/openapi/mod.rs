@@ -32,7 +32,7 @@ pub fn document() -> Value {
         "servers": [{ "url": "http://heddle", "description": "The host name is ignored." }],
         "paths": paths,
         "components": {
-            "schemas": schemas::components(),
+            "schemas": schemas::shared_schemas(),
             "responses": { "Refused": {
                 "description": "The request failed.",
                 "content": { JSON_TYPE: { "schema": { "$ref": "#/components/schemas/Refusal" } } },

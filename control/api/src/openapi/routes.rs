@@ -8,7 +8,7 @@ use diagnostics::explain::{Explanation, Question};
 use serde_json::json;
 
 use super::operation::Operation;
-use super::schemas::{object_with, patch_schema, request, response, schema_ref, uint_schema};
+use super::schemas::{object_with_key, patch_schema, request, response, schema_ref, uint_schema};
 use crate::cluster::{HostRemoval, Join, Leave, Pools, Recover, RoleChange, Token};
 use crate::doctor::{DoctorInput, ProbedPaths};
 use crate::records::{Event, Put, Records};
@@ -105,17 +105,17 @@ fn records_routes() -> Vec<Operation> {
 }
 
 fn cluster_routes() -> Vec<Operation> {
-    let operation = |method, action: &str, summary: &str| {
+    let cluster_route = |method, action: &str, summary: &str| {
         Operation::new(method, &format!("/v1/cluster/{action}"), summary).errors(&[404, 409, 500])
     };
-    let post = |action, summary| operation("post", action, summary);
+    let post = |action, summary| cluster_route("post", action, summary);
     vec![
         post("init", "Create a cluster with this host as its first manager."),
         post("join", "Join a cluster with a token.").body(request::<Join>()),
         post("leave", "Leave the cluster.").body(request::<Leave>()),
         post("token", "Get or rotate a role's join token.")
             .body(request::<Token>())
-            .returns(object_with("token", json!({ "type": "string" }))),
+            .returns(object_with_key("token", json!({ "type": "string" }))),
         post("appoint", "Promote or demote a host.").body(request::<RoleChange>()),
         post("dismiss", "Remove a host that is permanently gone.").body(request::<HostRemoval>()),
         post("rotate-keys", "Rotate the gossip encryption keys."),
@@ -127,9 +127,9 @@ fn cluster_routes() -> Vec<Operation> {
         post("rotate-ca", "Replace the cluster's CA and its join tokens.")
             .returns(response::<Rotated>()),
         post("pools", "Set the subnet pools for new networks.").body(request::<Pools>()),
-        operation("get", "pools", "Get the usage of the cluster's pools.")
-            .returns(object_with("usage", response::<Vec<Usage>>())),
-        operation("get", "health", "Examine this host's membership, for `heddle doctor`.")
+        cluster_route("get", "pools", "Get the usage of the cluster's pools.")
+            .returns(object_with_key("usage", response::<Vec<Usage>>())),
+        cluster_route("get", "health", "Examine this host's membership, for `heddle doctor`.")
             .returns(response::<doctor::Node>()),
     ]
 }
@@ -164,7 +164,7 @@ fn process_routes() -> Vec<Operation> {
         Operation::new("post", "/v1/stop", stop_summary)
             .body(request::<Stop>())
             .with_status(202)
-            .returns(object_with("detach", json!({ "type": "boolean" }))),
+            .returns(object_with_key("detach", json!({ "type": "boolean" }))),
         Operation::new("post", "/v1/upgrade", upgrade_summary)
             .body(request::<Upgrade>())
             .returns(response::<Report>())
@@ -191,7 +191,7 @@ fn diagnostics_routes() -> Vec<Operation> {
         "description": "One packet per line.",
         "properties": {
             "worker": uint_schema(),
-            "steps": { "type": "array", "items": object_with("step", text()) },
+            "steps": { "type": "array", "items": object_with_key("step", text()) },
             "text": text(),
         },
         "required": ["worker", "steps", "text"],

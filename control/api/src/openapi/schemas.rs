@@ -10,11 +10,11 @@ use crate::route::KINDS;
 use crate::show::Topic;
 
 /// The schemas that several operations share, by name.
-pub(super) fn components() -> Map<String, Value> {
+pub(super) fn shared_schemas() -> Map<String, Value> {
     let view_schema = |topic: Topic| to_json(topic.schema(generator(Contract::Serialize)));
     let topics = Topic::ALL.map(|topic| (capitalise(topic.name()), view_schema(topic)));
-    let kinds = KINDS.map(|kind| (capitalise(&kind.to_string()), object_schema(kind.schema())));
-    topics.into_iter().chain(kinds).chain([("Refusal".to_owned(), error_schema())]).collect()
+    let objects = KINDS.map(|kind| (capitalise(&kind.to_string()), object_schema(kind.schema())));
+    topics.into_iter().chain(objects).chain([("Refusal".to_owned(), error_schema())]).collect()
 }
 
 /// A `$ref` to the shared schema of a `show` topic or of a kind of object.
@@ -31,7 +31,7 @@ pub(super) fn request<T: JsonSchema>() -> Value {
     to_json(generator(Contract::Deserialize).into_root_schema_for::<T>())
 }
 
-pub(super) fn object_with(key: &str, value: Value) -> Value {
+pub(super) fn object_with_key(key: &str, value: Value) -> Value {
     json!({ "type": "object", "properties": { key: value }, "required": [key] })
 }
 

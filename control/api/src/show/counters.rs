@@ -156,7 +156,7 @@ impl View {
             learning: sum_learning(switch.plane.learning()),
             balancing: sum_balancing(switch.plane.balancing()),
             stations: switch.plane.fdb().len(),
-            meanings: descriptions::by_counter(),
+            meanings: descriptions::all_descriptions(),
         }
     }
 
@@ -220,24 +220,24 @@ impl Balanced {
 
 pub(crate) fn port_counts_of(port: &Port) -> Counts {
     let (xdp, af_xdp) = (port.program().map(Xdp::from), port.sockets().map(AfXdp::from));
-    Counts { xdp, af_xdp, ..counts(&port.counters) }
+    Counts { xdp, af_xdp, ..sum_counters(&port.counters) }
 }
 
 pub(crate) fn peer_counts(switch: &Switch, peer: &model::Peer) -> Counts {
-    counts(switch.plane.tunnel_counters(peer.id).map_or(&[], Vec::as_slice))
+    sum_counters(switch.plane.tunnel_counters(peer.id).map_or(&[], Vec::as_slice))
 }
 
 /// Sums the workers' counters.
-pub(crate) fn counts(counters: &[Arc<PortCounters>]) -> Counts {
-    let total = |counter: fn(&PortCounters) -> &Counter| sum(counters, |c| counter(c).read());
+pub(crate) fn sum_counters(counters: &[Arc<PortCounters>]) -> Counts {
+    let sum_of = |counter: fn(&PortCounters) -> &Counter| sum(counters, |c| counter(c).read());
     Counts {
-        rx_packets: total(|c| &c.rx_packets),
-        rx_bytes: total(|c| &c.rx_bytes),
-        tx_packets: total(|c| &c.tx_packets),
-        tx_bytes: total(|c| &c.tx_bytes),
-        copies: total(|c| &c.copies),
-        segments: total(|c| &c.segments),
-        punted: total(|c| &c.punted),
+        rx_packets: sum_of(|c| &c.rx_packets),
+        rx_bytes: sum_of(|c| &c.rx_bytes),
+        tx_packets: sum_of(|c| &c.tx_packets),
+        tx_bytes: sum_of(|c| &c.tx_bytes),
+        copies: sum_of(|c| &c.copies),
+        segments: sum_of(|c| &c.segments),
+        punted: sum_of(|c| &c.punted),
         drops: drop_counts(|reason| sum(counters, |c| c.drops.of(reason).read())),
         xdp: None,
         af_xdp: None,
@@ -266,26 +266,26 @@ impl From<XskStats> for AfXdp {
 }
 
 pub(crate) fn sum_balancing(workers: &[Arc<Balancing>]) -> Balanced {
-    let total =
+    let sum_of =
         |counter: fn(&Balancing) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
     Balanced {
-        begun: total(|b| &b.begun),
-        other_ports: total(|b| &b.other_ports),
-        masqueraded: total(|b| &b.masqueraded),
-        without_backend: total(|b| &b.without_backend),
-        allowed: total(|b| &b.allowed),
+        begun: sum_of(|b| &b.begun),
+        other_ports: sum_of(|b| &b.other_ports),
+        masqueraded: sum_of(|b| &b.masqueraded),
+        without_backend: sum_of(|b| &b.without_backend),
+        allowed: sum_of(|b| &b.allowed),
     }
 }
 
 pub(crate) fn sum_learning(workers: &[Arc<Learning>]) -> Learned {
-    let total =
+    let sum_of =
         |counter: fn(&Learning) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
     Learned {
-        learned: total(|l| &l.learned),
-        moved: total(|l| &l.moved),
-        evicted: total(|l| &l.evicted),
-        refused: total(|l| &l.refused),
-        full: total(|l| &l.full),
+        learned: sum_of(|l| &l.learned),
+        moved: sum_of(|l| &l.moved),
+        evicted: sum_of(|l| &l.evicted),
+        refused: sum_of(|l| &l.refused),
+        full: sum_of(|l| &l.full),
     }
 }
 
@@ -304,7 +304,7 @@ mod tests {
             learning: Learned { moved: 1, ..Learned::default() },
             balancing: Balanced::default(),
             stations: 0,
-            meanings: descriptions::by_counter(),
+            meanings: descriptions::all_descriptions(),
         };
         let text = view.table().to_string();
         let lines: Vec<Vec<&str>> =
@@ -327,7 +327,7 @@ mod tests {
         names.extend(Balanced::default().named_values().map(|(n, _)| format!("balancing.{n}")));
         names.push("stations".to_owned());
         for name in names {
-            assert!(descriptions::by_counter()[&name].ends_with('.'), "{name}");
+            assert!(descriptions::all_descriptions()[&name].ends_with('.'), "{name}");
         }
     }
 

@@ -69,12 +69,12 @@ const DESCRIPTIONS: [(&str, &str); 28] = [
 ];
 
 /// The description of the counter `name`; empty for drop reasons and unknown names.
-pub(crate) fn lookup(name: &str) -> &'static str {
+pub(crate) fn describe(name: &str) -> &'static str {
     DESCRIPTIONS.iter().find(|(key, _)| *key == name).map_or("", |(_, description)| description)
 }
 
 /// All descriptions, including those of drop reasons, by counter name.
-pub(super) fn by_counter() -> BTreeMap<String, String> {
+pub(super) fn all_descriptions() -> BTreeMap<String, String> {
     let counters =
         DESCRIPTIONS.map(|(name, description)| (name.to_owned(), description.to_owned()));
     let drops = pipelines::drops::explanations().map(|explanation| {

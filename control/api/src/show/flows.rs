@@ -67,8 +67,9 @@ impl View {
         let port_name = |fields: &Fields| name_of_port(devices.end(&tables, fields)?.0);
         let rows = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port).ok());
         view.ports = rows.filter_map(|row| name_of_port(row.port)).collect();
-        let live_flows =
-            || sweeper.table().entries().filter(|entry| entry.is_live() && !entry.is_lookup());
+        let live_flows = || {
+            sweeper.table().entries().filter(|entry| entry.is_live() && !entry.is_service_lookup())
+        };
         view.total = live_flows().count();
         view.flows = live_flows()
             .filter_map(|entry| Flow::from_entry(entry, port_name))
@@ -86,8 +87,8 @@ impl View {
             .left("from", |flow| &flow.from)
             .left("to", |flow| &flow.to)
             .left("protocol", |flow| &flow.protocol)
-            .left("flow", |flow| format_ends(flow.matched))
-            .left("translated", |flow| flow.translated.map(format_ends).unwrap_or_default())
+            .left("flow", |flow| format_src_dst(flow.matched))
+            .left("translated", |flow| flow.translated.map(format_src_dst).unwrap_or_default())
             .right("packets", |flow| flow.packets)
             .right("bytes", |flow| flow.bytes)
             .build();
@@ -116,9 +117,9 @@ impl Flow {
     }
 }
 
-fn format_ends(ends: [FlowEnd; 2]) -> String {
-    let format_end = |FlowEnd { address, port }| {
+fn format_src_dst(ends: [FlowEnd; 2]) -> String {
+    let format_addr = |FlowEnd { address, port }| {
         port.map_or_else(|| address.to_string(), |port| SocketAddr::new(address, port).to_string())
     };
-    ends.map(format_end).join(" > ")
+    ends.map(format_addr).join(" > ")
 }

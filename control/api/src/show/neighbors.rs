@@ -34,8 +34,8 @@ pub struct Neighbor {
 impl View {
     /// Builds the view, with at most `limit` IP-to-MAC bindings.
     pub fn of(model: &Model, limit: usize) -> Self {
-        let mut neighbors: Vec<_> = bindings(model).take(limit).collect();
-        let omitted = bindings(model).count() - neighbors.len();
+        let mut neighbors: Vec<_> = neighbor_rows(model).take(limit).collect();
+        let omitted = neighbor_rows(model).count() - neighbors.len();
         neighbors.sort();
         Self { neighbors, omitted }
     }
@@ -53,7 +53,7 @@ impl View {
     }
 }
 
-fn bindings(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
+fn neighbor_rows(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
     let is_overlay = |name| model.networks.get(name).is_some_and(|net| net.spec.overlay.is_some());
     let local = model.endpoints.values().filter(move |local| is_overlay(&local.spec.network));
     let local = local

@@ -134,8 +134,8 @@ impl Network {
         let (tagged, untagged): (Vec<_>, Vec<_>) = self.vlans.iter().partition(|vlan| vlan.tagged);
         text += if is_trunk { " vlans" } else { "" };
         text.extend(tagged.iter().map(|vlan| format!(" {}", vlan.id)));
-        let untagged_word = if is_trunk { "native" } else { "vlan" };
-        text.extend(untagged.iter().map(|vlan| format!(" {untagged_word} {}", vlan.id)));
+        let untagged_label = if is_trunk { "native" } else { "vlan" };
+        text.extend(untagged.iter().map(|vlan| format!(" {untagged_label} {}", vlan.id)));
         Some(text)
     }
 

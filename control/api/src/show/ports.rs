@@ -108,9 +108,9 @@ impl Port {
     fn state_cell(&self) -> String {
         match (self.state, &self.reason) {
             (State::Serving, reason) => {
-                let backend = self.io.as_ref().map(|io| format!(" by {io}"));
+                let io_suffix = self.io.as_ref().map(|io| format!(" by {io}"));
                 let problem = reason.as_ref().map(|reason| format!(", but {reason}"));
-                format!("serving{}{}", backend.unwrap_or_default(), problem.unwrap_or_default())
+                format!("serving{}{}", io_suffix.unwrap_or_default(), problem.unwrap_or_default())
             }
             (State::Waiting, None) => "waiting".to_owned(),
             (State::Waiting, Some(reason)) => format!("waiting: {reason}"),

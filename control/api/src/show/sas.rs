@@ -39,7 +39,7 @@ pub struct Sa {
 impl View {
     /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
-        Self { sas: rows(switch).collect() }
+        Self { sas: sa_rows(switch).collect() }
     }
 
     /// Formats the view for the terminal.
@@ -57,7 +57,7 @@ impl View {
     }
 }
 
-pub(crate) fn rows(switch: &Switch) -> impl Iterator<Item = Sa> {
+pub(crate) fn sa_rows(switch: &Switch) -> impl Iterator<Item = Sa> {
     let (peers, paths) = (switch.inventory.model().peers.values(), switch.ways());
     peers.flat_map(|peer| {
         let inbound = paths.inbound(peer.id).map(|sa| inbound_row(&peer.spec.name, sa));

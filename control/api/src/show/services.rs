@@ -18,7 +18,7 @@ use super::table::{Table, or_dash};
 /// Maximum number of ports in a published range that are checked for a conflict with a local program.
 const MAX_CHECKED_PORTS: usize = 128;
 /// A placeholder listener, so that a service without ports still gets rows.
-const NO_PORT: service::Listener =
+const DUMMY_LISTENER: service::Listener =
     service::Listener { port: 0, protocol: 0, published: None, count: 1 };
 
 /// The body of `/v1/services`.
@@ -96,7 +96,7 @@ impl View {
         switch: &Switch,
         services: impl Iterator<Item = &'s Arc<Service>>,
     ) -> Self {
-        Self { services: services.flat_map(|service| listeners(switch, service)).collect() }
+        Self { services: services.flat_map(|service| listener_rows(switch, service)).collect() }
     }
 
     /// Adds the open connections among conntrack's `entries` to the backends' connection counts.
@@ -146,8 +146,8 @@ impl View {
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
         let rows = self.services.iter().flat_map(|listener| {
-            let placeholder = listener.backends.is_empty().then_some(None);
-            let backends = listener.backends.iter().map(Some).chain(placeholder);
+            let empty_row = listener.backends.is_empty().then_some(None);
+            let backends = listener.backends.iter().map(Some).chain(empty_row);
             backends.map(move |backend| (listener, backend))
         });
         Table::builder(rows, "no services")
@@ -173,7 +173,7 @@ impl Listener {
     pub fn with_range(&self, first: SocketAddr) -> String {
         match self.port_count {
             Some(_) => format!("{first}-{}", self.last_port(first)),
-            None if first.port() == NO_PORT.port => first.ip().to_string(),
+            None if first.port() == DUMMY_LISTENER.port => first.ip().to_string(),
             None => first.to_string(),
         }
     }
@@ -210,7 +210,7 @@ impl Backend {
 
 /// One row for each address and port of a service. A service without VIPs has a row for each IP
 /// version of its network.
-fn listeners(switch: &Switch, service: &Service) -> Vec<Listener> {
+fn listener_rows(switch: &Switch, service: &Service) -> Vec<Listener> {
     let (model, spec) = (switch.inventory.model(), &service.spec);
     let network = model.networks.get(&spec.network);
     let subnets = network.map_or(&[][..], |network| &network.spec.subnets);
@@ -236,10 +236,11 @@ fn listeners(switch: &Switch, service: &Service) -> Vec<Listener> {
         port_count: Some(port.count).filter(|count| *count > 1),
         published: published.map(|published| published.mode().to_owned()),
         taken_by: published.and_then(|_| conflicting_program(switch, port)),
-        protocol: if *port == NO_PORT { "any" } else { protocol_name(port.protocol) }.to_owned(),
-        backends: backends(switch, service, port, v4, published),
+        protocol: if *port == DUMMY_LISTENER { "any" } else { protocol_name(port.protocol) }
+            .to_owned(),
+        backends: backend_rows(switch, service, port, v4, published),
     };
-    let ports = if service.ports.is_empty() { &[NO_PORT] } else { &service.ports[..] };
+    let ports = if service.ports.is_empty() { &[DUMMY_LISTENER] } else { &service.ports[..] };
     let mut rows = Vec::new();
     for port in ports {
         for &(v4, vip) in &vips {
@@ -264,7 +265,7 @@ fn conflicting_program(switch: &Switch, listener: &service::Listener) -> Option<
     program.map(ToOwned::to_owned)
 }
 
-fn backends(
+fn backend_rows(
     switch: &Switch,
     service: &Service,
     port: &service::Listener,
@@ -274,9 +275,9 @@ fn backends(
     let (model, segment) = (switch.inventory.model(), service.segment);
     let weighted_backends = model.weighted_backends(service).zip(&service.standings);
     let row = |(backend, eligibility, weight): (&service::Backend, _, _), status: BackendStatus| {
-        let resident = model.backend(segment, &backend.place, (v4, port.port));
-        let target = resident.map(|(address, _)| address);
-        let is_remote = resident.is_some_and(|(_, resident)| resident.endpoint.is_none());
+        let resolved = model.backend(segment, &backend.place, (v4, port.port));
+        let target = resolved.map(|(address, _)| address);
+        let is_remote = resolved.is_some_and(|(_, resident)| resident.endpoint.is_none());
         if is_remote && published.is_some_and(|published| published.is_local) {
             return None;
         }

@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn rate_column_follows_each_counter_column() {
         let columns = [("name", Align::Left), ("packets", Align::Count), ("mtu", Align::Right)];
-        let table = |rows: &[(&str, u64)]| {
+        let make_table = |rows: &[(&str, u64)]| {
             let mut table = Table::new(&columns, "none");
             for (name, packets) in rows {
                 table.row([(*name).to_owned(), packets.to_string(), "1500".to_owned()]);
@@ -178,8 +178,8 @@ mod tests {
             table
         };
         let (old, new) = (
-            table(&[("a", 7), ("b", 67), ("c", 9)]),
-            table(&[("c", 8), ("b", 1067), ("d", 1), ("a", 8)]),
+            make_table(&[("a", 7), ("b", 67), ("c", 9)]),
+            make_table(&[("c", 8), ("b", 1067), ("d", 1), ("a", 8)]),
         );
         let expected = "\
 NAME  PACKETS   /S   MTU
@@ -190,6 +190,6 @@ a           8  0.5  1500
 ";
         assert_eq!(new.with_rates(Some((Duration::from_secs(2), &old))).to_string(), expected);
         let expected = "NAME  PACKETS  /S   MTU\na           7   -  1500\n";
-        assert_eq!(table(&[("a", 7)]).with_rates(None).to_string(), expected);
+        assert_eq!(make_table(&[("a", 7)]).with_rates(None).to_string(), expected);
     }
 }

@@ -7,12 +7,12 @@ use super::workers::ratio;
 
 /// Builds one JSON row per element of `changes`: a copy of `base` in which that element's keys are overridden.
 fn rows<const N: usize>(base: Value, changes: [Value; N]) -> Value {
-    let row = |change: Value| {
+    let make_row = |change: Value| {
         let mut row = base.as_object().unwrap().clone();
         row.extend(change.as_object().unwrap().clone());
         Value::from(row)
     };
-    changes.map(row).into_iter().collect()
+    changes.map(make_row).into_iter().collect()
 }
 
 #[track_caller]
@@ -32,8 +32,9 @@ fn ports_are_sorted_and_shown_with_their_state() {
         "name": "b", "state": "waiting", "reason": "no namespace", "addresses": [],
         "kind": "memory", "device": null, "netns": null,
     });
-    let small_mtu = json!({ "name": "d", "io": "af_packet", "reason": "its MTU is 67" });
-    let changes = [waiting_port, json!({}), json!({ "name": "c", "io": "af_packet" }), small_mtu];
+    let low_mtu_port = json!({ "name": "d", "io": "af_packet", "reason": "its MTU is 67" });
+    let changes =
+        [waiting_port, json!({}), json!({ "name": "c", "io": "af_packet" }), low_mtu_port];
     let expected = "\
 PORT  NETWORK  ORIGIN  DEVICE       MAC                ADDRESSES                   RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS  STATE
 a     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving

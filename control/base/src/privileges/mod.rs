@@ -130,19 +130,19 @@ fn lock_memory() -> io::Result<()> {
 
 /// Drops all capabilities except `allowed`, for the calling thread and the threads that it starts.
 fn retain_capabilities(allowed: CapabilitySet) -> io::Result<()> {
-    let current = capabilities(None)?;
+    let old_caps = capabilities(None)?;
     for (_, capability) in allowed.complement().iter_names() {
         // Querying a capability that an older kernel does not have fails, and that capability is skipped.
         if capability_is_in_bounding_set(capability).unwrap_or(false) {
             match remove_capability_from_bounding_set(capability) {
                 // Without `CAP_SETPCAP` the bounding set cannot be changed. That is harmless, because the thread cannot regain
                 // capabilities.
-                Err(Errno::PERM) if !current.effective.contains(CapabilitySet::SETPCAP) => {}
+                Err(Errno::PERM) if !old_caps.effective.contains(CapabilitySet::SETPCAP) => {}
                 result => result?,
             }
         }
     }
-    let permitted = current.permitted.intersection(allowed);
+    let permitted = old_caps.permitted.intersection(allowed);
     let inheritable = CapabilitySet::empty();
     Ok(set_capabilities(None, CapabilitySets { effective: permitted, permitted, inheritable })?)
 }

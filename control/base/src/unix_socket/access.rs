@@ -41,8 +41,8 @@ pub struct AllowedClients {
 /// The contents of this host's `/etc/passwd` and `/etc/group`.
 #[derive(Debug, Default)]
 struct Accounts {
-    passwd: String,
-    group: String,
+    etc_passwd: String,
+    etc_group: String,
 }
 
 impl AllowedClients {
@@ -72,20 +72,23 @@ pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
 impl Accounts {
     fn load() -> Self {
         let read_file = |file| fs::read_to_string(file).unwrap_or_default();
-        Self { passwd: read_file("/etc/passwd"), group: read_file("/etc/group") }
+        Self { etc_passwd: read_file("/etc/passwd"), etc_group: read_file("/etc/group") }
     }
 
     fn allowed_clients(&self, viewers: &[String]) -> AllowedClients {
         let lookup_id = |text, name: &str| find_entry(text, 0, name)?.get(2)?.parse().ok();
         AllowedClients {
-            admin_gid: lookup_id(&self.group, ADMIN_GROUP),
-            viewer_uids: viewers.iter().filter_map(|name| lookup_id(&self.passwd, name)).collect(),
-            viewer_gids: lookup_id(&self.group, VIEWER_GROUP).into_iter().collect(),
+            admin_gid: lookup_id(&self.etc_group, ADMIN_GROUP),
+            viewer_uids: viewers
+                .iter()
+                .filter_map(|name| lookup_id(&self.etc_passwd, name))
+                .collect(),
+            viewer_gids: lookup_id(&self.etc_group, VIEWER_GROUP).into_iter().collect(),
         }
     }
 
     fn role(&self, uid: u32, gid: u32, viewers: &[String]) -> Role {
-        let user = find_entry(&self.passwd, 2, &uid.to_string());
+        let user = find_entry(&self.etc_passwd, 2, &uid.to_string());
         let name = user.and_then(|user| user.first().copied());
         if self.is_member(ADMIN_GROUP, name, gid) {
             return Role::Admin;
@@ -97,7 +100,7 @@ impl Accounts {
 
     /// Whether `group` is the user's primary group or one of its supplementary groups.
     fn is_member(&self, group: &str, name: Option<&str>, gid: u32) -> bool {
-        let Some(group) = find_entry(&self.group, 0, group) else { return false };
+        let Some(group) = find_entry(&self.etc_group, 0, group) else { return false };
         let members = group.get(3).into_iter().flat_map(|members| members.split(','));
         let is_primary = group.get(2).is_some_and(|id| *id == gid.to_string());
         is_primary || name.is_some_and(|name| members.into_iter().any(|member| member == name))
@@ -114,12 +117,12 @@ fn find_entry<'t>(text: &'t str, field: usize, value: &str) -> Option<Vec<&'t st
 mod tests {
     use super::*;
 
-    fn accounts() -> Accounts {
+    fn test_accounts() -> Accounts {
         Accounts {
-            passwd: "root:x:0:0::/root:/bin/sh\nada:x:257:100::/:/bin/sh\ngrace:x:258:100::/:/bin/sh\n\
+            etc_passwd: "root:x:0:0::/root:/bin/sh\nada:x:257:100::/:/bin/sh\ngrace:x:258:100::/:/bin/sh\n\
                     prometheus:x:67:67::/:/bin/false\nbroken\n"
                 .to_owned(),
-            group: "root:x:0:\nheddle-x:x:66:grace\nheddle:x:68:ada\nheddle-view:x:69:joan,grace\nbroken\n"
+            etc_group: "root:x:0:\nheddle-x:x:66:grace\nheddle:x:68:ada\nheddle-view:x:69:joan,grace\nbroken\n"
                 .to_owned(),
         }
     }
@@ -127,7 +130,7 @@ mod tests {
     #[test]
     fn role_follows_from_group_membership_and_the_viewers_list() {
         let viewers = ["prometheus".to_owned(), "nobody".to_owned()];
-        let role = |uid, gid| accounts().role(uid, gid, &viewers);
+        let role = |uid, gid| test_accounts().role(uid, gid, &viewers);
         assert_eq!((role(257, 100), role(9, 68)), (Role::Admin, Role::Admin));
         assert_eq!([role(258, 100), role(67, 67), role(9, 69)], [Role::Viewer; 3]);
         assert_eq!((role(9, 66), role(25, 100)), (Role::Stranger, Role::Stranger));
@@ -139,7 +142,7 @@ mod tests {
         let viewers = ["nobody".to_owned(), "prometheus".to_owned()];
         let expected =
             AllowedClients { admin_gid: Some(68), viewer_uids: vec![67], viewer_gids: vec![69] };
-        assert_eq!(accounts().allowed_clients(&viewers), expected);
+        assert_eq!(test_accounts().allowed_clients(&viewers), expected);
         assert_eq!(Accounts::default().allowed_clients(&viewers), AllowedClients::default());
     }
 }

@@ -253,6 +253,6 @@ fn encode(part: &(impl IntoBytes + Immutable), mut buffer: impl BufMut) -> Codec
 }
 
 fn decode<T: FromBytes + IntoBytes>(mut buffer: impl Buf) -> CodecResult<T> {
-    let mut part = T::new_zeroed();
-    buffer.try_copy_to_slice(part.as_mut_bytes()).map(|()| part).map_err(|_| Malformed)
+    let mut decoded = T::new_zeroed();
+    buffer.try_copy_to_slice(decoded.as_mut_bytes()).map(|()| decoded).map_err(|_| Malformed)
 }

@@ -167,8 +167,8 @@ impl Runtime<GossipId> for SwimRuntime {
 
     fn submit_after(&mut self, timer: Timer<GossipId>, after: Duration) {
         self.timer_sequence += 1;
-        let is_slow = self.probes_slowly && matches!(timer, Timer::ProbeRandomMember(_));
-        let after = if is_slow { SLOW_PROBE_INTERVAL } else { after };
+        let is_slow_probe = self.probes_slowly && matches!(timer, Timer::ProbeRandomMember(_));
+        let after = if is_slow_probe { SLOW_PROBE_INTERVAL } else { after };
         self.timers.insert((self.now + after, self.timer_sequence), timer);
     }
 }
@@ -475,7 +475,7 @@ impl Host {
 }
 
 fn swim_config() -> Config {
-    let gossip = PeriodicParams { frequency: GOSSIP_INTERVAL, num_members: FANOUT };
+    let gossip_params = PeriodicParams { frequency: GOSSIP_INTERVAL, num_members: FANOUT };
     Config {
         probe_period: PROBE_INTERVAL,
         probe_rtt: DIRECT_PROBE_TIMEOUT,
@@ -488,7 +488,7 @@ fn swim_config() -> Config {
         notify_down_members: false,
         periodic_announce: None,
         periodic_announce_to_down_members: None,
-        periodic_gossip: Some(gossip),
+        periodic_gossip: Some(gossip_params),
     }
 }
 

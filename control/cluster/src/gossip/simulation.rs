@@ -160,8 +160,8 @@ impl World {
 
     /// Whether no host was declared dead or had to take a new boot epoch.
     fn has_no_false_deaths(&self) -> bool {
-        let has_returns = self.observations.iter().any(|(.., change)| change.has_returned);
-        self.count_changes(Liveness::Dead) == 0 && !has_returns
+        let any_revived = self.observations.iter().any(|(.., change)| change.has_returned);
+        self.count_changes(Liveness::Dead) == 0 && !any_revived
     }
 
     fn count_changes(&self, liveness: Liveness) -> usize {
@@ -171,7 +171,7 @@ impl World {
 
 /// Stops hosts in quick succession. For each stopped host, returns the time until all others declared it dead.
 fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) -> Vec<Duration> {
-    let mut times = Vec::new();
+    let mut latencies = Vec::new();
     for run in seeds {
         let mut world = World::new(run, host_count, 10);
         world.advance(SECOND);
@@ -187,13 +187,13 @@ fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) ->
             delays.sort();
             let survivors = usize::try_from(host_count - dead_count).unwrap();
             assert!(delays.len() >= survivors, "seed {run}: only {} know it", delays.len());
-            times.push(delays[survivors - 1]);
+            latencies.push(delays[survivors - 1]);
         }
         for (.., LivenessChange { host, liveness, .. }) in &world.observations {
             assert!(host.0 <= dead_count || *liveness != Liveness::Dead, "seed {run}: {host}");
         }
     }
-    times
+    latencies
 }
 
 /// Prints the percentiles, and checks the 99th.
@@ -237,7 +237,7 @@ fn idle_failure_detector_wakes_only_for_swim_probes() {
 
 #[test]
 fn host_that_stalls_for_two_seconds_is_not_declared_dead() {
-    let mut suspected = 0;
+    let mut suspect_runs = 0;
     for (hosts, runs) in [(2, 100), (3, 100), (12, 90), (19, 10)] {
         for run in 0..runs {
             let mut world = World::new(run, hosts, 10);
@@ -245,11 +245,13 @@ fn host_that_stalls_for_two_seconds_is_not_declared_dead() {
             world.stall_host(HostId(1), 2 * SECOND);
             world.advance(8 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
-            suspected += usize::from(world.count_changes(Liveness::Suspect) > 0);
+            suspect_runs += usize::from(world.count_changes(Liveness::Suspect) > 0);
         }
     }
-    println!("figure: 300 hosts that stopped for 2 s: {suspected} suspected, none declared dead");
-    assert!(suspected > 290, "the stalls go undetected");
+    println!(
+        "figure: 300 hosts that stopped for 2 s: {suspect_runs} suspected, none declared dead"
+    );
+    assert!(suspect_runs > 290, "the stalls go undetected");
 }
 
 #[test]
@@ -264,8 +266,8 @@ fn host_partitioned_for_two_seconds_is_not_declared_dead() {
             world.advance(6 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
             // The message count is bounded: a refuted suspicion must not trigger a storm of further gossip.
-            let sent = world.messages_sent;
-            assert!(sent < hosts * 9 * 100, "{hosts} hosts: {sent} messages");
+            let sent_count = world.messages_sent;
+            assert!(sent_count < hosts * 9 * 100, "{hosts} hosts: {sent_count} messages");
         }
     }
 }
@@ -278,19 +280,19 @@ fn broken_path_between_two_hosts_makes_only_those_two_suspect_each_other() {
             let mut world = World::new(run, hosts, loss_per_mille);
             world.hosts.get_mut(&HostId(1)).unwrap().detector.set_slow_probing(hosts > 3);
             let pairs = [[1, 2], [2, 1], [3, 1], [1, 3]].map(|pair| pair.map(HostId));
-            let liveness =
+            let pair_liveness =
                 |world: &World| pairs.map(|[by, of]| world.hosts[&by].detector.hosts[&of].liveness);
             world.advance(SECOND);
             world.broken_path = Some((HostId(1), HostId(2)));
             world.advance(2 * probe_cycle + 2 * SECOND);
             let (suspect, alive) = (Liveness::Suspect, Liveness::Alive);
             for _ in 0..10 {
-                assert_eq!(liveness(&world), [suspect, suspect, alive, alive], "seed {run}");
+                assert_eq!(pair_liveness(&world), [suspect, suspect, alive, alive], "seed {run}");
                 world.advance(SECOND);
             }
             world.broken_path = None;
             world.advance(3 * SECOND);
-            assert_eq!(liveness(&world), [alive; 4], "seed {run}");
+            assert_eq!(pair_liveness(&world), [alive; 4], "seed {run}");
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
         }
     }
@@ -331,7 +333,7 @@ fn no_host_is_declared_dead_at_twenty_percent_packet_loss() {
 
 #[test]
 fn restarted_host_is_seen_alive_within_a_second() {
-    let mut times = Vec::new();
+    let mut delays = Vec::new();
     for run in 0..50 {
         let mut world = World::new(run, 12, 10);
         world.stall_host(HostId(1), Duration::MAX);
@@ -343,15 +345,15 @@ fn restarted_host_is_seen_alive_within_a_second() {
         world.advance(3 * SECOND);
         let detection_delays = world.detection_delays(HostId(1), Liveness::Alive, restarted_at);
         assert_eq!(detection_delays.len(), 11, "seed {run}");
-        times.extend(detection_delays);
+        delays.extend(detection_delays);
         assert_eq!(world.hosts[&HostId(1)].detector.alive_count(), 11, "seed {run}");
     }
-    assert_p99_below(SECOND, "a host that starts again is alive for each other one", times);
+    assert_p99_below(SECOND, "a host that starts again is alive for each other one", delays);
 }
 
 #[test]
 fn hosts_are_seen_alive_after_a_partition_heals() {
-    let mut times = Vec::new();
+    let mut delays = Vec::new();
     for run in 0..20 {
         let mut world = World::new(run, 12, 10);
         world.isolated_hosts = (1..=5).map(HostId).collect();
@@ -365,7 +367,7 @@ fn hosts_are_seen_alive_after_a_partition_heals() {
         world.advance(5 * SECOND);
         assert!(world.hosts.values().all(|host| host.detector.alive_count() == 11), "seed {run}");
         let detection_delays = |id| world.detection_delays(HostId(id), Liveness::Alive, healed_at);
-        times.extend((1..=12).flat_map(detection_delays));
+        delays.extend((1..=12).flat_map(detection_delays));
     }
-    assert_p99_below(3 * SECOND, "after a partition, a host is alive for each other one", times);
+    assert_p99_below(3 * SECOND, "after a partition, a host is alive for each other one", delays);
 }

@@ -81,16 +81,16 @@ fn peer_is_not_declared_dead_for_time_in_which_the_local_host_was_suspended() {
     }
     // The clock jumps by a minute, as if both hosts were VMs on a suspended hypervisor.
     run_gossip(&mut local, &mut peer, 60 * SECOND..61 * SECOND);
-    let now_alive = LivenessChange { host: PEER, liveness: Liveness::Alive, has_returned: false };
-    assert_eq!(local.take_changes(), [now_alive]);
+    let alive_event = LivenessChange { host: PEER, liveness: Liveness::Alive, has_returned: false };
+    assert_eq!(local.take_changes(), [alive_event]);
 }
 
 #[test]
 fn host_that_never_answered_stays_suspect_until_it_is_removed() {
     let mut local = new_detector(LOCAL, BOOT_EPOCH);
-    let now_suspect =
+    let suspect_event =
         LivenessChange { host: PEER, liveness: Liveness::Suspect, has_returned: false };
-    assert_eq!(local.take_changes(), [now_suspect]);
+    assert_eq!(local.take_changes(), [suspect_event]);
     while local.next_deadline() < 60 * SECOND {
         local.handle_timeout(local.next_deadline());
         assert_eq!(local.take_changes(), []);

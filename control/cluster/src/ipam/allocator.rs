@@ -146,7 +146,7 @@ impl Allocations {
                 Ok(Grant::Network(definition))
             }
             AllocRequest::RemoveNetwork { name } => self.remove_network(name, now),
-            AllocRequest::Lease { network, v6 } => self.lease(network, v6, host, now),
+            AllocRequest::Lease { network, v6 } => self.lease_block(network, v6, host, now),
             AllocRequest::Claim { network, address } => {
                 let subnet = self.subnet_of(&network, address)?;
                 let number = to_number(address);
@@ -196,7 +196,7 @@ impl Allocations {
     }
 
     /// Leases an address block from the network's first subnet of the requested IP version that still has free addresses.
-    fn lease(&mut self, name: String, v6: bool, host: HostId, now: Duration) -> AllocResult {
+    fn lease_block(&mut self, name: String, v6: bool, host: HostId, now: Duration) -> AllocResult {
         let subnets = self.network_mut(&name)?.subnets.iter_mut();
         let subnets = subnets.filter(|subnet| subnet.prefix.addr().is_ipv6() == v6);
         let mut result = Err(outside_subnets_error(&name, ip_version(v6)));
@@ -266,9 +266,9 @@ impl Allocations {
         if self.networks.contains_key(name) {
             return Err(AllocError::Exists(name.to_owned()));
         }
-        let if_pooled = |(v6, request)| self.pools(v6).next().map(|_| request);
-        let versions = [(false, SubnetRequest::V4), (true, SubnetRequest::V6)];
-        let default_subnets = || versions.into_iter().filter_map(if_pooled).collect();
+        let if_pool_exists = |(v6, request)| self.pools(v6).next().map(|_| request);
+        let ip_versions = [(false, SubnetRequest::V4), (true, SubnetRequest::V6)];
+        let default_subnets = || ip_versions.into_iter().filter_map(if_pool_exists).collect();
         let mut subnets: Vec<Subnet> = Vec::new();
         for request in requests.unwrap_or_else(default_subnets) {
             let free_prefix = |v6| self.free_prefix(v6, underlay, &subnets);
@@ -313,11 +313,11 @@ impl Allocations {
         let key = if let Some(port) = port {
             let key = port_key(protocol, port);
             // A service that has moved to another network keeps its port.
-            let has_moved = |old: &&PortOwner| {
+            let changed_network = |old: &&PortOwner| {
                 (old.host, &old.service) == (publisher.host, &publisher.service)
                     && **old != publisher
             };
-            if let Some(old) = self.ports.holder(key).filter(has_moved).cloned() {
+            if let Some(old) = self.ports.holder(key).filter(changed_network).cloned() {
                 self.ports.release(key, &old, now);
             }
             let result = self.ports.claim((key, key), publisher.clone(), now);
@@ -385,8 +385,8 @@ impl Subnet {
         let (first, last) = prefix_range(&prefix);
         let mut blocks = RangeAllocator::default();
         let has_reserved_ends = last - first > 1;
-        let reserved_ends = [Some(first), prefix.addr().is_ipv4().then_some(last)];
-        let reserved_ends = reserved_ends.into_iter().flatten().filter(|_| has_reserved_ends);
+        let edge_addrs = [Some(first), prefix.addr().is_ipv4().then_some(last)];
+        let reserved_ends = edge_addrs.into_iter().flatten().filter(|_| has_reserved_ends);
         let gateway = reserved.is_empty().then_some(first + u128::from(has_reserved_ends));
         for key in reserved.iter().copied().map(to_number).chain(reserved_ends).chain(gateway) {
             blocks.reassign((key, key), RESERVED_OWNER);
@@ -397,9 +397,9 @@ impl Subnet {
 
     /// Leases the next free block, or a smaller one if few addresses are left.
     fn lease(&mut self, network: String, host: HostId, now: Duration) -> Result<Grant, AllocError> {
-        let span = self.range.1 - self.range.0;
-        let host_bits = u128::BITS - span.leading_zeros();
-        let free_count = span.saturating_add(1).saturating_sub(self.blocks.taken(self.range));
+        let max_offset = self.range.1 - self.range.0;
+        let host_bits = u128::BITS - max_offset.leading_zeros();
+        let free_count = max_offset.saturating_add(1).saturating_sub(self.blocks.taken(self.range));
         let max_bits = (free_count / FREE_SPACE_DIVISOR).max(1).ilog2().min(MAX_BLOCK_BITS);
         let mut size_bits = (0..=host_bits.saturating_sub(BLOCK_FRACTION_BITS).min(max_bits)).rev();
         let block = size_bits
@@ -409,7 +409,7 @@ impl Subnet {
                 network,
                 subnet: format!("{} to {}", to_address(self.range.0), to_address(self.range.1)),
                 taken: self.blocks.taken(self.range),
-                all: span.saturating_add(1),
+                all: max_offset.saturating_add(1),
             });
         };
         self.next = block.1.saturating_add(1);

@@ -123,7 +123,7 @@ impl SwarmObject {
 impl CatalogChange {
     /// Encodes this change as an allocation request for the managers.
     pub fn to_request(&self) -> AllocRequest {
-        let (name, settings) = (CHANGE_REQUEST_NAME.to_owned(), encode(self));
+        let (name, settings) = (CHANGE_REQUEST_NAME.to_owned(), to_json(self));
         AllocRequest::CreateNetwork { name, subnets: None, vni: None, settings }
     }
 
@@ -162,13 +162,13 @@ impl CatalogEntry {
     }
 
     /// Encodes this entry as a network definition, so that it can be sent in the `networks` of a cluster view.
-    pub fn to_envelope(&self) -> NetworkDefinition {
+    pub fn to_pseudo_network(&self) -> NetworkDefinition {
         let name = match self {
             Self::Service(service) => format!("/service/{}", service.name),
             Self::Node(host, _) => format!("/node/{host}"),
             Self::Network(name, _) => format!("/network/{name}"),
         };
-        NetworkDefinition { name, vni: 0, subnets: Vec::new(), settings: encode(self) }
+        NetworkDefinition { name, vni: 0, subnets: Vec::new(), settings: to_json(self) }
     }
 }
 
@@ -237,7 +237,7 @@ impl Catalog {
         let nodes = self.nodes.iter().map(|(host, node)| CatalogEntry::Node(*host, node.clone()));
         let networks = self.networks.iter();
         let networks = networks.map(|(name, number)| CatalogEntry::Network(name.clone(), *number));
-        services.chain(nodes).chain(networks).map(|entry| entry.to_envelope())
+        services.chain(nodes).chain(networks).map(|entry| entry.to_pseudo_network())
     }
 
     pub(crate) fn has_services_in(&self, network: &str) -> bool {
@@ -268,7 +268,7 @@ fn encoded_bytes(service: &ServiceDefinition) -> usize {
     ENTRY_OVERHEAD_BYTES + text_bytes + service.ports.len() * "[255,65535],".len()
 }
 
-fn encode(value: &impl Serialize) -> String {
+fn to_json(value: &impl Serialize) -> String {
     // Serialization fails only for maps with non-string keys, and these types have none.
     serde_json::to_string(value).unwrap_or_default()
 }

@@ -45,8 +45,9 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         now: Duration,
     ) -> Option<Range> {
         self.expire(now);
-        let passes = [(from.max(within.0), within.1), within];
-        let first = passes.into_iter().find_map(|range| self.find_free_block(range, size))?;
+        let search_ranges = [(from.max(within.0), within.1), within];
+        let first =
+            search_ranges.into_iter().find_map(|range| self.find_free_block(range, size))?;
         let range = (first, first + (size - 1));
         self.blocks.insert(first, Block { last: range.1, holder, quarantined_until: None });
         Some(range)
@@ -190,22 +191,22 @@ mod tests {
                 model.retain(|_, (_, _, end)| end.is_none_or(|until| until > now));
                 match kind {
                     0 => {
-                        let within: Range = (a.min(b).into(), a.max(b).into());
+                        let bounds: Range = (a.min(b).into(), a.max(b).into());
                         let (from, size) = (c.into(), 1 << (d % 5));
-                        let search_range = (within.0.max(from), within.1);
-                        let first = first_free(&model, search_range, size).or_else(|| first_free(&model, within, size));
-                        let block = allocator.take(within, from, size, holder, now);
+                        let search_range = (bounds.0.max(from), bounds.1);
+                        let first = first_free(&model, search_range, size).or_else(|| first_free(&model, bounds, size));
+                        let block = allocator.take(bounds, from, size, holder, now);
                         prop_assert_eq!(block.map(|range| range.0), first);
                         let numbers = block.into_iter().flat_map(|(first, last)| first..=last);
                         model.extend(numbers.map(|number| (number, (first.unwrap(), holder, None))));
                     }
                     1 => {
-                        let span = b % 9;
-                        let range = (u128::from(a), u128::from(a) + u128::from(span));
+                        let max_offset = b % 9;
+                        let range = (u128::from(a), u128::from(a) + u128::from(max_offset));
                         let overlapping = model.range(range.0..=range.1).next_back();
                         let block_len = |first| model.iter().filter(|(_, entry)| entry.0 == first).count();
                         let conflict = overlapping.filter(|(_, (start, owner, _))| {
-                            *start != range.0 || *owner != holder || block_len(*start) != usize::from(span) + 1
+                            *start != range.0 || *owner != holder || block_len(*start) != usize::from(max_offset) + 1
                         });
                         let expected = conflict.map_or(Ok(()), |(_, (_, owner, _))| Err(*owner));
                         prop_assert_eq!(allocator.claim(range, holder, now), expected);

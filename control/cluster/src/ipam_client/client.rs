@@ -295,8 +295,8 @@ mod tests {
                 results = results => results,
             };
             assert!(matches!(early.0, Err(GrantError::Unanswered(_))), "{early:?}");
-            let timeout = MANAGER_TIMEOUT..=MANAGER_TIMEOUT + FAILOVER_DELAY;
-            assert!(timeout.contains(&early.1), "{early:?}");
+            let timeout_range = MANAGER_TIMEOUT..=MANAGER_TIMEOUT + FAILOVER_DELAY;
+            assert!(timeout_range.contains(&early.1), "{early:?}");
             assert!(matches!(late.0, Ok(Grant::Port { .. })), "{late:?}");
         });
     }

@@ -121,9 +121,9 @@ pub fn rebalance(
 ) -> (Vec<AllocRequest>, Vec<AddressBlock>) {
     let leases: Vec<_> = ipam.leases_of(name).collect();
     let active_leases = leases.iter().filter(|(_, lease)| lease.rests_until.is_none());
-    let unclaimed =
+    let unclaimed_ips =
         active_leases.filter(|(address, _)| !blocks.iter().any(|block| block.contains(*address)));
-    let unclaimed: Vec<IpAddr> = unclaimed.map(|(address, _)| *address).collect();
+    let unclaimed: Vec<IpAddr> = unclaimed_ips.map(|(address, _)| *address).collect();
     let (mut requests, mut idle_blocks) = (Vec::new(), Vec::new());
     for family in [Family::V4, Family::V6] {
         let mut free_count = ipam.left_to_choose(name, family, now);

@@ -15,7 +15,7 @@ use super::thread::{AdminCommand, AdminReply, Error};
 use crate::pki::certificate::der;
 use crate::pki::token::Token;
 use crate::rpc::paths::{
-    BACKUP_PATH, CHANGE_PATH, ROTATE_CA_PATH, ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH,
+    BACKUP_PATH, CHANGE_PATH, JOIN_SECRET_PATH, ROTATE_CA_PATH, ROTATE_KEYS_PATH, USAGE_PATH,
 };
 use crate::rpc::{ManagerClient, RpcError};
 use crate::state::Reply;
@@ -85,7 +85,7 @@ impl AdminClient {
             self.submit_change(Change::Rotate { role, secret: secret.clone() }).await?;
             Some(secret)
         } else {
-            self.managers.call(SECRET_PATH, &role).await?
+            self.managers.call(JOIN_SECRET_PATH, &role).await?
         };
         let secret = secret.ok_or_else(|| RpcError::refused("the cluster has no token yet"))?;
         Ok(AdminReply::Token(Token { authority, secret }))

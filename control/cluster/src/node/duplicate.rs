@@ -32,20 +32,20 @@ pub(crate) async fn has_duplicate_at(
 
 /// If this host runs from a cloned state directory, returns the address of the original host. This is checked before the membership
 /// resumes, so that a clone neither votes nor releases the original's addresses.
-pub(crate) async fn find_original(
+pub(crate) async fn find_clone_source(
     credentials: &NodeCredentials,
     identity: &Identity,
 ) -> Option<SocketAddr> {
-    let registered = credentials.view.members.get(&credentials.admission.host)?.address;
+    let known_addr = credentials.view.members.get(&credentials.admission.host)?.address;
     let timeout = match TcpListener::bind(credentials.listen).await {
-        Ok(_) if credentials.listen == registered => return None,
+        Ok(_) if credentials.listen == known_addr => return None,
         Ok(_) => NAT_PROBE_TIMEOUT,
         // The port is still bound by the previous heddle process on this host, so the state directory is not a copy.
         Err(error) if error.kind() == ErrorKind::AddrInUse => return None,
         Err(_) => PROBE_TIMEOUT,
     };
     let member_rpc = MemberRpc { timeout, ..credentials.member_rpc(identity).ok()? };
-    has_duplicate_at(registered, &member_rpc, credentials, identity).await.then_some(registered)
+    has_duplicate_at(known_addr, &member_rpc, credentials, identity).await.then_some(known_addr)
 }
 
 pub(crate) fn clone_error_message(original: SocketAddr) -> String {

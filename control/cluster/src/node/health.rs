@@ -91,7 +91,8 @@ impl Health {
             let direct_result =
                 results.iter().find(|(to, _)| *to == Some(*host)).map(|(_, reply)| reply);
             let replies = direct_result.into_iter().chain(results.iter().map(|(_, reply)| reply));
-            let contact = replies.flatten().find(|(identity, _)| *identity == member.fingerprint);
+            let member_reply =
+                replies.flatten().find(|(identity, _)| *identity == member.fingerprint);
             // A member of an earlier release refuses the status request, which shows that it is reachable and so is no error.
             let error = direct_result.and_then(|result| result.as_ref().err());
             let error = error.filter(|error| !is_from_earlier_release(error));
@@ -101,7 +102,7 @@ impl Health {
                 is_own: *host == admission.host,
                 is_manager: member.role == Role::Manager,
                 is_voter: view.deciding.contains(host),
-                contact: contact.map(|(_, contact)| *contact),
+                contact: member_reply.map(|(_, contact)| *contact),
                 error: error.map(ToString::to_string),
             }
         });

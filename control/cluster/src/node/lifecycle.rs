@@ -119,7 +119,7 @@ struct Tasks {
     raft: JoinSet<()>,
     renewal: JoinSet<()>,
     /// The member entry that is being reported to the managers, and the task that reports it.
-    info_report: Option<(Member, JoinSet<()>)>,
+    report_task: Option<(Member, JoinSet<()>)>,
 }
 
 impl LocalNode {
@@ -178,7 +178,7 @@ impl LocalNode {
         // Deletes any Raft log left over from a previous cluster or from a failed `init`.
         Manager::delete_log(&node.resources.directory);
         let manager = node.start_raft().await?;
-        let (address, member) = (info.address, info.into_manager(&node.resources.identity));
+        let (address, member) = (info.address, info.into_manager_entry(&node.resources.identity));
         let change = Change::Found { authority, member, secrets: new_join_secrets() };
         manager.initialize(address, change).await?;
         node.store_credentials()?;
@@ -303,11 +303,11 @@ impl LocalNode {
             self.reconcile_role().await?;
             self.renew_if_due()
         };
-        let problem = reconciliation.await.err().map(|error| error.to_string());
-        if let Some(error) = problem.as_ref().filter(|_| self.reconcile_error.is_none()) {
+        let failure = reconciliation.await.err().map(|error| error.to_string());
+        if let Some(error) = failure.as_ref().filter(|_| self.reconcile_error.is_none()) {
             tracing::error!(%error, "this host cannot perform its cluster role; retrying");
         }
-        self.reconcile_error = problem;
+        self.reconcile_error = failure;
         if self.needs_saving {
             let log_error =
                 |error: &Error| tracing::error!(%error, "cannot store the cluster state");
@@ -323,22 +323,22 @@ impl LocalNode {
             Member { address, underlay, version: VERSION, ..entry.clone() }
         });
         let update = update.filter(|update| Some(update) != entry);
-        if update.as_ref() != self.tasks.info_report.as_ref().map(|(reported, _)| reported) {
+        if update.as_ref() != self.tasks.report_task.as_ref().map(|(reported, _)| reported) {
             let task = update.clone().zip(entry).map(|(new, old)| self.spawn_report(new, old));
-            self.tasks.info_report = update.zip(task);
+            self.tasks.report_task = update.zip(task);
         }
     }
 
     /// Starts a task that reports `member` to the managers, unless a clone of this host answers at the address in `entry`.
     fn spawn_report(&self, member: Member, entry: &Member) -> JoinSet<()> {
-        let registered = entry.address;
+        let old_addr = entry.address;
         let rpc = MemberRpc { timeout: PROBE_TIMEOUT, ..self.member_rpc.clone() };
         let (credentials, identity) = (self.credentials.clone(), self.resources.identity.clone());
         let (session, events) = (self.session.clone(), self.event_sender.clone());
         spawn_owned(async move {
-            let has_moved = registered != member.address;
-            if has_moved && has_duplicate_at(registered, &rpc, &credentials, &identity).await {
-                let _ = events.send(NodeEvent::Duplicate(registered));
+            let has_moved = old_addr != member.address;
+            if has_moved && has_duplicate_at(old_addr, &rpc, &credentials, &identity).await {
+                let _ = events.send(NodeEvent::Duplicate(old_addr));
             } else {
                 report_node_info(session, member).await;
             }
@@ -365,8 +365,8 @@ impl LocalNode {
     }
 
     pub(crate) fn health(&self) -> impl Future<Output = Health> + use<> {
-        let problem = self.reconcile_error.clone();
-        Health::query_members(self.credentials.clone(), self.member_rpc.clone(), problem)
+        let last_error = self.reconcile_error.clone();
+        Health::query_members(self.credentials.clone(), self.member_rpc.clone(), last_error)
     }
 
     fn start_alloc_client(&mut self) {

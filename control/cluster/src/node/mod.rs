@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 /// Spawns a task on this thread. Dropping the returned set aborts it.
 pub(crate) fn spawn_owned(task: impl Future<Output = ()> + 'static) -> JoinSet<()> {
-    let mut set = JoinSet::new();
-    set.spawn_local(task);
-    set
+    let mut join_set = JoinSet::new();
+    join_set.spawn_local(task);
+    join_set
 }

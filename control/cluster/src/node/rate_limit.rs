@@ -22,14 +22,14 @@ pub(crate) const MAX_BURST: u32 = 64;
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
     /// The theoretical arrival time (TAT) of each bucket, as in the generic cell rate algorithm.
-    arrival_times: [Instant; BUCKET_COUNT],
+    gcra_tats: [Instant; BUCKET_COUNT],
     /// The last source address of each member, which may differ from its listen address. These addresses are not rate-limited.
     member_addresses: BTreeMap<HostId, IpAddr>,
 }
 
 impl ConnectionLimiter {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { arrival_times: [now; BUCKET_COUNT], member_addresses: BTreeMap::new() }
+        Self { gcra_tats: [now; BUCKET_COUNT], member_addresses: BTreeMap::new() }
     }
 
     pub(crate) fn admit(&mut self, from: IpAddr, now: Instant) -> bool {
@@ -59,7 +59,7 @@ impl ConnectionLimiter {
             IpAddr::V4(from) => fnv1a(from.octets().into_iter()),
             IpAddr::V6(from) => fnv1a(from.octets().into_iter().take(8)),
         };
-        &mut self.arrival_times[usize::from(hash.to_le_bytes()[0]) % BUCKET_COUNT]
+        &mut self.gcra_tats[usize::from(hash.to_le_bytes()[0]) % BUCKET_COUNT]
     }
 }
 

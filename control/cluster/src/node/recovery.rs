@@ -50,7 +50,8 @@ impl StagedRecovery {
             MemberSurvey::new(&state, &info, previous.map(|node| &node.credentials), identity)?;
         let allocations = survey.merge_member_state(&mut state, previous).await?;
         let epoch = survey.member_rpc.trust.epoch().next(since_epoch());
-        let (listen, address, member) = (info.listen, info.address, info.into_manager(identity));
+        let (listen, address, member) =
+            (info.listen, info.address, info.into_manager_entry(identity));
         let host = state.begin_epoch(epoch, member, &allocations)?;
 
         // A staged log may remain from a failed attempt.
@@ -128,9 +129,9 @@ impl MemberSurvey {
         if let Some((leader, _)) = statuses.iter().find(|(_, status)| status.has_quorum) {
             return Err(MaintenanceError::HasQuorum(self.hosts[leader].name.clone()));
         }
-        let freshest = statuses.iter().max_by_key(|(_, status)| status.revision);
+        let newest_status = statuses.iter().max_by_key(|(_, status)| status.revision);
         if let Some((&host, status)) =
-            freshest.filter(|(_, status)| status.revision > state.view_revision)
+            newest_status.filter(|(_, status)| status.revision > state.view_revision)
         {
             if status.authority != self.member_rpc.trust.ca_fingerprint() {
                 return Err(MaintenanceError::OtherAuthority);
@@ -146,8 +147,9 @@ impl MemberSurvey {
         let peers =
             addresses(state.roster.members()).filter(|(host, _)| !unresponsive.contains(host));
         let mut allocations = self.member_rpc.call_all(peers, MEMBER_ALLOCATIONS_PATH, ()).await;
-        let own = previous.map(|node| (node.host_id(), node.handler.status.member_allocations()));
-        allocations.extend(own);
+        let own_allocations =
+            previous.map(|node| (node.host_id(), node.handler.status.member_allocations()));
+        allocations.extend(own_allocations);
         Ok(allocations)
     }
 }

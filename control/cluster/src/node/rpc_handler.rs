@@ -116,10 +116,12 @@ impl RpcHandler {
 
     /// Sets the view, whose members may sync records, and updates the addresses that have changed in it.
     pub(crate) fn set_view(&self, view: View) {
-        let previous: BTreeMap<_, _> = addresses(&self.status.view.replace(view).members).collect();
+        let old_addrs: BTreeMap<_, _> =
+            addresses(&self.status.view.replace(view).members).collect();
         let view = self.status.view.borrow();
-        let moved = addresses(&view.members).filter(|(host, to)| previous.get(host) != Some(to));
-        self.addresses.borrow_mut().extend(moved);
+        let moved_hosts =
+            addresses(&view.members).filter(|(host, to)| old_addrs.get(host) != Some(to));
+        self.addresses.borrow_mut().extend(moved_hosts);
     }
 
     pub(crate) fn set_manager(&self, manager: Manager, epoch: Epoch) {
@@ -157,8 +159,8 @@ impl RpcHandler {
                     self.status.announced_manager.set(manager);
                 }
                 let has_quorum = confirms_quorum && self.has_quorum().await;
-                let authority = self.member_rpc.trust.ca_fingerprint();
-                encode_response(&self.status.get(authority, caller.address, has_quorum))
+                let ca_fingerprint = self.member_rpc.trust.ca_fingerprint();
+                encode_response(&self.status.get(ca_fingerprint, caller.address, has_quorum))
             }
             (KNOWN_VIEW_PATH, _) if is_manager => encode_response(&*self.status.view.borrow()),
             (MEMBER_ALLOCATIONS_PATH, _) if is_manager => {
@@ -197,7 +199,7 @@ impl RpcHandler {
         });
         let Authenticated { claims: HostClaims { host, role }, epoch } = peer?;
         // These requests read the replicated state, so this manager first confirms that it is the leader and up to date.
-        if [RENEW_PATH, SECRET_PATH, CHANGE_PATH, USAGE_PATH, BACKUP_PATH].contains(&path) {
+        if [RENEW_PATH, JOIN_SECRET_PATH, CHANGE_PATH, USAGE_PATH, BACKUP_PATH].contains(&path) {
             manager.ensure_linearizable().await?;
         }
         // A removed manager is told of its removal only after it has left the Raft membership.
@@ -372,8 +374,8 @@ impl Manager {
             ROTATE_CA_PATH => encode_response(&self.rotate_ca(host).await?),
             BACKUP_PATH if !is_manager => refuse_worker("back up the cluster"),
             BACKUP_PATH => encode_response(&Backup::from_state(&self.machine.state())?),
-            SECRET_PATH if !is_manager => refuse_worker("read the cluster's join tokens"),
-            SECRET_PATH => {
+            JOIN_SECRET_PATH if !is_manager => refuse_worker("read the cluster's join tokens"),
+            JOIN_SECRET_PATH => {
                 let role = serde_json::from_slice(body)?;
                 encode_response(&self.machine.state().roster.secret(role))
             }
@@ -479,16 +481,16 @@ mod tests {
             let server = new_replica(host);
             server.publish(local_records(100));
             let grants = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
-            let local = LocalStatus::new(identity.fingerprint(), 1, grants);
-            let handler = Rc::new(RpcHandler::new(member_rpc(host), Rc::clone(&server), local));
+            let status = LocalStatus::new(identity.fingerprint(), 1, grants);
+            let handler = Rc::new(RpcHandler::new(member_rpc(host), Rc::clone(&server), status));
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let peers: Vec<_> = (2..).map(HostId).take(HOST_COUNT).collect();
             let entry = Member { address, ..member(1, Role::Worker) };
             let members = peers.iter().chain([&host]).map(|host| (*host, entry.clone())).collect();
             handler.set_view(View { members, ..View::default() });
-            let config = handler.member_rpc.tls.server(Arc::new(AcceptAnyClient)).unwrap();
-            spawn_local(serve(listener, config, handler));
+            let tls_config = handler.member_rpc.tls.server(Arc::new(AcceptAnyClient)).unwrap();
+            spawn_local(serve(listener, tls_config, handler));
             let (baseline, started) = (resident_bytes(), Instant::now());
             let updates = Rc::new(Cell::new(0));
             for peer in peers {

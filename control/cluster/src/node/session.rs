@@ -23,7 +23,9 @@ use super::rpc_handler::VIEW_POLL_PERIOD;
 use crate::HostId;
 use crate::raft::view::{Update, View};
 use crate::rpc::paths::{NODE_INFO_PATH, VIEW_PATH};
-use crate::rpc::{FAILOVER_DELAY, KEEPALIVE, MANAGER_TIMEOUT, ManagerClient, RpcClient, RpcError};
+use crate::rpc::{
+    FAILOVER_DELAY, KEEPALIVE_IDLE, MANAGER_TIMEOUT, ManagerClient, RpcClient, RpcError,
+};
 use crate::state::members::Member;
 
 /// The initial and the maximum retry interval for reporting this host's address and version until the managers apply them.
@@ -123,9 +125,9 @@ impl ManagerSession {
         clients: &mut BTreeMap<SocketAddr, RpcClient>,
         current: SocketAddr,
     ) -> Infallible {
-        let mut changes = self.managers.addresses.subscribe();
+        let mut addr_watch = self.managers.addresses.subscribe();
         loop {
-            let managers = changes.borrow_and_update().clone();
+            let managers = addr_watch.borrow_and_update().clone();
             clients.retain(|address, _| managers.contains(address));
             for to in managers.into_iter().filter(|to| *to != current) {
                 if let Entry::Vacant(entry) = clients.entry(to) {
@@ -134,17 +136,18 @@ impl ManagerSession {
                 }
             }
             // `self` holds the sender, so this cannot fail.
-            let _ = changes.changed().await;
+            let _ = addr_watch.changed().await;
         }
     }
 
     fn client_for(&self, to: SocketAddr) -> RpcClient {
-        RpcClient::new(to, Arc::clone(&self.managers.tls)).with_keepalive(KEEPALIVE)
+        RpcClient::new(to, Arc::clone(&self.managers.tls)).with_keepalive(KEEPALIVE_IDLE)
     }
 
     fn warn_of_refusal(&self, error: &RpcError) {
-        let is_due = self.last_warning.get().is_none_or(|time| time.elapsed() >= WARNING_INTERVAL);
-        if is_due && matches!(error, RpcError::Untrusted(..) | RpcError::Refused(_)) {
+        let may_warn =
+            self.last_warning.get().is_none_or(|time| time.elapsed() >= WARNING_INTERVAL);
+        if may_warn && matches!(error, RpcError::Untrusted(..) | RpcError::Refused(_)) {
             self.last_warning.set(Some(Instant::now()));
             tracing::warn!(%error, "cannot get the cluster's state from a manager");
         }

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::admin_client::AdminClient;
 use super::credentials::{NodeCredentials, boot_epoch_after, delete_state};
-use super::duplicate::{clone_error_message, find_original};
+use super::duplicate::{clone_error_message, find_clone_source};
 use super::lifecycle::{LocalNode, NodeEvent, NodeResources};
 use crate::gossip::Liveness;
 use crate::ipam::allocator::{AllocRequest, Grant, Pool, Usage};
@@ -62,7 +62,7 @@ pub struct NodeInfo {
 
 impl NodeInfo {
     /// This host's entry as the manager of a new or recovered cluster.
-    pub(super) fn into_manager(self, identity: &Identity) -> Member {
+    pub(super) fn into_manager_entry(self, identity: &Identity) -> Member {
         let (Self { name, address, underlay, .. }, fingerprint) = (self, identity.fingerprint());
         Member { name, role: Role::Manager, address, underlay, fingerprint, version: VERSION }
     }
@@ -312,7 +312,7 @@ impl EventLoop {
 
     async fn run(mut self, credentials: Option<NodeCredentials>, mut jobs: UnboundedReceiver<Job>) {
         if let Some(credentials) = credentials {
-            match find_original(&credentials, &self.resources.identity).await {
+            match find_clone_source(&credentials, &self.resources.identity).await {
                 Some(original) => {
                     delete_state(&self.resources.directory);
                     self.leave_as_duplicate(original).await;

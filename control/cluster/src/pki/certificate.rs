@@ -22,7 +22,7 @@ use crate::{HostId, Role};
 pub const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 /// The clock skew that is tolerated: a new certificate is accepted by hosts whose clocks are up to this far behind.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
-const DOMAIN: &str = "heddle";
+const SAN_DOMAIN: &str = "heddle";
 /// The suffix of the DNS name that carries a certificate's epoch.
 const EPOCH_SUFFIX: &str = ".epoch.heddle";
 /// The fixed DER bytes that precede the curve point in the `SubjectPublicKeyInfo` of a P-256 key (RFC 5480, 2).
@@ -120,8 +120,9 @@ impl Authority {
         let issuer = Issuer::new(ca_parameters()?, KeyPair::from_pem(&self.key.0)?);
         let key = EndEntityCert::try_from(peer_cert)?.subject_public_key_info();
         let ec_point = key.strip_prefix(&P256_SPKI_PREFIX).ok_or(Error::OtherKey)?.to_vec();
-        let names = [format!("{host}.{}.{DOMAIN}", role.name()), format!("{epoch}{EPOCH_SUFFIX}")];
-        let mut params = CertificateParams::new(names)?;
+        let san_names =
+            [format!("{host}.{}.{SAN_DOMAIN}", role.name()), format!("{epoch}{EPOCH_SUFFIX}")];
+        let mut params = CertificateParams::new(san_names)?;
         params.distinguished_name.push(DnType::CommonName, format!("host {host}"));
         let unix_epoch = date_time_ymd(1970, 1, 1);
         params.not_before = unix_epoch + now.saturating_sub(MAX_CLOCK_SKEW);
@@ -145,7 +146,7 @@ impl HostClaims {
     }
 
     fn parse(name: &str) -> Option<Self> {
-        let (host, role) = name.strip_suffix(DOMAIN)?.strip_suffix('.')?.split_once('.')?;
+        let (host, role) = name.strip_suffix(SAN_DOMAIN)?.strip_suffix('.')?.split_once('.')?;
         let role = [Role::Worker, Role::Manager].into_iter().find(|known| known.name() == role)?;
         Some(Self { host: HostId(host.parse().ok()?), role })
     }
@@ -170,8 +171,8 @@ pub(crate) fn epoch_of(peer_cert: &CertificateDer<'_>) -> Epoch {
 }
 
 pub(crate) fn to_pem(certificate: &CertificateDer<'_>) -> String {
-    let text = BASE64_STANDARD.encode(certificate);
-    format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
+    let base64 = BASE64_STANDARD.encode(certificate);
+    format!("-----BEGIN CERTIFICATE-----\n{base64}\n-----END CERTIFICATE-----\n")
 }
 
 /// Reads a certificate in PEM.
@@ -204,7 +205,7 @@ impl PublicKeyData for P256PublicKey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::identity;
+    use crate::testing::identity_cert;
 
     const NOW: Duration = Duration::from_secs(1_800_000_000);
     const CLAIMS: HostClaims = HostClaims { host: HostId(67), role: Role::Manager };
@@ -212,12 +213,12 @@ mod tests {
     #[test]
     fn certificate_is_valid_only_under_its_ca_and_within_its_lifetime() {
         let (ca, other_ca) = (Authority::new().unwrap(), Authority::new().unwrap());
-        let peer_cert = identity();
-        let issued = der(&ca.issue(&peer_cert, CLAIMS, NOW).unwrap()).unwrap();
+        let peer_cert = identity_cert();
+        let cert = der(&ca.issue(&peer_cert, CLAIMS, NOW).unwrap()).unwrap();
         let verify = |authority: &Authority, now| {
-            HostClaims::of(&issued, &der(&authority.certificate).unwrap(), now)
+            HostClaims::of(&cert, &der(&authority.certificate).unwrap(), now)
         };
-        assert_eq!(super::issued(&issued, &der(&ca.certificate).unwrap()), Some(NOW));
+        assert_eq!(super::issued(&cert, &der(&ca.certificate).unwrap()), Some(NOW));
         assert_eq!(verify(&ca, NOW).unwrap(), CLAIMS);
         assert_eq!(verify(&ca, NOW - MAX_CLOCK_SKEW / 2).unwrap(), CLAIMS);
         assert!(matches!(verify(&ca, NOW + LIFETIME + MAX_CLOCK_SKEW), Err(Error::Foreign(_))));
@@ -226,7 +227,7 @@ mod tests {
         assert!(matches!(result, Err(Error::Foreign(_))), "{result:?}");
         let public_key =
             |certificate| EndEntityCert::try_from(certificate).unwrap().subject_public_key_info();
-        assert_eq!(public_key(&issued), public_key(&peer_cert));
+        assert_eq!(public_key(&cert), public_key(&peer_cert));
     }
 
     #[test]
@@ -234,10 +235,10 @@ mod tests {
         let authority = Authority::new().unwrap();
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let self_signed = CertificateParams::default().self_signed(&key).unwrap().der().clone();
-        let issued = authority.issue(&self_signed, CLAIMS, NOW).unwrap();
+        let host_cert = authority.issue(&self_signed, CLAIMS, NOW).unwrap();
         let fake_ca =
-            Authority { certificate: issued.clone(), key: SecretString(key.serialize_pem()) };
-        let forged_cert = fake_ca.issue(&identity(), CLAIMS, NOW).unwrap();
+            Authority { certificate: host_cert.clone(), key: SecretString(key.serialize_pem()) };
+        let forged_cert = fake_ca.issue(&identity_cert(), CLAIMS, NOW).unwrap();
         let anchor = der(&authority.certificate).unwrap();
         assert!(HostClaims::of(&der(&forged_cert).unwrap(), &anchor, NOW).is_err());
     }

@@ -25,7 +25,7 @@ pub(crate) struct ClusterTrust(Arc<Mutex<Anchors>>);
 
 #[derive(Debug)]
 struct Anchors {
-    authority: CertificateDer<'static>,
+    ca_cert: CertificateDer<'static>,
     members: BTreeMap<[u8; 32], HostClaims>,
     /// The highest recovery epoch of this host and of all hosts that it has authenticated.
     epoch: Epoch,
@@ -41,9 +41,9 @@ pub(crate) struct Authenticated {
 }
 
 impl From<CertificateDer<'static>> for ClusterTrust {
-    fn from(authority: CertificateDer<'static>) -> Self {
+    fn from(ca_cert: CertificateDer<'static>) -> Self {
         let (members, epoch, has_seen_other_authority) = Default::default();
-        Self(Arc::new(Mutex::new(Anchors { authority, members, epoch, has_seen_other_authority })))
+        Self(Arc::new(Mutex::new(Anchors { ca_cert, members, epoch, has_seen_other_authority })))
     }
 }
 
@@ -57,7 +57,7 @@ impl ClusterTrust {
         now: Duration,
     ) -> Result<Authenticated, Error> {
         let (mut anchors, mut epoch) = (self.anchors(), epoch_of(leaf));
-        let claims = match HostClaims::of(leaf, &anchors.authority, now) {
+        let claims = match HostClaims::of(leaf, &anchors.ca_cert, now) {
             Ok(claims) => claims,
             Err(error) => {
                 let claims = anchors.member_claims(leaf, chain).ok_or(error)?;
@@ -66,7 +66,7 @@ impl ClusterTrust {
                     // managers.
                     epoch = epoch.min(anchors.epoch);
                 } else if let [authority, _] = chain {
-                    anchors.has_seen_other_authority |= *authority != anchors.authority;
+                    anchors.has_seen_other_authority |= *authority != anchors.ca_cert;
                 }
                 claims
             }
@@ -77,8 +77,8 @@ impl ClusterTrust {
 
     /// Authenticates a cluster certificate in PEM, optionally followed by the host's self-signed identity certificate.
     pub(crate) fn authenticate_pem(&self, chain: &str, now: Duration) -> Result<HostClaims, Error> {
-        let identity = CertificateDer::pem_slice_iter(chain.as_bytes()).nth(1).transpose()?;
-        Ok(self.authenticate(&der(chain)?, identity.as_slice(), now)?.claims)
+        let identity_cert = CertificateDer::pem_slice_iter(chain.as_bytes()).nth(1).transpose()?;
+        Ok(self.authenticate(&der(chain)?, identity_cert.as_slice(), now)?.claims)
     }
 
     /// Sets the trusted members, keyed by the fingerprints of their identity certificates.
@@ -87,14 +87,14 @@ impl ClusterTrust {
     }
 
     pub(crate) fn ca_fingerprint(&self) -> Fingerprint {
-        fingerprint(&self.anchors().authority)
+        fingerprint(&self.anchors().ca_cert)
     }
 
     /// Replaces the trusted CA certificate. Returns whether it differs from the previous one.
     pub(crate) fn set_authority(&self, authority: CertificateDer<'static>) -> bool {
         let mut anchors = self.anchors();
         anchors.has_seen_other_authority = false;
-        std::mem::replace(&mut anchors.authority, authority) != anchors.authority
+        std::mem::replace(&mut anchors.ca_cert, authority) != anchors.ca_cert
     }
 
     pub(crate) fn has_seen_other_authority(&self) -> bool {
@@ -122,10 +122,10 @@ impl Anchors {
         leaf: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
     ) -> Option<HostClaims> {
-        let identity = chain.last()?;
-        let claims = self.members.get(&fingerprint(identity).0)?;
+        let identity_cert = chain.last()?;
+        let claims = self.members.get(&fingerprint(identity_cert).0)?;
         let public_key = |der| Some(EndEntityCert::try_from(der).ok()?.subject_public_key_info());
-        (public_key(leaf)? == public_key(identity)?).then_some(*claims)
+        (public_key(leaf)? == public_key(identity_cert)?).then_some(*claims)
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
     use crate::pki::certificate::{Authority, LIFETIME};
     use crate::state::members::Member;
     use crate::state::view::View;
-    use crate::testing::{identity, member};
+    use crate::testing::{identity_cert, member};
 
     const NOW: Duration = Duration::from_secs(1_800_000_000);
     const WORKER: HostClaims = HostClaims { host: HostId(67), role: Role::Worker };
@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn expired_certificate_is_accepted_only_from_a_current_cluster_member() {
-        let (authority, member, removed) = (Authority::new().unwrap(), identity(), identity());
+        let (authority, member, removed) =
+            (Authority::new().unwrap(), identity_cert(), identity_cert());
         let trust = new_trust(&authority, &member);
         let verify = |key: &CertificateDer<'static>, presented: &CertificateDer<'static>| {
             let leaf = der(&authority.issue(key, WORKER, NOW).unwrap()).unwrap();
@@ -166,7 +167,7 @@ mod tests {
 
     #[test]
     fn certificate_from_a_foreign_ca_cannot_grant_the_manager_role_or_raise_the_epoch() {
-        let (authority, member) = (Authority::new().unwrap(), identity());
+        let (authority, member) = (Authority::new().unwrap(), identity_cert());
         let trust = new_trust(&authority, &member);
         let authenticate = |issuer: &Authority| {
             let leaf =

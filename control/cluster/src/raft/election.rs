@@ -49,13 +49,13 @@ impl Manager {
     pub(crate) async fn run_timers<L: RaftLink>(self, connect: impl Fn(HostId, &BasicNode) -> L) {
         let mut election_timeout = Random.gen_range(FORCED_ELECTION_TIMEOUT);
         while let Some(Leadership { is_leader, leader, heartbeat_age }) = self.leadership().await {
-            let pause = if is_leader {
+            let sleep_time = if is_leader {
                 self.send_heartbeats().await;
                 Duration::ZERO
             } else if heartbeat_age <= LEADER_LEASE {
                 // While there is no leader the sleep is capped, so that this manager sends its first heartbeat in time if it is elected.
-                let remaining = LEADER_LEASE - heartbeat_age + Random.gen_range(PRE_VOTE_DELAY);
-                if leader.is_some() { remaining } else { remaining.min(RPC_TIMEOUT) }
+                let lease_left = LEADER_LEASE - heartbeat_age + Random.gen_range(PRE_VOTE_DELAY);
+                if leader.is_some() { lease_left } else { lease_left.min(RPC_TIMEOUT) }
             } else {
                 let may_elect =
                     heartbeat_age > election_timeout || self.pre_vote(leader, &connect).await;
@@ -67,7 +67,7 @@ impl Manager {
                 }
                 Random.gen_range(PRE_VOTE_DELAY)
             };
-            sleep(pause).await;
+            sleep(sleep_time).await;
         }
     }
 

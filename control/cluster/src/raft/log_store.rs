@@ -137,13 +137,13 @@ impl LogStore {
 
     pub(crate) fn is_sole_voter(&self, host: HostId) -> bool {
         let (snapshot, log) = (self.snapshot(), self.0.log.borrow());
-        let in_snapshot = snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
-        let snapshot_id = in_snapshot.and_then(|stored| *stored.log_id());
+        let snapshot_members = snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
+        let snapshot_id = snapshot_members.and_then(|stored| *stored.log_id());
         let mut newer_entries =
             log.entries.values().rev().take_while(|entry| Some(entry.log_id) > snapshot_id);
-        let in_log = newer_entries.find_map(RaftPayload::get_membership);
-        in_log
-            .or(in_snapshot.map(|set| set.membership()))
+        let log_members = newer_entries.find_map(RaftPayload::get_membership);
+        log_members
+            .or(snapshot_members.map(|set| set.membership()))
             .is_some_and(|set| set.voter_ids().eq([host]))
     }
 
@@ -263,9 +263,10 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn truncate(&mut self, from: LogId) -> Result<(), StorageError> {
-        let tail = from.index..;
-        let result =
-            self.0.write(|write| Ok(write.open_table(LOG_TABLE)?.retain_in(tail, |_, _| false)?));
+        let tail_range = from.index..;
+        let result = self
+            .0
+            .write(|write| Ok(write.open_table(LOG_TABLE)?.retain_in(tail_range, |_, _| false)?));
         result.map_err(|error| StorageIOError::write_logs(&error))?;
         self.0.log.borrow_mut().entries.split_off(&from.index);
         Ok(())
@@ -278,13 +279,13 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             snapshot.as_ref().is_some_and(|snapshot| snapshot.meta.last_log_id >= Some(up_to))
         };
         let mut snapshots = self.0.snapshot.subscribe();
-        let snapshot =
+        let wait_result =
             timeout(SNAPSHOT_WRITE_TIMEOUT, snapshots.wait_for(covers_purge)).await.map(drop);
-        snapshot.map_err(|elapsed| StorageIOError::write_logs(&elapsed))?;
+        wait_result.map_err(|elapsed| StorageIOError::write_logs(&elapsed))?;
         let purge = || {
-            let text = serde_json::to_vec(&up_to)?;
+            let json = serde_json::to_vec(&up_to)?;
             self.0.write(|write| {
-                write.open_table(METADATA_TABLE)?.insert(PURGED_KEY, &*text)?;
+                write.open_table(METADATA_TABLE)?.insert(PURGED_KEY, &*json)?;
                 Ok(write.open_table(LOG_TABLE)?.retain_in(..=up_to.index, |_, _| false)?)
             })
         };

@@ -183,8 +183,8 @@ impl Manager {
 
     /// On the leader, rotates the gossip keys when that is due, until Raft stops.
     pub(crate) async fn rotate_gossip_keys_when_due(self) {
-        let mut role = self.raft.server_metrics();
-        while role.wait_for(|role| role.current_leader == Some(self.host_id)).await.is_ok() {
+        let mut metrics = self.raft.server_metrics();
+        while metrics.wait_for(|role| role.current_leader == Some(self.host_id)).await.is_ok() {
             if self.machine.state().is_key_rotation_due(since_epoch()) {
                 // An error, such as a lost quorum, is ignored, because the next iteration retries.
                 let _ = self.rotate_gossip_keys(false).await;

@@ -259,7 +259,7 @@ mod tests {
         StateMachine::new(LogStore::open_on(InMemoryBackend::new()).unwrap()).unwrap()
     }
 
-    fn admit(number: u16) -> RaftOperation {
+    fn admit_op(number: u16) -> RaftOperation {
         RaftOperation::Change(Change::Admit(testing::member(number, crate::Role::Worker)))
     }
 
@@ -276,7 +276,7 @@ mod tests {
             let machine = new_machine();
             let request = |serial, op| testing::alloc_command(HostId(1), serial, op);
             let remove = || AllocRequest::RemoveNetwork { name: "b".to_owned() };
-            let admissions = (1..=HOSTS).map(|number| vec![admit(number)]);
+            let admissions = (1..=HOSTS).map(|number| vec![admit_op(number)]);
             let changes = [
                 vec![request(1, create("b")), request(2, create("c")), request(3, create("a"))],
                 vec![request(4, remove()), request(5, create("b"))],
@@ -316,7 +316,7 @@ mod tests {
         testing::run_paused(async {
             let machine = new_machine();
             for number in 1..=HOSTS {
-                apply(&machine, number.into(), admit(number)).await;
+                apply(&machine, number.into(), admit_op(number)).await;
             }
             let pollers = (1..=HOSTS).map(|host| spawn_local(update_sizes(machine.clone(), host)));
             let pollers: Vec<_> = pollers.collect();
@@ -326,13 +326,13 @@ mod tests {
                 let join = testing::alloc_command(HostId(number.into()), 1, join);
                 apply(&machine, u64::from(HOSTS + number), join).await;
             }
-            let mut sizes = Vec::new();
+            let mut all_sizes = Vec::new();
             for poller in pollers {
-                sizes.extend(poller.await.unwrap());
+                all_sizes.extend(poller.await.unwrap());
             }
             let full_bytes = serde_json::to_vec(&machine.view()).unwrap().len();
             let [bytes, updates] =
-                [sizes.iter().sum(), sizes.len()].map(|n| n / usize::from(HOSTS));
+                [all_sizes.iter().sum(), all_sizes.len()].map(|n| n / usize::from(HOSTS));
             println!(
                 "figure: {HOSTS} hosts join a network: each gets {updates} updates, {bytes} B; a full view has {full_bytes} B"
             );

@@ -124,9 +124,9 @@ mod tests {
 
     #[test]
     fn small_networks_sync_directly_and_large_ones_use_relays() {
-        let hosts = |numbers: std::ops::Range<u64>| numbers.map(HostId).collect::<BTreeSet<_>>();
-        let network_peers = NetworkPeers::from([(5, hosts(2..4)), (6, hosts(3..90))]);
-        let sources = sync_sources(HostId(1), &network_peers, &hosts(3..4), 20);
+        let host_set = |numbers: std::ops::Range<u64>| numbers.map(HostId).collect::<BTreeSet<_>>();
+        let network_peers = NetworkPeers::from([(5, host_set(2..4)), (6, host_set(3..90))]);
+        let sources = sync_sources(HostId(1), &network_peers, &host_set(3..4), 20);
         assert_eq!(sources[&HostId(2)].get(&5), Some(&RecordScope::Own));
         assert!(sources.len() <= 1 + 6 && !sources.contains_key(&HostId(3)), "{sources:?}");
         let mut large_network_scopes = sources.values().filter_map(|scopes| scopes.get(&6));

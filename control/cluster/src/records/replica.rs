@@ -209,7 +209,7 @@ impl ReplicaStore {
         let empty_set = RecordSet::default();
         for &vni in old_sets.keys().chain(sets.keys()).collect::<BTreeSet<_>>() {
             let [old, new] = [&old_sets, &sets].map(|sets| sets.get(&vni).unwrap_or(&empty_set));
-            new.changes(old, |key, text| records.apply_encoded(key, vni, text));
+            new.visit_diff(old, |key, text| records.apply_encoded(key, vni, text));
         }
         let is_missing =
             |source| state.scope.shares_network(source) && !state.sets.contains_key(&source);
@@ -235,11 +235,11 @@ impl ReplicaStore {
         let wait_for_response = async {
             loop {
                 // The `Notified` future is created before the store is checked, so that no notification is missed.
-                let changed = notifier.notified();
+                let notified = notifier.notified();
                 if let Some(response) = self.respond(requester, request) {
                     return response;
                 }
-                changed.await;
+                notified.await;
             }
         };
         timeout(request.wait(), wait_for_response).await.ok()
@@ -356,19 +356,19 @@ impl SyncScope {
 
     /// Whether both this host and `host` are in the network `vni`. Until the managers report the peers, `host` is assumed to be in it.
     fn shares_network(&self, RecordSetId { host, vni }: RecordSetId) -> bool {
-        let has_host = |peers: &NetworkPeers| match peers.get(&vni) {
+        let lists_host = |peers: &NetworkPeers| match peers.get(&vni) {
             Some(hosts) => hosts.contains(&host),
             // The managers have not listed this network yet, so any peer from another shared network is assumed to be in it.
             None => peers.values().any(|hosts| hosts.contains(&host)),
         };
-        let has_host = host == self.host || self.peers.as_ref().is_none_or(has_host);
-        self.local_records.networks.contains(&vni) && has_host
+        let is_member = host == self.host || self.peers.as_ref().is_none_or(lists_host);
+        self.local_records.networks.contains(&vni) && is_member
     }
 
     fn may_receive(&self, host: HostId, vni: u32) -> bool {
-        let has_host =
+        let lists_host =
             |peers: &NetworkPeers| peers.get(&vni).is_some_and(|hosts| hosts.contains(&host));
-        self.peers.as_ref().is_none_or(has_host)
+        self.peers.as_ref().is_none_or(lists_host)
     }
 }
 
@@ -384,11 +384,11 @@ impl StoreState {
     /// Recomputes which record sets are active (their host is in the network). Returns the remote hosts whose sets changed state.
     fn update_active_sets(&mut self) -> BTreeSet<HostId> {
         let next_number = self.version.number + 1;
-        let mut hosts = BTreeSet::new();
+        let mut changed_hosts = BTreeSet::new();
         self.sets.retain(|source, stored| {
             let is_active = self.scope.is_valid_set(*source, stored.epoch);
             if is_active != std::mem::replace(&mut stored.is_active, is_active) {
-                hosts.insert(source.host);
+                changed_hosts.insert(source.host);
                 stored.updated_at = Instant::now();
                 // The set was not relayed while it was inactive, so its version history starts again.
                 stored.history = [(next_number, stored.set.version)].into();
@@ -396,11 +396,11 @@ impl StoreState {
             stored.is_retained()
         });
         self.oversized_sets.retain(|source| self.scope.shares_network(*source));
-        if !hosts.is_empty() {
+        if !changed_hosts.is_empty() {
             self.version.number = next_number;
         }
-        hosts.remove(&self.scope.host);
-        hosts
+        changed_hosts.remove(&self.scope.host);
+        changed_hosts
     }
 
     /// Signs the changed record sets of this host's current and recently left networks. Returns whether any set has changed.
@@ -428,21 +428,21 @@ impl StoreState {
         let LocalRecords { records, networks } = &*self.scope.local_records;
         let existing_vnis: BTreeSet<_> =
             self.sets_of(self.scope.host).map(|(source, _)| source.vni).collect();
-        let mut pending: BTreeMap<_, _> =
+        let mut by_vni: BTreeMap<_, _> =
             networks.union(&existing_vnis).map(|vni| (*vni, EncodedRecords::new())).collect();
         let changes = records.changes(&self.signed_records);
         // The record set of a newly joined network must also include the records that were published before the join.
         let has_new_network = !networks.is_subset(&existing_vnis);
-        let earlier_records = records
+        let pre_join_records = records
             .iter()
             .take_while(|_| has_new_network)
             .filter(|item| !existing_vnis.contains(&item.vni()));
-        for (item, exists) in changes.chain(earlier_records.map(|item| (item, true))) {
-            if let Some(items) = pending.get_mut(&item.vni()) {
+        for (item, exists) in changes.chain(pre_join_records.map(|item| (item, true))) {
+            if let Some(items) = by_vni.get_mut(&item.vni()) {
                 items.insert(item.key(), exists.then(|| to_raw_value(item)).transpose()?);
             }
         }
-        Ok(pending)
+        Ok(by_vni)
     }
 
     /// Stores a new version of a set, at the store's current version.

@@ -126,8 +126,8 @@ pub(crate) struct RecordSigner {
 impl RecordSigner {
     pub(crate) fn new(certificate: String, key: &dyn SigningKey) -> Result<Self, rustls::Error> {
         let signer = key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
-        let bad_key = || rustls::Error::General("the host's key is not a P-256 key".to_owned());
-        Ok(Self { certificate, key: signer.ok_or_else(bad_key)? })
+        let key_error = || rustls::Error::General("the host's key is not a P-256 key".to_owned());
+        Ok(Self { certificate, key: signer.ok_or_else(key_error)? })
     }
 }
 
@@ -155,8 +155,9 @@ impl RecordSet {
         let changed_in = version.number;
         new_set.put(items.into_iter().map(|(key, item)| (key, Entry { changed_in, item })))?;
         let leaves = || new_set.leaves.values();
-        let limit = MAX_TOMBSTONES.max(leaves().map(|leaf| leaf.entries.len()).sum::<usize>() / 2);
-        if leaves().map(|leaf| leaf.tombstones).sum::<usize>() > limit {
+        let max_tombstones =
+            MAX_TOMBSTONES.max(leaves().map(|leaf| leaf.entries.len()).sum::<usize>() / 2);
+        if leaves().map(|leaf| leaf.tombstones).sum::<usize>() > max_tombstones {
             let entries = leaves().flat_map(|leaf| leaf.entries.values());
             let tombstones = entries.filter(|entry| entry.item.is_none());
             let mut tombstones: Vec<_> = tombstones.map(|entry| entry.changed_in).collect();
@@ -211,7 +212,7 @@ impl RecordSet {
     }
 
     /// Calls `visit` with each key whose record differs from `before`, and its new content.
-    pub(crate) fn changes(&self, before: &Self, mut visit: impl FnMut(&str, Option<&RawValue>)) {
+    pub(crate) fn visit_diff(&self, before: &Self, mut visit: impl FnMut(&str, Option<&RawValue>)) {
         for (_, old, new) in self.leaves.changes(&before.leaves) {
             let [old, new] = [old, new].map(|leaf| leaf.map(|leaf| leaf.entries.clone()));
             for (key, _, entry) in new.unwrap_or_default().changes(&old.unwrap_or_default()) {
@@ -260,18 +261,18 @@ impl RecordSet {
             self.leaves.remove(&index);
             return Ok(());
         };
-        let text = serde_json::to_vec(&entries.iter().collect::<Vec<_>>())?;
+        let json = serde_json::to_vec(&entries.iter().collect::<Vec<_>>())?;
         let (digest, size) =
-            (digest(&SHA256, &text).as_ref().to_vec(), LEAF_OVERHEAD_BYTES + parsed_bytes(&text));
+            (digest(&SHA256, &json).as_ref().to_vec(), LEAF_OVERHEAD_BYTES + max_heap_bytes(&json));
         let tombstones = entries.values().filter(|entry| entry.item.is_none()).count();
         self.leaves.insert(index, Arc::new(Leaf { entries, digest, changed_in, tombstones, size }));
         Ok(())
     }
 
     fn signed_data(&self, source: RecordSetId) -> Result<Vec<u8>, SetError> {
-        let mut text = serde_json::to_vec(&(SIGNATURE_CONTEXT, source, self.version, self.oldest))?;
-        self.leaves.values().for_each(|leaf| text.extend_from_slice(&leaf.digest));
-        Ok(text)
+        let mut data = serde_json::to_vec(&(SIGNATURE_CONTEXT, source, self.version, self.oldest))?;
+        self.leaves.values().for_each(|leaf| data.extend_from_slice(&leaf.digest));
+        Ok(data)
     }
 }
 
@@ -310,7 +311,7 @@ fn leaf_index(key: &str) -> u8 {
 }
 
 /// An upper bound of the memory that JSON text takes once it is parsed, in bytes.
-fn parsed_bytes(text: &[u8]) -> usize {
+fn max_heap_bytes(text: &[u8]) -> usize {
     let value_count = text.iter().filter(|byte| b",[{".contains(byte)).count();
     text.len() + JSON_VALUE_OVERHEAD * (1 + value_count)
 }

@@ -30,7 +30,7 @@ pub(crate) struct RpcClient {
     tls: Arc<ClientConfig>,
     connection: Option<SendRequest<Full<Bytes>>>,
     /// Whether `connection` was just opened and has not carried a request yet.
-    is_fresh: bool,
+    is_unused: bool,
     keepalive: Option<Duration>,
     /// The timeout of the TCP handshake.
     pub(super) handshake_timeout: Duration,
@@ -39,7 +39,7 @@ pub(crate) struct RpcClient {
 impl RpcClient {
     pub(crate) fn new(to: SocketAddr, tls: Arc<ClientConfig>) -> Self {
         let handshake_timeout = CONNECT_TIMEOUT;
-        Self { to, tls, connection: None, is_fresh: false, keepalive: None, handshake_timeout }
+        Self { to, tls, connection: None, is_unused: false, keepalive: None, handshake_timeout }
     }
 
     /// Enables TCP keepalive: probes start after `idle_time` without traffic, and the connection fails after twice that time.
@@ -61,7 +61,7 @@ impl RpcClient {
 
     /// Opens the connection ahead of a request, so that the caller can tell a connect error from an error after the request was sent.
     pub(crate) async fn open(&mut self) -> Result<(), RpcError> {
-        (self.connection, self.is_fresh) = (Some(self.connect_in_time().await?), true);
+        (self.connection, self.is_unused) = (Some(self.connect_in_time().await?), true);
         Ok(())
     }
 
@@ -72,7 +72,7 @@ impl RpcClient {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
-        let is_fresh = std::mem::take(&mut self.is_fresh);
+        let is_fresh = std::mem::take(&mut self.is_unused);
         let body = Full::new(Bytes::from(serde_json::to_vec(body)?));
         let request = Request::post(path).header(HOST, "heddle").body(body);
         let request = request.map_err(RpcError::refused)?;
@@ -83,8 +83,8 @@ impl RpcClient {
             Some(connection) => connection,
             None => self.connect_in_time().await?,
         };
-        let lost_error = |error| RpcError::Broken(self.to, error);
-        let response = connection.send_request(request).await.map_err(lost_error)?;
+        let broken_error = |error| RpcError::Broken(self.to, error);
+        let response = connection.send_request(request).await.map_err(broken_error)?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(RpcError::refused)?.to_bytes();
@@ -122,8 +122,8 @@ impl RpcClient {
                 Some(rejection) => connect_error(io::Error::other(rejection.to_string())),
                 None => connect_error(error),
             })?);
-        let connection_lost = |error| RpcError::Broken(self.to, error);
-        let (sender, connection) = handshake(stream).await.map_err(connection_lost)?;
+        let broken_error = |error| RpcError::Broken(self.to, error);
+        let (sender, connection) = handshake(stream).await.map_err(broken_error)?;
         // The connection's I/O task ends when its request sender is dropped.
         spawn_local(connection);
         Ok(sender)

@@ -21,7 +21,7 @@ pub(crate) const ALPN_PROTOCOL: &[u8] = b"heddle-cluster/1";
 /// The timeout for connecting, including the TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The idle time before TCP keepalive probes start. The connection fails if they go unanswered for the same time again.
-pub(crate) const KEEPALIVE: Duration = Duration::from_secs(3);
+pub(crate) const KEEPALIVE_IDLE: Duration = Duration::from_secs(3);
 
 /// The memory limit for one host's records, which also bounds their size on the wire: some ten
 /// thousand endpoints.

@@ -19,7 +19,7 @@ pub(crate) const CHANGE_PATH: &str = "/v1/change";
 pub(crate) const NODE_INFO_PATH: &str = "/v1/tell";
 
 /// Returns the join secret of a role, a `SecretString`.
-pub(crate) const SECRET_PATH: &str = "/v1/secret";
+pub(crate) const JOIN_SECRET_PATH: &str = "/v1/secret";
 
 /// Rotates the gossip keys: takes nothing and returns a `Reply`.
 pub(crate) const ROTATE_KEYS_PATH: &str = "/v1/keys/turn";

@@ -29,7 +29,7 @@ struct DiskContent {
     unsynced_changes: Vec<Change>,
     small_files: SmallFiles,
     /// The state of the directory before each of its unsynced changes. A power loss may revert to any of them.
-    old_directories: Vec<SmallFiles>,
+    dir_history: Vec<SmallFiles>,
     /// The number of writes until the disk is full, if it is filling up.
     writes_left: Option<u32>,
 }
@@ -73,9 +73,8 @@ impl Disk {
             }
         }
         // Directory changes reach the disk in order, so a power loss leaves one of the earlier directory states.
-        let version = Random.gen_range(0..=content.old_directories.len());
-        let small_files =
-            content.old_directories.get(version).unwrap_or(&content.small_files).clone();
+        let version = Random.gen_range(0..=content.dir_history.len());
+        let small_files = content.dir_history.get(version).unwrap_or(&content.small_files).clone();
         Self::from_synced(file, small_files, content.writes_left)
     }
 
@@ -123,7 +122,7 @@ impl Disk {
     fn edit<T>(&self, change: impl FnOnce(&mut SmallFiles) -> T) -> T {
         let mut content = self.content();
         let snapshot = content.small_files.clone();
-        content.old_directories.push(snapshot);
+        content.dir_history.push(snapshot);
         change(&mut content.small_files)
     }
 }
@@ -187,7 +186,7 @@ impl Directory for Disk {
     }
 
     fn sync(&self) -> Result<(), Error> {
-        self.content().old_directories.clear();
+        self.content().dir_history.clear();
         Ok(())
     }
 }

@@ -133,7 +133,8 @@ impl Daemon {
             // Operations are applied in order, so the reply to this request proves that all earlier ones are complete.
             is_drained = is_drained
                 || self.request_grant(AllocRequest::Attend { networks: [].into() }).await.is_ok();
-            if is_drained && world.grants_of(*id) == Some(sorted(self.grants.borrow().clone())) {
+            if is_drained && world.grants_of(*id) == Some(sort_grants(self.grants.borrow().clone()))
+            {
                 return true;
             }
             sleep(POOL_REFILL_INTERVAL).await;
@@ -202,10 +203,10 @@ impl Daemon {
         let is_deleted = |old: &&NetworkDefinition| {
             latest.networks.get(&old.name).is_none_or(|new| new.subnets != old.subnets)
         };
-        let deleted: Vec<_> =
+        let deleted_nets: Vec<_> =
             cached.networks.values().filter(is_deleted).map(|old| old.name.clone()).collect();
         let mut ipam = self.ipam.borrow_mut();
-        if let Some(name) = deleted.iter().find(|name| has_containers(&ipam, name)) {
+        if let Some(name) = deleted_nets.iter().find(|name| has_containers(&ipam, name)) {
             // A lagging manager may report the network's removal but not yet its recreation. The real daemon also keeps a network that is
             // in use.
             let has_network = |manager: Manager| {
@@ -218,7 +219,7 @@ impl Daemon {
         }
         *cached = latest;
         let mut records: Vec<_> =
-            deleted.iter().flat_map(|name| ipam.remove_network(name)).collect();
+            deleted_nets.iter().flat_map(|name| ipam.remove_network(name)).collect();
         for network in cached.networks.values() {
             records.extend(ipam.set_network(&network_config(network)));
         }
@@ -264,8 +265,9 @@ impl Daemon {
             let Some(definition) = definition else { return };
             let blocks = self.releases.borrow().left_of(self.grants.borrow().slices.clone());
             let now = self.host.world.elapsed();
-            let request = (requested.as_slice(), requested.is_none());
-            let op = local_pool::missing(&self.ipam.borrow(), (&definition, &blocks), request, now);
+            let wanted_ips = (requested.as_slice(), requested.is_none());
+            let op =
+                local_pool::missing(&self.ipam.borrow(), (&definition, &blocks), wanted_ips, now);
             let Some(op) = op else {
                 let owner = format!("{network}-{}", Random.r#gen::<u32>());
                 let mut ipam = self.ipam.borrow().clone();
@@ -326,14 +328,16 @@ impl Daemon {
 
     /// Sends a request at once, and returns the future that handles its reply.
     fn request_grant(&self, op: AllocRequest) -> impl Future<Output = Result<(), GrantError>> {
-        let pending = self.releases.borrow().wait(Instant::now().into_std());
+        let pending_grant = self.releases.borrow().wait(Instant::now().into_std());
         let (reply_to, reply) = oneshot::channel();
         self.requests.send((op, reply_to)).unwrap();
         async move {
             let grant = reply.await.unwrap()?;
             self.host.world.checker.borrow().assert_no_conflicts();
             if let Grant::Addresses { network, first, last } = grant {
-                self.releases.borrow_mut().take(&AddressBlock { network, first, last }, &pending);
+                self.releases
+                    .borrow_mut()
+                    .take(&AddressBlock { network, first, last }, &pending_grant);
             }
             Ok(())
         }
@@ -345,7 +349,7 @@ fn has_containers(ipam: &Ipam, network: &str) -> bool {
 }
 
 /// Sorts grants, so that they compare equal in any order.
-pub(super) fn sorted(mut held: HeldGrants) -> HeldGrants {
+pub(super) fn sort_grants(mut held: HeldGrants) -> HeldGrants {
     held.slices.sort_unstable();
     held.ports.sort_unstable();
     held

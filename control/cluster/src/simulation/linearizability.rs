@@ -119,10 +119,10 @@ impl Search<'_> {
     /// Whether the remaining calls can be linearized. `latest` is the latest start time of the calls that are already applied.
     fn try_linearize(&mut self, applied: &mut Vec<bool>, model: &Model, latest: Duration) -> bool {
         let calls = self.calls;
-        let remaining = || (0..calls.len()).filter(|&call| !applied[call]);
+        let unapplied = || (0..calls.len()).filter(|&call| !applied[call]);
         let is_answered = |call: &usize| matches!(calls[*call].outcome, Outcome::Answers(..));
         // The earliest end time of the remaining answered calls. A call that began after it cannot be linearized next.
-        let Some(earliest_end) = remaining().filter(is_answered).map(|call| calls[call].end).min()
+        let Some(earliest_end) = unapplied().filter(is_answered).map(|call| calls[call].end).min()
         else {
             return true;
         };
@@ -211,12 +211,12 @@ mod tests {
     fn linearizability_checker_rejects_a_port_granted_to_two_hosts_at_once() {
         let grant = call(1, (0, 2), publish(), port_granted());
         assert!(linearize(&[grant.clone(), call(2, (1, 3), publish(), port_taken_by(1))]).is_ok());
-        let second = call(2, (4, 5), publish(), port_granted());
-        assert!(linearize(&[grant.clone(), second.clone()]).is_err());
+        let second_grant = call(2, (4, 5), publish(), port_granted());
+        assert!(linearize(&[grant.clone(), second_grant.clone()]).is_err());
         let release_call = |time| call(1, time, unpublish(), answered_with(Ok(Grant::Done)));
-        assert!(linearize(&[grant.clone(), second.clone(), release_call((3, 9))]).is_ok());
+        assert!(linearize(&[grant.clone(), second_grant.clone(), release_call((3, 9))]).is_ok());
         // This release starts only after the second grant has ended, so it cannot explain that grant.
-        assert!(linearize(&[grant, second, release_call((6, 9))]).is_err());
+        assert!(linearize(&[grant, second_grant, release_call((6, 9))]).is_err());
     }
 
     #[test]
@@ -229,17 +229,17 @@ mod tests {
         let lost_call = unanswered_call((0, 5), publish(), Vec::new());
         assert!(linearize(&[lost_call, competing_call((1, 2), port_granted())]).is_ok());
         assert!(linearize(&[competing_call((1, 2), port_taken_by(1))]).is_err());
-        let prefix = [
+        let earlier_calls = [
             call(1, (0, 1), publish(), port_granted()),
             unanswered_call((2, 5), unpublish(), Vec::new()),
         ];
         let competing_calls = |second| {
             [competing_call((3, 4), port_taken_by(1)), competing_call(second, port_granted())]
         };
-        assert!(linearize(&[prefix.clone(), competing_calls((6, 7))].concat()).is_ok());
+        assert!(linearize(&[earlier_calls.clone(), competing_calls((6, 7))].concat()).is_ok());
         // The unanswered release cannot take effect after its host's restart at time 5.
         let late_calls =
             [competing_call((6, 7), port_taken_by(1)), competing_call((8, 9), port_granted())];
-        assert!(linearize(&[prefix, late_calls].concat()).is_err());
+        assert!(linearize(&[earlier_calls, late_calls].concat()).is_err());
     }
 }

@@ -32,7 +32,7 @@ use super::raft::types::{self, Random};
 use super::state::RaftOperation;
 use super::state::members::{Change, Member};
 use crate::{Role, testing};
-use host::{Host, sorted};
+use host::{Host, sort_grants};
 use invariants::History;
 use world::World;
 
@@ -76,8 +76,8 @@ async fn inject_faults(world: &Rc<World>) {
                 world.duplicates_per_mille.set(Random.gen_range(0..300));
             }
             7 => {
-                let time = Duration::from_secs(Random.gen_range(0..1_000));
-                world.clock_offsets.borrow_mut().insert(random_manager(), time);
+                let offset = Duration::from_secs(Random.gen_range(0..1_000));
+                world.clock_offsets.borrow_mut().insert(random_manager(), offset);
             }
             _ => {
                 let role = if Random.r#gen() { Role::Manager } else { Role::Worker };
@@ -103,12 +103,12 @@ async fn init_cluster() -> Rc<World> {
     let (world, leader) = (Rc::new(World::default()), HostId(1));
     world.start_manager(leader).await;
     let (authority, secrets) = (Authority::new().unwrap(), BTreeMap::new());
-    let init = Change::Found { authority, member: member(1), secrets };
+    let init_change = Change::Found { authority, member: member(1), secrets };
     let manager = world.manager(leader).unwrap();
-    manager.initialize(member(1).address, init).await.unwrap();
+    manager.initialize(member(1).address, init_change).await.unwrap();
     for number in 2..=MANAGER_COUNT {
-        let admit = RaftOperation::Change(Change::Admit(member(number)));
-        world.submit((leader, leader), admit).await.unwrap().unwrap();
+        let admit_op = RaftOperation::Change(Change::Admit(member(number)));
+        world.submit((leader, leader), admit_op).await.unwrap().unwrap();
     }
     world
 }
@@ -136,7 +136,7 @@ fn simulate(seed: u64) -> History {
             for host in hosts {
                 host.await.unwrap();
             }
-            let held_by = |id| sorted(world.checker.borrow().grants[&id].borrow().clone());
+            let held_by = |id| sort_grants(world.checker.borrow().grants[&id].borrow().clone());
             let has_converged = |id| world.grants_of(id) == Some(held_by(id));
             while !worker_ids().all(has_converged) {
                 sleep(Duration::from_millis(100)).await;
@@ -170,8 +170,8 @@ pub(crate) fn run_seeded<T>(seed: u64, simulation: impl Future<Output = T>) -> T
 
 /// Runs a simulation for each seed, on all cores.
 pub(crate) fn for_each_seed(seeds: &Range<u64>, run: impl Fn(u64) + Sync) {
-    let counter = AtomicU64::new(seeds.start);
-    let next_seeds = || std::iter::repeat_with(|| counter.fetch_add(1, Ordering::Relaxed));
+    let seed_counter = AtomicU64::new(seeds.start);
+    let next_seeds = || std::iter::repeat_with(|| seed_counter.fetch_add(1, Ordering::Relaxed));
     let run_seeds = || next_seeds().take_while(|seed| seeds.contains(seed)).for_each(&run);
     let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| (0..thread_count).for_each(|_| _ = scope.spawn(run_seeds)));

@@ -80,8 +80,8 @@ impl Model {
             }
             (Publish { port: requested, service, .. }, Grant::Port { port, service: name, .. }) => {
                 let publisher = (host, service.clone());
-                let old = self.ports.insert(*port, publisher.clone());
-                let is_free = old.is_none_or(|old| requested.is_some() && old == publisher);
+                let old_owner = self.ports.insert(*port, publisher.clone());
+                let is_free = old_owner.is_none_or(|old| requested.is_some() && old == publisher);
                 is_free && service == name && requested.is_none_or(|requested| requested == *port)
             }
             (Unpublish { port, service, .. }, Grant::Done) => {

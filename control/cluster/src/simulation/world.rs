@@ -16,7 +16,7 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
-use super::host::sorted;
+use super::host::sort_grants;
 use super::invariants::InvariantChecker;
 use super::linearizability::Calls;
 use crate::ipam::allocator::Grant;
@@ -147,13 +147,14 @@ impl World {
             return;
         }
         let view = self.view_for(id).await.unwrap_or_default();
-        let mut cached = self.views.borrow().get(&id).cloned().unwrap_or_default();
-        if view.revision > cached.revision {
-            cached = view;
-            self.views.borrow_mut().insert(id, cached.clone());
+        let mut last_view = self.views.borrow().get(&id).cloned().unwrap_or_default();
+        if view.revision > last_view.revision {
+            last_view = view;
+            self.views.borrow_mut().insert(id, last_view.clone());
         }
-        let is_manager = cached.members.get(&id).is_some_and(|member| member.role == Role::Manager);
-        let needs_raft = is_manager || cached.keeping.contains(&id);
+        let is_manager =
+            last_view.members.get(&id).is_some_and(|member| member.role == Role::Manager);
+        let needs_raft = is_manager || last_view.keeping.contains(&id);
         // A manager whose write has failed stops, and restarts from its disk.
         if let Some(failure) = self.manager(id).and_then(|manager| manager.fatal_error()) {
             assert!(matches!(failure, Fatal::StorageError(_)), "{id}: {failure}");
@@ -165,9 +166,9 @@ impl World {
         let is_running = self.managers.borrow().contains_key(&id);
         if needs_raft && !is_running {
             let has_log = self.disks.borrow().contains_key(&id);
-            assert!(has_log || !cached.deciding.contains(&id), "{id} has lost its Raft log");
+            assert!(has_log || !last_view.deciding.contains(&id), "{id} has lost its Raft log");
             self.start_manager(id).await;
-        } else if !needs_raft && is_running && cached.revision > 0 {
+        } else if !needs_raft && is_running && last_view.revision > 0 {
             self.stop_manager(id);
             self.disks.borrow_mut().remove(&id);
         }
@@ -202,7 +203,7 @@ impl World {
         let mut held = HeldGrants::default();
         let grants = self.converged_manager()?.machine.state().allocations.held_by(id);
         held.apply_grant(&Grant::All(grants));
-        Some(sorted(held))
+        Some(sort_grants(held))
     }
 
     pub(super) fn block_paths(&self, blocked_paths: impl IntoIterator<Item = (HostId, HostId)>) {
@@ -254,18 +255,19 @@ impl RaftLink for SimulatedLink {
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
         let (world, link, body) = (Rc::clone(&self.world), self.link, serde_json::to_vec(body)?);
-        let handle = async move |manager: Manager| manager.handle_rpc(path, &body).await.unwrap();
+        let serve_rpc =
+            async move |manager: Manager| manager.handle_rpc(path, &body).await.unwrap();
         if [APPEND_PATH, VOTE_PATH].contains(&path)
             && Random.gen_range(0..1_000) < world.duplicates_per_mille.get()
         {
-            let handle = handle.clone();
+            let handle = serve_rpc.clone();
             spawn_local(async move {
                 sleep(Duration::from_millis(Random.gen_range(0..3_000))).await;
                 let _ = world.call(link, handle).await;
             });
         }
         let response =
-            self.world.call(link, handle).await.map_err(|MessageLost| RpcError::Elsewhere(None));
+            self.world.call(link, serve_rpc).await.map_err(|MessageLost| RpcError::Elsewhere(None));
         Ok(serde_json::from_slice(&response??)?)
     }
 }

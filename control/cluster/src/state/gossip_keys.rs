@@ -27,7 +27,7 @@ const KEY_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 const PROPAGATION_TIME: Duration = Duration::from_secs(120);
 /// How long the previous key still decrypts, for hosts that cannot reach a manager.
 const OLD_KEY_RETENTION: Duration = Duration::from_secs(3_600);
-const VERSION: u8 = 1;
+const WIRE_VERSION: u8 = 1;
 
 /// The gossip keys, as committed by the managers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +106,7 @@ impl GossipKeyring {
 #[repr(C)]
 struct DatagramHeader {
     version: u8,
-    key: U32,
+    key_id: U32,
     nonce: [u8; NONCE_LEN],
 }
 
@@ -115,7 +115,7 @@ const AAD_BYTES: usize = size_of::<DatagramHeader>() - NONCE_LEN;
 
 #[derive(Debug, Default)]
 pub(crate) struct GossipCipher {
-    primary: u32,
+    primary_id: u32,
     keys: BTreeMap<u32, RandomizedNonceKey>,
 }
 
@@ -125,20 +125,23 @@ impl GossipCipher {
             let secret = key.secret.octets::<32>()?;
             Some((key.number, RandomizedNonceKey::new(&AES_256_GCM, &*secret).ok()?))
         });
-        Self { primary: keyring.primary, keys: keys.collect() }
+        Self { primary_id: keyring.primary, keys: keys.collect() }
     }
 
     pub(crate) fn can_seal(&self) -> bool {
-        self.keys.contains_key(&self.primary)
+        self.keys.contains_key(&self.primary_id)
     }
 
     /// Encrypts a message; `None` without a key.
     pub(crate) fn seal(&self, message: &[u8]) -> Option<Vec<u8>> {
-        let mut header =
-            DatagramHeader { version: VERSION, key: self.primary.into(), nonce: [0; NONCE_LEN] };
+        let mut header = DatagramHeader {
+            version: WIRE_VERSION,
+            key_id: self.primary_id.into(),
+            nonce: [0; NONCE_LEN],
+        };
         let mut datagram = [header.as_bytes(), message].concat();
         let ciphertext = &mut datagram[size_of::<DatagramHeader>()..];
-        let key = self.keys.get(&self.primary)?;
+        let key = self.keys.get(&self.primary_id)?;
         let result =
             key.seal_in_place_separate_tag(Aad::from(&header.as_bytes()[..AAD_BYTES]), ciphertext);
         let (nonce, tag) = result.ok()?;
@@ -151,7 +154,7 @@ impl GossipCipher {
     /// Decrypts a datagram in place; `None` if it fails authentication.
     pub(crate) fn open<'a>(&self, datagram: &'a mut [u8]) -> Option<&'a [u8]> {
         let (header, sealed) = DatagramHeader::mut_from_prefix(datagram).ok()?;
-        let key = self.keys.get(&header.key.get()).filter(|_| header.version == VERSION)?;
+        let key = self.keys.get(&header.key_id.get()).filter(|_| header.version == WIRE_VERSION)?;
         let nonce = Nonce::assume_unique_for_key(header.nonce);
         let result = key.open_in_place(nonce, Aad::from(&header.as_bytes()[..AAD_BYTES]), sealed);
         result.ok().map(|message| &*message)

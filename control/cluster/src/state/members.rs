@@ -168,8 +168,8 @@ impl MemberTable {
     pub fn role_for(&self, secret: &SecretString) -> Option<Role> {
         let node = swarm_node_of(secret);
         let matches_secret = |known: &SecretString| {
-            let derived = node.as_ref().map(|node| node_secret(known, node));
-            let expected = derived.as_ref().unwrap_or(known);
+            let derived_secret = node.as_ref().map(|node| node_secret(known, node));
+            let expected = derived_secret.as_ref().unwrap_or(known);
             verify_slices_are_equal(expected.0.as_bytes(), secret.0.as_bytes()).is_ok()
         };
         self.secrets.iter().find(|(_, known)| matches_secret(known)).map(|(role, _)| *role)
@@ -357,15 +357,15 @@ mod tests {
         table.apply(Change::Admit(member(2, Role::Worker))).unwrap();
         let update = |host, member| Change::Update { host: HostId(host), member };
         // A host cannot change its own name, fingerprint or role.
-        let reported = Member { version: 2, ..member(3, Role::Manager) };
-        assert_eq!(table.apply(update(2, reported.clone())), Ok(HostId(2)));
-        let Member { address, underlay, version, .. } = reported.clone();
+        let new_entry = Member { version: 2, ..member(3, Role::Manager) };
+        assert_eq!(table.apply(update(2, new_entry.clone())), Ok(HostId(2)));
+        let Member { address, underlay, version, .. } = new_entry.clone();
         let expected = Member { address, underlay, version, ..member(2, Role::Worker) };
         assert_eq!(table.members()[&HostId(2)], expected);
         assert_eq!(table.apply(update(2, member(1, Role::Worker))), address_taken_error());
         assert_eq!(table.members()[&HostId(2)], expected);
         table.apply(Change::Dismiss(HostId(2))).unwrap();
-        assert_eq!(table.apply(update(2, reported)), Err(MembershipError::NoHost(HostId(2))));
+        assert_eq!(table.apply(update(2, new_entry)), Err(MembershipError::NoHost(HostId(2))));
     }
 
     #[test]
@@ -423,13 +423,13 @@ mod tests {
     fn last_manager_cannot_be_demoted_or_removed() {
         let mut table = new_table();
         let demote = |host| Change::Appoint { host, role: Role::Worker };
-        let refusal = Err(MembershipError::LastManager(HostId(1)));
-        assert_eq!(table.apply(demote(HostId(1))), refusal);
-        assert_eq!(table.apply(Change::Dismiss(HostId(1))), refusal);
+        let error = Err(MembershipError::LastManager(HostId(1)));
+        assert_eq!(table.apply(demote(HostId(1))), error);
+        assert_eq!(table.apply(Change::Dismiss(HostId(1))), error);
         table.apply(Change::Admit(member(2, Role::Worker))).unwrap();
-        assert_eq!(table.apply(Change::Dismiss(HostId(1))), refusal);
-        let promote = Change::Appoint { host: HostId(2), role: Role::Manager };
-        assert_eq!(table.apply(promote), Ok(HostId(2)));
+        assert_eq!(table.apply(Change::Dismiss(HostId(1))), error);
+        let promotion = Change::Appoint { host: HostId(2), role: Role::Manager };
+        assert_eq!(table.apply(promotion), Ok(HostId(2)));
         assert_eq!(table.apply(demote(HostId(1))), Ok(HostId(1)));
         assert_eq!(table.apply(Change::Dismiss(HostId(1))), Ok(HostId(1)));
     }

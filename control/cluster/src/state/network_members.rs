@@ -97,8 +97,8 @@ impl NetworkMembers {
     /// The value of the change counter at the last membership change in any of a host's networks.
     pub fn revision(&self, host: HostId) -> u64 {
         let Some(entry) = self.hosts.get(&host) else { return 0 };
-        let changes = entry.networks.iter().filter_map(|network| self.changed.get(network));
-        changes.copied().fold(entry.changed_at, u64::max)
+        let revisions = entry.networks.iter().filter_map(|network| self.changed.get(network));
+        revisions.copied().fold(entry.changed_at, u64::max)
     }
 
     /// The other hosts in each of a host's networks.

@@ -122,12 +122,13 @@ mod tests {
 
         let mut recovered = backup.parse_state().unwrap();
         recovered.catch_up_with(&view);
-        let reported = [(HostId(2), MemberAllocations { networks: [4097].into(), grants })].into();
+        let allocations =
+            [(HostId(2), MemberAllocations { networks: [4097].into(), grants })].into();
         let same_name = Member { name: "host-2".to_owned(), ..member(4, Role::Manager) };
-        assert!(recovered.clone().begin_epoch(Epoch(7), same_name, &reported).is_err());
+        assert!(recovered.clone().begin_epoch(Epoch(7), same_name, &allocations).is_err());
         let new_manager =
             Member { fingerprint: config::Fingerprint([4; 32]), ..member(1, Role::Manager) };
-        assert_eq!(recovered.begin_epoch(Epoch(7), new_manager, &reported), Ok(HostId(4)));
+        assert_eq!(recovered.begin_epoch(Epoch(7), new_manager, &allocations), Ok(HostId(4)));
 
         let roles = recovered.roster.members().iter().map(|(host, member)| (host.0, member.role));
         assert!(roles.eq([(2, Role::Worker), (3, Role::Worker), (4, Role::Manager)]));

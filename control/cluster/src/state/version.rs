@@ -28,9 +28,9 @@ pub(crate) const CA_ROTATION_VERSION: u32 = 2;
 pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
     match operation {
         RaftOperation::Serve(request) => {
-            request.asks.iter().map(operation_version).max().unwrap_or(1)
+            request.asks.iter().map(min_version_for_op).max().unwrap_or(1)
         }
-        RaftOperation::Change(change) => change_version(change),
+        RaftOperation::Change(change) => min_version_for_change(change),
         RaftOperation::Turn { .. } => 1,
         #[cfg(feature = "next")]
         RaftOperation::Renew(_) => 3,
@@ -38,7 +38,7 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
 }
 
 /// The protocol version that introduced an allocation operation. The match has no catch-all, so that a new operation must be added here.
-fn operation_version(op: &AllocRequest) -> u32 {
+fn min_version_for_op(op: &AllocRequest) -> u32 {
     match op {
         _ if CatalogChange::from_request(op).is_some() => CATALOG_VERSION,
         AllocRequest::Review
@@ -53,7 +53,7 @@ fn operation_version(op: &AllocRequest) -> u32 {
     }
 }
 
-fn change_version(change: &Change) -> u32 {
+fn min_version_for_change(change: &Change) -> u32 {
     match change {
         // `Found` creates a cluster or rotates its CA. Only the rotation is affected, because a new cluster has no older members.
         Change::Found { .. } => CA_ROTATION_VERSION,

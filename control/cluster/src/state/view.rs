@@ -128,8 +128,9 @@ impl View {
 
     /// Whether a host shares a network with this one. True if that is not known yet.
     pub fn is_near(&self, host: HostId) -> bool {
-        let has_host = |present: &NetworkPeers| present.values().any(|hosts| hosts.contains(&host));
-        self.present.as_ref().is_none_or(has_host)
+        let lists_host =
+            |present: &NetworkPeers| present.values().any(|hosts| hosts.contains(&host));
+        self.present.as_ref().is_none_or(lists_host)
     }
 }
 

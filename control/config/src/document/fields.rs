@@ -17,7 +17,7 @@ pub(crate) struct Fields<'a> {
     entries: &'a [Entry],
     problems: &'a mut Vec<Problem>,
     /// The index in `problems` at which the errors in this table's values begin.
-    problems_start: usize,
+    first_problem: usize,
 }
 
 impl<'a> Fields<'a> {
@@ -34,18 +34,18 @@ impl<'a> Fields<'a> {
             problems.push(Problem::new(Kind::WrongType, path, node.type_name(), expected, ""));
             return None;
         };
-        let mut fields = Fields { path, schema, entries, problems, problems_start: 0 };
+        let mut fields = Fields { path, schema, entries, problems, first_problem: 0 };
         for entry in entries.iter().filter(|entry| !schema.has(&entry.key)) {
             fields.report(unknown_key(schema, fields.path(&entry.key), &entry.key));
         }
-        fields.problems_start = fields.problems.len();
+        fields.first_problem = fields.problems.len();
         Some(read(&mut fields))
     }
 
     /// Calls `read` on an empty table, so that every key has its default.
-    pub(crate) fn defaults<T>(schema: &'static Schema, read: fn(&mut Fields<'_>) -> T) -> T {
+    pub(crate) fn read_defaults<T>(schema: &'static Schema, read: fn(&mut Fields<'_>) -> T) -> T {
         let (path, problems) = (Path::default(), &mut Vec::new());
-        read(&mut Fields { path, schema, entries: &[], problems, problems_start: 0 })
+        read(&mut Fields { path, schema, entries: &[], problems, first_problem: 0 })
     }
 
     /// The key's value, or its default if it is absent or invalid.
@@ -60,7 +60,7 @@ impl<'a> Fields<'a> {
 
     /// Reads a normally optional key that other settings make mandatory, and reports an error if it is missing.
     pub(crate) fn require<T>(&mut self, mut key: Key<T>, expected: &'static str) -> Option<T> {
-        key.spec.required = Some(expected);
+        key.spec.required_hint = Some(expected);
         self.parse(&key)
     }
 
@@ -90,7 +90,7 @@ impl<'a> Fields<'a> {
     }
 
     /// The path, name and value of each valid entry of a table with arbitrary keys.
-    pub(crate) fn map<T>(&mut self, key: Key<T>, example: &str) -> Vec<(Path, &'a str, T)> {
+    pub(crate) fn read_map<T>(&mut self, key: Key<T>, example: &str) -> Vec<(Path, &'a str, T)> {
         let Some(node) = self.lookup_key(&key) else { return Vec::new() };
         let path = self.path(key.spec.name);
         let Value::Table(entries) = &node.value else {
@@ -113,19 +113,19 @@ impl<'a> Fields<'a> {
         key: Key<K>,
         read: impl FnOnce(&mut Fields<'_>) -> T,
     ) -> Option<T> {
-        let (node, schema) = (self.lookup_key(&key)?, key.spec.shape.table()?);
+        let (node, schema) = (self.lookup_key(&key)?, key.spec.shape.table_schema()?);
         Fields::read(node, self.path(key.spec.name), schema, self.problems, read)
     }
 
     /// Calls `read` on each table of a list, and returns the valid results. `expand` turns the short
     /// form of an element into its table.
-    pub(crate) fn tables<T>(
+    pub(crate) fn read_tables<T>(
         &mut self,
         key: Key<Table>,
         expand: fn(&Node) -> Result<Option<Node>, ValueError>,
         read: fn(&mut Fields<'_>) -> Option<T>,
     ) -> Vec<T> {
-        let Some((node, schema)) = self.lookup_key(&key).zip(key.spec.shape.table()) else {
+        let Some((node, schema)) = self.lookup_key(&key).zip(key.spec.shape.table_schema()) else {
             return Vec::new();
         };
         let path = self.path(key.spec.name);
@@ -163,7 +163,7 @@ impl<'a> Fields<'a> {
 
     /// Whether all values that were read so far are valid. Unknown keys of this table are ignored.
     pub(crate) fn values_are_valid(&self) -> bool {
-        self.problems.len() == self.problems_start
+        self.problems.len() == self.first_problem
     }
 
     /// Whether the values are valid and there are no unknown keys.
@@ -232,7 +232,7 @@ impl<'a> Fields<'a> {
 
     fn lookup_key<T>(&mut self, key: &Key<T>) -> Option<&'a Node> {
         let node = self.node(key.spec.name);
-        if let (None, Some(expected)) = (node, key.spec.required) {
+        if let (None, Some(expected)) = (node, key.spec.required_hint) {
             self.report_missing(key.spec.name, expected);
         }
         node

@@ -58,7 +58,7 @@ macro_rules! keys {
                 let format: $crate::document::key::Format<$type> = $format;
                 let description = concat!($($description),+);
                 let spec = $crate::schema::KeySpec {
-                    $(required: Some($expected),)?
+                    $(required_hint: Some($expected),)?
                     $(default: Some(|| serde_json::json!($default)),)?
                     needs_restart: !concat!($(stringify!($field))?).is_empty(),
                     ..$crate::schema::KeySpec::new(stringify!($name), format.shape, description)

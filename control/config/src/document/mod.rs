@@ -91,8 +91,8 @@ impl fmt::Display for Path {
 /// Formats a key as in TOML: quoted unless it is a bare key. Long keys are truncated.
 fn format_key(key: &str) -> String {
     let is_bare = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-    let prefix: String = key.chars().take(60).collect();
-    if !key.is_empty() && key.chars().all(is_bare) { prefix } else { format!("{prefix:?}") }
+    let excerpt: String = key.chars().take(60).collect();
+    if !key.is_empty() && key.chars().all(is_bare) { excerpt } else { format!("{excerpt:?}") }
 }
 
 impl Node {

@@ -87,7 +87,7 @@ impl Problem {
         Self { kind, key, found, expected, advice, place: None, at_key }
     }
 
-    pub(crate) fn advise(self, advice: impl Into<String>) -> Self {
+    pub(crate) fn with_advice(self, advice: impl Into<String>) -> Self {
         Self { advice: advice.into(), ..self }
     }
 
@@ -171,22 +171,22 @@ impl fmt::Display for Report {
 
 fn write_diagnostic(f: &mut fmt::Formatter<'_>, file: &str, problem: &Problem) -> fmt::Result {
     writeln!(f, "error: {}", problem.heading())?;
-    let mut margin = String::from(" ");
+    let mut gutter = String::from(" ");
     match &problem.place {
         None => writeln!(f, "  --> {file}")?,
         Some(place) => {
-            margin = " ".repeat(place.line.to_string().len() + 1);
+            gutter = " ".repeat(place.line.to_string().len() + 1);
             let (line, column) = (place.line, place.column);
             let indent = " ".repeat(place.offset);
             let carets = "^".repeat(place.width);
-            writeln!(f, "{margin}--> {file}:{line}:{column}")?;
-            writeln!(f, "{margin}|\n{line} | {}\n{margin}| {indent}{carets}", place.excerpt)?;
+            writeln!(f, "{gutter}--> {file}:{line}:{column}")?;
+            writeln!(f, "{gutter}|\n{line} | {}\n{gutter}| {indent}{carets}", place.excerpt)?;
         }
     }
-    writeln!(f, "{margin}= found: {}", problem.found)?;
-    writeln!(f, "{margin}= expected: {}", problem.expected)?;
+    writeln!(f, "{gutter}= found: {}", problem.found)?;
+    writeln!(f, "{gutter}= expected: {}", problem.expected)?;
     if !problem.advice.is_empty() {
-        writeln!(f, "{margin}= help: {}", problem.advice)?;
+        writeln!(f, "{gutter}= help: {}", problem.advice)?;
     }
     writeln!(f)
 }

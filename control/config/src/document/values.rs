@@ -46,7 +46,7 @@ pub(crate) const NAME: Format<String> =
         parse_string(node, expected, "", is_name)
     });
 
-pub(crate) const DEVICE: Format<String> =
+pub(crate) const DEVICE_NAME: Format<String> =
     Format::new(Shape::text("a device name", "eth0", "^[^ /:%]{1,15}$"), |node| {
         let expected = "a device name of 1 to 15 bytes without spaces, `/`, `:` and `%`";
         parse_string(node, expected, "", is_device)
@@ -59,7 +59,7 @@ pub(crate) const PATH: Format<PathBuf> =
     });
 
 /// The format of an IP prefix, whose host bits must be zero.
-pub(crate) const PREFIX: Format<IpNet> =
+pub(crate) const IP_PREFIX: Format<IpNet> =
     Format::new(Shape::text("a prefix", "10.0.9.0/24", "^[0-9A-Fa-f.:]+/[0-9]{1,3}$"), |node| {
         let prefix: IpNet = parse(node, "a prefix such as \"10.0.9.0/24\" or \"fd00:9::/64\"")?;
         if prefix != prefix.trunc() {

@@ -142,7 +142,7 @@ const MEMORY_FORMAT: Format<Size> = Format::new(SIZE, |node| {
 
 impl Default for Host {
     fn default() -> Self {
-        Fields::defaults(&HOST, Self::read)
+        Fields::read_defaults(&HOST, Self::read)
     }
 }
 

@@ -9,7 +9,7 @@ use base::hash::fnv1a;
 use dataplane::ids::Mtu;
 use ipnet::IpNet;
 
-use crate::document::values::{BOOLEAN, DEVICE};
+use crate::document::values::{BOOLEAN, DEVICE_NAME};
 use crate::document::{Fields, choice, keys, list};
 use crate::network::subnet::{SUBNET, Subnet};
 use crate::units::Interval;
@@ -59,7 +59,7 @@ keys! {
     masquerade: bool = BOOLEAN, default: true;
     /// Name of the [egress device](firewalls.md#traffic-through-heddle-out) and of its nftables
     /// table. Must differ between heddle instances on a host.
-    device: String = DEVICE, default: "heddle-out";
+    device: String = DEVICE_NAME, default: "heddle-out";
     /// Transfer subnets between heddle and the host's kernel: one for each IP version that has
     /// egress.
     subnets: IpNet = list(&SUBNET), default: ["169.254.104.0/30", "fd68:6564:646c:65::/126"];
@@ -76,7 +76,7 @@ keys! {
 
 impl Default for Outside {
     fn default() -> Self {
-        Fields::defaults(&OUTSIDE_TABLE, Self::read)
+        Fields::read_defaults(&OUTSIDE_TABLE, Self::read)
     }
 }
 

@@ -78,8 +78,8 @@ impl FromStr for Seed {
             Some((name, port)) => (name, port.parse().map_err(|_| BadSeed)?),
             None => (text, CLUSTER_PORT),
         };
-        let is_name = DnsName::try_from(name).is_ok();
-        (is_name && port > 0).then(|| Self::Name(name.to_owned(), port)).ok_or(BadSeed)
+        let is_dns_name = DnsName::try_from(name).is_ok();
+        (is_dns_name && port > 0).then(|| Self::Name(name.to_owned(), port)).ok_or(BadSeed)
     }
 }
 

@@ -39,15 +39,16 @@ const UPSTREAMS: Format<SocketAddr> = Format::new(
 
 impl Default for Dns {
     fn default() -> Self {
-        Fields::defaults(&DNS, |fields| Self::read(fields, false))
+        Fields::read_defaults(&DNS, |fields| Self::read(fields, false))
     }
 }
 
 impl Dns {
     pub(super) fn read(fields: &mut Fields<'_>, is_internal: bool) -> Self {
-        let is_system = fields.node("upstreams").is_none_or(|node| node.as_str() == Some("system"));
-        let upstreams = (!is_system).then(|| fields.list(DnsKeys::upstreams));
-        if !is_system && is_internal {
+        let uses_host_dns =
+            fields.node("upstreams").is_none_or(|node| node.as_str() == Some("system"));
+        let upstreams = (!uses_host_dns).then(|| fields.list(DnsKeys::upstreams));
+        if !uses_host_dns && is_internal {
             let valid_context = "on networks with external access";
             fields.forbid(&["upstreams"], "with internal = true", valid_context);
         }

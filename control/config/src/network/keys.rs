@@ -17,7 +17,7 @@ use super::subnet::SUBNET;
 use super::{Driver, Network};
 use crate::device::Io;
 use crate::document::values::{
-    self, ADDRESS, BOOLEAN, DEVICE, DURATION, MTU_OR_AUTO, NAME, PREFIX,
+    self, ADDRESS, BOOLEAN, DEVICE_NAME, DURATION, IP_PREFIX, MTU_OR_AUTO, NAME,
 };
 use crate::document::{Format, Table, integer, keys, list, map, table};
 use crate::text;
@@ -37,14 +37,14 @@ keys! {
     driver: Driver = Driver::FORMAT, required: "driver = \"bridge\", \"vlan\" or \"overlay\"",
         json: network.driver;
     /// Host device that the network is attached to.
-    parent: String = DEVICE, json: lan_parent(network).map(|parent| &parent.device);
+    parent: String = DEVICE_NAME, json: lan_parent(network).map(|parent| &parent.device);
     /// Let endpoints [share the parent's MAC address](vlans.md#ipvlan) on the wire, as ipvlan's L2
     /// mode does.
     ipvlan: bool = BOOLEAN, default: false,
         json: lan_parent(network).filter(|parent| parent.kind == ParentKind::Ipvlan).map(|_| true);
     /// Name of a [Linux bridge](vlans.md#named-bridges) that heddle creates, instead of a `parent`.
     /// Devices that are added to it join the network.
-    bridge: String = DEVICE, json: network.bridge();
+    bridge: String = DEVICE_NAME, json: network.bridge();
     /// I/O backend of the parent device. Networks that share a parent must not set different
     /// backends.
     io: Io = Io::FORMAT, default: "auto", json: lan_parent(network).map(|parent| parent.io);
@@ -61,12 +61,12 @@ keys! {
     native: Vid = VLAN_ID, json: lan_trunk(network).and_then(|trunk| trunk.native).map(Vid::number);
     /// Subnets of the network. A trunk has none.
     subnets: IpNet = list(&SUBNET), default: [],
-        json: text::list(network.subnets.iter().map(|subnet| subnet.prefix));
+        json: text::strings(network.subnets.iter().map(|subnet| subnet.prefix));
     /// heddle's IPv4 gateway address in each subnet. Defaults to the first host address, or to none
     /// if the network has a parent.
-    gateway: IpAddr = list(&ADDRESS), json: text::list(network.gateways().filter(IpAddr::is_ipv4));
+    gateway: IpAddr = list(&ADDRESS), json: text::strings(network.gateways().filter(IpAddr::is_ipv4));
     /// Like `gateway`, for IPv6 subnets.
-    gateway6: IpAddr = list(&ADDRESS), json: text::list(network.gateways().filter(IpAddr::is_ipv6));
+    gateway6: IpAddr = list(&ADDRESS), json: text::strings(network.gateways().filter(IpAddr::is_ipv6));
     /// [How external hosts reach endpoints](egress-nat.md#routed-networks) over IPv4. nat: at
     /// published ports; nat-unprotected: also at their own addresses; routed: without NAT, at the
     /// target ports of what is published; isolated: the host has no address in an internal network.
@@ -78,8 +78,8 @@ keys! {
     /// Address to translate to, one per IP version. Defaults to that of the output device.
     snat: IpAddr = list(&ADDRESS);
     /// Part of each subnet from which addresses are allocated. Defaults to the whole subnet.
-    ip_range: IpNet = list(&PREFIX),
-        json: text::list(network.subnets.iter().map(|subnet| subnet.range));
+    ip_range: IpNet = list(&IP_PREFIX),
+        json: text::strings(network.subnets.iter().map(|subnet| subnet.range));
     /// Named addresses that are never allocated. Default routes use the ones named `router` and
     /// `router6`, or else the gateway.
     reserved: IpAddr = map(&ADDRESS), default: {},
@@ -116,7 +116,7 @@ keys! {
     /// [Access rules](policy.md#access-rules) for all endpoints of the network, at most 10000; the
     /// first match wins. They apply if none of the endpoint's own rules matches. If there are rules
     /// and none matches, the flow is denied.
-    acl: Rule = list(&RULE), json: network.acl.as_ref().map(text::list);
+    acl: Rule = list(&RULE), json: network.acl.as_ref().map(text::strings);
 }
 
 const VLAN_ID: Format<Vid> = integer!(1, 4094, Vid::new);

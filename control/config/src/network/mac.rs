@@ -15,11 +15,11 @@ pub fn derive_mac(
     seed: &str,
     attempt: u32,
 ) -> MacAddr {
-    let v4 = addresses.into_iter().find_map(|address| match address {
+    let ipv4_octets = addresses.into_iter().find_map(|address| match address {
         IpAddr::V4(v4) => Some(v4.octets()),
         IpAddr::V6(_) => None,
     });
-    match v4 {
+    match ipv4_octets {
         Some([a, b, c, d]) if attempt == 0 => MacAddr([0x02, 0x42, a, b, c, d]),
         _ => hashed_mac(seed, attempt),
     }

@@ -248,10 +248,10 @@ fn read_subnets(fields: &mut Fields<'_>) -> Vec<Subnet> {
 /// Assigns each listed gateway to the subnet that contains it.
 fn read_gateways(fields: &mut Fields<'_>, subnets: &mut [Subnet], key: Key<IpAddr>, is_v4: bool) {
     let mut seen_prefixes = HashSet::new();
-    let family_name = if is_v4 { "v4" } else { "v6" };
+    let ip_version = if is_v4 { "v4" } else { "v6" };
     for (path, address) in fields.list_with_paths(key) {
-        let has_address = |subnet: &&mut Subnet| subnet.is_v4() == is_v4 && subnet.is_host(address);
-        let (expected, advice) = match subnets.iter_mut().find(has_address) {
+        let contains_ip = |subnet: &&mut Subnet| subnet.is_v4() == is_v4 && subnet.is_host(address);
+        let (expected, advice) = match subnets.iter_mut().find(contains_ip) {
             Some(subnet) if seen_prefixes.insert(subnet.prefix) => {
                 subnet.gateway = Some(address);
                 continue;
@@ -260,7 +260,7 @@ fn read_gateways(fields: &mut Fields<'_>, subnets: &mut [Subnet], key: Key<IpAdd
                 (format!("one gateway in {}", subnet.prefix), "specify one gateway per subnet")
             }
             None => (
-                format!("a host address in one of this network's {family_name} subnets"),
+                format!("a host address in one of this network's {ip_version} subnets"),
                 "a subnet's first address, and in IPv4 its last, is not a host address",
             ),
         };
@@ -287,7 +287,7 @@ fn read_ranges(fields: &mut Fields<'_>, subnets: &mut [Subnet]) {
 fn read_reserved(fields: &mut Fields<'_>, subnets: &[Subnet]) -> Vec<Reserved> {
     let mut reserved = Vec::new();
     let mut addresses = HashSet::new();
-    for (path, name, address) in fields.map(Keys::reserved, "{ router = \"10.0.9.9\" }") {
+    for (path, name, address) in fields.read_map(Keys::reserved, "{ router = \"10.0.9.9\" }") {
         let subnet = subnets.iter().find(|subnet| subnet.prefix.contains(&address));
         let expected = match subnet {
             _ if !values::is_name(name) => "a reserved name of letters, digits, `_`, `.` and `-`",

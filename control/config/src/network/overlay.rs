@@ -35,8 +35,8 @@ impl Overlay {
     /// Reads the overlay keys, which are errors with any other driver.
     pub(super) fn read(fields: &mut Fields<'_>, driver: Driver, mtu: Option<Mtu>) -> Option<Self> {
         if driver != Driver::Overlay {
-            let keys = ["vni", "unknown_neighbor", "encrypted"];
-            fields.require_driver(&keys, driver.keyword(), "overlay");
+            let overlay_keys = ["vni", "unknown_neighbor", "encrypted"];
+            fields.require_driver(&overlay_keys, driver.keyword(), "overlay");
             return None;
         }
         Some(Self {

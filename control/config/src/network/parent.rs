@@ -71,8 +71,8 @@ impl Parent {
     pub(super) fn read(fields: &mut Fields<'_>, driver: Driver) -> Option<Self> {
         let (device, lan) = match driver {
             Driver::Overlay => {
-                let valid_context = "for drivers that attach a network to a parent device";
-                fields.forbid(&PARENT_KEYS, "with driver = \"overlay\"", valid_context);
+                let where_allowed = "for drivers that attach a network to a parent device";
+                fields.forbid(&PARENT_KEYS, "with driver = \"overlay\"", where_allowed);
                 return None;
             }
             Driver::Bridge if fields.has("bridge") => return Self::read_linux_bridge(fields),
@@ -84,8 +84,8 @@ impl Parent {
             }
         };
         if !fields.has("parent") {
-            let valid_context = "with `parent`, whose I/O backend it selects";
-            fields.forbid(&["io", "prefer_offload"], "without a parent", valid_context);
+            let where_allowed = "with `parent`, whose I/O backend it selects";
+            fields.forbid(&["io", "prefer_offload"], "without a parent", where_allowed);
         }
         let (io, prefer_offload) = (fields.get(Keys::io), fields.get(Keys::prefer_offload));
         let (io, kind) = if fields.get(Keys::ipvlan) {
@@ -98,8 +98,8 @@ impl Parent {
     }
 
     fn read_linux_bridge(fields: &mut Fields<'_>) -> Option<Self> {
-        let keys = ["parent", "io", "prefer_offload", "ipvlan"];
-        fields.forbid(&keys, "with `bridge`", "for networks with a `parent`");
+        let parent_keys = ["parent", "io", "prefer_offload", "ipvlan"];
+        fields.forbid(&parent_keys, "with `bridge`", "for networks with a `parent`");
         let (device, lan) = (fields.explicit(Keys::bridge), read_untagged(fields));
         let (io, kind) = (Io::AfPacket, ParentKind::Bridge);
         Some(Self { device: device?, io, prefer_offload: false, lan, kind })
@@ -123,8 +123,8 @@ impl Parent {
 /// frames pass through the kernel's tc hooks.
 fn check_ipvlan(fields: &mut Fields<'_>, io: Io) {
     if !fields.has("parent") {
-        let valid_context = "with `parent`, whose MAC address it shares";
-        fields.forbid(&["ipvlan"], "without a parent", valid_context);
+        let where_allowed = "with `parent`, whose MAC address it shares";
+        fields.forbid(&["ipvlan"], "without a parent", where_allowed);
     } else if fields.has("trunk") {
         fields.forbid(&["ipvlan"], "with `trunk`", "for networks of one VLAN, or untagged ones");
     } else if io == Io::AfXdp {

@@ -137,10 +137,11 @@ mod tests {
 
     #[test]
     fn nat_and_gateway_mode_settings_round_trip_through_json() {
-        let keys = json!({ "gateway_mode6": "routed", "masquerade": false, "snat": ["192.0.2.7"] });
-        let mut json = Network::from_json(body(keys.clone())).unwrap().to_json();
+        let settings =
+            json!({ "gateway_mode6": "routed", "masquerade": false, "snat": ["192.0.2.7"] });
+        let mut json = Network::from_json(body(settings.clone())).unwrap().to_json();
         assert_eq!(Routing::from_json(json.clone()), Routing::DEFAULT);
-        let routing = Routing::from_json(body(keys));
+        let routing = Routing::from_json(body(settings));
         routing.add_to_json(&mut json);
         assert_eq!(Routing::from_json(json), routing);
         let modes = [true, false].map(|is_v4| routing.mode(is_v4));

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::document::Format;
-use crate::document::values::{PREFIX, ValueError};
+use crate::document::values::{IP_PREFIX, ValueError};
 
 /// One subnet of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,8 +53,8 @@ fn has_network_address(prefix: &IpNet) -> bool {
 }
 
 /// The format of a subnet: a prefix that overlaps no special-purpose block, such as loopback or multicast.
-pub(crate) const SUBNET: Format<IpNet> = Format::new(PREFIX.shape, |node| {
-    let prefix = (PREFIX.parse)(node)?;
+pub(crate) const SUBNET: Format<IpNet> = Format::new(IP_PREFIX.shape, |node| {
+    let prefix = (IP_PREFIX.parse)(node)?;
     match special_purpose_block(&prefix) {
         None => Ok(prefix),
         Some(block) => Err(ValueError::bad_value(format!("a unicast subnet outside {block}"), "")),

@@ -32,12 +32,12 @@ pub(super) const NETNS: Format<Netns> = Format::new(
         if node.as_str().is_some_and(|text| text.contains('/')) {
             return (PATH.parse)(node).map(Netns::Path);
         }
-        let is_valid = |name: &str| {
+        let is_valid_name = |name: &str| {
             name.len() <= 255
                 && !name.contains(|c: char| c.is_control() || c.is_whitespace())
                 && !["", ".", ".."].contains(&name)
         };
-        values::parse_string(node, "a namespace's name or its absolute path", "", is_valid)
+        values::parse_string(node, "a namespace's name or its absolute path", "", is_valid_name)
             .map(Netns::Name)
     },
 );
@@ -58,13 +58,13 @@ impl Device {
 
     pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let kind = fields.explicit(Keys::kind)?;
-        let context = format!("with kind = \"{kind}\"");
+        let with_kind = format!("with kind = \"{kind}\"");
         if matches!(kind, DeviceKind::Memory | DeviceKind::Pcap) {
-            let valid_context = "for kind = \"tap\", \"veth\" or \"device\"";
-            fields.forbid(&["netns", "device"], &context, valid_context);
+            let where_allowed = "for kind = \"tap\", \"veth\" or \"device\"";
+            fields.forbid(&["netns", "device"], &with_kind, where_allowed);
         }
         if matches!(kind, DeviceKind::Memory | DeviceKind::Pcap | DeviceKind::Tap) {
-            fields.forbid(&["io"], &context, "for kind = \"veth\" or \"device\"");
+            fields.forbid(&["io"], &with_kind, "for kind = \"veth\" or \"device\"");
         }
         Some(match kind {
             DeviceKind::Tap => {

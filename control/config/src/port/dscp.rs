@@ -28,22 +28,22 @@ pub(super) const DSCP: Format<Option<Dscp>> = Format::new(
 fn parse(node: &Node) -> Result<Option<Dscp>, ValueError> {
     let expected =
         "\"trust\", a number from 0 to 63, or a name such as \"ef\", \"af41\" or \"cs1\"";
-    let number = match &node.value {
+    let codepoint = match &node.value {
         Value::Text(text) if text == "trust" => return Ok(None),
         Value::Text(text) => codepoint_by_name(text),
         Value::Integer(number, _) => number.and_then(|number| u8::try_from(number).ok()),
         _ => return Err(ValueError::wrong_type(expected)),
     };
-    let dscp = number.and_then(Codepoint::new).map(Dscp);
+    let dscp = codepoint.and_then(Codepoint::new).map(Dscp);
     dscp.map(Some).ok_or_else(|| ValueError::bad_value(expected, ""))
 }
 
 /// Looks up a DSCP name. Assured forwarding is `af`, a class from 1 to 4 and a drop precedence from
 /// 1 to 3 (RFC 2597); a class selector is `cs` and a number from 0 to 7 (RFC 2474, 4.2.2).
 fn codepoint_by_name(name: &str) -> Option<u8> {
-    let number = DSCP_NAMES.iter().find(|(key, _)| *key == name).map(|(_, number)| *number);
+    let codepoint = DSCP_NAMES.iter().find(|(key, _)| *key == name).map(|(_, number)| *number);
     let parse_digit = |digit: u8, max: u8| digit.checked_sub(b'0').filter(|digit| *digit <= max);
-    number.or_else(|| match *name.as_bytes() {
+    codepoint.or_else(|| match *name.as_bytes() {
         [b'c', b's', class] => Some(parse_digit(class, 7)? << 3),
         [b'a', b'f', class @ b'1'..=b'4', precedence @ b'1'..=b'3'] => {
             Some(parse_digit(class, 4)? << 3 | parse_digit(precedence, 3)? << 1)
@@ -72,21 +72,22 @@ mod tests {
 
     #[test]
     fn every_dscp_value_round_trips_by_name_or_number() {
-        let read = |json: serde_json::Value| parse(&Node::from_json(json));
+        let parse_json = |json: serde_json::Value| parse(&Node::from_json(json));
         for number in 0..64 {
-            let dscp = read(number.into()).unwrap().unwrap();
+            let dscp = parse_json(number.into()).unwrap().unwrap();
             let text = dscp.to_string();
-            let reparsed =
-                text.parse::<u8>().map_or_else(|_| read(text.into()), |n| read(n.into()));
+            let reparsed = text
+                .parse::<u8>()
+                .map_or_else(|_| parse_json(text.into()), |n| parse_json(n.into()));
             assert_eq!(reparsed.unwrap(), Some(dscp));
         }
         for (name, expected) in [("af41", 34), ("cs6", 48), ("ef", 46)] {
-            assert_eq!(read(name.into()).unwrap().unwrap().0.number(), expected);
+            assert_eq!(parse_json(name.into()).unwrap().unwrap().0.number(), expected);
         }
         for name in ["af40", "af51", "cs8", "EF", ""] {
-            assert!(read(name.into()).is_err(), "{name}");
+            assert!(parse_json(name.into()).is_err(), "{name}");
         }
-        assert!(read(64.into()).is_err());
-        assert_eq!(read("trust".into()).unwrap(), None);
+        assert!(parse_json(64.into()).is_err());
+        assert_eq!(parse_json("trust".into()).unwrap(), None);
     }
 }

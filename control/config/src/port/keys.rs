@@ -8,7 +8,7 @@ use super::limits::LIMITS;
 use super::mirror::{MIRROR_TO, Mirror};
 use super::{Address, PORT_ADDRESS, Port};
 use crate::device::{Io, Netns};
-use crate::document::values::{BOOLEAN, DEVICE, NAME, UNICAST_MAC};
+use crate::document::values::{BOOLEAN, DEVICE_NAME, NAME, UNICAST_MAC};
 use crate::document::{Table, keys, list, table};
 use crate::network::acl::{RULE, Rule};
 use crate::text;
@@ -34,12 +34,12 @@ keys! {
     /// Network namespace that the TAP device or veth end is moved to; required for both. For an
     /// existing device, the namespace that it is in, by default the one heddle runs in. It is a name
     /// under /run/netns, or a path such as /proc/1234/ns/net.
-    netns: Netns = NETNS, json: text::optional(port.device.netns());
+    netns: Netns = NETNS, json: text::opt_string(port.device.netns());
     /// Name of the device in that namespace. Required for the kinds device and handover.
-    device: String = DEVICE, default: "eth0", json: port.device.name();
+    device: String = DEVICE_NAME, default: "eth0", json: port.device.name();
     /// The endpoint's IP addresses. One is allocated for each IP version that is not listed, except
     /// on a handover port that lists any address.
-    address: Address = list(&PORT_ADDRESS), default: [], json: text::list(&port.addresses);
+    address: Address = list(&PORT_ADDRESS), default: [], json: text::strings(&port.addresses);
     /// Allocate addresses at all. Without, the endpoint has only those in `address`.
     allocate: bool = BOOLEAN, default: true, json: (!port.allocate).then_some(false);
     /// Assign the listed addresses even while they are quarantined after release; for callers with
@@ -47,14 +47,14 @@ keys! {
     reuse: bool = BOOLEAN, default: false,
         json: (port.reuse != port.device.is_an_engines()).then_some(port.reuse);
     /// MAC address. By default it is derived from the IP address, or else from the name.
-    mac: MacAddr = UNICAST_MAC, json: text::optional(port.mac);
+    mac: MacAddr = UNICAST_MAC, json: text::opt_string(port.mac);
     /// Additional [DNS names](dns.md).
     aliases: String = list(&NAME), default: [], json: port.aliases;
     /// [Rate limits](policy.md#rate-limits).
     limits: Table = table(&LIMITS), json: port.limits.to_json();
     /// [Access rules](policy.md#access-rules) of the endpoint, at most 10000, each naming only the
     /// other end of a flow. The first match wins; the network's rules are checked next.
-    acl: Rule = list(&RULE), json: port.acl.as_ref().map(text::list);
+    acl: Rule = list(&RULE), json: port.acl.as_ref().map(text::strings);
     /// DSCP set on the endpoint's outgoing packets, also between hosts. By default the endpoint's
     /// own marks are trusted.
     dscp: Option<Dscp> = DSCP, default: "trust", json: port.dscp.map(|dscp| dscp.0.number());

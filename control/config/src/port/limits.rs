@@ -58,7 +58,7 @@ keys! {
     burst: Size = BURST_FORMAT;
     /// Storm control: combined limit on the broadcast, multicast and unknown unicast packets that
     /// the endpoint sends. Defaults to 50000pps in overlays and to no limit elsewhere.
-    storm: PacketRate = STORM_FORMAT, json: text::optional(limits.storm);
+    storm: PacketRate = STORM_FORMAT, json: text::opt_string(limits.storm);
     /// Overrides `rate` and `burst` for packets that the endpoint sends.
     egress: Table = table(&RATES), json: limits.egress.to_json();
     /// Overrides `rate` and `burst` for packets that the endpoint receives.
@@ -71,9 +71,9 @@ keys! {
 
     /// Rate limit in bits per second, packets per second or both.
     rate: Rate = list(&RATE_FORMAT),
-        json: [text::list(rates.bits), text::list(rates.packets)].concat();
+        json: [text::strings(rates.bits), text::strings(rates.packets)].concat();
     /// Burst size.
-    burst: Size = BURST_FORMAT, json: text::optional(rates.burst);
+    burst: Size = BURST_FORMAT, json: text::opt_string(rates.burst);
 }
 
 const RATE_FORMAT: Format<Rate> = Format::new(
@@ -126,8 +126,8 @@ impl Rates {
         let mut rates = Self { burst: fields.explicit(burst), ..Self::default() };
         for (path, rate) in fields.list_with_paths(rate) {
             let earlier_rate = match rate {
-                Rate::Bits(rate) => text::optional(rates.bits.replace(rate)),
-                Rate::Packets(rate) => text::optional(rates.packets.replace(rate)),
+                Rate::Bits(rate) => text::opt_string(rates.bits.replace(rate)),
+                Rate::Packets(rate) => text::opt_string(rates.packets.replace(rate)),
             };
             if let Some(earlier_rate) = earlier_rate {
                 let expected = format!("one rate of each kind; {earlier_rate} is already set");
@@ -157,11 +157,12 @@ impl Rates {
     /// Converts to the data plane's token bucket parameters.
     pub fn in_bytes(self) -> limited::Rates {
         let Self { bits, packets, burst } = self;
-        let bytes = bits.map_or(0, |rate| (rate.0 / 8).max(1));
+        let byte_rate = bits.map_or(0, |rate| (rate.0 / 8).max(1));
         let packets = packets.map_or(0, |rate| rate.0);
-        let burst = burst.map_or((bytes / BURSTS_PER_SECOND).max(MIN_BURST_BYTES), |burst| burst.0);
+        let burst =
+            burst.map_or((byte_rate / BURSTS_PER_SECOND).max(MIN_BURST_BYTES), |burst| burst.0);
         limited::Rates {
-            bytes: limited::Rate { per_second: bytes, burst },
+            bytes: limited::Rate { per_second: byte_rate, burst },
             packets: limited::Rate {
                 per_second: packets,
                 burst: (packets / BURSTS_PER_SECOND).max(MIN_BURST_PACKETS),

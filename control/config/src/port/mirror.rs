@@ -34,7 +34,7 @@ keys! {
     filter: (Filter, String) = FILTER,
         json: Some(&mirror.filter_text).filter(|text| !text.is_empty());
     /// Maximum length of a mirrored packet, at least 14B. By default packets are not truncated.
-    snaplen: Size = SNAPLEN, json: text::optional(mirror.snaplen.map(|bytes| Size(bytes.into())));
+    snaplen: Size = SNAPLEN, json: text::opt_string(mirror.snaplen.map(|bytes| Size(bytes.into())));
 }
 
 /// The format of `mirror_to`: either the destination port's name, or a table that can also set a filter and a snap length.

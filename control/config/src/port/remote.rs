@@ -47,7 +47,7 @@ keys! {
         json: text::non_empty_list(&remote.addresses);
     /// MAC address. Defaults to the one that the remote's own host derives. Required if there is no
     /// `address`.
-    mac: MacAddr = UNICAST_MAC, json: text::optional(remote.mac);
+    mac: MacAddr = UNICAST_MAC, json: text::opt_string(remote.mac);
 }
 
 serialize_with!(Remote, RemoteKeys::to_json);

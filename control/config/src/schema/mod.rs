@@ -29,7 +29,7 @@ pub(crate) struct KeySpec {
     /// The key's description: whole sentences, with Markdown links to pages of the manual.
     pub(crate) doc_markdown: &'static str,
     /// If the key is required, the text that the missing-key error shows after "expected".
-    pub(crate) required: Option<&'static str>,
+    pub(crate) required_hint: Option<&'static str>,
     /// The default value; `None` if there is none, or if it is computed from other keys.
     pub(crate) default: Option<fn() -> Value>,
     /// Whether a change of this key takes effect only after a restart, and not on a reload.
@@ -41,7 +41,7 @@ impl Schema {
         Self { title, keys, reserved_keys: &[], short_form: None }
     }
 
-    pub(crate) const fn reserving(self, reserved_keys: &'static [&'static str]) -> Self {
+    pub(crate) const fn with_reserved(self, reserved_keys: &'static [&'static str]) -> Self {
         Self { reserved_keys, ..self }
     }
 
@@ -68,7 +68,7 @@ impl Schema {
         match json {
             Value::Object(table) => table.retain(|name, value| {
                 let key = self.keys.iter().find(|key| key.name == name);
-                if let Some(nested) = key.and_then(|key| key.shape.table()) {
+                if let Some(nested) = key.and_then(|key| key.shape.table_schema()) {
                     nested.remove_unknown_keys(value);
                 }
                 key.is_some()
@@ -86,7 +86,8 @@ impl Schema {
     /// The table as a JSON schema (2020-12, and draft 7 as well).
     pub fn to_json(&self) -> Value {
         let properties = self.keys.iter().map(|key| (key.name.to_owned(), key.to_json()));
-        let required = self.keys.iter().filter(|key| key.required.is_some()).map(|key| key.name);
+        let required =
+            self.keys.iter().filter(|key| key.required_hint.is_some()).map(|key| key.name);
         json!({
             "type": "object",
             "properties": properties.collect::<Map<_, _>>(),
@@ -99,7 +100,7 @@ impl Schema {
 impl KeySpec {
     pub(crate) const fn new(name: &'static str, shape: Shape, markdown: &'static str) -> Self {
         let doc_markdown = markdown.trim_ascii();
-        Self { name, shape, doc_markdown, required: None, default: None, needs_restart: false }
+        Self { name, shape, doc_markdown, required_hint: None, default: None, needs_restart: false }
     }
 
     /// The description, with each link replaced by its text.

@@ -39,10 +39,10 @@ impl Shape {
     }
 
     /// The schema of the nested table, or of each table in the list.
-    pub(crate) fn table(self) -> Option<&'static Schema> {
+    pub(crate) fn table_schema(self) -> Option<&'static Schema> {
         match self {
             Self::Table(schema) | Self::Tables(schema) => Some(schema),
-            Self::AnyOf(shapes) => shapes.iter().find_map(|shape| shape.table()),
+            Self::AnyOf(shapes) => shapes.iter().find_map(|shape| shape.table_schema()),
             _ => None,
         }
     }

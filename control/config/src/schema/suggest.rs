@@ -7,14 +7,14 @@ pub(crate) fn closest_match<'c>(
     candidates: impl Iterator<Item = &'c str>,
 ) -> Option<&'c str> {
     // Long words get no suggestion: no key is that long, and the edit distance takes time proportional to the product of the lengths.
-    let length = word.chars().take(64).count();
-    if length == 64 {
+    let word_len = word.chars().take(64).count();
+    if word_len == 64 {
         return None;
     }
     let word = word.to_lowercase();
     let distance = |candidate: &&str| strsim::damerau_levenshtein(&word, candidate);
     let closest = candidates.min_by_key(distance)?;
-    (distance(&closest) <= (length / 3).max(1)).then_some(closest)
+    (distance(&closest) <= (word_len / 3).max(1)).then_some(closest)
 }
 
 #[cfg(test)]

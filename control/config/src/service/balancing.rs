@@ -84,9 +84,9 @@ keys! {
     struct IdleKeys for idle: Idle;
 
     /// Idle timeout of established TCP connections; 2h11m by default.
-    tcp: Interval = IDLE_TIMEOUT, json: text::optional(idle.tcp);
+    tcp: Interval = IDLE_TIMEOUT, json: text::opt_string(idle.tcp);
     /// Idle timeout of UDP flows; by default 2m, and 30s for a single exchange.
-    udp: Interval = IDLE_TIMEOUT, json: text::optional(idle.udp);
+    udp: Interval = IDLE_TIMEOUT, json: text::opt_string(idle.udp);
 }
 
 serialize_with!(Idle, IdleKeys::to_json);
@@ -125,16 +125,16 @@ impl FromStr for Affinity {
     type Err = BadAffinity;
 
     fn from_str(text: &str) -> Result<Self, BadAffinity> {
-        let error = || BadAffinity(text.to_owned());
+        let syntax_error = || BadAffinity(text.to_owned());
         match text.split_once(' ') {
             None if text == "none" => Ok(Self(None)),
             // Three hours is the default timeout of Kubernetes' ClientIP session affinity.
             None if text == "client_ip" => Ok(Self(Some(Interval::from_secs(3 * 3600)))),
             Some(("client_ip", time)) => {
                 let timeout = time.parse().ok().filter(|time| TIMEOUT_RANGE.contains(time));
-                timeout.map(|time| Self(Some(time))).ok_or_else(error)
+                timeout.map(|time| Self(Some(time))).ok_or_else(syntax_error)
             }
-            _ => Err(error()),
+            _ => Err(syntax_error()),
         }
     }
 }

@@ -24,17 +24,18 @@ impl PortClaims {
     /// Returns one of `listener`'s published ports that is already in use, and the name of its owner.
     pub fn conflict(&self, listener: Listener) -> Option<(u16, &str)> {
         let ((protocol, scope), first, last) = claimed_range(listener)?;
-        let overlap = |ranges| find_overlap(ranges, first, last);
+        let overlap_in = |ranges| find_overlap(ranges, first, last);
         if let Some(address) = scope.filter(|address| !address.is_unspecified()) {
             let scopes = [None, Some(unspecified(address.is_ipv4())), scope].into_iter();
             return scopes
                 .filter_map(|key| self.ranges_by_bind.get(&(protocol, key)))
-                .find_map(overlap);
+                .find_map(overlap_in);
         }
-        let scopes = self.ranges_by_bind.iter().filter(|((other_protocol, other_scope), _)| {
-            *other_protocol == protocol && addresses_overlap(scope, *other_scope)
-        });
-        scopes.map(|(_, ranges)| ranges).find_map(overlap)
+        let overlapping =
+            self.ranges_by_bind.iter().filter(|((other_protocol, other_scope), _)| {
+                *other_protocol == protocol && addresses_overlap(scope, *other_scope)
+            });
+        overlapping.map(|(_, ranges)| ranges).find_map(overlap_in)
     }
 
     /// Claims the published ports of a listener that has no [conflict](Self::conflict).

@@ -95,8 +95,9 @@ const PROTOCOL: Format<u8> = Format::new(
     ]),
     |node| {
         let text = node.as_str().unwrap_or_default();
-        let entry = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(text));
-        entry.map_or_else(|| values::parse_keyword(node, PROTOCOLS), |(_, number)| Ok(*number))
+        let known_protocol = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(text));
+        known_protocol
+            .map_or_else(|| values::parse_keyword(node, PROTOCOLS), |(_, number)| Ok(*number))
     },
 );
 
@@ -185,8 +186,8 @@ impl Listener {
 
     /// The published host ports; `None` if the listener is not published or its port is not allocated yet.
     pub fn published_ports(self) -> Option<RangeInclusive<u16>> {
-        let first = self.published?.port?;
-        Some(first..=self.range_from(first).last())
+        let first_port = self.published?.port?;
+        Some(first_port..=self.range_from(first_port).last())
     }
 
     /// The host address and ports at which the listener is published, if it is.

@@ -73,11 +73,11 @@ impl Service {
         if mode == Mode::Dnsrr {
             fields.forbid(&["vip"], "with mode = \"dnsrr\"", "with mode = \"vip\"");
         }
-        let ports = fields.tables(Keys::ports, Listener::expand_short_form, Listener::read);
+        let ports = fields.read_tables(Keys::ports, Listener::expand_short_form, Listener::read);
         if ports.is_empty() && mode == Mode::Vip && fields.values_are_valid() {
             fields.report_missing("ports", "the service's ports, such as [{ target = 80 }]");
         }
-        let backends = fields.tables(Keys::backends, |_| Ok(None), Backend::read);
+        let backends = fields.read_tables(Keys::backends, |_| Ok(None), Backend::read);
         fields.check_length("backends", backends.len(), MAX_BACKENDS, "");
         let drain = fields.get(Keys::drain);
         let health = fields.table(Keys::health, Health::read).flatten();

@@ -7,18 +7,18 @@ use proptest::prelude::*;
 use super::*;
 use crate::service::{Listener, PortClaims, Published};
 
-fn read(port: &Value) -> Result<Listener, String> {
+fn parse_port(port: &Value) -> Result<Listener, String> {
     let service = Service::from_json(json!({ "name": "a", "network": "web", "ports": [port] }));
     service.map(|service| service.ports[0]).map_err(|problems| problems[0].to_string())
 }
 
 /// Validates a configuration with one service for each TOML fragment, and returns the error report, if any.
 fn error_report(services: &[&str]) -> Option<String> {
-    let service = |(index, keys): (usize, &&str)| {
+    let service_toml = |(index, keys): (usize, &&str)| {
         format!("[[service]]\nname = \"s{index}\"\nnetwork = \"web\"\n{keys}\n")
     };
-    let services: String = services.iter().enumerate().map(service).collect();
-    parse(&format!("{WEB}{services}")).err().map(|report| report.to_string())
+    let services: String = services.iter().enumerate().map(service_toml).collect();
+    parse(&format!("{WEB_TOML}{services}")).err().map(|report| report.to_string())
 }
 
 #[test]
@@ -33,11 +33,11 @@ fn port_ranges_are_serialised_in_canonical_form() {
         (json!([80, "[::ffff:127.0.0.1]:8080"]), json!([80, "127.0.0.1:8080"])),
         (json!(["80-90", "[::]:8080-8090"]), json!(["80-90", "[::]:8080-8090"])),
     ] {
-        let listener = read(&json!({ "target": input[0], "published": input[1] })).unwrap();
+        let listener = parse_port(&json!({ "target": input[0], "published": input[1] })).unwrap();
         let json = listener.to_json();
         assert_eq!(json!([json["target"], json["published"]]), expected);
     }
-    let range = read(&json!({ "target": "80-90", "published": "[::1]:8080-8090" })).unwrap();
+    let range = parse_port(&json!({ "target": "80-90", "published": "[::1]:8080-8090" })).unwrap();
     assert_eq!((range.ports(), range.published_ports()), (80..=90, Some(8080..=8090)));
     assert_eq!(range.published.unwrap().address, "::1".parse().ok());
 }
@@ -61,7 +61,7 @@ fn invalid_published_ports_get_specific_errors() {
         ("80", "::1:80", "brackets"),
         ("80", "localhost:80", "not an IP address"),
     ] {
-        let problem = read(&json!({ "target": target, "published": published })).unwrap_err();
+        let problem = parse_port(&json!({ "target": target, "published": published })).unwrap_err();
         assert!(problem.contains(expected), "{published}: {problem}");
     }
 }
@@ -75,10 +75,10 @@ fn service_port_ranges_must_not_overlap_or_exceed_65535_at_a_backend() {
     assert_error("ports = [{ target = 90 }, { target = \"80-90\" }]", "each port once");
     assert_eq!(error_report(&["ports = [{ target = 91 }, { target = \"80-90\" }]"]), None);
     assert_error("ports = ['1-3:1-3', '3:4']", "each published port once");
-    let backend =
+    let backend_toml =
         |port: u16| format!("ports = ['1-3']\nbackends = [{{ address = '10.0.9.9:{port}' }}]");
-    assert_error(&backend(65_534), "at most 65533");
-    assert_eq!(error_report(&[&backend(65_533)]), None);
+    assert_error(&backend_toml(65_534), "at most 65533");
+    assert_eq!(error_report(&[&backend_toml(65_533)]), None);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn occupied_sockets(listener: Listener) -> Vec<(u8, IpAddr, u16)> {
 proptest! {
     #[test]
     fn listeners_round_trip_through_json(listener in arbitrary_listener()) {
-        prop_assert_eq!(read(&listener.to_json()), Ok(listener));
+        prop_assert_eq!(parse_port(&listener.to_json()), Ok(listener));
     }
 
     #[test]
@@ -161,7 +161,7 @@ proptest! {
 #[test]
 fn ports_accept_docker_short_syntax() {
     let service = |ports: &str| {
-        parse(&format!("{WEB}[[service]]\nname = \"a\"\nnetwork = \"web\"\nports = [{ports}]"))
+        parse(&format!("{WEB_TOML}[[service]]\nname = \"a\"\nnetwork = \"web\"\nports = [{ports}]"))
     };
     let table_form = "{ target = 80, published = 8080, protocol = \"TCP\" }, { target = 53, protocol = \"udp\" }, { target = 443 }";
     assert_eq!(service("\"8080:80/tcp\", \"53/UDP\", 443").unwrap(), service(table_form).unwrap());

@@ -15,7 +15,7 @@ fn key_tables_of_the_manual_are_current() {
     let mut page = committed_page.clone();
     let mut restart_keys = Vec::new();
     for table in ROOT.keys {
-        let schema = table.shape.table().unwrap();
+        let schema = table.shape.table_schema().unwrap();
         let header = "| key | value | default | meaning |\n|---|---|---|---|\n";
         page = replace_section(&page, schema.title, &[header, &key_rows(schema, "")].concat());
         let keys = schema.keys.iter().filter(|key| key.needs_restart);
@@ -37,18 +37,18 @@ fn replace_section(page: &str, name: &str, content: &str) -> String {
 
 /// One row for each key, followed by the rows of its nested table.
 fn key_rows(schema: &Schema, prefix: &str) -> String {
-    let row = |key: &KeySpec| {
+    let format_row = |key: &KeySpec| {
         let (name, value) = (format!("{prefix}{}", key.name), accepted_values(key.shape));
-        let default = match (key.required, key.default) {
+        let default = match (key.required_hint, key.default) {
             (Some(_), _) => "required".to_owned(),
             (None, Some(default)) => format!("`{}`", default()),
             (None, None) => String::new(),
         };
-        let nested = key.shape.table().map(|nested| key_rows(nested, &format!("{name}.")));
+        let nested = key.shape.table_schema().map(|nested| key_rows(nested, &format!("{name}.")));
         let nested = nested.unwrap_or_default();
         format!("| `{name}` | {value} | {default} | {} |\n{nested}", key.doc_markdown)
     };
-    schema.keys.iter().map(row).collect()
+    schema.keys.iter().map(format_row).collect()
 }
 
 /// Describes the values that `shape` accepts, briefly enough for a table cell.

@@ -35,7 +35,8 @@ fn bridge_toml(name: &str, lines: &str) -> String {
 }
 
 /// The TOML of the bridge network `web` (four lines).
-const WEB: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+const WEB_TOML: &str =
+    "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
 /// The line, column, key and kind of each error in a configuration.
 fn error_positions(text: &str) -> Vec<(usize, usize, String, Kind)> {
@@ -102,10 +103,10 @@ fn parses_host_network_and_port_keys() {
 
 #[test]
 fn omitted_host_network_and_port_keys_get_their_defaults() {
-    let text = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = \"10.1.0.0/16\"\nmtu = \"auto\"\n\
+    let toml = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = \"10.1.0.0/16\"\nmtu = \"auto\"\n\
                 [[port]]\nnetwork = \"n\"\nname = \"p\"\nkind = \"tap\"\nnetns = \"/run/netns/p\"\n\
                 [[port]]\nnetwork = \"n\"\nname = \"q\"\nkind = \"handover\"\ndevice = \"q\"";
-    let config = parse(text).unwrap();
+    let config = parse(toml).unwrap();
     assert_eq!(config.host, Host::default());
     let network = &config.networks[0];
     assert_eq!(network.subnets[0].gateway.unwrap().to_string(), "10.1.0.1");
@@ -127,24 +128,25 @@ fn changed_host_settings_are_reported_as_needing_a_restart() {
 
 #[test]
 fn different_networks_may_use_the_same_addresses() {
-    let network = |name| bridge_toml(name, "subnets = [\"10.0.0.0/24\"]");
-    let port = |name: &str, network: &str| {
+    let network_toml = |name| bridge_toml(name, "subnets = [\"10.0.0.0/24\"]");
+    let port_toml = |name: &str, network: &str| {
         format!(
             "[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n\
              address = \"10.0.0.2\"\nmac = \"02:00:00:00:00:01\"\n"
         )
     };
-    let text = [network("a"), network("b"), port("p", "a"), port("q", "b")].concat();
-    assert_eq!(parse(&text).unwrap().ports.len(), 2);
+    let toml =
+        [network_toml("a"), network_toml("b"), port_toml("p", "a"), port_toml("q", "b")].concat();
+    assert_eq!(parse(&toml).unwrap().ports.len(), 2);
 }
 
 #[test]
 fn api_bodies_are_validated_like_the_configuration_file() {
     let body = json!({ "name": "n", "driver": "bridge", "subnet": ["10.0.0.0/24"], "mtu": 1.5 });
     let problems = Network::from_json(body).unwrap_err();
-    let message: Vec<String> = problems.iter().map(Problem::to_string).collect();
-    assert!(message[0].contains("subnet: unknown key") && message[0].contains("`subnets`"));
-    assert!(message[1].starts_with("mtu: wrong type: found float 1.5"), "{message:?}");
+    let messages: Vec<String> = problems.iter().map(Problem::to_string).collect();
+    assert!(messages[0].contains("subnet: unknown key") && messages[0].contains("`subnets`"));
+    assert!(messages[1].starts_with("mtu: wrong type: found float 1.5"), "{messages:?}");
     assert!(Network::from_json(json!([])).is_err());
     assert!(Port::from_json(json!({})).unwrap_err().len() == 3);
 }

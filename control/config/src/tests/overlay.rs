@@ -19,7 +19,7 @@ fn overlay(underlay: &str, network: &str, remote: &str) -> String {
 
 const REMOTE: &str = "address = \"10.0.9.70\"";
 
-fn with_tables(tables: &str) -> String {
+fn overlay_with(tables: &str) -> String {
     overlay("", "", &format!("{REMOTE}\n{tables}"))
 }
 
@@ -103,15 +103,15 @@ fn invalid_underlay_and_overlay_values_are_rejected() {
     reject_web("mtu = 67", 7, "mtu", Kind::BadValue);
     reject_web("encrypted = \"yes\"", 13, "encrypted", Kind::WrongType);
     assert_rejected("[underlay]\nmtu = 1500", 1, 1, "underlay.device", Kind::MissingKey);
-    let peer = "[[peer]]\nname = \"d\"\naddress = \"192.0.2.14\"\nfingerprint = \"sha256:00\"";
-    assert_rejected(&with_tables(peer), 29, 15, "peer[2].fingerprint", Kind::BadValue);
+    let peer_toml = "[[peer]]\nname = \"d\"\naddress = \"192.0.2.14\"\nfingerprint = \"sha256:00\"";
+    assert_rejected(&overlay_with(peer_toml), 29, 15, "peer[2].fingerprint", Kind::BadValue);
 }
 
 /// A valid configuration of 25 lines with an encrypted network, and one `[[sa]]` for each of `sas`.
 fn encrypted_toml(io: &str, sas: &[&str]) -> String {
     let sas = sas.iter().map(|lines| format!("\n[[sa]]\nkey_file = \"/k\"\n{lines}"));
-    let io = format!("io = \"{io}\"");
-    overlay(&io, "encrypted = true", &format!("{REMOTE}{}", sas.collect::<String>()))
+    let io_line = format!("io = \"{io}\"");
+    overlay(&io_line, "encrypted = true", &format!("{REMOTE}{}", sas.collect::<String>()))
 }
 
 const OUTBOUND_SA: &str = "peer = \"b\"\ndirection = \"out\"\nspi = \"0x1001\"";
@@ -129,8 +129,8 @@ fn static_sas_are_validated_and_required_in_both_directions() {
     assert!(message.contains("for both directions"), "{message}");
 
     let assert_invalid = |lines: &str, line, column, key: &str, kind| {
-        let text = encrypted_toml("udp", &[OUTBOUND_SA, INBOUND_SA, lines]);
-        assert_rejected(&text, line, column, &format!("sa[2].{key}"), kind)
+        let toml = encrypted_toml("udp", &[OUTBOUND_SA, INBOUND_SA, lines]);
+        assert_rejected(&toml, line, column, &format!("sa[2].{key}"), kind)
     };
     for (lines, line, column, key) in [
         ("peer = \"d\"\ndirection = \"in\"\nspi = 4099", 38, 8, "peer"),
@@ -160,33 +160,34 @@ fn driver_specific_keys_are_rejected_with_other_drivers() {
         conflict_message(&overlay("", line, REMOTE), 15, 1, &key);
     }
     for line in ["vni = 1", "encrypted = true", "unknown_neighbor = \"drop\""] {
-        let text = bridge_toml("n", line);
-        conflict_message(&text, 4, 1, &format!("network[0].{}", line.split(' ').next().unwrap()));
+        let toml = bridge_toml("n", line);
+        conflict_message(&toml, 4, 1, &format!("network[0].{}", line.split(' ').next().unwrap()));
     }
-    let text = "[[network]]\nname = \"n\"\ndriver = \"overlay\"";
-    assert_eq!(conflict_message(text, 3, 10, "network[0].driver"), "an [underlay] for it");
+    let toml = "[[network]]\nname = \"n\"\ndriver = \"overlay\"";
+    assert_eq!(conflict_message(toml, 3, 10, "network[0].driver"), "an [underlay] for it");
     // An invalid `[underlay]` gives one error, and no second one that says it is missing.
     let bad_underlay =
-        format!("[underlay]\ndevice = 1\n{text}\n[[peer]]\nname = \"b\"\naddress = \"10.0.0.1\"");
+        format!("[underlay]\ndevice = 1\n{toml}\n[[peer]]\nname = \"b\"\naddress = \"10.0.0.1\"");
     assert_rejected(&bad_underlay, 2, 10, "underlay.device", Kind::WrongType);
 }
 
 #[test]
 fn duplicate_vni_is_rejected() {
-    let text = overlay("", "vni = 7", REMOTE)
+    let toml = overlay("", "vni = 7", REMOTE)
         + "\n[[network]]\nname = \"x\"\ndriver = \"overlay\"\nvni = 7";
-    assert_eq!(conflict_message(&text, 29, 7, "network[1].vni"), "a VNI not used by network `web`");
+    assert_eq!(conflict_message(&toml, 29, 7, "network[1].vni"), "a VNI not used by network `web`");
 }
 
 #[test]
 fn explicit_overlay_mtu_must_fit_the_underlay_mtu() {
-    let text = |underlay: &str, mtu| overlay(underlay, &format!("mtu = {mtu}"), REMOTE);
-    assert!(parse(&text("mtu = 1400", 1350)).is_ok());
-    let message = conflict_message(&text("mtu = 1400", 1351), 15, 7, "network[0].mtu");
+    let mtu_toml = |underlay: &str, mtu| overlay(underlay, &format!("mtu = {mtu}"), REMOTE);
+    assert!(parse(&mtu_toml("mtu = 1400", 1350)).is_ok());
+    let message = conflict_message(&mtu_toml("mtu = 1400", 1351), 15, 7, "network[0].mtu");
     assert!(message.contains("1350") && message.contains("1400"), "{message}");
-    assert!(parse(&text("", 9000)).is_ok());
-    let ipv6_config =
-        |mtu| text("address = \"2001:db8::1\"\nmtu = 1400", mtu).replace("192.0.2.", "2001:db8::");
+    assert!(parse(&mtu_toml("", 9000)).is_ok());
+    let ipv6_config = |mtu| {
+        mtu_toml("address = \"2001:db8::1\"\nmtu = 1400", mtu).replace("192.0.2.", "2001:db8::")
+    };
     assert!(parse(&ipv6_config(1330)).is_ok());
     conflict_message(&ipv6_config(1331), 16, 7, "network[0].mtu");
 }
@@ -196,40 +197,40 @@ fn peer_names_and_addresses_must_not_conflict() {
     let without_underlay = "[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"";
     let message = conflict_message(without_underlay, 2, 8, "peer[0].name");
     assert_eq!(message, "an [underlay] to reach it through");
-    let peer = |name: &str, address: &str| {
-        let table = format!("[[peer]]\nname = \"{name}\"\naddress = \"{address}\"");
-        overlay("address = \"192.0.2.11\"", "", &format!("{REMOTE}\n{table}"))
+    let peer_toml = |name: &str, address: &str| {
+        let peer_table = format!("[[peer]]\nname = \"{name}\"\naddress = \"{address}\"");
+        overlay("address = \"192.0.2.11\"", "", &format!("{REMOTE}\n{peer_table}"))
     };
     let name_error =
-        |name: &str| conflict_message(&peer(name, "192.0.2.14"), 27, 8, "peer[2].name");
+        |name: &str| conflict_message(&peer_toml(name, "192.0.2.14"), 27, 8, "peer[2].name");
     assert_eq!(name_error("b"), "a name that no other peer has");
     assert!(name_error("eth0").contains("the underlay's device"));
     let address_error =
-        |address: &str| conflict_message(&peer("d", address), 28, 11, "peer[2].address");
+        |address: &str| conflict_message(&peer_toml("d", address), 28, 11, "peer[2].address");
     assert_eq!(address_error("192.0.2.12"), "an address not used by peer `b`");
     assert!(address_error("192.0.2.11").contains("this host's own"));
     assert_eq!(address_error("2001:db8::1"), "an IPv4 address, to match [underlay]");
-    let mixed_families = with_tables("[[peer]]\nname = \"d\"\naddress = \"2001:db8::1\"");
+    let mixed_families = overlay_with("[[peer]]\nname = \"d\"\naddress = \"2001:db8::1\"");
     let message = conflict_message(&mixed_families, 28, 11, "peer[2].address");
     assert_eq!(message, "an IPv4 address, to match peer `b`");
-    let underlay = |lines: &str| {
+    let ipv6_toml = |lines: &str| {
         overlay(&format!("address = \"2001:db8::1\"\n{lines}"), "", REMOTE)
             .replace("192.0.2.", "2001:db8::")
     };
-    conflict_message(&underlay("udp_checksum = false"), 4, 16, "underlay.udp_checksum");
-    conflict_message(&underlay("advertise = \"198.51.100.1\""), 4, 13, "underlay.advertise");
+    conflict_message(&ipv6_toml("udp_checksum = false"), 4, 16, "underlay.udp_checksum");
+    conflict_message(&ipv6_toml("advertise = \"198.51.100.1\""), 4, 13, "underlay.advertise");
 }
 
 #[test]
 fn ports_and_parent_devices_must_not_reuse_the_name_of_a_peer_or_the_underlay() {
     let port = |name: &str, rest: &str| {
-        with_tables(&format!("[[port]]\nname = \"{name}\"\nnetwork = \"web\"\n{rest}"))
+        overlay_with(&format!("[[port]]\nname = \"{name}\"\nnetwork = \"web\"\n{rest}"))
     };
     let message = conflict_message(&port("b", "kind = \"memory\""), 27, 8, "port[1].name");
     assert!(message.contains("a peer"), "{message}");
     conflict_message(&port("eth0", "kind = \"memory\""), 27, 8, "port[1].name");
     conflict_message(&port("x", "kind = \"device\"\ndevice = \"eth0\""), 30, 10, "port[1].device");
-    let with_bridge = |lines| with_tables(&bridge_toml("x", lines));
+    let with_bridge = |lines| overlay_with(&bridge_toml("x", lines));
     conflict_message(&with_bridge("parent = \"b\""), 29, 10, "network[1].parent");
     assert!(parse(&with_bridge("parent = \"eth0\"")).is_ok());
     conflict_message(&with_bridge("parent = \"eth0\"\nio = \"af_xdp\""), 30, 6, "network[1].io");
@@ -254,8 +255,9 @@ fn remote_addresses_must_be_free_and_in_a_subnet() {
     let message = assert_invalid("address = [\"10.0.9.7\", \"10.0.9.7\"]", 24, "address[1]");
     assert_eq!(message, "each address of this remote listed once");
     assert_rejected(&overlay("", "", ""), 22, 1, "remote[0].address", Kind::MissingKey);
-    let with_second_remote =
-        |lines: &str| with_tables(&format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\n{lines}"));
+    let with_second_remote = |lines: &str| {
+        overlay_with(&format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\n{lines}"))
+    };
     let message = conflict_message(&with_second_remote(REMOTE), 29, 11, "remote[1].address");
     assert_eq!(message, "an address not used by remote 10.0.9.70 on `b`");
     // This MAC address collides with the one that the first remote derives from its IP address.
@@ -267,19 +269,21 @@ fn remote_addresses_must_be_free_and_in_a_subnet() {
 
 #[test]
 fn remote_endpoints_must_refer_to_an_existing_peer_and_overlay() {
-    let remote = |network: &str, peer: &str| {
-        with_tables(&format!(
+    let remote_toml = |network: &str, peer: &str| {
+        overlay_with(&format!(
             "[[remote]]\nnetwork = \"{network}\"\npeer = \"{peer}\"\naddress = \"10.0.9.71\""
         ))
     };
-    assert!(parse(&remote("web", "c")).is_ok());
-    let problem = assert_rejected(&remote("wbe", "c"), 27, 11, "remote[1].network", Kind::Conflict);
+    assert!(parse(&remote_toml("web", "c")).is_ok());
+    let problem =
+        assert_rejected(&remote_toml("wbe", "c"), 27, 11, "remote[1].network", Kind::Conflict);
     assert_eq!(problem.advice, "did you mean `web`?");
-    let problem = assert_rejected(&remote("web", "x"), 28, 8, "remote[1].peer", Kind::Conflict);
+    let problem =
+        assert_rejected(&remote_toml("web", "x"), 28, 8, "remote[1].peer", Kind::Conflict);
     assert_eq!((&*problem.expected, &*problem.advice), ("the name of a peer", "did you mean `b`?"));
-    let bridge_remote = remote("lan", "c") + "\n" + &bridge_toml("lan", "");
+    let bridge_remote = remote_toml("lan", "c") + "\n" + &bridge_toml("lan", "");
     assert_eq!(conflict_message(&bridge_remote, 27, 11, "remote[1].network"), "an overlay network");
     // An invalid peer gives one error, and no second one from the remote that refers to it.
-    let text = remote("web", "c").replace("192.0.2.13", "192.0.2.12");
-    assert_eq!(error_positions(&text).len(), 1);
+    let toml = remote_toml("web", "c").replace("192.0.2.13", "192.0.2.12");
+    assert_eq!(error_positions(&toml).len(), 1);
 }

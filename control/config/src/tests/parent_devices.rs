@@ -68,13 +68,13 @@ fn default_route_uses_the_address_reserved_as_router_before_the_gateway() {
     assert_eq!(next_hops(2), ["192.168.10.1"]);
     assert_eq!(next_hops(4), ["192.168.57.1", "fd00:57::1", "192.168.57.11"]);
     let first_next_hop = |reserved: &str| {
-        let config = parse(&format!("{WEB}reserved = {{ {reserved} }}")).unwrap();
+        let config = parse(&format!("{WEB_TOML}reserved = {{ {reserved} }}")).unwrap();
         config.networks[0].next_hops().next().unwrap().to_string()
     };
     assert_eq!(first_next_hop("r = \"10.0.9.9\""), "10.0.9.1");
     assert_eq!(first_next_hop("router = \"10.0.9.9\""), "10.0.9.9");
-    let text = format!("{WEB}reserved = {{ router6 = \"10.0.9.9\" }}");
-    assert!(conflict_message(&text, "network[0].reserved.router6").starts_with("an IPv6 address"));
+    let toml = format!("{WEB_TOML}reserved = {{ router6 = \"10.0.9.9\" }}");
+    assert!(conflict_message(&toml, "network[0].reserved.router6").starts_with("an IPv6 address"));
 }
 
 #[test]
@@ -82,9 +82,9 @@ fn keys_that_do_not_apply_to_the_driver_or_port_kind_are_rejected() {
     let assert_rejected =
         |text: &str, line, key: &str, kind| assert_rejected(text, line, 1, key, kind);
     for key in ["vlan = 10", "trunk = [10]", "native = 1"] {
-        let name = key.split(' ').next().unwrap();
-        let text = parent_toml("n", "bridge", key);
-        assert_rejected(&text, 5, &format!("network[0].{name}"), Kind::Conflict);
+        let key_name = key.split(' ').next().unwrap();
+        let toml = parent_toml("n", "bridge", key);
+        assert_rejected(&toml, 5, &format!("network[0].{key_name}"), Kind::Conflict);
     }
     assert_rejected(&parent_toml("n", "vlan", ""), 1, "network[0].vlan", Kind::MissingKey);
     let vlan_and_trunk = parent_toml("n", "vlan", "vlan = 10\ntrunk = [20]");
@@ -98,17 +98,17 @@ fn keys_that_do_not_apply_to_the_driver_or_port_kind_are_rejected() {
     let tap_toml = memory_port("netns = \"n\"\nio = \"af_xdp\"").replace("\"memory\"", "\"tap\"");
     let problem = assert_rejected(&tap_toml, 11, "port[0].io", Kind::Conflict);
     assert_eq!(problem.expected, "`io` only for kind = \"veth\" or \"device\"");
-    let veth = memory_port("").replace("\"memory\"", "\"veth\"");
-    assert_rejected(&veth, 6, "port[0].netns", Kind::MissingKey);
-    let device = memory_port("").replace("\"memory\"", "\"device\"");
-    assert_rejected(&device, 6, "port[0].device", Kind::MissingKey);
+    let veth_toml = memory_port("").replace("\"memory\"", "\"veth\"");
+    assert_rejected(&veth_toml, 6, "port[0].netns", Kind::MissingKey);
+    let device_toml = memory_port("").replace("\"memory\"", "\"device\"");
+    assert_rejected(&device_toml, 6, "port[0].device", Kind::MissingKey);
 }
 
 #[test]
 fn invalid_vlan_ids_and_trunks_are_rejected() {
     let assert_invalid = |lines: &str, column, key: &str, kind| {
-        let text = parent_toml("n", "vlan", lines);
-        assert_rejected(&text, 5, column, &format!("network[0].{key}"), kind)
+        let toml = parent_toml("n", "vlan", lines);
+        assert_rejected(&toml, 5, column, &format!("network[0].{key}"), kind)
     };
     for vid in ["0", "4095", "-1", "65546"] {
         let problem = assert_invalid(&format!("vlan = {vid}"), 8, "vlan", Kind::BadValue);
@@ -132,65 +132,68 @@ fn networks_on_one_parent_must_use_different_vlans() {
     let (vlan10, vlan1) =
         (parent_toml("ten", "vlan", "vlan = 10"), parent_toml("one", "vlan", "vlan = 1"));
     let trunk = parent_toml("trunk", "vlan", "trunk = [10, 20]\nnative = 1");
-    let trunk2 = parent_toml("same", "vlan", "trunk = [20]\nnative = 1");
-    for networks in [[&untagged, &vlan10, &trunk, &trunk2], [&vlan1, &vlan10, &trunk2, &trunk]] {
+    let subtrunk = parent_toml("same", "vlan", "trunk = [20]\nnative = 1");
+    for networks in [[&untagged, &vlan10, &trunk, &subtrunk], [&vlan1, &vlan10, &subtrunk, &trunk]]
+    {
         parse(&networks.map(String::as_str).concat()).unwrap();
     }
-    let conflict = |networks: &[&String], key: &str| {
-        let text: String = networks.iter().map(|network| network.as_str()).collect();
-        conflict_message(&text, &format!("network[{}].{key}", networks.len() - 1))
+    let error_for = |networks: &[&String], key: &str| {
+        let toml: String = networks.iter().map(|network| network.as_str()).collect();
+        conflict_message(&toml, &format!("network[{}].{key}", networks.len() - 1))
     };
     let second_untagged = untagged.replace("house", "again");
-    let message = "a parent other than eth1, whose untagged frames belong to network `house`";
-    assert_eq!(conflict(&[&untagged, &second_untagged], "parent"), message);
-    let message = conflict(&[&vlan10, &vlan10.replace("\"ten\"", "\"more\"")], "vlan");
+    let expected = "a parent other than eth1, whose untagged frames belong to network `house`";
+    assert_eq!(error_for(&[&untagged, &second_untagged], "parent"), expected);
+    let message = error_for(&[&vlan10, &vlan10.replace("\"ten\"", "\"more\"")], "vlan");
     assert_eq!(message, "a VLAN of eth1 not used by network `ten`");
-    let message = conflict(&[&trunk, &trunk2.replace("native = 1", "native = 2")], "native");
+    let message = error_for(&[&trunk, &subtrunk.replace("native = 1", "native = 2")], "native");
     assert_eq!(message, "1, the native VLAN of eth1 set by network `trunk`");
     // The untagged network and the VLAN 1 network conflict once a trunk makes VLAN 1 native, whichever is defined last.
-    let message = conflict(&[&trunk, &vlan1, &untagged], "parent");
+    let message = error_for(&[&trunk, &vlan1, &untagged], "parent");
     assert!(message.contains("(set by `trunk`) belongs to network `one`"), "{message}");
-    let message = conflict(&[&trunk, &untagged, &vlan1], "vlan");
+    let message = error_for(&[&trunk, &untagged, &vlan1], "vlan");
     assert!(message.contains("(set by `trunk`), which belongs to network `house`"), "{message}");
-    assert!(conflict(&[&untagged, &vlan1, &trunk], "native").contains("`one`, since the untagged"));
+    assert!(
+        error_for(&[&untagged, &vlan1, &trunk], "native").contains("`one`, since the untagged")
+    );
 }
 
 #[test]
 fn networks_on_one_parent_must_agree_on_the_io_backend() {
-    let network = |vid: u16, io: &str| {
+    let vlan_toml = |vid: u16, io: &str| {
         parent_toml(&format!("n{vid}"), "vlan", &format!("vlan = {vid}\nio = \"{io}\""))
     };
-    let shared_parent = network(1, "auto") + &network(2, "af_xdp") + &network(3, "auto");
-    parse(&(shared_parent.clone() + &network(4, "af_xdp"))).unwrap();
-    let message = conflict_message(&(shared_parent + &network(4, "af_packet")), "network[3].io");
+    let shared_parent = vlan_toml(1, "auto") + &vlan_toml(2, "af_xdp") + &vlan_toml(3, "auto");
+    parse(&(shared_parent.clone() + &vlan_toml(4, "af_xdp"))).unwrap();
+    let message = conflict_message(&(shared_parent + &vlan_toml(4, "af_packet")), "network[3].io");
     assert_eq!(message, "`af_xdp`, which network `n2` sets for eth1");
-    let text = network(1, "udp");
-    assert_rejected(&text, 6, 6, "network[0].io", Kind::BadValue);
+    let toml = vlan_toml(1, "udp");
+    assert_rejected(&toml, 6, 6, "network[0].io", Kind::BadValue);
 }
 
 #[test]
 fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
-    let lan = parent_toml("lan", "bridge", "");
-    let port = |name: &str, lines: &str| {
+    let lan_toml = parent_toml("lan", "bridge", "");
+    let port_toml = |name: &str, lines: &str| {
         format!("[[port]]\nnetwork = \"lan\"\nname = \"{name}\"\nkind = \"device\"\n{lines}\n")
     };
-    let conflict = |ports: &str, key| conflict_message(&format!("{lan}{ports}"), key);
-    let message = conflict(&port("p", "device = \"eth1\""), "port[0].device");
+    let error_for = |ports: &str, key| conflict_message(&format!("{lan_toml}{ports}"), key);
+    let message = error_for(&port_toml("p", "device = \"eth1\""), "port[0].device");
     assert_eq!(message, "a device that is not the parent of network `lan`");
-    let message = conflict(&port("eth1", "device = \"eth9\""), "port[0].name");
+    let message = error_for(&port_toml("eth1", "device = \"eth9\""), "port[0].name");
     assert_eq!(message, "a name not used by the parent of network `lan`");
     // A device of the same name in another namespace does not conflict with the parent.
-    parse(&(lan.clone() + &port("p", "device = \"eth1\"\nnetns = \"n\""))).unwrap();
-    let same_device = port("p", "device = \"a\"") + &port("q", "device = \"a\"");
-    let message = conflict(&same_device, "port[1].device");
+    parse(&(lan_toml.clone() + &port_toml("p", "device = \"eth1\"\nnetns = \"n\""))).unwrap();
+    let same_device = port_toml("p", "device = \"a\"") + &port_toml("q", "device = \"a\"");
+    let message = error_for(&same_device, "port[1].device");
     assert_eq!(message, "a device not used by port `p` in heddle's namespace");
-    let device_and_veth = port("p", "device = \"a\"\nnetns = \"n\"")
-        + &port("q", "device = \"a\"\nnetns = \"n\"").replace("\"device\"", "\"veth\"");
-    assert_eq!(error_positions(&(lan.clone() + &device_and_veth)).len(), 1);
+    let device_and_veth = port_toml("p", "device = \"a\"\nnetns = \"n\"")
+        + &port_toml("q", "device = \"a\"\nnetns = \"n\"").replace("\"device\"", "\"veth\"");
+    assert_eq!(error_positions(&(lan_toml.clone() + &device_and_veth)).len(), 1);
 
     // The conflict is also detected if the network is added after the port, as happens at run time.
     let mut validator = ObjectValidator::default();
-    let config = parse(&(lan + &port("p", "device = \"eth2\""))).unwrap();
+    let config = parse(&(lan_toml + &port_toml("p", "device = \"eth2\""))).unwrap();
     validator.add_network(&config.networks[0]).unwrap();
     validator.add_port(&config.ports[0]).unwrap();
     for (device, expected) in
@@ -214,35 +217,37 @@ fn af_xdp_parent_device_rejects_trunks_and_networks_without_anti_spoofing() {
     let needs_af_packet = "`af_packet` or `auto`, since any MAC address may appear on";
     let cases = [(trunk, "trunk", "trunk"), (no_anti_spoof, "anti_spoof", "open")];
     for (network, key, name) in cases {
-        let text = format!("{xdp_network}{network}");
-        assert_eq!(conflict_message(&text, &format!("network[1].{key}")), needs_known_macs);
+        let toml = format!("{xdp_network}{network}");
+        assert_eq!(conflict_message(&toml, &format!("network[1].{key}")), needs_known_macs);
         let message = conflict_message(&format!("{network}{xdp_network}"), "network[1].io");
         assert_eq!(message, format!("{needs_af_packet} network `{name}`"));
-        let text = network + "io = \"af_xdp\"\n";
-        let message = conflict_message(&text, "network[0].io");
+        let toml = network + "io = \"af_xdp\"\n";
+        let message = conflict_message(&toml, "network[0].io");
         assert_eq!(message, format!("{needs_af_packet} this network"));
-        let advice = &parse(&text).unwrap_err().problems[0].advice;
-        let suffix = "(at most 4096) and leaves the rest to the host; af_packet has no such limit";
-        assert!(advice.ends_with(suffix), "{advice}");
+        let advice = &parse(&toml).unwrap_err().problems[0].advice;
+        let advice_suffix =
+            "(at most 4096) and leaves the rest to the host; af_packet has no such limit";
+        assert!(advice.ends_with(advice_suffix), "{advice}");
     }
 }
 
 /// The limit includes each network's gateway MAC address.
 #[test]
 fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
-    let subnet = |number: u8| format!("subnets = [\"10.{number}.0.0/16\"]");
-    let network = |number: u8, lines: &str| {
-        let lines = format!("vlan = {number}\n{}\n{lines}", subnet(number));
+    let subnet_line = |number: u8| format!("subnets = [\"10.{number}.0.0/16\"]");
+    let vlan_toml = |number: u8, lines: &str| {
+        let lines = format!("vlan = {number}\n{}\n{lines}", subnet_line(number));
         parent_toml(&format!("n{number}"), "vlan", &lines)
     };
-    let ports = |count: usize| -> String {
+    let ports_toml = |count: usize| -> String {
         let port = |number: usize| {
             format!("[[port]]\nname = \"p{number}\"\nnetwork = \"n1\"\nkind = \"memory\"\n")
         };
         (0..count).map(port).collect()
     };
-    let config_with_io =
-        |io: &str, count| network(1, &format!("io = \"{io}\"")) + &network(2, "") + &ports(count);
+    let config_with_io = |io: &str, count| {
+        vlan_toml(1, &format!("io = \"{io}\"")) + &vlan_toml(2, "") + &ports_toml(count)
+    };
     parse(&config_with_io("af_xdp", 4094)).unwrap();
     parse(&config_with_io("af_packet", 4095)).unwrap();
     parse(&config_with_io("auto", 4095)).unwrap();
@@ -256,12 +261,12 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
         config.ports.iter().for_each(|port| validator.add_port(port).unwrap());
         validator
     };
-    let af_xdp_network = parse(&network(3, "io = \"af_xdp\"")).unwrap().networks.remove(0);
+    let af_xdp_network = parse(&vlan_toml(3, "io = \"af_xdp\"")).unwrap().networks.remove(0);
     validator_with("auto", 4093).add_network(&af_xdp_network).unwrap();
     let problem = validator_with("auto", 4094).add_network(&af_xdp_network).unwrap_err().remove(0);
     assert_eq!(problem.key.to_string(), "io");
     assert!(problem.expected.ends_with("eth1 has 4097 MAC addresses"), "{problem}");
-    let auto_network = parse(&network(3, "")).unwrap().networks.remove(0);
+    let auto_network = parse(&vlan_toml(3, "")).unwrap().networks.remove(0);
     let problem = validator_with("af_xdp", 4094).add_network(&auto_network).unwrap_err().remove(0);
     assert_eq!(problem.key.to_string(), "parent");
     assert_eq!(problem.found, "eth1 has 4097 MAC addresses");
@@ -269,12 +274,13 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
 
 #[test]
 fn ipvlan_and_named_bridges_reject_incompatible_keys() {
-    let ipvlan = |driver, lines: &str| parent_toml("n", driver, &format!("ipvlan = true\n{lines}"));
+    let ipvlan_toml =
+        |driver, lines: &str| parent_toml("n", driver, &format!("ipvlan = true\n{lines}"));
     for (text, key) in [
         (bridge_toml("n", "ipvlan = true"), "ipvlan"),
-        (ipvlan("vlan", "trunk = [10]"), "ipvlan"),
-        (ipvlan("bridge", "io = \"af_xdp\""), "io"),
-        (ipvlan("bridge", "anti_spoof = false"), "anti_spoof"),
+        (ipvlan_toml("vlan", "trunk = [10]"), "ipvlan"),
+        (ipvlan_toml("bridge", "io = \"af_xdp\""), "io"),
+        (ipvlan_toml("bridge", "anti_spoof = false"), "anti_spoof"),
         (bridge_toml("n", "bridge = \"brnet\"\nparent = \"eth1\""), "parent"),
         (parent_toml("n", "vlan", "vlan = 10\nbridge = \"brnet\""), "bridge"),
     ] {

@@ -29,9 +29,9 @@ pub(super) fn memory_port(lines: &str) -> String {
 
 #[test]
 fn errors_are_formatted_like_compiler_diagnostics() {
-    let text = network("subnets = [\"10.0.9.0/24\", \"10.0.9.3/24\"]\nmtu_ = 1500");
+    let toml = network("subnets = [\"10.0.9.0/24\", \"10.0.9.3/24\"]\nmtu_ = 1500");
     assert_eq!(
-        parse(&text).unwrap_err().to_string(),
+        parse(&toml).unwrap_err().to_string(),
         "\
 error: network[0].subnets[1]: bad value
   --> heddle.toml:4:27
@@ -80,8 +80,8 @@ fn wrong_types_units_and_ranges_are_rejected() {
     assert_invalid("ageing = \"0s\"", 10, "ageing", Kind::BadValue);
     assert_invalid("mac_limit = 0", 13, "mac_limit", Kind::BadValue);
     assert_invalid("multicast_snooping = 1", 22, "multicast_snooping", Kind::WrongType);
-    let text = bridge_toml("n", "parent = \"eth1\"\nmulticast_snooping = true");
-    assert_rejected(&text, 5, 22, "network[0].multicast_snooping", Kind::Conflict);
+    let toml = bridge_toml("n", "parent = \"eth1\"\nmulticast_snooping = true");
+    assert_rejected(&toml, 5, 22, "network[0].multicast_snooping", Kind::Conflict);
     assert_invalid("reserved = [\"10.0.0.1\"]", 12, "reserved", Kind::WrongType);
     let problem = assert_invalid("ageing = \"300\"", 10, "ageing", Kind::BadValue);
     assert!(problem.advice.contains("has no unit"));
@@ -129,8 +129,8 @@ fn invalid_port_values_are_rejected() {
         assert_invalid(&format!("address = \"{value}\""), 11, "address", Kind::Conflict);
     }
     assert_invalid("address = \"10.0.9\"", 11, "address", Kind::BadValue);
-    let duplicates = "address = [\"10.0.9.2\", \"10.0.9.2/24\"]";
-    assert_invalid(duplicates, 24, "address[1]", Kind::Conflict);
+    let duplicate_ips = "address = [\"10.0.9.2\", \"10.0.9.2/24\"]";
+    assert_invalid(duplicate_ips, 24, "address[1]", Kind::Conflict);
     assert_invalid("mac = \"01:00:00:00:00:00\"", 7, "mac", Kind::BadValue);
     assert_invalid("mac = \"00:00:00:00:00:00\"", 7, "mac", Kind::BadValue);
     assert_invalid("netns = \"x\"", 1, "netns", Kind::Conflict);
@@ -145,14 +145,14 @@ fn invalid_port_values_are_rejected() {
     assert_invalid("limits = { rate = \"1GiB\" }", 19, "limits.rate", Kind::BadValue);
     let without_unit = "limits = { egress = { burst = 67 } }";
     assert_invalid(without_unit, 31, "limits.egress.burst", Kind::WrongType);
-    let duplicates = "limits = { rate = [\"1Gbps\", \"67kpps\", \"2Gbps\"] }";
-    assert_invalid(duplicates, 39, "limits.rate[2]", Kind::Conflict);
+    let two_bit_rates = "limits = { rate = [\"1Gbps\", \"67kpps\", \"2Gbps\"] }";
+    assert_invalid(two_bit_rates, 39, "limits.rate[2]", Kind::Conflict);
     let problem =
         assert_rejected(&port_toml("kind = \"tap\""), 6, 1, "port[0].netns", Kind::MissingKey);
     assert!(problem.advice.contains("add `netns`"));
     for device in ["", "sixteen-bytes-xx", "a/b", "..", "a b"] {
-        let text = port_toml(&format!("kind = \"tap\"\nnetns = \"n\"\ndevice = \"{device}\""));
-        assert_rejected(&text, 11, 10, "port[0].device", Kind::BadValue);
+        let toml = port_toml(&format!("kind = \"tap\"\nnetns = \"n\"\ndevice = \"{device}\""));
+        assert_rejected(&toml, 11, 10, "port[0].device", Kind::BadValue);
     }
 }
 
@@ -169,17 +169,17 @@ fn duplicate_names_addresses_and_devices_are_rejected() {
     // Without a `device` key, the error points at the port's table.
     assert_eq!(keys, ["port[1].device", "port[1].name", "port[1].address", "port[1].mac"]);
     assert!(errors.iter().all(|(.., kind)| *kind == Kind::Conflict));
-    assert_rejected(&WEB.repeat(2), 6, 8, "network[1].name", Kind::Conflict);
+    assert_rejected(&WEB_TOML.repeat(2), 6, 8, "network[1].name", Kind::Conflict);
 }
 
 #[test]
 fn unknown_network_name_gets_a_suggestion() {
-    let text = port_toml("kind = \"memory\"").replace("network = \"web\"", "network = \"wed\"");
-    let problem = assert_rejected(&text, 8, 11, "port[0].network", Kind::Conflict);
+    let toml = port_toml("kind = \"memory\"").replace("network = \"web\"", "network = \"wed\"");
+    let problem = assert_rejected(&toml, 8, 11, "port[0].network", Kind::Conflict);
     assert_eq!(problem.advice, "did you mean `web`?");
     // An invalid network causes no follow-up errors in the ports that refer to it.
-    let text = port_toml("kind = \"memory\"").replace("[\"10.0.9.0/24\"", "[\"10.0.9.0/33\"");
-    assert!(error_positions(&text).iter().all(|(_, _, key, _)| key.starts_with("network[0]")));
+    let toml = port_toml("kind = \"memory\"").replace("[\"10.0.9.0/24\"", "[\"10.0.9.0/33\"");
+    assert!(error_positions(&toml).iter().all(|(_, _, key, _)| key.starts_with("network[0]")));
 }
 
 #[test]
@@ -192,14 +192,14 @@ fn toml_syntax_errors_have_positions() {
 
 #[test]
 fn error_count_and_file_size_are_bounded() {
-    let networks = "[[network]]\nname = \"n\"\n".repeat(257);
-    let report = parse(&networks).unwrap_err();
+    let networks_toml = "[[network]]\nname = \"n\"\n".repeat(257);
+    let report = parse(&networks_toml).unwrap_err();
     assert_eq!((report.problems.len(), report.omitted), (50, 207));
     assert!(report.to_string().ends_with("are not shown"));
-    let text = format!("[host]\n{}", (0..100_003).map(|n| format!("k{n}=1\n")).collect::<String>());
-    assert!(parse(&text).unwrap_err().to_string().ends_with("are not shown"));
-    let text = format!("[[network]]\nsubnets = [{}]", "1,".repeat(100_003));
-    assert!(parse(&text).unwrap_err().to_string().contains("at least 1000 errors"));
+    let toml = format!("[host]\n{}", (0..100_003).map(|n| format!("k{n}=1\n")).collect::<String>());
+    assert!(parse(&toml).unwrap_err().to_string().ends_with("are not shown"));
+    let toml = format!("[[network]]\nsubnets = [{}]", "1,".repeat(100_003));
+    assert!(parse(&toml).unwrap_err().to_string().contains("at least 1000 errors"));
     let oversized = " ".repeat(MAX_FILE_BYTES + 1);
     assert!(parse(&oversized).unwrap_err().to_string().contains("16 MiB"));
     let directory = tempfile::tempdir().unwrap();

@@ -23,8 +23,8 @@ pub(super) fn mutated_config(max_mutations: usize) -> impl Strategy<Value = Stri
 }
 
 fn mutation() -> impl Strategy<Value = Mutation> {
-    let position = || 0..FULL_CONFIG.chars().count();
-    let line = || 0..FULL_CONFIG.lines().count();
+    let any_offset = || 0..FULL_CONFIG.chars().count();
+    let any_line = || 0..FULL_CONFIG.lines().count();
     let fragment = prop_oneof![
         1 => "[\\[\\]{}=\"',.#\n\u{0}é0-9a-z]{1,8}",
         5 => "\\[\\[(network|port|peer|remote)\\]\\]\n|\"\"\"",
@@ -37,10 +37,10 @@ fn mutation() -> impl Strategy<Value = Mutation> {
         5 => prop::sample::select(literals.to_vec()),
     ];
     prop_oneof![
-        (position(), fragment).prop_map(|(position, text)| Mutation::Insert(position, text)),
-        (position(), 1_usize..20).prop_map(|(position, count)| Mutation::Remove(position, count)),
-        (line(), line()).prop_map(|(from, to)| Mutation::Copy(from, to)),
-        (line(), value).prop_map(|(line, value)| Mutation::Value(line, value)),
+        (any_offset(), fragment).prop_map(|(position, text)| Mutation::Insert(position, text)),
+        (any_offset(), 1_usize..20).prop_map(|(position, count)| Mutation::Remove(position, count)),
+        (any_line(), any_line()).prop_map(|(from, to)| Mutation::Copy(from, to)),
+        (any_line(), value).prop_map(|(line, value)| Mutation::Value(line, value)),
     ]
 }
 
@@ -86,9 +86,9 @@ fn parse_and_check(text: &str) -> Result<(), TestCaseError> {
         Err(report) => {
             prop_assert!(!report.problems.is_empty());
             prop_assert!(report.to_string().contains("heddle.toml:"));
-            let lines = text.split('\n').count();
+            let line_count = text.split('\n').count();
             for position in report.problems.iter().filter_map(|problem| problem.place.as_ref()) {
-                prop_assert!((1..=lines).contains(&position.line));
+                prop_assert!((1..=line_count).contains(&position.line));
             }
         }
     }

@@ -172,12 +172,12 @@ fn without_key(document: &Value, pointer: &str) -> Value {
 }
 
 fn all_descriptions(keys: &'static [KeySpec]) -> Vec<*const str> {
-    let child = |key: &'static KeySpec| match key.shape {
+    let nested_docs = |key: &'static KeySpec| match key.shape {
         Shape::Table(schema) | Shape::Tables(schema) => all_descriptions(schema.keys),
         _ => Vec::new(),
     };
     keys.iter()
-        .flat_map(|key| child(key).into_iter().chain([key.doc_markdown as *const str]))
+        .flat_map(|key| nested_docs(key).into_iter().chain([key.doc_markdown as *const str]))
         .collect()
 }
 
@@ -209,12 +209,12 @@ fn config_parser_and_json_schema_accept_the_same_values_for_each_setting() {
                 let is_type_error =
                     |kind: &Kind| matches!(kind, Kind::WrongType | Kind::UnknownKey);
                 let (problems, case) = (parser_errors(&document), format!("{pointer} = {value}"));
-                let reader_rejects = problems.iter().any(|(_, kind, _)| is_type_error(kind));
+                let parser_rejects = problems.iter().any(|(_, kind, _)| is_type_error(kind));
                 match VALIDATOR.is_valid(&document) {
-                    true => assert!(!reader_rejects, "only the reader refuses {case}"),
+                    true => assert!(!parser_rejects, "only the reader refuses {case}"),
                     false => assert!(!problems.is_empty(), "only the schema refuses {case}"),
                 }
-                rejection_count += usize::from(reader_rejects);
+                rejection_count += usize::from(parser_rejects);
             }
             assert!(rejection_count > 2, "{pointer} is not read");
             assert_values_agree(&example, key.shape, &pointer);
@@ -283,8 +283,9 @@ fn json_schema_accepts_the_examples_in_the_docs_and_fuzz_corpus() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     let pages = fs::read_dir(format!("{root}/docs")).unwrap().map(|page| page.unwrap().path());
     let all_pages = pages.chain([format!("{root}/README.md").into()]);
-    let texts: String = all_pages.map(|page| fs::read_to_string(page).unwrap()).collect();
-    let toml_blocks = texts.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let markdown: String = all_pages.map(|page| fs::read_to_string(page).unwrap()).collect();
+    let toml_blocks =
+        markdown.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
     let corpus = fs::read_dir(format!("{root}/fuzz/corpus/config")).unwrap();
     let corpus = corpus.filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
     let mut valid_count = 0;

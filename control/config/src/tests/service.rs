@@ -7,19 +7,19 @@ use crate::service::{Backend, BackendTarget, Listener, Published, State};
 use crate::units::Interval;
 
 fn service(extra: &str) -> String {
-    format!("{WEB}[[service]]\nname = \"a\"\nnetwork = \"web\"\n{extra}\n")
+    format!("{WEB_TOML}[[service]]\nname = \"a\"\nnetwork = \"web\"\n{extra}\n")
 }
 
 const PORT_80: &str = "ports = [{ target = 80 }]";
 
 #[test]
 fn parses_vip_ports_backends_and_drain() {
-    let text = service(
+    let toml = service(
         "vip = \"10.0.9.2\"\nports = [{ target = 80 }, { target = 53, protocol = \"udp\" }]\n\
          backends = [{ endpoint = \"web-1\", weight = 2 }, { address = \"10.0.9.66:8000\" }, \
          { address = \"10.0.9.67\", weight = 0, state = \"draining\" }]\ndrain = \"1m\"",
     );
-    let config = parse(&text).unwrap();
+    let config = parse(&toml).unwrap();
     let [service] = &config.services[..] else { panic!("one service") };
     assert_eq!(service.vips, ["10.0.9.2".parse::<std::net::IpAddr>().unwrap()]);
     let listeners = [(80, protocol::TCP), (53, protocol::UDP)];
@@ -36,7 +36,7 @@ fn parses_vip_ports_backends_and_drain() {
     assert_eq!(service.drain.to_string(), "1m");
     // A port can't use the service's VIP.
     let port_on_vip = format!(
-        "{text}[[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\naddress = \"10.0.9.2\"\n"
+        "{toml}[[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\naddress = \"10.0.9.2\"\n"
     );
     let problem = assert_rejected(&port_on_vip, 16, 11, "port[0].address", Kind::Conflict);
     assert!(problem.expected.contains("service `a`"), "{problem}");
@@ -49,17 +49,17 @@ fn service_vip_network_and_name_are_validated() {
         ("10.0.9.255", "a host address"),
         ("10.0.8.2", "in a subnet of `web`"),
     ] {
-        let text = service(&format!("vip = \"{vip}\"\n{PORT_80}"));
-        let problem = assert_rejected(&text, 8, 7, "service[0].vip", Kind::Conflict);
+        let toml = service(&format!("vip = \"{vip}\"\n{PORT_80}"));
+        let problem = assert_rejected(&toml, 8, 7, "service[0].vip", Kind::Conflict);
         assert!(problem.expected.contains(expected), "{problem}");
     }
-    let text = service(&format!("vip = \"10.0.9.2\"\n{PORT_80}"));
-    let isolated_network = text.replace("driver", "isolated = true\ndriver");
+    let toml = service(&format!("vip = \"10.0.9.2\"\n{PORT_80}"));
+    let isolated_network = toml.replace("driver", "isolated = true\ndriver");
     assert_rejected(&isolated_network, 8, 11, "service[0].network", Kind::Conflict);
-    let unknown_network = text.replace("network = \"web\"", "network = \"lan\"");
+    let unknown_network = toml.replace("network = \"web\"", "network = \"lan\"");
     assert_rejected(&unknown_network, 7, 11, "service[0].network", Kind::Conflict);
     let duplicate_name =
-        format!("{text}{}", &service(&format!("vip = \"10.0.9.3\"\n{PORT_80}"))[WEB.len()..]);
+        format!("{toml}{}", &service(&format!("vip = \"10.0.9.3\"\n{PORT_80}"))[WEB_TOML.len()..]);
     assert_rejected(&duplicate_name, 11, 8, "service[1].name", Kind::Conflict);
 }
 
@@ -98,12 +98,12 @@ fn vip_is_auto_allocated_except_with_dns_round_robin_or_on_overlays() {
     let dnsrr_with_vip = service(&format!("{PORT_80}\nmode = \"dnsrr\"\nvip = \"10.0.9.2\""));
     assert_rejected(&dnsrr_with_vip, 10, 1, "service[0].vip", Kind::Conflict);
     // A VIP needs a gateway to answer ARP for it. On an overlay it must be explicit, because each host would allocate a different one.
-    let text = service(PORT_80);
-    let no_subnets = text.replace("subnets = [\"10.0.9.0/24\"]\n", "");
+    let toml = service(PORT_80);
+    let no_subnets = toml.replace("subnets = [\"10.0.9.0/24\"]\n", "");
     assert_rejected(&no_subnets, 6, 11, "service[0].network", Kind::Conflict);
-    let overlay = text.replace("bridge", "overlay");
-    let overlay = format!("[underlay]\ndevice = \"eth0\"\n{overlay}");
-    let problem = assert_rejected(&overlay, 7, 1, "service[0].vip", Kind::Conflict);
+    let overlay_toml = toml.replace("bridge", "overlay");
+    let overlay_toml = format!("[underlay]\ndevice = \"eth0\"\n{overlay_toml}");
+    let problem = assert_rejected(&overlay_toml, 7, 1, "service[0].vip", Kind::Conflict);
     assert!(problem.expected.contains("same on every host"), "{problem}");
 }
 
@@ -131,41 +131,42 @@ fn health_check_keys_have_defaults_and_reject_invalid_values() {
 
 #[test]
 fn published_ports_work_without_an_underlay_and_cannot_be_shared_by_services() {
-    let publishing = |name: &str, port: &str| {
+    let publish_toml = |name: &str, port: &str| {
         let keys = format!("name = \"{name}\"\nnetwork = \"web\"\nports = [{{ {port} }}]");
         format!("[[service]]\n{keys}\n")
     };
-    let port = "target = 80, published = 8080";
-    let text = format!("[underlay]\ndevice = \"eth0\"\n{WEB}{}", publishing("a", port));
+    let port_keys = "target = 80, published = 8080";
+    let toml = format!("[underlay]\ndevice = \"eth0\"\n{WEB_TOML}{}", publish_toml("a", port_keys));
     let published_of =
         |text: &str| parse(text).unwrap().services.last().unwrap().ports[0].published;
     let ingress_port =
         |port| Some(Published { port, is_local: false, is_swarm: false, address: None });
-    assert_eq!(published_of(&text), ingress_port(Some(8080)));
-    parse(&text.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
-    parse(&text.replace("\"eth0\"", "\"eth0\"\nio = \"udp\"")).unwrap();
-    assert_reported(&format!("{text}{}", publishing("b", port)), "not used by service `a`");
-    let udp = publishing("b", "target = 80, published = 8080, protocol = \"udp\", mode = \"host\"");
-    assert!(published_of(&format!("{text}{udp}")).unwrap().is_local);
+    assert_eq!(published_of(&toml), ingress_port(Some(8080)));
+    parse(&toml.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
+    parse(&toml.replace("\"eth0\"", "\"eth0\"\nio = \"udp\"")).unwrap();
+    assert_reported(&format!("{toml}{}", publish_toml("b", port_keys)), "not used by service `a`");
+    let udp_toml =
+        publish_toml("b", "target = 80, published = 8080, protocol = \"udp\", mode = \"host\"");
+    assert!(published_of(&format!("{toml}{udp_toml}")).unwrap().is_local);
     assert_reported(&service("ports = [{ target = 80, mode = \"host\" }]"), "`mode`");
-    let auto_port = text.replace("8080", "\"auto\"");
+    let auto_port = toml.replace("8080", "\"auto\"");
     let service = &parse(&auto_port).unwrap().services[0];
     assert_eq!(published_of(&auto_port), ingress_port(None));
     assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
     parse(&auto_port.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
     // On an overlay, each host would allocate a different published port, so `auto` is allowed only in host mode.
-    let overlay =
+    let overlay_toml =
         auto_port.replace("bridge", "overlay").replace("\nports", "\nvip = \"10.0.9.2\"\nports");
-    assert_reported(&overlay, "the same on every host");
-    assert!(parse(&overlay.replace("\"auto\"", "\"auto\", mode = \"host\"")).is_ok());
+    assert_reported(&overlay_toml, "the same on every host");
+    assert!(parse(&overlay_toml.replace("\"auto\"", "\"auto\", mode = \"host\"")).is_ok());
 }
 
 #[test]
 fn parses_balance_affinity_and_idle_timeouts() {
-    let text = service(&format!(
+    let toml = service(&format!(
         "{PORT_80}\nbalance = \"local_first\"\naffinity = \"client_ip 10m\"\nidle = {{ tcp = \"3h\" }}"
     ));
-    let service = parse(&text).unwrap().services.remove(0);
+    let service = parse(&toml).unwrap().services.remove(0);
     let tcp = Some(Interval::from_secs(3 * 3600));
     let affinity = Affinity(Some(Interval::from_secs(600)));
     let (balance, idle) = (Balance::LocalFirst, Idle { tcp, udp: None });

@@ -15,8 +15,8 @@ fn parses_every_cluster_setting() {
     for text in ["", "[cluster]", "[cluster]\njoin = []"] {
         assert_eq!(parse(text).unwrap().cluster, Cluster::default(), "{text}");
     }
-    let text = "[cluster]\nlisten = \"2001:db8::11\"\njoin = \"manager\"";
-    let Cluster { listen, join, .. } = parse(text).unwrap().cluster;
+    let toml = "[cluster]\nlisten = \"2001:db8::11\"\njoin = \"manager\"";
+    let Cluster { listen, join, .. } = parse(toml).unwrap().cluster;
     assert_eq!(listen.unwrap().to_string(), "[2001:db8::11]:7946");
     assert_eq!(join, ["manager".parse().unwrap()]);
     let custom_port = parse("[cluster]\nport = 7950\njoin = [\"a\", \"b:7000\"]").unwrap().cluster;
@@ -44,8 +44,8 @@ fn invalid_cluster_values_are_rejected() {
 #[test]
 fn parses_the_egress_nat_settings() {
     assert_eq!(parse("").unwrap().outside, Outside::default());
-    let text = "[outside]\nmasquerade = false\ndevice = \"out\"\nsubnets = [\"10.0.0.0/31\"]\n";
-    let outside = parse(text).unwrap().outside;
+    let toml = "[outside]\nmasquerade = false\ndevice = \"out\"\nsubnets = [\"10.0.0.0/31\"]\n";
+    let outside = parse(toml).unwrap().outside;
     assert_eq!((outside.masquerade, &*outside.device), (false, "out"));
     assert_eq!(outside.subnets, ["10.0.0.0/31".parse().unwrap()]);
 }
@@ -54,8 +54,8 @@ fn parses_the_egress_nat_settings() {
 fn egress_link_subnets_need_two_addresses_and_distinct_ip_versions() {
     for subnets in ["[\"10.0.0.0/32\"]", "[\"10.0.0.0/30\", \"10.0.1.0/30\"]", "[\"fd00::1/128\"]"]
     {
-        let text = format!("[outside]\nsubnets = {subnets}\n");
-        assert!(parse(&text).is_err(), "{text}");
+        let toml = format!("[outside]\nsubnets = {subnets}\n");
+        assert!(parse(&toml).is_err(), "{toml}");
     }
 }
 
@@ -100,22 +100,25 @@ fn invalid_encryption_values_are_rejected() {
 
 #[test]
 fn raw_esp_requires_an_af_xdp_underlay() {
-    let text = |io| {
+    let toml_with_io = |io| {
         format!("[underlay]\ndevice = \"eth0\"\nio = \"{io}\"\n[encryption]\nudp_encap = \"never\"")
     };
-    assert_eq!(parse(&text("af_xdp")).unwrap().encryption.policy.udp_encap, Some(false));
-    assert_rejected(&text("udp"), 5, 13, "encryption.udp_encap", Kind::Conflict);
+    assert_eq!(parse(&toml_with_io("af_xdp")).unwrap().encryption.policy.udp_encap, Some(false));
+    assert_rejected(&toml_with_io("udp"), 5, 13, "encryption.udp_encap", Kind::Conflict);
 }
 
 /// Fingerprints must be unique, because only the fingerprint identifies a connecting peer.
 #[test]
 fn duplicate_peer_fingerprint_is_rejected() {
     let fingerprint = format!("fingerprint = \"sha256:{}\"\n", "ab".repeat(32));
-    let peer = |name, address| {
+    let peer_toml = |name, address| {
         format!("[[peer]]\nname = \"{name}\"\naddress = \"{address}\"\n{fingerprint}")
     };
-    let text =
-        ["[underlay]\ndevice = \"eth0\"\n", &peer("b", "192.0.2.1"), &peer("c", "192.0.2.2")];
+    let text = [
+        "[underlay]\ndevice = \"eth0\"\n",
+        &peer_toml("b", "192.0.2.1"),
+        &peer_toml("c", "192.0.2.2"),
+    ];
     let problem = assert_rejected(&text.concat(), 10, 15, "peer[1].fingerprint", Kind::Conflict);
     assert_eq!(problem.expected, "a fingerprint not used by peer `b`");
 }
@@ -133,12 +136,12 @@ fn dns_upstreams_parse_and_round_trip_through_json() {
         ),
         ("upstreams = []", json!([]), true),
     ] {
-        let text = if keys.is_empty() { String::new() } else { format!("dns = {{ {keys} }}") };
-        let config = parse(&bridge_toml("web", &text)).unwrap();
+        let dns_line = if keys.is_empty() { String::new() } else { format!("dns = {{ {keys} }}") };
+        let config = parse(&bridge_toml("web", &dns_line)).unwrap();
         let expected = json!({ "upstreams": upstreams, "loopback": loopback });
-        assert_eq!(config.networks[0].dns.to_json(), expected, "{text}");
+        assert_eq!(config.networks[0].dns.to_json(), expected, "{dns_line}");
         let reparsed = Network::from_json(config.networks[0].to_json()).unwrap();
-        assert_eq!(reparsed, config.networks[0], "{text}");
+        assert_eq!(reparsed, config.networks[0], "{dns_line}");
     }
 }
 
@@ -151,12 +154,12 @@ fn invalid_dns_upstreams_are_rejected() {
         ("\"192.0.2.53:0\"", 21, key, Kind::BadValue),
         ("53", 21, key, Kind::WrongType),
     ] {
-        let text = bridge_toml("web", &format!("dns = {{ upstreams = {upstreams} }}"));
-        assert_rejected(&text, 4, column, key, kind);
+        let toml = bridge_toml("web", &format!("dns = {{ upstreams = {upstreams} }}"));
+        assert_rejected(&toml, 4, column, key, kind);
     }
     let addresses = ["\"192.0.2.53\""; 9].join(", ");
-    let text = bridge_toml("web", &format!("dns = {{ upstreams = [{addresses}] }}"));
-    assert_rejected(&text, 4, 21, key, Kind::BadValue);
-    let text = bridge_toml("web", "internal = true\ndns = { upstreams = \"192.0.2.53\" }");
-    assert_rejected(&text, 5, 9, key, Kind::Conflict);
+    let toml = bridge_toml("web", &format!("dns = {{ upstreams = [{addresses}] }}"));
+    assert_rejected(&toml, 4, 21, key, Kind::BadValue);
+    let toml = bridge_toml("web", "internal = true\ndns = { upstreams = \"192.0.2.53\" }");
+    assert_rejected(&toml, 5, 9, key, Kind::Conflict);
 }

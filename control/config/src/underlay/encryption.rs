@@ -124,12 +124,12 @@ impl KeyPolicy {
 
 impl Default for Encryption {
     fn default() -> Self {
-        Fields::defaults(&ENCRYPTION, |fields| Self::read(fields, None))
+        Fields::read_defaults(&ENCRYPTION, |fields| Self::read(fields, None))
     }
 }
 
 impl Default for KeyPolicy {
     fn default() -> Self {
-        Fields::defaults(&ROTATE, Self::read_limits)
+        Fields::read_defaults(&ROTATE, Self::read_limits)
     }
 }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use dataplane::ids::Mtu;
 
-use crate::document::values::{BOOLEAN, DEVICE, MTU_OR_AUTO, PORT_NUMBER, UNDERLAY_ADDRESS};
+use crate::document::values::{BOOLEAN, DEVICE_NAME, MTU_OR_AUTO, PORT_NUMBER, UNDERLAY_ADDRESS};
 use crate::document::{Fields, Key, keys, keywords, list};
 
 /// The device and IP network that carry overlay traffic between hosts.
@@ -59,7 +59,7 @@ keys! {
 
     /// Device that reaches the other hosts. It cannot also be a port. It can be a network's
     /// [parent](vlans.md), unless that network sets io = "af_xdp".
-    device: String = DEVICE, required: "the device that reaches the peers";
+    device: String = DEVICE_NAME, required: "the device that reaches the peers";
     /// This host's underlay address. Defaults to the device's first address of the peers' IP
     /// version. A second address in a list must be of the other IP version and is used for published
     /// ports.

@@ -88,7 +88,7 @@ const SPI: Format<Spi> = Format::new(
     ]),
     |node| {
         let expected = "an SPI from 0x100 to 0xffffffff, such as \"0x1001\"";
-        let number = match &node.value {
+        let raw_spi = match &node.value {
             Value::Text(text) => {
                 let digits = text.strip_prefix("0x").filter(|digits| !digits.starts_with('+'));
                 digits.and_then(|digits| u32::from_str_radix(digits, 16).ok())
@@ -97,7 +97,7 @@ const SPI: Format<Spi> = Format::new(
             _ => return Err(ValueError::wrong_type(expected)),
         };
         let advice = "SPIs below 0x100 are reserved";
-        number.and_then(Spi::new).ok_or_else(|| ValueError::bad_value(expected, advice))
+        raw_spi.and_then(Spi::new).ok_or_else(|| ValueError::bad_value(expected, advice))
     },
 );
 

@@ -242,13 +242,13 @@ mod tests {
 
     #[test]
     fn duration_parts_add_up_and_must_go_from_larger_to_smaller_units() {
-        let seconds = |text: &str| text.parse::<Interval>().map(|i| i.duration().as_secs());
-        assert_eq!(seconds("2h11m"), Ok(7_860));
-        assert_eq!(seconds("300s"), Ok(300));
+        let parse_secs = |text: &str| text.parse::<Interval>().map(|i| i.duration().as_secs());
+        assert_eq!(parse_secs("2h11m"), Ok(7_860));
+        assert_eq!(parse_secs("300s"), Ok(300));
         assert_eq!("500ms".parse::<Interval>().unwrap().duration(), Duration::from_millis(500));
         assert_eq!("300s".parse::<Interval>().unwrap().to_string(), "5m");
-        assert!(matches!(seconds("5m2h"), Err(BadUnit::Order { .. })));
-        assert!(matches!(seconds("1h1h"), Err(BadUnit::Order { .. })));
+        assert!(matches!(parse_secs("5m2h"), Err(BadUnit::Order { .. })));
+        assert!(matches!(parse_secs("1h1h"), Err(BadUnit::Order { .. })));
     }
 
     #[test]

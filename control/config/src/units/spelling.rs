@@ -30,8 +30,8 @@ pub(super) fn size_scale(unit: &str) -> Option<UnitScale> {
     let (power, rest) = split_prefix(unit);
     let base: u64 = if matches!(unit, "kB" | "MB" | "GB" | "TB") { 1000 } else { 1024 };
     let suffix = rest.to_ascii_lowercase();
-    let is_size = suffix == "b" || power > 0 && matches!(&*suffix, "" | "i" | "ib");
-    is_size.then(|| UnitScale::Factor(base.pow(power)))
+    let is_size_unit = suffix == "b" || power > 0 && matches!(&*suffix, "" | "i" | "ib");
+    is_size_unit.then(|| UnitScale::Factor(base.pow(power)))
 }
 
 pub(super) fn bit_rate_scale(unit: &str) -> Option<UnitScale> {

@@ -74,7 +74,7 @@ impl AddressOwners {
     fn check_address(&self, address: &Address, network: &Network) -> Option<String> {
         let ip = address.ip;
         let Some(subnet) = network.subnet_of(ip) else {
-            let subnets = crate::text::list(network.subnets.iter().map(|subnet| subnet.prefix));
+            let subnets = crate::text::strings(network.subnets.iter().map(|subnet| subnet.prefix));
             let subnets = if subnets.is_empty() { "none".to_owned() } else { subnets.join(", ") };
             return Some(format!("an address in a subnet of `{}` ({subnets})", network.name));
         };

@@ -37,7 +37,7 @@ type DeviceKey = (Option<Netns>, String);
 pub struct ObjectValidator {
     /// The networks by name. `None` marks a network that failed validation; its ports are not checked against it.
     networks: BTreeMap<String, Option<Network>>,
-    ports: HashSet<String>,
+    port_names: HashSet<String>,
     services: HashSet<String>,
     published_ports: PortClaims,
     parents: ParentIndex,
@@ -56,7 +56,7 @@ impl ObjectValidator {
     /// Validates a peer against the other objects, and adds it.
     pub fn add_peer(&mut self, peer: &Peer) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.peer_conflicts(peer);
-        let port = self.ports.get(&peer.name).map(|port| format!("port `{port}`"));
+        let port = self.port_names.get(&peer.name).map(|port| format!("port `{port}`"));
         let owner = port.or_else(|| self.describe_parent(&peer.name));
         problems.extend(owner.map(|owner| name_in_use(&peer.name, &owner)));
         problems_to_result(problems)?;
@@ -100,7 +100,8 @@ impl ObjectValidator {
     /// Validates a port against the other objects, and adds it.
     pub fn add_port(&mut self, port: &Port) -> Result<(), Vec<Problem>> {
         let name = &port.name;
-        let name_problem = check_name("port", name, self.ports.contains(name), self.ports.len());
+        let name_problem =
+            check_name("port", name, self.port_names.contains(name), self.port_names.len());
         let name_problem = name_problem.or_else(|| {
             let owner = self.describe_parent(name).or_else(|| self.tunnels.name_owner(name))?;
             Some(name_in_use(name, &owner))
@@ -201,7 +202,7 @@ impl ObjectValidator {
     }
 
     fn insert_port(&mut self, port: &Port) {
-        self.ports.insert(port.name.clone());
+        self.port_names.insert(port.name.clone());
         if let Some(Some(Network { parent: Some(parent), .. })) = self.networks.get(&port.network) {
             self.parents.insert_port(parent);
         }
@@ -260,7 +261,7 @@ impl ObjectValidator {
     }
 
     fn remove_port(&mut self, port: &Port) {
-        self.ports.remove(&port.name);
+        self.port_names.remove(&port.name);
         if let Some(Some(Network { parent: Some(parent), .. })) = self.networks.get(&port.network) {
             self.parents.remove_port(parent);
         }
@@ -288,7 +289,7 @@ impl ObjectValidator {
         let device = &parent.device;
         let expected = if let Some(port) = self.device_owners.get(&(None, device.clone())) {
             format!("a device not used by port `{port}`")
-        } else if self.ports.contains(device) {
+        } else if self.port_names.contains(device) {
             format!("a device whose name is not used by port `{device}`")
         } else if self.tunnels.is_peer(device) {
             "a device that is not a peer".to_owned()

@@ -20,7 +20,7 @@ pub(crate) struct ParentIndex(BTreeMap<String, ParentUsage>);
 #[derive(Debug, Clone, Default)]
 struct ParentUsage {
     /// The name of any one network on this parent device, for error messages.
-    example_network: String,
+    any_network: String,
     /// The explicit I/O backend, and the network that sets it.
     explicit_io: Option<(Io, String)>,
     /// The number of MAC addresses: one gateway per network, and one per port.
@@ -37,7 +37,7 @@ struct ParentUsage {
 impl ParentIndex {
     /// The name of any network whose parent is `device`.
     pub(crate) fn network_on(&self, device: &str) -> Option<&str> {
-        self.0.get(device).map(|usage| &*usage.example_network)
+        self.0.get(device).map(|usage| &*usage.any_network)
     }
 
     /// Checks a network against the others on its parent. The error's path is relative to the
@@ -53,7 +53,7 @@ impl ParentIndex {
             return Some(name_conflict("io", io.keyword(), expected));
         }
         if let Some(problem) = usage.af_xdp_conflict(network, parent) {
-            return Some(problem.advise(AF_XDP_ADVICE));
+            return Some(problem.with_advice(AF_XDP_ADVICE));
         }
         match &parent.lan {
             Lan::Untagged => {
@@ -73,7 +73,7 @@ impl ParentIndex {
         self.0.get(device).filter(|usage| usage.mac_count >= MAX_MACS)?.af_xdp_network()?;
         let found = format!("`{}`, with one more MAC address", network.name);
         let expected = format!("at most {MAX_MACS} MAC addresses on {device}, which uses af_xdp");
-        Some(conflict("network", found, expected).advise(AF_XDP_ADVICE))
+        Some(conflict("network", found, expected).with_advice(AF_XDP_ADVICE))
     }
 
     pub(crate) fn insert_port(&mut self, parent: &Parent) {
@@ -91,7 +91,7 @@ impl ParentIndex {
     pub(crate) fn insert_network(&mut self, network: &Network, parent: &Parent) {
         let usage = self.0.entry(parent.device.clone()).or_default();
         let name = || network.name.clone();
-        usage.example_network = name();
+        usage.any_network = name();
         usage.mac_count += 1;
         if !network.anti_spoof {
             usage.spoofable_network = Some(name());

@@ -29,7 +29,7 @@ pub(super) fn unknown_reference<'n>(
         Some(nearest) => format!("did you mean `{nearest}`?"),
         None => format!("add a {kind} called `{name}`"),
     };
-    name_conflict(kind, name, format!("the name of a {kind}")).advise(advice)
+    name_conflict(kind, name, format!("the name of a {kind}")).with_advice(advice)
 }
 
 /// The error for a new object of this `kind`, if its name is taken or the `count` of existing objects has reached the limit.
@@ -37,7 +37,7 @@ pub(super) fn check_name(kind: &str, name: &str, is_taken: bool, count: usize) -
     if is_taken {
         let expected = format!("a name that no other {kind} has");
         let problem = conflict("name", format!("`{name}` again"), expected);
-        return Some(problem.advise(format!("give this {kind} another name")));
+        return Some(problem.with_advice(format!("give this {kind} another name")));
     }
     (count >= MAX_OBJECTS)
         .then(|| conflict("name", "one more", format!("at most {MAX_OBJECTS} {kind}s")))

@@ -15,10 +15,11 @@ impl Service {
             problems.push(conflict("ports", listener, "each port once"));
         }
         problems.extend(self.backend_port_overflow());
-        let target = |index: usize| &self.backends[index].place;
-        let is_duplicate = |index: usize| (0..index).any(|other| target(other) == target(index));
+        let target_at = |index: usize| &self.backends[index].place;
+        let is_duplicate =
+            |index: usize| (0..index).any(|other| target_at(other) == target_at(index));
         if let Some(index) = (0..self.backends.len()).find(|&index| is_duplicate(index)) {
-            problems.push(conflict("backends", target(index), "each backend once"));
+            problems.push(conflict("backends", target_at(index), "each backend once"));
         }
         let sctp_listener = self.ports.iter().find(|port| port.protocol == protocol::SCTP);
         let overrides_port = |backend: &&Backend| {

@@ -59,8 +59,9 @@ impl TunnelIndex {
         let mut problems = Vec::new();
         if self.underlay.is_none() {
             let found = "\"overlay\" without [underlay]";
-            problems
-                .push(conflict("driver", found, "an [underlay] for it").advise(UNDERLAY_ADVICE));
+            problems.push(
+                conflict("driver", found, "an [underlay] for it").with_advice(UNDERLAY_ADVICE),
+            );
         }
         if let Some((vni, owner)) =
             overlay.vni.and_then(|vni| Some((vni, self.vni_owners.get(&vni)?)))
@@ -75,10 +76,10 @@ impl TunnelIndex {
     /// For an encrypted network, checks that the peer has a fingerprint or static SAs. A peer with static SAs does not negotiate keys, so
     /// it needs an SA in each direction.
     pub(crate) fn check_peer_has_keys(&self, peer: &str, network: &Network) -> Option<Problem> {
-        let spec = self.peers.get(peer)?.as_ref().filter(|_| network.is_encrypted())?;
+        let peer_spec = self.peers.get(peer)?.as_ref().filter(|_| network.is_encrypted())?;
         let has_sa = |direction| self.sas.iter().any(|sa| (sa.0, &*sa.1) == (direction, peer));
         let can_encrypt = match (has_sa(Direction::In), has_sa(Direction::Out)) {
-            (false, false) => spec.fingerprint.is_some(),
+            (false, false) => peer_spec.fingerprint.is_some(),
             (inbound, outbound) => inbound && outbound,
         };
         (!can_encrypt).then(|| {
@@ -88,7 +89,7 @@ impl TunnelIndex {
                 network.name
             );
             let advice = "add the `fingerprint` that `heddle show keys` prints on that peer";
-            conflict("peer", found, expected).advise(advice)
+            conflict("peer", found, expected).with_advice(advice)
         })
     }
 
@@ -125,14 +126,15 @@ impl TunnelIndex {
     /// Checks an overlay's explicit MTU against the underlay's explicit MTU.
     fn mtu_conflict(&self, network: &Network) -> Option<Problem> {
         let underlay_mtu = self.underlay.as_ref()?.as_ref()?.mtu?;
-        let ipv6 = self.ip_version_source()?.0.is_ipv6();
+        let is_ipv6 = self.ip_version_source()?.0.is_ipv6();
         let overlay = network.overlay?;
         let max_mtu =
-            overlay_mtu(underlay_mtu, ipv6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
+            overlay_mtu(underlay_mtu, is_ipv6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
         (!overlay.derives_mtu && network.mtu.bytes() > max_mtu).then(|| {
             let expected =
                 format!("at most {max_mtu}, the limit for an underlay mtu of {underlay_mtu}");
-            conflict("mtu", network.mtu, expected).advise("write mtu = \"auto\" for the maximum")
+            conflict("mtu", network.mtu, expected)
+                .with_advice("write mtu = \"auto\" for the maximum")
         })
     }
 
@@ -140,7 +142,7 @@ impl TunnelIndex {
     pub(crate) fn peer_conflicts(&self, peer: &Peer) -> Vec<Problem> {
         let name = &peer.name;
         let name_problem = check_name("peer", name, self.is_peer(name), self.peers.len());
-        let name_problem = name_problem.map(|problem| problem.advise("")).or_else(|| {
+        let name_problem = name_problem.map(|problem| problem.with_advice("")).or_else(|| {
             let expected = "a name not used by the underlay's device";
             self.is_underlay_device(name).then(|| name_conflict("name", name, expected))
         });
@@ -148,7 +150,7 @@ impl TunnelIndex {
         if self.underlay.is_none() {
             let (found, expected) =
                 (format!("`{name}` without [underlay]"), "an [underlay] to reach it through");
-            problems.push(conflict("name", found, expected).advise(UNDERLAY_ADVICE));
+            problems.push(conflict("name", found, expected).with_advice(UNDERLAY_ADVICE));
         } else if let Some(expected) = self.address_conflict(peer) {
             problems.push(conflict("address", peer.address, expected));
         }

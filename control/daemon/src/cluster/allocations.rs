@@ -32,7 +32,7 @@ type GrantReceiver = oneshot::Receiver<Result<Grant, GrantError>>;
 #[derive(Default)]
 pub(super) struct AllocationRequests {
     in_flight: Vec<(AllocRequest, PendingGrant, GrantReceiver)>,
-    refusals: Vec<(AllocRequest, Instant)>,
+    refused: Vec<(AllocRequest, Instant)>,
 }
 
 impl SharedState {
@@ -101,10 +101,10 @@ impl ClusterState {
             Kind::Service => {
                 let service = config::Service::from_json(body.clone()).ok()?;
                 let held_ports = self.thread.held().ports;
-                let grant =
+                let port_request =
                     self.shared.missing_port_grants(local.model(), &service, &held_ports).next();
-                if grant.is_some() {
-                    return grant;
+                if port_request.is_some() {
+                    return port_request;
                 }
                 let (needs_allocation, mut vips) = (service.is_allocated(), service.vips);
                 let old_service = self.shared.catalog.services.get(&service.name);
@@ -120,7 +120,7 @@ impl ClusterState {
         local_pool::missing(ipam, (definition, &blocks), request, since_epoch())
     }
 
-    pub(crate) fn register_waiter(&self) -> PendingGrant {
+    pub(crate) fn begin_grant_wait(&self) -> PendingGrant {
         self.releases.wait(Instant::now())
     }
 
@@ -157,7 +157,7 @@ impl ClusterState {
 impl AllocationRequests {
     /// Whether any request that the managers refused is due for a retry.
     pub(super) fn is_retry_due(&self) -> bool {
-        self.refusals.iter().any(|(_, since)| since.elapsed() >= REFUSAL_RETRY_INTERVAL)
+        self.refused.iter().any(|(_, since)| since.elapsed() >= REFUSAL_RETRY_INTERVAL)
     }
 
     /// Requests the allocations that this host needs and releases unused ones. Does nothing while earlier requests await a reply.
@@ -166,7 +166,7 @@ impl AllocationRequests {
             return;
         }
         for request in self.due_requests(local, state) {
-            let (pending, reply) = (state.register_waiter(), state.thread.ask(request.clone()));
+            let (pending, reply) = (state.begin_grant_wait(), state.thread.ask(request.clone()));
             self.in_flight.push((request, pending, reply));
         }
         state.assign_address_blocks(&mut local.switch.inventory);
@@ -179,19 +179,19 @@ impl AllocationRequests {
         state: &mut ClusterState,
     ) -> bool {
         let in_flight = std::mem::take(&mut self.in_flight);
-        let old_count = in_flight.len();
+        let sent_count = in_flight.len();
         for (request, pending, mut reply) in in_flight {
             match reply.try_recv() {
                 Err(TryRecvError::Empty) => self.in_flight.push((request, pending, reply)),
                 Ok(Err(grant_error)) => self.on_refusal(local, state, request, &grant_error),
                 Ok(Ok(grant)) => {
-                    self.refusals.retain(|(old, _)| *old != request);
+                    self.refused.retain(|(old, _)| *old != request);
                     state.apply_grant(local, grant, &pending);
                 }
                 Err(TryRecvError::Closed) => {}
             }
         }
-        self.in_flight.len() < old_count
+        self.in_flight.len() < sent_count
     }
 
     fn on_refusal(
@@ -227,15 +227,15 @@ impl AllocationRequests {
             }
         };
         warning.into_iter().for_each(|text| state.warnings.warn(text));
-        self.refusals.push((request, Instant::now()));
+        self.refused.push((request, Instant::now()));
     }
 
     /// The allocation and release requests to send, except those that were refused recently.
     fn due_requests(&mut self, local: &LocalState, state: &mut ClusterState) -> Vec<AllocRequest> {
         let (mut requests, mut idle) = state.network_requests(local);
         requests.extend(state.port_requests(local.model()));
-        self.refusals.retain(|(_, since)| since.elapsed() < REFUSAL_RETRY_INTERVAL);
-        let may_send = |request: &AllocRequest| self.refusals.iter().all(|(old, _)| old != request);
+        self.refused.retain(|(_, since)| since.elapsed() < REFUSAL_RETRY_INTERVAL);
+        let may_send = |request: &AllocRequest| self.refused.iter().all(|(old, _)| old != request);
         requests.retain(may_send);
         idle.retain(|block| !state.releases.is_awaited() && may_send(&release_request(block)));
         requests.extend(idle.into_iter().map(|block| state.release_block(block)));
@@ -313,12 +313,12 @@ impl ClusterState {
 
 /// Whether this host's IPAM allocated an address that is in use, as opposed to a static one.
 fn is_auto_allocated(model: &Model, network: &str, address: IpAddr) -> bool {
-    let is_allocated = |endpoint: &Arc<Endpoint>| {
+    let has_auto_ip = |endpoint: &Arc<Endpoint>| {
         endpoint.addresses.iter().any(|net| net.addr() == address)
             && endpoint.spec.addresses.iter().all(|configured| configured.ip != address)
     };
     let mut services = model.services.values().filter(|service| service.spec.network == network);
-    model.endpoints_of(network).any(is_allocated)
+    model.endpoints_of(network).any(has_auto_ip)
         || services.any(|service| service.vips.contains(&address) && service.spec.is_allocated())
 }
 

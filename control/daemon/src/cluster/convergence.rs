@@ -76,20 +76,20 @@ impl ClusterSync {
         local: &mut LocalState,
         now: Instant,
     ) -> Vec<(ProbeEvent, MacAddr)> {
-        let received = local.switch.plane.greeted();
+        let probe_events = local.switch.plane.greeted();
         let ClusterState { shared, probes, tunnels, warnings, .. } = &mut self.state;
         let (switch, topology) = (&local.switch, &self.topology);
         let context = ProbeContext { switch, view: &shared.view, topology };
         let (mut frames, mut unmatched, mut has_answers) = (Vec::new(), Vec::new(), false);
-        for event in received {
+        for event in probe_events {
             match event.greeting {
                 Greeting::Hello { to } => {
                     let is_for_host = to == host_mac(local.fingerprint());
                     frames.extend(probes.build_reply(switch, &event, to, is_for_host));
                 }
                 Greeting::Answer { of, age } => {
-                    let is_convergence = probes.on_reply(&context, &event, of, age).is_some();
-                    if !tunnels.on_answer(switch, &event, now) && !is_convergence {
+                    let was_pending = probes.on_reply(&context, &event, of, age).is_some();
+                    if !tunnels.on_answer(switch, &event, now) && !was_pending {
                         unmatched.push((event, of));
                     }
                     has_answers = true;
@@ -156,8 +156,9 @@ impl ConvergenceProbes {
             let Some(network) = network else { return false };
             let remote = model.remotes.get(&(network.id, probe.mac));
             let remote = remote.filter(|remote| context.is_peer_port(host, remote.peer));
-            let key = (host, probe.endpoint_name.clone());
-            if remote.is_none() && !context.topology.rejected_endpoints.contains_key(&key) {
+            let endpoint_key = (host, probe.endpoint_name.clone());
+            if remote.is_none() && !context.topology.rejected_endpoints.contains_key(&endpoint_key)
+            {
                 // The endpoint was removed, or its host died.
                 return false;
             }
@@ -196,8 +197,9 @@ impl ConvergenceProbes {
         let endpoint = switch.inventory.model().residents.get(&(segment, mac));
         (is_host || endpoint.is_some()).then_some(())?;
         let created_at = endpoint.and_then(|endpoint| self.created_at.get(&endpoint.spec.name));
-        let age = created_at.map(|created_at| probe.came.saturating_duration_since(*created_at));
-        let frame = Greeting::Answer { of: mac, age }.frame(SNOOPING_MAC).into();
+        let endpoint_age =
+            created_at.map(|created_at| probe.came.saturating_duration_since(*created_at));
+        let frame = Greeting::Answer { of: mac, age: endpoint_age }.frame(SNOOPING_MAC).into();
         let egress = Egress { port: probe.from, segment };
         let reply = Outgoing { host: probe.host, to: Some(egress), frame };
         check_tunnel(switch, egress).is_ok().then_some(reply)

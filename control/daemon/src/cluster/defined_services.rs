@@ -106,8 +106,8 @@ impl ClusterState {
                 spec
             }))
         };
-        let joined = services.iter().map(|(name, service)| Some((name, with_backends(service)?)));
-        joined.flatten().collect()
+        let resolved = services.iter().map(|(name, service)| Some((name, with_backends(service)?)));
+        resolved.flatten().collect()
     }
 }
 
@@ -150,8 +150,8 @@ pub(super) fn is_same_service(first: &config::Service, second: &config::Service)
 }
 
 pub(super) fn parse_service(body: &Value) -> Result<config::Service, Error> {
-    let invalid = |problems| Error::Invalid { kind: Kind::Service, problems };
-    config::Service::from_json(body.clone()).map_err(invalid)
+    let invalid_error = |problems| Error::Invalid { kind: Kind::Service, problems };
+    config::Service::from_json(body.clone()).map_err(invalid_error)
 }
 
 pub(super) fn to_definition(spec: &config::Service, body: &Value) -> ServiceDefinition {

@@ -84,26 +84,27 @@ impl Topology {
         state: &mut ClusterState,
         updates: Vec<RemoteUpdate>,
     ) {
-        let mut stored = local.objects().clone();
-        updates.iter().for_each(|(key, _)| _ = stored.remove(&(Kind::Remote, key.clone())));
-        let objects: Vec<_> = stored.values().cloned().collect();
+        let mut new_objects = local.objects().clone();
+        updates.iter().for_each(|(key, _)| _ = new_objects.remove(&(Kind::Remote, key.clone())));
+        let objects: Vec<_> = new_objects.values().cloned().collect();
         let (mut desired, _) = Desired::new(local.config(), &objects);
         let mut keys_by_label = HashMap::new();
         for (key, object) in updates.into_iter().filter_map(|(key, object)| Some((key, object?))) {
             let Ok(remote) = config::Remote::from_json(object.body().clone()) else { continue };
-            let description = remote.to_string();
+            let label = remote.to_string();
             if desired.add_remote(Origin::Api, Arc::new(remote)).is_ok() {
-                keys_by_label.insert(description, (Kind::Remote, key.clone()));
-                stored.insert((Kind::Remote, key), object);
+                keys_by_label.insert(label, (Kind::Remote, key.clone()));
+                new_objects.insert((Kind::Remote, key), object);
             }
         }
         // Drop the remotes whose addresses are allocated to local endpoints.
-        while let Err(Error::Plan(errors)) = local.replace_objects(state, stored.clone(), &[]) {
+        while let Err(Error::Plan(errors)) = local.replace_objects(state, new_objects.clone(), &[])
+        {
             let conflicts = errors.iter().filter_map(|error| match error {
                 PlanError::RemoteAddress { remote, .. } => keys_by_label.remove(remote),
                 _ => None,
             });
-            if conflicts.map(|key| stored.remove(&key)).count() == 0 {
+            if conflicts.map(|key| new_objects.remove(&key)).count() == 0 {
                 return;
             }
         }
@@ -118,10 +119,11 @@ impl Topology {
     ) -> RemoteUpdate {
         let build_body = || {
             let member = state.shared.view.members.get(host)?;
-            let is_peer = !self.rejected_peers.contains_key(&member.name);
-            let records = state.hosts.records.get(host).filter(|_| is_peer)?.endpoints_called(name);
+            let is_accepted = !self.rejected_peers.contains_key(&member.name);
+            let records =
+                state.hosts.records.get(host).filter(|_| is_accepted)?.endpoints_called(name);
             let mut records =
-                records.filter(|record| state.hosts.keeps_endpoint(model, *host, record));
+                records.filter(|record| state.hosts.should_import(model, *host, record));
             records.find_map(|EndpointRecord { vni, name, aliases, addresses, mac }| {
                 let network = &network_with_vni(model, *vni)?.spec.name;
                 let mut body =
@@ -174,9 +176,10 @@ fn key_prefix(host: HostId) -> String {
 
 /// The remotes of a host's endpoints, by storage key.
 pub(super) fn remotes_of(local: &LocalState, host: HostId) -> BTreeMap<String, Value> {
-    let start = (Kind::Remote, key_prefix(host));
-    let is_on_host = |(kind, key): &(Kind, String)| *kind == start.0 && key.starts_with(&start.1);
-    let remotes = local.objects().from(&start).take_while(|(key, _)| is_on_host(key));
+    let start_key = (Kind::Remote, key_prefix(host));
+    let is_on_host =
+        |(kind, key): &(Kind, String)| *kind == start_key.0 && key.starts_with(&start_key.1);
+    let remotes = local.objects().from(&start_key).take_while(|(key, _)| is_on_host(key));
     remotes.map(|((_, key), object)| (key.clone(), object.body().clone())).collect()
 }
 

@@ -51,7 +51,7 @@ impl ClusterSync {
     ) {
         let mut objects = local.objects().clone();
         for imported in hosts {
-            self.store_records(imported.host, imported.records(), &BTreeSet::new());
+            self.store_records(imported.host, imported.to_records(), &BTreeSet::new());
             if imported.is_dead {
                 self.state.hosts.set_liveness(imported.host, Liveness::Dead);
             }

@@ -85,7 +85,7 @@ impl RemoteHosts {
 
     /// Whether another host's endpoint is added to the local model. The endpoints of a dead host
     /// are kept only if they are service backends, and only during the host's grace period.
-    pub(super) fn keeps_endpoint(
+    pub(super) fn should_import(
         &self,
         model: &Model,
         host: HostId,
@@ -94,13 +94,13 @@ impl RemoteHosts {
         if !self.is_in_grace(host) {
             return !self.is_dead(host);
         }
-        let is_endpoint = |target: &BackendTarget| match target {
+        let targets_endpoint = |target: &BackendTarget| match target {
             BackendTarget::Endpoint(name) => *name == endpoint.name,
             BackendTarget::Address(ip, _) => endpoint.addresses.iter().any(|net| net.addr() == *ip),
         };
         let network = network_with_vni(model, endpoint.vni);
         let services = network.into_iter().flat_map(|network| model.services_of(network.id));
-        !self.is_dead(host) || services.flat_map(|service| service.targets()).any(is_endpoint)
+        !self.is_dead(host) || services.flat_map(|service| service.targets()).any(targets_endpoint)
     }
 
     /// The hosts whose backends load balancing avoids. Backends on a dead host get no new connections.

@@ -84,12 +84,12 @@ impl PublishedRecords {
         let old_host_items =
             std::mem::replace(&mut self.host_items, host_records(model, host).collect());
         if old_host_items != self.host_items {
-            replace(records, old_host_items, self.host_items.clone());
+            replace_items(records, old_host_items, self.host_items.clone());
         }
         let mut affected_services = BTreeSet::new();
         for (_, old, new) in model.endpoints.changes(&self.endpoints) {
-            let [old_record, new_record] = [old, new].map(|local| endpoint(model, local?));
-            replace(records, old_record, new_record);
+            let [old_record, new_record] = [old, new].map(|local| endpoint_item(model, local?));
+            replace_items(records, old_record, new_record);
             let backend_services =
                 old.into_iter().chain(new).flat_map(|endpoint| model.backed_here(endpoint));
             affected_services.extend(backend_services.map(|service| &service.spec.name));
@@ -97,30 +97,36 @@ impl PublishedRecords {
         let is_cluster_service =
             |name: &String| model.services.get(name).is_some_and(|new| is_cluster_owned(&new.spec));
         self.moved_services.retain(|name, (record, since)| {
-            let is_kept = is_cluster_service(name) && since.elapsed() < HANDOVER_OVERLAP;
-            if !is_kept {
+            let is_in_overlap = is_cluster_service(name) && since.elapsed() < HANDOVER_OVERLAP;
+            if !is_in_overlap {
                 records.remove(record);
             }
-            is_kept
+            is_in_overlap
         });
         for (name, old, new) in model.services.changes(&self.services) {
             let [mut old_record, new_record] = [old, new].map(|item| service_record(model, item?));
             if let Some(moved) = old_record.take_if(|_| is_cluster_service(name)) {
                 self.moved_services.insert(name.clone(), (moved, Instant::now()));
             }
-            replace(records, old_record, new_record);
+            replace_items(records, old_record, new_record);
             affected_services.insert(name);
             let backends = old.into_iter().chain(new).flat_map(|service| labelled(model, service));
-            backends.filter_map(|local| endpoint(model, local)).for_each(|new| records.put(new));
+            backends
+                .filter_map(|local| endpoint_item(model, local))
+                .for_each(|new| records.put(new));
         }
         for name in affected_services {
             let old: Vec<_> = records.failing_of(name).cloned().map(Item::Failing).collect();
             let service = model.services.get(name).into_iter();
-            replace(records, old, service.flat_map(|service| failing_records(model, service)));
+            replace_items(
+                records,
+                old,
+                service.flat_map(|service| failing_records(model, service)),
+            );
         }
         for (id, old, new) in data.changes(&self.plugin_data) {
             let [old, new] = [old, new].map(|value| data_record(model, id, value?));
-            replace(records, old, new);
+            replace_items(records, old, new);
         }
         self.plugin_data = data.clone();
         let Model { networks, endpoints, services, .. } = model.clone();
@@ -130,7 +136,7 @@ impl PublishedRecords {
     }
 }
 
-fn replace(
+fn replace_items(
     records: &mut Records,
     old: impl IntoIterator<Item = Item>,
     new: impl IntoIterator<Item = Item>,
@@ -139,12 +145,12 @@ fn replace(
     new.into_iter().for_each(|item| records.put(item));
 }
 
-fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
+fn endpoint_item(model: &Model, endpoint: &Endpoint) -> Option<Item> {
     endpoint.station()?;
     let mut aliases = endpoint.spec.aliases.clone();
     if aliases.iter().any(|alias| is_label(alias)) {
-        let backends = model.backed_here(endpoint).flat_map(|service| label_selectors(service));
-        let label_aliases: BTreeSet<_> = backends.map(|(_, alias)| alias).collect();
+        let selectors = model.backed_here(endpoint).flat_map(|service| label_selectors(service));
+        let label_aliases: BTreeSet<_> = selectors.map(|(_, alias)| alias).collect();
         aliases.retain(|alias| !is_label(alias) || label_aliases.contains(alias));
     }
     Some(Item::Endpoint(EndpointRecord {

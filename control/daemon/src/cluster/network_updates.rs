@@ -21,14 +21,15 @@ impl ClusterState {
         let is_cluster_owned = shared.owns_network(local.model(), name);
         let definition = shared.network_definition(name).filter(|_| is_cluster_owned);
         let Some(old) = definition.map(network_body) else { return Ok(None) };
-        let mut new = old.clone();
-        merge(&mut new, patch.clone());
-        kind.validate(&mut new)?;
-        if !shared.has_catalog() || immutable_settings(old) != immutable_settings(new.clone()) {
+        let mut new_body = old.clone();
+        merge(&mut new_body, patch.clone());
+        kind.validate(&mut new_body)?;
+        if !shared.has_catalog() || immutable_settings(old) != immutable_settings(new_body.clone())
+        {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
-        let (settings, expected) = (new.to_string(), shared.catalog_revision(kind, name));
-        local.check_plan(self, kind, name, Stored::Network(new))?;
+        let (settings, expected) = (new_body.to_string(), shared.catalog_revision(kind, name));
+        local.check_plan(self, kind, name, Stored::Network(new_body))?;
         Ok(Some(CatalogChange::UpdateNetwork { name: name.to_owned(), settings, expected }))
     }
 

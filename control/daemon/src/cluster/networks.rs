@@ -87,7 +87,7 @@ impl SharedState {
     /// Whether this host must keep a cluster network and its address blocks. It must if the network has a cluster service that was created
     /// through the API, because any host may have to allocate addresses for the next such service.
     pub(super) fn must_keep(&self, model: &Model, network: &Network) -> bool {
-        is_used(model, network)
+        is_in_use(model, network)
             || self.catalog.services_in(&network.spec.name).any(|service| service.swarm.is_none())
     }
 }
@@ -128,7 +128,7 @@ impl ClusterSync {
         local.set_object(&mut self.state, Kind::Network, name, Some(Stored::Network(body)))?;
         tracing::info!(name, "cluster network created on this host");
         // Cluster-owned services are applied first, so that their VIPs are reserved before any local object can be assigned them.
-        self.services.invalidate();
+        self.services.force_resolve();
         self.services.apply(local, &mut self.state);
         Ok(())
     }
@@ -145,8 +145,8 @@ impl ClusterSync {
             return;
         }
         for old in &old_view.networks {
-            let joined = local.model().networks.get(&old.name);
-            if joined.is_some_and(|joined| matches_definition(&joined.spec, old))
+            let local_network = local.model().networks.get(&old.name);
+            if local_network.is_some_and(|joined| matches_definition(&joined.spec, old))
                 && self.state.shared.network_definition(&old.name).is_none()
             {
                 self.leave_network(local, &old.name);
@@ -201,8 +201,9 @@ impl ClusterSync {
 
     fn leave_network(&mut self, local: &mut LocalState, name: &str) {
         let model = local.model();
-        let is_unused =
-            |network: &Network| network.spec.driver == Driver::Overlay && !is_used(model, network);
+        let is_unused = |network: &Network| {
+            network.spec.driver == Driver::Overlay && !is_in_use(model, network)
+        };
         let is_stored = local.object(Kind::Network, name).is_some();
         if is_stored && model.networks.get(name).is_some_and(|network| is_unused(network)) {
             self.clear_cluster_objects(local, name);
@@ -227,7 +228,7 @@ fn matches_definition(spec: &config::Network, definition: &NetworkDefinition) ->
 }
 
 /// Whether a network has a local endpoint or service.
-fn is_used(model: &Model, network: &Network) -> bool {
+fn is_in_use(model: &Model, network: &Network) -> bool {
     model.endpoints_of(&network.spec.name).next().is_some()
         || model.services_of(network.id).any(|service| service.origin != Origin::Cluster)
 }

@@ -37,13 +37,13 @@ impl ClusterSync {
         if self.state.shared.view.members.is_empty() {
             return;
         }
-        let text = fs::read(local.host().state.join(FILE_NAME));
-        match text.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+        let json = fs::read(local.host().state.join(FILE_NAME));
+        match json.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
             Ok(CacheFile { hosts, services }) => {
                 for cached in &hosts {
                     self.state.hosts.begin_grace(cached.host, GraceReason::Unconfirmed);
                 }
-                self.services.invalidate();
+                self.services.force_resolve();
                 self.import_records(local, hosts, services);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -59,9 +59,11 @@ impl ClusterSync {
         }
         let started = Instant::now();
         let result = self.write_record_cache(local);
-        let pause = MIN_WRITE_INTERVAL.max(started.elapsed() * WRITE_TIME_FACTOR);
-        self.record_cache =
-            RecordCache { is_outdated: result.is_err(), earliest_write: Some(now + pause) };
+        let write_interval = MIN_WRITE_INTERVAL.max(started.elapsed() * WRITE_TIME_FACTOR);
+        self.record_cache = RecordCache {
+            is_outdated: result.is_err(),
+            earliest_write: Some(now + write_interval),
+        };
         if let Err(error) = result {
             self.state.warnings.warn(format!("cannot write {FILE_NAME}: {error}"));
         }
@@ -75,15 +77,15 @@ impl ClusterSync {
             };
         }
         // Plugin data other than swarm tasks is not cached: it is valid only while the host that published it is alive.
-        let is_cached =
+        let is_cacheable =
             |item: &&Item| !matches!(item, Item::Data(record) if record.table != TASK_TABLE);
         let hosts = self.state.hosts.records.iter().map(|(&host, records)| {
-            let items = records.iter().filter(is_cached);
+            let items = records.iter().filter(is_cacheable);
             HandoffRecords::new(host, items, remotes_of(local, host), false)
         });
         let services = self.services.applied_bodies();
-        let text = serde_json::to_string(&CacheFile { hosts: hosts.collect(), services })?;
-        write_private(&local.host().state, FILE_NAME, &text)
+        let json = serde_json::to_string(&CacheFile { hosts: hosts.collect(), services })?;
+        write_private(&local.host().state, FILE_NAME, &json)
     }
 }
 

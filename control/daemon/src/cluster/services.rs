@@ -113,7 +113,7 @@ impl RemoteServices {
     }
 
     /// Forces a full conflict resolution.
-    pub(super) fn invalidate(&mut self) {
+    pub(super) fn force_resolve(&mut self) {
         (self.needs_full_resolution, self.health_changed) = (true, true);
     }
 
@@ -123,7 +123,7 @@ impl RemoteServices {
     }
 
     /// The descriptions of the applied remote services, in the format of [`Error::InUse`].
-    pub(super) fn descriptions(&self) -> impl Iterator<Item = String> {
+    pub(super) fn service_labels(&self) -> impl Iterator<Item = String> {
         self.applied.keys().map(|name| format!("service `{name}`"))
     }
 
@@ -142,7 +142,7 @@ impl RemoteServices {
     pub(super) fn retain_hosts(&mut self, is_member: impl Fn(&HostId) -> bool) {
         self.advertised.retain(|host, _| is_member(host));
         self.failing_backends.retain(|host, _| is_member(host));
-        self.invalidate();
+        self.force_resolve();
     }
 
     /// Rebuilds the set of applied services from the run-time objects.
@@ -271,8 +271,8 @@ impl RemoteServices {
             self.resolve_conflicts(local, state, local_services);
         let withdrawn = self.applied.keys().filter_map(|name| {
             let new_spec = accepted_specs.get(name);
-            let is_closed = new_spec.is_none_or(|next| local.switch.loses_ports(next));
-            is_closed.then(|| (name.clone(), new_spec.cloned()))
+            let closes_ports = new_spec.is_none_or(|next| local.switch.loses_ports(next));
+            closes_ports.then(|| (name.clone(), new_spec.cloned()))
         });
         let withdrawn: NextServices = withdrawn.collect();
         if self.count_changes(&accepted_specs) > MAX_INCREMENTAL_CHANGES {
@@ -409,8 +409,8 @@ impl RemoteServices {
                 resolution.exclusions.insert(describe_for_log("…", host), reason);
             }
             for ((name, vni), service) in advertised.iter().take(MAX_SERVICES_PER_HOST) {
-                let to_local = |service| to_local_spec(local.model(), service, host, *vni);
-                let service = service.as_ref().map(to_local).map_err(String::clone).transpose();
+                let localize = |service| to_local_spec(local.model(), service, host, *vni);
+                let service = service.as_ref().map(localize).map_err(String::clone).transpose();
                 let Some(service) = service else { continue };
                 resolution.add_candidate(name, host, service);
             }
@@ -480,8 +480,8 @@ fn to_local_spec(
 /// The names, VIPs and published ports that the accepted services use.
 #[derive(Default)]
 struct ClaimedResources {
-    names: HashMap<String, config::Service>,
-    addresses: HashMap<(String, IpAddr), String>,
+    by_name: HashMap<String, config::Service>,
+    vip_owners: HashMap<(String, IpAddr), String>,
     ports: PortClaims,
 }
 
@@ -489,7 +489,7 @@ impl ClaimedResources {
     /// Reserves a service's name, VIPs and ports. Returns `Ok(false)` if an identical service already holds them, or an error that
     /// describes the conflict.
     fn claim(&mut self, service: config::Service) -> Result<bool, String> {
-        if let Some(other) = self.names.get(&service.name) {
+        if let Some(other) = self.by_name.get(&service.name) {
             let is_cluster_copy = is_cluster_owned(other) && is_same_service(other, &service);
             if is_cluster_copy
                 || (config::Service { host: other.host.clone(), ..service }) == *other
@@ -498,8 +498,8 @@ impl ClaimedResources {
             }
             return Err(format!("its name is already used by {}", other.title()));
         }
-        let addresses = || service.vips.iter().map(|vip| (service.network.clone(), *vip));
-        let conflict = addresses().find_map(|key| Some((key.1, self.addresses.get(&key)?)));
+        let vip_keys = || service.vips.iter().map(|vip| (service.network.clone(), *vip));
+        let conflict = vip_keys().find_map(|key| Some((key.1, self.vip_owners.get(&key)?)));
         if let Some((vip, owner)) = conflict {
             return Err(format!("its address {vip} is already used by {owner}"));
         }
@@ -515,9 +515,9 @@ impl ClaimedResources {
             return Err(format!("its published port {protocol} {port} is already used by {owner}"));
         }
         let owner = service.title();
-        self.addresses.extend(addresses().map(|address| (address, owner.clone())));
+        self.vip_owners.extend(vip_keys().map(|address| (address, owner.clone())));
         service.ports.iter().for_each(|port| self.ports.insert(*port, &owner));
-        self.names.insert(service.name.clone(), service);
+        self.by_name.insert(service.name.clone(), service);
         Ok(true)
     }
 }

@@ -63,30 +63,30 @@ pub struct SwarmChanges {
 
 impl SharedState {
     pub(crate) fn swarm_changes(&self, model: &Model, submitted: &SwarmServices) -> SwarmChanges {
-        let mut result = SwarmChanges::default();
+        let mut diff = SwarmChanges::default();
         for (name, old) in &self.catalog.services {
-            let origin = old.definition.swarm.as_ref();
-            if origin.is_some_and(|origin| origin.swarm == submitted.swarm)
+            let swarm_object = old.definition.swarm.as_ref();
+            if swarm_object.is_some_and(|origin| origin.swarm == submitted.swarm)
                 && !submitted.services.contains_key(name)
             {
                 let (name, expected) = (name.clone(), old.definition.revision);
                 let removal = CatalogChange::RemoveService { name: name.clone(), expected };
-                result.changes.push((name, removal));
+                diff.changes.push((name, removal));
             }
         }
         for (name, service) in &submitted.services {
             let Some(SwarmService { id, spec }) = service else { continue };
-            let origin = SwarmObject::new(submitted.swarm.clone(), id.clone());
-            match self.swarm_change(model, origin, spec) {
-                Ok(change) => result.changes.extend(change.map(|change| (name.clone(), change))),
-                Err(error) => _ = result.errors.insert(name.clone(), error),
+            let swarm_object = SwarmObject::new(submitted.swarm.clone(), id.clone());
+            match self.swarm_change(model, swarm_object, spec) {
+                Ok(change) => diff.changes.extend(change.map(|change| (name.clone(), change))),
+                Err(error) => _ = diff.errors.insert(name.clone(), error),
             }
         }
-        let count = result.changes.len();
-        let revision = |name: &str| self.catalog_revision(Kind::Service, name);
-        result.changes.retain(|(name, _)| revision(name) <= Some(submitted.revision));
-        result.is_stale = result.changes.len() < count;
-        result
+        let unfiltered_len = diff.changes.len();
+        let revision_of = |name: &str| self.catalog_revision(Kind::Service, name);
+        diff.changes.retain(|(name, _)| revision_of(name) <= Some(submitted.revision));
+        diff.is_stale = diff.changes.len() < unfiltered_len;
+        diff
     }
 
     /// The catalog change for one swarm service; `None` if the catalog's definition is up to date.
@@ -97,9 +97,9 @@ impl SharedState {
         body: &Value,
     ) -> Result<Option<CatalogChange>, Error> {
         let spec = parse_service(body)?;
-        let old = self.catalog.services.get(&spec.name);
-        let old_origin = old.and_then(|old| old.definition.swarm.as_ref());
-        let old_spec = old.and_then(|old| old.spec.as_ref().ok());
+        let old_service = self.catalog.services.get(&spec.name);
+        let old_origin = old_service.and_then(|old| old.definition.swarm.as_ref());
+        let old_spec = old_service.and_then(|old| old.spec.as_ref().ok());
         let is_unchanged =
             |old: &config::Service| config::Service { host: None, ..old.clone() } == spec;
         if old_origin == Some(&origin) && old_spec.is_some_and(is_unchanged) {
@@ -116,7 +116,7 @@ impl SharedState {
         }
         let mut service = to_definition(&spec, body);
         service.swarm = Some(origin);
-        let expected = old.map(|old| old.definition.revision);
+        let expected = old_service.map(|old| old.definition.revision);
         Ok(Some(CatalogChange::PutService { service, expected }))
     }
 }

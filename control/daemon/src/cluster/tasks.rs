@@ -78,12 +78,12 @@ impl ClusterSync {
             let old_announcement =
                 records.get(&id).and_then(|text| serde_json::from_str(text).ok());
             let revision = old_announcement.map_or(max_revision, |old: Announcement| old.revision);
-            let value = Announcement { service, address: address.addr(), state, revision };
-            Some((id, serde_json::to_string(&value).ok()))
+            let announcement = Announcement { service, address: address.addr(), state, revision };
+            Some((id, serde_json::to_string(&announcement).ok()))
         };
-        let old_records =
+        let removals =
             records.keys().filter(|id| id.table == TASK_TABLE).map(|id| (id.clone(), None));
-        let mut changes: BTreeMap<_, _> = old_records.collect();
+        let mut changes: BTreeMap<_, _> = removals.collect();
         changes.extend(tasks.into_iter().filter_map(to_record));
         changes.retain(|id, value| records.get(id) != value.as_ref());
         if changes.is_empty() {
@@ -92,7 +92,7 @@ impl ClusterSync {
         local.edit_records(changes.into_iter().collect())?;
         // Apply the tasks locally before publishing them: otherwise other hosts could send clients
         // to a backend that this host does not know yet, and would refuse.
-        self.services.invalidate();
+        self.services.force_resolve();
         self.services.apply(local, &mut self.state);
         self.state.publish_records(local);
         Ok(())

@@ -30,7 +30,7 @@ fn move_member(view: &mut View, host: u64, last_octet: u8) {
 }
 
 /// The name, peer and address of each remote.
-fn remotes(node: &TestDaemon) -> Vec<String> {
+fn remote_rows(node: &TestDaemon) -> Vec<String> {
     let remotes = node.model().remotes.values();
     let mut lines: Vec<_> =
         remotes.map(|remote| format!("{} {}", remote.spec, remote.addresses[0])).collect();
@@ -38,7 +38,7 @@ fn remotes(node: &TestDaemon) -> Vec<String> {
     lines
 }
 
-fn peers(node: &TestDaemon) -> Vec<String> {
+fn peer_names(node: &TestDaemon) -> Vec<String> {
     node.model().peers.keys().cloned().collect()
 }
 
@@ -47,9 +47,9 @@ fn cluster_members_become_peers_and_their_endpoints_are_imported() {
     let mut node = TestDaemon::new(OVERLAY_TOML);
     // Records may arrive before the view that has their host.
     node.set_records(2, records(5000, &[("web", 20), ("db", 21)]));
-    assert!(remotes(&node).is_empty());
+    assert!(remote_rows(&node).is_empty());
     node.set_view(node.view(&[1, 2, 3]));
-    assert_eq!(peers(&node), ["host-2", "host-3"]);
+    assert_eq!(peer_names(&node), ["host-2", "host-3"]);
     assert_refused(node.daemon.remove(Kind::Peer, "host-2"), "`heddle cluster rm`");
     node.set_records(3, records(5000, &[("web", 30), ("own", 9)]));
     let expected = [
@@ -57,16 +57,16 @@ fn cluster_members_become_peers_and_their_endpoints_are_imported() {
         "`web` on `host-2` 10.9.0.20/24",
         "`web` on `host-3` 10.9.0.30/24",
     ];
-    assert_eq!(remotes(&node), expected, "a remote with a local address is rejected");
+    assert_eq!(remote_rows(&node), expected, "a remote with a local address is rejected");
     node.set_records(2, records(5000, &[("web", 22)]));
-    assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.22/24", expected[2]]);
+    assert_eq!(remote_rows(&node), ["`web` on `host-2` 10.9.0.22/24", expected[2]]);
 
     let restarted = node.after_crash(OVERLAY_TOML).unwrap();
-    assert_eq!((peers(&restarted), remotes(&restarted).len()), (peers(&node), 0));
+    assert_eq!((peer_names(&restarted), remote_rows(&restarted).len()), (peer_names(&node), 0));
     node.set_view(node.view(&[1, 3]));
-    assert_eq!([peers(&node), remotes(&node)], [["host-3"], [expected[2]]]);
+    assert_eq!([peer_names(&node), remote_rows(&node)], [["host-3"], [expected[2]]]);
     node.set_view(View::default());
-    assert!(peers(&node).is_empty() && remotes(&node).is_empty());
+    assert!(peer_names(&node).is_empty() && remote_rows(&node).is_empty());
 }
 
 /// Starts a daemon in a cluster of these hosts, with the remote endpoint `web` on host 2.
@@ -86,7 +86,7 @@ fn member_with_new_address_keeps_its_peer_and_remotes() {
         });
         let addresses = node.model().peers.values().map(|peer| peer.spec.address);
         assert!(addresses.eq(last_octets.map(|octet| IpAddr::from([192, 0, 2, octet]))));
-        assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
+        assert_eq!(remote_rows(&node), ["`web` on `host-2` 10.9.0.20/24"]);
     }
 }
 
@@ -98,22 +98,22 @@ fn dead_host_stays_dead_across_hot_restart_until_it_is_alive() {
     restarted.resync();
     for (liveness, count) in [(Liveness::Suspect, 0), (Liveness::Alive, 1)] {
         restarted.set_liveness(2, liveness);
-        assert_eq!(remotes(&restarted).len(), count);
+        assert_eq!(remote_rows(&restarted).len(), count);
     }
 }
 
 #[test]
 fn node_info_has_listen_and_advertised_addresses() {
-    let nat = "advertise = \"198.51.100.7\"";
+    let advertise_line = "advertise = \"198.51.100.7\"";
     for (listen, advertise, expected) in [
         (None, "", "192.0.2.1:7946 192.0.2.1:7946 [192.0.2.1]"),
-        (None, nat, "192.0.2.1:7946 198.51.100.7:7946 [198.51.100.7]"),
-        (Some("192.0.2.1:7000"), nat, "192.0.2.1:7000 198.51.100.7:7000 [198.51.100.7]"),
-        (Some("203.0.113.5"), nat, "203.0.113.5:7946 203.0.113.5:7946 [198.51.100.7]"),
+        (None, advertise_line, "192.0.2.1:7946 198.51.100.7:7946 [198.51.100.7]"),
+        (Some("192.0.2.1:7000"), advertise_line, "192.0.2.1:7000 198.51.100.7:7000 [198.51.100.7]"),
+        (Some("203.0.113.5"), advertise_line, "203.0.113.5:7946 203.0.113.5:7946 [198.51.100.7]"),
     ] {
-        let cluster = listen.map(|listen| format!("[cluster]\nlisten = {listen:?}\n"));
-        let tables = format!("{}[underlay]\n{advertise}", cluster.unwrap_or_default());
-        let node = TestDaemon::new(&OVERLAY_TOML.replace("[underlay]", &tables));
+        let cluster_toml = listen.map(|listen| format!("[cluster]\nlisten = {listen:?}\n"));
+        let toml_head = format!("{}[underlay]\n{advertise}", cluster_toml.unwrap_or_default());
+        let node = TestDaemon::new(&OVERLAY_TOML.replace("[underlay]", &toml_head));
         let NodeInfo { listen, address, underlay, .. } = node.daemon.introduction().unwrap();
         assert_eq!(format!("{listen} {address} {underlay:?}"), expected);
     }
@@ -123,15 +123,15 @@ fn node_info_has_listen_and_advertised_addresses() {
 fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
     let mut node = with_remote_endpoint(&[1, 2, 3]);
     node.set_records(3, records(5000, &[("web", 20), ("db", 21)]));
-    assert_eq!(remotes(&node)[1], "`web` on `host-2` 10.9.0.20/24");
+    assert_eq!(remote_rows(&node)[1], "`web` on `host-2` 10.9.0.20/24");
     node.set_records(2, records(5000, &[]));
-    assert_eq!(remotes(&node)[1], "`web` on `host-3` 10.9.0.20/24");
+    assert_eq!(remote_rows(&node)[1], "`web` on `host-3` 10.9.0.20/24");
     node.add(Kind::Endpoint, endpoint_at("far", "here", "10.9.0.30/24"));
     node.set_records(2, records(5000, &[("here", 30)]));
-    assert_eq!(remotes(&node).len(), 2);
+    assert_eq!(remote_rows(&node).len(), 2);
     node.daemon.remove(Kind::Endpoint, "here").unwrap();
     node.daemon.fit_in();
-    assert_eq!(remotes(&node).len(), 3);
+    assert_eq!(remote_rows(&node).len(), 3);
 }
 
 #[test]
@@ -141,19 +141,19 @@ fn removing_a_network_removes_its_remote_endpoints() {
         json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
     node.add(Kind::Network, network);
     node.set_records(2, [records(5000, &[("web", 20)]), records(6000, &[("db", 21)])].concat());
-    assert_eq!(remotes(&node).len(), 2);
+    assert_eq!(remote_rows(&node).len(), 2);
     node.add(Kind::Endpoint, memory_endpoint("db", "on-it"));
     let error = node.daemon.remove(Kind::Network, "db").unwrap_err().to_string();
-    assert!(error.contains("(on-it)") && remotes(&node).len() == 2, "{error}");
+    assert!(error.contains("(on-it)") && remote_rows(&node).len() == 2, "{error}");
     node.daemon.remove(Kind::Endpoint, "on-it").unwrap();
     node.daemon.remove(Kind::Network, "db").unwrap();
-    assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
+    assert_eq!(remote_rows(&node), ["`web` on `host-2` 10.9.0.20/24"]);
     let (underlay, _) = OVERLAY_TOML.split_once("[[network]]").unwrap();
     node.configure(underlay);
     assert_eq!(node.daemon.reload().unwrap().left_out, [""; 0]);
     node.configure(OVERLAY_TOML);
     node.daemon.reload().unwrap();
-    assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
+    assert_eq!(remote_rows(&node), ["`web` on `host-2` 10.9.0.20/24"]);
 }
 
 #[test]
@@ -172,54 +172,54 @@ fn cluster_network_is_created_locally_for_its_first_endpoint() {
     assert_eq!(needed_grant(memory_endpoint("nowhere", "x")), None);
 
     node.add(Kind::Endpoint, memory_endpoint("db", "x"));
-    let network = |node: &TestDaemon| {
+    let db_settings = |node: &TestDaemon| {
         let network = node.model().networks.get("db")?;
         Some((network.vni.unwrap().to_u32(), network.spec.internal))
     };
-    assert_eq!(network(&node), Some((7000, true)));
+    assert_eq!(db_settings(&node), Some((7000, true)));
     node.set_records(2, records(7000, &[("web", 20)]));
-    assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"; 0], "it is in no subnet");
+    assert_eq!(remote_rows(&node), ["`web` on `host-2` 10.9.0.20/24"; 0], "it is in no subnet");
     node.set_networks(&[]);
-    assert!(network(&node).is_some(), "an endpoint is on it");
+    assert!(db_settings(&node).is_some(), "an endpoint is on it");
     node.set_networks(&networks);
     node.daemon.remove(Kind::Endpoint, "x").unwrap();
     node.set_networks(&[]);
-    assert_eq!(network(&node), None);
+    assert_eq!(db_settings(&node), None);
 }
 
 #[test]
 fn configured_network_without_vni_takes_the_cluster_assigned_vni() {
     let config = OVERLAY_TOML.replace("vni = 5000\n", "");
     let mut node = TestDaemon::member_of(&[1, 2], &config);
-    let vni = |node: &TestDaemon| node.model().networks["far"].vni;
-    assert_eq!(vni(&node).unwrap().to_u32(), 4096);
+    let vni_of_far = |node: &TestDaemon| node.model().networks["far"].vni;
+    assert_eq!(vni_of_far(&node).unwrap().to_u32(), 4096);
     node.set_networks(&[("far", 7000, "10.9.0.0/24")]);
-    assert_eq!(vni(&node).unwrap().to_u32(), 7000);
+    assert_eq!(vni_of_far(&node).unwrap().to_u32(), 7000);
     node.set_records(2, records(7000, &[("web", 20)]));
-    assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
+    assert_eq!(remote_rows(&node), ["`web` on `host-2` 10.9.0.20/24"]);
     node.configure(OVERLAY_TOML);
     node.daemon.reload().unwrap();
-    assert_eq!(vni(&node).unwrap().to_u32(), 5000, "the file's VNI wins");
+    assert_eq!(vni_of_far(&node).unwrap().to_u32(), 5000, "the file's VNI wins");
 }
 
 #[test]
 fn endpoints_of_a_dead_host_are_removed_until_it_returns() {
     let mut node = with_remote_endpoint(&[1, 2, 3]);
     node.set_records(3, records(5000, &[("db", 21), ("web", 20)]));
-    let initial = ["`db` on `host-3` 10.9.0.21/24", "`web` on `host-2` 10.9.0.20/24"];
+    let all_remotes = ["`db` on `host-3` 10.9.0.21/24", "`web` on `host-2` 10.9.0.20/24"];
     let mut set_liveness = |liveness| {
         node.set_liveness(2, liveness);
-        assert_eq!(peers(&node), ["host-2", "host-3"]);
-        remotes(&node)
+        assert_eq!(peer_names(&node), ["host-2", "host-3"]);
+        remote_rows(&node)
     };
-    assert_eq!(set_liveness(Liveness::Suspect), initial);
-    assert_eq!(set_liveness(Liveness::Dead), [initial[0], "`web` on `host-3` 10.9.0.20/24"]);
+    assert_eq!(set_liveness(Liveness::Suspect), all_remotes);
+    assert_eq!(set_liveness(Liveness::Dead), [all_remotes[0], "`web` on `host-3` 10.9.0.20/24"]);
     // The moved endpoint stays on its new host until that host withdraws it.
     assert_eq!(set_liveness(Liveness::Alive).len(), 2);
     node.set_liveness(3, Liveness::Dead);
-    assert_eq!(remotes(&node), [initial[1]]);
+    assert_eq!(remote_rows(&node), [all_remotes[1]]);
     node.set_liveness(3, Liveness::Alive);
-    assert_eq!(remotes(&node), initial);
+    assert_eq!(remote_rows(&node), all_remotes);
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn old_remote_endpoints_are_kept_until_their_network_has_synchronised() {
     for (awaited, count) in [([5000].into(), 1), ([6000].into(), 0)] {
         let update = RemoteRecords { awaited, ..RemoteRecords::default() };
         node.daemon.follow_cluster([ClusterEvent::Said(HostId(2), update)]);
-        assert_eq!(remotes(&node).len(), count);
+        assert_eq!(remote_rows(&node).len(), count);
     }
     assert!(node.daemon.cluster.state.hosts.records.is_empty());
 }
@@ -260,24 +260,24 @@ fn endpoints_of_a_conflicting_peer_are_applied_once_the_conflict_ends() {
     let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
     node.edit_view(|view| move_member(view, 2, 3));
     node.set_records(2, records(5000, &[("web", 20)]));
-    assert!(remotes(&node).is_empty());
+    assert!(remote_rows(&node).is_empty());
     node.set_view(node.view(&[1, 2, 3]));
-    assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
+    assert_eq!(remote_rows(&node), ["`web` on `host-2` 10.9.0.20/24"]);
 }
 
 #[test]
 fn endpoint_that_loses_an_address_conflict_gets_a_stable_new_address() {
     let mut node = TestDaemon::new(OVERLAY_TOML);
     node.add(Kind::Endpoint, memory_endpoint("far", "x"));
-    let address = |node: &TestDaemon, name| node.model().endpoints[name].addresses[0].addr();
-    let (old_address, static_address) = (address(&node, "x"), address(&node, "own"));
+    let address_of = |node: &TestDaemon, name| node.model().endpoints[name].addresses[0].addr();
+    let (old_address, static_address) = (address_of(&node, "x"), address_of(&node, "own"));
     node.daemon.switch_mut().inventory.yield_address("far", old_address);
     node.daemon.local.replan(&mut node.daemon.cluster.state).unwrap();
-    let new_address = address(&node, "x");
+    let new_address = address_of(&node, "x");
     assert_ne!(new_address, old_address);
-    assert_eq!(address(&node, "own"), static_address);
+    assert_eq!(address_of(&node, "own"), static_address);
     node.daemon.local.replan(&mut node.daemon.cluster.state).unwrap();
-    assert_eq!(address(&node, "x"), new_address);
+    assert_eq!(address_of(&node, "x"), new_address);
 }
 
 #[test]
@@ -304,12 +304,12 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     let config =
         OVERLAY_TOML.replace("10.9.0.0/24", "10.9.0.0/16").replace("10.9.0.9/24", "10.9.0.9");
     let mut node = TestDaemon::member_of(&[1, 2, 3], &config);
-    let record = |host: u16, number: u16| {
+    let make_record = |host: u16, number: u16| {
         endpoint(5000, &format!("web-{number}"), (0x1000 * (host - 2) + number).to_be_bytes(), 16)
     };
     // The lowest addresses belong to the network, the gateway and a local endpoint.
     let records_event = |host: u16, end| {
-        let records = (2..end).map(|number| record(host, number)).collect();
+        let records = (2..end).map(|number| make_record(host, number)).collect();
         ClusterEvent::Said(HostId(host.into()), RemoteRecords { records, ..Default::default() })
     };
     let started_at = Instant::now();
@@ -354,7 +354,8 @@ fn existing_remote_endpoints_keep_their_addresses_in_a_bulk_update() {
     let endpoints =
         |count| (0..count).map(|n| endpoint(5000, &format!("web-{n}"), [0, 20 + n], 24));
     let remote_counts = |node: &TestDaemon| {
-        ["host-2", "host-3"].map(|host| remotes(node).iter().filter(|r| r.contains(host)).count())
+        ["host-2", "host-3"]
+            .map(|host| remote_rows(node).iter().filter(|r| r.contains(host)).count())
     };
     node.set_records(2, endpoints(20));
     node.set_liveness(2, Liveness::Dead);
@@ -372,7 +373,7 @@ fn rejected_peer_is_not_retried_until_the_model_changes() {
     node.set_records(2, records(5000, &[("web-1", 20)]));
     let topology = &node.daemon.cluster.topology;
     assert_eq!((topology.rejected_peers.len(), topology.rejected_endpoints.len()), (1, 0));
-    assert!(remotes(&node).is_empty());
+    assert!(remote_rows(&node).is_empty());
     node.daemon.fit_in();
     assert!(!node.daemon.cluster.state.should_retry_rejected, "a retry without a change");
 }

@@ -19,7 +19,7 @@ use protocols::snooping::Outgoing;
 use switch::Switch;
 
 use super::hosts::RemoteHosts;
-use crate::path_probes::{path_egress, tunnel_total};
+use crate::path_probes::{path_egress, tunnel_counter};
 
 /// The lowest cluster protocol version whose hosts always answer tunnel probes. Older hosts are not probed.
 const MIN_PEER_VERSION: u32 = 2;
@@ -48,9 +48,9 @@ pub(super) struct TunnelMonitor {
 #[derive(Debug, Default)]
 struct ProbeState {
     /// The peer's transmit counter if no user traffic was sent: its value at the last tick, plus the probes and replies sent since.
-    expected_packets: u64,
+    tx_baseline: u64,
     last_traffic: Option<Instant>,
-    last_answer: Option<Instant>,
+    last_reply: Option<Instant>,
     /// The number of probe rounds since the last reply, including the current round.
     unanswered_rounds: u32,
     /// The number of probes in the current round that have no reply yet.
@@ -73,7 +73,8 @@ impl TunnelMonitor {
         self.is_probing = false;
         let mut frames = Vec::new();
         for (path, state) in self.tunnels.values_mut() {
-            let tx_packets = tunnel_total(switch, path.peer.id, |worker| worker.tx_packets.read());
+            let tx_packets =
+                tunnel_counter(switch, path.peer.id, |worker| worker.tx_packets.read());
             let (was_blocked, count) = (state.is_blocked(), state.tick(tx_packets, now));
             self.is_probing |= count > 0;
             if state.is_blocked() && !was_blocked {
@@ -93,7 +94,7 @@ impl TunnelMonitor {
     pub(super) fn send(&mut self, switch: &Switch, frames: Vec<Outgoing>) {
         for Egress { port, .. } in frames.iter().filter_map(|frame| frame.to) {
             let tunnels = self.tunnels.range_mut((port, false)..=(port, true));
-            tunnels.for_each(|(_, (_, state))| state.expected_packets += 1);
+            tunnels.for_each(|(_, (_, state))| state.tx_baseline += 1);
         }
         if !frames.is_empty() {
             switch.plane.say(frames);
@@ -105,8 +106,8 @@ impl TunnelMonitor {
         let tables = switch.plane.tables();
         let Role::Tunnel(tunnel) = &tables.port(answer.from).role else { return false };
         let network = tunnel.network(tables.port(answer.host).role.segment());
-        let key = network.map(|network| (answer.from, network.sealed));
-        let Some((path, state)) = key.and_then(|key| self.tunnels.get_mut(&key)) else {
+        let tunnel_key = network.map(|network| (answer.from, network.sealed));
+        let Some((path, state)) = tunnel_key.and_then(|key| self.tunnels.get_mut(&key)) else {
             return false;
         };
         if state.is_blocked() {
@@ -129,9 +130,11 @@ impl TunnelMonitor {
     fn set_paths(&mut self, paths: Vec<Path>) {
         let mut old_tunnels = std::mem::take(&mut self.tunnels);
         for path in paths {
-            let key = (path.peer.id, path.network.spec.is_encrypted());
-            let old = old_tunnels.remove(&key).filter(|(old, _)| old.peer.spec == path.peer.spec);
-            self.tunnels.insert(key, (path, old.map(|(_, state)| state).unwrap_or_default()));
+            let tunnel_key = (path.peer.id, path.network.spec.is_encrypted());
+            let old_tunnel =
+                old_tunnels.remove(&tunnel_key).filter(|(old, _)| old.peer.spec == path.peer.spec);
+            self.tunnels
+                .insert(tunnel_key, (path, old_tunnel.map(|(_, state)| state).unwrap_or_default()));
         }
     }
 }
@@ -139,11 +142,10 @@ impl TunnelMonitor {
 impl ProbeState {
     /// Returns the number of probes to send. `sent_packets` is the peer's transmit counter.
     fn tick(&mut self, sent_packets: u64, now: Instant) -> usize {
-        let has_traffic =
-            sent_packets > std::mem::replace(&mut self.expected_packets, sent_packets);
+        let has_traffic = sent_packets > std::mem::replace(&mut self.tx_baseline, sent_packets);
         let is_in_use = has_traffic
             && self.last_traffic.replace(now).is_some_and(|last| now - last <= IN_USE_WINDOW);
-        self.unanswered_probes = match self.last_answer {
+        self.unanswered_probes = match self.last_reply {
             _ if self.unanswered_rounds > 0 => PROBES_PER_RETRY,
             Some(answered_at) => usize::from(is_in_use && now - answered_at >= REPLY_LIFETIME),
             None => 1,
@@ -157,7 +159,7 @@ impl ProbeState {
     fn on_answer(&mut self, now: Instant) -> bool {
         let was_expected = self.unanswered_probes > 0;
         self.unanswered_probes -= usize::from(was_expected);
-        (self.unanswered_rounds, self.last_answer) = (0, Some(now));
+        (self.unanswered_rounds, self.last_reply) = (0, Some(now));
         was_expected
     }
 
@@ -198,33 +200,33 @@ mod tests {
 
     /// Simulates one tick per character: `t` in `traffic` means that packets are sent, and `+` in `path` that the peer replies. Returns one
     /// character per tick: the number of probes, or `B` while the tunnel is blocked.
-    fn simulate(traffic: &str, path: &str) -> String {
+    fn simulate_probes(traffic: &str, path: &str) -> String {
         let (mut state, mut sent, start) = (ProbeState::default(), 0, Instant::now());
         let tick = |(second, (traffic, path))| {
             let now = start + Duration::from_secs(second);
             sent += u64::from(traffic == 't');
-            let count = state.tick(sent, now);
-            sent += count as u64;
-            state.expected_packets += count as u64;
+            let probes = state.tick(sent, now);
+            sent += probes as u64;
+            state.tx_baseline += probes as u64;
             if path == '+' {
-                (0..count).for_each(|_| assert!(state.on_answer(now)));
+                (0..probes).for_each(|_| assert!(state.on_answer(now)));
             }
-            if state.is_blocked() { "B".to_owned() } else { count.to_string() }
+            if state.is_blocked() { "B".to_owned() } else { probes.to_string() }
         };
         (0..).zip(traffic.chars().zip(path.chars())).map(tick).collect()
     }
 
     #[test]
     fn working_tunnel_is_probed_once_and_then_only_while_in_use() {
-        assert_eq!(simulate("...........", "+++++++++++"), "10000000000");
-        assert_eq!(simulate("..t......t.", "+++++++++++"), "10000000000");
-        assert_eq!(simulate("..tttttt...", "+++++++++++"), "10010101000");
+        assert_eq!(simulate_probes("...........", "+++++++++++"), "10000000000");
+        assert_eq!(simulate_probes("..t......t.", "+++++++++++"), "10000000000");
+        assert_eq!(simulate_probes("..tttttt...", "+++++++++++"), "10010101000");
     }
 
     #[test]
     fn tunnel_is_marked_blocked_after_three_lost_probe_rounds_until_a_reply() {
-        assert_eq!(simulate("...........", "------+++++"), "133BBB30000");
-        assert_eq!(simulate("..t.t......", "+--------++"), "1000133BB30");
-        assert_eq!(simulate("ttttttttttt", "+---+++++++"), "10133010101");
+        assert_eq!(simulate_probes("...........", "------+++++"), "133BBB30000");
+        assert_eq!(simulate_probes("..t.t......", "+--------++"), "1000133BB30");
+        assert_eq!(simulate_probes("ttttttttttt", "+---+++++++"), "10133010101");
     }
 }

@@ -75,8 +75,8 @@ impl HandoffChannel {
             let mut control = SendAncillaryBuffer::new(&mut cmsg_buffer);
             control.push(SendAncillaryMessage::ScmRights(chunk));
             // `SCM_RIGHTS` needs at least one byte of data.
-            let data = [IoSlice::new(&[0])];
-            retry_on_intr(|| sendmsg(&self.0, &data, &mut control, SendFlags::NOSIGNAL))?;
+            let dummy_byte = [IoSlice::new(&[0])];
+            retry_on_intr(|| sendmsg(&self.0, &dummy_byte, &mut control, SendFlags::NOSIGNAL))?;
         }
         self.0.write_all(bytes)
     }
@@ -94,16 +94,16 @@ impl HandoffChannel {
         while (files.len() as u64) < count {
             let mut cmsg_buffer = [MaybeUninit::uninit(); CMSG_BYTES];
             let mut control = RecvAncillaryBuffer::new(&mut cmsg_buffer);
-            let old_count = files.len();
-            let mut byte = [0];
-            let iovecs = &mut [IoSliceMut::new(&mut byte)];
+            let fds_before = files.len();
+            let mut dummy_byte = [0];
+            let iovecs = &mut [IoSliceMut::new(&mut dummy_byte)];
             retry_on_intr(|| recvmsg(&self.0, iovecs, &mut control, RecvFlags::CMSG_CLOEXEC))?;
             for message in control.drain() {
                 if let RecvAncillaryMessage::ScmRights(chunk) = message {
                     files.extend(chunk);
                 }
             }
-            if files.len() == old_count {
+            if files.len() == fds_before {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
@@ -135,10 +135,10 @@ impl HandoffChannel {
         }
         // End of file does not prove that the process has released everything, because it closes its files one by one. So wait on its
         // pidfd.
-        let process = self.peer_pid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+        let pidfd = self.peer_pid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let timeout = self.0.read_timeout().ok().flatten();
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-        process.is_none_or(|process| {
+        pidfd.is_none_or(|process| {
             retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], timeout.as_ref()))
                 == Ok(1)
         })
@@ -195,21 +195,22 @@ mod tests {
         let (sender, receiver) = UnixStream::pair().unwrap();
         let [mut sender, mut receiver] = [sender, receiver].map(HandoffChannel);
         let directory = tempfile::tempdir().unwrap();
-        let file = |number: usize| File::create(directory.path().join(number.to_string())).unwrap();
+        let create_file =
+            |number: usize| File::create(directory.path().join(number.to_string())).unwrap();
         let files: FdList =
-            (0..MAX_FDS_PER_MESSAGE * 2 + 67).map(|number| file(number).into()).collect();
-        let inodes = |files: &FdList| -> Vec<_> {
+            (0..MAX_FDS_PER_MESSAGE * 2 + 67).map(|number| create_file(number).into()).collect();
+        let inodes_of = |files: &FdList| -> Vec<_> {
             files.iter().map(|file| fstat(file).unwrap().st_ino).collect()
         };
-        let expected = inodes(&files);
-        let sent = vec![67; 1 << 20];
-        let bytes = sent.clone();
+        let expected = inodes_of(&files);
+        let payload = vec![67; 1 << 20];
+        let bytes = payload.clone();
         let sender_thread = thread::spawn(move || {
             sender.send(&bytes, &files).unwrap();
             sender.send_message(&HandoffMessage::Refused("no".to_owned())).unwrap();
         });
         let (received, files) = receiver.receive().unwrap();
-        assert!(*received == sent && inodes(&files) == expected);
+        assert!(*received == payload && inodes_of(&files) == expected);
         let message = receiver.receive_message();
         assert!(matches!(message, Ok(HandoffMessage::Refused(reason)) if reason == "no"));
         sender_thread.join().unwrap();

@@ -66,22 +66,23 @@ impl OldProcess {
         let (text, mut files) = self.0.receive()?;
         let mut state: HandoffState = serde_json::from_slice(&text).map_err(|_| Error::Confused)?;
         let (secrets, _) = self.0.receive()?;
-        state.set_secrets(&secrets);
+        state.set_key_material(&secrets);
         drop(secrets);
-        let api = state.api.and_then(|api| files.take(api));
+        let api_socket = state.api.and_then(|api| files.take(api));
         let docker = state.docker.take();
         let docker = docker.and_then(|(path, docker)| Some((path, files.take(docker)?)));
         let expects_commit = state.sends_commit;
         let (mut daemon, sa_ends) = Daemon::succeed(path, state, &mut files)?;
-        let reinitialized = daemon.switch().plane.anew();
-        for message in &reinitialized {
+        let reinit_notes = daemon.switch().plane.anew();
+        for message in &reinit_notes {
             tracing::warn!("{message}");
         }
         let plane = &daemon.switch().plane;
-        let pause = plane.urgently(|| self.start_forwarding(plane, &sa_ends, reinitialized))??;
-        tracing::info!(?pause, "hot restart: taken over from the old process");
+        let downtime =
+            plane.urgently(|| self.start_forwarding(plane, &sa_ends, reinit_notes))??;
+        tracing::info!(pause = ?downtime, "hot restart: taken over from the old process");
         self.finish_takeover(&mut daemon, expects_commit);
-        Ok(TakenOver { daemon, api, docker })
+        Ok(TakenOver { daemon, api: api_socket, docker })
     }
 
     /// Starts the workers as soon as the old ones have paused. Returns the length of the pause.
@@ -98,11 +99,11 @@ impl OldProcess {
             end.iter().for_each(|end| end.take_over(sa_counters));
         }
         plane.resume()?;
-        let pause = monotonic().saturating_sub(started);
-        let pause_ns = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
+        let downtime = monotonic().saturating_sub(started);
+        let pause_ns = u64::try_from(downtime.as_nanos()).unwrap_or(u64::MAX);
         // A send error is ignored: if this message is lost, the old process has either exited or will kill this one.
         let _ = self.0.send_message(&HandoffMessage::Forwarding { pause_ns });
-        Ok(pause)
+        Ok(downtime)
     }
 
     /// Tells the old process, if it is still connected, why this process cannot take over.
@@ -115,8 +116,10 @@ impl OldProcess {
     /// Waits for the old process to exit, then acquires its exclusive resources.
     fn finish_takeover(&mut self, daemon: &mut Daemon, expects_commit: bool) {
         let _ = self.0.set_timeout(EXIT_TIMEOUT);
-        let text = self.0.receive().ok();
-        if let Some(counters) = text.and_then(|(text, _)| serde_json::from_slice(&text).ok()) {
+        let counters_json = self.0.receive().ok();
+        if let Some(counters) =
+            counters_json.and_then(|(text, _)| serde_json::from_slice(&text).ok())
+        {
             daemon.switch_mut().count_on(&counters);
         }
         if expects_commit && self.0.receive().is_ok() {

@@ -58,8 +58,8 @@ pub fn hand_over(
     };
     daemon.has_handed_over = true;
     new_process.commit();
-    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    let (pause_us, took_ms) = (micros(pause), micros(started.elapsed()) / 1000);
+    let to_micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    let (pause_us, took_ms) = (to_micros(pause), to_micros(started.elapsed()) / 1000);
     tracing::info!(version, pid, pause_us, took_ms, "hot restart: the new process has taken over");
     Ok(Report { version, pid, pause_us, took_ms, anew: reinitialized })
 }
@@ -80,7 +80,7 @@ fn transfer_state(
     }
     new_process.channel.set_timeout(READY_TIMEOUT)?;
     new_process.channel.send(&serde_json::to_vec(&state).map_err(io::Error::from)?, &files)?;
-    new_process.channel.send_bytes(&state.secrets())?;
+    new_process.channel.send_bytes(&state.key_material())?;
     drop(files);
     let message = new_process.receive_message(READY_TIMEOUT)?;
     let HandoffMessage::Ready { reinitialized } = message else { return Err(Error::Confused) };

@@ -23,7 +23,7 @@ pub(super) struct FullPlan {
 }
 
 impl LocalState {
-    pub(crate) fn expire(&mut self) -> Result<(), Error> {
+    pub(crate) fn expire_leases(&mut self) -> Result<(), Error> {
         let records = self.switch.inventory.expire(since_epoch());
         self.write_store(&records, Vec::new())
     }
@@ -79,7 +79,7 @@ impl LocalState {
                 Err(SwitchError::Plan(errors)) => errors,
                 Err(error) => return Err(Error::Switch(error)),
             };
-            let count = objects.len();
+            let len_before = objects.len();
             objects.retain(|object| {
                 let error = errors.iter().find(|e| is_caused_by(e, object) && may_skip(object));
                 unplaced_objects.extend(error.map(|error| Skipped::Unplaced {
@@ -88,7 +88,7 @@ impl LocalState {
                 }));
                 error.is_none()
             });
-            if objects.len() == count {
+            if objects.len() == len_before {
                 return Err(Error::Plan(errors));
             }
         }

@@ -24,13 +24,13 @@ impl LocalState {
     /// Makes the services refuse new connections, and sends the reset probes that are due. Returns the services whose resets are
     /// unfinished, each with the time to call this again.
     pub(crate) fn close_services(&mut self, services: &NextServices) -> BTreeMap<String, Instant> {
-        let mut open = services.clone();
-        open.retain(|name, _| !self.closed.iter().any(|closed| closed.names.contains(name)));
-        let result = self.switch.close_services(&open);
+        let mut to_close = services.clone();
+        to_close.retain(|name, _| !self.closed.iter().any(|closed| closed.names.contains(name)));
+        let result = self.switch.close_services(&to_close);
         let now = Instant::now();
         // An error is not returned here, because the removal of the services will then fail too.
         if let Ok(connections) = self.exit_on_error(result) {
-            let names = open.into_keys().collect();
+            let names = to_close.into_keys().collect();
             self.closed.push(ClosedServices {
                 names,
                 connections,

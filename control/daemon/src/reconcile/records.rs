@@ -60,12 +60,13 @@ impl LocalState {
 
     /// Deletes the records of networks that have been removed.
     pub(super) fn prune_records(&mut self) {
-        let is_kept = |name: &String| {
+        let network_exists = |name: &String| {
             self.model().networks.contains_key(name)
                 || self.skipped_objects.iter().any(|skipped| is_skipped_network(skipped, name))
         };
         let ids = self.plugin_data.records.keys();
-        let orphaned_keys: Vec<_> = ids.filter(|id| !is_kept(&id.network)).cloned().collect();
+        let orphaned_keys: Vec<_> =
+            ids.filter(|id| !network_exists(&id.network)).cloned().collect();
         orphaned_keys.iter().for_each(|id| _ = self.plugin_data.records.remove(id));
         let edits: Vec<_> = orphaned_keys.into_iter().map(|id| Edit::Data(id, None)).collect();
         if !edits.is_empty()

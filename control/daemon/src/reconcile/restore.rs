@@ -77,10 +77,10 @@ impl LocalState {
             let objects = self.objects.values().cloned().collect();
             match self.plan_or_skip(cluster, &self.config, &self.routings, objects, |_| true) {
                 Err(Error::Plan(errors)) => {
-                    let counts = (leases.len(), published.len());
+                    let old_counts = (leases.len(), published.len());
                     leases.retain(|lease| !errors.iter().any(|e| is_lease_conflict(e, lease)));
                     published.retain(|port| !errors.iter().any(|e| is_port_conflict(e, port)));
-                    if (leases.len(), published.len()) == counts {
+                    if (leases.len(), published.len()) == old_counts {
                         return Err(Error::Plan(errors));
                     }
                     tracing::error!(
@@ -102,7 +102,7 @@ impl LocalState {
         self.log_skipped_objects();
         plan.next.forget_owners();
         if self.stored_devices.iter().any(|device| self.is_shared_link(device)) {
-            self.switch.host_network.inherit(plan.next.model());
+            self.switch.host_network.inherit_networks(plan.next.model());
         }
         if !self.switch.plane.is_heir() {
             self.remove_stale_devices(plan.next.model());

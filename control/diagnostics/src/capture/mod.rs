@@ -218,8 +218,9 @@ impl Capture {
     /// Writes the oldest pending record. Returns whether there was one.
     fn write_next_record(&mut self, switch: &Switch) -> bool {
         let recordings = self.recordings.iter_mut();
-        let pending = recordings.filter_map(|recording| Some((recording.next_at()?, recording)));
-        let Some((_, recording)) = pending.min_by_key(|(time, _)| *time) else { return false };
+        let next_records =
+            recordings.filter_map(|recording| Some((recording.next_at()?, recording)));
+        let Some((_, recording)) = next_records.min_by_key(|(time, _)| *time) else { return false };
         let Some(record) = recording.take(&mut self.frame_buffer) else { return false };
         if !self.interfaces.contains_key(&record.port) {
             let name = format!("port {}", record.port);
@@ -258,9 +259,10 @@ fn missed_frames(recordings: &[Recording], port: PortId) -> u64 {
 }
 
 fn device_drops(switch: &Switch, port: PortId) -> DeviceDrops {
-    let row = switch.ports.port(port);
+    let port_entry = switch.ports.port(port);
     PORT_DROP_REASONS.map(|reason| {
-        row.map_or(0, |port| sum(&port.counters, |counters| counters.drops.of(reason).read()))
+        port_entry
+            .map_or(0, |port| sum(&port.counters, |counters| counters.drops.of(reason).read()))
     })
 }
 
@@ -283,9 +285,9 @@ mod tests {
     #[test]
     fn device_drops_are_reported_in_the_statistics_comment() {
         assert_eq!(device_drop_comment([1, 2, 3], [1, 2, 3]), None);
-        let text = device_drop_comment([1, 2, 3], [1, 69, 3]);
+        let comment = device_drop_comment([1, 2, 3], [1, 69, 3]);
         let expected = "dropped inside the port, port_failed (67): The device rejected the frame: \
                         it is down or removed, or its MTU is too small.";
-        assert_eq!(text.as_deref(), Some(expected));
+        assert_eq!(comment.as_deref(), Some(expected));
     }
 }

@@ -94,14 +94,14 @@ impl Pcapng {
         };
         let Statistics { time_span: [start, end], written, missed, ref comment } = *statistics;
         let mut options = vec![
-            IsbStartTime(swap_halves(start)),
-            IsbEndTime(swap_halves(end)),
+            IsbStartTime(isb_timestamp(start)),
+            IsbEndTime(isb_timestamp(end)),
             IsbIfRecv(written + missed),
             IsbIfDrop(missed),
             IsbUsrDeliv(written),
         ];
         options.extend(comment.as_deref().map(|text| Comment(Cow::Borrowed(text))));
-        let timestamp = swap_halves(end);
+        let timestamp = isb_timestamp(end);
         self.write_block(InterfaceStatisticsBlock { interface_id: interface, timestamp, options });
     }
 
@@ -121,7 +121,7 @@ impl Pcapng {
 
 /// Encodes a timestamp for a statistics block, which needs the high 32 bits first in any byte order. The library writes one 64-bit number,
 /// so the halves are swapped here.
-fn swap_halves(time: Duration) -> u64 {
+fn isb_timestamp(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX).rotate_left(32)
 }
 
@@ -135,11 +135,11 @@ fn drop_comment(event: Event) -> Option<String> {
 
 /// The packet comment that reports a pending checksum or segmentation offload, which would otherwise look like corruption in Wireshark.
 fn offload_comment(offload: Offload) -> Option<String> {
-    let is_partial = offload.checksum == Checksum::Partial;
+    let has_partial_csum = offload.checksum == Checksum::Partial;
     if !offload.is_super() {
-        return is_partial.then(|| "checksum offloaded".to_owned());
+        return has_partial_csum.then(|| "checksum offloaded".to_owned());
     }
-    let checksums = if is_partial { ", checksums offloaded" } else { "" };
+    let checksums = if has_partial_csum { ", checksums offloaded" } else { "" };
     Some(format!("GSO packet with {}-byte segments{checksums}", offload.gso_size))
 }
 
@@ -152,9 +152,9 @@ mod tests {
     use super::*;
 
     /// 2023-11-14 22:13:20 UTC.
-    const ORIGIN: Duration = Duration::from_secs(1_700_000_000);
+    const CLOCK_ORIGIN: Duration = Duration::from_secs(1_700_000_000);
 
-    fn record(event: Event, offload: Offload) -> Record {
+    fn sample_record(event: Event, offload: Offload) -> Record {
         Record { at: Nanos(67), port: PortId(1), event, offload, len: 257, captured: 5 }
     }
 
@@ -166,7 +166,7 @@ mod tests {
     }
 
     /// Encodes a string as 32-bit words, padded with zeros.
-    fn text(text: &str) -> Vec<u32> {
+    fn padded(text: &str) -> Vec<u32> {
         let mut bytes = text.as_bytes().to_vec();
         bytes.resize(bytes.len().next_multiple_of(4), 0);
         to_words(&bytes)
@@ -177,14 +177,14 @@ mod tests {
     }
 
     /// Builds a pcapng block of type `kind`. The block's length precedes and follows its body.
-    fn block(kind: u32, body: &[&[u32]]) -> Vec<u32> {
+    fn build_block(kind: u32, body: &[&[u32]]) -> Vec<u32> {
         let body = body.concat();
         let length = 4 * u32::try_from(body.len() + 3).unwrap();
         [&[kind, length][..], &body, &[length]].concat()
     }
 
     fn file_with_interface() -> Pcapng {
-        let mut file = Pcapng::new(ORIGIN, 65_549).unwrap();
+        let mut file = Pcapng::new(CLOCK_ORIGIN, 65_549).unwrap();
         file.add_interface("web-1", "network web");
         file.take_bytes();
         file
@@ -192,20 +192,20 @@ mod tests {
 
     #[test]
     fn section_and_interface_blocks_match_the_format() {
-        let mut file = Pcapng::new(ORIGIN, 65_549).unwrap();
+        let mut file = Pcapng::new(CLOCK_ORIGIN, 65_549).unwrap();
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
         // The section header's body: byte-order magic, version 1.0, unspecified section length, and the `shb_userappl` option.
         let section_body = [0x1a2b_3c4d, 1, u32::MAX, u32::MAX, option(4, application.len())];
         assert_eq!(
             to_words(&file.take_bytes()),
-            block(0x0a0d_0d0a, &[&section_body, &text(application), &[0]])
+            build_block(0x0a0d_0d0a, &[&section_body, &padded(application), &[0]])
         );
 
         assert_eq!(file.add_interface("web-1", "network web"), 0);
-        let name = [&[option(2, 5)][..], &text("web-1")].concat();
-        let description = [&[option(3, 11)][..], &text("network web")].concat();
+        let name = [&[option(2, 5)][..], &padded("web-1")].concat();
+        let description = [&[option(3, 11)][..], &padded("network web")].concat();
         // Link type 1 (Ethernet), snap length, options.
-        let expected = block(1, &[&[1, 65_549], &name, &description, &[option(9, 1), 9, 0]]);
+        let expected = build_block(1, &[&[1, 65_549], &name, &description, &[option(9, 1), 9, 0]]);
         assert_eq!(to_words(&file.take_bytes()), expected);
         assert_eq!(file.add_interface("web-2", "network web"), 1);
     }
@@ -214,12 +214,12 @@ mod tests {
     fn packet_block_matches_the_format() {
         let mut file = file_with_interface();
         for (event, direction) in [(Event::Received, 1), (Event::Sent, 2)] {
-            file.write_frame(0, &record(event, Offload::PLAIN), &[1, 2, 3, 4, 5]);
+            file.write_frame(0, &sample_record(event, Offload::PLAIN), &[1, 2, 3, 4, 5]);
             let time = 1_700_000_000_000_000_067_u64;
             let (high, low) = ((time >> 32) as u32, u32::try_from(time & 0xffff_ffff).unwrap());
-            let frame = [0, high, low, 5, 257, 0x0403_0201, 5];
+            let packet_body = [0, high, low, 5, 257, 0x0403_0201, 5];
             let options = [option(2, 4), direction, 0];
-            assert_eq!(to_words(&file.take_bytes()), block(6, &[&frame, &options]));
+            assert_eq!(to_words(&file.take_bytes()), build_block(6, &[&packet_body, &options]));
         }
     }
 
@@ -232,7 +232,7 @@ mod tests {
         let times = [option(2, 8), 1, 0, option(3, 8), 7, 9];
         let counts = [option(4, 8), 67 + 257, 0, option(5, 8), 257, 0, option(8, 8), 67, 0];
         let expected =
-            block(5, &[&[0, 7, 9], &times, &counts, &[option(1, 5)], &text("seven"), &[0]]);
+            build_block(5, &[&[0, 7, 9], &times, &counts, &[option(1, 5)], &padded("seven"), &[0]]);
         assert_eq!(to_words(&file.take_bytes()), expected);
     }
 

@@ -57,30 +57,30 @@ impl Explanation {
         kernel: Option<KernelVerdict>,
         offload_to: impl FnOnce(Egress) -> Option<FlowOffload>,
     ) -> Self {
-        let FrameTrace { events, reason, reply_events } = trace;
-        let counted_drop = reason.map(Dropped::from);
+        let FrameTrace { events, drop_reason, reply_events } = trace;
+        let counted_drop = drop_reason.map(Dropped::from);
         let mut drops: Vec<Dropped> =
             events.iter().filter_map(drop_explanation).chain(counted_drop).collect();
         let mut seen_reasons = HashSet::new();
         drops.retain(|drop| seen_reasons.insert(drop.reason.clone()));
         let verdict = trace.verdict();
-        let to = egress_ports(events);
-        let passes = match verdict {
-            Some(Verdict::Forward(_) | Verdict::Flood(..)) => !to.is_empty(),
+        let out_ports = egress_ports(events);
+        let is_delivered = match verdict {
+            Some(Verdict::Forward(_) | Verdict::Flood(..)) => !out_ports.is_empty(),
             // A reply verdict may be an ICMP error or a TCP reset, so the packet counts as delivered only if no drop was recorded.
             Some(_) => drops.is_empty(),
             None => false,
         };
         let (kernel, kernel_drop) = kernel.map(|step| (step.text, step.drop)).unzip();
         let kernel_drop = kernel_drop.flatten();
-        let passes = passes && kernel_drop.is_none();
+        let passes = is_delivered && kernel_drop.is_none();
         drops.extend(kernel_drop);
         let offload = match verdict {
             Some(Verdict::Forward(egress)) if passes => offload_to(egress),
             _ => None,
         };
         let port_names =
-            to.into_iter().chain(egress_ports(reply_events)).map(|port| names.port(port));
+            out_ports.into_iter().chain(egress_ports(reply_events)).map(|port| names.port(port));
         let to_json = |events: &[TraceEvent]| {
             events.iter().map(|event| TraceLine { told: event, names }.to_json()).collect()
         };
@@ -118,29 +118,29 @@ impl Explanation {
 }
 
 fn drop_explanation(event: &TraceEvent) -> Option<Dropped> {
-    let dropped = |symbol, sentence, remedy| Some(Dropped::new(symbol, sentence, remedy));
+    let new_drop = |symbol, sentence, remedy| Some(Dropped::new(symbol, sentence, remedy));
     match event {
         TraceEvent::Decided(Verdict::Drop(reason))
         | TraceEvent::Refused(_, Verdict::Drop(reason)) => Some((*reason).into()),
         TraceEvent::TooBig { .. } | TraceEvent::Returned(IcmpCause::TooBig(_)) => {
             let sentence = "The packet exceeds the path MTU; the sender gets an ICMP error.";
-            dropped("too_big", sentence, remedy(drops::TOO_BIG))
+            new_drop("too_big", sentence, remedy(drops::TOO_BIG))
         }
         TraceEvent::Returned(IcmpCause::NoRoute) => {
             let sentence = "The gateway has no route to the destination and returns an ICMP error.";
-            dropped("no_route", sentence, remedy(drops::NO_ROUTE))
+            new_drop("no_route", sentence, remedy(drops::NO_ROUTE))
         }
         TraceEvent::Returned(IcmpCause::NoHost) => {
             let sentence = "No endpoint has the address; the gateway returns an ICMP error.";
-            dropped("no_host", sentence, "Assign the address to an endpoint of the network.")
+            new_drop("no_host", sentence, "Assign the address to an endpoint of the network.")
         }
         TraceEvent::Returned(IcmpCause::NoPort) | TraceEvent::Reset => {
             let sentence = "No backend serves this port; the sender gets a reset or an ICMP error.";
-            dropped("no_backend", sentence, remedy(drops::NO_BACKEND))
+            new_drop("no_backend", sentence, remedy(drops::NO_BACKEND))
         }
         TraceEvent::Returned(IcmpCause::Expired) => {
             let sentence = "The packet's TTL or hop limit has expired.";
-            dropped("expired", sentence, "Send the packet with a higher TTL or hop limit.")
+            new_drop("expired", sentence, "Send the packet with a higher TTL or hop limit.")
         }
         _ => None,
     }

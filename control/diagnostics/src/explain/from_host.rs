@@ -13,7 +13,7 @@ use pipelines::nat::published::RELAY_MAC;
 
 use super::host_kernel::KernelVerdict;
 use super::ingress::{IngressFrame, RequestError, build_packet, socket_addresses};
-use super::packet::frame;
+use super::packet::build_frame;
 use super::request::{Host, Packet, Protocol, Question};
 
 /// The devices, routes and NAT rules that heddle has configured in the host's kernel.
@@ -45,26 +45,26 @@ impl HostKernel<'_> {
             Protocol::Udp => protocol::UDP,
             Protocol::Sctp | Protocol::Icmp => 0,
         };
-        let target = self.dnat_target(protocol, service);
-        let to = target.unwrap_or(service);
+        let dnat_to = self.dnat_target(protocol, service);
+        let to = dnat_to.unwrap_or(service);
         let Some((port, macs, device)) = self.route_to(to.ip()) else { return Ok(None) };
-        let is_gateway = |network: &Arc<model::Network>| {
+        let is_from_gateway = |network: &Arc<model::Network>| {
             network.spec.subnet_of(to.ip()).is_some_and(|subnet| subnet.gateway == Some(*source))
         };
-        if target.is_none() && !self.model.networks.values().any(is_gateway) {
+        if dnat_to.is_none() && !self.model.networks.values().any(is_from_gateway) {
             return Ok(None);
         }
         let note =
-            target.map(|to| format!("the host's kernel DNATs {service} to {to} on {device}"));
+            dnat_to.map(|to| format!("the host's kernel DNATs {service} to {to} on {device}"));
         let is_forwarded =
-            target.is_some() && self.is_live && self.setup.firewall != config::Firewall::Off;
+            dnat_to.is_some() && self.is_live && self.setup.firewall != config::Firewall::Off;
         let verdict = is_forwarded.then(|| {
             let (source, destination) = (client.ip(), to.ip());
             let ports = Some((client.port(), to.port()));
             let flow = firewall::Flow { source, destination, protocol, ports, is_new: true };
             KernelVerdict::for_inbound(&flow, [&self.setup.device, device], service.ip())
         });
-        let frame = frame(macs, None, &build_packet(flow, [client, to], is_syn)?);
+        let frame = build_frame(macs, None, &build_packet(flow, [client, to], is_syn)?);
         Ok(Some((
             IngressFrame { port: port.id, frame, sockets: Some([client, to]), note },
             verdict,

@@ -26,7 +26,7 @@ pub(super) struct HostCapture(Arc<Mutex<Vec<u8>>>);
 impl HostCapture {
     /// The kernel's routing and firewall result for the first captured frame, if its destination is `mac`. The kernel is
     /// consulted only if `is_live`: a configuration file may be meant for another host.
-    pub(super) fn step(
+    pub(super) fn kernel_verdict(
         &self,
         [link, device]: [&str; 2],
         mac: MacAddr,
@@ -38,9 +38,9 @@ impl HostCapture {
         Some(match is_live.then(|| flow.path_from_device(link, device)) {
             Some(Ok(onward)) => KernelVerdict::from_path(&onward, flow.is_new),
             Some(Err(error)) => {
-                KernelVerdict::passing(&format!("its rules cannot be read: {error}"))
+                KernelVerdict::accepted(&format!("its rules cannot be read: {error}"))
             }
-            None => KernelVerdict::passing("its rules are not checked with --config"),
+            None => KernelVerdict::accepted("its rules are not checked with --config"),
         })
     }
 }
@@ -60,8 +60,8 @@ impl KernelVerdict {
     pub(super) fn for_inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
         match flow.path_to_device(link, device, original) {
             Ok(Some(onward)) => Self::from_path(&onward, flow.is_new),
-            Ok(None) => Self::passing("its rules are not checked for the host's own packets"),
-            Err(error) => Self::passing(&format!("its rules cannot be read: {error}")),
+            Ok(None) => Self::accepted("its rules are not checked for the host's own packets"),
+            Err(error) => Self::accepted(&format!("its rules cannot be read: {error}")),
         }
     }
 
@@ -75,12 +75,12 @@ impl KernelVerdict {
                 let route = format!("its route is via {device}");
                 Self::from_firewall_outcomes(&route, &outcomes[..=usize::from(has_reply)])
             }
-            Onward::NoRoute => Self::blocking(
+            Onward::NoRoute => Self::dropped(
                 "host_no_route",
                 "the host has no route to the destination",
                 "Add a route on the host.",
             ),
-            Onward::NotForwarding(sysctl) => Self::blocking(
+            Onward::NotForwarding(sysctl) => Self::dropped(
                 "host_not_forwarding",
                 "IP forwarding is disabled on the host, for it or for its reply",
                 &format!("Run `sysctl -w {}=1`.", shell_word(sysctl)),
@@ -98,7 +98,7 @@ impl KernelVerdict {
                         Some(command) => format!("Run `{command}`."),
                         None => "If that is not intended, change that rule.".to_owned(),
                     };
-                    return Self::blocking("host_firewall", &sentence, &remedy);
+                    return Self::dropped("host_firewall", &sentence, &remedy);
                 }
                 Outcome::Unknown(blocker) => {
                     possible_blocker = possible_blocker.or(Some((packet, blocker)))
@@ -106,7 +106,7 @@ impl KernelVerdict {
                 Outcome::Passes => {}
             }
         }
-        Self::passing(&match possible_blocker {
+        Self::accepted(&match possible_blocker {
             Some((packet, blocker)) => format!("{route}, and {blocker} may block {packet}"),
             None => format!(
                 "{route}, and no rule of another firewall blocks it in the IP filter chains"
@@ -114,12 +114,12 @@ impl KernelVerdict {
         })
     }
 
-    fn passing(detail: &str) -> Self {
+    fn accepted(detail: &str) -> Self {
         Self { text: format!("the host's kernel routes and filters it; {detail}"), drop: None }
     }
 
-    fn blocking(reason: &str, sentence: &str, remedy: &str) -> Self {
-        Self { drop: Some(Dropped::new(reason, sentence, remedy)), ..Self::passing(sentence) }
+    fn dropped(reason: &str, sentence: &str, remedy: &str) -> Self {
+        Self { drop: Some(Dropped::new(reason, sentence, remedy)), ..Self::accepted(sentence) }
     }
 }
 

@@ -10,7 +10,7 @@ use model::{Endpoint, Model, Network, Peer, Underlay, Uplink};
 use pipelines::tables::trunk::{Tagging, Trunk};
 use thiserror::Error;
 
-use super::packet::{frame, ip_packet, neighbor_request, vxlan_frame};
+use super::packet::{build_frame, ip_packet, neighbor_request, vxlan_frame};
 use super::request::{End, Flow, Host, Packet, Protocol, Question};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -133,9 +133,10 @@ pub(super) fn build_ingress_frame(
 }
 
 fn decode_hex(hex: &str) -> Option<Vec<u8>> {
-    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let hex_digit =
+        |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let (pairs, rest) = hex.as_bytes().as_chunks::<2>();
-    let decode_byte = |[high, low]: &[u8; 2]| Some(digit(*high)? << 4 | digit(*low)?);
+    let decode_byte = |[high, low]: &[u8; 2]| Some(hex_digit(*high)? << 4 | hex_digit(*low)?);
     rest.is_empty().then(|| pairs.iter().map(decode_byte).collect())?
 }
 
@@ -153,12 +154,12 @@ fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, Req
         Host::Address(address) => BackendTarget::Address(*address, None),
         Host::Name(name) => BackendTarget::Endpoint(name.clone()),
     };
-    let ingress = |network: &Arc<Network>| {
+    let sender_port_in = |network: &Arc<Network>| {
         let local_port = model.resident(network.id, &target)?.endpoint.map(IngressPort::Endpoint);
-        let peer = || model.peers.get(model.host(network.id, &target)?);
-        local_port.or_else(|| Some(IngressPort::Peer(peer()?)))
+        let find_peer = || model.peers.get(model.host(network.id, &target)?);
+        local_port.or_else(|| Some(IngressPort::Peer(find_peer()?)))
     };
-    let mut candidates: Vec<_> = model.networks.values().filter_map(ingress).collect();
+    let mut candidates: Vec<_> = model.networks.values().filter_map(sender_port_in).collect();
     if candidates.len() > 1 {
         let ports = candidates.iter().map(|ingress| ingress.name().to_owned()).collect();
         return Err(RequestError::Ambiguous(flow.source.host.to_string(), ports));
@@ -207,7 +208,7 @@ fn underlay_ingress_frame(
         }
     };
     let ends = socket_addresses(flow, [source, destination])?;
-    let frame = frame([EXTERNAL_MAC, underlay.mac], None, &build_packet(flow, ends, is_syn)?);
+    let frame = build_frame([EXTERNAL_MAC, underlay.mac], None, &build_packet(flow, ends, is_syn)?);
     Ok(IngressFrame { port: underlay.id, frame, sockets: Some(ends), note: None })
 }
 
@@ -217,9 +218,9 @@ pub(super) fn socket_addresses(
     [source, destination]: [IpAddr; 2],
 ) -> Result<[SocketAddr; 2], RequestError> {
     let port = flow.destination.port.or((flow.protocol == Protocol::Icmp).then_some(0));
-    let no_port = || RequestError::NoDestinationPort(flow.destination.host.to_string());
+    let no_port_error = || RequestError::NoDestinationPort(flow.destination.host.to_string());
     let source = SocketAddr::new(source, flow.source.port.unwrap_or(DEFAULT_SOURCE_PORT));
-    Ok([source, SocketAddr::new(destination, port.ok_or_else(no_port)?)])
+    Ok([source, SocketAddr::new(destination, port.ok_or_else(no_port_error)?)])
 }
 
 pub(super) fn build_packet(
@@ -265,7 +266,7 @@ impl<'m> InternalFlow<'m> {
         let ends = socket_addresses(flow, self.addresses)?;
         let packet = build_packet(flow, ends, is_syn)?;
         let (frame, note) = match self.next_hop() {
-            NextHop::Mac(to) => (frame([self.source_mac, to], self.vlan, &packet), None),
+            NextHop::Mac(to) => (build_frame([self.source_mac, to], self.vlan, &packet), None),
             NextHop::Unknown(address) => {
                 let note = format!(
                     "no known endpoint in {} has {address}: showing the ARP or ND request that \
@@ -335,13 +336,13 @@ fn select_network<'m>(
 ) -> Result<&'m Network, RequestError> {
     let networks = || model.networks.values().map(|network| &**network);
     let networks = || networks().filter(move |network| ingress.belongs_to_network(network));
-    let contains = |network: &&Network, end: &End| match &end.host {
+    let is_in_network = |network: &&Network, end: &End| match &end.host {
         Host::Address(address) => network.spec.subnet_of(*address).is_some(),
         Host::Name(name) => {
             model.resident(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
         }
     };
-    let network_of = |end| networks().find(|network| contains(network, end));
+    let network_of = |end| networks().find(|network| is_in_network(network, end));
     let network = network_of(&flow.source)
         .or_else(|| network_of(&flow.destination))
         .or_else(|| networks().next());
@@ -362,10 +363,11 @@ fn segment_and_vlan(
         // If the request names no VLAN and the network is a trunk, use its native VLAN.
         (_, Some(trunk)) => {
             let first_segment = || trunk.segments().next().map(|(segment, _)| segment);
-            let native = Some(trunk.segment(0)).filter(|segment| *segment != SegmentId::NONE);
+            let native_segment =
+                Some(trunk.segment(0)).filter(|segment| *segment != SegmentId::NONE);
             let segment = match vlan {
                 Some(vid) => trunk.segment(vid),
-                None => native.or_else(first_segment).unwrap_or_default(),
+                None => native_segment.or_else(first_segment).unwrap_or_default(),
             };
             (segment, vlan.or_else(|| vlan_tag(trunk, segment)))
         }

@@ -138,26 +138,26 @@ impl Simulator {
         let (mut input, step) = self.build_ingress_frame(request, true)?;
         let live = self.live.as_ref();
         let copy_table = |table| self.copy_conntrack(table, &input);
-        let connections = copy_table(live.and_then(|live| live.nat_conntrack.as_deref()))?;
-        let flows = copy_table(live.and_then(|live| live.acl_conntrack.as_deref()))?;
-        if let Some((table, sockets)) = connections.as_ref().zip(input.sockets)
+        let nat_table = copy_table(live.and_then(|live| live.nat_conntrack.as_deref()))?;
+        let acl_table = copy_table(live.and_then(|live| live.acl_conntrack.as_deref()))?;
+        if let Some((table, sockets)) = nat_table.as_ref().zip(input.sockets)
             && table
                 .iter(self.now.tick())
                 .any(|(entry, phase)| !phase.is_over() && has_tcp_endpoints(&entry, sockets))
         {
             input = self.build_ingress_frame(request, false)?.0;
         }
-        let mut engine = self.build_engine(&input, connections, flows)?;
+        let mut engine = self.build_engine(&input, nat_table, acl_table)?;
         let clock = Arc::new(ReplayClock::default());
         let host_devices = self.host_devices();
         let captures: BTreeMap<_, _> =
             host_devices.keys().map(|port| (*port, HostCapture::default())).collect();
         for &port in &self.active_ports {
-            let frames: Box<dyn io::Write + Send> = match captures.get(&port) {
+            let pcap_sink: Box<dyn io::Write + Send> = match captures.get(&port) {
                 Some(captures) => Box::new(captures.clone()),
                 None => Box::new(io::sink()),
             };
-            engine.attach(port, Box::new(Capture::new(port, frames, Arc::clone(&clock))?));
+            engine.attach(port, Box::new(Capture::new(port, pcap_sink, Arc::clone(&clock))?));
         }
         let mut trace = engine.trace_frame(self.now, input.port, &input.frame);
         engine.close();
@@ -165,12 +165,12 @@ impl Simulator {
         if input.sockets.is_some_and(|[_, destination]| destination.port() == DNS_PORT) {
             trace.reply_events.clear();
         }
-        let ports = egress_ports(&trace.events);
-        let kernel =
-            host_devices.iter().find(|(port, _)| ports.contains(port) && **port != input.port);
+        let out_ports = egress_ports(&trace.events);
+        let host_egress =
+            host_devices.iter().find(|(port, _)| out_ports.contains(port) && **port != input.port);
         let shared_link = self.host_setup.as_ref().map_or("", |(setup, _)| &setup.device);
-        let kernel = kernel.and_then(|(port, &(device, mac))| {
-            captures.get(port)?.step([shared_link, device], mac, live.is_some())
+        let kernel = host_egress.and_then(|(port, &(device, mac))| {
+            captures.get(port)?.kernel_verdict([shared_link, device], mac, live.is_some())
         });
         let names = Names::of(&self.model);
         let offload =
@@ -218,8 +218,8 @@ impl Simulator {
             return OfflineEngine::new(&self.model, &self.paths, memory);
         };
         let tables = compile::compile_dry_run(&live.tables, &self.model, &self.paths, SEED);
-        let macs = connections.iter().flat_map(|copies| copies.iter(self.now.tick()));
-        let macs: HashSet<_> = macs.map(|(connection, _)| connection.station).collect();
+        let nat_entries = connections.iter().flat_map(|copies| copies.iter(self.now.tick()));
+        let macs: HashSet<_> = nat_entries.map(|(connection, _)| connection.station).collect();
         let frame_macs = byte_windows::<6>(&input.frame);
         OfflineEngine::with_tables(&self.model, tables, memory, |fdb| {
             for row in live.fdb.iter() {

@@ -52,21 +52,21 @@ impl OffloadState {
         trace: &FrameTrace,
         egress: Egress,
     ) -> FlowOffload {
-        let peer = trace.events.iter().find_map(|event| match event {
+        let tunnel_port = trace.events.iter().find_map(|event| match event {
             TraceEvent::Decapsulated { tunnel, .. } => Some(*tunnel),
             _ => None,
         });
         let can_offload = |devices: &Arc<Devices>| {
-            devices.check_path(tables, peer.unwrap_or(input.port), egress)?;
+            devices.check_path(tables, tunnel_port.unwrap_or(input.port), egress)?;
             Ok(devices.arriving(tables, input.port, &input.frame).is_some())
         };
-        let reason = match self.0.as_ref().map(can_offload) {
+        let why_not = match self.0.as_ref().map(can_offload) {
             Err(reason) => Some(reason.clone()),
             Ok(Err(obstacle)) => Some(describe_obstacle(obstacle, names)),
             Ok(Ok(true)) => None,
             Ok(Ok(false)) => Some("it is not a whole, untagged TCP or UDP packet".to_owned()),
         };
-        FlowOffload { offloaded: reason.is_none(), reason }
+        FlowOffload { offloaded: why_not.is_none(), reason: why_not }
     }
 }
 

@@ -13,14 +13,15 @@ use super::request::Protocol;
 /// A pair of addresses or sockets, in the order source, destination.
 pub(super) type Ends<T> = [T; 2];
 
-pub(super) fn frame(
+pub(super) fn build_frame(
     macs: Ends<MacAddr>,
     vlan: Option<u16>,
     (ethertype, packet): &(u16, Vec<u8>),
 ) -> Vec<u8> {
     let [source, destination] = macs.map(|mac| mac.0);
-    let tag = vlan.map_or(Vec::new(), |vid| [ethernet::VLAN, vid].map(u16::to_be_bytes).concat());
-    [&destination[..], &source, &tag, &ethertype.to_be_bytes(), packet].concat()
+    let vlan_tag =
+        vlan.map_or(Vec::new(), |vid| [ethernet::VLAN, vid].map(u16::to_be_bytes).concat());
+    [&destination[..], &source, &vlan_tag, &ethertype.to_be_bytes(), packet].concat()
 }
 
 /// Builds an IP packet with `payload` bytes of payload, and returns it with its ethertype. `None` if the addresses
@@ -78,7 +79,7 @@ pub(super) fn neighbor_request(
         }
         _ => return None,
     };
-    Some(frame([mac, to], vlan, &packet))
+    Some(build_frame([mac, to], vlan, &packet))
 }
 
 pub(super) fn vxlan_frame(
@@ -92,7 +93,7 @@ pub(super) fn vxlan_frame(
     let payload = [vxlan::Header::new(vni).as_bytes(), inner].concat();
     let mut packet = Vec::new();
     ip.udp(0xc000, port).write(&mut packet, &payload).ok()?;
-    Some(frame(macs, None, &(ethertype, packet)))
+    Some(build_frame(macs, None, &(ethertype, packet)))
 }
 
 fn ip_builder(

@@ -97,7 +97,7 @@ impl Question {
     /// A copy of the request with container names resolved to endpoint names. For a container with several endpoints, it
     /// prefers the endpoint that shares a network with the flow's other end.
     pub(super) fn resolve_container_names(&self, model: &Model) -> Self {
-        let resolve = |name: &mut String, other_end: Option<&Host>| {
+        let resolve_name = |name: &mut String, other_end: Option<&Host>| {
             let shares_network =
                 |network| other_end.is_some_and(|host| host.belongs_to_network(model, network));
             let attachments = containers::find_endpoints(model, name);
@@ -110,14 +110,14 @@ impl Question {
         let mut source = None;
         if let Packet::Flow(flow) = &mut request.packet {
             if let Host::Name(name) = &mut flow.source.host {
-                resolve(name, Some(&flow.destination.host));
+                resolve_name(name, Some(&flow.destination.host));
             }
             if let Host::Name(name) = &mut flow.destination.host {
-                resolve(name, Some(&flow.source.host));
+                resolve_name(name, Some(&flow.source.host));
             }
             source = Some(&flow.source.host);
         }
-        request.from.iter_mut().for_each(|name| resolve(name, source));
+        request.from.iter_mut().for_each(|name| resolve_name(name, source));
         request
     }
 }
@@ -152,9 +152,9 @@ impl FromStr for End {
             Some((name, port)) => (name, Some(port.parse().map_err(|_| syntax_error())?)),
             None => (text, None),
         };
-        let is_name = |c: char| c.is_ascii_alphanumeric() || "_.-/".contains(c);
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_.-/".contains(c);
         let is_address = name.chars().all(|c| c.is_ascii_digit() || "./".contains(c));
-        if is_address || !name.chars().all(is_name) {
+        if is_address || !name.chars().all(is_name_char) {
             return Err(syntax_error());
         }
         Ok(Self { host: Host::Name(name.to_owned()), port })

@@ -116,8 +116,8 @@ fn delivered_packets_show_their_steps_and_egress_port() {
 #[test]
 fn encrypted_network_shows_encryption_and_accepts_replies() {
     let with_fingerprint = format!("\"192.0.2.12\"\nfingerprint = \"sha256:{}\"", "ab".repeat(32));
-    let file = CONFIG.replace("\"192.0.2.12\"", &with_fingerprint);
-    let simulator = simulator_for(&file.replace("\"overlay\"", "\"overlay\"\nencrypted = true"));
+    let toml = CONFIG.replace("\"192.0.2.12\"", &with_fingerprint);
+    let simulator = simulator_for(&toml.replace("\"overlay\"", "\"overlay\"\nencrypted = true"));
     let egress = run_explain(&simulator, "tcp web-1 web-3:80");
     let text = &egress.text;
     assert!(egress.passes && text.contains("  encrypt  esp 0x00000100, sequence 1"), "{text}");
@@ -146,11 +146,11 @@ fn dropped_packet_shows_its_reason_and_remedy() {
         ("tcp 198.51.100.7 192.0.2.11:22", "not_tunneled", "`published`"),
         ("udp 10.0.9.71 web-1:67 from host-b", "spoofed_remote", "[[remote]]"),
     ] {
-        let result = run_explain(&simulator, words);
-        assert!(!result.passes, "{words}: {}", result.text);
-        assert_eq!(result.drops[0].reason, reason, "{words}: {}", result.text);
-        assert!(result.drops[0].remedy.contains(remedy), "{words}: {}", result.text);
-        assert!(result.text.contains(&format!("to pass: {}", result.drops[0].remedy)));
+        let explanation = run_explain(&simulator, words);
+        assert!(!explanation.passes, "{words}: {}", explanation.text);
+        assert_eq!(explanation.drops[0].reason, reason, "{words}: {}", explanation.text);
+        assert!(explanation.drops[0].remedy.contains(remedy), "{words}: {}", explanation.text);
+        assert!(explanation.text.contains(&format!("to pass: {}", explanation.drops[0].remedy)));
     }
 }
 

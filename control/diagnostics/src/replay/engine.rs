@@ -34,7 +34,7 @@ pub(crate) struct FrameTrace {
     /// The pipeline's trace events for the frame and for its flooded copies.
     pub(crate) events: Vec<TraceEvent>,
     /// The first drop reason recorded for the frame or for one of its flooded copies.
-    pub(crate) reason: Option<Reason>,
+    pub(crate) drop_reason: Option<Reason>,
     /// The trace events of the replies that heddle's host stack sent.
     pub(crate) reply_events: Vec<TraceEvent>,
 }
@@ -168,10 +168,10 @@ impl OfflineEngine {
         let drops_after = self.drop_counts(port);
         let reason =
             drops_before.iter().zip(&drops_after).position(|(before, after)| before < after);
-        let reason = reason.and_then(|number| u8::try_from(number).ok()).map(Reason::new);
+        let drop_reason = reason.and_then(|number| u8::try_from(number).ok()).map(Reason::new);
         let events = self.take_events();
         self.run_host_stack(time);
-        FrameTrace { events, reason, reply_events: self.take_events() }
+        FrameTrace { events, drop_reason, reply_events: self.take_events() }
     }
 
     fn take_events(&mut self) -> Vec<TraceEvent> {
@@ -213,7 +213,7 @@ impl OfflineEngine {
             counters.rx_packets.add(1);
             counters.drops.of(reason).add(1);
         }
-        FrameTrace { reason: Some(reason), ..FrameTrace::default() }
+        FrameTrace { drop_reason: Some(reason), ..FrameTrace::default() }
     }
 
     fn drop_counts(&self, port: PortId) -> [u64; Reason::COUNT] {
@@ -235,8 +235,8 @@ impl FrameTrace {
     }
 
     /// The pipeline's verdict on the frame, or a drop if no copy of the frame was transmitted.
-    pub(super) fn outcome(&self) -> Verdict {
-        match self.reason {
+    pub(super) fn final_verdict(&self) -> Verdict {
+        match self.drop_reason {
             Some(reason) if egress_ports(&self.events).is_empty() => Verdict::Drop(reason),
             _ => self.verdict().unwrap_or(Verdict::Drop(drops::NO_NETWORK)),
         }

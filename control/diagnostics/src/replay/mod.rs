@@ -85,7 +85,7 @@ impl FromStr for Input {
 pub enum Error {
     #[error(transparent)]
     Config(#[from] Report),
-    #[error("the configuration has no port `{port}`{}", list_ports(.ports))]
+    #[error("the configuration has no port `{port}`{}", ports_hint(.ports))]
     NoPort { port: String, ports: Vec<String> },
     #[error("{} would be overwritten: choose another directory with --out", .0.display())]
     Overwritten(PathBuf),
@@ -187,11 +187,11 @@ fn check_write_errors(options: &Options, names: &Names, clock: &ReplayClock) -> 
     Err(Error::File { file: output_path(options, port_name(names, port)), source })
 }
 
-fn list_ports(ports: &[String]) -> String {
-    const MAX_PORTS: usize = 8;
+fn ports_hint(ports: &[String]) -> String {
+    const MAX_LISTED: usize = 8;
     match ports.len() {
         0 => "; it has none".to_owned(),
-        count if count > MAX_PORTS => format!("; it has {}, ...", ports[..MAX_PORTS].join(", ")),
+        count if count > MAX_LISTED => format!("; it has {}, ...", ports[..MAX_LISTED].join(", ")),
         _ => format!("; it has {}", ports.join(", ")),
     }
 }

@@ -41,8 +41,8 @@ pub(super) fn write_json_line(
         time: frame.time.0,
         port: port_name(names, frame.port),
         index: frame.index,
-        verdict: verdict_name(trace.outcome()),
-        reason: trace.reason.map(|reason| describe_drop(reason).0),
+        verdict: verdict_name(trace.final_verdict()),
+        reason: trace.drop_reason.map(|reason| describe_drop(reason).0),
         to: egress_ports(&trace.events).into_iter().map(|port| port_name(names, port)).collect(),
     };
     serde_json::to_writer(&mut *lines, &line)?;
@@ -86,9 +86,9 @@ impl Summary {
         let first_time = self.span.map_or(frame.time, |(first, _)| first);
         self.span = Some((first_time, frame.time));
         self.ports.entry(frame.port).and_modify(|port| port.frames_in += 1);
-        self.punted += u64::from(matches!(trace.outcome(), Verdict::Punt(_)));
+        self.punted += u64::from(matches!(trace.final_verdict(), Verdict::Punt(_)));
         let ports = [egress_ports(&trace.events), egress_ports(&trace.reply_events)].concat();
-        self.count_egress_and_drops(&ports, trace.reason.as_slice());
+        self.count_egress_and_drops(&ports, trace.drop_reason.as_slice());
     }
 
     pub(super) fn count_egress_and_drops(&mut self, ports: &[PortId], dropped: &[Reason]) {

@@ -68,8 +68,8 @@ impl Replay {
     /// Writes the configuration, and one capture for each ingress port.
     fn with_config(configuration: &str, frames_in: &[InputFrame]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let config = dir.path().join("heddle.toml");
-        std::fs::write(&config, configuration).unwrap();
+        let config_path = dir.path().join("heddle.toml");
+        std::fs::write(&config_path, configuration).unwrap();
         let mut inputs: Vec<Input> = Vec::new();
         for &(port, ..) in frames_in {
             if inputs.iter().all(|input| input.port != port) {
@@ -79,15 +79,15 @@ impl Replay {
                 inputs.push(Input { port: port.to_owned(), file });
             }
         }
-        let out = dir.path().join("out");
-        let options = Options { config, inputs, out, json: true };
+        let out_dir = dir.path().join("out");
+        let options = Options { config: config_path, inputs, out: out_dir, json: true };
         Self { dir, options }
     }
 
     fn run(&self) -> (Summary, String) {
-        let mut lines = Vec::new();
-        let summary = run(&self.options, &mut lines).unwrap();
-        (summary, String::from_utf8(lines).unwrap())
+        let mut json_lines = Vec::new();
+        let summary = run(&self.options, &mut json_lines).unwrap();
+        (summary, String::from_utf8(json_lines).unwrap())
     }
 
     /// The frames transmitted on `port`, each with its time in nanoseconds since the start of the captures.
@@ -105,7 +105,7 @@ impl Replay {
 }
 
 fn config_text() -> String {
-    let mut text = CONFIG.to_owned();
+    let mut toml = CONFIG.to_owned();
     for (network, ports) in PORTS {
         for (number, port) in (1..).zip(ports) {
             let (subnet, addresses) = match network {
@@ -113,18 +113,18 @@ fn config_text() -> String {
                 "web" => (9, vec![format!("10.0.9.1{number}"), format!("fd00:9::1{number}")]),
                 _ => (8, vec![format!("10.0.8.1{number}")]),
             };
-            text += &memory_port(network, port, [2, 0, 0, 0, subnet, number], &addresses);
+            toml += &memory_port(network, port, [2, 0, 0, 0, subnet, number], &addresses);
         }
     }
-    text
+    toml
 }
 
 /// The `[[port]]` table of an in-memory port.
 fn memory_port(network: &str, name: &str, mac: [u8; 6], addresses: &[impl Debug]) -> String {
-    let address =
+    let address_line =
         if addresses.is_empty() { String::new() } else { format!("address = {addresses:?}") };
     format!(
-        "[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\nmac = \"{}\"\n{address}\n",
+        "[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\nmac = \"{}\"\n{address_line}\n",
         MacAddr(mac)
     )
 }
@@ -215,7 +215,7 @@ fn corpus() -> Vec<InputFrame> {
 /// A frame's expected port, index, verdict, drop reason and egress ports.
 type Expected = (&'static str, u64, &'static str, Option<&'static str>, &'static [&'static str]);
 
-const EXPECTED: [Expected; 20] = [
+const CORPUS_VERDICTS: [Expected; 20] = [
     ("w1", 0, "forward", None, &["w2"]),
     ("w1", 1, "flood", None, &["w2", "w3"]),
     ("w1", 2, "reply", None, &["w1"]),
@@ -260,7 +260,7 @@ fn every_frame_gets_a_json_line() {
     let corpus = corpus();
     let replay = Replay::new(&corpus);
     let (summary, lines) = replay.run();
-    assert_outcomes(&corpus, &EXPECTED, &lines);
+    assert_outcomes(&corpus, &CORPUS_VERDICTS, &lines);
     assert_eq!(summary.punted, 1);
     assert_eq!(summary.dropped.values().sum::<u64>(), 6);
     let text = summary.to_string();
@@ -311,8 +311,8 @@ fn equal_timestamps_keep_the_order_of_the_inputs() {
     let mut replay = Replay::new(&frames_in);
     let port_order = |replay: &Replay| -> Vec<String> {
         let (_, lines) = replay.run();
-        let port = |line| serde_json::from_str::<Value>(line).unwrap()["port"].to_string();
-        lines.lines().map(port).collect()
+        let port_of = |line| serde_json::from_str::<Value>(line).unwrap()["port"].to_string();
+        lines.lines().map(port_of).collect()
     };
     // A frame whose timestamp is earlier than its predecessor's in the same capture gets the predecessor's timestamp.
     assert_eq!(port_order(&replay), ["\"b\"", "\"a\"", "\"a\"", "\"c\""]);
@@ -326,19 +326,20 @@ fn invalid_inputs_give_specific_errors() {
     let run_error = |options: &Options| run(options, &mut Vec::new()).unwrap_err().to_string();
     replay.options.inputs[0].port = "w9".to_owned();
     let error = run_error(&replay.options);
-    let prefix = "the configuration has no port `w9`; it has _host.alone, _host.web, _outside, a,";
-    assert!(error.starts_with(prefix), "{error}");
+    let expected_start =
+        "the configuration has no port `w9`; it has _host.alone, _host.web, _outside, a,";
+    assert!(error.starts_with(expected_start), "{error}");
 
     replay.options.inputs[0].port = "w1".to_owned();
     let truncated = replay.dir.path().join("snapped.pcap");
-    let mut file = to_pcap(corpus()[..2].iter());
-    let second_original_length = file.len() - corpus()[1].2.len() - 4;
-    file[second_original_length] = 1;
-    std::fs::write(&truncated, file).unwrap();
+    let mut pcap = to_pcap(corpus()[..2].iter());
+    let second_original_length = pcap.len() - corpus()[1].2.len() - 4;
+    pcap[second_original_length] = 1;
+    std::fs::write(&truncated, pcap).unwrap();
     replay.options.inputs[0].file = truncated.clone();
     let error = run_error(&replay.options);
-    let prefix = format!("{}: record 2: it holds 42 of", truncated.display());
-    assert!(error.starts_with(&prefix), "{error}");
+    let expected_start = format!("{}: record 2: it holds 42 of", truncated.display());
+    assert!(error.starts_with(&expected_start), "{error}");
 
     replay.options.inputs[0].file = replay.dir.path().join("none.pcap");
     assert!(run_error(&replay.options).contains("none.pcap: No such file"));

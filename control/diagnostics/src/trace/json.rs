@@ -8,7 +8,7 @@ use pipelines::packet::rewrite::Ends;
 use serde_json::{Value, json};
 
 use super::{
-    FrameSummary, TraceLine, describe_drop, icmp_cause_name, kind_name, learn_outcome,
+    FrameSummary, TraceLine, describe_drop, frame_kind_name, icmp_cause_name, learn_outcome,
     verdict_name, vlan_id,
 };
 
@@ -56,9 +56,11 @@ impl TraceLine<'_> {
             TraceEvent::Group { group, known } => {
                 json!({ "step": "group", "group": IpAddr::from(group).to_string(), "known": known })
             }
-            TraceEvent::Answered(kind) => json!({ "step": "answered", "kind": kind_name(kind) }),
+            TraceEvent::Answered(kind) => {
+                json!({ "step": "answered", "kind": frame_kind_name(kind) })
+            }
             TraceEvent::Resolved { kind, mac } => {
-                json!({ "step": "resolved", "kind": kind_name(kind), "mac": mac.to_string() })
+                json!({ "step": "resolved", "kind": frame_kind_name(kind), "mac": mac.to_string() })
             }
             TraceEvent::Balanced { service, backend } => {
                 let [service, backend] = [service, backend].map(SocketAddr::from);

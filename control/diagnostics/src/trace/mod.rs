@@ -127,7 +127,7 @@ fn icmp_cause_name(cause: IcmpCause) -> &'static str {
     }
 }
 
-fn kind_name(kind: Kind) -> &'static str {
+fn frame_kind_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Arp => "arp",
         Kind::Ipv4 => "ip",
@@ -164,7 +164,7 @@ mod tests {
 
     const EGRESS: Egress = Egress { port: PortId(2), segment: SegmentId(1) };
 
-    fn names() -> Names {
+    fn sample_names() -> Names {
         Names {
             ports: HashMap::from([(PortId(1), "web-1".into()), (PortId(2), "web-2".into())]),
             networks: HashMap::from([(SegmentId(1), "web".into())]),
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn each_record_is_one_line_of_text() {
         use TraceEvent::*;
-        let names = names();
+        let names = sample_names();
         let mac = MacAddr([2, 0, 0, 0, 7, 7]);
         let (service, backend) = (socket([10, 0, 9, 2], 80), socket([10, 0, 9, 66], 8080));
         let mac_move = Learned(fdb::Learned::Moved { from: PortId(9) });
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn records_convert_to_json() {
-        let names = names();
+        let names = sample_names();
         let mac = MacAddr([2, 0, 0, 0, 7, 7]);
         let eviction = TraceEvent::Learned(Learned::Evicted { from: PortId(1) });
         let vlan = TraceEvent::Vlan { vid: 67, segment: SegmentId(1) };

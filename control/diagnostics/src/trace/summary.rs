@@ -16,7 +16,7 @@ pub struct FrameSummary<'a> {
 }
 
 impl FrameSummary<'_> {
-    fn header<T>(&self, offset: u8) -> Option<&T>
+    fn header_at<T>(&self, offset: u8) -> Option<&T>
     where
         T: FromBytes + KnownLayout + Immutable + Unaligned,
     {
@@ -33,12 +33,12 @@ impl FrameSummary<'_> {
             // TCP and UDP have their ports at the same offset.
             protocol::TCP | protocol::UDP => {
                 write!(f, " {}", if protocol == protocol::TCP { "tcp" } else { "udp" })?;
-                let Some(ports) = self.header::<udp::Header>(l4) else { return Ok(()) };
+                let Some(ports) = self.header_at::<udp::Header>(l4) else { return Ok(()) };
                 write!(f, " {} > {}", ports.source_port, ports.destination_port)
             }
             protocol::ICMP | protocol::ICMPV6 => {
                 write!(f, " {}", if protocol == protocol::ICMP { "icmp" } else { "icmp6" })?;
-                let Some(header) = self.header::<icmp::Header>(l4) else { return Ok(()) };
+                let Some(header) = self.header_at::<icmp::Header>(l4) else { return Ok(()) };
                 write!(f, " type {} code {}", header.kind, header.code)
             }
             other => write!(f, " protocol {other}"),
@@ -46,7 +46,7 @@ impl FrameSummary<'_> {
     }
 
     fn fmt_arp(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(arp) = self.header::<arp::Packet>(self.layers.l3) else {
+        let Some(arp) = self.header_at::<arp::Packet>(self.layers.l3) else {
             return write!(f, " arp");
         };
         let (sender, target) = (arp.sender(), arp.target());
@@ -60,17 +60,17 @@ impl FrameSummary<'_> {
 
 impl fmt::Display for FrameSummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(ethernet) = self.header::<ethernet::Header>(0) else { return Ok(()) };
+        let Some(ethernet) = self.header_at::<ethernet::Header>(0) else { return Ok(()) };
         write!(f, "{} > {}", ethernet.source, ethernet.destination)?;
         let l3 = self.layers.l3;
         match self.layers.kind {
             Kind::Ipv4 => {
-                let Some(ip) = self.header::<ipv4::Header>(l3) else { return write!(f, " ip") };
+                let Some(ip) = self.header_at::<ipv4::Header>(l3) else { return write!(f, " ip") };
                 write!(f, " ip {} > {}", ip.source(), ip.destination())?;
                 self.fmt_transport(f)
             }
             Kind::Ipv6 => {
-                let Some(ip) = self.header::<ipv6::Header>(l3) else { return write!(f, " ip6") };
+                let Some(ip) = self.header_at::<ipv6::Header>(l3) else { return write!(f, " ip6") };
                 write!(f, " ip6 {} > {}", ip.source(), ip.destination())?;
                 self.fmt_transport(f)
             }

@@ -10,7 +10,7 @@ use pipelines::packet::rewrite::Ends;
 use pipelines::tables::fdb::Learned;
 
 use super::{
-    FrameSummary, TraceLine, drop_text, icmp_cause_name, kind_name, learn_outcome, vlan_id,
+    FrameSummary, TraceLine, drop_text, frame_kind_name, icmp_cause_name, learn_outcome, vlan_id,
 };
 
 impl TraceLine<'_> {
@@ -82,14 +82,14 @@ impl fmt::Display for TraceLine<'_> {
             TraceEvent::Heard(port) => write!(f, "  locate   learned on {}", names.port(port)),
             TraceEvent::Unknown(mac) => write!(f, "  locate   unknown destination {mac}"),
             TraceEvent::Group { group, known } => {
-                let prefix = if known { "" } else { "no listeners for " };
-                write!(f, "  group    {prefix}{}", IpAddr::from(group))
+                let qualifier = if known { "" } else { "no listeners for " };
+                write!(f, "  group    {qualifier}{}", IpAddr::from(group))
             }
             TraceEvent::Answered(kind) => {
-                write!(f, "  answer   gateway replies ({})", kind_name(kind))
+                write!(f, "  answer   gateway replies ({})", frame_kind_name(kind))
             }
             TraceEvent::Resolved { kind, mac } => {
-                write!(f, "  resolve  proxy reply ({}): target is at {mac}", kind_name(kind))
+                write!(f, "  resolve  proxy reply ({}): target is at {mac}", frame_kind_name(kind))
             }
             TraceEvent::Balanced { service, backend } => {
                 let [service, backend] = [service, backend].map(SocketAddr::from);

@@ -32,21 +32,22 @@ impl Access {
 
     pub(super) fn allow_rules(&self, networks: &Networks, version: Version) -> Vec<Allow> {
         let is_v4 = version == Version::V4;
-        let is_used = self.subnets.iter().any(|subnet| subnet.addr().is_ipv4() == is_v4);
-        let mut devices = BTreeMap::from_iter(is_used.then(|| (self.device.clone(), false)));
+        let has_subnets = self.subnets.iter().any(|subnet| subnet.addr().is_ipv4() == is_v4);
+        let mut is_open_by_name =
+            BTreeMap::from_iter(has_subnets.then(|| (self.device.clone(), false)));
         let mut rules = Vec::new();
         for device in networks.devices.iter().filter(|device| is_plain_name(&device.name)) {
-            if is_used && device.is_on_link {
-                let all_taps = || format!("{}+", networks.prefix);
-                let name = if device.is_bridge { device.name.clone() } else { all_taps() };
+            if has_subnets && device.is_on_link {
+                let tap_wildcard = || format!("{}+", networks.prefix);
+                let name = if device.is_bridge { device.name.clone() } else { tap_wildcard() };
                 let mode = device.routing.mode(is_v4);
-                *devices.entry(name).or_default() |=
+                *is_open_by_name.entry(name).or_default() |=
                     matches!(mode, GatewayMode::Routed | GatewayMode::NatUnprotected);
             } else if device.is_bridge {
                 rules.push(Allow::Within(device.name.clone()));
             }
         }
-        for (name, is_open) in devices {
+        for (name, is_open) in is_open_by_name {
             let rule = if is_open { Allow::AllTo(name.clone()) } else { Allow::To(name.clone()) };
             rules.extend([Allow::From(name), rule]);
         }

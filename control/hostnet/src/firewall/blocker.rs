@@ -81,8 +81,9 @@ fn append_command(table: &Table, chain: &str, packet: &Packet, stage: &Stage) ->
         return format!("nft add rule {family} {name} {chain} {} accept", nft_match(packet, stage));
     };
     let (program, matches) = (backend.program(packet.version), iptables_match(packet, stage));
-    let option = if name == "filter" { String::new() } else { format!(" -t {}", shell_word(name)) };
-    format!("{program}{option} -A {} {matches} -j ACCEPT", shell_word(chain))
+    let table_flag =
+        if name == "filter" { String::new() } else { format!(" -t {}", shell_word(name)) };
+    format!("{program}{table_flag} -A {} {matches} -j ACCEPT", shell_word(chain))
 }
 
 fn nft_family(table: &Table) -> &'static str {
@@ -182,14 +183,14 @@ fn firewalld_fix(table: &Table, chain: &str, packet: &Packet) -> Option<String> 
 
 /// The packet's protocol name, which port field holds the server's port, and that port's number; `None` if it has no such port.
 fn service_port(packet: &Packet) -> Option<(&'static str, &'static str, u16)> {
-    let name = match packet.protocol {
+    let protocol_name = match packet.protocol {
         protocol::TCP => "tcp",
         protocol::UDP => "udp",
         protocol::SCTP => "sctp",
         _ => return None,
     };
     Some(match (&packet.output, packet.connection) {
-        (Some(_), Connection::Reply) => (name, "sport", packet.source_port?),
-        _ => (name, "dport", packet.destination_port?),
+        (Some(_), Connection::Reply) => (protocol_name, "sport", packet.source_port?),
+        _ => (protocol_name, "dport", packet.destination_port?),
     })
 }

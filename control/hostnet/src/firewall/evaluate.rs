@@ -45,7 +45,8 @@ impl Table {
     fn evaluate(&self, name: &str, chain: &Chain, hook: Hook, packet: &Packet) -> Outcome {
         let stage_for = |assume_probable| Stage::new(packet, hook, chain.priority, assume_probable);
         let outcome_at = |stage: &Stage| {
-            let mut evaluation = Evaluation { table: self, packet, stage, visited: HashMap::new() };
+            let mut evaluation =
+                Evaluation { table: self, packet, stage, verdict_cache: HashMap::new() };
             evaluation.eval_base_chain(name, chain.policy_drops)
         };
         let certain_stage = stage_for(false);
@@ -72,7 +73,7 @@ struct Evaluation<'a> {
     packet: &'a Packet,
     stage: &'a Stage,
     /// Caches each chain's verdicts, so that evaluation time is linear in the number of rules.
-    visited: HashMap<&'a str, Verdicts<'a>>,
+    verdict_cache: HashMap<&'a str, Verdicts<'a>>,
 }
 
 /// The possible verdicts of a chain for a packet.
@@ -98,13 +99,13 @@ impl<'a> Evaluation<'a> {
     }
 
     fn eval_chain(&mut self, name: &'a str) -> Verdicts<'a> {
-        if let Some(verdicts) = self.visited.get(name) {
+        if let Some(verdicts) = self.verdict_cache.get(name) {
             return *verdicts;
         }
         // Insert a placeholder to stop recursion: the kernel rejects jump loops, but a listing that raced with a change can contain one.
-        self.visited.insert(name, Verdicts { may_return: true, ..Verdicts::default() });
+        self.verdict_cache.insert(name, Verdicts { may_return: true, ..Verdicts::default() });
         let verdicts = self.eval_rules(name);
-        self.visited.insert(name, verdicts);
+        self.verdict_cache.insert(name, verdicts);
         verdicts
     }
 
@@ -149,15 +150,15 @@ impl<'a> Evaluation<'a> {
 impl Rule {
     /// Whether all conditions hold; `None` if that is unknown.
     fn matches(&self, stage: &Stage) -> Option<bool> {
-        let mut result = Some(true);
+        let mut all_match = Some(true);
         for condition in &self.conditions {
             match condition.is_satisfied(stage) {
                 Some(false) => return Some(false),
                 Some(true) => {}
-                None => result = None,
+                None => all_match = None,
             }
         }
-        result
+        all_match
     }
 }
 

@@ -21,11 +21,11 @@ pub(super) fn reconcile(
     state: Option<&Path>,
 ) -> Result<bool, Error> {
     let files = state.and_then(|state| fs::read_dir(state).ok()).into_iter().flatten().flatten();
-    let markers = files.filter_map(|file| {
+    let marked_devices = files.filter_map(|file| {
         Some(file.file_name().to_str()?.strip_prefix(MARKER_PREFIX)?.to_owned())
     });
     let devices: BTreeSet<_> =
-        markers.chain(desired_devices.iter().cloned()).chain([link.to_owned()]).collect();
+        marked_devices.chain(desired_devices.iter().cloned()).chain([link.to_owned()]).collect();
     let reconcile = |device: &String| {
         reconcile_device(ruleset, device, desired_devices.contains(device), state)
     };
@@ -40,9 +40,9 @@ fn reconcile_device(
 ) -> Result<bool, Error> {
     let tables: Vec<_> = ruleset.tables.iter().filter(|table| table.is_firewalld()).collect();
     let has_zone = tables.iter().any(|table| table.has_zone(&device.replace('+', "~")));
-    let marker = state.map(|state| state.join(format!("{MARKER_PREFIX}{device}")));
+    let marker_path = state.map(|state| state.join(format!("{MARKER_PREFIX}{device}")));
     let set_marker = |is_own: bool| {
-        let Some(path) = &marker else { return Ok(()) };
+        let Some(path) = &marker_path else { return Ok(()) };
         let result = if is_own { fs::write(path, "") } else { fs::remove_file(path) };
         result.map_err(|source| Error::Marker { path: path.clone(), source })
     };
@@ -53,7 +53,7 @@ fn reconcile_device(
         }
         return Ok(true);
     }
-    if !is_needed && marker.as_deref().is_some_and(Path::exists) {
+    if !is_needed && marker_path.as_deref().is_some_and(Path::exists) {
         if has_zone {
             unbind_from_zone(device)?;
         }
@@ -83,9 +83,9 @@ fn unbind_from_zone(device: &str) -> Result<(), ProgramError> {
         Err(error) if error.exit_code() == Some(EXIT_NO_ZONE) => Ok(None),
         result => result.map(|zone| Some(zone.trim().to_owned())),
     };
-    let query = format!("--get-zone-of-interface={device}");
-    if query_zone(&[&query])?.as_deref() == Some("trusted")
-        && query_zone(&["--permanent", &query])?.is_none()
+    let zone_option = format!("--get-zone-of-interface={device}");
+    if query_zone(&[&zone_option])?.as_deref() == Some("trusted")
+        && query_zone(&["--permanent", &zone_option])?.is_none()
     {
         let arguments = ["--zone=trusted", &format!("--remove-interface={device}")];
         program.run(&arguments)?;

@@ -58,13 +58,13 @@ enum Edit {
 
 fn plan_edits(chain: &Chain, device: &str, desired: Vec<Allow>) -> Vec<(Edit, Allow)> {
     let comment = format!("{COMMENT_PREFIX}{device}");
-    let own_rule =
+    let as_own_rule =
         |rule: &Rule| Allow::from_rule(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
-    let mut surplus_rules: Vec<_> = chain.rules.iter().filter_map(own_rule).collect();
+    let mut surplus_rules: Vec<_> = chain.rules.iter().filter_map(as_own_rule).collect();
     // Allow another heddle instance's rules to follow this instance's. Otherwise both would keep moving their rules to the end.
     let trailing_rules = chain.rules.iter().rev().take_while(|rule| is_heddle_rule(rule));
     let (tail, mut edits): (Vec<_>, _) =
-        (trailing_rules.filter_map(own_rule).collect(), Vec::new());
+        (trailing_rules.filter_map(as_own_rule).collect(), Vec::new());
     for rule in desired {
         match surplus_rules.iter().position(|other| *other == rule) {
             Some(index) if tail.contains(&rule) => _ = surplus_rules.remove(index),
@@ -99,9 +99,9 @@ impl Allow {
         let device_name = |field| {
             let condition =
                 rule.conditions.iter().find(|condition| condition.tests_field(field))?;
-            let text = String::from_utf8_lossy(device_names(condition).next()?);
-            let name = text.split_once('\0').map(|(name, _)| name.to_owned());
-            Some(name.unwrap_or_else(|| format!("{text}+")))
+            let pattern = String::from_utf8_lossy(device_names(condition).next()?);
+            let name = pattern.split_once('\0').map(|(name, _)| name.to_owned());
+            Some(name.unwrap_or_else(|| format!("{pattern}+")))
         };
         Some(match (device_name(Field::InputName), device_name(Field::OutputName)) {
             (Some(name), None) => Self::From(name),

@@ -187,7 +187,7 @@ impl Packet {
     }
 
     /// The value of a field, if it is known.
-    pub(super) fn load(&self, field: Field) -> Option<Vec<u8>> {
+    pub(super) fn field_value(&self, field: Field) -> Option<Vec<u8>> {
         let no_device = Device::default();
         let output = self.output.as_ref().unwrap_or(&no_device);
         let to_bytes = |value: u32| value.to_ne_bytes().to_vec();
@@ -199,7 +199,7 @@ impl Packet {
         let is_published_reply = self.connection == Connection::Reply
             && self.original == Original::Same
             && self.output.is_some();
-        let extract = |header: Vec<Option<u8>>, offset: usize, length| {
+        let known_bytes = |header: Vec<Option<u8>>, offset: usize, length| {
             header.get(offset..)?.get(..length)?.iter().copied().collect()
         };
         Some(match field {
@@ -214,9 +214,9 @@ impl Packet {
                 self.version.select(ethernet::IPV4, ethernet::IPV6).to_be_bytes().to_vec()
             }
             Field::Protocol => vec![self.protocol],
-            Field::Network(offset, length) => return extract(self.ip_header(), offset, length),
+            Field::Network(offset, length) => return known_bytes(self.ip_header(), offset, length),
             Field::Transport(offset, length) => {
-                return extract(self.transport_header(), offset, length);
+                return known_bytes(self.transport_header(), offset, length);
             }
             Field::State => by_ct_state(CT_NEW, CT_NEW, CT_ESTABLISHED),
             Field::Status if is_published_reply => to_bytes(STATUS_REPLY | STATUS_DNAT),
@@ -236,8 +236,8 @@ impl Packet {
             // Not a fragment: conntrack reassembles before these hooks.
             write_at(&mut header, 6, &[0, 0]);
         }
-        let offsets = self.version.select([12, 16], [8, 24]);
-        for (offset, address) in offsets.into_iter().zip([self.source, self.destination]) {
+        let ip_offsets = self.version.select([12, 16], [8, 24]);
+        for (offset, address) in ip_offsets.into_iter().zip([self.source, self.destination]) {
             write_at(&mut header, offset, &address.map(octets).unwrap_or_default());
         }
         header

@@ -86,9 +86,9 @@ impl Program {
         // Capture output in memfds: unlike a pipe, a file cannot fill up and block the program.
         let new_memfd = || memfd_create("heddle-firewall", MemfdFlags::CLOEXEC).map(File::from);
         let (stdout, stderr) = (new_memfd()?, new_memfd()?);
-        let variables = ENV_VARS.iter().filter_map(|name| Some((name, env::var_os(name)?)));
+        let env_vars = ENV_VARS.iter().filter_map(|name| Some((name, env::var_os(name)?)));
         let mut command = Command::new(&self.0);
-        command.args(arguments).env_clear().envs(variables).env("PATH", SYSTEM_PATH);
+        command.args(arguments).env_clear().envs(env_vars).env("PATH", SYSTEM_PATH);
         command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
         let status = wait_or_kill(command.spawn()?, TIMEOUT)?;
         Ok((status, read_all(stdout)?, read_all(stderr)?))

@@ -120,7 +120,7 @@ impl Report {
         let gateway = subnet.hosts().find(|host| *host != subnet.network());
         ruleset.evaluate(&Packet {
             version: Version::of(subnet.addr()),
-            source: Some(endpoint_address(&subnet)),
+            source: Some(sample_address(&subnet)),
             destination: gateway,
             source_port: Some(CLIENT_PORT),
             destination_port: Some(UNASSIGNED_PORT),
@@ -144,7 +144,7 @@ pub(super) fn sample_packets(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Tra
             version,
             input: device.clone(),
             output: Some(uplink.clone()),
-            source: Some(endpoint_address(subnet)),
+            source: Some(sample_address(subnet)),
             destination: Some(version.internet_address()),
             source_port: Some(CLIENT_PORT),
             destination_port: Some(SERVER_PORT),
@@ -164,7 +164,7 @@ pub(super) fn sample_packets(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Tra
     subnets.iter().flat_map(subnet_samples).collect()
 }
 
-fn endpoint_address(subnet: &IpNet) -> IpAddr {
+fn sample_address(subnet: &IpNet) -> IpAddr {
     subnet.hosts().nth(2).unwrap_or(subnet.addr())
 }
 

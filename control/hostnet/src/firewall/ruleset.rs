@@ -98,19 +98,21 @@ impl Ruleset {
             return;
         }
         // Build the rules `Allow::From` and `Allow::To` as they would be decoded from the kernel.
-        let accept = |conditions| Rule { conditions, action: Action::Accept, ..Rule::default() };
-        let egress = accept(vec![Condition::device(Field::InputName, device)]);
-        let state = Condition::any_bit(Field::XtState, CT_ESTABLISHED | XT_DNAT);
-        let ingress = accept(vec![Condition::device(Field::OutputName, device), state]);
+        let accept_rule =
+            |conditions| Rule { conditions, action: Action::Accept, ..Rule::default() };
+        let egress = accept_rule(vec![Condition::device_is(Field::InputName, device)]);
+        let state_match = Condition::any_bit(Field::XtState, CT_ESTABLISHED | XT_DNAT);
+        let ingress =
+            accept_rule(vec![Condition::device_is(Field::OutputName, device), state_match]);
         let zone_hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook as u32));
         for table in &mut self.tables {
             let joins_zone = table.is_firewalld() && !table.has_zone(device);
-            let is_filter = table.iptables_forward().is_some();
+            let has_forward = table.iptables_forward().is_some();
             for (name, chain) in &mut table.chains {
                 if joins_zone && zone_hooks.contains(&chain.hook) {
                     chain.rules.insert(0, egress.clone());
                 }
-                if is_filter && name == FORWARD && chain.policy_drops {
+                if has_forward && name == FORWARD && chain.policy_drops {
                     chain.rules.extend([egress.clone(), ingress.clone()]);
                 }
             }
@@ -196,13 +198,13 @@ impl Condition {
     }
 
     /// A condition that `field` equals a device name. As in iptables, a trailing `+` matches any suffix.
-    pub(super) fn device(field: Field, name: &str) -> Self {
+    pub(super) fn device_is(field: Field, name: &str) -> Self {
         let prefix = name.strip_suffix('+').map_or_else(|| format!("{name}\0"), str::to_owned);
         Self::equals(field, prefix.into_bytes())
     }
 
     /// A condition that the port number at `offset` in the transport header is in one of `ranges`.
-    pub(super) fn ports(offset: usize, ranges: impl IntoIterator<Item = (u16, u16)>) -> Self {
+    pub(super) fn port_in(offset: usize, ranges: impl IntoIterator<Item = (u16, u16)>) -> Self {
         let to_bytes = |port: u16| port.to_be_bytes().to_vec();
         let ranges = ranges.into_iter().map(|(first, last)| to_bytes(first)..=to_bytes(last));
         Self::in_ranges(Field::Transport(offset, 2), ranges.collect())

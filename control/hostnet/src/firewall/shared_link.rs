@@ -18,7 +18,7 @@ use super::ruleset::{Action, Chain, Condition, Rule, Ruleset, Table};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedLinkRule {
     /// The rule, its chain and its table.
-    rule: String,
+    rule_label: String,
     match_text: String,
     advice: String,
 }
@@ -63,7 +63,7 @@ pub fn shared_link_rules(
 impl SharedLinkRule {
     /// Describes the rule and what it matches, for a warning.
     pub fn description(&self) -> String {
-        format!("{} matches {}", self.rule, self.match_text)
+        format!("{} matches {}", self.rule_label, self.match_text)
     }
 
     /// How to rewrite the rule.
@@ -117,7 +117,7 @@ impl Ruleset {
         };
         let rule = blocker_of(host).filter(|rule| Some(rule) != blocker_of(target).as_ref())?;
         Some(SharedLinkRule {
-            rule: rule.to_string(),
+            rule_label: rule.to_string(),
             match_text: format!("the published port {host}, which is now {target} after DNAT"),
             advice: format!("match port {target}, or the original port (`--ctorigdstport {host}`)"),
         })
@@ -154,8 +154,8 @@ fn link_rules_in_chain(
     };
     let link_rules = rules().filter_map(|rule| {
         let (match_text, advice) = rule.conditions.iter().find_map(describe)?;
-        let rule = Blocker::new(table, name, Some(rule.number)).to_string();
-        Some(SharedLinkRule { rule, match_text, advice })
+        let rule_label = Blocker::new(table, name, Some(rule.number)).to_string();
+        Some(SharedLinkRule { rule_label, match_text, advice })
     });
     link_rules.collect()
 }
@@ -170,7 +170,7 @@ fn shared_link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedL
     let mut rules = table.chains.values().flat_map(|chain| &chain.rules);
     let is_restricted = table.has_zone(device) && !rules.any(is_trusted_binding);
     (is_restricted && !table.has_zone(&format!("{prefix}0"))).then(|| SharedLinkRule {
-        rule: "a zone of firewalld".to_owned(),
+        rule_label: "a zone of firewalld".to_owned(),
         match_text: format!("the device {device}"),
         advice: format!("add the interface `{prefix}+` to that zone"),
     })

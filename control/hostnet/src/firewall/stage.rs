@@ -31,7 +31,7 @@ impl Stage {
         assume_probable: bool,
     ) -> Self {
         let mut packet = routed_packet.clone();
-        let mut destination_type = routed_packet.load(Field::DestinationType);
+        let mut destination_type = routed_packet.field_value(Field::DestinationType);
         let mut is_nat_status_known = true;
         if matches!(hook, Hook::Prerouting) {
             packet.output = None;
@@ -87,7 +87,7 @@ impl Stage {
             Field::State | Field::Status | Field::XtState if !self.is_tracked() => None,
             Field::Status | Field::XtState if !self.is_nat_status_known => None,
             Field::DestinationType => self.destination_type.clone(),
-            _ => self.packet.load(field),
+            _ => self.packet.field_value(field),
         }
     }
 }

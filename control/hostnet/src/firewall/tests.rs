@@ -57,7 +57,7 @@ fn outcome_code(outcome: &Outcome) -> char {
 }
 
 #[track_caller]
-fn blocker(outcome: Outcome) -> Blocker {
+fn blocker_of(outcome: Outcome) -> Blocker {
     let Outcome::Blocked(blocker) = outcome else { panic!("{outcome:?}") };
     blocker
 }
@@ -176,7 +176,7 @@ fn iptables_rules_are_evaluated_alike_with_both_back_ends() {
             let report = report();
             assert_eq!(report.firewalls[0], Kind::Docker);
             let name = format!("rule 2 of chain DOCKER-USER in iptables-{backend} table filter");
-            assert_eq!(blocker(report.forwarding[0].with_allow_rules.clone()).to_string(), name);
+            assert_eq!(blocker_of(report.forwarding[0].with_allow_rules.clone()).to_string(), name);
         });
     }
 }
@@ -224,7 +224,7 @@ fn suggested_firewall_commands_unblock_the_traffic() {
             let outcomes_before =
                 first_report.forwarding[..3].iter().map(|entry| entry.now.clone());
             for outcome in outcomes_before.chain([inbound(&first_report)]) {
-                sh(&blocker(outcome).fix);
+                sh(&blocker_of(outcome).fix);
             }
             assert_eq!((outcomes().as_str(), inbound(&report())), ("pppppp", Outcome::Passes));
         });
@@ -240,9 +240,9 @@ fn no_suggested_fix_overrides_an_administrators_drop_rule() {
     for firewall in [nft_script, iptables] {
         in_test_netns(|_| {
             sh(firewall);
-            sh(&blocker(egress_outcome("out", SUBNETS[0])).fix);
+            sh(&blocker_of(egress_outcome("out", SUBNETS[0])).fix);
             assert_eq!(egress_outcome("out", SUBNETS[0]), Outcome::Passes);
-            assert_eq!(blocker(egress_outcome("out", "10.0.8.0/24")).command(), None);
+            assert_eq!(blocker_of(egress_outcome("out", "10.0.8.0/24")).command(), None);
         });
     }
 }
@@ -353,7 +353,7 @@ fn suggested_commands_quote_names_and_allow_no_other_device() {
         in_test_netns(|_| {
             sh(firewall);
             for name in UNUSUAL_NAMES {
-                let blocker = blocker(egress(name));
+                let blocker = blocker_of(egress(name));
                 sh(&blocker.fix);
                 assert_eq!(egress(name), Outcome::Passes, "{}", blocker.fix);
             }

@@ -19,7 +19,7 @@ pub(super) struct Warnings {
 
 impl Warnings {
     /// Whether the result of the last evaluation has been logged.
-    pub(super) fn is_logged(&self) -> bool {
+    pub(super) fn is_log_current(&self) -> bool {
         self.last_messages == self.logged_messages
     }
 
@@ -64,10 +64,12 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
         .map(|device| (&device.name, device.addresses.iter().map(IpNet::trunc).collect()))
         .collect();
     // If networks have their own devices, skip the pseudo-subnet that consists of heddle's SNAT address on the shared link.
-    let is_used =
+    let should_sample =
         |subnet: &IpNet| devices.is_empty() || subnet.prefix_len() < subnet.max_prefix_len();
-    devices
-        .push((&access.device, access.subnets.iter().copied().filter(is_used).collect::<Vec<_>>()));
+    devices.push((
+        &access.device,
+        access.subnets.iter().copied().filter(should_sample).collect::<Vec<_>>(),
+    ));
     let mut blocked_by_rule = BTreeMap::<String, BlockedTraffic>::new();
     for (device, subnets) in devices {
         let auto_rules = (!access.adds_rules).then(|| ruleset.with_allow_rules(device));
@@ -86,25 +88,25 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
         blocked_by_rule.into_iter().map(|(rule, blocked)| (rule, blocked.message())).collect();
     if networks.on_link().next().is_some() {
         let link_rules = ruleset.shared_link_rules(&access.device, &networks.prefix).into_iter();
-        let message = |advice: &str| {
+        let link_warning = |advice: &str| {
             format!("and so misses the networks with a device of their own; {advice}")
         };
-        messages.extend(link_rules.map(|rule| (rule.description(), message(rule.advice()))));
+        messages.extend(link_rules.map(|rule| (rule.description(), link_warning(rule.advice()))));
     }
     messages
 }
 
 impl BlockedTraffic {
     fn message(self) -> String {
-        let device = Vec::from_iter(self.devices).join(", ");
+        let device_list = Vec::from_iter(self.devices).join(", ");
         let traffic: Vec<_> = self.traffic.iter().map(Traffic::to_string).collect();
         let fixes = Vec::from_iter(self.fixes).join(" and ");
         let advice = match fixes.is_empty() {
             true => "if that is not intended, change that rule".to_owned(),
             false => format!("to allow it, run {fixes}"),
         };
-        let setting =
+        let auto_hint =
             if self.needs_allow_rules { ", or set `firewall = \"auto\"` in [outside]" } else { "" };
-        format!("blocks traffic of {device} ({}); {advice}{setting}", traffic.join(", "))
+        format!("blocks traffic of {device_list} ({}); {advice}{auto_hint}", traffic.join(", "))
     }
 }

@@ -163,7 +163,7 @@ pub(super) struct Reconciler {
     /// Whether the rules or `access` have changed since the last reconciliation.
     has_changed: bool,
     /// When to verify or repeat the last rule edits, and the number of attempts so far.
-    retry: Option<(Instant, u32)>,
+    next_retry: Option<(Instant, u32)>,
     warnings: Warnings,
     /// The failures that have been logged since the last change.
     logged_errors: Vec<String>,
@@ -181,15 +181,15 @@ impl Reconciler {
     pub(super) fn poll(&mut self, now: Instant) {
         self.read_rules(now);
         let has_changed = std::mem::take(&mut self.has_changed);
-        let attempts = match self.retry {
+        let attempts = match self.next_retry {
             _ if has_changed => Some(0),
             Some((due, attempts)) if due <= now => Some(attempts),
             _ => None,
         };
         if let Some(attempts) = attempts {
-            self.retry = None;
+            self.next_retry = None;
             if self.edit_rules() {
-                self.retry = (attempts < MAX_EDIT_RETRIES)
+                self.next_retry = (attempts < MAX_EDIT_RETRIES)
                     .then(|| (now + POLL_INTERVAL * (1 << attempts), attempts + 1));
                 self.next_read = [None; 2];
                 self.read_rules(now);
@@ -199,7 +199,7 @@ impl Reconciler {
                 }
             }
         }
-        if attempts.is_some() || !self.warnings.is_logged() {
+        if attempts.is_some() || !self.warnings.is_log_current() {
             self.warnings.update(&self.ruleset, &self.access, &self.networks);
         }
     }
@@ -208,8 +208,8 @@ impl Reconciler {
     fn edit_rules(&mut self) -> bool {
         let (device, desired_rules) =
             (&self.access.device, |version| self.access.allow_rules(&self.networks, version));
-        let edit = |table| Ok(iptables::reconcile(table, device, desired_rules)?);
-        let mut results: Vec<_> = self.ruleset.tables.iter().map(edit).collect();
+        let edit_table = |table| Ok(iptables::reconcile(table, device, desired_rules)?);
+        let mut results: Vec<_> = self.ruleset.tables.iter().map(edit_table).collect();
         let rules = [Version::V4, Version::V6].into_iter().flat_map(desired_rules);
         let zones = rules.filter_map(|rule| match rule {
             Allow::From(device) => Some(device),
@@ -241,8 +241,8 @@ impl Reconciler {
                 Err(error) => self.log_failure("cannot read the host's rules", &error),
             }
             // Pause for 20 times the read's duration, so that a large, constantly changing ruleset costs at most 5 % of a core.
-            let pause = (start.elapsed() * 20).min(MAX_BACKOFF);
-            self.next_read[index] = Some(now + pause.max(interval));
+            let backoff = (start.elapsed() * 20).min(MAX_BACKOFF);
+            self.next_read[index] = Some(now + backoff.max(interval));
         }
     }
 
@@ -259,10 +259,12 @@ impl Reconciler {
     /// Replaces the cached legacy iptables tables, or else the nftables ones. nftables tables come first in the ruleset.
     fn replace_tables(&mut self, is_legacy: bool, tables: Vec<Table>) {
         let current_tables = &mut self.ruleset.tables;
-        let split = current_tables.partition_point(|table| table.backend != Some(Backend::Legacy));
-        let range = if is_legacy { split..current_tables.len() } else { 0..split };
-        if current_tables[range.clone()] != tables {
-            current_tables.splice(range, tables);
+        let legacy_start =
+            current_tables.partition_point(|table| table.backend != Some(Backend::Legacy));
+        let backend_range =
+            if is_legacy { legacy_start..current_tables.len() } else { 0..legacy_start };
+        if current_tables[backend_range.clone()] != tables {
+            current_tables.splice(backend_range, tables);
             self.has_changed = true;
             self.docker_bridges = Some(self.ruleset.docker_bridges());
             self.logged_errors.clear();

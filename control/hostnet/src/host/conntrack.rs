@@ -29,7 +29,7 @@ type DumpThread = JoinHandle<(Dumper, DumpResult)>;
 const DELETION_STEP: &str = "delete outdated conntrack entries";
 
 impl Dumper {
-    fn retain(&mut self, keep: impl FnMut(&Entry) -> bool) -> DumpResult {
+    fn retain_entries(&mut self, keep: impl FnMut(&Entry) -> bool) -> DumpResult {
         let mut socket = self.socket.take().map_or_else(Conntrack::open, Ok)?;
         // Keep the socket only on success: an unfinished dump would block further requests on it.
         socket.retain(keep).inspect(|_| self.socket = Some(socket))
@@ -44,7 +44,7 @@ impl Dumper {
         let empty_setup = Setup::default();
         let setup = setup.unwrap_or(&empty_setup);
         let mut filter = stale::Filter::new(changes, setup, networks, stale::local_address_test());
-        self.retain(|entry| !(is_selected(entry) && filter.is_stale(entry)))
+        self.retain_entries(|entry| !(is_selected(entry) && filter.is_stale(entry)))
     }
 }
 
@@ -88,17 +88,17 @@ impl Host {
     pub fn ports_in_use(&mut self, ports: &[(u8, RangeInclusive<u16>)]) -> BTreeSet<(u8, u16)> {
         let (mut used_ports, mut is_local) = (BTreeSet::new(), stale::local_address_test());
         let mut collect_port = |entry: &Entry| {
-            let socket = entry.reply[1];
+            let reply_dest = entry.reply[1];
             let is_in_range = |(protocol, ports): &(u8, RangeInclusive<u16>)| {
-                *protocol == entry.protocol && ports.contains(&socket.port())
+                *protocol == entry.protocol && ports.contains(&reply_dest.port())
             };
-            if ports.iter().any(is_in_range) && is_local(socket.ip()) {
-                used_ports.insert((entry.protocol, socket.port()));
+            if ports.iter().any(is_in_range) && is_local(reply_dest.ip()) {
+                used_ports.insert((entry.protocol, reply_dest.port()));
             }
             true
         };
         self.finish_background_pass();
-        let result = self.conntrack.retain(&mut collect_port);
+        let result = self.conntrack.retain_entries(&mut collect_port);
         self.log_result("list conntrack entries", result);
         used_ports
     }

@@ -258,13 +258,15 @@ impl Host {
     /// changed. Otherwise their next packets would be translated to addresses that may have been reassigned.
     fn replace_networks(&mut self, networks: Networks) {
         let old_forwards = std::mem::replace(&mut self.networks, networks).forwards;
-        let key = |Forward { publication, .. }: &Forward| {
+        let forward_key = |Forward { publication, .. }: &Forward| {
             (publication.protocol, *publication.ports.start(), publication.address)
         };
         let new_forwards: BTreeMap<_, _> =
-            self.networks.forwards.iter().map(|port| (key(port), port)).collect();
+            self.networks.forwards.iter().map(|port| (forward_key(port), port)).collect();
         self.stale.old_forwards.extend(
-            old_forwards.into_iter().filter(|old| new_forwards.get(&key(old)) != Some(&old)),
+            old_forwards
+                .into_iter()
+                .filter(|old| new_forwards.get(&forward_key(old)) != Some(&old)),
         );
         self.configure_kernel();
         self.stale.rules |= !self.stale.old_forwards.is_empty();
@@ -365,7 +367,7 @@ impl Host {
         let subnets = || routed.keys().chain(conflicts.keys().map(|subnet| &subnet.prefix));
         let is_relevant = |route: IpNet| {
             subnets().any(|subnet| routes::overlaps(*subnet, route))
-                || self.stale.placeholders.contains(&route.addr())
+                || self.stale.old_dnat_ips.contains(&route.addr())
         };
         let mut routes =
             changes.routes.iter().filter_map(|&(ip, length)| IpNet::new(ip, length).ok());
@@ -386,11 +388,11 @@ impl Host {
         let Some(setup) = &self.setup else { return };
         let configure = |index: &mut Option<u32>| -> Result<(), Error> {
             let mut netlink = Netlink::open()?;
-            *index = link::restore(&mut netlink, setup)?;
+            *index = link::restore_link(&mut netlink, setup)?;
             let Some(index) = *index else { return Ok(()) };
             let localnet_result = forwarding::enable_route_localnet(&setup.device);
             let [v4, v6] =
-                IP_VERSIONS.map(|is_v4| link::configure(&mut netlink, index, setup, is_v4));
+                IP_VERSIONS.map(|is_v4| link::configure_ip(&mut netlink, index, setup, is_v4));
             v4.and(v6)?;
             Ok(localnet_result?)
         };

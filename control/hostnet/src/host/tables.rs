@@ -30,13 +30,13 @@ impl Host {
 
     /// Whether exactly one nftables transaction, heddle's own, was committed since [`Self::verify_kernel`] last checked the tables.
     pub(super) fn was_only_commit(&mut self) -> bool {
-        let expected = self.nft_generation.and_then(|generation| generation.checked_add(1));
-        let current = self.nftables().and_then(Nftables::generation);
-        let was_only = current.is_ok_and(|current| Some(current) == expected);
-        if was_only {
-            self.nft_generation = expected;
+        let expected_gen = self.nft_generation.and_then(|generation| generation.checked_add(1));
+        let current_gen = self.nftables().and_then(Nftables::generation);
+        let is_sole_commit = current_gen.is_ok_and(|current| Some(current) == expected_gen);
+        if is_sole_commit {
+            self.nft_generation = expected_gen;
         }
-        was_only
+        is_sole_commit
     }
 
     pub(super) fn configure_kernel(&mut self) {
@@ -51,10 +51,10 @@ impl Host {
         if self.tables.is_empty() {
             // Account for the tables that an earlier process may have installed.
             let guard_name = old_record.guarded.as_ref().map(|device| format!("{device}-guard"));
-            let names =
+            let table_names =
                 guard_name.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
             // The first release did not sanitise table names for nft, so look for both spellings.
-            let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
+            let names = table_names.flat_map(|name| [config::nft_identifier(&name), name]);
             self.tables.extend(names.map(|name| (name, TableWithSets::default())));
         }
         let mut versions_to_enable = Vec::new();
@@ -66,21 +66,21 @@ impl Host {
                 self.disable_forwarding(is_v4)?;
             }
         }
-        let versions: Vec<_> =
+        let forwarded_versions: Vec<_> =
             IP_VERSIONS.into_iter().filter(|is_v4| self.has_enabled_forwarding(*is_v4)).collect();
         let device = match &self.setup {
             Some(setup) if setup.forward_other => None,
             Some(setup) => Some(setup.device.clone()),
             None => old_record.guarded.clone(),
         };
-        self.record.guarded = device.filter(|_| !versions.is_empty());
+        self.record.guarded = device.filter(|_| !forwarded_versions.is_empty());
         if self.record != old_record {
             self.save_state().inspect_err(|_| self.record = old_record.clone())?;
         }
         let setup = self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off);
         let nat = setup.map(|setup| ruleset::nat_table(setup, &self.networks));
         let guard_table = |device: &String| {
-            ruleset::guard_table(device, &versions, &self.networks, &self.docker_bridges)
+            ruleset::guard_table(device, &forwarded_versions, &self.networks, &self.docker_bridges)
         };
         let guard_table = self.record.guarded.as_ref().map(guard_table);
         let mut tables: Vec<_> = guard_table.into_iter().chain(nat).collect();

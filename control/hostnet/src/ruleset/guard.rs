@@ -35,12 +35,12 @@ pub(crate) fn guard_table(
         ("bridges".to_owned(), Set::DevicePairs(bridges.collect())),
         ("bridged".to_owned(), Set::DynamicDevicePairs),
     ];
-    let accept = |condition| Rule::new([condition], Action::Accept);
+    let accept_if = |condition| Rule::new([condition], Action::Accept);
     let accept_rules = |conditions: Vec<Match>| {
         let by_device =
             [(Key::Input, "allowed"), (Key::Output, "allowed"), (Key::InputAndOutput, "bridges")];
         let by_device = by_device.map(|(key, set)| Rule::new([], Action::Accept).if_in(key, set));
-        conditions.into_iter().map(accept).chain(by_device)
+        conditions.into_iter().map(accept_if).chain(by_device)
     };
     let drop_rule = |is_v4: &bool, condition| {
         Rule::new([Match::IsIpv4(*is_v4), condition, Match::ToUnicast], Action::Drop)
@@ -54,9 +54,9 @@ pub(crate) fn guard_table(
     });
     let forward = accept_rules(vec![ESTABLISHED, Match::Status(status::DNAT)])
         // With `br_netfilter`, the frames of a Linux bridge pass this hook too.
-        .chain([accept(Match::InputKind("bridge")).if_same_device("bridged")])
+        .chain([accept_if(Match::InputKind("bridge")).if_same_device("bridged")])
         .chain(drops_without_snat)
-        .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept))
+        .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept_if))
         .chain(versions.iter().map(|is_v4| Rule::new([Match::IsIpv4(*is_v4)], Action::Drop)));
     // Exempt local sources: some of the host's own packets, such as those of tunnels, have an input device in this hook.
     let exemptions = vec![ESTABLISHED, Match::Status(status::DNAT), Match::FromLocal];

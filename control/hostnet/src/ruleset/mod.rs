@@ -85,11 +85,11 @@ impl Sets {
 
     /// Adds one set per IP version with the subnets that need SNAT, omitting empty sets. Returns `(is_v4, set name)` pairs.
     fn add_snat_subnets(&mut self, networks: &Networks) -> Vec<(bool, String)> {
-        let add = |is_v4| {
+        let add_snat_set = |is_v4| {
             let has_snat = |device: &NetworkDevice| device.routing.translates(is_v4);
             self.add_subnets("masqueraded", networks, is_v4, has_snat).map(|set| (is_v4, set))
         };
-        [true, false].into_iter().filter_map(add).collect()
+        [true, false].into_iter().filter_map(add_snat_set).collect()
     }
 }
 
@@ -113,12 +113,12 @@ pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
         Rule::new([condition], Action::Drop).if_in(Key::Input, DEVICE_SET).unless(ESTABLISHED)
     });
     input.splice(..0, loopback.into_iter().filter(|_| networks.on_link().next().is_some()));
-    let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
+    let new_chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
     let mut chains = vec![
-        chain("postrouting", ChainKind::Nat, Hook::Postrouting, SNAT_PRIO, postrouting),
-        chain("prerouting", ChainKind::Nat, Hook::Prerouting, DNAT_PRIO, prerouting),
-        chain("output", ChainKind::Nat, Hook::Output, DNAT_PRIO, output),
-        chain("input", ChainKind::Filter, Hook::Input, FILTER_PRIO, input),
+        new_chain("postrouting", ChainKind::Nat, Hook::Postrouting, SNAT_PRIO, postrouting),
+        new_chain("prerouting", ChainKind::Nat, Hook::Prerouting, DNAT_PRIO, prerouting),
+        new_chain("output", ChainKind::Nat, Hook::Output, DNAT_PRIO, output),
+        new_chain("input", ChainKind::Filter, Hook::Input, FILTER_PRIO, input),
     ];
     chains.retain(|chain| !chain.rules.is_empty());
     let table = Table { name: nft_identifier(&setup.device), port_sets: Vec::new(), chains };
@@ -160,8 +160,8 @@ fn forward_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rul
         drop().if_in(Key::Input, &internal_set),
     ];
     let internal_subnets = setup.subnets.iter().filter(|subnet| subnet.is_internal);
-    let from_subnet = |subnet| Rule::new([input(), Match::Source(to_prefix(subnet))], Action::Drop);
-    rules.extend(internal_subnets.map(|subnet| from_subnet(subnet.prefix)));
+    let drop_subnet = |subnet| Rule::new([input(), Match::Source(to_prefix(subnet))], Action::Drop);
+    rules.extend(internal_subnets.map(|subnet| drop_subnet(subnet.prefix)));
     // Accept DNATed connections in a rule of their own. As an exception in the drop rules,
     // `ct status` would keep those rules from matching invalid or untracked packets.
     rules.push(Rule::new([Match::Status(status::DNAT)], Action::Accept));
@@ -173,14 +173,14 @@ fn forward_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rul
     };
     rules.extend(sets.add_snat_subnets(networks).iter().map(drop_invalid));
     for (is_v4, icmp) in [(true, ICMP), (false, ICMPV6)] {
-        let modes = [
+        let open_modes = [
             (GatewayMode::NatUnprotected, None),
             (GatewayMode::Routed, Some(Match::Protocol(icmp))),
         ];
-        for (mode, condition) in modes {
-            let set = sets
+        for (mode, condition) in open_modes {
+            let open_set = sets
                 .add_subnets("open", networks, is_v4, |device| device.routing.mode(is_v4) == mode);
-            rules.extend(set.map(|set| {
+            rules.extend(open_set.map(|set| {
                 let rule = Rule::new(condition, Action::Accept).if_in(Key::Output, DEVICE_SET);
                 rule.if_in(Key::Destination(is_v4), &set)
             }));
@@ -214,9 +214,9 @@ fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
         // directly to a client in its own subnet.
         let bridged_subnets =
             setup.bridged.iter().filter(|subnet| subnet.prefix.addr().is_ipv4() == is_v4);
-        let clients = [input(), Match::Source(to_prefix(host.into()))].into_iter();
+        let client_matches = [input(), Match::Source(to_prefix(host.into()))].into_iter();
         let clients =
-            clients.chain(bridged_subnets.map(|subnet| Match::Input(subnet.bridge.clone())));
+            client_matches.chain(bridged_subnets.map(|subnet| Match::Input(subnet.bridge.clone())));
         rules.extend(
             clients.chain(is_v4.then_some(Match::Source(LOOPBACK_V4))).map(Some).map(snat_to_host),
         );
@@ -252,13 +252,13 @@ fn egress_rules(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]
         rules.extend(device.subnets(is_v4).map(snat));
     }
     let mut masquerade = |conditions: &[Match], ports: Option<RangeInclusive<u16>>| {
-        let rule = |extra: Option<Match>| {
+        let masq_rule = |extra: Option<Match>| {
             Rule::new(conditions.iter().cloned().chain(extra), Action::Masquerade(ports.clone()))
         };
         let for_subnets = |(is_v4, set): &(bool, String)| {
-            rule(None).if_in(Key::Input, DEVICE_SET).if_in(Key::Source(*is_v4), set)
+            masq_rule(None).if_in(Key::Input, DEVICE_SET).if_in(Key::Source(*is_v4), set)
         };
-        rules.extend(snat_sets.iter().map(for_subnets).chain([rule(Some(input()))]));
+        rules.extend(snat_sets.iter().map(for_subnets).chain([masq_rule(Some(input()))]));
     };
     for protocol in [TCP, UDP] {
         let xdp_ports = setup.bypassed.iter().filter(|(number, _)| *number == protocol);
@@ -293,13 +293,16 @@ fn snat_port_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusiv
     }
     gaps.extend(gap_start.map(|first| first..=u16::MAX));
     // Split each gap at port 1024, so that SNAT never maps an unprivileged source port to a privileged one.
-    let split = |gap: RangeInclusive<u16>| {
+    let split_gap = |gap: RangeInclusive<u16>| {
         let (first, last) = gap.into_inner();
-        let low = first..=last.min(FIRST_USER_PORT - 1);
-        let high = first.max(FIRST_USER_PORT)..=last;
-        [(!low.is_empty()).then_some(low), (high.len() >= MIN_SNAT_RANGE_LEN).then_some(high)]
+        let system_ports = first..=last.min(FIRST_USER_PORT - 1);
+        let user_ports = first.max(FIRST_USER_PORT)..=last;
+        [
+            (!system_ports.is_empty()).then_some(system_ports),
+            (user_ports.len() >= MIN_SNAT_RANGE_LEN).then_some(user_ports),
+        ]
     };
-    gaps.into_iter().flat_map(split).flatten().collect()
+    gaps.into_iter().flat_map(split_gap).flatten().collect()
 }
 
 /// Returns two functions that build matches on the shared link: one for the input device, one for the output device.

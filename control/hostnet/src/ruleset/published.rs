@@ -36,7 +36,7 @@ struct GroupKey {
     address: Option<IpAddr>,
     is_v4: bool,
     /// The DNAT address of the whole group, if DNAT keeps the port numbers. With `None`, each port's target is in an nftables map.
-    target: Option<IpAddr>,
+    dnat_ip: Option<IpAddr>,
 }
 
 impl PublishedRules {
@@ -51,41 +51,41 @@ impl PublishedRules {
         let bridge_rules = hairpin_rules(networks, sets);
         // Skip DNAT for loopback destinations and link-local sources, which cannot be forwarded. The kernel's own check against external
         // packets for 127.0.0.1 runs only after DNAT, so it would not catch them.
-        let unroutable = |loopback| {
+        let skip_dnat = |loopback| {
             [Match::Destination(loopback), Match::Source(LINK_LOCAL)]
                 .map(|condition| Rule::new([condition], Action::Accept))
         };
-        let first_rules = [&exemptions[..], &redirect_rules(setup, networks)].concat();
-        rules.prerouting = [&first_rules[..], &bridge_rules, &unroutable(LOOPBACK_V4)].concat();
-        rules.output = [&first_rules[..], &unroutable(LOOPBACK_V6)].concat();
+        let shared_rules = [&exemptions[..], &redirect_rules(setup, networks)].concat();
+        rules.prerouting = [&shared_rules[..], &bridge_rules, &skip_dnat(LOOPBACK_V4)].concat();
+        rules.output = [&shared_rules[..], &skip_dnat(LOOPBACK_V6)].concat();
         if groups.keys().any(|key| key.protocol == UDP) {
             rules.input.push(Rule::new([Match::IsReply], Action::Accept));
-            rules.input.extend([&exemptions[..], &bridge_rules, &unroutable(LOOPBACK_V6)].concat());
+            rules.input.extend([&exemptions[..], &bridge_rules, &skip_dnat(LOOPBACK_V6)].concat());
         }
-        let targets = [true, false].map(|is_v4| {
+        let target_sets = [true, false].map(|is_v4| {
             let sockets = networks.forwards.iter().flat_map(Forward::dnat_sockets);
             let prefixes =
                 sockets.filter(|to| to.is_ipv4() == is_v4).map(|to| to_prefix(to.ip().into()));
             sets.add("targets", Set::Prefixes(is_v4, prefixes.collect()))
         });
         for (key, group) in groups {
-            rules.add(setup, sets, key, group, &targets[usize::from(!key.is_v4)]);
+            rules.add(setup, sets, key, group, &target_sets[usize::from(!key.is_v4)]);
         }
         rules
     }
 
     fn add(&mut self, setup: &Setup, sets: &mut Sets, key: GroupKey, group: Group, targets: &str) {
-        let GroupKey { protocol, address, is_v4, target } = key;
+        let GroupKey { protocol, address, is_v4, dnat_ip } = key;
         let ports = sets.add("published", Set::Ports(group.ports));
         let port_match = Match::DestinationPortIn(ports.clone());
         let conditions =
-            [destination(address, is_v4), Match::Protocol(protocol), port_match, Match::ToLocal];
-        let dnat = match target {
+            [match_daddr(address, is_v4), Match::Protocol(protocol), port_match, Match::ToLocal];
+        let dnat = match dnat_ip {
             Some(target) => Rule::new(conditions.clone(), Action::Dnat(target)),
             None => {
-                let map =
+                let dnat_map =
                     sets.add("dnat", Set::Sockets(is_v4, group.sockets.into_iter().collect()));
-                Rule::dnat_by_port(conditions.clone(), &map, is_v4)
+                Rule::dnat_by_port(conditions.clone(), &dnat_map, is_v4)
             }
         };
         self.prerouting.push(dnat.clone());
@@ -99,12 +99,12 @@ impl PublishedRules {
                 [Match::Status(status::DNAT), Match::IsIpv4(is_v4), Match::Protocol(protocol)];
             Rule::new(conditions.into_iter().chain(client), Action::Masquerade(None))
         };
-        let clients = [
+        let snat_rules = [
             masquerade(None).if_in(Key::Input, DEVICE_SET),
             masquerade(Some(Match::Input(setup.device.clone()))),
             masquerade(Some(Match::FromLocal)),
         ];
-        self.postrouting.extend(clients.map(|rule| {
+        self.postrouting.extend(snat_rules.map(|rule| {
             let rule = rule.if_in(Key::Output, DEVICE_SET).if_in(Key::Destination(is_v4), targets);
             rule.if_in(Key::OriginalPort, &ports)
         }));
@@ -119,8 +119,8 @@ fn group_ports(forwards: &[Forward]) -> BTreeMap<GroupKey, Group> {
             let keeps_ports = publication.targets.contains(&socket.ip())
                 || socket.port() == *publication.ports.start()
                     && publication.ports.len() > MAX_MAPPED_RANGE;
-            let (is_v4, target) = (socket.is_ipv4(), keeps_ports.then(|| socket.ip()));
-            let key = GroupKey { protocol: publication.protocol, address, is_v4, target };
+            let (is_v4, dnat_ip) = (socket.is_ipv4(), keeps_ports.then(|| socket.ip()));
+            let key = GroupKey { protocol: publication.protocol, address, is_v4, dnat_ip };
             let group = groups.entry(key).or_default();
             group.ports.push(publication.ports.clone());
             if !keeps_ports {
@@ -184,36 +184,36 @@ fn exemption_rules(setup: &Setup) -> impl Iterator<Item = Rule> {
     setup.exempt.iter().map(|(protocol, socket)| {
         let address = match socket.ip() {
             IpAddr::V6(any) if any.is_unspecified() => None,
-            address => Some(destination(Some(address), address.is_ipv4())),
+            address => Some(match_daddr(Some(address), address.is_ipv4())),
         };
-        let port =
+        let port_matches =
             [Match::Protocol(*protocol), Match::DestinationPorts(socket.port()..=socket.port())];
-        Rule::new(address.into_iter().chain(port), Action::Accept)
+        Rule::new(address.into_iter().chain(port_matches), Action::Accept)
     })
 }
 
 /// Redirects the proxy's clients in a long port range to its first port, where the proxy listens.
 fn redirect_rules(setup: &Setup, networks: &Networks) -> Vec<Rule> {
     let mut rules = Vec::new();
-    let ranges =
+    let redirected =
         networks.forwards.iter().filter(|forward| setup.redirected.contains(&forward.publication));
-    for forward @ Forward { publication, .. } in ranges {
+    for forward @ Forward { publication, .. } in redirected {
         let (port, last) = publication.ports.clone().into_inner();
-        let has_version =
+        let serves_family =
             |is_v4: &bool| publication.address.is_none_or(|ip| ip.is_ipv4() == *is_v4);
         let bridge = forward.sockets.iter().find_map(|to| networks.device_of(to.ip()));
         let bridge = bridge
             .filter(|device| device.is_bridge)
             .map(|device| Match::Input(device.name.clone()));
-        for is_v4 in [true, false].into_iter().filter(has_version) {
+        for is_v4 in [true, false].into_iter().filter(serves_family) {
             let unroutable = [Match::Destination(LOOPBACK_V6), Match::Source(LINK_LOCAL)];
             let unroutable = unroutable.into_iter().filter(|_| !is_v4).chain(bridge.clone());
-            let clients =
+            let client_matches =
                 if forward.has_dnat(is_v4) { unroutable.map(Some).collect() } else { vec![None] };
-            rules.extend(clients.into_iter().map(|client| {
+            rules.extend(client_matches.into_iter().map(|client| {
                 let ports = Match::DestinationPorts(port.saturating_add(1)..=last);
                 let (address, protocol) =
-                    (destination(publication.address, is_v4), publication.protocol);
+                    (match_daddr(publication.address, is_v4), publication.protocol);
                 let matches = [address, Match::Protocol(protocol), ports];
                 let conditions = matches.into_iter().chain(client).chain([Match::ToLocal]);
                 Rule::new(conditions, Action::DestinationPort(port))
@@ -224,7 +224,7 @@ fn redirect_rules(setup: &Setup, networks: &Networks) -> Vec<Rule> {
 }
 
 /// A match on the destination `address`, or on the IP version alone if the address is absent or unspecified.
-fn destination(address: Option<IpAddr>, is_v4: bool) -> Match {
+fn match_daddr(address: Option<IpAddr>, is_v4: bool) -> Match {
     let address = address.filter(|address| !address.is_unspecified());
     address.map_or(Match::IsIpv4(is_v4), |address| Match::Destination(to_prefix(address.into())))
 }

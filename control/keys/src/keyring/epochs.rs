@@ -127,7 +127,7 @@ impl SaEpochs {
     pub(super) fn expire(&mut self, time: Duration, cx: &mut Context) -> Vec<Command> {
         let mut commands = Vec::new();
         for epoch in self.inbound.extract_if(.., |epoch| epoch.expires_at <= time) {
-            epoch.spis.iter().for_each(|spi| _ = cx.spis.remove(spi));
+            epoch.spis.iter().for_each(|spi| _ = cx.inbound_spis.remove(spi));
             commands.extend(removal_commands(Direction::Inbound, &epoch.spis));
         }
         if self.outbound.as_ref().is_some_and(|outbound| outbound.expires_at <= time) {

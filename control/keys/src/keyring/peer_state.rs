@@ -97,7 +97,7 @@ impl PeerState {
 
     pub(super) fn restored(peer: Peer, saved: Saved, cx: &mut Context) -> Self {
         let Saved { epochs, renewal, needs_udp } = saved;
-        cx.spis.extend(epochs.all_inbound_spis());
+        cx.inbound_spis.extend(epochs.all_inbound_spis());
         Self { epochs, needs_udp, ..Self::new(peer, renewal) }
     }
 
@@ -157,27 +157,29 @@ impl PeerState {
         use KeyExchangeError::Confused;
         let Exchange { conn, phase, mut local, expires_at } = exchange;
         let mut send = |message| cx.actions.push_back(Action::Send(conn, message));
-        let sending = self.epochs.outbound_spi();
-        let installed = Message::Installed { spis: self.epochs.inbound_spis(conn), sending };
+        let tx_spi = self.epochs.outbound_spi();
+        let installed_msg =
+            Message::Installed { spis: self.epochs.inbound_spis(conn), sending: tx_spi };
         let phase = match (phase, event) {
             (_, Connected(secret)) => {
                 send(Message::Propose(local));
                 Phase::Proposed(secret)
             }
             (Phase::Authenticated(secret), Received(Message::Propose(remote))) => {
-                send(Message::Accept { params: local, sending });
+                send(Message::Accept { params: local, sending: tx_spi });
                 local.udp_encap |= remote.udp_encap;
                 Phase::Accepted(secret, remote)
             }
             (Phase::Proposed(secret), Received(Message::Accept { params, sending })) => {
                 self.epochs.retire_old(conn, sending, cx.now);
                 local.udp_encap |= params.udp_encap;
-                let sas = self.epochs.install_inbound(conn, &secret, Role::Responder, params, cx);
-                self.queue_commands(sas, Some(conn), cx);
+                let installs =
+                    self.epochs.install_inbound(conn, &secret, Role::Responder, params, cx);
+                self.queue_commands(installs, Some(conn), cx);
                 Phase::Preparing(secret)
             }
             (Phase::Preparing(secret), Applied) => {
-                send(installed);
+                send(installed_msg);
                 Phase::Offered(secret)
             }
             (Phase::Accepted(secret, remote), Received(Message::Installed { spis, sending }))
@@ -191,20 +193,21 @@ impl PeerState {
                 Phase::Completing
             }
             (Phase::Completing, Applied) => {
-                send(installed);
+                send(installed_msg);
                 Phase::Completed
             }
             (Phase::Offered(secret), Received(Message::Installed { spis, sending }))
                 if local.has_spi_per_worker(&spis) =>
             {
                 self.epochs.retire_old(conn, sending, cx.now);
-                let sas = self.epochs.install_outbound(spis, secret, Role::Initiator, local, cx);
-                self.complete_exchange(sas, conn, cx);
+                let installs =
+                    self.epochs.install_outbound(spis, secret, Role::Initiator, local, cx);
+                self.complete_exchange(installs, conn, cx);
                 Phase::Switching
             }
             (phase, Applied) => {
                 // `sending` is `None` if the new outbound SAs have already expired.
-                if let (Phase::Switching, Some(spi)) = (phase, sending) {
+                if let (Phase::Switching, Some(spi)) = (phase, tx_spi) {
                     send(Message::Sending(spi));
                 }
                 return cx.close(conn);

@@ -41,16 +41,16 @@ fn secret(number: u64) -> Secret {
     Secret(Zeroizing::new([number.to_be_bytes(); 4].concat().try_into().unwrap()))
 }
 
-fn params() -> SaParameters {
+fn sa_params() -> SaParameters {
     SaParameters::new(Cipher::Aes256Gcm, 3, 24 * HOUR)
 }
 
-fn accept(sending: Option<u32>) -> Message {
-    Message::Accept { params: params(), sending: sending.map(spi) }
+fn accept_msg(sending: Option<u32>) -> Message {
+    Message::Accept { params: sa_params(), sending: sending.map(spi) }
 }
 
 /// The `Installed` message of a peer with two inbound SAs, whose SPIs start at `first_spi`.
-fn installed(first_spi: u32, sending: Option<u32>) -> Message {
+fn installed_msg(first_spi: u32, sending: Option<u32>) -> Message {
     Message::Installed { spis: vec![spi(first_spi), spi(first_spi + 1)], sending: sending.map(spi) }
 }
 
@@ -95,7 +95,7 @@ impl Fixture {
         self.keyring.configure(&KeyingSpec { policy, ..spec(&[peer(9)]) }, self.now);
     }
 
-    fn report(&mut self, usage: Usage) -> Vec<Action> {
+    fn report_usage(&mut self, usage: Usage) -> Vec<Action> {
         self.keyring.report_usage(usage, self.now);
         self.actions()
     }
@@ -119,7 +119,7 @@ impl Fixture {
     /// Completes an exchange as the initiator. The peer's SPIs are 2,000 and 2,001.
     fn complete_exchange(&mut self) -> Vec<Command> {
         let conn = self.propose();
-        let messages = [accept(None), installed(2000, Some(2099))].map(Event::Received);
+        let messages = [accept_msg(None), installed_msg(2000, Some(2099))].map(Event::Received);
         let events = messages.into_iter().flat_map(|message| [message, Event::Applied]);
         commands(events.flat_map(|event| self.handle(conn, event)).collect())
     }
@@ -170,12 +170,12 @@ fn describe(actions: &[Action]) -> Vec<String> {
 fn initiator_installs_inbound_sas_first_and_outbound_sas_last() {
     let mut test = Fixture::new(&[peer(9)]);
     let conn = test.next_connection();
-    let propose = r#"{"propose":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false}}"#;
-    assert_eq!(describe(&test.handle(conn, Event::Connected(secret(1)))), [propose]);
-    assert_eq!(describe(&test.receive(conn, accept(None))), INBOUND_SAS);
+    let propose_json = r#"{"propose":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false}}"#;
+    assert_eq!(describe(&test.handle(conn, Event::Connected(secret(1)))), [propose_json]);
+    assert_eq!(describe(&test.receive(conn, accept_msg(None))), INBOUND_SAS);
     let reply = r#"{"installed":{"spis":[1000,1001,1002],"sending":null}}"#;
     assert_eq!(describe(&test.handle(conn, Event::Applied)), [reply]);
-    assert_eq!(describe(&test.receive(conn, installed(2000, Some(1000)))), OUTBOUND_SAS);
+    assert_eq!(describe(&test.receive(conn, installed_msg(2000, Some(1000)))), OUTBOUND_SAS);
     assert_eq!(describe(&test.handle(conn, Event::Applied)), [r#"{"sending":2000}"#, "close"]);
 }
 
@@ -187,11 +187,11 @@ fn responder_installs_inbound_and_outbound_sas_before_confirming() {
     test.keyring.configure(&spec(&[peer(9)]), test.now);
     let conn = test.accept(9);
     assert!(test.actions().is_empty(), "it does not connect as well");
-    let accept = r#"{"accept":{"terms":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false},"sending":null}}"#;
-    assert_eq!(describe(&test.receive(conn, Message::Propose(params()))), [accept]);
+    let accept_json = r#"{"accept":{"terms":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false},"sending":null}}"#;
+    assert_eq!(describe(&test.receive(conn, Message::Propose(sa_params()))), [accept_json]);
 
     let sas = [&INBOUND_SAS[..], &OUTBOUND_SAS].concat();
-    assert_eq!(describe(&test.receive(conn, installed(2000, None))), sas);
+    assert_eq!(describe(&test.receive(conn, installed_msg(2000, None))), sas);
     let reply = r#"{"installed":{"spis":[1000,1001,1002],"sending":2000}}"#;
     assert_eq!(describe(&test.handle(conn, Event::Applied)), [reply]);
     assert_eq!(describe(&test.receive(conn, Message::Sending(spi(1000)))), ["close"]);
@@ -221,11 +221,11 @@ fn sas_are_rekeyed_by_time_and_old_ones_removed_after_the_grace_period() {
     assert!((12 * HOUR * 9 / 10..=12 * HOUR).contains(&age), "{age:?}");
 
     // The peer still uses the old SAs, so they are kept.
-    test.receive(conn, accept(Some(1001)));
+    test.receive(conn, accept_msg(Some(1001)));
     let sent = describe(&test.handle(conn, Event::Applied));
     assert_eq!(sent, [r#"{"installed":{"spis":[1004,1005,1006],"sending":2000}}"#]);
     assert_eq!(test.status().inbound, 6);
-    test.receive(conn, installed(3000, Some(1004)));
+    test.receive(conn, installed_msg(3000, Some(1004)));
     test.handle(conn, Event::Applied);
     assert_eq!(test.status().inbound, 6);
     test.now += MAX_GRACE_PERIOD;
@@ -271,16 +271,16 @@ fn removing_a_peer_removes_its_sas_and_state() {
         assert_eq!(lines.iter().any(|line| line == "connect"), !peers.is_empty());
     }
     assert_eq!((test.keyring.next_timeout(), test.keyring.status(test.now)), (None, vec![]));
-    assert!(test.keyring.cx.spis.is_empty() && test.keyring.by_fingerprint.is_empty());
+    assert!(test.keyring.cx.inbound_spis.is_empty() && test.keyring.by_fingerprint.is_empty());
 }
 
 #[test]
 fn spi_allocation_skips_reserved_and_used_values() {
-    let numbers = [0, 1, 255, 256, 256, 300, 257, 257, 258, 259].into_iter();
+    let rng_output = [0, 1, 255, 256, 256, 300, 257, 257, 258, 259].into_iter();
     let mut test =
-        Fixture::with(numbers, &KeyingSpec { taken: vec![spi(300)], ..spec(&[peer(9)]) });
+        Fixture::with(rng_output, &KeyingSpec { taken: vec![spi(300)], ..spec(&[peer(9)]) });
     let conn = test.propose();
-    let inbound = describe(&test.receive(conn, accept(None)));
+    let inbound = describe(&test.receive(conn, accept_msg(None)));
     let expected = ["in 0 256 aes-256-gcm", "in 1 257 aes-256-gcm", "in 2 258 aes-256-gcm"];
     assert_eq!(inbound, expected);
 }
@@ -293,7 +293,7 @@ fn simultaneous_key_exchanges_are_resolved_in_favour_of_the_lower_fingerprint() 
         let incoming = test.accept(fingerprint);
         let closed_conn = if local_wins { incoming } else { outgoing };
         assert!(matches!(test.actions()[..], [Action::Close(conn)] if conn == closed_conn));
-        let has_replied = !test.receive(incoming, Message::Propose(params())).is_empty();
+        let has_replied = !test.receive(incoming, Message::Propose(sa_params())).is_empty();
         assert_eq!(has_replied, !local_wins);
     }
 }
@@ -304,8 +304,8 @@ fn inbound_sas_per_peer_are_bounded() {
     let mut test = Fixture::new(&[peer(1)]);
     for number in 0..257 {
         let conn = test.accept(1);
-        test.receive(conn, Message::Propose(params()));
-        test.receive(conn, installed(2000 + 2 * number, None));
+        test.receive(conn, Message::Propose(sa_params()));
+        test.receive(conn, installed_msg(2000 + 2 * number, None));
         test.handle(conn, Event::Applied);
     }
     assert_eq!(test.status().inbound, 3 * 16);
@@ -317,7 +317,7 @@ fn inbound_sas_per_peer_are_bounded() {
 #[test]
 fn unexpected_message_aborts_the_exchange() {
     let too_few_spis = Message::Installed { spis: vec![spi(2000)], sending: None };
-    for message in [Message::Propose(params()), Message::Sending(spi(2000)), too_few_spis] {
+    for message in [Message::Propose(sa_params()), Message::Sending(spi(2000)), too_few_spis] {
         let mut test = Fixture::new(&[peer(9)]);
         let conn = test.propose();
         assert_eq!(describe(&test.receive(conn, message)), ["close"]);
@@ -327,15 +327,15 @@ fn unexpected_message_aborts_the_exchange() {
 
 fn any_message() -> impl Strategy<Value = Message> {
     let any_spi = || (256..2000u32).prop_map(spi);
-    let sending = || prop::option::of(any_spi());
+    let any_tx_spi = || prop::option::of(any_spi());
     let params = (1..=255u8, any::<u64>()).prop_map(|(workers, ms)| {
         SaParameters::new(Cipher::Aes128Gcm, workers, Duration::from_millis(ms))
     });
     let spis = prop::collection::vec(any_spi(), 1..4);
     prop_oneof![
         params.clone().prop_map(Message::Propose),
-        (params, sending()).prop_map(|(params, sending)| Message::Accept { params, sending }),
-        (spis, sending()).prop_map(|(spis, sending)| Message::Installed { spis, sending }),
+        (params, any_tx_spi()).prop_map(|(params, sending)| Message::Accept { params, sending }),
+        (spis, any_tx_spi()).prop_map(|(spis, sending)| Message::Installed { spis, sending }),
         any_spi().prop_map(Message::Sending),
     ]
 }
@@ -357,7 +357,7 @@ proptest! {
             prop_assert!(test.status().inbound <= 16 * 255);
         }
         test.keyring.configure(&spec(&[]), test.now);
-        prop_assert!(test.keyring.cx.spis.is_empty() && test.keyring.cx.connections.is_empty());
+        prop_assert!(test.keyring.cx.inbound_spis.is_empty() && test.keyring.cx.connections.is_empty());
     }
 }
 
@@ -367,7 +367,7 @@ fn reply_after_the_exchange_timeout_is_ignored() {
     let mut test = Fixture::new(&[peer(9)]);
     let conn = test.propose();
     test.now += 48 * HOUR;
-    test.keyring.handle_event(conn, Event::Received(accept(None)), test.now);
+    test.keyring.handle_event(conn, Event::Received(accept_msg(None)), test.now);
     assert!(test.keyring.next_action().is_none());
     assert_eq!(describe(&test.actions()), ["close"]);
     let retry_delay = test.keyring.next_timeout().unwrap() - test.now;

@@ -31,7 +31,7 @@ struct HostPair {
 }
 
 /// A loopback address that is unique to this test and process.
-fn address(test: u8, host: u8) -> IpAddr {
+fn loopback(test: u8, host: u8) -> IpAddr {
     let pid_octet = u8::try_from(std::process::id() % 250).unwrap();
     IpAddr::from([127, 1 + pid_octet, test, host])
 }
@@ -57,13 +57,13 @@ impl TestHost {
 
     async fn wait_for_failure(&self, expected: KeyExchangeError) {
         let mut failure = None;
-        let wait = async {
+        let poll_status = async {
             while failure != Some(expected.clone()) {
                 failure = self.thread.status().first().and_then(|status| status.failure.clone());
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        let result = timeout(TEST_TIMEOUT, wait).await;
+        let result = timeout(TEST_TIMEOUT, poll_status).await;
         assert!(result.is_ok(), "{failure:?} is not {expected:?}");
     }
 }
@@ -72,7 +72,7 @@ impl HostPair {
     /// Two peers with `time` as their rekeying interval.
     fn new(test: u8, time: Duration) -> Self {
         let hosts = [0, 1].map(|host: u8| {
-            TestHost::new(new_identity(), WORKERS[usize::from(host)], address(test, host + 1))
+            TestHost::new(new_identity(), WORKERS[usize::from(host)], loopback(test, host + 1))
         });
         let pair = Self { hosts, used_keys: HashSet::new(), is_tearing_down: false };
         pair.set_peers(time);
@@ -86,7 +86,7 @@ impl HostPair {
     }
 
     async fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) {
-        let work = async {
+        let apply_loop = async {
             while !is_done(self) {
                 let [host_a, host_b] = &mut self.hosts;
                 let (host, batch) = tokio::select! {
@@ -98,7 +98,7 @@ impl HostPair {
                 batch.published();
             }
         };
-        assert!(timeout(TEST_TIMEOUT, work).await.is_ok(), "it takes too long");
+        assert!(timeout(TEST_TIMEOUT, apply_loop).await.is_ok(), "it takes too long");
     }
 
     /// Applies a command, and checks that every outbound SA has its inbound SA while both are in use.
@@ -140,16 +140,17 @@ impl HostPair {
 
 #[tokio::test]
 async fn two_hosts_rotate_their_keys_and_survive_restarts() {
-    let time = Duration::from_millis(300);
-    let mut pair = HostPair::new(1, time);
+    let rekey_interval = Duration::from_millis(300);
+    let mut pair = HostPair::new(1, rekey_interval);
     pair.run_until(HostPair::sas_match).await;
-    let epochs = |pair: &HostPair| pair.used_keys.len() / usize::from(WORKERS[0] + WORKERS[1]);
-    pair.run_until(|pair| pair.sas_match() && epochs(pair) >= 7).await;
+    let count_epochs =
+        |pair: &HostPair| pair.used_keys.len() / usize::from(WORKERS[0] + WORKERS[1]);
+    pair.run_until(|pair| pair.sas_match() && count_epochs(pair) >= 7).await;
     for host in [0, 1] {
-        let old_count = epochs(&pair);
-        pair.restart(host, time);
+        let old_count = count_epochs(&pair);
+        pair.restart(host, rekey_interval);
         assert!(!pair.sas_match());
-        pair.run_until(|pair| pair.sas_match() && epochs(pair) >= old_count + 3).await;
+        pair.run_until(|pair| pair.sas_match() && count_epochs(pair) >= old_count + 3).await;
     }
     let inbound = pair.hosts[0].sas.inbound.len();
     assert!(inbound <= 5 * usize::from(WORKERS[1]), "{inbound} inbound SAs are left");
@@ -188,7 +189,7 @@ async fn wrong_fingerprint_is_reported_on_both_hosts() {
 async fn closed_port_is_reported_as_unreachable() {
     let pair = HostPair::new(4, HOUR);
     let [host_a, host_b] = &pair.hosts;
-    host_a.set_peer(Peer { address: address(4, 3), ..host_b.peer() }, HOUR);
+    host_a.set_peer(Peer { address: loopback(4, 3), ..host_b.peer() }, HOUR);
     host_a.wait_for_failure(KeyExchangeError::Unreachable(ErrorKind::ConnectionRefused)).await;
 }
 
@@ -196,7 +197,7 @@ async fn closed_port_is_reported_as_unreachable() {
 async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
     let pair = HostPair::new(67, HOUR);
     let [host_a, host_b] = &pair.hosts;
-    host_b.set_peer(Peer { address: address(67, 3), ..host_a.peer() }, HOUR);
+    host_b.set_peer(Peer { address: loopback(67, 3), ..host_a.peer() }, HOUR);
     host_a.wait_for_failure(KeyExchangeError::Refused).await;
 }
 
@@ -204,8 +205,8 @@ async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
 async fn connection_closed_during_the_handshake_is_reported_as_lost_and_not_as_refused() {
     let pair = HostPair::new(6, HOUR);
     let [host_a, host_b] = &pair.hosts;
-    let listener = bind_listener(SocketAddr::new(address(6, 3), KEY_EXCHANGE_PORT)).unwrap();
-    host_a.set_peer(Peer { address: address(6, 3), ..host_b.peer() }, HOUR);
+    let listener = bind_listener(SocketAddr::new(loopback(6, 3), KEY_EXCHANGE_PORT)).unwrap();
+    host_a.set_peer(Peer { address: loopback(6, 3), ..host_b.peer() }, HOUR);
     drop(listener.accept().await.unwrap());
     host_a.wait_for_failure(KeyExchangeError::Broken).await;
 }
@@ -228,7 +229,7 @@ async fn idle_unauthenticated_connections_are_limited_and_time_out() {
     let to = SocketAddr::new(pair.hosts[0].address, KEY_EXCHANGE_PORT);
     // Connections from an unknown address are all closed at once.
     for _ in 0..257 {
-        let stream = connect_from(Some(address(5, 99)), to).await.expect("the port is open");
+        let stream = connect_from(Some(loopback(5, 99)), to).await.expect("the port is open");
         assert!(time_until_closed(stream).await < HANDSHAKE_TIMEOUT / 2);
     }
     // Of the connections from a peer's address, only a few stay open, and only until the handshake timeout.

@@ -42,7 +42,7 @@ impl Host {
 type Handshake = Result<(ClientConnection, ServerConnection), Box<[Option<Error>; 2]>>;
 
 fn connect(client: &Host, server: &Host) -> Handshake {
-    handshake(client.tls.client(server.identity.fingerprint()).unwrap(), server)
+    handshake(client.tls.client_config(server.identity.fingerprint()).unwrap(), server)
 }
 
 fn handshake(client: Arc<ClientConfig>, server: &Host) -> Handshake {
@@ -70,17 +70,17 @@ fn read<T: SideData>(end: &mut ConnectionCommon<T>, mut records: &[u8], error: &
 #[test]
 fn exporter_secret_is_shared_and_unique_per_connection() {
     let (host_a, host_b) = Host::pair();
-    let mut seen = HashSet::new();
+    let mut seen_secrets = HashSet::new();
     for (from, to) in [(&host_a, &host_b), (&host_a, &host_b), (&host_b, &host_a)] {
         let (client, server) = connect(from, to).unwrap();
         let [client_secret, server_secret] =
             [export_secret(&client).unwrap(), export_secret(&server).unwrap()];
         assert_eq!(*client_secret.0, *server_secret.0);
-        assert!(seen.insert(*client_secret.0));
+        assert!(seen_secrets.insert(*client_secret.0));
         assert_eq!(peer_fingerprint(&client), Ok(to.identity.fingerprint()));
         assert_eq!(peer_fingerprint(&server), Ok(from.identity.fingerprint()));
-        let group = client.negotiated_key_exchange_group().unwrap().name();
-        assert_eq!(group, NamedGroup::X25519MLKEM768);
+        let kx_group = client.negotiated_key_exchange_group().unwrap().name();
+        assert_eq!(kx_group, NamedGroup::X25519MLKEM768);
         assert_eq!(client.handshake_kind(), Some(HandshakeKind::Full));
     }
 }
@@ -113,7 +113,7 @@ impl ResolvesClientCert for NoCertificate {
 #[test]
 fn client_without_a_certificate_is_refused() {
     let (host_a, host_b) = Host::pair();
-    let mut client = host_a.tls.client(host_b.identity.fingerprint()).unwrap();
+    let mut client = host_a.tls.client_config(host_b.identity.fingerprint()).unwrap();
     Arc::make_mut(&mut client).client_auth_cert_resolver = Arc::new(NoCertificate);
     let [_, error] = *handshake(client, &host_b).map(drop).unwrap_err();
     assert_eq!(error, Some(Error::NoCertificatesPresented));
@@ -122,7 +122,7 @@ fn client_without_a_certificate_is_refused() {
 #[test]
 fn tls_secret_export_fails_if_alpn_was_not_negotiated() {
     let (host_a, host_b) = Host::pair();
-    let mut client = host_a.tls.client(host_b.identity.fingerprint()).unwrap();
+    let mut client = host_a.tls.client_config(host_b.identity.fingerprint()).unwrap();
     Arc::make_mut(&mut client).alpn_protocols = Vec::new();
     let (client, server) = handshake(client, &host_b).unwrap();
     assert_eq!(export_secret(&client).map(drop), Err(Error::NoApplicationProtocol));

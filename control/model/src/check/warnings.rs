@@ -10,7 +10,7 @@ use dataplane::ids::SegmentId;
 use crate::{Model, Service};
 
 /// One warning for each configured key that no longer has any effect.
-pub fn obsolete_keys(model: &Model) -> Vec<String> {
+pub fn obsolete_warnings(model: &Model) -> Vec<String> {
     let warnings = model.underlay.iter().filter(|underlay| underlay.spec.masquerade).map(|_| {
         "underlay.masquerade no longer bypasses the kernel: egress goes through the host's kernel and its \
          firewall; remove the key"
@@ -59,12 +59,12 @@ pub fn rule_warnings(
 ) -> Vec<String> {
     let names: BTreeSet<&str> =
         acl.iter().flat_map(|rule| unknown_names(model, segment, rule)).collect();
-    let warning = |name| {
+    let format_warning = |name| {
         format!(
             "nothing is named `{name}`: access rules of {owner} that refer to it match nothing yet"
         )
     };
-    names.into_iter().map(warning).collect()
+    names.into_iter().map(format_warning).collect()
 }
 
 /// The names in a rule that match no network, and no endpoint or service of the segment.

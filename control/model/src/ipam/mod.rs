@@ -392,13 +392,13 @@ impl Network {
     /// Rebuilds the pools from the network's subnets. An unchanged subnet keeps its next-fit cursor; a new one starts after its highest
     /// lease.
     fn rebuild_pools(&mut self, network: &config::Network) {
-        let pool = |subnet| {
+        let rebuild_pool = |subnet| {
             let mut pool = Pool::new(subnet, network, &self.leases);
             let old = self.pools.iter().find(|old| old.subnet == *subnet);
             pool.cursor = old.map_or(pool.cursor, |old| old.cursor);
             pool
         };
-        self.pools = network.subnets.iter().map(pool).collect();
+        self.pools = network.subnets.iter().map(rebuild_pool).collect();
     }
 
     fn add_lease(&mut self, network: &str, address: IpAddr, owner: &str) -> Record {

@@ -34,8 +34,8 @@ impl Pool {
         leases: &Map<IpAddr, Lease>,
     ) -> Self {
         let reserved = network.reserved.iter().map(|reserved| reserved.address);
-        let excluded = reserved.filter(|address| subnet.prefix.contains(address));
-        let reserved_ips = excluded.chain(subnet.gateway).collect();
+        let reserved_in_subnet = reserved.filter(|address| subnet.prefix.contains(address));
+        let reserved_ips = reserved_in_subnet.chain(subnet.gateway).collect();
         let last_lease = leases.last_up_to(&subnet.range.broadcast());
         let last_lease = last_lease.filter(|(address, _)| **address >= subnet.range.network());
         let cursor = last_lease.map_or(0, |(address, _)| to_number(*address).saturating_add(1));

@@ -142,12 +142,12 @@ fn setting_the_clock_back_does_not_extend_address_quarantine() {
 }
 
 fn records(ipam: &Ipam) -> Vec<Record> {
-    let record = |(network, address, lease): (&str, IpAddr, &Lease)| Record {
+    let to_record = |(network, address, lease): (&str, IpAddr, &Lease)| Record {
         network: network.to_owned(),
         address,
         lease: Some(lease.clone()),
     };
-    ipam.leases().map(record).collect()
+    ipam.leases().map(to_record).collect()
 }
 
 /// A random operation, applied to both the allocator and the reference model. Owners and host numbers are small, so that they collide.
@@ -183,7 +183,7 @@ struct Reference {
 impl Reference {
     /// The addresses of the test subnet, except those of the gateway (1) and the router (9).
     fn usable_addresses() -> HashSet<IpAddr> {
-        (2..31).filter(|host| *host != 9).map(address).collect()
+        (2..31).filter(|host| *host != 9).map(host_ip).collect()
     }
 
     fn is_quarantined(&self, address: IpAddr, now: u64) -> bool {
@@ -221,8 +221,8 @@ impl Harness {
     fn apply(&mut self, operation: Operation, lan: &config::Network) -> Result<(), TestCaseError> {
         match operation {
             Operation::Allocate(owner) => self.allocate(&owner.to_string())?,
-            Operation::Claim(owner, host) => self.claim(&owner.to_string(), address(host))?,
-            Operation::Release(host) => self.release(address(host))?,
+            Operation::Claim(owner, host) => self.claim(&owner.to_string(), host_ip(host))?,
+            Operation::Release(host) => self.release(host_ip(host))?,
             Operation::Wait(seconds) => self.now += seconds,
             Operation::Expire => {
                 let expired = self.ipam.expire(secs(self.now));
@@ -271,11 +271,11 @@ impl Harness {
 
     fn release(&mut self, address: IpAddr) -> Result<(), TestCaseError> {
         let owner = self.reference.owners.remove(&address);
-        let name = owner.clone().unwrap_or_default();
-        let release = self.ipam.release("lan", address, &name, secs(self.now));
+        let owner_name = owner.clone().unwrap_or_default();
+        let release = self.ipam.release("lan", address, &owner_name, secs(self.now));
         prop_assert_eq!(release.is_ok(), owner.is_some());
         if let Ok(record) = release {
-            self.reference.released.insert(address, (name, self.now));
+            self.reference.released.insert(address, (owner_name, self.now));
             self.store(record);
         }
         Ok(())
@@ -283,7 +283,7 @@ impl Harness {
 }
 
 /// The address with this host number, which is in the test subnet or just outside it.
-fn address(host: u8) -> IpAddr {
+fn host_ip(host: u8) -> IpAddr {
     IpAddr::from([10, 0, 9, host])
 }
 
@@ -292,9 +292,9 @@ proptest! {
     /// every free address is found, and the records match the leases.
     #[test]
     fn allocator_matches_the_reference_model(operations in prop::collection::vec(operation(), 1..257)) {
-        let subnet = json!({ "subnets": ["10.0.9.0/27"], "reserved": { "router": "10.0.9.9" } });
-        let lan = network(subnet.clone());
-        let mut harness = Harness { ipam: ipam_with(subnet), ..Harness::default() };
+        let lan_json = json!({ "subnets": ["10.0.9.0/27"], "reserved": { "router": "10.0.9.9" } });
+        let lan = network(lan_json.clone());
+        let mut harness = Harness { ipam: ipam_with(lan_json), ..Harness::default() };
         for operation in operations {
             harness.apply(operation, &lan)?;
             let stored = harness.stored_records.values().filter(|record| record.lease.is_some()).cloned();

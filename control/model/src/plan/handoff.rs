@@ -27,11 +27,11 @@ impl Inventory {
 }
 
 pub(super) fn segment_owners(model: &Model) -> impl Iterator<Item = (Owner<'_>, SegmentId)> {
-    let without_uplink = model.networks.values().filter(|network| !network.spec.is_on_lan());
+    let non_lan_networks = model.networks.values().filter(|network| !network.spec.is_on_lan());
     let uplink_segments = model.uplinks.values().flat_map(|uplink| {
         uplink.trunk.segments().map(|(id, tagging)| (Owner::Vlan(&uplink.device, tagging), id))
     });
-    without_uplink
+    non_lan_networks
         .map(|network| (Owner::of_network_segment(&network.spec), network.id))
         .chain(uplink_segments)
 }
@@ -69,16 +69,16 @@ mod tests {
     #[test]
     fn objects_keep_their_ids_across_a_hot_restart() {
         let old = apply_config(&Inventory::default(), CONFIG, &["x", "a"]);
-        let objects = CONFIG.replace("[[network]]\nname = \"gone\"\ndriver = \"bridge\"\n", "");
-        let old = apply_config(&old, &objects, &["a", "d"]);
-        let text = serde_json::to_string(&old.register()).unwrap();
-        let next = Inventory::default().registered(serde_json::from_str(&text).unwrap());
-        let mut next = apply_config(&next, &objects, &["a", "d"]);
+        let toml = CONFIG.replace("[[network]]\nname = \"gone\"\ndriver = \"bridge\"\n", "");
+        let old = apply_config(&old, &toml, &["a", "d"]);
+        let id_table_json = serde_json::to_string(&old.register()).unwrap();
+        let next = Inventory::default().registered(serde_json::from_str(&id_table_json).unwrap());
+        let mut next = apply_config(&next, &toml, &["a", "d"]);
         assert_eq!(next.model(), old.model());
 
         // Later objects get the same free IDs and generations as in the old process.
         next.forget_owners();
-        let [old, next] = [old, next].map(|inventory| apply_config(&inventory, &objects, &["c"]));
+        let [old, next] = [old, next].map(|inventory| apply_config(&inventory, &toml, &["c"]));
         assert_eq!(next.model(), old.model());
     }
 }

@@ -102,7 +102,7 @@ impl Inventory {
 
     /// Exposes the private fields that have no accessor, so that tests can compare two inventories.
     #[cfg(feature = "testing")]
-    pub fn private_state(&self) -> (&Drains, &Map<(PortId, SegmentId), usize>, bool) {
+    pub fn test_snapshot(&self) -> (&Drains, &Map<(PortId, SegmentId), usize>, bool) {
         (&self.drains, &self.remote_counts, self.has_fallback_mac)
     }
 

@@ -102,8 +102,10 @@ impl Planner<'_> {
     pub(super) fn allocate_vips(&mut self, spec: &config::Service) {
         let Some(network) = self.next.model.networks.get(&spec.network) else { return };
         let owner = service::lease_owner(&spec.name);
-        let kept = self.leased_ips.get(&owner).map_or(&[][..], Vec::as_slice);
-        for result in service::allocate(&mut self.next.ipam, spec, &network.spec, kept, self.now) {
+        let kept_vips = self.leased_ips.get(&owner).map_or(&[][..], Vec::as_slice);
+        for result in
+            service::allocate_vips(&mut self.next.ipam, spec, &network.spec, kept_vips, self.now)
+        {
             self.record_lease(&owner, None, result);
         }
     }
@@ -145,9 +147,9 @@ fn keeps_address(
 ) -> bool {
     let family = Family::of(address);
     let needs_address = port.is_given(family) && !has_family(kept_addresses.iter(), family);
-    let net = assignable_address(network, address).filter(|_| needs_address);
-    kept_addresses.extend(net);
-    net.is_some() || is_explicit(port, address)
+    let kept_net = assignable_address(network, address).filter(|_| needs_address);
+    kept_addresses.extend(kept_net);
+    kept_net.is_some() || is_explicit(port, address)
 }
 
 /// The address with its subnet's prefix length, if it may be allocated in the network.

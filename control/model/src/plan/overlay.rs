@@ -31,10 +31,10 @@ impl Planner<'_> {
         let is_ipv4 = desired.peers.first().is_none_or(|(_, peer)| peer.address.is_ipv4());
         let is_peer_family = |address: &IpAddr| address.is_ipv4() == is_ipv4;
         let old_underlay = self.old.underlay.as_ref().filter(|old| old.spec.device == *device);
-        let candidates = || assigned_addresses(&link, old_underlay.map(|old| old.address));
-        let link_address = candidates().find(is_peer_family);
+        let link_ips = || assigned_addresses(&link, old_underlay.map(|old| old.address));
+        let link_address = link_ips().find(is_peer_family);
         // Without peers, an address of either IP version is acceptable.
-        let address_of_any_family = || candidates().next().filter(|_| desired.peers.is_empty());
+        let address_of_any_family = || link_ips().next().filter(|_| desired.peers.is_empty());
         let placeholder_address = || link.addresses.iter().copied().find(is_peer_family);
         let address = spec
             .address
@@ -55,9 +55,9 @@ impl Planner<'_> {
         let address =
             Some(address).filter(|a| !a.is_unspecified()).or(old_address).unwrap_or(address);
         let is_other_family = |other: &IpAddr| other.is_ipv4() != address.is_ipv4();
-        let previous_other = old_underlay.and_then(|old| old.other);
+        let old_second_ip = old_underlay.and_then(|old| old.other);
         let other =
-            spec.other.or_else(|| assigned_addresses(&link, previous_other).find(is_other_family));
+            spec.other.or_else(|| assigned_addresses(&link, old_second_ip).find(is_other_family));
         let mtu = spec.mtu.or(link.mtu).or(old_underlay.map(|old| old.mtu));
         self.is_underlay_mtu_known = spec.mtu.or(link.mtu).is_some();
         let old_id = old_underlay.map(|old| old.id);
@@ -80,13 +80,14 @@ impl Planner<'_> {
     pub(crate) fn assign_vnis(&mut self, desired: &Desired) {
         let overlays = || desired.networks().filter_map(|net| Some((&net.name, net.overlay?.vni)));
         let old_vnis = std::mem::take(&mut self.next.vnis);
-        let mut used: HashSet<Vni> = overlays().filter_map(|(_, explicit)| explicit).collect();
-        let mut keep = |name| old_vnis.get(name).copied().filter(|vni| used.insert(*vni));
-        let kept: Vec<_> =
-            overlays().map(|(name, vni)| (name, vni.or_else(|| keep(name)))).collect();
-        let mut free = (FIRST_VNI..1 << 24).filter_map(Vni::new).filter(|vni| !used.contains(vni));
-        for (name, vni) in kept {
-            self.next.vnis.extend(vni.or_else(|| free.next()).map(|vni| (name.clone(), vni)));
+        let mut taken: HashSet<Vni> = overlays().filter_map(|(_, explicit)| explicit).collect();
+        let mut reuse_vni = |name| old_vnis.get(name).copied().filter(|vni| taken.insert(*vni));
+        let known_vnis: Vec<_> =
+            overlays().map(|(name, vni)| (name, vni.or_else(|| reuse_vni(name)))).collect();
+        let mut unused =
+            (FIRST_VNI..1 << 24).filter_map(Vni::new).filter(|vni| !taken.contains(vni));
+        for (name, vni) in known_vnis {
+            self.next.vnis.extend(vni.or_else(|| unused.next()).map(|vni| (name.clone(), vni)));
         }
         let changes = map_changes(&old_vnis, &self.next.vnis).into_iter();
         self.plan.vnis.extend(changes.map(|(network, vni)| VniRecord { network, vni }));
@@ -133,16 +134,16 @@ impl Planner<'_> {
 
     /// Excludes the addresses of other hosts' endpoints and services from local allocation.
     pub(crate) fn exclude_remote_addresses(&mut self, desired: &Desired) {
-        let mut by_network: HashMap<&str, Vec<IpAddr>> = HashMap::new();
+        let mut remote_ips: HashMap<&str, Vec<IpAddr>> = HashMap::new();
         for (_, remote) in &desired.remotes {
             let addresses = remote.addresses.iter().map(|address| address.ip);
-            by_network.entry(&remote.network).or_default().extend(addresses);
+            remote_ips.entry(&remote.network).or_default().extend(addresses);
         }
         for service in desired.services().filter(|service| service.host.is_some()) {
-            by_network.entry(&service.network).or_default().extend(&service.vips);
+            remote_ips.entry(&service.network).or_default().extend(&service.vips);
         }
         for network in desired.networks().filter(|network| network.overlay.is_some()) {
-            let addresses = by_network.remove(&*network.name).unwrap_or_default();
+            let addresses = remote_ips.remove(&*network.name).unwrap_or_default();
             self.next.ipam.set_elsewhere(&network.name, addresses);
         }
     }
@@ -157,9 +158,10 @@ impl Planner<'_> {
                 spec.host.is_some() && spec.network == network && spec.vips.contains(&address)
             };
             let remote = desired.remotes.iter().find(|(_, remote)| remote_has_ip(remote));
-            let service =
+            let find_service =
                 || desired.services().find(|spec| service_has_ip(spec)).map(|spec| spec.title());
-            if let Some(remote) = remote.map(|(_, remote)| remote.to_string()).or_else(service) {
+            if let Some(remote) = remote.map(|(_, remote)| remote.to_string()).or_else(find_service)
+            {
                 let (network, owner) = (network.to_owned(), owner.to_owned());
                 self.errors.push(PlanError::RemoteAddress { remote, network, address, owner });
             }
@@ -167,20 +169,20 @@ impl Planner<'_> {
     }
 
     pub(crate) fn plan_peers(&mut self, desired: &Desired) {
-        let mut ids = HashMap::with_capacity(desired.peers.len());
+        let mut peer_ids = HashMap::with_capacity(desired.peers.len());
         for (_, peer) in &desired.peers {
             let old_id = self.old.peers.get(&peer.name).map(|old| old.id);
             let id = self.assign_port_id(&peer.name, Owner::Peer(&peer.name), old_id);
-            ids.extend(id.map(|id| (&*peer.name, id)));
+            peer_ids.extend(id.map(|id| (&*peer.name, id)));
         }
-        self.plan_remotes(desired, &ids);
+        self.plan_remotes(desired, &peer_ids);
         let mut remote_counts: HashMap<(PortId, SegmentId), usize> = HashMap::new();
         for remote in self.next.model.remotes.values() {
             *remote_counts.entry((remote.peer, remote.segment)).or_default() += 1;
         }
         self.next.remote_counts = remote_counts.into_iter().collect();
         for (origin, spec) in &desired.peers {
-            let Some(&id) = ids.get(&*spec.name) else { continue };
+            let Some(&id) = peer_ids.get(&*spec.name) else { continue };
             let segments = self.next.peer_segments(id);
             let generation = self.next.ids.generation(id);
             let peer = Peer { id, generation, origin: *origin, spec: spec.clone(), segments };

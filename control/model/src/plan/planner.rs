@@ -114,7 +114,8 @@ impl<'a> Planner<'a> {
         };
         let mtu = self.resolve_mtu(spec, desired)?;
         let old_gateway_port = old.filter(|old| old.id == id).map(|old| old.host);
-        let host = self.assign_port_id(&spec.name, Owner::Gateway(&spec.name), old_gateway_port)?;
+        let gateway_port =
+            self.assign_port_id(&spec.name, Owner::Gateway(&spec.name), old_gateway_port)?;
         self.plan.records.extend(self.next.ipam.set_network(spec));
         let network = Network {
             id,
@@ -123,8 +124,8 @@ impl<'a> Planner<'a> {
             trunk,
             origin,
             spec: config::Network { mtu, ..spec.clone() },
-            host,
-            host_generation: self.next.ids.generation(host),
+            host: gateway_port,
+            host_generation: self.next.ids.generation(gateway_port),
             gateway_mac: config::gateway_mac(spec),
             publishes,
         };
@@ -228,8 +229,8 @@ impl<'a> Planner<'a> {
 
     fn record_vlan_error<T>(&mut self, network: &str, vlans: Result<T, TrunkError>) -> Option<T> {
         let network = || network.to_owned();
-        let report = |source| self.errors.push(PlanError::Vlans { network: network(), source });
-        vlans.map_err(report).ok()
+        let push_error = |source| self.errors.push(PlanError::Vlans { network: network(), source });
+        vlans.map_err(push_error).ok()
     }
 
     /// Returns `old` if the object already has a port ID, or else assigns one to `owner`. Records an error against `name` if none is free.
@@ -254,8 +255,9 @@ impl<'a> Planner<'a> {
     }
 
     fn record_id_error<T>(&mut self, name: &str, id: Result<T, IdError>) -> Option<T> {
-        let report = |source| self.errors.push(PlanError::Number { name: name.to_owned(), source });
-        id.map_err(report).ok()
+        let push_error =
+            |source| self.errors.push(PlanError::Number { name: name.to_owned(), source });
+        id.map_err(push_error).ok()
     }
 }
 

@@ -31,11 +31,11 @@ pub struct PublishedRecord {
 
 /// Whether a service has an automatic published port, or an explicit one in the allocation range.
 pub(crate) fn affects_port_allocation(spec: &config::Service) -> bool {
-    let overlaps = |ports: RangeInclusive<u16>| {
+    let overlaps_auto_range = |ports: RangeInclusive<u16>| {
         ports.start() <= ALLOCATION_RANGE.end() && ALLOCATION_RANGE.start() <= ports.end()
     };
     let mut published = spec.ports.iter().filter(|port| port.published.is_some());
-    published.any(|port| port.published_ports().is_none_or(overlaps))
+    published.any(|port| port.published_ports().is_none_or(overlaps_auto_range))
 }
 
 /// A service's listeners, with the allocated published ports filled in.
@@ -105,8 +105,8 @@ impl Planner<'_> {
         }
         let to_map = |ports: &AllocatedPorts| ports.iter().map(|(k, p)| (k.clone(), *p)).collect();
         let changes = map_changes(&to_map(&old_allocations), &to_map(&allocations)).into_iter();
-        let record = |(listening, port)| PublishedRecord { listening, port };
-        self.plan.published = changes.map(record).collect();
+        let to_record = |(listening, port)| PublishedRecord { listening, port };
+        self.plan.published = changes.map(to_record).collect();
         self.next.published_ports = allocations;
     }
 }
@@ -129,15 +129,16 @@ mod tests {
     use crate::Inventory;
     use crate::testing::{WEB_NETWORK, desired, inventory_of, plan, plan_error, secs, try_plan};
 
-    fn service(name: &str, ports: &str) -> String {
+    fn service_toml(name: &str, ports: &str) -> String {
         format!("[[service]]\nname = \"{name}\"\nnetwork = \"web\"\nports = [{ports}]\n")
     }
 
     /// A configuration with one service per (name, host port) pair, each publishing TCP and UDP port 53 at that host port.
     fn dns_services(services: &[(&str, &str)]) -> String {
-        let table =
-            |(name, port): &(&str, &str)| service(name, &format!("'{port}:53', '{port}:53/udp'"));
-        WEB_NETWORK.to_owned() + &services.iter().map(table).collect::<String>()
+        let dns_toml = |(name, port): &(&str, &str)| {
+            service_toml(name, &format!("'{port}:53', '{port}:53/udp'"))
+        };
+        WEB_NETWORK.to_owned() + &services.iter().map(dns_toml).collect::<String>()
     }
 
     fn published_ports(inventory: &Inventory, service: &str) -> Vec<u16> {
@@ -147,31 +148,31 @@ mod tests {
 
     #[test]
     fn allocated_published_port_is_stable_and_released_with_its_service() {
-        let first = plan(&Inventory::default(), &dns_services(&[("a", "auto")]));
-        let ports = published_ports(&first.next, "a");
+        let plan_a = plan(&Inventory::default(), &dns_services(&[("a", "auto")]));
+        let ports = published_ports(&plan_a.next, "a");
         assert!(ports[0] == ports[1] && ALLOCATION_RANGE.contains(&ports[0]), "{ports:?}");
 
         // After a restart, the stored port is used even if a new allocation would choose another.
         let stored_port = ports[0] ^ 1;
-        let records = first.published.into_iter().map(|record| (record.listening, stored_port));
+        let records = plan_a.published.into_iter().map(|record| (record.listening, stored_port));
         let restored = Inventory::default().publishing(records);
-        let second = plan(&restored, &dns_services(&[("a", "auto"), ("b", "auto")]));
-        assert_eq!(published_ports(&second.next, "a"), [stored_port; 2]);
-        assert!(second.published.iter().all(|entry| entry.listening.0 == "b"), "a's is stored");
-        let conflicting = dns_services(&[("a", "auto"), ("c", &stored_port.to_string())]);
-        let message = try_plan(&second.next, &conflicting, 0).unwrap_err()[0].to_string();
+        let plan_ab = plan(&restored, &dns_services(&[("a", "auto"), ("b", "auto")]));
+        assert_eq!(published_ports(&plan_ab.next, "a"), [stored_port; 2]);
+        assert!(plan_ab.published.iter().all(|entry| entry.listening.0 == "b"), "a's is stored");
+        let conflict_toml = dns_services(&[("a", "auto"), ("c", &stored_port.to_string())]);
+        let message = try_plan(&plan_ab.next, &conflict_toml, 0).unwrap_err()[0].to_string();
         assert!(message.contains("service `c`") && message.contains("service `a`"), "{message}");
-        let removal_plan = plan(&second.next, &dns_services(&[("b", "auto")]));
-        let record =
+        let removal_plan = plan(&plan_ab.next, &dns_services(&[("b", "auto")]));
+        let release_record =
             |protocol| PublishedRecord { listening: ("a".to_owned(), protocol, 53), port: None };
-        assert_eq!(removal_plan.published, [protocol::TCP, protocol::UDP].map(record));
+        assert_eq!(removal_plan.published, [protocol::TCP, protocol::UDP].map(release_record));
     }
 
     #[test]
     fn allocated_ports_and_explicit_ranges_do_not_overlap() {
-        let auto_service = service("a", "'127.0.0.1:auto:80'");
+        let auto_service = service_toml("a", "'127.0.0.1:auto:80'");
         let with_range = |range| {
-            [WEB_NETWORK, &auto_service, &service("b", &format!("'{range}:{range}'"))].concat()
+            [WEB_NETWORK, &auto_service, &service_toml("b", &format!("'{range}:{range}'"))].concat()
         };
         let inventory = inventory_of(&with_range("20000-32766"));
         let services = &inventory.model().services;

@@ -34,7 +34,7 @@ pub(crate) fn update_drains(
             .chain(service.removed.clone())
     });
     let changes = map_changes(&old_drains.collect(), &new_drains.collect());
-    let record = |(backend, since): (BackendTarget, Option<Duration>)| {
+    let record_drain = |(backend, since): (BackendTarget, Option<Duration>)| {
         let key = (name.to_owned(), backend.clone());
         match since {
             Some(since) => drains.insert(key, since),
@@ -42,7 +42,7 @@ pub(crate) fn update_drains(
         };
         DrainRecord { service: name.to_owned(), backend, since }
     };
-    changes.into_iter().map(record).collect()
+    changes.into_iter().map(record_drain).collect()
 }
 
 impl Inventory {
@@ -71,9 +71,9 @@ impl Inventory {
         let Some(network) = self.model.networks.get(&service.network) else {
             return Ok(Vec::new());
         };
-        let results = allocate(&mut self.ipam.clone(), service, &network.spec, &[], now);
-        let address = |result: Result<(IpNet, _), _>| result.map(|(net, _)| net.addr());
-        let results: Result<_, _> = results.into_iter().map(address).collect();
+        let results = allocate_vips(&mut self.ipam.clone(), service, &network.spec, &[], now);
+        let to_address = |result: Result<(IpNet, _), _>| result.map(|(net, _)| net.addr());
+        let results: Result<_, _> = results.into_iter().map(to_address).collect();
         results.map_err(|source| PlanError::from_ipam(&lease_owner(&service.name), source))
     }
 
@@ -85,8 +85,8 @@ impl Inventory {
     ) -> Option<Plan> {
         self.change_status(services, |service| {
             for (backend, status) in service.spec.backends.iter().zip(&mut service.standings) {
-                let health_result = is_failing(&service.spec.name, &backend.place);
-                status.is_failing = health_result.unwrap_or(status.is_failing);
+                let now_failing = is_failing(&service.spec.name, &backend.place);
+                status.is_failing = now_failing.unwrap_or(status.is_failing);
             }
         })
     }
@@ -144,14 +144,15 @@ impl Planner<'_> {
     ) -> Option<Arc<Service>> {
         let network = self.next.model.networks.get(&spec.network)?;
         let spec = &self.next.model.with_selected_backends(network.id, spec);
-        let mut nets = self.leased_ips.remove(&lease_owner(&spec.name)).unwrap_or_default();
+        let mut leased = self.leased_ips.remove(&lease_owner(&spec.name)).unwrap_or_default();
         // VIPs are in the configured order, or else in the order of the subnets.
         let position = |net: &IpNet| spec.vips.iter().position(|vip| *vip == net.addr());
-        let subnet = |net: &IpNet| network.spec.subnets.iter().position(|s| s.prefix.contains(net));
-        nets.sort_by_key(|net| (position(net), subnet(net)));
+        let subnet_index =
+            |net: &IpNet| network.spec.subnets.iter().position(|s| s.prefix.contains(net));
+        leased.sort_by_key(|net| (position(net), subnet_index(net)));
         let vips = match spec.host {
             Some(_) => spec.vips.clone(),
-            None => nets.iter().map(IpNet::addr).collect(),
+            None => leased.iter().map(IpNet::addr).collect(),
         };
         let (old, drains) = (old.map(|old| &**old), &self.next.drains);
         let drain_start =
@@ -199,7 +200,7 @@ fn needs_vip(subnet: &config::Subnet, kept_vips: &[IpNet]) -> bool {
 }
 
 /// Allocates an automatic VIP in each subnet that has a gateway and no address in `kept`.
-pub(crate) fn allocate(
+pub(crate) fn allocate_vips(
     ipam: &mut Ipam,
     service: &config::Service,
     network: &config::Network,

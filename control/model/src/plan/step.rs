@@ -40,13 +40,13 @@ impl Inventory {
 
     /// Whether the changed endpoint has an alias that a service lists as a backend.
     fn affects_selected_backends(&self, step: &Step) -> bool {
-        let is_backend = |network, aliases| self.model.has_alias_backend(network, aliases);
+        let is_alias_backend = |network, aliases| self.model.has_alias_backend(network, aliases);
         match step {
             Step::Endpoint { old, new } => {
-                old.iter().chain(new).any(|spec| is_backend(&spec.network, &spec.aliases))
+                old.iter().chain(new).any(|spec| is_alias_backend(&spec.network, &spec.aliases))
             }
             Step::Remote { old, new } => {
-                old.iter().chain(new).any(|spec| is_backend(&spec.network, &spec.aliases))
+                old.iter().chain(new).any(|spec| is_alias_backend(&spec.network, &spec.aliases))
             }
             _ => false,
         }
@@ -165,7 +165,7 @@ impl Planner<'_> {
             (self.old.networks.get(&spec.network)?, self.old.peers.get(&spec.peer)?);
         let remote = Arc::new(Remote::new(Origin::Api, spec, network, peer.id));
         for address in &spec.addresses {
-            self.mark_remote(&spec.network, address.ip, || spec.to_string());
+            self.mark_remote_ip(&spec.network, address.ip, || spec.to_string());
         }
         // If a local endpoint has this MAC address as its default, a full plan must give it another.
         if self.old.residents.contains_key(&remote.station()) {
@@ -288,7 +288,7 @@ impl Planner<'_> {
         old: Option<&Arc<Service>>,
     ) -> Option<Arc<Service>> {
         for vip in spec.vips.iter().filter(|_| spec.host.is_some()) {
-            self.mark_remote(&spec.network, *vip, || spec.title());
+            self.mark_remote_ip(&spec.network, *vip, || spec.title());
         }
         self.claim_vips(spec);
         self.allocate_vips(spec);
@@ -296,7 +296,7 @@ impl Planner<'_> {
     }
 
     /// Marks an address as used by another host, and records an error if it is leased on this host.
-    fn mark_remote(&mut self, network: &str, address: IpAddr, remote_name: impl Fn() -> String) {
+    fn mark_remote_ip(&mut self, network: &str, address: IpAddr, remote_name: impl Fn() -> String) {
         let lease = self.next.ipam.lease(network, address);
         if let Some(Lease { owner, rests_until: None }) = lease.cloned() {
             let (remote, network) = (remote_name(), network.to_owned());

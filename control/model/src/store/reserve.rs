@@ -24,12 +24,12 @@ impl ReservedSpace {
     /// Grows the file to its full size, as far as the disk allows.
     pub(super) fn preallocate(&mut self) {
         let Some(path) = self.path.as_ref().filter(|_| !self.is_allocated) else { return };
-        let append = || {
+        let pad_with_zeros = || {
             let mut file = OpenOptions::new().create(true).append(true).open(path)?;
             let missing_bytes = RESERVE_BYTES.saturating_sub(file.metadata()?.len());
             io::copy(&mut io::repeat(0).take(missing_bytes), &mut file)
         };
-        self.is_allocated = append().is_ok();
+        self.is_allocated = pad_with_zeros().is_ok();
     }
 
     /// Frees the space. Returns whether there was a file to remove.

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::*;
 
 /// The environment variable that makes the test binary act as the writer child process. Its value is the state directory.
-const WRITER_DIRECTORY: &str = "HEDDLE_TEST_STORE_WRITER";
+const WRITER_DIR_VAR: &str = "HEDDLE_TEST_STORE_WRITER";
 
 /// An empty store in a directory that is removed on drop.
 fn new_store() -> (tempfile::TempDir, Store) {
@@ -155,13 +155,13 @@ fn bit_flips_in_the_state_file_never_cause_a_partial_load() {
 /// checks that every acknowledged write is stored.
 #[test]
 fn a_killed_writer_loses_nothing_acknowledged() {
-    if let Some(directory) = std::env::var_os(WRITER_DIRECTORY) {
+    if let Some(directory) = std::env::var_os(WRITER_DIR_VAR) {
         return write_until_killed(Path::new(&directory));
     }
     let directory = tempfile::tempdir().unwrap();
     let mut acknowledged = BTreeSet::new();
     for round in 1..=5 {
-        acknowledged.extend(kill_after(directory.path(), round * 7));
+        acknowledged.extend(kill_writer_after(directory.path(), round * 7));
         let state = Store::open(directory.path()).unwrap().load().unwrap();
         let leases: BTreeSet<u64> =
             state.leases.iter().map(|r| r.lease.as_ref().unwrap().owner.parse().unwrap()).collect();
@@ -175,11 +175,11 @@ fn a_killed_writer_loses_nothing_acknowledged() {
 }
 
 /// Starts a writer process, kills it after `count` acknowledged writes, and returns the numbers of all writes that it acknowledged.
-fn kill_after(directory: &Path, count: usize) -> Vec<u64> {
-    let name = "store::tests::a_killed_writer_loses_nothing_acknowledged";
+fn kill_writer_after(directory: &Path, count: usize) -> Vec<u64> {
+    let test_name = "store::tests::a_killed_writer_loses_nothing_acknowledged";
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args([name, "--exact", "--nocapture", "--test-threads=1"])
-        .env(WRITER_DIRECTORY, directory)
+        .args([test_name, "--exact", "--nocapture", "--test-threads=1"])
+        .env(WRITER_DIR_VAR, directory)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -195,9 +195,9 @@ fn kill_after(directory: &Path, count: usize) -> Vec<u64> {
 
 fn write_until_killed(directory: &Path) {
     let mut store = Store::open(directory).unwrap();
-    let start = u64::try_from(store.load().unwrap().leases.len()).unwrap();
+    let first_number = u64::try_from(store.load().unwrap().leases.len()).unwrap();
     // The loop is bounded, so that this process ends even if the parent fails to kill it.
-    for number in start..start + 100_000 {
+    for number in first_number..first_number + 100_000 {
         let owner = number.to_string();
         let address = std::net::Ipv6Addr::from_bits((0xfd << 120) | u128::from(number));
         let object = Stored::Network(json!({ "name": owner }));

@@ -20,13 +20,13 @@ impl StaticAddresses {
     /// `runtimeConfig`, `args.cni`, and the environment variable `CNI_ARGS`.
     pub(super) fn of(config: &Config, cni_args: &str, subnets: &[IpNet]) -> Self {
         let runtime = &config.runtime_config;
-        let capabilities =
+        let from_runtime =
             Self { ips: runtime.ips.clone().unwrap_or_default(), mac: runtime.mac.clone() };
         let args = config.others.get("args").and_then(|args| args.get("cni"));
         let args = args.map(Option::<Self>::deserialize).transpose();
         let args = args.inspect_err(|error| tracing::warn!(%error, "ignoring args.cni"));
         let args = args.unwrap_or_default().flatten().unwrap_or_default();
-        capabilities
+        from_runtime
             .with_fallback(args.retain_usable(subnets))
             .with_fallback(Self::parse_cni_args(cni_args).retain_usable(subnets))
     }

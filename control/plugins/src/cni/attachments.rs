@@ -73,7 +73,7 @@ impl Attachments {
     /// Creates an endpoint, and fails unless the switch could open its device. On failure, the endpoint is removed again.
     pub(super) fn attach(&self, spec: &EndpointSpec<'_>) -> Result<Endpoint> {
         // First remove old published ports: their services remain if an administrator has deleted the endpoint.
-        self.call(async |api| publish::remove(api, spec.name).await)?;
+        self.call(async |api| publish::unpublish(api, spec.name).await)?;
         let result = self.call(async |api| match api.create_and_open_endpoint(spec).await {
             // A stale endpoint may have this name, for example from before a reboot.
             Err(client::Error::Rejected { status, .. }) if status.is_client_error() => {
@@ -125,7 +125,7 @@ impl Attachments {
 }
 
 async fn remove_endpoint(api: &AsyncClient, endpoint: &str) -> Result<(), client::Error> {
-    publish::remove(api, endpoint).await?;
+    publish::unpublish(api, endpoint).await?;
     api.delete_endpoint(endpoint).await
 }
 

@@ -119,8 +119,8 @@ fn attach(
     sandbox: &Sandbox,
     allocation: IpamResult,
 ) -> Result<Value> {
-    let capabilities = &request.config.runtime_config;
-    let mappings = capabilities.port_mappings.iter().flatten();
+    let runtime = &request.config.runtime_config;
+    let mappings = runtime.port_mappings.iter().flatten();
     let ports =
         attachments::ports_to_publish(mappings.map(|port| {
             (&*port.protocol, &*port.host_ip, (port.host_port, port.container_port), 1)
@@ -147,9 +147,9 @@ fn attach(
         address: Some(addresses),
         mac: static_addresses.mac.as_deref(),
         aliases: Some(
-            pod.iter().chain(capabilities.aliases.iter().flatten()).map(String::as_str).collect(),
+            pod.iter().chain(runtime.aliases.iter().flatten()).map(String::as_str).collect(),
         ),
-        limits: capabilities.bandwidth.as_ref().map(Bandwidth::limits).unwrap_or_default(),
+        limits: runtime.bandwidth.as_ref().map(Bandwidth::limits).unwrap_or_default(),
         reuse: true,
         ..EndpointSpec::default()
     };

@@ -227,11 +227,11 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     let settings = ContainerSettings::new(&endpoint, &network, &IpamResult::default());
     let subnets =
         settings.ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
-    let device = json!({ "mac_address": settings.mac, "subnets": subnets.collect::<Vec<_>>() });
+    let interface = json!({ "mac_address": settings.mac, "subnets": subnets.collect::<Vec<_>>() });
     Ok(json!({
         "dns_server_ips": settings.gateways,
         "dns_search_domains": if settings.gateways.is_empty() { Vec::new() } else { search_domains() },
-        "interfaces": { &options.interface_name: device },
+        "interfaces": { &options.interface_name: interface },
     }))
 }
 

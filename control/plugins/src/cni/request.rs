@@ -176,8 +176,8 @@ impl Request {
     }
 
     pub(super) fn reject_unknown_keys(&self) -> Result<()> {
-        let network = self.network_keys();
-        if let Some((key, value)) = network.iter().find(|(key, _)| !NETWORK.has(key)) {
+        let keys = self.network_keys();
+        if let Some((key, value)) = keys.iter().find(|(key, _)| !NETWORK.has(key)) {
             let suggestion = NETWORK.nearest(key).map(|known| format!("; did you mean `{known}`?"));
             let suggestion = suggestion.unwrap_or_default();
             let message = format!("unknown key `{key}`, which is {value}{suggestion}");
@@ -188,9 +188,10 @@ impl Request {
         let mut other_args = self.config.runtime_config.others.iter();
         let unknown_arg = other_args.find(|(key, value)| !value.is_null() && !is_delegated(key));
         let Some((key, value)) = unknown_arg else { return Ok(()) };
-        let capabilities = "portMappings, ips, mac, aliases, dns and bandwidth";
-        let message =
-            format!("unsupported capability `{key}` with value {value}; supported: {capabilities}");
+        let supported_caps = "portMappings, ips, mac, aliases, dns and bandwidth";
+        let message = format!(
+            "unsupported capability `{key}` with value {value}; supported: {supported_caps}"
+        );
         Err(Code::UnsupportedField.error(message))
     }
 
@@ -218,18 +219,18 @@ impl Request {
 
     /// The settings of heddle's network, as the body of an API request that creates it.
     pub(super) fn network_keys(&self) -> Map<String, Value> {
-        let mut network = self.config.others.clone();
-        network.retain(|key, _| {
+        let mut keys = self.config.others.clone();
+        keys.retain(|key, _| {
             !IGNORED_KEYS.contains(&&**key) && !key.starts_with(RUNTIME_KEY_PREFIX)
         });
-        network.insert("name".to_owned(), self.config.name.clone().into());
-        network.entry("driver").or_insert_with(|| "bridge".into());
+        keys.insert("name".to_owned(), self.config.name.clone().into());
+        keys.entry("driver").or_insert_with(|| "bridge".into());
         let mut dns = self.config.dns.clone();
         dns.retain(|key, _| NETWORK_DNS_KEYS.contains(&key.as_str()));
         if !dns.is_empty() {
-            network.insert("dns".to_owned(), dns.into());
+            keys.insert("dns".to_owned(), dns.into());
         }
-        network
+        keys
     }
 }
 
@@ -326,11 +327,12 @@ mod tests {
 
     #[test]
     fn unsupported_capabilities_are_rejected() {
-        let ranges = json!({ "ipRanges": [], "bandwidth": null });
-        let request = test_request(json!({ "runtimeConfig": ranges })).unwrap();
+        let runtime_config = json!({ "ipRanges": [], "bandwidth": null });
+        let request = test_request(json!({ "runtimeConfig": runtime_config })).unwrap();
         let error = request.reject_unknown_keys().unwrap_err();
         assert!(error.to_string().contains("`ipRanges`"), "{error:?}");
-        let with_ipam = json!({ "runtimeConfig": ranges, "ipam": { "type": "host-local" } });
+        let with_ipam =
+            json!({ "runtimeConfig": runtime_config, "ipam": { "type": "host-local" } });
         let with_ipam = test_request(with_ipam).unwrap();
         assert_eq!(with_ipam.ipam_plugin(), Some("host-local"));
         assert_eq!(with_ipam.reject_unknown_keys(), Ok(()));

@@ -59,9 +59,9 @@ impl ContainerSettings {
             next_hops.iter().find(|next_hop| next_hop.is_ipv4() == dst.addr().is_ipv4()).copied()
         };
         let default_prefixes = [Ipv4Net::default().into(), Ipv6Net::default().into()].into_iter();
-        let defaults = default_prefixes.filter(|_| !network.internal);
+        let default_dsts = default_prefixes.filter(|_| !network.internal);
         let default_routes =
-            defaults.filter_map(|dst| Some(Route { dst, gw: Some(next_hop_for(dst)?) }));
+            default_dsts.filter_map(|dst| Some(Route { dst, gw: Some(next_hop_for(dst)?) }));
         let ipam_routes = ipam.routes.iter().filter(|route| route.dst.prefix_len() > 0);
         let ipam_routes = ipam_routes
             .map(|route| Route { gw: route.gw.or_else(|| next_hop_for(route.dst)), ..*route });
@@ -78,24 +78,29 @@ impl ContainerSettings {
     pub(super) fn into_result(self, request: &Request, device: Interface) -> Value {
         let version = &request.config.cni_version;
         let mut result = Value::Object(request.config.prev_result.clone().unwrap_or_default());
-        let interface = result["interfaces"].as_array().map_or(0, Vec::len);
+        let if_index = result["interfaces"].as_array().map_or(0, Vec::len);
         let ips = self.ips.iter().map(|ip| {
             let family = if ip.address.addr().is_ipv4() { '4' } else { '6' };
             let version = (version == "0.4.0").then_some(family);
-            json!(IpConfig { address: ip.address, interface, gateway: ip.gateway, version })
+            json!(IpConfig {
+                address: ip.address,
+                interface: if_index,
+                gateway: ip.gateway,
+                version
+            })
         });
         let ips = ips.collect();
         let device = Interface { mac: self.mac.clone(), ..device };
         append_all(&mut result["interfaces"], vec![json!(device)]);
         append_all(&mut result["ips"], ips);
         append_all(&mut result["routes"], self.routes.iter().map(|route| json!(route)).collect());
-        result["dns"] = self.dns(request).into();
+        result["dns"] = self.dns_settings(request).into();
         result["cniVersion"] = version.as_str().into();
         result
     }
 
     /// The result's DNS settings. The container's settings override the network's, and the servers default to heddle's gateways.
-    fn dns(&self, request: &Request) -> Map<String, Value> {
+    fn dns_settings(&self, request: &Request) -> Map<String, Value> {
         let mut dns = self.dns.clone();
         dns.extend(request.config.dns.clone());
         dns.retain(|key, _| !NETWORK_DNS_KEYS.contains(&key.as_str()));

@@ -39,7 +39,7 @@ pub async fn container_names(socket: &Path) -> HashMap<String, String> {
 impl Driver {
     /// Updates the aliases of all containers, and then of each one that is connected or renamed,
     /// until the engine ends the stream.
-    pub(super) async fn follow_containers(&self, engine: &Engine) -> Result<(), SyncError> {
+    pub(super) async fn sync_aliases(&self, engine: &Engine) -> Result<(), SyncError> {
         let filters = json!({ "type": ["container", "network"], "event": ["connect", "rename"] });
         let mut events = engine.events(&filters).await?;
         let mut containers = engine.containers(&json!({})).await?;
@@ -68,12 +68,12 @@ impl Driver {
                     }
                 }
             }
-            let container_id = |Event { action, mut actor }| match &*action {
+            let container_of = |Event { action, mut actor }| match &*action {
                 "connect" => actor.attributes.remove("container").filter(|_| is_known(&actor.id)),
                 _ => Some(actor.id),
             };
             let Some(batch) = events.next_batch().await? else { return Ok(()) };
-            ids = batch.into_iter().filter_map(container_id).collect();
+            ids = batch.into_iter().filter_map(container_of).collect();
         }
     }
 
@@ -91,11 +91,13 @@ fn aliases(container: &ContainerDetails, endpoint: &ContainerEndpoint) -> Vec<St
     let alias_option =
         endpoint.driver_opts.as_ref().and_then(|options| options.get(ALIASES_OPTION));
     let alias_label = container.config.labels.as_ref().and_then(|labels| labels.get(ALIASES_LABEL));
-    let lists =
+    let extra_aliases =
         alias_option.into_iter().chain(alias_label).flat_map(|list| list.split(',')).map(str::trim);
     let network_aliases = endpoint.aliases.iter().flatten().map(String::as_str);
-    let names =
-        [container.name.trim_start_matches('/')].into_iter().chain(network_aliases).chain(lists);
+    let names = [container.name.trim_start_matches('/')]
+        .into_iter()
+        .chain(network_aliases)
+        .chain(extra_aliases);
     let labels = container.config.labels.iter().flatten().take(MAX_LABELS);
     let aliases =
         names.map(str::to_owned).chain(labels.map(|(key, value)| label_alias(key, value)));

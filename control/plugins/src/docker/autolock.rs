@@ -36,9 +36,9 @@ impl UnlockKey {
     pub(super) fn decrypt(&self, pem: &str) -> Option<PrivateKeyDer<'static>> {
         let password = BASE64_STANDARD_NO_PAD.decode(self.text.strip_prefix(UNLOCK_KEY_PREFIX)?);
         let password = Zeroizing::new(password.ok()?);
-        let body: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
+        let base64: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
         let EncryptedKey { salt, iterations, iv, ciphertext } =
-            yasna::parse_der(&BASE64_STANDARD.decode(body).ok()?, EncryptedKey::read).ok()?;
+            yasna::parse_der(&BASE64_STANDARD.decode(base64).ok()?, EncryptedKey::read).ok()?;
         let mut key = Zeroizing::new([0; 32]);
         pbkdf2::derive(PBKDF2_HMAC_SHA1, NonZeroU32::new(iterations)?, &salt, &password, &mut *key);
         let key = UnboundCipherKey::new(&AES_256, &*key).ok()?;

@@ -30,7 +30,7 @@ const PER_HOST_KEYS: [&str; 3] = ["name", "gateway", "gateway6"];
 impl Driver {
     /// Keeps asking Docker Engine whether it has stored each unconfirmed network, until the future is dropped.
     pub(super) async fn confirm_networks(&self) {
-        let mut interval = MIN_RETRY_INTERVAL;
+        let mut retry_delay = MIN_RETRY_INTERVAL;
         loop {
             let ids = self.state.unconfirmed_ids();
             for id in &ids {
@@ -39,8 +39,8 @@ impl Driver {
                 }
             }
             tokio::select! {
-                () = self.network_created.notified() => interval = MIN_RETRY_INTERVAL,
-                () = sleep(interval), if !ids.is_empty() => interval = MAX_RETRY_INTERVAL.min(2 * interval),
+                () = self.network_created.notified() => retry_delay = MIN_RETRY_INTERVAL,
+                () = sleep(retry_delay), if !ids.is_empty() => retry_delay = MAX_RETRY_INTERVAL.min(2 * retry_delay),
             }
         }
     }
@@ -70,15 +70,15 @@ impl Driver {
     /// Checks whether Docker Engine has stored a new network, and accordingly keeps it, makes it cluster-wide or removes it. If the answer
     /// is inconclusive, the network stays unconfirmed, unless an endpoint needs it now (`is_needed`).
     async fn confirm_network(&self, id: &str, is_needed: bool) -> Result<()> {
-        let pending_entry = || self.state.find(id).filter(|entry| entry.is_unconfirmed);
-        let Some(engine) = self.engine.get().filter(|_| pending_entry().is_some()) else {
+        let find_pending = || self.state.find(id).filter(|entry| entry.is_unconfirmed);
+        let Some(engine) = self.engine.get().filter(|_| find_pending().is_some()) else {
             return Ok(());
         };
         // Read the age before the query: "not found" is conclusive only if the Docker Engine that created the network had exited by then.
         let age = self.creation_times.borrow().get(id).map(|time| time.elapsed());
         let lookup_result = with_timeout(QUERY_TIMEOUT, engine.network(id)).await;
         let _guard = self.network_lock.write().await;
-        let Some(entry) = pending_entry() else { return Ok(()) };
+        let Some(entry) = find_pending() else { return Ok(()) };
         let entry = match lookup_result {
             Ok(Some(network)) => self.share_overlay(entry, &network).await?,
             _ if is_needed || age.is_some_and(|age| age > CONFIRM_TIMEOUT) => {

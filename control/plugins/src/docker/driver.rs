@@ -101,7 +101,7 @@ impl Driver {
             true => Some(self.network_lock.read().await),
             false => None,
         };
-        let endpoint_name =
+        let endpoint_of =
             |body| from_value(body).map(|request: EndpointRequest| object_name(&request.endpoint));
         let reply = match method {
             "Plugin.Activate" => {
@@ -129,17 +129,17 @@ impl Driver {
                 json!(self.create_endpoint(&from_value(body)?).await?)
             }
             "NetworkDriver.EndpointOperInfo" => {
-                json!({ "Value": { "heddle.endpoint": endpoint_name(body)? } })
+                json!({ "Value": { "heddle.endpoint": endpoint_of(body)? } })
             }
             "NetworkDriver.DeleteEndpoint" => {
-                json!(self.remove_endpoint(&endpoint_name(body)?).await?)
+                json!(self.remove_endpoint(&endpoint_of(body)?).await?)
             }
             "NetworkDriver.Join" => json!(self.join(&from_value(body)?).await?),
             "NetworkDriver.ProgramExternalConnectivity" => {
                 json!(self.publish_ports(&from_value(body)?).await?)
             }
             "NetworkDriver.RevokeExternalConnectivity" => {
-                json!(self.unpublish_ports(&endpoint_name(body)?).await?)
+                json!(self.unpublish_ports(&endpoint_of(body)?).await?)
             }
             "IpamDriver.GetCapabilities"
             | "NetworkDriver.Leave"

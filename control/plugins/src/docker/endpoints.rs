@@ -26,9 +26,9 @@ impl Driver {
         request: &EndpointRequest,
     ) -> Result<CreatedEndpoint> {
         let name = object_name(&request.endpoint);
-        let no_interface = Interface::default();
+        let empty_interface = Interface::default();
         let Interface { address, address_v6, mac_address } =
-            request.interface.as_ref().unwrap_or(&no_interface);
+            request.interface.as_ref().unwrap_or(&empty_interface);
         let nets = [address, address_v6].into_iter().filter_map(|text| text.parse().ok());
         let nets: Vec<IpNet> = nets.collect();
         self.prepare_network(&request.network).await?;
@@ -72,9 +72,9 @@ impl Driver {
             self.release_reservation(&entry.name, net.addr()).await?;
         }
         // Tell the daemon that the swarm assigns this network's addresses. An older daemon rejects this and reserves them in its cluster.
-        let network = json!({ "name": entry.name });
+        let body = json!({ "name": entry.name });
         if self.scope == Scope::Swarm
-            && let Err(error) = swarm_api::put_swarm(self.api().await, "network", &network).await
+            && let Err(error) = swarm_api::put_swarm(self.api().await, "network", &body).await
         {
             tracing::debug!(%error, "cannot report a swarm network");
         }
@@ -172,7 +172,7 @@ impl Driver {
     }
 
     pub(super) async fn unpublish_ports(&self, endpoint: &str) -> Result<()> {
-        Ok(publish::remove(self.api().await, endpoint).await?)
+        Ok(publish::unpublish(self.api().await, endpoint).await?)
     }
 
     fn network_entry(&self, request: &EndpointRequest) -> Result<Entry> {
@@ -204,9 +204,9 @@ fn port_requests(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Ve
             continue;
         }
         let ports = (first != 0).then(|| PortRange::new(first, first)).transpose()?;
-        let target = PortRange::new(binding.port.into(), binding.port.into())?;
+        let container_port = PortRange::new(binding.port.into(), binding.port.into())?;
         let published = HostPorts { address, ports };
-        let port = HostPort { target, protocol: protocol.to_owned(), published };
+        let port = HostPort { target: container_port, protocol: protocol.to_owned(), published };
         flexible_ports.push(PortRequest { port, fallback_ports: first + 1..last + 1 });
     }
     let mappings =
@@ -220,12 +220,12 @@ mod tests {
 
     #[test]
     fn only_port_bindings_with_a_fixed_host_port_are_merged_into_ranges() {
-        let binding = |(host_ip, host_port, host_port_end, port): (&str, u16, u16, u16)| {
+        let to_binding = |(host_ip, host_port, host_port_end, port): (&str, u16, u16, u16)| {
             PortBinding { proto: 6, port, host_ip: host_ip.to_owned(), host_port, host_port_end }
         };
         let bindings =
             [("", 8000, 8010, 80), ("::1", 0, 0, 81), ("", 8002, 8002, 82), ("", 8001, 0, 81)];
-        let actual = port_requests(&bindings.map(binding), None).unwrap();
+        let actual = port_requests(&bindings.map(to_binding), None).unwrap();
         let describe = |PortRequest { port, fallback_ports }: &PortRequest| {
             format!("{}:{} {}", port.published, port.target, fallback_ports.len())
         };

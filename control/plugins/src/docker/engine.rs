@@ -107,7 +107,7 @@ impl Engine {
 
     pub(super) async fn post(&self, path: &str, content_type: &str, body: Vec<u8>) -> Result<()> {
         let request = Request::post(path).header("content-type", content_type);
-        with_timeout(POST_TIMEOUT, self.exchange(request, body)).await.map(drop)
+        with_timeout(POST_TIMEOUT, self.fetch(request, body)).await.map(drop)
     }
 
     pub(super) async fn post_json(&self, path: &str, body: &Value) -> Result<()> {
@@ -115,7 +115,7 @@ impl Engine {
     }
 
     async fn get(&self, path: &str) -> Result<Response<Bytes>> {
-        with_timeout(RESPONSE_TIMEOUT, self.exchange(Request::get(path), Vec::new())).await
+        with_timeout(RESPONSE_TIMEOUT, self.fetch(Request::get(path), Vec::new())).await
     }
 
     /// Sends a request, and returns the response before its body is read.
@@ -131,7 +131,7 @@ impl Engine {
         sender.send_request(request).await.map_err(http_error)
     }
 
-    async fn exchange(&self, request: request::Builder, body: Vec<u8>) -> Result<Response<Bytes>> {
+    async fn fetch(&self, request: request::Builder, body: Vec<u8>) -> Result<Response<Bytes>> {
         let (head, body) = self.open(request, body).await?.into_parts();
         let status = head.status;
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
@@ -153,8 +153,9 @@ impl Events {
         if self.buffer.len() > MAX_RESPONSE_BYTES {
             return Err(EngineError::Http("an event exceeds the size limit".into()));
         }
-        let end = self.buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-        let complete_lines: Vec<_> = self.buffer.drain(..end).collect();
+        let complete_len =
+            self.buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+        let complete_lines: Vec<_> = self.buffer.drain(..complete_len).collect();
         let lines = complete_lines.split(|byte| *byte == b'\n');
         Ok(Some(lines.filter_map(|line| serde_json::from_slice(line).ok()).collect()))
     }

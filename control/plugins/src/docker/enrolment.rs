@@ -31,7 +31,7 @@ use super::engine::{Engine, EngineError};
 pub(super) const ENROLMENT_PORT: u16 = 7951;
 /// The DNS name that a swarm's CA puts into the certificates of managers only.
 const MANAGER_DNS_NAME: &str = "swarm-manager";
-const TIMEOUT: Duration = Duration::from_secs(5);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LINE_BYTES: u64 = 4096;
 
 #[derive(Serialize, Deserialize)]
@@ -78,7 +78,7 @@ pub(super) enum EnrolmentError {
     Io(#[from] io::Error),
     #[error("invalid message: {0}")]
     Decode(#[from] serde_json::Error),
-    #[error("no response within {TIMEOUT:?}")]
+    #[error("no response within {RPC_TIMEOUT:?}")]
     Timeout,
     #[error("the certificate is not that of node {0:?}")]
     OtherNode(String),
@@ -102,14 +102,14 @@ impl Credentials {
     }
 
     fn parse(roots: &str, chain: &str, key: &str, unlock_key: Option<UnlockKey>) -> Result<Self> {
-        let mut store = RootCertStore::empty();
+        let mut root_store = RootCertStore::empty();
         for root in CertificateDer::pem_slice_iter(roots.as_bytes()) {
-            store.add(root?)?;
+            root_store.add(root?)?;
         }
         // Strip the PEM headers, in which Docker stores swarm metadata, because rustls cannot parse them.
         let key = key.lines().filter(|line| !line.contains(':')).collect::<Vec<_>>().join("\n");
         Ok(Self {
-            roots: Arc::new(store),
+            roots: Arc::new(root_store),
             chain: CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>()?,
             key: match unlock_key {
                 Some(unlock_key) => unlock_key.decrypt(&key).ok_or(EnrolmentError::Locked)?,
@@ -128,10 +128,10 @@ impl Credentials {
     }
 
     async fn call<T: DeserializeOwned>(&self, manager: IpAddr, request: &Request) -> Result<T> {
-        let exchange = async {
+        let rpc = async {
             self.send_request(TcpStream::connect((manager, ENROLMENT_PORT)).await?, request).await
         };
-        timeout(TIMEOUT, exchange).await.map_err(|_| EnrolmentError::Timeout)?
+        timeout(RPC_TIMEOUT, rpc).await.map_err(|_| EnrolmentError::Timeout)?
     }
 
     async fn send_request<T: DeserializeOwned>(
@@ -163,7 +163,7 @@ impl Credentials {
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier.build()?)
             .with_single_cert(self.chain.clone(), self.key.clone_key())?;
-        let exchange = async {
+        let serve_rpc = async {
             let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
             let Request::Invite(node) = receive(&mut stream).await? else {
                 return send(&mut stream, &Ok::<_, String>(fingerprint)).await;
@@ -174,14 +174,15 @@ impl Credentials {
             }
             send(&mut stream, &invite(&node).await).await
         };
-        timeout(TIMEOUT, exchange).await.map_err(|_| EnrolmentError::Timeout)?
+        timeout(RPC_TIMEOUT, serve_rpc).await.map_err(|_| EnrolmentError::Timeout)?
     }
 }
 
 /// Whether the certificate was issued to the swarm node with the ID `node`. Swarm certificates carry that ID as a DNS name.
 fn belongs_to_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
-    let parsed = ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
-    parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
+    let cert_and_name =
+        ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
+    cert_and_name.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
 }
 
 async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> Result<()> {
@@ -219,7 +220,7 @@ mod tests {
 
     const FINGERPRINT: Fingerprint = Fingerprint([67; 32]);
 
-    async fn exchange<T: DeserializeOwned>(
+    async fn run_rpc<T: DeserializeOwned>(
         server: &Credentials,
         client: &Credentials,
         request: Request,
@@ -233,7 +234,7 @@ mod tests {
 
     /// Requests a join token for the node ID `claimed`. The test server returns the authenticated node ID as the token.
     async fn enrol(server: &Credentials, client: &Credentials, claimed: &str) -> Option<String> {
-        let invitation = exchange(server, client, Request::Invite(claimed.to_owned())).await;
+        let invitation = run_rpc(server, client, Request::Invite(claimed.to_owned())).await;
         invitation.map(|invitation: Invitation| invitation.token)
     }
 
@@ -247,7 +248,7 @@ mod tests {
             (&other_swarm, MANAGER_DNS_NAME, None),
         ] {
             let server = node_credentials(&swarm, issuer, [name, "n2"]);
-            assert_eq!(exchange(&server, &client, Request::Identify {}).await, expected);
+            assert_eq!(run_rpc(&server, &client, Request::Identify {}).await, expected);
         }
     }
 

@@ -110,8 +110,8 @@ impl HostServices {
             Some(existing) if existing.is_from_cluster() => return self.forget_service(name),
             Some(_) if !is_owned_here => return Err(SyncError::NameConflict),
             Some(_) => {
-                let keys = [&SWARM_KEYS[..], &LABEL_KEYS].concat();
-                self.client.update_service(&spec, &keys).await?;
+                let owned_keys = [&SWARM_KEYS[..], &LABEL_KEYS].concat();
+                self.client.update_service(&spec, &owned_keys).await?;
             }
             None => {
                 // Write the state file before creating the service, so that a crash leaves no service without an owner.

@@ -61,14 +61,14 @@ impl Pools {
 impl Driver {
     /// Returns a subnet of the named network, which is created if it does not exist.
     pub(super) async fn request_pool(&self, request: &RequestPool) -> Result<Pool> {
-        let body = options::parse_options(request.options.iter().flatten())?;
-        let name = body.get("name").and_then(Value::as_str).map(str::to_owned);
+        let settings = options::parse_options(request.options.iter().flatten())?;
+        let name = settings.get("name").and_then(Value::as_str).map(str::to_owned);
         let name = name.ok_or(DriverError::NoNetworkName)?;
         let network = match self.api().await.network(&name).await? {
             Some(network) => network,
-            None => self.create_pool_network(&name, body.clone(), request).await?,
+            None => self.create_pool_network(&name, settings.clone(), request).await?,
         };
-        let result = check_matches(&network, &body).map_err(DriverError::from);
+        let result = check_matches(&network, &settings).map_err(DriverError::from);
         let result = result.and_then(|()| self.assign_pool(&name, &network, request));
         if result.is_err() && self.state.docker_ids_using(&name).is_empty() {
             self.release_network(&name).await?;
@@ -168,8 +168,8 @@ impl Driver {
         if !network.endpoints.iter().any(|endpoint| endpoint.starts_with(NAME_PREFIX)) {
             // Drops the entries left by a previous Docker Engine. An entry that is still in use is restored
             // when its next endpoint is created.
-            let ids = self.state.docker_ids_using(&name);
-            let mut stale_ids = ids.iter().filter(|id| self.is_from_previous_engine(id));
+            let docker_ids = self.state.docker_ids_using(&name);
+            let mut stale_ids = docker_ids.iter().filter(|id| self.is_from_previous_engine(id));
             stale_ids.try_for_each(|id| self.state.write(id, None))?;
         }
         self.pools.pending_pools.borrow_mut().retain(|(network, _)| *network != name);
@@ -246,9 +246,9 @@ impl Driver {
 
 /// The gateway address for a pool: `requested`, which must be a next hop of the network, or the first next hop if `requested` is empty.
 fn pool_gateway(network: &Network, pool: IpNet, requested: &str) -> Result<IpAddr> {
-    let mut hops = network.next_hops();
-    hops.retain(|hop| pool.contains(hop));
-    let Some(&first_hop) = hops.first() else {
+    let mut gateways = network.next_hops();
+    gateways.retain(|hop| pool.contains(hop));
+    let Some(&first_hop) = gateways.first() else {
         return Err(DriverError::NoGateway { network: network.name.clone(), pool });
     };
     let key = match (network.parent.is_some(), first_hop) {
@@ -256,7 +256,11 @@ fn pool_gateway(network: &Network, pool: IpNet, requested: &str) -> Result<IpAdd
         (false, IpAddr::V4(_)) => "gateway",
         (false, IpAddr::V6(_)) => "gateway6",
     };
-    if requested.is_empty() { Ok(first_hop) } else { parse_one_of(network, key, &hops, requested) }
+    if requested.is_empty() {
+        Ok(first_hop)
+    } else {
+        parse_one_of(network, key, &gateways, requested)
+    }
 }
 
 /// Parses `requested`, and fails unless it is one of `values`, the network's values of the setting `key`.
@@ -276,8 +280,8 @@ fn parse_one_of<T: FromStr + PartialEq + Serialize>(
 }
 
 fn parse_pool_id(pool: &str) -> Result<(&str, IpNet)> {
-    let parts = pool
+    let name_and_pool = pool
         .split_once(POOL_ID_SEPARATOR)
         .and_then(|(name, pool)| Some((name, pool.parse().ok()?)));
-    parts.ok_or_else(|| DriverError::UnknownPool(pool.to_owned()))
+    name_and_pool.ok_or_else(|| DriverError::UnknownPool(pool.to_owned()))
 }

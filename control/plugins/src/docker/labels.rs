@@ -49,9 +49,9 @@ pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]
     for service in services {
         let Some(first_name) = &service.spec.name else { continue };
         let tasks = tasks_by_service.get(&service.id).map_or(&[][..], Vec::as_slice);
-        let targets = service.spec.task_template.networks.iter().flatten();
-        let targets = targets.filter_map(|target| target.id.as_ref());
-        let heddle_networks = targets.filter(|id| networks.get(id) != Some(&None));
+        let attachments = service.spec.task_template.networks.iter().flatten();
+        let network_ids = attachments.filter_map(|target| target.id.as_ref());
+        let heddle_networks = network_ids.filter(|id| networks.get(id) != Some(&None));
         for (index, id) in heddle_networks.enumerate() {
             let name = match index {
                 0 => first_name.clone(),
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
     use crate::docker::engine::decode_valid;
 
-    fn translate(services: &[Value], networks: &[Value], tasks: &[Value]) -> DesiredSpecs {
+    fn specs_from_json(services: &[Value], networks: &[Value], tasks: &[Value]) -> DesiredSpecs {
         let (services, networks) =
             (decode_valid(services.to_vec()), decode_valid(networks.to_vec()));
         desired(&services, &networks, &decode_valid(tasks.to_vec()))
@@ -171,7 +171,7 @@ mod tests {
             task("s1", "10.0.1.6/24", "shutdown", "failed"),
             task("s2", "10.0.1.7/24", "running", "running"),
         ];
-        let spec = translate(&[service], &networks, &tasks).remove("app").unwrap();
+        let spec = specs_from_json(&[service], &networks, &tasks).remove("app").unwrap();
         spec.map(|service| json!(service.spec)).map_err(|error| error.to_string())
     }
 
@@ -222,15 +222,18 @@ mod tests {
 
     #[test]
     fn service_on_unlisted_network_is_an_error_and_on_non_heddle_network_is_omitted() {
-        let app = [swarm_service(&json!({ "heddle.port": "80" }))];
-        assert!(translate(&app, &[], &[])["app"].is_err());
+        let services = [swarm_service(&json!({ "heddle.port": "80" }))];
+        assert!(specs_from_json(&services, &[], &[])["app"].is_err());
         let foreign_networks = [json!({ "Id": "n1" }), json!({ "Id": "other" })];
-        assert!(translate(&app, &foreign_networks, &[]).is_empty(), "no network is heddle's");
+        assert!(
+            specs_from_json(&services, &foreign_networks, &[]).is_empty(),
+            "no network is heddle's"
+        );
     }
 
     #[test]
     fn malformed_swarm_services_networks_and_tasks_are_skipped() {
         let malformed = [json!({}), json!([]), json!({ "Spec": { "Name": 7 } }), Value::Null];
-        assert!(translate(&malformed, &malformed, &malformed).is_empty());
+        assert!(specs_from_json(&malformed, &malformed, &malformed).is_empty());
     }
 }

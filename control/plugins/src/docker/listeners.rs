@@ -43,10 +43,11 @@ mod tests {
 
     #[test]
     fn listeners_cover_every_port_exactly_once() {
-        let port = |(protocol, publish_mode, target_port, published_port): (&str, &str, _, _)| {
-            let (protocol, publish_mode) = (protocol.to_owned(), publish_mode.to_owned());
-            PortConfig { protocol, publish_mode, target_port, published_port }
-        };
+        let port_config =
+            |(protocol, publish_mode, target_port, published_port): (&str, &str, _, _)| {
+                let (protocol, publish_mode) = (protocol.to_owned(), publish_mode.to_owned());
+                PortConfig { protocol, publish_mode, target_port, published_port }
+            };
         let published_ports = [
             ("tcp", "ingress", 81, 8081),
             ("tcp", "ingress", 80, 8080),
@@ -68,7 +69,7 @@ mod tests {
             ("udp 65535", Some(8)),
         ];
         let actual: Vec<_> =
-            for_all_ports(&published_ports.map(port)).iter().map(describe).collect();
+            for_all_ports(&published_ports.map(port_config)).iter().map(describe).collect();
         assert_eq!(actual, expected.map(|(ports, published)| (ports.to_owned(), published)));
     }
 }

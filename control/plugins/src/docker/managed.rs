@@ -34,16 +34,16 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
     let state = absolute(state).map_err(file_error(state))?;
     // Docker runs the contents as root, so other users must not change them.
     DirBuilder::new().mode(0o700).create(directory).map_err(file_error(directory))?;
-    let root = directory.join("rootfs");
-    fs::create_dir(&root).map_err(file_error(&root))?;
+    let rootfs = directory.join("rootfs");
+    fs::create_dir(&rootfs).map_err(file_error(&rootfs))?;
     fs::create_dir_all(&state).map_err(file_error(&state))?;
-    fs::copy(&program, root.join(PROGRAM_NAME)).map_err(file_error(&root))?;
+    fs::copy(&program, rootfs.join(PROGRAM_NAME)).map_err(file_error(&rootfs))?;
     let path = directory.join("config.json");
     fs::write(&path, format!("{:#}\n", plugin_config(&api, &state))).map_err(file_error(&path))
 }
 
 /// Builds the managed plug-in as a tar archive, which `host.swarm_setup` uploads to Docker Engine.
-pub(super) fn archive(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
+pub(super) fn plugin_tar(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
     // The running executable is read, because the file at its path may have been replaced since.
     archive_of(fs::File::open("/proc/self/exe")?, api, state)
 }

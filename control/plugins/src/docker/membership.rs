@@ -94,10 +94,10 @@ pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Ve
             _ => {}
         }
     }
-    let bind = |(member, node): (&'m Member, &Node)| {
+    let bind_action = |(member, node): (&'m Member, &Node)| {
         Action::Bind(member, SwarmObject { swarm: swarm.to_owned(), id: node.id.clone() })
     };
-    bindings.into_iter().map(bind).chain(promotions).chain(other_actions).collect()
+    bindings.into_iter().map(bind_action).chain(promotions).chain(other_actions).collect()
 }
 
 /// Plans the promotion of cluster workers that are swarm managers. Used when this host was demoted in the swarm: it may be the cluster's
@@ -144,7 +144,7 @@ fn match_nodes<'m, 'n>(
         ready_nodes().filter(|node| !members.iter().any(|member| is_bound(member, node))).collect();
     let mut unbound_members: Vec<_> = members.iter().filter(|member| member.alive).collect();
     unbound_members.retain(|member| !ready_nodes().any(|node| is_bound(member, node)));
-    let has_address = |member: &Member, node: &Node| {
+    let address_matches = |member: &Member, node: &Node| {
         let is_old_node_address = |address: &IpAddr| {
             let mut old_nodes = nodes.iter().filter(|old| is_bound(member, old));
             old_nodes.any(|old| node_addresses(old).any(|old_address| old_address == *address))
@@ -155,7 +155,7 @@ fn match_nodes<'m, 'n>(
         })
     };
     let mut pairs = Vec::new();
-    for matches in [&has_address as &dyn Fn(&Member, &Node) -> bool, &hostname_matches] {
+    for matches in [&address_matches as &dyn Fn(&Member, &Node) -> bool, &hostname_matches] {
         unbound_members.retain(|member| {
             let mut candidates =
                 (0..unbound_nodes.len()).filter(|&index| matches(member, unbound_nodes[index]));
@@ -168,8 +168,8 @@ fn match_nodes<'m, 'n>(
 }
 
 fn node_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
-    let manager = node.manager_status.as_ref().and_then(Manager::address);
-    let addresses = [node.status.addr.parse::<IpAddr>().ok(), manager];
+    let manager_ip = node.manager_status.as_ref().and_then(Manager::address);
+    let addresses = [node.status.addr.parse::<IpAddr>().ok(), manager_ip];
     addresses.into_iter().flatten().filter(|address| !address.is_unspecified())
 }
 
@@ -263,8 +263,8 @@ mod tests {
         let (mut members, mut nodes) = three_managers();
         (nodes[1].manager_status, nodes[2].manager_status) = (None, None);
         members[2].alive = false;
-        let dead_first = [Action::Demote(&members[2]), Action::Demote(&members[1])];
-        assert_eq!(plan(&members, "s", &nodes), dead_first);
+        let demotions = [Action::Demote(&members[2]), Action::Demote(&members[1])];
+        assert_eq!(plan(&members, "s", &nodes), demotions);
         (members[1].role, members[2].role) = (ClusterRole::Worker, ClusterRole::Worker);
         assert_eq!(plan(&members, "s", &nodes), []);
     }

@@ -149,8 +149,8 @@ pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), 
         let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(signal_error)?;
         let socket = Socket::open(socket)?;
-        let engine = std::env::var("DOCKER_HOST").unwrap_or_default();
-        let engine = engine.strip_prefix("unix://").map(Path::new);
+        let docker_host = std::env::var("DOCKER_HOST").unwrap_or_default();
+        let engine = docker_host.strip_prefix("unix://").map(Path::new);
         let plugin = Plugin::open(api, socket, state, scope)?.with_engine(engine);
         tell_systemd(&[NotifyState::Ready]);
         tracing::info!("ready");
@@ -169,16 +169,16 @@ async fn remove_leftovers(driver: Rc<Driver>) {
         return retry_cleanup(async || driver.release_stale_reservations().await).await;
     }
     loop {
-        retry_cleanup(async || driver.remove_freed(|_| true).await).await;
+        retry_cleanup(async || driver.remove_freed_networks(|_| true).await).await;
         tokio::time::sleep(CLEANUP_INTERVAL).await;
     }
 }
 
 async fn watch_engine(driver: Rc<Driver>) {
     let Some(engine) = driver.engine.get() else { return };
-    let follow = async || driver.follow_containers(engine).await;
-    let aliases = tasks::retry_event_stream("read the names of containers", follow);
-    tokio::join!(aliases, driver.confirm_networks());
+    let sync_aliases = async || driver.sync_aliases(engine).await;
+    let alias_task = tasks::retry_event_stream("read the names of containers", sync_aliases);
+    tokio::join!(alias_task, driver.confirm_networks());
 }
 
 /// Retries a clean-up until it succeeds, however long the daemon is down.

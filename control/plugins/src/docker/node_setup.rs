@@ -117,20 +117,22 @@ impl NodeSetup {
 
     /// Polls Docker until the future is dropped. It must run in a [`LocalSet`](tokio::task::LocalSet).
     pub async fn run(mut self) {
-        let mut failures = 0;
+        let mut failed_polls = 0;
         loop {
             let result = self.poll().await;
             match &result {
                 // Docker may be installed or started later.
-                Ok(_) | Err(SetupError::Engine(EngineError::Unreachable { .. })) => failures = 0,
+                Ok(_) | Err(SetupError::Engine(EngineError::Unreachable { .. })) => {
+                    failed_polls = 0
+                }
                 Err(error) => {
-                    failures += 1;
-                    if failures == FAILURES_BEFORE_WARNING {
+                    failed_polls += 1;
+                    if failed_polls == FAILURES_BEFORE_WARNING {
                         tracing::warn!(%error, "cannot set up this swarm node; retrying");
                     }
                 }
             }
-            let is_idle = matches!(result, Ok(true)) || failures >= FAILURES_BEFORE_WARNING;
+            let is_idle = matches!(result, Ok(true)) || failed_polls >= FAILURES_BEFORE_WARNING;
             sleep(if is_idle { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
@@ -157,8 +159,8 @@ impl NodeSetup {
         let state = state?;
         let install_result = if self.has_plugin { Ok(()) } else { self.install_plugin().await };
         self.has_plugin = install_result.is_ok();
-        let is_done = self.form_cluster(state).await?;
-        install_result.map(|()| is_done)
+        let is_formed = self.form_cluster(state).await?;
+        install_result.map(|()| is_formed)
     }
 
     async fn install_plugin(&self) -> Result<(), SetupError> {
@@ -166,7 +168,8 @@ impl NodeSetup {
         let installed_plugin = find_plugin(engine).await?;
         if installed_plugin.is_none() {
             let (api, state) = (self.api_socket.clone(), self.state_dir.clone());
-            let archive = tokio::task::spawn_blocking(move || managed::archive(&api, &state)).await;
+            let archive =
+                tokio::task::spawn_blocking(move || managed::plugin_tar(&api, &state)).await;
             let archive =
                 archive.map_err(io::Error::from).flatten().map_err(SetupError::Package)?;
             let path = format!("/plugins/create?name={PLUGIN_NAME}");
@@ -396,11 +399,11 @@ impl EnrolmentServer {
 
     async fn respond(self: Rc<Self>, stream: TcpStream) {
         let invite = async |node: &str| self.invite(node).await.map_err(|error| error.to_string());
-        let exchange = async {
+        let serve_rpc = async {
             let credentials = Credentials::read(&self.engine, &self.docker_root).await?;
             credentials.respond(stream, self.fingerprint, invite).await
         };
-        if let Err(error) = exchange.await {
+        if let Err(error) = serve_rpc.await {
             tracing::debug!(%error, "an enrolment failed");
         }
     }

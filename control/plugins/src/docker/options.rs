@@ -152,25 +152,26 @@ pub(super) fn infer_driver(keys: &mut Keys, default: &str) {
 
 /// The addresses that `--aux-address` makes default gateways.
 pub(super) fn default_gateways(request: &CreateNetwork) -> impl Iterator<Item = IpAddr> {
-    let default_gateways =
+    let gateways_of =
         |subnet: &Subnet| DEFAULT_GATEWAYS.map(|(name, ..)| subnet.reserved.get(name).copied());
-    subnets(request).flat_map(default_gateways).flatten().map(|net| net.addr())
+    subnets(request).flat_map(gateways_of).flatten().map(|net| net.addr())
 }
 
 /// The `--opt` options that configure the network itself, without those that only affect how this Docker Engine attaches containers.
 pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
-    let is_local = |key: &str| [PORT_OPTION, HOST_IP_OPTION, PREFIX_OPTION].contains(&key);
+    let is_per_engine = |key: &str| [PORT_OPTION, HOST_IP_OPTION, PREFIX_OPTION].contains(&key);
     let options =
         request.options.get(GENERIC_OPTIONS_KEY).and_then(Value::as_object).into_iter().flatten();
-    options.filter(move |(key, _)| !is_local(key) && !IP_VERSION_OPTIONS.contains(&key.as_str()))
+    options
+        .filter(move |(key, _)| !is_per_engine(key) && !IP_VERSION_OPTIONS.contains(&key.as_str()))
 }
 
 /// Builds the state file entry for a Docker network on heddle's `network`, with the options that apply only to this Docker Engine.
 pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry, OptionError> {
-    let option = |key: &str| request.options.get(GENERIC_OPTIONS_KEY)?.get(key).map(value_text);
+    let get_option = |key: &str| request.options.get(GENERIC_OPTIONS_KEY)?.get(key).map(value_text);
     for (key, is_v4) in IP_VERSION_OPTIONS.into_iter().zip([true, false]) {
         let has_subnet = subnets(request).any(|subnet| subnet.pool.addr().is_ipv4() == is_v4);
-        if let Some(value) = option(key)
+        if let Some(value) = get_option(key)
             && flag(key, &value)? != has_subnet
         {
             let reason = "this engine chooses the IP versions by --ipv6 and --subnet";
@@ -181,13 +182,13 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
         text.parse::<IpAddr>()
             .map_err(|_| OptionError::invalid(HOST_IP_OPTION, "an address", &text))
     };
-    let device_prefix = option(PREFIX_OPTION).map(Cow::into_owned);
+    let device_prefix = get_option(PREFIX_OPTION).map(Cow::into_owned);
     if let Some(prefix) =
         device_prefix.as_ref().filter(|prefix| !config::is_device(&format!("{prefix}0")))
     {
         return Err(OptionError::invalid(PREFIX_OPTION, "the start of a device name", prefix));
     }
-    let host_address = option(HOST_IP_OPTION).map(parse_address).transpose()?;
+    let host_address = get_option(HOST_IP_OPTION).map(parse_address).transpose()?;
     Ok(Entry {
         name: network.name.clone(),
         has_veths: has_veths(request, network.has_offload())?,
@@ -328,7 +329,7 @@ mod tests {
 
     #[test]
     fn docker_options_are_converted_to_network_settings() {
-        let body = network_keys(
+        let settings = network_keys(
             &json!({ MTU_KEY: "1400", "encrypted": "", "driver": "overlay", "vni": "67" }),
         );
         let expected = json!({
@@ -343,24 +344,24 @@ mod tests {
             "mtu": 1400,
             "vni": 67,
         });
-        assert_eq!(body, Ok(expected));
+        assert_eq!(settings, Ok(expected));
     }
 
     #[test]
     fn gateway_addresses_become_reserved_addresses_if_the_network_has_a_parent_device() {
-        let body =
+        let settings =
             network_keys(&json!({ "driver": "vlan", "parent": "eth1", "vlan": "10" })).unwrap();
-        assert_eq!((&body["gateway"], &body["gateway6"]), (&Value::Null, &Value::Null));
+        assert_eq!((&settings["gateway"], &settings["gateway6"]), (&Value::Null, &Value::Null));
         let reserved =
             json!({ "printer": "10.66.0.9", "router": "10.66.0.254", "router6": "fd00:66::1" });
-        assert_eq!(body["reserved"], reserved);
+        assert_eq!(settings["reserved"], reserved);
     }
 
     #[test]
     fn options_of_dockers_builtin_drivers_map_to_heddle_settings() {
         let docker_option = |option: &str| format!("com.docker.network.{option}");
-        let vnis = docker_option("driver.overlay.vxlanid_list");
-        let body = network_keys(&json!({ &vnis: "67", "vni": "67", MTU_KEY: "0" })).unwrap();
+        let vni_option = docker_option("driver.overlay.vxlanid_list");
+        let body = network_keys(&json!({ &vni_option: "67", "vni": "67", MTU_KEY: "0" })).unwrap();
         assert_eq!(json!([body["driver"], body["vni"], body["mtu"]]), json!(["overlay", 67, null]));
         let options = json!({
             docker_option("bridge.enable_ip_masquerade"): "False",
@@ -368,9 +369,10 @@ mod tests {
             docker_option("host_ipv4"): "192.0.2.7",
             docker_option("host_ipv6"): "2001:db8::7",
         });
-        let body = network_keys(&options).unwrap();
-        let keys = json!([body["masquerade"], body["gateway_mode6"], body["snat"]]);
-        assert_eq!(keys, json!([false, "routed", ["192.0.2.7", "2001:db8::7"]]));
+        let settings = network_keys(&options).unwrap();
+        let nat_settings =
+            json!([settings["masquerade"], settings["gateway_mode6"], settings["snat"]]);
+        assert_eq!(nat_settings, json!([false, "routed", ["192.0.2.7", "2001:db8::7"]]));
         assert_eq!(network_keys(&json!({ "macvlan_mode": "private" })).unwrap()["isolated"], true);
     }
 
@@ -397,13 +399,13 @@ mod tests {
     #[test]
     fn invalid_and_unsupported_options_are_rejected_with_the_reason() {
         let docker_option = |option: &str| format!("com.docker.network.{option}");
-        let vnis = docker_option("driver.overlay.vxlanid_list");
+        let vni_option = docker_option("driver.overlay.vxlanid_list");
         for (options, reason) in [
             (json!({ "colour": "red" }), "`colour`"),
             (json!({ "colour": "red" }), "encrypted"),
             (json!({ "vni": "many" }), "`vni` must be a number, not `many`"),
-            (json!({ &vnis: "67", "vni": "68" }), "contradict"),
-            (json!({ &vnis: "67,68" }), "one VNI"),
+            (json!({ &vni_option: "67", "vni": "68" }), "contradict"),
+            (json!({ &vni_option: "67,68" }), "one VNI"),
             (json!({ docker_option("bridge.trusted_host_interfaces"): "eth0" }), "gateway mode"),
             (json!({ docker_option("bridge.enable_icc"): "no" }), "true or false"),
             (json!({ "ipvlan_mode": "l3" }), "`ipvlan_mode=l3`"),

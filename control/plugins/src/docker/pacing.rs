@@ -18,7 +18,7 @@ pub(super) struct Pacing {
 }
 
 impl Pacing {
-    pub(super) fn record(&mut self, duration: Duration, is_success: bool) {
+    pub(super) fn record_poll(&mut self, duration: Duration, is_success: bool) {
         self.last_duration = duration;
         self.last_two_polls =
             [self.last_two_polls[1], if is_success { duration } else { Duration::ZERO }];
@@ -44,7 +44,7 @@ mod tests {
     fn poll_interval_grows_only_after_consecutive_slow_polls_and_is_capped() {
         let mut pacing = Pacing::default();
         let intervals = [10, 20_000, 10, 300, 300, 20_000, 20_000, 10].map(|duration_ms| {
-            pacing.record(Duration::from_millis(duration_ms), true);
+            pacing.record_poll(Duration::from_millis(duration_ms), true);
             pacing.interval().as_secs()
         });
         assert_eq!(intervals, [1, 1, 1, 1, 3, 3, 5, 1]);
@@ -55,9 +55,9 @@ mod tests {
         let mut pacing = Pacing::default();
         for expected in [3, 6, 12, 24, 48, 96, 120, 120].map(Duration::from_secs) {
             assert_eq!((pacing.timeout(), pacing.interval()), (expected, MIN_INTERVAL));
-            pacing.record(expected, false);
+            pacing.record_poll(expected, false);
         }
-        pacing.record(Duration::from_millis(10), true);
+        pacing.record_poll(Duration::from_millis(10), true);
         assert_eq!(pacing.timeout(), MIN_TIMEOUT);
     }
 }

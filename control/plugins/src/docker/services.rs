@@ -25,7 +25,7 @@ use super::tasks;
 use crate::Error;
 
 /// The name under which errors are logged that do not belong to one service.
-const ALL_SERVICES: &str = "the swarm's services";
+const GENERAL_ERROR_KEY: &str = "the swarm's services";
 /// The interval at which unchanged services are submitted again: a user may have changed one.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
 /// The time allowed for heddle's cluster to promote a host after its node has become a swarm manager.
@@ -68,7 +68,7 @@ pub struct Watcher {
 struct Submission {
     services: Services,
     failures: Failures,
-    time: Instant,
+    sent_at: Instant,
 }
 
 struct SwarmSnapshot {
@@ -110,7 +110,7 @@ impl Watcher {
             let started = Instant::now();
             let poll_result = timeout(pacing.timeout(), self.poll()).await;
             let poll_result = poll_result.unwrap_or(Err(SyncError::Timeout));
-            pacing.record(started.elapsed(), poll_result.is_ok());
+            pacing.record_poll(started.elapsed(), poll_result.is_ok());
             let result = match poll_result {
                 Ok(snapshot) => self.reconcile(snapshot).await,
                 // An unreachable Docker Engine is no error while there are no services: it may be installed or started later.
@@ -153,13 +153,15 @@ impl Watcher {
         let heddle_networks = networks.iter().filter(|net| labels::heddle_name(net).is_some());
         let heddle_networks: BTreeSet<_> = heddle_networks.map(|network| &network.id).collect();
         let uses_heddle = |service: &&Service| {
-            let mut targets = service.spec.task_template.networks.iter().flatten();
-            targets.any(|target| target.id.as_ref().is_some_and(|id| heddle_networks.contains(id)))
+            let mut attachments = service.spec.task_template.networks.iter().flatten();
+            attachments
+                .any(|target| target.id.as_ref().is_some_and(|id| heddle_networks.contains(id)))
         };
-        let ids: Vec<_> = services.iter().filter(uses_heddle).map(|service| &service.id).collect();
-        let tasks = match ids.is_empty() {
+        let service_ids: Vec<_> =
+            services.iter().filter(uses_heddle).map(|service| &service.id).collect();
+        let tasks = match service_ids.is_empty() {
             true => Vec::new(),
-            false => self.engine.list("/tasks", &json!({ "service": ids })).await?,
+            false => self.engine.list("/tasks", &json!({ "service": service_ids })).await?,
         };
         Ok(labels::desired(&services, &networks, &tasks))
     }
@@ -199,7 +201,7 @@ impl Watcher {
         revision: u64,
         services: Services,
     ) -> Result<Failures, SyncError> {
-        let is_recent = |submission: &&Submission| submission.time.elapsed() < RESUBMIT_INTERVAL;
+        let is_recent = |submission: &&Submission| submission.sent_at.elapsed() < RESUBMIT_INTERVAL;
         if let Some(submission) = self.last_submission.as_ref().filter(is_recent)
             && submission.services == services
         {
@@ -207,9 +209,9 @@ impl Watcher {
         }
         self.last_submission = None;
         let result = swarm_api::submit_services(&self.client, swarm, revision, &services).await?;
-        let (failures, time) = (result.errors, Instant::now());
+        let (failures, sent_at) = (result.errors, Instant::now());
         self.last_submission =
-            result.complete.then(|| Submission { services, failures: failures.clone(), time });
+            result.complete.then(|| Submission { services, failures: failures.clone(), sent_at });
         Ok(failures)
     }
 
@@ -217,7 +219,7 @@ impl Watcher {
     fn log_failures(&mut self, result: Result<Failures, SyncError>) {
         let failures = result.unwrap_or_else(|error| {
             let mut failures = self.logged_failures.clone();
-            failures.insert(ALL_SERVICES.to_owned(), error.to_string());
+            failures.insert(GENERAL_ERROR_KEY.to_owned(), error.to_string());
             failures
         });
         for (name, error) in &failures {
@@ -247,9 +249,9 @@ mod tests {
             let mut pings = 0;
             while pings < 2 {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                let mut request_start = [0; 10];
-                stream.read_exact(&mut request_start).await.unwrap();
-                pings += usize::from(request_start == *b"GET /_ping");
+                let mut request_prefix = [0; 10];
+                stream.read_exact(&mut request_prefix).await.unwrap();
+                pings += usize::from(request_prefix == *b"GET /_ping");
                 open_streams.push(stream);
             }
         };

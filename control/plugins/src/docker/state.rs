@@ -143,21 +143,21 @@ mod tests {
 
     #[test]
     fn state_file_entries_survive_a_restart() {
-        let state = tempfile::tempdir().unwrap();
-        let file = StateFile::open(state.path()).unwrap();
-        let entry = |name| Entry { is_owned: name == "web", ..Entry::owned(name) };
-        file.write("one", Some(entry("web"))).unwrap();
-        file.write("two", Some(entry("db"))).unwrap();
+        let state_dir = tempfile::tempdir().unwrap();
+        let file = StateFile::open(state_dir.path()).unwrap();
+        let new_entry = |name| Entry { is_owned: name == "web", ..Entry::owned(name) };
+        file.write("one", Some(new_entry("web"))).unwrap();
+        file.write("two", Some(new_entry("db"))).unwrap();
         file.write("one", None).unwrap();
-        let reopened = StateFile::open(state.path()).unwrap();
-        assert_eq!((reopened.find("one"), reopened.find("two")), (None, Some(entry("db"))));
-        reopened.write("three", Some(entry("web"))).unwrap();
+        let reopened = StateFile::open(state_dir.path()).unwrap();
+        assert_eq!((reopened.find("one"), reopened.find("two")), (None, Some(new_entry("db"))));
+        reopened.write("three", Some(new_entry("web"))).unwrap();
         assert_eq!((reopened.owner("web"), reopened.owner("db")), (Some("three".to_owned()), None));
         reopened.write(&pool_key("db"), Some(Entry::owned("db"))).unwrap();
         assert_eq!((reopened.owner("db"), reopened.unused_ipam_networks()), (None, Vec::new()));
         reopened.write("two", None).unwrap();
         assert_eq!(reopened.unused_ipam_networks(), ["db"]);
-        fs::write(state.path().join(FILE_NAME), "{").unwrap();
-        assert!(StateFile::open(state.path()).is_err());
+        fs::write(state_dir.path().join(FILE_NAME), "{").unwrap();
+        assert!(StateFile::open(state_dir.path()).is_err());
     }
 }

@@ -47,7 +47,7 @@ impl Driver {
         options::entry(&request, &requested)?;
         let name = requested.name.clone();
         wait_for_cluster(async || Ok(self.api().await.cluster_member().await?.is_some())).await?;
-        self.remove_freed(|freed| freed == name).await?;
+        self.remove_freed_networks(|freed| freed == name).await?;
         let key = format!("{ALLOCATED_KEY_PREFIX}{}", request.network);
         // Detect a repeated allocation: it carries options that an earlier reply returned, or this host has already recorded it.
         let is_retry = name == object_name(&request.network)
@@ -77,7 +77,7 @@ impl Driver {
 
     /// Deletes the networks that are marked for removal and whose names satisfy `matches`. Continues after errors, and returns the last
     /// one.
-    pub(super) async fn remove_freed(&self, matches: impl Fn(&str) -> bool) -> Result<()> {
+    pub(super) async fn remove_freed_networks(&self, matches: impl Fn(&str) -> bool) -> Result<()> {
         let _guard = self.removal_lock.lock().await;
         let mut result = Ok(());
         for (key, Entry { name, .. }) in self.state.entries_with_prefix(FREED_KEY_PREFIX) {

@@ -25,8 +25,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Reports this node's swarm tasks to the daemon whenever they change, until the future is dropped.
 pub(super) async fn report_tasks(engine: Engine, client: AsyncClient) {
     let mut stopping_ids = BTreeSet::new();
-    let follow = async || announce_on_events(&engine, &client, &mut stopping_ids).await;
-    retry_event_stream("announce this node's swarm tasks", follow).await;
+    let announce_tasks = async || announce_on_events(&engine, &client, &mut stopping_ids).await;
+    retry_event_stream("announce this node's swarm tasks", announce_tasks).await;
 }
 
 /// Runs `follow` again whenever Docker Engine's event stream ends or fails. Logs each distinct error once.
@@ -56,8 +56,8 @@ async fn announce_on_events(
     client: &AsyncClient,
     stopping: &mut BTreeSet<String>,
 ) -> Result<(), SyncError> {
-    let actions = ["start", "health_status", "kill", "die", "pause", "unpause"];
-    let filters = json!({ "type": ["container"], "label": [SERVICE_LABEL], "event": actions });
+    let event_names = ["start", "health_status", "kill", "die", "pause", "unpause"];
+    let filters = json!({ "type": ["container"], "label": [SERVICE_LABEL], "event": event_names });
     let mut events = engine.events(&filters).await?;
     let (filters, mut last_tasks) = (json!({ "label": [SERVICE_LABEL] }), None);
     loop {

@@ -43,8 +43,9 @@ pub fn answer(
     {
         return Some(srv_response(&name_match, port, protocol, question));
     }
-    let net = question.name.parse_arpa_name().ok()?;
-    let address = Some(net.addr()).filter(|_| net.prefix_len() == net.max_prefix_len())?;
+    let arpa_prefix = question.name.parse_arpa_name().ok()?;
+    let address = Some(arpa_prefix.addr())
+        .filter(|_| arpa_prefix.prefix_len() == arpa_prefix.max_prefix_len())?;
     match zones.called(scope, address) {
         Some(name) => Some(ptr_response(&name, question)),
         None => zones.owns(scope, address).then(|| nxdomain(&question.name)),
@@ -60,8 +61,8 @@ pub(super) fn nxdomain(name: &Name) -> Response {
 fn address_response(name_match: &NameMatch<'_>, question: &Query, random: Random<'_>) -> Response {
     let mut addresses = name_match.addresses();
     shuffle(&mut addresses, random);
-    let record = |address| address_record(question.name.clone(), address);
-    records_response(question, addresses.into_iter().map(record).collect())
+    let to_record = |address| address_record(question.name.clone(), address);
+    records_response(question, addresses.into_iter().map(to_record).collect())
 }
 
 fn srv_response(name_match: &NameMatch<'_>, port: u16, protocol: u8, question: &Query) -> Response {

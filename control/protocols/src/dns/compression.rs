@@ -21,8 +21,8 @@ impl Compressor {
     /// Starts a message with its header and its uncompressed question.
     pub(super) fn new(header: &[u8], question: &[u8]) -> Option<Self> {
         let mut message = Self { bytes: header.to_vec(), name_offsets: HashMap::new() };
-        let rest = message.push_name(question)?;
-        message.bytes.extend(rest);
+        let type_and_class = message.push_name(question)?;
+        message.bytes.extend(type_and_class);
         Some(message)
     }
 
@@ -48,18 +48,18 @@ impl Compressor {
         self.bytes.extend(prefix);
         let rest = (0..name_count).try_fold(rest, |rest, _| self.push_name(rest))?;
         self.bytes.extend(rest);
-        let length = u16::try_from(self.bytes.len() - rdata_start).ok()?;
-        self.bytes[rdata_start - 2..rdata_start].copy_from_slice(&length.to_be_bytes());
+        let rdlength = u16::try_from(self.bytes.len() - rdata_start).ok()?;
+        self.bytes[rdata_start - 2..rdata_start].copy_from_slice(&rdlength.to_be_bytes());
         Some(())
     }
 
     /// Appends the uncompressed name at the start of `uncompressed`, and returns what follows it.
     fn push_name<'p>(&mut self, uncompressed: &'p [u8]) -> Option<&'p [u8]> {
-        let mut end = 0;
-        while let length @ 1.. = *uncompressed.get(end)? {
-            end += 1 + usize::from(length);
+        let mut name_len = 0;
+        while let length @ 1.. = *uncompressed.get(name_len)? {
+            name_len += 1 + usize::from(length);
         }
-        let (mut suffix, rest) = uncompressed.split_at(end + 1);
+        let (mut suffix, rest) = uncompressed.split_at(name_len + 1);
         while let length @ 1.. = *suffix.first()? {
             if let Some(offset) = self.name_offsets.get(suffix) {
                 self.bytes.extend((POINTER_FLAG | offset).to_be_bytes());

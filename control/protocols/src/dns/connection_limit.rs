@@ -35,12 +35,13 @@ impl ConnectionLimit {
         if client_count < self.max_per_client && connections.clone().count() < self.max_total {
             return None;
         }
-        let mut counts = BTreeMap::from([(client, 1)]);
+        let mut per_client = BTreeMap::from([(client, 1)]);
         for (_, usage) in connections.clone() {
-            *counts.entry(usage.client).or_insert(0_usize) += 1;
+            *per_client.entry(usage.client).or_insert(0_usize) += 1;
         }
-        let eviction_rank =
-            |usage: &Usage<C>| (counts[&usage.client], !usage.is_busy, Reverse(usage.active_at));
+        let eviction_rank = |usage: &Usage<C>| {
+            (per_client[&usage.client], !usage.is_busy, Reverse(usage.active_at))
+        };
         connections.max_by_key(|(_, usage)| eviction_rank(usage)).map(|(key, _)| key)
     }
 }

@@ -39,7 +39,7 @@ pub struct Forwarder<C, W> {
     by_key: HashMap<Key, u64>,
     timers: Deadlines<u64>,
     /// The number of pending queries of each client.
-    clients: HashMap<C, usize>,
+    client_loads: HashMap<C, usize>,
     waiter_count: usize,
     max_in_flight: usize,
     cache: Cache,
@@ -110,7 +110,7 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
             in_flight: HashMap::new(),
             by_key: HashMap::new(),
             timers: Deadlines::default(),
-            clients: HashMap::new(),
+            client_loads: HashMap::new(),
             waiter_count: 0,
             max_in_flight,
             cache: Cache::default(),
@@ -140,16 +140,16 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         if let Some(response) = self.cache.find(&key, now) {
             return QueryOutcome::Known(waiter, response);
         }
-        let pending_count = self.clients.get(&client).copied().unwrap_or_default();
-        let query = self.by_key.get(&key).copied();
+        let pending_count = self.client_loads.get(&client).copied().unwrap_or_default();
+        let query_id = self.by_key.get(&key).copied();
         let is_full = self.waiter_count >= self.max_in_flight.saturating_mul(WAITERS_PER_QUERY)
-            || (query.is_none() && self.in_flight.len() >= self.max_in_flight);
+            || (query_id.is_none() && self.in_flight.len() >= self.max_in_flight);
         if pending_count >= MAX_QUERIES_PER_CLIENT || is_full {
             return QueryOutcome::Crowded(waiter);
         }
         self.waiter_count += 1;
-        self.clients.insert(client.clone(), pending_count + 1);
-        if let Some(query) = query.and_then(|number| self.in_flight.get_mut(&number)) {
+        self.client_loads.insert(client.clone(), pending_count + 1);
+        if let Some(query) = query_id.and_then(|number| self.in_flight.get_mut(&number)) {
             query.waiters.push((client, waiter));
             return QueryOutcome::Waits;
         }
@@ -200,18 +200,18 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         if message.metadata.truncation && !is_stream {
             return UpstreamOutcome::Truncated;
         }
-        let code = message.metadata.response_code;
-        if !is_stream && message.edns.is_none() && query.disable_edns(upstream, code) {
+        let rcode = message.metadata.response_code;
+        if !is_stream && message.edns.is_none() && query.disable_edns(upstream, rcode) {
             return UpstreamOutcome::Simpler;
         }
         let has_other_upstreams = query.upstream_options.iter().flatten().count() > 1;
-        if ![ResponseCode::NoError, ResponseCode::NXDomain].contains(&code)
+        if ![ResponseCode::NoError, ResponseCode::NXDomain].contains(&rcode)
             || (has_other_upstreams && is_referral(&message))
         {
             return self.fail(number, upstream);
         }
         let Message { answers, authorities, additionals, .. } = message;
-        let response = Response { code, is_own: false, answers, authorities, additionals };
+        let response = Response { code: rcode, is_own: false, answers, authorities, additionals };
         let max_ttl = query.max_ttl(upstream, &response);
         self.cache.put_with_max_ttl(max_ttl, &query.key, &response, bytes.len(), now);
         UpstreamOutcome::Over(self.finish_query(number), response)
@@ -257,9 +257,9 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         self.waiter_count -= query.waiters.len();
         let mut waiters = Vec::with_capacity(query.waiters.len());
         for (client, waiter) in query.waiters {
-            match self.clients.get_mut(&client) {
+            match self.client_loads.get_mut(&client) {
                 Some(pending) if *pending > 1 => *pending -= 1,
-                _ => _ = self.clients.remove(&client),
+                _ => _ = self.client_loads.remove(&client),
             }
             waiters.push(waiter);
         }
@@ -277,8 +277,8 @@ impl<C, W> InFlightQuery<C, W> {
         while self.next_failover().is_some_and(|start| start <= now) {
             self.queried_upstreams += 1;
         }
-        let due = now.saturating_add(RETRANSMIT_INTERVAL).min(self.deadline());
-        self.next_failover().map_or(due, |start| start.min(due))
+        let retry_at = now.saturating_add(RETRANSMIT_INTERVAL).min(self.deadline());
+        self.next_failover().map_or(retry_at, |start| start.min(retry_at))
     }
 
     /// When to query the next upstream, unless a failure triggers that sooner; `None` if all upstreams have been queried.

@@ -60,10 +60,10 @@ pub fn ask(bytes: &[u8]) {
 fn process_response(bytes: &[u8]) {
     let Some(rest) = bytes.get(2..) else { return };
     let bytes = &[&[0, 7], rest].concat()[..];
-    let mut question = Message::query();
+    let mut query = Message::query();
     let name = Name::from_ascii("a.example.").unwrap_or_default();
-    question.add_query(Query::query(name, RecordType::A));
-    let query_bytes = question.to_vec().unwrap_or_default();
+    query.add_query(Query::query(name, RecordType::A));
+    let query_bytes = query.to_vec().unwrap_or_default();
     for is_stream in [false, true] {
         let Ok(request) = Request::read(&query_bytes, QueryTransport::Datagram(512)) else {
             return;

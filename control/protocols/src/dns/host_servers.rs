@@ -104,9 +104,9 @@ fn is_published_port(model: &Model, address: IpAddr) -> bool {
 /// Whether the server's address is assigned to this host, which is so if the kernel selects it as the source address; no packet is sent. A
 /// query to any other address would go to another machine, or loop back to heddle through a `parent` device.
 fn is_local(server: SocketAddr) -> bool {
-    let source = UdpSocket::bind(super::upstream::wildcard_address(server))
+    let source_addr = UdpSocket::bind(super::upstream::wildcard_address(server))
         .and_then(|socket| socket.connect(server).and_then(|()| socket.local_addr()));
-    source.is_ok_and(|source| source.ip() == server.ip())
+    source_addr.is_ok_and(|source| source.ip() == server.ip())
 }
 
 /// The minimum interval between reads of the kernel's socket list. The list is read only when a query must be forwarded.

@@ -145,20 +145,20 @@ impl Request {
         let (header, question) = head.split_at_checked(HEADER_LEN)?;
         let mut message = Compressor::new(header, question)?;
         let sections = [&response.answers, &response.authorities, &response.additionals];
-        // `prefix_lengths[n]` is the length of the message with its first `n` records.
-        let mut prefix_lengths = vec![message.bytes.len()];
+        // `record_ends[n]` is the length of the message with its first `n` records.
+        let mut record_ends = vec![message.bytes.len()];
         for record in sections.into_iter().flatten() {
             if message.push(record).is_none()
                 || message.bytes.len() + opt_len > self.max_response_len
             {
                 break;
             }
-            prefix_lengths.push(message.bytes.len());
+            record_ends.push(message.bytes.len());
         }
         let (fitting_count, [answers, authorities, additionals]) =
-            (prefix_lengths.len() - 1, sections.map(Vec::len));
+            (record_ends.len() - 1, sections.map(Vec::len));
         let mut bytes = message.bytes;
-        let mut counts = if fitting_count == answers + authorities + additionals {
+        let mut rr_counts = if fitting_count == answers + authorities + additionals {
             [answers, authorities, additionals]
         } else if fitting_count >= answers + authorities {
             // Additional records are optional (RFC 2181, 9).
@@ -167,10 +167,10 @@ impl Request {
             bytes[2] |= TRUNCATED_FLAG;
             [answers.min(fitting_count), 0, 0]
         };
-        bytes.truncate(prefix_lengths[counts.iter().sum::<usize>()]);
+        bytes.truncate(record_ends[rr_counts.iter().sum::<usize>()]);
         bytes.extend(opt);
-        counts[2] += usize::from(self.dnssec_ok.is_some());
-        for (field, count) in bytes[HEADER_LEN - 6..HEADER_LEN].chunks_exact_mut(2).zip(counts) {
+        rr_counts[2] += usize::from(self.dnssec_ok.is_some());
+        for (field, count) in bytes[HEADER_LEN - 6..HEADER_LEN].chunks_exact_mut(2).zip(rr_counts) {
             field.copy_from_slice(&u16::try_from(count).ok()?.to_be_bytes());
         }
         Some(bytes)

@@ -50,11 +50,11 @@ impl NetnsListeners {
     pub(super) fn apply(&mut self, change: &Change) {
         match change {
             _ if change.affects_host_port() => return,
-            Change::EndpointAdded(endpoint) => self.add(endpoint),
-            Change::EndpointRemoved(endpoint) => self.remove(endpoint),
+            Change::EndpointAdded(endpoint) => self.add_endpoint(endpoint),
+            Change::EndpointRemoved(endpoint) => self.remove_endpoint(endpoint),
             Change::EndpointChanged { old, new } => {
-                self.remove(old);
-                self.add(new);
+                self.remove_endpoint(old);
+                self.add_endpoint(new);
             }
             Change::NetworkChanged { .. } => {}
             _ => return,
@@ -168,12 +168,13 @@ impl NetnsListeners {
             }
         }
         namespaces.retain(|id, (_, scope)| !scope.is_empty() && !disabled_ids.contains(id));
-        let name = |segment: &SegmentId| zones.network(*segment).map(|network| &network.spec.name);
-        namespaces.values_mut().for_each(|(_, scope)| scope.sort_by_key(name));
+        let network_name =
+            |segment: &SegmentId| zones.network(*segment).map(|network| &network.spec.name);
+        namespaces.values_mut().for_each(|(_, scope)| scope.sort_by_key(network_name));
         namespaces
     }
 
-    fn add(&mut self, endpoint: &Endpoint) {
+    fn add_endpoint(&mut self, endpoint: &Endpoint) {
         // Skip devices that a container engine manages, because the engine runs its own resolver at 127.0.0.11.
         let device = &endpoint.spec.device;
         if let Some(netns) = device.netns().filter(|_| !device.is_an_engines()) {
@@ -182,7 +183,7 @@ impl NetnsListeners {
         }
     }
 
-    fn remove(&mut self, endpoint: &Endpoint) {
+    fn remove_endpoint(&mut self, endpoint: &Endpoint) {
         let Some(netns) = endpoint.spec.device.netns().map(ToString::to_string) else { return };
         let Some(endpoints) = self.endpoints_by_netns.get_mut(&netns) else { return };
         endpoints.remove(&endpoint.spec.name);

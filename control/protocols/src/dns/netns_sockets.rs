@@ -56,8 +56,9 @@ impl NetnsSockets {
     pub(super) fn register(&mut self, registry: &Registry, number: usize) {
         let [udp, tcp] =
             [SocketKind::Datagrams, SocketKind::Listener].map(|kind| kind.token(number));
-        let udp = registry.register(&mut self.udp_socket, udp, Interest::READABLE);
-        if let Err(error) = udp.and(registry.register(&mut self.listener, tcp, Interest::READABLE))
+        let result = registry.register(&mut self.udp_socket, udp, Interest::READABLE);
+        if let Err(error) =
+            result.and(registry.register(&mut self.listener, tcp, Interest::READABLE))
         {
             tracing::warn!(%error, "cannot poll a container's DNS sockets; its queries will not be answered");
         }

@@ -148,9 +148,9 @@ fn parse_line(
     if !line.starts_with(NAMESERVER_KEYWORD) {
         return Some(Err(LineFault::Indented));
     }
-    let word = words.next().unwrap_or_default();
-    let ipv4 = parse_ipv4(word).map(|address| SocketAddr::from((address, DNS_PORT)));
-    Some(ipv4.or_else(|| parse_ipv6(word, index_of)).ok_or(LineFault::InvalidAddress))
+    let address_text = words.next().unwrap_or_default();
+    let ipv4 = parse_ipv4(address_text).map(|address| SocketAddr::from((address, DNS_PORT)));
+    Some(ipv4.or_else(|| parse_ipv6(address_text, index_of)).ok_or(LineFault::InvalidAddress))
 }
 
 /// An address in the notation of inet_aton(3): one to four numbers, of which the last fills the

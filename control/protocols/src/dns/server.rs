@@ -188,8 +188,8 @@ impl Server {
     }
 
     fn poll_timeout(&self, now: Duration) -> Option<Duration> {
-        let due = self.forwarder.due().into_iter().chain(self.listeners.next_deadline()).min();
-        due.map(|due| due.saturating_sub(now))
+        let deadline = self.forwarder.due().into_iter().chain(self.listeners.next_deadline()).min();
+        deadline.map(|due| due.saturating_sub(now))
     }
 
     fn handle_event(&mut self, token: Token, now: Duration) {
@@ -209,15 +209,15 @@ impl Server {
 
     /// Processes a container's UDP queries. Returns whether there may be more.
     fn read_datagrams(&mut self, number: usize, now: Duration) -> bool {
-        let mut bytes = [0; 4096];
+        let mut buffer = [0; 4096];
         for _ in 0..POLL_BUDGET {
             let Some(container) = self.listeners.find(number) else { return false };
-            let Ok((length, client)) = container.sockets.udp_socket.recv_from(&mut bytes) else {
+            let Ok((length, client)) = container.sockets.udp_socket.recv_from(&mut buffer) else {
                 return false;
             };
             let (scope, recipient) = (container.scope.clone(), Recipient::Datagram(number, client));
             let client_key = ClientKey::Container(number);
-            self.handle_query(&bytes[..length], &scope, client_key, recipient, now);
+            self.handle_query(&buffer[..length], &scope, client_key, recipient, now);
         }
         true
     }

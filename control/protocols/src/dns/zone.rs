@@ -42,7 +42,7 @@ pub struct NameMatch<'z> {
     model: &'z Model,
     owners: &'z [NameOwner],
     /// Whether the name has the `tasks.` prefix.
-    is_tasks: bool,
+    is_tasks_name: bool,
 }
 
 /// One target of a service: the contents of an SRV record (RFC 2782).
@@ -106,15 +106,15 @@ impl Zones {
                 zone.find(prefix)
             })
         });
-        entry.map(|(owners, is_tasks)| NameMatch { model: &self.model, owners, is_tasks })
+        entry.map(|(owners, is_tasks_name)| NameMatch { model: &self.model, owners, is_tasks_name })
     }
 
     /// The reverse lookup of an address in `scope`, as `name.network`.
     pub fn called(&self, scope: &[SegmentId], address: IpAddr) -> Option<String> {
         scope.iter().find_map(|segment| {
             let zone = self.zones.get(segment)?;
-            let service = zone.vips.get(&address).map(|service| &*service.spec.name);
-            let name = service.or_else(|| endpoint_name(&self.model, *segment, address))?;
+            let service_name = zone.vips.get(&address).map(|service| &*service.spec.name);
+            let name = service_name.or_else(|| endpoint_name(&self.model, *segment, address))?;
             Some(format!("{name}.{}", zone.network.as_ref()?.spec.name))
         })
     }
@@ -270,11 +270,11 @@ impl NameMatch<'_> {
             return vec![SrvTarget { target: None, addresses, port, weight: 0 }];
         }
         // In a port range, the backend's configured port maps to the range's first port, so add the offset.
-        let offset = port - listener.port;
+        let port_offset = port - listener.port;
         let named_backends = active_backends(self.model, service, listener.port)
             .filter(|backend| backend.target.is_some());
         named_backends
-            .map(|backend| SrvTarget { port: backend.port.saturating_add(offset), ..backend })
+            .map(|backend| SrvTarget { port: backend.port.saturating_add(port_offset), ..backend })
             .collect()
     }
 
@@ -283,7 +283,7 @@ impl NameMatch<'_> {
     }
 
     fn resolves_to_vip(&self, service: &Service) -> bool {
-        service.spec.mode == Mode::Vip && !self.is_tasks
+        service.spec.mode == Mode::Vip && !self.is_tasks_name
     }
 }
 
@@ -296,7 +296,7 @@ pub fn list(model: &Model) -> impl Iterator<Item = (String, String, Vec<IpAddr>)
     let all_owners = services.chain(endpoints).chain(remotes);
     all_owners.filter(|owner| owner.segment() != SegmentId::NONE).flat_map(move |owner| {
         let owners = std::slice::from_ref(&owner);
-        let addresses = NameMatch { model, owners, is_tasks: false }.addresses();
+        let addresses = NameMatch { model, owners, is_tasks_name: false }.addresses();
         let network = owner.network().to_owned();
         owner.names().into_iter().map(move |name| (network.clone(), name, addresses.clone()))
     })
@@ -312,8 +312,10 @@ fn active_backends<'m>(
     let active_backends = backends
         .filter(|(_, eligibility, weight)| *eligibility == BackendEligibility::All && *weight > 0);
     active_backends.filter_map(move |(backend, _, weight)| {
-        let resolve = |v4| Some(model.backend(service.segment, &backend.place, (v4, port))?.0);
-        let sockets: Vec<SocketAddr> = [true, false].into_iter().filter_map(resolve).collect();
+        let backend_socket =
+            |v4| Some(model.backend(service.segment, &backend.place, (v4, port))?.0);
+        let sockets: Vec<SocketAddr> =
+            [true, false].into_iter().filter_map(backend_socket).collect();
         let first_socket = sockets.first()?;
         let target = endpoint_name(model, service.segment, first_socket.ip()).map(str::to_owned);
         let addresses = sockets.iter().map(SocketAddr::ip).collect();

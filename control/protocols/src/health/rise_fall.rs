@@ -10,7 +10,7 @@ pub struct RiseFall {
     interval: Duration,
     rise: u32,
     fall: u32,
-    due: Duration,
+    next_check: Duration,
     is_up: bool,
     /// Consecutive results that contradict `is_up`.
     contrary_results: u32,
@@ -21,13 +21,14 @@ impl RiseFall {
     /// spreads the checks of many backends.
     pub fn new(rule: &Health, is_up: bool, seed: u32, now: Duration) -> Self {
         let interval = rule.interval.duration();
-        let due = now.saturating_add(interval.mul_f64(f64::from(seed) / f64::from(u32::MAX)));
-        Self { interval, rise: rule.rise, fall: rule.fall, due, is_up, contrary_results: 0 }
+        let next_check =
+            now.saturating_add(interval.mul_f64(f64::from(seed) / f64::from(u32::MAX)));
+        Self { interval, rise: rule.rise, fall: rule.fall, next_check, is_up, contrary_results: 0 }
     }
 
     /// The time of the next check.
     pub fn due(&self) -> Duration {
-        self.due
+        self.next_check
     }
 
     /// Whether the backend is up.
@@ -38,9 +39,10 @@ impl RiseFall {
     /// Records that a check starts now, and schedules the next one. Checks keep their phase in the interval, and missed ones are skipped.
     pub fn ask(&mut self, now: Duration) {
         let missed_intervals =
-            now.saturating_sub(self.due).as_nanos() / self.interval.as_nanos().max(1);
-        let intervals = u32::try_from(missed_intervals).unwrap_or(u32::MAX - 1) + 1;
-        self.due = self.due.saturating_add(self.interval.saturating_mul(intervals));
+            now.saturating_sub(self.next_check).as_nanos() / self.interval.as_nanos().max(1);
+        let intervals_ahead = u32::try_from(missed_intervals).unwrap_or(u32::MAX - 1) + 1;
+        self.next_check =
+            self.next_check.saturating_add(self.interval.saturating_mul(intervals_ahead));
     }
 
     /// Records the result of a check.

@@ -102,8 +102,8 @@ impl ControlEventSenders {
             return self.probes.send(ProbeEvent { host, from, greeting, came: Instant::now() });
         }
         complete_checksum(packet)?;
-        let received = membership::parse(packet.data()).ok_or(drops::BAD_MEMBERSHIP)?;
-        self.memberships.send(MembershipEvent { host, from, heard: received })
+        let message = membership::parse(packet.data()).ok_or(drops::BAD_MEMBERSHIP)?;
+        self.memberships.send(MembershipEvent { host, from, heard: message })
     }
 }
 

@@ -16,7 +16,7 @@ use crate::dns::DNS_PORT;
 /// A frame's sender, traffic class and IP packet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FrameInfo<'f> {
-    pub(super) mac: MacAddr,
+    pub(super) src_mac: MacAddr,
     pub(super) class: Class,
     /// The source and destination IP addresses. `None` for ARP, which needs no neighbour hint because smoltcp learns the sender from it.
     pub(super) addresses: Option<[IpAddr; 2]>,
@@ -28,8 +28,8 @@ impl FrameInfo<'_> {
     pub(super) fn socket_addresses(&self) -> Option<[SocketAddr; 2]> {
         let has_ports = matches!(self.class, Class::Tcp | Class::Udp | Class::DnsQuery);
         let ([source, destination], &[a, b, c, d]) = (self.addresses?, self.payload.first_chunk()?);
-        let socket = |address, port| SocketAddr::new(address, u16::from_be_bytes(port));
-        has_ports.then(|| [socket(source, [a, b]), socket(destination, [c, d])])
+        let to_socket_addr = |address, port| SocketAddr::new(address, u16::from_be_bytes(port));
+        has_ports.then(|| [to_socket_addr(source, [a, b]), to_socket_addr(destination, [c, d])])
     }
 }
 
@@ -45,7 +45,7 @@ pub(super) fn classify<'f>(config: &GatewayConfig, frame: &'f [u8]) -> Option<Fr
         EthernetProtocol::Ipv6 => classify_ipv6(ethernet.payload())?,
         EthernetProtocol::Unknown(_) => return None,
     };
-    let mut info = FrameInfo { mac: MacAddr(ethernet.src_addr().0), class, addresses, payload };
+    let mut info = FrameInfo { src_mac: MacAddr(ethernet.src_addr().0), class, addresses, payload };
     if class == Class::Udp && info.socket_addresses().is_some_and(|[_, to]| to.port() == DNS_PORT) {
         info.class = Class::DnsQuery;
     }

@@ -167,7 +167,7 @@ impl SteppedHost {
 #[derive(Debug)]
 pub struct Host {
     commands: Sender<Command>,
-    bell: Arc<Bell>,
+    waker: Arc<Bell>,
     thread: Option<JoinHandle<()>>,
     counters: BTreeMap<PortId, Arc<Counters>>,
     memberships: EventReceiver<MembershipEvent>,
@@ -196,14 +196,14 @@ impl Host {
         let senders = ControlEventSenders { memberships: membership_sender, probes: probe_sender };
         (output.dns_channel, output.event_senders) = (dns_channel, Some(senders));
         let mut stack = Stack::new(output, punt_rings, receiver);
-        let doorbell = Arc::clone(&host_bell);
+        let thread_waker = Arc::clone(&host_bell);
         let thread = std::thread::Builder::new().name("host".to_owned()).spawn(move || {
             confine(SandboxProfile::Packets);
-            stack.run(poll, &doorbell, &bell, origin);
+            stack.run(poll, &thread_waker, &bell, origin);
         })?;
         let (counters, resume_sender) = Default::default();
-        let (bell, thread) = (host_bell, Some(thread));
-        Ok(Self { commands, bell, thread, counters, memberships, probes, resume_sender })
+        let (waker, thread) = (host_bell, Some(thread));
+        Ok(Self { commands, waker, thread, counters, memberships, probes, resume_sender })
     }
 
     /// Adds the network with this host stack port, or updates its configuration.
@@ -310,7 +310,7 @@ impl Host {
     /// Errors are ignored: a thread that has exited needs no commands.
     fn send_command(&self, command: Command) {
         let _ = self.commands.send(command);
-        let _ = self.bell.ring();
+        let _ = self.waker.ring();
     }
 }
 

@@ -27,14 +27,14 @@ pub(super) fn neighbor_hint(
             let reply = arp::Packet::request(destination, to, from).reply(source);
             (ethernet::ARP, reply.as_bytes().to_vec())
         }
-        (IpAddr::V6(from), IpAddr::V6(to)) => (ethernet::IPV6, advertisement(source, from, to)),
+        (IpAddr::V6(from), IpAddr::V6(to)) => (ethernet::IPV6, neighbor_advert(source, from, to)),
         _ => return None,
     };
     let header = ethernet::Header { destination, source, ethertype: ethertype.into() };
     Some([header.as_bytes(), &packet].concat())
 }
 
-fn advertisement(mac: MacAddr, from: Ipv6Addr, to: Ipv6Addr) -> Vec<u8> {
+fn neighbor_advert(mac: MacAddr, from: Ipv6Addr, to: Ipv6Addr) -> Vec<u8> {
     let (flags, lladdr) = (NdiscNeighborFlags::OVERRIDE, Some(EthernetAddress(mac.0).into()));
     let icmp = Icmpv6Repr::Ndisc(NdiscRepr::NeighborAdvert { flags, target_addr: from, lladdr });
     let ip = IpRepr::new(from.into(), to.into(), IpProtocol::Icmpv6, icmp.buffer_len(), 255);

@@ -160,8 +160,8 @@ impl Network {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        let due = self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.next_poll);
-        let due = due
+        let next_poll = self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.next_poll);
+        let due = next_poll
             .map(|due| Nanos(u64::try_from(due.total_micros()).unwrap_or(0).saturating_mul(1000)));
         let other_timers =
             self.probes.next_deadline().into_iter().chain(self.streams.next_deadline());
@@ -170,7 +170,8 @@ impl Network {
 
     fn neighbor_hint(&self, info: FrameInfo<'_>) -> Option<Vec<u8>> {
         let ([source, _], mut gateways) = (info.addresses?, self.config.addresses.iter());
-        gateways.find_map(|net| neighbor_hint((info.mac, source), (self.config.mac, net.addr())))
+        gateways
+            .find_map(|net| neighbor_hint((info.src_mac, source), (self.config.mac, net.addr())))
     }
 }
 

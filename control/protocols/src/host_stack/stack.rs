@@ -49,7 +49,7 @@ pub(super) struct Stack {
     commands: Receiver<Command>,
     outbox: Outbox,
     /// The reply channels of the [`Command::Flush`] commands that have not completed.
-    flushes: Vec<Sender<()>>,
+    flush_waiters: Vec<Sender<()>>,
     /// The networks, keyed by the host stack's port in each.
     networks: BTreeMap<PortId, Network>,
     is_running: bool,
@@ -61,8 +61,8 @@ impl Stack {
         punt_rings: Vec<Consumer<Punted>>,
         commands: Receiver<Command>,
     ) -> Self {
-        let (outbox, flushes, networks) = Default::default();
-        Self { output, punt_rings, commands, outbox, flushes, networks, is_running: true }
+        let (outbox, flush_waiters, networks) = Default::default();
+        Self { output, punt_rings, commands, outbox, flush_waiters, networks, is_running: true }
     }
 
     pub(super) fn join(&mut self, port: PortId, config: GatewayConfig, counters: Arc<Counters>) {
@@ -99,7 +99,7 @@ impl Stack {
     pub(super) fn poll_once(&mut self, now: Nanos) -> bool {
         let mut has_work = self.run_commands(now);
         if self.outbox.is_empty() && self.output.is_drained() {
-            self.flushes.clear();
+            self.flush_waiters.clear();
         }
         for index in 0..self.punt_rings.len() {
             let queued_count = self.punt_rings[index].slots().min(BATCH);
@@ -134,11 +134,11 @@ impl Stack {
     }
 
     fn poll_timeout(&self, now: Nanos) -> Option<Duration> {
-        let timeout = self.networks.values().filter_map(Network::next_deadline).min();
-        let timeout = timeout.map(|timeout| timeout.since(now).into());
+        let deadline = self.networks.values().filter_map(Network::next_deadline).min();
+        let timeout = deadline.map(|timeout| timeout.since(now).into());
         // The worker does not signal when its ring has room again, so keep polling while output is pending.
         let is_idle =
-            self.outbox.is_empty() && self.flushes.is_empty() && !self.output.has_responses();
+            self.outbox.is_empty() && self.flush_waiters.is_empty() && !self.output.has_responses();
         timeout.into_iter().chain((!is_idle).then_some(FULL_RING_POLL_INTERVAL)).min()
     }
 
@@ -177,7 +177,7 @@ impl Stack {
                         network.count_outbox_drops(drop_count);
                     }
                 }
-                Command::Flush(reply_sender) => self.flushes.push(reply_sender),
+                Command::Flush(reply_sender) => self.flush_waiters.push(reply_sender),
                 Command::Watch(port, watch) => {
                     if let Some(network) = self.networks.get_mut(&port) {
                         network.probes.set_checks(watch, now.into());

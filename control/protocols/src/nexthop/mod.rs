@@ -43,12 +43,12 @@ pub struct NextHopResolver {
     links: BTreeMap<u32, Device>,
     peers: BTreeMap<PortId, Peer>,
     /// The peers by address, for finding those in a prefix.
-    addresses: BTreeSet<(IpAddr, PortId)>,
+    peers_by_ip: BTreeSet<(IpAddr, PortId)>,
     /// The neighbours on the device that are next hops of peers.
     gateways: BTreeMap<IpAddr, Gateway>,
     pending: PendingLookups,
     /// The peers whose route may differ from the last one reported.
-    dirty: BTreeSet<PortId>,
+    dirty_peers: BTreeSet<PortId>,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ struct PendingLookups {
     routes: BTreeSet<PortId>,
     neighbors: BTreeSet<IpAddr>,
     /// The managed neighbour entries that are no longer needed and must be released, each with its device index.
-    releases: BTreeSet<(u32, IpAddr)>,
+    to_release: BTreeSet<(u32, IpAddr)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +74,7 @@ struct Device {
 struct Peer {
     address: IpAddr,
     /// The addresses of the peer's next hops.
-    route: Result<Vec<IpAddr>, NextHopError>,
+    next_hops: Result<Vec<IpAddr>, NextHopError>,
     last_report: Option<PeerRoute>,
 }
 
@@ -88,9 +88,9 @@ impl NextHopResolver {
     /// Creates a resolver for `device`, without peers. Routes are looked up from the address in
     /// `source_ips` that has the peer's IP version.
     pub fn new(device: String, source_ips: Vec<IpAddr>) -> Self {
-        let (link, links, peers, addresses, gateways, dirty) = Default::default();
+        let (link, links, peers, peers_by_ip, gateways, dirty_peers) = Default::default();
         let pending = PendingLookups { needs_reload: true, ..PendingLookups::default() };
-        Self { device, source_ips, link, links, peers, addresses, gateways, pending, dirty }
+        Self { device, source_ips, link, links, peers, peers_by_ip, gateways, pending, dirty_peers }
     }
 
     /// Adds a peer or changes its address. A new address discards its previous route.
@@ -99,8 +99,8 @@ impl NextHopResolver {
             return;
         }
         self.remove(id);
-        self.peers.insert(id, Peer { address, route: Ok(Vec::new()), last_report: None });
-        self.addresses.insert((address, id));
+        self.peers.insert(id, Peer { address, next_hops: Ok(Vec::new()), last_report: None });
+        self.peers_by_ip.insert((address, id));
         self.pending.routes.insert(id);
     }
 
@@ -108,10 +108,10 @@ impl NextHopResolver {
     pub fn remove(&mut self, id: PortId) {
         self.detach_from_gateways(id);
         if let Some(peer) = self.peers.remove(&id) {
-            self.addresses.remove(&(peer.address, id));
+            self.peers_by_ip.remove(&(peer.address, id));
         }
         self.pending.routes.remove(&id);
-        self.dirty.remove(&id);
+        self.dirty_peers.remove(&id);
     }
 
     /// Schedules the route and neighbour lookups that these netlink events require.
@@ -126,12 +126,13 @@ impl NextHopResolver {
         }
         for prefix in &changes.routes {
             let (first, last) = address_range(*prefix);
-            let covered_peers = self.addresses.range((first, PortId(0))..=(last, PortId(u16::MAX)));
+            let covered_peers =
+                self.peers_by_ip.range((first, PortId(0))..=(last, PortId(u16::MAX)));
             self.pending.routes.extend(covered_peers.map(|(_, id)| id));
         }
-        let index = self.ifindex();
+        let ifindex = self.ifindex();
         let affected_neighbors = changes.neighbors.iter().filter(|(device, address)| {
-            Some(*device) == index && self.gateways.contains_key(address)
+            Some(*device) == ifindex && self.gateways.contains_key(address)
         });
         self.pending.neighbors.extend(affected_neighbors.map(|(_, address)| address));
     }
@@ -184,8 +185,8 @@ impl NextHopResolver {
         let new_index = link.map(|(index, _)| index).filter(|index| Some(*index) != self.ifindex());
         if let Some(index) = new_index.or(self.ifindex().filter(|_| self.pending.needs_reload)) {
             // Queue all managed neighbour entries for release; those that peers still need are skipped later.
-            let addresses = kernel.kept(index)?;
-            self.pending.releases.extend(addresses.into_iter().map(|address| (index, address)));
+            let managed_ips = kernel.kept(index)?;
+            self.pending.to_release.extend(managed_ips.into_iter().map(|address| (index, address)));
         }
         self.set_link(link);
         self.pending.needs_reload = false;
@@ -205,7 +206,7 @@ impl NextHopResolver {
         } else if old_state.map(|old| old.name) != new_state.map(|new| new.name) {
             // Some peers' error messages name a device, so repeat their lookups when a device is renamed, added or removed.
             let uses_other_device =
-                |peer: &Peer| matches!(peer.route, Err(NextHopError::OtherDevice(_)));
+                |peer: &Peer| matches!(peer.next_hops, Err(NextHopError::OtherDevice(_)));
             let affected_peers = self.peers.iter().filter(|(_, peer)| uses_other_device(peer));
             self.pending.routes.extend(affected_peers.map(|(id, _)| id));
         }
@@ -218,15 +219,15 @@ impl NextHopResolver {
         if old_link == link && !self.pending.needs_reload {
             return;
         }
-        self.dirty.extend(self.peers.keys());
+        self.dirty_peers.extend(self.peers.keys());
         if old_index == self.ifindex() {
             return;
         }
         for (address, _) in std::mem::take(&mut self.gateways) {
-            self.pending.releases.extend(old_index.map(|index| (index, address)));
+            self.pending.to_release.extend(old_index.map(|index| (index, address)));
         }
         for peer in self.peers.values_mut() {
-            peer.route = Ok(Vec::new());
+            peer.next_hops = Ok(Vec::new());
         }
         self.pending.neighbors.clear();
         self.pending.routes.extend(self.peers.keys());
@@ -237,7 +238,7 @@ impl NextHopResolver {
         let mut retry_peers = Vec::new();
         let Some(index) = self.ifindex() else {
             // Without the underlay device, just report these peers as unreachable. All routes are looked up when it appears.
-            self.dirty.append(&mut self.pending.routes);
+            self.dirty_peers.append(&mut self.pending.routes);
             return Ok(retry_peers);
         };
         while let Some(id) = self.pending.routes.first().copied() {
@@ -260,8 +261,8 @@ impl NextHopResolver {
     }
 
     fn set_route(&mut self, id: PortId, route: Result<Vec<IpAddr>, NextHopError>) {
-        self.dirty.insert(id);
-        if self.peers.get(&id).is_none_or(|peer| peer.route == route) {
+        self.dirty_peers.insert(id);
+        if self.peers.get(&id).is_none_or(|peer| peer.next_hops == route) {
             return;
         }
         self.detach_from_gateways(id);
@@ -272,18 +273,18 @@ impl NextHopResolver {
             self.pending.neighbors.insert(*gateway);
         }
         if let Some(peer) = self.peers.get_mut(&id) {
-            peer.route = route;
+            peer.next_hops = route;
         }
     }
 
     fn detach_from_gateways(&mut self, id: PortId) {
-        let index = self.ifindex();
-        for address in self.peers.get(&id).iter().flat_map(|peer| peer.route.iter().flatten()) {
+        let ifindex = self.ifindex();
+        for address in self.peers.get(&id).iter().flat_map(|peer| peer.next_hops.iter().flatten()) {
             let Some(gateway) = self.gateways.get_mut(address) else { continue };
             gateway.peers.remove(&id);
             if gateway.peers.is_empty() {
                 self.gateways.remove(address);
-                self.pending.releases.extend(index.map(|index| (index, *address)));
+                self.pending.to_release.extend(ifindex.map(|index| (index, *address)));
             }
         }
     }
@@ -308,7 +309,7 @@ impl NextHopResolver {
                 };
                 if gateway.resolution != resolution {
                     gateway.resolution = resolution;
-                    self.dirty.extend(&gateway.peers);
+                    self.dirty_peers.extend(&gateway.peers);
                 }
             }
             self.pending.neighbors.remove(&address);
@@ -317,20 +318,20 @@ impl NextHopResolver {
     }
 
     fn release_neighbors(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
-        while let Some((index, address)) = self.pending.releases.first().copied() {
+        while let Some((index, address)) = self.pending.to_release.first().copied() {
             let is_needed = self.ifindex() == Some(index) && self.gateways.contains_key(&address);
             if !is_needed && let Err(error) = kernel.release(index, address) {
                 // A refusal means that the entry was removed with its device.
                 NextHopError::from_refusal(error)?;
             }
-            self.pending.releases.remove(&(index, address));
+            self.pending.to_release.remove(&(index, address));
         }
         Ok(())
     }
 
     fn take_changes(&mut self) -> Vec<(PortId, PeerRoute)> {
         let mut changes = Vec::new();
-        for id in std::mem::take(&mut self.dirty) {
+        for id in std::mem::take(&mut self.dirty_peers) {
             let Some(route) = self.peers.get(&id).map(|peer| self.route_of(peer)) else { continue };
             if let Some(peer) = self.peers.get_mut(&id)
                 && peer.last_report.as_ref() != Some(&route)

@@ -95,7 +95,7 @@ impl NextHopResolver {
             return Err(NextHopError::NoDevice(self.device.clone()));
         };
         let (mut hops, mut first_error) = (Vec::new(), None);
-        for address in peer.route.as_ref().map_err(Clone::clone)? {
+        for address in peer.next_hops.as_ref().map_err(Clone::clone)? {
             let resolution = self.gateways.get(address).map(|gateway| &gateway.resolution);
             let reason = match resolution.unwrap_or(&Ok(Resolution::Pending)) {
                 Ok(Resolution::At(mac)) => {
@@ -116,11 +116,11 @@ impl NextHopResolver {
     }
 
     fn device_names(&self, hops: &[NextHop]) -> String {
-        let name = |hop: &NextHop| match self.links.get(&hop.device) {
+        let device_name = |hop: &NextHop| match self.links.get(&hop.device) {
             Some(device) => device.name.clone(),
             None => format!("ifindex {}", hop.device),
         };
-        let names: BTreeSet<_> = hops.iter().map(name).collect();
+        let names: BTreeSet<_> = hops.iter().map(device_name).collect();
         Vec::from_iter(names).join(" and ")
     }
 }

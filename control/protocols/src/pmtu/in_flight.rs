@@ -90,8 +90,9 @@ impl ProbesInFlight {
 
     pub(super) fn timeout(&self, timing: Timing) -> Duration {
         let Timing { least: min_timeout, most: max_timeout, .. } = timing;
-        let rto = |rtt: RoundTrip| (rtt.srtt + 4 * rtt.rttvar).clamp(min_timeout, max_timeout);
-        self.round_trip.map_or(max_timeout, rto)
+        let compute_rto =
+            |rtt: RoundTrip| (rtt.srtt + 4 * rtt.rttvar).clamp(min_timeout, max_timeout);
+        self.round_trip.map_or(max_timeout, compute_rto)
     }
 
     pub(super) fn round_trip(&self) -> Option<Duration> {

@@ -110,10 +110,10 @@ impl Prober {
             if let Some(change) = self.state.borrow_mut().scheduler.next_change() {
                 return change;
             }
-            let due = self.state.borrow().scheduler.next_deadline();
+            let deadline = self.state.borrow().scheduler.next_deadline();
             tokio::select! {
                 _ = self.poll_socket.readable() => self.receive(),
-                () = sleep_until(due.unwrap_or_else(Instant::now).into()), if due.is_some() => {}
+                () = sleep_until(deadline.unwrap_or_else(Instant::now).into()), if deadline.is_some() => {}
                 () = self.wakeup.notified() => {}
             }
             // Let other tasks on the thread run.
@@ -138,7 +138,7 @@ impl Prober {
     fn receive(&self) {
         let ProberState { scheduler, buffer, .. } = &mut *self.state.borrow_mut();
         let now = Instant::now();
-        let drain = || {
+        let drain_socket = || {
             for _ in 0..POLL_BUDGET {
                 let would_block = io::ErrorKind::WouldBlock;
                 scheduler.on_message(self.socket.receive(buffer).ok_or(would_block)?, now);
@@ -146,7 +146,7 @@ impl Prober {
             Ok(())
         };
         // The only error is `WouldBlock`, which makes tokio wait for readiness again.
-        let _ = self.poll_socket.try_io(Interest::READABLE, drain);
+        let _ = self.poll_socket.try_io(Interest::READABLE, drain_socket);
     }
 }
 

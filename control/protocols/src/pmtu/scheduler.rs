@@ -73,11 +73,11 @@ impl PathScheduler {
         // If another peer had this address, remove that peer's path.
         self.peer_at(address).into_iter().for_each(|previous_peer| self.remove(previous_peer));
         self.peers_by_address.insert(address, peer);
-        let start = self.next_first_probe.max(now);
-        self.next_first_probe = start + FIRST_PROBE_GAP;
+        let first_probe_at = self.next_first_probe.max(now);
+        self.next_first_probe = first_probe_at + FIRST_PROBE_GAP;
         let base_mtu = if self.options.address.is_ipv4() { 1200 } else { 1280 };
         let limits = Limits { base: base_mtu, most: self.options.mtu };
-        let search = Search::new(limits, self.options.timing, start);
+        let search = Search::new(limits, self.options.timing, first_probe_at);
         let last_report = PathChange { peer, mtu: search.mtu(), state: search.state() };
         self.deadlines.set(peer, Some(search.due()));
         self.paths
@@ -149,9 +149,9 @@ impl PathScheduler {
             }
             probes
         })?;
-        let probe =
+        let to_icmp =
             |Probe { size, sequence, token }| icmp::Probe { size, identifier, sequence, token };
-        Some((peer, address, probes.into_iter().map(probe).collect()))
+        Some((peer, address, probes.into_iter().map(to_icmp).collect()))
     }
 
     pub(super) fn on_send_refused(&mut self, peer: PortId, size: u16, now: Instant) {
@@ -225,9 +225,9 @@ impl PathScheduler {
 
     fn confirm_interval(&self, is_idle: bool) -> Duration {
         let peer_count = u32::try_from(self.paths.len()).unwrap_or(u32::MAX);
-        let spacing =
+        let probe_gap =
             if is_idle { IDLE_PROBE_GAP } else { Duration::from_secs(1) / MAX_CONFIRMATION_RATE };
-        self.options.timing.confirm.max(spacing * peer_count)
+        self.options.timing.confirm.max(probe_gap * peer_count)
     }
 }
 

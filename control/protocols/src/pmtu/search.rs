@@ -428,8 +428,8 @@ impl Search {
 
     /// Confirms the MTU now, unless it was just confirmed.
     fn confirm_early(&mut self, now: Instant) {
-        let is_recent = self.confirmed_at.is_some_and(|time| now < time + self.timing.least);
-        if self.trial.is_none() && !is_recent {
+        let just_confirmed = self.confirmed_at.is_some_and(|time| now < time + self.timing.least);
+        if self.trial.is_none() && !just_confirmed {
             self.due = now;
         }
     }

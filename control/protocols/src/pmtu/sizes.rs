@@ -19,7 +19,7 @@ pub(super) fn sizes_between(low: u16, high: u16) -> Vec<u16> {
     }
     let mut sizes = common_mtus(first, last, SIZES_PER_TRIAL - 2);
     if sizes.is_empty() {
-        sizes = evenly_spaced(first, last);
+        sizes = spaced_sizes(first, last);
     }
     sizes.extend([first, last]);
     sizes.sort_unstable();
@@ -38,7 +38,7 @@ pub(super) fn common_mtus(first: u16, last: u16, count: usize) -> Vec<u16> {
         .collect()
 }
 
-fn evenly_spaced(first: u16, last: u16) -> Vec<u16> {
+fn spaced_sizes(first: u16, last: u16) -> Vec<u16> {
     let span = u32::from(last - first);
     let step_count = u32::try_from(SIZES_PER_TRIAL - 1).unwrap_or(1);
     let size_at = |part| u16::try_from(u32::from(first) + span * part / step_count).ok();

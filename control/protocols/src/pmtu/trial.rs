@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-/// The maximum number of rounds in a trial (`MAX_PROBES` in RFC 8899).
+/// The maximum number of rounds in a trial (`MAX_RESET_PROBES` in RFC 8899).
 const MAX_ROUNDS: u8 = 3;
 
 #[derive(Debug)]

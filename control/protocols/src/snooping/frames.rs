@@ -45,7 +45,7 @@ pub(super) fn general(max_response_time: Duration, role: QuerierRole) -> [Arc<[u
         QuerierRole::Switch => (Ipv4Addr::UNSPECIFIED, MLD_SOURCE),
         QuerierRole::Router => (ROUTER_SOURCE_V4, ROUTER_SOURCE_V6),
     };
-    let interval = interval_secs();
+    let interval = query_interval_secs();
     [
         ipv4_frame(v4, igmp::ALL_SYSTEMS, &igmp::query(None, max_response_time, interval)),
         ipv6_frame(v6, mld::ALL_NODES, mld::query(None, max_response_time, interval)),
@@ -55,11 +55,11 @@ pub(super) fn general(max_response_time: Duration, role: QuerierRole) -> [Arc<[u
 pub(super) fn group_query(group: IpAddr, max_response_time: Duration) -> Arc<[u8]> {
     match group {
         IpAddr::V4(group) => {
-            let query = igmp::query(Some(group), max_response_time, interval_secs());
+            let query = igmp::query(Some(group), max_response_time, query_interval_secs());
             ipv4_frame(Ipv4Addr::UNSPECIFIED, group, &query)
         }
         IpAddr::V6(group) => {
-            let query = mld::query(Some(group), max_response_time, interval_secs());
+            let query = mld::query(Some(group), max_response_time, query_interval_secs());
             ipv6_frame(MLD_SOURCE, group, query)
         }
     }
@@ -69,16 +69,16 @@ pub(super) fn group_query(group: IpAddr, max_response_time: Duration) -> Arc<[u8
 pub(super) fn report_frames(records: &[Record], is_state_change: bool) -> Vec<Arc<[u8]>> {
     let (v4, v6): (Vec<Record>, Vec<Record>) =
         records.iter().partition(|record| record.group.is_ipv4());
-    let v4 = v4.chunks(igmp::MAX_RECORDS).map(|records| {
+    let igmp_frames = v4.chunks(igmp::MAX_RECORDS).map(|records| {
         ipv4_frame(Ipv4Addr::UNSPECIFIED, igmp::V3_ROUTERS, &igmp::report(records, is_state_change))
     });
-    let v6 = v6.chunks(mld::MAX_RECORDS).map(|records| {
+    let mld_frames = v6.chunks(mld::MAX_RECORDS).map(|records| {
         ipv6_frame(MLD_SOURCE, mld::V2_ROUTERS, mld::report(records, is_state_change))
     });
-    v4.chain(v6).collect()
+    igmp_frames.chain(mld_frames).collect()
 }
 
-fn interval_secs() -> u8 {
+fn query_interval_secs() -> u8 {
     u8::try_from(QUERY_INTERVAL.as_secs()).unwrap_or(u8::MAX)
 }
 
@@ -114,8 +114,8 @@ fn ipv6_frame(source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> Arc<[u
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
     let addresses = (source.octets(), group.octets());
     let pseudo_header = pseudo_v6(&addresses.0, &addresses.1, protocol::ICMPV6, length.into());
-    let sum = pseudo_header.combine(Sum::of(&message)).checksum();
-    message[2..4].copy_from_slice(sum.as_bytes());
+    let checksum = pseudo_header.combine(Sum::of(&message)).checksum();
+    message[2..4].copy_from_slice(checksum.as_bytes());
     let header = ipv6::Header {
         version_class_flow: (6 << 28).into(),
         payload_length: (length + 8).into(),
@@ -160,10 +160,11 @@ mod tests {
 
     #[test]
     fn large_reports_are_split_across_frames() {
-        let v4 = (0..257u16).map(|n| IpAddr::from([239, 1, (n >> 8) as u8, (n & 0xff) as u8]));
-        let v6 = (0..67u16).map(|n| IpAddr::from([0xff05, 0, 0, 0, 0, 0, 0, n]));
-        let record = |group| Record { group, wish: Interest::Wanted };
-        let records: Vec<_> = v4.chain(v6).map(record).collect();
+        let v4_groups =
+            (0..257u16).map(|n| IpAddr::from([239, 1, (n >> 8) as u8, (n & 0xff) as u8]));
+        let v6_groups = (0..67u16).map(|n| IpAddr::from([0xff05, 0, 0, 0, 0, 0, 0, n]));
+        let join_record = |group| Record { group, wish: Interest::Wanted };
+        let records: Vec<_> = v4_groups.chain(v6_groups).map(join_record).collect();
         let frames = report_frames(&records, true);
         assert_eq!(frames.len(), 4);
         assert!(frames.iter().all(|frame| frame.len() < 1300));

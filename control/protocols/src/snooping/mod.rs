@@ -187,8 +187,8 @@ impl Snooper {
         self.segments_by_port =
             networks.iter().map(|(segment, config)| (config.host, *segment)).collect();
         for (&segment, config) in networks {
-            let network = || Network::new(segment, config.host);
-            self.networks.entry(segment).or_insert_with(network);
+            let new_network = || Network::new(segment, config.host);
+            self.networks.entry(segment).or_insert_with(new_network);
             self.with_network(segment, now, |network, cx| network.set_ports(&config.ports, cx));
         }
     }

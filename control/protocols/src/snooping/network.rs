@@ -59,9 +59,9 @@ impl Network {
     }
 
     pub(super) fn set_ports(&mut self, ports: &BTreeMap<PortId, PortKind>, cx: &mut Context) {
-        let removed_id =
+        let id_if_removed =
             |(id, port): (&PortId, &Port)| (ports.get(id) != Some(&port.kind)).then_some(*id);
-        let removed_ports: Vec<PortId> = self.ports.iter().filter_map(removed_id).collect();
+        let removed_ports: Vec<PortId> = self.ports.iter().filter_map(id_if_removed).collect();
         for port in removed_ports {
             self.remove_memberships(port, cx);
             self.ports.remove(&port);
@@ -90,9 +90,9 @@ impl Network {
             port.kind == PortKind::Peer && port.open_count.is_some() && !is_underlay_reopened
         };
         let state_change = |(id, port): (&PortId, &Port)| {
-            let new_count =
+            let new_open_count =
                 if stays_reachable(port) { port.open_count } else { open_count(*id, port.kind) };
-            (new_count != port.open_count).then_some((*id, new_count))
+            (new_open_count != port.open_count).then_some((*id, new_open_count))
         };
         let changed_ports: Vec<_> = self.ports.iter().filter_map(state_change).collect();
         for (id, open_count) in changed_ports {
@@ -302,12 +302,12 @@ impl Network {
     /// queued.
     fn send_state_changes(&mut self, cx: &mut Context) {
         let groups: Vec<IpAddr> = self.pending_reports.keys().copied().collect();
-        let record = |group, is_wanted| {
+        let new_record = |group, is_wanted| {
             let interest = if is_wanted { Interest::Wanted } else { Interest::Left };
             Record { group, wish: interest }
         };
         let local_reports =
-            groups.iter().map(|&group| record(group, self.has_local_members(group)));
+            groups.iter().map(|&group| new_record(group, self.has_local_members(group)));
         let local_reports = frames::report_frames(&local_reports.collect::<Vec<_>>(), true);
         for (&id, port) in &self.ports {
             match (port.kind, port.router_expiry) {
@@ -315,7 +315,7 @@ impl Network {
                     self.send(id, local_reports.iter().cloned(), cx);
                 }
                 (PortKind::Endpoint, Some(_)) => {
-                    let to_record = |&group| record(group, self.has_receivers(group, id));
+                    let to_record = |&group| new_record(group, self.has_receivers(group, id));
                     let records: Vec<_> = groups.iter().map(to_record).collect();
                     self.send(id, frames::report_frames(&records, true), cx);
                 }
@@ -368,8 +368,8 @@ impl Network {
 
     fn send(&self, port: PortId, frames: impl IntoIterator<Item = Arc<[u8]>>, cx: &mut Context) {
         let to = Some(Egress { port, segment: self.segment });
-        let outgoing = |frame| Outgoing { host: self.gateway_port, to, frame };
-        cx.outbox.extend(frames.into_iter().map(outgoing));
+        let to_outgoing = |frame| Outgoing { host: self.gateway_port, to, frame };
+        cx.outbox.extend(frames.into_iter().map(to_outgoing));
     }
 
     fn is_peer(&self, port: PortId) -> bool {

@@ -103,10 +103,10 @@ impl Port {
         if let Phase::Querying(sent_count, due) = self.startup_phase
             && due <= now
         {
-            let next_step = now + LAST_MEMBER_INTERVAL;
+            let next_query = now + LAST_MEMBER_INTERVAL;
             self.startup_phase = match sent_count + 1 {
-                count @ ..ROBUSTNESS => Phase::Querying(count, next_step),
-                ROBUSTNESS => Phase::Querying(ROBUSTNESS, next_step + REPORT_GRACE_PERIOD),
+                count @ ..ROBUSTNESS => Phase::Querying(count, next_query),
+                ROBUSTNESS => Phase::Querying(ROBUSTNESS, next_query + REPORT_GRACE_PERIOD),
                 _ => Phase::Queried,
             };
             send_query = sent_count < ROBUSTNESS;

@@ -49,8 +49,9 @@ impl Rig {
     }
 
     fn set_ports(&mut self, ports: impl IntoIterator<Item = PortId>) {
-        let kind = |port| if PEERS.contains(&port) { PortKind::Peer } else { PortKind::Endpoint };
-        let ports = ports.into_iter().map(|port| (port, kind(port))).collect();
+        let kind_of =
+            |port| if PEERS.contains(&port) { PortKind::Peer } else { PortKind::Endpoint };
+        let ports = ports.into_iter().map(|port| (port, kind_of(port))).collect();
         let networks = BTreeMap::from([(SEGMENT, SnoopedNetwork { host: GATEWAY_PORT, ports })]);
         self.snooper.follow(&networks, self.now);
         self.apply_updates();
@@ -122,11 +123,11 @@ impl Rig {
 
     fn reports_to(&mut self, port: PortId) -> Vec<Record> {
         let messages = self.sent().into_iter().filter(|(to, _)| *to == Some(port));
-        let records = |(_, message)| match message {
+        let records_of = |(_, message)| match message {
             Message::Report(records) => records,
             Message::Query(_) => Vec::new(),
         };
-        messages.flat_map(records).collect()
+        messages.flat_map(records_of).collect()
     }
 }
 
@@ -141,16 +142,16 @@ const fn join_record(group: IpAddr) -> Record {
 #[test]
 fn new_port_receives_every_group_until_its_startup_queries_end() {
     let mut rig = Rig::new();
-    let queries = |rig: &mut Rig| {
+    let count_queries = |rig: &mut Rig| {
         let sent = rig.sent();
         ENDPOINTS
             .map(|port| sent.iter().filter(|sent| **sent == (Some(port), query(None, 1))).count())
     };
-    assert_eq!(queries(&mut rig), [2; 3], "both families at once");
+    assert_eq!(count_queries(&mut rig), [2; 3], "both families at once");
     rig.join(ENDPOINTS[0], group(2));
     rig.sent();
     rig.advance(Duration::from_millis(1000));
-    assert_eq!(queries(&mut rig), [2; 3], "the second startup query");
+    assert_eq!(count_queries(&mut rig), [2; 3], "the second startup query");
     rig.advance(Duration::from_millis(1400));
     assert!(ENDPOINTS.iter().all(|port| rig.receives(*port, group(4))));
     rig.advance(Duration::from_millis(200));
@@ -204,10 +205,10 @@ fn leave_triggers_group_specific_queries_and_keeps_remaining_listeners() {
         rig.sent();
         rig.leave(ENDPOINTS[0], group(2));
         rig.leave(ENDPOINTS[0], group(2));
-        let queries = (Some(ENDPOINTS[0]), query(Some(group(2)), 1));
-        assert_eq!(rig.sent(), vec![queries.clone()], "one query, only on that port");
+        let group_query = (Some(ENDPOINTS[0]), query(Some(group(2)), 1));
+        assert_eq!(rig.sent(), vec![group_query.clone()], "one query, only on that port");
         rig.advance(seconds(1));
-        assert_eq!(rig.sent(), vec![queries]);
+        assert_eq!(rig.sent(), vec![group_query]);
         if has_listener {
             rig.join(ENDPOINTS[0], group(2));
         }
@@ -346,8 +347,8 @@ fn groups_per_network_are_limited() {
 fn groups_across_all_networks_are_limited() {
     let mut snooper = Snooper::new(67);
     let ports: BTreeMap<_, _> = (0..16).map(|port| (PortId(port), PortKind::Endpoint)).collect();
-    let host = |segment| PortId(100 + segment);
-    let network = |n| (SegmentId(n), SnoopedNetwork { host: host(n), ports: ports.clone() });
+    let gateway = |segment| PortId(100 + segment);
+    let network = |n| (SegmentId(n), SnoopedNetwork { host: gateway(n), ports: ports.clone() });
     snooper.follow(&(0..16).map(network).collect(), seconds(1));
     snooper.attend(Some(1), |_, _| Some(1), seconds(1));
     (2..5).for_each(|second| snooper.tend(seconds(second)));
@@ -355,12 +356,12 @@ fn groups_across_all_networks_are_limited() {
         let records = (port * 256..port * 256 + 256).map(|number| join_record(group(number)));
         let source = IpAddr::from([10, 0, 9, 2]);
         let received = ReceivedMessage { source, message: Message::Report(records.collect()) };
-        snooper.hear(host(segment), PortId(port), &received, seconds(5));
+        snooper.hear(gateway(segment), PortId(port), &received, seconds(5));
     }
     assert_eq!(snooper.rows().filter(|row| row.group.is_some()).count(), MAX_LISTS);
-    let overflow =
+    let port_if_full =
         |row: Row| (row.why == ForwardReason::TooMany).then_some((row.segment, row.port));
-    let overflowing_ports: Vec<_> = snooper.rows().filter_map(overflow).collect();
+    let overflowing_ports: Vec<_> = snooper.rows().filter_map(port_if_full).collect();
     let expected = [13, 14, 15].map(|port| (SegmentId(15), PortId(port)));
     assert_eq!(overflowing_ports, expected, "they get every group");
     snooper.follow(&BTreeMap::new(), seconds(6));

@@ -19,23 +19,23 @@ const LIBRARY_DIRECTIVES: &str = "openraft=off";
 
 /// Starts logging, at `info` unless the environment says otherwise.
 pub(super) fn start() {
-    let filter =
+    let parse_filter =
         |directives: &str| EnvFilter::try_new(format!("{LIBRARY_DIRECTIVES},{directives}")).ok();
-    let directives = std::env::var(FILTER_VARIABLE)
+    let env_filter = std::env::var(FILTER_VARIABLE)
         .ok()
-        .and_then(|directives| filter(&released::translate(&directives)));
-    let filter = directives.or_else(|| filter("info")).unwrap_or_default();
-    let colour = std::io::stderr().is_terminal();
-    let log = tracing_subscriber::fmt()
+        .and_then(|directives| parse_filter(&released::translate(&directives)));
+    let filter = env_filter.or_else(|| parse_filter("info")).unwrap_or_default();
+    let use_colour = std::io::stderr().is_terminal();
+    let subscriber = tracing_subscriber::fmt()
         .fmt_fields(debug_fn(write_field).delimited(" "))
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
-        .with_ansi(colour);
+        .with_ansi(use_colour);
     // The systemd journal adds its own timestamps. An error means that logging is already set up.
     let _ = if std::env::var_os("JOURNAL_STREAM").is_some() {
-        log.without_time().try_init()
+        subscriber.without_time().try_init()
     } else {
-        log.try_init()
+        subscriber.try_init()
     };
 }
 

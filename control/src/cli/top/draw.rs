@@ -67,14 +67,15 @@ fn table_row<'t>(table: &ViewTable, texts: impl Iterator<Item = &'t str>) -> Row
 
 /// Each column is as wide as its content. If the total exceeds `width`, the widest ones shrink.
 fn column_widths(table: &ViewTable, headings: &[String], width: u16) -> Vec<u16> {
-    let len = |text: &str| u16::try_from(text.chars().count()).unwrap_or(u16::MAX);
+    let width_of = |text: &str| u16::try_from(text.chars().count()).unwrap_or(u16::MAX);
     let column_width = |(column, heading): (usize, &String)| {
         let cells = table.rows.iter().filter_map(|row| row.cells.get(column));
-        cells.map(|cell| len(&cell.text)).max().unwrap_or_default().max(len(heading))
+        cells.map(|cell| width_of(&cell.text)).max().unwrap_or_default().max(width_of(heading))
     };
     let mut widths: Vec<u16> = headings.iter().enumerate().map(column_width).collect();
-    let gaps = u16::try_from(widths.len().saturating_sub(1)).unwrap_or_default();
-    while widths.iter().map(|width| u32::from(*width)).sum::<u32>() + u32::from(gaps) > width.into()
+    let gap_count = u16::try_from(widths.len().saturating_sub(1)).unwrap_or_default();
+    while widths.iter().map(|width| u32::from(*width)).sum::<u32>() + u32::from(gap_count)
+        > width.into()
     {
         match widths.iter_mut().max() {
             Some(widest) if *widest > 1 => *widest -= 1,

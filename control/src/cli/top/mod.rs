@@ -66,7 +66,7 @@ async fn run_ui(
     let (mut poller, mut tracer) = (JoinSet::new(), JoinSet::new());
     let interval = arguments.interval.duration();
     poller.spawn(poll_view(client.clone(), current_view, sample_sender, interval));
-    let mut redraw = tokio::time::interval(TRACE_REDRAW_INTERVAL);
+    let mut redraw_timer = tokio::time::interval(TRACE_REDRAW_INTERVAL);
     let mut last_sample: Option<(View, Instant)> = None;
     loop {
         terminal.draw(|frame| draw::draw(&state, frame)).map_err(terminal_error)?;
@@ -91,14 +91,14 @@ async fn run_ui(
             Some((view, time, body)) = samples.recv() => {
                 if view == state.view {
                     let prior_sample = last_sample.replace((view, time)).filter(|(previous, _)| *previous == view);
-                    let seconds = prior_sample.map_or(0.0, |(_, previous)| (time - previous).as_secs_f64());
+                    let elapsed_secs = prior_sample.map_or(0.0, |(_, previous)| (time - previous).as_secs_f64());
                     match body {
-                        Ok(body) => state.add_sample(body, seconds),
+                        Ok(body) => state.add_sample(body, elapsed_secs),
                         Err(error) => state.error = Some(error.to_string()),
                     }
                 }
             }
-            _ = redraw.tick(), if state.trace.is_some() => {
+            _ = redraw_timer.tick(), if state.trace.is_some() => {
                 while let Ok(packet) = packets.try_recv() {
                     state.add_trace(&packet);
                 }

@@ -160,8 +160,8 @@ impl State {
     }
 
     fn sort(&mut self, column: usize, is_reversed: bool) {
-        let columns = self.table().map_or(0, |table| table.headings.len());
-        self.sorting.insert(self.view, (column.min(columns.saturating_sub(1)), is_reversed));
+        let column_count = self.table().map_or(0, |table| table.headings.len());
+        self.sorting.insert(self.view, (column.min(column_count.saturating_sub(1)), is_reversed));
     }
 }
 
@@ -180,17 +180,17 @@ mod tests {
     }
 
     fn press(state: &mut State, keys: &str) -> KeyAction {
-        let key = |letter| match letter {
+        let key_code_of = |letter| match letter {
             '\n' => KeyCode::Enter,
             '>' => KeyCode::Right,
             'v' => KeyCode::Down,
             letter => KeyCode::Char(letter),
         };
-        let actions = keys.chars().map(|letter| state.handle_key(key(letter).into()));
+        let actions = keys.chars().map(|letter| state.handle_key(key_code_of(letter).into()));
         actions.last().unwrap_or(KeyAction::Nothing)
     }
 
-    fn reasons(state: &State) -> Vec<String> {
+    fn drop_reasons(state: &State) -> Vec<String> {
         let rows = state.table().unwrap().rows;
         rows.into_iter().map(|row| row.cells[0].text.clone()).collect()
     }
@@ -199,17 +199,17 @@ mod tests {
     fn key_presses_sort_and_filter_the_rows() {
         let mut state = sample_state();
         press(&mut state, ">");
-        assert_eq!(reasons(&state), ["storm", "hairpin", "runt"]);
+        assert_eq!(drop_reasons(&state), ["storm", "hairpin", "runt"]);
         press(&mut state, "r");
-        assert_eq!(reasons(&state), ["runt", "hairpin", "storm"]);
+        assert_eq!(drop_reasons(&state), ["runt", "hairpin", "storm"]);
         press(&mut state, "sreason\n");
-        assert_eq!(reasons(&state), ["hairpin", "runt", "storm"]);
+        assert_eq!(drop_reasons(&state), ["hairpin", "runt", "storm"]);
         press(&mut state, "snothing\n");
         assert!(state.error.as_deref().is_some_and(|error| error.contains("total")));
         press(&mut state, "/r\n>>>>>>>>");
-        assert_eq!((reasons(&state).len(), state.sorting()), (3, (3, false)));
+        assert_eq!((drop_reasons(&state).len(), state.sorting()), (3, (3, false)));
         press(&mut state, "/u\nvvvv");
-        assert_eq!((reasons(&state), state.selected_row), (vec!["runt".to_owned()], 0));
+        assert_eq!((drop_reasons(&state), state.selected_row), (vec!["runt".to_owned()], 0));
     }
 
     #[test]

@@ -117,7 +117,7 @@ impl ViewTable {
 struct Samples<V> {
     latest: V,
     previous: Option<V>,
-    seconds: f64,
+    elapsed_secs: f64,
 }
 
 impl<V: DeserializeOwned> Samples<V> {
@@ -125,7 +125,7 @@ impl<V: DeserializeOwned> Samples<V> {
         let (previous, seconds) = previous.unzip();
         let previous = previous.map(V::deserialize).transpose()?;
         let elapsed_secs = seconds.unwrap_or(1.0).max(1e-3);
-        Ok(Self { latest: V::deserialize(latest)?, previous, seconds: elapsed_secs })
+        Ok(Self { latest: V::deserialize(latest)?, previous, elapsed_secs })
     }
 
     /// Pairs each object of the latest response with the object that has the same `key` in the previous response.
@@ -139,7 +139,7 @@ impl<V: DeserializeOwned> Samples<V> {
         objects(&self.latest).iter().map(move |latest| Samples {
             latest,
             previous: previous.get(&key(latest)).copied(),
-            seconds: self.seconds,
+            elapsed_secs: self.elapsed_secs,
         })
     }
 }
@@ -148,7 +148,7 @@ impl<T> Samples<&T> {
     /// A counter's increase per second. It is zero for a new object or a reset counter.
     fn rate(&self, count: impl Fn(&T) -> u64) -> f64 {
         let delta = self.previous.and_then(|old| count(self.latest).checked_sub(count(old)));
-        count_to_f64(delta.unwrap_or_default()) / self.seconds
+        count_to_f64(delta.unwrap_or_default()) / self.elapsed_secs
     }
 }
 
@@ -197,7 +197,8 @@ fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
         let worker = pair.latest;
         let (packets, batches) = (pair.rate(|w| w.packets), pair.rate(|w| w.batches));
         let sleep_s = pair.previous.map(|old| worker.asleep_seconds - old.asleep_seconds);
-        let load = sleep_s.map_or(0.0, |sleep_s| (1.0 - sleep_s / pair.seconds).clamp(0.0, 1.0));
+        let load =
+            sleep_s.map_or(0.0, |sleep_s| (1.0 - sleep_s / pair.elapsed_secs).clamp(0.0, 1.0));
         let ratio =
             |dividend: f64, divisor: f64| if divisor > 0.0 { dividend / divisor } else { 0.0 };
         let cells = vec![
@@ -320,7 +321,7 @@ mod tests {
 
     use super::*;
 
-    fn texts(table: &ViewTable, row: usize) -> Vec<&str> {
+    fn cell_texts(table: &ViewTable, row: usize) -> Vec<&str> {
         table.rows[row].cells.iter().map(|cell| &*cell.text).collect()
     }
 
@@ -333,39 +334,41 @@ mod tests {
 
     #[test]
     fn rates_are_computed_from_two_samples() {
-        let drops = |counts: &[(&str, u64)]| {
+        let drops_json = |counts: &[(&str, u64)]| {
             let drop_row = |(reason, count): &(&str, u64)| {
                 json!({ "reason": reason, "count": count, "sentence": "It was.",
                         "ports": [{ "port": "a", "count": count }] })
             };
             json!({ "drops": counts.iter().map(drop_row).collect::<Vec<_>>() })
         };
-        let (old, new) =
-            (drops(&[("runt", 7), ("storm", 0)]), drops(&[("runt", 67), ("storm", 2257)]));
+        let (old, new) = (
+            drops_json(&[("runt", 7), ("storm", 0)]),
+            drops_json(&[("runt", 67), ("storm", 2257)]),
+        );
         let mut table = View::Drops.table(&new, Some((&old, 2.0))).unwrap();
-        assert_eq!(texts(&table, 0), ["runt", "30", "67", "a (67)"]);
+        assert_eq!(cell_texts(&table, 0), ["runt", "30", "67", "a (67)"]);
         table.sort(1, false);
-        assert_eq!(texts(&table, 0), ["storm", "1.1k", "2.3k", "a (2257)"]);
+        assert_eq!(cell_texts(&table, 0), ["storm", "1.1k", "2.3k", "a (2257)"]);
         table.sort(0, false);
-        assert_eq!(texts(&table, 0)[0], "runt");
+        assert_eq!(cell_texts(&table, 0)[0], "runt");
         table.sort(0, true);
-        assert_eq!(texts(&table, 0)[0], "storm");
+        assert_eq!(cell_texts(&table, 0)[0], "storm");
         table.filter("run");
         assert_eq!(table.rows.len(), 1);
         assert!(View::Drops.table(&json!({}), None).is_err());
         // A single sample gives no rates.
-        assert_eq!(texts(&View::Drops.table(&new, None).unwrap(), 0)[1], "0");
+        assert_eq!(cell_texts(&View::Drops.table(&new, None).unwrap(), 0)[1], "0");
     }
 
     #[test]
     fn worker_load_is_the_share_of_time_not_asleep() {
-        let workers = |packets: u64, asleep: f64| {
+        let workers_json = |packets: u64, asleep: f64| {
             json!({ "workers": [{ "worker": 0, "core": null, "batches": packets / 4, "packets": packets,
                 "packets_per_batch": 4.0, "sleeps": 1, "asleep_share": 0.1, "asleep_seconds": asleep,
                 "tracing": false, "capturing": false }] })
         };
-        let (old, new) = (workers(1000, 10.0), workers(3000, 11.5));
+        let (old, new) = (workers_json(1000, 10.0), workers_json(3000, 11.5));
         let table = View::Workers.table(&new, Some((&old, 2.0))).unwrap();
-        assert_eq!(texts(&table, 0)[..5], ["0", "any", "25.0%", "1.0k", "4.0"]);
+        assert_eq!(cell_texts(&table, 0)[..5], ["0", "any", "25.0%", "1.0k", "4.0"]);
     }
 }

@@ -79,10 +79,10 @@ mod tests {
             switch.apply_desired(&desired, step);
             let (tables, oracle) = (&switch.tables, tables_of(switch.inventory.model()));
             assert_eq!((&tables.exit, tables.exit.is_some()), (&oracle.exit, has_egress), "{text}");
-            let routes = |tables: &Tables| -> Vec<_> {
+            let routes_of = |tables: &Tables| -> Vec<_> {
                 tables.segments.iter().filter_map(|row| row.routes.clone()).collect()
             };
-            assert_eq!(routes(tables), routes(&oracle));
+            assert_eq!(routes_of(tables), routes_of(&oracle));
             let is_revalidated = tables.served > old_revision;
             assert!(text == WEB || step == 5 || is_revalidated, "conntrack must be revalidated");
         }

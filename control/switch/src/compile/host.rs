@@ -45,7 +45,7 @@ fn put_host_mac(tables: &mut Tables, model: &Model, network: &Network, routes: H
     let Some(key) = Key::new(network.id, network.gateway_mac) else { return };
     let Some(port) = model.host_port(&network.spec.name) else { return };
     let is_on_link = routes.uses_host_port(model, &network.spec.name)
-        && routes.addresses(&network.spec).next().is_some();
+        && routes.gateway_ips(&network.spec).next().is_some();
     // The TAP's port row may not exist yet, if a later change in this batch adds it.
     match (is_on_link && tables.port(port.id).bars.is_host_port(), tables.stations.find(key)) {
         (true, mapped_port) if mapped_port != Some(port.id) => tables.stations.insert(key, port.id),

@@ -29,7 +29,7 @@ pub(super) const MAX_BUM_RATE: u64 = 50_000;
 pub(super) fn put_underlay(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
     let Some(underlay) = &model.underlay else { return };
     *tables.ports.row_mut(underlay.id.index()) = Port {
-        role: Role::Underlay(local_endpoint(underlay, paths)),
+        role: Role::Underlay(local_vtep(underlay, paths)),
         generation: underlay.generation,
         mtu: underlay.mtu,
         ..Port::default()
@@ -40,7 +40,7 @@ pub(super) fn put_underlay(tables: &mut Tables, model: &Model, paths: &PeerPaths
 }
 
 /// This host's tunnel endpoint (VTEP). The pipeline computes no UDP checksum if kernel sockets send the packets.
-fn local_endpoint(underlay: &Underlay, paths: &PeerPaths) -> Arc<tunnels::Underlay> {
+fn local_vtep(underlay: &Underlay, paths: &PeerPaths) -> Arc<tunnels::Underlay> {
     let (id, address, port) = (underlay.id, underlay.address, underlay.spec.vxlan_port);
     let checksum = underlay.udp_checksum && !paths.are_of_sockets();
     Arc::new(tunnels::Underlay { id, address, port, checksum })
@@ -75,11 +75,11 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
     let mut networks: Vec<_> =
         model.networks.values().filter(is_peer_network).filter_map(tunnel_network).collect();
     networks.sort_unstable();
-    let template = |macs| {
+    let outer_headers = |macs| {
         let (source, destination) = (underlay.address, peer.spec.address);
         Template::new(&Ends { macs, source, destination, port: underlay.spec.vxlan_port })
     };
-    let hops = paths.macs(peer.id).into_iter().filter_map(template).collect();
+    let hops = paths.macs(peer.id).into_iter().filter_map(outer_headers).collect();
     let message_limit = Some(super::snooping::message_limiter(networks.len()));
     let is_encrypted = networks.iter().any(|network| network.sealed);
     let path_mtu = paths.mtu(peer.id);
@@ -92,7 +92,7 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         IpAddr::V6(_) => 40,
     };
     let tunnel = tunnels::Tunnel {
-        underlay: local_endpoint(underlay, paths),
+        underlay: local_vtep(underlay, paths),
         networks,
         hops,
         sealing: paths.sealing(peer.id).cloned(),

@@ -162,8 +162,8 @@ mod tests {
 
     /// For the ACLs of endpoint `a` and the network: a pointer to the compiled rules, to detect rebuilds, and the last rule's destination.
     fn acl_snapshot(tables: &Tables, model: &Model) -> [Option<(usize, Option<Ranges>)>; 2] {
-        let endpoint = tables.port(model.endpoints["a"].id).policy.clone();
-        let endpoint = endpoint.and_then(|policy| policy.rules.clone());
+        let port_policy = tables.port(model.endpoints["a"].id).policy.clone();
+        let endpoint = port_policy.and_then(|policy| policy.rules.clone());
         let network_rules = tables.rules.row(model.networks["web"].id.index()).cloned().flatten();
         [endpoint, network_rules].map(|rules| {
             let rules = rules?;

@@ -75,8 +75,8 @@ pub(crate) fn close_lost_ports(tables: &Tables, model: &Model, next: &NextServic
 /// Whether updating `service` to `next` removes one of its listeners or published ports.
 pub(crate) fn loses_ports(service: &model::Service, next: &config::Service) -> bool {
     let is_port_removed = |port: &ListenerConfig| {
-        service.vips.iter().any(|vip| !has_listener(next, *vip, port))
-            || port.published.is_some() && !has_published(next, port)
+        service.vips.iter().any(|vip| !still_listens(next, *vip, port))
+            || port.published.is_some() && !still_publishes(next, port)
     };
     let old = &service.spec;
     (&old.ports, &old.vips, old.mode) != (&next.ports, &next.vips, next.mode)
@@ -84,14 +84,14 @@ pub(crate) fn loses_ports(service: &model::Service, next: &config::Service) -> b
 }
 
 /// Whether `service` may still listen at `vip` on any of the ports of the listener `old`.
-fn has_listener(service: &config::Service, vip: IpAddr, old: &ListenerConfig) -> bool {
+fn still_listens(service: &config::Service, vip: IpAddr, old: &ListenerConfig) -> bool {
     let has_port =
         |new: &ListenerConfig| new.protocol == old.protocol && overlap(new.ports(), old.ports());
     (service.is_allocated() || service.vips.contains(&vip)) && service.ports.iter().any(has_port)
 }
 
 /// Whether `service` may still map any of the published ports of the listener `old` to the same backend ports.
-fn has_published(service: &config::Service, old: &ListenerConfig) -> bool {
+fn still_publishes(service: &config::Service, old: &ListenerConfig) -> bool {
     let mut targets = service.backends.iter().map(|backend| &backend.place);
     let has_fixed_port = targets.any(|target| matches!(target, BackendTarget::Address(_, Some(_))));
     service.ports.iter().any(|new| {
@@ -109,12 +109,12 @@ fn overlap(first: RangeInclusive<u16>, second: RangeInclusive<u16>) -> bool {
 /// Maps published ports to their services' networks. Returns whether the mapping has changed.
 pub(super) fn put_published(tables: &mut Tables, model: &Model) -> bool {
     let frontends = model.services.values().flat_map(|service| {
-        let expand = |port: &ListenerConfig| {
+        let frontends_of = |port: &ListenerConfig| {
             let ports = port.published_ports().into_iter().flatten();
             base_frontends(port)
                 .flat_map(move |first| ports.clone().map(move |port| Frontend { port, ..first }))
         };
-        service.ports.iter().flat_map(expand).map(|frontend| (frontend, service.segment))
+        service.ports.iter().flat_map(frontends_of).map(|frontend| (frontend, service.segment))
     });
     let mut frontends: Vec<_> = frontends.collect();
     frontends.sort_unstable();
@@ -128,9 +128,9 @@ pub(super) fn put_published(tables: &mut Tables, model: &Model) -> bool {
             entrances: frontends,
         })
     });
-    let is_new = tables.published != published;
+    let has_changed = tables.published != published;
     tables.published = published;
-    is_new
+    has_changed
 }
 
 /// The first published port of a listener, once per IP version. Both are needed even if this host has an address in only one, because a
@@ -138,9 +138,9 @@ pub(super) fn put_published(tables: &mut Tables, model: &Model) -> bool {
 fn base_frontends(listener: &ListenerConfig) -> impl Iterator<Item = Frontend> + use<> {
     let protocol = listener.protocol;
     let published = listener.published.and_then(|value| Some((address_slot(value), value.port?)));
-    let both_versions =
+    let v4_and_v6 =
         move |(slot, port)| [true, false].map(|is_v4| Frontend { protocol, is_v4, slot, port });
-    published.into_iter().flat_map(both_versions)
+    published.into_iter().flat_map(v4_and_v6)
 }
 
 fn services_of_change(change: &Change) -> Vec<&Arc<model::Service>> {
@@ -211,13 +211,13 @@ pub(super) fn put_services<'m>(
             let socket = Socket { address: vip.into(), port: port.port };
             let listener = Listener { protocol: port.protocol, socket };
             let previous = old_table.find(listener);
-            let is_open = next_version(service).is_none_or(|next| has_listener(next, vip, port));
+            let is_open = next_version(service).is_none_or(|next| still_listens(next, vip, port));
             (listener, compile(service, port, (vip.is_ipv4(), port.port, false), is_open, previous))
         })
     });
     let published = ports().flat_map(|(service, port)| {
         let is_local = port.published.is_some_and(|published| published.is_local);
-        let is_retained = next_version(service).is_none_or(|next| has_published(next, port));
+        let is_retained = next_version(service).is_none_or(|next| still_publishes(next, port));
         let (compile, old_table) = (&compile, &old_table);
         base_frontends(port).map(move |frontend| {
             let old_service = old_table.published(frontend);

@@ -27,7 +27,7 @@ pub(super) fn from_model(
         let uses_host_port = routes.uses_host_port(model, name);
         device
             .addresses
-            .extend(routes.addresses(spec).filter(|_| uses_host_port || spec.bridge().is_some()));
+            .extend(routes.gateway_ips(spec).filter(|_| uses_host_port || spec.bridge().is_some()));
         device.is_on_link = uses_host_port && !device.addresses.is_empty();
         Some(device)
     };
@@ -46,7 +46,7 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
     let mut forwards = Vec::new();
     for service in model.services.values().filter(|service| service.spec.is_published()) {
         let Some(network) = model.networks.get(&service.spec.network) else { continue };
-        let versions = [true, false].into_iter().filter(|&is_v4| {
+        let ip_versions = [true, false].into_iter().filter(|&is_v4| {
             network.spec.subnets.iter().any(|subnet| subnet.is_v4() == is_v4)
                 && may_have_backends(&service.spec, is_v4)
         });
@@ -59,13 +59,13 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
                 continue;
             }
             let placeholder = |is_v4| dnat_target(model, address_slot(published), is_v4);
-            let targets = versions.clone().filter_map(placeholder).collect();
+            let targets = ip_versions.clone().filter_map(placeholder).collect();
             let (protocol, address) = (listener.protocol, published.address);
             let mut forward =
                 Forward::to_placeholders(Publication { protocol, ports, address, targets });
             for placeholder in std::mem::take(&mut forward.sockets) {
                 let is_v4 = placeholder.is_ipv4();
-                let socket = port_target(model, network, service, listener, is_v4);
+                let socket = dnat_socket(model, network, service, listener, is_v4);
                 let socket =
                     socket.filter(|target| routes.is_on_link(model, &network.spec, target.ip()));
                 match (socket, model.routing(&network.spec.name).mode(is_v4)) {
@@ -94,7 +94,7 @@ fn exclude_routed(forward: &mut Forward) {
 }
 
 /// The DNAT target of a published port in its network: its container, or the service's VIP.
-fn port_target(
+fn dnat_socket(
     model: &Model,
     network: &Network,
     service: &Service,

@@ -28,15 +28,15 @@ pub(super) fn from_model(
     let subnets: Vec<_> = link_routes().filter_map(to_subnet).collect();
     let to_transit = |host: &IpNet| {
         let is_v4 = host.addr().is_ipv4();
-        let has_version = |network: &config::Network| {
+        let has_gateway = |network: &config::Network| {
             network.subnets.iter().any(|subnet| subnet.is_v4() == is_v4 && subnet.gateway.is_some())
         };
         let mut networks = model.networks.values().map(|network| &network.spec);
         let has_egress = model.leads_out()
-            && networks.any(|network| Outside::serves(network) && has_version(network));
-        let targets =
+            && networks.any(|network| Outside::serves(network) && has_gateway(network));
+        let dnat_ips =
             publications.iter().flat_map(|publication| publication.targets.iter().copied());
-        let mut reachable_ips = subnets.iter().map(|subnet| subnet.gateway).chain(targets);
+        let mut reachable_ips = subnets.iter().map(|subnet| subnet.gateway).chain(dnat_ips);
         let mut underlay = model.underlay.iter().flat_map(|underlay| underlay.addresses());
         let address =
             underlay.find(|address| address.is_ipv4() == is_v4 && !address.is_unspecified());

@@ -21,7 +21,7 @@ struct Bridge {
     mac: MacAddr,
     mtu: Mtu,
     /// The name of heddle's TAP that is a port of the bridge.
-    port: Option<String>,
+    tap_name: Option<String>,
 }
 
 impl Bridges {
@@ -69,11 +69,12 @@ impl Bridges {
 
 impl Bridge {
     fn of(network: &Network, model: &Model) -> Self {
-        let port = model.host_port(&network.spec.name).and_then(|port| match &port.spec.device {
-            config::Device::Tap { name, .. } => Some(name.clone()),
-            _ => None,
-        });
-        Self { mac: network.gateway_mac, mtu: network.spec.mtu, port }
+        let tap_name =
+            model.host_port(&network.spec.name).and_then(|port| match &port.spec.device {
+                config::Device::Tap { name, .. } => Some(name.clone()),
+                _ => None,
+            });
+        Self { mac: network.gateway_mac, mtu: network.spec.mtu, tap_name }
     }
 
     fn configure(&self, netlink: &mut Netlink, link: &Link) -> Result<(), netlink::Error> {
@@ -86,7 +87,7 @@ impl Bridge {
         if !link.up {
             netlink.set_up(link.index)?;
         }
-        let port = self.port.as_ref().map(|name| netlink.link(name)).transpose()?.flatten();
+        let port = self.tap_name.as_ref().map(|name| netlink.link(name)).transpose()?.flatten();
         let port = port.filter(|port| port.master != Some(link.index));
         port.map_or(Ok(()), |port| netlink.set_master(port.index, Some(link.index)))
     }

@@ -38,14 +38,14 @@ fn desired_filters(model: &Model) -> Result<BTreeMap<String, Translation>, netli
         {
             let (link, parent_stations) = desired.entry(uplink.device.clone()).or_default();
             (link.index, link.mac) = (index, mac);
-            parent_stations.extend(stations(model, network, uplink.trunk.tagging(network.id)));
+            parent_stations.extend(mac_bindings(model, network, uplink.trunk.tagging(network.id)));
         }
     }
     Ok(desired)
 }
 
 /// The MAC and IP addresses of a network's gateway and endpoints, for the ipvlan translation.
-fn stations(model: &Model, network: &Network, tagging: Option<Tagging>) -> Vec<Station> {
+fn mac_bindings(model: &Model, network: &Network, tagging: Option<Tagging>) -> Vec<Station> {
     let vlan = network.vlan.filter(|vid| tagging == Some(Tagging::Tagged(*vid)));
     let to_entry = |mac, mut addresses: Vec<IpAddr>| {
         addresses.push(link_local(mac).into());

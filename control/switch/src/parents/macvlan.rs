@@ -45,8 +45,8 @@ impl Macvlans {
                  set io = \"af_packet\" in its networks"
             );
         }
-        let consequence = "the host's macvlan devices do not reach endpoints";
-        self.filters.apply(desired, consequence, |netlink, handle, members| {
+        let failure_effect = "the host's macvlan devices do not reach endpoints";
+        self.filters.apply(desired, failure_effect, |netlink, handle, members| {
             macvlan::attach(netlink, members.ifindex, handle, &members.macs, &members.devices)
         });
     }

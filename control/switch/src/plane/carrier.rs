@@ -11,7 +11,7 @@ use super::private_netns::PortResources;
 
 /// Raises the carrier of each port's device. All devices must pass packets before any of them
 /// flushes its unresolved neighbours, so that the new solicitations get answers.
-pub(super) fn raise_all(resources: &PortResources, ports: &[&Port]) {
+pub(super) fn raise_carriers(resources: &PortResources, ports: &[&Port]) {
     for port in ports {
         set_carrier(resources, port);
     }

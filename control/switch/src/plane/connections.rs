@@ -23,7 +23,7 @@ use super::{Plane, PlaneError, direct_egress};
 
 /// The maximum number of TCP probes sent at once to reset aborted connections. Any further
 /// connections are reset when they next send a segment.
-const MAX_PROBES: usize = 32_768;
+const MAX_RESET_PROBES: usize = 32_768;
 /// The delay before the probes of a removed service are repeated. Linux ignores a probe for 500 ms
 /// after it has answered another invalid segment, such as a reordered ACK
 /// (`net.ipv4.tcp_invalid_ratelimit`).
@@ -159,12 +159,12 @@ impl Connections {
             self.tc_tracking = Tracking::Off;
             programs.stop_tracking()?;
         }
-        let is_needed = sweeper.borrow().missed_connections() >= CONNECTIONS_BEFORE_TRACKING;
-        if self.tc_tracking == Tracking::Attempted || !is_needed {
+        let needs_tracking = sweeper.borrow().missed_connections() >= CONNECTIONS_BEFORE_TRACKING;
+        if self.tc_tracking == Tracking::Attempted || !needs_tracking {
             return Ok(());
         }
         self.tc_tracking = Tracking::Attempted;
-        if !self.tables.nat().is_shareable() {
+        if !self.tables.nat().is_bpf_usable() {
             let previous = self.tables.move_nat_to_array()?;
             datapath.replace_conntrack(|| {
                 self.tables.nat().copy_slots(&previous, datapath.now());
@@ -172,8 +172,8 @@ impl Connections {
                 self.tables.current()
             })?;
         }
-        let array = self.tables.nat().file().ok_or("the NAT table has no file")?;
-        sweeper.borrow_mut().set_service_table(programs.start_tracking(array)?);
+        let nat_fd = self.tables.nat().file().ok_or("the NAT table has no file")?;
+        sweeper.borrow_mut().set_service_table(programs.start_tracking(nat_fd)?);
         Ok(())
     }
 
@@ -218,8 +218,8 @@ impl Connections {
         }
         let [nat, acl] = next.uses_conntrack();
         // A table from a hot restart is copied only if it is needed.
-        let nat = nat || datapath.is_taking_over && !self.old_snat_ips.is_empty();
-        if !self.tables.prepare([nat, acl], now) {
+        let needs_nat = nat || datapath.is_taking_over && !self.old_snat_ips.is_empty();
+        if !self.tables.move_to_files([needs_nat, acl], now) {
             return Ok(());
         }
         if is_pinned {
@@ -284,7 +284,7 @@ impl Connections {
             Some(Outgoing { host, to, frame: frame.into() })
         };
         let probes = abort::probes((tables, self.tables.nat()), aborted, datapath.now());
-        let frames: Vec<_> = probes.filter_map(to_outgoing).take(MAX_PROBES).collect();
+        let frames: Vec<_> = probes.filter_map(to_outgoing).take(MAX_RESET_PROBES).collect();
         let count = frames.len();
         datapath.host.send(frames);
         count

@@ -22,7 +22,7 @@ use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::{Nanos, Tick};
 use model::Change;
 use netdev::xdp::{BPFFS_TABLES_DIR, Pins, TABLES};
-use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_2};
+use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_V2};
 
 use super::handoff::MISSING_FD_ERROR;
 
@@ -62,7 +62,7 @@ struct Table {
     /// The temporary name of `current`, until it is pinned.
     temp_path: Option<PathBuf>,
     /// An earlier process's table, whose entries still have to be copied into `current`.
-    source: Option<Source>,
+    old_table: Option<Source>,
     /// The hash of each network's or port's name, by its ID. A later process uses the hashes to renumber entries.
     name_hashes: BTreeMap<u16, u64>,
 }
@@ -103,14 +103,14 @@ impl ConntrackTables {
             is_unused: true,
             is_inherited: false,
             temp_path: None,
-            source: None,
+            old_table: None,
             name_hashes: BTreeMap::new(),
         };
         let name = format!("conntrack-{}-{:016x}", LAYOUT.version, fnv1a(instance.bytes()));
-        let directory =
+        let directory_in =
             |base| Directory { base, owner: owner.to_owned(), name: name.clone(), lock: None };
         let tables = [new_table("nat", nat), new_table("acl", acl)];
-        Self { tables, directories: [TABLES, BPFFS_TABLES_DIR].map(directory), time_origin }
+        Self { tables, directories: [TABLES, BPFFS_TABLES_DIR].map(directory_in), time_origin }
     }
 
     /// Opens the conntrack tables that a previous process has left, and continues from their time origin.
@@ -125,7 +125,7 @@ impl ConntrackTables {
                 Ok(lines) => {
                     self.time_origin =
                         Duration::from_nanos(lines.notes().0[TIME_ORIGIN_WORD].load(Relaxed));
-                    table.source = Some(Source::Pinned(conntrack::Table::taken_over(lines)));
+                    table.old_table = Some(Source::Pinned(conntrack::Table::taken_over(lines)));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot open the previous conntrack table: its connections are lost")
@@ -161,7 +161,7 @@ impl ConntrackTables {
     }
 
     /// For each table, an upper bound on the entries that earlier processes have created in it.
-    pub(super) fn inherited_bounds(&self) -> [u64; 2] {
+    pub(super) fn max_inherited_entries(&self) -> [u64; 2] {
         let upper_bound =
             |table: &Table| if table.is_inherited { table.current.capacity() } else { 0 };
         self.tables.each_ref().map(|table| upper_bound(table) as u64)
@@ -186,7 +186,7 @@ impl ConntrackTables {
 
     /// Whether entries of a process that has ended are still to be copied.
     pub(super) fn has_pinned_source(&self) -> bool {
-        self.tables.iter().any(|table| matches!(table.source, Some(Source::Pinned(_))))
+        self.tables.iter().any(|table| matches!(table.old_table, Some(Source::Pinned(_))))
     }
 
     /// Whether either table is still the initial memfd, because no published forwarding tables have needed it.
@@ -195,16 +195,16 @@ impl ConntrackTables {
     }
 
     /// Moves each table that is needed for the first time from its memfd into a file. Returns whether any table was moved.
-    pub(super) fn prepare(&mut self, needed: [bool; 2], now: Tick) -> bool {
+    pub(super) fn move_to_files(&mut self, needed: [bool; 2], now: Tick) -> bool {
         let mut has_changed = false;
         for (table, is_needed) in self.tables.iter_mut().zip(needed) {
-            let is_pinned = matches!(table.source, Some(Source::Pinned(_)));
+            let is_pinned = matches!(table.old_table, Some(Source::Pinned(_)));
             let has_entries = table.current.tracking_generation() > 0;
             if table.is_unused && (is_needed || is_pinned || has_entries) {
                 has_changed = true;
                 let previous = Arc::clone(&table.current);
                 let directory = &mut self.directories[usize::from(Pins::tables_dir() != TABLES)];
-                (table.is_unused, table.is_inherited) = (false, table.source.is_some());
+                (table.is_unused, table.is_inherited) = (false, table.old_table.is_some());
                 if let Err(error) =
                     table.move_to_file(directory, self.time_origin, RandomState::new().hash_one(0))
                 {
@@ -215,7 +215,7 @@ impl ConntrackTables {
                 }
                 if is_pinned {
                     table.copy_entries(now);
-                    table.source = None;
+                    table.old_table = None;
                 } else {
                     table.prefault_source(now);
                 }
@@ -242,7 +242,7 @@ impl ConntrackTables {
             table.current.clear_locks();
             table.copy_entries(now);
         }
-        if self.tables[0].source.is_none() && self.tables[0].is_inherited {
+        if self.tables[0].old_table.is_none() && self.tables[0].is_inherited {
             self.nat().rebuild_nat_filters(now);
         }
     }
@@ -250,10 +250,10 @@ impl ConntrackTables {
     /// Gives the tables' files their persistent names, replacing the files of the previous process, which must have exited.
     pub(super) fn pin(&mut self) {
         for table in &mut self.tables {
-            table.source.take_if(|source| !matches!(source, Source::Pinned(_)));
+            table.old_table.take_if(|source| !matches!(source, Source::Pinned(_)));
             let is_persistent = table.current.memory().is_persistent();
             let is_array = table.current.memory().is_bpf_array();
-            let mut pin = || -> Result<(), Box<dyn Error>> {
+            let mut pin_table = || -> Result<(), Box<dyn Error>> {
                 let path = self.directories[usize::from(is_array)].open()?.join(table.name);
                 if let Some(temp_path) = table.temp_path.take() {
                     fs::rename(temp_path, path)?;
@@ -263,7 +263,7 @@ impl ConntrackTables {
                 }
                 Ok(())
             };
-            if is_persistent && let Err(error) = pin() {
+            if is_persistent && let Err(error) = pin_table() {
                 tracing::warn!(%error, "cannot pin the conntrack table: a restart loses its connections");
             }
         }
@@ -318,9 +318,11 @@ impl Table {
                 self.current.rebuild_abort_filter();
                 (self.is_unused, self.is_inherited) = (false, true);
             }
-            Ok(lines) => self.source = Some(Source::Inherited(conntrack::Table::taken_over(lines))),
-            Err(SharedError::Layout { found: LAYOUT_2, .. }) => {
-                self.source = Some(Source::Layout2(SharedLines::map(file, LAYOUT_2)?));
+            Ok(lines) => {
+                self.old_table = Some(Source::Inherited(conntrack::Table::taken_over(lines)))
+            }
+            Err(SharedError::Layout { found: LAYOUT_V2, .. }) => {
+                self.old_table = Some(Source::Layout2(SharedLines::map(file, LAYOUT_V2)?));
             }
             Err(error) => return Err(error.into()),
         }
@@ -328,9 +330,9 @@ impl Table {
     }
 
     fn set_owner(&mut self, number: u16, name: &str) {
-        let owner = fnv1a(name.bytes()) | 1;
-        self.name_hashes.insert(number, owner);
-        self.current.set_owner(number, owner);
+        let name_hash = fnv1a(name.bytes()) | 1;
+        self.name_hashes.insert(number, name_hash);
+        self.current.set_owner(number, name_hash);
     }
 
     fn move_to_file(
@@ -342,10 +344,10 @@ impl Table {
         let path = directory.open()?.join(format!("{}-new", self.name));
         // Remove the temporary file that a failed hot restart may have left.
         let _ = fs::remove_file(&path);
-        let count = conntrack::lines_with_trailer(self.current.capacity());
+        let line_count = conntrack::lines_with_trailer(self.current.capacity());
         let lines = match directory.base {
-            BPFFS_TABLES_DIR => SharedLines::create_array(Some(&path), LAYOUT, count),
-            _ => SharedLines::create_file(&path, LAYOUT, count),
+            BPFFS_TABLES_DIR => SharedLines::create_array(Some(&path), LAYOUT, line_count),
+            _ => SharedLines::create_file(&path, LAYOUT, line_count),
         }?;
         lines.notes().0[TIME_ORIGIN_WORD].store(Nanos::from(origin).0, Relaxed);
         let table = conntrack::Table::with_owners(lines, seed);
@@ -356,7 +358,7 @@ impl Table {
 
     /// Maps the pages of an inherited table and its copy, so that copying causes no page faults while packets wait.
     fn prefault_source(&self, now: Tick) {
-        let source = match &self.source {
+        let source = match &self.old_table {
             Some(Source::Inherited(table)) if table.iter(now).count() > 0 => table.memory(),
             Some(Source::Layout2(lines)) => lines,
             _ => return,
@@ -368,7 +370,7 @@ impl Table {
     }
 
     fn copy_entries(&self, now: Tick) {
-        let lost = match &self.source {
+        let lost = match &self.old_table {
             None => 0,
             Some(Source::Pinned(source)) => {
                 let ids_by_hash: HashMap<_, _> =

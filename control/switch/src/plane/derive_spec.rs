@@ -94,17 +94,26 @@ pub(super) fn underlay_spec(
         let networks = names_with_mtu(mtu).collect::<Vec<_>>().join(" ");
         Some(RequiredMtu { mtu: outer_mtu, networks })
     });
-    let published = xdp_ports.iter().map(|&(protocol, port)| (transport(protocol), port)).collect();
+    let dsr_ports =
+        xdp_ports.iter().map(|&(protocol, port)| (xdp_transport(protocol), port)).collect();
     let direct_return = underlay.spec.direct_return;
     PortSpec::Host(HostDevice::Underlay {
         name: underlay.spec.device.clone(),
         io: underlay.spec.io,
-        tunnels: Tunnels { address, other_address, port, has_esp, vnis, published, direct_return },
+        tunnels: Tunnels {
+            address,
+            other_address,
+            port,
+            has_esp,
+            vnis,
+            published: dsr_ports,
+            direct_return,
+        },
         required_mtu,
     })
 }
 
-fn transport(protocol: u8) -> xdp::Transport {
+fn xdp_transport(protocol: u8) -> xdp::Transport {
     if protocol == protocol::TCP { xdp::Transport::Tcp } else { xdp::Transport::Udp }
 }
 
@@ -198,10 +207,10 @@ mod tests {
     #[test]
     fn parent_matches_any_mac_above_the_xdp_rule_limit() {
         let lan = LAN.replace("10.0.9.0/24", "10.0.0.0/16");
-        let port = |number: usize| {
+        let port_toml = |number: usize| {
             format!("[[port]]\nnetwork = \"lan\"\nname = \"p{number}\"\nkind = \"memory\"\n")
         };
-        let lan_with = |ports: usize| lan.clone() + &(0..ports).map(port).collect::<String>();
+        let lan_with = |ports: usize| lan.clone() + &(0..ports).map(port_toml).collect::<String>();
         let mac_count = macs_of(&lan_with(MAX_MACS - 1)).map(|macs| macs.len());
         assert_eq!(mac_count, Some(MAX_MACS), "including the gateway's MAC address");
         assert_eq!(macs_of(&lan_with(MAX_MACS)), None);

@@ -120,7 +120,7 @@ pub(super) fn flush_unresolved_neighbors(netns: &Netns, name: &str) -> Result<()
 
 /// Finds the device of this `kind` that a previous process left in the namespace. Deletes a device
 /// of that name that belongs to a removed endpoint, and fails if it is not heddle's.
-pub(super) fn find_previous(
+pub(super) fn find_old_link(
     netlink: &mut Netlink,
     netns: &Netns,
     config: &DeviceConfig,
@@ -198,11 +198,11 @@ pub(super) fn configure_link(
     }
     netlink.set_queue_length(link.index, TX_QUEUE_LEN)?;
     // `hostnet` manages the addresses of the host's own devices.
-    let port = config.alias.strip_prefix(&config.instance).unwrap_or_default();
-    if Outside::is_host_port(port) && !link.up {
+    let port_name = config.alias.strip_prefix(&config.instance).unwrap_or_default();
+    if Outside::is_host_port(port_name) && !link.up {
         hostnet::prepare_device(&config.name);
     }
-    if Outside::is_host_port(port) || port == OUTSIDE {
+    if Outside::is_host_port(port_name) || port_name == OUTSIDE {
         return Ok(());
     }
     for stale in netlink.addresses(link.index)? {

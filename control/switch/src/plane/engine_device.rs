@@ -13,7 +13,7 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns};
 
 use super::device::{
-    DeviceConfig, DeviceError, configure_link, delete_links, find_previous, open_netlink,
+    DeviceConfig, DeviceError, configure_link, delete_links, find_old_link, open_netlink,
 };
 use super::frame_match::FrameMatch;
 use super::port::{Device, PortQueues};
@@ -112,7 +112,7 @@ impl EngineDevice {
         }
         let config = &self.config;
         // Fails if a foreign device has the name.
-        find_previous(&mut Netlink::open()?, &Netns::current()?, config, "tun")?;
+        find_old_link(&mut Netlink::open()?, &Netns::current()?, config, "tun")?;
         tap::create(&config.name, config, queues, |netlink, link| {
             configure_link(netlink, link, config)
         })
@@ -133,8 +133,8 @@ impl EngineDevice {
         } else if io == Io::AfXdp {
             veth::disable_vlan_insertion(&netns, &self.config.name)?;
         }
-        let drive = queues.open_backend(private, &near, FrameMatch::All(io))?;
-        Ok(Device::Driven { link: near, netns: netns_id, drive, adopted: is_adopted })
+        let backend = queues.open_backend(private, &near, FrameMatch::All(io))?;
+        Ok(Device::Driven { link: near, netns: netns_id, drive: backend, adopted: is_adopted })
     }
 
     /// Looks for the device in the container's namespace, then in heddle's. It is absent if it was deleted with its container.

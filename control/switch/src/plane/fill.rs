@@ -14,7 +14,7 @@ const MIN_FILL_DEPTH: usize = 8;
 pub(super) struct Budget {
     frames: usize,
     worker_count: usize,
-    totals: Arc<GrantTotals>,
+    reserved: Arc<GrantTotals>,
 }
 
 /// Totals of frames and queues that have been granted. Only the control thread changes them.
@@ -34,7 +34,7 @@ pub struct Grant {
 
 impl Budget {
     pub(super) fn new(frames: usize, workers: usize) -> Self {
-        Self { frames, worker_count: workers.max(1), totals: Arc::default() }
+        Self { frames, worker_count: workers.max(1), reserved: Arc::default() }
     }
 
     /// Reserves the same number of frames for each queue of a new device; `None` if too few remain.
@@ -43,10 +43,10 @@ impl Budget {
     /// remainder, each of its k new queues gets 1/(2n + k + 2), where n is the number of queues
     /// that it already has. So the first few queues can absorb the segments of several GSO packets
     /// even with little memory, and hundreds of queues still fit.
-    pub(super) fn grant(&self, queues: NonZeroU32) -> Option<Grant> {
+    pub(super) fn reserve(&self, queues: NonZeroU32) -> Option<Grant> {
         let queue_count = queues.get() as usize;
-        let remaining_frames = self.frames.saturating_sub(self.totals.frames.load(Relaxed));
-        let existing_queues = self.totals.queues.load(Relaxed).div_ceil(self.worker_count);
+        let remaining_frames = self.frames.saturating_sub(self.reserved.frames.load(Relaxed));
+        let existing_queues = self.reserved.queues.load(Relaxed).div_ceil(self.worker_count);
         let free_frames = remaining_frames.saturating_sub(self.frames / 4);
         let depth = (free_frames
             / self.worker_count
@@ -59,9 +59,9 @@ impl Budget {
     /// Charges the budget for queues that already exist and hold `fill_depth` frames each, as after a hot restart.
     pub(super) fn charge(&self, queues: u32, fill_depth: u32) -> Grant {
         let queues = queues as usize;
-        self.totals.frames.fetch_add(queues * fill_depth as usize, Relaxed);
-        self.totals.queues.fetch_add(queues, Relaxed);
-        Grant { fill_depth, queues, totals: Arc::clone(&self.totals) }
+        self.reserved.frames.fetch_add(queues * fill_depth as usize, Relaxed);
+        self.reserved.queues.fetch_add(queues, Relaxed);
+        Grant { fill_depth, queues, totals: Arc::clone(&self.reserved) }
     }
 }
 
@@ -84,16 +84,16 @@ mod tests {
 
     use super::*;
 
-    fn grant(budget: &Budget, queues: u32) -> Option<Grant> {
-        budget.grant(NonZeroU32::new(queues).unwrap())
+    fn reserve(budget: &Budget, queues: u32) -> Option<Grant> {
+        budget.reserve(NonZeroU32::new(queues).unwrap())
     }
 
     #[test]
     fn fill_depth_shrinks_as_queues_are_added() {
         // A typical budget for two workers with 512 MiB.
         let budget = Budget::new(40_000, 2);
-        let devices: Vec<_> = std::iter::from_fn(|| grant(&budget, 2)).collect();
-        let depths: Vec<_> = devices.iter().map(Grant::depth).collect();
+        let reservations: Vec<_> = std::iter::from_fn(|| reserve(&budget, 2)).collect();
+        let depths: Vec<_> = reservations.iter().map(Grant::depth).collect();
         assert_eq!(depths[0], 1024);
         assert!(depths[9] > 256 && depths[66] > 16, "{depths:?}");
         assert!(depths.is_sorted_by(|depth, next| depth >= next));
@@ -104,20 +104,20 @@ mod tests {
     #[test]
     fn nic_with_many_queues_leaves_fill_ring_frames_for_a_second_nic() {
         let budget = Budget::new(28_000, 8);
-        let nic = grant(&budget, 64).unwrap();
+        let nic = reserve(&budget, 64).unwrap();
         assert!(nic.depth() >= 256, "{}", nic.depth());
-        assert!(grant(&budget, 64).is_some());
+        assert!(reserve(&budget, 64).is_some());
     }
 
     #[test]
     fn dropping_a_fill_ring_reservation_returns_its_frames_to_the_budget() {
         let budget = Budget::new(4 * 67, 1);
-        let grants: Vec<_> = std::iter::from_fn(|| grant(&budget, 1)).collect();
-        assert!(grant(&budget, 1).is_none());
-        drop(grants);
-        let GrantTotals { frames, queues } = &*budget.totals;
+        let reservations: Vec<_> = std::iter::from_fn(|| reserve(&budget, 1)).collect();
+        assert!(reserve(&budget, 1).is_none());
+        drop(reservations);
+        let GrantTotals { frames, queues } = &*budget.reserved;
         assert_eq!((frames.load(Relaxed), queues.load(Relaxed)), (0, 0));
-        assert_eq!(grant(&budget, 1).map(|grant| grant.depth()), Some(67));
+        assert_eq!(reserve(&budget, 1).map(|grant| grant.depth()), Some(67));
     }
 
     proptest! {
@@ -128,18 +128,18 @@ mod tests {
             steps in prop::collection::vec((any::<bool>(), 1u32..67), 1..257),
         ) {
             let budget = Budget::new(frames, workers);
-            let mut grants: Vec<Grant> = Vec::new();
+            let mut reserved: Vec<Grant> = Vec::new();
             for (release, number) in steps {
-                if release && !grants.is_empty() {
-                    let index = usize::try_from(number).unwrap() % grants.len();
-                    grants.swap_remove(index);
+                if release && !reserved.is_empty() {
+                    let index = usize::try_from(number).unwrap() % reserved.len();
+                    reserved.swap_remove(index);
                 } else {
-                    grants.extend(grant(&budget, number));
+                    reserved.extend(reserve(&budget, number));
                 }
-                let sum: usize = grants.iter().map(|grant| grant.queues * grant.fill_depth as usize).sum();
-                prop_assert_eq!(sum, budget.totals.frames.load(Relaxed));
-                prop_assert!(sum <= frames);
-                prop_assert!(grants.iter().all(|grant| (8..=1024).contains(&grant.depth())));
+                let total: usize = reserved.iter().map(|grant| grant.queues * grant.fill_depth as usize).sum();
+                prop_assert_eq!(total, budget.reserved.frames.load(Relaxed));
+                prop_assert!(total <= frames);
+                prop_assert!(reserved.iter().all(|grant| (8..=1024).contains(&grant.depth())));
             }
         }
     }

@@ -115,15 +115,15 @@ impl FrameMatch<'_> {
             Self::Tunnels(_, tunnels) => {
                 let Tunnels { address, other_address, port, has_esp, .. } = *tunnels;
                 let Tunnels { vnis, published, .. } = tunnels;
-                let esp = has_esp.then_some(Rule::Esp { address, spis: LOCAL_SPIS });
-                let vxlan = vnis.iter().map(|&vni| Rule::Vxlan { address, port, vni });
-                let ports = published.iter().flat_map(|&(transport, port)| {
+                let esp_rule = has_esp.then_some(Rule::Esp { address, spis: LOCAL_SPIS });
+                let vxlan_rules = vnis.iter().map(|&vni| Rule::Vxlan { address, port, vni });
+                let port_rules = published.iter().flat_map(|&(transport, port)| {
                     let ports = PortRange::new(port, port);
                     let rule =
                         move |address| Some(Rule::Ports { address, transport, ports: ports? });
                     [address].into_iter().chain(other_address).filter_map(rule)
                 });
-                Ok(Some(vxlan.chain(esp).chain(ports).collect()))
+                Ok(Some(vxlan_rules.chain(esp_rule).chain(port_rules).collect()))
             }
         }
     }

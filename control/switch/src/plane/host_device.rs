@@ -101,8 +101,8 @@ impl DeviceKind for HostDevice {
             return Err(missing.into());
         }
         let netns_id = netns.identity()?;
-        let drive = queues.open_backend(&netns, &link, self.matched_frames())?;
-        Ok(Device::Driven { link, netns: netns_id, drive, adopted: false })
+        let backend = queues.open_backend(&netns, &link, self.matched_frames())?;
+        Ok(Device::Driven { link, netns: netns_id, drive: backend, adopted: false })
     }
 
     fn netns(&self) -> Option<Identity> {
@@ -150,15 +150,15 @@ mod tests {
 
     #[test]
     fn underlay_is_reopened_for_a_new_address_but_not_for_new_vnis() {
-        let spec = |io, number: u8, vni| HostDevice::Underlay {
+        let underlay_spec = |io, number: u8, vni| HostDevice::Underlay {
             name: "eth0".to_owned(),
             io,
             tunnels: Tunnels::for_test(number, vni),
             required_mtu: None,
         };
-        let old_spec = spec(Transport::AfXdp, 11, 67);
-        assert!(!old_spec.needs_reopening(&spec(Transport::AfXdp, 11, 257)));
-        assert!(old_spec.needs_reopening(&spec(Transport::AfXdp, 12, 67)));
-        assert!(old_spec.needs_reopening(&spec(Transport::Udp, 11, 67)));
+        let old_spec = underlay_spec(Transport::AfXdp, 11, 67);
+        assert!(!old_spec.needs_reopening(&underlay_spec(Transport::AfXdp, 11, 257)));
+        assert!(old_spec.needs_reopening(&underlay_spec(Transport::AfXdp, 12, 67)));
+        assert!(old_spec.needs_reopening(&underlay_spec(Transport::Udp, 11, 67)));
     }
 }

@@ -164,14 +164,14 @@ fn open_sockets(
         let queues = queues.into_iter().map(|queue| Box::new(queue) as _).collect();
         return Ok(OpenedBackend::from_sockets(request, queues, false, why));
     };
-    let open = |port| {
+    let open_udp = |port| {
         udp_queues(request.netns, request.workers.len(), request.port, tunnels.address, port)
     };
     let mut queues = vxlan_queues(request, tunnels)?;
     if queues.is_empty() {
-        queues.extend(open(tunnels.port)?);
+        queues.extend(open_udp(tunnels.port)?);
     }
-    let Some(Ok(esp)) = tunnels.has_esp.then(|| open(wire::esp::UDP_PORT)) else {
+    let Some(Ok(esp)) = tunnels.has_esp.then(|| open_udp(wire::esp::UDP_PORT)) else {
         return Ok(OpenedBackend::from_sockets(request, queues, false, why));
     };
     let paired_queues =
@@ -187,8 +187,9 @@ fn vxlan_queues(
 ) -> Result<Vec<Box<dyn Port>>, IoBackendError> {
     let miss_queues = vxlan::open(request.resources, tunnels.local_socket(), request.workers.len());
     let options = udp::socket::Options::on(tunnels.address, tunnels.port);
-    let open = |queue| Ok(udp::port(request.port, udp::socket::with_senders(&options, queue)?));
-    miss_queues.into_iter().flatten().map(open).collect()
+    let to_udp_port =
+        |queue| Ok(udp::port(request.port, udp::socket::with_senders(&options, queue)?));
+    miss_queues.into_iter().flatten().map(to_udp_port).collect()
 }
 
 pub(super) fn udp_queues(

@@ -50,7 +50,7 @@ impl MacTable {
         let ports_to_flush = self.ports_to_flush.take();
         if self.was_empty
             && ports_to_flush.is_empty()
-            && self.table.len_below(tables.current().ports.iter().count()) == 0
+            && self.table.len_on_ports_below(tables.current().ports.iter().count()) == 0
         {
             return Ok(());
         }

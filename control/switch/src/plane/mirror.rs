@@ -29,7 +29,7 @@ impl Ports {
                 return Ok(());
             }
             port.mirror = target;
-            install(plane, port)
+            install_mirror(plane, port)
         })
     }
 }
@@ -44,7 +44,7 @@ fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget
 }
 
 /// Sets or clears the port's mirror on every worker.
-pub(super) fn install(plane: &Plane, port: &Port) -> Result<(), WorkerError> {
+pub(super) fn install_mirror(plane: &Plane, port: &Port) -> Result<(), WorkerError> {
     let id = port.id();
     plane.workers().iter().try_for_each(|worker| {
         let mirror = port.mirror.as_ref().map(|MirrorTarget { egress, spec }| {

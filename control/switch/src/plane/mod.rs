@@ -166,7 +166,7 @@ impl Plane {
         let total = |count: fn(&Balancing) -> u64| {
             self.balancing().iter().map(|worker| count(worker)).sum::<u64>()
         };
-        let [nat, acl] = self.conntrack.tables.inherited_bounds();
+        let [nat, acl] = self.conntrack.tables.max_inherited_entries();
         [nat + total(|worker| worker.begun.read()), acl + total(|worker| worker.allowed.read())]
     }
 

@@ -56,8 +56,8 @@ impl FlowOffload {
         workers: &mut Workers,
         state: WorkerState,
     ) -> Result<Self, PlaneError> {
-        let owners = u16::try_from(workers.handles.len() + 1).unwrap_or(u16::MAX);
-        let pools = Arena::create(Geometry { owners, small: 1, runs: 1 })?;
+        let pool_count = u16::try_from(workers.handles.len() + 1).unwrap_or(u16::MAX);
+        let pools = Arena::create(Geometry { owners: pool_count, small: 1, runs: 1 })?;
         let mut probers: Vec<_> = pools.into_iter().map(Prober::new).collect();
         workers.balance_counters.push(Arc::clone(&state.balancing));
         let sweeper = Sweeper::new(Arc::clone(programs.table()), probers.remove(0), state);
@@ -130,7 +130,7 @@ impl FlowOffload {
         }
         self.revalidate(&scope, tables, workers.now());
         let parents = devices.rows().iter().filter_map(|device| device.id.parent_index());
-        parent::release_others(resources.offload(), &Vec::from_iter(parents));
+        parent::release_old_parents(resources.offload(), &Vec::from_iter(parents));
         Ok(())
     }
 
@@ -159,7 +159,7 @@ impl Plane {
     /// keeps the sockets.
     pub fn prepare_tunnels(&self, ports: &mut Ports, model: &Model) -> Result<(), WorkerError> {
         let programs = self.resources.offload();
-        if programs.has_tunnels.get() || !vxlan::is_needed(model) {
+        if programs.has_tunnels.get() || !vxlan::needs_device(model) {
             return Ok(());
         }
         programs.has_tunnels.set(true);

@@ -95,7 +95,7 @@ impl OffloadPrograms {
 
     /// Ends all flows, restores the host's devices, and removes the pins and the transit veth.
     pub(super) fn discard(&self) {
-        parent::release_others(self, &[]);
+        parent::release_old_parents(self, &[]);
         let remove_transit = || {
             let mut netlink = Netlink::open()?;
             netlink.link(&self.transit_name())?.map_or(Ok(()), |link| netlink.delete(link.index))

@@ -28,10 +28,10 @@ impl DisabledOffloads {
         link: &Link,
         adopted: bool,
     ) -> Result<Self, IoBackendError> {
-        let mut off = Self { ifindex: link.index, features: Vec::new() };
-        off.disable(link, &TAG_STRIPPING)?;
+        let mut disabled = Self { ifindex: link.index, features: Vec::new() };
+        disabled.disable(link, &TAG_STRIPPING)?;
         if !ethtool::active(&link.name, &TAG_STRIPPING)?.is_empty() {
-            off.restore();
+            disabled.restore();
             return Err(IoBackendError::Tags(link.name.clone()));
         }
         if link.kind.as_deref() == Some("veth") {
@@ -43,9 +43,9 @@ impl DisabledOffloads {
             );
         }
         if adopted {
-            off.features = TAG_STRIPPING.to_vec();
+            disabled.features = TAG_STRIPPING.to_vec();
         }
-        Ok(off)
+        Ok(disabled)
     }
 
     /// Disables LRO and hardware GRO too. Returns whether either was on.

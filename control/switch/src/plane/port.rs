@@ -198,7 +198,7 @@ impl Port {
     /// Whether the underlay has a pending switch between UDP sockets and AF_XDP, after a change of published ports or routes. False once
     /// the switch has failed.
     pub fn is_behind(&self) -> bool {
-        underlay::needs_switch(self)
+        underlay::needs_other_backend(self)
     }
 
     /// Whether an underlay receives unencrypted VXLAN through the kernel, even if AF_XDP takes ESP.

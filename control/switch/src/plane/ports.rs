@@ -128,7 +128,7 @@ impl Ports {
     /// Raises the carrier of these endpoints' devices.
     pub fn raise(&self, plane: &Plane, ports: &[PortId]) {
         let ports: Vec<_> = ports.iter().filter_map(|port| self.ports.get(port)).collect();
-        carrier::raise_all(&plane.resources, &ports);
+        carrier::raise_carriers(&plane.resources, &ports);
     }
 
     /// Updates an endpoint that keeps its port and device.

@@ -39,14 +39,14 @@ pub fn predict(model: &Model) -> Vec<Prediction> {
         let (host_device, frame_match) = (spec.host_device()?, spec.frame_match()?);
         let device = host_device.name();
         let link = links.iter().flatten().find(|link| link.name == device);
-        let io = match (&links, link) {
+        let backend = match (&links, link) {
             (Ok(links), Some(link)) => io_backend::predict(link, links, &frame_match),
             (Ok(_), None) => Err("the device does not exist".to_owned()),
             (Err(error), _) => Err(error.to_string()),
         };
         let mtu_mismatch =
             link.and_then(|link| Some(host_device.mtu_mismatch(link.mtu)?.to_string()));
-        Some(Prediction { device: device.to_owned(), kind, io, mtu_mismatch })
+        Some(Prediction { device: device.to_owned(), kind, io: backend, mtu_mismatch })
     };
     underlay.chain(parents).chain(devices).filter_map(predict).collect()
 }

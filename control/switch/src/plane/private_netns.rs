@@ -143,7 +143,7 @@ impl PortResources {
     /// quarters of the workers' small frames; the rest is for packets in transit.
     pub(super) fn reserve_fill(&self, queues: u32) -> Result<Grant, PortResourcesError> {
         let queues = NonZeroU32::new(queues).unwrap_or(NonZeroU32::MIN);
-        self.fill_budget.grant(queues).ok_or(PortResourcesError::Spent)
+        self.fill_budget.reserve(queues).ok_or(PortResourcesError::Spent)
     }
 
     /// The link events since the last call. The first call reports that any link may have changed.

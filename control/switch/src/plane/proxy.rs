@@ -293,8 +293,8 @@ mod tests {
         socket.set_nonblocking(true).unwrap();
         // Send to an address other than the kernel's default source address, to check that replies come from it.
         let address = SocketAddr::from(([127, 0, 0, 67], socket.local_addr().unwrap().port()));
-        let to = backend.local_addr().unwrap();
-        let _served = served(protocol::UDP, socket, to);
+        let backend_addr = backend.local_addr().unwrap();
+        let _served = served(protocol::UDP, socket, backend_addr);
         thread::spawn(move || {
             let mut bytes = [0; 100];
             while let Ok((length, client)) = backend.recv_from(&mut bytes) {
@@ -309,9 +309,9 @@ mod tests {
             }
             for (number, client) in (0_u8..).zip(&clients) {
                 client.set_read_timeout(Some(CONNECT_TIMEOUT)).unwrap();
-                let mut answer = [0; 67];
-                let (length, from) = client.recv_from(&mut answer).unwrap();
-                assert_eq!((&answer[..length], from), (&[round, number][..], address));
+                let mut reply = [0; 67];
+                let (length, from) = client.recv_from(&mut reply).unwrap();
+                assert_eq!((&reply[..length], from), (&[round, number][..], address));
             }
         }
     }

@@ -220,9 +220,9 @@ impl PortReservations {
             let overlaps = |publication: &&Publication| {
                 publication.overlaps(listener.protocol, listener.address)
             };
-            let key = |listener: &Listener| (listener.protocol, listener.address);
+            let socket_of = |listener: &Listener| (listener.protocol, listener.address);
             let old_conflict =
-                self.conflicts.iter().find(|old| key(&old.listener) == key(&listener));
+                self.conflicts.iter().find(|old| socket_of(&old.listener) == socket_of(&listener));
             let publication = match old_conflict {
                 Some(_) => self.publications().find(overlaps)?,
                 None => new.iter().find(overlaps)?,
@@ -300,12 +300,13 @@ impl Reservation {
 /// The sockets that a published port or port range needs.
 fn sockets_of(forward: &Forward) -> impl Iterator<Item = (Reservation, ProxyConfig)> {
     let Forward { publication, sockets, .. } = forward;
-    let count = if is_long_range(publication) { 1 } else { MAX_RESERVED_RANGE };
-    let ports = publication.ports.clone().take(count).filter(|_| !sockets.is_empty());
+    let socket_count = if is_long_range(publication) { 1 } else { MAX_RESERVED_RANGE };
+    let ports = publication.ports.clone().take(socket_count).filter(|_| !sockets.is_empty());
     ports.zip(0..).map(move |(port, offset)| {
-        let target = |to: &SocketAddr| SocketAddr::new(to.ip(), to.port().saturating_add(offset));
+        let shift_port =
+            |to: &SocketAddr| SocketAddr::new(to.ip(), to.port().saturating_add(offset));
         let reservation = Reservation::of(publication, port);
-        let mut targets: Vec<_> = sockets.iter().map(target).collect();
+        let mut targets: Vec<_> = sockets.iter().map(shift_port).collect();
         targets.sort_by_key(|to| to.is_ipv4() != reservation.address.is_ipv4());
         let range = is_long_range(publication).then(|| publication.ports.clone());
         (reservation, ProxyConfig { targets, range })

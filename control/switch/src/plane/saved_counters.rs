@@ -22,9 +22,10 @@ pub(crate) fn save(plane: &Plane, ports: &Ports) -> SavedCounters {
 pub(crate) fn restore(plane: &mut Plane, ports: &mut Ports, saved: &SavedCounters) {
     for (port, counts) in saved {
         let port = PortId(*port);
-        let tunnel = plane.tunnels.get_mut(&port);
-        let device = ports.ports.get_mut(&port).map(|port| &mut port.counters);
-        if let Some(by_worker) = device.or(plane.gateways.get_mut(&port)).or(tunnel) {
+        let tunnel_counters = plane.tunnels.get_mut(&port);
+        let port_counters = ports.ports.get_mut(&port).map(|port| &mut port.counters);
+        if let Some(by_worker) = port_counters.or(plane.gateways.get_mut(&port)).or(tunnel_counters)
+        {
             by_worker.push(restore_counters(counts));
         }
     }

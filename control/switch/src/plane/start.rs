@@ -92,11 +92,11 @@ impl Plane {
             conntrack.open_pinned();
         }
         let started_at = Instant::now();
-        let origin = started_at
+        let time_origin = started_at
             .checked_sub(monotonic().saturating_sub(conntrack.time_origin))
             .unwrap_or(started_at);
         let tables = Publication::new(Arc::new(tables), worker_count);
-        let mut workers = Workers::new(origin);
+        let mut workers = Workers::new(time_origin);
         let worker_parts = slots.into_iter().zip(pools).zip(rings).zip(&settings.cores);
         for (((slot, pool), rings), &core) in worker_parts {
             let state = worker_state(&fdb, &conntrack);
@@ -105,7 +105,7 @@ impl Plane {
         }
         let (dns, dns_channel) = DnsServer::start(wiring.bell()).map_err(PlaneError::Host)?;
         let host_stack =
-            Host::start(wiring, host_pool, from_host, first_waker, Some(dns_channel), origin);
+            Host::start(wiring, host_pool, from_host, first_waker, Some(dns_channel), time_origin);
         let plane = Self {
             workers,
             host_stack: host_stack.map_err(PlaneError::Host)?,

@@ -100,7 +100,7 @@ impl InheritedState {
         let mut state = Self { warnings: RefCell::new(warnings), ..Self::default() };
         for (port, mut port_handoff) in handoff.ports {
             port_handoff.queues.append(&mut port_handoff.xdp_queues);
-            let take = |queue: &Queue<FdIndex>| {
+            let take_queue = |queue: &Queue<FdIndex>| {
                 let queue_files = queue.files.iter().map(|file| files.take(*file));
                 let parameters = queue.parameters.clone();
                 Some(Queue { files: queue_files.collect::<Option<_>>()?, parameters })
@@ -108,7 +108,7 @@ impl InheritedState {
             let unadopted_rings = port_handoff.queues.iter().map(|queue| queue.parameters.clone());
             state.unadopted_rings.get_mut().insert(PortId(port), unadopted_rings.collect());
             // A port with a missing descriptor gets no queues.
-            let queues = port_handoff.queues.iter().map(take).collect::<Option<_>>();
+            let queues = port_handoff.queues.iter().map(take_queue).collect::<Option<_>>();
             let inherited =
                 InheritedPort { handoff: port_handoff, queues: queues.unwrap_or_default() };
             state.ports.get_mut().insert(PortId(port), inherited);

@@ -15,7 +15,7 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{
-    DeviceConfig, DeviceError, configure, delete_links, find_link, find_previous, reconfigure,
+    DeviceConfig, DeviceError, configure, delete_links, find_link, find_old_link, reconfigure,
 };
 use super::port::{Device, PortQueues};
 use super::port_error::PortError;
@@ -67,10 +67,10 @@ impl Opened {
         netns: Identity,
     ) -> Result<Device, PortError> {
         let vanished_error = || DeviceError::Vanished(queues.port.name().to_owned());
-        let carrier = self.queues.first().ok_or_else(vanished_error)?.try_clone()?;
-        let placement = |queue| Placement::Here(Box::new(Tap::new(queues.port.id(), queue)));
-        queues.attach(self.queues.into_iter().map(placement).collect())?;
-        Ok(Device::Tap { netns, carrier, adopted: self.is_adopted })
+        let carrier_fd = self.queues.first().ok_or_else(vanished_error)?.try_clone()?;
+        let to_placement = |queue| Placement::Here(Box::new(Tap::new(queues.port.id(), queue)));
+        queues.attach(self.queues.into_iter().map(to_placement).collect())?;
+        Ok(Device::Tap { netns, carrier: carrier_fd, adopted: self.is_adopted })
     }
 }
 
@@ -110,7 +110,7 @@ fn adopt(
     queues: usize,
 ) -> Result<Option<Vec<OwnedFd>>, DeviceError> {
     let mut netlink = Netlink::open()?;
-    let Some(link) = find_previous(&mut netlink, netns, config, "tun")? else { return Ok(None) };
+    let Some(link) = find_old_link(&mut netlink, netns, config, "tun")? else { return Ok(None) };
     let queues = device::open(&config.name, queues)?;
     configure(&mut netlink, &link, config)?;
     Ok(Some(queues))

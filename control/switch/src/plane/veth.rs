@@ -18,7 +18,7 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{
-    self, DeviceConfig, DeviceError, configure_link, find_link, find_previous, open_netlink,
+    self, DeviceConfig, DeviceError, configure_link, find_link, find_old_link, open_netlink,
 };
 use super::frame_match::FrameMatch;
 use super::io_backend::{IoBackend, IoBackendError};
@@ -46,16 +46,16 @@ impl DeviceKind for VethDevice {
         if self.io == Io::AfXdp {
             disable_vlan_insertion(&netns, &self.config.name)?;
         }
-        let drive = queues.open_backend(private, &near, FrameMatch::All(self.io))?;
+        let backend = queues.open_backend(private, &near, FrameMatch::All(self.io))?;
         let result = private_netlink(queues.resources())
             .and_then(|mut private| set_up(&mut netlink, &mut private, &self.config, &near));
         if let Err(error) = result {
-            return queues.abort_open(private, drive).and(Err(error.into()));
+            return queues.abort_open(private, backend).and(Err(error.into()));
         }
-        if !is_adopted && matches!(drive, IoBackend::Packet(_)) {
+        if !is_adopted && matches!(backend, IoBackend::Packet(_)) {
             offload::prepare_veth(queues.resources(), &near);
         }
-        Ok(Device::Driven { link: near, netns: identity, drive, adopted: is_adopted })
+        Ok(Device::Driven { link: near, netns: identity, drive: backend, adopted: is_adopted })
     }
 
     fn netns(&self) -> Option<Identity> {
@@ -131,7 +131,7 @@ fn open(
     if let Some(unfinished) = private.link(&name)?.filter(|near| near.alias.is_none()) {
         private.delete(unfinished.index)?;
     }
-    let has_container_end = find_previous(container, netns, config, LINK_KIND)?.is_some();
+    let has_container_end = find_old_link(container, netns, config, LINK_KIND)?.is_some();
     let mut old_heddle_end =
         private.link(&name)?.filter(|near| near.alias.as_ref() == Some(&config.alias));
     if let Some(stale) =
@@ -145,7 +145,7 @@ fn open(
         private.add_veth(&name, &config.name, queues, Some(netns))?;
     }
     let heddle_end = find_link(private, &name)?;
-    let mut finish = || -> Result<(), DeviceError> {
+    let mut configure_pair = || -> Result<(), DeviceError> {
         private.set_mtu(heddle_end.index, heddle_end_mtu(config.mtu))?;
         let container_end = find_link(container, &config.name)?;
         container.set_alias(container_end.index, &config.alias)?;
@@ -154,7 +154,7 @@ fn open(
         private.set_up(heddle_end.index)?;
         Ok(private.set_alias(heddle_end.index, &config.alias)?)
     };
-    let result = finish();
+    let result = configure_pair();
     if result.is_err() && !is_adopted {
         // Report the first error, not that of the cleanup.
         let _ = private.delete(heddle_end.index);
@@ -230,13 +230,13 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
             || ALLOWED_FEATURES.contains(&name)
             || name == UDP_SEGMENTATION && has_uso
     };
-    let restrict = || {
+    let disable_unsupported = || {
         let features = ethtool::features(name)?;
         let enabled = features.iter().filter(|feature| feature.active && feature.changeable);
         let unsupported = enabled.map(|feature| &*feature.name).filter(|name| !is_allowed(name));
         ethtool::set_features(name, &Vec::from_iter(unsupported.map(|name| (name, false))))
     };
-    Ok(netns.within(restrict)??)
+    Ok(netns.within(disable_unsupported)??)
 }
 
 /// BIG TCP is off by default, because its size limit belongs to the device: Linux has none per route or socket, and a tc

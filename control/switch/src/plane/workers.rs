@@ -68,7 +68,7 @@ impl Workers {
         if std::mem::replace(&mut self.are_held, are_held) == are_held {
             return Ok(());
         }
-        self.handles.iter().try_for_each(|worker| worker.set_held(are_held))
+        self.handles.iter().try_for_each(|worker| worker.set_rx_paused(are_held))
     }
 
     pub(super) fn now(&self) -> Nanos {
@@ -112,7 +112,7 @@ impl Workers {
         std::thread::scope(|scope| {
             // This channel is a barrier. Nothing is sent on it: `recv` returns once all senders are dropped.
             let (running, all_stopped) = channel::<()>();
-            let stop = |worker| {
+            let pause_worker = |worker| {
                 let ((resume, resumed), running) = (channel(), running.clone());
                 let command = move |worker: &mut Worker<Switch>| {
                     drop(running);
@@ -121,7 +121,7 @@ impl Workers {
                 // The previous tables are unmapped on this thread, not on the worker.
                 (resume, scope.spawn(move || Handle::ask(worker, command).map(drop)))
             };
-            let (resume, threads): (Vec<_>, Vec<_>) = self.handles.iter().map(stop).unzip();
+            let (resume, threads): (Vec<_>, Vec<_>) = self.handles.iter().map(pause_worker).unzip();
             drop(running);
             let _ = all_stopped.recv();
             let tables = prepare();

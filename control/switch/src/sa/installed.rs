@@ -44,8 +44,8 @@ impl StaticSas {
             self.build_outbound(&sas_of_direction(Direction::Out).collect::<Vec<_>>(), first_iv);
         let inbound = inbound.collect();
         let outbound_sas = outbound.iter().map(|(_, state)| Arc::clone(state));
-        let sealing = (!outbound.is_empty()).then(|| Arc::new(OutboundSet::new(outbound_sas)));
-        Self { inbound, outbound, sealing }
+        let outbound_set = (!outbound.is_empty()).then(|| Arc::new(OutboundSet::new(outbound_sas)));
+        Self { inbound, outbound, sealing: outbound_set }
     }
 
     /// Builds the outbound SAs. Each worker keeps its SA regardless of the order in the file: two
@@ -75,7 +75,7 @@ impl StaticSas {
 
     /// Each SA with its parameters, for a hot restart.
     pub(crate) fn installed_sas(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
-        let sa = |worker: usize, sa: &StaticSa| {
+        let to_sa = |worker: usize, sa: &StaticSa| {
             let (spi, cipher, in_udp) = (sa.spec.spi, sa.spec.cipher, sa.in_udp);
             let worker = WorkerId(u8::try_from(worker).ok()?);
             let material = KeyMaterial::of(cipher, sa.secret())?;
@@ -84,7 +84,7 @@ impl StaticSas {
         let inbound = self.inbound.iter().map(|(spec, end)| (spec, SaEnd::Inbound(end.clone())));
         let outbound = self.outbound.iter().map(|(spec, end)| (spec, SaEnd::Outbound(end.clone())));
         let indexed_sas = inbound.enumerate().chain(outbound.enumerate());
-        indexed_sas.filter_map(move |(worker, (spec, end))| Some((sa(worker, spec)?, end)))
+        indexed_sas.filter_map(move |(worker, (spec, end))| Some((to_sa(worker, spec)?, end)))
     }
 
     /// Whether these SAs were built from exactly this configuration.
@@ -152,19 +152,19 @@ mod tests {
     fn unchanged_outbound_sas_keep_their_worker() {
         let [a, b, c] = [257, 258, 259].map(|spi| StaticSa::for_test(Direction::Out, spi));
         let reload = |previous: &StaticSas, configured: &[&StaticSa]| {
-            let next = previous.follow(configured, PortId(1), |_| 0);
-            assert!(next.are_of(configured) && next.sealing.is_some());
-            next
+            let new_sas = previous.follow(configured, PortId(1), |_| 0);
+            assert!(new_sas.are_of(configured) && new_sas.sealing.is_some());
+            new_sas
         };
-        let spis = |sas: &StaticSas| {
+        let spis_of = |sas: &StaticSas| {
             sas.outbound.iter().map(|(_, end)| end.spi.to_u32()).collect::<Vec<_>>()
         };
         let old_sas = reload(&StaticSas::default(), &[&a, &b]);
-        assert_eq!(spis(&old_sas), [257, 258]);
+        assert_eq!(spis_of(&old_sas), [257, 258]);
         let swapped_sas = reload(&old_sas, &[&b, &a]);
-        assert_eq!(spis(&swapped_sas), [257, 258]);
+        assert_eq!(spis_of(&swapped_sas), [257, 258]);
         assert!(Arc::ptr_eq(&old_sas.outbound[0].1, &swapped_sas.outbound[0].1));
-        assert_eq!(spis(&reload(&old_sas, &[&b, &c])), [259, 258]);
-        assert_eq!(spis(&reload(&old_sas, &[&c, &a, &b])), [257, 258, 259]);
+        assert_eq!(spis_of(&reload(&old_sas, &[&b, &c])), [259, 258]);
+        assert_eq!(spis_of(&reload(&old_sas, &[&c, &a, &b])), [257, 258, 259]);
     }
 }

@@ -49,9 +49,9 @@ impl NegotiatedSas {
                 }
                 Command::InstallOutbound(sa) => {
                     // Each rekeying produces a fresh key, so the IV can start at zero.
-                    let end =
+                    let outbound_sa =
                         aead_key(sa).map(|key| wrap(Outbound::new(sa.spi, key, 0), sa.in_udp));
-                    let entry = end.map(|end| (sa.worker, (sa.clone(), Arc::new(end))));
+                    let entry = outbound_sa.map(|end| (sa.worker, (sa.clone(), Arc::new(end))));
                     self.outbound.extend(entry);
                 }
                 Command::Remove { direction: Direction::Inbound, spi, .. } => {
@@ -74,10 +74,10 @@ impl NegotiatedSas {
     /// The traffic counters of the outbound SAs.
     pub fn usage(&self) -> impl Iterator<Item = Usage> {
         let peer = self.peer;
-        let received = self.inbound.iter().map(|(_, end)| end.packets()).sum();
+        let rx_packets = self.inbound.iter().map(|(_, end)| end.packets()).sum();
         self.outbound.values().map(move |(sa, end)| {
             let (packets, bytes) = (end.packets(), end.bytes());
-            Usage { peer, spi: sa.spi, packets, bytes, received }
+            Usage { peer, spi: sa.spi, packets, bytes, received: rx_packets }
         })
     }
 

@@ -65,9 +65,9 @@ impl StaticSa {
         }
         for peer in &config.peers {
             let is_outbound = |sa: &&Sa| sa.direction == Direction::Out && sa.peer == peer.name;
-            let found = config.sas.iter().filter(is_outbound).count();
-            if found > 0 && found < workers {
-                return Err(Error::TooFew { peer: peer.name.clone(), found, workers });
+            let sa_count = config.sas.iter().filter(is_outbound).count();
+            if sa_count > 0 && sa_count < workers {
+                return Err(Error::TooFew { peer: peer.name.clone(), found: sa_count, workers });
             }
         }
         if !sas.is_empty() {
@@ -113,11 +113,12 @@ fn read_key_file(path: &Path, cipher: Cipher) -> Result<Zeroizing<Vec<u8>>, Erro
     if digits.len() != 2 * length {
         return Err(format_error());
     }
-    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let octet = |pair: &[u8]| Some(digit(pair[0])? << 4 | digit(pair[1])?);
+    let parse_digit =
+        |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let parse_octet = |pair: &[u8]| Some(parse_digit(pair[0])? << 4 | parse_digit(pair[1])?);
     let mut secret = Zeroizing::new(vec![0; length]);
     for (byte, pair) in secret.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = octet(pair).ok_or_else(format_error)?;
+        *byte = parse_octet(pair).ok_or_else(format_error)?;
     }
     Ok(secret)
 }

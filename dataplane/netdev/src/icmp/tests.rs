@@ -49,8 +49,8 @@ fn echo_requests_up_to_the_mtu_get_replies() {
 fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
     let namespace = TempNetns::new();
     for socket in loopback_sockets(&namespace) {
-        let probe = |size| Probe { size, identifier: 7, sequence: 1, token: 2 };
-        let send = |size| socket.send(socket.address(), probe(size));
+        let new_probe = |size| Probe { size, identifier: 7, sequence: 1, token: 2 };
+        let send = |size| socket.send(socket.address(), new_probe(size));
         assert_eq!(send(1501), Err(SendError::TooLong(1501)));
         assert_eq!(send(65_535), Err(SendError::TooLong(65_535)));
         let min_size = if socket.address().is_ipv4() { 36 } else { 56 };

@@ -206,17 +206,17 @@ fn parse(message: &NeighbourMessage) -> Neighbor {
     let state = message.header.state;
     let is_static = matches!(state, NeighbourState::Permanent | NeighbourState::Noarp)
         || message.header.flags.contains(NeighbourFlags::ExtLearned);
-    let answer = match (state, mac) {
+    let resolution = match (state, mac) {
         (NeighbourState::Failed, _) => Resolution::Silent,
         (NeighbourState::None | NeighbourState::Incomplete, _) | (_, None) => Resolution::Pending,
         (_, Some(mac)) => Resolution::At(mac),
     };
-    let keeper = match (is_static, is_managed) {
+    let maintainer = match (is_static, is_managed) {
         (false, false) => Maintainer::Nobody,
         (false, true) if is_ours => Maintainer::Ours,
         _ => Maintainer::Other,
     };
-    Neighbor { answer, keeper }
+    Neighbor { answer: resolution, keeper: maintainer }
 }
 
 pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
@@ -330,8 +330,8 @@ mod tests {
             let resolution_of =
                 |nl: &mut Netlink| nl.neighbor(index, PEER_IP).unwrap().map(|n| n.answer);
             wait_until("the neighbour is resolved", || resolution_of(nl) == Some(PEER_MAC));
-            let kept = Neighbor { answer: PEER_MAC, keeper: Maintainer::Ours };
-            assert_eq!(nl.keep_neighbor(index, PEER_IP).unwrap(), kept);
+            let managed = Neighbor { answer: PEER_MAC, keeper: Maintainer::Ours };
+            assert_eq!(nl.keep_neighbor(index, PEER_IP).unwrap(), managed);
             let absent_host = parse_ip("192.0.2.3");
             assert_eq!(nl.keep_neighbor(index, absent_host).unwrap().answer, Resolution::Pending);
             let resolve = |nl: &mut Netlink| nl.keep_neighbor(index, absent_host).unwrap().answer;

@@ -242,12 +242,13 @@ fn parse_route(message: RouteMessage) -> Result<Route, NoRoute> {
     let mut route = Route::default();
     // For a route with a single next hop, the next-hop flags are the low byte of the route's flags.
     let bits = u8::try_from(message.header.flags.bits() & 0xff).unwrap_or(0);
-    let single_hop = hop(None, 0, RouteNextHopFlags::from_bits_retain(bits), &message.attributes);
+    let single_hop =
+        parse_hop(None, 0, RouteNextHopFlags::from_bits_retain(bits), &message.attributes);
     route.hops.extend(single_hop);
     for attribute in message.attributes {
         match attribute {
             RouteAttribute::MultiPath(hops) => route.hops.extend(hops.iter().filter_map(|path| {
-                hop(Some(path.interface_index), path.hops, path.flags, &path.attributes)
+                parse_hop(Some(path.interface_index), path.hops, path.flags, &path.attributes)
             })),
             RouteAttribute::PrefSource(source) => route.source = to_ip_addr(&source),
             RouteAttribute::Metrics(metrics) => {
@@ -263,7 +264,7 @@ fn parse_route(message: RouteMessage) -> Result<Route, NoRoute> {
 }
 
 /// Parses a next hop from route attributes; `None` if there is no egress device in the attributes or in `device`.
-fn hop(
+fn parse_hop(
     device: Option<u32>,
     weight_minus_one: u8,
     flags: RouteNextHopFlags,
@@ -281,8 +282,13 @@ fn hop(
         }
     }
     let is_down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
-    let standing = NextHopState::from_flags(is_down, is_encapsulated);
-    Some(NextHop { device: device?, gateway, weight: u16::from(weight_minus_one) + 1, standing })
+    let state = NextHopState::from_flags(is_down, is_encapsulated);
+    Some(NextHop {
+        device: device?,
+        gateway,
+        weight: u16::from(weight_minus_one) + 1,
+        standing: state,
+    })
 }
 
 pub(super) fn to_ip_addr(attribute: &RouteAddress) -> Option<IpAddr> {
@@ -299,7 +305,7 @@ mod tests {
     use super::*;
     use crate::testing::{TempNetns, host_with_veth, parse_ip, wait_until};
 
-    fn route(namespace: &TempNetns, to: &str, from: Option<&str>) -> Result<Route, NoRoute> {
+    fn lookup(namespace: &TempNetns, to: &str, from: Option<&str>) -> Result<Route, NoRoute> {
         namespace.with_netlink(|nl| nl.route(parse_ip(to), from.map(parse_ip)).unwrap())
     }
 
@@ -307,7 +313,7 @@ mod tests {
     type Hops = Vec<(Option<IpAddr>, u16, NextHopState)>;
 
     /// The next hops, sorted because their order varies for IPv6.
-    fn hops(route: Result<Route, NoRoute>) -> Hops {
+    fn sorted_hops(route: Result<Route, NoRoute>) -> Hops {
         let mut hops: Vec<_> =
             route.unwrap().hops.iter().map(|hop| (hop.gateway, hop.weight, hop.standing)).collect();
         hops.sort_by_key(|hop| hop.0);
@@ -321,11 +327,11 @@ mod tests {
     #[test]
     fn route_lookup_returns_all_next_hops() {
         let (namespace, index) = host_with_veth();
-        let on_link_route = route(&namespace, "192.0.2.7", None).unwrap();
+        let on_link_route = lookup(&namespace, "192.0.2.7", None).unwrap();
         let hop = NextHop { device: index, gateway: None, weight: 1, standing: Usable };
         let source = Some(parse_ip("192.0.2.1"));
         assert_eq!(on_link_route, Route { hops: vec![hop], source, mtu: None });
-        assert_eq!(route(&namespace, "2001:db8::7", None).unwrap().hops, [hop]);
+        assert_eq!(lookup(&namespace, "2001:db8::7", None).unwrap().hops, [hop]);
         for arguments in [
             "route add 198.51.100.0/24 via 192.0.2.2 mtu 1400",
             "route add 198.51.101.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3 weight 67",
@@ -343,14 +349,16 @@ mod tests {
             ("2001:db8:2::1", &[("2001:db8::2", 1)]),
         ];
         for (to, gateways) in cases {
-            assert_eq!(hops(route(&namespace, to, None)), via(gateways, Usable), "{to}");
+            assert_eq!(sorted_hops(lookup(&namespace, to, None)), via(gateways, Usable), "{to}");
         }
-        assert_eq!(route(&namespace, "198.51.100.1", None).unwrap().mtu, Some(1400));
+        assert_eq!(lookup(&namespace, "198.51.100.1", None).unwrap().mtu, Some(1400));
         // Without carrier, all next hops are down.
         namespace.ip("link set b0 down");
-        wait_until("the link is down", || hops(route(&namespace, "192.0.2.7", None))[0].2 == Down);
+        wait_until("the link is down", || {
+            sorted_hops(lookup(&namespace, "192.0.2.7", None))[0].2 == Down
+        });
         for (to, gateways) in cases {
-            assert_eq!(hops(route(&namespace, to, None)), via(gateways, Down), "{to}");
+            assert_eq!(sorted_hops(lookup(&namespace, to, None)), via(gateways, Down), "{to}");
         }
     }
 
@@ -368,8 +376,8 @@ mod tests {
             entries.iter().find(has_prefix).map(|entry| (entry.rank, entry.route.clone()))
         };
         let (rank, route) = find_route("0.0.0.0", 0).unwrap();
-        assert_eq!((rank, hops(route)), ((1, 67), via(&[("192.0.2.2", 1)], Usable)));
-        assert_eq!(hops(find_route("::", 0).unwrap().1), via(&[("2001:db8::2", 1)], Usable));
+        assert_eq!((rank, sorted_hops(route)), ((1, 67), via(&[("192.0.2.2", 1)], Usable)));
+        assert_eq!(sorted_hops(find_route("::", 0).unwrap().1), via(&[("2001:db8::2", 1)], Usable));
         assert_eq!(find_route("192.0.2.0", 24).unwrap().1.unwrap().hops[0].device, index);
         assert_eq!(find_route("198.51.100.0", 24).unwrap().1, Err(NoRoute::Blackhole));
         for (local, length) in [("192.0.2.1", 32), ("2001:db8::1", 128)] {
@@ -400,7 +408,7 @@ mod tests {
             ("2001:db8::1", NoRoute::Local),
             ("192.0.2.255", NoRoute::Group),
         ] {
-            assert_eq!(route(&namespace, to, None), Err(reason), "{to}");
+            assert_eq!(lookup(&namespace, to, None), Err(reason), "{to}");
         }
     }
 
@@ -409,8 +417,8 @@ mod tests {
         let (namespace, _) = host_with_veth();
         namespace.ip("route add default via 192.0.2.2 table 67");
         namespace.ip("rule add from 192.0.2.1 table 67");
-        assert_eq!(route(&namespace, "203.0.113.1", None), Err(NoRoute::NoRoute));
-        let next_hops = hops(route(&namespace, "203.0.113.1", Some("192.0.2.1")));
+        assert_eq!(lookup(&namespace, "203.0.113.1", None), Err(NoRoute::NoRoute));
+        let next_hops = sorted_hops(lookup(&namespace, "203.0.113.1", Some("192.0.2.1")));
         assert_eq!(next_hops, via(&[("192.0.2.2", 1)], Usable));
     }
 }

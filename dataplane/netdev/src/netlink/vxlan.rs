@@ -114,8 +114,8 @@ mod tests {
             }
             nl.add_bridge("br0").unwrap();
             let bridge = nl.expect_link("br0").index;
-            let host = "192.0.2.12".parse().unwrap();
-            let error = nl.add_remote_station(bridge, None, host).unwrap_err();
+            let remote_ip = "192.0.2.12".parse().unwrap();
+            let error = nl.add_remote_station(bridge, None, remote_ip).unwrap_err();
             assert!(error.to_string().starts_with("cannot add an FDB entry to br0: "));
         });
     }

@@ -42,7 +42,7 @@ impl Program {
         let attached = match (self.device.attached_program()?, self.pinned_link()?) {
             (Some(current), Some((program, link))) if current.program == program => {
                 if mode.is_none_or(|mode| mode == current.mode) {
-                    let to_error = self.device.refused("replace the XDP program");
+                    let to_error = self.device.wrap_error("replace the XDP program");
                     let adoption = self.adopt_link(program, link).map_err(to_error)?;
                     Attached { mode: current.mode, adoption }
                 } else {
@@ -94,16 +94,16 @@ impl Program {
             let link = FdLink::from(PinnedLink::from_pin(path)?);
             Ok(Some((link.info()?.program_id(), link)))
         };
-        open_link().map_err(self.device.refused("open the XDP link"))
+        open_link().map_err(self.device.wrap_error("open the XDP link"))
     }
 
     /// Replaces the running program, unless it has the same instructions and maps as the loaded one.
     fn adopt_link(&mut self, running: u32, link: FdLink) -> Result<Adoption, Cause> {
         let (program, running) = (self.loaded_xdp()?, program_info(running));
-        let loaded = program.info()?;
+        let loaded_info = program.info()?;
         if let Some(running) = running
-            && running.tag() == loaded.tag()
-            && running.map_ids()? == loaded.map_ids()?
+            && running.tag() == loaded_info.tag()
+            && running.map_ids()? == loaded_info.map_ids()?
         {
             return Ok(Adoption::Kept);
         }

@@ -65,7 +65,7 @@ impl Device {
         Error::Occupied { device: self.name.clone(), program: current.program, name }
     }
 
-    pub(super) fn refused<E: Into<Cause>>(
+    pub(super) fn wrap_error<E: Into<Cause>>(
         &self,
         operation: &'static str,
     ) -> impl FnOnce(E) -> Error + use<E> {

@@ -110,8 +110,8 @@ impl Program {
     fn load_object((bytes, name): EmbeddedProgram, pins: &Pins, index: u32) -> Result<Self, Error> {
         let device = Device::look_up(index)?;
         let pins = pins.lock_device_dir(&device)?;
-        let refused = device.refused("load the XDP program");
-        let load = || -> Result<_, Cause> {
+        let refused = device.wrap_error("load the XDP program");
+        let try_load = || -> Result<_, Cause> {
             let mut object = Object::open(bytes, Some(&pins.path))?;
             // Pin the program, because `aya` can take over a program that it has not loaded itself only from a bpffs pin.
             pins.unpin(name)?;
@@ -131,7 +131,7 @@ impl Program {
                 pins,
             })
         };
-        load().map_err(refused)
+        try_load().map_err(refused)
     }
 
     /// Whether an earlier heddle process's XDP program is still attached. It has no sockets, so it drops the frames that it matches.
@@ -151,7 +151,7 @@ impl Program {
         let Some(tables) = &mut self.rule_maps else {
             return Err(Error::TakesEverything { device: self.device.name.clone() });
         };
-        tables.sync_to(&compiled).map_err(self.device.refused("change the XDP rules"))?;
+        tables.sync_to(&compiled).map_err(self.device.wrap_error("change the XDP rules"))?;
         self.rules = rules;
         Ok(())
     }
@@ -193,21 +193,23 @@ impl Program {
     /// [`Error::Refused`] if it is another kind of socket, or the queue's number is above 255.
     pub fn insert_socket(&mut self, queue: u32, socket: impl AsFd) -> Result<(), Error> {
         let result = self.sockets.set(queue, socket.as_fd().as_raw_fd(), 0);
-        result.map_err(self.device.refused("insert a socket into the XDP program"))
+        result.map_err(self.device.wrap_error("insert a socket into the XDP program"))
     }
 
     /// Removes a queue's socket, if it has one. Matching frames are then dropped.
     pub fn remove_socket(&mut self, queue: u32) -> Result<(), Error> {
         match self.sockets.unset(queue).map_err(Cause::from) {
             Err(cause) if cause.errno() == Some(Errno::NOENT.raw_os_error()) => Ok(()),
-            result => result.map_err(self.device.refused("remove a socket from the XDP program")),
+            result => {
+                result.map_err(self.device.wrap_error("remove a socket from the XDP program"))
+            }
         }
     }
 
     /// The counters, summed over CPUs.
     pub fn counters(&self) -> Result<Counters, Error> {
-        let counts = self.counters.get(&0, 0);
-        let counts = counts.map_err(self.device.refused("read the XDP counters"))?;
+        let cpu_counts = self.counters.get(&0, 0);
+        let counts = cpu_counts.map_err(self.device.wrap_error("read the XDP counters"))?;
         let [taken, passed, unserved, malformed, fragments, unknown_vni] =
             std::array::from_fn(|index| counts.iter().map(|per_cpu| per_cpu[index]).sum());
         Ok(Counters { taken, passed, unserved, malformed, fragments, unknown_vni })

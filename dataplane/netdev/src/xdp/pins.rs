@@ -38,7 +38,7 @@ const BPF_FS_MAGIC: u64 = 0xcafe_4a11;
 /// The bpffs directory in which one heddle instance pins the links and maps of all its devices.
 #[derive(Clone, Debug)]
 pub struct Pins {
-    root: PathBuf,
+    root_dir: PathBuf,
 }
 
 impl Pins {
@@ -69,9 +69,9 @@ impl Pins {
         Self::create(Path::new(base).join(owner))
     }
 
-    fn create(root: PathBuf) -> Result<Self, Error> {
-        create_directory(&root).map_err(os_error("create", &root))?;
-        Ok(Self { root })
+    fn create(root_dir: PathBuf) -> Result<Self, Error> {
+        create_directory(&root_dir).map_err(os_error("create", &root_dir))?;
+        Ok(Self { root_dir })
     }
 
     /// The directory for new persistent tables: [`TABLES`] if its tmpfs is mounted, or if a new mount would last until reboot. In a
@@ -90,14 +90,14 @@ impl Pins {
 
     /// The directory of this heddle's pins.
     pub fn path(&self) -> &Path {
-        &self.root
+        &self.root_dir
     }
 
     /// Creates a directory for BPF pins that belong to no device, and takes a shared lock on it, which both processes of
     /// a hot restart can hold. [`Pins::sweep`] skips the directory while the returned file is open.
     pub fn share(&self, name: &str) -> io::Result<fs::File> {
-        fs::create_dir_all(self.root.join(name))?;
-        let directory = fs::File::open(self.root.join(name))?;
+        fs::create_dir_all(self.root_dir.join(name))?;
+        let directory = fs::File::open(self.root_dir.join(name))?;
         flock(&directory, FlockOperation::LockShared)?;
         Ok(directory)
     }
@@ -106,8 +106,8 @@ impl Pins {
     /// names. They belong to devices that were deleted or are no longer configured.
     pub fn sweep(&self) -> Result<Vec<String>, Error> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.root).map_err(os_error("list", &self.root))? {
-            let entry = entry.map_err(os_error("list", &self.root))?;
+        for entry in fs::read_dir(&self.root_dir).map_err(os_error("list", &self.root_dir))? {
+            let entry = entry.map_err(os_error("list", &self.root_dir))?;
             match LockedDir::try_lock(entry.path()) {
                 Ok(None) => {}
                 // Another process has already removed this directory.
@@ -123,15 +123,15 @@ impl Pins {
 
     /// Removes the directory, if no device has pins any more.
     pub fn close(self) -> Result<(), Error> {
-        match fs::remove_dir(&self.root) {
+        match fs::remove_dir(&self.root_dir) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
-            result => result.map_err(os_error("remove", &self.root)),
+            result => result.map_err(os_error("remove", &self.root_dir)),
         }
     }
 
     /// Creates and locks a device's directory.
     pub(super) fn lock_device_dir(&self, device: &Device) -> Result<LockedDir, Error> {
-        let path = self.root.join(format!("{}@{}", device.index, device.netns_inode));
+        let path = self.root_dir.join(format!("{}@{}", device.index, device.netns_inode));
         let in_use_error = || Error::InUse { device: device.name.clone(), path: path.clone() };
         LockedDir::create(path.clone())?.ok_or_else(in_use_error)
     }

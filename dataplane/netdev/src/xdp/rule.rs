@@ -92,32 +92,32 @@ impl PortRange {
 /// A range of SPIs with a common prefix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SpiPrefix {
-    value: u32,
-    length: u8,
+    spi: u32,
+    prefix_len: u8,
 }
 
 impl SpiPrefix {
     /// The SPIs whose upper `length` bits equal those of `value`; `None` if `length` is not 1 to 32, or `value` has lower bits set.
-    pub const fn new(value: u32, length: u8) -> Option<Self> {
-        if length == 0 || length > 32 {
+    pub const fn new(spi: u32, prefix_len: u8) -> Option<Self> {
+        if prefix_len == 0 || prefix_len > 32 {
             return None;
         }
-        let prefix = Self { value, length };
-        if value & !prefix.mask() == 0 { Some(prefix) } else { None }
+        let prefix = Self { spi, prefix_len };
+        if spi & !prefix.mask() == 0 { Some(prefix) } else { None }
     }
 
     /// The prefix, in the upper bits.
     pub const fn value(self) -> u32 {
-        self.value
+        self.spi
     }
 
     /// The prefix length, from 1 to 32.
     pub const fn length(self) -> u8 {
-        self.length
+        self.prefix_len
     }
 
     const fn mask(self) -> u32 {
-        u32::MAX << (32 - self.length)
+        u32::MAX << (32 - self.prefix_len)
     }
 }
 
@@ -149,7 +149,7 @@ const KIND_ADDRESSES: u32 = 2;
 const VLAN_SHIFT: u32 = 16;
 
 /// The dummy value of entries in BPF maps that serve as sets.
-const SET_MEMBER: [u8; 4] = [1, 0, 0, 0];
+const DUMMY_VALUE: [u8; 4] = [1, 0, 0, 0];
 
 /// The placeholder VNI of the map entry that marks a UDP port as heddle's VXLAN port.
 const ANY_VNI: u32 = u32::MAX;
@@ -192,33 +192,33 @@ const PORTS_PER_BLOCK: u16 = 2048;
 impl CompiledRules {
     pub(super) fn new<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Self, BadRules> {
         let mut compiled = Self::default();
-        let mut locals = BTreeMap::<_, LocalAddress>::new();
+        let mut local_addrs = BTreeMap::<_, LocalAddress>::new();
         for rule in rules {
             match *rule {
                 Rule::Station(mac) if mac.is_group() => return Err(BadRules::GroupStation(mac)),
                 Rule::Station(MacAddr([a, b, c, d, e, f])) => {
-                    compiled.macs.insert([a, b, c, d, e, f, 0, 0], SET_MEMBER);
+                    compiled.macs.insert([a, b, c, d, e, f, 0, 0], DUMMY_VALUE);
                 }
                 Rule::Ports { address, transport, ports } => {
-                    locals.entry(mapped(address)).or_default().rule_flags |= HAS_PORT_RULE;
+                    local_addrs.entry(mapped(address)).or_default().rule_flags |= HAS_PORT_RULE;
                     compiled.add_ports(address, transport, ports);
                 }
                 Rule::Vxlan { address, port, vni } => {
-                    locals.entry(mapped(address)).or_default().rule_flags |= HAS_VXLAN_RULE;
+                    local_addrs.entry(mapped(address)).or_default().rule_flags |= HAS_VXLAN_RULE;
                     compiled.add_tunnel(address, port, vni);
                 }
                 Rule::Esp { address, spis } => {
-                    locals.entry(mapped(address)).or_default().add_esp(address, spis)?
+                    local_addrs.entry(mapped(address)).or_default().add_esp(address, spis)?
                 }
                 Rule::Vlan(vid) => compiled.rule_kinds = u32::from(vid.number()) << VLAN_SHIFT,
             }
         }
         compiled.addresses =
-            locals.into_iter().map(|(key, local)| (key, transmute!(local))).collect();
-        compiled.finish()
+            local_addrs.into_iter().map(|(key, local)| (key, transmute!(local))).collect();
+        compiled.finalize()
     }
 
-    fn finish(mut self) -> Result<Self, BadRules> {
+    fn finalize(mut self) -> Result<Self, BadRules> {
         check_limit("stations", self.macs.len(), MAX_MACS)?;
         check_limit("addresses", self.addresses.len(), MAX_ADDRESSES)?;
         let tunnels = self.tunnels.keys().filter(|key| key[16..20] != ANY_VNI.to_be_bytes());
@@ -234,7 +234,7 @@ impl CompiledRules {
         for vni in [vni.to_u32() << 8, ANY_VNI] {
             let (address, vni, port) = (mapped(address), U32::new(vni), U16::new(port));
             let key = Tunnel { address, vni, port, padding: [0; 2] };
-            self.tunnels.insert(transmute!(key), SET_MEMBER);
+            self.tunnels.insert(transmute!(key), DUMMY_VALUE);
         }
     }
 
@@ -260,7 +260,7 @@ impl CompiledRules {
 
 impl LocalAddress {
     fn add_esp(&mut self, address: IpAddr, spis: SpiPrefix) -> Result<(), BadRules> {
-        let (mask, value) = (U32::new(spis.mask()), U32::new(spis.value));
+        let (mask, value) = (U32::new(spis.mask()), U32::new(spis.spi));
         if self.rule_flags & HAS_ESP_RULE != 0 && (self.spi_mask, self.spi_value) != (mask, value) {
             return Err(BadRules::TwoPrefixes(address));
         }
@@ -286,7 +286,7 @@ impl fmt::Display for PortRange {
 
 impl fmt::Display for SpiPrefix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:#010x}/{}", self.value, self.length)
+        write!(f, "{:#010x}/{}", self.spi, self.prefix_len)
     }
 }
 
@@ -330,11 +330,11 @@ mod tests {
             Rule::Esp { address: LOCAL_ADDRESS, spis },
         ];
         let compiled = CompiledRules::new(&rules).unwrap();
-        let local = compiled.addresses.values().next().unwrap();
+        let address_entry = compiled.addresses.values().next().unwrap();
         assert_eq!(compiled.addresses.len(), 1);
-        assert_eq!(local, &[5, 0, 0, 0, 0xf0, 0, 0, 0, 0xd0, 0, 0, 0]);
-        let tunnel = compiled.tunnels.keys().next().unwrap();
-        assert_eq!(tunnel[10..], [0xff, 0xff, 192, 0, 2, 1, 10, 11, 12, 0, 0x12, 0xb5, 0, 0]);
+        assert_eq!(address_entry, &[5, 0, 0, 0, 0xf0, 0, 0, 0, 0xd0, 0, 0, 0]);
+        let tunnel_key = compiled.tunnels.keys().next().unwrap();
+        assert_eq!(tunnel_key[10..], [0xff, 0xff, 192, 0, 2, 1, 10, 11, 12, 0, 0x12, 0xb5, 0, 0]);
     }
 
     #[test]

@@ -67,8 +67,8 @@ impl Sum {
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     pub(super) fn add(&mut self, blocks: __m256i, table: &HashKeyPowers, indices: [usize; 2]) {
-        let pair = |table: &[__m128i]| _mm256_set_m128i(table[indices[1]], table[indices[0]]);
-        let (powers, sums) = (pair(&table.powers), pair(&table.karatsuba_keys));
+        let load_pair = |table: &[__m128i]| _mm256_set_m128i(table[indices[1]], table[indices[0]]);
+        let (powers, sums) = (load_pair(&table.powers), load_pair(&table.karatsuba_keys));
         let xored_halves = _mm256_xor_si256(blocks, _mm256_shuffle_epi32::<SWAP_HALVES>(blocks));
         let low = _mm256_clmulepi64_epi128::<0x00>(blocks, powers);
         let middle = _mm256_clmulepi64_epi128::<0x00>(xored_halves, sums);
@@ -78,7 +78,7 @@ impl Sum {
         self.high = _mm256_xor_si256(self.high, high);
         // The barriers keep the compiler from deferring the additions and spilling the products to the stack.
         for sum in [&mut self.low, &mut self.middle, &mut self.high] {
-            super::barrier(sum);
+            super::compiler_barrier(sum);
         }
     }
 

@@ -23,14 +23,14 @@ const ID_MASK: u32 = 0xffff;
 /// The kernel's error; before Linux 6.13 also when the device is down.
 pub(super) fn create_group(sockets: &[Socket]) -> Result<(), Errno> {
     let [first_socket, others @ ..] = sockets else { return Ok(()) };
-    let join = |socket: &Socket, kind: u32, id: u32| {
+    let join_group = |socket: &Socket, kind: u32, id: u32| {
         set_packet_option(socket, libc::PACKET_FANOUT, (kind << TYPE_SHIFT | id).cast_signed())
     };
     // The kernel allocates an unused group ID for the first socket.
-    join(first_socket, FANOUT_TYPE | libc::PACKET_FANOUT_FLAG_UNIQUEID, 0)?;
-    let id = packet_option(first_socket, libc::PACKET_FANOUT)?.cast_unsigned() & ID_MASK;
+    join_group(first_socket, FANOUT_TYPE | libc::PACKET_FANOUT_FLAG_UNIQUEID, 0)?;
+    let group_id = packet_option(first_socket, libc::PACKET_FANOUT)?.cast_unsigned() & ID_MASK;
     for socket in others {
-        join(socket, FANOUT_TYPE, id)?;
+        join_group(socket, FANOUT_TYPE, group_id)?;
     }
     let program = steering::load(Layer::Network)?;
     set_packet_option(first_socket, libc::PACKET_FANOUT_DATA, program.as_raw_fd())

@@ -77,12 +77,12 @@ impl Queue {
     ) -> Result<ReadCounts, Errno> {
         let Self { port, socket, buffers, .. } = self;
         let count_drop = |reason| counters.count_rx_drops(reason, 1);
-        let counts = buffers.receive(socket.as_fd(), *port, limit, pool, batch, count_drop)?;
-        self.received_since_drop_check += counts.frames;
+        let read_counts = buffers.receive(socket.as_fd(), *port, limit, pool, batch, count_drop)?;
+        self.received_since_drop_check += read_counts.frames;
         if self.link_state == LinkState::Down {
             self.link_state = LinkState::Up;
         }
-        Ok(counts)
+        Ok(read_counts)
     }
 
     /// Counts the frames that the kernel has dropped since the last call.
@@ -124,8 +124,9 @@ impl Port for Queue {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        let frames = self.buffers.take_excess(budget, batch);
-        let (mut total, mut status) = (ReadCounts { frames, bytes: 0 }, ReceiveStatus::More);
+        let buffered = self.buffers.take_excess(budget, batch);
+        let (mut total, mut status) =
+            (ReadCounts { frames: buffered, bytes: 0 }, ReceiveStatus::More);
         while total.frames < budget && total.bytes < BATCH_BYTES {
             match self.receive_frames(pool, batch, budget - total.frames, counters) {
                 Ok(ReadCounts { frames, bytes }) => {

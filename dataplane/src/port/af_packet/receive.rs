@@ -70,12 +70,13 @@ impl ReceiveBuffers {
         batch: &mut Vec<Packet>,
         mut count_drop: impl FnMut(Reason),
     ) -> Result<ReadCounts, Errno> {
-        let requested = self.request_count.min(limit);
-        self.scatter_buffers.extend((0..requested).map_while(|_| ScatterBuffer::new(pool, port)));
+        let max_messages = self.request_count.min(limit);
+        self.scatter_buffers
+            .extend((0..max_messages).map_while(|_| ScatterBuffer::new(pool, port)));
         let mut received = [Received::default(); MAX_MESSAGES];
         let (mut packets, mut bytes) = (0, 0);
         let result = BIG_TCP_BUFFER.with_borrow_mut(|big_buffer| {
-            let count = self.read_messages(socket, big_buffer, &mut received)?;
+            let message_count = self.read_messages(socket, big_buffer, &mut received)?;
             let mut deliver = |packet: Result<Packet, Reason>| match packet {
                 Ok(packet) => {
                     (packets, bytes) = (packets + 1, bytes + packet.len());
@@ -89,7 +90,7 @@ impl ReceiveBuffers {
             };
             let messages = received.iter().zip(big_buffer.chunks_mut(big_tcp::MAX_LEN));
             for (mut buffer, (received, big_buffer)) in
-                self.scatter_buffers.drain(..count).zip(messages)
+                self.scatter_buffers.drain(..message_count).zip(messages)
             {
                 let Some((frame, offload)) = buffer.assemble_big_tcp(received.len, big_buffer)
                 else {
@@ -103,11 +104,11 @@ impl ReceiveBuffers {
                 buffer.free(pool);
                 split_big_tcp(frame, offload, port, received, pool, &mut deliver);
             }
-            Ok(count)
+            Ok(message_count)
         });
         self.scatter_buffers.drain(..).for_each(|buffer| buffer.free(pool));
         self.request_count =
-            next_request_count(requested, ReadCounts { frames: result.unwrap_or(0), bytes });
+            next_request_count(max_messages, ReadCounts { frames: result.unwrap_or(0), bytes });
         result.map(|frames| ReadCounts { frames: frames.max(packets), bytes })
     }
 
@@ -121,15 +122,15 @@ impl ReceiveBuffers {
             return Err(Errno::NOBUFS);
         }
         let count = self.scatter_buffers.len();
-        let mut vectors: [[IoSliceMut<'_>; 3]; MAX_MESSAGES] =
+        let mut iovecs: [[IoSliceMut<'_>; 3]; MAX_MESSAGES] =
             array::from_fn(|_| array::from_fn(|_| IoSliceMut::new(&mut [])));
         let buffers = self.scatter_buffers.iter_mut().zip(big_buffer.chunks_mut(big_tcp::MAX_LEN));
-        for (vectors, (buffer, big_buffer)) in vectors.iter_mut().zip(buffers) {
-            let rest = IoSliceMut::new(&mut big_buffer[buffer.capacity()..]);
+        for (vectors, (buffer, big_buffer)) in iovecs.iter_mut().zip(buffers) {
+            let overflow = IoSliceMut::new(&mut big_buffer[buffer.capacity()..]);
             let [small, run] = buffer.io_vectors();
-            *vectors = [small, run, rest];
+            *vectors = [small, run, overflow];
         }
-        system::receive(socket, &mut vectors[..count], received)
+        system::receive(socket, &mut iovecs[..count], received)
     }
 }
 
@@ -147,8 +148,8 @@ fn split_big_tcp(
     };
     let copy_part = |part: Part<'_>| {
         let mut packet = Packet::with_room(pool, port, part.len())?;
-        let written = packet.set_len(part.len()).then(|| part.write(packet.data_mut()));
-        let Some(offload) = written.flatten() else {
+        let write_result = packet.set_len(part.len()).then(|| part.write(packet.data_mut()));
+        let Some(offload) = write_result.flatten() else {
             pool.give(packet.into_frame());
             return Err(drops::BAD_OFFLOAD);
         };

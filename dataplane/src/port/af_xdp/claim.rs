@@ -36,7 +36,7 @@ pub enum ClaimError {
 pub struct Claim {
     program: Program,
     xdp_modes: Driven,
-    meters: Vec<Arc<Meter>>,
+    socket_stats: Vec<Arc<Meter>>,
 }
 
 /// A device's XDP attach mode and AF_XDP copy mode.
@@ -65,18 +65,18 @@ impl Claim {
         let queues = ethtool::queues(name)?.map_or(1, |queues| queues.receive);
         let mut program = Program::load(pins, link.index)?;
         let mode = program.attach(None)?.mode;
-        let peer = if link.kind.as_deref() == Some("veth") { Peer::Veth } else { Peer::Wire };
+        let link_kind = if link.kind.as_deref() == Some("veth") { Peer::Veth } else { Peer::Wire };
         let mut ports = Vec::new();
         for number in 0..queues {
             let queue = Queue { device: link.index, number };
-            let socket = AfXdp::open(umem, Settings { port, queue, frames, peer })?;
+            let socket = AfXdp::open(umem, Settings { port, queue, frames, peer: link_kind })?;
             program.insert_socket(number, socket.socket())?;
             ports.push(socket);
         }
         let xdp_modes =
             Driven { program: mode, bytes: ports.first().map_or(Mode::Copy, AfXdp::mode) };
-        let meters = ports.iter().map(|port| Arc::clone(port.meter())).collect();
-        Ok((Self { program, xdp_modes, meters }, ports))
+        let socket_stats = ports.iter().map(|port| Arc::clone(port.meter())).collect();
+        Ok((Self { program, xdp_modes, socket_stats }, ports))
     }
 
     /// The device's attach mode and copy mode.
@@ -86,7 +86,7 @@ impl Claim {
 
     /// Received frames that the kernel dropped because the socket was not read in time.
     pub fn lost(&self) -> u64 {
-        self.meters.iter().map(|meter| meter.read().lost()).sum()
+        self.socket_stats.iter().map(|meter| meter.read().lost()).sum()
     }
 
     /// Detaches the program. Call it in the device's namespace.

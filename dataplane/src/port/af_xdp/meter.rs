@@ -71,7 +71,7 @@ impl Meter {
     /// A duplicate of the receive socket, while the port is open.
     pub fn socket(&self) -> Option<OwnedFd> {
         match &*self.state.lock().unwrap_or_else(PoisonError::into_inner) {
-            SocketState::Open(sockets) => sockets.receive.try_clone().ok(),
+            SocketState::Open(sockets) => sockets.rx_fd.try_clone().ok(),
             SocketState::Closed(_) => None,
         }
     }
@@ -86,14 +86,14 @@ impl Meter {
 }
 
 fn query_statistics(sockets: &SocketPair) -> Statistics {
-    let tx_stats = sockopt::xdp_statistics(&sockets.send);
+    let tx_stats = sockopt::xdp_statistics(&sockets.tx_fd);
     let tx_invalid = tx_stats.map_or(0, |tx_stats| tx_stats.tx_invalid_descs);
     Statistics { tx_invalid, ..receive_statistics(sockets) }
 }
 
 pub(super) fn receive_statistics(sockets: &SocketPair) -> Statistics {
     // The query cannot fail on a bound socket.
-    let Ok(stats) = sockopt::xdp_statistics(&sockets.receive) else {
+    let Ok(stats) = sockopt::xdp_statistics(&sockets.rx_fd) else {
         return Statistics::default();
     };
     Statistics {

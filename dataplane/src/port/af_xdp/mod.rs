@@ -58,7 +58,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(2);
 pub struct AfXdp {
     port: PortId,
     socket: Socket,
-    layout: Layout,
+    umem_layout: Layout,
     frame_owners: Arc<Ledger>,
     owner_id: Borrower,
     link_kind: Peer,
@@ -93,7 +93,7 @@ impl AfXdp {
 
     /// The socket, for the map of the device's XDP program.
     pub fn socket(&self) -> BorrowedFd<'_> {
-        self.socket.sockets.receive.as_fd()
+        self.socket.sockets.rx_fd.as_fd()
     }
 
     /// The copy mode.
@@ -103,7 +103,7 @@ impl AfXdp {
 
     /// The bind options.
     pub fn binding(&self) -> Binding {
-        Binding { mode: self.mode(), multi_buffer: self.layout.multi_buffer }
+        Binding { mode: self.mode(), multi_buffer: self.umem_layout.multi_buffer }
     }
 
     /// The target number of frames on the fill ring.
@@ -168,7 +168,7 @@ impl Port for AfXdp {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { checksum: self.layout.tx_metadata, ..Capabilities::default() }
+        Capabilities { checksum: self.umem_layout.tx_metadata, ..Capabilities::default() }
     }
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
@@ -189,14 +189,14 @@ impl Port for AfXdp {
 
     /// The descriptors of the receive socket and the transmit socket, in that order.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.socket(), self.socket.sockets.send.as_fd()]
+        vec![self.socket(), self.socket.sockets.tx_fd.as_fd()]
     }
 
     /// The socket's owner ID in the [`Ledger`], the fill ring's target depth, the receive and transmit ring sizes, and the UMEM layout.
     fn parameters(&self) -> Vec<u64> {
-        let RingSizes { receive, transmit } = self.ring_sizes;
-        let [depth, receive, transmit] = [self.fill_target, receive, transmit].map(u64::from);
-        vec![self.owner_id.number(), depth, receive, transmit, self.layout.into()]
+        let RingSizes { rx_slots, tx_slots } = self.ring_sizes;
+        let [depth, receive, transmit] = [self.fill_target, rx_slots, tx_slots].map(u64::from);
+        vec![self.owner_id.number(), depth, receive, transmit, self.umem_layout.into()]
     }
 
     fn resume(&mut self, pool: &mut Pool, lent: &Lent) {

@@ -31,10 +31,10 @@ impl AfXdp {
     pub fn open_native(ledger: &Arc<Ledger>, queues: &[Settings]) -> Result<Vec<Self>, Error> {
         let Some((&first_queue, siblings)) = queues.split_first() else { return Ok(Vec::new()) };
         let [preferred, fallbacks @ ..] = Binding::ALL;
-        let open = |binding| Self::open_bound(ledger, first_queue, binding);
+        let try_open = |binding| Self::open_bound(ledger, first_queue, binding);
         let first_queue = fallbacks
             .into_iter()
-            .fold(open(preferred), |result, next| result.or_else(|_| open(next)))?;
+            .fold(try_open(preferred), |result, next| result.or_else(|_| try_open(next)))?;
         let other_queues = siblings.iter().map(|&settings| first_queue.open_sibling(settings));
         let other_queues = other_queues.collect::<Result<Vec<_>, _>>()?;
         Ok([first_queue].into_iter().chain(other_queues).collect())
@@ -62,7 +62,7 @@ impl AfXdp {
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
         let umem_binding = UmemBinding::Shared(self.socket());
         let socket = Socket::bind(settings.queue, RingSizes::for_settings(settings), umem_binding)?;
-        Ok(Self::new(socket, self.layout, &self.frame_owners, settings))
+        Ok(Self::new(socket, self.umem_layout, &self.frame_owners, settings))
     }
 
     /// Tests whether the driver accepts a zero-copy socket on a queue, for kernels before 6.3, which do not report that.
@@ -85,13 +85,13 @@ impl AfXdp {
         parameters: &[u64],
     ) -> Result<Self, Error> {
         let to_error = |source| Error { queue: settings.queue, step: "taking over", source };
-        let sockets = <[OwnedFd; 2]>::try_from(files).ok().zip(parameters.try_into().ok());
-        let ([receive, send], [borrower, frames, rx_size, tx_size, layout]): (_, [u64; 5]) =
-            sockets.ok_or(to_error(Errno::INVAL))?;
+        let handoff = <[OwnedFd; 2]>::try_from(files).ok().zip(parameters.try_into().ok());
+        let ([rx_fd, tx_fd], [borrower, frames, rx_size, tx_size, layout]): (_, [u64; 5]) =
+            handoff.ok_or(to_error(Errno::INVAL))?;
         let to_u32 = |word| u32::try_from(word).map_err(|_| to_error(Errno::INVAL));
         let settings = Settings { frames: to_u32(frames)?, ..settings };
-        let ring_sizes = RingSizes { receive: to_u32(rx_size)?, transmit: to_u32(tx_size)? };
-        let sockets = SocketPair { receive, send };
+        let ring_sizes = RingSizes { rx_slots: to_u32(rx_size)?, tx_slots: to_u32(tx_size)? };
+        let sockets = SocketPair { rx_fd, tx_fd };
         let socket = Socket::take_over(sockets, ring_sizes).map_err(to_error)?;
         let kernel_drops = meter::receive_statistics(&socket.sockets).lost();
         let port = Self::new(socket, Layout::from(layout), ledger, settings);
@@ -120,12 +120,12 @@ impl AfXdp {
         ledger.reclaim_all(&mut borrower, Purpose::Transmit, &mut give);
     }
 
-    fn new(socket: Socket, layout: Layout, ledger: &Arc<Ledger>, settings: Settings) -> Self {
+    fn new(socket: Socket, umem_layout: Layout, ledger: &Arc<Ledger>, settings: Settings) -> Self {
         let stats_handle = Arc::new(Meter::new(Arc::clone(&socket.sockets)));
         Self {
             port: settings.port,
             socket,
-            layout,
+            umem_layout,
             owner_id: ledger.borrower(),
             frame_owners: Arc::clone(ledger),
             link_kind: settings.peer,
@@ -144,7 +144,7 @@ impl AfXdp {
 
 impl RingSizes {
     fn for_settings(settings: Settings) -> Self {
-        let receive = settings.frames.clamp(1, MAX_FILL_FRAMES).next_power_of_two();
-        Self { receive, transmit: TX_RING_SIZE }
+        let rx_slots = settings.frames.clamp(1, MAX_FILL_FRAMES).next_power_of_two();
+        Self { rx_slots, tx_slots: TX_RING_SIZE }
     }
 }

@@ -37,11 +37,11 @@ impl AfXdp {
         counters: &PortCounters,
     ) -> bool {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
-        let count = self.socket.rx.ready_slots(budget).min(budget);
-        for _ in 0..count {
-            let buffer = self.socket.rx.pop(Descriptor::load);
-            let Some(packet) = self.reclaim_packet(buffer, pool) else { continue };
-            let has_more_buffers = buffer.options & XDP_PKT_CONTD != 0;
+        let rx_count = self.socket.rx.ready_slots(budget).min(budget);
+        for _ in 0..rx_count {
+            let descriptor = self.socket.rx.pop(Descriptor::load);
+            let Some(packet) = self.reclaim_packet(descriptor, pool) else { continue };
+            let has_more_buffers = descriptor.options & XDP_PKT_CONTD != 0;
             // Copy multi-buffer frames into one packet. Also copy a frame that fills its chunk, since it has no tailroom.
             if has_more_buffers
                 || self.reassembly.is_some()
@@ -53,7 +53,7 @@ impl AfXdp {
             }
         }
         self.socket.rx.release();
-        count > 0
+        rx_count > 0
     }
 
     /// Tops up the fill ring to its target depth.

@@ -119,10 +119,10 @@ impl<B: RingMemory> Producer<B> {
     #[inline(never)]
     fn reload_free(&mut self) -> u32 {
         let ring = self.memory.ring();
-        let used = self.write_index.wrapping_sub(ring.consumer.load(Ordering::Acquire));
-        let free = ring.size().saturating_sub(used);
-        self.write_limit = self.write_index.wrapping_add(free);
-        free
+        let used_slots = self.write_index.wrapping_sub(ring.consumer.load(Ordering::Acquire));
+        let free_slots = ring.size().saturating_sub(used_slots);
+        self.write_limit = self.write_index.wrapping_add(free_slots);
+        free_slots
     }
 
     /// Writes the next slot, which [`Producer::free_slots`] must have reported as free.
@@ -143,8 +143,8 @@ impl<B: RingMemory> Producer<B> {
     #[inline(always)]
     pub(super) fn pending_count(&self) -> u32 {
         let ring = self.memory.ring();
-        let used = self.write_index.wrapping_sub(ring.consumer.load(Ordering::Acquire));
-        used.min(ring.size())
+        let used_slots = self.write_index.wrapping_sub(ring.consumer.load(Ordering::Acquire));
+        used_slots.min(ring.size())
     }
 
     /// Reads the published slots that the consumer has not taken. Valid only while the consumer is
@@ -197,10 +197,10 @@ impl<B: RingMemory> Consumer<B> {
     #[inline(always)]
     fn reload_ready(&mut self) -> u32 {
         let ring = self.memory.ring();
-        let ready =
+        let ready_slots =
             ring.producer.load(Ordering::Acquire).wrapping_sub(self.read_index).min(ring.size());
-        self.read_limit = self.read_index.wrapping_add(ready);
-        ready
+        self.read_limit = self.read_index.wrapping_add(ready_slots);
+        ready_slots
     }
 
     /// Reads the next slot, which [`Consumer::ready_slots`] must have reported as readable.
@@ -235,12 +235,12 @@ mod heap {
         }
 
         pub(super) fn starting_at(size: usize, index: u32) -> (Producer<Self>, Consumer<Self>) {
-            let heap = Self::new(size);
-            heap.ring().producer.store(index, Ordering::Relaxed);
-            heap.ring().consumer.store(index, Ordering::Relaxed);
+            let memory = Self::new(size);
+            memory.ring().producer.store(index, Ordering::Relaxed);
+            memory.ring().consumer.store(index, Ordering::Relaxed);
             let producer =
-                Producer { memory: heap.clone(), write_index: index, write_limit: index };
-            (producer, Consumer { memory: heap, read_index: index, read_limit: index })
+                Producer { memory: memory.clone(), write_index: index, write_limit: index };
+            (producer, Consumer { memory, read_index: index, read_limit: index })
         }
     }
 
@@ -301,28 +301,28 @@ mod tests {
             prop_assert!(u64::from(consumer.ready_slots(64)) == written);
             (0..read).for_each(|_| consumer.pop(|_| ()));
             consumer.release();
-            let mut resumed = (Producer::new(producer.memory), Consumer::new(consumer.memory));
-            resumed.0.resync();
-            resumed.1.resync();
-            let extra_count = extra.min(resumed.0.free_slots(64).into());
+            let mut reopened = (Producer::new(producer.memory), Consumer::new(consumer.memory));
+            reopened.0.resync();
+            reopened.1.resync();
+            let extra_count = extra.min(reopened.0.free_slots(64).into());
             prop_assert!(extra_count + written - read <= 64);
             (written..written + extra_count)
-                .for_each(|n| resumed.0.push(|slot| slot.store(n, Ordering::Relaxed)));
-            resumed.0.publish();
-            prop_assert_eq!(u64::from(resumed.1.ready_slots(65)), extra_count + written - read);
+                .for_each(|n| reopened.0.push(|slot| slot.store(n, Ordering::Relaxed)));
+            reopened.0.publish();
+            prop_assert_eq!(u64::from(reopened.1.ready_slots(65)), extra_count + written - read);
             for n in read..written + extra_count {
-                prop_assert_eq!(resumed.1.pop(|slot| slot.load(Ordering::Relaxed)), n);
+                prop_assert_eq!(reopened.1.pop(|slot| slot.load(Ordering::Relaxed)), n);
             }
         }
 
         #[test]
         fn corrupt_indices_are_clamped_to_the_ring_size(corrupt_index in any::<u32>()) {
-            let heap = HeapRing::new(64);
-            let mut producer = Producer::new(heap.clone());
-            let mut consumer = Consumer::new(heap.clone());
-            heap.ring().consumer.store(corrupt_index, Ordering::Relaxed);
+            let memory = HeapRing::new(64);
+            let mut producer = Producer::new(memory.clone());
+            let mut consumer = Consumer::new(memory.clone());
+            memory.ring().consumer.store(corrupt_index, Ordering::Relaxed);
             prop_assert!(producer.free_slots(65) <= 64 && producer.pending_count() <= 64);
-            heap.ring().producer.store(corrupt_index, Ordering::Relaxed);
+            memory.ring().producer.store(corrupt_index, Ordering::Relaxed);
             prop_assert!(consumer.ready_slots(65) <= 64);
         }
     }
@@ -343,10 +343,10 @@ mod tests {
 
     #[test]
     fn producer_reports_the_kernels_need_wakeup_flag() {
-        let heap = HeapRing::new(2);
-        let producer = Producer::new(heap.clone());
+        let memory = HeapRing::new(2);
+        let producer = Producer::new(memory.clone());
         assert!(!producer.needs_wakeup());
-        heap.ring().flags.store(NEED_WAKEUP, Ordering::Relaxed);
+        memory.ring().flags.store(NEED_WAKEUP, Ordering::Relaxed);
         assert!(producer.needs_wakeup());
     }
 }

@@ -31,9 +31,9 @@ const SEND_BUFFER_BYTES: usize = 4 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RingSizes {
     /// The size of the receive and fill rings.
-    pub(super) receive: u32,
+    pub(super) rx_slots: u32,
     /// The size of the transmit and completion rings.
-    pub(super) transmit: u32,
+    pub(super) tx_slots: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,8 +51,8 @@ pub(super) enum UmemBinding<'a> {
 #[derive(Debug)]
 pub(super) struct SocketPair {
     /// The receive socket, which has the fill and completion rings and is polled.
-    pub(super) receive: OwnedFd,
-    pub(super) send: OwnedFd,
+    pub(super) rx_fd: OwnedFd,
+    pub(super) tx_fd: OwnedFd,
 }
 
 /// Two AF_XDP sockets bound to the same queue, with their rings.
@@ -77,25 +77,25 @@ impl Socket {
         memory: UmemBinding<'_>,
     ) -> Result<Self, Error> {
         let to_error = |step| move |source| Error { queue, step, source };
-        let (fd, send) = (open(queue)?, open(queue)?);
+        let (fd, tx_fd) = (open(queue)?, open(queue)?);
         if let UmemBinding::Own(registration, _) = memory {
             sockopt::set_xdp_umem_reg(&fd, registration).map_err(to_error("XDP_UMEM_REG"))?;
         }
-        sockopt::set_xdp_rx_ring_size(&fd, sizes.receive).map_err(to_error("XDP_RX_RING"))?;
-        sockopt::set_xdp_tx_ring_size(&send, sizes.transmit).map_err(to_error("XDP_TX_RING"))?;
+        sockopt::set_xdp_rx_ring_size(&fd, sizes.rx_slots).map_err(to_error("XDP_RX_RING"))?;
+        sockopt::set_xdp_tx_ring_size(&tx_fd, sizes.tx_slots).map_err(to_error("XDP_TX_RING"))?;
         set_umem_rings(&fd, sizes).map_err(to_error("the rings of packet memory"))?;
-        let socket = Self::map(SocketPair { receive: fd, send }, sizes);
+        let socket = Self::map(SocketPair { rx_fd: fd, tx_fd }, sizes);
         let socket = socket.map_err(to_error("mapping a ring"))?;
-        let SocketPair { receive, send } = &*socket.sockets;
-        bind(receive.as_fd(), queue, memory).map_err(to_error("bind"))?;
-        let umem_binding = UmemBinding::Shared(receive.as_fd());
-        bind(send.as_fd(), queue, umem_binding).map_err(to_error("bind to send"))?;
+        let SocketPair { rx_fd, tx_fd } = &*socket.sockets;
+        bind(rx_fd.as_fd(), queue, memory).map_err(to_error("bind"))?;
+        let umem_binding = UmemBinding::Shared(rx_fd.as_fd());
+        bind(tx_fd.as_fd(), queue, umem_binding).map_err(to_error("bind to send"))?;
         // Older kernels lack the option, and use 32.
         //
         // SAFETY: the value holds no address.
-        let _ = unsafe { set(send, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
+        let _ = unsafe { set(tx_fd, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
         // Without `CAP_NET_ADMIN` the send buffer keeps its default size, so large batches need more send calls.
-        let _ = sockopt::set_socket_send_buffer_size_force(send, SEND_BUFFER_BYTES);
+        let _ = sockopt::set_socket_send_buffer_size_force(tx_fd, SEND_BUFFER_BYTES);
         socket.detect_zero_copy().map_err(to_error("XDP_OPTIONS"))
     }
 
@@ -114,22 +114,22 @@ impl Socket {
     }
 
     fn map(sockets: SocketPair, sizes: RingSizes) -> Result<Self, Errno> {
-        let SocketPair { receive: fd, send } = &sockets;
-        let offsets = sockopt::xdp_mmap_offsets(fd)?;
+        let SocketPair { rx_fd: fd, tx_fd } = &sockets;
+        let ring_offsets = sockopt::xdp_mmap_offsets(fd)?;
         let (rx, tx) = (XDP_PGOFF_RX_RING, XDP_PGOFF_TX_RING);
         let (fr, cr) = (XDP_UMEM_PGOFF_FILL_RING, XDP_UMEM_PGOFF_COMPLETION_RING);
         Ok(Self {
-            rx: Consumer::new(map_ring(fd, rx, offsets.rx, sizes.receive)?),
-            tx: Producer::new(map_ring(send, tx, offsets.tx, sizes.transmit)?),
-            fill: Producer::new(map_ring(fd, fr, offsets.fr, sizes.receive)?),
-            completion: Consumer::new(map_ring(fd, cr, offsets.cr, sizes.transmit)?),
+            rx: Consumer::new(map_ring(fd, rx, ring_offsets.rx, sizes.rx_slots)?),
+            tx: Producer::new(map_ring(tx_fd, tx, ring_offsets.tx, sizes.tx_slots)?),
+            fill: Producer::new(map_ring(fd, fr, ring_offsets.fr, sizes.rx_slots)?),
+            completion: Consumer::new(map_ring(fd, cr, ring_offsets.cr, sizes.tx_slots)?),
             zero_copy: false,
             sockets: Arc::new(sockets),
         })
     }
 
     fn detect_zero_copy(mut self) -> Result<Self, Errno> {
-        let options = sockopt::xdp_options(&self.sockets.receive)?;
+        let options = sockopt::xdp_options(&self.sockets.rx_fd)?;
         self.zero_copy = options.contains(XdpOptionsFlags::XDP_OPTIONS_ZEROCOPY);
         Ok(self)
     }
@@ -145,7 +145,7 @@ pub(super) fn open_umem_socket(
     let fd = open(queue)?;
     sockopt::set_xdp_umem_reg(&fd, registration).map_err(to_error("XDP_UMEM_REG"))?;
     sockopt::set_xdp_rx_ring_size(&fd, 1).map_err(to_error("XDP_RX_RING"))?;
-    set_umem_rings(&fd, RingSizes { receive: 1, transmit: 1 })
+    set_umem_rings(&fd, RingSizes { rx_slots: 1, tx_slots: 1 })
         .map_err(to_error("the rings of packet memory"))?;
     bind(fd.as_fd(), queue, UmemBinding::Own(registration, flags)).map_err(to_error("bind"))?;
     Ok(fd)
@@ -158,17 +158,17 @@ fn open(queue: Queue) -> Result<OwnedFd, Error> {
 }
 
 fn set_umem_rings(fd: &OwnedFd, sizes: RingSizes) -> Result<(), Errno> {
-    sockopt::set_xdp_umem_fill_ring_size(fd, sizes.receive)?;
-    sockopt::set_xdp_umem_completion_ring_size(fd, sizes.transmit)
+    sockopt::set_xdp_umem_fill_ring_size(fd, sizes.rx_slots)?;
+    sockopt::set_xdp_umem_completion_ring_size(fd, sizes.tx_slots)
 }
 
 fn bind(fd: BorrowedFd<'_>, queue: Queue, memory: UmemBinding<'_>) -> Result<(), Errno> {
-    let address = |flags| SocketAddrXdp::new(flags, queue.device, queue.number);
+    let sockaddr_with = |flags| SocketAddrXdp::new(flags, queue.device, queue.number);
     match memory {
-        UmemBinding::Own(_, flags) => rustix::net::bind(fd, &address(flags)),
+        UmemBinding::Own(_, flags) => rustix::net::bind(fd, &sockaddr_with(flags)),
         UmemBinding::Shared(shared_umem_fd) => {
             // A socket that shares a UMEM inherits the owner's bind flags, and must not pass them again.
-            let addr = address(SocketAddrXdpFlags::XDP_SHARED_UMEM);
+            let addr = sockaddr_with(SocketAddrXdpFlags::XDP_SHARED_UMEM);
             rustix::net::bind(fd, &SocketAddrXdpWithSharedUmem { addr, shared_umem_fd })
         }
     }
@@ -224,8 +224,8 @@ fn map_ring<T>(
 ) -> Result<Mapping<T>, Errno> {
     let slots = usize::try_from(slots).map_err(|_| Errno::INVAL)?;
     let array_len = slots.checked_mul(size_of::<T>()).ok_or(Errno::INVAL)?;
-    let start = usize::try_from(layout.desc).map_err(|_| Errno::INVAL)?;
-    let mapped_len = start.checked_add(array_len).ok_or(Errno::INVAL)?;
+    let array_offset = usize::try_from(layout.desc).map_err(|_| Errno::INVAL)?;
+    let mapped_len = array_offset.checked_add(array_len).ok_or(Errno::INVAL)?;
     let offsets = Offsets::new(layout, mapped_len, array_len).ok_or(Errno::INVAL)?;
     let (protection, flags) =
         (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::POPULATE);

@@ -53,11 +53,12 @@ impl AfXdp {
         wakeups_left: &mut u32,
     ) -> Result<(), (Packet, TransmitError)> {
         let (mut packet, metadata) = self.offload_checksum(packet, pool)?;
-        if !self.layout.multi_buffer && packet.headroom() % SMALL_BYTES + packet.len() > SMALL_BYTES
+        if !self.umem_layout.multi_buffer
+            && packet.headroom() % SMALL_BYTES + packet.len() > SMALL_BYTES
         {
             packet = into_one_chunk(packet, pool)?;
         }
-        let buffers = self.layout.tx_buffers(packet.headroom(), packet.len());
+        let buffers = self.umem_layout.tx_buffers(packet.headroom(), packet.len());
         let Ok(count) = u8::try_from(buffers.clone().count()) else {
             return Err((packet, TransmitError::Failed));
         };
@@ -112,7 +113,7 @@ impl AfXdp {
         if packet.len() < ethernet::HEADER_LEN {
             return Err((packet, TransmitError::Failed));
         }
-        if self.layout.tx_metadata && packet.headroom() < METADATA_LEN {
+        if self.umem_layout.tx_metadata && packet.headroom() < METADATA_LEN {
             // The packet lacks headroom for the metadata, so it is copied. None of heddle's encapsulations uses that much headroom.
             let Ok(copy) = pool.duplicate(&packet) else {
                 return Err((packet, TransmitError::Full));
@@ -123,8 +124,8 @@ impl AfXdp {
         if packet.offload.checksum != Checksum::Partial {
             return Ok((packet, false));
         }
-        let first_buffer = self.layout.tx_buffers(packet.headroom(), packet.len()).next();
-        if self.layout.tx_metadata
+        let first_buffer = self.umem_layout.tx_buffers(packet.headroom(), packet.len()).next();
+        if self.umem_layout.tx_metadata
             && metadata::request_checksum(&mut packet, first_buffer.map_or(0, |buffer| buffer.1))
         {
             return Ok((packet, true));
@@ -148,7 +149,7 @@ impl AfXdp {
             *wakeups_left -= 1;
             // Ignore the result, since the ring's indices show the progress. Expected errors are EAGAIN (budget reached or send buffer
             // full), EBUSY (the device dropped a frame) and ENETDOWN.
-            let _ = rustix::net::send(self.socket.sockets.send.as_fd(), &[], SendFlags::DONTWAIT);
+            let _ = rustix::net::send(self.socket.sockets.tx_fd.as_fd(), &[], SendFlags::DONTWAIT);
             if self.reclaim_completed(give) == 0 && self.socket.tx.pending_count() == pending {
                 break;
             }
@@ -161,15 +162,15 @@ impl AfXdp {
         if self.tx_in_flight == 0 {
             return 0;
         }
-        let count = self.socket.completion.ready_slots(u32::MAX);
-        for _ in 0..count {
+        let completed = self.socket.completion.ready_slots(u32::MAX);
+        for _ in 0..completed {
             let address = self.socket.completion.pop(|slot| slot.load(Ordering::Relaxed));
             self.reclaim_descriptor(address, give);
         }
-        if count > 0 {
+        if completed > 0 {
             self.socket.completion.release();
         }
-        count
+        completed
     }
 
     /// Reclaims the transmit descriptors that the kernel has not consumed. No send call may follow, or the kernel would still read them.

@@ -52,7 +52,7 @@ impl Umem {
     /// can have only one such socket at a time.
     pub fn register(ledger: Arc<Ledger>) -> Result<Self, Error> {
         let no_metadata = Layout { tx_metadata: false, ..Layout::COPY };
-        let register = |layout: Layout| {
+        let try_register = |layout: Layout| {
             let flags = Binding { mode: Mode::Copy, multi_buffer: layout.multi_buffer }.flags();
             let umem_socket =
                 socket::open_umem_socket(LOOPBACK_QUEUE, layout.registration(&ledger), flags)?;
@@ -60,12 +60,12 @@ impl Umem {
         };
         // Fall back to fewer features on EINVAL: kernels before 6.8 lack transmit metadata, and those before 6.6 lack multi-buffer frames.
         for layout in [Layout::COPY, no_metadata] {
-            match register(layout) {
+            match try_register(layout) {
                 Err(Error { source: Errno::INVAL, .. }) => {}
                 result => return result,
             }
         }
-        register(Layout { multi_buffer: false, ..no_metadata })
+        try_register(Layout { multi_buffer: false, ..no_metadata })
     }
 
     /// Adopts another process's registration of the same memory, from its [socket](Self::anchor)
@@ -98,8 +98,8 @@ impl Umem {
 impl From<Layout> for u64 {
     /// Encodes the layout for a hot restart: the chunk size above three flag bits.
     fn from(Layout { chunk_size, unaligned, tx_metadata, multi_buffer }: Layout) -> Self {
-        let bits = [unaligned, tx_metadata, multi_buffer].map(Self::from);
-        (chunk_size as Self) << 3 | bits[0] << 2 | bits[1] << 1 | bits[2]
+        let flag_bits = [unaligned, tx_metadata, multi_buffer].map(Self::from);
+        (chunk_size as Self) << 3 | flag_bits[0] << 2 | flag_bits[1] << 1 | flag_bits[2]
     }
 }
 
@@ -158,12 +158,12 @@ impl Iterator for Buffers {
     #[inline(always)]
     fn next(&mut self) -> Option<(usize, usize)> {
         let Layout { chunk_size, unaligned, .. } = self.layout;
-        let limit = if unaligned {
+        let max_len = if unaligned {
             chunk_size - self.layout.metadata_bytes()
         } else {
             chunk_size - self.offset % chunk_size
         };
-        let buffer = (self.offset, self.remaining_len.min(limit));
+        let buffer = (self.offset, self.remaining_len.min(max_len));
         self.offset += buffer.1;
         self.remaining_len -= buffer.1;
         (buffer.1 > 0).then_some(buffer)

@@ -25,9 +25,9 @@ pub struct Rates {
 /// The rate state of one direction, shared by the workers.
 #[derive(Debug, Default)]
 pub struct Meter {
-    bytes: Bucket,
-    packets: Bucket,
-    version: AtomicU64,
+    byte_bucket: Bucket,
+    packet_bucket: Bucket,
+    rate_version: AtomicU64,
 }
 
 /// The smallest limit on queueing delay, in nanoseconds. At rates so low that a few GSO packets take longer to send, the limit is raised.
@@ -38,23 +38,25 @@ const TWO_GSO_PACKETS: u64 = 2 << 16;
 impl Meter {
     /// Sets the rates. A change resets the meter's state.
     pub fn set(&self, rates: Rates) {
-        let has_changed =
-            [self.bytes.set(rates.bytes, TWO_GSO_PACKETS), self.packets.set(rates.packets, 2)];
+        let has_changed = [
+            self.byte_bucket.set_rate(rates.bytes, TWO_GSO_PACKETS),
+            self.packet_bucket.set_rate(rates.packets, 2),
+        ];
         if has_changed.contains(&true) {
-            self.version.fetch_add(1, Ordering::Release);
+            self.rate_version.fetch_add(1, Ordering::Release);
         }
     }
 
     /// A version number that changes with the rates.
     pub fn edition(&self) -> u64 {
-        self.version.load(Ordering::Acquire)
+        self.rate_version.load(Ordering::Acquire)
     }
 
     /// Charges a packet's size against both rate limits, and returns its departure time; `None` if it would be delayed too long.
     pub fn reserve(&self, (bytes, packets): (u64, u64), now: Nanos) -> Option<Nanos> {
-        let bytes = self.bytes.reserve(bytes, now)?;
+        let bytes = self.byte_bucket.reserve(bytes, now)?;
         // The bytes stay charged even if the packet rate rejects the packet.
-        Some(self.packets.reserve(packets, now)?.max(bytes))
+        Some(self.packet_bucket.reserve(packets, now)?.max(bytes))
     }
 }
 
@@ -69,7 +71,7 @@ struct Bucket {
 }
 
 impl Bucket {
-    fn set(&self, rate: Rate, max_cost: u64) -> bool {
+    fn set_rate(&self, rate: Rate, max_cost: u64) -> bool {
         let max_delay = duration_ns(2 * max_cost, rate.per_second).max(MIN_DELAY_LIMIT);
         let burst = duration_ns(rate.burst, rate.per_second);
         let burst_changed = self.burst_ns.swap(burst, Ordering::Relaxed) != burst;
@@ -88,16 +90,16 @@ impl Bucket {
         if per_second == 0 {
             return Some(now);
         }
-        let earliest = now.0.saturating_sub(self.burst_ns.load(Ordering::Relaxed));
-        let latest = now.0.saturating_add(self.max_delay_ns.load(Ordering::Relaxed));
+        let min_start = now.0.saturating_sub(self.burst_ns.load(Ordering::Relaxed));
+        let max_start = now.0.saturating_add(self.max_delay_ns.load(Ordering::Relaxed));
         let cost_ns = duration_ns(amount, per_second);
         let advance_clock = |clock: u64| {
-            let start = clock.max(earliest);
-            (start <= latest).then(|| start.saturating_add(cost_ns))
+            let start = clock.max(min_start);
+            (start <= max_start).then(|| start.saturating_add(cost_ns))
         };
-        let order = Ordering::Relaxed;
-        let old_clock = self.virtual_time_ns.fetch_update(order, order, advance_clock).ok()?;
-        Some(Nanos(old_clock.max(earliest).max(now.0)))
+        let relaxed = Ordering::Relaxed;
+        let old_clock = self.virtual_time_ns.fetch_update(relaxed, relaxed, advance_clock).ok()?;
+        Some(Nanos(old_clock.max(min_start).max(now.0)))
     }
 }
 
@@ -115,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    fn meter(bytes: Rate, packets: Rate) -> Meter {
+    fn new_meter(bytes: Rate, packets: Rate) -> Meter {
         let meter = Meter::default();
         meter.set(Rates { bytes, packets });
         meter
@@ -130,7 +132,7 @@ mod tests {
     #[test]
     fn packets_after_the_burst_are_delayed_up_to_a_limit() {
         // 1 MB/s: 1,000 bytes take a millisecond.
-        let meter = meter(Rate { per_second: 1_000_000, burst: 3_000 }, Rate::default());
+        let meter = new_meter(Rate { per_second: 1_000_000, burst: 3_000 }, Rate::default());
         let now = Nanos(67_000_000_000);
         let delay_ms = || meter.reserve((1_000, 1), now).map(|at| at.since(now).0 / 1_000_000);
         let delays: Vec<_> = (0..6).map(|_| delay_ms()).collect();
@@ -141,20 +143,20 @@ mod tests {
 
     #[test]
     fn rate_change_resets_the_shaper_state() {
-        let bytes = |per_second| Rate { per_second, burst: 1_000 };
-        let (meter, now) = (meter(bytes(1_000), Rate::default()), Nanos(67_000_000_000));
+        let byte_rate = |per_second| Rate { per_second, burst: 1_000 };
+        let (meter, now) = (new_meter(byte_rate(1_000), Rate::default()), Nanos(67_000_000_000));
         while meter.reserve((65_000, 1), now).is_some() {}
         let version = meter.edition();
-        meter.set(Rates { bytes: bytes(1_000), ..Rates::default() });
+        meter.set(Rates { bytes: byte_rate(1_000), ..Rates::default() });
         assert_eq!((meter.reserve((1, 1), now), meter.edition()), (None, version));
-        meter.set(Rates { bytes: bytes(1_000_000), ..Rates::default() });
+        meter.set(Rates { bytes: byte_rate(1_000_000), ..Rates::default() });
         assert_eq!(meter.reserve((1, 1), now), Some(now));
         assert_ne!(meter.edition(), version);
     }
 
     #[test]
     fn packet_rate_is_enforced_without_a_byte_rate() {
-        let meter = meter(Rate::default(), Rate { per_second: 1_000, burst: 10 });
+        let meter = new_meter(Rate::default(), Rate { per_second: 1_000, burst: 10 });
         let now = Nanos(67_000_000_000);
         let delay_ms = |packets| meter.reserve((0, packets), now).unwrap().since(now).0 / 1_000_000;
         assert_eq!([11, 5, 1].map(delay_ms), [0, 1, 6], "a GSO packet counts as its segments");
@@ -169,7 +171,7 @@ mod tests {
             burst in 0u64..200_000,
         ) {
             let per_second = 10_000_000;
-            let meter = meter(Rate { per_second, burst }, Rate::default());
+            let meter = new_meter(Rate { per_second, burst }, Rate::default());
             let (mut now, mut sent) = (Nanos(1_000_000_000), Vec::new());
             for (bytes, pause) in packets {
                 now.0 += pause;
@@ -179,13 +181,13 @@ mod tests {
                 }
             }
             for from in 0..sent.len() {
-                let mut total = 0;
+                let mut total_bytes = 0;
                 for (departure, bytes) in &sent[from..] {
                     // The bound allows one extra packet, because the interval's last packet departs before its transmission time has
                     // elapsed.
                     let max_bytes = burst + departure.since(sent[from].0).0 * per_second / 1_000_000_000;
-                    prop_assert!(total <= max_bytes + 1, "{total} of {max_bytes}");
-                    total += bytes;
+                    prop_assert!(total_bytes <= max_bytes + 1, "{total_bytes} of {max_bytes}");
+                    total_bytes += bytes;
                 }
             }
         }

@@ -29,7 +29,7 @@ impl Fixture {
         Self { pool: pool(2048, 2), port, far_end, counters: PortCounters::default() }
     }
 
-    fn packet(&mut self, number: u16) -> Packet {
+    fn numbered_packet(&mut self, number: u16) -> Packet {
         let mut bytes = [0; 1_000];
         bytes[..2].copy_from_slice(&number.to_be_bytes());
         Packet::holding(&mut self.pool, PortId(3), &bytes).unwrap()
@@ -37,13 +37,13 @@ impl Fixture {
 
     fn inject(&mut self, numbers: std::ops::Range<u16>) {
         for number in numbers {
-            let packet = self.packet(number);
+            let packet = self.numbered_packet(number);
             self.far_end.tx.push(packet).unwrap();
         }
     }
 
     fn transmit(&mut self, numbers: std::ops::Range<u16>) -> Refused {
-        let mut packets = numbers.map(|number| self.packet(number)).collect();
+        let mut packets = numbers.map(|number| self.numbered_packet(number)).collect();
         let refused = self.port.transmit(&mut self.pool, &mut packets);
         assert!(packets.is_empty());
         refused

@@ -11,7 +11,7 @@ const MAX_PADDED_LEN: usize = 256 << 10;
 /// The link layer of a capture or of one of its interfaces.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Link {
-    pub(super) kind: DataLink,
+    pub(super) link_type: DataLink,
     /// Bytes of frame check sequence at the end of each frame.
     pub(super) fcs_len: usize,
 }
@@ -22,7 +22,7 @@ impl Link {
     pub(super) fn from_pcap_field(field: DataLink) -> Self {
         let field = u32::from(field);
         let fcs_len = if field & 1 << 26 == 0 { 0 } else { 2 * (field >> 28) as usize };
-        Self { kind: DataLink::from(field & 0xffff), fcs_len }
+        Self { link_type: DataLink::from(field & 0xffff), fcs_len }
     }
 
     pub(super) fn check_supported(self) -> Result<(), Fault> {
@@ -43,7 +43,7 @@ impl Link {
     /// Converts a record of this link type to an Ethernet frame. Missing MAC addresses are zero. A record that is shorter than its link
     /// header becomes an empty frame.
     fn to_ethernet(self, record: Vec<u8>) -> Result<Vec<u8>, Fault> {
-        let frame = match self.kind {
+        let frame = match self.link_type {
             DataLink::ETHERNET => return Ok(record),
             DataLink::LINUX_SLL => from_sll(&record, [14, 5, 6, 16]),
             kind if u32::from(kind) == LINUX_SLL2 => from_sll(&record, [0, 11, 12, 20]),

@@ -132,10 +132,10 @@ mod tests {
     use super::*;
     use crate::test_packets::pool;
 
-    fn packets(pool: &mut Pool, lengths: &[usize]) -> Vec<Packet> {
+    fn new_packets(pool: &mut Pool, lengths: &[usize]) -> Vec<Packet> {
         let bytes = vec![7; 66_000];
-        let packet = |len: &usize| Packet::holding(pool, PortId(0), &bytes[..*len]).unwrap();
-        lengths.iter().map(packet).collect()
+        let new_packet = |len: &usize| Packet::holding(pool, PortId(0), &bytes[..*len]).unwrap();
+        lengths.iter().map(new_packet).collect()
     }
 
     #[test]
@@ -145,7 +145,7 @@ mod tests {
         let mut port = Capture::new(PortId(3), &mut file, Arc::clone(&clock)).unwrap();
         for (time, len) in [(67, 1), (1_000_000_257, 66_000)] {
             clock.set(Nanos(time));
-            let mut batch = packets(&mut pool, &[len]);
+            let mut batch = new_packets(&mut pool, &[len]);
             assert_eq!(port.transmit(&mut pool, &mut batch), Refused::default());
         }
         Box::new(port).close(&mut Vec::new());
@@ -166,7 +166,7 @@ mod tests {
         let mut file = [0; 24 + 16 + 67];
         assert!(Capture::new(PortId(3), &mut file[..3], Arc::clone(&clock)).is_err());
         let mut port = Capture::new(PortId(3), &mut file[..], Arc::clone(&clock)).unwrap();
-        let mut batch = packets(&mut pool, &[67, 67]);
+        let mut batch = new_packets(&mut pool, &[67, 67]);
         let refused = port.transmit(&mut pool, &mut batch);
         assert_eq!(refused, Refused { failed: 1, bytes: 67, ..Refused::default() });
         let (port, error) = clock.failure().unwrap();

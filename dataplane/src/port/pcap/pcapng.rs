@@ -94,8 +94,10 @@ impl<R: BufRead> Reader<R> {
     }
 
     fn parse_interface(&self, body: &[u8]) -> Option<Interface> {
-        let link =
-            Link { kind: u32::try_from(self.decode_uint(body.get(..2)?)).ok()?.into(), fcs_len: 0 };
+        let link = Link {
+            link_type: u32::try_from(self.decode_uint(body.get(..2)?)).ok()?.into(),
+            fcs_len: 0,
+        };
         let mut interface = Interface { link, units_per_second: 1_000_000, offset_seconds: 0 };
         let mut options = body.get(8..)?;
         while let Some((head, rest)) = options.split_first_chunk::<4>() {

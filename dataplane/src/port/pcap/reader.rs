@@ -190,7 +190,7 @@ mod tests {
 
     use super::*;
 
-    fn pcap(header: PcapHeader, records: &[(Duration, u32, usize)]) -> Vec<u8> {
+    fn build_pcap(header: PcapHeader, records: &[(Duration, u32, usize)]) -> Vec<u8> {
         let mut writer = PcapWriter::with_header(Vec::new(), header).unwrap();
         for &(time, original, captured) in records {
             let data = vec![7; captured];
@@ -227,17 +227,17 @@ mod tests {
             [(TsResolution::MicroSecond, 123_456_000), (TsResolution::NanoSecond, 123_456_789)]
         {
             let header = PcapHeader { ts_resolution: resolution, ..PcapHeader::default() };
-            let record = first_record(&pcap(header, &[(time, 67, 67)])).unwrap().unwrap();
+            let record = first_record(&build_pcap(header, &[(time, 67, 67)])).unwrap().unwrap();
             assert_eq!(record.time.0, 1_700_000_000_000_000_000 + nanos);
         }
-        let resolution = InterfaceDescriptionOption::IfTsResol;
+        let tsresol_option = InterfaceDescriptionOption::IfTsResol;
         for (options, units, nanos) in [
             (vec![], 1_700_000_000_123_456, 1_700_000_000_123_456_000),
-            (vec![resolution(9)], 1_700_000_000_123_456_789, 1_700_000_000_123_456_789),
-            (vec![resolution(0x81)], 3, 1_500_000_000),
-            (vec![resolution(3), InterfaceDescriptionOption::IfTsOffset(7)], 67, 7_067_000_000),
-            (vec![resolution(127)], u64::MAX, 0),
-            (vec![resolution(0xff)], u64::MAX, 0),
+            (vec![tsresol_option(9)], 1_700_000_000_123_456_789, 1_700_000_000_123_456_789),
+            (vec![tsresol_option(0x81)], 3, 1_500_000_000),
+            (vec![tsresol_option(3), InterfaceDescriptionOption::IfTsOffset(7)], 67, 7_067_000_000),
+            (vec![tsresol_option(127)], u64::MAX, 0),
+            (vec![tsresol_option(0xff)], u64::MAX, 0),
         ] {
             let record = first_record(&pcapng_file(options, units)).unwrap().unwrap();
             assert_eq!((record.time.0, record.bytes.len()), (nanos, 67));
@@ -247,8 +247,8 @@ mod tests {
     #[test]
     fn snaplen_truncated_frame_is_padded_unless_its_length_is_too_large() {
         let header = PcapHeader { snaplen: 96, ..PcapHeader::default() };
-        let second = Duration::from_secs(1);
-        let file = pcap(header, &[(second, 1514, 96), (second, 1 << 20, 96)]);
+        let timestamp = Duration::from_secs(1);
+        let file = build_pcap(header, &[(timestamp, 1514, 96), (timestamp, 1 << 20, 96)]);
         let mut reader = Reader::new(&file[..]).unwrap();
         assert_eq!(reader.record().unwrap().unwrap().bytes, [vec![7; 96], vec![0; 1418]].concat());
         let expected = "record 2: it holds 96 of 1048576 bytes, which is more than any frame has";
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn gzip_compressed_captures_are_read() {
-        let pcap_file = pcap(PcapHeader::default(), &[(Duration::ZERO, 67, 67)]);
+        let pcap_file = build_pcap(PcapHeader::default(), &[(Duration::ZERO, 67, 67)]);
         for file in [pcap_file, pcapng_file(vec![], 1)] {
             let mut compressed = Vec::new();
             let mut encoder = flate2::read::GzEncoder::new(&file[..], flate2::Compression::fast());
@@ -269,14 +269,14 @@ mod tests {
 
     #[test]
     fn pcapng_options_without_an_end_marker_are_accepted() {
-        let block = |kind: u32, body: &[u32]| {
+        let build_block = |kind: u32, body: &[u32]| {
             let length = 12 + 4 * u32::try_from(body.len()).unwrap();
             [&[kind, length], body, &[length]].concat()
         };
-        let section = block(0x0a0d_0d0a, &[0x1a2b_3c4d, 1 << 16, u32::MAX, u32::MAX]);
+        let section = build_block(0x0a0d_0d0a, &[0x1a2b_3c4d, 1 << 16, u32::MAX, u32::MAX]);
         // An interface block whose `if_fcslen` option declares a 32-bit FCS.
-        let interface = block(1, &[1 << 16, 0, 13 << 16 | 1, 32 << 24]);
-        let packet = block(6, &[0, 0, 67, 8, 8, 0x0102_0304, 0x0506_0708]);
+        let interface = build_block(1, &[1 << 16, 0, 13 << 16 | 1, 32 << 24]);
+        let packet = build_block(6, &[0, 0, 67, 8, 8, 0x0102_0304, 0x0506_0708]);
         let file: Vec<u8> =
             [section, interface, packet].concat().into_iter().flat_map(u32::to_be_bytes).collect();
         let expected = Record { time: Nanos(67_000), bytes: vec![1, 2, 3, 4] };
@@ -287,7 +287,7 @@ mod tests {
     fn unsupported_link_types_and_non_captures_are_rejected() {
         let header = PcapHeader { datalink: DataLink::PPP, ..PcapHeader::default() };
         let error_of = |file: &[u8]| first_record(file).unwrap_err();
-        let CaptureError { record, fault } = error_of(&pcap(header, &[]));
+        let CaptureError { record, fault } = error_of(&build_pcap(header, &[]));
         assert!(record == 0 && matches!(fault, Fault::LinkType(DataLink::PPP)), "{fault}");
         assert!(matches!(error_of(b"").fault, Fault::Empty));
         assert!(matches!(error_of(b"\xff\xfe\xd4\0").fault, Fault::Utf16));
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn truncated_file_gives_an_error_or_end_of_file() {
-        let file = pcap(PcapHeader::default(), &[(Duration::from_secs(1), 67, 67)]);
+        let file = build_pcap(PcapHeader::default(), &[(Duration::from_secs(1), 67, 67)]);
         for length in 0..file.len() {
             // A file that ends after its header is a valid empty capture.
             assert_eq!(first_record(&file[..length]).is_ok(), length == 24, "of {length} bytes");

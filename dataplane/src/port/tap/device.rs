@@ -70,8 +70,8 @@ pub fn name(queue: BorrowedFd<'_>) -> Option<String> {
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     // SAFETY: TUNGETIFF writes one `ifreq`, which outlives the call.
     let result = unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNGETIFF, &raw mut request) };
-    let chars = request.ifr_name.iter().take_while(|char| **char != 0);
-    let name: Vec<u8> = chars.map(|char| char.to_ne_bytes()[0]).collect();
+    let name_chars = request.ifr_name.iter().take_while(|char| **char != 0);
+    let name: Vec<u8> = name_chars.map(|char| char.to_ne_bytes()[0]).collect();
     (result >= 0).then(|| String::from_utf8_lossy(&name).into_owned())
 }
 

@@ -23,14 +23,14 @@ use crate::time::Nanos;
 /// One queue of a TAP device.
 pub struct Tap {
     port: PortId,
-    queue: OwnedFd,
+    queue_fd: OwnedFd,
     capabilities: Capabilities,
 }
 
 impl Tap {
     /// Creates a port from a queue that [`device::open`] returned.
-    pub fn new(port: PortId, queue: OwnedFd) -> Self {
-        Self { port, queue, capabilities: uso::capabilities() }
+    pub fn new(port: PortId, queue_fd: OwnedFd) -> Self {
+        Self { port, queue_fd, capabilities: uso::capabilities() }
     }
 }
 
@@ -43,11 +43,11 @@ impl Port for Tap {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        receive(self.queue.as_fd(), self.port, pool, batch, budget, counters)
+        receive(self.queue_fd.as_fd(), self.port, pool, batch, budget, counters)
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
-        let queue = self.queue.as_fd();
+        let queue = self.queue_fd.as_fd();
         coalesce::transmit(pool, packets, |messages| write(queue, messages))
     }
 
@@ -56,7 +56,7 @@ impl Port for Tap {
     }
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.queue.as_fd()]
+        vec![self.queue_fd.as_fd()]
     }
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {

@@ -32,12 +32,12 @@ impl Batch {
     /// not a batch: it comes from a VXLAN device, and its segment size refers to the inner packet.
     #[inline]
     pub fn received(packet: &Packet) -> Option<Self> {
-        let size = packet.offload.gso_size;
-        if size == 0 || packet.offload != Self::offload(size) {
+        let gso_size = packet.offload.gso_size;
+        if gso_size == 0 || packet.offload != Self::offload(gso_size) {
             return None;
         }
         let address = OuterHeaders::parse(packet.data())
             .filter(|outer| outer.destination.port == esp::UDP_PORT)?;
-        Some(Self { headers_len: address.headers_len, payload_len: size.into() })
+        Some(Self { headers_len: address.headers_len, payload_len: gso_size.into() })
     }
 }

@@ -74,7 +74,7 @@ pub struct Queue {
     /// The port's ID if packets are received through a TAP that a kernel VXLAN device feeds; `None` if `receive_fd` is a UDP socket.
     tap_port: Option<PortId>,
     buffers: ReceiveBuffers,
-    local: SocketAddr,
+    local_addr: SocketAddr,
     sender: Sender,
     /// Messages received since the kernel's drop counter was last read.
     received_since_drop_check: usize,
@@ -90,20 +90,20 @@ pub fn port(id: PortId, sockets: Sockets) -> Box<dyn Port> {
 impl Queue {
     /// Creates a port from one worker's sockets, as returned by [`socket::open`].
     pub fn new(port: PortId, sockets: Sockets) -> Self {
-        let Sockets { local, receive_fd, send_fds } = sockets;
+        let Sockets { local: local_addr, receive_fd, send_fds } = sockets;
         let mut sender = Sender::new(send_fds);
         let tap_port = tap::device::is_there(receive_fd.as_fd()).then_some(port);
         if tap_port.is_none()
-            && local.port() == esp::UDP_PORT
+            && local_addr.port() == esp::UDP_PORT
             && let Ok(socket) = receive_fd.try_clone()
         {
-            sender.add_fixed_port_socket(local.port(), socket);
+            sender.add_fixed_port_socket(local_addr.port(), socket);
         }
         Self {
             receive_fd,
             tap_port,
             buffers: ReceiveBuffers::new(port),
-            local,
+            local_addr,
             sender,
             received_since_drop_check: 0,
             kernel_drops: 0,
@@ -162,7 +162,7 @@ impl Queue {
             Ok(datagram) => datagram,
             Err(reason) => return Some(Err(reason)),
         };
-        if outer::prepend(self.local, &mut packet, message).is_some() {
+        if outer::prepend(self.local_addr, &mut packet, message).is_some() {
             if !packet.offload.is_super()
                 && let Some(offload) = partial::recognise_in_tunnel(packet.data())
             {
@@ -214,7 +214,7 @@ impl Port for Queue {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        self.receive_up_to(budget, self.local.port() == esp::UDP_PORT, pool, batch, counters)
+        self.receive_up_to(budget, self.local_addr.port() == esp::UDP_PORT, pool, batch, counters)
     }
 
     fn sends_batches(&self) -> bool {

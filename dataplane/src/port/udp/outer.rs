@@ -21,8 +21,8 @@ const TTL: u8 = 64;
 const VERSION_IHL: u8 = 0x45;
 
 /// IPv6's version field, and the position of the traffic class above the flow label.
-const VERSION_6: u32 = 6 << 28;
-const CLASS_SHIFT: u32 = 20;
+const IPV6_VERSION: u32 = 6 << 28;
+const TCLASS_SHIFT: u32 = 20;
 
 /// The fields of a packet's outer headers that a socket needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,7 +63,7 @@ impl OuterHeaders {
     fn parse_v6(packet: &[u8]) -> Option<Self> {
         let (ip, rest) = ipv6::Header::ref_from_prefix(packet).ok()?;
         let (udp, _) = udp::Header::ref_from_prefix(rest).ok()?;
-        let [traffic_class, ..] = (ip.version_class_flow.get() >> CLASS_SHIFT).to_le_bytes();
+        let [traffic_class, ..] = (ip.version_class_flow.get() >> TCLASS_SHIFT).to_le_bytes();
         (ip.is_version_6() && ip.next_header == protocol::UDP).then_some(Self {
             destination: SockAddr::v6(ip.destination_address, udp.destination_port),
             traffic_class,
@@ -78,17 +78,17 @@ impl OuterHeaders {
 /// The MAC addresses are zero. The UDP checksum is zero as well, even for IPv6, to indicate that the kernel has already verified it.
 #[inline]
 pub(super) fn prepend(local: SocketAddr, packet: &mut Packet, received: &Received) -> Option<()> {
-    let length = udp::HEADER_LEN + packet.len();
+    let udp_len = udp::HEADER_LEN + packet.len();
     let udp = udp::Header {
         source_port: received.source.port,
         destination_port: U16::new(local.port()),
-        length: U16::new(u16::try_from(length).ok()?),
+        length: U16::new(u16::try_from(udp_len).ok()?),
         checksum: U16::ZERO,
     };
     match local.ip() {
         IpAddr::V4(local) => {
             packet.push_front(V4_LEN_U16)?;
-            let total_len = u16::try_from(ipv4::HEADER_LEN + length).ok()?;
+            let total_len = u16::try_from(ipv4::HEADER_LEN + udp_len).ok()?;
             let mut ip = ipv4_header(received, local.octets(), total_len);
             ipv4::fill_checksum(ip.as_mut_bytes());
             write_headers(packet, ethernet::IPV4, &ip, &udp)
@@ -125,9 +125,9 @@ fn ipv4_header(received: &Received, local: [u8; 4], total_len: u16) -> ipv4::Hea
 
 #[inline(always)]
 fn ipv6_header(received: &Received, local: [u8; 16], length: U16) -> ipv6::Header {
-    let class = u32::from(received.traffic_class) << CLASS_SHIFT;
+    let class_bits = u32::from(received.traffic_class) << TCLASS_SHIFT;
     ipv6::Header {
-        version_class_flow: U32::new(VERSION_6 | class),
+        version_class_flow: U32::new(IPV6_VERSION | class_bits),
         payload_length: length,
         next_header: protocol::UDP,
         hop_limit: TTL,

@@ -24,7 +24,7 @@ use crate::port::mmsg::MAX_MESSAGES;
 use crate::port::scatter::BATCH_BYTES;
 
 /// The maximum number of I/O vectors per call.
-const MAX_VECTORS: usize = 256;
+const MAX_IOVECS: usize = 256;
 
 const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 
@@ -50,7 +50,7 @@ pub(super) struct ReceiveBuffers {
     large_buffers: Vec<Packet>,
     metadata: [Received; MAX_MESSAGES],
     /// The number of messages in the last read, and how many of them have been split into datagrams.
-    count: usize,
+    read_count: usize,
     split_count: usize,
     /// The byte offset of the next datagram in the message that is being split.
     split_offset: usize,
@@ -71,10 +71,10 @@ impl ReceiveBuffers {
             port,
             prediction: PredictedLayout::ONE_SLOT,
             request_limit: 1,
-            slots: Vec::with_capacity(MAX_VECTORS),
+            slots: Vec::with_capacity(MAX_IOVECS),
             large_buffers: Vec::with_capacity(MAX_MESSAGES),
             metadata: [Received::default(); MAX_MESSAGES],
-            count: 0,
+            read_count: 0,
             split_count: 0,
             split_offset: 0,
             delivered_whole_batch: false,
@@ -89,12 +89,13 @@ impl ReceiveBuffers {
         pool: &mut Pool,
     ) -> Option<Result<(Packet, &Received), Reason>> {
         let message_index = self.split_count;
-        let message = *self.metadata[..self.count].get(message_index)?;
+        let message = *self.metadata[..self.read_count].get(message_index)?;
         if keeps_batches && let Some(batch) = self.take_batch(&message, pool) {
             return Some(Ok((batch, &self.metadata[message_index])));
         }
-        let size = if message.segment_size == 0 { message.len } else { message.segment_size };
-        let range = self.split_offset..message.len.min(self.split_offset + size);
+        let datagram_len =
+            if message.segment_size == 0 { message.len } else { message.segment_size };
+        let range = self.split_offset..message.len.min(self.split_offset + datagram_len);
         self.split_offset = range.end;
         if self.split_offset == message.len || message.truncated {
             (self.split_offset, self.split_count) = (0, message_index + 1);
@@ -102,7 +103,7 @@ impl ReceiveBuffers {
         if message.truncated {
             return Some(Err(drops::OVERSIZED));
         }
-        let may_use_slot = size == self.prediction.size || range.len() == message.len;
+        let may_use_slot = datagram_len == self.prediction.size || range.len() == message.len;
         let packet = match self.slot_for_range(message_index, &range).filter(|_| may_use_slot) {
             Some(slot) => self.take_slot(slot, range.len(), pool),
             None => self.copy(message_index, range, pool),
@@ -120,28 +121,29 @@ impl ReceiveBuffers {
         limit: usize,
         pool: &mut Pool,
     ) -> Result<usize, Errno> {
-        debug_assert!(self.split_count == self.count, "unsplit messages would be overwritten");
+        debug_assert!(self.split_count == self.read_count, "unsplit messages would be overwritten");
         self.update_prediction(pool);
-        let requested = self.reserve_buffers(
+        let max_messages = self.reserve_buffers(
             self.request_limit.min(limit).min(self.prediction.request_limit()),
             pool,
         )?;
-        (self.count, self.split_count) = (0, 0);
-        let mut vectors = ArrayVec::<_, MAX_VECTORS>::new();
-        let targets = self
+        (self.read_count, self.split_count) = (0, 0);
+        let mut iovecs = ArrayVec::<_, MAX_IOVECS>::new();
+        let message_buffers = self
             .slots
             .chunks_exact_mut(self.prediction.count)
             .zip(&mut self.large_buffers)
-            .take(requested);
+            .take(max_messages);
         let predicted_len = MAX_MESSAGE_LEN.min(self.prediction.count * self.prediction.size);
-        for (slots, run) in targets {
-            vectors.extend(slots.iter_mut().map(|slot| IoSliceMut::new(slot.data_mut())));
-            vectors.push(IoSliceMut::new(&mut run.data_mut()[predicted_len..]));
+        for (slots, run) in message_buffers {
+            iovecs.extend(slots.iter_mut().map(|slot| IoSliceMut::new(slot.data_mut())));
+            iovecs.push(IoSliceMut::new(&mut run.data_mut()[predicted_len..]));
         }
-        self.count =
-            system::receive(socket, &mut vectors, self.prediction.count + 1, &mut self.metadata)?;
-        self.request_limit = if self.count == requested { 2 * requested } else { self.count + 1 };
-        Ok(self.count)
+        self.read_count =
+            system::receive(socket, &mut iovecs, self.prediction.count + 1, &mut self.metadata)?;
+        self.request_limit =
+            if self.read_count == max_messages { 2 * max_messages } else { self.read_count + 1 };
+        Ok(self.read_count)
     }
 
     #[cfg(test)]
@@ -150,12 +152,12 @@ impl ReceiveBuffers {
     }
 
     #[cfg(test)]
-    pub(super) fn expected_size(&self) -> usize {
+    pub(super) fn predicted_size(&self) -> usize {
         self.prediction.size
     }
 
     pub(super) fn close(&mut self, frames: &mut Vec<Frame>) {
-        (self.count, self.split_count) = (0, 0);
+        (self.read_count, self.split_count) = (0, 0);
         frames.extend(
             self.slots.drain(..).chain(self.large_buffers.drain(..)).map(Packet::into_frame),
         );
@@ -165,7 +167,7 @@ impl ReceiveBuffers {
         let prediction = if mem::take(&mut self.delivered_whole_batch) {
             PredictedLayout::ONE_SLOT
         } else {
-            self.prediction.predict_next(&self.metadata[..self.count])
+            self.prediction.predict_next(&self.metadata[..self.read_count])
         };
         if prediction.size_class() != self.prediction.size_class() {
             self.slots.drain(..).for_each(|slot| pool.give(slot.into_frame()));
@@ -205,8 +207,9 @@ impl ReceiveBuffers {
         let is_aligned =
             datagram_index < count && range.start == datagram_index * size && range.len() <= size;
         // A datagram that fits a small slot must not occupy a large one.
-        let fits = self.prediction.size_class() == Size::Small || range.len() > SMALL_CAPACITY;
-        (is_aligned && fits).then_some(message * count + datagram_index)
+        let suits_slot =
+            self.prediction.size_class() == Size::Small || range.len() > SMALL_CAPACITY;
+        (is_aligned && suits_slot).then_some(message * count + datagram_index)
     }
 
     /// Takes the datagram in buffer `slot` as a packet, and allocates a replacement buffer. If none is free, the datagram is dropped.
@@ -275,7 +278,7 @@ impl PredictedLayout {
 
     /// The maximum number of messages per call.
     fn request_limit(self) -> usize {
-        let iovec_limit = MAX_VECTORS / (self.count + 1);
+        let iovec_limit = MAX_IOVECS / (self.count + 1);
         iovec_limit.min(BATCH_BYTES / (self.count * self.size)).clamp(1, MAX_MESSAGES)
     }
 
@@ -283,16 +286,17 @@ impl PredictedLayout {
     /// by at most one per read, because long and short messages often alternate.
     fn predict_next(self, messages: &[Received]) -> Self {
         let mut prediction = self;
-        let mut count = 1;
+        let mut slot_count = 1;
         for message in messages.iter().filter(|message| message.len > self.size) {
             let size = if message.segment_size == 0 { message.len } else { message.segment_size };
             if size >= MIN_SCATTER_LEN {
                 prediction.size = size;
-                count = count.max(message.len.div_ceil(size));
+                slot_count = slot_count.max(message.len.div_ceil(size));
             }
         }
         let min_count = if messages.is_empty() { self.count } else { self.count.saturating_sub(1) };
-        prediction.count = count.max(min_count).clamp(1, MAX_MESSAGE_LEN.div_ceil(prediction.size));
+        prediction.count =
+            slot_count.max(min_count).clamp(1, MAX_MESSAGE_LEN.div_ceil(prediction.size));
         prediction
     }
 
@@ -328,8 +332,9 @@ mod tests {
 
     /// The prediction that follows `layout` after messages with these `(length, segment_size)` pairs.
     fn predict(layout: PredictedLayout, sizes: &[(usize, usize)]) -> PredictedLayout {
-        let message = |&(len, segment_size)| Received { len, segment_size, ..Received::default() };
-        layout.predict_next(&Vec::from_iter(sizes.iter().map(message)))
+        let to_message =
+            |&(len, segment_size)| Received { len, segment_size, ..Received::default() };
+        layout.predict_next(&Vec::from_iter(sizes.iter().map(to_message)))
     }
 
     #[test]
@@ -356,7 +361,7 @@ mod tests {
         assert_eq!(predict(batch, &[(65_507, 0)]), PredictedLayout { size: 65_507, count: 2 });
         for size in MIN_SCATTER_LEN..=MAX_MESSAGE_LEN {
             let layout = predict(initial, &[(MAX_MESSAGE_LEN, size)]);
-            assert!(layout.request_limit() * (layout.count + 1) <= MAX_VECTORS, "{layout:?}");
+            assert!(layout.request_limit() * (layout.count + 1) <= MAX_IOVECS, "{layout:?}");
         }
     }
 
@@ -367,7 +372,7 @@ mod tests {
         buffers.metadata[0] =
             Received { len: 6000, segment_size: 1000, truncated: true, ..Received::default() };
         buffers.metadata[1] = Received { len: 7, ..Received::default() };
-        buffers.count = 2;
+        buffers.read_count = 2;
         assert_eq!(buffers.next_packet(false, &mut pool).unwrap().unwrap_err(), drops::OVERSIZED);
         let (packet, _) = buffers.next_packet(false, &mut pool).unwrap().unwrap();
         assert_eq!(packet.len(), 7);

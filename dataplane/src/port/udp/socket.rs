@@ -87,8 +87,8 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
     }
     // The first socket binds without `SO_REUSEPORT` to detect conflicts, and then enables it so that the other workers can bind.
     let first_socket = open_receiver(options, false)?;
-    let result = sockopt::set_socket_reuseport(&first_socket, true);
-    result.map_err(os_error(options, "SO_REUSEPORT"))?;
+    let reuseport_result = sockopt::set_socket_reuseport(&first_socket, true);
+    reuseport_result.map_err(os_error(options, "SO_REUSEPORT"))?;
     let siblings = (1..workers).map(|_| open_receiver(options, true));
     let receivers = std::iter::once(Ok(first_socket)).chain(siblings);
     receivers.map(|socket| with_senders(options, socket?)).collect()
@@ -101,7 +101,7 @@ pub fn with_senders(options: &Options, receive_fd: OwnedFd) -> Result<Sockets, E
 }
 
 fn open_receiver(options: &Options, reuse_port: bool) -> Result<OwnedFd, Error> {
-    let socket = socket(options)?;
+    let socket = udp_socket(options)?;
     let to_error = |step| os_error(options, step);
     sockopt::set_socket_reuseport(&socket, reuse_port).map_err(to_error("SO_REUSEPORT"))?;
     sockopt::set_socket_recv_buffer_size_force(&socket, options.receive_bytes / 2)
@@ -118,7 +118,7 @@ fn open_receiver(options: &Options, reuse_port: bool) -> Result<OwnedFd, Error> 
 
 /// Opens a transmit socket with its own source port. A socket filter drops everything that the socket receives.
 fn open_sender(options: &Options) -> Result<OwnedFd, Error> {
-    let socket = socket(options)?;
+    let socket = udp_socket(options)?;
     let to_error = |step| os_error(options, step);
     deafen(&socket).map_err(to_error("SO_ATTACH_FILTER"))?;
     bind(&socket, SocketAddr::new(options.address, 0))?;
@@ -126,17 +126,17 @@ fn open_sender(options: &Options) -> Result<OwnedFd, Error> {
 }
 
 /// Creates a UDP socket with the options that receive and transmit sockets share.
-fn socket(options: &Options) -> Result<OwnedFd, Error> {
+fn udp_socket(options: &Options) -> Result<OwnedFd, Error> {
     let to_error = |step| os_error(options, step);
-    let v4 = options.address.is_ipv4();
-    let family = if v4 { AddressFamily::INET } else { AddressFamily::INET6 };
+    let is_v4 = options.address.is_ipv4();
+    let family = if is_v4 { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)
         .map_err(to_error("socket"))?;
-    if !v4 {
+    if !is_v4 {
         sockopt::set_ipv6_v6only(&socket, true).map_err(to_error("IPV6_V6ONLY"))?;
     }
-    never_fragment(&socket, v4).map_err(to_error("IP_MTU_DISCOVER"))?;
+    never_fragment(&socket, is_v4).map_err(to_error("IP_MTU_DISCOVER"))?;
     sockopt::set_socket_send_buffer_size_force(&socket, options.send_bytes / 2)
         .map_err(to_error("SO_SNDBUFFORCE"))?;
     Ok(socket)

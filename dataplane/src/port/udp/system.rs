@@ -26,7 +26,7 @@ pub(super) struct SockAddr {
     /// The IPv4 address, or `sin6_flowinfo` in an IPv6 socket address.
     pub(super) v4: [u8; 4],
     pub(super) v6: [u8; 16],
-    scope: u32,
+    scope_id: u32,
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "2 and 10")]
@@ -35,12 +35,12 @@ const ADDRESS_FAMILIES: [u16; 2] = [libc::AF_INET as u16, libc::AF_INET6 as u16]
 impl SockAddr {
     #[inline(always)]
     pub(super) const fn v4(address: [u8; 4], port: U16) -> Self {
-        Self { family: ADDRESS_FAMILIES[0], port, v4: address, v6: [0; 16], scope: 0 }
+        Self { family: ADDRESS_FAMILIES[0], port, v4: address, v6: [0; 16], scope_id: 0 }
     }
 
     #[inline(always)]
     pub(super) const fn v6(address: [u8; 16], port: U16) -> Self {
-        Self { family: ADDRESS_FAMILIES[1], port, v4: [0; 4], v6: address, scope: 0 }
+        Self { family: ADDRESS_FAMILIES[1], port, v4: [0; 4], v6: address, scope_id: 0 }
     }
 
     #[inline(always)]
@@ -54,7 +54,9 @@ impl From<SocketAddr> for SockAddr {
         let port = U16::new(address.port());
         match address {
             SocketAddr::V4(v4) => Self::v4(v4.ip().octets(), port),
-            SocketAddr::V6(v6) => Self { scope: v6.scope_id(), ..Self::v6(v6.ip().octets(), port) },
+            SocketAddr::V6(v6) => {
+                Self { scope_id: v6.scope_id(), ..Self::v6(v6.ip().octets(), port) }
+            }
         }
     }
 }
@@ -171,14 +173,14 @@ pub(super) fn enable_gro(socket: impl AsFd) -> Result<(), Errno> {
 /// # Errors
 /// The kernel's error, before Linux 4.12.
 pub(super) fn drop_count(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
-    let mut values = [0u32; MEMINFO_VALUES];
+    let mut meminfo = [0u32; SK_MEMINFO_VARS];
     // SAFETY: the values are plain integers.
-    unsafe { get(socket, libc::SOL_SOCKET, libc::SO_MEMINFO, &mut values) }?;
-    Ok(values[MEMINFO_VALUES - 1])
+    unsafe { get(socket, libc::SOL_SOCKET, libc::SO_MEMINFO, &mut meminfo) }?;
+    Ok(meminfo[SK_MEMINFO_VARS - 1])
 }
 
 /// The number of values that `SO_MEMINFO` returns. The last one is the drop count (`SK_MEMINFO_DROPS`, `linux/sock_diag.h`).
-const MEMINFO_VALUES: usize = 9;
+const SK_MEMINFO_VARS: usize = 9;
 
 const _: () = assert!(size_of::<SockAddr>() == size_of::<libc::sockaddr_in6>());
 

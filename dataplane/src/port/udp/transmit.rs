@@ -69,15 +69,15 @@ impl Sender {
                 refused.failed(packet);
                 continue;
             };
-            let socket = self.socket_for(address.source_port);
+            let socket_id = self.socket_for(address.source_port);
             let mut rest = &packet.data()[address.headers_len..];
-            let size =
+            let segment_len =
                 if packet.offload.is_super() { packet.offload.gso_size.into() } else { rest.len() };
             loop {
                 if plan.is_full() {
                     self.send_plan(&mut plan, &mut refused);
                 }
-                rest = plan.add(socket, &address, size.max(1), rest, self.has_gso);
+                rest = plan.add(socket_id, &address, segment_len.max(1), rest, self.has_gso);
                 if rest.is_empty() {
                     break;
                 }
@@ -98,7 +98,7 @@ impl Sender {
         plan.group_slices(&mut payloads);
         for socket in 0..self.sockets.len() {
             let mut messages = ArrayVec::<_, MAX_MESSAGES>::new();
-            let planned = plan.messages.iter().filter(|planned| planned.socket == socket);
+            let planned = plan.messages.iter().filter(|planned| planned.socket_id == socket);
             messages.extend(planned.map(|planned| planned.build_message(&payloads)));
             self.send(socket, &messages, refused);
         }
@@ -169,10 +169,10 @@ struct SendPlan<'a> {
 /// Datagrams for one socket and destination that are sent together.
 #[derive(Clone, Copy)]
 struct PlannedMessage {
-    socket: usize,
+    socket_id: usize,
     outer_headers: OuterHeaders,
     /// The length of each datagram's payload, except the last one's.
-    size: usize,
+    segment_len: usize,
     /// The number of payload bytes that may still be added.
     bytes_left: usize,
     slice_count: usize,
@@ -190,43 +190,45 @@ impl<'a> SendPlan<'a> {
     #[inline(always)]
     fn add(
         &mut self,
-        socket: usize,
+        socket_id: usize,
         address: &OuterHeaders,
         size: usize,
         payloads: &'a [u8],
         has_gso: bool,
     ) -> &'a [u8] {
-        let (messages, size) = (&mut self.messages, size.min(payloads.len()));
+        let (messages, segment_len) = (&mut self.messages, size.min(payloads.len()));
         // Only the flow's last message is considered, so that a change of traffic class cannot
         // reorder packets.
         let last_of_flow =
-            messages.iter().rposition(|message| message.has_destination(socket, address));
-        let index =
-            last_of_flow.filter(|&last| messages[last].can_append(address.traffic_class, size));
+            messages.iter().rposition(|message| message.has_destination(socket_id, address));
+        let index = last_of_flow
+            .filter(|&last| messages[last].can_append(address.traffic_class, segment_len));
         let index = index.unwrap_or_else(|| {
-            let limit = if has_gso { MAX_BATCH_BYTES.min(MAX_GSO_SEGMENTS * size) } else { 0 };
-            let (outer_headers, bytes_left) = (*address, limit.max(size));
+            let max_bytes =
+                if has_gso { MAX_BATCH_BYTES.min(MAX_GSO_SEGMENTS * segment_len) } else { 0 };
+            let (outer_headers, bytes_left) = (*address, max_bytes.max(segment_len));
             messages.push(PlannedMessage {
-                socket,
+                socket_id,
                 outer_headers,
-                size,
+                segment_len,
                 bytes_left,
                 slice_count: 0,
                 first_slice: 0,
             });
             messages.len() - 1
         });
-        let (added_bytes, rest) = payloads.split_at(messages[index].add(size, payloads.len()));
+        let (added_bytes, rest) =
+            payloads.split_at(messages[index].add(segment_len, payloads.len()));
         self.slices.push((index, added_bytes));
         rest
     }
 
     /// Copies the payload slices into `payloads`, ordered so that those of each message are adjacent.
     fn group_slices(&mut self, payloads: &mut ArrayVec<IoSlice<'a>, MAX_SLICES>) {
-        let mut end = 0;
+        let mut slice_end = 0;
         for message in &mut self.messages {
-            end += message.slice_count;
-            message.first_slice = end;
+            slice_end += message.slice_count;
+            message.first_slice = slice_end;
         }
         payloads.extend(self.slices.iter().map(|_| IoSlice::new(&[])));
         for &(index, slice) in self.slices.iter().rev() {
@@ -240,12 +242,12 @@ impl PlannedMessage {
     /// Whether packets with these headers have the message's socket and destination.
     #[inline(always)]
     fn has_destination(&self, socket: usize, address: &OuterHeaders) -> bool {
-        self.socket == socket && self.outer_headers.destination == address.destination
+        self.socket_id == socket && self.outer_headers.destination == address.destination
     }
 
     #[inline(always)]
     fn can_append(&self, traffic_class: u8, size: usize) -> bool {
-        (1..=self.size.min(self.bytes_left)).contains(&size)
+        (1..=self.segment_len.min(self.bytes_left)).contains(&size)
             && traffic_class == self.outer_headers.traffic_class
     }
 
@@ -253,15 +255,15 @@ impl PlannedMessage {
     /// is shorter than the first one ends the message.
     #[inline(always)]
     fn add(&mut self, size: usize, available: usize) -> usize {
-        let is_last = size < self.size;
-        let len = if is_last || size == available {
+        let is_last = size < self.segment_len;
+        let added_len = if is_last || size == available {
             size
         } else {
             available.min(self.bytes_left) / size * size
         };
-        self.bytes_left = if is_last { 0 } else { self.bytes_left - len };
+        self.bytes_left = if is_last { 0 } else { self.bytes_left - added_len };
         self.slice_count += 1;
-        len
+        added_len
     }
 
     #[inline(always)]
@@ -270,7 +272,7 @@ impl PlannedMessage {
             destination: &self.outer_headers.destination,
             traffic_class: self.outer_headers.traffic_class,
             headers_len: self.outer_headers.headers_len,
-            segment_size: self.size,
+            segment_size: self.segment_len,
             payloads: &payloads[self.first_slice..][..self.slice_count],
         }
     }

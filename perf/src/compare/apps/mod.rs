@@ -70,7 +70,7 @@ struct Row {
 }
 
 /// All rows, in the report's order. A single host has no underlay, and so no row with underlay offloads.
-fn rows() -> impl Iterator<Item = Row> {
+fn all_rows() -> impl Iterator<Item = Row> {
     let rows = HostLayout::ALL.into_iter().enumerate().flat_map(|(column, layout)| {
         WORKLOADS.iter().map(move |workload| {
             let name = format!("{}: {}", layout.name(), workload.name);
@@ -82,7 +82,7 @@ fn rows() -> impl Iterator<Item = Row> {
 
 /// The names of the rows of the application benchmark `apps`, which [`Selection::rows`](super::Selection::rows) can select.
 pub fn app_rows() -> impl Iterator<Item = String> {
-    rows().map(|row| row.name)
+    all_rows().map(|row| row.name)
 }
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
@@ -96,7 +96,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     let patterns = &context.selection.rows;
     let is_selected =
         |row: &Row| patterns.is_empty() || patterns.iter().any(|p| row.name.contains(p));
-    for row in rows().filter(is_selected) {
+    for row in all_rows().filter(is_selected) {
         selected_rows.extend(
             table.or_unavailable(&row.name, row.workload.program.check_installed())?.map(|()| row),
         );
@@ -115,8 +115,8 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             measure_row(context, table, row, heddle_and_kernel)?;
         }
         if let Some([heddle, _]) = deployments.iter().flatten().next() {
-            let workload = format!("{}: no traffic", layout.name());
-            table.add(&workload, HEDDLE, context.idle_cpu(&heddle.pids())?);
+            let idle_label = format!("{}: no traffic", layout.name());
+            table.add(&idle_label, HEDDLE, context.measure_idle_cpu(&heddle.pids())?);
         }
     }
     Ok(())
@@ -148,17 +148,17 @@ fn measure_row(
             let (subject, load) = &running_programs[index];
             let sample = load.run_slice(context.tcp_duration(), context.cancel)?;
             let seconds = sample.cpu_seconds / sample.work_done * cost_scale;
-            let cpu = (!has_cpu_load && seconds.is_finite())
+            let cpu_cost = (!has_cpu_load && seconds.is_finite())
                 .then(|| Cost { seconds, per: cost_unit.to_owned() });
             let reading =
                 Reading::new(quantity, unit, Better::Higher, sample.work_done / sample.seconds);
-            table.add(&row.name, subject, Reading { cpu, ..reading });
+            table.add(&row.name, subject, Reading { cpu: cpu_cost, ..reading });
             Ok::<_, Error>(())
         })
     })?;
     for (subject, load) in running_programs {
         if let Some(failures) = load.finish()
-            && let Some(figure) = table.figure(&row.name, quantity, subject)
+            && let Some(figure) = table.figure_mut(&row.name, quantity, subject)
         {
             figure.disturbed = Some(failures);
         }

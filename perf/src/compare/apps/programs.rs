@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use crate::lab::cpu::Meter;
 use crate::lab::daemon::Daemon;
 use crate::lab::host::{Container, Lab};
-use crate::lab::process::{require, set_paused};
+use crate::lab::process::{require_program, set_paused};
 use crate::lab::{Cancel, Error, Result, write_file};
 
 /// The ports of nginx and of Redis.
@@ -72,8 +72,8 @@ impl Program {
             return Err(Error::Unavailable("the kernel has no /proc/PID/io".to_owned()));
         }
         let redis = [redis_server(), "redis-benchmark"];
-        let programs = if self == Self::Redis { redis } else { ["nginx", "wrk"] };
-        programs.into_iter().chain(["nft"]).try_for_each(require)
+        let binaries = if self == Self::Redis { redis } else { ["nginx", "wrk"] };
+        binaries.into_iter().chain(["nft"]).try_for_each(require_program)
     }
 
     fn port(self) -> u16 {
@@ -127,7 +127,8 @@ impl Program {
 
 /// The name of the Redis server executable. Debian's `redis-tools` has it under another name, without installing a system service.
 fn redis_server() -> &'static str {
-    let is_in_tools = require("redis-server").is_err() && require("redis-check-rdb").is_ok();
+    let is_in_tools =
+        require_program("redis-server").is_err() && require_program("redis-check-rdb").is_ok();
     if is_in_tools { "redis-check-rdb" } else { "redis-server" }
 }
 
@@ -201,8 +202,8 @@ impl RunningPrograms {
         set_paused(self.client.pid(), true);
         let (path, mut previous) = (format!("/proc/{}/net/dev", self.client.pid()), None);
         cancel.poll("the end of the traffic", POLL_INTERVAL, START_TIMEOUT, &mut || {
-            let counters = fs::read_to_string(&path).unwrap_or_default();
-            Ok(previous.replace(counters.clone()) == Some(counters))
+            let net_dev = fs::read_to_string(&path).unwrap_or_default();
+            Ok(previous.replace(net_dev.clone()) == Some(net_dev))
         })?;
         cancel.check()
     }
@@ -277,8 +278,8 @@ mod tests {
                 .unwrap();
             load.client.stop(Signal::INT);
             let output = load.client.output();
-            let total = output.lines().find_map(|line| line.trim().split_once(" requests in "));
-            let total: f64 = total.unwrap().0.parse().unwrap();
+            let wrk_total = output.lines().find_map(|line| line.trim().split_once(" requests in "));
+            let total: f64 = wrk_total.unwrap().0.parse().unwrap();
             assert!((total..=total + in_flight).contains(&requests), "{requests}: {output}");
         }
     }

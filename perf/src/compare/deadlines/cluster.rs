@@ -20,7 +20,7 @@ pub(super) fn recovery_detection_time(rig: &Rig<'_>) -> Result<Duration> {
     kill_manager(rig, &mut hosts)?;
     let _switch =
         Switch::start(&rig.lab, hosts.host(0), rig.heddle, &config_without_peers(&hosts, 0))?;
-    rig.reach(&hosts.pair(1, 0, Family::V4))?;
+    rig.time_to_reach(&hosts.pair(1, 0, Family::V4))?;
     wait_for_manager(rig, &hosts, "alive")
 }
 
@@ -55,7 +55,7 @@ fn start_cluster(rig: &Rig<'_>) -> Result<Topology> {
     let join_command = format!("cluster join {token} {}", hosts.plan().host_address(0));
     for host in [1, 2] {
         rig.run_cli(hosts.api(host), &join_command)?;
-        rig.reach(&hosts.pair(host, host - 1, Family::V4))?;
+        rig.time_to_reach(&hosts.pair(host, host - 1, Family::V4))?;
     }
     wait_for_manager(rig, &hosts, "alive")?;
     Ok(hosts)

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::host::{Host, Port};
 use super::overlay;
-use super::rig::{Rig, TIMEOUT, max_time, percentile, with_sockets};
+use super::rig::{Rig, TIMEOUT, in_netns, max_time, percentile};
 use crate::lab::network::{self, Kind};
 use crate::lab::traffic::http;
 use crate::lab::{Error, Result, query};
@@ -60,13 +60,13 @@ pub(super) fn metrics_scrape_time(rig: &Rig<'_>) -> Result<Duration> {
     let host =
         Host::start(rig, Port::Created(Kind::Tap), &large_network_toml("bridge", PORT_COUNT - 2))?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9477));
-    let metrics_text = with_sockets(host.host.netns(), address, &|| {
+    let metrics_text = in_netns(host.host.netns(), address, &|| {
         http::exchange(address, "GET /metrics HTTP/1.1\r\nhost: heddle\r\n\r\n", TIMEOUT)
     })?;
-    let name = "heddle_metrics_reading_seconds";
+    let metric = "heddle_metrics_reading_seconds";
     let seconds =
-        metrics_text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-    seconds.map(Duration::from_secs_f64).ok_or_else(|| Error::Shown(format!("no metric {name}")))
+        metrics_text.lines().find_map(|line| line.strip_prefix(metric)?.trim().parse().ok());
+    seconds.map(Duration::from_secs_f64).ok_or_else(|| Error::Shown(format!("no metric {metric}")))
 }
 
 /// The time from process start to the first forwarded packet, on a host that is a member of many networks.
@@ -104,17 +104,17 @@ fn large_network_toml(driver: &str, ports: u32) -> String {
 }
 
 fn peers_and_remotes() -> String {
-    let mut text = String::new();
+    let mut toml = String::new();
     for peer in 0..PEER_COUNT {
-        text +=
+        toml +=
             &format!("[[peer]]\nname = \"peer-{peer}\"\naddress = \"192.0.2.{}\"\n", 100 + peer);
     }
     for remote in 0..REMOTE_COUNT {
         let (peer, address) =
             (remote % PEER_COUNT, format!("10.1.{}.{}", 1 + remote / 256, remote % 256));
-        text += &format!(
+        toml += &format!(
             "[[remote]]\nnetwork = \"large\"\npeer = \"peer-{peer}\"\naddress = \"{address}\"\n"
         );
     }
-    text
+    toml
 }

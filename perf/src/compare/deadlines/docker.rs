@@ -10,7 +10,7 @@ use super::rig::{Rig, percentile};
 use crate::lab::host::Container;
 use crate::lab::machine::Machine;
 use crate::lab::plugin_proxy::PluginProxy;
-use crate::lab::process::require;
+use crate::lab::process::require_program;
 use crate::lab::{Error, Result};
 
 /// The median extra time that `docker run --rm` takes on a heddle network compared with Docker's bridge; zero if it is faster.
@@ -18,13 +18,15 @@ pub(super) fn container_run_overhead(rig: &Rig<'_>) -> Result<Duration> {
     let machine = start_machine(rig, &Lan::build(rig, 2)?.hosts[0], lan::host_address(1))?;
     machine
         .run("docker network create --driver heddle heddle && docker network create baseline")?;
-    let time_run = |network| {
+    let time_docker_run = |network| {
         let started = Instant::now();
         machine
             .run(&format!("docker run --rm --network {network} web true"))
             .map(|_| started.elapsed())
     };
-    percentile(50, 9, &mut |_| Ok(time_run("heddle")?.saturating_sub(time_run("baseline")?)))
+    percentile(50, 9, &mut |_| {
+        Ok(time_docker_run("heddle")?.saturating_sub(time_docker_run("baseline")?))
+    })
 }
 
 /// The response times of the driver, while containers with a published port start and are removed.
@@ -32,8 +34,9 @@ pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) ->
     let lan = Lan::build(rig, 2)?;
     let machine = start_machine(rig, &lan.hosts[0], lan::host_address(1))?;
     let [timed, plugin] = ["timed", "heddle"]
-        .map(|name| machine.outside_path(&format!("/run/docker/plugins/{name}.sock")));
-    let proxy = PluginProxy::start(&timed, &plugin).map_err(|e| Error::file("bind", &timed, e))?;
+        .map(|name| machine.path_via_proc(&format!("/run/docker/plugins/{name}.sock")));
+    let proxy =
+        PluginProxy::start(&timed, &plugin).map_err(|e| Error::file_io("bind", &timed, e))?;
     machine.run("docker network create --driver timed timed")?;
     let container_count = if figures.is_quick { 20 } else { 50 };
     for (workload, concurrency) in [("one container at a time", 1), ("4 containers at a time", 4)] {
@@ -57,7 +60,7 @@ pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) ->
 
 /// Boots a host with heddle, Docker Engine and the image `web`.
 pub(super) fn start_machine(rig: &Rig<'_>, host: &Container, router: IpAddr) -> Result<Machine> {
-    ["dockerd", "docker", "busybox", "tar"].into_iter().try_for_each(require)?;
+    ["dockerd", "docker", "busybox", "tar"].into_iter().try_for_each(require_program)?;
     host.run("ip", &format!("route add default via {router}"))?;
     let (disk, path) =
         (rig.lab.directory().join(host.name()), env::var("PATH").unwrap_or_default());

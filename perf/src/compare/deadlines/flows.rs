@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::control::slowest_request_time;
 use super::host::{Host, Port};
-use super::rig::{Rig, with_sockets};
+use super::rig::{Rig, in_netns};
 use crate::lab::Result;
 use crate::lab::network::{self, Kind};
 use crate::lab::peers::NETWORK;
@@ -40,13 +40,14 @@ pub(super) fn config_change_time(rig: &Rig<'_>) -> Result<Duration> {
     let host = Host::start(rig, Port::Created(PORT_KIND), &tables)?;
     let mut sockets = Vec::new();
     for (container, member) in containers.iter().zip(SENDER_INDICES) {
-        let first = SocketAddr::new(NETWORK.member_ips(member)[0], 20_000);
-        let addresses = || {
+        let base_addr = SocketAddr::new(NETWORK.member_ips(member)[0], 20_000);
+        let bind_addrs = || {
             (0..SOCKETS_PER_CONTAINER)
-                .map(|offset| SocketAddr::new(first.ip(), first.port() + offset))
+                .map(|offset| SocketAddr::new(base_addr.ip(), base_addr.port() + offset))
         };
-        let bind = || addresses().map(UdpSocket::bind).collect::<io::Result<Vec<_>>>();
-        sockets.push((with_sockets(container.netns(), first, &bind)?, Vec::from_iter(addresses())));
+        let bind = || bind_addrs().map(UdpSocket::bind).collect::<io::Result<Vec<_>>>();
+        sockets
+            .push((in_netns(container.netns(), base_addr, &bind)?, Vec::from_iter(bind_addrs())));
     }
     let mut fill_table = || {
         for ((senders, _), (_, targets)) in sockets.iter().zip(sockets.iter().cycle().skip(1)) {

@@ -16,7 +16,7 @@ pub(super) struct Memory {
 pub(super) fn process_memory(pid: u32) -> Result<Memory> {
     let path = format!("/proc/{pid}/smaps");
     Ok(parse_smaps(
-        &fs::read_to_string(&path).map_err(|e| Error::file("read", Path::new(&path), e))?,
+        &fs::read_to_string(&path).map_err(|e| Error::file_io("read", Path::new(&path), e))?,
     ))
 }
 
@@ -26,12 +26,12 @@ fn parse_smaps(smaps: &str) -> Memory {
     for line in smaps.lines() {
         let mut words = line.split_whitespace();
         let key = words.next().unwrap_or_default();
-        let size =
+        let size_mib =
             words.next().and_then(|kib| kib.parse::<f64>().ok()).unwrap_or_default() / 1024.0;
         match key {
-            "Size:" if is_bpf => memory.resident_mib += size,
-            "Rss:" if !is_bpf => memory.resident_mib += size,
-            "Anonymous:" => memory.anonymous_mib += size,
+            "Size:" if is_bpf => memory.resident_mib += size_mib,
+            "Rss:" if !is_bpf => memory.resident_mib += size_mib,
+            "Anonymous:" => memory.anonymous_mib += size_mib,
             _ if key.ends_with(':') => {}
             _ => is_bpf = line.ends_with("anon_inode:bpf-map"),
         }

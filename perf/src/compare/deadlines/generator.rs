@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::host::{Host, Port};
 use super::rig::{Rig, max_time};
-use crate::generator::replay::{Replay, pcap};
+use crate::generator::replay::{Replay, encode_pcap};
 use crate::generator::{Amount, Bench, Plan, Run, SendBackend, Source};
 use crate::lab::network::Kind;
 use crate::lab::{Error, Result};
@@ -23,7 +23,8 @@ pub(super) fn in_memory_transfer_time(rig: &Rig<'_>) -> Result<Duration> {
 /// How late the last frame of a capture is sent, at the original speed or at four times that.
 pub(super) fn replay_delay(rig: &Rig<'_>) -> Result<Duration> {
     let frames = [Duration::ZERO, CAPTURE_DURATION].map(|time| (time, [2; 64]));
-    let capture = pcap(frames.into_iter()).map_err(|error| Error::Shown(error.to_string()))?;
+    let capture =
+        encode_pcap(frames.into_iter()).map_err(|error| Error::Shown(error.to_string()))?;
     max_time([1.0, 4.0], |speed| {
         let replay =
             Replay::read(&*capture, speed).map_err(|error| Error::Shown(error.to_string()))?;
@@ -42,9 +43,9 @@ pub(super) fn veth_transfer_time(
 ) -> Result<Duration> {
     let host = Host::start(rig, Port::Created(Kind::VethByAfXdp), "")?;
     let mut tester = host.testbed.wire(67, backend)?;
-    let time = time_to_receive(rig, &mut tester.bench, 19_000, burst)?;
+    let transfer_time = time_to_receive(rig, &mut tester.bench, 19_000, burst)?;
     tester.close()?;
-    Ok(time)
+    Ok(transfer_time)
 }
 
 /// Sends at 20 kpps, and returns the time that `frames` frames take at the measured receive rate.

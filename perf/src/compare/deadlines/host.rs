@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::probe::Probe;
-use super::rig::{Rig, STOP_METHODS, Shutdown, TIMEOUT, max_time, percentile, with_sockets};
+use super::rig::{Rig, STOP_METHODS, Shutdown, TIMEOUT, in_netns, max_time, percentile};
 use crate::lab::Result;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Kind, Network};
@@ -39,7 +39,7 @@ pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration> {
             })?;
             let started = Instant::now();
             host.start_heddle()?;
-            max_time(&probes, |probe| probe.next_arrival(rig, started))
+            max_time(&probes, |probe| probe.time_to_arrival(rig, started))
         })
     })
 }
@@ -73,8 +73,8 @@ fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2],
     host.stop_heddle(Switch::kill)?;
     host.start_heddle()?;
     let ready_at = Instant::now();
-    let time = max_time(&probes, |probe| probe.next_arrival(rig, ready_at))?;
-    Ok((host, probes, time))
+    let recovery_time = max_time(&probes, |probe| probe.time_to_arrival(rig, ready_at))?;
+    Ok((host, probes, recovery_time))
 }
 
 /// The longest gap in the host's own traffic on a NIC that it shares with heddle, while heddle starts, reloads, crashes and stops.
@@ -93,7 +93,7 @@ pub(super) fn host_traffic_gap(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let started = Instant::now();
     for shutdown in STOP_METHODS {
         host.start_heddle()?;
-        rig.reach(&host.testbed.pair(false))?;
+        rig.time_to_reach(&host.testbed.pair(false))?;
         rig.run_cli(&host.api, "endpoint create extra --network site --kind memory")?;
         rig.run_cli(&host.api, "endpoint rm extra")?;
         host.stop_heddle(shutdown)?;
@@ -109,9 +109,9 @@ pub(super) fn wake_up_latency(rig: &Rig<'_>) -> Result<Duration> {
     let median_rtt = |pair: Pair<'_>| {
         percentile(50, 31, &mut |_| {
             thread::sleep(Duration::from_millis(50));
-            let stats = ping(pair.client, pair.address, 1, 56, rig.lab.cancel())?;
-            let time = Duration::from_secs_f64(stats.p50_us / 1e6);
-            Ok(if stats.lost() == 0 { time } else { TIMEOUT })
+            let ping_stats = ping(pair.client, pair.address, 1, 56, rig.lab.cancel())?;
+            let rtt = Duration::from_secs_f64(ping_stats.p50_us / 1e6);
+            Ok(if ping_stats.lost() == 0 { rtt } else { TIMEOUT })
         })
     };
     Ok(median_rtt(host.testbed.pair(false))?.saturating_sub(median_rtt(baseline.pair(false))?) / 2)
@@ -119,16 +119,16 @@ pub(super) fn wake_up_latency(rig: &Rig<'_>) -> Result<Duration> {
 
 /// Measures how long a gateway takes to reset a TCP connection to a closed port, right after a UDP flood at another network's gateway.
 pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Duration> {
-    let other_network = Network { name: "other", number: 8, ..NETWORK };
+    let other_network = Network { name: "other", subnet_id: 8, ..NETWORK };
     let flooder = [rig.lab.container("flooder")?];
     let host =
         Host::start(rig, Port::Created(Kind::Tap), &(other_network.to_toml(&flooder) + settings))?;
     let (pair, target) =
         (host.testbed.pair(false), SocketAddr::new(other_network.gateways()[0], 67));
-    rig.reach(&Pair { client: flooder[0].netns(), address: target.ip(), ..pair })?;
+    rig.time_to_reach(&Pair { client: flooder[0].netns(), address: target.ip(), ..pair })?;
     max_time(NETWORK.gateways(), |address| {
-        rig.reach(&Pair { address, ..pair })?;
-        with_sockets(flooder[0].netns(), target, &|| {
+        rig.time_to_reach(&Pair { address, ..pair })?;
+        in_netns(flooder[0].netns(), target, &|| {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             (0..5000).try_for_each(|_| socket.send_to(&[0], target).map(drop))
         })?;
@@ -137,7 +137,7 @@ pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Durati
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
             result => result.and(Err(io::Error::other("the port is open"))),
         };
-        with_sockets(pair.client, closed_port, &expect_reset)?;
+        in_netns(pair.client, closed_port, &expect_reset)?;
         Ok(started.elapsed())
     })
 }
@@ -148,7 +148,7 @@ pub(super) fn device_recovery_time(rig: &Rig<'_>, io: &'static str) -> Result<Du
     host.host.run("ip", "link set near1 name renamed")?;
     rig.wait_until_shown(&host.api, "ports", "there is no device")?;
     host.host.run("ip", "link set renamed name near1")?;
-    rig.reach(&host.testbed.pair(false))
+    rig.time_to_reach(&host.testbed.pair(false))
 }
 
 pub(super) struct Host<'a> {
@@ -167,7 +167,7 @@ impl<'a> Host<'a> {
         let ports = [host.prepare_port(port, 0)?, host.prepare_port(port, 1)?].concat();
         host.config += &(NETWORK.to_toml(&[]) + &ports + extra_config);
         host.start_heddle()?;
-        rig.reach(&host.testbed.pair(false))?;
+        rig.time_to_reach(&host.testbed.pair(false))?;
         Ok(host)
     }
 
@@ -181,13 +181,13 @@ impl<'a> Host<'a> {
     /// Prepares a container's device, and returns its `[[port]]` table for the configuration file.
     fn prepare_port(&self, port: Port, member: u8) -> Result<String> {
         let container = &self.testbed.containers[usize::from(member)];
-        let io = match port {
+        let io_mode = match port {
             Port::Created(kind) => return Ok(network::port(&NETWORK, kind, member, container)),
             Port::Existing(io) => io,
         };
         let (mac, [ipv4, ipv6]) = (self.add_veth(member)?, NETWORK.addresses(member));
         Ok(format!(
-            "[[port]]\nnetwork = \"site\"\nname = \"p{member}\"\nkind = \"device\"\nio = \"{io}\"\n\
+            "[[port]]\nnetwork = \"site\"\nname = \"p{member}\"\nkind = \"device\"\nio = \"{io_mode}\"\n\
              device = \"near{member}\"\nmac = \"{mac}\"\naddress = [\"{ipv4}\", \"{ipv6}\"]\n"
         ))
     }
@@ -196,8 +196,8 @@ impl<'a> Host<'a> {
     fn add_veth(&self, member: u8) -> Result<String> {
         let container = &self.testbed.containers[usize::from(member)];
         let (mac, netns) = (format!("02:67:00:00:00:{member:02x}"), container.netns_name());
-        let peer = format!("peer name {DEVICE} address {mac} netns {netns}");
-        self.host.run("ip", &format!("link add near{member} up type veth {peer}"))?;
+        let peer_args = format!("peer name {DEVICE} address {mac} netns {netns}");
+        self.host.run("ip", &format!("link add near{member} up type veth {peer_args}"))?;
         let [ipv4, ipv6] =
             NETWORK.addresses(member).map(|net| format!("address add {net} dev {DEVICE}"));
         container.run("ip", &format!("link set {DEVICE} up; {ipv4}; {ipv6} nodad"))?;

@@ -40,7 +40,7 @@ impl Lan {
     }
 
     /// Partitions the LAN between `hosts` and all other hosts, without a loss of carrier.
-    pub(super) fn isolate(&self, hosts: &[usize]) -> Result<()> {
+    pub(super) fn partition(&self, hosts: &[usize]) -> Result<()> {
         self.bridge.netlink(|netlink| bridge::partition(netlink, hosts))
     }
 }

@@ -94,7 +94,7 @@ const SCENARIOS: [Scenario; 3] = [
 
 /// Collects a scenario's figures. Lower is better for all of them.
 struct Results<'a, 'b> {
-    group: &'static str,
+    scenario_group: &'static str,
     is_quick: bool,
     table: &'a mut Table<'b>,
 }
@@ -107,7 +107,7 @@ impl Results<'_, '_> {
         value: f64,
         target: Option<f64>,
     ) {
-        let workload = format!("{}: {workload}", self.group);
+        let workload = format!("{}: {workload}", self.scenario_group);
         self.table.add(&workload, HEDDLE, Reading::new(quantity, unit, Better::Lower, value));
         if let Some(target) = target {
             self.table.set_target(&workload, quantity, HEDDLE, target);
@@ -130,9 +130,9 @@ pub fn deadline_groups() -> impl Iterator<Item = &'static str> {
 /// A row that needs a missing program is listed as unavailable instead.
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<Vec<String>> {
     let mut failures = Vec::new();
-    let mut run_repeats = |group, name: &str, repeats: usize, measure: &Measure<'_>| {
+    let mut run_repeats = |scenario_group, name: &str, repeats: usize, measure: &Measure<'_>| {
         context.show_progress(name);
-        let results = &mut Results { group, is_quick: context.options.quick, table };
+        let results = &mut Results { scenario_group, is_quick: context.options.quick, table };
         let result = (0..repeats.min(context.budget.repeats)).try_for_each(|_| {
             let lab = Lab::new(context.cancel.clone())?;
             measure(&Rig { lab, heddle: &context.options.heddle, cores: context.cores }, results)?;

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use super::probe::Probe;
-use super::rig::{Rig, STOP_METHODS, Shutdown, max_time, with_sockets};
+use super::rig::{Rig, STOP_METHODS, Shutdown, in_netns, max_time};
 use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
 use crate::lab::switch::Switch;
 use crate::lab::traffic::Pair;
@@ -16,16 +16,16 @@ use crate::lab::{Error, Result};
 pub(super) fn restart_time(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut hosts = start(rig, two_host_plan(io))?;
     let probes = start_probes(rig, &hosts)?;
-    let cases: [(Shutdown, bool); 3] =
+    let shutdowns: [(Shutdown, bool); 3] =
         [(Switch::kill, false), (Switch::stop, false), (Switch::kill, true)];
-    max_time(cases, |(shutdown, has_new_mac)| {
+    max_time(shutdowns, |(shutdown, has_new_mac)| {
         hosts.take(1).map_or(Ok(()), shutdown)?;
         if has_new_mac {
             hosts.host(1).run("ip", &format!("link set {DEVICE} address 02:00:00:00:02:67"))?;
         }
         hosts.launch(&rig.lab, rig.heddle, 1)?;
         let ready_at = Instant::now();
-        max_time(&probes, |probe| probe.next_arrival(rig, ready_at))
+        max_time(&probes, |probe| probe.time_to_arrival(rig, ready_at))
     })
 }
 
@@ -37,7 +37,7 @@ pub(super) fn esp_restart_time(rig: &Rig<'_>) -> Result<Duration> {
         hosts.take(host).map_or(Ok(()), shutdown)?;
         let started = Instant::now();
         hosts.launch(&rig.lab, rig.heddle, host)?;
-        rig.reach(&hosts.pair(0, 1, Family::V4)).map(|_| started.elapsed())
+        rig.time_to_reach(&hosts.pair(0, 1, Family::V4)).map(|_| started.elapsed())
     })
 }
 
@@ -61,7 +61,7 @@ pub(super) fn upgrade_pause(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut hosts = start(rig, plan)?;
     let vip_socket = |port| SocketAddr::from((VIP, port));
     rig.wait("100,000 connections", &mut || {
-        with_sockets(hosts.container(0).netns(), vip_socket(80), &|| {
+        in_netns(hosts.container(0).netns(), vip_socket(80), &|| {
             for socket in (1024..=u16::MAX).flat_map(|port| UdpSocket::bind(("0.0.0.0", port))) {
                 socket.send_to(&[0], vip_socket(80))?;
                 socket.send_to(&[0], vip_socket(81))?;
@@ -71,8 +71,8 @@ pub(super) fn upgrade_pause(rig: &Rig<'_>, io: &str) -> Result<Duration> {
         Ok(rig.show(hosts.api(0), "connections")?["omitted"].as_u64() >= Some(100_000))
     })?;
     let _traffic = start_probes(rig, &hosts)?;
-    let apis = [0, 1].map(|host| hosts.api(host).to_owned());
-    max_time(apis.iter().zip(hosts.switches()), |(api, switch)| rig.upgrade(api, switch))
+    let api_sockets = [0, 1].map(|host| hosts.api(host).to_owned());
+    max_time(api_sockets.iter().zip(hosts.switches()), |(api, switch)| rig.upgrade(api, switch))
 }
 
 /// The time from the reload that moves a container to another host until containers on all hosts reach it.
@@ -90,7 +90,7 @@ pub(super) fn address_change_time(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut hosts = start(rig, plan.clone())?;
     let address = plan.underlay.address(6);
     hosts.host(1).run("ip", &format!("address add {address}/24 dev {DEVICE}"))?;
-    rig.reach(&Pair { address, ..host_pair(&hosts) })?;
+    rig.time_to_reach(&Pair { address, ..host_pair(&hosts) })?;
     plan.renumbered.insert(1, address);
     hosts.replan(plan)?;
     let reload_time = rig.wait_until_shown(hosts.api(0), "peers", &address.to_string())?;
@@ -109,7 +109,7 @@ pub(super) fn address_recovery_time(rig: &Rig<'_>, io: &str) -> Result<Duration>
             rig.wait_until_shown(hosts.api(0), "ports", "no address")?;
         }
         hosts.host(0).run("ip", &format!("address add {address}/24 dev {DEVICE}"))?;
-        probe.next_arrival(rig, Instant::now())
+        probe.time_to_arrival(rig, Instant::now())
     })
 }
 
@@ -122,8 +122,8 @@ pub(super) fn port_publishing_gap(
     plan.settings.underlay += "direct_return = true\n";
     let mut hosts = start(rig, plan.clone())?;
     let (probes, started) = (start_probes(rig, &hosts)?, Instant::now());
-    let service_table = service_toml(&plan, "{ target = 80, published = 8080 }");
-    for (tables, io) in [(service_table, "\"af_xdp"), (String::new(), "\"udp (")] {
+    let published_toml = service_toml(&plan, "{ target = 80, published = 8080 }");
+    for (tables, io) in [(published_toml, "\"af_xdp"), (String::new(), "\"udp (")] {
         plan.settings.more = tables;
         hosts.replan(plan.clone())?;
         for host in [0, 1] {
@@ -176,7 +176,7 @@ pub(super) fn start(rig: &Rig<'_>, plan: Plan) -> Result<Topology> {
 
 /// The time until one container reaches another over IPv4 and IPv6.
 fn time_to_reach(rig: &Rig<'_>, hosts: &Topology, from: usize, to: usize) -> Result<Duration> {
-    Family::BOTH.into_iter().map(|family| rig.reach(&hosts.pair(from, to, family))).sum()
+    Family::BOTH.into_iter().map(|family| rig.time_to_reach(&hosts.pair(from, to, family))).sum()
 }
 
 /// Starts UDP flows to the second container over IPv4 and IPv6, and one flow in the reverse direction.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::rig::{Rig, with_sockets};
+use super::rig::{Rig, in_netns};
 use crate::lab::Result;
 use crate::lab::traffic::Pair;
 
@@ -31,12 +31,12 @@ impl Probe {
                 }
             }
         });
-        probe.next_arrival(rig, Instant::now())?;
+        probe.time_to_arrival(rig, Instant::now())?;
         Ok(probe)
     }
 
     /// Waits for the first datagram that arrives after `moment`, and returns the time from `moment` to its arrival.
-    pub(super) fn next_arrival(&self, rig: &Rig<'_>, moment: Instant) -> Result<Duration> {
+    pub(super) fn time_to_arrival(&self, rig: &Rig<'_>, moment: Instant) -> Result<Duration> {
         rig.wait("a datagram", &mut || Ok(self.arrivals().last() > Some(&moment)))?;
         let arrivals = self.arrivals();
         Ok(arrivals[arrivals.partition_point(|time| *time <= moment)] - moment)
@@ -44,7 +44,7 @@ impl Probe {
 
     /// The longest gap between two received datagrams since the time `since`. Waits for one more datagram, so that an ongoing gap counts.
     pub(super) fn longest_gap(&self, rig: &Rig<'_>, since: Instant) -> Result<Duration> {
-        self.next_arrival(rig, Instant::now())?;
+        self.time_to_arrival(rig, Instant::now())?;
         let arrivals = self.arrivals();
         let gaps = arrivals.windows(2).filter(|pair| pair[1] > since).map(|pair| pair[1] - pair[0]);
         Ok(gaps.max().unwrap_or_default())
@@ -63,7 +63,7 @@ fn open_sockets(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr)> {
         socket.set_nonblocking(true)?;
         Ok(socket)
     };
-    let (port, server) = with_sockets(pair.server, wildcard, &|| {
+    let (port, server) = in_netns(pair.server, wildcard, &|| {
         let socket = bind()?;
         match pair.address {
             address if !address.is_multicast() => {}
@@ -72,5 +72,5 @@ fn open_sockets(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr)> {
         }
         Ok((socket.local_addr()?.port(), socket))
     })?;
-    Ok((with_sockets(pair.client, wildcard, &bind)?, server, SocketAddr::new(pair.address, port)))
+    Ok((in_netns(pair.client, wildcard, &bind)?, server, SocketAddr::new(pair.address, port)))
 }

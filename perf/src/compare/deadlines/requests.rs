@@ -50,9 +50,9 @@ fn send_requests(servers: &[SocketAddr], log: &Weak<Log>) {
         let log = log.clone();
         thread::spawn(move || {
             let start = SystemTime::now();
-            let text =
+            let http_reply =
                 http::exchange(server, "GET / HTTP/1.0\r\n\r\n", TIMEOUT).unwrap_or_default();
-            let response = text.lines().last().map(str::to_owned);
+            let response = http_reply.lines().last().map(str::to_owned);
             let request = Request { server, start, end: SystemTime::now(), response };
             if let Some(log) = log.upgrade() {
                 log.lock().unwrap_or_else(PoisonError::into_inner).push(request);

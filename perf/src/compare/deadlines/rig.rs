@@ -51,7 +51,7 @@ impl Rig<'_> {
         self.wait(text, &mut || Ok(self.show(api, topic)?.to_string().contains(text)))
     }
 
-    pub(super) fn reach(&self, pair: &Pair<'_>) -> Result<Duration> {
+    pub(super) fn time_to_reach(&self, pair: &Pair<'_>) -> Result<Duration> {
         let time = until_answered(pair.client, pair.address, TIMEOUT, self.lab.cancel())?;
         time.ok_or_else(|| Error::timed_out("an echo reply", TIMEOUT))
     }
@@ -63,15 +63,15 @@ impl Rig<'_> {
             pid: u32,
             pause_us: u64,
         }
-        let text = self.run_cli(api, "upgrade --json")?;
-        let report: Report = serde_json::from_str(&text).map_err(|_| Error::Shown(text.clone()))?;
+        let json = self.run_cli(api, "upgrade --json")?;
+        let report: Report = serde_json::from_str(&json).map_err(|_| Error::Shown(json.clone()))?;
         switch.follow(&self.lab, report.pid)?;
         Ok(Duration::from_micros(report.pause_us))
     }
 }
 
 /// Runs `work` in a network namespace. `address` is named in the error if a socket call fails.
-pub(super) fn with_sockets<T: Send>(
+pub(super) fn in_netns<T: Send>(
     netns: &Netns,
     address: SocketAddr,
     work: &(dyn Fn() -> io::Result<T> + Sync),

@@ -10,11 +10,11 @@ use serde_json::Value;
 use super::Results;
 use super::footprint::{self, Memory};
 use super::lan::{self, Lan};
-use super::rig::{Rig, max_time, with_sockets};
+use super::rig::{Rig, in_netns, max_time};
 use crate::lab::cluster::Cluster;
 use crate::lab::switch::Switch;
 use crate::lab::{Error, Result, cpu};
-use crate::threads::concurrently;
+use crate::threads::parallel_map;
 
 const HOST_COUNT: usize = 100;
 const QUICK_HOST_COUNT: usize = 20;
@@ -62,8 +62,8 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()
         ("hosts declared dead", "cluster host is dead"),
         ("failed key exchanges", "key exchange with a peer failed"),
     ] {
-        let count = scale.count_logged(message)? as f64;
-        figures.add(workload, ("log lines", "lines"), count, Some(1.0));
+        let log_lines = scale.count_logged(message)? as f64;
+        figures.add(workload, ("log lines", "lines"), log_lines, Some(1.0));
     }
     scale.cluster.switches.iter_mut().flatten().try_for_each(Switch::check)
 }
@@ -75,7 +75,7 @@ impl LargeCluster<'_> {
             .run(0, "network create web --driver overlay --encrypted --subnet 10.0.0.0/16")?;
         let (hosts, mut endpoints): (Vec<_>, _) = ((0..self.host_count).collect(), Vec::new());
         for batch in hosts.chunks(CONCURRENT_JOINS) {
-            endpoints.extend(concurrently(batch, |&host| {
+            endpoints.extend(parallel_map(batch, |&host| {
                 let mut has_network = || Ok(self.cluster.run(host, "network ls")?.contains("web"));
                 self.rig.wait_long("the network", &mut has_network)?;
                 self.add_container(host, &format!("web-{host}"))
@@ -107,10 +107,10 @@ impl LargeCluster<'_> {
         figures.add("idle worker, median", cpu, workers[workers.len() / 2], None);
         figures.add("idle worker, highest", cpu, maximum(workers.iter().copied()), Some(0.5));
         figures.add("idle manager, highest", cpu, maximum(managers.iter().copied()), Some(0.5));
-        let memory =
+        let footprints =
             pids.into_iter().map(footprint::process_memory).collect::<Result<Vec<_>, _>>()?;
         let mut add_memory = |workload, part: fn(&Memory) -> f64, target| {
-            figures.add(workload, ("memory", "MiB"), maximum(memory.iter().map(part)), target);
+            figures.add(workload, ("memory", "MiB"), maximum(footprints.iter().map(part)), target);
         };
         add_memory("resident, highest", |host| host.resident_mib, Some(64.0));
         add_memory("of that anonymous", |host| host.anonymous_mib, None);
@@ -145,7 +145,7 @@ impl LargeCluster<'_> {
         container.disable_ipv6()?;
         let address = self.cluster.attach(host, &container, "web")?;
         let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, ECHO_PORT));
-        let socket = with_sockets(container.netns(), wildcard, &|| {
+        let socket = in_netns(container.netns(), wildcard, &|| {
             let socket = UdpSocket::bind(wildcard)?;
             socket.set_nonblocking(true).map(|()| socket)
         })?;
@@ -160,19 +160,21 @@ impl LargeCluster<'_> {
         count: usize,
         is_match: impl Fn(&Value) -> bool,
     ) -> Result<()> {
-        let event = format!("{count} {list} on {}", lan::host_name(host));
-        let mut is_complete =
+        let description = format!("{count} {list} on {}", lan::host_name(host));
+        let mut has_enough =
             || Ok(self.cluster.count_matching(host, [topic, list], &is_match)? >= count);
-        self.rig.wait_long(&event, &mut is_complete).map(drop)
+        self.rig.wait_long(&description, &mut has_enough).map(drop)
     }
 
     fn count_logged(&self, message: &str) -> Result<usize> {
-        let count_on = |host| {
-            let log = self.rig.lab.directory().join(lan::host_name(host)).with_extension("log");
-            let text = fs::read_to_string(&log).map_err(|e| Error::file("read", &log, e))?;
+        let count_on_host = |host| {
+            let log_path =
+                self.rig.lab.directory().join(lan::host_name(host)).with_extension("log");
+            let text =
+                fs::read_to_string(&log_path).map_err(|e| Error::file_io("read", &log_path, e))?;
             Ok(text.matches(message).count())
         };
-        (0..self.host_count).map(count_on).sum()
+        (0..self.host_count).map(count_on_host).sum()
     }
 }
 

@@ -15,7 +15,7 @@ use super::requests::{self, Request, Requests};
 use super::rig::{Rig, max_time};
 use crate::lab::machine::Machine;
 use crate::lab::{Error, Result};
-use crate::threads::concurrently;
+use crate::threads::parallel_map;
 
 const NODE_COUNT: usize = 4;
 const WORKER_INDEX: usize = 3;
@@ -59,7 +59,7 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()
 impl<'a> Swarm<'a> {
     fn start(rig: &'a Rig<'a>) -> Result<Self> {
         let lan = Lan::build(rig, NODE_COUNT + 1)?;
-        let machines = concurrently(&lan.hosts[..NODE_COUNT], |host| {
+        let machines = parallel_map(&lan.hosts[..NODE_COUNT], |host| {
             start_machine(rig, host, lan::host_address(NODE_COUNT))
         })?;
         let swarm = Self { rig, machines, lan };
@@ -81,16 +81,16 @@ impl<'a> Swarm<'a> {
     fn fail_node(&self, victim: usize, requests: &Requests) -> Result<[Duration; 2]> {
         let survivors: Vec<_> = (0..NODE_COUNT).filter(|node| *node != victim).collect();
         let failed_at = SystemTime::now();
-        self.lan.isolate(&[victim])?;
+        self.lan.partition(&[victim])?;
         thread::sleep(UPDATE_DELAY);
         let update_command =
             "timeout 10 docker service update --detach --no-resolve-image --force front";
         retry_command(self.rig, &self.machines[survivors[0]], update_command)?;
-        let tasks = concurrently(&survivors, |node| self.next_ready_task(*node, failed_at))?;
-        let pairs = tasks
+        let tasks = parallel_map(&survivors, |node| self.next_ready_task(*node, failed_at))?;
+        let tasks_by_node = tasks
             .iter()
             .flat_map(|task| survivors.iter().map(move |node| (task, node_address(*node))));
-        let task_delay = max_time(pairs, |((task, ready_at), server)| {
+        let task_delay = max_time(tasks_by_node, |((task, ready_at), server)| {
             let is_from_task = |request: &Request| {
                 request.server == server && request.response.as_ref() == Some(task)
             };
@@ -107,7 +107,7 @@ impl<'a> Swarm<'a> {
         };
         let failures = requests.completed_since(failed_at).into_iter().filter(is_failure);
         let last_failure = failures.map(|request| request.start).max();
-        self.lan.isolate(&[])?;
+        self.lan.partition(&[])?;
         let failure_time = last_failure.and_then(|start| start.duration_since(failed_at).ok());
         Ok([failure_time.unwrap_or_default(), task_delay])
     }
@@ -120,10 +120,11 @@ impl<'a> Swarm<'a> {
             "head -n 1 < <(timeout 120 docker events --since {since} --filter 'event=health_status: healthy' \
              --format '{{{{index .Actor.Attributes \"com.docker.swarm.task.id\"}}}} {{{{.TimeNano}}}}' 2> /dev/null)"
         );
-        let line = self.machines[node].run(&event_query)?;
-        let event = line.split_once(' ').and_then(|(task, ns)| Some((task, ns.parse().ok()?)));
+        let event_line = self.machines[node].run(&event_query)?;
+        let task_and_time =
+            event_line.split_once(' ').and_then(|(task, ns)| Some((task, ns.parse().ok()?)));
         let (task, ns) =
-            event.ok_or_else(|| Error::Shown(format!("no new task on node {node}")))?;
+            task_and_time.ok_or_else(|| Error::Shown(format!("no new task on node {node}")))?;
         Ok((task.to_owned(), UNIX_EPOCH + Duration::from_nanos(ns)))
     }
 
@@ -134,31 +135,31 @@ impl<'a> Swarm<'a> {
             leader.unwrap_or_default()["name"].as_str().unwrap_or_default().to_owned();
         let leader_query =
             "docker node ls --format '{{.Hostname}} {{.ManagerStatus}}' | sed -n 's/ Leader//p'";
-        let node_index = |name: String| {
+        let index_of = |name: String| {
             let node = (0..NODE_COUNT).find(|node| lan::host_name(*node) == name);
             node.ok_or_else(|| Error::Shown(format!("the leader is `{name}`")))
         };
         Ok([
-            node_index(leader_name)?,
-            node_index(retry_command(self.rig, &self.machines[0], leader_query)?)?,
+            index_of(leader_name)?,
+            index_of(retry_command(self.rig, &self.machines[0], leader_query)?)?,
         ])
     }
 
     fn members(&self, node: usize) -> Result<Vec<Value>> {
-        let text = self.machines[node].run("heddle show cluster --json")?;
-        let report: Value = serde_json::from_str(&text).map_err(|_| Error::Shown(text))?;
+        let json = self.machines[node].run("heddle show cluster --json")?;
+        let report: Value = serde_json::from_str(&json).map_err(|_| Error::Shown(json))?;
         Ok(report["members"].as_array().cloned().unwrap_or_default())
     }
 
     fn wait_for_members(&self) -> Result<()> {
         (0..NODE_COUNT).try_for_each(|node| {
-            let mut is_complete = || {
+            let mut has_all_members = || {
                 let members = self.members(node)?;
                 let live_members = members.iter().filter(|member| member["state"] == "alive");
                 let voters = members.iter().filter(|member| member["decides"] == true);
                 Ok((live_members.count(), voters.count()) == (NODE_COUNT, WORKER_INDEX))
             };
-            self.rig.wait_long("all members and voters", &mut is_complete).map(drop)
+            self.rig.wait_long("all members and voters", &mut has_all_members).map(drop)
         })
     }
 
@@ -167,7 +168,7 @@ impl<'a> Swarm<'a> {
         self.wait_for_members()?;
         let task_query = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
                     --format '{{.ID}} {{.CurrentState}}' front | sed -n 's/ Running.*//p'";
-        let mut is_served = || {
+        let mut all_tasks_respond = || {
             let task_ids = self.machines[0].run(task_query).unwrap_or_default();
             let tasks: BTreeSet<_> = task_ids.lines().map(|id| Some(id.to_owned())).collect();
             let mut responses = BTreeMap::<_, BTreeSet<_>>::new();
@@ -177,13 +178,13 @@ impl<'a> Swarm<'a> {
             Ok(tasks.len() == NODE_COUNT
                 && responses.values().filter(|ids| **ids == tasks).count() == NODE_COUNT)
         };
-        self.rig.wait_long("responses of all tasks", &mut is_served).map(drop)
+        self.rig.wait_long("responses of all tasks", &mut all_tasks_respond).map(drop)
     }
 }
 
 impl Drop for Swarm<'_> {
     fn drop(&mut self) {
-        let _ = concurrently(&self.machines, |machine| {
+        let _ = parallel_map(&self.machines, |machine| {
             machine.remove_containers();
             Ok::<_, Error>(())
         });

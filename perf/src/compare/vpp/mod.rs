@@ -8,7 +8,7 @@ use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
 use crate::lab::Error;
-use crate::lab::process::require;
+use crate::lab::process::require_program;
 use crate::pipeline::harness::Harness;
 use crate::pipeline::measure::{self, SampleCounts, Sweep};
 use crate::pipeline::report::Cache;
@@ -18,7 +18,7 @@ use process::Vpp;
 use scenario::Scenario;
 
 const VPP: &str = "VPP";
-const CYCLES_QUANTITY: &str = "clocks per packet";
+const CYCLES_LABEL: &str = "clocks per packet";
 
 /// The pipeline workloads for which an equivalent VPP configuration exists.
 const WORKLOADS: [&str; 13] = [
@@ -38,14 +38,14 @@ const WORKLOADS: [&str; 13] = [
 ];
 
 /// The target: the maximum ratio of heddle's cycles per packet to VPP's.
-const TARGET_RATIO: f64 = 0.7;
+const MAX_CYCLES_RATIO: f64 = 0.7;
 
 /// The number of packets that heddle and VPP each process in one repeat.
 const PACKETS_PER_REPEAT: usize = 1 << 19;
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let availability = process::PROGRAMS.into_iter().try_for_each(require);
-    if table.or_unavailable(VPP, availability)?.is_none() {
+    let install_check = process::PROGRAMS.into_iter().try_for_each(require_program);
+    if table.or_unavailable(VPP, install_check)?.is_none() {
         return Ok(());
     }
     table.add_note(
@@ -69,7 +69,7 @@ fn compare_workload(
 ) -> Result<(), Error> {
     let vpp =
         Vpp::start(context.lab, workload.name, context.cores, &Scenario::for_workload(workload)?)?;
-    let to_reading = |value| Reading::new(CYCLES_QUANTITY, "clocks", Better::Lower, value);
+    let to_reading = |value| Reading::new(CYCLES_LABEL, "clocks", Better::Lower, value);
     let counts = SampleCounts { repeats: 15, packets: PACKETS_PER_REPEAT / 16, sweeps: 0 };
     measure::on_core(context.cores[1], || {
         let mut harness = Harness::new(workload)?;
@@ -88,6 +88,6 @@ fn compare_workload(
         }
         Ok::<_, Error>(())
     })??;
-    table.set_target(workload.name, CYCLES_QUANTITY, VPP, TARGET_RATIO);
+    table.set_target(workload.name, CYCLES_LABEL, VPP, MAX_CYCLES_RATIO);
     Ok(())
 }

@@ -41,7 +41,7 @@ impl Vpp {
     ) -> Result<Self, Error> {
         let host = lab.container(&format!("vpp-{name}"))?;
         let directory = lab.directory().join(host.name());
-        fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
+        fs::create_dir(&directory).map_err(|e| Error::file_io("create", &directory, e))?;
         let file = directory.join("startup.conf");
         write_file(&file, &startup_config(&directory, cores, scenario.plugin))?;
         let mut command = Command::new(PROGRAMS[0]);
@@ -66,9 +66,9 @@ impl Vpp {
     pub(super) fn cycles_per_packet(&self, packets: usize) -> Result<f64, Error> {
         set_paused(self.daemon.pid(), false);
         // Send a shorter, unmeasured round first to warm the CPU caches.
-        let runtime = self.send_packets(packets / 4).and_then(|_| self.send_packets(packets));
+        let stats = self.send_packets(packets / 4).and_then(|_| self.send_packets(packets));
         set_paused(self.daemon.pid(), true);
-        let Runtime { cycles, packets_sent } = runtime?;
+        let Runtime { cycles, packets_sent } = stats?;
         if packets_sent != packets as u64 {
             let message = format!("VPP forwarded {packets_sent} of {packets} packets");
             return Err(Error::Unavailable(message));
@@ -79,13 +79,13 @@ impl Vpp {
     fn add_stream(&self, stream: &Stream) -> Result<(), Error> {
         let path = self.directory.join("stream.pcap");
         let frames = stream.frames.iter().map(|frame| (Duration::ZERO, frame));
-        replay::pcap(frames)
+        replay::encode_pcap(frames)
             .and_then(|capture| fs::write(&path, capture))
-            .map_err(|e| Error::file("write", &path, e))?;
+            .map_err(|e| Error::file_io("write", &path, e))?;
         let (name, interface, file) = (&self.stream_name, stream.interface, path.display());
         let input_args = format!("source pg{interface} node ethernet-input worker 0");
         self.vppctl(&format!("packet-generator new name {name} {input_args} pcap {file}"))?;
-        fs::remove_file(&path).map_err(|e| Error::file("remove", &path, e))
+        fs::remove_file(&path).map_err(|e| Error::file_io("remove", &path, e))
     }
 
     fn send_packets(&self, packets: usize) -> Result<Runtime, Error> {
@@ -115,8 +115,9 @@ impl Vpp {
         vppctl.arg("-s").arg(self.directory.join("cli.sock")).arg(command);
         let output = vppctl.output().map_err(|error| to_error(error.to_string()))?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        let is_refused = ["unknown input", "parse error"].iter().any(|words| text.contains(words));
-        let is_accepted = output.status.success() && !is_refused;
+        let has_syntax_error =
+            ["unknown input", "parse error"].iter().any(|words| text.contains(words));
+        let is_accepted = output.status.success() && !has_syntax_error;
         if is_accepted { Ok(text) } else { Err(to_error(text.trim().to_owned())) }
     }
 }
@@ -125,17 +126,17 @@ impl Drop for Vpp {
     fn drop(&mut self) {
         // A killed VPP leaves its API segments behind.
         for segment in ["global_vm", "vpe-api"] {
-            let _ = fs::remove_file(format!("/dev/shm/{}-{segment}", segment_prefix()));
+            let _ = fs::remove_file(format!("/dev/shm/{}-{segment}", shm_prefix()));
         }
     }
 }
 
-fn segment_prefix() -> String {
+fn shm_prefix() -> String {
     format!("heddle-vpp-{}", std::process::id())
 }
 
 fn startup_config(directory: &Path, [main, worker]: [usize; 2], plugin: Option<&str>) -> String {
-    let (directory, prefix) = (directory.display(), segment_prefix());
+    let (directory, prefix) = (directory.display(), shm_prefix());
     let free_pages = fs::read_to_string("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages");
     let has_huge_pages =
         free_pages.unwrap_or_default().trim().parse().unwrap_or(0) >= MIN_HUGE_PAGES;

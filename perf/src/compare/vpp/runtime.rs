@@ -12,8 +12,8 @@ pub(super) struct Runtime {
 impl Runtime {
     pub(super) fn parse(text: &str) -> Self {
         let mut runtime = Self::default();
-        let worker = text.lines().skip_while(|line| !line.starts_with("Thread 1 "));
-        for (name, packets, cycles_each) in worker.filter_map(parse_node_line) {
+        let worker_lines = text.lines().skip_while(|line| !line.starts_with("Thread 1 "));
+        for (name, packets, cycles_each) in worker_lines.filter_map(parse_node_line) {
             if name.starts_with("pg") && name.ends_with("-tx") {
                 runtime.packets_sent += packets;
             } else if name != "pg-input" {

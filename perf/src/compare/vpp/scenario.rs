@@ -57,20 +57,20 @@ impl Scenario {
                 (None, commands, streams.collect::<Result<_, _>>()?)
             }
         };
-        let interface_setup = |(number, mac)| {
+        let setup_commands = |(number, mac)| {
             format!(
                 "create packet-generator interface pg{number} hw-addr {mac}\n\
                  set interface mtu packet 9000 pg{number}\nset interface state pg{number} up\n"
             )
         };
         let commands =
-            [(0, GATEWAY_MAC), (1, OUTER_MACS[0])].map(interface_setup).concat() + &commands;
+            [(0, GATEWAY_MAC), (1, OUTER_MACS[0])].map(setup_commands).concat() + &commands;
         Ok(Self { plugin, commands, streams })
     }
 }
 
 fn tunnel_commands(is_encrypted: bool) -> String {
-    let (peer, next_hop) = (overlay::address(TUNNEL.0), OUTER_MACS[1]);
+    let (peer, next_hop) = (overlay::peer_ip(TUNNEL.0), OUTER_MACS[1]);
     let vxlan = format!(
         "{BRIDGE_COMMANDS}set interface ip address pg1 {LOCAL_VTEP}/15\nset ip neighbor pg1 {peer} {next_hop}\n\
          create vxlan tunnel src {LOCAL_VTEP} dst {peer} vni {VNI}\n\
@@ -83,14 +83,14 @@ fn tunnel_commands(is_encrypted: bool) -> String {
     let (spi, salt) = (overlay::spi(TUNNEL, 0), u32::from_be_bytes(SALT));
     let key = format!("{:032x}", u128::from_be_bytes(overlay::aes_key(spi)));
     let cipher = format!("esp crypto-alg aes-gcm-128 crypto-key {key} salt {salt:#x}");
-    let ranges =
+    let selectors =
         format!("local-ip-range {LOCAL_VTEP} - {LOCAL_VTEP} remote-ip-range {peer} - {peer}");
     format!(
         "set crypto handler all both native\n{vxlan}\
          ipsec sa add 10 spi 1000 {cipher}\nipsec sa add 20 spi {spi} {cipher} inbound\n\
          ipsec spd add 1\nset interface ipsec spd pg1 1\n\
-         ipsec policy add spd 1 priority 100 outbound action protect sa 10 {ranges}\n\
-         ipsec policy add spd 1 priority 100 inbound action protect sa 20 {ranges}\n"
+         ipsec policy add spd 1 priority 100 outbound action protect sa 10 {selectors}\n\
+         ipsec policy add spd 1 priority 100 inbound action protect sa 20 {selectors}\n"
     )
 }
 
@@ -121,12 +121,12 @@ fn workload_stream(workload: &Workload, network: Network, interface: u16) -> Res
     let next_frame = |_| {
         let endpoint = traffic.write(port, &mut bytes);
         let mut packet = Packet::holding(&mut pool, port, &bytes).ok()?;
-        let result = peer.as_ref().map_or(Some(()), |peer| peer.wrap(endpoint, &mut packet));
-        let frame = result.map(|()| packet.data().to_vec());
+        let encap_result = peer.as_ref().map_or(Some(()), |peer| peer.wrap(endpoint, &mut packet));
+        let frame = encap_result.map(|()| packet.data().to_vec());
         pool.give(packet.into_frame());
         frame
     };
-    let frames = (0..stream_length(network.stations())).filter_map(next_frame).collect();
+    let frames = (0..frame_count(network.stations())).filter_map(next_frame).collect();
     Ok(Stream { interface, frames })
 }
 
@@ -147,11 +147,11 @@ fn client_stream(count: u32) -> Stream {
         let sockets = [client.into(), clients::VIP.into()];
         udp_frame([workload::mac(0), GATEWAY_MAC], &[], sockets, &[0; FRAME_LEN - 42])
     };
-    Stream { interface: 0, frames: (0..stream_length(count)).map(client_frame).collect() }
+    Stream { interface: 0, frames: (0..frame_count(count)).map(client_frame).collect() }
 }
 
 /// The length of a stream: enough frames to hit most table entries, and too many for a branch predictor to
 /// learn.
-fn stream_length(entries: u32) -> u32 {
+fn frame_count(entries: u32) -> u32 {
     (64 * entries).next_power_of_two().clamp(256, 1 << 18)
 }

@@ -2,7 +2,7 @@
 
 use dataplane::ids::Vni;
 
-use super::{CLEARTEXT, CLEARTEXT_VNI, Plan, Topology, VNI, WEB, member_number};
+use super::{CLEARTEXT_NET, CLEARTEXT_VNI, Plan, Topology, VNI, WEB, member_number};
 use crate::lab::host::Container;
 use crate::lab::network::{self, Network};
 use crate::lab::underlay;
@@ -11,29 +11,29 @@ impl Topology {
     /// Generates a host's configuration file.
     pub fn configuration(&self, host: usize) -> String {
         let Plan { port, settings, .. } = &self.plan;
-        let mut text = format!("{}{}", self.nodes[host].host_toml, settings.host);
-        text += &format!("\n[underlay]\ndevice = \"{}\"\n", underlay::DEVICE);
+        let mut toml = format!("{}{}", self.nodes[host].host_toml, settings.host);
+        toml += &format!("\n[underlay]\ndevice = \"{}\"\n", underlay::DEVICE);
         if !settings.finds_address {
-            text += &format!("address = \"{}\"\n", self.plan.host_address(host));
+            toml += &format!("address = \"{}\"\n", self.plan.host_address(host));
         }
-        text += &format!("vxlan_port = {port}\n{}", settings.underlay);
-        text.push_str(&overlay_toml(&WEB, VNI));
-        text.push_str(&settings.network);
+        toml += &format!("vxlan_port = {port}\n{}", settings.underlay);
+        toml.push_str(&overlay_toml(&WEB, VNI));
+        toml.push_str(&settings.network);
         if self.static_keys.is_some() || !self.fingerprints.is_empty() {
-            text.push_str("encrypted = true\n");
+            toml.push_str("encrypted = true\n");
         }
         if self.plan.has_open {
-            text.push_str(&overlay_toml(&CLEARTEXT, CLEARTEXT_VNI));
+            toml.push_str(&overlay_toml(&CLEARTEXT_NET, CLEARTEXT_VNI));
         }
         for (network, containers) in self.networks() {
             for member in self.plan.members_of(host) {
                 let (number, container) = (member_number(member), &containers[member]);
-                text.push_str(&network::port(network, self.plan.kind, number, container));
+                toml.push_str(&network::port(network, self.plan.kind, number, container));
             }
         }
-        self.plan.peers_of(host).for_each(|peer| self.write_peer(&mut text, host, peer));
-        text.push_str(&settings.more);
-        text
+        self.plan.peers_of(host).for_each(|peer| self.write_peer(&mut toml, host, peer));
+        toml.push_str(&settings.more);
+        toml
     }
 
     fn write_peer(&self, text: &mut String, host: usize, peer: usize) {
@@ -43,7 +43,7 @@ impl Topology {
             *text += &format!("fingerprint = \"{fingerprint}\"\n");
         }
         if let Some(keys) = &self.static_keys {
-            text.push_str(&keys.sa_tables([host, peer], &name));
+            text.push_str(&keys.sa_toml([host, peer], &name));
         }
         for (network, _) in self.networks() {
             for member in self.plan.members_of(peer) {
@@ -57,7 +57,7 @@ impl Topology {
     }
 
     fn networks(&self) -> impl Iterator<Item = (&'static Network, &[Container])> {
-        let cleartext = self.plan.has_open.then_some((&CLEARTEXT, &*self.cleartext));
+        let cleartext = self.plan.has_open.then_some((&CLEARTEXT_NET, &*self.cleartext));
         [(&WEB, &*self.containers)].into_iter().chain(cleartext)
     }
 }

@@ -34,7 +34,7 @@ pub(crate) fn with_big_tcp(testbed: &Testbed<'_>) -> ConnectResult {
 }
 
 /// One veth between the containers: the upper bound for any switch between veths.
-pub(crate) fn bare_veth(testbed: &Testbed<'_>) -> ConnectResult {
+pub(crate) fn connect_veth(testbed: &Testbed<'_>) -> ConnectResult {
     let [client, server] = &testbed.containers;
     client.netlink(|netlink| netlink.add_veth(DEVICE, DEVICE, 1, Some(server.netns())))?;
     (0..2).try_for_each(|member| testbed.configure_device(member))?;

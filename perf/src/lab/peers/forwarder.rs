@@ -37,15 +37,15 @@ impl Subject for BareForwarder {
         let pins = Pins::open(MOUNT_POINT, host.netns_name())?;
         let forwarder = host.netns().run(|| Forwarder::open(&pins, HOST_VETHS))??;
         testbed.wait()?;
-        let (devices, forwarder, core) = (Some((host, pins)), Some(forwarder), testbed.core);
-        Ok(Box::new(ForwarderConnection { devices, forwarder, active_thread: None, core }))
+        let (netns_and_pins, forwarder, core) = (Some((host, pins)), Some(forwarder), testbed.core);
+        Ok(Box::new(ForwarderConnection { netns_and_pins, forwarder, active_thread: None, core }))
     }
 }
 
 /// A running bare AF_XDP forwarder. It busy-polls, so its thread runs only during a measurement.
 struct ForwarderConnection {
     /// The network namespace of the forwarder's devices, and their pinned XDP programs.
-    devices: Option<(Container, Pins)>,
+    netns_and_pins: Option<(Container, Pins)>,
     /// The running thread and its stop flag.
     active_thread: Option<(JoinHandle<Forwarder>, Arc<AtomicBool>)>,
     /// The forwarder; `None` while the forwarding thread owns it.
@@ -91,7 +91,7 @@ impl ForwarderConnection {
 impl Drop for ForwarderConnection {
     fn drop(&mut self) {
         self.stop();
-        let Some((host, pins)) = self.devices.take() else { return };
+        let Some((host, pins)) = self.netns_and_pins.take() else { return };
         if let Some(forwarder) = self.forwarder.take() {
             // Close errors are ignored, because the lab's clean-up removes what is left.
             let _ = host.netns().run(|| forwarder.close());

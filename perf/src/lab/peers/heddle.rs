@@ -97,8 +97,8 @@ impl Heddle {
     /// Starts heddle for both containers of a testbed, with `extra` appended to the configuration, and waits for their devices.
     pub(crate) fn start(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance> {
         let cores = if self.pinned { &[testbed.core][..] } else { &[] };
-        let tables = bridge_toml(testbed, self.kind) + extra;
-        let instance = Instance::spawn(testbed, testbed.create_host()?, cores, &tables)?;
+        let toml = bridge_toml(testbed, self.kind) + extra;
+        let instance = Instance::spawn(testbed, testbed.create_host()?, cores, &toml)?;
         testbed.wait().map(|()| instance)
     }
 }

@@ -59,26 +59,26 @@ pub(crate) fn connect(
         (Pair { address, ..testbed.pair(false) }, format!("a TCP connection to {address}"));
     let mut is_reachable = || Ok(tcp::reaches(&pair, CONNECT)?);
     testbed.lab.cancel().poll(&event, CANCEL_POLL_INTERVAL, READY_TIMEOUT, &mut is_reachable)?;
-    NatConnection::wait(testbed, address, Vec::new(), heddle)
+    NatConnection::when_ready(testbed, address, Vec::new(), heddle)
 }
 
 /// Builds heddle's configuration, with the service that `docker run -p` would create. It names an underlay and avoids port ranges, so that
 /// heddle's first release can be benchmarked with it too.
 fn heddle_config(container: &Container, kind: Kind, direction: Direction) -> String {
     let network = Network { kinds: [kind; 2], ..NETWORK };
-    let mut tables = format!("\n[underlay]\ndevice = \"{UPLINK}\"\n");
-    tables += &network.to_toml(std::slice::from_ref(container));
+    let mut toml = format!("\n[underlay]\ndevice = \"{UPLINK}\"\n");
+    toml += &network.to_toml(std::slice::from_ref(container));
     if direction == Direction::Published {
         let port_toml = |port| format!("{{ target = {port}, published = {port} }}");
         let ports = BACKEND_PORTS.map(port_toml).collect::<Vec<_>>().join(", ");
-        tables += &format!(
+        toml += &format!(
             "\n[[service]]\nname = \"published\"\nnetwork = \"{}\"\nmode = \"dnsrr\"\n\
              ports = [{ports}]\nbackends = [{{ endpoint = \"{}\" }}]\n",
             network.name,
             container.name()
         );
     }
-    tables
+    toml
 }
 
 /// Starts heddle, then moves the device into the container and configures it, as Docker Engine would.
@@ -88,11 +88,11 @@ fn start_with_handover(
     container: &Container,
     direction: Direction,
 ) -> Result<Instance> {
-    let tables = heddle_config(container, Kind::VethByPacketSockets, direction);
-    let tables = tables.replace("kind = \"veth\"", "kind = \"handover\"");
+    let toml = heddle_config(container, Kind::VethByPacketSockets, direction);
+    let tables = toml.replace("kind = \"veth\"", "kind = \"handover\"");
     let heddle = Instance::spawn(testbed, host, &[], &tables)?;
     heddle.host.with_device(DEVICE, |netlink, index| netlink.move_to(index, container.netns()))?;
-    Member { container, device: DEVICE, addresses: &NETWORK.addresses(0) }.configure(MTU)?;
+    Member { container, device: DEVICE, addresses: &NETWORK.addresses(0) }.configure_device(MTU)?;
     container.add_default_route(DEVICE, NETWORK.gateways()[0])?;
     Ok(heddle)
 }
@@ -123,7 +123,7 @@ fn start_bridge(testbed: &Testbed<'_>, host: &Container, container: &Container) 
 }
 
 /// The subnet of the link between the host and the external machine. The host has the gateway address.
-const EXTERNAL_NET: Network = Network { name: "outside", number: 9, kinds: [Kind::Tap; 2] };
+const EXTERNAL_NET: Network = Network { name: "outside", subnet_id: 9, kinds: [Kind::Tap; 2] };
 
 /// The name that [`connect_routed`] gives the host's device on the link to the external machine.
 const UPLINK: &str = "near-0";

@@ -97,7 +97,7 @@ pub struct Testbed<'a> {
 }
 
 /// The network of every testbed.
-pub(crate) const NETWORK: Network = Network { name: "site", number: 7, kinds: [Kind::Tap; 2] };
+pub(crate) const NETWORK: Network = Network { name: "site", subnet_id: 7, kinds: [Kind::Tap; 2] };
 
 const MTU: u32 = 1500;
 
@@ -125,7 +125,8 @@ impl<'a> Testbed<'a> {
 
     fn configure_device(&self, member: u8) -> Result<()> {
         let container = &self.containers[usize::from(member)];
-        Member { container, device: DEVICE, addresses: &NETWORK.addresses(member) }.configure(MTU)
+        Member { container, device: DEVICE, addresses: &NETWORK.addresses(member) }
+            .configure_device(MTU)
     }
 
     fn create_host(&self) -> Result<Container> {

@@ -45,7 +45,8 @@ impl Subject for VirtualIp {
     }
 
     fn lacks(&self) -> Option<String> {
-        let missing_program = |name| process::require(name).err().map(|error| error.to_string());
+        let missing_program =
+            |name| process::require_program(name).err().map(|error| error.to_string());
         match self {
             Self::Heddle => None,
             Self::Nftables => missing_program("nft"),
@@ -62,7 +63,7 @@ impl Subject for VirtualIp {
         }
         let (host, replicas) = (testbed.create_host()?, create_replicas(testbed)?);
         // Each container has its own subnet.
-        let subnet_of = |member| Network { number: NETWORK.number + member, ..NETWORK };
+        let subnet_of = |member| Network { subnet_id: NETWORK.subnet_id + member, ..NETWORK };
         for (container, member) in testbed.containers.iter().chain(&replicas).zip(0..) {
             connect_routed(&host, container, &subnet_of(member), member)?;
         }
@@ -73,7 +74,7 @@ impl Subject for VirtualIp {
         } else {
             host.load_nft_rules(&dnat_rules("prerouting", VIP, &backends))?;
         }
-        NatConnection::wait(testbed, VIP, replicas, None)
+        NatConnection::when_ready(testbed, VIP, replicas, None)
     }
 }
 
@@ -133,12 +134,12 @@ pub(crate) fn start_service(testbed: &Testbed<'_>, variant: Variant, keys: &str)
         |port| format!("{{ target = {port} }}, {{ target = {port}, protocol = \"udp\" }}");
     let (network, ports) =
         (NETWORK.name, BACKEND_PORTS.map(tcp_and_udp).collect::<Vec<_>>().join(", "));
-    let service = format!(
+    let toml = format!(
         "{replica_ports}\n[[service]]\nname = \"virtual\"\nnetwork = \"{network}\"\nvip = \"{address}\"\n\
          ports = [{ports}]\nbackends = [{}]\n{keys}",
         backends.join(", ")
     );
-    NatConnection::wait(testbed, address, replicas, Some(variant.start_pair(testbed, &service)?))
+    NatConnection::when_ready(testbed, address, replicas, Some(variant.start_pair(testbed, &toml)?))
 }
 
 /// A server that clients reach at a translated address, through heddle or the kernel.
@@ -149,7 +150,7 @@ pub(super) struct NatConnection {
 }
 
 impl NatConnection {
-    pub(super) fn wait(
+    pub(super) fn when_ready(
         testbed: &Testbed<'_>,
         address: IpAddr,
         replicas: Vec<Container>,
@@ -186,6 +187,6 @@ pub(super) fn connect_routed(
     let addresses = network.addresses(member);
     host.add_veth(&host_veth, container)?;
     host.with_device(&host_veth, |netlink, index| netlink.add_address(index, (gateway, 24)))?;
-    Member { container, device: DEVICE, addresses: &addresses }.configure(MTU)?;
+    Member { container, device: DEVICE, addresses: &addresses }.configure_device(MTU)?;
     container.add_default_route(DEVICE, gateway)
 }

@@ -35,15 +35,15 @@ impl Subject for OpenVSwitch {
 
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>> {
         let host = testbed.create_host()?;
-        let cores = format!("other_config:pmd-cpu-mask={:#x}", 1_u64 << testbed.core);
-        let ovs = Ovs::start(testbed.lab, &host, &[&cores])?;
+        let pmd_mask = format!("other_config:pmd-cpu-mask={:#x}", 1_u64 << testbed.core);
+        let ovs = Ovs::start(testbed.lab, &host, &[&pmd_mask])?;
         for (member, container) in (0..).zip(&testbed.containers) {
             let port = format!("port{member}");
-            let columns: &[&str] = match self.0 {
+            let type_args: &[&str] = match self.0 {
                 Interface::System => &[],
                 Interface::AfXdp => &["--", "set", "interface", &port, "type=afxdp"],
             };
-            ovs.connect(&host, container, &port, columns)?;
+            ovs.connect(&host, container, &port, type_args)?;
             testbed.configure_device(member)?;
         }
         testbed.wait()?;

@@ -12,9 +12,9 @@ const PARENT_DEVICE: &str = "lan0";
 /// Connects the container through heddle, with this I/O mode on the parent device.
 pub(crate) fn connect_heddle(testbed: &Testbed<'_>, variant: Variant, io: &str) -> ConnectResult {
     let port = network::port(&NETWORK, variant.kind(), 0, &testbed.containers[0]);
-    let tables =
+    let toml =
         format!("{}parent = \"{PARENT_DEVICE}\"\nio = \"{io}\"\n{port}", NETWORK.to_toml(&[]));
-    Ok(Box::new(variant.start(testbed, host_on_lan(testbed)?, &tables)?))
+    Ok(Box::new(variant.start(testbed, host_on_lan(testbed)?, &toml)?))
 }
 
 pub(crate) fn connect_macvlan(testbed: &Testbed<'_>) -> ConnectResult {

@@ -207,16 +207,16 @@ mod tests {
         let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
         let server = Server::start(netns, port, "a").unwrap();
         let clients = Clients::start(netns, loopback, (loopback, port).into(), 2).unwrap();
-        let wait = |condition: fn(&Outcome) -> bool| {
+        let wait_until = |condition: fn(&Outcome) -> bool| {
             while !condition(&clients.outcome()) {
                 thread::sleep(Duration::from_millis(1));
             }
         };
-        wait(|outcome| outcome.served.get("a") > Some(&67));
+        wait_until(|outcome| outcome.served.get("a") > Some(&67));
         let outcome_before = clients.outcome();
         assert_eq!((outcome_before.failed, outcome_before.mistaken), (0, 0));
         drop(server);
-        wait(|outcome| outcome.failed > 2);
+        wait_until(|outcome| outcome.failed > 2);
         let delta = clients.outcome().since(&outcome_before);
         assert!(delta.failed > 2 && delta.sent() >= delta.failed, "{delta:?}");
     }

@@ -153,12 +153,12 @@ fn with_servers<Socket: Sync, C, S: Send>(
     thread::scope(|scope| {
         let threads: Vec<_> =
             sockets.iter().map(|socket| scope.spawn(|| serve(socket, &stop))).collect();
-        let outcome = {
+        let client_result = {
             let _stop = StopOnDrop(&stop);
             client()
         };
         let server_results: io::Result<Vec<S>> = threads.into_iter().map(join).collect();
-        Ok((outcome?, server_results.map_err(socket_error("serve", address))?))
+        Ok((client_result?, server_results.map_err(socket_error("serve", address))?))
     })
 }
 
@@ -174,7 +174,7 @@ fn set_poll_timeouts<Fd: AsFd>(socket: &Fd) -> io::Result<()> {
 }
 
 /// The result of a socket call; `None` if it timed out or was interrupted.
-fn unless_timeout<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_on_timeout<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     result.map(Some).or_else(|error| if is_timeout(&error) { Ok(None) } else { Err(error) })
 }
 
@@ -191,9 +191,9 @@ mod tests {
     #[test]
     fn percentiles_use_the_nearest_rank() {
         let times = (1..=67).map(Duration::from_micros).collect();
-        let trips = RoundTrips::new(70, times);
-        assert_eq!((trips.received, trips.lost()), (67, 3));
-        assert!((trips.p50_us - 34.0).abs() < 0.01 && (trips.p99_us - 67.0).abs() < 0.01);
+        let rtts = RoundTrips::new(70, times);
+        assert_eq!((rtts.received, rtts.lost()), (67, 3));
+        assert!((rtts.p50_us - 34.0).abs() < 0.01 && (rtts.p99_us - 67.0).abs() < 0.01);
         assert_eq!(RoundTrips::new(2, vec![]).lost(), 2);
     }
 }

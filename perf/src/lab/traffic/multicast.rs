@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use netdev::netns::Netns;
 
-use super::{Result, any_address, socket_error, unless_timeout};
+use super::{Result, any_address, none_on_timeout, socket_error};
 #[doc(hidden)]
 pub use crate::released::lab::traffic::multicast::*;
 
@@ -54,7 +54,7 @@ fn wait_for_join(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> 
     let deadline = Instant::now() + RECEIVE_TIMEOUT;
     while Instant::now() < deadline {
         send()?;
-        if unless_timeout(listener.peek(&mut [0; 2]))?.is_some() {
+        if none_on_timeout(listener.peek(&mut [0; 2]))?.is_some() {
             break;
         }
     }
@@ -74,7 +74,7 @@ fn count_arrivals(listener: &UdpSocket, from: IpAddr, count: u16) -> io::Result<
     let mut received_count = 0;
     let mut datagram = [0; 2];
     while received_count < count
-        && let Some((length, source)) = unless_timeout(listener.recv_from(&mut datagram))?
+        && let Some((length, source)) = none_on_timeout(listener.recv_from(&mut datagram))?
     {
         received_count += u16::from(length == 2 && source.ip() == from);
     }

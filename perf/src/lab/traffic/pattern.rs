@@ -15,20 +15,20 @@ impl Pattern {
 
     /// Writes the bytes from `offset` on.
     pub fn fill(&self, offset: u64, out: &mut [u8]) {
-        let mut index = offset / 8;
+        let mut word_index = offset / 8;
         let word_offset = usize::try_from(offset % 8).unwrap_or(0);
         let (head, rest) = out.split_at_mut(out.len().min((8 - word_offset) % 8));
         if word_offset > 0 {
-            let word = self.word(index).to_le_bytes();
+            let word = self.splitmix64(word_index).to_le_bytes();
             head.copy_from_slice(&word[word_offset..word_offset + head.len()]);
-            index += 1;
+            word_index += 1;
         }
         let (words, tail) = rest.as_chunks_mut::<8>();
         for word in words {
-            *word = self.word(index).to_le_bytes();
-            index += 1;
+            *word = self.splitmix64(word_index).to_le_bytes();
+            word_index += 1;
         }
-        tail.copy_from_slice(&self.word(index).to_le_bytes()[..tail.len()]);
+        tail.copy_from_slice(&self.splitmix64(word_index).to_le_bytes()[..tail.len()]);
     }
 
     /// The index of the first wrong byte in `found`, which should be the pattern from `offset` on. `scratch` is
@@ -43,7 +43,7 @@ impl Pattern {
     }
 
     /// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014), which computes any word directly from its index.
-    fn word(&self, index: u64) -> u64 {
+    fn splitmix64(&self, index: u64) -> u64 {
         let mut z =
             self.seed.wrapping_add(index.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -120,8 +120,8 @@ impl Echo {
         let header = [[kind, 0], [0, 0], self.identifier.to_be_bytes(), sequence.to_be_bytes()];
         let mut message = [header.as_flattened(), &self.payload].concat();
         if self.is_v4 {
-            let sum = Sum::of(&message).checksum().to_bytes();
-            message[2..4].copy_from_slice(&sum);
+            let checksum = Sum::of(&message).checksum().to_bytes();
+            message[2..4].copy_from_slice(&checksum);
         }
         message
     }

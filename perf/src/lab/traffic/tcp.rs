@@ -15,7 +15,7 @@ use super::counters::Counters;
 use super::pattern::Pattern;
 use super::{
     CONNECT, Error, Pair, Result, STALL, any_address, bind_servers, check_cancelled,
-    set_poll_timeouts, socket_error, unless_timeout, with_servers,
+    none_on_timeout, set_poll_timeouts, socket_error, with_servers,
 };
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
@@ -162,16 +162,16 @@ pub(crate) fn replicated_bulk(
     let started = Instant::now();
     let bytes = thread::scope(|scope| {
         let mut threads = Vec::new();
-        for (number, (client, server)) in connections.iter().enumerate() {
+        for (index, (client, server)) in connections.iter().enumerate() {
             let is_upload = plan.direction == Direction::ClientSends;
             let (from, to) = if is_upload { (client, server) } else { (server, client) };
-            let pattern = plan.verify.map(|seed| Pattern::new(seed ^ number as u64));
-            let stream = Stream { number, address, pattern, amount: plan.amount, watch, cancel };
+            let pattern = plan.verify.map(|seed| Pattern::new(seed ^ index as u64));
+            let stream = Stream { index, address, pattern, limit: plan.amount, watch, cancel };
             let sender = scope.spawn(move || stream.send(from));
             threads.push((stream, sender, scope.spawn(move || stream.receive(to))));
         }
         let finish =
-            |(stream, sender, receiver)| Stream::finish(stream, join(sender), join(receiver));
+            |(stream, sender, receiver)| Stream::check_totals(stream, join(sender), join(receiver));
         threads.into_iter().map(finish).sum::<Result<u64>>()
     })?;
     let seconds = started.elapsed().as_secs_f64();
@@ -229,10 +229,10 @@ pub fn reaches(pair: &Pair<'_>, time: Duration) -> Result<bool> {
 
 #[derive(Clone, Copy)]
 struct Stream<'a> {
-    number: usize,
+    index: usize,
     address: SocketAddr,
     pattern: Option<Pattern>,
-    amount: Amount,
+    limit: Amount,
     watch: Watch<'a>,
     cancel: &'a Cancel,
 }
@@ -266,11 +266,11 @@ impl Stream<'_> {
                 return Ok(offset);
             }
             let length = self.record_io(&mut progress, "receive from", result)?;
-            (self.watch.received)(self.number, progress.bytes);
+            (self.watch.received)(self.index, progress.bytes);
             if let Some(pattern) = self.pattern
                 && let Some(index) = pattern.mismatch(offset, &chunk[..length], &mut scratch)
             {
-                let (stream, address) = (self.number, self.address);
+                let (stream, address) = (self.index, self.address);
                 return Err(Error::Damaged { stream, address, offset: offset + index as u64 });
             }
         }
@@ -278,7 +278,7 @@ impl Stream<'_> {
 
     /// How many bytes to send next; zero at the end.
     fn next_chunk_len(&self, sent: u64, started: Instant) -> usize {
-        match self.amount {
+        match self.limit {
             _ if self.watch.is_enough.load(Ordering::Relaxed) => 0,
             Amount::Time(time) if started.elapsed() >= time => 0,
             Amount::Time(_) => CHUNK_LEN,
@@ -295,8 +295,8 @@ impl Stream<'_> {
         result: io::Result<usize>,
     ) -> Result<usize> {
         check_cancelled(self.cancel)?;
-        let Self { number: stream, address, .. } = *self;
-        if let Some(length) = unless_timeout(result).map_err(socket_error(operation, address))? {
+        let Self { index: stream, address, .. } = *self;
+        if let Some(length) = none_on_timeout(result).map_err(socket_error(operation, address))? {
             progress.bytes += length as u64;
             progress.last_transfer = Instant::now();
             Ok(length)
@@ -309,8 +309,8 @@ impl Stream<'_> {
 
     /// Compares the byte counts of both ends. The receiver's error takes precedence, because it causes the
     /// sender's broken pipe.
-    fn finish(self, sent: Result<u64>, received: Result<u64>) -> Result<u64> {
-        let (stream, address, received, sent) = (self.number, self.address, received?, sent?);
+    fn check_totals(self, sent: Result<u64>, received: Result<u64>) -> Result<u64> {
+        let (stream, address, received, sent) = (self.index, self.address, received?, sent?);
         if sent == received {
             Ok(received)
         } else {
@@ -344,13 +344,13 @@ fn accept_any(listeners: &[TcpListener]) -> io::Result<TcpStream> {
     let mut fds: Vec<_> = listeners.iter().map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
     let timeout = Timespec::try_from(CONNECT).map_err(io::Error::other)?;
     rustix::io::retry_on_intr(|| poll(&mut fds, Some(&timeout)))?;
-    let ready = fds.iter().position(|fd| !fd.revents().is_empty());
-    Ok(listeners[ready.ok_or(io::ErrorKind::TimedOut)?].accept()?.0)
+    let ready_index = fds.iter().position(|fd| !fd.revents().is_empty());
+    Ok(listeners[ready_index.ok_or(io::ErrorKind::TimedOut)?].accept()?.0)
 }
 
 fn serve_connections(listener: &TcpListener, stop: &AtomicBool) -> io::Result<()> {
     while !stop.load(Ordering::Relaxed) {
-        if let Some((mut socket, _)) = unless_timeout(listener.accept())? {
+        if let Some((mut socket, _)) = none_on_timeout(listener.accept())? {
             socket.write_all(b"!")?;
         }
     }

@@ -8,8 +8,8 @@ use std::{io, thread};
 use serde::Serialize;
 
 use super::{
-    Pair, Result, RoundTrips, any_address, bind_servers, check_cancelled, is_timeout, socket_error,
-    unless_timeout, with_servers,
+    Pair, Result, RoundTrips, any_address, bind_servers, check_cancelled, is_timeout,
+    none_on_timeout, socket_error, with_servers,
 };
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
@@ -47,16 +47,16 @@ pub(crate) fn replicated_round_trips(
     let send_requests = || {
         let started = Instant::now();
         let mut request = vec![0x5a; payload.max(SEQUENCE_LEN)];
-        let mut times = Vec::new();
+        let mut rtts = Vec::new();
         let mut sent = 0_u64;
         while started.elapsed() < time {
             check_cancelled(cancel)?;
             request[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
             sent += 1;
             let result = round_trip(&client, &request);
-            times.extend(result.map_err(socket_error("send a request to", address))?);
+            rtts.extend(result.map_err(socket_error("send a request to", address))?);
         }
-        Ok(RoundTrips::new(sent, times))
+        Ok(RoundTrips::new(sent, rtts))
     };
     Ok(with_servers((&servers, address), serve_echo, send_requests)?.0)
 }
@@ -143,7 +143,7 @@ fn is_icmp_error(error: &io::Error) -> bool {
 fn serve_echo(server: &UdpSocket, stop: &AtomicBool) -> io::Result<()> {
     let mut buffer = [0; BUFFER_LEN];
     while !stop.load(Ordering::Relaxed) {
-        if let Some((length, from)) = unless_timeout(server.recv_from(&mut buffer))? {
+        if let Some((length, from)) = none_on_timeout(server.recv_from(&mut buffer))? {
             _ = server.send_to(&buffer[..length], from);
         }
     }
@@ -173,14 +173,14 @@ fn send_paced(client: &UdpSocket, flow: &Flow, cancel: &Cancel) -> io::Result<u6
 fn count_arrivals(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals> {
     let mut buffer = [0; BUFFER_LEN];
     let mut arrivals = Arrivals::default();
-    let mut is_received = Vec::new();
+    let mut seen_sequences = Vec::new();
     let (started, mut last_arrival) = (Instant::now(), None);
     loop {
-        if let Some(length) = unless_timeout(server.recv(&mut buffer))? {
+        if let Some(length) = none_on_timeout(server.recv(&mut buffer))? {
             let Some(sequence) = buffer[..length].first_chunk() else { continue };
             let now = Instant::now();
             let gap = now - last_arrival.replace(now).unwrap_or(now);
-            arrivals.record(u64::from_be_bytes(*sequence), gap, &mut is_received);
+            arrivals.record(u64::from_be_bytes(*sequence), gap, &mut seen_sequences);
         } else if last_arrival.unwrap_or(started).elapsed() > REPLY_TIMEOUT
             && stop.load(Ordering::Relaxed)
         {

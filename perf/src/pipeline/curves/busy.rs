@@ -86,7 +86,7 @@ struct Generator {
     traffic: Traffic,
     event_fd: OwnedFd,
     packets_left: u64,
-    started: Option<(u64, Duration)>,
+    start_times: Option<(u64, Duration)>,
     result_sender: Sender<WorkerCost>,
 }
 
@@ -95,11 +95,11 @@ impl Generator {
         let traffic = Traffic::new(&workload_of("busy", Network::Endpoints(2), Frames::Udp4), 0);
         let event_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .map_err(|error| Error::System { call: "eventfd", source: error.into() })?;
-        Ok(Self { traffic, event_fd, packets_left: packets, started: None, result_sender })
+        Ok(Self { traffic, event_fd, packets_left: packets, start_times: None, result_sender })
     }
 
     fn send_result(&self) {
-        let Some((start_tsc, start_cpu)) = self.started else { return };
+        let Some((start_tsc, start_cpu)) = self.start_times else { return };
         let frequency = tsc_frequency() as f64;
         let cycles = thread_time().saturating_sub(start_cpu).as_secs_f64() * frequency;
         let elapsed = tsc().wrapping_sub(start_tsc) as f64;
@@ -120,7 +120,7 @@ impl Port for Generator {
         if self.packets_left == 0 {
             return ReceiveStatus::Empty;
         }
-        self.started.get_or_insert_with(|| (tsc(), thread_time()));
+        self.start_times.get_or_insert_with(|| (tsc(), thread_time()));
         for _ in 0..BURST_PACKETS.min(self.packets_left) {
             let length = self.traffic.frame_len();
             let Ok(mut packet) = Packet::with_room(pool, PortId(0), length) else { break };

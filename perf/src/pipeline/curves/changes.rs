@@ -8,7 +8,7 @@ use dataplane::ids::PortId;
 use pipelines::tables::{Port, Tables};
 
 use super::super::Error;
-use super::super::measure::repeat_columns;
+use super::super::measure::measure_repeatedly;
 use super::super::workload::{Network, SEGMENT, insert_mac};
 use super::busy::BusyWorker;
 use super::{REPEATS, Repeats};
@@ -25,7 +25,7 @@ pub struct Point {
 }
 
 /// The curve's table name in reports.
-pub(in crate::pipeline) const TABLE_NAME: &str = "changes";
+pub(in crate::pipeline) const TITLE: &str = "changes";
 
 pub(super) const HEADINGS: [&str; 3] = ["endpoints", "build µs", "publish µs"];
 
@@ -47,16 +47,16 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn measure_point(core: usize, endpoints: u32) -> Result<Point, Error> {
     let worker = BusyWorker::start(core, build_tables(endpoints), 0, u64::MAX)?;
-    let mut number = endpoints;
+    let mut last_endpoint = endpoints;
     let mut add_endpoint = || {
-        number += 1;
+        last_endpoint += 1;
         let current_tables = worker.publication.current();
         let started = Instant::now();
-        let tables = Arc::new(with_endpoint_added(&current_tables, number));
+        let tables = Arc::new(with_endpoint_added(&current_tables, last_endpoint));
         (started.elapsed(), tables)
     };
-    let [change_us] = repeat_columns(REPEATS, || Ok([add_endpoint().0.as_secs_f64() * 1e6]))?;
-    let [in_force_us] = repeat_columns(REPEATS, || {
+    let [change_us] = measure_repeatedly(REPEATS, || Ok([add_endpoint().0.as_secs_f64() * 1e6]))?;
+    let [in_force_us] = measure_repeatedly(REPEATS, || {
         let (_, tables) = add_endpoint();
         let started = Instant::now();
         let generation = worker.publication.publish(tables);

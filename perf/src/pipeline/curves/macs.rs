@@ -9,7 +9,7 @@ use dataplane::time::Tick;
 use pipelines::tables::fdb::{self, Entry, Key, PortGeneration, Sweeper, Table};
 
 use super::super::Error;
-use super::super::measure::repeat_columns;
+use super::super::measure::measure_repeatedly;
 use super::super::workload::{SEGMENT, empty_fdb, learn, mac};
 use super::{REPEATS, Repeats, time_per_endpoint};
 
@@ -31,7 +31,7 @@ pub struct Point {
 }
 
 /// The curve's table name in reports.
-pub(in crate::pipeline) const TABLE_NAME: &str = "learned addresses";
+pub(in crate::pipeline) const TITLE: &str = "learned addresses";
 
 pub(super) const HEADINGS: [&str; 5] = ["MACs", "bytes each", "lookup ns", "learn ns", "sweep ms"];
 
@@ -54,22 +54,22 @@ impl Point {
 pub(super) const MAC_COUNTS: [u32; 4] = [1000, 10_000, 100_000, 1_000_000];
 
 pub(super) fn measure_point(size: u32, lookups: u32) -> Result<Point, Error> {
-    let lines = fdb::lines_for(size);
-    let table = Arc::new(empty_fdb(lines)?);
+    let line_count = fdb::lines_for(size);
+    let table = Arc::new(empty_fdb(line_count)?);
     learn(&table, size);
-    let macs = table.len();
+    let mac_count = table.len();
     let lookup_ns = time_per_endpoint(size, lookups, |endpoint| {
-        black_box(Key::new(SEGMENT, mac(endpoint)).map(|key| find(&table, key)));
+        black_box(Key::new(SEGMENT, mac(endpoint)).map(|key| is_learned(&table, key)));
     })?;
     let learn_ns = time_per_endpoint(size, lookups, |endpoint| {
         black_box(Key::new(SEGMENT, mac(endpoint)).map(|key| relearn(&table, endpoint, key)));
     })?;
-    let [sweep_ms] = repeat_columns(REPEATS, || Ok([time_sweep(&table)]))?;
-    let bytes_each = (lines * 64) as f64 / macs.max(1) as f64;
-    Ok(Point { size, macs, bytes_each, lookup_ns, learn_ns, sweep_ms })
+    let [sweep_ms] = measure_repeatedly(REPEATS, || Ok([time_sweep(&table)]))?;
+    let bytes_each = (line_count * 64) as f64 / mac_count.max(1) as f64;
+    Ok(Point { size, macs: mac_count, bytes_each, lookup_ns, learn_ns, sweep_ms })
 }
 
-fn find(table: &Table, key: Key) -> bool {
+fn is_learned(table: &Table, key: Key) -> bool {
     table.lookup(key, Tick(0), 300).is_some()
 }
 

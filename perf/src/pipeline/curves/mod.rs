@@ -70,7 +70,7 @@ fn raise_descriptor_limit() -> Result<(), Error> {
 
 /// The mean time of `count` calls of `operation` on a random endpoint below `size`, in nanoseconds.
 fn time_per_endpoint(size: u32, count: u32, operation: impl Fn(u32)) -> Result<Repeats, Error> {
-    let [times] = measure::repeat_columns(REPEATS, || {
+    let [times] = measure::measure_repeatedly(REPEATS, || {
         let (mut random, started) = (Random(0x5851_f42d_4c95_7f2d), Instant::now());
         for _ in 0..count {
             operation(random.below(size));

@@ -1,7 +1,7 @@
 //! Per-packet cost on a busy port against the number of idle ports.
 
 use super::super::Error;
-use super::super::measure::repeat_columns;
+use super::super::measure::measure_repeatedly;
 use super::super::workload::Network;
 use super::busy::BusyWorker;
 use super::{REPEATS, Repeats};
@@ -19,7 +19,7 @@ pub struct Point {
 }
 
 /// The curve's table name in reports.
-pub(in crate::pipeline) const TABLE_NAME: &str = "idle ports";
+pub(in crate::pipeline) const TITLE: &str = "idle ports";
 
 pub(super) const HEADINGS: [&str; 3] = ["ports", "cycles", "CPU share"];
 
@@ -39,7 +39,7 @@ impl Point {
 pub(super) const PORT_COUNTS: [u16; 6] = [2, 10, 30, 100, 300, 1000];
 
 pub(super) fn measure_point(core: usize, ports: u16, packets: u64) -> Result<Point, Error> {
-    let [clocks, share] = repeat_columns(REPEATS, || {
+    let [clocks, share] = measure_repeatedly(REPEATS, || {
         let tables = Network::Endpoints(ports).tables();
         let cost = BusyWorker::start(core, tables, ports - 2, packets)?.finish()?;
         Ok([cost.cycles / packets as f64, cost.cpu_share])

@@ -13,7 +13,7 @@ use pipelines::tables::static_fdb::StaticFdb;
 use pipelines::tables::{Port, Tables};
 
 use super::super::Error;
-use super::super::measure::repeat_columns;
+use super::super::measure::measure_repeatedly;
 use super::super::overlay::{self, TUNNEL};
 use super::super::workload::{SEEDS, SEGMENT, insert_mac, ipv4, mac};
 use super::{REPEATS, Repeats, time_per_endpoint};
@@ -36,7 +36,7 @@ pub struct Point {
 const ENDPOINTS_PER_VTEP: u32 = 50;
 
 /// The curve's table name in reports.
-pub(in crate::pipeline) const TABLE_NAME: &str = "other hosts";
+pub(in crate::pipeline) const TITLE: &str = "other hosts";
 
 pub(super) const HEADINGS: [&str; 5] = ["VTEPs", "remotes", "KiB", "lookup ns", "move µs"];
 
@@ -61,23 +61,23 @@ pub(super) const VTEP_COUNTS: [u16; 4] = [2, 20, 200, 2000];
 
 pub(super) fn measure_point(peers: u16, lookups: u32) -> Result<Point, Error> {
     let mut tables = build_tables(peers);
-    let remotes = u32::from(peers) * ENDPOINTS_PER_VTEP;
-    let lookup_ns = time_per_endpoint(remotes, lookups, |endpoint| {
+    let remote_count = u32::from(peers) * ENDPOINTS_PER_VTEP;
+    let lookup_ns = time_per_endpoint(remote_count, lookups, |endpoint| {
         let neighbor = Neighbor { segment: SEGMENT, address: IpAddr::V4(ipv4(endpoint)).into() };
         black_box(tables.peers.find(peer_address(peer_of(endpoint, peers)).into()));
         black_box(Key::new(SEGMENT, mac(endpoint)).and_then(|key| tables.stations.find(key)));
         black_box(tables.neighbors.find(neighbor));
     })?;
     let mut endpoint = 0;
-    let [move_us] = repeat_columns(REPEATS, || {
+    let [move_us] = measure_repeatedly(REPEATS, || {
         endpoint += 67;
         let started = Instant::now();
-        let new_tables = with_endpoint_moved(&tables, endpoint % remotes, peers);
-        let time = started.elapsed();
+        let new_tables = with_endpoint_moved(&tables, endpoint % remote_count, peers);
+        let elapsed = started.elapsed();
         tables = new_tables;
-        Ok([time.as_secs_f64() * 1e6])
+        Ok([elapsed.as_secs_f64() * 1e6])
     })?;
-    Ok(Point { peers, remotes, bytes: size_in_bytes(&tables), lookup_ns, move_us })
+    Ok(Point { peers, remotes: remote_count, bytes: size_in_bytes(&tables), lookup_ns, move_us })
 }
 
 fn build_tables(peers: u16) -> Tables {

@@ -199,7 +199,7 @@ mod tests {
 
     type Ends = ([[u8; 6]; 2], [[u8; 16]; 2], [u16; 2]);
 
-    fn datagram<const N: usize>((macs, [from, to], ports): Ends, ttl: u8) -> Vec<u8> {
+    fn udp_frame<const N: usize>((macs, [from, to], ports): Ends, ttl: u8) -> Vec<u8> {
         let (link, mut frame) = (PacketBuilder::ethernet2(macs[0], macs[1]), Vec::new());
         let v4 = |address: [u8; 16]| *address.first_chunk().unwrap();
         let ip =
@@ -210,10 +210,10 @@ mod tests {
 
     fn check_rewrite<const N: usize>([old, new]: [Ends; 2], ttl: u8, hops: u8) {
         let parse_fields = |frame: &[u8]| Segment::parse(DeviceId::NONE, frame);
-        let ingress = parse_fields(&datagram::<N>(old, 9)).unwrap();
-        let egress = parse_fields(&datagram::<N>(new, 9 - hops)).unwrap();
+        let ingress = parse_fields(&udp_frame::<N>(old, 9)).unwrap();
+        let egress = parse_fields(&udp_frame::<N>(new, 9 - hops)).unwrap();
         let (key, rewrite) = compile::<N>(&Decision::between(&ingress, &egress, 1500)).unwrap();
-        let frame = datagram::<N>(old, ttl);
+        let frame = udp_frame::<N>(old, ttl);
 
         // Flips each bit, and checks that the compiled key and the parser agree. Length fields are skipped: only the parser checks them.
         let length_field =
@@ -224,11 +224,11 @@ mod tests {
             if N == V4_WORDS {
                 ipv4::fill_checksum(&mut flipped[L3_OFFSET..Header::<N>::L4_OFFSET]);
             }
-            let matches =
+            let is_same_flow =
                 parse_fields(&flipped).is_some_and(|parsed| parsed.fields == ingress.fields);
             assert_eq!(
                 Header::key_of(&flipped).is_some_and(|parsed| parsed.equals(&key)),
-                matches,
+                is_same_flow,
                 "bit {bit}"
             );
         }
@@ -237,7 +237,7 @@ mod tests {
         let mut packet = Packet::holding(&mut pool, PortId(0), &frame).unwrap();
         packet.layers = parse(&frame);
         rewrite.apply(&mut packet);
-        assert_eq!(packet.data(), datagram::<N>(new, ttl - hops));
+        assert_eq!(packet.data(), udp_frame::<N>(new, ttl - hops));
         pool.give(packet.into_frame());
     }
 

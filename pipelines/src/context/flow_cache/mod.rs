@@ -17,7 +17,7 @@ pub(crate) use table::{Context, Outcome};
 /// to as much as a hit saves, and loses the conntrack prefetch.
 const WINDOW_LOOKUPS: u32 = 4 * CAPACITY;
 /// For how many packets the cache is bypassed after too many misses. At most 0.5 % of all packets then pay for a miss.
-const PAUSE_PACKETS: u32 = 64 * WINDOW_LOOKUPS;
+const BYPASS_PACKETS: u32 = 64 * WINDOW_LOOKUPS;
 
 /// One worker's cache of per-flow forwarding decisions.
 #[derive(Default)]
@@ -25,7 +25,7 @@ pub struct FlowCache {
     v4: Table<V4_WORDS>,
     v6: Table<V6_WORDS>,
     /// The table generation, clock second and generation of uncacheable state for which the entries are valid.
-    valid_for: Option<(Generation, Tick, u64)>,
+    epoch: Option<(Generation, Tick, u64)>,
     lookups: u32,
     misses: u32,
     /// The remaining number of packets for which the cache is bypassed.
@@ -42,8 +42,8 @@ impl FlowCache {
 
     #[inline(always)]
     pub(crate) fn set_epoch(&mut self, epoch: (Generation, Tick, u64)) {
-        if self.valid_for != Some(epoch) {
-            self.valid_for = Some(epoch);
+        if self.epoch != Some(epoch) {
+            self.epoch = Some(epoch);
             self.clear();
         }
     }
@@ -76,7 +76,7 @@ impl FlowCache {
 
     #[cold]
     fn end_window(&mut self) {
-        self.bypass_remaining = if self.misses > WINDOW_LOOKUPS / 3 { PAUSE_PACKETS } else { 0 };
+        self.bypass_remaining = if self.misses > WINDOW_LOOKUPS / 3 { BYPASS_PACKETS } else { 0 };
         (self.hits, self.lookups, self.misses) = (self.hits(), 0, 0);
     }
 

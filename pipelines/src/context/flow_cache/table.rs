@@ -10,14 +10,14 @@ use super::compiled::{Header, Rewrite, compile};
 use crate::egress;
 use crate::tables::conntrack::Witness;
 
-const SETS: usize = 512;
-const WAYS: usize = 8;
+const SET_COUNT: usize = 512;
+const SET_WAYS: usize = 8;
 #[expect(clippy::cast_possible_truncation, reason = "a constant")]
-pub(super) const CAPACITY: u32 = (SETS * WAYS) as u32;
+pub(super) const CAPACITY: u32 = (SET_COUNT * SET_WAYS) as u32;
 
 /// Masks of the lowest and the highest bit of each byte, for comparing eight tags at once.
-const LOW_BITS: u64 = u64::MAX / 0xff;
-const HIGH_BITS: u64 = LOW_BITS << 7;
+const BYTE_LSBS: u64 = u64::MAX / 0xff;
+const BYTE_MSBS: u64 = BYTE_LSBS << 7;
 
 /// The part of the cache key that is not in the headers: the ingress port, the segment and, for egress ACLs, the egress port.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -26,8 +26,8 @@ pub(crate) struct Context(u64);
 impl Context {
     #[inline(always)]
     pub(crate) fn new(from: PortId, segment: SegmentId, to: Option<PortId>) -> Self {
-        let to = to.map_or(0, |to| u64::from(to.0) + 1);
-        Self(to << 32 | u64::from(segment.0) << 16 | u64::from(from.0))
+        let egress_bits = to.map_or(0, |to| u64::from(to.0) + 1);
+        Self(egress_bits << 32 | u64::from(segment.0) << 16 | u64::from(from.0))
     }
 }
 
@@ -52,8 +52,8 @@ struct Entry<const N: usize> {
 
 pub(super) struct Table<const N: usize> {
     /// One byte of each entry's hash. Zero marks a free entry.
-    tags: [[u8; WAYS]; SETS],
-    buckets: Box<[[Entry<N>; WAYS]]>,
+    hash_tags: [[u8; SET_WAYS]; SET_COUNT],
+    buckets: Box<[[Entry<N>; SET_WAYS]]>,
     /// Insertions since the table was cleared. This also selects the victim in a full set.
     insertions: usize,
 }
@@ -65,8 +65,8 @@ impl<const N: usize> Default for Table<N> {
         let (context, header) = (Context::default(), Header([0; N]));
         let free_entry = Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome, mtu: 0 };
         Self {
-            tags: [[0; WAYS]; SETS],
-            buckets: vec![[free_entry; WAYS]; SETS].into(),
+            hash_tags: [[0; SET_WAYS]; SET_COUNT],
+            buckets: vec![[free_entry; SET_WAYS]; SET_COUNT].into(),
             insertions: 0,
         }
     }
@@ -76,7 +76,7 @@ impl<const N: usize> Table<N> {
     #[cold]
     pub(super) fn clear(&mut self) {
         if std::mem::take(&mut self.insertions) > 0 {
-            self.tags.fill([0; WAYS]);
+            self.hash_tags.fill([0; SET_WAYS]);
         }
     }
 
@@ -102,12 +102,12 @@ impl<const N: usize> Table<N> {
     pub(super) fn insert(&mut self, context: Context, decision: &Decision, outcome: Outcome) {
         let Some((header, rewrite)) = compile(decision) else { return };
         let (set, tag) = set_and_tag(context, &header);
-        let existing_way = self.find((set, tag), context, &header).map(|(way, _)| way);
-        let free_way = || self.tags[set].iter().position(|tag| *tag == 0);
-        let way = existing_way.or_else(free_way).unwrap_or(self.insertions % WAYS);
+        let existing_slot = self.find((set, tag), context, &header).map(|(way, _)| way);
+        let free_slot = || self.hash_tags[set].iter().position(|tag| *tag == 0);
+        let slot = existing_slot.or_else(free_slot).unwrap_or(self.insertions % SET_WAYS);
         self.insertions += 1;
-        self.tags[set][way] = tag;
-        self.buckets[set][way] = Entry { context, header, rewrite, outcome, mtu: decision.mtu };
+        self.hash_tags[set][slot] = tag;
+        self.buckets[set][slot] = Entry { context, header, rewrite, outcome, mtu: decision.mtu };
     }
 
     #[inline(always)]
@@ -117,16 +117,16 @@ impl<const N: usize> Table<N> {
         context: Context,
         header: &Header<N>,
     ) -> Option<(usize, &Entry<N>)> {
-        let tags = u64::from_le_bytes(self.tags[set]);
+        let tags = u64::from_le_bytes(self.hash_tags[set]);
         // Compares all eight tags at once: sets the top bit of each byte that equals `tag`. `& tags` excludes free entries.
-        let tag_xor = tags ^ (LOW_BITS * u64::from(tag));
-        let mut candidates = tag_xor.wrapping_sub(LOW_BITS) & !tag_xor & HIGH_BITS & tags;
+        let tag_xor = tags ^ (BYTE_LSBS * u64::from(tag));
+        let mut candidates = tag_xor.wrapping_sub(BYTE_LSBS) & !tag_xor & BYTE_MSBS & tags;
         let entries = self.buckets.get(set)?;
         while candidates != 0 {
-            let way = candidates.trailing_zeros() as usize / 8 % WAYS;
-            let entry = &entries[way];
+            let slot = candidates.trailing_zeros() as usize / 8 % SET_WAYS;
+            let entry = &entries[slot];
             if entry.context == context && entry.header.equals(header) {
-                return Some((way, entry));
+                return Some((slot, entry));
             }
             candidates &= candidates - 1;
         }
@@ -141,7 +141,7 @@ fn set_and_tag<const N: usize>(context: Context, header: &Header<N>) -> (usize, 
     let folded_key = header.0.iter().fold(context.0, |mixed, word| mixed.rotate_left(23) ^ word);
     let product = u128::from(folded_key) * 0x9e37_79b9_7f4a_7c15;
     let hash = (product >> 64) as u64 ^ product as u64;
-    ((hash >> 32) as usize % SETS, (hash >> 56) as u8 | 0x80)
+    ((hash >> 32) as usize % SET_COUNT, (hash >> 56) as u8 | 0x80)
 }
 
 const _: () = assert!(size_of::<Entry<{ super::compiled::V4_WORDS }>>() == 128);

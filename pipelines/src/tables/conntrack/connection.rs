@@ -74,11 +74,12 @@ impl Connection {
     /// bits.
     #[inline(always)]
     pub(super) fn read(line: &Line, source: impl FnOnce(u16, u8) -> u16) -> Self {
-        let word = |index: usize| line.0[index].load(Ordering::Relaxed);
-        let address = |index: usize| Address::from_words([word(index), word(index + 1)]);
-        let (client, service, backend) = (address(0), address(2), address(4));
-        let [client_port, service_port, backend_port, segment] = split_into_u16s(word(6));
-        let mac_word = word(7);
+        let load_word = |index: usize| line.0[index].load(Ordering::Relaxed);
+        let load_address =
+            |index: usize| Address::from_words([load_word(index), load_word(index + 1)]);
+        let (client, service, backend) = (load_address(0), load_address(2), load_address(4));
+        let [client_port, service_port, backend_port, segment] = split_into_u16s(load_word(6));
+        let mac_word = load_word(7);
         let [protocol, flags, ..] = mac_word.to_be_bytes();
         Self {
             segment: SegmentId(segment),
@@ -100,14 +101,14 @@ impl Connection {
         let [e, f] = self.backend.address.to_words();
         let ports = [self.client.port, self.service.port, self.backend.port, self.segment.0];
         let ports = ports.into_iter().fold(0, |word, port| word << 16 | u64::from(port));
-        for (word, value) in line.0.iter().zip([a, b, c, d, e, f, ports, self.last_word()]) {
+        for (word, value) in line.0.iter().zip([a, b, c, d, e, f, ports, self.mac_word()]) {
             word.store(value, Ordering::Relaxed);
         }
     }
 
     /// The last word of the stored entry, which packs the protocol, the flags and the MAC address.
     #[inline(always)]
-    pub(crate) fn last_word(&self) -> u64 {
+    pub(crate) fn mac_word(&self) -> u64 {
         let flags = self.idle.to_bits() << 2 | u8::from(self.source != self.client.port);
         u64::from(self.protocol) << 56 | u64::from(flags) << 48 | self.station.to_u64()
     }

@@ -76,7 +76,7 @@ impl Table {
     /// Removes the expired or aborted entry that matches this lookup.
     pub fn forget_ended(&self, lookup: &Lookup, now: Tick) {
         if let Some((_, slot, state)) =
-            self.lookup_ended(lookup, now).filter(|_| !probe::is_running())
+            self.lookup_ended(lookup, now).filter(|_| !probe::is_probing())
         {
             self.compare_swap(slot, state, state.to_vacant());
         }

@@ -46,10 +46,11 @@ impl Key {
             (segment, server) = (SegmentId(0), Socket { address: Address::UNSPECIFIED, ..server });
         }
         let ([a, b], [c, d], key) = (client.address.to_words(), server.address.to_words(), &self.0);
-        let addresses = folded_mul(a ^ key[0], b ^ key[1]) ^ folded_mul(c ^ key[2], d ^ key[3]);
+        let address_hash = folded_mul(a ^ key[0], b ^ key[1]) ^ folded_mul(c ^ key[2], d ^ key[3]);
         let ports = u64::from(client.port) << 16 | u64::from(server.port);
         let other_fields = u64::from(protocol) << 48 | u64::from(segment.0) << 32 | ports;
-        let hash = folded_mul(folded_mul(addresses ^ key[4], other_fields ^ key[5]), GOLDEN_RATIO);
+        let hash =
+            folded_mul(folded_mul(address_hash ^ key[4], other_fields ^ key[5]), GOLDEN_RATIO);
         Hash(hash & !3 | u64::from(is_reply) << 1 | kind as u64)
     }
 
@@ -67,7 +68,7 @@ impl Hash {
 
     /// The two candidate buckets for this hash, in a table of `count` buckets.
     #[inline(always)]
-    pub(super) const fn candidates(self, count: usize) -> [usize; 2] {
+    pub(super) const fn bucket_pair(self, count: usize) -> [usize; 2] {
         let count = count as u64;
         [
             (((self.0 >> 32) * count) >> 32) as usize,
@@ -88,11 +89,11 @@ impl Hash {
     }
 
     /// An endless pseudo-random sequence of ports from `first` to `last`, seeded by this hash.
-    pub(super) fn ports(self, first: u16, last: u16) -> impl Iterator<Item = u16> {
-        let count = u64::from(last - first) + 1;
+    pub(super) fn random_ports(self, first: u16, last: u16) -> impl Iterator<Item = u16> {
+        let port_count = u64::from(last - first) + 1;
         (1..).map(move |number: u64| {
             let random = mix(self.0.wrapping_add(number.wrapping_mul(GOLDEN_RATIO))) >> 32;
-            first + u16::try_from((random * count) >> 32).unwrap_or_default()
+            first + u16::try_from((random * port_count) >> 32).unwrap_or_default()
         })
     }
 }

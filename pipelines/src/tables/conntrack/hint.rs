@@ -52,12 +52,12 @@ impl Table {
     #[inline(always)]
     pub(crate) fn prefetch_tags(&self, lookup: &Lookup) -> u64 {
         let hash = self.key.hash(Kind::Dnat, lookup);
-        let lines = if hash.is_reply() {
+        let tag_lines = if hash.is_reply() {
             self.index_lines(hash).map(|number| self.index_line(number))
         } else {
             self.buckets_of(hash).map(|bucket| self.lines.get(bucket * BUCKET_LINES))
         };
-        lines.into_iter().flatten().for_each(|line| prefetch(line));
+        tag_lines.into_iter().flatten().for_each(|line| prefetch(line));
         hash.0
     }
 

@@ -13,26 +13,26 @@ use super::{BUCKET_LINES, Connection, Inserted, LAYOUT, State, Table, WAYS, note
 use crate::tables::maglev::mix;
 
 /// The shared-memory layout of releases 147231e and 713f164: each bucket has one cache line of states, and one per connection.
-pub const LAYOUT_2: Layout = Layout { version: 2, ..LAYOUT };
+pub const LAYOUT_V2: Layout = Layout { version: 2, ..LAYOUT };
 
 /// The number of cache lines that store a name hash for each network or port number.
-pub(super) const OWNER_LINES: usize = (1 << u16::BITS) / 8;
+pub(super) const NAME_HASH_LINES: usize = (1 << u16::BITS) / 8;
 /// How many bucket cache lines one cache line of locks covers: it holds 512 locks, and each bucket needs three.
 const LINES_PER_LOCK_LINE: usize = BUCKET_LINES * 512 / 3;
 
 /// The size in cache lines that [`Table::with_owners`] needs for this [capacity](Table::capacity).
 pub const fn lines_with_trailer(capacity: usize) -> usize {
     let bucket_lines = capacity.div_ceil(WAYS) * BUCKET_LINES;
-    bucket_lines + OWNER_LINES + bucket_lines / (LINES_PER_LOCK_LINE - 1) + 2
+    bucket_lines + NAME_HASH_LINES + bucket_lines / (LINES_PER_LOCK_LINE - 1) + 2
 }
 
 impl Table {
     /// Like [`Table::new`], for a table that outlives the process: its [last cache lines](lines_with_trailer) hold the locks, and a name
     /// hash for each network or port number.
     pub fn with_owners(lines: SharedLines, seed: u64) -> Self {
-        let lock_lines = lines.len().saturating_sub(OWNER_LINES) / LINES_PER_LOCK_LINE + 1;
+        let lock_lines = lines.len().saturating_sub(NAME_HASH_LINES) / LINES_PER_LOCK_LINE + 1;
         lines.notes().0[notes::TRAILER_LINES]
-            .store((OWNER_LINES + lock_lines) as u64, Ordering::Relaxed);
+            .store((NAME_HASH_LINES + lock_lines) as u64, Ordering::Relaxed);
         Self::new(lines, seed)
     }
 
@@ -62,8 +62,8 @@ impl Table {
         for (slot, state) in from.slots().filter(|(_, state)| state.survives_copy(now)) {
             let (connection, _) = from.read(slot);
             let [_, reverse] = self.key.hash_both_ways(Kind::of_tag(state.tag()), &connection);
-            let new_state = |filling: State| filling.copied_from(state.tag(), state);
-            let _ = self.write_slot(slot, State(0), reverse, &connection, new_state, now);
+            let make_state = |filling: State| filling.copied_from(state.tag(), state);
+            let _ = self.write_slot(slot, State(0), reverse, &connection, make_state, now);
             self.aborted_backends.record(&connection, state);
         }
         self.tracked_addresses.copy_addresses(&from.tracked_addresses);
@@ -83,7 +83,7 @@ impl Table {
             .for_each(|word| word.store(0, Ordering::Relaxed));
     }
 
-    /// Like [`Table::import`], from a table with [`LAYOUT_2`]. Network numbers are kept, and the old table's writers must be paused.
+    /// Like [`Table::import`], from a table with [`LAYOUT_V2`]. Network numbers are kept, and the old table's writers must be paused.
     pub fn import_layout_2(&self, from: &SharedLines, now: Tick) -> usize {
         let seed = from.notes().0[notes::SEED].load(Ordering::Relaxed);
         let slots =
@@ -130,11 +130,11 @@ impl Table {
                 self.track_address(connection, now);
             }
             let [forward, reverse] = self.key.hash_both_ways(*kind, connection);
-            let new_state = |filling: State| filling.copied_from(forward.tag(), *state);
-            let result = self
-                .find_free_slot(forward, now)
-                .map(|(slot, old)| self.write_slot(slot, old, reverse, connection, new_state, now));
-            !matches!(result, Some(Inserted::New(_))) && state.is_alive(now)
+            let make_state = |filling: State| filling.copied_from(forward.tag(), *state);
+            let inserted = self.find_free_slot(forward, now).map(|(slot, old)| {
+                self.write_slot(slot, old, reverse, connection, make_state, now)
+            });
+            !matches!(inserted, Some(Inserted::New(_))) && state.is_alive(now)
         };
         entries.filter(fails_to_insert).count()
     }

@@ -16,12 +16,12 @@ const SLOT_MASK: u64 = 0xffff_ffff;
 impl Table {
     #[inline(always)]
     pub(super) fn index_lines(&self, hash: Hash) -> [usize; 2] {
-        hash.candidates(self.buckets * INDEX_LINES)
+        hash.bucket_pair(self.buckets * INDEX_LINES)
     }
 
     #[inline(always)]
     pub(super) fn index_line(&self, number: usize) -> Option<&Line> {
-        self.lines.get(table_line(number))
+        self.lines.get(index_to_table_line(number))
     }
 
     /// Calls `visit` for each slot that the reverse index lists under this hash, and returns the first result.
@@ -58,22 +58,22 @@ impl Table {
     /// Finds a reverse index position for a new connection. Both candidate cache lines must be locked. It replaces an ended connection with
     /// the same tuple, since a client that reuses its port would otherwise fill both lines.
     pub(super) fn free_index_position(&self, hash: Hash, now: Tick) -> Option<usize> {
-        let lines = self.index_lines(hash).map(|line| line * WAYS..(line + 1) * WAYS);
-        let word = |position: &usize| self.index_word(*position).load(Ordering::Acquire);
+        let line_ranges = self.index_lines(hash).map(|line| line * WAYS..(line + 1) * WAYS);
+        let entry_at = |position: &usize| self.index_word(*position).load(Ordering::Acquire);
         let has_ended = |position: &usize| {
-            self.slot_of(word(position)).is_none_or(|slot| !self.state(slot).is_alive(now))
+            self.slot_of(entry_at(position)).is_none_or(|slot| !self.state(slot).is_alive(now))
         };
-        let positions = || lines.clone().into_iter().flatten();
-        let empty_position = || {
+        let all_positions = || line_ranges.clone().into_iter().flatten();
+        let find_empty = || {
             let [first, second] =
-                lines.clone().map(|line| line.filter(|position| word(position) == 0));
+                line_ranges.clone().map(|line| line.filter(|position| entry_at(position) == 0));
             let mut emptier_line =
                 if second.clone().count() > first.clone().count() { second } else { first };
             emptier_line.next()
         };
-        let stale_position = positions()
-            .find(|position| word(position) >> 32 == hash.index_tag() && has_ended(position));
-        stale_position.or_else(empty_position).or_else(|| positions().find(has_ended))
+        let stale_position = all_positions()
+            .find(|position| entry_at(position) >> 32 == hash.index_tag() && has_ended(position));
+        stale_position.or_else(find_empty).or_else(|| all_positions().find(has_ended))
     }
 
     /// Clears a slot's entry in the reverse index, unless another slot has taken that position.
@@ -88,23 +88,23 @@ impl Table {
     }
 
     pub(super) fn add_to_index(&self, position: usize, hash: Hash, (bucket, way): Slot) {
-        let word = hash.index_tag() << 32 | (bucket * WAYS + way + 1) as u64;
-        self.index_word(position).store(word, Ordering::Release);
+        let index_entry = hash.index_tag() << 32 | (bucket * WAYS + way + 1) as u64;
+        self.index_word(position).store(index_entry, Ordering::Release);
     }
 
     fn index_word(&self, position: usize) -> &AtomicU64 {
-        &self.lines[table_line(position / WAYS)].0[position % WAYS]
+        &self.lines[index_to_table_line(position / WAYS)].0[position % WAYS]
     }
 
     #[inline(always)]
     fn slot_of(&self, word: u64) -> Option<Slot> {
-        let number = usize::try_from(word & SLOT_MASK).ok()?.checked_sub(1)?;
-        (number / WAYS < self.buckets).then_some((number / WAYS, number % WAYS))
+        let slot_index = usize::try_from(word & SLOT_MASK).ok()?.checked_sub(1)?;
+        (slot_index / WAYS < self.buckets).then_some((slot_index / WAYS, slot_index % WAYS))
     }
 }
 
 /// Maps a cache line of the reverse index to its line in the table. The index occupies the last lines of each bucket.
 #[inline(always)]
-const fn table_line(number: usize) -> usize {
+const fn index_to_table_line(number: usize) -> usize {
     number / INDEX_LINES * BUCKET_LINES + BUCKET_LINES - INDEX_LINES + number % INDEX_LINES
 }

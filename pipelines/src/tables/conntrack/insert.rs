@@ -8,7 +8,7 @@ use super::hash::{Hash, Kind};
 use super::{Connection, Found, Lookup, Slot, State, Table, probe};
 
 /// The lowest port that needs no privilege (`net.ipv4.ip_unprivileged_port_start`).
-pub(super) const MIN_UNPRIVILEGED: u16 = 1024;
+pub(super) const MIN_UNPRIV_PORT: u16 = 1024;
 /// The maximum number of ports that are tried for one connection.
 pub(super) const PORT_ATTEMPTS: usize = 64;
 
@@ -44,7 +44,8 @@ impl Table {
         let alternate_ports = (1..4).map(|high| client_port ^ high << 14).filter(|port| *port != 0);
         let random_ports =
             std::iter::once_with(|| self.key.hash(Kind::Dnat, &connection.request()));
-        let random_ports = random_ports.flat_map(|hash| hash.ports(MIN_UNPRIVILEGED, u16::MAX));
+        let random_ports =
+            random_ports.flat_map(|hash| hash.random_ports(MIN_UNPRIV_PORT, u16::MAX));
         let source_ports =
             [client_port].into_iter().chain(alternate_ports).chain(random_ports).take(attempts);
         self.insert_first_free(
@@ -63,7 +64,7 @@ impl Table {
         variants: impl Iterator<Item = Connection>,
         now: Tick,
     ) -> Inserted {
-        if probe::is_running() {
+        if probe::is_probing() {
             return Inserted::Full;
         }
         let (mut evicting_variant, mut oldest_closed) = (None, None::<(Connection, Found<'_>)>);
@@ -85,8 +86,8 @@ impl Table {
         }
         let reuse_closed_port =
             || oldest_closed.filter(|(_, holder)| holder.end()).map(|(variant, _)| variant);
-        let last_resort = evicting_variant.or_else(reuse_closed_port);
-        match last_resort.map(|variant| self.try_insert(kind, &variant, true, now)) {
+        let fallback_entry = evicting_variant.or_else(reuse_closed_port);
+        match fallback_entry.map(|variant| self.try_insert(kind, &variant, true, now)) {
             Some(Ok(inserted)) => inserted,
             Some(Err(InsertError::NoRoom)) => Inserted::Full,
             Some(Err(InsertError::Taken(_))) | None => Inserted::Clash,
@@ -112,7 +113,7 @@ impl Table {
             return Ok(Inserted::Busy);
         };
         let (request, reply) = (connection.request(), connection.reply_key());
-        let by_client = || {
+        let find_forward = || {
             let segment_of = |other: &Connection| {
                 if kind == Kind::Snat { other.segment } else { request.segment }
             };
@@ -120,11 +121,11 @@ impl Table {
                 Lookup { segment: segment_of(other), ..request }.matches(other)
             })
         };
-        let by_backend = || self.search_index(reverse, now, |other| reply.matches(other));
+        let find_reverse = || self.search_index(reverse, now, |other| reply.matches(other));
         // A match on the initiator's tuple is the same connection; a match on the translated tuple is a port conflict.
         let (existing, conflicting) = match kind {
-            Kind::Dnat => (by_client(), by_backend()),
-            Kind::Snat => (by_backend(), by_client()),
+            Kind::Dnat => (find_forward(), find_reverse()),
+            Kind::Snat => (find_reverse(), find_forward()),
         };
         if let Some(existing) = existing {
             return Ok(Inserted::Known(existing.connection));
@@ -136,8 +137,8 @@ impl Table {
             .find_free_slot(forward, now)
             .or_else(|| self.find_victim(forward).filter(|_| may_evict));
         let (slot, old) = free_slot.ok_or(InsertError::NoRoom)?;
-        let new_state = |filling: State| filling.for_new_entry(forward.tag(), connection, now);
-        Ok(self.write_slot(slot, old, reverse, connection, new_state, now))
+        let make_state = |filling: State| filling.for_new_entry(forward.tag(), connection, now);
+        Ok(self.write_slot(slot, old, reverse, connection, make_state, now))
     }
 
     /// A free slot in the emptier of the hash's two buckets, and its state. Always filling the first bucket would make seven times as many
@@ -146,10 +147,10 @@ impl Table {
     pub(super) fn find_free_slot(&self, hash: Hash, now: Tick) -> Option<(Slot, State)> {
         let [first, second] = self.buckets_of(hash);
         let is_free = |state: State| !state.is_alive(now);
-        let (mut bucket, mut ways) = (first, self.matching_slots(first, is_free));
-        let second_ways = self.matching_slots(second, is_free);
-        if second_ways.count_ones() > ways.count_ones() {
-            (bucket, ways) = (second, second_ways);
+        let (mut bucket, mut ways) = (first, self.match_mask(first, is_free));
+        let second_free = self.match_mask(second, is_free);
+        if second_free.count_ones() > ways.count_ones() {
+            (bucket, ways) = (second, second_free);
         }
         let slot = (ways != 0).then(|| (bucket, ways.trailing_zeros() as usize))?;
         Some((slot, self.state(slot))).filter(|(_, state)| is_free(*state))
@@ -175,20 +176,20 @@ impl Table {
         now: Tick,
     ) -> Inserted {
         self.mark_used(slot.0);
-        let filling = old.to_filling();
-        if !self.compare_swap(slot, old, filling) {
+        let busy_state = old.to_filling();
+        if !self.compare_swap(slot, old, busy_state) {
             // A packet has just refreshed the entry that was to be replaced.
             return Inserted::Busy;
         }
         fence(Ordering::Release);
-        let side_word = self.side_word(slot);
+        let side_word = self.metadata_word(slot);
         self.remove_from_index((side_word.load(Ordering::Relaxed) >> 16) as usize, slot);
         let Some(position) = self.free_index_position(reverse, now) else { return Inserted::Full };
         side_word.store((position as u64) << 16 | u64::from(connection.source), Ordering::Relaxed);
         connection.write(self.entry_line(slot));
         self.tracked_addresses.record_port(Kind::of_tag(reverse.tag()), connection);
         self.add_to_index(position, reverse, slot);
-        self.state_word(slot).store(new(filling).0, Ordering::Release);
+        self.state_word(slot).store(new(busy_state).0, Ordering::Release);
         Inserted::New(*connection)
     }
 }

@@ -28,7 +28,7 @@ struct Parameters {
 impl Table {
     /// Whether the tc programs can use the table: it is a BPF array that holds its own locks.
     #[cfg(not(loom))]
-    pub fn is_shareable(&self) -> bool {
+    pub fn is_bpf_usable(&self) -> bool {
         self.private_locks.is_none() && self.lines.is_bpf_array()
     }
 
@@ -40,11 +40,12 @@ impl Table {
     ) -> [u64; ServiceTable::CONNTRACK_WORDS] {
         let transition = |phase: usize, is_reply: usize, flags: u8| {
             let state = State((phase as u64) << 32);
-            let next = match state.phase() {
+            let next_state = match state.phase() {
                 Phase::Filling => state.for_new_entry(0, sample, Tick(0)),
                 _ => state.after_event(Event::of(flags, is_reply == 0), sample, Tick(0)),
             };
-            next.phase() as u8 | if next.is_established() { ESTABLISHED_FLAG } else { 0 }
+            next_state.phase() as u8
+                | if next_state.is_established() { ESTABLISHED_FLAG } else { 0 }
         };
         let by_flags = |phase, is_reply| {
             [0, 1, 2, 3, 4, 5, 6, 7].map(|flags| transition(phase, is_reply, flags))

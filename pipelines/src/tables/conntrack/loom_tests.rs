@@ -64,8 +64,8 @@ fn loom_reader_never_sees_a_torn_entry() {
         // Both entries have expired at tick 100.
         let handle = thread::spawn(move || table_clone.insert(&connection(1, 3), Tick(100)));
         let found = table.find(&connection(1, 2).request(), Tick(0)).map(|found| found.connection);
-        let possible = [connection(1, 2), connection(1, 3)];
-        assert!(found.is_none_or(|found| possible.contains(&found)), "{found:?}");
+        let untorn_entries = [connection(1, 2), connection(1, 3)];
+        assert!(found.is_none_or(|found| untorn_entries.contains(&found)), "{found:?}");
         assert_eq!(handle.join().unwrap(), Inserted::New(connection(1, 3)));
     });
 }

@@ -68,7 +68,7 @@ pub use connection::{Connection, Lookup, Target};
 pub use ended::{Expired, LINGER};
 use hash::{Hash, Key, Kind};
 pub use hint::Hint;
-pub use import::{LAYOUT_2, lines_with_trailer};
+pub use import::{LAYOUT_V2, lines_with_trailer};
 pub use insert::Inserted;
 use state::State;
 pub use state::{Event, IdleTimeout, Phase};
@@ -129,19 +129,19 @@ impl Found<'_> {
     fn update_state(&self, event: Event, now: Tick) {
         let mut state = self.state;
         loop {
-            let next = state.after_event(event, &self.connection, now);
+            let new_state = state.after_event(event, &self.connection, now);
             // A replay of offloaded packets must not reopen a reset connection: RSTs are never offloaded, so those packets preceded it.
-            if state.phase().is_over() && probe::is_running() {
+            if state.phase().is_over() && probe::is_probing() {
                 return probe::record_closed();
             }
             if probe::is_inspecting() {
                 return probe::record_phase(state.phase(), event);
             }
-            if next == state {
+            if new_state == state {
                 return;
             }
             let (success, failure) = (Ordering::Relaxed, Ordering::Relaxed);
-            match self.state_word.compare_exchange(state.0, next.0, success, failure) {
+            match self.state_word.compare_exchange(state.0, new_state.0, success, failure) {
                 Err(current) if State(current).is_of_same_connection(state) => {
                     state = State(current)
                 }
@@ -178,7 +178,7 @@ impl Found<'_> {
     /// Frees the slot. Returns false if the entry's state has changed since the lookup.
     pub fn end(&self) -> bool {
         let (old, new, relaxed) = (self.state.0, self.state.to_vacant().0, Ordering::Relaxed);
-        !probe::is_running() && self.state_word.compare_exchange(old, new, relaxed, relaxed).is_ok()
+        !probe::is_probing() && self.state_word.compare_exchange(old, new, relaxed, relaxed).is_ok()
     }
 }
 
@@ -210,7 +210,7 @@ impl Table {
             usize::try_from(header_word(notes::TRAILER_LINES)).unwrap_or(usize::MAX);
         let buckets = lines.len().saturating_sub(trailer_lines) / BUCKET_LINES;
         let lock_lines = locks::lines_for(buckets * (1 + INDEX_LINES));
-        let has_locks = trailer_lines >= import::OWNER_LINES + lock_lines;
+        let has_locks = trailer_lines >= import::NAME_HASH_LINES + lock_lines;
         let private_locks = (!has_locks).then(|| SharedLines::heap(lock_lines));
         let (key, (aborted_backends, tracked_addresses)) =
             (Key::new(header_word(notes::SEED)), Default::default());
@@ -289,12 +289,12 @@ impl Table {
 
     #[inline(always)]
     const fn first_lock_line(&self) -> usize {
-        self.buckets * BUCKET_LINES + import::OWNER_LINES
+        self.buckets * BUCKET_LINES + import::NAME_HASH_LINES
     }
 
     #[inline(always)]
     fn buckets_of(&self, hash: Hash) -> [usize; 2] {
-        hash.candidates(self.buckets)
+        hash.bucket_pair(self.buckets)
     }
 
     /// Looks for a connection by the hash of its client's tuple.
@@ -313,12 +313,12 @@ impl Table {
     fn find_tagged<R>(&self, hash: Hash, visit: impl Fn(Slot) -> Option<R>) -> Option<R> {
         let tag = hash.tag();
         for bucket in self.buckets_of(hash) {
-            let mut ways = self.matching_slots(bucket, |state| state.tag() == tag);
-            while ways != 0 {
-                if let Some(result) = visit((bucket, ways.trailing_zeros() as usize)) {
+            let mut way_mask = self.match_mask(bucket, |state| state.tag() == tag);
+            while way_mask != 0 {
+                if let Some(result) = visit((bucket, way_mask.trailing_zeros() as usize)) {
                     return Some(result);
                 }
-                ways &= ways - 1;
+                way_mask &= way_mask - 1;
             }
         }
         None
@@ -326,7 +326,7 @@ impl Table {
 
     /// A bit mask of the bucket's slots whose state satisfies `matches`.
     #[inline(always)]
-    fn matching_slots(&self, bucket: usize, matches: impl Fn(State) -> bool) -> u32 {
+    fn match_mask(&self, bucket: usize, matches: impl Fn(State) -> bool) -> u32 {
         let Some(states) = self.lines.get(bucket * BUCKET_LINES) else { return 0 };
         let is_match = |way: usize| matches(State(states.0[way].load(Ordering::Relaxed)));
         (0..WAYS).fold(0, |bits, way| bits | u32::from(is_match(way)) << way)
@@ -376,7 +376,7 @@ impl Table {
     #[inline(always)]
     fn read(&self, slot: Slot) -> (Connection, State) {
         let remapped_port =
-            || connection::split_into_u16s(self.side_word(slot).load(Ordering::Relaxed))[3];
+            || connection::split_into_u16s(self.metadata_word(slot).load(Ordering::Relaxed))[3];
         let connection = Connection::read(self.entry_line(slot), |client_port, flags| {
             if flags == 0 { client_port } else { remapped_port() }
         });
@@ -406,7 +406,7 @@ impl Table {
     }
 
     #[inline(always)]
-    fn side_word(&self, (bucket, way): Slot) -> &AtomicU64 {
+    fn metadata_word(&self, (bucket, way): Slot) -> &AtomicU64 {
         &self.lines[bucket * BUCKET_LINES + 1 + WAYS].0[way]
     }
 }

@@ -22,14 +22,14 @@ pub(crate) enum Mode {
 
 thread_local! {
     static MODE: Cell<Option<Mode>> = const { Cell::new(None) };
-    static SAW_CLOSED: Cell<bool> = const { Cell::new(false) };
+    static SAW_CLOSED_ENTRY: Cell<bool> = const { Cell::new(false) };
     static SAW_UNESTABLISHED: Cell<bool> = const { Cell::new(false) };
     static IS_FIRST_SYN_ACK: Cell<bool> = const { Cell::new(true) };
 }
 
 pub(crate) fn with_mode<R>(mode: Mode, walk: impl FnOnce() -> R) -> R {
     MODE.set(Some(mode));
-    SAW_CLOSED.set(false);
+    SAW_CLOSED_ENTRY.set(false);
     SAW_UNESTABLISHED.set(false);
     IS_FIRST_SYN_ACK.set(true);
     let result = walk();
@@ -41,11 +41,11 @@ pub(crate) fn with_mode<R>(mode: Mode, walk: impl FnOnce() -> R) -> R {
 /// not do.
 #[inline]
 pub(crate) fn refuse_new_entry() -> Step {
-    if is_running() { Break(Verdict::Drop(drops::CONNECTIONS_FULL)) } else { Continue(()) }
+    if is_probing() { Break(Verdict::Drop(drops::CONNECTIONS_FULL)) } else { Continue(()) }
 }
 
 #[inline]
-pub(crate) fn is_running() -> bool {
+pub(crate) fn is_probing() -> bool {
     MODE.get().is_some()
 }
 
@@ -78,10 +78,10 @@ pub(crate) fn was_first_syn_ack() -> bool {
 
 /// Records that the current synthetic packet belongs to a closed or reset connection.
 pub(super) fn record_closed() {
-    SAW_CLOSED.set(true);
+    SAW_CLOSED_ENTRY.set(true);
 }
 
 /// Whether this thread's last synthetic packet belonged to a closed or reset connection.
 pub(crate) fn saw_closed() -> bool {
-    SAW_CLOSED.get()
+    SAW_CLOSED_ENTRY.get()
 }

@@ -18,19 +18,19 @@ pub(crate) enum Entry {
 }
 
 /// Pseudo MAC addresses that encode an [`Entry`] in a connection's MAC field. Their multicast bit is set, so no endpoint has them.
-const LOCAL_MAC: u64 = 0x0368_6500_0000;
-const GATEWAY_MAC: u64 = LOCAL_MAC + 1;
+const LOCAL_PSEUDO_MAC: u64 = 0x0368_6500_0000;
+const GATEWAY_PSEUDO_MAC: u64 = LOCAL_PSEUDO_MAC + 1;
 const PEER_MAC_PREFIX: u64 = 0x0368_6400_0000;
-const ALIAS_BITS: u64 = 0xff_ffff;
+const HOST_ALIAS_MASK: u64 = 0xff_ffff;
 
 impl Entry {
     /// Decodes a connection's return path; `None` if it has none.
     #[inline]
     pub(crate) fn of(connection: &Connection) -> Option<Self> {
         match connection.station.to_u64() {
-            LOCAL_MAC => Some(Self::Local),
-            GATEWAY_MAC => Some(Self::Gateway),
-            mac if mac & !ALIAS_BITS == PEER_MAC_PREFIX => {
+            LOCAL_PSEUDO_MAC => Some(Self::Local),
+            GATEWAY_PSEUDO_MAC => Some(Self::Gateway),
+            mac if mac & !HOST_ALIAS_MASK == PEER_MAC_PREFIX => {
                 let [.., a, b, c] = mac.to_be_bytes();
                 Some(Self::Peer(alias(Address::v4([0, a, b, c]), true)))
             }
@@ -40,9 +40,9 @@ impl Entry {
 
     pub(crate) fn to_mac(self) -> MacAddr {
         MacAddr::from_u64(match self {
-            Self::Local => LOCAL_MAC,
-            Self::Gateway => GATEWAY_MAC,
-            Self::Peer(alias) => PEER_MAC_PREFIX | alias.to_words()[1] & ALIAS_BITS,
+            Self::Local => LOCAL_PSEUDO_MAC,
+            Self::Gateway => GATEWAY_PSEUDO_MAC,
+            Self::Peer(alias) => PEER_MAC_PREFIX | alias.to_words()[1] & HOST_ALIAS_MASK,
         })
     }
 }

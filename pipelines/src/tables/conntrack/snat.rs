@@ -11,7 +11,7 @@ use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::time::Tick;
 
 use super::hash::Kind;
-use super::insert::{MIN_UNPRIVILEGED, PORT_ATTEMPTS};
+use super::insert::{MIN_UNPRIV_PORT, PORT_ATTEMPTS};
 use super::{Connection, Found, IdleTimeout, Inserted, Lookup, Table, Target};
 use crate::packet::address::{Address, Socket};
 
@@ -20,7 +20,7 @@ use crate::packet::address::{Address, Socket};
 pub const SNAT_PORTS: std::ops::RangeInclusive<u16> = FIRST_SHARED_PORT..=u16::MAX;
 
 /// The SNAT port range for an address that the host's kernel also connects from: unprivileged ports below the ephemeral range.
-pub(crate) const LOW_SNAT_PORTS: std::ops::Range<u16> = MIN_UNPRIVILEGED..FIRST_EPHEMERAL_PORT;
+pub(crate) const LOW_SNAT_PORTS: std::ops::Range<u16> = MIN_UNPRIV_PORT..FIRST_EPHEMERAL_PORT;
 
 const FIRST_SHARED_PORT: u16 = 0xf000;
 const FIRST_EPHEMERAL_PORT: u16 = 0x8000;
@@ -41,7 +41,7 @@ impl SnatAddress {
     pub fn has(self, port: u16) -> bool {
         match self {
             Self::Shared => SNAT_PORTS.contains(&port),
-            Self::Own => (MIN_UNPRIVILEGED..FIRST_SHARED_PORT).contains(&port),
+            Self::Own => (MIN_UNPRIV_PORT..FIRST_SHARED_PORT).contains(&port),
         }
     }
 }
@@ -62,7 +62,7 @@ pub struct SnatLookup {
 impl SnatLookup {
     /// The entry for a new connection that is translated to `address`. Insertion chooses its port.
     #[inline(always)]
-    pub(crate) const fn entry(
+    pub(crate) const fn new_entry(
         &self,
         address: Address,
         mac: MacAddr,
@@ -187,22 +187,22 @@ impl Table {
         snat_address: SnatAddress,
         mask: u16,
     ) -> impl Iterator<Item = u16> + use<> {
-        let is_own = snat_address == SnatAddress::Own;
-        let (first, last) = if is_own {
-            (MIN_UNPRIVILEGED, mask.min(FIRST_SHARED_PORT - 1))
+        let is_own_ip = snat_address == SnatAddress::Own;
+        let (first, last) = if is_own_ip {
+            (MIN_UNPRIV_PORT, mask.min(FIRST_SHARED_PORT - 1))
         } else {
             (FIRST_SHARED_PORT, u16::MAX)
         };
         let original_port =
-            Some(packet.own.port & mask).filter(|port| is_own && snat_address.has(*port));
+            Some(packet.own.port & mask).filter(|port| is_own_ip && snat_address.has(*port));
         let random_ports = self
             .key
             .hash(Kind::Snat, &packet.outbound_key())
-            .ports(first, last)
+            .random_ports(first, last)
             .zip(0..PORT_ATTEMPTS);
-        let odd_first =
-            move |(port, attempt)| port | u16::from(is_own && attempt < PORT_ATTEMPTS / 2);
-        original_port.into_iter().chain(random_ports.map(odd_first))
+        let prefer_odd =
+            move |(port, attempt)| port | u16::from(is_own_ip && attempt < PORT_ATTEMPTS / 2);
+        original_port.into_iter().chain(random_ports.map(prefer_odd))
     }
 }
 

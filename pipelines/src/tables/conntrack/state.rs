@@ -237,8 +237,8 @@ impl State {
         {
             return self.with_timeout(FIRST_REPLY_PHASE, SINGLE_EXCHANGE_TIMEOUT_SECONDS, now);
         }
-        let remaining = now.age(self.expiry());
-        if phase == self.phase() && remaining >= timeout_seconds(phase, connection) {
+        let seconds_left = now.age(self.expiry());
+        if phase == self.phase() && seconds_left >= timeout_seconds(phase, connection) {
             return self;
         }
         self.with_phase(phase, connection, now)

@@ -36,7 +36,7 @@ fn connection(client: Socket, service: u8, backend: u8) -> Connection {
     }
 }
 
-fn example() -> Connection {
+fn sample_conn() -> Connection {
     connection(socket(5, 1000), 1, 2)
 }
 
@@ -88,15 +88,16 @@ fn apply_events(table: &Table, connection: &Connection, events: &[Event], now: T
 fn inserted_connection_is_found_in_both_directions() {
     let table = table(64);
     let v6 = |last| Address::v6([0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, last]);
-    let ends = [1, 2, 3].map(|last| Socket { address: v6(last), port: 0xff00 | u16::from(last) });
-    let [client, service, backend] = ends;
+    let sockets =
+        [1, 2, 3].map(|last| Socket { address: v6(last), port: 0xff00 | u16::from(last) });
+    let [client, service, backend] = sockets;
     let ipv6_connection = Connection { client, service, backend, ..connection(client, 1, 2) };
     for connection in [connection(socket(5, u16::MAX), 1, 2), ipv6_connection] {
         assert_eq!(find(&table, &connection, Tick(9)), None);
         insert_unchanged(&table, connection, Tick(9));
         assert_eq!(find(&table, &connection, Tick(9)), Some(connection));
-        let other = Connection { segment: SegmentId(8), ..connection };
-        assert_eq!(find(&table, &other, Tick(9)), None);
+        let other_segment = Connection { segment: SegmentId(8), ..connection };
+        assert_eq!(find(&table, &other_segment, Tick(9)), None);
     }
     assert_eq!(table.iter(Tick(9)).count(), 2);
 }
@@ -104,36 +105,36 @@ fn inserted_connection_is_found_in_both_directions() {
 #[test]
 fn clashing_source_ports_are_remapped() {
     let table = table(64);
-    let mut sources = Vec::new();
+    let mut source_ports = Vec::new();
     for service in 10..14 {
         let inserted = insert_new(&table, connection(socket(5, 1000), service, 2), Tick(9));
         assert_eq!(find(&table, &inserted, Tick(9)), Some(inserted));
-        sources.push(inserted.source);
+        source_ports.push(inserted.source);
     }
-    assert_eq!(sources, [1000, 1000 | 1 << 14, 1000 | 2 << 14, 1000 | 3 << 14]);
+    assert_eq!(source_ports, [1000, 1000 | 1 << 14, 1000 | 2 << 14, 1000 | 3 << 14]);
     // Once the three fixed substitutes are taken, a clashing connection gets a random port.
     let fifth = insert_new(&table, connection(socket(5, 1000), 17, 2), Tick(9));
-    assert!(!sources.contains(&fifth.source) && find(&table, &fifth, Tick(9)) == Some(fifth));
+    assert!(!source_ports.contains(&fifth.source) && find(&table, &fifth, Tick(9)) == Some(fifth));
     // The client's port is still free at another backend.
     insert_unchanged(&table, connection(socket(5, 1000), 14, 3), Tick(9));
     // A client keeps its port even if a connection to another backend was remapped to the same number.
     insert_unchanged(&table, connection(socket(5, 1000 | 1 << 14), 15, 3), Tick(9));
     // SCTP's ports are never remapped, since its checksum covers them.
-    let sctp = Connection { protocol: protocol::SCTP, ..example() };
+    let sctp = Connection { protocol: protocol::SCTP, ..sample_conn() };
     insert_unchanged(&table, sctp, Tick(9));
     let clashing = Connection { service: socket(2, 80), ..sctp };
     assert_eq!(table.insert(&clashing, Tick(9)), Inserted::Clash);
     // A closed connection's port is not reused while other ports are free, since the backend may be in TIME-WAIT.
-    let closed_entry = Connection { source: sources[2], ..connection(socket(5, 1000), 12, 2) };
+    let closed_entry = Connection { source: source_ports[2], ..connection(socket(5, 1000), 12, 2) };
     apply_events(&table, &closed_entry, &[ClientReset], Tick(9));
     let next_entry = insert_new(&table, connection(socket(5, 1000), 16, 2), Tick(9));
-    assert!(!sources.contains(&next_entry.source));
+    assert!(!source_ports.contains(&next_entry.source));
     assert!(find(&table, &closed_entry, Tick(9)).is_some());
 }
 
 #[test]
 fn affinity_entry_lasts_until_its_timeout() {
-    let (table, first, timeout) = (table(64), example(), IdleTimeout::at_least(64));
+    let (table, first, timeout) = (table(64), sample_conn(), IdleTimeout::at_least(64));
     let lookup_from = |port| Lookup { client: socket(5, port), ..first.request() };
     assert_eq!(table.last(&lookup_from(1000), Tick(0)), None);
     table.remember(&first, timeout, Tick(0));
@@ -188,7 +189,7 @@ fn established_connections_survive_a_syn_flood() {
 
 #[test]
 fn established_tcp_entry_expires_after_two_hours_and_a_closed_one_after_a_minute() {
-    let (table, connection) = (table_with(example()), example());
+    let (table, connection) = (table_with(sample_conn()), sample_conn());
     assert!(find(&table, &connection, Tick(60)).is_some());
     assert_eq!(find(&table, &connection, Tick(70)), None, "an unanswered connection expires");
     insert_unchanged(&table, connection, Tick(100));
@@ -208,7 +209,7 @@ fn connection_survives_a_forged_rst_and_is_closed_by_a_real_one() {
     for [reset, data, late_data] in
         [[ClientReset, Spoken, Answered], [BackendReset, Answered, Spoken]]
     {
-        let (table, connection) = (table_with(example()), example());
+        let (table, connection) = (table_with(sample_conn()), sample_conn());
         apply_events(&table, &connection, HANDSHAKE, Tick(0));
         for (event, second) in [(reset, 10), (data, 60), (reset, 7_060), (late_data, 7_061)] {
             apply_events(&table, &connection, &[event], Tick(second));
@@ -217,9 +218,9 @@ fn connection_survives_a_forged_rst_and_is_closed_by_a_real_one() {
         assert_eq!(find(&table, &connection, Tick(7_130)), None, "{reset:?}");
     }
     // A client's packets alone do not establish a connection.
-    let table = table_with(example());
-    apply_events(&table, &example(), &[ClientReset, Spoken, Spoken], Tick(0));
-    assert!(table.find(&example().request(), Tick(0)).unwrap().phase().is_over());
+    let table = table_with(sample_conn());
+    apply_events(&table, &sample_conn(), &[ClientReset, Spoken, Spoken], Tick(0));
+    assert!(table.find(&sample_conn().request(), Tick(0)).unwrap().phase().is_over());
 }
 
 #[test]
@@ -241,15 +242,15 @@ fn spoofed_handshake_gets_only_the_short_timeout() {
         // The SYN-ACK and the RST were forged, since the backend still sends.
         (&[syn_ack, ack, syn_ack, backend_rst, backend_ack], true),
     ] {
-        let table = table_with(example());
-        apply_events(&table, &example(), events, Tick(0));
-        assert_eq!(find(&table, &example(), Tick(70)).is_some(), is_established, "{events:?}");
+        let table = table_with(sample_conn());
+        apply_events(&table, &sample_conn(), events, Tick(0));
+        assert_eq!(find(&table, &sample_conn(), Tick(70)).is_some(), is_established, "{events:?}");
     }
 }
 
 #[test]
 fn active_flow_never_expires_and_most_packets_do_not_rewrite_its_expiry() {
-    let (table, request) = (table_with(as_udp(example())), as_udp(example()).request());
+    let (table, request) = (table_with(as_udp(sample_conn())), as_udp(sample_conn()).request());
     let (mut stores, mut state) = (0, None);
     for second in 0..1_000 {
         let found = table.find(&request, Tick(second)).unwrap();
@@ -295,7 +296,7 @@ fn one_client_port_can_connect_to_a_hundred_thousand_destinations() {
     let entry_to = |number: u32| {
         let service =
             Socket { address: Address::v4((0x0a10_0000 + number).to_be_bytes()), port: 53 };
-        Connection { service, backend: service, ..example() }
+        Connection { service, backend: service, ..sample_conn() }
     };
     assert_eq!(count_refusals(&table, (0..100_000).map(entry_to), HANDSHAKE, Tick(0)), 0);
     assert!((0..100_000).map(entry_to).all(|entry| find(&table, &entry, Tick(0)) == Some(entry)));
@@ -307,7 +308,7 @@ fn udp_timeouts_are_no_shorter_than_the_kernels() {
     for (events, seconds) in
         [(&[][..], 30), (&[Answered], 30), (&[Answered, Spoken], 120), (&[Answered, Answered], 120)]
     {
-        let (table, connection) = (table_with(as_udp(example())), as_udp(example()));
+        let (table, connection) = (table_with(as_udp(sample_conn())), as_udp(sample_conn()));
         apply_events(&table, &connection, events, Tick(0));
         assert!(find(&table, &connection, Tick(seconds)).is_some(), "{events:?}");
         assert!(find(&table, &connection, Tick(seconds * 5 / 4)).is_none(), "{events:?}");
@@ -316,7 +317,7 @@ fn udp_timeouts_are_no_shorter_than_the_kernels() {
 
 #[test]
 fn offload_probe_neither_creates_nor_removes_conntrack_entries() {
-    let (table, existing) = (table_with(example()), example());
+    let (table, existing) = (table_with(sample_conn()), sample_conn());
     let find_existing = || table.find(&existing.request(), Tick(0)).unwrap();
     for (mode, phase) in [(Mode::Inspect, Phase::Opening), (Mode::Replay, Phase::Answered)] {
         probe::with_mode(mode, || {
@@ -331,7 +332,7 @@ fn offload_probe_neither_creates_nor_removes_conntrack_entries() {
 /// A process can die after any store of an insertion, with the buckets locked.
 #[test]
 fn crash_during_an_insertion_leaves_no_held_lock_or_partial_entry() {
-    let (old, new) = (example(), connection(socket(6, 2000), 3, 4));
+    let (old, new) = (sample_conn(), connection(socket(6, 2000), 3, 4));
     let memory_words = |table: &Table| -> Vec<u64> {
         let words = table.lines.iter().flat_map(|line| &line.0);
         words.map(|word| word.load(Ordering::Relaxed)).collect()
@@ -366,8 +367,8 @@ fn crash_during_an_insertion_leaves_no_held_lock_or_partial_entry() {
 #[test]
 fn import_keeps_states_timeouts_and_ports_when_networks_are_renumbered() {
     let old = table(64);
-    let removed = Connection { segment: SegmentId(8), ..example() };
-    let connections = [example(), connection(socket(5, 1000), 3, 2), removed]
+    let orphaned = Connection { segment: SegmentId(8), ..sample_conn() };
+    let connections = [sample_conn(), connection(socket(5, 1000), 3, 2), orphaned]
         .map(|entry| insert_new(&old, entry, Tick(0)));
     apply_events(&old, &connections[0], HANDSHAKE, Tick(0));
     let new = Table::new(SharedLines::heap(lines_for(1_000)), !SEED);

@@ -36,9 +36,9 @@ pub(super) struct TrackedAddresses {
 impl Default for TrackedAddresses {
     fn default() -> Self {
         // Built on the heap, since loom's threads have small stacks.
-        let until: Box<[_]> = (0..1 << SLOT_BITS).map(|_| AtomicU32::new(0)).collect();
+        let expiries: Box<[_]> = (0..1 << SLOT_BITS).map(|_| AtomicU32::new(0)).collect();
         Self {
-            expiry_by_hash: until.try_into().expect("one word for each slot"),
+            expiry_by_hash: expiries.try_into().expect("one word for each slot"),
             local_return_paths_until: AtomicU32::new(0),
             generation: AtomicU64::new(0),
             backend_ports: Box::default(),
@@ -85,12 +85,12 @@ impl TrackedAddresses {
             until.load(Relaxed) < expiry.0
                 && until.fetch_max(expiry.after(REFRESH_SECONDS).0, Relaxed) <= now.0
         };
-        let entry = Entry::of(connection);
-        if entry == Some(Entry::Local) {
+        let return_path = Entry::of(connection);
+        if return_path == Some(Entry::Local) {
             extend_expiry(&self.local_return_paths_until);
         }
-        let socket = if entry.is_some() { connection.service } else { connection.backend };
-        if extend_expiry(self.slot(socket.address, entry.is_some())) {
+        let socket = if return_path.is_some() { connection.service } else { connection.backend };
+        if extend_expiry(self.slot(socket.address, return_path.is_some())) {
             self.generation.fetch_add(1, Release);
         }
     }

@@ -22,22 +22,22 @@ impl Table {
 
     pub(super) fn used_buckets(&self) -> impl Iterator<Item = usize> {
         let shift = self.group_shift();
-        let words = 0..self.buckets.div_ceil(WORD_BITS << shift);
-        let groups = words.flat_map(|index| {
+        let word_indices = 0..self.buckets.div_ceil(WORD_BITS << shift);
+        let used_groups = word_indices.flat_map(|index| {
             let bits = self.used_word(index).load(Ordering::Relaxed);
-            let length = (u64::BITS - bits.leading_zeros()) as usize;
-            (0..length)
+            let bit_len = (u64::BITS - bits.leading_zeros()) as usize;
+            (0..bit_len)
                 .filter(move |bit| bits >> bit & 1 != 0)
                 .map(move |bit| index * WORD_BITS + bit)
         });
-        groups.flat_map(move |group| group << shift..((group + 1) << shift).min(self.buckets))
+        used_groups.flat_map(move |group| group << shift..((group + 1) << shift).min(self.buckets))
     }
 
     /// The base-2 logarithm of the number of buckets that share one bit of the usage bitmap.
     #[inline(always)]
     pub(super) fn group_shift(&self) -> u32 {
-        let excess_bits = self.buckets >> (self.lines.usage_map().len() * LINE_BITS).ilog2();
-        usize::BITS - excess_bits.leading_zeros()
+        let buckets_per_bit = self.buckets >> (self.lines.usage_map().len() * LINE_BITS).ilog2();
+        usize::BITS - buckets_per_bit.leading_zeros()
     }
 
     #[inline(always)]

@@ -25,7 +25,7 @@ pub(super) const RETIRED: u64 = 2;
 pub(super) struct Value(u64);
 
 impl Value {
-    pub(super) const DEAD: Self = Self(0);
+    pub(super) const DELETED: Self = Self(0);
 
     #[inline(always)]
     pub(super) fn new(entry: Entry, seen: Tick) -> Self {
@@ -35,7 +35,7 @@ impl Value {
 
     #[inline(always)]
     pub(super) fn is_alive(self) -> bool {
-        self != Self::DEAD
+        self != Self::DELETED
     }
 
     #[inline(always)]

@@ -156,7 +156,7 @@ impl Table {
 
     /// Marks the entry in `slot` as deleted, unless its value is no longer `value`.
     pub(super) fn mark_deleted(&self, slot: Slot<'_>, value: Value) -> bool {
-        let is_deleted = slot.compare_swap(value, Value::DEAD);
+        let is_deleted = slot.compare_swap(value, Value::DELETED);
         if is_deleted {
             self.decrement_count(value.port());
         }

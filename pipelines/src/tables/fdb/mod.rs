@@ -328,7 +328,7 @@ impl Table {
     /// Whether `key` was already seen on this port in this tick, so that there is nothing to learn.
     #[inline(always)]
     pub fn knows(&self, key: Key, entry: Entry, now: Tick) -> bool {
-        self.view().knows(key, entry, now)
+        self.view().is_up_to_date(key, entry, now)
     }
 
     #[inline(always)]
@@ -359,11 +359,11 @@ impl Table {
 
     /// The number of entries, including outdated ones.
     pub fn len(&self) -> usize {
-        self.len_below(usize::MAX)
+        self.len_on_ports_below(usize::MAX)
     }
 
     /// The number of entries on the ports with numbers below `ports`. It takes time in proportion to `ports`.
-    pub fn len_below(&self, ports: usize) -> usize {
+    pub fn len_on_ports_below(&self, ports: usize) -> usize {
         let counts = self.counts.iter().take(ports).map(|count| count.load(Ordering::Relaxed));
         usize::try_from(counts.sum::<u64>()).unwrap_or(usize::MAX)
     }

@@ -58,8 +58,8 @@ pub(super) enum MoveDecision {
 
 impl Moves {
     pub(super) fn new() -> Self {
-        let record = || Record { key: AtomicU64::new(0), state: AtomicU64::new(0) };
-        Self((0..BUCKETS).map(|_| std::array::from_fn(|_| record())).collect())
+        let empty_record = || Record { key: AtomicU64::new(0), state: AtomicU64::new(0) };
+        Self((0..BUCKETS).map(|_| std::array::from_fn(|_| empty_record())).collect())
     }
 
     pub(super) fn check_move(&self, key: Key, hash: u64, now: Tick) -> MoveDecision {
@@ -92,12 +92,12 @@ impl Moves {
                 self.claim_record(key, hash, from, now);
                 return None;
             };
-            let next = match (state.is_unexpired(now), state.is_held()) {
+            let new_state = match (state.is_unexpired(now), state.is_held()) {
                 (true, true) => return Some(state.original_port()),
                 (true, false) => state.incremented(),
                 (false, _) => State::new(from, 1, now),
             };
-            if record.compare_swap(state, next) {
+            if record.compare_swap(state, new_state) {
                 return None;
             }
         }
@@ -132,8 +132,8 @@ impl Moves {
 
     /// The bucket of move records for a hash. It uses different hash bits from the FDB's own bucket index.
     fn bucket_of(&self, hash: u64) -> &[Record; WAYS] {
-        let bits = usize::try_from(hash >> 16 & 0xffff_ffff).unwrap_or(0);
-        &self.0[bits % self.0.len()]
+        let hash_bits = usize::try_from(hash >> 16 & 0xffff_ffff).unwrap_or(0);
+        &self.0[hash_bits % self.0.len()]
     }
 }
 

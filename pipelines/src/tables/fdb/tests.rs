@@ -122,16 +122,16 @@ fn flapping_address_is_held_at_its_original_port() {
 #[test]
 fn flapping_mac_stays_on_its_current_port_if_its_original_port_is_at_its_limit() {
     let table = table(lines_for(67), 4);
-    let learn_one = |host, port| table.learn(key(host), at(port), Tick(1), 1);
-    assert_eq!(learn_one(1, 1), Learned::New);
-    assert_eq!(learn_one(1, 2), Learned::Moved { from: PortId(1) });
-    assert_eq!(learn_one(2, 1), Learned::New, "fills the original port");
+    let learn_limited = |host, port| table.learn(key(host), at(port), Tick(1), 1);
+    assert_eq!(learn_limited(1, 1), Learned::New);
+    assert_eq!(learn_limited(1, 2), Learned::Moved { from: PortId(1) });
+    assert_eq!(learn_limited(2, 1), Learned::New, "fills the original port");
     for port in [3, 2, 3] {
-        assert!(matches!(learn_one(1, port), Learned::Moved { .. }));
+        assert!(matches!(learn_limited(1, port), Learned::Moved { .. }));
     }
-    assert_eq!(learn_one(1, 2), Learned::Damped { at: PortId(3), until: Tick(1 + HOLD) });
+    assert_eq!(learn_limited(1, 2), Learned::Damped { at: PortId(3), until: Tick(1 + HOLD) });
     assert_eq!(table.lookup(key(1), Tick(1), AGEING), Some(at(3)));
-    assert_eq!(learn_one(1, 3), Learned::Known);
+    assert_eq!(learn_limited(1, 3), Learned::Known);
     assert_counts_match(&table);
 }
 

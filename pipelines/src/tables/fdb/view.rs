@@ -28,7 +28,7 @@ impl<'t> View<'t> {
     }
 
     #[inline(always)]
-    pub(crate) fn knows(self, key: Key, entry: Entry, now: Tick) -> bool {
+    pub(crate) fn is_up_to_date(self, key: Key, entry: Entry, now: Tick) -> bool {
         self.find(key).is_some_and(|slot| slot.value() == Value::new(entry, now))
     }
 

@@ -25,7 +25,7 @@ pub(super) struct Compact {
     rankings: Arc<[Ranking]>,
     /// The sorted slots for which the formula picks the wrong backend. Each word has the slot, and in its lowest bits the index of the
     /// right backend.
-    exceptions: Arc<[u32]>,
+    slot_overrides: Arc<[u32]>,
 }
 
 /// The inverse of a backend's [`Permutation`]: it gives each slot's rank in that backend's order of preference.
@@ -58,26 +58,27 @@ impl Compact {
         let rankings: Arc<[_]> = permutations.iter().map(ranking_of).collect();
         let exceptions = find_exceptions(&rankings, owners);
         (exceptions.len() < MAX_EXCEPTIONS)
-            .then(|| Self { rankings, exceptions: exceptions.into() })
+            .then(|| Self { rankings, slot_overrides: exceptions.into() })
     }
 
     #[inline(never)]
     pub(super) fn backend_at(&self, slot: u32) -> u16 {
-        let word = match self.exceptions.binary_search_by_key(&slot, |word| word >> INDEX_BITS) {
-            Ok(position) => self.exceptions[position],
-            Err(_) => {
-                let rankings = (0..).zip(&*self.rankings);
-                let claim_times =
-                    rankings.map(|(index, ranking)| ranking.claim_time(ranking.rank(slot), index));
-                claim_times.min().unwrap_or_default()
-            }
-        };
-        self.rankings.get(unpack_index(word)).map_or(0, |ranking| ranking.backend_index)
+        let packed_owner =
+            match self.slot_overrides.binary_search_by_key(&slot, |word| word >> INDEX_BITS) {
+                Ok(position) => self.slot_overrides[position],
+                Err(_) => {
+                    let rankings = (0..).zip(&*self.rankings);
+                    let claim_times = rankings
+                        .map(|(index, ranking)| ranking.claim_time(ranking.rank(slot), index));
+                    claim_times.min().unwrap_or_default()
+                }
+            };
+        self.rankings.get(unpack_index(packed_owner)).map_or(0, |ranking| ranking.backend_index)
     }
 
     #[cfg(test)]
     pub(super) fn size_bytes(&self) -> usize {
-        size_of_val(&*self.rankings) + size_of_val(&*self.exceptions)
+        size_of_val(&*self.rankings) + size_of_val(&*self.slot_overrides)
     }
 }
 
@@ -120,12 +121,13 @@ fn find_exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
     let mut exceptions = Vec::new();
     let chunks = earliest_times.chunks(SIMD_LANES as usize).zip(owners.chunks(SIMD_LANES as usize));
     for (first, (times, owners)) in (0..).step_by(SIMD_LANES as usize).zip(chunks) {
-        let pairs = || times.iter().zip(owners);
+        let time_owner_pairs = || times.iter().zip(owners);
         let is_mispredicted = |(time, owner): (&i32, &u16)| {
             time.cast_unsigned() % (1 << INDEX_BITS) != u32::from(*owner)
         };
-        if pairs().fold(false, |any, pair| any | is_mispredicted(pair)) {
-            let misses = (first..).zip(pairs()).filter(|(_, pair)| is_mispredicted(*pair));
+        if time_owner_pairs().fold(false, |any, pair| any | is_mispredicted(pair)) {
+            let misses =
+                (first..).zip(time_owner_pairs()).filter(|(_, pair)| is_mispredicted(*pair));
             exceptions.extend(
                 misses.map(|(slot, (_, owner)): (u32, _)| slot << INDEX_BITS | u32::from(*owner)),
             );

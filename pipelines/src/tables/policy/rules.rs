@@ -89,8 +89,8 @@ impl Ranges {
 
     /// Whether the set contains an address.
     pub fn contains(&self, address: Address) -> bool {
-        let bits = to_bits(address);
-        self.0.iter().any(|(first, last)| (*first..=*last).contains(&bits))
+        let address_bits = to_bits(address);
+        self.0.iter().any(|(first, last)| (*first..=*last).contains(&address_bits))
     }
 }
 
@@ -210,21 +210,21 @@ impl Rules {
     fn first_match(&self, flow: &Flow) -> Option<usize> {
         let direction_offset =
             if flow.direction == Direction::Received { INBOUND_OFFSET } else { 0 };
-        let rows = [
+        let chunk_lists = [
             self.protocols
                 .chunks_for(flow.protocol.map_or(NON_IP, u128::from) + direction_offset)?,
             self.sources.chunks_for(to_bits(flow.source))?,
             self.destinations.chunks_for(to_bits(flow.destination.address))?,
             self.ports.chunks_for(flow.destination.port.into())?,
         ];
-        (0..rows[0].len()).find_map(|chunk_index| {
-            let [a, b, c, d] = rows.map(|row| row[chunk_index]);
+        (0..chunk_lists[0].len()).find_map(|chunk_index| {
+            let [a, b, c, d] = chunk_lists.map(|row| row[chunk_index]);
             if a == 0 || b == 0 || c == 0 || d == 0 {
                 return None;
             }
             let [a, b, c, d] = [a, b, c, d].map(|chunk| &self.chunks[chunk as usize]);
-            let words = (0..a.len()).map(|word| a[word] & b[word] & c[word] & d[word]);
-            let (word, bits) = words.enumerate().find(|(_, bits)| *bits != 0)?;
+            let match_words = (0..a.len()).map(|word| a[word] & b[word] & c[word] & d[word]);
+            let (word, bits) = match_words.enumerate().find(|(_, bits)| *bits != 0)?;
             Some(chunk_index * CHUNK_RULES + word * 64 + bits.trailing_zeros() as usize)
         })
     }
@@ -340,12 +340,12 @@ mod tests {
         ]
     }
 
-    fn ranges() -> impl Strategy<Value = Option<Vec<(IpAddr, u8)>>> {
+    fn prefix_list() -> impl Strategy<Value = Option<Vec<(IpAddr, u8)>>> {
         let length = prop_oneof![Just(0u8), Just(22), Just(24), Just(31), Just(32)];
-        let item = (address(), length).prop_map(|(address, length)| {
+        let prefix = (address(), length).prop_map(|(address, length)| {
             (address, if address.is_ipv4() { length } else { length * 4 })
         });
-        prop::option::of(prop::collection::vec(item, 0..3))
+        prop::option::of(prop::collection::vec(prefix, 0..3))
     }
 
     type TestRule = (Rule, [Option<Vec<(IpAddr, u8)>>; 2]);
@@ -354,7 +354,7 @@ mod tests {
         let direction = prop::option::of(direction());
         let ports = prop::option::of((0u16..6, 0u16..6).prop_map(|(a, b)| a.min(b)..=a.max(b)));
         let fields = (any::<bool>(), direction, prop::option::of(0u8..3), ports);
-        (fields, [ranges(), ranges()]).prop_map(
+        (fields, [prefix_list(), prefix_list()]).prop_map(
             |((allows, direction, protocol, ports), prefixes)| {
                 let [from, to] = prefixes.clone().map(|prefixes| prefixes.map(Ranges::new));
                 (Rule { allows, direction, protocol, from, to, ports }, prefixes)

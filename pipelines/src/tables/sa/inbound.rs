@@ -99,17 +99,17 @@ impl Inbound {
     /// The full sequence number for the low 32 bits in a header, if it passes the replay check.
     #[inline(always)]
     pub(crate) fn check_sequence(&self, low: u32) -> Result<u64, Reason> {
-        let number = if self.extended { self.window.extend(low) } else { low.into() };
-        self.window.check(number)?;
-        Ok(number)
+        let sequence = if self.extended { self.window.extend(low) } else { low.into() };
+        self.window.check(sequence)?;
+        Ok(sequence)
     }
 
     /// The drop reason for a packet that failed the ICV check. With ESN, a very old packet also fails it, because its high sequence bits
     /// are inferred wrongly (RFC 4303, A2.2). An implausibly large jump identifies that case.
     #[cold]
     pub(crate) fn icv_failure_reason(&self, number: u64) -> Reason {
-        let distance = number.saturating_sub(self.window.top());
-        if self.extended && distance > 1 << 31 { drops::TOO_OLD } else { drops::BAD_ICV }
+        let seq_jump = number.saturating_sub(self.window.top());
+        if self.extended && seq_jump > 1 << 31 { drops::TOO_OLD } else { drops::BAD_ICV }
     }
 
     /// Records an authenticated packet in the window and the counters.
@@ -123,7 +123,7 @@ impl Inbound {
 
     /// Makes `worker` the owner if there is none. Fails with the other worker that owns the SA.
     #[inline(always)]
-    pub(crate) fn claim(&self, worker: WorkerId) -> Result<(), WorkerId> {
+    pub(crate) fn claim_owner(&self, worker: WorkerId) -> Result<(), WorkerId> {
         let (claimant, owner) = (u16::from(worker.0) + 1, self.owner_worker.load(Relaxed));
         if owner == claimant { Ok(()) } else { self.claim_unowned(claimant) }
     }
@@ -276,10 +276,10 @@ mod tests {
     #[test]
     fn imported_sa_keeps_its_worker_and_replay_window() {
         let (old, new) = (inbound(257, 3), inbound(257, 3));
-        assert_eq!(old.claim(WorkerId(1)), Ok(()));
+        assert_eq!(old.claim_owner(WorkerId(1)), Ok(()));
         old.accept(67, 257).unwrap();
         new.take_over(&old.progress());
-        assert_eq!(new.claim(WorkerId(0)), Err(WorkerId(1)));
+        assert_eq!(new.claim_owner(WorkerId(0)), Err(WorkerId(1)));
         assert_eq!((new.packets(), new.bytes(), new.top()), (1, 257, 67));
         assert_eq!(new.check_sequence(67), Err(drops::REPLAYED));
         assert_eq!(new.check_sequence(66), Ok(66));
@@ -290,13 +290,13 @@ mod tests {
         let sa = inbound(257, 3);
         let [first, second] = [WorkerId(0), WorkerId(1)];
         // A forged packet on another worker claims the SA only until its ICV check fails.
-        assert_eq!(sa.claim(second), Ok(()));
-        assert_eq!(sa.claim(first), Err(second));
+        assert_eq!(sa.claim_owner(second), Ok(()));
+        assert_eq!(sa.claim_owner(first), Err(second));
         sa.release_if_unauthenticated();
-        assert_eq!(sa.claim(first), Ok(()));
+        assert_eq!(sa.claim_owner(first), Ok(()));
         sa.accept(1, 67).unwrap();
         sa.release_if_unauthenticated();
-        assert_eq!(sa.claim(second), Err(first));
-        assert_eq!(sa.claim(first), Ok(()));
+        assert_eq!(sa.claim_owner(second), Err(first));
+        assert_eq!(sa.claim_owner(first), Ok(()));
     }
 }

@@ -25,7 +25,7 @@ pub struct Outbound {
     key: Key,
     first_iv: u64,
     /// The sequence number of the last packet, zero before the first.
-    pub(crate) sealed: Counter,
+    pub(crate) last_seq: Counter,
     bytes: Counter,
 }
 
@@ -41,8 +41,8 @@ pub struct UdpEncap {
 impl Outbound {
     /// Creates an unused SA. Its IVs count up from `first_iv`, and none of them may ever have been used with `key`.
     pub fn new(spi: Spi, key: Key, first_iv: u64) -> Self {
-        let (sealed, bytes) = Default::default();
-        Self { spi, extended: true, tunnel: false, in_udp: None, key, first_iv, sealed, bytes }
+        let (last_seq, bytes) = Default::default();
+        Self { spi, extended: true, tunnel: false, in_udp: None, key, first_iv, last_seq, bytes }
     }
 
     /// Switches to 32-bit sequence numbers, for peers without ESN.
@@ -74,7 +74,7 @@ impl Outbound {
 
     /// The number of packets encrypted.
     pub fn packets(&self) -> u64 {
-        self.sealed.read()
+        self.last_seq.read()
     }
 
     /// The number of bytes encrypted.
@@ -96,14 +96,14 @@ impl Outbound {
     /// import them, and no worker may be encrypting.
     #[must_use = "the key cannot be used again without these counts"]
     pub fn give_away(&self) -> [u64; 2] {
-        let counts = [self.sealed.read(), self.bytes.read()];
-        self.sealed.set(self.most_packets());
+        let counts = [self.last_seq.read(), self.bytes.read()];
+        self.last_seq.set(self.most_packets());
         counts
     }
 
     /// Continues from the counts of an SA with the same key and first IV. No worker may be encrypting.
     pub fn take_over(&self, [packets, bytes]: [u64; 2]) {
-        self.sealed.set(packets.min(self.most_packets()));
+        self.last_seq.set(packets.min(self.most_packets()));
         self.bytes.set(bytes);
     }
 
@@ -115,11 +115,11 @@ impl Outbound {
     /// Allocates the next sequence number and IV for a plaintext of `bytes` bytes; `None` if they are exhausted.
     #[inline(always)]
     pub(crate) fn next_sequence(&self, bytes: usize) -> Option<(u64, u64)> {
-        let last_sequence = self.sealed.read();
+        let last_sequence = self.last_seq.read();
         if last_sequence == self.most_packets() {
             return None;
         }
-        self.sealed.add(1);
+        self.last_seq.add(1);
         self.bytes.add(bytes as u64);
         Some((last_sequence + 1, self.first_iv.wrapping_add(last_sequence)))
     }
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn sequence_numbers_do_not_wrap() {
         for (sa, max) in [(outbound(5).short(), u32::MAX.into()), (outbound(5), u64::MAX)] {
-            sa.sealed.add(max - 1);
+            sa.last_seq.add(max - 1);
             assert_eq!(sa.next_sequence(0), Some((max, 5_u64.wrapping_add(max - 1))));
             assert_eq!(sa.next_sequence(0), None);
             assert_eq!(sa.packets(), max);

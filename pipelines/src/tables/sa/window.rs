@@ -84,12 +84,12 @@ impl Window {
     /// [`drops::REPLAYED`] for a duplicate, and [`drops::TOO_OLD`] for a number below the window.
     #[inline(always)]
     pub fn check(&self, number: u64) -> Result<(), Reason> {
-        let top = self.top();
-        if number > top {
+        let highest = self.top();
+        if number > highest {
             return Ok(());
         }
         // The first packet has number one (RFC 4303, 3.3.3).
-        if top - number >= self.size || number == 0 {
+        if highest - number >= self.size || number == 0 {
             return if self.size == 0 { Ok(()) } else { Err(drops::TOO_OLD) };
         }
         let (block, bit) = self.block_and_bit(number);
@@ -104,9 +104,9 @@ impl Window {
     #[inline(always)]
     pub fn advance(&self, number: u64) -> Result<(), Reason> {
         self.check(number)?;
-        let top = self.top();
-        if number > top {
-            self.clear_blocks(top / BLOCK_BITS, number / BLOCK_BITS);
+        let highest = self.top();
+        if number > highest {
+            self.clear_blocks(highest / BLOCK_BITS, number / BLOCK_BITS);
             self.highest_seq.store(number, Relaxed);
         }
         let (block, bit) = self.block_and_bit(number);
@@ -154,12 +154,12 @@ mod tests {
     struct Model(BTreeSet<u64>);
 
     impl Model {
-        fn top(&self) -> u64 {
+        fn highest_seq(&self) -> u64 {
             self.0.last().copied().unwrap_or(0)
         }
 
         fn accept(&mut self, number: u64, size: u64) -> Result<(), Reason> {
-            if number == 0 || number.saturating_add(size) <= self.top() {
+            if number == 0 || number.saturating_add(size) <= self.highest_seq() {
                 return Err(drops::TOO_OLD);
             }
             if self.0.insert(number) { Ok(()) } else { Err(drops::REPLAYED) }
@@ -185,14 +185,14 @@ mod tests {
         ) {
             let (window, mut model) = (Window::new(size), Model::default());
             for step in steps {
-                let number = model.top().saturating_add_signed(step);
+                let number = model.highest_seq().saturating_add_signed(step);
                 let expected = model.accept(number, size.into());
-                prop_assert_eq!(window.check(number), expected, "{} below {}", number, model.top());
+                prop_assert_eq!(window.check(number), expected, "{} below {}", number, model.highest_seq());
                 prop_assert_eq!(window.advance(number), expected);
                 if expected.is_ok() {
                     prop_assert_eq!(window.check(number), Err(drops::REPLAYED));
                 }
-                prop_assert_eq!(window.top(), model.top());
+                prop_assert_eq!(window.top(), model.highest_seq());
             }
         }
 

@@ -56,6 +56,6 @@ fn is_same_entry<K: Eq>(first: &(K, Arc<Service>), second: &(K, Arc<Service>)) -
 fn changed_range<'l, T>(list: &'l [T], other: &[T], is_same: impl Fn(&T, &T) -> bool) -> &'l [T] {
     let prefix_len = list.iter().zip(other).take_while(|(a, b)| is_same(a, b)).count();
     let (list, other) = (&list[prefix_len..], &other[prefix_len..]);
-    let pairs = list.iter().rev().zip(other.iter().rev());
-    &list[..list.len() - pairs.take_while(|(a, b)| is_same(a, b)).count()]
+    let from_end = list.iter().rev().zip(other.iter().rev());
+    &list[..list.len() - from_end.take_while(|(a, b)| is_same(a, b)).count()]
 }

@@ -46,14 +46,14 @@ type Publish = fn(&mut Offloaded, &dyn Fn(&mut Tables));
 fn compare_offload(publish: Publish) -> Result<usize, String> {
     let mut offloaded = Offloaded::new(Bench::with(add_routing));
     let (baseline, mut expected, mut hits) = (offloaded.bench.tables(), vec![[0; 4]; 3], 0);
-    for step in samples(steps()).take(STEPS) {
+    for step in samples(any_step()).take(STEPS) {
         match step {
             Step::Send(port, frame, times) => {
                 for _ in 0..times {
                     let kernel_frame = offloaded.run_tc(port, &frame);
                     let outcome = offloaded.bench.send(port, &frame);
                     let Some(kernel_out) = kernel_frame else { continue };
-                    let [(to, ref walk_out, _)] = outcome.out[..] else {
+                    let [(to, ref walk_out, _)] = outcome.sent[..] else {
                         return Err(format!("{frame:02x?} is offloaded, but has {outcome:?}"));
                     };
                     if kernel_out != *walk_out {
@@ -100,7 +100,7 @@ impl Change {
     }
 }
 
-pub(crate) fn changes() -> impl Strategy<Value = Change> {
+pub(crate) fn any_change() -> impl Strategy<Value = Change> {
     let (port, protocol) = (|| 0..3_u8, prop::sample::select(&[TCP, UDP][..]));
     prop_oneof![
         4 => Just(Change::Reset),
@@ -115,20 +115,20 @@ pub(crate) fn changes() -> impl Strategy<Value = Change> {
 }
 
 /// Services with two backends, either of which may be draining.
-pub(super) fn backend_weights() -> impl Strategy<Value = Change> {
+pub(super) fn any_weight_change() -> impl Strategy<Value = Change> {
     [0..3_u16, 0..3].prop_map(|weights| Change::Replicas { weights })
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        60 => (frames(), 1..4_usize).prop_map(|((port, frame), times)| Step::Send(port, frame, times)),
-        1 => prop_oneof![4 => changes(), 1 => backend_weights()].prop_map(Step::Change),
+        60 => (any_frame(), 1..4_usize).prop_map(|((port, frame), times)| Step::Send(port, frame, times)),
+        1 => prop_oneof![4 => any_change(), 1 => any_weight_change()].prop_map(Step::Change),
         1 => (0..1500_u64).prop_map(Step::Wait),
     ]
 }
 
 /// Frames of a few flows, so that flows repeat. Some have one header byte changed.
-fn frames() -> impl Strategy<Value = (u16, Vec<u8>)> {
+fn any_frame() -> impl Strategy<Value = (u16, Vec<u8>)> {
     let flags = prop::sample::select(&[ACK, ACK, ACK, ACK, SYN, SYN | ACK, FIN | ACK, RST][..]);
     let flow = (0..2_u8, 0..3_u8, any::<[bool; 4]>());
     let payload = prop_oneof![4 => 0..67_usize, 1 => 1200..1500_usize];

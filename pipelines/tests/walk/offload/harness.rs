@@ -21,7 +21,7 @@ const CLOCK_OFFSET: u64 = 1 << 62;
 pub(super) struct Offloaded {
     pub(super) bench: Bench,
     pub(super) programs: Programs,
-    sweeper: Sweeper,
+    pub(super) sweeper: Sweeper,
     sweeper_counters: Arc<Balancing>,
     hooks: [Hook; 2],
 }
@@ -34,7 +34,7 @@ impl Offloaded {
     /// Starts offload as a new process does after a restart, over existing tc programs and their flows.
     pub(super) fn with_programs(mut bench: Bench, programs: Programs) -> Self {
         let tables = bench.tables();
-        let device = |(port, id)| {
+        let make_device = |(port, id)| {
             let (generation, counters) = (tables.port(port).generation, Arc::default());
             Device { port, generation, id, is_open: true, counters }
         };
@@ -43,7 +43,8 @@ impl Offloaded {
             (hooks[1], ids[1]) = (Hook::Parent, DeviceId::parent(1).unwrap());
         }
         let vxlan = (!tables.peers.is_empty()).then_some((UNDERLAY, DeviceId::private(68)));
-        let devices = Devices::new((0..).map(PortId).zip(ids).chain(vxlan).map(device).collect());
+        let devices =
+            Devices::new((0..).map(PortId).zip(ids).chain(vxlan).map(make_device).collect());
         let devices = Arc::new(devices.with_checksum_validation(programs.validates_checksums()));
         let sweeper_counters = Arc::default();
         let sweeper = start_offload(&mut bench, &programs, devices, &sweeper_counters);
@@ -81,12 +82,12 @@ impl Offloaded {
 
     /// Publishes changed tables without revoking flows, and returns the flows that the change can affect.
     pub(super) fn publish(&mut self, change: impl FnOnce(&mut Tables)) -> Scope {
-        let previous = self.bench.tables();
+        let old_tables = self.bench.tables();
         self.bench.change(change);
-        let scope = Scope::between(&previous, &self.bench.tables());
-        self.sweeper.replay(&scope, &previous, self.bench.now());
+        let scope = Scope::between(&old_tables, &self.bench.tables());
+        self.sweeper.replay(&scope, &old_tables, self.bench.now());
         let tables = self.bench.tables();
-        self.bench.abort(|connection| tables.serves(connection));
+        self.bench.abort_nat(|connection| tables.serves(connection));
         scope
     }
 
@@ -94,13 +95,13 @@ impl Offloaded {
     pub(super) fn restart(&mut self) {
         let now = self.bench.now().tick();
         let WorkerState { connections, flows, .. } = self.bench.switch().state();
-        let copies = [connections, flows].map(|old| {
+        let table_copies = [connections, flows].map(|old| {
             let lines = SharedLines::create("restarted", conntrack::LAYOUT, old.lines()).unwrap();
             let new = conntrack::Table::new(lines, old.seed());
             assert_eq!(new.import(old, &Some, now), 0);
             Arc::new(new)
         });
-        self.bench.switch().set_conntrack(copies);
+        self.bench.switch().set_conntrack(table_copies);
         let devices = Arc::clone(self.sweeper.devices());
         self.sweeper =
             start_offload(&mut self.bench, &self.programs, devices, &self.sweeper_counters);
@@ -127,7 +128,7 @@ impl Offloaded {
         offloaded
     }
 
-    pub(super) fn connections(&mut self) -> Arc<conntrack::Table> {
+    pub(super) fn nat_table(&mut self) -> Arc<conntrack::Table> {
         Arc::clone(&self.bench.switch().state().connections)
     }
 
@@ -167,24 +168,24 @@ impl Offloaded {
 
     /// The offloaded packets and bytes that each port has received and sent, as of the last sweep.
     pub(super) fn offload_counters(&self) -> Vec<[u64; 4]> {
-        let counts = |Device { counters, .. }: &Device| {
+        let read_counters = |Device { counters, .. }: &Device| {
             [&counters.rx_packets, &counters.rx_bytes, &counters.tx_packets, &counters.tx_bytes]
                 .map(|counter| counter.read())
         };
-        self.sweeper.devices().rows().iter().map(counts).collect()
+        self.sweeper.devices().rows().iter().map(read_counters).collect()
     }
 
     /// All entries of the flow table, including retired ones.
-    pub(super) fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
+    pub(super) fn flow_entries(&self) -> impl Iterator<Item = Entry<'_>> {
         self.programs.table().entries()
     }
 
     pub(super) fn live_flows(&self) -> Vec<Decision> {
-        self.entries().filter(Entry::is_live).map(|entry| entry.decision()).collect()
+        self.flow_entries().filter(Entry::is_live).map(|entry| entry.decision()).collect()
     }
 
     pub(super) fn flows(&self) -> usize {
-        self.entries().filter(Entry::is_live).count()
+        self.flow_entries().filter(Entry::is_live).count()
     }
 
     pub(super) fn revalidate(&mut self) {
@@ -201,7 +202,7 @@ pub(super) fn shareable_table(capacity: usize, seed: u64) -> Arc<conntrack::Tabl
     let lines =
         SharedLines::create_array(None, conntrack::LAYOUT, conntrack::lines_with_trailer(capacity));
     let table = conntrack::Table::with_owners(lines.unwrap(), seed);
-    assert!(table.is_shareable() && table.capacity() == capacity);
+    assert!(table.is_bpf_usable() && table.capacity() == capacity);
     Arc::new(table)
 }
 
@@ -213,15 +214,15 @@ fn start_offload(
     counters: &Arc<Balancing>,
 ) -> Sweeper {
     let mut pools = Arena::create(Geometry { owners: 2, small: 1, runs: 1 }).unwrap();
-    let mut prober = || Prober::new(pools.remove(0));
-    let mut installer = Installer::new(Arc::clone(programs.table()), prober());
+    let mut new_prober = || Prober::new(pools.remove(0));
+    let mut installer = Installer::new(Arc::clone(programs.table()), new_prober());
     installer.set_devices(Arc::clone(&devices));
     *bench.switch().installer() = Some(Box::new(installer));
     let WorkerState { connections, flows, fdb, .. } = bench.switch().state();
     let (connections, flows, balancing) =
         (Arc::clone(connections), Arc::clone(flows), Arc::clone(counters));
     let state = WorkerState { connections, flows, balancing, ..WorkerState::new(Arc::clone(fdb)) };
-    let mut sweeper = Sweeper::new(Arc::clone(programs.table()), prober(), state);
+    let mut sweeper = Sweeper::new(Arc::clone(programs.table()), new_prober(), state);
     sweeper.set_devices(devices);
     sweeper.restore_connections(&bench.tables(), bench.now());
     sweeper

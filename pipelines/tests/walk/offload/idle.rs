@@ -21,7 +21,7 @@ fn an_idle_connection_stays_offloaded_until_shortly_before_its_entry_expires() {
     }
     assert!(seconds >= IdleTimeout::TCP.seconds() - 60, "{seconds}");
     stay_idle(&mut offloaded, 60);
-    assert_eq!((offloaded.bench.phases().len(), offloaded.entries().count()), (0, 0));
+    assert_eq!((offloaded.bench.phases().len(), offloaded.flow_entries().count()), (0, 0));
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn idle_offloaded_flows_are_evicted_to_make_room_for_new_ones() {
     offloaded.set_conntrack(conntrack_tables(4 * SLOTS));
     // Returns whether the connection is offloaded.
     let connect = |offloaded: &mut Offloaded, port| {
-        let (client, server) = (v4_end(0, port), v4_end(1, 443));
+        let (client, server) = (v4_sock(0, port), v4_sock(1, 443));
         let request = segment([mac(0), mac(1)], [client, server], Some(ACK), 0);
         let reply = segment([mac(1), mac(0)], [server, client], Some(ACK), 0);
         (0..3).for_each(|_| _ = offloaded.send(0, &request));

@@ -40,14 +40,14 @@ fn conntrack_state_is_updated_by_offloaded_packets() {
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.bench.phases(), [Phase::Closing]);
     (0..3).for_each(|_| offloaded.sweep_after(SWEEP_INTERVAL));
-    assert_eq!(offloaded.entries().count(), 0);
+    assert_eq!(offloaded.flow_entries().count(), 0);
 }
 
 #[test]
 fn offload_does_not_route_a_packet_with_a_bad_ipv4_checksum() {
     let mut offloaded = Offloaded::new(Bench::with(add_routing));
-    let ends = [v4_end(0, 40_000), (address(2, false), 80)];
-    let mut frame = segment([mac(0), GATEWAY], ends, Some(ACK), 0);
+    let tuple = [v4_sock(0, 40_000), (address(2, false), 80)];
+    let mut frame = segment([mac(0), GATEWAY], tuple, Some(ACK), 0);
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
     frame[24] ^= 1;
     assert_eq!(offloaded.run_tc(0, &frame), None);
@@ -86,15 +86,15 @@ fn forged_rst_and_repeated_syn_ack_have_the_same_effect_with_offload() {
 
 #[test]
 fn handshake_packets_in_any_order_give_the_same_conntrack_state_as_without_offload() {
-    let packets = [(0, request(SYN)), (0, request(ACK)), (0, request(FIN | ACK))];
+    let requests = [(0, request(SYN)), (0, request(ACK)), (0, request(FIN | ACK))];
     let replies = [(1, reply(SYN | ACK)), (1, reply(ACK)), (1, reply(FIN | ACK))];
-    let (packets, mut offloaded) = ([packets, replies].concat(), with_connection());
+    let (packets, mut offloaded) = ([requests, replies].concat(), with_connection());
     let mut without_offload = with_backends(&[(1, 1)]);
     // Tries every sequence of three packets: each base-6 digit of `number` selects one.
     for number in 0..packets.len().pow(3) {
         without_offload.flush_conntrack();
         offloaded.bench.flush_conntrack();
-        offloaded.entries().for_each(|entry| entry.retire());
+        offloaded.flow_entries().for_each(|entry| entry.retire());
         (0..2).for_each(|_| offloaded.sweep_after(SWEEP_INTERVAL));
         without_offload.advance_clock(2 * SWEEP_INTERVAL);
         let sequence = [0, number % 6, number / 6 % 6, number / 36].map(|digit| &packets[digit]);
@@ -118,7 +118,7 @@ fn table_change_does_not_establish_a_half_open_connection() {
 #[test]
 fn offloaded_packets_refresh_the_idle_timeout() {
     let mut offloaded = Offloaded::new(crate::services::bench());
-    let datagram = segment([mac(0), GATEWAY], [v4_end(0, 40_000), VIP], None, 7);
+    let datagram = segment([mac(0), GATEWAY], [v4_sock(0, 40_000), VIP], None, 7);
     assert!(!offloaded.send(0, &datagram));
     for _ in 0..67 {
         assert!(offloaded.send(0, &datagram));
@@ -132,7 +132,7 @@ fn offloaded_packets_refresh_the_idle_timeout() {
 #[test]
 fn offloaded_connection_keeps_its_backend_after_an_upgrade() {
     let old_process = with_connection();
-    old_process.entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
+    old_process.flow_entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
     let translated = old_process.run_tc(0, &request(ACK)).unwrap();
     // New connections now go to the other backend.
     let mut new_process =
@@ -216,7 +216,7 @@ fn flows_that_do_not_match_a_trace_filter_stay_offloaded() {
 #[test]
 fn reply_with_a_changed_dscp_is_still_un_natted() {
     let mut offloaded = with_connection();
-    let marked_reply = with_class(reply(ACK), 0x10);
+    let marked_reply = with_tos(reply(ACK), 0x10);
     assert_eq!(offloaded.run_tc(1, &marked_reply), None);
     let translated = offloaded.bench.send(1, &marked_reply).only(0);
     assert_eq!(translated[26..30], VIPS[0].parse::<Ipv4Addr>().unwrap().octets());
@@ -225,9 +225,9 @@ fn reply_with_a_changed_dscp_is_still_un_natted() {
 #[test]
 fn a_new_acl_blocks_existing_offloaded_flows_to_a_udp_server() {
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 0, &[ANY])));
-    let ends = [v4_end(0, 40_000), v4_end(1, 53)];
-    let query = segment([mac(0), mac(1)], ends, None, 7);
-    let response = segment([mac(1), mac(0)], [ends[1], ends[0]], None, 7);
+    let tuple = [v4_sock(0, 40_000), v4_sock(1, 53)];
+    let query = segment([mac(0), mac(1)], tuple, None, 7);
+    let response = segment([mac(1), mac(0)], [tuple[1], tuple[0]], None, 7);
     for _ in 0..3 {
         offloaded.send(0, &query);
         offloaded.send(1, &response);
@@ -256,15 +256,15 @@ fn with_connection() -> Offloaded {
 }
 
 fn request(flags: u8) -> Vec<u8> {
-    segment([mac(0), GATEWAY], [v4_end(0, 40_000), VIP], Some(flags), 0)
+    segment([mac(0), GATEWAY], [v4_sock(0, 40_000), VIP], Some(flags), 0)
 }
 
 fn reply(flags: u8) -> Vec<u8> {
-    segment([mac(1), mac(0)], [v4_end(1, 8080), v4_end(0, 40_000)], Some(flags), 0)
+    segment([mac(1), mac(0)], [v4_sock(1, 8080), v4_sock(0, 40_000)], Some(flags), 0)
 }
 
 /// A segment between ports 0 and 1.
 fn direct_segment(from: u8, port: u16, flags: u8) -> Vec<u8> {
-    let ends = [v4_end(from, port), v4_end(1 - from, 443)];
-    segment([mac(from), mac(1 - from)], ends, Some(flags), 0)
+    let tuple = [v4_sock(from, port), v4_sock(1 - from, 443)];
+    segment([mac(from), mac(1 - from)], tuple, Some(flags), 0)
 }

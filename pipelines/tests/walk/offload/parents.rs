@@ -15,7 +15,7 @@ fn with_parent_flow() -> (Offloaded, Vec<u8>, Vec<u8>) {
     let bench = Bench::with(|tables| add_trunk_port(tables, 1, role.clone()));
     let mut offloaded = Offloaded::new(bench.and(|tables| add_trunk_port(tables, 4, role)));
     let [inbound, outbound] = [[LEARNED_HOST, 0], [0, LEARNED_HOST]]
-        .map(|ends| segment(ends.map(mac), ends.map(|end| v4_end(end, 443)), Some(ACK), 0));
+        .map(|ends| segment(ends.map(mac), ends.map(|end| v4_sock(end, 443)), Some(ACK), 0));
     for (port, frame) in [(1, &inbound), (0, &outbound)] {
         assert!(!offloaded.send(port, frame));
         assert_eq!(offloaded.run_tc(port, frame).as_ref(), Some(frame));

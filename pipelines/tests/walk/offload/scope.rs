@@ -17,7 +17,7 @@ const ENDPOINTS: [u8; 4] = [0, 1, 70, 71];
 /// A named change to one table row. The function's second argument selects an endpoint.
 type Change = (&'static str, fn(&mut Tables, u8));
 
-const CHANGES: &[Change] = &[
+const TABLE_CHANGES: &[Change] = &[
     ("MTU", |tables, host| tables.set_mtu(port_of(host).0, 1300)),
     ("isolation", |tables, host| tables.port_mut((host % 2).into()).bars = Bars::ISOLATED),
     ("port removed", |tables, host| *tables.port_mut(port_of(host).0) = Port::default()),
@@ -66,28 +66,29 @@ const CHANGES: &[Change] = &[
 #[test]
 fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
     let single_changes: Vec<_> =
-        CHANGES.iter().flat_map(|change| ENDPOINTS.map(|host| (change, host))).collect();
+        TABLE_CHANGES.iter().flat_map(|change| ENDPOINTS.map(|host| (change, host))).collect();
     let random_changes = samples(vec(select(single_changes.clone()), 2..4)).take(67);
     let mut offloaded = Offloaded::new(Bench::with(add_all_features));
     offloaded.set_conntrack(conntrack_tables(1 << 12));
     let (baseline, mut effective_changes) = (offloaded.bench.tables(), BTreeSet::new());
     let sequences = single_changes.iter().map(|single| vec![*single]).chain(random_changes);
     for (round, sequence) in (0..).zip(sequences) {
-        let mut history = Vec::new();
+        let mut applied = Vec::new();
         for ((name, change), host) in sequence {
-            history.push((name, host));
-            if check_revocation(&mut offloaded, round, |tables| change(tables, host), &history) {
+            applied.push((name, host));
+            if check_revocation(&mut offloaded, round, |tables| change(tables, host), &applied) {
                 effective_changes.insert(*name);
             }
         }
-        history.push((&"undone", 0));
-        check_revocation(&mut offloaded, round, |tables| *tables = (*baseline).clone(), &history);
+        applied.push((&"undone", 0));
+        check_revocation(&mut offloaded, round, |tables| *tables = (*baseline).clone(), &applied);
         // Sweep twice, to free the slots of revoked flows and to expire the other connections.
         (0..2).for_each(|_| offloaded.sweep_after(Duration::from_secs(20_000)));
     }
     // Every kind of change must have revoked a flow at least once, except a change of weights, which revokes none.
-    let mut names = CHANGES.iter().map(|(name, _)| *name).filter(|name| *name != "weights");
-    assert_eq!(names.find(|name| !effective_changes.contains(name)), None);
+    let mut change_names =
+        TABLE_CHANGES.iter().map(|(name, _)| *name).filter(|name| *name != "weights");
+    assert_eq!(change_names.find(|name| !effective_changes.contains(name)), None);
 }
 
 /// A flow that has been idle for a second is revoked by any table change that can affect it.
@@ -132,21 +133,21 @@ fn check_revocation(
 /// Opens connections between endpoints, to a VIP, to and from the host, and to a published port.
 fn open_connections(bench: &mut Bench, client_port: u16) {
     let mut requests = vec![
-        (0, [mac(0), GATEWAY], [v4_end(0, client_port), VIP]),
-        (0, [mac(0), GATEWAY], [v4_end(0, client_port), (CLIENT.0, 443)]),
-        (1, [mac(1), GATEWAY], [v4_end(1, client_port), (V4_GATEWAY.into(), 443)]),
+        (0, [mac(0), GATEWAY], [v4_sock(0, client_port), VIP]),
+        (0, [mac(0), GATEWAY], [v4_sock(0, client_port), (CLIENT.0, 443)]),
+        (1, [mac(1), GATEWAY], [v4_sock(1, client_port), (V4_GATEWAY.into(), 443)]),
         (HOST_PORT, [GATEWAY, GATEWAY], [(CLIENT.0, client_port), VIP]),
-        (HOST_PORT, [GATEWAY, mac(1)], [(CLIENT.0, client_port), v4_end(1, 443)]),
-        (HOST_PORT, [GATEWAY, mac(0)], [v4_end(71, client_port), v4_end(0, 444)]),
+        (HOST_PORT, [GATEWAY, mac(1)], [(CLIENT.0, client_port), v4_sock(1, 443)]),
+        (HOST_PORT, [GATEWAY, mac(0)], [v4_sock(71, client_port), v4_sock(0, 444)]),
     ];
     // Open a connection with a return path only in every other round, since it prevents port-wildcard flows for endpoint 0.
     if client_port % 2 == 1 {
-        requests.push((HOST_PORT, [GATEWAY, mac(1)], [v4_end(0, client_port), v4_end(1, 444)]));
+        requests.push((HOST_PORT, [GATEWAY, mac(1)], [v4_sock(0, client_port), v4_sock(1, 444)]));
     }
     for (from, to) in [(0, 1), (1, 0), (0, 70), (71, 1)] {
         for (dst_mac, port) in [(mac(to), 443), (mac(to), 8080), (GATEWAY, 445)] {
-            let ends = [v4_end(from, client_port + 1000), v4_end(to, port)];
-            requests.push((from, [mac(from), dst_mac], ends));
+            let tuple = [v4_sock(from, client_port + 1000), v4_sock(to, port)];
+            requests.push((from, [mac(from), dst_mac], tuple));
         }
     }
     for (from, macs, ends) in requests {
@@ -156,7 +157,7 @@ fn open_connections(bench: &mut Bench, client_port: u16) {
                 70.. => bench.receive(&vxlan_from(PEERS[usize::from(from - 70)], &request)),
                 _ => bench.send(from.into(), &request),
             };
-            if let [(port @ 0..=2, frame, _)] = &outcome.out[..]
+            if let [(port @ 0..=2, frame, _)] = &outcome.sent[..]
                 && frame[23] == TCP
             {
                 bench.send(*port, &reply(frame, flags));
@@ -172,10 +173,10 @@ fn add_all_features(tables: &mut Tables) {
     tables.port_mut(1).policy = Some(Arc::default());
     add_host_port(tables);
     let (segment, port, addresses) = (LEARNING, PortId(4), vec![ip("169.254.0.2")]);
-    let exit =
+    let egress =
         KernelEgress { segment, port, next_hop: mac(4), station: GATEWAY, addresses, host: vec![] };
-    tables.exit = Some(Arc::new(exit));
-    let (link, local) = (Arc::make_mut(&mut tables.host), ip(LOCAL).into());
+    tables.exit = Some(Arc::new(egress));
+    let (link, local) = (Arc::make_mut(&mut tables.host), ip(VTEP).into());
     let subnet = Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into())).on_link();
     link.routes = Arc::new(vec![(subnet, SECURED)]);
     link.entries = vec![HostEntry { target: Frontend::target(0, true, local), address: local }];

@@ -6,7 +6,7 @@ use etherparse::LinkSlice;
 use proptest::prelude::*;
 
 use super::SWEEP_INTERVAL;
-use super::differential::{Change, backend_weights, changes};
+use super::differential::{Change, any_change, any_weight_change};
 use super::harness::Offloaded;
 use crate::cache::{cache_hits, conntrack_state};
 use crate::prelude::*;
@@ -35,10 +35,10 @@ enum Step {
 
 struct SwitchPair {
     offloaded: Offloaded,
-    plain: Bench,
+    reference: Bench,
     initial_tables: [Arc<Tables>; 2],
     /// For each connection, the last packet that has reached its server, and the server's port.
-    requests: [Option<(u16, Vec<u8>)>; CONNECTIONS],
+    last_requests: [Option<(u16, Vec<u8>)>; CONNECTIONS],
     offload_hits: usize,
     /// The SYNs to the service that the kernel has forwarded.
     syn_hits: usize,
@@ -46,7 +46,7 @@ struct SwitchPair {
 
 #[test]
 fn output_and_conntrack_are_identical_with_and_without_offload() {
-    let pair = run_both(Offloaded::new(bench(add_routing)), bench(add_routing), steps());
+    let pair = run_differential(Offloaded::new(bench(add_routing)), bench(add_routing), any_step());
     let mut bench = pair.offloaded.bench;
     let counts = [bench.switch().fast_path_packets(), cache_hits(&mut bench)];
     assert!(counts.iter().all(|count| *count > 100), "fast path and cache: {counts:?}");
@@ -56,26 +56,30 @@ fn output_and_conntrack_are_identical_with_and_without_offload() {
 fn output_and_conntrack_are_identical_with_and_without_service_flows() {
     // Table changes are rare here, since most disable service flows. Restarts are omitted, since they would reload the tc programs.
     let steps = prop_oneof![
-        40 => steps().prop_filter("a restart", |step| !matches!(step, Step::Restart)),
-        400 => packets(),
+        40 => any_step().prop_filter("a restart", |step| !matches!(step, Step::Restart)),
+        400 => any_packet_step(),
         40 => [prop::bool::weighted(0.8); 2].prop_map(Step::Evict),
         3 => Just(Step::Change(Change::Reset)),
-        2 => backend_weights().prop_map(Step::Change),
+        2 => any_weight_change().prop_map(Step::Change),
     ];
     // Omit the last two connections, so that the client's second source port has no direct connection to clash with.
     let steps =
         steps.prop_filter("a clash", |step| !matches!(step, Step::Packet { connection: 6.., .. }));
     let service_bench = || bench(|tables| set_backends(tables, &[(1, 1)]));
     let offloaded = Offloaded::with_services(service_bench(), 1 << 14);
-    let SwitchPair { syn_hits, .. } = run_both(offloaded, service_bench(), steps);
+    let SwitchPair { syn_hits, .. } = run_differential(offloaded, service_bench(), steps);
     assert!(syn_hits > 30, "only {syn_hits} SYNs were offloaded");
 }
 
-fn run_both(offloaded: Offloaded, plain: Bench, steps: impl Strategy<Value = Step>) -> SwitchPair {
-    let initial_tables = [offloaded.bench.tables(), plain.tables()];
-    let (requests, offload_hits, syn_hits) = Default::default();
+fn run_differential(
+    offloaded: Offloaded,
+    reference: Bench,
+    steps: impl Strategy<Value = Step>,
+) -> SwitchPair {
+    let initial_tables = [offloaded.bench.tables(), reference.tables()];
+    let (last_requests, offload_hits, syn_hits) = Default::default();
     let mut pair =
-        SwitchPair { offloaded, plain, initial_tables, requests, offload_hits, syn_hits };
+        SwitchPair { offloaded, reference, initial_tables, last_requests, offload_hits, syn_hits };
     let history: Vec<_> = samples(steps).take(STEPS).collect();
     for (number, step) in history.iter().enumerate() {
         if let Err(difference) = pair.apply_step(*step) {
@@ -98,48 +102,49 @@ impl SwitchPair {
     fn apply_step(&mut self, step: Step) -> Result<(), String> {
         match step {
             Step::Packet { connection, is_reply, flags, class } => {
-                let (port, frame) = match (is_reply, &self.requests[connection]) {
+                let (port, frame) = match (is_reply, &self.last_requests[connection]) {
                     (false, _) => (0, request(connection, flags)),
                     (true, Some((server, request))) => (*server, reply(request, flags)),
                     (true, None) => return Ok(()),
                 };
                 let earlier_hits = self.offload_hits;
-                let mut outcome = self.send(port, with_class(frame, class))?;
+                let mut outcome = self.send(port, with_tos(frame, class))?;
                 if (connection & 3, is_reply, flags) == (1, false, SYN) {
                     self.syn_hits += self.offload_hits - earlier_hits;
                 }
                 // A packet that returns to the client is a reset or an ICMP error.
-                if !is_reply && let Some((server @ 1.., frame, _)) = outcome.out.pop() {
-                    self.requests[connection] = Some((server, frame));
+                if !is_reply && let Some((server @ 1.., frame, _)) = outcome.sent.pop() {
+                    self.last_requests[connection] = Some((server, frame));
                 }
                 return Ok(());
             }
             Step::Change(change) => {
                 self.offloaded.change(|tables| change.apply(tables, &self.initial_tables[0]));
-                self.plain.change(|tables| change.apply(tables, &self.initial_tables[1]));
-                let tables = self.plain.tables();
-                self.plain.abort(|entry| tables.serves(entry));
+                self.reference.change(|tables| change.apply(tables, &self.initial_tables[1]));
+                let tables = self.reference.tables();
+                self.reference.abort_nat(|entry| tables.serves(entry));
                 // Flows that the change does not affect report their TCP events to conntrack only at the next sweep.
                 self.offloaded.sweep_after(Duration::ZERO);
             }
             Step::Pause(time) => {
                 self.offloaded.sweep_after(Duration::ZERO);
                 // After 20 sweeps without a packet, a connection's flow has either expired or had its lifetime extended.
-                let mut remaining = time;
+                let mut time_left = time;
                 for sweep in 0..=20 {
                     let interval =
-                        if sweep < 20 { remaining.min(SWEEP_INTERVAL) } else { remaining };
+                        if sweep < 20 { time_left.min(SWEEP_INTERVAL) } else { time_left };
                     self.offloaded.sweep_after(interval);
-                    self.plain.advance_clock(interval);
-                    remaining -= interval;
-                    if remaining.is_zero() {
+                    self.reference.advance_clock(interval);
+                    time_left -= interval;
+                    if time_left.is_zero() {
                         break;
                     }
                 }
             }
             Step::Evict(ports) => {
                 self.offloaded.sweep_after(Duration::ZERO);
-                for entry in self.offloaded.entries().filter(|entry| !entry.is_service_flow()) {
+                for entry in self.offloaded.flow_entries().filter(|entry| !entry.is_service_flow())
+                {
                     if ports[usize::from(entry.decision().matched.device != DeviceId::private(1))] {
                         entry.retire();
                     }
@@ -149,22 +154,23 @@ impl SwitchPair {
             Step::SetOffload(is_open) => self.offloaded.set_offload_enabled(is_open),
         }
         let [offloaded, plain] =
-            [&mut self.offloaded.bench, &mut self.plain].map(conntrack_entries);
+            [&mut self.offloaded.bench, &mut self.reference].map(conntrack_entries);
         let differences = offloaded.symmetric_difference(&plain);
-        let entries = Vec::from_iter(differences.map(|entry| (offloaded.contains(entry), entry)));
-        if entries.is_empty() {
+        let mismatches =
+            Vec::from_iter(differences.map(|entry| (offloaded.contains(entry), entry)));
+        if mismatches.is_empty() {
             Ok(())
         } else {
-            Err(format!("(with offload, entry): {entries:#?}"))
+            Err(format!("(with offload, entry): {mismatches:#?}"))
         }
     }
 
     fn send(&mut self, port: u16, frame: Vec<u8>) -> Result<Outcome, String> {
-        let expected = self.plain.send(port, &frame);
+        let expected = self.reference.send(port, &frame);
         // Only ports 0 and 1 have a tc program.
         let kernel_frame = (port < 2).then(|| self.offloaded.run_tc(port, &frame)).flatten();
         let outcomes_match = match &kernel_frame {
-            Some(sent) => matches!(&expected.out[..], [(_, only, _)] if only == sent),
+            Some(sent) => matches!(&expected.sent[..], [(_, only, _)] if only == sent),
             None => self.offloaded.bench.send(port, &frame) == expected,
         };
         self.offload_hits += usize::from(kernel_frame.is_some());
@@ -177,14 +183,14 @@ impl SwitchPair {
 
 fn conntrack_entries(bench: &mut Bench) -> BTreeSet<String> {
     let ([nat, acl], ..) = conntrack_state(bench);
-    let nat = nat.iter().map(|entry| format!("NAT {entry:?}"));
-    nat.chain(acl.iter().map(|entry| format!("ACL {entry:?}"))).collect()
+    let nat_entries = nat.iter().map(|entry| format!("NAT {entry:?}"));
+    nat_entries.chain(acl.iter().map(|entry| format!("ACL {entry:?}"))).collect()
 }
 
 /// A packet from endpoint 0. The bits of `connection` select the protocol, the server and the source port.
 fn request(connection: usize, flags: u8) -> Vec<u8> {
     let [is_tcp, is_direct, is_second_port] = [1, 2, 4].map(|bit| connection & bit != 0);
-    let (dst_mac, server) = if is_direct { (mac(1), v4_end(1, 8080)) } else { (GATEWAY, VIP) };
+    let (dst_mac, server) = if is_direct { (mac(1), v4_sock(1, 8080)) } else { (GATEWAY, VIP) };
     let client = (address(0, false), 40_000 + u16::from(is_second_port));
     segment([mac(0), dst_mac], [client, server], is_tcp.then_some(flags), 7)
 }
@@ -208,20 +214,20 @@ pub(super) fn reply(request: &[u8], flags: u8) -> Vec<u8> {
     segment(macs, [(from, server), (to, client)], flags, 7)
 }
 
-fn packets() -> impl Strategy<Value = Step> {
+fn any_packet_step() -> impl Strategy<Value = Step> {
     let flags = prop_oneof![12 => Just(ACK), 2 => Just(SYN), 1 => Just(FIN | ACK), 1 => Just(RST)];
-    let class = prop_oneof![15 => Just(0), 1 => Just(0x10), 1 => Just(0xb8)];
-    (0..CONNECTIONS, any::<bool>(), flags, class).prop_map(
-        |(connection, is_reply, flags, class)| Step::Packet { connection, is_reply, flags, class },
-    )
+    let tos = prop_oneof![15 => Just(0), 1 => Just(0x10), 1 => Just(0xb8)];
+    (0..CONNECTIONS, any::<bool>(), flags, tos).prop_map(|(connection, is_reply, flags, class)| {
+        Step::Packet { connection, is_reply, flags, class }
+    })
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = Step> {
     let milliseconds =
         prop_oneof![8 => 1..1_000_u64, 2 => 1_000..40_000_u64, 1 => 40_000..200_000_u64];
     prop_oneof![
-        200 => packets(),
-        2 => changes().prop_map(Step::Change),
+        200 => any_packet_step(),
+        2 => any_change().prop_map(Step::Change),
         4 => milliseconds.prop_map(|time| Step::Pause(Duration::from_millis(time))),
         1 => Just(Step::Restart),
         1 => prop::bool::weighted(0.8).prop_map(Step::SetOffload),

@@ -16,8 +16,10 @@ const BACKENDS: [(u8, u16); 2] = [(1, 1), (2, 3)];
 #[test]
 fn tc_programs_write_the_same_bytes_to_conntrack_as_a_worker() {
     for (vip, capacity) in [(VIPS[0], 256), (VIPS[1], 4096)] {
-        let bench = || Bench::with(|tables| set_services(tables, [service(vip, TCP, &BACKENDS)]));
-        let (mut offloaded, mut plain) = (Offloaded::with_services(bench(), capacity), bench());
+        let new_bench =
+            || Bench::with(|tables| set_services(tables, [service(vip, TCP, &BACKENDS)]));
+        let (mut offloaded, mut plain) =
+            (Offloaded::with_services(new_bench(), capacity), new_bench());
         plain.switch().set_conntrack([67, 257].map(|seed| shareable_table(capacity, seed)));
         let mut hits = 0;
         for number in 0..6_000_u16 {
@@ -26,7 +28,7 @@ fn tc_programs_write_the_same_bytes_to_conntrack_as_a_worker() {
             let expected = plain.send(0, &frame);
             match offloaded.run_tc(0, &frame) {
                 Some(sent) => {
-                    assert_eq!(sent, expected.out[0].1, "packet {number}");
+                    assert_eq!(sent, expected.sent[0].1, "packet {number}");
                     hits += 1;
                 }
                 None => assert_eq!(offloaded.bench.send(0, &frame), expected, "packet {number}"),
@@ -49,12 +51,12 @@ fn copying_a_full_conntrack_table_to_a_bpf_array_loses_no_entry() {
     bench.switch().set_conntrack([67, 257].map(|seed| shareable_table(256, seed)));
     (40_000..42_000).for_each(|port| drop(bench.send(0, &request(port, SYN))));
     let (now, full) = (bench.now().tick(), Arc::clone(&bench.switch().state().connections));
-    let copy = shareable_table(256, full.seed());
-    copy.copy_slots(&full, now);
+    let bpf_copy = shareable_table(256, full.seed());
+    bpf_copy.copy_slots(&full, now);
     assert_eq!(full.iter(now).count(), 256);
     for (entry @ Connection { segment, protocol, client, .. }, _) in full.iter(now) {
         for way in [Target::ToService(entry.service), Target::FromBackend(entry.backend)] {
-            let found = copy.find(&Lookup { segment, protocol, client, way }, now);
+            let found = bpf_copy.find(&Lookup { segment, protocol, client, way }, now);
             assert_eq!(found.map(|found| found.connection), Some(entry));
         }
     }
@@ -85,8 +87,8 @@ fn service_flows_track_a_connection_from_syn_to_fin_in_the_kernel() {
 #[test]
 fn kernel_leaves_a_syn_to_the_worker_if_its_translated_tuple_is_in_use() {
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
-    let ends = [v4_end(0, 50_000), v4_end(1, 8080)];
-    offloaded.send(0, &segment([mac(0), mac(1)], ends, Some(SYN), 0));
+    let tuple = [v4_sock(0, 50_000), v4_sock(1, 8080)];
+    offloaded.send(0, &segment([mac(0), mac(1)], tuple, Some(SYN), 0));
     assert!(!offloaded.send(0, &request(50_000, SYN)));
     assert_ne!(find_entry(&mut offloaded, 50_000).unwrap().0.source, 50_000);
 }
@@ -95,7 +97,7 @@ fn kernel_leaves_a_syn_to_the_worker_if_its_translated_tuple_is_in_use() {
 fn concurrent_insertions_by_the_kernel_and_a_worker_create_each_entry_once() {
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let (sample, _) = find_entry(&mut offloaded, 40_000).unwrap();
-    let (now, table) = (offloaded.bench.now().tick(), offloaded.connections());
+    let (now, table) = (offloaded.bench.now().tick(), offloaded.nat_table());
     let (before, ports) = (table.iter(now).count(), 50_000..52_000);
     let current_port = std::sync::atomic::AtomicU16::new(ports.start);
     std::thread::scope(|scope| {
@@ -143,15 +145,15 @@ fn service_flows_are_not_installed_with_affinity_least_connections_or_acls() {
     for bench in unsupported_services() {
         let offloaded = with_service_flows(bench);
         assert!(offloaded.flows() > 0);
-        assert!(!offloaded.entries().any(|entry| entry.is_service_flow()));
+        assert!(!offloaded.flow_entries().any(|entry| entry.is_service_flow()));
     }
 }
 
 #[test]
 fn only_connections_that_service_flows_support_count_as_missed() {
-    let missed = |bench| open_connections(Offloaded::new(bench)).sweeper.missed_connections();
-    assert_eq!(missed(with_backends(&[(1, 1)])), 16);
-    assert_eq!(unsupported_services().map(missed), [0; 3]);
+    let count_missed = |bench| open_connections(Offloaded::new(bench)).sweeper.missed_connections();
+    assert_eq!(count_missed(with_backends(&[(1, 1)])), 16);
+    assert_eq!(unsupported_services().map(count_missed), [0; 3]);
 }
 
 /// Services with affinity, with least connections, and behind an ACL.
@@ -187,14 +189,14 @@ fn tracing_revokes_service_flows_so_that_it_sees_new_connections() {
 fn replies_to_a_remote_client_are_offloaded_unless_its_port_is_a_backend_port() {
     let bench = Bench::with(overlay_over_v4).and(|tables| set_backends(tables, &[(0, 1)]));
     let mut offloaded = Offloaded::with_services(bench, 256);
-    let request =
-        |port| segment([mac(70), mac(0)], [v4_end(70, port), v4_end(0, 8080)], Some(SYN), 0);
-    offloaded.bench.receive_from_peer(&request(40_000));
+    let syn_from =
+        |port| segment([mac(70), mac(0)], [v4_sock(70, port), v4_sock(0, 8080)], Some(SYN), 0);
+    offloaded.bench.receive_from_peer(&syn_from(40_000));
     offloaded.sweep_after(SWEEP_INTERVAL);
-    assert_eq!(offloaded.entries().filter(Entry::is_service_flow).count(), 2);
-    let syn_ack = reply(&request(50_000), SYN);
+    assert_eq!(offloaded.flow_entries().filter(Entry::is_service_flow).count(), 2);
+    let syn_ack = reply(&syn_from(50_000), SYN);
     assert_eq!(offloaded.run_tc(0, &syn_ack), Some(syn_ack));
-    assert_eq!(offloaded.run_tc(0, &reply(&request(8080), SYN)), None);
+    assert_eq!(offloaded.run_tc(0, &reply(&syn_from(8080), SYN)), None);
 }
 
 /// A switch with service flows installed, by connecting the client to each backend once.
@@ -215,15 +217,15 @@ fn request(port: u16, flags: u8) -> Vec<u8> {
 }
 
 fn request_to(vip: &str, port: u16, flags: u8) -> Vec<u8> {
-    let ends = [(ip_of(0, vip.contains(':')), port), (ip(vip), 80)];
-    segment([mac(0), GATEWAY], ends, Some(flags), 0)
+    let tuple = [(ip_of(0, vip.contains(':')), port), (ip(vip), 80)];
+    segment([mac(0), GATEWAY], tuple, Some(flags), 0)
 }
 
 /// The entry of the client's connection from this port to the service.
 fn find_entry(offloaded: &mut Offloaded, port: u16) -> Option<(Connection, Phase)> {
-    let (client, way) = (socket(v4_end(0, port)), Target::ToService(socket(VIP)));
+    let (client, way) = (socket(v4_sock(0, port)), Target::ToService(socket(VIP)));
     let lookup = Lookup { segment: SECURED, protocol: TCP, client, way };
-    let (table, now) = (offloaded.connections(), offloaded.bench.now().tick());
+    let (table, now) = (offloaded.nat_table(), offloaded.bench.now().tick());
     table.find(&lookup, now).map(|found| (found.connection, found.phase()))
 }
 

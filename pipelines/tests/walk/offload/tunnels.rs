@@ -8,10 +8,11 @@ use crate::prelude::*;
 fn offloaded_tunnel_flow_records_peer_and_vni_and_leaves_the_inner_frame_unchanged() {
     let offloaded = with_both_directions(|_| ());
     let tunnel = Some((ip(PEERS[0]), Vni::new(VNI).unwrap()));
-    let flows = offloaded.entries().map(|entry| entry.decision());
-    let mut ends = Vec::from_iter(flows.map(|flow| [flow.matched.tunnel(), flow.result.tunnel()]));
-    ends.sort_by_key(|[from, _]| from.is_some());
-    assert_eq!(ends, [[None, tunnel], [tunnel, None]]);
+    let flows = offloaded.flow_entries().map(|entry| entry.decision());
+    let mut decap_encap =
+        Vec::from_iter(flows.map(|flow| [flow.matched.tunnel(), flow.result.tunnel()]));
+    decap_encap.sort_by_key(|[from, _]| from.is_some());
+    assert_eq!(decap_encap, [[None, tunnel], [tunnel, None]]);
     assert_eq!(offloaded.run_tc(0, &frame([0, 70], 1410)), Some(frame([0, 70], 1410)));
     assert_eq!(offloaded.run_tc(0, &frame([0, 70], 1411)), None);
 }
@@ -70,6 +71,6 @@ fn enable_encryption(tables: &mut Tables) {
 }
 
 fn frame(endpoints: [u8; 2], payload: usize) -> Vec<u8> {
-    let ends = endpoints.map(|endpoint| (v4(endpoint).into(), 40_000 + u16::from(endpoint)));
-    segment(endpoints.map(mac), ends, Some(ACK), payload)
+    let tuple = endpoints.map(|endpoint| (v4(endpoint).into(), 40_000 + u16::from(endpoint)));
+    segment(endpoints.map(mac), tuple, Some(ACK), payload)
 }

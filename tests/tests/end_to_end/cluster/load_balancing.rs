@@ -14,8 +14,8 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
     let mut bed = Testbed::start(plan.clone());
     for host in [0, 1] {
         // Each host allocates from its own range.
-        let range = format!("ip_range = \"10.200.1.{}/26\"\n[[port]]\n", 64 * (host + 1));
-        bed.reconfigure(host, |text| without_peers(&text).replacen("\n[[port]]\n", &range, 1));
+        let range_toml = format!("ip_range = \"10.200.1.{}/26\"\n[[port]]\n", 64 * (host + 1));
+        bed.reconfigure(host, |text| without_peers(&text).replacen("\n[[port]]\n", &range_toml, 1));
     }
     form_cluster(&bed);
     bed.wait_for_ping([0, 2]);
@@ -59,13 +59,13 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
 
     // The second host's backend fails. That host detects it, and the first learns it from the cluster.
     bed.container(3).exec("ip link set eth0 down");
-    let sees_failure = |host: usize| {
+    let sees_backend_down = |host: usize| {
         let services = bed.on(host).rows("services");
         let backends = services[0]["backends"].as_array().unwrap();
         backends.iter().any(|backend| backend["health"]["is_up"] == false)
     };
-    wait_until("the backend's host marks it down", || sees_failure(1));
-    wait_until("the other host marks the backend down", || sees_failure(0));
+    wait_until("the backend's host marks it down", || sees_backend_down(1));
+    wait_until("the other host marks the backend down", || sees_backend_down(0));
     for client in clients {
         assert_eq!(backends_reached(bed.container(client), (ip(&vip), 80)), BTreeSet::from([1]));
     }
@@ -88,15 +88,16 @@ fn a_published_service_is_reachable_through_every_host() {
         add_endpoint(&bed, host, "app");
         serve(bed.container(host), 80, host);
     }
-    let backends = "--backend app-0 --backend app-1";
-    let create =
-        |name, port: &str| format!("service create {name} --network app --port {port} {backends}");
-    let service = bed.on(0).json(&create("web", "auto:80"));
+    let backend_flags = "--backend app-0 --backend app-1";
+    let create = |name, port: &str| {
+        format!("service create {name} --network app --port {port} {backend_flags}")
+    };
+    let service = bed.on(0).run_json(&create("web", "auto:80"));
     let port = u16::try_from(service["ports"][0]["published"].as_u64().unwrap()).unwrap();
     // The third host has no endpoint in the network, and the client is external.
     let outside = bed.host(3).reopen();
-    let ingress = (plan.host_address(2), port);
-    let next_backend = || Some(read_greeting(&mut connect(&outside, ingress).ok()?).0);
+    let ingress_addr = (plan.host_address(2), port);
+    let next_backend = || Some(read_banner(&mut connect(&outside, ingress_addr).ok()?).0);
     // The third host learns each backend separately, from the backend's host.
     for backend in [0, 1] {
         wait_until("the published port reaches the backend", || next_backend() == Some(backend));
@@ -104,7 +105,7 @@ fn a_published_service_is_reachable_through_every_host() {
     let backends_seen: BTreeSet<_> = (0..20).filter_map(|_| next_backend()).collect();
     assert_eq!(backends_seen, BTreeSet::from([0, 1]));
     // A hot restart must keep the published port open, even on a host that learned the service only through replication.
-    let mut streams = [(); 7].map(|()| echo::open(&outside, ingress));
+    let mut streams = [(); 7].map(|()| echo::open(&outside, ingress_addr));
     for _ in 0..2 {
         assert_eq!(bed.upgrade(2)["anew"], json!([]));
         streams.iter_mut().for_each(round_trip);
@@ -119,14 +120,14 @@ fn a_published_service_is_reachable_through_every_host() {
     [0, 1].into_iter().for_each(|host| serve(bed.container(host), 12_000, 7));
     for host in 0..3 {
         let mut stream = wait_for_server(&outside, (plan.host_address(host), last));
-        assert_eq!(read_greeting(&mut stream).0, 7);
+        assert_eq!(read_banner(&mut stream).0, 7);
     }
     assert_contains(&bed.on(1).error_of(&create("db", &format!("{}:80", first + 67))), "`rtp`");
-    let service: Value = bed.on(1).json(&create("db", "auto:80"));
+    let service: Value = bed.on(1).run_json(&create("db", "auto:80"));
     assert_eq!(service["ports"][0]["published"], last + 1);
 }
 
 /// The backends that serve a client's next 20 connections to a service.
 fn backends_reached(client: &impl Namespace, service: (IpAddr, u16)) -> BTreeSet<usize> {
-    (0..20).map(|_| tcp_greeting(client, service).0).collect()
+    (0..20).map(|_| tcp_banner(client, service).0).collect()
 }

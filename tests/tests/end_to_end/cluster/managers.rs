@@ -23,13 +23,13 @@ fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
 fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     let mut bed = Testbed::start(overlay_hosts(&[1]));
     let config: toml::Table = bed.configuration(0).parse().unwrap();
-    let state = PathBuf::from(config["host"]["state"].as_str().unwrap());
+    let state_dir = PathBuf::from(config["host"]["state"].as_str().unwrap());
     bed.stop(0, Exit::Stopped);
-    let disk = SmallTmpfs::mount(state);
+    let disk = SmallTmpfs::mount(state_dir);
     bed.launch(0);
     bed.reconfigure(0, |text| without_objects(&text));
     bed.on(0).run("cluster init");
-    let create = |bed: &Testbed<Overlay>, name: &str, driver: &str| {
+    let create_network = |bed: &Testbed<Overlay>, name: &str, driver: &str| {
         let subnet = if driver == "bridge" { "--subnet 10.9.0.0/24" } else { "" };
         bed.on(0).try_run(&format!("network create {name} --driver {driver} {subnet}"))
     };
@@ -40,7 +40,7 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     for (driver, reason) in [("bridge", "heddle.redb"), ("overlay", "has no quorum")] {
         let error = loop {
             let name = format!("{driver}-{}", networks.len());
-            if let Err(error) = create(&bed, &name, driver) {
+            if let Err(error) = create_network(&bed, &name, driver) {
                 break error;
             }
             networks.push(name);
@@ -48,9 +48,11 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
         };
         assert_contains(&error, reason);
     }
-    disk.free_space();
+    disk.remove_ballast();
     for driver in ["bridge", "overlay"] {
-        within("requests succeed again", CONVERGENCE_TIMEOUT, || create(&bed, driver, driver).ok());
+        within("requests succeed again", CONVERGENCE_TIMEOUT, || {
+            create_network(&bed, driver, driver).ok()
+        });
         networks.push(driver.to_owned());
     }
     bed.restart(0, Exit::Killed);
@@ -85,7 +87,7 @@ impl SmallTmpfs {
         while file.write_all(&[1; 512]).is_ok() {}
     }
 
-    fn free_space(&self) {
+    fn remove_ballast(&self) {
         fs::remove_file(self.0.join("ballast")).unwrap();
     }
 }

@@ -8,9 +8,11 @@ use super::*;
 fn hosts_that_join_a_cluster_encrypt_overlay_traffic_without_configured_peers() {
     for family in Family::BOTH {
         let mut bed = Testbed::start(overlay_hosts(&[1, 1]).with_family(family));
-        let overlay = "driver = \"overlay\"\n";
-        let encrypted_overlay = format!("{overlay}encrypted = true\n");
-        bed.reconfigure_all(|text| without_peers(text).replacen(overlay, &encrypted_overlay, 1));
+        let driver_line = "driver = \"overlay\"\n";
+        let encrypted_overlay = format!("{driver_line}encrypted = true\n");
+        bed.reconfigure_all(|text| {
+            without_peers(text).replacen(driver_line, &encrypted_overlay, 1)
+        });
         wait_until("the hosts have no peers", || bed.pings_lost([0, 1], V4, 56) == 3);
         form_cluster(&bed);
         // The hosts learn each other's endpoints and keys from the cluster.
@@ -52,29 +54,29 @@ fn a_host_regains_connectivity_after_a_restart_while_the_manager_is_down() {
 fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
     let mut bed = Testbed::start(overlay_hosts(&[2, 2]));
     for host in [0, 1] {
-        let port_tables = [2 * host, 2 * host + 1].map(|member| {
+        let ports_toml = [2 * host, 2 * host + 1].map(|member| {
             let netns = bed.container(member).netns_name();
             format!("[[port]]\nname = \"app-{member}\"\nkind = \"tap\"\nnetns = \"{netns}\"\nnetwork = \"app\"\n")
         });
-        let network = "name = \"app\"\ndriver = \"overlay\"\nsubnets = [\"10.50.0.0/24\"]\n";
+        let app_toml = "name = \"app\"\ndriver = \"overlay\"\nsubnets = [\"10.50.0.0/24\"]\n";
         bed.reconfigure(host, |text| {
-            format!("{}\n[[network]]\n{network}{}", without_objects(&text), port_tables.concat())
+            format!("{}\n[[network]]\n{app_toml}{}", without_objects(&text), ports_toml.concat())
         });
     }
-    let address = |bed: &Testbed<Overlay>, member| endpoint_address(bed, member / 2, member);
-    assert_eq!(address(&bed, 0), address(&bed, 2));
+    let address_of = |bed: &Testbed<Overlay>, member| endpoint_address(bed, member / 2, member);
+    assert_eq!(address_of(&bed, 0), address_of(&bed, 2));
     form_cluster(&bed);
     for _ in 0..2 {
         let (started, mut history) = (Instant::now(), [2, 3].map(|_| BTreeSet::new()));
         while started.elapsed() < Duration::from_secs(5) {
             for (addresses, member) in history.iter_mut().zip([2, 3]) {
-                addresses.insert(address(&bed, member));
+                addresses.insert(address_of(&bed, member));
             }
             thread::sleep(Duration::from_millis(10));
         }
         assert!(history.iter().all(|history| history.len() <= 2), "{history:?}");
         for [from, to] in [[0, 2], [2, 0], [1, 3], [3, 1]] {
-            bed.container(from).assert_pings(address(&bed, to), 56);
+            bed.container(from).assert_pings(address_of(&bed, to), 56);
         }
         bed.on(1).run("cluster leave");
         join_cluster(&bed, 1);
@@ -129,14 +131,14 @@ fn hosts_stay_in_the_cluster_after_an_address_change() {
     bed.reconfigure(0, |text| without_peers(&text));
     bed.on(0).run("cluster init");
     let token = bed.on(0).run("cluster token");
-    let join = ["cluster", "join", token.trim()];
-    assert_contains(&bed.on(1).error_of(&join), "no manager given");
+    let join_args = ["cluster", "join", token.trim()];
+    assert_contains(&bed.on(1).error_of(&join_args), "no manager given");
     // The only manager changes its address last. The others find it through their configured seeds.
     let new_addresses = [8, 7, 6].map(|number| plan.underlay.address(number));
     let seeds = format!("join = [\"{}\", \"{}\"]", plan.host_address(0), new_addresses[2]);
     for host in [1, 2] {
         bed.reconfigure(host, |text| format!("{}\n\n[cluster]\n{seeds}\n", without_peers(&text)));
-        bed.on(host).run(&join);
+        bed.on(host).run(&join_args);
     }
     (0..3).for_each(|host| bed.wait_for_ping([host, (host + 1) % 3]));
     for (moved_host, address) in [2, 1, 0].into_iter().zip(new_addresses) {

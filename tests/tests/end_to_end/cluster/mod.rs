@@ -35,11 +35,11 @@ pub(super) fn start_cluster(plan: Plan, edit: fn(&str) -> String) -> Testbed<Ove
 
 /// Makes the first host the manager and the others workers. Waits until each lists all members.
 pub(super) fn form_cluster(bed: &Testbed<Overlay>) {
-    let hosts = bed.heddle_host_count();
+    let host_count = bed.heddle_host_count();
     bed.on(0).run("cluster init");
-    (1..hosts).for_each(|host| join_cluster(bed, host));
-    for host in 0..hosts {
-        wait_until("the host lists all members", || member_count(bed, host) == hosts);
+    (1..host_count).for_each(|host| join_cluster(bed, host));
+    for host in 0..host_count {
+        wait_until("the host lists all members", || member_count(bed, host) == host_count);
     }
 }
 
@@ -58,7 +58,7 @@ fn join_cluster(bed: &Testbed<Overlay>, host: usize) {
 }
 
 fn status(bed: &Testbed<Overlay>, host: usize) -> View {
-    bed.on(host).view("cluster")
+    bed.on(host).show_as("cluster")
 }
 
 fn member_count(bed: &Testbed<Overlay>, host: usize) -> usize {
@@ -75,8 +75,8 @@ pub(super) fn add_endpoint(bed: &Testbed<Overlay>, container: usize, network: &s
     let netns = bed.container(container).netns_name();
     let options = format!("--network {network} --netns {netns} --alias all");
     let client = bed.on(bed.plan().places[container]);
-    let created = client.json(&format!("endpoint create app-{container} {options}"));
-    ip(created["address"][0].as_str().unwrap())
+    let endpoint = client.run_json(&format!("endpoint create app-{container} {options}"));
+    ip(endpoint["address"][0].as_str().unwrap())
 }
 
 /// The first address of the endpoint `app-N` for container N.

@@ -38,13 +38,13 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
 
 #[test]
 fn convergence_time_of_a_new_endpoint_is_measured() {
-    const BLOCK_TIME: Duration = Duration::from_millis(700);
+    const OUTAGE_TIME: Duration = Duration::from_millis(700);
     for options in ["", "--encrypted"] {
         let bed = start_cluster(overlay_hosts(&[1, 4]).routed(), without_objects);
         bed.on(0).run(&format!("network create app --driver overlay {options}"));
         add_endpoint(&bed, 0, "app");
         wait_for_network(&bed, 1, "app");
-        let statistic =
+        let read_stat =
             |host, key: &str| bed.on(host).show("cluster")["convergence"][key].as_u64().unwrap();
         let router = bed.wire().router(0).unwrap().netns();
         // Only the tunnels are blocked; the cluster's control traffic still passes.
@@ -56,29 +56,29 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
             is_blocked.then(block_tunnels);
             let address = add_endpoint(&bed, member, "app");
             if is_blocked {
-                thread::sleep(BLOCK_TIME);
-                assert_eq!(statistic(0, "changes"), 2, "the blocked endpoint has not converged");
+                thread::sleep(OUTAGE_TIME);
+                assert_eq!(read_stat(0, "changes"), 2, "the blocked endpoint has not converged");
                 router.stop_dropping();
             }
-            wait_until("the convergence is measured", || statistic(0, "changes") == member as u64);
+            wait_until("the convergence is measured", || read_stat(0, "changes") == member as u64);
             let elapsed = started.elapsed();
             bed.container(0).assert_pings(address, 56);
             let [median, slowest] =
-                ["median_us", "slowest_us"].map(|key| Duration::from_micros(statistic(0, key)));
+                ["median_us", "slowest_us"].map(|key| Duration::from_micros(read_stat(0, key)));
             println!(
                 "figure: {options:?}, {member} endpoints: median {median:.1?}, slowest {slowest:.1?}"
             );
             assert!(median > Duration::ZERO);
-            assert!(!is_blocked || (BLOCK_TIME..elapsed).contains(&slowest));
+            assert!(!is_blocked || (OUTAGE_TIME..elapsed).contains(&slowest));
         }
-        assert_eq!(statistic(1, "changes"), 0, "the first container was there before this host");
-        assert_eq!([0, 1].map(|host| statistic(host, "unreached")), [0, 0]);
+        assert_eq!(read_stat(1, "changes"), 0, "the first container was there before this host");
+        assert_eq!([0, 1].map(|host| read_stat(host, "unreached")), [0, 0]);
         (0..2).for_each(|host| bed.on(host).assert_no_drops(&["spoofed_remote"]));
         if options.is_empty() {
             block_tunnels();
             add_endpoint(&bed, 4, "app");
             wait_within("a blocked endpoint is counted as unreached", CONVERGENCE_TIMEOUT, || {
-                statistic(0, "unreached") == 1
+                read_stat(0, "unreached") == 1
             });
         }
     }

@@ -4,11 +4,11 @@ use super::*;
 
 /// Restarts heddle on these hosts together, with the clock at an offset such as `-2h`.
 pub(super) fn shift_clock(hosts: &[&Machine], offset: &str) {
-    hosts.iter().for_each(|host| host.signal("heddle", "TERM"));
+    hosts.iter().for_each(|host| host.kill_and_wait("heddle", "TERM"));
     for host in hosts {
-        let library = host.run("ls /usr/lib/*/faketime/libfaketimeMT.so.1");
-        let settings = "DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0";
-        let command = format!("env LD_PRELOAD={library} FAKETIME={offset} {settings} heddle run");
+        let faketime = host.run("ls /usr/lib/*/faketime/libfaketimeMT.so.1");
+        let env_vars = "DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0";
+        let command = format!("env LD_PRELOAD={faketime} FAKETIME={offset} {env_vars} heddle run");
         host.spawn("heddle", &command);
         host.retry("heddle show ports");
     }
@@ -30,9 +30,9 @@ fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
     let error = c.error_of(&join_command(a, ""));
     assert_contains(&error, "in the future: one of the two clocks is wrong");
 
-    let grep_admission = "grep -o '\"admitted\":{\"secs\":[0-9]*' /var/lib/heddle/cluster.json";
+    let grep_issue_time = "grep -o '\"admitted\":{\"secs\":[0-9]*' /var/lib/heddle/cluster.json";
     let issue_time = |host: &Machine| -> u64 {
-        host.run(&format!("{grep_admission} | grep -o '[0-9]*$'")).parse().unwrap()
+        host.run(&format!("{grep_issue_time} | grep -o '[0-9]*$'")).parse().unwrap()
     };
     let old_issue_time = issue_time(b);
     shift_clock(&[a, b], "+200d");

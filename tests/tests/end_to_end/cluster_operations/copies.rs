@@ -6,16 +6,16 @@ const ROLLBACK_MESSAGE: &str = "its state directory was rolled back";
 
 /// Saves the hosts' state directories, runs `change`, and then restarts the hosts together from the saved copies.
 fn roll_back<T>(hosts: &[&Machine], change: impl FnOnce() -> T) -> T {
-    let while_stopped = |line: String| {
+    let run_while_stopped = |line: String| {
         for host in hosts {
-            host.signal("heddle", "TERM");
+            host.kill_and_wait("heddle", "TERM");
             host.run(&line);
         }
         hosts.iter().for_each(|host| host.start_heddle());
     };
-    while_stopped(format!("cp -a {STATE_DIRECTORY} /var/lib/copy"));
+    run_while_stopped(format!("cp -a {STATE_DIRECTORY} /var/lib/copy"));
     let result = change();
-    while_stopped(format!("rm -r {STATE_DIRECTORY} && mv /var/lib/copy {STATE_DIRECTORY}"));
+    run_while_stopped(format!("rm -r {STATE_DIRECTORY} && mv /var/lib/copy {STATE_DIRECTORY}"));
     result
 }
 
@@ -64,7 +64,7 @@ fn a_rolled_back_leader_or_follower_catches_up() {
         let next_subnet = create_network(host, &format!("after-{prefix}"));
         assert!(!subnets.contains(&next_subnet), "{next_subnet} in {subnets:?}");
         // Kills another manager, so that the quorum depends on the rolled-back one.
-        other_manager.signal("heddle", "KILL");
+        other_manager.kill_and_wait("heddle", "KILL");
         subnets.extend([next_subnet, create_network(host, &format!("last-{prefix}"))]);
         other_manager.start_heddle();
         subnet(other_manager, &format!("last-{prefix}"));
@@ -106,7 +106,7 @@ fn a_cloned_state_directory_does_not_displace_the_running_member() {
     deploy_service(&bed, &["worker"]);
     let member_ip = || status(a).members[1].address.ip().to_string();
     let copy_state = || {
-        clone.signal("heddle", "TERM");
+        clone.kill_and_wait("heddle", "TERM");
         clone.run(&format!("rm -r {STATE_DIRECTORY}"));
         let (original, copy) = (bed.disk(1).join("lib/heddle"), bed.disk(2).join("lib"));
         stdout_of(Command::new("cp").arg("-a").args([original, copy]));
@@ -119,7 +119,7 @@ fn a_cloned_state_directory_does_not_displace_the_running_member() {
     wait_for_backends(a, 2);
 
     // While the original host is down, its clone looks like the same host at a new address. Whichever starts second is rejected.
-    b.signal("heddle", "TERM");
+    b.kill_and_wait("heddle", "TERM");
     copy_state();
     clone.start_heddle();
     a.retry("heddle cluster status | grep 192.0.2.13");

@@ -17,8 +17,8 @@ fn doctor_reports_quorum_clock_certificate_and_disk_problems() {
     let [a, b] = &bed.hosts;
     a.run("heddle cluster init");
     b.run(&join_command(a, "worker"));
-    let names = ["disk", "quorum", "nat", "clock", "certificate"].join("|");
-    assert_eq!(b.run(&format!("{{ heddle doctor; true; }} | grep -cE '^ok +({names}) '")), "5");
+    let checks = ["disk", "quorum", "nat", "clock", "certificate"].join("|");
+    assert_eq!(b.run(&format!("{{ heddle doctor; true; }} | grep -cE '^ok +({checks}) '")), "5");
     a.run("heddle cluster promote host-b");
     wait_for_check(a, "warning", "quorum voters", "too few voters: with 2");
     a.run("heddle cluster demote host-b");
@@ -27,7 +27,7 @@ fn doctor_reports_quorum_clock_certificate_and_disk_problems() {
     shift_clock(&[b], "+70d");
     wait_for_check(b, "warning", "clock this host", "ahead of that of host-a");
     wait_for_check(b, "warning", "certificate this host", "expires in 19 days");
-    a.signal("heddle", "KILL");
+    a.kill_and_wait("heddle", "KILL");
     wait_for_check(b, "FAILED", "quorum voters", "0 of 1 voters are reachable");
     shift_clock(&[b], "+100d");
     wait_for_check(b, "FAILED", "certificate this host", "expired 10 days ago");

@@ -98,8 +98,8 @@ fn wait_for_log(host: &Machine, text: &str) {
 
 /// Stops the background `ping`, and asserts that every request got a reply, except possibly the last one, which may be in flight.
 fn stop_ping_without_loss(host: &Machine) {
-    host.signal("ping", "INT");
+    host.kill_and_wait("ping", "INT");
     let summary = host.run("grep transmitted /var/log/ping");
-    let counts: Vec<u64> = summary.split(' ').filter_map(|word| word.parse().ok()).collect();
-    assert!(counts[0] > 10 && counts[0] - counts[1] <= 1, "{summary}");
+    let ping_counts: Vec<u64> = summary.split(' ').filter_map(|word| word.parse().ok()).collect();
+    assert!(ping_counts[0] > 10 && ping_counts[0] - ping_counts[1] <= 1, "{summary}");
 }

@@ -10,11 +10,11 @@ const BACKUP_PATH: &str = "lib/heddle-cluster.backup";
 fn documented_cluster_commands_work() {
     let bed = start_hosts::<4>();
     let [a, b, c, d] = &bed.hosts;
-    let mut blocks = MANUAL_PAGE
+    let mut console_blocks = MANUAL_PAGE
         .match_indices("```console")
         .map(|(start, _)| MANUAL_PAGE[start..].split_once("\n```\n").unwrap().0);
     let mut run_next_block = |expected: &str| {
-        let block = blocks.next().unwrap();
+        let block = console_blocks.next().unwrap();
         assert!(block.contains(expected), "{block}");
         run_blocks(&bed.hosts, block);
     };
@@ -25,7 +25,7 @@ fn documented_cluster_commands_work() {
     run_next_block("cluster rotate-ca");
     run_next_block("cluster backup");
 
-    [a, b].iter().for_each(|host| host.signal("heddle", "KILL"));
+    [a, b].iter().for_each(|host| host.kill_and_wait("heddle", "KILL"));
     run_next_block("cluster recover");
     b.start_heddle();
     run_next_block("cluster promote");
@@ -33,11 +33,11 @@ fn documented_cluster_commands_work() {
     let new_subnet = create_network(b, "later");
     b.retry("grep later /var/lib/heddle/cluster.json");
 
-    d.signal("heddle", "KILL");
+    d.kill_and_wait("heddle", "KILL");
     fs::copy(bed.disk(0).join(BACKUP_PATH), bed.disk(2).join(BACKUP_PATH)).unwrap();
     run_next_block("cluster recover --from");
     wait_for_voters(b, &["host-c"]);
     assert_eq!([subnet(c, "web"), subnet(c, "later")], ["10.0.9.0/24", &new_subnet]);
     assert!(status(c).members.iter().all(|member| member.name != "host-a"));
-    assert_eq!(blocks.next(), None);
+    assert_eq!(console_blocks.next(), None);
 }

@@ -12,7 +12,7 @@ fn recovery_on_a_surviving_manager_keeps_all_state_and_fences_the_old_managers()
     assert_eq!(subnet(c, "spare"), old_subnet);
     assert!(c.error_of("heddle cluster recover").contains("needs no recovery"));
 
-    [a, b].iter().for_each(|host| host.signal("heddle", "KILL"));
+    [a, b].iter().for_each(|host| host.kill_and_wait("heddle", "KILL"));
     assert_contains(&c.run("heddle cluster recover"), "not reachable: host-a, host-b");
     assert_eq!([subnet(c, "web"), subnet(c, "spare")], ["10.0.9.0/24", &old_subnet]);
     let new_subnet = create_network(c, "after");
@@ -29,7 +29,7 @@ fn recovery_on_a_surviving_manager_keeps_all_state_and_fences_the_old_managers()
     }
     c.run("heddle cluster promote host-a && heddle cluster promote host-b");
     wait_for_voters(a, &["host-a", "host-b", "host-c"]);
-    c.signal("heddle", "KILL");
+    c.kill_and_wait("heddle", "KILL");
     assert!(![old_subnet, new_subnet].contains(&create_network(a, "last")));
 }
 
@@ -51,7 +51,7 @@ fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
     let addresses = [add_web_server(b, "later-b", "later"), add_web_server(c, "later-c", "later")];
     wait_for_fetch(b, "later-b", &addresses[1]);
     b.retry("! heddle network ls | grep removed");
-    a.signal("heddle", "KILL");
+    a.kill_and_wait("heddle", "KILL");
 
     assert!(b.error_of("heddle cluster recover").contains("has no Raft log"));
     fs::copy(bed.disk(0).join("lib/backup"), bed.disk(3).join("lib/backup")).unwrap();
@@ -82,7 +82,7 @@ fn an_error_without_quorum_says_whether_the_request_may_still_be_applied() {
     let [a, b, c] = &bed.hosts;
     deploy_service(&bed, &["manager"]);
     let token = a.run("heddle cluster token");
-    b.signal("heddle", "KILL");
+    b.kill_and_wait("heddle", "KILL");
     let join = format!("heddle cluster join {token} 192.0.2.12");
     let requests = [
         (a, "heddle network create late --driver overlay", true),

@@ -8,12 +8,12 @@ fn a_new_ca_loses_no_traffic_and_locks_out_a_removed_manager() {
     let bed = start_hosts::<4>();
     let [a, b, offline_host, removed_host] = &bed.hosts;
     deploy_service(&bed, &["manager", "worker"]);
-    let join = join_command(a, "manager");
-    removed_host.run(&format!("{join} && heddle cluster backup /var/lib/backup"));
+    let join_line = join_command(a, "manager");
+    removed_host.run(&format!("{join_line} && heddle cluster backup /var/lib/backup"));
     a.run("heddle cluster rm host-d");
     removed_host.retry("heddle cluster status | grep 'not in a cluster'");
     assert!(offline_host.error_of("heddle cluster rotate-ca").contains("only managers"));
-    offline_host.signal("heddle", "TERM");
+    offline_host.kill_and_wait("heddle", "TERM");
 
     let address = add_web_server(b, "other", "web");
     wait_for_fetch(a, "web-0", &address);
@@ -26,7 +26,7 @@ fn a_new_ca_loses_no_traffic_and_locks_out_a_removed_manager() {
     assert_eq!(create_network(offline_host, "after"), subnet(a, "after"));
     [a, b, offline_host].iter().for_each(|host| wait_for_backends(host, 3));
 
-    assert!(removed_host.error_of(&join).contains("older than the last CA rotation"));
+    assert!(removed_host.error_of(&join_line).contains("older than the last CA rotation"));
     // With the old CA's key, the removed host becomes the manager of a newer epoch and announces that to the members.
     let report = removed_host.run("heddle cluster recover --from /var/lib/backup");
     assert!(report.contains("not reachable: host-a, host-b, host-c"), "{report}");

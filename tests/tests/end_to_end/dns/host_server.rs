@@ -13,7 +13,7 @@ fn start_server(socket: UdpSocket, result: Result<Ipv4Addr, ResponseCode>) -> Re
     Repeater::start(move || {
         let mut bytes = [0; 512];
         if let Ok((length, client)) = socket.recv_from(&mut bytes) {
-            socket.send_to(&response(&bytes[..length], result), client).unwrap();
+            socket.send_to(&dns_response(&bytes[..length], result), client).unwrap();
         }
     })
 }
@@ -45,9 +45,9 @@ fn lookup(bed: &Testbed, client: &str, server: SocketAddr, name: &str) -> Option
 
 #[track_caller]
 fn wait_for_answer(bed: &Testbed, expected: Option<Ipv4Addr>) {
-    let text = expected.map(|address| address.to_string());
+    let expected_ip = expected.map(|address| address.to_string());
     let is_expected =
-        || resolve_udp(bed.netns("a"), gateway(1), QUERY_NAME).is_ok_and(|ip| ip == text);
+        || resolve_udp(bed.netns("a"), gateway(1), QUERY_NAME).is_ok_and(|ip| ip == expected_ip);
     wait_until(&format!("the gateway answers {expected:?}"), is_expected);
     assert_eq!(lookup(bed, "a", gateway(1), QUERY_NAME), expected);
 }

@@ -29,7 +29,7 @@ pub(super) fn query(name: &str) -> Vec<u8> {
 
 type DnsResult = Result<Ipv4Addr, ResponseCode>;
 
-fn response(query: &[u8], result: DnsResult) -> Vec<u8> {
+fn dns_response(query: &[u8], result: DnsResult) -> Vec<u8> {
     let mut response = Message::from_vec(query).unwrap().into_response();
     let Query { name, query_type, .. } = response.queries[0].clone();
     response.metadata.recursion_available = true;

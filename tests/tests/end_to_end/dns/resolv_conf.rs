@@ -36,13 +36,13 @@ impl Host {
     }
 
     /// Starts a name server on the host. Returns its count of queries.
-    fn serve(&self, address: &str, delay: Duration, result: DnsResult) -> Arc<AtomicUsize> {
+    fn serve_dns(&self, address: &str, delay: Duration, result: DnsResult) -> Arc<AtomicUsize> {
         let (socket, queries) = (self.bind(address), Arc::<AtomicUsize>::default());
         let query_count = Arc::clone(&queries);
         serve_udp(socket, move |query, _| {
             query_count.fetch_add(1, Ordering::Relaxed);
             thread::sleep(delay);
-            Some(response(query, result))
+            Some(dns_response(query, result))
         });
         queries
     }
@@ -77,10 +77,10 @@ const MOUNT_SCRIPT: &str = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
 fn the_first_nameserver_is_preferred_over_a_faster_one() {
     for result in [Ok(PRIVATE_IP), Err(ResponseCode::NXDomain)] {
         let host = Host::start("nameserver 127.0.0.2\nnameserver 127.0.0.3\n");
-        host.serve("127.0.0.2:53", Duration::from_millis(67), result);
-        let fallback = host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC_IP));
+        host.serve_dns("127.0.0.2:53", Duration::from_millis(67), result);
+        let fallback_queries = host.serve_dns("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC_IP));
         host.assert_same_answer_as_glibc(result.ok());
-        assert_eq!(fallback.load(Ordering::Relaxed), 0, "the fallback received a query");
+        assert_eq!(fallback_queries.load(Ordering::Relaxed), 0, "the fallback received a query");
     }
 }
 
@@ -90,8 +90,8 @@ fn unreachable_and_failing_servers_are_skipped() {
     for dead_server in ["192.0.2.53", "127.0.0.2"] {
         let text = format!("nameserver {dead_server}\nnameserver 127.0.0.3\nnameserver 127.4\n");
         let host = Host::start(&text);
-        host.serve("127.0.0.3:53", Duration::ZERO, Err(ResponseCode::ServFail));
-        host.serve("127.0.0.4:53", Duration::ZERO, Ok(PUBLIC_IP));
+        host.serve_dns("127.0.0.3:53", Duration::ZERO, Err(ResponseCode::ServFail));
+        host.serve_dns("127.0.0.4:53", Duration::ZERO, Ok(PUBLIC_IP));
         host.assert_same_answer_as_glibc(Some(PUBLIC_IP));
     }
 }
@@ -100,7 +100,7 @@ fn unreachable_and_failing_servers_are_skipped() {
 fn an_unresponsive_nameserver_is_skipped() {
     let host = Host::start("options timeout:1\nnameserver 127.0.0.2\nnameserver 127.0.0.3\n");
     let _silent = host.bind("127.0.0.2:53");
-    host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC_IP));
+    host.serve_dns("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC_IP));
     host.assert_same_answer_as_glibc(Some(PUBLIC_IP));
 }
 
@@ -108,7 +108,7 @@ fn an_unresponsive_nameserver_is_skipped() {
 fn only_the_first_three_nameservers_are_used() {
     let host =
         Host::start(&[2, 3, 4, 5].map(|host| format!("nameserver 127.0.0.{host}\n")).concat());
-    host.serve("127.0.0.5:53", Duration::ZERO, Ok(PUBLIC_IP));
+    host.serve_dns("127.0.0.5:53", Duration::ZERO, Ok(PUBLIC_IP));
     host.assert_same_answer_as_glibc(None);
 }
 
@@ -119,7 +119,7 @@ fn a_link_local_server_is_used_once_its_interface_exists() {
     let script = "ip link add lan0 index 67 type veth peer name lan1 && ip link set lan0 up \
                   && ip link set lan1 up && ip address add fe80::53/64 dev lan0 nodad";
     host.run(Command::new("sh").args(["-c", script]));
-    host.serve("[fe80::53%67]:53", Duration::ZERO, Ok(PRIVATE_IP));
+    host.serve_dns("[fe80::53%67]:53", Duration::ZERO, Ok(PRIVATE_IP));
     eventually("the zone is found", || host.container_answer());
     host.assert_same_answer_as_glibc(Some(PRIVATE_IP));
 }
@@ -128,8 +128,8 @@ fn a_link_local_server_is_used_once_its_interface_exists() {
 fn invalid_nameserver_lines_are_logged_once_and_localhost_is_used() {
     let bad_lines = " nameserver 127.0.0.2\nnameserver 127.0.0.2\r\nnameserver 127.0.0.2#one\n";
     let mut host = Host::start(bad_lines);
-    host.serve("127.0.0.1:53", Duration::ZERO, Ok(PRIVATE_IP));
-    host.serve("127.0.0.2:53", Duration::ZERO, Ok(PUBLIC_IP));
+    host.serve_dns("127.0.0.1:53", Duration::ZERO, Ok(PRIVATE_IP));
+    host.serve_dns("127.0.0.2:53", Duration::ZERO, Ok(PUBLIC_IP));
     host.assert_same_answer_as_glibc(Some(PRIVATE_IP));
 
     fs::write(&host.file, format!("{bad_lines}nameserver 127.0.0.2\n")).unwrap();

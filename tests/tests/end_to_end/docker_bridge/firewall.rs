@@ -45,9 +45,9 @@ fn compare_rule_sets(options: &str) {
             comparison.compare(&flows, &format!("seed {seed}, round {round}:\n{script}"));
         blocked_count += outcomes.iter().filter(|outcome| outcome.is_none()).count();
     }
-    let total = flows.len() * usize::try_from(count).unwrap();
-    println!("figure: {count} rule sets block the same {blocked_count} of {total} connections");
-    assert!((total / 20..total * 19 / 20).contains(&blocked_count));
+    let attempts = flows.len() * usize::try_from(count).unwrap();
+    println!("figure: {count} rule sets block the same {blocked_count} of {attempts} connections");
+    assert!((attempts / 20..attempts * 19 / 20).contains(&blocked_count));
 }
 
 /// All flows between the containers and the outside or the host.
@@ -162,7 +162,7 @@ impl Condition {
 
     fn nftables_match(self, is_negated: bool, version: usize) -> String {
         let (negation, ip) = (if is_negated { "!=" } else { "" }, ["ip", "ip6"][version]);
-        let mask_test = if is_negated { "==" } else { "!=" };
+        let mask_operator = if is_negated { "==" } else { "!=" };
         match self {
             Self::Source(address) => format!("{ip} saddr {negation} {}", address[version]),
             Self::Destination(address) => format!("{ip} daddr {negation} {}", address[version]),
@@ -171,7 +171,7 @@ impl Condition {
             Self::Input(device) => format!("iifname {negation} \"{}\"", device.replace('+', "*")),
             Self::Output(device) => format!("oifname {negation} \"{}\"", device.replace('+', "*")),
             Self::State(state) => format!("ct state {negation} {{ {state} }}"),
-            Self::IsDnat => format!("ct status & dnat {mask_test} 0"),
+            Self::IsDnat => format!("ct status & dnat {mask_operator} 0"),
             Self::OriginalDestination(address) => {
                 format!("ct original {ip} daddr {negation} {}", address[version])
             }
@@ -202,8 +202,8 @@ fn nftables_script(rules: &[Rule], priority: i32) -> String {
     const HOOKS: [&str; 3] = ["forward", "input", "output"];
     let mut script = "nft -f - <<'END'\nadd table inet site\n".to_owned();
     for hook in HOOKS {
-        let definition = format!("type filter hook {hook} priority {priority};");
-        script += &format!("add chain inet site {hook} {{ {definition} }}\n");
+        let chain_spec = format!("type filter hook {hook} priority {priority};");
+        script += &format!("add chain inet site {hook} {{ {chain_spec} }}\n");
     }
     for (version, family) in ["ipv4", "ipv6"].into_iter().enumerate() {
         for Rule { hook, protocol, conditions, verdict } in rules {
@@ -211,8 +211,8 @@ fn nftables_script(rules: &[Rule], priority: i32) -> String {
                 .iter()
                 .map(|(is_negated, condition)| condition.nftables_match(*is_negated, version));
             let (chain, conditions) = (HOOKS[*hook as usize], Vec::from_iter(conditions).join(" "));
-            let protocols = format!("meta nfproto {family} meta l4proto {protocol}");
-            script += &format!("add rule inet site {chain} {protocols} {conditions} {verdict}\n");
+            let meta_match = format!("meta nfproto {family} meta l4proto {protocol}");
+            script += &format!("add rule inet site {chain} {meta_match} {conditions} {verdict}\n");
         }
     }
     script + "END\n"

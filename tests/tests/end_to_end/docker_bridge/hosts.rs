@@ -87,9 +87,9 @@ impl DriverComparison {
         let outcomes = concurrently(flows, |flow| {
             let attempts =
                 concurrently(&self.hosts, |host| host.try_flow(flow, REPLY_TIMEOUT).ok());
-            let passes = attempts.iter().any(Option::is_some);
+            let any_passed = attempts.iter().any(Option::is_some);
             let retry = |(host, outcome): (&Host, Outcome)| outcome.or_else(|| host.retry(flow));
-            if passes { concurrently(self.hosts.iter().zip(attempts), retry) } else { attempts }
+            if any_passed { concurrently(self.hosts.iter().zip(attempts), retry) } else { attempts }
         });
         let mismatches =
             flows.iter().zip(&outcomes).filter(|(_, results)| results[1..] != [results[0]; 2]);
@@ -129,9 +129,10 @@ impl Host {
         ] {
             netns.sh("echo 0 >/proc/sys/net/ipv6/conf/wan/accept_dad; ip link set wan up");
             for [ipv4, ipv6] in addresses {
-                let flags = if *ipv6 == SECOND_HOST_ADDRESSES[1] { "preferred_lft 0" } else { "" };
+                let lifetime =
+                    if *ipv6 == SECOND_HOST_ADDRESSES[1] { "preferred_lft 0" } else { "" };
                 netns.sh(&format!("ip address add {ipv4}/24 dev wan"));
-                netns.sh(&format!("ip address add {ipv6}/64 dev wan nodad {flags}"));
+                netns.sh(&format!("ip address add {ipv6}/64 dev wan nodad {lifetime}"));
             }
             for router in router {
                 netns.sh(&format!("ip route replace default via {router}"));
@@ -140,7 +141,7 @@ impl Host {
         serve(outside.netns(), OUTSIDE_IPS);
         serve(&netns, HOST_IPS);
         let engine = Engine::start(bed, number);
-        let driver = if number == 0 { "bridge".to_owned() } else { engine.driver() };
+        let driver = if number == 0 { "bridge".to_owned() } else { engine.driver_name() };
         Self { engine, driver, netns, outside, containers: Vec::new() }
     }
 

@@ -33,9 +33,10 @@ fn gateway_mode_masquerade_and_icc_options_behave_as_with_the_bridge_driver() {
         ),
         (&format!("host_ipv4={ipv4} host_ipv6={ipv6}"), SECOND_HOST_ADDRESSES),
     ] {
-        let words = options.split(' ').map(|option| format!("--opt com.docker.network.{option} "));
+        let opt_flags =
+            options.split(' ').map(|option| format!("--opt com.docker.network.{option} "));
         println!("{options}");
-        comparison.create_networks(&words.collect::<String>());
+        comparison.create_networks(&opt_flags.collect::<String>());
         comparison.wait_for_flows(&egress);
         let [ipv4, ipv6] = source.map(|address| address.parse().ok());
         assert_eq!(comparison.compare(&egress, options), [ipv4, ipv4, ipv6, ipv6], "{options}");

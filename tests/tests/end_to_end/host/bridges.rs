@@ -53,6 +53,7 @@ pub(super) fn add_dnat(setup: &HostSetup, published_ports: &PublishedPorts) {
         }
     }
     setup.nft(&rules);
-    let flush = || Conntrack::open()?.retain(|entry| !ports.contains(&entry.original[1].port()));
-    setup.netns("host").inside(flush);
+    let flush_conntrack =
+        || Conntrack::open()?.retain(|entry| !ports.contains(&entry.original[1].port()));
+    setup.netns("host").inside(flush_conntrack);
 }

@@ -23,7 +23,7 @@ fn plan(b_settings: &str, backends: &[&str], extra_config: &str) -> Plan {
     let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
     let service = service_toml("echo", json!({ "vip": VIP, "ports": ports, "backends": backends }));
     let plan = Plan::new().network("web", "").port("a", "").port("b", b_settings).port("c", "");
-    plan.tables(&(service + extra_config)).with_all_ports_as(Kind::VethPacket)
+    plan.extra_toml(&(service + extra_config)).with_all_ports_as(Kind::VethPacket)
 }
 
 /// The two client-to-service paths, as (client, destination): through the virtual IP, and through the published port.
@@ -52,10 +52,10 @@ fn entry_count(directory: &str) -> usize {
 fn restart_with_idle_connections() -> HostSetup {
     let mut setup = HostSetup::start(plan("", &["b"], ""));
     let listener = setup.netns("b").listen(("::", ECHO_PORT));
-    let open = |(client, to): (&str, SocketAddr)| {
+    let open_pair = |(client, to): (&str, SocketAddr)| {
         [setup.netns(client).connect_tcp(to, TIMEOUT).unwrap(), listener.accept().unwrap().0]
     };
-    let mut connections: Vec<_> = paths().into_iter().cycle().take(16).map(open).collect();
+    let mut connections: Vec<_> = paths().into_iter().cycle().take(16).map(open_pair).collect();
     // The server sends first: without the conntrack entry, its packet would not be translated.
     let mut check = |setup: &HostSetup, after: &str| {
         for [client_end, server_end] in &mut connections {
@@ -138,9 +138,9 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
     // The tc programs must still handle new connections while the daemon is down, even after a burst of unrelated datagrams.
     let socket = setup.netns("a").bind_udp(("0.0.0.0", 0));
     (1..2_000).for_each(|port| drop(socket.send_to(b"x", (paths()[0].1.ip(), port))));
-    let mut without_daemon = setup.netns("a").run(connect).unwrap();
-    assert_same_backend(&mut without_daemon);
-    open_connections.push(without_daemon);
+    let mut daemonless_conn = setup.netns("a").run(connect).unwrap();
+    assert_same_backend(&mut daemonless_conn);
+    open_connections.push(daemonless_conn);
     assert_eq!(BTreeSet::from_iter(open_connections.iter().map(|(name, _)| *name)), [1, 2].into());
     let lost_before = unreceived_segments(&setup);
     thread::scope(|scope| {
@@ -159,10 +159,11 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
 
 /// The number of TCP segments that the containers have sent and not received, read while none is sent.
 fn unreceived_segments(setup: &HostSetup) -> u64 {
-    let total = |name| ["a", "b", "c"].map(|port| setup.netns(port).snmp_counter("Tcp:", name));
-    let read = || ["OutSegs", "RetransSegs", "InSegs"].map(|name| total(name).iter().sum::<u64>());
-    let mut counters = read();
-    wait_until("TCP is idle", || std::mem::replace(&mut counters, read()) == counters);
+    let per_port = |name| ["a", "b", "c"].map(|port| setup.netns(port).snmp_counter("Tcp:", name));
+    let read_totals =
+        || ["OutSegs", "RetransSegs", "InSegs"].map(|name| per_port(name).iter().sum::<u64>());
+    let mut counters = read_totals();
+    wait_until("TCP is idle", || std::mem::replace(&mut counters, read_totals()) == counters);
     let [sent, retransmitted, received] = counters;
     (sent + retransmitted).wrapping_sub(received)
 }

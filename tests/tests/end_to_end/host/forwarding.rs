@@ -64,8 +64,8 @@ fn packets_without_nat_are_bridged_within_a_foreign_bridge_but_not_routed_to_ano
     bridges::create_bridge(&setup, "first", 8, &guests[..2]);
     bridges::create_bridge(&setup, "second", 9, &guests[2..]);
     let [sender, neighbor, stranger] = guests.map(|guest| {
-        let open = || socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::ICMP));
-        UdpSocket::from(setup.netns(guest).run(open).unwrap().unwrap())
+        let open_raw = || socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::ICMP));
+        UdpSocket::from(setup.netns(guest).run(open_raw).unwrap().unwrap())
     });
     // For conntrack, an echo reply without a request is invalid.
     let (reply, request) = ([0, 0, 0xff, 0xff, 0, 0, 0, 0], [8, 0, 0xf7, 0xff, 0, 0, 0, 0]);

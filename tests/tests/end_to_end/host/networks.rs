@@ -13,9 +13,10 @@ fn invalid_and_untracked_packets_from_outside_do_not_enter_a_network() {
             "table inet own { chain raw { type filter hook prerouting priority raw; \
              tcp dport 23 notrack; }; }",
         );
-        let open = || rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::TCP));
-        let [outside, host, container] =
-            ["outside", "host", "a"].map(|name| UdpSocket::from(setup.netns(name).inside(open)));
+        let open_raw =
+            || rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::TCP));
+        let [outside, host, container] = ["outside", "host", "a"]
+            .map(|name| UdpSocket::from(setup.netns(name).inside(open_raw)));
         let send = |from: &UdpSocket, port: u8, flags: u8| {
             let mut segment = [0; 20];
             (segment[1], segment[3], segment[12], segment[13]) = (99, port, 0x50, flags);
@@ -169,7 +170,8 @@ fn check_single_stack(family: Family, remove_other_family: &str) {
 /// The `host_route_status` texts of a network and of its subnets in `show networks`.
 fn host_route_status(setup: &HostSetup, name: &str) -> String {
     let network = &setup.bed.row("networks", "name", name).unwrap();
-    let objects = network["subnets"].as_array().unwrap().iter().chain([network]);
-    let texts = objects.filter_map(|object| object.get("host_route").and_then(Value::as_str));
-    texts.collect::<Vec<_>>().join("; ")
+    let route_owners = network["subnets"].as_array().unwrap().iter().chain([network]);
+    let statuses =
+        route_owners.filter_map(|object| object.get("host_route").and_then(Value::as_str));
+    statuses.collect::<Vec<_>>().join("; ")
 }

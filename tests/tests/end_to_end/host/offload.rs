@@ -7,9 +7,9 @@ use super::*;
 /// Plans containers `a` and `b` on veths, and a service whose backend is `b`.
 fn plan(b_settings: &str) -> Plan {
     let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
-    let keys = json!({ "vip": VIPS, "ports": ports, "backends": [{ "endpoint": "b" }] });
+    let spec = json!({ "vip": VIPS, "ports": ports, "backends": [{ "endpoint": "b" }] });
     let plan = Plan::new().network("web", "").port("a", "").port("b", b_settings);
-    plan.tables(&service_toml("echo", keys)).with_all_ports_as(Kind::VethPacket)
+    plan.extra_toml(&service_toml("echo", spec)).with_all_ports_as(Kind::VethPacket)
 }
 
 fn start(plan: Plan) -> HostSetup {
@@ -155,13 +155,13 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
         let ip =
             ip_builder((a, Plan::address_of(1, 2, family)), (b, Plan::address_of(1, 99, family)));
         let l4_offset = if family == V4 { 34 } else { 54 };
-        let csum_field = if is_tcp {
+        let csum_pos = if is_tcp {
             ip.tcp(67, 80, 1, 2).ack(1).write(&mut frame, &[7; 67]).map(|()| 16).unwrap()
         } else {
             ip.udp(67, 80).write(&mut frame, &[7; 67]).map(|()| 6).unwrap()
         };
         let partial = |start: u16, csum_offset| partial_checksum(l4_offset + start, csum_offset);
-        for valid in [partial(0, csum_field), Offload::PLAIN] {
+        for valid in [partial(0, csum_pos), Offload::PLAIN] {
             let old_hits = offloaded_packets();
             wait_until("the flow is offloaded", || {
                 sender.send(&frame, valid);
@@ -170,7 +170,7 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
         }
         let old_drops = bed.drops("bad_offload");
         sender.send(&frame, partial(0, 2));
-        sender.send(&frame, partial(2, csum_field));
+        sender.send(&frame, partial(2, csum_pos));
         wait_until("both are dropped", || bed.drops("bad_offload") == old_drops + 2);
     }
 }

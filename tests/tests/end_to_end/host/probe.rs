@@ -66,7 +66,7 @@ pub(super) fn published_probe(port: u16) -> Probe {
 
 /// Runs the probes concurrently in two phases. Those that must succeed are retried until they do. Those that must be blocked then run once,
 /// when the network is known to work.
-pub(super) fn run(setup: &HostSetup, probes: &[Probe]) -> Vec<Report> {
+pub(super) fn run_probes(setup: &HostSetup, probes: &[Probe]) -> Vec<Report> {
     let flows = probes.iter().flat_map(Probe::flows);
     let (allowed, blocked) = flows.partition(|flow| flow.probe.expected.is_some());
     let run_all = |flows: Vec<Flow>| concurrently(flows, |flow| flow.run(setup));
@@ -126,20 +126,20 @@ impl Flow {
     }
 
     fn expected_outcome(&self) -> String {
-        let version = self.family as usize;
+        let family_index = self.family as usize;
         match self.probe.expected {
             None => BLOCKED_OUTCOME.to_owned(),
             Some((server, Source::Host)) => format!("{server} sees the host"),
-            Some((server, Source::Address(ips))) => format!("{server} sees {}", ips[version]),
+            Some((server, Source::Address(ips))) => format!("{server} sees {}", ips[family_index]),
             Some((server, Source::AddressAndPort(ips))) => {
-                format!("{server} sees {} port {}", ips[version], self.probe.source_port)
+                format!("{server} sees {} port {}", ips[family_index], self.probe.source_port)
             }
         }
     }
 
     fn attempt(&self, setup: &HostSetup) -> String {
         static NEXT_REQUEST: AtomicUsize = AtomicUsize::new(0);
-        let request = server::request(NEXT_REQUEST.fetch_add(1, Ordering::Relaxed));
+        let request = server::tftp_request(NEXT_REQUEST.fetch_add(1, Ordering::Relaxed));
         let exchange = || match self.transport {
             Transport::Tcp => self.connect(),
             _ => self.send(&request),

@@ -155,7 +155,7 @@ fn the_backend_sees_the_real_address_of_a_udp_client_that_sends_during_publishin
     let deadline = Instant::now() + TIMEOUT;
     let first_reply = thread::spawn(move || {
         while Instant::now() < deadline {
-            client.send_to(server::request(0).as_bytes(), (HOST[0], 5060)).unwrap();
+            client.send_to(server::tftp_request(0).as_bytes(), (HOST[0], 5060)).unwrap();
             if let Ok((reply, _)) = server::receive(&client, false) {
                 return reply;
             }
@@ -188,7 +188,7 @@ fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
         let senders = paths.map(|(client, to)| {
             let socket = setup.netns(client).bind_udp("0.0.0.0:0");
             Repeater::start(move || {
-                socket.send_to(server::request(0).as_bytes(), (to[0], 5060)).unwrap();
+                socket.send_to(server::tftp_request(0).as_bytes(), (to[0], 5060)).unwrap();
                 thread::sleep(Duration::from_millis(1));
             })
         });
@@ -207,18 +207,19 @@ fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
     // Publishes one port first, so that the baseline measurement includes the one-time cost of publishing.
     setup.publish("b", None, 8080);
     setup.check(&[probe("outside", HOST, 8080).reaches("b", Address(OUTSIDE))]);
-    let usage = |setup: &mut HostSetup| {
+    let fds_and_memory = |setup: &mut HostSetup| {
         let memory = Memory::of(setup.bed.switch().pid());
         let descriptors: usize = Resources::of(&mut setup.bed, &[]).descriptors.values().sum();
         (descriptors, memory.anon_bytes + memory.shared_bytes)
     };
-    let before = usage(&mut setup);
+    let old_usage = fds_and_memory(&mut setup);
     let range =
         PublishedPorts { backend: "a", address: None, ports: 10_000..=19_999, target: 10_000 };
     setup.publish_ports(&range);
     check_range(&mut setup, &range);
-    let after = usage(&mut setup);
-    let (descriptors, bytes) = (after.0.saturating_sub(before.0), after.1.saturating_sub(before.1));
+    let new_usage = fds_and_memory(&mut setup);
+    let (descriptors, bytes) =
+        (new_usage.0.saturating_sub(old_usage.0), new_usage.1.saturating_sub(old_usage.1));
     println!("figure: 10,000 TCP and UDP ports take {descriptors} descriptors and {bytes} bytes");
     assert!(descriptors < 20, "{descriptors} more descriptors");
     assert!(bytes < 50_000_000, "{bytes} more bytes of resident memory");
@@ -227,8 +228,8 @@ fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
 /// Checks the first and last port of a range, and the ports just outside it, on which the container also listens.
 fn check_range(setup: &mut HostSetup, range: &PublishedPorts) {
     let (first, last) = (*range.ports.start(), *range.ports.end());
-    let ports = [("before", first - 1), ("first", first), ("last", last), ("after", last + 1)];
-    let probes = ports.map(|(name, port)| {
+    let edge_ports = [("before", first - 1), ("first", first), ("last", last), ("after", last + 1)];
+    let probes = edge_ports.map(|(name, port)| {
         setup.servers.start(setup.netns(range.backend), range.target + port - first, name);
         let probe = probe("outside", HOST, port);
         if range.ports.contains(&port) { probe.reaches(name, Address(OUTSIDE)) } else { probe }
@@ -264,8 +265,8 @@ fn add_devices(setup: &HostSetup) -> [KillOnDrop; 2] {
 /// a device that is down, so each creates its device already up and in its final namespace.
 fn start_relay(setup: &HostSetup, host_device: &str, peer_device: &str) -> [KillOnDrop; 2] {
     let (host_end, peer_end) = UnixDatagram::pair().unwrap();
-    let ends = [("host", host_device, host_end), ("outside", peer_device, peer_end)];
-    ends.map(|(namespace, device, socket)| {
+    let tunnel_ends = [("host", host_device, host_end), ("outside", peer_device, peer_end)];
+    tunnel_ends.map(|(namespace, device, socket)| {
         let tun = format!("TUN,tun-name={device},iff-no-pi,iff-up");
         let mut command = Command::new("socat");
         command.args([&tun, "FD:0"]).stdin(OwnedFd::from(socket));

@@ -71,7 +71,7 @@ pub(super) fn receive(socket: &UdpSocket, has_header: bool) -> io::Result<(Strin
 }
 
 /// A datagram that servers reply to. It is a TFTP read request, so that conntrack's helper accepts it.
-pub(super) fn request(number: usize) -> String {
+pub(super) fn tftp_request(number: usize) -> String {
     format!("{REQUEST_PREFIX}{number}\0octet\0")
 }
 

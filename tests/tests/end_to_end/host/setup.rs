@@ -53,8 +53,8 @@ pub(super) fn compare_with_bridges(scenario: fn(&mut HostSetup)) {
 
 pub(super) fn compare_plan_with_bridges(plan: &Plan, scenario: fn(&mut HostSetup)) {
     use Driver::{Bridges, Heddle};
-    let runs = [(Bridges, Kind::Tap), (Heddle, Kind::Tap), (Heddle, Kind::VethPacket)];
-    let [kernel, workers, offloaded] = runs.map(|(driver, kind)| {
+    let variants = [(Bridges, Kind::Tap), (Heddle, Kind::Tap), (Heddle, Kind::VethPacket)];
+    let [kernel, workers, offloaded] = variants.map(|(driver, kind)| {
         let mut setup =
             HostSetup { driver, ..HostSetup::prepare(plan.clone().with_all_ports_as(kind)) };
         setup.launch();
@@ -126,14 +126,20 @@ impl HostSetup {
     #[track_caller]
     pub(super) fn check(&mut self, probes: &[Probe]) {
         let mut faults = Vec::new();
-        for probe::Report { description, expected, outcome } in probe::run(self, probes) {
+        for probe::Report { description, expected, outcome } in probe::run_probes(self, probes) {
             if outcome != expected {
                 faults.push(format!("{description}: expected `{expected}`, got `{outcome}`"));
             }
             self.outcomes.push((description, outcome));
         }
         faults.extend(self.servers.misdelivered());
-        assert!(faults.is_empty(), "{:?}:\n{}\n{}", self.driver, faults.join("\n"), self.state());
+        assert!(
+            faults.is_empty(),
+            "{:?}:\n{}\n{}",
+            self.driver,
+            faults.join("\n"),
+            self.diagnostics()
+        );
     }
 
     /// Opens connections for [`echo::round_trip`] over both IP versions. Each row has the client, the
@@ -156,9 +162,9 @@ impl HostSetup {
     pub(super) fn publish_ipv4_backend(&self, target: Value, published: Value) {
         let ports = tcp_and_udp(target, published);
         let backends = [json!({ "address": address(1, 2)[0] })];
-        let keys =
+        let service =
             json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
-        self.bed.create("services", &keys).unwrap();
+        self.bed.create("services", &service).unwrap();
     }
 
     pub(super) fn publish_ports(&mut self, published_ports: &PublishedPorts) {
@@ -270,7 +276,7 @@ impl HostSetup {
     }
 
     /// The host's configuration and the end of heddle's log, for a failure message.
-    fn state(&self) -> String {
+    fn diagnostics(&self) -> String {
         let log = self.bed.directory().join("host.log").display().to_string();
         let script = "ip -brief address; ip route; ip -6 route; nft list ruleset | head -n 150";
         self.run("host", &format!("set +e; {script}; tail -n 30 '{log}'; true"))

@@ -19,7 +19,7 @@ const KERNEL_DEVICE: &str = "hostile1";
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KernelCounters {
     /// Frames from heddle that the kernel accepted.
-    pub(crate) accepted: u64,
+    pub(crate) rx_accepted: u64,
     /// Frames that the kernel queued for heddle.
     pub(crate) queued: u64,
     pub(crate) dropped_before_queue: u64,
@@ -42,9 +42,9 @@ pub(crate) trait Backend: Sized {
     /// The kernel's counters of the device. The default implementation is for a veth, where a frame is either received or counted as a TX
     /// drop.
     fn kernel_counters(&self) -> KernelCounters {
-        let [switch_end, peer] = [SWITCH_DEVICE, KERNEL_DEVICE].map(counters);
-        let (accepted, queued) = (switch_end.tx_packets, switch_end.rx_packets);
-        KernelCounters { accepted, queued, dropped_before_queue: peer.tx_lost }
+        let [switch_end, peer] = [SWITCH_DEVICE, KERNEL_DEVICE].map(device_counters);
+        let (rx_accepted, queued) = (switch_end.tx_packets, switch_end.rx_packets);
+        KernelCounters { rx_accepted, queued, dropped_before_queue: peer.tx_lost }
     }
 
     /// Frames that the kernel dropped after the device had counted them as received.
@@ -77,15 +77,15 @@ impl Backend for Tap {
 
     fn open(_: &mut TestSwitch) -> (Self, Box<dyn Port>) {
         let queue = device::open(SWITCH_DEVICE, 1).unwrap().remove(0);
-        set_up(SWITCH_DEVICE, 1500);
+        bring_up(SWITCH_DEVICE, 1500);
         device::set_carrier(queue.as_fd(), true).unwrap();
         (Self, Box::new(tap::Tap::new(PORT, queue)))
     }
 
     fn kernel_counters(&self) -> KernelCounters {
-        let tap = counters(SWITCH_DEVICE);
-        let (accepted, queued) = (tap.rx_packets, tap.tx_packets);
-        KernelCounters { accepted, queued, dropped_before_queue: tap.tx_lost }
+        let tap = device_counters(SWITCH_DEVICE);
+        let (rx_accepted, queued) = (tap.rx_packets, tap.tx_packets);
+        KernelCounters { rx_accepted, queued, dropped_before_queue: tap.tx_lost }
     }
 }
 
@@ -147,10 +147,10 @@ impl Drop for VethXdp {
 /// of heddle's end.
 fn create_veth() -> u32 {
     Netlink::open().unwrap().add_veth(SWITCH_DEVICE, KERNEL_DEVICE, 1, None).unwrap();
-    [SWITCH_DEVICE, KERNEL_DEVICE].map(|name| set_up(name, 9000))[0]
+    [SWITCH_DEVICE, KERNEL_DEVICE].map(|name| bring_up(name, 9000))[0]
 }
 
-fn set_up(name: &str, mtu: u32) -> u32 {
+fn bring_up(name: &str, mtu: u32) -> u32 {
     fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1").unwrap();
     let mut netlink = Netlink::open().unwrap();
     let index = netlink.link(name).unwrap().expect("the device was made").index;
@@ -159,6 +159,6 @@ fn set_up(name: &str, mtu: u32) -> u32 {
     index
 }
 
-fn counters(device: &str) -> DeviceCounters {
+fn device_counters(device: &str) -> DeviceCounters {
     DeviceCounters::of(&Netns::current().unwrap(), device)
 }

@@ -111,7 +111,7 @@ impl<E: Backend> Harness<E> {
         let transmitted = self.switch.counters(PORT).tx_packets.read();
         assert!(kernel.queued + kernel.dropped_before_queue >= written, "{kernel:?} of {written}");
         // The port merges packets of one flow by GRO, so the kernel counts fewer.
-        let is_plausible = kernel.accepted <= transmitted || E::SEGMENTS_GSO;
+        let is_plausible = kernel.rx_accepted <= transmitted || E::SEGMENTS_GSO;
         assert!(is_plausible, "{kernel:?}, {transmitted} transmitted");
         assert!(transmitted > 1_000, "{transmitted}");
         kernel

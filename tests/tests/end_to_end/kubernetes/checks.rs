@@ -17,9 +17,9 @@ pub(super) fn check_paths(workload: &Workload) {
         check_backend_selection(workload, family);
         check_external_clients(workload, family);
     }
-    let api = workload.cluster_ip("kubernetes", V4);
+    let api_ip = workload.cluster_ip("kubernetes", V4);
     for client in [workload.pod(Client), workload.pod(Far), workload.pod(HostNetwork)] {
-        assert_eq!(http_status(client, &format!("https://{api}/version")), "200");
+        assert_eq!(http_status(client, &format!("https://{api_ip}/version")), "200");
     }
 }
 
@@ -38,7 +38,7 @@ fn pods_and_nodes(workload: &Workload, family: Family) {
         socket.recv(&mut [0; 67]).expect("the reply to a fragmented datagram");
     }
     for pod in [Client, Far] {
-        assert_eq!(tcp_greeting(workload.pod(pod), pod_addr(HostNetwork)).0, HostNetwork as usize);
+        assert_eq!(tcp_banner(workload.pod(pod), pod_addr(HostNetwork)).0, HostNetwork as usize);
     }
     let listener = workload.nodes.router.listen((lan_address(1, family), 0));
     let _stream = client.connect_tcp(listener.local_addr().unwrap(), TIMEOUT).unwrap();
@@ -47,22 +47,22 @@ fn pods_and_nodes(workload: &Workload, family: Family) {
 
 fn check_cluster_ips(workload: &Workload, family: Family) {
     let (client, node) = (workload.pod(Client), workload.nodes.namespaces[0].netns());
-    let at = |service| (workload.cluster_ip(service, family), 80);
+    let vip_of = |service| (workload.cluster_ip(service, family), 80);
     for (service, pod) in [("near", Near), ("far", Far)] {
         let expected = (pod as usize, workload.address(Client, family));
-        assert_eq!(tcp_greeting(client, at(service)), expected);
-        assert_eq!(udp_greeting(client, (at(service).0, 53)), expected);
-        let stream = echo::open(client, at(service));
+        assert_eq!(tcp_banner(client, vip_of(service)), expected);
+        assert_eq!(udp_banner(client, (vip_of(service).0, 53)), expected);
+        let stream = echo::open(client, vip_of(service));
         send_verified(&stream, &stream, (1 << 20) + 257);
     }
     for client in [client, workload.pod(Far), node] {
-        assert_eq!(tcp_greeting(client, at("host")).0, HostNetwork as usize);
+        assert_eq!(tcp_banner(client, vip_of("host")).0, HostNetwork as usize);
     }
-    assert_eq!(tcp_greeting(workload.pod(Near), at("near")).0, Near as usize, "hairpin");
-    assert_eq!(backends_reached(node, at("both")), pod_ids([Near, Far]));
-    let over_udp = (0..SAMPLES).map(|_| udp_greeting(client, (at("both").0, 53)).0);
-    assert_eq!(over_udp.collect::<BTreeSet<_>>(), pod_ids([Near, Far]));
-    assert_eq!(connect(client, at("empty")).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    assert_eq!(tcp_banner(workload.pod(Near), vip_of("near")).0, Near as usize, "hairpin");
+    assert_eq!(backends_reached(node, vip_of("both")), pod_ids([Near, Far]));
+    let udp_backends = (0..SAMPLES).map(|_| udp_banner(client, (vip_of("both").0, 53)).0);
+    assert_eq!(udp_backends.collect::<BTreeSet<_>>(), pod_ids([Near, Far]));
+    assert_eq!(connect(client, vip_of("empty")).unwrap_err().kind(), ErrorKind::ConnectionRefused);
 }
 
 fn check_backend_selection(workload: &Workload, family: Family) {
@@ -86,13 +86,13 @@ fn check_external_clients(workload: &Workload, family: Family) {
         assert_reaches(client, (node, far), Far);
     }
     for server in [(second, local), (EXTERNAL_IPS[family as usize].parse().unwrap(), 80)] {
-        assert_eq!(tcp_greeting(outside, server), (Far as usize, lan_address(1, family)));
+        assert_eq!(tcp_banner(outside, server), (Far as usize, lan_address(1, family)));
     }
     assert!(!outside.can_connect((first, local), Duration::from_millis(300)), "it has no backend");
     let urls = [first, second].map(|ip| format!("http://{}/healthz", SocketAddr::new(ip, health)));
     assert_eq!(urls.map(|url| http_status(outside, &url)), ["503", "200"]);
     for client in [outside, workload.pod(HostNetwork), workload.pod(Client), workload.pod(Probed)] {
-        let (server, _) = tcp_greeting(client, (second, HOST_PORT));
+        let (server, _) = tcp_banner(client, (second, HOST_PORT));
         assert_eq!(server, Far as usize + SECOND_PORT_ID_OFFSET);
     }
 }
@@ -102,11 +102,11 @@ fn check_external_clients(workload: &Workload, family: Family) {
 pub(super) fn check_changes(workload: &mut Workload) {
     let families = workload.nodes.settings.families;
     workload.set_selector("moving", Far);
-    let open = |family: &Family| {
+    let open_tcp_udp = |family: &Family| {
         let (client, ip) = (workload.pod(Client), workload.cluster_ip("moving", *family));
         (echo::open(client, (ip, 80)), client.connect_udp((ip, 53).into(), Duration::from_secs(1)))
     };
-    let mut connections: Vec<_> = families.iter().map(open).collect();
+    let mut connections: Vec<_> = families.iter().map(open_tcp_udp).collect();
     for backend in [Far, Near] {
         if backend == Near {
             workload.set_selector("moving", Near);
@@ -114,7 +114,7 @@ pub(super) fn check_changes(workload: &mut Workload) {
         for (stream, socket) in &mut connections {
             // The flow moves only after a delay, because kube-proxy deletes conntrack entries after it has changed its rules.
             poll_until(&format!("the UDP flow reaches {backend:?}"), || {
-                request_greeting(socket).ok().filter(|(server, _)| *server == backend as usize)
+                request_banner(socket).ok().filter(|(server, _)| *server == backend as usize)
             });
             round_trip(stream);
         }
@@ -128,7 +128,7 @@ pub(super) fn check_changes(workload: &mut Workload) {
     workload.wait_for_proxies();
     for &family in families {
         let server = (workload.cluster_ip("leaving", family), 80);
-        assert_eq!(tcp_greeting(workload.pod(Client), server).0, Leaving as usize);
+        assert_eq!(tcp_banner(workload.pod(Client), server).0, Leaving as usize);
     }
 }
 
@@ -168,8 +168,8 @@ pub(super) fn check_upgrades(workload: &Workload) {
 /// The server's number and the client address that it sees, which must be the same over TCP and UDP.
 #[track_caller]
 fn greeting(client: &impl Namespace, server: (IpAddr, u16)) -> Greeting {
-    let greeting = tcp_greeting(client, server);
-    assert_eq!(udp_greeting(client, server), greeting, "{server:?}");
+    let greeting = tcp_banner(client, server);
+    assert_eq!(udp_banner(client, server), greeting, "{server:?}");
     greeting
 }
 
@@ -180,7 +180,7 @@ fn assert_reaches(client: &impl Namespace, server: (IpAddr, u16), pod: Pod) {
 
 /// The IDs of the backends that serve a sample of connections to `server`.
 fn backends_reached(client: &Netns, server: (IpAddr, u16)) -> BTreeSet<usize> {
-    (0..SAMPLES).map(|_| tcp_greeting(client, server).0).collect()
+    (0..SAMPLES).map(|_| tcp_banner(client, server).0).collect()
 }
 
 fn pod_ids<const N: usize>(pods: [Pod; N]) -> BTreeSet<usize> {

@@ -160,12 +160,13 @@ impl Nodes {
     }
 
     fn set_up_kernel_network(&self, node: usize) {
-        let bridge = flannel::bridge_plugin(node, self.settings.families.len());
+        let bridge = flannel::bridge_cni_config(node, self.settings.families.len());
         let portmap = json!({ "type": "portmap", "capabilities": { "portMappings": true } });
-        let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [bridge, portmap] });
+        let conflist =
+            json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [bridge, portmap] });
         self.machines[node].run(&format!(
             "set -e; {}
-             mkdir -p /etc/cni/net.d; echo '{list}' > /etc/cni/net.d/10-kernel.conflist",
+             mkdir -p /etc/cni/net.d; echo '{conflist}' > /etc/cni/net.d/10-kernel.conflist",
             flannel::commands(node, "eth0")
         ));
     }

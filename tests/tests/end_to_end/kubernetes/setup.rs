@@ -23,20 +23,20 @@ fn the_cni_configuration_exists_only_while_the_node_can_serve_pods() {
         host.run(FAKE_SYSTEMD);
         host.run("rm -rf /etc/cni && mount -t tmpfs tmpfs /opt");
     }
-    let assert_waits = |host: &Machine, reason: &str| {
+    let assert_not_ready = |host: &Machine, reason: &str| {
         host.retry(&format!("grep 'not ready for pods.*{reason}' /var/log/heddle"));
         host.run(&format!("test ! -e {CNI_CONFIG}"));
     };
     let encrypted = format!("{SETUP_COMMAND} --encrypted");
     first.run("mkdir -p /etc/cni/net.d && touch /etc/cni/net.d/10-flannel.conflist");
     assert_contains(&first.run(&encrypted), "remove /etc/cni/net.d/10-flannel.conflist");
-    assert_waits(first, "in no cluster");
+    assert_not_ready(first, "in no cluster");
     first.run("heddle cluster init");
     first.retry(&format!("cmp /etc/heddle/heddle.conflist {CNI_CONFIG}"));
 
     second.run(SETUP_COMMAND);
     second.run(&format!("heddle cluster join {} 192.0.2.11", first.run("heddle cluster token")));
-    assert_waits(second, "`encrypted` differs");
+    assert_not_ready(second, "`encrypted` differs");
     assert_eq!(second.try_run(&encrypted).status.code(), Some(2), "the file has other settings");
     second.run("sed -i 's/^encrypted = false/encrypted = true/' /etc/heddle/heddle.toml");
     second.run("heddle stop && while pgrep -x heddle; do sleep 0.1; done");

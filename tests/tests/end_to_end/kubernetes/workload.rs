@@ -115,13 +115,13 @@ fn services() -> Vec<Value> {
         { "name": "a", "port": 80, "targetPort": "app" },
         { "name": "b", "port": 81, "targetPort": PORTS[0] },
     ]);
-    let balancer = json!({
+    let lb_spec = json!({
         "type": "LoadBalancer", "ports": ports(Some(local)),
         "externalTrafficPolicy": "Local", "healthCheckNodePort": health,
     });
     let custom_services = [
         ("far", json!({ "type": "NodePort", "ports": ports(Some(far)) })),
-        ("local", balancer),
+        ("local", lb_spec),
         ("sticky", json!({ "sessionAffinity": "ClientIP" })),
         ("internal", json!({ "internalTrafficPolicy": "Local" })),
         ("named", json!({ "ports": named_ports })),
@@ -233,10 +233,9 @@ impl Workload {
             });
         }
         self.pod_addresses = poll_until("the pods are ready", || {
-            let objects = self.nodes.list::<Value>("/api/v1/pods");
+            let pods = self.nodes.list::<Value>("/api/v1/pods");
             let addresses = Pod::ALL.into_iter().map(|pod| {
-                let status =
-                    &objects.iter().find(|object| name_of(object) == pod.name())?["status"];
+                let status = &pods.iter().find(|object| name_of(object) == pod.name())?["status"];
                 let addresses = status["podIPs"].as_array()?.iter();
                 let addresses: Vec<_> =
                     addresses.map(|ip| IpAddr::deserialize(&ip["ip"]).unwrap()).collect();

@@ -29,14 +29,14 @@ impl From<Vec<Exchange>> for Outcome {
 /// Panics with every case whose outcome on heddle differs from the kernel's.
 pub(super) fn compare(path: Path, cases: &[Case]) {
     let files = Files::create(&programs(cases));
-    let reference = run(&mut Topology::start(path, Driver::Kernel), &files, cases);
+    let reference = run_cases(&mut Topology::start(path, Driver::Kernel), &files, cases);
     for (case, outcome) in &reference {
         assert!(outcome.errors.is_empty(), "{case:?} fails on the kernel: {outcome:#?}");
     }
     let mut mismatches = Vec::new();
     for driver in [Driver::Default, Driver::OffloadOff] {
         let mut topology = Topology::start(path, driver);
-        for (case, outcome) in run(&mut topology, &files, cases) {
+        for (case, outcome) in run_cases(&mut topology, &files, cases) {
             let kernel_outcome = &reference[&case];
             if outcome != *kernel_outcome {
                 let drops = topology.drops();
@@ -54,7 +54,7 @@ fn programs(cases: &[Case]) -> BTreeSet<Program> {
 }
 
 /// Starts the servers and runs the cases.
-fn run(topology: &mut Topology, files: &Files, cases: &[Case]) -> BTreeMap<Case, Outcome> {
+fn run_cases(topology: &mut Topology, files: &Files, cases: &[Case]) -> BTreeMap<Case, Outcome> {
     let programs = programs(cases);
     let route = topology.route();
     let mut servers = Vec::new();

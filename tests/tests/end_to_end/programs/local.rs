@@ -72,8 +72,8 @@ impl LocalHost {
         command.arg(format!("--vip={VIP}"));
         command.args(self.backends.iter().map(|name| format!("--backend={name}")));
         for (protocol, port) in listeners() {
-            let published = if is_published { format!("{port}:") } else { String::new() };
-            command.arg(format!("--port={published}{port}/{protocol}"));
+            let host_port = if is_published { format!("{port}:") } else { String::new() };
+            command.arg(format!("--port={host_port}{port}/{protocol}"));
         }
         stdout_of(&mut command);
     }
@@ -103,8 +103,8 @@ impl LocalHost {
     fn add_dnat(&self, path: Path) {
         let ports: Vec<_> =
             listeners().map(|(protocol, port)| format!("{protocol} . {port}")).collect();
-        let entry = |(index, name): (usize, &&str)| format!("{index} : {}", self.address(name));
-        let backends: Vec<_> = self.backends.iter().enumerate().map(entry).collect();
+        let map_entry = |(index, name): (usize, &&str)| format!("{index} : {}", self.address(name));
+        let backends: Vec<_> = self.backends.iter().enumerate().map(map_entry).collect();
         let (ports, count, backends) = (ports.join(", "), backends.len(), backends.join(", "));
         let dnat = format!(
             "meta l4proto . th dport {{ {ports} }} dnat ip to numgen inc mod {count} map {{ {backends} }}"
@@ -132,6 +132,6 @@ impl LocalHost {
 }
 
 fn listeners() -> impl Iterator<Item = (&'static str, u16)> {
-    let ranges = Program::ALL.into_iter().map(Program::listeners);
+    let ranges = Program::ALL.into_iter().map(Program::listen_ports);
     ranges.flat_map(|(protocol, ports)| ports.map(move |port| (protocol, port)))
 }

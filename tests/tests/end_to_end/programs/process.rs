@@ -151,7 +151,7 @@ impl<'a> Client<'a> {
         command.stdin(Stdio::piped()).envs([
             ("ADDRESS", self.destination.ip().to_string()),
             ("PORT", self.destination.port().to_string()),
-            ("LAST_PORT", self.program.listeners().1.end().to_string()),
+            ("LAST_PORT", self.program.listen_ports().1.end().to_string()),
             ("TIMEOUT", TIMEOUT.as_secs().to_string()),
         ]);
         command

@@ -57,7 +57,7 @@ impl Program {
         }
     }
 
-    pub(super) fn listeners(self) -> (&'static str, RangeInclusive<u16>) {
+    pub(super) fn listen_ports(self) -> (&'static str, RangeInclusive<u16>) {
         let port = self.spec().port;
         if self == Self::Dnsmasq { ("udp", DNS_PORTS) } else { ("tcp", port..=port) }
     }

@@ -61,7 +61,7 @@ impl Topology {
         if driver != Driver::Kernel {
             let has_offload = driver == Driver::Default;
             for client in topology.clients() {
-                let has_ports = || !client.view::<flows::View>("flows").ports.is_empty();
+                let has_ports = || !client.show_as::<flows::View>("flows").ports.is_empty();
                 wait_for_eq("offload is in use", &has_offload, has_ports);
             }
         }

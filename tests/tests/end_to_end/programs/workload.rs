@@ -42,8 +42,8 @@ pub(super) enum Workload {
 impl Case {
     /// Every program with every workload that applies to it.
     pub(super) fn all() -> Vec<Self> {
-        let cases = |program| Workload::ALL.map(|workload| Self { workload, program });
-        Program::ALL.into_iter().flat_map(cases).filter(Self::is_applicable).collect()
+        let cases_of = |program| Workload::ALL.map(|workload| Self { workload, program });
+        Program::ALL.into_iter().flat_map(cases_of).filter(Self::is_applicable).collect()
     }
 
     fn is_applicable(&self) -> bool {
@@ -118,8 +118,8 @@ fn transfer(client: Client<'_>) -> Exchange {
     if sent == received {
         return Ok(format!("{} bytes", received.len()));
     }
-    let offset = sent.iter().zip(received).take_while(|(sent, received)| sent == received).count();
-    Err(format!("received {} of {} bytes, which differ at {offset}", received.len(), sent.len()))
+    let diff_at = sent.iter().zip(received).take_while(|(sent, received)| sent == received).count();
+    Err(format!("received {} of {} bytes, which differ at {diff_at}", received.len(), sent.len()))
 }
 
 fn short_connection(client: Client<'_>, number: u16) -> Exchange {

@@ -17,12 +17,12 @@ test_each_release! {
 
 fn connections_by_af_xdp_survive_the_upgrade(release: &Release) {
     for family in Family::BOTH {
-        upgrade(&release.binary(), family, true);
-        upgrade(&release.binary(), family, false);
+        check_upgrade(&release.binary(), family, true);
+        check_upgrade(&release.binary(), family, false);
     }
 }
 
-fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
+fn check_upgrade(released_binary: &Path, family: Family, is_routed: bool) {
     let mut bed = Testbed::start_binary(released_binary, plan(family));
     let [inside, outside] = [bed.container(0), bed.host(1)].map(Namespace::reopen);
     let [host, server] = [0, 1].map(|host| bed.host_address(host));
@@ -70,7 +70,7 @@ fn plan(family: Family) -> Plan {
     let plan = overlay_hosts(&[1]).with_kernel_host(0).with_family(family);
     let backend = plan.addresses(0)[family as usize];
     let service = published_service(backend, PORT, PUBLISHED_PORT);
-    plan.with_underlay("io = \"af_xdp\"\nmasquerade = true\n").with_tables(&service)
+    plan.with_underlay("io = \"af_xdp\"\nmasquerade = true\n").with_toml(&service)
 }
 
 /// The client's and the server's end of a new TCP connection.
@@ -81,11 +81,11 @@ fn open_stream(client: &Netns, to: (IpAddr, u16), server: &TcpListener) -> Optio
 /// Both ends of a new UDP flow. Each socket is connected, so it accepts no other port.
 fn open_udp_flow(inside: &Netns, outside: &Netns, server: IpAddr) -> [UdpSocket; 2] {
     let wildcard = if server.is_ipv4() { "0.0.0.0" } else { "::" };
-    let ends = [inside, outside].map(|netns| netns.udp_receiver((wildcard, PORT), TIMEOUT / 10));
-    ends[0].connect(SocketAddr::new(server, PORT)).unwrap();
-    ends[0].send(b"?").unwrap();
-    let (_, client) = ends[1].recv_from(&mut [0]).unwrap();
+    let sockets = [inside, outside].map(|netns| netns.udp_receiver((wildcard, PORT), TIMEOUT / 10));
+    sockets[0].connect(SocketAddr::new(server, PORT)).unwrap();
+    sockets[0].send(b"?").unwrap();
+    let (_, client) = sockets[1].recv_from(&mut [0]).unwrap();
     assert!(SNAT_PORTS.contains(&client.port()), "{client}");
-    ends[1].connect(client).unwrap();
-    ends
+    sockets[1].connect(client).unwrap();
+    sockets
 }

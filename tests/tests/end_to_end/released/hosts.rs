@@ -17,7 +17,7 @@ const DOCKER_NETWORK: &str = "0123456789abcdef";
 
 /// CLI commands that create one object of every kind. The objects named `first` are removed at the end, so that the others would get
 /// different addresses, VNIs and ports if an upgrade allocated them again.
-const OBJECTS: &str = "\
+const CREATE_OBJECTS: &str = "\
 network create first --driver overlay --subnet 10.65.0.0/24
 network create secure --driver overlay --encrypted --subnet 10.66.0.0/24 --ip-range 10.66.0.0/25
 network create plain --driver overlay --subnet 10.67.0.0/24 --unknown-neighbor drop
@@ -51,7 +51,7 @@ const OBJECT_ROUTES: &str = "\
     /v1/networks/local /v1/networks/tagged /v1/networks/trunk";
 
 /// API reports that mix stored state with counters and times, each with the JSON keys that hold the stored state.
-pub(crate) const REPORTS: [(&str, &[&str]); 5] = [
+pub(crate) const STORED_STATE_KEYS: [(&str, &[&str]); 5] = [
     ("/v1/networks/docker-0123456789ab", &["name", "driver", "subnets"]),
     ("/v1/ports", &["ports", "name", "network", "kind", "addresses", "state"]),
     ("/v1/services", &["services", "service", "published", "backends", "backend", "state"]),
@@ -88,10 +88,11 @@ impl HostPair {
         });
 
         let hosts = ["first", "second"].map(|name| bed.add_namespace(name));
-        let second = hosts[1].netns_name();
+        let peer_netns = hosts[1].netns_name();
         for (device, peer) in [("eth0", "eth0"), ("eth1", "wire1"), ("eth2", "wire2")] {
-            hosts[0]
-                .sh(&format!("ip link add {device} up type veth peer name {peer} netns {second}"));
+            hosts[0].sh(&format!(
+                "ip link add {device} up type veth peer name {peer} netns {peer_netns}"
+            ));
             hosts[1].sh(&format!("ip link set {peer} up"));
         }
         hosts.iter().for_each(|host| _ = host.exec("ip link set lo up"));
@@ -100,7 +101,7 @@ impl HostPair {
     }
 
     /// The state directory of `host-a`, which is the first host.
-    pub(crate) fn state(&self) -> PathBuf {
+    pub(crate) fn state_dir(&self) -> PathBuf {
         self.bed.directory().join("host-a")
     }
 
@@ -116,16 +117,22 @@ impl HostPair {
     fn start(&self, number: usize, name: &str, address: &str, binary: &Path) -> Host<'_> {
         let host = &self.hosts[number];
         host.exec(&format!("ip address replace {address}/24 dev eth0"));
-        let state = self.bed.directory().join(name);
+        let state_dir = self.bed.directory().join(name);
         let configuration = format!(
             "[host]\nname = \"{name}\"\nmemory = \"128MiB\"\nnetns = \"{own}\"\nstate = \"{path}\"\n\
              api = \"{path}.api\"\ndocker = \"{path}.docker\"\n[underlay]\ndevice = \"eth0\"\n",
             own = host.own_netns(),
-            path = state.display(),
+            path = state_dir.display(),
         );
         let switch = Switch::start(self.bed.lab(), host, binary, &configuration);
         let switch = switch.unwrap_or_else(|error| panic!("{name}: {error}"));
-        Host { switch, pair: self, netns: host.netns(), state, cli_binary: binary.to_owned() }
+        Host {
+            switch,
+            pair: self,
+            netns: host.netns(),
+            state: state_dir,
+            cli_binary: binary.to_owned(),
+        }
     }
 
     /// Creates an endpoint on the second host, and connects from it to the service `front` over the encrypted overlay.
@@ -214,7 +221,7 @@ pub(crate) struct Member {
 
 impl Host<'_> {
     pub(crate) fn create_objects(&self) {
-        OBJECTS.lines().for_each(|command| _ = self.run(command));
+        CREATE_OBJECTS.lines().for_each(|command| _ = self.run(command));
         for object in &self.pair.release.objects {
             let (collection, name) = object.route.rsplit_once('/').unwrap();
             let mut body = object.body.clone();
@@ -233,13 +240,13 @@ impl Host<'_> {
     }
 
     /// The API's responses for the objects of [`Host::create_objects`].
-    pub(crate) fn objects(&self) -> Result<Objects, String> {
+    pub(crate) fn fetch_objects(&self) -> Result<Objects, String> {
         let mut objects = Objects::new();
         let tables = self.pair.release.record_tables.iter().map(String::as_str);
         for route in tables.chain(self.object_routes()) {
             objects.insert(route.to_owned(), self.api("GET", route, &Value::Null)?);
         }
-        for (route, keys) in REPORTS {
+        for (route, keys) in STORED_STATE_KEYS {
             let mut report = self.api("GET", route, &Value::Null)?;
             retain_keys(&mut report, keys);
             objects.insert(route.to_owned(), report);
@@ -334,7 +341,7 @@ impl Host<'_> {
 
     fn metrics(&self) -> Names {
         let stream = self.netns.connect_tcp(([127, 0, 0, 1], 9477), RETRY_TIMEOUT).unwrap();
-        interface::metrics(&http(stream, "GET", "/metrics", "").unwrap())
+        interface::metric_names(&http(stream, "GET", "/metrics", "").unwrap())
     }
 }
 
@@ -342,7 +349,7 @@ impl Host<'_> {
 fn open_stream(client: &Netns, server: (&str, u16)) -> TcpStream {
     let attempt = || connect(client, server).map_err(|error| error.to_string());
     let mut stream = retry(&format!("a connection to {server:?}"), attempt);
-    read_greeting(&mut stream);
+    read_banner(&mut stream);
     stream
 }
 

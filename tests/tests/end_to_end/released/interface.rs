@@ -10,7 +10,7 @@ const FIXED_LABELS: [&str; 7] =
     ["direction", "kind", "outcome", "pool", "protocol", "role", "state"];
 
 /// Every command and alias, with its flags, its arguments and their fixed values.
-pub(crate) fn commands(binary: &Path) -> Names {
+pub(crate) fn cli_names(binary: &Path) -> Names {
     let mut names = Names::new();
     let mut pending = vec!["heddle".to_owned()];
     while let Some(command) = pending.pop() {
@@ -58,13 +58,13 @@ fn help_entries(help: &str) -> Vec<String> {
 
 /// Expands clap's flag syntax into each spelling: `-w, --write <FILE>` gives `-w VALUE` and `--write VALUE`.
 fn flag_spellings(syntax: &str) -> Vec<String> {
-    let value = match syntax.find(['<', '[']).map(|index| &syntax[index..=index]) {
+    let placeholder = match syntax.find(['<', '[']).map(|index| &syntax[index..=index]) {
         Some("<") => " VALUE",
         Some(_) => " [VALUE]",
         None => "",
     };
     let words = syntax.split([' ', ',', '[', '.']).filter(|word| word.starts_with('-'));
-    words.map(|flag| format!("{flag}{value}")).collect()
+    words.map(|flag| format!("{flag}{placeholder}")).collect()
 }
 
 /// The items of `[label: one, two]` in a description.
@@ -75,7 +75,7 @@ fn annotation<'t>(text: &'t str, label: &str) -> impl Iterator<Item = &'t str> +
 
 /// Every route, parameter, status, key, type and fixed value of a JSON schema or an OpenAPI document.
 /// References are followed, so the names of definitions may change.
-pub(crate) fn schema(document: &Value) -> Names {
+pub(crate) fn schema_names(document: &Value) -> Names {
     let mut visitor = SchemaVisitor { document, references: Vec::new(), names: Names::new() };
     visitor.visit(document, "");
     visitor.names
@@ -141,12 +141,12 @@ fn as_items(value: &Value) -> &[Value] {
 }
 
 /// The paths of all keys in a document, without array indices.
-pub(crate) fn keys(document: &Value, path: &str) -> Names {
+pub(crate) fn key_paths(document: &Value, path: &str) -> Names {
     let mut names = Names::new();
     for object in as_items(document).iter().filter_map(Value::as_object) {
         for (key, value) in object {
             let path = format!("{path}.{key}");
-            names.extend(keys(value, &path));
+            names.extend(key_paths(value, &path));
             names.insert(path);
         }
     }
@@ -154,7 +154,7 @@ pub(crate) fn keys(document: &Value, path: &str) -> Names {
 }
 
 /// Every metric of a Prometheus page with its type, its labels and the values of its fixed labels.
-pub(crate) fn metrics(page: &str) -> Names {
+pub(crate) fn metric_names(page: &str) -> Names {
     let mut names = Names::new();
     for line in page.lines().filter(|line| !line.starts_with("# HELP")) {
         if let Some(family) = line.strip_prefix("# TYPE ") {

@@ -37,7 +37,7 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     let mut stream = pair.attach_client(&hosts[1]);
     let mut host_streams = pair.connect_through_hosts();
     for upgraded_host in order {
-        let old_objects = hosts[0].objects().unwrap();
+        let old_objects = hosts[0].fetch_objects().unwrap();
         let reopened_ports = hosts[upgraded_host].upgrade(&heddle());
         // Earlier releases attach to a named bridge with a packet socket, whereas the current version adds a TAP as a bridge port.
         let bridges = release.objects.iter().filter_map(|object| object.body["bridge"].as_str());
@@ -48,7 +48,7 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
         round_trip(&mut stream);
         round_trip(&mut pair.connect());
         host_streams.iter_mut().chain(&mut pair.connect_through_hosts()).for_each(round_trip);
-        retry("the objects", || check_objects(&old_objects, &hosts[0].objects()?));
+        retry("the objects", || check_objects(&old_objects, &hosts[0].fetch_objects()?));
         hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
         if upgraded_host == order[0] {
             check_replication(&hosts);
@@ -73,8 +73,8 @@ fn check_replication(hosts: &[Host<'_>; 2]) {
     for (from, to) in [(0, 1), (1, 0)] {
         hosts[from].run_until_accepted(&format!("network create from-{from} --driver overlay"));
         hosts[from].run_until_accepted("cluster rotate-keys");
-        let endpoint = format!("endpoint create on-{to} --network from-{from} --kind memory");
-        hosts[to].run_until_accepted(&endpoint);
+        let create_command = format!("endpoint create on-{to} --network from-{from} --kind memory");
+        hosts[to].run_until_accepted(&create_command);
     }
 }
 

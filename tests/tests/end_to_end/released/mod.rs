@@ -41,7 +41,7 @@ test_each_release! {
 }
 
 fn every_command_and_flag_is_offered(release: &Release) {
-    assert_names(&released_names(release, "commands.txt"), &interface::commands(&heddle()));
+    assert_names(&released_names(release, "commands.txt"), &interface::cli_names(&heddle()));
 }
 
 /// Appending `--help` tests a flag or scenario without running it: clap rejects an unknown argument before it handles `--help`.
@@ -71,7 +71,7 @@ fn compare_schema(release: &Release, name: &str) {
     let released_schema = stdout_of(Command::new("gzip").arg("-dc").arg(file));
     let current_schema = stdout_of(Command::new(heddle()).args(["schema", name]));
     let [released, current] = [released_schema, current_schema]
-        .map(|text| interface::schema(&serde_json::from_str(&text).unwrap()));
+        .map(|text| interface::schema_names(&serde_json::from_str(&text).unwrap()));
     assert_names(&released, &current);
 }
 
@@ -96,11 +96,11 @@ fn check_objects(released: &hosts::Objects, current: &hosts::Objects) -> Result<
 fn differences(released: &Value, current: &Value, path: &str) -> Vec<String> {
     match (released, current) {
         (Value::Object(old), Value::Object(new)) => {
-            let compare = |(key, old)| match new.get(key) {
+            let diff_key = |(key, old)| match new.get(key) {
                 Some(new) => differences(old, new, &format!("{path}.{key}")),
                 None => vec![format!("{path}.{key} is gone")],
             };
-            old.iter().flat_map(compare).collect()
+            old.iter().flat_map(diff_key).collect()
         }
         (Value::Array(old), Value::Array(new)) if !is_object_route(path) => {
             let is_still_present =
@@ -118,7 +118,7 @@ fn differences(released: &Value, current: &Value, path: &str) -> Vec<String> {
 
 fn is_object_route(path: &str) -> bool {
     let route = path.split('.').next();
-    hosts::REPORTS.iter().all(|(report, _)| route != Some(report))
+    hosts::STORED_STATE_KEYS.iter().all(|(report, _)| route != Some(report))
 }
 
 fn to_result(changes: Vec<String>) -> Result<(), String> {

@@ -21,7 +21,7 @@ fn networks_get_their_devices_and_keep_their_connections(release: &Release) {
         let mut bed = start(&release.binary(), kind);
         let mut streams = open_streams(&bed);
         bed.upgrade_from(0, &release.binary());
-        wait_until("the network has its device", || has_device(&bed));
+        wait_until("the network has its device", || has_gateway_device(&bed));
         streams.extend(open_streams(&bed));
         streams.iter_mut().for_each(round_trip);
     }
@@ -29,24 +29,25 @@ fn networks_get_their_devices_and_keep_their_connections(release: &Release) {
 
 fn a_firewall_rule_for_the_egress_device_still_applies_after_an_upgrade(release: &Release) {
     let mut bed = start(&release.binary(), Kind::Tap);
-    let rule = |device| {
+    let drop_rule_for = |device| {
         format!("iptables -w -A FORWARD -i {device} -p tcp --dport {BLOCKED_PORT} -j DROP")
     };
-    bed.host(0).sh(&rule("heddle-out"));
+    bed.host(0).sh(&drop_rule_for("heddle-out"));
     let mut streams = open_streams(&bed);
     assert!(is_blocked(&bed));
     bed.upgrade_from(0, &release.binary());
-    let name = "rule 1 of chain FORWARD in iptables-nft table filter matches the device heddle-out";
-    wait_until("the log names the rule", || bed.log_of(bed.host(0)).contains(name));
-    let doctor = bed.host(0).output(&mut bed.on(0).command("doctor")).stdout;
-    assert_contains(&String::from_utf8_lossy(&doctor), name);
+    let warning =
+        "rule 1 of chain FORWARD in iptables-nft table filter matches the device heddle-out";
+    wait_until("the log names the rule", || bed.log_of(bed.host(0)).contains(warning));
+    let report = bed.host(0).output(&mut bed.on(0).command("doctor")).stdout;
+    assert_contains(&String::from_utf8_lossy(&report), warning);
     bed.on(0).run("reload");
-    assert!(is_blocked(&bed) && !has_device(&bed));
+    assert!(is_blocked(&bed) && !has_gateway_device(&bed));
     streams.extend(open_streams(&bed));
 
-    bed.host(0).sh(&rule("br-hd-+"));
+    bed.host(0).sh(&drop_rule_for("br-hd-+"));
     bed.on(0).run("reload");
-    wait_until("the network has its device", || has_device(&bed));
+    wait_until("the network has its device", || has_gateway_device(&bed));
     assert!(is_blocked(&bed));
     streams.extend(open_streams(&bed));
     streams.iter_mut().for_each(round_trip);
@@ -56,7 +57,7 @@ fn a_firewall_rule_for_the_egress_device_still_applies_after_an_upgrade(release:
 fn start(released: &Path, kind: Kind) -> Testbed<Overlay> {
     let plan = overlay_hosts(&[1]).with_kernel_host(0).with(|plan| plan.kind = kind);
     let service = published_service(plan.addresses(0)[0], PORT, PUBLISHED_PORT);
-    let bed = Testbed::start_binary(released, plan.with_tables(&service));
+    let bed = Testbed::start_binary(released, plan.with_toml(&service));
     for netns in [bed.container(0).netns(), bed.host(0).netns(), bed.host(1).netns()] {
         serve(netns, PORT, 0);
         serve(netns, BLOCKED_PORT, 0);
@@ -76,7 +77,7 @@ fn open_streams(bed: &Testbed<Overlay>) -> Vec<TcpStream> {
     }
     let open = |(client, server, port)| {
         let mut stream = wait_for_server(client, (server, port));
-        read_greeting(&mut stream);
+        read_banner(&mut stream);
         stream
     };
     paths.into_iter().map(open).collect()
@@ -86,6 +87,6 @@ fn is_blocked(bed: &Testbed<Overlay>) -> bool {
     !bed.container(0).can_connect((bed.host_address(1), BLOCKED_PORT), Duration::from_millis(400))
 }
 
-fn has_device(bed: &Testbed<Overlay>) -> bool {
+fn has_gateway_device(bed: &Testbed<Overlay>) -> bool {
     bed.host(0).sh(&format!("ip -brief address show to {GATEWAY}")).starts_with("br-hd-web")
 }

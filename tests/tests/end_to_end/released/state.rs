@@ -10,7 +10,7 @@ use super::*;
 
 /// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name is reported as an accidental
 /// rename of a released one.
-const ADDED_NAMES: [&str; 3] = ["cluster-records.json", "host.json", "reserve"];
+const NEW_STATE_NAMES: [&str; 3] = ["cluster-records.json", "host.json", "reserve"];
 /// The tables that keep rows when no object is left: the format number, and addresses in quarantine.
 const NEVER_EMPTY_TABLES: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
 
@@ -28,7 +28,7 @@ fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
     host.stop();
 
     // Leftover rows would show that the current binary does not know one of the released database tables.
-    let new_contents = Contents::of(&pair.state());
+    let new_contents = Contents::of(&pair.state_dir());
     new_contents.assert_nothing_renamed(&old_contents);
     for (table, rows) in &old_contents.tables {
         assert!(*rows > 0, "the fixture has no row in {table}");
@@ -49,7 +49,7 @@ fn a_manager_keeps_its_cluster_and_exports_every_metric(release: &Release) {
     host.call_plugin("NetworkDriver.CreateNetwork", &json!({ "NetworkID": "fedcba9876543210" }));
     host.stop();
 
-    let new_contents = Contents::of(&pair.state());
+    let new_contents = Contents::of(&pair.state_dir());
     new_contents.assert_nothing_renamed(&old_contents);
     assert_names(&old_contents.keys, &new_contents.keys);
 }
@@ -70,14 +70,14 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
     // These keys are ignored, because they depend on each host's last request and on the addresses in quarantine.
     let is_stable_key = |key: &String| !key.contains(".answers.") && !key.contains(".rests_until.");
     let [released, current] = [old_snapshot, new_snapshot].map(|snapshot| {
-        let keys = interface::keys(&snapshot, "snapshot").into_iter().filter(is_stable_key);
+        let keys = interface::key_paths(&snapshot, "snapshot").into_iter().filter(is_stable_key);
         keys.map(|key| key.replace(|c: char| c.is_ascii_digit(), "")).collect()
     });
     assert_names(&released, &current);
 }
 
 fn remove_snapshot(pair: &HostPair) -> Option<Value> {
-    let database = Database::open(pair.state().join("managers.redb")).unwrap();
+    let database = Database::open(pair.state_dir().join("managers.redb")).unwrap();
     let transaction = database.begin_write().unwrap();
     let mut table = transaction.open_table(TableDefinition::<&str, &[u8]>::new("rest")).unwrap();
     let row = table.remove("snapshot").unwrap();
@@ -88,10 +88,10 @@ fn remove_snapshot(pair: &HostPair) -> Option<Value> {
 }
 
 fn unpack(release: &Release, name: &str, pair: &HostPair) -> Contents {
-    fs::create_dir(pair.state()).unwrap();
+    fs::create_dir(pair.state_dir()).unwrap();
     let archive = release.fixture(&format!("{name}.tar.gz"));
-    stdout_of(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(pair.state()));
-    Contents::of(&pair.state())
+    stdout_of(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(pair.state_dir()));
+    Contents::of(&pair.state_dir())
 }
 
 /// Starts the current binary, and waits until its API returns the same objects as the released binary did.
@@ -99,7 +99,7 @@ fn start<'s>(release: &Release, name: &str, pair: &'s HostPair) -> Host<'s> {
     let released = fs::read_to_string(release.fixture(&format!("{name}.json"))).unwrap();
     let released: Objects = serde_json::from_str(&released).unwrap();
     let host = pair.start_first(&heddle());
-    retry("the objects", || check_objects(&released, &host.objects()?));
+    retry("the objects", || check_objects(&released, &host.fetch_objects()?));
     host
 }
 
@@ -127,7 +127,7 @@ impl Contents {
                 }
             } else if file.ends_with(".json") {
                 let document = serde_json::from_slice(&fs::read(entry.path()).unwrap()).unwrap();
-                contents.keys.extend(interface::keys(&document, &file));
+                contents.keys.extend(interface::key_paths(&document, &file));
             }
             contents.files.insert(file);
         }
@@ -139,7 +139,7 @@ impl Contents {
             state.files.iter().chain(state.tables.keys()).cloned().collect()
         };
         let mut expected = names_of(released);
-        expected.extend(ADDED_NAMES.map(str::to_owned));
+        expected.extend(NEW_STATE_NAMES.map(str::to_owned));
         assert_names(&names_of(released), &names_of(self));
         let unknown: Vec<_> = names_of(self).difference(&expected).cloned().collect();
         assert!(unknown.is_empty(), "renamed, or missing from ADDED_NAMES: {unknown:?}");

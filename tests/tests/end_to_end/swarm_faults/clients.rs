@@ -23,7 +23,7 @@ impl Clients {
             let (log, netns) = (Arc::default(), router.reopen());
             let server = format!("{}:8080", address(host)).parse().unwrap();
             let weak_log = Arc::downgrade(&log);
-            thread::spawn(move || run(&netns, server, &weak_log));
+            thread::spawn(move || request_loop(&netns, server, &weak_log));
             log
         }))
     }
@@ -61,7 +61,7 @@ impl Clients {
     }
 }
 
-fn run(netns: &Netns, server: SocketAddr, log: &Weak<Log>) {
+fn request_loop(netns: &Netns, server: SocketAddr, log: &Weak<Log>) {
     while let Some(log) = log.upgrade() {
         let started = Instant::now();
         let page = netns.connect_tcp(server, REQUEST_TIMEOUT).and_then(request_page);

@@ -91,7 +91,7 @@ fn swarm_force_new_cluster_triggers_cluster_recovery_but_a_partition_does_not() 
     surviving_manager.retry("heddle cluster status --json | grep -c '\"decides\": true' | grep 1");
     println!("figure: the cluster follows --force-new-cluster after {:.1?}", started.elapsed());
     // After `--force-new-cluster`, Docker Engine 28 sometimes refuses all swarm networks until it is restarted.
-    surviving_manager.signal("dockerd", "TERM");
+    surviving_manager.kill_and_wait("dockerd", "TERM");
     surviving_manager.start_docker();
     scenario.wait_for_service(&[0]);
 
@@ -125,7 +125,7 @@ fn a_non_swarm_host_with_a_swarm_managers_name_is_not_promoted() {
     let [first, second, third] = HOSTS.map(|host| swarm.host(host));
     first.run("docker swarm init");
     // The third host is in no swarm, and has the name of a swarm manager that runs no heddle.
-    second.signal("heddle", "TERM");
+    second.kill_and_wait("heddle", "TERM");
     third.run("echo host-1 > /proc/sys/kernel/hostname");
     let token = first.retry("heddle cluster token");
     third.run(&format!("heddle cluster join {token} {}", address(0)));
@@ -139,7 +139,7 @@ fn a_non_swarm_host_with_a_swarm_managers_name_is_not_promoted() {
 fn a_member_named_unlike_its_swarm_node_can_re_enrol_and_is_removed_with_the_node() {
     let swarm = Swarm::install();
     let [first, second, _] = HOSTS.map(|host| swarm.host(host));
-    second.signal("heddle", "TERM");
+    second.kill_and_wait("heddle", "TERM");
     second.run(
         r#"ip address add 192.0.2.67/24 dev eth0 && sed -i -e '/^address/d' \
            -e '/^\[host\]/a name = "other"' -e '/^\[underlay\]/a address = "192.0.2.67"' \
@@ -149,7 +149,7 @@ fn a_member_named_unlike_its_swarm_node_can_re_enrol_and_is_removed_with_the_nod
     first.run("docker swarm init");
     swarm.join(1, "worker", 0);
     first.retry("heddle cluster status | grep 'other .*192.0.2.67'");
-    second.signal("heddle", "TERM");
+    second.kill_and_wait("heddle", "TERM");
     second.run("cd /var/lib/heddle && find . -maxdepth 1 -type f -delete");
     second.start_heddle();
     first.retry("heddle cluster status | grep '^ *3 .*other .*192.0.2.67'");
@@ -187,8 +187,8 @@ fn a_node_behind_nat_uses_the_address_that_the_swarm_advertises() {
          chain out {{ type nat hook postrouting priority 90; oif eth0 snat to {public_ip}; }}; }}'"
     ));
     let token = first.run("docker swarm join-token --quiet worker");
-    let addresses = format!("--listen-addr eth0 --advertise-addr {public_ip} {}", address(0));
-    second.run(&format!("docker swarm join --token {token} {addresses}"));
+    let join_args = format!("--listen-addr eth0 --advertise-addr {public_ip} {}", address(0));
+    second.run(&format!("docker swarm join --token {token} {join_args}"));
     first.retry(&format!("heddle cluster status | grep 'host-1 .*alive.* {public_ip}'"));
     Scenario::deploy(swarm).wait_for_service(&[0, 1]);
 }

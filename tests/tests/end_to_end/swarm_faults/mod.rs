@@ -9,7 +9,7 @@ mod swarm;
 use tests::prelude::*;
 
 use clients::Clients;
-use swarm::{HOSTS, Swarm, address, name};
+use swarm::{HOSTS, Swarm, address, host_name};
 
 /// The command that creates the test service. A task is healthy once it listens, finishes its requests when stopped, and has its ID as host
 /// name.
@@ -42,14 +42,14 @@ struct Scenario {
 
 #[test]
 fn a_service_survives_the_loss_of_a_manager() {
-    Scenario::start().fail_host(Fault::PowerLoss, random().choose(&HOSTS));
+    Scenario::start().fail_host(Fault::PowerLoss, seeded_rng().choose(&HOSTS));
 }
 
 #[test]
 #[ignore = "it takes several minutes: tests/run swarm-faults"]
 fn a_service_survives_every_fault_in_random_order() {
     use Fault::*;
-    let (mut scenario, mut random) = (Scenario::start(), random());
+    let (mut scenario, mut random) = (Scenario::start(), seeded_rng());
     let mut faults = vec![PowerLoss, Reboot, ColdStart, Partition, EngineStop, RoleChange, Removal];
     while !faults.is_empty() {
         scenario.inject(faults.swap_remove(random.below(faults.len())), random.choose(&HOSTS));
@@ -68,7 +68,7 @@ fn promoted_workers_take_over_from_the_first_manager() {
     }
 }
 
-fn random() -> Random {
+fn seeded_rng() -> Random {
     let seed = env_number("HEDDLE_SEED", 67);
     println!("HEDDLE_SEED={seed}");
     Random::new(seed)
@@ -132,10 +132,10 @@ impl Scenario {
         self.start_update(other_hosts(host)[0]);
         match fault {
             Fault::Partition => self.swarm.set_connected(host, false),
-            Fault::EngineStop => self.swarm.host(host).signal("dockerd", "TERM"),
+            Fault::EngineStop => self.swarm.host(host).kill_and_wait("dockerd", "TERM"),
             Fault::Reboot => {
-                self.swarm.host(host).signal("dockerd", "TERM");
-                self.swarm.host(host).signal("heddle", "TERM");
+                self.swarm.host(host).kill_and_wait("dockerd", "TERM");
+                self.swarm.host(host).kill_and_wait("heddle", "TERM");
                 self.swarm.power_off(host);
             }
             _ => self.swarm.power_off(host),
@@ -143,8 +143,8 @@ impl Scenario {
         self.wait_for_service(&other_hosts(host));
         let failures = self.clients.failures(&other_hosts(host), started);
         let last_failure = failures.iter().map(|(after, _)| *after).max().unwrap_or_default();
-        let count = failures.len();
-        println!("figure: {fault:?}: {count} requests fail, the last after {last_failure:.1?}");
+        let failed = failures.len();
+        println!("figure: {fault:?}: {failed} requests fail, the last after {last_failure:.1?}");
 
         let (started, manager) = (Instant::now(), other_hosts(host)[0]);
         self.start_update(manager);
@@ -157,13 +157,13 @@ impl Scenario {
         let manager = other_hosts(host)[0];
         self.start_update(manager);
         for (command, voters) in [("demote", 2), ("promote", 3)] {
-            self.swarm.host(manager).retry(&format!("docker node {command} {}", name(host)));
+            self.swarm.host(manager).retry(&format!("docker node {command} {}", host_name(host)));
             self.swarm.wait_for_cluster(manager, 3, voters);
         }
     }
 
     fn remove_and_join(&self, host: usize) {
-        let (started, [manager, _], node) = (Instant::now(), other_hosts(host), name(host));
+        let (started, [manager, _], node) = (Instant::now(), other_hosts(host), host_name(host));
         let machine = self.swarm.host(manager);
         self.start_update(manager);
         machine.retry(&format!("docker node update --availability drain {node}"));
@@ -189,7 +189,7 @@ impl Scenario {
         let list_tasks = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
                     --format '{{.ID}} {{.Node}} {{.CurrentState}}' frontend";
         let running_task = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
-            [id, node, "Running", ..] if hosts.iter().any(|host| name(*host) == node) => {
+            [id, node, "Running", ..] if hosts.iter().any(|host| host_name(*host) == node) => {
                 Some(id.to_owned())
             }
             _ => None,

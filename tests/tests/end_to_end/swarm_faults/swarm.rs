@@ -12,7 +12,7 @@ pub(super) struct Swarm {
     bed: Testbed<()>,
 }
 
-pub(super) fn name(host: usize) -> String {
+pub(super) fn host_name(host: usize) -> String {
     format!("host-{host}")
 }
 
@@ -58,16 +58,16 @@ impl Swarm {
 
     /// Waits until heddle's cluster has exactly `members` members, all alive, and `voters` voters.
     pub(super) fn wait_for_cluster(&self, host: usize, members: usize, voters: usize) {
-        let counts =
+        let expected =
             [("\"fingerprint\"", members), ("\"alive\"", members), ("\"decides\": true", voters)];
         let checks =
-            counts.map(|(text, count)| format!("[ $(grep -c '{text}' <<< $all) = {count} ]"));
+            expected.map(|(text, count)| format!("[ $(grep -c '{text}' <<< $all) = {count} ]"));
         let checks = checks.join(" && ").replace("$all", "\"$all\"");
         self.host(host).retry(&format!("all=$(heddle cluster status --json) && {checks}"));
     }
 
     pub(super) fn power_off(&mut self, host: usize) {
-        self.run_ip(&format!("link delete {}", name(host)));
+        self.run_ip(&format!("link delete {}", host_name(host)));
         let (machine, container) = self.hosts[host].take().expect("the host has power");
         drop(machine);
         Netns::remove(container.netns_name()).unwrap();
@@ -83,11 +83,11 @@ impl Swarm {
 
     pub(super) fn set_connected(&self, host: usize, is_connected: bool) {
         let master = if is_connected { "master lan" } else { "nomaster" };
-        self.run_ip(&format!("link set {} {master}", name(host)));
+        self.run_ip(&format!("link set {} {master}", host_name(host)));
     }
 
     fn boot(&mut self, host: usize) {
-        let (name, container) = (name(host), self.bed.add_namespace(&name(host)));
+        let (name, container) = (host_name(host), self.bed.add_namespace(&host_name(host)));
         let peer = format!("eth0 address 02:00:00:00:02:1{host} netns {}", container.netns_name());
         self.run_ip(&format!("link add {name} up master lan type veth peer name {peer}"));
         let machine = Machine::boot(&container, &self.disks.path().join(name));

@@ -11,7 +11,7 @@ use crate::ipam::catalog::CatalogChange;
 /// Maximum networks per cluster, and subnets and reserved addresses per network.
 pub(super) const MAX_NETWORKS: usize = 4096;
 pub(super) const MAX_SUBNETS: usize = 16;
-pub(super) const MAX_RESERVED: usize = 256;
+pub(super) const MAX_RESERVED_IPS: usize = 256;
 /// The maximum size of one network's settings, and of all networks' settings together. JSON escaping can double these sizes.
 pub(super) const MAX_SETTINGS_BYTES: usize = 16 << 10;
 pub(super) const MAX_TOTAL_SETTINGS_BYTES: usize = 8 << 20;
@@ -39,7 +39,7 @@ impl AllocRequest {
                 let subnets = subnets.as_deref().unwrap_or_default();
                 is_name(name)
                     && subnets.len() <= MAX_SUBNETS
-                    && subnets.iter().map(reserved_count).sum::<usize>() <= MAX_RESERVED
+                    && subnets.iter().map(reserved_count).sum::<usize>() <= MAX_RESERVED_IPS
                     && settings.len() <= MAX_SETTINGS_BYTES
                     && settings.bytes().all(|byte| byte >= b' ')
             }

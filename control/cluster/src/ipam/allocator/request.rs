@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::limits::{
-    MAX_BLOCKS, MAX_NETWORKS, MAX_PUBLISHED_PORTS, MAX_RESERVED, MAX_SETTINGS_BYTES, MAX_SUBNETS,
-    MAX_TOTAL_SETTINGS_BYTES,
+    MAX_BLOCKS, MAX_NETWORKS, MAX_PUBLISHED_PORTS, MAX_RESERVED_IPS, MAX_SETTINGS_BYTES,
+    MAX_SUBNETS, MAX_TOTAL_SETTINGS_BYTES,
 };
 use super::{DYNAMIC_PORTS, RESERVED_OWNER};
 use crate::HostId;
@@ -188,7 +188,7 @@ pub enum AllocError {
     NoPort,
     #[error(
         "a cluster has at most {MAX_NETWORKS} networks, each with {MAX_SUBNETS} subnets, \
-         {MAX_RESERVED} reserved addresses and {MAX_SETTINGS_BYTES} bytes of settings ({MAX_TOTAL_SETTINGS_BYTES} in \
+         {MAX_RESERVED_IPS} reserved addresses and {MAX_SETTINGS_BYTES} bytes of settings ({MAX_TOTAL_SETTINGS_BYTES} in \
          total), {MAX_BLOCKS} address blocks, and {MAX_PUBLISHED_PORTS} published ports"
     )]
     TooMuch,

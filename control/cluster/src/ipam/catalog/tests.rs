@@ -140,7 +140,7 @@ fn service_definitions_beyond_the_total_size_limit_are_refused() {
         let service = ServiceDefinition { name, network, body, ..ServiceDefinition::default() };
         CatalogChange::PutService { service, expected: None }.to_request()
     };
-    let refusal = (0..257).find_map(|number| cluster.allocate(WORKER, put_large(number)).err());
-    assert_eq!(refusal, Some(AllocError::TooMuch));
-    assert!(encode(&cluster.state.definitions()).len() <= MAX_TOTAL_BYTES);
+    let error = (0..257).find_map(|number| cluster.allocate(WORKER, put_large(number)).err());
+    assert_eq!(error, Some(AllocError::TooMuch));
+    assert!(to_json(&cluster.state.definitions()).len() <= MAX_TOTAL_BYTES);
 }

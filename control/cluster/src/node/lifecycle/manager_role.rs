@@ -98,17 +98,17 @@ impl LocalNode {
         let host = self.host_id();
         let log = self.open_log().await?;
         let (member_rpc, addresses) = (self.member_rpc.clone(), Rc::clone(&self.handler.addresses));
-        let connect = move |to, node: &BasicNode| {
+        let new_link = move |to, node: &BasicNode| {
             let target = node.addr.parse().ok().zip(member_rpc.tls_for(Some(to)).ok());
             let client = target.map(|(address, tls)| RpcClient::new(address, tls));
             RpcLink { target: to, addresses: Rc::clone(&addresses), client }
         };
-        let manager = Manager::start(host, log, connect.clone(), SNAPSHOT_INTERVAL).await?;
+        let manager = Manager::start(host, log, new_link.clone(), SNAPSHOT_INTERVAL).await?;
         // A recovery writes the Raft log before the credentials, so after a crash the log may have the newer epoch.
         self.credentials.epoch = self.credentials.epoch.max(manager.machine.state().roster.epoch);
         self.member_rpc.trust.raise_epoch(self.credentials.epoch);
         self.handler.set_manager(manager.clone(), self.credentials.epoch);
-        self.tasks.raft.spawn_local(manager.clone().run_timers(connect));
+        self.tasks.raft.spawn_local(manager.clone().run_timers(new_link));
         self.tasks.raft.spawn_local(manager.clone().reconcile_voters());
         self.tasks.raft.spawn_local(manager.clone().rotate_gossip_keys_when_due());
         if self.credentials.epoch > Epoch::default() {

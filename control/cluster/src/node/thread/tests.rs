@@ -234,7 +234,7 @@ fn join_token_for_a_docker_swarm_node_is_valid_for_that_node_only() {
         assert_fails_with(joiner.join(41, altered_token, &first), "invalid join token");
     }
     joiner.join(41, token.clone(), &first).unwrap();
-    let binding = CatalogEntry::Node(HostId(2), node).to_envelope();
+    let binding = CatalogEntry::Node(HostId(2), node).to_pseudo_network();
     first.wait_for_view("the binding", |view| view.networks.contains(&binding));
     assert_eq!(first.view.members[&HostId(2)].role, Role::Worker);
     first.execute(AdminCommand::Token(Role::Worker, true)).unwrap();
@@ -273,7 +273,7 @@ fn removed_host_leaves_the_cluster() {
     first.init(4);
 }
 
-fn records(vni: u32, count: u32) -> Vec<EndpointRecord> {
+fn endpoints_in(vni: u32, count: u32) -> Vec<EndpointRecord> {
     let record = |number| crate::testing::record(vni, format!("{vni}-{number}"), number);
     let mut endpoints: Vec<_> = (0..count).map(record).collect();
     endpoints.sort_by(|a, b| a.name.cmp(&b.name));
@@ -294,7 +294,7 @@ fn service_records(networks: &[u32]) -> Vec<Item> {
 #[test]
 fn hosts_receive_records_only_for_their_own_networks() {
     let [first, mut second, mut third] = [1, 2, 3].map(Host::start);
-    let endpoints = [records(5000, 67), records(6000, 3)].concat();
+    let endpoints = [endpoints_in(5000, 67), endpoints_in(6000, 3)].concat();
     first.publish(&[5000, 6000], endpoints);
     second.publish(&[5000], Vec::new());
     third.publish(&[7000], Vec::new());
@@ -303,22 +303,22 @@ fn hosts_receive_records_only_for_their_own_networks() {
     for host in [&mut second, &mut third] {
         host.join(5, token.clone(), &first).unwrap();
     }
-    second.wait_for_records(1, &records(5000, 67));
+    second.wait_for_records(1, &endpoints_in(5000, 67));
     let items = second.records[&HostId(1)].iter();
     assert!(items.filter(|item| !matches!(item, Item::Endpoint(_))).eq(&service_records(&[5000])));
     third.wait_for_members(3);
     assert!(third.records.is_empty(), "they share no network");
-    first.publish(&[5000, 6000], records(6000, 1));
+    first.publish(&[5000, 6000], endpoints_in(6000, 1));
     second.wait_for_records(1, &[]);
-    third.publish(&[7000, 6000], records(6000, 1));
-    third.wait_for_records(1, &records(6000, 1));
+    third.publish(&[7000, 6000], endpoints_in(6000, 1));
+    third.wait_for_records(1, &endpoints_in(6000, 1));
     let mut first = first.restart();
-    first.publish(&[6000], records(6000, 2));
-    third.wait_for_records(1, &records(6000, 2));
-    first.wait_for_records(3, &records(6000, 1));
+    first.publish(&[6000], endpoints_in(6000, 2));
+    third.wait_for_records(1, &endpoints_in(6000, 2));
+    first.wait_for_records(3, &endpoints_in(6000, 1));
 }
 
-fn lease() -> AllocRequest {
+fn lease_request() -> AllocRequest {
     AllocRequest::Lease { network: "web".to_owned(), v6: false }
 }
 
@@ -342,7 +342,7 @@ fn subnet_pool_usage_is_reported_and_the_exhaustion_error_names_the_pool() {
 
 #[test]
 fn managers_never_grant_the_same_ip_address_to_two_hosts() {
-    let standalone_result = Host::start(3).allocate(lease());
+    let standalone_result = Host::start(3).allocate(lease_request());
     assert!(matches!(standalone_result, Err(GrantError::Unanswered(_))));
     let [mut first, mut second] = form_cluster(8);
     let Ok(Grant::Network(created)) = second.allocate(create("web")) else { panic!("no network") };
@@ -350,14 +350,14 @@ fn managers_never_grant_the_same_ip_address_to_two_hosts() {
     assert!(matches!(result, Err(GrantError::Refused(AllocError::Exists(_)))));
     for host in [&mut first, &mut second] {
         host.wait_for_view("the network", |view| view.networks == [created.clone()]);
-        host.allocate(lease()).unwrap();
+        host.allocate(lease_request()).unwrap();
     }
     let (blocks, mut peer_blocks) = (first.thread.held().slices, second.thread.held().slices);
     assert_eq!((blocks.len(), peer_blocks.len()), (1, 1));
     assert!(!blocks[0].contains(peer_blocks[0].first) && !peer_blocks[0].contains(blocks[0].first));
     let claim = AllocRequest::Claim { network: "web".to_owned(), address: blocks[0].last };
     assert!(matches!(second.allocate(claim), Err(GrantError::Refused(AllocError::Taken { .. }))));
-    second.allocate(lease()).unwrap();
+    second.allocate(lease_request()).unwrap();
     let release =
         AllocRequest::Return { network: "web".to_owned(), first: peer_blocks.remove(0).first };
     second.allocate(release).unwrap();
@@ -367,7 +367,7 @@ fn managers_never_grant_the_same_ip_address_to_two_hosts() {
     drop(first.thread);
     let mut second = second.restart();
     assert_eq!(second.thread.held().slices, remaining_blocks);
-    assert_fails_with(second.allocate(lease()), "cannot connect");
+    assert_fails_with(second.allocate(lease_request()), "cannot connect");
     second.execute(AdminCommand::Leave(true)).unwrap();
     second.wait_for_members(0);
     assert!(second.thread.held().slices.is_empty());
@@ -378,7 +378,7 @@ fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
     let [mut first, mut second, third] = form_cluster(6);
     let networks: &[u32] = &[5000];
     second.publish(networks, Vec::new());
-    third.publish(networks, records(5000, 3));
+    third.publish(networks, endpoints_in(5000, 3));
     for host in [&mut first, &mut second] {
         host.wait_for_liveness(3, Liveness::Alive);
     }
@@ -393,12 +393,12 @@ fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
     }
     let restarted_at = Instant::now();
     let mut third = Host::start_in(3, directory);
-    third.publish(networks, records(5000, 2));
+    third.publish(networks, endpoints_in(5000, 2));
     for host in [&mut first, &mut second] {
         host.wait_for_liveness(3, Liveness::Alive);
         println!("figure: known to be back after {:.2?}", restarted_at.elapsed());
     }
-    second.wait_for_records(3, &records(5000, 2));
+    second.wait_for_records(3, &endpoints_in(5000, 2));
     third.wait_until("the others", |host| host.liveness.values().eq([&Liveness::Alive; 2]));
     // Unauthenticated datagrams are rejected. The counter also includes datagrams that arrived before this host had the gossip keys.
     let rejected_before = third.rejected;

@@ -174,8 +174,8 @@ pub(crate) async fn sync_from(
 /// A random interval until the next full version comparison with a peer. It grows with the number of `peers`, so that a host makes about
 /// one comparison every three seconds over all its peers.
 fn anti_entropy_interval(peers: usize) -> Duration {
-    let factor = u32::try_from(peers / 2).unwrap_or(u32::MAX).max(1);
-    let max_interval = MAX_ANTI_ENTROPY_INTERVAL.min(ANTI_ENTROPY_INTERVAL * factor);
+    let peer_scale = u32::try_from(peers / 2).unwrap_or(u32::MAX).max(1);
+    let max_interval = MAX_ANTI_ENTROPY_INTERVAL.min(ANTI_ENTROPY_INTERVAL * peer_scale);
     Random.gen_range(ANTI_ENTROPY_INTERVAL..=max_interval)
 }
 

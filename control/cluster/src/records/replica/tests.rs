@@ -131,8 +131,8 @@ fn heap_allocations_to_sync_one_change_do_not_grow_with_the_record_count() {
             let [first, receiver] = [ORIGIN, RECEIVER].map(new_store);
             let mut local_records = local_records((0..count).map(|number| record(VNI, number, 1)));
             let mut link = Link::new(&receiver, &first, Own);
-            let mut change = async |item: Item, exists| {
-                let baseline = allocations();
+            let mut count_allocs = async |item: Item, exists| {
+                let allocs_before = allocations();
                 if exists {
                     local_records.records.put(item)
                 } else {
@@ -141,17 +141,20 @@ fn heap_allocations_to_sync_one_change_do_not_grow_with_the_record_count() {
                 first.publish(local_records.clone());
                 assert!(link.sync().await);
                 let remote = receiver.records_of(ORIGIN);
-                let alloc_count = allocations() - baseline;
+                let alloc_count = allocations() - allocs_before;
                 assert_eq!(remote.records, local_records.records);
                 alloc_count
             };
-            let mut costs = Vec::new();
+            let mut alloc_counts = Vec::new();
             for number in 0..=200 {
                 let item = Item::Endpoint(record(VNI, format!("{number}-new"), 2));
-                costs.extend([change(item.clone(), true).await, change(item, false).await]);
+                alloc_counts.extend([
+                    count_allocs(item.clone(), true).await,
+                    count_allocs(item, false).await,
+                ]);
             }
             // The first measurement is skipped, because that change transfers the whole record set.
-            costs.iter().skip(1).sum::<u64>() / 400
+            alloc_counts.iter().skip(1).sum::<u64>() / 400
         })
     };
     let [small_cost, large_cost] = [100, 5_000].map(allocations_for);
@@ -343,17 +346,17 @@ async fn records_of_a_newly_subscribed_network_are_requested_immediately() {
     let on_records = |_, remote| _ = events.send(remote);
     let sync_task = sync_from(ORIGIN, first, &replica, subscriptions, on_records);
     let receiver = async {
-        let first: RemoteRecords = received.recv().await.unwrap();
+        let first_batch: RemoteRecords = received.recv().await.unwrap();
         // The consumer has not finished applying the first response yet.
         subscribe.send_replace([(0, Own), (VNI, Own)].into());
-        drop(first);
+        drop(first_batch);
         received.recv().await.unwrap().records.iter().count()
     };
-    let received = tokio::select! {
+    let record_count = tokio::select! {
         () = sync_task => unreachable!("sync never ends"),
         received = tokio::time::timeout(ANTI_ENTROPY_INTERVAL / 2, receiver) => received,
     };
-    assert_eq!(received, Ok(2));
+    assert_eq!(record_count, Ok(2));
 }
 
 /// The limit applies to a host's total over all networks. Commas inflate the names cheaply: each is counted as one JSON value.

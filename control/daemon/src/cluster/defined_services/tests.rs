@@ -18,7 +18,8 @@ use crate::testing::TestDaemon;
 fn apply_view(node: &mut TestDaemon, services: &[ServiceDefinition]) {
     let mut view = node.view(&[1, 2]);
     view.members.values_mut().for_each(|member| member.version = 2);
-    let entries = services.iter().map(|spec| CatalogEntry::Service(spec.clone()).to_envelope());
+    let entries =
+        services.iter().map(|spec| CatalogEntry::Service(spec.clone()).to_pseudo_network());
     view.networks = entries.chain([network_definition(&("far", 5000, "10.9.0.0/24"))]).collect();
     node.set_view(view);
 }
@@ -54,7 +55,7 @@ fn announce_tasks(node: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
     node.set_records(2, records);
 }
 
-fn backends(node: &TestDaemon) -> Vec<String> {
+fn backend_states(node: &TestDaemon) -> Vec<String> {
     let backends = node.model().services["web"].spec.backends.iter();
     backends.map(|backend| format!("{} {}", backend.place, backend.state.name())).collect()
 }
@@ -75,7 +76,7 @@ fn swarm_backends_combine_task_readiness_with_the_managers_drain_state() {
     let local_tasks = json!([{ "endpoint": "own", "service": "s1", "state": "ready" }]);
     node.daemon.announce_tasks(from_value(local_tasks).unwrap()).unwrap();
     let expected = ["9 active", "20 draining", "21 draining", "23 active", "24 active"];
-    assert_eq!(backends(&node), expected.map(|rest| format!("10.9.0.{rest}")));
+    assert_eq!(backend_states(&node), expected.map(|rest| format!("10.9.0.{rest}")));
 }
 
 #[test]
@@ -83,10 +84,10 @@ fn outdated_service_definition_does_not_make_an_exited_task_a_backend() {
     let mut node = TestDaemon::new(OVERLAY_TOML);
     apply_view(&mut node, &[swarm_service(1, &[(20, "active")])]);
     announce_tasks(&mut node, &[(20, "s1", "stopping"), (21, "s1", "ready")]);
-    assert_eq!(backends(&node), ["10.9.0.20 draining", "10.9.0.21 active"]);
+    assert_eq!(backend_states(&node), ["10.9.0.20 draining", "10.9.0.21 active"]);
     // Docker Engine removes a container's endpoint only some time after the container has exited.
     announce_tasks(&mut node, &[(20, "s1", TASK_EXITED), (21, "s1", "ready")]);
-    assert_eq!(backends(&node), ["10.9.0.21 active"]);
+    assert_eq!(backend_states(&node), ["10.9.0.21 active"]);
 }
 
 #[test]
@@ -109,7 +110,7 @@ fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
     let weights = model.weighted_backends(&model.services["web"]).map(|(.., weight)| weight);
     assert_eq!(weights.collect::<Vec<_>>(), [0], "until the remote is removed");
     node.daemon.cluster.apply_records(&mut node.daemon.local);
-    assert_eq!((remotes(&node), backends(&node).len()), (0, 0));
+    assert_eq!((remotes(&node), backend_states(&node).len()), (0, 0));
 }
 
 #[test]
@@ -122,7 +123,7 @@ fn new_task_does_not_inherit_draining_from_reused_address() {
         let local_tasks = json!([{ "endpoint": "own", "service": "s1", "state": state }]);
         node.daemon.announce_tasks(from_value(local_tasks).unwrap()).unwrap();
         let expected = expected.map(|state| format!("10.9.0.9 {state}"));
-        assert_eq!(backends(&node), expected.as_slice());
+        assert_eq!(backend_states(&node), expected.as_slice());
     }
 }
 

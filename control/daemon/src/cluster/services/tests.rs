@@ -23,9 +23,9 @@ use crate::tests::{assert_refused, endpoint_at, memory_endpoint};
 
 /// The configuration of a host with an endpoint `web-NUMBER` at 10.9.0.NUMBER0.
 fn host_config(number: u8) -> String {
-    let port =
+    let port_keys =
         format!("name = \"web-{number}\"\nkind = \"memory\"\naddress = \"10.9.0.{number}0/24\"");
-    OVERLAY_TOML.replace("name = \"own\"\nkind = \"memory\"\naddress = \"10.9.0.9/24\"", &port)
+    OVERLAY_TOML.replace("name = \"own\"\nkind = \"memory\"\naddress = \"10.9.0.9/24\"", &port_keys)
 }
 
 fn start_host(number: u8) -> TestDaemon {
@@ -51,9 +51,9 @@ fn replicate(node: &mut TestDaemon, number: u64, origin: &TestDaemon) {
 fn published_records(node: &TestDaemon) -> &Records {
     let mut from_scratch = PublishedRecords::default();
     from_scratch.update(node.model(), &Default::default(), Default::default());
-    let current = &node.daemon.cluster.state.published.as_ref().unwrap().snapshot;
-    assert_eq!(*current, from_scratch.snapshot);
-    &current.records
+    let snapshot = &node.daemon.cluster.state.published.as_ref().unwrap().snapshot;
+    assert_eq!(*snapshot, from_scratch.snapshot);
+    &snapshot.records
 }
 
 /// A cluster event with a host's records. They share memory with `records`, as replicated records do in production.
@@ -80,7 +80,7 @@ fn body(name: &str, vip: u8, port: u16) -> Value {
 }
 
 /// Each applied service with its host and first VIP.
-fn services(node: &TestDaemon) -> Vec<String> {
+fn service_rows(node: &TestDaemon) -> Vec<String> {
     let host = |service: &Service| service.spec.host.clone().unwrap_or("here".to_owned());
     let describe =
         |service: &Service| format!("{} {} {}", service.spec.name, host(service), service.vips[0]);
@@ -88,7 +88,7 @@ fn services(node: &TestDaemon) -> Vec<String> {
 }
 
 /// The weight and address of each backend of a host's only service.
-fn backends(node: &TestDaemon) -> Vec<String> {
+fn backend_rows(node: &TestDaemon) -> Vec<String> {
     let describe =
         |backend: &Backend| format!("{} {}", backend.weight, IpAddr::from(backend.socket.address));
     node.table_backends().iter().map(describe).collect()
@@ -112,8 +112,8 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
     let vip = first.model().services["frontend"].vips[0];
     replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
-    assert_eq!(services(&second), [format!("frontend host-1 {vip}")]);
-    assert_eq!([backends(&first), backends(&second)], [["1 10.9.0.10", "2 10.9.0.20"]; 2]);
+    assert_eq!(service_rows(&second), [format!("frontend host-1 {vip}")]);
+    assert_eq!([backend_rows(&first), backend_rows(&second)], [["1 10.9.0.10", "2 10.9.0.20"]; 2]);
     let inspected = second.daemon.inspect(Kind::Service, "frontend").unwrap();
     assert_eq!((&inspected["origin"], &inspected["host"]), (&json!("cluster"), &json!("host-1")));
 
@@ -124,10 +124,10 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
     assert_refused(daemon.remove(Kind::Service, "frontend"), reason);
     let result = daemon.create(Kind::Endpoint, endpoint_at("far", "x", vip));
     assert_refused(result, "service `frontend` of host `host-1`");
-    let draining = json!({ "backends": { "web-1": { "state": "draining" } } });
-    first.patch(Kind::Service, "frontend", draining);
+    let drain_patch = json!({ "backends": { "web-1": { "state": "draining" } } });
+    first.patch(Kind::Service, "frontend", drain_patch);
     replicate(&mut second, 1, &first);
-    assert_eq!(backends(&second), ["0 10.9.0.10", "2 10.9.0.20"]);
+    assert_eq!(backend_rows(&second), ["0 10.9.0.10", "2 10.9.0.20"]);
     let stored = second.stored_state();
     assert!(stored.drains.is_empty());
     assert!(stored.objects.iter().all(|object| object.name() != "frontend"));
@@ -135,10 +135,10 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
 
     // A reload keeps the service, and its owner can remove it.
     second.daemon.reload().unwrap();
-    assert_eq!(services(&second).len(), 1);
+    assert_eq!(service_rows(&second).len(), 1);
     first.daemon.remove(Kind::Service, "frontend").unwrap();
     replicate(&mut second, 1, &first);
-    assert!(services(&second).is_empty());
+    assert!(service_rows(&second).is_empty());
 }
 
 #[test]
@@ -150,14 +150,14 @@ fn hot_restart_keeps_remote_services_unless_the_config_file_conflicts() {
     let remotes = |node: &TestDaemon| node.model().remotes.len();
     let mut restarted = second.after_hot_restart(&host_config(2));
     for _ in 0..2 {
-        assert_eq!((services(&restarted), remotes(&restarted)), (services(&second), 1));
+        assert_eq!((service_rows(&restarted), remotes(&restarted)), (service_rows(&second), 1));
         restarted.resync();
     }
     let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.77\"\n\
                ports = [{ target = 80 }]\n";
     let mut restarted = second.after_hot_restart(&(host_config(2) + file_service));
     for _ in 0..3 {
-        assert_eq!(services(&restarted), ["frontend here 10.9.0.77"]);
+        assert_eq!(service_rows(&restarted), ["frontend here 10.9.0.77"]);
         assert_eq!(remotes(&restarted), 1);
         restarted.resync();
     }
@@ -178,7 +178,7 @@ fn container_label_is_replicated_only_while_a_service_selects_it() {
     replicate(&mut second, 1, &first);
     assert_eq!(published_aliases(&second), ["db", "web.app._label"]);
     replicate(&mut first, 2, &second);
-    assert_eq!([backends(&first), backends(&second)], [["1 10.9.0.20"]; 2]);
+    assert_eq!([backend_rows(&first), backend_rows(&second)], [["1 10.9.0.20"]; 2]);
     first.daemon.remove(Kind::Service, "frontend").unwrap();
     replicate(&mut second, 1, &first);
     assert_eq!(published_aliases(&second), ["db"]);
@@ -200,22 +200,22 @@ fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
     };
     assert_eq!(report_health(&mut second, "web-2", false), 1, "others are told at once");
     replicate(&mut first, 2, &second);
-    assert_eq!([backends(&first), backends(&second)], [["1 10.9.0.10"]; 2]);
+    assert_eq!([backend_rows(&first), backend_rows(&second)], [["1 10.9.0.10"]; 2]);
     let (service, web_2) = (&first.model().services["frontend"], BackendTarget::named("web-2"));
     let health =
         first.daemon.switch().backend_health(service, &web_2, service.standings[1]).unwrap();
     assert_eq!(health.to_string(), "down (reported by host-2)");
     // An unrelated update keeps the health check result.
     first.patch(Kind::Service, "frontend", json!({ "drain": "5s" }));
-    assert_eq!(backends(&first).len(), 1);
+    assert_eq!(backend_rows(&first).len(), 1);
     // A host's report about another host's backend is ignored.
     let forged_report =
         FailingBackend { vni: 5000, service: "frontend".to_owned(), backend: "web-1".to_owned() };
     first.set_records(3, [Item::Failing(forged_report)]);
-    assert_eq!(backends(&first), ["1 10.9.0.10"]);
+    assert_eq!(backend_rows(&first), ["1 10.9.0.10"]);
     assert_eq!(report_health(&mut second, "web-2", true), 0);
     replicate(&mut first, 2, &second);
-    assert_eq!(backends(&first).len(), 2);
+    assert_eq!(backend_rows(&first).len(), 2);
     // Removing the service withdraws its failure records.
     assert_eq!(report_health(&mut second, "web-2", false), 1);
     first.daemon.remove(Kind::Service, "frontend").unwrap();
@@ -225,10 +225,10 @@ fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
 
 /// Starts hosts 1 and 2. The configuration file of host 1 defines a service with a backend on each.
 fn hosts_with_configured_service() -> [TestDaemon; 2] {
-    let service = "[[service]]\nname = \"web\"\nnetwork = \"far\"\nvip = \"10.9.0.200\"\nports = [80]\n\
+    let service_toml = "[[service]]\nname = \"web\"\nnetwork = \"far\"\nvip = \"10.9.0.200\"\nports = [80]\n\
                    backends = [{ endpoint = \"web-1\" }, { endpoint = \"web-2\" }]";
     let [mut first, mut second] =
-        [start_member(1, &format!("{}\n{service}", host_config(1))), start_host(2)];
+        [start_member(1, &format!("{}\n{service_toml}", host_config(1))), start_host(2)];
     replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
     [first, second]
@@ -240,16 +240,16 @@ fn configured_service_keeps_backends_of_a_dead_host_for_the_grace_period() {
     let advertised = published_records(&first).clone();
     first.set_liveness(2, Liveness::Dead);
     first.daemon.local.replan(&mut first.daemon.cluster.state).unwrap();
-    assert_eq!(backends(&first), ["1 10.9.0.10", "0 10.9.0.20"]);
+    assert_eq!(backend_rows(&first), ["1 10.9.0.10", "0 10.9.0.20"]);
     assert_eq!(*published_records(&first), advertised, "other hosts may reach it");
     first.set_liveness(2, Liveness::Alive);
-    assert_eq!(backends(&first), ["1 10.9.0.10", "1 10.9.0.20"]);
+    assert_eq!(backend_rows(&first), ["1 10.9.0.10", "1 10.9.0.20"]);
 
     second.set_liveness(1, Liveness::Dead);
-    assert_eq!(backends(&second), ["0 10.9.0.10", "1 10.9.0.20"]);
+    assert_eq!(backend_rows(&second), ["0 10.9.0.10", "1 10.9.0.20"]);
     second.daemon.cluster.expire_grace(&second.daemon.local, Instant::now() + GRACE_PERIOD);
     second.daemon.cluster.apply_records(&mut second.daemon.local);
-    assert_eq!(backends(&second), ["1 10.9.0.20"]);
+    assert_eq!(backend_rows(&second), ["1 10.9.0.20"]);
 }
 
 #[test]
@@ -258,10 +258,10 @@ fn backends_on_a_persistently_suspect_host_are_avoided_while_others_exist() {
     let backends_after_suspicion = |node: &mut TestDaemon| {
         node.set_liveness(2, Liveness::Suspect);
         node.avoid_unreachable(SUSPICION_DELAY);
-        backends(node)
+        backend_rows(node)
     };
-    let never_alive = backends_after_suspicion(&mut first);
-    assert_eq!(never_alive, ["1 10.9.0.10", "1 10.9.0.20"], "the host was never alive");
+    let if_never_alive = backends_after_suspicion(&mut first);
+    assert_eq!(if_never_alive, ["1 10.9.0.10", "1 10.9.0.20"], "the host was never alive");
     first.set_liveness(2, Liveness::Alive);
     assert_eq!(backends_after_suspicion(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
 
@@ -280,7 +280,7 @@ fn backends_behind_a_blocked_tunnel_are_avoided_if_the_peer_supports_probes() {
     let [mut first, _] = hosts_with_configured_service();
     let backends_after_ticks = |node: &mut TestDaemon| {
         (0..4).for_each(|_| node.daemon.fit_in());
-        backends(node)
+        backend_rows(node)
     };
     assert_eq!(backends_after_ticks(&mut first), ["1 10.9.0.10", "1 10.9.0.20"]);
     for (version, remote_backend) in [(2, "0 10.9.0.20"), (1, "1 10.9.0.20")] {
@@ -298,13 +298,13 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
             let vip = u8::try_from(200 + number).unwrap();
             advertise(&mut node, number, &[frontend(vip), body("db", 99, 9000 + u16::from(vip))]);
         }
-        assert_eq!(services(&node), ["db host-2 10.9.0.99", "frontend host-2 10.9.0.202"]);
+        assert_eq!(service_rows(&node), ["db host-2 10.9.0.99", "frontend host-2 10.9.0.202"]);
         assert_eq!(node.daemon.cluster.services.exclusions.len(), 2);
         let [_, cause] = ["db", "frontend"].map(|service| exclusion_reason(&node, service, 3));
         assert_eq!(cause, "its name is already used by service `frontend` of host `host-2`");
         // Once host 2 withdraws its service, the conflicting service that was excluded is applied.
         advertise(&mut node, 2, &[]);
-        assert_eq!(services(&node), ["db host-3 10.9.0.99", "frontend host-3 10.9.0.203"]);
+        assert_eq!(service_rows(&node), ["db host-3 10.9.0.99", "frontend host-3 10.9.0.203"]);
         assert!(node.daemon.cluster.services.exclusions.is_empty());
     }
     let mut node = start_host(1);
@@ -312,7 +312,7 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     // An identical service on several hosts is no conflict.
     let bodies = [frontend(200), body("a", 201, 1), body("b", 202, 8081), body("c", 10, 2)];
     advertise(&mut node, 3, &bodies);
-    assert_eq!(services(&node), ["db host-2 10.9.0.201", "frontend host-2 10.9.0.200"]);
+    assert_eq!(service_rows(&node), ["db host-2 10.9.0.201", "frontend host-2 10.9.0.200"]);
     let reason_for = |name| exclusion_reason(&node, name, 3);
     let used_by_db =
         |resource| format!("its {resource} is already used by service `db` of host `host-2`");
@@ -321,20 +321,20 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     assert!(reason_for("c").contains("port `web-1`"), "{}", reason_for("c"));
 
     // A service in the configuration file overrides the remote one, which is applied again once the file drops it.
-    let objects = host_config(1);
+    let base_toml = host_config(1);
     let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.210\"\nports = [{ target = 81 }]\n";
-    node.configure(&format!("{objects}{file_service}"));
+    node.configure(&format!("{base_toml}{file_service}"));
     assert_eq!(node.daemon.reload().unwrap().left_out, [""; 0]);
-    assert_eq!(services(&node), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
+    assert_eq!(service_rows(&node), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
     node.daemon.fit_in();
     let cause = exclusion_reason(&node, "frontend", 2);
     assert_eq!(cause, "its name is already used by service `frontend` of host `host-1`");
-    node.configure(&objects);
+    node.configure(&base_toml);
     node.daemon.reload().unwrap();
-    assert_eq!(services(&node)[1], "frontend host-2 10.9.0.200");
+    assert_eq!(service_rows(&node)[1], "frontend host-2 10.9.0.200");
     // Remote services are removed with their hosts.
     node.set_view(View::default());
-    assert!(services(&node).is_empty());
+    assert!(service_rows(&node).is_empty());
 }
 
 #[test]
@@ -357,7 +357,7 @@ fn invalid_remote_services_are_excluded_and_unknown_keys_ignored() {
     ];
     for invalid in invalid_bodies {
         advertise(&mut node, 2, &[invalid, newer_body.clone()]);
-        assert_eq!(services(&node), ["newer host-2 10.9.0.200"]);
+        assert_eq!(service_rows(&node), ["newer host-2 10.9.0.200"]);
     }
     let excess_bodies: Vec<_> =
         (0..=MAX_SERVICES_PER_HOST).map(|number| body(&format!("s{number}"), 201, 81)).collect();
@@ -365,28 +365,28 @@ fn invalid_remote_services_are_excluded_and_unknown_keys_ignored() {
     let excluded = &node.daemon.cluster.services.exclusions;
     assert_eq!(excluded["service `…` of host `host-2`"], "the host has more than 10000 services");
     // Services beyond the limit are not examined.
-    assert_eq!((services(&node).len(), excluded.len()), (1, MAX_SERVICES_PER_HOST));
+    assert_eq!((service_rows(&node).len(), excluded.len()), (1, MAX_SERVICES_PER_HOST));
     // Removing a network removes its remote services.
     let network =
         json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
     node.add(Kind::Network, network);
     advertise_in(&mut node, 6000, 2, &[body("db", 200, 8080)]);
-    assert_eq!(services(&node), ["db host-2 10.9.0.200"]);
+    assert_eq!(service_rows(&node), ["db host-2 10.9.0.200"]);
     node.daemon.remove(Kind::Network, "db").unwrap();
-    assert!(services(&node).is_empty());
+    assert!(service_rows(&node).is_empty());
 }
 
 #[test]
 fn remote_service_overlapping_a_published_port_range_is_excluded() {
     let mut node = start_host(1);
-    let mut range = body("range", 200, 0);
-    range["ports"] = json!([{ "target": "80-90", "published": "8080-8090" }]);
-    advertise(&mut node, 2, &[range]);
+    let mut range_body = body("range", 200, 0);
+    range_body["ports"] = json!([{ "target": "80-90", "published": "8080-8090" }]);
+    advertise(&mut node, 2, &[range_body]);
     // A setting value from a later heddle version excludes only the service that has it.
     let mut newer_body = body("later", 203, 0);
     newer_body["ports"][0]["published"] = json!("eth0:9000");
     advertise(&mut node, 3, &[body("inside", 201, 8090), body("outside", 202, 8091), newer_body]);
-    assert_eq!(services(&node), ["outside host-3 10.9.0.202", "range host-2 10.9.0.200"]);
+    assert_eq!(service_rows(&node), ["outside host-3 10.9.0.202", "range host-2 10.9.0.200"]);
     let cause = "its published port tcp 8090 is already used by service `range` of host `host-2`";
     assert_eq!(exclusion_reason(&node, "inside", 3), cause);
 }
@@ -409,11 +409,11 @@ fn many_remote_services_are_added_and_removed_at_once() {
     ] {
         conflicting["vip"] = json!(address);
         advertise(&mut node, 2, &services_with(conflicting.clone()));
-        assert_eq!(services(&node).len(), 67);
+        assert_eq!(service_rows(&node).len(), 67);
         let reason = exclusion_reason(&node, "taken", 2);
         assert!(reason.contains(owner), "{reason}");
         advertise(&mut node, 2, &[]);
-        assert!(services(&node).is_empty());
+        assert!(service_rows(&node).is_empty());
     }
 }
 
@@ -501,12 +501,12 @@ proptest! {
 /// Counts the heap allocations of four kinds of change, in a model with `count` remote endpoints and a tenth as many services and local
 /// endpoints.
 fn allocation_counts(count: u16) -> [u64; 4] {
-    let port = |number| {
+    let port_toml = |number| {
         format!("[[port]]\nnetwork = \"far\"\nname = \"own-{number}\"\nkind = \"memory\"\n")
     };
-    let ports: String = (0..count / 10).map(port).collect();
+    let ports: String = (0..count / 10).map(port_toml).collect();
     let mut node = start_member(1, &(host_config(1).replace("/24", "/16") + &ports));
-    let service = |number: u16, first: u16| {
+    let make_service = |number: u16, first: u16| {
         let backends: Vec<_> =
             (first..first + 5).map(|index| json!({ "endpoint": format!("end-{index}") })).collect();
         let body = json!({
@@ -517,7 +517,7 @@ fn allocation_counts(count: u16) -> [u64; 4] {
     };
     let remote_endpoint =
         |number: u16| endpoint(5000, &format!("end-{number}"), (0x1000 + number).to_be_bytes(), 16);
-    let services = (0..count / 10).map(|number| service(number, 5 * number));
+    let services = (0..count / 10).map(|number| make_service(number, 5 * number));
     let mut records: Records = (1..count).map(remote_endpoint).chain(services).collect();
     node.daemon.follow_cluster([records_event(2, &records)]);
     node.daemon.cluster.apply_records(&mut node.daemon.local);
@@ -526,8 +526,8 @@ fn allocation_counts(count: u16) -> [u64; 4] {
         work();
         allocations() - baseline
     };
-    let [remote, backend, service] = [remote_endpoint(count), remote_endpoint(0), service(1, 6)]
-        .map(|item| {
+    let [remote, backend, service] =
+        [remote_endpoint(count), remote_endpoint(0), make_service(1, 6)].map(|item| {
             records.put(item);
             let tables = node.daemon.switch().plane.tables();
             let apply_cost =
@@ -556,7 +556,7 @@ fn heap_allocations_per_change_do_not_grow_with_the_model() {
 #[test]
 fn batch_of_remote_endpoints_causes_one_table_update() {
     let mut node = host_with_large_subnet();
-    let endpoints = |lows: std::ops::Range<u8>| {
+    let make_endpoints = |lows: std::ops::Range<u8>| {
         lows.map(|low| endpoint(5000, &format!("end-{low}"), [1, low], 16))
     };
     let backends: Vec<_> =
@@ -564,9 +564,9 @@ fn batch_of_remote_endpoints_causes_one_table_update() {
     let mut service = body("all", 200, 8080);
     service["backends"] = backends.into();
     advertise(&mut node, 3, &[service]);
-    node.set_records(2, endpoints(0..5));
-    let table_changes = |node: &TestDaemon| node.daemon.switch().plane.tables().served;
-    let old_count = table_changes(&node);
-    node.set_records(2, endpoints(5..12));
-    assert_eq!((self::backends(&node).len(), table_changes(&node)), (7, old_count + 1));
+    node.set_records(2, make_endpoints(0..5));
+    let update_count = |node: &TestDaemon| node.daemon.switch().plane.tables().served;
+    let old_count = update_count(&node);
+    node.set_records(2, make_endpoints(5..12));
+    assert_eq!((self::backend_rows(&node).len(), update_count(&node)), (7, old_count + 1));
 }

@@ -27,7 +27,7 @@ address = "10.0.9.12"
 mac     = "02:00:00:00:09:02"
 "#;
 
-fn vxlan(from: [u8; 4], inner: &[u8]) -> Vec<u8> {
+fn vxlan_frame(from: [u8; 4], inner: &[u8]) -> Vec<u8> {
     let payload = [&[0x08, 0, 0, 0, 0, 0x10, 0x01, 0][..], inner].concat();
     let mut frame = Vec::new();
     let builder = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4(from, [192, 0, 2, 11], 64);
@@ -42,8 +42,8 @@ fn overlay_frames_enter_and_leave_by_the_underlay_capture() {
     let frames_in = [
         ("w1", 0, outbound.clone()),
         ("w1", 1, arp_request(W1_MAC, [10, 0, 9, 11], [10, 0, 9, 12])),
-        ("eth0", 2, vxlan([192, 0, 2, 12], &inbound)),
-        ("eth0", 3, vxlan([192, 0, 2, 13], &inbound)),
+        ("eth0", 2, vxlan_frame([192, 0, 2, 12], &inbound)),
+        ("eth0", 3, vxlan_frame([192, 0, 2, 13], &inbound)),
     ];
     let config = CONFIG.to_owned() + &memory_port("web", "w1", W1_MAC, &["10.0.9.11"]);
     let replay = Replay::with_config(&config, &frames_in);

@@ -5,9 +5,9 @@ use super::*;
 const VIP: [u8; 4] = [10, 0, 9, 2];
 
 fn service_config(balance: &str) -> String {
-    let service = "[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"10.0.9.2\"\nports = [80]\n\
+    let service_toml = "[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"10.0.9.2\"\nports = [80]\n\
                    backends = [{ endpoint = \"w2\" }, { endpoint = \"w3\" }]\n";
-    format!("{}{service}balance = \"{balance}\"\n", config_text())
+    format!("{}{service_toml}balance = \"{balance}\"\n", config_text())
 }
 
 /// A SYN or a RST from `w1`.

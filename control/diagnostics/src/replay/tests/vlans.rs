@@ -75,15 +75,15 @@ fn arp_for_gateway() -> Vec<u8> {
     arp_request(UNTAGGED_MAC, [192, 168, 57, 1], [192, 168, 57, 11])
 }
 
-const fn forward(port: &'static str, index: u64, to: &'static [&'static str]) -> Expected {
+const fn forwarded(port: &'static str, index: u64, to: &'static [&'static str]) -> Expected {
     (port, index, "forward", None, to)
 }
 
-const fn flood(port: &'static str, index: u64, to: &'static [&'static str]) -> Expected {
+const fn flooded(port: &'static str, index: u64, to: &'static [&'static str]) -> Expected {
     (port, index, "flood", None, to)
 }
 
-const fn drop(port: &'static str, index: u64, reason: &'static str) -> Expected {
+const fn dropped(port: &'static str, index: u64, reason: &'static str) -> Expected {
     (port, index, "drop", Some(reason), &[])
 }
 
@@ -94,20 +94,20 @@ fn in_vlan(vid: u16, frame: &[u8]) -> Vec<u8> {
 /// The input frames, one nanosecond apart, and their expected outcomes.
 fn test_cases() -> Vec<(Vec<u8>, Expected)> {
     vec![
-        (udp_frame(UNTAGGED_MAC, BCAST), flood("eth1", 0, &["h", "vm", "router"])),
-        (tagged(CUSTOMER_TPID, 5, 10, &udp_frame(VLAN10_MAC, A)), forward("eth1", 1, &["a"])),
+        (udp_frame(UNTAGGED_MAC, BCAST), flooded("eth1", 0, &["h", "vm", "router"])),
+        (tagged(CUSTOMER_TPID, 5, 10, &udp_frame(VLAN10_MAC, A)), forwarded("eth1", 1, &["a"])),
         (
             tagged(SERVICE_TPID, 3, 20, &udp_frame(VLAN20_MAC, BCAST)),
-            flood("eth1", 2, &["vm", "router"]),
+            flooded("eth1", 2, &["vm", "router"]),
         ),
-        (in_vlan(30, &udp_frame(VLAN20_MAC, BCAST)), drop("eth1", 3, "unknown_vlan")),
+        (in_vlan(30, &udp_frame(VLAN20_MAC, BCAST)), dropped("eth1", 3, "unknown_vlan")),
         // The native VLAN is accepted untagged or tagged.
-        (in_vlan(1, &udp_frame(UNTAGGED_MAC, H)), forward("eth1", 4, &["h"])),
-        (tagged(CUSTOMER_TPID, 7, 0, &udp_frame(UNTAGGED_MAC, H)), forward("eth1", 5, &["h"])),
+        (in_vlan(1, &udp_frame(UNTAGGED_MAC, H)), forwarded("eth1", 4, &["h"])),
+        (tagged(CUSTOMER_TPID, 7, 0, &udp_frame(UNTAGGED_MAC, H)), forwarded("eth1", 5, &["h"])),
         // An inner VLAN tag is forwarded as payload, unless stripping the outer tag would expose it as the outermost tag.
         (
             in_vlan(10, &in_vlan(7, &udp_frame(VLAN10_MAC, BCAST))),
-            flood("eth1", 6, &["a", "b", "vm", "router"]),
+            flooded("eth1", 6, &["a", "b", "vm", "router"]),
         ),
         (
             in_vlan(1, &in_vlan(7, &udp_frame(UNTAGGED_MAC, BCAST))),
@@ -115,18 +115,21 @@ fn test_cases() -> Vec<(Vec<u8>, Expected)> {
         ),
         (arp_for_gateway(), ("eth1", 8, "reply", None, &["eth1"])),
         (in_vlan(1, &arp_for_gateway()), ("eth1", 9, "reply", None, &["eth1"])),
-        (udp_frame(A, VLAN10_MAC), forward("a", 0, &["eth1"])),
-        (udp_frame(A, BCAST), flood("a", 1, &["eth1", "b", "vm", "router"])),
-        (in_vlan(10, &udp_frame(A, BCAST)), drop("a", 2, "own_vlan")),
-        (udp_frame(H, UNTAGGED_MAC), forward("h", 0, &["eth1"])),
-        (udp_frame(VM_MAC, UNTAGGED_MAC), forward("vm", 0, &["eth1"])),
-        (tagged(CUSTOMER_TPID, 6, 10, &udp_frame(VM_MAC, A)), forward("vm", 1, &["a"])),
-        (tagged(SERVICE_TPID, 2, 20, &udp_frame(VM_MAC, VLAN20_MAC)), forward("vm", 2, &["eth1"])),
-        (in_vlan(30, &udp_frame(VM_MAC, BCAST)), drop("vm", 3, "unknown_vlan")),
+        (udp_frame(A, VLAN10_MAC), forwarded("a", 0, &["eth1"])),
+        (udp_frame(A, BCAST), flooded("a", 1, &["eth1", "b", "vm", "router"])),
+        (in_vlan(10, &udp_frame(A, BCAST)), dropped("a", 2, "own_vlan")),
+        (udp_frame(H, UNTAGGED_MAC), forwarded("h", 0, &["eth1"])),
+        (udp_frame(VM_MAC, UNTAGGED_MAC), forwarded("vm", 0, &["eth1"])),
+        (tagged(CUSTOMER_TPID, 6, 10, &udp_frame(VM_MAC, A)), forwarded("vm", 1, &["a"])),
+        (
+            tagged(SERVICE_TPID, 2, 20, &udp_frame(VM_MAC, VLAN20_MAC)),
+            forwarded("vm", 2, &["eth1"]),
+        ),
+        (in_vlan(30, &udp_frame(VM_MAC, BCAST)), dropped("vm", 3, "unknown_vlan")),
         // A MAC address is looked up only in the frame's VLAN.
-        (in_vlan(20, &udp_frame(VM_MAC, VLAN10_MAC)), flood("vm", 4, &["eth1", "router"])),
+        (in_vlan(20, &udp_frame(VM_MAC, VLAN10_MAC)), flooded("vm", 4, &["eth1", "router"])),
         // This MAC address was learned earlier in VLAN 10, on a trunk port.
-        (udp_frame(A, VM_MAC), forward("a", 3, &["vm"])),
+        (udp_frame(A, VM_MAC), forwarded("a", 3, &["vm"])),
     ]
 }
 

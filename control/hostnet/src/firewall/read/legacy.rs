@@ -13,7 +13,7 @@ use super::super::ruleset::{Action, Backend, Chain, Condition, FORWARD, Rule, Ta
 use super::xtables;
 
 /// Reads the legacy tables that can drop packets.
-pub(in super::super) fn tables() -> Result<Vec<Table>, ProgramError> {
+pub(in super::super) fn filter_tables() -> Result<Vec<Table>, ProgramError> {
     read_tables(&TABLES[1..])
 }
 
@@ -21,9 +21,11 @@ pub(in super::super) fn tables() -> Result<Vec<Table>, ProgramError> {
 pub(super) fn read_tables(candidates: &[(&str, i32)]) -> Result<Vec<Table>, ProgramError> {
     let mut tables = Vec::new();
     for version in [Version::V4, Version::V6] {
-        let file = format!("/proc/thread-self/net/{}_tables_names", version.select("ip", "ip6"));
-        let names = fs::read_to_string(file).unwrap_or_default();
-        for &table in candidates.iter().filter(|(name, _)| names.lines().any(|line| line == *name))
+        let names_path =
+            format!("/proc/thread-self/net/{}_tables_names", version.select("ip", "ip6"));
+        let table_names = fs::read_to_string(names_path).unwrap_or_default();
+        for &table in
+            candidates.iter().filter(|(name, _)| table_names.lines().any(|line| line == *name))
         {
             // Unlike `iptables -S`, `iptables-save` does not take the xtables lock, so it cannot make another program's update fail.
             let save_program = Program::iptables(Backend::Legacy, version, "-save")?;
@@ -130,18 +132,18 @@ fn target_action(name: &str, chains: &BTreeMap<String, Chain>) -> Action {
 
 fn parse_condition(option: &str, value: &str, version: Version) -> Option<Condition> {
     Some(match option {
-        "-i" => Condition::device(Field::InputName, value),
-        "-o" => Condition::device(Field::OutputName, value),
+        "-i" => Condition::device_is(Field::InputName, value),
+        "-o" => Condition::device_is(Field::OutputName, value),
         "-s" => prefix_match(version.select(12, 8), value.parse().ok()?),
         "-d" => prefix_match(version.select(16, 24), value.parse().ok()?),
         "-p" => Condition::equals(Field::Protocol, vec![protocol_number(value)?]),
-        "--sport" | "--sports" => Condition::ports(0, port_ranges(value)?),
-        "--dport" | "--dports" => Condition::ports(2, port_ranges(value)?),
+        "--sport" | "--sports" => Condition::port_in(0, port_ranges(value)?),
+        "--dport" | "--dports" => Condition::port_in(2, port_ranges(value)?),
         "--state" | "--ctstate" => {
             Condition::any_bit(Field::XtState, value.split(',').map(state_bit).sum())
         }
-        "--icmp-type" | "--icmpv6-type" => xtables::icmp_type(value.parse().ok()?),
-        "--dst-type" => xtables::destination_type(value.split(',').map(route_type_bit).sum()),
+        "--icmp-type" | "--icmpv6-type" => xtables::icmp_type_match(value.parse().ok()?),
+        "--dst-type" => xtables::dst_type_match(value.split(',').map(route_type_bit).sum()),
         // Simulated packets are never fragments and have no IPv6 routing header, so these options never match.
         "-f" => Condition::Constant(false),
         "-m" if value == "rt" => Condition::Constant(false),

@@ -10,7 +10,7 @@ use netdev::netlink::nftables::Nftables;
 use super::Error;
 use super::ruleset::Ruleset;
 
-pub(super) use legacy::tables as legacy_tables;
+pub(super) use legacy::filter_tables as legacy_tables;
 pub(super) use nft::tables as nft_tables;
 
 /// Reads all foreign tables, including those that cannot drop received or forwarded packets, such as `nat`.

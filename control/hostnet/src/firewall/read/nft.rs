@@ -88,8 +88,9 @@ fn decode_rule(entry: &ListedRule, number: u64) -> Vec<Rule> {
         let attrs = Attributes(&expression.data);
         match expression.name.as_str() {
             name @ ("meta" | "ct" | "payload" | "fib") => {
-                let load = |(register, field)| LoadedRegister { register, field, mask: Vec::new() };
-                loaded = attrs.number(1).zip(loaded_field(name, attrs)).map(load);
+                let to_register =
+                    |(register, field)| LoadedRegister { register, field, mask: Vec::new() };
+                loaded = attrs.number(1).zip(loaded_field(name, attrs)).map(to_register);
             }
             "bitwise" => loaded = loaded.and_then(|loaded| apply_bitwise(loaded, attrs)),
             "cmp" => rule.conditions.push(condition(&loaded, attrs.number(1), decode_cmp(attrs))),
@@ -97,7 +98,8 @@ fn decode_rule(entry: &ListedRule, number: u64) -> Vec<Rule> {
                 rule.conditions.push(condition(&loaded, attrs.number(1), decode_range(attrs)))
             }
             "lookup" => {
-                let elements = attrs.text(1).and_then(|set| sets::elements(&entry.chain, &set));
+                let elements =
+                    attrs.text(1).and_then(|set| sets::read_elements(&entry.chain, &set));
                 if attrs.number(3) == Some(VERDICT_REGISTER) {
                     return expand_verdict_map(rule, &loaded, attrs.number(2), elements);
                 }
@@ -196,12 +198,12 @@ fn expand_verdict_map(
     elements: Option<Vec<sets::Element>>,
 ) -> Vec<Rule> {
     let Some(elements) = elements else { return vec![Rule { action: Action::Unknown, ..rule }] };
-    let expand = |sets::Element { keys, data }| {
+    let element_rule = |sets::Element { keys, data }| {
         let mut rule = Rule { action: decode_verdict(Attributes(&data)), ..rule.clone() };
         rule.conditions.push(condition(loaded, register, Some((vec![keys], false))));
         rule
     };
-    elements.into_iter().map(expand).collect()
+    elements.into_iter().map(element_rule).collect()
 }
 
 /// Decodes `NFTA_DATA_VERDICT`; the codes are `NF_DROP`, `NF_ACCEPT` and `enum nft_verdicts`.

@@ -14,7 +14,7 @@ pub(super) struct Element {
 
 /// The elements of a set in the table of `chain`. `None` if it cannot be read, has a catch-all
 /// element, or has more than [`MAX_ELEMENTS`].
-pub(super) fn elements(chain: &ChainId, set: &str) -> Option<Vec<Element>> {
+pub(super) fn read_elements(chain: &ChainId, set: &str) -> Option<Vec<Element>> {
     let raw_elements = Nftables::open().ok()?.set_elements(chain, set, MAX_ELEMENTS).ok()??;
     let mut bounds: Vec<_> =
         raw_elements.iter().map(|bytes| parse_bound(Attributes(bytes))).collect::<Option<_>>()?;

@@ -26,14 +26,14 @@ pub(super) fn target_action(name: &str) -> Action {
 }
 
 /// A condition on the destination's route type. Bit `n` of `types` selects the `RTN_*` type with number `n`.
-pub(super) fn destination_type(types: u16) -> Condition {
+pub(super) fn dst_type_match(types: u16) -> Condition {
     let route_types = [RTN_UNICAST, RTN_LOCAL].into_iter().filter(|kind| types & 1 << kind != 0);
     let ranges = route_types.map(|kind| kind.to_ne_bytes().to_vec()..=kind.to_ne_bytes().to_vec());
     Condition::in_ranges(Field::DestinationType, ranges.collect())
 }
 
 /// A condition that the ICMP type equals `kind`. As in iptables, 255 matches every type.
-pub(super) fn icmp_type(kind: u8) -> Condition {
+pub(super) fn icmp_type_match(kind: u8) -> Condition {
     match kind {
         u8::MAX => Condition::Constant(true),
         _ => Condition::equals(Field::Transport(0, 1), vec![kind]),
@@ -65,10 +65,12 @@ fn decode_match(name: &str, revision: u32, info: MatchData<'_>) -> Option<Vec<Co
         ("multiport", 1) => decode_multiport(info)?,
         ("state", 0) => Condition::any_bit(Field::State, info.u32_at(0)?),
         ("conntrack", 2 | 3) => decode_conntrack(info)?,
-        ("icmp" | "icmp6", 0) => icmp_type(info.u8_at(0)?).negated_if(info.u8_at(3)? & 1 != 0),
+        ("icmp" | "icmp6", 0) => {
+            icmp_type_match(info.u8_at(0)?).negated_if(info.u8_at(3)? & 1 != 0)
+        }
         // An `addrtype` match is supported only if it tests the destination and has no flag other than `XT_ADDRTYPE_INVERT_DEST`.
         ("addrtype", 1) if info.u16_at(0)? == 0 && info.u32_at(4)? & !2 == 0 => {
-            destination_type(info.u16_at(2)?).negated_if(info.u32_at(4)? != 0)
+            dst_type_match(info.u16_at(2)?).negated_if(info.u32_at(4)? != 0)
         }
         // Evaluated packets are assumed to pass the reverse path filter. The flag is `XT_RPFILTER_INVERT`.
         ("rpfilter", 0) => Condition::Constant(info.u8_at(0)? & 8 == 0),
@@ -94,7 +96,7 @@ fn port_conditions(info: MatchData<'_>, invert_flags: u8) -> Option<Vec<Conditio
     let port_condition = |offset: usize, bit: u8| {
         let condition = match (info.u16_at(2 * offset)?, info.u16_at(2 * offset + 2)?) {
             (0, u16::MAX) => Condition::Constant(true),
-            range => Condition::ports(offset, [range]),
+            range => Condition::port_in(offset, [range]),
         };
         Some(condition.negated_if(invert_flags & bit != 0))
     };
@@ -103,14 +105,14 @@ fn port_conditions(info: MatchData<'_>, invert_flags: u8) -> Option<Vec<Conditio
 
 /// Decodes `struct xt_multiport_v1`: direction, port count, 15 ports, 15 flags that mark the start of a range, invert flag.
 fn decode_multiport(info: MatchData<'_>) -> Option<Condition> {
-    let offset = *[0, 2].get(usize::from(info.u8_at(0)?))?;
+    let port_offset = *[0, 2].get(usize::from(info.u8_at(0)?))?;
     let (mut ranges, mut index) = (Vec::new(), 0);
     while index < usize::from(info.u8_at(1)?) {
-        let last = index + usize::from(info.u8_at(32 + index)? != 0);
-        ranges.push((info.u16_at(2 + 2 * index)?, info.u16_at(2 + 2 * last)?));
-        index = last + 1;
+        let end_index = index + usize::from(info.u8_at(32 + index)? != 0);
+        ranges.push((info.u16_at(2 + 2 * index)?, info.u16_at(2 + 2 * end_index)?));
+        index = end_index + 1;
     }
-    Some(Condition::ports(offset, ranges).negated_if(info.u8_at(47)? != 0))
+    Some(Condition::port_in(port_offset, ranges).negated_if(info.u8_at(47)? != 0))
 }
 
 /// Decodes `struct xt_conntrack_mtinfo2` or `xt_conntrack_mtinfo3`; `None` if it tests more than the conntrack state.

@@ -10,15 +10,17 @@ fn soft_packet_or_byte_limit_triggers_rekeying_and_the_hard_limit_removes_the_sa
         let (soft_limit, hard_limit) = (usage(packets, bytes), usage(2 * packets, 2 * bytes));
         let mut test = Fixture::with_sas();
         test.now += Duration::from_secs(4);
-        assert!(test.report(usage(packets.saturating_sub(1), bytes.saturating_sub(1))).is_empty());
-        assert!(test.report(Usage { spi: spi(2002), ..hard_limit }).is_empty(), "an old SA");
-        let [Action::Connect(conn, _)] = test.report(soft_limit)[..] else { panic!("idle") };
+        assert!(
+            test.report_usage(usage(packets.saturating_sub(1), bytes.saturating_sub(1))).is_empty()
+        );
+        assert!(test.report_usage(Usage { spi: spi(2002), ..hard_limit }).is_empty(), "an old SA");
+        let [Action::Connect(conn, _)] = test.report_usage(soft_limit)[..] else { panic!("idle") };
         test.keyring.handle_event(conn, Event::Closed(KeyExchangeError::Broken), test.now);
-        assert_eq!(describe(&test.report(soft_limit)), ["close"], "the retry has a backoff");
+        assert_eq!(describe(&test.report_usage(soft_limit)), ["close"], "the retry has a backoff");
         let near_limit = usage(hard_limit.packets / 4 * 3, hard_limit.bytes / 4 * 3);
-        assert_eq!(describe(&test.report(near_limit)), ["alarm"]);
+        assert_eq!(describe(&test.report_usage(near_limit)), ["alarm"]);
         let removals = ["remove Outbound 0 2000", "remove Outbound 1 2001"];
-        assert_eq!(describe(&test.report(hard_limit)), removals);
+        assert_eq!(describe(&test.report_usage(hard_limit)), removals);
         let Status { sending, failure, .. } = test.status();
         assert_eq!((sending, failure), (None, Some(KeyExchangeError::Broken)));
     }
@@ -30,7 +32,7 @@ fn rekeying_by_volume_is_rate_limited() {
     let mut test = Fixture::with_sas();
     let (packets, bytes, received) = (u64::MAX, u64::MAX, 1);
     let usage = Usage { peer: PEER, spi: spi(2001), packets, bytes, received };
-    assert!(test.report(usage).is_empty(), "the SAs stay in use");
+    assert!(test.report_usage(usage).is_empty(), "the SAs stay in use");
     test.now += Duration::from_secs(4);
     assert_eq!(describe(&test.actions()), ["connect"]);
 }
@@ -41,14 +43,17 @@ fn udp_encapsulation_is_used_if_either_host_requests_it() {
         let mut test = Fixture::new(&[]);
         test.set_policy(KeyPolicy { udp_encap: local_udp, ..KeyPolicy::default() });
         let conn = test.propose();
-        let mut params = params();
+        let mut params = sa_params();
         params.udp_encap = peer_udp;
         test.receive(conn, Message::Accept { params, sending: None });
         test.handle(conn, Event::Applied);
-        let sas = commands(test.receive(conn, installed(2000, None)));
-        let in_udp =
+        let sas = commands(test.receive(conn, installed_msg(2000, None)));
+        let is_udp_sa =
             |command: &Command| matches!(command, Command::InstallOutbound(sa) if sa.in_udp);
-        assert_eq!((sas.len(), sas.iter().all(in_udp)), (2, local_udp == Some(true) || peer_udp));
+        assert_eq!(
+            (sas.len(), sas.iter().all(is_udp_sa)),
+            (2, local_udp == Some(true) || peer_udp)
+        );
     }
 }
 
@@ -64,9 +69,9 @@ fn unanswered_plain_esp_falls_back_to_udp() {
         test.now += Duration::from_millis(10);
         test.complete_exchange();
         let usage = Usage { received, ..unanswered_usage };
-        assert!(test.report(usage).is_empty(), "an answer takes time");
+        assert!(test.report_usage(usage).is_empty(), "an answer takes time");
         test.now += Duration::from_secs(2);
-        let actions = test.report(usage);
+        let actions = test.report_usage(usage);
         let expected: &[&str] = if falls_back { &["udp fallback", "connect"] } else { &[] };
         assert_eq!(describe(&actions), expected);
         if let Some(Action::Connect(conn, _)) = actions.last() {

@@ -47,7 +47,7 @@ struct World {
 
 struct Node {
     keyring: Keyring,
-    boot: u32,
+    boot_id: u32,
     resume_at: Duration,
     sas: SaTable,
     /// Commands that the data plane has not applied yet, with their due time.
@@ -56,7 +56,7 @@ struct Node {
 
 struct Packet {
     arrival: Duration,
-    to: usize,
+    receiver: usize,
     spi: Spi,
     key: Key,
 }
@@ -64,23 +64,23 @@ struct Packet {
 /// A simulated TCP connection. Both arrays are indexed by host: its ID for the connection, and the events in flight to it.
 struct Connection {
     is_broken: bool,
-    ends: [Option<ConnectionId>; 2],
+    conn_ids: [Option<ConnectionId>; 2],
     inbox: [VecDeque<(Duration, Event)>; 2],
 }
 
 impl Node {
-    fn new(host: usize, boot: u32, now: Duration) -> Self {
-        let mut state = (u64::from(boot) << 8 | host as u64) + 1;
+    fn new(host: usize, boot_id: u32, now: Duration) -> Self {
+        let mut rng_state = (u64::from(boot_id) << 8 | host as u64) + 1;
         // The generator yields few distinct values, so that SPIs collide between hosts and over time.
         let random =
-            Box::new(move || 4_300_000 * u32::try_from(xorshift(&mut state) % 997).unwrap());
+            Box::new(move || 4_300_000 * u32::try_from(xorshift(&mut rng_state) % 997).unwrap());
         let mut keyring =
             Keyring::new(Host { fingerprint: FINGERPRINTS[host], workers: WORKERS[host] }, random);
         let peer = Peer { fingerprint: FINGERPRINTS[1 - host], ..peer(9) };
         let policy = KeyPolicy { time: REKEY_INTERVAL, ..KeyPolicy::default() };
         keyring.configure(&KeyingSpec { policy, ..spec(&[peer]) }, now);
         let (resume_at, sas, commands) = Default::default();
-        Self { keyring, boot, resume_at, sas, commands }
+        Self { keyring, boot_id, resume_at, sas, commands }
     }
 }
 
@@ -120,11 +120,11 @@ impl World {
             Step::Restart(host, resets) => {
                 for tcp in &mut self.connections {
                     tcp.inbox[host].clear();
-                    if tcp.ends[host].take().is_some() && resets {
+                    if tcp.conn_ids[host].take().is_some() && resets {
                         tcp.inbox[1 - host].push_back((self.now, CONNECTION_RESET));
                     }
                 }
-                self.hosts[host] = Node::new(host, self.hosts[host].boot + 1, self.now);
+                self.hosts[host] = Node::new(host, self.hosts[host].boot_id + 1, self.now);
             }
             Step::MaxLatencyMs(ms) => self.max_latency_ms = ms,
             Step::OutageMs(ms) => self.outage_end = self.now + Duration::from_millis(ms),
@@ -149,10 +149,10 @@ impl World {
         let is_sending = |host: &Node| host.resume_at <= self.now && !host.sas.outbound.is_empty();
         let send_time = self.hosts.iter().any(is_sending).then_some(self.next_send_time);
         let wakeups = self.hosts.iter().enumerate().filter_map(|(index, host)| {
-            let commands = host.commands.front().map(|(time, ..)| *time);
-            let events =
+            let apply_time = host.commands.front().map(|(time, ..)| *time);
+            let event_times =
                 self.connections.iter().filter_map(|tcp| Some(tcp.inbox[index].front()?.0));
-            let due = events.chain(commands).chain(host.keyring.next_timeout()).min()?;
+            let due = event_times.chain(apply_time).chain(host.keyring.next_timeout()).min()?;
             Some(due.max(host.resume_at))
         });
         let arrival = self.packets.front().map(|packet| packet.arrival);
@@ -177,7 +177,7 @@ impl World {
             self.execute_actions(host);
         }
         self.connections
-            .retain(|tcp| tcp.ends != [None; 2] || tcp.inbox.iter().any(|to| !to.is_empty()));
+            .retain(|tcp| tcp.conn_ids != [None; 2] || tcp.inbox.iter().any(|to| !to.is_empty()));
         self.receive_packets();
         if self.next_send_time <= self.now {
             self.next_send_time = self.now + PACKET_INTERVAL;
@@ -186,7 +186,8 @@ impl World {
     }
 
     fn deliver(&mut self, host: usize, tcp: usize, event: Event) {
-        let (keyring, end) = (&mut self.hosts[host].keyring, &mut self.connections[tcp].ends[host]);
+        let (keyring, end) =
+            (&mut self.hosts[host].keyring, &mut self.connections[tcp].conn_ids[host]);
         if let Event::Accepted(..) = event {
             *end = Some(keyring.next_connection_id());
         }
@@ -202,13 +203,13 @@ impl World {
                 Action::Send(conn, message) => self.transmit(host, conn, Event::Received(message)),
                 Action::Close(conn) => {
                     self.transmit(host, conn, CONNECTION_RESET);
-                    let ends = self.connections.iter_mut().map(|tcp| &mut tcp.ends[host]);
+                    let ends = self.connections.iter_mut().map(|tcp| &mut tcp.conn_ids[host]);
                     ends.filter(|end| **end == Some(conn)).for_each(|end| *end = None);
                 }
                 Action::Apply { commands, conn, .. } => {
                     let last_due =
                         self.hosts[host].commands.back().map_or(self.now, |(due, ..)| *due);
-                    let due = last_due.max(self.now + self.delay(MAX_APPLY_DELAY_MS));
+                    let due = last_due.max(self.now + self.random_delay(MAX_APPLY_DELAY_MS));
                     self.hosts[host].commands.push_back((due, commands, conn));
                 }
                 _ => {}
@@ -218,24 +219,24 @@ impl World {
 
     /// Simulates an outgoing connection. The initiator's handshake completes before the responder's.
     fn connect(&mut self, host: usize, conn: ConnectionId) {
-        let (mut ends, mut inbox) = ([None; 2], [VecDeque::new(), VecDeque::new()]);
-        ends[host] = Some(conn);
-        let reply_time = self.now + self.delay(self.max_latency_ms);
+        let (mut conn_ids, mut inbox) = ([None; 2], [VecDeque::new(), VecDeque::new()]);
+        conn_ids[host] = Some(conn);
+        let reply_time = self.now + self.random_delay(self.max_latency_ms);
         if self.outage_end > self.now {
             inbox[host].push_back((reply_time, CONNECTION_RESET));
         } else if self.hosts[1 - host].resume_at <= self.now {
             let seed = xorshift(&mut self.rng_state);
-            let accept_time = reply_time + self.delay(self.max_latency_ms);
+            let accept_time = reply_time + self.random_delay(self.max_latency_ms);
             inbox[host].push_back((reply_time, Event::Connected(secret(seed))));
             inbox[1 - host]
                 .push_back((accept_time, Event::Accepted(FINGERPRINTS[host], secret(seed))));
         }
-        self.connections.push(Connection { is_broken: false, ends, inbox });
+        self.connections.push(Connection { is_broken: false, conn_ids, inbox });
     }
 
     fn transmit(&mut self, host: usize, conn: ConnectionId, event: Event) {
-        let arrival = self.now + self.delay(self.max_latency_ms);
-        let tcp = self.connections.iter_mut().find(|tcp| tcp.ends[host] == Some(conn));
+        let arrival = self.now + self.random_delay(self.max_latency_ms);
+        let tcp = self.connections.iter_mut().find(|tcp| tcp.conn_ids[host] == Some(conn));
         if let Some(tcp) = tcp.filter(|tcp| !tcp.is_broken) {
             let last_arrival = tcp.inbox[1 - host].back().map_or(arrival, |(arrival, _)| *arrival);
             tcp.inbox[1 - host].push_back((last_arrival.max(arrival), event));
@@ -246,11 +247,11 @@ impl World {
         while let Some((_, commands, conn)) =
             self.hosts[host].commands.pop_front_if(|(at, ..)| *at <= self.now)
         {
-            let Node { keyring, boot, sas, .. } = &mut self.hosts[host];
+            let Node { keyring, boot_id, sas, .. } = &mut self.hosts[host];
             for command in &commands {
                 sas.apply(command, &mut self.used_keys);
                 if let Command::InstallInbound(Sa { spi, material, .. }) = command {
-                    self.installed_in_boot.insert((host, *spi, material.bytes().into()), *boot);
+                    self.installed_in_boot.insert((host, *spi, material.bytes().into()), *boot_id);
                 }
             }
             conn.inspect(|conn| keyring.handle_event(*conn, Event::Applied, self.now));
@@ -264,23 +265,25 @@ impl World {
     }
 
     fn send_packets(&mut self, host: usize) {
-        let (arrival, to, is_awake) = (self.now + PACKET_LATENCY, 1 - host, self.is_awake(host));
+        let (arrival, receiver, is_awake) =
+            (self.now + PACKET_LATENCY, 1 - host, self.is_awake(host));
         let sas = self.hosts[host].sas.outbound.values().filter(|_| is_awake).cloned();
-        self.packets.extend(sas.map(|(spi, key)| Packet { arrival, to, spi, key }));
+        self.packets.extend(sas.map(|(spi, key)| Packet { arrival, receiver, spi, key }));
     }
 
     /// Delivers the due packets, and asserts that each has an inbound SA, unless the receiver has restarted or is suspended.
     fn receive_packets(&mut self) {
         while let Some(packet) = self.packets.pop_front_if(|packet| packet.arrival <= self.now) {
-            let Packet { to, spi, key, .. } = packet;
-            let has_sa = self.hosts[to].sas.inbound.get(&spi) == Some(&key);
-            let boot = self.installed_in_boot.get(&(to, spi, key)).expect("the SA was installed");
-            let is_required = *boot == self.hosts[to].boot && self.is_awake(to);
-            assert!(has_sa || !is_required, "host {to} has removed {spi}");
+            let Packet { receiver, spi, key, .. } = packet;
+            let has_sa = self.hosts[receiver].sas.inbound.get(&spi) == Some(&key);
+            let boot =
+                self.installed_in_boot.get(&(receiver, spi, key)).expect("the SA was installed");
+            let needs_sa = *boot == self.hosts[receiver].boot_id && self.is_awake(receiver);
+            assert!(has_sa || !needs_sa, "host {receiver} has removed {spi}");
         }
     }
 
-    fn delay(&mut self, max_ms: u64) -> Duration {
+    fn random_delay(&mut self, max_ms: u64) -> Duration {
         Duration::from_micros(xorshift(&mut self.rng_state) % (max_ms * 1000))
     }
 
@@ -326,7 +329,7 @@ fn interrupted_rekey() -> impl Strategy<Value = Vec<Step>> {
     })
 }
 
-fn scenario() -> impl Strategy<Value = Vec<Step>> {
+fn any_scenario() -> impl Strategy<Value = Vec<Step>> {
     let any_phase = prop_oneof![any_step().prop_map(|step| vec![step]), interrupted_rekey()];
     prop::collection::vec(any_phase, 0..20).prop_map(|parts| parts.concat())
 }
@@ -336,7 +339,7 @@ proptest! {
 
     /// During the faults no key may be reused, and no packet may arrive before its inbound SA is installed, except after a restart.
     #[test]
-    fn hosts_converge_on_matching_sas_after_any_faults(seed: u64, steps in scenario()) {
+    fn hosts_converge_on_matching_sas_after_any_faults(seed: u64, steps in any_scenario()) {
         let mut world = World::new(seed);
         steps.into_iter().for_each(|step| world.apply_step(step));
         let resume_time = world.hosts.iter().map(|host| host.resume_at).max().unwrap_or_default();
@@ -353,8 +356,8 @@ proptest! {
             world.advance(Duration::from_millis(1));
         }
         for (index, host) in world.hosts.iter().enumerate() {
-            let limit = 3 * usize::from(WORKERS[1 - index]);
-            prop_assert!(host.sas.inbound.len() <= limit, "{} inbound SAs", host.sas.inbound.len());
+            let max_sas = 3 * usize::from(WORKERS[1 - index]);
+            prop_assert!(host.sas.inbound.len() <= max_sas, "{} inbound SAs", host.sas.inbound.len());
             prop_assert_eq!(host.sas.inbound.len(), host.keyring.status(world.now)[0].inbound);
         }
     }

@@ -272,32 +272,32 @@ fn underlay_needs_an_ip_address_that_differs_from_those_of_the_peers() {
 /// A configuration of overlay networks, each with an optional explicit VNI.
 fn overlay_config(networks: &[(&str, Option<u32>)]) -> String {
     let vni_key = |vni: Option<u32>| vni.map_or(String::new(), |vni| format!("vni = {vni}\n"));
-    let network = |(name, vni): &(&str, _)| {
+    let network_toml = |(name, vni): &(&str, _)| {
         format!("[[network]]\nname = \"{name}\"\ndriver = \"overlay\"\n{}", vni_key(*vni))
     };
-    let networks: String = networks.iter().map(network).collect();
+    let networks: String = networks.iter().map(network_toml).collect();
     format!("[underlay]\ndevice = \"eth0\"\n{networks}")
 }
 
 #[test]
 fn allocated_vni_is_stable_while_the_network_exists() {
-    let vni = |inventory: &Inventory, network: &str| {
+    let vni_of = |inventory: &Inventory, network: &str| {
         inventory.model().networks[network].vni.unwrap().to_u32()
     };
     let inventory = inventory_of(&overlay_config(&[("x", None), ("y", Some(4097)), ("z", None)]));
-    assert_eq!(["x", "y", "z"].map(|n| vni(&inventory, n)), [4096, 4097, 4098]);
+    assert_eq!(["x", "y", "z"].map(|n| vni_of(&inventory, n)), [4096, 4097, 4098]);
     // VNIs survive a restart, even if the networks' order changes.
     let vnis = inventory.vnis.clone();
     let restored = Inventory::new(Ipam::new(QUARANTINE)).numbered(vnis);
     let Plan { next, vnis, .. } =
         plan(&restored, &overlay_config(&[("w", None), ("z", None), ("y", None)]));
-    assert_eq!(["w", "y", "z"].map(|n| vni(&next, n)), [4096, 4097, 4098]);
-    let record = |network: &str, vni| VniRecord { network: network.to_owned(), vni };
-    assert_eq!(vnis, [record("x", None), record("w", Vni::new(4096))]);
+    assert_eq!(["w", "y", "z"].map(|n| vni_of(&next, n)), [4096, 4097, 4098]);
+    let vni_record = |network: &str, vni| VniRecord { network: network.to_owned(), vni };
+    assert_eq!(vnis, [vni_record("x", None), vni_record("w", Vni::new(4096))]);
     // An allocated VNI is replaced if another network requests it explicitly.
     let Plan { next, changes, .. } =
         plan(&next, &overlay_config(&[("w", None), ("z", None), ("v", Some(4098))]));
-    assert_eq!(["w", "z", "v"].map(|n| vni(&next, n)), [4096, 4097, 4098]);
+    assert_eq!(["w", "z", "v"].map(|n| vni_of(&next, n)), [4096, 4097, 4098]);
     assert!(matches!(
         &changes[..],
         [Change::NetworkRemoved(_), Change::NetworkAdded(_), Change::NetworkChanged { old, new }]
@@ -315,11 +315,11 @@ fn remote_endpoint_cannot_use_a_locally_leased_address() {
 
 #[test]
 fn addresses_of_remote_endpoints_are_not_allocated_locally() {
-    let remote = |host| {
+    let remote_toml = |host| {
         format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\naddress = \"10.0.9.{host}\"\n")
     };
     let with_remotes =
-        |hosts: std::ops::Range<u8>| BASE.to_owned() + &hosts.map(remote).collect::<String>();
+        |hosts: std::ops::Range<u8>| BASE.to_owned() + &hosts.map(remote_toml).collect::<String>();
     let next = inventory_of(&with_remotes(3..14));
     assert_eq!(next.model().endpoints["p"].addresses, ["10.0.9.14/28".parse().unwrap()]);
     let error = plan_error(&Inventory::default(), &with_remotes(3..15)).to_string();
@@ -347,24 +347,24 @@ fn overlays_peers_and_remotes_can_be_added_at_run_time() {
     let remote = Arc::new(config::Remote::from_json(remote).unwrap());
     desired_state.add_remote(Origin::Api, Arc::clone(&remote)).unwrap();
     assert!(desired_state.add_remote(Origin::Api, remote).is_err());
-    let peer =
+    let peer_at =
         |address| config::Peer::from_json(json!({ "name": "d", "address": address })).unwrap();
-    assert!(desired_state.add_peer(Origin::Api, peer("192.0.2.13")).is_err());
-    desired_state.add_peer(Origin::Api, peer("192.0.2.14")).unwrap();
+    assert!(desired_state.add_peer(Origin::Api, peer_at("192.0.2.13")).is_err());
+    desired_state.add_peer(Origin::Api, peer_at("192.0.2.14")).unwrap();
     let plan = Inventory::default().plan_over(&desired_state, &link(), Duration::ZERO).unwrap();
     assert_eq!((plan.next.model().remotes.len(), plan.next.model().peers.len()), (2, 3));
 }
 
 /// Generates an overlay configuration. Each address from 10.0.9.2 upwards is unused, local, or on one of up to two peers. Some additional
 /// local endpoints have automatic addresses.
-fn config_text() -> impl Strategy<Value = String> {
-    let locations = prop::collection::vec(0_u8..4, 1..12);
-    (locations, 0_u8..4, any::<[bool; 2]>(), 0_u8..8).prop_map(|(locations, automatic, peers, device)| {
+fn any_config() -> impl Strategy<Value = String> {
+    let placements = prop::collection::vec(0_u8..4, 1..12);
+    (placements, 0_u8..4, any::<[bool; 2]>(), 0_u8..8).prop_map(|(locations, automatic, peers, device)| {
         let peer_name = |peer: usize| peers[peer].then_some(["b", "c"][peer]);
-        let peer = |name| format!("[[peer]]\nname = \"{name}\"\naddress = \"192.0.2.1{name}\"\n");
-        let peers: String = (0..2).filter_map(peer_name).map(peer).collect();
+        let peer_toml = |name| format!("[[peer]]\nname = \"{name}\"\naddress = \"192.0.2.1{name}\"\n");
+        let peers: String = (0..2).filter_map(peer_name).map(peer_toml).collect();
         let peers = peers.replace("1b", "12").replace("1c", "13");
-        let table = |(host, location): (usize, &u8)| {
+        let endpoint_toml = |(host, location): (usize, &u8)| {
             let address = format!("network = \"web\"\naddress = \"10.0.9.{}\"\n", host + 2);
             match location {
                 0 => Some(String::new()),
@@ -375,11 +375,11 @@ fn config_text() -> impl Strategy<Value = String> {
                 }
             }
         };
-        let tables: String = locations.iter().enumerate().filter_map(table).collect();
+        let endpoints_toml: String = locations.iter().enumerate().filter_map(endpoint_toml).collect();
         let auto_ports: String = (0..automatic).map(|n| port("web", &format!("a{n}"), "")).collect();
         format!(
             "[underlay]\ndevice = \"eth{}\"\n{peers}[[network]]\nname = \"web\"\ndriver = \"overlay\"\n\
-             subnets = [\"10.0.9.0/27\"]\nip_range = \"10.0.9.8/29\"\n{tables}{auto_ports}",
+             subnets = [\"10.0.9.0/27\"]\nip_range = \"10.0.9.8/29\"\n{endpoints_toml}{auto_ports}",
             device / 7
         )
     })
@@ -407,7 +407,7 @@ fn apply_change(model: &mut Model, change: &Change) {
 proptest! {
     /// After any sequence of migrations, addresses and IDs are unique, and applying a plan's changes to a model gives the next model.
     #[test]
-    fn endpoint_migrations_keep_addresses_and_port_ids_unique(configs in prop::collection::vec(config_text(), 1..17)) {
+    fn endpoint_migrations_keep_addresses_and_port_ids_unique(configs in prop::collection::vec(any_config(), 1..17)) {
         let (mut inventory, mut replayed) = (Inventory::default(), Model::default());
         let mut stored_vnis = BTreeMap::new();
         for (text, now) in configs.iter().zip(0..) {

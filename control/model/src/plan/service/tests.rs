@@ -22,7 +22,7 @@ enum Operation {
     Restart,
 }
 
-fn operation() -> impl Strategy<Value = Operation> {
+fn any_operation() -> impl Strategy<Value = Operation> {
     let states = [State::Active, State::Draining, State::Draining, State::Down].to_vec();
     prop_oneof![
         4 => (0..BACKEND_COUNT, prop::sample::select(states)).prop_map(|(b, s)| Operation::SetState(b, s)),
@@ -41,8 +41,8 @@ struct Reference {
 
 impl Reference {
     fn desired(&self) -> Desired {
-        let backend = |(index, (state, _)): (usize, &(State, u64))| json!({ "endpoint": format!("e{index}"), "state": state.name() });
-        let backends: Vec<_> = self.states.iter().enumerate().map(backend).collect();
+        let backend_json = |(index, (state, _)): (usize, &(State, u64))| json!({ "endpoint": format!("e{index}"), "state": state.name() });
+        let backends: Vec<_> = self.states.iter().enumerate().map(backend_json).collect();
         let service = Stored::Service(json!({
             "name": "s", "network": "web", "ports": [{ "target": 80 }], "backends": backends,
             "drain": format!("{}s", self.timeout),
@@ -51,19 +51,19 @@ impl Reference {
     }
 
     fn eligibilities(&self) -> Vec<BackendEligibility> {
-        let eligibility = |(state, since): &(State, u64)| match state {
+        let eligibility_of = |(state, since): &(State, u64)| match state {
             State::Active => BackendEligibility::All,
             State::Draining if self.now >= since + self.timeout => BackendEligibility::Rest,
             State::Draining => BackendEligibility::Old,
             State::Down => BackendEligibility::Nothing,
         };
-        self.states.iter().map(eligibility).collect()
+        self.states.iter().map(eligibility_of).collect()
     }
 }
 
 proptest! {
     #[test]
-    fn backends_drain_until_the_timeout_across_restarts(operations in prop::collection::vec(operation(), 1..40)) {
+    fn backends_drain_until_the_timeout_across_restarts(operations in prop::collection::vec(any_operation(), 1..40)) {
         let mut reference = Reference { states: [(State::Active, 0); BACKEND_COUNT], timeout: 30, now: 0 };
         let mut inventory = Inventory::default();
         let mut stored_drains = BTreeMap::new();
@@ -111,8 +111,9 @@ fn removed_backend_keeps_draining_after_a_restart() {
     assert_eq!(plan.next.model.services["s"].removed, expected);
     assert_eq!(plan.next.plan(&initial, secs(110)).unwrap().next.model.services["s"].removed, []);
 
-    let drain = |record: DrainRecord| ((record.service, record.backend), record.since.unwrap());
-    let drains = plan.drains.into_iter().map(drain);
+    let to_drain_entry =
+        |record: DrainRecord| ((record.service, record.backend), record.since.unwrap());
+    let drains = plan.drains.into_iter().map(to_drain_entry);
     let restarted = Inventory::default().draining(drains).plan(&desired(json!([])), secs(120));
     let restarted = restarted.unwrap().next;
     assert_eq!(restarted.model.services["s"].removed, expected);

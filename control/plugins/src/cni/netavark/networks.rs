@@ -44,13 +44,13 @@ async fn watch_directory(api: &Path) -> io::Result<()> {
     }
     let flags = inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK;
     #[expect(deprecated, reason = "it is sound for an owned descriptor; its successor is unsafe")]
-    let events = AsyncFd::new(inotify::init(flags)?)?;
+    let inotify_fd = AsyncFd::new(inotify::init(flags)?)?;
     loop {
         // Add the watch again each time, because the directory may have been deleted or replaced.
-        _ = inotify::add_watch(&events, NETWORK_DIRECTORY, inotify::WatchFlags::DELETE);
-        let Ok(readiness) = timeout(RETRY_INTERVAL, events.readable()).await else { continue };
+        _ = inotify::add_watch(&inotify_fd, NETWORK_DIRECTORY, inotify::WatchFlags::DELETE);
+        let Ok(readiness) = timeout(RETRY_INTERVAL, inotify_fd.readable()).await else { continue };
         readiness?.clear_ready();
-        let (api, names) = (api.to_owned(), deleted_networks(events.get_ref()));
+        let (api, names) = (api.to_owned(), deleted_networks(inotify_fd.get_ref()));
         let was_deleted = move |name: &str, _: &_| names.iter().any(|deleted| deleted == name);
         if let Err(error) =
             spawn_blocking(move || prune(&Attachments::connect(&api)?, was_deleted)).await?
@@ -128,8 +128,9 @@ pub(super) fn free_subnet(client: &Attachments) -> Result<IpNet> {
         !networks.iter().any(|network| network.overlaps(subnet))
             && !used_subnets.iter().any(|other| other.contains(subnet) || subnet.contains(other))
     };
-    let pools = (89..=255).map(|second| (10, second)).chain([(172, 16)]);
-    let addresses = pools.flat_map(|(a, b)| (0..=255).map(move |c| Ipv4Addr::new(a, b, c, 0)));
+    let first_octets = (89..=255).map(|second| (10, second)).chain([(172, 16)]);
+    let addresses =
+        first_octets.flat_map(|(a, b)| (0..=255).map(move |c| Ipv4Addr::new(a, b, c, 0)));
     let subnet = addresses.map(|address| IpNet::new_assert(address.into(), 24)).find(is_free);
     subnet.ok_or_else(|| Code::InvalidConfig.error("no subnet is free; name one with --subnet"))
 }

@@ -35,7 +35,7 @@ pub(super) fn publish(client: &Attachments, netns: &str, ports: Vec<HostPort>) -
         candidates.into_iter().min().filter(|(_, name, _)| !has_published_ports(name));
     let Some((_, name, network)) = best_endpoint else { return Ok(()) };
     for previous in endpoints.iter().filter(|endpoint| has_published_ports(&endpoint.name)) {
-        client.call(async |api| publish::remove(api, &previous.name).await)?;
+        client.call(async |api| publish::unpublish(api, &previous.name).await)?;
     }
     client.publish(network, name, ports)
 }

@@ -14,7 +14,7 @@ const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { max_total: 512, max_
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct ClientConnection {
-    container: usize,
+    listener_id: usize,
     connection: DnsConnection,
     in_flight: usize,
     /// When the connection was accepted or its last complete query arrived.
@@ -23,7 +23,7 @@ pub(super) struct ClientConnection {
 
 impl ClientConnection {
     fn usage(&self) -> Usage<usize> {
-        Usage { client: self.container, is_busy: self.in_flight > 0, active_at: self.active_at }
+        Usage { client: self.listener_id, is_busy: self.in_flight > 0, active_at: self.active_at }
     }
 
     /// Whether the client has closed its side and received all responses.
@@ -44,13 +44,13 @@ impl Drop for ClientConnection {
 
 impl Server {
     /// Accepts a container's pending TCP connections. Returns whether more may be pending.
-    pub(super) fn accept(&mut self, container: usize, now: Duration) -> bool {
+    pub(super) fn accept(&mut self, listener_id: usize, now: Duration) -> bool {
         for _ in 0..POLL_BUDGET {
-            let Some(netns) = self.listeners.find(container) else { return false };
+            let Some(netns) = self.listeners.find(listener_id) else { return false };
             let Ok((mut stream, _)) = netns.sockets.listener.accept() else { return false };
             let usages =
                 self.connections.iter().map(|(connection, client)| (*connection, client.usage()));
-            if let Some(victim) = CONNECTION_LIMIT.select_eviction(container, usages) {
+            if let Some(victim) = CONNECTION_LIMIT.select_eviction(listener_id, usages) {
                 self.connections.remove(&victim);
             }
             self.last_conn_id += 1;
@@ -59,7 +59,7 @@ impl Server {
             if self.poll.registry().register(&mut stream, token, interest).is_ok() {
                 let connection = DnsConnection::new(stream);
                 let client =
-                    ClientConnection { container, connection, in_flight: 0, active_at: now };
+                    ClientConnection { listener_id, connection, in_flight: 0, active_at: now };
                 self.connections.insert(self.last_conn_id, client);
             }
         }
@@ -71,7 +71,7 @@ impl Server {
         let Some(client) = self.connections.get_mut(&number) else { return false };
         let result = client.connection.read();
         let (Ok((messages, has_more)), Some(container)) =
-            (result, self.listeners.find(client.container))
+            (result, self.listeners.find(client.listener_id))
         else {
             self.connections.remove(&number);
             return false;
@@ -84,7 +84,8 @@ impl Server {
             self.connections.remove(&number);
             return false;
         }
-        let (scope, client_key) = (container.scope.clone(), ClientKey::Container(client.container));
+        let (scope, client_key) =
+            (container.scope.clone(), ClientKey::Container(client.listener_id));
         for message in messages {
             self.handle_query(&message, &scope, client_key, Recipient::Connection(number), now);
         }
@@ -104,7 +105,8 @@ impl Server {
 
     pub(super) fn expire_connections(&mut self, now: Duration) {
         self.connections.retain(|_, client| {
-            self.listeners.find(client.container).is_some() && now < client.active_at + IDLE_TIMEOUT
+            self.listeners.find(client.listener_id).is_some()
+                && now < client.active_at + IDLE_TIMEOUT
         });
     }
 }

@@ -21,12 +21,12 @@ impl Server {
         client: ClientKey,
         now: Duration,
     ) -> Arc<[SocketAddr]> {
-        let system = self.system_resolvers.upstreams(&self.helper, now);
-        let ClientKey::Address(segment, client) = client else { return system };
-        let server = self.zones.network(segment).and_then(|network| {
+        let resolvers = self.system_resolvers.upstreams(&self.helper, now);
+        let ClientKey::Address(segment, client) = client else { return resolvers };
+        let host_server = self.zones.network(segment).and_then(|network| {
             self.host_servers.find(&network.spec, client, self.zones.model(), &self.helper, now)
         });
-        server.map(|server| server.upstreams(&system)).unwrap_or(system)
+        host_server.map(|server| server.upstreams(&resolvers)).unwrap_or(resolvers)
     }
 
     /// Answers a query from the cache, or sends it upstream.

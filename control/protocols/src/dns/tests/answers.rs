@@ -170,8 +170,8 @@ proptest! {
         let transport = if is_stream { QueryTransport::Stream } else { QueryTransport::Datagram(path_limit) };
         let request = Request::read(&query.to_vec().unwrap(), transport).unwrap();
         let name = request.question.name.clone();
-        let address = |number: u16| Record::from_rdata(name.clone(), TTL, RData::A(A(u32::from(number).into())));
-        let answers: Vec<Record> = (0..count).map(address).collect();
+        let a_record = |number: u16| Record::from_rdata(name.clone(), TTL, RData::A(A(u32::from(number).into())));
+        let answers: Vec<Record> = (0..count).map(a_record).collect();
         let bytes = request.respond(Response { answers: answers.clone(), ..Response::own() });
         let max_len = if is_stream { u16::MAX } else { payload.unwrap_or(512).min(path_limit).max(512) };
         prop_assert!(bytes.len() <= usize::from(max_len), "{} of {max_len}", bytes.len());

@@ -32,10 +32,11 @@ fn default_name_server_is_localhost() {
 
 #[test]
 fn invalid_addresses_are_reported() {
-    let suffixes = ["#one", ";", "\r", ":53", "%eth0", ".1", "."].map(|s| format!("192.0.2.1{s}"));
+    let suffixed_ips =
+        ["#one", ";", "\r", ":53", "%eth0", ".1", "."].map(|s| format!("192.0.2.1{s}"));
     let invalid_words =
         ["", "[::1]", "256.0.0.1", "1.2.3.256", "1.2.65536", "08.0.0.1", "+1.2.3.4", "0x"];
-    for word in suffixes.iter().map(String::as_str).chain(invalid_words) {
+    for word in suffixed_ips.iter().map(String::as_str).chain(invalid_words) {
         assert_parsed(&format!("nameserver {word}\n"), &["127.0.0.1:53"], &[(1, InvalidAddress)]);
     }
 }

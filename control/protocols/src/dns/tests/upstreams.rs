@@ -26,12 +26,12 @@ impl Lookup {
     fn new(upstream_count: u8) -> Self {
         let mut lookup =
             Self { forwarder: Forwarder::new(4096), upstream_count, now: Duration::ZERO };
-        assert_eq!(lookup.ask(QUERY_NAME, 1), Begun(1));
+        assert_eq!(lookup.submit(QUERY_NAME, 1), Begun(1));
         lookup
     }
 
     /// Submits a query, using `client` as both the client key and the waiter. Each upstream gets a different transaction ID.
-    fn ask(&mut self, name: &str, client: u32) -> QueryOutcome<u32> {
+    fn submit(&mut self, name: &str, client: u32) -> QueryOutcome<u32> {
         let (key, request, mut ids) =
             (cache_key(name, self.upstream_count), request(name, RecordType::A), 1..);
         self.forwarder.ask(key, &request, (client, client), &mut || ids.next().unwrap(), self.now)
@@ -47,7 +47,7 @@ impl Lookup {
     }
 
     /// The message that the first query sends to this upstream.
-    fn query(&self, upstream: usize) -> Message {
+    fn query_to(&self, upstream: usize) -> Message {
         let query = self.forwarder.messages(1).into_iter().find(|query| query.0 == upstream);
         let (_, address, bytes) = query.unwrap();
         assert_eq!(address, cache_key(QUERY_NAME, self.upstream_count).upstreams[upstream]);
@@ -59,7 +59,7 @@ impl Lookup {
     }
 
     fn respond(&mut self, upstream: usize, code: ResponseCode) -> UpstreamOutcome<u32> {
-        self.receive(upstream, &response(self.query(upstream), code))
+        self.receive(upstream, &response(self.query_to(upstream), code))
     }
 
     fn cached_seconds(&self) -> usize {
@@ -91,17 +91,17 @@ fn response(query: Message, code: ResponseCode) -> Message {
 #[test]
 fn first_valid_response_answers_all_waiters_and_is_cached() {
     let mut lookup = Lookup::new(2);
-    assert_eq!(lookup.ask("A.Example.", 2), Waits);
+    assert_eq!(lookup.submit("A.Example.", 2), Waits);
     assert_eq!(lookup.awaited_upstreams(2000), [0, 1], "the first upstream is slow");
-    let reply = response(lookup.query(1), NoError);
+    let reply = response(lookup.query_to(1), NoError);
     let mut other_question = reply.clone();
     other_question.queries = query_message("b.example.", RecordType::A).queries;
     // A wrong question, a wrong transaction ID, and a query instead of a response.
-    for message in [other_question, response(lookup.query(0), NoError), lookup.query(1)] {
+    for message in [other_question, response(lookup.query_to(0), NoError), lookup.query_to(1)] {
         assert_eq!(lookup.receive(1, &message), Strange);
     }
     assert_eq!(lookup.forwarder.hear(1, 1, (&[7; 67], false), lookup.now), Strange);
-    let mut refusal = response(lookup.query(0), Refused);
+    let mut refusal = response(lookup.query_to(0), Refused);
     refusal.queries.clear();
     assert_eq!(lookup.receive(0, &refusal), Useless);
     assert_eq!(lookup.awaited_upstreams(2000), [1]);
@@ -112,10 +112,10 @@ fn first_valid_response_answers_all_waiters_and_is_cached() {
     assert_eq!(lookup.receive(0, &reply), Strange);
 
     lookup.now += 66 * ONE_SECOND;
-    let Known(3, answer) = lookup.ask("a.EXAMPLE.", 3) else { panic!("not cached") };
+    let Known(3, answer) = lookup.submit("a.EXAMPLE.", 3) else { panic!("not cached") };
     assert_eq!(answer.answers[0].ttl, 1);
     lookup.now += ONE_SECOND;
-    assert_eq!(lookup.ask(QUERY_NAME, 4), Begun(2));
+    assert_eq!(lookup.submit(QUERY_NAME, 4), Begun(2));
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn cache_lifetime_is_the_record_ttl_but_shorter_for_a_fallback_upstream() {
 #[test]
 fn negative_response_without_an_soa_record_is_not_cached() {
     let mut lookup = Lookup::new(2);
-    let mut nxdomain = response(lookup.query(0), NXDomain);
+    let mut nxdomain = response(lookup.query_to(0), NXDomain);
     nxdomain.authorities.clear();
     assert!(matches!(lookup.receive(0, &nxdomain), Over(..)));
     assert_eq!(lookup.cached_seconds(), 0);
@@ -152,7 +152,7 @@ fn negative_response_without_an_soa_record_is_not_cached() {
 #[test]
 fn truncated_response_is_retried_over_tcp() {
     let mut lookup = Lookup::new(2);
-    let mut reply = response(lookup.query(0), NoError);
+    let mut reply = response(lookup.query_to(0), NoError);
     let full_response = reply.to_vec().unwrap();
     reply.metadata.truncation = true;
     assert_eq!(lookup.receive(0, &reply), Truncated);
@@ -164,12 +164,12 @@ fn truncated_response_is_retried_over_tcp() {
 fn query_is_retried_without_edns_if_the_upstream_rejects_edns() {
     for code in [FormErr, NotImp] {
         let mut lookup = Lookup::new(2);
-        let mut refusal = response(lookup.query(0), code);
+        let mut refusal = response(lookup.query_to(0), code);
         refusal.edns = None;
         assert_eq!(lookup.receive(0, &refusal), Simpler);
         assert_eq!(lookup.receive(0, &refusal), Strange, "a duplicate is ignored");
         lookup.awaited_upstreams(2000);
-        assert_eq!([0, 1].map(|upstream| lookup.query(upstream).edns.is_some()), [false, true]);
+        assert_eq!([0, 1].map(|upstream| lookup.query_to(upstream).edns.is_some()), [false, true]);
         assert_eq!(lookup.respond(1, code), Useless, "an error with EDNS is a real failure");
         assert!(matches!(lookup.respond(0, NoError), Over(..)));
     }
@@ -183,7 +183,7 @@ fn query_ends_on_timeout_or_when_all_upstreams_fail() {
         assert_eq!(lookup.forwarder.tend(second * ONE_SECOND), [QueryTimer::Again(1)]);
     }
     assert_eq!(lookup.forwarder.tend(4 * ONE_SECOND), [QueryTimer::Over(1, vec![1])]);
-    assert_eq!(lookup.ask(QUERY_NAME, 2), Begun(2));
+    assert_eq!(lookup.submit(QUERY_NAME, 2), Begun(2));
     assert_eq!(lookup.forwarder.fail(2, 1), Useless);
     assert_eq!(lookup.forwarder.fail(2, 0), Over(vec![2], Response::of(ServFail)));
     assert_eq!((lookup.forwarder.under_way(), lookup.forwarder.due()), (0, None));
@@ -222,7 +222,7 @@ fn empty_response_ends_the_query_unless_it_is_a_referral() {
         [(2, false, false), (1, false, true), (2, true, true)]
     {
         let mut lookup = Lookup::new(upstreams);
-        let mut empty_response = lookup.query(0).into_response();
+        let mut empty_response = lookup.query_to(0).into_response();
         empty_response.metadata.recursion_available = is_recursive;
         let outcome = lookup.receive(0, &empty_response);
         assert!(if is_final { matches!(outcome, Over(..)) } else { outcome == Useless });
@@ -233,35 +233,36 @@ fn empty_response_ends_the_query_unless_it_is_a_referral() {
 fn in_flight_queries_are_limited_per_client_and_in_total() {
     let mut lookup = Lookup::new(2);
     for number in 2..=256 {
-        assert_eq!(lookup.ask(&format!("n{number}.example."), 1), Begun(number));
+        assert_eq!(lookup.submit(&format!("n{number}.example."), 1), Begun(number));
     }
-    assert_eq!([1, 2].map(|client| lookup.ask("b.example.", client)), [Crowded(1), Begun(257)]);
+    assert_eq!([1, 2].map(|client| lookup.submit("b.example.", client)), [Crowded(1), Begun(257)]);
     assert_eq!(lookup.forwarder.tend(10 * ONE_SECOND).len(), 257);
-    assert_eq!(lookup.ask(QUERY_NAME, 1), Begun(258));
+    assert_eq!(lookup.submit(QUERY_NAME, 1), Begun(258));
 
     lookup.forwarder = Forwarder::new(1);
-    assert_eq!(lookup.ask(QUERY_NAME, 1), Begun(1));
-    assert_eq!(["b.example.", QUERY_NAME].map(|name| lookup.ask(name, 2)), [Crowded(2), Waits]);
+    assert_eq!(lookup.submit(QUERY_NAME, 1), Begun(1));
+    assert_eq!(["b.example.", QUERY_NAME].map(|name| lookup.submit(name, 2)), [Crowded(2), Waits]);
 }
 
 #[test]
 fn full_cache_evicts_the_entry_that_expires_first() {
     let mut cache = Cache::default();
-    let with_ttl = |ttl| {
+    let response_with_ttl = |ttl| {
         let mut answers = response(query_message(QUERY_NAME, RecordType::A), NoError).answers;
         answers[0].ttl = ttl;
         Response { answers, ..Response::of(NoError) }
     };
-    let key = |number| cache_key(&format!("n{number}."), 2);
+    let nth_key = |number| cache_key(&format!("n{number}."), 2);
     for number in 0..257 {
-        cache.put(&key(number), &with_ttl(60 + number), 65_000, ONE_SECOND);
+        cache.put(&nth_key(number), &response_with_ttl(60 + number), 65_000, ONE_SECOND);
     }
     assert!((100..200).contains(&cache.len()), "{}", cache.len());
     assert!(
-        cache.find(&key(0), ONE_SECOND).is_none() && cache.find(&key(256), ONE_SECOND).is_some()
+        cache.find(&nth_key(0), ONE_SECOND).is_none()
+            && cache.find(&nth_key(256), ONE_SECOND).is_some()
     );
-    cache.put(&key(0), &with_ttl(0), 100, ONE_SECOND);
-    assert!(cache.find(&key(0), ONE_SECOND).is_none());
-    cache.put(&key(0), &with_ttl(1), 100, 3600 * ONE_SECOND);
+    cache.put(&nth_key(0), &response_with_ttl(0), 100, ONE_SECOND);
+    assert!(cache.find(&nth_key(0), ONE_SECOND).is_none());
+    cache.put(&nth_key(0), &response_with_ttl(1), 100, 3600 * ONE_SECOND);
     assert_eq!(cache.len(), 1);
 }

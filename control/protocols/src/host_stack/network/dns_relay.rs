@@ -48,10 +48,11 @@ impl Network {
         }
         let headers_len = u16::try_from(udp::headers_len(gateway)).ok()?;
         let max_len = self.config.mtu.bytes().saturating_sub(headers_len);
-        let route = ReturnPath::Datagram { mac: info.mac, own: gateway, room: max_len };
-        let visitor = GatewayClient { host: self.port, network: self.unique_id, client, route };
+        let route = ReturnPath::Datagram { mac: info.src_mac, own: gateway, room: max_len };
+        let gateway_client =
+            GatewayClient { host: self.port, network: self.unique_id, client, route };
         let message = udp.payload().to_vec();
-        output.send_query(GatewayMessage { visitor, message }, &self.counters);
+        output.send_query(GatewayMessage { visitor: gateway_client, message }, &self.counters);
         Some(())
     }
 

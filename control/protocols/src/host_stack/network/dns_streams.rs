@@ -77,13 +77,13 @@ impl Streams {
             return;
         }
         let usages = self.connections.iter().map(|stream| (stream.socket, stream.usage()));
-        if let Some(victim) = CONNECTION_LIMIT.select_eviction(frame.mac, usages) {
+        if let Some(victim) = CONNECTION_LIMIT.select_eviction(frame.src_mac, usages) {
             sockets.get_mut::<tcp::Socket<'_>>(victim).abort();
         }
         self.connections.push(Stream {
             connection_id: output.next_unique_id(),
             socket: sockets.add(listening_socket(gateway)),
-            mac: frame.mac,
+            mac: frame.src_mac,
             client,
             gateway,
             decoder: FrameDecoder::default(),
@@ -168,18 +168,18 @@ impl Stream {
             if let Some(message) = self.decoder.message() {
                 return Some(message);
             }
-            let append = |bytes: &mut [u8]| {
+            let feed_decoder = |bytes: &mut [u8]| {
                 self.decoder.take_in(bytes);
                 (bytes.len(), bytes.len())
             };
-            socket.recv(append).ok().filter(|length| *length > 0)?;
+            socket.recv(feed_decoder).ok().filter(|length| *length > 0)?;
         }
     }
 }
 
 fn listening_socket(local: SocketAddr) -> tcp::Socket<'static> {
-    let buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
-    let mut socket = tcp::Socket::new(buffer(BUFFER_SIZES.0), buffer(BUFFER_SIZES.1));
+    let new_buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
+    let mut socket = tcp::Socket::new(new_buffer(BUFFER_SIZES.0), new_buffer(BUFFER_SIZES.1));
     let result = socket.listen((IpAddress::from(local.ip()), local.port()));
     debug_assert!(result.is_ok(), "{result:?}");
     socket

@@ -200,8 +200,8 @@ impl Probes {
             let (socket, icmp_errors) = udp_probe_sockets(from, to);
             (sockets.add(socket), Some(sockets.add(icmp_errors)))
         } else {
-            let buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
-            let mut socket = tcp::Socket::new(buffer(512), buffer(2048));
+            let new_buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
+            let mut socket = tcp::Socket::new(new_buffer(512), new_buffer(2048));
             // This cannot fail: the target is on-link and the source port is unused.
             let result = socket.connect(interface.context(), to, from);
             debug_assert!(result.is_ok(), "{result:?}");
@@ -299,9 +299,9 @@ impl Probe {
         path: &str,
     ) -> Option<Result<(), CheckFailure>> {
         if !self.has_sent_request && socket.can_send() {
-            let host = socket.remote_endpoint()?;
+            let backend_addr = socket.remote_endpoint()?;
             let request =
-                format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+                format!("GET {path} HTTP/1.1\r\nHost: {backend_addr}\r\nConnection: close\r\n\r\n");
             self.has_sent_request = socket.send_slice(request.as_bytes()).is_ok();
         }
         let mut line = [0; STATUS_LINE_LEN];
@@ -310,8 +310,9 @@ impl Probe {
             return (self.has_sent_request && !socket.may_recv())
                 .then_some(Err(CheckFailure::Closed));
         }
-        let status = std::str::from_utf8(&line).ok().filter(|line| line.starts_with("HTTP/1."));
-        let status = status.and_then(|line| line.get(9..)?.parse().ok());
+        let status_line =
+            std::str::from_utf8(&line).ok().filter(|line| line.starts_with("HTTP/1."));
+        let status = status_line.and_then(|line| line.get(9..)?.parse().ok());
         Some(match status {
             Some(200..=399) => Ok(()),
             Some(status) => Err(CheckFailure::Status(status)),
@@ -344,9 +345,9 @@ impl PuntLoad {
     /// Whether enough packets were punted since `earlier_load` that the rate limits may have dropped a probe's reply.
     fn may_have_dropped_reply(self, earlier_load: Self, elapsed: Duration) -> bool {
         // Nine tenths of the workers' punt limit.
-        let threshold = u128::from(HOST_STACK_LIMIT) * elapsed.as_millis() * 9 / 10_000;
+        let max_punts = u128::from(HOST_STACK_LIMIT) * elapsed.as_millis() * 9 / 10_000;
         let received = self.received.saturating_sub(earlier_load.received);
-        self.dropped > earlier_load.dropped || u128::from(received) > threshold
+        self.dropped > earlier_load.dropped || u128::from(received) > max_punts
     }
 }
 
@@ -355,14 +356,14 @@ fn udp_probe_sockets(
     from: IpListenEndpoint,
     to: (IpAddress, u16),
 ) -> (udp::Socket<'static>, icmp::Socket<'static>) {
-    let buffer =
+    let udp_buffer =
         |bytes| udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; 1], vec![0; bytes]);
-    let mut socket = udp::Socket::new(buffer(2048), buffer(64));
+    let mut socket = udp::Socket::new(udp_buffer(2048), udp_buffer(64));
     let is_queued = socket.bind(from).is_ok() && socket.send_slice(&[], to).is_ok();
     debug_assert!(is_queued, "a new socket accepts the datagram");
-    let buffer =
+    let icmp_buffer =
         |bytes| icmp::PacketBuffer::new(vec![icmp::PacketMetadata::EMPTY; 1], vec![0; bytes]);
-    let mut icmp_errors = icmp::Socket::new(buffer(1280), buffer(1));
+    let mut icmp_errors = icmp::Socket::new(icmp_buffer(1280), icmp_buffer(1));
     let result = icmp_errors.bind(icmp::Endpoint::Udp(from));
     debug_assert!(result.is_ok(), "{result:?}");
     (socket, icmp_errors)

@@ -23,19 +23,19 @@ fn fragmented_echo_request_gets_a_fragmented_reply() {
         assert_eq!(replies.len(), 0, "no reply before reassembly completes");
         replies = rig.exchange(fragment);
     }
-    let mut message = vec![0; 8008];
+    let mut reassembled = vec![0; 8008];
     for reply in &replies {
         let packet = SlicedPacket::from_ethernet(reply).unwrap();
         let Some(NetSlice::Ipv4(ip)) = packet.net else { panic!("not IPv4") };
         let (header, data) = (ip.header(), ip.payload().payload);
         assert!(reply.len() <= 1514 && header.destination() == frames::CLIENT_IP);
         let offset = usize::from(header.fragments_offset().value()) * 8;
-        message[offset..offset + data.len()].copy_from_slice(data);
+        reassembled[offset..offset + data.len()].copy_from_slice(data);
         assert_eq!(header.more_fragments(), offset + data.len() < 8008);
         assert!(checksum::Sum::of(&reply[L3_OFFSET..L3_OFFSET + IPV4_HEADER_LEN]).is_right());
     }
-    assert_eq!((message[0], &message[8..]), (0, &payload[..]));
-    assert!(checksum::Sum::of(&message).is_right());
+    assert_eq!((reassembled[0], &reassembled[8..]), (0, &payload[..]));
+    assert!(checksum::Sum::of(&reassembled).is_right());
 }
 
 #[test]
@@ -68,8 +68,8 @@ fn closed_udp_port_gets_icmp_port_unreachable() {
     let replies = rig.exchange(&request);
     let packet = SlicedPacket::from_ethernet(&replies[0]).unwrap();
     let Some(TransportSlice::Icmpv4(icmp)) = packet.transport else { panic!("not ICMP") };
-    let unreachable = icmpv4::DestUnreachableHeader::Port;
-    assert_eq!(icmp.icmp_type(), Icmpv4Type::DestinationUnreachable(unreachable));
+    let port_unreachable = icmpv4::DestUnreachableHeader::Port;
+    assert_eq!(icmp.icmp_type(), Icmpv4Type::DestinationUnreachable(port_unreachable));
     assert!(checksum::Sum::of(&replies[0][L3_OFFSET + IPV4_HEADER_LEN..]).is_right());
     // The error quotes the datagram. smoltcp rebuilds the quoted IP header, so skip that.
     assert_eq!(&icmp.payload()[IPV4_HEADER_LEN..], &request[L3_OFFSET + IPV4_HEADER_LEN..]);
@@ -78,8 +78,8 @@ fn closed_udp_port_gets_icmp_port_unreachable() {
     let replies = rig.exchange(&request);
     let packet = SlicedPacket::from_ethernet(&replies[0]).unwrap();
     let Some(TransportSlice::Icmpv6(icmp)) = packet.transport else { panic!("not ICMPv6") };
-    let unreachable = icmpv6::DestUnreachableCode::Port;
-    assert_eq!(icmp.icmp_type(), Icmpv6Type::DestinationUnreachable(unreachable));
+    let port_unreachable = icmpv6::DestUnreachableCode::Port;
+    assert_eq!(icmp.icmp_type(), Icmpv6Type::DestinationUnreachable(port_unreachable));
     assert!(icmp.is_checksum_valid(frames::v6(1), frames::v6(2)));
     assert_eq!(&icmp.payload()[IPV6_HEADER_LEN..], &request[L3_OFFSET + IPV6_HEADER_LEN..]);
 }

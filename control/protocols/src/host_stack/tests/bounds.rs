@@ -18,7 +18,7 @@ const OTHER_GATEWAY: PortId = PortId(9);
 #[test]
 fn flood_of_one_traffic_class_or_network_does_not_starve_others() {
     let mut rig = Rig::new();
-    rig.join(OTHER_GATEWAY);
+    rig.add_network(OTHER_GATEWAY);
     for _ in 0..257 {
         rig.punt(GATEWAY, &frames::syn(4), Offload::PLAIN);
     }
@@ -66,8 +66,8 @@ fn replies_are_counted_as_drops_when_the_worker_ring_is_full() {
 #[test]
 fn replies_without_packet_memory_are_counted_as_drops() {
     let mut rig = Rig::new();
-    let allocate = || Packet::with_room(&mut rig.stack.output.pool, GATEWAY, 64).ok();
-    let packets: Vec<Packet> = std::iter::from_fn(allocate).collect();
+    let alloc_packet = || Packet::with_room(&mut rig.stack.output.pool, GATEWAY, 64).ok();
+    let packets: Vec<Packet> = std::iter::from_fn(alloc_packet).collect();
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 0);
     assert_eq!(rig.drop_count(dataplane::drops::NO_MEMORY), 1);
     packets.into_iter().for_each(|packet| rig.pool.give(packet.into_frame()));
@@ -88,7 +88,7 @@ fn removing_a_network_answers_its_queued_packets_and_ignores_later_ones() {
     confirmation.try_recv().expect("one poll drains the queue and confirms the removal");
     assert_eq!(rig.take_sent().len(), 1);
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 0);
-    rig.join(GATEWAY);
+    rig.add_network(GATEWAY);
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 1);
 }
 

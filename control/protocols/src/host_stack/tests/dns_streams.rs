@@ -10,7 +10,7 @@ pub(super) const QUERY: &[u8] = b"\0\x05query";
 
 /// The client's side of a connection. `host` is the last byte of its MAC and IP addresses.
 pub(super) struct Connection {
-    host: u8,
+    ip_octet: u8,
     port: u16,
     sequence: u32,
     ack_number: u32,
@@ -18,9 +18,9 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Opens a connection with a SYN, after advancing the clock a few milliseconds to stay within the rate limit.
-    pub(super) fn open(rig: &mut Rig, host: u8, port: u16) -> Self {
+    pub(super) fn open(rig: &mut Rig, ip_octet: u8, port: u16) -> Self {
         rig.now.0 += 2_000_000;
-        let mut connection = Self { host, port, sequence: 100, ack_number: 0 };
+        let mut connection = Self { ip_octet, port, sequence: 100, ack_number: 0 };
         let replies = exchange(rig, connection.segment().syn(), &[]);
         let syn_ack = replies.iter().find(|tcp| tcp.syn && tcp.destination_port == port).unwrap();
         connection.ack_number = syn_ack.sequence_number.wrapping_add(1);
@@ -36,8 +36,8 @@ impl Connection {
     }
 
     fn segment(&self) -> PacketBuilderStep<TcpHeader> {
-        let ethernet = PacketBuilder::ethernet2([2, 0x42, 10, 0, 9, self.host], GATEWAY_MAC);
-        let ip = ethernet.ipv4([10, 0, 9, self.host], GATEWAY_IP, 64);
+        let ethernet = PacketBuilder::ethernet2([2, 0x42, 10, 0, 9, self.ip_octet], GATEWAY_MAC);
+        let ip = ethernet.ipv4([10, 0, 9, self.ip_octet], GATEWAY_IP, 64);
         ip.tcp(self.port, 53, self.sequence, 65_535)
     }
 }
@@ -60,7 +60,7 @@ fn connections_with_incomplete_queries_do_not_evict_other_clients() {
         }
         let mut new_client = Connection::open(&mut rig, 4, 1002);
         for connection in [&mut idle_client, &mut connecting_client, &mut new_client] {
-            assert!(connection.send(&mut rig, QUERY), "host {}", connection.host);
+            assert!(connection.send(&mut rig, QUERY), "host {}", connection.ip_octet);
             assert_eq!(rig.dns.questions.pop().unwrap().visitor.client.port(), connection.port);
         }
     }

@@ -65,11 +65,11 @@ impl Rig {
         let (memberships, counters, now) = (events.ring, Arc::default(), Nanos::SECOND);
         let mut rig =
             Self { stack, commands, counters, pool, punt_ring, memberships, to_worker, dns, now };
-        rig.join(GATEWAY);
+        rig.add_network(GATEWAY);
         rig
     }
 
-    fn join(&mut self, port: PortId) {
+    fn add_network(&mut self, port: PortId) {
         let counters = Arc::clone(&self.counters);
         self.commands.send(Command::Join(port, gateway_config(), counters)).unwrap();
         self.stack.poll_once(self.now);

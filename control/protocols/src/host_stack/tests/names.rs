@@ -71,7 +71,7 @@ fn late_dns_response_is_not_delivered_to_a_newer_connection_or_network() {
     rig.exchange(&frames::datagram_to(4, 53, b"question"));
     let udp_client = rig.dns.questions.pop().unwrap().visitor;
     let first_client = query_over_tcp(&mut rig, 40_000);
-    rig.join(GATEWAY);
+    rig.add_network(GATEWAY);
     let second_client = query_over_tcp(&mut rig, 40_001);
     assert!(!is_delivered(&mut rig, first_client), "its connection is gone");
     assert!(is_delivered(&mut rig, second_client));
@@ -79,6 +79,6 @@ fn late_dns_response_is_not_delivered_to_a_newer_connection_or_network() {
 
     let (reply_sender, _confirmation) = std::sync::mpsc::channel();
     rig.commands.send(Command::Leave(GATEWAY, reply_sender)).unwrap();
-    rig.join(GATEWAY);
+    rig.add_network(GATEWAY);
     assert!(!is_delivered(&mut rig, udp_client));
 }

@@ -16,7 +16,7 @@ enum Backend {
     Silent,
 }
 
-fn target(host: u8, health: serde_json::Value) -> Target {
+fn check_target(host: u8, health: serde_json::Value) -> Target {
     let service = serde_json::json!({
         "name": "s", "network": "web", "ports": [{ "target": 80 }], "health": health,
     });
@@ -37,14 +37,14 @@ fn backend_reply(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
     let builder =
         PacketBuilder::ethernet2(CLIENT_MAC, GATEWAY_MAC).ipv4(backend_ip, frames::GATEWAY_IP, 64);
     let ack_number = tcp.sequence_number().wrapping_add(1);
-    let reply = |sequence| builder.tcp(80, tcp.source_port(), sequence, 65_535);
+    let tcp_reply = |sequence| builder.tcp(80, tcp.source_port(), sequence, 65_535);
     let (reply, text) = match backend {
         Backend::Silent => return None,
-        Backend::Refuses => (reply(0).rst().ack(ack_number), ""),
-        Backend::Accepts(_) if tcp.syn() => (reply(67).syn().ack(ack_number), ""),
+        Backend::Refuses => (tcp_reply(0).rst().ack(ack_number), ""),
+        Backend::Accepts(_) if tcp.syn() => (tcp_reply(67).syn().ack(ack_number), ""),
         Backend::Accepts(text) if !tcp.payload().is_empty() => {
             let length = u32::try_from(tcp.payload().len()).unwrap();
-            (reply(68).ack(tcp.sequence_number().wrapping_add(length)), text)
+            (tcp_reply(68).ack(tcp.sequence_number().wrapping_add(length)), text)
         }
         Backend::Accepts(_) => return None,
     };
@@ -53,21 +53,21 @@ fn backend_reply(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
 
 /// Runs health checks against a scripted backend. Returns each SYN's time and the last byte of its destination address.
 fn run_checks(rig: &mut Rig, backend: Backend, milliseconds: u64) -> Vec<(u64, u8)> {
-    let mut checks = Vec::new();
+    let mut syns = Vec::new();
     for now in 0..milliseconds {
         rig.now = Nanos(rig.now.0 + 1_000_000);
         for (port, frame) in rig.take_sent() {
             assert_eq!(port, GATEWAY);
             if let Some(syn) = frames::tcp_header(&frame).filter(|tcp| tcp.syn) {
                 assert!(!SnatAddress::Own.has(syn.source_port), "that port is for client SNAT");
-                checks.push((now, frame[frames::L3_OFFSET + 19]));
+                syns.push((now, frame[frames::L3_OFFSET + 19]));
             }
             if let Some(backend_reply) = backend_reply(&frame, backend) {
                 rig.punt(GATEWAY, &backend_reply, Offload::PLAIN);
             }
         }
     }
-    checks
+    syns
 }
 
 fn watch(rig: &Rig, targets: Vec<Target>, results: &CheckResults) {
@@ -78,24 +78,24 @@ fn watch(rig: &Rig, targets: Vec<Target>, results: &CheckResults) {
 
 #[test]
 fn tcp_and_http_checks_report_each_kind_of_failure() {
-    let tcp = || serde_json::json!({ "check": "tcp" });
-    let http = || serde_json::json!({ "check": "http", "path": "/up" });
+    let tcp_check = || serde_json::json!({ "check": "tcp" });
+    let http_check = || serde_json::json!({ "check": "http", "path": "/up" });
     let cases = [
-        (tcp(), Backend::Accepts(""), None),
-        (tcp(), Backend::Refuses, Some(CheckFailure::Refused)),
-        (tcp(), Backend::Silent, Some(CheckFailure::Silent)),
-        (http(), Backend::Accepts("HTTP/1.1 204 No Content\r\n"), None),
-        (http(), Backend::Accepts("HTTP/1.1 503 Later\r\n"), Some(CheckFailure::Status(503))),
-        (http(), Backend::Accepts("SSH-2.0-server"), Some(CheckFailure::Strange)),
-        (http(), Backend::Accepts("HTTP"), Some(CheckFailure::Silent)),
-        (http(), Backend::Refuses, Some(CheckFailure::Refused)),
+        (tcp_check(), Backend::Accepts(""), None),
+        (tcp_check(), Backend::Refuses, Some(CheckFailure::Refused)),
+        (tcp_check(), Backend::Silent, Some(CheckFailure::Silent)),
+        (http_check(), Backend::Accepts("HTTP/1.1 204 No Content\r\n"), None),
+        (http_check(), Backend::Accepts("HTTP/1.1 503 Later\r\n"), Some(CheckFailure::Status(503))),
+        (http_check(), Backend::Accepts("SSH-2.0-server"), Some(CheckFailure::Strange)),
+        (http_check(), Backend::Accepts("HTTP"), Some(CheckFailure::Silent)),
+        (http_check(), Backend::Refuses, Some(CheckFailure::Refused)),
     ];
     for (health, backend, ailment) in cases {
         let (mut rig, results) = (Rig::new(), CheckResults::default());
-        let target = target(CLIENT_IP[3], health);
+        let target = check_target(CLIENT_IP[3], health);
         watch(&rig, vec![target.clone()], &results);
-        let checks = run_checks(&mut rig, backend, 10_000);
-        assert!((4..=5).contains(&checks.len()), "{backend:?}: {checks:?}");
+        let syns = run_checks(&mut rig, backend, 10_000);
+        assert!((4..=5).contains(&syns.len()), "{backend:?}: {syns:?}");
         let key = ("s".to_owned(), target.backend.clone());
         let first_result = results.take().remove(&key);
         let is_up = ailment.is_none();
@@ -114,11 +114,11 @@ fn tcp_and_http_checks_report_each_kind_of_failure() {
 fn checks_are_spread_evenly_over_the_interval() {
     let (mut rig, results) = (Rig::new(), CheckResults::default());
     let health = serde_json::json!({ "check": "tcp", "interval": "1s" });
-    watch(&rig, (2..=250).map(|host| target(host, health.clone())).collect(), &results);
-    let checks = run_checks(&mut rig, Backend::Accepts(""), 1000);
-    assert_eq!(checks.len(), 249, "one check per backend");
+    watch(&rig, (2..=250).map(|host| check_target(host, health.clone())).collect(), &results);
+    let syns = run_checks(&mut rig, Backend::Accepts(""), 1000);
+    assert_eq!(syns.len(), 249, "one check per backend");
     for tenth in 0..10 {
-        let check_count = checks.iter().filter(|(now, _)| now / 100 == tenth).count();
+        let check_count = syns.iter().filter(|(now, _)| now / 100 == tenth).count();
         assert!((23..=27).contains(&check_count), "{check_count} in tenth {tenth}");
     }
 }
@@ -127,7 +127,7 @@ fn checks_are_spread_evenly_over_the_interval() {
 fn health_check_timeouts_are_ignored_while_the_gateway_is_flooded() {
     let (mut rig, results) = (Rig::new(), CheckResults::default());
     let health = serde_json::json!({ "check": "tcp", "interval": "100ms", "fall": 1 });
-    watch(&rig, vec![target(CLIENT_IP[3], health)], &results);
+    watch(&rig, vec![check_target(CLIENT_IP[3], health)], &results);
     for _ in 0..1000 {
         rig.now = Nanos(rig.now.0 + 1_000_000);
         for _ in 0..5 {

@@ -43,8 +43,8 @@ impl Lan {
     }
 
     fn create_device(&self) {
-        let peer = format!("peer name wire netns {}", self.routers.name);
-        self.host.ip(&format!("link add eth0 address 02:00:00:00:00:01 type veth {peer}"));
+        let veth_peer = format!("peer name wire netns {}", self.routers.name);
+        self.host.ip(&format!("link add eth0 address 02:00:00:00:00:01 type veth {veth_peer}"));
         for (timer, value) in NEIGHBOR_TIMERS {
             self.host.sysctl(&format!("ipv4/neigh/eth0/{timer}"), value);
             self.host.sysctl(&format!("ipv6/neigh/eth0/{timer}"), value);
@@ -104,8 +104,8 @@ impl Lan {
     /// Waits until each host resolves to the next hop whose MAC address ends in the given byte. `None` expects a fallback to the kernel.
     fn expect_next_hops(&mut self, hosts: &[(&str, Option<u8>)]) {
         self.expect_external(|external| {
-            let next_hop = |host| external.as_ref().ok()?.find(ip(host).into()).flatten();
-            hosts.iter().all(|&(host, last_byte)| next_hop(host) == last_byte.map(mac))
+            let next_hop_mac = |host| external.as_ref().ok()?.find(ip(host).into()).flatten();
+            hosts.iter().all(|&(host, last_byte)| next_hop_mac(host) == last_byte.map(mac))
         });
     }
 
@@ -276,8 +276,9 @@ fn external_routes_with_several_next_hops_fall_back_to_the_kernel() {
         ("192.0.2.3", None),
     ]);
     // Make the kernel resolve an on-link host.
-    let send = || UdpSocket::bind("192.0.2.100:0").unwrap().send_to(b"67", "192.0.2.3:9").unwrap();
-    lan.host.run(send);
+    let send_datagram =
+        || UdpSocket::bind("192.0.2.100:0").unwrap().send_to(b"67", "192.0.2.3:9").unwrap();
+    lan.host.run(send_datagram);
     lan.expect_next_hops(&[("192.0.2.3", Some(3)), ("192.0.2.4", None), ("203.0.113.1", Some(2))]);
     lan.host.ip("route replace default via 192.0.2.3");
     lan.expect_next_hops(&[("203.0.113.1", Some(3))]);

@@ -45,13 +45,13 @@ impl MockKernel {
     }
 
     fn add_route(&mut self, to: &str, hops: &[(u32, Option<&str>)]) {
-        let hop = |&(device, gateway): &(u32, Option<&str>)| NextHop {
+        let to_next_hop = |&(device, gateway): &(u32, Option<&str>)| NextHop {
             device,
             gateway: gateway.map(ip),
             weight: 1,
             standing: NextHopState::Usable,
         };
-        let hops = hops.iter().map(hop).collect();
+        let hops = hops.iter().map(to_next_hop).collect();
         self.routes.insert(ip(to), Ok(Route { hops, ..Route::default() }));
     }
 
@@ -117,8 +117,8 @@ fn resolver() -> NextHopResolver {
 
 /// The expected route through next hops whose MAC addresses end in these bytes.
 fn via(macs: &[u8]) -> PeerRoute {
-    let hop = |last_octet: &u8| Hop { source_mac: LOCAL_MAC, destination_mac: mac(*last_octet) };
-    Ok(macs.iter().map(hop).collect())
+    let to_hop = |last_octet: &u8| Hop { source_mac: LOCAL_MAC, destination_mac: mac(*last_octet) };
+    Ok(macs.iter().map(to_hop).collect())
 }
 
 fn error_messages(updates: Vec<(PortId, PeerRoute)>) -> Vec<(u16, String)> {
@@ -236,9 +236,9 @@ fn each_peer_route_and_each_gateway_is_looked_up_only_once() {
     assert_eq!(resolver.tend(&mut kernel).unwrap().len(), 2000);
     assert_eq!((kernel.route_lookups, kernel.neighbor_lookups), (2000, 1));
     // A new route causes one lookup for each peer in its prefix.
-    let route = route_events(|changes| changes.routes.extend([(ip("198.51.3.7"), 24)]));
-    resolver.hear(&route);
-    resolver.hear(&route);
+    let new_route = route_events(|changes| changes.routes.extend([(ip("198.51.3.7"), 24)]));
+    resolver.hear(&new_route);
+    resolver.hear(&new_route);
     assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
     assert_eq!((kernel.route_lookups, kernel.neighbor_lookups), (2250, 1));
     // A gateway's new MAC address changes all routes with one lookup.

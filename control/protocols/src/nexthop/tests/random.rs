@@ -26,21 +26,23 @@ const PEERS: [&str; 4] = ["198.51.100.1", "198.51.100.2", "203.0.113.1", "192.0.
 const GATEWAYS: [&str; 3] = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
 
 fn any_event() -> impl Strategy<Value = Event> {
-    let index = || select(vec![ETH0, ETH1, 4]);
-    let gateway = || select(GATEWAYS.to_vec());
-    let hop = (index(), proptest::option::of(gateway()));
-    let resolution = prop_oneof![
+    let any_ifindex = || select(vec![ETH0, ETH1, 4]);
+    let any_gateway = || select(GATEWAYS.to_vec());
+    let any_hop = (any_ifindex(), proptest::option::of(any_gateway()));
+    let any_resolution = prop_oneof![
         Just(Resolution::Pending),
         Just(Resolution::Silent),
         (1..4u8).prop_map(|last| Resolution::At(mac(last)))
     ];
-    let link = (select(vec!["eth0", "eth1", "eth9"]), any::<bool>());
+    let any_link = (select(vec!["eth0", "eth1", "eth9"]), any::<bool>());
     prop_oneof![
         (1..6u16, select(PEERS.to_vec())).prop_map(|(id, to)| Event::Set(id, to)),
         (1..6u16).prop_map(Event::Remove),
-        (select(PEERS.to_vec()), vec(hop, 0..4)).prop_map(|(to, hops)| Event::Route(to, hops)),
-        (gateway(), resolution).prop_map(|(address, answer)| Event::Answer(address, answer)),
-        (index(), proptest::option::of(link)).prop_map(|(index, link)| Event::Link(index, link)),
+        (select(PEERS.to_vec()), vec(any_hop, 0..4)).prop_map(|(to, hops)| Event::Route(to, hops)),
+        (any_gateway(), any_resolution)
+            .prop_map(|(address, answer)| Event::Answer(address, answer)),
+        (any_ifindex(), proptest::option::of(any_link))
+            .prop_map(|(index, link)| Event::Link(index, link)),
         Just(Event::Overrun),
         (0..20usize).prop_map(Event::RunTimers),
     ]

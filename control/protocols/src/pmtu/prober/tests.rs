@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Two hosts with a router or a bridge between them.
 struct Topology {
     host: Namespace,
-    middle: Namespace,
+    transit: Namespace,
     peer: Namespace,
     is_v4: bool,
     is_routed: bool,
@@ -33,30 +33,30 @@ struct Topology {
 
 impl Topology {
     fn new(is_v4: bool, is_routed: bool) -> Self {
-        let [host, middle, peer] = [(); 3].map(|()| Namespace::new());
+        let [host, transit, peer] = [(); 3].map(|()| Namespace::new());
         let lab =
-            Self { host, middle, peer, is_v4, is_routed, raise_interval: Duration::from_secs(2) };
-        lab.middle.sysctl("ipv4/ip_forward", "1");
-        lab.middle.sysctl("ipv6/conf/all/forwarding", "1");
-        lab.middle.ip("link add br0 up type bridge");
-        let prefix = if is_v4 { "24" } else { "64 nodad" };
+            Self { host, transit, peer, is_v4, is_routed, raise_interval: Duration::from_secs(2) };
+        lab.transit.sysctl("ipv4/ip_forward", "1");
+        lab.transit.sysctl("ipv6/conf/all/forwarding", "1");
+        lab.transit.ip("link add br0 up type bridge");
+        let prefix_len = if is_v4 { "24" } else { "64 nodad" };
         for (end, side, address) in
             [(&lab.host, 1, lab.local_address()), (&lab.peer, 2, lab.peer_address())]
         {
             // Disable duplicate address detection: the router cannot resolve neighbours while its link-local addresses are tentative.
-            lab.middle.sysctl("ipv6/conf/default/accept_dad", "0");
-            lab.middle.ip(&format!("link add m{side} up type veth peer nic0 netns {}", end.name));
-            end.ip(&format!("address add dev nic0 {address}/{prefix}; link set nic0 up"));
+            lab.transit.sysctl("ipv6/conf/default/accept_dad", "0");
+            lab.transit.ip(&format!("link add m{side} up type veth peer nic0 netns {}", end.name));
+            end.ip(&format!("address add dev nic0 {address}/{prefix_len}; link set nic0 up"));
             if is_routed {
                 let router = lab.address(side, 254);
-                lab.middle.ip(&format!("address add dev m{side} {router}/{prefix}"));
+                lab.transit.ip(&format!("address add dev m{side} {router}/{prefix_len}"));
                 end.ip(&format!("route add default via {router}"));
             } else {
-                lab.middle.ip(&format!("link set m{side} master br0"));
+                lab.transit.ip(&format!("link set m{side} master br0"));
             }
         }
         let started_at = Instant::now();
-        while lab.middle.ip("-brief link show type veth").matches(" UP ").count() < 2 {
+        while lab.transit.ip("-brief link show type veth").matches(" UP ").count() < 2 {
             assert!(started_at.elapsed() < TIMEOUT, "no carrier");
         }
         lab
@@ -79,7 +79,7 @@ impl Topology {
     }
 
     fn set_path_mtu(&self, mtu: u16) {
-        self.middle.ip(&format!("link set m2 mtu {mtu}"));
+        self.transit.ip(&format!("link set m2 mtu {mtu}"));
     }
 
     /// Opens a prober of the path. Each seed gives another echo identifier.
@@ -156,8 +156,8 @@ fn icmp_too_big_for_a_tunnel_packet_lowers_the_mtu_and_probes_confirm_it() {
 fn mtu_is_learned_from_icmp_errors_if_the_peer_ignores_echo_requests() {
     for is_v4 in [true, false] {
         let topology = Topology { raise_interval: 2 * TIMEOUT, ..Topology::new(is_v4, true) };
-        let file = if is_v4 { "ipv4/icmp_echo_ignore_all" } else { "ipv6/icmp/echo_ignore_all" };
-        topology.peer.sysctl(file, "1");
+        let sysctl = if is_v4 { "ipv4/icmp_echo_ignore_all" } else { "ipv6/icmp/echo_ignore_all" };
+        topology.peer.sysctl(sysctl, "1");
         topology.set_path_mtu(1400);
         topology.with_prober(async |prober| {
             // The router sends ICMP errors for the probes themselves.

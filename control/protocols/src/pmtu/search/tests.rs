@@ -92,8 +92,8 @@ impl Simulation {
             self.too_high_since = None;
             return;
         }
-        let since = *self.too_high_since.get_or_insert(self.now);
-        self.max_overestimate = self.max_overestimate.max(self.now - since);
+        let too_high_since = *self.too_high_since.get_or_insert(self.now);
+        self.max_overestimate = self.max_overestimate.max(self.now - too_high_since);
     }
 
     /// Advances the clock, and returns the number of probes sent.

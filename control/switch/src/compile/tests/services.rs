@@ -71,7 +71,7 @@ fn service_tables_track_added_moved_and_removed_backends() {
 
 #[test]
 fn draining_backends_get_new_connections_only_without_active_ones() {
-    let weights = |first: &str, second: &str| {
+    let weights_for = |first: &str, second: &str| {
         let text = WEB_CONFIG.replace("weight = 2", &format!("weight = 2, state = \"{first}\""));
         let text = text.replace("8000\"", &format!("8000\", state = \"{second}\""));
         let text = text.replace("{ endpoint = \"two\" }", "").replace("}, ]", "}]");
@@ -81,12 +81,12 @@ fn draining_backends_get_new_connections_only_without_active_ones() {
         let (_, service) = services.all().next().unwrap();
         service.backends().iter().map(|backend| backend.weight).collect::<Vec<_>>()
     };
-    assert_eq!(weights("active", "active"), [2, 1]);
-    assert_eq!(weights("draining", "active"), [0, 1]);
-    assert_eq!(weights("draining", "draining"), [2, 1]);
-    assert_eq!(weights("draining", "down"), [2]);
-    assert_eq!(weights("active", "down"), [2]);
-    assert!(weights("down", "down").is_empty());
+    assert_eq!(weights_for("active", "active"), [2, 1]);
+    assert_eq!(weights_for("draining", "active"), [0, 1]);
+    assert_eq!(weights_for("draining", "draining"), [2, 1]);
+    assert_eq!(weights_for("draining", "down"), [2]);
+    assert_eq!(weights_for("active", "down"), [2]);
+    assert!(weights_for("down", "down").is_empty());
 }
 
 /// The heap address of the first compiled service, which shows whether it was rebuilt.

@@ -152,7 +152,7 @@ fn assert_same_plan(plan: &Plan, full: &Plan) {
     };
     assert_eq!(by_address(records), by_address(&full.records));
     assert!(next.ipam().leases().eq(full.next.ipam().leases()));
-    assert_eq!(next.private_state(), full.next.private_state());
+    assert_eq!(next.test_snapshot(), full.next.test_snapshot());
     assert_eq!(Model::diff(full.next.model(), next.model()), []);
 }
 
@@ -170,16 +170,16 @@ proptest! {
         for (second, (kind, number, parameters)) in (1u64..).zip(edits) {
             let (now, key) = (Duration::from_secs(second), (kind, number));
             let (inventory, old) = (&switch.inventory, objects.get(&key).cloned());
-            let new = parameters.map(|parameters| object_json(kind, number, parameters));
-            if old.is_none() && new.is_none() {
+            let new_json = parameters.map(|parameters| object_json(kind, number, parameters));
+            if old.is_none() && new_json.is_none() {
                 continue;
             }
             let mut new_objects = objects.clone();
-            match &new {
+            match &new_json {
                 Some(new) => _ = new_objects.insert(key, new.clone()),
                 None => _ = new_objects.remove(&key),
             }
-            let step = step_of(kind, old, new.clone());
+            let step = step_of(kind, old, new_json.clone());
             // The daemon refuses to remove a peer that still has remotes.
             let has_remotes = matches!(&step, Step::Peer { new: None, old: Some(old) }
                 if inventory.model().peers.get(&old.name).is_some_and(|p| !p.segments.is_empty()));

@@ -35,7 +35,7 @@ pub(in crate::plane) fn take_over(
         return take_over_xdp(request, inherited);
     }
     // Keep working sockets even if AF_XDP is possible: replacing them would lose packets.
-    let why = match choose(&request.frame_match, request.link, || Ok(true))? {
+    let reason = match choose(&request.frame_match, request.link, || Ok(true))? {
         (BackendKind::Xdp, BackendReason::Hardware) => {
             BackendReason::NoXdp(inherited.fallback_reason(0))
         }
@@ -46,7 +46,7 @@ pub(in crate::plane) fn take_over(
     let queues = inherited.queues.into_iter().map(|old| restore_queue(request, old.files, has_esp));
     let queues =
         queues.collect::<Option<Vec<_>>>().filter(|queues| queues.len() == request.workers.len());
-    Ok(queues.map(|queues| OpenedBackend::from_sockets(request, queues, has_esp, why)))
+    Ok(queues.map(|queues| OpenedBackend::from_sockets(request, queues, has_esp, reason)))
 }
 
 /// Adopts AF_XDP sockets. Their queue numbers follow from the devices' queue counts, so these must
@@ -56,8 +56,8 @@ fn take_over_xdp(
     mut inherited: InheritedPort,
 ) -> Result<Option<OpenedBackend>, IoBackendError> {
     let stack = receiving_stack(request)?;
-    let counts = stack.devices.iter().map(|link| count_queues(request.netns, link));
-    let counts = counts.collect::<Result<Vec<_>, _>>()?;
+    let rings = stack.devices.iter().map(|link| count_queues(request.netns, link));
+    let counts = rings.collect::<Result<Vec<_>, _>>()?;
     let Some(sockets) = restore_sockets(request, &stack, &counts, &mut inherited.queues)? else {
         return Ok(None);
     };
@@ -76,9 +76,9 @@ fn take_over_xdp(
         let mut receiver = Receiver::new(link, stack.vlan, !sockets.vxlan_queues.is_empty());
         (receiver.queue_counts, receiver.fallback_reason) =
             (queue_counts, is_copy_mode.then(|| inherited.fallback_reason(backends.len())));
-        let fill =
+        let fill_frames =
             request.resources.fill_budget.charge(queue_counts.receive, device_sockets[0].depth());
-        backends.push(receiver.into_backend(device_sockets, fill, None, why.clone()));
+        backends.push(receiver.into_backend(device_sockets, fill_frames, None, why.clone()));
     }
     Ok(Some(sockets.into_placements(request.workers.len(), backends, why)))
 }
@@ -91,7 +91,7 @@ fn restore_sockets(
     counts: &[Queues],
     workers: &mut [Queue<OwnedFd>],
 ) -> Result<Option<Sockets>, IoBackendError> {
-    let mut sockets = Sockets { owners: workers.len(), ..Sockets::default() };
+    let mut sockets = Sockets { worker_count: workers.len(), ..Sockets::default() };
     if stack.uses_lower_devices {
         let take_socket = |worker_queue| take_packet_socket(request, worker_queue, Frames::Nothing);
         sockets.tx_sockets.extend(workers.iter_mut().filter_map(take_socket));

@@ -39,15 +39,15 @@ impl AttachedProgram {
             let is_adopted = program.has_earlier() || !inherited.is_empty();
             if is_adopted {
                 // Register the inherited sockets again, since this version's XDP program may use a different socket map.
-                activate(&mut program, inherited, rules)?;
+                start_redirect(&mut program, inherited, rules)?;
             }
             // heddle's own veths can keep VLAN stripping: VLAN offload is off at the container's end, so tags are already in the frame.
-            let mut disabled = (!is_own_device)
+            let mut offloads = (!is_own_device)
                 .then(|| DisabledOffloads::disable_vlan_stripping(link, is_adopted))
                 .transpose()?;
-            let (mode, skb_reason) = attach(&mut program, link, allows_skb, disabled.as_mut())
-                .inspect_err(|_| disabled.iter().for_each(DisabledOffloads::restore))?;
-            Ok(Self { program, mode, skb_reason, disabled_offloads: disabled, is_adopted })
+            let (mode, skb_reason) = attach(&mut program, link, allows_skb, offloads.as_mut())
+                .inspect_err(|_| offloads.iter().for_each(DisabledOffloads::restore))?;
+            Ok(Self { program, mode, skb_reason, disabled_offloads: offloads, is_adopted })
         })?
     }
 
@@ -85,18 +85,19 @@ fn attach(
     match outcome {
         Err(xdp::Error::Attach { cause, .. }) => {
             let Link { name, mtu, .. } = link;
-            let refusal = IoBackendError::NoNativeXdp { device: name.clone(), mtu: *mtu, cause };
+            let native_error =
+                IoBackendError::NoNativeXdp { device: name.clone(), mtu: *mtu, cause };
             if !allows_skb {
-                return Err(refusal);
+                return Err(native_error);
             }
-            Ok((program.attach(Some(xdp::Mode::Skb))?.mode, Some(refusal.to_string())))
+            Ok((program.attach(Some(xdp::Mode::Skb))?.mode, Some(native_error.to_string())))
         }
         outcome => Ok((outcome?.mode, None)),
     }
 }
 
 /// Makes the program redirect frames to the sockets, which are in the order of the queues.
-pub(super) fn activate(
+pub(super) fn start_redirect(
     program: &mut Program,
     sockets: impl IntoIterator<Item = impl AsFd>,
     rules: Option<&[Rule]>,

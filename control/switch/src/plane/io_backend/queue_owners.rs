@@ -16,7 +16,7 @@ use super::{BackendReason, IoBackend, OpenRequest, OpenedBackend};
 #[derive(Default)]
 pub(super) struct Sockets {
     /// How many workers serve queues: queue `n` belongs to worker `n % owners`.
-    pub(super) owners: usize,
+    pub(super) worker_count: usize,
     /// The AF_XDP queues of all the port's devices, in order.
     pub(super) queues: Vec<AfXdp>,
     /// One packet socket per worker for transmitting, if the queues are on lower devices: the
@@ -37,13 +37,13 @@ pub(super) fn duplex_worker_count(queues: Queues, workers: usize) -> usize {
 
 impl Sockets {
     pub(super) fn next_worker(&self) -> usize {
-        self.queues.len() % self.owners
+        self.queues.len() % self.worker_count
     }
 
     /// Closes the queues from index `first` on, which are not attached to a worker yet.
     pub(super) fn close_from(&mut self, first: usize, request: &OpenRequest<'_>) {
         for (number, queue) in (first..).zip(self.queues.split_off(first)) {
-            request.workers[number % self.owners].close(Box::new(queue));
+            request.workers[number % self.worker_count].close(Box::new(queue));
         }
     }
 
@@ -55,24 +55,26 @@ impl Sockets {
         mut devices: Vec<IoBackend>,
         why: BackendReason,
     ) -> OpenedBackend {
-        let Self { owners, queues, tx_sockets, mut multicast_socket, vxlan_queues } = self;
+        let Self { worker_count, queues, tx_sockets, mut multicast_socket, vxlan_queues } = self;
         let backend = if tx_sockets.is_empty() {
             devices.remove(0)
         } else {
             IoBackend::Lower { devices, why }
         };
-        let mut members: Vec<Vec<Box<dyn Port>>> = (0..workers).map(|_| Vec::new()).collect();
-        for (sockets, sender) in members.iter_mut().zip(tx_sockets) {
+        let mut by_worker: Vec<Vec<Box<dyn Port>>> = (0..workers).map(|_| Vec::new()).collect();
+        for (sockets, sender) in by_worker.iter_mut().zip(tx_sockets) {
             sockets.push(Box::new(sender));
         }
         for (number, queue) in queues.into_iter().enumerate() {
-            members[number % owners].push(Box::new(queue));
+            by_worker[number % worker_count].push(Box::new(queue));
         }
         let mut vxlan_queues = vxlan_queues.into_iter();
-        let placement = |(worker, mut sockets): (usize, Vec<Box<dyn Port>>)| {
+        let to_placement = |(worker, mut sockets): (usize, Vec<Box<dyn Port>>)| {
             let xdp_port = match (sockets.len(), multicast_socket.take()) {
                 (0, _) => {
-                    return Placement::At(WorkerId(u8::try_from(worker % owners).unwrap_or(0)));
+                    return Placement::At(WorkerId(
+                        u8::try_from(worker % worker_count).unwrap_or(0),
+                    ));
                 }
                 (1, None) => sockets.remove(0),
                 (_, None) => Box::new(Bundle::new(sockets)),
@@ -81,7 +83,7 @@ impl Sockets {
             Placement::Here(vxlan_queues.next().into_iter().fold(xdp_port, udp::beside))
         };
         OpenedBackend {
-            placements: members.into_iter().enumerate().map(placement).collect(),
+            placements: by_worker.into_iter().enumerate().map(to_placement).collect(),
             backend,
         }
     }

@@ -9,7 +9,7 @@ use netdev::sysfs;
 use netdev::xdp::{self, InheritedPins};
 
 use super::bind::QueueBinder;
-use super::program::{AttachedProgram, activate};
+use super::program::{AttachedProgram, start_redirect};
 use super::queue_owners::{Sockets, duplex_worker_count};
 use super::receiver::{Receiver, count_queues};
 use super::stack::DeviceStack;
@@ -28,7 +28,7 @@ pub(in crate::plane) fn open_xdp(
     let (DeviceStack { devices, vlan, uses_lower_devices }, workers) =
         (receiving_stack(request)?, request.workers.len());
     // Open the kernel sockets first, since a failure here needs no cleanup.
-    let mut sockets = Sockets { owners: workers, ..Sockets::default() };
+    let mut sockets = Sockets { worker_count: workers, ..Sockets::default() };
     if uses_lower_devices {
         sockets.tx_sockets = packet_queues(request, Frames::Nothing, workers)?;
     }
@@ -125,8 +125,8 @@ fn serving_worker_count(
     let is_hardware = link.kind.is_none();
     let tx_queues = is_hardware.then(|| request.netns.run(|| sysfs::transmit_queues(&link.name)));
     // If sysfs does not give the number of TX queues, assume one: only the first queue is certain to exist.
-    let send_count = tx_queues.transpose()?.map_or(queue_counts.send, |count| count.unwrap_or(1));
-    Ok(duplex_worker_count(Queues { send: send_count, ..queue_counts }, request.workers.len()))
+    let tx_count = tx_queues.transpose()?.map_or(queue_counts.send, |count| count.unwrap_or(1));
+    Ok(duplex_worker_count(Queues { send: tx_count, ..queue_counts }, request.workers.len()))
 }
 
 /// Attaches the program to one device, and adds its queues to `sockets`.
@@ -150,21 +150,21 @@ fn open_device(
     // Count queues after attaching, which makes virtio-net use more of them.
     let result = count_queues(request.netns, link).and_then(|queue_counts| {
         if sockets.tx_sockets.is_empty() {
-            sockets.owners = serving_worker_count(request, link, queue_counts)?;
+            sockets.worker_count = serving_worker_count(request, link, queue_counts)?;
         }
-        let fill = request.resources.reserve_fill(queue_counts.receive)?;
+        let fill_frames = request.resources.reserve_fill(queue_counts.receive)?;
         let binder = QueueBinder {
             request,
             link,
             queue_count: queue_counts.receive,
-            fill_depth: fill.depth(),
+            fill_depth: fill_frames.depth(),
         };
-        let refusal = binder.bind(&bindings, sockets)?;
+        let zero_copy_error = binder.bind(&bindings, sockets)?;
         let new_sockets = sockets.queues[start..].iter().map(AfXdp::socket);
-        activate(&mut program.program, new_sockets, rules.as_deref())?;
+        start_redirect(&mut program.program, new_sockets, rules.as_deref())?;
         (receiver.queue_counts, receiver.fallback_reason) =
-            (queue_counts, program.skb_reason.take().or(refusal));
-        Ok(fill)
+            (queue_counts, program.skb_reason.take().or(zero_copy_error));
+        Ok(fill_frames)
     });
     match result {
         Ok(fill) => {

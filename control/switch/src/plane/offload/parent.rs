@@ -30,11 +30,11 @@ pub(super) fn attach_parent(
     };
     let (programs, offload) = (context.programs, context.resources.offload());
     let mut netlink = Netlink::open()?;
-    let record = offload.record_dir().join(link.index.to_string());
-    fs::create_dir_all(record.join(PARENT_MARKER))?;
+    let marker_dir = offload.record_dir().join(link.index.to_string());
+    fs::create_dir_all(marker_dir.join(PARENT_MARKER))?;
     programs.attach_parent(&mut netlink, link.index, offload.tc_handle())?;
     if !netlink.is_promiscuous(link.index)? {
-        fs::create_dir_all(record.join(PROMISCUOUS_MARKER))?;
+        fs::create_dir_all(marker_dir.join(PROMISCUOUS_MARKER))?;
         netlink.set_promiscuous(link.index, true)?;
     }
     for worker in &context.workers.handles {
@@ -48,7 +48,7 @@ pub(super) fn attach_parent(
 
 /// Undoes heddle's changes to every recorded device that is not among `parents`. From the remaining devices,
 /// it removes only the tc programs with which release 713f164 bypassed the host's IP stack.
-pub(in crate::plane) fn release_others(offload: &OffloadPrograms, parents: &[u32]) {
+pub(in crate::plane) fn release_old_parents(offload: &OffloadPrograms, parents: &[u32]) {
     let entries = fs::read_dir(offload.record_dir()).into_iter().flatten().flatten();
     let records =
         entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())));

@@ -34,7 +34,7 @@ fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<(),
         }
         Ok::<_, AttachError>(index)
     };
-    let inner = netns.within(|| set_up_end(&mut private, Hook::TransitInner))??;
-    programs.table().set_transit([inner, set_up_end(&mut host, Hook::TransitOuter)?]);
+    let inner_index = netns.within(|| set_up_end(&mut private, Hook::TransitInner))??;
+    programs.table().set_transit([inner_index, set_up_end(&mut host, Hook::TransitOuter)?]);
     Ok(())
 }

@@ -27,7 +27,7 @@ const QUEUE_LENGTH: u32 = 8192;
 
 /// Whether the VXLAN device is needed, because an endpoint's flows to peers could be offloaded. False with direct server return, where the
 /// device would cause packet loss whenever the underlay switches to or from AF_XDP.
-pub(super) fn is_needed(model: &Model) -> bool {
+pub(super) fn needs_device(model: &Model) -> bool {
     let can_use_device = |endpoint: &Endpoint| {
         let network = model.networks.get(&endpoint.spec.network);
         can_offload(endpoint)
@@ -40,10 +40,10 @@ pub(super) fn is_needed(model: &Model) -> bool {
 /// Whether the heddle instance with this `host.netns` has a VXLAN device on a UDP port, whether or
 /// not it is running.
 pub fn has_vxlan_device(netns: &str, port: u16) -> bool {
-    let find = || {
+    let find_link = || {
         Netns::open(netns).ok()?.within(|| Netlink::open()?.link(&device_name(port))).ok()?.ok()?
     };
-    find().is_some()
+    find_link().is_some()
 }
 
 /// Creates or adopts the VXLAN device, and returns the queues of its slow-path TAP. If it returns `None`, sockets can bind the UDP port.
@@ -104,7 +104,7 @@ impl SlowPathDrops {
 
 pub(in crate::plane) fn remove(resources: &PortResources) {
     if let Ok(netns) = Netns::open(resources.offload().netns_name())
-        && let Err(error) = remove_unless(&netns, |_| false)
+        && let Err(error) = retain_vxlan_links(&netns, |_| false)
     {
         tracing::warn!(%error, "cannot remove the VXLAN device");
     }
@@ -117,7 +117,7 @@ fn try_open(
     queues: usize,
 ) -> Result<Vec<OwnedFd>, AttachError> {
     let (netns, name) = (resources.netns()?, device_name(local.port()));
-    remove_unless(netns, |link| link.name == name)?;
+    retain_vxlan_links(netns, |link| link.name == name)?;
     let mut netlink = netns.run(Netlink::open)??;
     if netlink.link(&name)?.is_none() {
         Netlink::open()?.add_external_vxlan(&name, local.port(), netns)?;
@@ -135,7 +135,7 @@ fn try_open(
     Ok(queues)
 }
 
-fn remove_unless(netns: &Netns, keep: impl Fn(&Link) -> bool) -> Result<(), AttachError> {
+fn retain_vxlan_links(netns: &Netns, keep: impl Fn(&Link) -> bool) -> Result<(), AttachError> {
     let is_stale = |link: &Link| link.kind.as_deref() == Some("vxlan") && !keep(link);
     Ok(delete_links(&mut netns.run(Netlink::open)??, is_stale)?)
 }

@@ -57,7 +57,7 @@ impl Port {
         self.open(plane)?;
         match self.reason() {
             None => {
-                carrier::raise_all(&plane.resources, &[self]);
+                carrier::raise_carriers(&plane.resources, &[self]);
                 tracing::info!(port = self.name(), "device is available");
             }
             Some(reason) if old_reason.as_deref() != Some(reason) => {

@@ -74,7 +74,7 @@ impl<'a> PortQueues<'a> {
             }
         }
         result?;
-        if port.mirror.is_some() { mirror::install(plane, port) } else { Ok(()) }
+        if port.mirror.is_some() { mirror::install_mirror(plane, port) } else { Ok(()) }
     }
 
     /// Wraps the attached queues in rate limiters, without losing the packets in them.

@@ -141,14 +141,17 @@ impl<'a> UnderlayPort<'a> {
 
     /// Switches between UDP sockets and AF_XDP as needed. If AF_XDP fails, the underlay stays on UDP sockets and retries with a backoff.
     fn switch_backend(&mut self) -> Result<(), WorkerError> {
-        let has_published = has_dsr_ports(self.port);
-        let peer = self.port.xdp_unreachable_peer.clone().map(IoBackendError::UnreachablePeer);
-        if self.port.is_raw() && needs_switch(self.port) {
-            self.replace_backend(|request| io_backend::reopen_sockets(request, peer.as_ref()))?;
+        let uses_dsr = has_dsr_ports(self.port);
+        let peer_error =
+            self.port.xdp_unreachable_peer.clone().map(IoBackendError::UnreachablePeer);
+        if self.port.is_raw() && needs_other_backend(self.port) {
+            self.replace_backend(|request| {
+                io_backend::reopen_sockets(request, peer_error.as_ref())
+            })?;
         }
         let Some(failure) = self.xdp_failure() else { return Ok(()) };
-        match (&*failure, peer) {
-            _ if !has_published => *failure = None,
+        match (&*failure, peer_error) {
+            _ if !uses_dsr => *failure = None,
             (Some(XdpUnavailable { last_attempt, backoff, .. }), _)
                 if last_attempt.elapsed() < *backoff => {}
             (_, Some(peer)) => self.record_xdp_failure(&peer),
@@ -208,7 +211,7 @@ impl<'a> UnderlayPort<'a> {
 }
 
 /// Whether the underlay has yet to switch between UDP sockets and AF_XDP: see [`Port::is_behind`].
-pub(super) fn needs_switch(port: &Port) -> bool {
+pub(super) fn needs_other_backend(port: &Port) -> bool {
     match &port.device {
         Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {
             has_dsr_ports(port) && refused.is_none()

@@ -61,14 +61,15 @@ impl Nftables {
     fn commit(&mut self, context: Context<'_>, messages: Vec<Message>) -> Result<(), Error> {
         let [high, low] = NFT_SUBSYS.to_be_bytes();
         let header = [ANY_FAMILY, 0, high, low];
-        let marker = |kind| (Message { kind, header, attributes: vec![] }, 0);
+        let delimiter = |kind| (Message { kind, header, attributes: vec![] }, 0);
         let count = messages.len();
         let changes = (1..).zip(messages).map(|(number, message)| {
             let flags = if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | NLM_F_APPEND };
             (message, flags | if number == count { NLM_F_ACK } else { 0 })
         });
         // All messages share one sequence number, so an error for any of them is reported as the result of the whole transaction.
-        let messages = [marker(BATCH_BEGIN)].into_iter().chain(changes).chain([marker(BATCH_END)]);
+        let messages =
+            [delimiter(BATCH_BEGIN)].into_iter().chain(changes).chain([delimiter(BATCH_END)]);
         let batch = self.0.encode(messages);
         // The send buffer must hold the whole transaction, which is one datagram. If enlarging it fails, the send reports the error.
         let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);

@@ -138,9 +138,10 @@ impl Rule {
     ) -> Self {
         // The map lookup stores the port after the address: in `NFT_REG32_01` for IPv4, and in the next 16-byte register for IPv6.
         let port_register = if is_v4 { 9 } else { REG_2 };
-        let nat = [(1, 1), (2, nfproto(is_v4).into()), (3, REG_1), (5, port_register)];
+        let nat_attrs = [(1, 1), (2, nfproto(is_v4).into()), (3, REG_1), (5, port_register)];
         let lookup = set_lookup(map, u32_attr(3, REG_1));
-        let action = vec![load_payload(TRANSPORT_HEADER, 2, 2), lookup, numeric_expr("nat", &nat)];
+        let action =
+            vec![load_payload(TRANSPORT_HEADER, 2, 2), lookup, numeric_expr("nat", &nat_attrs)];
         Self { action, ..Self::new(conditions, Action::Accept) }
     }
 
@@ -203,8 +204,8 @@ impl Match {
             vec![load_ct(key), mask_expr(&bits.to_ne_bytes()), cmp_expr(&[0; 4], !must_match)]
         };
         let match_fib_type = |flag, kind: u32| {
-            let load = numeric_expr("fib", &[(1, REG_1), (2, 3), (3, flag)]);
-            vec![load, cmp_expr(&kind.to_ne_bytes(), must_match)]
+            let fib_lookup = numeric_expr("fib", &[(1, REG_1), (2, 3), (3, flag)]);
+            vec![fib_lookup, cmp_expr(&kind.to_ne_bytes(), must_match)]
         };
         let match_port = |offset, test| vec![load_payload(TRANSPORT_HEADER, offset, 2), test];
         match self {
@@ -241,8 +242,8 @@ impl Action {
             expression("immediate", &[u32_attr(1, 0), verdict])
         };
         let address_nat = |kind, to: &IpAddr| {
-            let nat = [(1, kind), (2, nfproto(to.is_ipv4()).into()), (3, REG_1)];
-            vec![load_immediate(REG_1, &octets(*to)), numeric_expr("nat", &nat)]
+            let nat_attrs = [(1, kind), (2, nfproto(to.is_ipv4()).into()), (3, REG_1)];
+            vec![load_immediate(REG_1, &octets(*to)), numeric_expr("nat", &nat_attrs)]
         };
         let with_port_range = |ports: &RangeInclusive<u16>, nat| {
             let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());

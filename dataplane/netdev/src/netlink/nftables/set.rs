@@ -52,8 +52,8 @@ impl Set {
             Self::DynamicDevicePairs => key_attrs(NFT_SET_EVAL, DEVICE_TYPE << 6 | DEVICE_TYPE, 32),
             Self::Sockets(is_v4, _) => {
                 let (kind, length) = ip_type_and_len(is_v4);
-                let data = [u32_attr(6, kind << 6 | PORT_TYPE), u32_attr(7, length + 4)];
-                [key_attrs(NFT_SET_MAP, PORT_TYPE, 2), data.concat()].concat()
+                let value_attrs = [u32_attr(6, kind << 6 | PORT_TYPE), u32_attr(7, length + 4)];
+                [key_attrs(NFT_SET_MAP, PORT_TYPE, 2), value_attrs.concat()].concat()
             }
         }
     }

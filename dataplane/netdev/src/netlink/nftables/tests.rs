@@ -50,7 +50,7 @@ fn nftables_table_can_be_replaced_listed_and_removed() {
         assert_ne!(nftables.generation().unwrap(), generation);
         let listing = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
         let listing = String::from_utf8(listing.stdout).unwrap();
-        let normalised = listing.split_whitespace().collect::<Vec<_>>().join(" ");
+        let ruleset = listing.split_whitespace().collect::<Vec<_>>().join(" ");
         for line in [
             "elements = { 80-90, 65000-65535 }",
             "2997, 2999 }",
@@ -60,7 +60,7 @@ fn nftables_table_can_be_replaced_listed_and_removed() {
             "meta iifkind \"bridge\" ct status ! dnat counter packets 0 bytes 0 drop",
             "iifname \"out\" udp sport 1024-2047 masquerade to :1024-2047",
         ] {
-            assert!(normalised.contains(line), "{line}\n{listing}");
+            assert!(ruleset.contains(line), "{line}\n{listing}");
         }
         let hooks: Vec<_> = nftables.chains().unwrap().iter().map(|chain| chain.hook).collect();
         assert_eq!(hooks, [0, 2, 4].map(|hook| Some((hook, -7))));

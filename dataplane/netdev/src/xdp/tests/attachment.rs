@@ -41,7 +41,7 @@ fn wait_for_counters(program: &Program, is_done: impl Fn(Counters) -> bool) {
 fn detach_removes_the_program_and_its_pins() {
     with_fixture(|fixture, pins| {
         for mode in [None, Some(Mode::Skb), Some(Mode::Driver)] {
-            let mut program = Program::load(&pins, fixture.index).unwrap();
+            let mut program = Program::load(&pins, fixture.ifindex).unwrap();
             let attached = program.attach(mode).unwrap();
             let mode = mode.unwrap_or(Mode::Driver);
             assert_eq!(attached, Attached { mode, adoption: Adoption::New });
@@ -58,7 +58,7 @@ fn detach_removes_the_program_and_its_pins() {
 fn removal_from_another_namespace_detaches_and_unpins_the_program() {
     let fixture = Fixture::new();
     let pins = fixture.pins();
-    let (program, _) = fixture.run(|| load_and_attach(&pins, fixture.index));
+    let (program, _) = fixture.run(|| load_and_attach(&pins, fixture.ifindex));
     // Use `abandon`, because this thread is outside the device's namespace, where `detach` could not verify that the program is gone.
     program.abandon().unwrap();
     assert!(fixture.pin_names().is_empty());
@@ -69,7 +69,7 @@ fn removal_from_another_namespace_detaches_and_unpins_the_program() {
 #[test]
 fn dropping_an_unattached_program_removes_its_pins() {
     with_fixture(|fixture, pins| {
-        drop(Program::load_with_rules(&pins, fixture.index).unwrap());
+        drop(Program::load_with_rules(&pins, fixture.ifindex).unwrap());
         assert!(fixture.pin_names().is_empty());
     });
 }
@@ -77,13 +77,13 @@ fn dropping_an_unattached_program_removes_its_pins() {
 #[test]
 fn frames_are_redirected_to_the_af_xdp_socket_or_dropped_without_one() {
     with_fixture(|fixture, pins| {
-        let (mut program, _) = load_and_attach(&pins, fixture.index);
+        let (mut program, _) = load_and_attach(&pins, fixture.ifindex);
         trigger_traffic();
         wait_for_counters(&program, |counters| counters.unserved > 0);
-        let xsk = socket(AddressFamily::XDP, SocketType::RAW, None).unwrap();
+        let xdp_socket = socket(AddressFamily::XDP, SocketType::RAW, None).unwrap();
         // Linux 7 rejects a socket without an RX ring.
-        set_xdp_rx_ring_size(&xsk, 64).unwrap();
-        program.insert_socket(0, &xsk).unwrap();
+        set_xdp_rx_ring_size(&xdp_socket, 64).unwrap();
+        program.insert_socket(0, &xdp_socket).unwrap();
         trigger_traffic();
         wait_for_counters(&program, |counters| counters.taken > 0);
         program.remove_socket(0).unwrap();
@@ -95,7 +95,7 @@ fn frames_are_redirected_to_the_af_xdp_socket_or_dropped_without_one() {
         let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let error = program.insert_socket(0, &udp).unwrap_err().to_string();
         assert!(error.contains("program of a0: `bpf_map_update_elem` failed"), "{error}");
-        assert!(program.insert_socket(256, &xsk).is_err());
+        assert!(program.insert_socket(256, &xdp_socket).is_err());
         program.detach().unwrap();
     });
 }
@@ -103,7 +103,7 @@ fn frames_are_redirected_to_the_af_xdp_socket_or_dropped_without_one() {
 #[test]
 fn pinned_program_drops_frames_after_exit_and_is_reused_at_restart() {
     with_fixture(|fixture, pins| {
-        let (old_program, _) = load_and_attach(&pins, fixture.index);
+        let (old_program, _) = load_and_attach(&pins, fixture.ifindex);
         trigger_traffic();
         wait_for_counters(&old_program, |counters| counters.unserved > 0);
         let old_counters = old_program.counters().unwrap();
@@ -112,7 +112,7 @@ fn pinned_program_drops_frames_after_exit_and_is_reused_at_restart() {
         drop(old_program);
         trigger_traffic();
         assert_eq!(fixture.attached_program(), Some(attachment));
-        let (new_program, attached) = load_and_attach(&pins, fixture.index);
+        let (new_program, attached) = load_and_attach(&pins, fixture.ifindex);
         assert_eq!(attached, Attached { mode: Mode::Driver, adoption: Adoption::Kept });
         assert_eq!(fixture.attached_program(), Some(attachment));
         wait_for_counters(&new_program, |counters| counters.unserved > old_counters.unserved);
@@ -125,20 +125,20 @@ fn pinned_program_drops_frames_after_exit_and_is_reused_at_restart() {
 #[test]
 fn attaching_a_different_program_replaces_the_old_one_and_keeps_the_maps() {
     with_fixture(|fixture, pins| {
-        let (old_program, _) = load_and_attach(&pins, fixture.index);
+        let (old_program, _) = load_and_attach(&pins, fixture.ifindex);
         trigger_traffic();
         wait_for_counters(&old_program, |counters| counters.unserved > 0);
-        let old_count = old_program.counters().unwrap().unserved;
+        let old_unserved = old_program.counters().unwrap().unserved;
         let old_attachment = fixture.attached_program().unwrap();
         drop(old_program);
-        let mut new_program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        let mut new_program = Program::load_with_rules(&pins, fixture.ifindex).unwrap();
         assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Replaced);
         assert_ne!(fixture.attached_program().unwrap().program, old_attachment.program);
-        assert!(new_program.counters().unwrap().unserved >= old_count, "the same counters");
+        assert!(new_program.counters().unwrap().unserved >= old_unserved, "the same counters");
         assert_eq!(fixture.pin_names().len(), 9);
         drop(new_program);
         // Replacing the rule-matching program with the redirect-all one unpins the rule maps.
-        let (last_program, attached) = load_and_attach(&pins, fixture.index);
+        let (last_program, attached) = load_and_attach(&pins, fixture.ifindex);
         assert_eq!(attached.adoption, Adoption::Replaced);
         assert_eq!(fixture.pin_names(), ["counters", "link", "sockets"]);
         last_program.detach().unwrap();
@@ -148,18 +148,18 @@ fn attaching_a_different_program_replaces_the_old_one_and_keeps_the_maps() {
 #[test]
 fn pinned_map_with_another_layout_is_recreated() {
     with_fixture(|fixture, pins| {
-        let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        let mut old_program = Program::load_with_rules(&pins, fixture.ifindex).unwrap();
         old_program.set_rules([MAC_RULE]).unwrap();
         old_program.attach(None).unwrap();
-        let file = old_program.pins.pin_path("stations");
+        let map_pin = old_program.pins.pin_path("stations");
         drop(old_program);
-        std::fs::remove_file(&file).unwrap();
-        HashMap::<MapData, u32, u32>::create(3, 0).unwrap().pin(&file).unwrap();
-        let mut new_program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        std::fs::remove_file(&map_pin).unwrap();
+        HashMap::<MapData, u32, u32>::create(3, 0).unwrap().pin(&map_pin).unwrap();
+        let mut new_program = Program::load_with_rules(&pins, fixture.ifindex).unwrap();
         new_program.set_rules([MAC_RULE]).unwrap();
         // The program is replaced although its instructions are the same, because its maps differ.
         assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Replaced);
-        assert_eq!(MapInfo::from_pin(&file).unwrap().max_entries(), 8192);
+        assert_eq!(MapInfo::from_pin(&map_pin).unwrap().max_entries(), 8192);
         new_program.detach().unwrap();
     });
 }
@@ -167,12 +167,12 @@ fn pinned_map_with_another_layout_is_recreated() {
 #[test]
 fn rules_of_the_previous_process_apply_until_rules_are_changed() {
     with_fixture(|fixture, pins| {
-        let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        let mut old_program = Program::load_with_rules(&pins, fixture.ifindex).unwrap();
         old_program.set_rules([MAC_RULE]).unwrap();
         old_program.add_rule(OTHER_MAC_RULE).unwrap();
         old_program.attach(None).unwrap();
         drop(old_program);
-        let mut new_program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        let mut new_program = Program::load_with_rules(&pins, fixture.ifindex).unwrap();
         assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Kept);
         let macs_in_map = |program: &Program| {
             let map = MapData::from_pin(program.pins.pin_path("stations")).unwrap();
@@ -194,7 +194,7 @@ fn rules_of_the_previous_process_apply_until_rules_are_changed() {
 #[test]
 fn maps_have_room_for_two_full_rule_sets_during_an_update() {
     with_fixture(|fixture, pins| {
-        let mut program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        let mut program = Program::load_with_rules(&pins, fixture.ifindex).unwrap();
         let mac_rules = |from| (from..).take(MAX_MACS).map(MacAddr::from_u64).map(Rule::Station);
         program.set_rules(mac_rules(0)).unwrap();
         program.set_rules(mac_rules(1 << 20)).unwrap();
@@ -206,13 +206,13 @@ fn maps_have_room_for_two_full_rule_sets_during_an_update() {
 #[test]
 fn attach_errors_identify_another_heddle_or_a_foreign_xdp_program() {
     with_fixture(|fixture, pins| {
-        let (old_program, _) = load_and_attach(&pins, fixture.index);
-        let error = Program::load(&pins, fixture.index).unwrap_err();
+        let (old_program, _) = load_and_attach(&pins, fixture.ifindex);
+        let error = Program::load(&pins, fixture.ifindex).unwrap_err();
         assert!(error.to_string().starts_with("another heddle runs on a0"), "{error}");
         assert!(old_program.counters().is_ok() && fixture.attached_program().is_some());
         // To a heddle instance with another pin directory, the attached program is a foreign one.
         let other_fixture = Fixture::new();
-        let mut other_instance = Program::load(&other_fixture.pins(), fixture.index).unwrap();
+        let mut other_instance = Program::load(&other_fixture.pins(), fixture.ifindex).unwrap();
         let program_id = fixture.attached_program().unwrap().program;
         let error = other_instance.attach(None).unwrap_err();
         let expected =
@@ -227,15 +227,15 @@ fn attach_errors_identify_another_heddle_or_a_foreign_xdp_program() {
 #[test]
 fn cleanup_removes_only_unlocked_bpf_pins() {
     with_fixture(|fixture, pins| {
-        let (orphan, _) = load_and_attach(&pins, fixture.index);
-        Netlink::open().unwrap().delete(fixture.index).unwrap();
+        let (orphan, _) = load_and_attach(&pins, fixture.ifindex);
+        Netlink::open().unwrap().delete(fixture.ifindex).unwrap();
         let index = Netlink::open().unwrap().add_running_pair();
         let (live_program, _) = load_and_attach(&pins, index);
         assert!(pins.sweep().unwrap().is_empty(), "both are held");
         drop(orphan);
         let removed_dirs = pins.sweep().unwrap();
         assert_eq!(removed_dirs.len(), 1);
-        assert!(removed_dirs[0].starts_with(&format!("{}@", fixture.index)), "{removed_dirs:?}");
+        assert!(removed_dirs[0].starts_with(&format!("{}@", fixture.ifindex)), "{removed_dirs:?}");
         assert_eq!(fixture.pin_names(), ["counters", "link", "sockets"]);
         live_program.detach().unwrap();
     });
@@ -244,19 +244,19 @@ fn cleanup_removes_only_unlocked_bpf_pins() {
 #[test]
 fn locked_bpf_pins_of_a_previous_process_survive_cleanup() {
     with_fixture(|fixture, pins| {
-        assert!(InheritedPins::hold(&pins, fixture.index).unwrap().is_none());
-        drop(load_and_attach(&pins, fixture.index));
+        assert!(InheritedPins::hold(&pins, fixture.ifindex).unwrap().is_none());
+        drop(load_and_attach(&pins, fixture.ifindex));
         let attachment = fixture.attached_program();
-        let pin_lock = InheritedPins::hold(&pins, fixture.index).unwrap().unwrap();
+        let pin_lock = InheritedPins::hold(&pins, fixture.ifindex).unwrap().unwrap();
         assert!(pins.sweep().unwrap().is_empty());
         assert_eq!(fixture.attached_program(), attachment);
-        let error = Program::load(&pins, fixture.index).unwrap_err();
+        let error = Program::load(&pins, fixture.ifindex).unwrap_err();
         assert!(matches!(error, Error::InUse { .. }), "{error}");
         drop(pin_lock);
-        let (program, attached) = load_and_attach(&pins, fixture.index);
+        let (program, attached) = load_and_attach(&pins, fixture.ifindex);
         assert_eq!(attached.adoption, Adoption::Kept);
         drop(program);
-        InheritedPins::hold(&pins, fixture.index).unwrap().unwrap().remove().unwrap();
+        InheritedPins::hold(&pins, fixture.ifindex).unwrap().unwrap().remove().unwrap();
         assert!(fixture.pin_names().is_empty());
     });
 }
@@ -264,12 +264,12 @@ fn locked_bpf_pins_of_a_previous_process_survive_cleanup() {
 #[test]
 fn detach_succeeds_after_the_device_is_deleted() {
     with_fixture(|fixture, pins| {
-        let (program, _) = load_and_attach(&pins, fixture.index);
-        Netlink::open().unwrap().delete(fixture.index).unwrap();
+        let (program, _) = load_and_attach(&pins, fixture.ifindex);
+        Netlink::open().unwrap().delete(fixture.ifindex).unwrap();
         program.detach().unwrap();
         assert!(fixture.pin_names().is_empty());
-        let error = Program::load(&pins, fixture.index).unwrap_err();
-        assert!(matches!(error, Error::NoDevice(index) if index == fixture.index));
+        let error = Program::load(&pins, fixture.ifindex).unwrap_err();
+        assert!(matches!(error, Error::NoDevice(index) if index == fixture.ifindex));
     });
 }
 
@@ -291,7 +291,7 @@ fn loopback_falls_back_to_skb_mode_and_the_catch_all_program_rejects_rules() {
 fn attach_from_another_namespace_fails() {
     let (fixture, other_fixture) = (Fixture::new(), Fixture::new());
     let pins = fixture.pins();
-    let mut program = fixture.run(|| Program::load(&pins, fixture.index).unwrap());
+    let mut program = fixture.run(|| Program::load(&pins, fixture.ifindex).unwrap());
     let error = other_fixture.run(|| program.attach(None).unwrap_err());
     assert!(matches!(error, Error::OtherNamespace { .. }), "{error}");
 }

@@ -66,11 +66,11 @@ pub(super) enum Payload {
 impl FrameSpec {
     /// A valid UDP datagram.
     pub(super) fn udp(family: usize, port: u16, payload: Payload) -> Self {
-        Self::of(family, Transport::Udp { port, wrong_length: None, payload })
+        Self::with_l4(family, Transport::Udp { port, wrong_length: None, payload })
     }
 
     /// A valid packet with this transport header. `family` is 0 for IPv4 and 1 for IPv6.
-    pub(super) fn of(family: usize, transport: Transport) -> Self {
+    pub(super) fn with_l4(family: usize, transport: Transport) -> Self {
         let network = match family {
             0 => Network::Ipv4 { destination: 1, option_words: 0, fragment: 0, id: 0, transport },
             _ => Network::Ipv6 { destination: 1, extensions: vec![], transport },
@@ -79,7 +79,7 @@ impl FrameSpec {
         Self { destination: HOST_MAC, tags, network, padding: 0, truncation: None, bit_flips }
     }
 
-    pub(super) fn bytes(&self) -> Vec<u8> {
+    pub(super) fn encode(&self) -> Vec<u8> {
         let mut frame = [self.destination.0, [2, 0, 0, 0, 0, 9]].concat();
         let tags = self.tags.iter().flat_map(|&(ethertype, control)| [ethertype, control]);
         frame.extend(tags.flat_map(u16::to_be_bytes));
@@ -101,21 +101,21 @@ impl Network {
         match self {
             Self::Other(ethertype) => frame.extend(ethertype.to_be_bytes()),
             Self::Ipv4 { destination, option_words, fragment, id, transport } => {
-                let (body, next) = transport.bytes();
+                let (body, next) = transport.encode();
                 let header_len = 20 + 4 * usize::from(*option_words);
                 frame.extend(ethernet::IPV4.to_be_bytes());
                 frame.extend([0x45 + option_words, 0]);
                 frame.extend(u16::try_from(header_len + body.len()).unwrap().to_be_bytes());
                 frame.extend([id.to_be_bytes(), fragment.to_be_bytes()].concat());
                 frame.extend([64, next, 0, 0]);
-                frame.extend(addresses(0, [PEER_LAST_OCTET, *destination]));
+                frame.extend(address_pair(0, [PEER_LAST_OCTET, *destination]));
                 frame.extend(std::iter::repeat_n(1, header_len - 20));
                 frame.extend(body);
             }
             Self::Ipv6 { destination, extensions, transport } => {
-                let (mut body, mut next) = transport.bytes();
+                let (mut body, mut next) = transport.encode();
                 for extension in extensions.iter().rev() {
-                    let (mut header, kind) = extension.bytes(next);
+                    let (mut header, kind) = extension.encode(next);
                     header.extend(body);
                     (body, next) = (header, kind);
                 }
@@ -123,7 +123,7 @@ impl Network {
                 frame.extend([0x60, 0, 0, 0]);
                 frame.extend(u16::try_from(body.len()).unwrap().to_be_bytes());
                 frame.extend([next, 64]);
-                frame.extend(addresses(1, [PEER_LAST_OCTET, *destination]));
+                frame.extend(address_pair(1, [PEER_LAST_OCTET, *destination]));
                 frame.extend(body);
             }
         }
@@ -131,7 +131,7 @@ impl Network {
 }
 
 impl Extension {
-    fn bytes(&self, next: u8) -> (Vec<u8>, u8) {
+    fn encode(&self, next: u8) -> (Vec<u8>, u8) {
         match *self {
             Self::Options { kind, length } => {
                 let mut header = vec![next, length];
@@ -150,10 +150,10 @@ impl Extension {
 }
 
 impl Transport {
-    fn bytes(&self) -> (Vec<u8>, u8) {
+    fn encode(&self) -> (Vec<u8>, u8) {
         match self {
             Self::Udp { port, wrong_length, payload } => {
-                let payload = payload.bytes();
+                let payload = payload.encode();
                 let length = wrong_length.unwrap_or(u16::try_from(8 + payload.len()).unwrap());
                 let header = [40_000, *port, length, 0].map(u16::to_be_bytes);
                 ([header.concat(), payload].concat(), protocol::UDP)
@@ -162,19 +162,20 @@ impl Transport {
                 let header = [40_000, *port, 0, 1, 0, 0, 0x5002, 0xffff, 0, 0];
                 (header.map(u16::to_be_bytes).concat(), protocol::TCP)
             }
-            Self::Esp { spi } => (Payload::Spi(*spi).bytes(), protocol::ESP),
+            Self::Esp { spi } => (Payload::Spi(*spi).encode(), protocol::ESP),
             Self::IcmpError { is_v4, kind, quoted_source, fragment, protocol, port } => {
-                let mut message = vec![*kind, 0, 0, 0, 0, 0, 0, 0];
-                let addresses = addresses(usize::from(!is_v4), [*quoted_source, PEER_LAST_OCTET]);
+                let mut icmp = vec![*kind, 0, 0, 0, 0, 0, 0, 0];
+                let addresses =
+                    address_pair(usize::from(!is_v4), [*quoted_source, PEER_LAST_OCTET]);
                 if *is_v4 {
-                    message.extend([0x46, 0, 0, 28, 0, 0, 0, *fragment, 64, *protocol, 0, 0]);
-                    message.extend([addresses, vec![1; 4]].concat());
+                    icmp.extend([0x46, 0, 0, 28, 0, 0, 0, *fragment, 64, *protocol, 0, 0]);
+                    icmp.extend([addresses, vec![1; 4]].concat());
                 } else {
-                    message.extend([0x60, 0, 0, 0, 0, 8, *protocol, 64]);
-                    message.extend(addresses);
+                    icmp.extend([0x60, 0, 0, 0, 0, 8, *protocol, 64]);
+                    icmp.extend(addresses);
                 }
-                message.extend([port.to_be_bytes(), [0x9c, 0x40]].concat());
-                (message, if *is_v4 { protocol::ICMP } else { protocol::ICMPV6 })
+                icmp.extend([port.to_be_bytes(), [0x9c, 0x40]].concat());
+                (icmp, if *is_v4 { protocol::ICMP } else { protocol::ICMPV6 })
             }
             Self::Other(next) => (vec![0; 8], *next),
         }
@@ -182,7 +183,7 @@ impl Transport {
 }
 
 impl Payload {
-    fn bytes(&self) -> Vec<u8> {
+    fn encode(&self) -> Vec<u8> {
         match self {
             Self::Vxlan { flags, vni } => {
                 [[*flags, 0, 0, 0], (vni << 8 | 0x5a).to_be_bytes()].concat()
@@ -194,7 +195,7 @@ impl Payload {
 }
 
 /// The source and the destination address in the subnet of a local address, given their last bytes.
-fn addresses(family: usize, last_octets: [u8; 2]) -> Vec<u8> {
+fn address_pair(family: usize, last_octets: [u8; 2]) -> Vec<u8> {
     let prefix = match LOCAL_ADDRESSES[family] {
         IpAddr::V4(v4) => v4.octets()[..3].to_vec(),
         IpAddr::V6(v6) => v6.octets()[..15].to_vec(),
@@ -205,7 +206,7 @@ fn addresses(family: usize, last_octets: [u8; 2]) -> Vec<u8> {
 /// Generates mostly frames that a rule can match, some of them corrupted, and occasionally random bytes.
 pub(super) fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
-        15 => any_spec().prop_map(|spec| spec.bytes()),
+        15 => any_spec().prop_map(|spec| spec.encode()),
         1 => vec(any::<u8>(), 14..150),
     ]
 }
@@ -239,8 +240,8 @@ fn any_network() -> impl Strategy<Value = Network> {
 }
 
 fn any_extension() -> impl Strategy<Value = Extension> {
-    let kind = select(vec![protocol::HOP_BY_HOP, protocol::DESTINATION_OPTIONS]);
-    let options = (kind, prop_oneof![7 => 0..3_u8, 1 => 40..48_u8])
+    let next_header = select(vec![protocol::HOP_BY_HOP, protocol::DESTINATION_OPTIONS]);
+    let options = (next_header, prop_oneof![7 => 0..3_u8, 1 => 40..48_u8])
         .prop_map(|(kind, length)| Extension::Options { kind, length });
     let routing = (0..2_u8).prop_map(|segments_left| Extension::Routing { segments_left });
     let fragment = (select(vec![0, 1, 1, 8, 9, 0xfff8]), 0..3_u8)
@@ -249,20 +250,22 @@ fn any_extension() -> impl Strategy<Value = Extension> {
 }
 
 fn any_transport() -> impl Strategy<Value = Transport> {
-    let port = || select(vec![53, 443, 2039, 2040, 2047, 2048, 2060, 2061, 4500, 4789, 65535, 0]);
+    let any_port =
+        || select(vec![53, 443, 2039, 2040, 2047, 2048, 2060, 2061, 4500, 4789, 65535, 0]);
     let wrong_length = prop_oneof![6 => Just(None), 1 => any::<u16>().prop_map(Some), 1 => (0..20_u16).prop_map(Some)];
-    let udp = (port(), wrong_length, any_payload())
+    let udp = (any_port(), wrong_length, any_payload())
         .prop_map(|(port, wrong_length, payload)| Transport::Udp { port, wrong_length, payload });
-    let tcp = port().prop_map(|port| Transport::Tcp { port });
+    let tcp = any_port().prop_map(|port| Transport::Tcp { port });
     let esp = any_spi().prop_map(|spi| Transport::Esp { spi });
-    let kind = select(vec![1, 2, 3, 5, 8, 11, 12, 128, 133]);
+    let icmp_type = select(vec![1, 2, 3, 5, 8, 11, 12, 128, 133]);
     let protocol = select(vec![protocol::TCP, protocol::UDP, protocol::ICMP]);
-    let error = (any::<bool>(), kind, 1..3_u8, 0..2_u8, protocol, port()).prop_map(|parts| {
-        let (is_v4, kind, quoted_source, fragment, protocol, port) = parts;
-        Transport::IcmpError { is_v4, kind, quoted_source, fragment, protocol, port }
-    });
+    let icmp_error =
+        (any::<bool>(), icmp_type, 1..3_u8, 0..2_u8, protocol, any_port()).prop_map(|parts| {
+            let (is_v4, kind, quoted_source, fragment, protocol, port) = parts;
+            Transport::IcmpError { is_v4, kind, quoted_source, fragment, protocol, port }
+        });
     let other_protocol = select(vec![1, 51, 58, 59]).prop_map(Transport::Other);
-    prop_oneof![6 => udp, 2 => tcp, 2 => esp, 4 => error, 1 => other_protocol]
+    prop_oneof![6 => udp, 2 => tcp, 2 => esp, 4 => icmp_error, 1 => other_protocol]
 }
 
 fn any_payload() -> impl Strategy<Value = Payload> {

@@ -19,14 +19,14 @@ use crate::testing::TempNetns;
 struct Fixture {
     netns: TempNetns,
     bpffs: tempfile::TempDir,
-    index: u32,
+    ifindex: u32,
 }
 
 impl Fixture {
     fn new() -> Self {
         let netns = TempNetns::new();
-        let index = netns.with_netlink(Netlink::add_running_pair);
-        Self { netns, bpffs: tempfile::tempdir().unwrap(), index }
+        let ifindex = netns.with_netlink(Netlink::add_running_pair);
+        Self { netns, bpffs: tempfile::tempdir().unwrap(), ifindex }
     }
 
     fn pins(&self) -> Pins {
@@ -35,8 +35,8 @@ impl Fixture {
 
     fn pin_names(&self) -> Vec<String> {
         let list_dir = |path: PathBuf| fs::read_dir(path).unwrap().map(Result::unwrap);
-        let devices = list_dir(self.bpffs.path().join(OURS).join("67"));
-        let pins = devices.flat_map(|device| list_dir(device.path()));
+        let device_dirs = list_dir(self.bpffs.path().join(OURS).join("67"));
+        let pins = device_dirs.flat_map(|device| list_dir(device.path()));
         let mut names: Vec<_> = pins.map(|pin| pin.file_name().into_string().unwrap()).collect();
         names.sort();
         names
@@ -47,7 +47,7 @@ impl Fixture {
     }
 
     fn attached_program(&self) -> Option<AttachedProgram> {
-        self.netns.with_netlink(|netlink| netlink.xdp(self.index).unwrap())
+        self.netns.with_netlink(|netlink| netlink.xdp(self.ifindex).unwrap())
     }
 }
 

@@ -83,10 +83,10 @@ impl Oracle {
         if version_length / 16 != 4 || header_len < 20 || total_len < header_len {
             return Err(Truncated);
         }
-        let address = |offset: usize| IpAddr::from(*header[offset..].first_chunk::<4>().unwrap());
+        let ip_at = |offset: usize| IpAddr::from(*header[offset..].first_chunk::<4>().unwrap());
         let identification = u32::from(u16::from_be_bytes([id_high, id_low]));
         let ip = IpHeader {
-            key: (address(12), address(16), identification, header[9]),
+            key: (ip_at(12), ip_at(16), identification, header[9]),
             protocol: header[9],
             is_first: high & 0x1f == 0 && low == 0,
             more_fragments: high & 0x20 != 0,
@@ -97,7 +97,7 @@ impl Oracle {
 
     fn classify_ipv6(&mut self, mut rest: &[u8]) -> Verdict {
         let version_word = take_bytes::<4>(&mut rest)?;
-        let length = usize::from(take_u16(&mut rest)?);
+        let payload_len = usize::from(take_u16(&mut rest)?);
         let [next, _hops] = take_bytes::<2>(&mut rest)?;
         let source = IpAddr::from(take_bytes::<16>(&mut rest)?);
         let destination = IpAddr::from(take_bytes::<16>(&mut rest)?);
@@ -109,9 +109,9 @@ impl Oracle {
         }
         let key = (source, destination, 0, 0);
         let mut ip = IpHeader { key, protocol: next, is_first: true, more_fragments: false };
-        rest = &rest[..length.min(rest.len())];
+        rest = &rest[..payload_len.min(rest.len())];
         // The remaining length according to the IP header.
-        let mut ip_len = length;
+        let mut ip_len = payload_len;
         if !skip_headers(&mut ip, &mut rest, &mut ip_len)? {
             return Ok(Passed);
         }
@@ -171,16 +171,16 @@ impl Oracle {
             },
         };
         let (_source, port) = (take_u16(&mut rest)?, take_u16(&mut rest)?);
-        let has_port = self.has_port_rule(destination, transport, port);
-        if has_port || transport == Transport::Tcp {
-            return Ok(redirect_if(has_port));
+        let has_rule = self.has_port_rule(destination, transport, port);
+        if has_rule || transport == Transport::Tcp {
+            return Ok(redirect_if(has_rule));
         }
-        let length = usize::from(take_u16(&mut rest)?);
+        let udp_len = usize::from(take_u16(&mut rest)?);
         take_u16(&mut rest)?;
-        if length < 8 || (length > ip_len && !ip.more_fragments) {
+        if udp_len < 8 || (udp_len > ip_len && !ip.more_fragments) {
             return Err(Truncated);
         }
-        let ip_len = ip_len.min(length) - 8;
+        let ip_len = ip_len.min(udp_len) - 8;
         self.classify_udp(ip, port, &rest[..ip_len.min(rest.len())], ip_len)
     }
 
@@ -262,19 +262,19 @@ fn transport_of(protocol: u8) -> Option<Transport> {
 /// The source address, protocol and source port of the packet that an ICMP error quotes.
 fn quoted_source(message: &[u8], is_v4: bool) -> Option<(IpAddr, u8, u16)> {
     let (kind, quoted) = (message[..].first()?, message.get(8..)?);
-    let port =
+    let port_at =
         |offset: usize| Some(u16::from_be_bytes(*quoted.get(offset..offset + 4)?.first_chunk()?));
     if is_v4 {
         let header: &[u8; 20] = quoted.first_chunk()?;
-        let is_first = header[6] & 0x1f == 0 && header[7] == 0;
-        let is_error = [3, 11, 12].contains(kind) && header[0] / 16 == 4 && is_first;
+        let is_first_fragment = header[6] & 0x1f == 0 && header[7] == 0;
+        let is_error = [3, 11, 12].contains(kind) && header[0] / 16 == 4 && is_first_fragment;
         let source = IpAddr::from(*header[12..].first_chunk::<4>()?);
-        let length = usize::from(header[0] % 16) * 4;
-        return Some((source, header[9], port(length)?)).filter(|_| is_error);
+        let header_len = usize::from(header[0] % 16) * 4;
+        return Some((source, header[9], port_at(header_len)?)).filter(|_| is_error);
     }
     let header: &[u8; 40] = quoted.first_chunk()?;
     let source = IpAddr::from(*header[8..].first_chunk::<16>()?);
-    Some((source, header[6], port(40)?)).filter(|_| *kind < 128)
+    Some((source, header[6], port_at(40)?)).filter(|_| *kind < 128)
 }
 
 fn address_of(rule: &Rule) -> Option<IpAddr> {

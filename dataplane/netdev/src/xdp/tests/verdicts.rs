@@ -36,25 +36,25 @@ impl Classifier {
     fn with_rules(rules: &[Rule]) -> Self {
         let fixture = Fixture::new();
         let pins = fixture.pins();
-        let mut program = fixture.run(|| Program::load_with_rules(&pins, fixture.index).unwrap());
+        let mut program = fixture.run(|| Program::load_with_rules(&pins, fixture.ifindex).unwrap());
         program.set_rules(rules.iter().copied()).unwrap();
         Self { program, _fixture: fixture }
     }
 
     /// Runs the program, and checks that its counters agree with its action.
     fn classify(&mut self, frame: &[u8]) -> Outcome {
-        let old = self.program.counters().unwrap();
+        let before = self.program.counters().unwrap();
         let options = TestRunOptions { data_in: Some(frame), ..TestRunOptions::default() };
-        let result = self.program.loaded_xdp().unwrap().test_run(options).unwrap().return_value;
-        let new = self.program.counters().unwrap();
+        let action = self.program.loaded_xdp().unwrap().test_run(options).unwrap().return_value;
+        let after = self.program.counters().unwrap();
         let deltas = [
-            new.taken - old.taken,
-            new.passed - old.passed,
-            new.unserved - old.unserved,
-            new.malformed - old.malformed,
-            new.fragments - old.fragments,
+            after.taken - before.taken,
+            after.passed - before.passed,
+            after.unserved - before.unserved,
+            after.malformed - before.malformed,
+            after.fragments - before.fragments,
         ];
-        match (result, deltas) {
+        match (action, deltas) {
             (XDP_DROP, [0, 0, 1, 0, 0]) => Outcome::Redirected,
             (XDP_PASS, [0, 1, 0, 0, 0]) => Outcome::Passed,
             (XDP_PASS, [0, 1, 0, 1, 0]) => Outcome::Malformed,
@@ -75,7 +75,7 @@ impl Classifier {
     }
 
     fn redirects(&mut self, spec: &FrameSpec) -> bool {
-        self.classify(&spec.bytes()) == Outcome::Redirected
+        self.classify(&spec.encode()) == Outcome::Redirected
     }
 }
 
@@ -101,7 +101,7 @@ fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
     let vlan_rule = Rule::Vlan(Vid::new(257).unwrap());
     let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7), vlan_rule]);
     let insert_tag = |frame: &[u8], tag: [u8; 4]| [&frame[..12], &tag, &frame[12..]].concat();
-    let (right_vni, wrong_vni) = (vxlan_frame(0, 7).bytes(), vxlan_frame(0, 8).bytes());
+    let (right_vni, wrong_vni) = (vxlan_frame(0, 7).encode(), vxlan_frame(0, 8).encode());
     let mut run_program = |frame: &[u8]| {
         let mut output = vec![0; 2048];
         let (data_in, data_out) = (Some(frame), Some(&mut output[..]));
@@ -138,11 +138,11 @@ fn xdp_program_matches_the_reference_model_for_random_frames_and_rules() {
     ];
     let max_rules = rule_pool.len();
     let cases = (subsequence(rule_pool, 0..=max_rules), vec(any_frame(), 1..17));
-    let state = RefCell::new((Classifier::with_rules(&[]), Oracle::default()));
+    let classifiers = RefCell::new((Classifier::with_rules(&[]), Oracle::default()));
     let config = Config { cases: 2_000, failure_persistence: None, ..Config::default() };
     let outcome_counts = RefCell::new([0; 4]);
-    let outcome = TestRunner::new(config).run(&cases, |(rules, frames)| {
-        let (xdp, oracle) = &mut *state.borrow_mut();
+    let test_result = TestRunner::new(config).run(&cases, |(rules, frames)| {
+        let (xdp, oracle) = &mut *classifiers.borrow_mut();
         xdp.program.set_rules(rules.iter().copied()).unwrap();
         oracle.rules = rules;
         for frame in frames {
@@ -152,7 +152,7 @@ fn xdp_program_matches_the_reference_model_for_random_frames_and_rules() {
         }
         Ok(())
     });
-    outcome.unwrap();
+    test_result.unwrap();
     // Fragmented tunnel packets need no minimum count: the generator rarely makes them, and they have their own test.
     let [counts @ .., _fragmented] = outcome_counts.into_inner();
     assert!(counts.iter().all(|count| *count > 500), "passed, redirected, malformed: {counts:?}");
@@ -176,7 +176,7 @@ fn port_range_is_inclusive() {
     let mut xdp = Classifier::with_rules(&rules);
     for family in [0, 1] {
         for port in 2040..2060 {
-            let is_redirected = xdp.redirects(&FrameSpec::of(family, Upper::Tcp { port }));
+            let is_redirected = xdp.redirects(&FrameSpec::with_l4(family, Upper::Tcp { port }));
             assert_eq!(is_redirected, (2047..=2049).contains(&port), "{port}");
             assert!(!xdp.redirects(&FrameSpec::udp(family, port, Payload::Bytes(vec![]))));
         }
@@ -196,10 +196,10 @@ fn vxlan_rule_matches_only_its_port_and_vni() {
         assert!(!xdp.redirects(&FrameSpec::udp(family, 8472, Payload::Vxlan { flags: 8, vni: 7 })));
         let no_vni = Payload::Vxlan { flags: 0, vni: 7 };
         assert!(!xdp.redirects(&FrameSpec::udp(family, 4789, no_vni)));
-        let tagged =
+        let tagged_frame =
             |control| FrameSpec { tags: vec![(ethernet::VLAN, control)], ..vxlan_frame(family, 7) };
-        assert!(xdp.redirects(&tagged(0xa000)), "a priority tag");
-        assert!(!xdp.redirects(&tagged(42)), "the address in another VLAN");
+        assert!(xdp.redirects(&tagged_frame(0xa000)), "a priority tag");
+        assert!(!xdp.redirects(&tagged_frame(42)), "the address in another VLAN");
     }
 }
 
@@ -208,7 +208,7 @@ fn ike_and_foreign_spis_pass_to_the_kernel() {
     let mut xdp = Classifier::with_rules(&[esp_rule(0), esp_rule(1)]);
     for family in [0, 1] {
         for (spi, is_ours) in [(0xd000_0001, true), (0xdfff_ffff, true), (0xc000_0001, false)] {
-            assert_eq!(xdp.redirects(&FrameSpec::of(family, Upper::Esp { spi })), is_ours);
+            assert_eq!(xdp.redirects(&FrameSpec::with_l4(family, Upper::Esp { spi })), is_ours);
             assert_eq!(xdp.redirects(&FrameSpec::udp(family, 4500, Payload::Spi(spi))), is_ours);
             assert!(!xdp.redirects(&FrameSpec::udp(family, 4501, Payload::Spi(spi))));
         }
@@ -268,7 +268,7 @@ fn later_fragments_get_the_verdict_of_the_first() {
 fn fragmented_vxlan_passes_to_the_kernel_and_is_counted() {
     let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7), vxlan_rule(1, 4789, 7)]);
     for family in [0, 1] {
-        let first_fragment = |vni| as_fragment(vxlan_frame(family, vni), true).bytes();
+        let first_fragment = |vni| as_fragment(vxlan_frame(family, vni), true).encode();
         assert_eq!(xdp.classify(&first_fragment(7)), Outcome::Fragmented);
         assert_eq!(xdp.classify(&first_fragment(8)), Outcome::Passed);
         assert!(!xdp.redirects(&as_fragment(vxlan_frame(family, 7), false)));
@@ -291,7 +291,7 @@ fn as_fragment(mut spec: FrameSpec, is_first: bool) -> FrameSpec {
 fn multi_buffer_frame_is_classified_by_its_first_buffer() {
     let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7)]);
     for (vni, expected) in [(7, Outcome::Redirected), (8, Outcome::Passed)] {
-        let mut frame = vxlan_frame(0, vni).bytes();
+        let mut frame = vxlan_frame(0, vni).encode();
         frame.resize(9014, 0);
         assert_eq!(xdp.classify(&frame), expected);
     }

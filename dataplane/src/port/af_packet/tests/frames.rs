@@ -40,7 +40,7 @@ fn vlan_tagged_frames_are_sent_and_received_unchanged() {
 fn outgoing_frames_are_not_received() {
     for sockets in [1, 2] {
         let mut veth = Veth::with_options(Options { sockets, ..Options::default() });
-        let host_queue = open_queues(&veth.switch, veth.near_index, Options::default()).remove(0);
+        let host_queue = open_queues(&veth.switch, veth.near_ifindex, Options::default()).remove(0);
         send(&veth.queues[0], &frame(UNICAST_MAC, 1), Offload::PLAIN);
         send(&host_queue, &frame(MacAddr::BROADCAST, 2), Offload::PLAIN);
         veth.send(&frame(UNICAST_MAC, 3), Offload::PLAIN);

@@ -24,17 +24,17 @@ impl Veth {
 fn receive_status_distinguishes_a_deleted_device_from_a_down_one() {
     let mut veth = Veth::with_options(Options { sockets: 2, ..Options::default() });
     let mut netlink = veth.switch.netlink();
-    netlink.set_down(veth.near_index).unwrap();
+    netlink.set_down(veth.near_ifindex).unwrap();
     veth.assert_status(ReceiveStatus::Empty);
     veth.assert_status(ReceiveStatus::Empty);
     assert!(veth.queues.iter().all(|queue| queue.socket.is_there()));
-    netlink.set_up(veth.near_index).unwrap();
+    netlink.set_up(veth.near_ifindex).unwrap();
     veth.wait_until_running();
     veth.send_frame();
     assert_eq!(veth.drain().len(), 1, "after it came back");
 
     veth.send_frame();
-    netlink.delete(veth.near_index).unwrap();
+    netlink.delete(veth.near_ifindex).unwrap();
     assert_eq!(veth.drain().len(), 1, "a frame from before the deletion is still delivered");
     veth.assert_status(ReceiveStatus::Gone);
     veth.assert_status(ReceiveStatus::Gone);
@@ -44,8 +44,8 @@ fn receive_status_distinguishes_a_deleted_device_from_a_down_one() {
 fn receiving_resumes_after_a_link_flap() {
     let mut veth = Veth::new();
     for _ in 0..3 {
-        veth.switch.netlink().set_down(veth.near_index).unwrap();
-        veth.switch.netlink().set_up(veth.near_index).unwrap();
+        veth.switch.netlink().set_down(veth.near_ifindex).unwrap();
+        veth.switch.netlink().set_up(veth.near_ifindex).unwrap();
         veth.wait_until_running();
         veth.assert_status(ReceiveStatus::Empty);
         assert_eq!(veth.queues[0].link_state, LinkState::Down);
@@ -58,14 +58,14 @@ fn receiving_resumes_after_a_link_flap() {
 #[test]
 fn device_moved_to_another_namespace_is_reported_gone() {
     let mut veth = Veth::new();
-    veth.switch.netlink().move_to(veth.near_index, &veth.container.0).unwrap();
+    veth.switch.netlink().move_to(veth.near_ifindex, &veth.container.0).unwrap();
     veth.assert_status(ReceiveStatus::Gone);
 }
 
 #[test]
 fn transmit_on_a_deleted_device_fails() {
     let mut veth = Veth::new();
-    veth.switch.netlink().delete(veth.near_index).unwrap();
+    veth.switch.netlink().delete(veth.near_ifindex).unwrap();
     let refused = veth.transmit(&frame(UNICAST_MAC, 0), Offload::PLAIN);
     assert_eq!((refused.failed, refused.bytes), (1, 60));
     veth.assert_status(ReceiveStatus::Gone);
@@ -83,10 +83,10 @@ fn socket_buffer_overflows_are_counted() {
     for round in 1..=3 {
         (0..FLOOD_FRAMES).for_each(|_| veth.send_frame());
         let received = veth.drain().len() as u64;
-        let lost = veth.receiver.counters.drops.of(drops::QUEUE_FULL).read();
+        let drop_count = veth.receiver.counters.drops.of(drops::QUEUE_FULL).read();
         assert!(received > 0 && received < FLOOD_FRAMES);
-        assert_eq!(lost, (FLOOD_FRAMES - received) * round);
+        assert_eq!(drop_count, (FLOOD_FRAMES - received) * round);
         // The port adds only dropped frames to `rx_packets`; delivered ones are counted by the engine, which this test lacks.
-        assert_eq!(veth.receiver.counters.rx_packets.read(), lost);
+        assert_eq!(veth.receiver.counters.rx_packets.read(), drop_count);
     }
 }

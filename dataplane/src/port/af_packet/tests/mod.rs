@@ -25,8 +25,8 @@ const UNICAST_MAC: MacAddr = MacAddr([0x02, 0x42, 0x0a, 0, 9, 0x41]);
 struct Veth {
     switch: Namespace,
     container: Namespace,
-    near_index: u32,
-    far_index: u32,
+    near_ifindex: u32,
+    far_ifindex: u32,
     queues: Vec<Queue>,
     far_queue: Queue,
     receiver: Receiver,
@@ -40,26 +40,27 @@ impl Veth {
     /// Creates the veth pair, with `options` for the switch's sockets. IPv6 is disabled, so that the kernel sends no frames itself.
     fn with_options(options: Options) -> Self {
         let (switch, container) = (Namespace::new(), Namespace::new());
-        let [near_index, far_index] = switch.add_veth("near", &container);
+        let [near_ifindex, far_ifindex] = switch.add_veth("near", &container);
         for (namespace, name, index) in
-            [(&switch, "near", near_index), (&container, "eth0", far_index)]
+            [(&switch, "near", near_ifindex), (&container, "eth0", far_ifindex)]
         {
             let path = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
             namespace.run(|| std::fs::write(path, "1")).unwrap();
             namespace.netlink().set_up(index).unwrap();
         }
-        let queues = open_queues(&switch, near_index, options);
-        let far_queue = open_queues(&container, far_index, Options::default()).remove(0);
+        let queues = open_queues(&switch, near_ifindex, options);
+        let far_queue = open_queues(&container, far_ifindex, Options::default()).remove(0);
         let receiver =
             Receiver { pool: pool(4096, 67), counters: PortCounters::default(), batch: Vec::new() };
-        let veth = Self { switch, container, near_index, far_index, queues, far_queue, receiver };
+        let veth =
+            Self { switch, container, near_ifindex, far_ifindex, queues, far_queue, receiver };
         veth.wait_until_running();
         veth
     }
 
     fn wait_until_running(&self) {
-        self.switch.wait_until_running(self.near_index);
-        self.container.wait_until_running(self.far_index);
+        self.switch.wait_until_running(self.near_ifindex);
+        self.container.wait_until_running(self.far_ifindex);
     }
 
     /// Sends a frame from the container's end of the veth.

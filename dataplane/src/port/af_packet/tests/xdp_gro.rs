@@ -7,7 +7,7 @@ use super::*;
 use crate::test_netns::{Bpffs, wait_until};
 
 const SEGMENT_LEN: u16 = 1000;
-const SEGMENTS: usize = 31;
+const SEGMENT_COUNT: usize = 31;
 const HEADERS_LEN: usize = 14 + 20 + 20;
 
 /// This matters because coalesced packets would be too long for AF_XDP. In skb mode the device still reports `rx-gro`, but the kernel does
@@ -18,21 +18,21 @@ fn xdp_program_in_skb_mode_disables_gro() {
     // Without offloads, the sender's kernel segments in software.
     veth.container.run(|| ethtool::set_offloads("eth0", false)).unwrap();
     veth.switch.run(|| ethtool::set_features("near", &[("rx-gro", true)])).unwrap();
-    assert!(frames_received(&mut veth) < SEGMENTS, "coalesced without a program");
+    assert!(frames_received(&mut veth) < SEGMENT_COUNT, "coalesced without a program");
 
     let mut program =
-        veth.switch.run(|| Program::load_with_rules(&bpffs.pins, veth.near_index)).unwrap();
+        veth.switch.run(|| Program::load_with_rules(&bpffs.pins, veth.near_ifindex)).unwrap();
     veth.switch.run(|| program.attach(Some(Mode::Skb))).unwrap();
-    assert_eq!(frames_received(&mut veth), SEGMENTS);
+    assert_eq!(frames_received(&mut veth), SEGMENT_COUNT);
     assert_eq!(veth.switch.run(|| ethtool::active("near", &["rx-gro"])).unwrap(), ["rx-gro"]);
 
     veth.switch.run(|| program.detach()).unwrap();
-    assert!(frames_received(&mut veth) < SEGMENTS, "coalesced again");
+    assert!(frames_received(&mut veth) < SEGMENT_COUNT, "coalesced again");
 }
 
 /// Sends a GSO packet, and returns the number of frames in which it arrives.
 fn frames_received(veth: &mut Veth) -> usize {
-    let (payload_len, mut lengths) = (SEGMENTS * usize::from(SEGMENT_LEN), Vec::new());
+    let (payload_len, mut lengths) = (SEGMENT_COUNT * usize::from(SEGMENT_LEN), Vec::new());
     let (frame, offload) = gso_packet(payload_len, SEGMENT_LEN);
     veth.send(&frame, offload);
     wait_until(|| {

@@ -24,8 +24,9 @@ impl Host {
             == ReceiveStatus::More
         {}
         let split_datagrams = |packet: Packet| {
-            let size = Batch::received(&packet).map_or(packet.len(), |batch| batch.payload_len);
-            let payloads = packet.data()[Batch::headers_len(&packet)..].chunks(size);
+            let payload_len =
+                Batch::received(&packet).map_or(packet.len(), |batch| batch.payload_len);
+            let payloads = packet.data()[Batch::headers_len(&packet)..].chunks(payload_len);
             let payloads = payloads.map(<[u8]>::to_vec).collect();
             self.pool.give(packet.into_frame());
             payloads

@@ -159,6 +159,6 @@ fn payloads(count: usize, size: usize, last_len: usize) -> Vec<Vec<u8>> {
 
 /// Builds a payload whose contents are unique to a flow and a sequence number.
 fn payload(flow: u8, number: usize, len: usize) -> Vec<u8> {
-    let rest = (1..).map(|index| u8::try_from((index * 7 + number * 31) % 251).unwrap());
-    std::iter::once(flow).chain(rest).take(len).collect()
+    let pattern = (1..).map(|index| u8::try_from((index * 7 + number * 31) % 251).unwrap());
+    std::iter::once(flow).chain(pattern).take(len).collect()
 }

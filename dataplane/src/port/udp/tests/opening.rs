@@ -77,12 +77,12 @@ fn transmit_sockets_receive_nothing() {
     let namespace = Namespace::new();
     let sockets = open(&namespace, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
     let peer = namespace.run(|| UdpSocket::bind((LOOPBACK[0], 0))).unwrap();
-    let receive = |socket| rustix::net::recv(socket, &mut [0; 8][..], RecvFlags::empty());
+    let try_recv = |socket| rustix::net::recv(socket, &mut [0; 8][..], RecvFlags::empty());
     for socket in &sockets.send_fds {
         let sender = UdpSocket::from(socket.try_clone().unwrap());
         peer.send_to(&[7], sender.local_addr().unwrap()).unwrap();
-        assert_eq!(receive(socket).unwrap_err(), Errno::AGAIN);
+        assert_eq!(try_recv(socket).unwrap_err(), Errno::AGAIN);
     }
     peer.send_to(&[7], sockets.local).unwrap();
-    assert!(receive(&sockets.receive_fd).is_ok());
+    assert!(try_recv(&sockets.receive_fd).is_ok());
 }

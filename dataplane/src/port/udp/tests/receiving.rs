@@ -98,14 +98,14 @@ fn socket_buffer_overflows_are_counted() {
     let options = Options { receive_bytes: 128 << 10, ..Options::on(LOOPBACK[0], PORT) };
     let mut host = Host::in_namespace(&namespace, &options);
     let peer = namespace.run(|| UdpSocket::bind((LOOPBACK[0], 0))).unwrap();
-    let count = 257;
+    let sent_count = 257;
     for round in 1..=3 {
-        for n in 0..count {
+        for n in 0..sent_count {
             peer.send_to(&payload(1, n, 67), host.local).unwrap();
         }
         let received = host.drain().len();
-        assert!(received > super::super::DROP_POLL_MESSAGES && received < count);
-        let lost = host.counters.drops.of(drops::QUEUE_FULL).read();
-        assert_eq!(lost, (count - received) as u64 * round);
+        assert!(received > super::super::DROP_POLL_MESSAGES && received < sent_count);
+        let drop_count = host.counters.drops.of(drops::QUEUE_FULL).read();
+        assert_eq!(drop_count, (sent_count - received) as u64 * round);
     }
 }

@@ -35,8 +35,8 @@ proptest! {
         prop_assert_eq!(host.transmit(&frames), Refused::default());
         // Appends each packet's traffic class to its payload.
         let received: Vec<_> = host.drain().into_iter().map(|frame| {
-            let class = if v6 { frame[14] << 4 | frame[15] >> 4 } else { frame[15] };
-            [&frame[if v6 { 62 } else { 42 }..], &[class]].concat()
+            let traffic_class = if v6 { frame[14] << 4 | frame[15] >> 4 } else { frame[15] };
+            [&frame[if v6 { 62 } else { 42 }..], &[traffic_class]].concat()
         }).collect();
         let sent: Vec<_> =
             sent.iter().zip(&packets).map(|(p, packet)| [&p[..], &[packet.2]].concat()).collect();
@@ -107,18 +107,18 @@ fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
     let mut bad_frames =
         vec![unreachable, other_family, with_byte(13, 6), with_byte(14, 0x46), with_byte(23, 6)];
     bad_frames.extend([41, 33, 13, 1, 0].map(|len| valid_frame[..len].to_vec()));
-    let failed = bad_frames.len() as u64;
+    let bad_count = bad_frames.len() as u64;
     let frames: Vec<_> =
         bad_frames.into_iter().flat_map(|bad_frame| [valid_frame.clone(), bad_frame]).collect();
     let refused = host.transmit(&frames);
-    assert_eq!((refused.full, refused.failed), (0, failed));
+    assert_eq!((refused.full, refused.failed), (0, bad_count));
     assert!(host.receive_payloads() == vec![bytes; frames.len() / 2]);
 }
 
 #[test]
 fn full_send_buffer_counts_as_a_queue_full_drop() {
     let (namespace, peer) = (Namespace::new(), Namespace::new());
-    namespace.configure(namespace.add_veth("near", &peer)[0], 1);
+    namespace.bring_up(namespace.add_veth("near", &peer)[0], 1);
     let options = Options { send_bytes: 64 << 10, ..Options::on(addresses(1)[0], PORT) };
     // The datagrams stay in the kernel, waiting for ARP resolution of an absent neighbour.
     let to = SocketAddr::new(addresses(2)[0], PORT);

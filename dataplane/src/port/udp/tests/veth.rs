@@ -14,7 +14,7 @@ fn gso_batches_cross_a_link_without_offloads() {
     for (host, (end, index)) in (1..).zip(namespaces.iter().zip(indices)) {
         end.run(|| ethtool::set_offloads("eth0", false)).unwrap();
         end.run(|| ethtool::switch("eth0", &["rx-gro"], true)).unwrap();
-        end.configure(index, host);
+        end.bring_up(index, host);
     }
     namespaces.iter().zip(indices).for_each(|(end, index)| end.wait_until_running(index));
     let deadline = Instant::now() + TIMEOUT;
@@ -32,7 +32,7 @@ fn gso_batches_cross_a_link_without_offloads() {
                 assert!(Instant::now() < deadline, "{} in round {round}", received.len());
             }
             assert!(received == sent, "round {round} to {far_address}");
-            if receiver.queue().buffers.expected_size() == 1400 && round > 2 {
+            if receiver.queue().buffers.predicted_size() == 1400 && round > 2 {
                 break;
             }
         }

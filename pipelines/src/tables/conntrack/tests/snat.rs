@@ -16,7 +16,7 @@ fn flow(host: u8, port: u16) -> SnatLookup {
 }
 
 fn insert(table: &Table, flow: &SnatLookup, address: SnatAddress, now: Tick) -> Inserted {
-    let entry = flow.entry(socket(SNAT_HOST, 0).address, MacAddr([2; 6]), IdleTimeout::TCP);
+    let entry = flow.new_entry(socket(SNAT_HOST, 0).address, MacAddr([2; 6]), IdleTimeout::TCP);
     table.insert_outward(&entry, address, now)
 }
 
@@ -38,7 +38,7 @@ fn open(table: &Table, flow: &SnatLookup, address: SnatAddress, events: &[Event]
 }
 
 /// Returns how many connections fit, and how many of them keep their source ports.
-fn count_fitting(address: SnatAddress, flows: impl Iterator<Item = SnatLookup>) -> [usize; 2] {
+fn fill_with_flows(address: SnatAddress, flows: impl Iterator<Item = SnatLookup>) -> [usize; 2] {
     let (table, mut used_ports, mut kept_ports) = (table(1 << 17), HashSet::new(), 0);
     for flow in flows {
         let Some(port) = open(&table, &flow, address, HANDSHAKE) else { break };
@@ -59,14 +59,14 @@ fn assert_unique_tuples(table: &Table, now: Tick) {
 
 #[test]
 fn snat_fits_thousands_of_connections_to_one_destination() {
-    let [count, _] = count_fitting(Shared, (10_000..14_096).map(|port| flow(5, port)));
+    let [count, _] = fill_with_flows(Shared, (10_000..14_096).map(|port| flow(5, port)));
     assert!(count > 1_000, "{count}");
     // A full ephemeral port range, from one endpoint and from two that use the same ports.
-    assert_eq!(count_fitting(Own, (32_768..61_000).map(|port| flow(5, port))), [28_232; 2]);
+    assert_eq!(fill_with_flows(Own, (32_768..61_000).map(|port| flow(5, port))), [28_232; 2]);
     let interleaved = (32_768..61_000).step_by(2).flat_map(|port| [flow(5, port), flow(6, port)]);
-    assert_eq!(count_fitting(Own, interleaved), [28_232, 14_116]);
+    assert_eq!(fill_with_flows(Own, interleaved), [28_232, 14_116]);
     // A whole subnet of hosts that use one source port, as NTP clients do.
-    assert_eq!(count_fitting(Own, (0..=255).map(|host| flow(host, 1123))), [256, 1]);
+    assert_eq!(fill_with_flows(Own, (0..=255).map(|host| flow(host, 1123))), [256, 1]);
 }
 
 #[test]

@@ -55,8 +55,8 @@ pub(super) fn run_published(lan: &Lan) {
 }
 
 pub(super) fn run_parent(lan: &Lan) {
-    let keys = format!(r#"driver = "bridge", parent = "{}""#, lan.device);
-    let heddle = Heddle::start(lan.guest, &lan.parent_toml(&keys));
+    let settings = format!(r#"driver = "bridge", parent = "{}""#, lan.device);
+    let heddle = Heddle::start(lan.guest, &lan.parent_toml(&settings));
     lan.check_parent();
     lan.check_mode(&heddle);
     heddle.stop();

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use vm::echo;
 
-use super::variants::tagged_parent;
+use super::variants::set_up_vlan;
 use crate::rig::{Family, Guest, HANDSHAKES, Heddle, Lan};
 
 const CONFIGURATION: &str = r#"
@@ -54,7 +54,7 @@ pub(crate) fn service_flows(guest: &Guest) {
 
 pub(crate) fn parent_offload(guest: &Guest) {
     let lan = Lan::with_peer_in_guest(guest).bring_up();
-    let configuration = tagged_parent(&lan).replace(r#""tap""#, r#""veth""#);
+    let configuration = set_up_vlan(&lan).replace(r#""tap""#, r#""veth""#);
     let heddle = Heddle::start(guest, &configuration);
     heddle.wait_for_offload(100, || lan.check_parent());
     heddle.stop();
@@ -62,7 +62,7 @@ pub(crate) fn parent_offload(guest: &Guest) {
 
 pub(crate) fn ipvlan(guest: &Guest) {
     let lan = Lan::with_peer_in_guest(guest).bring_up();
-    let configuration = tagged_parent(&lan).replace("vlan = 100", "vlan = 100, ipvlan = true");
+    let configuration = set_up_vlan(&lan).replace("vlan = 100", "vlan = 100, ipvlan = true");
     let heddle = Heddle::start(guest, &configuration);
     lan.check_parent();
     let mac = guest.host().run("cat /sys/class/net/eth0/address");

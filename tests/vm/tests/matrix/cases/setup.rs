@@ -12,7 +12,7 @@ const CLOSE_PUBLISHED_PORT: &str = "nft 'table inet own { chain closed { \
     type filter hook forward priority 0; meta l4proto tcp ct original proto-dst 8080 drop; }; }'";
 
 /// An unencrypted overlay network, whose only purpose is to create underlay flows that can be offloaded.
-const CLEAR_OVERLAY: &str = r#"
+const CLEARTEXT_OVERLAY: &str = r#"
     [[network]]
     name = "clear"
     driver = "overlay"
@@ -31,19 +31,20 @@ pub(crate) fn after_setup(guest: &Guest) {
         guest.host().run("ethtool -K eth0 tx off");
     }
     let lan = Lan { vxlan_port: VXLAN_PORT, ..Lan::new(guest) }.bring_up();
-    let tables = lan.overlay_toml().replace(r#""tap""#, r#""veth""#) + &lan.service_toml();
-    let heddle = start_after_setup(&lan, &[&tables]);
+    let toml = lan.overlay_toml().replace(r#""tap""#, r#""veth""#) + &lan.service_toml();
+    let heddle = start_after_setup(&lan, &[&toml]);
     lan.check_offloaded_overlay(&heddle, 2 * HANDSHAKES);
     lan.check_mode(&heddle);
     heddle.upgrade();
     lan.check_offloaded_overlay(&heddle, 2 * HANDSHAKES);
     lan.check_published(&heddle);
     guest.host().run(CLOSE_PUBLISHED_PORT);
-    let connect = format!("socat -u /dev/null TCP:{}:8080,connect-timeout=2", lan.host_address());
-    let result = lan.peer.try_run(&connect);
+    let connect_cmd =
+        format!("socat -u /dev/null TCP:{}:8080,connect-timeout=2", lan.host_address());
+    let result = lan.peer.try_run(&connect_cmd);
     guest.host().run("nft delete table inet own");
     assert!(result.as_ref().is_err_and(|error| error.contains("timed out")), "{result:?}");
-    lan.peer.run(&connect);
+    lan.peer.run(&connect_cmd);
     heddle.stop();
 }
 
@@ -53,7 +54,7 @@ pub(crate) fn encrypted_after_setup(guest: &Guest) {
         .bring_up();
     guest.host().run("ip netns add other");
     let encrypted_overlay = lan.overlay_toml() + &add_sas(&lan, ESP_IN_UDP);
-    let heddle = start_after_setup(&lan, &[&encrypted_overlay, CLEAR_OVERLAY]);
+    let heddle = start_after_setup(&lan, &[&encrypted_overlay, CLEARTEXT_OVERLAY]);
     let check = || {
         lan.check_overlay();
         lan.expect_mode(&heddle, |mode| mode.contains("zero-copy for ESP, udp for VXLAN"));

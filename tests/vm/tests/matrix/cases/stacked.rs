@@ -6,15 +6,15 @@ use crate::rig::{Guest, Heddle, Lan};
 const UPPER_MAC: &str = "02:00:00:00:00:0c";
 
 cases! { |guest|
-    bond_published: run_without_af_xdp(&bond(guest, "mode active-backup")),
-    vlan_published: run_without_af_xdp(&vlan(guest)),
-    vlan_device: run_with_af_xdp(vlan(guest)),
-    bridge_published: run_without_af_xdp(&bridge(guest)),
-    bridge_one_port: run_with_af_xdp(bridge(guest)),
+    bond_published: run_without_af_xdp(&bond_lan(guest, "mode active-backup")),
+    vlan_published: run_without_af_xdp(&vlan_lan(guest)),
+    vlan_device: run_with_af_xdp(vlan_lan(guest)),
+    bridge_published: run_without_af_xdp(&bridge_lan(guest)),
+    bridge_one_port: run_with_af_xdp(bridge_lan(guest)),
 }
 
 pub(crate) fn bond_active_backup(guest: &Guest) {
-    let lan = bond(guest, "mode active-backup").with_af_xdp();
+    let lan = bond_lan(guest, "mode active-backup").with_af_xdp();
     let heddle = start_af_xdp(&lan);
     for (failed, active) in [("eth0", "eth1"), ("eth1", "eth0")] {
         guest.set_carrier(failed, false);
@@ -30,7 +30,7 @@ pub(crate) fn bond_active_backup(guest: &Guest) {
 }
 
 pub(crate) fn bond_balance_xor(guest: &Guest) {
-    let lan = bond(guest, "mode balance-xor xmit_hash_policy layer3+4").with_af_xdp();
+    let lan = bond_lan(guest, "mode balance-xor xmit_hash_policy layer3+4").with_af_xdp();
     let heddle = start_af_xdp(&lan);
     // A physical switch may deliver a flow to either slave of the bond, regardless of which one the host sends on, so both are tested.
     for tap in ["tap0", "tap1"] {
@@ -42,7 +42,7 @@ pub(crate) fn bond_balance_xor(guest: &Guest) {
 
 /// AF_XDP would lose frames on a bridge with two ports, so even `direct_return` must not select it.
 pub(crate) fn bridge_two_ports(guest: &Guest) {
-    let lan = Lan { direct_return: true, ..bridge(guest) };
+    let lan = Lan { direct_return: true, ..bridge_lan(guest) };
     guest.host().run(
         "ip link add second master upper up type veth peer name eth9 netns container
          ip -netns container link set eth9 up",
@@ -64,7 +64,7 @@ pub(crate) fn ipip_device(guest: &Guest) {
     run_without_af_xdp(&Lan { device: "upper", peer_device: "upper", mtu: 1480, ..lan }.bring_up());
 }
 
-fn bond<'a>(guest: &'a Guest, options: &str) -> Lan<'a> {
+fn bond_lan<'a>(guest: &'a Guest, options: &str) -> Lan<'a> {
     guest.host().run(&format!(
         "ip link add upper address {UPPER_MAC} type bond miimon 100 {options}
          for slave in eth0 eth1; do ip link set $slave master upper; done"
@@ -80,14 +80,14 @@ fn wait_for_slaves(guest: &Guest) {
     );
 }
 
-fn vlan(guest: &Guest) -> Lan<'_> {
+fn vlan_lan(guest: &Guest) -> Lan<'_> {
     let lan = Lan { device: "upper", peer_device: "upper", ..Lan::with_peer_in_guest(guest) };
     guest.host().run("ip link set eth0 up; ip link add link eth0 name upper type vlan id 100");
     lan.peer.run("ip link add link eth2 name upper type vlan id 100");
     lan.bring_up()
 }
 
-fn bridge(guest: &Guest) -> Lan<'_> {
+fn bridge_lan(guest: &Guest) -> Lan<'_> {
     guest.host().run(&format!(
         "ip link add upper address {UPPER_MAC} type bridge; ip link set eth0 master upper up"
     ));

@@ -40,14 +40,14 @@ pub(crate) fn service_added(guest: &Guest) {
 /// The container is in VLAN 100, and the host stays reachable without a tag.
 pub(crate) fn vlan_parent(guest: &Guest) {
     let lan = Lan::with_peer_in_guest(guest).bring_up();
-    let heddle = Heddle::start(guest, &tagged_parent(&lan));
+    let heddle = Heddle::start(guest, &set_up_vlan(&lan));
     lan.check_parent();
     lan.check_mode(&heddle);
     heddle.stop();
 }
 
 /// Puts the peer into VLAN 100, and returns the configuration of a network there.
-pub(super) fn tagged_parent(lan: &Lan) -> String {
+pub(super) fn set_up_vlan(lan: &Lan) -> String {
     // Strict reverse path filtering makes the peer drop untagged frames from the container.
     lan.peer.run(&format!(
         "ip link add link eth2 name tagged up type vlan id 100

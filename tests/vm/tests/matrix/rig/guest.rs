@@ -58,7 +58,7 @@ impl Guest {
         let (agent, agent_in_qemu) = UnixStream::pair().unwrap();
         let (monitor, monitor_in_qemu) = UnixStream::pair().unwrap();
         let console = directory.join("console");
-        let qemu = qemu(machine)
+        let qemu = qemu_command(machine)
             .current_dir(directory)
             .stdin(OwnedFd::from(agent_in_qemu))
             .stdout(OwnedFd::from(monitor_in_qemu))
@@ -170,8 +170,8 @@ impl Drop for Guest {
 }
 
 fn pack_image(machine: Machine, directory: &Path) {
-    let default = || Path::new(WORKSPACE).join("target/release/heddle");
-    let heddle = std::env::var_os("HEDDLE").map_or_else(default, PathBuf::from);
+    let release_build = || Path::new(WORKSPACE).join("target/release/heddle");
+    let heddle = std::env::var_os("HEDDLE").map_or_else(release_build, PathBuf::from);
     let status = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/pack"))
         .args([&tools().join(machine.kernel.debian_suite()), directory, &heddle, Path::new(AGENT)])
         .status();
@@ -180,7 +180,7 @@ fn pack_image(machine: Machine, directory: &Path) {
 
 /// The QEMU command, with the agent's socket as standard input and the monitor's as standard output. The binary comes from another Debian
 /// suite, so it is run with that suite's dynamic loader and libraries.
-fn qemu(machine: Machine) -> Command {
+fn qemu_command(machine: Machine) -> Command {
     let usr = tools().join("qemu/usr");
     let libraries = usr.join("lib/x86_64-linux-gnu");
     let arguments = "-nodefaults -display none -no-reboot -accel tcg,thread=multi \

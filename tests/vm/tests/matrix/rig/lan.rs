@@ -114,7 +114,7 @@ impl<'a> Lan<'a> {
             {}"#,
             self.device,
             self.direct_return,
-            self.io_key(),
+            self.io_toml(),
             self.peer_address(),
             self.with_prefix(self.overlay_address(0)),
             if self.encrypted { ", encrypted = true" } else { "" },
@@ -146,7 +146,7 @@ impl<'a> Lan<'a> {
         format!(
             "network = [{{ name = \"net\", {keys}, subnets = [\"{}\"]{}{mtu} }}]\n{}",
             self.with_prefix(self.lan_address(0)),
-            self.io_key(),
+            self.io_toml(),
             port_toml(self.container_address()),
         )
     }
@@ -162,8 +162,8 @@ impl<'a> Lan<'a> {
 
     #[track_caller]
     pub(crate) fn check_overlay(&self) {
-        let container = self.overlay_address(CONTAINER_LAST_OCTET);
-        self.check_traffic(container, self.overlay_address(PEER_LAST_OCTET), self.overlay_mtu());
+        let local_ip = self.overlay_address(CONTAINER_LAST_OCTET);
+        self.check_traffic(local_ip, self.overlay_address(PEER_LAST_OCTET), self.overlay_mtu());
     }
 
     /// Checks overlay traffic, and that it is offloaded: the workers handle few packets beyond the `handshakes` SYNs and SYN-ACKs.
@@ -237,7 +237,7 @@ impl<'a> Lan<'a> {
         format!("ip link set {device} mtu {mtu} up; ip address add {address} dev {device} {flags}")
     }
 
-    fn io_key(&self) -> String {
+    fn io_toml(&self) -> String {
         self.io.map(|io| format!(r#", io = "{io}""#)).unwrap_or_default()
     }
 

@@ -57,8 +57,8 @@ impl Shell<'_> {
     /// Waits until an unfragmented IP packet of `bytes` reaches `address` and returns.
     #[track_caller]
     pub(crate) fn wait_for_ping(self, address: IpAddr, bytes: usize) {
-        let payload = bytes - if address.is_ipv4() { 28 } else { 48 };
-        self.wait_for(&format!("ping -n -q -c 1 -W 1 -M do -s {payload} {address}"));
+        let payload_len = bytes - if address.is_ipv4() { 28 } else { 48 };
+        self.wait_for(&format!("ping -n -q -c 1 -W 1 -M do -s {payload_len} {address}"));
     }
 
     /// Checks contents and source address of one bulk connection to an echo server, and of enough

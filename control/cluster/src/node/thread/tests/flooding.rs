@@ -32,12 +32,14 @@ fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
     let tls = TlsEndpoint::new(identity.certified.as_ref().clone(), ALPN_PROTOCOL);
     let config = tls.client(Arc::new(AcceptAnyClient)).unwrap();
     let mut client = ClientConnection::new(config, to.ip().into()).unwrap();
-    let mut hello = Vec::new();
-    client.write_tls(&mut hello).unwrap();
+    let mut client_hello = Vec::new();
+    client.write_tls(&mut client_hello).unwrap();
     let try_handshake = || {
         let (mut stream, mut kind) = (connect(1, to), [0]);
         // The server has answered if its first byte is 22, the TLS content type of a handshake record (RFC 8446, 5.1).
-        stream.write_all(&hello).is_ok() && stream.read_exact(&mut kind).is_ok() && kind == [22]
+        stream.write_all(&client_hello).is_ok()
+            && stream.read_exact(&mut kind).is_ok()
+            && kind == [22]
     };
     let (started, has_joined) = (Instant::now(), AtomicBool::new(false));
     let count_answered = |tries: &mut dyn Iterator<Item = u32>| {

@@ -45,8 +45,8 @@ fn host_can_join_the_cluster_by_the_dns_name_of_a_manager() {
 fn a_host_whose_address_has_changed_stays_a_cluster_member() {
     let [mut first, mut second] = form_cluster(10);
     first.publish(&[5000], Vec::new());
-    second.publish(&[5000], records(5000, 1));
-    first.wait_for_records(2, &records(5000, 1));
+    second.publish(&[5000], endpoints_in(5000, 1));
+    first.wait_for_records(2, &endpoints_in(5000, 1));
     let moved_info = NodeInfo { name: "renamed".to_owned(), ..second.node_info(11) };
     let (underlay, address) = (moved_info.underlay.clone(), moved_info.address);
     second.thread.introduce(moved_info, Vec::new());
@@ -55,12 +55,13 @@ fn a_host_whose_address_has_changed_stays_a_cluster_member() {
         let member = &host.view.members[&HostId(2)];
         assert_eq!((&member.underlay, &*member.name), (&underlay, "host-2"));
     }
-    second.publish(&[5000], records(5000, 2));
-    first.wait_for_records(2, &records(5000, 2));
+    second.publish(&[5000], endpoints_in(5000, 2));
+    first.wait_for_records(2, &endpoints_in(5000, 2));
     // The managers refuse an update to an underlay address that belongs to another host.
-    let conflicting = NodeInfo { underlay: first.node_info(10).underlay, ..second.node_info(12) };
+    let conflicting_info =
+        NodeInfo { underlay: first.node_info(10).underlay, ..second.node_info(12) };
     let final_info = second.node_info(13);
-    second.thread.introduce(conflicting, Vec::new());
+    second.thread.introduce(conflicting_info, Vec::new());
     second.thread.introduce(final_info.clone(), Vec::new());
     first.wait_for_view("where it is in the end", has_address(2, final_info.address));
 }

@@ -54,13 +54,13 @@ fn certificate_is_renewed_after_half_its_lifetime() {
     let [mut manager, worker] = form_cluster(21);
     let directory = worker.stop();
     let issuer = wait_for_snapshot(&mut manager).roster.authority().unwrap().clone();
-    let mut stored = load_credentials(&directory);
-    let claims = HostClaims { host: stored.admission.host, role: Role::Worker };
-    let presented = der(&stored.admission.certificate).unwrap();
+    let mut creds = load_credentials(&directory);
+    let claims = HostClaims { host: creds.admission.host, role: Role::Worker };
+    let old_cert = der(&creds.admission.certificate).unwrap();
     let issued_at = since_epoch() - LIFETIME * 2 / 3;
-    stored.admission.certificate = issuer.issue(&presented, claims, issued_at).unwrap();
-    let aged = NodeCredentials::new(stored.admission, stored.listen, stored.join_address);
-    aged.store(directory.path()).unwrap();
+    creds.admission.certificate = issuer.issue(&old_cert, claims, issued_at).unwrap();
+    let aged_creds = NodeCredentials::new(creds.admission, creds.listen, creds.join_address);
+    aged_creds.store(directory.path()).unwrap();
     let is_renewed = |host: &Host| {
         let admission = load_credentials(&host.directory).admission;
         let [presented, authority] =
@@ -85,7 +85,7 @@ fn managers_reject_oversized_allocation_requests() {
         vec![publish(None, "web", &"x".repeat(1 << 20))],
         vec![AllocRequest::Attend { networks: (0..100_000).collect() }],
         vec![AllocRequest::Review; 2],
-        vec![lease(); 67],
+        vec![lease_request(); 67],
     ] {
         let Err(RpcError::Refused(reason)) = send_batch(asks) else { panic!("it was not refused") };
         assert!(reason.contains("cluster's limits"), "{reason}");
