@@ -54,22 +54,19 @@ struct Sample<'t> {
     reply: Decision,
     segment: SegmentId,
     services: &'t Services,
+    /// Whether this host tracks the connection: its client is local, and its server is a service or a backend.
+    is_tracked: bool,
 }
 
 impl ServiceFlows {
-    /// Keeps a newly offloaded flow as a sample, if it is the client's side of a TCP connection to a service or backend.
-    pub(super) fn add_sample(&mut self, tables: &Tables, devices: &Devices, decision: Decision) {
+    /// Keeps a newly offloaded flow as a sample, if it belongs to one TCP connection.
+    pub(super) fn add_sample(&mut self, decision: Decision) {
         let Decision { matched, .. } = decision;
-        if matched.protocol != TCP || !matched.has_ports() {
-            return;
-        }
-        let listener = Listener { protocol: TCP, socket: matched.sockets()[1].into() };
-        if network_of(tables, devices, &matched).is_some_and(|(_, services)| {
-            services.find(listener).is_some() || services.has_backend(listener)
-        }) {
+        if matched.protocol == TCP && matched.has_ports() {
             let flow = without_client_port(decision, 0);
-            let (latest, count) = self.samples.entry(flow).or_insert((matched, 0));
-            (*latest, *count) = (matched, *count + 1);
+            let (latest, count) = self.samples.entry(flow).or_insert((matched, 1));
+            // A repeated SYN installs the same flow again.
+            (*latest, *count) = (matched, *count + u64::from(*latest != matched));
         }
     }
 
@@ -82,7 +79,7 @@ impl ServiceFlows {
         let generation = context.state.connections.tracking_generation();
         let mut excluded_segments = HashSet::new();
         for (fields, count) in samples.into_values() {
-            let Some(sample) = context.build_sample(fields) else { continue };
+            let Some(sample) = context.build_sample(fields, count) else { continue };
             let Some(service_table) = &self.service_table else {
                 self.missed_connections += count;
                 continue;
@@ -101,11 +98,9 @@ impl ServiceFlows {
     }
 
     fn install_sample(&mut self, context: &Context<'_>, sample: &Sample<'_>) -> Option<()> {
-        let Sample { request, reply, segment, services } = *sample;
+        let Sample { request, reply, segment, services, is_tracked } = *sample;
         let flows = [without_client_port(request, 0), without_client_port(reply, 1)];
-        // Connections from remote clients need no conntrack entry here, because the client's host tracks them.
-        if request.matched.tunnel().is_some() {
-            (!request.translates() && !reply.translates()).then_some(())?;
+        if !is_tracked {
             return flows.iter().try_for_each(|flow| context.insert(flow, ServiceFlow::Stateless));
         }
         let ([client, service], [source, backend]) =
@@ -182,13 +177,20 @@ impl ServiceFlows {
 }
 
 impl<'a> Context<'a> {
-    fn build_sample(&mut self, fields: Fields) -> Option<Sample<'a>> {
+    /// Checks whether a connection can be generalised. `count` new connections had the same match, apart from the source port.
+    fn build_sample(&mut self, fields: Fields, count: u64) -> Option<Sample<'a>> {
         let Self { tables, devices, .. } = *self;
+        let (segment, services) = network_of(tables, devices, &fields)?;
+        let server = Listener { protocol: TCP, socket: fields.sockets()[1].into() };
+        let service = services.find(server);
+        let is_for_service = service.is_some() || services.has_backend(server);
+        // Of other connections, the client's direction is the one with several flows to one destination port.
+        (is_for_service || count > 1).then_some(())?;
         let request = self.prober.decide_flow(self.state, tables, devices, fields)?;
         let reply =
             self.prober.decide_flow(self.state, tables, devices, request.result.reversed())?;
-        let (segment, services) = network_of(tables, devices, &fields)?;
-        let sample = Sample { request, reply, segment, services };
+        let is_tracked = is_for_service && fields.tunnel().is_none();
+        let sample = Sample { request, reply, segment, services, is_tracked };
         let [client, backend] = request.result.sockets();
         let ports =
             [devices.end(tables, &request.matched)?.0, devices.end(tables, &request.result)?.0];
@@ -198,7 +200,6 @@ impl<'a> Context<'a> {
         let is_bridged = !request.decrements_ttl
             && !reply.decrements_ttl
             && request.result.stations().iter().all(|mac| ![gateway, RELAY_MAC].contains(mac));
-        let service = services.find(Listener { protocol: TCP, socket: fields.sockets()[1].into() });
         let can_kernel_balance = service.is_none_or(|service| {
             service.settings().affinity.is_none()
                 && service.settings().balance == Balance::Maglev
@@ -206,10 +207,12 @@ impl<'a> Context<'a> {
         });
         let is_eligible = is_bridged
             && can_kernel_balance
+            && (is_tracked || !request.translates() && !reply.translates())
             && request.matched.has_ports()
             && reply.result.reversed() == request.matched.without_dscp()
             && !stateful::prevents_service_flows(self.state, tables, &pair)
-            && !self.is_backend_port(&sample, client.port());
+            && !self.is_backend_port(&sample, client.port())
+            && (is_for_service || !self.is_backend_port(&sample, backend.port()));
         is_eligible.then_some(sample)
     }
 

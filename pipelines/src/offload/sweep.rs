@@ -155,7 +155,7 @@ impl Sweeper {
         for entry in table.entries() {
             if !self.index.is_recorded(entry) {
                 self.index.record(entry, tables, &self.devices);
-                self.services.add_sample(tables, &self.devices, entry.decision());
+                self.services.add_sample(entry.decision());
             }
             if !entry.is_live()
                 || !entry.is_unused()

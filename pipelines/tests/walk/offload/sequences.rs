@@ -13,7 +13,7 @@ use crate::prelude::*;
 
 const STEPS: usize = 20_000;
 /// The number of distinct connections. It is small, so that tuples are reused.
-const CONNECTIONS: usize = 8;
+const CONNECTIONS: usize = 10;
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -62,9 +62,9 @@ fn output_and_conntrack_are_identical_with_and_without_service_flows() {
         3 => Just(Step::Change(Change::Reset)),
         2 => any_weight_change().prop_map(Step::Change),
     ];
-    // Omit the last two connections, so that the client's second source port has no direct connection to clash with.
-    let steps =
-        steps.prop_filter("a clash", |step| !matches!(step, Step::Packet { connection: 6.., .. }));
+    // Omit connections 6 and 7, so that the client's second source port has no direct connection to clash with.
+    let steps = steps
+        .prop_filter("a clash", |step| !matches!(step, Step::Packet { connection: 6 | 7, .. }));
     let service_bench = || bench(|tables| set_backends(tables, &[(1, 1)]));
     let offloaded = Offloaded::with_services(service_bench(), 1 << 14);
     let SwitchPair { syn_hits, .. } = run_differential(offloaded, service_bench(), steps);
@@ -109,7 +109,7 @@ impl SwitchPair {
                 };
                 let earlier_hits = self.offload_hits;
                 let mut outcome = self.send(port, with_tos(frame, class))?;
-                if (connection & 3, is_reply, flags) == (1, false, SYN) {
+                if matches!((connection, is_reply, flags), (1 | 5, false, SYN)) {
                     self.syn_hits += self.offload_hits - earlier_hits;
                 }
                 // A packet that returns to the client is a reset or an ICMP error.
@@ -187,10 +187,13 @@ fn conntrack_entries(bench: &mut Bench) -> BTreeSet<String> {
     nat_entries.chain(acl.iter().map(|entry| format!("ACL {entry:?}"))).collect()
 }
 
-/// A packet from endpoint 0. The bits of `connection` select the protocol, the server and the source port.
+/// A packet from endpoint 0. The bits of `connection` select the protocol, the server and the source port. Connections 8 and 9 use TCP to a
+/// port that no service has.
 fn request(connection: usize, flags: u8) -> Vec<u8> {
-    let [is_tcp, is_direct, is_second_port] = [1, 2, 4].map(|bit| connection & bit != 0);
-    let (dst_mac, server) = if is_direct { (mac(1), v4_sock(1, 8080)) } else { (GATEWAY, VIP) };
+    let (bits, port) =
+        if connection < 8 { (connection, 8080) } else { (3 | connection << 2, 9000) };
+    let [is_tcp, is_direct, is_second_port] = [1, 2, 4].map(|bit| bits & bit != 0);
+    let (dst_mac, server) = if is_direct { (mac(1), v4_sock(1, port)) } else { (GATEWAY, VIP) };
     let client = (address(0, false), 40_000 + u16::from(is_second_port));
     segment([mac(0), dst_mac], [client, server], is_tcp.then_some(flags), 7)
 }

@@ -199,6 +199,26 @@ fn replies_to_a_remote_client_are_offloaded_unless_its_port_is_a_backend_port() 
     assert_eq!(offloaded.run_tc(0, &reply(&syn_from(8080), SYN)), None);
 }
 
+#[test]
+fn connections_to_another_port_of_a_backend_are_offloaded_until_a_service_uses_it() {
+    let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
+    let syn_from =
+        |port| segment([mac(0), mac(1)], [v4_sock(0, port), v4_sock(1, 9000)], Some(SYN), 0);
+    assert_eq!([50_000, 50_001].map(|port| offloaded.send(0, &syn_from(port))), [false; 2]);
+    offloaded.sweep_after(SWEEP_INTERVAL);
+    let (syn, syn_ack) = (syn_from(50_002), reply(&syn_from(50_002), SYN));
+    assert_eq!(
+        [offloaded.run_tc(0, &syn), offloaded.run_tc(1, &syn_ack)],
+        [Some(syn), Some(syn_ack)]
+    );
+    assert_eq!(offloaded.run_tc(0, &syn_from(8080)), None);
+    let backend = Backend { socket: socket(v4_sock(1, 9000)), station: mac(1), weight: 1 };
+    let (listener, _) = service(VIPS[0], TCP, &BACKENDS);
+    let service = Arc::new(Service::new(vec![backend], Settings::of(TCP)));
+    offloaded.change(|tables| set_services(tables, [(listener, service)]));
+    assert_eq!(offloaded.run_tc(0, &syn_from(50_003)), None);
+}
+
 /// A switch with service flows installed, by connecting the client to each backend once.
 fn with_service_flows(bench: Bench) -> Offloaded {
     open_connections(Offloaded::with_services(bench, 1 << 14))
