@@ -4,15 +4,15 @@
 use super::Comparison;
 use super::table::{Reading, Table};
 use super::tcp::{
-    EIGHT_STREAMS, IDLE_WORKLOAD, IPV4_WORKLOADS, ONE_STREAM, SocketWorkload, set_targets,
+    IDLE_WORKLOAD, IPV4_WORKLOADS, ONE_STREAM, SocketWorkload, TCP_WORKLOADS, set_targets,
 };
 use crate::document::HEDDLE;
-use crate::lab::overlay::{Encryption, Family, HostKind, Kind, Plan, Topology};
+use crate::lab::overlay::{Encryption, Family, HostKind, Kind, Plan, Topology, WEB};
 use crate::lab::peers::bridge::add_docker_rules;
 use crate::lab::peers::{Subject, Variant};
 use crate::lab::underlay::Underlay;
 use crate::lab::wireguard::{self, Tunnel};
-use crate::lab::{Result, vxlan};
+use crate::lab::{Result, network, vxlan};
 
 const KERNEL_VXLAN: &str = "kernel VXLAN";
 
@@ -30,16 +30,17 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     );
     let (heddle, veth, no_offload) = (HostKind::Heddle, Variant::Default, Variant::OffloadOff);
     let systems = [
-        (HEDDLE, (heddle, veth), None),
-        (no_offload.name(), (heddle, no_offload), None),
-        (Variant::Taps.name(), (heddle, Variant::Taps), None),
-        (KERNEL_VXLAN, (HostKind::Kernel, veth), None),
-        (HEDDLE_ENCRYPTED, (heddle, veth), Some(Encryption::Agreed)),
+        (HEDDLE, heddle, veth, None),
+        (no_offload.name(), heddle, no_offload, None),
+        (Variant::Taps.name(), heddle, Variant::Taps, None),
+        (KERNEL_VXLAN, HostKind::Kernel, veth, None),
+        (HEDDLE_ENCRYPTED, heddle, veth, Some(Encryption::Agreed)),
     ];
     let mut topologies = Vec::new();
-    for (subject, kind, encryption) in systems {
+    for (subject, kind, variant, encryption) in systems {
         if context.should_measure(subject, KERNEL_VXLAN) {
-            topologies.push((subject, start(context, Underlay::default(), kind, encryption)?));
+            topologies
+                .push((subject, start(context, Underlay::default(), kind, variant, encryption)?));
         }
     }
     let kernel_variants: [(_, fn(&Topology) -> _); 2] = [
@@ -49,7 +50,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     for (subject, add) in
         kernel_variants.into_iter().filter(|(name, _)| context.should_measure(name, KERNEL_VXLAN))
     {
-        let topology = start(context, Underlay::default(), (HostKind::Kernel, veth), None)?;
+        let topology = start(context, Underlay::default(), HostKind::Kernel, veth, None)?;
         match add(&topology) {
             Ok(()) => topologies.push((subject, topology)),
             Err(error) => table.add_unavailable(subject, format!("cannot set it up: {error}")),
@@ -63,7 +64,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         }
     }
     table.add(IDLE_WORKLOAD, HEDDLE, idle_cpu(context, &mut topologies[0].1)?);
-    set_targets(table, KERNEL_VXLAN, &[ONE_STREAM, EIGHT_STREAMS], 1.1);
+    set_targets(table, KERNEL_VXLAN, &TCP_WORKLOADS, 1.0);
     Ok(())
 }
 
@@ -74,7 +75,8 @@ fn idle_cpu(context: &Comparison<'_>, heddle: &mut Topology) -> Result<Reading> 
 fn start(
     context: &Comparison<'_>,
     underlay: Underlay,
-    (host_kind, variant): (HostKind, Variant),
+    host_kind: HostKind,
+    variant: Variant,
     encryption: Option<Encryption>,
 ) -> Result<Topology> {
     context.show_progress("building two hosts");
@@ -82,6 +84,7 @@ fn start(
     plan.kind = if encryption.is_some() { Kind::plugin_default(true) } else { variant.kind() };
     plan.encryption = encryption;
     plan.settings.host = variant.host_setting().to_owned();
+    plan.settings.more = network::idle_service_toml(&WEB, 1);
     Topology::start(context.lab, &context.options.heddle, plan)
 }
 
@@ -111,8 +114,8 @@ fn measure_encrypted(
          is not encrypted. wireguard-go's traffic starts and ends in the hosts' own namespaces.",
     );
     let mut heddle =
-        start(context, underlay, (HostKind::Heddle, Variant::Default), Some(Encryption::Agreed))?;
-    let kernel = start(context, underlay, (HostKind::Kernel, Variant::Default), None)?;
+        start(context, underlay, HostKind::Heddle, Variant::Default, Some(Encryption::Agreed))?;
+    let kernel = start(context, underlay, HostKind::Kernel, Variant::Default, None)?;
     let tunnel = Tunnel::start(context.lab, &context.unique_name("wireguard"), underlay);
     let tunnel = table.or_unavailable(wireguard::WIREGUARD_GO, tunnel)?;
     let mut systems = vec![

@@ -24,7 +24,8 @@ const NAT_BASELINE: &str = "Linux bridge, nftables";
 
 pub(super) const ONE_STREAM: SocketWorkload = SocketWorkload::Bulk { streams: 1, v6: false };
 pub(super) const EIGHT_STREAMS: SocketWorkload = SocketWorkload::Bulk { streams: 8, v6: false };
-const NAT_WORKLOADS: [SocketWorkload; 3] = [ONE_STREAM, EIGHT_STREAMS, SocketWorkload::Connections];
+pub(super) const TCP_WORKLOADS: [SocketWorkload; 3] =
+    [ONE_STREAM, EIGHT_STREAMS, SocketWorkload::Connections];
 pub(super) const IPV4_WORKLOADS: [SocketWorkload; 4] =
     [ONE_STREAM, EIGHT_STREAMS, SocketWorkload::Connections, SocketWorkload::RoundTrips];
 
@@ -46,7 +47,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         &OpenVSwitch(Interface::System),
     ];
     run_interleaved(context, table, &systems, LinuxBridge.name(), &SocketWorkload::ALL)?;
-    set_targets(table, LinuxBridge.name(), &[ONE_STREAM, EIGHT_STREAMS], 1.0);
+    set_targets(table, LinuxBridge.name(), &TCP_WORKLOADS, 1.0);
     Ok(())
 }
 
@@ -61,7 +62,7 @@ pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Re
         &VirtualIp::Ipvs,
     ];
     run_interleaved(context, table, &systems, VirtualIp::Nftables.name(), &IPV4_WORKLOADS)?;
-    set_targets(table, VirtualIp::Nftables.name(), &NAT_WORKLOADS, 1.0);
+    set_targets(table, VirtualIp::Nftables.name(), &TCP_WORKLOADS, 1.0);
     Ok(())
 }
 
@@ -108,8 +109,8 @@ fn run_host_nat(
         "The outside is a namespace behind a veth with its default offloads. The client sends. \
          CPU seconds cover the whole machine.",
     );
-    run_interleaved(context, table, systems, NAT_BASELINE, &NAT_WORKLOADS)?;
-    set_targets(table, NAT_BASELINE, &NAT_WORKLOADS, 1.0);
+    run_interleaved(context, table, systems, NAT_BASELINE, &TCP_WORKLOADS)?;
+    set_targets(table, NAT_BASELINE, &TCP_WORKLOADS, 1.0);
     Ok(())
 }
 

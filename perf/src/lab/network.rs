@@ -115,6 +115,13 @@ pub(crate) fn network_toml(name: &str, driver: &str, subnets: &str) -> String {
     format!("\n[[network]]\nname = \"{name}\"\ndriver = \"{driver}\"\nsubnets = {subnets}\n")
 }
 
+/// A TCP service without clients, whose backend is the container with this index.
+pub(crate) fn idle_service_toml(network: &Network, member: u8) -> String {
+    let (name, address) = (network.name, network.member_ips(member)[0]);
+    let keys = format!("ports = [{{ target = 80 }}]\nbackends = [{{ address = \"{address}\" }}]");
+    format!("\n[[service]]\nname = \"idle\"\nnetwork = \"{name}\"\n{keys}\n")
+}
+
 pub(crate) fn memory_port_toml(network: &str, name: &str) -> String {
     format!("\n[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n")
 }

@@ -150,21 +150,24 @@ pub(super) enum Variant {
     Mixed,
 }
 
-static VARIANT_WORKLOADS: [(Workload, Variant); 10] = {
+static VARIANT_WORKLOADS: [(Workload, Variant); 13] = {
     use Frames::{Arp, Echo, Tcp, Udp4};
-    use Network::{Clients, Decap, Encap, Endpoints, Learned, Seal};
-    use Variant::{Mixed, NoServices, Veths};
+    use Network::{Clients, Decap, Encap, Endpoints, Learned, Open, Seal};
+    use Variant::{Default, Mixed, NoServices, Veths};
     [
         (workload_of("bridge-endpoints-2-no-services", Endpoints(2), Udp4), NoServices),
         (workload_of("bridge-learned-1k-no-services", Learned(1000), Udp4), NoServices),
         (workload_of("vxlan-encap-1-no-services", Encap(1), Udp4), NoServices),
         (workload_of("vxlan-decap-1-no-services", Decap(1), Udp4), NoServices),
+        (workload_of("esp-out-64-no-services", Seal(1), Udp4), NoServices),
+        (workload_of("esp-in-64-no-services", Open(1), Udp4), NoServices),
         (workload_of("gateway-arp-no-services", Endpoints(2), Arp), NoServices),
         (workload_of("gateway-echo-no-services", Endpoints(2), Echo), NoServices),
         (workload_of("bridge-endpoints-2-mixed", Endpoints(2), Udp4), Mixed),
         (workload_of("bridge-endpoints-2-veths", Endpoints(2), Udp4), Veths),
         (workload_of("esp-out-64-veths", Seal(1), Udp4), Veths),
         (workload_of("vip-1k-veths", Clients(1000), Tcp), Veths),
+        (workload_of("vip-4m", Clients(4_000_000), Tcp), Default),
     ]
 };
 

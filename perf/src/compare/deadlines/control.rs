@@ -33,7 +33,7 @@ const API_REQUESTS: [(&str, &str, &str); 9] = [
 /// The given percentile of API request latency with many peers and remote endpoints, for the slowest kind of configuration change.
 pub(super) fn config_change_time(rig: &Rig<'_>, percent: usize) -> Result<Duration> {
     let mut plan = overlay::two_host_plan("udp");
-    plan.settings.more = large_network_toml("overlay", 2) + &peers_and_remotes();
+    plan.settings.more = large_overlay_toml(REMOTE_COUNT);
     let hosts = overlay::start(rig, plan)?;
     slowest_request_time(hosts.api(0), &API_REQUESTS, percent, &mut || Ok(()))
 }
@@ -81,10 +81,10 @@ pub(super) fn start_time_with_many_networks(rig: &Rig<'_>) -> Result<Duration> {
     Ok(started.elapsed())
 }
 
-/// The time of the API request that publishes 10,000 ports of a container on a different port range.
+/// The time of the API request that publishes 30,000 ports of a container on a different port range.
 pub(super) fn port_publishing_time(rig: &Rig<'_>) -> Result<Duration> {
     const SERVICE_JSON: &str = r#"{"name": "range", "network": "site", "mode": "dnsrr",
-        "ports": ["20000-29999:10000-19999"], "backends": [{"endpoint": "p0"}]}"#;
+        "ports": ["2000-31999:20000-49999"], "backends": [{"endpoint": "p0"}]}"#;
     let host = Host::start(rig, Port::Existing("af_packet"), "")?;
     time_request(&host.api, "POST", "/v1/services", SERVICE_JSON)
 }
@@ -100,18 +100,17 @@ fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Dura
 
 fn large_network_toml(driver: &str, ports: u32) -> String {
     let ports = (0..ports).map(|port| network::memory_port_toml("large", &format!("m{port}")));
-    network::network_toml("large", driver, "[\"10.1.0.0/16\"]") + &ports.collect::<String>()
+    network::network_toml("large", driver, "[\"10.0.0.0/14\"]") + &ports.collect::<String>()
 }
 
-fn peers_and_remotes() -> String {
-    let mut toml = String::new();
+pub(super) fn large_overlay_toml(remote_count: u32) -> String {
+    let mut toml = large_network_toml("overlay", 2);
     for peer in 0..PEER_COUNT {
         toml +=
             &format!("[[peer]]\nname = \"peer-{peer}\"\naddress = \"192.0.2.{}\"\n", 100 + peer);
     }
-    for remote in 0..REMOTE_COUNT {
-        let (peer, address) =
-            (remote % PEER_COUNT, format!("10.1.{}.{}", 1 + remote / 256, remote % 256));
+    for remote in 0..remote_count {
+        let (peer, address) = (remote % PEER_COUNT, Ipv4Addr::from(0x0a01_0100 + remote));
         toml += &format!(
             "[[remote]]\nnetwork = \"large\"\npeer = \"peer-{peer}\"\naddress = \"{address}\"\n"
         );

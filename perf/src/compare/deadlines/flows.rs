@@ -4,7 +4,7 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use super::control::slowest_request_time;
+use super::control::{large_overlay_toml, slowest_request_time};
 use super::host::{Host, Port};
 use super::rig::{Rig, in_netns};
 use crate::lab::Result;
@@ -21,6 +21,8 @@ const MIN_FLOWS: u64 = 40_000;
 const IDLE_SERVICE_TOML: &str =
     "[[service]]\nname = \"idle\"\nnetwork = \"site\"\nports = [{ target = 80 }]\n";
 
+const UNDERLAY_TOML: &str = "[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.67\"\n";
+
 #[rustfmt::skip]
 const API_REQUESTS: [(&str, &str, &str); 4] = [
     ("POST", "endpoints", r#"{"name": "e%", "network": "site", "kind": "memory"}"#),
@@ -29,9 +31,11 @@ const API_REQUESTS: [(&str, &str, &str); 4] = [
     ("PATCH", "services/s%", r#"{"backends": [{"endpoint": "e%"}]}"#),
 ];
 
-/// The median latency of the slowest kind of API change, while the flow table holds 40,000 offloaded flows of other endpoints.
+/// The median latency of the slowest kind of API change, while the flow table holds 40,000 offloaded flows of other endpoints, and
+/// another network has 100,000 remote endpoints.
 pub(super) fn config_change_time(rig: &Rig<'_>) -> Result<Duration> {
-    let (mut containers, mut tables) = (Vec::new(), IDLE_SERVICE_TOML.to_owned());
+    let (mut containers, mut tables) = (Vec::new(), large_overlay_toml(100_000));
+    tables.extend([IDLE_SERVICE_TOML, UNDERLAY_TOML]);
     for member in SENDER_INDICES {
         let container = containers.push_mut(rig.lab.container(&format!("sender{member}"))?);
         tables += &network::port(&NETWORK, PORT_KIND, member, container);

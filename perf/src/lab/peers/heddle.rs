@@ -83,7 +83,7 @@ impl Subject for Variant {
     }
 
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>> {
-        Ok(Box::new(self.start_pair(testbed, "")?))
+        Ok(Box::new(self.start_pair(testbed, &network::idle_service_toml(&NETWORK, 1))?))
     }
 }
 
