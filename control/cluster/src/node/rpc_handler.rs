@@ -457,7 +457,7 @@ mod tests {
     }
 
     /// Measures the cost of sync in the largest network without relays. Run it alone: `cargo test
-    /// --release -p cluster --lib sync_cost -- --ignored --nocapture`.
+    /// --release -p cluster --lib measure_memory_and_cpu_of_record_sync -- --ignored --nocapture`.
     #[test]
     #[ignore = "it measures, for more than a minute"]
     fn measure_memory_and_cpu_of_record_sync_in_the_largest_full_mesh() {
