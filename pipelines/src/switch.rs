@@ -178,8 +178,8 @@ impl Switch {
         (batch, None)
     }
 
-    /// Computes the verdicts of cleartext packets, alternating between the fast path and the slow path. Packets received on `offload_port`
-    /// have missed the kernel's flow table.
+    /// Computes the verdicts of cleartext packets, alternating between the fast path and the slow path. Packets whose ingress port is still
+    /// `offload_port` (decryption changes it) have missed the kernel's flow table.
     #[inline(always)]
     fn decide_cleartext<T: Trace>(
         &mut self,

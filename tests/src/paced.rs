@@ -140,7 +140,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Sends a datagram every `interval`, in a burst after a short scheduling delay. A failed `send` counts as a lost datagram.
+/// Sends a datagram every `interval`, and catches up after a short scheduling delay. A failed `send` counts as a lost datagram.
 fn send(client: &UdpSocket, interval: Duration, window: u64, progress: &Progress) {
     let started = Instant::now();
     let mut next_send = Duration::ZERO;

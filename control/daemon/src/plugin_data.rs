@@ -9,7 +9,7 @@ pub use crate::reconcile::records::Table;
 use crate::reconcile::{ClusterHooks, LocalState};
 use crate::{Daemon, Error};
 
-/// The limits on the plugin data that one host may store, summed over all its networks.
+/// The limits on one host's plugin data: the number of records in all its networks together, and the size of each value and name.
 const MAX_RECORDS: usize = 4096;
 const MAX_VALUE_BYTES: usize = 1024;
 const MAX_NAME_BYTES: usize = 128;

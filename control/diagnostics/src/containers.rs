@@ -13,7 +13,7 @@ pub(crate) struct ContainerEndpoint<'m> {
     container: String,
 }
 
-/// A unique display name for each container endpoint: the container's name, or `IN_CONTAINER.NETWORK` if that is ambiguous.
+/// A unique display name for each container endpoint: the container's name, or `CONTAINER.NETWORK` if that is ambiguous.
 /// An endpoint for which both are ambiguous gets no label.
 #[derive(Debug, Default)]
 pub struct Labels {

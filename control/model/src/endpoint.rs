@@ -10,7 +10,7 @@ use crate::overlay::MacKey;
 /// A local endpoint with its allocated port ID and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The port ID. It changes only if the endpoint's device or segment does.
+    /// The port ID. It changes only if the endpoint's device or segment does, or if it moves to another trunk network.
     pub id: PortId,
     /// How often the port ID has been reused, which distinguishes this endpoint from earlier owners of the ID.
     pub generation: PortGeneration,

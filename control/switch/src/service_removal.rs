@@ -1,5 +1,5 @@
 //! Resets the TCP connections of a service, or of some of its ports, before they are removed. The caller can then wait for the resets
-//! without blocking the control thread, as [`Switch::carry_out`] would.
+//! without blocking the control thread. [`Switch::carry_out`] blocks for the connections that remain.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

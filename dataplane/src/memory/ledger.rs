@@ -197,7 +197,7 @@ impl Ledger {
         }
     }
 
-    /// Takes over one pool's buffers from the old process of a hot restart, each buffer at most once. While the old process still runs,
+    /// Takes over one pool's buffers from the other process of a hot restart, each buffer at most once. While that process still runs,
     /// only [`Reclaim::Free`] is safe, because it may write to the other buffers.
     pub fn take(&self, owner: WorkerId, reclaim: Reclaim, mut give: impl FnMut(Frame)) {
         for slot in self.arena.slot_ranges(owner).into_iter().flatten() {

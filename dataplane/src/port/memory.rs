@@ -24,7 +24,7 @@ pub struct Memory {
     tx: Producer<Packet>,
 }
 
-/// The end of an in-memory port that a test or heddle's internal IP stack uses to exchange packets with the switch.
+/// The end of an in-memory port that a test or the traffic generator uses to exchange packets with the switch.
 #[derive(Debug)]
 pub struct FarEnd {
     /// Packets to the switch.

@@ -230,7 +230,7 @@ fn set_ip_id(frame: &mut [u8], id: u16) {
 #[test]
 fn gro_coalesces_only_segments_with_matching_headers() {
     assert!(joins_after_flip(false, false, 0, 0) && joins_after_flip(true, true, 0, 0));
-    // The offsets of the Ethernet, IP (without options) and TCP header fields whose change must prevent coalescing.
+    // The offsets of the Ethernet, IP (without options) and TCP or UDP header fields whose change must prevent coalescing.
     let ethernet_offsets = [0, 6, 12];
     let ipv4_offsets = [14 + 1, 14 + 4, 14 + 8, 14 + 12, 14 + 16];
     let ipv6_offsets = [14, 14 + 3, 14 + 7, 14 + 8, 14 + 24];

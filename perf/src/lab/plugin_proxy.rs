@@ -71,7 +71,7 @@ impl PluginProxy {
         Ok(proxy)
     }
 
-    /// Schedules a SIGKILL of Docker Engine at `point` of the plug-in call that follows `calls_left` more calls. Read-only calls do not
+    /// Schedules a SIGKILL of Docker Engine at `kill_point` of the plug-in call after `calls_left` more calls. Read-only calls do not
     /// count.
     pub fn schedule_kill(&self, engine_pid: Pid, calls_left: usize, kill_point: KillPoint) {
         lock(&self.state).pending_kill = Some(PendingKill { engine_pid, calls_left, kill_point });

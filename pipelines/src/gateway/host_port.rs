@@ -107,7 +107,7 @@ fn forward_from_kernel<T: Trace>(
     too_big::answer::<T>(state, from, (egress, to), packet)?;
     if matches!(to.role, Role::Tunnel(_)) {
         match client_mac {
-            // Restore the client's source MAC address, because the peer accepts only the addresses of this host's endpoints.
+            // Restore the client's source MAC address, so that the peer treats the packet as one that the client has sent directly.
             Some(mac) => set_macs(packet, [mac, MacAddr::from_u64(addresses.destination)]),
             None if !allows_remote_kernel(tables, from) => {
                 return Break(Verdict::Drop(drops::NO_ROUTE));

@@ -84,7 +84,7 @@ fn has_bad_checksum(gateway: &Identity, packet: &Packet) -> bool {
             .is_some_and(|layers| !layers.fragment && !checksum::verify(frame, &layers))
 }
 
-/// Delivers or routes a packet for the gateway's MAC address that is not an ARP, ND or echo request.
+/// Delivers or routes a packet for the gateway's MAC address that was not answered in place.
 #[inline(never)]
 fn receive<T: Trace>(
     state: &mut WorkerState,

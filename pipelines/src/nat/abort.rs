@@ -60,7 +60,7 @@ pub(super) fn ended_connection(
     (age <= LINGER || is_backend && connection.protocol == protocol::TCP).then_some(connection)
 }
 
-/// Turns a `CONNECTION_ENDED` drop from [`connect`](super::connect) into a TCP reset, and passes other results through.
+/// Turns a `CONNECTION_ENDED` drop from [`connect`](super::connect) into a reset if the packet is TCP, and passes other results through.
 #[inline(always)]
 pub(super) fn reset_if_ended<T: Trace, C>(
     step: Step<C>,

@@ -88,7 +88,7 @@ pub(crate) fn track_request<T: Trace>(
     Continue(())
 }
 
-/// Whether a packet that the kernel sends from the gateway's address needs its source port remapped. Masquerading with random ports (as in
+/// Whether a packet that the kernel sends from the gateway's address needs a conntrack entry. Masquerading with random ports (as in
 /// kube-proxy) can pick a port that is reserved for peers' connections or health checks. Replies of the host's UDP servers look like
 /// requests, so they match too, but keep their port.
 pub(crate) fn source_port_may_clash(

@@ -67,7 +67,7 @@ impl Installer {
     }
 
     /// Accepts the fast path's verdicts for the leading packets that cannot be offloaded, and returns their count. The other packets need
-    /// the slow path, which installs their flows.
+    /// the slow path, which installs their flows. The accepted packets' replies are not offloaded either, so conntrack needs no sync.
     #[inline(never)]
     pub(crate) fn accept_fast_path(
         &mut self,
@@ -124,7 +124,7 @@ impl Installer {
         walk::find_network::<Untraced>(state, tables, &from, addresses, packet)?;
         let is_cached = cache::should_use_cache(state, &from, 1);
         // Use a cached decision only if the flow cannot be offloaded. Otherwise the packet must take the slow path, which installs the
-        // flow.
+        // flow. The reply flows were already checked when the decision was cached.
         let cannot_offload = |egress| self.devices.check_path(tables, from.id, egress).is_err();
         if is_cached
             && let Some(egress) = cache::forward_cached(state, &from, packet, cannot_offload)

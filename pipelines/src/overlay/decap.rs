@@ -100,7 +100,7 @@ pub(crate) fn underlay_of(tables: &Tables, port: PortId) -> Option<(&Underlay, b
 }
 
 /// Rebases a packet's offload metadata onto its inner frame, which starts `outer` bytes in. A kernel peer on the same hypervisor sends
-/// inner packets with partial checksums or as GSO packets.
+/// inner packets with partial checksums, and a VXLAN device also merges segments into GSO packets.
 #[cold]
 #[inline(never)]
 fn inner_offload(packet: &Packet, outer: u8) -> Offload {
@@ -176,8 +176,8 @@ pub(crate) fn is_peer_endpoint(
     owner_mac.is_some_and(|mac| mac.to_u64() == key.mac_word()) || is_unspecified(address)
 }
 
-/// Handles a peer's frame whose source is not one of its endpoints. Frames from its kernel, relayed frames, IGMP and MLD pass; reachability
-/// probes are punted; the rest is dropped.
+/// Handles a peer's frame whose source is not one of its endpoints. Its kernel's frames, relayed ones and snooped IGMP and MLD pass;
+/// reachability probes are punted; the rest is dropped.
 #[cold]
 #[inline(never)]
 fn check_other_source(

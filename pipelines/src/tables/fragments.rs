@@ -131,7 +131,7 @@ impl Fragments {
         self.retry_at
     }
 
-    /// Clears the retry timer before held fragments are retried. Fragments that must keep waiting set it again.
+    /// Postpones the next retry by a full timeout before held fragments are retried. Fragments that must keep waiting bring it forward.
     pub(crate) fn begin_retry(&mut self, now: Nanos) {
         self.retry_at = Nanos(now.0 + REORDER_TIMEOUT.0);
     }

@@ -102,7 +102,7 @@ fn only_packets_for_a_service_or_backend_take_the_slow_path() {
     };
     let [plain, direct, balanced] = [Some(443), Some(8080), None].map(request);
     assert_eq!(count_fast(vec![plain; 37]), 3 * 37);
-    // After consecutive rejections the slow path takes longer runs (one packet, then two), so it also gets some plain packets.
+    // The fast path rejects three packets in a row. The slow path takes one and then two, so it gets none of the plain packets.
     assert_eq!(count_fast([plain, direct, plain, plain, balanced, plain].repeat(7)), 3 * 4 * 7);
     assert_eq!(count_fast(vec![balanced; 37]), 0);
 }

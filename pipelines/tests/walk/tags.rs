@@ -143,7 +143,7 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(67))]
 
-    /// A frame that passes from a trunk to an endpoint and on to another trunk changes only its VLAN ID.
+    /// From a trunk to an endpoint and on to another trunk, only the VLAN ID changes. An inner tag must not look like a priority tag.
     #[test]
     fn frame_crosses_an_access_port_unchanged(mut frame in any_frame(), inner in 1u16..4095) {
         if frame[12] == 0x81 || frame[12] == 0x88 && frame[13] == 0xa8 {

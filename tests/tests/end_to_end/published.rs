@@ -355,7 +355,7 @@ fn direct_return_replies_bypass_the_ingress_host() {
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
 }
 
-/// The test opens enough connections to use up the gateway's SNAT port range, which is as large as a host's ephemeral range.
+/// 20,000 connections must succeed, because the gateway's SNAT port range is as large as a host's ephemeral range.
 #[test]
 fn a_masquerading_service_handles_thousands_of_connections() {
     let service = single_backend_service(HTTP_PORT, HTTP_PORT) + "masquerade = true\n";

@@ -199,7 +199,7 @@ fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
     assert_eq!(bed.drops("unknown_vlan") - old_unknown_vlan, 2 * (copies + 1));
 }
 
-/// Test cases for frames from the LAN: the ingress tags, and the receiving endpoint with the tags that it sees, or `None` for a drop.
+/// Frames from the LAN: their tags, and the receiver with the tags that it sees, or `None` for a drop. The native VLAN has no ID.
 const INBOUND_CASES: [(Tags, Option<(usize, Tags)>); 8] = [
     (&[(C_TAG, 10)], Some((TAP_INDEX, &[]))),
     (&[(S_TAG, 0xe014)], Some((AF_XDP_INDEX, &[]))),

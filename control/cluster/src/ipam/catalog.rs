@@ -206,7 +206,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Replaces all entries during a cluster recovery, and reserves the services' published ports again. Returns the highest revision.
+    /// Replaces all entries in a recovery, and gives the services their ports, overriding any other holder. Returns the highest revision.
     pub(crate) fn restore(
         &mut self,
         entries: impl Iterator<Item = CatalogEntry>,

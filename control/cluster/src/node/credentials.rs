@@ -111,7 +111,7 @@ pub(crate) fn delete_state(directory: &Path) {
     }
 }
 
-/// Returns the restart counter for a new start: the current time in microseconds, but always more than `previous`.
+/// Returns the restart counter for a new start: the time in microseconds, but above `previous`, so it rises even after a clock or disk rollback.
 pub(crate) fn boot_epoch_after(previous: u64) -> u64 {
     u64::try_from(since_epoch().as_micros()).unwrap_or(u64::MAX).max(previous.saturating_add(1))
 }

@@ -54,7 +54,7 @@ impl RollbackDetector {
     }
 }
 
-/// The highest view revision among a sample of members. A sole voter compares it with its log before starting, to detect a rollback.
+/// The highest view revision among a sample of members. A sole voter checks it for a rollback before starting, since it would commit at once.
 pub(crate) async fn newest_revision(
     member_rpc: &MemberRpc,
     members: impl IntoIterator<Item = (HostId, SocketAddr)>,

@@ -53,7 +53,7 @@ pub(crate) fn sync_sources(
     sources
 }
 
-/// Chooses the relays that a host pulls from: its de Bruijn successors, and both ring neighbours so that every host has two subscribers.
+/// Chooses the relays that a host pulls from: its de Bruijn successors, and both ring neighbours so that at least two hosts pull from each.
 fn choose_relays(host_id: HostId, peers: &BTreeSet<HostId>) -> BTreeSet<HostId> {
     let ring: BTreeMap<_, _> = peers.iter().map(|host| (ring_position(*host), *host)).collect();
     let successor_of = |point| ring.range(point..).chain(&ring).next().map(|(_, host)| *host);

@@ -26,7 +26,7 @@ pub(super) enum GraceReason {
     Unconfirmed,
 }
 
-/// The state of the other cluster members: their records, their liveness and their grace periods.
+/// The state of the other cluster members: their records, and their liveness and grace periods, each with its start time.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteHosts {
     pub(super) records: BTreeMap<HostId, Records>,

@@ -30,8 +30,8 @@ pub(super) fn host_mac(Fingerprint([a, b, c, d, e, ..]): Fingerprint) -> MacAddr
     MacAddr([0x06, a, b, c, d, e])
 }
 
-/// Builds a placeholder endpoint record, without addresses, for each overlay that has no local endpoint, so that this host's kernel can
-/// still use it. Unless a network publishes ports, peers exchange packets and keys only with hosts that have an endpoint in it.
+/// Builds a placeholder endpoint record, without addresses, for the overlays that need one and have no local endpoint, so that this host's kernel can
+/// still use them. Unless a network publishes ports, peers exchange packets and keys only with hosts that have an endpoint in it.
 fn host_records(model: &Model, mac: MacAddr) -> impl Iterator<Item = Item> {
     let networks = model.networks.values().filter(|network| {
         let has_services = || model.services_of(network.id).next().is_some();

@@ -13,7 +13,7 @@ use super::program::{Program, ProgramError};
 use super::ruleset::Ruleset;
 
 /// Binds each of `desired_devices` that has no zone to firewalld's zone `trusted`, and removes heddle's other bindings, including that of
-/// the shared link `link`. A trailing `+` in a name is a wildcard. Returns whether anything had to change.
+/// the shared link `link` if it is not desired. A trailing `+` in a name is a wildcard. Returns whether anything had to change.
 pub(super) fn reconcile(
     ruleset: &Ruleset,
     link: &str,

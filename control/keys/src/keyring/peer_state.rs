@@ -16,7 +16,7 @@ use crate::{Command, KeyExchangeError, Peer, Status, Usage};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// The longest delay, which bounds how long a returning peer waits for new keys.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// The minimum time between two rekeyings, even if a packet or byte limit is reached sooner, because only a few generations of old SAs can
+/// The minimum age at which a packet or byte limit triggers the rekeying of an SA, because only a few generations of old SAs can
 /// be kept.
 const MIN_REKEY_INTERVAL: Duration = Duration::from_secs(4);
 /// If this many packets were sent and none received within [`UDP_FALLBACK_DELAY`], plain ESP is assumed to be blocked.

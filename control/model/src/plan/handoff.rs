@@ -14,7 +14,7 @@ impl Inventory {
     }
 
     /// Imports the previous process's ID assignments, which apply until
-    /// [`clear_inherited`](Self::forget_owners).
+    /// [`forget_owners`](Self::forget_owners).
     pub fn registered(mut self, table: IdTable) -> Self {
         self.ids = Ids::import(table);
         self

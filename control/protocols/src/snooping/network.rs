@@ -79,7 +79,7 @@ impl Network {
         self.update_timer(cx);
     }
 
-    /// Records which ports have been closed or reopened. A peer's port counts as reopened only when the underlay port is.
+    /// Records which ports have been closed or reopened. A peer that was reachable keeps its state until the underlay port is reopened.
     pub(super) fn update_port_states(
         &mut self,
         is_underlay_reopened: bool,

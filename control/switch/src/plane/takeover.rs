@@ -46,7 +46,7 @@ pub(super) struct InheritedPort {
 }
 
 impl InheritedPort {
-    /// Why the old process did not use a faster XDP mode on the port's lower device with index `device`.
+    /// Why the old process did not use a faster XDP mode on the port's receiving device at position `device` (not an ifindex).
     pub(super) fn fallback_reason(&self, device: usize) -> String {
         const UNKNOWN_REASON: &str = "kept from before the upgrade; a restart chooses again";
         let reason = self.handoff.refusals.get(device).cloned().flatten();

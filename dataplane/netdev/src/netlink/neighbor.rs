@@ -175,7 +175,7 @@ fn neighbor_message(index: u32, address: IpAddr) -> NeighbourMessage {
     message
 }
 
-/// Builds an `NTF_USE` request, which changes a neighbour entry's protocol and flags but not its NUD state.
+/// Builds an `NTF_USE` request, which changes a neighbour entry's protocol and flags and leaves its NUD state to the kernel.
 fn ntf_use_request(
     index: u32,
     address: IpAddr,

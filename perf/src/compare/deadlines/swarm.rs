@@ -115,7 +115,7 @@ impl<'a> Swarm<'a> {
     /// Waits until a task on `node` becomes healthy after `since`. Returns the task's ID and the time at which it became healthy.
     fn next_ready_task(&self, node: usize, since: SystemTime) -> Result<(String, SystemTime)> {
         let since = since.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        // `head` returns after the first event. `docker event_query` then exits at its next write, or when its engine stops.
+        // `head` returns after the first event. `docker events` then exits at its next write, or when its engine stops.
         let event_query = format!(
             "head -n 1 < <(timeout 120 docker events --since {since} --filter 'event=health_status: healthy' \
              --format '{{{{index .Actor.Attributes \"com.docker.swarm.task.id\"}}}} {{{{.TimeNano}}}}' 2> /dev/null)"

@@ -180,7 +180,7 @@ impl Table {
 
     /// The candidate SNAT ports for a connection, each ANDed with `mask`.
     ///
-    /// Odd ports are tried first: Linux prefers even source ports, so more endpoints can keep their own.
+    /// At heddle's own address, the endpoint's port is tried first, then odd ones: Linux prefers even ports, so others can keep theirs.
     fn candidate_ports(
         &self,
         packet: &SnatLookup,

@@ -82,7 +82,7 @@ impl Event {
     }
 }
 
-/// An extra phase value for UDP and other datagram flows: exactly one reply has been seen, so the short timeout still applies.
+/// An extra phase value for UDP and other datagram flows: the last packet was the first reply, so the short timeout still applies.
 const FIRST_REPLY_PHASE: u64 = 12;
 /// The default timeout of a datagram flow with at most one reply (`nf_conntrack_udp_timeout`).
 const SINGLE_EXCHANGE_TIMEOUT_SECONDS: u32 = 30;

@@ -132,7 +132,7 @@ impl Table {
     }
 
     /// Evicts an entry of the port with the most entries, if it has at least two more than `port`; a margin of one would let two ports
-    /// evict each other forever. Nothing is evicted while a deleted slot awaits reuse.
+    /// evict each other forever. Nothing is evicted while a deleted slot in these two buckets awaits reuse.
     fn evict(&self, primary: &Line, secondary: &Line, port: PortId) -> Learned {
         let slots = || bucket::slots(primary).chain(bucket::slots(secondary));
         let candidates = slots().map(|slot| (slot, slot.value()));

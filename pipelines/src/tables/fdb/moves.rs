@@ -130,7 +130,7 @@ impl Moves {
         })
     }
 
-    /// The bucket of move records for a hash. It uses different hash bits from the FDB's own bucket index.
+    /// The bucket of move records for a hash. It uses other hash bits than those that select the buckets of a small FDB.
     fn bucket_of(&self, hash: u64) -> &[Record; WAYS] {
         let hash_bits = usize::try_from(hash >> 16 & 0xffff_ffff).unwrap_or(0);
         &self.0[hash_bits % self.0.len()]

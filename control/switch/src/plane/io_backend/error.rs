@@ -62,7 +62,7 @@ pub enum IoBackendError {
     NoJumboZeroCopy { device: String, mtu: u32 },
     #[error("MTU {mtu} of `{device}` needs multi-buffer AF_XDP, which this kernel lacks")]
     Mtu { device: String, mtu: u32 },
-    /// The route to this peer uses another device than the underlay's, the only one on which AF_XDP transmits.
+    /// The route to this peer uses encapsulation, or another device than the underlay's, the only one on which AF_XDP transmits.
     #[error("AF_XDP would not reach peer {0}")]
     UnreachablePeer(String),
 }

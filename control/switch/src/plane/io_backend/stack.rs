@@ -8,7 +8,7 @@ use dataplane::wire::vlan::Vid;
 use netdev::netlink::Link;
 use thiserror::Error;
 
-/// The lowest devices below a port's device, on which its frames first arrive.
+/// The devices on which a port's frames first arrive: its own device, or the lowest devices below it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::plane) struct DeviceStack {
     /// The devices that get an XDP program, ordered by ifindex. Never empty.

@@ -92,7 +92,7 @@ pub(in crate::plane) fn receiving_stack(
     }
 }
 
-/// Resolves the lower devices of `link` among `links`, and checks that AF_XDP can be used on them.
+/// Resolves the lower devices of `link` among `links`, and checks that they suit AF_XDP. They must be in the calling thread's namespace.
 pub(super) fn usable_stack(
     link: &Link,
     links: &[Link],

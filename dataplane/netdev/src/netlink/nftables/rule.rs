@@ -46,9 +46,9 @@ pub enum Match {
     Source(Prefix),
     /// The destination address. Packets of the other IP version never match.
     Destination(Prefix),
-    /// The source port is in this range. A [`Match::Protocol`] must come first in the rule.
+    /// The source port is in this range. It needs a [`Match::Protocol`] before it.
     SourcePorts(RangeInclusive<u16>),
-    /// The destination port is in this range. A [`Match::Protocol`] must come first in the rule.
+    /// The destination port is in this range. It needs a [`Match::Protocol`] before it.
     DestinationPorts(RangeInclusive<u16>),
     /// The destination port is in a named set. It needs a [`Match::Protocol`] before it.
     DestinationPortIn(String),

@@ -110,7 +110,7 @@ proptest! {
         let (table, mut now) = (Table::new(SharedLines::heap(3 * BUCKET_LINES), SEED), NOW);
         for (segment, host, port, operation, pause) in steps {
             now = now.after(pause / 8);
-            // Ports that share their low bits, so that they collide in the shared SNAT range.
+            // A few values of the low port bits, each with several high parts.
             let port = (port % 8) | ((port / 8) << 12);
             let flow = SnatLookup { segment: SegmentId(segment), ..flow(host, port) };
             match operation {
