@@ -44,7 +44,6 @@ impl Failure {
         Self::failed(error.to_string())
     }
 
-    /// A failed operation on a file.
     pub(crate) fn of_file(path: &Path, error: impl fmt::Display) -> Self {
         Self::failed(format!("{}: {error}", path.display()))
     }

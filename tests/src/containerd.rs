@@ -28,7 +28,7 @@ mkdir /etc/cni /opt/cni && ln -s $0/net.d /etc/cni/net.d && ln -s $0/plugins /op
 
 impl Containerd {
     /// Starts containerd on the first host, with `network` as its CNI configuration list.
-    pub fn start(bed: &Testbed<Overlay>, network: &Value) -> Self {
+    pub fn start(testbed: &Testbed<Overlay>, network: &Value) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         for name in ["net.d", "plugins", "image", "image/bin", "image/proc", "image/sys"] {
@@ -50,8 +50,10 @@ impl Containerd {
         fs::write(path("config.toml"), settings).unwrap();
         let mut command = Command::new("containerd");
         command.arg("--config").arg(path("config.toml"));
-        let containerd =
-            Self { process: Some(bed.host(0).spawn_logged(&mut command, &path("log"))), directory };
+        let containerd = Self {
+            process: Some(testbed.host(0).spawn_logged(&mut command, &path("log"))),
+            directory,
+        };
         within("containerd responds", START_TIMEOUT, || {
             containerd.ctr_command(&["version"]).output().unwrap().status.success().then_some(())
         });

@@ -38,34 +38,34 @@ const BUSYBOX_APPLETS: [&str; 11] =
 
 impl Engine {
     /// Starts the Docker plugin (unless the heddle daemon serves the plugin socket itself) and the engine, and imports the test image.
-    pub fn start(bed: &Testbed<Overlay>, host: usize) -> Self {
+    pub fn start(testbed: &Testbed<Overlay>, host: usize) -> Self {
         let mut engine = Self::new(host);
         if !engine.plugin_listens() {
-            engine.launch_plugin(bed);
+            engine.launch_plugin(testbed);
         }
-        engine.launch_with_image(bed)
+        engine.launch_with_image(testbed)
     }
 
     /// Starts an engine for swarm mode, with heddle as a managed plugin named `driver`.
-    pub fn start_for_swarm(bed: &Testbed<Overlay>, host: usize, driver: &str) -> Self {
+    pub fn start_for_swarm(testbed: &Testbed<Overlay>, host: usize, driver: &str) -> Self {
         let mut engine = Self::new(host);
         engine.is_in_swarm = true;
-        let engine = engine.launch_with_image(bed);
+        let engine = engine.launch_with_image(testbed);
         let path = |name: &str| engine.directory.path().join(name).display().to_string();
         let (plugin, state) = (path("plugin"), path("state"));
-        bed.on(host).run(&["docker-plugin", "--managed", &plugin, "--state", &state]);
+        testbed.on(host).run(&["docker-plugin", "--managed", &plugin, "--state", &state]);
         engine.run(&["plugin", "create", driver, &plugin]);
         engine.run(&["plugin", "enable", driver]);
         engine
     }
 
     /// Like [`Engine::start`], with a separate plugin process behind a [`PluginProxy`].
-    pub fn start_with_proxy(bed: &Testbed<Overlay>, host: usize) -> Self {
+    pub fn start_with_proxy(testbed: &Testbed<Overlay>, host: usize) -> Self {
         let mut engine = Self::new(host);
         let plugin_path = engine.directory.path().join(PLUGIN_SOCKET);
         engine.proxy = Some(PluginProxy::start(&engine.discovery_socket(), &plugin_path).unwrap());
-        engine.launch_plugin(bed);
-        engine.launch_with_image(bed)
+        engine.launch_plugin(testbed);
+        engine.launch_with_image(testbed)
     }
 
     fn new(host_index: usize) -> Self {
@@ -105,8 +105,8 @@ impl Engine {
     }
 
     /// Starts the plugin.
-    pub fn launch_plugin(&mut self, bed: &Testbed<Overlay>) {
-        let mut command = bed.on(self.host_index).command("docker-plugin");
+    pub fn launch_plugin(&mut self, testbed: &Testbed<Overlay>) {
+        let mut command = testbed.on(self.host_index).command("docker-plugin");
         command.arg("--socket").arg(self.plugin_socket());
         command.arg("--state").arg(self.directory.path()).env("DOCKER_HOST", self.socket_url());
         self.plugin = Some(command.spawn().unwrap());
@@ -114,7 +114,7 @@ impl Engine {
     }
 
     /// Starts the engine, and first kills the previous one if it still runs.
-    pub fn launch_dockerd(&mut self, bed: &Testbed<Overlay>) {
+    pub fn launch_dockerd(&mut self, testbed: &Testbed<Overlay>) {
         terminate(self.dockerd.take(), Signal::KILL);
         let path = |name: &str| self.directory.path().join(name);
         // Removes stale PID files: the new engine would wait for the listed processes if they are zombies, or if their PIDs were reused.
@@ -130,7 +130,7 @@ impl Engine {
         if !self.is_in_swarm {
             command.arg("--live-restore");
         }
-        self.dockerd = Some(bed.host(self.host_index).spawn_logged(&mut command, &path("log")));
+        self.dockerd = Some(testbed.host(self.host_index).spawn_logged(&mut command, &path("log")));
         let deadline = Instant::now() + ENGINE_TIMEOUT;
         while !self.command("version").output().unwrap().status.success() {
             let read_log = || fs::read_to_string(path("log")).unwrap();
@@ -223,8 +223,8 @@ impl Engine {
     }
 
     /// Starts the engine, and imports an image that contains this machine's BusyBox.
-    fn launch_with_image(mut self, bed: &Testbed<Overlay>) -> Self {
-        self.launch_dockerd(bed);
+    fn launch_with_image(mut self, testbed: &Testbed<Overlay>) -> Self {
+        self.launch_dockerd(testbed);
         let root = self.directory.path().join("image");
         fs::create_dir_all(root.join("bin")).unwrap();
         fs::copy("/bin/busybox", root.join("bin/busybox")).unwrap();

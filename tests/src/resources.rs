@@ -45,12 +45,13 @@ pub struct Memory {
 
 impl Resources {
     /// Takes a snapshot of a testbed's heddle, which includes the devices of `other_namespaces`.
-    pub fn of(bed: &mut Testbed, other_namespaces: &[&str]) -> Self {
-        let pid = bed.switch().pid();
-        let private_netns = bed.host().own_netns();
-        let ports = bed.plan().ports().map(|port| bed.container(port).netns_name().to_owned());
+    pub fn of(testbed: &mut Testbed, other_namespaces: &[&str]) -> Self {
+        let pid = testbed.switch().pid();
+        let private_netns = testbed.host().own_netns();
+        let ports =
+            testbed.plan().ports().map(|port| testbed.container(port).netns_name().to_owned());
         let mut netns_names: Vec<String> = ports.collect();
-        netns_names.push(bed.host().netns_name().to_owned());
+        netns_names.push(testbed.host().netns_name().to_owned());
         netns_names.extend(other_namespaces.iter().map(|&name| name.to_owned()));
         // heddle's private namespace may not exist, because heddle creates it on demand.
         netns_names.extend(Netns::open(&private_netns).is_ok().then(|| private_netns.clone()));

@@ -40,9 +40,9 @@ pub fn wait_for_tcp(pair: &Pair<'_>) {
 
 /// Repeats short TCP transfers between two ports in the background; each result is a transfer's byte count. Short transfers leave CPU time
 /// to other traffic and never stall.
-pub fn tcp_load(bed: &Testbed, client: &str, server: &str) -> Repeater<u64> {
-    let address = bed.address(server, Family::V4);
-    let [client, server] = [client, server].map(|port| bed.netns(port).reopen());
+pub fn tcp_load(testbed: &Testbed, client: &str, server: &str) -> Repeater<u64> {
+    let address = testbed.address(server, Family::V4);
+    let [client, server] = [client, server].map(|port| testbed.netns(port).reopen());
     Repeater::start(move || {
         let pair = Pair { client: &client, server: &server, address };
         transfer(&pair, 2, 256 << 10, Direction::ClientSends).bytes

@@ -48,7 +48,7 @@ use serde::{Deserialize, Serialize};
 pub use gossip::Liveness;
 pub use ipam::grants::{AddressBlock, HeldGrants, PortGrant};
 pub use ipam_client::client::GrantError;
-pub use node::health::{Contact, Health, MemberHealth};
+pub use node::health::{Health, MemberHealth, Probe};
 pub use node::maintenance::{Backup, MaintenanceError, Recovered, Rotated};
 pub use node::thread::{AdminCommand, AdminReply, ClusterEvent, Error, NodeInfo, Thread};
 

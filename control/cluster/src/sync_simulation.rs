@@ -443,7 +443,7 @@ fn removed_endpoints_never_reappear_under_faults() {
         active_runs.fetch_add(has_propagated.into(), Ordering::Relaxed);
     });
     println!("figure: {} histories of records", seeds.clone().count());
-    assert!(2 * active_runs.into_inner() >= seeds.count(), "hardly anything happens");
+    assert!(2 * active_runs.into_inner() >= seeds.count(), "too little activity");
 }
 
 #[test]

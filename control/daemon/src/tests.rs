@@ -48,7 +48,6 @@ impl TestDaemon {
         store::Store::open(&self.copy_state().path().join("state")).unwrap().load().unwrap()
     }
 
-    /// A copy of the state directory.
     fn copy_state(&self) -> TempDir {
         let directory = tempfile::tempdir().unwrap();
         let state = directory.path().join("state");
@@ -60,7 +59,6 @@ impl TestDaemon {
         directory
     }
 
-    /// The JSON of all objects in the model.
     fn objects_json(&self) -> Vec<Value> {
         let model = self.daemon.switch().inventory.model();
         let inspect = |kind, name: &String| self.daemon.inspect(kind, name).unwrap();
@@ -125,7 +123,6 @@ fn db_network() -> Value {
     json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] })
 }
 
-/// The body of an endpoint with a memory port.
 pub(crate) fn memory_endpoint(network: &str, name: &str) -> Value {
     json!({ "network": network, "name": name, "kind": "memory" })
 }

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
 
-use cluster::{Contact, Health, MemberHealth};
+use cluster::{Health, MemberHealth, Probe};
 
 use crate::Check;
 
@@ -54,7 +54,7 @@ fn check_quorum(members: &[MemberHealth]) -> Check {
     }
 }
 
-fn contacts(members: &[MemberHealth]) -> impl Iterator<Item = (&MemberHealth, Contact)> {
+fn contacts(members: &[MemberHealth]) -> impl Iterator<Item = (&MemberHealth, Probe)> {
     members.iter().filter_map(|member| Some((member, member.contact?)))
 }
 
@@ -65,7 +65,7 @@ fn check_nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check>
     let member_seeing_nat = contacts(members).find(|(_, contact)| is_translated(contact.seen_as));
     let check = Check::new("nat", "this host");
     let local_check = match member_seeing_nat.filter(|_| is_local_address(advertised_ip)) {
-        Some((member, Contact { seen_as, .. })) => Some(check.fail(
+        Some((member, Probe { seen_as, .. })) => Some(check.fail(
             format!(
                 "behind NAT: {} sees it as {seen_as}, but it advertises {advertised_ip}",
                 member.name
@@ -76,7 +76,7 @@ fn check_nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check>
     };
     let behind_nat =
         contacts(members).filter(|(member, contact)| contact.reached_at != member.address);
-    let checks = behind_nat.map(|(member, Contact { reached_at, .. })| {
+    let checks = behind_nat.map(|(member, Probe { reached_at, .. })| {
         Check::new("nat", &member.name).fail(
             format!("behind NAT: it answers at {reached_at}, but advertises {}", member.address),
             format!("{} on that host", advertise_fix(reached_at.ip())),

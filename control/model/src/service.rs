@@ -138,7 +138,7 @@ impl Service {
     }
 
     fn is_local(&self, model: &Model, target: &BackendTarget) -> bool {
-        model.resident(self.segment, target).is_some_and(|resident| resident.endpoint.is_some())
+        model.resident(self.segment, target).is_some_and(|owner| owner.endpoint.is_some())
     }
 
     /// Computes the backend statuses for `spec`, carrying over those of the service's `old` version. `drain_start` returns the stored start

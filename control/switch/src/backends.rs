@@ -59,7 +59,7 @@ impl Switch {
         let services = self.inventory.model().services.values();
         let failures = services.flat_map(|service| {
             let backends = service.spec.backends.iter().zip(&service.standings);
-            let failures = backends.filter(|(_, standing)| standing.is_failing);
+            let failures = backends.filter(|(_, status)| status.is_failing);
             failures.map(|(backend, _)| (service.spec.name.clone(), backend.place.to_string()))
         });
         failures.collect()
@@ -232,10 +232,10 @@ fn check_target(model: &Model, service: &Service, backend: &BackendTarget) -> Op
     let port = listener.map(|listener| listener.port).or(health_spec.port)?;
     let network = model.networks.get(&service.spec.network)?;
     let (address, mac) = [true, false].into_iter().find_map(|is_v4| {
-        let (mut address, resident) = model.backend(service.segment, backend, (is_v4, port))?;
+        let (mut address, owner) = model.backend(service.segment, backend, (is_v4, port))?;
         network.spec.subnet_of(address.ip())?.gateway?;
         health_spec.port.inspect(|port| address.set_port(*port));
-        resident.endpoint.map(|endpoint| (address, endpoint.mac))
+        owner.endpoint.map(|endpoint| (address, endpoint.mac))
     })?;
     Some(Target { backend: backend.clone(), at: address, mac, rule: health_spec.clone() })
 }

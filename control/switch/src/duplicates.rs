@@ -214,7 +214,6 @@ impl std::fmt::Display for MacLocation {
     }
 }
 
-/// The names of ports and segments.
 struct Names {
     ports: HashMap<PortId, MacLocation>,
     segments: HashMap<SegmentId, String>,

@@ -61,10 +61,10 @@ impl<T> RingSender<T> {
     #[inline]
     pub fn ring(&mut self) {
         if std::mem::take(&mut self.has_new_items)
-            && let Some(bell) = &self.doorbell
+            && let Some(doorbell) = &self.doorbell
         {
             // A failed wake-up is ignored: the items stay in the ring until the next one.
-            let _ = bell.ring();
+            let _ = doorbell.ring();
         }
     }
 }

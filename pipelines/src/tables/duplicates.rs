@@ -275,14 +275,14 @@ mod tests {
     proptest! {
         #[test]
         fn every_event_is_recorded_or_counted_as_missed(
-            sightings in prop::collection::vec((0..1000u32, 0..3u16), 0..1000)
+            events in prop::collection::vec((0..1000u32, 0..3u16), 0..1000)
         ) {
             let log = DuplicateLog::default();
-            for &(mac, port) in &sightings {
+            for &(mac, port) in &events {
                 log.note(event(mac, port, Outcome::Moved), Tick(u32::MAX));
             }
             let recorded: u64 = records(&log).iter().map(|record| record.count).sum();
-            prop_assert_eq!(recorded + log.missed(), u64::try_from(sightings.len()).unwrap());
+            prop_assert_eq!(recorded + log.missed(), u64::try_from(events.len()).unwrap());
             prop_assert!(records(&log).len() <= BUCKETS * WAYS);
         }
     }

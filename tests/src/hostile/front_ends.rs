@@ -1,4 +1,4 @@
-//! The fuzz target `door`: requests of Docker, CNI runtimes and netavark to a daemon in this process, whose
+//! The fuzz target `plugins`: requests of Docker, CNI runtimes and netavark to a daemon in this process, whose
 //! state is checked after each. It needs root, and runs in its own network and mount namespaces.
 
 use std::cell::RefCell;
@@ -21,11 +21,11 @@ use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::{LocalSet, spawn_local};
 
-const RUN_DIR: &str = "/run/door";
-const API_SOCKET: &str = "/run/door/heddle.sock";
+const RUN_DIR: &str = "/run/plugins";
+const API_SOCKET: &str = "/run/plugins/heddle.sock";
 /// The daemon's configuration. It names an existing device as the egress device, which keeps the daemon from changing the host's network
 /// stack.
-const DAEMON_TOML: &str = "[host]\nstate = \"/run/door/state\"\napi = \"/run/door/heddle.sock\"\n\
+const DAEMON_TOML: &str = "[host]\nstate = \"/run/plugins/state\"\napi = \"/run/plugins/heddle.sock\"\n\
                       memory = \"64MiB\"\noffload = \"off\"\n\
                       [outside]\ndevice = \"lo\"\nsubnets = []\nmasquerade = false\n";
 const MAX_REQUESTS: usize = 16;

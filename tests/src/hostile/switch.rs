@@ -456,7 +456,7 @@ fn add_overlay(tables: &mut Tables) {
         *tables.ports.row_mut(port.index()) =
             Port { role, mtu, bars: Bars::PEER, ..Port::default() };
         tables.peers.insert(IpAddr::from(vtep).into(), port);
-        let fdb_key = Key::new(segment, mac(remote)).expect("a station");
+        let fdb_key = Key::new(segment, mac(remote)).expect("a unicast MAC");
         tables.stations.insert(fdb_key, port);
         for address in [IpAddr::from(v4(remote)), v6(remote).into()] {
             tables.neighbors.insert(Neighbor { segment, address: address.into() }, mac(remote));

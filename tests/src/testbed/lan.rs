@@ -24,14 +24,14 @@ pub struct Lan<const N: usize> {
 impl<const N: usize> Testbed<Lan<N>> {
     /// Boots the machines.
     pub fn lan() -> Self {
-        let (bed, disks) = (Testbed::empty(), tempfile::tempdir().unwrap());
-        let router = bed.add_namespace("router");
+        let (testbed, disks) = (Testbed::empty(), tempfile::tempdir().unwrap());
+        let router = testbed.add_namespace("router");
         router.netlink(|netlink| netlink.add_bridge("lan")).unwrap();
         add_addresses(&router, "lan", &[[192, 0, 2, 1].into()]);
         let bridge =
             router.change_link("lan", |netlink, index| netlink.set_up(index).map(|()| index));
         let namespaces: [_; N] =
-            from_fn(|host| bed.add_namespace(&format!("host-{}", &"abcde"[host..=host])));
+            from_fn(|host| testbed.add_namespace(&format!("host-{}", &"abcde"[host..=host])));
         let hosts = from_fn(|number| {
             let (name, netns) = (namespaces[number].name(), namespaces[number].netns());
             router.netlink(|netlink| netlink.add_veth(name, "eth0", 1, Some(netns))).unwrap();
@@ -47,7 +47,7 @@ impl<const N: usize> Testbed<Lan<N>> {
             ));
             host
         });
-        bed.with_topology(Lan { hosts, router, namespaces, disks })
+        testbed.with_topology(Lan { hosts, router, namespaces, disks })
     }
 }
 

@@ -106,10 +106,10 @@ pub fn published_service(backend: IpAddr, target: u16, published: u16) -> String
 impl TopologyPlan for Plan {
     type Topology = Overlay;
 
-    fn build(self, bed: Testbed<()>) -> Testbed<Overlay> {
+    fn build(self, testbed: Testbed<()>) -> Testbed<Overlay> {
         let kind = if defaults_to_taps() { Kind::Tap } else { Kind::VethByPacketSockets };
-        let overlay = Overlay::start(&bed.lab, &heddle(), with_defaults(self, kind)).unwrap();
-        bed.with_topology(overlay)
+        let overlay = Overlay::start(&testbed.lab, &heddle(), with_defaults(self, kind)).unwrap();
+        testbed.with_topology(overlay)
     }
 }
 
@@ -124,9 +124,9 @@ impl Deref for Testbed<Overlay> {
 impl Testbed<Overlay> {
     /// Like [`Testbed::start`], with any build of heddle and with exactly the plan's devices.
     pub fn start_binary(binary: &Path, plan: Plan) -> Self {
-        let bed = Testbed::empty();
-        let overlay = Overlay::start(&bed.lab, binary, plan).unwrap();
-        bed.with_topology(overlay)
+        let testbed = Testbed::empty();
+        let overlay = Overlay::start(&testbed.lab, binary, plan).unwrap();
+        testbed.with_topology(overlay)
     }
 
     /// A client of a host's heddle.

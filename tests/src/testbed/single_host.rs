@@ -35,9 +35,9 @@ impl TopologyPlan for Plan {
     type Topology = SingleHost;
 
     fn build(self, empty: Testbed<()>) -> Testbed {
-        let mut bed = Testbed::with_plan(empty, self);
-        bed.launch_and_wait();
-        bed
+        let mut testbed = Testbed::with_plan(empty, self);
+        testbed.launch_and_wait();
+        testbed
     }
 }
 
@@ -63,10 +63,10 @@ impl Testbed {
     fn with_plan(empty: Testbed<()>, plan: Plan) -> Self {
         let (host, containers) = (empty.add_namespace("host"), BTreeMap::new());
         let client = empty.client();
-        let mut bed =
+        let mut testbed =
             empty.with_topology(SingleHost { switch: None, containers, host, plan, client });
-        bed.create_containers();
-        bed
+        testbed.create_containers();
+        testbed
     }
 
     /// The description of the host's current configuration.

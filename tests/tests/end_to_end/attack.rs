@@ -17,18 +17,18 @@ const BURST_PACKETS: f64 = 65.0;
 #[test]
 fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
     let limits = format!("limits = {{ rate = [\"1Gbps\", \"{LIMIT_PPS}pps\"] }}");
-    let bed = Testbed::start(Plan::pair("").port("x", &limits));
-    let injector = Injector::open(bed.netns("x"), DEVICE).unwrap();
-    for (name, frames) in flood_frames(&bed) {
+    let testbed = Testbed::start(Plan::pair("").port("x", &limits));
+    let injector = Injector::open(testbed.netns("x"), DEVICE).unwrap();
+    for (name, frames) in flood_frames(&testbed) {
         let started = Instant::now();
-        let (old_packets, old_drops) = (bed.port("x").rx_packets, bed.drops("over_limit"));
+        let (old_packets, old_drops) = (testbed.port("x").rx_packets, testbed.drops("over_limit"));
         let send_flood = || frames.iter().for_each(|frame| injector.send(frame));
         run_during(send_flood, || {
-            wait_until("the limit drops frames", || bed.drops("over_limit") > old_drops + 1000);
-            transfer(&bed.pair("a", "b", V4), 1, 4 << 20, Direction::ClientSends);
-            assert_eq!(bed.ping("a", "b", V4).lost(), 0, "{name}");
+            wait_until("the limit drops frames", || testbed.drops("over_limit") > old_drops + 1000);
+            transfer(&testbed.pair("a", "b", V4), 1, 4 << 20, Direction::ClientSends);
+            assert_eq!(testbed.ping("a", "b", V4).lost(), 0, "{name}");
         });
-        let admitted = (bed.port("x").rx_packets - old_packets) as f64;
+        let admitted = (testbed.port("x").rx_packets - old_packets) as f64;
         // The bound has slack, because the previous flood may have left a burst and 50 ms of frames in the queue.
         let max_admitted =
             LIMIT_PPS * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST_PACKETS;
@@ -39,16 +39,16 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
 /// One API client holds a hundred idle connections and another sends invalid requests; valid requests and forwarding must still work.
 #[test]
 fn invalid_api_requests_block_neither_clients_nor_traffic() {
-    let bed = Testbed::start(Plan::pair(""));
+    let testbed = Testbed::start(Plan::pair(""));
 
     let _idle_connections: Vec<_> =
-        (0..100).map(|_| UnixStream::connect(bed.socket()).unwrap()).collect();
+        (0..100).map(|_| UnixStream::connect(testbed.socket()).unwrap()).collect();
     let invalid_body = json!({ "network": [67], "name": "\u{0}" });
-    let send_invalid = || _ = bed.create("endpoints", &invalid_body).unwrap_err();
+    let send_invalid = || _ = testbed.create("endpoints", &invalid_body).unwrap_err();
     run_during(send_invalid, || {
-        transfer(&bed.pair("a", "b", V4), 1, 16 << 20, Direction::ClientSends);
-        assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-        assert_eq!(bed.port("b").name, "b");
+        transfer(&testbed.pair("a", "b", V4), 1, 16 << 20, Direction::ClientSends);
+        assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+        assert_eq!(testbed.port("b").name, "b");
     });
 }
 
@@ -64,12 +64,12 @@ fn run_during<T: Send>(background: impl Fn(), work: impl FnOnce() -> T + Send) -
 }
 
 /// The sets of frames that container `x` floods, each with a label for failure messages.
-fn flood_frames(bed: &Testbed) -> Vec<(&'static str, Vec<Vec<u8>>)> {
-    let address = |port| bed.address(port, V4);
-    let gateway = bed.plan().gateway(1, V4);
-    assert_eq!(bed.ping("a", "x", V4).lost(), 0);
-    let sender = bed.mac_and_ip("x", V4);
-    let [neighbour, router] = [address("b"), gateway].map(|ip| (resolve_mac(bed, "x", ip), ip));
+fn flood_frames(testbed: &Testbed) -> Vec<(&'static str, Vec<Vec<u8>>)> {
+    let address = |port| testbed.address(port, V4);
+    let gateway = testbed.plan().gateway(1, V4);
+    assert_eq!(testbed.ping("a", "x", V4).lost(), 0);
+    let sender = testbed.mac_and_ip("x", V4);
+    let [neighbour, router] = [address("b"), gateway].map(|ip| (resolve_mac(testbed, "x", ip), ip));
     let udp_frames =
         |from, to, port: u16, payload: &[u8]| vec![udp_frame(from, to, [4000, port], payload)];
     let dns_query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";

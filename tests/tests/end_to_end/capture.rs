@@ -87,19 +87,19 @@ fn frames_at<'a>(frames: &'a [Frame], port: &str, is_tx: bool) -> impl Iterator<
     frames.iter().filter(move |frame| frame.port == port && frame.is_outbound == is_tx)
 }
 
-fn send_tcp(bed: &Testbed, bytes: u64) {
-    transfer(&bed.pair("a", "b", V4), 1, bytes, Direction::ClientSends);
+fn send_tcp(testbed: &Testbed, bytes: u64) {
+    transfer(&testbed.pair("a", "b", V4), 1, bytes, Direction::ClientSends);
 }
 
 #[test]
 fn traffic_is_captured_in_both_directions_at_both_ports() {
     const TCP_BYTES: u64 = (1 << 20) + 67;
-    let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    let testbed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
     let start = UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
-    let capture = Capture::start(&bed, "all");
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    send_tcp(&bed, TCP_BYTES);
+    let capture = Capture::start(&testbed, "all");
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+    send_tcp(&testbed, TCP_BYTES);
     let (stderr, frames) = capture.finish();
     assert_eq!(stderr.trim(), format!("{} frames", frames.len()), "no frame is missed");
     let echo_types = [("a", false, "8"), ("b", true, "8"), ("b", false, "0"), ("a", true, "0")];
@@ -126,18 +126,18 @@ fn traffic_is_captured_in_both_directions_at_both_ports() {
 #[test]
 fn a_spoofed_frame_is_captured_with_its_drop_reason() {
     const PORT: u16 = 6767;
-    let bed = Testbed::start(Plan::pair(""));
+    let testbed = Testbed::start(Plan::pair(""));
     // Resolves the neighbour first, so that no ARP request from the spoofed address precedes the datagram.
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
     let spoofed_ip = IpAddr::from([10, 200, 1, 67]);
-    bed.netns("a").exec(&format!("ip address add {spoofed_ip}/32 dev {DEVICE}"));
-    let capture = Capture::start(&bed, "all udp and l4 port 6767");
-    let destination = (bed.address("b", V4), PORT);
-    let old_drops = bed.drops("spoofed_ip");
-    for source in [spoofed_ip, bed.address("a", V4)] {
-        bed.netns("a").bind_udp((source, 0)).send_to(&[7; 67], destination).unwrap();
+    testbed.netns("a").exec(&format!("ip address add {spoofed_ip}/32 dev {DEVICE}"));
+    let capture = Capture::start(&testbed, "all udp and l4 port 6767");
+    let destination = (testbed.address("b", V4), PORT);
+    let old_drops = testbed.drops("spoofed_ip");
+    for source in [spoofed_ip, testbed.address("a", V4)] {
+        testbed.netns("a").bind_udp((source, 0)).send_to(&[7; 67], destination).unwrap();
     }
-    wait_until("the drop is counted", || bed.drops("spoofed_ip") == old_drops + 1);
+    wait_until("the drop is counted", || testbed.drops("spoofed_ip") == old_drops + 1);
     let (_, frames) = capture.finish();
     let udp: Vec<_> = frames.iter().filter(|f| f.udp_port == PORT.to_string()).collect();
     let directions: Vec<_> = udp.iter().map(|f| (&*f.port, f.is_outbound)).collect();
@@ -151,11 +151,11 @@ fn a_spoofed_frame_is_captured_with_its_drop_reason() {
 #[test]
 fn overlay_packets_are_captured_before_and_after_encapsulation() {
     const VXLAN_OVERHEAD: u64 = 50;
-    let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    assert_eq!(bed.pings_lost([0, 1], V4, 56), 0);
-    let (device, peer) = (underlay::DEVICE, bed.plan().host_name(1));
+    let testbed = Testbed::start(overlay_hosts(&[1, 1]));
+    assert_eq!(testbed.pings_lost([0, 1], V4, 56), 0);
+    let (device, peer) = (underlay::DEVICE, testbed.plan().host_name(1));
     for (port, port_count) in [(device, 1), (&*peer, 1), ("all", 3)] {
-        let frames = capture_ping(&bed, port, 6 * port_count);
+        let frames = capture_ping(&testbed, port, 6 * port_count);
         let sizes = |port| {
             frames_at(&frames, port, true).chain(frames_at(&frames, port, false)).map(|f| f.length)
         };
@@ -167,9 +167,9 @@ fn overlay_packets_are_captured_before_and_after_encapsulation() {
 }
 
 /// Captures `frames` frames at a port of the first host, during three pings to the other host.
-fn capture_ping(bed: &Testbed<Overlay>, port: &str, frames: usize) -> Vec<Frame> {
-    let mut capture = Capture::start(&bed.on(0), &format!("{port} icmp --count {frames}"));
-    assert_eq!(bed.pings_lost([0, 1], V4, 56), 0);
+fn capture_ping(testbed: &Testbed<Overlay>, port: &str, frames: usize) -> Vec<Frame> {
+    let mut capture = Capture::start(&testbed.on(0), &format!("{port} icmp --count {frames}"));
+    assert_eq!(testbed.pings_lost([0, 1], V4, 56), 0);
     let status = eventually("all frames are captured", || capture.child.0.try_wait().unwrap());
     assert!(status.success());
     read_with_tshark(&capture.file)
@@ -178,12 +178,12 @@ fn capture_ping(bed: &Testbed<Overlay>, port: &str, frames: usize) -> Vec<Frame>
 #[test]
 fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
     const TCP_BYTES: u64 = (16 << 20) + 67;
-    let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    let capture = Capture::start(&bed, "all --buffer 128KiB");
+    let testbed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+    let capture = Capture::start(&testbed, "all --buffer 128KiB");
     capture.signal(Signal::STOP);
-    let flow = Paced::start(&bed.pair("b", "a", V4), Duration::from_millis(1));
-    send_tcp(&bed, TCP_BYTES);
+    let flow = Paced::start(&testbed.pair("b", "a", V4), Duration::from_millis(1));
+    send_tcp(&testbed, TCP_BYTES);
     flow.stop().assert_no_loss();
     capture.signal(Signal::CONT);
     let (stderr, frames) = capture.finish();
@@ -196,16 +196,16 @@ fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
 
 #[test]
 fn a_capture_stops_when_its_client_is_killed() {
-    let bed = Testbed::start(Plan::pair(""));
-    let capture = Capture::start(&bed, "all");
-    assert_contains(&bed.error_of("capture a"), "a capture is already running");
+    let testbed = Testbed::start(Plan::pair(""));
+    let capture = Capture::start(&testbed, "all");
+    assert_contains(&testbed.error_of("capture a"), "a capture is already running");
     capture.signal(Signal::KILL);
-    bed.wait_for_workers("capturing", false);
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    testbed.wait_for_workers("capturing", false);
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
     drop(capture);
     // The killed capture does not block or corrupt the next one.
-    let second_capture = Capture::start(&bed, "a icmp");
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    let second_capture = Capture::start(&testbed, "a icmp");
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
     let (_, frames) = second_capture.finish();
     assert_eq!(frames.len(), 6, "{frames:#?}");
     assert!(frames.iter().all(|frame| frame.port == "a"));
@@ -213,10 +213,10 @@ fn a_capture_stops_when_its_client_is_killed() {
 
 #[test]
 fn a_capture_file_is_complete_after_heddle_stops() {
-    let mut bed = Testbed::start(Plan::pair(""));
-    let mut capture = Capture::start(&bed, "a icmp");
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    bed.stop(Exit::Stopped);
+    let mut testbed = Testbed::start(Plan::pair(""));
+    let mut capture = Capture::start(&testbed, "a icmp");
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+    testbed.stop(Exit::Stopped);
     assert_eq!(capture.wait_for_exit().trim(), "6 frames");
     assert_eq!(read_with_tshark(&capture.file).len(), 6);
 }
@@ -224,11 +224,11 @@ fn a_capture_file_is_complete_after_heddle_stops() {
 #[test]
 fn capture_prints_a_line_per_frame_or_pcapng_to_stdout() {
     // A single worker keeps the order of captured frames deterministic.
-    let bed = Testbed::start(Plan::pair("").host("workers = [0]"));
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    let run = |arguments| super::trace::output_during_ping(&bed, arguments, "capturing");
+    let testbed = Testbed::start(Plan::pair("").host("workers = [0]"));
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+    let run = |arguments| super::trace::output_during_ping(&testbed, arguments, "capturing");
     let lines = String::from_utf8(run("capture all icmp --count 4")).unwrap();
-    let [(mac_a, a), (mac_b, b)] = ["a", "b"].map(|port| bed.mac_and_ip(port, V4));
+    let [(mac_a, a), (mac_b, b)] = ["a", "b"].map(|port| testbed.mac_and_ip(port, V4));
     let request = format!("98 bytes: {mac_a} > {mac_b} ip {a} > {b} icmp type 8 code 0");
     let reply = format!("98 bytes: {mac_b} > {mac_a} ip {b} > {a} icmp type 0 code 0");
     let expected = [("a in", &request), ("b out", &request), ("b in", &reply), ("a out", &reply)];
@@ -237,7 +237,7 @@ fn capture_prints_a_line_per_frame_or_pcapng_to_stdout() {
         assert_contains(line, &format!(" {location}, {packet}"));
     }
     let bytes = run("capture b icmp --count 2 --snaplen 34 -w -");
-    let file = bed.directory().join("piped.pcapng");
+    let file = testbed.directory().join("piped.pcapng");
     fs::write(&file, bytes).unwrap();
     let sizes: Vec<_> =
         read_with_tshark(&file).iter().map(|frame| (frame.length, frame.captured_length)).collect();

@@ -6,7 +6,7 @@ use super::cluster::*;
 
 /// Three managers with a backend each, and an external client. The first manager has created the service.
 struct Cluster {
-    bed: Testbed<Overlay>,
+    testbed: Testbed<Overlay>,
 }
 
 impl Cluster {
@@ -16,7 +16,7 @@ impl Cluster {
 
     fn with_network(options: &str) -> Self {
         let cluster = Self::form_cluster();
-        promote_all(&cluster.bed);
+        promote_all(&cluster.testbed);
         cluster.deploy(options, 3);
         (0..3).for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
         cluster
@@ -24,7 +24,9 @@ impl Cluster {
 
     /// Starts a cluster of one manager and two workers that has no network yet.
     fn form_cluster() -> Self {
-        Self { bed: start_cluster(overlay_hosts(&[1, 1, 1]).with_kernel_host(0), without_objects) }
+        Self {
+            testbed: start_cluster(overlay_hosts(&[1, 1, 1]).with_kernel_host(0), without_objects),
+        }
     }
 
     /// Creates the network, and the service with a backend on each of the first `hosts`.
@@ -32,25 +34,26 @@ impl Cluster {
         self.run(0, &format!("network create app --driver overlay {network_options}"));
         let mut create = "service create web --network app --port 8080:80".to_owned();
         for host in 0..hosts {
-            wait_for_network(&self.bed, host, "app");
-            add_endpoint(&self.bed, host, "app");
-            serve(self.bed.container(host), 80, host);
+            wait_for_network(&self.testbed, host, "app");
+            add_endpoint(&self.testbed, host, "app");
+            serve(self.testbed.container(host), 80, host);
             create = format!("{create} --backend app-{host}");
         }
         self.run(0, &create);
     }
 
     fn run(&self, host: usize, line: &str) -> String {
-        self.bed.on(host).run(line)
+        self.testbed.on(host).run(line)
     }
 
     fn inspect(&self, host: usize, kind: &str, name: &str) -> Value {
-        self.bed.on(host).run_json(&format!("{kind} inspect {name}"))
+        self.testbed.on(host).run_json(&format!("{kind} inspect {name}"))
     }
 
     /// Connects to a host's published port. Returns the stream and the number of the backend that serves it.
     fn connect(&self, host: usize) -> Option<(TcpStream, usize)> {
-        let mut stream = connect(self.bed.host(3), (self.bed.host_address(host), 8080)).ok()?;
+        let mut stream =
+            connect(self.testbed.host(3), (self.testbed.host_address(host), 8080)).ok()?;
         let (backend, _) = read_banner(&mut stream);
         Some((stream, backend))
     }
@@ -74,7 +77,7 @@ impl Cluster {
 
     /// Sets the `isolated` flag of the hosts' ports on the underlay bridge. Isolated ports cannot reach each other.
     fn set_isolated(&self, hosts: &[usize], state: &str) {
-        let bridge = self.bed.wire().middle().unwrap();
+        let bridge = self.testbed.wire().middle().unwrap();
         for host in hosts {
             bridge.exec(&format!("bridge link set dev port{host} isolated {state}"));
         }
@@ -82,18 +85,18 @@ impl Cluster {
 
     /// Drops the packets from one host to another that match an nftables expression.
     fn drop_between(&self, from: usize, to: usize, matching: &str) {
-        let source = self.bed.host_address(from);
-        self.bed.host(to).drop_packets("input", &format!("ip saddr {source} {matching}"));
+        let source = self.testbed.host_address(from);
+        self.testbed.host(to).drop_packets("input", &format!("ip saddr {source} {matching}"));
     }
 
     /// The `reason` that `show peers` gives for a peer.
     fn peer_problem(&self, host: usize, peer: usize) -> Value {
-        let row = self.bed.on(host).row("peers", "name", &self.bed.plan().host_name(peer));
+        let row = self.testbed.on(host).row("peers", "name", &self.testbed.plan().host_name(peer));
         row.unwrap_or_default()["reason"].clone()
     }
 
     fn wait_for_state(&self, host: usize, member: usize, expected: &str) {
-        wait_until(expected, || member_state(&self.bed, host, member) == expected);
+        wait_until(expected, || member_state(&self.testbed, host, member) == expected);
     }
 }
 
@@ -102,19 +105,19 @@ fn a_service_outlives_the_host_that_created_it() {
     let mut cluster = Cluster::start();
     // A service with a host-mode port is owned by the creating host, and not by the cluster.
     cluster.run(0, "service create own --network app --port 9090:80,mode=host --backend app-1");
-    let config: toml::Table = cluster.bed.configuration(2).parse().unwrap();
+    let config: toml::Table = cluster.testbed.configuration(2).parse().unwrap();
     let cache_path = format!("{}/cluster-records.json", config["host"]["state"].as_str().unwrap());
     eventually("the service is in the record cache", || {
         fs::read_to_string(&cache_path).ok().filter(|text| text.contains("9090"))
     });
-    cluster.bed.stop(0, Exit::Killed);
+    cluster.testbed.stop(0, Exit::Killed);
     cluster.wait_for_state(1, 0, "dead");
     cluster.run(1, "service update web --backend-rm app-1");
     assert_eq!(cluster.backends_reached(1), Some([2].into()));
     cluster.run(2, "service update web --backend-add app-1");
 
-    cluster.bed.restart(2, Exit::Killed);
-    cluster.bed.reconfigure(2, |text| without_objects(&text));
+    cluster.testbed.restart(2, Exit::Killed);
+    cluster.testbed.reconfigure(2, |text| without_objects(&text));
     // The restart restores the original configuration file, whose static port displaces the API-created endpoint. The reload brings it
     // back.
     wait_until("its endpoint is back", || cluster.run(2, "show ports").contains("app-2"));
@@ -122,7 +125,7 @@ fn a_service_outlives_the_host_that_created_it() {
     assert_eq!(cluster.inspect(2, "service", "own")["host"], "host-1");
 
     cluster.run(1, "cluster rm host-1");
-    assert_contains(&cluster.bed.on(2).error_of("network rm app"), "service `web`");
+    assert_contains(&cluster.testbed.on(2).error_of("network rm app"), "service `web`");
     [1, 2].into_iter().for_each(|host| cluster.wait_for_backends(host, &[1, 2]));
     cluster.run(2, "service rm web");
     assert!(cluster.connect(2).is_none());
@@ -149,7 +152,7 @@ fn connections_of_a_file_defined_service_survive_a_short_partition() {
          [[service]]\nname = 'file'\nnetwork = 'app'\nvip = {vip}\nports = ['8080:80']\n\
          backends = [{{ endpoint = 'app-0' }}, {{ endpoint = 'app-1' }}, {{ endpoint = 'app-2' }}]"
     );
-    cluster.bed.reconfigure(0, |text| format!("{}\n{objects_toml}", without_objects(&text)));
+    cluster.testbed.reconfigure(0, |text| format!("{}\n{objects_toml}", without_objects(&text)));
     (0..3).for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
     assert_eq!(cluster.inspect(2, "service", "file")["host"], "host-1");
     assert_survives_short_partition(&cluster);
@@ -169,7 +172,7 @@ fn hosts_avoid_backends_behind_a_partial_partition() {
             cluster.run(host, "show services --json").contains("\"weight\": 0")
         });
         assert_eq!(cluster.backends_reached(host), Some(backends.into()));
-        assert_eq!(member_state(&cluster.bed, host, 3 - host), "suspect");
+        assert_eq!(member_state(&cluster.testbed, host, 3 - host), "suspect");
     }
     cluster.wait_for_backends(0, &[0, 1, 2]);
 
@@ -189,15 +192,15 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
     for (host, peer) in [(1, 2), (2, 1)] {
         wait_until(&reason, || cluster.peer_problem(host, peer) == reason);
         assert_eq!(cluster.backends_reached(host), Some([0, host].into()));
-        assert_eq!(member_state(&cluster.bed, host, peer), "alive");
-        let log = cluster.bed.log_of(cluster.bed.host(host));
+        assert_eq!(member_state(&cluster.testbed, host, peer), "alive");
+        let log = cluster.testbed.log_of(cluster.testbed.host(host));
         assert!(log.contains(&format!("{protocol} tunnel does not answer probes")), "{log}");
     }
     cluster.wait_for_backends(0, &[0, 1, 2]);
-    let service = cluster.bed.on(1).row("services", "service", "only").unwrap();
+    let service = cluster.testbed.on(1).row("services", "service", "only").unwrap();
     assert_eq!(service["backends"][0]["weight"], 1, "a service keeps its last backend");
 
-    cluster.bed.host(2).stop_dropping();
+    cluster.testbed.host(2).stop_dropping();
     for (host, peer) in [(1, 2), (2, 1)] {
         wait_until("the tunnel works again", || cluster.peer_problem(host, peer).is_null());
         cluster.wait_for_backends(host, &[0, 1, 2]);
@@ -219,10 +222,10 @@ fn a_host_without_endpoints_avoids_backends_behind_a_tunnel_that_never_worked() 
     wait_until("the tunnel is blocked", || cluster.peer_problem(2, 1).is_string());
     assert_eq!(cluster.backends_reached(2), Some([0].into()));
     assert!(cluster.peer_problem(2, 0).is_null());
-    let report = cluster.bed.on(2).request("POST", "/v1/doctor", "").unwrap();
+    let report = cluster.testbed.on(2).request("POST", "/v1/doctor", "").unwrap();
     let outcomes = [0, 1].map(|peer| &report["paths"][peer]["outcome"]);
     assert_eq!(outcomes, ["full_size", "lost"], "the probes of `heddle doctor`");
-    cluster.bed.host(2).stop_dropping();
+    cluster.testbed.host(2).stop_dropping();
     cluster.wait_for_backends(2, &[0, 1]);
 
     // Tunnel liveness probes and their replies must not trigger further probes.
@@ -238,12 +241,12 @@ fn assert_survives_short_partition(cluster: &Cluster) {
     cluster.wait_for_state(0, 2, "alive");
 
     let started = Instant::now();
-    cluster.bed.wire().part(&[2]).unwrap();
+    cluster.testbed.wire().part(&[2]).unwrap();
     cluster.wait_for_state(0, 2, "dead");
     cluster.wait_for_state(2, 0, "dead");
     assert_eq!(cluster.backends_reached(0), Some([0, 1].into()));
     thread::sleep(Duration::from_secs(6).saturating_sub(started.elapsed()));
-    cluster.bed.wire().part(&[]).unwrap();
+    cluster.testbed.wire().part(&[]).unwrap();
     streams.iter_mut().for_each(round_trip);
     cluster.wait_for_backends(0, &[0, 1, 2]);
 }
@@ -252,17 +255,17 @@ fn assert_survives_short_partition(cluster: &Cluster) {
 fn a_network_update_reaches_every_host_including_one_that_was_stopped() {
     let mut cluster = Cluster::start();
     let mut stream = cluster.connect_to(0, 1);
-    cluster.bed.stop(2, Exit::Stopped);
+    cluster.testbed.stop(2, Exit::Stopped);
     cluster.run(1, "network update app --mac-limit 67");
-    cluster.bed.launch(2);
-    cluster.bed.reconfigure(2, |text| without_objects(&text));
+    cluster.testbed.launch(2);
+    cluster.testbed.reconfigure(2, |text| without_objects(&text));
     for host in 0..3 {
         wait_until("the host has the update", || {
             cluster.inspect(host, "network", "app")["mac_limit"] == 67
         });
     }
     round_trip(&mut stream);
-    let error = cluster.bed.on(0).error_of("network update app --subnet 10.67.0.0/24");
+    let error = cluster.testbed.on(0).error_of("network update app --subnet 10.67.0.0/24");
     assert!(error.contains("cannot be modified"), "{error}");
 }
 
@@ -271,11 +274,11 @@ fn a_dns_round_robin_service_without_ports_resolves_on_every_host() {
     let cluster = Cluster::start();
     let create = "service create names --network app --mode dnsrr --backend app-0 --backend app-1";
     cluster.run(0, create);
-    let address = |host| endpoint_address(&cluster.bed, host, host).to_string();
+    let address = |host| endpoint_address(&cluster.testbed, host, host).to_string();
     let wait_for_names = |expected: &[String]| {
         for host in 0..3 {
             wait_until("the name resolves to the backends", || {
-                let records = resolve(cluster.bed.container(host), "127.0.0.11", "names");
+                let records = resolve(cluster.testbed.container(host), "127.0.0.11", "names");
                 records == expected.iter().cloned().collect()
             });
         }
@@ -288,6 +291,6 @@ fn a_dns_round_robin_service_without_ports_resolves_on_every_host() {
 
     // Adds a health check on port 81, where no backend listens yet, so only the backend that starts to listen stays in DNS.
     cluster.run(2, "service update names --health tcp,port=81,interval=100ms");
-    serve(cluster.bed.container(1), 81, 1);
+    serve(cluster.testbed.container(1), 81, 1);
     wait_for_names(&[address(1)]);
 }

@@ -8,12 +8,12 @@ use super::limits::assert_limited;
 
 const MISSING_NETNS: &str = "/run/netns/nowhere";
 
-fn cni_config(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
+fn cni_config(testbed: &Testbed<Overlay>, extra_keys: Value) -> Value {
     let config = json!({
         "cniVersion": "1.1.0",
         "name": "pods",
         "type": "heddle",
-        "api": bed.api(0),
+        "api": testbed.api(0),
         "subnets": ["10.66.0.0/24", "fd00:66::/64"],
     });
     merge_json(config, extra_keys)
@@ -50,9 +50,9 @@ pub(super) fn assert_error<T: Debug>(result: Result<T, Value>, code: u64, words:
 
 #[test]
 fn add_check_and_del_manage_the_endpoints_of_containers() {
-    let (mut bed, runtime) = start();
-    let config = cni_config(&bed, json!({}));
-    let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
+    let (mut testbed, runtime) = start();
+    let config = cni_config(&testbed, json!({}));
+    let [pod_a, pod_b] = ["one", "other"].map(|name| testbed.add_namespace(name));
 
     // Both ADDs run concurrently, so both find that the network does not exist yet.
     let results = concurrently([&pod_a, &pod_b], |pod| runtime.run("ADD", pod, &config).unwrap());
@@ -84,15 +84,15 @@ fn add_check_and_del_manage_the_endpoints_of_containers() {
         assert_eq!(runtime.call(&variables, &config), Ok(Value::Null));
     }
     assert_error(check(&pod_a), 100, &["heddle has no endpoint `cni-hdl-"]);
-    assert_eq!(bed.on(0).row("networks", "name", "pods").unwrap()["endpoints"], 0);
+    assert_eq!(testbed.on(0).row("networks", "name", "pods").unwrap()["endpoints"], 0);
 
-    bed.stop(0, Exit::Stopped);
+    testbed.stop(0, Exit::Stopped);
     assert_error(runtime.run("ADD", &pod_a, &config), 11, &["is it running?"]);
 }
 
 #[test]
 fn runtime_config_sets_ports_addresses_aliases_and_dns() {
-    let (bed, runtime) = start();
+    let (testbed, runtime) = start();
     let runtime_config = json!({
         "portMappings": [
             { "hostPort": 8080, "containerPort": 80, "protocol": "tcp", "hostIP": "" },
@@ -104,8 +104,8 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
         "dns": { "servers": ["10.66.0.9"], "searches": ["example.org"] },
     });
     let with_runtime_config =
-        |runtime_config: &Value| cni_config(&bed, json!({ "runtimeConfig": runtime_config }));
-    let [front, client] = ["front", "client"].map(|name| bed.add_namespace(name));
+        |runtime_config: &Value| cni_config(&testbed, json!({ "runtimeConfig": runtime_config }));
+    let [front, client] = ["front", "client"].map(|name| testbed.add_namespace(name));
     let result = runtime.run("ADD", &front, &with_runtime_config(&runtime_config)).unwrap();
     assert_eq!(result_address(&result, 0), "10.66.0.77");
     assert_eq!(result["interfaces"][0]["mac"], "02:00:00:00:00:67");
@@ -114,13 +114,13 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
 
     serve(front.netns(), 80, 67);
     for port in [8080, 8081] {
-        let greeting = tcp_banner(bed.host(1), (bed.host_address(0), port));
-        assert_eq!(greeting, (67, bed.host_address(1)));
+        let greeting = tcp_banner(testbed.host(1), (testbed.host_address(0), port));
+        assert_eq!(greeting, (67, testbed.host_address(1)));
     }
     runtime.run("ADD", &client, &with_runtime_config(&json!({}))).unwrap();
     assert_eq!(client.exec("dig +short @10.66.0.1 front"), "10.66.0.77\n");
 
-    let late_pod = bed.add_namespace("late");
+    let late_pod = testbed.add_namespace("late");
     let cni_add = |runtime_config: Value| {
         runtime.run("ADD", &late_pod, &with_runtime_config(&runtime_config))
     };
@@ -138,7 +138,7 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
         { "hostPort": 8080, "containerPort": 80, "hostIP": "127.0.0.1" },
     ]);
     assert_error(cni_add(json!({ "portMappings": clashing_ports })), 100, &["8080"]);
-    let listing = bed.on(0).run("show services");
+    let listing = testbed.on(0).run("show services");
     assert!(listing.contains(":8080") && !listing.contains(":8067"), "{listing}");
     // The failed ADDs have left nothing behind, and a released address can be reused at once.
     assert_eq!(runtime.run("DEL", &front, &with_runtime_config(&runtime_config)), Ok(Value::Null));
@@ -148,40 +148,40 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
 
 #[test]
 fn cni_args_set_static_addresses_and_the_dns_key_configures_the_network() {
-    let (bed, runtime) = start();
-    let container = bed.add_namespace("one");
+    let (testbed, runtime) = start();
+    let container = testbed.add_namespace("one");
     let mut variables = Runtime::cni_variables("ADD", "one", container.path(), DEVICE);
     variables.push(("CNI_ARGS", "IgnoreUnknown=1;IP=10.66.0.77;MAC=02:00:00:00:00:67"));
     let extra_keys =
         json!({ "args": { "cni": { "ips": ["fd00:66::77"] } }, "dns": { "loopback": false } });
-    let result = runtime.call(&variables, &cni_config(&bed, extra_keys)).unwrap();
+    let result = runtime.call(&variables, &cni_config(&testbed, extra_keys)).unwrap();
     let addresses = container.exec("ip address show dev eth0");
     assert_contains_all(&addresses, &["10.66.0.77/24", "fd00:66::77/64", "02:00:00:00:00:67"]);
     assert_eq!(result["dns"], json!({ "nameservers": ["10.66.0.1", "fd00:66::1"] }));
-    assert_eq!(bed.on(0).run_json("network inspect pods")["dns"]["loopback"], false);
+    assert_eq!(testbed.on(0).run_json("network inspect pods")["dns"]["loopback"], false);
 }
 
 #[test]
 fn ten_thousand_port_mappings_become_one_port_range_on_their_host_ip() {
-    let (bed, runtime) = start();
+    let (testbed, runtime) = start();
     let mapping =
         |port: u16| json!({ "hostPort": port, "containerPort": port, "hostIP": "127.0.0.1" });
     let mappings: Vec<_> = (10_000..20_000).rev().map(mapping).collect();
-    let config = cni_config(&bed, json!({ "runtimeConfig": { "portMappings": mappings } }));
-    let server = bed.add_namespace("server");
+    let config = cni_config(&testbed, json!({ "runtimeConfig": { "portMappings": mappings } }));
+    let server = testbed.add_namespace("server");
     runtime.run("ADD", &server, &config).unwrap();
-    let listing = bed.on(0).run("show services");
+    let listing = testbed.on(0).run("show services");
     assert_eq!(listing.matches("127.0.0.1:").count(), 1, "{listing}");
     assert_contains(&listing, "127.0.0.1:10000-19999 host");
 
     serve(server.netns(), 19_999, 67);
-    assert_eq!(tcp_banner(bed.host(0), ("127.0.0.1", 19_999)).0, 67);
-    assert!(connect(bed.host(1), (bed.host_address(0), 19_999)).is_err());
+    assert_eq!(tcp_banner(testbed.host(0), ("127.0.0.1", 19_999)).0, 67);
+    assert!(connect(testbed.host(1), (testbed.host_address(0), 19_999)).is_err());
 }
 
 #[test]
 fn ipam_and_chained_plugins_work_with_heddle() {
-    let (bed, runtime) = start();
+    let (testbed, runtime) = start();
     let state = tempfile::tempdir().unwrap();
     let ipam = json!({
         "type": "host-local",
@@ -189,10 +189,10 @@ fn ipam_and_chained_plugins_work_with_heddle() {
         "ranges": [[{ "subnet": "10.68.0.0/24", "rangeStart": "10.68.0.67", "gateway": "10.68.0.254" }]],
         "routes": [{ "dst": "0.0.0.0/0" }, { "dst": "10.99.0.0/16", "gw": "10.68.0.9" }],
     });
-    let mut plugin = cni_config(&bed, json!({ "cniVersion": "1.0.0", "ipam": ipam }));
+    let mut plugin = cni_config(&testbed, json!({ "cniVersion": "1.0.0", "ipam": ipam }));
     plugin.as_object_mut().unwrap().remove("subnets");
     let mut cnitool = Cnitool::new(&runtime, chain_with_tuning(&plugin));
-    let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
+    let [pod_a, pod_b] = ["one", "other"].map(|name| testbed.add_namespace(name));
     let result = cnitool.add(&pod_a, json!({})).unwrap();
     assert_eq!(result_address(&result, 0), "10.68.0.67");
     assert_eq!(result["ips"][0]["gateway"], json!("10.68.0.254"));
@@ -213,8 +213,8 @@ fn ipam_and_chained_plugins_work_with_heddle() {
 }
 
 /// The JSON by which netavark describes a network named `pods`, with `extra_keys` as additional options.
-fn podman_network(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
-    let options = merge_json(json!({ "api": bed.api(0), "mtu": "1400" }), extra_keys);
+fn podman_network(testbed: &Testbed<Overlay>, extra_keys: Value) -> Value {
+    let options = merge_json(json!({ "api": testbed.api(0), "mtu": "1400" }), extra_keys);
     json!({
         "name": "pods",
         "id": "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9",
@@ -231,15 +231,15 @@ fn podman_network(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
 
 #[test]
 fn the_netavark_plugin_creates_networks_and_attaches_containers() {
-    let (bed, runtime) = start();
+    let (testbed, runtime) = start();
     let info = runtime.run_netavark(&["info"], &Value::Null).unwrap();
     assert_eq!(info["api_version"], "1.0.0");
     let assert_error = |arguments: &[&str], input: &Value, text: &str| {
         let reply = runtime.run_netavark(arguments, input).unwrap_err();
         assert!(reply["error"].as_str().unwrap().contains(text), "{reply}");
     };
-    assert_error(&["create"], &podman_network(&bed, json!({ "colour": "red" })), "colour");
-    let network = podman_network(&bed, json!({}));
+    assert_error(&["create"], &podman_network(&testbed, json!({ "colour": "red" })), "colour");
+    let network = podman_network(&testbed, json!({}));
     let mut expected = network.clone();
     expected["ipam_options"]["driver"] = "none".into();
     expected["dns_enabled"] = false.into();
@@ -266,7 +266,7 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
         },
     });
     let ports = json!({ "port_mappings": runtime_config["port_mappings"] });
-    let [server, client] = ["server", "client"].map(|name| bed.add_namespace(name));
+    let [server, client] = ["server", "client"].map(|name| testbed.add_namespace(name));
     let server_request = setup_request("server", runtime_config);
     let status = runtime.run_netavark(&["setup", server.path()], &server_request).unwrap();
     let eth0 = json!({
@@ -289,7 +289,7 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     serve(server.netns(), 81, 67);
     bulk_echo(client.netns(), ("10.69.0.50", 81));
     assert_eq!(client.exec("dig +short @10.69.0.254 server"), "10.69.0.50\n");
-    assert_eq!(tcp_banner(bed.host(1), (bed.host_address(0), 8081)).0, 67);
+    assert_eq!(tcp_banner(testbed.host(1), (testbed.host_address(0), 8081)).0, 67);
 
     for _ in 0..2 {
         let outcome = runtime.run_netavark(&["teardown", client.path()], &client_request);
@@ -306,13 +306,17 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     assert_error(&["create"], &internal_network, "`internal` is false, not true");
     let late_request = setup_request("late", json!({ "network": internal_network }));
     assert_error(&["setup", MISSING_NETNS], &late_request, "`internal` is false, not true");
-    assert_error(&["create"], &podman_network(&bed, json!({ "mtu": "1300" })), "1400, not 1300");
+    assert_error(
+        &["create"],
+        &podman_network(&testbed, json!({ "mtu": "1300" })),
+        "1400, not 1300",
+    );
 }
 
 /// Attaches a new container to a Podman network. Returns it with the plug-in's warnings.
-fn podman_container(bed: &Testbed<Overlay>, network: &Value) -> (Container, String) {
+fn podman_container(testbed: &Testbed<Overlay>, network: &Value) -> (Container, String) {
     let name = network["name"].as_str().unwrap();
-    let container = bed.add_namespace(name);
+    let container = testbed.add_namespace(name);
     let request = json!({
         "container_id": name,
         "container_name": name,
@@ -325,7 +329,7 @@ fn podman_container(bed: &Testbed<Overlay>, network: &Value) -> (Container, Stri
 
 #[test]
 fn podmans_ipv6_flag_generates_a_subnet_or_a_warning() {
-    let (bed, runtime) = start();
+    let (testbed, runtime) = start();
     for (name, subnet, options, has_ipv6) in [
         ("bare", None, json!({}), true),
         ("dual", Some("10.69.0.0/24"), json!({}), true),
@@ -333,13 +337,13 @@ fn podmans_ipv6_flag_generates_a_subnet_or_a_warning() {
         ("existing", None, json!({ "name": "small", "mtu": "1200" }), false),
         ("overlay", Some("10.71.0.0/24"), json!({ "driver": "overlay", "vni": "67" }), false),
     ] {
-        let mut network = podman_network(&bed, options);
+        let mut network = podman_network(&testbed, options);
         (network["name"], network["ipv6_enabled"]) = (name.into(), true.into());
         network["subnets"] = subnet.iter().map(|subnet| json!({ "subnet": subnet })).collect();
         let (created, warnings) = runtime.run_with_warnings(&["create"], &network);
         assert_eq!(created["ipv6_enabled"], has_ipv6, "{name}");
         assert_eq!(warnings.contains("ignoring --ipv6"), !has_ipv6, "{name}: {warnings}");
-        let (container, _) = podman_container(&bed, &created);
+        let (container, _) = podman_container(&testbed, &created);
         let addresses = container.exec("ip address show eth0");
         assert_eq!(addresses.contains("inet6 fd"), has_ipv6, "{name}: {addresses}");
         assert!(addresses.contains("inet 10."), "{name}: {addresses}");
@@ -348,8 +352,8 @@ fn podmans_ipv6_flag_generates_a_subnet_or_a_warning() {
 
 #[test]
 fn podmans_unsupported_routes_cause_warnings() {
-    let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let mut network = podman_network(&bed, json!({}));
+    let testbed = Testbed::start(overlay_hosts(&[1, 1]));
+    let mut network = podman_network(&testbed, json!({}));
     network["routes"] = json!([
         { "destination": "198.51.100.0/24", "gateway": "10.69.0.9", "metric": 67 },
         { "destination": "198.51.100.0/24", "gateway": "10.69.0.8", "metric": 257 },
@@ -358,7 +362,7 @@ fn podmans_unsupported_routes_cause_warnings() {
         { "destination": "203.0.113.128/25" },
     ]);
     let created = Runtime::create().run_netavark(&["create"], &network).unwrap();
-    let (container, warnings) = podman_container(&bed, &created);
+    let (container, warnings) = podman_container(&testbed, &created);
     assert_eq!(warnings.matches("the route to").count(), 5, "{warnings}");
     assert!(container.exec("ip route get 198.51.100.1").contains("via 10.69.0.9"));
     assert!(container.exec("ip route get 203.0.113.129").contains("via 10.69.0.254"));
@@ -366,12 +370,12 @@ fn podmans_unsupported_routes_cause_warnings() {
 
 #[test]
 fn containerd_attaches_containers_through_cni() {
-    let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let mut plugin = cni_config(&bed, json!({}));
+    let testbed = Testbed::start(overlay_hosts(&[1, 1]));
+    let mut plugin = cni_config(&testbed, json!({}));
     plugin.as_object_mut().unwrap().remove("cniVersion");
-    let containerd = Containerd::start(&bed, &chain_with_tuning(&plugin));
+    let containerd = Containerd::start(&testbed, &chain_with_tuning(&plugin));
     containerd.run(&["--detach"], "server", "httpd -f -p 80 -h /bin");
-    let mut ports = bed.on(0).ports().into_iter();
+    let mut ports = testbed.on(0).ports().into_iter();
     let server = ports.find(|port| port.network == "pods" && port.name != "_host.pods").unwrap();
     let (address, _) = server.addresses[0].split_once('/').unwrap();
     let script = format!(
@@ -384,22 +388,22 @@ fn containerd_attaches_containers_through_cni() {
 
 #[test]
 fn the_bandwidth_capability_sets_rate_limits() {
-    let (bed, runtime) = start();
+    let (testbed, runtime) = start();
     // Runtimes give rates in bits per second, and bursts in bits.
     let bandwidth =
         json!({ "egressRate": 40_000_000, "egressBurst": 800_000, "ingressRate": 80_000_000 });
-    let config = cni_config(&bed, json!({ "runtimeConfig": { "bandwidth": bandwidth } }));
-    let [limited, peer] = ["limited", "other"].map(|name| bed.add_namespace(name));
+    let config = cni_config(&testbed, json!({ "runtimeConfig": { "bandwidth": bandwidth } }));
+    let [limited, peer] = ["limited", "other"].map(|name| testbed.add_namespace(name));
     runtime.run("ADD", &limited, &config).unwrap();
-    let unlimited_config = self::cni_config(&bed, json!({}));
+    let unlimited_config = self::cni_config(&testbed, json!({}));
     let result = runtime.run("ADD", &peer, &unlimited_config).unwrap();
     let address = result_address(&result, 0).parse().unwrap();
     let pair = Pair { client: limited.netns(), server: peer.netns(), address };
     assert_limited(&pair, Direction::ClientSends, 40);
     assert_limited(&pair, Direction::ServerSends, 80);
     // The transfers above only show that the rate limits are not too high, so the configured values are checked too.
-    let rates = bed.on(0).ports().into_iter().filter_map(|port| {
-        let text = bed.on(0).try_run(&["endpoint", "inspect", &port.name]).ok()?;
+    let rates = testbed.on(0).ports().into_iter().filter_map(|port| {
+        let text = testbed.on(0).try_run(&["endpoint", "inspect", &port.name]).ok()?;
         let endpoint: Value = serde_json::from_str(&text).ok()?;
         let rate = |direction| endpoint["limits"][direction]["rate"][0].as_str().map(str::to_owned);
         Some(format!("{} {}", rate("egress")?, rate("ingress")?))

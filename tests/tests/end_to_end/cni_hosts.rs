@@ -12,8 +12,8 @@ fn cni_command(command: &str, container: &str, keys: &str) -> String {
 
 #[test]
 fn containers_lease_their_addresses_from_the_lan() {
-    let bed = Testbed::<Lan<2>>::lan();
-    let [host, server] = &bed.hosts;
+    let testbed = Testbed::<Lan<2>>::lan();
+    let [host, server] = &testbed.hosts;
     server.run(
         "printf '%s\\n' 'interface eth0' 'start 192.0.2.100' 'end 192.0.2.150' 'lease_file /tmp/leases' \
          'option subnet 255.255.255.0' 'option router 192.0.2.1' > /tmp/dhcp.conf && touch /tmp/leases",
@@ -44,8 +44,8 @@ fn containers_lease_their_addresses_from_the_lan() {
 
 #[test]
 fn cni_del_succeeds_on_a_full_disk() {
-    let bed = Testbed::<Lan<2>>::lan();
-    let host = &bed.hosts[0];
+    let testbed = Testbed::<Lan<2>>::lan();
+    let host = &testbed.hosts[0];
     host.run("mkdir /var/lib/heddle && mount -t tmpfs -o size=16m tmpfs /var/lib/heddle");
     host.start_heddle();
     let cni_keys = r#""subnets": ["10.66.0.0/24"]"#;

@@ -5,10 +5,10 @@ use tests::prelude::*;
 use super::cni::{assert_error, merge_json};
 
 /// heddle's entry in a configuration list.
-fn heddle_plugin(bed: &Testbed<Overlay>) -> Value {
+fn heddle_plugin(testbed: &Testbed<Overlay>) -> Value {
     json!({
         "type": "heddle",
-        "api": bed.api(0),
+        "api": testbed.api(0),
         "subnets": ["10.66.0.0/24", "fd00:66::/64"],
         "capabilities": { "ips": true, "mac": true, "portMappings": false },
     })
@@ -48,14 +48,14 @@ fn assert_valid_result(result: &Value, version: &str, container: &Container) {
 
 #[test]
 fn results_conform_to_every_supported_cni_version() {
-    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
+    let (testbed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
     let request = json!({ "cniVersion": "67.0.0", "type": "heddle" });
     let versions = ["0.4.0", "1.0.0", "1.1.0"];
     let reply = json!({ "cniVersion": "67.0.0", "supportedVersions": versions });
     assert_eq!(runtime.call(&[("CNI_COMMAND", "VERSION")], &request), Ok(reply));
     for (number, version) in versions.into_iter().enumerate() {
-        let mut cnitool = Cnitool::new(&runtime, conflist(version, &[heddle_plugin(&bed)]));
-        let container = bed.add_namespace(&format!("speaks-{number}"));
+        let mut cnitool = Cnitool::new(&runtime, conflist(version, &[heddle_plugin(&testbed)]));
+        let container = testbed.add_namespace(&format!("speaks-{number}"));
         let result = cnitool.add(&container, json!({})).unwrap();
         assert_valid_result(&result, version, &container);
         cnitool.check(&container).unwrap();
@@ -68,10 +68,10 @@ fn results_conform_to_every_supported_cni_version() {
 
 #[test]
 fn only_declared_capabilities_are_applied() {
-    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
+    let (testbed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
     let tuning = json!({ "type": "tuning", "capabilities": { "mac": false }, "sysctl": { "net.core.somaxconn": "67" } });
-    let mut cnitool = Cnitool::new(&runtime, conflist("1.0.0", &[heddle_plugin(&bed), tuning]));
-    let container = bed.add_namespace("one");
+    let mut cnitool = Cnitool::new(&runtime, conflist("1.0.0", &[heddle_plugin(&testbed), tuning]));
+    let container = testbed.add_namespace("one");
     let runtime_config = json!({
         "ips": ["10.66.0.77/24"],
         "mac": "02:00:00:00:00:67",
@@ -92,10 +92,10 @@ fn only_declared_capabilities_are_applied() {
 
 #[test]
 fn gc_removes_attachments_that_are_not_listed_as_valid() {
-    let (mut bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
-    let mut cnitool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&bed)]));
+    let (mut testbed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
+    let mut cnitool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&testbed)]));
     cnitool.run_for_network("STATUS", None).unwrap();
-    let [kept_pod, stale_pod] = ["one", "other"].map(|name| bed.add_namespace(name));
+    let [kept_pod, stale_pod] = ["one", "other"].map(|name| testbed.add_namespace(name));
     for container in [&kept_pod, &stale_pod] {
         cnitool.add(container, json!({})).unwrap();
     }
@@ -110,19 +110,19 @@ fn gc_removes_attachments_that_are_not_listed_as_valid() {
         cnitool.del(container).unwrap();
     }
     cnitool.run_for_network("GC", None).unwrap();
-    bed.stop(0, Exit::Stopped);
+    testbed.stop(0, Exit::Stopped);
     assert_error(cnitool.run_for_network("STATUS", None), 50, &["is it running?"]);
 }
 
 #[test]
 fn errors_have_the_codes_of_the_specification() {
-    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
-    let container = bed.add_namespace("one");
-    let cnitool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&bed)]));
+    let (testbed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
+    let container = testbed.add_namespace("one");
+    let cnitool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle_plugin(&testbed)]));
     let netns = container.path();
     let call = |command: &str, id: &str, netns: &str, device: &str, extra_keys: Value| {
         let config =
-            merge_json(heddle_plugin(&bed), json!({ "cniVersion": "1.1.0", "name": "pods" }));
+            merge_json(heddle_plugin(&testbed), json!({ "cniVersion": "1.1.0", "name": "pods" }));
         runtime.call(
             &Runtime::cni_variables(command, id, netns, device),
             &merge_json(config, extra_keys),

@@ -4,8 +4,8 @@ use tests::prelude::*;
 
 #[test]
 fn pods_and_containers_are_shown_and_found_by_name() {
-    let bed = Testbed::<Lan<1>>::lan();
-    let host = &bed.hosts[0];
+    let testbed = Testbed::<Lan<1>>::lan();
+    let host = &testbed.hosts[0];
     host.start_heddle();
     let config = r#"{"cniVersion": "1.0.0", "name": "pods", "subnets": ["10.66.0.0/24"]}"#;
     let long_name = format!("db-{}-x2x9z", "7".repeat(54));

@@ -78,7 +78,7 @@ test_cases! {
     mutated_dns_messages_are_handled: fuzz("names", 50_000, run_dns),
     mutated_gossip_datagrams_are_handled: fuzz("datagram", 20_000, run_gossip),
     mutated_cluster_requests_are_handled: fuzz("request", 10_000, with_lossy_utf8(run_cluster_requests)),
-    mutated_plugin_requests_are_handled: fuzz("door", 30, with_lossy_utf8(run_plugin_requests)),
+    mutated_plugin_requests_are_handled: fuzz("plugins", 30, with_lossy_utf8(run_plugin_requests)),
 }
 
 fn run_corpus(target: &str, minimum: usize, run: impl Fn(&[u8])) {
@@ -102,7 +102,7 @@ test_cases! {
 
 #[test]
 fn the_plugin_request_corpus_causes_no_panic_and_its_lifecycles_succeed() {
-    for (file, bytes) in corpus("door", 8) {
+    for (file, bytes) in corpus("plugins", 8) {
         println!("{}", file.display());
         let results = run_plugin_requests(std::str::from_utf8(&bytes).unwrap());
         if file.to_string_lossy().ends_with("-lifecycle") {

@@ -14,28 +14,28 @@ const MAX_GROWTH_BYTES: u64 = 2 << 20;
 #[test]
 fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     let cycles = env_number("HEDDLE_CYCLES", 10);
-    let mut bed = Testbed::start(background_plan());
-    let flow = Paced::start(&bed.pair("a", "b", V4), Duration::from_millis(1));
-    let background_tcp = tcp_load(&bed, "c", "d");
+    let mut testbed = Testbed::start(background_plan());
+    let flow = Paced::start(&testbed.pair("a", "b", V4), Duration::from_millis(1));
+    let background_tcp = tcp_load(&testbed, "c", "d");
     let kind_octets = Kind::ALL.into_iter().zip(101..);
     let ports =
-        Vec::from_iter(kind_octets.map(|(kind, host)| TransientPort::new(&bed, kind, host)));
-    add_and_remove(&bed, &ports, WARM_UP_CYCLES, || {});
+        Vec::from_iter(kind_octets.map(|(kind, host)| TransientPort::new(&testbed, kind, host)));
+    add_and_remove(&testbed, &ports, WARM_UP_CYCLES, || {});
     let containers: Vec<&str> = ports.iter().map(|port| port.container.netns_name()).collect();
-    let pid = bed.switch().pid();
-    let baseline = stable_resources(|| Resources::of(&mut bed, &containers));
+    let pid = testbed.switch().pid();
+    let baseline = stable_resources(|| Resources::of(&mut testbed, &containers));
     let mut bpf = BpfObjects::default();
     bpf.record(pid);
     let (programs, maps) = bpf.loaded_counts();
     let old_memory = Memory::of(pid);
-    add_and_remove(&bed, &ports, cycles, || bpf.record(pid));
+    add_and_remove(&testbed, &ports, cycles, || bpf.record(pid));
     assert!(bpf.programs.len() > programs && bpf.maps.len() > maps, "{bpf:?}");
     let heap_growth = Memory::of(pid).anon_bytes.saturating_sub(old_memory.anon_bytes);
     println!("figure: heddle's own memory grew by {} KiB of {old_memory:?}", heap_growth >> 10);
     assert!(heap_growth < MAX_GROWTH_BYTES, "{heap_growth} bytes more than {old_memory:?}");
     // The kernel frees sockets and programs only after a grace period. One matching sample is enough: a later one can include the temporary
     // socket of a periodic check.
-    wait_for_eq("the resources are freed", &baseline, || Resources::of(&mut bed, &containers));
+    wait_for_eq("the resources are freed", &baseline, || Resources::of(&mut testbed, &containers));
     wait_until("the BPF programs and maps are freed", || {
         let bpf_counts = bpf.loaded_counts();
         bpf_counts.0 <= programs && bpf_counts.1 <= maps
@@ -44,7 +44,7 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     println!("figure: {} datagrams passed while {} MB of TCP did", arrivals.sent, tcp_bytes >> 20);
     arrivals.assert_no_loss();
     assert!(tcp_bytes > 1 << 20);
-    assert_store_is_clean(&mut bed);
+    assert_store_is_clean(&mut testbed);
 }
 
 /// The ports that carry background traffic. `a` and `b` are TAPs, so that their flow passes through the workers and is not offloaded.
@@ -60,11 +60,11 @@ struct TransientPort {
 }
 
 impl TransientPort {
-    fn new(bed: &Testbed, kind: Kind, host: u8) -> Self {
+    fn new(testbed: &Testbed, kind: Kind, host: u8) -> Self {
         let (name, address) = (format!("guest{host}"), [10, 200, 1, host].into());
-        let container = bed.add_namespace(&name);
+        let container = testbed.add_namespace(&name);
         if kind.is_precreated() {
-            add_port_veth(bed.host(), &name, &container, &[address]);
+            add_port_veth(testbed.host(), &name, &container, &[address]);
         }
         Self { kind, name, container, address }
     }
@@ -88,18 +88,18 @@ impl TransientPort {
 
 /// Adds, pings and removes each port, `cycles` times. Calls `inspect` while each port exists.
 fn add_and_remove(
-    bed: &Testbed,
+    testbed: &Testbed,
     ports: &[TransientPort],
     cycles: usize,
     mut inspect: impl FnMut(),
 ) {
     for cycle in 0..cycles {
         for port in ports {
-            bed.create("endpoints", &port.endpoint_json()).unwrap();
-            port.container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
-            assert!(bed.netns("a").can_ping(port.address), "{:?}, {cycle}", port.kind);
+            testbed.create("endpoints", &port.endpoint_json()).unwrap();
+            port.container.wait_until_running(DEVICE, TIMEOUT, testbed.cancel()).unwrap();
+            assert!(testbed.netns("a").can_ping(port.address), "{:?}, {cycle}", port.kind);
             inspect();
-            bed.remove("endpoints", &port.name).unwrap();
+            testbed.remove("endpoints", &port.name).unwrap();
         }
     }
 }
@@ -115,14 +115,14 @@ fn stable_resources(mut sample: impl FnMut() -> Resources) -> Resources {
 }
 
 /// Stops heddle, and asserts that its state store has no record of the removed ports except their quarantined addresses.
-fn assert_store_is_clean(bed: &mut Testbed) {
-    bed.stop(Exit::Stopped);
-    let state = Store::open(&bed.directory().join("state")).unwrap().load().unwrap();
+fn assert_store_is_clean(testbed: &mut Testbed) {
+    testbed.stop(Exit::Stopped);
+    let state = Store::open(&testbed.directory().join("state")).unwrap().load().unwrap();
     assert!(state.objects.is_empty(), "{:?}", state.objects);
     let mut aliases: Vec<&str> = state.sites.iter().map(|site| &*site.alias).collect();
     aliases.sort_unstable();
     let ports: Vec<&str> = aliases.iter().filter_map(|alias| alias.rsplit(':').next()).collect();
-    let expected = ["_host.web", "_outside"].into_iter().chain(bed.plan().ports());
+    let expected = ["_host.web", "_outside"].into_iter().chain(testbed.plan().ports());
     assert_eq!(ports, expected.collect::<Vec<_>>(), "with the host's ports");
     // Every port has one lease per IP version, except the network's host port, which uses the gateway's addresses.
     let active_leases = state.leases.iter().filter_map(|record| record.lease.as_ref());

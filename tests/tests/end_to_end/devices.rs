@@ -13,13 +13,13 @@ const AVAILABLE_MESSAGE: &str = "device is available";
 #[test]
 fn traffic_resumes_after_a_link_flap() {
     for kind in Kind::ALL {
-        let mut bed = Testbed::start(plan(kind));
-        flap_link(&bed, bed.netns("b"), DEVICE);
+        let mut testbed = Testbed::start(plan(kind));
+        flap_link(&testbed, testbed.netns("b"), DEVICE);
         if kind != Kind::Tap {
-            let (netns, switch_end) = heddle_end(&bed, kind);
-            flap_link(&bed, &netns, &switch_end.name);
+            let (netns, switch_end) = heddle_end(&testbed, kind);
+            flap_link(&testbed, &netns, &switch_end.name);
         }
-        assert_idle(&mut bed, kind, 0);
+        assert_idle(&mut testbed, kind, 0);
     }
 }
 
@@ -27,24 +27,26 @@ fn traffic_resumes_after_a_link_flap() {
 fn a_device_mtu_below_the_network_mtu_is_reported() {
     const MTU_WARNING: &str = "its MTU is 1280, its network's is 1500: larger packets are dropped";
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
-        let mut bed = Testbed::start(plan(kind));
+        let mut testbed = Testbed::start(plan(kind));
         for (mtu, reason) in [(9000, None), (1280, Some(MTU_WARNING)), (1500, None)] {
-            bed.set_mtu("b", mtu);
-            wait_until("the port reports its MTU", || bed.port("b").reason.as_deref() == reason);
-            assert_eq!(bed.port("b").state, State::Serving);
-            wait_for_traffic(&bed);
+            testbed.set_mtu("b", mtu);
+            wait_until("the port reports its MTU", || {
+                testbed.port("b").reason.as_deref() == reason
+            });
+            assert_eq!(testbed.port("b").state, State::Serving);
+            wait_for_traffic(&testbed);
         }
-        bed.set_mtu("b", 1280);
-        wait_until("heddle warns again", || bed.log().matches(MTU_WARNING).count() == 2);
+        testbed.set_mtu("b", 1280);
+        wait_until("heddle warns again", || testbed.log().matches(MTU_WARNING).count() == 2);
         // Lowering the network's MTU also clears the warning.
-        assert_contains(&bed.run("show ports"), &format!(", but {MTU_WARNING}"));
-        bed.reload(plan_with(kind, "mtu = 1280"));
-        wait_until("the reload is applied", || bed.port("b").reason.as_deref().is_none());
-        assert_idle(&mut bed, kind, 0);
+        assert_contains(&testbed.run("show ports"), &format!(", but {MTU_WARNING}"));
+        testbed.reload(plan_with(kind, "mtu = 1280"));
+        wait_until("the reload is applied", || testbed.port("b").reason.as_deref().is_none());
+        assert_idle(&mut testbed, kind, 0);
         // An MTU that is too small at the start is reported too.
-        bed.set_mtu("b", 1279);
-        bed.restart(Exit::Stopped);
-        wait_until("the MTU is reported", || port_problem(&bed).starts_with("its MTU is 1279"));
+        testbed.set_mtu("b", 1279);
+        testbed.restart(Exit::Stopped);
+        wait_until("the MTU is reported", || port_problem(&testbed).starts_with("its MTU is 1279"));
     }
 }
 
@@ -52,28 +54,31 @@ fn a_device_mtu_below_the_network_mtu_is_reported() {
 #[test]
 fn a_renamed_device_is_released_until_it_is_renamed_back() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
-        let mut bed = Testbed::start(plan(kind));
-        let (netns, switch_end) = heddle_end(&bed, kind);
+        let mut testbed = Testbed::start(plan(kind));
+        let (netns, switch_end) = heddle_end(&testbed, kind);
         let rename =
             |name: &str| netns.with_netlink(|netlink| netlink.rename(switch_end.index, name));
         rename("renamed");
-        wait_until("the port is waiting", || bed.port("b").state == State::Waiting);
-        assert_eq!(port_problem(&bed), format!("there is no device `{}` here", switch_end.name));
-        assert!(bed.log().contains("its device was renamed"));
+        wait_until("the port is waiting", || testbed.port("b").state == State::Waiting);
+        assert_eq!(
+            port_problem(&testbed),
+            format!("there is no device `{}` here", switch_end.name)
+        );
+        assert!(testbed.log().contains("its device was renamed"));
         let xdp_program = netns.with_netlink(|netlink| netlink.xdp(switch_end.index));
         assert_eq!(xdp_program, None, "the device is returned to the host");
-        assert!(!bed.can_ping("a", "b", V4));
+        assert!(!testbed.can_ping("a", "b", V4));
         rename(&switch_end.name);
-        wait_until("the port is serving", || bed.port("b").state == State::Serving);
-        wait_for_traffic(&bed);
-        assert_idle(&mut bed, kind, 1);
+        wait_until("the port is serving", || testbed.port("b").state == State::Serving);
+        wait_for_traffic(&testbed);
+        assert_idle(&mut testbed, kind, 1);
     }
 }
 
 #[test]
 fn a_new_device_with_the_same_name_replaces_the_old_one() {
-    let mut bed = Testbed::start(plan(Kind::DeviceXdp));
-    let (netns, old_link) = heddle_end(&bed, Kind::DeviceXdp);
+    let mut testbed = Testbed::start(plan(Kind::DeviceXdp));
+    let (netns, old_link) = heddle_end(&testbed, Kind::DeviceXdp);
     netns.with_netlink(|netlink| netlink.rename(old_link.index, "old"));
     netns.with_netlink(|netlink| netlink.add_veth(&old_link.name, "other", 1, None));
     let xdp_program = |index| netns.with_netlink(|netlink| netlink.xdp(index));
@@ -81,36 +86,36 @@ fn a_new_device_with_the_same_name_replaces_the_old_one() {
         xdp_program(netns.link(&old_link.name)?.index)
     });
     assert_eq!(xdp_program(old_link.index), None);
-    assert_idle(&mut bed, Kind::DeviceXdp, 1);
+    assert_idle(&mut testbed, Kind::DeviceXdp, 1);
 }
 
 /// After a crash, the pinned XDP program drops the port's frames until the next process can bind the queue.
 #[test]
 fn frames_do_not_leak_to_the_host_while_another_socket_holds_the_af_xdp_queue() {
     let kind = Kind::DeviceXdp;
-    let mut bed = Testbed::start(plan(kind));
-    let (netns, switch_end) = heddle_end(&bed, kind);
+    let mut testbed = Testbed::start(plan(kind));
+    let (netns, switch_end) = heddle_end(&testbed, kind);
     // The host would reply at this address if frames reached its stack.
     let host_ip = Plan::address_of(1, 201, V4);
     netns.with_netlink(|netlink| netlink.add_address(switch_end.index, (host_ip, 24)));
     for is_released in [true, false] {
-        let pings = ping_continuously(&bed, host_ip);
-        bed.stop(Exit::Killed);
+        let pings = ping_continuously(&testbed, host_ip);
+        testbed.stop(Exit::Killed);
         let foreign_socket = ForeignSocket::bind_queue(&netns, switch_end.index);
-        bed.launch();
-        wait_until("the port is waiting", || port_problem(&bed).contains("queue 0"));
+        testbed.launch();
+        wait_until("the port is waiting", || port_problem(&testbed).contains("queue 0"));
         let lost_pings = || pings.count(|has_reply| !has_reply);
         let old_losses = lost_pings();
         wait_until("heddle has had time to retry", || lost_pings() > old_losses + 6);
-        assert_eq!(bed.port("b").state, State::Waiting);
+        assert_eq!(testbed.port("b").state, State::Waiting);
         if is_released {
             foreign_socket.release();
-            wait_for_traffic(&bed);
+            wait_for_traffic(&testbed);
             assert!(!pings.stop().contains(&true), "the host has replied");
         } else {
             assert!(!pings.stop().contains(&true), "the host has replied");
-            bed.run("stop --detach");
-            let pings = ping_continuously(&bed, host_ip);
+            testbed.run("stop --detach");
+            let pings = ping_continuously(&testbed, host_ip);
             wait_until("the host has its device back", || pings.count(|has_reply| *has_reply) > 0);
             pings.stop();
             foreign_socket.release();
@@ -121,40 +126,40 @@ fn frames_do_not_leak_to_the_host_while_another_socket_holds_the_af_xdp_queue() 
 #[test]
 fn a_device_renamed_in_its_container_is_removed_with_its_endpoint() {
     for kind in [Kind::Tap, Kind::VethPacket, Kind::VethXdp] {
-        let mut bed = Testbed::start(plan(kind));
-        bed.netns("b").change_link(DEVICE, |netlink, index| netlink.rename(index, "renamed"));
-        wait_for_traffic(&bed);
-        bed.reload(Plan::new().host("workers = [0, 1]").network("web", "").port("a", ""));
-        wait_until("the device is removed", || bed.netns("b").link("renamed").is_none());
+        let mut testbed = Testbed::start(plan(kind));
+        testbed.netns("b").change_link(DEVICE, |netlink, index| netlink.rename(index, "renamed"));
+        wait_for_traffic(&testbed);
+        testbed.reload(Plan::new().host("workers = [0, 1]").network("web", "").port("a", ""));
+        wait_until("the device is removed", || testbed.netns("b").link("renamed").is_none());
     }
 }
 
 #[test]
 fn deleted_veths_are_recreated() {
     for kind in [Kind::VethPacket, Kind::VethXdp] {
-        let mut bed = Testbed::start(plan(kind));
-        let (netns, switch_end) = heddle_end(&bed, kind);
+        let mut testbed = Testbed::start(plan(kind));
+        let (netns, switch_end) = heddle_end(&testbed, kind);
         netns.with_netlink(|netlink| netlink.delete(switch_end.index));
-        wait_for_new_device(&mut bed);
-        bed.netns("b").change_link(DEVICE, |netlink, index| netlink.delete(index));
-        wait_for_new_device(&mut bed);
-        assert_idle(&mut bed, kind, 2);
+        wait_for_new_device(&mut testbed);
+        testbed.netns("b").change_link(DEVICE, |netlink, index| netlink.delete(index));
+        wait_for_new_device(&mut testbed);
+        assert_idle(&mut testbed, kind, 2);
     }
 }
 
 #[test]
 fn a_port_waits_for_its_deleted_device_to_return() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
-        let mut bed = Testbed::start(plan(kind));
+        let mut testbed = Testbed::start(plan(kind));
         for _ in 0..2 {
-            let (netns, switch_end) = heddle_end(&bed, kind);
+            let (netns, switch_end) = heddle_end(&testbed, kind);
             netns.with_netlink(|netlink| netlink.delete(switch_end.index));
-            wait_until("the port is waiting", || bed.port("b").state == State::Waiting);
-            let addresses = Family::BOTH.map(|family| bed.address("b", family));
-            add_port_veth(bed.host(), "b", bed.container("b"), &addresses);
-            wait_for_traffic(&bed);
+            wait_until("the port is waiting", || testbed.port("b").state == State::Waiting);
+            let addresses = Family::BOTH.map(|family| testbed.address("b", family));
+            add_port_veth(testbed.host(), "b", testbed.container("b"), &addresses);
+            wait_for_traffic(&testbed);
         }
-        assert_idle(&mut bed, kind, 2);
+        assert_idle(&mut testbed, kind, 2);
     }
 }
 
@@ -163,13 +168,13 @@ fn a_port_waits_for_its_deleted_device_to_return() {
 #[test]
 fn traffic_is_received_on_device_queues_that_are_enabled_at_run_time() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
-        let mut bed = Testbed::start(plan(kind));
-        let (netns, switch_end) = heddle_end(&bed, kind);
+        let mut testbed = Testbed::start(plan(kind));
+        let (netns, switch_end) = heddle_end(&testbed, kind);
         let mut reopen_count = 0;
         let queue_counts: &[u32] = if kind == Kind::DeviceXdp { &[2, 3] } else { &[2, 3, 2] };
         for &queues in queue_counts {
             // A veth with XDP needs at least as many receive queues as its peer has transmit queues.
-            let veth_ends = [(&netns, &*switch_end.name), (bed.netns("b"), DEVICE)];
+            let veth_ends = [(&netns, &*switch_end.name), (testbed.netns("b"), DEVICE)];
             let is_increase =
                 netns.inside(|| ethtool::queues(&switch_end.name)).unwrap().receive < queues;
             for (netns, name) in if is_increase { veth_ends } else { [veth_ends[1], veth_ends[0]] }
@@ -179,17 +184,17 @@ fn traffic_is_received_on_device_queues_that_are_enabled_at_run_time() {
             }
             reopen_count += usize::from(kind == Kind::DeviceXdp);
             wait_until("heddle serves all queues", || {
-                bed.log().matches(AVAILABLE_MESSAGE).count() == reopen_count
+                testbed.log().matches(AVAILABLE_MESSAGE).count() == reopen_count
             });
             // Both ends briefly lose their carrier, which can drop an ARP request.
-            wait_for_traffic(&bed);
+            wait_for_traffic(&testbed);
             // Uses 17 flows, so that some of them hash to the last queue.
-            let lost_pings = [(); 17].map(|()| bed.ping("b", "a", V4).lost());
+            let lost_pings = [(); 17].map(|()| testbed.ping("b", "a", V4).lost());
             assert_eq!(lost_pings, [0; 17], "{kind:?}, {queues}");
         }
-        assert_idle(&mut bed, kind, reopen_count);
-        assert_eq!(bed.upgrade(&[]).unwrap()["anew"], json!([]), "{kind:?}");
-        assert_eq!([(); 17].map(|()| bed.ping("b", "a", V4).lost()), [0; 17], "{kind:?}");
+        assert_idle(&mut testbed, kind, reopen_count);
+        assert_eq!(testbed.upgrade(&[]).unwrap()["anew"], json!([]), "{kind:?}");
+        assert_eq!([(); 17].map(|()| testbed.ping("b", "a", V4).lost()), [0; 17], "{kind:?}");
     }
 }
 
@@ -228,16 +233,16 @@ impl ForeignSocket {
 }
 
 /// Pings the host from port `b` continuously. Each result is whether a request got a reply.
-fn ping_continuously(bed: &Testbed, host: IpAddr) -> Repeater<bool> {
-    let netns = bed.netns("b").reopen();
+fn ping_continuously(testbed: &Testbed, host: IpAddr) -> Repeater<bool> {
+    let netns = testbed.netns("b").reopen();
     Repeater::start(move || netns.can_ping(host))
 }
 
 /// The namespace and the link of heddle's end of the device of port `b`.
-fn heddle_end(bed: &Testbed, kind: Kind) -> (Netns, Link) {
+fn heddle_end(testbed: &Testbed, kind: Kind) -> (Netns, Link) {
     let netns = match kind.is_precreated() {
-        true => bed.host().reopen(),
-        false => Netns::open(bed.host().own_netns()).unwrap(),
+        true => testbed.host().reopen(),
+        false => Netns::open(testbed.host().own_netns()).unwrap(),
     };
     let links = netns.with_netlink(Netlink::links);
     let is_switch_end = |link: &Link| {
@@ -247,66 +252,66 @@ fn heddle_end(bed: &Testbed, kind: Kind) -> (Netns, Link) {
 }
 
 /// The reason that `show ports` gives for a problem with port `b`, or an empty string.
-fn port_problem(bed: &Testbed) -> String {
-    bed.port("b").reason.unwrap_or_default()
+fn port_problem(testbed: &Testbed) -> String {
+    testbed.port("b").reason.unwrap_or_default()
 }
 
-fn flap_link(bed: &Testbed, netns: &Netns, name: &str) {
+fn flap_link(testbed: &Testbed, netns: &Netns, name: &str) {
     netns.change_link(name, Netlink::set_down);
-    assert!(!bed.can_ping("a", "b", V4));
+    assert!(!testbed.can_ping("a", "b", V4));
     netns.change_link(name, Netlink::set_up);
-    wait_for_traffic(bed);
+    wait_for_traffic(testbed);
 }
 
-fn wait_for_traffic(bed: &Testbed) {
-    bed.netns("a").wait_for_ping(bed.address("b", V4));
+fn wait_for_traffic(testbed: &Testbed) {
+    testbed.netns("a").wait_for_ping(testbed.address("b", V4));
 }
 
-fn wait_for_new_device(bed: &mut Testbed) {
-    wait_until("the device is recreated", || bed.link("b").is_some_and(|link| link.running));
-    wait_for_traffic(bed);
+fn wait_for_new_device(testbed: &mut Testbed) {
+    wait_until("the device is recreated", || testbed.link("b").is_some_and(|link| link.running));
+    wait_for_traffic(testbed);
 }
 
 /// Asserts that heddle has reopened the device `reopen_count` times and is now idle: its own changes to devices trigger
 /// no further work.
-fn assert_idle(bed: &mut Testbed, kind: Kind, reopen_count: usize) {
+fn assert_idle(testbed: &mut Testbed, kind: Kind, reopen_count: usize) {
     const IDLE_PERIOD: Duration = Duration::from_secs(1);
     let log = eventually("the log reports the reopened device", || {
-        Some(bed.log()).filter(|log| log.matches(AVAILABLE_MESSAGE).count() >= reopen_count)
+        Some(testbed.log()).filter(|log| log.matches(AVAILABLE_MESSAGE).count() >= reopen_count)
     });
     assert_eq!(log.matches(AVAILABLE_MESSAGE).count(), reopen_count, "{kind:?}: {log}");
-    let pid = bed.switch().pid();
+    let pid = testbed.switch().pid();
     let cpu_before = cpu_time(pid).unwrap();
     thread::sleep(IDLE_PERIOD);
     let cpu_used = cpu_time(pid).unwrap() - cpu_before;
     assert!(cpu_used < IDLE_PERIOD / 20, "{kind:?}: {cpu_used:?} of {IDLE_PERIOD:?}");
-    assert_eq!(bed.log(), log, "{kind:?}");
+    assert_eq!(testbed.log(), log, "{kind:?}");
 }
 
 #[test]
 fn a_partly_configured_veth_is_recreated_after_a_crash() {
     for kind in [Kind::VethPacket, Kind::VethXdp] {
-        let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
-        bed.stop(Exit::Killed);
+        let mut testbed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
+        testbed.stop(Exit::Killed);
         // Simulates a crash after heddle created the veth, and before it set the aliases of its ends.
-        let container_end = bed.link("b").expect("heddle's device");
-        let (private_netns, switch_end) = heddle_end(&bed, kind);
+        let container_end = testbed.link("b").expect("heddle's device");
+        let (private_netns, switch_end) = heddle_end(&testbed, kind);
         private_netns.with_netlink(|netlink| netlink.set_alias(switch_end.index, ""));
-        bed.netns("b").with_netlink(|netlink| netlink.set_alias(container_end.index, ""));
-        bed.launch();
-        bed.wait_until_running();
-        let new_link = bed.link("b").expect("a device");
+        testbed.netns("b").with_netlink(|netlink| netlink.set_alias(container_end.index, ""));
+        testbed.launch();
+        testbed.wait_until_running();
+        let new_link = testbed.link("b").expect("a device");
         assert_eq!(new_link.mac, container_end.mac, "{kind:?}");
         assert_eq!(new_link.alias, container_end.alias, "{kind:?}");
-        assert_eq!(bed.ping("a", "b", V4).lost(), 0, "{kind:?}");
+        assert_eq!(testbed.ping("a", "b", V4).lost(), 0, "{kind:?}");
     }
 }
 
 /// XDP cannot see a VLAN tag that is offloaded to packet metadata, so heddle would assign the frame to the wrong VLAN.
 #[test]
 fn vlan_tag_offload_is_disabled_on_af_xdp_veths() {
-    let bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::VethXdp));
+    let testbed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::VethXdp));
     for port in ["a", "b"] {
-        assert!(TAG_INSERTION.iter().all(|name| !bed.netns(port).has_feature(DEVICE, name)));
+        assert!(TAG_INSERTION.iter().all(|name| !testbed.netns(port).has_feature(DEVICE, name)));
     }
 }

@@ -15,9 +15,9 @@ fn check_download(engine: &Engine, client: &str, server: &str) {
 }
 
 fn start_with_engine() -> (Testbed<Overlay>, Engine) {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let engine = Engine::start(&bed, 0);
-    (bed, engine)
+    let testbed = Testbed::start(overlay_hosts(&[1]));
+    let engine = Engine::start(&testbed, 0);
+    (testbed, engine)
 }
 
 const FILE_SERVER: [&str; 7] = ["nc", "-ll", "-p", "80", "-e", "cat", "/bin/busybox"];
@@ -30,7 +30,7 @@ test_cases! {
 
 /// Tests a network with this device kind, from its creation through restarts to its removal.
 fn check_lifecycle(port: &str) {
-    let (mut bed, mut engine) = start_with_engine();
+    let (mut testbed, mut engine) = start_with_engine();
     let options = "--subnet 10.66.0.0/24 --gateway 10.66.0.254 --opt mtu=1400";
     engine.create_network(&format!("{options} --opt port={port} web"));
     let error =
@@ -39,7 +39,7 @@ fn check_lifecycle(port: &str) {
     engine.run_container("client", "web", &[], &SLEEP);
     engine.run_server("server", "web", &["--ip", "10.66.0.77"]);
     check_download(&engine, "client", "server");
-    let mut ports = bed.on(0).ports();
+    let mut ports = testbed.on(0).ports();
     ports.retain(|row| row.name.starts_with("docker-"));
     assert_eq!(ports.len(), 2);
     assert!(ports.iter().all(|row| row.io.is_some() == (port == "veth")), "{ports:?}");
@@ -64,28 +64,28 @@ fn check_lifecycle(port: &str) {
     engine.run("network rm inside");
 
     // An upgrade keeps the devices, although the engine has moved them into containers.
-    assert_eq!(bed.upgrade(0)["anew"], json!([]));
+    assert_eq!(testbed.upgrade(0)["anew"], json!([]));
     check_download(&engine, "client", "server");
 
     // Containers stay connected across a restart of heddle, the plugin or the engine.
-    bed.restart(0, Exit::Killed);
+    testbed.restart(0, Exit::Killed);
     check_download(&engine, "client", "server");
     engine.kill_plugin();
     engine.stop();
-    engine.launch_plugin(&bed);
-    engine.launch_dockerd(&bed);
+    engine.launch_plugin(&testbed);
+    engine.launch_dockerd(&testbed);
     check_download(&engine, "client", "server");
     // Restarts heddle and the engine together, in both orders.
     engine.stop();
     engine.kill_plugin();
-    bed.restart(0, Exit::Killed);
-    engine.launch_plugin(&bed);
-    engine.launch_dockerd(&bed);
+    testbed.restart(0, Exit::Killed);
+    engine.launch_plugin(&testbed);
+    engine.launch_dockerd(&testbed);
     check_download(&engine, "client", "server");
-    bed.stop(0, Exit::Stopped);
+    testbed.stop(0, Exit::Stopped);
     engine.stop();
-    engine.launch_dockerd(&bed);
-    bed.launch(0);
+    engine.launch_dockerd(&testbed);
+    testbed.launch(0);
     check_download(&engine, "client", "server");
     engine.run_container("late", "web", &[], &SLEEP);
     check_download(&engine, "late", "server");
@@ -93,7 +93,8 @@ fn check_lifecycle(port: &str) {
     engine.run("rm --force client server late");
     engine.run("network rm web");
     wait_until("the network's objects are removed", || {
-        let has_docker_row = |topic| bed.on(0).show(topic)[topic].to_string().contains("docker-");
+        let has_docker_row =
+            |topic| testbed.on(0).show(topic)[topic].to_string().contains("docker-");
         !has_docker_row("ports") && !has_docker_row("networks")
     });
 }
@@ -127,8 +128,8 @@ networks:
 
 #[test]
 fn compose_files_work_unmodified() {
-    let (bed, engine) = start_with_engine();
-    let file = bed.directory().join("compose.yaml");
+    let (testbed, engine) = start_with_engine();
+    let file = testbed.directory().join("compose.yaml");
     fs::write(&file, COMPOSE_FILE.replace("DRIVER", &engine.driver_name())).unwrap();
     let compose = |words: &str| {
         stdout_of(engine.compose_command().arg("--file").arg(&file).args(words.to_args()))
@@ -139,7 +140,7 @@ fn compose_files_work_unmodified() {
     let address = engine.run("exec client ip addr show eth0");
     assert_contains_all(&address, &["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"]);
     compose("--project-name demo down --timeout 0");
-    let networks = bed.on(0).show("networks")["networks"].to_string();
+    let networks = testbed.on(0).show("networks")["networks"].to_string();
     assert!(!networks.contains("docker-"), "{networks}");
 }
 
@@ -147,26 +148,26 @@ fn compose_files_work_unmodified() {
 fn a_published_port_forwards_to_its_container() {
     // The daemon serves the plugin socket itself.
     let socket_setting = "docker = \"/run/docker/plugins/heddle-test-0.sock\"\n";
-    let bed = Testbed::start(overlay_hosts(&[1]).with_kernel_host(1).with_host(socket_setting));
-    let mut engine = Engine::start(&bed, 0);
+    let testbed = Testbed::start(overlay_hosts(&[1]).with_kernel_host(1).with_host(socket_setting));
+    let mut engine = Engine::start(&testbed, 0);
     engine.create_network("web");
     let ports = ["--publish", "8080:80", "--publish", "8081-8089:80", "--publish", "8053:53/udp"];
     engine.run_server("server", "web", &ports);
-    let outside = bed.host(1).netns();
+    let outside = testbed.host(1).netns();
     serve(&engine.netns("server"), 53, 67);
 
     let download_via = |port: u16| {
-        let url = format!("http://{}:{port}/busybox", bed.host_address(0));
+        let url = format!("http://{}:{port}/busybox", testbed.host_address(0));
         let output = outside.output(Command::new("curl").args(["-sS", "--max-time", "10", &url]));
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         assert_eq!(output.stdout, fs::read("/bin/busybox").unwrap());
     };
     [8080, 8081].into_iter().for_each(download_via);
-    assert_eq!(udp_banner(outside, (bed.host_address(0), 8053)), (67, bed.host_address(1)));
+    assert_eq!(udp_banner(outside, (testbed.host_address(0), 8053)), (67, testbed.host_address(1)));
     let error = engine.error_of("run --detach --network web --publish 8080:80 busybox sleep 3600");
     assert_contains(&error, "8080");
     engine.stop();
-    engine.launch_dockerd(&bed);
+    engine.launch_dockerd(&testbed);
     download_via(8080);
     engine.run("rm --force server");
     engine.run_server("next", "web", &ports);
@@ -175,8 +176,8 @@ fn a_published_port_forwards_to_its_container() {
 
 /// Starts a cluster of two hosts with an engine each and a shared encrypted network. Also returns the network's subnet.
 fn cluster_with_engines(plan: Plan) -> (Testbed<Overlay>, [Engine; 2], String) {
-    let bed = start_cluster(plan, without_objects);
-    let engines = [0, 1].map(|host| Engine::start(&bed, host));
+    let testbed = start_cluster(plan, without_objects);
+    let engines = [0, 1].map(|host| Engine::start(&testbed, host));
     let create_web = |engine: &Engine, options: &str| {
         let ipam = format!("--ipam-driver {} --ipam-opt name=web", engine.driver_name());
         engine.create_network(&format!("{ipam} {options} web"));
@@ -185,21 +186,21 @@ fn cluster_with_engines(plan: Plan) -> (Testbed<Overlay>, [Engine; 2], String) {
     let template = "{{(index .IPAM.Config 0).Subnet}}";
     let subnet = engines[0].run(&["network", "inspect", "--format", template, "web"]);
     create_web(&engines[1], &format!("--subnet {subnet}"));
-    (bed, engines, subnet)
+    (testbed, engines, subnet)
 }
 
 #[test]
 fn engines_on_two_hosts_share_an_encrypted_network() {
-    let (bed, engines, subnet) = cluster_with_engines(overlay_hosts(&[1, 1]));
+    let (testbed, engines, subnet) = cluster_with_engines(overlay_hosts(&[1, 1]));
     let servers = [0, 1].map(|host| {
         let name = format!("server-{host}");
         engines[host].run_container(&name, "web", &[], &FILE_SERVER);
         (name.clone(), engines[host].address_of(&name))
     });
     assert_ne!(servers[0].1, servers[1].1);
-    assert!(bed.on(0).show("flows")["ports"].get(0).is_some(), "containers get veths");
+    assert!(testbed.on(0).show("flows")["ports"].get(0).is_some(), "containers get veths");
     check_downloads(&engines, &servers);
-    assert_ne!(bed.on(0).show("sas")["sas"], json!([]), "the hosts have SAs");
+    assert_ne!(testbed.on(0).show("sas")["sas"], json!([]), "the hosts have SAs");
     // A container with a static address can restart at once.
     let static_ip = ["--ip", &subnet.replace(".0/24", ".200")];
     engines[1].run_container("fixed", "web", &static_ip, &FILE_SERVER);
@@ -214,18 +215,19 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
     // When the second host removes its Docker network, the cluster's network remains, because the first host created it.
     engines[1].run("rm --force server-1");
     engines[1].run("network rm web");
-    assert!(bed.on(1).run("network ls").contains("web"));
+    assert!(testbed.on(1).run("network ls").contains("web"));
     engines[0].run("rm --force server-0");
     engines[0].run("network rm web");
     wait_until("the network is removed from the cluster", || {
-        (0..2).all(|host| !bed.on(host).run("network ls").contains("web"))
+        (0..2).all(|host| !testbed.on(host).run("network ls").contains("web"))
     });
 }
 
 #[test]
 fn docker_adopts_an_existing_network_only_with_matching_options() {
-    let (bed, engine) = start_with_engine();
-    bed.on(0)
+    let (testbed, engine) = start_with_engine();
+    testbed
+        .on(0)
         .run("network create both --driver overlay --subnet 10.66.0.0/24 --subnet fd00:66::/64");
     let driver = engine.driver_name();
     let create =
@@ -284,15 +286,16 @@ fn subnet_ip_range_and_gateway_flags_work_with_both_ipam_drivers() {
 
 #[test]
 fn containers_on_a_parent_use_the_lan_router_as_gateway() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let lan = bed.add_namespace("lan");
-    bed.host(0)
+    let testbed = Testbed::start(overlay_hosts(&[1]));
+    let lan = testbed.add_namespace("lan");
+    testbed
+        .host(0)
         .exec(&format!("ip link add lan0 up type veth peer wire netns {}", lan.netns_name()));
     lan.change_link("wire", |netlink, index| netlink.set_up(index));
     let router = "10.66.0.254";
     add_addresses(&lan, "wire", &[router.parse().unwrap()]);
     serve(lan.netns(), 80, 67);
-    let engine = Engine::start(&bed, 0);
+    let engine = Engine::start(&testbed, 0);
     let driver = engine.driver_name();
     let heddle_ipam = format!(
         "--ipam-driver {driver} --ipam-opt name=lan --ipam-opt driver=bridge --ipam-opt parent=lan0 \
@@ -303,7 +306,7 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
         engine.run_container("client", "lan", &[], &SLEEP);
         assert_contains(&engine.run("exec client ip route"), &format!("default via {router}"));
         assert_eq!(tcp_banner(&engine.netns("client"), (router, 80)).0, 67);
-        assert_contains(&bed.on(0).show("flows")["ports"].to_string(), "lan0");
+        assert_contains(&testbed.on(0).show("flows")["ports"].to_string(), "lan0");
         engine.create_network("-o driver=vlan -o parent=lan0 -o vlan=10 -o io=af_xdp other");
         engine.run("rm --force client");
         engine.run("network rm lan other");
@@ -312,7 +315,8 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
 
 #[test]
 fn names_services_and_published_ports_are_the_same_on_all_hosts() {
-    let (bed, engines, subnet) = cluster_with_engines(overlay_hosts(&[1, 1]).with_kernel_host(1));
+    let (testbed, engines, subnet) =
+        cluster_with_engines(overlay_hosts(&[1, 1]).with_kernel_host(1));
     let gateway = subnet.replace(".0/24", ".1");
     let addresses = [0, 1].map(|host| {
         let name = format!("server-{host}");
@@ -333,10 +337,10 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
 
     // The service is created on the first host and replicated to the second.
     let backends = format!("--backend {} --backend server-1", addresses[0]);
-    bed.on(0).run(&format!("service create front --network web --port 8080:80 {backends}"));
-    let outside = bed.host(2).netns();
+    testbed.on(0).run(&format!("service create front --network web --port 8080:80 {backends}"));
+    let outside = testbed.host(2).netns();
     for (host, own_ip) in addresses.iter().enumerate() {
-        let ingress_addr = (bed.host_address(host), 8080);
+        let ingress_addr = (testbed.host_address(host), 8080);
         wait_for_server(outside, ingress_addr);
         let all_backends = BTreeSet::from([0, 1]);
         let (mut by_name, mut from_outside) = (BTreeSet::new(), BTreeSet::new());
@@ -345,7 +349,7 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
             assert!(client == *own_ip || server == host, "{server} sees {client}");
             by_name.insert(server);
             let (server, client) = tcp_banner(outside, ingress_addr);
-            assert_eq!(client, bed.host_address(2), "the server sees the client's address");
+            assert_eq!(client, testbed.host_address(2), "the server sees the client's address");
             from_outside.insert(server);
             by_name == all_backends && from_outside == all_backends
         });
@@ -355,8 +359,8 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
 #[test]
 fn fifty_containers_are_started_and_removed_concurrently() {
     const CONTAINERS: usize = 50;
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let engine = Engine::start_with_proxy(&bed, 0);
+    let testbed = Testbed::start(overlay_hosts(&[1]));
+    let engine = Engine::start_with_proxy(&testbed, 0);
     engine.create_network("--ipv6 --subnet 10.66.0.0/24 --subnet fd00:66::/64 web");
     let names: Vec<String> = (0..CONTAINERS).map(|number| format!("app-{number}")).collect();
     let run_prefix = "run --detach --network web --name";
@@ -374,7 +378,7 @@ fn fifty_containers_are_started_and_removed_concurrently() {
     );
     engine.run("rm --force late");
     let list_endpoints = || {
-        let ports = bed.on(0).ports().into_iter();
+        let ports = testbed.on(0).ports().into_iter();
         ports.filter(|port| port.network.starts_with("docker-") && !port.name.starts_with("_host."))
     };
     let addresses: BTreeSet<String> = list_endpoints().flat_map(|port| port.addresses).collect();

@@ -11,12 +11,12 @@ const CREATE_LAN: &str = "ip netns add lan && ip link add eth2 up type veth peer
 const BRIDGE_ARGS: &str = "-o com.docker.network.bridge.name=brnet brnet";
 
 fn start() -> Testbed<Lan<2>> {
-    let bed = Testbed::<Lan<2>>::lan();
-    let host = &bed.hosts[0];
+    let testbed = Testbed::<Lan<2>>::lan();
+    let host = &testbed.hosts[0];
     host.start_heddle();
     host.start_docker();
     host.run(&format!("{CREATE_LAN} && {START_SERVER} && ip netns exec lan {START_SERVER}"));
-    bed
+    testbed
 }
 
 /// The routes of the container `web`, and the source address that the server sees for each pair of client and URL.
@@ -38,8 +38,8 @@ const ON_LAN_HOST: &str = "ip netns exec lan";
 
 #[test]
 fn a_named_bridge_behaves_like_dockers_bridge() {
-    let bed = start();
-    let host = &bed.hosts[0];
+    let testbed = start();
+    let host = &testbed.hosts[0];
     let [expected, actual] = ["bridge", "heddle"].map(|driver| {
         host.run(&format!("docker network create -d {driver} {BRIDGE_ARGS}"));
         let gateway =
@@ -88,8 +88,8 @@ fn observe_bridge_with_lan_host(host: &Machine, driver: &str, router: &str) -> S
 
 #[test]
 fn macvlan_and_ipvlan_networks_share_the_nic_of_the_underlay() {
-    let bed = start();
-    let [host, peer] = &bed.hosts;
+    let testbed = start();
+    let [host, peer] = &testbed.hosts;
     let [expected, actual] = ["macvlan", "heddle"].map(|driver| {
         host.run(&format!(
             "docker network create -d {driver} --subnet=192.168.57.0/24 --gateway=192.168.57.1 -o parent=eth2 lan && \

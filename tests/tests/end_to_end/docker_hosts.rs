@@ -11,18 +11,18 @@ const CREATE_NETWORK: &str = "docker network create -d heddle --opt encrypted";
 
 #[test]
 fn two_engines_share_networks_names_and_services() {
-    let bed = Testbed::<Lan<2>>::lan();
+    let testbed = Testbed::<Lan<2>>::lan();
     let yaml = section(HEADING).split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next());
-    concurrently(&bed.hosts, |host| {
+    concurrently(&testbed.hosts, |host| {
         host.start_docker();
         host.run(&format!("docker tag web busybox && {INSTALL_COMPOSE}"));
         host.run(&format!("cat > /tmp/shop.yaml <<'END'\n{}END", yaml.unwrap()));
     });
-    let command_count: usize = run_section(&bed.hosts, HEADING).iter().sum();
+    let command_count: usize = run_section(&testbed.hosts, HEADING).iter().sum();
     assert!(command_count > 10, "{command_count}");
-    check_shared_network(&bed.hosts);
-    check_separate_networks(&bed.hosts);
-    check_docker_port(&bed.hosts[0]);
+    check_shared_network(&testbed.hosts);
+    check_separate_networks(&testbed.hosts);
+    check_docker_port(&testbed.hosts[0]);
 }
 
 fn check_shared_network([first, second]: &[Machine; 2]) {

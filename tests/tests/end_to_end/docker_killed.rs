@@ -39,8 +39,8 @@ fn run_step(engine: &Engine, step: &Step) {
 }
 
 /// heddle's networks, endpoints, published ports and devices for Docker.
-fn docker_objects(bed: &Testbed<Overlay>) -> BTreeSet<String> {
-    let rows = |topic: &str| bed.on(0).rows(topic);
+fn docker_objects(testbed: &Testbed<Overlay>) -> BTreeSet<String> {
+    let rows = |topic: &str| testbed.on(0).rows(topic);
     let networks = rows("networks").into_iter().filter(|network| network["origin"] == "api");
     let networks = networks.map(|network| format!("network {}", network["subnets"][0]["prefix"]));
     let is_from_docker =
@@ -50,7 +50,7 @@ fn docker_objects(bed: &Testbed<Overlay>) -> BTreeSet<String> {
     let services =
         rows("services").into_iter().filter(|service| is_from_docker(&service["service"]));
     let services = services.map(|service| format!("port {}", service["published"]));
-    let links = bed.host(0).with_netlink(Netlink::links).into_iter();
+    let links = testbed.host(0).with_netlink(Netlink::links).into_iter();
     let links = links.filter(|link| link.name.starts_with("hd"));
     let links = links.map(|link| format!("device {}", link.name));
     networks.chain(ports).chain(services).chain(links).collect()
@@ -59,14 +59,14 @@ fn docker_objects(bed: &Testbed<Overlay>) -> BTreeSet<String> {
 /// Kills the engine during each call of a step, repeats the step with a new engine, and undoes it. Returns the number
 /// of kills.
 fn kill_during_each_call(
-    bed: &Testbed<Overlay>,
+    testbed: &Testbed<Overlay>,
     engine: &mut Engine,
     step: &Step,
     undo: &Step,
 ) -> usize {
-    let old_objects = docker_objects(bed);
+    let old_objects = docker_objects(testbed);
     run_step(engine, step);
-    let new_objects = docker_objects(bed);
+    let new_objects = docker_objects(testbed);
     assert_ne!(old_objects, new_objects);
     run_step(engine, undo);
     let mut kill_count = 0;
@@ -79,14 +79,14 @@ fn kill_during_each_call(
             let has_survived = engine.proxy().cancel_kill();
             let last_call = engine.proxy().take_completed().pop().map(|call| call.method);
             if !has_survived {
-                engine.launch_dockerd(bed);
+                engine.launch_dockerd(testbed);
                 run_step(engine, step);
                 kill_count += 1;
             }
             let case = format!("{kill_point:?} what follows {last_call:?} of {step:?}");
-            wait_for_eq(&case, &new_objects, || docker_objects(bed));
+            wait_for_eq(&case, &new_objects, || docker_objects(testbed));
             run_step(engine, undo);
-            wait_for_eq(&format!("{case}, and back"), &old_objects, || docker_objects(bed));
+            wait_for_eq(&format!("{case}, and back"), &old_objects, || docker_objects(testbed));
             if has_survived {
                 break;
             }
@@ -97,10 +97,10 @@ fn kill_during_each_call(
 
 #[test]
 fn a_network_is_removed_if_the_engine_was_killed_before_storing_it() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let mut engine = Engine::start_with_proxy(&bed, 0);
+    let testbed = Testbed::start(overlay_hosts(&[1]));
+    let mut engine = Engine::start_with_proxy(&testbed, 0);
     engine.create_network("--subnet 10.65.0.0/24 kept");
-    let old_objects = docker_objects(&bed);
+    let old_objects = docker_objects(&testbed);
     for step in CREATE_NETWORKS.chunks(1) {
         // The step runs twice, so that the counted run does not include the engine's plugin activation calls.
         let [_, earlier_calls] = [(); 2].map(|()| {
@@ -113,25 +113,26 @@ fn a_network_is_removed_if_the_engine_was_killed_before_storing_it() {
         engine.schedule_kill(earlier_calls, KillPoint::After);
         run_step(&engine, step);
         assert!(!engine.proxy().cancel_kill());
-        assert_ne!(docker_objects(&bed), old_objects);
-        engine.launch_dockerd(&bed);
-        wait_for_eq("the network is removed", &old_objects, || docker_objects(&bed));
+        assert_ne!(docker_objects(&testbed), old_objects);
+        engine.launch_dockerd(&testbed);
+        wait_for_eq("the network is removed", &old_objects, || docker_objects(&testbed));
     }
 }
 
 #[test]
 fn state_stays_consistent_if_docker_is_killed_during_any_plugin_call() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let mut engine = Engine::start_with_proxy(&bed, 0);
-    let initial_objects = docker_objects(&bed);
-    let mut kill_count = kill_during_each_call(&bed, &mut engine, CREATE_NETWORKS, REMOVE_NETWORKS);
+    let testbed = Testbed::start(overlay_hosts(&[1]));
+    let mut engine = Engine::start_with_proxy(&testbed, 0);
+    let initial_objects = docker_objects(&testbed);
+    let mut kill_count =
+        kill_during_each_call(&testbed, &mut engine, CREATE_NETWORKS, REMOVE_NETWORKS);
     run_step(&engine, CREATE_NETWORKS);
-    kill_count += kill_during_each_call(&bed, &mut engine, RUN_CONTAINER, REMOVE_CONTAINER);
+    kill_count += kill_during_each_call(&testbed, &mut engine, RUN_CONTAINER, REMOVE_CONTAINER);
     run_step(&engine, RUN_CONTAINER);
-    kill_count += kill_during_each_call(&bed, &mut engine, REMOVE_CONTAINER, RUN_CONTAINER);
+    kill_count += kill_during_each_call(&testbed, &mut engine, REMOVE_CONTAINER, RUN_CONTAINER);
     run_step(&engine, REMOVE_CONTAINER);
-    kill_count += kill_during_each_call(&bed, &mut engine, REMOVE_NETWORKS, CREATE_NETWORKS);
+    kill_count += kill_during_each_call(&testbed, &mut engine, REMOVE_NETWORKS, CREATE_NETWORKS);
     run_step(&engine, REMOVE_NETWORKS);
-    assert_eq!(docker_objects(&bed), initial_objects);
+    assert_eq!(docker_objects(&testbed), initial_objects);
     println!("figure: {kill_count} engines were killed in the middle of a call");
 }

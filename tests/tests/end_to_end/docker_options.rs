@@ -8,19 +8,19 @@ const ADDRESS_FLAGS: &str =
 
 #[test]
 fn driver_options_behave_as_with_dockers_built_in_drivers() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    bed.host(0).exec("ip link set lo up");
-    let engine = Engine::start(&bed, 0);
+    let testbed = Testbed::start(overlay_hosts(&[1]));
+    testbed.host(0).exec("ip link set lo up");
+    let engine = Engine::start(&testbed, 0);
     let heddle_driver = engine.driver_name();
     let [expected, actual] =
-        ["bridge", &heddle_driver].map(|name| observe_container(&bed, &engine, name));
+        ["bridge", &heddle_driver].map(|name| observe_container(&testbed, &engine, name));
     assert_contains(&expected, "default via 192.168.57.11 dev lan0");
     assert_eq!(actual, expected);
     let [expected, actual] =
         ["bridge", &heddle_driver].map(|name| routes_with_a_router(&engine, name));
     assert_contains(&expected, "default via 192.168.57.1 dev eth0");
     assert_eq!(actual, expected);
-    check_drivers_follow_from_options(&bed, &engine);
+    check_drivers_follow_from_options(&testbed, &engine);
     check_device_names(&engine);
     check_ignored_default_gateway(&engine);
 }
@@ -49,7 +49,7 @@ fn check_ignored_default_gateway(engine: &Engine) {
 }
 
 /// The routes, addresses and MTU of a container, and the host addresses of its published port.
-fn observe_container(bed: &Testbed<Overlay>, engine: &Engine, driver: &str) -> String {
+fn observe_container(testbed: &Testbed<Overlay>, engine: &Engine, driver: &str) -> String {
     engine.run(&format!(
         "network create --driver {driver} {ADDRESS_FLAGS} \
          {OPTION_PREFIX}.driver.mtu=1400 {OPTION_PREFIX}.container_iface_prefix=lan \
@@ -57,7 +57,7 @@ fn observe_container(bed: &Testbed<Overlay>, engine: &Engine, driver: &str) -> S
          {OPTION_PREFIX}.bridge.enable_ip_masquerade=true own"
     ));
     engine.run_server("server", "own", &["--publish", "8080:80"]);
-    let host = bed.host(0).netns();
+    let host = testbed.host(0).netns();
     eventually("the port is published", || connect(host, ("127.0.0.2", 8080)).ok());
     let listens_on_other_addresses = connect(host, ("127.0.0.1", 8080)).is_ok();
     let script = "ip route; cat /sys/class/net/lan0/mtu";
@@ -75,8 +75,8 @@ fn routes_with_a_router(engine: &Engine, driver: &str) -> String {
     routes
 }
 
-fn check_drivers_follow_from_options(bed: &Testbed<Overlay>, engine: &Engine) {
-    bed.host(0).exec("ip link add lan0 type veth peer wire");
+fn check_drivers_follow_from_options(testbed: &Testbed<Overlay>, engine: &Engine) {
+    testbed.host(0).exec("ip link add lan0 type veth peer wire");
     let create_command = |options: &str| {
         format!("network create --driver {} {options} --opt name=own own", engine.driver_name())
     };
@@ -87,7 +87,7 @@ fn check_drivers_follow_from_options(bed: &Testbed<Overlay>, engine: &Engine) {
         (&no_icc, [("driver", "\"bridge\""), ("isolated", "true")]),
     ] {
         engine.run(&create_command(options));
-        let network = bed.on(0).run_json("network inspect own");
+        let network = testbed.on(0).run_json("network inspect own");
         expected.iter().for_each(|(key, value)| assert_eq!(network[key].to_string(), *value));
         engine.run("network rm own");
     }

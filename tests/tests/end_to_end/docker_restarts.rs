@@ -22,8 +22,8 @@ enum Stop {
 }
 
 fn check_restarts(cases: &[(Stop, bool)]) {
-    let (bed, disk) = (Testbed::empty(), tempfile::tempdir().unwrap());
-    let mut namespace = bed.add_namespace("boot");
+    let (testbed, disk) = (Testbed::empty(), tempfile::tempdir().unwrap());
+    let mut namespace = testbed.add_namespace("boot");
     let mut host = Machine::boot(&namespace, disk.path());
     host.start_heddle();
     host.start_docker();
@@ -40,7 +40,7 @@ fn check_restarts(cases: &[(Stop, bool)]) {
             Stop::Killed => signal(["heddle", "dockerd"], "KILL"),
             Stop::Reboot => {
                 drop(host);
-                namespace = bed.add_namespace(&format!("boot{number}"));
+                namespace = testbed.add_namespace(&format!("boot{number}"));
                 host = Machine::boot(&namespace, disk.path());
             }
         }
@@ -74,8 +74,8 @@ fn containers_restart_if_heddle_stopped_before_the_engine() {
 /// An engine that is killed after it has moved a device has no record of the endpoint.
 #[test]
 fn an_orphaned_endpoint_is_replaced_by_a_new_one_with_its_address() {
-    let (bed, disk) = (Testbed::empty(), tempfile::tempdir().unwrap());
-    let namespace = bed.add_namespace("host");
+    let (testbed, disk) = (Testbed::empty(), tempfile::tempdir().unwrap());
+    let namespace = testbed.add_namespace("host");
     let host = Machine::boot(&namespace, disk.path());
     host.start_heddle();
     let call = |method: &str, body: &str| {

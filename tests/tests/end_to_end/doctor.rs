@@ -47,7 +47,7 @@ enum Status {
 
 /// Two hosts. The checks run on the first, which has its own `resolv.conf` and resolver.
 struct DoctorSetup {
-    bed: Testbed<Overlay>,
+    testbed: Testbed<Overlay>,
     directory: TempDir,
     program: PathBuf,
     /// A wrapper command, such as `setpriv`, that is put before `heddle` on the command line.
@@ -57,16 +57,16 @@ struct DoctorSetup {
 
 impl DoctorSetup {
     fn start(plan: Plan) -> Self {
-        let bed = Testbed::start(plan);
-        serve_udp(bed.host(0).bind_udp("127.0.0.53:53"), |query, _| {
+        let testbed = Testbed::start(plan);
+        serve_udp(testbed.host(0).bind_udp("127.0.0.53:53"), |query, _| {
             let mut response = query.to_vec();
             response[2] |= 0x80;
             Some(response)
         });
         let directory = tempfile::tempdir().unwrap();
-        let setup = Self { bed, directory, program: heddle(), wrapper: "", uses_config: true };
+        let setup = Self { testbed, directory, program: heddle(), wrapper: "", uses_config: true };
         setup.write("resolv.conf", RESOLV_CONF);
-        setup.write("heddle.toml", &setup.bed.configuration(0));
+        setup.write("heddle.toml", &setup.testbed.configuration(0));
         setup
     }
 
@@ -78,12 +78,12 @@ impl DoctorSetup {
     fn shell(&self, script: &str) -> Output {
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-ec", script]).current_dir(self.directory.path());
-        self.bed.host(0).output(&mut command)
+        self.testbed.host(0).output(&mut command)
     }
 
     fn doctor(&self) -> Vec<Check> {
         let (prefix, program) = (self.wrapper, self.program.display());
-        let api = self.bed.api(0).display();
+        let api = self.testbed.api(0).display();
         let config_flag = if self.uses_config { "--config heddle.toml" } else { "" };
         let output = self.shell(&format!(
             "mount --bind resolv.conf /etc/resolv.conf
@@ -141,7 +141,7 @@ fn doctor_passes_a_healthy_host_with_and_without_a_daemon_and_changes_nothing() 
     ]
     .map(|line| (line, Passed));
     setup.wait_for(&[&common_checks[..], &[("esp host-2", Passed)]].concat());
-    setup.bed.stop(0, Exit::Stopped);
+    setup.testbed.stop(0, Exit::Stopped);
     let state_script =
         "nft -s list ruleset; ip -o link | cut -d: -f2; cat /proc/sys/net/ipv4/ip_forward";
     let old_state = setup.shell(state_script);
@@ -170,20 +170,20 @@ fn privileged_checks_are_reported_as_skipped_for_a_viewer() {
 #[test]
 fn blocked_vxlan_in_either_direction_is_reported() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]));
-    setup.bed.host(0).drop_packets("input", "udp dport 4789");
+    setup.testbed.host(0).drop_packets("input", "udp dport 4789");
     setup.wait_for(&[("vxlan host-2", Failed), ("firewall udp/4789", Failed)]);
-    setup.bed.host(0).stop_dropping();
-    setup.bed.host(1).drop_packets("input", "udp dport 4789");
+    setup.testbed.host(0).stop_dropping();
+    setup.testbed.host(1).drop_packets("input", "udp dport 4789");
     // Detaching removes the VXLAN device, whose port the probes of `heddle doctor` need.
-    setup.bed.on(0).run("stop --detach");
+    setup.testbed.on(0).run("stop --detach");
     setup.wait_for(&[("vxlan host-2", Failed), ("mtu host-2", Passed)]);
 }
 
 #[test]
 fn blocked_esp_and_key_exchange_are_reported_while_vxlan_passes() {
     let setup = DoctorSetup::start(encrypted_pair());
-    setup.bed.wait_for_keys();
-    setup.bed.host(1).drop_packets("input", "th dport { 4500 , 7947 }");
+    setup.testbed.wait_for_keys();
+    setup.testbed.host(1).drop_packets("input", "th dport { 4500 , 7947 }");
     setup.wait_for(&[("esp host-2", Failed), ("keys host-2", Failed), ("vxlan host-2", Passed)]);
 }
 
@@ -191,11 +191,11 @@ fn blocked_esp_and_key_exchange_are_reported_while_vxlan_passes() {
 fn a_blocked_cluster_port_is_reported() {
     let mut setup = DoctorSetup::start(overlay_hosts(&[1, 1]));
 
-    setup.bed.reconfigure_all(|text| text.split("\n[[peer]]").take(1).collect());
-    form_cluster(&setup.bed);
+    setup.testbed.reconfigure_all(|text| text.split("\n[[peer]]").take(1).collect());
+    form_cluster(&setup.testbed);
     let passing_checks = [("gossip host-2", Passed), ("vxlan host-2", Passed)];
     setup.wait_for(&[("cluster host-2", Passed), passing_checks[0], passing_checks[1]]);
-    setup.bed.host(1).drop_packets("input", "tcp dport 7946 tcp flags syn");
+    setup.testbed.host(1).drop_packets("input", "tcp dport 7946 tcp flags syn");
     setup.wait_for(&[("cluster host-2", Failed), passing_checks[0], passing_checks[1]]);
 }
 
@@ -203,10 +203,10 @@ fn a_blocked_cluster_port_is_reported() {
 fn a_path_mtu_black_hole_is_reported() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).routed());
     // Creates a PMTU black hole: the path MTU is one byte too small, and no ICMP error is sent.
-    setup.bed.wire().router(1).unwrap().drop_packets("forward", "meta length > 1499");
+    setup.testbed.wire().router(1).unwrap().drop_packets("forward", "meta length > 1499");
     let expected = [("mtu host-2", Failed), ("vxlan host-2", Passed)];
     setup.wait_for(&expected);
-    setup.bed.on(0).run("stop --detach");
+    setup.testbed.on(0).run("stop --detach");
     setup.wait_for(&expected);
 }
 
@@ -219,8 +219,8 @@ fn a_peer_that_is_not_heddle_is_reported_as_unconfirmed() {
 #[test]
 fn doctor_reports_drop_rules_for_a_subnet_and_for_the_egress_device() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_toml(OWN_FIREWALL_AND_SERVICE));
-    setup.bed.host(0).exec("iptables -A FORWARD -m conntrack --ctstate NEW -j DROP");
-    setup.bed.host(0).exec("iptables -A FORWARD -o heddle-out -p tcp --dport 22 -j DROP");
+    setup.testbed.host(0).exec("iptables -A FORWARD -m conntrack --ctstate NEW -j DROP");
+    setup.testbed.host(0).exec("iptables -A FORWARD -o heddle-out -p tcp --dport 22 -j DROP");
     let checks = setup.doctor();
     let [subnet_check, link_check] = ["10.200.1.0/24", "heddle-out"].map(|subject| {
         checks.iter().find(|check| check.check == "firewall" && check.subject == subject).unwrap()
@@ -241,7 +241,7 @@ fn harmless_firewall_rules_of_a_kubelet_and_an_administrator_cause_no_warning() 
         "FORWARD -s 10.200.1.3 -d 192.168.0.0/16",
         "FORWARD -m conntrack --ctstate INVALID",
     ] {
-        setup.bed.host(0).exec(&format!("iptables -A {rule} -j DROP"));
+        setup.testbed.host(0).exec(&format!("iptables -A {rule} -j DROP"));
     }
     let checks = setup.doctor();
     let fw_checks: Vec<_> = checks.iter().filter(|check| check.check == "firewall").collect();
@@ -252,10 +252,10 @@ fn harmless_firewall_rules_of_a_kubelet_and_an_administrator_cause_no_warning() 
 #[test]
 fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     let mut setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_toml(OWN_FIREWALL_AND_SERVICE));
-    setup.bed.stop(0, Exit::Stopped);
-    let _listener = setup.bed.host(0).listen("127.0.0.1:8080");
-    setup.bed.host(0).exec("ip address add 10.200.1.193/32 dev underlay");
-    setup.bed.host(0).exec("iptables -P FORWARD DROP");
+    setup.testbed.stop(0, Exit::Stopped);
+    let _listener = setup.testbed.host(0).listen("127.0.0.1:8080");
+    setup.testbed.host(0).exec("ip address add 10.200.1.193/32 dev underlay");
+    setup.testbed.host(0).exec("iptables -P FORWARD DROP");
     let bad_servers = "nameserver nonsense\nnameserver 127.0.0.54\n";
     setup.write("resolv.conf", &format!("{bad_servers}{RESOLV_CONF}"));
     let expected = [
@@ -267,17 +267,17 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
         ("resolver 127.0.0.53:53", Passed),
     ];
     setup.wait_for(&expected);
-    setup.bed.launch(0);
-    setup.bed.on(0).run("network create later --driver bridge --subnet 10.200.1.192/27");
+    setup.testbed.launch(0);
+    setup.testbed.on(0).run("network create later --driver bridge --subnet 10.200.1.192/27");
     let new_failures = [("subnets later", Failed), ("firewall 10.200.1.192/27", Failed)];
     setup.wait_for(&[&expected[..], &new_failures].concat());
 
     // Checks further misconfigurations with the daemon stopped, so that `doctor` reads only the configuration file.
-    setup.bed.stop(0, Exit::Stopped);
+    setup.testbed.stop(0, Exit::Stopped);
     setup.write("resolv.conf", &format!("{RESOLV_CONF}nameserver 127.0.0.54\n"));
-    setup.bed.host(0).exec("ip address del 10.200.1.193/32 dev underlay");
-    setup.bed.host(0).drop_packets("input", "tcp dport { 8080 , 49151 }");
-    let config = setup.bed.configuration(0);
+    setup.testbed.host(0).exec("ip address del 10.200.1.193/32 dev underlay");
+    setup.testbed.host(0).drop_packets("input", "tcp dport { 8080 , 49151 }");
+    let config = setup.testbed.configuration(0);
     let write_config =
         |settings| setup.write("heddle.toml", &config.replace("firewall = \"own\"", settings));
     let common_checks = [

@@ -14,37 +14,37 @@ fn start() -> Testbed<Overlay> {
 
 #[test]
 fn local_traffic_and_egress_of_an_encrypted_network_are_offloaded() {
-    let bed = start();
-    echo::serve(bed.container(1), ECHO_PORT, 0);
-    echo::serve(bed.host(1), ECHO_PORT, 0);
-    for address in bed.plan().addresses(1).into_iter().chain([bed.host_address(1)]) {
-        let mut stream = echo::open(bed.container(0), (address, ECHO_PORT));
-        wait_until_offloaded(&bed, || echo::round_trip(&mut stream));
+    let testbed = start();
+    echo::serve(testbed.container(1), ECHO_PORT, 0);
+    echo::serve(testbed.host(1), ECHO_PORT, 0);
+    for address in testbed.plan().addresses(1).into_iter().chain([testbed.host_address(1)]) {
+        let mut stream = echo::open(testbed.container(0), (address, ECHO_PORT));
+        wait_until_offloaded(&testbed, || echo::round_trip(&mut stream));
     }
 }
 
 #[test]
 fn offloaded_cleartext_flows_are_revoked_when_encryption_is_enabled() {
     let apply_methods: [fn(&mut Testbed<Overlay>); 3] = [
-        |bed| reload(bed, 0, |text| text),
-        |bed| bed.restart(0, Exit::Killed),
-        |bed| {
-            bed.edit_config(0, |text| text);
-            bed.upgrade_by_api(0);
+        |testbed| reload(testbed, 0, |text| text),
+        |testbed| testbed.restart(0, Exit::Killed),
+        |testbed| {
+            testbed.edit_config(0, |text| text);
+            testbed.upgrade_by_api(0);
         },
     ];
     for convert in apply_methods {
-        let mut bed = start();
+        let mut testbed = start();
         for host in [0, 1] {
-            reload(&mut bed, host, |text| text.replace("encrypted = true\n", ""));
+            reload(&mut testbed, host, |text| text.replace("encrypted = true\n", ""));
         }
         let (sender, receiver, wire) =
-            (sender(&bed, 2), receiver(&bed, 2), capture_second_host(&bed));
-        wait_until_offloaded(&bed, || _ = is_delivered(&sender, &receiver));
+            (sender(&testbed, 2), receiver(&testbed, 2), capture_second_host(&testbed));
+        wait_until_offloaded(&testbed, || _ = is_delivered(&sender, &receiver));
         assert!(leaks_secret(&wire), "the capture shows cleartext");
-        convert(&mut bed);
+        convert(&mut testbed);
         (0..ROUND_TRIPS).for_each(|_| _ = sender.send(SECRET));
-        reload(&mut bed, 1, |text| text);
+        reload(&mut testbed, 1, |text| text);
         wait_until("an encrypted datagram arrives", || is_delivered(&sender, &receiver));
         assert!(!leaks_secret(&wire));
     }
@@ -53,24 +53,25 @@ fn offloaded_cleartext_flows_are_revoked_when_encryption_is_enabled() {
 #[test]
 fn an_offloaded_local_flow_is_encrypted_after_its_receiver_moves() {
     let move_methods: [fn(&mut Testbed<Overlay>, &UdpSocket); 3] = [
-        |bed, _| bed.move_container(1, 1),
-        |bed, _| {
-            bed.upgrade(0);
-            bed.move_container(1, 1);
+        |testbed, _| testbed.move_container(1, 1),
+        |testbed, _| {
+            testbed.upgrade(0);
+            testbed.move_container(1, 1);
         },
-        |bed, sender| {
-            bed.stop(0, Exit::Killed);
-            bed.move_container(1, 1);
+        |testbed, sender| {
+            testbed.stop(0, Exit::Killed);
+            testbed.move_container(1, 1);
             (0..ROUND_TRIPS).for_each(|_| _ = sender.send(SECRET));
-            bed.launch(0);
+            testbed.launch(0);
         },
     ];
     for relocate in move_methods {
-        let mut bed = start();
-        let (sender, local, wire) = (sender(&bed, 1), receiver(&bed, 1), capture_second_host(&bed));
-        wait_until_offloaded(&bed, || _ = is_delivered(&sender, &local));
-        relocate(&mut bed, &sender);
-        let remote_socket = receiver(&bed, 1);
+        let mut testbed = start();
+        let (sender, local, wire) =
+            (sender(&testbed, 1), receiver(&testbed, 1), capture_second_host(&testbed));
+        wait_until_offloaded(&testbed, || _ = is_delivered(&sender, &local));
+        relocate(&mut testbed, &sender);
+        let remote_socket = receiver(&testbed, 1);
         wait_until("the moved container is reached", || is_delivered(&sender, &remote_socket));
         (0..ROUND_TRIPS).for_each(|_| _ = sender.send(SECRET));
         assert!(!leaks_secret(&wire));
@@ -78,13 +79,14 @@ fn an_offloaded_local_flow_is_encrypted_after_its_receiver_moves() {
 }
 
 /// Reloads a host with an edited configuration, and returns once the host has acknowledged the change.
-fn reload(bed: &mut Testbed<Overlay>, host: usize, edit: impl FnOnce(String) -> String) {
-    bed.edit_config(host, edit);
-    bed.on(host).run("reload");
+fn reload(testbed: &mut Testbed<Overlay>, host: usize, edit: impl FnOnce(String) -> String) {
+    testbed.edit_config(host, edit);
+    testbed.on(host).run("reload");
 }
 
-fn wait_until_offloaded(bed: &Testbed<Overlay>, mut exchange: impl FnMut()) {
-    let read_packets = || ["workers", "flows"].map(|topic| bed.on(0).column_sum(topic, "packets"));
+fn wait_until_offloaded(testbed: &Testbed<Overlay>, mut exchange: impl FnMut()) {
+    let read_packets =
+        || ["workers", "flows"].map(|topic| testbed.on(0).column_sum(topic, "packets"));
     wait_until("the flow is offloaded", || {
         let [workers, flows] = read_packets();
         (0..ROUND_TRIPS).for_each(|_| exchange());
@@ -94,14 +96,14 @@ fn wait_until_offloaded(bed: &Testbed<Overlay>, mut exchange: impl FnMut()) {
 }
 
 /// A socket of container 0 that sends to another container.
-fn sender(bed: &Testbed<Overlay>, to: usize) -> UdpSocket {
-    let socket = bed.container(0).bind_udp("0.0.0.0:0");
-    socket.connect((bed.plan().addresses(to)[0], ECHO_PORT)).unwrap();
+fn sender(testbed: &Testbed<Overlay>, to: usize) -> UdpSocket {
+    let socket = testbed.container(0).bind_udp("0.0.0.0:0");
+    socket.connect((testbed.plan().addresses(to)[0], ECHO_PORT)).unwrap();
     socket
 }
 
-fn receiver(bed: &Testbed<Overlay>, container: usize) -> UdpSocket {
-    bed.container(container).udp_receiver(("0.0.0.0", ECHO_PORT), Duration::from_millis(50))
+fn receiver(testbed: &Testbed<Overlay>, container: usize) -> UdpSocket {
+    testbed.container(container).udp_receiver(("0.0.0.0", ECHO_PORT), Duration::from_millis(50))
 }
 
 fn is_delivered(sender: &UdpSocket, receiver: &UdpSocket) -> bool {
@@ -109,8 +111,8 @@ fn is_delivered(sender: &UdpSocket, receiver: &UdpSocket) -> bool {
 }
 
 /// Starts a capture on all devices in the second host's namespace. That excludes its containers' devices, which see decrypted frames.
-fn capture_second_host(bed: &Testbed<Overlay>) -> Listener {
-    let listener = Listener::open(bed.host(1).netns()).unwrap();
+fn capture_second_host(testbed: &Testbed<Overlay>) -> Listener {
+    let listener = Listener::open(testbed.host(1).netns()).unwrap();
     listener.set_buffer_size(16 << 20).unwrap();
     listener
 }

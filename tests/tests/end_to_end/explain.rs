@@ -5,22 +5,25 @@ use tests::prelude::*;
 #[test]
 fn explain_matches_real_forwarding_and_has_no_side_effects() {
     let plan = Plan::pair("anti_spoof = false").network("alone", "isolated = true");
-    let bed = Testbed::start(plan.port("c", "").port("d", ""));
-    let [b, d] = ["b", "d"].map(|port| bed.address(port, V4));
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    assert!(!bed.can_ping("c", "d", V4));
-    let old_state = (bed.drops("isolated"), bed.rows("fdb").len());
+    let testbed = Testbed::start(plan.port("c", "").port("d", ""));
+    let [b, d] = ["b", "d"].map(|port| testbed.address(port, V4));
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+    assert!(!testbed.can_ping("c", "d", V4));
+    let old_state = (testbed.drops("isolated"), testbed.rows("fdb").len());
 
-    let text = bed.run(&["explain", "tcp", "a", &format!("{b}:80")]);
+    let text = testbed.run(&["explain", "tcp", "a", &format!("{b}:80")]);
     assert!(text.contains("  learn    source known") || text.contains("refreshed"), "{text}");
     assert!(text.ends_with("result: forwarded to b\n"), "{text}");
-    let text = bed.run(&["explain", "icmp", "c", &d.to_string()]);
+    let text = testbed.run(&["explain", "icmp", "c", &d.to_string()]);
     assert_contains(&text, "result: not delivered\n  to pass: Turn off `isolated` ");
-    let json = bed.run_json("explain --json tcp c d:80");
+    let json = testbed.run_json("explain --json tcp c d:80");
     assert_eq!((&json["passes"], &json["drops"][0]["reason"]), (&false.into(), &"isolated".into()));
-    assert_contains(&bed.error_of("explain tcp a nobody:80"), "no endpoint or service `nobody`");
+    assert_contains(
+        &testbed.error_of("explain tcp a nobody:80"),
+        "no endpoint or service `nobody`",
+    );
 
-    let new_state = (bed.drops("isolated"), bed.rows("fdb").len());
+    let new_state = (testbed.drops("isolated"), testbed.rows("fdb").len());
     assert_eq!(old_state, new_state);
 }
 
@@ -28,14 +31,14 @@ fn explain_matches_real_forwarding_and_has_no_side_effects() {
 fn explain_uses_an_existing_conntrack_entry_and_creates_none() {
     let (ports, backends) = (json!([{ "target": 80 }]), json!([{ "endpoint": "b" }]));
     let spec = json!({ "vip": "10.200.1.200", "ports": ports, "backends": backends });
-    let bed = Testbed::start(Plan::pair("").extra_toml(&service_toml("front", spec)));
-    echo::serve(bed.netns("b"), 80, 0);
-    let mut client = echo::open(bed.netns("a"), ("10.200.1.200", 80));
+    let testbed = Testbed::start(Plan::pair("").extra_toml(&service_toml("front", spec)));
+    echo::serve(testbed.netns("b"), 80, 0);
+    let mut client = echo::open(testbed.netns("a"), ("10.200.1.200", 80));
     let client_address = client.local_addr().unwrap();
     let explain_from = |source: SocketAddr| {
-        let text = bed.run(&["explain", "tcp", &source.to_string(), "front:80"]);
+        let text = testbed.run(&["explain", "tcp", &source.to_string(), "front:80"]);
         assert_contains(&text, "  service  10.200.1.200:80 to backend 10.200.1.3:80");
-        bed.rows("connections").len()
+        testbed.rows("connections").len()
     };
     assert_eq!(explain_from(client_address), 1);
     assert_eq!(explain_from(SocketAddr::new(client_address.ip(), 67)), 1);
@@ -47,14 +50,14 @@ fn explain_uses_an_existing_conntrack_entry_and_creates_none() {
 fn explain_names_the_matching_acl_rule() {
     let acl = "acl = [\"deny tcp to b port 25\", \"allow any\"]";
     let plan = Plan::new().network("web", "").port("a", acl).port("b", "").port("c", "acl = []");
-    let bed = Testbed::start(plan);
+    let testbed = Testbed::start(plan);
     let cases = [
         ("a", "b:25", "  rules    rule 1 of the endpoint denies it", false),
         ("a", "b:80", "  rules    rule 2 of the endpoint allows it", true),
         ("b", "c:80", "  rules    no rule allows it", false),
     ];
     for (from, to, rule, passes) in cases {
-        let text = bed.run(&["explain", "tcp", from, to]);
+        let text = testbed.run(&["explain", "tcp", from, to]);
         assert_contains(&text, rule);
         assert_eq!(text.contains("result: not delivered"), !passes, "{text}");
         assert_eq!(text.contains("`heddle show rules`"), !passes, "{text}");

@@ -41,11 +41,11 @@ fn plan(firewall: &str) -> Plan {
 
 /// Returns a host on which heddle has not started yet, and the outside host.
 fn set_up_host() -> (Testbed, Container) {
-    let bed = Testbed::prepare(plan("auto"));
-    let remote = bed.add_namespace("there");
-    connect_outside(bed.host().netns(), &remote);
-    echo::serve(bed.netns("a"), PORT, 1);
-    (bed, remote)
+    let testbed = Testbed::prepare(plan("auto"));
+    let remote = testbed.add_namespace("there");
+    connect_outside(testbed.host().netns(), &remote);
+    echo::serve(testbed.netns("a"), PORT, 1);
+    (testbed, remote)
 }
 
 fn can_connect(client: &Netns, address: &str, port: u16) -> bool {
@@ -53,42 +53,44 @@ fn can_connect(client: &Netns, address: &str, port: u16) -> bool {
 }
 
 #[track_caller]
-fn wait_for_traffic(bed: &Testbed, remote: &Container) {
+fn wait_for_traffic(testbed: &Testbed, remote: &Container) {
     let wait = |client, address, port| wait_until(address, || can_connect(client, address, port));
-    OUTSIDE_IPS.into_iter().for_each(|address| wait(bed.netns("a"), address, PORT));
+    OUTSIDE_IPS.into_iter().for_each(|address| wait(testbed.netns("a"), address, PORT));
     wait(remote.netns(), HOST_IP, PUBLISHED_PORT);
 }
 
 /// The numbers of heddle's allow rules for IPv4 and IPv6.
-fn count_allow_rules(bed: &Testbed, backend: &str) -> [usize; 2] {
-    let list_rules = |program| bed.host().sh(&format!("{program}-{backend} -w -S FORWARD"));
+fn count_allow_rules(testbed: &Testbed, backend: &str) -> [usize; 2] {
+    let list_rules = |program| testbed.host().sh(&format!("{program}-{backend} -w -S FORWARD"));
     ["iptables", "ip6tables"]
         .map(|program| list_rules(program).matches("heddle:heddle-out").count())
 }
 
-fn wait_for_rules(bed: &Testbed, backend: &str, count: usize) {
-    wait_for_eq("the numbers of allow rules", &[count; 2], || count_allow_rules(bed, backend));
+fn wait_for_rules(testbed: &Testbed, backend: &str, count: usize) {
+    wait_for_eq("the numbers of allow rules", &[count; 2], || count_allow_rules(testbed, backend));
 }
 
-fn log_lines(bed: &Testbed, text: &str) -> Vec<String> {
-    bed.log().lines().filter(|line| line.contains(text)).map(str::to_owned).collect()
+fn log_lines(testbed: &Testbed, text: &str) -> Vec<String> {
+    testbed.log().lines().filter(|line| line.contains(text)).map(str::to_owned).collect()
 }
 
 /// Whether `heddle explain` reports that a connection to `address` is allowed, and the text of its explanation.
-fn explain(bed: &Testbed, address: &str) -> (bool, String) {
+fn explain(testbed: &Testbed, address: &str) -> (bool, String) {
     let server = SocketAddr::new(address.parse().unwrap(), PORT).to_string();
-    let explanation = bed.run_json(&["explain", "--json", "tcp", "a", &server]);
+    let explanation = testbed.run_json(&["explain", "--json", "tcp", "a", &server]);
     (explanation["passes"] == true, explanation["text"].as_str().unwrap().to_owned())
 }
 
-fn assert_explained_as_unblocked(bed: &Testbed) {
-    for (passes, text) in OUTSIDE_IPS.map(|address| explain(bed, address)) {
+fn assert_explained_as_unblocked(testbed: &Testbed) {
+    for (passes, text) in OUTSIDE_IPS.map(|address| explain(testbed, address)) {
         assert!(passes && text.contains("no rule of another firewall blocks it"), "{text}");
     }
 }
 
-fn set_drop_policy(bed: &Testbed, backend: &str) {
-    bed.host().sh(&format!("for v in '' 6; do ip${{v}}tables-{backend} -w -P FORWARD DROP; done"));
+fn set_drop_policy(testbed: &Testbed, backend: &str) {
+    testbed
+        .host()
+        .sh(&format!("for v in '' 6; do ip${{v}}tables-{backend} -w -P FORWARD DROP; done"));
 }
 
 test_cases! {
@@ -97,158 +99,171 @@ test_cases! {
 }
 
 fn check_drop_policy(backend: &str) {
-    let (mut bed, remote) = set_up_host();
-    set_drop_policy(&bed, backend);
-    bed.launch();
-    wait_for_traffic(&bed, &remote);
-    let (passes, text) = explain(&bed, OUTSIDE_IPS[1]);
+    let (mut testbed, remote) = set_up_host();
+    set_drop_policy(&testbed, backend);
+    testbed.launch();
+    wait_for_traffic(&testbed, &remote);
+    let (passes, text) = explain(&testbed, OUTSIDE_IPS[1]);
     assert!(passes && text.contains("the host's kernel routes and filters it"), "{text}");
 
-    bed.host().sh(&format!("iptables-{backend} -w -F; ip6tables-{backend} -w -F"));
-    wait_for_rules(&bed, backend, 4);
-    wait_for_traffic(&bed, &remote);
+    testbed.host().sh(&format!("iptables-{backend} -w -F; ip6tables-{backend} -w -F"));
+    wait_for_rules(&testbed, backend, 4);
+    wait_for_traffic(&testbed, &remote);
 
-    bed.upgrade(&[]).unwrap();
-    bed.stop(Exit::Stopped);
-    assert_eq!(count_allow_rules(&bed, backend), [4, 4]);
-    assert_eq!(log_lines(&bed, "allow rule removed"), [""; 0]);
-    bed.launch();
-    bed.run("stop --detach");
-    wait_for_rules(&bed, backend, 0);
-    assert_eq!(log_lines(&bed, "blocks traffic"), [""; 0]);
+    testbed.upgrade(&[]).unwrap();
+    testbed.stop(Exit::Stopped);
+    assert_eq!(count_allow_rules(&testbed, backend), [4, 4]);
+    assert_eq!(log_lines(&testbed, "allow rule removed"), [""; 0]);
+    testbed.launch();
+    testbed.run("stop --detach");
+    wait_for_rules(&testbed, backend, 0);
+    assert_eq!(log_lines(&testbed, "blocks traffic"), [""; 0]);
 }
 
 #[test]
 fn allow_rules_are_removed_when_disabled_or_without_networks() {
-    let (mut bed, remote) = set_up_host();
-    set_drop_policy(&bed, "nft");
-    bed.launch();
-    wait_for_rules(&bed, "nft", 4);
+    let (mut testbed, remote) = set_up_host();
+    set_drop_policy(&testbed, "nft");
+    testbed.launch();
+    wait_for_rules(&testbed, "nft", 4);
 
-    bed.reload(plan("own"));
-    wait_for_rules(&bed, "nft", 0);
+    testbed.reload(plan("own"));
+    wait_for_rules(&testbed, "nft", 0);
     let policy = "the drop policy of chain FORWARD in iptables-nft table filter";
-    let warning = bed.wait_for_log(policy);
+    let warning = testbed.wait_for_log(policy);
     assert_contains(&warning, "set `firewall = \"auto\"`");
-    let (passes, text) = explain(&bed, OUTSIDE_IPS[0]);
+    let (passes, text) = explain(&testbed, OUTSIDE_IPS[0]);
     assert!(!passes && text.contains(policy), "{text}");
     let fix = "`iptables-nft -A FORWARD -i br-hd-web -j ACCEPT`";
     assert!(warning.contains(fix) && text.contains(fix), "{warning} {text}");
-    assert!(!can_connect(bed.netns("a"), OUTSIDE_IPS[0], PORT));
-    let text = bed.run(&["explain", "tcp", OUTSIDE_IPS[0], &format!("{HOST_IP}:{PUBLISHED_PORT}")]);
+    assert!(!can_connect(testbed.netns("a"), OUTSIDE_IPS[0], PORT));
+    let text =
+        testbed.run(&["explain", "tcp", OUTSIDE_IPS[0], &format!("{HOST_IP}:{PUBLISHED_PORT}")]);
     assert_contains_all(&text, &["result: not delivered", policy]);
     assert!(!can_connect(remote.netns(), HOST_IP, PUBLISHED_PORT));
 
-    bed.reload(plan("auto"));
-    wait_for_traffic(&bed, &remote);
+    testbed.reload(plan("auto"));
+    wait_for_traffic(&testbed, &remote);
     // The next heddle process removes the firewall rules that this process has added.
     for next in [plan("off"), Plan::new()] {
-        bed.stop(Exit::Killed);
-        bed.launch_with(next);
-        wait_for_rules(&bed, "nft", 0);
-        bed.reload(plan("auto"));
-        wait_for_rules(&bed, "nft", 4);
+        testbed.stop(Exit::Killed);
+        testbed.launch_with(next);
+        wait_for_rules(&testbed, "nft", 0);
+        testbed.reload(plan("auto"));
+        wait_for_rules(&testbed, "nft", 4);
     }
-    bed.reload(Plan::new());
-    wait_for_rules(&bed, "nft", 0);
+    testbed.reload(Plan::new());
+    wait_for_rules(&testbed, "nft", 0);
 }
 
 #[test]
 fn a_blocking_foreign_firewall_rule_is_reported_and_not_overridden() {
-    let (mut bed, remote) = set_up_host();
-    bed.launch();
-    wait_for_traffic(&bed, &remote);
-    bed.host().sh("nft 'add table inet site; add chain inet site through { type filter hook forward priority 0; }
+    let (mut testbed, remote) = set_up_host();
+    testbed.launch();
+    wait_for_traffic(&testbed, &remote);
+    testbed.host().sh("nft 'add table inet site; add chain inet site through { type filter hook forward priority 0; }
          add rule inet site through ct state { established, related } accept
          add rule inet site through iifname != wan reject'");
-    let ruleset = bed.host().sh("nft --handle list table inet site");
+    let ruleset = testbed.host().sh("nft --handle list table inet site");
     let handle = ruleset.split("reject # handle ").nth(1).unwrap().lines().next().unwrap();
     let rule =
         format!("the rule with handle {handle} of chain through in nftables table inet site");
-    let warning = bed.wait_for_log(&rule);
-    assert!(!can_connect(bed.netns("a"), OUTSIDE_IPS[0], PORT));
-    let (passes, text) = explain(&bed, OUTSIDE_IPS[0]);
+    let warning = testbed.wait_for_log(&rule);
+    assert!(!can_connect(testbed.netns("a"), OUTSIDE_IPS[0], PORT));
+    let (passes, text) = explain(&testbed, OUTSIDE_IPS[0]);
     assert!(!passes && text.contains(&rule) && text.contains("result: not delivered"), "{text}");
-    assert_eq!(bed.host().sh("nft --handle list table inet site"), ruleset);
+    assert_eq!(testbed.host().sh("nft --handle list table inet site"), ruleset);
 
     for advice in [&warning, &text] {
         assert!(advice.contains("change that rule") && !advice.contains("`nft"), "{advice}");
     }
-    bed.host().sh(&format!("nft delete rule inet site through handle {handle}"));
-    wait_for_traffic(&bed, &remote);
-    assert!(explain(&bed, OUTSIDE_IPS[0]).0);
-    bed.wait_for_log("no longer blocks");
-    assert_eq!(log_lines(&bed, "change that rule").len(), 1);
+    testbed.host().sh(&format!("nft delete rule inet site through handle {handle}"));
+    wait_for_traffic(&testbed, &remote);
+    assert!(explain(&testbed, OUTSIDE_IPS[0]).0);
+    testbed.wait_for_log("no longer blocks");
+    assert_eq!(log_lines(&testbed, "change that rule").len(), 1);
 }
 
 /// This test covers a service with several backends. The published ports of single containers are tested in `docker_bridge::firewall`.
 #[test]
 fn iptables_rules_can_match_a_load_balanced_service_by_vip_and_target_port() {
-    let (mut bed, remote) = set_up_host();
-    bed.launch();
+    let (mut testbed, remote) = set_up_host();
+    testbed.launch();
     for condition in [
         format!("-s {}", OUTSIDE_IPS[0]),
         format!("-o br-hd-web -d 10.200.1.200 -p tcp --dport {PORT}"),
         format!("-p tcp -m conntrack --ctorigdstport {PUBLISHED_PORT}"),
     ] {
-        wait_for_traffic(&bed, &remote);
-        bed.host().sh(&format!("iptables -w -I FORWARD -i wan {condition} -j DROP"));
+        wait_for_traffic(&testbed, &remote);
+        testbed.host().sh(&format!("iptables -w -I FORWARD -i wan {condition} -j DROP"));
         assert!(!can_connect(remote.netns(), HOST_IP, PUBLISHED_PORT), "{condition}");
-        bed.host().sh("iptables -w -D FORWARD 1");
+        testbed.host().sh("iptables -w -D FORWARD 1");
     }
 }
 
 #[test]
 fn traffic_passes_with_ufw_enabled_unless_a_ufw_rule_denies_it() {
-    let (mut bed, remote) = set_up_host();
-    let ufw_dir = bed.directory().join("ufw").display().to_string();
-    bed.host().sh(&format!("cp -a /etc/ufw {ufw_dir}; : >{ufw_dir}/sysctl.conf"));
-    let ufw = |bed: &Testbed, arguments: &str| {
+    let (mut testbed, remote) = set_up_host();
+    let ufw_dir = testbed.directory().join("ufw").display().to_string();
+    testbed.host().sh(&format!("cp -a /etc/ufw {ufw_dir}; : >{ufw_dir}/sysctl.conf"));
+    let ufw = |testbed: &Testbed, arguments: &str| {
         let mounts = format!("mount --bind {ufw_dir} /etc/ufw; mount -t tmpfs tmpfs /run");
-        bed.host().sh(&format!("unshare --mount sh -ec '{mounts}; ufw {arguments}'"));
+        testbed.host().sh(&format!("unshare --mount sh -ec '{mounts}; ufw {arguments}'"));
     };
-    ufw(&bed, &format!("route deny to {} port {PORT} proto tcp from 10.200.1.3", OUTSIDE_IPS[0]));
-    bed.launch_with(plan("auto").port("b", ""));
-    ufw(&bed, "--force enable");
-    assert!(bed.host().sh("iptables -w -S FORWARD").starts_with("-P FORWARD DROP"));
+    ufw(
+        &testbed,
+        &format!("route deny to {} port {PORT} proto tcp from 10.200.1.3", OUTSIDE_IPS[0]),
+    );
+    testbed.launch_with(plan("auto").port("b", ""));
+    ufw(&testbed, "--force enable");
+    assert!(testbed.host().sh("iptables -w -S FORWARD").starts_with("-P FORWARD DROP"));
     eventually("heddle's rules follow those of ufw", || {
-        bed.host().sh("iptables -w -S FORWARD").lines().last()?.contains("heddle:").then_some(())
+        testbed
+            .host()
+            .sh("iptables -w -S FORWARD")
+            .lines()
+            .last()?
+            .contains("heddle:")
+            .then_some(())
     });
-    wait_for_traffic(&bed, &remote);
-    assert!(!can_connect(bed.netns("b"), OUTSIDE_IPS[0], PORT));
-    let text = bed.run(&["explain", "tcp", "b", &format!("{}:{PORT}", OUTSIDE_IPS[0])]);
+    wait_for_traffic(&testbed, &remote);
+    assert!(!can_connect(testbed.netns("b"), OUTSIDE_IPS[0], PORT));
+    let text = testbed.run(&["explain", "tcp", "b", &format!("{}:{PORT}", OUTSIDE_IPS[0])]);
     assert_contains(&text, "blocks it: rule 1 of chain ufw-user-forward");
-    assert_explained_as_unblocked(&bed);
+    assert_explained_as_unblocked(&testbed);
     // As with a Linux bridge, ufw closes the host's own ports to containers.
-    let (passes, text) = explain(&bed, HOST_IP);
+    let (passes, text) = explain(&testbed, HOST_IP);
     assert!(!passes && text.contains("the drop policy of chain INPUT"), "{text}");
 }
 
 #[test]
 fn devices_join_the_trusted_firewalld_zone_unless_they_have_a_zone() {
-    let (mut bed, remote) = set_up_host();
-    let firewalld = Firewalld::start(bed.host().netns());
-    bed.launch_program(&firewalld.heddle_wrapper());
+    let (mut testbed, remote) = set_up_host();
+    let firewalld = Firewalld::start(testbed.host().netns());
+    testbed.launch_program(&firewalld.heddle_wrapper());
     let wait_for_zone = |zone: Option<&str>| {
         wait_within(&format!("the zone is {zone:?}"), TIMEOUT * 2, || {
             DEVICES.iter().all(|device| firewalld.zone_of(device).as_deref() == zone)
         });
     };
     wait_for_zone(Some("trusted"));
-    wait_for_traffic(&bed, &remote);
-    assert_explained_as_unblocked(&bed);
+    wait_for_traffic(&testbed, &remote);
+    assert_explained_as_unblocked(&testbed);
     firewalld.run("--reload");
     wait_for_zone(Some("trusted"));
-    wait_for_traffic(&bed, &remote);
+    wait_for_traffic(&testbed, &remote);
 
-    bed.reload(plan("own"));
+    testbed.reload(plan("own"));
     wait_for_zone(None);
     firewalld.run("--zone=block --add-interface=br-hd-+");
-    bed.reload(plan("auto"));
-    let warning = bed.wait_for_log("chain filter_FWD_block in nftables table inet firewalld");
+    testbed.reload(plan("auto"));
+    let warning = testbed.wait_for_log("chain filter_FWD_block in nftables table inet firewalld");
     assert!(warning.contains("change that rule") && !warning.contains("trusted"), "{warning}");
-    assert!(!can_connect(bed.netns("a"), OUTSIDE_IPS[0], PORT) && !explain(&bed, OUTSIDE_IPS[0]).0);
-    bed.run("stop --detach");
+    assert!(
+        !can_connect(testbed.netns("a"), OUTSIDE_IPS[0], PORT)
+            && !explain(&testbed, OUTSIDE_IPS[0]).0
+    );
+    testbed.run("stop --detach");
     assert_eq!(firewalld.zone_of("br-hd-+").as_deref(), Some("block"));
 }
 
@@ -259,23 +274,23 @@ test_cases! {
 
 /// Docker sets the FORWARD chain's policy to DROP only if Docker itself enables IP forwarding.
 fn check_beside_docker(docker_is_first: bool) {
-    let mut bed = Testbed::start(overlay_hosts(&[1]));
-    bed.on(0).run("stop --detach");
-    bed.stop(0, Exit::Killed);
-    let (remote, neighbour) = (bed.add_namespace("there"), bed.add_namespace("neighbour"));
-    let host = bed.host(0).netns();
+    let mut testbed = Testbed::start(overlay_hosts(&[1]));
+    testbed.on(0).run("stop --detach");
+    testbed.stop(0, Exit::Killed);
+    let (remote, neighbour) = (testbed.add_namespace("there"), testbed.add_namespace("neighbour"));
+    let host = testbed.host(0).netns();
     host.sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
     connect_outside(host, &remote);
     connect_machine(host, &neighbour, "lan", ["203.0.113.", "2001:db8:68::"]);
     neighbour.sh("ip route add default via 203.0.113.1");
     remote.sh(&format!("ip route add 203.0.113.0/24 via {HOST_IP}"));
 
-    let early_engine = docker_is_first.then(|| Engine::start(&bed, 0));
+    let early_engine = docker_is_first.then(|| Engine::start(&testbed, 0));
     // Docker Engine 28 enables IP forwarding when it creates its first bridge network.
     early_engine.iter().for_each(|engine| _ = engine.run("network create first"));
-    bed.launch(0);
-    let engine = early_engine.unwrap_or_else(|| Engine::start(&bed, 0));
-    let host = bed.host(0).netns();
+    testbed.launch(0);
+    let engine = early_engine.unwrap_or_else(|| Engine::start(&testbed, 0));
+    let host = testbed.host(0).netns();
     let policy = if docker_is_first { "-P FORWARD DROP" } else { "-P FORWARD ACCEPT" };
     assert!(host.sh("iptables -w -S FORWARD").starts_with(policy));
     for (name, driver) in [("heddle", engine.driver_name().as_str()), ("docker", "bridge")] {
@@ -305,10 +320,10 @@ fn check_beside_docker(docker_is_first: bool) {
 
 #[test]
 fn the_saved_ruleset_reloads_even_if_the_device_name_has_special_characters() {
-    let bed = Testbed::start(plan("own\"\ndevice = '1a\"b;c'\n#"));
+    let testbed = Testbed::start(plan("own\"\ndevice = '1a\"b;c'\n#"));
     let ruleset = eventually("the table is installed", || {
-        Some(bed.host().sh("nft list ruleset")).filter(|text| text.contains("masquerade"))
+        Some(testbed.host().sh("nft list ruleset")).filter(|text| text.contains("masquerade"))
     });
     assert_contains(&ruleset, "table inet _1a_b_c {");
-    bed.host().sh("nft list ruleset | nft --check --file -");
+    testbed.host().sh("nft list ruleset | nft --check --file -");
 }

@@ -7,12 +7,13 @@ fn an_idle_switch_uses_almost_no_cpu() {
     // The window is long because the kernel reports CPU time in units of 10 ms.
     const SAMPLE_PERIOD: Duration = Duration::from_secs(9);
     let ports = ["a", "b", "c", "d"];
-    let mut bed = Testbed::start(Plan::new().network("web", "").with_ports(&ports));
-    let pid = bed.switch().pid();
-    let sent_frames = || ports.iter().map(|port| bed.device_counters(port).tx_packets).sum::<u64>();
+    let mut testbed = Testbed::start(Plan::new().network("web", "").with_ports(&ports));
+    let pid = testbed.switch().pid();
+    let sent_frames =
+        || ports.iter().map(|port| testbed.device_counters(port).tx_packets).sum::<u64>();
     // New containers send router solicitations and MLD reports for a few seconds.
     let rs_sysctl = format!("ipv6/conf/{DEVICE}/router_solicitations");
-    ports.iter().for_each(|port| bed.netns(port).set_sysctl(&rs_sysctl, "0"));
+    ports.iter().for_each(|port| testbed.netns(port).set_sysctl(&rs_sysctl, "0"));
     let idle_cpu = (0..5).find_map(|_| {
         let (frames_before, before) = (sent_frames(), cpu_time(pid).unwrap());
         thread::sleep(SAMPLE_PERIOD);
@@ -28,8 +29,8 @@ fn an_idle_switch_uses_almost_no_cpu() {
 fn a_sleeping_worker_wakes_for_every_packet() {
     const ROUNDS: usize = 67;
     const IDLE_TIME: Duration = Duration::from_millis(50);
-    let bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
-    let pair = bed.pair("a", "b", V4);
+    let testbed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
+    let pair = testbed.pair("a", "b", V4);
     let server = pair.server.bind_udp((pair.address, 0));
     let client = pair.client.connect_udp(server.local_addr().unwrap(), TIMEOUT);
     serve_udp(server, |request, _| Some(request.to_vec()));

@@ -4,10 +4,10 @@ use tests::prelude::*;
 
 #[test]
 fn iperf3_completes_tcp_transfers() {
-    let bed = Testbed::start(Plan::pair(""));
+    let testbed = Testbed::start(Plan::pair(""));
     for family in Family::BOTH {
         for options in [&["-P", "1"][..], &["-P", "4", "-R"]] {
-            let report = iperf3(&bed, family, &[&["-n", "20M"], options].concat());
+            let report = iperf3(&testbed, family, &[&["-n", "20M"], options].concat());
             let [sent, received] = ["sum_sent", "sum_received"]
                 .map(|sum| report["end"][sum]["bytes"].as_u64().unwrap());
             // iperf3 stops when it has written the last byte, so the receiver may have counted fewer.
@@ -18,7 +18,7 @@ fn iperf3_completes_tcp_transfers() {
 
 #[test]
 fn iperf3_loses_no_udp_datagram_at_20_mbps() {
-    let bed = Testbed::start(Plan::pair(""));
+    let testbed = Testbed::start(Plan::pair(""));
     // Sizes the server's socket buffer to hold all datagrams of the run, as far as the kernel's limits allow.
     let read_sysctl = |name| -> u32 {
         let text = fs::read_to_string(format!("/proc/sys/net/core/{name}"));
@@ -26,8 +26,11 @@ fn iperf3_loses_no_udp_datagram_at_20_mbps() {
     };
     let bufsize = read_sysctl("rmem_max").min(read_sysctl("wmem_max")).min(2 << 20).to_string();
     for family in Family::BOTH {
-        let report =
-            iperf3(&bed, family, &["-u", "-b", "20M", "-l", "1400", "-k", "1021", "-w", &bufsize]);
+        let report = iperf3(
+            &testbed,
+            family,
+            &["-u", "-b", "20M", "-l", "1400", "-k", "1021", "-w", &bufsize],
+        );
         let totals = &report["end"]["sum"];
         let (packets, lost) =
             (totals["packets"].as_u64().unwrap(), totals["lost_packets"].as_u64());
@@ -36,14 +39,14 @@ fn iperf3_loses_no_udp_datagram_at_20_mbps() {
 }
 
 /// The report of a run from container `a` to a server in `b`.
-fn iperf3(bed: &Testbed, family: Family, arguments: &[&str]) -> Value {
-    let address = bed.address("b", family).to_string();
+fn iperf3(testbed: &Testbed, family: Family, arguments: &[&str]) -> Value {
+    let address = testbed.address("b", family).to_string();
     let mut server = Command::new("iperf3");
     server.args(["-s", "-1", "-B", &address]).stdin(Stdio::null()).stdout(Stdio::null());
-    let mut server = KillOnDrop(bed.netns("b").spawn(&mut server));
+    let mut server = KillOnDrop(testbed.netns("b").spawn(&mut server));
     let report = eventually("iperf3's server listens", || {
         let mut client = Command::new("iperf3");
-        let output = bed.netns("a").output(client.args(["-c", &address, "-J"]).args(arguments));
+        let output = testbed.netns("a").output(client.args(["-c", &address, "-J"]).args(arguments));
         let report: Value = serde_json::from_slice(&output.stdout).unwrap();
         let is_refused = report["error"].as_str().is_some_and(|e| e.contains("refused"));
         (!is_refused).then_some(report)

@@ -9,8 +9,8 @@ const MAC_FILTER: &str = "nft add table netdev cloud && \
 
 #[test]
 fn endpoints_and_the_host_share_one_mac_address() {
-    let bed = Testbed::<Lan<2>>::lan();
-    let [host, lan_host] = &bed.hosts;
+    let testbed = Testbed::<Lan<2>>::lan();
+    let [host, lan_host] = &testbed.hosts;
     let set_allowed_mac = |mac: &str| {
         host.run(&format!("ip link set eth0 address {mac}"));
         let rules = MAC_FILTER.replace("MAC", mac);

@@ -32,16 +32,16 @@ pub(super) fn assert_limited(pair: &Pair<'_>, direction: Direction, limit: u32) 
 fn tcp_stays_within_its_rate_limit_before_and_after_the_limit_changes() {
     for kind in [Kind::Tap, Kind::VethPacket, Kind::VethXdp] {
         println!("{kind:?}");
-        let mut bed = Testbed::start(plan(kind, [100, 50]));
-        let check = |bed: &Testbed, [egress, ingress]: [u32; 2]| {
-            let pair = bed.pair("a", "b", V4);
+        let mut testbed = Testbed::start(plan(kind, [100, 50]));
+        let check = |testbed: &Testbed, [egress, ingress]: [u32; 2]| {
+            let pair = testbed.pair("a", "b", V4);
             assert_limited(&pair, Direction::ClientSends, egress);
             assert_limited(&pair, Direction::ServerSends, ingress);
         };
-        check(&bed, [100, 50]);
+        check(&testbed, [100, 50]);
         if kind == Kind::Tap {
-            bed.reload(plan(kind, [20, 200]));
-            check(&bed, [20, 200]);
+            testbed.reload(plan(kind, [20, 200]));
+            check(&testbed, [20, 200]);
         }
     }
 }
@@ -49,13 +49,13 @@ fn tcp_stays_within_its_rate_limit_before_and_after_the_limit_changes() {
 #[test]
 fn a_limit_that_is_raised_or_removed_no_longer_applies() {
     let slow_plan = || plan(Kind::Tap, [1, 1]);
-    let mut bed = Testbed::start(slow_plan());
+    let mut testbed = Testbed::start(slow_plan());
     for fast_plan in [plan(Kind::Tap, [200, 200]), Plan::pair("")] {
-        bed.reload(slow_plan());
-        bed.reload(fast_plan);
+        testbed.reload(slow_plan());
+        testbed.reload(fast_plan);
         for direction in [Direction::ClientSends, Direction::ServerSends] {
             // At the old limit of 1 Mbit/s, this transfer would take a minute.
-            let elapsed = timed_transfer(&bed.pair("a", "b", V4), direction, 60);
+            let elapsed = timed_transfer(&testbed.pair("a", "b", V4), direction, 60);
             assert!(elapsed < Duration::from_secs(30), "{direction:?}: {elapsed:?}");
         }
     }

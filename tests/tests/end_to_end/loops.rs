@@ -18,65 +18,66 @@ fn a_bridging_loop_is_damped_and_reported() {
     let storm = "limits = { storm = \"2000pps\" }";
     let plan = Plan::pair("anti_spoof = false");
     let plan = plan.port("l", storm).of(Kind::DevicePacket).port("m", storm).of(Kind::DevicePacket);
-    let bed = Testbed::start(plan);
-    let guest = bed.add_namespace("guest");
-    attach_guest(&bed, "a", &guest);
-    assert!(reaches_b(&bed, &guest), "before there is a loop");
+    let testbed = Testbed::start(plan);
+    let guest = testbed.add_namespace("guest");
+    attach_guest(&testbed, "a", &guest);
+    assert!(reaches_b(&testbed, &guest), "before there is a loop");
 
-    let netns_l = bed.container("l").netns_name().to_owned();
-    bed.netns("m").exec(&format!("ip link set {DEVICE} netns {netns_l} name {LOOP_DEVICE}"));
-    add_bridge(bed.container("l"), &[DEVICE, LOOP_DEVICE], 1500);
+    let netns_l = testbed.container("l").netns_name().to_owned();
+    testbed.netns("m").exec(&format!("ip link set {DEVICE} netns {netns_l} name {LOOP_DEVICE}"));
+    add_bridge(testbed.container("l"), &[DEVICE, LOOP_DEVICE], 1500);
     eventually("the guest's MAC is damped", || {
         guest.can_ping(UNUSED_ADDRESS.parse().unwrap());
-        find_duplicate(&bed, GUEST_MAC, "damped")
+        find_duplicate(&testbed, GUEST_MAC, "damped")
     });
-    let damped_row = find_duplicate(&bed, GUEST_MAC, "damped").unwrap();
+    let damped_row = find_duplicate(&testbed, GUEST_MAC, "damped").unwrap();
     assert_eq!((&damped_row["network"], &damped_row["belongs"]), (&"web".into(), &"a".into()));
     assert!(["l", "m"].contains(&damped_row["seen_at"].as_str().unwrap()), "{damped_row}");
     assert!((1..=u64::from(HOLD)).contains(&damped_row["held"].as_u64().unwrap()), "{damped_row}");
-    let mac_of_b = bed.link("b").unwrap().mac;
+    let mac_of_b = testbed.link("b").unwrap().mac;
     eventually("the MAC of b is reported as misplaced", || {
-        bed.netns("b").can_ping(UNUSED_ADDRESS.parse().unwrap());
-        find_duplicate(&bed, mac_of_b, "misplaced").filter(|row| row["belongs"] == "b")
+        testbed.netns("b").can_ping(UNUSED_ADDRESS.parse().unwrap());
+        find_duplicate(&testbed, mac_of_b, "misplaced").filter(|row| row["belongs"] == "b")
     });
-    bed.wait_for_log(&format!("MAC {GUEST_MAC} (network `web`) is flapping"));
-    bed.wait_for_log(&format!(
+    testbed.wait_for_log(&format!("MAC {GUEST_MAC} (network `web`) is flapping"));
+    testbed.wait_for_log(&format!(
         "MAC {mac_of_b} of endpoint `b` (network `web`) was seen at endpoint"
     ));
     wait_until("frames stop looping", || {
-        let old_packets = bed.port("l").rx_packets;
+        let old_packets = testbed.port("l").rx_packets;
         thread::sleep(Duration::from_millis(200));
-        bed.port("l").rx_packets - old_packets < 67
+        testbed.port("l").rx_packets - old_packets < 67
     });
-    assert!(bed.drops("damped") > 0 && bed.drops("misplaced") > 0);
-    assert!(reaches_b(&bed, &guest), "while there is a loop");
+    assert!(testbed.drops("damped") > 0 && testbed.drops("misplaced") > 0);
+    assert!(reaches_b(&testbed, &guest), "while there is a loop");
 
-    bed.netns("l").exec("ip link delete br0");
+    testbed.netns("l").exec("ip link delete br0");
     guest.exec(&format!("ip link delete {DEVICE}"));
-    attach_guest(&bed, "l", &guest);
+    attach_guest(&testbed, "l", &guest);
     let timeout = Duration::from_secs(u64::from(HOLD) + 3);
-    wait_within("the guest has moved", timeout, || reaches_b(&bed, &guest));
+    wait_within("the guest has moved", timeout, || reaches_b(&testbed, &guest));
     eventually("the move is reported", || {
-        let moved_row = find_duplicate(&bed, GUEST_MAC, "moved");
+        let moved_row = find_duplicate(&testbed, GUEST_MAC, "moved");
         moved_row.filter(|moved_row| moved_row["belongs"] == "a" && moved_row["seen_at"] == "l")
     });
 }
 
 /// Attaches the guest behind a port, by a macvlan on the device of the port's container.
-fn attach_guest(bed: &Testbed, port: &str, guest: &Container) {
+fn attach_guest(testbed: &Testbed, port: &str, guest: &Container) {
     let name = guest.netns_name();
     let macvlan = format!("link {DEVICE} name guest address {GUEST_MAC} type macvlan mode bridge");
-    bed.netns(port)
+    testbed
+        .netns(port)
         .sh(&format!("ip link add {macvlan}; ip link set guest netns {name} name {DEVICE}"));
     guest.sh(&format!("ip address add {GUEST_ADDRESS}/24 dev {DEVICE}; ip link set {DEVICE} up"));
 }
 
-fn reaches_b(bed: &Testbed, guest: &Container) -> bool {
-    let target = bed.address("b", V4);
-    ping(guest.netns(), target, 3, 56, bed.cancel()).is_ok_and(|trips| trips.lost() == 0)
+fn reaches_b(testbed: &Testbed, guest: &Container) -> bool {
+    let target = testbed.address("b", V4);
+    ping(guest.netns(), target, 3, 56, testbed.cancel()).is_ok_and(|trips| trips.lost() == 0)
 }
 
-fn find_duplicate(bed: &Testbed, mac: MacAddr, state: &str) -> Option<Value> {
-    let mut rows = bed.rows("duplicates").into_iter();
+fn find_duplicate(testbed: &Testbed, mac: MacAddr, state: &str) -> Option<Value> {
+    let mut rows = testbed.rows("duplicates").into_iter();
     rows.find(|row| row["mac"] == mac.to_string() && row["state"] == state)
 }

@@ -9,8 +9,8 @@ const PORT: u16 = 6767;
 
 #[test]
 fn a_host_macvlan_device_reaches_offloaded_endpoints() {
-    let bed = check_reachability(Kind::VethPacket);
-    let flows = bed.run("show flows");
+    let testbed = check_reachability(Kind::VethPacket);
+    let flows = testbed.run("show flows");
     assert!(flows.contains(&format!("\n{NIC} ")) && flows.contains("\na "), "{flows}");
 }
 
@@ -21,43 +21,43 @@ fn a_host_macvlan_device_reaches_endpoints_without_offload() {
 
 #[test]
 fn tc_filters_exist_only_while_the_parent_has_a_macvlan_device() {
-    let (mut bed, _lan_host) = start(Kind::Tap, "af_packet");
-    wait_for_filters(&bed, true);
-    bed.host().sh(&format!("ip link delete {HOST_MACVLAN}"));
-    wait_for_filters(&bed, false);
-    add_host_macvlan(&bed);
-    wait_for_filters(&bed, true);
-    bed.stop(Exit::Killed);
-    bed.host().sh(&format!("ip link set {HOST_MACVLAN} type macvlan mode private"));
-    bed.launch();
-    wait_for_filters(&bed, false);
+    let (mut testbed, _lan_host) = start(Kind::Tap, "af_packet");
+    wait_for_filters(&testbed, true);
+    testbed.host().sh(&format!("ip link delete {HOST_MACVLAN}"));
+    wait_for_filters(&testbed, false);
+    add_host_macvlan(&testbed);
+    wait_for_filters(&testbed, true);
+    testbed.stop(Exit::Killed);
+    testbed.host().sh(&format!("ip link set {HOST_MACVLAN} type macvlan mode private"));
+    testbed.launch();
+    wait_for_filters(&testbed, false);
 }
 
 #[test]
 fn a_parent_with_af_xdp_warns_that_it_has_no_macvlan_filters() {
-    let (bed, _lan_host) = start(Kind::Tap, "af_xdp");
-    bed.wait_for_log("while the parent uses AF_XDP");
-    wait_for_filters(&bed, false);
+    let (testbed, _lan_host) = start(Kind::Tap, "af_xdp");
+    testbed.wait_for_log("while the parent uses AF_XDP");
+    wait_for_filters(&testbed, false);
 }
 
 fn check_reachability(kind: Kind) -> Testbed {
-    let (bed, lan_host) = start(kind, "af_packet");
-    wait_for_filters(&bed, true);
-    let (host, endpoint) = (bed.host().netns(), bed.netns("a"));
+    let (testbed, lan_host) = start(kind, "af_packet");
+    wait_for_filters(&testbed, true);
+    let (host, endpoint) = (testbed.host().netns(), testbed.netns("a"));
     // Enables reverse path filtering; without it the host would also receive the LAN's broadcasts on the NIC itself.
-    bed.host().sh(&format!("echo 1 > /proc/sys/net/ipv4/conf/{NIC}/rp_filter"));
+    testbed.host().sh(&format!("echo 1 > /proc/sys/net/ipv4/conf/{NIC}/rp_filter"));
     check_broadcasts(&[host, endpoint, lan_host.netns()]);
     [host, endpoint].into_iter().for_each(|netns| serve(netns, PORT, 0));
     let lan_rx_bytes = || DeviceCounters::of(&lan_host, NIC_PEER).rx_bytes;
     let old_bytes = lan_rx_bytes();
     for family in Family::BOTH {
         let directions = [
-            (host, bed.address("a", family)),
+            (host, testbed.address("a", family)),
             (endpoint, Plan::address_of(1, HOST_LAST_OCTET, family)),
         ];
         for (client, server) in directions {
             // Flushes the neighbour caches, so that ARP and ND are tested in each direction.
-            for side in [bed.host(), bed.container("a")] {
+            for side in [testbed.host(), testbed.container("a")] {
                 side.sh("ip neighbour flush all");
             }
             wait_for_server(client, (server, PORT));
@@ -65,7 +65,7 @@ fn check_reachability(kind: Kind) -> Testbed {
         }
     }
     assert!(lan_rx_bytes() - old_bytes < 1 << 16, "only multicast leaves the NIC");
-    bed
+    testbed
 }
 
 /// Sends a broadcast from each member, and asserts that every member receives it exactly once. The sender's copy comes from its own kernel.
@@ -93,22 +93,25 @@ fn check_broadcasts(members: &[&Netns; 3]) {
 /// A host with an endpoint and a macvlan device on its NIC, and another host on the LAN.
 fn start(kind: Kind, io: &str) -> (Testbed, Container) {
     let settings = format!("parent = \"{NIC}\"\nio = \"{io}\"");
-    let mut bed = Testbed::prepare(Plan::new().network("lan", &settings).port("a", "").of(kind));
-    let lan_host = bed.add_lan(1500, &Plan::addresses_of(1, LAN_HOST_LAST_OCTET));
-    bed.launch_and_wait();
-    add_host_macvlan(&bed);
-    (bed, lan_host)
+    let mut testbed =
+        Testbed::prepare(Plan::new().network("lan", &settings).port("a", "").of(kind));
+    let lan_host = testbed.add_lan(1500, &Plan::addresses_of(1, LAN_HOST_LAST_OCTET));
+    testbed.launch_and_wait();
+    add_host_macvlan(&testbed);
+    (testbed, lan_host)
 }
 
-fn add_host_macvlan(bed: &Testbed) {
-    bed.host().sh(&format!("ip link add {HOST_MACVLAN} link {NIC} up type macvlan mode bridge"));
-    add_addresses(bed.host(), HOST_MACVLAN, &Plan::addresses_of(1, HOST_LAST_OCTET));
+fn add_host_macvlan(testbed: &Testbed) {
+    testbed
+        .host()
+        .sh(&format!("ip link add {HOST_MACVLAN} link {NIC} up type macvlan mode bridge"));
+    add_addresses(testbed.host(), HOST_MACVLAN, &Plan::addresses_of(1, HOST_LAST_OCTET));
 }
 
-fn wait_for_filters(bed: &Testbed, is_expected: bool) {
+fn wait_for_filters(testbed: &Testbed, is_expected: bool) {
     wait_until("the tc filters follow the macvlan device", || {
         let has_filter = |(hook, name)| {
-            bed.host().sh(&format!("tc filter show dev {NIC} {hook}")).contains(name)
+            testbed.host().sh(&format!("tc filter show dev {NIC} {hook}")).contains(name)
         };
         let filters = [("egress", "heddle_macvlan"), ("ingress", "heddle_no_echo")].map(has_filter);
         filters == [is_expected; 2]

@@ -17,19 +17,19 @@ test_cases! {
 
 fn check_many_ports(kind: Kind) {
     let port_count = env_number("HEDDLE_PORTS", PORT_COUNT);
-    let bed = Testbed::empty();
+    let testbed = Testbed::empty();
 
-    let containers = ["host", "a", "b", "rest"].map(|name| namespace_without_ipv6(&bed, name));
+    let containers = ["host", "a", "b", "rest"].map(|name| namespace_without_ipv6(&testbed, name));
     let [host, client, server, shared_netns] = &containers;
     let container_of = |port: usize| [client, server].get(port).copied().unwrap_or(shared_netns);
     let old_memory = kernel_memory();
     let started = Instant::now();
     let config = configuration(kind, (0..port_count).map(container_of));
-    let switch = bed.start_heddle(host, "512MiB", &config);
+    let switch = testbed.start_heddle(host, "512MiB", &config);
     let startup_time = started.elapsed();
     for port in [0, 1, port_count - 1] {
         let device = format!("eth{port}");
-        container_of(port).wait_until_running(&device, TIMEOUT, bed.cancel()).unwrap();
+        container_of(port).wait_until_running(&device, TIMEOUT, testbed.cancel()).unwrap();
     }
     let memory = Memory::of(switch.pid());
     let fd_count = fs::read_dir(format!("/proc/{}/fd", switch.pid())).unwrap().count();
@@ -46,12 +46,12 @@ fn check_many_ports(kind: Kind) {
     );
     assert!(idle_cpu < SAMPLE_PERIOD / 20, "{idle_cpu:?} in {SAMPLE_PERIOD:?}");
     let round_trips = client.ping([10, 200, 0, 3].into(), 3, 56);
-    assert_eq!(round_trips.lost(), 0, "{}", bed.client().run("show drops"));
+    assert_eq!(round_trips.lost(), 0, "{}", testbed.client().run("show drops"));
 }
 
 /// A namespace with IPv6 disabled, whose kernel therefore sends nothing by itself.
-fn namespace_without_ipv6(bed: &Testbed<()>, name: &str) -> Container {
-    let container = bed.add_namespace(name);
+fn namespace_without_ipv6(testbed: &Testbed<()>, name: &str) -> Container {
+    let container = testbed.add_namespace(name);
     container.set_sysctl("ipv6/conf/default/disable_ipv6", "1");
     container
 }

@@ -15,14 +15,14 @@ print(json.dumps([[f.name, f.type, f.documentation, [[s.name, s.labels, s.value]
 
 #[test]
 fn scraped_metrics_agree_with_show_ports() {
-    let bed = Testbed::start(Plan::pair(""));
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    let families = parse_metrics(&scrape(bed.host().netns()).expect("metrics"));
+    let testbed = Testbed::start(Plan::pair(""));
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+    let families = parse_metrics(&scrape(testbed.host().netns()).expect("metrics"));
     for family in families.as_array().unwrap() {
         assert!(["counter", "gauge"].contains(&family[1].as_str().unwrap()), "{family}");
         assert!(!family[2].as_str().unwrap().is_empty() && family[3][0].is_array(), "{family}");
     }
-    for port in bed.ports().iter().filter(|port| !port.name.starts_with('_')) {
+    for port in testbed.ports().iter().filter(|port| !port.name.starts_with('_')) {
         let name = &*port.name;
         let port_value =
             |family: &str| sample_value(&families, family, &[("port", name), ("network", "web")]);
@@ -36,26 +36,26 @@ fn scraped_metrics_agree_with_show_ports() {
 
 #[test]
 fn the_metrics_server_retries_while_its_address_is_in_use() {
-    let mut bed = Testbed::prepare(Plan::pair(""));
-    let listener = bed.host().listen(METRICS_ADDRESS);
-    bed.launch_and_wait();
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    bed.wait_for_log("set `metrics` in [host] to another address");
+    let mut testbed = Testbed::prepare(Plan::pair(""));
+    let listener = testbed.host().listen(METRICS_ADDRESS);
+    testbed.launch_and_wait();
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+    testbed.wait_for_log("set `metrics` in [host] to another address");
     drop(listener);
-    eventually("metrics", || scrape(bed.host().netns()));
-    bed.stop(Exit::Stopped);
+    eventually("metrics", || scrape(testbed.host().netns()));
+    testbed.stop(Exit::Stopped);
 }
 
 #[test]
 fn a_thousand_ports_are_scraped() {
-    let bed = Testbed::empty();
-    let host = bed.add_namespace("host");
+    let testbed = Testbed::empty();
+    let host = testbed.add_namespace("host");
     let mut text = "[outside]\nmasquerade = false\n".to_owned();
     text += "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.200.0.0/16\"]\n";
     for port in 0..PORT_COUNT {
         text += &format!("[[port]]\nnetwork = \"web\"\nname = \"p{port}\"\nkind = \"memory\"\n");
     }
-    let switch = bed.start_heddle(&host, "128MiB", &text);
+    let switch = testbed.start_heddle(&host, "128MiB", &text);
     let families = parse_metrics(&eventually("metrics", || scrape(host.netns())));
     assert!(sample_value(&families, "heddle_metrics_reading_seconds", &[]) > 0.0);
     let labels = [("port", "p1002"), ("network", "web")];

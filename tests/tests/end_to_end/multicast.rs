@@ -101,49 +101,49 @@ fn wait_for_members(client: &Client, group: IpAddr, ports: &[&str]) {
     wait_until(&format!("{ports:?} join {group}"), || listeners(client, Some(group)) == expected);
 }
 
-fn member_at<'a>(bed: &'a Testbed, port: &str, family: Family) -> Member<'a> {
-    Member::new(bed.container(port), bed.address(port, family))
+fn member_at<'a>(testbed: &'a Testbed, port: &str, family: Family) -> Member<'a> {
+    Member::new(testbed.container(port), testbed.address(port, family))
 }
 
-fn overlay_member(bed: &Testbed<Overlay>, container: usize, family: Family) -> Member<'_> {
-    Member::new(bed.container(container), bed.pair(0, container, family).address)
+fn overlay_member(testbed: &Testbed<Overlay>, container: usize, family: Family) -> Member<'_> {
+    Member::new(testbed.container(container), testbed.pair(0, container, family).address)
 }
 
 #[test]
 fn multicast_reaches_only_group_members() {
-    let bed = &Testbed::start(Plan::pair("").port("c", "").port("d", ""));
-    wait_for_snooping(bed);
+    let testbed = &Testbed::start(Plan::pair("").port("c", "").port("d", ""));
+    wait_for_snooping(testbed);
     for family in Family::BOTH {
-        let (a, b) = (member_at(bed, "a", family), member_at(bed, "b", family));
+        let (a, b) = (member_at(testbed, "a", family), member_at(testbed, "b", family));
         let group = a.group();
         let check_flood = |member: &UdpSocket, other_port| {
-            let old_counts = bed.device_counters(other_port);
+            let old_counts = testbed.device_counters(other_port);
             assert_eq!(a.send_burst(Some(member)), DATAGRAMS, "{family:?}");
-            let leaked_bytes = (bed.device_counters(other_port) - old_counts).rx_bytes;
+            let leaked_bytes = (testbed.device_counters(other_port) - old_counts).rx_bytes;
             assert!(leaked_bytes < BACKGROUND_BYTES, "{family:?}: {leaked_bytes}");
         };
         let member = b.join();
-        wait_for_members(bed, group, &["b"]);
+        wait_for_members(testbed, group, &["b"]);
         check_flood(&member, "c");
-        let second_member = member_at(bed, "d", family).join();
-        wait_for_members(bed, group, &["b", "d"]);
+        let second_member = member_at(testbed, "d", family).join();
+        wait_for_members(testbed, group, &["b", "d"]);
         drop(member);
-        wait_for_members(bed, group, &["d"]);
+        wait_for_members(testbed, group, &["d"]);
         check_flood(&second_member, "b");
         drop(second_member);
-        wait_for_members(bed, group, &[]);
+        wait_for_members(testbed, group, &[]);
     }
 }
 
 #[test]
 fn without_snooping_multicast_is_flooded() {
-    let bed = Testbed::start(Plan::pair("multicast_snooping = false").port("c", ""));
-    assert!(bed.rows("groups").is_empty());
+    let testbed = Testbed::start(Plan::pair("multicast_snooping = false").port("c", ""));
+    assert!(testbed.rows("groups").is_empty());
     for family in Family::BOTH {
-        let member = member_at(&bed, "b", family).join();
-        let old_bytes = bed.device_counters("c").rx_bytes;
-        assert_eq!(member_at(&bed, "a", family).send_burst(Some(&member)), DATAGRAMS);
-        let rx_bytes = bed.device_counters("c").rx_bytes - old_bytes;
+        let member = member_at(&testbed, "b", family).join();
+        let old_bytes = testbed.device_counters("c").rx_bytes;
+        assert_eq!(member_at(&testbed, "a", family).send_burst(Some(&member)), DATAGRAMS);
+        let rx_bytes = testbed.device_counters("c").rx_bytes - old_bytes;
         assert!(rx_bytes >= BYTES_PER_BURST, "{family:?}: {rx_bytes}");
     }
 }
@@ -151,18 +151,18 @@ fn without_snooping_multicast_is_flooded() {
 /// After a crash, the new process has no group memberships. The multicast stream must continue while it queries for them, and afterwards.
 #[test]
 fn a_multicast_stream_resumes_after_a_crash() {
-    let mut bed = Testbed::start(Plan::pair("").port("c", ""));
-    wait_for_snooping(&bed);
-    let members = Family::BOTH.map(|family| member_at(&bed, "b", family).join());
-    let senders = Family::BOTH.map(|family| member_at(&bed, "a", family).sender());
+    let mut testbed = Testbed::start(Plan::pair("").port("c", ""));
+    wait_for_snooping(&testbed);
+    let members = Family::BOTH.map(|family| member_at(&testbed, "b", family).join());
+    let senders = Family::BOTH.map(|family| member_at(&testbed, "a", family).sender());
     let mut sequence = 0_u16;
     let _stream = Repeater::start(move || {
         senders.iter().for_each(|send| send(sequence));
         sequence = sequence.wrapping_add(1);
         thread::sleep(Duration::from_millis(5));
     });
-    bed.restart(Exit::Killed);
-    bed.wait_until_running();
+    testbed.restart(Exit::Killed);
+    testbed.wait_until_running();
     members.iter().for_each(wait_for_new_datagram);
     let readers = members.map(|member| {
         Repeater::start(move || {
@@ -171,13 +171,13 @@ fn a_multicast_stream_resumes_after_a_crash() {
             number[0]
         })
     });
-    wait_for_snooping(&bed);
+    wait_for_snooping(&testbed);
     for group in [GROUP_V4.into(), GROUP_V6.into()] {
-        wait_for_members(&bed, group, &["b"]);
+        wait_for_members(&testbed, group, &["b"]);
     }
-    let old_counts = bed.device_counters("c");
+    let old_counts = testbed.device_counters("c");
     thread::sleep(Duration::from_millis(500));
-    let leaked_bytes = (bed.device_counters("c") - old_counts).rx_bytes;
+    let leaked_bytes = (testbed.device_counters("c") - old_counts).rx_bytes;
     assert!(leaked_bytes < BACKGROUND_BYTES, "{leaked_bytes} bytes at a port without members");
     for numbers in readers.map(Repeater::stop) {
         let gaps = numbers.windows(2).filter(|pair| pair[0].wrapping_add(1) != pair[1]);
@@ -197,59 +197,59 @@ fn wait_for_new_datagram(member: &UdpSocket) {
 /// Three hosts run heddle, and the third has no member of the group.
 #[test]
 fn hosts_without_group_members_receive_no_multicast() {
-    let bed = Testbed::start(overlay_hosts(&[1, 2, 1]));
-    (0..3).for_each(|host| wait_for_snooping(&bed.on(host)));
-    let member_at = |member, family| overlay_member(&bed, member, family);
+    let testbed = Testbed::start(overlay_hosts(&[1, 2, 1]));
+    (0..3).for_each(|host| wait_for_snooping(&testbed.on(host)));
+    let member_at = |member, family| overlay_member(&testbed, member, family);
     for family in Family::BOTH {
         let (from, to) = (member_at(0, family), member_at(1, family));
         let group = from.group();
         let member = to.join();
-        wait_for_members(&bed.on(1), group, &["web-2"]);
+        wait_for_members(&testbed.on(1), group, &["web-2"]);
         for host in [0, 2] {
-            wait_for_members(&bed.on(host), group, &["host-2"]);
+            wait_for_members(&testbed.on(host), group, &["host-2"]);
         }
-        let old_bytes = underlay_rx_bytes(&bed, 2);
+        let old_bytes = underlay_rx_bytes(&testbed, 2);
         assert_eq!(from.send_burst(Some(&member)), DATAGRAMS, "{family:?}");
-        assert!(underlay_rx_bytes(&bed, 2) - old_bytes < BACKGROUND_BYTES, "{family:?}");
-        let rx_bytes = DeviceCounters::of(bed.container(2), DEVICE).rx_bytes;
+        assert!(underlay_rx_bytes(&testbed, 2) - old_bytes < BACKGROUND_BYTES, "{family:?}");
+        let rx_bytes = DeviceCounters::of(testbed.container(2), DEVICE).rx_bytes;
         assert!(rx_bytes < BYTES_PER_BURST, "{family:?}: a non-member on a member's host");
         drop(member);
         for host in [0, 1, 2] {
-            wait_for_members(&bed.on(host), group, &[]);
+            wait_for_members(&testbed.on(host), group, &[]);
         }
-        check_flood_without_members(&bed, family);
+        check_flood_without_members(&testbed, family);
     }
 }
 
 /// Checks that the first host drops its container's multicast to a group without members, so that none reaches the second host.
-fn check_flood_without_members(bed: &Testbed<Overlay>, family: Family) {
-    let old_bytes = underlay_rx_bytes(bed, 1);
-    overlay_member(bed, 0, family).send_burst(None);
-    wait_until("the run is dropped", || bed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS));
+fn check_flood_without_members(testbed: &Testbed<Overlay>, family: Family) {
+    let old_bytes = underlay_rx_bytes(testbed, 1);
+    overlay_member(testbed, 0, family).send_burst(None);
+    wait_until("the run is dropped", || testbed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS));
     assert!(
-        underlay_rx_bytes(bed, 1) - old_bytes < BACKGROUND_BYTES,
+        underlay_rx_bytes(testbed, 1) - old_bytes < BACKGROUND_BYTES,
         "{family:?}: no member remains"
     );
 }
 
-fn underlay_rx_bytes(bed: &Testbed<Overlay>, host: usize) -> u64 {
-    DeviceCounters::of(bed.host(host), underlay::DEVICE).rx_bytes
+fn underlay_rx_bytes(testbed: &Testbed<Overlay>, host: usize) -> u64 {
+    DeviceCounters::of(testbed.host(host), underlay::DEVICE).rx_bytes
 }
 
 /// The kernel peer forwards its members' reports, and receives heddle's proxy reports.
 #[test]
 fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
-    let bed = Testbed::start(overlay_hosts(&[1]).with_kernel_host(1));
+    let testbed = Testbed::start(overlay_hosts(&[1]).with_kernel_host(1));
     // The Linux bridge may be a querier, which receives all groups.
     wait_until("the initial queries are over", || {
-        listeners(&bed.on(0), None).iter().all(|[_, reason]| reason != "not_yet_known")
+        listeners(&testbed.on(0), None).iter().all(|[_, reason]| reason != "not_yet_known")
     });
-    let member_at = |member, family| overlay_member(&bed, member, family);
+    let member_at = |member, family| overlay_member(&testbed, member, family);
     for family in Family::BOTH {
         for ([from, to], port) in [([0, 1], "host-2"), ([1, 0], "web-1")] {
             let (from, to) = (member_at(from, family), member_at(to, family));
             let member = to.join();
-            wait_for_members(&bed.on(0), from.group(), &[port]);
+            wait_for_members(&testbed.on(0), from.group(), &[port]);
             // The other host learns of the member slightly later.
             eventually("a first datagram arrives", || {
                 from.sender()(67);
@@ -258,8 +258,8 @@ fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
             while member.recv(&mut [0; 8]).is_ok() {}
             assert_eq!(from.send_burst(Some(&member)), DATAGRAMS, "{family:?} to {port}");
             drop(member);
-            wait_for_members(&bed.on(0), from.group(), &[]);
+            wait_for_members(&testbed.on(0), from.group(), &[]);
         }
-        check_flood_without_members(&bed, family);
+        check_flood_without_members(&testbed, family);
     }
 }

@@ -17,14 +17,14 @@ const CLOSED_UPSTREAM: &str = "127.0.0.1:5354";
 fn start() -> Testbed {
     let dns = format!("dns = {{ upstreams = [\"{CLOSED_UPSTREAM}\", \"{UPSTREAM}\"] }}");
     let plan = Plan::new().network("web", &dns).port("a", "").port("b", "aliases = [\"db\"]");
-    let bed = Testbed::start(plan.network("shut", "internal = true").port("c", ""));
-    wait_until_served(&bed, 3);
-    bed
+    let testbed = Testbed::start(plan.network("shut", "internal = true").port("c", ""));
+    wait_until_served(&testbed, 3);
+    testbed
 }
 
 /// Runs `dig` in a port's container, and returns its output lines, sorted.
-fn dig(bed: &Testbed, port: &str, arguments: &str) -> Vec<String> {
-    let output = bed.netns(port).exec(&format!("dig +tries=1 +time=5 {arguments}"));
+fn dig(testbed: &Testbed, port: &str, arguments: &str) -> Vec<String> {
+    let output = testbed.netns(port).exec(&format!("dig +tries=1 +time=5 {arguments}"));
     let mut lines: Vec<String> = output.lines().map(str::to_owned).collect();
     lines.sort();
     lines
@@ -40,14 +40,14 @@ fn resolver_options() -> Vec<String> {
 /// Starts a name server on the host, and returns its count of UDP queries.
 /// The first label selects the response: `none` is NXDOMAIN,
 /// `long` is truncated over UDP, `old` rejects EDNS, `slow` is delayed, and any other gets an address.
-fn start_upstream(bed: &Testbed) -> Arc<AtomicUsize> {
+fn start_upstream(testbed: &Testbed) -> Arc<AtomicUsize> {
     let queries = Arc::new(AtomicUsize::new(0));
     let query_count = Arc::clone(&queries);
-    serve_udp(bed.host().bind_udp(UPSTREAM), move |query, _| {
+    serve_udp(testbed.host().bind_udp(UPSTREAM), move |query, _| {
         query_count.fetch_add(1, Ordering::Relaxed);
         Some(upstream_reply(query, false))
     });
-    serve_tcp(bed.host().listen(UPSTREAM), |mut stream, _| {
+    serve_tcp(testbed.host().listen(UPSTREAM), |mut stream, _| {
         let query = read_framed(&mut stream)?;
         stream.write_all(&framed(&upstream_reply(&query, true)))
     });
@@ -89,21 +89,21 @@ fn upstream_reply(query_bytes: &[u8], is_stream: bool) -> Vec<u8> {
 
 #[test]
 fn endpoint_names_resolve_only_within_their_network() {
-    let bed = start();
-    let [ipv4, ipv6] = Family::BOTH.map(|family| bed.address("b", family).to_string());
+    let testbed = start();
+    let [ipv4, ipv6] = Family::BOTH.map(|family| testbed.address("b", family).to_string());
     for options in resolver_options() {
-        let lookup = |question: &str| dig(&bed, "a", &format!("+short {options} {question}"));
+        let lookup = |question: &str| dig(&testbed, "a", &format!("+short {options} {question}"));
         assert_eq!(lookup("DB"), [&*ipv4], "{options}");
         assert_eq!(lookup("b.web AAAA"), [&*ipv6], "{options}");
         assert_eq!(lookup(&format!("-x {ipv6}")), ["b.web."], "{options}");
-        let response = dig(&bed, "a", &format!("{options} b MX")).concat();
+        let response = dig(&testbed, "a", &format!("{options} b MX")).concat();
         assert_contains_all(&response, &["status: NOERROR", "SOA"]);
     }
     // Container `c` is in a separate, internal network, so it cannot resolve `db_record`, and its query is not forwarded upstream.
-    assert_contains(&dig(&bed, "c", "@127.0.0.11 db").concat(), "status: NXDOMAIN");
-    assert_eq!(dig(&bed, "c", "+short @127.0.0.11 c").len(), 1);
+    assert_contains(&dig(&testbed, "c", "@127.0.0.11 db").concat(), "status: NXDOMAIN");
+    assert_eq!(dig(&testbed, "c", "+short @127.0.0.11 c").len(), 1);
 
-    let dns = bed.show("dns");
+    let dns = testbed.show("dns");
     assert!(dns["questions"]["own"].as_u64().unwrap() >= 26, "{dns:#}");
     let db_record = json!({ "network": "web", "name": "db", "addresses": [ipv4, ipv6] });
     assert!(dns["names"].as_array().unwrap().contains(&db_record), "{dns:#}");
@@ -111,28 +111,28 @@ fn endpoint_names_resolve_only_within_their_network() {
 
 #[test]
 fn queries_for_external_names_are_forwarded_upstream_and_cached() {
-    let bed = start();
-    let query_count = start_upstream(&bed);
+    let testbed = start();
+    let query_count = start_upstream(&testbed);
     for options in resolver_options() {
-        let lookup = |question: &str| dig(&bed, "a", &format!("+short {options} {question}"));
+        let lookup = |question: &str| dig(&testbed, "a", &format!("+short {options} {question}"));
         assert_eq!(lookup("www.example"), ["192.0.2.80"], "{options}");
         assert_eq!(lookup("long.example TXT").len(), 67, "{options}");
-        let response = dig(&bed, "a", &format!("{options} none.example")).concat();
+        let response = dig(&testbed, "a", &format!("{options} none.example")).concat();
         assert_contains(&response, "status: NXDOMAIN");
     }
     let upstream_queries = query_count.load(Ordering::Relaxed);
     assert_eq!(upstream_queries, 3, "repeated queries are answered from the cache");
-    assert_eq!(dig(&bed, "a", "+short @127.0.0.11 old.example"), ["192.0.2.80"]);
+    assert_eq!(dig(&testbed, "a", "+short @127.0.0.11 old.example"), ["192.0.2.80"]);
 }
 
 /// A client that shuts down its sending side after a query still gets the response, and then a FIN.
 #[test]
 fn half_closed_connections_are_answered() {
-    let bed = start();
-    start_upstream(&bed);
+    let testbed = start();
+    start_upstream(&testbed);
     let request = framed(&query("slow.example."));
-    for server in ["127.0.0.11".to_owned(), bed.plan().gateway(1, V4).to_string()] {
-        let mut stream = echo::connect(bed.netns("a"), (&server, 53)).unwrap();
+    for server in ["127.0.0.11".to_owned(), testbed.plan().gateway(1, V4).to_string()] {
+        let mut stream = echo::connect(testbed.netns("a"), (&server, 53)).unwrap();
         stream.write_all(&request).unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
         let (mut bytes, started) = (Vec::new(), Instant::now());
@@ -154,13 +154,14 @@ impl Drop for EtcOverride {
 
 #[test]
 fn glibc_resolves_endpoint_names() {
-    let bed = start();
-    let netns = bed.container("a").netns_name();
+    let testbed = start();
+    let netns = testbed.container("a").netns_name();
     let etc_dir = EtcOverride(PathBuf::from("/etc/netns").join(netns));
     fs::create_dir_all(&etc_dir.0).unwrap();
     fs::write(etc_dir.0.join("resolv.conf"), "nameserver 127.0.0.11\noptions ndots:0\n").unwrap();
-    let getent = |words: &str| bed.host().exec(&format!("ip netns exec {netns} getent {words}"));
-    let [ipv4, ipv6] = Family::BOTH.map(|family| bed.address("b", family).to_string());
+    let getent =
+        |words: &str| testbed.host().exec(&format!("ip netns exec {netns} getent {words}"));
+    let [ipv4, ipv6] = Family::BOTH.map(|family| testbed.address("b", family).to_string());
     assert!(getent("ahostsv4 db").starts_with(&ipv4));
     assert!(getent("ahostsv6 db").starts_with(&ipv6));
     assert!(getent(&format!("hosts {ipv4}")).ends_with("b.web\n"));
@@ -168,12 +169,12 @@ fn glibc_resolves_endpoint_names() {
 
 #[test]
 fn the_dns_listener_of_a_deleted_container_is_closed() {
-    let mut bed = start();
-    bed.remove_container("b");
+    let mut testbed = start();
+    testbed.remove_container("b");
 
-    wait_until_served(&bed, 2);
-    bed.create_containers();
-    bed.wait_until_running();
-    wait_until_served(&bed, 3);
-    assert_eq!(dig(&bed, "b", "+short @127.0.0.11 a.web").len(), 1);
+    wait_until_served(&testbed, 2);
+    testbed.create_containers();
+    testbed.wait_until_running();
+    wait_until_served(&testbed, 3);
+    assert_eq!(dig(&testbed, "b", "+short @127.0.0.11 a.web").len(), 1);
 }

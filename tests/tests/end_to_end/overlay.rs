@@ -21,30 +21,30 @@ test_cases! {
 
 fn check_interoperability(outer: Family, mtu: u32) {
     let plan = overlay_hosts(&[1]).with_kernel_host(1).with_family(outer);
-    let bed = Testbed::start(plan.with(|plan| plan.underlay.mtu = mtu));
-    enable_neighbour_suppression(&bed);
-    assert_no_arp_or_nd_on_underlay(&bed);
+    let testbed = Testbed::start(plan.with(|plan| plan.underlay.mtu = mtu));
+    enable_neighbour_suppression(&testbed);
+    assert_no_arp_or_nd_on_underlay(&testbed);
     for family in Family::BOTH {
-        assert_eq!(full_mtu_pings_lost(&bed, family), 0, "{family:?}");
-        bed.check_tcp(family);
+        assert_eq!(full_mtu_pings_lost(&testbed, family), 0, "{family:?}");
+        testbed.check_tcp(family);
         for [from, to] in [[0, 1], [1, 0]] {
-            let [from, to] = [from, to].map(|member| group_member(&bed, member, family));
+            let [from, to] = [from, to].map(|member| group_member(&testbed, member, family));
             assert_eq!(multicast::flood(from, to, DATAGRAMS).unwrap(), DATAGRAMS, "{family:?}");
         }
     }
     // `spoofed_remote` is not checked: the Linux bridge sends multicast reports from its own MAC addresses.
-    bed.on(0).assert_no_drops(&["unknown_peer", "unknown_vni", "bad_offload", "too_big"]);
+    testbed.on(0).assert_no_drops(&["unknown_peer", "unknown_vni", "bad_offload", "too_big"]);
 }
 
-fn group_member(bed: &Testbed<Overlay>, container: usize, family: Family) -> GroupMember<'_> {
-    let Pair { server: netns, address, .. } = bed.pair(0, container, family);
+fn group_member(testbed: &Testbed<Overlay>, container: usize, family: Family) -> GroupMember<'_> {
+    let Pair { server: netns, address, .. } = testbed.pair(0, container, family);
     GroupMember { netns, device: netns.link(DEVICE).unwrap().index, address }
 }
 
 /// Makes the peer's Linux bridge answer ARP and ND on behalf of heddle's container, as heddle does for the peer's container.
-fn enable_neighbour_suppression(bed: &Testbed<Overlay>) {
-    let (plan, device) = (bed.plan(), vxlan::DEVICE);
-    let run_on_peer = |command: &str| bed.host(1).exec(command);
+fn enable_neighbour_suppression(testbed: &Testbed<Overlay>) {
+    let (plan, device) = (testbed.plan(), vxlan::DEVICE);
+    let run_on_peer = |command: &str| testbed.host(1).exec(command);
     run_on_peer(&format!("bridge link set dev {device} neigh_suppress on"));
     run_on_peer(&format!("bridge fdb replace {} dev {device} master static", plan.mac(0)));
     // The bridge holds IPv6 neighbours only if IPv6 is enabled on it. It gets no address.
@@ -56,23 +56,23 @@ fn enable_neighbour_suppression(bed: &Testbed<Overlay>) {
     }
 }
 
-fn assert_no_arp_or_nd_on_underlay(bed: &Testbed<Overlay>) {
-    let listener = Listener::open(bed.host(1).netns()).unwrap();
+fn assert_no_arp_or_nd_on_underlay(testbed: &Testbed<Overlay>) {
+    let listener = Listener::open(testbed.host(1).netns()).unwrap();
     for family in Family::BOTH {
-        assert_eq!(bed.pings_lost([0, 1], family, 56), 0, "{family:?}");
+        assert_eq!(testbed.pings_lost([0, 1], family, 56), 0, "{family:?}");
     }
     let frames = listener.frames().unwrap();
     let inner_frames: Vec<_> = frames.iter().filter_map(|frame| Tunnelled::parse(frame)).collect();
     assert!(inner_frames.len() >= 6, "{} frames were captured", inner_frames.len());
-    for address in [0, 1].into_iter().flat_map(|member| bed.plan().addresses(member)) {
+    for address in [0, 1].into_iter().flat_map(|member| testbed.plan().addresses(member)) {
         let has_request = inner_frames.iter().any(|frame| frame.asks_for(address));
         assert!(!has_request, "ARP or ND for {address} crosses the underlay");
     }
 }
 
-fn full_mtu_pings_lost(bed: &Testbed<Overlay>, family: Family) -> u64 {
-    let payload = echo_payload(bed.plan().underlay.inner_mtu(), family);
-    bed.pings_lost([0, 1], family, payload) + bed.pings_lost([1, 0], family, payload)
+fn full_mtu_pings_lost(testbed: &Testbed<Overlay>, family: Family) -> u64 {
+    let payload = echo_payload(testbed.plan().underlay.inner_mtu(), family);
+    testbed.pings_lost([0, 1], family, payload) + testbed.pings_lost([1, 0], family, payload)
 }
 
 /// The payload size of an echo request whose IP packet has `bytes` bytes.
@@ -90,25 +90,25 @@ test_cases! {
 
 /// A container whose MTU exceeds the network's gets an ICMP error from heddle. It then sends fragments, which pass.
 fn check_mtu_limit(outer: Family, io: &str, mtu: u16) {
-    let bed = Testbed::start(overlay_pair(outer, io));
+    let testbed = Testbed::start(overlay_pair(outer, io));
     for family in Family::BOTH {
-        assert_eq!(full_mtu_pings_lost(&bed, family), 0, "{family:?}");
+        assert_eq!(full_mtu_pings_lost(&testbed, family), 0, "{family:?}");
     }
-    bed.container(0).change_link(DEVICE, |netlink, index| netlink.set_mtu(index, 1500));
+    testbed.container(0).change_link(DEVICE, |netlink, index| netlink.set_mtu(index, 1500));
     for family in Family::BOTH {
-        let listener = Listener::open(bed.container(0).netns()).unwrap();
-        let pair = bed.pair(0, 1, family);
+        let listener = Listener::open(testbed.container(0).netns()).unwrap();
+        let pair = testbed.pair(0, 1, family);
         let ping = |bytes| pair.client.ping(pair.address, 1, echo_payload(bytes, family));
         assert_eq!(ping(u32::from(mtu)).lost(), 0);
         assert_eq!(ping(u32::from(mtu) + 1).lost(), 1, "{family:?}: one byte too many passes");
-        let source = bed.plan().addresses(0)[family as usize];
+        let source = testbed.plan().addresses(0)[family as usize];
         let frames = listener.frames().unwrap();
         let icmp_errors: Vec<_> =
             frames.iter().filter_map(|frame| parse_too_big(frame, source)).collect();
         assert_eq!(icmp_errors, [(mtu, pair.address)], "{family:?}");
         assert_eq!(ping(u32::from(mtu) + 1).lost(), 0, "{family:?}: fragments pass");
     }
-    assert_eq!(bed.on(1).drops("too_big"), 0);
+    assert_eq!(testbed.on(1).drops("too_big"), 0);
 }
 
 /// A VLAN tag uses four bytes of the MTU. A packet that fits passes, and one byte more causes an ICMP error that reports the MTU minus
@@ -116,12 +116,12 @@ fn check_mtu_limit(outer: Family, io: &str, mtu: u16) {
 #[test]
 fn vlan_tags_count_towards_the_overlay_mtu() {
     for (io, outer) in underlay_modes() {
-        let bed = Testbed::start(overlay_pair(outer, io));
-        let tagged_mtu = u16::try_from(bed.plan().underlay.inner_mtu()).unwrap() - 4;
-        bed.container(0).change_link(DEVICE, |netlink, index| netlink.set_mtu(index, 1500));
+        let testbed = Testbed::start(overlay_pair(outer, io));
+        let tagged_mtu = u16::try_from(testbed.plan().underlay.inner_mtu()).unwrap() - 4;
+        testbed.container(0).change_link(DEVICE, |netlink, index| netlink.set_mtu(index, 1500));
         let [mut sender, mut receiver] =
-            [0, 1].map(|member| Raw::open(bed.container(member), DEVICE));
-        let plan = bed.plan();
+            [0, 1].map(|member| Raw::open(testbed.container(member), DEVICE));
+        let plan = testbed.plan();
         for family in [0, 1] {
             let [from, to] =
                 [0, 1].map(|member| (plan.mac(member), plan.addresses(member)[family]));
@@ -182,22 +182,22 @@ test_cases! {
 const MARKER: &[u8] = b"forged, or as good as that";
 
 fn check_forged_packets(outer: Family, unknown_peer: &str) {
-    let bed = Testbed::start(overlay_hosts(&[1]).with_kernel_host(1).with_family(outer));
-    let (kernel_host, unknown_peer) = (bed.host(1), unknown_peer.parse().unwrap());
+    let testbed = Testbed::start(overlay_hosts(&[1]).with_kernel_host(1).with_family(outer));
+    let (kernel_host, unknown_peer) = (testbed.host(1), unknown_peer.parse().unwrap());
     add_addresses(kernel_host, underlay::DEVICE, &[unknown_peer]);
     let bind_udp = |address| kernel_host.wait_for_udp_socket((address, 0));
-    let [peer, unknown_peer] = [bed.host_address(1), unknown_peer].map(bind_udp);
-    let capture = Listener::open(bed.container(0).netns()).unwrap();
+    let [peer, unknown_peer] = [testbed.host_address(1), unknown_peer].map(bind_udp);
+    let capture = Listener::open(testbed.container(0).netns()).unwrap();
     let send = |socket: &UdpSocket, vni: u32, frame: &[u8]| {
         let header = [[8, 0, 0, 0], (vni << 8).to_be_bytes()].concat();
-        let to = SocketAddr::new(bed.host_address(0), bed.plan().port);
+        let to = SocketAddr::new(testbed.host_address(0), testbed.plan().port);
         socket.send_to(&[&header, frame].concat(), to).unwrap();
     };
-    let plan = bed.plan();
+    let plan = testbed.plan();
     let (vni, mac) = (VNI.to_u32(), plan.mac(1));
     let unknown_mac = MacAddr([2, 0x42, 10, 200, 1, 77]);
     let duplicate_owner = |mac: MacAddr| {
-        let row = bed.on(0).row("duplicates", "mac", &mac.to_string())?;
+        let row = testbed.on(0).row("duplicates", "mac", &mac.to_string())?;
         assert_eq!((&row["network"], &row["state"]), (&"web".into(), &"misplaced".into()));
         assert_eq!(row["seen_at"], plan.host_name(1));
         Some(row["belongs"].clone())
@@ -213,9 +213,11 @@ fn check_forged_packets(outer: Family, unknown_peer: &str) {
             (&peer, vni, datagram((mac, plan.addresses(9)[family]), endpoint(0)), "spoofed_remote"),
         ];
         for (case, (socket, vni, frame, reason)) in forged_packets.into_iter().enumerate() {
-            let old_drops = bed.on(0).drops(reason);
+            let old_drops = testbed.on(0).drops(reason);
             send(socket, vni, &frame);
-            wait_until(&format!("case {case}: {reason}"), || bed.on(0).drops(reason) > old_drops);
+            wait_until(&format!("case {case}: {reason}"), || {
+                testbed.on(0).drops(reason) > old_drops
+            });
             assert_eq!(count_marked(&capture), 0, "{reason}");
         }
         for (mac, is_known) in [(unknown_mac, false), (plan.mac(0), true)] {
@@ -253,16 +255,16 @@ fn count_marked(capture: &Listener) -> usize {
 /// peers` reports the new MTU.
 #[test]
 fn tcp_continues_when_the_path_mtu_drops() {
-    let bed = Testbed::start(overlay_hosts(&[1, 1]).routed());
-    let peer_row = |host: usize| bed.on(host).show("peers")["peers"][0].clone();
+    let testbed = Testbed::start(overlay_hosts(&[1, 1]).routed());
+    let peer_row = |host: usize| testbed.on(host).show("peers")["peers"][0].clone();
     for host in [0, 1] {
         wait_until("the path MTU is known", || peer_row(host)["path"]["state"] == "complete");
         assert_eq!(peer_row(host)["path"]["mtu"], 1500);
     }
-    let streams = Streams::start(&bed.pair(0, 1, V4));
+    let streams = Streams::start(&testbed.pair(0, 1, V4));
     let tx_bytes = || peer_row(0)["tx_bytes"].as_u64().unwrap();
     wait_until("TCP is under way", || tx_bytes() > 1 << 20);
-    (0..2).for_each(|host| bed.wire().set_path_mtu(host, 1400).unwrap());
+    (0..2).for_each(|host| testbed.wire().set_path_mtu(host, 1400).unwrap());
     wait_until("the path MTUs drop", || (0..2).all(|host| peer_row(host)["path"]["mtu"] == 1400));
     let old_tx_bytes = tx_bytes();
     wait_until("TCP continues", || tx_bytes() > old_tx_bytes + (1 << 20));
@@ -279,16 +281,18 @@ test_cases! {
 fn check_host_restart(io: &str) {
     let cases = [(Exit::Killed, false), (Exit::Stopped, false), (Exit::Killed, true)];
     for (exit, has_new_mac) in cases {
-        let mut bed = Testbed::start(overlay_pair(V4, io));
+        let mut testbed = Testbed::start(overlay_pair(V4, io));
         let flows = Family::BOTH
-            .map(|family| Paced::start(&bed.pair(0, 1, family), Duration::from_millis(1)));
-        bed.stop(1, exit);
+            .map(|family| Paced::start(&testbed.pair(0, 1, family), Duration::from_millis(1)));
+        testbed.stop(1, exit);
         if has_new_mac {
             let mac = MacAddr([2, 0, 0, 0, 2, 67]);
-            bed.host(1).change_link(underlay::DEVICE, |netlink, index| netlink.set_mac(index, mac));
+            testbed
+                .host(1)
+                .change_link(underlay::DEVICE, |netlink, index| netlink.set_mac(index, mac));
         }
-        bed.launch(1);
-        for pair in Family::BOTH.map(|family| bed.pair(0, 1, family)) {
+        testbed.launch(1);
+        for pair in Family::BOTH.map(|family| testbed.pair(0, 1, family)) {
             pair.client.wait_for_pings(pair.address);
         }
         flows.iter().for_each(Paced::wait_for_arrival);

@@ -12,12 +12,12 @@ fn start(encryption: Option<Encryption>, network: &str) -> Testbed<Overlay> {
     let ports = [format!("{PORT}/tcp"), format!("{PORT}/udp")];
     let backends = [json!({ "address": plan.addresses(1)[0] })];
     let service = service_toml("back", json!({ "vip": VIP, "ports": ports, "backends": backends }));
-    let bed = Testbed::start(plan.with_network(network).with_toml(&service));
+    let testbed = Testbed::start(plan.with_network(network).with_toml(&service));
     if encryption.is_some() {
-        bed.wait_for_keys();
+        testbed.wait_for_keys();
     }
-    serve(bed.container(1), PORT, 1);
-    bed
+    serve(testbed.container(1), PORT, 1);
+    testbed
 }
 
 /// Connects by TCP and UDP, and checks the address that the second host's container sees.
@@ -37,28 +37,28 @@ fn is_blocked(client: &Netns, server: IpAddr) -> bool {
 #[test]
 fn hosts_reach_containers_and_vips_on_any_host() {
     for encryption in [None, Some(Encryption::Agreed)] {
-        let mut bed = start(encryption, "");
+        let mut testbed = start(encryption, "");
         if encryption.is_some() {
             // Drops cleartext VXLAN, so that only ESP passes between the hosts.
             let rules = format!(
                 "add table netdev wire; add chain netdev wire in {{ type filter hook ingress device {DEVICE} priority 0; }}
                  add rule netdev wire in udp dport 4789 drop"
             );
-            (0..2).for_each(|host| bed.host(host).nft(&rules));
+            (0..2).for_each(|host| testbed.host(host).nft(&rules));
         }
-        let [ipv4, ipv6] = bed.plan().addresses(1).map(|ip| ip.to_string());
+        let [ipv4, ipv6] = testbed.plan().addresses(1).map(|ip| ip.to_string());
         let cases = [(&*ipv4, GATEWAYS[0]), (&ipv6, GATEWAYS[1]), (VIP, GATEWAYS[0])];
         let mut streams = Vec::new();
-        for host in [0, 1].map(|number| bed.host(number).netns()) {
+        for host in [0, 1].map(|number| testbed.host(number).netns()) {
             streams.extend(cases.map(|(server, source)| assert_reaches(host, server, source)));
         }
-        cases.iter().for_each(|(server, _)| bulk_echo(bed.host(0), (server, PORT)));
+        cases.iter().for_each(|(server, _)| bulk_echo(testbed.host(0), (server, PORT)));
         for (server, payload) in [&ipv4, &ipv6].into_iter().flat_map(|to| [(to, 56), (to, 4000)]) {
-            bed.host(0).assert_pings(server.parse().unwrap(), payload);
+            testbed.host(0).assert_pings(server.parse().unwrap(), payload);
         }
-        bed.upgrade(1);
+        testbed.upgrade(1);
         streams.iter_mut().for_each(round_trip);
-        bed.restart(1, Exit::Killed);
+        testbed.restart(1, Exit::Killed);
         streams.iter_mut().for_each(round_trip);
     }
 }
@@ -66,11 +66,11 @@ fn hosts_reach_containers_and_vips_on_any_host() {
 /// All hosts share the gateway's address, and masquerading may choose any source port, so two hosts can use the same 5-tuple.
 #[test]
 fn two_hosts_reach_a_container_from_the_same_source_port() {
-    let bed = start(None, "");
-    let [server, _] = bed.plan().addresses(1).map(|ip| ip.to_string());
+    let testbed = start(None, "");
+    let [server, _] = testbed.plan().addresses(1).map(|ip| ip.to_string());
     let mut streams = Vec::new();
     for (port, hosts) in [(5000, [0, 1]), (5001, [1, 0])] {
-        for host in hosts.map(|number| bed.host(number)) {
+        for host in hosts.map(|number| testbed.host(number)) {
             host.set_sysctl("ipv4/ip_local_port_range", &format!("{port} {port}"));
             streams.push(assert_reaches(host.netns(), &server, GATEWAYS[0]));
         }
@@ -80,38 +80,38 @@ fn two_hosts_reach_a_container_from_the_same_source_port() {
 
 #[test]
 fn acls_and_internal_networks_block_connections_from_remote_hosts() {
-    let mut bed = start(None, "");
-    let [ipv4, ipv6] = bed.plan().addresses(1);
-    assert_reaches(bed.host(0).netns(), &ipv4.to_string(), GATEWAYS[0]);
+    let mut testbed = start(None, "");
+    let [ipv4, ipv6] = testbed.plan().addresses(1);
+    assert_reaches(testbed.host(0).netns(), &ipv4.to_string(), GATEWAYS[0]);
     let acl = format!("[[port]]\nacl = [\"deny any from {}\", \"allow any\"]\n", GATEWAYS[0]);
-    bed.reconfigure(1, |text| text.replace("[[port]]\n", &acl));
-    wait_until("the ACL applies", || is_blocked(bed.host(0).netns(), ipv4));
-    assert!(is_blocked(bed.host(0).netns(), VIP.parse().unwrap()));
-    assert_reaches(bed.host(0).netns(), &ipv6.to_string(), GATEWAYS[1]);
-    drop(bed);
+    testbed.reconfigure(1, |text| text.replace("[[port]]\n", &acl));
+    wait_until("the ACL applies", || is_blocked(testbed.host(0).netns(), ipv4));
+    assert!(is_blocked(testbed.host(0).netns(), VIP.parse().unwrap()));
+    assert_reaches(testbed.host(0).netns(), &ipv6.to_string(), GATEWAYS[1]);
+    drop(testbed);
 
-    let bed = start(None, "internal = true\n");
-    assert_reaches(bed.host(1).netns(), &ipv4.to_string(), GATEWAYS[0]);
-    assert!(is_blocked(bed.host(0).netns(), ipv4) && is_blocked(bed.host(0).netns(), ipv6));
+    let testbed = start(None, "internal = true\n");
+    assert_reaches(testbed.host(1).netns(), &ipv4.to_string(), GATEWAYS[0]);
+    assert!(is_blocked(testbed.host(0).netns(), ipv4) && is_blocked(testbed.host(0).netns(), ipv6));
 }
 
 /// The DNAT rules in this test resemble those that kube-proxy installs for a ClusterIP.
 #[test]
 fn dnat_to_a_container_on_another_host_keeps_the_clients_address() {
     for encryption in [None, Some(Encryption::Agreed)] {
-        let bed = start(encryption, "");
-        let [client, backend] = [0, 1].map(|member| bed.plan().addresses(member));
+        let testbed = start(encryption, "");
+        let [client, backend] = [0, 1].map(|member| testbed.plan().addresses(member));
         let services = [("iptables", "10.96.0.10"), ("ip6tables", "fd00:96::10")];
         for (version, (program, service)) in services.into_iter().enumerate() {
             let (source, to) = (client[version].to_string(), backend[version].to_string());
             let rule = format!("-A PREROUTING -d {service} -j DNAT --to-destination {to}");
-            bed.host(0).exec(&format!("{program} -w -t nat {rule}"));
-            let netns = bed.container(0).netns();
+            testbed.host(0).exec(&format!("{program} -w -t nat {rule}"));
+            let netns = testbed.container(0).netns();
             let mut streams = [service, &to].map(|server| assert_reaches(netns, server, &source));
             bulk_echo(netns, (service, PORT));
             streams.iter_mut().for_each(round_trip);
-            if encryption.is_none() && bed.on(0).show("flows")["ports"] != json!([]) {
-                bed.on(0).wait_until_offloaded(streams[0].try_clone().unwrap());
+            if encryption.is_none() && testbed.on(0).show("flows")["ports"] != json!([]) {
+                testbed.on(0).wait_until_offloaded(streams[0].try_clone().unwrap());
             }
         }
     }

@@ -11,39 +11,39 @@ fn plan(family: Family, peer: HostKind) -> Plan {
 }
 
 fn start(plan: Plan) -> Testbed<Overlay> {
-    let bed = Testbed::start(plan);
-    echo::serve(bed.container(1), ECHO_PORT, 0);
-    bed
+    let testbed = Testbed::start(plan);
+    echo::serve(testbed.container(1), ECHO_PORT, 0);
+    testbed
 }
 
-fn connect(bed: &Testbed<Overlay>, family: Family) -> TcpStream {
-    echo::open(bed.container(0), (bed.plan().addresses(1)[family as usize], ECHO_PORT))
+fn connect(testbed: &Testbed<Overlay>, family: Family) -> TcpStream {
+    echo::open(testbed.container(0), (testbed.plan().addresses(1)[family as usize], ECHO_PORT))
 }
 
 /// Opens a connection, and waits until the first host has offloaded both directions.
-fn open_offloaded(bed: &Testbed<Overlay>, family: Family) -> TcpStream {
-    bed.on(0).wait_until_offloaded(connect(bed, family))
+fn open_offloaded(testbed: &Testbed<Overlay>, family: Family) -> TcpStream {
+    testbed.on(0).wait_until_offloaded(connect(testbed, family))
 }
 
-fn stdout_on_host(bed: &Testbed<Overlay>, arguments: &[&str]) -> String {
-    String::from_utf8(bed.host(0).output(&mut bed.on(0).command(arguments)).stdout).unwrap()
+fn stdout_on_host(testbed: &Testbed<Overlay>, arguments: &[&str]) -> String {
+    String::from_utf8(testbed.host(0).output(&mut testbed.on(0).command(arguments)).stdout).unwrap()
 }
 
 #[test]
 fn offloaded_overlay_traffic_appears_in_peer_counters() {
     let peers = [HostKind::Heddle, HostKind::Kernel];
     for (outer, peer_kind) in peers.into_iter().flat_map(|kind| Family::BOTH.map(|f| (f, kind))) {
-        let bed = start(plan(outer, peer_kind));
+        let testbed = start(plan(outer, peer_kind));
         for family in Family::BOTH {
-            let mut stream = open_offloaded(&bed, family);
+            let mut stream = open_offloaded(&testbed, family);
             let packets =
-                || ["rx_packets", "tx_packets"].map(|key| bed.on(0).column_sum("peers", key));
+                || ["rx_packets", "tx_packets"].map(|key| testbed.on(0).column_sum("peers", key));
             let before = packets();
-            bed.on(0).worker_packets(&mut stream, EXCHANGES);
+            testbed.on(0).worker_packets(&mut stream, EXCHANGES);
             assert!(packets().iter().zip(before).all(|(now, before)| now - before >= EXCHANGES));
-            bed.check_tcp(family);
+            testbed.check_tcp(family);
         }
-        assert!(stdout_on_host(&bed, &["show", "flows"]).contains("host-2"));
+        assert!(stdout_on_host(&testbed, &["show", "flows"]).contains("host-2"));
     }
 }
 
@@ -55,14 +55,14 @@ fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
     let backends = Vec::from_iter(backends.iter().map(|address| json!({ "address": address })));
     plan.settings.more =
         service_toml("web", json!({ "vip": VIPS, "ports": [80], "backends": backends }));
-    let bed = Testbed::start(plan);
+    let testbed = Testbed::start(plan);
     for member in [1, 2] {
-        let listener = bed.container(member.into()).listen(("::", 80));
+        let listener = testbed.container(member.into()).listen(("::", 80));
         thread::spawn(move || {
             listener.incoming().flatten().for_each(|mut client| _ = client.write_all(&[member]))
         });
     }
-    let read_packets = || [0, 1].map(|host| bed.on(host).column_sum("workers", "packets"));
+    let read_packets = || [0, 1].map(|host| testbed.on(host).column_sum("workers", "packets"));
     for vip in VIPS {
         let server = SocketAddr::new(vip.parse().unwrap(), 80);
         let backend = |_| {
@@ -72,7 +72,11 @@ fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
             stream.read_exact(&mut member).map(|()| member[0]).unwrap()
         };
         let connect = |count| {
-            bed.container(0).netns().run(|| BTreeSet::from_iter((0..count).map(backend))).unwrap()
+            testbed
+                .container(0)
+                .netns()
+                .run(|| BTreeSet::from_iter((0..count).map(backend)))
+                .unwrap()
         };
         connect(if server.is_ipv4() { 4096 } else { 0 });
         wait_until("new connections need no worker", || {
@@ -87,10 +91,10 @@ fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
 fn big_tcp_reaches_peers_with_and_without_encryption() {
     let cases = [(HostKind::Kernel, None), (HostKind::Heddle, Some(Encryption::Given))];
     for (peer, encryption) in cases {
-        let bed = start(Plan { encryption, ..plan(V4, peer) }.with_host("big_tcp = true\n"));
-        assert!(bed.container(0).sh("ip -details link show").contains("gso_max_size 196608"));
-        Family::BOTH.into_iter().for_each(|family| bed.check_tcp(family));
-        bed.on(0).assert_no_drops(&["oversized", "bad_offload"]);
+        let testbed = start(Plan { encryption, ..plan(V4, peer) }.with_host("big_tcp = true\n"));
+        assert!(testbed.container(0).sh("ip -details link show").contains("gso_max_size 196608"));
+        Family::BOTH.into_iter().for_each(|family| testbed.check_tcp(family));
+        testbed.on(0).assert_no_drops(&["oversized", "bad_offload"]);
     }
 }
 
@@ -98,10 +102,10 @@ fn big_tcp_reaches_peers_with_and_without_encryption() {
 struct UdpPair([UdpSocket; 2]);
 
 impl UdpPair {
-    fn open(bed: &Testbed<Overlay>) -> Self {
-        let address = |member| (bed.plan().addresses(member)[0], ECHO_PORT);
+    fn open(testbed: &Testbed<Overlay>) -> Self {
+        let address = |member| (testbed.plan().addresses(member)[0], ECHO_PORT);
         Self([0, 1].map(|member| {
-            let socket = bed.container(member).bind_udp(address(member));
+            let socket = testbed.container(member).bind_udp(address(member));
             socket.connect(address(1 - member)).unwrap();
             socket
         }))
@@ -114,11 +118,11 @@ impl UdpPair {
     }
 
     /// Exchanges datagrams, and returns the VXLAN packets that the first host's firewall counted at output and input.
-    fn firewall_counts(&self, bed: &Testbed<Overlay>) -> [u64; 2] {
-        bed.host(0).exec("nft reset counters");
+    fn firewall_counts(&self, testbed: &Testbed<Overlay>) -> [u64; 2] {
+        testbed.host(0).exec("nft reset counters");
         assert!((0..EXCHANGES).all(|_| self.arrives(0, TIMEOUT) && self.arrives(1, TIMEOUT)));
         ["output", "input"].map(|hook| {
-            let listing = bed.host(0).sh(&format!("nft list counter ip own {hook}_vxlan"));
+            let listing = testbed.host(0).sh(&format!("nft list counter ip own {hook}_vxlan"));
             let mut words = listing.split_whitespace().skip_while(|word| *word != "packets");
             words.nth(1).unwrap().parse().unwrap()
         })
@@ -126,22 +130,22 @@ impl UdpPair {
 }
 
 fn start_with_firewall(plan: Plan) -> (Testbed<Overlay>, UdpPair) {
-    let bed = Testbed::start(plan);
+    let testbed = Testbed::start(plan);
     for hook in ["output", "input"] {
         let nft_table = format!(
             "table ip own {{ counter {hook}_vxlan {{}}; chain {hook} {{ \
              type filter hook {hook} priority 0; udp dport 4789 counter name {hook}_vxlan; }}; }}"
         );
-        bed.host(0).sh(&format!("nft '{nft_table}'"));
+        testbed.host(0).sh(&format!("nft '{nft_table}'"));
     }
-    let udp_pair = UdpPair::open(&bed);
-    (bed, udp_pair)
+    let udp_pair = UdpPair::open(&testbed);
+    (testbed, udp_pair)
 }
 
 #[test]
 fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
-    let (bed, datagrams) = start_with_firewall(plan(V4, HostKind::Heddle));
-    let peer = bed.plan().host_address(1);
+    let (testbed, datagrams) = start_with_firewall(plan(V4, HostKind::Heddle));
+    let peer = testbed.plan().host_address(1);
     let block_cmd = |hook| {
         let chain =
             format!("chain c {{ type filter hook {hook} priority 1; udp dport 4789 drop; }}");
@@ -155,35 +159,35 @@ fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
         (0, route("add"), route("delete")),
     ] {
         wait_until("the datagrams are offloaded", || {
-            let old_packets = bed.on(0).column_sum("workers", "packets");
-            let counts = datagrams.firewall_counts(&bed);
+            let old_packets = testbed.on(0).column_sum("workers", "packets");
+            let counts = datagrams.firewall_counts(&testbed);
             assert!(counts.iter().all(|counts| *counts >= EXCHANGES), "{counts:?}");
-            bed.on(0).column_sum("workers", "packets") - old_packets < EXCHANGES / 4
+            testbed.on(0).column_sum("workers", "packets") - old_packets < EXCHANGES / 4
         });
-        bed.host(0).sh(&change);
+        testbed.host(0).sh(&change);
         assert!(!datagrams.arrives(from, Duration::from_millis(150)), "{change}");
-        bed.host(0).sh(&undo);
+        testbed.host(0).sh(&undo);
     }
 }
 
 #[test]
 fn offload_misses_dropped_at_a_full_worker_queue_are_counted() {
     const DATAGRAMS: u64 = 20_000;
-    let mut bed = start(plan(V4, HostKind::Kernel));
+    let mut testbed = start(plan(V4, HostKind::Kernel));
     // A TCP connection resolves the neighbours without creating an offloaded UDP flow.
-    drop(connect(&bed, V4));
-    let pid = bed.switch(0).pid();
-    let target = (bed.plan().addresses(0)[0], ECHO_PORT);
-    let socket = bed.container(1).bind_udp("0.0.0.0:0");
-    let old_packets = bed.on(0).column_sum("peers", "rx_packets");
-    bed.host(0).sh(&format!(
+    drop(connect(&testbed, V4));
+    let pid = testbed.switch(0).pid();
+    let target = (testbed.plan().addresses(0)[0], ECHO_PORT);
+    let socket = testbed.container(1).bind_udp("0.0.0.0:0");
+    let old_packets = testbed.on(0).column_sum("peers", "rx_packets");
+    testbed.host(0).sh(&format!(
         "kill -STOP {pid}; while grep -qv ') T ' /proc/{pid}/task/*/stat; do :; done"
     ));
     let sent = (0..DATAGRAMS).filter(|_| socket.send_to(b"x", target).is_ok()).count();
-    bed.host(0).sh(&format!("kill -CONT {pid}"));
+    testbed.host(0).sh(&format!("kill -CONT {pid}"));
     wait_until("every datagram is forwarded or counted", || {
-        let forwarded = bed.on(0).column_sum("peers", "rx_packets") - old_packets;
-        let lost = bed.on(0).drops("queue_full");
+        let forwarded = testbed.on(0).column_sum("peers", "rx_packets") - old_packets;
+        let lost = testbed.on(0).drops("queue_full");
         lost > 0 && forwarded + lost >= sent as u64
     });
 }
@@ -192,73 +196,77 @@ fn offload_misses_dropped_at_a_full_worker_queue_are_counted() {
 #[test]
 fn a_port_without_offload_receives_through_the_kernel_vxlan_device() {
     for outer in Family::BOTH {
-        let mut bed = start(plan(outer, HostKind::Kernel));
+        let mut testbed = start(plan(outer, HostKind::Kernel));
         let limit_toml =
             "device = \"eth0\"\nlimits = { egress = { rate = \"100Gbps\" } }\naddress = [";
-        bed.reconfigure(0, |text| text.replace("device = \"eth0\"\naddress = [", limit_toml));
+        testbed.reconfigure(0, |text| text.replace("device = \"eth0\"\naddress = [", limit_toml));
         wait_until("the port is limited", || {
-            bed.on(0).worker_packets(&mut connect(&bed, outer), EXCHANGES) >= 2 * EXCHANGES
+            testbed.on(0).worker_packets(&mut connect(&testbed, outer), EXCHANGES) >= 2 * EXCHANGES
         });
-        Family::BOTH.into_iter().for_each(|family| bed.check_tcp(family));
-        bed.on(0).assert_no_drops(&["bad_offload", "too_big", "malformed"]);
+        Family::BOTH.into_iter().for_each(|family| testbed.check_tcp(family));
+        testbed.on(0).assert_no_drops(&["bad_offload", "too_big", "malformed"]);
     }
 }
 
 #[test]
 fn an_offloaded_flow_between_hosts_loses_no_packet_during_restarts() {
-    let mut bed = start(plan(V4, HostKind::Heddle));
-    let mut stream = open_offloaded(&bed, V4);
-    let flows = bed.paced_both_ways(Duration::from_millis(1));
+    let mut testbed = start(plan(V4, HostKind::Heddle));
+    let mut stream = open_offloaded(&testbed, V4);
+    let flows = testbed.paced_both_ways(Duration::from_millis(1));
     wait_until("the datagrams are offloaded", || {
         let is_used = |flow: &&Value| flow["protocol"] == "udp" && flow["packets"] != 0;
-        bed.on(0).rows("flows").iter().filter(is_used).count() == 2
+        testbed.on(0).rows("flows").iter().filter(is_used).count() == 2
     });
     for exit in [Exit::Killed, Exit::Stopped] {
-        bed.stop(0, exit);
+        testbed.stop(0, exit);
         echo::round_trip(&mut stream);
-        bed.launch(0);
+        testbed.launch(0);
     }
-    assert_eq!(bed.upgrade(0)["anew"], json!([]));
+    assert_eq!(testbed.upgrade(0)["anew"], json!([]));
     flows.into_iter().for_each(|flow| assert_eq!(flow.stop().lost(), [0; 0]));
-    open_offloaded(&bed, V6);
+    open_offloaded(&testbed, V6);
 }
 
 #[test]
 fn vxlan_switches_between_udp_sockets_and_the_kernel_device_as_offload_is_toggled() {
     let veth_plan = plan(V4, HostKind::Kernel);
-    let mut bed = start(Plan { kind: Kind::VethByAfXdp, ..veth_plan.clone() });
-    assert!(bed.on(0).worker_packets(&mut connect(&bed, V4), EXCHANGES) >= 2 * EXCHANGES);
-    bed.reload(veth_plan.clone());
-    let offloaded_ports = || bed.on(0).show("flows")["ports"].as_array().unwrap().len();
+    let mut testbed = start(Plan { kind: Kind::VethByAfXdp, ..veth_plan.clone() });
+    assert!(testbed.on(0).worker_packets(&mut connect(&testbed, V4), EXCHANGES) >= 2 * EXCHANGES);
+    testbed.reload(veth_plan.clone());
+    let offloaded_ports = || testbed.on(0).show("flows")["ports"].as_array().unwrap().len();
     wait_until("the port is offloaded", || offloaded_ports() >= 2);
-    let mut stream = open_offloaded(&bed, V4);
-    assert_contains(&stdout_on_host(&bed, &["doctor"]), "no conflict for VXLAN");
-    bed.host(0).exec(&format!("ip -netns {} link delete vxlan-4789", bed.host(0).own_netns()));
+    let mut stream = open_offloaded(&testbed, V4);
+    assert_contains(&stdout_on_host(&testbed, &["doctor"]), "no conflict for VXLAN");
+    testbed
+        .host(0)
+        .exec(&format!("ip -netns {} link delete vxlan-4789", testbed.host(0).own_netns()));
     echo::round_trip(&mut stream);
-    open_offloaded(&bed, V6);
-    bed.stop(0, Exit::Killed);
-    bed.reload(veth_plan.with_host("offload = \"off\"\n"));
-    bed.launch(0);
-    assert!(bed.on(0).worker_packets(&mut stream, EXCHANGES) >= 2 * EXCHANGES);
+    open_offloaded(&testbed, V6);
+    testbed.stop(0, Exit::Killed);
+    testbed.reload(veth_plan.with_host("offload = \"off\"\n"));
+    testbed.launch(0);
+    assert!(testbed.on(0).worker_packets(&mut stream, EXCHANGES) >= 2 * EXCHANGES);
 }
 
 #[test]
 fn an_encrypted_network_is_not_offloaded_while_a_cleartext_one_is() {
     let encryption = Some(Encryption::Given);
-    let bed = start(Plan { encryption, has_open: true, ..plan(V4, HostKind::Heddle) });
-    let listener = Listener::open(bed.host(1).netns()).unwrap();
-    assert!(bed.on(0).worker_packets(&mut connect(&bed, V4), EXCHANGES) >= 2 * EXCHANGES);
-    let encrypted_mac = bed.plan().mac(0).0;
+    let testbed = start(Plan { encryption, has_open: true, ..plan(V4, HostKind::Heddle) });
+    let listener = Listener::open(testbed.host(1).netns()).unwrap();
+    assert!(testbed.on(0).worker_packets(&mut connect(&testbed, V4), EXCHANGES) >= 2 * EXCHANGES);
+    let encrypted_mac = testbed.plan().mac(0).0;
     let is_leak = |frame: &&Vec<u8>| {
         Tunnelled::parse(frame).is_some() && frame.windows(6).any(|bytes| bytes == encrypted_mac)
     };
     let frames = listener.frames().unwrap();
     assert!(frames.len() > 10 && frames.iter().find(is_leak).is_none());
-    let flow = Paced::start(&bed.open_pair(0, 1, V4), Duration::from_millis(1));
-    wait_until("the clear network is offloaded", || bed.on(0).column_sum("flows", "packets") > 0);
+    let flow = Paced::start(&testbed.open_pair(0, 1, V4), Duration::from_millis(1));
+    wait_until("the clear network is offloaded", || {
+        testbed.on(0).column_sum("flows", "packets") > 0
+    });
     flow.stop();
-    let [source, target] = [0, 1].map(|member| bed.plan().addresses(member)[0]);
+    let [source, target] = [0, 1].map(|member| testbed.plan().addresses(member)[0]);
     let text =
-        stdout_on_host(&bed, &["explain", "tcp", &source.to_string(), &format!("{target}:80")]);
+        stdout_on_host(&testbed, &["explain", "tcp", &source.to_string(), &format!("{target}:80")]);
     assert!(text.contains("offload  no: its network is encrypted"), "{text}");
 }

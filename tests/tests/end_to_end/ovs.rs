@@ -18,14 +18,14 @@ const PEER_LAST_OCTET: u8 = 202;
 fn vlans_interoperate_with_open_vswitch_over_af_packet() {
     let plan = plan("af_packet", false);
     let settings = format!("parent = \"{NIC}\"\ntrunk = [10, 20]\nnative = 1");
-    let (bed, _ovs, peers) = start(plan.trunk("all", &settings).port("trunk", ""));
+    let (testbed, _ovs, peers) = start(plan.trunk("all", &settings).port("trunk", ""));
     // During the start, frames can be flooded to a port that is not up yet.
-    let failed_at_start = bed.drops("port_failed");
-    let mut sockets = open_sockets(&bed, &peers);
-    sockets.push((Raw::open(bed.netns("trunk"), DEVICE), None));
+    let failed_at_start = testbed.drops("port_failed");
+    let mut sockets = open_sockets(&testbed, &peers);
+    sockets.push((Raw::open(testbed.netns("trunk"), DEVICE), None));
     check_floods(&mut sockets);
-    check_traffic(&bed, &peers);
-    assert_eq!(bed.drops("port_failed"), failed_at_start);
+    check_traffic(&testbed, &peers);
+    assert_eq!(testbed.drops("port_failed"), failed_at_start);
     for (index, (socket, _)) in sockets.iter_mut().enumerate() {
         assert_eq!(socket.take_queued(&MAC_PREFIX), [], "to {index}");
     }
@@ -34,10 +34,10 @@ fn vlans_interoperate_with_open_vswitch_over_af_packet() {
 #[test]
 fn vlans_interoperate_with_open_vswitch_over_af_xdp() {
     // The XDP program must know heddle's MAC addresses, so anti-spoofing is on.
-    let (bed, _ovs, peers) = start(plan("af_xdp", true));
-    let failed_at_start = bed.drops("port_failed");
-    check_traffic(&bed, &peers);
-    assert_eq!(bed.drops("port_failed"), failed_at_start);
+    let (testbed, _ovs, peers) = start(plan("af_xdp", true));
+    let failed_at_start = testbed.drops("port_failed");
+    check_traffic(&testbed, &peers);
+    assert_eq!(testbed.drops("port_failed"), failed_at_start);
 }
 
 fn plan(io: &str, anti_spoof: bool) -> Plan {
@@ -54,24 +54,24 @@ pub(super) const TRANSFER_BYTES: u64 = (512 << 10) + 67;
 
 /// Starts heddle and Open vSwitch on one link. Also returns the containers behind Open vSwitch.
 fn start(plan: Plan) -> (Testbed, Ovs, Vec<Container>) {
-    let mut bed = Testbed::prepare(plan);
-    let (ovs, peers) = start_ovs(&bed, (&bed.add_lan(1500, &[]), NIC_PEER), &VLANS);
-    bed.launch_with_parent();
-    (bed, ovs, peers)
+    let mut testbed = Testbed::prepare(plan);
+    let (ovs, peers) = start_ovs(&testbed, (&testbed.add_lan(1500, &[]), NIC_PEER), &VLANS);
+    testbed.launch_with_parent();
+    (testbed, ovs, peers)
 }
 
 /// Starts Open vSwitch in a namespace, with one of its devices as a trunk of these VLANs, the first of which is native.
 /// Also returns a container in each VLAN.
 pub(super) fn start_ovs(
-    bed: &Testbed,
+    testbed: &Testbed,
     (host, device): (&Container, &str),
     vlans: &[Vlan],
 ) -> (Ovs, Vec<Container>) {
-    let ovs = Ovs::start(bed.lab(), host, &[]).unwrap();
+    let ovs = Ovs::start(testbed.lab(), host, &[]).unwrap();
     let vids = Vec::from_iter(vlans[1..].iter().map(|(vid, ..)| vid.to_string())).join(",");
     ovs.plug(device, &["vlan_mode=native-untagged", "tag=1", &format!("trunks={vids}")]).unwrap();
     let peers = Vec::from_iter((1..).zip(vlans).map(|(network, (vid, _, name))| {
-        let peer = ovs.station(bed.lab(), host, name, &[&format!("tag={vid}")]).unwrap();
+        let peer = ovs.station(testbed.lab(), host, name, &[&format!("tag={vid}")]).unwrap();
         add_addresses(&peer, DEVICE, &Plan::addresses_of(network, PEER_LAST_OCTET));
         peer
     }));
@@ -80,19 +80,19 @@ pub(super) fn start_ovs(
 
 /// For each VLAN, heddle's port name and the client-server pairs from that port to the container behind Open vSwitch.
 pub(super) fn vlan_pairs<'a>(
-    bed: &'a Testbed,
+    testbed: &'a Testbed,
     peers: &'a [Container],
 ) -> impl Iterator<Item = (&'static str, Pair<'a>)> {
     (1..).zip(VLANS).zip(peers).flat_map(|((network, (_, port, _)), peer)| {
-        let (client, server) = (bed.netns(port), peer.netns());
+        let (client, server) = (testbed.netns(port), peer.netns());
         Plan::addresses_of(network, PEER_LAST_OCTET)
             .map(|address| (port, Pair { client, server, address }))
     })
 }
 
-fn open_sockets(bed: &Testbed, peers: &[Container]) -> Vec<(Raw, Option<u16>)> {
+fn open_sockets(testbed: &Testbed, peers: &[Container]) -> Vec<(Raw, Option<u16>)> {
     let sockets = VLANS.iter().zip(peers).flat_map(|((vid, port, _), peer)| {
-        [bed.netns(port), peer.netns()].map(|netns| (Raw::open(netns, DEVICE), Some(*vid)))
+        [testbed.netns(port), peer.netns()].map(|netns| (Raw::open(netns, DEVICE), Some(*vid)))
     });
     sockets.collect()
 }
@@ -130,21 +130,21 @@ fn broadcast_frame(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
 }
 
 /// In each VLAN, checks ping and verified TCP in both directions between the containers of both switches.
-fn check_traffic(bed: &Testbed, peers: &[Container]) {
-    for (port, pair) in vlan_pairs(bed, peers) {
+fn check_traffic(testbed: &Testbed, peers: &[Container]) {
+    for (port, pair) in vlan_pairs(testbed, peers) {
         wait_for_tcp(&pair);
         pair.client.assert_pings(pair.address, 1400);
         for direction in [Direction::ClientSends, Direction::ServerSends] {
-            check_tcp(bed, port, &pair, direction);
+            check_tcp(testbed, port, &pair, direction);
         }
     }
-    bed.assert_no_drops(&["no_memory", "bad_offload", "too_big", "queue_full"]);
+    testbed.assert_no_drops(&["no_memory", "bad_offload", "too_big", "queue_full"]);
 }
 
-fn check_tcp(bed: &Testbed, port: &str, pair: &Pair<'_>, direction: Direction) {
-    let old_counts = bed.device_counters(port);
+fn check_tcp(testbed: &Testbed, port: &str, pair: &Pair<'_>, direction: Direction) {
+    let old_counts = testbed.device_counters(port);
     let result = transfer(pair, 1, TRANSFER_BYTES, direction);
-    let counters = bed.device_counters(port) - old_counts;
+    let counters = testbed.device_counters(port) - old_counts;
     let (sent, received) =
         (counters.tx_bytes / counters.tx_packets, counters.rx_bytes / counters.rx_packets);
     let sizes = format!("{sent} bytes per packet sent, {received} received");

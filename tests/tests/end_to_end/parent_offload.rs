@@ -14,68 +14,68 @@ fn plan() -> Plan {
 }
 
 fn start() -> (Testbed, Container) {
-    let mut bed = Testbed::prepare(plan());
-    let outside = bed.add_lan(1500, &Plan::addresses_of(1, 100));
+    let mut testbed = Testbed::prepare(plan());
+    let outside = testbed.add_lan(1500, &Plan::addresses_of(1, 100));
     echo::serve(outside.netns(), ECHO_PORT, 0);
-    bed.launch_with_parent();
-    (bed, outside)
+    testbed.launch_with_parent();
+    (testbed, outside)
 }
 
 /// Opens a connection from `a` to the LAN, and waits until both directions are offloaded.
-fn open_offloaded(bed: &Testbed, family: Family) -> TcpStream {
+fn open_offloaded(testbed: &Testbed, family: Family) -> TcpStream {
     let server = (Plan::address_of(1, 100, family), ECHO_PORT);
-    bed.wait_until_offloaded(echo::open(bed.netns("a"), server))
+    testbed.wait_until_offloaded(echo::open(testbed.netns("a"), server))
 }
 
 #[test]
 fn lan_flows_are_offloaded_and_removing_the_network_restores_the_parent_device() {
-    let (mut bed, _outside) = start();
+    let (mut testbed, _outside) = start();
     for family in Family::BOTH {
-        let mut stream = open_offloaded(&bed, family);
-        let old_packets = bed.column_sum("ports", "rx_packets");
-        bed.worker_packets(&mut stream, ROUND_TRIPS);
-        assert!(bed.column_sum("ports", "rx_packets") - old_packets >= 2 * ROUND_TRIPS);
-        echo::bulk_echo(bed.netns("a"), (Plan::address_of(1, 100, family), ECHO_PORT));
+        let mut stream = open_offloaded(&testbed, family);
+        let old_packets = testbed.column_sum("ports", "rx_packets");
+        testbed.worker_packets(&mut stream, ROUND_TRIPS);
+        assert!(testbed.column_sum("ports", "rx_packets") - old_packets >= 2 * ROUND_TRIPS);
+        echo::bulk_echo(testbed.netns("a"), (Plan::address_of(1, 100, family), ECHO_PORT));
     }
-    let nic_state = |bed: &Testbed| {
-        let text = bed.host().sh(&format!("ip link show {NIC}; tc qdisc show dev {NIC}"));
+    let nic_state = |testbed: &Testbed| {
+        let text = testbed.host().sh(&format!("ip link show {NIC}; tc qdisc show dev {NIC}"));
         ["PROMISC", "clsact"].map(|word| text.contains(word))
     };
-    assert_eq!(nic_state(&bed), [true; 2]);
-    bed.restart(Exit::Killed);
-    bed.reload(Plan::new());
-    wait_until("the parent is restored", || nic_state(&bed) == [false; 2]);
+    assert_eq!(nic_state(&testbed), [true; 2]);
+    testbed.restart(Exit::Killed);
+    testbed.reload(Plan::new());
+    wait_until("the parent is restored", || nic_state(&testbed) == [false; 2]);
 }
 
 #[test]
 fn workers_take_over_when_the_tc_program_of_the_parent_is_removed() {
-    let (bed, _outside) = start();
-    let mut stream = open_offloaded(&bed, V4);
-    bed.host().sh(&format!("tc qdisc delete dev {NIC} clsact"));
-    assert!(bed.worker_packets(&mut stream, ROUND_TRIPS) >= ROUND_TRIPS);
+    let (testbed, _outside) = start();
+    let mut stream = open_offloaded(&testbed, V4);
+    testbed.host().sh(&format!("tc qdisc delete dev {NIC} clsact"));
+    assert!(testbed.worker_packets(&mut stream, ROUND_TRIPS) >= ROUND_TRIPS);
 }
 
 #[test]
 fn offloaded_lan_flows_survive_a_crash_and_an_upgrade() {
-    let (mut bed, outside) = start();
-    let mut stream = open_offloaded(&bed, V4);
-    bed.stop(Exit::Killed);
+    let (mut testbed, outside) = start();
+    let mut stream = open_offloaded(&testbed, V4);
+    testbed.stop(Exit::Killed);
     echo::round_trip(&mut stream);
-    bed.launch();
-    let address = bed.address("a", V4);
-    let pair = Pair { client: outside.netns(), server: bed.netns("a"), address };
-    open_offloaded(&bed, V4);
+    testbed.launch();
+    let address = testbed.address("a", V4);
+    let pair = Pair { client: outside.netns(), server: testbed.netns("a"), address };
+    open_offloaded(&testbed, V4);
     let flow = Paced::start(&pair, Duration::from_millis(2));
-    wait_until("the flow is offloaded", || bed.show("flows").to_string().contains("udp"));
-    bed.upgrade(&[]).unwrap();
+    wait_until("the flow is offloaded", || testbed.show("flows").to_string().contains("udp"));
+    testbed.upgrade(&[]).unwrap();
     flow.stop().assert_no_loss();
-    open_offloaded(&bed, V6);
+    open_offloaded(&testbed, V6);
 }
 
 #[test]
 fn offloaded_flows_pop_and_push_vlan_tags() {
-    let (bed, outside) = start();
-    let endpoint @ (endpoint_mac, _) = bed.mac_and_ip("b", V4);
+    let (testbed, outside) = start();
+    let endpoint @ (endpoint_mac, _) = testbed.mac_and_ip("b", V4);
     let lan_host @ (lan_mac, _) = (MacAddr([2, 0, 0, 0, 0, 0x67]), ip("192.0.2.67"));
     let make_frame = |is_inbound: bool, tags: &[Tag]| {
         let (from, to) = if is_inbound { (lan_host, endpoint) } else { (endpoint, lan_host) };
@@ -83,14 +83,14 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
         frame.resize(if is_inbound { 56 } else { frame.len() }, 0);
         tagged(&frame[..12], tags, &frame[12..])
     };
-    let mut sockets = [Raw::open(bed.netns("b"), DEVICE), Raw::open(outside.netns(), NIC_PEER)];
+    let mut sockets = [Raw::open(testbed.netns("b"), DEVICE), Raw::open(outside.netns(), NIC_PEER)];
     let mut check = |is_inbound: bool, sent: &[Tag], received: &[Tag]| {
         let (from, source) = if is_inbound { (1, lan_mac.0) } else { (0, endpoint_mac.0) };
         let (expected, before) =
-            (make_frame(is_inbound, received), bed.column_sum("flows", "packets"));
+            (make_frame(is_inbound, received), testbed.column_sum("flows", "packets"));
         wait_until("the flow is offloaded", || {
             sockets[from].send(&make_frame(is_inbound, sent), Offload::PLAIN);
-            bed.column_sum("flows", "packets") > before
+            testbed.column_sum("flows", "packets") > before
         });
         while !sockets[1 - from].take_queued(&source).is_empty() {}
         sockets[from].send(&make_frame(is_inbound, sent), Offload::PLAIN);
@@ -104,16 +104,16 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
     check(false, &[], &[(C_TAG, 10)]);
     // The same flow in another VLAN must not match the offloaded one.
     sockets[1].send(&make_frame(true, &[(C_TAG, 30)]), Offload::PLAIN);
-    wait_until("the frame is dropped", || bed.drops("unknown_vlan") == 1);
+    wait_until("the frame is dropped", || testbed.drops("unknown_vlan") == 1);
 }
 
 #[test]
 fn macs_learned_on_a_parent_are_flushed_when_it_is_deleted() {
-    let (bed, outside) = start();
+    let (testbed, outside) = start();
     let lan_mac = outside.link(NIC_PEER).unwrap().mac.to_string();
-    let is_learned = || bed.show("fdb").to_string().contains(&lan_mac);
-    drop(open_offloaded(&bed, V4));
+    let is_learned = || testbed.show("fdb").to_string().contains(&lan_mac);
+    drop(open_offloaded(&testbed, V4));
     assert!(is_learned());
-    bed.host().sh(&format!("ip link delete {NIC}"));
+    testbed.host().sh(&format!("ip link delete {NIC}"));
     wait_until("the MAC is flushed", || !is_learned());
 }

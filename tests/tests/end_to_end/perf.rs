@@ -21,20 +21,20 @@ fn measurement(document: &Document, quantity: &str) -> f64 {
 
 /// A testbed, and the arguments of `heddle perf gen` for sending from `a` to `b`.
 struct Generator {
-    bed: Testbed,
+    testbed: Testbed,
     arguments: String,
 }
 
 impl Generator {
     fn new(kind: Kind) -> Self {
-        let bed = Testbed::start(Plan::pair("").of(kind));
-        let [from, to] = ["a", "b"].map(|port| bed.container(port).path());
-        let [source, destination] = ["a", "b"].map(|port| bed.address(port, V4));
+        let testbed = Testbed::start(Plan::pair("").of(kind));
+        let [from, to] = ["a", "b"].map(|port| testbed.container(port).path());
+        let [source, destination] = ["a", "b"].map(|port| testbed.address(port, V4));
         let arguments = format!(
             "--to {DEVICE} --to-netns {from} --from {DEVICE} --from-netns {to} \
              --source {source} --destination {destination} --count {FRAMES} --size 67"
         );
-        Self { bed, arguments }
+        Self { testbed, arguments }
     }
 
     fn send(&self, options: &[&str]) -> Document {
@@ -59,14 +59,14 @@ fn the_generator_reports_received_and_lost_frames() {
     let forged_report = generator.send(&["--rate", "1kpps", "--source-mac", "02:00:00:00:00:67"]);
     assert!(measurement(&forged_report, "received").abs() < 1e-9, "{forged_report}");
     assert!(measurement(&forged_report, "lost") >= f64::from(FRAMES), "{forged_report}");
-    assert!(generator.bed.can_ping("b", "a", V4), "the containers have their devices back");
+    assert!(generator.testbed.can_ping("b", "a", V4), "the containers have their devices back");
 }
 
 #[test]
 fn a_capture_is_replayed_with_its_original_timing() {
     let generator = Generator::new(Kind::Tap);
-    let path = generator.bed.directory().join("frames.pcap");
-    let [from, to] = ["a", "b"].map(|port| generator.bed.mac_and_ip(port, V4));
+    let path = generator.testbed.directory().join("frames.pcap");
+    let [from, to] = ["a", "b"].map(|port| generator.testbed.mac_and_ip(port, V4));
     // Each frame is a separate flow. Otherwise GRO could merge them after a scheduling delay, and the generator would count one frame.
     let frames = [4097, 4098, 4099, 4100].map(|port| udp_frame(from, to, [port, 9], &[0x5a; 67]));
     pcap::write(&path, &frames);

@@ -19,9 +19,9 @@ fn wait_for_records(host: &Machine, records: &[[&str; 3]]) {
 
 #[test]
 fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
-    let bed = Testbed::<Lan<2>>::lan();
-    let [a, b] = &bed.hosts;
-    bed.hosts.iter().for_each(Machine::start_heddle);
+    let testbed = Testbed::<Lan<2>>::lan();
+    let [a, b] = &testbed.hosts;
+    testbed.hosts.iter().for_each(Machine::start_heddle);
     let token = a.run("heddle cluster init && heddle cluster token");
     b.run(&format!("heddle cluster join {token} 192.0.2.11"));
     a.run("for name in web db; do heddle network create $name --driver overlay || exit; done");
@@ -38,7 +38,7 @@ fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
         assert!(http_put(b, &url, value).status.success());
     }
     let (record_a, record_b) = (["k", "host-a", "from a"], ["k", "host-b", "from b"]);
-    bed.hosts.iter().for_each(|host| wait_for_records(host, &[record_a, record_b]));
+    testbed.hosts.iter().for_each(|host| wait_for_records(host, &[record_a, record_b]));
     let wait_for_events =
         |count: usize| a.retry(&format!("wc -l < /var/log/watch | grep -x {count}"));
     wait_for_events(3);

@@ -41,7 +41,7 @@ END
 /// A host with Podman, and a client on its LAN.
 struct Podman {
     // Fields are dropped in this order.
-    bed: Testbed<Lan<2>>,
+    testbed: Testbed<Lan<2>>,
     cgroup: Cgroup,
     driver: &'static str,
 }
@@ -49,7 +49,7 @@ struct Podman {
 impl Podman {
     fn install(driver: &'static str) -> Self {
         let root = env::var("HEDDLE_PODMAN").expect("`tests/run podman` unpacks Podman");
-        let podman = Self { bed: Testbed::lan(), cgroup: Cgroup::new(), driver };
+        let podman = Self { testbed: Testbed::lan(), cgroup: Cgroup::new(), driver };
         podman.cgroup.mount(podman.host());
         podman.run(&format!("root='{root}'\n{INSTALL_SCRIPT}"));
         // Fakes systemd only for heddle's driver: with the bridge driver, netavark would try to start its DNS server through the fake.
@@ -68,7 +68,7 @@ impl Podman {
     }
 
     fn host(&self) -> &Machine {
-        &self.bed.hosts[0]
+        &self.testbed.hosts[0]
     }
 
     fn run(&self, line: &str) -> String {
@@ -98,14 +98,14 @@ impl Podman {
     }
 
     fn fetch_from_lan(&self, port: u16) -> String {
-        self.bed.hosts[1].retry(&format!("curl -sf -m 3 192.0.2.11:{port}"))
+        self.testbed.hosts[1].retry(&format!("curl -sf -m 3 192.0.2.11:{port}"))
     }
 }
 
 #[test]
 fn documented_podman_commands_work() {
     let podman = Podman::install("heddle");
-    assert_eq!(run_blocks(&podman.bed.hosts, include_str!("../../../docs/podman.md")), [10]);
+    assert_eq!(run_blocks(&podman.testbed.hosts, include_str!("../../../docs/podman.md")), [10]);
 }
 
 test_cases! {

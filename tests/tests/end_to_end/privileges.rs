@@ -37,9 +37,9 @@ fn capabilities(status: &str, key: &str) -> u64 {
 
 #[test]
 fn threads_have_minimal_capabilities_and_seccomp_filters() {
-    let mut bed = Testbed::start(Plan::pair(""));
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    let threads = thread_statuses(bed.switch().pid());
+    let mut testbed = Testbed::start(Plan::pair(""));
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+    let threads = thread_statuses(testbed.switch().pid());
     let mut confined_threads = Vec::new();
     for (name, status) in &threads {
         assert_eq!(status_field(status, "NoNewPrivs"), "1", "{name}");
@@ -68,17 +68,17 @@ fn threads_have_minimal_capabilities_and_seccomp_filters() {
 fn memory_is_locked_and_excluded_from_core_dumps() {
     let rlimit = getrlimit(Resource::Core);
     setrlimit(Resource::Core, Rlimit { current: rlimit.maximum, ..rlimit }).unwrap();
-    let mut bed = Testbed::start(Plan::pair(""));
-    let pid = bed.switch().pid();
+    let mut testbed = Testbed::start(Plan::pair(""));
+    let pid = testbed.switch().pid();
     let (_, status) = thread_statuses(pid).into_iter().next().unwrap();
     assert_ne!(status_field(&status, "VmLck"), "0 kB", "no memory is locked");
     // As a control experiment, check that another program does dump core in this environment.
-    let mut child = Command::new("sleep").arg("60").current_dir(bed.directory()).spawn();
+    let mut child = Command::new("sleep").arg("60").current_dir(testbed.directory()).spawn();
     let child = child.as_mut().unwrap();
     send_signal(child.id(), Signal::ABORT);
     assert!(child.wait().unwrap().core_dumped(), "there are no core dumps here at all");
     send_signal(pid, Signal::ABORT);
-    let status = eventually("heddle exits", || match bed.switch().check() {
+    let status = eventually("heddle exits", || match testbed.switch().check() {
         Err(Error::Ended { status, .. }) => Some(status),
         _ => None,
     });
@@ -87,11 +87,11 @@ fn memory_is_locked_and_excluded_from_core_dumps() {
 
 #[test]
 fn viewers_have_read_only_api_access() {
-    let bed = Testbed::start(Plan::pair("").host("viewers = [\"nobody\"]"));
-    let program = bed.directory().join("heddle");
+    let testbed = Testbed::start(Plan::pair("").host("viewers = [\"nobody\"]"));
+    let program = testbed.directory().join("heddle");
     fs::copy(heddle(), &program).unwrap();
     let run_as =
-        |user, words: &str| result_of(bed.command_with(&program, words).uid(user).gid(user));
+        |user, words: &str| result_of(testbed.command_with(&program, words).uid(user).gid(user));
     for topic in ["ports", "networks", "counters", "keys", "connections"] {
         run_as(NOBODY, &format!("show {topic}")).unwrap();
     }
@@ -104,13 +104,13 @@ fn viewers_have_read_only_api_access() {
     let error = run_as(UNNAMED_USER, "show ports").unwrap_err();
     assert_contains_all(&error, &["Permission denied", "heddle-view"]);
     // Root must still be able to connect while a read-only user holds many API connections.
-    let socket = bed.socket().to_owned();
+    let socket = testbed.socket().to_owned();
     let open_connections = move || {
         set_thread_uid(Uid::from_raw(NOBODY)).unwrap();
         (0..257).map(|_| UnixStream::connect(&socket).unwrap()).collect::<Vec<_>>()
     };
     let (_connections, started) = (thread::spawn(open_connections).join().unwrap(), Instant::now());
-    bed.run("show ports");
+    testbed.run("show ports");
     assert!(started.elapsed() < TIMEOUT);
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
 }

@@ -52,10 +52,10 @@ fn single_backend_service(target: u16, published: u16) -> String {
 
 /// Starts the hosts, and a server in both containers. Also returns the external client.
 fn start(plan: Plan) -> (Testbed<Overlay>, Netns) {
-    let bed = Testbed::start(plan);
-    [0, 1].into_iter().for_each(|member| serve(bed.container(member), TARGET_PORT, member));
-    let client = bed.host(OUTSIDE_HOST).reopen();
-    (bed, client)
+    let testbed = Testbed::start(plan);
+    [0, 1].into_iter().for_each(|member| serve(testbed.container(member), TARGET_PORT, member));
+    let client = testbed.host(OUTSIDE_HOST).reopen();
+    (testbed, client)
 }
 
 const DIRECT_RETURN: &str = "direct_return = true\n";
@@ -71,20 +71,20 @@ fn a_published_port_answers_on_every_host_and_backends_see_the_client() {
 }
 
 fn check_every_host(underlay: &str) {
-    let (bed, client) = start(plan().with_underlay(underlay));
-    let client_address = bed.host_address(OUTSIDE_HOST);
+    let (testbed, client) = start(plan().with_underlay(underlay));
+    let client_address = testbed.host_address(OUTSIDE_HOST);
     for host in [0, 1] {
-        let ingress = (bed.host_address(host), PORT);
+        let ingress = (testbed.host_address(host), PORT);
         wait_for_server(&client, ingress);
         let greetings: BTreeSet<_> = (0..20).map(|_| tcp_banner(&client, ingress)).collect();
         assert_eq!(greetings, [(0, client_address), (1, client_address)].into(), "by host {host}");
         assert_eq!(udp_banner(&client, ingress).1, client_address);
         bulk_echo(&client, ingress);
     }
-    let error = connect(&client, (bed.host_address(0), HOST_MODE_PORT)).unwrap_err();
+    let error = connect(&client, (testbed.host_address(0), HOST_MODE_PORT)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "the host's kernel sends the reset");
-    assert_eq!(tcp_banner(&client, (bed.host_address(1), HOST_MODE_PORT)), (1, client_address));
-    let bind = |port| bed.host(1).netns().run(|| TcpListener::bind(("::", port)));
+    assert_eq!(tcp_banner(&client, (testbed.host_address(1), HOST_MODE_PORT)), (1, client_address));
+    let bind = |port| testbed.host(1).netns().run(|| TcpListener::bind(("::", port)));
     for port in [PORT, HOST_MODE_PORT] {
         assert_eq!(bind(port).unwrap().unwrap_err().kind(), ErrorKind::AddrInUse);
     }
@@ -113,23 +113,24 @@ fn wait_for_both_backends(client: &Netns, server: (IpAddr, u16), source: IpAddr)
 
 fn check_publishing_under_load(plan: Plan) {
     let (service, encryption) = (single_backend_service(TARGET_PORT, PORT), plan.encryption);
-    let (mut bed, client) = start(plan);
+    let (mut testbed, client) = start(plan);
     if encryption.is_some() {
-        bed.wait_for_keys();
+        testbed.wait_for_keys();
     }
-    bed.wait_for_ping([0, 1]);
+    testbed.wait_for_ping([0, 1]);
     for (tables, io) in [(&*service, "\"af_xdp"), ("", "\"udp (")] {
-        let flows = bed.paced_both_ways(INTERVAL);
+        let flows = testbed.paced_both_ways(INTERVAL);
         for host in [0, 1] {
             flows.iter().for_each(Paced::wait_for_arrival);
-            bed.reconfigure(host, |text| text + tables);
-            bed.on(host).wait_for_text("ports", io);
+            testbed.reconfigure(host, |text| text + tables);
+            testbed.on(host).wait_for_text("ports", io);
             if !tables.is_empty() {
-                wait_for_server(&client, (bed.host_address(host), PORT));
+                wait_for_server(&client, (testbed.host_address(host), PORT));
             }
         }
         for flow in flows.map(Paced::stop) {
-            let (lost, counters) = (flow.lost(), [0, 1].map(|host| bed.on(host).show("counters")));
+            let (lost, counters) =
+                (flow.lost(), [0, 1].map(|host| testbed.on(host).show("counters")));
             assert!(lost.is_empty(), "{io}, {encryption:?}: lost {lost:?}: {}", json!(counters));
         }
     }
@@ -138,21 +139,21 @@ fn check_publishing_under_load(plan: Plan) {
 /// A foreign XDP program, such as another virtual switch's, is attached to the underlay device, so heddle cannot attach its own.
 #[test]
 fn published_ports_work_through_the_kernel_while_another_xdp_program_blocks_direct_return() {
-    let (mut bed, client) = start(hosts_plan().with_underlay(DIRECT_RETURN));
-    let host = bed.host(0).reopen();
+    let (mut testbed, client) = start(hosts_plan().with_underlay(DIRECT_RETURN));
+    let host = testbed.host(0).reopen();
     let pins = Pins::open(MOUNT_POINT, "another").unwrap();
     let index = host.link(DEVICE).unwrap().index;
     let mut other_program = host.inside(|| Program::load_with_rules(&pins, index));
     host.inside(|| other_program.attach(None));
-    bed.reconfigure(0, |text| text + &single_backend_service(TARGET_PORT, PORT));
-    assert_contains(&bed.on(0).show("ports").to_string(), "direct return unavailable: ");
-    assert_eq!(bed.pings_lost([1, 0], V4, 56), 0);
-    let seen_source = || tcp_banner(&client, (bed.host_address(0), PORT)).1;
-    assert_eq!(seen_source(), bed.host_address(OUTSIDE_HOST), "through the kernel");
+    testbed.reconfigure(0, |text| text + &single_backend_service(TARGET_PORT, PORT));
+    assert_contains(&testbed.on(0).show("ports").to_string(), "direct return unavailable: ");
+    assert_eq!(testbed.pings_lost([1, 0], V4, 56), 0);
+    let seen_source = || tcp_banner(&client, (testbed.host_address(0), PORT)).1;
+    assert_eq!(seen_source(), testbed.host_address(OUTSIDE_HOST), "through the kernel");
     host.inside(|| other_program.detach());
-    bed.on(0).wait_for_text("ports", "required for direct return");
-    assert_eq!(seen_source(), bed.host_address(OUTSIDE_HOST));
-    assert_eq!(bed.pings_lost([1, 0], V4, 56), 0);
+    testbed.on(0).wait_for_text("ports", "required for direct return");
+    assert_eq!(seen_source(), testbed.host_address(OUTSIDE_HOST));
+    assert_eq!(testbed.pings_lost([1, 0], V4, 56), 0);
     pins.close().unwrap();
 }
 
@@ -179,8 +180,8 @@ fn traceroute_ends_at_the_service() {
     let families = Family::BOTH.into_iter().zip(routers);
     let cases = families.flat_map(|case| INGRESS_SETTINGS.map(|path| (case, path)));
     for ((family, routers), path) in cases {
-        let (bed, client) = start(remote_backend_plan(family).routed().with_underlay(path));
-        let (ingress, text) = (bed.host_address(0), bed.host_address(0).to_string());
+        let (testbed, client) = start(remote_backend_plan(family).routed().with_underlay(path));
+        let (ingress, text) = (testbed.host_address(0), testbed.host_address(0).to_string());
         wait_for_server(&client, (ingress, PORT));
         let [published, without_backends] = [PORT, HOST_MODE_PORT].map(|port| port.to_string());
         for method in ["-T", "-U"] {
@@ -208,8 +209,8 @@ fn connection_errors(client: &Netns, ingress: SocketAddr) -> [Option<ErrorKind>;
 fn a_published_port_without_backends_refuses_connections() {
     let both_refused = [Some(ErrorKind::ConnectionRefused); 2];
     for family in Family::BOTH {
-        let (mut bed, client) = start(remote_backend_plan(family));
-        let [first, second] = [0, 1].map(|host| bed.host_address(host));
+        let (mut testbed, client) = start(remote_backend_plan(family));
+        let [first, second] = [0, 1].map(|host| testbed.host_address(host));
         for ingress in [first, second] {
             wait_for_server(&client, (ingress, PORT));
             let connect_errors = connection_errors(&client, (ingress, HOST_MODE_PORT).into());
@@ -218,7 +219,7 @@ fn a_published_port_without_backends_refuses_connections() {
         // Removes the backend on the second host only. The first host still lists it, and it serves connections until it has drained.
         let toml_with = |backends| service("frontend", &tcp_and_udp(TARGET_PORT, PORT), backends);
         let backends = [backend_json(1, family)];
-        bed.reconfigure(1, |text| {
+        testbed.reconfigure(1, |text| {
             text.replace(&toml_with(&backends), &(toml_with(&[]) + "drain = \"1s\"\n"))
         });
         for ingress in [first, second] {
@@ -226,18 +227,18 @@ fn a_published_port_without_backends_refuses_connections() {
                 connection_errors(&client, (ingress, PORT).into()) == both_refused
             });
         }
-        let counters = bed.on(1).show("counters");
+        let counters = testbed.on(1).show("counters");
         assert!(counters["balancing"]["without_backend"].as_u64() > Some(4), "{counters:#}");
     }
 }
 
 #[test]
 fn host_programs_reach_the_hosts_published_ports() {
-    let (bed, _) = start(plan());
+    let (testbed, _) = start(plan());
     for host in [0, 1] {
-        bed.host(host).exec("ip link set lo up");
-        let host_netns = bed.host(host).netns();
-        let client_address = bed.host_address(host);
+        testbed.host(host).exec("ip link set lo up");
+        let host_netns = testbed.host(host).netns();
+        let client_address = testbed.host_address(host);
         for ingress in [client_address, Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()] {
             wait_for_both_backends(host_netns, (ingress, PORT), GATEWAY);
             bulk_echo(host_netns, (ingress, PORT));
@@ -245,9 +246,10 @@ fn host_programs_reach_the_hosts_published_ports() {
         }
     }
     // Publishing a port that another program has bound fails, and the error names the process.
-    let _program = bed.host(0).listen(("0.0.0.0", EXTRA_PORT));
-    let error =
-        bed.on(0).error_of(&format!("service create late --network web --port {EXTRA_PORT}:80"));
+    let _program = testbed.host(0).listen(("0.0.0.0", EXTRA_PORT));
+    let error = testbed
+        .on(0)
+        .error_of(&format!("service create late --network web --port {EXTRA_PORT}:80"));
     assert!(error.contains(&format!("(pid {})", std::process::id())), "{error}");
 }
 
@@ -256,10 +258,10 @@ fn a_published_port_answers_over_both_ip_versions() {
     let backends = [0, 1].map(|member| backend_json(member, V6));
     let ports = [json!({ "target": TARGET_PORT, "published": EXTRA_PORT })];
     let plan = plan().with_toml(&service("both", &ports, &backends));
-    let (mut bed, client) = start(plan.clone());
+    let (mut testbed, client) = start(plan.clone());
     let ipv6_of = |host: usize| ip(&format!("2001:db8:67::{}", host + 1));
     for host in 0..=OUTSIDE_HOST {
-        bed.host(host).exec(&format!("ip address add {}/64 dev underlay nodad", ipv6_of(host)));
+        testbed.host(host).exec(&format!("ip address add {}/64 dev underlay nodad", ipv6_of(host)));
     }
     // Adds the IPv6 address to both the host's own entry and its peer's.
     let add_ipv6 = |text: String, host| {
@@ -269,15 +271,15 @@ fn a_published_port_answers_over_both_ip_versions() {
             &format!("address = [\"{ipv4}\", \"{ipv6}\"]"),
         )
     };
-    bed.reconfigure_all(|text| (0..2).fold(text.to_owned(), add_ipv6));
+    testbed.reconfigure_all(|text| (0..2).fold(text.to_owned(), add_ipv6));
     for host in [0, 1] {
         let ingress = (ipv6_of(host), EXTRA_PORT);
-        let clients = [(&client, ipv6_of(OUTSIDE_HOST)), (bed.host(host).netns(), ingress.0)];
+        let clients = [(&client, ipv6_of(OUTSIDE_HOST)), (testbed.host(host).netns(), ingress.0)];
         for (netns, source) in clients {
             wait_for_both_backends(netns, ingress, source);
             bulk_echo(netns, ingress);
         }
-        tcp_banner(&client, (bed.host_address(host), PORT));
+        tcp_banner(&client, (testbed.host_address(host), PORT));
     }
 }
 
@@ -285,10 +287,11 @@ fn a_published_port_answers_over_both_ip_versions() {
 #[test]
 fn an_ipv6_client_reaches_a_remote_backend_over_an_ipv4_underlay() {
     let ports = [json!({ "target": TARGET_PORT, "published": EXTRA_PORT })];
-    let (bed, client) = start(plan().with_toml(&service("six", &ports, &[backend_json(1, V6)])));
+    let (testbed, client) =
+        start(plan().with_toml(&service("six", &ports, &[backend_json(1, V6)])));
     let [ingress, client_address] = ["2001:db8:67::1", "2001:db8:67::3"];
     for (host, address) in [(0, ingress), (OUTSIDE_HOST, client_address)] {
-        bed.host(host).exec(&format!("ip address add {address}/64 dev underlay nodad"));
+        testbed.host(host).exec(&format!("ip address add {address}/64 dev underlay nodad"));
     }
     let mut stream = wait_for_server(&client, (ingress, EXTRA_PORT));
     assert_eq!(read_banner(&mut stream), (1, client_address.parse().unwrap()));
@@ -297,18 +300,19 @@ fn an_ipv6_client_reaches_a_remote_backend_over_an_ipv4_underlay() {
 
 #[test]
 fn backends_without_a_default_route_answer_clients_outside() {
-    let (bed, client) = start(plan().with_network(INTERNAL_LINE));
+    let (testbed, client) = start(plan().with_network(INTERNAL_LINE));
     // Published ports must also work with strict reverse path filtering in the backends (RFC 3704, 2.2).
     for host in [0, 1] {
-        bed.container(host).set_sysctl("ipv4/conf/all/rp_filter", "1");
-        bed.host(host).exec("ip link set lo up");
+        testbed.container(host).set_sysctl("ipv4/conf/all/rp_filter", "1");
+        testbed.host(host).exec("ip link set lo up");
     }
     for host in [0, 1] {
-        let (ingress, outside) = ((bed.host_address(host), PORT), bed.host_address(OUTSIDE_HOST));
+        let (ingress, outside) =
+            ((testbed.host_address(host), PORT), testbed.host_address(OUTSIDE_HOST));
         wait_for_both_backends(&client, ingress, outside);
-        wait_for_both_backends(bed.host(host).netns(), ingress, GATEWAY);
+        wait_for_both_backends(testbed.host(host).netns(), ingress, GATEWAY);
         // The backends still cannot open connections to the outside.
-        let error = connect(bed.container(host), (outside, 9)).unwrap_err();
+        let error = connect(testbed.container(host), (outside, 9)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NetworkUnreachable);
     }
 }
@@ -317,24 +321,24 @@ fn backends_without_a_default_route_answer_clients_outside() {
 fn an_automatically_assigned_port_survives_a_restart() {
     let backends = [0, 1].map(|member| backend_json(member, V4));
     let port = json!({ "target": TARGET_PORT, "published": "auto", "mode": "host" });
-    let (mut bed, client) = start(plan().with_toml(&service("chosen", &[port], &backends)));
-    let ingress = bed.host_address(0);
-    let auto_address = |bed: &Testbed<Overlay>| {
+    let (mut testbed, client) = start(plan().with_toml(&service("chosen", &[port], &backends)));
+    let ingress = testbed.host_address(0);
+    let auto_address = |testbed: &Testbed<Overlay>| {
         let is_auto_port = |row: &Value| row["service"] == "chosen" && row["published"] == "host";
-        let row = bed.on(0).rows("services").into_iter().find(is_auto_port).unwrap();
+        let row = testbed.on(0).rows("services").into_iter().find(is_auto_port).unwrap();
         row["address"].as_str().unwrap().parse::<SocketAddr>().unwrap()
     };
-    let before = auto_address(&bed);
+    let before = auto_address(&testbed);
     assert!(before.ip() == ingress && (30_000..=32_767).contains(&before.port()), "{before}");
     let connect_to_port = || wait_for_server(&client, (ingress, before.port()));
-    assert_eq!(read_banner(&mut connect_to_port()), (0, bed.host_address(OUTSIDE_HOST)));
-    bed.restart(0, Exit::Killed);
-    assert_eq!(auto_address(&bed), before);
+    assert_eq!(read_banner(&mut connect_to_port()), (0, testbed.host_address(OUTSIDE_HOST)));
+    testbed.restart(0, Exit::Killed);
+    assert_eq!(auto_address(&testbed), before);
     assert_eq!(read_banner(&mut connect_to_port()).0, 0);
 }
 
-fn tunnel_rx_bytes(bed: &Testbed<Overlay>, host: usize) -> u64 {
-    let counters = bed.on(host).show("counters");
+fn tunnel_rx_bytes(testbed: &Testbed<Overlay>, host: usize) -> u64 {
+    let counters = testbed.on(host).show("counters");
     let peer = format!("host-{}", 2 - host);
     counters["ports"][&peer]["rx_bytes"].as_u64().unwrap_or_else(|| panic!("{counters:#}"))
 }
@@ -342,14 +346,14 @@ fn tunnel_rx_bytes(bed: &Testbed<Overlay>, host: usize) -> u64 {
 /// With direct server return, the backend's host sends replies straight to the client.
 #[test]
 fn direct_return_replies_bypass_the_ingress_host() {
-    let (bed, client) = start(remote_backend_plan(V4).routed().with_underlay(DIRECT_RETURN));
-    let [ingress, client_address] = [0, OUTSIDE_HOST].map(|host| bed.host_address(host));
+    let (testbed, client) = start(remote_backend_plan(V4).routed().with_underlay(DIRECT_RETURN));
+    let [ingress, client_address] = [0, OUTSIDE_HOST].map(|host| testbed.host_address(host));
     eventually("replies bypass the ingress host", || {
         let greeting = read_banner(&mut connect(&client, (ingress, PORT)).ok()?);
         assert_eq!(greeting, (1, client_address));
-        let old_bytes = tunnel_rx_bytes(&bed, 0);
+        let old_bytes = tunnel_rx_bytes(&testbed, 0);
         bulk_echo(&client, (ingress, PORT));
-        (tunnel_rx_bytes(&bed, 0) - old_bytes < 1 << 20).then_some(())
+        (tunnel_rx_bytes(&testbed, 0) - old_bytes < 1 << 20).then_some(())
     });
     let error = connect(&client, (ingress, HOST_MODE_PORT)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
@@ -359,20 +363,20 @@ fn direct_return_replies_bypass_the_ingress_host() {
 #[test]
 fn a_masquerading_service_handles_thousands_of_connections() {
     let service = single_backend_service(HTTP_PORT, HTTP_PORT) + "masquerade = true\n";
-    let (bed, client) = start(hosts_plan().with_network(INTERNAL_LINE).with_toml(&service));
-    exhaust_source_ports(&client, bed.container(0).netns(), [GATEWAY, bed.host_address(0)]);
+    let (testbed, client) = start(hosts_plan().with_network(INTERNAL_LINE).with_toml(&service));
+    exhaust_source_ports(&client, testbed.container(0).netns(), [GATEWAY, testbed.host_address(0)]);
 }
 
 #[test]
 fn backends_of_a_masquerading_service_see_the_gateway_address() {
     let mut plan = plan().with_network(INTERNAL_LINE);
     plan.settings.more = plan.settings.more.replace("\nports", "\nmasquerade = true\nports");
-    let (bed, client) = start(plan);
+    let (testbed, client) = start(plan);
     for host in [0, 1] {
-        let ingress = bed.host_address(host);
+        let ingress = testbed.host_address(host);
         wait_for_both_backends(&client, (ingress, PORT), GATEWAY);
         bulk_echo(&client, (ingress, PORT));
-        let counters = bed.on(host).show("counters");
+        let counters = testbed.on(host).show("counters");
         assert!(counters["balancing"]["masqueraded"].as_u64() > Some(0), "{counters:#}");
     }
 }

@@ -4,16 +4,16 @@ use tests::prelude::*;
 
 #[test]
 fn reloads_lose_no_packet_on_unchanged_ports() {
-    let mut bed = Testbed::start(background_plan());
+    let mut testbed = Testbed::start(background_plan());
     let flows = Family::BOTH
-        .map(|family| Paced::start(&bed.pair("a", "b", family), Duration::from_millis(1)));
-    let background_tcp = tcp_load(&bed, "c", "d");
+        .map(|family| Paced::start(&testbed.pair("a", "b", family), Duration::from_millis(1)));
+    let background_tcp = tcp_load(&testbed, "c", "d");
     for round in 0..short_or_full(9, 25) {
-        bed.reload(background_plan().network("more", "").port("x", "").port("y", ""));
+        testbed.reload(background_plan().network("more", "").port("x", "").port("y", ""));
         if round % 8 == 0 {
-            assert_eq!(bed.ping("x", "y", V4).lost(), 0, "round {round}");
+            assert_eq!(testbed.ping("x", "y", V4).lost(), 0, "round {round}");
         }
-        bed.reload(background_plan());
+        testbed.reload(background_plan());
     }
     let tcp_bytes = background_tcp.stop().iter().sum::<u64>();
     for (flow, family) in flows.into_iter().zip(Family::BOTH) {
@@ -28,13 +28,13 @@ fn reloads_lose_no_packet_on_unchanged_ports() {
 
 #[test]
 fn an_invalid_config_file_is_reported_and_not_applied() {
-    let mut bed = Testbed::start(background_plan());
-    bed.switch().configure("[[network]]\nnmae = \"web\"\n").unwrap();
-    bed.switch().reload().unwrap();
-    bed.wait_for_log("nmae");
-    assert_contains_all(&bed.error_of("reload"), &["nmae", "name"]);
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
-    bed.switch().check().unwrap();
+    let mut testbed = Testbed::start(background_plan());
+    testbed.switch().configure("[[network]]\nnmae = \"web\"\n").unwrap();
+    testbed.switch().reload().unwrap();
+    testbed.wait_for_log("nmae");
+    assert_contains_all(&testbed.error_of("reload"), &["nmae", "name"]);
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+    testbed.switch().check().unwrap();
 }
 
 fn background_plan() -> Plan {

@@ -12,77 +12,77 @@ test_cases! {
 
 #[test]
 fn restarts_leak_no_devices_or_files() {
-    let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
-    let old_state = devices_and_files(&bed);
+    let mut testbed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
+    let old_state = devices_and_files(&testbed);
     for exit in [Exit::Killed, Exit::Stopped] {
-        bed.restart(exit);
-        bed.wait_until_running();
-        assert_eq!(devices_and_files(&bed), old_state, "{exit:?}");
+        testbed.restart(exit);
+        testbed.wait_until_running();
+        assert_eq!(devices_and_files(&testbed), old_state, "{exit:?}");
     }
-    bed.stop(Exit::Killed);
-    let links = bed.host().with_netlink(Netlink::links);
+    testbed.stop(Exit::Killed);
+    let links = testbed.host().with_netlink(Netlink::links);
     let names = Vec::from_iter(links.iter().map(|link| &link.name));
     assert_eq!(names, ["lo", "br-hd-web", "heddle-out"], "the host's devices stay");
 }
 
 #[test]
 fn the_device_of_an_endpoint_removed_during_downtime_is_deleted() {
-    let mut bed = Testbed::start(Plan::pair(""));
-    bed.stop(Exit::Killed);
-    assert!(bed.link("b").is_some(), "containers keep their devices");
-    bed.launch_with(Plan::new().network("web", "").port("a", ""));
-    wait_until("the device is gone", || bed.link("b").is_none());
-    bed.wait_until_running();
+    let mut testbed = Testbed::start(Plan::pair(""));
+    testbed.stop(Exit::Killed);
+    assert!(testbed.link("b").is_some(), "containers keep their devices");
+    testbed.launch_with(Plan::new().network("web", "").port("a", ""));
+    wait_until("the device is gone", || testbed.link("b").is_none());
+    testbed.wait_until_running();
 }
 
 #[test]
 fn a_recreated_container_is_reconnected() {
-    let mut bed = Testbed::start(Plan::pair(""));
+    let mut testbed = Testbed::start(Plan::pair(""));
     for _ in 0..3 {
-        bed.remove_container("b");
-        bed.create_containers();
-        bed.wait_until_running();
-        bed.assert_pings("a", "b");
+        testbed.remove_container("b");
+        testbed.create_containers();
+        testbed.wait_until_running();
+        testbed.assert_pings("a", "b");
     }
 }
 
 #[test]
 fn a_container_created_after_the_start_is_connected() {
-    let mut bed = Testbed::start(Plan::pair(""));
-    bed.remove_container("b");
-    bed.restart(Exit::Stopped);
-    assert_contains(&bed.switch().log_tail(), "waiting for its device");
-    bed.create_containers();
-    bed.wait_until_running();
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    let mut testbed = Testbed::start(Plan::pair(""));
+    testbed.remove_container("b");
+    testbed.restart(Exit::Stopped);
+    assert_contains(&testbed.switch().log_tail(), "waiting for its device");
+    testbed.create_containers();
+    testbed.wait_until_running();
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
 }
 
 #[test]
 fn a_device_deleted_in_its_container_is_recreated() {
-    let bed = Testbed::start(Plan::pair(""));
-    let old_link = bed.link("b").expect("heddle's device");
-    bed.netns("b").change_link(DEVICE, Netlink::delete);
-    eventually("a new device", || bed.link("b").filter(|link| link.index != old_link.index));
-    bed.wait_until_running();
-    let new_link = bed.link("b").expect("heddle's device");
+    let testbed = Testbed::start(Plan::pair(""));
+    let old_link = testbed.link("b").expect("heddle's device");
+    testbed.netns("b").change_link(DEVICE, Netlink::delete);
+    eventually("a new device", || testbed.link("b").filter(|link| link.index != old_link.index));
+    testbed.wait_until_running();
+    let new_link = testbed.link("b").expect("heddle's device");
     assert_eq!((new_link.mac, new_link.mtu), (old_link.mac, old_link.mtu));
     assert_eq!(new_link.alias, old_link.alias);
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
 }
 
 #[test]
 fn a_device_name_conflict_is_logged() {
-    let mut bed = Testbed::start(Plan::pair(""));
-    bed.stop(Exit::Stopped);
+    let mut testbed = Testbed::start(Plan::pair(""));
+    testbed.stop(Exit::Stopped);
     // Replaces heddle's device by a veth of the same name. It lacks heddle's interface alias, so heddle must treat it as foreign.
-    bed.netns("b").change_link(DEVICE, |netlink, index| {
+    testbed.netns("b").change_link(DEVICE, |netlink, index| {
         netlink.delete(index)?;
         netlink.add_veth(DEVICE, "other", 1, None)
     });
-    bed.launch();
-    bed.wait_for_log("has a device `eth0` that is not heddle's");
-    assert_contains_all(&bed.switch().log_tail(), &["waiting for its device", "port=\"b\""]);
-    let link_kind = bed.link("b").unwrap().kind;
+    testbed.launch();
+    testbed.wait_for_log("has a device `eth0` that is not heddle's");
+    assert_contains_all(&testbed.switch().log_tail(), &["waiting for its device", "port=\"b\""]);
+    let link_kind = testbed.link("b").unwrap().kind;
     assert_eq!(link_kind.as_deref(), Some("veth"), "the foreign device is unchanged");
 }
 
@@ -94,57 +94,64 @@ fn for_each_kind(check: fn(Exit, Kind), exit: Exit) {
 }
 
 fn tcp_survives(exit: Exit, kind: Kind) {
-    let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
-    let old_configs = ["a", "b"].map(|port| network_configuration(&bed, port));
-    let transfers = Family::BOTH.map(|family| Streams::start(&bed.pair("a", "b", family)));
+    let mut testbed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
+    let old_configs = ["a", "b"].map(|port| network_configuration(&testbed, port));
+    let transfers = Family::BOTH.map(|family| Streams::start(&testbed.pair("a", "b", family)));
     for _ in 0..short_or_full(1, 2) {
         transfers.iter().for_each(Streams::wait_for_progress);
-        bed.restart(exit);
-        bed.wait_until_running();
+        testbed.restart(exit);
+        testbed.wait_until_running();
     }
     transfers.iter().for_each(Streams::wait_for_progress);
     transfers.into_iter().for_each(Streams::stop);
-    assert_eq!(["a", "b"].map(|port| network_configuration(&bed, port)), old_configs, "{kind:?}");
+    assert_eq!(
+        ["a", "b"].map(|port| network_configuration(&testbed, port)),
+        old_configs,
+        "{kind:?}"
+    );
 }
 
 fn traffic_resumes(exit: Exit, kind: Kind) {
-    let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
+    let mut testbed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
     let flows = Family::BOTH
-        .map(|family| Paced::start(&bed.pair("a", "b", family), Duration::from_millis(1)));
+        .map(|family| Paced::start(&testbed.pair("a", "b", family), Duration::from_millis(1)));
     for _ in 0..short_or_full(2, 3) {
-        bed.stop(exit);
+        testbed.stop(exit);
         // Waits for carrier loss, which flushes the containers' neighbour caches and so is the worst case for resuming traffic.
         wait_until("the devices lose their carrier", || {
-            let is_ready = |port: &&str| kind != Kind::Tap || !bed.link(port).unwrap().running;
+            let is_ready = |port: &&str| kind != Kind::Tap || !testbed.link(port).unwrap().running;
             ["a", "b"].iter().all(is_ready)
         });
-        bed.launch();
-        bed.wait_for_pings("a", "b");
+        testbed.launch();
+        testbed.wait_for_pings("a", "b");
         flows.iter().for_each(Paced::wait_for_arrival);
     }
 }
 
 /// The state that a restart must not change: the device, its addresses and all routes.
-fn network_configuration(bed: &Testbed, port: &str) -> impl PartialEq + std::fmt::Debug + use<> {
-    let link = bed.link(port).unwrap();
-    let mut addresses = bed.netns(port).global_addresses(DEVICE);
+fn network_configuration(
+    testbed: &Testbed,
+    port: &str,
+) -> impl PartialEq + std::fmt::Debug + use<> {
+    let link = testbed.link(port).unwrap();
+    let mut addresses = testbed.netns(port).global_addresses(DEVICE);
     addresses.sort();
 
     // Compares only the stable part of the IPv6 routes: metrics and reference counts change with use, and the link-local route appears only
     // after DAD (RFC 4862, 5.4).
-    let [ipv4, ipv6] = ["route", "ipv6_route"].map(|file| bed.netns(port).proc_net(file));
+    let [ipv4, ipv6] = ["route", "ipv6_route"].map(|file| testbed.netns(port).proc_net(file));
     let ipv6 = ipv6.lines().filter(|line| !line.starts_with("fe80")).map(|line| &line[..70]);
     let ipv6: Vec<String> = ipv6.map(str::to_owned).collect();
     ((link.index, link.mac, link.mtu, link.alias), addresses, ipv4, ipv6)
 }
 
-fn devices_and_files(bed: &Testbed) -> BTreeSet<String> {
+fn devices_and_files(testbed: &Testbed) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for container in [bed.host(), bed.container("a"), bed.container("b")] {
+    for container in [testbed.host(), testbed.container("a"), testbed.container("b")] {
         let links = container.netlink(Netlink::links).unwrap();
         names.extend(links.iter().map(|link| format!("{}: {}", container.name(), link.name)));
     }
-    let mut directories = vec![bed.directory().to_owned()];
+    let mut directories = vec![testbed.directory().to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).unwrap().flatten() {
             let path = entry.path();

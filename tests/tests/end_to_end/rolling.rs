@@ -22,19 +22,21 @@ struct Backend {
 
 impl Backend {
     /// Creates a container with its endpoint and servers, and waits until it accepts connections.
-    fn start(bed: &Testbed, number: usize) -> Self {
+    fn start(testbed: &Testbed, number: usize) -> Self {
         let name = format!("backend-{number}");
         let addresses = Plan::addresses_of(1, u8::try_from(100 + number).unwrap());
         let spec = json!({ "kind": "veth", "address": addresses });
-        let container = bed.add_endpoint("web", &name, spec);
+        let container = testbed.add_endpoint("web", &name, spec);
         let server = Server::start(container.netns(), PORTS[0], &name).unwrap();
         echo::serve(container.netns(), PORTS[1], number);
-        addresses.iter().for_each(|ip| _ = wait_for_server(bed.netns("client"), (ip, PORTS[0])));
+        addresses
+            .iter()
+            .for_each(|ip| _ = wait_for_server(testbed.netns("client"), (ip, PORTS[0])));
         Self { name, container, _server: server }
     }
 
-    fn remove(self, bed: &Testbed) {
-        bed.remove("endpoints", &self.name).unwrap();
+    fn remove(self, testbed: &Testbed) {
+        testbed.remove("endpoints", &self.name).unwrap();
         Netns::remove(self.container.netns_name()).unwrap();
     }
 }
@@ -65,16 +67,16 @@ fn stop_flow(flow: Repeater<Option<usize>>) -> Vec<Option<usize>> {
 
 #[test]
 fn a_rolling_update_loses_no_connection() {
-    let bed = Testbed::start(Plan::new().network("web", "").port("client", ""));
-    let client = bed.netns("client");
+    let testbed = Testbed::start(Plan::new().network("web", "").port("client", ""));
+    let client = testbed.netns("client");
     let mut backends =
-        Vec::from_iter((0..BACKEND_COUNT).map(|number| Backend::start(&bed, number)));
+        Vec::from_iter((0..BACKEND_COUNT).map(|number| Backend::start(&testbed, number)));
     let backend_flags = backends.iter().map(|backend| format!(" --backend {}", backend.name));
     let backend_flags: String = backend_flags.collect();
     let [tcp, udp] = PORTS;
     let args = format!("create front --network web --port {tcp} --port {udp}/udp{backend_flags}");
     let vips: Vec<IpAddr> =
-        serde_json::from_value(run_service(&bed, &args)["vip"].clone()).unwrap();
+        serde_json::from_value(run_service(&testbed, &args)["vip"].clone()).unwrap();
     assert_eq!(vips.len(), 2);
 
     let last_index = BACKEND_COUNT - 1;
@@ -82,13 +84,13 @@ fn a_rolling_update_loses_no_connection() {
         vips.iter().map(|vip| start_flow(client, SocketAddr::new(*vip, udp), last_index)).collect();
     let start_clients =
         |(source, vip)| Clients::paced(client, source, (vip, tcp).into(), CLIENT_LOAD).unwrap();
-    let sources = Family::BOTH.map(|family| bed.address("client", family));
+    let sources = Family::BOTH.map(|family| testbed.address("client", family));
     let client_groups: Vec<_> = sources.into_iter().zip(vips.clone()).map(start_clients).collect();
     let (started, mut flows) = (Instant::now(), Some(flows));
     for number in 0..BACKEND_COUNT {
         let old_backend = backends.remove(0);
-        run_service(&bed, "update front --drain 1h");
-        run_service(&bed, &format!("drain front {}", old_backend.name));
+        run_service(&testbed, "update front --drain 1h");
+        run_service(&testbed, &format!("drain front {}", old_backend.name));
         if number == last_index {
             // A UDP flow stays with its backend while that drains.
             for replies in flows.take().into_iter().flatten().map(stop_flow) {
@@ -96,15 +98,15 @@ fn a_rolling_update_loses_no_connection() {
                 assert!(replies.len() > 67 && unexpected == 0, "{unexpected} of {}", replies.len());
             }
         }
-        run_service(&bed, "update front --drain 2s");
+        run_service(&testbed, "update front --drain 2s");
         wait_until("the backend is drained", || {
-            let backends = bed.rows("services")[0]["backends"].take();
+            let backends = testbed.rows("services")[0]["backends"].take();
             backends.as_array().unwrap().iter().any(|row| row["state"] == "drained")
         });
-        run_service(&bed, &format!("update front --backend-rm {}", old_backend.name));
-        old_backend.remove(&bed);
-        let new_backend = Backend::start(&bed, number + BACKEND_COUNT);
-        run_service(&bed, &format!("update front --backend-add {}", new_backend.name));
+        run_service(&testbed, &format!("update front --backend-rm {}", old_backend.name));
+        old_backend.remove(&testbed);
+        let new_backend = Backend::start(&testbed, number + BACKEND_COUNT);
+        run_service(&testbed, &format!("update front --backend-add {}", new_backend.name));
         backends.push(new_backend);
         for clients in &client_groups {
             let is_serving = || clients.outcome().served.contains_key(&backends[last_index].name);

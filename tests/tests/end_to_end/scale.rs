@@ -15,14 +15,15 @@ const CONTAINER_IPS: [&str; 2] = ["10.255.0.2", "10.255.0.3"];
 #[test]
 fn changes_with_thousands_of_remotes_lose_no_packet() {
     let (peers, remotes) = (env_number("HEDDLE_PEERS", 67), env_number("HEDDLE_REMOTES", 5003));
-    let bed = Testbed::empty();
-    let [host, a, b, outside] = ["host", "a", "b", "outside"].map(|name| bed.add_namespace(name));
+    let testbed = Testbed::empty();
+    let [host, a, b, outside] =
+        ["host", "a", "b", "outside"].map(|name| testbed.add_namespace(name));
     create_underlay(&host, &outside);
     let (tables, started) = (configuration([&a, &b], peers, remotes), Instant::now());
-    let switch = bed.start_heddle(&host, "256MiB", &tables);
+    let switch = testbed.start_heddle(&host, "256MiB", &tables);
     let startup_time = started.elapsed();
     for container in [&a, &b] {
-        container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
+        container.wait_until_running(DEVICE, TIMEOUT, testbed.cancel()).unwrap();
     }
     println!(
         "figure: {peers} peers and {remotes} remotes in {} KiB of configuration: ready after \
@@ -32,13 +33,13 @@ fn changes_with_thousands_of_remotes_lose_no_packet() {
     );
     let pair = Pair { client: a.netns(), server: b.netns(), address: ip(CONTAINER_IPS[1]) };
     let flow = Paced::start(&pair, INTERVAL);
-    time_changes(&bed.client(), peers, env_number("HEDDLE_CHANGES", 31));
+    time_changes(&testbed.client(), peers, env_number("HEDDLE_CHANGES", 31));
 
-    let text = fs::read_to_string(bed.directory().join("host.toml")).unwrap();
+    let text = fs::read_to_string(testbed.directory().join("host.toml")).unwrap();
     let text = text.replacen("peer = \"host-0\"\naddress", "peer = \"host-1\"\naddress", 1);
     switch.configure(&text).unwrap();
     let started = Instant::now();
-    let reply = bed.client().request("POST", "/v1/reload", "").unwrap();
+    let reply = testbed.client().request("POST", "/v1/reload", "").unwrap();
     println!("figure: one remote moved by a reload of the whole file: {:.1?}", started.elapsed());
     assert!(reply["changed"].as_u64() >= Some(1), "{reply}");
     let arrivals = flow.stop();

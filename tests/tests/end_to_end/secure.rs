@@ -8,17 +8,17 @@ const ENCRYPTED: &str = "encrypted = true\n";
 /// Two hosts with an encrypted network, whose negotiated keys rotate every `time`.
 fn start_rotating(family: Family, io: &str, time: &str) -> Testbed<Overlay> {
     let rotation = format!("\n[encryption]\nrotate = {{ time = \"{time}\" }}\n");
-    let bed = Testbed::start(overlay_pair(family, io).encrypted().with_toml(&rotation));
-    bed.wait_for_encryption();
-    bed
+    let testbed = Testbed::start(overlay_pair(family, io).encrypted().with_toml(&rotation));
+    testbed.wait_for_encryption();
+    testbed
 }
 
 #[test]
 fn peers_with_fingerprints_negotiate_keys() {
     for family in Family::BOTH {
-        let bed = start_rotating(family, "udp", "12h");
-        let listener = Listener::open(bed.host(1).netns()).unwrap();
-        check_esp_traffic(&bed, 0);
+        let testbed = start_rotating(family, "udp", "12h");
+        let listener = Listener::open(testbed.host(1).netns()).unwrap();
+        check_esp_traffic(&testbed, 0);
         let frames = listener.frames().unwrap();
         let clear_count = frames.iter().filter(|frame| Tunnelled::parse(frame).is_some()).count();
         assert!(frames.len() > 5 && clear_count == 0, "{clear_count} of {} in clear", frames.len());
@@ -30,13 +30,13 @@ fn peers_with_fingerprints_negotiate_keys() {
 fn rekeying_loses_and_reorders_no_packet() {
     for (io, seconds, interval) in [("udp", 60, 100), ("af_xdp", 10, 500)] {
         let seconds = short_or_full(4, seconds);
-        let bed = start_rotating(V4, io, "1s");
-        let flows = bed.paced_both_ways(Duration::from_micros(interval));
+        let testbed = start_rotating(V4, io, "1s");
+        let flows = testbed.paced_both_ways(Duration::from_micros(interval));
         let mut epochs = BTreeSet::new();
         let deadline = Instant::now() + TIMEOUT + Duration::from_secs(4 * seconds as u64);
         while epochs.len() <= seconds {
             assert!(Instant::now() < deadline, "{io}: only {epochs:?}");
-            epochs.extend(outbound_spis(&bed, 0));
+            epochs.extend(outbound_spis(&testbed, 0));
             thread::sleep(Duration::from_millis(200));
         }
         flows.map(Paced::stop).iter().for_each(Arrivals::assert_in_order);
@@ -46,18 +46,19 @@ fn rekeying_loses_and_reorders_no_packet() {
 /// The routers drop ESP, as some cloud networks do.
 #[test]
 fn filtered_esp_falls_back_to_udp_encapsulation() {
-    let mut bed = Testbed::start(overlay_pair(V4, "af_xdp").routed().encrypted());
-    bed.wait_for_encryption();
-    let has_udp_encap =
-        |bed: &Testbed<Overlay>| bed.on(0).row("sas", "direction", "out")?["udp_encap"].as_bool();
-    assert_eq!(has_udp_encap(&bed), Some(false));
-    bed.wire().router(0).unwrap().drop_packets("forward", "meta l4proto esp");
+    let mut testbed = Testbed::start(overlay_pair(V4, "af_xdp").routed().encrypted());
+    testbed.wait_for_encryption();
+    let has_udp_encap = |testbed: &Testbed<Overlay>| {
+        testbed.on(0).row("sas", "direction", "out")?["udp_encap"].as_bool()
+    };
+    assert_eq!(has_udp_encap(&testbed), Some(false));
+    testbed.wire().router(0).unwrap().drop_packets("forward", "meta l4proto esp");
     // Restarts both hosts, because a host does not probe a peer again once it has received ESP from it.
-    bed.restart(0, Exit::Stopped);
-    bed.restart(1, Exit::Stopped);
-    let flow = Paced::start(&bed.pair(0, 1, V4), Duration::from_millis(5));
-    wait_until("traffic passes", || has_udp_encap(&bed) == Some(true));
-    bed.wait_for_ping([0, 1]);
+    testbed.restart(0, Exit::Stopped);
+    testbed.restart(1, Exit::Stopped);
+    let flow = Paced::start(&testbed.pair(0, 1, V4), Duration::from_millis(5));
+    wait_until("traffic passes", || has_udp_encap(&testbed) == Some(true));
+    testbed.wait_for_ping([0, 1]);
     flow.stop();
 }
 
@@ -65,10 +66,10 @@ fn filtered_esp_falls_back_to_udp_encapsulation() {
 #[test]
 fn adding_the_first_encrypted_network_loses_no_packet() {
     const PORT_IN_HEX: &str = ":1194 ";
-    let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
-    assert_eq!(bed.pings_lost([0, 1], V4, 56), 0);
-    let fingerprints = [0, 1].map(|host| bed.on(host).show("keys")["fingerprint"].clone());
-    let flows = bed.paced_both_ways(Duration::from_micros(100));
+    let mut testbed = Testbed::start(overlay_hosts(&[1, 1]));
+    assert_eq!(testbed.pings_lost([0, 1], V4, 56), 0);
+    let fingerprints = [0, 1].map(|host| testbed.on(host).show("keys")["fingerprint"].clone());
+    let flows = testbed.paced_both_ways(Duration::from_micros(100));
     for host in [0, 1] {
         let toml = format!(
             "\n[[network]]\nname = \"secret\"\ndriver = \"overlay\"\nvni = 70000\n\
@@ -76,16 +77,16 @@ fn adding_the_first_encrypted_network_loses_no_packet() {
             fingerprints[1 - host]
         );
         let is_listening =
-            |bed: &Testbed<Overlay>| bed.host(host).proc_net("udp").contains(PORT_IN_HEX);
-        assert!(!is_listening(&bed));
-        bed.reconfigure(host, |text| text.replace("\n[[peer]]\n", &toml));
-        wait_until("UDP port 4500 is bound", || is_listening(&bed));
+            |testbed: &Testbed<Overlay>| testbed.host(host).proc_net("udp").contains(PORT_IN_HEX);
+        assert!(!is_listening(&testbed));
+        testbed.reconfigure(host, |text| text.replace("\n[[peer]]\n", &toml));
+        wait_until("UDP port 4500 is bound", || is_listening(&testbed));
     }
     // Checks that heddle reads the new sockets, by sending a packet with an unknown SPI and waiting for the drop counter.
-    let (socket, address) = (bed.host(1).bind_udp("0.0.0.0:0"), bed.host_address(0));
+    let (socket, address) = (testbed.host(1).bind_udp("0.0.0.0:0"), testbed.host_address(0));
     wait_until("a packet with an unknown SPI is dropped", || {
         socket.send_to(&[1; 67], (address, 4500)).unwrap();
-        bed.on(0).drops("unknown_spi") > 0
+        testbed.on(0).drops("unknown_spi") > 0
     });
     flows.map(Paced::stop).iter().for_each(Arrivals::assert_no_loss);
 }
@@ -94,18 +95,18 @@ fn adding_the_first_encrypted_network_loses_no_packet() {
 #[test]
 fn peers_behind_nat_are_identified_by_their_keys() {
     const NAT_ADDRESS: [u8; 4] = [198, 51, 100, 7];
-    let mut bed = Testbed::start(overlay_pair(V4, "udp").routed().encrypted());
-    let (private_ip, public_ip) = (bed.host_address(0), IpAddr::from(NAT_ADDRESS));
+    let mut testbed = Testbed::start(overlay_pair(V4, "udp").routed().encrypted());
+    let (private_ip, public_ip) = (testbed.host_address(0), IpAddr::from(NAT_ADDRESS));
     let rules = format!(
         "add table ip nat; add chain ip nat p {{ type nat hook postrouting priority 100; }}; \
          add rule ip nat p ip saddr {private_ip} udp dport 4500 snat to {public_ip}"
     );
-    bed.wire().router(0).unwrap().nft(&rules);
+    testbed.wire().router(0).unwrap().nft(&rules);
     // Restarts the host to get new flows, because a NAT rule applies only to new conntrack entries.
-    bed.restart(0, Exit::Stopped);
-    bed.wait_for_encryption();
-    let listener = Listener::open(bed.host(1).netns()).unwrap();
-    bed.check_tcp(V4);
+    testbed.restart(0, Exit::Stopped);
+    testbed.wait_for_encryption();
+    let listener = Listener::open(testbed.host(1).netns()).unwrap();
+    testbed.check_tcp(V4);
     let is_translated =
         |frame: &Vec<u8>| frame.get(26..30) == Some(&NAT_ADDRESS) && frame[36..38] == [0x11, 0x94];
     let nat_frames = listener.frames().unwrap().into_iter().filter(is_translated).count();
@@ -116,33 +117,34 @@ fn peers_behind_nat_are_identified_by_their_keys() {
 /// the time.
 #[test]
 fn encrypted_traffic_resumes_with_new_keys_after_a_peer_restarts() {
-    let mut bed = start_rotating(V4, "udp", "12h");
+    let mut testbed = start_rotating(V4, "udp", "12h");
     for (host, exit) in [(0, Exit::Killed), (1, Exit::Stopped)] {
-        let flow = Paced::start(&bed.pair(0, 1, V4), Duration::from_millis(1));
-        let old_spis = [0, 1].map(|host| outbound_spis(&bed, host));
-        bed.restart(host, exit);
+        let flow = Paced::start(&testbed.pair(0, 1, V4), Duration::from_millis(1));
+        let old_spis = [0, 1].map(|host| outbound_spis(&testbed, host));
+        testbed.restart(host, exit);
         // The other host keeps its old keys until the exchange is complete.
         wait_until("both hosts have new keys", || {
-            (0..2).all(|host| !outbound_spis(&bed, host).is_subset(&old_spis[host]))
+            (0..2).all(|host| !outbound_spis(&testbed, host).is_subset(&old_spis[host]))
         });
-        bed.wait_for_ping([0, 1]);
-        bed.assert_pings_both_ways();
+        testbed.wait_for_ping([0, 1]);
+        testbed.assert_pings_both_ways();
         flow.wait_for_arrival();
     }
 }
 
-fn outbound_spis(bed: &Testbed<Overlay>, host: usize) -> BTreeSet<String> {
-    let outbound_sas = bed.on(host).rows("sas").into_iter().filter(|sa| sa["direction"] == "out");
+fn outbound_spis(testbed: &Testbed<Overlay>, host: usize) -> BTreeSet<String> {
+    let outbound_sas =
+        testbed.on(host).rows("sas").into_iter().filter(|sa| sa["direction"] == "out");
     outbound_sas.map(|sa| sa["spi"].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
 fn sas_are_removed_with_the_peers_last_endpoint() {
-    let mut bed = start_rotating(V4, "udp", "12h");
-    assert!(!bed.on(0).rows("sas").is_empty());
-    bed.reload(Plan { places: vec![0, 0], ..bed.plan().clone() });
+    let mut testbed = start_rotating(V4, "udp", "12h");
+    assert!(!testbed.on(0).rows("sas").is_empty());
+    testbed.reload(Plan { places: vec![0, 0], ..testbed.plan().clone() });
     let has_no_keys =
-        || bed.on(0).show("keys")["peers"] == json!([]) && bed.on(0).rows("sas").is_empty();
+        || testbed.on(0).show("keys")["peers"] == json!([]) && testbed.on(0).rows("sas").is_empty();
     wait_until("the keys and SAs are removed", has_no_keys);
 }
 
@@ -166,40 +168,40 @@ fn esp_without_udp_encapsulation_has_no_drops_over_af_xdp() {
     }
 }
 
-fn check_decryption_needs_keys(bed: &Testbed<Overlay>) {
-    let listener = Listener::open(bed.host(1).netns()).unwrap();
+fn check_decryption_needs_keys(testbed: &Testbed<Overlay>) {
+    let listener = Listener::open(testbed.host(1).netns()).unwrap();
     for family in Family::BOTH {
-        assert_eq!(bed.pings_lost([0, 1], family, 56), 0, "{family:?}");
+        assert_eq!(testbed.pings_lost([0, 1], family, 56), 0, "{family:?}");
     }
     let frames = listener.frames().unwrap();
     assert!(!frames.iter().any(|frame| Tunnelled::parse(frame).is_some()), "VXLAN in clear");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("wire.pcap");
     pcap::write(&file, &frames);
-    assert_eq!(decrypted_echoes(bed, &file, directory.path()), 0);
+    assert_eq!(decrypted_echoes(testbed, &file, directory.path()), 0);
     let sa_file = directory.path().join("esp_sa");
     let capture_args = ["capture", "all", "--count", "1", "--keys", sa_file.to_str().unwrap()];
-    let mut capture = bed.on(0).command(&capture_args).stderr(Stdio::null()).spawn().unwrap();
+    let mut capture = testbed.on(0).command(&capture_args).stderr(Stdio::null()).spawn().unwrap();
     eventually("a frame is captured", || {
-        bed.pings_lost([0, 1], V4, 56);
+        testbed.pings_lost([0, 1], V4, 56);
         capture.try_wait().unwrap()
     });
     assert_eq!(fs::metadata(&sa_file).unwrap().permissions().mode() & 0o777, 0o600);
     // Three echo requests and three replies for each IP version.
-    assert_eq!(decrypted_echoes(bed, &file, directory.path()), 12);
-    check_esp_traffic(bed, 0);
+    assert_eq!(decrypted_echoes(testbed, &file, directory.path()), 12);
+    check_esp_traffic(testbed, 0);
 }
 
 /// Transfers TCP both ways. Asserts that each host has at least `associations` SAs, that they counted the traffic, and that no ESP packet
 /// was dropped.
-fn check_esp_traffic(bed: &Testbed<Overlay>, associations: usize) {
+fn check_esp_traffic(testbed: &Testbed<Overlay>, associations: usize) {
     let reasons = ["bad_icv", "replayed", "too_old", "unknown_spi", "no_sa", "cleartext"];
-    let drops = || [0, 1].map(|host| reasons.map(|reason| bed.on(host).drops(reason)));
+    let drops = || [0, 1].map(|host| reasons.map(|reason| testbed.on(host).drops(reason)));
     let old_drops = drops();
-    Family::BOTH.into_iter().for_each(|family| bed.check_tcp(family));
+    Family::BOTH.into_iter().for_each(|family| testbed.check_tcp(family));
     assert_eq!(drops(), old_drops, "{reasons:?} at each host");
     for host in [0, 1] {
-        let sas = bed.on(host).rows("sas");
+        let sas = testbed.on(host).rows("sas");
         let packets = |direction: &str| -> u64 {
             let matching = sas.iter().filter(|sa| sa["direction"] == direction);
             matching.filter_map(|sa| sa["packets"].as_u64()).sum()
@@ -210,8 +212,8 @@ fn check_esp_traffic(bed: &Testbed<Overlay>, associations: usize) {
 
 /// Counts the first container's ICMP echo messages that tshark can decrypt with the keys in `configuration`. The filter excludes the hosts'
 /// path MTU probes, which are echo messages too.
-fn decrypted_echoes(bed: &Testbed<Overlay>, file: &Path, configuration: &Path) -> usize {
-    let [ipv4, ipv6] = bed.plan().addresses(0);
+fn decrypted_echoes(testbed: &Testbed<Overlay>, file: &Path, configuration: &Path) -> usize {
+    let [ipv4, ipv6] = testbed.plan().addresses(0);
     let filter = format!(
         "(icmp.type in {{0, 8}} && ip.addr == {ipv4}) \
          || (icmpv6.type in {{128, 129}} && ipv6.addr == {ipv6})"
@@ -225,19 +227,19 @@ fn decrypted_echoes(bed: &Testbed<Overlay>, file: &Path, configuration: &Path) -
 
 #[test]
 fn cleartext_for_an_encrypted_network_is_dropped() {
-    let mut bed = start(V4, "udp");
-    assert_eq!(bed.pings_lost([0, 1], V4, 56), 0);
-    bed.reconfigure(1, |text| text.replace(ENCRYPTED, ""));
-    wait_until("nothing arrives", || bed.pings_lost([1, 0], V4, 56) == 3);
-    assert!(bed.on(0).drops("cleartext") >= 3);
-    bed.reconfigure(1, |text| text);
-    bed.wait_for_ping([1, 0]);
+    let mut testbed = start(V4, "udp");
+    assert_eq!(testbed.pings_lost([0, 1], V4, 56), 0);
+    testbed.reconfigure(1, |text| text.replace(ENCRYPTED, ""));
+    wait_until("nothing arrives", || testbed.pings_lost([1, 0], V4, 56) == 3);
+    assert!(testbed.on(0).drops("cleartext") >= 3);
+    testbed.reconfigure(1, |text| text);
+    testbed.wait_for_ping([1, 0]);
 }
 
 #[test]
 fn the_crypto_setting_selects_aws_lc() {
-    let bed = Testbed::<Lan<2>>::lan();
-    let host = &bed.hosts[0];
+    let testbed = Testbed::<Lan<2>>::lan();
+    let host = &testbed.hosts[0];
     host.run("mkdir /etc/heddle");
     host.run(r#"printf '[host]\ncrypto = "aws-lc"\n' > /etc/heddle/heddle.toml"#);
     host.start_heddle();
@@ -246,15 +248,15 @@ fn the_crypto_setting_selects_aws_lc() {
 
 #[test]
 fn static_sas_use_udp_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
-    let mut bed = start(V4, "udp");
+    let mut testbed = start(V4, "udp");
     for host in [0, 1] {
         let to_tunnel_mode = |text: String| text.replace("[[sa]]\n", "[[sa]]\nmode = \"tunnel\"\n");
-        bed.edit_config(host, to_tunnel_mode);
-        bed.upgrade(host);
-        assert_eq!(bed.on(host).row("networks", "name", "web").unwrap()["mtu"], 1_388);
+        testbed.edit_config(host, to_tunnel_mode);
+        testbed.upgrade(host);
+        assert_eq!(testbed.on(host).row("networks", "name", "web").unwrap()["mtu"], 1_388);
     }
-    let listener = Listener::open(bed.host(1).netns()).unwrap();
-    assert_eq!(bed.pings_lost([0, 1], V4, 1_360), 0);
+    let listener = Listener::open(testbed.host(1).netns()).unwrap();
+    assert_eq!(testbed.pings_lost([0, 1], V4, 1_360), 0);
     let frames = listener.frames().unwrap();
     let is_esp = |frame: &&Vec<u8>| frame.get(36..38) == Some(&[0x11, 0x94]) && frame[23] == 17;
     let sources: Vec<_> = frames.iter().filter(is_esp).map(|frame| &frame[34..36]).collect();

@@ -12,24 +12,24 @@ fn start() -> Testbed {
 }
 
 /// Runs `heddle service` with these arguments, and returns its JSON output, if any.
-pub(super) fn run_service(bed: &Testbed, arguments: &str) -> Value {
-    serde_json::from_str(&bed.run(&format!("service {arguments}"))).unwrap_or_default()
+pub(super) fn run_service(testbed: &Testbed, arguments: &str) -> Value {
+    serde_json::from_str(&testbed.run(&format!("service {arguments}"))).unwrap_or_default()
 }
 
 /// Creates the service with both backends, and returns its VIPs.
-fn create_service(bed: &Testbed, options: &str) -> Vec<IpAddr> {
-    let b_addr = SocketAddr::new(bed.address("b", V4), BACKENDS[1].1);
+fn create_service(testbed: &Testbed, options: &str) -> Vec<IpAddr> {
+    let b_addr = SocketAddr::new(testbed.address("b", V4), BACKENDS[1].1);
     let arguments =
         format!("create frontend --network web --port 80 --backend a --backend {b_addr}{options}");
-    serde_json::from_value(run_service(bed, &arguments)["vip"].take()).unwrap()
+    serde_json::from_value(run_service(testbed, &arguments)["vip"].take()).unwrap()
 }
 
 /// The last message of a client, after which the server closes the connection.
 const LAST_MESSAGE: [u8; 67] = [b'!'; 67];
 
 /// Runs a server in a container until it is dropped. It sends its name, and then echoes up to [`LAST_MESSAGE`].
-fn start_server(bed: &Testbed, (name, port): (&'static str, u16)) -> Repeater<()> {
-    let listener = bed.netns(name).listen(("::", port));
+fn start_server(testbed: &Testbed, (name, port): (&'static str, u16)) -> Repeater<()> {
+    let listener = testbed.netns(name).listen(("::", port));
     listener.set_nonblocking(true).unwrap();
     Repeater::start(move || match listener.accept() {
         Ok((client, _)) => _ = thread::spawn(move || serve_client(client, name)),
@@ -60,9 +60,9 @@ fn connect(client: &Netns, service: SocketAddr) -> io::Result<(TcpStream, char)>
 struct Requests([Repeater<Option<char>>; CLIENTS]);
 
 impl Requests {
-    fn start(bed: &Testbed, service: SocketAddr) -> Self {
+    fn start(testbed: &Testbed, service: SocketAddr) -> Self {
         Self([(); CLIENTS].map(|()| {
-            let netns = bed.netns("client").reopen();
+            let netns = testbed.netns("client").reopen();
             Repeater::start(move || connect(&netns, service).and_then(request).ok())
         }))
     }
@@ -103,30 +103,30 @@ fn echo_once(stream: &mut TcpStream, message: [u8; LAST_MESSAGE.len()]) -> io::R
 }
 
 /// A backend's row in `show services`, for the first VIP.
-fn backend_status(bed: &Testbed, backend: usize) -> Value {
-    bed.show("services")["services"][0]["backends"][backend].clone()
+fn backend_status(testbed: &Testbed, backend: usize) -> Value {
+    testbed.show("services")["services"][0]["backends"][backend].clone()
 }
 
 #[test]
 fn draining_under_load_loses_no_request() {
-    let bed = start();
-    let _servers = BACKENDS.map(|backend| start_server(&bed, backend));
-    let vips = create_service(&bed, &format!(" --drain {}s", DRAIN_TIME.as_secs()));
+    let testbed = start();
+    let _servers = BACKENDS.map(|backend| start_server(&testbed, backend));
+    let vips = create_service(&testbed, &format!(" --drain {}s", DRAIN_TIME.as_secs()));
     assert_eq!(vips.len(), 2, "{vips:?}");
-    let client = bed.netns("client");
+    let client = testbed.netns("client");
     // The backend that is given by its IPv4 address does not serve the IPv6 VIP.
     let (_, name) = connect(client, SocketAddr::new(vips[1], 80)).unwrap();
     assert_eq!(name, 'a');
 
     let address = SocketAddr::new(vips[0], 80);
-    let requests = Requests::start(&bed, address);
+    let requests = Requests::start(&testbed, address);
     let mut connection = eventually("a connection to the first backend", || {
         connect(client, address).ok().filter(|(_, name)| *name == 'a')
     });
     ['a', 'b'].into_iter().for_each(|backend| requests.wait_for_served(backend, 67));
     // The time is taken before the command, because the drain period starts before it returns.
     let started = Instant::now();
-    run_service(&bed, "drain frontend a");
+    run_service(&testbed, "drain frontend a");
     let mut is_alive = || echo_once(&mut connection.0, [67; LAST_MESSAGE.len()]).is_ok();
     assert!(is_alive(), "the draining backend keeps its connection");
     wait_until("new connections go to the second backend", || {
@@ -136,15 +136,15 @@ fn draining_under_load_loses_no_request() {
     });
     if started.elapsed() < DRAIN_TIME / 2 {
         assert!(is_alive(), "the draining backend still has its connection");
-        let status = backend_status(&bed, 0);
+        let status = backend_status(&testbed, 0);
         assert_eq!(status["state"], "draining");
         assert_eq!(status["connections"], 1);
     }
     wait_until("the connection ends after the drain time", || !is_alive());
     assert!(started.elapsed() >= DRAIN_TIME, "only {:?}", started.elapsed());
-    assert_eq!(backend_status(&bed, 0)["state"], "drained");
+    assert_eq!(backend_status(&testbed, 0)["state"], "drained");
 
-    run_service(&bed, "activate frontend a");
+    run_service(&testbed, "activate frontend a");
     requests.wait_for_served('a', 67);
     let (served, failed) = requests.stop();
     assert!(served > 500 && failed == 0, "{failed} of {served} failed");
@@ -152,27 +152,29 @@ fn draining_under_load_loses_no_request() {
 
 #[test]
 fn health_checks_detect_backend_failure_and_recovery() {
-    let bed = start();
-    let [a, _b] = BACKENDS.map(|backend| start_server(&bed, backend));
+    let testbed = start();
+    let [a, _b] = BACKENDS.map(|backend| start_server(&testbed, backend));
     // The backends send a single letter, which is not a valid HTTP response, and do not listen on UDP. Only the TCP check can pass.
     for (check, expected) in [("tcp", "answered"), ("http", "no answer"), ("udp", "refused")] {
         let health_flag = format!(" --health {check},interval=100ms,timeout=100ms,rise=2,fall=2");
-        create_service(&bed, &health_flag);
+        create_service(&testbed, &health_flag);
         wait_until(check, || {
-            (0..2).all(|backend| backend_status(&bed, backend)["health"]["last"] == expected)
+            (0..2).all(|backend| backend_status(&testbed, backend)["health"]["last"] == expected)
         });
         wait_until("the backend's state follows its health checks", || {
-            backend_status(&bed, 0)["health"]["is_up"] == (expected == "answered")
+            backend_status(&testbed, 0)["health"]["is_up"] == (expected == "answered")
         });
-        run_service(&bed, "rm frontend");
+        run_service(&testbed, "rm frontend");
     }
 
-    let vips = create_service(&bed, " --health tcp,interval=100ms,timeout=100ms,rise=2,fall=2");
-    let requests = Requests::start(&bed, SocketAddr::new(vips[0], 80));
+    let vips = create_service(&testbed, " --health tcp,interval=100ms,timeout=100ms,rise=2,fall=2");
+    let requests = Requests::start(&testbed, SocketAddr::new(vips[0], 80));
     ['a', 'b'].into_iter().for_each(|backend| requests.wait_for_served(backend, 67));
     drop(a);
     let down_status = json!({ "is_up": false, "last": "refused" });
-    wait_until("the backend is marked down", || backend_status(&bed, 0)["health"] == down_status);
+    wait_until("the backend is marked down", || {
+        backend_status(&testbed, 0)["health"] == down_status
+    });
     let failure_count = || requests.count(None);
     let old_failures = eventually("requests in flight finish", || {
         let old_failures = failure_count();
@@ -181,32 +183,32 @@ fn health_checks_detect_backend_failure_and_recovery() {
     });
     requests.wait_for_served('b', 257);
     assert_eq!(failure_count(), old_failures, "all requests go to the healthy backend");
-    let _a = start_server(&bed, BACKENDS[0]);
+    let _a = start_server(&testbed, BACKENDS[0]);
     requests.wait_for_served('a', 67);
     assert_eq!(requests.stop().1, old_failures);
 }
 
 #[test]
 fn a_service_is_restored_after_a_crash() {
-    let mut bed = start();
-    let _servers = BACKENDS.map(|backend| start_server(&bed, backend));
-    let vips = create_service(&bed, "");
-    run_service(&bed, "update frontend --backend-add b,weight=0");
-    run_service(&bed, "drain frontend a");
-    let old_service = run_service(&bed, "inspect frontend");
+    let mut testbed = start();
+    let _servers = BACKENDS.map(|backend| start_server(&testbed, backend));
+    let vips = create_service(&testbed, "");
+    run_service(&testbed, "update frontend --backend-add b,weight=0");
+    run_service(&testbed, "drain frontend a");
+    let old_service = run_service(&testbed, "inspect frontend");
     eventually("a second passes", || {
-        backend_status(&bed, 0)["draining_for"].as_u64().filter(|seconds| *seconds > 0)
+        backend_status(&testbed, 0)["draining_for"].as_u64().filter(|seconds| *seconds > 0)
     });
     for exit in [Exit::Killed, Exit::Stopped] {
-        bed.restart(exit);
-        bed.wait_until_running();
-        assert_eq!(run_service(&bed, "inspect frontend"), old_service);
-        let drain_time = backend_status(&bed, 0)["draining_for"].as_u64().unwrap();
+        testbed.restart(exit);
+        testbed.wait_until_running();
+        assert_eq!(run_service(&testbed, "inspect frontend"), old_service);
+        let drain_time = backend_status(&testbed, 0)["draining_for"].as_u64().unwrap();
         assert!(drain_time > 0, "the drain time survives the restart");
-        let (_, name) = connect(bed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap();
+        let (_, name) = connect(testbed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap();
         assert_eq!(name, 'b');
     }
-    run_service(&bed, "rm frontend");
-    let error = connect(bed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap_err();
+    run_service(&testbed, "rm frontend");
+    let error = connect(testbed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap_err();
     assert_ne!(error.kind(), ErrorKind::ConnectionRefused, "the removed VIP sends no reset");
 }

@@ -10,53 +10,61 @@ const ATTEMPTS: usize = 5;
 
 #[test]
 fn the_api_responds_while_a_local_service_is_being_removed() {
-    let mut bed = Testbed::start(overlay_hosts(&[2, 1]));
-    let backend = bed.plan().addresses(1)[0];
-    check_removals_by_commands(&mut bed, &format!("--network web --backend {backend}"));
+    let mut testbed = Testbed::start(overlay_hosts(&[2, 1]));
+    let backend = testbed.plan().addresses(1)[0];
+    check_removals_by_commands(&mut testbed, &format!("--network web --backend {backend}"));
 }
 
 #[test]
 fn the_api_responds_while_a_reload_removes_a_service() {
-    let mut bed = Testbed::start(overlay_hosts(&[2, 1]));
-    let backends = [json!({ "address": bed.plan().addresses(1)[0] })];
+    let mut testbed = Testbed::start(overlay_hosts(&[2, 1]));
+    let backends = [json!({ "address": testbed.plan().addresses(1)[0] })];
     let toml_for = |ports: &[u16]| {
         let ports = Vec::from_iter(ports.iter().map(|port| json!({ "target": port })));
         service_toml("front", json!({ "vip": [VIP], "ports": ports, "backends": backends }))
     };
     for remainder in [String::new(), toml_for(&[81])] {
-        let create = |bed: &mut Testbed<Overlay>| {
-            bed.edit_config(0, |text| text + &toml_for(&[80, 81]));
-            bed.on(0).run("reload");
-            bed.edit_config(0, |text| text + &remainder);
+        let create = |testbed: &mut Testbed<Overlay>| {
+            testbed.edit_config(0, |text| text + &toml_for(&[80, 81]));
+            testbed.on(0).run("reload");
+            testbed.edit_config(0, |text| text + &remainder);
         };
-        check_removal(&mut bed, create, "reload");
+        check_removal(&mut testbed, create, "reload");
     }
 }
 
 #[test]
 fn the_api_responds_while_a_cluster_service_is_being_removed() {
-    let mut bed = start_cluster(overlay_hosts(&[2, 1]), without_objects);
-    bed.on(0).run("network create app --driver overlay --subnet 10.200.1.0/24");
-    wait_for_network(&bed, 0, "app");
-    [0, 1].into_iter().for_each(|container| _ = add_endpoint(&bed, container, "app"));
-    check_removals_by_commands(&mut bed, "--network app --backend app-1");
+    let mut testbed = start_cluster(overlay_hosts(&[2, 1]), without_objects);
+    testbed.on(0).run("network create app --driver overlay --subnet 10.200.1.0/24");
+    wait_for_network(&testbed, 0, "app");
+    [0, 1].into_iter().for_each(|container| _ = add_endpoint(&testbed, container, "app"));
+    check_removals_by_commands(&mut testbed, "--network app --backend app-1");
 }
 
-fn check_removals_by_commands(bed: &mut Testbed<Overlay>, flags: &str) {
+fn check_removals_by_commands(testbed: &mut Testbed<Overlay>, flags: &str) {
     let create = format!("service create front --vip {VIP} --port 80 --port 81 {flags}");
-    check_removal(bed, |bed| _ = bed.on(0).run(&create), "service rm front");
-    bed.on(0).run(&create);
+    check_removal(testbed, |testbed| _ = testbed.on(0).run(&create), "service rm front");
+    testbed.on(0).run(&create);
     let restore_cmd = "service update front --port 80 --port 81";
-    check_removal(bed, |bed| _ = bed.on(0).run(restore_cmd), "service update front --port 81");
+    check_removal(
+        testbed,
+        |testbed| _ = testbed.on(0).run(restore_cmd),
+        "service update front --port 81",
+    );
 }
 
 /// Checks that connections are reset and the API responds during a removal. `create` defines a service with ports 80 and 81, backed by
 /// container 1. The command `remove` removes the service or its port 80.
-fn check_removal(bed: &mut Testbed<Overlay>, create: impl Fn(&mut Testbed<Overlay>), remove: &str) {
-    let listeners = [80, 81].map(|port| bed.container(1).listen(("::", port)));
+fn check_removal(
+    testbed: &mut Testbed<Overlay>,
+    create: impl Fn(&mut Testbed<Overlay>),
+    remove: &str,
+) {
+    let listeners = [80, 81].map(|port| testbed.container(1).listen(("::", port)));
     let is_answered_during_removal = |_| {
-        create(bed);
-        let (heddle, connect) = (bed.on(0), |port| connect(bed.container(0), (VIP, port)));
+        create(testbed);
+        let (heddle, connect) = (testbed.on(0), |port| connect(testbed.container(0), (VIP, port)));
         let [ends, [mut other_client, mut other_backend]] = [0, 1].map(|index| {
             let client = eventually("the service", || connect(80 + index).ok());
             [client, listeners[usize::from(index)].accept().unwrap().0]

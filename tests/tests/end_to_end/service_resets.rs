@@ -8,7 +8,7 @@ const OUTSIDE_HOST: usize = 2;
 
 /// A client and a backend on the first host, and a backend on the second.
 struct ServiceSetup {
-    bed: Testbed<Overlay>,
+    testbed: Testbed<Overlay>,
     backend: usize,
     service_toml: String,
     listener: TcpListener,
@@ -18,9 +18,9 @@ impl ServiceSetup {
     fn start(backend: usize, underlay: &str, settings: &str) -> Self {
         let plan = overlay_hosts(&[2, 1]).with_kernel_host(0).with_underlay(underlay);
         let service_toml = service(&plan.addresses(backend), settings);
-        let bed = Testbed::start(plan.with_toml(&service_toml));
-        let listener = bed.container(backend).listen(("::", 80));
-        Self { bed, backend, service_toml, listener }
+        let testbed = Testbed::start(plan.with_toml(&service_toml));
+        let listener = testbed.container(backend).listen(("::", 80));
+        Self { testbed, backend, service_toml, listener }
     }
 
     /// Opens a connection on each path: to the VIPs, from the backend itself, and to each host's published port.
@@ -28,10 +28,10 @@ impl ServiceSetup {
     fn connect(&self) -> Vec<(String, [TcpStream; 2])> {
         let vip_paths = [(0, VIPS[0]), (0, VIPS[1]), (self.backend, VIPS[0])];
         let vip_paths =
-            vip_paths.map(|(member, vip)| (self.bed.container(member), vip.to_owned(), 80));
-        let outside = self.bed.host(OUTSIDE_HOST);
-        let outside_paths =
-            [0, 1].map(|host| (outside, self.bed.host_address(host).to_string(), PUBLISHED_PORT));
+            vip_paths.map(|(member, vip)| (self.testbed.container(member), vip.to_owned(), 80));
+        let outside = self.testbed.host(OUTSIDE_HOST);
+        let outside_paths = [0, 1]
+            .map(|host| (outside, self.testbed.host_address(host).to_string(), PUBLISHED_PORT));
         let open = |(number, (client, address, port)): (usize, (&Container, String, u16))| {
             let path = format!("path {number} to {address}, backend {}", self.backend);
             let client = eventually(&path, || connect(client.netns(), (&address, port)).ok());
@@ -44,7 +44,7 @@ impl ServiceSetup {
     }
 
     fn replace_service(&mut self, text: &str) {
-        self.bed.reconfigure_all(|config| config.replace(&self.service_toml, text));
+        self.testbed.reconfigure_all(|config| config.replace(&self.service_toml, text));
     }
 }
 
@@ -81,11 +81,11 @@ fn a_removed_backend_drains_and_then_both_ends_are_reset() {
         setup.replace_service(&service(&[], "drain = \"1h\""));
         for host in [0, 1] {
             let backend_state =
-                || setup.bed.on(host).rows("services")[0]["backends"][0]["state"].take();
+                || setup.testbed.on(host).rows("services")[0]["backends"][0]["state"].take();
             wait_until("the backend is draining", || backend_state() == "draining");
         }
         connections.iter_mut().for_each(|(_, ends)| exchange(ends));
-        let error = connect(setup.bed.container(0), (VIPS[0], 80)).unwrap_err();
+        let error = connect(setup.testbed.container(0), (VIPS[0], 80)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "the backend is draining");
         setup.replace_service(&service(&[], "drain = \"4s\""));
         expect_resets(connections);
@@ -114,7 +114,7 @@ fn a_client_is_reset_even_if_its_challenge_ack_is_rate_limited() {
         set_socket_keepalive(backend, true).unwrap();
         set_tcp_keepidle(backend, Duration::from_secs(1)).unwrap();
     }
-    let keepalives = || setup.bed.container(1).snmp_counter("TcpExt:", "TCPKeepAlive");
+    let keepalives = || setup.testbed.container(1).snmp_counter("TcpExt:", "TCPKeepAlive");
     wait_until("the backend sends keepalives", || keepalives() > 0);
     setup.replace_service("");
     expect_resets(connections);

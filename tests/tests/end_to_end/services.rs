@@ -24,10 +24,10 @@ fn service(backends: &[(usize, u16)]) -> String {
 #[test]
 fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
     let old_toml = service(&[(1, 1), (2, 1)]);
-    let mut bed = Testbed::start(plan().with_toml(&old_toml));
-    let client = bed.container(0).reopen();
-    serve(bed.container(1), PORTS[1], 1);
-    serve(bed.container(2), PORTS[1], 2);
+    let mut testbed = Testbed::start(plan().with_toml(&old_toml));
+    let client = testbed.container(0).reopen();
+    serve(testbed.container(1), PORTS[1], 1);
+    serve(testbed.container(2), PORTS[1], 2);
     for (vip, client_ip) in VIPS.into_iter().zip(plan().addresses(0)) {
         let mut served = BTreeMap::new();
         for _ in 0..40 {
@@ -42,23 +42,23 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
         client.assert_pings(vip.parse().unwrap(), 56);
     }
     VIPS.into_iter().for_each(|vip| bulk_echo(&client, (vip, PORTS[0])));
-    assert_eq!(bed.on(0).rows("services").len(), 4);
+    assert_eq!(testbed.on(0).rows("services").len(), 4);
 
     // With weight 0, the first backend gets no new connections and keeps its open ones.
     let mut streams = [(VIP, PORTS[0]); 10].map(|server| connect(&client, server).unwrap());
     let backend_ids: Vec<_> = streams.iter_mut().map(|stream| read_banner(stream).0).collect();
     assert!(backend_ids.contains(&1), "{backend_ids:?}");
-    bed.reconfigure_all(|config| config.replace(&old_toml, &service(&[(1, 0), (2, 1)])));
+    testbed.reconfigure_all(|config| config.replace(&old_toml, &service(&[(1, 0), (2, 1)])));
     wait_until("new connections go to the second backend", || {
         (0..10).all(|_| tcp_banner(&client, (VIPS[0], PORTS[0])).0 != 1)
     });
     streams.iter_mut().for_each(echo::round_trip);
-    let rows = bed.on(0).rows("connections");
+    let rows = testbed.on(0).rows("connections");
     assert!(rows.iter().filter(|row| row["state"] == "open").count() >= 10, "{rows:?}");
 
     // The connections of a removed backend are reset once it has drained.
     let new_toml = service(&[(2, 1)]) + "drain = \"1s\"\n";
-    bed.reconfigure(0, |config| config.replace(&old_toml, &new_toml));
+    testbed.reconfigure(0, |config| config.replace(&old_toml, &new_toml));
     for (stream, member) in streams.iter_mut().zip(backend_ids) {
         let is_reset = eventually("the connection is reset or still served", || {
             let sent = stream.write_all(b"still there?");
@@ -71,8 +71,8 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
 
 #[test]
 fn a_vip_works_on_an_encrypted_network() {
-    let bed = Testbed::start(plan().encrypted().with_toml(&service(&[(1, 0), (2, 1)])));
-    bed.wait_for_ping([0, 2]);
-    serve(bed.container(2), PORTS[1], 2);
-    VIPS.into_iter().for_each(|vip| bulk_echo(bed.container(0), (vip, PORTS[0])));
+    let testbed = Testbed::start(plan().encrypted().with_toml(&service(&[(1, 0), (2, 1)])));
+    testbed.wait_for_ping([0, 2]);
+    serve(testbed.container(2), PORTS[1], 2);
+    VIPS.into_iter().for_each(|vip| bulk_echo(testbed.container(0), (vip, PORTS[0])));
 }

@@ -31,9 +31,9 @@ fn check_shared_subnet(io: &str) {
     let lan = beds[0].add_namespace("lan");
     let [router, arp_client] = [ROUTER, ARP_CLIENT].map(|name| add_lan_host(&beds[0], &lan, name));
     configure_router(&router);
-    for ((number, bed), port) in (0..).zip(&mut beds).zip(HOSTS) {
-        bed.connect_nic(&lan, port, MTU);
-        add_addresses(bed.host(), NIC, &Family::BOTH.map(|family| host_ip(number, family)));
+    for ((number, testbed), port) in (0..).zip(&mut beds).zip(HOSTS) {
+        testbed.connect_nic(&lan, port, MTU);
+        add_addresses(testbed.host(), NIC, &Family::BOTH.map(|family| host_ip(number, family)));
     }
     add_bridge(&lan, &[HOSTS.as_slice(), &[ROUTER, ARP_CLIENT]].concat(), MTU);
     beds.iter_mut().for_each(Testbed::launch_with_parent);
@@ -57,8 +57,8 @@ fn plan(io: &str, number: u8) -> Plan {
     plan.port("veth", "").of(Kind::VethXdp).with_ipam_address()
 }
 
-fn add_lan_host(bed: &Testbed, lan: &Container, name: &str) -> Container {
-    let container = bed.add_namespace(name);
+fn add_lan_host(testbed: &Testbed, lan: &Container, name: &str) -> Container {
+    let container = testbed.add_namespace(name);
     lan.with_netlink(|netlink| netlink.add_veth(name, DEVICE, 1, Some(container.netns())));
     lan.set_up_with_mtu(name, MTU);
     container.set_up_with_mtu(DEVICE, MTU);
@@ -85,9 +85,9 @@ struct Endpoint {
 
 fn endpoints(beds: &[Testbed]) -> Vec<Endpoint> {
     let mut endpoints = Vec::new();
-    for (bed, number) in beds.iter().zip(0..) {
+    for (testbed, number) in beds.iter().zip(0..) {
         for port in ["tap", "veth"] {
-            let prefixes = bed.netns(port).global_addresses(DEVICE);
+            let prefixes = testbed.netns(port).global_addresses(DEVICE);
             let find = |v6| prefixes.iter().map(|(ip, _)| *ip).find(|ip| ip.is_ipv6() == v6);
             let addresses = [false, true].map(|v6| find(v6).expect("an address"));
             endpoints.push(Endpoint { bed_index: number, port, addresses });
@@ -111,11 +111,11 @@ fn check_reachability(beds: &[Testbed], router: &Container, endpoints: &[Endpoin
                 wait_for_reply(beds[from.bed_index].container(from.port), to);
             }
         }
-        for (number, bed) in (0..).zip(beds) {
+        for (number, testbed) in (0..).zip(beds) {
             let host_ips =
                 (0..3).filter(|other| *other != number).map(|number| host_ip(number, family));
             for to in host_ips.chain([router_ips[0]]) {
-                wait_for_reply(bed.host(), to);
+                wait_for_reply(testbed.host(), to);
             }
             wait_for_reply(router, host_ip(number, family));
         }
@@ -155,8 +155,8 @@ fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[
         let container = beds[endpoint.bed_index].container(endpoint.port);
         expected.insert((ipv4_octets(endpoint.addresses[0]), mac_of(container, DEVICE)));
     }
-    for (number, bed) in (0..).zip(beds) {
-        expected.insert((ipv4_octets(host_ip(number, V4)), mac_of(bed.host(), NIC)));
+    for (number, testbed) in (0..).zip(beds) {
+        expected.insert((ipv4_octets(host_ip(number, V4)), mac_of(testbed.host(), NIC)));
     }
     let gateway_mac = [2, 0x42, 10, 200, 1, GATEWAY_LAST_OCTET];
     expected.insert(([10, 200, 1, GATEWAY_LAST_OCTET], gateway_mac));

@@ -21,39 +21,39 @@ const TRANSIENT_ENDPOINT_MAC: MacAddr = MacAddr([0x02, 0x42, 10, 200, 1, 101]);
 #[test]
 fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     let duration = Duration::from_secs(env_number("HEDDLE_SOAK", short_or_full(10, 20)));
-    let mut bed = Testbed::start(plan(duration));
-    serve(bed.container(1), PORT, 1);
-    serve(bed.container(2), PORT, 2);
-    bed.wait_for_keys();
+    let mut testbed = Testbed::start(plan(duration));
+    serve(testbed.container(1), PORT, 1);
+    serve(testbed.container(2), PORT, 2);
+    testbed.wait_for_keys();
     // Until the ESP keys were negotiated, the containers' multicast to the peer was dropped. Those drops are excluded.
-    let initial_drops = [0, 1].map(|host| bed.on(host).drop_counts());
+    let initial_drops = [0, 1].map(|host| testbed.on(host).drop_counts());
     let pairs = [[0, 2], [2, 0], [1, 0]];
     for [from, to] in pairs {
-        assert_eq!(bed.pings_lost([from, to], V4, 56), 0);
+        assert_eq!(testbed.pings_lost([from, to], V4, 56), 0);
     }
-    let old_counts: Vec<_> = (0..3).map(|member| FrameCounts::of(&bed, member)).collect();
-    let flows = pairs.map(|[from, to]| Paced::start(&bed.pair(from, to, V4), INTERVAL));
-    let client = bed.container(0).reopen();
+    let old_counts: Vec<_> = (0..3).map(|member| FrameCounts::of(&testbed, member)).collect();
+    let flows = pairs.map(|[from, to]| Paced::start(&testbed.pair(from, to, V4), INTERVAL));
+    let client = testbed.container(0).reopen();
     let service_client = Repeater::start(move || {
         echo::open(&client, (VIP, PORT));
         thread::sleep(CONNECTION_INTERVAL);
     });
-    let guest = bed.add_namespace("guest");
-    let peer = bed.plan().host_name(0);
+    let guest = testbed.add_namespace("guest");
+    let peer = testbed.plan().host_name(0);
     let remote = json!({ "network": "web", "name": "guest", "peer": peer, "address": TRANSIENT_ENDPOINT_IP });
-    bed.on(1).create("remotes", &remote).unwrap();
+    testbed.on(1).create("remotes", &remote).unwrap();
 
     let (started, mut rounds) = (Instant::now(), 0);
     let mut mem_samples: Vec<[u64; 2]> = Vec::new();
     let mut spis_seen = BTreeMap::new();
-    let mut probes = ArpProbes::listen(&bed);
+    let mut probes = ArpProbes::listen(&testbed);
     // The first two captures each allocate buffers, so they must run before the initial memory sample.
-    (0..2).for_each(|_| capture_and_trace(&bed));
+    (0..2).for_each(|_| capture_and_trace(&testbed));
     while started.elapsed() < duration || rounds < 2 * RELOAD_ROUNDS {
-        run_round(&mut bed, &guest, rounds);
+        run_round(&mut testbed, &guest, rounds);
         rounds += 1;
-        mem_samples.push([0, 1].map(|host| Memory::of(bed.switch(host).pid()).anon_bytes));
-        let spi = bed.on(0).show("sas")["sas"][0]["spi"].to_string();
+        mem_samples.push([0, 1].map(|host| Memory::of(testbed.switch(host).pid()).anon_bytes));
+        let spi = testbed.on(0).show("sas")["sas"][0]["spi"].to_string();
         spis_seen.entry(spi).or_insert(rounds);
         probes.count();
     }
@@ -77,17 +77,17 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     for (member, before) in old_counts.iter().enumerate() {
         // The containers' kernels keep sending packets of their own, so the comparison is retried.
         wait_until("heddle's counters agree with the kernel's", || {
-            FrameCounts::of(&bed, member).is_consistent_since(before)
+            FrameCounts::of(&testbed, member).is_consistent_since(before)
         });
     }
     println!("figure: {} probes for the guest while it was away", probes.count());
-    ArpProbes::trigger(&bed);
+    ArpProbes::trigger(&testbed);
     wait_until("the other host has dropped the probes, and no more", || {
         let count = probes.count();
-        count > 0 && count == bed.on(1).drops("hairpin")
+        count > 0 && count == testbed.on(1).drops("hairpin")
     });
-    assert_expected_drops(&initial_drops[0], &bed.on(0), "");
-    assert_expected_drops(&initial_drops[1], &bed.on(1), "hairpin");
+    assert_expected_drops(&initial_drops[0], &testbed.on(0), "");
+    assert_expected_drops(&initial_drops[1], &testbed.on(1), "hairpin");
 }
 
 /// Two containers on one host and one on the other, in an encrypted network. Keys rotate every minute, or faster in a
@@ -109,38 +109,38 @@ fn acl_setting(number: usize) -> String {
 }
 
 /// Adds and removes an endpoint and a service. Some rounds also reload, capture or trace.
-fn run_round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
-    let api = bed.on(0);
+fn run_round(testbed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
+    let api = testbed.on(0);
     let kind = ["tap", "veth"][number % 2];
     let endpoint = json!({
         "network": "web", "name": "guest", "netns": guest.netns_name(), "address": TRANSIENT_ENDPOINT_IP,
         "kind": kind, "limits": { "rate": "1Gbps" }, "dscp": "af41",
     });
     api.create("endpoints", &endpoint).unwrap();
-    guest.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
+    guest.wait_until_running(DEVICE, TIMEOUT, testbed.cancel()).unwrap();
     let service = json!({
         "name": "short", "network": "web", "vip": "10.200.1.201", "ports": [{ "target": 81 }],
         "backends": [{ "endpoint": "guest" }],
     });
     api.create("services", &service).unwrap();
-    let client = bed.container(0).netns();
+    let client = testbed.container(0).netns();
     assert!(client.can_ping(TRANSIENT_ENDPOINT_IP), "round {number}");
     assert!(client.can_ping(ip("10.200.1.201")), "round {number}");
     match number % RELOAD_ROUNDS {
         0 => {
             let (old, new) = (acl_setting(0), acl_setting(number + 1));
-            bed.reconfigure_all(|text| text.replace(&old, &new));
+            testbed.reconfigure_all(|text| text.replace(&old, &new));
         }
-        4 => capture_and_trace(bed),
+        4 => capture_and_trace(testbed),
         _ => {}
     }
     api.remove("services", "short").unwrap();
     api.remove("endpoints", "guest").unwrap();
 }
 
-fn capture_and_trace(bed: &Testbed<Overlay>) {
-    bed.on(0).run("capture all --count 100 -w /dev/null");
-    bed.on(1).run("trace --count 10 --json");
+fn capture_and_trace(testbed: &Testbed<Overlay>) {
+    testbed.on(0).run("capture all --count 100 -w /dev/null");
+    testbed.on(1).run("trace --count 10 --json");
 }
 
 /// A host's memory growth in KiB: the median of the last quarter of the samples minus that of the second quarter.
@@ -163,11 +163,11 @@ struct FrameCounts {
 }
 
 impl FrameCounts {
-    fn of(bed: &Testbed<Overlay>, member: usize) -> Self {
-        let container = bed.container(member);
+    fn of(testbed: &Testbed<Overlay>, member: usize) -> Self {
+        let container = testbed.container(member);
         eventually("the container's counters are stable", || {
             let kernel = DeviceCounters::of(container, DEVICE);
-            let port = bed.on(bed.plan().places[member]).port(container.name());
+            let port = testbed.on(testbed.plan().places[member]).port(container.name());
             let (port_rx, port_tx) = (port.rx_packets, port.tx_packets);
             let delta = DeviceCounters::of(container, DEVICE) - kernel;
             (delta.tx_packets + delta.rx_packets == 0).then_some(Self { kernel, port_rx, port_tx })
@@ -191,14 +191,14 @@ struct ArpProbes {
 }
 
 impl ArpProbes {
-    fn listen(bed: &Testbed<Overlay>) -> Self {
-        Self { neighbor: Raw::open(bed.container(1), DEVICE), count: 0 }
+    fn listen(testbed: &Testbed<Overlay>) -> Self {
+        Self { neighbor: Raw::open(testbed.container(1), DEVICE), count: 0 }
     }
 
     /// Forces the client's kernel to send ARP probes now; a short run would end before it sent any by itself.
-    fn trigger(bed: &Testbed<Overlay>) {
+    fn trigger(testbed: &Testbed<Overlay>) {
         let entry = format!("{TRANSIENT_ENDPOINT_IP} lladdr {TRANSIENT_ENDPOINT_MAC} dev {DEVICE}");
-        bed.container(0).exec(&format!("ip neighbour replace {entry} nud probe"));
+        testbed.container(0).exec(&format!("ip neighbour replace {entry} nud probe"));
     }
 
     fn count(&mut self) -> u64 {

@@ -17,21 +17,26 @@ const CREATE_SERVICE: &str = "service create --detach --no-resolve-image --name 
 /// Two hosts in one heddle cluster and one swarm. The first is the manager.
 fn start_swarm(mut plan: Plan) -> (Testbed<Overlay>, [Engine; 2]) {
     plan.port = VXLAN_PORT;
-    let mut bed = Testbed::start(plan.clone());
+    let mut testbed = Testbed::start(plan.clone());
     let addresses = [0, 1].map(|host| plan.host_address(host).to_string());
     for (host, address) in addresses.iter().enumerate() {
         let cluster_toml = format!("\n[cluster]\nlisten = \"{address}:{CLUSTER_PORT}\"\n");
-        bed.reconfigure(host, |text| without_objects(&text) + &cluster_toml);
+        testbed.reconfigure(host, |text| without_objects(&text) + &cluster_toml);
     }
-    bed.on(0).run("cluster init");
-    let token = bed.on(0).run("cluster token");
-    bed.on(1).run(&["cluster", "join", token.trim(), &format!("{}:{CLUSTER_PORT}", addresses[0])]);
-    let engines = [0, 1].map(|host| Engine::start_for_swarm(&bed, host, DRIVER));
+    testbed.on(0).run("cluster init");
+    let token = testbed.on(0).run("cluster token");
+    testbed.on(1).run(&[
+        "cluster",
+        "join",
+        token.trim(),
+        &format!("{}:{CLUSTER_PORT}", addresses[0]),
+    ]);
+    let engines = [0, 1].map(|host| Engine::start_for_swarm(&testbed, host, DRIVER));
     engines[0].run(&["swarm", "init", "--advertise-addr", &addresses[0]]);
     let token = engines[0].run("swarm join-token --quiet worker");
     let join_args = ["swarm", "join", "--advertise-addr", &addresses[1], "--token", &token];
     engines[1].run(&[&join_args[..], &[&addresses[0]]].concat());
-    (bed, engines)
+    (testbed, engines)
 }
 
 /// The ID and address of the service's task on this engine.
@@ -70,7 +75,7 @@ fn resolve(engine: &Engine, container: &str, name: &str) -> BTreeSet<String> {
 
 #[test]
 fn tasks_on_two_hosts_find_and_reach_each_other() {
-    let (bed, mut engines) = start_swarm(overlay_hosts(&[1, 1]));
+    let (testbed, mut engines) = start_swarm(overlay_hosts(&[1, 1]));
     engines[0].run(&format!("network create -d {TAGGED_DRIVER} --opt encrypted --attachable web"));
     let server_cmd = "busybox nc -ll -p 80 -e cat /bin/busybox";
     engines[0].run(&format!("{CREATE_SERVICE} --endpoint-mode dnsrr {server_cmd}"));
@@ -84,7 +89,7 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
         }
     }
     check_downloads(&engines, &tasks);
-    assert_ne!(bed.on(0).show("sas")["sas"], json!([]), "the hosts have SAs");
+    assert_ne!(testbed.on(0).show("sas")["sas"], json!([]), "the hosts have SAs");
     engines[1].run_container("other", "web", &[], &["sleep", "3600"]);
     assert_eq!(resolve(&engines[1], "other", "app"), addresses);
     engines[1].run("rm --force other");
@@ -94,7 +99,7 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
     let old_options = engines[0].run(&inspect_args);
     assert_contains(&old_options, "vni:");
     engines[0].stop();
-    engines[0].launch_dockerd(&bed);
+    engines[0].launch_dockerd(&testbed);
     check_downloads(&engines, &wait_for_tasks(&engines));
     assert_eq!(engines[0].run(&inspect_args), old_options);
 
@@ -104,7 +109,7 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
         result.inspect_err(|error| assert_contains(error, "is in use by task")).ok()
     });
     wait_within("the network's objects are removed", CONVERGENCE_TIMEOUT, || {
-        (0..2).all(|host| !bed.on(host).run("network ls").contains("docker-"))
+        (0..2).all(|host| !testbed.on(host).run("network ls").contains("docker-"))
     });
 }
 
@@ -115,7 +120,7 @@ fn a_labelled_swarm_service_is_reached_at_its_vip_and_published_port() {
     let mut plan = overlay_hosts(&[1, 1]).with_kernel_host(1);
     // Both heddles watch the manager's services, as they would on two swarm managers.
     plan.settings.host = format!("swarm = {manager_socket:?}\n");
-    let (bed, engines) = start_swarm(plan.clone());
+    let (testbed, engines) = start_swarm(plan.clone());
     std::os::unix::fs::symlink(engines[0].socket(), &manager_socket).unwrap();
     engines[0].run(&["network", "create", "--driver", TAGGED_DRIVER, "web"]);
     engines[0].run(&format!("{CREATE_SERVICE} --label heddle.port=8080:80 busybox sleep 3600"));
@@ -123,7 +128,7 @@ fn a_labelled_swarm_service_is_reached_at_its_vip_and_published_port() {
     for (host, (task, _)) in tasks.iter().enumerate() {
         serve(&engines[host].netns(task), 80, host);
     }
-    let outside = bed.host(2).netns();
+    let outside = testbed.host(2).netns();
     for (host, (task, client)) in tasks.iter().enumerate() {
         let resolve_vip = || resolve(&engines[host], task, "app").into_iter().next();
         let vip = eventually("the service has an address", resolve_vip);
@@ -148,6 +153,6 @@ fn a_labelled_swarm_service_is_reached_at_its_vip_and_published_port() {
 
     engines[0].run("service rm app");
     wait_until("heddle has no such service any more", || {
-        (0..2).all(|host| bed.on(host).rows("services").is_empty())
+        (0..2).all(|host| testbed.on(host).rows("services").is_empty())
     });
 }

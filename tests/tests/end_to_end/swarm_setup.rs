@@ -11,17 +11,17 @@ const HEALTH_FLAGS: &str = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval
 
 #[test]
 fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
-    let bed = Testbed::<Lan<2>>::lan();
-    let [manager, worker] = &bed.hosts;
-    for host in &bed.hosts {
+    let testbed = Testbed::<Lan<2>>::lan();
+    let [manager, worker] = &testbed.hosts;
+    for host in &testbed.hosts {
         host.start_docker();
         host.run("docker tag web nginx");
     }
     add_swarm_ingress_rules(worker);
-    let count = run_section(&bed.hosts, TUTORIAL_HEADING)[0];
+    let count = run_section(&testbed.hosts, TUTORIAL_HEADING)[0];
     assert!(section(TUTORIAL_HEADING).contains(&format!("{count} commands")), "{count}");
 
-    let router = bed.router.netns();
+    let router = testbed.router.netns();
     for host in HOSTS {
         let mut tasks = BTreeSet::new();
         within("every task serves the published port", CONVERGENCE_TIMEOUT, || {
@@ -59,7 +59,7 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
     assert_eq!(errors, "", "no task has failed");
 
     manager.run("docker service rm frontend other");
-    for host in &bed.hosts {
+    for host in &testbed.hosts {
         host.retry("! heddle show services | grep frontend");
         host.remove_containers();
     }

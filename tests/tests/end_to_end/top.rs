@@ -8,8 +8,8 @@ use tests::prelude::*;
 struct Terminal(PathBuf);
 
 impl Terminal {
-    fn open(bed: &Testbed) -> Self {
-        let terminal = Self(bed.directory().join("tmux"));
+    fn open(testbed: &Testbed) -> Self {
+        let terminal = Self(testbed.directory().join("tmux"));
         let shell = "env PS1='ready$ ' sh";
         terminal.tmux(&["-f", "/dev/null", "new-session", "-d", "-x", "80", "-y", "24", shell]);
         terminal
@@ -29,9 +29,9 @@ impl Terminal {
     }
 
     /// Sends traffic until `is_shown` accepts the screen.
-    fn wait_for(&self, bed: &Testbed, what: &str, is_shown: impl Fn(&str) -> bool) -> String {
+    fn wait_for(&self, testbed: &Testbed, what: &str, is_shown: impl Fn(&str) -> bool) -> String {
         eventually(what, || {
-            bed.can_ping("a", "b", V4);
+            testbed.can_ping("a", "b", V4);
             Some(self.screen()).filter(|screen| is_shown(screen))
         })
     }
@@ -59,16 +59,16 @@ fn row_cells<'s>(screen: &'s str, name: &str) -> Vec<&'s str> {
 
 #[test]
 fn top_shows_traffic_and_restores_the_terminal() {
-    let bed = Testbed::start(Plan::pair(""));
-    let terminal = Terminal::open(&bed);
-    terminal.wait_for(&bed, "a shell", |screen| screen.contains("ready$"));
+    let testbed = Testbed::start(Plan::pair(""));
+    let terminal = Terminal::open(&testbed);
+    terminal.wait_for(&testbed, "a shell", |screen| screen.contains("ready$"));
     let old_settings = terminal.tty_state();
-    let api = bed.socket();
+    let api = testbed.socket();
     let top_command =
         format!("{} --api {} top --interval 200ms", heddle().display(), api.display());
     terminal.send_keys(&[&top_command, "Enter"]);
     let shows_traffic = |screen: &str| row_cells(screen, "a").get(3).is_some_and(|pps| *pps != "0");
-    let screen = terminal.wait_for(&bed, "packets of port a", shows_traffic);
+    let screen = terminal.wait_for(&testbed, "packets of port a", shows_traffic);
     assert_contains_all(&screen, &["1 ports", "q quit"]);
     assert_ne!(terminal.tty_state(), old_settings);
 
@@ -78,24 +78,24 @@ fn top_shows_traffic_and_restores_the_terminal() {
         let row_of = |name| screen.lines().position(|line| line.starts_with(name));
         row_of("a ").zip(row_of("b "))
     };
-    terminal.wait_for(&bed, "a before b", |s| row_positions(s).is_some_and(|(a, b)| a < b));
+    terminal.wait_for(&testbed, "a before b", |s| row_positions(s).is_some_and(|(a, b)| a < b));
     terminal.send_keys(&["r"]);
-    terminal.wait_for(&bed, "b before a", |s| row_positions(s).is_some_and(|(a, b)| a > b));
+    terminal.wait_for(&testbed, "b before a", |s| row_positions(s).is_some_and(|(a, b)| a > b));
     terminal.send_keys(&["3"]);
-    terminal.wait_for(&bed, "workers", |screen| {
+    terminal.wait_for(&testbed, "workers", |screen| {
         screen.contains("cycles/packet")
             && row_cells(screen, "0").get(3).is_some_and(|pps| *pps != "0")
     });
     terminal.send_keys(&["t", "icmp port a", "Enter"]);
-    terminal.wait_for(&bed, "packets", |screen| screen.contains("verdict  forward to b"));
+    terminal.wait_for(&testbed, "packets", |screen| screen.contains("verdict  forward to b"));
     terminal.tmux(&["resize-window", "-x", "120", "-y", "40"]);
-    terminal.wait_for(&bed, "another size", |s| {
+    terminal.wait_for(&testbed, "another size", |s| {
         s.lines().nth(39).is_some_and(|l| l.contains("q quit"))
     });
 
     terminal.tmux(&["resize-window", "-x", "80", "-y", "24"]);
     terminal.send_keys(&["C-c"]);
-    let screen = terminal.wait_for(&bed, "the shell again", |screen| {
+    let screen = terminal.wait_for(&testbed, "the shell again", |screen| {
         screen.trim_end().ends_with("ready$") && !screen.contains("q quit")
     });
     // Removes all white space, because the position at which the command line wraps depends on the length of the binary's path.
@@ -107,13 +107,13 @@ fn top_shows_traffic_and_restores_the_terminal() {
 
 #[test]
 fn show_watch_prints_rates() {
-    let bed = Testbed::start(Plan::pair(""));
+    let testbed = Testbed::start(Plan::pair(""));
     let spawn_cli =
-        |arguments| KillOnDrop(bed.command(arguments).stdout(Stdio::piped()).spawn().unwrap());
+        |arguments| KillOnDrop(testbed.command(arguments).stdout(Stdio::piped()).spawn().unwrap());
     let mut child = spawn_cli("show ports --watch=200ms");
     let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     let rates = eventually("a rate", || {
-        bed.can_ping("a", "b", V4);
+        testbed.can_ping("a", "b", V4);
         let row = lines.find_map(|line| line.ok().filter(|line| line.starts_with("a ")))?;
         // Skips the nine words before the counters: name, network, origin, device in netns, MAC and two addresses.
         let cells: Vec<&str> = row.split_whitespace().skip(9).collect();
@@ -128,6 +128,6 @@ fn show_watch_prints_rates() {
         assert!(body["ports"].as_array().unwrap().len() >= 2);
     }
     drop(child);
-    assert_contains(&bed.error_of("show ports --watch=1ms"), "at least 100ms");
-    assert_contains(&bed.error_of("top"), "needs a terminal");
+    assert_contains(&testbed.error_of("show ports --watch=1ms"), "at least 100ms");
+    assert_contains(&testbed.error_of("top"), "needs a terminal");
 }

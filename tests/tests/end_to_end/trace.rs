@@ -4,10 +4,10 @@ use tests::prelude::*;
 
 #[test]
 fn trace_lists_the_pipeline_steps_of_a_frame() {
-    let bed = Testbed::start(Plan::pair(""));
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    let testbed = Testbed::start(Plan::pair(""));
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
     let trace =
-        |arguments| String::from_utf8(output_during_ping(&bed, arguments, "tracing")).unwrap();
+        |arguments| String::from_utf8(output_during_ping(&testbed, arguments, "tracing")).unwrap();
     let text = trace("trace icmp --json --count 2");
     let packets: Vec<Value> = text.lines().map(|line| line.parse().unwrap()).collect();
     assert_eq!(packets.len(), 2, "{packets:#?}");
@@ -29,21 +29,21 @@ fn trace_lists_the_pipeline_steps_of_a_frame() {
 
 #[test]
 fn a_trace_stops_when_its_client_is_killed() {
-    let bed = Testbed::start(Plan::pair(""));
-    let child = KillOnDrop(bed.command("trace").stdout(Stdio::null()).spawn().unwrap());
-    bed.wait_for_workers("tracing", true);
+    let testbed = Testbed::start(Plan::pair(""));
+    let child = KillOnDrop(testbed.command("trace").stdout(Stdio::null()).spawn().unwrap());
+    testbed.wait_for_workers("tracing", true);
     drop(child);
     // Keeps sending traffic, because a worker stops tracing only when it processes its next batch.
-    while bed.show("workers")["workers"][0]["tracing"] == true {
-        assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+    while testbed.show("workers")["workers"][0]["tracing"] == true {
+        assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
     }
 }
 
 /// Runs a command, lets `a` ping `b` as soon as the workers have set `flag`, and returns the command's output.
-pub(super) fn output_during_ping(bed: &Testbed, arguments: &str, flag: &str) -> Vec<u8> {
-    let child = bed.command(arguments).stdout(Stdio::piped()).spawn().unwrap();
-    bed.wait_for_workers(flag, true);
-    assert_eq!(bed.ping("a", "b", V4).lost(), 0);
+pub(super) fn output_during_ping(testbed: &Testbed, arguments: &str, flag: &str) -> Vec<u8> {
+    let child = testbed.command(arguments).stdout(Stdio::piped()).spawn().unwrap();
+    testbed.wait_for_workers(flag, true);
+    assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success());
     output.stdout

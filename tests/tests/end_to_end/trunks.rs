@@ -74,21 +74,22 @@ fn trunks_carry_only_their_vlans_on_every_port_kind() {
     let plan = Plan::new().network("house", &settings);
     let plan = plan.trunk("all", &format!("{settings}\ntrunk = [20, 10]\nnative = 1"));
     let plan = ENDPOINTS.iter().fold(plan, |plan, (name, kind)| plan.port(name, "").of(*kind));
-    let mut bed = Testbed::prepare(plan);
-    let outside = bed.add_lan(TAGGED_MTU, &[]);
-    bed.set_mtu("devpacket", TAGGED_MTU);
-    bed.launch_with_parent();
-    disable_tag_offload(bed.container("devxdp"), DEVICE);
+    let mut testbed = Testbed::prepare(plan);
+    let outside = testbed.add_lan(TAGGED_MTU, &[]);
+    testbed.set_mtu("devpacket", TAGGED_MTU);
+    testbed.launch_with_parent();
+    disable_tag_offload(testbed.container("devxdp"), DEVICE);
 
-    let mut direct_sockets = sockets(&bed, ENDPOINTS.len(), DEVICE, (&outside, NIC_PEER));
-    check_tags(&bed, &mut direct_sockets);
+    let mut direct_sockets = sockets(&testbed, ENDPOINTS.len(), DEVICE, (&outside, NIC_PEER));
+    check_tags(&testbed, &mut direct_sockets);
     check_gso_packets(&mut direct_sockets);
-    let containers = ENDPOINTS.map(|(name, _)| (bed.container(name), DEVICE));
+    let containers = ENDPOINTS.map(|(name, _)| (testbed.container(name), DEVICE));
     for (container, device) in containers.into_iter().chain([(&outside, NIC_PEER)]) {
-        put_behind_bridge(container, device, &bed);
+        put_behind_bridge(container, device, &testbed);
     }
-    let mut vm_sockets = sockets(&bed, ENDPOINTS.len(), BRIDGED_DEVICE, (&outside, BRIDGED_DEVICE));
-    check_tags(&bed, &mut vm_sockets);
+    let mut vm_sockets =
+        sockets(&testbed, ENDPOINTS.len(), BRIDGED_DEVICE, (&outside, BRIDGED_DEVICE));
+    check_tags(&testbed, &mut vm_sockets);
     check_gso_packets(&mut vm_sockets);
     check_full_frames(&mut vm_sockets);
 }
@@ -100,25 +101,25 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
     let plan = plan.vlan("lan10", &format!("{settings}\nvlan = 10")).port("tap", "");
     let plan =
         plan.vlan("lan20", &format!("{settings}\nvlan = 20")).port("xdp", "").of(Kind::VethXdp);
-    let mut bed = Testbed::prepare(plan);
-    let outside = bed.add_lan(1500, &[]);
-    put_behind_bridge(&outside, NIC_PEER, &bed);
+    let mut testbed = Testbed::prepare(plan);
+    let outside = testbed.add_lan(1500, &[]);
+    put_behind_bridge(&outside, NIC_PEER, &testbed);
     disable_tag_offload(&outside, NIC_PEER);
-    bed.launch_with_parent();
-    assert!(!strips_vlan_tags(&bed));
+    testbed.launch_with_parent();
+    assert!(!strips_vlan_tags(&testbed));
 
-    let mut sockets = sockets(&bed, OUTSIDE_INDEX, DEVICE, (&outside, BRIDGED_DEVICE));
+    let mut sockets = sockets(&testbed, OUTSIDE_INDEX, DEVICE, (&outside, BRIDGED_DEVICE));
     for is_unicast in [false, true] {
-        check_inbound(&bed, &mut sockets, is_unicast);
+        check_inbound(&testbed, &mut sockets, is_unicast);
     }
-    check_outbound(&bed, &mut sockets);
+    check_outbound(&testbed, &mut sockets);
 
     // The restarted process must still restore the NIC's VLAN offload, although the killed process disabled it.
-    bed.restart(Exit::Killed);
-    bed.wait_for_parent();
-    assert!(!strips_vlan_tags(&bed));
-    bed.reload(Plan::new());
-    wait_until("receive VLAN offload is restored", || strips_vlan_tags(&bed));
+    testbed.restart(Exit::Killed);
+    testbed.wait_for_parent();
+    assert!(!strips_vlan_tags(&testbed));
+    testbed.reload(Plan::new());
+    wait_until("receive VLAN offload is restored", || strips_vlan_tags(&testbed));
 }
 
 #[test]
@@ -128,22 +129,22 @@ fn tcp_passes_through_trunk_ports_on_pre_existing_devices() {
         let plan = Plan::new().network("house", &settings).port("native", "");
         let plan = plan.vlan("lan10", &format!("{settings}\nvlan = 10")).port("ten", "");
         let plan = plan.trunk("all", &format!("{settings}\ntrunk = [10]\nnative = 1"));
-        let mut bed = Testbed::prepare(plan.port("trunk", "").of(kind));
-        bed.add_lan(1500, &[]);
-        let (_ovs, peers) = start_ovs(&bed, (bed.container("trunk"), DEVICE), &VLANS[..2]);
-        disable_tag_offload(bed.container("trunk"), DEVICE);
-        bed.launch_and_wait();
-        vlan_pairs(&bed, &peers).for_each(|(_, pair)| check_tcp(&bed, kind, &pair));
+        let mut testbed = Testbed::prepare(plan.port("trunk", "").of(kind));
+        testbed.add_lan(1500, &[]);
+        let (_ovs, peers) = start_ovs(&testbed, (testbed.container("trunk"), DEVICE), &VLANS[..2]);
+        disable_tag_offload(testbed.container("trunk"), DEVICE);
+        testbed.launch_and_wait();
+        vlan_pairs(&testbed, &peers).for_each(|(_, pair)| check_tcp(&testbed, kind, &pair));
     }
 }
 
 /// Checks verified TCP in both directions across the trunk. With AF_PACKET it must cross as GSO packets.
-fn check_tcp(bed: &Testbed, kind: Kind, pair: &Pair<'_>) {
+fn check_tcp(testbed: &Testbed, kind: Kind, pair: &Pair<'_>) {
     wait_for_tcp(pair);
     for direction in [Direction::ClientSends, Direction::ServerSends] {
-        let old_counts = bed.device_counters("trunk");
+        let old_counts = testbed.device_counters("trunk");
         transfer(pair, 1, TRANSFER_BYTES, direction);
-        let counters = bed.device_counters("trunk") - old_counts;
+        let counters = testbed.device_counters("trunk") - old_counts;
         let (bytes, packets) = match direction {
             Direction::ClientSends => (counters.rx_bytes, counters.rx_packets),
             Direction::ServerSends => (counters.tx_bytes, counters.tx_packets),
@@ -153,13 +154,14 @@ fn check_tcp(bed: &Testbed, kind: Kind, pair: &Pair<'_>) {
     }
 }
 
-fn strips_vlan_tags(bed: &Testbed) -> bool {
-    bed.host().has_feature(NIC, "rx-vlan-hw-parse")
+fn strips_vlan_tags(testbed: &Testbed) -> bool {
+    testbed.host().has_feature(NIC, "rx-vlan-hw-parse")
 }
 
 /// Opens a packet socket in the first `count` containers, and one outside.
-fn sockets(bed: &Testbed, count: usize, device: &str, outside: (&Container, &str)) -> Vec<Raw> {
-    let containers = ENDPOINTS[..count].iter().map(|(name, _)| Raw::open(bed.netns(name), device));
+fn sockets(testbed: &Testbed, count: usize, device: &str, outside: (&Container, &str)) -> Vec<Raw> {
+    let containers =
+        ENDPOINTS[..count].iter().map(|(name, _)| Raw::open(testbed.netns(name), device));
     containers.chain([Raw::open(outside.0.netns(), outside.1)]).collect()
 }
 
@@ -169,16 +171,17 @@ fn disable_tag_offload(container: &Container, device: &str) {
 }
 
 /// Puts the device into a Linux bridge, with [`BRIDGED_DEVICE`] behind another port.
-fn put_behind_bridge(container: &Container, device: &str, bed: &Testbed) {
+fn put_behind_bridge(container: &Container, device: &str, testbed: &Testbed) {
     container.netlink(|netlink| netlink.add_veth("port1", BRIDGED_DEVICE, 1, None)).unwrap();
     add_bridge(container, &[device, "port1"], 1500);
     container.set_up_with_mtu(BRIDGED_DEVICE, TAGGED_MTU);
-    container.wait_until_running(BRIDGED_DEVICE, TIMEOUT, bed.cancel()).unwrap();
+    container.wait_until_running(BRIDGED_DEVICE, TIMEOUT, testbed.cancel()).unwrap();
 }
 
 /// Sends every case from every socket, and checks what the others receive.
-fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
-    let (old_native_tag, old_unknown_vlan) = (bed.drops("native_tag"), bed.drops("unknown_vlan"));
+fn check_tags(testbed: &Testbed, sockets: &mut [Raw]) {
+    let (old_native_tag, old_unknown_vlan) =
+        (testbed.drops("native_tag"), testbed.drops("unknown_vlan"));
     for sender in 0..sockets.len() {
         for (case, (tags, _)) in TRUNK_CASES.iter().enumerate() {
             sockets[sender].send(&case_frame(sender, case, tags), Offload::PLAIN);
@@ -195,8 +198,8 @@ fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
     }
     // An unknown VLAN is dropped once, on ingress. A forbidden inner tag is dropped on each egress port.
     let copies = u64::try_from(sockets.len() - 1).unwrap();
-    assert_eq!(bed.drops("native_tag") - old_native_tag, 2 * copies * (copies + 1));
-    assert_eq!(bed.drops("unknown_vlan") - old_unknown_vlan, 2 * (copies + 1));
+    assert_eq!(testbed.drops("native_tag") - old_native_tag, 2 * copies * (copies + 1));
+    assert_eq!(testbed.drops("unknown_vlan") - old_unknown_vlan, 2 * (copies + 1));
 }
 
 /// Frames from the LAN: their tags, and the receiver with the tags that it sees, or `None` for a drop. The native VLAN has no ID.
@@ -212,16 +215,16 @@ const INBOUND_CASES: [(Tags, Option<(usize, Tags)>); 8] = [
 ];
 
 /// Broadcast or unicast frames from the wire reach only the endpoint of their VLAN.
-fn check_inbound(bed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
-    let old_drops = bed.drops("unknown_vlan");
+fn check_inbound(testbed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
+    let old_drops = testbed.drops("unknown_vlan");
     for (case, (tags, to)) in INBOUND_CASES.iter().enumerate() {
         let to = to.map(|(index, _)| index).filter(|_| is_unicast);
-        let to = to.map_or([0xff; 6], |index| endpoint_mac(bed, index));
+        let to = to.map_or([0xff; 6], |index| endpoint_mac(testbed, index));
         sockets[OUTSIDE_INDEX]
             .send(&test_frame([to, mac(OUTSIDE_INDEX, case)], case, tags), Offload::PLAIN);
     }
     for index in [TAP_INDEX, AF_PACKET_INDEX, AF_XDP_INDEX] {
-        let to = if is_unicast { endpoint_mac(bed, index) } else { [0xff; 6] };
+        let to = if is_unicast { endpoint_mac(testbed, index) } else { [0xff; 6] };
         let cases = INBOUND_CASES.iter().enumerate();
         let expected =
             cases.filter_map(|(case, (_, to))| Some((case, to.filter(|to| to.0 == index)?.1)));
@@ -231,7 +234,7 @@ fn check_inbound(bed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
         let received = sockets[index].receive(&mac(OUTSIDE_INDEX, 0)[..5], expected.len());
         assert!(received == expected, "to {index}: {:02x?}", headers(&received));
     }
-    wait_until("unknown VLANs are dropped", || bed.drops("unknown_vlan") == old_drops + 2);
+    wait_until("unknown VLANs are dropped", || testbed.drops("unknown_vlan") == old_drops + 2);
 }
 
 /// Test cases for frames from endpoints: the sender, the tags that it sends, and the tags on the wire or the drop reason.
@@ -249,10 +252,10 @@ const OUTBOUND_CASES: [(usize, Tags, Result<Tags, &str>); 10] = [
 ];
 
 /// Frames from endpoints reach the wire with the expected tags, or are dropped.
-fn check_outbound(bed: &Testbed, sockets: &mut [Raw]) {
-    let expected_drops = [bed.drops("own_vlan") + 2, bed.drops("native_tag") + 1];
+fn check_outbound(testbed: &Testbed, sockets: &mut [Raw]) {
+    let expected_drops = [testbed.drops("own_vlan") + 2, testbed.drops("native_tag") + 1];
     for index in [TAP_INDEX, AF_XDP_INDEX, AF_PACKET_INDEX] {
-        let mac = endpoint_mac(bed, index);
+        let mac = endpoint_mac(testbed, index);
         let cases = OUTBOUND_CASES.iter().enumerate().filter(|(_, (from, ..))| *from == index);
         let frame = |case, tags| test_frame([[0xff; 6], mac], case, tags);
         let mut expected = Vec::new();
@@ -264,12 +267,12 @@ fn check_outbound(bed: &Testbed, sockets: &mut [Raw]) {
         expected.sort();
         assert!(received == expected, "from {index}: {:02x?}", headers(&received));
     }
-    let drops = || [bed.drops("own_vlan"), bed.drops("native_tag")];
+    let drops = || [testbed.drops("own_vlan"), testbed.drops("native_tag")];
     wait_for_eq("the invalid frames are dropped", &expected_drops, drops);
 }
 
-fn endpoint_mac(bed: &Testbed, index: usize) -> [u8; 6] {
-    bed.link(ENDPOINTS[index].0).unwrap().mac.0
+fn endpoint_mac(testbed: &Testbed, index: usize) -> [u8; 6] {
+    testbed.link(ENDPOINTS[index].0).unwrap().mac.0
 }
 
 /// The bytes before each frame's payload, for a failure message.

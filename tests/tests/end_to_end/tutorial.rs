@@ -61,7 +61,7 @@ pub(super) fn section(heading: &str) -> &'static str {
 
 #[test]
 fn the_tutorial_without_docker_works() {
-    let bed = Testbed::<Lan<2>>::lan();
-    let command_count: usize = run_section(&bed.hosts, "Without Docker").iter().sum();
+    let testbed = Testbed::<Lan<2>>::lan();
+    let command_count: usize = run_section(&testbed.hosts, "Without Docker").iter().sum();
     assert!(command_count > 20, "{command_count}");
 }

@@ -11,25 +11,27 @@ test_cases! {
 }
 
 fn check_late_device(io: &str, family: Family) {
-    let mut bed = start(io, family, true);
-    bed.stop(0, Exit::Stopped);
-    run_ip(&bed, &format!("link set {DEVICE} down"));
-    run_ip(&bed, &format!("link set {DEVICE} name away"));
-    run_ip(&bed, "address flush dev away");
-    bed.launch(0);
-    assert_contains(&problem_text(&bed, "ports"), "there is no device");
-    assert_contains(&problem_text(&bed, "peers"), "there is no device");
-    run_ip(&bed, &format!("link set away name {DEVICE}"));
-    run_ip(&bed, &format!("link set {DEVICE} up"));
+    let mut testbed = start(io, family, true);
+    testbed.stop(0, Exit::Stopped);
+    run_ip(&testbed, &format!("link set {DEVICE} down"));
+    run_ip(&testbed, &format!("link set {DEVICE} name away"));
+    run_ip(&testbed, "address flush dev away");
+    testbed.launch(0);
+    assert_contains(&problem_text(&testbed, "ports"), "there is no device");
+    assert_contains(&problem_text(&testbed, "peers"), "there is no device");
+    run_ip(&testbed, &format!("link set away name {DEVICE}"));
+    run_ip(&testbed, &format!("link set {DEVICE} up"));
     wait_until("the device is found", || {
-        problem_text(&bed, "ports").contains("has no address yet")
+        problem_text(&testbed, "ports").contains("has no address yet")
     });
-    assert!(problem_text(&bed, "peers").contains("underlay not ready: its device has no address"));
-    add_address(&bed, 0);
-    bed.wait_for_ping([0, 1]);
-    let port = underlay_port(&bed);
+    assert!(
+        problem_text(&testbed, "peers").contains("underlay not ready: its device has no address")
+    );
+    add_address(&testbed, 0);
+    testbed.wait_for_ping([0, 1]);
+    let port = underlay_port(&testbed);
     assert_eq!(port.state, State::Serving, "{port:?}");
-    assert_eq!(port.addresses[0], bed.plan().underlay.address(0).to_string());
+    assert_eq!(port.addresses[0], testbed.plan().underlay.address(0).to_string());
 }
 
 test_cases! {
@@ -46,16 +48,18 @@ fn traffic_resumes_after_renewal_of_a_configured_address() {
 
 /// Removes and restores the address, as a DHCP renewal can: first at once, and then after heddle has detected the loss.
 fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
-    let bed = start(io, family, finds_address);
+    let testbed = start(io, family, finds_address);
     for waits_for_loss in [false, true] {
-        let flow = Paced::start(&bed.pair(0, 1, V4), Duration::from_millis(1));
-        run_ip(&bed, &format!("address flush dev {DEVICE}"));
+        let flow = Paced::start(&testbed.pair(0, 1, V4), Duration::from_millis(1));
+        run_ip(&testbed, &format!("address flush dev {DEVICE}"));
         if waits_for_loss {
-            let message = format!("no address {}", bed.plan().underlay.address(0));
-            wait_until("the loss is detected", || problem_text(&bed, "ports").contains(&message));
+            let message = format!("no address {}", testbed.plan().underlay.address(0));
+            wait_until("the loss is detected", || {
+                problem_text(&testbed, "ports").contains(&message)
+            });
         }
-        add_address(&bed, 0);
-        bed.wait_for_ping([0, 1]);
+        add_address(&testbed, 0);
+        testbed.wait_for_ping([0, 1]);
         flow.wait_for_arrival();
     }
 }
@@ -64,14 +68,16 @@ fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
 #[test]
 fn the_underlay_adopts_a_new_device_address() {
     for io in ["udp", "af_xdp"] {
-        let mut bed = start(io, V4, true);
-        run_ip(&bed, &format!("address flush dev {DEVICE}"));
-        add_address(&bed, 6);
-        let [old, new] = [0, 6].map(|host| bed.host_address(host).to_string());
-        wait_until("the underlay has the new address", || underlay_port(&bed).addresses[0] == new);
+        let mut testbed = start(io, V4, true);
+        run_ip(&testbed, &format!("address flush dev {DEVICE}"));
+        add_address(&testbed, 6);
+        let [old, new] = [0, 6].map(|host| testbed.host_address(host).to_string());
+        wait_until("the underlay has the new address", || {
+            underlay_port(&testbed).addresses[0] == new
+        });
         // The other host learns the new address from its configuration.
-        bed.reconfigure(1, |text| text.replace(&format!("{old:?}"), &format!("{new:?}")));
-        bed.wait_for_ping([0, 1]);
+        testbed.reconfigure(1, |text| text.replace(&format!("{old:?}"), &format!("{new:?}")));
+        testbed.wait_for_ping([0, 1]);
     }
 }
 
@@ -82,24 +88,24 @@ test_cases! {
 
 /// Checks that the MTU towards peers follows the underlay device's MTU down and up again, while containers keep their MTU.
 fn check_mtu_change(io: &str) {
-    let bed = start(io, V4, true);
+    let testbed = start(io, V4, true);
     let peer_field =
-        |key: &str| bed.on(0).show("peers")["peers"][0][key].as_u64().unwrap_or_default();
+        |key: &str| testbed.on(0).show("peers")["peers"][0][key].as_u64().unwrap_or_default();
     wait_until("the path MTU is known", || peer_field("mtu") == 1450);
     for (mtu, peer_mtu) in [(1400, 1350), (1500, 1450)] {
-        run_ip(&bed, &format!("link set {DEVICE} mtu {mtu}"));
+        run_ip(&testbed, &format!("link set {DEVICE} mtu {mtu}"));
         wait_until("the peer's MTU follows the device's", || peer_field("mtu") == peer_mtu);
-        let container_mtu = bed.container(0).link(tests::DEVICE).unwrap().mtu;
+        let container_mtu = testbed.container(0).link(tests::DEVICE).unwrap().mtu;
         assert_eq!(container_mtu, 1450, "containers keep their MTU");
         let payload = usize::try_from(peer_mtu - 28).unwrap();
-        wait_until("full packets pass", || bed.pings_lost([0, 1], V4, payload) == 0);
+        wait_until("full packets pass", || testbed.pings_lost([0, 1], V4, payload) == 0);
         wait_until("a too small MTU is reported", || {
-            let problem = problem_text(&bed, "ports");
+            let problem = problem_text(&testbed, "ports");
             let has_warning = problem.contains("its MTU is 1400") && problem.contains("need 1500");
             has_warning == (mtu == 1400)
         });
     }
-    assert_eq!(bed.on(0).drops("oversized"), 0);
+    assert_eq!(testbed.on(0).drops("oversized"), 0);
 }
 
 fn start(io: &str, family: Family, finds_address: bool) -> Testbed<Overlay> {
@@ -108,24 +114,24 @@ fn start(io: &str, family: Family, finds_address: bool) -> Testbed<Overlay> {
 }
 
 /// Gives the first host's underlay device the address that the plan assigns to host number `host`.
-fn add_address(bed: &Testbed<Overlay>, host: usize) {
-    let address = bed.plan().underlay.address(host);
+fn add_address(testbed: &Testbed<Overlay>, host: usize) {
+    let address = testbed.plan().underlay.address(host);
     let prefix = if address.is_ipv4() { "24" } else { "64 nodad" };
-    run_ip(bed, &format!("address add {address}/{prefix} dev {DEVICE}"));
+    run_ip(testbed, &format!("address add {address}/{prefix} dev {DEVICE}"));
 }
 
-fn underlay_port(bed: &Testbed<Overlay>) -> Port {
-    bed.on(0).port_of_kind("underlay").unwrap()
+fn underlay_port(testbed: &Testbed<Overlay>) -> Port {
+    testbed.on(0).port_of_kind("underlay").unwrap()
 }
 
 /// The reason that `show ports` gives for the underlay, or `show peers` for the peer.
-fn problem_text(bed: &Testbed<Overlay>, topic: &str) -> String {
+fn problem_text(testbed: &Testbed<Overlay>, topic: &str) -> String {
     match topic {
-        "ports" => underlay_port(bed).reason.unwrap_or_default(),
-        _ => bed.on(0).rows(topic)[0]["reason"].as_str().unwrap_or_default().to_owned(),
+        "ports" => underlay_port(testbed).reason.unwrap_or_default(),
+        _ => testbed.on(0).rows(topic)[0]["reason"].as_str().unwrap_or_default().to_owned(),
     }
 }
 
-fn run_ip(bed: &Testbed<Overlay>, arguments: &str) {
-    bed.host(0).exec(&format!("ip {arguments}"));
+fn run_ip(testbed: &Testbed<Overlay>, arguments: &str) {
+    testbed.host(0).exec(&format!("ip {arguments}"));
 }

@@ -16,21 +16,21 @@ fn start(family: Family, io: &str, peer_kind: HostKind) -> Testbed<Overlay> {
     Testbed::start_binary(&heddle(), plan)
 }
 
-fn io_mode(bed: &Testbed<Overlay>) -> String {
-    eventually("the underlay is open", || bed.on(0).port_of_kind("underlay")?.io)
+fn io_mode(testbed: &Testbed<Overlay>) -> String {
+    eventually("the underlay is open", || testbed.on(0).port_of_kind("underlay")?.io)
 }
 
-fn xdp_counter(bed: &Testbed<Overlay>, counter: &str) -> u64 {
-    let counters = bed.on(0).show("counters");
+fn xdp_counter(testbed: &Testbed<Overlay>, counter: &str) -> u64 {
+    let counters = testbed.on(0).show("counters");
     let count = counters["ports"][underlay::DEVICE]["xdp"][counter].as_u64();
     count.unwrap_or_else(|| panic!("{counters:#}"))
 }
 
 /// Checks verified TCP and ping between the containers, from either side.
-fn check_containers(bed: &Testbed<Overlay>) {
+fn check_containers(testbed: &Testbed<Overlay>) {
     for (client, server) in [(0, 1), (1, 0)] {
         for family in Family::BOTH {
-            let pair = bed.pair(client, server, family);
+            let pair = testbed.pair(client, server, family);
             pair.client.wait_for_ping(pair.address);
             transfer_both_ways(&pair, 2, 1 << 20);
             pair.client.assert_pings(pair.address, 56);
@@ -39,11 +39,11 @@ fn check_containers(bed: &Testbed<Overlay>) {
 }
 
 /// Gives each host a kernel VXLAN device with another VNI on the same UDP port.
-fn add_kernel_vxlan(bed: &Testbed<Overlay>) {
+fn add_kernel_vxlan(testbed: &Testbed<Overlay>) {
     for (host, peer) in [(0, 1), (1, 0)] {
-        let (local, remote) = (bed.host_address(host), bed.host_address(peer));
-        bed.host(host).with_netlink(|netlink| {
-            netlink.add_vxlan("beside", KERNEL_VNI, local, bed.plan().port)?;
+        let (local, remote) = (testbed.host_address(host), testbed.host_address(peer));
+        testbed.host(host).with_netlink(|netlink| {
+            netlink.add_vxlan("beside", KERNEL_VNI, local, testbed.plan().port)?;
             let index = netlink.link("beside")?.expect("the new device").index;
             netlink.add_remote_station(index, None, remote)?;
             netlink.set_up(index)?;
@@ -53,24 +53,25 @@ fn add_kernel_vxlan(bed: &Testbed<Overlay>) {
 }
 
 /// Checks the kernel's VXLAN network, and that the hosts can resolve and reach each other.
-fn check_host(bed: &Testbed<Overlay>, session: &Session) {
+fn check_host(testbed: &Testbed<Overlay>, session: &Session) {
     for (from, to) in [(0, 1), (1, 0)] {
-        let host = bed.host(from);
+        let host = testbed.host(from);
         assert_eq!(host.ping(kernel_vxlan_address(to), 3, 56).received, 3, "the kernel's VXLAN");
         // The session is paused for the flush, because deleting a neighbour entry drops the packets that are queued on it.
-        let flush_cmd = format!("ip neigh del {} dev {}", bed.host_address(to), underlay::DEVICE);
+        let flush_cmd =
+            format!("ip neigh del {} dev {}", testbed.host_address(to), underlay::DEVICE);
         session.while_paused(|| host.exec(&flush_cmd));
-        host.assert_pings(bed.host_address(to), 56);
+        host.assert_pings(testbed.host_address(to), 56);
     }
 }
 
 /// Sends one VXLAN packet with this VNI and an inner frame of zeros from the second host.
-fn send_vxlan(bed: &Testbed<Overlay>, vni: Vni, payload: usize) {
+fn send_vxlan(testbed: &Testbed<Overlay>, vni: Vni, payload: usize) {
     let mut datagram = vec![0; payload];
     datagram[0] = 8;
     datagram[4..8].copy_from_slice(&(vni.to_u32() << 8).to_be_bytes());
-    let (source, to) = (bed.host_address(1), (bed.host_address(0), bed.plan().port));
-    bed.host(1).bind_udp((source, 0)).send_to(&datagram, to).unwrap();
+    let (source, to) = (testbed.host_address(1), (testbed.host_address(0), testbed.plan().port));
+    testbed.host(1).bind_udp((source, 0)).send_to(&datagram, to).unwrap();
 }
 
 fn kernel_vxlan_address(host: usize) -> IpAddr {
@@ -87,57 +88,59 @@ test_cases! {
 }
 
 fn check_overlay(family: Family, peer_kind: HostKind) {
-    let bed = start(family, "af_xdp", peer_kind);
-    assert_eq!(io_mode(&bed), AF_XDP_MODE);
-    check_containers(&bed);
+    let testbed = start(family, "af_xdp", peer_kind);
+    assert_eq!(io_mode(&testbed), AF_XDP_MODE);
+    check_containers(&testbed);
     for defect in ["tx_invalid", "foreign", "quarantined"] {
-        let counters = bed.on(0).show("counters");
+        let counters = testbed.on(0).show("counters");
         assert_eq!(counters["ports"][underlay::DEVICE]["af_xdp"][defect], 0, "{defect}");
     }
-    bed.on(0).assert_no_drops(&["outer_checksum", "not_tunneled", "malformed"]);
+    testbed.on(0).assert_no_drops(&["outer_checksum", "not_tunneled", "malformed"]);
 }
 
 #[test]
 fn auto_selects_udp_sockets_for_a_veth_underlay() {
-    let bed = start(V4, "auto", HostKind::Heddle);
+    let testbed = start(V4, "auto", HostKind::Heddle);
     let mode = "udp (auto: only sockets receive GSO packets from a veth unsegmented)";
-    assert_eq!(io_mode(&bed), mode);
-    check_containers(&bed);
+    assert_eq!(io_mode(&testbed), mode);
+    check_containers(&testbed);
 }
 
 #[test]
 fn xdp_passes_host_traffic_and_foreign_vnis_to_the_kernel() {
-    let mut bed = start(V4, "af_xdp", HostKind::Kernel);
-    let [client, server] = [0, 1].map(|host| bed.host(host).netns());
-    let session = Session::start(client, server, bed.host_address(1));
-    add_kernel_vxlan(&bed);
-    check_containers(&bed);
-    check_host(&bed, &session);
+    let mut testbed = start(V4, "af_xdp", HostKind::Kernel);
+    let [client, server] = [0, 1].map(|host| testbed.host(host).netns());
+    let session = Session::start(client, server, testbed.host_address(1));
+    add_kernel_vxlan(&testbed);
+    check_containers(&testbed);
+    check_host(&testbed, &session);
 
-    let unknown_count = xdp_counter(&bed, "unknown_vni");
-    send_vxlan(&bed, ADDED_VNI, 67);
-    wait_until("the unknown VNI is counted", || xdp_counter(&bed, "unknown_vni") > unknown_count);
+    let unknown_count = xdp_counter(&testbed, "unknown_vni");
+    send_vxlan(&testbed, ADDED_VNI, 67);
+    wait_until("the unknown VNI is counted", || {
+        xdp_counter(&testbed, "unknown_vni") > unknown_count
+    });
     let new_network =
         format!("[[network]]\nname = \"later\"\ndriver = \"overlay\"\nvni = {ADDED_VNI}\n");
-    let passed_count = xdp_counter(&bed, "passed");
-    bed.reconfigure(0, |text| text + &new_network);
+    let passed_count = xdp_counter(&testbed, "passed");
+    testbed.reconfigure(0, |text| text + &new_network);
     wait_until("packets of a new network are taken", || {
-        let old_drops = bed.on(0).drops("unknown_vni");
-        send_vxlan(&bed, ADDED_VNI, 67);
-        bed.on(0).drops("unknown_vni") > old_drops
+        let old_drops = testbed.on(0).drops("unknown_vni");
+        send_vxlan(&testbed, ADDED_VNI, 67);
+        testbed.on(0).drops("unknown_vni") > old_drops
     });
-    assert!(xdp_counter(&bed, "passed") >= passed_count, "the XDP program was not replaced");
-    check_containers(&bed);
-    check_host(&bed, &session);
+    assert!(xdp_counter(&testbed, "passed") >= passed_count, "the XDP program was not replaced");
+    check_containers(&testbed);
+    check_host(&testbed, &session);
 
-    bed.stop(0, Exit::Killed);
-    check_host(&bed, &session);
-    bed.launch(0);
-    check_containers(&bed);
-    check_host(&bed, &session);
+    testbed.stop(0, Exit::Killed);
+    check_host(&testbed, &session);
+    testbed.launch(0);
+    check_containers(&testbed);
+    check_host(&testbed, &session);
 
-    bed.stop(0, Exit::Stopped);
-    check_host(&bed, &session);
+    testbed.stop(0, Exit::Stopped);
+    check_host(&testbed, &session);
     session.stop_and_check();
 }
 
@@ -145,29 +148,29 @@ fn xdp_passes_host_traffic_and_foreign_vnis_to_the_kernel() {
 #[test]
 fn outer_fragments_are_left_to_the_host_and_counted() {
     for family in Family::BOTH {
-        let bed = start(family, "af_xdp", HostKind::Heddle);
-        check_containers(&bed);
-        let (taken, before) = (xdp_counter(&bed, "taken"), xdp_counter(&bed, "fragments"));
-        send_vxlan(&bed, VNI, 2000);
-        wait_until("a fragment", || xdp_counter(&bed, "fragments") > before);
-        let fragment_count = xdp_counter(&bed, "fragments");
+        let testbed = start(family, "af_xdp", HostKind::Heddle);
+        check_containers(&testbed);
+        let (taken, before) = (xdp_counter(&testbed, "taken"), xdp_counter(&testbed, "fragments"));
+        send_vxlan(&testbed, VNI, 2000);
+        wait_until("a fragment", || xdp_counter(&testbed, "fragments") > before);
+        let fragment_count = xdp_counter(&testbed, "fragments");
         assert_eq!(fragment_count, before + 1, "only the first fragment is counted");
-        send_vxlan(&bed, VNI, 67);
-        wait_until("a packet", || xdp_counter(&bed, "taken") > taken);
+        send_vxlan(&testbed, VNI, 67);
+        wait_until("a packet", || xdp_counter(&testbed, "taken") > taken);
     }
 }
 
 /// The peer has no next hop while the link has no carrier.
 #[test]
 fn traffic_resumes_when_a_peers_next_hop_returns() {
-    let bed = start(V4, "af_xdp", HostKind::Kernel);
-    check_containers(&bed);
-    bed.host(1).change_link(underlay::DEVICE, Netlink::set_down);
-    let pair = bed.pair(0, 1, V4);
+    let testbed = start(V4, "af_xdp", HostKind::Kernel);
+    check_containers(&testbed);
+    testbed.host(1).change_link(underlay::DEVICE, Netlink::set_down);
+    let pair = testbed.pair(0, 1, V4);
     wait_until("there is no next hop", || {
         pair.client.can_ping(pair.address);
-        bed.on(0).drops("no_next_hop") > 0
+        testbed.on(0).drops("no_next_hop") > 0
     });
-    bed.host(1).change_link(underlay::DEVICE, Netlink::set_up);
+    testbed.host(1).change_link(underlay::DEVICE, Netlink::set_up);
     pair.client.wait_for_ping(pair.address);
 }

@@ -16,32 +16,32 @@ const MISSING_KEY_CONFIG: &str = "\n[[peer]]\nname = \"x\"\naddress = \"192.0.2.
 #[test]
 fn upgrades_lose_no_packet_between_containers() {
     for kind in Kind::ALL {
-        let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
-        serve(bed.netns("b"), 80, 1);
-        let mut stream = echo::open(bed.netns("a"), (bed.address("b", V4), 80));
-        let received_before = bed.port("b").tx_packets;
-        let flows = Family::BOTH.map(|family| start_flow(&bed, ["a", "b"], family));
+        let mut testbed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
+        serve(testbed.netns("b"), 80, 1);
+        let mut stream = echo::open(testbed.netns("a"), (testbed.address("b", V4), 80));
+        let received_before = testbed.port("b").tx_packets;
+        let flows = Family::BOTH.map(|family| start_flow(&testbed, ["a", "b"], family));
         for _ in 0..3 {
-            let report = bed.upgrade(&[]).unwrap();
+            let report = testbed.upgrade(&[]).unwrap();
             print_pause(kind, &report);
             assert_eq!(report["anew"], json!([]), "{kind:?}");
             round_trip(&mut stream);
         }
         let sent: u64 = flows.map(stop_without_loss).iter().sum();
-        let received_after = bed.port("b").tx_packets;
+        let received_after = testbed.port("b").tx_packets;
         assert!(received_after >= received_before + sent, "counters continue across upgrades");
         // The new process handles API requests, traffic, reloads and SIGTERM.
-        bed.create("networks", &json!({ "name": "more", "driver": "bridge" })).unwrap();
-        assert_eq!(bed.ping("b", "a", V6).lost(), 0);
-        bed.switch().reload().unwrap();
-        bed.stop(Exit::Stopped);
+        testbed.create("networks", &json!({ "name": "more", "driver": "bridge" })).unwrap();
+        assert_eq!(testbed.ping("b", "a", V6).lost(), 0);
+        testbed.switch().reload().unwrap();
+        testbed.stop(Exit::Stopped);
     }
 }
 
 #[test]
 fn an_upgrade_is_refused_when_heddle_is_pid_1() {
-    let bed = Testbed::<Lan<1>>::lan();
-    let [host] = &bed.hosts;
+    let testbed = Testbed::<Lan<1>>::lan();
+    let [host] = &testbed.hosts;
     host.spawn("heddle", "unshare --pid --fork --mount-proc heddle run");
     host.retry("heddle show ports");
     let output = host.try_run("heddle upgrade");
@@ -52,9 +52,9 @@ fn an_upgrade_is_refused_when_heddle_is_pid_1() {
 
 #[test]
 fn a_failed_upgrade_leaves_the_old_process_running() {
-    let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
-    let flow = start_flow(&bed, ["a", "b"], V4);
-    let directory = bed.directory().to_owned();
+    let mut testbed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
+    let flow = start_flow(&testbed, ["a", "b"], V4);
+    let directory = testbed.directory().to_owned();
     let fake_binary =
         |name: &str, text: &str| write_script(&directory.join(name), text).display().to_string();
     let bad_binaries = [
@@ -64,7 +64,7 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
         (fake_binary("wraps", &format!("'{}' \"$@\"; exit $?", heddle().display())), "`exec` it"),
     ];
     for (binary, message) in &bad_binaries {
-        assert_contains(&bed.upgrade(&["--binary", binary]).unwrap_err(), message);
+        assert_contains(&testbed.upgrade(&["--binary", binary]).unwrap_err(), message);
     }
     // Two invalid configurations: one fails at once, and the other after the state has been handed over.
     let path = directory.join("host.toml");
@@ -74,23 +74,23 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
     let misspelt_key = valid_config.replace("driver", "drivre");
     for (config, message) in [(misspelt_key, "drivre"), (missing_key, "/nowhere")] {
         fs::write(&path, config).unwrap();
-        assert_contains(&bed.upgrade(&[]).unwrap_err(), message);
+        assert_contains(&testbed.upgrade(&[]).unwrap_err(), message);
     }
     fs::write(&path, valid_config).unwrap();
-    bed.create("networks", &json!({ "name": "more", "driver": "bridge" })).unwrap();
-    bed.upgrade(&[]).unwrap();
-    assert!(bed.run("network ls").contains("more"));
+    testbed.create("networks", &json!({ "name": "more", "driver": "bridge" })).unwrap();
+    testbed.upgrade(&[]).unwrap();
+    assert!(testbed.run("network ls").contains("more"));
     stop_without_loss(flow);
 }
 
 #[test]
 fn an_upgrade_rolls_back_if_the_new_process_crashes_at_once() {
-    let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
-    let crashing_binary = crashing_binary(bed.directory());
-    assert_contains(&bed.upgrade(&["--binary", &crashing_binary]).unwrap_err(), "signal: 9");
-    bed.assert_pings("a", "b");
-    let flow = start_flow(&bed, ["a", "b"], V4);
-    bed.upgrade(&[]).unwrap();
+    let mut testbed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
+    let crashing_binary = crashing_binary(testbed.directory());
+    assert_contains(&testbed.upgrade(&["--binary", &crashing_binary]).unwrap_err(), "signal: 9");
+    testbed.assert_pings("a", "b");
+    let flow = start_flow(&testbed, ["a", "b"], V4);
+    testbed.upgrade(&[]).unwrap();
     stop_without_loss(flow);
 }
 
@@ -109,20 +109,21 @@ fn crashing_binary(directory: &Path) -> String {
 /// The new process receives the SAs before it fails, and encrypts packets with them before it is killed.
 #[test]
 fn a_failed_upgrade_reuses_no_esp_nonce() {
-    let mut bed = start_encrypted("udp", "");
-    let capture = capture_underlay(&bed);
-    let flows = bed.paced_both_ways(INTERVAL * 5);
-    bed.edit_config(0, |text| text + MISSING_KEY_CONFIG);
-    assert_contains(&bed.on(0).error_of("upgrade"), "/nowhere");
-    bed.edit_config(0, |text| text);
-    (0..3).for_each(|_| upgrade_keeping_keys(&mut bed, 0));
+    let mut testbed = start_encrypted("udp", "");
+    let capture = capture_underlay(&testbed);
+    let flows = testbed.paced_both_ways(INTERVAL * 5);
+    testbed.edit_config(0, |text| text + MISSING_KEY_CONFIG);
+    assert_contains(&testbed.on(0).error_of("upgrade"), "/nowhere");
+    testbed.edit_config(0, |text| text);
+    (0..3).for_each(|_| upgrade_keeping_keys(&mut testbed, 0));
     _ = flows.map(stop_without_loss);
 
     // The packets in the killed process are lost, so only the nonces are checked.
-    let flows = bed.paced_both_ways(INTERVAL * 5);
-    let message = bed.on(0).error_of(&["upgrade", "--binary", &crashing_binary(bed.directory())]);
+    let flows = testbed.paced_both_ways(INTERVAL * 5);
+    let message =
+        testbed.on(0).error_of(&["upgrade", "--binary", &crashing_binary(testbed.directory())]);
     assert_contains(&message, "signal: 9");
-    bed.check_tcp(V4);
+    testbed.check_tcp(V4);
     flows.into_iter().for_each(|flow| _ = flow.stop());
     assert_unique_nonces(capture);
 }
@@ -131,10 +132,10 @@ fn a_failed_upgrade_reuses_no_esp_nonce() {
 #[test]
 fn upgrades_of_an_encrypted_overlay_lose_no_packet_and_reuse_no_nonce() {
     for io in ["udp", "af_xdp"] {
-        let mut bed = start_encrypted(io, "");
-        let capture = capture_underlay(&bed);
-        let flows = bed.paced_both_ways(INTERVAL * 5);
-        [0, 1, 0, 1].into_iter().for_each(|host| upgrade_keeping_keys(&mut bed, host));
+        let mut testbed = start_encrypted(io, "");
+        let capture = capture_underlay(&testbed);
+        let flows = testbed.paced_both_ways(INTERVAL * 5);
+        [0, 1, 0, 1].into_iter().for_each(|host| upgrade_keeping_keys(&mut testbed, host));
         _ = flows.map(stop_without_loss);
         assert_unique_nonces(capture);
     }
@@ -144,13 +145,13 @@ test_cases! {
     upgrades_with_100_000_connections_lose_no_packet: upgrade_under_load(Paced::start, |_| 2000),
     #[ignore = "it measures the highest loss-free rate, which needs an idle machine"]
     upgrades_at_half_the_loss_free_rate_lose_no_packet:
-        upgrade_under_load(Paced::start_open_loop, |bed| loss_free_rate(bed) / 2),
+        upgrade_under_load(Paced::start_open_loop, |testbed| loss_free_rate(testbed) / 2),
 }
 
 /// The highest rate in packets per second that passes in both directions without a loss.
-fn loss_free_rate(bed: &Testbed<Overlay>) -> u32 {
+fn loss_free_rate(testbed: &Testbed<Overlay>) -> u32 {
     let is_loss_free = |rate: &u32| {
-        let flows = duplex_flows(bed, Paced::start_open_loop, Duration::from_secs(1) / *rate);
+        let flows = duplex_flows(testbed, Paced::start_open_loop, Duration::from_secs(1) / *rate);
         thread::sleep(Duration::from_secs(1));
         let arrivals = flows.map(Paced::stop);
         println!("{rate}: {:?}", arrivals.each_ref().map(|flow| (flow.sent, flow.lost().len())));
@@ -169,28 +170,33 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
     let ports = [json!({ "target": 80 }), udp_port(81), udp_port(82)];
     let spec =
         json!({ "vip": VIPS, "idle": { "udp": "5m" }, "ports": ports, "backends": backends });
-    let mut bed = start_encrypted("udp", &service_toml("front", spec));
-    serve(bed.container(1), 80, 1);
-    let mut streams = open_streams(bed.container(0).netns());
+    let mut testbed = start_encrypted("udp", &service_toml("front", spec));
+    serve(testbed.container(1), 80, 1);
+    let mut streams = open_streams(testbed.container(0).netns());
     wait_within("the connection table is filled", TIMEOUT * 8, || {
         for port in [81, 82] {
-            open_udp_flows(bed.container(0), bed.plan().addresses(0), port, MIN_CONNECTIONS);
+            open_udp_flows(
+                testbed.container(0),
+                testbed.plan().addresses(0),
+                port,
+                MIN_CONNECTIONS,
+            );
         }
-        connection_count(&bed.on(0)) >= MIN_CONNECTIONS
+        connection_count(&testbed.on(0)) >= MIN_CONNECTIONS
     });
     // The ping queues behind the earlier datagrams, so its reply shows that they have all been processed.
-    bed.wait_for_ping([0, 1]);
-    let rate = rate(&bed);
-    let connections = connection_count(&bed.on(0));
-    let capture = capture_underlay(&bed);
-    let flows = duplex_flows(&bed, start, Duration::from_secs(1) / rate);
+    testbed.wait_for_ping([0, 1]);
+    let rate = rate(&testbed);
+    let connections = connection_count(&testbed.on(0));
+    let capture = capture_underlay(&testbed);
+    let flows = duplex_flows(&testbed, start, Duration::from_secs(1) / rate);
     for host in [0, 1, 0, 1] {
-        upgrade_keeping_keys(&mut bed, host);
+        upgrade_keeping_keys(&mut testbed, host);
         streams.iter_mut().for_each(round_trip);
     }
     _ = flows.map(stop_without_loss);
     assert_unique_nonces(capture);
-    assert_eq!(connection_count(&bed.on(0)), connections);
+    assert_eq!(connection_count(&testbed.on(0)), connections);
     println!("figure: {connections} connections, {rate} packets a second each way");
 }
 
@@ -198,27 +204,27 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
 fn start_encrypted(io: &str, tables: &str) -> Testbed<Overlay> {
     // Puts a bridge between the hosts to capture on, because frames that AF_XDP receives are invisible to a capture on the host.
     let plan = overlay_pair(V4, io).with(|plan| plan.underlay.tapped = true);
-    let bed = Testbed::start(plan.encrypted().with_toml(tables));
-    bed.wait_for_encryption();
-    bed
+    let testbed = Testbed::start(plan.encrypted().with_toml(tables));
+    testbed.wait_for_encryption();
+    testbed
 }
 
 type StartFlow = fn(&Pair<'_>, Duration) -> Paced;
 
-fn duplex_flows(bed: &Testbed<Overlay>, start: StartFlow, interval: Duration) -> [Paced; 2] {
-    [[0, 1], [1, 0]].map(|[from, to]| start(&bed.pair(from, to, V4), interval))
+fn duplex_flows(testbed: &Testbed<Overlay>, start: StartFlow, interval: Duration) -> [Paced; 2] {
+    [[0, 1], [1, 0]].map(|[from, to]| start(&testbed.pair(from, to, V4), interval))
 }
 
-fn upgrade_keeping_keys(bed: &mut Testbed<Overlay>, host: usize) {
-    let old_spis = spis(bed, host);
-    let report = bed.upgrade(host);
+fn upgrade_keeping_keys(testbed: &mut Testbed<Overlay>, host: usize) {
+    let old_spis = spis(testbed, host);
+    let report = testbed.upgrade(host);
     print_pause(host, &report);
     assert_eq!(report["anew"], json!([]));
-    assert_eq!(spis(bed, host), old_spis, "the same keys");
+    assert_eq!(spis(testbed, host), old_spis, "the same keys");
 }
 
-fn capture_underlay(bed: &Testbed<Overlay>) -> Repeater<Vec<Vec<u8>>> {
-    let listener = Listener::open(bed.wire().middle().unwrap().netns()).unwrap();
+fn capture_underlay(testbed: &Testbed<Overlay>) -> Repeater<Vec<Vec<u8>>> {
+    let listener = Listener::open(testbed.wire().middle().unwrap().netns()).unwrap();
     listener.set_buffer_size(64 << 20).unwrap();
     Repeater::start(move || {
         thread::sleep(Duration::from_millis(1));
@@ -242,59 +248,59 @@ fn assert_unique_nonces(capture: Repeater<Vec<Vec<u8>>>) {
 #[test]
 fn connections_to_a_service_survive_an_upgrade() {
     let plan = Plan::new().network("web", "").port("server", "").port("x", "").port("y", "");
-    let mut bed = Testbed::start(plan);
+    let mut testbed = Testbed::start(plan);
     let service = json!({
         "name": "front", "network": "web", "vip": VIPS, "idle": { "udp": "5m" },
         "ports": [{ "target": 80 }, { "target": 81, "protocol": "udp" }],
         "backends": [{ "endpoint": "server" }],
     });
-    bed.create("services", &service).unwrap();
-    serve(bed.netns("server"), 80, 1);
-    let mut streams = open_streams(bed.netns("x"));
+    testbed.create("services", &service).unwrap();
+    serve(testbed.netns("server"), 80, 1);
+    let mut streams = open_streams(testbed.netns("x"));
     let min_connections = short_or_full(10_000, MIN_CONNECTIONS);
     wait_within("the connection table is filled", TIMEOUT * 8, || {
         for client in ["x", "y"] {
-            let sources = Family::BOTH.map(|family| bed.address(client, family));
-            open_udp_flows(bed.container(client), sources, 81, min_connections);
+            let sources = Family::BOTH.map(|family| testbed.address(client, family));
+            open_udp_flows(testbed.container(client), sources, 81, min_connections);
         }
-        connection_count(&bed) >= min_connections
+        connection_count(&testbed) >= min_connections
     });
     // A ping queues behind the earlier datagrams, so its reply shows that they have all been processed.
     for client in ["x", "y"] {
-        wait_until("the queues drain", || bed.can_ping(client, "server", V4));
-        assert_eq!(bed.ping(client, "server", V4).lost(), 0);
+        wait_until("the queues drain", || testbed.can_ping(client, "server", V4));
+        assert_eq!(testbed.ping(client, "server", V4).lost(), 0);
     }
-    let old_count = connection_count(&bed);
+    let old_count = connection_count(&testbed);
 
-    let flow = start_flow(&bed, ["x", "server"], V4);
-    print_pause(format!("{old_count} connections"), &bed.upgrade(&[]).unwrap());
-    assert_eq!(connection_count(&bed), old_count);
+    let flow = start_flow(&testbed, ["x", "server"], V4);
+    print_pause(format!("{old_count} connections"), &testbed.upgrade(&[]).unwrap());
+    assert_eq!(connection_count(&testbed), old_count);
     streams.iter_mut().for_each(round_trip);
     stop_without_loss(flow);
 }
 
 #[test]
 fn an_upgrade_reports_the_ports_that_it_reopens() {
-    let mut bed =
+    let mut testbed =
         Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap).port("x", "").of(Kind::VethXdp));
-    let [flow, reopened_flow] = ["b", "x"].map(|to| start_flow(&bed, ["a", to], V4));
+    let [flow, reopened_flow] = ["b", "x"].map(|to| start_flow(&testbed, ["a", to], V4));
     // Changes the port's I/O mode in the configuration, so that the new process cannot reuse its sockets.
-    let path = bed.directory().join("host.toml");
+    let path = testbed.directory().join("host.toml");
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.replace("af_xdp", "af_packet")).unwrap();
-    let report = bed.upgrade(&[]).unwrap();
+    let report = testbed.upgrade(&[]).unwrap();
     let reopened_ports = report["anew"].as_array().unwrap();
     assert_eq!(reopened_ports.len(), 1, "{reopened_ports:?}");
     assert_contains(reopened_ports[0].as_str().unwrap(), "`x`");
     stop_without_loss(flow);
-    wait_until("the reopened port is reachable", || bed.can_ping("a", "x", V4));
+    wait_until("the reopened port is reachable", || testbed.can_ping("a", "x", V4));
     reopened_flow.wait_for_arrival();
 }
 
 /// Resolves the neighbour and then starts a flow. Packets that wait for ARP or ND would be reordered.
-fn start_flow(bed: &Testbed, [from, to]: [&str; 2], family: Family) -> Paced {
-    assert_eq!(bed.ping(from, to, family).lost(), 0);
-    Paced::start(&bed.pair(from, to, family), INTERVAL)
+fn start_flow(testbed: &Testbed, [from, to]: [&str; 2], family: Family) -> Paced {
+    assert_eq!(testbed.ping(from, to, family).lost(), 0);
+    Paced::start(&testbed.pair(from, to, family), INTERVAL)
 }
 
 /// Opens 67 TCP streams to the service over both VIPs, and reads their greetings.
@@ -322,8 +328,8 @@ fn print_pause(what: impl std::fmt::Debug, report: &Value) {
     println!("figure: {what:?}: packets waited for {pause:?}, of {} ms", report["took_ms"]);
 }
 
-fn spis(bed: &Testbed<Overlay>, host: usize) -> HashSet<String> {
-    bed.on(host).rows("sas").iter().map(|sa| sa["spi"].as_str().unwrap().to_owned()).collect()
+fn spis(testbed: &Testbed<Overlay>, host: usize) -> HashSet<String> {
+    testbed.on(host).rows("sas").iter().map(|sa| sa["spi"].as_str().unwrap().to_owned()).collect()
 }
 
 /// The SPI and IV of an ESP packet over IPv4, with or without UDP encapsulation (RFC 3948, RFC 4106).

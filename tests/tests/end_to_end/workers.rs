@@ -7,17 +7,18 @@ use tests::prelude::*;
 #[test]
 fn tcp_is_intact_over_two_queues() {
     for kind in Kind::ALL {
-        let bed = Testbed::start(plan(kind, "[0, 1]").host("workers = [0, 1]\noffload = \"off\""));
-        check_tcp(&bed);
+        let testbed =
+            Testbed::start(plan(kind, "[0, 1]").host("workers = [0, 1]\noffload = \"off\""));
+        check_tcp(&testbed);
         if kind.is_precreated() && kind.is_xdp() {
             // This device has a single queue, so only one worker receives from it and the per-worker checks below do not apply.
             continue;
         }
-        let workers = bed.show("workers");
+        let workers = testbed.show("workers");
         for worker in workers["workers"].as_array().unwrap() {
             assert!(worker["packets"].as_u64().unwrap() > 257, "{kind:?}: {workers:#}");
         }
-        assert_eq!(bed.drops("handoff_full"), 0, "{kind:?}: every queue has its own worker");
+        assert_eq!(testbed.drops("handoff_full"), 0, "{kind:?}: every queue has its own worker");
     }
 }
 
@@ -26,13 +27,13 @@ fn flows_keep_their_order_over_two_queues() {
     let time = Duration::from_millis(short_or_full(75, 300));
     let flow = udp::Flow { interval: Duration::from_micros(20), payload: 67, time };
     for kind in Kind::ALL {
-        let bed = Testbed::start(plan(kind, "[0, 1]"));
+        let testbed = Testbed::start(plan(kind, "[0, 1]"));
         for (from, to) in [("a", "b"), ("b", "a"), ("a", "b"), ("b", "a")] {
             for family in Family::BOTH {
                 // Resolves the neighbour first, because packets that wait for ARP or ND would be reordered.
-                assert!(bed.can_ping(from, to, family), "{kind:?}, {family:?}");
-                let pair = bed.pair(from, to, family);
-                let arrivals = udp::flow(&pair, &flow, bed.cancel()).unwrap();
+                assert!(testbed.can_ping(from, to, family), "{kind:?}, {family:?}");
+                let pair = testbed.pair(from, to, family);
+                let arrivals = udp::flow(&pair, &flow, testbed.cancel()).unwrap();
                 assert!(arrivals.received > 257, "{kind:?}, {family:?}: {arrivals:?}");
                 assert_eq!(arrivals.out_of_order, 0, "{kind:?}, {family:?}: {arrivals:?}");
             }
@@ -43,16 +44,16 @@ fn flows_keep_their_order_over_two_queues() {
 /// A device keeps its name, address and connections whatever number of queues it had before.
 #[test]
 fn a_device_is_kept_when_the_number_of_workers_changes() {
-    let mut bed = Testbed::start(plan(Kind::Tap, "[0]"));
-    let old_link = bed.link("a").unwrap();
+    let mut testbed = Testbed::start(plan(Kind::Tap, "[0]"));
+    let old_link = testbed.link("a").unwrap();
     let restarts = [("[0, 1]", Exit::Stopped), ("[1]", Exit::Killed), ("[0, 1]", Exit::Killed)];
     for (workers, exit) in restarts {
-        bed.stop(exit);
-        bed.launch_with(plan(Kind::Tap, workers));
-        bed.wait_until_running();
-        let new_link = bed.link("a").unwrap();
+        testbed.stop(exit);
+        testbed.launch_with(plan(Kind::Tap, workers));
+        testbed.wait_until_running();
+        let new_link = testbed.link("a").unwrap();
         assert_eq!((new_link.index, new_link.mac), (old_link.index, old_link.mac), "{workers}");
-        check_tcp(&bed);
+        check_tcp(&testbed);
     }
 }
 
@@ -62,8 +63,8 @@ const QUEUES: usize = 3;
 #[test]
 fn flows_stick_to_a_queue_in_both_directions() {
     const FLOWS: u16 = 67;
-    let bed = Testbed::empty();
-    let [forward, backward] = ["there", "back"].map(|name| bed.add_namespace(name));
+    let testbed = Testbed::empty();
+    let [forward, backward] = ["there", "back"].map(|name| testbed.add_namespace(name));
     for (version, prefix) in [(4, "10.67.0."), (6, "fd00:67::")] {
         let [local, remote]: [IpAddr; 2] = [1, 2].map(|n| format!("{prefix}{n}").parse().unwrap());
         let name = format!("tap{version}");
@@ -94,9 +95,9 @@ fn plan(kind: Kind, workers: &str) -> Plan {
     Plan::pair("").with_all_ports_as(kind).host(&format!("workers = {workers}"))
 }
 
-fn check_tcp(bed: &Testbed) {
+fn check_tcp(testbed: &Testbed) {
     for family in Family::BOTH {
-        transfer_both_ways(&bed.pair("a", "b", family), 8, (1 << 20) + 67);
+        transfer_both_ways(&testbed.pair("a", "b", family), 8, (1 << 20) + 67);
     }
 }
 

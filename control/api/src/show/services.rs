@@ -277,7 +277,7 @@ fn backend_rows(
     let row = |(backend, eligibility, weight): (&service::Backend, _, _), status: BackendStatus| {
         let resolved = model.backend(segment, &backend.place, (v4, port.port));
         let target = resolved.map(|(address, _)| address);
-        let is_remote = resolved.is_some_and(|(_, resident)| resident.endpoint.is_none());
+        let is_remote = resolved.is_some_and(|(_, owner)| owner.endpoint.is_none());
         if is_remote && published.is_some_and(|published| published.is_local) {
             return None;
         }

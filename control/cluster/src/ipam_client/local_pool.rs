@@ -51,7 +51,7 @@ impl PendingReleases {
         Rc::strong_count(&self.grant_waiters) > 1
     }
 
-    /// Makes `block` usable again after the managers granted it anew: cancels any release of it that began before `grant` was requested.
+    /// Makes `block` usable again after the managers granted it again: cancels any release of it that began before `grant` was requested.
     pub fn take(&mut self, block: &AddressBlock, grant: &PendingGrant) {
         self.blocks.retain(|(released, since)| released != block || *since >= grant.requested_at);
     }

@@ -48,7 +48,7 @@ pub struct MemberHealth {
     /// Whether it is a Raft voter.
     pub is_voter: bool,
     /// Its response; null if it was not queried, has not answered, or runs an earlier release.
-    pub contact: Option<Contact>,
+    pub contact: Option<Probe>,
     /// Why it could not be queried at its advertised address.
     pub error: Option<String>,
 }
@@ -56,7 +56,7 @@ pub struct MemberHealth {
 /// What a query of another member has shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[non_exhaustive]
-pub struct Contact {
+pub struct Probe {
     /// The address at which it has answered.
     pub reached_at: SocketAddr,
     /// This host's source address, as it saw it.
@@ -116,13 +116,13 @@ async fn query_member(
     member_rpc: MemberRpc,
     host: Option<HostId>,
     address: SocketAddr,
-) -> (Option<HostId>, Result<(Fingerprint, Contact), RpcError>) {
+) -> (Option<HostId>, Result<(Fingerprint, Probe), RpcError>) {
     let sent_at = since_epoch();
     let status = member_rpc.call(host, address, STATUS_PATH, &StatusRequest::default()).await;
     let contact = status.map(|Status { identity, time, seen_as, .. }| {
         // The peer read its clock at an unknown time during the request, so only the offset beyond that interval is certain.
         let clock_offset_ms = difference_ms(time, time.max(sent_at).min(since_epoch()));
-        (identity, Contact { reached_at: address, seen_as, clock_offset_ms })
+        (identity, Probe { reached_at: address, seen_as, clock_offset_ms })
     });
     (host, contact)
 }

@@ -188,7 +188,7 @@ fn address_and_port_allocations_stay_unique_and_linearizable_under_faults() {
     let (count, replies, containers) =
         (seeds.count(), replies.into_inner(), containers.into_inner());
     println!("figure: {count} histories, {replies} requests, {containers} containers");
-    assert!(replies > 5 * count && containers > 5 * count, "hardly anything happens");
+    assert!(replies > 5 * count && containers > 5 * count, "too little activity");
 }
 
 /// Runs a scenario in a cluster where all managers are Raft voters and the first manager is the leader.

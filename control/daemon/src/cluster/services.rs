@@ -112,7 +112,6 @@ impl RemoteServices {
         self.health_changed = true;
     }
 
-    /// Forces a full conflict resolution.
     pub(super) fn force_resolve(&mut self) {
         (self.needs_full_resolution, self.health_changed) = (true, true);
     }
@@ -138,7 +137,6 @@ impl RemoteServices {
         changed.count() + self.applied.keys().filter(|&name| !desired.contains_key(name)).count()
     }
 
-    /// Discards the records of hosts that are not members.
     pub(super) fn retain_hosts(&mut self, is_member: impl Fn(&HostId) -> bool) {
         self.advertised.retain(|host, _| is_member(host));
         self.failing_backends.retain(|host, _| is_member(host));

@@ -17,7 +17,6 @@ use super::state::ClusterState;
 use crate::reconcile::LocalState;
 use model::Model;
 
-/// The state of this host as a swarm node.
 pub(super) struct SwarmNode {
     /// The address behind NAT that the swarm advertises for this host.
     nat_address: Option<IpAddr>,

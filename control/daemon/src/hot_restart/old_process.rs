@@ -28,7 +28,6 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// If the new process exits within this time after the switchover, the old one resumes.
 const ROLLBACK_WINDOW: Duration = Duration::from_millis(100);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The argument that tells the new process to take over.
 const TAKE_OVER_FLAG: &str = "--take-over";
 
 /// Hands over to a new process. Meanwhile packets are forwarded, but API changes wait. After a failure this process keeps running, and the

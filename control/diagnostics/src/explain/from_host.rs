@@ -84,8 +84,8 @@ impl HostKernel<'_> {
         };
         let mut ports = model.endpoints.values().filter(|port| port.is_host_port());
         let port = ports.find(|port| host_device_name(model, port) == Some(&device.name))?;
-        let resident = model.resident(port.segment, &BackendTarget::Address(address, None));
-        Some((port, [port.mac, resident.map_or(RELAY_MAC, |neighbor| neighbor.mac)], &device.name))
+        let owner = model.resident(port.segment, &BackendTarget::Address(address, None));
+        Some((port, [port.mac, owner.map_or(RELAY_MAC, |neighbor| neighbor.mac)], &device.name))
     }
 
     fn is_endpoint(&self, address: IpAddr) -> bool {

@@ -95,7 +95,6 @@ fn unbind_from_zone(device: &str) -> Result<(), ProgramError> {
     Ok(())
 }
 
-/// The name prefix of a marker file.
 const MARKER_PREFIX: &str = "firewalld-";
 /// Exit codes of `firewall-cmd`.
 const EXIT_NO_ZONE: i32 = 2;

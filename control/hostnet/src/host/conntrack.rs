@@ -38,7 +38,8 @@ impl Dumper {
     fn delete_stale(
         &mut self,
         changes: &stale::Changes,
-        (setup, networks): (Option<&Setup>, &Networks),
+        setup: Option<&Setup>,
+        networks: &Networks,
         is_selected: impl Fn(&Entry) -> bool,
     ) -> DumpResult {
         let empty_setup = Setup::default();
@@ -125,7 +126,7 @@ impl Host {
         let (changes, mut dumper) = (self.stale.clone(), std::mem::take(&mut self.conntrack));
         let (setup, networks) = (self.setup.clone(), self.networks.clone());
         let thread = thread::Builder::new().name("conntrack".to_owned()).spawn(move || {
-            let result = dumper.delete_stale(&changes, (setup.as_ref(), &networks), |_| true);
+            let result = dumper.delete_stale(&changes, setup.as_ref(), &networks, |_| true);
             dumper.next_dump = Some(Instant::now() + backoff_after(now.elapsed()));
             (dumper, result)
         });
@@ -145,8 +146,8 @@ impl Host {
 
     pub(super) fn delete_stale(&mut self, is_selected: impl Fn(&Entry) -> bool) {
         self.finish_background_pass();
-        let applied_state = (self.setup.as_ref(), &self.networks);
-        let result = self.conntrack.delete_stale(&self.stale, applied_state, is_selected);
+        let setup = self.setup.as_ref();
+        let result = self.conntrack.delete_stale(&self.stale, setup, &self.networks, is_selected);
         self.log_result(DELETION_STEP, result);
     }
 

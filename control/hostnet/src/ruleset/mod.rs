@@ -42,7 +42,6 @@ const FIRST_USER_PORT: u16 = 1024;
 /// The smallest range of unprivileged ports that masquerading uses; a smaller one would be exhausted too easily.
 const MIN_SNAT_RANGE_LEN: usize = 256;
 
-/// An nftables table and its named sets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct TableWithSets {
     pub table: Table,

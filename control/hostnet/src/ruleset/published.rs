@@ -13,7 +13,6 @@ use crate::{Forward, Networks, Setup};
 /// A published port range longer than this gets its own DNAT rule instead of one map element per port, if DNAT keeps its port numbers.
 const MAX_MAPPED_RANGE: usize = 128;
 
-/// The nftables rules for published ports, by chain.
 #[derive(Default)]
 pub(super) struct PublishedRules {
     pub prerouting: Vec<Rule>,

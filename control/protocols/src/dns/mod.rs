@@ -122,13 +122,13 @@ impl DnsServer {
         let waker: Arc<Bell> = Arc::new(Doorbell::new(Waker::new(poll.registry(), WAKER)?));
         let (commands, receiver) = channel();
         let (client_end, server_end) = gateway_channel::open(host, Arc::clone(&waker));
-        let (counters, thread_bell) = (Arc::<Counters>::default(), Arc::clone(&waker));
+        let (counters, thread_waker) = (Arc::<Counters>::default(), Arc::clone(&waker));
         let thread_counters = Arc::clone(&counters);
         let helper = PrivilegedHelper::start()?;
         let thread = std::thread::Builder::new().name("names".to_owned()).spawn(move || {
             confine(SandboxProfile::Talk);
             server::Server::new(poll, receiver, server_end, thread_counters, helper)
-                .run(&thread_bell, Instant::now());
+                .run(&thread_waker, Instant::now());
         })?;
         Ok((Self { commands, waker, thread: Some(thread), counters }, client_end))
     }

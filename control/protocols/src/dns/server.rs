@@ -117,15 +117,15 @@ impl Server {
         }
     }
 
-    /// Runs until [`Command::Stop`]. `bell` wakes this thread.
-    pub(super) fn run(&mut self, bell: &Bell, origin: Instant) {
+    /// Runs until [`Command::Stop`]. `waker` wakes this thread.
+    pub(super) fn run(&mut self, waker: &Bell, origin: Instant) {
         // Read resolv.conf now, so that its unusable lines are logged at startup instead of at the first query.
         self.system_resolvers.upstreams(&self.helper, origin.elapsed());
         let mut events = Events::with_capacity(256);
         while self.is_running {
             let now = origin.elapsed();
             let mut has_work = self.poll_once(now);
-            let sleep_guard = bell.prepare();
+            let sleep_guard = waker.prepare();
             // Check for work once more after setting the sleep flag, so that no wake-up is lost.
             has_work = has_work || self.poll_once(now);
             let poll_timeout = if has_work { Some(Duration::ZERO) } else { self.poll_timeout(now) };

@@ -324,10 +324,10 @@ fn active_backends<'m>(
 }
 
 fn endpoint_name(model: &Model, segment: SegmentId, address: IpAddr) -> Option<&str> {
-    let resident = model.resident(segment, &BackendTarget::Address(address, None))?;
-    match resident.endpoint {
+    let owner = model.resident(segment, &BackendTarget::Address(address, None))?;
+    match owner.endpoint {
         Some(endpoint) => Some(&endpoint.spec.name),
-        None => model.remotes.get(&(segment, resident.mac))?.spec.name.as_deref(),
+        None => model.remotes.get(&(segment, owner.mac))?.spec.name.as_deref(),
     }
 }
 

@@ -177,17 +177,17 @@ pub struct Host {
 }
 
 impl Host {
-    /// Starts the host stack's thread, with no networks. It allocates frames from `pool`, sends them over `ring` to the worker that `bell`
+    /// Starts the host stack's thread, with no networks. It allocates frames from `pool`, sends them over `ring` to the worker that `worker`
     /// wakes, and passes DNS queries to `dns_channel`.
     pub fn start(
         wiring: Wiring,
         pool: Pool,
         ring: Producer<WorkerMessage>,
-        bell: Arc<Bell>,
+        worker: Arc<Bell>,
         dns_channel: Option<DnsClientEnd>,
         origin: Instant,
     ) -> io::Result<Self> {
-        let Wiring { poll, waker: host_bell, punt_rings } = wiring;
+        let Wiring { poll, waker, punt_rings } = wiring;
         let (commands, receiver) = channel();
         let mut output = StackOutput::new(pool, ring);
         output.has_random_seeds = true;
@@ -196,13 +196,13 @@ impl Host {
         let senders = ControlEventSenders { memberships: membership_sender, probes: probe_sender };
         (output.dns_channel, output.event_senders) = (dns_channel, Some(senders));
         let mut stack = Stack::new(output, punt_rings, receiver);
-        let thread_waker = Arc::clone(&host_bell);
+        let thread_waker = Arc::clone(&waker);
         let thread = std::thread::Builder::new().name("host".to_owned()).spawn(move || {
             confine(SandboxProfile::Packets);
-            stack.run(poll, &thread_waker, &bell, origin);
+            stack.run(poll, &thread_waker, &worker, origin);
         })?;
         let (counters, resume_sender) = Default::default();
-        let (waker, thread) = (host_bell, Some(thread));
+        let thread = Some(thread);
         Ok(Self { commands, waker, thread, counters, memberships, probes, resume_sender })
     }
 

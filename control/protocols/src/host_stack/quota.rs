@@ -8,7 +8,6 @@ use pipelines::tables::rate_limit::RateLimiter;
 pub(super) enum Class {
     /// ARP and neighbour discovery.
     Neighbor,
-    /// An IP fragment.
     Fragment,
     /// Other ICMP and ICMPv6.
     Icmp,
@@ -17,7 +16,6 @@ pub(super) enum Class {
     Udp,
     /// UDP to port 53.
     DnsQuery,
-    /// Any other protocol.
     Other,
 }
 

@@ -73,15 +73,15 @@ impl Stack {
         self.networks.insert(port, network);
     }
 
-    /// Runs until [`Command::Stop`]. `bell` wakes this thread, and `worker` wakes worker 0.
-    pub(super) fn run(&mut self, mut poll: Poll, bell: &Bell, worker: &Bell, origin: Instant) {
+    /// Runs until [`Command::Stop`]. `waker` wakes this thread, and `worker` wakes worker 0.
+    pub(super) fn run(&mut self, mut poll: Poll, waker: &Bell, worker: &Bell, origin: Instant) {
         let mut events = Events::with_capacity(1);
         while self.is_running {
             if self.poll_once(Nanos::from(origin.elapsed())) {
                 self.wake_worker(worker);
                 continue;
             }
-            let sleep_guard = bell.prepare();
+            let sleep_guard = waker.prepare();
             // Check for work once more after setting the sleep flag, so that no wake-up is lost.
             let now = Nanos::from(origin.elapsed());
             if self.poll_once(now) {

@@ -29,7 +29,6 @@ pub(super) struct Port {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The port is closed.
     Closed,
     /// Startup queries are in progress: the number sent so far, and the time of the next step.
     Querying(u8, Duration),

@@ -36,7 +36,6 @@ pub(super) enum Prompt {
     Trace,
 }
 
-/// The action that a key press requests from the event loop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum KeyAction {
     Nothing,

@@ -19,9 +19,9 @@ pub(super) fn backends(
     is_local: bool,
 ) -> Vec<Backend> {
     let resolve = |target, weight| {
-        let (address, resident) = model.backend(service.segment, target, (is_v4, port))?;
-        let backend = Backend { socket: address.into(), station: resident.mac, weight };
-        let is_on_this_host = resident.endpoint.is_some();
+        let (address, owner) = model.backend(service.segment, target, (is_v4, port))?;
+        let backend = Backend { socket: address.into(), station: owner.mac, weight };
+        let is_on_this_host = owner.endpoint.is_some();
         (is_on_this_host || !is_local).then_some((backend, is_on_this_host))
     };
     let candidates =

@@ -163,21 +163,21 @@ pub(super) fn remove_remote(tables: &mut Tables, model: &Model, remote: &Remote)
 pub(super) fn remove_mac_entries(
     tables: &mut Tables,
     model: &Model,
-    station: MacKey,
+    mac_key: MacKey,
     addresses: &[IpNet],
     port: PortId,
 ) {
-    for neighbor in neighbor_keys(station, addresses) {
-        if tables.neighbors.find(neighbor) == Some(station.1) {
+    for neighbor in neighbor_keys(mac_key, addresses) {
+        if tables.neighbors.find(neighbor) == Some(mac_key.1) {
             tables.neighbors.remove(neighbor);
         }
     }
-    let Some(key) = Key::new(station.0, station.1) else { return };
+    let Some(key) = Key::new(mac_key.0, mac_key.1) else { return };
     let current_port = tables.stations.find(key);
     if current_port == Some(port) {
         tables.stations.remove(key);
     } else if let Some(new) =
-        model.residents.get(&station).filter(|new| Some(new.id) == current_port)
+        model.residents.get(&mac_key).filter(|new| Some(new.id) == current_port)
     {
         // An earlier change in this batch gave the MAC address to another endpoint. Restore that endpoint's neighbour entries, since the
         // entry for the link-local address was removed above.

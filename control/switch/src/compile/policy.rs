@@ -131,9 +131,9 @@ fn resolve_addresses(model: &Model, network: &Network, target: &RuleTarget) -> R
         RuleTarget::Name(name) => {
             let service = model.services.get(name).filter(|service| service.segment == network.id);
             let endpoint = BackendTarget::Endpoint(name.clone());
-            if let Some(resident) = model.resident(network.id, &endpoint) {
-                let link_local = IpNet::from(std::net::IpAddr::V6(ipv6::link_local(resident.mac)));
-                resident.addresses.iter().map(host_prefix).chain([link_local]).collect()
+            if let Some(owner) = model.resident(network.id, &endpoint) {
+                let link_local = IpNet::from(std::net::IpAddr::V6(ipv6::link_local(owner.mac)));
+                owner.addresses.iter().map(host_prefix).chain([link_local]).collect()
             } else if let Some(service) = service {
                 service.vips.iter().copied().map(IpNet::from).collect()
             } else {

@@ -110,9 +110,8 @@ fn dnat_socket(
     let (backend, _) = service
         .backends()
         .find(|(_, eligibility)| allows_direct_dnat && *eligibility == BackendEligibility::All)?;
-    let (socket, resident) =
-        model.backend(service.segment, &backend.place, (is_v4, listener.port))?;
-    resident.endpoint.and(Some(socket)).filter(|_| backend.weight > 0)
+    let (socket, owner) = model.backend(service.segment, &backend.place, (is_v4, listener.port))?;
+    owner.endpoint.and(Some(socket)).filter(|_| backend.weight > 0)
 }
 
 /// The published ports whose host port number differs from the port number of their DNAT target.

@@ -24,12 +24,12 @@ impl Plane {
     /// Pauses the workers and the host stack after draining their pending packets, and releases
     /// packet memory for another process.
     pub fn rest(&self) -> Result<(), WorkerError> {
-        let frame_tracker = &self.resources.ledger;
+        let ledger = &self.resources.ledger;
         self.workers.drain()?;
         // Pause the host stack between two drains of the workers, because it may still reply to the last packets that it received.
-        self.host_stack.rest(frame_tracker);
+        self.host_stack.rest(ledger);
         self.workers.drain()?;
-        self.workers().iter().try_for_each(|worker| worker.leave(frame_tracker))
+        self.workers().iter().try_for_each(|worker| worker.leave(ledger))
     }
 
     /// Runs `work` with real-time priority for this thread, the workers and the host stack. Use it
@@ -59,11 +59,11 @@ impl Plane {
         if self.is_heir() {
             self.conntrack.move_direct_egress(&self.tables(), self.now().tick());
         }
-        let frame_tracker = &self.resources.ledger;
-        let kernel_frames = Arc::new(frame_tracker.lent_by_all());
+        let ledger = &self.resources.ledger;
+        let kernel_frames = Arc::new(ledger.lent_by_all());
         self.workers()
             .iter()
-            .try_for_each(|worker| worker.resume(frame_tracker, &kernel_frames, reclaim))?;
+            .try_for_each(|worker| worker.resume(ledger, &kernel_frames, reclaim))?;
         self.host_stack.resume(reclaim);
         Ok(())
     }

@@ -125,7 +125,6 @@ pub(super) fn reopen_sockets(
     open_sockets(request, reason)
 }
 
-/// The kinds of I/O backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BackendKind {
     Xdp,

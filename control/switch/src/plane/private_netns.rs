@@ -129,8 +129,8 @@ impl PortResources {
     /// The UMEM, which is registered on first use.
     pub(super) fn umem(&self) -> Result<&Umem, PortResourcesError> {
         get_or_try_init(&self.umem, || {
-            let frame_tracker = Arc::clone(&self.ledger);
-            Ok(self.netns()?.run(|| Umem::register(frame_tracker))??)
+            let ledger = Arc::clone(&self.ledger);
+            Ok(self.netns()?.run(|| Umem::register(ledger))??)
         })
     }
 

@@ -320,8 +320,8 @@ mod tests {
         hops
     }
 
-    fn via(gateways: &[(&str, u16)], standing: NextHopState) -> Hops {
-        gateways.iter().map(|(gateway, w)| (Some(parse_ip(gateway)), *w, standing)).collect()
+    fn via(gateways: &[(&str, u16)], state: NextHopState) -> Hops {
+        gateways.iter().map(|(gateway, w)| (Some(parse_ip(gateway)), *w, state)).collect()
     }
 
     #[test]

@@ -145,7 +145,8 @@ impl Drop for StopOnDrop<'_> {
 
 /// Runs `serve` on a thread for each server socket until `client` is done. Returns the results of both.
 fn with_servers<Socket: Sync, C, S: Send>(
-    (sockets, address): (&[Socket], SocketAddr),
+    sockets: &[Socket],
+    address: SocketAddr,
     serve: impl Fn(&Socket, &AtomicBool) -> io::Result<S> + Sync,
     client: impl FnOnce() -> Result<C>,
 ) -> Result<(C, Vec<S>)> {

@@ -214,7 +214,7 @@ pub(crate) fn replicated_connections(
 ) -> Result<Connections> {
     let (listeners, address) = bind_servers(pair, replicas, listen)?;
     let client = || pair.client.run(|| connect_repeatedly(address, time, cancel))?;
-    Ok(with_servers((&listeners, address), serve_connections, client)?.0)
+    Ok(with_servers(&listeners, address, serve_connections, client)?.0)
 }
 
 /// Whether the client can connect to the server within `time`. A refusal or an unreachable network gives

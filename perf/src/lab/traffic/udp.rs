@@ -58,7 +58,7 @@ pub(crate) fn replicated_round_trips(
         }
         Ok(RoundTrips::new(sent, rtts))
     };
-    Ok(with_servers((&servers, address), serve_echo, send_requests)?.0)
+    Ok(with_servers(&servers, address, serve_echo, send_requests)?.0)
 }
 
 /// The parameters of a paced UDP flow.
@@ -90,7 +90,7 @@ pub struct Arrivals {
 pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals> {
     let (servers, client, address) = open_sockets(pair, &[])?;
     let send = || send_paced(&client, flow, cancel).map_err(socket_error("send to", address));
-    let (sent, arrivals) = with_servers((&servers, address), count_arrivals, send)?;
+    let (sent, arrivals) = with_servers(&servers, address, count_arrivals, send)?;
     check_cancelled(cancel)?;
     Ok(Arrivals { sent, ..arrivals[0] })
 }

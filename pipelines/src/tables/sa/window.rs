@@ -17,7 +17,6 @@ pub const DEFAULT_SIZE: u32 = 1_024;
 /// The valid window sizes, in packets. RFC 4303, 3.4.3 sets the minimum.
 pub const SIZES: std::ops::RangeInclusive<u32> = 32..=65_536;
 
-/// Bits per block.
 const BLOCK_BITS: u64 = 64;
 
 /// A sliding window of the sequence numbers that have been authenticated.

@@ -4,34 +4,34 @@ use super::*;
 
 #[test]
 fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
-    let bed = three_managers();
-    bed.wire().part(&[2]).unwrap();
-    wait_until("the follower is marked dead", || member_state(&bed, 0, 2) == "dead");
-    bed.wire().part(&[]).unwrap();
-    bed.on(2).run("network create before --driver overlay");
-    (0..3).for_each(|host| wait_for_network(&bed, host, "before"));
-    assert_eq!([0, 1, 2].map(|host| leader_index(&bed, host)), [Some(0); 3]);
+    let testbed = three_managers();
+    testbed.wire().part(&[2]).unwrap();
+    wait_until("the follower is marked dead", || member_state(&testbed, 0, 2) == "dead");
+    testbed.wire().part(&[]).unwrap();
+    testbed.on(2).run("network create before --driver overlay");
+    (0..3).for_each(|host| wait_for_network(&testbed, host, "before"));
+    assert_eq!([0, 1, 2].map(|host| leader_index(&testbed, host)), [Some(0); 3]);
 
-    bed.wire().part(&[0]).unwrap();
+    testbed.wire().part(&[0]).unwrap();
     let started = Instant::now();
-    bed.on(1).run("network create after --driver overlay");
+    testbed.on(1).run("network create after --driver overlay");
     println!("figure: a network is created {:.1?} after the leader was cut off", started.elapsed());
-    eventually("the leader is known", || leader_index(&bed, 1).filter(|host| *host != 0));
+    eventually("the leader is known", || leader_index(&testbed, 1).filter(|host| *host != 0));
 }
 
 #[test]
 fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
-    let mut bed = Testbed::start(overlay_hosts(&[1]));
-    let config: toml::Table = bed.configuration(0).parse().unwrap();
+    let mut testbed = Testbed::start(overlay_hosts(&[1]));
+    let config: toml::Table = testbed.configuration(0).parse().unwrap();
     let state_dir = PathBuf::from(config["host"]["state"].as_str().unwrap());
-    bed.stop(0, Exit::Stopped);
+    testbed.stop(0, Exit::Stopped);
     let disk = SmallTmpfs::mount(state_dir);
-    bed.launch(0);
-    bed.reconfigure(0, |text| without_objects(&text));
-    bed.on(0).run("cluster init");
-    let create_network = |bed: &Testbed<Overlay>, name: &str, driver: &str| {
+    testbed.launch(0);
+    testbed.reconfigure(0, |text| without_objects(&text));
+    testbed.on(0).run("cluster init");
+    let create_network = |testbed: &Testbed<Overlay>, name: &str, driver: &str| {
         let subnet = if driver == "bridge" { "--subnet 10.9.0.0/24" } else { "" };
-        bed.on(0).try_run(&format!("network create {name} --driver {driver} {subnet}"))
+        testbed.on(0).try_run(&format!("network create {name} --driver {driver} {subnet}"))
     };
     disk.fill();
     let mut networks = Vec::new();
@@ -40,7 +40,7 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     for (driver, reason) in [("bridge", "heddle.redb"), ("overlay", "has no quorum")] {
         let error = loop {
             let name = format!("{driver}-{}", networks.len());
-            if let Err(error) = create_network(&bed, &name, driver) {
+            if let Err(error) = create_network(&testbed, &name, driver) {
                 break error;
             }
             networks.push(name);
@@ -51,25 +51,25 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     disk.remove_ballast();
     for driver in ["bridge", "overlay"] {
         within("requests succeed again", CONVERGENCE_TIMEOUT, || {
-            create_network(&bed, driver, driver).ok()
+            create_network(&testbed, driver, driver).ok()
         });
         networks.push(driver.to_owned());
     }
-    bed.restart(0, Exit::Killed);
+    testbed.restart(0, Exit::Killed);
     wait_within("all acknowledged networks are listed", CONVERGENCE_TIMEOUT, || {
-        let listing = bed.on(0).run("network ls --json");
+        let listing = testbed.on(0).run("network ls --json");
         networks.iter().all(|name| listing.contains(&format!("\"{name}\"")))
     });
 }
 
 pub(super) fn three_managers() -> Testbed<Overlay> {
-    let bed = start_cluster(overlay_hosts(&[1, 1, 1]), without_peers);
-    promote_all(&bed);
-    bed
+    let testbed = start_cluster(overlay_hosts(&[1, 1, 1]), without_peers);
+    promote_all(&testbed);
+    testbed
 }
 
-fn leader_index(bed: &Testbed<Overlay>, host: usize) -> Option<usize> {
-    status(bed, host).members.iter().position(|member| member.leads)
+fn leader_index(testbed: &Testbed<Overlay>, host: usize) -> Option<usize> {
+    status(testbed, host).members.iter().position(|member| member.leads)
 }
 
 /// A small tmpfs that is mounted over a directory until it is dropped.

@@ -27,66 +27,70 @@ fn without_tables(text: &str, headers: &[&str]) -> String {
 
 /// Starts the hosts, applies `edit` to their configurations, and forms a cluster.
 pub(super) fn start_cluster(plan: Plan, edit: fn(&str) -> String) -> Testbed<Overlay> {
-    let mut bed = Testbed::start(plan);
-    bed.reconfigure_all(edit);
-    form_cluster(&bed);
-    bed
+    let mut testbed = Testbed::start(plan);
+    testbed.reconfigure_all(edit);
+    form_cluster(&testbed);
+    testbed
 }
 
 /// Makes the first host the manager and the others workers. Waits until each lists all members.
-pub(super) fn form_cluster(bed: &Testbed<Overlay>) {
-    let host_count = bed.heddle_host_count();
-    bed.on(0).run("cluster init");
-    (1..host_count).for_each(|host| join_cluster(bed, host));
+pub(super) fn form_cluster(testbed: &Testbed<Overlay>) {
+    let host_count = testbed.heddle_host_count();
+    testbed.on(0).run("cluster init");
+    (1..host_count).for_each(|host| join_cluster(testbed, host));
     for host in 0..host_count {
-        wait_until("the host lists all members", || member_count(bed, host) == host_count);
+        wait_until("the host lists all members", || member_count(testbed, host) == host_count);
     }
 }
 
 /// Makes the second and the third host managers too.
-pub(super) fn promote_all(bed: &Testbed<Overlay>) {
-    bed.on(0).run("cluster promote host-2");
-    bed.on(0).run("cluster promote host-3");
+pub(super) fn promote_all(testbed: &Testbed<Overlay>) {
+    testbed.on(0).run("cluster promote host-2");
+    testbed.on(0).run("cluster promote host-3");
     wait_within("all three are voters", CONVERGENCE_TIMEOUT, || {
-        status(bed, 0).members.iter().all(|member| member.decides)
+        status(testbed, 0).members.iter().all(|member| member.decides)
     });
 }
 
-fn join_cluster(bed: &Testbed<Overlay>, host: usize) {
-    let (token, manager) = (bed.on(0).run("cluster token"), bed.host_address(0));
-    bed.on(host).run(&format!("cluster join {token} {manager}"));
+fn join_cluster(testbed: &Testbed<Overlay>, host: usize) {
+    let (token, manager) = (testbed.on(0).run("cluster token"), testbed.host_address(0));
+    testbed.on(host).run(&format!("cluster join {token} {manager}"));
 }
 
-fn status(bed: &Testbed<Overlay>, host: usize) -> View {
-    bed.on(host).show_as("cluster")
+fn status(testbed: &Testbed<Overlay>, host: usize) -> View {
+    testbed.on(host).show_as("cluster")
 }
 
-fn member_count(bed: &Testbed<Overlay>, host: usize) -> usize {
-    status(bed, host).members.len()
+fn member_count(testbed: &Testbed<Overlay>, host: usize) -> usize {
+    status(testbed, host).members.len()
 }
 
 /// The state of `member` in the failure detector of `host`.
-pub(super) fn member_state(bed: &Testbed<Overlay>, host: usize, member: usize) -> String {
-    bed.on(host).show("cluster")["members"][member]["state"].as_str().unwrap().to_owned()
+pub(super) fn member_state(testbed: &Testbed<Overlay>, host: usize, member: usize) -> String {
+    testbed.on(host).show("cluster")["members"][member]["state"].as_str().unwrap().to_owned()
 }
 
 /// Creates the endpoint `app-N` for container N, with the alias `all`. Returns its address.
-pub(super) fn add_endpoint(bed: &Testbed<Overlay>, container: usize, network: &str) -> IpAddr {
-    let netns = bed.container(container).netns_name();
+pub(super) fn add_endpoint(testbed: &Testbed<Overlay>, container: usize, network: &str) -> IpAddr {
+    let netns = testbed.container(container).netns_name();
     let options = format!("--network {network} --netns {netns} --alias all");
-    let client = bed.on(bed.plan().places[container]);
+    let client = testbed.on(testbed.plan().places[container]);
     let endpoint = client.run_json(&format!("endpoint create app-{container} {options}"));
     ip(endpoint["address"][0].as_str().unwrap())
 }
 
 /// The first address of the endpoint `app-N` for container N.
-pub(super) fn endpoint_address(bed: &Testbed<Overlay>, host: usize, container: usize) -> IpAddr {
-    let endpoint = bed.on(host).request("GET", &format!("/v1/endpoints/app-{container}"), "");
+pub(super) fn endpoint_address(
+    testbed: &Testbed<Overlay>,
+    host: usize,
+    container: usize,
+) -> IpAddr {
+    let endpoint = testbed.on(host).request("GET", &format!("/v1/endpoints/app-{container}"), "");
     ip(endpoint.unwrap()["address"][0].as_str().unwrap())
 }
 
-pub(super) fn wait_for_network(bed: &Testbed<Overlay>, host: usize, name: &str) {
-    wait_until("the host lists the network", || bed.on(host).run("network ls").contains(name));
+pub(super) fn wait_for_network(testbed: &Testbed<Overlay>, host: usize, name: &str) {
+    wait_until("the host lists the network", || testbed.on(host).run("network ls").contains(name));
 }
 
 /// The records that a DNS server returns to a container. They are empty if the query fails.

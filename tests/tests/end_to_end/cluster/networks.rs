@@ -4,49 +4,54 @@ use super::*;
 
 #[test]
 fn a_network_created_on_one_host_works_on_all_hosts() {
-    let mut bed = start_cluster(overlay_hosts(&[2, 2, 2]), without_objects);
-    assert_contains(&bed.on(1).run("network create app --driver overlay"), "\"10.0.0.0/24\"");
-    (0..3).for_each(|host| wait_for_network(&bed, host, "app"));
-    let addresses: Vec<_> = (0..3).map(|host| add_endpoint(&bed, 2 * host, "app")).collect();
+    let mut testbed = start_cluster(overlay_hosts(&[2, 2, 2]), without_objects);
+    assert_contains(&testbed.on(1).run("network create app --driver overlay"), "\"10.0.0.0/24\"");
+    (0..3).for_each(|host| wait_for_network(&testbed, host, "app"));
+    let addresses: Vec<_> = (0..3).map(|host| add_endpoint(&testbed, 2 * host, "app")).collect();
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
-        bed.container(2 * from).wait_for_pings(addresses[to]);
+        testbed.container(2 * from).wait_for_pings(addresses[to]);
     }
     let expected_ips: BTreeSet<_> = addresses.iter().map(ToString::to_string).collect();
     wait_until("the shared alias resolves to all endpoints", || {
-        resolve(bed.container(0), "127.0.0.11", "all") == expected_ips
+        resolve(testbed.container(0), "127.0.0.11", "all") == expected_ips
     });
-    let netns = bed.container(3).netns_name();
+    let netns = testbed.container(3).netns_name();
     let create_command =
         format!("endpoint create again --network app --netns {netns} --address {}", addresses[0]);
-    assert_contains(&bed.on(1).error_of(&*create_command), "is allocated to `host-1`");
-    assert_contains(&bed.on(0).error_of("network rm app"), "(app-0)");
+    assert_contains(&testbed.on(1).error_of(&*create_command), "is allocated to `host-1`");
+    assert_contains(&testbed.on(0).error_of("network rm app"), "(app-0)");
 
-    bed.on(0).run("endpoint rm app-0");
-    assert_contains(&bed.on(0).error_of("network rm app"), "`host-2`, `host-3`");
-    bed.stop(0, Exit::Killed);
-    let new_ip = add_endpoint(&bed, 5, "app");
-    assert_eq!(bed.container(4).ping(new_ip, 3, 56).lost(), 0, "a new endpoint needs no manager");
-    bed.container(2).wait_for_pings(new_ip);
-    bed.launch(0);
-    bed.reconfigure(0, |text| without_objects(&text));
+    testbed.on(0).run("endpoint rm app-0");
+    assert_contains(&testbed.on(0).error_of("network rm app"), "`host-2`, `host-3`");
+    testbed.stop(0, Exit::Killed);
+    let new_ip = add_endpoint(&testbed, 5, "app");
+    assert_eq!(
+        testbed.container(4).ping(new_ip, 3, 56).lost(),
+        0,
+        "a new endpoint needs no manager"
+    );
+    testbed.container(2).wait_for_pings(new_ip);
+    testbed.launch(0);
+    testbed.reconfigure(0, |text| without_objects(&text));
     for (host, name) in [(1, "app-2"), (2, "app-4"), (2, "app-5")] {
-        bed.on(host).run(&["endpoint", "rm", name]);
+        testbed.on(host).run(&["endpoint", "rm", name]);
     }
-    bed.on(2).run("network rm app");
-    wait_until("the network is removed", || !bed.on(0).run("network ls").contains("app"));
+    testbed.on(2).run("network rm app");
+    wait_until("the network is removed", || !testbed.on(0).run("network ls").contains("app"));
 }
 
 #[test]
 fn convergence_time_of_a_new_endpoint_is_measured() {
     const OUTAGE_TIME: Duration = Duration::from_millis(700);
     for options in ["", "--encrypted"] {
-        let bed = start_cluster(overlay_hosts(&[1, 4]).routed(), without_objects);
-        bed.on(0).run(&format!("network create app --driver overlay {options}"));
-        add_endpoint(&bed, 0, "app");
-        wait_for_network(&bed, 1, "app");
-        let read_stat =
-            |host, key: &str| bed.on(host).show("cluster")["convergence"][key].as_u64().unwrap();
-        let router = bed.wire().router(0).unwrap().netns();
+        let testbed = start_cluster(overlay_hosts(&[1, 4]).routed(), without_objects);
+        testbed.on(0).run(&format!("network create app --driver overlay {options}"));
+        add_endpoint(&testbed, 0, "app");
+        wait_for_network(&testbed, 1, "app");
+        let read_stat = |host, key: &str| {
+            testbed.on(host).show("cluster")["convergence"][key].as_u64().unwrap()
+        };
+        let router = testbed.wire().router(0).unwrap().netns();
         // Only the tunnels are blocked; the cluster's control traffic still passes.
         let block_tunnels =
             || router.drop_packets("forward", "udp dport { 4789, 4500 } drop; meta l4proto esp");
@@ -54,7 +59,7 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
         for member in 1..=3 {
             let (started, is_blocked) = (Instant::now(), member == 3);
             is_blocked.then(block_tunnels);
-            let address = add_endpoint(&bed, member, "app");
+            let address = add_endpoint(&testbed, member, "app");
             if is_blocked {
                 thread::sleep(OUTAGE_TIME);
                 assert_eq!(read_stat(0, "changes"), 2, "the blocked endpoint has not converged");
@@ -62,7 +67,7 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
             }
             wait_until("the convergence is measured", || read_stat(0, "changes") == member as u64);
             let elapsed = started.elapsed();
-            bed.container(0).assert_pings(address, 56);
+            testbed.container(0).assert_pings(address, 56);
             let [median, slowest] =
                 ["median_us", "slowest_us"].map(|key| Duration::from_micros(read_stat(0, key)));
             println!(
@@ -73,10 +78,10 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
         }
         assert_eq!(read_stat(1, "changes"), 0, "the first container was there before this host");
         assert_eq!([0, 1].map(|host| read_stat(host, "unreached")), [0, 0]);
-        (0..2).for_each(|host| bed.on(host).assert_no_drops(&["spoofed_remote"]));
+        (0..2).for_each(|host| testbed.on(host).assert_no_drops(&["spoofed_remote"]));
         if options.is_empty() {
             block_tunnels();
-            add_endpoint(&bed, 4, "app");
+            add_endpoint(&testbed, 4, "app");
             wait_within("a blocked endpoint is counted as unreached", CONVERGENCE_TIMEOUT, || {
                 read_stat(0, "unreached") == 1
             });

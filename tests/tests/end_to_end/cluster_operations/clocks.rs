@@ -17,9 +17,9 @@ pub(super) fn shift_clock(hosts: &[&Machine], offset: &str) {
 #[test]
 #[ignore = "it restarts the hosts several times"]
 fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
-    let bed = start_hosts::<3>();
-    let [a, b, c] = &bed.hosts;
-    deploy_service(&bed, &["worker"]);
+    let testbed = start_hosts::<3>();
+    let [a, b, c] = &testbed.hosts;
+    deploy_service(&testbed, &["worker"]);
     let check_cluster = |network| {
         assert_eq!(create_network(b, network), subnet(a, network));
         [a, b].iter().for_each(|host| wait_for_backends(host, 2));

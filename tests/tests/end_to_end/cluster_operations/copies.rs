@@ -25,9 +25,9 @@ fn create_networks(host: &Machine, prefix: &str) -> Vec<String> {
 
 #[test]
 fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
-    let bed = start_hosts::<2>();
-    let [a, b] = &bed.hosts;
-    deploy_service(&bed, &["worker"]);
+    let testbed = start_hosts::<2>();
+    let [a, b] = &testbed.hosts;
+    deploy_service(&testbed, &["worker"]);
     let new_subnets = roll_back(&[a], || {
         let new_subnets = create_networks(b, "later");
         // Waits until the state file has the new network: the creating host lists a network before it has saved the cluster state.
@@ -47,14 +47,15 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
 #[test]
 #[ignore = "it takes several elections"]
 fn a_rolled_back_leader_or_follower_catches_up() {
-    let bed = start_hosts::<3>();
-    deploy_service(&bed, &["manager", "manager"]);
+    let testbed = start_hosts::<3>();
+    deploy_service(&testbed, &["manager", "manager"]);
     let find_by_role =
-        |leads| status(&bed.hosts[0]).members.iter().position(|member| member.leads == leads);
+        |leads| status(&testbed.hosts[0]).members.iter().position(|member| member.leads == leads);
     let mut subnets = Vec::new();
     for (leads, prefix) in [(true, "first"), (false, "second")] {
         let host_index = find_by_role(leads).unwrap();
-        let (host, other_manager) = (&bed.hosts[host_index], &bed.hosts[(host_index + 1) % 3]);
+        let (host, other_manager) =
+            (&testbed.hosts[host_index], &testbed.hosts[(host_index + 1) % 3]);
         let new_subnets = roll_back(&[host], || {
             let new_subnets = create_networks(other_manager, prefix);
             assert_eq!(subnet(host, &format!("{prefix}-2")), new_subnets[2]);
@@ -69,15 +70,15 @@ fn a_rolled_back_leader_or_follower_catches_up() {
         other_manager.start_heddle();
         subnet(other_manager, &format!("last-{prefix}"));
     }
-    bed.hosts.iter().for_each(|host| wait_for_backends(host, 3));
+    testbed.hosts.iter().for_each(|host| wait_for_backends(host, 3));
 }
 
 #[test]
 #[ignore = "it takes several elections"]
 fn a_workers_newer_state_reveals_that_all_managers_were_rolled_back() {
-    let bed = start_hosts::<4>();
-    let [a, b, c, worker] = &bed.hosts;
-    deploy_service(&bed, &["manager", "manager", "worker"]);
+    let testbed = start_hosts::<4>();
+    let [a, b, c, worker] = &testbed.hosts;
+    deploy_service(&testbed, &["manager", "manager", "worker"]);
     let new_subnets = roll_back(&[a, b, c], || {
         let new_subnets: Vec<_> =
             (0..5).flat_map(|n| create_networks(worker, &format!("n{n}"))).collect();
@@ -95,20 +96,20 @@ fn a_workers_newer_state_reveals_that_all_managers_were_rolled_back() {
     let next_subnet = roll_back(&[worker], || create_network(b, "after"));
     assert!(!new_subnets.contains(&next_subnet));
     assert_eq!(subnet(worker, "after"), next_subnet);
-    bed.hosts.iter().for_each(|host| wait_for_backends(host, 4));
+    testbed.hosts.iter().for_each(|host| wait_for_backends(host, 4));
 }
 
 #[test]
 #[ignore = "it restarts the hosts several times"]
 fn a_cloned_state_directory_does_not_displace_the_running_member() {
-    let bed = start_hosts::<3>();
-    let [a, b, clone] = &bed.hosts;
-    deploy_service(&bed, &["worker"]);
+    let testbed = start_hosts::<3>();
+    let [a, b, clone] = &testbed.hosts;
+    deploy_service(&testbed, &["worker"]);
     let member_ip = || status(a).members[1].address.ip().to_string();
     let copy_state = || {
         clone.kill_and_wait("heddle", "TERM");
         clone.run(&format!("rm -r {STATE_DIRECTORY}"));
-        let (original, copy) = (bed.disk(1).join("lib/heddle"), bed.disk(2).join("lib"));
+        let (original, copy) = (testbed.disk(1).join("lib/heddle"), testbed.disk(2).join("lib"));
         stdout_of(Command::new("cp").arg("-a").args([original, copy]));
     };
     copy_state();

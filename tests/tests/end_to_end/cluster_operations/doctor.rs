@@ -13,8 +13,8 @@ fn wait_for_check(host: &Machine, status: &str, name: &str, text: &str) {
 
 #[test]
 fn doctor_reports_quorum_clock_certificate_and_disk_problems() {
-    let bed = start_hosts::<2>();
-    let [a, b] = &bed.hosts;
+    let testbed = start_hosts::<2>();
+    let [a, b] = &testbed.hosts;
     a.run("heddle cluster init");
     b.run(&join_command(a, "worker"));
     let checks = ["disk", "quorum", "nat", "clock", "certificate"].join("|");
@@ -38,8 +38,8 @@ fn doctor_reports_quorum_clock_certificate_and_disk_problems() {
 
 #[test]
 fn a_host_behind_nat_is_reported_until_it_advertises_its_public_address() {
-    let bed = start_hosts::<2>();
-    let [a, b] = &bed.hosts;
+    let testbed = start_hosts::<2>();
+    let [a, b] = &testbed.hosts;
     // NAT makes the second host appear to the first as 198.51.100.12.
     a.run("ip route add 198.51.100.12 via 192.0.2.12");
     b.run(
@@ -66,9 +66,9 @@ fn a_host_behind_nat_is_reported_until_it_advertises_its_public_address() {
 #[test]
 #[ignore = "it starts two Docker Engines"]
 fn a_missing_plugin_and_an_unenrolled_swarm_node_are_reported() {
-    let bed = start_hosts::<2>();
-    let [a, b] = &bed.hosts;
-    bed.hosts.iter().for_each(Machine::start_docker);
+    let testbed = start_hosts::<2>();
+    let [a, b] = &testbed.hosts;
+    testbed.hosts.iter().for_each(Machine::start_docker);
     wait_for_check(b, "ok", "plugin heddle:swarm", "enabled");
     a.run(
         "nft 'table f { chain in { type filter hook input priority 0; tcp dport 7951 drop; }; }'",
@@ -86,5 +86,5 @@ fn a_missing_plugin_and_an_unenrolled_swarm_node_are_reported() {
     wait_for_check(b, "FAILED", "plugin heddle:swarm", "missing in Docker");
     b.run("rm /run/docker/plugins/heddle.sock");
     wait_for_check(b, "FAILED", "plugin heddle", "is missing");
-    bed.hosts.iter().for_each(Machine::remove_containers);
+    testbed.hosts.iter().for_each(Machine::remove_containers);
 }

@@ -14,18 +14,18 @@ const STATE_DIRECTORY: &str = "/var/lib/heddle";
 
 /// Starts heddle on `N` hosts, without forming a cluster.
 fn start_hosts<const N: usize>() -> Testbed<Lan<N>> {
-    let bed = Testbed::lan();
-    for host in &bed.hosts {
+    let testbed = Testbed::lan();
+    for host in &testbed.hosts {
         host.run("heddle setup");
         host.start_heddle();
     }
-    bed
+    testbed
 }
 
 /// Forms a cluster in which the first host is a manager and the next hosts have `roles`. Each runs a web server in the encrypted network
 /// `web`, behind a service that the last host creates.
-fn deploy_service<const N: usize>(bed: &Testbed<Lan<N>>, roles: &[&str]) {
-    let hosts = &bed.hosts[..=roles.len()];
+fn deploy_service<const N: usize>(testbed: &Testbed<Lan<N>>, roles: &[&str]) {
+    let hosts = &testbed.hosts[..=roles.len()];
     hosts[0].run("heddle cluster init");
     for (host, role) in hosts[1..].iter().zip(roles) {
         host.run(&join_command(&hosts[0], role));

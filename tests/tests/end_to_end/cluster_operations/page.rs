@@ -8,17 +8,17 @@ const BACKUP_PATH: &str = "lib/heddle-cluster.backup";
 
 #[test]
 fn documented_cluster_commands_work() {
-    let bed = start_hosts::<4>();
-    let [a, b, c, d] = &bed.hosts;
+    let testbed = start_hosts::<4>();
+    let [a, b, c, d] = &testbed.hosts;
     let mut console_blocks = MANUAL_PAGE
         .match_indices("```console")
         .map(|(start, _)| MANUAL_PAGE[start..].split_once("\n```\n").unwrap().0);
     let mut run_next_block = |expected: &str| {
         let block = console_blocks.next().unwrap();
         assert!(block.contains(expected), "{block}");
-        run_blocks(&bed.hosts, block);
+        run_blocks(&testbed.hosts, block);
     };
-    deploy_service(&bed, &["manager", "manager"]);
+    deploy_service(&testbed, &["manager", "manager"]);
     run_next_block("cluster join");
     wait_for_voters(d, &["host-a", "host-b", "host-d"]);
     c.retry("heddle cluster status | grep 'not in a cluster'");
@@ -34,7 +34,7 @@ fn documented_cluster_commands_work() {
     b.retry("grep later /var/lib/heddle/cluster.json");
 
     d.kill_and_wait("heddle", "KILL");
-    fs::copy(bed.disk(0).join(BACKUP_PATH), bed.disk(2).join(BACKUP_PATH)).unwrap();
+    fs::copy(testbed.disk(0).join(BACKUP_PATH), testbed.disk(2).join(BACKUP_PATH)).unwrap();
     run_next_block("cluster recover --from");
     wait_for_voters(b, &["host-c"]);
     assert_eq!([subnet(c, "web"), subnet(c, "later")], ["10.0.9.0/24", &new_subnet]);

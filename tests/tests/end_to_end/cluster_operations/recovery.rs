@@ -5,9 +5,9 @@ use super::*;
 #[test]
 #[ignore = "it takes several elections"]
 fn recovery_on_a_surviving_manager_keeps_all_state_and_fences_the_old_managers() {
-    let bed = start_hosts::<3>();
-    let [a, b, c] = &bed.hosts;
-    deploy_service(&bed, &["manager", "manager"]);
+    let testbed = start_hosts::<3>();
+    let [a, b, c] = &testbed.hosts;
+    deploy_service(&testbed, &["manager", "manager"]);
     let old_subnet = create_network(a, "spare");
     assert_eq!(subnet(c, "spare"), old_subnet);
     assert!(c.error_of("heddle cluster recover").contains("needs no recovery"));
@@ -36,9 +36,9 @@ fn recovery_on_a_surviving_manager_keeps_all_state_and_fences_the_old_managers()
 #[test]
 #[ignore = "`page` has a short form"]
 fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
-    let bed = start_hosts::<4>();
-    let [a, b, c, d] = &bed.hosts;
-    deploy_service(&bed, &["worker"]);
+    let testbed = start_hosts::<4>();
+    let [a, b, c, d] = &testbed.hosts;
+    deploy_service(&testbed, &["worker"]);
     create_network(a, "removed");
     assert!(b.error_of("heddle cluster backup /tmp/backup").contains("only managers"));
     a.run("heddle cluster backup /var/lib/backup");
@@ -54,7 +54,7 @@ fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
     a.kill_and_wait("heddle", "KILL");
 
     assert!(b.error_of("heddle cluster recover").contains("has no Raft log"));
-    fs::copy(bed.disk(0).join("lib/backup"), bed.disk(3).join("lib/backup")).unwrap();
+    fs::copy(testbed.disk(0).join("lib/backup"), testbed.disk(3).join("lib/backup")).unwrap();
     d.run("head -c 200 /var/lib/backup > /tmp/cut");
     assert!(d.error_of("heddle cluster recover --from /tmp/cut").contains("not a backup"));
     b.spawn("ping", &format!("ip netns exec later-b busybox ping -i 0.02 {}", addresses[1]));
@@ -78,9 +78,9 @@ fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
 #[test]
 #[ignore = "it waits for requests to time out"]
 fn an_error_without_quorum_says_whether_the_request_may_still_be_applied() {
-    let bed = start_hosts::<3>();
-    let [a, b, c] = &bed.hosts;
-    deploy_service(&bed, &["manager"]);
+    let testbed = start_hosts::<3>();
+    let [a, b, c] = &testbed.hosts;
+    deploy_service(&testbed, &["manager"]);
     let token = a.run("heddle cluster token");
     b.kill_and_wait("heddle", "KILL");
     let join = format!("heddle cluster join {token} 192.0.2.12");

@@ -5,9 +5,9 @@ use super::*;
 #[test]
 #[ignore = "it waits for a stopped host"]
 fn a_new_ca_loses_no_traffic_and_locks_out_a_removed_manager() {
-    let bed = start_hosts::<4>();
-    let [a, b, offline_host, removed_host] = &bed.hosts;
-    deploy_service(&bed, &["manager", "worker"]);
+    let testbed = start_hosts::<4>();
+    let [a, b, offline_host, removed_host] = &testbed.hosts;
+    deploy_service(&testbed, &["manager", "worker"]);
     let join_line = join_command(a, "manager");
     removed_host.run(&format!("{join_line} && heddle cluster backup /var/lib/backup"));
     a.run("heddle cluster rm host-d");

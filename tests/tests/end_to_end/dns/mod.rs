@@ -16,8 +16,10 @@ const EMBEDDED_DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0
 /// Longer than heddle's timeout for upstreams.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn wait_until_served(bed: &Testbed, containers: usize) {
-    wait_for_eq("containers with DNS", &json!(containers), || bed.show("dns")["containers"].take());
+pub(super) fn wait_until_served(testbed: &Testbed, containers: usize) {
+    wait_for_eq("containers with DNS", &json!(containers), || {
+        testbed.show("dns")["containers"].take()
+    });
 }
 
 pub(super) fn query(name: &str) -> Vec<u8> {

@@ -7,7 +7,7 @@ const PUBLIC_IP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
 
 /// A host whose heddle has a private `/etc/resolv.conf`.
 pub(super) struct Host {
-    pub(super) bed: Testbed,
+    pub(super) testbed: Testbed,
     file: PathBuf,
 }
 
@@ -17,20 +17,21 @@ impl Host {
     }
 
     pub(super) fn start_with(plan: Plan, resolv_conf: &str) -> Self {
-        let mut bed = Testbed::prepare(plan);
-        let [file, script] = ["resolv.conf", "heddle.sh"].map(|name| bed.directory().join(name));
+        let mut testbed = Testbed::prepare(plan);
+        let [file, script] =
+            ["resolv.conf", "heddle.sh"].map(|name| testbed.directory().join(name));
         fs::write(&file, resolv_conf).unwrap();
         let text = format!(
             "exec unshare --mount --propagation slave sh -c '{MOUNT_SCRIPT}' {file:?} {:?} \"$@\"",
             heddle()
         );
-        bed.launch_program(&write_script(&script, &text));
-        wait_until_served(&bed, bed.plan().ports().count());
-        Self { bed, file }
+        testbed.launch_program(&write_script(&script, &text));
+        wait_until_served(&testbed, testbed.plan().ports().count());
+        Self { testbed, file }
     }
 
     fn run(&self, command: &mut Command) -> String {
-        let output = self.bed.host().output(command);
+        let output = self.testbed.host().output(command);
         assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{command:?}");
         String::from_utf8(output.stdout).unwrap()
     }
@@ -48,11 +49,11 @@ impl Host {
     }
 
     pub(super) fn bind(&self, address: &str) -> UdpSocket {
-        self.bed.host().wait_for_udp_socket(address)
+        self.testbed.host().wait_for_udp_socket(address)
     }
 
     fn container_answer(&self) -> Option<String> {
-        resolve_udp(self.bed.netns("a"), EMBEDDED_DNS, QUERY_NAME).unwrap()
+        resolve_udp(self.testbed.netns("a"), EMBEDDED_DNS, QUERY_NAME).unwrap()
     }
 
     fn glibc_answer(&self) -> Option<String> {
@@ -136,7 +137,7 @@ fn invalid_nameserver_lines_are_logged_once_and_localhost_is_used() {
     eventually("the file is read again", || {
         host.container_answer().filter(|address| *address == PUBLIC_IP.to_string())
     });
-    let log = host.bed.switch().log_tail();
+    let log = host.testbed.switch().log_tail();
     assert_eq!(log.matches("ignoring a name server").count(), 3, "{log}");
     assert!(log.contains(r#"line 2, "nameserver 127.0.0.2\r""#), "{log}");
 }

@@ -27,7 +27,7 @@ const ROUND_TRIPS: usize = 4;
 
 pub(super) struct DriverComparison {
     pub(super) hosts: Vec<Host>,
-    bed: Testbed<Overlay>,
+    testbed: Testbed<Overlay>,
 }
 
 pub(super) struct Host {
@@ -66,13 +66,13 @@ pub(super) fn flows(client: Client, server: Addresses, port: u16) -> Vec<Flow> {
 impl DriverComparison {
     pub(super) fn start() -> Self {
         let plan = overlay_hosts(&[]).with_kernel_host(0);
-        let mut bed = Testbed::start(plan.host(HostKind::Heddle, 0).host(HostKind::Heddle, 0));
-        let mut plan = bed.plan().clone();
+        let mut testbed = Testbed::start(plan.host(HostKind::Heddle, 0).host(HostKind::Heddle, 0));
+        let mut plan = testbed.plan().clone();
         plan.settings.host = "offload = \"off\"\n".to_owned();
-        bed.stop(2, Exit::Stopped);
-        bed.launch_with(2, plan);
-        let hosts = concurrently(0..DRIVER_NAMES.len(), |number| Host::start(&bed, number));
-        Self { hosts, bed }
+        testbed.stop(2, Exit::Stopped);
+        testbed.launch_with(2, plan);
+        let hosts = concurrently(0..DRIVER_NAMES.len(), |number| Host::start(&testbed, number));
+        Self { hosts, testbed }
     }
 
     /// Creates the network and its containers on each host, after removing those of a previous call.
@@ -111,14 +111,14 @@ impl DriverComparison {
     }
 
     pub(super) fn offloaded_flow_count(&self, host: usize) -> usize {
-        self.bed.on(host).show("flows")["flows"].as_array().map_or(0, Vec::len)
+        self.testbed.on(host).show("flows")["flows"].as_array().map_or(0, Vec::len)
     }
 }
 
 impl Host {
-    fn start(bed: &Testbed<Overlay>, number: usize) -> Self {
-        let netns = bed.host(number).reopen();
-        let outside = bed.add_namespace(&format!("outside-{number}"));
+    fn start(testbed: &Testbed<Overlay>, number: usize) -> Self {
+        let netns = testbed.host(number).reopen();
+        let outside = testbed.add_namespace(&format!("outside-{number}"));
         let peer = outside.netns_name();
         netns.set_sysctl("ipv6/conf/default/disable_ipv6", "0");
         netns.set_sysctl("ipv6/conf/lo/disable_ipv6", "0");
@@ -140,7 +140,7 @@ impl Host {
         }
         serve(outside.netns(), OUTSIDE_IPS);
         serve(&netns, HOST_IPS);
-        let engine = Engine::start(bed, number);
+        let engine = Engine::start(testbed, number);
         let driver = if number == 0 { "bridge".to_owned() } else { engine.driver_name() };
         Self { engine, driver, netns, outside, containers: Vec::new() }
     }

@@ -38,7 +38,7 @@ pub(super) fn add_dnat(setup: &HostSetup, published_ports: &PublishedPorts) {
     let PublishedPorts { backend, address, ports, target } = published_ports;
     let mut rules = String::new();
     for (family, ip, version) in [(V4, "ip", "ipv4"), (V6, "ip6", "ipv6")] {
-        let backend = setup.bed.address(backend, family);
+        let backend = setup.testbed.address(backend, family);
         let destination = match address {
             Some(address) if address.is_ipv4() != backend.is_ipv4() => continue,
             Some(address) if !address.is_unspecified() => format!("{ip} daddr {address}"),

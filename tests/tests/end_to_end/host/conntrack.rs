@@ -66,19 +66,20 @@ fn restart_with_idle_connections() -> HostSetup {
             }
         }
         // Starts a trace, which removes offloaded flows; those would keep working even if a conntrack entry were lost.
-        let trace = KillOnDrop(setup.bed.command("trace").stdout(Stdio::null()).spawn().unwrap());
-        setup.bed.wait_for_workers("tracing", true);
-        wait_until("the flows leave the kernel", || setup.bed.show("flows")["total"] == 0);
+        let trace =
+            KillOnDrop(setup.testbed.command("trace").stdout(Stdio::null()).spawn().unwrap());
+        setup.testbed.wait_for_workers("tracing", true);
+        wait_until("the flows leave the kernel", || setup.testbed.show("flows")["total"] == 0);
         drop(trace);
-        setup.bed.wait_for_workers("tracing", false);
+        setup.testbed.wait_for_workers("tracing", false);
     };
     check(&setup, "the start");
-    setup.bed.stop(Exit::Stopped);
-    setup.bed.launch_with(plan("", &["b", "c"], ID_SHIFTING_CONFIG));
+    setup.testbed.stop(Exit::Stopped);
+    setup.testbed.launch_with(plan("", &["b", "c"], ID_SHIFTING_CONFIG));
     check(&setup, "a stop");
-    setup.bed.upgrade(&[]).unwrap();
-    setup.bed.stop(Exit::Killed);
-    setup.bed.launch_with(plan("", &["b", "c"], "").host("offload = \"off\""));
+    setup.testbed.upgrade(&[]).unwrap();
+    setup.testbed.stop(Exit::Killed);
+    setup.testbed.launch_with(plan("", &["b", "c"], "").host("offload = \"off\""));
     check(&setup, "an upgrade and a crash");
     setup
 }
@@ -123,18 +124,18 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
         open_connections.extend(open(8, true));
         open(4096, false);
         wait_until("new connections need no worker", || {
-            let before = setup.bed.column_sum("workers", "packets");
+            let before = setup.testbed.column_sum("workers", "packets");
             open(200, false);
-            setup.bed.column_sum("workers", "packets") - before < 20
+            setup.testbed.column_sum("workers", "packets") - before < 20
         });
         open_connections.extend(open(16, true));
         open_connections.iter_mut().for_each(assert_same_backend);
     };
     open_until_offloaded(&setup);
     assert_eq!(entry_count(BPFFS_TABLES_DIR), 1);
-    setup.bed.upgrade(&[]).unwrap();
+    setup.testbed.upgrade(&[]).unwrap();
     open_until_offloaded(&setup);
-    setup.bed.stop(Exit::Killed);
+    setup.testbed.stop(Exit::Killed);
     // The tc programs must still handle new connections while the daemon is down, even after a burst of unrelated datagrams.
     let socket = setup.netns("a").bind_udp(("0.0.0.0", 0));
     (1..2_000).for_each(|port| drop(socket.send_to(b"x", (paths()[0].1.ip(), port))));
@@ -151,7 +152,7 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
             }
         });
         // Adding backend `a` changes the Maglev table, which would move a third of the connections if conntrack had lost them.
-        setup.bed.launch_with(plan("", &["a", "b", "c"], ID_SHIFTING_CONFIG));
+        setup.testbed.launch_with(plan("", &["a", "b", "c"], ID_SHIFTING_CONFIG));
     });
     open_connections.iter_mut().for_each(assert_same_backend);
     wait_until("all segments arrive", || unreceived_segments(&setup) == lost_before);
@@ -182,13 +183,13 @@ fn acl_connection_state_survives_a_restart_but_not_a_detach() {
     client.send_to(b"x", (address(1, 2)[0], 5001)).unwrap();
     server.set_read_timeout(Some(TIMEOUT)).unwrap();
     server.recv(&mut [0]).unwrap();
-    setup.bed.stop(Exit::Killed);
-    setup.bed.launch_with(plan(ACL, &["c"], ID_SHIFTING_CONFIG));
+    setup.testbed.stop(Exit::Killed);
+    setup.testbed.launch_with(plan(ACL, &["c"], ID_SHIFTING_CONFIG));
     assert!(is_delivered(&server, TIMEOUT));
     assert!(!is_delivered(&unrelated, Duration::from_millis(100)));
-    setup.bed.run("stop --detach");
-    setup.bed.restart(Exit::Killed);
-    setup.bed.wait_until_running();
+    setup.testbed.run("stop --detach");
+    setup.testbed.restart(Exit::Killed);
+    setup.testbed.wait_until_running();
     assert!(!is_delivered(&server, Duration::from_millis(100)));
 }
 
@@ -197,7 +198,7 @@ fn acl_connection_state_survives_a_restart_but_not_a_detach() {
 fn high_ports_of_the_gateway_address_reach_the_host_if_no_health_checks_run() {
     const PORT: u16 = 62_000;
     let setup = HostSetup::start(plan("", &["b"], ""));
-    let _listener = setup.bed.host().listen(("::", PORT));
+    let _listener = setup.testbed.host().listen(("::", PORT));
     setup.netns("a").connect_tcp((address(1, 1)[0], PORT), TIMEOUT).unwrap();
 }
 
@@ -255,6 +256,6 @@ fn a_million_short_connections_to_a_vip_and_a_published_port_all_succeed() {
         let failures = concurrently(0..CLIENTS, |_| netns.run(connect_all).unwrap());
         println!("figure: {CONNECTIONS} connections to {to} in {:.0?}", start.elapsed());
         let has_no_failures = failures.iter().all(BTreeMap::is_empty);
-        assert!(has_no_failures, "{failures:?}\n{}", setup.bed.show("drops"));
+        assert!(has_no_failures, "{failures:?}\n{}", setup.testbed.show("drops"));
     }
 }

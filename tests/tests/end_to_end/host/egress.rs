@@ -34,7 +34,7 @@ fn egress_replies_are_not_misdelivered_to_a_published_port_with_af_xdp() {
     let mut setup = HostSetup::start(Plan::pair("").host(underlay));
     setup.publish("a", None, 8080);
     eventually("the underlay uses AF_XDP", || {
-        let underlay = setup.bed.port_of_kind("underlay")?;
+        let underlay = setup.testbed.port_of_kind("underlay")?;
         (underlay.io?.starts_with("af_xdp") && underlay.state == State::Serving).then_some(())
     });
     check_published_source_ports(&mut setup);
@@ -44,7 +44,7 @@ fn egress_replies_are_not_misdelivered_to_a_published_port_with_af_xdp() {
 fn the_obsolete_underlay_masquerade_setting_logs_a_warning_and_kernel_nat_is_used() {
     let underlay = "[underlay]\ndevice = \"wan\"\nio = \"af_xdp\"\nmasquerade = true";
     let mut setup = HostSetup::start(Plan::pair("").host(underlay));
-    let log = setup.bed.switch().log_tail();
+    let log = setup.testbed.switch().log_tail();
     assert_eq!(log.matches("underlay.masquerade no longer").count(), 1, "{log}");
     // The built-in SNAT of earlier releases rewrote source port 700, and intercepted the replies to port 65000.
     let egress = probe("a", OUTSIDE, PORT).reaches("outside", AddressAndPort(HOST));
@@ -78,13 +78,13 @@ fn check_published_source_ports(setup: &mut HostSetup) {
 fn a_reused_address_receives_no_replies_for_its_previous_owner() {
     type Change = fn(&mut HostSetup, IpAddr);
     let reused_in_its_network: Change = |setup, address| {
-        setup.bed.remove("endpoints", "old").unwrap();
+        setup.testbed.remove("endpoints", "old").unwrap();
         setup.add_endpoint("first", "new", &[address]);
     };
     let route_goes_to_another_network: Change = |setup, address| {
         setup.add_network("second", "new", &[address]);
-        setup.bed.remove("endpoints", "old").unwrap();
-        setup.bed.remove("networks", "first").unwrap();
+        setup.testbed.remove("endpoints", "old").unwrap();
+        setup.testbed.remove("networks", "first").unwrap();
     };
     for change in [reused_in_its_network, route_goes_to_another_network] {
         let (mut setup, address) = (HostSetup::start(Plan::pair("")), [10, 201, 1, 67].into());

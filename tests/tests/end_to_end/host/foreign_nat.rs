@@ -21,7 +21,7 @@ fn a_flow_masqueraded_to_a_health_check_source_port_gets_its_replies() {
     for kind in [Kind::Tap, Kind::VethPacket] {
         let mut setup = HostSetup::start(Plan::pair("").with_all_ports_as(kind));
         let options = format!("--network web --port {PORT} --backend a --health tcp");
-        setup.bed.run(&format!("service create checked {options}"));
+        setup.testbed.run(&format!("service create checked {options}"));
         let [ipv4, ipv6] = address(1, 2);
         setup.nft(&format!(
             "table inet foreign {{

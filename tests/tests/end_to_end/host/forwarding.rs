@@ -26,7 +26,7 @@ fn the_host_forwards_no_transit_traffic_and_detaching_restores_its_settings() {
     });
     setup.check(&probes);
 
-    setup.bed.stop(Exit::Killed);
+    setup.testbed.stop(Exit::Killed);
     setup.check(&[inward, outward]);
 
     // The next process finds forwarding enabled, and must still restore the original setting.
@@ -154,8 +154,8 @@ fn transit_probes() -> [Probe; 2] {
 
 /// Runs `heddle stop --detach`, and waits until the process has ended.
 fn detach(setup: &mut HostSetup) {
-    setup.bed.run("stop --detach");
-    eventually("heddle exits", || setup.bed.switch().check().err());
+    setup.testbed.run("stop --detach");
+    eventually("heddle exits", || setup.testbed.switch().check().err());
 }
 
 fn has_tables<const N: usize>(setup: &HostSetup, names: [&str; N]) -> [bool; N] {

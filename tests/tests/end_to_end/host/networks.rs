@@ -169,7 +169,7 @@ fn check_single_stack(family: Family, remove_other_family: &str) {
 
 /// The `host_route_status` texts of a network and of its subnets in `show networks`.
 fn host_route_status(setup: &HostSetup, name: &str) -> String {
-    let network = &setup.bed.row("networks", "name", name).unwrap();
+    let network = &setup.testbed.row("networks", "name", name).unwrap();
     let route_owners = network["subnets"].as_array().unwrap().iter().chain([network]);
     let statuses =
         route_owners.filter_map(|object| object.get("host_route").and_then(Value::as_str));

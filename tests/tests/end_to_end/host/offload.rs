@@ -36,7 +36,7 @@ fn offloaded_streams(setup: &HostSetup) -> Vec<TcpStream> {
     let mut streams: Vec<_> = paths().iter().map(|path| connect(setup, path)).collect();
     wait_until("all connections are offloaded", || {
         streams.iter_mut().for_each(echo::round_trip);
-        let flows = setup.bed.rows("flows");
+        let flows = setup.testbed.rows("flows");
         let used_flows = flows.iter().filter(|flow| flow["packets"].as_u64() > Some(0));
         used_flows.count() >= 2 * streams.len()
     });
@@ -47,16 +47,16 @@ fn offloaded_streams(setup: &HostSetup) -> Vec<TcpStream> {
 fn flows_on_every_local_path_are_offloaded_and_appear_in_port_counters() {
     const ROUND_TRIPS: u64 = 500;
     let setup = start(plan(""));
-    let rx_packets = || setup.bed.column_sum("ports", "rx_packets");
+    let rx_packets = || setup.testbed.column_sum("ports", "rx_packets");
     for path @ (client, address, port) in &paths() {
         echo::bulk_echo(setup.netns(client), (address, *port));
         let (mut stream, before) = (connect(&setup, path), rx_packets());
-        let worker_packets = setup.bed.worker_packets(&mut stream, ROUND_TRIPS);
-        assert!(worker_packets < ROUND_TRIPS, "{path:?}: {}", setup.bed.show("flows"));
+        let worker_packets = setup.testbed.worker_packets(&mut stream, ROUND_TRIPS);
+        assert!(worker_packets < ROUND_TRIPS, "{path:?}: {}", setup.testbed.show("flows"));
         assert!(rx_packets() - before >= 2 * ROUND_TRIPS, "{path:?}");
     }
     let _streams = offloaded_streams(&setup);
-    assert!(setup.bed.run("show flows").contains(&format!("{}:{ECHO_PORT}", VIPS[0])));
+    assert!(setup.testbed.run("show flows").contains(&format!("{}:{ECHO_PORT}", VIPS[0])));
 }
 
 #[test]
@@ -67,17 +67,18 @@ fn big_tcp_transfers_succeed_on_every_path_with_and_without_offload() {
         for (client, address, port) in &paths() {
             echo::bulk_echo(setup.netns(client), (address, *port));
         }
-        setup.bed.assert_no_drops(&["oversized", "bad_offload"]);
+        setup.testbed.assert_no_drops(&["oversized", "bad_offload"]);
     }
 }
 
 #[test]
 fn explain_says_whether_a_flow_is_offloaded() {
     let mut setup = start(plan(""));
-    let explain = |setup: &HostSetup, protocol, to| setup.bed.run(&["explain", protocol, "a", to]);
+    let explain =
+        |setup: &HostSetup, protocol, to| setup.testbed.run(&["explain", protocol, "a", to]);
     assert!(explain(&setup, "tcp", "b:80").contains("offload  yes"));
     assert!(explain(&setup, "icmp", "b").contains("offload  no: it is not a whole"));
-    setup.bed.reload(plan("limits = { egress = { rate = \"100Mbps\" } }"));
+    setup.testbed.reload(plan("limits = { egress = { rate = \"100Mbps\" } }"));
     assert!(explain(&setup, "tcp", "b:80").contains("offload  no: b is rate-limited"));
 }
 
@@ -85,10 +86,10 @@ fn explain_says_whether_a_flow_is_offloaded() {
 fn workers_forward_everything_with_offload_off() {
     let mut setup = start(plan(""));
     let mut streams = offloaded_streams(&setup);
-    setup.bed.stop(Exit::Killed);
-    setup.bed.launch_with(plan("").host("offload = \"off\""));
+    setup.testbed.stop(Exit::Killed);
+    setup.testbed.launch_with(plan("").host("offload = \"off\""));
     streams.iter_mut().for_each(echo::round_trip);
-    let report = setup.bed.show("flows");
+    let report = setup.testbed.show("flows");
     assert_eq!((&report["total"], report["unavailable"].is_string()), (&json!(0), true));
     assert_eq!(setup.run("host", "ip -brief link show type veth").lines().count(), 1, "only `wan`");
 }
@@ -97,11 +98,11 @@ fn workers_forward_everything_with_offload_off() {
 fn offloaded_connections_continue_while_heddle_is_down_and_after_it_starts() {
     let mut setup = start(plan(""));
     let mut streams = offloaded_streams(&setup);
-    setup.bed.stop(Exit::Killed);
+    setup.testbed.stop(Exit::Killed);
     streams.iter_mut().for_each(echo::round_trip);
-    setup.bed.launch();
+    setup.testbed.launch();
     streams.iter_mut().for_each(echo::round_trip);
-    assert_eq!(setup.bed.upgrade(&[]).unwrap()["anew"], json!([]));
+    assert_eq!(setup.testbed.upgrade(&[]).unwrap()["anew"], json!([]));
     streams.iter_mut().for_each(echo::round_trip);
     offloaded_streams(&setup);
 }
@@ -109,11 +110,11 @@ fn offloaded_connections_continue_while_heddle_is_down_and_after_it_starts() {
 #[test]
 fn an_offloaded_flow_is_neither_lost_nor_reordered_by_restarts() {
     let mut setup = start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
-    let flow = Paced::start(&setup.bed.pair("a", "b", V4), Duration::from_micros(500));
-    wait_until("the flow is offloaded", || setup.bed.column_sum("flows", "packets") > 0);
-    setup.bed.restart(Exit::Killed);
-    setup.bed.upgrade(&[]).unwrap();
-    setup.bed.restart(Exit::Stopped);
+    let flow = Paced::start(&setup.testbed.pair("a", "b", V4), Duration::from_micros(500));
+    wait_until("the flow is offloaded", || setup.testbed.column_sum("flows", "packets") > 0);
+    setup.testbed.restart(Exit::Killed);
+    setup.testbed.upgrade(&[]).unwrap();
+    setup.testbed.restart(Exit::Stopped);
     flow.stop().assert_in_order();
 }
 
@@ -121,7 +122,7 @@ fn an_offloaded_flow_is_neither_lost_nor_reordered_by_restarts() {
 fn a_new_acl_applies_to_offloaded_flows_once_the_api_call_returns() {
     let mut setup = start(plan(""));
     let mut streams = offloaded_streams(&setup);
-    setup.bed.reload(plan("acl = [\"deny any\"]"));
+    setup.testbed.reload(plan("acl = [\"deny any\"]"));
     for (stream, path) in streams.iter_mut().zip(paths()) {
         if OUTSIDE.iter().any(|outside| outside.to_string() == path.1) {
             echo::round_trip(stream);
@@ -139,16 +140,16 @@ fn flows_that_an_acl_allows_are_offloaded_on_every_path() {
     let setup = start(plan("acl = [\"allow any\"]"));
     for path in paths().into_iter().chain(OUTSIDE.map(|to| ("b", to.to_string(), ECHO_PORT))) {
         let mut stream = connect(&setup, &path);
-        assert!(setup.bed.worker_packets(&mut stream, ROUND_TRIPS) < ROUND_TRIPS, "{path:?}");
+        assert!(setup.testbed.worker_packets(&mut stream, ROUND_TRIPS) < ROUND_TRIPS, "{path:?}");
     }
 }
 
 #[test]
 fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
-    let bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
-    let [a, b] = ["a", "b"].map(|port| bed.link(port).unwrap().mac);
-    let sender = Raw::open(bed.netns("a"), DEVICE);
-    let offloaded_packets = || bed.column_sum("flows", "packets");
+    let testbed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
+    let [a, b] = ["a", "b"].map(|port| testbed.link(port).unwrap().mac);
+    let sender = Raw::open(testbed.netns("a"), DEVICE);
+    let offloaded_packets = || testbed.column_sum("flows", "packets");
     for (family, is_tcp) in Family::BOTH.into_iter().flat_map(|f| [(f, true), (f, false)]) {
         let mut frame = Vec::new();
         // No endpoint has the destination address, so nothing replies.
@@ -168,10 +169,10 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
                 offloaded_packets() > old_hits
             });
         }
-        let old_drops = bed.drops("bad_offload");
+        let old_drops = testbed.drops("bad_offload");
         sender.send(&frame, partial(0, 2));
         sender.send(&frame, partial(2, csum_pos));
-        wait_until("both are dropped", || bed.drops("bad_offload") == old_drops + 2);
+        wait_until("both are dropped", || testbed.drops("bad_offload") == old_drops + 2);
     }
 }
 
@@ -181,11 +182,11 @@ fn a_rate_limited_or_mirrored_port_is_not_offloaded() {
     let rate_limit = "limits = { egress = { rate = \"100Mbps\" } }";
     for settings in [rate_limit, "mirror_to = { port = \"a\" }"] {
         let mut streams = offloaded_streams(&setup);
-        setup.bed.reload(plan(settings));
+        setup.testbed.reload(plan(settings));
         streams.iter_mut().for_each(echo::round_trip);
-        let report = setup.bed.show("flows");
+        let report = setup.testbed.show("flows");
         assert!(!report.to_string().contains("\"b\""), "{settings}: {report}");
-        setup.bed.reload(plan(""));
+        setup.testbed.reload(plan(""));
     }
 }
 

@@ -193,7 +193,7 @@ fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
             })
         });
         thread::sleep(Duration::from_millis(100));
-        setup.bed.remove("services", &format!("service-{round}")).unwrap();
+        setup.testbed.remove("services", &format!("service-{round}")).unwrap();
         thread::sleep(Duration::from_millis(400));
         senders.into_iter().for_each(|sender| drop(sender.stop()));
         setup.check(&[inbound.expect_blocked()]);
@@ -208,8 +208,8 @@ fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
     setup.publish("b", None, 8080);
     setup.check(&[probe("outside", HOST, 8080).reaches("b", Address(OUTSIDE))]);
     let fds_and_memory = |setup: &mut HostSetup| {
-        let memory = Memory::of(setup.bed.switch().pid());
-        let descriptors: usize = Resources::of(&mut setup.bed, &[]).descriptors.values().sum();
+        let memory = Memory::of(setup.testbed.switch().pid());
+        let descriptors: usize = Resources::of(&mut setup.testbed, &[]).descriptors.values().sum();
         (descriptors, memory.anon_bytes + memory.shared_bytes)
     };
     let old_usage = fds_and_memory(&mut setup);
@@ -271,7 +271,7 @@ fn start_relay(setup: &HostSetup, host_device: &str, peer_device: &str) -> [Kill
         let mut command = Command::new("socat");
         command.args([&tun, "FD:0"]).stdin(OwnedFd::from(socket));
         let child = setup.netns(namespace).spawn(&mut command);
-        setup.bed.lab().record(Identity::of(child.id()).unwrap()).unwrap();
+        setup.testbed.lab().record(Identity::of(child.id()).unwrap()).unwrap();
         let device_is_up = || setup.netns(namespace).link(device).is_some_and(|link| link.up);
         wait_until("socat creates its device", device_is_up);
         KillOnDrop(child)

@@ -6,7 +6,7 @@ use super::*;
 fn an_egress_connection_survives_a_crash() {
     let mut setup = start();
     let mut streams = setup.open_streams(&[("a", "outside", OUTSIDE)]);
-    setup.bed.restart(Exit::Killed);
+    setup.testbed.restart(Exit::Killed);
     setup.check(&path_probes());
     streams.iter_mut().for_each(echo::round_trip);
 }

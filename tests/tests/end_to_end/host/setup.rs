@@ -26,7 +26,7 @@ enum Driver {
 
 /// The namespaces of one test. Methods take them by name, and panic if they fail.
 pub(super) struct HostSetup {
-    pub(super) bed: Testbed,
+    pub(super) testbed: Testbed,
     pub(super) servers: Servers,
     driver: Driver,
     /// The namespaces that are not in the testbed's plan.
@@ -98,14 +98,14 @@ impl HostSetup {
     /// Creates the namespaces and the link between the host and `outside`, without starting heddle. IP forwarding is off everywhere.
     pub(super) fn prepare(plan: Plan) -> Self {
         let mut setup = Self {
-            bed: Testbed::prepare(plan),
+            testbed: Testbed::prepare(plan),
             servers: Servers::default(),
             driver: Driver::Heddle,
             extra_namespaces: BTreeMap::new(),
             outcomes: Vec::new(),
             service_count: 0,
         };
-        setup.bed.plan().ports().chain(["host"]).for_each(|name| setup.init_namespace(name));
+        setup.testbed.plan().ports().chain(["host"]).for_each(|name| setup.init_namespace(name));
         setup.add_namespace("outside");
         setup.add_veth("wan", "outside", DEVICE);
         setup.add_addresses("host", "wan", HOST);
@@ -118,7 +118,7 @@ impl HostSetup {
     pub(super) fn launch(&mut self) {
         match self.driver {
             Driver::Bridges => bridges::set_up_bridges(self),
-            Driver::Heddle => self.bed.launch_and_wait(),
+            Driver::Heddle => self.testbed.launch_and_wait(),
         }
     }
 
@@ -164,7 +164,7 @@ impl HostSetup {
         let backends = [json!({ "address": address(1, 2)[0] })];
         let service =
             json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
-        self.bed.create("services", &service).unwrap();
+        self.testbed.create("services", &service).unwrap();
     }
 
     pub(super) fn publish_ports(&mut self, published_ports: &PublishedPorts) {
@@ -174,7 +174,7 @@ impl HostSetup {
                 self.service_count += 1;
                 let service =
                     published_ports.to_service(&format!("service-{}", self.service_count));
-                self.bed.create("services", &service).unwrap();
+                self.testbed.create("services", &service).unwrap();
             }
         }
     }
@@ -184,7 +184,7 @@ impl HostSetup {
         let subnets = addresses.iter().map(|address| with_prefix(*address).trunc().to_string());
         let subnets: Vec<String> = subnets.collect();
         let network = json!({ "name": name, "driver": "bridge", "subnets": subnets });
-        self.bed.create("networks", &network).unwrap();
+        self.testbed.create("networks", &network).unwrap();
         self.add_endpoint(name, container, addresses);
     }
 
@@ -195,13 +195,15 @@ impl HostSetup {
             "network": network, "name": container, "kind": "tap", "device": DEVICE, "reuse": true,
             "netns": self.container(container).netns_name(), "address": addresses,
         });
-        self.bed.create("endpoints", &endpoint).unwrap();
-        self.container(container).wait_until_running(DEVICE, TIMEOUT, self.bed.cancel()).unwrap();
+        self.testbed.create("endpoints", &endpoint).unwrap();
+        self.container(container)
+            .wait_until_running(DEVICE, TIMEOUT, self.testbed.cancel())
+            .unwrap();
     }
 
     /// Creates a namespace with a server and no device.
     pub(super) fn add_namespace(&mut self, name: &str) {
-        self.extra_namespaces.insert(name.to_owned(), self.bed.add_namespace(name));
+        self.extra_namespaces.insert(name.to_owned(), self.testbed.add_namespace(name));
         self.init_namespace(name);
     }
 
@@ -263,8 +265,8 @@ impl HostSetup {
     pub(super) fn container(&self, name: &str) -> &Container {
         match self.extra_namespaces.get(name) {
             Some(container) => container,
-            None if name == "host" => self.bed.host(),
-            None => self.bed.container(name),
+            None if name == "host" => self.testbed.host(),
+            None => self.testbed.container(name),
         }
     }
 
@@ -277,7 +279,7 @@ impl HostSetup {
 
     /// The host's configuration and the end of heddle's log, for a failure message.
     fn diagnostics(&self) -> String {
-        let log = self.bed.directory().join("host.log").display().to_string();
+        let log = self.testbed.directory().join("host.log").display().to_string();
         let script = "ip -brief address; ip route; ip -6 route; nft list ruleset | head -n 150";
         self.run("host", &format!("set +e; {script}; tail -n 30 '{log}'; true"))
     }

@@ -45,7 +45,7 @@ pub(super) struct Nodes {
     /// The nodes' default router, which forwards nothing.
     pub(super) router: Container,
     boot_count: usize,
-    bed: Testbed<()>,
+    testbed: Testbed<()>,
 }
 
 /// An address on the LAN: the router has number 1, and the nodes 11 and 12.
@@ -68,15 +68,18 @@ pub(super) fn poll_until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) 
 impl Nodes {
     /// Starts Kubernetes, and then sets up the pod network as the manual does.
     pub(super) fn start(settings: Settings) -> Self {
-        let bed = Testbed::empty();
-        let router = bed.add_namespace("outside");
+        let testbed = Testbed::empty();
+        let router = testbed.add_namespace("outside");
         // The bridge gets a fixed MAC address. Otherwise it would inherit a port's, which changes when a node reboots.
         router.sh("sysctl -qw net.ipv4.ip_forward=0 && ip link add lan up address 02:00:00:00:00:01 type bridge
             ip address add 192.0.2.1/24 dev lan && ip address add 2001:db8::1/64 dev lan nodad");
-        stdout_of(Command::new("sh").args(["-c", CREATE_CERTIFICATE]).current_dir(bed.directory()));
+        stdout_of(
+            Command::new("sh").args(["-c", CREATE_CERTIFICATE]).current_dir(testbed.directory()),
+        );
         let cgroup = Cgroup::new();
         let (machines, namespaces) = Default::default();
-        let mut nodes = Self { settings, machines, cgroup, namespaces, router, boot_count: 0, bed };
+        let mut nodes =
+            Self { settings, machines, cgroup, namespaces, router, boot_count: 0, testbed };
         (0..2).for_each(|node| nodes.boot(node));
         poll_until("the nodes register", || {
             (nodes.list::<Value>("/api/v1/nodes").len() == 2).then_some(())
@@ -124,15 +127,15 @@ impl Nodes {
     fn boot(&mut self, node: usize) {
         self.boot_count += 1;
         let name = NODE_NAMES[node];
-        let namespace = self.bed.add_namespace(&format!("boot-{}", self.boot_count));
+        let namespace = self.testbed.add_namespace(&format!("boot-{}", self.boot_count));
         let peer = format!("eth0 address 02:00:00:00:02:1{node} netns {}", namespace.netns_name());
         self.router.exec(&format!("ip link add {name} up master lan type veth peer name {peer}"));
-        let disk = self.bed.directory().join(name);
+        let disk = self.testbed.directory().join(name);
         let machine = Machine::boot(&namespace, &disk);
         let config_dir = disk.join("etc/kubernetes");
         fs::create_dir_all(&config_dir).unwrap();
         for file in ["key.pem", "cert.pem"] {
-            fs::copy(self.bed.directory().join(file), config_dir.join(file)).unwrap();
+            fs::copy(self.testbed.directory().join(file), config_dir.join(file)).unwrap();
         }
         fs::write(config_dir.join("node.sh"), include_str!("node.sh")).unwrap();
         let binary_path = env::var("HEDDLE_KUBERNETES_PATH").expect("the environment of tests/run");

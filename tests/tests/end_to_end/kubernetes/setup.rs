@@ -17,9 +17,9 @@ const ADD_POD: &str = r#"
 
 #[test]
 fn the_cni_configuration_exists_only_while_the_node_can_serve_pods() {
-    let bed = Testbed::<Lan<2>>::lan();
-    let [first, second] = &bed.hosts;
-    for host in &bed.hosts {
+    let testbed = Testbed::<Lan<2>>::lan();
+    let [first, second] = &testbed.hosts;
+    for host in &testbed.hosts {
         host.run(FAKE_SYSTEMD);
         host.run("rm -rf /etc/cni && mount -t tmpfs tmpfs /opt");
     }
@@ -54,8 +54,8 @@ fn the_cni_configuration_exists_only_while_the_node_can_serve_pods() {
 
 #[test]
 fn setup_adds_the_pod_network_to_an_existing_config_unless_the_ranges_overlap() {
-    let bed = Testbed::<Lan<1>>::lan();
-    let [host] = &bed.hosts;
+    let testbed = Testbed::<Lan<1>>::lan();
+    let [host] = &testbed.hosts;
     host.run("mount -t tmpfs tmpfs /opt && heddle setup && cp /etc/heddle/heddle.toml /tmp/before");
     let setup_output = host.try_run(SETUP_COMMAND);
     assert_contains(&String::from_utf8_lossy(&setup_output.stderr), "overlaps 10.240.0.0/16");

@@ -23,7 +23,7 @@ const HOST_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 1, 1));
 const LAN_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 1, 2));
 
 pub(super) struct LocalHost {
-    pub(super) bed: Testbed,
+    pub(super) testbed: Testbed,
     lan: Container,
     backends: &'static [&'static str],
 }
@@ -33,28 +33,28 @@ impl LocalHost {
         let backends: &[&str] = if path == Path::BalancedVip { &["a", "b", "c"] } else { &["a"] };
         let plan = Plan::new().host(driver.settings()).network("web", "").port("client", "");
         let plan = backends.iter().fold(plan, |plan, name| plan.port(name, ""));
-        let bed = Testbed::prepare(plan.with_all_ports_as(Kind::VethPacket));
-        let lan = bed.add_lan(1500, &[LAN_IP]);
-        add_addresses(bed.host(), NIC, &[HOST_IP]);
-        let mut host = Self { bed, lan, backends };
+        let testbed = Testbed::prepare(plan.with_all_ports_as(Kind::VethPacket));
+        let lan = testbed.add_lan(1500, &[LAN_IP]);
+        add_addresses(testbed.host(), NIC, &[HOST_IP]);
+        let mut host = Self { testbed, lan, backends };
         if driver == Driver::Kernel {
             host.create_bridge();
             host.add_dnat(path);
         } else {
-            host.bed.launch_and_wait();
+            host.testbed.launch_and_wait();
             host.create_service(path);
         }
         host
     }
 
     pub(super) fn route(&self, path: Path) -> Route {
-        let backend = |name: &&str| (self.bed.container(name), self.address(name));
+        let backend = |name: &&str| (self.testbed.container(name), self.address(name));
         let backends: Vec<_> = self.backends.iter().map(backend).collect();
-        let client = self.bed.container("client");
+        let client = self.testbed.container("client");
         match path {
             Path::Vip | Path::BalancedVip => Route::new(client, VIP, &backends),
             Path::PublishedFromHost => {
-                Route::new(self.bed.host(), Ipv4Addr::LOCALHOST.into(), &backends)
+                Route::new(self.testbed.host(), Ipv4Addr::LOCALHOST.into(), &backends)
             }
             Path::PublishedFromLan => Route::new(&self.lan, HOST_IP, &backends),
             Path::Egress => Route::new(client, LAN_IP, &[(&self.lan, LAN_IP)]),
@@ -68,7 +68,7 @@ impl LocalHost {
             Path::PublishedFromHost | Path::PublishedFromLan => true,
             _ => return,
         };
-        let mut command = self.bed.command("service create programs --network=web");
+        let mut command = self.testbed.command("service create programs --network=web");
         command.arg(format!("--vip={VIP}"));
         command.args(self.backends.iter().map(|name| format!("--backend={name}")));
         for (protocol, port) in listeners() {
@@ -80,7 +80,7 @@ impl LocalHost {
 
     /// Connects the containers as Docker Engine does.
     fn create_bridge(&self) {
-        let host = self.bed.host();
+        let host = self.testbed.host();
         let script = format!(
             "ip link add net1 up type bridge
              ip address add {GATEWAY}/24 dev net1
@@ -90,10 +90,10 @@ impl LocalHost {
         );
         host.sh(&script);
         host.nft(include_str!("../host/bridges.nft"));
-        for name in self.bed.plan().ports() {
-            let container = self.bed.container(name);
+        for name in self.testbed.plan().ports() {
+            let container = self.testbed.container(name);
             add_port_veth(host, name, container, &[self.address(name)]);
-            host.wait_until_running(&host_veth_name(name), TIMEOUT, self.bed.cancel()).unwrap();
+            host.wait_until_running(&host_veth_name(name), TIMEOUT, self.testbed.cancel()).unwrap();
             host.sh(&format!("ip link set {} master net1", host_veth_name(name)));
             container.sh(&format!("ip route add default via {GATEWAY}"));
         }
@@ -117,17 +117,17 @@ impl LocalHost {
                      add chain inet vip output {{ type nat hook output priority -100; }}
                      add rule inet vip output ip daddr {VIP} {dnat}"
                 );
-                self.bed.container("client").nft(&rules);
+                self.testbed.container("client").nft(&rules);
             }
             Path::PublishedFromHost | Path::PublishedFromLan => {
-                self.bed.host().nft(&format!("add rule inet engine published {dnat}"));
+                self.testbed.host().nft(&format!("add rule inet engine published {dnat}"));
             }
             _ => {}
         }
     }
 
     fn address(&self, container: &str) -> IpAddr {
-        self.bed.address(container, V4)
+        self.testbed.address(container, V4)
     }
 }
 

@@ -71,9 +71,9 @@ impl Topology {
     pub(super) fn route(&self) -> Route {
         match &self.hosts {
             Hosts::Local(host) => host.route(self.path),
-            Hosts::Overlay(bed) => {
-                let [address, _] = bed.plan().addresses(1);
-                Route::new(bed.container(0), address, &[(bed.container(1), address)])
+            Hosts::Overlay(testbed) => {
+                let [address, _] = testbed.plan().addresses(1);
+                Route::new(testbed.container(0), address, &[(testbed.container(1), address)])
             }
         }
     }
@@ -83,15 +83,15 @@ impl Topology {
         match &mut self.hosts {
             _ if self.driver == Driver::Kernel => {}
             Hosts::Local(host) => {
-                exits.into_iter().for_each(|exit| host.bed.restart(exit));
-                host.bed.upgrade(&[]).unwrap();
+                exits.into_iter().for_each(|exit| host.testbed.restart(exit));
+                host.testbed.upgrade(&[]).unwrap();
             }
-            Hosts::Overlay(bed) => {
+            Hosts::Overlay(testbed) => {
                 for (host, exit) in exits.into_iter().enumerate() {
-                    bed.restart(host, exit);
-                    bed.upgrade(host);
+                    testbed.restart(host, exit);
+                    testbed.upgrade(host);
                 }
-                wait_for_overlay(bed, self.path == Path::EncryptedOverlay);
+                wait_for_overlay(testbed, self.path == Path::EncryptedOverlay);
             }
         }
     }
@@ -105,8 +105,8 @@ impl Topology {
 
     fn clients(&self) -> Vec<Client> {
         match &self.hosts {
-            Hosts::Local(host) => vec![Client::clone(&host.bed)],
-            Hosts::Overlay(bed) => vec![bed.on(0), bed.on(1)],
+            Hosts::Local(host) => vec![Client::clone(&host.testbed)],
+            Hosts::Overlay(testbed) => vec![testbed.on(0), testbed.on(1)],
         }
     }
 }
@@ -132,14 +132,14 @@ fn start_overlay(path: Path, driver: Driver) -> Box<Testbed<Overlay>> {
     let mut plan = Plan::pair("", Underlay::default(), [host; 2]);
     plan.kind = Kind::VethByPacketSockets;
     plan.encryption = is_encrypted.then_some(Encryption::Agreed);
-    let bed = Testbed::start(plan.with_host(driver.settings()));
-    wait_for_overlay(&bed, is_encrypted);
-    bed.into()
+    let testbed = Testbed::start(plan.with_host(driver.settings()));
+    wait_for_overlay(&testbed, is_encrypted);
+    testbed.into()
 }
 
-fn wait_for_overlay(bed: &Testbed<Overlay>, is_encrypted: bool) {
+fn wait_for_overlay(testbed: &Testbed<Overlay>, is_encrypted: bool) {
     if is_encrypted {
-        bed.wait_for_keys();
+        testbed.wait_for_keys();
     }
-    bed.wait_for_ping([0, 1]);
+    testbed.wait_for_ping([0, 1]);
 }

@@ -23,13 +23,13 @@ fn connections_by_af_xdp_survive_the_upgrade(release: &Release) {
 }
 
 fn check_upgrade(released_binary: &Path, family: Family, is_routed: bool) {
-    let mut bed = Testbed::start_binary(released_binary, plan(family));
-    let [inside, outside] = [bed.container(0), bed.host(1)].map(Namespace::reopen);
-    let [host, server] = [0, 1].map(|host| bed.host_address(host));
+    let mut testbed = Testbed::start_binary(released_binary, plan(family));
+    let [inside, outside] = [testbed.container(0), testbed.host(1)].map(Namespace::reopen);
+    let [host, server] = [0, 1].map(|host| testbed.host_address(host));
     if !is_routed {
         // A more specific host route overrides the route to the subnet, so heddle has to use its own SNAT.
         let subnet = if family == V4 { "10.200.1.252/30" } else { "fd00:200:1::ff00/120" };
-        bed.host(0).exec(&format!("ip route add {subnet} dev {DEVICE}"));
+        testbed.host(0).exec(&format!("ip route add {subnet} dev {DEVICE}"));
     }
     let listen = |netns: &Netns| netns.listen(("::", PORT));
     let (backend, remote) = (listen(&inside), listen(&outside));
@@ -46,7 +46,7 @@ fn check_upgrade(released_binary: &Path, family: Family, is_routed: bool) {
     streams.iter_mut().step_by(2).for_each(|ends| ends.reverse());
     let udp_flow = open_udp_flow(&inside, &outside, server);
 
-    bed.upgrade_from(0, released_binary);
+    testbed.upgrade_from(0, released_binary);
 
     streams.extend([open_egress().unwrap(), open_published().unwrap()]);
     for [first, second] in &streams {

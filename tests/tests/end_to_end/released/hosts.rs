@@ -70,7 +70,7 @@ pub(crate) struct HostPair {
     /// The container of the endpoint that [`HostPair::attach_client`] creates on the second host.
     pub(crate) client: Container,
     hosts: [Container; 2],
-    bed: Testbed<()>,
+    testbed: Testbed<()>,
     /// The release, which determines the objects that the hosts create.
     release: Release,
     _namespace_lock: fs::File,
@@ -78,7 +78,7 @@ pub(crate) struct HostPair {
 
 impl HostPair {
     pub(crate) fn new(release: &Release) -> Self {
-        let bed = Testbed::empty();
+        let testbed = Testbed::empty();
         let lock = fs::File::create(std::env::temp_dir().join("heddle-released.lock")).unwrap();
         lock.lock().unwrap();
         let [web, db] = FIXED_NAMESPACES.map(|name| {
@@ -87,7 +87,7 @@ impl HostPair {
             Netns::create(name).unwrap()
         });
 
-        let hosts = ["first", "second"].map(|name| bed.add_namespace(name));
+        let hosts = ["first", "second"].map(|name| testbed.add_namespace(name));
         let peer_netns = hosts[1].netns_name();
         for (device, peer) in [("eth0", "eth0"), ("eth1", "wire1"), ("eth2", "wire2")] {
             hosts[0].sh(&format!(
@@ -96,13 +96,13 @@ impl HostPair {
             hosts[1].sh(&format!("ip link set {peer} up"));
         }
         hosts.iter().for_each(|host| _ = host.exec("ip link set lo up"));
-        let client = bed.add_namespace("client");
-        Self { web, db, client, hosts, bed, release: release.clone(), _namespace_lock: lock }
+        let client = testbed.add_namespace("client");
+        Self { web, db, client, hosts, testbed, release: release.clone(), _namespace_lock: lock }
     }
 
     /// The state directory of `host-a`, which is the first host.
     pub(crate) fn state_dir(&self) -> PathBuf {
-        self.bed.directory().join("host-a")
+        self.testbed.directory().join("host-a")
     }
 
     pub(crate) fn start_first(&self, binary: &Path) -> Host<'_> {
@@ -117,14 +117,14 @@ impl HostPair {
     fn start(&self, number: usize, name: &str, address: &str, binary: &Path) -> Host<'_> {
         let host = &self.hosts[number];
         host.exec(&format!("ip address replace {address}/24 dev eth0"));
-        let state_dir = self.bed.directory().join(name);
+        let state_dir = self.testbed.directory().join(name);
         let configuration = format!(
             "[host]\nname = \"{name}\"\nmemory = \"128MiB\"\nnetns = \"{own}\"\nstate = \"{path}\"\n\
              api = \"{path}.api\"\ndocker = \"{path}.docker\"\n[underlay]\ndevice = \"eth0\"\n",
             own = host.own_netns(),
             path = state_dir.display(),
         );
-        let switch = Switch::start(self.bed.lab(), host, binary, &configuration);
+        let switch = Switch::start(self.testbed.lab(), host, binary, &configuration);
         let switch = switch.unwrap_or_else(|error| panic!("{name}: {error}"));
         Host {
             switch,
@@ -297,7 +297,7 @@ impl Host<'_> {
     pub(crate) fn upgrade(&mut self, binary: &Path) -> Vec<String> {
         let report = self.run(&format!("upgrade --json --binary {}", binary.display()));
         let UpgradeReport { pid, reopened } = serde_json::from_str(&report).unwrap();
-        self.switch.follow(self.pair.bed.lab(), pid).unwrap();
+        self.switch.follow(self.pair.testbed.lab(), pid).unwrap();
         reopened
     }
 

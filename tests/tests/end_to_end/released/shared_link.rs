@@ -18,38 +18,38 @@ test_each_release! {
 
 fn networks_get_their_devices_and_keep_their_connections(release: &Release) {
     for kind in [Kind::Tap, Kind::VethByPacketSockets] {
-        let mut bed = start(&release.binary(), kind);
-        let mut streams = open_streams(&bed);
-        bed.upgrade_from(0, &release.binary());
-        wait_until("the network has its device", || has_gateway_device(&bed));
-        streams.extend(open_streams(&bed));
+        let mut testbed = start(&release.binary(), kind);
+        let mut streams = open_streams(&testbed);
+        testbed.upgrade_from(0, &release.binary());
+        wait_until("the network has its device", || has_gateway_device(&testbed));
+        streams.extend(open_streams(&testbed));
         streams.iter_mut().for_each(round_trip);
     }
 }
 
 fn a_firewall_rule_for_the_egress_device_still_applies_after_an_upgrade(release: &Release) {
-    let mut bed = start(&release.binary(), Kind::Tap);
+    let mut testbed = start(&release.binary(), Kind::Tap);
     let drop_rule_for = |device| {
         format!("iptables -w -A FORWARD -i {device} -p tcp --dport {BLOCKED_PORT} -j DROP")
     };
-    bed.host(0).sh(&drop_rule_for("heddle-out"));
-    let mut streams = open_streams(&bed);
-    assert!(is_blocked(&bed));
-    bed.upgrade_from(0, &release.binary());
+    testbed.host(0).sh(&drop_rule_for("heddle-out"));
+    let mut streams = open_streams(&testbed);
+    assert!(is_blocked(&testbed));
+    testbed.upgrade_from(0, &release.binary());
     let warning =
         "rule 1 of chain FORWARD in iptables-nft table filter matches the device heddle-out";
-    wait_until("the log names the rule", || bed.log_of(bed.host(0)).contains(warning));
-    let report = bed.host(0).output(&mut bed.on(0).command("doctor")).stdout;
+    wait_until("the log names the rule", || testbed.log_of(testbed.host(0)).contains(warning));
+    let report = testbed.host(0).output(&mut testbed.on(0).command("doctor")).stdout;
     assert_contains(&String::from_utf8_lossy(&report), warning);
-    bed.on(0).run("reload");
-    assert!(is_blocked(&bed) && !has_gateway_device(&bed));
-    streams.extend(open_streams(&bed));
+    testbed.on(0).run("reload");
+    assert!(is_blocked(&testbed) && !has_gateway_device(&testbed));
+    streams.extend(open_streams(&testbed));
 
-    bed.host(0).sh(&drop_rule_for("br-hd-+"));
-    bed.on(0).run("reload");
-    wait_until("the network has its device", || has_gateway_device(&bed));
-    assert!(is_blocked(&bed));
-    streams.extend(open_streams(&bed));
+    testbed.host(0).sh(&drop_rule_for("br-hd-+"));
+    testbed.on(0).run("reload");
+    wait_until("the network has its device", || has_gateway_device(&testbed));
+    assert!(is_blocked(&testbed));
+    streams.extend(open_streams(&testbed));
     streams.iter_mut().for_each(round_trip);
 }
 
@@ -57,23 +57,24 @@ fn a_firewall_rule_for_the_egress_device_still_applies_after_an_upgrade(release:
 fn start(released: &Path, kind: Kind) -> Testbed<Overlay> {
     let plan = overlay_hosts(&[1]).with_kernel_host(0).with(|plan| plan.kind = kind);
     let service = published_service(plan.addresses(0)[0], PORT, PUBLISHED_PORT);
-    let bed = Testbed::start_binary(released, plan.with_toml(&service));
-    for netns in [bed.container(0).netns(), bed.host(0).netns(), bed.host(1).netns()] {
+    let testbed = Testbed::start_binary(released, plan.with_toml(&service));
+    for netns in [testbed.container(0).netns(), testbed.host(0).netns(), testbed.host(1).netns()] {
         serve(netns, PORT, 0);
         serve(netns, BLOCKED_PORT, 0);
     }
-    bed
+    testbed
 }
 
 /// Opens a connection on each path through the host. Paths between host and container are skipped if the release lacks a host route.
-fn open_streams(bed: &Testbed<Overlay>) -> Vec<TcpStream> {
-    let (plan, inside) = (bed.plan(), bed.container(0).netns());
+fn open_streams(testbed: &Testbed<Overlay>) -> Vec<TcpStream> {
+    let (plan, inside) = (testbed.plan(), testbed.container(0).netns());
     let [host, outside] = [0, 1].map(|host| plan.host_address(host).to_string());
     let container_ip = plan.addresses(0)[0].to_string();
-    let mut paths = vec![(inside, &*outside, PORT), (bed.host(1).netns(), &host, PUBLISHED_PORT)];
-    if !bed.host(0).sh(&format!("ip address show to {GATEWAY}")).is_empty() {
-        paths.extend([(inside, GATEWAY, PORT), (bed.host(0).netns(), &container_ip, PORT)]);
-        paths.push((bed.host(0).netns(), "127.0.0.1", PUBLISHED_PORT));
+    let mut paths =
+        vec![(inside, &*outside, PORT), (testbed.host(1).netns(), &host, PUBLISHED_PORT)];
+    if !testbed.host(0).sh(&format!("ip address show to {GATEWAY}")).is_empty() {
+        paths.extend([(inside, GATEWAY, PORT), (testbed.host(0).netns(), &container_ip, PORT)]);
+        paths.push((testbed.host(0).netns(), "127.0.0.1", PUBLISHED_PORT));
     }
     let open = |(client, server, port)| {
         let mut stream = wait_for_server(client, (server, port));
@@ -83,10 +84,12 @@ fn open_streams(bed: &Testbed<Overlay>) -> Vec<TcpStream> {
     paths.into_iter().map(open).collect()
 }
 
-fn is_blocked(bed: &Testbed<Overlay>) -> bool {
-    !bed.container(0).can_connect((bed.host_address(1), BLOCKED_PORT), Duration::from_millis(400))
+fn is_blocked(testbed: &Testbed<Overlay>) -> bool {
+    !testbed
+        .container(0)
+        .can_connect((testbed.host_address(1), BLOCKED_PORT), Duration::from_millis(400))
 }
 
-fn has_gateway_device(bed: &Testbed<Overlay>) -> bool {
-    bed.host(0).sh(&format!("ip -brief address show to {GATEWAY}")).starts_with("br-hd-web")
+fn has_gateway_device(testbed: &Testbed<Overlay>) -> bool {
+    testbed.host(0).sh(&format!("ip -brief address show to {GATEWAY}")).starts_with("br-hd-web")
 }

@@ -9,7 +9,7 @@ pub(super) struct Swarm {
     hosts: [Option<(Machine, Container)>; 3],
     pub(super) router: Container,
     disks: TempDir,
-    bed: Testbed<()>,
+    testbed: Testbed<()>,
 }
 
 pub(super) fn host_name(host: usize) -> String {
@@ -23,9 +23,9 @@ pub(super) fn address(host: usize) -> String {
 impl Swarm {
     /// Installs heddle and Docker on all hosts. None is in a swarm yet.
     pub(super) fn install() -> Self {
-        let (bed, disks) = (Testbed::empty(), tempfile::tempdir().unwrap());
-        let router = bed.add_namespace("router");
-        let mut swarm = Self { hosts: Default::default(), router, disks, bed };
+        let (testbed, disks) = (Testbed::empty(), tempfile::tempdir().unwrap());
+        let router = testbed.add_namespace("router");
+        let mut swarm = Self { hosts: Default::default(), router, disks, testbed };
         swarm.run_ip("link add lan address 02:00:00:00:02:01 up type bridge");
         swarm.run_ip("address add 192.0.2.1/24 dev lan");
         HOSTS.into_iter().for_each(|host| swarm.boot(host));
@@ -87,7 +87,7 @@ impl Swarm {
     }
 
     fn boot(&mut self, host: usize) {
-        let (name, container) = (host_name(host), self.bed.add_namespace(&host_name(host)));
+        let (name, container) = (host_name(host), self.testbed.add_namespace(&host_name(host)));
         let peer = format!("eth0 address 02:00:00:00:02:1{host} netns {}", container.netns_name());
         self.run_ip(&format!("link add {name} up master lan type veth peer name {peer}"));
         let machine = Machine::boot(&container, &self.disks.path().join(name));

@@ -198,7 +198,7 @@ fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
         node.report_health("frontend", backend, is_up);
         published_records(node).failing().count()
     };
-    assert_eq!(report_health(&mut second, "web-2", false), 1, "others are told at once");
+    assert_eq!(report_health(&mut second, "web-2", false), 1, "it is published at once");
     replicate(&mut first, 2, &second);
     assert_eq!([backend_rows(&first), backend_rows(&second)], [["1 10.9.0.10"]; 2]);
     let (service, web_2) = (&first.model().services["frontend"], BackendTarget::named("web-2"));

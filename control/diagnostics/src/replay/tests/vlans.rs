@@ -171,7 +171,6 @@ fn parent_vlans_are_demultiplexed_and_tagged_again() {
     assert_eq!(output_of("vm")[4..], [in_vlan(10, &udp_frame(A, VM_MAC))]);
     assert_eq!(output_of("router")[..4], trunk_frames);
     assert_eq!(output_of("router")[4..], [in_vlan(20, &udp_frame(VM_MAC, VLAN10_MAC))]);
-    // The frames that are transmitted on the parent device.
     let parent_frames = output_of("eth1");
     for reply in &parent_frames[..2] {
         assert_eq!((&reply[..6], &reply[6..12]), (&UNTAGGED_MAC[..], &HEDDLE_MAC[..]));

@@ -6,7 +6,6 @@ use netdev::netlink::nftables::Attributes;
 use super::super::packet::{Field, RTN_LOCAL, RTN_UNICAST, TCP_FLAGS_OFFSET};
 use super::super::ruleset::{Action, Condition, Rule};
 
-/// Adds the conditions of a `match` expression to a rule.
 pub(super) fn add_match(rule: &mut Rule, attrs: Attributes<'_>) {
     let (name, revision) = (attrs.text(1).unwrap_or_default(), attrs.number(2).unwrap_or(0));
     if name == "comment" {

@@ -59,8 +59,8 @@ impl Rig {
         let (sender, events) = event_channel();
         let senders = ControlEventSenders { memberships: sender, probes: event_channel().0 };
         let mut stack = Stack::new(StackOutput::new(host, ring), vec![punted], receiver);
-        let bell = Wiring::new().unwrap().bell();
-        let (client_end, dns) = gateway_channel::open(Arc::clone(&bell), bell);
+        let waker = Wiring::new().unwrap().bell();
+        let (client_end, dns) = gateway_channel::open(Arc::clone(&waker), waker);
         (stack.output.dns_channel, stack.output.event_senders) = (Some(client_end), Some(senders));
         let (memberships, counters, now) = (events.ring, Arc::default(), Nanos::SECOND);
         let mut rig =

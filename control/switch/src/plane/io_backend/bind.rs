@@ -95,10 +95,10 @@ impl QueueBinder<'_> {
     ) -> Result<(), IoBackendError> {
         let OpenRequest { resources, netns, workers, .. } = self.request;
         let old_ring_state = resources.xsk_bindings.replace(netns.identity()?, queue, &socket);
-        let frame_tracker = Arc::clone(&resources.ledger);
+        let ledger = Arc::clone(&resources.ledger);
         let socket = workers[sockets.next_worker()].ask(move |worker| {
             let pool = worker.engine().pool();
-            AfXdp::reclaim(&frame_tracker, &old_ring_state, |frame| pool.give(frame));
+            AfXdp::reclaim(&ledger, &old_ring_state, |frame| pool.give(frame));
             socket.fill(pool);
             socket
         })?;
