@@ -89,7 +89,7 @@ pub(super) struct Compare {
     #[arg(long)]
     quick: bool,
     /// In the tables of TCP and in apps, compare only heddle's default settings with the main baseline, in N pairs of 50 ms.
-    /// 200 pairs give a confidence interval of about 2 % on each side.
+    /// 200 pairs give a confidence interval of about 2 % on each side. The table vpp takes N longer pairs.
     #[arg(long, value_name = "N", conflicts_with = "quick")]
     pairs: Option<NonZeroUsize>,
     /// In the table apps, measure only the rows whose name contains TEXT, such as `encrypted` or `Redis`; repeatable.

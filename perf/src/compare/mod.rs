@@ -178,8 +178,8 @@ const PIPELINE_TABLE: &str = "pipeline";
 /// The duration of each alternating measurement with [`Selection::pairs`]. It is short, because a VM's speed changes within seconds.
 const PAIRED_DURATION: Duration = Duration::from_millis(50);
 
-/// How long idle CPU is measured. It begins right after the traffic, so it includes any polling that follows.
-const IDLE_WINDOW: Duration = Duration::from_secs(1);
+/// How long idle CPU is measured.
+const IDLE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The number of repeats and the duration of each measurement in a benchmark run.
 #[derive(Clone, Copy, Debug)]
@@ -289,8 +289,9 @@ impl<'a> Comparison<'a> {
     /// The highest CPU use of these heddle processes without traffic. It is reported because a switch can lower its latency by polling.
     fn measure_idle_cpu(&self, pids: &[u32]) -> Result<Reading> {
         let window = if self.options.quick { self.budget.time } else { IDLE_WINDOW };
-        let max_percent =
-            cpu::percent_of_core(pids, window, self.cancel)?.into_iter().fold(0.0, f64::max);
+        // The first window is discarded: in it, the flows of the preceding traffic expire.
+        let [_, percents] = [(); 2].map(|()| cpu::percent_of_core(pids, window, self.cancel));
+        let max_percent = percents?.into_iter().fold(0.0, f64::max);
         Ok(Reading::new("idle CPU", "% of a core", Better::Lower, max_percent))
     }
 

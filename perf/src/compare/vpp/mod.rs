@@ -73,7 +73,7 @@ fn compare_workload(
     let counts = SampleCounts { repeats: 15, packets: PACKETS_PER_REPEAT / 16, sweeps: 0 };
     measure::on_core(context.cores[1], || {
         let mut harness = Harness::new(workload)?;
-        for _ in 0..context.budget.repeats {
+        for _ in context.run_order(1) {
             let (parameters, sweep) = ((BATCH, Cache::Hot), &mut Sweep::default());
             let row = measure::row(&mut harness, workload, parameters, counts, sweep)?;
             // The thread that polls VPP must not share its worker's core.
