@@ -9,7 +9,7 @@ use dataplane::sync::{AtomicU64, Ordering};
 use dataplane::time::Tick;
 
 use super::hash::Kind;
-use super::{BUCKET_LINES, Connection, Inserted, LAYOUT, State, Table, WAYS, notes};
+use super::{BUCKET_LINES, Connection, Inserted, LAYOUT, Slot, State, Table, WAYS, notes};
 use crate::tables::maglev::mix;
 
 /// The shared-memory layout of releases 147231e and 713f164: each bucket has one cache line of states, and one per connection.
@@ -19,6 +19,9 @@ pub const LAYOUT_V2: Layout = Layout { version: 2, ..LAYOUT };
 pub(super) const NAME_HASH_LINES: usize = (1 << u16::BITS) / 8;
 /// How many bucket cache lines one cache line of locks covers: it holds 512 locks, and each bucket needs three.
 const LINES_PER_LOCK_LINE: usize = BUCKET_LINES * 512 / 3;
+
+/// An entry to import, and whether it [is superseded](Table::is_superseded).
+type CopiedEntry = (Kind, Connection, State, bool);
 
 /// The size in cache lines that [`Table::with_owners`] needs for this [capacity](Table::capacity).
 pub const fn lines_with_trailer(capacity: usize) -> usize {
@@ -49,9 +52,12 @@ impl Table {
     /// Imports a previous process's entries, mapping their network numbers through `renumber` and skipping those without one. Returns how
     /// many live entries did not fit. No other thread may add connections meanwhile.
     pub fn import(&self, from: &Self, renumber: &dyn Fn(u16) -> Option<u16>, now: Tick) -> usize {
-        let entries = from.entries(now).filter_map(|(connection, state)| {
-            let segment = SegmentId(renumber(connection.segment.0)?);
-            Some((Kind::of_tag(state.tag()), Connection { segment, ..connection }, state))
+        let slots = from.slots().filter(|(_, state)| state.survives_copy(now));
+        let entries = slots.filter_map(|(slot, state)| {
+            let (connection, _) = from.read_if_same(slot, state)?;
+            let (kind, segment) = (Kind::of_tag(state.tag()), renumber(connection.segment.0)?);
+            let copy = Connection { segment: SegmentId(segment), ..connection };
+            Some((kind, copy, state, from.is_superseded(slot, &connection, now)))
         });
         self.add_all(entries, now)
     }
@@ -61,12 +67,24 @@ impl Table {
     pub fn copy_slots(&self, from: &Self, now: Tick) {
         for (slot, state) in from.slots().filter(|(_, state)| state.survives_copy(now)) {
             let (connection, _) = from.read(slot);
-            let [_, reverse] = self.key.hash_both_ways(Kind::of_tag(state.tag()), &connection);
+            let [forward, reverse] =
+                self.key.hash_both_ways(Kind::of_tag(state.tag()), &connection);
+            let reverse =
+                if from.is_superseded(slot, &connection, now) { forward } else { reverse };
             let make_state = |filling: State| filling.copied_from(state.tag(), state);
             let _ = self.write_slot(slot, State(0), reverse, &connection, make_state, now);
             self.aborted_backends.record(&connection, state);
         }
         self.tracked_addresses.copy_addresses(&from.tracked_addresses);
+    }
+
+    /// Whether an entry has ended, and a newer connection has replaced it in the reverse index. Its copy is indexed under the forward hash,
+    /// where no reply finds it: it would otherwise reset the newer connection.
+    fn is_superseded(&self, slot: Slot, connection: &Connection, now: Tick) -> bool {
+        let state = self.state(slot);
+        let [_, reverse] = self.key.hash_both_ways(Kind::of_tag(state.tag()), connection);
+        !state.is_alive(now)
+            && self.find_indexed(reverse, |at| (at == slot).then_some(())).is_none()
     }
 
     /// The secret of the table's hash.
@@ -93,7 +111,7 @@ impl Table {
                 .filter(|state| state.survives_copy(now))?;
             let connection = Connection::read(line, |port, high| port ^ u16::from(high) << 14);
             let is_dnat = state.tag() == layout_2_tag(seed, &connection);
-            Some((if is_dnat { Kind::Dnat } else { Kind::Snat }, connection, state))
+            Some((if is_dnat { Kind::Dnat } else { Kind::Snat }, connection, state, false))
         });
         self.add_all(entries, now)
     }
@@ -102,9 +120,9 @@ impl Table {
     /// size.
     pub fn copy(&self, lines: SharedLines, now: Tick, keep: impl Fn(&Connection) -> bool) -> Self {
         let table = Self::new(lines, self.seed());
-        let entries =
-            self.entries(now).map(|(entry, state)| (Kind::of_tag(state.tag()), entry, state));
-        table.add_all(entries.filter(|(_, entry, state)| state.is_alive(now) && keep(entry)), now);
+        let kept = self.entries(now).filter(|(entry, state)| state.is_alive(now) && keep(entry));
+        let entries = kept.map(|(entry, state)| (Kind::of_tag(state.tag()), entry, state, false));
+        table.add_all(entries, now);
         table
     }
 
@@ -119,17 +137,14 @@ impl Table {
         entries.filter_map(|(slot, state)| self.read_if_same(slot, state))
     }
 
-    fn add_all(
-        &self,
-        entries: impl Iterator<Item = (Kind, Connection, State)>,
-        now: Tick,
-    ) -> usize {
-        let fails_to_insert = |(kind, connection, state): &(Kind, Connection, State)| {
+    fn add_all(&self, entries: impl Iterator<Item = CopiedEntry>, now: Tick) -> usize {
+        let fails_to_insert = |(kind, connection, state, is_superseded): &CopiedEntry| {
             self.aborted_backends.record(connection, *state);
             if state.is_alive(now) && !connection.is_direct() {
                 self.track_address(connection, now);
             }
             let [forward, reverse] = self.key.hash_both_ways(*kind, connection);
+            let reverse = if *is_superseded { forward } else { reverse };
             let make_state = |filling: State| filling.copied_from(forward.tag(), *state);
             let inserted = self.find_free_slot(forward, now).map(|(slot, old)| {
                 self.write_slot(slot, old, reverse, connection, make_state, now)
