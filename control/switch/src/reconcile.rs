@@ -40,7 +40,7 @@ impl Switch {
     pub fn needs_polling(&self) -> bool {
         let deadline = Duration::from(self.plane.now()) + Duration::from_secs(1);
         self.snooper().has_member_timer_before(deadline)
-            || self.plane.offloaded().is_some_and(|sweeper| sweeper.has_flows())
+            || self.plane.offloaded().is_some_and(|sweeper| sweeper.has_active_flows())
             || self.ports.iter().any(|(_, port)| port.needs_polling())
     }
 

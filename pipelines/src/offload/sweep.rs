@@ -53,7 +53,8 @@ pub struct Sweeper {
     index: Index,
     services: ServiceFlows,
     backlogs: Vec<u64>,
-    next_backlog_check: Nanos,
+    next_write_off: Nanos,
+    has_active_flows: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -70,9 +71,20 @@ impl Sweeper {
     /// Takes over a table, with the flows of an earlier process. No worker may install flows yet.
     pub fn new(table: Arc<Table>, prober: Prober, state: WorkerState) -> Self {
         table.recover();
-        let (devices, peers, services, backlogs) = Default::default();
-        let (index, next_backlog_check) = (Index::new(), Nanos(0));
-        Self { table, devices, peers, prober, state, index, services, backlogs, next_backlog_check }
+        let (devices, peers, services, backlogs, has_active_flows) = Default::default();
+        let (index, next_write_off) = (Index::new(), Nanos(0));
+        Self {
+            table,
+            devices,
+            peers,
+            prober,
+            state,
+            index,
+            services,
+            backlogs,
+            next_write_off,
+            has_active_flows,
+        }
     }
 
     /// The flow table.
@@ -140,28 +152,28 @@ impl Sweeper {
         fence(SeqCst);
     }
 
-    /// Whether any flow table slot was in use at the last sweep.
-    pub fn has_flows(&self) -> bool {
-        self.devices.used_slots() > 0
+    /// Whether the last sweep has found a flow that is in use, is being removed, or depends on a learned MAC address.
+    pub const fn has_active_flows(&self) -> bool {
+        self.has_active_flows
     }
 
     /// Brings counters and connection state up to date, removes idle flows, and renews the lease.
-    /// Call it several times a second while there are flows, and otherwise once. `clock` is the time of `CLOCK_MONOTONIC`.
+    /// Call it several times a second while there are active flows, and otherwise once. `clock` is the time of `CLOCK_MONOTONIC`.
     pub fn sweep(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
         let (pass, table) = (self.begin_pass(tables, now, clock), Arc::clone(&self.table));
         if self.devices.used_slots() > EVICTION_THRESHOLD {
             self.evict_idle(clock);
         }
+        self.has_active_flows = false;
         for entry in table.entries() {
             if !self.index.is_recorded(entry) {
                 self.index.record(entry, tables, &self.devices);
                 self.services.add_sample(entry.decision());
             }
-            if !entry.is_live()
-                || !entry.is_unused()
-                || self.index.uses_learned_mac(entry)
-                || clock.0 >= self.index.deadline_ns(entry)
-            {
+            let is_active =
+                !entry.is_live() || !entry.is_unused() || self.index.uses_learned_mac(entry);
+            self.has_active_flows |= is_active;
+            if is_active || clock.0 >= self.index.deadline_ns(entry) {
                 self.sweep_flow(pass, entry);
             }
         }
@@ -212,9 +224,9 @@ impl Sweeper {
 
     fn finish_pass(&mut self, clock: Nanos) {
         self.devices.set_slot_counts(self.index.slot_counts());
-        if clock >= self.next_backlog_check {
+        if clock >= self.next_write_off {
             self.table.write_off(&mut self.backlogs);
-            self.next_backlog_check = Nanos(clock.0 + BACKLOG_TIMEOUT_NS);
+            self.next_write_off = Nanos(clock.0 + BACKLOG_TIMEOUT_NS);
         }
         self.table.lease(Nanos(clock.0 + LEASE_NS));
     }
