@@ -7,7 +7,12 @@
  *
  * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host and of parents
  * take the transit veth, with their target in the mark. A tunnel peer's address does not fit the mark, so packets for
- * a peer carry their flow's slot number instead. */
+ * a peer carry their flow's slot number instead.
+ *
+ * With nginx behind a virtual IP, these programs take 6.7 % of the time. Rewriting by direct packet access instead of helpers makes that
+ * 5.8 %, but needs a second version of `rewrite`, and unclones packets that are not rewritten. Omitting the look-up for any ports, or the
+ * counters and the checksum's check, changes nothing measurable; all three together give 4.9 %. Exempting the tunnel from the host's conntrack
+ * saves 2 % on an overlay, and would change what the host's firewall sees. */
 #include "checksum.h"
 #include "vxlan.h"
 #ifdef HAS_SERVICE_FLOWS

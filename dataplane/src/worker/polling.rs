@@ -13,7 +13,7 @@
 //! up to 40 % there, but only within one cgroup, so not for the packaged service, and it costs 20 % of the HTTP requests on 32 connections,
 //! whose batches get smaller. `SCHED_BATCH` gains 10 to 25 % on those, but halves the round trips. `SCHED_FIFO` could starve the host.
 //!
-//! Omitting all reads of empty queues and the last poll before a sleep saves only 4 % of a worker's time per round trip.
+//! Omitting all reads of empty queues and the last poll before a sleep saves only 4 % of a worker's time per round trip; io_uring is slower.
 //! A timed sleep of 100 to 250 µs, to collect larger batches, gains nothing for HTTP on 32 connections.
 
 use std::time::Duration;

@@ -6,6 +6,7 @@
 //! payload is copied out of the first-level cache.
 //!
 //! Merging beyond 64 KiB, into BIG TCP packets, halves the number of ACKs but does not measurably raise throughput.
+//! Omitting the checksum gains 1 %, and the copy as well 4 %, which bounds the gain of decrypting straight into the merged packet.
 
 use std::ops::ControlFlow::Break;
 
