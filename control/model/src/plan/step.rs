@@ -220,10 +220,10 @@ impl Planner<'_> {
         Some(())
     }
 
-    /// Plans a change of an endpoint's aliases, or a container engine's move of its device. Any other change needs a full plan.
+    /// Plans a change of an endpoint's aliases, ACL, DSCP or limits, or a container engine's move of its device. Any other change needs a full plan.
     fn change_endpoint(&mut self, old: &config::Port, new: &config::Port) -> Option<()> {
-        let (device, aliases) = (old.device.clone(), old.aliases.clone());
-        let normalized_spec = config::Port { device, aliases, ..new.clone() };
+        let config::Port { device, aliases, acl, dscp, limits, .. } = old.clone();
+        let normalized_spec = config::Port { device, aliases, acl, dscp, limits, ..new.clone() };
         if normalized_spec != *old || !old.device.is_as_good_as(&new.device) {
             return None;
         }

@@ -51,6 +51,9 @@ fn object_json(kind: Kind, number: u8, (variant, address, has_extras): (u8, u8, 
             if kind == "handover" {
                 body["device"] = format!("hd{number}").into();
                 body["netns"] = format!("ns{address}").into();
+            } else if address % 4 == 2 {
+                body["acl"] = json!([format!("allow any from e{variant}")]);
+                body["dscp"] = address.into();
             }
             body
         }
