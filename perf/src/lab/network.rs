@@ -117,9 +117,9 @@ pub(crate) fn network_toml(name: &str, driver: &str, subnets: &str) -> String {
 
 /// A TCP service without clients, whose backend is the container with this index.
 pub(crate) fn idle_service_toml(network: &Network, member: u8) -> String {
-    let (name, address) = (network.name, network.member_ips(member)[0]);
+    let (name, [vip, address]) = (network.name, [198, member].map(|i| network.member_ips(i)[0]));
     let keys = format!("ports = [{{ target = 80 }}]\nbackends = [{{ address = \"{address}\" }}]");
-    format!("\n[[service]]\nname = \"idle\"\nnetwork = \"{name}\"\n{keys}\n")
+    format!("\n[[service]]\nname = \"idle\"\nnetwork = \"{name}\"\nvip = \"{vip}\"\n{keys}\n")
 }
 
 pub(crate) fn memory_port_toml(network: &str, name: &str) -> String {

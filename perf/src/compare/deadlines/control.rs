@@ -84,7 +84,7 @@ pub(super) fn start_time_with_many_networks(rig: &Rig<'_>) -> Result<Duration> {
 /// The time of the API request that publishes 30,000 ports of a container on a different port range.
 pub(super) fn port_publishing_time(rig: &Rig<'_>) -> Result<Duration> {
     const SERVICE_JSON: &str = r#"{"name": "range", "network": "site", "mode": "dnsrr",
-        "ports": ["2000-31999:20000-49999"], "backends": [{"endpoint": "p0"}]}"#;
+        "ports": ["10000-39999:20000-49999"], "backends": [{"endpoint": "p0"}]}"#;
     let host = Host::start(rig, Port::Existing("af_packet"), "")?;
     time_request(&host.api, "POST", "/v1/services", SERVICE_JSON)
 }
