@@ -9,7 +9,7 @@ use super::tcp::{
 use crate::document::HEDDLE;
 use crate::lab::overlay::{Encryption, Family, HostKind, Kind, Plan, Topology, WEB};
 use crate::lab::peers::bridge::add_docker_rules;
-use crate::lab::peers::{Subject, Variant};
+use crate::lab::peers::{Subject, Variant, nat};
 use crate::lab::underlay::Underlay;
 use crate::lab::wireguard::{self, Tunnel};
 use crate::lab::{Result, network, vxlan};
@@ -85,7 +85,8 @@ fn start(
     plan.encryption = encryption;
     plan.settings.host = variant.host_setting().to_owned();
     plan.settings.more = network::idle_service_toml(&WEB, 1);
-    Topology::start(context.lab, &context.options.heddle, plan)
+    let topology = Topology::start(context.lab, &context.options.heddle, plan)?;
+    nat::restrict_ports(topology.container(1)).map(|()| topology)
 }
 
 pub(super) fn measure_esp(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {

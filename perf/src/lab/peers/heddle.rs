@@ -83,6 +83,7 @@ impl Subject for Variant {
     }
 
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>> {
+        super::nat::restrict_ports(&testbed.containers[1])?;
         Ok(Box::new(self.start_pair(testbed, &network::idle_service_toml(&NETWORK, 1))?))
     }
 }

@@ -116,7 +116,7 @@ fn start_ipvs(host: &Container, backends: &[IpAddr]) -> Result<()> {
 }
 
 /// Makes a server choose its listening port from [`BACKEND_PORTS`].
-pub(super) fn restrict_ports(server: &Container) -> Result<()> {
+pub(crate) fn restrict_ports(server: &Container) -> Result<()> {
     let (first, last) = BACKEND_PORTS.into_inner();
     server.set_sysctl("ipv4/ip_local_port_range", &format!("{first} {last}"))
 }
