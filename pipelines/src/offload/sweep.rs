@@ -152,7 +152,7 @@ impl Sweeper {
         fence(SeqCst);
     }
 
-    /// Whether the last sweep has found a flow that is in use, is being removed, or depends on a learned MAC address.
+    /// Whether the last sweep has found a flow that is in use, expires within a second, is being removed, or depends on a learned MAC address.
     pub const fn has_active_flows(&self) -> bool {
         self.has_active_flows
     }
@@ -172,10 +172,10 @@ impl Sweeper {
             }
             let is_active =
                 !entry.is_live() || !entry.is_unused() || self.index.uses_learned_mac(entry);
-            self.has_active_flows |= is_active;
             if is_active || clock.0 >= self.index.deadline_ns(entry) {
                 self.sweep_flow(pass, entry);
             }
+            self.has_active_flows |= is_active || clock.0 + SECOND >= self.index.deadline_ns(entry);
         }
         self.finish_pass(clock);
         let Self { devices, prober, state, services, .. } = self;
