@@ -52,8 +52,11 @@ pub fn tcp_banner(client: &impl Namespace, (ip, port): (impl Display, u16)) -> G
 
 /// Sends one datagram, and returns the server's number and the client address that it sees. The reply must come from the request's
 /// destination.
+#[track_caller]
 pub fn udp_banner(client: &impl Namespace, server: impl Into<SocketAddr>) -> Greeting {
-    request_banner(&client.connect_udp(server.into(), TIMEOUT)).unwrap()
+    let socket = client.connect_udp(server.into(), TIMEOUT);
+    let context = format!("UDP from {:?} to {:?}", socket.local_addr(), socket.peer_addr());
+    request_banner(&socket).expect(&context)
 }
 
 /// Like [`udp_banner`], on a socket that is already connected to the server.

@@ -165,12 +165,9 @@ impl Connections {
         }
         self.tc_tracking = Tracking::Attempted;
         if !self.tables.nat().is_bpf_usable() {
-            let previous = self.tables.move_nat_to_array()?;
-            datapath.replace_conntrack(|| {
-                self.tables.nat().copy_slots(&previous, datapath.now());
-                self.tables.pin();
-                self.tables.current()
-            })?;
+            let previous = Arc::clone(self.tables.nat());
+            self.tables.move_nat_to_array()?;
+            self.switch_tables(datapath, &previous)?;
         }
         let nat_fd = self.tables.nat().file().ok_or("the NAT table has no file")?;
         sweeper.borrow_mut().set_service_table(programs.start_tracking(nat_fd)?);
@@ -219,16 +216,36 @@ impl Connections {
         let [nat, acl] = next.uses_conntrack();
         // A table from a hot restart is copied only if it is needed.
         let needs_nat = nat || datapath.is_taking_over && !self.old_snat_ips.is_empty();
+        let previous = Arc::clone(self.tables.nat());
         if !self.tables.move_to_files([needs_nat, acl], now) {
             return Ok(());
         }
         if is_pinned {
             self.move_direct_egress(next, datapath.now());
         }
-        if !datapath.is_taking_over {
-            self.tables.pin();
-        }
-        datapath.replace_conntrack(|| self.tables.current())
+        self.switch_tables(datapath, &previous)
+    }
+
+    /// Gives the current tables to the workers and to the sweeper of offloaded flows. Workers add entries to `previous_nat` until they are
+    /// paused, so it is copied only then.
+    fn switch_tables(
+        &mut self,
+        datapath: &Datapath<'_>,
+        previous_nat: &Arc<conntrack::Table>,
+    ) -> Result<(), PlaneError> {
+        Ok(datapath.workers.replace_conntrack(|| {
+            if !Arc::ptr_eq(previous_nat, self.tables.nat()) {
+                self.tables.nat().copy_slots(previous_nat, datapath.now());
+            }
+            if !datapath.is_taking_over {
+                self.tables.pin();
+            }
+            let tables = self.tables.current();
+            if let Some(offload) = datapath.offload {
+                offload.sweeper.borrow_mut().set_conntrack(tables.clone());
+            }
+            tables
+        })?)
     }
 
     /// Aborts the conntrack entries whose service or backend is missing from `next`. Until
@@ -312,18 +329,6 @@ impl Plane {
 impl Datapath<'_> {
     fn now(&self) -> Tick {
         self.workers.now().tick()
-    }
-
-    /// Like [`Workers::replace_conntrack`], and also gives the tables to the sweeper of offloaded flows.
-    fn replace_conntrack(
-        &self,
-        prepare: impl FnOnce() -> [Arc<conntrack::Table>; 2],
-    ) -> Result<(), PlaneError> {
-        Ok(self.workers.replace_conntrack(|| {
-            let tables = prepare();
-            self.offload.inspect(|flows| flows.sweeper.borrow_mut().set_conntrack(tables.clone()));
-            tables
-        })?)
     }
 
     fn replay_flows(&self, scope: &Scope) {

@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
 use std::fs::{self, File};
-use std::hash::{BuildHasher, RandomState};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -194,7 +193,8 @@ impl ConntrackTables {
         self.tables.iter().any(|table| table.is_unused)
     }
 
-    /// Moves each table that is needed for the first time from its memfd into a file. Returns whether any table was moved.
+    /// Moves each table that is needed for the first time from its memfd into a file. Returns whether any table was moved. The
+    /// entries that workers have added to the NAT table's memfd still have to be copied.
     pub(super) fn move_to_files(&mut self, needed: [bool; 2], now: Tick) -> bool {
         let mut has_changed = false;
         for (table, is_needed) in self.tables.iter_mut().zip(needed) {
@@ -202,16 +202,10 @@ impl ConntrackTables {
             let has_entries = table.current.tracking_generation() > 0;
             if table.is_unused && (is_needed || is_pinned || has_entries) {
                 has_changed = true;
-                let previous = Arc::clone(&table.current);
                 let directory = &mut self.directories[usize::from(Pins::tables_dir() != TABLES)];
                 (table.is_unused, table.is_inherited) = (false, table.old_table.is_some());
-                if let Err(error) =
-                    table.move_to_file(directory, self.time_origin, RandomState::new().hash_one(0))
-                {
+                if let Err(error) = table.move_to_file(directory, self.time_origin) {
                     tracing::warn!(%error, "conntrack cannot use a file: a restart loses its connections");
-                }
-                if has_entries && !Arc::ptr_eq(&previous, &table.current) {
-                    table.current.import(&previous, &Some, now);
                 }
                 if is_pinned {
                     table.copy_entries(now);
@@ -224,20 +218,23 @@ impl ConntrackTables {
         has_changed
     }
 
-    /// Replaces the NAT table with an empty one that the tc programs can use. Returns the previous one, whose entries have to be copied.
-    pub(super) fn move_nat_to_array(&mut self) -> Result<Arc<conntrack::Table>, Box<dyn Error>> {
-        let previous = Arc::clone(self.nat());
+    /// Replaces the NAT table with an empty one that the tc programs can use. The entries still have to be copied.
+    pub(super) fn move_nat_to_array(&mut self) -> Result<(), Box<dyn Error>> {
         if Pins::tables_dir() == TABLES && !Pins::are_persistent() {
             return Err("the BPF file system ends with heddle's mount namespace".into());
         }
-        self.tables[0].move_to_file(&mut self.directories[1], self.time_origin, previous.seed())?;
+        self.tables[0].move_to_file(&mut self.directories[1], self.time_origin)?;
         self.tables[0].is_unused = false;
-        Ok(previous)
+        Ok(())
     }
 
     /// Copies the entries of a hot restart's old process, whose workers are paused.
     pub(super) fn import_inherited(&self, now: Tick) {
-        for table in self.tables.iter().filter(|table| !table.is_unused) {
+        // A memfd that no published tables need can have return-path entries.
+        let may_have_entries = |table: &&Table| {
+            !table.is_unused || matches!(table.old_table, Some(Source::Inherited(_)))
+        };
+        for table in self.tables.iter().filter(may_have_entries) {
             // Clear stale bucket locks: in a failed upgrade, the new process may have been killed during an insertion.
             table.current.clear_locks();
             table.copy_entries(now);
@@ -335,11 +332,11 @@ impl Table {
         self.current.set_owner(number, name_hash);
     }
 
+    /// Replaces `current` with an empty table of the same capacity and seed, so that its entries can keep their slots.
     fn move_to_file(
         &mut self,
         directory: &mut Directory,
         origin: Duration,
-        seed: u64,
     ) -> Result<(), Box<dyn Error>> {
         let path = directory.open()?.join(format!("{}-new", self.name));
         // Remove the temporary file that a failed hot restart may have left.
@@ -350,7 +347,7 @@ impl Table {
             _ => SharedLines::create_file(&path, LAYOUT, line_count),
         }?;
         lines.notes().0[TIME_ORIGIN_WORD].store(Nanos::from(origin).0, Relaxed);
-        let table = conntrack::Table::with_owners(lines, seed);
+        let table = conntrack::Table::with_owners(lines, self.current.seed());
         self.name_hashes.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
         (self.current, self.temp_path) = (Arc::new(table), Some(path));
         Ok(())

@@ -52,8 +52,7 @@ impl Table {
     /// Imports a previous process's entries, mapping their network numbers through `renumber` and skipping those without one. Returns how
     /// many live entries did not fit. No other thread may add connections meanwhile.
     pub fn import(&self, from: &Self, renumber: &dyn Fn(u16) -> Option<u16>, now: Tick) -> usize {
-        let slots = from.slots().filter(|(_, state)| state.survives_copy(now));
-        let entries = slots.filter_map(|(slot, state)| {
+        let entries = from.surviving_slots(now).filter_map(|(slot, state)| {
             let (connection, _) = from.read_if_same(slot, state)?;
             let (kind, segment) = (Kind::of_tag(state.tag()), renumber(connection.segment.0)?);
             let copy = Connection { segment: SegmentId(segment), ..connection };
@@ -62,10 +61,10 @@ impl Table {
         self.add_all(entries, now)
     }
 
-    /// Makes this empty table a copy of one with the same capacity and [seed](Table::seed). Every entry keeps its slot, so unlike
-    /// [`Table::import`] it loses none of a full table. No other thread may use either meanwhile.
+    /// Copies the entries of a table with the same capacity and [seed](Table::seed). Every entry keeps its slot, so unlike
+    /// [`Table::import`] it loses none of a full table. One of the two must be empty, and no other thread may use either meanwhile.
     pub fn copy_slots(&self, from: &Self, now: Tick) {
-        for (slot, state) in from.slots().filter(|(_, state)| state.survives_copy(now)) {
+        for (slot, state) in from.surviving_slots(now) {
             let (connection, _) = from.read(slot);
             let [forward, reverse] =
                 self.key.hash_both_ways(Kind::of_tag(state.tag()), &connection);
@@ -75,7 +74,7 @@ impl Table {
             let _ = self.write_slot(slot, State(0), reverse, &connection, make_state, now);
             self.aborted_backends.record(&connection, state);
         }
-        self.tracked_addresses.copy_addresses(&from.tracked_addresses);
+        self.tracked_addresses.add_addresses(&from.tracked_addresses);
     }
 
     /// Whether an entry has ended, and a newer connection has replaced it in the reverse index. Its copy is indexed under the forward hash,
@@ -133,8 +132,11 @@ impl Table {
 
     /// The live entries, and the expired or aborted ones whose late packets are still refused.
     pub(super) fn entries(&self, now: Tick) -> impl Iterator<Item = (Connection, State)> {
-        let entries = self.slots().filter(move |(_, state)| state.survives_copy(now));
-        entries.filter_map(|(slot, state)| self.read_if_same(slot, state))
+        self.surviving_slots(now).filter_map(|(slot, state)| self.read_if_same(slot, state))
+    }
+
+    fn surviving_slots(&self, now: Tick) -> impl Iterator<Item = (Slot, State)> {
+        self.slots().filter(move |(_, state)| state.survives_copy(now))
     }
 
     fn add_all(&self, entries: impl Iterator<Item = CopiedEntry>, now: Tick) -> usize {

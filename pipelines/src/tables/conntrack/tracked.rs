@@ -63,14 +63,14 @@ impl TrackedAddresses {
         }
     }
 
-    pub(super) fn copy_addresses(&self, from: &Self) {
+    pub(super) fn add_addresses(&self, from: &Self) {
         let expiries = self.expiry_by_hash.iter().chain([&self.local_return_paths_until]);
         for (to, from) in
             expiries.zip(from.expiry_by_hash.iter().chain([&from.local_return_paths_until]))
         {
-            to.store(from.load(Relaxed), Relaxed);
+            to.fetch_max(from.load(Relaxed), Relaxed);
         }
-        self.generation.store(from.generation.load(Acquire), Release);
+        self.generation.fetch_add(from.generation.load(Acquire), Release);
     }
 
     pub(super) fn mark_ports_complete(&self) {

@@ -17,6 +17,8 @@ network = "aaa"
 name = "aa"
 kind = "memory""#;
 
+const FOREIGN_VIP: IpAddr = link_ips(9, 1)[0];
+
 /// The client `a`, and a service whose backends are among `b` and `c`.
 fn plan(b_settings: &str, backends: &[&str], extra_config: &str) -> Plan {
     let backends: Vec<_> = backends.iter().map(|name| json!({ "endpoint": name })).collect();
@@ -43,6 +45,51 @@ fn the_conntrack_table_falls_back_to_a_bpf_pin_in_a_private_mount_namespace() {
     assert!(Command::new("umount").args(["--lazy", TABLES]).status().unwrap().success());
     let _setup = restart_with_idle_connections();
     assert_eq!([entry_count(TABLES), entry_count(BPFFS_TABLES_DIR)], [0, 1]);
+}
+
+/// A client `a` and a server `b`. The host's kernel DNATs every UDP port of [`FOREIGN_VIP`] to the server.
+fn start_with_foreign_dnat() -> (HostSetup, [UdpSocket; 2]) {
+    let setup = HostSetup::start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
+    let rule = format!("-d {FOREIGN_VIP} -p udp -j DNAT --to {}:{ECHO_PORT}", address(1, 3)[0]);
+    setup.run("host", &format!("iptables -w -t nat -A PREROUTING {rule}"));
+    let bind = |name, port| setup.netns(name).udp_receiver(("0.0.0.0", port), TIMEOUT);
+    let sockets = [bind("a", 0), bind("b", ECHO_PORT)];
+    (setup, sockets)
+}
+
+/// Sends one datagram, and returns the source that the receiver sees.
+fn deliver([from, to]: [&UdpSocket; 2], destination: SocketAddr) -> SocketAddr {
+    from.send_to(b"x", destination).unwrap();
+    to.recv_from(&mut [0]).unwrap_or_else(|error| panic!("to {destination}: {error}")).1
+}
+
+/// The first return-path entry makes the daemon move the table to a file, within a second.
+#[test]
+fn flows_that_start_while_the_conntrack_table_moves_to_a_file_get_their_replies() {
+    let (_setup, [client, server]) = start_with_foreign_dnat();
+    let (mut flows, mut flows_after_move) = (Vec::new(), 0);
+    for service in (1024..20_000).map(|port| SocketAddr::new(FOREIGN_VIP, port)) {
+        flows.push((service, deliver([&client, &server], service)));
+        flows_after_move += entry_count(TABLES);
+        if flows_after_move == 0 {
+            thread::sleep(Duration::from_micros(100));
+        } else if flows_after_move > 500 {
+            break;
+        }
+    }
+    wait_until("the table has a file", || entry_count(TABLES) > 0);
+    for (service, source) in flows {
+        assert_eq!(deliver([&server, &client], source), service);
+    }
+}
+
+#[test]
+fn the_first_return_path_entry_survives_an_immediate_upgrade() {
+    let (mut setup, [client, server]) = start_with_foreign_dnat();
+    let service = SocketAddr::new(FOREIGN_VIP, 53);
+    let source = deliver([&client, &server], service);
+    setup.testbed.upgrade(&[]).unwrap();
+    assert_eq!(deliver([&server, &client], source), service);
 }
 
 fn entry_count(directory: &str) -> usize {
