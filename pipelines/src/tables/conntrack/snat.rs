@@ -12,6 +12,7 @@ use dataplane::time::Tick;
 
 use super::hash::Kind;
 use super::insert::{MIN_UNPRIV_PORT, PORT_ATTEMPTS};
+use super::return_path::Entry;
 use super::{Connection, Found, IdleTimeout, Inserted, Lookup, Table, Target};
 use crate::packet::address::{Address, Socket};
 
@@ -170,6 +171,9 @@ impl Table {
             snat_address,
             mask,
         );
+        // An endpoint can use a bound socket both for a DNATed flow and for a direct one, so the two must differ in the port.
+        let may_keep_port = Entry::of(connection) != Some(Entry::Local);
+        let ports = ports.filter(|port| may_keep_port || *port != endpoint.port);
         let with_port = |port| Connection {
             service: Socket { port, ..service },
             source: remote.port,

@@ -56,8 +56,10 @@ fn dnat_between_containers_keeps_the_clients_address() {
         }
         // The same source port reaches the backend both through DNAT and directly.
         let probes = [probe("a", service, 80), probe("a", b, PORT)];
-        for probe in probes {
-            setup.check(&[probe.source_port(40_067).reaches("b", Address(a))]);
+        for port in [40_067, 20_067] {
+            for probe in probes {
+                setup.check(&[probe.source_port(port).reaches("b", Address(a))]);
+            }
         }
         setup.check(&probes.map(|probe| probe.reaches("b", Address(a))));
     }
