@@ -199,6 +199,9 @@ fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
 
 fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     let (switch, model) = (daemon.switch(), daemon.switch().inventory.model());
+    if topic == Topic::Services && query::param(query, "fields").as_deref() == Some("service") {
+        return Ok(ApiResponse::ok(show::services::Names::of(model)));
+    }
     let limit =
         || query::parse_number(query, "limit").map(|limit| limit.unwrap_or(show::fdb::LIMIT));
     switch.plane.sweep_flows();

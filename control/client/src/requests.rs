@@ -155,7 +155,8 @@ impl AsyncClient {
         struct Listener {
             service: String,
         }
-        let response: List = self.request(Method::GET, "/v1/services", None).await?;
+        // An older daemon ignores the query, and lists each listener in full.
+        let response: List = self.request(Method::GET, "/v1/services?fields=service", None).await?;
         Ok(response.services.into_iter().map(|listener| listener.service).collect())
     }
 

@@ -16,6 +16,7 @@ use crate::response::NDJSON_TYPE;
 use crate::route::{KINDS, Stop, segment_and_topic};
 use crate::secrets::Secrets;
 use crate::show::Topic;
+use crate::show::services::Names;
 use crate::swarm::{Address, Binding, SubmitResult, SwarmNetwork, Tasks};
 use crate::upgrade::Upgrade;
 
@@ -50,6 +51,9 @@ fn show_route(topic: Topic, path: &str) -> Operation {
         | Topic::Flows => {
             operation.query("limit", "Maximum number of rows. Default: 10000.", uint_schema())
         }
+        Topic::Services => operation
+            .query("fields", "List only the services' names.", json!({ "enum": ["service"] }))
+            .returns(json!({ "anyOf": [schema_ref(topic.name()), response::<Names>()] })),
         Topic::Workers => operation.errors(&[500]),
         _ => operation,
     }
