@@ -372,6 +372,34 @@ fn peers_and_remotes_are_created_updated_and_removed() {
 }
 
 #[test]
+fn network_changes_keep_the_remotes_and_their_addresses() {
+    let mut node = TestDaemon::new(OVERLAY_CONFIG);
+    node.add(Kind::Peer, json!({ "name": "b", "address": "192.0.2.12" }));
+    node.add(
+        Kind::Network,
+        json!({ "name": "o", "driver": "overlay", "subnets": ["10.8.0.0/24"] }),
+    );
+    node.add(
+        Kind::Remote,
+        json!({ "name": "r", "network": "o", "peer": "b", "address": "10.8.0.2" }),
+    );
+    node.add(Kind::Network, db_network());
+    node.daemon.remove(Kind::Network, "db").unwrap();
+
+    let endpoint =
+        |address| json!({ "name": "e", "network": "o", "kind": "memory", "address": address });
+    assert_refused(node.daemon.create(Kind::Endpoint, endpoint(json!("10.8.0.2"))), "remote");
+    node.add(Kind::Endpoint, endpoint(json!([])));
+    assert_eq!(node.endpoint_json("e")["address"], json!(["10.8.0.3/24"]));
+    node.daemon.remove(Kind::Endpoint, "e").unwrap();
+    let subnets = |subnet| json!({ "subnets": [subnet] });
+    assert_refused(node.daemon.update(Kind::Network, "o", subnets("10.7.0.0/24")), "`r`");
+    node.patch(Kind::Network, "o", subnets("10.8.0.0/16"));
+    assert_eq!(node.daemon.inspect(Kind::Remote, "r").unwrap()["address"], json!(["10.8.0.2/16"]));
+    assert_eq!(node.after_crash(OVERLAY_CONFIG).unwrap().objects_json(), node.objects_json());
+}
+
+#[test]
 fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
     let mut node = TestDaemon::new(&format!("{OVERLAY_CONFIG}{WEB_TOML}"));
     for kind in [Kind::Peer, Kind::Remote, Kind::Service] {

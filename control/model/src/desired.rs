@@ -79,6 +79,8 @@ pub struct Desired {
     pub(crate) underlay: Option<config::Underlay>,
     pub(crate) peers: Vec<(Origin, config::Peer)>,
     pub(crate) remotes: Vec<(Origin, Arc<config::Remote>)>,
+    /// Whether the remotes are those of the current model, instead of `remotes`.
+    pub(crate) keeps_remotes: bool,
     pub(crate) services: Vec<(Origin, Arc<config::Service>)>,
     /// The protocols and ports that host programs use, which are not allocated as published ports.
     pub(crate) occupied_ports: BTreeSet<(u8, u16)>,
@@ -92,7 +94,21 @@ impl Desired {
     /// Merges the file's objects with the `stored` ones that don't conflict. The file wins on equal
     /// names.
     pub fn new(config: &Config, stored: &[Stored]) -> (Self, Vec<Skipped>) {
-        let mut desired = Self::default();
+        Self::merge(Self::default(), config, stored)
+    }
+
+    /// Like [`Desired::new`], but keeps the remotes of the current model, which `current` has validated. Neither this nor a plan then visits
+    /// them. `stored` must have no remotes, and a plan is valid only if it does not [affect them](crate::Inventory::affects_remotes).
+    pub fn keeping_remotes(
+        current: &ObjectValidator,
+        config: &Config,
+        stored: &[Stored],
+    ) -> (Self, Vec<Skipped>) {
+        let validator = current.remotes_only();
+        Self::merge(Self { keeps_remotes: true, validator, ..Self::default() }, config, stored)
+    }
+
+    fn merge(mut desired: Self, config: &Config, stored: &[Stored]) -> (Self, Vec<Skipped>) {
         let mut skipped = Vec::new();
         let mut record_skip = |name: &str, result| record_conflict(&mut skipped, name, result);
         if let Some(underlay) = &config.underlay {
@@ -114,7 +130,7 @@ impl Desired {
         for port in &config.ports {
             record_skip(&port.name, desired.insert_port(Origin::File, port.clone()));
         }
-        for remote in &config.remotes {
+        for remote in if desired.keeps_remotes { &[][..] } else { &config.remotes } {
             let name = remote.name.as_deref().unwrap_or_default();
             record_skip(name, desired.add_remote(Origin::File, Arc::clone(remote)));
         }

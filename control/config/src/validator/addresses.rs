@@ -9,9 +9,18 @@ use dataplane::ids::MacAddr;
 use super::problems::conflict;
 use crate::{Address, Kind, Network, Path, Problem};
 
-/// The explicit addresses in use, by network name.
+/// The explicit addresses in use.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AddressOwners(HashMap<String, NetworkOwners>);
+pub(super) struct AddressOwners {
+    /// Those of ports and services.
+    pub local: OwnerTable,
+    /// Those of remotes. There can be a million, so a new validator can share them.
+    pub remote: Arc<OwnerTable>,
+}
+
+/// The owners of addresses, by network name.
+#[derive(Debug, Clone, Default)]
+pub(super) struct OwnerTable(HashMap<String, NetworkOwners>);
 
 /// Maps each IP and MAC address in one network to a description of the object that uses it, for error messages.
 #[derive(Debug, Clone, Default)]
@@ -20,7 +29,7 @@ struct NetworkOwners {
     macs: HashMap<MacAddr, Arc<str>>,
 }
 
-impl AddressOwners {
+impl OwnerTable {
     pub(super) fn insert(
         &mut self,
         network: &str,
@@ -39,6 +48,12 @@ impl AddressOwners {
         addresses.iter().for_each(|address| _ = owners.addresses.remove(&address.ip));
         mac.map(|mac| owners.macs.remove(&mac));
     }
+}
+
+impl AddressOwners {
+    fn of(&self, network: &Network) -> impl Iterator<Item = &NetworkOwners> {
+        [&self.local, &self.remote].into_iter().filter_map(|table| table.0.get(&network.name))
+    }
 
     pub(super) fn mac_conflict(
         &self,
@@ -46,7 +61,7 @@ impl AddressOwners {
         mac: MacAddr,
         key: &str,
     ) -> Option<Problem> {
-        let owner = self.0.get(&network.name)?.macs.get(&mac)?;
+        let owner = self.of(network).find_map(|owners| owners.macs.get(&mac))?;
         Some(conflict(key, mac, format!("a MAC address not used by {owner}")))
     }
 
@@ -91,7 +106,7 @@ impl AddressOwners {
         if let Some(reserved) = network.reservation(ip) {
             return Some(format!("an address that is not reserved (for `{}`)", reserved.name));
         }
-        let owner = self.0.get(&network.name)?.addresses.get(&ip)?;
+        let owner = self.of(network).find_map(|owners| owners.addresses.get(&ip))?;
         Some(format!("an address not used by {owner}"))
     }
 }

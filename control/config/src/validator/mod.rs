@@ -12,6 +12,7 @@ pub(crate) mod step;
 mod tunnels;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 
 use dataplane::ids::MacAddr;
 
@@ -48,6 +49,13 @@ pub struct ObjectValidator {
 }
 
 impl ObjectValidator {
+    /// A validator that has only this one's remotes, in constant time. Their networks and peers have to be added unchanged.
+    pub fn remotes_only(&self) -> Self {
+        let remote = Arc::clone(&self.ip_owners.remote);
+        let ip_owners = AddressOwners { remote, ..AddressOwners::default() };
+        Self { remote_count: self.remote_count, ip_owners, ..Self::default() }
+    }
+
     /// Sets the underlay, which peers and overlay networks require.
     pub fn set_underlay(&mut self, underlay: &Underlay) {
         self.tunnels.set_underlay(Some(underlay.clone()));
@@ -210,32 +218,33 @@ impl ObjectValidator {
             self.device_owners.insert(key, port.name.clone());
         }
         let owner = format!("port `{}`", port.name);
-        self.ip_owners.insert(&port.network, &port.addresses, port.mac, owner);
+        self.ip_owners.local.insert(&port.network, &port.addresses, port.mac, owner);
     }
 
     fn insert_remote(&mut self, remote: &Remote) {
         self.remote_count += 1;
         let mac = self.remote_mac(remote);
-        self.ip_owners.insert(&remote.network, &remote.addresses, mac, format!("remote {remote}"));
+        let owners = Arc::make_mut(&mut self.ip_owners.remote);
+        owners.insert(&remote.network, &remote.addresses, mac, format!("remote {remote}"));
     }
 
     fn remove_remote(&mut self, remote: &Remote) {
         self.remote_count -= 1;
         let mac = self.remote_mac(remote);
-        self.ip_owners.remove(&remote.network, &remote.addresses, mac);
+        Arc::make_mut(&mut self.ip_owners.remote).remove(&remote.network, &remote.addresses, mac);
     }
 
     fn insert_service(&mut self, service: &Service) {
         self.services.insert(service.name.clone());
         let owner = service.title();
         service.ports.iter().for_each(|port| self.published_ports.insert(*port, &owner));
-        self.ip_owners.insert(&service.network, &vips(service), None, owner);
+        self.ip_owners.local.insert(&service.network, &vips(service), None, owner);
     }
 
     fn remove_service(&mut self, service: &Service) {
         self.services.remove(&service.name);
         service.ports.iter().for_each(|port| self.published_ports.remove(*port));
-        self.ip_owners.remove(&service.network, &vips(service), None);
+        self.ip_owners.local.remove(&service.network, &vips(service), None);
     }
 
     fn published_port_conflict(&self, service: &Service) -> Option<Problem> {
@@ -268,7 +277,7 @@ impl ObjectValidator {
         if let Some(key) = device_key(port) {
             self.device_owners.remove(&key);
         }
-        self.ip_owners.remove(&port.network, &port.addresses, port.mac);
+        self.ip_owners.local.remove(&port.network, &port.addresses, port.mac);
     }
 
     /// If `name` is a network's parent device, returns a description of it for error messages.

@@ -59,19 +59,7 @@ impl LocalState {
         let mut unplaced_objects = Vec::new();
         loop {
             let (mut desired, mut skipped) = Desired::new(config, &objects);
-            if let Some(underlay) = &config.underlay {
-                let advertise = underlay.advertise.or(cluster.advertised_address());
-                desired.set_underlay(config::Underlay { advertise, ..underlay.clone() });
-            }
-            desired.number(&cluster.assigned_vnis());
-            desired.route(routings);
-            desired.lead_out(&config.outside, &mut skipped);
-            let mut result = self.switch.plan(&desired);
-            if result.as_ref().is_ok_and(allocates_used_port) {
-                desired.leave_out(host_listeners::ports());
-                result = self.switch.plan(&desired);
-            }
-            let errors = match result {
+            let errors = match self.plan(cluster, config, routings, &mut desired, &mut skipped) {
                 Ok(plan) => {
                     skipped.append(&mut unplaced_objects);
                     return Ok(FullPlan { plan, validator: desired.into_census(), skipped });
@@ -92,6 +80,48 @@ impl LocalState {
                 return Err(Error::Plan(errors));
             }
         }
+    }
+
+    /// Plans `objects`, which have no remotes, together with the current remotes. The time does not depend on their number. `None` if the
+    /// plan affects a remote or has any problem, which [`Self::plan_all`] then reports.
+    pub(super) fn plan_keeping_remotes(
+        &self,
+        cluster: &impl ClusterHooks,
+        objects: &[Stored],
+    ) -> Option<FullPlan> {
+        let (config, routings) = (&self.config, &self.routings);
+        let (mut desired, mut skipped) = Desired::keeping_remotes(&self.validator, config, objects);
+        let plan = self.plan(cluster, config, routings, &mut desired, &mut skipped).ok()?;
+        let is_complete = skipped.iter().chain(&self.skipped_objects).all(Skipped::is_for_good);
+        (is_complete && !self.switch.inventory.affects_remotes(&plan)).then(|| FullPlan {
+            plan,
+            validator: desired.into_census(),
+            skipped,
+        })
+    }
+
+    /// Completes `desired` with the host's and the cluster's settings, and plans it.
+    fn plan(
+        &self,
+        cluster: &impl ClusterHooks,
+        config: &Config,
+        routings: &Routings,
+        desired: &mut Desired,
+        skipped: &mut Vec<Skipped>,
+    ) -> Result<Plan, SwitchError> {
+        if let Some(underlay) = &config.underlay {
+            let advertise = underlay.advertise.or(cluster.advertised_address());
+            desired.set_underlay(config::Underlay { advertise, ..underlay.clone() });
+        }
+        desired.number(&cluster.assigned_vnis());
+        desired.route(routings);
+        desired.lead_out(&config.outside, skipped);
+        let plan = self.switch.plan(desired)?;
+        if !allocates_used_port(&plan) {
+            return Ok(plan);
+        }
+        desired.leave_out(host_listeners::ports());
+        self.switch.plan(desired)
     }
 
     /// Stores a plan's records and `edits`, then applies the plan. A device's record is written before the device is created, and deleted
@@ -191,7 +221,7 @@ impl LocalState {
 }
 
 /// Whether a socket of another process on this host may be using one of the published ports that `plan` allocates.
-fn allocates_used_port(plan: &Plan) -> bool {
+pub(super) fn allocates_used_port(plan: &Plan) -> bool {
     let mut ports =
         plan.published.iter().filter_map(|record| Some((record.listening.1, record.port?)));
     ports.any(|(protocol, port)| !is_port_unused(protocol, port))

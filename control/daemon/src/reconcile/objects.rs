@@ -7,7 +7,7 @@ use config::{Problem, Step};
 use model::store::Edit;
 use model::{Plan, Skipped, Stored};
 
-use super::apply::FullPlan;
+use super::apply::{FullPlan, allocates_used_port};
 use super::{ClusterHooks, LocalState, ObjectMap};
 use crate::{Error, Kind, kind};
 
@@ -27,6 +27,7 @@ impl LocalState {
             self.validator.step(&step).map_err(|problems| conflict_error(kind, key, problems))?;
             let edits = store_edits(kind, key, new.as_ref());
             let plan = self.switch.step(&step).map_err(Error::Plan);
+            let plan = plan.map(|plan| plan.filter(|plan| !allocates_used_port(plan)));
             let result = plan
                 .and_then(|plan| plan.map(|plan| self.commit(cluster, plan, &edits)).transpose());
             if let Ok(Some(())) = result {
@@ -115,10 +116,17 @@ impl LocalState {
         key: &str,
         new: Option<&Stored>,
     ) -> Result<FullPlan, Error> {
-        let other_objects =
-            self.objects.iter().filter(|(other, _)| (other.0, &*other.1) != (kind, key));
+        let is_other = |(id, _): &(&(Kind, String), _)| (id.0, &*id.1) != (kind, key);
         // The new object comes last, so that it loses any conflict.
-        let objects = other_objects.map(|(_, object)| object).chain(new);
+        if kind != Kind::Remote {
+            let before_remotes = self.objects.iter().take_while(|(id, _)| id.0 < Kind::Remote);
+            let objects = before_remotes.chain(self.objects.from(&(Kind::Service, String::new())));
+            let objects = objects.filter(is_other).map(|(_, object)| object).chain(new).cloned();
+            if let Some(full) = self.plan_keeping_remotes(cluster, &Vec::from_iter(objects)) {
+                return Ok(full);
+            }
+        }
+        let objects = self.objects.iter().filter(is_other).map(|(_, object)| object).chain(new);
         let full = self.plan_all(cluster, &self.config, &self.routings, objects)?;
         full.skipped.iter().find_map(|skipped| self.new_conflict(skipped)).map_or(Ok(full), Err)
     }

@@ -137,8 +137,11 @@ impl Inventory {
         let Self { ids, ipam, vnis, drains, published_ports, .. } = self.clone();
         let model = Model { avoided_peers: self.model.avoided_peers.clone(), ..Model::default() };
         let link = link.clone();
-        let next =
+        let mut next =
             Self { model, ids, ipam, vnis, drains, published_ports, link, ..Self::default() };
+        if desired.keeps_remotes {
+            next.copy_remotes(self);
+        }
         let mut planner = Planner::new(&self.model, next, now);
         planner.plan_underlay(desired);
         planner.plan_uplinks(desired);
@@ -149,7 +152,8 @@ impl Inventory {
         planner.reject_remote_conflicts(desired);
         planner.plan_peers(desired);
         planner.plan_endpoints(desired);
-        planner.allocate_published_ports(desired);
+        planner
+            .allocate_published_ports(&Vec::from_iter(desired.services()), &desired.occupied_ports);
         planner.plan_services(desired);
         planner.plan.retired = planner.retire_unused_ids();
         planner.plan.changes = Model::diff(&self.model, &planner.next.model);

@@ -10,13 +10,36 @@ use dataplane::ids::{Mtu, PortId, SegmentId, Vni};
 use super::inventory::Inventory;
 use super::planner::{Planner, map_changes};
 use crate::id_table::Owner;
+use crate::ipam::Ipam;
 use crate::overlay::{Link, Peer, Remote, Underlay, VniRecord};
-use crate::{AddressIndex, Desired, Origin, PlanError};
+use crate::{AddressIndex, Change, Desired, Network, Origin, Plan, PlanError};
 
 /// The first automatic VNI. Lower ones are left for explicit configuration.
 const FIRST_VNI: u32 = 4096;
 
 impl Inventory {
+    /// Whether a plan removes or reconfigures a network or a peer that has remotes, so that those must be validated and planned again.
+    pub fn affects_remotes(&self, plan: &Plan) -> bool {
+        let has_remotes =
+            |network: &Network| self.remote_counts.keys().any(|(_, id)| *id == network.id);
+        plan.changes.iter().any(|change| match change {
+            Change::NetworkRemoved(old) => has_remotes(old),
+            Change::NetworkChanged { old, new } => old.spec != new.spec && has_remotes(old),
+            Change::PeerRemoved(old) | Change::PeerChanged { old, .. } => !old.segments.is_empty(),
+            _ => false,
+        })
+    }
+
+    /// Gives this inventory's empty model the remotes of `from`, without visiting them.
+    pub(crate) fn copy_remotes(&mut self, from: &Self) {
+        self.remote_counts = from.remote_counts.clone();
+        self.model.remotes = from.model.remotes.clone();
+        self.model.whereabouts = from.model.whereabouts.clone();
+        for (key, endpoint) in from.model.residents.iter() {
+            self.model.whereabouts.remove_endpoint(*key, endpoint);
+        }
+    }
+
     /// The segments in which a peer has remotes.
     pub(crate) fn peer_segments(&self, peer: PortId) -> BTreeSet<SegmentId> {
         let entries = self.remote_counts.from(&(peer, SegmentId::NONE)).map(|(key, _)| *key);
@@ -134,18 +157,26 @@ impl Planner<'_> {
 
     /// Excludes the addresses of other hosts' endpoints and services from local allocation.
     pub(crate) fn exclude_remote_addresses(&mut self, desired: &Desired) {
-        let mut remote_ips: HashMap<&str, Vec<IpAddr>> = HashMap::new();
-        for (_, remote) in &desired.remotes {
-            let addresses = remote.addresses.iter().map(|address| address.ip);
-            remote_ips.entry(&remote.network).or_default().extend(addresses);
+        let ipam = &mut self.next.ipam;
+        let mark_vips = |service: &config::Service, is_remote, ipam: &mut Ipam| {
+            for vip in service.vips.iter().filter(|_| service.host.is_some()) {
+                ipam.move_elsewhere(&service.network, *vip, is_remote);
+            }
+        };
+        if desired.keeps_remotes {
+            self.old.services.values().for_each(|service| mark_vips(&service.spec, false, ipam));
+        } else {
+            let mut remote_ips: HashMap<&str, Vec<IpAddr>> = HashMap::new();
+            for (_, remote) in &desired.remotes {
+                let addresses = remote.addresses.iter().map(|address| address.ip);
+                remote_ips.entry(&remote.network).or_default().extend(addresses);
+            }
+            for network in desired.networks().filter(|network| network.overlay.is_some()) {
+                let addresses = remote_ips.remove(&*network.name).unwrap_or_default();
+                ipam.set_elsewhere(&network.name, addresses);
+            }
         }
-        for service in desired.services().filter(|service| service.host.is_some()) {
-            remote_ips.entry(&service.network).or_default().extend(&service.vips);
-        }
-        for network in desired.networks().filter(|network| network.overlay.is_some()) {
-            let addresses = remote_ips.remove(&*network.name).unwrap_or_default();
-            self.next.ipam.set_elsewhere(&network.name, addresses);
-        }
+        desired.services().for_each(|service| mark_vips(service, true, ipam));
     }
 
     /// Rejects remotes and other hosts' services whose addresses are leased locally.
@@ -157,11 +188,12 @@ impl Planner<'_> {
             let service_has_ip = |spec: &config::Service| {
                 spec.host.is_some() && spec.network == network && spec.vips.contains(&address)
             };
-            let remote = desired.remotes.iter().find(|(_, remote)| remote_has_ip(remote));
+            let kept_remotes = self.next.model.remotes.values().map(|remote| &remote.spec);
+            let mut remotes = desired.remotes.iter().map(|(_, remote)| remote).chain(kept_remotes);
+            let remote = remotes.find(|remote| remote_has_ip(remote));
             let find_service =
                 || desired.services().find(|spec| service_has_ip(spec)).map(|spec| spec.title());
-            if let Some(remote) = remote.map(|(_, remote)| remote.to_string()).or_else(find_service)
-            {
+            if let Some(remote) = remote.map(ToString::to_string).or_else(find_service) {
                 let (network, owner) = (network.to_owned(), owner.to_owned());
                 self.errors.push(PlanError::RemoteAddress { remote, network, address, owner });
             }
@@ -175,12 +207,9 @@ impl Planner<'_> {
             let id = self.assign_port_id(&peer.name, Owner::Peer(&peer.name), old_id);
             peer_ids.extend(id.map(|id| (&*peer.name, id)));
         }
-        self.plan_remotes(desired, &peer_ids);
-        let mut remote_counts: HashMap<(PortId, SegmentId), usize> = HashMap::new();
-        for remote in self.next.model.remotes.values() {
-            *remote_counts.entry((remote.peer, remote.segment)).or_default() += 1;
+        if !desired.keeps_remotes {
+            self.plan_remotes(desired, &peer_ids);
         }
-        self.next.remote_counts = remote_counts.into_iter().collect();
         for (origin, spec) in &desired.peers {
             let Some(&id) = peer_ids.get(&*spec.name) else { continue };
             let segments = self.next.peer_segments(id);
@@ -202,6 +231,11 @@ impl Planner<'_> {
         };
         self.next.model.remotes = desired.remotes.iter().filter_map(plan_remote).collect();
         self.next.model.whereabouts = AddressIndex::from_remotes(&self.next.model.remotes);
+        let mut remote_counts: HashMap<(PortId, SegmentId), usize> = HashMap::new();
+        for remote in self.next.model.remotes.values() {
+            *remote_counts.entry((remote.peer, remote.segment)).or_default() += 1;
+        }
+        self.next.remote_counts = remote_counts.into_iter().collect();
     }
 }
 

@@ -1,7 +1,7 @@
 //! Automatic allocation of published ports. A service keeps its port for as long as it requests
 //! one.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::RangeInclusive;
 
 use base::cow_map::Map;
@@ -9,7 +9,7 @@ use base::hash::fnv1a;
 use config::service::{Listener, PortClaims, Published};
 
 use super::planner::{Planner, map_changes};
-use crate::{Desired, PlanError};
+use crate::PlanError;
 
 /// The range of automatically allocated published ports, which lies below the kernel's ephemeral ports.
 const ALLOCATION_RANGE: RangeInclusive<u16> = 30_000..=32_767;
@@ -61,10 +61,14 @@ fn listener_key(spec: &config::Service, listener: &Listener) -> ListenerKey {
 }
 
 impl Planner<'_> {
-    /// Allocates the automatic published ports. A listener keeps the port that it has.
-    pub(crate) fn allocate_published_ports(&mut self, desired: &Desired) {
+    /// Allocates the automatic published ports of all `services`, outside `occupied_ports`. A listener keeps the port that it has.
+    pub(crate) fn allocate_published_ports(
+        &mut self,
+        services: &[&config::Service],
+        occupied_ports: &BTreeSet<(u8, u16)>,
+    ) {
         let ports =
-            || desired.services().flat_map(|spec| spec.ports.iter().map(move |port| (spec, port)));
+            || services.iter().flat_map(|spec| spec.ports.iter().map(move |port| (*spec, port)));
         let mut claims = PortClaims::default();
         ports().for_each(|(spec, port)| claims.insert(*port, &spec.name));
         let auto_listeners: Vec<_> = ports()
@@ -93,7 +97,7 @@ impl Planner<'_> {
             let on_all_addresses = Listener { published, ..listener };
             let is_free = |&port: &u16| {
                 !used_ports.contains(&(protocol, port))
-                    && !desired.occupied_ports.contains(&(protocol, port))
+                    && !occupied_ports.contains(&(protocol, port))
                     && claims.conflict(with_published_port(on_all_addresses, port)).is_none()
             };
             let Some(port) = candidate_ports(&key).find(is_free) else {

@@ -223,8 +223,8 @@ impl Planner<'_> {
     /// Plans a change of an endpoint's aliases, ACL, DSCP or limits, or a container engine's move of its device. Any other change needs a full plan.
     fn change_endpoint(&mut self, old: &config::Port, new: &config::Port) -> Option<()> {
         let config::Port { device, aliases, acl, dscp, limits, .. } = old.clone();
-        let normalized_spec = config::Port { device, aliases, acl, dscp, limits, ..new.clone() };
-        if normalized_spec != *old || !old.device.is_as_good_as(&new.device) {
+        let with_old_keys = config::Port { device, aliases, acl, dscp, limits, ..new.clone() };
+        if with_old_keys != *old || !old.device.is_as_good_as(&new.device) {
             return None;
         }
         if old == new {
@@ -249,8 +249,8 @@ impl Planner<'_> {
     }
 
     /// Plans a service's change. A full plan is needed if the service or its network is not in the
-    /// model, if automatic published ports are involved, or if the network gains its first or loses
-    /// its last published port.
+    /// model, or if the network gains its first or loses its last published port. Automatic published
+    /// ports are chosen without regard to the host's sockets.
     fn plan_service_step(
         &mut self,
         old: Option<&Arc<config::Service>>,
@@ -264,9 +264,15 @@ impl Planner<'_> {
                 self.next.model.services_of(network.id).map(|service| &service.spec);
             let replacement = new.filter(|new| new.network == spec.network);
             let publishes = other_services.chain(replacement).any(|spec| spec.is_published());
-            if published::affects_port_allocation(spec) || network.publishes != publishes {
+            if network.publishes != publishes {
                 return None;
             }
+        }
+        if old.into_iter().chain(new).any(|spec| published::affects_port_allocation(spec)) {
+            let others = self.next.model.services.clone();
+            let specs = others.values().map(|service| &service.spec).chain(new);
+            let specs = Vec::from_iter(specs.map(|spec| &**spec));
+            self.allocate_published_ports(&specs, &BTreeSet::new());
         }
         old_service.iter().for_each(|old_service| self.release_vips(old_service, new));
         let new_service =

@@ -17,25 +17,37 @@ const SOCKETS_PER_CONTAINER: u16 = 105;
 const SENDER_INDICES: [u8; 4] = [2, 3, 4, 5];
 const MIN_FLOWS: u64 = 40_000;
 
-/// A service that exists from the start, because adding a network's first service would affect all flows of that network.
-const IDLE_SERVICE_TOML: &str =
-    "[[service]]\nname = \"idle\"\nnetwork = \"site\"\nports = [{ target = 80 }]\n";
-
+const PUBLISHED_TOML: &str =
+    "[[service]]\nname = \"published\"\nnetwork = \"site\"\nports = [\"8080:80\"]\n";
 const UNDERLAY_TOML: &str = "[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.67\"\n";
 
+/// An API request's method, path and body.
+type Request = (&'static str, &'static str, &'static str);
+
 #[rustfmt::skip]
-const API_REQUESTS: [(&str, &str, &str); 4] = [
+pub(super) const OBJECT_CHANGES: &[Request] = &[
     ("POST", "endpoints", r#"{"name": "e%", "network": "site", "kind": "memory"}"#),
     ("PATCH", "endpoints/e%", r#"{"acl": ["deny any"]}"#),
     ("POST", "services", r#"{"name": "s%", "network": "site", "ports": [{"target": 80}]}"#),
     ("PATCH", "services/s%", r#"{"backends": [{"endpoint": "e%"}]}"#),
+    ("POST", "services", r#"{"name": "p%", "network": "site", "ports": ["auto:80"]}"#),
+];
+
+/// Changes for which the host's own objects are planned again.
+#[rustfmt::skip]
+pub(super) const NETWORK_CHANGES: &[Request] = &[
+    ("POST", "networks", r#"{"name": "n%", "driver": "bridge", "subnets": ["10.77.%.0/24"]}"#),
+    ("PATCH", "networks/n%", r#"{"acl": ["deny any"]}"#),
+    ("DELETE", "networks/n%", ""),
 ];
 
 /// The median latency of the slowest kind of API change, while the flow table holds 40,000 offloaded flows of other endpoints, and
 /// another network has 100,000 remote endpoints.
-pub(super) fn config_change_time(rig: &Rig<'_>) -> Result<Duration> {
+pub(super) fn config_change_time(rig: &Rig<'_>, requests: &[Request]) -> Result<Duration> {
     let (mut containers, mut tables) = (Vec::new(), large_overlay_toml(100_000));
-    tables.extend([IDLE_SERVICE_TOML, UNDERLAY_TOML]);
+    // Adding a network's first service, or the first published port, would affect all flows.
+    tables += &network::idle_service_toml(&NETWORK, 199);
+    tables.extend([PUBLISHED_TOML, UNDERLAY_TOML]);
     for member in SENDER_INDICES {
         let container = containers.push_mut(rig.lab.container(&format!("sender{member}"))?);
         tables += &network::port(&NETWORK, PORT_KIND, member, container);
@@ -61,7 +73,7 @@ pub(super) fn config_change_time(rig: &Rig<'_>) -> Result<Duration> {
         }
         Ok(rig.show(&host.api, "flows")?["total"].as_u64() >= Some(MIN_FLOWS))
     };
-    slowest_request_time(&host.api, &API_REQUESTS, 50, &mut || {
+    slowest_request_time(&host.api, requests, 50, &mut || {
         rig.wait("40,000 flows", &mut fill_table).map(drop)
     })
 }

@@ -70,7 +70,10 @@ fn object_json(kind: Kind, number: u8, (variant, address, has_extras): (u8, u8, 
             });
             if has_extras {
                 body["backends"][0]["state"] = "draining".into();
-                body["ports"][0]["published"] = (8080 + u16::from(variant)).into();
+                body["ports"][0]["published"] = match address {
+                    0..4 => (8080 + u16::from(variant)).into(),
+                    _ => "auto".into(),
+                };
             }
             // Services in overlays need an explicit VIP.
             if has_extras || name_prefix == "n" {
@@ -125,14 +128,24 @@ fn step_of(kind: Kind, old: Option<Value>, new: Option<Value>) -> Step {
 
 type Objects = BTreeMap<(Kind, u8), Value>;
 
-/// The desired state, with the changed object last; `None` if an object is rejected.
-fn full_desired(objects: &Objects, last: (Kind, u8)) -> Option<Desired> {
-    let config = Config::parse(CONFIG, "test").unwrap();
+/// The stored form of the objects, with the changed one last.
+fn stored_objects(objects: &Objects, last: (Kind, u8)) -> Vec<Stored> {
     let mut sorted: Vec<_> = objects.iter().collect();
     sorted.sort_by_key(|(key, _)| **key == last);
-    let objects: Vec<Stored> =
-        sorted.into_iter().map(|((kind, _), body)| stored_object(*kind, body.clone())).collect();
-    let (desired, skipped) = Desired::new(&config, &objects);
+    sorted.into_iter().map(|((kind, _), body)| stored_object(*kind, body.clone())).collect()
+}
+
+/// The desired state; `None` if an object is rejected.
+fn full_desired(objects: &[Stored]) -> Option<Desired> {
+    let (desired, skipped) = Desired::new(&Config::parse(CONFIG, "test").unwrap(), objects);
+    skipped.is_empty().then_some(desired)
+}
+
+/// Like [`full_desired`], with the remotes of `current` instead of those among the objects.
+fn desired_keeping_remotes(current: &ObjectValidator, mut objects: Vec<Stored>) -> Option<Desired> {
+    objects.retain(|object| !matches!(object, Stored::Remote(_)));
+    let config = Config::parse(CONFIG, "test").unwrap();
+    let (desired, skipped) = Desired::keeping_remotes(current, &config, &objects);
     skipped.is_empty().then_some(desired)
 }
 
@@ -160,12 +173,12 @@ fn assert_same_plan(plan: &Plan, full: &Plan) {
 }
 
 proptest! {
-    /// Incremental and full plans reject the same changes and give the same results, including the
+    /// Incremental plans, plans that keep the remotes, and full plans reject the same changes and give the same results, including the
     /// tables and DNS zones.
     #[test]
     fn incremental_plans_equal_full_plans(edits in prop::collection::vec(any_edit(), 1..40)) {
         let mut objects = Objects::new();
-        let desired = full_desired(&objects, (Kind::Peer, 0)).unwrap();
+        let desired = full_desired(&[]).unwrap();
         let mut switch = TestSwitch::new(3);
         switch.apply_desired(&desired, 0);
         let mut zones = Zones::of(switch.inventory.model());
@@ -189,7 +202,17 @@ proptest! {
             if has_remotes {
                 continue;
             }
-            let desired = full_desired(&new_objects, key);
+            let stored = stored_objects(&new_objects, key);
+            let desired = full_desired(&stored);
+            if kind != Kind::Remote {
+                let [full, partial] = [desired.clone(), desired_keeping_remotes(&validator, stored)]
+                    .map(|desired| inventory.plan(&desired?, now).ok());
+                match (partial, full) {
+                    (Some(plan), _) if inventory.affects_remotes(&plan) => {}
+                    (Some(plan), Some(full)) => assert_same_plan(&plan, &full),
+                    (partial, full) => prop_assert_eq!(partial.is_some(), full.is_some()),
+                }
+            }
             prop_assert_eq!(validator.step(&step).is_ok(), desired.is_some(), "{:?}", step);
             let Some(desired) = desired else { continue };
             let plan = match (inventory.step(&step, now), inventory.plan(&desired, now)) {
