@@ -7,13 +7,15 @@ use std::collections::BTreeMap;
 use dataplane::flows::{DeviceId, Entry, SLOTS};
 
 use super::devices::Devices;
-use super::scope::{Dependencies, Scope, dependencies};
+use super::scope::{Dependencies, KEY_HASHES, Scope, dependencies};
 use crate::tables::Tables;
 
 /// Per-slot metadata of offloaded flows. The vectors are lazily zeroed, so only the slots in use take memory.
 pub(super) struct Index {
     is_recorded: Vec<bool>,
     dependencies: Vec<Dependencies>,
+    /// For each hashed key, how often it is among the dependencies of the recorded flows.
+    key_counts: Vec<u32>,
     uses_learned_mac: Vec<bool>,
     /// When each flow expires unless it sees a packet, in nanoseconds of `CLOCK_MONOTONIC`.
     deadlines: Vec<u64>,
@@ -25,6 +27,7 @@ impl Index {
         Self {
             is_recorded: vec![false; SLOTS],
             dependencies: vec![Dependencies::default(); SLOTS],
+            key_counts: vec![0; KEY_HASHES],
             uses_learned_mac: vec![false; SLOTS],
             deadlines: vec![0; SLOTS],
             slot_counts: BTreeMap::new(),
@@ -38,10 +41,13 @@ impl Index {
     /// Records a new flow, or updates the table keys that a known flow depends on after a configuration change.
     pub(super) fn record(&mut self, entry: Entry<'_>, tables: &Tables, devices: &Devices) {
         let (slot, decision) = (entry.index(), entry.decision());
-        if !std::mem::replace(&mut self.is_recorded[slot], true) {
+        if std::mem::replace(&mut self.is_recorded[slot], true) {
+            self.count_keys(slot, -1);
+        } else {
             *self.slot_counts.entry(decision.matched.device).or_default() += 1;
         }
         self.dependencies[slot] = dependencies(tables, devices, &decision);
+        self.count_keys(slot, 1);
         self.uses_learned_mac[slot] = devices.learns_macs(tables, &decision.matched)
             || devices.learns_macs(tables, &decision.result);
         self.deadlines[slot] = 0;
@@ -52,13 +58,27 @@ impl Index {
         if let Some(count @ 2..) = self.slot_counts.remove(&device) {
             self.slot_counts.insert(device, count - 1);
         }
-        self.is_recorded[entry.index()] = false;
+        if std::mem::take(&mut self.is_recorded[entry.index()]) {
+            self.count_keys(entry.index(), -1);
+        }
         entry.free();
     }
 
-    /// Whether a table change can affect a flow. True for a flow that is not indexed yet, since it may predate the change.
+    fn count_keys(&mut self, slot: usize, change: i32) {
+        for hash in self.dependencies[slot].as_flattened() {
+            let count = &mut self.key_counts[usize::from(*hash)];
+            *count = count.wrapping_add_signed(change);
+        }
+    }
+
+    /// Whether a table change can affect any recorded flow. If not, their dependencies need not be read.
+    pub(super) fn has_flows_in(&self, scope: &Scope) -> bool {
+        scope.includes_any(|hash| self.key_counts[hash] > 0)
+    }
+
+    /// Whether a table change can affect a recorded flow.
     pub(super) fn is_in_scope(&self, scope: &Scope, entry: Entry<'_>) -> bool {
-        !self.is_recorded(entry) || scope.includes(&self.dependencies[entry.index()])
+        scope.includes(&self.dependencies[entry.index()])
     }
 
     pub(super) fn uses_learned_mac(&self, entry: Entry<'_>) -> bool {

@@ -26,7 +26,7 @@ use crate::tables::{Identity, Port, Role, Segment, Tables};
 #[derive(Debug, Clone)]
 pub struct Scope {
     /// A bitmap indexed by the hash of each changed [`Key`]; `None` if the change affects all flows.
-    changed_keys: Option<Box<[u64; BITMAP_BITS / 64]>>,
+    changed_keys: Option<Box<[u64; KEY_HASHES / 64]>>,
 }
 
 /// The hashed keys of the table rows that a flow depends on, for its ingress and its egress.
@@ -42,7 +42,7 @@ enum Key {
     Mac(MacAddr),
 }
 
-const BITMAP_BITS: usize = 1 << u16::BITS;
+pub(super) const KEY_HASHES: usize = 1 << u16::BITS;
 
 impl Scope {
     /// Every flow.
@@ -75,6 +75,16 @@ impl Scope {
         self.changed_keys.as_ref().is_none_or(|keys| {
             let bit_for = |hash: &u16| keys[usize::from(*hash) / 64] >> (hash % 64);
             dependencies.as_flattened().iter().fold(0, |bits, hash| bits | bit_for(hash)) & 1 != 0
+        })
+    }
+
+    /// Whether the scope has a key whose hash `is_used` accepts.
+    pub(super) fn includes_any(&self, is_used: impl Fn(usize) -> bool) -> bool {
+        self.changed_keys.as_ref().is_none_or(|keys| {
+            let mut words = keys.iter().enumerate().filter(|(_, word)| **word != 0);
+            words.any(|(index, word)| {
+                (0..64).any(|bit| word >> bit & 1 != 0 && is_used(index * 64 + bit))
+            })
         })
     }
 

@@ -1,5 +1,6 @@
 //! The control thread's part of flow offload: counts, expires and revalidates the installed flows.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::sync::atomic::fence;
 use dataplane::counters::PortCounters;
 use dataplane::flows::{Decision, Entry, Events, Fields, SLOTS, ServiceTable, Table};
 use dataplane::ids::PortId;
-use dataplane::time::Nanos;
+use dataplane::time::{Nanos, Tick};
 use dataplane::wire::ethernet::TAG_LEN;
 
 use super::devices::Devices;
@@ -137,9 +138,12 @@ impl Sweeper {
     pub fn replay(&mut self, scope: &Scope, tables: &Tables, now: Nanos) {
         self.set_time(now);
         let Self { table, devices, prober, state, index, .. } = self;
+        let affects_recorded = index.has_flows_in(scope);
         for entry in table.entries() {
             if !index.is_recorded(entry) {
                 index.record(entry, tables, devices);
+            } else if !affects_recorded {
+                continue;
             }
             let replay = |events| prober.replay(state, tables, devices, &entry.decision(), events);
             if index.is_in_scope(scope, entry)
@@ -152,7 +156,8 @@ impl Sweeper {
         fence(SeqCst);
     }
 
-    /// Whether the last sweep has found a flow that is in use, expires within a second, is being removed, or depends on a learned MAC address.
+    /// Whether the last sweep has found a flow that is in use, expires within a second, is being removed, or depends on a learned MAC address
+    /// that can move or is about to age out.
     pub const fn has_active_flows(&self) -> bool {
         self.has_active_flows
     }
@@ -165,17 +170,23 @@ impl Sweeper {
             self.evict_idle(clock);
         }
         self.has_active_flows = false;
+        let macs_can_move = LazyCell::new(|| has_two_learning_ports(tables));
         for entry in table.entries() {
             if !self.index.is_recorded(entry) {
                 self.index.record(entry, tables, &self.devices);
                 self.services.add_sample(entry.decision());
             }
-            let is_active =
-                !entry.is_live() || !entry.is_unused() || self.index.uses_learned_mac(entry);
-            if is_active || clock.0 >= self.index.deadline_ns(entry) {
+            let is_active = !entry.is_live() || !entry.is_unused();
+            let uses_learned_mac = self.index.uses_learned_mac(entry);
+            if is_active || uses_learned_mac || clock.0 >= self.index.deadline_ns(entry) {
                 self.sweep_flow(pass, entry);
             }
-            self.has_active_flows |= is_active || clock.0 + SECOND >= self.index.deadline_ns(entry);
+            let ages_out_soon =
+                || !self.has_same_mac_ports(tables, &entry.decision(), now.tick().after(2));
+            self.has_active_flows = self.has_active_flows
+                || is_active
+                || clock.0 + SECOND >= self.index.deadline_ns(entry)
+                || uses_learned_mac && (*macs_can_move || ages_out_soon());
         }
         self.finish_pass(clock);
         let Self { devices, prober, state, services, .. } = self;
@@ -191,8 +202,12 @@ impl Sweeper {
     /// Like [`Sweeper::revalidate`], but only for the flows that the changes since the last call can affect.
     pub fn revalidate_in(&mut self, scope: &Scope, tables: &Tables, now: Nanos, clock: Nanos) {
         let pass = SweepPass { tables_changed: true, ..self.begin_pass(tables, now, clock) };
+        let affects_recorded = self.index.has_flows_in(scope);
         for entry in Arc::clone(&self.table).entries() {
-            if self.index.is_in_scope(scope, entry) {
+            // A flow that is not recorded yet may predate the change.
+            if !self.index.is_recorded(entry)
+                || affects_recorded && self.index.is_in_scope(scope, entry)
+            {
                 self.index.record(entry, tables, &self.devices);
                 self.sweep_flow(pass, entry);
             }
@@ -261,7 +276,7 @@ impl Sweeper {
         decision: &Decision,
         idle_ns: u64,
     ) -> bool {
-        if !self.has_same_mac_ports(pass.tables, decision) {
+        if !self.has_same_mac_ports(pass.tables, decision, self.state.tick) {
             return false;
         }
         if entry.is_service_flow() {
@@ -314,16 +329,17 @@ impl Sweeper {
         is_kept.then_some(clock.0 + extension_ns)
     }
 
-    /// Whether each learned MAC address of a flow is still on the same port in the FDB.
+    /// Whether each learned MAC address of a flow is still on the same port in the FDB at the time `at`.
     fn has_same_mac_ports(
         &self,
         tables: &Tables,
         Decision { matched, result, .. }: &Decision,
+        at: Tick,
     ) -> bool {
         let is_on_same_port = |end: &Fields, mac| {
             let (port, segment) = self.devices.end(tables, end)?;
             let (key, ageing) = (Key::new(segment, mac)?, tables.segment(segment)?.ageing);
-            let learned_port = || Some(self.state.fdb.lookup(key, self.state.tick, ageing)?.port);
+            let learned_port = || Some(self.state.fdb.lookup(key, at, ageing)?.port);
             Some(tables.stations.find(key).or_else(learned_port)? == port)
         };
         let sides = [(matched, matched.stations()[0]), (result, result.stations()[1])];
@@ -396,6 +412,13 @@ impl Sweeper {
     fn probe_is_unchanged(&mut self, pass: SweepPass<'_>, decision: &Decision) -> bool {
         self.prober.is_still_valid(&mut self.state, pass.tables, &self.devices, decision)
     }
+}
+
+/// Whether any network has two ports between which a learned MAC address can move.
+fn has_two_learning_ports(tables: &Tables) -> bool {
+    tables.segments.iter().any(|segment| {
+        segment.members.iter().filter(|port| tables.port(**port).learns).nth(1).is_some()
+    })
 }
 
 /// The time since a flow's last activity: its installation, latest packet or retirement, as observed by a sweep.

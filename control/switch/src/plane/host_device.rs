@@ -83,7 +83,7 @@ impl HostDevice {
     }
 
     /// The path of the device's network namespace; `None` for the host's.
-    fn netns_path(&self) -> Option<&PathBuf> {
+    pub(super) fn netns_path(&self) -> Option<&PathBuf> {
         if let Self::Existing { netns, .. } = self { netns.as_ref() } else { None }
     }
 }

@@ -257,15 +257,15 @@ impl Port {
         self.xdp_unreachable_peer = peer;
     }
 
-    /// Whether the port must be reconciled more than once a second: it is closed, uses AF_XDP, or is a parent or an existing device.
+    /// Whether the port must be reconciled more than once a second: it is closed, uses AF_XDP, or is an existing device in a namespace
+    /// whose link events are not monitored.
     pub(crate) fn needs_polling(&self) -> bool {
         match (&self.device, &self.spec) {
             (Device::Tap { .. } | Device::Memory(_), _) => false,
-            (Device::Driven { drive, .. }, PortSpec::Veth(_) | PortSpec::Engine(_)) => {
-                drive.is_xdp()
+            (Device::Driven { drive, .. }, spec) => {
+                drive.is_xdp() || spec.host_device().is_some_and(|host| host.netns_path().is_some())
             }
-            (Device::Driven { drive, .. }, spec) if spec.tunnels().is_some() => drive.is_xdp(),
-            _ => true,
+            (Device::Waiting { .. }, _) => true,
         }
     }
 

@@ -11,9 +11,14 @@ const LEARNED_HOST: u8 = 67;
 
 /// Creates a switch with trunks on ports 1 and 4, and offloaded flows to and from a host learned on port 1. Returns a frame of each flow.
 fn with_parent_flow() -> (Offloaded, Vec<u8>, Vec<u8>) {
+    with_trunks(&[1, 4])
+}
+
+fn with_trunks(ports: &[u16]) -> (Offloaded, Vec<u8>, Vec<u8>) {
     let role = trunk([(SECURED, Tagging::Native(None))]);
-    let bench = Bench::with(|tables| add_trunk_port(tables, 1, role.clone()));
-    let mut offloaded = Offloaded::new(bench.and(|tables| add_trunk_port(tables, 4, role)));
+    let mut offloaded = Offloaded::new(Bench::with(|tables| {
+        ports.iter().for_each(|port| add_trunk_port(tables, *port, role.clone()));
+    }));
     let [inbound, outbound] = [[LEARNED_HOST, 0], [0, LEARNED_HOST]]
         .map(|ends| segment(ends.map(mac), ends.map(|end| v4_sock(end, 443)), Some(ACK), 0));
     for (port, frame) in [(1, &inbound), (0, &outbound)] {
@@ -56,4 +61,23 @@ fn mac_move_revokes_offloaded_flows_and_is_not_undone_by_a_sweep() {
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.flows(), 0);
     assert_eq!(offloaded.bench.send(0, &outbound).ports(), [4]);
+}
+
+#[test]
+fn idle_flows_need_frequent_sweeps_only_if_their_mac_can_move_or_is_about_to_age_out() {
+    for (trunks, can_move) in [(&[1][..], false), (&[1, 4], true)] {
+        let (mut offloaded, ..) = with_trunks(trunks);
+        offloaded.change(|tables| {
+            for port in [0, 2, 3, 4].into_iter().filter(|port| !trunks.contains(port)) {
+                tables.ports.row_mut(port.into()).learns = false;
+            }
+        });
+        (0..3).for_each(|_| offloaded.sweep_after(Duration::from_secs(1)));
+        assert_eq!((offloaded.flows(), offloaded.sweeper.has_active_flows()), (2, can_move));
+        while offloaded.flows() == 2 {
+            let was_active = offloaded.sweeper.has_active_flows();
+            offloaded.sweep_after(Duration::from_secs(1));
+            assert!(offloaded.flows() == 2 || was_active, "the end was not foreseen");
+        }
+    }
 }
