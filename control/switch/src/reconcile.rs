@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::clock::since_epoch;
 use tokio::sync::Notify;
 
-use crate::underlay_link::look_at;
+use crate::underlay_link::{look_at, may_have_changed};
 use crate::{Switch, SwitchError};
 
 impl Switch {
@@ -47,8 +47,11 @@ impl Switch {
     /// Reconciles ports, the host's configuration and next hops with the kernel's state. Returns true if the model must be planned again,
     /// because a link event has changed the underlay's device.
     pub fn look_after(&mut self) -> Result<bool, SwitchError> {
-        let has_link_events = self.ports.look_after(&self.plane)?;
-        self.plane.follow_ports(&mut self.ports, has_link_events)?;
+        // Only the devices with events are queried. A query waits for the RTNL lock, which a starting container holds for many milliseconds.
+        let events = self.ports.reconcile(&self.plane)?;
+        let has_link_events = !events.is_empty();
+        let transit_has_changed = self.plane.transit_index().is_some_and(|id| events.concern(id));
+        self.plane.follow_ports(&mut self.ports, transit_has_changed)?;
         if self.plane.mac_table.has_pending_flush() {
             self.plane.sweep()?;
         }
@@ -61,8 +64,8 @@ impl Switch {
         self.ports.open();
         self.peers.retry_prober(&self.ports, model);
         let device = model.underlay.as_ref().map(|underlay| &*underlay.spec.device);
-        let is_outdated = has_link_events
-            && device.is_some_and(|device| look_at(device) != *self.inventory.link());
+        let device = device.filter(|device| has_link_events && may_have_changed(device, &events));
+        let is_outdated = device.is_some_and(|device| look_at(device) != *self.inventory.link());
         self.peers.update_next_hops(&mut self.plane, &self.ports, model)?;
         self.peers.update_underlay(&mut self.plane, &mut self.ports, model)?;
         self.update_snooped_ports(model.underlay.as_ref().map(|underlay| underlay.id))?;

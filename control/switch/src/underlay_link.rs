@@ -1,10 +1,13 @@
 //! Queries the kernel for the underlay device's MTU and addresses, which planning takes as input.
 
 use std::net::IpAddr;
+use std::os::unix::net::UnixDatagram;
 
 use dataplane::ids::Mtu;
 use model::Link;
+use netdev::netlink::monitor::LinkEvents;
 use netdev::netlink::{self, Netlink};
+use rustix::net::netdevice::name_to_index;
 
 /// Queries the underlay's device. A missing device or a failed query gives [`Link::unseen`], and
 /// the port waits for the device.
@@ -25,6 +28,12 @@ pub fn look_at(device: &str) -> Link {
             Link::unseen()
         }
     }
+}
+
+/// Whether the events concern the device with this name, or it is missing. `SIOCGIFINDEX` does not wait for the RTNL lock.
+pub(crate) fn may_have_changed(device: &str, events: &LinkEvents) -> bool {
+    let index = UnixDatagram::unbound().ok().and_then(|socket| name_to_index(socket, device).ok());
+    index.is_none_or(|index| events.concern(index))
 }
 
 /// Whether an address is not link-local, so that peers on other links can reach it.

@@ -231,7 +231,7 @@ impl Plane {
     }
 
     /// Attaches the offload programs to the current ports, and revokes the flows of all others.
-    /// `has_link_events` is set if devices of the host have changed.
+    /// `has_link_events` is set if the transit veth may have changed.
     pub fn follow_ports(
         &mut self,
         ports: &mut Ports,

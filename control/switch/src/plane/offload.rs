@@ -31,8 +31,9 @@ pub(super) struct FlowOffload {
     pub sweeper: RefCell<Sweeper>,
     /// Counts drops on the way from the kernel VXLAN device to the workers; `None` if the underlay has no such device.
     slow_path_drops: RefCell<Option<vxlan::SlowPathDrops>>,
-    /// Whether the veth that carries offloaded packets into the host's namespace is ready; `None` if that must be checked.
-    has_transit_veth: Option<bool>,
+    /// The host's end of the veth that carries offloaded packets into the host's namespace: `None` if it must be checked, and `Some(None)`
+    /// if it cannot be set up.
+    transit_index: Option<Option<u32>>,
     is_first_update: bool,
 }
 
@@ -68,7 +69,7 @@ impl FlowOffload {
         Ok(Self {
             sweeper: RefCell::new(sweeper),
             slow_path_drops: RefCell::default(),
-            has_transit_veth: None,
+            transit_index: None,
             is_first_update: true,
         })
     }
@@ -93,7 +94,7 @@ impl FlowOffload {
     ) -> Result<(), WorkerError> {
         let OffloadContext { resources, programs, workers, tables } = *context;
         let is_first = std::mem::take(&mut self.is_first_update);
-        self.has_transit_veth.take_if(|is_ready| *is_ready && has_link_events);
+        self.transit_index.take_if(|index| index.is_some() && has_link_events);
         let devices = self.attach_programs(context, ports);
         let sweeper = self.sweeper.get_mut();
         let is_unchanged = sweeper.devices().rows() == devices;
@@ -144,7 +145,7 @@ impl FlowOffload {
         let attach_port = |port: &mut Port| {
             let hook = port::tc_hook(port)?;
             let needs_transit = matches!(hook, Hook::HostLink | Hook::Parent);
-            if needs_transit && !*self.has_transit_veth.get_or_insert_with(prepare_transit) {
+            if needs_transit && self.transit_index.get_or_insert_with(prepare_transit).is_none() {
                 return None;
             }
             port::attach(context, port, hook)
@@ -154,6 +155,11 @@ impl FlowOffload {
 }
 
 impl Plane {
+    /// The index of the transit veth's end in the host's namespace, if it is in use.
+    pub(crate) fn transit_index(&self) -> Option<u32> {
+        self.offload.as_ref()?.transit_index?
+    }
+
     /// Makes the underlay use a VXLAN device once an endpoint can benefit from it. If UDP sockets
     /// already have the port, the underlay is reopened, which loses packets briefly. A hot restart
     /// keeps the sockets.

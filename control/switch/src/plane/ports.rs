@@ -8,6 +8,7 @@ use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
 use model::device_location::DeviceLocation;
 use model::{Endpoint, Model, Network, Underlay, Uplink};
+use netdev::netlink::monitor::LinkEvents;
 
 use super::derive_spec::{endpoint_spec, parent_spec, underlay_spec};
 use super::io_backend::IoBackend;
@@ -214,10 +215,15 @@ impl Ports {
     /// Reconciles all ports with containers and devices that have appeared, disappeared or been
     /// replaced. Returns whether the host's namespace had link events.
     pub fn look_after(&mut self, plane: &Plane) -> Result<bool, WorkerError> {
+        Ok(!self.reconcile(plane)?.is_empty())
+    }
+
+    /// Like [`Ports::look_after`], but returns the link events.
+    pub(crate) fn reconcile(&mut self, plane: &Plane) -> Result<LinkEvents, WorkerError> {
         self.orphan_devices.retain(|location| super::device::remove_device(location).is_err());
         let events = plane.resources.poll_links();
         self.ports.values_mut().try_for_each(|port| port.reconcile(plane, &events))?;
-        Ok(!events.host_netns.is_empty())
+        Ok(events.host_netns)
     }
 }
 

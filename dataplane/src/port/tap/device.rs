@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use libc::{c_char, c_int, c_ulong};
 use netdev::sockopt::check_result;
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use thiserror::Error;
@@ -75,9 +76,16 @@ pub fn name(queue: BorrowedFd<'_>) -> Option<String> {
     (result >= 0).then(|| String::from_utf8_lossy(&name).into_owned())
 }
 
-/// Whether the TAP device of this queue still exists.
+/// Whether the descriptor is a queue of a TAP device that still exists.
 pub fn is_there(queue: BorrowedFd<'_>) -> bool {
     name(queue).is_some()
+}
+
+/// Whether the device of a TAP queue was deleted. Unlike the ioctls, `tun_chr_poll` does not wait for the RTNL lock.
+pub fn is_deleted(queue: BorrowedFd<'_>) -> bool {
+    let mut fds = [PollFd::new(&queue, PollFlags::empty())];
+    let result = rustix::event::poll(&mut fds, Some(&Timespec::default()));
+    result.is_ok() && fds[0].revents().contains(PollFlags::ERR)
 }
 
 /// Makes the device persist without open queues, for the next process.

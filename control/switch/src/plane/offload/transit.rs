@@ -7,15 +7,15 @@ use netdev::netlink::{Link, Netlink};
 use super::{AttachError, DEVICE_GONE};
 use crate::plane::PortResources;
 
-/// Creates the veth or repairs it. Returns whether it is ready.
-pub(super) fn ensure_veth(resources: &PortResources, programs: &Programs) -> bool {
+/// Creates the veth or repairs it. Returns the index of its end on the host, if it is ready.
+pub(super) fn ensure_veth(resources: &PortResources, programs: &Programs) -> Option<u32> {
     let result = try_ensure_veth(resources, programs);
     let warn =
         |error: &AttachError| tracing::warn!(%error, "workers forward all flows of the host");
-    result.inspect_err(warn).is_ok()
+    result.inspect_err(warn).ok()
 }
 
-fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<(), AttachError> {
+fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<u32, AttachError> {
     let (name, netns) = (resources.offload().transit_name(), resources.netns()?);
     let (mut host, mut private) = (Netlink::open()?, netns.within(Netlink::open)??);
     let (outer_link, inner_link) = (host.link(&name)?, private.link(&name)?);
@@ -35,6 +35,7 @@ fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<(),
         Ok::<_, AttachError>(index)
     };
     let inner_index = netns.within(|| set_up_end(&mut private, Hook::TransitInner))??;
-    programs.table().set_transit([inner_index, set_up_end(&mut host, Hook::TransitOuter)?]);
-    Ok(())
+    let outer_index = set_up_end(&mut host, Hook::TransitOuter)?;
+    programs.table().set_transit([inner_index, outer_index]);
+    Ok(outer_index)
 }

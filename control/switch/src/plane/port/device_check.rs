@@ -35,8 +35,7 @@ impl DeviceCheck<'_> {
                 Some("its container is gone")
             }
             Device::Tap { carrier, .. } => {
-                let is_deleted = !tap_device::is_there(carrier.as_fd());
-                is_deleted.then_some("its device was deleted")
+                tap_device::is_deleted(carrier.as_fd()).then_some("its device was deleted")
             }
             _ if offload.is_attached() && self.has_lost_vxlan_device() => {
                 Some("its VXLAN device was deleted")
