@@ -1,13 +1,11 @@
 //! Queries the kernel for the underlay device's MTU and addresses, which planning takes as input.
 
 use std::net::IpAddr;
-use std::os::unix::net::UnixDatagram;
 
 use dataplane::ids::Mtu;
 use model::Link;
 use netdev::netlink::monitor::LinkEvents;
 use netdev::netlink::{self, Netlink};
-use rustix::net::netdevice::name_to_index;
 
 /// Queries the underlay's device. A missing device or a failed query gives [`Link::unseen`], and
 /// the port waits for the device.
@@ -30,9 +28,9 @@ pub fn look_at(device: &str) -> Link {
     }
 }
 
-/// Whether the events concern the device with this name, or it is missing. `SIOCGIFINDEX` does not wait for the RTNL lock.
+/// Whether the events concern the device with this name, or it is missing.
 pub(crate) fn may_have_changed(device: &str, events: &LinkEvents) -> bool {
-    let index = UnixDatagram::unbound().ok().and_then(|socket| name_to_index(socket, device).ok());
+    let index = Netlink::open().ok().and_then(|netlink| netlink.index_of(device));
     index.is_none_or(|index| events.concern(index))
 }
 

@@ -87,7 +87,7 @@ impl EngineDevice {
         if let Ok(deletion) = thread::Builder::new().spawn(move || deleter.delete(index)) {
             while !deletion.is_finished() {
                 thread::sleep(REMOVAL_POLL_INTERVAL);
-                if netlink.link_at(index)?.is_none() {
+                if netlink.index_of(&link.name) != Some(index) {
                     return Ok(());
                 }
             }

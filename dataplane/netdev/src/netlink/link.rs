@@ -65,6 +65,11 @@ impl Netlink {
         self.find_link(index, None)
     }
 
+    /// The index of the device with this name, if there is one. Unlike a netlink query, `SIOCGIFINDEX` does not wait for the RTNL lock.
+    pub fn index_of(&self, name: &str) -> Option<u32> {
+        rustix::net::netdevice::name_to_index(&self.socket, name).ok()
+    }
+
     /// The device's count of dropped outgoing packets (`tx_dropped`).
     pub fn transmit_drops(&mut self, name: &str) -> Result<u64, Error> {
         let attributes = self.query_link_message(0, Some(name))?.attributes;

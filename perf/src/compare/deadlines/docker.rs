@@ -39,7 +39,12 @@ pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) ->
         PluginProxy::start(&timed, &plugin).map_err(|e| Error::file_io("bind", &timed, e))?;
     machine.run("docker network create --driver timed timed")?;
     let container_count = if figures.is_quick { 20 } else { 50 };
-    for (workload, concurrency) in [("one container at a time", 1), ("4 containers at a time", 4)] {
+    for (workload, concurrency, has_weight) in [
+        ("one container at a time", 1, false),
+        ("4 containers at a time", 4, false),
+        ("4 at a time, with the service's CPU weight", 4, true),
+    ] {
+        let _cgroup = has_weight.then(|| ServiceCgroup::enter(&machine)).transpose()?;
         proxy.take_completed();
         let xargs_prefix = format!("seq {container_count} | xargs -P {concurrency} -I N docker");
         machine.run(&format!(
@@ -56,6 +61,39 @@ pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) ->
         }
     }
     Ok(())
+}
+
+/// A cgroup for the daemon, with the `CPUWeight` of `packaging/heddle.service`. Dropping it moves the daemon back.
+struct ServiceCgroup<'m> {
+    machine: &'m Machine,
+    /// The directory of the cgroup that the daemon was in.
+    previous: String,
+}
+
+/// Sets `$root` to the hierarchy with the CPU controller, and `$file` and `$weight` for its cgroup version.
+const FIND_CPU_CONTROLLER: &str = "root=/sys/fs/cgroup file=cpu.weight weight=1000 controllers=
+    [ -e $root/cgroup.controllers ] || root=$root/cpu file=cpu.shares weight=10240 controllers='cpu(,.*)?'
+    daemon=$(pgrep -ox heddle)";
+
+impl<'m> ServiceCgroup<'m> {
+    fn enter(machine: &'m Machine) -> Result<Self> {
+        let previous = machine.run(&format!(
+            "set -e; {FIND_CPU_CONTROLLER}
+             echo $root$(grep -E \"^[0-9]+:$controllers:\" /proc/$daemon/cgroup | cut -d: -f3)
+             mkdir -p $root/heddle-perf
+             echo $weight > $root/heddle-perf/$file
+             echo $daemon > $root/heddle-perf/cgroup.procs"
+        ))?;
+        Ok(Self { machine, previous })
+    }
+}
+
+impl Drop for ServiceCgroup<'_> {
+    fn drop(&mut self) {
+        let previous = self.previous.trim();
+        let leave = format!("echo $daemon > '{previous}/cgroup.procs'; rmdir $root/heddle-perf");
+        _ = self.machine.run(&format!("{FIND_CPU_CONTROLLER}\n{leave}"));
+    }
 }
 
 /// Boots a host with heddle, Docker Engine and the image `web`.
