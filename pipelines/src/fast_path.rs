@@ -301,5 +301,6 @@ fn decapsulate(from: &Origin<'_>, packets: &mut [Packet]) {
     }
 }
 
-/// A static FDB up to this size stays in the second-level cache.
+/// A static FDB up to this size stays in the second-level cache. With 1,000 remotes, prefetching makes encapsulation 3 % slower, and
+/// prefetching the senders' buckets makes decapsulation 0 to 13 % faster.
 const MAX_MACS_IN_CPU_CACHE: usize = 4096;

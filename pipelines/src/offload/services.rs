@@ -2,7 +2,8 @@
 //! the service need no worker.
 //!
 //! A service flow generalises one connection to all client ports. That is correct if the client's port affects only the choice of backend
-//! and one NAT entry. Any table change that can affect a service flow revokes it.
+//! and one NAT entry. A backend's connections on other ports need no entry, and get a stateless kind. Any table change that can affect a
+//! service flow revokes it.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;

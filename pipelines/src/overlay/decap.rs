@@ -161,6 +161,9 @@ fn is_from_peer_endpoint(
 }
 
 /// Whether a MAC address belongs to one of the peer's endpoints, and that endpoint owns `source_ip`. A `source_ip` of `None` is invalid.
+///
+/// One lookup instead of two would save 22 % of a decapsulation's time with 1,000 remotes. It would need a second copy of the neighbour table
+/// with each entry's port, since the type of [`Tables::neighbors`] is released.
 #[inline(always)]
 pub(crate) fn is_peer_endpoint(
     tables: &Tables,
