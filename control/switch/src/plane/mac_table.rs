@@ -24,12 +24,25 @@ pub(crate) struct MacTable {
     ports_to_flush: RefCell<BTreeSet<PortId>>,
     /// Whether the last ageing pass found the table empty. All current entries were then learned since, so none belongs to a removed port.
     was_empty: bool,
+    /// The earliest time at which an entry can age out; `None` if the forwarding tables have changed since the last pass.
+    next_expiry: Option<Tick>,
 }
 
 impl MacTable {
     pub(super) fn new(table: Arc<fdb::Table>) -> Self {
         let sweeper = Sweeper::new(Arc::clone(&table));
-        Self { table, sweeper, ports_to_flush: RefCell::default(), was_empty: false }
+        Self {
+            table,
+            sweeper,
+            ports_to_flush: RefCell::default(),
+            was_empty: false,
+            next_expiry: None,
+        }
+    }
+
+    /// Makes the next sweep check all entries, since new forwarding tables may have other ports and ageing times.
+    pub(super) fn invalidate(&mut self) {
+        self.next_expiry = None;
     }
 
     /// Makes the next sweep remove the addresses learned on a port.
@@ -64,11 +77,25 @@ impl MacTable {
         if entry_count == 0 || is_taking_over {
             return Ok(());
         }
+        // A pass reads the whole table, which takes several milliseconds. In a fuller table workers evict entries, whose slots only a pass frees.
+        let is_sparse = entry_count < self.sweeper.buckets() / 2;
+        let is_early = self.next_expiry.is_some_and(|expiry| now.age(expiry) > 0);
+        if is_sparse && is_early && ports_to_flush.is_empty() {
+            return Ok(());
+        }
         let snapshot = tables.current();
+        // An entry that is learned after this pass lives for at least the shortest ageing time.
+        let ageing_times = snapshot.segments.iter().map(|segment| segment.ageing);
+        let mut seconds_left = ageing_times.filter(|ageing| *ageing > 0).min().unwrap_or(0);
         let should_keep = |row: &fdb::Row| {
-            snapshot.remembers(row, now) && !ports_to_flush.contains(&row.entry.port)
+            let is_kept = snapshot.remembers(row, now) && !ports_to_flush.contains(&row.entry.port);
+            if let Some(segment) = snapshot.segment(row.key.segment()).filter(|_| is_kept) {
+                seconds_left = seconds_left.min(segment.ageing - row.seen.age(now));
+            }
+            is_kept
         };
         let retired_slots = self.sweeper.sweep(self.sweeper.buckets(), should_keep);
+        self.next_expiry = Some(now.after(seconds_left));
         if !retired_slots.is_empty() {
             let generation = tables.advance();
             quiesce(tables, generation)?;
@@ -84,4 +111,40 @@ pub(super) fn allocate(bytes: usize, seed: [u64; 2]) -> Result<Arc<fdb::Table>, 
     let count_lines = fdb::count_lines_for(MAX_PORTS);
     let counts = SharedLines::create("heddle-fdb-counts", fdb::COUNTS, count_lines)?;
     Ok(Arc::new(fdb::Table::with_counts(lines, counts, seed)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use dataplane::ids::{MacAddr, SegmentId};
+    use model::Model;
+    use pipelines::tables::Role;
+
+    use super::*;
+    use crate::adjacency::PeerPaths;
+    use crate::compile::{self, testing::SEED};
+
+    #[test]
+    fn addresses_age_out_on_time_although_most_passes_are_skipped() {
+        let (segment, port) = (SegmentId(1), PortId(3));
+        let mut tables = compile::compile_all(&Model::default(), &PeerPaths::default(), SEED);
+        tables.segments.row_mut(segment.index()).ageing = 300;
+        tables.ports.row_mut(port.index()).role = Role::Endpoint(segment);
+        let mut tables = Publication::new(Arc::new(tables), 0);
+        let mut macs = MacTable::new(allocate(1 << 16, [SEED; 2]).unwrap());
+        let (mut sizes, mut pass_count) = (Vec::new(), 0);
+        for second in 1..=500 {
+            if [1, 100].contains(&second) {
+                let key = fdb::Key::new(segment, MacAddr::from_u64(second.into())).unwrap();
+                let entry = fdb::Entry { port, generation: tables.current().port(port).generation };
+                _ = macs.table.learn(key, entry, Tick(second), u32::MAX);
+            }
+            let expiry_before = macs.next_expiry;
+            macs.sweep(&mut tables, Tick(second), false).unwrap();
+            pass_count += u32::from(macs.next_expiry != expiry_before);
+            sizes.push((second, macs.table.len()));
+        }
+        sizes.dedup_by_key(|(_, size)| *size);
+        assert_eq!(sizes, [(1, 1), (100, 2), (302, 1), (401, 0)]);
+        assert!(pass_count < 6, "{pass_count} passes");
+    }
 }

@@ -215,6 +215,7 @@ impl Plane {
         connections.before_publish(&datapath, &tables, &scope)?;
         let old_tables = datapath.tables;
         let generation = self.tables.publish(Arc::new(tables));
+        self.mac_table.invalidate();
         self.workers.set_held(false)?;
         workers::quiesce(&self.tables, generation)?;
         let (connections, datapath) = self.conntrack_parts();

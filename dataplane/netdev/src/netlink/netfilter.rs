@@ -9,6 +9,7 @@ use rustix::net::netlink::NETFILTER;
 pub use super::raw::Attributes;
 use super::raw::RawMessage;
 pub(super) use super::raw::attribute;
+use super::raw::attribute_of_parts;
 use super::{Error, Netlink};
 
 const NLA_F_NESTED: u16 = 1 << 15;
@@ -44,7 +45,7 @@ pub(super) const fn nfproto(is_v4: bool) -> u8 {
 }
 
 pub(super) fn nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
-    attribute(kind | NLA_F_NESTED, &attributes.concat())
+    attribute_of_parts(kind | NLA_F_NESTED, attributes)
 }
 
 pub(super) fn u32_attr(kind: u16, value: u32) -> Vec<u8> {
@@ -52,7 +53,7 @@ pub(super) fn u32_attr(kind: u16, value: u32) -> Vec<u8> {
 }
 
 pub(super) fn text(kind: u16, value: &str) -> Vec<u8> {
-    attribute(kind, &[value.as_bytes(), b"\0"].concat())
+    attribute_of_parts(kind, &[value.as_bytes(), b"\0"])
 }
 
 pub(super) fn octets(address: IpAddr) -> Vec<u8> {

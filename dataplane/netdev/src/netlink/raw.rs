@@ -95,9 +95,16 @@ impl<'a> Iterator for Attributes<'a> {
 
 /// Encodes a netlink attribute, padded to a multiple of four bytes. The value must be shorter than 64 KiB.
 pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
-    let mut bytes = [length.to_ne_bytes(), kind.to_ne_bytes()].concat();
-    bytes.extend(value);
-    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    attribute_of_parts(kind, &[value])
+}
+
+/// Like [`attribute`], for the concatenation of `parts`. It allocates once, since an nftables table has thousands of attributes.
+pub(super) fn attribute_of_parts(kind: u16, parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let length = 4 + parts.iter().map(|part| part.as_ref().len()).sum::<usize>();
+    let mut bytes = Vec::with_capacity(length.next_multiple_of(4));
+    bytes.extend_from_slice(&u16::try_from(length).unwrap_or(u16::MAX).to_ne_bytes());
+    bytes.extend_from_slice(&kind.to_ne_bytes());
+    parts.iter().for_each(|part| bytes.extend_from_slice(part.as_ref()));
+    bytes.resize(length.next_multiple_of(4), 0);
     bytes
 }
