@@ -51,7 +51,8 @@ fn threads_have_minimal_capabilities_and_seccomp_filters() {
             assert_eq!(cap_sets.map(|set| set & !FIREWALL_CAPS), [0; 4], "{name}: {cap_sets:x?}");
             continue;
         }
-        let is_control = ["heddle", "porter", "netns"].contains(&&**name);
+        // `netns` and `conntrack` do privileged work for the control thread, and exist only for milliseconds.
+        let is_control = ["heddle", "porter", "netns", "conntrack"].contains(&&**name);
         assert_eq!(status_field(status, "Seccomp"), if is_control { "0" } else { "2" }, "{name}");
         if !is_control {
             assert_eq!(cap_sets.map(|set| set & !CONFINED_CAPS), [0; 4], "{name}: {cap_sets:x?}");
