@@ -5,9 +5,12 @@ use tests::prelude::*;
 #[test]
 fn iperf3_completes_tcp_transfers() {
     let testbed = Testbed::start(Plan::pair(""));
+    // With autotuning, the socket buffers can hold most of the transfer. Those of four streams now hold 4 MiB at most.
+    let bufsize = buffer_size(256 << 10);
     for family in Family::BOTH {
         for options in [&["-P", "1"][..], &["-P", "4", "-R"]] {
-            let report = iperf3(&testbed, family, &[&["-n", "20M"], options].concat());
+            let report =
+                iperf3(&testbed, family, &[&["-n", "20M", "-w", &bufsize], options].concat());
             let [sent, received] = ["sum_sent", "sum_received"]
                 .map(|sum| report["end"][sum]["bytes"].as_u64().unwrap());
             // iperf3 stops when it has written the last byte, so the receiver may have counted fewer.
@@ -20,11 +23,7 @@ fn iperf3_completes_tcp_transfers() {
 fn iperf3_loses_no_udp_datagram_at_20_mbps() {
     let testbed = Testbed::start(Plan::pair(""));
     // Sizes the server's socket buffer to hold all datagrams of the run, as far as the kernel's limits allow.
-    let read_sysctl = |name| -> u32 {
-        let text = fs::read_to_string(format!("/proc/sys/net/core/{name}"));
-        text.unwrap().trim().parse().unwrap()
-    };
-    let bufsize = read_sysctl("rmem_max").min(read_sysctl("wmem_max")).min(2 << 20).to_string();
+    let bufsize = buffer_size(2 << 20);
     for family in Family::BOTH {
         let report = iperf3(
             &testbed,
@@ -36,6 +35,15 @@ fn iperf3_loses_no_udp_datagram_at_20_mbps() {
             (totals["packets"].as_u64().unwrap(), totals["lost_packets"].as_u64());
         assert!(packets > 1000 && lost == Some(0), "{family:?}: {totals}");
     }
+}
+
+/// The value for iperf3's `-w`: `wanted` bytes, or the kernel's limit if that is lower.
+fn buffer_size(wanted: u32) -> String {
+    let read_sysctl = |name| -> u32 {
+        let text = fs::read_to_string(format!("/proc/sys/net/core/{name}"));
+        text.unwrap().trim().parse().unwrap()
+    };
+    read_sysctl("rmem_max").min(read_sysctl("wmem_max")).min(wanted).to_string()
 }
 
 /// The report of a run from container `a` to a server in `b`.
