@@ -38,6 +38,8 @@ enum Target<'a> {
     /// All objects of a kind.
     Objects(Kind),
     Object(Kind, &'a str),
+    /// The names of the services. Unlike their list, it needs no pass over the conntrack table.
+    ServiceNames,
     Records(RecordPath<'a>),
     /// `/v1/cluster/ACTION`.
     Cluster(&'a str),
@@ -104,6 +106,12 @@ impl Api {
             (&Method::GET, Target::Objects(kind)) => {
                 show(&self.daemon.borrow(), segment_and_topic(kind).1, query)
             }
+            (&Method::GET, Target::ServiceNames) => {
+                let daemon = self.daemon.borrow();
+                Ok(ApiResponse::ok(Vec::from_iter(
+                    daemon.switch().inventory.model().services.keys(),
+                )))
+            }
             (&Method::POST, Target::Objects(kind)) => self.create(kind, body).await,
             (&Method::GET, Target::Object(kind, name)) => {
                 self.object_response(StatusCode::OK, kind, name)
@@ -137,6 +145,7 @@ impl<'a> Target<'a> {
             Self::Topic(_)
             | Self::Objects(_)
             | Self::Object(..)
+            | Self::ServiceNames
             | Self::Cluster(_)
             | Self::Swarm(_)
             | Self::Doctor
@@ -170,6 +179,7 @@ impl<'a> Target<'a> {
                 Self::Swarm(name)
             }
             (_, Some(_)) => return None,
+            ("service-names", _) => Self::ServiceNames,
             ("reload", _) => Self::Reload,
             ("stop", _) => Self::Stop,
             ("upgrade", _) => Self::Upgrade,
@@ -199,9 +209,6 @@ fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
 
 fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     let (switch, model) = (daemon.switch(), daemon.switch().inventory.model());
-    if topic == Topic::Services && query::param(query, "fields").as_deref() == Some("service") {
-        return Ok(ApiResponse::ok(show::services::Names::of(model)));
-    }
     let limit =
         || query::parse_number(query, "limit").map(|limit| limit.unwrap_or(show::fdb::LIMIT));
     switch.plane.sweep_flows();

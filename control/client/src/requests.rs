@@ -155,8 +155,11 @@ impl AsyncClient {
         struct Listener {
             service: String,
         }
-        // An older daemon ignores the query, and lists each listener in full.
-        let response: List = self.request(Method::GET, "/v1/services?fields=service", None).await?;
+        if let Some(names) = self.get_optional("/v1/service-names").await? {
+            return Ok(names);
+        }
+        // An older daemon can only list each listener in full.
+        let response: List = self.request(Method::GET, "/v1/services", None).await?;
         Ok(response.services.into_iter().map(|listener| listener.service).collect())
     }
 

@@ -16,7 +16,6 @@ use crate::response::NDJSON_TYPE;
 use crate::route::{KINDS, Stop, segment_and_topic};
 use crate::secrets::Secrets;
 use crate::show::Topic;
-use crate::show::services::Names;
 use crate::swarm::{Address, Binding, SubmitResult, SwarmNetwork, Tasks};
 use crate::upgrade::Upgrade;
 
@@ -51,9 +50,6 @@ fn show_route(topic: Topic, path: &str) -> Operation {
         | Topic::Flows => {
             operation.query("limit", "Maximum number of rows. Default: 10000.", uint_schema())
         }
-        Topic::Services => operation
-            .query("fields", "List only the services' names.", json!({ "enum": ["service"] }))
-            .returns(json!({ "anyOf": [schema_ref(topic.name()), response::<Names>()] })),
         Topic::Workers => operation.errors(&[500]),
         _ => operation,
     }
@@ -173,6 +169,8 @@ fn process_routes() -> Vec<Operation> {
             .body(request::<Upgrade>())
             .returns(response::<Report>())
             .errors(&[409]),
+        Operation::new("get", "/v1/service-names", "List the names of the services.")
+            .returns(response::<Vec<String>>()),
         Operation::new("get", "/v1/secrets", secrets_summary).returns(response::<Secrets>()),
         Operation::new("get", "/v1/doctor", "Get what heddle needs from its host.")
             .returns(response::<DoctorInput>())

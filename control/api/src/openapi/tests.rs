@@ -40,6 +40,7 @@ const SETUP_CALLS: &[&str] = &[
 const SUCCESSFUL_CALLS: &[&str] = &[
     "get endpoints",
     "get remotes?limit=7",
+    "get service-names",
     "get secrets",
     "get doctor",
     "post doctor",

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use base::clock::since_epoch;
 use config::service::{self, Mode, Published, protocol_name, unspecified};
 use dataplane::ids::SegmentId;
-use model::{BackendEligibility, BackendStatus, Model, Service};
+use model::{BackendEligibility, BackendStatus, Service};
 use pipelines::tables::conntrack::{Connection, Phase};
 use serde::{Deserialize, Serialize};
 use switch::{Health, Switch};
@@ -26,29 +26,6 @@ const DUMMY_LISTENER: service::Listener =
 pub struct View {
     /// The listeners, sorted by service, protocol, port and address.
     pub services: Vec<Listener>,
-}
-
-/// The body of `/v1/services?fields=service`, which needs no pass over the conntrack table.
-#[derive(Serialize, schemars::JsonSchema)]
-#[schemars(rename = "ServiceNames")]
-pub(crate) struct Names {
-    /// One entry for each service.
-    services: Vec<Name>,
-}
-
-#[derive(Serialize, schemars::JsonSchema)]
-#[schemars(rename = "ServiceName")]
-struct Name {
-    /// The service's name.
-    service: String,
-}
-
-impl Names {
-    pub(crate) fn of(model: &Model) -> Self {
-        Self {
-            services: model.services.keys().map(|name| Name { service: name.clone() }).collect(),
-        }
-    }
 }
 
 /// One address and port, or port range, of a service.
