@@ -232,20 +232,20 @@ impl Plane {
     }
 
     /// Attaches the offload programs to the current ports, and revokes the flows of all others.
-    /// `has_link_events` is set if the transit veth may have changed.
+    /// With `transit_has_changed`, it also repairs the transit veth.
     pub fn follow_ports(
         &mut self,
         ports: &mut Ports,
-        has_link_events: bool,
+        transit_has_changed: bool,
     ) -> Result<(), PlaneError> {
         // During a hot restart, the old process still maintains the offloaded flows.
-        if self.is_heir() { Ok(()) } else { self.update_offload(ports, has_link_events) }
+        if self.is_heir() { Ok(()) } else { self.update_offload(ports, transit_has_changed) }
     }
 
     pub(crate) fn update_offload(
         &mut self,
         ports: &mut Ports,
-        has_link_events: bool,
+        transit_has_changed: bool,
     ) -> Result<(), PlaneError> {
         let Some(programs) = self.resources.offload().loaded() else { return Ok(()) };
         let offload = match &mut self.offload {
@@ -257,7 +257,7 @@ impl Plane {
         };
         let (resources, workers, tables) = (&self.resources, &self.workers, &self.tables.current());
         let context = OffloadContext { resources, programs, workers, tables };
-        Ok(offload.update(&context, ports, &mut self.tunnels, has_link_events)?)
+        Ok(offload.update(&context, ports, &mut self.tunnels, transit_has_changed)?)
     }
 
     /// Updates counters and conntrack from the offloaded flows, and expires idle flows.

@@ -31,10 +31,17 @@ pub(super) struct FlowOffload {
     pub sweeper: RefCell<Sweeper>,
     /// Counts drops on the way from the kernel VXLAN device to the workers; `None` if the underlay has no such device.
     slow_path_drops: RefCell<Option<vxlan::SlowPathDrops>>,
-    /// The host's end of the veth that carries offloaded packets into the host's namespace: `None` if it must be checked, and `Some(None)`
-    /// if it cannot be set up.
-    transit_index: Option<Option<u32>>,
+    transit: TransitVeth,
     is_first_update: bool,
+}
+
+/// The veth that carries offloaded packets into the host's namespace.
+#[derive(PartialEq)]
+enum TransitVeth {
+    Unchecked,
+    Unavailable,
+    /// It is set up, and its end in the host's namespace has this index.
+    Ready(u32),
 }
 
 /// The parts of the data plane that are needed to attach the tc programs.
@@ -69,7 +76,7 @@ impl FlowOffload {
         Ok(Self {
             sweeper: RefCell::new(sweeper),
             slow_path_drops: RefCell::default(),
-            transit_index: None,
+            transit: TransitVeth::Unchecked,
             is_first_update: true,
         })
     }
@@ -90,11 +97,13 @@ impl FlowOffload {
         context: &OffloadContext<'_>,
         ports: &mut Ports,
         tunnels: &mut VirtualPorts,
-        has_link_events: bool,
+        transit_has_changed: bool,
     ) -> Result<(), WorkerError> {
         let OffloadContext { resources, programs, workers, tables } = *context;
         let is_first = std::mem::take(&mut self.is_first_update);
-        self.transit_index.take_if(|index| index.is_some() && has_link_events);
+        if transit_has_changed && self.transit != TransitVeth::Unavailable {
+            self.transit = TransitVeth::Unchecked;
+        }
         let devices = self.attach_programs(context, ports);
         let sweeper = self.sweeper.get_mut();
         let is_unchanged = sweeper.devices().rows() == devices;
@@ -141,11 +150,14 @@ impl FlowOffload {
         context: &OffloadContext<'_>,
         ports: &mut Ports,
     ) -> Vec<offload::Device> {
-        let prepare_transit = || transit::ensure_veth(context.resources, context.programs);
         let attach_port = |port: &mut Port| {
             let hook = port::tc_hook(port)?;
             let needs_transit = matches!(hook, Hook::HostLink | Hook::Parent);
-            if needs_transit && self.transit_index.get_or_insert_with(prepare_transit).is_none() {
+            if needs_transit && self.transit == TransitVeth::Unchecked {
+                let index = transit::ensure_veth(context.resources, context.programs);
+                self.transit = index.map_or(TransitVeth::Unavailable, TransitVeth::Ready);
+            }
+            if needs_transit && self.transit == TransitVeth::Unavailable {
                 return None;
             }
             port::attach(context, port, hook)
@@ -157,7 +169,8 @@ impl FlowOffload {
 impl Plane {
     /// The index of the transit veth's end in the host's namespace, if it is in use.
     pub(crate) fn transit_index(&self) -> Option<u32> {
-        self.offload.as_ref()?.transit_index?
+        let TransitVeth::Ready(index) = self.offload.as_ref()?.transit else { return None };
+        Some(index)
     }
 
     /// Makes the underlay use a VXLAN device once an endpoint can benefit from it. If UDP sockets
