@@ -7,9 +7,11 @@ use std::process::ExitCode;
 
 use config::Report;
 use dataplane::columns::{LAYOUT, escape_controls};
+use derive_more::Display;
 
 /// The reason that a command ended early.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{message}")]
 pub struct Failure {
     message: String,
     exit_code: u8,
@@ -63,12 +65,6 @@ impl Failure {
             eprintln!("{red}error:{plain} {message}");
         }
         ExitCode::from(self.exit_code)
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }
 

@@ -24,10 +24,10 @@
 //! Workers hold an `Arc` each, but the control thread always has the last reference: it keeps a
 //! snapshot in `retired` until the count is one, so a worker never frees a large table.
 
-use std::fmt;
 use std::sync::PoisonError;
 
 use crossbeam_utils::CachePadded;
+use derive_more::Display;
 use thiserror::Error;
 
 use crate::ids::WorkerId;
@@ -39,7 +39,7 @@ mod loom_tests;
 mod tests;
 
 /// The version number of a published snapshot. It counts from one, and is never reused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Display)]
 #[repr(transparent)]
 pub struct Generation(u64);
 
@@ -49,12 +49,6 @@ impl Generation {
     /// The number, for display.
     pub const fn number(self) -> u64 {
         self.0
-    }
-}
-
-impl fmt::Display for Generation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

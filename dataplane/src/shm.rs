@@ -9,7 +9,6 @@
 //! breaks those rules causes wrong values but no undefined behaviour.
 #![allow(unsafe_code)]
 
-use std::fmt;
 use std::ops::Deref;
 use std::ptr::NonNull;
 
@@ -39,6 +38,8 @@ pub struct Layout {
 }
 
 /// An array of cache lines of atomic words, in a shared file mapping or, for tests, on the heap.
+#[derive(derive_more::Debug)]
+#[debug("SharedLines({line_count} lines)")]
 pub struct SharedLines {
     lines: NonNull<Line>,
     line_count: usize,
@@ -106,12 +107,6 @@ impl Deref for SharedLines {
         // the backing keeps mapped at this address for as long as `self`, and all access is by
         // shared reference to atomics.
         unsafe { std::slice::from_raw_parts(self.lines.as_ptr(), self.line_count) }
-    }
-}
-
-impl fmt::Debug for SharedLines {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SharedLines({} lines)", self.line_count)
     }
 }
 

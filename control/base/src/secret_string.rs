@@ -1,14 +1,15 @@
 //! A string type for secrets, redacted in logs and zeroized on drop.
 
-use std::fmt::{self, Write};
+use std::fmt::Write;
 
 use aws_lc_rs::rand;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
 /// A secret that is redacted in `Debug` output and zeroized on drop.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(transparent)]
+#[debug("a secret")]
 pub struct SecretString(pub String);
 
 impl SecretString {
@@ -38,12 +39,6 @@ impl SecretString {
             *octet = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
         }
         Some(octets)
-    }
-}
-
-impl fmt::Debug for SecretString {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a secret")
     }
 }
 

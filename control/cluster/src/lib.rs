@@ -40,8 +40,7 @@ mod sync_simulation;
 #[cfg(test)]
 mod testing;
 
-use std::fmt;
-
+use derive_more::Display;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -66,14 +65,9 @@ pub use node::thread::{AdminCommand, AdminReply, ClusterEvent, Error, NodeInfo, 
     Serialize,
     Deserialize,
     JsonSchema,
+    Display,
 )]
 pub struct HostId(pub u64);
-
-impl fmt::Display for HostId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// The role of a host in the cluster.
 #[derive(

@@ -1,7 +1,8 @@
 //! A port's device: its kind (TAP, veth, existing, ...), network namespace and I/O backend.
 
-use std::fmt;
 use std::path::PathBuf;
+
+use derive_more::Display;
 
 use crate::document::keywords;
 
@@ -50,11 +51,12 @@ pub enum Device {
 }
 
 /// A network namespace.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Display)]
 pub enum Netns {
     /// A name under `/run/netns`.
     Name(String),
     /// A namespace file, such as `/proc/1234/ns/net`.
+    #[display("{}", _0.display())]
     Path(PathBuf),
 }
 
@@ -115,15 +117,6 @@ impl Device {
             Self::Veth { io, .. } | Self::Existing { io, .. } => Some(*io),
             Self::Handover { io, .. } => *io,
             Self::Tap { .. } | Self::Memory | Self::Pcap => None,
-        }
-    }
-}
-
-impl fmt::Display for Netns {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Name(name) => f.write_str(name),
-            Self::Path(path) => path.display().fmt(f),
         }
     }
 }

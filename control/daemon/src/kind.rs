@@ -1,16 +1,17 @@
 //! The kinds of objects that can be created at run time, with the lookup and JSON form of each.
 
-use std::fmt;
 use std::sync::Arc;
 
 use config::{Problem, Step};
 use dataplane::ids::{MacAddr, Vni};
+use derive_more::Display;
 use model::store::Edit;
 use model::{Change, Model, Network, Origin, PlanError, Remote, Service, Stored, ipam};
 use serde_json::{Value, json};
 
 /// The kinds of objects that can be created at run time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
+#[display(rename_all = "lowercase")]
 pub enum Kind {
     /// With the keys of `[[peer]]`.
     Peer,
@@ -263,16 +264,4 @@ fn remotes_of<'m>(model: &'m Model, network: &Network) -> impl Iterator<Item = &
     let segment = network.id;
     let remotes = model.remotes.from(&(segment, MacAddr::default()));
     remotes.take_while(move |((other, _), _)| *other == segment).map(|(_, remote)| remote)
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Peer => "peer",
-            Self::Network => "network",
-            Self::Endpoint => "endpoint",
-            Self::Remote => "remote",
-            Self::Service => "service",
-        })
-    }
 }

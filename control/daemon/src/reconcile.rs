@@ -70,7 +70,6 @@ pub(crate) struct LocalState {
     /// The run-time objects that are stored but not applied, because of a conflict or a lack of resources.
     skipped_objects: Vec<Skipped>,
     pub(crate) switch: Switch,
-    /// The devices that are recorded in the store.
     stored_devices: HashSet<DeviceLocation>,
     /// Devices that are being removed. Their records stay in the store until the devices are gone.
     departing_devices: Vec<DeviceLocation>,

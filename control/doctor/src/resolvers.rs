@@ -78,7 +78,6 @@ fn check_response(server: SocketAddr, response: &io::Result<u8>, is_fallback: bo
     }
 }
 
-/// The RCODE of the server's response.
 async fn query_rcode(server: SocketAddr) -> io::Result<u8> {
     let socket = UdpSocket::bind((config::service::unspecified(server.is_ipv4()), 0)).await?;
     socket.connect(server).await?;

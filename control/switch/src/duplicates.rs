@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::time::Tick;
+use derive_more::Display;
 use model::Model;
 use pipelines::tables::duplicates::{DuplicateLog, DuplicateRecord, Outcome};
 use pipelines::tables::fdb::Key;
@@ -48,17 +49,22 @@ pub struct Row {
 }
 
 /// The named port at which a MAC address is seen.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
 pub enum MacLocation {
     /// At an endpoint of this host.
+    #[display("endpoint `{_0}`")]
     Endpoint(String),
     /// Behind an uplink.
+    #[display("uplink `{_0}`")]
     Uplink(String),
     /// On another host.
+    #[display("peer `{_0}`")]
     Peer(String),
     /// heddle's own address in the network.
+    #[display("the gateway")]
     Gateway,
     /// A port that has been removed.
+    #[display("a removed port")]
     Gone,
 }
 
@@ -198,18 +204,6 @@ impl MacLocation {
             Self::Endpoint(name) | Self::Uplink(name) | Self::Peer(name) => name,
             Self::Gateway => "gateway",
             Self::Gone => "-",
-        }
-    }
-}
-
-impl std::fmt::Display for MacLocation {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Endpoint(name) => write!(f, "endpoint `{name}`"),
-            Self::Uplink(name) => write!(f, "uplink `{name}`"),
-            Self::Peer(name) => write!(f, "peer `{name}`"),
-            Self::Gateway => write!(f, "the gateway"),
-            Self::Gone => write!(f, "a removed port"),
         }
     }
 }

@@ -1,8 +1,7 @@
 //! The health of a service backend as the API reports it.
 
-use std::fmt;
-
 use config::service::BackendTarget;
+use derive_more::Display;
 use model::{BackendStatus, Service};
 use protocols::health::CheckResult;
 use serde::{Deserialize, Serialize};
@@ -10,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::Switch;
 
 /// The health of a backend.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema, Display)]
+#[display("{} ({last})", if *is_up { "up" } else { "down" })]
 pub struct Health {
     /// Whether the backend is up, after the required number of consecutive check results.
     pub is_up: bool,
@@ -40,11 +40,5 @@ impl From<&CheckResult> for Health {
         let last_result =
             result.ailment.map_or("answered".to_owned(), |failure| failure.to_string());
         Self { is_up: result.is_up, last: last_result }
-    }
-}
-
-impl fmt::Display for Health {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", if self.is_up { "up" } else { "down" }, self.last)
     }
 }

@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn offloads_can_be_disabled_and_enabled() {
-        TempNetns::new().with_netlink(|netlink| {
+        TempNetns::create().with_netlink(|netlink| {
             netlink.add_veth_pair();
             let names = ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
             assert_eq!(active("a0", &names).unwrap(), names);
@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn vlan_offloads_can_be_disabled_on_one_veth_end() {
-        TempNetns::new().with_netlink(|netlink| {
+        TempNetns::create().with_netlink(|netlink| {
             netlink.add_veth_pair();
             for names in [TAG_INSERTION, TAG_STRIPPING] {
                 assert_eq!(active("a0", &names).unwrap(), names);
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn active_queue_count_can_be_set_below_the_allocated_count() {
-        TempNetns::new().with_netlink(|netlink| {
+        TempNetns::create().with_netlink(|netlink| {
             netlink.add_veth("a0", "b0", 3, None).unwrap();
             assert_eq!(queues("a0").unwrap(), Some(Queues { receive: 3, send: 3 }));
             let queue_counts = Queues { receive: 2, send: 1 };

@@ -72,7 +72,7 @@ mod tests {
     /// Also checks that the loader skips the BPF object's `.rodata` section instead of creating a map for it.
     #[test]
     fn ipvlan_tc_programs_load_and_attach() {
-        let namespace = TempNetns::new();
+        let namespace = TempNetns::create();
         let mut netlink = namespace.netns.run(Netlink::open).unwrap().unwrap();
         netlink.add_veth_pair();
         let parent = netlink.expect_link("a0");

@@ -31,6 +31,8 @@ pub mod sk_lookup;
 pub mod sockopt;
 pub mod sysfs;
 mod tc;
+#[cfg(any(test, feature = "testing"))]
+pub mod temp_netns;
 #[cfg(test)]
 mod testing;
 pub mod xdp;

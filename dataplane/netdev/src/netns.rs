@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn namespace_is_created_entered_and_removed() {
-        let namespace = TempNetns::new();
+        let namespace = TempNetns::create();
         let identity =
             namespace.netns.run(|| Netns::current().unwrap().identity().unwrap()).unwrap();
         assert_eq!(identity, namespace.netns.identity().unwrap());
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn thread_returns_to_its_original_namespace_even_after_a_panic() {
-        let (home, other) = (TempNetns::new(), TempNetns::new());
+        let (home, other) = (TempNetns::create(), TempNetns::create());
         let current = || (thread::current().id(), identity_of(THREAD_NS_PATH).unwrap());
         let check = || {
             let (id, before) = current();
@@ -285,7 +285,7 @@ mod tests {
 
     #[test]
     fn recreated_namespace_has_a_new_identity() {
-        let namespace = TempNetns::new();
+        let namespace = TempNetns::create();
         Netns::remove(&namespace.name).unwrap();
         Netns::create(&namespace.name).unwrap();
         assert_ne!(namespace.netns.identity().unwrap(), identity_of(&namespace.name).unwrap());
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn new_namespace_has_loopback_up_and_isolates_sockets() {
-        let namespace = TempNetns::new();
+        let namespace = TempNetns::create();
         let bind = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let listener = namespace.netns.run(bind).unwrap();
         let address = listener.local_addr().unwrap();
@@ -307,7 +307,7 @@ mod tests {
             assert!(matches!(Netns::create(name), Err(Error::BadName(_))), "{name:?}");
         }
         assert!(matches!(Netns::open("/proc/self/status"), Err(Error::NotNamespace(_))));
-        let namespace = TempNetns::new();
+        let namespace = TempNetns::create();
         let exists_error = Netns::create(&namespace.name).unwrap_err();
         assert!(matches!(exists_error, Error::Refused { source, .. }
             if source.kind() == io::ErrorKind::AlreadyExists));
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn panic_in_a_namespace_propagates_to_the_caller() {
-        let namespace = TempNetns::new();
+        let namespace = TempNetns::create();
         let result = panic::catch_unwind(panic::AssertUnwindSafe(|| {
             let _ = namespace.netns.run(|| panic!("inside"));
         }));

@@ -33,7 +33,7 @@ mod tests {
 
     #[test]
     fn tx_queue_count_is_read_in_the_calling_threads_namespace() {
-        TempNetns::new().with_netlink(|netlink| {
+        TempNetns::create().with_netlink(|netlink| {
             netlink.add_veth("a0", "b0", 5, None).unwrap();
             ethtool::set_queues("a0", Queues { receive: 5, send: 3 }).unwrap();
             assert_eq!(transmit_queues("a0").unwrap(), 3);

@@ -1,45 +1,11 @@
 //! Fixtures of this crate's tests.
 
 use std::net::IpAddr;
-use std::process::{self, Command};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::netlink::{Link, Netlink};
-use crate::netns::Netns;
-
-/// A temporary namespace, removed on drop.
-pub(crate) struct TempNetns {
-    pub(crate) netns: Netns,
-    pub(crate) name: String,
-}
-
-impl TempNetns {
-    pub(crate) fn new() -> Self {
-        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
-        let name = format!("hdltest-{}-{}", process::id(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
-        Self { netns: Netns::create(&name).unwrap(), name }
-    }
-
-    pub(crate) fn with_netlink<R: Send>(&self, work: impl FnOnce(&mut Netlink) -> R + Send) -> R {
-        self.netns.run(|| work(&mut Netlink::open().unwrap())).unwrap()
-    }
-
-    pub(crate) fn ip(&self, arguments: &str) {
-        let output =
-            Command::new("ip").args(["-n", &self.name]).args(arguments.split(' ')).output();
-        let output = output.unwrap();
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "ip {arguments}: {stderr}");
-    }
-}
-
-impl Drop for TempNetns {
-    fn drop(&mut self) {
-        let _ = Netns::remove(&self.name);
-    }
-}
+pub(crate) use crate::temp_netns::TempNetns;
 
 impl Netlink {
     pub(crate) fn expect_link(&mut self, name: &str) -> Link {
@@ -62,7 +28,7 @@ impl Netlink {
 
 /// A namespace with a veth pair, whose end `a0` is on `192.0.2.0/24` and `2001:db8::/64`.
 pub(crate) fn host_with_veth() -> (TempNetns, u32) {
-    let namespace = TempNetns::new();
+    let namespace = TempNetns::create();
     let index = namespace.with_netlink(Netlink::add_running_pair);
     namespace.ip("address add 192.0.2.1/24 dev a0");
     namespace.ip("address add 2001:db8::1/64 dev a0 nodad");

@@ -116,6 +116,8 @@ impl From<Cipher> for String {
 }
 
 /// An expanded key with its salt. It cannot be printed or copied, and is wiped on drop.
+#[derive(derive_more::Debug)]
+#[debug("Key({:?}, {:?})", self.cipher(), self.backend())]
 pub struct Key {
     cipher: Cipher,
     salt: Zeroizing<[u8; 4]>,
@@ -181,15 +183,5 @@ impl Key {
         nonce[..8].copy_from_slice(&salt_and_iv[..8]);
         nonce[8..].copy_from_slice(&salt_and_iv[8..12]);
         nonce
-    }
-}
-
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (cipher, backend) = (self.cipher(), self.backend());
-        f.debug_struct("Key")
-            .field("cipher", &cipher)
-            .field("backend", &backend)
-            .finish_non_exhaustive()
     }
 }

@@ -1,7 +1,5 @@
 //! Port mirroring: copies a port's packets to another port.
 
-use std::fmt;
-
 use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
 use super::{BATCH, Engine, WorkerMessage};
@@ -16,6 +14,8 @@ use crate::pipeline::{Egress, Pipeline};
 pub type MirrorFilter = Box<dyn Fn(&Packet) -> Option<Layers> + Send>;
 
 /// A port mirror: its destination and its filter.
+#[derive(derive_more::Debug)]
+#[debug("Mirror(to {to:?})")]
 pub struct Mirror {
     /// The port and segment to which the copies are sent.
     pub to: Egress,
@@ -23,12 +23,6 @@ pub struct Mirror {
     pub snaplen: usize,
     /// Selects the packets to copy.
     pub pick: MirrorFilter,
-}
-
-impl fmt::Debug for Mirror {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Mirror").field("to", &self.to).finish_non_exhaustive()
-    }
 }
 
 /// A port mirror on one worker's queue. The copies pass through a ring back to the same worker, so they are sent after their originals.

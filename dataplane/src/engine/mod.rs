@@ -431,7 +431,6 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Sends a tunnel's packet on the underlay port.
     fn send_tunnelled<T: Trace>(&mut self, underlay: PortId, egress: Egress, packet: Packet) {
         let Some(Some(slot)) = self.port_states.get_mut(underlay.index()) else {
             return self.drop_and_report::<T>(drops::NO_QUEUE, packet);

@@ -1,7 +1,6 @@
 //! [`Frame`]: the unique handle that owns one packet buffer (*slot*) of the arena.
 #![allow(unsafe_code)]
 
-use std::fmt;
 use std::ptr::NonNull;
 
 use crate::ids::WorkerId;
@@ -36,7 +35,9 @@ impl Size {
 ///
 /// It stores the buffer's address. Buffers are 4 KiB-aligned, so the low bits hold the owning worker and the size class. Dropping a frame
 /// leaks its buffer but is safe: the arena stays mapped while any frame is outstanding.
+#[derive(derive_more::Debug)]
 #[must_use = "a frame that is dropped is a slot lost: give it back to a pool"]
+#[debug("Frame({:?} at {:p}, home {})", self.size(), self.start(), self.home())]
 pub struct Frame(NonNull<u8>);
 
 const OWNER_MASK: usize = 0xff;
@@ -133,11 +134,5 @@ impl Frame {
     pub(super) unsafe fn slice_unchecked_mut(&mut self, offset: usize, length: usize) -> &mut [u8] {
         // SAFETY: the caller guarantees the bounds; otherwise as in `bytes_mut`.
         unsafe { std::slice::from_raw_parts_mut(self.start().add(offset), length) }
-    }
-}
-
-impl fmt::Debug for Frame {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Frame({:?} at {:p}, home {})", self.size(), self.start(), self.home())
     }
 }

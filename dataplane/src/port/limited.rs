@@ -107,7 +107,6 @@ impl DelayQueue {
         self.0.front().map(|(departure, _)| *departure)
     }
 
-    /// Pops the first packet, if it is due.
     fn pop_due(&mut self, now: Nanos) -> Option<Packet> {
         self.0.pop_front_if(|(departure, _)| *departure <= now).map(|(_, packet)| packet)
     }

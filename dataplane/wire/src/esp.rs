@@ -7,8 +7,7 @@
 //!                              |------------------ encrypted -----------------|
 //! ```
 
-use std::fmt;
-
+use derive_more::Display;
 use zerocopy::byteorder::network_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -30,9 +29,20 @@ pub const FIRST_SPI: u32 = crate::ids::Spi::MIN_UNRESERVED;
 
 /// The ESP header with the IV, before the encrypted part.
 #[derive(
-    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Debug,
+    FromBytes,
+    IntoBytes,
+    KnownLayout,
+    Immutable,
+    Unaligned,
+    Display,
 )]
 #[repr(C)]
+#[display("ESP {spi:#010x}, sequence number {sequence_number}")]
 pub struct Header {
     /// The security parameters index, which identifies the receiver's SA.
     pub spi: U32,
@@ -58,12 +68,6 @@ pub struct Trailer {
 #[inline(always)]
 pub const fn padding(len: usize) -> usize {
     (len + TRAILER_LEN).wrapping_neg() % ALIGNMENT
-}
-
-impl fmt::Display for Header {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ESP {:#010x}, sequence number {}", self.spi, self.sequence_number)
-    }
 }
 
 #[cfg(test)]

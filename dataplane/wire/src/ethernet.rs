@@ -1,7 +1,6 @@
 //! Ethernet II frames and VLAN tags (IEEE 802.3, 3.2; IEEE 802.1Q, 9.6).
 
-use std::fmt;
-
+use derive_more::Display;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -25,9 +24,20 @@ pub const TAG_LEN: usize = size_of::<Tag>();
 
 /// The first 14 bytes of a frame.
 #[derive(
-    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Debug,
+    FromBytes,
+    IntoBytes,
+    KnownLayout,
+    Immutable,
+    Unaligned,
+    Display,
 )]
 #[repr(C)]
+#[display("{source} > {destination}, ethertype {ethertype:#06x}")]
 pub struct Header {
     /// The destination address.
     pub destination: MacAddr,
@@ -39,9 +49,20 @@ pub struct Header {
 
 /// A VLAN tag as it follows an ethertype of [`VLAN`] or [`SERVICE_VLAN`].
 #[derive(
-    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Debug,
+    FromBytes,
+    IntoBytes,
+    KnownLayout,
+    Immutable,
+    Unaligned,
+    Display,
 )]
 #[repr(C)]
+#[display("vlan {}, priority {}", self.vid(), self.priority())]
 pub struct Tag {
     /// Priority (3 bits), drop eligible (1 bit), VLAN identifier (12 bits).
     pub control: U16,
@@ -73,18 +94,6 @@ impl Tag {
 #[inline(always)]
 pub const fn is_tag(ethertype: u16) -> bool {
     matches!(ethertype, VLAN | SERVICE_VLAN)
-}
-
-impl fmt::Display for Header {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} > {}, ethertype {:#06x}", self.source, self.destination, self.ethertype)
-    }
-}
-
-impl fmt::Display for Tag {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "vlan {}, priority {}", self.vid(), self.priority())
-    }
 }
 
 #[cfg(test)]

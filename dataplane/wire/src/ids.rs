@@ -3,14 +3,16 @@
 use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// A 48-bit IEEE 802 address, in wire order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, derive_more::Debug)]
 #[repr(transparent)]
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[debug("{self}")]
 pub struct MacAddr(pub [u8; 6]);
 
 impl MacAddr {
@@ -55,12 +57,6 @@ impl fmt::Display for MacAddr {
     }
 }
 
-impl fmt::Debug for MacAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 /// A string that is not a MAC address.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("`{0}` is not a MAC address like 02:42:0a:00:09:41")]
@@ -86,12 +82,12 @@ impl FromStr for MacAddr {
 }
 
 /// The ID of a switch port, which is its index in the port table. IDs are reused after an RCU grace period.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Display)]
 #[repr(transparent)]
 pub struct PortId(pub u16);
 
 /// A layer 2 segment, one per network (and VLAN). Zero is no segment.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Display)]
 #[repr(transparent)]
 pub struct SegmentId(pub u16);
 
@@ -101,7 +97,7 @@ impl SegmentId {
 }
 
 /// A worker thread, counted from zero. It also identifies the pool that owns a frame.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Display)]
 #[repr(transparent)]
 pub struct WorkerId(pub u8);
 
@@ -114,19 +110,13 @@ macro_rules! plain_number {
                 self.0 as usize
             }
         }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.fmt(f)
-            }
-        }
     )*};
 }
 
 plain_number!(PortId, SegmentId, WorkerId);
 
 /// A VXLAN network identifier of 24 bits (RFC 7348, 5).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Display)]
 #[repr(transparent)]
 pub struct Vni(u32);
 
@@ -143,17 +133,14 @@ impl Vni {
     }
 }
 
-impl fmt::Display for Vni {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
 /// A security parameters index (RFC 4303, 2.1), which identifies the receiver's SA for an ESP
 /// packet. Values below 256 are reserved.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 #[repr(transparent)]
+#[derive(Display, derive_more::Debug)]
+#[display("{_0:#010x}")]
+#[debug("Spi({self})")]
 pub struct Spi(u32);
 
 /// A reserved SPI value.
@@ -191,20 +178,8 @@ impl From<Spi> for u32 {
     }
 }
 
-impl fmt::Display for Spi {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:#010x}", self.0)
-    }
-}
-
-impl fmt::Debug for Spi {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Spi({self})")
-    }
-}
-
 /// The largest layer 3 packet that a link carries, in bytes, from 68 (RFC 791, 3.2) to 65,535.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Display)]
 #[repr(transparent)]
 pub struct Mtu(u16);
 
@@ -224,12 +199,6 @@ impl Mtu {
     #[inline(always)]
     pub const fn bytes(self) -> u16 {
         self.0
-    }
-}
-
-impl fmt::Display for Mtu {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

@@ -1,8 +1,8 @@
 //! The internet protocol, version 4 (RFC 791, 3.1).
 
-use std::fmt;
 use std::net::Ipv4Addr;
 
+use derive_more::Display;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -20,9 +20,20 @@ pub const FRAGMENT_OFFSET: u16 = 0x1fff;
 
 /// The fixed part of the header.
 #[derive(
-    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Debug,
+    FromBytes,
+    IntoBytes,
+    KnownLayout,
+    Immutable,
+    Unaligned,
+    Display,
 )]
 #[repr(C)]
+#[display("IPv4 {} > {}, protocol {protocol}, length {total_length}, ttl {time_to_live}", self.source(), self.destination())]
 pub struct Header {
     /// Version (4 bits) and header length in words of 32 bits (4 bits).
     pub version_ihl: u8,
@@ -106,20 +117,6 @@ pub fn fill_checksum(header: &mut [u8]) {
         if let Ok((fixed_part, _)) = Header::mut_from_prefix(header) {
             fixed_part.header_checksum = checksum;
         }
-    }
-}
-
-impl fmt::Display for Header {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "IPv4 {} > {}, protocol {}, length {}, ttl {}",
-            self.source(),
-            self.destination(),
-            self.protocol,
-            self.total_length,
-            self.time_to_live
-        )
     }
 }
 

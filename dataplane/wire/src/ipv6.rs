@@ -1,8 +1,8 @@
 //! The internet protocol, version 6 (RFC 8200), and its mappings to and from MAC addresses.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
+use derive_more::Display;
 use zerocopy::byteorder::network_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -17,9 +17,20 @@ const MAX_EXTENSIONS: usize = 8;
 
 /// The fixed header (RFC 8200, 3).
 #[derive(
-    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Debug,
+    FromBytes,
+    IntoBytes,
+    KnownLayout,
+    Immutable,
+    Unaligned,
+    Display,
 )]
 #[repr(C)]
+#[display("IPv6 {} > {}, next header {next_header}, payload {payload_length}, hop limit {hop_limit}", self.source(), self.destination())]
 pub struct Header {
     /// Version (4 bits), traffic class (8 bits), flow label (20 bits).
     pub version_class_flow: U32,
@@ -209,20 +220,6 @@ pub const fn link_local(mac: MacAddr) -> Ipv6Addr {
 pub const fn multicast_mac(group: Ipv6Addr) -> MacAddr {
     let [.., a, b, c, d] = group.octets();
     MacAddr([0x33, 0x33, a, b, c, d])
-}
-
-impl fmt::Display for Header {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "IPv6 {} > {}, next header {}, payload {}, hop limit {}",
-            self.source(),
-            self.destination(),
-            self.next_header,
-            self.payload_length,
-            self.hop_limit
-        )
-    }
 }
 
 #[cfg(test)]

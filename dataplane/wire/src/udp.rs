@@ -1,7 +1,6 @@
 //! The user datagram protocol (RFC 768).
 
-use std::fmt;
-
+use derive_more::Display;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -12,9 +11,20 @@ pub const CHECKSUM_OFFSET: u16 = 6;
 
 /// The header of a datagram.
 #[derive(
-    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Debug,
+    FromBytes,
+    IntoBytes,
+    KnownLayout,
+    Immutable,
+    Unaligned,
+    Display,
 )]
 #[repr(C)]
+#[display("UDP {source_port} > {destination_port}, length {length}")]
 pub struct Header {
     /// The sender's port, or zero.
     pub source_port: U16,
@@ -25,12 +35,6 @@ pub struct Header {
     /// The checksum of the pseudo-header, header and data; zero means none, over IPv4 only (RFC
     /// 8200, 8.1).
     pub checksum: U16,
-}
-
-impl fmt::Display for Header {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "UDP {} > {}, length {}", self.source_port, self.destination_port, self.length)
-    }
 }
 
 #[cfg(test)]

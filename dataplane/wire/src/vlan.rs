@@ -3,16 +3,16 @@
 //! Both 802.1Q and 802.1ad tags are handled. Everything after the outermost tag, including further
 //! tags, is payload.
 
-use std::fmt;
 use std::num::NonZeroU16;
 
+use derive_more::Display;
 use zerocopy::FromBytes;
 
 use super::ethernet;
 
 /// A valid VLAN ID, 1 to 4,094: 0 means no VLAN, and 4,095 is reserved (IEEE 802.1Q-2018, table
 /// 9-2).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Display)]
 #[repr(transparent)]
 pub struct Vid(NonZeroU16);
 
@@ -96,12 +96,6 @@ impl Tag {
 
 /// The reserved VLAN ID 4,095, which is also the bit mask of the VLAN ID field.
 const RESERVED_VID: u16 = 0x0fff;
-
-impl fmt::Display for Vid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -49,7 +49,6 @@ pub fn role(port: PortId) -> Role {
     }
 }
 
-/// The address of the peer at a port.
 pub(crate) fn peer_ip(port: u16) -> IpAddr {
     IpAddr::V4(Ipv4Addr::from(u32::from(PEER_BASE) + u32::from(port)))
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use dataplane::columns;
+use derive_more::Display;
 
 use super::curves::Curves;
 use super::instructions::Counted;
@@ -30,18 +31,13 @@ pub struct Report {
 }
 
 /// The state of the CPU caches during a measurement.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Display)]
+#[display(rename_all = "lowercase")]
 pub enum Cache {
     /// Warm from the previous batch and from generating this one.
     Hot,
     /// Evicted between generating a batch and processing it.
     Cold,
-}
-
-impl fmt::Display for Cache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Self::Hot { "hot" } else { "cold" })
-    }
 }
 
 /// The result of one workload at one batch size and cache state.

@@ -39,7 +39,6 @@ impl Topology {
         Self { segment: SEGMENT, gateway_mac: GATEWAY_MAC, ports, has_one_vlan: false }
     }
 
-    /// A workload's topology and tables.
     pub(super) fn build(workload: &Workload) -> Result<(Self, Tables), Error> {
         let network = workload.network;
         let Some(compile) = CONFIG_COMPILER.get() else {

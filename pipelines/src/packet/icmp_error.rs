@@ -60,7 +60,6 @@ const ICMP_QUOTE_OFFSET: usize = 8;
 /// A parsed ICMP error that quotes a TCP, UDP, SCTP or echo packet.
 pub(crate) struct IcmpError {
     outer: Headers,
-    /// The offset of the ICMP header.
     icmp_offset: usize,
     /// The error's own IP addresses, with zero ports.
     pub(crate) addrs: Ends,

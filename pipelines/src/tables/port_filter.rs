@@ -1,11 +1,12 @@
 //! An insert-only set of transport ports with false positives, like a Bloom filter. A lookup is one load.
 
-use std::fmt;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
 
 const SLOTS: usize = 4096;
 
+#[derive(derive_more::Debug)]
+#[debug("PortFilter {{ .. }}")]
 pub(crate) struct PortFilter([AtomicU8; SLOTS]);
 
 pub(crate) static ALL: PortFilter = PortFilter([const { AtomicU8::new(1) }; SLOTS]);
@@ -44,9 +45,3 @@ impl PartialEq for PortFilter {
 }
 
 impl Eq for PortFilter {}
-
-impl fmt::Debug for PortFilter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PortFilter").finish_non_exhaustive()
-    }
-}

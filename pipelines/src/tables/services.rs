@@ -2,7 +2,6 @@
 
 mod difference;
 
-use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -46,6 +45,8 @@ pub struct Listener {
 }
 
 /// A service's backends and its load-balancing state.
+#[derive(derive_more::Debug)]
+#[debug("Service({backends:?}, {settings:?}, {extra_ports:?})")]
 pub struct Service {
     backends: Vec<Backend>,
     settings: Settings,
@@ -442,13 +443,6 @@ impl PartialEq for Service {
 }
 
 impl Eq for Service {}
-
-impl fmt::Debug for Service {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { backends, settings, extra_ports, .. } = self;
-        f.debug_tuple("Service").field(backends).field(settings).field(extra_ports).finish()
-    }
-}
 
 impl Socket {
     /// Whether `other` has this address, and a port from this socket's up to `extra_ports` above it.

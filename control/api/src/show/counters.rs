@@ -227,7 +227,6 @@ pub(crate) fn peer_counts(switch: &Switch, peer: &model::Peer) -> Counts {
     sum_counters(switch.plane.tunnel_counters(peer.id).map_or(&[], Vec::as_slice))
 }
 
-/// Sums the workers' counters.
 pub(crate) fn sum_counters(counters: &[Arc<PortCounters>]) -> Counts {
     let sum_of = |counter: fn(&PortCounters) -> &Counter| sum(counters, |c| counter(c).read());
     Counts {

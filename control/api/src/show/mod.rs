@@ -27,8 +27,7 @@ mod table;
 mod tests;
 pub mod workers;
 
-use std::fmt;
-
+use derive_more::Display;
 use schemars::{Schema, SchemaGenerator};
 
 use self::Shown::{Counts, Text};
@@ -123,19 +122,10 @@ impl Topic {
 }
 
 /// A topic formatted for the terminal.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
 pub enum Shown {
     /// A table with counters, for which `--watch` shows rates.
     Counts(Table),
     /// Plain text.
     Text(String),
-}
-
-impl fmt::Display for Shown {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Counts(table) => table.fmt(f),
-            Self::Text(text) => text.fmt(f),
-        }
-    }
 }

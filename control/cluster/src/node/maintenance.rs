@@ -1,7 +1,5 @@
 //! The public types of backup, recovery and CA rotation.
 
-use std::fmt;
-
 use config::Fingerprint;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -15,7 +13,8 @@ use crate::state::version::VERSION;
 const BACKUP_FORMAT: u32 = 1;
 
 /// The managers' replicated state as a whole. It contains the CA's key and the join tokens.
-#[derive(Clone, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, schemars::JsonSchema, derive_more::Debug)]
+#[debug("Backup(..)")]
 pub struct Backup {
     /// The number of the backup's format.
     format: u32,
@@ -89,11 +88,5 @@ impl Backup {
             return Err(MaintenanceError::Newer);
         }
         serde_json::from_str(&self.state).map_err(|e| MaintenanceError::Damaged(e.to_string()))
-    }
-}
-
-impl fmt::Debug for Backup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Backup(..)")
     }
 }

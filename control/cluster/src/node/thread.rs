@@ -10,12 +10,12 @@
 
 mod maintenance;
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use base::privileges::{SandboxProfile, confine};
 use base::service_thread::ServiceThread;
@@ -165,16 +165,11 @@ pub enum ClusterEvent {
 /// Work for the event loop, which runs one job at a time and in order.
 type Job = Box<dyn FnOnce(&mut EventLoop) -> Pin<Box<dyn Future<Output = ()> + '_>> + Send>;
 
+#[derive(derive_more::Debug)]
 enum Request {
-    Run(Job),
+    Run(#[debug(skip)] Job),
     /// New local records are published at once, without waiting behind queued jobs.
-    Publish(records::LocalRecords),
-}
-
-impl fmt::Debug for Request {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Request(..)")
-    }
+    Publish(#[debug(skip)] records::LocalRecords),
 }
 
 /// The control thread's handle of the cluster thread. Dropping it ends the thread; the host stays a member.

@@ -32,7 +32,6 @@ pub(crate) struct RpcClient {
     /// Whether `connection` was just opened and has not carried a request yet.
     is_unused: bool,
     keepalive: Option<Duration>,
-    /// The timeout of the TCP handshake.
     pub(super) handshake_timeout: Duration,
 }
 

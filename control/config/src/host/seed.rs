@@ -1,10 +1,11 @@
 //! Seeds: the manager addresses or DNS names that the user gives for joining a cluster.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
-use std::{fmt, io};
 
+use derive_more::Display;
 use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -17,12 +18,15 @@ pub const CLUSTER_PORT: u16 = 7946;
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The address of a current or former manager. Without a port, the default port is used.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, schemars::JsonSchema, Display,
+)]
 #[serde(try_from = "String", into = "String")]
 pub enum Seed {
     /// An IP address and port.
     Address(SocketAddr),
     /// A DNS name, whose addresses may change, and a port.
+    #[display("{_0}:{_1}")]
     Name(String, u16),
 }
 
@@ -80,15 +84,6 @@ impl FromStr for Seed {
         };
         let is_dns_name = DnsName::try_from(name).is_ok();
         (is_dns_name && port > 0).then(|| Self::Name(name.to_owned(), port)).ok_or(BadSeed)
-    }
-}
-
-impl fmt::Display for Seed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(address) => address.fmt(f),
-            Self::Name(name, port) => write!(f, "{name}:{port}"),
-        }
     }
 }
 

@@ -1,10 +1,10 @@
 //! An element of a service's `ports`: a port or a range, and where it is published.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use dataplane::wire::protocol;
+use derive_more::Display;
 use serde_json::Value;
 
 use super::syntax::{HostPorts, PortRange, short_port};
@@ -14,7 +14,8 @@ use crate::network::acl;
 use crate::schema::shape::Shape;
 
 /// A port or port range on which a service listens at each of its addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display)]
+#[display("{} {}", protocol_name(*protocol), self.range_from(*port))]
 pub struct Listener {
     /// The first port of the service. Backends are contacted on the same port unless they override it.
     pub port: u16,
@@ -203,12 +204,6 @@ impl Listener {
 
     fn range_from(self, first: u16) -> PortRange {
         PortRange { first, count: self.count }
-    }
-}
-
-impl fmt::Display for Listener {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", protocol_name(self.protocol), self.range_from(self.port))
     }
 }
 

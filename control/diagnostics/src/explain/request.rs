@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use config::service::BackendTarget;
+use derive_more::Display;
 use model::Model;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -77,7 +78,7 @@ pub struct End {
 }
 
 /// The host part of a source or destination.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
 pub enum Host {
     /// An IP address.
     Address(IpAddr),
@@ -181,15 +182,6 @@ impl fmt::Display for End {
             (Host::Address(address), Some(port)) => SocketAddr::new(*address, port).fmt(f),
             (host, None) => host.fmt(f),
             (host, Some(port)) => write!(f, "{host}:{port}"),
-        }
-    }
-}
-
-impl fmt::Display for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(address) => address.fmt(f),
-            Self::Name(name) => name.fmt(f),
         }
     }
 }

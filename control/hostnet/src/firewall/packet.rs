@@ -1,12 +1,11 @@
 //! The simulated packet for which firewall rules are evaluated, and the header and metadata fields that rules can match.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use dataplane::wire::{ethernet, protocol};
+use derive_more::Display;
 use ipnet::IpNet;
 use netdev::netlink::Netlink;
-use rustix::net::{AddressFamily, SocketType, netdevice, socket};
 
 /// A packet as the forward or input hook sees it. Rules that test a field which is `None` may or
 /// may not match.
@@ -55,7 +54,8 @@ pub(super) fn source_address_for(remote: IpAddr) -> Option<IpAddr> {
 }
 
 /// An IP version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
+#[display("{}", self.select("IPv4", "IPv6"))]
 pub enum Version {
     /// IPv4.
     V4,
@@ -140,26 +140,19 @@ impl Version {
     }
 }
 
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.select("IPv4", "IPv6"))
-    }
-}
-
 impl Device {
     /// The device with this name, which need not exist.
     pub fn named(name: &str) -> Self {
-        let socket = socket(AddressFamily::UNIX, SocketType::DGRAM, None);
-        let index = socket.and_then(|socket| netdevice::name_to_index(socket, name));
+        let index = Netlink::open().ok().and_then(|netlink| netlink.index_of(name));
         Self { name: name.to_owned(), index: index.unwrap_or(0) }
     }
 
     /// The device by which the host routes to an address, if it has a route.
     pub fn towards(address: IpAddr) -> Option<Self> {
-        let route = Netlink::open().ok()?.route(address, None).ok()?.ok()?;
+        let mut netlink = Netlink::open().ok()?;
+        let route = netlink.route(address, None).ok()?.ok()?;
         let index = route.hops.iter().map(|hop| hop.device).min()?;
-        let socket = socket(AddressFamily::UNIX, SocketType::DGRAM, None).ok()?;
-        Some(Self { name: netdevice::index_to_name(socket, index).ok()?, index })
+        Some(Self { name: netlink.link_at(index).ok()??.name, index })
     }
 
     /// The device name, padded with zeros to `IFNAMSIZ` bytes as the kernel compares it.
@@ -186,7 +179,6 @@ impl Packet {
         }
     }
 
-    /// The value of a field, if it is known.
     pub(super) fn field_value(&self, field: Field) -> Option<Vec<u8>> {
         let no_device = Device::default();
         let output = self.output.as_ref().unwrap_or(&no_device);

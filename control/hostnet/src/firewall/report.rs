@@ -1,9 +1,9 @@
 //! Which firewalls a host has, and whether they forward heddle's traffic.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::IpAddr;
 
+use derive_more::Display;
 use ipnet::IpNet;
 
 use super::Error;
@@ -47,9 +47,11 @@ pub struct Report {
 }
 
 /// A firewall. `Display` gives its name.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Display)]
+#[display(rename_all = "kebab-case")]
 pub enum Kind {
     /// Docker Engine's chains.
+    #[display("Docker")]
     Docker,
     /// ufw's chains.
     Ufw,
@@ -60,6 +62,7 @@ pub enum Kind {
     /// iptables with the legacy back end.
     IptablesLegacy,
     /// Another nftables table, by name.
+    #[display("nftables table {_0}")]
     Nftables(String),
 }
 
@@ -77,13 +80,16 @@ pub struct Forwarding {
 }
 
 /// Traffic between heddle's device and the device of the default route. `Display` describes it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub enum Traffic {
     /// A TCP connection from an endpoint to port 443 on the Internet.
+    #[display("connections to the outside")]
     Egress,
     /// The reply to an egress connection.
+    #[display("replies from the outside")]
     Replies,
     /// A TCP connection from the Internet to a published port.
+    #[display("connections to published ports")]
     Published,
 }
 
@@ -198,29 +204,6 @@ impl Kind {
         let front_ends =
             [has_chain("DOCKER").then_some(Self::Docker), has_chain("ufw").then_some(Self::Ufw)];
         front_ends.into_iter().flatten().chain([backend]).collect()
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Docker => f.write_str("Docker"),
-            Self::Ufw => f.write_str("ufw"),
-            Self::Firewalld => f.write_str("firewalld"),
-            Self::IptablesNft => f.write_str("iptables-nft"),
-            Self::IptablesLegacy => f.write_str("iptables-legacy"),
-            Self::Nftables(table) => write!(f, "nftables table {table}"),
-        }
-    }
-}
-
-impl fmt::Display for Traffic {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Egress => "connections to the outside",
-            Self::Replies => "replies from the outside",
-            Self::Published => "connections to published ports",
-        })
     }
 }
 

@@ -17,7 +17,6 @@ const ALLOCATION_RANGE: RangeInclusive<u16> = 30_000..=32_767;
 /// Identifies a service's listener: the service's name, the protocol and the service's own port.
 pub type ListenerKey = (String, u8, u16);
 
-/// The published port allocated to each listener.
 pub(crate) type AllocatedPorts = Map<ListenerKey, u16>;
 
 /// A change of an allocated published port, which must be stored before it takes effect.

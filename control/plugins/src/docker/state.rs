@@ -83,7 +83,6 @@ impl StateFile {
         entries.map(|(key, entry)| (key.clone(), entry.clone())).collect()
     }
 
-    /// The names of heddle's networks.
     pub(super) fn network_names(&self) -> BTreeSet<String> {
         self.entries.borrow().values().map(|entry| entry.name.clone()).collect()
     }

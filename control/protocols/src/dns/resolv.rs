@@ -4,12 +4,12 @@
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
-use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::privileges::PrivilegedHelper;
+use netdev::netlink::Netlink;
 use rustix::io::Errno;
 
 use super::DNS_PORT;
@@ -61,7 +61,7 @@ impl ResolvConf {
     /// Parses the text of a `resolv.conf`. Zones are looked up among the interfaces of the calling
     /// thread's network namespace.
     pub fn parse(text: &str) -> Self {
-        Self::parse_with(text, interface_index)
+        Self::parse_with(text, |name| Netlink::open().ok()?.index_of(name))
     }
 
     /// Reads and parses a file. As in glibc, a missing or inaccessible file counts as empty.
@@ -187,10 +187,6 @@ fn parse_ipv6(word: &str, index_of: impl Fn(&str) -> Option<u32>) -> Option<Sock
 
 fn lacks_zone(server: SocketAddr) -> bool {
     matches!(server, SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() && v6.scope_id() == 0)
-}
-
-fn interface_index(name: &str) -> Option<u32> {
-    rustix::net::netdevice::name_to_index(UnixDatagram::unbound().ok()?, name).ok()
 }
 
 /// Whether a file error is permanent, such as a missing or inaccessible file, so that a retry would not help.

@@ -17,7 +17,6 @@ use crate::sa::installed::wrap;
 pub struct NegotiatedSas {
     peer: PeerId,
     inbound: Vec<(Sa, Arc<Inbound>)>,
-    /// The outbound SAs, by local worker.
     outbound: BTreeMap<WorkerId, (Sa, Arc<Outbound>)>,
     /// The outbound SAs in the data plane's form.
     pub sealing: Option<Arc<OutboundSet>>,

@@ -1,7 +1,6 @@
 //! Loads and validates the key files of static security associations (`[[sa]]`), for peers without
 //! key exchange.
 
-use std::fmt;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -16,7 +15,8 @@ use zeroize::Zeroizing;
 const SALT_LEN: usize = 4;
 
 /// A `[[sa]]` table with its key.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("StaticSa({spec:?})")]
 pub struct StaticSa {
     /// The configuration.
     pub spec: Sa,
@@ -88,12 +88,6 @@ impl StaticSa {
     pub fn key(&self) -> Option<Key> {
         let (key, salt) = self.secret.split_last_chunk::<SALT_LEN>()?;
         Key::new(self.spec.cipher, key, *salt).ok()
-    }
-}
-
-impl fmt::Debug for StaticSa {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Manual").field("spec", &self.spec).finish_non_exhaustive()
     }
 }
 

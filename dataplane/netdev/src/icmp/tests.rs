@@ -31,7 +31,7 @@ fn loopback_sockets(namespace: &TempNetns) -> [Socket; 2] {
 
 #[test]
 fn echo_requests_up_to_the_mtu_get_replies() {
-    let namespace = TempNetns::new();
+    let namespace = TempNetns::create();
     for socket in loopback_sockets(&namespace) {
         let to = socket.address();
         for (sequence, size) in (0..).zip([MIN_SIZE, 67, 257, 1280, 1499, 1500]) {
@@ -47,7 +47,7 @@ fn echo_requests_up_to_the_mtu_get_replies() {
 
 #[test]
 fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
-    let namespace = TempNetns::new();
+    let namespace = TempNetns::create();
     for socket in loopback_sockets(&namespace) {
         let new_probe = |size| Probe { size, identifier: 7, sequence: 1, token: 2 };
         let send = |size| socket.send(socket.address(), new_probe(size));
@@ -66,7 +66,7 @@ fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
 
 #[test]
 fn port_unreachable_error_identifies_the_original_datagram() {
-    let namespace = TempNetns::new();
+    let namespace = TempNetns::create();
     for socket in loopback_sockets(&namespace) {
         let local = socket.address();
         let send_datagram = || {

@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn added_address_is_usable_at_once_and_add_and_remove_are_idempotent() {
-        let (near, far) = (TempNetns::new(), TempNetns::new());
+        let (near, far) = (TempNetns::create(), TempNetns::create());
         let [ipv4, ipv6] = ["192.0.2.7", "2001:db8::7"].map(parse_ip);
         near.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 1, Some(&far.netns)).unwrap();
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn default_route_gives_reachability_and_can_be_replaced() {
-        TempNetns::new().with_netlink(|nl| {
+        TempNetns::create().with_netlink(|nl| {
             let index = nl.add_running_pair();
             for (local, gateway, remote) in [
                 ("192.0.2.7", "192.0.2.1", "198.51.100.1"),

@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     fn a_veth_across_namespaces_gets_carrier_when_both_ends_are_up() {
-        let (near, far) = (TempNetns::new(), TempNetns::new());
+        let (near, far) = (TempNetns::create(), TempNetns::create());
         let index = near.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 3, Some(&far.netns)).unwrap();
             let link = nl.expect_link("a0");
@@ -398,7 +398,7 @@ mod tests {
 
     #[test]
     fn link_attributes_are_set_and_read_back() {
-        TempNetns::new().with_netlink(|nl| {
+        TempNetns::create().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
             let (index, bridge) = (nl.add_veth_pair(), nl.expect_link("br0"));
             let mac: MacAddr = "02:42:0a:00:09:41".parse().unwrap();
@@ -423,7 +423,7 @@ mod tests {
 
     #[test]
     fn alias_survives_a_move_to_another_namespace() {
-        let (from, to) = (TempNetns::new(), TempNetns::new());
+        let (from, to) = (TempNetns::create(), TempNetns::create());
         from.with_netlink(|nl| {
             let index = nl.add_veth_pair();
             nl.set_alias(index, "kept").unwrap();
@@ -436,7 +436,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_operation_and_the_device() {
-        TempNetns::new().with_netlink(|nl| {
+        TempNetns::create().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
             let exists_error = nl.add_bridge("br0").unwrap_err();
             assert!(exists_error.has_errno(Errno::EXIST));

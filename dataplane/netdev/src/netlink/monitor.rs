@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn added_changed_and_deleted_links_are_reported() {
-        TempNetns::new().with_netlink(|netlink| {
+        TempNetns::create().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             assert!(monitor.take().is_empty());
             netlink.add_veth("a0", "a1", 3, None).unwrap();
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn added_and_removed_addresses_are_reported() {
-        TempNetns::new().with_netlink(|netlink| {
+        TempNetns::create().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             let index = netlink.add_veth_pair();
             netlink.set_up(index).unwrap();
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn netlink_overflow_marks_all_links_as_changed() {
-        TempNetns::new().with_netlink(|netlink| {
+        TempNetns::create().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             let index = netlink.add_veth_pair();
             for mtu in 1000..2000 {

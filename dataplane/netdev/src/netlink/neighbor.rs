@@ -229,7 +229,6 @@ pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::net::{Ipv4Addr, UdpSocket};
 
     use super::*;
@@ -237,7 +236,7 @@ mod tests {
 
     #[test]
     fn only_unresolved_neighbours_are_flushed() {
-        let (near, far) = (TempNetns::new(), TempNetns::new());
+        let (near, far) = (TempNetns::create(), TempNetns::create());
         let addresses_of = |host: u8| {
             [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|a| parse_ip(&a))
         };
@@ -268,22 +267,19 @@ mod tests {
     /// its peer `192.0.2.2`.
     fn linked_hosts() -> (TempNetns, TempNetns, u32) {
         let (near, index) = host_with_veth();
-        let peer_netns = TempNetns::new();
+        let peer_netns = TempNetns::create();
         near.ip(&format!("link set b0 netns {}", peer_netns.name));
         peer_netns.ip("address add 192.0.2.2/24 dev b0");
         peer_netns.ip("link set b0 address 02:00:00:00:00:02");
         peer_netns.ip("link set b0 up");
-        let shorten_timers = || {
-            for (timer, value) in [
-                ("base_reachable_time_ms", "200"),
-                ("interval_probe_time_ms", "100"),
-                ("delay_first_probe_time", "0"),
-                ("retrans_time_ms", "100"),
-            ] {
-                fs::write(format!("/proc/sys/net/ipv4/neigh/a0/{timer}"), value).unwrap();
-            }
-        };
-        near.netns.run(shorten_timers).unwrap();
+        for (timer, value) in [
+            ("base_reachable_time_ms", "200"),
+            ("interval_probe_time_ms", "100"),
+            ("delay_first_probe_time", "0"),
+            ("retrans_time_ms", "100"),
+        ] {
+            near.sysctl(&format!("ipv4/neigh/a0/{timer}"), value);
+        }
         (near, peer_netns, index)
     }
 
@@ -351,18 +347,22 @@ mod tests {
         near.ip(&format!("neigh add 192.0.2.3 {lladdr} nud reachable extern_learn"));
         near.ip("neigh add 192.0.2.4 dev a0 managed");
         near.with_netlink(|nl| {
-            let old_entries = nl.dump_neighbors(index).unwrap();
-            for to in ["192.0.2.2", "192.0.2.3", "192.0.2.4"].map(parse_ip) {
+            let foreign_ips = ["192.0.2.2", "192.0.2.3", "192.0.2.4"].map(parse_ip);
+            // The kernel adds entries of its own at any time, such as `ff02::16` for an MLD report.
+            let foreign_entries = |nl: &mut Netlink| {
+                let entries = nl.dump_neighbors(index).unwrap();
+                foreign_ips.map(|ip| {
+                    let entry =
+                        entries.iter().find(|entry| destination(entry) == Some(ip)).unwrap();
+                    (entry.header.flags, parse(entry).keeper)
+                })
+            };
+            let old_entries = foreign_entries(nl);
+            for to in foreign_ips {
                 assert_eq!(nl.keep_neighbor(index, to).unwrap().keeper, Maintainer::Other, "{to}");
                 nl.release_neighbor(index, to).unwrap();
             }
-            let flags_of = |entries: &[NeighbourMessage]| {
-                let key_of = |message: &NeighbourMessage| {
-                    (destination(message), message.header.flags, parse(message).keeper)
-                };
-                entries.iter().map(key_of).collect::<Vec<_>>()
-            };
-            assert_eq!(flags_of(&nl.dump_neighbors(index).unwrap()), flags_of(&old_entries));
+            assert_eq!(foreign_entries(nl), old_entries);
             assert_eq!(nud_state(nl, index), NeighbourState::Permanent);
         });
     }

@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn loopback_and_veth_have_no_zero_copy() {
-        TempNetns::new().with_netlink(|netlink| {
+        TempNetns::create().with_netlink(|netlink| {
             let index = netlink.add_veth_pair();
             assert!(!has_zero_copy(1).unwrap());
             assert!(!has_zero_copy(index).unwrap());

@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn tap_keeps_noqueue_across_a_link_flap() {
-        let namespace = TempNetns::new();
+        let namespace = TempNetns::create();
         namespace.ip("tuntap add tap0 mode tap multi_queue");
         namespace.with_netlink(|netlink| {
             let index = netlink.expect_link("tap0").index;
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn fifo_qdisc_can_be_added_to_a_veth() {
-        TempNetns::new().with_netlink(|netlink| {
+        TempNetns::create().with_netlink(|netlink| {
             let index = netlink.add_running_pair();
             assert_eq!(netlink.expect_link("a0").discipline.as_deref(), Some(NO_QUEUE));
             netlink.add_queue(index).unwrap();

@@ -1,7 +1,6 @@
 //! Queries the XDP program that is attached to a device, whichever process attached it.
 
-use std::fmt;
-
+use derive_more::Display;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage, LinkXdp};
 
 use super::{Error, Netlink};
@@ -9,7 +8,8 @@ use super::{Error, Netlink};
 pub use crate::released::netlink::xdp::*;
 
 /// Where in a device's receive path a program runs.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Display)]
+#[display(rename_all = "lowercase")]
 pub enum Mode {
     /// In the driver (native XDP), before an skb is allocated.
     Driver,
@@ -17,16 +17,6 @@ pub enum Mode {
     Skb,
     /// Offloaded to the NIC.
     Hardware,
-}
-
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Driver => "driver",
-            Self::Skb => "skb",
-            Self::Hardware => "hardware",
-        })
-    }
 }
 
 /// The XDP program on a device. If several are attached in different modes, only one is reported.

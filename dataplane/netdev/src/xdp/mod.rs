@@ -19,7 +19,6 @@ mod tables;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::os::fd::{AsFd, AsRawFd};
 
 use aya::include_bytes_aligned;
@@ -70,6 +69,8 @@ pub struct Counters {
 }
 
 /// heddle's XDP program for one device. Dropping it does not detach it.
+#[derive(derive_more::Debug)]
+#[debug("Program({device:?}, {} rules)", rules.len())]
 pub struct Program {
     device: Device,
     map_names: Vec<String>,
@@ -217,14 +218,5 @@ impl Program {
 
     fn loaded_xdp(&mut self) -> Result<&mut Xdp, Cause> {
         Ok(self.loaded_program.as_mut().ok_or(ProgramError::AlreadyAttached)?)
-    }
-}
-
-impl fmt::Debug for Program {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Program")
-            .field("device", &self.device)
-            .field("rules", &self.rules.len())
-            .finish_non_exhaustive()
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use derive_more::Display;
 use thiserror::Error;
 use zerocopy::byteorder::network_endian::{U16, U32};
 use zerocopy::{Immutable, IntoBytes, transmute};
@@ -90,7 +91,8 @@ impl PortRange {
 }
 
 /// A range of SPIs with a common prefix.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Display)]
+#[display("{spi:#010x}/{prefix_len}")]
 pub struct SpiPrefix {
     spi: u32,
     prefix_len: u8,
@@ -281,12 +283,6 @@ impl fmt::Display for PortRange {
         } else {
             write!(f, "{}-{}", self.first, self.last)
         }
-    }
-}
-
-impl fmt::Display for SpiPrefix {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:#010x}/{}", self.spi, self.prefix_len)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Exclusive use of a device: an XDP program redirects all its frames to AF_XDP ports.
 
-use std::fmt;
 use std::sync::Arc;
 
+use derive_more::Display;
 use netdev::ethtool;
 use netdev::netlink::{self, Netlink};
 use netdev::xdp::{self, Pins, Program};
@@ -40,7 +40,8 @@ pub struct Claim {
 }
 
 /// A device's XDP attach mode and AF_XDP copy mode.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Display)]
+#[display("{program} mode, {bytes}")]
 pub struct Driven {
     /// The XDP attach mode.
     pub program: xdp::Mode,
@@ -92,11 +93,5 @@ impl Claim {
     /// Detaches the program. Call it in the device's namespace.
     pub fn release(self) -> Result<(), ClaimError> {
         Ok(self.program.detach()?)
-    }
-}
-
-impl fmt::Display for Driven {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} mode, {}", self.program, self.bytes)
     }
 }

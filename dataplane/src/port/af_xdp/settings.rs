@@ -1,7 +1,6 @@
 //! The settings and bind options of an AF_XDP port, and the error of opening one.
 
-use std::fmt;
-
+use derive_more::Display;
 use rustix::io::Errno;
 use rustix::net::xdp::SocketAddrXdpFlags;
 use thiserror::Error;
@@ -60,21 +59,13 @@ pub struct Settings {
 }
 
 /// The copy mode of an AF_XDP socket.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Display)]
+#[display(rename_all = "kebab-case")]
 pub enum Mode {
     /// The kernel copies between the device's buffers and the UMEM.
     Copy,
     /// The device reads and writes the UMEM directly.
     ZeroCopy,
-}
-
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Copy => "copy",
-            Self::ZeroCopy => "zero-copy",
-        })
-    }
 }
 
 /// The bind options for a device with its own UMEM registration.

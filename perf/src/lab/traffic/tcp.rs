@@ -1,6 +1,5 @@
 //! TCP tests: bulk transfer, connection rate and reachability.
 
-use std::fmt;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -110,7 +109,8 @@ pub fn watched_bulk(
 }
 
 /// The progress callback, stop flag and stall timeout of a bulk transfer.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, derive_more::Debug)]
+#[debug("Watch({stall:?})")]
 pub struct Watch<'a> {
     /// A flag that stops the senders when it is set.
     pub is_enough: &'a AtomicBool,
@@ -126,12 +126,6 @@ impl Watch<'_> {
     pub(crate) fn none() -> Self {
         static NEVER: AtomicBool = AtomicBool::new(false);
         Self { is_enough: &NEVER, received: &|_, _| {}, stall: STALL }
-    }
-}
-
-impl fmt::Debug for Watch<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch").field("stall", &self.stall).finish_non_exhaustive()
     }
 }
 

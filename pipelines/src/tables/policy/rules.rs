@@ -8,7 +8,6 @@
 //! skipped if it is empty in any dimension.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -122,6 +121,8 @@ impl Flow {
 }
 
 /// A compiled ACL. Equal rule lists have the same [hash](Rules::edition).
+#[derive(derive_more::Debug)]
+#[debug("Rules({rules:?})")]
 pub struct Rules {
     rules: Vec<Rule>,
     rules_hash: u64,
@@ -316,12 +317,6 @@ impl PartialEq for Rules {
 }
 
 impl Eq for Rules {}
-
-impl fmt::Debug for Rules {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Rules").field(&self.rules).finish()
-    }
-}
 
 #[cfg(test)]
 mod tests {

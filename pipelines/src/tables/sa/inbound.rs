@@ -1,6 +1,5 @@
 //! Inbound security associations (SAs), and their table by SPI.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,6 +19,8 @@ use crate::tables::pages::Pages;
 /// Some devices spread ESP packets over their queues by address only, others by SPI. So the worker that authenticates
 /// an SA's first packet owns it, and other workers hand its packets over. A worker claims the SA before it decrypts,
 /// and releases it again if no packet has been authentic yet.
+#[derive(derive_more::Debug)]
+#[debug("Inbound({spi:?} from {peer:?}, {key:?}, extended: {extended})")]
 pub struct Inbound {
     /// The security parameter index.
     pub spi: Spi,
@@ -144,15 +145,6 @@ impl Inbound {
         if self.window.top() == 0 {
             self.owner_worker.store(NO_OWNER, Relaxed);
         }
-    }
-}
-
-impl fmt::Debug for Inbound {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { spi, peer, extended, key, .. } = self;
-        let mut debug = f.debug_struct("Inbound");
-        debug.field("spi", spi).field("peer", peer).field("key", key);
-        debug.field("extended", extended).finish_non_exhaustive()
     }
 }
 

@@ -1,6 +1,5 @@
 //! Outbound security associations (SAs): key, sequence number and byte count.
 
-use std::fmt;
 use std::sync::Arc;
 
 use dataplane::aead::{Cipher, Key};
@@ -12,7 +11,9 @@ use super::Aad;
 /// The sender's end of a security association. It cannot be cloned, so each key has only one sequence counter.
 ///
 /// It is aligned to a pair of cache lines, as processors prefetch them, because each worker writes its own SA.
+#[derive(derive_more::Debug)]
 #[repr(align(128))]
+#[debug("Outbound({spi:?}, {key:?}, extended: {extended}, tunnel: {tunnel}, {in_udp:?})")]
 pub struct Outbound {
     /// The security parameter index.
     pub spi: Spi,
@@ -127,15 +128,6 @@ impl Outbound {
     #[inline(always)]
     pub(crate) fn aad(&self, iv: u64) -> Aad {
         Aad::new(self.spi, iv.wrapping_sub(self.first_iv).wrapping_add(1), self.extended)
-    }
-}
-
-impl fmt::Debug for Outbound {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { spi, extended, tunnel, in_udp, key, .. } = self;
-        let mut debug = f.debug_struct("Outbound");
-        debug.field("spi", spi).field("key", key).field("extended", extended);
-        debug.field("tunnel", tunnel).field("in_udp", in_udp).finish_non_exhaustive()
     }
 }
 

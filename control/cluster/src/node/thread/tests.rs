@@ -159,7 +159,7 @@ fn has_members(numbers: &[u8]) -> impl Fn(&View) -> bool {
     move |view| names == view.members.values().map(|member| member.name.clone()).collect()
 }
 
-fn assert_fails_with<T: fmt::Debug>(result: Result<T, impl ToString>, reason: &str) {
+fn assert_fails_with<T: std::fmt::Debug>(result: Result<T, impl ToString>, reason: &str) {
     let error = result.unwrap_err().to_string();
     assert!(error.contains(reason), "{error}");
 }

@@ -5,10 +5,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use netdev::netlink::Netlink;
+use netdev::temp_netns::TempNetns;
 
 use super::super::{ExternalRoutes, FallbackReason, FibMonitor};
 use super::*;
-use crate::testing::Namespace;
 
 /// How long to wait for the kernel to resolve a neighbour. In these tests it probes a few times a second.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,15 +24,15 @@ const NEIGHBOR_TIMERS: [(&str, &str); 5] = [
 
 /// A host whose underlay `eth0` shares a link with two routers.
 struct Lan {
-    host: Namespace,
-    routers: Namespace,
+    host: TempNetns,
+    routers: TempNetns,
     monitor: FibMonitor,
     routes: BTreeMap<PortId, PeerRoute>,
 }
 
 impl Lan {
     fn new() -> Self {
-        let (host, routers) = (Namespace::new(), Namespace::new());
+        let (host, routers) = (TempNetns::create(), TempNetns::create());
         let monitor = open_monitor(&host, vec![ip("192.0.2.100")]);
         let lan = Self { host, routers, monitor, routes: BTreeMap::new() };
         lan.routers.sysctl("ipv4/conf/all/arp_ignore", "1");
@@ -122,7 +122,7 @@ impl Lan {
     }
 }
 
-fn open_monitor(host: &Namespace, sources: Vec<IpAddr>) -> FibMonitor {
+fn open_monitor(host: &TempNetns, sources: Vec<IpAddr>) -> FibMonitor {
     host.run(|| FibMonitor::open("eth0".to_owned(), sources).unwrap())
 }
 

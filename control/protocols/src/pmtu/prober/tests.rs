@@ -4,6 +4,7 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
+use netdev::temp_netns::TempNetns;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use rustix::net::sockopt::{
@@ -13,7 +14,6 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::pmtu::{State, Timing};
-use crate::testing::Namespace;
 
 const PEER: PortId = PortId(3);
 const VXLAN_PORT: u16 = 4789;
@@ -22,9 +22,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Two hosts with a router or a bridge between them.
 struct Topology {
-    host: Namespace,
-    transit: Namespace,
-    peer: Namespace,
+    host: TempNetns,
+    transit: TempNetns,
+    peer: TempNetns,
     is_v4: bool,
     is_routed: bool,
     /// The interval after which a larger MTU is probed.
@@ -33,7 +33,7 @@ struct Topology {
 
 impl Topology {
     fn new(is_v4: bool, is_routed: bool) -> Self {
-        let [host, transit, peer] = [(); 3].map(|()| Namespace::new());
+        let [host, transit, peer] = [(); 3].map(|()| TempNetns::create());
         let lab =
             Self { host, transit, peer, is_v4, is_routed, raise_interval: Duration::from_secs(2) };
         lab.transit.sysctl("ipv4/ip_forward", "1");

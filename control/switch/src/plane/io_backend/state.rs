@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use dataplane::port::af_xdp::{self, Meter};
+use derive_more::Display;
 use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 use netdev::xdp::{self, Program};
@@ -62,25 +63,34 @@ pub enum IoBackend {
 }
 
 /// Why a device has its I/O backend.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
 pub enum BackendReason {
     /// The configuration selects this backend explicitly.
+    #[display("")]
     Configured,
     /// The device is a veth, from which only packet sockets receive GSO packets unsegmented.
+    #[display(" (auto: only sockets receive GSO packets from a veth unsegmented)")]
     Veth,
     /// The hardware supports zero-copy AF_XDP.
+    #[display(" (auto: a device with hardware receive queues)")]
     Hardware,
     /// The device is virtual but not a veth. AF_XDP would copy frames and segment GSO packets.
+    #[display(" (auto: AF_XDP would copy, and segment GSO packets)")]
     Virtual,
     /// The driver supports only copy mode, which is slower than sockets with GRO and GSO.
+    #[display(" (auto: {COPY_MODE_REASON})")]
     CopyMode,
     /// AF_XDP was preferred, but failed with this error.
+    #[display(" (auto: {_0})")]
     NoXdp(String),
     /// Direct server return for published ports requires AF_XDP.
+    #[display(" (required for direct return)")]
     Published,
     /// The networks accept any MAC address, but the XDP program needs a fixed list of addresses to redirect.
+    #[display(" (auto: its networks allow any MAC address, or have too many)")]
     AnyMac,
     /// The parent device has flow offload, whose tc program would not see the frames that AF_XDP redirects.
+    #[display(" (auto: the flows of its veths are offloaded)")]
     Offload,
 }
 
@@ -248,21 +258,5 @@ impl fmt::Display for IoBackend {
                 write!(f, "af_packet to transmit{why}")
             }
         }
-    }
-}
-
-impl fmt::Display for BackendReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Configured => "",
-            Self::Veth => " (auto: only sockets receive GSO packets from a veth unsegmented)",
-            Self::Hardware => " (auto: a device with hardware receive queues)",
-            Self::Virtual => " (auto: AF_XDP would copy, and segment GSO packets)",
-            Self::CopyMode => return write!(f, " (auto: {COPY_MODE_REASON})"),
-            Self::NoXdp(reason) => return write!(f, " (auto: {reason})"),
-            Self::Published => " (required for direct return)",
-            Self::AnyMac => " (auto: its networks allow any MAC address, or have too many)",
-            Self::Offload => " (auto: the flows of its veths are offloaded)",
-        })
     }
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use dataplane::port::udp;
 use dataplane::wire::esp::UDP_PORT;
 use dataplane::worker::WorkerError;
+use derive_more::Display;
 use netdev::netns::Netns;
 
 use super::{Device, Port, PortQueues, RETRY_INTERVAL};
@@ -43,20 +44,14 @@ impl fmt::Display for EspSockets {
     }
 }
 
-/// Why AF_XDP, and with it direct server return, is unavailable.
-#[derive(Debug)]
+/// Why AF_XDP, and with it direct server return, is unavailable. It is displayed as a suffix for the I/O column of `heddle show ports`.
+#[derive(Debug, Display)]
+#[display(", direct return unavailable: {reason}")]
 pub struct XdpUnavailable {
     reason: String,
     last_attempt: Instant,
     /// The time until the next attempt, which doubles with each failure.
     backoff: Duration,
-}
-
-/// Formats the failure as a suffix for the I/O column of `heddle show ports`.
-impl fmt::Display for XdpUnavailable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, ", direct return unavailable: {}", self.reason)
-    }
 }
 
 /// The operations that only the underlay's port has.

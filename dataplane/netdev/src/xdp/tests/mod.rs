@@ -24,7 +24,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let netns = TempNetns::new();
+        let netns = TempNetns::create();
         let ifindex = netns.with_netlink(Netlink::add_running_pair);
         Self { netns, bpffs: tempfile::tempdir().unwrap(), ifindex }
     }

@@ -5,7 +5,6 @@ use super::*;
 use crate::wire::esp;
 
 impl Host {
-    /// Transmits each group of payloads as one batch.
     fn transmit_batches(&mut self, groups: &[&[Vec<u8>]]) -> Refused {
         let to_packet = |payloads: &&[Vec<u8>]| {
             let frame = [frame(self.local, 50_000, 0, &[]), payloads.concat()].concat();

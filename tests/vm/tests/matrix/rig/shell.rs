@@ -1,8 +1,8 @@
 //! Runs scripts and TCP clients in one of the rig's network namespaces.
 
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+use derive_more::Display;
 use vm::script;
 
 use super::guest::AGENT;
@@ -12,10 +12,13 @@ use super::{Guest, eventually};
 const FLOWS: usize = 67;
 
 /// Where a script runs; see the constructors in [`Guest`].
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Display)]
 pub(crate) enum Shell<'a> {
+    #[display("host")]
     Host(&'a Guest),
+    #[display("{_1}")]
     Namespace(&'a Guest, &'static str),
+    #[display("wire")]
     Wire(&'a Guest),
 }
 
@@ -68,15 +71,5 @@ impl Shell<'_> {
         let agent = if let Self::Wire(_) = self { AGENT } else { "vm-agent" };
         let exchange = format!("'{agent}' exchange {}", SocketAddr::new(address, port));
         self.run(&format!("{exchange} {FLOWS} 3001; {exchange} 1 1000003"));
-    }
-}
-
-impl fmt::Display for Shell<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Host(_) => "host",
-            Self::Namespace(_, name) => name,
-            Self::Wire(_) => "wire",
-        })
     }
 }
