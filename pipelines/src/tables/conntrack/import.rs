@@ -112,7 +112,15 @@ impl Table {
             let is_dnat = state.tag() == layout_2_tag(seed, &connection);
             Some((if is_dnat { Kind::Dnat } else { Kind::Snat }, connection, state, false))
         });
-        self.add_all(entries, now)
+        let lost = self.add_all(entries.clone().filter(|entry| entry.2.is_alive(now)), now);
+        // This layout has no reverse index, so an ended entry is superseded if a live one has its reply tuple.
+        let ended = entries.filter(|entry| !entry.2.is_alive(now)).map(|(kind, old, state, _)| {
+            let [_, reverse] = self.key.hash_both_ways(kind, &old);
+            let newer = self.search_index(reverse, now, |live| old.reply_key().matches(live));
+            (kind, old, state, newer.is_some())
+        });
+        self.add_all(ended, now);
+        lost
     }
 
     /// Copies the live connections that `keep` accepts to a new table. `lines` must be zeroed and of this table's
@@ -158,7 +166,7 @@ impl Table {
 }
 
 /// The hash tag of a DNAT entry in version 2 of the table's memory layout.
-fn layout_2_tag(seed: u64, connection: &Connection) -> u16 {
+pub(super) fn layout_2_tag(seed: u64, connection: &Connection) -> u16 {
     let Connection { segment, protocol, client, .. } = *connection;
     let [high, low] = client.address.to_words();
     let other_fields =
