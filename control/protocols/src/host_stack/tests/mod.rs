@@ -156,10 +156,12 @@ fn host_thread_answers_a_punted_packet_and_stops_when_dropped() {
         let Ok(WorkerMessage::Walk(reply)) = to_worker.pop() else { panic!("not for the walk") };
         pool.give(reply.into_frame());
     }
-    assert_eq!(host.counters(GATEWAY).unwrap().sent.read(), 3);
+    let counters = Arc::clone(host.counters(GATEWAY).unwrap());
     host.leave(GATEWAY);
     assert!(host.counters(GATEWAY).is_none());
     drop(host);
+    // The thread counts a reply after it has queued it, so the count is final only now.
+    assert_eq!(counters.sent.read(), 3);
     assert!(punt_ring.is_abandoned() && to_worker.is_abandoned());
 }
 
