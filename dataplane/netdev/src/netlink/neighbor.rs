@@ -274,12 +274,13 @@ mod tests {
         peer_netns.ip("link set b0 up");
         for (timer, value) in [
             ("base_reachable_time_ms", "200"),
-            ("interval_probe_time_ms", "100"),
             ("delay_first_probe_time", "0"),
             ("retrans_time_ms", "100"),
         ] {
             near.sysctl(&format!("ipv4/neigh/a0/{timer}"), value);
         }
+        // Until then, ARP requests are dropped, and resolution fails after three of them.
+        near.with_netlink(|nl| wait_until("a0 is running", || nl.expect_link("a0").running));
         (near, peer_netns, index)
     }
 
@@ -292,18 +293,31 @@ mod tests {
         entry.unwrap().header.state
     }
 
+    fn wait_until_resolved(nl: &mut Netlink, index: u32) {
+        wait_until("the neighbour is resolved", || {
+            nl.neighbor(index, PEER_IP).unwrap().is_some_and(|entry| entry.answer == PEER_MAC)
+        });
+    }
+
     #[test]
     fn managed_neighbour_is_probed_periodically_without_traffic() {
-        let (near, _far, index) = linked_hosts();
+        let (near, far, index) = linked_hosts();
+        let mut peer = far.run(Netlink::open).unwrap();
+        let (peer_index, near_ip) = (peer.expect_link("b0").index, parse_ip("192.0.2.1"));
         near.with_netlink(|nl| {
             assert_eq!(nl.neighbor(index, PEER_IP).unwrap(), None);
             let entry = nl.keep_neighbor(index, PEER_IP).unwrap();
             assert_eq!(entry.keeper, Maintainer::Ours);
             assert_eq!(nl.kept_neighbors(index).unwrap(), [PEER_IP]);
+            wait_until_resolved(nl, index);
+            // The kernel probes every 5 s, whatever the device's `interval_probe_time_ms`. Each probe creates an entry at the peer, which
+            // polling cannot miss, unlike the short `Reachable` state.
             for _ in 0..3 {
-                let is_reachable = |nl: &mut _| nud_state(nl, index) == NeighbourState::Reachable;
-                wait_until("the neighbour is reachable", || is_reachable(nl));
-                wait_until("reachability expires", || !is_reachable(nl));
+                wait_until("the peer is probed", || {
+                    peer.neighbor(peer_index, near_ip).unwrap().is_some()
+                });
+                peer.remove_neighbor(peer_index, near_ip).unwrap();
+                wait_until("the entry is stale", || nud_state(nl, index) == NeighbourState::Stale);
                 assert_eq!(nl.keep_neighbor(index, PEER_IP).unwrap().answer, PEER_MAC);
             }
             nl.release_neighbor(index, PEER_IP).unwrap();
@@ -323,13 +337,14 @@ mod tests {
         near.with_netlink(|nl| {
             // Traffic makes the kernel resolve this neighbour.
             UdpSocket::bind("192.0.2.1:0").unwrap().send_to(b"67", "192.0.2.2:9").unwrap();
-            let resolution_of =
-                |nl: &mut Netlink| nl.neighbor(index, PEER_IP).unwrap().map(|n| n.answer);
-            wait_until("the neighbour is resolved", || resolution_of(nl) == Some(PEER_MAC));
+            wait_until_resolved(nl, index);
             let managed = Neighbor { answer: PEER_MAC, keeper: Maintainer::Ours };
             assert_eq!(nl.keep_neighbor(index, PEER_IP).unwrap(), managed);
             let absent_host = parse_ip("192.0.2.3");
+            // Resolution stays pending until the limit on ARP requests is lowered again.
+            near.sysctl("ipv4/neigh/a0/mcast_solicit", "10000");
             assert_eq!(nl.keep_neighbor(index, absent_host).unwrap().answer, Resolution::Pending);
+            near.sysctl("ipv4/neigh/a0/mcast_solicit", "3");
             let resolve = |nl: &mut Netlink| nl.keep_neighbor(index, absent_host).unwrap().answer;
             wait_until("resolution fails", || resolve(nl) == Resolution::Silent);
             nl.release_neighbor(index, absent_host).unwrap();

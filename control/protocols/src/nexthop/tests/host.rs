@@ -10,13 +10,13 @@ use netdev::temp_netns::TempNetns;
 use super::super::{ExternalRoutes, FallbackReason, FibMonitor};
 use super::*;
 
-/// How long to wait for the kernel to resolve a neighbour. In these tests it probes a few times a second.
+/// How long to wait for the kernel to resolve a neighbour. It probes managed entries every 5 s, whatever the device's
+/// `interval_probe_time_ms`.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Shortened neighbour timers, which are written to `/proc/sys/net/*/neigh/NAME` in the test namespace.
-const NEIGHBOR_TIMERS: [(&str, &str); 5] = [
+const NEIGHBOR_TIMERS: [(&str, &str); 4] = [
     ("base_reachable_time_ms", "300"),
-    ("interval_probe_time_ms", "200"),
     ("delay_first_probe_time", "0"),
     ("retrans_time_ms", "100"),
     ("locktime", "0"),
