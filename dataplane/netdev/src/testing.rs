@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::netlink::route::NoRoute;
 use crate::netlink::{Link, Netlink};
 pub(crate) use crate::temp_netns::TempNetns;
 
@@ -32,6 +33,12 @@ pub(crate) fn host_with_veth() -> (TempNetns, u32) {
     let index = namespace.with_netlink(Netlink::add_running_pair);
     namespace.ip("address add 192.0.2.1/24 dev a0");
     namespace.ip("address add 2001:db8::1/64 dev a0 nodad");
+    // Even with `nodad`, the kernel adds an IPv6 address's local route later, from a work queue.
+    namespace.with_netlink(|nl| {
+        wait_until("the IPv6 address is local", || {
+            nl.route(parse_ip("2001:db8::1"), None).unwrap() == Err(NoRoute::Local)
+        });
+    });
     (namespace, index)
 }
 

@@ -352,13 +352,15 @@ mod tests {
             assert_eq!(sorted_hops(lookup(&namespace, to, None)), via(gateways, Usable), "{to}");
         }
         assert_eq!(lookup(&namespace, "198.51.100.1", None).unwrap().mtu, Some(1400));
-        // Without carrier, all next hops are down.
+        // Without carrier, all next hops are down. The kernel marks them asynchronously, IPv4 before IPv6.
         namespace.ip("link set b0 down");
         wait_until("the link is down", || {
             sorted_hops(lookup(&namespace, "192.0.2.7", None))[0].2 == Down
         });
         for (to, gateways) in cases {
-            assert_eq!(sorted_hops(lookup(&namespace, to, None)), via(gateways, Down), "{to}");
+            wait_until(&format!("the next hops to {to} are down"), || {
+                sorted_hops(lookup(&namespace, to, None)) == via(gateways, Down)
+            });
         }
     }
 
