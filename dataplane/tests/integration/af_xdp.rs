@@ -1,5 +1,6 @@
 //! Kernel traffic across two AF_XDP ports on veths.
 
+use std::iter::repeat_with;
 use std::net::UdpSocket;
 use std::sync::Arc;
 
@@ -64,11 +65,13 @@ impl Fixture {
         }
     }
 
-    /// Polls the first port once, discards its frames, and returns its status.
+    /// Polls the first port until its status is not `More`, since the kernel sends frames at any time. Discards the frames.
     fn poll(&self) -> ReceiveStatus {
         let (port, mut batch) = (self.endpoints[0].port, Vec::new());
         let command = move |worker: &mut Worker<CrossConnect>| {
-            let status = worker.engine().receive(port, &mut batch, 256, Nanos::default());
+            let receive = || worker.engine().receive(port, &mut batch, 256, Nanos::default());
+            let status =
+                repeat_with(receive).find(|status| *status != ReceiveStatus::More).unwrap();
             batch.into_iter().for_each(|packet| worker.engine().pool().give(packet.into_frame()));
             status
         };
