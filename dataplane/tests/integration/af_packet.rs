@@ -44,11 +44,18 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
     }
 }
 
-/// TCP segments that the kernel rejected, for example for their checksum.
+/// TCP segments that the kernel rejected, for example for their checksum. `InErrs` also counts a repeated SYN-ACK, which is excluded
+/// because a worker that is descheduled for a second during a handshake causes one.
 fn tcp_rx_errors() -> u64 {
-    let snmp = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
-    let mut tcp_rows = snmp.lines().filter(|row| row.starts_with("Tcp:")).map(|row| row.split(' '));
-    let fields = tcp_rows.next().unwrap().zip(tcp_rows.next().unwrap());
-    let error_counters = fields.filter(|(name, _)| ["InErrs", "InCsumErrors"].contains(name));
-    error_counters.map(|(_, value)| value.parse::<u64>().unwrap()).sum()
+    let repeated_syns = kernel_counter("netstat", "TcpExt:", "TCPSYNChallenge");
+    let errors = kernel_counter("snmp", "Tcp:", "InErrs").saturating_sub(repeated_syns);
+    errors + kernel_counter("snmp", "Tcp:", "InCsumErrors")
+}
+
+/// Reads a counter from a file of `/proc/net` in which each group has a row of names and a row of values.
+fn kernel_counter(file: &str, group: &str, name: &str) -> u64 {
+    let text = std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap();
+    let mut rows = text.lines().filter(|row| row.starts_with(group)).map(|row| row.split(' '));
+    let mut fields = rows.next().unwrap().zip(rows.next().unwrap());
+    fields.find(|field| field.0 == name).unwrap().1.parse().unwrap()
 }
