@@ -298,7 +298,8 @@ mod tests {
         let listener = namespace.netns.run(bind).unwrap();
         let address = listener.local_addr().unwrap();
         namespace.netns.run(|| std::net::TcpStream::connect(address).unwrap()).unwrap();
-        assert!(std::net::TcpStream::connect(address).is_err());
+        // Not from the initial namespace, where another process may listen on the same port.
+        assert!(TempNetns::create().run(|| std::net::TcpStream::connect(address)).is_err());
     }
 
     #[test]
