@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn ipvlan_tc_programs_load_and_attach() {
         let namespace = TempNetns::create();
-        let mut netlink = namespace.netns.run(Netlink::open).unwrap().unwrap();
+        let mut netlink = namespace.run(Netlink::open).unwrap();
         netlink.add_veth_pair();
         let parent = netlink.expect_link("a0");
         let addresses = vec![[192, 0, 2, 67].into()];

@@ -60,7 +60,7 @@ fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
         assert_eq!(send(min_size), Ok(()));
     }
     let foreign_ip = "192.0.2.1".parse().unwrap();
-    let error = namespace.netns.run(|| Socket::open(foreign_ip)).unwrap().unwrap_err();
+    let error = namespace.run(|| Socket::open(foreign_ip)).unwrap_err();
     assert_eq!((error.step, error.source), ("bind", Errno::ADDRNOTAVAIL));
 }
 
@@ -74,7 +74,7 @@ fn port_unreachable_error_identifies_the_original_datagram() {
             sender.send_to(&[0; 67], (local, 4789)).unwrap();
             sender.local_addr().unwrap().port()
         };
-        let source_port = namespace.netns.run(send_datagram).unwrap();
+        let source_port = namespace.run(send_datagram);
         let quoted = Quoted::Datagram { source_port, destination_port: 4789 };
         let (code, ip) = if local.is_ipv4() { (icmp::PORT_UNREACHABLE, 20) } else { (4, 40) };
         let quote = Quote { source: local, destination: local, length: ip + 8 + 67, quoted };

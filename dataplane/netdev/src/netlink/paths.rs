@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn route_rule_neighbour_and_link_changes_are_reported() {
         let (namespace, index) = host_with_veth();
-        let mut monitor = namespace.netns.run(|| Monitor::open().unwrap()).unwrap();
+        let mut monitor = namespace.run(Monitor::open).unwrap();
         for (arguments, prefix) in [
             ("route add 198.51.100.0/24 via 192.0.2.2", ("198.51.100.0", 24)),
             ("route del 198.51.100.0/24", ("198.51.100.0", 24)),

@@ -133,7 +133,6 @@ fn rule_message(source: IpAddr, table: u32, priority: u32) -> RuleMessage {
 #[cfg(test)]
 mod tests {
     use std::net::{SocketAddr, UdpSocket};
-    use std::process::Command;
     use std::thread;
     use std::time::Duration;
 
@@ -144,9 +143,7 @@ mod tests {
     fn source_routes_override_the_default_route() {
         let (namespace, index) = host_with_veth();
         // Add a default route through a second device, which the source routes must override.
-        namespace.ip("link add c0 type veth peer name d0");
-        namespace.ip("link set c0 up");
-        namespace.ip("link set d0 up");
+        namespace.ip("link add c0 type veth peer name d0; link set c0 up; link set d0 up");
         namespace.ip("address add 198.51.100.1/24 dev c0");
         namespace.ip("route add default via 198.51.100.2");
         let hop = |to: &str, from: Option<&str>| {
@@ -178,21 +175,19 @@ mod tests {
     fn local_addresses_stay_reachable_while_the_first_policy_rule_is_added() {
         for _ in 0..8 {
             let (namespace, index) = host_with_veth();
-            namespace.ip("link set lo up");
             let local = SocketAddr::from(([192, 0, 2, 1], 9));
-            let socket = namespace.netns.run(|| UdpSocket::bind(local)).unwrap().unwrap();
+            let socket = namespace.run(|| UdpSocket::bind(local)).unwrap();
             let routes = [(local.ip(), [192, 0, 2, 254].into())];
             socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-            let set_routes = || Netlink::open().unwrap().set_source_routes(index, &routes).unwrap();
+            let set_routes = |nl: &mut Netlink| nl.set_source_routes(index, &routes).unwrap();
             thread::scope(|scope| {
-                let route_thread = scope.spawn(|| namespace.netns.run(set_routes).unwrap());
+                let route_thread = scope.spawn(|| namespace.with_netlink(set_routes));
                 while !route_thread.is_finished() {
                     socket.send_to(&[1], local).unwrap();
                     socket.recv(&mut [0]).expect("the datagram arrives");
                 }
             });
-            let output = namespace.netns.run(|| Command::new("ip").arg("route").output()).unwrap();
-            assert!(!String::from_utf8(output.unwrap().stdout).unwrap().contains("local"));
+            assert!(!namespace.ip("route").contains("local"));
         }
     }
 }

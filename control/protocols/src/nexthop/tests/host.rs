@@ -110,10 +110,9 @@ impl Lan {
     }
 
     fn with_netlink<T: Send>(&self, work: impl FnOnce(&mut Netlink, u32) -> T + Send) -> T {
-        self.host.run(|| {
-            let mut netlink = Netlink::open().unwrap();
+        self.host.with_netlink(|netlink| {
             let index = netlink.link("eth0").unwrap().unwrap().index;
-            work(&mut netlink, index)
+            work(netlink, index)
         })
     }
 

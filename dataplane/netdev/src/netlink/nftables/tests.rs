@@ -41,7 +41,7 @@ fn sample_table() -> Table {
 #[test]
 fn nftables_table_can_be_replaced_listed_and_removed() {
     let (namespace, _) = host_with_veth();
-    let test = || {
+    namespace.run(|| {
         let mut nftables = Nftables::open().unwrap();
         let generation = nftables.generation().unwrap();
         for _ in 0..2 {
@@ -76,6 +76,5 @@ fn nftables_table_can_be_replaced_listed_and_removed() {
             nftables.remove("own").unwrap();
         }
         assert_eq!(nftables.rules(Some("own")).unwrap(), []);
-    };
-    namespace.netns.run(test).unwrap();
+    });
 }

@@ -43,7 +43,7 @@ impl Fixture {
     }
 
     fn run<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
-        self.netns.netns.run(work).unwrap()
+        self.netns.run(work)
     }
 
     fn attached_program(&self) -> Option<AttachedProgram> {
