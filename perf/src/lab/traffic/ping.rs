@@ -101,17 +101,21 @@ impl Echo {
             sent => sent?,
         };
         let mut buffer = [0; 64 << 10];
-        while started.elapsed() < timeout {
-            match recv(&self.socket, &mut buffer[..], RecvFlags::empty()) {
+        let deadline = Instant::now() + timeout;
+        loop {
+            // The socket is drained after the deadline, so that a delay of this thread cannot count as a loss.
+            let is_overdue = Instant::now() >= deadline;
+            let flags = if is_overdue { RecvFlags::DONTWAIT } else { RecvFlags::empty() };
+            match recv(&self.socket, &mut buffer[..], flags) {
                 Ok((_, length)) if self.is_reply(&buffer[..length], &reply) => {
                     return Ok(Some(started.elapsed()));
                 }
                 Err(error) if is_unreachable(error) => return Ok(None),
+                Err(Errno::AGAIN) if is_overdue => return Ok(None),
                 Ok(_) | Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(None)
     }
 
     /// Builds an echo message: type, code, checksum, identifier, sequence number and payload (RFC 792; RFC

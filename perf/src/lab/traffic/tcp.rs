@@ -361,7 +361,7 @@ fn connect_repeatedly(address: SocketAddr, time: Duration, cancel: &Cancel) -> R
     };
     let started = Instant::now();
     let mut count = 0;
-    while started.elapsed() < time {
+    while count == 0 || started.elapsed() < time {
         check_cancelled(cancel)?;
         connect_once().map_err(socket_error("connect to", address))?;
         count += 1;

@@ -49,7 +49,7 @@ pub(crate) fn replicated_round_trips(
         let mut request = vec![0x5a; payload.max(SEQUENCE_LEN)];
         let mut rtts = Vec::new();
         let mut sent = 0_u64;
-        while started.elapsed() < time {
+        while sent == 0 || started.elapsed() < time {
             check_cancelled(cancel)?;
             request[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
             sent += 1;
@@ -176,14 +176,15 @@ fn count_arrivals(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals>
     let mut seen_sequences = Vec::new();
     let (started, mut last_arrival) = (Instant::now(), None);
     loop {
+        // This is decided before the last read, so that a delay of this thread cannot count as a loss.
+        let is_over = stop.load(Ordering::Relaxed)
+            && last_arrival.unwrap_or(started).elapsed() > REPLY_TIMEOUT;
         if let Some(length) = none_on_timeout(server.recv(&mut buffer))? {
             let Some(sequence) = buffer[..length].first_chunk() else { continue };
             let now = Instant::now();
             let gap = now - last_arrival.replace(now).unwrap_or(now);
             arrivals.record(u64::from_be_bytes(*sequence), gap, &mut seen_sequences);
-        } else if last_arrival.unwrap_or(started).elapsed() > REPLY_TIMEOUT
-            && stop.load(Ordering::Relaxed)
-        {
+        } else if is_over {
             return Ok(arrivals);
         }
     }
