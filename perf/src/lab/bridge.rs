@@ -146,6 +146,9 @@ mod tests {
             ];
             let members = Member::list(&containers, "eth0", &addresses);
             connect(&lab, "bridge", 1500, &members).unwrap();
+            // The kernel activates IPv6 addresses asynchronously, and retries a lost solicitation only after 1 s.
+            let server_ipv6 = addresses[1][1].addr();
+            containers[0].time_to_reply(server_ipv6, TIMEOUT, lab.cancel()).unwrap();
             Self { cancel: lab.cancel().clone(), containers, lab }
         }
 
@@ -161,6 +164,8 @@ mod tests {
 
     const SERVER_ADDRESSES: [&str; 2] = ["192.0.2.12", "2001:db8::12"];
     const TEST_DURATION: Duration = Duration::from_millis(100);
+    /// The time allowed for a step that must succeed.
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]
     fn ping_udp_and_tcp_connections_succeed_in_both_families() {
@@ -173,7 +178,7 @@ mod tests {
             assert!(rtts.received > 0 && rtts.lost() == 0 && rtts.p50_us <= rtts.p99_us);
             let connections = tcp::connections(&pair, TEST_DURATION, &bridged.cancel).unwrap();
             assert!(connections.count > 0 && connections.per_second() > 0.0);
-            assert!(tcp::reaches(&pair, TEST_DURATION).unwrap());
+            assert!(tcp::reaches(&pair, TIMEOUT).unwrap());
         }
     }
 

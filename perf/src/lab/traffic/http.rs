@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use netdev::netns::Netns;
 
-use super::{Error, Result, set_poll_timeouts, socket_error};
+use super::{Error, Result, peer_timeout, set_poll_timeouts, socket_error};
 #[doc(hidden)]
 pub use crate::released::lab::traffic::http::*;
 
@@ -58,7 +58,7 @@ impl Drop for Server {
 }
 
 fn respond(mut client: TcpStream, body: &str) -> io::Result<()> {
-    client.set_read_timeout(Some(HTTP_TIMEOUT))?;
+    client.set_read_timeout(Some(peer_timeout(HTTP_TIMEOUT)))?;
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
         let mut bytes = [0; MAX_REQUEST_LEN];
@@ -172,7 +172,7 @@ impl Drop for Clients {
 /// Sends one request, and returns the server's name and the source address that it saw.
 fn fetch(server: SocketAddr) -> io::Result<(String, IpAddr)> {
     let request = format!("GET / HTTP/1.1\r\nHost: {server}\r\n\r\n");
-    let response = exchange(server, &request, HTTP_TIMEOUT)?;
+    let response = exchange(server, &request, peer_timeout(HTTP_TIMEOUT))?;
     parse_response(&response).ok_or_else(|| ErrorKind::InvalidData.into())
 }
 

@@ -102,6 +102,12 @@ impl RoundTrips {
     }
 }
 
+/// The time to wait for a peer that is a thread of this process. This crate's tests expect no loss, so their timeout has to
+/// outlast any time for which that thread is descheduled.
+const fn peer_timeout(timeout: Duration) -> Duration {
+    if cfg!(test) { Duration::from_secs(60) } else { timeout }
+}
+
 fn socket_error(
     operation: &'static str,
     address: SocketAddr,

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{
     Pair, Result, RoundTrips, any_address, bind_servers, check_cancelled, is_timeout,
-    none_on_timeout, socket_error, with_servers,
+    none_on_timeout, peer_timeout, socket_error, with_servers,
 };
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
@@ -123,7 +123,7 @@ fn round_trip(client: &UdpSocket, request: &[u8]) -> io::Result<Option<Duration>
         Err(error) if is_icmp_error(&error) => return Ok(None),
         sent => sent?,
     };
-    while started.elapsed() < REPLY_TIMEOUT {
+    while started.elapsed() < peer_timeout(REPLY_TIMEOUT) {
         match client.recv(&mut reply) {
             Ok(length) if reply[..length] == *request => return Ok(Some(started.elapsed())),
             Ok(_) => {}
