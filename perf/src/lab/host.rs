@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use netdev::netlink::{self, Link, Netlink};
 use netdev::netns::{self, Netns};
@@ -193,20 +193,15 @@ impl Container {
         within: Duration,
         cancel: &Cancel,
     ) -> Result<Link> {
-        let deadline = Instant::now() + within;
-        loop {
-            cancel.check()?;
-            let link = self.link(device)?;
-            if link.running && link.carrier {
-                return Ok(link);
-            }
-            if Instant::now() > deadline {
-                let (container, device) = (self.name.clone(), device.to_owned());
-                return Err(Error::NotRunning { container, device, within });
-            }
-            // Polling is simpler than a netlink subscription for this short wait.
-            std::thread::sleep(Duration::from_millis(2));
-        }
+        cancel.check()?;
+        let mut link = Link::default();
+        // Polling is simpler than a netlink subscription for this short wait.
+        let is_running = cancel.wait_until(Duration::from_millis(2), within, &mut || {
+            link = self.link(device)?;
+            Ok(link.running && link.carrier)
+        })?;
+        let (container, device) = (self.name.clone(), device.to_owned());
+        if is_running { Ok(link) } else { Err(Error::NotRunning { container, device, within }) }
     }
 
     /// Writes a sysctl of the container's namespace. `key` is a path below `/proc/sys/net`.

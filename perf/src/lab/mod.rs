@@ -137,8 +137,25 @@ impl Cancel {
         if self.is_cancelled() { Err(Error::Cancelled) } else { Ok(()) }
     }
 
-    /// Tests `condition` every `interval` until it holds, and returns the elapsed time. The error after `timeout`
-    /// names `event`.
+    /// Tests `condition` every `interval` until it holds. Returns false after `timeout`.
+    pub(crate) fn wait_until(
+        &self,
+        interval: Duration,
+        timeout: Duration,
+        condition: &mut Condition<'_>,
+    ) -> Result<bool> {
+        let started = Instant::now();
+        while !condition()? {
+            self.check()?;
+            if started.elapsed() > timeout {
+                return Ok(false);
+            }
+            thread::sleep(interval);
+        }
+        Ok(true)
+    }
+
+    /// As [`Self::wait_until`], and returns the elapsed time. The timeout is an error that names `event`.
     pub(crate) fn poll(
         &self,
         event: &str,
@@ -147,14 +164,8 @@ impl Cancel {
         condition: &mut Condition<'_>,
     ) -> Result<Duration> {
         let started = Instant::now();
-        while !condition()? {
-            self.check()?;
-            if started.elapsed() > timeout {
-                return Err(Error::timed_out(event, timeout));
-            }
-            thread::sleep(interval);
-        }
-        Ok(started.elapsed())
+        let holds = self.wait_until(interval, timeout, condition)?;
+        if holds { Ok(started.elapsed()) } else { Err(Error::timed_out(event, timeout)) }
     }
 }
 

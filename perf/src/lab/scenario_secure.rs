@@ -2,8 +2,7 @@
 //! attacker that captures, replays and forges packets.
 
 use std::net::IpAddr;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -24,6 +23,7 @@ const REPEATS: usize = 5;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(250);
 /// Time allowed for the key exchange, and for injected frames to be counted.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_INJECTED: usize = 67;
 
 /// Offsets in an IPv4 underlay frame: the UDP checksum, the VXLAN VNI, and the sequence number of ESP in UDP.
@@ -64,15 +64,12 @@ impl SecureScenario<'_> {
     }
 
     fn check_keys(&mut self) -> Result<()> {
-        let started = Instant::now();
-        let cipher = loop {
+        let mut cipher = None;
+        self.checks.cancel.wait_until(POLL_INTERVAL, STEP_TIMEOUT, &mut || {
             // Require keys on both hosts, because one host may have its outbound SA before the other can reply.
-            match self.cipher_in_use(0)?.and(self.cipher_in_use(1)?) {
-                Some(cipher) => break Some(cipher),
-                None if started.elapsed() > STEP_TIMEOUT => break None,
-                None => thread::sleep(Duration::from_millis(5)),
-            }
-        };
+            cipher = self.cipher_in_use(0)?.and(self.cipher_in_use(1)?);
+            Ok(cipher.is_some())
+        })?;
         let note = cipher.as_deref().unwrap_or("no keys were negotiated");
         self.record([Row::plain("the hosts negotiate keys", cipher.is_some(), note)])
     }
@@ -176,13 +173,13 @@ impl SecureScenario<'_> {
             let entries = entries.filter(|drop| drop["reason"] == reason);
             Ok::<_, Error>(entries.filter_map(|drop| drop["count"].as_u64()).sum::<u64>())
         };
-        let (before, started) = (read_drops()?, Instant::now());
+        let before = read_drops()?;
         frames.iter().for_each(|frame| injector.send(frame));
         let mut dropped = 0;
-        while dropped < frames.len() as u64 && started.elapsed() < STEP_TIMEOUT {
-            thread::sleep(Duration::from_millis(5));
+        self.checks.cancel.wait_until(POLL_INTERVAL, STEP_TIMEOUT, &mut || {
             dropped = read_drops()? - before;
-        }
+            Ok(dropped >= frames.len() as u64)
+        })?;
         let note = format!("{dropped} of {} frames: {reason}", frames.len());
         Ok((!frames.is_empty() && dropped == frames.len() as u64, note))
     }

@@ -116,16 +116,11 @@ impl ServicesScenario {
     fn check_backends(&mut self, check: String, clients: &Clients) -> Result<()> {
         let check = check + ", source address preserved";
         self.checks.show_progress(&check);
-        let started = Instant::now();
-        let mut outcome = clients.outcome();
-        while outcome.sent() < MIN_REQUESTS
-            && outcome.failed == 0
-            && started.elapsed() < REACH_TIMEOUT
-        {
-            self.checks.cancel.check()?;
-            thread::sleep(Duration::from_millis(5));
-            outcome = clients.outcome();
-        }
+        self.checks.cancel.wait_until(Duration::from_millis(5), REACH_TIMEOUT, &mut || {
+            let outcome = clients.outcome();
+            Ok(outcome.sent() >= MIN_REQUESTS || outcome.failed > 0)
+        })?;
+        let outcome = clients.outcome();
         let passed = outcome.served.len() == BACKENDS.len()
             && (outcome.failed, outcome.mistaken) == (0, 0)
             && outcome.sent() >= MIN_REQUESTS;
