@@ -31,9 +31,7 @@ impl Daemon {
         let open = || File::options().create(true).append(true).open(&log);
         let open = || open().map_err(|e| Error::file_io("create", &log, e));
         command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
-        let child = netns.run(|| command.spawn())?;
-        let child = child.map_err(|e| Error::file_io("start", program.as_ref(), e))?;
-        let daemon = Self { child, program, log };
+        let daemon = Self { child: process::spawn_in(netns, &mut command)?, program, log };
         Identity::of(daemon.pid()).map_or(Ok(()), |identity| lab.record(identity))?;
         Ok(daemon)
     }

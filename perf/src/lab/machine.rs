@@ -84,8 +84,7 @@ impl Machine {
         command.args(["--mount", "--uts", "--pid", "--fork", "--mount-proc", "bash", "-c", BOOT]);
         command.args(["boot", container.name()]).arg(heddle).arg(disk);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let init = container.netns().run(|| command.spawn())?;
-        let init = init.map_err(|e| Error::file_io("start", "unshare".as_ref(), e))?;
+        let init = process::spawn_in(container.netns(), &mut command)?;
         let mut machine = Self { init, search_path: format!("/usr/local/bin:{search_path}") };
         let line =
             machine.init.stdout.as_mut().and_then(|output| BufReader::new(output).lines().next());

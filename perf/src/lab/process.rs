@@ -1,10 +1,11 @@
 //! Process identity, CPU time and memory use from `/proc`, and a helper that runs a command.
 
 use std::env;
-use std::process::Command;
+use std::process::{Child, Command};
 
 use dataplane::procfs;
 pub use dataplane::procfs::{cpu_time, own_memory};
+use netdev::netns::Netns;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Error, Result};
@@ -53,6 +54,12 @@ pub(crate) fn require_program(program: &str) -> Result<()> {
         return Ok(());
     }
     Err(Error::Unavailable(format!("`{program}` is not installed, or not in PATH")))
+}
+
+/// Starts a program in a network namespace, which a child inherits from the spawning thread.
+pub(crate) fn spawn_in(netns: &Netns, command: &mut Command) -> Result<Child> {
+    let child = netns.run(|| command.spawn())?;
+    child.map_err(|e| Error::file_io("start", command.get_program().as_ref(), e))
 }
 
 /// Runs a program and waits for it to exit.

@@ -54,9 +54,7 @@ impl Switch {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(output);
         // A separate process group keeps Ctrl-C's SIGINT from reaching heddle, so that the lab can shut it down cleanly.
         command.process_group(0);
-        // A child inherits the network namespace of the spawning thread.
-        let child = host.netns().run(|| command.spawn())?;
-        let child = child.map_err(|e| Error::file_io("start", heddle, e))?;
+        let child = process::spawn_in(host.netns(), &mut command)?;
         let mut switch = Self { child, upgraded_process: None, log };
         Identity::of(switch.pid()).map_or(Ok(()), |identity| lab.record(identity))?;
         switch.wait_until_ready(lab, &notify_socket)?;
