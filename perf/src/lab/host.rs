@@ -18,6 +18,7 @@ use netdev::netns::{self, Netns};
 use netdev::xdp;
 use rustix::process::Signal;
 
+use super::bridge::index_of;
 use super::network::DEVICE;
 use super::process::{self, Identity};
 use super::traffic::ping::until_answered;
@@ -149,15 +150,14 @@ impl Container {
         Ok(self.netns.run(|| work(&mut Netlink::open()?))??)
     }
 
-    /// Runs `work` with an rtnetlink socket and the device's interface index. The index is zero for a missing device, so that the request
-    /// fails with the kernel's error.
+    /// Runs `work` with an rtnetlink socket and the device's [index](index_of).
     pub(crate) fn with_device(
         &self,
         device: &str,
         work: impl FnOnce(&mut Netlink, u32) -> Result<(), netlink::Error> + Send,
     ) -> Result<()> {
         self.netlink(|netlink| {
-            let index = netlink.link(device)?.map_or(0, |link| link.index);
+            let index = index_of(netlink, device)?;
             work(netlink, index)
         })
     }

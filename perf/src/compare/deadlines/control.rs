@@ -16,9 +16,11 @@ const REMOTE_COUNT: u32 = 5003;
 const PORT_COUNT: u32 = 1003;
 const NETWORK_COUNT: u32 = 500;
 
-/// The API requests to time: HTTP method, path and body. `%` is replaced by the iteration number.
+/// An API request's method, path and body. `%` is replaced by the iteration number.
+pub(super) type Request = (&'static str, &'static str, &'static str);
+
 #[rustfmt::skip]
-const API_REQUESTS: [(&str, &str, &str); 9] = [
+const API_REQUESTS: [Request; 9] = [
     ("POST", "peers", r#"{"name": "new-%", "address": "172.30.0.%"}"#),
     ("PATCH", "peers/new-%", r#"{"address": "172.29.0.%"}"#),
     ("POST", "remotes", r#"{"name": "r%", "network": "large", "peer": "peer-0", "address": "10.1.254.%"}"#),
@@ -41,7 +43,7 @@ pub(super) fn config_change_time(rig: &Rig<'_>, percent: usize) -> Result<Durati
 /// Repeats each of these API requests, and returns the highest of their latency percentiles. `prepare` runs before each request's repeats.
 pub(super) fn slowest_request_time(
     api: &Path,
-    changes: &[(&str, &str, &str)],
+    changes: &[Request],
     percent: usize,
     prepare: &mut dyn FnMut() -> Result<()>,
 ) -> Result<Duration> {

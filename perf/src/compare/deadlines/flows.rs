@@ -4,7 +4,7 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use super::control::{large_overlay_toml, slowest_request_time};
+use super::control::{Request, large_overlay_toml, slowest_request_time};
 use super::host::{Host, Port};
 use super::rig::{Rig, in_netns};
 use crate::lab::Result;
@@ -20,9 +20,6 @@ const MIN_FLOWS: u64 = 40_000;
 const PUBLISHED_TOML: &str =
     "[[service]]\nname = \"published\"\nnetwork = \"site\"\nports = [\"8080:80\"]\n";
 const UNDERLAY_TOML: &str = "[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.67\"\n";
-
-/// An API request's method, path and body.
-type Request = (&'static str, &'static str, &'static str);
 
 #[rustfmt::skip]
 pub(super) const OBJECT_CHANGES: &[Request] = &[
