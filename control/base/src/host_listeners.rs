@@ -133,9 +133,11 @@ mod tests {
     use std::net::{TcpListener, UdpSocket};
 
     use super::*;
+    use crate::testing::enter_new_netns;
 
     #[test]
     fn listening_sockets_are_listed_with_their_addresses_but_connected_ones_are_not() {
+        enter_new_netns();
         let tcp = TcpListener::bind("127.0.0.67:0").unwrap();
         let udp = UdpSocket::bind("[::1]:0").unwrap();
         let connected_udp = UdpSocket::bind("[::1]:0").unwrap();
@@ -152,6 +154,7 @@ mod tests {
 
     #[test]
     fn port_owner_and_conflict_are_found_in_proc() {
+        enter_new_netns();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = UdpSocket::bind("[::1]:0").unwrap();
         let bound_ports = [

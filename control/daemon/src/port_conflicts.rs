@@ -94,12 +94,14 @@ fn published_address(listener: &Listener) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use base::testing::enter_new_netns;
     use serde_json::json;
 
     use super::*;
 
     #[test]
     fn accepted_connection_keeps_its_port_in_use_after_the_listener_closes() {
+        enter_new_netns();
         let listener = TcpListener::bind("127.0.0.67:0").unwrap();
         let address = listener.local_addr().unwrap();
         let _ends = (std::net::TcpStream::connect(address).unwrap(), listener.accept().unwrap());
@@ -110,6 +112,7 @@ mod tests {
 
     #[test]
     fn host_listener_conflicts_only_with_the_same_protocol_and_address() {
+        enter_new_netns();
         let try_publish = |address: &str, port: u16, protocol: &str| {
             let published = format!("{address}{}-{port}", port - 1);
             let ports =

@@ -247,6 +247,8 @@ mod tests {
     use std::net::{self, Shutdown};
     use std::thread;
 
+    use base::testing::enter_new_netns;
+
     use super::*;
 
     fn served<S: Into<OwnedFd>>(protocol: u8, socket: S, to: SocketAddr) -> (Proxy, ProxiedSocket) {
@@ -258,6 +260,7 @@ mod tests {
 
     #[test]
     fn tcp_proxy_relays_half_close_and_resets_without_a_backend() {
+        enter_new_netns();
         let backend = net::TcpListener::bind("127.0.0.1:0").unwrap();
         let listener = net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();

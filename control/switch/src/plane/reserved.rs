@@ -328,6 +328,8 @@ fn log_conflict(listener: &Listener) -> String {
 mod tests {
     use std::net::{IpAddr, TcpListener, TcpStream};
 
+    use base::testing::enter_new_netns;
+
     use super::*;
 
     const PUBLISHED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 67));
@@ -350,6 +352,7 @@ mod tests {
 
     #[test]
     fn local_program_keeps_a_port_that_it_bound_first() {
+        enter_new_netns();
         for address in [Some(PUBLISHED_ADDRESS), None] {
             let foreign_socket =
                 TcpListener::bind((address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0)).unwrap();
@@ -370,6 +373,7 @@ mod tests {
 
     #[test]
     fn reserved_socket_drops_clients_until_it_starts_accepting() {
+        enter_new_netns();
         // Without a backend, the proxy could reset the client before `connect` returns.
         let backend = TcpListener::bind((BACKEND_IP, 0)).unwrap();
         let socket = SocketAddr::new(PUBLISHED_ADDRESS, backend.local_addr().unwrap().port());
@@ -383,6 +387,7 @@ mod tests {
 
     #[test]
     fn loopback_listener_is_exempt_from_dnat_without_blocking_the_published_port() {
+        enter_new_netns();
         let foreign_socket = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
         let socket = foreign_socket.local_addr().unwrap();
         let mut reservations = reserve(socket.port()..=socket.port(), None);
