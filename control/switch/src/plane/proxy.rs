@@ -282,9 +282,9 @@ mod tests {
         client.read_to_end(&mut echoed_bytes).unwrap();
         echo.join().unwrap();
         assert!(echoed_bytes == expected, "{} bytes", echoed_bytes.len());
-        // The backend has stopped listening, so the proxy must reset the next client.
-        let mut reset_client = net::TcpStream::connect(address).unwrap();
-        assert!(reset_client.read(&mut [0]).is_err(), "the client is reset");
+        // The backend has stopped listening, so the proxy must reset the next client. It may do so before `connect` returns.
+        let result = net::TcpStream::connect(address).and_then(|mut client| client.read(&mut [0]));
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
         drop(proxy);
         assert!(net::TcpStream::connect(address).is_err(), "the listener is closed");
     }
