@@ -55,6 +55,11 @@ impl TestHost {
         self.thread.follow(KeyingSpec { address, hosts, peers, policy, ..KeyingSpec::default() });
     }
 
+    /// The status of the only peer. [`Thread::status`] would return none if the thread is not scheduled for a second.
+    fn peer_status(&self) -> Status {
+        self.thread.query(Request::Status).recv_timeout(TEST_TIMEOUT).unwrap().remove(0)
+    }
+
     async fn wait_for_failure(&self, expected: KeyExchangeError) {
         let mut failure = None;
         let poll_status = async {
@@ -161,10 +166,10 @@ async fn two_hosts_rotate_their_keys_and_survive_restarts() {
 async fn sas_are_negotiated_when_a_peer_is_added_and_deleted_when_it_is_removed() {
     let mut pair = HostPair::new(2, HOUR);
     pair.run_until(HostPair::sas_match).await;
-    let status = pair.hosts[0].thread.status();
-    let sending = status[0].sending.as_ref().unwrap();
+    let status = pair.hosts[0].peer_status();
+    let sending = status.sending.as_ref().unwrap();
     assert_eq!(sending.spis[0], pair.hosts[0].sas.outbound[&0].0);
-    assert_eq!((status[0].peer, status[0].failure.clone()), (PEER, None));
+    assert_eq!((status.peer, status.failure), (PEER, None));
     pair.rekey().await;
     pair.hosts.iter().for_each(|node| node.thread.follow(KeyingSpec::default()));
     pair.is_tearing_down = true;
@@ -180,7 +185,7 @@ async fn wrong_fingerprint_is_reported_on_both_hosts() {
     host_a.set_peer(wrong_peer, HOUR);
     host_a.wait_for_failure(KeyExchangeError::Stranger(host_b.identity.fingerprint())).await;
     host_b.wait_for_failure(KeyExchangeError::Refused).await;
-    assert_eq!(host_a.thread.status()[0].sending, None);
+    assert_eq!(host_a.peer_status().sending, None);
     host_a.set_peer(host_b.peer(), HOUR);
     pair.run_until(HostPair::sas_match).await;
 }
