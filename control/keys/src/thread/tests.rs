@@ -98,29 +98,42 @@ impl HostPair {
                     batch = host_a.batches.recv() => (0, batch),
                     batch = host_b.batches.recv() => (1, batch),
                 };
-                let batch = batch.expect("the thread is running");
-                batch.commands.iter().for_each(|command| self.apply_command(host, command));
-                batch.published();
+                self.apply_batch(host, batch.expect("the thread is running"));
             }
         };
         assert!(timeout(TEST_TIMEOUT, apply_loop).await.is_ok(), "it takes too long");
     }
 
-    /// Applies a command, and checks that every outbound SA has its inbound SA while both are in use.
-    fn apply_command(&mut self, host: usize, command: &Command) {
-        let peer = &self.hosts[1 - host].sas;
-        match command {
-            Command::InstallOutbound(sa) => {
-                assert_eq!(peer.inbound.get(&sa.spi).map(Key::as_ref), Some(sa.material.bytes()));
+    /// Applies a batch, and checks that every outbound SA has its inbound SA while both are in use.
+    fn apply_batch(&mut self, host: usize, batch: Batch) {
+        for command in &batch.commands {
+            match command {
+                Command::InstallOutbound(sa) => {
+                    let inbound_key = self.hosts[1 - host].sas.inbound.get(&sa.spi);
+                    assert_eq!(inbound_key.map(Key::as_ref), Some(sa.material.bytes()));
+                }
+                Command::Remove { direction: Direction::Inbound, spi, .. }
+                    if !self.is_tearing_down =>
+                {
+                    let key = self.hosts[host].sas.inbound[spi].clone();
+                    self.assert_not_sending_with(1 - host, &key);
+                }
+                _ => {}
             }
-            Command::Remove { direction: Direction::Inbound, spi, .. } if !self.is_tearing_down => {
-                let key = self.hosts[host].sas.inbound.get(spi);
-                let is_in_use = peer.outbound.values().any(|sa| Some(&sa.1) == key);
-                assert!(!is_in_use, "the peer still uses it");
-            }
-            _ => {}
+            self.hosts[host].sas.apply(command, &mut self.used_keys);
         }
-        self.hosts[host].sas.apply(command, &mut self.used_keys);
+        batch.published();
+    }
+
+    /// A host reports that an outbound SA has expired without waiting for the data plane, so the removal may still be in its queue.
+    /// A replacement must not be: the host reports that only after it has been applied.
+    fn assert_not_sending_with(&mut self, host: usize, key: &Key) {
+        let is_replacement = |command: &Command| matches!(command, Command::InstallOutbound(_));
+        while self.hosts[host].sas.outbound.values().any(|sa| sa.1 == *key) {
+            let batch = self.hosts[host].batches.try_recv().expect("the peer still uses the SA");
+            assert!(!batch.commands.iter().any(is_replacement), "the peer still uses the SA");
+            self.apply_batch(host, batch);
+        }
     }
 
     fn sas_match(&self) -> bool {
