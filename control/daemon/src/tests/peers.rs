@@ -70,10 +70,8 @@ fn network_changes_keep_the_remotes_and_their_addresses() {
     node.add(Kind::Network, db_network());
     node.daemon.remove(Kind::Network, "db").unwrap();
 
-    let endpoint =
-        |address| json!({ "name": "e", "network": "o", "kind": "memory", "address": address });
-    assert_refused(node.daemon.create(Kind::Endpoint, endpoint(json!("10.8.0.2"))), "remote");
-    node.add(Kind::Endpoint, endpoint(json!([])));
+    assert_refused(node.daemon.create(Kind::Endpoint, endpoint_at("o", "e", "10.8.0.2")), "remote");
+    node.add(Kind::Endpoint, endpoint_at("o", "e", json!([])));
     assert_eq!(node.endpoint_json("e")["address"], json!(["10.8.0.3/24"]));
     node.daemon.remove(Kind::Endpoint, "e").unwrap();
     let subnets = |subnet| json!({ "subnets": [subnet] });

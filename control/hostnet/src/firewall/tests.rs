@@ -20,6 +20,8 @@ const ALLOW_RULES: [&str; 2] = [
     "-A FORWARD -i out -m comment --comment \"heddle:out\" -j ACCEPT",
     "-A FORWARD -o out -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -m comment --comment \"heddle:out\" -j ACCEPT",
 ];
+const NFT_DROP_POLICY: &str = "nft 'add table ip own
+    add chain ip own through { type filter hook forward priority 0; policy drop; }'";
 
 /// Runs a test in a new network namespace that has the devices `out` (heddle's TAP) and `uplink`.
 fn in_test_netns(test: impl FnOnce(&Path) + Send) {
@@ -233,11 +235,9 @@ fn suggested_firewall_commands_unblock_the_traffic() {
 
 #[test]
 fn no_suggested_fix_overrides_an_administrators_drop_rule() {
-    let nft_script = "nft 'add table ip own
-        add chain ip own through { type filter hook forward priority 0; policy drop; }
-        add rule ip own through ip saddr 10.0.8.0/24 drop'";
+    let nft = format!("{NFT_DROP_POLICY}; nft add rule ip own through ip saddr 10.0.8.0/24 drop");
     let iptables = "iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -s 10.0.8.0/24 -j DROP";
-    for firewall in [nft_script, iptables] {
+    for firewall in [nft.as_str(), iptables] {
         in_test_netns(|_| {
             sh(firewall);
             sh(&blocker_of(egress_outcome("out", SUBNETS[0])).fix);
@@ -345,11 +345,8 @@ fn device_name_with_special_characters_gets_no_allow_rules() {
 
 #[test]
 fn suggested_commands_quote_names_and_allow_no_other_device() {
-    let nft_script = "nft 'add table ip own
-        add chain ip own through { type filter hook forward priority 0; policy drop; }'";
-    let iptables = "iptables-nft -P FORWARD DROP";
     let egress = |name| egress_outcome(name, SUBNETS[0]);
-    for firewall in [nft_script, iptables] {
+    for firewall in [NFT_DROP_POLICY, "iptables-nft -P FORWARD DROP"] {
         in_test_netns(|_| {
             sh(firewall);
             for name in UNUSUAL_NAMES {

@@ -121,7 +121,7 @@ fn input_drop_policy_blocks_the_gateway_address() {
     in_test_netns(|_| {
         let outcome = || report().to_gateway("out", SUBNETS[0].parse().unwrap(), true);
         sh("iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p tcp --dport 443 -j ACCEPT");
-        let Outcome::Blocked(blocker) = outcome() else { panic!() };
+        let blocker = blocker_of(outcome());
         assert_eq!(blocker.fix, "iptables-nft -A INPUT -i out -j ACCEPT");
         sh(&blocker.fix);
         assert_eq!(outcome(), Outcome::Passes);
