@@ -45,9 +45,13 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
     assert_eq!(testbed.on(0).rows("services").len(), 4);
 
     // With weight 0, the first backend gets no new connections and keeps its open ones.
-    let mut streams = [(VIP, PORTS[0]); 10].map(|server| connect(&client, server).unwrap());
-    let backend_ids: Vec<_> = streams.iter_mut().map(|stream| read_banner(stream).0).collect();
-    assert!(backend_ids.contains(&1), "{backend_ids:?}");
+    let (mut streams, mut backend_ids) = (Vec::new(), Vec::new());
+    wait_until("ten connections are open, and one is to the first backend", || {
+        let mut stream = connect(&client, (VIP, PORTS[0])).unwrap();
+        backend_ids.push(read_banner(&mut stream).0);
+        streams.push(stream);
+        streams.len() >= 10 && backend_ids.contains(&1)
+    });
     testbed.reconfigure_all(|config| config.replace(&old_toml, &service(&[(1, 0), (2, 1)])));
     wait_until("new connections go to the second backend", || {
         (0..10).all(|_| tcp_banner(&client, (VIPS[0], PORTS[0])).0 != 1)
