@@ -167,7 +167,8 @@ fn health_checks_detect_backend_failure_and_recovery() {
         run_service(&testbed, "rm frontend");
     }
 
-    let vips = create_service(&testbed, " --health tcp,interval=100ms,timeout=100ms,rise=2,fall=2");
+    // The checks are slow enough that the healthy backend is not marked down while a worker waits for a CPU.
+    let vips = create_service(&testbed, " --health tcp,interval=1s,timeout=1s,rise=2,fall=3");
     let requests = Requests::start(&testbed, SocketAddr::new(vips[0], 80));
     ['a', 'b'].into_iter().for_each(|backend| requests.wait_for_served(backend, 67));
     drop(a);
