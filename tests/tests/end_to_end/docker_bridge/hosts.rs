@@ -103,11 +103,16 @@ impl DriverComparison {
 
     #[track_caller]
     pub(super) fn wait_for_flows(&self, flows: &[Flow]) {
-        for (host, name) in self.hosts.iter().zip(DRIVER_NAMES) {
-            for (flow, outcome) in flows.iter().zip(concurrently(flows, |flow| host.retry(flow))) {
+        for (name, outcomes) in DRIVER_NAMES.iter().zip(self.outcomes_per_host(flows)) {
+            for (flow, outcome) in flows.iter().zip(outcomes) {
                 assert!(outcome.is_some(), "{name}: {flow:?}");
             }
         }
+    }
+
+    /// The outcomes of flows that must pass. Unlike [`Self::compare`], it also waits for a flow that is slow on all hosts.
+    pub(super) fn outcomes_per_host(&self, flows: &[Flow]) -> Vec<Vec<Outcome>> {
+        self.hosts.iter().map(|host| concurrently(flows, |flow| host.retry(flow))).collect()
     }
 
     pub(super) fn offloaded_flow_count(&self, host: usize) -> usize {

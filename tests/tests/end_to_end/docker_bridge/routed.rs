@@ -39,7 +39,8 @@ fn gateway_mode_masquerade_and_icc_options_behave_as_with_the_bridge_driver() {
         comparison.create_networks(&opt_flags.collect::<String>());
         comparison.wait_for_flows(&egress);
         let [ipv4, ipv6] = source.map(|address| address.parse().ok());
-        assert_eq!(comparison.compare(&egress, options), [ipv4, ipv4, ipv6, ipv6], "{options}");
+        let expected = vec![vec![ipv4, ipv4, ipv6, ipv6]; comparison.hosts.len()];
+        assert_eq!(comparison.outcomes_per_host(&egress), expected, "{options}");
         comparison.compare(&inbound.concat(), options);
     }
 }
