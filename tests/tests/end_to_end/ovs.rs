@@ -19,13 +19,10 @@ fn vlans_interoperate_with_open_vswitch_over_af_packet() {
     let plan = plan("af_packet", false);
     let settings = format!("parent = \"{NIC}\"\ntrunk = [10, 20]\nnative = 1");
     let (testbed, _ovs, peers) = start(plan.trunk("all", &settings).port("trunk", ""));
-    // During the start, frames can be flooded to a port that is not up yet.
-    let failed_at_start = testbed.drops("port_failed");
     let mut sockets = open_sockets(&testbed, &peers);
     sockets.push((Raw::open(testbed.netns("trunk"), DEVICE), None));
     check_floods(&mut sockets);
     check_traffic(&testbed, &peers);
-    assert_eq!(testbed.drops("port_failed"), failed_at_start);
     for (index, (socket, _)) in sockets.iter_mut().enumerate() {
         assert_eq!(socket.take_queued(&MAC_PREFIX), [], "to {index}");
     }
@@ -35,9 +32,7 @@ fn vlans_interoperate_with_open_vswitch_over_af_packet() {
 fn vlans_interoperate_with_open_vswitch_over_af_xdp() {
     // The XDP program must know heddle's MAC addresses, so anti-spoofing is on.
     let (testbed, _ovs, peers) = start(plan("af_xdp", true));
-    let failed_at_start = testbed.drops("port_failed");
     check_traffic(&testbed, &peers);
-    assert_eq!(testbed.drops("port_failed"), failed_at_start);
 }
 
 fn plan(io: &str, anti_spoof: bool) -> Plan {
@@ -78,15 +73,14 @@ pub(super) fn start_ovs(
     (ovs, peers)
 }
 
-/// For each VLAN, heddle's port name and the client-server pairs from that port to the container behind Open vSwitch.
+/// For each VLAN, the client-server pairs from heddle's container to the container behind Open vSwitch.
 pub(super) fn vlan_pairs<'a>(
     testbed: &'a Testbed,
     peers: &'a [Container],
-) -> impl Iterator<Item = (&'static str, Pair<'a>)> {
+) -> impl Iterator<Item = Pair<'a>> {
     (1..).zip(VLANS).zip(peers).flat_map(|((network, (_, port, _)), peer)| {
         let (client, server) = (testbed.netns(port), peer.netns());
-        Plan::addresses_of(network, PEER_LAST_OCTET)
-            .map(|address| (port, Pair { client, server, address }))
+        Plan::addresses_of(network, PEER_LAST_OCTET).map(|address| Pair { client, server, address })
     })
 }
 
@@ -131,22 +125,13 @@ fn broadcast_frame(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
 
 /// In each VLAN, checks ping and verified TCP in both directions between the containers of both switches.
 fn check_traffic(testbed: &Testbed, peers: &[Container]) {
-    for (port, pair) in vlan_pairs(testbed, peers) {
+    // During the start, frames can be flooded to a port that is not up yet.
+    let failed_at_start = testbed.drops("port_failed");
+    for pair in vlan_pairs(testbed, peers) {
         wait_for_tcp(&pair);
         pair.client.assert_pings(pair.address, 1400);
-        for direction in [Direction::ClientSends, Direction::ServerSends] {
-            check_tcp(testbed, port, &pair, direction);
-        }
+        transfer_both_ways(&pair, 1, TRANSFER_BYTES);
     }
     testbed.assert_no_drops(&["no_memory", "bad_offload", "too_big", "queue_full"]);
-}
-
-fn check_tcp(testbed: &Testbed, port: &str, pair: &Pair<'_>, direction: Direction) {
-    let old_counts = testbed.device_counters(port);
-    let result = transfer(pair, 1, TRANSFER_BYTES, direction);
-    let counters = testbed.device_counters(port) - old_counts;
-    let (sent, received) =
-        (counters.tx_bytes / counters.tx_packets, counters.rx_bytes / counters.rx_packets);
-    let sizes = format!("{sent} bytes per packet sent, {received} received");
-    println!("figure: {port} {direction:?}: {sizes}, {} retransmissions", result.retransmissions());
+    assert_eq!(testbed.drops("port_failed"), failed_at_start);
 }

@@ -134,7 +134,7 @@ fn tcp_passes_through_trunk_ports_on_pre_existing_devices() {
         let (_ovs, peers) = start_ovs(&testbed, (testbed.container("trunk"), DEVICE), &VLANS[..2]);
         disable_tag_offload(testbed.container("trunk"), DEVICE);
         testbed.launch_and_wait();
-        vlan_pairs(&testbed, &peers).for_each(|(_, pair)| check_tcp(&testbed, kind, &pair));
+        vlan_pairs(&testbed, &peers).for_each(|pair| check_tcp(&testbed, kind, &pair));
     }
 }
 
