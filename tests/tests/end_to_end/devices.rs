@@ -140,9 +140,9 @@ fn deleted_veths_are_recreated() {
         let mut testbed = Testbed::start(plan(kind));
         let (netns, switch_end) = heddle_end(&testbed, kind);
         netns.with_netlink(|netlink| netlink.delete(switch_end.index));
-        wait_for_new_device(&mut testbed);
+        wait_for_new_device(&testbed);
         testbed.netns("b").change_link(DEVICE, |netlink, index| netlink.delete(index));
-        wait_for_new_device(&mut testbed);
+        wait_for_new_device(&testbed);
         assert_idle(&mut testbed, kind, 2);
     }
 }
@@ -267,7 +267,7 @@ fn wait_for_traffic(testbed: &Testbed) {
     testbed.netns("a").wait_for_ping(testbed.address("b", V4));
 }
 
-fn wait_for_new_device(testbed: &mut Testbed) {
+fn wait_for_new_device(testbed: &Testbed) {
     wait_until("the device is recreated", || testbed.link("b").is_some_and(|link| link.running));
     wait_for_traffic(testbed);
 }

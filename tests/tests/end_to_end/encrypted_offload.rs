@@ -97,9 +97,7 @@ fn wait_until_offloaded(testbed: &Testbed<Overlay>, mut exchange: impl FnMut()) 
 
 /// A socket of container 0 that sends to another container.
 fn sender(testbed: &Testbed<Overlay>, to: usize) -> UdpSocket {
-    let socket = testbed.container(0).bind_udp("0.0.0.0:0");
-    socket.connect((testbed.plan().addresses(to)[0], ECHO_PORT)).unwrap();
-    socket
+    testbed.container(0).connect_udp((testbed.plan().addresses(to)[0], ECHO_PORT).into(), TIMEOUT)
 }
 
 fn receiver(testbed: &Testbed<Overlay>, container: usize) -> UdpSocket {

@@ -217,14 +217,8 @@ fn traffic_passes_with_ufw_enabled_unless_a_ufw_rule_denies_it() {
     testbed.launch_with(plan("auto").port("b", ""));
     ufw(&testbed, "--force enable");
     assert!(testbed.host().sh("iptables -w -S FORWARD").starts_with("-P FORWARD DROP"));
-    eventually("heddle's rules follow those of ufw", || {
-        testbed
-            .host()
-            .sh("iptables -w -S FORWARD")
-            .lines()
-            .last()?
-            .contains("heddle:")
-            .then_some(())
+    wait_until("heddle's rules follow those of ufw", || {
+        testbed.host().sh("iptables -w -S FORWARD | tail -n 1").contains("heddle:")
     });
     wait_for_traffic(&testbed, &remote);
     assert!(!can_connect(testbed.netns("b"), OUTSIDE_IPS[0], PORT));

@@ -71,13 +71,8 @@ fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
             stream.set_read_timeout(Some(TIMEOUT)).unwrap();
             stream.read_exact(&mut member).map(|()| member[0]).unwrap()
         };
-        let connect = |count| {
-            testbed
-                .container(0)
-                .netns()
-                .run(|| BTreeSet::from_iter((0..count).map(backend)))
-                .unwrap()
-        };
+        let client = testbed.container(0).netns();
+        let connect = |count| client.run(|| BTreeSet::from_iter((0..count).map(backend))).unwrap();
         connect(if server.is_ipv4() { 4096 } else { 0 });
         wait_until("new connections need no worker", || {
             let old_packets = read_packets();
@@ -132,11 +127,10 @@ impl UdpPair {
 fn start_with_firewall(plan: Plan) -> (Testbed<Overlay>, UdpPair) {
     let testbed = Testbed::start(plan);
     for hook in ["output", "input"] {
-        let nft_table = format!(
+        testbed.host(0).nft(&format!(
             "table ip own {{ counter {hook}_vxlan {{}}; chain {hook} {{ \
              type filter hook {hook} priority 0; udp dport 4789 counter name {hook}_vxlan; }}; }}"
-        );
-        testbed.host(0).sh(&format!("nft '{nft_table}'"));
+        ));
     }
     let udp_pair = UdpPair::open(&testbed);
     (testbed, udp_pair)
@@ -145,29 +139,24 @@ fn start_with_firewall(plan: Plan) -> (Testbed<Overlay>, UdpPair) {
 #[test]
 fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
     let (testbed, datagrams) = start_with_firewall(plan(V4, HostKind::Heddle));
-    let peer = testbed.plan().host_address(1);
-    let block_cmd = |hook| {
-        let chain =
-            format!("chain c {{ type filter hook {hook} priority 1; udp dport 4789 drop; }}");
-        format!("nft 'add table ip no {{ {chain}; }}'")
-    };
-    let unblock_cmd = || "nft delete table ip no".to_owned();
-    let route = |verb| format!("ip route {verb} blackhole {peer}");
-    for (from, change, undo) in [
-        (0, block_cmd("output"), unblock_cmd()),
-        (1, block_cmd("input"), unblock_cmd()),
-        (0, route("add"), route("delete")),
-    ] {
+    let (host, timeout) = (testbed.host(0), Duration::from_millis(150));
+    let wait_until_offloaded = || {
         wait_until("the datagrams are offloaded", || {
             let old_packets = testbed.on(0).column_sum("workers", "packets");
             let counts = datagrams.firewall_counts(&testbed);
             assert!(counts.iter().all(|counts| *counts >= EXCHANGES), "{counts:?}");
             testbed.on(0).column_sum("workers", "packets") - old_packets < EXCHANGES / 4
         });
-        testbed.host(0).sh(&change);
-        assert!(!datagrams.arrives(from, Duration::from_millis(150)), "{change}");
-        testbed.host(0).sh(&undo);
+    };
+    for (from, hook) in [(0, "output"), (1, "input")] {
+        wait_until_offloaded();
+        host.drop_packets(hook, "udp dport 4789");
+        assert!(!datagrams.arrives(from, timeout), "{hook}");
+        host.stop_dropping();
     }
+    wait_until_offloaded();
+    host.exec(&format!("ip route add blackhole {}", testbed.host_address(1)));
+    assert!(!datagrams.arrives(0, timeout), "a blackhole route");
 }
 
 #[test]

@@ -44,10 +44,9 @@ fn backend_json(member: usize, family: Family) -> Value {
     json!({ "address": hosts_plan().addresses(member)[family as usize] })
 }
 
-/// The service `frontend`, with a TCP port and the first container as its backend.
+/// A service with a TCP port and the first container as its backend.
 fn single_backend_service(target: u16, published: u16) -> String {
-    let ports = [json!({ "target": target, "published": published })];
-    service("frontend", &ports, &[backend_json(0, V4)])
+    published_service(hosts_plan().addresses(0)[0], target, published)
 }
 
 /// Starts the hosts, and a server in both containers. Also returns the external client.

@@ -119,8 +119,7 @@ fn traffic_resumes(exit: Exit, kind: Kind) {
         testbed.stop(exit);
         // Waits for carrier loss, which flushes the containers' neighbour caches and so is the worst case for resuming traffic.
         wait_until("the devices lose their carrier", || {
-            let is_ready = |port: &&str| kind != Kind::Tap || !testbed.link(port).unwrap().running;
-            ["a", "b"].iter().all(is_ready)
+            kind != Kind::Tap || ["a", "b"].iter().all(|port| !testbed.link(port).unwrap().running)
         });
         testbed.launch();
         testbed.wait_for_pings("a", "b");

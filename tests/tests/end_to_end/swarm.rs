@@ -25,17 +25,12 @@ fn start_swarm(mut plan: Plan) -> (Testbed<Overlay>, [Engine; 2]) {
     }
     testbed.on(0).run("cluster init");
     let token = testbed.on(0).run("cluster token");
-    testbed.on(1).run(&[
-        "cluster",
-        "join",
-        token.trim(),
-        &format!("{}:{CLUSTER_PORT}", addresses[0]),
-    ]);
+    testbed.on(1).run(&format!("cluster join {token} {}:{CLUSTER_PORT}", addresses[0]));
     let engines = [0, 1].map(|host| Engine::start_for_swarm(&testbed, host, DRIVER));
     engines[0].run(&["swarm", "init", "--advertise-addr", &addresses[0]]);
     let token = engines[0].run("swarm join-token --quiet worker");
-    let join_args = ["swarm", "join", "--advertise-addr", &addresses[1], "--token", &token];
-    engines[1].run(&[&join_args[..], &[&addresses[0]]].concat());
+    let [manager, worker] = &addresses;
+    engines[1].run(&format!("swarm join --advertise-addr {worker} --token {token} {manager}"));
     (testbed, engines)
 }
 

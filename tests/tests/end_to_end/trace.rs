@@ -34,9 +34,10 @@ fn a_trace_stops_when_its_client_is_killed() {
     testbed.wait_for_workers("tracing", true);
     drop(child);
     // Keeps sending traffic, because a worker stops tracing only when it processes its next batch.
-    while testbed.show("workers")["workers"][0]["tracing"] == true {
+    wait_until("the trace stops", || {
         assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
-    }
+        testbed.rows("workers")[0]["tracing"] == false
+    });
 }
 
 /// Runs a command, lets `a` ping `b` as soon as the workers have set `flag`, and returns the command's output.

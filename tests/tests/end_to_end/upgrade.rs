@@ -267,7 +267,7 @@ fn connections_to_a_service_survive_an_upgrade() {
     });
     // A ping queues behind the earlier datagrams, so its reply shows that they have all been processed.
     for client in ["x", "y"] {
-        wait_until("the queues drain", || testbed.can_ping(client, "server", V4));
+        testbed.netns(client).wait_for_ping(testbed.address("server", V4));
         assert_eq!(testbed.ping(client, "server", V4).lost(), 0);
     }
     let old_count = connection_count(&testbed);
@@ -293,7 +293,7 @@ fn an_upgrade_reports_the_ports_that_it_reopens() {
     assert_eq!(reopened_ports.len(), 1, "{reopened_ports:?}");
     assert_contains(reopened_ports[0].as_str().unwrap(), "`x`");
     stop_without_loss(flow);
-    wait_until("the reopened port is reachable", || testbed.can_ping("a", "x", V4));
+    testbed.netns("a").wait_for_ping(testbed.address("x", V4));
     reopened_flow.wait_for_arrival();
 }
 
