@@ -166,6 +166,12 @@ impl Client {
         *self.drop_counts().get(reason).expect(reason)
     }
 
+    /// Waits until at least `count` frames have been dropped for a reason.
+    #[track_caller]
+    pub fn wait_for_drops(&self, reason: &str, count: u64) {
+        wait_until(&format!("{count} drops for {reason}"), || self.drops(reason) >= count);
+    }
+
     /// Asserts that no frame was dropped for any of these reasons.
     #[track_caller]
     pub fn assert_no_drops(&self, reasons: &[&str]) {

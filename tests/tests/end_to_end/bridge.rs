@@ -105,7 +105,7 @@ fn isolated_endpoints_reach_only_the_gateway() {
         add_static_neighbour(&testbed, "b", family);
         assert!(!testbed.can_ping("a", "b", family), "{family:?}");
     }
-    assert!(testbed.drops("isolated") > 0);
+    testbed.wait_for_drops("isolated", 1);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn a_spoofed_source_mac_is_dropped() {
     for family in Family::BOTH {
         assert!(!testbed.can_ping("a", "b", family), "{family:?}");
     }
-    assert!(testbed.drops("spoofed_mac") > 0);
+    testbed.wait_for_drops("spoofed_mac", 1);
     set_mac(&testbed, original_mac);
     testbed.wait_for_pings("a", "b");
 }
@@ -174,11 +174,8 @@ fn a_spoofed_source_ip_is_dropped() {
         // The container cannot receive traffic for the spoofed address either.
         assert_eq!(testbed.netns("b").ping(spoofed_ip, 1, 56).received, 0, "{spoofed_ip}");
     }
-    assert!(
-        testbed.drops("spoofed_ip") > 0 && testbed.drops("spoofed_arp") > 0,
-        "{}",
-        testbed.show("drops")
-    );
+    testbed.wait_for_drops("spoofed_ip", 1);
+    testbed.wait_for_drops("spoofed_arp", 1);
 }
 
 #[test]
@@ -198,11 +195,14 @@ fn broadcast_storms_are_rate_limited() {
     let socket = testbed.netns("a").bind_udp("10.200.1.2:0");
     socket.set_broadcast(true).unwrap();
     (0..2000).for_each(|_| drop(socket.send_to(b"storm", (Ipv4Addr::BROADCAST, PORT_V4))));
-    let delivered = read_all(&receiver, 1).len() as u64;
+    let mut delivered = read_all(&receiver, 1).len() as u64;
+    wait_until("every datagram is delivered or dropped", || {
+        delivered += read_all(&receiver, 0).len() as u64;
+        delivered + testbed.drops("storm") >= 2000
+    });
     // The limiter allows a burst of 100 ms at the configured rate. ARP and ND may have used part of that burst.
     let allowed = STORM_PPS / 10 + STORM_PPS * (started.elapsed().as_secs() + 1);
     assert!((1..=allowed).contains(&delivered), "{delivered} of 2000 in {:?}", started.elapsed());
-    assert!(testbed.drops("storm") >= 2000 - delivered);
     // Unicast is not subject to the storm limit.
     let pair = testbed.pair("a", "b", V4);
     let duration = Duration::from_millis(300);

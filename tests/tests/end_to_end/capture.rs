@@ -133,10 +133,12 @@ fn a_spoofed_frame_is_captured_with_its_drop_reason() {
     testbed.netns("a").exec(&format!("ip address add {spoofed_ip}/32 dev {DEVICE}"));
     let capture = Capture::start(&testbed, "all udp and l4 port 6767");
     let destination = (testbed.address("b", V4), PORT);
+    let receiver = testbed.netns("b").udp_receiver(destination, TIMEOUT);
     let old_drops = testbed.drops("spoofed_ip");
     for source in [spoofed_ip, testbed.address("a", V4)] {
         testbed.netns("a").bind_udp((source, 0)).send_to(&[7; 67], destination).unwrap();
     }
+    receiver.recv(&mut [0; 67]).expect("the valid datagram arrives");
     wait_until("the drop is counted", || testbed.drops("spoofed_ip") == old_drops + 1);
     let (_, frames) = capture.finish();
     let udp: Vec<_> = frames.iter().filter(|f| f.udp_port == PORT.to_string()).collect();

@@ -36,7 +36,7 @@ fn flooding_one_gateway_does_not_affect_other_networks() {
     flood_gateway(&Testbed::start(two_networks()));
     let testbed = Testbed::start(two_networks().host("[outside]\nsubnets = []"));
     flood_gateway(&testbed);
-    wait_until("the punt limit drops packets", || testbed.drops("punt_limit") > 0);
+    testbed.wait_for_drops("punt_limit", 1);
 }
 
 /// Floods the gateway of one network, and asserts that the other's still answers every SYN.

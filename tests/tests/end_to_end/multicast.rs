@@ -225,7 +225,7 @@ fn hosts_without_group_members_receive_no_multicast() {
 fn check_flood_without_members(testbed: &Testbed<Overlay>, family: Family) {
     let old_bytes = underlay_rx_bytes(testbed, 1);
     overlay_member(testbed, 0, family).send_burst(None);
-    wait_until("the run is dropped", || testbed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS));
+    testbed.on(0).wait_for_drops("no_receiver", DATAGRAMS.into());
     assert!(
         underlay_rx_bytes(testbed, 1) - old_bytes < BACKGROUND_BYTES,
         "{family:?}: no member remains"

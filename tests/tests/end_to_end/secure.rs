@@ -231,7 +231,7 @@ fn cleartext_for_an_encrypted_network_is_dropped() {
     assert_eq!(testbed.pings_lost([0, 1], V4, 56), 0);
     testbed.reconfigure(1, |text| text.replace(ENCRYPTED, ""));
     wait_until("nothing arrives", || testbed.pings_lost([1, 0], V4, 56) == 3);
-    assert!(testbed.on(0).drops("cleartext") >= 3);
+    testbed.on(0).wait_for_drops("cleartext", 3);
     testbed.reconfigure(1, |text| text);
     testbed.wait_for_ping([1, 0]);
 }

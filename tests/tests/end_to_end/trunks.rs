@@ -180,8 +180,8 @@ fn put_behind_bridge(container: &Container, device: &str, testbed: &Testbed) {
 
 /// Sends every case from every socket, and checks what the others receive.
 fn check_tags(testbed: &Testbed, sockets: &mut [Raw]) {
-    let (old_native_tag, old_unknown_vlan) =
-        (testbed.drops("native_tag"), testbed.drops("unknown_vlan"));
+    let drops = || [testbed.drops("native_tag"), testbed.drops("unknown_vlan")];
+    let [old_native_tag, old_unknown_vlan] = drops();
     for sender in 0..sockets.len() {
         for (case, (tags, _)) in TRUNK_CASES.iter().enumerate() {
             sockets[sender].send(&case_frame(sender, case, tags), Offload::PLAIN);
@@ -198,8 +198,9 @@ fn check_tags(testbed: &Testbed, sockets: &mut [Raw]) {
     }
     // An unknown VLAN is dropped once, on ingress. A forbidden inner tag is dropped on each egress port.
     let copies = u64::try_from(sockets.len() - 1).unwrap();
-    assert_eq!(testbed.drops("native_tag") - old_native_tag, 2 * copies * (copies + 1));
-    assert_eq!(testbed.drops("unknown_vlan") - old_unknown_vlan, 2 * (copies + 1));
+    let expected_drops =
+        [old_native_tag + 2 * copies * (copies + 1), old_unknown_vlan + 2 * (copies + 1)];
+    wait_for_eq("the invalid frames are dropped", &expected_drops, drops);
 }
 
 /// Frames from the LAN: their tags, and the receiver with the tags that it sees, or `None` for a drop. The native VLAN has no ID.
