@@ -59,29 +59,32 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// Sends one burst while `listener` is read concurrently, so that it does not overflow. Returns the number of datagrams received.
-    fn send_burst(&self, listener: Option<&UdpSocket>) -> u16 {
+    /// Sends one burst in batches, and calls `wait` with the size of each batch after it.
+    fn send_burst(&self, wait: impl Fn(u16)) {
+        const BATCH_LEN: u16 = 32;
         let send = self.sender();
-        thread::scope(|scope| {
-            let reader = listener.map(|listener| scope.spawn(|| count_arrivals(listener)));
-            for number in 0..DATAGRAMS {
-                send(number);
-                if number % 32 == 0 {
-                    thread::sleep(Duration::from_millis(1));
-                }
+        for first in (0..DATAGRAMS).step_by(BATCH_LEN.into()) {
+            let count = BATCH_LEN.min(DATAGRAMS - first);
+            (first..first + count).for_each(&send);
+            wait(count);
+        }
+    }
+
+    /// Asserts that `listener` receives a whole burst. Only one batch is in flight, so no queue overflows while a worker waits for a CPU.
+    fn assert_burst_arrives(&self, listener: &UdpSocket) {
+        let context = format!("a datagram from {}", self.address);
+        listener.set_read_timeout(Some(TIMEOUT)).unwrap();
+        self.send_burst(|count| {
+            for _ in 0..count {
+                listener.recv(&mut [0; 8]).expect(&context);
             }
-            reader.map_or(0, |reader| reader.join().unwrap())
-        })
+        });
     }
 }
 
 /// The group's UDP port for this IP version. The versions need different ports, because an IPv6 socket also binds the IPv4 port.
 fn udp_port(address: IpAddr) -> u16 {
     if address.is_ipv4() { 6767 } else { 6768 }
-}
-
-fn count_arrivals(listener: &UdpSocket) -> u16 {
-    (0..DATAGRAMS).find(|_| listener.recv(&mut [0; 8]).is_err()).unwrap_or(DATAGRAMS)
 }
 
 /// The port and reason of each row of `show groups` for a group. `None` selects the ports that receive all groups.
@@ -118,7 +121,7 @@ fn multicast_reaches_only_group_members() {
         let group = a.group();
         let check_flood = |member: &UdpSocket, other_port| {
             let old_counts = testbed.device_counters(other_port);
-            assert_eq!(a.send_burst(Some(member)), DATAGRAMS, "{family:?}");
+            a.assert_burst_arrives(member);
             let leaked_bytes = (testbed.device_counters(other_port) - old_counts).rx_bytes;
             assert!(leaked_bytes < BACKGROUND_BYTES, "{family:?}: {leaked_bytes}");
         };
@@ -142,7 +145,7 @@ fn without_snooping_multicast_is_flooded() {
     for family in Family::BOTH {
         let member = member_at(&testbed, "b", family).join();
         let old_bytes = testbed.device_counters("c").rx_bytes;
-        assert_eq!(member_at(&testbed, "a", family).send_burst(Some(&member)), DATAGRAMS);
+        member_at(&testbed, "a", family).assert_burst_arrives(&member);
         let rx_bytes = testbed.device_counters("c").rx_bytes - old_bytes;
         assert!(rx_bytes >= BYTES_PER_BURST, "{family:?}: {rx_bytes}");
     }
@@ -209,7 +212,7 @@ fn hosts_without_group_members_receive_no_multicast() {
             wait_for_members(&testbed.on(host), group, &["host-2"]);
         }
         let old_bytes = underlay_rx_bytes(&testbed, 2);
-        assert_eq!(from.send_burst(Some(&member)), DATAGRAMS, "{family:?}");
+        from.assert_burst_arrives(&member);
         assert!(underlay_rx_bytes(&testbed, 2) - old_bytes < BACKGROUND_BYTES, "{family:?}");
         let rx_bytes = DeviceCounters::of(testbed.container(2), DEVICE).rx_bytes;
         assert!(rx_bytes < BYTES_PER_BURST, "{family:?}: a non-member on a member's host");
@@ -224,7 +227,7 @@ fn hosts_without_group_members_receive_no_multicast() {
 /// Checks that the first host drops its container's multicast to a group without members, so that none reaches the second host.
 fn check_flood_without_members(testbed: &Testbed<Overlay>, family: Family) {
     let old_bytes = underlay_rx_bytes(testbed, 1);
-    overlay_member(testbed, 0, family).send_burst(None);
+    overlay_member(testbed, 0, family).send_burst(|_| thread::sleep(Duration::from_millis(1)));
     testbed.on(0).wait_for_drops("no_receiver", DATAGRAMS.into());
     assert!(
         underlay_rx_bytes(testbed, 1) - old_bytes < BACKGROUND_BYTES,
@@ -256,7 +259,7 @@ fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
                 member.recv(&mut [0; 8]).ok()
             });
             while member.recv(&mut [0; 8]).is_ok() {}
-            assert_eq!(from.send_burst(Some(&member)), DATAGRAMS, "{family:?} to {port}");
+            from.assert_burst_arrives(&member);
             drop(member);
             wait_for_members(&testbed.on(0), from.group(), &[]);
         }
