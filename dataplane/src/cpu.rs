@@ -21,7 +21,6 @@ pub fn prefetch<T>(target: *const T) {
     let _ = target;
 }
 
-/// Prefetches `N` consecutive cache lines.
 pub(crate) fn prefetch_lines<const N: usize>(start: *const u8) {
     (0..N).for_each(|line| prefetch(start.wrapping_add(64 * line)));
 }

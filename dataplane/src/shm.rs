@@ -196,7 +196,6 @@ mod tests {
         }
     }
 
-    /// Creates a sealed memfd of `bytes` bytes that begins with `words`.
     fn sealed_memfd(bytes: u64, words: &[u64]) -> OwnedFd {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = memfd_create("heddle-test", flags).unwrap();

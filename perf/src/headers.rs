@@ -62,7 +62,6 @@ pub(crate) fn ipv4_packet(protocol: u8, payload: &[u8]) -> Vec<u8> {
     [header.as_bytes(), payload].concat()
 }
 
-/// Builds an IPv6 packet with zero addresses.
 pub(crate) fn ipv6_packet(next_header: u8, payload: &[u8]) -> Vec<u8> {
     let header = ipv6::Header {
         version_class_flow: (6 << 28).into(),

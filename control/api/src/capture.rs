@@ -29,7 +29,6 @@ pub(crate) enum CaptureState {
 }
 
 impl CaptureState {
-    /// The capture's state after a client has asked to stop it.
     pub(crate) fn after_stop(self) -> Self {
         if self == Self::Off { Self::Off } else { Self::Ending }
     }

@@ -84,7 +84,6 @@ pub(crate) struct Recover {
 }
 
 impl Api {
-    /// Handles `/v1/cluster/ACTION`.
     pub(crate) async fn handle_cluster(
         &self,
         method: &Method,

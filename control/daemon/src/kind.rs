@@ -193,7 +193,6 @@ pub(crate) fn network_with_vni(model: &Model, vni: u32) -> Option<&Network> {
     model.networks.values().find(|network| network.vni == Some(vni)).map(|network| &**network)
 }
 
-/// A network's VNI, if it is an overlay.
 pub(crate) fn vni_of(model: &Model, network: &str) -> Option<u32> {
     Some(model.networks.get(network)?.vni?.to_u32())
 }

@@ -83,7 +83,6 @@ pub(crate) fn peer_fingerprint(connection: &CommonState) -> Result<Fingerprint, 
     certificate.map(|certificate| fingerprint(certificate)).ok_or(Error::NoCertificatesPresented)
 }
 
-/// Classifies a TLS error or a received alert.
 pub(crate) fn classify_failure(error: &Error) -> KeyExchangeError {
     match error {
         Error::InvalidCertificate(CertificateError::Other(OtherError(source))) => {

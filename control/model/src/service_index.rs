@@ -42,7 +42,6 @@ impl Model {
         targets.into_iter().flat_map(|target| self.services_with_backend(target))
     }
 
-    /// Whether a service of the network lists one of these aliases as a backend.
     pub(crate) fn has_alias_backend(&self, network: &str, aliases: &[String]) -> bool {
         let Some(network) = self.networks.get(network) else { return false };
         let alias_key = |alias: &String| (network.id, BackendTarget::Endpoint(alias.clone()));

@@ -45,7 +45,6 @@ pub struct HostNetwork {
 struct HostDevices {
     /// Whether the shared link between heddle and the host's kernel is open.
     has_shared_link: bool,
-    /// The number of per-network TAPs to the host that are open.
     open_taps: usize,
     uses_xdp: bool,
 }

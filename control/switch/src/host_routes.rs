@@ -20,7 +20,6 @@ impl HostRoutes<'_> {
         model.host_port(network).is_some() && !self.shared.contains(network)
     }
 
-    /// The gateway's address in each of a network's subnets that has a route.
     pub(crate) fn gateway_ips(self, network: &config::Network) -> impl Iterator<Item = IpNet> {
         let is_routed = move |prefix| self.routed.get(prefix) == Some(&network.name);
         let subnets = network.subnets.iter().filter(move |subnet| is_routed(&subnet.prefix));

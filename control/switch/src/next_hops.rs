@@ -18,7 +18,6 @@ use crate::plane::{Port, Ports};
 #[derive(Default)]
 pub(crate) struct NextHopTracker {
     monitor: Option<(LocalEndpoint, FibMonitor)>,
-    /// The latest route of each peer.
     routes: BTreeMap<PortId, PeerRoute>,
     /// The peers that kernel sockets can reach but AF_XDP cannot, with the reason.
     xdp_unreachable: BTreeMap<PortId, NextHopError>,

@@ -494,7 +494,6 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Drops a packet, and reports the reason to the pipeline.
     #[cold]
     #[inline(never)]
     fn drop_and_report<T: Trace>(&mut self, reason: Reason, packet: Packet) {

@@ -33,7 +33,6 @@ impl<'b> Drain<'b> {
         self.0
     }
 
-    /// Passes the next `count` packets to `visit`.
     #[inline(always)]
     pub(crate) fn consume_each(&mut self, count: usize, mut visit: impl FnMut(Packet)) {
         for packet in self.split_off(count) {
@@ -42,7 +41,6 @@ impl<'b> Drain<'b> {
         }
     }
 
-    /// Appends the next `count` packets to `target`.
     #[inline(always)]
     pub(crate) fn move_to(&mut self, count: usize, target: &mut Vec<Packet>) {
         // SAFETY: as in `consume_each`.

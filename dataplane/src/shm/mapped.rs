@@ -314,7 +314,6 @@ impl Header {
     }
 }
 
-/// The size of a file of `count` lines and a header.
 fn file_size(count: usize) -> Option<usize> {
     let bytes = count.checked_mul(size_of::<Line>())?.checked_add(HEADER_BYTES)?;
     isize::try_from(bytes).is_ok().then_some(bytes)

@@ -19,7 +19,6 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Generates random keys for all pairs of `hosts` hosts.
     pub(super) fn generate(lab: &Lab, name: &str, hosts: usize) -> Result<Self> {
         let keys = Self { directory: lab.directory().to_owned(), file_prefix: name.to_owned() };
         let pairs = (0..hosts).flat_map(|from| (0..hosts).map(move |to| [from, to]));
@@ -37,7 +36,6 @@ impl Keys {
         })
     }
 
-    /// The `[[sa]]` tables of a host's configuration for one peer.
     pub(super) fn sa_toml(&self, [host, peer]: [usize; 2], name: &str) -> String {
         let mut toml = String::new();
         for (direction, ends) in [("out", [host, peer]), ("in", [peer, host])] {

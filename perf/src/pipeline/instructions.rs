@@ -37,7 +37,6 @@ pub const TOLERANCE: f64 = 0.03;
 /// The file of committed counts.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 struct Baseline {
-    /// Instructions per packet, by workload.
     instructions_per_packet: BTreeMap<String, f64>,
     /// Memory allocations per packet, by workload.
     #[serde(default)]
@@ -65,7 +64,6 @@ impl Counted {
     pub(super) const HEADINGS: [&'static str; 5] =
         ["workload", "instructions", "committed", "change", "allocations"];
 
-    /// Describes the regression, if there is one.
     pub(super) fn regression(&self) -> Option<String> {
         let Self { workload, instructions, allocations, committed_allocations, .. } = self;
         if allocations > committed_allocations && !self.blessed {

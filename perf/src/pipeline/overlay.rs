@@ -109,7 +109,6 @@ pub(crate) fn spi(port: PortId, worker: u8) -> u32 {
     0x6865_0000 | u32::from(port.0) << 4 | u32::from(worker)
 }
 
-/// The AES key that the benchmark uses for an SPI.
 pub(crate) fn aes_key(spi: u32) -> [u8; 16] {
     zerocopy::transmute!([spi.to_be_bytes(); 4])
 }

@@ -229,7 +229,6 @@ fn write_datagram<C: OuterHeaders>(packet: &mut Packet, mut outer: C, parts: &[&
     }
 }
 
-/// Sets the lengths in the outer IP and UDP headers to the packet's.
 fn set_outer_lengths<C: OuterHeaders>(packet: &mut Packet) -> Option<()> {
     let (outer, datagram) = C::mut_from_prefix(packet.data_mut()).ok()?;
     let length = u16::try_from(datagram.len()).ok()?;

@@ -166,7 +166,6 @@ pub(crate) fn is_relayed(from: &Origin<'_>, addresses: MacAddresses) -> bool {
     addresses.source == RELAY_MAC.to_u64() && matches!(from.port.role, Role::Tunnel(_))
 }
 
-/// The MAC address and the port of the endpoint that has an IP address.
 pub(crate) fn find_endpoint(tables: &Tables, neighbor: Neighbor) -> Option<(MacAddr, PortId)> {
     let mac = tables.neighbors.find(neighbor)?;
     Some((mac, tables.stations.find(Key::new(neighbor.segment, mac)?)?))

@@ -8,7 +8,6 @@ const LINE_BITS: usize = 512;
 #[derive(Clone, Copy)]
 pub(crate) struct Locks<'a>(pub(crate) &'a [Line]);
 
-/// The number of lines for `count` locks.
 pub(crate) const fn lines_for(count: usize) -> usize {
     count.div_ceil(LINE_BITS)
 }

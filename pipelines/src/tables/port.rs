@@ -59,7 +59,6 @@ impl Role {
         tunnel.network(segment).is_some_and(|network| network.sealed)
     }
 
-    /// Whether the port is a tunnel to a peer with endpoints in the segment.
     #[inline(never)]
     fn is_tunnel_for(&self, segment: SegmentId) -> bool {
         matches!(self, Self::Tunnel(tunnel) if tunnel.network(segment).is_some())

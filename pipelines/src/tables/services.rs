@@ -245,7 +245,6 @@ impl Services {
             || self.published.iter().any(|(frontend, _)| other.published(*frontend).is_none())
     }
 
-    /// Whether an address is the VIP of any service.
     pub(crate) fn is_vip(&self, address: Address) -> bool {
         self.listeners.iter().any(|(listener, _)| listener.socket.address == address)
     }

@@ -339,7 +339,6 @@ impl Bench {
         self.process(packets)
     }
 
-    /// Sends frames in one batch from one port, each with its offload state.
     pub(crate) fn send_batch(&mut self, port: u8, frames: &[(Vec<u8>, Offload)]) -> Outcome {
         let packets =
             frames.iter().map(|(frame, offload)| self.packet(port.into(), frame, *offload));

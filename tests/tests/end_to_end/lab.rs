@@ -75,7 +75,6 @@ impl Lab {
         Self { prefix: format!("hdl-{}-", child.id()), child }
     }
 
-    /// Waits for the lab's heddle process.
     fn heddle_process(&self) -> Identity {
         eventually("the lab's heddle starts", || {
             let directory = entries_named(&std::env::temp_dir(), &self.prefix).pop()?;

@@ -81,7 +81,6 @@ fn parse_metrics(page: &str) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// The sample of a family with exactly these labels.
 fn sample_value(families: &Value, name: &str, labels: &[(&str, &str)]) -> f64 {
     let mut samples = families.as_array().unwrap().iter().flat_map(|f| f[3].as_array().unwrap());
     let labels = Value::from_iter(labels.iter().copied());

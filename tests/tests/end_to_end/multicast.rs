@@ -6,7 +6,6 @@ use tests::prelude::*;
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 67, 67, 67);
 /// A site-local group. Link-local groups are always flooded.
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0x67, 0x67);
-/// The number of datagrams in one multicast burst.
 const DATAGRAMS: u16 = 1031;
 /// The payload size. GRO may merge datagrams, so the tests count bytes and not packets.
 const PAYLOAD_LEN: usize = 100;
@@ -98,7 +97,6 @@ fn wait_for_snooping(client: &Client) {
     wait_until("the initial queries are over", || listeners(client, None).is_empty());
 }
 
-/// Waits until exactly these ports are members of a group.
 fn wait_for_members(client: &Client, group: IpAddr, ports: &[&str]) {
     let expected: Vec<_> = ports.iter().map(|port| [json!(port), json!("member")]).collect();
     wait_until(&format!("{ports:?} join {group}"), || listeners(client, Some(group)) == expected);

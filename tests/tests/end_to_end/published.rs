@@ -163,7 +163,6 @@ fn remote_backend_plan(family: Family) -> Plan {
     hosts_plan().with_toml(&frontend).with_toml(&empty_service).with_family(family)
 }
 
-/// The address of each hop that `traceroute` finds with these options.
 fn traceroute_hops(client: &Netns, options: &[&str], ingress: IpAddr) -> Vec<String> {
     let mut command = Command::new("traceroute");
     command.args(["-n", "-q", "1", "-w", "3", "-m", "7"]).args(options).arg(ingress.to_string());

@@ -464,7 +464,6 @@ impl Host {
         if is_replay { Err(Rejection::Replay) } else { Ok(()) }
     }
 
-    /// Sets the liveness, and returns the change if there is one.
     fn set_liveness(&mut self, liveness: Liveness, has_restarted: bool) -> Option<LivenessChange> {
         let old_liveness = mem::replace(&mut self.liveness, liveness);
         let has_returned =

@@ -136,7 +136,6 @@ impl CatalogChange {
         is_catalog_change.then(|| serde_json::from_str(settings).ok()).flatten()
     }
 
-    /// Whether the change is within the limits for a log entry.
     pub(crate) fn is_within_limits(&self) -> bool {
         match self {
             Self::PutService {

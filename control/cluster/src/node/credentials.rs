@@ -101,7 +101,6 @@ impl NodeCredentials {
     }
 }
 
-/// Deletes the credentials and the Raft log in a state directory.
 pub(crate) fn delete_state(directory: &Path) {
     Manager::delete_log(directory);
     if let Err(error) = fs::remove_file(directory.join(FILE_NAME)) {

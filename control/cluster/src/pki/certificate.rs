@@ -23,7 +23,6 @@ pub const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 /// The clock skew that is tolerated: a new certificate is accepted by hosts whose clocks are up to this far behind.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 const SAN_DOMAIN: &str = "heddle";
-/// The suffix of the DNS name that carries a certificate's epoch.
 const EPOCH_SUFFIX: &str = ".epoch.heddle";
 /// The fixed DER bytes that precede the curve point in the `SubjectPublicKeyInfo` of a P-256 key (RFC 5480, 2).
 const P256_SPKI_PREFIX: [u8; 26] = [

@@ -445,7 +445,6 @@ impl StoreState {
         Ok(by_vni)
     }
 
-    /// Stores a new version of a set, at the store's current version.
     fn insert_set(&mut self, source: RecordSetId, set: RecordSet) {
         let (size_bytes, epoch, updated_at) = (set.size_bytes(), set.epoch(), Instant::now());
         let is_active = self.scope.is_valid_set(source, epoch);

@@ -22,7 +22,6 @@ pub(super) struct History {
 pub(super) struct InvariantChecker {
     /// Each host's own list of its grants. For a killed host, this is its last list.
     pub(super) grants: BTreeMap<HostId, watch::Receiver<HeldGrants>>,
-    /// The host and name of the container at each address.
     containers: BTreeMap<(String, IpAddr), (HostId, String)>,
     /// The lease record that each host is currently writing to disk. It may or may not survive a crash.
     pub(super) pending_writes: BTreeMap<HostId, Record>,

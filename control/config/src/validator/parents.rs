@@ -35,7 +35,6 @@ struct ParentUsage {
 }
 
 impl ParentIndex {
-    /// The name of any network whose parent is `device`.
     pub(crate) fn network_on(&self, device: &str) -> Option<&str> {
         self.0.get(device).map(|usage| &*usage.any_network)
     }

@@ -170,7 +170,6 @@ fn label_selectors(service: &Service) -> impl Iterator<Item = (&BackendTarget, &
     })
 }
 
-/// The local endpoints that have one of a service's labels.
 fn labelled<'m>(model: &'m Model, service: &'m Service) -> impl Iterator<Item = &'m Arc<Endpoint>> {
     let selected =
         label_selectors(service).flat_map(|(label, _)| model.with_alias(service.segment, label));

@@ -165,7 +165,6 @@ impl ClusterSync {
         }
     }
 
-    /// Leaves the networks that have been idle for [`IDLE_NETWORK_TIMEOUT`].
     pub(super) fn leave_idle_networks(&mut self, local: &mut LocalState) {
         let (model, shared) = (local.model(), &self.state.shared);
         let is_idle = |name: &String| {

@@ -57,7 +57,6 @@ impl Pcapng {
         Ok(Self { writer, clock_origin, snaplen, interface_count: 0 })
     }
 
-    /// Writes an interface description, and returns the interface's number.
     pub(super) fn add_interface(&mut self, name: &str, description: &str) -> u32 {
         use InterfaceDescriptionOption::{IfDescription, IfName, IfTsResol};
         let options = vec![

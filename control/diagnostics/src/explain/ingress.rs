@@ -148,7 +148,6 @@ fn port_of_source(model: &Model, frame: &[u8]) -> Result<PortId, RequestError> {
     port.ok_or_else(|| RequestError::NoSender(source.unwrap_or_default().to_string()))
 }
 
-/// Derives a flow's ingress port from its source.
 fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, RequestError> {
     let target = match &flow.source.host {
         Host::Address(address) => BackendTarget::Address(*address, None),

@@ -61,7 +61,6 @@ pub(crate) const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 const MAX_EVENTS_PER_VERDICT: usize = 16;
 
 impl OfflineEngine {
-    /// Creates an engine for `model` and the paths to its peers, with `memory` bytes.
     pub(crate) fn new(model: &Model, paths: &PeerPaths, memory: usize) -> Result<Self, PlaneError> {
         let tables = compile::compile_all(model, paths, SEED);
         let [connections, flows] = plane::conntrack_tables(memory, SEED)?;

@@ -119,7 +119,6 @@ fn config_text() -> String {
     toml
 }
 
-/// The `[[port]]` table of an in-memory port.
 fn memory_port(network: &str, name: &str, mac: [u8; 6], addresses: &[impl Debug]) -> String {
     let address_line =
         if addresses.is_empty() { String::new() } else { format!("address = {addresses:?}") };

@@ -30,7 +30,6 @@ use crate::containers;
 pub struct Names {
     ports: HashMap<PortId, String>,
     networks: HashMap<SegmentId, String>,
-    /// The segment of each endpoint.
     segments: HashMap<PortId, SegmentId>,
 }
 

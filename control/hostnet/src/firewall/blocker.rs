@@ -73,7 +73,6 @@ impl fmt::Display for Blocker {
     }
 }
 
-/// The command that appends a rule which accepts the packet.
 fn append_command(table: &Table, chain: &str, packet: &Packet, stage: &Stage) -> String {
     let name = &table.name;
     let Some(backend) = table.backend else {

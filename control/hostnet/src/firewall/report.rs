@@ -138,7 +138,6 @@ impl Report {
     }
 }
 
-/// A representative packet for each subnet and kind of traffic.
 pub(super) fn sample_packets(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Traffic, Packet)> {
     let device = Device::named(device);
     let [uplink_v4, uplink_v6] = [Version::V4, Version::V6]

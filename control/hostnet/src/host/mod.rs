@@ -426,7 +426,6 @@ fn extra_forwards<'f>(all: &'f [Forward], part: &[Forward]) -> Option<Vec<&'f Fo
     part.peek().is_none().then_some(surplus)
 }
 
-/// The pause after a maintenance pass of this duration.
 fn backoff_after(pass: Duration) -> Duration {
     (pass * BACKOFF_FACTOR).min(MAX_BACKOFF)
 }

@@ -51,7 +51,6 @@ pub(crate) struct TableWithSets {
 struct Sets(Vec<(String, Set)>);
 
 impl Sets {
-    /// Adds a set and returns its generated name.
     fn add(&mut self, purpose: &str, set: Set) -> String {
         let name = format!("{purpose}-{}", self.0.len());
         self.0.push((name.clone(), set));
@@ -274,7 +273,6 @@ fn egress_rules(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]
     rules.into_iter().map(|rule| rule.unless_in(Key::Output, DEVICE_SET).unless(output())).collect()
 }
 
-/// The names of the on-link devices that `filter` accepts.
 fn device_names(networks: &Networks, filter: impl Fn(&NetworkDevice) -> bool) -> Vec<String> {
     networks.on_link().filter(|device| filter(device)).map(|device| device.name.clone()).collect()
 }

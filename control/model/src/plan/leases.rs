@@ -118,7 +118,6 @@ impl Planner<'_> {
         addresses
     }
 
-    /// Records a new lease, or the error that prevented it.
     fn record_lease(
         &mut self,
         owner: &str,

@@ -40,7 +40,6 @@ impl Inventory {
         }
     }
 
-    /// The segments in which a peer has remotes.
     pub(crate) fn peer_segments(&self, peer: PortId) -> BTreeSet<SegmentId> {
         let entries = self.remote_counts.from(&(peer, SegmentId::NONE)).map(|(key, _)| *key);
         entries.take_while(|(id, _)| *id == peer).map(|(_, segment)| segment).collect()

@@ -37,7 +37,6 @@ pub(crate) fn affects_port_allocation(spec: &config::Service) -> bool {
     published.any(|port| port.published_ports().is_none_or(overlaps_auto_range))
 }
 
-/// A service's listeners, with the allocated published ports filled in.
 pub(crate) fn resolved_listeners(
     spec: &config::Service,
     allocations: &AllocatedPorts,

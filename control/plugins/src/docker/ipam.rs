@@ -26,7 +26,6 @@ use crate::network::{check_matches, prefer_offload};
 /// were equal, Engine 27 and newer would not check pools against the host's routes.
 pub(super) const ADDRESS_SPACES: [&str; 2] = ["heddle", "heddle-global"];
 const RESERVATION_PREFIX: &str = "docker-holds-";
-/// Separates the network's name from the subnet in a pool ID.
 const POOL_ID_SEPARATOR: char = ' ';
 const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
 const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";

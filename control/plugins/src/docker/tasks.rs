@@ -14,7 +14,6 @@ use super::engine_objects::{Container, Event};
 use super::services::SyncError;
 use super::swarm_api::{self, Task, TaskState};
 
-/// The container label in which Docker stores the ID of a task's swarm service.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 /// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
 const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];

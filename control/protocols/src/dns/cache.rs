@@ -14,9 +14,7 @@ use super::message::{Request, Response};
 const MAX_CACHE_BYTES: usize = 8 << 20;
 /// The maximum number of records in a cached response, because the cost of a cache hit grows with the record count.
 const MAX_CACHED_RECORDS: usize = 256;
-/// The memory overhead of a cached record, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 512;
-/// The memory overhead of a cache entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 /// Longest time that a response is cached, in seconds.
 const MAX_TTL: u32 = 3600;

@@ -18,7 +18,6 @@ const TASKS_PREFIX: &str = "tasks.";
 pub struct Zones {
     model: Model,
     zones: HashMap<SegmentId, Zone>,
-    /// Maps each network's gateway port to the network's segment.
     segments_by_port: HashMap<PortId, SegmentId>,
 }
 
@@ -41,7 +40,6 @@ enum NameOwner {
 pub struct NameMatch<'z> {
     model: &'z Model,
     owners: &'z [NameOwner],
-    /// Whether the name has the `tasks.` prefix.
     is_tasks_name: bool,
 }
 

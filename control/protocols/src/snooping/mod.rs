@@ -153,7 +153,6 @@ struct Context {
     timers: Deadlines<(Timer, SegmentId)>,
     outbox: Vec<Outgoing>,
     random: SmallRng,
-    /// The number of groups in all networks.
     group_count: usize,
 }
 

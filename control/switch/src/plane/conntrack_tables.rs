@@ -39,7 +39,6 @@ pub(crate) struct ConntrackTables {
     pub(super) time_origin: Duration,
 }
 
-/// The directory of the tables' files.
 struct Directory {
     /// The mount point under which the files are kept: see [`Pins::tables_dir`].
     base: &'static str,

@@ -37,7 +37,6 @@ pub struct PlaneHandoff {
     /// The table of flows that ACLs have allowed.
     pub(super) flows: FdIndex,
     packets: Option<packets::MemoryHandoff>,
-    /// The open ports, by port number.
     pub(super) ports: BTreeMap<u16, PortHandoff>,
     /// Sockets at published ports of this host.
     #[serde(rename = "doors")]

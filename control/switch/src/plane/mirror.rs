@@ -43,7 +43,6 @@ fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget
     is_usable.then_some(MirrorTarget { egress, spec })
 }
 
-/// Sets or clears the port's mirror on every worker.
 pub(super) fn install_mirror(plane: &Plane, port: &Port) -> Result<(), WorkerError> {
     let id = port.id();
     plane.workers().iter().try_for_each(|worker| {

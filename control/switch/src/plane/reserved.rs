@@ -62,7 +62,6 @@ pub(super) struct Reservation {
     is_dual_stack: bool,
 }
 
-/// The proxy's configuration for one socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ProxyConfig {
     /// The DNAT targets of the socket's port, with those of the socket's IP version first.

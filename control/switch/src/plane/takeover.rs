@@ -41,7 +41,6 @@ pub(super) struct InheritedState {
 #[derive(Debug)]
 pub(super) struct InheritedPort {
     pub(super) handoff: PortHandoff,
-    /// The port's inherited queue for each worker.
     pub(super) queues: Vec<Queue<OwnedFd>>,
 }
 

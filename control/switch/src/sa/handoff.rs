@@ -12,7 +12,6 @@ pub struct HandoffSa {
     pub peer: u16,
     /// Whether the key is static.
     pub is_given: bool,
-    /// The IV of an outbound SA's first packet.
     pub(crate) first_iv: u64,
     direction: Direction,
     worker: u8,

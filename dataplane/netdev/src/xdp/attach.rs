@@ -84,7 +84,6 @@ impl Program {
         self.device.wait_until_detached(program)
     }
 
-    /// The pinned link, with its program ID.
     fn pinned_link(&self) -> Result<Option<(u32, FdLink)>, Error> {
         let path = self.pins.pin_path(LINK_PIN);
         if !path.exists() {

@@ -129,7 +129,6 @@ impl Pins {
         }
     }
 
-    /// Creates and locks a device's directory.
     pub(super) fn lock_device_dir(&self, device: &Device) -> Result<LockedDir, Error> {
         let path = self.root_dir.join(format!("{}@{}", device.index, device.netns_inode));
         let in_use_error = || Error::InUse { device: device.name.clone(), path: path.clone() };

@@ -80,7 +80,6 @@ pub(super) fn take_drops(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
     Ok(statistics.tp_drops)
 }
 
-/// Sets an option of `SOL_PACKET` whose value is an int.
 pub(super) fn set_packet_option(
     socket: impl AsFd,
     option: c_int,

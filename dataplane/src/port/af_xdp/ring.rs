@@ -27,7 +27,6 @@ pub(super) struct Descriptor {
     options: AtomicU32,
 }
 
-/// The contents of a [`Descriptor`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct DescriptorFields {
     /// The byte offset in the UMEM. With unaligned chunks, the upper 16 bits hold the data's offset within the buffer.
@@ -79,7 +78,6 @@ impl<'a, T> Ring<'a, T> {
     }
 }
 
-/// The memory that holds a ring.
 pub(super) trait RingMemory {
     type Slot;
 

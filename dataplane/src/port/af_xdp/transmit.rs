@@ -156,7 +156,6 @@ impl AfXdp {
         }
     }
 
-    /// Reclaims completed descriptors, and returns their number.
     #[inline]
     pub(super) fn reclaim_completed(&mut self, give: &mut impl FnMut(Frame)) -> u32 {
         if self.tx_in_flight == 0 {

@@ -26,7 +26,6 @@ const MAX_INTERFACES: usize = 1 << 17;
 pub(super) struct Reader<R> {
     source: R,
     is_big_endian: bool,
-    /// The interfaces of the current section.
     interfaces: Vec<Interface>,
 }
 

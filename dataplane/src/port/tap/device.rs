@@ -148,7 +148,6 @@ fn ioctl_by_value(queue: impl AsFd, request: libc::Ioctl, value: c_ulong) -> Res
     check_result(unsafe { libc::ioctl(queue.as_fd().as_raw_fd(), request, value) })
 }
 
-/// Calls an ioctl that takes a pointer to an int.
 fn ioctl_by_pointer(queue: impl AsFd, request: libc::Ioctl, value: c_int) -> Result<(), Errno> {
     // SAFETY: the kernel reads one int from the address, which outlives the call.
     check_result(unsafe { libc::ioctl(queue.as_fd().as_raw_fd(), request, &raw const value) })

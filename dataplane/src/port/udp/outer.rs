@@ -154,7 +154,6 @@ fn write_headers(
     write(rest, udp).map(|_| ())
 }
 
-/// Writes a header to the start of `bytes`; returns the rest.
 #[inline(always)]
 fn write<'a>(bytes: &'a mut [u8], header: &(impl IntoBytes + Immutable)) -> Option<&'a mut [u8]> {
     let (target, rest) = bytes.split_at_mut_checked(size_of_val(header))?;

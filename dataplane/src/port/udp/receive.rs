@@ -245,7 +245,6 @@ impl ReceiveBuffers {
         Some(batch)
     }
 
-    /// Copies a byte range of a message into a new packet.
     fn copy(&self, message: usize, range: Range<usize>, pool: &mut Pool) -> Result<Packet, Reason> {
         let mut packet = Packet::with_room(pool, self.port, range.len())?;
         let fits = packet.set_len(range.len());

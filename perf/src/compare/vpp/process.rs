@@ -26,7 +26,6 @@ const MIN_HUGE_PAGES: u64 = 512;
 pub(super) struct Vpp {
     daemon: Daemon,
     directory: PathBuf,
-    /// The name of the stream that is measured.
     stream_name: String,
     cancel: Cancel,
 }

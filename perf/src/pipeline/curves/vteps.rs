@@ -113,7 +113,6 @@ fn peer_port(peer: u16) -> PortId {
     PortId(TUNNEL.0 + peer)
 }
 
-/// The index of the peer (VTEP) that hosts this endpoint.
 fn peer_of(endpoint: u32, peers: u16) -> u16 {
     u16::try_from(endpoint % u32::from(peers)).unwrap_or(0)
 }

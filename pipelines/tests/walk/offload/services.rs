@@ -241,7 +241,6 @@ fn request_to(vip: &str, port: u16, flags: u8) -> Vec<u8> {
     segment([mac(0), GATEWAY], tuple, Some(flags), 0)
 }
 
-/// The entry of the client's connection from this port to the service.
 fn find_entry(offloaded: &mut Offloaded, port: u16) -> Option<(Connection, Phase)> {
     let (client, way) = (socket(v4_sock(0, port)), Target::ToService(socket(VIP)));
     let lookup = Lookup { segment: SECURED, protocol: TCP, client, way };

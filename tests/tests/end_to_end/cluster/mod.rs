@@ -65,7 +65,6 @@ fn member_count(testbed: &Testbed<Overlay>, host: usize) -> usize {
     status(testbed, host).members.len()
 }
 
-/// The state of `member` in the failure detector of `host`.
 pub(super) fn member_state(testbed: &Testbed<Overlay>, host: usize, member: usize) -> String {
     testbed.on(host).show("cluster")["members"][member]["state"].as_str().unwrap().to_owned()
 }

@@ -46,7 +46,6 @@ impl Lookup {
         self.forwarder.messages(1).into_iter().map(|(upstream, ..)| upstream).collect()
     }
 
-    /// The message that the first query sends to this upstream.
     fn query_to(&self, upstream: usize) -> Message {
         let query = self.forwarder.messages(1).into_iter().find(|query| query.0 == upstream);
         let (_, address, bytes) = query.unwrap();

@@ -63,7 +63,6 @@ impl Veth {
         self.container.wait_until_running(self.far_ifindex);
     }
 
-    /// Sends a frame from the container's end of the veth.
     fn send(&self, frame: &[u8], offload: Offload) {
         send(&self.far_queue, frame, offload);
     }

@@ -5,7 +5,6 @@ use toml::{Table, Value};
 use super::esp::{ESP_IN_UDP, add_sas};
 use crate::rig::{Guest, HANDSHAKES, Heddle, Lan, Nic};
 
-/// The VXLAN port that `heddle setup` configures.
 const VXLAN_PORT: u16 = 4790;
 
 const CLOSE_PUBLISHED_PORT: &str = "nft 'table inet own { chain closed { \
