@@ -98,9 +98,10 @@ impl Proxy {
         // `IP_PKTINFO` must be enabled before the first datagram is queued.
         let setup_result =
             if protocol == protocol::TCP { Ok(()) } else { datagram::enable_packet_info(&socket) };
+        // The guard signals that the socket is closed, so it must be dropped last, also if the task is aborted before its first poll.
+        let guarded_socket = (socket, open_guard);
         let task = self.runtime.spawn(async move {
-            // Declared first so that it is dropped after the socket, and then signals that the socket is closed.
-            let _open_guard = open_guard;
+            let (socket, _open_guard) = { guarded_socket };
             let relay_result = match protocol {
                 protocol::TCP => relay_tcp_clients(socket, &backends, client_permits).await,
                 _ => relay_udp_clients(socket, &backends, client_permits).await,
@@ -247,7 +248,7 @@ mod tests {
     use std::net::{self, Shutdown};
     use std::thread;
 
-    use base::testing::enter_new_netns;
+    use netdev::testing::enter_new_netns;
 
     use super::*;
 
