@@ -47,8 +47,6 @@ pub mod sleep;
 pub mod socket_activation;
 pub mod sync;
 #[cfg(test)]
-mod test_netns;
-#[cfg(test)]
 mod test_packets;
 pub mod time;
 pub mod worker;

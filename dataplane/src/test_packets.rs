@@ -3,16 +3,13 @@
 use etherparse::PacketBuilder;
 
 use crate::memory::{Arena, Geometry, Pool};
-use crate::offload::{Checksum, Gso, Offload};
+use crate::offload::{Gso, Offload};
 use crate::wire::checksum::pseudo_v4;
+pub(crate) use crate::wire::testing::partial_offload;
 
 /// Creates an arena with one pool, which has these numbers of small and large buffers.
 pub(crate) fn pool(small: usize, runs: usize) -> Pool {
     Arena::create(Geometry { owners: 1, small, runs }).unwrap().remove(0)
-}
-
-pub(crate) fn partial_offload(csum_start: u16, csum_offset: u16) -> Offload {
-    Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
 }
 
 /// Builds a TCP/IPv4 GSO packet with 54 bytes of headers, and with addresses that no test host uses.

@@ -12,6 +12,7 @@ use dataplane::port::af_packet::Queue;
 use dataplane::port::af_packet::socket::{self, Options, Socket};
 use dataplane::port::{Port, ReceiveStatus};
 use dataplane::time::Nanos;
+pub use dataplane::wire::testing::{build, partial_offload};
 use dataplane::wire::vnet::Header;
 use etherparse::{
     ArpHardwareId, ArpOperation, ArpPacket, EtherType, IpHeaders, PacketBuilder, PacketBuilderStep,
@@ -144,18 +145,6 @@ pub fn arp_frame(operation: ArpOperation, sender: ([u8; 6], [u8; 4]), target: [u
     let (hardware, protocol, (mac, ip)) = (ArpHardwareId::ETHERNET, EtherType::IPV4, sender);
     let arp = ArpPacket::new(hardware, protocol, operation, &mac, &ip, &[0; 6], &target).unwrap();
     build(|frame| PacketBuilder::ethernet2(mac, [0xff; 6]).arp(arp).write(frame))
-}
-
-/// The offload metadata of a frame whose checksum the device has to complete.
-pub fn partial_checksum(csum_start: u16, csum_offset: u16) -> Offload {
-    Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
-}
-
-/// Runs a packet builder, and returns the bytes that it writes.
-pub fn build<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
-    let mut frame = Vec::new();
-    write(&mut frame).unwrap();
-    frame
 }
 
 /// A packet builder with the Ethernet and IP headers.

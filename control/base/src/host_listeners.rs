@@ -132,8 +132,9 @@ fn parse_address(hex: &str) -> Option<IpAddr> {
 mod tests {
     use std::net::{TcpListener, UdpSocket};
 
+    use netdev::testing::enter_new_netns;
+
     use super::*;
-    use crate::testing::enter_new_netns;
 
     #[test]
     fn listening_sockets_are_listed_with_their_addresses_but_connected_ones_are_not() {

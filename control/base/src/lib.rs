@@ -12,7 +12,5 @@ pub mod privileges;
 pub mod secret_string;
 pub mod service_thread;
 pub mod systemd;
-#[cfg(any(test, feature = "testing"))]
-pub mod testing;
 pub mod tls;
 pub mod unix_socket;

@@ -94,7 +94,7 @@ fn published_address(listener: &Listener) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use base::testing::enter_new_netns;
+    use netdev::testing::enter_new_netns;
     use serde_json::json;
 
     use super::*;

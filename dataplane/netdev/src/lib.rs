@@ -32,7 +32,5 @@ pub mod sockopt;
 pub mod sysfs;
 mod tc;
 #[cfg(any(test, feature = "testing"))]
-pub mod temp_netns;
-#[cfg(test)]
-mod testing;
+pub mod testing;
 pub mod xdp;

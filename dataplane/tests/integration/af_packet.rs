@@ -6,14 +6,14 @@ use dataplane::drops;
 use dataplane::port::af_packet::Queue;
 use dataplane::port::af_packet::socket::{self, Options};
 use netdev::ethtool;
+use netdev::testing::{TempNetns, addresses};
 
 use crate::fixture::{Endpoint, check_echo, pool, start_worker};
-use crate::test_netns::{Namespace, addresses};
 
 #[test]
 fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
     for (mtu, offloads) in [(1500, true), (9000, true), (1500, false), (9000, false)] {
-        let switch = Namespace::new();
+        let switch = TempNetns::create();
         let (sides, worker) = (Endpoint::pair(&switch), start_worker(pool()));
         for side in &sides {
             side.container.run(|| ethtool::set_offloads("eth0", offloads)).unwrap();

@@ -10,13 +10,13 @@ use dataplane::port::ReceiveStatus;
 use dataplane::port::af_xdp::{AfXdp, Error, Meter, Mode, Peer, Queue, Settings, Umem};
 use dataplane::time::Nanos;
 use dataplane::worker::{Handle, Worker};
+use netdev::testing::{Bpffs, TempNetns, addresses, wait_until};
 use netdev::xdp::Program;
 use rustix::io::Errno;
 
 use crate::fixture::{
     CrossConnect, Endpoint, POOL_SIZES, check_echo, free_frames, pool, start_worker,
 };
-use crate::test_netns::{Bpffs, Namespace, addresses, wait_until};
 
 /// Two endpoints with XDP programs, and a worker. The field order is the required drop order.
 struct Fixture {
@@ -26,14 +26,14 @@ struct Fixture {
     stats_handles: Vec<Arc<Meter>>,
     endpoints: [Endpoint; 2],
     umem: Umem,
-    switch: Namespace,
+    switch: TempNetns,
     _bpffs: Bpffs,
 }
 
 impl Fixture {
     /// Creates both veths, up and with this MTU, but no ports yet.
     fn new(mtu: u32) -> Self {
-        let (switch, bpffs, pool) = (Namespace::new(), Bpffs::new(), pool());
+        let (switch, bpffs, pool) = (TempNetns::create(), Bpffs::mount(), pool());
         let endpoints = Endpoint::pair(&switch);
         let programs = endpoints.each_ref().map(|side| {
             let mut program =
@@ -53,7 +53,7 @@ impl Fixture {
         for (side, program) in self.endpoints.iter().zip(&mut self.programs) {
             let mut queue = None;
             // Retry, because the kernel releases a device queue only some time after its last socket was closed.
-            wait_until(|| {
+            wait_until("the port opens", || {
                 let result = self.switch.run(|| open(&self.umem, port_settings(side)));
                 !queue.insert(result).as_ref().is_err_and(Error::is_busy)
             });
@@ -109,7 +109,7 @@ fn check_tcp(mtu: u32, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
     addresses(2).into_iter().for_each(|to| check_echo(&fixture.endpoints, to));
     // Every redirected frame was received by a port, or dropped by the kernel.
     for (index, Endpoint { counters, .. }) in fixture.endpoints.iter().enumerate() {
-        wait_until(|| {
+        wait_until("the drops are counted", || {
             // The port reads the kernel's drop counter only periodically.
             let counted_drops = counters.drops.of(drops::QUEUE_FULL).read();
             let lost = fixture.stats_handles[index].read().lost() - counted_drops;
@@ -146,7 +146,9 @@ fn reopening_ports_under_traffic_leaks_no_frames() {
         for _ in 0..7 {
             fixture.open_ports(AfXdp::open);
             let tx_before = fixture.endpoints[1].counters.tx_packets.read();
-            wait_until(|| fixture.endpoints[1].counters.tx_packets.read() > tx_before + 257);
+            wait_until("frames are forwarded", || {
+                fixture.endpoints[1].counters.tx_packets.read() > tx_before + 257
+            });
             fixture.close_ports();
         }
     };
@@ -178,7 +180,7 @@ fn deleted_device_is_reported_gone_and_its_frames_are_reclaimed() {
     fixture.open_ports(AfXdp::open);
     check_echo(&fixture.endpoints, addresses(2)[1]);
     fixture.switch.netlink().delete(fixture.endpoints[0].switch_ifindex).unwrap();
-    wait_until(|| fixture.poll() == ReceiveStatus::Gone);
+    wait_until("the device is reported gone", || fixture.poll() == ReceiveStatus::Gone);
     fixture.close_ports();
 }
 

@@ -14,8 +14,7 @@ use dataplane::pipeline::{Egress, List, Pipeline, Step, Trace, Verdict};
 use dataplane::port::Port;
 use dataplane::time::Nanos;
 use dataplane::worker::{Handle, Policy, WorkerSlot};
-
-use crate::test_netns::{Namespace, TIMEOUT};
+use netdev::testing::{TIMEOUT, TempNetns};
 
 /// The numbers of small and of large buffers in a [`pool`].
 pub(crate) const POOL_SIZES: (usize, usize) = (4099, 257);
@@ -83,10 +82,10 @@ pub(crate) fn free_frames(worker: &Handle<CrossConnect>) -> (usize, usize) {
     worker.ask(|worker| worker.engine().pool().free()).unwrap()
 }
 
-/// A container that is connected through a veth. Its [addresses](crate::test_netns::addresses) are those of host number `port + 1`.
+/// A container that is connected through a veth. Its [addresses](netdev::testing::addresses) are those of host number `port + 1`.
 pub(crate) struct Endpoint {
     pub(crate) port: PortId,
-    pub(crate) container: Namespace,
+    pub(crate) container: TempNetns,
     /// The index of the veth's end in the switch's namespace.
     pub(crate) switch_ifindex: u32,
     container_ifindex: u32,
@@ -95,9 +94,9 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     /// Creates the endpoints for ports 0 and 1. Only the switch's end of each veth is up.
-    pub(crate) fn pair(switch: &Namespace) -> [Self; 2] {
+    pub(crate) fn pair(switch: &TempNetns) -> [Self; 2] {
         [0, 1].map(PortId).map(|port| {
-            let container = Namespace::new();
+            let container = TempNetns::create();
             let [switch_ifindex, container_ifindex] =
                 switch.add_veth(&format!("side{port}"), &container);
             switch.netlink().set_up(switch_ifindex).unwrap();
@@ -105,7 +104,7 @@ impl Endpoint {
         })
     }
 
-    pub(crate) fn set_up(&self, switch: &Namespace, mtu: u32) {
+    pub(crate) fn set_up(&self, switch: &TempNetns, mtu: u32) {
         switch.netlink().set_mtu(self.switch_ifindex, mtu).unwrap();
         self.container.netlink().set_mtu(self.container_ifindex, mtu).unwrap();
         self.container.bring_up(self.container_ifindex, (self.port.0 + 1).try_into().unwrap());

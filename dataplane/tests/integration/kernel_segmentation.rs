@@ -13,12 +13,12 @@ use dataplane::offload::Offload;
 use dataplane::wire::gso::{Finish, Segmentation};
 use dataplane::wire::vnet;
 use netdev::netlink::Netlink;
+use netdev::testing::wait_until;
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 use zerocopy::IntoBytes;
 
 use crate::packets::{GsoSpec, OffloadedFrame, SOURCE_MAC, any_spec, coalesce};
-use crate::test_netns::wait_until;
 use crate::wire_end::{in_a_namespace, packet_socket};
 
 const CASES: usize = 257;
@@ -98,7 +98,7 @@ impl SegmentingTap {
         let bytes = [vnet::Header::from_offload(*offload, frame).as_bytes(), frame].concat();
         assert_eq!(rustix::io::write(&self.socket, &bytes), Ok(bytes.len()));
         let mut segments = Vec::new();
-        wait_until(|| {
+        wait_until("all segments have arrived", || {
             segments.extend(std::iter::from_fn(|| self.try_receive()));
             segments.len() >= expected.len()
         });

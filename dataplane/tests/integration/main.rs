@@ -8,8 +8,6 @@ mod kernel_segmentation;
 mod malformed_frames;
 mod packets;
 mod segmentation;
-#[path = "../../src/test_netns.rs"]
-mod test_netns;
 #[path = "../wire_end/mod.rs"]
 mod wire_end;
 mod worker;

@@ -3,6 +3,7 @@
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::gro::Run;
 use dataplane::wire::gso::{Finish, Segmentation};
+use dataplane::wire::testing::naive_sum;
 use dataplane::wire::{ethernet, tcp};
 use etherparse::{IpNumber, Ipv4Header, Ipv6Header, TcpHeader, UdpHeader};
 use proptest::prelude::*;
@@ -147,16 +148,6 @@ pub(crate) fn coalesce(segments: &[OffloadedFrame]) -> Vec<OffloadedFrame> {
         packets.push((packet, offload));
     }
     packets
-}
-
-/// The one's-complement sum of RFC 1071, 1, word by word.
-pub(crate) fn naive_sum(bytes: &[u8]) -> u16 {
-    let mut sum = 0u32;
-    for pair in bytes.chunks(2) {
-        sum += u32::from(pair[0]) << 8 | pair.get(1).copied().map_or(0, u32::from);
-        sum = (sum >> 16) + (sum & 0xffff);
-    }
-    u16::try_from(sum).unwrap()
 }
 
 /// Deterministic pseudo-random bytes for a seed (Knuth's MMIX generator).

@@ -5,11 +5,12 @@ use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::gro::Run;
 use dataplane::wire::gso::{Finish, Segmentation, SegmentationError, WriteError};
 use dataplane::wire::layers::Version;
+use dataplane::wire::testing::naive_sum;
 use dataplane::wire::{checksum, ipv4, tcp};
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
 use proptest::prelude::*;
 
-use crate::packets::{GsoSpec, OffloadedFrame, any_spec, coalesce, naive_sum, segment_all};
+use crate::packets::{GsoSpec, OffloadedFrame, any_spec, coalesce, segment_all};
 
 const MAX_UDP_SEGMENTS: usize = 64;
 

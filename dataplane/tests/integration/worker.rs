@@ -14,10 +14,10 @@ use dataplane::port::memory::Memory;
 use dataplane::port::{Port, ReceiveStatus, Refused};
 use dataplane::time::Nanos;
 use dataplane::worker::WorkerSlot;
+use netdev::testing::{TIMEOUT, wait_until};
 use rtrb::RingBuffer;
 
 use crate::fixture::{CrossConnect, POOL_SIZES, free_frames, pool, start_worker};
-use crate::test_netns::{TIMEOUT, wait_until};
 
 const IN_PORT: PortId = PortId(0);
 const OUT_PORT: PortId = PortId(1);
@@ -42,11 +42,11 @@ fn check_handoff(first: CrossConnect, second: CrossConnect) -> Option<usize> {
         for worker in [&first, &second] {
             let sleep_count = worker.counters().sleeps.read();
             worker.ask(|_| ()).unwrap();
-            wait_until(|| worker.counters().sleeps.read() > sleep_count);
+            wait_until("the worker sleeps", || worker.counters().sleeps.read() > sleep_count);
         }
         input.tx.push(Packet::holding(&mut pools[0], IN_PORT, &[number; 60]).unwrap()).unwrap();
         first.bell().ring().unwrap();
-        wait_until(|| !output.rx.is_empty());
+        wait_until("the packet is forwarded", || !output.rx.is_empty());
         let packet = output.rx.pop().unwrap();
         assert_eq!(packet.data()[0], number);
         pools[0].give(packet.into_frame());
@@ -120,7 +120,7 @@ fn worker_keeps_running_while_a_queue_closes() {
     let port = SlowClosingPort { frames: Vec::new(), close_started: closing, may_close };
     worker.attach(IN_PORT, Placement::Here(Box::new(port)), Arc::default()).unwrap();
     let free_while_open = (POOL_SIZES.0 - 67, POOL_SIZES.1 - 1);
-    wait_until(|| free_frames(&worker) == free_while_open);
+    wait_until("the frames are free", || free_frames(&worker) == free_while_open);
     thread::scope(|scope| {
         scope.spawn(|| worker.detach(IN_PORT).unwrap());
         close_started.recv_timeout(TIMEOUT).unwrap();

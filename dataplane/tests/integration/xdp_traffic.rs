@@ -9,9 +9,9 @@ use dataplane::ids::{MacAddr, Vni};
 use dataplane::wire::vnet;
 use etherparse::PacketBuilder;
 use netdev::netlink::Netlink;
+use netdev::testing::{Bpffs, TIMEOUT, wait_until};
 use netdev::xdp::{Adoption, Mode, PortRange, Program, Rule, Transport};
 
-use crate::test_netns::{Bpffs, TIMEOUT, wait_until};
 use crate::wire_end::{in_a_namespace, packet_socket};
 
 const HOST_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
@@ -35,7 +35,7 @@ struct Host {
 fn host_traffic_passes_across_rule_changes_restart_and_detach() {
     for mode in [Mode::Driver, Mode::Skb] {
         in_a_namespace(move || {
-            let (host, bpffs) = (Host::new(), Bpffs::new());
+            let (host, bpffs) = (Host::new(), Bpffs::mount());
             host.expect_arrivals(&host.host_socket);
             host.expect_arrivals(&host.published_socket);
 
@@ -71,7 +71,7 @@ fn host_traffic_passes_across_rule_changes_restart_and_detach() {
 #[test]
 fn frames_for_a_redirected_mac_do_not_reach_the_host() {
     in_a_namespace(|| {
-        let (host, bpffs) = (Host::new(), Bpffs::new());
+        let (host, bpffs) = (Host::new(), Bpffs::mount());
         let mut program = Program::load_with_rules(&bpffs.pins, host.ifindex).unwrap();
         // Redirect the host's own MAC address, since the host would ignore frames for any other address even without XDP.
         program.set_rules([Rule::Station(host.mac)]).unwrap();
@@ -106,7 +106,7 @@ impl Host {
         netlink.set_up(far.index).unwrap();
         // Wait until both ends of the veth are running, since frames are lost before that.
         let mut is_running = |index| netlink.link_at(index).unwrap().unwrap().running;
-        wait_until(|| is_running(near.index) && is_running(far.index));
+        wait_until("both devices run", || is_running(near.index) && is_running(far.index));
         let [host_socket, published_socket] =
             [HOST_PORT, PUBLISHED_PORT].map(|port| UdpSocket::bind((HOST_IP, port)).unwrap());
         let peer_socket = packet_socket("b0").unwrap();

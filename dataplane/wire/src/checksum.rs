@@ -119,17 +119,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::{frame, partial_offload};
-
-    /// The reference checksum: the sum of RFC 1071, 1, word by word.
-    fn naive_sum(bytes: &[u8]) -> u16 {
-        let mut sum = 0u32;
-        for pair in bytes.chunks(2) {
-            sum += u32::from(pair[0]) << 8 | pair.get(1).copied().map_or(0, u32::from);
-            sum = (sum >> 16) + (sum & 0xffff);
-        }
-        u16::try_from(sum).unwrap()
-    }
+    use crate::testing::{frame, naive_sum, partial_offload};
 
     #[test]
     fn sum_matches_the_example_of_rfc_1071() {

@@ -31,8 +31,8 @@ pub mod partial;
 pub mod protocol;
 mod sum;
 pub mod tcp;
-#[cfg(test)]
-mod testing;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 pub mod udp;
 pub mod vlan;
 pub mod vnet;

@@ -126,7 +126,7 @@ fn any_frame() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
             let mut frame = segment([mac(from), dst_mac], ends, is_tcp.then_some(flags), payload);
             corrupt(&mut frame, damage);
             let partial_offload =
-                partial_checksum(if is_v6 { 54 } else { 34 }, if is_tcp { 16 } else { 6 });
+                partial_offload(if is_v6 { 54 } else { 34 }, if is_tcp { 16 } else { 6 });
             (from.into(), frame, if is_partial { partial_offload } else { Offload::PLAIN })
         },
     )

@@ -131,7 +131,7 @@ impl Frame {
         let csum_offset = if self.flags.is_some() { 16 } else { 6 };
         let is_partial = self.checksum == Checksum::Partial;
         let offload =
-            if is_partial { partial_checksum(csum_start, csum_offset) } else { Offload::PLAIN };
+            if is_partial { partial_offload(csum_start, csum_offset) } else { Offload::PLAIN };
         (frame, Offload { checksum: self.checksum, ..offload })
     }
 }

@@ -133,6 +133,6 @@ fn offload_metadata_that_contradicts_the_headers_is_dropped() {
     }
     // This packet would have 8,572 segments.
     bench.send_with(1, &tcp(1, 2, 60_000), tcp4_gso(7, 34)).assert_dropped("bad_offload");
-    let out_of_bounds = partial_checksum(60_000, 6);
+    let out_of_bounds = partial_offload(60_000, 6);
     bench.send_with(1, &udp_between(1, 2), out_of_bounds).assert_dropped("bad_offload");
 }

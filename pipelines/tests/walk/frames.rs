@@ -2,18 +2,13 @@
 
 use std::fmt::Debug;
 
+pub(crate) use dataplane::wire::testing::{build, parse_checked, partial_offload};
 use etherparse::{
     ArpHardwareId, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type, IpHeaders, NetHeaders,
     PacketBuilderStep, PacketHeaders,
 };
 
 use crate::prelude::*;
-
-pub(crate) fn build<E: Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
-    let mut frame = Vec::new();
-    write(&mut frame).unwrap();
-    frame
-}
 
 pub(crate) fn ethernet(from: MacAddr, to: MacAddr) -> PacketBuilderStep<Ethernet2Header> {
     PacketBuilder::ethernet2(from.0, to.0)
@@ -85,10 +80,6 @@ pub(crate) fn source_port(frame: &[u8]) -> u16 {
     u16::from_be_bytes([frame[offset], frame[offset + 1]])
 }
 
-pub(crate) fn partial_checksum(csum_start: u16, csum_offset: u16) -> Offload {
-    Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
-}
-
 /// The sum of the pseudo-header of an untagged frame without IP options, and the offset of its payload.
 pub(crate) fn pseudo_header(frame: &[u8]) -> (Sum, u16) {
     let (addresses, protocol, start) =
@@ -101,7 +92,7 @@ pub(crate) fn pseudo_header(frame: &[u8]) -> (Sum, u16) {
 pub(crate) fn with_partial_checksum(mut frame: Vec<u8>, offset: u16) -> (Vec<u8>, Offload) {
     let (sum, start) = pseudo_header(&frame);
     frame[usize::from(start + offset)..][..2].copy_from_slice(&sum.fold().to_bytes());
-    (frame, partial_checksum(start, offset))
+    (frame, partial_offload(start, offset))
 }
 
 pub(crate) fn corrupt(frame: &mut [u8], damage: Option<(usize, u8)>) {
@@ -112,7 +103,7 @@ pub(crate) fn corrupt(frame: &mut [u8], damage: Option<(usize, u8)>) {
 
 /// The offload state of a TCP/IPv4 GSO packet whose TCP header is at `csum_start`.
 pub(crate) fn tcp4_gso(gso_size: u16, csum_start: u16) -> Offload {
-    Offload { gso: Gso::Tcp4, gso_size, ..partial_checksum(csum_start, 16) }
+    Offload { gso: Gso::Tcp4, gso_size, ..partial_offload(csum_start, 16) }
 }
 
 /// A datagram between two hosts of the learning network.
@@ -217,23 +208,6 @@ pub(crate) fn as_first_fragment(frame: Vec<u8>) -> Vec<u8> {
 pub(crate) fn ping6(from: MacAddr, to: MacAddr, ip: ([u8; 16], [u8; 16]), len: usize) -> Vec<u8> {
     let builder = ethernet(from, to).ipv6(ip.0, ip.1, 17).icmpv6_echo_request(67, 257);
     build(|frame| builder.write(frame, &counting_bytes(len)))
-}
-
-/// Parses a TCP, UDP or ICMP packet, and checks its lengths and checksums.
-#[track_caller]
-pub(crate) fn parse_checked(frame: &[u8]) -> PacketHeaders<'_> {
-    let packet = PacketHeaders::from_ethernet_slice(frame).unwrap();
-    let (mut transport, payload) = (packet.transport.clone().unwrap(), packet.payload.slice());
-    match packet.net.as_ref().unwrap() {
-        NetHeaders::Ipv4(ip, _) => {
-            assert_eq!(ip.header_checksum, ip.calc_header_checksum());
-            transport.update_checksum_ipv4(ip, payload).unwrap();
-        }
-        NetHeaders::Ipv6(ip, _) => transport.update_checksum_ipv6(ip, payload).unwrap(),
-        NetHeaders::Arp(_) => panic!("no IP"),
-    }
-    assert_eq!(packet.transport, Some(transport), "the transport checksum");
-    packet
 }
 
 /// The payload of a TCP segment with valid checksums.

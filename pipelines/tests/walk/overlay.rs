@@ -390,7 +390,7 @@ fn outer_checksum_is_verified_unless_the_device_has_done_so() {
     packet[40..42].copy_from_slice(&[0x12, 0x34]);
     assert_eq!(bench.receive(&packet).dropped, ["outer_checksum"]);
     for checksum in [Checksum::Partial, Checksum::Verified] {
-        let offload = Offload { checksum, ..partial_checksum(34, 6) };
+        let offload = Offload { checksum, ..partial_offload(34, 6) };
         assert_eq!(bench.send_with(UNDERLAY.0, &packet, offload).only(1), inner);
     }
 }

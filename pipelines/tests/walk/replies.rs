@@ -69,7 +69,7 @@ fn assert_echo_reply(frame: &[u8], addresses: [IpAddr; 2], kind: u8, len: usize)
 fn gateway_answers_ipv4_echo_requests() {
     let mut bench = Bench::new();
     for len in PAYLOAD_LENS {
-        let (request, partial) = (ping_gateway(0, len), partial_checksum(34, 2));
+        let (request, partial) = (ping_gateway(0, len), partial_offload(34, 2));
         let mut partial_request = request.clone();
         partial_request[36..38].fill(0);
         for (frame, offload) in [(&request, Offload::PLAIN), (&partial_request, partial)] {

@@ -122,7 +122,7 @@ fn frame_whose_checksum_offset_points_into_a_vlan_tag_is_dropped() {
     let mut bench = bench();
     for start in [0, 14, 17] {
         let frame = tagged(&tcp(70, 1, 67), 100);
-        bench.send_with(VM, &frame, partial_checksum(start, 16)).assert_dropped("bad_offload");
+        bench.send_with(VM, &frame, partial_offload(start, 16)).assert_dropped("bad_offload");
     }
     // A checksum offset near `u16::MAX` overflows when a tag is added. The egress port must be tagged and have offloads.
     bench.send(VM, &tagged(&udp_l2(70, 71), 100));

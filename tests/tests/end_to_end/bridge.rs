@@ -144,7 +144,7 @@ fn a_partial_checksum_that_points_at_the_l4_port_is_dropped() {
     let [from, to] = ["a", "b"].map(|port| testbed.mac_and_ip(port, V4));
     let frame = raw::build(|frame| ip_builder(from, to).tcp(67, 80, 1, 2).syn().write(frame, &[]));
     let [sender, mut receiver] = ["a", "b"].map(|port| Raw::open(testbed.netns(port), DEVICE));
-    let [forged, valid] = [2, 16].map(|csum_offset| raw::partial_checksum(34, csum_offset));
+    let [forged, valid] = [2, 16].map(|csum_offset| raw::partial_offload(34, csum_offset));
     [forged, valid].into_iter().for_each(|offload| sender.send(&frame, offload));
     let is_sent_frame = |(bytes, _): &raw::Frame| *bytes == frame;
     let mut received = receiver.receive_until(&from.0.0, |frames| frames.iter().any(is_sent_frame));

@@ -353,7 +353,7 @@ fn gso_packet(sender: usize) -> Frame {
     let length = u16::try_from(frame.len() - TCP_OFFSET).unwrap();
     let pseudo_csum = checksum::pseudo_v4([10, 0, 10, 1], [10, 0, 10, 2], 6, length).fold();
     frame[TCP_OFFSET + 16..TCP_OFFSET + 18].copy_from_slice(pseudo_csum.as_bytes());
-    let offload = raw::partial_checksum(TCP_OFFSET.try_into().unwrap(), 16);
+    let offload = raw::partial_offload(TCP_OFFSET.try_into().unwrap(), 16);
     (frame, Offload { gso: Gso::Tcp4, gso_size: SEGMENT_LEN.try_into().unwrap(), ..offload })
 }
 

@@ -9,6 +9,7 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use dataplane::ids::MacAddr;
+use dataplane::wire::testing::build;
 use etherparse::icmpv6::TYPE_NEIGHBOR_SOLICITATION;
 use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, PacketBuilder};
 use pcap_file::TsResolution;
@@ -155,10 +156,8 @@ fn arp_request(source: [u8; 6], from: [u8; 4], to: [u8; 4]) -> Vec<u8> {
 }
 
 fn echo_request(source: [u8; 6], from: [u8; 4], to: [u8; 4]) -> Vec<u8> {
-    let mut frame = Vec::new();
     let builder = PacketBuilder::ethernet2(source, GATEWAY_MAC).ipv4(from, to, 64);
-    builder.icmpv4_echo_request(1, 2).write(&mut frame, b"odd").unwrap();
-    frame
+    build(|frame| builder.icmpv4_echo_request(1, 2).write(frame, b"odd"))
 }
 
 fn solicitation(source: [u8; 6], from: [u8; 16], target: [u8; 16]) -> Vec<u8> {
@@ -174,10 +173,8 @@ fn solicitation(source: [u8; 6], from: [u8; 16], target: [u8; 16]) -> Vec<u8> {
 }
 
 fn echo_v6(source: [u8; 6], from: [u8; 16]) -> Vec<u8> {
-    let mut frame = Vec::new();
     let builder = PacketBuilder::ethernet2(source, GATEWAY_MAC).ipv6(from, GATEWAY_IPV6, 64);
-    builder.icmpv6_echo_request(1, 2).write(&mut frame, b"odd").unwrap();
-    frame
+    build(|frame| builder.icmpv6_echo_request(1, 2).write(frame, b"odd"))
 }
 
 const NS_PER_SECOND: u64 = 1_000_000_000;

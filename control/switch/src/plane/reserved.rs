@@ -327,7 +327,7 @@ fn log_conflict(listener: &Listener) -> String {
 mod tests {
     use std::net::{IpAddr, TcpListener, TcpStream};
 
-    use base::testing::enter_new_netns;
+    use netdev::testing::enter_new_netns;
 
     use super::*;
 

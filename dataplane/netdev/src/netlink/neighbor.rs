@@ -279,8 +279,7 @@ mod tests {
         ] {
             near.sysctl(&format!("ipv4/neigh/a0/{timer}"), value);
         }
-        // Until then, ARP requests are dropped, and resolution fails after three of them.
-        near.with_netlink(|nl| wait_until("a0 is running", || nl.expect_link("a0").running));
+        near.wait_until_running(index);
         (near, peer_netns, index)
     }
 

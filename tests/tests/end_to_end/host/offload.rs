@@ -1,6 +1,6 @@
 //! Flow offload between containers, through a service, and to and from the host.
 
-use tests::raw::{ip_builder, partial_checksum};
+use tests::raw::{ip_builder, partial_offload};
 
 use super::*;
 
@@ -161,7 +161,7 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
         } else {
             ip.udp(67, 80).write(&mut frame, &[7; 67]).map(|()| 6).unwrap()
         };
-        let partial = |start: u16, csum_offset| partial_checksum(l4_offset + start, csum_offset);
+        let partial = |start: u16, csum_offset| partial_offload(l4_offset + start, csum_offset);
         for valid in [partial(0, csum_pos), Offload::PLAIN] {
             let old_hits = offloaded_packets();
             wait_until("the flow is offloaded", || {

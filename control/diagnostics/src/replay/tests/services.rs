@@ -14,9 +14,7 @@ fn service_config(balance: &str) -> String {
 fn segment(macs: [[u8; 6]; 2], to: [u8; 4], port: u16, is_reset: bool) -> Vec<u8> {
     let ip = PacketBuilder::ethernet2(macs[0], macs[1]).ipv4([10, 0, 9, 11], to, 64);
     let tcp = ip.tcp(port, 80, 1, 67);
-    let mut frame = Vec::new();
-    if is_reset { tcp.rst() } else { tcp.syn() }.write(&mut frame, &[]).unwrap();
-    frame
+    build(|frame| if is_reset { tcp.rst() } else { tcp.syn() }.write(frame, &[]))
 }
 
 fn vip_segment(time: u64, port: u16, is_reset: bool) -> InputFrame {

@@ -57,7 +57,7 @@ fn syn_to_a_closed_port_gets_rst() {
         assert!(tcp.rst && tcp.ack);
         assert_eq!((tcp.source_port, tcp.acknowledgment_number), (80, 101));
         assert_eq!(&reply[..12], &[frames::CLIENT_MAC, frames::GATEWAY_MAC].concat()[..]);
-        frames::assert_valid_checksums(reply);
+        frames::parse_checked(reply);
     }
 }
 

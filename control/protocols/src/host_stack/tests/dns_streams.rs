@@ -4,7 +4,7 @@ use dataplane::time::Nanos;
 use etherparse::{PacketBuilder, PacketBuilderStep, TcpHeader};
 
 use super::Rig;
-use super::frames::{GATEWAY_IP, GATEWAY_MAC, build_frame, tcp_header};
+use super::frames::{GATEWAY_IP, GATEWAY_MAC, build, tcp_header};
 
 pub(super) const QUERY: &[u8] = b"\0\x05query";
 
@@ -43,7 +43,7 @@ impl Connection {
 }
 
 fn exchange(rig: &mut Rig, segment: PacketBuilderStep<TcpHeader>, data: &[u8]) -> Vec<TcpHeader> {
-    let frame = build_frame(|frame| segment.write(frame, data));
+    let frame = build(|frame| segment.write(frame, data));
     rig.exchange(&frame).iter().filter_map(|reply| tcp_header(reply)).collect()
 }
 

@@ -1,5 +1,6 @@
 //! Test frames, built with `etherparse` so that they do not depend on the code under test.
 
+pub(super) use dataplane::wire::testing::{build, parse_checked};
 use etherparse::{
     IpFragOffset, IpHeaders, IpNumber, Ipv4Header, Ipv6FragmentHeader, Ipv6Header, NetHeaders,
     PacketBuilder, PacketHeaders, TcpHeader,
@@ -21,28 +22,6 @@ pub(super) fn tcp_header(frame: &[u8]) -> Option<TcpHeader> {
     PacketHeaders::from_ethernet_slice(frame).ok()?.transport?.tcp()
 }
 
-pub(super) fn assert_valid_checksums(frame: &[u8]) {
-    let packet = PacketHeaders::from_ethernet_slice(frame).unwrap();
-    let (mut expected, payload) = (packet.transport.clone().unwrap(), packet.payload.slice());
-    match packet.net.unwrap() {
-        NetHeaders::Ipv4(ip, _) => {
-            assert_eq!(ip.header_checksum, ip.calc_header_checksum());
-            expected.update_checksum_ipv4(&ip, payload).unwrap();
-        }
-        NetHeaders::Ipv6(ip, _) => expected.update_checksum_ipv6(&ip, payload).unwrap(),
-        NetHeaders::Arp(_) => panic!("ARP"),
-    }
-    assert_eq!(packet.transport, Some(expected));
-}
-
-pub(super) fn build_frame<E: std::fmt::Debug>(
-    write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
-) -> Vec<u8> {
-    let mut frame = Vec::new();
-    write(&mut frame).unwrap();
-    frame
-}
-
 fn ethernet_builder() -> etherparse::PacketBuilderStep<etherparse::Ethernet2Header> {
     PacketBuilder::ethernet2(CLIENT_MAC, GATEWAY_MAC)
 }
@@ -59,16 +38,16 @@ pub(super) fn igmp_report() -> Vec<u8> {
     let message = [0x16, 0, 0xf8, 0xfa, 239, 1, 2, 3];
     let ip = PacketBuilder::ethernet2(CLIENT_MAC, [1, 0, 0x5e, 1, 2, 3]);
     let ip = ip.ipv4(CLIENT_IP, [239, 1, 2, 3], 1);
-    build_frame(|frame| ip.write(frame, IpNumber::IGMP, &message))
+    build(|frame| ip.write(frame, IpNumber::IGMP, &message))
 }
 
 /// A connection attempt to port 80, with sequence number 100.
 pub(super) fn syn(version: u8) -> Vec<u8> {
-    build_frame(|frame| ip_builder(version).tcp(40_000, 80, 100, 65_535).syn().write(frame, &[]))
+    build(|frame| ip_builder(version).tcp(40_000, 80, 100, 65_535).syn().write(frame, &[]))
 }
 
 pub(super) fn data_segment(payload: &[u8]) -> Vec<u8> {
-    build_frame(|frame| ip_builder(4).tcp(40_000, 80, 100, 65_535).ack(1).write(frame, payload))
+    build(|frame| ip_builder(4).tcp(40_000, 80, 100, 65_535).ack(1).write(frame, payload))
 }
 
 pub(super) fn datagram(version: u8, payload: &[u8]) -> Vec<u8> {
@@ -76,18 +55,17 @@ pub(super) fn datagram(version: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 pub(super) fn datagram_to(version: u8, port: u16, payload: &[u8]) -> Vec<u8> {
-    build_frame(|frame| ip_builder(version).udp(40_000, port).write(frame, payload))
+    build(|frame| ip_builder(version).udp(40_000, port).write(frame, payload))
 }
 
 pub(super) fn datagram_from(source: [u8; 4]) -> Vec<u8> {
     let builder = ethernet_builder().ipv4(source, GATEWAY_IP, 64).udp(40_000, 53);
-    build_frame(|frame| builder.write(frame, b"question"))
+    build(|frame| builder.write(frame, b"question"))
 }
 
 /// An echo request in fragments of `size` payload bytes, a multiple of eight.
 pub(super) fn echo_fragments(payload: &[u8], size: usize) -> Vec<Vec<u8>> {
-    let request =
-        build_frame(|frame| ip_builder(4).icmpv4_echo_request(7, 1).write(frame, payload));
+    let request = build(|frame| ip_builder(4).icmpv4_echo_request(7, 1).write(frame, payload));
     let message = &request[L3_OFFSET + Ipv4Header::MIN_LEN..];
     let chunks = message.chunks(size).enumerate();
     chunks.map(|(i, data)| fragment(i * size, data, (i + 1) * size < message.len())).collect()
@@ -99,7 +77,7 @@ pub(super) fn fragment(offset: usize, data: &[u8], more_fragments: bool) -> Vec<
     (header.identification, header.more_fragments) = (67, more_fragments);
     header.fragment_offset = IpFragOffset::try_new(u16::try_from(offset / 8).unwrap()).unwrap();
     let builder = ethernet_builder().ip(IpHeaders::Ipv4(header, Default::default()));
-    build_frame(|frame| builder.write(frame, IpNumber::ICMP, data))
+    build(|frame| builder.write(frame, IpNumber::ICMP, data))
 }
 
 /// The first fragment of an IPv6 packet.
@@ -111,5 +89,5 @@ pub(super) fn fragment_v6(data: &[u8]) -> Vec<u8> {
         ..Default::default()
     };
     let builder = ethernet_builder().ip(IpHeaders::Ipv6(header, extensions));
-    build_frame(|frame| builder.write(frame, IpNumber::IPV6_ICMP, data))
+    build(|frame| builder.write(frame, IpNumber::IPV6_ICMP, data))
 }

@@ -36,7 +36,7 @@ fn udp_dns_query_and_its_response_are_relayed_through_the_gateway() {
         let udp = packet.transport.unwrap().udp().unwrap();
         assert_eq!((udp.source_port, udp.destination_port), (53, 40_000));
         assert_eq!(packet.payload.slice(), b"an answer");
-        frames::assert_valid_checksums(reply);
+        frames::parse_checked(reply);
     }
 }
 

@@ -48,7 +48,7 @@ fn backend_reply(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
         }
         Backend::Accepts(_) => return None,
     };
-    Some(frames::build_frame(|frame| reply.write(frame, text.as_bytes())))
+    Some(frames::build(|frame| reply.write(frame, text.as_bytes())))
 }
 
 /// Runs health checks against a scripted backend. Returns each SYN's time and the last byte of its destination address.

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use netdev::netlink::Netlink;
-use netdev::temp_netns::TempNetns;
+use netdev::testing::TempNetns;
 
 use super::super::{ExternalRoutes, FallbackReason, FibMonitor};
 use super::*;

@@ -4,7 +4,7 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use netdev::temp_netns::TempNetns;
+use netdev::testing::TempNetns;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use rustix::net::sockopt::{

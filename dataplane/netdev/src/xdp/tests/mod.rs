@@ -13,12 +13,12 @@ use rustix::mount::{UnmountFlags, unmount};
 use super::{OURS, Pins};
 use crate::netlink::Netlink;
 use crate::netlink::xdp::AttachedProgram;
-use crate::testing::TempNetns;
+use crate::testing::{Bpffs, TempNetns};
 
 /// A veth `a0` with its peer `b0` in a namespace, both up, and a BPF file system.
 struct Fixture {
     netns: TempNetns,
-    bpffs: tempfile::TempDir,
+    bpffs: Bpffs,
     ifindex: u32,
 }
 
@@ -26,16 +26,16 @@ impl Fixture {
     fn new() -> Self {
         let netns = TempNetns::create();
         let ifindex = netns.with_netlink(Netlink::add_running_pair);
-        Self { netns, bpffs: tempfile::tempdir().unwrap(), ifindex }
+        Self { netns, bpffs: Bpffs::mount(), ifindex }
     }
 
     fn pins(&self) -> Pins {
-        Pins::open(&self.bpffs, "67").unwrap()
+        Pins::open(&self.bpffs.mount_point, "67").unwrap()
     }
 
     fn pin_names(&self) -> Vec<String> {
         let list_dir = |path: PathBuf| fs::read_dir(path).unwrap().map(Result::unwrap);
-        let device_dirs = list_dir(self.bpffs.path().join(OURS).join("67"));
+        let device_dirs = list_dir(self.bpffs.mount_point.path().join(OURS).join("67"));
         let pins = device_dirs.flat_map(|device| list_dir(device.path()));
         let mut names: Vec<_> = pins.map(|pin| pin.file_name().into_string().unwrap()).collect();
         names.sort();
@@ -48,11 +48,5 @@ impl Fixture {
 
     fn attached_program(&self) -> Option<AttachedProgram> {
         self.netns.with_netlink(|netlink| netlink.xdp(self.ifindex).unwrap())
-    }
-}
-
-impl Drop for Fixture {
-    fn drop(&mut self) {
-        let _ = unmount(self.bpffs.path(), UnmountFlags::DETACH);
     }
 }

@@ -58,7 +58,7 @@ fn receiving_resumes_after_a_link_flap() {
 #[test]
 fn device_moved_to_another_namespace_is_reported_gone() {
     let mut veth = Veth::new();
-    veth.switch.netlink().move_to(veth.near_ifindex, &veth.container.0).unwrap();
+    veth.switch.netlink().move_to(veth.near_ifindex, &veth.container.netns).unwrap();
     veth.assert_status(ReceiveStatus::Gone);
 }
 
@@ -73,7 +73,7 @@ fn transmit_on_a_deleted_device_fails() {
 
 #[test]
 fn open_error_names_the_missing_device() {
-    let error = Namespace::new().run(|| socket::open(4711, &Options::default())).unwrap_err();
+    let error = TempNetns::create().run(|| socket::open(4711, &Options::default())).unwrap_err();
     assert!(error.to_string().starts_with("packet socket on device 4711: bind: No such device"));
 }
 

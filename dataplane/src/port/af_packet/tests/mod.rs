@@ -5,6 +5,7 @@ mod frames;
 mod lifetime;
 mod xdp_gro;
 
+use netdev::testing::TempNetns;
 use zerocopy::IntoBytes;
 
 use super::Queue;
@@ -14,7 +15,6 @@ use crate::ids::{MacAddr, PortId};
 use crate::memory::{Packet, Pool};
 use crate::offload::Offload;
 use crate::port::{Port, ReceiveStatus, Refused};
-use crate::test_netns::Namespace;
 use crate::test_packets::{gso_packet, pool};
 use crate::time::Nanos;
 use crate::wire::vnet::Header;
@@ -23,8 +23,8 @@ const UNICAST_MAC: MacAddr = MacAddr([0x02, 0x42, 0x0a, 0, 9, 0x41]);
 
 /// A veth pair with packet sockets: `near` is in the switch's namespace, and `far` in a container's.
 struct Veth {
-    switch: Namespace,
-    container: Namespace,
+    switch: TempNetns,
+    container: TempNetns,
     near_ifindex: u32,
     far_ifindex: u32,
     queues: Vec<Queue>,
@@ -39,7 +39,7 @@ impl Veth {
 
     /// Creates the veth pair, with `options` for the switch's sockets. IPv6 is disabled, so that the kernel sends no frames itself.
     fn with_options(options: Options) -> Self {
-        let (switch, container) = (Namespace::new(), Namespace::new());
+        let (switch, container) = (TempNetns::create(), TempNetns::create());
         let [near_ifindex, far_ifindex] = switch.add_veth("near", &container);
         for (namespace, name, index) in
             [(&switch, "near", near_ifindex), (&container, "eth0", far_ifindex)]
@@ -115,7 +115,7 @@ fn send(queue: &Queue, frame: &[u8], offload: Offload) {
     assert_eq!(rustix::io::write(&queue.socket, &bytes), Ok(bytes.len()));
 }
 
-fn open_queues(namespace: &Namespace, index: u32, options: Options) -> Vec<Queue> {
+fn open_queues(namespace: &TempNetns, index: u32, options: Options) -> Vec<Queue> {
     let sockets = namespace.run(|| socket::open(index, &options)).unwrap();
     sockets.into_iter().map(|socket| Queue::new(PortId(3), socket)).collect()
 }

@@ -1,10 +1,10 @@
 //! GRO on a device with an XDP program, as a packet socket sees it.
 
 use netdev::ethtool;
+use netdev::testing::{Bpffs, wait_until};
 use netdev::xdp::{Mode, Program};
 
 use super::*;
-use crate::test_netns::{Bpffs, wait_until};
 
 const SEGMENT_LEN: u16 = 1000;
 const SEGMENT_COUNT: usize = 31;
@@ -14,7 +14,7 @@ const HEADERS_LEN: usize = 14 + 20 + 20;
 /// not coalesce.
 #[test]
 fn xdp_program_in_skb_mode_disables_gro() {
-    let (mut veth, bpffs) = (Veth::new(), Bpffs::new());
+    let (mut veth, bpffs) = (Veth::new(), Bpffs::mount());
     // Without offloads, the sender's kernel segments in software.
     veth.container.run(|| ethtool::set_offloads("eth0", false)).unwrap();
     veth.switch.run(|| ethtool::set_features("near", &[("rx-gro", true)])).unwrap();
@@ -35,7 +35,7 @@ fn frames_received(veth: &mut Veth) -> usize {
     let (payload_len, mut lengths) = (SEGMENT_COUNT * usize::from(SEGMENT_LEN), Vec::new());
     let (frame, offload) = gso_packet(payload_len, SEGMENT_LEN);
     veth.send(&frame, offload);
-    wait_until(|| {
+    wait_until("all bytes have arrived", || {
         lengths.extend(veth.drain().iter().map(|(frame, _)| frame.len() - HEADERS_LEN));
         lengths.iter().sum::<usize>() >= payload_len
     });

@@ -36,7 +36,8 @@ impl Host {
 
 #[test]
 fn gso_batches_are_regrouped_into_maximum_size_messages() {
-    let mut host = Host::in_namespace(&Namespace::new(), &Options::on(LOOPBACK[0], esp::UDP_PORT));
+    let mut host =
+        Host::in_namespace(&TempNetns::create(), &Options::on(LOOPBACK[0], esp::UDP_PORT));
     let sent = payloads(100, 1472, 67);
     let refused = host.transmit_batches(&[&sent[..46], &sent[46..48], &sent[48..94], &sent[94..]]);
     assert_eq!(refused, Refused::default());
@@ -55,7 +56,7 @@ proptest! {
         v6 in any::<bool>(),
     ) {
         let options = Options::on(LOOPBACK[usize::from(v6)], esp::UDP_PORT);
-        let mut host = Host::in_namespace(&Namespace::new(), &options);
+        let mut host = Host::in_namespace(&TempNetns::create(), &options);
         for (shapes, takes_batches) in rounds {
             let make_batch = |(size, count, quarters): (usize, usize, usize)| {
                 let size = [68, 508, 512, 1472, 2756, 8972][size];

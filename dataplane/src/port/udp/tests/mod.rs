@@ -9,6 +9,7 @@ mod veth;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use etherparse::{IpHeaders, Ipv4Header, Ipv6Header, PacketBuilder, SlicedPacket, TransportSlice};
+use netdev::testing::{TIMEOUT, TempNetns, addresses};
 use proptest::prelude::*;
 
 use super::Queue;
@@ -17,7 +18,6 @@ use crate::counters::PortCounters;
 use crate::ids::PortId;
 use crate::memory::{Arena, Geometry, Packet, Pool};
 use crate::port::{Port, ReceiveStatus, Refused};
-use crate::test_netns::{Namespace, TIMEOUT, addresses};
 use crate::time::Nanos;
 
 const PORT: u16 = 4789;
@@ -43,17 +43,17 @@ impl Host {
     }
 
     fn on_loopback(address: IpAddr) -> Self {
-        Self::in_namespace(&Namespace::new(), &Options::on(address, PORT))
+        Self::in_namespace(&TempNetns::create(), &Options::on(address, PORT))
     }
 
     /// Like [`Host::on_loopback`], but the loopback device has an MTU of 1,500.
     fn with_ethernet_mtu(address: IpAddr) -> Self {
-        let namespace = Namespace::new();
+        let namespace = TempNetns::create();
         namespace.netlink().set_mtu(1, 1500).unwrap();
         Self::in_namespace(&namespace, &Options::on(address, PORT))
     }
 
-    fn in_namespace(namespace: &Namespace, options: &Options) -> Self {
+    fn in_namespace(namespace: &TempNetns, options: &Options) -> Self {
         Self::new(open(namespace, options).unwrap().remove(0), GEOMETRY)
     }
 
@@ -119,7 +119,7 @@ impl Drop for Host {
     }
 }
 
-fn open(namespace: &Namespace, options: &Options) -> Result<Vec<Sockets>, socket::Error> {
+fn open(namespace: &TempNetns, options: &Options) -> Result<Vec<Sockets>, socket::Error> {
     namespace.run(|| socket::open(options))
 }
 

@@ -10,13 +10,8 @@ use rustix::net::RecvFlags;
 use super::socket::Error;
 use super::*;
 
-fn ip(namespace: &Namespace, arguments: &str) {
-    let status = namespace.run(|| Command::new("ip").args(arguments.split(' ')).status());
-    assert!(status.unwrap().success(), "ip {arguments}");
-}
-
 /// Reopens a UDP port that was just closed, with retries: a forked child of another test may hold the socket until it calls exec.
-fn reopen(namespace: &Namespace, options: &Options) -> Vec<Sockets> {
+fn reopen(namespace: &TempNetns, options: &Options) -> Vec<Sockets> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match open(namespace, options) {
@@ -29,22 +24,22 @@ fn reopen(namespace: &Namespace, options: &Options) -> Vec<Sockets> {
 #[test]
 fn open_fails_if_a_kernel_vxlan_device_has_the_port() {
     for address in LOOPBACK {
-        let namespace = Namespace::new();
+        let namespace = TempNetns::create();
         let options = Options::on(address, PORT);
-        ip(&namespace, &format!("link add vx type vxlan id 7 dstport 4789 local {address} dev lo"));
-        ip(&namespace, "link set vx up");
+        namespace.ip(&format!("link add vx type vxlan id 7 dstport 4789 local {address} dev lo"));
+        namespace.ip("link set vx up");
         let error = open(&namespace, &options).unwrap_err();
         assert_eq!(error, Error::Taken(SocketAddr::new(address, PORT)));
         let text = format!("UDP port 4789 of {address} is taken: by a VXLAN device of the kernel");
         assert!(error.to_string().starts_with(&text));
-        ip(&namespace, "link delete vx");
+        namespace.ip("link delete vx");
         reopen(&namespace, &options);
     }
 }
 
 #[test]
 fn open_fails_if_the_port_is_bound_even_with_reuseport() {
-    let namespace = Namespace::new();
+    let namespace = TempNetns::create();
     let options = Options { workers: 3, ..Options::on(LOOPBACK[0], PORT) };
     let expected = Error::Taken(SocketAddr::new(LOOPBACK[0], PORT));
     let other_socket = namespace.run(|| UdpSocket::bind(("0.0.0.0", PORT))).unwrap();
@@ -62,7 +57,7 @@ fn open_fails_if_the_port_is_bound_even_with_reuseport() {
 
 #[test]
 fn open_rejects_a_non_local_address_or_a_socket_count_of_zero() {
-    let namespace = Namespace::new();
+    let namespace = TempNetns::create();
     for address in ["192.0.2.1", "2001:db8::1"] {
         let address: IpAddr = address.parse().unwrap();
         let error = open(&namespace, &Options::on(address, PORT)).unwrap_err();
@@ -74,7 +69,7 @@ fn open_rejects_a_non_local_address_or_a_socket_count_of_zero() {
 
 #[test]
 fn transmit_sockets_receive_nothing() {
-    let namespace = Namespace::new();
+    let namespace = TempNetns::create();
     let sockets = open(&namespace, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
     let peer = namespace.run(|| UdpSocket::bind((LOOPBACK[0], 0))).unwrap();
     let try_recv = |socket| rustix::net::recv(socket, &mut [0; 8][..], RecvFlags::empty());

@@ -60,7 +60,7 @@ fn gro_batch_of_the_predicted_size_is_not_copied() {
 #[test]
 fn empty_and_maximum_size_datagrams_arrive() {
     for (address, max_len) in LOOPBACK.into_iter().zip([65_507, 65_527]) {
-        let namespace = Namespace::new();
+        let namespace = TempNetns::create();
         let mut host = Host::in_namespace(&namespace, &Options::on(address, PORT));
         let peer = namespace.run(|| UdpSocket::bind((address, 0))).unwrap();
         for size in [0, 1, 65_000, max_len, 0] {
@@ -73,7 +73,7 @@ fn empty_and_maximum_size_datagrams_arrive() {
 
 #[test]
 fn without_memory_datagrams_are_dropped_and_counted() {
-    let namespace = Namespace::new();
+    let namespace = TempNetns::create();
     let sockets = open(&namespace, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
     let mut sender = Host::in_namespace(&namespace, &Options::on([127, 0, 0, 2].into(), PORT));
     let (mut host, mut lost) = (Host::new(sockets, Geometry { owners: 1, small: 8, runs: 2 }), 0);
@@ -94,7 +94,7 @@ fn without_memory_datagrams_are_dropped_and_counted() {
 
 #[test]
 fn socket_buffer_overflows_are_counted() {
-    let namespace = Namespace::new();
+    let namespace = TempNetns::create();
     let options = Options { receive_bytes: 128 << 10, ..Options::on(LOOPBACK[0], PORT) };
     let mut host = Host::in_namespace(&namespace, &options);
     let peer = namespace.run(|| UdpSocket::bind((LOOPBACK[0], 0))).unwrap();

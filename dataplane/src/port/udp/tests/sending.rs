@@ -61,7 +61,7 @@ fn flows_get_distinct_and_stable_source_ports() {
 
 #[test]
 fn each_flow_reaches_one_worker_and_all_workers_get_flows() {
-    let namespace = Namespace::new();
+    let namespace = TempNetns::create();
     let options = Options { workers: 3, sending: 67, ..Options::on(LOOPBACK[1], PORT) };
     let mut hosts: Vec<_> =
         open(&namespace, &options).unwrap().into_iter().map(|s| Host::new(s, GEOMETRY)).collect();
@@ -117,7 +117,7 @@ fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
 
 #[test]
 fn full_send_buffer_counts_as_a_queue_full_drop() {
-    let (namespace, peer) = (Namespace::new(), Namespace::new());
+    let (namespace, peer) = (TempNetns::create(), TempNetns::create());
     namespace.bring_up(namespace.add_veth("near", &peer)[0], 1);
     let options = Options { send_bytes: 64 << 10, ..Options::on(addresses(1)[0], PORT) };
     // The datagrams stay in the kernel, waiting for ARP resolution of an absent neighbour.
