@@ -1,7 +1,6 @@
 //! Devices that a test creates itself, and the kernel's counters of a device.
 
 use std::net::IpAddr;
-use std::ops::Sub;
 
 use netdev::ethtool;
 use netdev::netlink::Netlink;
@@ -18,7 +17,7 @@ pub const NIC_PEER: &str = "wire0";
 const BRIDGE: &str = "br0";
 
 /// A device's line in `/proc/net/dev`. A GSO packet counts as one packet.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, derive_more::Sub)]
 pub struct DeviceCounters {
     /// Bytes received.
     pub rx_bytes: u64,
@@ -49,21 +48,6 @@ impl DeviceCounters {
             tx_packets: values[9],
             rx_lost: values[2] + values[3],
             tx_lost: values[10] + values[11],
-        }
-    }
-}
-
-impl Sub for DeviceCounters {
-    type Output = Self;
-
-    fn sub(self, earlier: Self) -> Self {
-        Self {
-            rx_bytes: self.rx_bytes - earlier.rx_bytes,
-            rx_packets: self.rx_packets - earlier.rx_packets,
-            tx_bytes: self.tx_bytes - earlier.tx_bytes,
-            tx_packets: self.tx_packets - earlier.tx_packets,
-            rx_lost: self.rx_lost - earlier.rx_lost,
-            tx_lost: self.tx_lost - earlier.tx_lost,
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use dataplane::counters::PortCounters;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::memory::{Arena, Geometry, Packet, Pool};
-use dataplane::offload::{Checksum, Offload};
+use dataplane::offload::Offload;
 use dataplane::port::af_packet::Queue;
 use dataplane::port::af_packet::socket::{self, Options, Socket};
 use dataplane::port::{Port, ReceiveStatus};

@@ -101,19 +101,7 @@ pub struct BadKey {
 #[error("integrity check failed")]
 pub struct AuthError;
 
-impl TryFrom<String> for Cipher {
-    type Error = UnknownCipher;
-
-    fn try_from(text: String) -> Result<Self, UnknownCipher> {
-        text.parse()
-    }
-}
-
-impl From<Cipher> for String {
-    fn from(cipher: Cipher) -> Self {
-        cipher.to_string()
-    }
-}
+wire::string_conversions!(Cipher);
 
 /// An expanded key with its salt. It cannot be printed or copied, and is wiped on drop.
 #[derive(derive_more::Debug)]

@@ -361,10 +361,11 @@ fn has_valid_ip_header(frame: &[u8], layers: &Layers) -> bool {
 
 /// Whether two headers, including options, are equal except for the fields that `blank` zeroes.
 #[inline(always)]
-fn equal_except<H>(head_bytes: &[u8], next_bytes: &[u8], blank: impl Fn(&H) -> H) -> bool
-where
-    H: FromBytes + zerocopy::KnownLayout + zerocopy::Immutable + zerocopy::Unaligned + PartialEq,
-{
+fn equal_except<H: crate::HeaderLayout + PartialEq>(
+    head_bytes: &[u8],
+    next_bytes: &[u8],
+    blank: impl Fn(&H) -> H,
+) -> bool {
     match (H::ref_from_prefix(head_bytes), H::ref_from_prefix(next_bytes)) {
         (Ok((head, head_options)), Ok((next, next_options))) => {
             blank(head) == blank(next) && head_options == next_options

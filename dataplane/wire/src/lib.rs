@@ -39,3 +39,31 @@ pub mod vnet;
 pub mod vxlan;
 
 mod released;
+
+use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
+
+/// A type that can be read in place from any bytes, at any alignment.
+pub trait HeaderLayout: FromBytes + KnownLayout + Immutable + Unaligned {}
+
+impl<T: FromBytes + KnownLayout + Immutable + Unaligned> HeaderLayout for T {}
+
+/// Implements the conversions from and to `String` that serde uses, for a type with `FromStr` and `Display`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! string_conversions {
+    ($type:ty) => {
+        impl TryFrom<String> for $type {
+            type Error = <Self as std::str::FromStr>::Err;
+
+            fn try_from(text: String) -> Result<Self, Self::Error> {
+                text.parse()
+            }
+        }
+
+        impl From<$type> for String {
+            fn from(value: $type) -> Self {
+                value.to_string()
+            }
+        }
+    };
+}

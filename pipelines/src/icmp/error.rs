@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use dataplane::memory::{Kind, Packet};
 use dataplane::offload::{Checksum, Offload};
 use dataplane::wire::checksum::{self, Sum};
-use dataplane::wire::{ethernet, icmp, icmpv6, ipv4, ipv6, protocol};
+use dataplane::wire::{self, ethernet, icmp, icmpv6, ipv4, ipv6, protocol};
 use zerocopy::network_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -165,10 +165,10 @@ fn is_later_fragment_or_error(packet: &[u8]) -> bool {
 
 /// Inserts space for the headers `H` in front of the IP packet, and truncates that packet to `quote_len` bytes. Returns `None`, and changes
 /// nothing, if there is no headroom.
-fn insert_headers<H>(packet: &mut Packet, quote_len: u16) -> Option<&mut H>
-where
-    H: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,
-{
+fn insert_headers<H: wire::HeaderLayout + IntoBytes>(
+    packet: &mut Packet,
+    quote_len: u16,
+) -> Option<&mut H> {
     let (l3, quote_len) = (usize::from(packet.layers.l3), usize::from(quote_len));
     let new_len = size_of::<H>() + l3 + quote_len.min(packet.len().checked_sub(l3)?);
     packet.push_front(u16::try_from(size_of::<H>()).ok()?)?;

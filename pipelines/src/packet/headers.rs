@@ -3,24 +3,18 @@
 use dataplane::ids::MacAddr;
 use dataplane::memory::{Kind, Packet};
 use dataplane::wire::checksum::Sum;
-use dataplane::wire::{checksum, ethernet, ipv4, ipv6};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+use dataplane::wire::{self, checksum, ethernet, ipv4, ipv6};
+use zerocopy::{FromBytes, IntoBytes};
 
 /// The header at the packet's layer 3, and what follows it.
 #[inline(always)]
-pub fn layer3<T>(packet: &Packet) -> Option<(&T, &[u8])>
-where
-    T: FromBytes + KnownLayout + Immutable + Unaligned,
-{
+pub fn layer3<T: wire::HeaderLayout>(packet: &Packet) -> Option<(&T, &[u8])> {
     split_header(packet.data().get(usize::from(packet.layers.l3)..)?)
 }
 
 /// The header at the packet's layer 4, if it has one, and what follows it.
 #[inline(always)]
-pub fn layer4<T>(packet: &Packet) -> Option<(&T, &[u8])>
-where
-    T: FromBytes + KnownLayout + Immutable + Unaligned,
-{
+pub fn layer4<T: wire::HeaderLayout>(packet: &Packet) -> Option<(&T, &[u8])> {
     match packet.layers.l4 {
         0 => None,
         offset => split_header(packet.data().get(usize::from(offset)..)?),
@@ -28,25 +22,19 @@ where
 }
 
 #[inline(always)]
-pub(crate) fn split_header<T>(bytes: &[u8]) -> Option<(&T, &[u8])>
-where
-    T: FromBytes + KnownLayout + Immutable + Unaligned,
-{
+pub(crate) fn split_header<T: wire::HeaderLayout>(bytes: &[u8]) -> Option<(&T, &[u8])> {
     T::ref_from_prefix(bytes).ok()
 }
 
 #[inline(always)]
-pub(crate) fn header_at<T>(bytes: &[u8], offset: usize) -> Option<&T>
-where
-    T: FromBytes + KnownLayout + Immutable + Unaligned,
-{
+pub(crate) fn header_at<T: wire::HeaderLayout>(bytes: &[u8], offset: usize) -> Option<&T> {
     split_header(bytes.get(offset..)?).map(|(header, _)| header)
 }
 
-pub(crate) fn header_mut<T>(packet: &mut Packet, offset: u8) -> Option<&mut T>
-where
-    T: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,
-{
+pub(crate) fn header_mut<T: wire::HeaderLayout + IntoBytes>(
+    packet: &mut Packet,
+    offset: u8,
+) -> Option<&mut T> {
     let bytes = packet.data_mut().get_mut(usize::from(offset)..)?;
     T::mut_from_prefix(bytes).ok().map(|(header, _)| header)
 }

@@ -3,7 +3,7 @@
 use dataplane::memory::{Kind, Packet};
 use dataplane::offload::Checksum;
 use dataplane::wire::checksum::{self, Sum};
-use dataplane::wire::{icmp, icmpv6, ipv4, ipv6, protocol, tcp, udp};
+use dataplane::wire::{self, icmp, icmpv6, ipv4, ipv6, protocol, tcp, udp};
 use zerocopy::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -233,9 +233,9 @@ fn rewrite_echo_identifier(
 }
 
 #[inline(always)]
-fn header_mut<T>(bytes: &mut [u8], offset: usize) -> Option<&mut T>
-where
-    T: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,
-{
+fn header_mut<T: wire::HeaderLayout + IntoBytes>(
+    bytes: &mut [u8],
+    offset: usize,
+) -> Option<&mut T> {
     T::mut_from_prefix(bytes.get_mut(offset..)?).ok().map(|(header, _)| header)
 }

@@ -1,11 +1,8 @@
 //! Builders of test frames, using etherparse.
 
-use std::fmt::Debug;
-
 pub(crate) use dataplane::wire::testing::{build, parse_checked, partial_offload};
 use etherparse::{
-    ArpHardwareId, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type, IpHeaders, NetHeaders,
-    PacketBuilderStep, PacketHeaders,
+    ArpHardwareId, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type, IpHeaders, PacketBuilderStep,
 };
 
 use crate::prelude::*;

@@ -87,19 +87,7 @@ impl FromStr for Seed {
     }
 }
 
-impl TryFrom<String> for Seed {
-    type Error = BadSeed;
-
-    fn try_from(text: String) -> Result<Self, BadSeed> {
-        text.parse()
-    }
-}
-
-impl From<Seed> for String {
-    fn from(seed: Seed) -> Self {
-        seed.to_string()
-    }
-}
+dataplane::wire::string_conversions!(Seed);
 
 #[cfg(test)]
 mod tests {

@@ -162,19 +162,7 @@ impl FromStr for End {
     }
 }
 
-impl TryFrom<String> for End {
-    type Error = BadEnd;
-
-    fn try_from(text: String) -> Result<Self, BadEnd> {
-        text.parse()
-    }
-}
-
-impl From<End> for String {
-    fn from(end: End) -> Self {
-        end.to_string()
-    }
-}
+dataplane::wire::string_conversions!(End);
 
 impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use dataplane::memory::{Kind, Layers};
-use dataplane::wire::{arp, ethernet, icmp, ipv4, ipv6, protocol, udp};
-use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
+use dataplane::wire::{self, arp, ethernet, icmp, ipv4, ipv6, protocol, udp};
+use zerocopy::FromBytes;
 
 /// The first bytes of a frame, and the parsed layers of the whole frame.
 #[derive(Debug, Clone, Copy)]
@@ -16,10 +16,7 @@ pub struct FrameSummary<'a> {
 }
 
 impl FrameSummary<'_> {
-    fn header_at<T>(&self, offset: u8) -> Option<&T>
-    where
-        T: FromBytes + KnownLayout + Immutable + Unaligned,
-    {
+    fn header_at<T: wire::HeaderLayout>(&self, offset: u8) -> Option<&T> {
         let bytes = self.bytes.get(usize::from(offset)..)?;
         T::ref_from_prefix(bytes).ok().map(|(header, _)| header)
     }

@@ -226,14 +226,8 @@ impl State {
 
 #[cfg(all(test, not(loom)))]
 mod tests {
-    use dataplane::ids::{MacAddr, SegmentId};
-
+    use super::super::tests::key;
     use super::*;
-
-    fn key(host: u32) -> Key {
-        let [a, b, c, d] = host.to_be_bytes();
-        Key::new(SegmentId(7), MacAddr([2, 0, a, b, c, d])).unwrap()
-    }
 
     fn entry_on(port: u16) -> Entry {
         Entry { port: PortId(port), generation: PortGeneration::new(257).unwrap() }

@@ -12,7 +12,7 @@ const AGEING: u32 = 300;
 const SEED: [u64; 2] = [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344];
 const NO_LIMIT: u32 = u32::MAX;
 
-fn key(host: u32) -> Key {
+pub(super) fn key(host: u32) -> Key {
     let [a, b, c, d] = host.to_be_bytes();
     Key::new(SegmentId(7), MacAddr([2, 0, a, b, c, d])).unwrap()
 }

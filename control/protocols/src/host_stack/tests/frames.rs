@@ -2,8 +2,8 @@
 
 pub(super) use dataplane::wire::testing::{build, parse_checked};
 use etherparse::{
-    IpFragOffset, IpHeaders, IpNumber, Ipv4Header, Ipv6FragmentHeader, Ipv6Header, NetHeaders,
-    PacketBuilder, PacketHeaders, TcpHeader,
+    IpFragOffset, IpHeaders, IpNumber, Ipv4Header, Ipv6FragmentHeader, Ipv6Header, PacketBuilder,
+    PacketHeaders, TcpHeader,
 };
 
 pub(super) const GATEWAY_MAC: [u8; 6] = [2, 0x42, 10, 0, 9, 1];

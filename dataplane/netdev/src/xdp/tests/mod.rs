@@ -8,8 +8,6 @@ mod verdicts;
 use std::fs;
 use std::path::PathBuf;
 
-use rustix::mount::{UnmountFlags, unmount};
-
 use super::{OURS, Pins};
 use crate::netlink::Netlink;
 use crate::netlink::xdp::AttachedProgram;

@@ -1,7 +1,6 @@
 //! Binding the UDP port, and conflicts over it.
 
 use std::net::UdpSocket;
-use std::process::Command;
 use std::time::Instant;
 
 use rustix::io::Errno;
