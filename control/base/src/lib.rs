@@ -14,3 +14,8 @@ pub mod service_thread;
 pub mod systemd;
 pub mod tls;
 pub mod unix_socket;
+
+/// The messages of several errors, on one line.
+pub fn join_errors(errors: &[impl ToString]) -> String {
+    errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+}

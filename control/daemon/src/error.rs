@@ -1,6 +1,7 @@
 //! Errors of the daemon: why a start, a reload or a change was refused.
 
 use ::keys::{StartError, identity};
+use base::join_errors;
 use config::{Problem, Report};
 use model::{Origin, PlanError, store};
 use switch::SwitchError;
@@ -71,10 +72,6 @@ pub enum Error {
     Store(#[from] store::Error),
     #[error(transparent)]
     Switch(SwitchError),
-}
-
-pub(crate) fn join_errors<T: ToString>(errors: &[T]) -> String {
-    errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
 fn origin_name(origin: Origin) -> &'static str {

@@ -31,7 +31,6 @@ impl KeyExchange {
         Ok(Self { fingerprint, thread, sa_batches, spec, saved_state })
     }
 
-    /// Stops the thread and returns its state.
     pub(crate) fn stop(&mut self) -> Saved {
         self.saved_state = self.thread.save();
         self.saved_state.clone()

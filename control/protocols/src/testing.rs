@@ -1,14 +1,9 @@
 //! Fixtures that the tests of several modules share.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use config::Config;
 use model::{Desired, Inventory, Model};
-
-pub(crate) fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
 
 pub(crate) fn model_of(text: &str) -> Model {
     let config = Config::parse(text, "test").unwrap_or_else(|report| panic!("{report}"));

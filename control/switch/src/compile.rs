@@ -243,7 +243,6 @@ fn compile_gateway(network: &Network) -> Option<(Arc<Identity>, HostStack)> {
     Some((Arc::new(identity), HostStack { port: network.host, limits }))
 }
 
-/// The subnets that heddle routes for a network.
 fn compile_routes(network: &Network) -> Routes {
     let subnets = network.spec.subnets.iter().map(|subnet| {
         let prefix = (subnet.prefix.network(), subnet.prefix.prefix_len());

@@ -1,5 +1,6 @@
 //! Errors of the switch.
 
+use base::join_errors;
 use dataplane::worker::WorkerError;
 use model::PlanError;
 use thiserror::Error;
@@ -17,13 +18,9 @@ pub enum SwitchError {
     #[error(transparent)]
     Worker(#[from] WorkerError),
     /// The desired state cannot be planned.
-    #[error("{}", format_errors(.0))]
+    #[error("{}", join_errors(.0))]
     Plan(Vec<PlanError>),
     /// `getrandom` failed.
     #[error("cannot get random numbers: {0}")]
     Random(rustix::io::Errno),
-}
-
-fn format_errors(errors: &[PlanError]) -> String {
-    errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }

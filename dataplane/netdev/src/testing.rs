@@ -159,8 +159,8 @@ pub fn addresses(host: u8) -> [IpAddr; 2] {
     [[10, 67, 0, host].into(), Ipv6Addr::new(0xfd00, 0, 0, 0x67, 0, 0, 0, host.into()).into()]
 }
 
-#[cfg(test)]
-pub(crate) fn parse_ip(text: &str) -> IpAddr {
+/// Parses an address.
+pub fn parse_ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 

@@ -33,7 +33,6 @@ pub(super) struct QueueMirror {
 }
 
 impl QueueMirror {
-    /// Copies the packets that the filter selects.
     pub(super) fn copy_matching(
         &mut self,
         packets: &[Packet],

@@ -1,10 +1,10 @@
 //! Maps the single element of a BPF array into the process's memory.
 #![allow(unsafe_code)]
 
+use std::io;
 use std::ops::Deref;
 use std::os::fd::BorrowedFd;
 use std::ptr::{self, NonNull};
-use std::{fmt, io};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
@@ -12,6 +12,7 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 /// The type must consist of atomic integers, so that any bytes are valid and the kernel may change them at any time.
 pub(super) unsafe trait Atomics: Sync {}
 
+#[derive(derive_more::Debug)]
 pub(super) struct Mapping<T: Atomics>(NonNull<T>);
 
 // SAFETY: the mapping consists of atomics, and belongs to no thread.
@@ -43,11 +44,5 @@ impl<T: Atomics> Drop for Mapping<T> {
     fn drop(&mut self) {
         // SAFETY: `new` has mapped the range, and references into it borrow from `self`.
         let _ = unsafe { munmap(self.0.as_ptr().cast(), size_of::<T>()) };
-    }
-}
-
-impl<T: Atomics> fmt::Debug for Mapping<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }

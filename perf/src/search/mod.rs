@@ -189,7 +189,6 @@ impl<D: Device> Run<'_, D> {
         })
     }
 
-    /// Runs one trial and returns its loss ratio.
     fn run_trial(&mut self, load: f64, duration: Duration) -> Result<f64, Error<D::Error>> {
         self.trial_time += duration;
         if self.trial_time > self.search.budget {

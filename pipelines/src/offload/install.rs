@@ -60,7 +60,6 @@ impl Installer {
         self.devices = devices;
     }
 
-    /// Whether a port's device has an offload program.
     #[inline(never)]
     pub(crate) fn has_program(&self, port: PortId) -> bool {
         self.devices.of(port).is_some()

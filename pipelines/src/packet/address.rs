@@ -118,7 +118,6 @@ pub(crate) fn to_bits(address: Address) -> u128 {
     u128::from_be_bytes(address.to_v6())
 }
 
-/// The network bits and the mask of a prefix.
 pub(crate) fn network_and_mask((address, length): (IpAddr, u8)) -> (u128, u128) {
     let host_bits = if address.is_ipv4() { 32 } else { 128 } - u32::from(length);
     let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);

@@ -370,7 +370,6 @@ impl Service {
         self.load(other.conn_counts.iter().map(|load| load.load(Ordering::Relaxed)));
     }
 
-    /// Whether the connection's backend still accepts new connections.
     pub(crate) fn accepts_new(&self, connection: &Connection) -> bool {
         self.backend_index(connection.backend).is_some_and(|index| self.backends[index].weight > 0)
     }

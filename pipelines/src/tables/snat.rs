@@ -39,7 +39,6 @@ impl KernelEgress {
         !self.addresses.is_empty()
     }
 
-    /// Whether a connection uses one of the SNAT addresses.
     pub(crate) fn is_snat_of(&self, connection: &Connection) -> bool {
         self.addresses.iter().any(|&address| connection.service.address == address.into())
     }

@@ -139,7 +139,6 @@ pub(crate) fn dhcp(source: MacAddr, to: u16) -> Vec<u8> {
     build(|frame| builder.write(frame, &[7; 67]))
 }
 
-/// A broadcast ARP packet.
 pub(crate) fn arp(
     operation: ArpOperation,
     source: MacAddr,

@@ -1,7 +1,6 @@
 //! A testbed of [`Machine`]s on one LAN.
 
 use std::array::from_fn;
-use std::ops::Deref;
 use std::path::PathBuf;
 
 use perf::lab::host::Container;
@@ -48,14 +47,6 @@ impl<const N: usize> Testbed<Lan<N>> {
             host
         });
         testbed.with_topology(Lan { hosts, router, namespaces, disks })
-    }
-}
-
-impl<const N: usize> Deref for Testbed<Lan<N>> {
-    type Target = Lan<N>;
-
-    fn deref(&self) -> &Lan<N> {
-        &self.topology
     }
 }
 

@@ -29,9 +29,10 @@ pub use single_host::SingleHost;
 /// | [`Overlay`] | hosts on an underlay, with containers on an overlay | [`Testbed::start`] with a plan such as [`overlay_hosts`] |
 /// | [`Lan`] | [`Machine`](crate::Machine)s with their own disks and default paths | [`Testbed::lan`] |
 /// | `()` | only the namespaces that the test adds | [`Testbed::empty`] |
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Testbed<T = SingleHost> {
     // Fields are dropped in this order.
+    #[deref]
     topology: T,
     lab: Lab,
     /// The lock that serialises tests. If a test has several testbeds, only the first holds it.

@@ -1,7 +1,6 @@
 //! A testbed with several hosts. Its methods take the indices of hosts and containers.
 
 use std::net::IpAddr;
-use std::ops::Deref;
 use std::path::Path;
 use std::time::Duration;
 
@@ -110,14 +109,6 @@ impl TopologyPlan for Plan {
         let kind = if defaults_to_taps() { Kind::Tap } else { Kind::VethByPacketSockets };
         let overlay = Overlay::start(&testbed.lab, &heddle(), with_defaults(self, kind)).unwrap();
         testbed.with_topology(overlay)
-    }
-}
-
-impl Deref for Testbed<Overlay> {
-    type Target = Overlay;
-
-    fn deref(&self) -> &Overlay {
-        &self.topology
     }
 }
 

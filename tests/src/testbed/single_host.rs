@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::ops::Deref;
 use std::path::Path;
 
 use netdev::ethtool;
@@ -21,13 +20,14 @@ use crate::{
 };
 
 /// One host with heddle, and a container for each port of a [`Plan`].
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct SingleHost {
     // Fields are dropped in this order.
     switch: Option<Switch>,
     containers: BTreeMap<String, Container>,
     host: Container,
     plan: Plan,
+    #[deref]
     client: Client,
 }
 
@@ -38,14 +38,6 @@ impl TopologyPlan for Plan {
         let mut testbed = Testbed::with_plan(empty, self);
         testbed.launch_and_wait();
         testbed
-    }
-}
-
-impl Deref for Testbed {
-    type Target = Client;
-
-    fn deref(&self) -> &Client {
-        &self.topology.client
     }
 }
 

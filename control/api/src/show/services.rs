@@ -197,7 +197,6 @@ impl Listener {
 }
 
 impl Backend {
-    /// Whether the backend accepts new connections.
     pub(crate) fn is_serving(&self) -> bool {
         self.state == "active" && self.weight > 0 && self.health.as_ref().is_none_or(|h| h.is_up)
     }

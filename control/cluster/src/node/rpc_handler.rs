@@ -399,8 +399,10 @@ fn encode_response(response: &impl Serialize) -> Response {
 /// Checks that a member's name, addresses and fingerprint form a valid `[[peer]]` configuration for other hosts.
 pub(crate) fn validate_member(member: &Member) -> Result<(), RpcError> {
     Peer::from_json(member.as_peer()).map(drop).map_err(|problems| {
-        let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
-        RpcError::Refused(format!("the host is not valid as a peer: {}", problems.join("; ")))
+        RpcError::Refused(format!(
+            "the host is not valid as a peer: {}",
+            base::join_errors(&problems)
+        ))
     })
 }
 

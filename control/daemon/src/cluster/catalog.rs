@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use base::join_errors;
 use cluster::HostId;
 use cluster::ipam::allocator::NetworkDefinition;
 use cluster::raft::view::View;
@@ -11,7 +12,6 @@ use serde_json::Value;
 
 use super::state::SharedState;
 use crate::Kind;
-use crate::error::join_errors;
 
 /// The `host` value of a service that is owned by the cluster instead of one host. No real host can have this name.
 pub const CLUSTER_OWNER: &str = "*";
@@ -20,7 +20,6 @@ pub const CLUSTER_OWNER: &str = "*";
 pub(super) struct Catalog {
     pub(super) services: BTreeMap<String, DefinedService>,
     pub(super) swarm_nodes: BTreeMap<HostId, SwarmObject>,
-    /// The revisions of the networks that have been updated.
     pub(super) network_revisions: BTreeMap<String, u64>,
     raw_entries: Vec<NetworkDefinition>,
 }

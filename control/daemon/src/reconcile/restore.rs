@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use base::clock::since_epoch;
+use base::join_errors;
 use config::{Config, OUTSIDE, ObjectValidator, Routings};
 use model::device_location::DeviceLocation;
 use model::ipam::{self, Ipam};
@@ -16,7 +17,6 @@ use switch::plane::{remove_forgotten, site};
 use super::apply::FullPlan;
 use super::records::PluginData;
 use super::{ClusterHooks, LocalState, ObjectMap};
-use crate::error::join_errors;
 use crate::keys::KeyExchange;
 use crate::{Error, Kind, kind};
 

@@ -73,7 +73,7 @@ fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
         }
         assert_eq!(kind.schema().unknown_keys(&body), []);
         body["nane"] = json!(1);
-        let warnings = error::join_errors(&kind.schema().unknown_keys(&body));
+        let warnings = base::join_errors(&kind.schema().unknown_keys(&body));
         assert!(warnings.starts_with("nane: "), "{warnings}");
         assert!(warnings.ends_with("did you mean `name`?"), "{warnings}");
         node.add(kind, body);

@@ -6,6 +6,7 @@ use dataplane::wire::{ethernet, protocol};
 use derive_more::Display;
 use ipnet::IpNet;
 use netdev::netlink::Netlink;
+use netdev::netlink::address::octets;
 
 /// A packet as the forward or input hook sees it. Rules that test a field which is `None` may or
 /// may not match.
@@ -253,13 +254,6 @@ impl Packet {
             header[TCP_FLAGS_OFFSET] = Some(if is_reply { TCP_SYN | TCP_ACK } else { TCP_SYN });
         }
         header
-    }
-}
-
-pub(super) fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().into(),
-        IpAddr::V6(address) => address.octets().into(),
     }
 }
 

@@ -5,12 +5,13 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use netdev::netlink::address::octets;
 use netdev::netlink::nftables::Hook;
 
 use super::Error;
 use super::blocker::{Blocker, Outcome};
 use super::iptables::is_heddle_rule;
-use super::packet::{Connection, Device, Field, Original, Packet, Version, octets};
+use super::packet::{Connection, Device, Field, Original, Packet, Version};
 use super::read;
 use super::ruleset::{Action, Chain, Condition, Rule, Ruleset, Table};
 

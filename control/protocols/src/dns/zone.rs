@@ -300,7 +300,6 @@ pub fn list(model: &Model) -> impl Iterator<Item = (String, String, Vec<IpAddr>)
     })
 }
 
-/// The backends of a service that take new connections.
 fn active_backends<'m>(
     model: &'m Model,
     service: &'m Service,

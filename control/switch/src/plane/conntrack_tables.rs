@@ -265,7 +265,6 @@ impl ConntrackTables {
         }
     }
 
-    /// Removes the files.
     pub(crate) fn discard(&mut self) {
         for directory in &mut self.directories {
             let _ = fs::remove_dir_all(directory.path());

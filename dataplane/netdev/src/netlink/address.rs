@@ -121,6 +121,14 @@ pub(super) fn route_message(destination: Prefix, via: Option<IpAddr>, index: u32
     route
 }
 
+/// The 4 or 16 bytes of an address, as in a packet.
+pub fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
+    }
+}
+
 pub(super) fn address_family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }

@@ -7,9 +7,8 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL};
 use rustix::io::Errno;
 use wire::protocol::TCP;
 
-use super::netfilter::{
-    ANY_FAMILY, Attributes, Message, attribute, nested, nfproto, octets, u32_attr,
-};
+use super::address::octets;
+use super::netfilter::{ANY_FAMILY, Attributes, Message, attribute, nested, nfproto, u32_attr};
 use super::{Context, Error, Netlink, ignore_errnos};
 
 /// Conntrack message types: the subsystem (`NFNL_SUBSYS_CTNETLINK`) in the upper byte, and the operation in the lower.

@@ -2,8 +2,6 @@
 //! [`nftables`](super::nftables) and [`conntrack`](super::conntrack). Numbers in attributes are in
 //! network byte order.
 
-use std::net::IpAddr;
-
 use rustix::net::netlink::NETFILTER;
 
 pub use super::raw::Attributes;
@@ -54,13 +52,6 @@ pub(super) fn u32_attr(kind: u16, value: u32) -> Vec<u8> {
 
 pub(super) fn text(kind: u16, value: &str) -> Vec<u8> {
     attribute_of_parts(kind, &[value.as_bytes(), b"\0"])
-}
-
-pub(super) fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().into(),
-        IpAddr::V6(address) => address.octets().into(),
-    }
 }
 
 #[cfg(test)]

@@ -88,7 +88,6 @@ pub(super) struct Message<'a> {
 }
 
 impl Message<'_> {
-    /// Whether it has several datagrams.
     #[inline(always)]
     pub(super) fn is_batch(&self) -> bool {
         !matches!(self.payloads, [only] if only.len() <= self.segment_size)

@@ -153,7 +153,6 @@ impl HostSetup {
         streams
     }
 
-    /// Publishes the server of a container at one port.
     pub(super) fn publish(&mut self, backend: &'static str, address: Option<IpAddr>, port: u16) {
         self.publish_ports(&PublishedPorts { backend, address, ports: port..=port, target: PORT });
     }

@@ -102,7 +102,6 @@ impl<E: Backend> Harness<E> {
         assert_eq!(kernel.queued + kernel.dropped_before_queue, sent_frames, "{kernel:?}");
     }
 
-    /// Closes the device and checks all counters.
     pub(crate) fn check_accounting(&mut self, written: u64) -> KernelCounters {
         self.read_all();
         let kernel = self.kernel();

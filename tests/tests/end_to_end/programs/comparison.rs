@@ -53,7 +53,6 @@ fn programs(cases: &[Case]) -> BTreeSet<Program> {
     cases.iter().map(|case| case.program).collect()
 }
 
-/// Starts the servers and runs the cases.
 fn run_cases(topology: &mut Topology, files: &Files, cases: &[Case]) -> BTreeMap<Case, Outcome> {
     let programs = programs(cases);
     let route = topology.route();

@@ -5,9 +5,10 @@ use std::fs;
 
 use dataplane::wire::protocol;
 use ipnet::IpNet;
+use netdev::netlink::address::octets;
 use netdev::netlink::nftables::Hook;
 
-use super::super::packet::{self, Field, Version, octets};
+use super::super::packet::{self, Field, Version};
 use super::super::program::{Program, ProgramError};
 use super::super::ruleset::{Action, Backend, Chain, Condition, FORWARD, Rule, Table};
 use super::xtables;

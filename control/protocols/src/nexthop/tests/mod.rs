@@ -11,9 +11,9 @@ use netdev::netlink::neighbor::Resolution;
 use netdev::netlink::paths::{Changes, RouteEvents};
 use netdev::netlink::route::{NextHop, NextHopState, NoRoute, Route};
 use netdev::netlink::{Error, Link};
+use netdev::testing::parse_ip as ip;
 
 use super::{Hop, Kernel, NextHopError, NextHopResolver, PeerRoute, address_range};
-use crate::testing::ip;
 
 const ETH0: u32 = 2;
 const ETH1: u32 = 3;

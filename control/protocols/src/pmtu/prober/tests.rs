@@ -4,7 +4,7 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use netdev::testing::TempNetns;
+use netdev::testing::{TempNetns, wait_until};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use rustix::net::sockopt::{
@@ -55,10 +55,8 @@ impl Topology {
                 lab.transit.ip(&format!("link set m{side} master br0"));
             }
         }
-        let started_at = Instant::now();
-        while lab.transit.ip("-brief link show type veth").matches(" UP ").count() < 2 {
-            assert!(started_at.elapsed() < TIMEOUT, "no carrier");
-        }
+        let link_states = || lab.transit.ip("-brief link show type veth");
+        wait_until("both links have a carrier", || link_states().matches(" UP ").count() == 2);
         lab
     }
 

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use super::super::address::Prefix;
-use super::super::netfilter::{INET, attribute, nested, nfproto, octets, text, u32_attr};
+use super::super::address::octets;
+use super::super::netfilter::{INET, attribute, nested, nfproto, text, u32_attr};
 
 /// The bits of [`Match::State`].
 pub mod state {

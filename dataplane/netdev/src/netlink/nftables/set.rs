@@ -4,7 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use super::super::address::Prefix;
-use super::super::netfilter::{attribute, nested, octets, u32_attr};
+use super::super::address::octets;
+use super::super::netfilter::{attribute, nested, u32_attr};
 use super::rule::padded_name;
 
 /// The contents of a set or map of a table.
@@ -90,7 +91,6 @@ fn encode_element(key: &[u8], extra: Vec<u8>) -> Vec<u8> {
     nested(1, &[nested(1, &[attribute(1, key)]), extra])
 }
 
-/// The first and the last address of a prefix.
 fn prefix_range(&(address, length): &Prefix) -> (u128, u128) {
     let (bits, width) = match address {
         IpAddr::V4(address) => (address.to_bits().into(), 32),
