@@ -52,21 +52,9 @@ pub use node::maintenance::{Backup, MaintenanceError, Recovered, Rotated};
 pub use node::thread::{AdminCommand, AdminReply, ClusterEvent, Error, NodeInfo, Thread};
 
 /// The number of a cluster host. It is never reused for another host.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-    Display,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Display)]
+// In JSON it is a plain number.
+#[derive(Serialize, Deserialize, JsonSchema)]
 pub struct HostId(pub u64);
 
 /// The role of a host in the cluster.

@@ -28,20 +28,9 @@ pub const UDP_PORT: u16 = 4500;
 pub const FIRST_SPI: u32 = crate::ids::Spi::MIN_UNRESERVED;
 
 /// The ESP header with the IV, before the encrypted part.
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Debug,
-    FromBytes,
-    IntoBytes,
-    KnownLayout,
-    Immutable,
-    Unaligned,
-    Display,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Display)]
 #[repr(C)]
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[display("ESP {spi:#010x}, sequence number {sequence_number}")]
 pub struct Header {
     /// The security parameters index, which identifies the receiver's SA.

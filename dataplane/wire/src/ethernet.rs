@@ -23,20 +23,9 @@ pub const HEADER_LEN: usize = size_of::<Header>();
 pub const TAG_LEN: usize = size_of::<Tag>();
 
 /// The first 14 bytes of a frame.
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Debug,
-    FromBytes,
-    IntoBytes,
-    KnownLayout,
-    Immutable,
-    Unaligned,
-    Display,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Display)]
 #[repr(C)]
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[display("{source} > {destination}, ethertype {ethertype:#06x}")]
 pub struct Header {
     /// The destination address.
@@ -48,20 +37,9 @@ pub struct Header {
 }
 
 /// A VLAN tag as it follows an ethertype of [`VLAN`] or [`SERVICE_VLAN`].
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Debug,
-    FromBytes,
-    IntoBytes,
-    KnownLayout,
-    Immutable,
-    Unaligned,
-    Display,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Display)]
 #[repr(C)]
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[display("vlan {}, priority {}", self.vid(), self.priority())]
 pub struct Tag {
     /// Priority (3 bits), drop eligible (1 bit), VLAN identifier (12 bits).

@@ -19,21 +19,13 @@ pub const MORE_FRAGMENTS: u16 = 0x2000;
 pub const FRAGMENT_OFFSET: u16 = 0x1fff;
 
 /// The fixed part of the header.
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Debug,
-    FromBytes,
-    IntoBytes,
-    KnownLayout,
-    Immutable,
-    Unaligned,
-    Display,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Display)]
 #[repr(C)]
-#[display("IPv4 {} > {}, protocol {protocol}, length {total_length}, ttl {time_to_live}", self.source(), self.destination())]
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[display(
+    "IPv4 {} > {}, protocol {protocol}, length {total_length}, ttl {time_to_live}",
+    self.source(), self.destination()
+)]
 pub struct Header {
     /// Version (4 bits) and header length in words of 32 bits (4 bits).
     pub version_ihl: u8,

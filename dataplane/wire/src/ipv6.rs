@@ -16,21 +16,13 @@ pub const HEADER_LEN: usize = size_of::<Header>();
 const MAX_EXTENSIONS: usize = 8;
 
 /// The fixed header (RFC 8200, 3).
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Debug,
-    FromBytes,
-    IntoBytes,
-    KnownLayout,
-    Immutable,
-    Unaligned,
-    Display,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Display)]
 #[repr(C)]
-#[display("IPv6 {} > {}, next header {next_header}, payload {payload_length}, hop limit {hop_limit}", self.source(), self.destination())]
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[display(
+    "IPv6 {} > {}, next header {next_header}, payload {payload_length}, hop limit {hop_limit}",
+    self.source(), self.destination()
+)]
 pub struct Header {
     /// Version (4 bits), traffic class (8 bits), flow label (20 bits).
     pub version_class_flow: U32,

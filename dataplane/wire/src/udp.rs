@@ -10,20 +10,9 @@ pub const HEADER_LEN: usize = size_of::<Header>();
 pub const CHECKSUM_OFFSET: u16 = 6;
 
 /// The header of a datagram.
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Debug,
-    FromBytes,
-    IntoBytes,
-    KnownLayout,
-    Immutable,
-    Unaligned,
-    Display,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Display)]
 #[repr(C)]
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[display("UDP {source_port} > {destination_port}, length {length}")]
 pub struct Header {
     /// The sender's port, or zero.

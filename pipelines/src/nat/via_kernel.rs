@@ -2,14 +2,14 @@
 //! behind the network's TAP. If there is no VIP or no such TAP, the kernel keeps the port and uses a placeholder address behind the link
 //! that all networks share.
 //!
-//! A remote backend could not reply to either, since every host has them. This host's [entry address](Entry::address)
-//! and the published port replace them. Only the placeholder of a port with a [slot](Frontend::slot) stays: its
-//! backends are on this host.
+//! Every host has the same VIPs and placeholder addresses, so a remote backend's reply would not return to this host. The pipeline
+//! therefore rewrites that DNAT target to this host's [entry address](Entry::address) and the published port. A port that is published on
+//! [one host address](Frontend::slot) keeps its placeholder address, because its backends are on this host.
 //!
-//! | | in the kernel | from there on |
+//! | | in the kernel | in the pipeline |
 //! |---|---|---|
-//! | request | client → target | client → entry |
-//! | reply | target → client | entry → client |
+//! | request | client → DNAT target | client → entry address |
+//! | reply | DNAT target → client | entry address → client |
 
 use std::ops::ControlFlow::{Break, Continue};
 

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_round_trip_through_a_script() {
+    fn frames_round_trip_through_the_fuzz_input_encoding() {
         let mut generator = Generator::new(67);
         let fits_u16_len = |input: &InputFrame| input.frame.len() <= usize::from(u16::MAX);
         let inputs = std::iter::repeat_with(|| generator.next_frame()).filter(fits_u16_len);

@@ -167,7 +167,7 @@ impl Planner<'_> {
         for address in &spec.addresses {
             self.mark_remote_ip(&spec.network, address.ip, || spec.to_string());
         }
-        // If a local endpoint has this MAC address as its default, a full plan must give it another.
+        // A local endpoint may have been assigned the same MAC address. An incremental plan cannot assign it another one.
         if self.old.residents.contains_key(&remote.station()) {
             return None;
         }

@@ -375,12 +375,12 @@ mod tests {
         enter_new_netns();
         // Without a backend, the proxy could reset the client before `connect` returns.
         let backend = TcpListener::bind((BACKEND_IP, 0)).unwrap();
-        let socket = SocketAddr::new(PUBLISHED_ADDRESS, backend.local_addr().unwrap().port());
-        let mut reservations = reserve(socket.port()..=socket.port(), Some(PUBLISHED_ADDRESS));
-        let error = TcpStream::connect_timeout(&socket, Duration::from_millis(100)).unwrap_err();
+        let address = SocketAddr::new(PUBLISHED_ADDRESS, backend.local_addr().unwrap().port());
+        let mut reservations = reserve(address.port()..=address.port(), Some(PUBLISHED_ADDRESS));
+        let error = TcpStream::connect_timeout(&address, Duration::from_millis(100)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut, "the SYN is dropped, not refused");
         reservations.start_accepting();
-        let _client = TcpStream::connect_timeout(&socket, Duration::from_secs(10)).unwrap();
+        let _client = TcpStream::connect_timeout(&address, Duration::from_secs(10)).unwrap();
         backend.accept().unwrap();
     }
 
