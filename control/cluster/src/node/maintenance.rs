@@ -16,6 +16,7 @@ const BACKUP_FORMAT: u32 = 1;
 #[derive(Clone, Serialize, Deserialize, schemars::JsonSchema, derive_more::Debug)]
 #[debug("Backup(..)")]
 pub struct Backup {
+    /// The number of the backup's format.
     format: u32,
     /// The cluster protocol version of the manager that wrote it.
     version: u32,
