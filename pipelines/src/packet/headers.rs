@@ -4,7 +4,7 @@ use dataplane::ids::MacAddr;
 use dataplane::memory::{Kind, Packet};
 use dataplane::wire::checksum::Sum;
 use dataplane::wire::{self, checksum, ethernet, ipv4, ipv6};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::IntoBytes;
 
 /// The header at the packet's layer 3, and what follows it.
 #[inline(always)]

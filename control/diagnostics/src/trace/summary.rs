@@ -4,7 +4,6 @@ use std::fmt;
 
 use dataplane::memory::{Kind, Layers};
 use dataplane::wire::{self, arp, ethernet, icmp, ipv4, ipv6, protocol, udp};
-use zerocopy::FromBytes;
 
 /// The first bytes of a frame, and the parsed layers of the whole frame.
 #[derive(Debug, Clone, Copy)]
