@@ -105,7 +105,7 @@ wire::string_conversions!(Cipher);
 
 /// An expanded key with its salt. It cannot be printed or copied, and is wiped on drop.
 #[derive(derive_more::Debug)]
-#[debug("Key({:?}, {:?})", self.cipher(), self.backend())]
+#[debug("Key {{ cipher: {:?}, backend: {:?}, .. }}", self.cipher(), self.backend())]
 pub struct Key {
     cipher: Cipher,
     salt: Zeroizing<[u8; 4]>,
