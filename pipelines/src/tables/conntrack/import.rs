@@ -103,18 +103,20 @@ impl Table {
     /// Like [`Table::import`], from a table with [`LAYOUT_V2`]. Network numbers are kept, and the old table's writers must be paused.
     pub fn import_layout_2(&self, from: &SharedLines, now: Tick) -> usize {
         let seed = from.notes().0[notes::SEED].load(Ordering::Relaxed);
-        let slots =
-            from.chunks_exact(1 + WAYS).flat_map(|bucket| bucket[0].0.iter().zip(&bucket[1..]));
-        let entries = slots.filter_map(|(state, line)| {
-            let state = Some(State(state.load(Ordering::Acquire)))
-                .filter(|state| state.survives_copy(now))?;
-            let connection = Connection::read(line, |port, high| port ^ u16::from(high) << 14);
-            let is_dnat = state.tag() == layout_2_tag(seed, &connection);
-            Some((if is_dnat { Kind::Dnat } else { Kind::Snat }, connection, state, false))
-        });
-        let lost = self.add_all(entries.clone().filter(|entry| entry.2.is_alive(now)), now);
+        let entries = |is_alive: bool| {
+            let buckets = from.chunks_exact(1 + WAYS);
+            let slots = buckets.flat_map(|bucket| bucket[0].0.iter().zip(&bucket[1..]));
+            slots.filter_map(move |(state, line)| {
+                let state = Some(State(state.load(Ordering::Acquire)))
+                    .filter(|state| state.survives_copy(now) && state.is_alive(now) == is_alive)?;
+                let connection = Connection::read(line, |port, high| port ^ u16::from(high) << 14);
+                let is_dnat = state.tag() == layout_2_tag(seed, &connection);
+                Some((if is_dnat { Kind::Dnat } else { Kind::Snat }, connection, state, false))
+            })
+        };
+        let lost = self.add_all(entries(true), now);
         // This layout has no reverse index, so an ended entry is superseded if a live one has its reply tuple.
-        let ended = entries.filter(|entry| !entry.2.is_alive(now)).map(|(kind, old, state, _)| {
+        let ended = entries(false).map(|(kind, old, state, _)| {
             let [_, reverse] = self.key.hash_both_ways(kind, &old);
             let newer = self.search_index(reverse, now, |live| old.reply_key().matches(live));
             (kind, old, state, newer.is_some())
