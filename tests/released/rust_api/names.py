@@ -12,6 +12,7 @@ FACADES = {
 }
 # Items whose public path is not a part of their defining path.
 MOVED = {
+    ("rustix", "pid", "Pid"): ("rustix", "process", "Pid"),
     ("rustls", "crypto", "signer", "CertifiedKey"): ("rustls", "sign", "CertifiedKey"),
     ("serde_json", "raw", "RawValue"): ("serde_json", "value", "RawValue"),
 }

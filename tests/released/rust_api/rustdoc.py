@@ -15,6 +15,8 @@ def document(build, member):
     command = ["rustdoc", source, f"--crate-name={name}", f"--edition={edition}", "--cap-lints=allow"]
     command += ["-Zunstable-options", "--output-format=json", "--document-hidden-items"]
     command += [f'--cfg=feature="{feature}"' for feature in member["features"]]
+    if member["target"]["kind"] == ["proc-macro"]:
+        command += ["--crate-type=proc-macro", "--extern=proc_macro"]
     with tempfile.TemporaryDirectory() as directory:
         command += ["-o", directory, *extern_options(build.dependencies(member))]
         subprocess.run(command, env=environment, check=True)

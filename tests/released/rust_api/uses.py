@@ -181,12 +181,15 @@ def of_trait(printer, path, trait):
     yield f"supertraits {path}", implements(printer, bounded, supertraits, [])
     yield from of_members(printer, bounded, path, f"<This as {bound}>", items)
     required = [item for item in items if not any(map(tagged(item["inner"])[1].get, ("has_body", "value")))]
-    yield f"implement {path}", implementation(printer, bound, trait, required)
-    yield f"override {path}", implementation(printer, bound, trait, items)
+    blocks = [printer.crate.item(number)["inner"]["impl"] for number in trait["implementations"]]
+    # An empty trait with a blanket implementation is an alias of its supertraits, and callers cannot implement it.
+    if items or not any("generic" in block["for"] for block in blocks):
+        yield f"implement {path}", implementation(printer, bound, trait, required)
+        yield f"override {path}", implementation(printer, bound, trait, items)
     if trait["is_dyn_compatible"] and not any("assoc_type" in item["inner"] for item in items):
         yield f"dyn {path}", generics.function(f"_: &dyn {bound}", "")
-    for block in map(printer.crate.item, trait["implementations"]):
-        yield from of_impl(printer, path, block["inner"]["impl"])
+    for block in blocks:
+        yield from of_impl(printer, path, block)
 
 
 def implementation(printer, bound, trait, items):
