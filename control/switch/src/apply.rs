@@ -35,6 +35,8 @@ impl Switch {
         if affects_ports {
             self.plane.prepare_tunnels(&mut self.ports, next.model())?;
         }
+        self.reply_routes.follow(&all_changes, next.model());
+        self.reply_routes.install(&self.alias_prefix, next.model());
         self.apply_additions(&additions, next.model())?;
         if additions.iter().any(Change::affects_host_port) {
             self.parents.apply(next.model(), &self.plane, &self.ports, true);

@@ -67,6 +67,7 @@ use duplicates::Duplicates;
 use host_network::HostNetwork;
 use parents::Parents;
 use peers::PeerTracker;
+use plane::reply_routes::ReplyRoutes;
 use plane::{Plane, PlaneHandoff, Ports, Settings};
 use sa::static_keys::StaticSa;
 use spoofing::Spoofing;
@@ -86,6 +87,7 @@ pub struct Switch {
     /// The host's own network stack.
     pub host_network: HostNetwork,
     parents: Parents,
+    reply_routes: ReplyRoutes,
     peers: PeerTracker,
     snooper: Snooper,
     health: BackendHealth,
@@ -128,6 +130,7 @@ impl Switch {
             plane,
             ports,
             manual: Vec::new(),
+            reply_routes: ReplyRoutes::default(),
             peers: PeerTracker::default(),
             snooper: Snooper::new(random_u64()?),
             health: BackendHealth::default(),

@@ -58,6 +58,7 @@ impl Switch {
         self.plane.sweep_flows();
         self.host_updater().maintain()?;
         let model = self.inventory.model();
+        self.reply_routes.install(&self.alias_prefix, model);
         if has_link_events {
             self.parents.apply(model, &self.plane, &self.ports, true);
         }

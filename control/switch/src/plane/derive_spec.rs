@@ -47,7 +47,7 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
             PortSpec::Host(HostDevice::Existing { netns, name, io: *io, mtu })
         }
         config::Device::Handover { name, netns, io } => {
-            // The container engine configures addresses and routes.
+            // The container engine configures addresses and routes; `reply_routes` adds the source routes afterwards.
             let (addresses, gateways, source_routes) = Default::default();
             let config = DeviceConfig { addresses, gateways, source_routes, ..config_for(name) };
             let target_netns = netns.as_ref().map(path);
@@ -136,14 +136,14 @@ fn parent_macs(device: &str, model: &Model) -> MacSet {
 
 /// Pairs each address of an endpoint with the gateway for its replies to external clients, if the
 /// network has published ports.
-fn source_routes(endpoint: &Endpoint, network: &Network) -> Vec<(IpAddr, IpAddr)> {
+pub(super) fn source_routes(endpoint: &Endpoint, network: &Network) -> Vec<(IpAddr, IpAddr)> {
     let addresses = endpoint.addresses.iter().map(IpNet::addr).filter(|_| network.publishes);
     let with_gateway = |address: IpAddr| Some((address, network.spec.subnet_of(address)?.gateway?));
     addresses.filter_map(with_gateway).collect()
 }
 
 /// The alias by which heddle recognises an endpoint's device after a restart.
-fn device_alias(instance: &str, endpoint: &Endpoint) -> String {
+pub(super) fn device_alias(instance: &str, endpoint: &Endpoint) -> String {
     format!("{instance}{}", endpoint.spec.name)
 }
 
@@ -171,7 +171,7 @@ fn device_config(
     }
 }
 
-fn path(netns: &config::Netns) -> PathBuf {
+pub(super) fn path(netns: &config::Netns) -> PathBuf {
     match netns {
         config::Netns::Name(name) => PathBuf::from(name),
         config::Netns::Path(path) => path.clone(),

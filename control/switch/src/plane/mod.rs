@@ -49,6 +49,7 @@ mod ports;
 mod predict;
 mod private_netns;
 mod proxy;
+pub(crate) mod reply_routes;
 mod reserved;
 pub(crate) mod saved_counters;
 mod start;
