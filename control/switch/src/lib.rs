@@ -40,6 +40,7 @@ pub mod plane;
 mod reconcile;
 pub mod sa;
 mod service_removal;
+mod shared_ports;
 pub mod spoofing;
 pub mod underlay_link;
 

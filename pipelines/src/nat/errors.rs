@@ -3,7 +3,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use dataplane::ids::MacAddr;
+use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::ethernet;
@@ -92,11 +92,13 @@ pub(crate) fn forward_external<T: Trace>(
     let Ends { source: service, destination: client } = error.inner_tuple;
     let protocol = error.inner.protocol;
     let frontend = Frontend::at(protocol, service);
-    let Some(segment) = published.find(frontend).filter(|_| tables.is_entry(service.address))
-    else {
+    let lookup_in = |segment| Lookup { segment, protocol, client, way: Target::ToService(service) };
+    let networks = published.networks(frontend);
+    let segment = published::network_of(state, networks, SegmentId::NONE, lookup_in);
+    let Some(segment) = segment.filter(|_| tables.is_entry(service.address)) else {
         return Continue(());
     };
-    let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
+    let lookup = lookup_in(segment);
     let connection = state.connections.find(&lookup, state.tick).map(|entry| entry.connection);
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_ref());
     let backend_path = connection.and_then(|connection| {

@@ -39,7 +39,7 @@ use crate::packet::fragment::Fragment;
 use crate::packet::headers::header_mut;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, rewrite};
-use crate::tables::conntrack::{Connection, Event, Target};
+use crate::tables::conntrack::{Connection, Event, Lookup, Target};
 use crate::tables::fdb::Key;
 use crate::tables::fragments::{self, FragmentState};
 use crate::tables::host::is_alias;
@@ -88,8 +88,9 @@ pub(crate) fn load_balance<T: Trace>(
     };
     let Ends { source: client, destination } = flow.tuple;
     let frontend = Frontend::at(flow.protocol(), destination);
-    let Some(segment) = published.find(frontend).filter(|_| tables.is_entry(destination.address))
-    else {
+    let lookup_in = |segment| flow.ct_key(segment, client, Target::ToService(destination));
+    let segment = network_of(state, published.networks(frontend), from.segment, lookup_in);
+    let Some(segment) = segment.filter(|_| tables.is_entry(destination.address)) else {
         return Continue(());
     };
     let segment_row = tables.segment(segment);
@@ -98,7 +99,7 @@ pub(crate) fn load_balance<T: Trace>(
     }
     let services = segment_row.and_then(|row| row.services.as_deref());
     let find_service = || services.and_then(|services| services.published(frontend));
-    let lookup = flow.ct_key(segment, client, Target::ToService(destination));
+    let lookup = lookup_in(segment);
     // Replies go to the next hop that the request came from.
     let next_hop = header_mut::<ethernet::Header>(packet, 0).map(|l2| l2.source);
     let event = Event::of(flow.tcp_flags, true);
@@ -135,6 +136,28 @@ pub(crate) fn load_balance<T: Trace>(
         state.fragments.record_first(SegmentId::NONE, &fragment, translation, state.now);
     }
     Break(Verdict::Forward(egress))
+}
+
+/// The network of a connection to a published port, among the port's `networks`. A connection never changes its network: if the kernel has
+/// chosen one, the packet comes from there (`ingress`), and otherwise conntrack has it.
+#[inline(always)]
+pub(super) fn network_of(
+    state: &WorkerState,
+    networks: &[(Frontend, SegmentId)],
+    ingress: SegmentId,
+    lookup_in: impl Fn(SegmentId) -> Lookup,
+) -> Option<SegmentId> {
+    let &(_, first) = networks.first()?;
+    if networks.len() == 1 {
+        return Some(first);
+    }
+    let mut segments = networks.iter().map(|(_, segment)| *segment);
+    if segments.clone().any(|segment| segment == ingress) {
+        return Some(ingress);
+    }
+    let has_entry =
+        |segment: &SegmentId| state.connections.find(&lookup_in(*segment), state.tick).is_some();
+    Some(segments.find(has_entry).unwrap_or(first))
 }
 
 /// Applies the first fragment's translation to a non-first fragment. A fragment without a recorded translation continues unchanged.

@@ -70,13 +70,16 @@ pub struct Published {
     pub station: MacAddr,
     /// The underlay's addresses: at most one of each IP version.
     pub addresses: Vec<Address>,
-    /// The network of each published port, sorted by port.
+    /// The networks of each published port, sorted by port. Of a port's networks, the first takes its new connections.
     pub entrances: Vec<(Frontend, SegmentId)>,
 }
 
 impl Published {
-    pub(crate) fn find(&self, frontend: Frontend) -> Option<SegmentId> {
-        let index = self.entrances.binary_search_by_key(&frontend, |(key, _)| *key).ok()?;
-        Some(self.entrances[index].1)
+    /// The networks through which a published port reaches its backends; empty if the port is not published.
+    pub(crate) fn networks(&self, frontend: Frontend) -> &[(Frontend, SegmentId)] {
+        let first = self.entrances.partition_point(|(key, _)| *key < frontend);
+        let entries = &self.entrances[first..];
+        let count = entries.iter().take_while(|(key, _)| *key == frontend).count();
+        &entries[..count]
     }
 }

@@ -118,6 +118,23 @@ fn reply_returns_to_an_ingress_host_identified_by_a_synthetic_address() {
     assert_eq!(ingress.receive(&vxlan).only(HOST), reply(TCP, b"answer"));
 }
 
+#[test]
+fn connection_keeps_its_network_when_another_takes_the_ports_new_connections() {
+    let mut bench = bench(1);
+    bench.send(HOST, &request(UDP, b"first")).only(1);
+    // The other network has no backend, so it rejects new connections.
+    let mut bench = bench.and(|tables| {
+        let networks = &mut Arc::make_mut(tables.published.as_mut().unwrap()).entrances;
+        let with_other = |&(frontend, own)| [(frontend, SegmentId(67)), (frontend, own)];
+        *networks = networks.iter().flat_map(with_other).collect();
+    });
+    let rx_frame = bench.send(HOST, &request(UDP, b"odd")).only(1);
+    assert_eq!(rx_frame, backend_request(1, UDP, b"odd"));
+    let new_client = [(CLIENT.0, CLIENT.1 + 1), (dnat_target(0), PUBLISHED_PORT)];
+    let outcome = bench.send(HOST, &packet(FROM_HOST, new_client, UDP, b"odd"));
+    assert!(!outcome.ports().contains(&1));
+}
+
 /// The same port range is published on two host addresses, each with its own backend.
 #[test]
 fn port_ranges_published_on_different_host_addresses_reach_their_own_backends() {

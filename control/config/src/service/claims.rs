@@ -1,11 +1,13 @@
 //! An index of published port ranges that finds conflicts in time independent of their lengths.
 //!
 //! Two listeners may share a protocol and port only if both have `mode = "host"` and an address,
-//! and the addresses do not overlap.
+//! and the addresses do not overlap. The exception is a *shared* port, which reaches its backends through
+//! several networks: a service in each of them lists it. Only a cluster defines those, for a swarm's services.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use super::Service;
 use super::listener::Listener;
 
 /// The host address on which a port is published; `None` reserves the port on all addresses.
@@ -18,9 +20,67 @@ type OwnedPortRanges = BTreeMap<u16, (u16, String)>;
 #[derive(Debug, Clone, Default)]
 pub struct PortClaims {
     ranges_by_bind: BTreeMap<(u8, BindAddress), OwnedPortRanges>,
+    /// The titles of the services that list each shareable port, by their networks.
+    sharers: BTreeMap<ShareablePort, BTreeMap<String, String>>,
+}
+
+/// Published ports that further services of the same owner may list, in other networks.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ShareablePort {
+    owner: String,
+    protocol: u8,
+    first: u16,
+    count: u16,
+}
+
+impl ShareablePort {
+    fn of(service: &Service, listener: Listener) -> Option<Self> {
+        let published = listener.published.filter(|published| !published.is_local)?;
+        Some(Self {
+            owner: service.host.clone()?,
+            protocol: listener.protocol,
+            first: published.port?,
+            count: listener.count,
+        })
+    }
 }
 
 impl PortClaims {
+    /// Like [`Self::conflict`] for one of `service`'s listeners, but permits a shared port.
+    pub fn conflict_for(&self, service: &Service, listener: Listener) -> Option<(u16, &str)> {
+        let sharers = ShareablePort::of(service, listener).and_then(|port| self.sharers.get(&port));
+        if sharers.is_some_and(|sharers| !sharers.contains_key(&service.network)) {
+            return None;
+        }
+        self.conflict(listener)
+    }
+
+    /// Claims the published ports of a service that has no [conflict](Self::conflict_for).
+    pub fn insert_service(&mut self, service: &Service) {
+        let title = service.title();
+        for &listener in &service.ports {
+            self.insert(listener, &title);
+            if let Some(port) = ShareablePort::of(service, listener) {
+                let sharers = self.sharers.entry(port).or_default();
+                sharers.insert(service.network.clone(), title.clone());
+            }
+        }
+    }
+
+    /// Releases the published ports of a service that was inserted. A shared port stays claimed by its other services.
+    pub(crate) fn remove_service(&mut self, service: &Service) {
+        for &listener in &service.ports {
+            self.remove(listener);
+            let Some(port) = ShareablePort::of(service, listener) else { continue };
+            let mut sharers = self.sharers.remove(&port).unwrap_or_default();
+            sharers.remove(&service.network);
+            if let Some(title) = sharers.values().next() {
+                self.insert(listener, title);
+                self.sharers.insert(port, sharers);
+            }
+        }
+    }
+
     /// Returns one of `listener`'s published ports that is already in use, and the name of its owner.
     pub fn conflict(&self, listener: Listener) -> Option<(u16, &str)> {
         let ((protocol, scope), first, last) = claimed_range(listener)?;

@@ -191,6 +191,16 @@ impl Listener {
         Some(first_port..=self.range_from(first_port).last())
     }
 
+    /// Whether the two listeners publish the same target at explicit host ports, so that one service may have both.
+    pub(crate) fn shares_target_with(self, other: Self) -> bool {
+        let Some((first, second)) = self.published.zip(other.published) else { return false };
+        self.protocol == other.protocol
+            && self.ports() == other.ports()
+            && first.port.is_some()
+            && second.port.is_some()
+            && first.is_local == second.is_local
+    }
+
     /// The host address and ports at which the listener is published, if it is.
     pub fn host_ports(self) -> Option<HostPorts> {
         let Published { port, address, .. } = self.published?;

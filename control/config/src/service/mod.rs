@@ -9,6 +9,7 @@ pub(crate) mod keys;
 mod listener;
 mod syntax;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde_json::Value;
@@ -100,6 +101,27 @@ impl Service {
     /// Whether any of the service's ports is published on the host.
     pub fn is_published(&self) -> bool {
         self.ports.iter().any(|port| port.published.is_some())
+    }
+
+    /// Stops publishing the listeners that `is_selected` accepts. Their targets stay open at the virtual IP addresses.
+    pub fn unpublish(&mut self, is_selected: impl Fn(&Listener) -> bool) {
+        let target = |listener: &Listener| (listener.protocol, listener.port);
+        let others = self.ports.iter().filter(|listener| !is_selected(listener));
+        let mut targets: BTreeSet<_> = others.map(target).collect();
+        self.ports.retain_mut(|listener| {
+            if !is_selected(listener) {
+                return true;
+            }
+            listener.published = None;
+            // A target may be listed twice only if it is published both times.
+            targets.insert(target(listener))
+        });
+    }
+
+    /// The listeners at the virtual IP addresses. Of several that publish the same target, only the first is one.
+    pub fn distinct_listeners(listeners: &[Listener]) -> impl Iterator<Item = &Listener> {
+        let mut targets = BTreeSet::new();
+        listeners.iter().filter(move |listener| targets.insert((listener.protocol, listener.port)))
     }
 
     /// Whether the service only publishes ports of a single container, as `docker run -p` does, and so needs no load balancing.

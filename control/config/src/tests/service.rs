@@ -162,6 +162,17 @@ fn published_ports_work_without_an_underlay_and_cannot_be_shared_by_services() {
 }
 
 #[test]
+fn two_published_ports_may_have_one_target() {
+    let toml = |ports: &str| service(&format!("ports = [{ports}]"));
+    let ports = parse(&toml("'8080:80', '9090:80'")).unwrap().services[0].ports.clone();
+    assert!(Service::distinct_listeners(&ports).eq(&ports[..1]));
+    for ports in ["'8080:80', 80", "'8080:80', 'auto:80'", "'8080:80', '9090-9091:80-81'"] {
+        assert_reported(&toml(ports), "each port once");
+    }
+    assert_reported(&toml("'8080:80', '8080:80'"), "each published port once");
+}
+
+#[test]
 fn parses_balance_affinity_and_idle_timeouts() {
     let toml = service(&format!(
         "{PORT_80}\nbalance = \"local_first\"\naffinity = \"client_ip 10m\"\nidle = {{ tcp = \"3h\" }}"

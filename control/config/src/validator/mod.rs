@@ -237,13 +237,13 @@ impl ObjectValidator {
     fn insert_service(&mut self, service: &Service) {
         self.services.insert(service.name.clone());
         let owner = service.title();
-        service.ports.iter().for_each(|port| self.published_ports.insert(*port, &owner));
+        self.published_ports.insert_service(service);
         self.ip_owners.local.insert(&service.network, &vips(service), None, owner);
     }
 
     fn remove_service(&mut self, service: &Service) {
         self.services.remove(&service.name);
-        service.ports.iter().for_each(|port| self.published_ports.remove(*port));
+        self.published_ports.remove_service(service);
         self.ip_owners.local.remove(&service.network, &vips(service), None);
     }
 
@@ -251,7 +251,7 @@ impl ObjectValidator {
         let mut own_claims = PortClaims::default();
         service.ports.iter().find_map(|&listener| {
             let (port, expected) =
-                if let Some((port, owner)) = self.published_ports.conflict(listener) {
+                if let Some((port, owner)) = self.published_ports.conflict_for(service, listener) {
                     (port, format!("a published port not used by {owner}"))
                 } else if let Some((port, _)) = own_claims.conflict(listener) {
                     (port, "each published port once".to_owned())

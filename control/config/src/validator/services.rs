@@ -65,7 +65,9 @@ impl Service {
         let mut listeners = self.ports.clone();
         listeners.sort_by_key(|listener| (listener.protocol, listener.port));
         let overlaps = |pair: &&[Listener]| {
-            pair[0].protocol == pair[1].protocol && pair[0].ports().contains(&pair[1].port)
+            pair[0].protocol == pair[1].protocol
+                && pair[0].ports().contains(&pair[1].port)
+                && !pair[0].shares_target_with(pair[1])
         };
         listeners.windows(2).find(overlaps).map(|pair| pair[1])
     }

@@ -258,8 +258,8 @@ impl NameMatch<'_> {
     /// The SRV targets for a port of a service.
     pub fn servers(&self, port: u16, protocol: u8) -> Vec<SrvTarget> {
         let Some(service) = self.service() else { return Vec::new() };
-        let mut listeners =
-            service.spec.ports.iter().filter(|listener| listener.protocol == protocol);
+        let mut listeners = config::Service::distinct_listeners(&service.spec.ports)
+            .filter(|listener| listener.protocol == protocol);
         let Some(listener) = listeners.find(|listener| listener.ports().contains(&port)) else {
             return Vec::new();
         };

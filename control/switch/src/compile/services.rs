@@ -23,6 +23,7 @@ use super::backends::backends;
 use super::host::address_slot;
 use super::{overlay, to_seconds};
 use crate::adjacency::PeerPaths;
+use crate::shared_ports::StandbyPorts;
 
 /// The next version of each service that is about to change; `None` if it will be removed.
 pub type NextServices = BTreeMap<String, Option<config::Service>>;
@@ -108,16 +109,21 @@ fn overlap(first: RangeInclusive<u16>, second: RangeInclusive<u16>) -> bool {
 
 /// Maps published ports to their services' networks. Returns whether the mapping has changed.
 pub(super) fn put_published(tables: &mut Tables, model: &Model) -> bool {
-    let frontends = model.services.values().flat_map(|service| {
-        let frontends_of = |port: &ListenerConfig| {
-            let ports = port.published_ports().into_iter().flatten();
-            base_frontends(port)
-                .flat_map(move |first| ports.clone().map(move |port| Frontend { port, ..first }))
-        };
-        service.ports.iter().flat_map(frontends_of).map(|frontend| (frontend, service.segment))
-    });
-    let mut frontends: Vec<_> = frontends.collect();
+    let standby = StandbyPorts::of(model);
+    let mut frontends = Vec::new();
+    for service in model.services.values() {
+        for listener in &service.ports {
+            let is_standby = standby.contains(service, listener);
+            for first in base_frontends(listener) {
+                for port in listener.published_ports().into_iter().flatten() {
+                    frontends.push((Frontend { port, ..first }, is_standby, service.segment));
+                }
+            }
+        }
+    }
     frontends.sort_unstable();
+    let frontends: Vec<_> =
+        frontends.into_iter().map(|(frontend, _, segment)| (frontend, segment)).collect();
     let underlay = model.underlay.as_deref();
     let addresses = underlay.iter().flat_map(|underlay| underlay.addresses());
     let published = (!frontends.is_empty()).then(|| {
@@ -206,7 +212,12 @@ pub(super) fn put_services<'m>(
     };
     let ports =
         || all_services().flat_map(|service| service.ports.iter().map(move |p| (service, p)));
-    let listeners = ports().flat_map(|(service, port)| {
+    let vip_ports = || {
+        all_services().flat_map(|service| {
+            config::Service::distinct_listeners(&service.ports).map(move |port| (service, port))
+        })
+    };
+    let listeners = vip_ports().flat_map(|(service, port)| {
         service.vips.iter().map(|&vip| {
             let socket = Socket { address: vip.into(), port: port.port };
             let listener = Listener { protocol: port.protocol, socket };
@@ -225,7 +236,7 @@ pub(super) fn put_services<'m>(
             (frontend, compile(service, port, scope, is_retained, old_service))
         })
     });
-    let frontends = ports().flat_map(|(service, port)| {
+    let frontends = vip_ports().flat_map(|(service, port)| {
         base_frontends(port).filter_map(|frontend| {
             let vip = service.vips.iter().find(|vip| vip.is_ipv4() == frontend.is_v4)?;
             let socket = Socket { address: (*vip).into(), port: port.port };

@@ -10,6 +10,7 @@ use model::{BackendEligibility, Model, Network, Service};
 
 use crate::compile::{address_slot, dnat_target};
 use crate::host_routes::HostRoutes;
+use crate::shared_ports::StandbyPorts;
 
 /// Derives the per-network host devices and the DNAT targets of published ports. Networks whose TAP fails `is_served` get no device.
 pub(super) fn from_model(
@@ -43,6 +44,7 @@ pub(super) fn device_name(settings: &Outside, network: &config::Network) -> Stri
 }
 
 pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
+    let standby = StandbyPorts::of(model);
     let mut forwards = Vec::new();
     for service in model.services.values().filter(|service| service.spec.is_published()) {
         let Some(network) = model.networks.get(&service.spec.network) else { continue };
@@ -56,6 +58,9 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
                 continue;
             };
             if published.is_local && !service.has_backend_here(model) {
+                continue;
+            }
+            if standby.contains(service, listener) {
                 continue;
             }
             let placeholder = |is_v4| dnat_target(model, address_slot(published), is_v4);
